@@ -4,14 +4,14 @@
 use std::sync::Arc;
 
 use serde_json::json;
-use tokio::sync::Semaphore;
+use tokio::{io::AsyncWriteExt as _, sync::Semaphore};
 
 use crate::support::{
     App, Client, Sidecar, eventually, get,
     http2::{self, Http2},
     ok, send,
     sidecar::{api, with},
-    wait_until,
+    wait_until, within,
 };
 
 #[tokio::test]
@@ -222,6 +222,82 @@ async fn an_answer_before_the_end_of_the_upload_is_passed_on_at_once() {
     let answer = client.response().await;
     assert_eq!((answer.status, answer.text().as_str()), (413, "big"));
     assert_eq!(get(sidecar.outbound(), "h", "/").await.status, 413);
+}
+
+/// More than all socket buffers on the path can hold.
+const HUGE: usize = 64_000_000;
+
+/// Sends a huge POST without reading meanwhile, as most HTTP libraries do.
+async fn upload_without_reading(sidecar: &Sidecar) -> Client {
+    let mut stream = Client::connect(sidecar.outbound()).await.into_stream();
+    let head = format!("POST / HTTP/1.1\r\nhost: h\r\ncontent-length: {HUGE}\r\n\r\n");
+    let request = [head.into_bytes(), vec![b'x'; HUGE]].concat();
+    within("the upload", stream.write_all(&request)).await.expect("the sidecar takes the whole upload");
+    Client::over(stream)
+}
+
+#[tokio::test]
+async fn a_client_that_reads_only_after_its_upload_gets_the_early_refusal() {
+    let app = App::script(|mut connection| async move {
+        connection.head().await;
+        connection.send("HTTP/1.1 413 Too Much\r\ncontent-length: 3\r\nconnection: close\r\n\r\nbig").await;
+        connection.until_closed().await;
+    })
+    .await;
+    let sidecar = Sidecar::start(api(&[app.endpoint()])).await;
+    let answer = upload_without_reading(&sidecar).await.response().await;
+    assert_eq!((answer.status, answer.text().as_str()), (413, "big"));
+}
+
+#[tokio::test]
+async fn an_upload_goes_on_while_its_response_waits_for_the_client() {
+    let app = App::script(|mut connection| async move {
+        connection.head().await;
+        let (mut reading, mut writing) = connection.wire.stream.split();
+        let (response, mut sink) = (ok(&"y".repeat(HUGE)), tokio::io::sink());
+        let _ = tokio::join!(writing.write_all(&response), tokio::io::copy(&mut reading, &mut sink));
+    })
+    .await;
+    let sidecar = Sidecar::start(api(&[app.endpoint()])).await;
+    let answer = upload_without_reading(&sidecar).await.response().await;
+    assert_eq!((answer.status, answer.body.data.len()), (200, HUGE));
+}
+
+#[tokio::test]
+async fn a_response_that_breaks_off_during_the_upload_closes_the_connection() {
+    let app = App::script(|mut connection| async move {
+        connection.head().await;
+        connection.send("HTTP/1.1 200 OK\r\ncontent-length: 9\r\n\r\nhalf").await;
+    })
+    .await;
+    let sidecar = Sidecar::start(api(&[app.endpoint()])).await;
+    let answer = send(sidecar.outbound(), "POST / HTTP/1.1\r\nhost: h\r\ncontent-length: 99\r\n\r\n").await;
+    assert_eq!((answer.text().as_str(), answer.is_complete()), ("half", false));
+}
+
+#[tokio::test]
+async fn what_follows_a_response_never_answers_a_request_that_waits_for_the_connection() {
+    let gate = Arc::new(Semaphore::new(0));
+    let held = Arc::clone(&gate);
+    let app = App::script(move |mut connection| {
+        let gate = Arc::clone(&held);
+        async move {
+            while connection.request().await.is_some() {
+                let _open = gate.acquire().await;
+                connection.send([ok("asked"), ok("unasked")].concat()).await;
+            }
+        }
+    })
+    .await;
+    let limits = json!({ "services": { "api": { "limits": { "max_connections": 1 } } }, "workers": 1 });
+    let sidecar = Sidecar::start(with(api(&[app.endpoint()]), limits)).await;
+    let opening = async {
+        sidecar.until_metric("outrigger_upstream_pending_requests", &["service=\"api\""], 1.0).await;
+        gate.add_permits(1);
+    };
+    let ask = || get(sidecar.outbound(), "h", "/");
+    let (one, other, ()) = tokio::join!(ask(), ask(), opening);
+    assert_eq!([one.text(), other.text()], ["asked", "asked"]);
 }
 
 #[tokio::test]

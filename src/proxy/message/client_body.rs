@@ -12,7 +12,7 @@ use http_body_util::BodyExt as _;
 
 use super::{
     error::BoxError,
-    framing::{LINGER_BYTES, LINGER_TIME},
+    framing::Linger,
     incoming::{Incoming, PolledFrame},
 };
 
@@ -60,7 +60,7 @@ impl Drop for ClientBody {
 
 async fn discard(mut incoming: Incoming) {
     let reading = async {
-        let mut room = LINGER_BYTES;
+        let mut room = Linger::BRIEF.bytes;
         while room > 0
             && let Some(Ok(frame)) = incoming.frame().await
         {
@@ -68,5 +68,5 @@ async fn discard(mut incoming: Incoming) {
         }
     };
     // In any case the client has had enough time.
-    let _ = tokio::time::timeout(LINGER_TIME, reading).await;
+    let _ = tokio::time::timeout(Linger::BRIEF.time, reading).await;
 }

@@ -18,7 +18,7 @@ use super::{
     detect::{Sniff, sniff},
     frames::{Flood, FloodDetector, Role},
     head::HeadLimits,
-    linger::{LINGER_BYTES, LINGER_TIME, linger},
+    linger::Linger,
     reject::Reject,
     scan::{RequestScanner, Rest, Scan},
     state::{ConnState, Decision, Phase, ReadFate},
@@ -140,12 +140,17 @@ impl<S: AsyncRead + AsyncWrite + Unpin> GuardedIo<S> {
     }
 
     /// Closes the connection after the codec has finished. If the client is still sending, it gets time to read its
-    /// response ([`linger`]); otherwise the connection closes immediately.
+    /// response ([`Linger`]); otherwise the connection closes immediately.
     pub async fn close(mut self) {
-        let sending =
-            self.ignored || self.state.phase.get() == Phase::Body || self.state.rejected().is_some();
-        if sending && self.state.read_fate.get() == ReadFate::Open && !self.state.write_failed.get() {
-            linger(&mut self.io, LINGER_BYTES, LINGER_TIME).await;
+        let linger = if self.ignored || self.state.rejected().is_some() {
+            Linger::BRIEF
+        } else if self.state.phase.get() == Phase::Body {
+            Linger::UPLOAD
+        } else {
+            return;
+        };
+        if self.state.read_fate.get() == ReadFate::Open && !self.state.write_failed.get() {
+            linger.close(&mut self.io).await;
         }
     }
 

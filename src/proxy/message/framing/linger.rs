@@ -2,64 +2,76 @@
 
 use std::time::Duration;
 
-use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
+use tokio::{
+    io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt},
+    time::timeout,
+};
 
-/// Maximum number of discarded bytes.
-pub const LINGER_BYTES: usize = 64 * 1024;
-/// Maximum duration.
-pub const LINGER_TIME: Duration = Duration::from_secs(1);
+/// Size of one read.
+const READ: usize = 16 * 1024;
 
-/// Closes the sending direction, then reads and discards data until the client closes, `max_bytes` were received, or
-/// `max_time` has passed.
-///
-/// Closing a socket with unread data sends a reset, and then the client's kernel discards a response that the client
-/// has not read yet (RFC 9112 §9.6). Errors end the wait silently. Cancel-safe: the connection can be dropped at any
-/// point.
-pub async fn linger<S>(io: &mut S, max_bytes: usize, max_time: Duration)
-where
-    S: AsyncRead + AsyncWrite + Unpin,
-{
-    let discard = async {
-        if io.shutdown().await.is_err() {
-            return;
-        }
-        let mut room = max_bytes;
-        let mut buffer = [0u8; 2048];
-        while room > 0 {
-            match io.read(&mut buffer).await {
-                Ok(0) | Err(_) => return,
-                Ok(count) => room = room.saturating_sub(count),
+/// How much of what a client still sends is received and discarded.
+#[derive(Clone, Copy, Debug)]
+pub struct Linger {
+    /// Maximum number of bytes.
+    pub bytes: usize,
+    /// Maximum duration.
+    pub time: Duration,
+    /// Maximum time without data.
+    pub pause: Duration,
+}
+
+impl Linger {
+    /// For data that is on its way already.
+    pub const BRIEF: Self =
+        Self { bytes: 64 * 1024, time: Duration::from_secs(1), pause: Duration::from_secs(1) };
+    /// For the rest of a valid request: many clients read the response only after they have sent the whole body. The
+    /// times are nginx's defaults of `lingering_time` and `lingering_timeout`.
+    pub const UPLOAD: Self =
+        Self { bytes: usize::MAX, time: Duration::from_secs(30), pause: Duration::from_secs(5) };
+
+    /// Closes the sending direction, then reads and discards data until the client closes or a limit is reached.
+    ///
+    /// Closing a socket with unread data sends a reset, and then the client's kernel discards a response that the
+    /// client has not read yet (RFC 9112 §9.6). Errors end the wait silently. Cancel-safe: the connection can be
+    /// dropped at any point.
+    pub async fn close<S: AsyncRead + AsyncWrite + Unpin>(self, io: &mut S) {
+        let discard = async {
+            if io.shutdown().await.is_err() {
+                return;
             }
-        }
-    };
-    // A timeout is one of the three normal results.
-    let _ = tokio::time::timeout(max_time, discard).await;
+            let (mut room, mut buffer) = (self.bytes, vec![0; READ]);
+            while room > 0
+                && let Ok(Ok(count @ 1..)) = timeout(self.pause, io.read(&mut buffer)).await
+            {
+                room = room.saturating_sub(count);
+            }
+        };
+        // A timeout is a normal result.
+        let _ = timeout(self.time, discard).await;
+    }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
+    const NEVER: Duration = Duration::from_secs(3600);
+    const SOON: Duration = Duration::from_millis(5);
+    const UNLIMITED: Linger = Linger { bytes: usize::MAX, time: NEVER, pause: NEVER };
+
     #[tokio::test]
     async fn lingering_ends_with_the_client_the_bytes_or_the_time() {
-        let (client, mut server) = tokio::io::duplex(1024);
-        drop(client);
-        linger(&mut server, LINGER_BYTES, Duration::from_secs(3600)).await;
-
-        let (mut client, mut server) = tokio::io::duplex(1024);
-        let sender = async {
-            let mut sent = 0;
-            while client.write_all(&[0; 512]).await.is_ok() {
-                sent += 512;
-                if sent >= 4096 {
-                    break;
-                }
-            }
-            client
-        };
-        tokio::join!(linger(&mut server, 4096, Duration::from_secs(3600)), sender);
-
-        let (_silent, mut server) = tokio::io::duplex(1024);
-        linger(&mut server, LINGER_BYTES, Duration::from_millis(5)).await;
+        for (linger, sent, closes) in [
+            (UNLIMITED, 0, true),
+            (Linger { bytes: 4096, ..UNLIMITED }, 4096, false),
+            (Linger { time: SOON, ..UNLIMITED }, 1, false),
+            (Linger { pause: SOON, ..UNLIMITED }, 1, false),
+        ] {
+            let (mut client, mut server) = tokio::io::duplex(4096);
+            client.write_all(&vec![0; sent]).await.unwrap();
+            let _open = (!closes).then_some(client);
+            assert!(timeout(Duration::from_secs(30), linger.close(&mut server)).await.is_ok(), "{linger:?}");
+        }
     }
 }
