@@ -191,6 +191,11 @@ impl Driver {
         if errands.round.is_none() {
             // Gossip may arrive first, but it lacks facts that were published long ago.
             let is_out = others == 0 || !(errands.has_compared || errands.seeds.is_empty());
+            // A restarted node without seeds is found by others, and needs their facts just as soon.
+            let is_found = errands.seeds.is_empty()
+                && !errands.has_compared
+                && errands.join.at <= now
+                && self.machine.has_gaps();
             let mut lost: Vec<SocketAddr> =
                 if is_out { self.machine.roster.lost().collect() } else { Vec::new() };
             if is_out && errands.join.at <= now && !(errands.seeds.is_empty() && lost.is_empty()) {
@@ -206,7 +211,10 @@ impl Driver {
                 if !seeds.is_empty() {
                     self.compare(Purpose::Seeds, seeds);
                 }
-            } else if others > 0 && (errands.next_compare <= now || is_gap) {
+            } else if others > 0 && (errands.next_compare <= now || is_gap || is_found) {
+                if is_found {
+                    errands.join.at = now.after(JOIN_AFTER);
+                }
                 let interval = errands.tuning.push_pull(others + 1);
                 errands.next_compare = now.after(interval.mul_f64(0.9 + 0.2 * errands.rng.f64()));
                 if let Some((_, address)) = self.machine.companion() {

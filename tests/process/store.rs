@@ -36,7 +36,7 @@ fn node(name: &str, join: &[&str], gossip: &str, directory: Option<&Directory>) 
 /// Three servers.
 pub(crate) struct Trio {
     pub(crate) directories: [Directory; 3],
-    gossip: [String; 3],
+    pub(crate) gossip: [String; 3],
     nodes: Vec<Option<Sidecar>>,
     /// Additional configuration for nodes that are started from now on.
     pub(crate) over: Value,

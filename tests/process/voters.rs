@@ -119,6 +119,8 @@ async fn whoever_agrees_and_dies_has_the_change_when_it_is_back() {
     assert_eq!((status, said), (200, (Some("yes"), Some("yes"))), "{told}");
     until_served(&[trio.node(asked), trio.node((asked + 1) % 3), &late], "v2").await;
 
+    // Without seeds it would wait to be found, and after five seconds serve what it has.
+    trio.over["mesh"] = json!({ "join": [trio.gossip[asked]] });
     trio.restart(victim).await;
     eventually("it lets callers in", async || {
         let status = Client::connect(trio.node(victim).inbound()).await.get("tested", "/").await.status;
