@@ -30,3 +30,8 @@ demo *ARGS:
 # Compare CPU, latency and memory with nginx, HAProxy and Envoy, with a report
 peers *ARGS:
     python3 benches/peers/run.py {{ ARGS }}
+
+# Show where the time and the instructions of a request go; needs perf, valgrind, strace and h2load
+profile *ARGS:
+    OUTRIGGER_TEXT_ORDER=off cargo build --locked --profile dist --bins --examples
+    python3 benches/peers/budget.py {{ ARGS }}

@@ -1,15 +1,13 @@
 #!/usr/bin/env python3
-"""Measures how the cost of a request and the memory depend on the size of the configuration: 1, 100 and 1000 services
-with 10 endpoints each, and a host route for each service. One service in the middle gets the load.
+"""Measures how a sidecar's costs depend on the size of its configuration: CPU per request, memory, start, reload, and CPU
+at rest. Each service has one route. The last service gets the load.
 
-    cargo build --profile dist --bins --example echo_app && benches/scale.py [--report DIR]
+    cargo build --profile dist --bins --examples && benches/scale.py
 
-The endpoints are 10 loopback addresses of one application. The result is the CPU time per request, as in benches/peers;
-rounds are interleaved, and medians are compared. Only needs the standard library and wrk."""
+All endpoints are loopback addresses; only one of them gets requests. Rounds are interleaved, and figures are medians.
+Only needs the standard library and wrk."""
 
 import argparse
-import datetime
-import json
 import os
 import re
 import statistics
@@ -17,117 +15,142 @@ import subprocess
 import sys
 import tempfile
 import time
+from dataclasses import astuple, dataclass
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[1]
 sys.path.insert(0, str(ROOT / "tests/scripts"))
 
-from sidecar import ask, base_config, binary, end, rss_kib, wait_for
+from sidecar import ask, binary, echo_app, end, free_ports, rss_kib
 
-SIZES = [1, 100, 1000]
-ENDPOINTS = 10
-TICKS = os.sysconf("SC_CLK_TCK")
-# Target: a request costs at most 10 % more with a thousand services than with one.
-BOUND = 1.10
-
-
-def application():
-    command = [binary("ECHO_APP_BIN", "examples/echo_app"), "--listen", "0.0.0.0:0"]
-    child = subprocess.Popen(pinned(1, command), stdout=subprocess.PIPE, text=True)
-    return child, child.stdout.readline().split(":")[-1].strip()
+PROXY_CORE, LOAD_CORE = 0, 1
+MATCHES = {"host": "hosts: [s%d.mesh]", "prefix": "path_prefix: /s%d/items", "regex": "path_regex: '/s%d/items/[0-9]+'"}
+RELOADS = 3
+# Requests per second during the reloads.
+RATE = 2000
+REST_SECONDS = 3
 
 
-def pinned(core, command):
-    return ["taskset", "-c", str(core), *map(str, command)]
+@dataclass(frozen=True)
+class Case:
+    services: int
+    endpoints: int
+    match: str
 
 
-def configuration(services, port):
-    config = base_config(f"127.0.0.1:{port}")
-    names = [f"service-{number}" for number in range(services)]
-    config["services"] = {
-        name: {"endpoints": [f"127.0.{number // 250 + 1}.{endpoint + 1}:{port}" for endpoint in range(ENDPOINTS)]}
-        for number, name in enumerate(names)}
-    config["routes"] = [{"name": name, "match": {"hosts": [f"{name}.mesh"]}, "service": name} for name in names]
-    return config, f"service-{services // 2}.mesh"
+CASES = [Case(1, 1, "host"), Case(1000, 10, "host"), Case(10_000, 1, "host"), Case(10_000, 1, "prefix"),
+         Case(10_000, 1, "regex"), Case(10_000, 10, "host")]
 
 
-def cpu_seconds(pid):
-    fields = Path(f"/proc/{pid}/stat").read_text(encoding="utf-8").rsplit(")", 1)[1].split()
-    return (int(fields[11]) + int(fields[12])) / TICKS
+@dataclass
+class Sample:
+    request_us: float
+    start_ms: float
+    reload_ms: float
+    p99_ms: float
+    first_mb: float
+    last_mb: float
+    rest_percent: float
 
 
-def measure(services, port, seconds):
-    """Starts a new sidecar; returns µs of CPU per request, and KiB of memory before the load."""
-    config, host = configuration(services, port)
-    with tempfile.TemporaryDirectory(prefix="outrigger-scale-") as directory:
-        path = Path(directory) / "outrigger.yaml"
-        path.write_text(json.dumps(config), encoding="utf-8")
-        log = open(Path(directory) / "log", "wb")
-        command = pinned(0, [binary("OUTRIGGER_BIN", "outrigger"), "run", "--config", path])
-        with log, subprocess.Popen(command, stdout=log, stderr=log) as child:
-            try:
-                wait_for(lambda: ask(config["admin"]["metrics_address"], "/readyz")[0] == 200, "ready", 30)
-                memory = rss_kib(child.pid)
-                url = f"http://{config['listeners']['outbound']['address']}/"
-                load(url, host, 1)
-                before = cpu_seconds(child.pid)
-                requests = load(url, host, seconds)
-                return (cpu_seconds(child.pid) - before) / requests * 1e6, memory
-            finally:
-                end(child)
+HEAD = ["services", "endpoints each", "routes by", "CPU per request, µs", "start, ms", "reload, ms", "p99 meanwhile, ms",
+        "MB at the start", "MB after reloads", "% of a core at rest"]
 
 
-def load(url, host, seconds):
-    command = pinned(1, ["wrk", "-t1", "-c64", f"-d{seconds}s", "-H", f"Host: {host}", url])
-    done = subprocess.run(command, capture_output=True, text=True, check=True)
-    if "Socket errors" in done.stdout or "Non-2xx" in done.stdout:
-        sys.exit(done.stdout)
-    return int(re.search(r"(\d+) requests in", done.stdout)[1])
+def configuration(case: Case, app: str, ports: list[int], version: int) -> str:
+    """Versions differ in one key of the last service."""
+    outbound, admin, probes = ports
+    endpoints = ", ".join(f"127.0.1.{number + 1}:9" for number in range(case.endpoints))
+    last = case.services - 1
+    return "\n".join([
+        "version: 1", f"service: {{ name: web, address: '{app}' }}", "workers: 1", "mtls: { mode: disabled }",
+        f"listeners: {{ inbound: {{ enabled: false }}, outbound: {{ address: '127.0.0.1:{outbound}' }} }}",
+        f"admin: {{ address: '127.0.0.1:{admin}', metrics_address: '127.0.0.1:{probes}' }}", "shutdown: { grace: 0s }",
+        "routes:", *(f"  - {{ match: {{ {MATCHES[case.match] % n} }}, service: s{n} }}" for n in range(last)),
+        f"  - {{ match: {{ {MATCHES[case.match] % last} }}, service: s{last}, rewrite: {{ path: / }} }}",
+        f"  - {{ match: {{ hosts: [steady.mesh] }}, service: s{last} }}",
+        "services:", *(f"  s{number}: {{ endpoints: [{endpoints}] }}" for number in range(last)),
+        f"  s{last}: {{ endpoints: ['{app}'], connect_timeout: {1000 + version}ms }}", ""])
 
 
-def report(results, rounds, seconds):
-    base = statistics.median(cpu for cpu, _ in results[SIZES[0]])
-    memory = {size: statistics.median(kib for _, kib in results[size]) for size in SIZES}
-    endpoints = (SIZES[-1] - SIZES[0]) * ENDPOINTS
-    per_endpoint = (memory[SIZES[-1]] - memory[SIZES[0]]) / endpoints
-    lines = [f"# How cost grows with the configuration, {datetime.date.today()}", "",
-             f"`benches/scale.py`, {rounds} rounds of {seconds} s, one worker on a core of its own, 64 keep-alive connections,",
-             f"52-byte answers, `peak_ewma`; {ENDPOINTS} endpoints and one route by host for each service.", "",
-             "| services | endpoints | µs CPU per request (median, min-max) | × 1 service | MiB resident |",
-             "|--:|--:|--:|--:|--:|"]
-    for size in SIZES:
-        cpu = [one for one, _ in results[size]]
-        middle = statistics.median(cpu)
-        lines.append(f"| {size} | {size * ENDPOINTS} | {middle:.1f} ({min(cpu):.1f}-{max(cpu):.1f}) | {middle / base:.2f} | "
-                     f"{memory[size] / 1024:.1f} |")
-    worst = max(statistics.median(cpu for cpu, _ in results[size]) for size in SIZES) / base
-    lines += ["", f"{'met' if worst <= BOUND else 'MISSED'}: at most {BOUND:.2f} × the cost with one service (worst {worst:.2f}).",
-              "", f"Memory: {per_endpoint:.1f} KiB for each endpoint, its share of service, route and metrics included.", ""]
-    return "\n".join(lines), worst <= BOUND
+def cpu_seconds(pid: int) -> float:
+    """Reads the CPU clock of a process, whose ID is that of clock_getcpuclockid(3)."""
+    return time.clock_gettime(~pid << 3 | 2)
 
 
-def main():
-    parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--seconds", type=int, default=4)
-    parser.add_argument("--rounds", type=int, default=5)
-    parser.add_argument("--report", type=Path, metavar="DIR")
-    arguments = parser.parse_args()
-    app, port = application()
-    results = {size: [] for size in SIZES}
+def cost_of_request(pid: int, case: Case, port: int, seconds: int) -> float:
+    name = f"s{case.services - 1}"
+    before = cpu_seconds(pid)
+    command = ["wrk", "-t1", "-c64", f"-d{seconds}s", "-H", f"Host: {name}.mesh", f"http://127.0.0.1:{port}/{name}/items/7"]
+    output = subprocess.run(command, capture_output=True, text=True, check=True).stdout
+    if "Socket errors" in output or "Non-2xx" in output:
+        sys.exit(output)
+    return (cpu_seconds(pid) - before) / int(re.search(r"(\d+) requests in", output)[1]) * 1e6
+
+
+def reload_under_load(path: Path, text: str, ports: list[int]) -> tuple[float, float]:
+    """Returns the ms that the reload takes, and the p99 in ms of the requests of the second in which it begins."""
+    command = [binary("FIXED_RATE_BIN", "examples/fixed_rate"), f"127.0.0.1:{ports[0]}", "steady.mesh", str(RATE), "1"]
+    with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as load:
+        time.sleep(0.2)
+        path.write_text(text, encoding="utf-8")
+        began = time.monotonic()
+        status, answer = ask(f"127.0.0.1:{ports[1]}", "/v1/reload", method="POST", headers={"X-Outrigger": "1"})
+        took = time.monotonic() - began
+        figures = load.communicate()[0].split()
+    if status != 200 or "connect_timeout" not in answer or load.returncode != 0:
+        sys.exit(f"the reload or a request failed: {status} {answer}")
+    return took * 1000, int(figures[2]) / 1000
+
+
+def measure(case: Case, app: str, seconds: int, path: Path) -> Sample:
+    ports = free_ports(3)
+    texts = [configuration(case, app, ports, version) for version in range(RELOADS + 1)]
+    path.write_text(texts[0], encoding="utf-8")
+    command = ["taskset", "-c", str(PROXY_CORE), binary("OUTRIGGER_BIN", "outrigger"), "run", "--config", path]
+    began = time.monotonic()
+    child = subprocess.Popen([*command, "--log-level", "error"], stdout=subprocess.DEVNULL)
     try:
-        for number in range(arguments.rounds):
-            for size in SIZES:
-                cpu, memory = measure(size, port, arguments.seconds)
-                results[size].append((cpu, memory))
-                print(f"round {number + 1}: {size:5} services {cpu:6.2f} us CPU per request, {memory / 1024:6.1f} MiB", flush=True)
-                time.sleep(0.2)
+        while ask(f"127.0.0.1:{ports[2]}", "/readyz")[0] != 200:
+            if child.poll() is not None or time.monotonic() - began > 60:
+                sys.exit("the sidecar did not become ready")
+            time.sleep(0.001)
+        start = time.monotonic() - began
+        time.sleep(0.5)
+        before = cpu_seconds(child.pid)
+        time.sleep(REST_SECONDS)
+        rest, first = (cpu_seconds(child.pid) - before) / REST_SECONDS, rss_kib(child.pid)
+        reloads, p99s = zip(*(reload_under_load(path, text, ports) for text in texts[1:]))
+        request = cost_of_request(child.pid, case, ports[0], seconds)
+        return Sample(request, start * 1000, statistics.median(reloads), statistics.median(p99s), first * 1024 / 1e6,
+                      rss_kib(child.pid) * 1024 / 1e6, rest * 100)
     finally:
-        end(app)
-    text, met = report(results, arguments.rounds, arguments.seconds)
+        end(child)
+
+
+def row(case: Case, samples: list[Sample]) -> str:
+    medians = (statistics.median(column) for column in zip(*map(astuple, samples)))
+    cells = [*map(str, astuple(case)), *(f"{one:.{0 if one >= 100 else 1 if one >= 1 else 2}f}" for one in medians)]
+    return f"| {' | '.join(cells)} |"
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("--seconds", type=int, default=4)
+    parser.add_argument("--rounds", type=int, default=3)
+    parser.add_argument("--report", type=Path, metavar="DIR", help="also write the table to DIR/scale.md")
+    arguments = parser.parse_args()
+    os.sched_setaffinity(0, {LOAD_CORE})
+    results: dict[Case, list[Sample]] = {case: [] for case in CASES}
+    with echo_app() as app, tempfile.TemporaryDirectory(prefix="outrigger-scale-") as directory:
+        for number in range(arguments.rounds):
+            for case, samples in results.items():
+                samples.append(measure(case, app, arguments.seconds, Path(directory) / "outrigger.yaml"))
+                print(f"round {number + 1}: {row(case, samples[-1:])}", file=sys.stderr, flush=True)
+    text = "\n".join([f"| {' | '.join(HEAD)} |", f"|{'--:|' * len(HEAD)}", *(row(*result) for result in results.items())])
     print(text)
     if arguments.report:
-        (arguments.report / f"scale-{datetime.date.today()}.md").write_text(text, encoding="utf-8")
-    sys.exit(0 if met else 1)
+        (arguments.report / "scale.md").write_text(text + "\n", encoding="utf-8")
 
 
 if __name__ == "__main__":

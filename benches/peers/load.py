@@ -22,6 +22,8 @@ class Load:
     seconds: float
     p50_us: float
     p99_us: float
+    # Only known at a fixed rate.
+    p999_us: float = 0.0
 
 
 def run_on(core, command, seconds):
@@ -35,6 +37,12 @@ def run_on(core, command, seconds):
     if done.returncode != 0:
         raise Failure(f"{' '.join(command)}: exit {done.returncode}\n{done.stdout}{done.stderr}")
     return done.stdout
+
+
+def fixed_rate(core: int, binary: str, address: str, rate: int, seconds: int) -> Load:
+    """Runs fixed_rate.rs."""
+    requests, *percentiles = map(int, run_on(core, [str(binary), address, "bench", str(rate), str(seconds)], seconds).split())
+    return Load(requests, seconds, *percentiles)
 
 
 def wrk(core, url, seconds, connections=64, headers=()):

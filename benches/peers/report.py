@@ -1,43 +1,31 @@
-"""Formats the results: a table, a comparison with the targets, and a dated report with a chart."""
+"""Formats the results: a table, a comparison with the targets, and the page of current figures."""
 
 import datetime
 import os
 import platform
 from pathlib import Path
 
-TITLES = {
-    "h1": "HTTP/1.1 keep-alive, 64 connections, 52-byte answer",
-    "h1-64k": "HTTP/1.1 keep-alive, 64 connections, 64 KiB answer",
-    "h2": "HTTP/2, 16 connections x 16 streams, 52-byte answer",
-    "conn": "HTTP/1.1, 64 clients, a new connection per request",
-    "idle": "10 000 idle keep-alive connections",
-    "tcp": "bytes passed on, 64 connections, requests with a 52-byte answer",
-    "tcp-64k": "bytes passed on, 64 connections, requests with a 64 KiB answer",
-    "mesh": "two sidecars with mutual TLS 1.3 between them, 64 connections, 52-byte answer",
-    "mesh-64k": "two sidecars with mutual TLS 1.3 between them, 64 connections, 64 KiB answer",
-    "mesh-1m": "two sidecars with mutual TLS 1.3 between them, 64 connections, 1 MiB answer",
-    "handshake": "full handshakes with mutual TLS 1.3, ECDSA P-256",
-    "idle-mtls": "2 000 idle keep-alive connections with mutual TLS 1.3",
-}
 # (scenario, measure, rival or None for an absolute value, limit): the project's targets.
 TARGETS = [
-    ("h1", "cpu_us", "haproxy", 1.25),
-    ("h1", "cpu_us", "envoy", 0.45),
-    ("h1-64k", "cpu_us", "haproxy", 1.25),
-    ("h2", "cpu_us", "envoy", 0.6),
-    ("idle", "rss_mib", None, 20),
-    ("idle", "idle_kib", None, 20),
+    ("h1", "cpu_us", "haproxy", 1.0),
+    ("h2", "cpu_us", "haproxy", 1.0),
+    ("h1-64k", "cpu_us", "haproxy", 1.0),
+    ("mesh", "cpu_us", "haproxy", 0.8),
+    ("mesh-64k", "cpu_us", "haproxy", 0.7),
+    ("mesh-1m", "cpu_us", "haproxy", 1.15),
     ("tcp", "cpu_us", "haproxy", 1.1),
     ("tcp-64k", "cpu_us", "haproxy", 1.1),
-    ("mesh", "cpu_us", "haproxy", 1.15),
+    ("h1", "cpu_us", "envoy", 0.45),
+    ("h2", "cpu_us", "envoy", 0.6),
     ("mesh", "cpu_us", "envoy", 0.45),
-    ("mesh-64k", "cpu_us", "haproxy", 1.15),
-    ("mesh-1m", "cpu_us", "haproxy", 1.15),
     ("handshake", "cpu_us", "nginx", 1.0),
-    ("idle-mtls", "idle_kib", None, 40),
+    # 12 MB.
+    ("idle", "rss_mib", None, 11.4),
+    ("idle", "idle_kib", None, 8),
+    ("idle-mtls", "idle_kib", None, 16),
 ]
 UNIT = {"cpu_us": "µs CPU per request", "rss_mib": "MiB RSS when idle", "idle_kib": "KiB per idle connection"}
-COLOURS = {"nginx": "#5b8c5a", "haproxy": "#3d6fa5", "envoy": "#a05195", "outrigger": "#d2691e"}
+NAMES = {"outrigger": "Outrigger", "haproxy": "HAProxy", "nginx": "nginx", "envoy": "Envoy"}
 
 
 def headline(scenario):
@@ -52,7 +40,7 @@ def rows(results):
     """Returns one row of text cells per scenario and proxy."""
     for scenario, by_proxy in results.samples.items():
         measure = headline(scenario)
-        for proxy in sorted(by_proxy, key=list(COLOURS).index):
+        for proxy in sorted(by_proxy, key=list(NAMES).index):
             low, high = results.spread(scenario, proxy, measure)
             idle = measure == "idle_kib"
             # Here the load generator is saturated, so the response times would be its own.
@@ -62,6 +50,7 @@ def rows(results):
                 "-" if idle else f"{results.median(scenario, proxy, 'requests_per_second'):.0f}",
                 "-" if untimed else f"{results.median(scenario, proxy, 'p50_us') / 1000:.2f}",
                 "-" if untimed else f"{results.median(scenario, proxy, 'p99_us') / 1000:.2f}",
+                f"{results.median(scenario, proxy, 'p999_us') / 1000:.2f}" if scenario == "latency" else "-",
                 f"{results.median(scenario, proxy, 'rss_mib'):.1f}",
                 *(ratio_cell(results, scenario, proxy, rival, measure) for rival in ("haproxy", "envoy")),
             ]
@@ -72,7 +61,7 @@ def ratio_cell(results, scenario, proxy, rival, measure):
     return f"{ratio:.2f}" if ratio else "-"
 
 
-HEAD = ["scenario", "proxy", "median", "min-max", "requests/s", "p50 ms", "p99 ms", "RSS MiB",
+HEAD = ["scenario", "proxy", "median", "min-max", "requests/s", "p50 ms", "p99 ms", "p99.9 ms", "RSS MiB",
         "x haproxy", "x envoy"]
 
 
@@ -104,46 +93,46 @@ def verdicts(results):
     return "\n".join(lines) or "no figures of outrigger to judge"
 
 
-def write(results, arguments, versions):
-    """Writes the report and its chart into the given directory; returns the paths."""
-    directory = Path(arguments.report)
-    directory.mkdir(parents=True, exist_ok=True)
-    name = f"peers-{datetime.date.today().isoformat()}"
-    chart_path, text_path = directory / f"{name}.svg", directory / f"{name}.md"
-    chart_path.write_text(chart(results), encoding="utf-8")
-    text_path.write_text(markdown(results, arguments, versions, chart_path.name), encoding="utf-8")
-    return [text_path, chart_path]
+def publish(page: Path, results, arguments, versions: dict[str, str]) -> None:
+    """Replaces the page of current figures."""
+    proxies = [proxy for proxy in NAMES if proxy in versions]
 
+    def section(title: str, text: str, lines: list[tuple[str, str, str, float]]) -> list[str]:
+        """Each line has a label, a scenario, a measure and its divisor."""
+        def cell(proxy: str, scenario: str, measure: str, divisor: float) -> str:
+            if proxy not in results.samples[scenario]:
+                return "-"
+            figures = results.median(scenario, proxy, measure), *results.spread(scenario, proxy, measure)
+            return "{} ({}-{})".format(*(rounded(figure / divisor) for figure in figures))
 
-def markdown(results, arguments, versions, chart_name):
-    lines = [
-        f"# Proxies compared, {datetime.date.today().isoformat()}", "",
-        "One proxy at a time, alone on one core; application and load generator on another. In `mesh` scenarios two",
-        "of a kind share the core, and figures are those of both. Figures are medians of",
-        f"{arguments.rounds} interleaved rounds of {arguments.seconds} s, each on a fresh, warmed-up process.",
-        ("The method, and why CPU time per request is the figure to trust:"
-        " benches/README.md."), "",
-        f"![µs of CPU per request]({chart_name})", "",
-        "## Machine and versions", "",
+        body = [markdown_row([label, *(cell(proxy, *what) for proxy in proxies)]) for label, *what in lines]
+        head = [markdown_row(["", *map(NAMES.get, proxies)]), f"|---|{'--:|' * len(proxies)}"]
+        return [f"## {title}", "", text, "", *head, *body, ""] if body else []
+
+    def scenarios(measure: str) -> list[tuple[str, str, str, float]]:
+        return [(f"`{name}`", name, measure, 1) for name in results.samples if measure in (headline(name), "rss_mib")]
+
+    percentiles = {"p50": "p50_us", "p99": "p99_us", "p99.9": "p999_us"} if "latency" in results.samples else {}
+    page.write_text("\n".join([
+        "# Compared with HAProxy, nginx and Envoy", "",
+        f"Written by `benches/peers/run.py --publish` on {datetime.date.today()}. Figures are the median (min-max) of",
+        f"{arguments.rounds} interleaved rounds of {arguments.seconds} s. Compare ratios, not absolute figures.",
+        "[Scenarios, method, and what the peers are configured to do](../../benches/README.md#peers).", "",
         *(f"- {fact}" for fact in machine_facts()),
-        *(f"- {name} {version}" for name, version in versions.items()), "",
-        "## Figures", "",
-        "`median` and `min-max` are µs of CPU per request, in `handshake` per handshake, in `idle` and `idle-mtls`",
-        "KiB of RSS per connection; `RSS` is the whole process after the load, in `idle` and `idle-mtls` before it.",
-        "The last two columns are ratios of the medians.", "",
-    ]
-    for scenario in results.samples:
-        lines.append(f"- `{scenario}`: {TITLES[scenario]}")
-    lines += ["", markdown_row(HEAD), markdown_row(["---"] * 2 + ["--:"] * (len(HEAD) - 2))]
-    lines += [markdown_row(row) for row in rows(results)]
-    if targets := list(judged(results)):
-        lines += ["", "## Against the targets", "", markdown_row(["target", "figure", "at most", ""]),
-                  markdown_row(["---", "--:", "--:", "---"])]
-        lines += [markdown_row([text, f"{figure:.2f}", str(limit), "met" if met else "**missed**"])
-                  for text, figure, limit, met in targets]
-    if results.failures:
-        lines += ["", "## Failures", "", *(f"- {failure.splitlines()[0]}" for failure in results.failures)]
-    return "\n".join(lines) + "\n"
+        f"- {', '.join(f'{NAMES[proxy]} {versions[proxy]}' for proxy in proxies)}", "",
+        *section("CPU", "µs per request or handshake. `mesh` figures are the sum of two sidecars.", scenarios("cpu_us")),
+        *section("Latency", f"ms at {arguments.rate} requests per second, counted from when each request was due.",
+                 [(name, "latency", measure, 1000) for name, measure in percentiles.items()]),
+        *section("Memory per connection", "KiB per idle keep-alive connection.", scenarios("idle_kib")),
+        *section("Memory of the process", "Resident MiB after the load; in `idle` and `idle-mtls` before it.",
+                 scenarios("rss_mib")),
+        "## Targets", "", "| target | figure | at most | |", "|---|--:|--:|---|",
+        *(markdown_row([text, f"{figure:.2f}", str(limit), "met" if met else "**missed**"])
+          for text, figure, limit, met in judged(results)), ""]), encoding="utf-8")
+
+
+def rounded(figure: float) -> str:
+    return f"{figure:.{0 if figure >= 100 else 1 if figure >= 1 else 2}f}"
 
 
 def markdown_row(cells):
@@ -159,37 +148,3 @@ def machine_facts():
     return [f"{os.cpu_count()} cores, {models[0] if models else platform.processor()}",
             f"{memory_kib / 1024 ** 2:.0f} GiB of memory, {platform.system()} {platform.release().split('-')[0]}",
             f"load average at the end: {load}"]
-
-
-BAR, GAP, GROUP_GAP, LEFT, WIDTH, TOP = 18, 4, 34, 110, 760, 46
-
-
-def chart(results):
-    """Draws horizontal bars in one group per scenario; each group has its own scale."""
-    parts, y = [], TOP
-    for scenario, by_proxy in results.samples.items():
-        measure = headline(scenario)
-        values = {proxy: results.median(scenario, proxy, measure)
-                  for proxy in sorted(by_proxy, key=list(COLOURS).index)}
-        # Includes the upper end of the spread, which must fit into the picture.
-        longest = max(results.spread(scenario, proxy, measure)[1] for proxy in values) or 1
-        parts.append(f'<text x="{LEFT}" y="{y}" font-weight="bold">{TITLES[scenario]}'
-                     f'<tspan font-weight="normal" fill="#666"> ({unit(scenario, measure)})</tspan></text>')
-        y += 10
-        for proxy, value in values.items():
-            length = max(1, value / longest * (WIDTH - LEFT - 80))
-            low, high = (end / longest * (WIDTH - LEFT - 80) for end in results.spread(scenario, proxy, measure))
-            middle = y + BAR / 2
-            parts += [
-                f'<text x="{LEFT - 8}" y="{middle + 4}" text-anchor="end">{proxy}</text>',
-                f'<rect x="{LEFT}" y="{y}" width="{length:.1f}" height="{BAR}" fill="{COLOURS[proxy]}"/>',
-                f'<line x1="{LEFT + low:.1f}" x2="{LEFT + high:.1f}" y1="{middle}" y2="{middle}" stroke="#222"/>',
-                f'<text x="{LEFT + max(length, high) + 6:.1f}" y="{middle + 4}">{value:.1f}</text>',
-            ]
-            y += BAR + GAP
-        y += GROUP_GAP
-    head = (f'<svg xmlns="http://www.w3.org/2000/svg" width="{WIDTH}" height="{y}" viewBox="0 0 {WIDTH} {y}" '
-            'font-family="sans-serif" font-size="13" fill="#222">')
-    note = (f'<text x="{LEFT}" y="22" fill="#666">Shorter is better; the line in a bar spans the rounds. '
-            'Each group has its own scale.</text>')
-    return "\n".join([head, '<rect width="100%" height="100%" fill="white"/>', note, *parts, "</svg>"]) + "\n"

@@ -5,6 +5,7 @@ The measured proxy has a core of its own; the application and the load generator
 a mesh, two proxies share the first core."""
 
 import argparse
+import contextlib
 import os
 import resource
 import signal
@@ -12,6 +13,7 @@ import statistics
 import sys
 import tempfile
 import time
+from collections.abc import Iterator
 from dataclasses import dataclass, field
 from pathlib import Path
 
@@ -23,6 +25,7 @@ import report
 from processes import Failure, Process, Together, wait_until
 
 ROOT = Path(__file__).resolve().parents[2]
+PAGE = ROOT / "docs/benchmarks/peers.md"
 WARM_UP_SECONDS = 1
 # The kernel measures CPU time in steps of 10 ms. Below this value, rounding would be visible.
 MIN_CPU_SECONDS = 0.1
@@ -30,7 +33,7 @@ IDLE_CONNECTIONS = 10_000
 # Fewer, because each TLS connection of the client costs much more in Python.
 IDLE_TLS_CONNECTIONS = 2_000
 MTLS_SCENARIOS = ["mesh", "mesh-64k", "mesh-1m", "handshake", "idle-mtls"]
-SCENARIOS = ["h1", "h1-64k", "h2", "conn", "idle", "tcp", "tcp-64k", *MTLS_SCENARIOS]
+SCENARIOS = ["h1", "h1-64k", "h2", "conn", "latency", "idle", "tcp", "tcp-64k", *MTLS_SCENARIOS]
 # Path of the request; "" returns 52 bytes.
 PATHS = {"h1-64k": "bytes/65536", "tcp-64k": "bytes/65536", "mesh-64k": "bytes/65536", "mesh-1m": "bytes/1048576"}
 
@@ -42,6 +45,7 @@ class Sample:
     requests_per_second: float = 0.0
     p50_us: float = 0.0
     p99_us: float = 0.0
+    p999_us: float = 0.0
     rss_mib: float = 0.0
     idle_kib: float = 0.0
 
@@ -85,10 +89,9 @@ def main():
     print(report.table(results))
     print(report.verdicts(results))
     print(f"total {time.monotonic() - started:.0f} s")
-    if arguments.report:
-        versions = {contestant.name: contestant.version() for contestant in contestants}
-        for path in report.write(results, arguments, versions):
-            print(f"wrote {path}")
+    if arguments.publish and not results.failures:
+        report.publish(PAGE, results, arguments, {contestant.name: contestant.version() for contestant in contestants})
+        print(f"wrote {PAGE}")
     for failure in results.failures:
         print(f"failed: {failure.splitlines()[0]}", file=sys.stderr)
     sys.exit(1 if results.failures else 0)
@@ -101,7 +104,9 @@ def parse_arguments():
     parser.add_argument("--rounds", type=int, default=5, help="number of measurements per proxy (default 5)")
     parser.add_argument("--proxies", type=comma_list(proxies.KINDS), default=list(proxies.KINDS))
     parser.add_argument("--scenarios", type=comma_list(SCENARIOS), default=SCENARIOS)
-    parser.add_argument("--report", metavar="DIR", help="write peers-DATE.md and .svg into DIR")
+    parser.add_argument("--publish", action="store_true", help=f"write the figures to {PAGE.relative_to(ROOT)}")
+    parser.add_argument("--rate", type=int, help="requests per second in `latency` (default: half of what saturates Envoy)")
+    parser.add_argument("--fixed-rate", default=target / "dist/examples/fixed_rate", help="the load generator of `latency`")
     parser.add_argument("--app", default=target / "dist/examples/echo_app")
     parser.add_argument("--proxy-core", type=int, default=0)
     parser.add_argument("--load-core", type=int, default=1)
@@ -129,16 +134,26 @@ def raise_descriptor_limit():
     resource.setrlimit(resource.RLIMIT_NOFILE, (proxies.NOFILE, hard))
 
 
+@contextlib.contextmanager
+def application(binary: Path, core: int, directory: str) -> Iterator[str]:
+    """Runs the application; yields its address."""
+    with Process([binary, "--listen", "127.0.0.1:0"], core, Path(directory) / "app.log") as app:
+        wait_until(lambda: "listening " in app.log(), 10, "the application", app)
+        yield app.log().split("listening ")[1].split()[0]
+
+
 def measure_all(arguments, contestants):
     results = Results()
     with tempfile.TemporaryDirectory(prefix="peers-") as directory:
         keys = None
         if set(arguments.scenarios) & set(MTLS_SCENARIOS):
             keys = certificates.make(Path(directory) / "certificates")
-        command = [arguments.app, "--listen", "127.0.0.1:0"]
-        with Process(command, arguments.load_core, Path(directory) / "app.log") as app:
-            wait_until(lambda: "listening " in app.log(), 10, "the application", app)
-            address = app.log().split("listening ")[1].split()[0]
+        with application(arguments.app, arguments.load_core, directory) as address:
+            if "latency" in arguments.scenarios and not arguments.rate:
+                # Without Envoy, the slowest proxy sets the rate.
+                pacers = [one for one in contestants if one.name == "envoy"] or contestants
+                saturated = (measure("h1", one, address, arguments, directory).requests_per_second for one in pacers)
+                arguments.rate = int(min(saturated) / 2)
             for number in range(arguments.rounds):
                 # Rotates the order, so that no proxy always runs first.
                 turn = number % len(contestants)
@@ -177,6 +192,9 @@ def measure(scenario, contestant, app, arguments, place):
         proxies.wait_for_answers(process, listen, http2)
         if scenario == "idle":
             return measure_idle(process, load.IdleConnections(address_pair(listen), IDLE_CONNECTIONS))
+        if scenario == "latency":
+            return measure_load(process, lambda seconds: load.fixed_rate(
+                arguments.load_core, arguments.fixed_rate, listen, arguments.rate, seconds), arguments)
         return measure_load(process, lambda seconds: drive(scenario, listen, arguments.load_core, seconds), arguments)
 
 
@@ -210,7 +228,7 @@ def measure_load(process, load_for, arguments):
     if spent < MIN_CPU_SECONDS:
         raise Failure(f"only {done.requests} requests and {spent:.2f} s of CPU: not enough for a cost per request")
     return Sample(cpu_us=spent / done.requests * 1e6, requests_per_second=done.requests / done.seconds,
-                  p50_us=done.p50_us, p99_us=done.p99_us, rss_mib=process.rss_kib() / 1024)
+                  p50_us=done.p50_us, p99_us=done.p99_us, p999_us=done.p999_us, rss_mib=process.rss_kib() / 1024)
 
 
 def drive(scenario, listen, core, seconds):
