@@ -1,7 +1,7 @@
 //! Attributes of spans: the semantic conventions of OpenTelemetry for HTTP and gRPC (1.45), and sidecar-specific ones
 //! under `outrigger.`. Queries of URLs are omitted, as in the access log, because they may contain secrets.
 
-use std::{mem, net::IpAddr};
+use std::net::IpAddr;
 
 use bytes::Bytes;
 use http::Version;
@@ -149,7 +149,7 @@ impl ServedSpan<'_> {
             start_time_unix_nano: self.times.began,
             end_time_unix_nano: self.times.ended,
             flags: remote | u32::from(position.flags()),
-            ..mem::take(&mut message.span)
+            ..Span::default()
         };
         self.exchange.write(message);
         message.text("network.protocol.version", protocol_version(self.version));
@@ -199,7 +199,7 @@ impl AttemptSpan<'_> {
             start_time_unix_nano: self.times.began,
             end_time_unix_nano: self.times.ended,
             flags: LOCAL_PARENT | u32::from(position.flags()),
-            ..mem::take(&mut message.span)
+            ..Span::default()
         };
         self.exchange.write(message);
         if self.exchange.call == Call::Http {

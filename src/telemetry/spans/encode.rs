@@ -1,10 +1,7 @@
 //! Spans in OTLP: the messages of opentelemetry/proto/trace/v1/trace.proto and what they contain, limited to the fields
 //! that are used. `conventions` decides what a span says.
 
-use std::{
-    fmt::{Display, Write as _},
-    mem,
-};
+use std::fmt::{Display, Write as _};
 
 use bytes::{Bytes, BytesMut};
 use prost::{Enumeration, Message, Oneof};
@@ -18,7 +15,7 @@ const USUAL_TEXTS: usize = 2048;
 /// Schema of the conventions by which spans are described (`conventions`).
 const SCHEMA: &str = "https://opentelemetry.io/schemas/1.45.0";
 
-/// `Span`. Its texts are `Bytes`, which has the encoding of `string`, so that they can share memory.
+/// `Span`, without its attributes. Its texts are `Bytes`, which has the encoding of `string`, so that they can share memory.
 #[derive(Clone, PartialEq, Message)]
 pub(super) struct Span {
     #[prost(bytes = "bytes", tag = "1")]
@@ -35,8 +32,6 @@ pub(super) struct Span {
     pub(super) start_time_unix_nano: u64,
     #[prost(fixed64, tag = "8")]
     pub(super) end_time_unix_nano: u64,
-    #[prost(message, repeated, tag = "9")]
-    pub(super) attributes: Vec<KeyValue>,
     #[prost(message, optional, tag = "15")]
     pub(super) status: Option<Status>,
     /// Flags of W3C, and whether the parent is in another process.
@@ -70,7 +65,7 @@ enum StatusCode {
 
 /// `KeyValue`.
 #[derive(Clone, PartialEq, Message)]
-pub(super) struct KeyValue {
+struct KeyValue {
     #[prost(bytes = "bytes", tag = "1")]
     key: Bytes,
     #[prost(message, optional, tag = "2")]
@@ -136,20 +131,23 @@ struct Scope {
     version: String,
 }
 
-/// The span that a worker writes. The next one uses the same memory, so that texts and attributes need no allocations.
+/// The span that a worker writes. The next one uses the same memory.
 #[derive(Debug, Default)]
 pub(super) struct SpanMessage {
     pub(super) span: Span,
     /// The memory of the texts in `span`.
     texts: BytesMut,
+    /// `Span.attributes`, encoded: as nested messages they would take most of the time of a span.
+    attributes: Vec<u8>,
+    /// A text while it is put together.
+    joined: String,
 }
 
 impl SpanMessage {
     /// Removes the last span.
     pub(super) fn clear(&mut self) {
-        let mut attributes = mem::take(&mut self.span).attributes;
-        attributes.clear();
-        self.span.attributes = attributes;
+        self.span = Span::default();
+        self.attributes.clear();
         // Takes back the memory of the old texts, which nothing refers to any more.
         self.texts.reserve(USUAL_TEXTS);
     }
@@ -167,33 +165,29 @@ impl SpanMessage {
 
     /// Adds an attribute with a text.
     pub(super) fn text(&mut self, name: &'static str, value: &str) {
-        self.text_of(name, &[value]);
+        write_text(&mut self.attributes, name, value);
     }
 
     /// Adds an attribute with a text in pieces.
     pub(super) fn text_of(&mut self, name: &'static str, pieces: &[&str]) {
-        for piece in pieces {
-            let kept = shortened(piece, LONGEST_TEXT - self.texts.len());
-            self.texts.extend_from_slice(kept.as_bytes());
-            if kept.len() < piece.len() {
-                break;
-            }
-        }
-        let text = self.texts.split().freeze();
-        self.attribute(name, Value::Text(text));
+        self.joined.clear();
+        self.joined.extend(pieces.iter().copied());
+        write_text(&mut self.attributes, name, &self.joined);
     }
 
-    /// Adds an attribute with the text of `value`, which is short.
+    /// Adds an attribute with the text of `value`.
     pub(super) fn display(&mut self, name: &'static str, value: impl Display) {
+        self.joined.clear();
         // Writing into a buffer that grows cannot fail.
-        let _ = write!(self.texts, "{value}");
-        let text = self.texts.split().freeze();
-        self.attribute(name, Value::Text(text));
+        let _ = write!(self.joined, "{value}");
+        write_text(&mut self.attributes, name, &self.joined);
     }
 
     /// Adds an attribute with a number.
     pub(super) fn count(&mut self, name: &'static str, value: u64) {
-        self.attribute(name, Value::Number(value as i64));
+        let value = Value::Number(value as i64);
+        begin_attribute(&mut self.attributes, name, value.encoded_len());
+        value.encode(&mut self.attributes);
     }
 
     /// Marks the span as failed.
@@ -201,14 +195,49 @@ impl SpanMessage {
         self.span.status = Some(Status { code: StatusCode::Error.into() });
     }
 
-    /// Returns the span in its encoding.
+    /// Returns the span in its encoding, in which fields may have any order.
     pub(super) fn encoded(&self) -> Bytes {
-        self.span.encode_to_vec().into()
+        let mut encoded = Vec::with_capacity(self.span.encoded_len() + self.attributes.len());
+        // Only fails if the buffer is full, and a vector grows.
+        let _ = self.span.encode(&mut encoded);
+        encoded.extend_from_slice(&self.attributes);
+        encoded.into()
     }
+}
 
-    fn attribute(&mut self, name: &'static str, value: Value) {
-        self.span.attributes.push(KeyValue::new(Bytes::from_static(name.as_bytes()), value));
+fn write_text(out: &mut Vec<u8>, name: &str, text: &str) {
+    const STRING_VALUE: u8 = 1;
+    let text = shortened(text, LONGEST_TEXT);
+    begin_attribute(out, name, field_size(text.len()));
+    begin_field(out, STRING_VALUE, text.len());
+    out.extend_from_slice(text.as_bytes());
+}
+
+/// Writes an item of `Span.attributes` up to the content of its [`AnyValue`], which has this size.
+fn begin_attribute(out: &mut Vec<u8>, name: &str, size: usize) {
+    const ATTRIBUTES: u8 = 9;
+    const KEY: u8 = 1;
+    const VALUE: u8 = 2;
+    begin_field(out, ATTRIBUTES, field_size(name.len()) + field_size(size));
+    begin_field(out, KEY, name.len());
+    out.extend_from_slice(name.as_bytes());
+    begin_field(out, VALUE, size);
+}
+
+/// Writes a length-delimited field up to its content. `tag` must be below 16.
+#[inline]
+fn begin_field(out: &mut Vec<u8>, tag: u8, length: usize) {
+    const LENGTH_DELIMITED: u8 = 2;
+    out.push(tag << 3 | LENGTH_DELIMITED);
+    match u8::try_from(length) {
+        Ok(short @ ..0x80) => out.push(short),
+        // Only fails if the buffer is full, and a vector grows.
+        _ => drop(prost::encode_length_delimiter(length, out)),
     }
+}
+
+fn field_size(length: usize) -> usize {
+    1 + prost::length_delimiter_len(length) + length
 }
 
 impl KeyValue {
