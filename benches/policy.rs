@@ -54,7 +54,7 @@ fn table(count: usize) -> RouteTable {
         };
         route(host, path)
     });
-    RouteTable::compile(&routes.collect::<Vec<_>>())
+    RouteTable::compile(&routes.map(std::sync::Arc::new).collect::<Vec<_>>())
 }
 
 fn route_find(criterion: &mut Criterion) {

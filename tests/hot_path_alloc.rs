@@ -20,8 +20,12 @@ use stats_alloc::{INSTRUMENTED_SYSTEM, Region, StatsAlloc};
 #[global_allocator]
 static ALLOCATOR: &StatsAlloc<System> = &INSTRUMENTED_SYSTEM;
 
-/// Maximum allocations per request: the measured 16.0 plus ten percent. Reduce it when the number decreases.
-const MOST_PER_REQUEST: f64 = 17.6;
+/// Maximum allocations per request: the measured 15.2 plus five percent, which is less than one more. Reduce it when
+/// the number decreases.
+const MOST_PER_REQUEST: f64 = 16.0;
+/// Maximum allocated bytes per request: the measured 9,750 plus a fifth, because the size of futures depends on the
+/// compiler.
+const MOST_BYTES: f64 = 11_700.0;
 /// Number of counted requests.
 const COUNTED: u32 = 1000;
 /// Number of requests before counting starts, which create pools, buffers and metrics.
@@ -63,6 +67,7 @@ fn a_keep_alive_get_allocates_no_more_than_it_did() {
     let bytes = change.bytes_allocated as f64 / f64::from(COUNTED);
     println!("{made:.2} allocations, {bytes:.0} bytes per request");
     assert!(made <= MOST_PER_REQUEST, "{made:.2} allocations per request, at most {MOST_PER_REQUEST}");
+    assert!(bytes <= MOST_BYTES, "{bytes:.0} bytes per request, at most {MOST_BYTES}");
 }
 
 /// The child process.

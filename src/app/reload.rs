@@ -9,14 +9,14 @@ use tokio::sync::{mpsc, oneshot};
 use super::{
     certificates::chain,
     run::{RunError, RunParams},
-    shared::{SharedRecords, SharedView, State},
+    shared::{SharedRecords, SharedView},
     spans::SpanTarget,
-    state::{LastReload, ProcessState, Running},
+    state::{LastReload, ProcessState},
 };
 use crate::{
     config::{
         self, Absent, Base, Bundle, CombinedConfig, Debounce, Diff, FileSource, Findings, Fingerprint,
-        KnownServices, ProcessEnvironment, Record, RecordStatus, Severity, Style,
+        KnownServices, ProcessEnvironment, Record, Severity, Style,
     },
     directory::Publisher,
     net::BindError,
@@ -344,9 +344,10 @@ impl Reloader {
     /// Compares `text` with the running configuration.
     fn judge(&self, text: &config::Text) -> Result<Prepared, ReloadError> {
         let running = self.state.running().bundle;
-        let base = Base::load(text, &ProcessEnvironment).map_err(|findings| invalid(&findings))?;
+        let base = self.file.base.reload(text, &ProcessEnvironment).map_err(|findings| invalid(&findings))?;
         let base = Arc::new(base);
-        let CombinedConfig { bundle, standings } = base.overlay(&self.shared.records());
+        let CombinedConfig { mut bundle, standings } = base.overlay(&self.shared.records());
+        bundle.reuse(&running);
         let file = self.file.override_with_command_line(bundle);
         let shared = SharedView::new(&self.shared, &standings);
         if running.identity.is_some() != file.identity.is_some() {
@@ -368,17 +369,10 @@ impl Reloader {
     /// Applies `records` over the current file. Only the parts of the configuration that they affect change.
     async fn share(&mut self, records: Arc<SharedRecords>) -> Result<(), ReloadError> {
         let noticed = clock::now();
-        let Running { bundle: running, shared: view, .. } = self.state.running();
+        let running = self.state.running().bundle;
         let (apply, shared, changed) = long_work(|| {
-            let overlaid = self.file.base.overlay(&records.records());
-            let is_applied = |standing: &RecordStatus| matches!(standing, RecordStatus::Applied(_));
-            let now = records.applied(overlaid.standings.iter().map(is_applied));
-            let before = view.records.iter().map(|record| record.state == State::Applied);
-            let before = self.shared.applied(before);
-            let CombinedConfig { bundle, standings } = overlaid.keeping(&running, |kind, name| {
-                let key = (kind, Arc::clone(name));
-                before.get(&key) == now.get(&key)
-            });
+            let CombinedConfig { mut bundle, standings } = self.file.base.overlay(&records.records());
+            bundle.reuse(&running);
             let apply =
                 Bundle { telemetry: running.telemetry.clone(), ..bundle.with_restart_keys_of(&running) };
             let changed = Diff::between(&running, &apply).changed;

@@ -105,6 +105,7 @@ pub fn run(params: &RunParams) -> Result<(), RunError> {
         .map_err(RunError::start("cannot start the control runtime"))?;
     // Other members wait for its heartbeats, so nothing else may run on this thread.
     let is_alone = told.mesh.is_none() && told.store.is_none();
+    drop(told);
     let reserved = (!is_alone).then(|| ReservedThread::start("mesh")).transpose();
     let reserved = reserved.map_err(RunError::start("cannot start the thread of the mesh"))?;
     let served = runtime.block_on(async {
@@ -142,6 +143,8 @@ async fn serve(file: LoadedFile, log: Arc<LogHandle>, heart: Place) -> Result<()
         process.drain.advance(Phase::Stopped);
         return finish(process.tasks, access_owner).await;
     };
+    // A large configuration must not stay in memory after its replacement.
+    drop(bundle);
     let shared = (first, has_copy);
     let starting = start(file, shared, log, access_log, admin_sockets, started, &mut process);
     let (plane, reload, admin_open) = Box::pin(starting).await?;

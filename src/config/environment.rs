@@ -116,15 +116,21 @@ fn replace(node: &mut Node, expand: &dyn Fn(&str) -> Expanded, report: &mut Repo
     }
 }
 
+fn has_secrets(node: &Node) -> bool {
+    node.secret()
+        || node.items().iter().any(has_secrets)
+        || node.entries().iter().any(|entry| has_secrets(&entry.value))
+}
+
 /// Adds the JSON pointers of all substituted values to `paths`.
 fn find_secrets(node: &Node, path: &str, paths: &mut Vec<String>) {
     if node.secret() {
         paths.push(path.to_owned());
     }
-    for (index, item) in node.items().iter().enumerate() {
+    for (index, item) in node.items().iter().enumerate().filter(|(_, item)| has_secrets(item)) {
         find_secrets(item, &format!("{path}/{index}"), paths);
     }
-    for entry in node.entries() {
+    for entry in node.entries().iter().filter(|entry| has_secrets(&entry.value)) {
         let key = entry.key.replace('~', "~0").replace('/', "~1");
         find_secrets(&entry.value, &format!("{path}/{key}"), paths);
     }

@@ -209,5 +209,7 @@ pub(super) fn each<'n, T>(
     mut read: impl FnMut(&'n Node, &mut Report) -> Option<T>,
 ) -> Option<Vec<T>> {
     let items = list(node, what, report)?;
-    Some(items.iter().filter_map(|item| read(item, report)).collect())
+    let mut valid = Vec::with_capacity(items.len());
+    valid.extend(items.iter().filter_map(|item| read(item, report)));
+    Some(valid)
 }

@@ -9,19 +9,16 @@ use std::{
 };
 
 use http::{HeaderName, HeaderValue, Method};
-use regex::{Regex, RegexBuilder};
 
 use super::{
-    codes,
+    codes, patterns,
     report::{Finding, Report, error},
     span::Span,
     tree::{Entry, Node, Scalar},
     value::{shown, text, text_scalar},
 };
-use crate::types::EndpointAddress;
+use crate::{policy::route::Pattern, types::EndpointAddress};
 
-/// Maximum size of a compiled expression, to limit the memory use of a configuration.
-const REGEX_SIZE: usize = 1024 * 1024;
 /// Names are labels of metrics, so their length is limited.
 pub(super) const LONGEST_NAME: usize = 64;
 
@@ -265,33 +262,16 @@ pub(super) fn method(node: &Node, report: &mut Report) -> Option<Method> {
 }
 
 /// Reads a regular expression that must match the whole value.
-pub(super) fn regex(node: &Node, report: &mut Report) -> Option<Regex> {
+pub(super) fn regex(node: &Node, report: &mut Report) -> Option<Pattern> {
     let scalar = text_scalar(node, "a regular expression", "/v[0-9]+/.*", report)?;
-    // Compile it without anchors first: `a)(b` would become valid between the brackets of the anchors.
-    let compiled =
-        compile(&scalar.text).and_then(|_| compile(&format!("{ANCHOR_START}{}{ANCHOR_END}", scalar.text)));
-    match compiled {
+    match patterns::compile(&scalar.text) {
         Ok(regex) => Some(regex),
-        Err(problem) => {
-            let reason = problem.to_string();
+        Err(reason) => {
             let reason = reason.lines().last().unwrap_or_default().trim_start_matches("error: ").to_owned();
             let finding = error(codes::BAD_REGEX, node.span, "the regular expression does not compile");
             if scalar.secret { finding } else { finding.label(reason) }.refuse(report)
         }
     }
-}
-
-const ANCHOR_START: &str = "^(?:";
-const ANCHOR_END: &str = ")$";
-
-fn compile(pattern: &str) -> Result<Regex, regex::Error> {
-    RegexBuilder::new(pattern).size_limit(REGEX_SIZE).build()
-}
-
-/// Returns the expression as written, without the anchors added by [`regex()`].
-pub(super) fn show_regex(regex: &Regex) -> &str {
-    let whole = regex.as_str();
-    whole.strip_prefix(ANCHOR_START).and_then(|rest| rest.strip_suffix(ANCHOR_END)).unwrap_or(whole)
 }
 
 #[cfg(test)]

@@ -42,7 +42,8 @@ fn warn(text: &str, span: Span, report: &mut Report) {
 }
 
 fn misread(text: &str) -> bool {
-    matches!(text.to_ascii_lowercase().as_str(), "y" | "n" | "yes" | "no" | "on" | "off") || sexagesimal(text)
+    ["y", "n", "yes", "no", "on", "off"].iter().any(|word| text.eq_ignore_ascii_case(word))
+        || sexagesimal(text)
 }
 
 /// `22:22` is 1342 in YAML 1.1.

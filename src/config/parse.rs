@@ -199,8 +199,8 @@ pub(super) fn bundle(
             trust_domain: mtls.domain.clone(),
             jwt,
             ext_authz: ext_authz.map(|(params, _)| params),
-            routes: routes.params.into_iter().map(Arc::new).collect(),
-            clusters: services.read.into_iter().map(|service| Arc::new(service.params)).collect(),
+            routes: shared(routes.params),
+            clusters: shared(services.read.into_iter().map(|service| service.params)),
             passthrough: listeners::passthrough(&listeners),
             canaries: Vec::new(),
         },
@@ -212,6 +212,13 @@ pub(super) fn bundle(
         shutdown,
         masked,
     })
+}
+
+/// Puts each item into an `Arc`. Not by `collect`, which would keep the much larger buffer of the items.
+fn shared<T>(items: impl IntoIterator<Item = T>) -> Vec<Arc<T>> {
+    let mut all = Vec::new();
+    all.extend(items.into_iter().map(Arc::new));
+    all
 }
 
 fn check_endpoints(service: &services::Service, bound: &[Bound], report: &mut Report) {

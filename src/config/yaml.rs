@@ -173,7 +173,8 @@ impl<'t> Builder<'t> {
             | Event::MappingStart(_, Some(_)) => Err(unsupported(span, "a tag")),
             Event::Alias(_) => Err(unsupported(span, "an alias")),
             Event::Scalar(text, style, _, _) => {
-                let content = scalar(text.into_owned(), style == ScalarStyle::Plain);
+                // A copy, because the parser reserves much more memory than a short text needs.
+                let content = scalar(String::from(&*text), style == ScalarStyle::Plain);
                 Ok(Node { span: self.trimmed(span), content })
             }
             Event::SequenceStart(..) => self.list(span, depth, report),
@@ -187,6 +188,7 @@ impl<'t> Builder<'t> {
         loop {
             let (event, span) = self.next()?;
             if event == Event::SequenceEnd {
+                items.shrink_to_fit();
                 let first = items.first().map(|item: &Node| item.span);
                 return Ok(Node { span: collection(start, span, first), content: Content::List(items) });
             }
@@ -201,13 +203,15 @@ impl<'t> Builder<'t> {
             let (event, key_span) = self.next()?;
             let key = match event {
                 Event::MappingEnd => {
+                    // The tree stays in memory, and most mappings have one or two keys.
+                    entries.shrink_to_fit();
                     let first = entries.first().map(|entry| entry.key_span);
                     return Ok(Node {
                         span: collection(start, key_span, first),
                         content: Content::Map(entries),
                     });
                 }
-                Event::Scalar(text, _, 0, None) => text.into_owned(),
+                Event::Scalar(text, _, 0, None) => String::from(&*text),
                 _ => return Err(unsupported(key_span, "a key that is not plain text")),
             };
             if key == "<<" {

@@ -18,7 +18,7 @@ use crate::{
         authz::Policy,
         concurrency::ConcurrencyMode,
         limit::KeyHasher,
-        route::{Action, HeaderEdits, PathPattern, Rewrite, RouteParams, RouteTable, Target},
+        route::{Action, HeaderEdits, PathPattern, Rewrite, RouteParams, Target},
         traffic::TrafficParams,
     },
     snapshot::{
@@ -104,7 +104,7 @@ pub fn build(
         Unrouted { inbound: unrouted(Direction::Inbound), outbound: unrouted(Direction::Outbound) };
     let snapshot = MeshSnapshot {
         generation,
-        table: RouteTable::compile(route_params),
+        table: live.last.table(route_params),
         routes,
         clusters,
         inbound,
@@ -178,7 +178,7 @@ impl Builder<'_> {
     }
 
     /// Builds a service with the `subsets` that routes select.
-    fn cluster(&mut self, params: &ClusterParams, subsets: &[Tags], local: bool) -> Cluster {
+    fn cluster(&mut self, params: &Arc<ClusterParams>, subsets: &[Tags], local: bool) -> Cluster {
         let live = self.live.cluster(local, &params.name, self.inputs.found.unwrap_or(Mono::ZERO));
         let found = self.found(params);
         let alternates = match &params.source {
@@ -186,13 +186,13 @@ impl Builder<'_> {
             EndpointSource::Dns { .. } => alternates(&found),
         };
         let metrics = ClusterMetrics::resolve(self.registry, &params.name);
-        let safeguards = FailureProtection {
+        let safeguards = Arc::new(FailureProtection {
             breaker: params.circuit_breaker,
             consecutive: params.outlier_detection.map(|outlier| outlier.consecutive).unwrap_or_default(),
             slow_start: params.slow_start,
-        };
+        });
         let serves_external_clients = local && self.inputs.params.passthrough.is_some();
-        let endpoints: Vec<Arc<Endpoint>> = found
+        let mut endpoints: Vec<Arc<Endpoint>> = found
             .into_iter()
             .zip(alternates)
             .map(|(endpoint, alternate)| {
@@ -215,14 +215,15 @@ impl Builder<'_> {
                     cluster: Arc::clone(&live),
                     service: Arc::clone(&params.name),
                     metrics: Arc::clone(&metrics),
-                    safeguards: safeguards.clone(),
+                    safeguards: Arc::clone(&safeguards),
                 })
             })
             .collect();
+        endpoints.shrink_to_fit();
         let cluster = Cluster {
             selections: Selections::new(params, subsets, &endpoints, self.inputs.seed),
             tls: self.tls(params),
-            params: params.clone(),
+            params: Arc::clone(params),
             endpoints,
             zone: self.inputs.params.local.tags.zone().map(Arc::from),
             live,
@@ -251,7 +252,7 @@ impl Builder<'_> {
         let action = match &params.action {
             Action::Forward { targets, rewrite } => {
                 // Validation rejects unknown services. A target without one would get no traffic.
-                let (shares, found): (Vec<Target>, Vec<_>) =
+                let (mut shares, mut found): (Vec<Target>, Vec<_>) =
                     canary::shares(targets, &self.inputs.params.canaries)
                         .into_iter()
                         .filter_map(|Share { target, before }| {
@@ -265,6 +266,8 @@ impl Builder<'_> {
                             Some((target, destination))
                         })
                         .unzip();
+                shares.shrink_to_fit();
+                found.shrink_to_fit();
                 RouteAction::Forward(Forward {
                     total_weight: shares.iter().map(|share| share.weight).sum(),
                     shares,
@@ -320,7 +323,7 @@ impl Builder<'_> {
 
     fn passthrough(&mut self, params: &PassthroughParams, clusters: &[Arc<Cluster>]) -> Passthrough {
         let local = &self.inputs.params.local;
-        let cluster = self.cluster(&local.passthrough(), &[], false);
+        let cluster = self.cluster(&Arc::new(local.passthrough()), &[], false);
         let http = HttpMetrics::resolve(self.registry, Direction::Outbound, PASSTHROUGH, PASSTHROUGH);
         let side = |direction, allowed| PassthroughSide {
             allowed,
@@ -338,7 +341,7 @@ impl Builder<'_> {
 
     fn inbound(&mut self, clusters: &[Arc<Cluster>]) -> InboundApp {
         let local = &self.inputs.params.local;
-        let cluster = Arc::new(self.cluster(&local.cluster(), &[], true));
+        let cluster = Arc::new(self.cluster(&Arc::new(local.cluster()), &[], true));
         let metrics = HttpMetrics::resolve(self.registry, Direction::Inbound, &local.name, INBOUND_ROUTE);
         let name: Arc<str> = INBOUND_ROUTE.into();
         let traffic = self.traffic(&name, Direction::Inbound, &local.traffic, &[]);

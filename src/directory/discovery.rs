@@ -125,6 +125,7 @@ impl Discovery {
         for endpoint in &cluster.endpoints {
             if fallen.is_some_and(|fallen| fallen.contains(&endpoint.address)) {
                 endpoint.live.replace_failed();
+                is_due = true;
             }
             // Services that are not discovered in the mesh have no reports.
             let standing = instances.map(|of| of.standing(&endpoint.address)).unwrap_or_default();

@@ -12,6 +12,8 @@ use tokio::{
 };
 use tokio_rustls::TlsStream;
 
+use super::{BULK, ReadAhead};
+
 /// Writes up to this size are copied into one buffer: `send` is cheaper than `writev` by more than the copy costs.
 pub const JOINED: usize = 1024;
 
@@ -33,10 +35,19 @@ pub enum Stream {
     /// A Unix socket.
     Unix(UnixStream),
     /// TLS on one of the others.
-    Tls(Box<TlsStream<Stream>>),
+    Tls(Box<TlsStream<ReadAhead<Stream>>>),
 }
 
 impl Stream {
+    /// Wraps a connection after its handshake.
+    pub(super) fn tls(mut stream: TlsStream<ReadAhead<Self>>) -> Self {
+        match &mut stream {
+            TlsStream::Client(client) => client.get_mut().1.set_buffer_limit(Some(BULK)),
+            TlsStream::Server(server) => server.get_mut().1.set_buffer_limit(Some(BULK)),
+        }
+        Self::Tls(Box::new(stream))
+    }
+
     /// Closes this stream with a reset, so that the peer does not take the received data for complete. Unix sockets
     /// have no reset.
     ///
@@ -46,7 +57,7 @@ impl Stream {
         match self {
             Self::Tcp(stream) => stream.set_zero_linger(),
             Self::Unix(_) => Ok(()),
-            Self::Tls(stream) => stream.get_ref().0.reset_on_close(),
+            Self::Tls(stream) => stream.get_ref().0.io.reset_on_close(),
         }
     }
 
@@ -55,7 +66,7 @@ impl Stream {
         match self {
             Self::Tcp(stream) => Some(stream),
             Self::Unix(_) => None,
-            Self::Tls(stream) => stream.get_ref().0.tcp(),
+            Self::Tls(stream) => stream.get_ref().0.io.tcp(),
         }
     }
 }

@@ -9,7 +9,7 @@ use rustls::{
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio_rustls::{TlsAcceptor, TlsConnector, client::TlsStream};
 
-use super::Stream;
+use super::{ReadAhead, Stream};
 use crate::{
     identity::{
         self, Alpn, AnyMemberTls, AuthorityCall, AuthorityTls, Facts, InboundTls, PeerTls, TlsRefusal,
@@ -80,7 +80,7 @@ pub struct Accepted {
 /// # Errors
 /// The reason for the rejection. The client gets a TLS alert, if it still reads.
 pub async fn accept(stream: Stream, tls: &InboundTls, limit: Duration) -> Result<Accepted, TlsError> {
-    let accepted = within(limit, TlsAcceptor::from(tls.config()).accept(stream)).await?;
+    let accepted = within(limit, TlsAcceptor::from(tls.config()).accept(ReadAhead::new(stream))).await?;
     let session = accepted.get_ref().1;
     let certificate = shown(session)?;
     let caller = current(certificate)?.in_domain(&tls.domain);
@@ -90,7 +90,7 @@ pub async fn accept(stream: Stream, tls: &InboundTls, limit: Duration) -> Result
         chain: session.peer_certificates().unwrap_or_default().to_vec(),
         alpn: Alpn::agreed(session.alpn_protocol()),
         resumed: session.handshake_kind() == Some(HandshakeKind::Resumed),
-        stream: Stream::Tls(Box::new(accepted.into())),
+        stream: Stream::tls(accepted.into()),
     })
 }
 
@@ -104,10 +104,11 @@ pub async fn accept_joiner(
     tls: &AuthorityTls,
     limit: Duration,
 ) -> Result<(Stream, Option<Facts>), TlsError> {
-    let accepted = within(limit, TlsAcceptor::from(Arc::clone(&tls.config)).accept(stream)).await?;
+    let accepted =
+        within(limit, TlsAcceptor::from(Arc::clone(&tls.config)).accept(ReadAhead::new(stream))).await?;
     let certificate = accepted.get_ref().1.peer_certificates().and_then(<[_]>::first);
     let caller = certificate.map(current).transpose()?;
-    Ok((Stream::Tls(Box::new(accepted.into())), caller))
+    Ok((Stream::tls(accepted.into()), caller))
 }
 
 /// Starts TLS on `stream` to an endpoint of a service secured with `tls`, speaking `alpn`. Takes at most `limit`.
@@ -126,7 +127,7 @@ pub async fn connect(
         TlsTarget::External(external) => (external.config(alpn), external.name.clone()),
         TlsTarget::Authority(authority) => (Arc::clone(&authority.0), identity::no_name()),
     };
-    let connected = within(limit, TlsConnector::from(config).connect(name, stream)).await?;
+    let connected = within(limit, TlsConnector::from(config).connect(name, ReadAhead::new(stream))).await?;
     let session = connected.get_ref().1;
     let agreed = Alpn::agreed(session.alpn_protocol());
     let fits = match tls {
@@ -141,7 +142,7 @@ pub async fn connect(
     if !fits {
         return Err(TlsError::no_alpn());
     }
-    Ok(Stream::Tls(Box::new(connected.into())))
+    Ok(Stream::tls(connected.into()))
 }
 
 /// Starts TLS on `stream` to a service of the mesh, for a connection that first names its original destination
@@ -155,12 +156,13 @@ pub async fn connect_onward(
     peer: &PeerTls,
     limit: Duration,
 ) -> Result<Option<Stream>, TlsError> {
-    let connecting = TlsConnector::from(peer.config(Alpn::Onward)).connect(peer.server_name(), stream);
+    let connecting =
+        TlsConnector::from(peer.config(Alpn::Onward)).connect(peer.server_name(), ReadAhead::new(stream));
     let connected = within(limit, connecting).await?;
     let session = connected.get_ref().1;
     current(shown(session)?)?;
     match Alpn::agreed(session.alpn_protocol()) {
-        Some(Alpn::Onward) => Ok(Some(Stream::Tls(Box::new(connected.into())))),
+        Some(Alpn::Onward) => Ok(Some(Stream::tls(connected.into()))),
         Some(Alpn::Http1 | Alpn::Http2 | Alpn::Bytes) => Ok(None),
         None => Err(TlsError::no_alpn()),
     }
@@ -177,15 +179,15 @@ pub async fn connect_to_anyone(
     alpn: Alpn,
     limit: Duration,
 ) -> Result<(Stream, Facts), TlsError> {
-    let connecting =
-        TlsConnector::from(Arc::clone(&tls.by_alpn[alpn as usize])).connect(identity::no_name(), stream);
+    let connecting = TlsConnector::from(Arc::clone(&tls.by_alpn[alpn as usize]))
+        .connect(identity::no_name(), ReadAhead::new(stream));
     let connected = within(limit, connecting).await?;
     let session = connected.get_ref().1;
     let facts = current(shown(session)?)?.in_domain(&tls.domain);
     if Alpn::agreed(session.alpn_protocol()) != Some(alpn) {
         return Err(TlsError::no_alpn());
     }
-    Ok((Stream::Tls(Box::new(connected.into())), facts))
+    Ok((Stream::tls(connected.into()), facts))
 }
 
 /// The kind of server to connect to.
@@ -205,8 +207,9 @@ pub enum TlsTarget<'a> {
 /// # Errors
 /// The reason why the handshake failed; the client gets a TLS alert, if it still reads.
 pub async fn terminate(stream: Stream, tls: &EdgeTls, limit: Duration) -> Result<Stream, TlsError> {
-    let accepted = within(limit, TlsAcceptor::from(Arc::clone(&tls.config)).accept(stream)).await?;
-    Ok(Stream::Tls(Box::new(accepted.into())))
+    let accepted =
+        within(limit, TlsAcceptor::from(Arc::clone(&tls.config)).accept(ReadAhead::new(stream))).await?;
+    Ok(Stream::tls(accepted.into()))
 }
 
 /// Starts TLS on `stream` with a server that must prove to be `server_name`, a DNS name or an IP address. Has no time

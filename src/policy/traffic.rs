@@ -6,7 +6,7 @@ use std::sync::Arc;
 use super::{balance::HashOn, fault::FaultParams, idempotency::IdempotencyParams, limit::RateLimitParams};
 
 /// Optional features of a route. The default has none and costs a request nothing.
-#[derive(Clone, Debug, Default)]
+#[derive(Clone, Debug, Default, PartialEq)]
 pub struct TrafficParams {
     /// Rate limits, in file order; a request must be within all of them.
     pub limits: Vec<RateLimitParams>,

@@ -1,6 +1,7 @@
 //! The only code that reads the clock and seeds random generators; the drain signal, named tasks, reserved threads for
 //! the control plane, and long work that must not block a runtime.
 
+mod boxed;
 mod drain;
 mod long;
 mod process;
@@ -10,6 +11,7 @@ mod tasks;
 pub mod clock;
 pub mod random;
 
+pub use boxed::boxed;
 pub use drain::{Drain, DrainWatch, Phase, ShutdownParams};
 pub use long::long_work;
 pub use process::{raise_descriptor_limit, user};

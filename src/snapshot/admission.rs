@@ -27,6 +27,7 @@ pub struct Admission {
 
 impl Admission {
     pub(super) fn new(endpoint: Arc<Endpoint>, ticket: Option<Ticket>, now: Mono) -> Self {
+        endpoint.cluster.note_attempt();
         endpoint.live.begin();
         Self { endpoint, ticket, began: now, settled: false, answered: None }
     }

@@ -2,9 +2,12 @@
 //! of the traffic. Health checks, outlier detection and circuit breakers exclude endpoints, but a request never fails
 //! only because all endpoints are excluded.
 
-use std::sync::{
-    Arc,
-    atomic::{AtomicBool, AtomicU16, AtomicU32, AtomicU64, Ordering::Relaxed},
+use std::{
+    sync::{
+        Arc, OnceLock,
+        atomic::{AtomicBool, AtomicU16, AtomicU32, AtomicU64, Ordering::Relaxed},
+    },
+    time::Duration,
 };
 
 use super::{Admission, ClusterParams, Endpoint, Selection, SelectionId, SubsetFallback, UpstreamTls};
@@ -33,7 +36,8 @@ pub struct ClusterLive {
     /// Attempts that were cancelled before their outcome was known.
     cancelled: AtomicU64,
     budget: RetryBudget,
-    latencies: Latencies,
+    /// Created at the first attempt: in a large mesh, a sidecar calls few of the services.
+    latencies: OnceLock<Box<Latencies>>,
     /// When the service was first configured or discovered.
     known_since: Mono,
 }
@@ -90,9 +94,24 @@ impl ClusterLive {
         &self.budget
     }
 
-    /// Recent latencies of its endpoints.
-    pub fn latencies(&self) -> &Latencies {
-        &self.latencies
+    /// A percentile of the recent latencies of its endpoints; `None` while there are too few.
+    pub fn latency(&self, percent: u8, now: Mono) -> Option<Duration> {
+        self.latencies.get()?.percentile(percent, now)
+    }
+
+    /// Records the latency of a response.
+    pub fn observe_latency(&self, latency: Duration, now: Mono) {
+        self.latencies.get_or_init(Box::default).observe(latency, now);
+    }
+
+    /// Records that an attempt begins.
+    pub(super) fn note_attempt(&self) {
+        self.latencies.get_or_init(Box::default);
+    }
+
+    /// Whether there has been any attempt at one of its endpoints.
+    pub fn was_used(&self) -> bool {
+        self.latencies.get().is_some()
     }
 }
 
@@ -305,7 +324,7 @@ pub struct Changes {
 #[derive(Debug)]
 pub struct Cluster {
     /// Configuration.
-    pub params: ClusterParams,
+    pub params: Arc<ClusterParams>,
     /// Discovered endpoints, sorted by address.
     pub endpoints: Vec<Arc<Endpoint>>,
     /// Subsets of `endpoints` that a request may go to: all of them, and those that routes select by tags.

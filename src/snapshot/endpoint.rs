@@ -331,7 +331,7 @@ pub struct Endpoint {
     /// Metric handles of its service.
     pub metrics: Arc<ClusterMetrics>,
     /// Its circuit breaker, outlier detection and slow start.
-    pub safeguards: FailureProtection,
+    pub safeguards: Arc<FailureProtection>,
 }
 
 /// Length of the warm-up after an exclusion if no slow start is configured.

@@ -37,7 +37,7 @@ pub struct MeshSnapshot {
     /// Counts published snapshots from 1.
     pub generation: u64,
     /// Route table of the outbound listener.
-    pub table: RouteTable,
+    pub table: Arc<RouteTable>,
     /// Routes, by the index that `table` returns.
     pub routes: Vec<Arc<Route>>,
     /// Services, sorted by name.

@@ -18,7 +18,7 @@ use crate::{
 };
 
 /// One service (Envoy: cluster).
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, PartialEq)]
 pub struct ClusterParams {
     /// Unique; a metric label, `[a-zA-Z0-9._-]{1,64}`.
     pub name: Arc<str>,
@@ -155,7 +155,7 @@ pub struct Limits {
 }
 
 /// Active health checks of the endpoints of one service.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, PartialEq)]
 pub struct HealthCheckParams {
     /// The probe.
     pub kind: HealthCheckKind,
@@ -170,7 +170,7 @@ pub struct HealthCheckParams {
 }
 
 /// Probe of a health check.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, PartialEq)]
 pub enum HealthCheckKind {
     /// A GET over the protocol of the service (HTTP/1.1 where that is `auto`).
     Http {
@@ -209,7 +209,7 @@ impl StatusRange {
 }
 
 /// Configuration that limits the traffic of a failing endpoint.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, PartialEq)]
 pub struct FailureProtection {
     /// Its circuit breaker; `None` disables it.
     pub breaker: Option<BreakerParams>,

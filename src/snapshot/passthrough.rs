@@ -90,9 +90,9 @@ impl Passthrough {
             cluster: Arc::clone(&self.cluster.live),
             service: Arc::clone(&self.cluster.params.name),
             metrics: Arc::clone(&self.cluster.metrics),
-            safeguards,
+            safeguards: Arc::new(safeguards),
         });
-        let params = self.cluster.params.clone();
+        let params = Arc::clone(&self.cluster.params);
         let name = Arc::clone(&params.name);
         let endpoints = vec![endpoint];
         let cluster = Cluster {

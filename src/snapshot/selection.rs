@@ -94,6 +94,7 @@ impl Selection {
         if groups.is_empty() {
             groups.push(group(&[]));
         }
+        groups.shrink_to_fit();
         Self { tags, groups, members }
     }
 

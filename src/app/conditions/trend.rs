@@ -97,7 +97,7 @@ impl Trends {
 
 impl Trend {
     fn follow_cluster(&mut self, cluster: &Cluster, now: Mono) {
-        let median = cluster.live.latencies().percentile(50, now).map(|half| half.as_secs_f64());
+        let median = cluster.live.latency(50, now).map(|half| half.as_secs_f64());
         self.follow(Counts::of(cluster), median, now);
     }
 

@@ -14,7 +14,7 @@ mod tests;
 mod view;
 mod vote;
 
-use std::{collections::HashMap, sync::Arc};
+use std::sync::Arc;
 
 use tokio::sync::watch;
 
@@ -29,7 +29,7 @@ pub(crate) use self::{
 };
 use super::{Members, reload::ReloadHandle, state::Process};
 use crate::{
-    config::{Bundle, Record, RecordKind},
+    config::{Bundle, Record},
     rt::Phase,
     store::{Store, core::key::Revision},
     telemetry::metrics::SharedMetrics,
@@ -49,21 +49,10 @@ pub(crate) struct SharedRecords {
     pub(crate) items: Vec<Stored>,
 }
 
-/// Records by kind and name.
-pub(crate) type AppliedRecords = HashMap<(RecordKind, Arc<str>), Record>;
-
 impl SharedRecords {
     /// The records without their revisions, in the same order.
     pub(crate) fn records(&self) -> Vec<Record> {
         self.items.iter().map(|stored| stored.record.clone()).collect()
-    }
-
-    /// The applied records, by kind and name. `is_applied` has the status of each record, in the same order.
-    pub(crate) fn applied(&self, is_applied: impl Iterator<Item = bool>) -> AppliedRecords {
-        let applied = self.items.iter().zip(is_applied).filter(|(_, is_applied)| *is_applied);
-        applied
-            .map(|(Stored { record, .. }, _)| ((record.kind, Arc::clone(&record.name)), record.clone()))
-            .collect()
     }
 
     /// Reads the local copy of the shared configuration. Returns it, or an empty one, and whether there was a copy.

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use rustc_hash::{FxHashMap, FxHashSet};
 
 use super::{
-    Base, CombinedConfig, RecordKind,
+    Base, RecordKind,
     index::{ParseScope, Uses, count},
     record::Candidate,
 };
@@ -16,39 +16,6 @@ use crate::{
     policy::route::RouteParams,
     snapshot::{ClusterParams, Protocol},
 };
-
-impl CombinedConfig {
-    /// Reuses the objects of `before` that have the same meaning. `before` has other records over the same file;
-    /// `is_same` returns whether the record with this kind and name is unchanged, or was and is missing.
-    pub fn keeping(mut self, before: &Bundle, is_same: impl Fn(RecordKind, &Arc<str>) -> bool) -> Self {
-        let DirectoryParams { routes, clusters, .. } = &mut self.bundle.directory;
-        let is_same_route = |new: &RouteParams, _: &RouteParams| is_same(RecordKind::Route, &new.name);
-        keep(routes, &before.directory.routes, |route| &route.name, is_same_route);
-        // The protocol depends on the references to the service, which may have changed.
-        let is_same_cluster = |new: &ClusterParams, old: &ClusterParams| {
-            new.protocol == old.protocol && is_same(RecordKind::Policy, &new.name)
-        };
-        keep(clusters, &before.directory.clusters, |cluster| &cluster.name, is_same_cluster);
-        self
-    }
-}
-
-/// Replaces each new item by the one of the same name in `before`, if `is_same` says that both have the same meaning.
-fn keep<T>(
-    items: &mut [Arc<T>],
-    before: &[Arc<T>],
-    name: fn(&T) -> &Arc<str>,
-    is_same: impl Fn(&T, &T) -> bool,
-) {
-    let known: FxHashSet<*const T> = before.iter().map(Arc::as_ptr).collect();
-    let new = items.iter_mut().filter(|item| !known.contains(&Arc::as_ptr(item)));
-    let mut new: FxHashMap<Arc<str>, &mut Arc<T>> = new.map(|item| (Arc::clone(name(item)), item)).collect();
-    for old in before {
-        if let Some(item) = new.remove(name(old)).filter(|item| is_same(item, old)) {
-            *item = Arc::clone(old);
-        }
-    }
-}
 
 impl Base {
     /// Returns the effective configuration: the parts that records affect from `composed` (the file with `live`, read

@@ -220,6 +220,16 @@ impl Base {
         })
     }
 
+    /// Like [`Base::load`], for the next version of this file. Both share the routes and services that are unchanged.
+    ///
+    /// # Errors
+    /// All findings, sorted by position, if there are errors.
+    pub fn reload(&self, text: &Text, environment: &dyn Environment) -> Result<Self, Findings> {
+        let mut next = Self::load(text, environment)?;
+        next.read.bundle.reuse(self.bundle());
+        Ok(next)
+    }
+
     /// Returns the configuration of the file without records.
     pub fn bundle(&self) -> &Bundle {
         &self.read.bundle

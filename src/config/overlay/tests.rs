@@ -484,6 +484,29 @@ fn of_a_large_file_only_what_records_name_is_read_again() {
 }
 
 #[test]
+fn a_reloaded_file_shares_exactly_what_has_not_changed() {
+    let file = FILE.replace("path_prefix: /b", "path_regex: /b+");
+    let before = base(&file);
+    for (old, new, expected) in [
+        ("9000", "9000", "first second api raw"),
+        ("9000", "9002", "first second raw"),
+        ("/b+", "/b*", "first api raw"),
+        ("routes:\n", "routes:\n  - { name: new, service: api }\n", "first second api raw"),
+        ("routes:", "defaults: { timeout: 3s }\nroutes:", "api raw"),
+        ("routes:", "defaults: { connect_timeout: 3s }\nroutes:", "first second"),
+    ] {
+        let text = Text::read("outrigger.yaml", file.replace(old, new).as_bytes()).unwrap();
+        let now = before.reload(&text, &ProcessEnvironment).unwrap();
+        let (before, now) = (&before.bundle().directory, &now.bundle().directory);
+        let routes = now.routes.iter().filter(|one| before.routes.iter().any(|old| Arc::ptr_eq(old, one)));
+        let services =
+            now.clusters.iter().filter(|one| before.clusters.iter().any(|old| Arc::ptr_eq(old, one)));
+        let names: Vec<&str> = routes.map(|one| &*one.name).chain(services.map(|one| &*one.name)).collect();
+        assert_eq!(names.join(" "), expected, "{new}");
+    }
+}
+
+#[test]
 fn what_is_in_force_stays_the_same_in_memory_as_long_as_its_records_do() {
     let base = base(NAMING);
     let apply_records = |records: &[(&str, &str)]| {
@@ -494,15 +517,12 @@ fn what_is_in_force_stays_the_same_in_memory_as_long_as_its_records_do() {
         ("routes/b", "service: api"),
         ("policies/a", "slow_start: 1s"),
     ]);
-    let now = apply_records(&[
+    let mut now = apply_records(&[
         ("routes/a", "service: a"),
         ("routes/b", "service: b"),
         ("policies/a", "slow_start: 2s"),
     ]);
-    let changed = |kind: RecordKind, name: &str| {
-        (kind, name) == (RecordKind::Route, "b") || kind == RecordKind::Policy && name == "a"
-    };
-    let now = now.keeping(&before.bundle, |kind, name| !changed(kind, name));
+    now.bundle.reuse(&before.bundle);
     let (before, now) = (&before.bundle.directory, &now.bundle.directory);
     let is_same = |name: &str| {
         let route = |routes: &[Arc<crate::policy::route::RouteParams>]| {

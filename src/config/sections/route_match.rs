@@ -10,7 +10,7 @@ use crate::{
         fields::{AllowMissing, Fields},
         form,
         keys::keys,
-        lint,
+        lint, patterns,
         report::{Report, error, warning},
         show::put,
         tree::Node,
@@ -81,7 +81,7 @@ pub(super) fn put_path_pattern(fields: &mut Map<String, Value>, path: &PathPatte
         PathPattern::Any => {}
         PathPattern::Exact(path) => put(fields, "path", path.as_str()),
         PathPattern::Prefix(prefix) => put(fields, "path_prefix", prefix.as_str()),
-        PathPattern::Regex(regex) => put(fields, "path_regex", form::show_regex(regex)),
+        PathPattern::Regex(regex) => put(fields, "path_regex", patterns::show(regex)),
     }
 }
 
@@ -89,7 +89,7 @@ fn show_condition(name: &str, value: &ValueMatch) -> Value {
     match value {
         ValueMatch::Exact(text) => json!({ "name": name, "exact": text }),
         ValueMatch::Prefix(text) => json!({ "name": name, "prefix": text }),
-        ValueMatch::Regex(regex) => json!({ "name": name, "regex": form::show_regex(regex) }),
+        ValueMatch::Regex(regex) => json!({ "name": name, "regex": patterns::show(regex) }),
         ValueMatch::Present(present) => json!({ "name": name, "present": present }),
     }
 }

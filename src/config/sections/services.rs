@@ -141,9 +141,10 @@ impl Services {
         inherited: &Inherited,
         report: &mut Report,
     ) {
-        let mut unsaid: Vec<Named> = Vec::new();
+        let (mut unsaid, mut places) = (Vec::<Named>::new(), HashMap::new());
         for one in named.filter(|one| !self.names.contains_key(&one.service)) {
-            match unsaid.iter_mut().find(|known| known.service == one.service) {
+            let place = *places.entry(Arc::clone(&one.service)).or_insert(unsaid.len());
+            match unsaid.get_mut(place) {
                 Some(known) => known.is_tcp &= one.is_tcp,
                 None => unsaid.push(one),
             }

@@ -7,7 +7,7 @@ use rustc_hash::FxHashMap;
 
 use crate::{
     directory::CanaryShare,
-    policy::route::RouteParams,
+    policy::route::{RouteParams, RouteTable},
     snapshot::{Cluster, ClusterParams, EndpointParams, Route, UpstreamTlsParams},
     types::Tags,
 };
@@ -17,6 +17,7 @@ use crate::{
 pub(in crate::directory) struct SnapshotCache {
     clusters: FxHashMap<Arc<str>, (Arc<ClusterParams>, Arc<Cluster>)>,
     routes: FxHashMap<Arc<str>, (Arc<RouteParams>, Arc<Route>)>,
+    table: Arc<RouteTable>,
     pub(super) canaries: Vec<CanaryShare>,
 }
 
@@ -38,6 +39,14 @@ impl SnapshotCache {
     ) -> Option<Arc<Route>> {
         let (from, route) = self.routes.get(&params.name)?;
         (Arc::ptr_eq(from, params) && !services(params).any(is_new)).then(|| Arc::clone(route))
+    }
+
+    /// The table of `routes`; that of the last snapshot if they are the same in memory.
+    pub(super) fn table(&mut self, routes: &[Arc<RouteParams>]) -> Arc<RouteTable> {
+        if !self.table.is_of(routes) {
+            self.table = Arc::new(RouteTable::compile(routes));
+        }
+        Arc::clone(&self.table)
     }
 
     /// Replaces the remembered services and routes by those of the next snapshot, each with its params.

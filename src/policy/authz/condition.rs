@@ -113,7 +113,7 @@ impl Path {
                 let widely = RegexBuilder::new(text).case_insensitive(true).build();
                 // Without regard to case, `[A-Z]` would match every letter; its author means capitals only.
                 let widely = widely.ok().filter(|_| !has_capital_range(text));
-                PathPattern::Regex(widely.unwrap_or_else(|| regex.clone()))
+                PathPattern::Regex(widely.map_or_else(|| regex.clone(), Into::into))
             }
         }))
     }

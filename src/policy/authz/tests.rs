@@ -196,12 +196,12 @@ fn prefixes_end_at_segments_and_other_paths_are_exact() {
     for (path, expected) in [("/a", true), ("/a/", false), ("/A", false), ("/a/b", false)] {
         assert_eq!(passes(&exact, "web", &get(path)), expected, "{path}");
     }
-    let regex = PathPattern::Regex(Regex::new("^(?:/v[0-9]+)$").unwrap());
+    let regex = PathPattern::Regex(Regex::new("^(?:/v[0-9]+)$").unwrap().into());
     let regex = policy(vec![rule("web", Action::Allow, permission(&[], regex, vec![]))]);
     assert!(passes(&regex, "web", &get("/v12")) && !passes(&regex, "web", &get("/v12/x")));
     // A deny regex ignores the case, unless it contains a range of capitals.
     for (text, denied, free) in [("^(?:/Admin/.*)$", "/ADMIN/x", "/x"), ("^(?:/[A-Z]+)$", "/ABC", "/abc")] {
-        let regex = permission(&[], PathPattern::Regex(Regex::new(text).unwrap()), vec![]);
+        let regex = permission(&[], PathPattern::Regex(Regex::new(text).unwrap().into()), vec![]);
         let denying = policy(vec![allow("web"), rule("web", Action::Deny, regex)]);
         assert!(!passes(&denying, "web", &get(denied)) && passes(&denying, "web", &get(free)), "{text}");
     }
@@ -520,7 +520,7 @@ fn rules() -> impl Strategy<Value = Vec<RuleParams>> {
         PathPattern::Prefix("/".into()),
         PathPattern::Prefix("/a".into()),
         PathPattern::Prefix("/a/b/".into()),
-        PathPattern::Regex(Regex::new("^(?:/a/?[b;]*)$").unwrap()),
+        PathPattern::Regex(Regex::new("^(?:/a/?[b;]*)$").unwrap().into()),
     ];
     let permission = (select(paths), prop::option::of(select(vec![Method::GET, Method::POST]))).prop_map(
         |(path, method)| Permission { path, methods: method.into_iter().collect(), ..Permission::default() },

@@ -125,7 +125,7 @@ mod tests {
     }
 
     fn regex(text: &str) -> ValueMatch {
-        ValueMatch::Regex(Regex::new(text).unwrap())
+        ValueMatch::Regex(Regex::new(text).unwrap().into())
     }
 
     #[test]

@@ -7,6 +7,7 @@ mod action;
 mod conditions;
 mod host;
 mod key_lengths;
+mod pattern;
 mod precedence;
 mod regex_index;
 mod replay;
@@ -16,6 +17,7 @@ mod table;
 
 pub use action::{RequestOrigin, TargetError, pick_target, redirect_location, rewrite_target};
 pub use host::{host_without_port, normal_host};
+pub use pattern::Pattern;
 pub use precedence::PrecedenceRow;
 pub use replay::{Flows, Place, Routing};
 pub use sample::{Criteria, Sample};
@@ -31,13 +33,12 @@ pub(in crate::policy) use key_lengths::key_lengths;
 use std::{sync::Arc, time::Duration};
 
 use http::{HeaderName, HeaderValue, Method, StatusCode};
-use regex::Regex;
 
 use super::{retry::RetryParams, traffic::TrafficParams};
 use crate::types::Tags;
 
 /// One configured route: what it matches and what it does.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, PartialEq)]
 pub struct RouteParams {
     /// Unique name; a metric label, `[a-zA-Z0-9._/-]{1,64}`.
     pub name: Arc<str>,
@@ -68,7 +69,7 @@ impl RouteParams {
 }
 
 /// Conditions of a route. All must match; an empty list matches every request.
-#[derive(Clone, Debug, Default)]
+#[derive(Clone, Debug, Default, PartialEq)]
 pub struct RouteMatch {
     /// One of these hosts.
     pub hosts: Vec<HostPattern>,
@@ -92,7 +93,7 @@ pub enum HostPattern {
 }
 
 /// Pattern for the path of the request target, before any rewrite.
-#[derive(Clone, Debug, Default)]
+#[derive(Clone, Debug, Default, PartialEq)]
 pub enum PathPattern {
     /// Every path.
     #[default]
@@ -102,12 +103,12 @@ pub enum PathPattern {
     /// Prefix by path element: `/api` matches `/api` and `/api/x`, but not `/apix`. A trailing slash is ignored.
     Prefix(String),
     /// The regex must match the whole path; the code that compiles it anchors it at both ends.
-    Regex(Regex),
+    Regex(Pattern),
 }
 
 /// Condition on a header field. Repeated fields are joined with `, ` first (RFC 9110 §5.3), so that a condition never
 /// sees only one of several values.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, PartialEq)]
 pub struct HeaderMatch {
     /// Name of the field.
     pub name: HeaderName,
@@ -116,7 +117,7 @@ pub struct HeaderMatch {
 }
 
 /// Condition on a query parameter. Only the first parameter of that name counts; percent-encoding is not decoded.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, PartialEq)]
 pub struct QueryMatch {
     /// Name of the parameter.
     pub name: String,
@@ -125,20 +126,20 @@ pub struct QueryMatch {
 }
 
 /// Condition on a value.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, PartialEq)]
 pub enum ValueMatch {
     /// Equal, byte for byte.
     Exact(String),
     /// Starts with this text.
     Prefix(String),
     /// The regex must match the whole value; the code that compiles it anchors it.
-    Regex(Regex),
+    Regex(Pattern),
     /// Present (true) or absent (false).
     Present(bool),
 }
 
 /// The action of a route.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, PartialEq)]
 pub enum Action {
     /// Forwards to one of the targets, chosen by weight.
     Forward {
@@ -165,7 +166,7 @@ pub struct Target {
 }
 
 /// Rewrites of the request target. Both may be set.
-#[derive(Clone, Debug, Default)]
+#[derive(Clone, Debug, Default, PartialEq)]
 pub struct Rewrite {
     /// Replaces the matched prefix (prefix routes) or the whole path (all other routes).
     pub path: Option<PathRewrite>,
@@ -183,7 +184,7 @@ pub enum PathRewrite {
 }
 
 /// A redirect.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, PartialEq)]
 pub struct Redirect {
     /// Status: 301, 302, 303, 307 or 308.
     pub status: StatusCode,
@@ -198,7 +199,7 @@ pub struct Redirect {
 }
 
 /// A fixed response.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, PartialEq)]
 pub struct DirectResponse {
     /// Status, 200 to 599.
     pub status: StatusCode,
@@ -207,7 +208,7 @@ pub struct DirectResponse {
 }
 
 /// Edits of message headers, applied in the order remove, set, add.
-#[derive(Clone, Debug, Default)]
+#[derive(Clone, Debug, Default, PartialEq)]
 pub struct HeaderEdits {
     /// Fields to remove.
     pub remove: Vec<HeaderName>,

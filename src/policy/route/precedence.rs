@@ -3,9 +3,8 @@
 use std::{cmp::Reverse, sync::Arc};
 
 use super::{
-    HostPattern, PathPattern, RouteMatch, RouteTable, ValueMatch,
-    host::normal_host,
-    table::{NamedMatch, prefix_key},
+    HostPattern, PathPattern, RouteMatch, RouteParams, RouteTable, ValueMatch, host::normal_host,
+    table::prefix_key,
 };
 
 /// One row of the route list. A route with several hosts has a row for each.
@@ -36,7 +35,7 @@ pub(super) struct Entry {
 
 /// Returns all routes with all their hosts, highest precedence first. Mutually exclusive hosts are grouped for
 /// readability.
-pub(super) fn order(routes: &[NamedMatch]) -> Vec<Entry> {
+pub(super) fn order(routes: &[Arc<RouteParams>]) -> Vec<Entry> {
     let mut order: Vec<Entry> = Vec::with_capacity(routes.len());
     for (route, named) in routes.iter().enumerate() {
         if named.matcher.hosts.is_empty() {
@@ -55,7 +54,7 @@ impl RouteTable {
     /// Returns the routes in the order in which they are matched.
     pub fn precedence(&self) -> Vec<PrecedenceRow> {
         let rows = self.order.iter().enumerate().map(|(place, entry)| {
-            let NamedMatch { name, matcher } = &self.routes[entry.route];
+            let RouteParams { name, matcher, .. } = &*self.routes[entry.route];
             PrecedenceRow {
                 rank: place + 1,
                 route: entry.route,
@@ -110,7 +109,7 @@ fn describe_path(path: &PathPattern) -> String {
         PathPattern::Any => "any".to_owned(),
         PathPattern::Exact(path) => format!("exact {path}"),
         PathPattern::Prefix(prefix) => format!("prefix {prefix}"),
-        PathPattern::Regex(regex) => format!("regex {regex}"),
+        PathPattern::Regex(regex) => format!("regex {}", regex.as_str()),
     }
 }
 
@@ -131,7 +130,7 @@ fn describe_value(name: &str, value: &ValueMatch) -> String {
     match value {
         ValueMatch::Exact(text) => format!("{name} = {text}"),
         ValueMatch::Prefix(text) => format!("{name} starts with {text}"),
-        ValueMatch::Regex(regex) => format!("{name} ~ {regex}"),
+        ValueMatch::Regex(regex) => format!("{name} ~ {}", regex.as_str()),
         ValueMatch::Present(true) => format!("{name} is present"),
         ValueMatch::Present(false) => format!("{name} is absent"),
     }

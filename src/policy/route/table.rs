@@ -1,14 +1,14 @@
 //! The compiled route table. Hosts and paths are in hash maps, so a lookup costs the same with ten routes and with ten
 //! thousand. The order of precedence is that of `precedence`.
 
-use std::borrow::Borrow;
+use std::sync::Arc;
 
 use http::{HeaderMap, HeaderValue, Method};
 use rustc_hash::FxHashMap;
 
 use super::{
-    Criteria, HostPattern, PathPattern, RouteMatch, RouteParams, conditions, host::normal_host,
-    key_lengths::key_lengths, precedence, regex_index::RegexIndex,
+    Criteria, HostPattern, PathPattern, RouteParams, conditions, host::normal_host, key_lengths::key_lengths,
+    precedence, regex_index::RegexIndex,
 };
 
 /// The parts of a request that routes match on, borrowed.
@@ -43,7 +43,7 @@ pub struct RequestView<'a> {
 /// If no route of the exact host matches a request, the routes for suffixes and then those for any host are tried.
 #[derive(Debug, Default)]
 pub struct RouteTable {
-    pub(super) routes: Vec<NamedMatch>,
+    pub(super) routes: Vec<Arc<RouteParams>>,
     pub(super) order: Vec<precedence::Entry>,
     exact: FxHashMap<Box<str>, HostRoutes>,
     suffix: FxHashMap<Box<str>, HostRoutes>,
@@ -51,13 +51,6 @@ pub struct RouteTable {
     suffix_lengths: Vec<usize>,
     any: HostRoutes,
     criteria: Criteria,
-}
-
-/// The table's copy of one route.
-#[derive(Debug)]
-pub(super) struct NamedMatch {
-    pub(super) name: std::sync::Arc<str>,
-    pub(super) matcher: RouteMatch,
 }
 
 /// Routes of one host pattern. The lists have route indices in order of precedence.
@@ -74,16 +67,11 @@ struct HostRoutes {
 
 impl RouteTable {
     /// Compiles `routes`. They were validated when they were parsed, so nothing can fail here.
-    pub fn compile<R: Borrow<RouteParams>>(routes: &[R]) -> Self {
-        let routes: Vec<NamedMatch> = routes
-            .iter()
-            .map(Borrow::borrow)
-            .map(|route| NamedMatch { name: route.name.clone(), matcher: route.matcher.clone() })
-            .collect();
+    pub fn compile(routes: &[Arc<RouteParams>]) -> Self {
         let mut table = Self {
-            order: precedence::order(&routes),
+            order: precedence::order(routes),
             criteria: Criteria::of(routes.iter().map(|route| &route.matcher)),
-            routes,
+            routes: routes.to_vec(),
             ..Self::default()
         };
         // Inserting in order of precedence keeps every list in that order.
@@ -107,6 +95,11 @@ impl RouteTable {
             host.regex.complete();
         }
         table
+    }
+
+    /// Whether the table was compiled from these same objects.
+    pub fn is_of(&self, routes: &[Arc<RouteParams>]) -> bool {
+        self.routes.iter().map(Arc::as_ptr).eq(routes.iter().map(Arc::as_ptr))
     }
 
     /// Returns the header fields and query parameters that the routes match on.

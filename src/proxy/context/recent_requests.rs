@@ -125,11 +125,10 @@ mod tests {
     use http::{HeaderMap, Method};
 
     use super::*;
-    use crate::policy::route::RouteParams;
 
     /// Makes this many requests per second for some seconds, starting at `start`; returns how many were sampled.
     fn load(recorder: &Recorder, start: u64, seconds: u64, each: u64) -> usize {
-        let (table, headers) = (RouteTable::compile::<RouteParams>(&[]), HeaderMap::new());
+        let (table, headers) = (RouteTable::compile(&[]), HeaderMap::new());
         let rng = &mut fastrand::Rng::with_seed(7);
         let mut taken = 0;
         for second in start..start + seconds {

@@ -36,6 +36,7 @@ use crate::{
         },
         upstream::gauge::Raised,
     },
+    rt::boxed,
     telemetry::metrics::{ConnectionProtocol, ListenerOutcome},
     types::{Direction, Flag},
 };
@@ -79,7 +80,8 @@ pub(crate) async fn serve(worker: Rc<Worker>, mut stream: TcpStream, peer: Socke
         // Boxed, as above.
         Box::pin(worker.callers.opening.hold()).await;
     }
-    let Some(mut known) = tls::identify(&worker, &limits, side, stream, peer).await else {
+    // Boxed, as above.
+    let Some(mut known) = boxed(|| tls::identify(&worker, &limits, side, stream, peer)).await else {
         return metrics.opened(ConnectionProtocol::Unknown, ListenerOutcome::Refused);
     };
     if known.only_probes {
@@ -171,7 +173,8 @@ async fn serve_http(
     metrics.opened(protocol, ListenerOutcome::Accepted);
     let _open = Raised::new(metrics.open(protocol));
     if protocol == ConnectionProtocol::Http2 {
-        http2_server::serve(downstream, io).await;
+        // Boxed, so that an HTTP/1 connection does not include its size.
+        Box::pin(http2_server::serve(downstream, io)).await;
     } else {
         serve_http1(downstream, io).await;
     }
@@ -183,7 +186,7 @@ async fn serve_http1(downstream: Rc<Downstream>, io: GuardedIo<Stream>) {
     let limits = &downstream.limits;
     let settings = Settings { max_headers: limits.max_headers as usize, header_case: limits.header_case };
     // Boxed per request, so that an idle connection does not reserve memory for a request.
-    let service = |request| Box::pin(handle::serve_http1(Rc::clone(&downstream), request, &tunnel));
+    let service = |request| boxed(|| handle::serve_http1(Rc::clone(&downstream), request, &tunnel));
     let served = server::serve(io, settings, service).await;
     let plan = tunnel.take();
     match (served, plan) {

@@ -23,13 +23,14 @@ use crate::{
             error::BoxError,
             framing::GuardedIo,
             http2::{
-                CONNECTION_WINDOW, ClientStream, MAX_STREAMS, SEND_BUFFER, STREAM_WINDOW, StreamBody,
-                TunnelStream, drop_connection_fields, keep_alive::KeepAlive, pipe::Pipe,
+                CONNECTION_WINDOW, ClientStream, MAX_STREAMS, MESH_FRAME, SEND_BUFFER, STREAM_WINDOW,
+                StreamBody, TunnelStream, keep_alive::KeepAlive, pipe::Pipe, prepare_fields,
             },
             incoming::Incoming,
         },
         request::{handle, response_body::ResponseBody, tunnel},
     },
+    rt::boxed,
     types::{Flag, Mono},
 };
 
@@ -53,7 +54,11 @@ pub(crate) async fn serve(downstream: Rc<Downstream>, io: GuardedIo<Stream>) {
 
 async fn serve_requests(downstream: &Rc<Downstream>, io: GuardedIo<Stream>) -> Result<(), h2::Error> {
     let limits = &downstream.limits;
-    let handshake = h2::server::Builder::new()
+    let mut builder = h2::server::Builder::new();
+    if downstream.caller.is_some() {
+        builder.max_frame_size(MESH_FRAME);
+    }
+    let handshake = builder
         .max_concurrent_streams(MAX_STREAMS)
         .initial_window_size(STREAM_WINDOW)
         .initial_connection_window_size(CONNECTION_WINDOW)
@@ -78,7 +83,7 @@ async fn serve_requests(downstream: &Rc<Downstream>, io: GuardedIo<Stream>) -> R
             let (request, respond) = request?;
             let stream = Rc::new(ClientStream::new(downstream.limits.stream_idle_timeout));
             // Boxed, because starting a task copies it several times.
-            let answering = Box::pin(answer(Rc::clone(downstream), request, respond, Rc::clone(&stream)));
+            let answering = boxed(|| answer(Rc::clone(downstream), request, respond, Rc::clone(&stream)));
             let task = tokio::task::spawn_local(answering).abort_handle();
             downstream.worker.sweeper.flows.watch(stream, task);
         }
@@ -132,8 +137,8 @@ async fn serve_request(
     respond: &mut SendResponse<Bytes>,
     stream: &ClientStream,
 ) -> Option<Response<ResponseBody>> {
-    // Boxed, so that starting the task does not copy its size.
-    let mut serving = Box::pin(handle::serve(Rc::clone(downstream), request));
+    // Boxed, so that a long response does not keep its memory.
+    let mut serving = boxed(|| handle::serve(Rc::clone(downstream), request));
     poll_fn(|cx| {
         stream.flow().note_task(cx);
         let served = serving.as_mut().poll(cx);
@@ -167,7 +172,7 @@ async fn send(
 
 /// Prepares a response head for HTTP/2: adds required fields and removes invalid ones.
 fn settle(headers: &mut HeaderMap, body: &ResponseBody, downstream: &Downstream) {
-    drop_connection_fields(headers);
+    prepare_fields(headers);
     date::add(headers, downstream.worker.wall_at(downstream.worker.clock.get()));
     if !body.is_end_stream()
         && let Some(length) = body.size_hint().exact()

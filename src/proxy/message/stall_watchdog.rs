@@ -82,7 +82,14 @@ struct Held {
 impl Flows {
     /// Watches `flow` as long as `task` runs.
     pub(crate) fn watch(&self, flow: Rc<dyn AsRef<Flow>>, task: AbortHandle) {
-        self.0.borrow_mut().push(Held { flow, task });
+        let mut all = self.0.borrow_mut();
+        // Most tasks end within milliseconds. Their memory should be used again while it is in the CPU's cache.
+        if all.len() == all.capacity() {
+            all.retain(|held| !held.task.is_finished());
+            let running = all.len();
+            all.reserve(running);
+        }
+        all.push(Held { flow, task });
     }
 
     /// Wakes all tasks that serve streams.

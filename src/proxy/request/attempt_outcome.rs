@@ -38,7 +38,7 @@ pub(super) fn tells_at_end(answer: &Answer) -> bool {
 }
 
 /// Returns the retry reason for the metric.
-pub(super) fn retry_reason(result: &Result<Answer, ProxyError>, failure: Failure) -> RetryReason {
+pub(super) fn retry_reason(result: &Result<Box<Answer>, ProxyError>, failure: Failure) -> RetryReason {
     match result {
         Ok(_) if failure.is_unprocessed() => RetryReason::Refused,
         Ok(_) if failure == Failure::NoResponseByte => RetryReason::Reset,

@@ -134,7 +134,7 @@ async fn ask(authz: &ExtAuthz, request: &ClientRequest) -> Result<Verdict, Proxy
         Ok(answer) => {
             let outcome = Outcome::of_response(answer.response.status(), answer.response.headers());
             admission.settle(outcome, None, answer.head_came);
-            understand(authz, answer, &mut deadline).await
+            understand(authz, *answer, &mut deadline).await
         }
         Err(error) => {
             if let Some(outcome) = error.outcome() {
@@ -205,8 +205,8 @@ async fn understand(
     let (mut head, mut incoming) = response.into_parts();
     headers::clean_response(&mut head, false);
     let (body, whole) = collect(&mut incoming, deadline).await?;
-    if let (true, Lease::Http1(lease, limits)) = (whole, lease) {
-        lease.release(&limits, clock::now());
+    if let (true, Lease::Http1(lease)) = (whole, lease) {
+        lease.release(clock::now());
     }
     match head.status {
         status if authz.params.expected.iter().any(|range| range.contains(status.as_u16())) => {

@@ -286,7 +286,7 @@ pub(super) async fn forward(route: &Arc<Route>, request: ClientRequest) -> Respo
             if affinity.is_some() {
                 remember(tries.cluster, asked_for, &mut answer);
             }
-            deliver(route, answer, &outgoing, deadline, record)
+            deliver(route, *answer, &outgoing, deadline, record)
         }
         Err(error) => answer_failure(route, &error, record),
     }

@@ -152,7 +152,7 @@ async fn discard(mut incoming: Incoming, lease: Lease, deadline: &mut Deadline) 
     })
     .await;
     match (whole, lease) {
-        (true, Lease::Http1(lease, limits)) => lease.release(&limits, clock::now()),
+        (true, Lease::Http1(lease)) => lease.release(clock::now()),
         (true, Lease::Http2(_)) => {}
         (false, _) => return MirrorOutcome::Failed,
     }

@@ -141,7 +141,7 @@ impl UpstreamBody {
         self.record.finished = true;
         self.let_go();
         match self.lease.take() {
-            Some(Lease::Http1(lease, limits)) => lease.release(&limits, self.deadline.coarse_now()),
+            Some(Lease::Http1(lease)) => lease.release(self.deadline.coarse_now()),
             Some(Lease::Http2(_)) | None => {}
         }
     }

@@ -37,7 +37,7 @@ use crate::{
 };
 
 /// Result of an attempt, or of all of them.
-pub(super) type Attempted = Result<Answer, ProxyError>;
+pub(super) type Attempted = Result<Box<Answer>, ProxyError>;
 
 /// A request to one service.
 pub(super) struct RetryLoop<'a> {
@@ -273,7 +273,7 @@ impl RetryLoop<'_> {
                 let now = answer.head_came;
                 if let Some(outcome) = self.outcome_of(&answer) {
                     if !outcome.is_failure() {
-                        self.cluster.live.latencies().observe(now.since(answer.began), now);
+                        self.cluster.live.observe_latency(now.since(answer.began), now);
                     }
                     if self.grpc && attempt_outcome::tells_at_end(&answer) {
                         admission.answered(now);
@@ -303,7 +303,7 @@ impl RetryLoop<'_> {
     /// Returns the result of an attempt that hit the caller's deadline. If the deadline was too short for any endpoint,
     /// it does not count. It only counts as a failure if nearly all responses take less time than this attempt waited.
     fn outlasted(&self, waited: Duration) -> Option<Outcome> {
-        let usual = self.cluster.live.latencies().percentile(99, clock::now()).unwrap_or(LONG_ANSWER);
+        let usual = self.cluster.live.latency(99, clock::now()).unwrap_or(LONG_ANSWER);
         (waited > usual).then_some(Outcome::LocalOrigin)
     }
 
@@ -355,7 +355,7 @@ impl RetryLoop<'_> {
         }
         let now = clock::now();
         let wait = self.wait(failure, result, past)?;
-        let needed = self.cluster.live.latencies().percentile(50, now).unwrap_or_default();
+        let needed = self.cluster.live.latency(50, now).unwrap_or_default();
         if going.deadline.remaining(now).unwrap_or(MAX_WAIT) <= wait + needed {
             return Err(Some(Denied::Deadline));
         }
@@ -411,7 +411,7 @@ impl RetryLoop<'_> {
     ) -> (usize, Attempted) {
         let Cluster { live, metrics, params, endpoints, .. } = &**self.cluster;
         let (mut twin, mut twins_deadline) = (going.outgoing.twin(), going.deadline.twin());
-        let slow = live.latencies().percentile(hedge.percentile, began);
+        let slow = live.latency(hedge.percentile, began);
         let delay = slow.unwrap_or_default().max(hedge.min_delay);
         let mut first = pin!(self.once((index, admission), going.outgoing, going.deadline, began));
         if let Ok(result) = tokio::time::timeout(delay, first.as_mut()).await {

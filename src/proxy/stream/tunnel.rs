@@ -90,7 +90,7 @@ impl<C: Side, X: Future<Output = ()>, F: Future<Output = ()>> Tunnel<'_, C, X, F
         match upstream {
             TunnelUpstream::Dialed(endpoint) => self.pass(endpoint, &Bytes::new(), note).await,
             TunnelUpstream::Switched(Opening::Connection, lease) => {
-                let parts = if let Lease::Http1(lease, _) = lease { lease.into_tunnel() } else { None };
+                let parts = if let Lease::Http1(lease) = lease { lease.into_tunnel() } else { None };
                 match parts {
                     Some(TunnelParts { stream, read, .. }) => self.pass(stream, &read, note).await,
                     None => {

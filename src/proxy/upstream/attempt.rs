@@ -4,7 +4,7 @@ mod extended_connect;
 
 use std::{
     future::{Future, poll_fn},
-    pin::pin,
+    pin::{Pin, pin},
     rc::Rc,
     sync::Arc,
     task::Poll,
@@ -22,7 +22,7 @@ use crate::{
         body::RequestBody, deadline::Deadline, error::ProxyError, framing::ConnState, headers, hints,
         http2::TunnelStream, incoming::Incoming, interim::Interims, upgrade::Upgrade,
     },
-    rt::clock,
+    rt::{boxed, clock},
     snapshot::{Admission, Cluster, Protocol, UpstreamTls},
     telemetry::trace::NextHop,
     types::Mono,
@@ -59,7 +59,7 @@ pub(crate) struct UpstreamRequest {
     pub(crate) trace: Option<NextHop>,
 }
 
-/// The head of a response, and what is needed to read its body.
+/// The head of a response, and what is needed to read its body. Boxed on its way, which would copy it many times.
 pub(crate) struct Answer {
     pub(crate) response: Response<Incoming>,
     pub(crate) lease: Lease,
@@ -77,7 +77,7 @@ pub(crate) struct Answer {
 /// The connection that a response is received on.
 pub(crate) enum Lease {
     /// HTTP/1: used by this request alone until the response ends.
-    Http1(H1Lease, crate::snapshot::Limits),
+    Http1(H1Lease),
     /// HTTP/2: one of many streams.
     Http2(#[expect(dead_code, reason = "its drop frees the slot")] H2Lease),
 }
@@ -127,10 +127,10 @@ pub(crate) async fn run(
     outgoing: &mut UpstreamRequest,
     deadline: &mut Deadline,
     began: Mono,
-) -> Result<Answer, ProxyError> {
+) -> Result<Box<Answer>, ProxyError> {
     match protocol(cluster, outgoing.upgrade.is_some(), outgoing.grpc) {
         // Boxed, so that the future of every request does not include its size.
-        Version::HTTP_2 => Box::pin(run_http2(pool, cluster, outgoing, deadline, began)).await,
+        Version::HTTP_2 => boxed(|| run_http2(pool, cluster, outgoing, deadline, began)).await,
         _ if !pool.lacks_http2() && extended_connect::prefers_http2(cluster, outgoing) => {
             Box::pin(extended_connect::run(pool, cluster, outgoing, deadline, began)).await
         }
@@ -163,10 +163,11 @@ pub(crate) async fn run_http1(
     outgoing: &mut UpstreamRequest,
     deadline: &mut Deadline,
     began: Mono,
-) -> Result<Answer, ProxyError> {
+) -> Result<Box<Answer>, ProxyError> {
     let client = outgoing.client.as_ref();
-    let checkout = H1Lease::checkout(pool, cluster, outgoing.connection, client, began);
-    let mut lease = within(deadline, checkout).await??;
+    let mut lease =
+        within(deadline, pin!(H1Lease::checkout(pool, cluster, outgoing.connection, client, began)))
+            .await??;
     if outgoing.head.headers.get(header::AUTHORIZATION).is_some_and(headers::authenticates_connection) {
         lease.keep_for(outgoing.client.as_ref());
     }
@@ -198,21 +199,22 @@ pub(crate) async fn run_http1(
         }
     };
     lease.keep_sending();
+    lease.count_request(&cluster.params.limits);
     let tunnel = outgoing.upgrade.is_some().then_some(Opening::Connection);
     if response.status() == StatusCode::UNAUTHORIZED
         && response.headers().get_all(header::WWW_AUTHENTICATE).iter().any(headers::authenticates_connection)
     {
         lease.keep_for(outgoing.client.as_ref());
     }
-    Ok(Answer {
+    Ok(Box::new(Answer {
         response,
-        lease: Lease::Http1(lease, cluster.params.limits.clone()),
+        lease: Lease::Http1(lease),
         tunnel,
         admission: None,
         began,
         sent_up,
         head_came: clock::now(),
-    })
+    }))
 }
 
 async fn run_http2(
@@ -221,8 +223,9 @@ async fn run_http2(
     outgoing: &mut UpstreamRequest,
     deadline: &mut Deadline,
     began: Mono,
-) -> Result<Answer, ProxyError> {
-    let lease = within(deadline, H2Lease::checkout(pool, cluster, outgoing.connection)).await??;
+) -> Result<Box<Answer>, ProxyError> {
+    let lease =
+        within(deadline, pin!(H2Lease::checkout(pool, cluster, outgoing.connection, began))).await??;
     let (mut head, body) = take(outgoing).into_parts();
     let service = &cluster.params.name;
     headers::address_http2(
@@ -241,8 +244,9 @@ async fn run_http2(
     }
     let sent_up = clock::now();
     stamp(&mut head.headers, outgoing, deadline, sent_up);
-    let sent = lease.sender().send(Request::from_parts(head, body), &outgoing.interims);
-    let response = match within(deadline, sent).await? {
+    let request = Request::from_parts(head, body);
+    let answered = within(deadline, pin!(lease.sender().send(request, &outgoing.interims))).await?;
+    let response = match answered {
         Ok(response) => response,
         Err(failed) => {
             let Failed { error, unsent } = *failed;
@@ -253,7 +257,7 @@ async fn run_http2(
         }
     };
     lease.answered();
-    Ok(Answer {
+    Ok(Box::new(Answer {
         response,
         lease: Lease::Http2(lease),
         tunnel: None,
@@ -261,7 +265,7 @@ async fn run_http2(
         began,
         sent_up,
         head_came: clock::now(),
-    })
+    }))
 }
 
 /// Adds headers for the next hop: remaining time, number of the attempt, trace context.
@@ -316,16 +320,14 @@ fn empty_head() -> Parts {
 }
 
 /// Runs `work` until the request's deadline.
-pub(crate) async fn within<T>(
+pub(crate) fn within<T>(
     deadline: &mut Deadline,
-    work: impl Future<Output = T>,
-) -> Result<T, ProxyError> {
-    let mut work = pin!(work);
-    poll_fn(|cx| {
-        if let Poll::Ready(done) = work.as_mut().poll(cx) {
+    mut work: impl Future<Output = T> + Unpin,
+) -> impl Future<Output = Result<T, ProxyError>> {
+    poll_fn(move |cx| {
+        if let Poll::Ready(done) = Pin::new(&mut work).poll(cx) {
             return Poll::Ready(Ok(done));
         }
         deadline.poll(cx).map(|expired| Err(ProxyError::timeout(expired)))
     })
-    .await
 }

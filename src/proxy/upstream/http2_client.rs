@@ -23,8 +23,8 @@ use crate::{
     proxy::message::{
         body::RequestBody,
         http2::{
-            CONNECTION_WINDOW, SEND_BUFFER, STREAM_WINDOW, StreamBody, TunnelStream, drop_connection_fields,
-            keep_alive::KeepAlive, pipe::Pipe,
+            CONNECTION_WINDOW, MESH_FRAME, SEND_BUFFER, STREAM_WINDOW, StreamBody, TunnelStream,
+            keep_alive::KeepAlive, pipe::Pipe, prepare_fields,
         },
         incoming::Incoming,
         interim::Interims,
@@ -73,7 +73,7 @@ impl Sender {
         }
         let failed = |error| Box::new(Failed { error, unsent: None });
         let (mut head, body) = request.into_parts();
-        drop_connection_fields(&mut head.headers);
+        prepare_fields(&mut head.headers);
         announce_length(&mut head.headers, &head.method, &body);
         let is_whole = body.is_end_stream();
         let sent = self.requests.send_request(Request::from_parts(head, ()), is_whole);
@@ -194,7 +194,11 @@ pub(crate) async fn connect(
     flows: Rc<Flows>,
     to_sidecar: bool,
 ) -> Result<(Sender, Driver), h2::Error> {
-    let (requests, mut connection) = h2::client::Builder::new()
+    let mut builder = h2::client::Builder::new();
+    if to_sidecar {
+        builder.max_frame_size(MESH_FRAME);
+    }
+    let (requests, mut connection) = builder
         .initial_max_send_streams(UNTOLD)
         .initial_window_size(STREAM_WINDOW)
         .initial_connection_window_size(CONNECTION_WINDOW)

@@ -90,8 +90,13 @@ impl ClusterMetrics {
                 return Arc::clone(known);
             }
         }
-        let made = Arc::new(Self::new(registry, service));
-        Arc::clone(registry.lock().clusters.entry(name).or_insert(made))
+        let mut made = Arc::new(Self::new(registry, service));
+        let mut state = registry.lock();
+        // Each service has a series in each family, so from here on all handles lead to the same overflow series.
+        if state.clusters.len() >= registry.max_series {
+            made = Arc::clone(state.other_clusters.get_or_insert(made));
+        }
+        Arc::clone(state.clusters.entry(name).or_insert(made))
     }
 
     fn new(registry: &Registry, service: &str) -> Self {

@@ -51,7 +51,8 @@ pub struct HttpMetrics {
     retries: LazyCounters<&'static str>,
     /// Failed requests by hop and reason.
     failures: LazyCounters<(Hop, &'static str)>,
-    grpc: GrpcCalls,
+    /// Created at the first call.
+    grpc: OnceLock<Box<GrpcCalls>>,
     watched: Watched,
 }
 
@@ -170,7 +171,7 @@ impl HttpMetrics {
             response_bytes: registry.hot_counter(&family::RESPONSE_BYTES, &per_service),
             retries: LazyCounters::new(),
             failures: LazyCounters::new(),
-            grpc: GrpcCalls::default(),
+            grpc: OnceLock::new(),
             watched: Watched { slow_after: AtomicU64::new(UNWATCHED), ..Watched::default() },
             labels,
         }
@@ -215,7 +216,7 @@ impl HttpMetrics {
 
     /// Counts a finished gRPC call, with its status if there was one.
     pub fn grpc_ended(&self, status: Option<GrpcStatus>) {
-        self.grpc.count(&self.registry, &self.labels, status);
+        self.grpc.get_or_init(Box::default).count(&self.registry, &self.labels, status);
         if status.is_some_and(GrpcStatus::is_server_fault)
             && self.watched.slow_after.load(Relaxed) != UNWATCHED
         {
@@ -258,7 +259,7 @@ impl HttpMetrics {
             }
             totals.requests += count;
         }
-        totals.errors += self.grpc.server_faults();
+        totals.errors += self.grpc.get().map_or(0, |calls| calls.server_faults());
         let mut below = 0;
         for (bound, within) in self.time_to_first_byte.snapshot().cumulative {
             *totals.waits.entry(bound.unwrap_or(u64::MAX)).or_default() += within - below;

@@ -101,6 +101,8 @@ struct State {
     histograms: BTreeMap<&'static str, (&'static Family, BTreeMap<Labels, Arc<HotHistogram>>)>,
     http: FxHashMap<RouteLabels, Arc<HttpMetrics>>,
     clusters: FxHashMap<Arc<str>, Arc<ClusterMetrics>>,
+    /// The handle of all services beyond the limit of series.
+    other_clusters: Option<Arc<ClusterMetrics>>,
     listeners: FxHashMap<Direction, Arc<ListenerMetrics>>,
     sources: FxHashMap<Arc<str>, Source>,
     retention: Retention,

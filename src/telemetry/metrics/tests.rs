@@ -207,6 +207,18 @@ fn routes_beyond_the_cap_share_the_overflow_series_and_are_counted() {
 }
 
 #[test]
+fn services_beyond_the_cap_share_one_handle() {
+    let registry = Registry::new(2, 1);
+    let [_, within, one, other] =
+        ["a", "b", "c", "d"].map(|service| ClusterMetrics::resolve(&registry, service));
+    assert!(Arc::ptr_eq(&one, &other));
+    [within, one, other].iter().for_each(|metrics| metrics.pending().increment());
+    let text = registry.render(Mono::ZERO);
+    assert_has(&text, "outrigger_upstream_pending_requests{service=\"b\"} 1");
+    assert_has(&text, "outrigger_upstream_pending_requests{service=\"__overflow__\"} 2");
+}
+
+#[test]
 fn a_service_with_arbitrary_statuses_cannot_grow_the_table_of_its_route() {
     let registry = Registry::new(100_000, 1);
     let http = HttpMetrics::resolve(&registry, Direction::Outbound, "s", "r");

@@ -8,7 +8,8 @@ use regex::Regex;
 
 use super::*;
 use crate::policy::route::{
-    Action, DirectResponse, HeaderEdits, HeaderMatch, PrecedenceRow, QueryMatch, ValueMatch, shadowed,
+    Action, DirectResponse, HeaderEdits, HeaderMatch, PrecedenceRow, QueryMatch, RouteMatch, ValueMatch,
+    shadowed,
 };
 use crate::policy::traffic::TrafficParams;
 
@@ -46,7 +47,7 @@ fn prefix(path: &str) -> PathPattern {
 }
 
 fn regex(text: &str) -> PathPattern {
-    PathPattern::Regex(Regex::new(text).unwrap())
+    PathPattern::Regex(Regex::new(text).unwrap().into())
 }
 
 fn has(name: &'static str) -> HeaderMatch {
@@ -58,7 +59,7 @@ fn asks(name: &str) -> QueryMatch {
 }
 
 fn compile(matchers: &[RouteMatch]) -> RouteTable {
-    RouteTable::compile(&matchers.iter().cloned().map(route).collect::<Vec<_>>())
+    RouteTable::compile(&matchers.iter().cloned().map(route).map(Arc::new).collect::<Vec<_>>())
 }
 
 fn find(table: &RouteTable, host: &str, path: &str) -> Option<usize> {
@@ -207,7 +208,7 @@ fn a_route_is_shadowed_by_an_earlier_one_that_takes_all_its_requests() {
 
 /// Reference implementation of [`RouteTable::find`]: the first match in `precedence`, tried one by one.
 fn find_by_definition(
-    routes: &[RouteParams],
+    routes: &[Arc<RouteParams>],
     rows: &[PrecedenceRow],
     request: &RequestView<'_>,
 ) -> Option<usize> {
@@ -278,7 +279,7 @@ fn the_table_finds_what_its_definition_finds() {
     for seed in 0..200 {
         let mut rng = fastrand::Rng::with_seed(seed);
         let matchers: Vec<_> = (0..rng.usize(1..40)).map(|_| random_match(&mut rng)).collect();
-        let routes: Vec<_> = matchers.into_iter().map(route).collect();
+        let routes: Vec<_> = matchers.into_iter().map(route).map(Arc::new).collect();
         let table = RouteTable::compile(&routes);
         let never = shadowed(routes.iter().map(|route| &route.matcher));
         let rows = table.precedence();

@@ -4,10 +4,7 @@
 //! interpret differently: fragments, and in paths backslashes, `%00` and invalid escapes. Bytes that `http::Uri` does
 //! not support are percent-encoded, which is equivalent for every application.
 
-use std::{
-    net::Ipv6Addr,
-    str::{self, FromStr},
-};
+use std::{net::Ipv6Addr, str};
 
 use super::reject::{Reject, RejectReason};
 
@@ -189,9 +186,11 @@ fn valid_port_suffix(suffix: &[u8]) -> bool {
 }
 
 /// Parses a number that has only digits; `parse` would accept a sign.
-pub(super) fn decimal<T: FromStr>(digits: &[u8]) -> Option<T> {
-    let is_decimal = digits.iter().all(u8::is_ascii_digit);
-    str::from_utf8(digits).ok().filter(|_| is_decimal)?.parse().ok()
+pub(crate) fn decimal<T: TryFrom<u64>>(digits: &[u8]) -> Option<T> {
+    let append = |number: u64, digit: &u8| {
+        number.checked_mul(10)?.checked_add(digit.is_ascii_digit().then(|| u64::from(digit - b'0'))?)
+    };
+    digits.iter().try_fold(0, append).filter(|_| !digits.is_empty())?.try_into().ok()
 }
 
 #[cfg(test)]

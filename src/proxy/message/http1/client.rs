@@ -128,7 +128,7 @@ where
                 if state.wire.received.len() > MAX_HEAD {
                     return Poll::Ready(Err(ClientError::Malformed("head is too large")));
                 }
-                match ready!(state.wire.poll_receive(cx, SMALL)) {
+                match ready!(state.wire.poll_receive_message(cx)) {
                     Ok(0) => return Poll::Ready(Err(ClientError::Closed)),
                     Ok(_) => continue,
                     Err(error) => return Poll::Ready(Err(ClientError::Io(error))),

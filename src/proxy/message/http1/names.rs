@@ -70,6 +70,18 @@ impl<'a> Spelling<'a> {
 
 /// Writes `content-type` as `Content-Type`.
 fn write_title(out: &mut Vec<u8>, name: &str) {
+    // Nearly every message has these.
+    match name {
+        "host" => return out.extend_from_slice(b"Host"),
+        "date" => return out.extend_from_slice(b"Date"),
+        "accept" => return out.extend_from_slice(b"Accept"),
+        "user-agent" => return out.extend_from_slice(b"User-Agent"),
+        "traceparent" => return out.extend_from_slice(b"Traceparent"),
+        "x-request-id" => return out.extend_from_slice(b"X-Request-Id"),
+        "content-type" => return out.extend_from_slice(b"Content-Type"),
+        "content-length" => return out.extend_from_slice(b"Content-Length"),
+        _ => {}
+    }
     let start = out.len();
     out.extend_from_slice(name.as_bytes());
     let mut begins = true;

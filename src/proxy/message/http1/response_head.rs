@@ -13,7 +13,7 @@ use super::{
     names::Spelling,
     request_head::{ConnectionOptions, read_fields},
 };
-use crate::proxy::message::params::HeaderCase;
+use crate::proxy::message::{framing::decimal, params::HeaderCase};
 
 /// Size of most heads with a short body.
 const USUAL_HEAD: usize = 512;
@@ -105,9 +105,8 @@ fn has_no_body(status: StatusCode) -> bool {
 fn content_length(headers: &HeaderMap) -> Option<u64> {
     let mut known = None;
     for value in headers.get_all(header::CONTENT_LENGTH) {
-        for length in value.to_str().ok()?.split(',').map(str::trim) {
-            // `parse` would accept a sign.
-            let length = length.bytes().all(|byte| byte.is_ascii_digit()).then(|| length.parse().ok())??;
+        for length in value.as_bytes().split(|byte| *byte == b',') {
+            let length: u64 = decimal(length.trim_ascii())?;
             if known.is_some_and(|known| known != length) {
                 return None;
             }

@@ -28,15 +28,27 @@ pub(super) struct Wire<S> {
     searched: usize,
     /// Whether the stream may hold written data, as TLS does.
     is_unflushed: bool,
+    /// The error of a read ahead, which is reported after the data before it.
+    failure: Option<io::Error>,
 }
 
 impl<S: AsyncRead + AsyncWrite + Unpin> Wire<S> {
     pub(super) fn new(io: S) -> Self {
-        Self { io, received: BytesMut::new(), outbox: Outbox::default(), searched: 0, is_unflushed: false }
+        Self {
+            io,
+            received: BytesMut::new(),
+            outbox: Outbox::default(),
+            searched: 0,
+            is_unflushed: false,
+            failure: None,
+        }
     }
 
     /// Receives some data, about `wanted` bytes; zero means that the connection has ended.
     pub(super) fn poll_receive(&mut self, cx: &mut Context<'_>, wanted: usize) -> Poll<io::Result<usize>> {
+        if let Some(failure) = self.failure.take() {
+            return Poll::Ready(Err(failure));
+        }
         if wanted <= SMALL {
             let mut space = [const { MaybeUninit::uninit() }; SMALL];
             let mut buffer = ReadBuf::uninit(&mut space);
@@ -46,6 +58,17 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Wire<S> {
         }
         self.received.reserve(wanted.min(LARGE));
         pin!(self.io.read_buf(&mut self.received)).poll(cx)
+    }
+
+    /// Receives the start of a message. Of a large one, more is read at once, so that it is passed on in one piece.
+    pub(super) fn poll_receive_message(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<usize>> {
+        let count = ready!(self.poll_receive(cx, SMALL))?;
+        if count == SMALL
+            && let Poll::Ready(Err(failure)) = self.poll_receive(cx, LARGE)
+        {
+            self.failure = Some(failure);
+        }
+        Poll::Ready(Ok(count))
     }
 
     /// Writes everything that waits.
@@ -71,6 +94,9 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Wire<S> {
     /// Takes a complete head, up to and including its empty line; `None` if it is incomplete. Empty lines before it are
     /// dropped.
     pub(super) fn take_head(&mut self) -> Option<BytesMut> {
+        if self.received.is_empty() {
+            return None;
+        }
         let empty = self.received.iter().take_while(|byte| matches!(byte, b'\r' | b'\n')).count();
         if empty > 0 {
             drop(self.received.split_to(empty));
@@ -125,5 +151,21 @@ mod tests {
                 assert_eq!(wire.received, rest, "{piece}");
             }
         }
+    }
+
+    #[tokio::test]
+    async fn a_reset_that_is_read_ahead_is_reported_after_the_data() {
+        let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        let mut wire =
+            Wire::new(tokio::net::TcpStream::connect(listener.local_addr().unwrap()).await.unwrap());
+        let mut endpoint = socket2::Socket::from(listener.accept().unwrap().0);
+        io::Write::write_all(&mut endpoint, &[b'x'; SMALL]).unwrap();
+        endpoint.set_linger(Some(std::time::Duration::ZERO)).unwrap();
+        drop(endpoint);
+        while wire.received.len() < SMALL {
+            assert_ne!(std::future::poll_fn(|cx| wire.poll_receive_message(cx)).await.unwrap(), 0);
+        }
+        let next = std::future::poll_fn(|cx| wire.poll_receive(cx, SMALL)).await;
+        assert_eq!(next.unwrap_err().kind(), io::ErrorKind::ConnectionReset);
     }
 }

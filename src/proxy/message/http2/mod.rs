@@ -8,7 +8,10 @@ mod tunnel_stream;
 
 use std::time::Duration;
 
-use http::{HeaderMap, HeaderName, header};
+use http::{HeaderMap, HeaderName};
+
+use super::headers::remove_all;
+use crate::net::BULK;
 
 pub(crate) use stream_body::{ClientStream, StreamBody};
 pub(crate) use tunnel_stream::TunnelStream;
@@ -25,16 +28,26 @@ pub(crate) const SEND_BUFFER: usize = 64 * 1024;
 /// A peer that does not acknowledge a PING for this long counts as dead. Long enough for a short pause of the peer.
 const PING_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Removes fields that belong to an HTTP/1 connection and are not permitted in HTTP/2 (RFC 9113 §8.2.2).
-pub(crate) fn drop_connection_fields(headers: &mut HeaderMap) {
-    const FIELDS: [HeaderName; 5] = [
-        header::CONNECTION,
-        header::TRANSFER_ENCODING,
-        header::UPGRADE,
-        HeaderName::from_static("keep-alive"),
-        HeaderName::from_static("proxy-connection"),
-    ];
-    for name in &FIELDS {
-        headers.remove(name);
+/// Maximum size of a frame from another sidecar. Each large frame costs a write, and the usual limit is 16 KiB.
+pub(crate) const MESH_FRAME: u32 = BULK as u32;
+
+/// Prepares fields for HTTP/2. Removes those that belong to an HTTP/1 connection (RFC 9113 §8.2.2). Keeps those that
+/// differ in each request out of HPACK's table, where they would displace the useful entries.
+pub(crate) fn prepare_fields(headers: &mut HeaderMap) {
+    let is_of_connection = |name: &HeaderName| {
+        matches!(
+            name.as_str(),
+            "connection" | "transfer-encoding" | "upgrade" | "keep-alive" | "proxy-connection"
+        )
+    };
+    let mut has_any = false;
+    for (name, value) in headers.iter_mut() {
+        has_any |= is_of_connection(name);
+        if matches!(name.as_str(), "x-request-id" | "traceparent" | "b3" | "x-b3-traceid" | "x-b3-spanid") {
+            value.set_sensitive(true);
+        }
+    }
+    if has_any {
+        remove_all(headers, |name| is_of_connection(name));
     }
 }

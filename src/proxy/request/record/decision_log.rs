@@ -47,7 +47,7 @@ pub(crate) fn chosen(record: &RequestRecord, endpoint: &Endpoint, why: Choice) {
 }
 
 #[inline]
-pub(crate) fn tried(record: &mut RequestRecord, result: &Result<Answer, ProxyError>) {
+pub(crate) fn tried(record: &mut RequestRecord, result: &Result<Box<Answer>, ProxyError>) {
     record.tried(result);
     match result {
         Ok(answer) => tracing::debug!(

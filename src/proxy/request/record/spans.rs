@@ -48,7 +48,7 @@ impl RequestRecord {
 
     /// Records the result of an attempt.
     #[inline]
-    pub(in crate::proxy) fn tried(&mut self, result: &Result<Answer, ProxyError>) {
+    pub(in crate::proxy) fn tried(&mut self, result: &Result<Box<Answer>, ProxyError>) {
         if let Some(spans) = &mut self.spans {
             spans.tried(result, if self.grpc { Call::Grpc } else { Call::Http });
         }
@@ -148,7 +148,7 @@ impl Spans {
     }
 
     /// Records the result of the current attempt.
-    fn tried(&mut self, result: &Result<Answer, ProxyError>, call: Call) {
+    fn tried(&mut self, result: &Result<Box<Answer>, ProxyError>, call: Call) {
         if !self.others.is_empty() {
             self.cancel_others();
         }

@@ -1,6 +1,6 @@
 //! WebSockets to HTTP/2 endpoints: extended CONNECT (RFC 8441), or the HTTP/1.1 handshake if the endpoint does not support it.
 
-use std::{rc::Rc, sync::Arc};
+use std::{pin::pin, rc::Rc, sync::Arc};
 
 use h2::ext::Protocol;
 use http::{
@@ -42,9 +42,10 @@ pub(crate) async fn run(
     outgoing: &mut UpstreamRequest,
     deadline: &mut Deadline,
     began: Mono,
-) -> Result<Answer, ProxyError> {
-    let lease = within(deadline, H2Lease::checkout(pool, cluster, outgoing.connection)).await??;
-    if !within(deadline, lease.takes_extended_connect()).await? {
+) -> Result<Box<Answer>, ProxyError> {
+    let lease =
+        within(deadline, pin!(H2Lease::checkout(pool, cluster, outgoing.connection, began))).await??;
+    if !within(deadline, pin!(lease.takes_extended_connect())).await? {
         lease.answered();
         drop(lease);
         let answered = run_http1(pool, cluster, outgoing, deadline, began).await;
@@ -66,7 +67,7 @@ pub(crate) async fn run(
     let sent_up = clock::now();
     stamp(&mut head.headers, outgoing, deadline, sent_up);
     let sent = lease.sender().open_tunnel(Request::from_parts(head, ()));
-    let answered = within(deadline, sent).await?;
+    let answered = within(deadline, pin!(sent)).await?;
     let (mut response, stream) =
         answered.map_err(|error| ProxyError::stream(error, false, lease.is_reused()))?;
     lease.answered();
@@ -77,7 +78,7 @@ pub(crate) async fn run(
         response.headers_mut().insert(SEC_WEBSOCKET_ACCEPT, handshake::accept(&key));
     }
     let tunnel = stream.map(|stream| Opening::Stream(Box::new(stream)));
-    Ok(Answer {
+    Ok(Box::new(Answer {
         response,
         lease: Lease::Http2(lease),
         tunnel,
@@ -85,5 +86,5 @@ pub(crate) async fn run(
         began,
         sent_up,
         head_came: clock::now(),
-    })
+    }))
 }

@@ -3,7 +3,7 @@
 
 use std::{sync::Arc, time::Duration};
 
-use rustc_hash::FxHashMap;
+use rustc_hash::{FxHashMap, FxHashSet};
 
 use crate::{
     policy::{
@@ -15,8 +15,7 @@ use crate::{
     types::Mono,
 };
 
-/// Interval for checking failure limits, ends of ejections and other time-based changes. Checking ten thousand
-/// endpoints takes less than a millisecond.
+/// Interval for checking failure limits, ends of ejections and other time-based changes.
 const TICK: Duration = Duration::from_millis(250);
 
 /// Runs the outlier detection for the services of the snapshot in `cell` until the process stops. Cancel-safe: yes.
@@ -24,14 +23,24 @@ pub async fn watch_outliers(cell: SnapshotCell, mut drain: DrainWatch, mut rng: 
     let mut ticks = tokio::time::interval(TICK);
     // After a pause of the process one check is enough.
     ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-    let mut services = FxHashMap::default();
+    let (mut services, mut generation) = (FxHashMap::default(), None);
     loop {
         tokio::select! {
             () = drain.reached(Phase::Stopped) => return,
             _ = ticks.tick() => {}
         }
         let snapshot = cell.load();
-        look(&mut services, snapshot.all_clusters(), clock::now(), &mut rng);
+        let (now, is_new) =
+            (clock::now(), generation.replace(snapshot.generation) != Some(snapshot.generation));
+        if is_new {
+            let present: FxHashSet<usize> = snapshot.all_clusters().map(|cluster| key(cluster)).collect();
+            services.retain(|key, _| present.contains(key));
+        }
+        // Without attempts, nothing about a service changes with time.
+        for cluster in snapshot.all_clusters().filter(|cluster| is_new || cluster.live.was_used()) {
+            let new = || Service { detector: OutlierDetector::default(), epoch: cluster.tls.epoch() };
+            services.entry(key(cluster)).or_insert_with(new).look(cluster, now, &mut rng);
+        }
     }
 }
 
@@ -40,35 +49,28 @@ struct Service {
     epoch: TlsEpoch,
 }
 
-/// Checks every service. `services` is keyed by their live state, which survives reloads.
-fn look<'a>(
-    services: &mut FxHashMap<usize, Service>,
-    clusters: impl Iterator<Item = &'a Arc<Cluster>>,
-    now: Mono,
-    rng: &mut fastrand::Rng,
-) {
-    let mut kept = FxHashMap::default();
-    for cluster in clusters {
-        let key = Arc::as_ptr(&cluster.live).addr();
+/// Identifies a service by its live state, which survives reloads.
+fn key(cluster: &Cluster) -> usize {
+    Arc::as_ptr(&cluster.live).addr()
+}
+
+impl Service {
+    fn look(&mut self, cluster: &Cluster, now: Mono, rng: &mut fastrand::Rng) {
         let epoch = cluster.tls.epoch();
-        let before = services.remove(&key);
-        if before.as_ref().is_some_and(|before| before.epoch != epoch) {
+        if std::mem::replace(&mut self.epoch, epoch) != epoch {
             // Endpoints that rejected the former certificate may accept the new one.
             cluster.endpoints.iter().for_each(|endpoint| endpoint.live.signal_recovery());
         }
-        let mut detector = before.map(|before| before.detector).unwrap_or_default();
         match &cluster.params.outlier_detection {
-            Some(params) => judge(&mut detector, cluster, params, now, rng),
+            Some(params) => judge(&mut self.detector, cluster, params, now, rng),
             // Disabled by a reload.
             None => {
-                detector = OutlierDetector::default();
+                self.detector = OutlierDetector::default();
                 cluster.endpoints.iter().for_each(|endpoint| endpoint.live.take_back(now));
             }
         }
-        kept.insert(key, Service { detector, epoch });
         cluster.recount(now);
     }
-    *services = kept;
 }
 
 fn judge(

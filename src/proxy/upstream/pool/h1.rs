@@ -24,7 +24,7 @@ use crate::{
         upstream::gauge::{ConnectionGauge, Raised},
     },
     rt::clock,
-    snapshot::{Cluster, TlsEpoch},
+    snapshot::{Cluster, Limits, TlsEpoch},
     telemetry::metrics::{ConnectionProtocol, LimitKind},
     types::Mono,
 };
@@ -200,6 +200,8 @@ pub(crate) struct H1Lease {
     pool: Rc<EndpointPool>,
     connection: Connection,
     reused: bool,
+    /// From when on the connection takes no further request.
+    expires: Option<Mono>,
     /// Set if the endpoint authenticates the connection, so that only this client may use it. The connection is closed
     /// after the request if its client is unknown, or if other requests wait for the slot.
     owner: Option<Option<Weak<ConnState>>>,
@@ -207,7 +209,7 @@ pub(crate) struct H1Lease {
 
 impl H1Lease {
     fn new(pool: &Rc<EndpointPool>, connection: Connection, reused: bool) -> Self {
-        Self { pool: Rc::clone(pool), connection, reused, owner: None }
+        Self { pool: Rc::clone(pool), connection, reused, expires: None, owner: None }
     }
 
     /// Takes an idle connection, opens a new one, or waits in the queue for either. Cancel-safe.
@@ -274,6 +276,15 @@ impl H1Lease {
         connection.upload = Some(Upload(tokio::task::spawn_local(sending).abort_handle()));
     }
 
+    /// Counts the request towards the connection's `limits`.
+    pub(crate) fn count_request(&mut self, limits: &Limits) {
+        let Connection { served, opened, .. } = &mut self.connection;
+        *served = served.saturating_add(1);
+        let is_last = limits.max_requests_per_connection.is_some_and(|most| *served >= most);
+        self.expires =
+            if is_last { Some(Mono::ZERO) } else { limits.max_connection_age.map(|most| opened.after(most)) };
+    }
+
     /// Reserves the connection for `client`.
     pub(crate) fn keep_for(&mut self, client: Option<&Rc<ConnState>>) {
         self.owner = Some(client.map(Rc::downgrade));
@@ -293,11 +304,9 @@ impl H1Lease {
 
     /// Returns the connection to the pool after a complete response. Closes it instead if it has reached its maximum
     /// age or number of requests, or if the endpoint has closed it.
-    pub(crate) fn release(mut self, limits: &crate::snapshot::Limits, now: Mono) {
-        self.connection.served += 1;
+    pub(crate) fn release(mut self, now: Mono) {
         self.connection.upload = None;
-        let used_up = limits.max_requests_per_connection.is_some_and(|most| self.connection.served >= most)
-            || limits.max_connection_age.is_some_and(|most| now.since(self.connection.opened) >= most)
+        let used_up = self.expires.is_some_and(|expires| now >= expires)
             || self.connection.epoch != self.pool.epoch()
             || self.pool.is_retired();
         if used_up || !self.connection.http.may_be_reused() {

@@ -212,9 +212,9 @@ impl H2Lease {
         pool: &Rc<EndpointPool>,
         cluster: &Arc<Cluster>,
         options: ConnectionOptions,
+        now: Mono,
     ) -> Result<Self, ProxyError> {
         pool.idle_timeout.set(cluster.params.idle_timeout);
-        let now = clock::now();
         if pool.h2.waiting.borrow().is_empty() {
             let most = pool.max_connections(cluster);
             if let Some(connection) = pool.h2.usable(cluster, most, now) {

@@ -1,0 +1,34 @@
+//! Makes the unchanged routes and services of a new configuration the same objects as in the old one. Everything after
+//! that (the diff, the next snapshot) skips them by comparing addresses. Pure.
+
+use std::sync::Arc;
+
+use rustc_hash::FxHashMap;
+
+use super::Bundle;
+
+impl Bundle {
+    /// Replaces each route and service by the one of `before`, if both are equal.
+    pub fn reuse(&mut self, before: &Self) {
+        reuse(&mut self.directory.routes, &before.directory.routes, |route| &route.name);
+        reuse(&mut self.directory.clusters, &before.directory.clusters, |cluster| &cluster.name);
+    }
+}
+
+fn reuse<T: PartialEq>(items: &mut [Arc<T>], before: &[Arc<T>], name: fn(&T) -> &str) {
+    // Only needed for items that have moved.
+    let mut by_name: Option<FxHashMap<&str, &Arc<T>>> = None;
+    for (place, item) in items.iter_mut().enumerate() {
+        let old = match before.get(place) {
+            Some(old) if Arc::ptr_eq(old, item) => continue,
+            Some(old) if name(old) == name(item) => Some(old),
+            _ => {
+                let all = || before.iter().map(|old| (name(old), old)).collect();
+                by_name.get_or_insert_with(all).get(name(item)).copied()
+            }
+        };
+        if let Some(old) = old.filter(|old| *old == item) {
+            *item = Arc::clone(old);
+        }
+    }
+}

@@ -1,0 +1,110 @@
+//! Large reads below TLS. rustls asks for 4 KiB at a time, and at most for one record, so a large body would cost
+//! several system calls per record. A connection that waits has no buffer.
+
+use std::{
+    io,
+    pin::{Pin, pin},
+    task::{Context, Poll, ready},
+};
+
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, ReadBuf};
+
+/// Size of a large read or write: 64 KiB of a body, with room for its head and the framing.
+pub const BULK: usize = 80 * 1024;
+/// After a read of this size, the next one is a large one.
+const MUCH: usize = 4 * 1024;
+
+/// A stream that reads more than it is asked for while much data arrives.
+#[derive(Debug)]
+pub struct ReadAhead<S> {
+    pub(super) io: S,
+    /// Received data; the reader has it up to `taken`.
+    ahead: Vec<u8>,
+    taken: usize,
+    expects_much: bool,
+}
+
+impl<S> ReadAhead<S> {
+    pub(super) fn new(io: S) -> Self {
+        Self { io, ahead: Vec::new(), taken: 0, expects_much: false }
+    }
+}
+
+impl<S: AsyncRead + Unpin> AsyncRead for ReadAhead<S> {
+    fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+        let this = self.get_mut();
+        if this.ahead.is_empty() {
+            if !this.expects_much {
+                let before = buf.filled().len();
+                ready!(Pin::new(&mut this.io).poll_read(cx, buf))?;
+                this.expects_much = buf.filled().len() - before >= MUCH;
+                return Poll::Ready(Ok(()));
+            }
+            let mut ahead = Vec::with_capacity(BULK);
+            this.expects_much = ready!(pin!(this.io.read_buf(&mut ahead)).poll(cx))? >= MUCH;
+            this.ahead = ahead;
+        }
+        let rest = &this.ahead[this.taken..];
+        let count = rest.len().min(buf.remaining());
+        buf.put_slice(&rest[..count]);
+        this.taken += count;
+        if this.taken == this.ahead.len() {
+            (this.ahead, this.taken) = (Vec::new(), 0);
+        }
+        Poll::Ready(Ok(()))
+    }
+}
+
+impl<S: AsyncWrite + Unpin> AsyncWrite for ReadAhead<S> {
+    fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
+        Pin::new(&mut self.io).poll_write(cx, buf)
+    }
+
+    fn poll_write_vectored(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        bufs: &[io::IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        Pin::new(&mut self.io).poll_write_vectored(cx, bufs)
+    }
+
+    fn is_write_vectored(&self) -> bool {
+        self.io.is_write_vectored()
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.io).poll_flush(cx)
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.io).poll_shutdown(cx)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_util::FutureExt as _;
+    use tokio::io::AsyncWriteExt as _;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn much_data_is_read_ahead_in_order_and_a_waiting_stream_has_no_buffer() {
+        let sent: Vec<u8> = (0..3 * BULK).map(|at| (at % 251) as u8).collect();
+        let (mut peer, io) = tokio::io::duplex(sent.len());
+        peer.write_all(&sent).await.unwrap();
+        let (mut stream, mut piece) = (ReadAhead::new(io), [0; MUCH + 1]);
+        let (mut received, mut most_ahead) = (Vec::new(), 0);
+        while received.len() < sent.len() {
+            let count = stream.read(&mut piece).await.unwrap();
+            received.extend_from_slice(&piece[..count]);
+            most_ahead = most_ahead.max(stream.ahead.len());
+        }
+        assert!(received == sent);
+        assert_eq!(most_ahead, BULK);
+        assert!(stream.read(&mut piece).now_or_never().is_none());
+        assert_eq!(stream.ahead.capacity(), 0);
+        drop(peer);
+        assert_eq!(stream.read(&mut piece).await.unwrap(), 0);
+    }
+}
