@@ -15,8 +15,8 @@ use std::{
 use anyhow::{Context as _, Result};
 use outrigger::{
     store::{
-        Backend, Concerns, Keyspaces, Level, Mode, Params, Peer, Readable as _, Service, ServiceParams,
-        Standing, Store, StoreKeys, Timing,
+        Backend, Concerns, Keyspaces, Level, Mode, Params, Peer, PeerState, Readable as _, Service,
+        ServiceParams, Store, StoreKeys, Timing,
         core::{autopilot::Patience, key::Key},
     },
     types::Mono,
@@ -230,7 +230,7 @@ fn peer(id: u64, name: &str, address: SocketAddr, founded: Option<u64>) -> Peer 
         is_server: true,
         is_seed: founded.is_none(),
         founded,
-        standing: Standing::Alive,
+        standing: PeerState::Alive,
         since: Mono::ZERO,
         zone: "".into(),
         is_draining: false,

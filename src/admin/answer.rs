@@ -16,7 +16,7 @@ pub(super) struct Detail(pub(super) String);
 #[derive(Clone, Debug)]
 pub(super) struct Author(pub(super) String);
 
-pub(super) type Answer = Response<Full<Bytes>>;
+pub(super) type AdminResponse = Response<Full<Bytes>>;
 
 /// Why a request was rejected or failed.
 #[derive(Clone, Debug, PartialEq)]
@@ -64,7 +64,7 @@ impl Problem {
         &self.detail
     }
 
-    pub(super) fn answer(&self) -> Answer {
+    pub(super) fn answer(&self) -> AdminResponse {
         let mut members = self.more.clone();
         members.insert("type".into(), "about:blank".into());
         members.insert("title".into(), self.status.canonical_reason().unwrap_or("Error").into());
@@ -76,19 +76,19 @@ impl Problem {
 }
 
 /// Adds the outcome of a change for the audit log. Replaces an earlier one.
-pub(super) fn with_detail(mut answer: Answer, detail: String) -> Answer {
+pub(super) fn with_detail(mut answer: AdminResponse, detail: String) -> AdminResponse {
     answer.extensions_mut().insert(Detail(detail));
     answer
 }
 
 /// Describes a change for the audit log: what it was, and its result or why it failed.
-pub(super) fn outcome(named: &str, done: Result<(Answer, String), Problem>) -> Answer {
+pub(super) fn outcome(named: &str, done: Result<(AdminResponse, String), Problem>) -> AdminResponse {
     let (answer, came) = done.unwrap_or_else(|problem| (problem.answer(), problem.detail));
     with_detail(answer, format!("{named}: {came}"))
 }
 
 /// Replies 405 with the allowed methods.
-pub(super) fn method_not_allowed(allowed: &'static str) -> Answer {
+pub(super) fn method_not_allowed(allowed: &'static str) -> AdminResponse {
     let detail = format!("method not allowed; use {allowed}");
     let mut response = Problem::new(StatusCode::METHOD_NOT_ALLOWED, detail).answer();
     response.headers_mut().insert(ALLOW, HeaderValue::from_static(allowed));
@@ -96,11 +96,11 @@ pub(super) fn method_not_allowed(allowed: &'static str) -> Answer {
 }
 
 /// A document, with status 200.
-pub(super) fn ok(value: &Value) -> Answer {
+pub(super) fn ok(value: &Value) -> AdminResponse {
     json(StatusCode::OK, value)
 }
 
-fn json(status: StatusCode, value: &Value) -> Answer {
+fn json(status: StatusCode, value: &Value) -> AdminResponse {
     // Indented, because many people read it with curl.
     answer(status, "application/json", format!("{value:#}\n"))
 }
@@ -113,7 +113,7 @@ pub(super) fn extend(told: &mut Value, more: Value) {
 }
 
 /// A response other than JSON, with status 200.
-pub(super) fn content(content_type: &'static str, body: impl Into<Bytes>) -> Answer {
+pub(super) fn content(content_type: &'static str, body: impl Into<Bytes>) -> AdminResponse {
     answer(StatusCode::OK, content_type, body)
 }
 
@@ -137,13 +137,13 @@ pub(super) fn takes_openmetrics(headers: &HeaderMap) -> bool {
 }
 
 /// Health: 200 if all checks pass, else 503 with the reasons. `verbose` includes all checks.
-pub(super) fn health(checks: &[super::Check], verbose: bool) -> Answer {
+pub(super) fn health(checks: &[super::Check], verbose: bool) -> AdminResponse {
     let (status, told) = judged(checks, verbose);
     json(status, &told)
 }
 
 /// Like [`health`], with the current conditions if `verbose`.
-pub(super) fn readiness(backend: &dyn super::Backend, verbose: bool) -> Answer {
+pub(super) fn readiness(backend: &dyn super::Backend, verbose: bool) -> AdminResponse {
     let (status, mut told) = judged(&backend.readiness(), verbose);
     if verbose {
         told["conditions"] = backend.conditions();
@@ -169,7 +169,7 @@ fn judged(checks: &[super::Check], verbose: bool) -> (StatusCode, Value) {
     (status, told)
 }
 
-fn answer(status: StatusCode, content_type: &'static str, body: impl Into<Bytes>) -> Answer {
+fn answer(status: StatusCode, content_type: &'static str, body: impl Into<Bytes>) -> AdminResponse {
     let mut response = Response::new(Full::new(body.into()));
     *response.status_mut() = status;
     let fields = [

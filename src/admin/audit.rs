@@ -4,7 +4,7 @@
 use http::{Method, Request};
 
 use super::{
-    answer::{Answer, Author, Detail},
+    answer::{AdminResponse, Author, Detail},
     endpoints::{KEYRING, KV},
     server::Caller,
 };
@@ -39,7 +39,7 @@ impl Audit {
     }
 
     /// Logs the outcome.
-    pub(super) fn end(mut self, answer: &Answer, result: AdminResult) {
+    pub(super) fn end(mut self, answer: &AdminResponse, result: AdminResult) {
         self.ended = true;
         let detail = answer.extensions().get::<Detail>().map_or("", |detail| shortened(&detail.0, LONGEST));
         let author = answer.extensions().get::<Author>().map(|author| author.0.as_str());

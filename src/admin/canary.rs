@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 
 use super::{
     API, Backend, Problem, SharedKind, UnknownNames,
-    answer::{self, Answer},
+    answer::{self, AdminResponse},
     body::{body, parse},
     kv,
     query::{LARGEST_PAGE, Query, decoded},
@@ -68,12 +68,12 @@ enum Action {
 }
 
 /// Lists all canaries with the progress of their steps.
-pub(super) async fn canaries(backend: &Arc<dyn Backend>) -> Result<Answer, Problem> {
+pub(super) async fn canaries(backend: &Arc<dyn Backend>) -> Result<AdminResponse, Problem> {
     list_of(backend, SharedKind::Canary.prefix(), "CanaryList", canary).await
 }
 
 /// Lists all rollouts with the progress of their rings.
-pub(super) async fn rollouts(backend: &Arc<dyn Backend>) -> Result<Answer, Problem> {
+pub(super) async fn rollouts(backend: &Arc<dyn Backend>) -> Result<AdminResponse, Problem> {
     list_of(backend, ROLLOUTS, "RolloutList", rollout).await
 }
 
@@ -83,7 +83,7 @@ async fn list_of(
     prefix: &str,
     kind: &str,
     item: fn(&Key, &Versioned, &Value) -> Option<Value>,
-) -> Result<Answer, Problem> {
+) -> Result<AdminResponse, Problem> {
     let store = kv::present(backend.store())?;
     let scan = Scan { prefix: prefix.to_owned(), after: None, limit: LARGEST_PAGE };
     let page = kv::in_time(store.scan(&scan, Level::Strong)).await?;
@@ -129,7 +129,7 @@ pub(super) async fn answer_canary(
     store: &Store,
     path: &str,
     request: Request<Incoming>,
-) -> Result<Answer, Problem> {
+) -> Result<AdminResponse, Problem> {
     let began = clock::now();
     if store.embedded().is_none() {
         let detail = "canaries require the embedded store; this sidecar uses another one";
@@ -182,7 +182,7 @@ pub(super) async fn answer_rollout(
     store: &Store,
     path: &str,
     request: Request<Incoming>,
-) -> Result<Answer, Problem> {
+) -> Result<AdminResponse, Problem> {
     let began = clock::now();
     let (name, key) = named(ROLLOUTS, path, &request)?;
     let found = kv::in_time(store.get(&key, Level::Strong)).await?;

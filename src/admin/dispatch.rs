@@ -10,7 +10,7 @@ use tokio::sync::Semaphore;
 
 use super::{
     Backend, Problem, ReloadFuture, ReloadMode, Scope,
-    answer::{self, Answer, Author, ok},
+    answer::{self, AdminResponse, Author, ok},
     audit::Audit,
     author,
     body::{body, parse},
@@ -45,7 +45,7 @@ pub(super) struct Context {
 impl Context {
     /// Responds with the document that `tell` returns, whose size may grow with the configuration. Only one is built at
     /// a time, so that parallel requests do not multiply the memory.
-    async fn dump(&self, tell: impl FnOnce() -> Value) -> Result<Answer, Problem> {
+    async fn dump(&self, tell: impl FnOnce() -> Value) -> Result<AdminResponse, Problem> {
         // The semaphore is never closed. If it were, the response would be built all the same.
         let _turn = self.dumps.acquire().await;
         Ok(long_work(|| ok(&tell())))
@@ -53,7 +53,7 @@ impl Context {
 }
 
 /// Handles one request.
-pub(super) async fn answer(context: &Context, caller: &Caller, request: Request<Incoming>) -> Answer {
+pub(super) async fn answer(context: &Context, caller: &Caller, request: Request<Incoming>) -> AdminResponse {
     let changes = guard::is_change(request.method()) && request.uri().path() != INTENTIONS;
     let audit = changes.then(|| Audit::begin(caller, &request));
     let answer = route(context, caller, request).await.unwrap_or_else(|problem| problem.answer());
@@ -72,7 +72,11 @@ pub(super) async fn answer(context: &Context, caller: &Caller, request: Request<
     answer
 }
 
-async fn route(context: &Context, caller: &Caller, request: Request<Incoming>) -> Result<Answer, Problem> {
+async fn route(
+    context: &Context,
+    caller: &Caller,
+    request: Request<Incoming>,
+) -> Result<AdminResponse, Problem> {
     guard::check_caller(&request, context.scope, caller, &context.hosts)?;
     // Probes have no token, and health contains no secrets.
     let is_open = matches!(request.uri().path(), "/livez" | "/readyz") && !guard::is_change(request.method());
@@ -145,7 +149,7 @@ async fn on_store(
     store: &Store,
     (endpoint, name): (Endpoint, &str),
     request: Request<Incoming>,
-) -> Result<Answer, Problem> {
+) -> Result<AdminResponse, Problem> {
     match endpoint {
         Endpoint::Shared(kind) => shared::answer(backend, store, kind, name, request).await,
         Endpoint::Canary => canary::answer_canary(backend, store, name, request).await,
@@ -157,7 +161,7 @@ async fn on_store(
     }
 }
 
-async fn try_request(context: &Context, request: Request<Incoming>) -> Result<Answer, Problem> {
+async fn try_request(context: &Context, request: Request<Incoming>) -> Result<AdminResponse, Problem> {
     let token = context.gate.offered(request.headers());
     let asked = body(request).await?;
     Arc::clone(&context.backend).try_request(asked, token).await.map(|told| ok(&told))
@@ -193,7 +197,7 @@ fn is_verbose<B>(request: &Request<B>) -> Result<bool, Problem> {
     only_switch(request.uri().query(), "verbose")
 }
 
-async fn metrics(backend: &Arc<dyn Backend>, takes_openmetrics: bool) -> Result<Answer, Problem> {
+async fn metrics(backend: &Arc<dyn Backend>, takes_openmetrics: bool) -> Result<AdminResponse, Problem> {
     let backend = Arc::clone(backend);
     let render = move || {
         let openmetrics = if takes_openmetrics { backend.openmetrics() } else { None };
@@ -205,7 +209,7 @@ async fn metrics(backend: &Arc<dyn Backend>, takes_openmetrics: bool) -> Result<
     tokio::task::spawn_blocking(render).await.map_err(|error| internal("metrics", &error))
 }
 
-async fn reload(backend: &Arc<dyn Backend>, request: Request<Incoming>) -> Result<Answer, Problem> {
+async fn reload(backend: &Arc<dyn Backend>, request: Request<Incoming>) -> Result<AdminResponse, Problem> {
     let dry_run = only_switch(request.uri().query(), "dry_run")?;
     let mode = if dry_run { ReloadMode::DryRun } else { ReloadMode::Apply };
     body(request).await?;
@@ -213,13 +217,16 @@ async fn reload(backend: &Arc<dyn Backend>, request: Request<Incoming>) -> Resul
     Ok(answer::with_detail(ok(&report), format!("changed: {}", report["changed"])))
 }
 
-async fn renew(backend: &Arc<dyn Backend>, request: Request<Incoming>) -> Result<Answer, Problem> {
+async fn renew(backend: &Arc<dyn Backend>, request: Request<Incoming>) -> Result<AdminResponse, Problem> {
     body(request).await?;
     // A token is valid once, so the certificates that it pays for must be installed.
     detached("renewal", Arc::clone(backend).renew()).await.map(|report| ok(&report))
 }
 
-async fn keyring_order(backend: &Arc<dyn Backend>, request: Request<Incoming>) -> Result<Answer, Problem> {
+async fn keyring_order(
+    backend: &Arc<dyn Backend>,
+    request: Request<Incoming>,
+) -> Result<AdminResponse, Problem> {
     if request.uri().query().is_some() {
         return Err(Problem::bad_request("this path takes no query; use the body"));
     }
@@ -242,7 +249,10 @@ struct LogChange {
     level: String,
 }
 
-async fn set_log_level(backend: &Arc<dyn Backend>, request: Request<Incoming>) -> Result<Answer, Problem> {
+async fn set_log_level(
+    backend: &Arc<dyn Backend>,
+    request: Request<Incoming>,
+) -> Result<AdminResponse, Problem> {
     let change: LogChange = parse(&body(request).await?, "a body like {\"level\": \"debug\"}")?;
     backend.set_log_level(&change.level).map_err(Problem::invalid)?;
     let level = backend.log_level();

@@ -11,7 +11,7 @@ use http::{
     header::{AUTHORIZATION, WWW_AUTHENTICATE},
 };
 
-use super::{Problem, answer::Answer, server::Caller};
+use super::{Problem, answer::AdminResponse, server::Caller};
 use crate::{
     rt::clock,
     types::{Mono, OperatorKey, Secret, text_enum},
@@ -79,7 +79,7 @@ impl TokenAuthenticator {
     ///
     /// # Errors
     /// 401 without a valid token. These replies are delayed and sent one after the other, for all connections together.
-    pub(super) async fn admit(&self, headers: &HeaderMap, caller: &Caller) -> Result<(), Answer> {
+    pub(super) async fn admit(&self, headers: &HeaderMap, caller: &Caller) -> Result<(), AdminResponse> {
         let Err(denied) = check(self.token.as_ref(), headers) else { return Ok(()) };
         if self.operator.is_some() && self.offered(headers).is_some() {
             return Ok(());
@@ -112,7 +112,7 @@ fn bearer(headers: &HeaderMap) -> Result<&[u8], Denied> {
 
 const SCHEME: &[u8] = b"Bearer ";
 
-fn answer(denied: Denied) -> Answer {
+fn answer(denied: Denied) -> AdminResponse {
     let mut answer = Problem::new(StatusCode::UNAUTHORIZED, denied.as_str()).answer();
     // RFC 6750 §3.1: without a token, the challenge contains no error.
     let challenge = match denied {

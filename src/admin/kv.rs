@@ -23,7 +23,7 @@ use self::{
 };
 use super::{
     API, Backend, Problem,
-    answer::{self, Answer},
+    answer::{self, AdminResponse},
     body::{body, escaped_body},
     query::Query,
     served, shared,
@@ -61,7 +61,7 @@ pub(super) async fn answer(
     backend: &Arc<dyn Backend>,
     store: &Store,
     request: Request<Incoming>,
-) -> Result<Answer, Problem> {
+) -> Result<AdminResponse, Problem> {
     let mut query = Query::parse(request.uri().query())?;
     let repeatable = Repeatable::of(request.headers())?;
     let asked = format!("{} {}", request.method(), request.uri().query().unwrap_or_default());
@@ -117,7 +117,7 @@ pub(super) async fn write_key(
     Ok((done.told, done.came))
 }
 
-async fn read(store: &Store, read: Read) -> Result<Answer, Problem> {
+async fn read(store: &Store, read: Read) -> Result<AdminResponse, Problem> {
     let told = match read {
         Read::Key(key, level) => match in_time(store.get(&key, level)).await? {
             Some(found) => json::entry(&key, &found),
@@ -163,7 +163,7 @@ async fn write(
     store: &Store,
     op: OpId,
     change: Result<Change, Problem>,
-) -> Result<Answer, Problem> {
+) -> Result<AdminResponse, Problem> {
     let began = clock::now();
     let change = match change {
         Ok(change) => change,

@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 
 use super::{
     API, Problem,
-    answer::{self, Answer},
+    answer::{self, AdminResponse},
     body::parse,
     kv::{PATIENCE, present},
 };
@@ -40,7 +40,7 @@ pub(super) async fn members(store: Option<Store>) -> Result<Value, Problem> {
 }
 
 /// Executes a command, and describes the result for the audit log.
-pub(super) async fn order(store: Option<Store>, verb: Verb, body: &Bytes) -> Result<Answer, Problem> {
+pub(super) async fn order(store: Option<Store>, verb: Verb, body: &Bytes) -> Result<AdminResponse, Problem> {
     let order = written(verb, body)?;
     let named = match &order {
         Order::Add(node) => format!("add {node}"),
@@ -58,7 +58,7 @@ pub(super) async fn order(store: Option<Store>, verb: Verb, body: &Bytes) -> Res
 }
 
 /// A backup of the whole store; with `stale`, from the replica of this node.
-pub(super) async fn snapshot(store: Option<Store>, stale: bool) -> Result<Answer, Problem> {
+pub(super) async fn snapshot(store: Option<Store>, stale: bool) -> Result<AdminResponse, Problem> {
     let level = if stale { Level::Eventual } else { Level::Strong };
     let store = present(store)?;
     Ok(answer::content("application/octet-stream", embedded(&store)?.archive(level).await?))

@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 
 use super::{
     API, Backend, Problem, SharedKind, UnknownNames,
-    answer::{self, Answer},
+    answer::{self, AdminResponse},
     body::body,
     kv,
     query::{Query, decoded, number, switch},
@@ -35,7 +35,7 @@ pub(super) async fn answer(
     kind: SharedKind,
     path: &str,
     request: Request<Incoming>,
-) -> Result<Answer, Problem> {
+) -> Result<AdminResponse, Problem> {
     let began = clock::now();
     let name = decoded(path).ok_or_else(|| Problem::bad_request("the name is not percent-encoded UTF-8"))?;
     let mut query = Query::parse(request.uri().query())?;
@@ -70,7 +70,7 @@ pub(super) async fn answer(
 }
 
 /// Responds that the entry is invalid.
-pub(super) fn not_written(key: &Key, problem: &Problem) -> Answer {
+pub(super) fn not_written(key: &Key, problem: &Problem) -> AdminResponse {
     // The error quotes the entry, but the audit log contains only keys.
     answer::with_detail(problem.answer(), format!("{key}: not written"))
 }
@@ -107,7 +107,7 @@ pub(super) async fn done(
     key: &Key,
     (told, came): (Value, String),
     warnings: Value,
-) -> Answer {
+) -> AdminResponse {
     let mut document = json!({
         "apiVersion": API,
         "kind": "SharedEntry",

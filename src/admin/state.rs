@@ -28,7 +28,7 @@ pub use self::{
 };
 use super::{
     Backend, Problem, SharedKind, SidecarsAsked,
-    answer::{self, Answer},
+    answer::{self, AdminResponse},
     canary::ROLLOUTS,
     kv::in_time,
     query::Query,
@@ -90,7 +90,7 @@ pub(super) async fn answer(
     store: &Store,
     look: StateOperation,
     request: Request<Incoming>,
-) -> Result<Answer, Problem> {
+) -> Result<AdminResponse, Problem> {
     match look {
         StateOperation::Revert => return revert::answer(backend, store, request).await,
         StateOperation::Apply => return apply::answer(backend, store, request).await,

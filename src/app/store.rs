@@ -18,8 +18,8 @@ use crate::{
     peer::rpc::Known,
     rt::Phase,
     store::{
-        Agreement, Backend, EtcdService, Mode, Peer, Quorum, QuorumStatus, Says, Service, ServiceParams,
-        Standing, Store,
+        Agreement, Backend, EtcdService, Mode, Peer, PeerState, Quorum, QuorumStatus, Says, Service,
+        ServiceParams, Store,
     },
     telemetry::metrics::{QuorumMetrics, QuorumNumbers, Registry},
     types::Feature,
@@ -242,9 +242,9 @@ fn peer(member: &Member, seeds: &[SocketAddr]) -> Option<Peer> {
         is_seed: seeds.contains(&member.address),
         founded: place.founded,
         standing: match member.state {
-            MemberState::Alive => Standing::Alive,
-            MemberState::Suspect => Standing::Suspect,
-            MemberState::Dead | MemberState::Left => Standing::Gone,
+            MemberState::Alive => PeerState::Alive,
+            MemberState::Suspect => PeerState::Suspect,
+            MemberState::Dead | MemberState::Left => PeerState::Gone,
         },
         since: member.since,
         zone: facts.tags.zone().unwrap_or_default().into(),

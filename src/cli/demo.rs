@@ -8,7 +8,7 @@ use super::{
     exit,
     failure::{Failure, ensure},
 };
-use crate::app::demo::{self, ApplicationParams, DemoParams, Scenario, Verdict};
+use crate::app::demo::{self, ApplicationParams, DemoParams, DemoResult, Scenario};
 
 /// Run a demo mesh with real processes on this machine
 #[derive(clap::Args, Debug)]
@@ -72,7 +72,7 @@ pub(super) fn demo(args: &DemoArgs) -> Result<(), Failure> {
         keep_logs: args.keep_logs,
     };
     let verdict = demo::demo(&params, &mut io::stdout()).map_err(Failure::failed)?;
-    ensure(verdict == Verdict::Clean, exit::FAILED)
+    ensure(verdict == DemoResult::Clean, exit::FAILED)
 }
 
 /// Runs the application until its standard input is closed.

@@ -13,7 +13,7 @@ use super::{
 use crate::{
     membership::{Member, MemberState, MembershipView},
     rt::clock,
-    snapshot::{Cluster, MeshSnapshot, Standing},
+    snapshot::{Cluster, MeshSnapshot, ReportedHealth},
     types::Mono,
 };
 
@@ -155,7 +155,7 @@ impl Discovery {
     }
 }
 
-fn tell_health(cluster: &Cluster, endpoint: &str, before: Standing, now: Standing) {
+fn tell_health(cluster: &Cluster, endpoint: &str, before: ReportedHealth, now: ReportedHealth) {
     let service = &cluster.params.name;
     match (before.is_unhealthy, now.is_unhealthy) {
         (false, true) => {

@@ -25,7 +25,7 @@ const DEADLINE: Duration = Duration::from_secs(10);
 
 /// Endpoints of a name.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Answer {
+pub struct Resolution {
     /// At least one; sorted by address, each address once.
     pub endpoints: Vec<EndpointParams>,
     /// The lowest TTL of all records involved; may be zero.
@@ -90,7 +90,7 @@ impl DnsError {
     }
 }
 
-impl Answer {
+impl Resolution {
     /// Sorts the endpoints by address, removes duplicates (keeping the best priority, then the highest weight), and
     /// applies the limit.
     fn new(mut endpoints: Vec<EndpointParams>, ttl: Duration) -> Self {
@@ -115,7 +115,7 @@ mod tests {
             weight,
             ..EndpointParams::new(address.parse().unwrap())
         };
-        let answer = Answer::new(
+        let answer = Resolution::new(
             vec![endpoint("10.0.0.2:80", 1), endpoint("10.0.0.1:80", 3), endpoint("10.0.0.2:80", 5)],
             Duration::ZERO,
         );
@@ -123,7 +123,7 @@ mod tests {
 
         let many = (0..5000_u16)
             .map(|port| EndpointParams::new(EndpointAddress::Tcp(([10, 0, 0, 1], port + 1).into())));
-        let answer = Answer::new(many.collect(), Duration::ZERO);
+        let answer = Resolution::new(many.collect(), Duration::ZERO);
         assert_eq!((answer.endpoints.len(), answer.left_out), (MAX_ENDPOINTS, 904));
     }
 }

@@ -16,9 +16,9 @@ use super::{
 
 /// The directory, which need not exist yet.
 #[derive(Clone, Debug)]
-pub struct Kept(PathBuf);
+pub struct CertificateDir(PathBuf);
 
-impl Kept {
+impl CertificateDir {
     /// Uses `directory`.
     pub fn new(directory: &Path) -> Self {
         Self(directory.to_owned())
@@ -94,7 +94,7 @@ mod tests {
     #[test]
     fn what_is_kept_changes_as_a_whole_and_leaves_no_old_key_behind() {
         let place = std::env::temp_dir().join(format!("outrigger-kept-{}", std::process::id()));
-        let kept = Kept::new(&place.join("identity"));
+        let kept = CertificateDir::new(&place.join("identity"));
         assert!(kept.read().unwrap().is_none());
         let files = |text: &str| {
             let part = |name: &str| format!("{name} {text}").into_bytes();

@@ -27,7 +27,7 @@ pub use bounded_file::{FileError, exposed_secrets};
 pub use certificate::{CertificateError, Facts};
 pub use crypto::{RandomError, random_bytes, sha256};
 pub use encoded::{EncodedError, certificate_pem};
-pub use kept::Kept;
+pub use kept::CertificateDir;
 pub use material::{Leaf, Material, MaterialError, NewTrust, PemFiles, PemPart};
 pub(crate) use mesh::no_name;
 pub use mesh::{

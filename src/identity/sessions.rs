@@ -18,16 +18,16 @@ const MAX_TICKETS: usize = 16;
 
 /// Tickets of one service.
 #[derive(Debug, Default)]
-pub(crate) struct ClientSessions(Mutex<Kept>);
+pub(crate) struct ClientSessions(Mutex<SessionTable>);
 
 #[derive(Debug, Default)]
-struct Kept {
+struct SessionTable {
     group: Option<NamedGroup>,
     tickets: VecDeque<Tls13ClientSessionValue>,
 }
 
 impl ClientSessions {
-    fn with<T>(&self, work: impl FnOnce(&mut Kept) -> T) -> T {
+    fn with<T>(&self, work: impl FnOnce(&mut SessionTable) -> T) -> T {
         work(&mut self.0.lock().unwrap_or_else(PoisonError::into_inner))
     }
 }

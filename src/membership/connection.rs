@@ -16,7 +16,7 @@ use tokio::{
     time::timeout,
 };
 
-pub(super) use super::core::message::{Answer, KeyChange, MemberInfo, Question};
+pub(super) use super::core::message::{KeyChange, MemberInfo, Question, SyncReply};
 use super::core::{
     encryption::{Keyring, Place, Refused, Way, open_message, seal_message},
     message,
@@ -207,11 +207,15 @@ impl Session {
     }
 
     /// Sends a request and waits for the response.
-    pub(super) async fn ask(&mut self, question: &Question, keyring: &Keyring) -> Result<Answer, CallError> {
+    pub(super) async fn ask(
+        &mut self,
+        question: &Question,
+        keyring: &Keyring,
+    ) -> Result<SyncReply, CallError> {
         self.send(question, Way::Question, keyring).await?;
         match self.receive(Way::Answer, keyring).await?.ok_or(CallError::HungUp)? {
-            Answer::NameTaken { address } => Err(CallError::NameTaken(address)),
-            Answer::Refused(why) => Err(CallError::Refused(why)),
+            SyncReply::NameTaken { address } => Err(CallError::NameTaken(address)),
+            SyncReply::Refused(why) => Err(CallError::Refused(why)),
             answer => Ok(answer),
         }
     }
@@ -222,7 +226,7 @@ impl Session {
     }
 
     /// Sends a response.
-    pub(super) async fn answer(&mut self, answer: &Answer, keyring: &Keyring) -> Result<(), CallError> {
+    pub(super) async fn answer(&mut self, answer: &SyncReply, keyring: &Keyring) -> Result<(), CallError> {
         self.send(answer, Way::Answer, keyring).await
     }
 
@@ -325,11 +329,11 @@ mod tests {
         for question in [long(LARGEST_FIRST as usize / 2), large] {
             let replied = async {
                 let asked = called.asked(&ring).await.unwrap();
-                called.answer(&Answer::Done, &ring).await.unwrap();
+                called.answer(&SyncReply::Done, &ring).await.unwrap();
                 asked
             };
             let (answer, asked) = tokio::join!(caller.ask(&question, &ring), replied);
-            assert_eq!((answer.unwrap(), asked), (Answer::Done, Some(question)));
+            assert_eq!((answer.unwrap(), asked), (SyncReply::Done, Some(question)));
         }
     }
 

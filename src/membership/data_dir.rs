@@ -52,10 +52,10 @@ pub enum DataDirError {
 
 /// The data directory of a member, if configured.
 #[derive(Debug)]
-pub(super) struct DataDir(Option<Kept>);
+pub(super) struct DataDir(Option<LockedDir>);
 
 #[derive(Debug)]
-struct Kept {
+struct LockedDir {
     directory: PathBuf,
     /// Held until this is dropped.
     _lock: File,
@@ -84,7 +84,7 @@ impl DataDir {
         // On a read-only disk, an existing file can still be locked.
         let lock = lock.or_else(|error| File::open(&path).map_err(|_| error)).map_err(failed(&path))?;
         match lock.try_lock() {
-            Ok(()) => Ok(Self(Some(Kept {
+            Ok(()) => Ok(Self(Some(LockedDir {
                 directory: directory.to_owned(),
                 _lock: lock,
                 written: Mutex::default(),

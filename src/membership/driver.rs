@@ -79,7 +79,7 @@ pub enum StartError {
 pub(super) struct Asked {
     pub(super) question: Question,
     pub(super) service: Option<Arc<str>>,
-    pub(super) answer: oneshot::Sender<super::connection::Answer>,
+    pub(super) answer: oneshot::Sender<super::connection::SyncReply>,
 }
 
 /// A member with open sockets that is not running yet.

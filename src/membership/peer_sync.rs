@@ -15,7 +15,7 @@ use tokio::{sync::oneshot, task::JoinSet, time::timeout};
 
 use super::{
     KeyringReport, MemberId, MemberState, Params, Seed,
-    connection::{Answer, CallError, LIMIT, MemberConnector, MemberInfo, Question},
+    connection::{CallError, LIMIT, MemberConnector, MemberInfo, Question, SyncReply},
     core::{encryption::Keyring, packet::Knowledge, tuning::Tuning},
     driver::Driver,
 };
@@ -522,9 +522,9 @@ pub(super) async fn ask(
     let call = async {
         let mut session = line.call(address).await?;
         let (card, knowledge) = match (session.ask(question, keyring).await?, everything) {
-            (Answer::Hello(card), None) | (Answer::Same(card), Some(_)) => (card, None),
-            (Answer::Different(_), Some(everything)) => match session.ask(everything, keyring).await? {
-                Answer::Everything(card, knowledge) => (card, Some(knowledge)),
+            (SyncReply::Hello(card), None) | (SyncReply::Same(card), Some(_)) => (card, None),
+            (SyncReply::Different(_), Some(everything)) => match session.ask(everything, keyring).await? {
+                SyncReply::Everything(card, knowledge) => (card, Some(knowledge)),
                 _ => return Err(CallError::Nonsense),
             },
             _ => return Err(CallError::Nonsense),

@@ -7,7 +7,7 @@ use tokio::{
 };
 
 use super::{
-    connection::{Answer, CallError, LIMIT, MemberConnector, MemberInfo, QUESTIONS, Question},
+    connection::{CallError, LIMIT, MemberConnector, MemberInfo, QUESTIONS, Question, SyncReply},
     core::encryption::{Keyring, Refused},
     driver::{Asked, Driver},
 };
@@ -28,44 +28,48 @@ pub(super) struct Answered {
 
 impl Driver {
     /// Handles a request. Also a rejection is a response.
-    pub(super) fn reply(&mut self, question: Question, service: Option<&str>) -> Result<Answer, Box<Answer>> {
+    pub(super) fn reply(
+        &mut self,
+        question: Question,
+        service: Option<&str>,
+    ) -> Result<SyncReply, Box<SyncReply>> {
         match question {
             Question::Hello(card) => self.welcome(card, service)?,
             Question::Compare { card, digest, .. } => {
                 self.welcome(card, service)?;
                 let is_same = digest == self.machine.digest();
                 let card = self.machine.card();
-                return Ok(if is_same { Answer::Same(card) } else { Answer::Different(card) });
+                return Ok(if is_same { SyncReply::Same(card) } else { SyncReply::Different(card) });
             }
             Question::Everything(card, knowledge) => {
                 let (own, id) = (self.machine.knowledge(), card.seen.id);
                 self.welcome(card, service)?;
                 if !knowledge.is_plausible() {
-                    return Ok(Answer::Refused("too many members".to_owned()));
+                    return Ok(SyncReply::Refused("too many members".to_owned()));
                 }
                 self.machine.merge(knowledge, id, clock::now());
                 self.errands.has_compared = true;
                 self.dirty = true;
-                return Ok(Answer::Everything(self.machine.card(), own));
+                return Ok(SyncReply::Everything(self.machine.card(), own));
             }
             Question::Keyring(change) => {
-                self.change_keys(change).map_err(|error| Box::new(Answer::Refused(error.to_string())))?;
+                self.change_keys(change).map_err(|error| Box::new(SyncReply::Refused(error.to_string())))?;
             }
         }
-        Ok(Answer::Hello(self.machine.card()))
+        Ok(SyncReply::Hello(self.machine.card()))
     }
 
-    fn welcome(&mut self, card: MemberInfo, service: Option<&str>) -> Result<(), Box<Answer>> {
+    fn welcome(&mut self, card: MemberInfo, service: Option<&str>) -> Result<(), Box<SyncReply>> {
         if let Err(why) = self.prove(&card, service) {
             tracing::warn!(address = %card.seen.address, node = %card.record.facts.node, reason = %why, "member rejected");
-            return Err(Box::new(Answer::Refused(why)));
+            return Err(Box::new(SyncReply::Refused(why)));
         }
         let now = clock::now();
         if let Some((other, address)) = self.machine.named(&card.record.facts.node, card.seen.id) {
             if address != card.seen.address {
                 self.journal.metrics.conflicted();
                 tracing::warn!(node = %card.record.facts.node, %address, newcomer = %card.seen.address, "member rejected: its name is already in use");
-                return Err(Box::new(Answer::NameTaken { address }));
+                return Err(Box::new(SyncReply::NameTaken { address }));
             }
             // It has the address of the other member, which therefore no longer exists: it was restarted without its
             // data directory.

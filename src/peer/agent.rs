@@ -57,7 +57,7 @@ pub enum AgentError {
 }
 
 #[derive(Clone, PartialEq, prost::Message)]
-struct Answer {
+struct SvidResponse {
     #[prost(message, repeated, tag = "1")]
     svids: Vec<Svid>,
     #[prost(bytes = "vec", repeated, tag = "2")]
@@ -88,7 +88,7 @@ impl std::fmt::Debug for Svid {
 
 /// All identities that the agent issued to this process.
 #[derive(Debug)]
-pub struct Identities(Answer);
+pub struct Identities(SvidResponse);
 
 impl Identities {
     /// Returns the certificate, key and trusted roots of the workload `own`.
@@ -96,7 +96,7 @@ impl Identities {
     /// # Errors
     /// [`AgentError::Other`] if none of the identities matches.
     pub fn of(&self, own: &SpiffeId, domain: &TrustDomain) -> Result<PemFiles, AgentError> {
-        let Answer { svids, crl, federated_bundles } = &self.0;
+        let SvidResponse { svids, crl, federated_bundles } = &self.0;
         let is_ours = |svid: &&Svid| {
             let id = svid.spiffe_id.parse().map(|id| domain.read(id));
             id.is_ok_and(|id| own.is_proved_by(&id))
@@ -123,7 +123,7 @@ impl Identities {
 
 /// Identity updates from an agent: one at once, and another whenever something changes.
 #[derive(Debug)]
-pub struct Updates(Answers<Answer>);
+pub struct Updates(Answers<SvidResponse>);
 
 impl Updates {
     /// Opens a stream of updates from the agent at `address`. Cancel-safe: dropping the future closes the connection.

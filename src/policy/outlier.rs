@@ -80,7 +80,7 @@ pub struct Observation {
 
 /// A decision about one endpoint, identified by its index in the input.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Verdict {
+pub enum OutlierAction {
     /// Eject the endpoint.
     Eject {
         /// Index of the endpoint.
@@ -132,7 +132,7 @@ impl OutlierDetector {
         seen: &[Observation],
         now: Mono,
         rng: &mut fastrand::Rng,
-    ) -> Vec<Verdict> {
+    ) -> Vec<OutlierAction> {
         self.follow(seen);
         let mut verdicts = self.returning(seen, now);
         let mut court =
@@ -164,14 +164,14 @@ impl OutlierDetector {
         }
     }
 
-    fn returning(&mut self, seen: &[Observation], now: Mono) -> Vec<Verdict> {
+    fn returning(&mut self, seen: &[Observation], now: Mono) -> Vec<OutlierAction> {
         let mut verdicts = Vec::new();
         for (index, one) in seen.iter().enumerate() {
             let Some(host) = self.hosts.get_mut(&one.id) else { continue };
             if host.ejected_until.is_some_and(|until| one.has_recovered || now >= until) {
                 // Results from before or during the ejection no longer count.
                 *host = Host { outcomes: one.outcomes, ejected_until: None, is_back: true, ..*host };
-                verdicts.push(Verdict::Return { index });
+                verdicts.push(OutlierAction::Return { index });
             }
         }
         verdicts
@@ -197,7 +197,7 @@ struct Evaluation<'a> {
     seen: &'a [Observation],
     now: Mono,
     rng: &'a mut fastrand::Rng,
-    verdicts: &'a mut Vec<Verdict>,
+    verdicts: &'a mut Vec<OutlierAction>,
     hosts: &'a mut FxHashMap<u64, Host>,
 }
 
@@ -278,7 +278,7 @@ impl Evaluation<'_> {
         let time = base.saturating_mul(host.times).min(max_ejection_time.max(base));
         let until = self.now.after(time + max_ejection_time_jitter.mul_f64(self.rng.f64()));
         host.ejected_until = Some(until);
-        self.verdicts.push(Verdict::Eject { index, cause, until });
+        self.verdicts.push(OutlierAction::Eject { index, cause, until });
     }
 }
 

@@ -63,7 +63,7 @@ pub struct EndpointLive {
     outcomes: [AtomicU64; Outcome::ALL.len()],
     latency: PeakEwma,
     /// Reasons to display; never read by requests.
-    verdicts: Mutex<Verdicts>,
+    verdicts: Mutex<HealthResults>,
 }
 
 impl EndpointLive {
@@ -103,20 +103,20 @@ impl EndpointLive {
     /// Records the result of the active checks of this sidecar, obtained at `at`.
     pub fn judge(&self, healthy: bool, reason: Option<String>, at: SystemTime) {
         self.healthy.store(healthy, Relaxed);
-        self.lock().own = Verdict { reason, since: Some(at) };
+        self.lock().own = HealthResult { reason, since: Some(at) };
     }
 
     /// Counts the endpoint as healthy, because this sidecar does not check it any more.
     pub fn trust(&self) {
         if !self.healthy.swap(true, Relaxed) {
-            self.lock().own = Verdict::default();
+            self.lock().own = HealthResult::default();
         }
     }
 
     /// Records what the mesh reports about the endpoint since `at`. Returns the previous report.
-    pub fn heed(&self, standing: Standing, at: SystemTime) -> Standing {
-        let Standing { is_unhealthy, is_suspected } = standing;
-        let before = Standing {
+    pub fn heed(&self, standing: ReportedHealth, at: SystemTime) -> ReportedHealth {
+        let ReportedHealth { is_unhealthy, is_suspected } = standing;
+        let before = ReportedHealth {
             is_unhealthy: self.reported_unhealthy.swap(is_unhealthy, Relaxed),
             is_suspected: self.suspected.swap(is_suspected, Relaxed),
         };
@@ -128,17 +128,17 @@ impl EndpointLive {
 
     /// Result of the latest checks, to display: those of this sidecar or, if these pass, those of the endpoint's
     /// sidecar.
-    pub fn verdict(&self) -> Verdict {
+    pub fn verdict(&self) -> HealthResult {
         let verdicts = self.lock();
         match verdicts.reported_since {
             Some(since) if verdicts.own.reason.is_none() => {
-                Verdict { reason: Some(REPORTED.to_owned()), since: Some(since) }
+                HealthResult { reason: Some(REPORTED.to_owned()), since: Some(since) }
             }
             _ => verdicts.own.clone(),
         }
     }
 
-    fn lock(&self) -> MutexGuard<'_, Verdicts> {
+    fn lock(&self) -> MutexGuard<'_, HealthResults> {
         self.verdicts.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -278,7 +278,7 @@ impl EndpointLive {
 
 /// What the mesh reports about an endpoint, apart from its address and weight.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Standing {
+pub struct ReportedHealth {
     /// Its sidecar reports the application as unhealthy.
     pub is_unhealthy: bool,
     /// Its sidecar did not respond to some member and has not refuted the suspicion yet.
@@ -287,15 +287,15 @@ pub struct Standing {
 
 /// Results by source.
 #[derive(Debug, Default)]
-struct Verdicts {
-    own: Verdict,
+struct HealthResults {
+    own: HealthResult,
     /// When its sidecar first reported it as unhealthy.
     reported_since: Option<SystemTime>,
 }
 
 /// Result of the latest health checks.
 #[derive(Clone, Debug, Default)]
-pub struct Verdict {
+pub struct HealthResult {
     /// Why the endpoint is unhealthy.
     pub reason: Option<String>,
     /// When the result last changed; `None` before the first check.

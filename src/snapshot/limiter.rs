@@ -13,7 +13,7 @@ use std::{
 use http::HeaderMap;
 
 use crate::{
-    policy::limit::{FullAt, KeyHasher, KeyTable, LimitKey, RateLimitParams, Verdict},
+    policy::limit::{FullAt, KeyHasher, KeyTable, LimitKey, LimitResult, RateLimitParams},
     telemetry::metrics::{LimitDecision, RateLimitMetrics},
     types::Mono,
 };
@@ -91,7 +91,7 @@ impl RateLimiter {
     /// If the request is over the limit.
     pub fn check_key(&self, key: u64, now: Mono) -> Result<(), Limited> {
         let (verdict, own) = self.verdict(key, now);
-        let Verdict::Denied { wait } = verdict else {
+        let LimitResult::Denied { wait } = verdict else {
             self.metrics.decided(LimitDecision::Allow);
             return Ok(());
         };
@@ -104,7 +104,7 @@ impl RateLimiter {
     }
 
     /// Returns the decision, and whether the key has a bucket of its own.
-    fn verdict(&self, key: u64, now: Mono) -> (Verdict, bool) {
+    fn verdict(&self, key: u64, now: Mono) -> (LimitResult, bool) {
         if self.params.key == LimitKey::Route {
             // A single bucket needs no table.
             return (self.params.check(&mut lock(&self.store.overflow), now), true);
@@ -122,7 +122,7 @@ impl RateLimiter {
     }
 
     /// Checks the key's own bucket, which is created if there is room for it.
-    fn own_bucket(&self, key: u64, now: Mono) -> Option<Verdict> {
+    fn own_bucket(&self, key: u64, now: Mono) -> Option<LimitResult> {
         let mut shard = lock(&self.store.shards[(key >> 32) as usize % SHARDS]);
         if let Some(verdict) = shard.check(key, &self.params, now) {
             return Some(verdict);

@@ -18,7 +18,7 @@ mod upstream_tls;
 pub use adaptive::{AdaptiveLimiter, AdaptiveLive, ConcurrencySlot};
 pub use admission::Admission;
 pub use cluster::{ActiveRequest, Changes, Cluster, ClusterLive, Retrying, Selections};
-pub use endpoint::{Endpoint, EndpointId, EndpointLive, Standing, Verdict};
+pub use endpoint::{Endpoint, EndpointId, EndpointLive, HealthResult, ReportedHealth};
 pub use limiter::{KeyStore, Limited, RateLimiter};
 pub use mesh::{
     Destination, ExtAuthz, ExtAuthzParams, Fault, Forward, InboundApp, MeshSnapshot, Mirror, Route,

@@ -11,7 +11,7 @@ use super::{
     bootstrap_runner::Memory,
     embedded::Parts,
     files,
-    protocol::Answer,
+    protocol::StoreReply,
     raft::Place,
     recover::{look, renew},
     shown,
@@ -145,7 +145,7 @@ impl EmbeddedStore {
         if level != Level::Eventual {
             let all = Scan { limit: 1, ..Scan::default() };
             let revision = self.scan(&all, level).await?.revision;
-            node.reached(revision, LIMIT).await.or_else(Answer::result)?;
+            node.reached(revision, LIMIT).await.or_else(StoreReply::result)?;
         }
         let (cluster, taken_ms) = (cluster.as_ref().to_owned(), clock::wall_ms());
         let archived =

@@ -9,7 +9,7 @@ use super::{
     Command, Outcome,
     commit_freshness::CommitFreshness,
     core::bootstrap::Message,
-    protocol::{self, Answer, Found, Query},
+    protocol::{self, Found, Query, StoreReply},
     quorum::{
         self,
         core::{
@@ -28,18 +28,18 @@ impl Kind {
     /// All kinds.
     pub const ALL: [Self; 13] = [
         Self("command", again::<Command>),
-        Self("result of a command", again::<Answer<Outcome>>),
+        Self("result of a command", again::<StoreReply<Outcome>>),
         Self("query", again::<(Query, super::Level)>),
-        Self("result of a query", again::<Answer<Found>>),
+        Self("result of a query", again::<StoreReply<Found>>),
         Self("bootstrap message", again::<Message>),
-        Self("freshness of a replica", again::<Answer<CommitFreshness>>),
+        Self("freshness of a replica", again::<StoreReply<CommitFreshness>>),
         Self("entries of the log", |body| raft::read_append(body).as_ref().map(write)),
         Self("vote request", again::<raft::Ballot>),
         Self("part of a snapshot", again::<raft::Part>),
         Self("leadership transfer", again::<raft::Handover>),
         Self("packet between servers of the leaderless tier", |body| packet(body).as_ref().map(write)),
         Self("request to the leaderless tier", again::<(Want, Level)>),
-        Self("response of the leaderless tier", again::<quorum::core::rules::Answer>),
+        Self("response of the leaderless tier", again::<quorum::core::rules::QuorumReply>),
     ];
 }
 

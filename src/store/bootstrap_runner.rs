@@ -17,10 +17,10 @@ use tokio::{
 };
 
 use super::{
-    EmbeddedStore, Peer, Peers, Standing, StoreId,
+    EmbeddedStore, Peer, PeerState, Peers, StoreId,
     backend::StorageBackend,
     core::bootstrap::{
-        Bootstrap, Config, Expect, Input, Kept, Known, Me, Message, Output, Promise, Proposal, SeedList,
+        Bootstrap, Config, DiskState, Expect, Input, Known, Me, Message, Output, Promise, Proposal, SeedList,
     },
     embedded::Parts,
     peers, protocol,
@@ -165,7 +165,8 @@ impl BootstrapRunner {
     /// nodes after the store is known.
     pub(super) async fn run(mut self) -> Ended {
         let own = self.store.parts.own;
-        let kept = Kept { promise: self.memory.written.promise.clone(), store: self.memory.written.store };
+        let kept =
+            DiskState { promise: self.memory.written.promise.clone(), store: self.memory.written.store };
         let Some(expect) = Expect::from_count(self.expect) else { return Ended::Over };
         let config = Config { expect, settle: SETTLE, seeds: self.seeds };
         let me = Me { node: own, eligible: self.store.parts.node.is_some(), is_seed: self.is_seed };
@@ -207,7 +208,7 @@ impl BootstrapRunner {
 
     fn learn(&mut self, machine: &mut Bootstrap, own: u64) {
         let peers = Arc::clone(&self.peers.borrow_and_update());
-        let living = peers.iter().filter(|peer| peer.id != own && peer.standing == Standing::Alive);
+        let living = peers.iter().filter(|peer| peer.id != own && peer.standing == PeerState::Alive);
         machine.handle(Input::Known(living.map(known).collect()), clock::now());
     }
 

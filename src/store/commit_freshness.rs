@@ -15,7 +15,7 @@ use super::{
     EmbeddedStore, Role,
     embedded::{QUESTION, Whom},
     millis,
-    protocol::{self, Answer},
+    protocol::{self, StoreReply},
     raft::Node,
 };
 use crate::{
@@ -24,7 +24,7 @@ use crate::{
     types::Mono,
 };
 
-/// Requests a [`CommitFreshness`], with the response `Answer<CommitFreshness>`.
+/// Requests a [`CommitFreshness`], with the response `StoreReply<CommitFreshness>`.
 pub(super) const PULSE: &str = "store/pulse";
 /// Interval of requests from a replica, and from a node without one, because there are many of those.
 const EVERY: Duration = Duration::from_millis(500);
@@ -63,12 +63,12 @@ impl Freshness {
 pub(super) fn answer(node: &Node, call: &Call) -> Result<Bytes, Refusal> {
     node.hear_clock(call.from, protocol::asked(call)?);
     let pulse = match node.age() {
-        Some(age) => Answer::Done(CommitFreshness {
+        Some(age) => StoreReply::Done(CommitFreshness {
             // Everything up to this entry was committed `age` ago.
             committed: node.state().applied().log.map_or(0, |log| log.index),
             age_ms: millis(age).saturating_add(1),
         }),
-        None => Answer::NoQuorum,
+        None => StoreReply::NoQuorum,
     };
     Ok(protocol::write(&pulse))
 }
@@ -87,7 +87,7 @@ pub(super) async fn keep(store: EmbeddedStore) {
         // A node without a replica asks any server.
         let whom = if store.replica().is_some() { Whom::Leader } else { Whom::Any };
         let asking = Box::pin(store.ask(whom, PULSE, clock::wall_ms(), QUESTION));
-        let Ok(Answer::Done(pulse)) = timeout(LIMIT, asking).await else { continue };
+        let Ok(StoreReply::Done(pulse)) = timeout(LIMIT, asking).await else { continue };
         let Some(at) = certain_at(asked, &pulse) else { continue };
         match store.replica() {
             Some(node) if node.has_applied(pulse.committed, LIMIT).await => node.freshness.confirm(at),

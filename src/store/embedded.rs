@@ -31,7 +31,7 @@ use super::{
     meters::Meters,
     millis,
     owners::{Owners, Writing},
-    protocol::{Answer, COMMAND, Found, QUERY, Query},
+    protocol::{COMMAND, Found, QUERY, Query, StoreReply},
     raft::Node,
 };
 use crate::{
@@ -179,10 +179,10 @@ impl EmbeddedStore {
                 None => self.ask(Whom::Leader, COMMAND, command.clone(), QUESTION + limit).await,
             };
             match answer {
-                Answer::Elsewhere(leader) => self.heard_of(leader),
-                Answer::NoQuorum => self.heard_of(None),
+                StoreReply::Elsewhere(leader) => self.heard_of(leader),
+                StoreReply::NoQuorum => self.heard_of(None),
                 // The new leader may already be known.
-                Answer::TimedOut => may_have_happened = true,
+                StoreReply::TimedOut => may_have_happened = true,
                 other => return other.result()?.checked(),
             }
             if clock::now().since(began) + AGAIN >= limit {
@@ -229,14 +229,14 @@ impl EmbeddedStore {
                     }
                     _ => self.ask(whom, QUERY, &asked, QUESTION + wait).await,
                 };
-                if let Answer::Elsewhere(Some(leader)) = answer
+                if let StoreReply::Elsewhere(Some(leader)) = answer
                     && leader != self.parts.own
                 {
                     self.heard_of(Some(leader));
                     answer = self.ask(Whom::Leader, QUERY, &asked, QUESTION + wait).await;
                 }
                 if level == Level::Eventual
-                    && matches!(answer, Answer::NoQuorum | Answer::Elsewhere(_))
+                    && matches!(answer, StoreReply::NoQuorum | StoreReply::Elsewhere(_))
                     && let Some(node) = self.parts.node.as_ref().filter(|node| !node.runs() && node.has_log())
                 {
                     // The disk of this node has failed, and no other server responds: use the last state in memory.
@@ -244,7 +244,7 @@ impl EmbeddedStore {
                 }
                 match answer {
                     // Reads may be repeated.
-                    Answer::Elsewhere(_) | Answer::NoQuorum | Answer::TimedOut => {
+                    StoreReply::Elsewhere(_) | StoreReply::NoQuorum | StoreReply::TimedOut => {
                         // The server that was asked may be behind the others.
                         whom = Whom::Leader;
                         tokio::time::sleep(AGAIN).await;

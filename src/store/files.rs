@@ -28,7 +28,7 @@ const ROOM: usize = 1 << 20;
 const MOST_KEPT: u32 = 1000;
 
 /// Storage on disk.
-pub(super) type Kept = Sealed<Arc<Guarded<Disk>>>;
+pub(super) type SealedDisk = Sealed<Arc<Guarded<Disk>>>;
 
 /// The open storage of a node.
 pub(super) struct Files {
@@ -37,7 +37,7 @@ pub(super) struct Files {
     /// Storage of the leaderless tier.
     pub(super) records: Arc<dyn StorageBackend>,
     /// The storages on disk.
-    pub(super) kept: Vec<Arc<Kept>>,
+    pub(super) kept: Vec<Arc<SealedDisk>>,
     /// The label of `backend`.
     pub(super) label: Label,
     /// Whether the log was just created: it is unknown what this node has done before.
@@ -53,7 +53,12 @@ pub(super) struct OpenFiles {
 
 impl OpenFiles {
     /// Opens or creates a file. Blocks.
-    pub(super) fn open(&self, path: &Path, keys: &Keys, metrics: &WriteMetrics) -> io::Result<Arc<Kept>> {
+    pub(super) fn open(
+        &self,
+        path: &Path,
+        keys: &Keys,
+        metrics: &WriteMetrics,
+    ) -> io::Result<Arc<SealedDisk>> {
         let guarded = Arc::new(Guarded::new(Disk::open(path)?, &self.alarm, metrics));
         self.lock().push((path.to_owned(), Arc::clone(&guarded)));
         Ok(Arc::new(Sealed::new(guarded, keys.clone())))
@@ -201,9 +206,9 @@ impl Place {
         directory: &Path,
         files: &OpenFiles,
         metrics: &WriteMetrics,
-        (kept, found): (Arc<Kept>, Label),
+        (kept, found): (Arc<SealedDisk>, Label),
         memory: &mut Memory,
-    ) -> Result<(Arc<Kept>, Label), Away> {
+    ) -> Result<(Arc<SealedDisk>, Label), Away> {
         belongs(&found, &self.cluster, self.node)?;
         let label = self.label(memory.store());
         match (found.store, label.store) {
@@ -233,7 +238,12 @@ impl Place {
     }
 
     /// Opens the storage of the leaderless tier.
-    fn open_records(&self, directory: &Path, files: &OpenFiles, label: &Label) -> Result<Arc<Kept>, Away> {
+    fn open_records(
+        &self,
+        directory: &Path,
+        files: &OpenFiles,
+        label: &Label,
+    ) -> Result<Arc<SealedDisk>, Away> {
         let path = directory.join(quorum::FILE);
         if self.mode == Mode::Server && label.store.is_some() && !has_bytes(&path) {
             return Err(Away::lost_records());
@@ -312,7 +322,7 @@ fn has_bytes(path: &Path) -> bool {
 
 /// Checks that the storage of the leaderless tier belongs to this node and its store, in any epoch, because it is kept
 /// when the log is replaced (docs/adr/0029). Then updates its label. Blocks.
-fn claim(records: &Arc<Kept>, label: &Label) -> io::Result<()> {
+fn claim(records: &Arc<SealedDisk>, label: &Label) -> io::Result<()> {
     let found = Label::read(records)?;
     if let Some(found) = &found {
         belongs(found, &label.cluster, label.node)?;

@@ -4,7 +4,7 @@ use super::{
     Command, EmbeddedStore, Operation, Outcome, Peer, Request,
     core::kv::{LIMITS, Limits},
     owners::Writing,
-    protocol::Answer,
+    protocol::StoreReply,
     raft::Node,
     shown,
 };
@@ -13,12 +13,17 @@ use crate::types::Feature;
 impl EmbeddedStore {
     /// Proposes `command` on `node`, if it is the leader and the client has permission. Cancel-safe like
     /// [`Node::propose`].
-    pub(super) async fn propose(&self, node: &Node, command: Command, who: Writing<'_>) -> Answer<Outcome> {
+    pub(super) async fn propose(
+        &self,
+        node: &Node,
+        command: Command,
+        who: Writing<'_>,
+    ) -> StoreReply<Outcome> {
         if let Some(value) = new_limits(&command.request) {
             let peers = self.parts.peers.borrow().clone();
             let refusal = Limits::read(value).err().or_else(|| unaware(&node.replicas(), &peers));
             if let Some(why) = refusal {
-                return Answer::Denied(format!("cannot change the limits of the store: {why}"));
+                return StoreReply::Denied(format!("cannot change the limits of the store: {why}"));
             }
             tracing::info!(limits = %String::from_utf8_lossy(value), "changing the limits of the store");
         }
@@ -57,7 +62,7 @@ fn unaware(replicas: &[u64], peers: &[Peer]) -> Option<String> {
 mod tests {
     use super::*;
     use crate::store::{
-        Standing,
+        PeerState,
         core::{
             command::{Stay, Transaction},
             key::Key,
@@ -72,7 +77,7 @@ mod tests {
             is_server: true,
             is_seed: false,
             founded: None,
-            standing: Standing::Alive,
+            standing: PeerState::Alive,
             since: crate::types::Mono::ZERO,
             zone: "".into(),
             is_draining: false,

@@ -17,7 +17,7 @@ use super::{
     backend::{Batch, Durability, Keys, Span, StorageBackend, Table},
     core::long_history::LongHistory,
     embedded::HistoryGap,
-    files::{Kept, OpenFiles},
+    files::{OpenFiles, SealedDisk},
     protocol::{self, Found, Query},
     raft::Node,
 };
@@ -55,7 +55,7 @@ impl KeptHistory {
 
     /// Loads the history from `directory`, and returns its file. If the file cannot be read, logs an error and leaves
     /// it unchanged: the store does not need it, and the history is then kept in memory. Blocks.
-    pub(super) fn load(&self, directory: &Path, keys: &Keys, files: &OpenFiles) -> Option<Arc<Kept>> {
+    pub(super) fn load(&self, directory: &Path, keys: &Keys, files: &OpenFiles) -> Option<Arc<SealedDisk>> {
         let disk = files.open(&directory.join(FILE), keys, &Arc::default());
         let found = disk.and_then(|disk| Ok((read(&disk)?.unwrap_or_default(), disk)));
         let disk = match found {

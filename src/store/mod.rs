@@ -52,7 +52,7 @@ pub use owners::{Concern, Concerns, Whom};
 pub use params::{
     Backend, EtcdCertificate, EtcdLogin, EtcdParams, EtcdTls, Mode, Params, StoreKey, StoreKeys, Timing,
 };
-pub use peers::{Peer, Peers, Standing};
+pub use peers::{Peer, PeerState, Peers};
 pub use protocol::{POSITION, ReplicaPosition, WITH_LAST_TERM};
 pub use quorum::{
     Agreement, Consistency, Held, Keyspace, KeyspaceLevel, Keyspaces, Quorum, QuorumStatus, Says, Token,

@@ -7,14 +7,14 @@ use serde::{Deserialize, Serialize};
 use tokio::time::{sleep, timeout};
 
 use super::{
-    EmbeddedStore, Role, Standing, StoreError,
+    EmbeddedStore, PeerState, Role, StoreError,
     core::{
         autopilot::Step,
         order::{Entry, MembershipError, MembershipState, Order, steps},
     },
     embedded::Whom,
     millis,
-    protocol::{self, Answer, Asked, ORDER, Told},
+    protocol::{self, Asked, ORDER, StoreReply, Told},
     raft::{Node, Status},
     shown,
     voters::{self, RemovalReason},
@@ -97,8 +97,8 @@ impl EmbeddedStore {
                     None => self.ask(Whom::Leader, ORDER, &asked, LIMIT).await,
                 };
                 match answer {
-                    Answer::Elsewhere(leader) => self.heard_of(leader),
-                    Answer::NoQuorum => self.heard_of(None),
+                    StoreReply::Elsewhere(leader) => self.heard_of(leader),
+                    StoreReply::NoQuorum => self.heard_of(None),
                     other => return other.result(),
                 }
                 sleep(AGAIN).await;
@@ -108,17 +108,17 @@ impl EmbeddedStore {
     }
 
     /// Handles a request if this node is the leader.
-    pub(super) async fn answer_order(&self, asked: &Asked) -> Answer<Result<Told, MembershipError>> {
+    pub(super) async fn answer_order(&self, asked: &Asked) -> StoreReply<Result<Told, MembershipError>> {
         let Some(node) = self.leads() else {
-            return Answer::Elsewhere(self.parts.node.as_ref().and_then(Node::leader));
+            return StoreReply::Elsewhere(self.parts.node.as_ref().and_then(Node::leader));
         };
         // Without a quorum, a node may still consider itself the leader, but its information may be outdated.
         let status = node.status();
         let is_heard = status.quorum_heard.is_some_and(|heard| heard < UNHEARD);
         if status.voters.len() > 1 && !is_heard {
-            return Answer::NoQuorum;
+            return StoreReply::NoQuorum;
         }
-        Answer::Done(match asked {
+        StoreReply::Done(match asked {
             Asked::Members => Ok(Told::Members(self.seated(node))),
             Asked::Order(order) => self.carry_out(node, order).await.map(Told::Done),
         })
@@ -154,7 +154,7 @@ impl EmbeddedStore {
                 address: peer.map_or(seat.address, |peer| peer.address).to_string(),
                 zone: (!seat.zone.is_empty()).then(|| seat.zone.clone()),
                 role: role.to_owned(),
-                state: peer.map_or(Standing::Gone, |peer| peer.standing).to_string(),
+                state: peer.map_or(PeerState::Gone, |peer| peer.standing).to_string(),
                 lag: Some(lag),
                 heard_ms: follower.heard.map(millis),
             });
@@ -197,7 +197,7 @@ impl EmbeddedStore {
                 name: peer.name.as_ref().to_owned(),
                 is_server: peer.is_server,
                 is_fit: peer.founded.is_none_or(|store| parts.fence.is_replicas(store)),
-                is_alive: peer.standing == Standing::Alive,
+                is_alive: peer.standing == PeerState::Alive,
                 ..entry(&status, peer.id)
             };
             roll.nodes.insert(peer.id, entry);

@@ -6,7 +6,7 @@ use tokio::sync::Mutex;
 
 use super::{
     Command, Key, Kv, Operation, Outcome, Request, Scan, Transaction, Versioned,
-    protocol::Answer,
+    protocol::StoreReply,
     raft::{LeadershipCheck, Node},
 };
 use crate::{
@@ -89,7 +89,12 @@ impl Owners {
 
     /// Proposes `command` on `node`, if it is the leader and the client has permission. Cancel-safe like
     /// [`Node::propose`].
-    pub(super) async fn propose(&self, node: &Node, command: Command, who: Writing<'_>) -> Answer<Outcome> {
+    pub(super) async fn propose(
+        &self,
+        node: &Node,
+        command: Command,
+        who: Writing<'_>,
+    ) -> StoreReply<Outcome> {
         let guards = self.own.is_some() || self.operator.is_some();
         if !guards || !self.may_touch(&command.request) {
             return node.propose(command).await;
@@ -105,7 +110,7 @@ impl Owners {
         let refusal = || node.state().read(|kv| self.refusal(kv, &command.request, who));
         if let Some(why) = (!who.is_operator).then(refusal).flatten() {
             tracing::warn!(author = %command.author, why, "store write rejected");
-            return Answer::Denied(why);
+            return StoreReply::Denied(why);
         }
         node.propose(command).await
     }

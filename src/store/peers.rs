@@ -22,7 +22,7 @@ pub struct Peer {
     /// Id of the store that it belongs to.
     pub founded: Option<u64>,
     /// Its state in the mesh.
-    pub standing: Standing,
+    pub standing: PeerState,
     /// Time of the last change of that state.
     pub since: Mono,
     /// Its zone; voters are spread over zones. Empty if none is configured.
@@ -35,7 +35,7 @@ pub struct Peer {
 
 text_enum! {
     /// State of a node in the membership.
-    pub enum Standing {
+    pub enum PeerState {
         /// The node responds.
         Alive = "alive",
         /// The node may have failed.

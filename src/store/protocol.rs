@@ -11,9 +11,9 @@ use super::{
 };
 use crate::peer::rpc::{Call, Refusal};
 
-/// A command, with the response `Answer<Outcome>`.
+/// A command, with the response `StoreReply<Outcome>`.
 pub(super) const COMMAND: &str = "store/command";
-/// A query, with the response `Answer<Found>`.
+/// A query, with the response `StoreReply<Found>`.
 pub(super) const QUERY: &str = "store/query";
 
 /// The position of a replica in the log, in any epoch, with the response [`ReplicaPosition`].
@@ -59,7 +59,7 @@ impl ReplicaPosition {
     }
 }
 
-/// A request of an operator to the leader, an [`Asked`], with the response `Answer<Result<Told, MembershipError>>`.
+/// A request of an operator to the leader, an [`Asked`], with the response `StoreReply<Result<Told, MembershipError>>`.
 pub(super) const ORDER: &str = "store/order";
 
 /// A request of an operator to the leader.
@@ -118,7 +118,7 @@ pub(super) enum Found {
 
 /// Response to a command or query.
 #[derive(Debug, Serialize, Deserialize)]
-pub(super) enum Answer<T> {
+pub(super) enum StoreReply<T> {
     Done(T),
     /// Another node is the leader, if any. Nothing has happened.
     Elsewhere(Option<u64>),
@@ -135,7 +135,7 @@ pub(super) enum Answer<T> {
     Denied(String),
 }
 
-impl<T> Answer<T> {
+impl<T> StoreReply<T> {
     /// Converts the response for the client. `Elsewhere` then means that there is no leader.
     pub(super) fn result(self) -> Result<T, StoreError> {
         Err(match self {

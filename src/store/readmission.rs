@@ -10,14 +10,14 @@ use super::{
     EmbeddedStore, Key, Level, NodeCallError, POSITION, Readable as _, ReplicaPosition, Role, StoreId,
     StoreMember,
     files::ReadmittedState,
-    protocol::{self, Answer},
+    protocol::{self, StoreReply},
     raft::{LeadershipCheck, Node, Status},
     shown,
     voters::{self, RemovalReason},
 };
 use crate::peer::rpc::{Call, Refusal};
 
-/// Method for the request to the leader to readmit a server, an [`Asked`], with the response `Answer<ReadmittedState>`.
+/// Method for the request to the leader to readmit a server, an [`Asked`], with the response `StoreReply<ReadmittedState>`.
 pub(super) const RENEW: &str = "store/renew";
 /// Timeout for the response: the leader may have to change the voters.
 const LIMIT: Duration = Duration::from_secs(8);
@@ -47,8 +47,8 @@ pub(super) async fn ask(store: &EmbeddedStore, asked: Asked) -> Result<Readmitte
     let body = store.parts.fence.of_asker(&asked);
     match store.ask_node(leader, RENEW, body, LIMIT).await {
         Ok(answer) => match protocol::read(&answer) {
-            Some(Answer::Done(state)) => Ok(ReadmittedState { servers: servers(store), ..state }),
-            Some(Answer::Refused(why) | Answer::Failed(why) | Answer::Denied(why)) => Err(why),
+            Some(StoreReply::Done(state)) => Ok(ReadmittedState { servers: servers(store), ..state }),
+            Some(StoreReply::Refused(why) | StoreReply::Failed(why) | StoreReply::Denied(why)) => Err(why),
             Some(_) | None => Err("the leader has changed".to_owned()),
         },
         Err(NodeCallError::Unknown) if asked == Asked::TakeOut => ask_older(store, &members, leader).await,
@@ -106,8 +106,8 @@ pub(super) fn servers(store: &EmbeddedStore) -> Vec<u64> {
 pub(super) async fn answer(store: &EmbeddedStore, call: &Call) -> Result<bytes::Bytes, Refusal> {
     let asked = protocol::asked(call)?;
     let answer = match store.leads() {
-        Some(node) => renew(store, node, call.from, asked).await.map_or_else(|not| not, Answer::Done),
-        None => Answer::Elsewhere(store.parts.node.as_ref().and_then(Node::leader)),
+        Some(node) => renew(store, node, call.from, asked).await.map_or_else(|not| not, StoreReply::Done),
+        None => StoreReply::Elsewhere(store.parts.node.as_ref().and_then(Node::leader)),
     };
     Ok(protocol::write(&answer))
 }
@@ -117,32 +117,32 @@ async fn renew(
     node: &Node,
     id: u64,
     asked: Asked,
-) -> Result<ReadmittedState, Answer<ReadmittedState>> {
+) -> Result<ReadmittedState, StoreReply<ReadmittedState>> {
     // After this check, the state has all committed entries, including membership changes.
     node.certain(LeadershipCheck::Asked).await?;
     let (status, buried) = (node.status(), voters::buried(node, id));
     let is_known = status.members().any(|(member, _)| *member == id);
     match (asked, buried) {
         (_, Some(RemovalReason::ByOperator)) => {
-            return Err(Answer::Refused(
+            return Err(StoreReply::Refused(
                 "this server was permanently removed by an operator (outrigger raft remove): empty `mesh.data_dir` as well to add it as a new one"
                     .to_owned(),
             ));
         }
-        (Asked::Whether, None) => return Err(Answer::Refused("the server is still a member".to_owned())),
+        (Asked::Whether, None) => return Err(StoreReply::Refused("the server is still a member".to_owned())),
         (Asked::Whether, Some(RemovalReason::DeclaredDead)) => {}
         (Asked::TakeOut, _) => {
             if is_known {
-                take_out(node, &status, id).await.map_err(Answer::Failed)?;
+                take_out(node, &status, id).await.map_err(StoreReply::Failed)?;
             }
             if buried.is_some() {
-                voters::remove_tombstone(store, id).await.map_err(Answer::Failed)?;
+                voters::remove_tombstone(store, id).await.map_err(StoreReply::Failed)?;
             }
         }
     }
     node.certain(LeadershipCheck::Asked).await?;
     let (status, store) = (node.status(), store.parts.fence.replica());
-    let store = store.filter(|_| status.role == Role::Leader).ok_or(Answer::NoQuorum)?;
+    let store = store.filter(|_| status.role == Role::Leader).ok_or(StoreReply::NoQuorum)?;
     let was_known = is_known || buried.is_some();
     Ok(ReadmittedState { store, term: status.term, leader: status.id, was_known, servers: Vec::new() })
 }

@@ -10,7 +10,7 @@ use std::{
 use tokio::time::{MissedTickBehavior, interval, sleep};
 
 use super::{
-    EmbeddedStore, Key, Peer, Peers, Request, Role, Scan, Standing, Stay, Store, Transaction,
+    EmbeddedStore, Key, Peer, PeerState, Peers, Request, Role, Scan, Stay, Store, Transaction,
     bootstrap_runner::voter,
     core::autopilot::{Change, Liveness, Node as Seen, Patience, Situation, Step, Target, decide},
     raft::{Node, Status},
@@ -91,7 +91,7 @@ impl Voters {
     fn seen(&mut self, peer: &Peer, is_replica: bool, status: &Status, now: Mono) -> Seen {
         let (follower, lag) = status.follower(peer.id);
         let is_own = peer.id == self.store.parts.own;
-        let is_stable = peer.standing == Standing::Alive && (!is_replica || is_own || lag <= CAUGHT_UP);
+        let is_stable = peer.standing == PeerState::Alive && (!is_replica || is_own || lag <= CAUGHT_UP);
         if is_stable {
             self.stable.entry(peer.id).or_insert(now);
         } else {
@@ -100,9 +100,9 @@ impl Voters {
         let heard = follower.heard.map(|ago| Mono::ZERO.after(now.since(Mono::ZERO).saturating_sub(ago)));
         Seen {
             liveness: match peer.standing {
-                Standing::Alive => Liveness::Alive,
-                Standing::Suspect => Liveness::Suspect,
-                Standing::Gone => Liveness::Dead,
+                PeerState::Alive => Liveness::Alive,
+                PeerState::Suspect => Liveness::Suspect,
+                PeerState::Gone => Liveness::Dead,
             },
             last_ack: heard.or_else(|| self.added.get(&peer.id).copied()),
             lag: if is_own { 0 } else { lag },

@@ -173,9 +173,9 @@ mod tests {
     use super::*;
 
     #[derive(Clone, Default)]
-    struct Kept(Arc<Mutex<Vec<u8>>>);
+    struct CapturedLog(Arc<Mutex<Vec<u8>>>);
 
-    impl Write for Kept {
+    impl Write for CapturedLog {
         fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
             self.0.lock().unwrap().extend_from_slice(bytes);
             Ok(bytes.len())
@@ -187,7 +187,7 @@ mod tests {
     }
 
     fn logged(format: LogFormat, act: impl FnOnce(&LogHandle)) -> String {
-        let kept = Kept::default();
+        let kept = CapturedLog::default();
         let sink = kept.clone();
         let params = LogParams { level: "info".into(), format };
         let (subscriber, handle) = build(&params, move || sink.clone()).unwrap();

@@ -12,8 +12,8 @@ use outrigger::{
                 Keyring, OVERHEAD, Opener, Place, Refused, Sealer, Way, open_message, seal_message,
             },
             machine::{Machine, Output, Setup},
-            message::{self, Answer, Question},
-            packet::{self, Knowledge, MAX_MEMBERS, Seen, Standing},
+            message::{self, Question, SyncReply},
+            packet::{self, Knowledge, MAX_MEMBERS, Seen, SwimState},
             tuning::{MAX_PACKET, Tuning},
         },
     },
@@ -75,7 +75,7 @@ fn one_of_three(now: Mono) -> Machine {
             generation: 1,
             address: address(other),
             incarnation: 0,
-            standing: Standing::Alive,
+            standing: SwimState::Alive,
         };
         machine.meet(&seen, own.own().clone(), now);
     }
@@ -188,7 +188,7 @@ pub(crate) fn gossip_message(input: &[u8]) {
     if let Ok(question) = &question {
         assert_eq!(message::read(&message::write(question)).as_ref(), Ok(question));
     }
-    let answer = message::read::<Answer>(input);
+    let answer = message::read::<SyncReply>(input);
     if let Ok(answer) = &answer {
         assert_eq!(message::read(&message::write(answer)).as_ref(), Ok(answer));
     }

@@ -28,7 +28,7 @@ use outrigger::{
             BodyFraming, ChunkScanner, FloodDetector, H2_PREFACE, HeadLimits, HeadParser, RequestFraming,
             RequestScanner, Rest, Role, Sniff, sniff, validate_head,
         },
-        onward::{Answer, ForwardRequest},
+        onward::{ForwardRequest, ForwardResponse},
         path,
         tcp::{
             client_hello::HelloReader,
@@ -295,8 +295,8 @@ pub(crate) fn first_line(bytes: &[u8]) {
 /// parsed again with the same result. The same applies to responses.
 pub(crate) fn onward(bytes: &[u8]) {
     if let Some(answer) = bytes.first_chunk() {
-        let answer = Answer::read(*answer);
-        assert_eq!(Answer::read(answer.write()), answer);
+        let answer = ForwardResponse::read(*answer);
+        assert_eq!(ForwardResponse::read(answer.write()), answer);
     }
     let Some(Ok(length)) = bytes.first_chunk().map(ForwardRequest::length) else { return };
     assert!(length <= MAX_HEADER);

@@ -7,7 +7,7 @@ use std::{net::IpAddr, time::Duration};
 
 use outrigger::{
     net::{own_address, proxy_protocol::Addresses},
-    proxy::onward::{Answer, ForwardRequest, ForwardResult},
+    proxy::onward::{ForwardRequest, ForwardResponse, ForwardResult},
     snapshot::Said,
 };
 use serde_json::{Value, json};
@@ -82,12 +82,12 @@ async fn go(
     sidecar: &Sidecar,
     destination: SocketAddr,
     is_http: bool,
-) -> (Answer, Client<Secure>) {
+) -> (ForwardResponse, Client<Secure>) {
     let addresses = Addresses { source: "10.0.0.9:40000".parse().unwrap(), destination };
     let mut client = Client::over(dialer.connect(sidecar.inbound()).await.expect("a handshake"));
     client.send(ForwardRequest::Go { addresses, is_http }.write()).await;
     let answer = client.bytes(4).await;
-    (Answer::read(answer.try_into().unwrap()), client)
+    (ForwardResponse::read(answer.try_into().unwrap()), client)
 }
 
 /// Returns an external address of this machine, if it has one.
@@ -105,7 +105,7 @@ async fn a_connection_that_says_where_it_goes_reaches_the_application() {
     let application = Some(requests.address.port());
     assert_eq!(
         answer,
-        Answer { fate: ForwardResult::Taken, said: Said::Takes { application, others: true } }
+        ForwardResponse { fate: ForwardResult::Taken, said: Said::Takes { application, others: true } }
     );
     client.send("GET /onward HTTP/1.1\r\nhost: api\r\n\r\n").await;
     assert_eq!(client.response().await.text(), "hello");

@@ -13,7 +13,7 @@ use super::{
 use crate::{
     admin::{
         API, Problem,
-        answer::{self, Answer},
+        answer::{self, AdminResponse},
         body::parse,
         query::{LARGEST_PAGE, Query},
     },
@@ -52,7 +52,7 @@ pub(super) fn only_strong(query: &mut Query) -> Result<(), Problem> {
 }
 
 /// Handles `?key=K` or `?prefix=P[&limit=N][&after=K]`, with `level` and `session`.
-pub(super) async fn read(quorum: &Quorum, mut query: Query) -> Result<Answer, Problem> {
+pub(super) async fn read(quorum: &Quorum, mut query: Query) -> Result<AdminResponse, Problem> {
     let text = query.peek("key").or_else(|| query.peek("prefix")).unwrap_or_default().to_owned();
     let consistency = consistency(quorum, &text, &mut query)?;
     let Some(text) = query.take("key") else { return list(quorum, consistency, query).await };
@@ -80,7 +80,7 @@ async fn list(
     quorum: &Quorum,
     consistency: Option<Consistency>,
     mut query: Query,
-) -> Result<Answer, Problem> {
+) -> Result<AdminResponse, Problem> {
     let limit = query.take_limit()?.unwrap_or(LARGEST_PAGE);
     let after = query.take("after").map(|after| key(&after)).transpose()?;
     let prefix = query.take("prefix").unwrap_or_default();
@@ -106,7 +106,12 @@ struct Put {
 }
 
 /// Handles a body that sets one key, with `level` and `session` in the query.
-pub(super) async fn put(quorum: &Quorum, mut query: Query, body: &[u8], op: OpId) -> Result<Answer, Problem> {
+pub(super) async fn put(
+    quorum: &Quorum,
+    mut query: Query,
+    body: &[u8],
+    op: OpId,
+) -> Result<AdminResponse, Problem> {
     let expected = "{\"key\": ..., \"value\" or \"value_base64\": ...}";
     let Put { key: text, value: plain, value_base64, ttl, if_revision } = parse(body, expected)?;
     if ttl.is_some() || if_revision.is_some() {
@@ -119,7 +124,7 @@ pub(super) async fn put(quorum: &Quorum, mut query: Query, body: &[u8], op: OpId
 }
 
 /// Handles `?key=K`, with `level` and `session`.
-pub(super) async fn delete(quorum: &Quorum, mut query: Query, op: OpId) -> Result<Answer, Problem> {
+pub(super) async fn delete(quorum: &Quorum, mut query: Query, op: OpId) -> Result<AdminResponse, Problem> {
     let text = query.take("key").ok_or_else(|| Problem::bad_request("missing `?key=`"))?;
     if query.peek("if_revision").is_some() {
         return Err(refused(quorum, &text, "a write with `--cas`").into());
@@ -135,7 +140,7 @@ async fn write(
     op: OpId,
     (key, value): (&Key, Option<Bytes>),
     consistency: Option<Consistency>,
-) -> Result<Answer, Problem> {
+) -> Result<AdminResponse, Problem> {
     let verb = if value.is_some() { "put" } else { "delete" };
     let is_delete = value.is_none();
     let written = in_time(quorum.put(op, key, value, consistency)).await;

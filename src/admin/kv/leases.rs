@@ -11,7 +11,7 @@ use super::{in_time_or, parse::lifetime, repeat::Repeatable};
 use crate::{
     admin::{
         API, Problem,
-        answer::{self, Answer},
+        answer::{self, AdminResponse},
         body::{body, parse},
         query::{Query, number},
     },
@@ -26,7 +26,10 @@ struct Grant {
 }
 
 /// Grants a lease.
-pub(in crate::admin) async fn grant(store: &Store, request: Request<Incoming>) -> Result<Answer, Problem> {
+pub(in crate::admin) async fn grant(
+    store: &Store,
+    request: Request<Incoming>,
+) -> Result<AdminResponse, Problem> {
     Query::parse(request.uri().query())?.end()?;
     let repeatable = Repeatable::of(request.headers())?;
     let body = body(request).await?;
@@ -41,7 +44,7 @@ pub(in crate::admin) async fn one(
     store: &Store,
     name: &str,
     request: Request<Incoming>,
-) -> Result<Answer, Problem> {
+) -> Result<AdminResponse, Problem> {
     Query::parse(request.uri().query())?.end()?;
     let lease = number(name).map(LeaseId);
     let lease = lease.ok_or_else(|| Problem::bad_request("the lease ID must be a number"))?;
@@ -60,7 +63,7 @@ fn told(lease: LeaseId, ttl: Duration) -> Value {
     json!({ "apiVersion": API, "kind": "Lease", "lease": lease, "ttl_seconds": ttl.as_secs_f64() })
 }
 
-fn done(told: &Value, came: String) -> Answer {
+fn done(told: &Value, came: String) -> AdminResponse {
     answer::with_detail(answer::ok(told), came)
 }
 

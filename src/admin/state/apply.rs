@@ -20,7 +20,7 @@ use super::{
     rollout::{self, Known, RolloutDecision},
 };
 use crate::{
-    admin::{Backend, Problem, SharedKind, answer::Answer},
+    admin::{Backend, Problem, SharedKind, answer::AdminResponse},
     store::{
         Store,
         core::{
@@ -57,7 +57,7 @@ pub(super) async fn answer(
     backend: &Arc<dyn Backend>,
     store: &Store,
     request: Request<Incoming>,
-) -> Result<Answer, Problem> {
+) -> Result<AdminResponse, Problem> {
     let named = |order: &Order| {
         order.owner.as_ref().map_or_else(|| "files".to_owned(), |owner| format!("files of {owner}"))
     };

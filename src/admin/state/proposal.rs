@@ -18,14 +18,14 @@ use super::{
 use crate::{
     admin::{
         Backend, Problem,
-        answer::{self, Answer},
+        answer::{self, AdminResponse},
         body::{escaped_body, parse},
     },
     store::{Store, core::key::Key},
 };
 
 /// A response, and the result for the audit log: keys and nodes, but no text of an entry.
-type Done = (Answer, String);
+type Done = (AdminResponse, String);
 
 /// Parses a command, carries out what `propose` makes of it, and describes it with `named` for the audit log.
 /// `expected` describes the body in errors.
@@ -36,7 +36,7 @@ pub(super) async fn answer<O: DeserializeOwned, F: Future<Output = Result<Propos
     expected: &str,
     named: fn(&O) -> String,
     propose: impl FnOnce(O) -> F,
-) -> Result<Answer, Problem> {
+) -> Result<AdminResponse, Problem> {
     if request.uri().query().is_some_and(|query| !query.is_empty()) {
         return Err(Problem::bad_request("this path takes no query; use the body"));
     }

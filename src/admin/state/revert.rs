@@ -16,7 +16,7 @@ use super::{
     resolve, steps,
 };
 use crate::{
-    admin::{Backend, Problem, SharedKind, answer::Answer},
+    admin::{Backend, Problem, SharedKind, answer::AdminResponse},
     store::{
         Store,
         core::key::{Key, Revision},
@@ -52,7 +52,7 @@ pub(super) async fn answer(
     backend: &Arc<dyn Backend>,
     store: &Store,
     request: Request<Incoming>,
-) -> Result<Answer, Problem> {
+) -> Result<AdminResponse, Problem> {
     let named = |order: &Order| format!("to revision {}", order.revision);
     proposal::answer(backend, store, request, EXPECTED, named, |order| propose(store, order)).await
 }

@@ -12,7 +12,7 @@ use super::{Asked, NoCertificate, Renewed, Requests, Shown, chain};
 use crate::{
     app::state::Process,
     identity::{
-        Builtin, IdentityParams, Kept, Material, MeshTls, PemFiles,
+        Builtin, CertificateDir, IdentityParams, Material, MeshTls, PemFiles,
         ca::{CaError, JoinToken, Node, TokenId, Version},
     },
     peer::{
@@ -64,7 +64,7 @@ pub(super) struct Keeper {
     params: IdentityParams,
     how: Builtin,
     source: Source,
-    kept: Kept,
+    kept: CertificateDir,
     shown: Shown,
     chance: fastrand::Rng,
     /// A join token that the authority rejected.
@@ -83,7 +83,7 @@ impl Keeper {
         is_in_mesh: bool,
     ) -> Self {
         let longest_look = if is_in_mesh { Duration::MAX } else { LOOK_ALONE };
-        let kept = Kept::new(&how.dir);
+        let kept = CertificateDir::new(&how.dir);
         let chance = random::seeded(u64::MAX - 4);
         Self { params, how, source, kept, shown, chance, refused: None, longest_look }
     }

@@ -38,7 +38,7 @@ pub(super) enum ClientError {
 
 /// A complete response.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) struct Answer {
+pub(super) struct WholeResponse {
     /// Status code.
     pub(super) status: u16,
     /// Value of `x-instance`, if present.
@@ -63,7 +63,7 @@ impl Connection {
     /// Sends a GET for `path` and reads the whole response, whatever its status.
     ///
     /// Never retries. After an error, or if the future was dropped, the next call opens a new connection.
-    pub(super) async fn get(&mut self, path: &str, limit: Duration) -> Result<Answer, ClientError> {
+    pub(super) async fn get(&mut self, path: &str, limit: Duration) -> Result<WholeResponse, ClientError> {
         self.ask("GET", path, limit).await
     }
 
@@ -79,11 +79,11 @@ impl Connection {
         method: &str,
         path: &str,
         limit: Duration,
-    ) -> Result<Answer, ClientError> {
+    ) -> Result<WholeResponse, ClientError> {
         timeout(limit, self.exchange(method, path)).await.map_err(|_| ClientError::TimedOut(limit))?
     }
 
-    async fn exchange(&mut self, method: &str, path: &str) -> Result<Answer, ClientError> {
+    async fn exchange(&mut self, method: &str, path: &str) -> Result<WholeResponse, ClientError> {
         let connecting = |error| ClientError::Connect(self.address, error);
         let mut stream = match self.idle.take() {
             Some(stream) => stream,
@@ -112,7 +112,7 @@ impl Connection {
             self.idle = Some(stream);
         }
         let body = received.split_off(head.length);
-        Ok(Answer { status: head.status, instance: head.instance, body })
+        Ok(WholeResponse { status: head.status, instance: head.instance, body })
     }
 }
 

@@ -8,7 +8,7 @@ use tokio::{
 };
 
 use super::{
-    client::{Answer, ClientError, Connection},
+    client::{ClientError, Connection, WholeResponse},
     tally::{Failure, Sample},
 };
 use crate::rt::{Tasks, clock};
@@ -83,11 +83,11 @@ async fn send(
 }
 
 /// Returns the instance that responded, or why the request failed.
-fn judge(answer: Result<Answer, ClientError>) -> Result<String, Failure> {
+fn judge(answer: Result<WholeResponse, ClientError>) -> Result<String, Failure> {
     let (why, instance) = match answer {
-        Ok(Answer { status: 200, instance: Some(name), .. }) => return Ok(name),
-        Ok(Answer { status: 200, .. }) => ("the response has no x-instance header".to_owned(), None),
-        Ok(Answer { status, body, instance }) => {
+        Ok(WholeResponse { status: 200, instance: Some(name), .. }) => return Ok(name),
+        Ok(WholeResponse { status: 200, .. }) => ("the response has no x-instance header".to_owned(), None),
+        Ok(WholeResponse { status, body, instance }) => {
             (format!("status {status}: {}", String::from_utf8_lossy(&body).trim_end()), instance)
         }
         Err(error) => (error.to_string(), None),
@@ -102,7 +102,11 @@ mod tests {
     #[test]
     fn only_a_200_from_an_instance_is_no_failure() {
         let answer = |status, instance: Option<&str>| {
-            judge(Ok(Answer { status, instance: instance.map(str::to_owned), body: b"why\n".to_vec() }))
+            judge(Ok(WholeResponse {
+                status,
+                instance: instance.map(str::to_owned),
+                body: b"why\n".to_vec(),
+            }))
         };
         assert_eq!(answer(200, Some("api-1")), Ok("api-1".to_owned()));
         assert!(answer(200, None).is_err());

@@ -63,7 +63,7 @@ pub enum Scenario {
 
 /// Result of the demo.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Verdict {
+pub enum DemoResult {
     /// No request failed, or the demo was stopped before the first one.
     Clean,
     /// Number of failed requests.
@@ -129,14 +129,14 @@ impl DemoError {
 ///
 /// # Errors
 /// See [`DemoError`].
-pub fn demo(params: &DemoParams, out: &mut dyn Write) -> Result<Verdict, DemoError> {
+pub fn demo(params: &DemoParams, out: &mut dyn Write) -> Result<DemoResult, DemoError> {
     let refused = |source| DemoError::Start { what: "the demo".to_owned(), source };
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(refused)?;
     runtime.block_on(async {
         let mut ending = Ending::listen().map_err(refused)?;
         let mut workspace = Workspace::create().map_err(DemoError::Workspace)?;
         let outcome = perform(params, &mut ending, &workspace, out).await;
-        if params.keep_logs || !matches!(outcome, Ok(Verdict::Clean) | Err(DemoError::Output(_))) {
+        if params.keep_logs || !matches!(outcome, Ok(DemoResult::Clean) | Err(DemoError::Output(_))) {
             workspace.kept = true;
         }
         if workspace.kept {
@@ -151,7 +151,7 @@ async fn perform(
     ending: &mut Ending,
     workspace: &Workspace,
     out: &mut dyn Write,
-) -> Result<Verdict, DemoError> {
+) -> Result<DemoResult, DemoError> {
     let schedule = Schedule::new(params.scenario, params.length);
     writeln!(
         out,
@@ -162,7 +162,7 @@ async fn perform(
         fleet = Fleet::start(workspace, &schedule) => fleet?,
         () = ending.come() => {
             writeln!(out, "stopped before all processes had started")?;
-            return Ok(Verdict::Clean);
+            return Ok(DemoResult::Clean);
         }
     };
     Show::new(fleet, &schedule, out).run(ending).await

@@ -28,7 +28,7 @@ pub(super) struct Look {
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 struct Member {
     node: String,
-    state: Standing,
+    state: ListedState,
     /// Its address, if it takes requests.
     endpoint: Option<String>,
     accusers: Vec<String>,
@@ -38,7 +38,7 @@ struct Member {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "snake_case")]
-enum Standing {
+enum ListedState {
     Alive,
     Suspect,
     Dead,
@@ -95,7 +95,7 @@ impl Look {
 
     /// Number of members that are alive.
     pub(super) fn alive(&self) -> usize {
-        self.members.iter().filter(|member| member.state == Standing::Alive).count()
+        self.members.iter().filter(|member| member.state == ListedState::Alive).count()
     }
 
     /// Number of members in rotation.
@@ -114,7 +114,7 @@ pub(super) struct Rotation(BTreeMap<String, Seen>);
 
 #[derive(Debug)]
 struct Seen {
-    state: Standing,
+    state: ListedState,
     generation: u64,
     is_in_rotation: bool,
 }
@@ -152,11 +152,11 @@ fn turn(seen: Option<&Seen>, now: &Member) -> Option<Turn> {
         return None;
     }
     match (now.state, before) {
-        (Standing::Alive, Some(Standing::Suspect)) => Some(Turn::SpokeUp),
-        (Standing::Alive, _) => Some(Turn::Joined),
-        (Standing::Suspect, _) => Some(Turn::Suspected(now.accusers.clone())),
-        (Standing::Dead, _) => Some(Turn::Died),
-        (Standing::Left, _) => Some(Turn::Left),
+        (ListedState::Alive, Some(ListedState::Suspect)) => Some(Turn::SpokeUp),
+        (ListedState::Alive, _) => Some(Turn::Joined),
+        (ListedState::Suspect, _) => Some(Turn::Suspected(now.accusers.clone())),
+        (ListedState::Dead, _) => Some(Turn::Died),
+        (ListedState::Left, _) => Some(Turn::Left),
     }
 }
 

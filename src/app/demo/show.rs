@@ -8,7 +8,7 @@ use tokio::{
 };
 
 use super::{
-    DemoError, Ending, Verdict,
+    DemoError, DemoResult, Ending,
     application::{AppBehaviour, LATE},
     fleet::{CLIENTS, FAILING, Fleet, NAMES, SLOW, SPARE, UnexpectedExit, VICTIM},
     introduction::{self, binary},
@@ -77,7 +77,7 @@ impl<'a> Show<'a> {
     }
 
     /// Runs to the end, stops all processes and prints the table.
-    pub(super) async fn run(mut self, ending: &mut Ending) -> Result<Verdict, DemoError> {
+    pub(super) async fn run(mut self, ending: &mut Ending) -> Result<DemoResult, DemoError> {
         introduction::write(&self.fleet, self.out)?;
         let clients: Vec<_> = self.fleet.clients.iter().map(|client| client.ports).collect();
         let admins: Vec<_> = clients.iter().map(|ports| ports.admin).collect();
@@ -121,9 +121,9 @@ impl<'a> Show<'a> {
             writeln!(self.out, "passed: {}", plan.verdict())?;
         }
         Ok(match self.total.failures {
-            0 if faults.is_empty() => Verdict::Clean,
-            0 => Verdict::NotShown,
-            failures => Verdict::Failed(failures),
+            0 if faults.is_empty() => DemoResult::Clean,
+            0 => DemoResult::NotShown,
+            failures => DemoResult::Failed(failures),
         })
     }
 

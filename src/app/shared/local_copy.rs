@@ -29,7 +29,7 @@ const NAME: &str = "shared.json";
 const MAX_FILE: u64 = 8 * MAX_RECORD_BYTES as u64;
 
 #[derive(Serialize, Deserialize)]
-struct Kept {
+struct LocalCopy {
     format: u32,
     revision: Revision,
     records: Vec<KeptRecord>,
@@ -61,8 +61,8 @@ pub(super) fn read(place: &Path) -> Option<SharedRecords> {
         Err(error) => return unreadable(error.to_string()),
         Ok(_) => {}
     }
-    match serde_json::from_str::<Kept>(&text) {
-        Ok(Kept { format: FORMAT, revision, records }) => {
+    match serde_json::from_str::<LocalCopy>(&text) {
+        Ok(LocalCopy { format: FORMAT, revision, records }) => {
             let record = |KeptRecord { key, value, revision }| {
                 Some(Stored { record: Record::of_key(&key, Bytes::from(value))?, revision })
             };
@@ -90,7 +90,7 @@ fn written(records: &SharedRecords) -> serde_json::Result<Vec<u8>> {
         Some(KeptRecord { key, value: value.to_owned(), revision: *revision })
     };
     let records_kept = records.items.iter().filter_map(kept).collect();
-    serde_json::to_vec(&Kept { format: FORMAT, revision: records.revision, records: records_kept })
+    serde_json::to_vec(&LocalCopy { format: FORMAT, revision: records.revision, records: records_kept })
 }
 
 /// The limit counts names, while the file contains keys.

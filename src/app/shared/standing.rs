@@ -41,7 +41,7 @@ struct Question {
 
 /// Status of one sidecar.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-struct Standing {
+struct SidecarStatus {
     /// Revision that it applies.
     revision: Revision,
     /// State of the requested entry, if it exists: `applied`, `elsewhere`, `quarantined`.
@@ -61,7 +61,7 @@ pub(crate) async fn answer(state: Arc<ProcessState>, call: Call) -> Result<Bytes
     reply(&of(&state, &question(&call)?).await)
 }
 
-async fn of(state: &ProcessState, question: &Question) -> Standing {
+async fn of(state: &ProcessState, question: &Question) -> SidecarStatus {
     let wait = Duration::from_millis(question.wait_ms);
     let mut served = state.served();
     // After a timeout, the response has a lower revision.
@@ -69,7 +69,7 @@ async fn of(state: &ProcessState, question: &Question) -> Standing {
     told(&state.running().shared, question.key.as_deref())
 }
 
-fn told(view: &SharedView, asked: Option<&str>) -> Standing {
+fn told(view: &SharedView, asked: Option<&str>) -> SidecarStatus {
     let records =
         || view.records.iter().filter(|record| asked.is_none_or(|asked| record.record.key() == asked));
     let left_out = |record: &SharedRecord| match &record.state {
@@ -79,7 +79,7 @@ fn told(view: &SharedView, asked: Option<&str>) -> Standing {
         State::Applied | State::Elsewhere => None,
     };
     let found = asked.and_then(|_| records().next());
-    Standing {
+    SidecarStatus {
         revision: view.revision,
         state: found.map(|record| record.state.as_str().to_owned()),
         left_out: records().filter_map(left_out).take(MAX_NAMED).collect(),
@@ -130,7 +130,7 @@ async fn ask(
     id: u64,
     body: Bytes,
     limit: Duration,
-) -> Result<Standing, NodeCallError> {
+) -> Result<SidecarStatus, NodeCallError> {
     let answer = store.ask_node(id, STANDING, body, limit).await?;
     serde_json::from_slice(&answer).map_err(|error| NodeCallError::Failed(error.to_string()))
 }
@@ -139,7 +139,7 @@ async fn ask(
 fn item(
     (node, service): (&str, &str),
     question: &Question,
-    heard: Option<&Result<Standing, NodeCallError>>,
+    heard: Option<&Result<SidecarStatus, NodeCallError>>,
 ) -> Value {
     let mut told = json!({ "node": node, "service": service });
     let state = match heard {
@@ -200,7 +200,11 @@ services: { api: { endpoints: [127.0.0.1:9000] } }
         SharedView::new(&records, &base.overlay(&records.records()).standings)
     }
 
-    fn state(key: Option<&str>, revision: u64, heard: Option<&Result<Standing, NodeCallError>>) -> Value {
+    fn state(
+        key: Option<&str>,
+        revision: u64,
+        heard: Option<&Result<SidecarStatus, NodeCallError>>,
+    ) -> Value {
         let question = Question { key: key.map(str::to_owned), revision: Revision(revision), wait_ms: 0 };
         item(("web-1", "web"), &question, heard)
     }

@@ -116,7 +116,7 @@ impl Chain {
 #[derive(Clone, Debug)]
 struct Rule {
     conditions: Vec<Condition>,
-    verdict: Verdict,
+    verdict: RuleAction,
     why: &'static str,
 }
 
@@ -134,7 +134,7 @@ enum Condition {
 }
 
 #[derive(Clone, Copy, Debug)]
-enum Verdict {
+enum RuleAction {
     LeaveAlone,
     Jump(Chain),
     Redirect(u16),
@@ -176,7 +176,7 @@ impl RedirectRules {
             InboundPorts::Only(ports) => vec![Condition::Ports(ports.clone())],
         };
         let why = "redirect to the inbound listener";
-        rules.push(Rule { conditions, verdict: Verdict::Redirect(*to), why });
+        rules.push(Rule { conditions, verdict: RuleAction::Redirect(*to), why });
         rules
     }
 
@@ -202,7 +202,7 @@ impl RedirectRules {
                 let elsewhere = Condition::NotTo(family.loopback());
                 rules.push(Rule {
                     conditions: vec![own(), Condition::ToLoopbackDevice, elsewhere],
-                    verdict: Verdict::Jump(Chain::Inbound),
+                    verdict: RuleAction::Jump(Chain::Inbound),
                     why: "calls of a service to itself pass the inbound listener",
                 });
             }
@@ -221,7 +221,7 @@ impl RedirectRules {
             self.skip_outbound.and(self.own.0.iter().cloned()).and([SSH..=SSH, DNS_PORT..=DNS_PORT]);
         rules.push(leave_alone("own ports, SSH, DNS, --skip-outbound", vec![Condition::Ports(skipped)]));
         let why = "redirect to the outbound listener";
-        rules.push(Rule { conditions: Vec::new(), verdict: Verdict::Redirect(to), why });
+        rules.push(Rule { conditions: Vec::new(), verdict: RuleAction::Redirect(to), why });
         rules
     }
 
@@ -260,7 +260,7 @@ impl RedirectRules {
 }
 
 fn leave_alone(why: &'static str, conditions: Vec<Condition>) -> Rule {
-    Rule { conditions, verdict: Verdict::LeaveAlone, why }
+    Rule { conditions, verdict: RuleAction::LeaveAlone, why }
 }
 
 impl Rule {
@@ -299,9 +299,9 @@ impl Rule {
             }
         }
         let end = match self.verdict {
-            Verdict::LeaveAlone => "RETURN".to_owned(),
-            Verdict::Jump(to) => to.name().to_owned(),
-            Verdict::Redirect(port) => format!("REDIRECT --to-ports {port}"),
+            RuleAction::LeaveAlone => "RETURN".to_owned(),
+            RuleAction::Jump(to) => to.name().to_owned(),
+            RuleAction::Redirect(port) => format!("REDIRECT --to-ports {port}"),
         };
         let start = format!("-A {} -p tcp", chain.name());
         let line = |owner: &String, ports: &String| format!("{start}{owner}{middle}{ports} -j {end}");
@@ -311,11 +311,13 @@ impl Rule {
     fn nft(&self) -> String {
         let is_tcp = |one: &Condition| matches!(one, Condition::FromPorts(_) | Condition::Ports(_));
         let verdict = match self.verdict {
-            Verdict::LeaveAlone => "return".to_owned(),
-            Verdict::Jump(to) => format!("jump {to}"),
-            Verdict::Redirect(port) if self.conditions.iter().any(is_tcp) => format!("redirect to :{port}"),
+            RuleAction::LeaveAlone => "return".to_owned(),
+            RuleAction::Jump(to) => format!("jump {to}"),
+            RuleAction::Redirect(port) if self.conditions.iter().any(is_tcp) => {
+                format!("redirect to :{port}")
+            }
             // A redirect to a port requires a protocol match.
-            Verdict::Redirect(port) => format!("meta l4proto tcp redirect to :{port}"),
+            RuleAction::Redirect(port) => format!("meta l4proto tcp redirect to :{port}"),
         };
         self.conditions.iter().map(|condition| condition.nft() + " ").collect::<String>() + &verdict
     }

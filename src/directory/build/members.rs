@@ -6,7 +6,7 @@ use rustc_hash::{FxHashMap, FxHashSet};
 
 use crate::{
     membership::{Facts, Health, Member, MemberId, MemberState, MembershipView, Routable},
-    snapshot::{ClusterParams, EndpointParams, EndpointSource, Standing, UpstreamTlsParams},
+    snapshot::{ClusterParams, EndpointParams, EndpointSource, ReportedHealth, UpstreamTlsParams},
     types::{ALSO_AT, EndpointAddress},
 };
 
@@ -16,12 +16,12 @@ pub struct Instances {
     /// Sorted by address, each address once.
     pub endpoints: Vec<EndpointParams>,
     /// Reported health of each of `endpoints`, in the same order.
-    pub standings: Vec<Standing>,
+    pub standings: Vec<ReportedHealth>,
 }
 
 impl Instances {
     /// Reported health of the endpoint at `address`; the default if it is unknown.
-    pub fn standing(&self, address: &EndpointAddress) -> Standing {
+    pub fn standing(&self, address: &EndpointAddress) -> ReportedHealth {
         self.place(address).and_then(|index| self.standings.get(index)).copied().unwrap_or_default()
     }
 
@@ -186,8 +186,8 @@ impl<'a> Candidate<'a> {
         }
     }
 
-    fn standing(&self) -> Standing {
-        Standing {
+    fn standing(&self) -> ReportedHealth {
+        ReportedHealth {
             is_unhealthy: self.facts.health == Health::Unhealthy,
             is_suspected: self.member.routable == Routable::Thinned,
         }

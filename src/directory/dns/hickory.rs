@@ -20,7 +20,7 @@ use hickory_resolver::{
 };
 
 use super::{
-    Answer, DEADLINE, DnsError, Unresolved,
+    DEADLINE, DnsError, Resolution, Unresolved,
     files::{Files, Search},
 };
 use crate::{policy::locality::MAX_PRIORITY, snapshot::EndpointParams, types::EndpointAddress};
@@ -109,7 +109,7 @@ impl Resolver {
     /// # Errors
     ///
     /// If there is no endpoint; a response without records is an error.
-    pub async fn resolve(&self, name: &str, port: Option<u16>) -> Result<Answer, DnsError> {
+    pub async fn resolve(&self, name: &str, port: Option<u16>) -> Result<Resolution, DnsError> {
         self.look_up(name, port).await.map_err(|unresolved| unresolved.error)
     }
 
@@ -118,7 +118,7 @@ impl Resolver {
     /// # Errors
     ///
     /// The name without endpoints, the cause, and the servers that were queried.
-    pub async fn look_up(&self, name: &str, port: Option<u16>) -> Result<Answer, Unresolved> {
+    pub async fn look_up(&self, name: &str, port: Option<u16>) -> Result<Resolution, Unresolved> {
         let servers = self.servers();
         let unresolved =
             |error| Unresolved { name: name.to_owned(), servers: servers.addresses.clone(), error };
@@ -143,14 +143,14 @@ impl Servers {
     }
 
     /// The endpoints of the first name in the search list that exists.
-    async fn find(&self, asked: &Name, port: Option<u16>) -> Result<Answer, Unresolved> {
+    async fn find(&self, asked: &Name, port: Option<u16>) -> Result<Resolution, Unresolved> {
         let mut failure: Option<Unresolved> = None;
         for name in self.search.names(asked, &self.hosts) {
             let found = match port {
                 Some(port) => match self.addresses(name.clone()).await {
                     Ok(Addresses { addresses, ttl }) => {
                         let endpoints = addresses.into_iter().map(|ip| endpoint(ip, port, 1));
-                        Ok(Answer::new(endpoints.collect(), ttl))
+                        Ok(Resolution::new(endpoints.collect(), ttl))
                     }
                     Err(error) => Err(self.unresolved(&name, error)),
                 },
@@ -195,7 +195,7 @@ impl Servers {
     }
 
     /// The endpoints in the SRV records of `name`.
-    async fn services(&self, name: &Name) -> Result<Answer, Unresolved> {
+    async fn services(&self, name: &Name) -> Result<Resolution, Unresolved> {
         let failed = |error| self.unresolved(name, error);
         let lookup = self.resolver.lookup(name.clone(), RecordType::SRV).await;
         let lookup = lookup.map_err(|error| failed(failure(&error, "SRV")))?;
@@ -224,7 +224,7 @@ impl Servers {
         if endpoints.is_empty() {
             return Err(first_failure.unwrap_or_else(|| failed(DnsError::NoRecords("A or AAAA"))));
         }
-        Ok(Answer::new(endpoints, ttl))
+        Ok(Resolution::new(endpoints, ttl))
     }
 }
 

@@ -2,7 +2,7 @@
 
 use std::{io, time::Duration};
 
-use super::{Answer, DEADLINE, DnsError, Unresolved};
+use super::{DEADLINE, DnsError, Resolution, Unresolved};
 use crate::{snapshot::EndpointParams, types::EndpointAddress};
 
 /// Assumed TTL, since the system does not provide one.
@@ -27,7 +27,7 @@ impl Resolver {
     /// # Errors
     ///
     /// If there is no endpoint. The list of servers is empty.
-    pub async fn look_up(&self, name: &str, port: Option<u16>) -> Result<Answer, Unresolved> {
+    pub async fn look_up(&self, name: &str, port: Option<u16>) -> Result<Resolution, Unresolved> {
         let unresolved = |error| Unresolved { name: name.to_owned(), servers: Vec::new(), error };
         self.resolve(name, port).await.map_err(unresolved)
     }
@@ -37,7 +37,7 @@ impl Resolver {
     /// # Errors
     ///
     /// If there is no endpoint. The system does not distinguish all causes.
-    pub async fn resolve(&self, name: &str, port: Option<u16>) -> Result<Answer, DnsError> {
+    pub async fn resolve(&self, name: &str, port: Option<u16>) -> Result<Resolution, DnsError> {
         let port = port.ok_or(DnsError::SrvUnsupported)?;
         let lookup = tokio::time::timeout(DEADLINE, tokio::net::lookup_host((name, port)));
         let found = lookup.await.map_err(|_| DnsError::TimedOut)?.map_err(|error| failure(&error))?;
@@ -46,7 +46,7 @@ impl Resolver {
         if endpoints.is_empty() {
             return Err(DnsError::NoRecords("A or AAAA"));
         }
-        Ok(Answer::new(endpoints, TTL))
+        Ok(Resolution::new(endpoints, TTL))
     }
 }
 

@@ -16,7 +16,7 @@ use crate::{
         route::{Action, HeaderEdits, Rewrite, RouteMatch, RouteParams, Target},
         traffic::TrafficParams,
     },
-    snapshot::{Cluster, Protocol, SelectionId, Standing},
+    snapshot::{Cluster, Protocol, ReportedHealth, SelectionId},
     types::{Tags, TrustDomain},
 };
 
@@ -316,7 +316,7 @@ async fn an_endpoint_warms_up_after_a_suspicion_that_lasted_and_not_after_a_shor
     let cluster = mesh.cluster();
     let start = clock::now();
     let suspect = |is_suspected, seconds| {
-        let standing = Standing { is_suspected, is_unhealthy: false };
+        let standing = ReportedHealth { is_suspected, is_unhealthy: false };
         let _ = cluster.endpoints[1].live.heed(standing, clock::wall());
         cluster.recount(start.after(Duration::from_secs(seconds)));
     };

@@ -49,7 +49,7 @@ pub enum KeyChange {
 
 /// A response.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Answer {
+pub enum SyncReply {
     /// The server's description.
     Hello(MemberInfo),
     /// Both states are equal.

@@ -165,12 +165,12 @@ pub struct Seen {
     /// Its incarnation.
     pub incarnation: u16,
     /// Its SWIM state.
-    pub standing: Standing,
+    pub standing: SwimState,
 }
 
 /// SWIM state of a member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Standing {
+pub enum SwimState {
     /// It responds to probes.
     Alive,
     /// It is suspected to be dead.
@@ -275,7 +275,7 @@ mod tests {
                 assert_eq!(read(&packet).is_ok(), is_read, "{item:?}");
             }
             let address = ([10, 0, 0, 1], 7946).into();
-            let seen = Seen { id, generation, address, incarnation, standing: Standing::Alive };
+            let seen = Seen { id, generation, address, incarnation, standing: SwimState::Alive };
             let seen = postcard::to_allocvec(&seen).unwrap();
             assert_eq!(postcard::from_bytes::<Seen>(&seen).is_ok(), is_read, "{generation}");
         }

@@ -24,14 +24,14 @@ pub(crate) struct GrpcTestServer {
     _serving: JoinSet<()>,
 }
 
-type Answer = dyn Fn(&str, Bytes) -> Told + Send + Sync;
+type Responder = dyn Fn(&str, Bytes) -> Told + Send + Sync;
 
 impl GrpcTestServer {
     /// `answer` gets the path and the message of each call.
     pub(crate) async fn start(answer: impl Fn(&str, Bytes) -> Told + Send + Sync + 'static) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
-        let answer: Arc<Answer> = Arc::new(answer);
+        let answer: Arc<Responder> = Arc::new(answer);
         let mut serving = JoinSet::new();
         Place::here().spawn(&mut serving, async move {
             let mut connections = JoinSet::new();
@@ -50,7 +50,7 @@ impl GrpcTestServer {
     }
 }
 
-async fn serve(request: Request<h2::RecvStream>, mut respond: SendResponse<Bytes>, answer: Arc<Answer>) {
+async fn serve(request: Request<h2::RecvStream>, mut respond: SendResponse<Bytes>, answer: Arc<Responder>) {
     let (head, mut body) = request.into_parts();
     let mut arrived = BytesMut::new();
     let asked = loop {

@@ -3,7 +3,7 @@
 
 use rustc_hash::FxHashMap;
 
-use super::{FullAt, RateLimitParams, Verdict};
+use super::{FullAt, LimitResult, RateLimitParams};
 use crate::types::Mono;
 
 /// Buckets by hashed key.
@@ -14,7 +14,7 @@ pub struct KeyTable {
 
 impl KeyTable {
     /// Takes a token from the bucket of a known key.
-    pub fn check(&mut self, key: u64, params: &RateLimitParams, now: Mono) -> Option<Verdict> {
+    pub fn check(&mut self, key: u64, params: &RateLimitParams, now: Mono) -> Option<LimitResult> {
         let full_at = self.buckets.get_mut(&key)?;
         let mut state = Some(*full_at);
         let verdict = params.check(&mut state, now);
@@ -23,7 +23,7 @@ impl KeyTable {
     }
 
     /// Takes the first token of a new key. The caller must ensure that there is room.
-    pub fn insert(&mut self, key: u64, params: &RateLimitParams, now: Mono) -> Verdict {
+    pub fn insert(&mut self, key: u64, params: &RateLimitParams, now: Mono) -> LimitResult {
         let mut state = None;
         let verdict = params.check(&mut state, now);
         self.buckets.insert(key, state.unwrap_or_default());

@@ -89,7 +89,7 @@ pub enum LimitKey {
 
 /// Result of a rate limit check.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Verdict {
+pub enum LimitResult {
     /// The request is within the limit.
     Allowed {
         /// Tokens left.
@@ -109,15 +109,15 @@ pub type FullAt = u64;
 impl RateLimitParams {
     /// Takes a token from the bucket with the state `full_at` (`None` for a new one). `full_at` changes only if a token
     /// is available.
-    pub fn check(&self, full_at: &mut Option<FullAt>, now: Mono) -> Verdict {
+    pub fn check(&self, full_at: &mut Option<FullAt>, now: Mono) -> LimitResult {
         let bucket = Bucket(Cell::new(*full_at));
         let clock = SetClock(Cell::new(Nanos::new(0)));
         let limiter = RateLimiter::<(), _, _, StateInformationMiddleware>::new(self.quota(), &bucket, &clock);
         let at = Nanos::new(now.as_nanos());
         clock.0.set(at);
         let verdict = match limiter.check_key(&()) {
-            Ok(state) => Verdict::Allowed { remaining: state.remaining_burst_capacity() },
-            Err(until) => Verdict::Denied { wait: until.wait_time_from(at).max(Duration::from_nanos(1)) },
+            Ok(state) => LimitResult::Allowed { remaining: state.remaining_burst_capacity() },
+            Err(until) => LimitResult::Denied { wait: until.wait_time_from(at).max(Duration::from_nanos(1)) },
         };
         *full_at = bucket.0.get();
         verdict

@@ -22,12 +22,12 @@ fn a_burst_is_allowed_at_once_and_then_one_request_per_interval() {
     let limit = limit(10, Period::Second, 3);
     let mut state = None;
     for left in [2, 1, 0] {
-        assert_eq!(limit.check(&mut state, at(1000)), Verdict::Allowed { remaining: left });
+        assert_eq!(limit.check(&mut state, at(1000)), LimitResult::Allowed { remaining: left });
     }
-    assert_eq!(limit.check(&mut state, at(1000)), Verdict::Denied { wait: Duration::from_millis(100) });
-    assert_eq!(limit.check(&mut state, at(1040)), Verdict::Denied { wait: Duration::from_millis(60) });
-    assert_eq!(limit.check(&mut state, at(1100)), Verdict::Allowed { remaining: 0 });
-    assert_eq!(limit.check(&mut state, at(9000)), Verdict::Allowed { remaining: 2 });
+    assert_eq!(limit.check(&mut state, at(1000)), LimitResult::Denied { wait: Duration::from_millis(100) });
+    assert_eq!(limit.check(&mut state, at(1040)), LimitResult::Denied { wait: Duration::from_millis(60) });
+    assert_eq!(limit.check(&mut state, at(1100)), LimitResult::Allowed { remaining: 0 });
+    assert_eq!(limit.check(&mut state, at(9000)), LimitResult::Allowed { remaining: 2 });
 }
 
 #[test]
@@ -41,11 +41,11 @@ fn over_any_time_no_more_pass_than_burst_and_rate_allow_for_200_seeds() {
         for _ in 0..2_000 {
             now += rng.u64(0..limit.interval().as_nanos() as u64 * 2);
             match limit.check(&mut state, Mono::from_nanos(now)) {
-                Verdict::Allowed { .. } => passed += 1,
-                Verdict::Denied { wait } => {
+                LimitResult::Allowed { .. } => passed += 1,
+                LimitResult::Denied { wait } => {
                     let mut later = state;
                     let then = Mono::from_nanos(now).after(wait);
-                    denied_early |= !matches!(limit.check(&mut later, then), Verdict::Allowed { .. });
+                    denied_early |= !matches!(limit.check(&mut later, then), LimitResult::Allowed { .. });
                 }
             }
         }
@@ -60,9 +60,9 @@ fn a_smaller_burst_after_a_reload_is_no_refill() {
     let (wide, narrow) = (limit(1, Period::Minute, 10), limit(1, Period::Minute, 5));
     let mut state = None;
     for _ in 0..10 {
-        assert!(matches!(wide.check(&mut state, at(0)), Verdict::Allowed { .. }));
+        assert!(matches!(wide.check(&mut state, at(0)), LimitResult::Allowed { .. }));
     }
-    assert!(matches!(narrow.check(&mut state, at(0)), Verdict::Denied { .. }));
+    assert!(matches!(narrow.check(&mut state, at(0)), LimitResult::Denied { .. }));
 }
 
 #[test]
@@ -96,5 +96,5 @@ fn a_sweep_forgets_what_is_full_again_and_nothing_else() {
     assert_eq!(table.sweep(at(999)), 0);
     assert_eq!(table.sweep(at(1000)), 1);
     assert_eq!((table.buckets.len(), table.check(1, &limit, at(1100))), (1, None));
-    assert_eq!(table.check(2, &limit, at(1100)), Some(Verdict::Allowed { remaining: 0 }));
+    assert_eq!(table.check(2, &limit, at(1100)), Some(LimitResult::Allowed { remaining: 0 }));
 }

@@ -54,7 +54,7 @@ impl Service {
 }
 
 /// Returns the decision of the first comparison, after an interval in which the first endpoint had this failure rate.
-fn judged(params: &OutlierParams, hosts: u64, bad: u64, outcome: Outcome) -> Vec<Verdict> {
+fn judged(params: &OutlierParams, hosts: u64, bad: u64, outcome: Outcome) -> Vec<OutlierAction> {
     let (mut detector, mut service) = (OutlierDetector::default(), Service::of(hosts));
     assert_eq!(detector.look(params, &service.0, at(0), &mut rng()), []);
     service.interval(0, bad, outcome);
@@ -84,7 +84,7 @@ fn who_does_worse_than_its_peers_is_put_out() {
     for (params, hosts, bad, outcome, expected) in cases {
         let verdicts = judged(params, hosts, bad, outcome);
         let found = verdicts.first().map(|verdict| match verdict {
-            Verdict::Eject { index: 0, cause, until } if *until == at(40) => *cause,
+            OutlierAction::Eject { index: 0, cause, until } if *until == at(40) => *cause,
             other => panic!("{other:?}"),
         });
         assert_eq!(found, expected, "{hosts} hosts, {bad} % {outcome:?}");
@@ -104,10 +104,16 @@ fn a_sign_that_it_is_well_ends_an_ejection_at_once() {
     let (mut detector, mut service) = (OutlierDetector::default(), Service::of(5));
     detector.look(&params(), &service.0, at(0), &mut rng());
     service.interval(0, 100, Outcome::GatewayError);
-    assert!(matches!(detector.look(&params(), &service.0, at(10), &mut rng())[..], [Verdict::Eject { .. }]));
+    assert!(matches!(
+        detector.look(&params(), &service.0, at(10), &mut rng())[..],
+        [OutlierAction::Eject { .. }]
+    ));
     assert_eq!(detector.look(&params(), &service.0, at(11), &mut rng()), []);
     service.0[0].has_recovered = true;
-    assert_eq!(detector.look(&params(), &service.0, at(11), &mut rng()), [Verdict::Return { index: 0 }]);
+    assert_eq!(
+        detector.look(&params(), &service.0, at(11), &mut rng()),
+        [OutlierAction::Return { index: 0 }]
+    );
 }
 
 #[test]
@@ -125,8 +131,8 @@ fn who_is_put_out_again_at_once_stays_out_longer_and_good_intervals_make_up_for_
     let (mut detector, mut service) = (OutlierDetector::default(), Service::of(5));
     let mut out =
         |service: &Service, now: u64| match detector.look(&params(), &service.0, at(now), &mut rng())[..] {
-            [Verdict::Eject { index: 0, until, .. }] => Some(until.since(at(now)).as_secs()),
-            [Verdict::Return { index: 0 }] => Some(0),
+            [OutlierAction::Eject { index: 0, until, .. }] => Some(until.since(at(now)).as_secs()),
+            [OutlierAction::Return { index: 0 }] => Some(0),
             [] => None,
             ref other => panic!("{other:?}"),
         };
@@ -160,7 +166,9 @@ fn no_ejection_is_longer_than_the_longest_and_the_jitter() {
     for round in 0..20 {
         service.0[1].accused = Some(EjectionCause::Consecutive5xx);
         let verdicts = detector.look(&params, &service.0, at(now), &mut rng);
-        let Some(Verdict::Eject { index: 1, until, .. }) = verdicts.first() else { panic!("{verdicts:?}") };
+        let Some(OutlierAction::Eject { index: 1, until, .. }) = verdicts.first() else {
+            panic!("{verdicts:?}")
+        };
         let time = until.since(at(now)).as_secs_f64();
         let least = if round == 0 { 30.0 } else { 45.0 };
         assert!((least..least + 5.0).contains(&time), "{time} in round {round}");
@@ -237,7 +245,7 @@ fn the_cap_holds_everybody_comes_back_and_repeated_ejections_are_longer() {
             }
             for verdict in detector.look(&params, &service.0, at(second), &mut rng) {
                 match verdict {
-                    Verdict::Eject { index, until, .. } => {
+                    OutlierAction::Eject { index, until, .. } => {
                         let time = until.since(at(second)).as_secs_f64();
                         assert!((30.0..303.0).contains(&time), "seed {seed}: {time}");
                         assert!(
@@ -245,7 +253,7 @@ fn the_cap_holds_everybody_comes_back_and_repeated_ejections_are_longer() {
                             "seed {seed}: ejected twice"
                         );
                     }
-                    Verdict::Return { index } => {
+                    OutlierAction::Return { index } => {
                         let until = out.remove(&service.0[index].id);
                         assert!(until.is_some_and(|until| at(second) >= until), "seed {seed}: {until:?}");
                     }

@@ -11,7 +11,7 @@ use std::{
 use super::sweeper::TICK;
 use crate::{
     policy::{
-        limit::{FullAt, Verdict},
+        limit::{FullAt, LimitResult},
         overload::{Action, Actions},
     },
     proxy::{message::framing::ConnState, params::ListenersParams},
@@ -89,7 +89,7 @@ impl Pressure {
     pub(crate) fn takes_connection(&self, side: Direction, limits: &ListenersParams, now: Mono) -> bool {
         let Some(rate) = &limits.connection_rate else { return true };
         let mut state = self.door(side).rate.lock().unwrap_or_else(PoisonError::into_inner);
-        matches!(rate.check(&mut state, now), Verdict::Allowed { .. })
+        matches!(rate.check(&mut state, now), LimitResult::Allowed { .. })
     }
 
     fn actions(&self) -> Actions {

@@ -25,11 +25,11 @@ const RAREST: u32 = 1 << 20;
 
 /// Samples of all workers.
 #[derive(Debug, Default)]
-pub struct Recent(Mutex<Vec<Arc<Mutex<Kept>>>>);
+pub struct Recent(Mutex<Vec<Arc<Mutex<WorkerSample>>>>);
 
 /// The sample of one worker.
 #[derive(Debug, Default)]
-struct Kept {
+struct WorkerSample {
     samples: VecDeque<Sample>,
     /// The parts that were copied of each request.
     criteria: Criteria,
@@ -52,7 +52,7 @@ impl Recent {
 
     /// Adds a worker.
     pub(crate) fn recorder(&self) -> Recorder {
-        let kept = Arc::<Mutex<Kept>>::default();
+        let kept = Arc::<Mutex<WorkerSample>>::default();
         self.0.lock().unwrap_or_else(PoisonError::into_inner).push(Arc::clone(&kept));
         let every = Cell::new(1);
         Recorder { kept, every, left: Cell::default(), taken: Cell::default(), ends: Cell::new(Mono::ZERO) }
@@ -62,7 +62,7 @@ impl Recent {
 /// Selects the requests for the sample: all at first, then a share that depends on the request rate.
 #[derive(Debug)]
 pub(crate) struct Recorder {
-    kept: Arc<Mutex<Kept>>,
+    kept: Arc<Mutex<WorkerSample>>,
     /// Current rate: one in this many requests.
     every: Cell<u32>,
     /// Requests until the next sampled one.

@@ -11,14 +11,14 @@ use crate::{
     },
     proxy::{
         message::{error::ProxyError, headers::FLAG_HEADER},
-        upstream::attempt::Answer,
+        upstream::attempt::UpstreamResponse,
     },
     telemetry::metrics::RetryReason,
     types::Flag,
 };
 
 /// Returns the response as a failure, if a route may want to retry it.
-pub(super) fn judged(answer: &Answer, grpc: bool) -> Option<Failure> {
+pub(super) fn judged(answer: &UpstreamResponse, grpc: bool) -> Option<Failure> {
     let status = answer.response.status();
     if let Some(failure) = flag_of(answer, grpc).and_then(reported_failure) {
         return Some(failure);
@@ -33,12 +33,15 @@ pub(super) fn judged(answer: &Answer, grpc: bool) -> Option<Failure> {
 }
 
 /// Whether the result of a gRPC call is only known at the end of its response.
-pub(super) fn tells_at_end(answer: &Answer) -> bool {
+pub(super) fn tells_at_end(answer: &UpstreamResponse) -> bool {
     answer.response.status() == StatusCode::OK && !answer.response.headers().contains_key(GRPC_STATUS)
 }
 
 /// Returns the retry reason for the metric.
-pub(super) fn retry_reason(result: &Result<Box<Answer>, ProxyError>, failure: Failure) -> RetryReason {
+pub(super) fn retry_reason(
+    result: &Result<Box<UpstreamResponse>, ProxyError>,
+    failure: Failure,
+) -> RetryReason {
     match result {
         Ok(_) if failure.is_unprocessed() => RetryReason::Refused,
         Ok(_) if failure == Failure::NoResponseByte => RetryReason::Reset,
@@ -61,7 +64,7 @@ fn reported_failure(flag: &HeaderValue) -> Option<Failure> {
 }
 
 /// Returns the flag if the response comes from the endpoint's sidecar.
-pub(super) fn flag_of(answer: &Answer, grpc: bool) -> Option<&HeaderValue> {
+pub(super) fn flag_of(answer: &UpstreamResponse, grpc: bool) -> Option<&HeaderValue> {
     // Most responses are successful and need no lookup.
     let may_be_its_own = grpc || !answer.response.status().is_success();
     if may_be_its_own { answer.response.headers().get(FLAG_HEADER) } else { None }
@@ -76,7 +79,7 @@ pub(super) fn is_one_of(said: &HeaderValue, flags: &[Flag]) -> bool {
 }
 
 /// Returns the delay that the endpoint asks for, for its circuit breaker and its latency average.
-pub(super) fn asked_to_wait(answer: &Answer) -> Option<Duration> {
+pub(super) fn asked_to_wait(answer: &UpstreamResponse) -> Option<Duration> {
     let status = answer.response.status();
     if !matches!(status, StatusCode::TOO_MANY_REQUESTS | StatusCode::SERVICE_UNAVAILABLE) {
         return None;

@@ -29,7 +29,7 @@ use crate::{
             params::HeaderCase,
         },
         upstream::{
-            attempt::{self, Answer, Lease, UpstreamRequest},
+            attempt::{self, Lease, UpstreamRequest, UpstreamResponse},
             pool::ConnectionOptions,
         },
     },
@@ -47,7 +47,7 @@ const FORWARDED_METHOD: HeaderName = HeaderName::from_static("x-forwarded-method
 const FORWARDED_URI: HeaderName = HeaderName::from_static("x-forwarded-uri");
 
 /// Decision of the service.
-enum Verdict {
+enum ExtAuthzDecision {
     Allow(HeaderMap),
     Deny(response::Parts, Bytes),
 }
@@ -65,12 +65,12 @@ pub(super) async fn check(
     // Also if the service sends none of them: values from the client must not pass for its own.
     headers::remove_alike(&mut request.head.headers, &authz.params.upstream_headers);
     let denial = match answered {
-        Ok(Verdict::Allow(said)) => {
+        Ok(ExtAuthzDecision::Allow(said)) => {
             authz.metrics.checked(ExtAuthzResult::Allow);
             copy_fields(&said, &authz.params.upstream_headers, &mut request.head.headers);
             return Ok(());
         }
-        Ok(Verdict::Deny(answer, body)) => {
+        Ok(ExtAuthzDecision::Deny(answer, body)) => {
             authz.metrics.checked(ExtAuthzResult::Deny);
             Some((answer, body))
         }
@@ -108,7 +108,7 @@ fn copy_fields(from: &HeaderMap, names: &[HeaderName], to: &mut HeaderMap) {
     }
 }
 
-async fn ask(authz: &ExtAuthz, request: &ClientRequest) -> Result<Verdict, ProxyError> {
+async fn ask(authz: &ExtAuthz, request: &ClientRequest) -> Result<ExtAuthzDecision, ProxyError> {
     let cluster = &authz.cluster;
     let worker = &request.record.downstream.worker;
     let began = clock::now();
@@ -198,10 +198,10 @@ fn question(authz: &ExtAuthz, original: &ClientRequest) -> Result<UpstreamReques
 /// An expected status allows the request, 5xx means that the service failed, any other status denies it.
 async fn understand(
     authz: &ExtAuthz,
-    answer: Answer,
+    answer: UpstreamResponse,
     deadline: &mut Deadline,
-) -> Result<Verdict, ProxyError> {
-    let Answer { response, lease, .. } = answer;
+) -> Result<ExtAuthzDecision, ProxyError> {
+    let UpstreamResponse { response, lease, .. } = answer;
     let (mut head, mut incoming) = response.into_parts();
     headers::clean_response(&mut head, false);
     let (body, whole) = collect(&mut incoming, deadline).await?;
@@ -210,7 +210,7 @@ async fn understand(
     }
     match head.status {
         status if authz.params.expected.iter().any(|range| range.contains(status.as_u16())) => {
-            Ok(Verdict::Allow(head.headers))
+            Ok(ExtAuthzDecision::Allow(head.headers))
         }
         status if status.is_success() => {
             static TOLD: Once = Once::new();
@@ -224,10 +224,10 @@ async fn understand(
             // Forwarded unchanged, a 2xx status would look like a success to the client.
             head.status = StatusCode::FORBIDDEN;
             head.headers.clear();
-            Ok(Verdict::Deny(head, Bytes::new()))
+            Ok(ExtAuthzDecision::Deny(head, Bytes::new()))
         }
         status if status.is_server_error() || status.is_informational() => Err(ProxyError::no_endpoint()),
-        _ => Ok(Verdict::Deny(head, body)),
+        _ => Ok(ExtAuthzDecision::Deny(head, body)),
     }
 }
 

@@ -45,7 +45,7 @@ use crate::{
             upgrade::Upgrade,
         },
         upstream::{
-            attempt::{Answer, UpstreamRequest},
+            attempt::{UpstreamRequest, UpstreamResponse},
             pool::ConnectionOptions,
         },
     },
@@ -314,7 +314,7 @@ fn forget_connection(extensions: &mut Extensions, header_case: HeaderCase) {
 }
 
 /// Sets the affinity cookie if the client does not have it yet.
-fn remember(cluster: &Cluster, asked_for: Option<SessionId>, answer: &mut Answer) {
+fn remember(cluster: &Cluster, asked_for: Option<SessionId>, answer: &mut UpstreamResponse) {
     let Some(session) = answer.admission.as_ref().map(|admission| admission.endpoint().session) else {
         return;
     };
@@ -399,12 +399,12 @@ fn deadline(route: &Route, outgoing: &UpstreamRequest, record: &RequestRecord) -
 /// Converts the endpoint's response into the one for the client.
 fn deliver(
     route: &Route,
-    answer: Answer,
+    answer: UpstreamResponse,
     outgoing: &UpstreamRequest,
     deadline: Deadline,
     mut record: Box<RequestRecord>,
 ) -> Response<ResponseBody> {
-    let Answer { response, lease, tunnel, admission, .. } = answer;
+    let UpstreamResponse { response, lease, tunnel, admission, .. } = answer;
     let (mut head, incoming) = response.into_parts();
     let switching = head.status == StatusCode::SWITCHING_PROTOCOLS;
     headers::clean_response(&mut head, switching);

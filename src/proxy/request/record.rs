@@ -21,7 +21,7 @@ use crate::{
             body::Upload,
             framing::{ActiveRequest, RejectedHead},
         },
-        upstream::attempt::Answer,
+        upstream::attempt::UpstreamResponse,
     },
     rt::clock,
     snapshot::{ActiveRequest as ActiveRequestOf, Endpoint, Route},
@@ -212,7 +212,7 @@ impl RequestRecord {
     }
 
     /// Records the response to an attempt at `endpoint`.
-    pub(crate) fn answered_by(&mut self, endpoint: &Arc<Endpoint>, answer: &Answer) {
+    pub(crate) fn answered_by(&mut self, endpoint: &Arc<Endpoint>, answer: &UpstreamResponse) {
         if !self.endpoint.as_ref().is_some_and(|known| Arc::ptr_eq(known, endpoint)) {
             let later = self.endpoint.replace(Arc::clone(endpoint));
             if let Some(spans) = &mut self.spans {
@@ -229,7 +229,7 @@ impl RequestRecord {
     }
 
     /// Records failures that a response reports: the status of a gRPC call, and the reason from the endpoint's sidecar.
-    fn heed(&mut self, answer: &Answer) {
+    fn heed(&mut self, answer: &UpstreamResponse) {
         let headers = answer.response.headers();
         self.grpc_status =
             headers.get(GRPC_STATUS).filter(|_| self.grpc).map(|code| GrpcStatus::parse(code.as_bytes()));

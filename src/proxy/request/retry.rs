@@ -26,7 +26,7 @@ use crate::{
         context::Downstream,
         message::{body::RequestBody, deadline::Deadline, error::ProxyError},
         upstream::{
-            attempt::{self, Answer, UpstreamRequest},
+            attempt::{self, UpstreamRequest, UpstreamResponse},
             pool::ConnectionOptions,
         },
     },
@@ -37,7 +37,7 @@ use crate::{
 };
 
 /// Result of an attempt, or of all of them.
-pub(super) type Attempted = Result<Box<Answer>, ProxyError>;
+pub(super) type Attempted = Result<Box<UpstreamResponse>, ProxyError>;
 
 /// A request to one service.
 pub(super) struct RetryLoop<'a> {
@@ -309,7 +309,7 @@ impl RetryLoop<'_> {
 
     /// Returns the result of an attempt for its endpoint. A sidecar that sheds load has not failed, and a deadline that
     /// it reports is the one that we sent.
-    fn outcome_of(&self, answer: &Answer) -> Option<Outcome> {
+    fn outcome_of(&self, answer: &UpstreamResponse) -> Option<Outcome> {
         let head = &answer.response;
         match flag_of(answer, self.grpc) {
             Some(flag) if is(flag, Flag::Deadline) => self.outlasted(answer.head_came.since(answer.began)),

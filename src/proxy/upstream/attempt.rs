@@ -60,7 +60,7 @@ pub(crate) struct UpstreamRequest {
 }
 
 /// The head of a response, and what is needed to read its body. Boxed on its way, which would copy it many times.
-pub(crate) struct Answer {
+pub(crate) struct UpstreamResponse {
     pub(crate) response: Response<Incoming>,
     pub(crate) lease: Lease,
     /// Set if the request asked for an upgrade.
@@ -127,7 +127,7 @@ pub(crate) async fn run(
     outgoing: &mut UpstreamRequest,
     deadline: &mut Deadline,
     began: Mono,
-) -> Result<Box<Answer>, ProxyError> {
+) -> Result<Box<UpstreamResponse>, ProxyError> {
     match protocol(cluster, outgoing.upgrade.is_some(), outgoing.grpc) {
         // Boxed, so that the future of every request does not include its size.
         Version::HTTP_2 => boxed(|| run_http2(pool, cluster, outgoing, deadline, began)).await,
@@ -163,7 +163,7 @@ pub(crate) async fn run_http1(
     outgoing: &mut UpstreamRequest,
     deadline: &mut Deadline,
     began: Mono,
-) -> Result<Box<Answer>, ProxyError> {
+) -> Result<Box<UpstreamResponse>, ProxyError> {
     let client = outgoing.client.as_ref();
     let mut lease =
         within(deadline, pin!(H1Lease::checkout(pool, cluster, outgoing.connection, client, began)))
@@ -206,7 +206,7 @@ pub(crate) async fn run_http1(
     {
         lease.keep_for(outgoing.client.as_ref());
     }
-    Ok(Box::new(Answer {
+    Ok(Box::new(UpstreamResponse {
         response,
         lease: Lease::Http1(lease),
         tunnel,
@@ -223,7 +223,7 @@ async fn run_http2(
     outgoing: &mut UpstreamRequest,
     deadline: &mut Deadline,
     began: Mono,
-) -> Result<Box<Answer>, ProxyError> {
+) -> Result<Box<UpstreamResponse>, ProxyError> {
     let lease =
         within(deadline, pin!(H2Lease::checkout(pool, cluster, outgoing.connection, began))).await??;
     let (mut head, body) = take(outgoing).into_parts();
@@ -257,7 +257,7 @@ async fn run_http2(
         }
     };
     lease.answered();
-    Ok(Box::new(Answer {
+    Ok(Box::new(UpstreamResponse {
         response,
         lease: Lease::Http2(lease),
         tunnel: None,

@@ -20,7 +20,7 @@ use crate::{
     types::EndpointAddress,
 };
 
-pub use self::wire::{Answer, ForwardRequest, ForwardResult};
+pub use self::wire::{ForwardRequest, ForwardResponse, ForwardResult};
 
 /// Timeout for sending a refusal.
 const TELLING: Duration = Duration::from_secs(1);
@@ -94,10 +94,10 @@ pub(crate) async fn reach(
             }
             let wish = ForwardRequest::Go { addresses, is_http };
             match ask(sidecar, wish, handshakes, limit).await {
-                Ok(Some((stream, Answer { fate: ForwardResult::Taken, .. }))) => {
+                Ok(Some((stream, ForwardResponse { fate: ForwardResult::Taken, .. }))) => {
                     return Ok(Reached::There(stream));
                 }
-                Ok(None | Some((_, Answer { fate: ForwardResult::Elsewhere, .. }))) => {}
+                Ok(None | Some((_, ForwardResponse { fate: ForwardResult::Elsewhere, .. }))) => {}
                 Ok(Some((_, refused))) => return Err(ForwardError::Refused(refused.fate)),
                 // Another sidecar may be reachable.
                 Err(error) => lost = Some(error),
@@ -166,7 +166,7 @@ async fn ask(
     wish: ForwardRequest,
     handshakes: &TlsMetrics,
     limit: Duration,
-) -> Result<Option<(Stream, Answer)>, ForwardError> {
+) -> Result<Option<(Stream, ForwardResponse)>, ForwardError> {
     let stream = net::dial(&EndpointAddress::Tcp(sidecar.address), limit).await?;
     let began = clock::now();
     let secured = tls::connect_onward(stream, &sidecar.tls, limit).await;
@@ -191,12 +191,12 @@ async fn ask(
     Ok(answered)
 }
 
-async fn exchange(stream: &mut Stream, wish: ForwardRequest) -> io::Result<Answer> {
+async fn exchange(stream: &mut Stream, wish: ForwardRequest) -> io::Result<ForwardResponse> {
     stream.write_all(&wish.write()).await?;
     stream.flush().await?;
     let mut answer = [0; wire::ANSWER];
     stream.read_exact(&mut answer).await?;
-    Ok(Answer::read(answer))
+    Ok(ForwardResponse::read(answer))
 }
 
 /// The start of a connection that another sidecar forwarded.
@@ -215,7 +215,7 @@ impl ForwardedConnection {
     /// If the connection is closed.
     pub(crate) async fn tell(&self, stream: &mut Stream, fate: ForwardResult) -> io::Result<()> {
         let telling = async {
-            stream.write_all(&Answer { fate, said: self.said }.write()).await?;
+            stream.write_all(&ForwardResponse { fate, said: self.said }.write()).await?;
             stream.flush().await?;
             if fate == ForwardResult::Taken { Ok(()) } else { stream.shutdown().await }
         };

@@ -37,7 +37,7 @@ use std::{
 
 use acceptor::Acceptor;
 use attempt::{Attempt, Promised, REPEAT};
-pub use exchange::{Config, Expect, Input, Kept, Known, Me, Output};
+pub use exchange::{Config, DiskState, Expect, Input, Known, Me, Output};
 pub use message::{
     Accepted, Ballot, Members, MembersError, Message, Promise, Proposal, Refusal, SeedList, StoreId,
 };
@@ -76,7 +76,7 @@ pub struct Bootstrap {
 impl Bootstrap {
     /// Returns the state machine of node `me`, which starts at `now` with the state from its disk. `rng` draws store
     /// ids and pauses: two nodes, and two starts of one node, must use different seeds.
-    pub fn new(me: Me, config: Config, kept: Kept, rng: fastrand::Rng, now: Mono) -> Self {
+    pub fn new(me: Me, config: Config, kept: DiskState, rng: fastrand::Rng, now: Mono) -> Self {
         let round = kept.promise.ballot.round;
         let mut bootstrap = Self {
             me,

@@ -12,7 +12,7 @@ use crate::{
         Command, Compacted, Key, Level, Revision, Role, Scan,
         long_history::KeptHistory,
         owners::Writing,
-        protocol::{self, Answer, Found, Query},
+        protocol::{self, Found, Query, StoreReply},
         raft::{LeadershipCheck, Node},
     },
 };
@@ -30,7 +30,7 @@ impl EmbeddedStore {
         let who = Writing { caller: call.caller.as_ref(), is_operator };
         Ok(protocol::write(&match command.check() {
             Ok(()) => self.propose(node, command, who).await,
-            Err(error) => Answer::Refused(error.to_string()),
+            Err(error) => StoreReply::Refused(error.to_string()),
         }))
     }
 
@@ -39,12 +39,12 @@ impl EmbeddedStore {
         let (query, level): (Query, Level) = protocol::asked(call)?;
         if node.role() == Role::Searching {
             // The state of this replica is empty; another server has a newer one.
-            return Ok(protocol::write(&Answer::<Found>::Elsewhere(None)));
+            return Ok(protocol::write(&StoreReply::<Found>::Elsewhere(None)));
         }
         Ok(protocol::write(&self.answer_query(node, &query, level).await))
     }
 
-    pub(super) async fn answer_query(&self, node: &Node, query: &Query, level: Level) -> Answer<Found> {
+    pub(super) async fn answer_query(&self, node: &Node, query: &Query, level: Level) -> StoreReply<Found> {
         if let Err(not) = ready(node, level).await {
             return not;
         }
@@ -72,8 +72,8 @@ impl EmbeddedStore {
             }
         };
         match found {
-            Ok(found) => Answer::Done(found),
-            Err(Compacted { oldest }) => Answer::Compacted(oldest),
+            Ok(found) => StoreReply::Done(found),
+            Err(Compacted { oldest }) => StoreReply::Compacted(oldest),
         }
     }
 }
@@ -83,7 +83,7 @@ fn scan(prefix: &str, after: Option<&Key>, limit: u32) -> Scan {
 }
 
 /// Waits until the replica satisfies `level`.
-async fn ready(node: &Node, level: Level) -> Result<(), Answer<Found>> {
+async fn ready(node: &Node, level: Level) -> Result<(), StoreReply<Found>> {
     match level {
         Level::Strong => node.certain(LeadershipCheck::Asked).await,
         Level::Lease => node.certain(LeadershipCheck::Leased).await,

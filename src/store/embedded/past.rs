@@ -6,7 +6,7 @@ use std::time::Duration;
 use super::{EmbeddedStore, QUESTION, Whom};
 use crate::store::{
     Change, Historical, Level, Page, Revision, Scan, StoreError,
-    protocol::{self, Answer, Found, QUERY, Query},
+    protocol::{self, Found, QUERY, Query, StoreReply},
 };
 
 /// Why no other server could read the history.
@@ -41,9 +41,9 @@ impl EmbeddedStore {
         let mut why = HistoryGap::Before(Revision(u64::MAX));
         for target in self.servers(Whom::Any) {
             let answer = self.call(&target, QUERY, body.clone(), QUESTION).await.ok();
-            why = match (answer.and_then(|answer| protocol::read::<Answer<Found>>(&answer)), why) {
-                (Some(Answer::Done(found)), _) => return Ok(found),
-                (Some(Answer::Compacted(oldest)), HistoryGap::Before(least)) => {
+            why = match (answer.and_then(|answer| protocol::read::<StoreReply<Found>>(&answer)), why) {
+                (Some(StoreReply::Done(found)), _) => return Ok(found),
+                (Some(StoreReply::Compacted(oldest)), HistoryGap::Before(least)) => {
                     HistoryGap::Before(oldest.min(least))
                 }
                 _ => HistoryGap::Perhaps,

@@ -16,8 +16,8 @@ use crate::{
     peer::rpc::{Failure, Lane, RpcError, Target},
     rt::clock,
     store::{
-        Key, Level, POSITION, Peer, Standing,
-        protocol::{self, Answer, COMMAND, Found, QUERY, Query},
+        Key, Level, POSITION, Peer, PeerState,
+        protocol::{self, COMMAND, Found, QUERY, Query, StoreReply},
         raft::Node,
     },
 };
@@ -90,7 +90,7 @@ impl EmbeddedStore {
     }
 
     /// Asks the servers in order until one responds. A request for the leader may go to any server if the leader is
-    /// unknown: each server may know it. Returns [`Answer::TimedOut`] if the leader may have executed the request but
+    /// unknown: each server may know it. Returns [`StoreReply::TimedOut`] if the leader may have executed the request but
     /// has not responded. A request that may be repeated is aborted as soon as there is another leader.
     pub(in crate::store) async fn ask<Q: Serialize, A: DeserializeOwned>(
         &self,
@@ -98,11 +98,11 @@ impl EmbeddedStore {
         method: &'static str,
         what: Q,
         limit: Duration,
-    ) -> Answer<A> {
+    ) -> StoreReply<A> {
         let body = self.parts.fence.of_asker(&what);
         // A write has an operation id. A command of an operator has none.
         let may_repeat = matches!(method, COMMAND | QUERY);
-        let mut said = Answer::NoQuorum;
+        let mut said = StoreReply::NoQuorum;
         let mut asked = Vec::new();
         for target in self.servers(whom) {
             asked.push(target.node);
@@ -111,7 +111,7 @@ impl EmbeddedStore {
                 leader = self.led_by_another(&asked), if may_repeat && whom == Whom::Leader => {
                     self.avoid(target.node);
                     self.heard_of(Some(leader));
-                    return Answer::TimedOut;
+                    return StoreReply::TimedOut;
                 }
                 () = self.hangs(&target), if may_repeat && whom == Whom::Any => {
                     self.avoid(target.node);
@@ -121,13 +121,13 @@ impl EmbeddedStore {
             self.note_distrust(answer.as_ref().err());
             match answer {
                 Ok(answer) => match protocol::read(&answer) {
-                    Some(Answer::Elsewhere(None)) => said = Answer::Elsewhere(None),
-                    Some(Answer::TimedOut) => {
+                    Some(StoreReply::Elsewhere(None)) => said = StoreReply::Elsewhere(None),
+                    Some(StoreReply::TimedOut) => {
                         self.forget(target.node);
-                        return Answer::TimedOut;
+                        return StoreReply::TimedOut;
                     }
                     Some(answer) => return answer,
-                    None => said = Answer::Failed("unexpected response from another node".to_owned()),
+                    None => said = StoreReply::Failed("unexpected response from another node".to_owned()),
                 },
                 Err(error) => {
                     if !matches!(error.failure, Failure::Refused { .. }) {
@@ -135,7 +135,7 @@ impl EmbeddedStore {
                     }
                     if !error.failure.is_undone() {
                         // The request may have been executed.
-                        return Answer::TimedOut;
+                        return StoreReply::TimedOut;
                     }
                 }
             }
@@ -166,9 +166,9 @@ impl EmbeddedStore {
         let body = self.parts.fence.of_asker(&question);
         for target in self.servers(Whom::Any).iter().filter(|target| !asked.contains(&target.node)) {
             let Ok(answer) = self.call(target, QUERY, body.clone(), SHORT).await else { continue };
-            let leader = match protocol::read::<Answer<Found>>(&answer) {
-                Some(Answer::Done(_)) => Some(target.node),
-                Some(Answer::Elsewhere(leader)) => leader,
+            let leader = match protocol::read::<StoreReply<Found>>(&answer) {
+                Some(StoreReply::Done(_)) => Some(target.node),
+                Some(StoreReply::Elsewhere(leader)) => leader,
                 _ => None,
             };
             if let Some(leader) = leader.filter(|leader| !asked.contains(leader)) {
@@ -203,11 +203,11 @@ fn ranked(
     avoided: impl Fn(u64) -> bool,
     is_latest: impl Fn(u64) -> bool,
 ) -> Vec<Target> {
-    let is_there = |peer: &&Peer| peer.is_server && peer.id != own && peer.standing != Standing::Gone;
+    let is_there = |peer: &&Peer| peer.is_server && peer.id != own && peer.standing != PeerState::Gone;
     let mut servers: Vec<&Peer> = peers.iter().filter(is_there).collect();
     servers.sort_by_cached_key(|peer| {
         let is_elsewhere = peer.founded.is_none_or(|store| !is_latest(store));
-        let doubts = (avoided(peer.id), peer.standing == Standing::Suspect);
+        let doubts = (avoided(peer.id), peer.standing == PeerState::Suspect);
         (is_elsewhere, Some(peer.id) != first, doubts, peer.is_draining, Reverse(weight(own, peer.id)))
     });
     servers.iter().map(|peer| Target { node: peer.id, address: peer.address }).collect()
@@ -233,7 +233,7 @@ mod tests {
             is_server: true,
             is_seed: false,
             founded: Some(1),
-            standing: Standing::Alive,
+            standing: PeerState::Alive,
             since: Mono::ZERO,
             zone: "".into(),
             is_draining: false,
@@ -264,9 +264,9 @@ mod tests {
     #[test]
     fn whoever_is_wanted_comes_first_and_whoever_is_doubted_last() {
         let mut peers = [1, 2, 3, 4, 5].map(server);
-        peers[1].standing = Standing::Suspect;
+        peers[1].standing = PeerState::Suspect;
         peers[2].founded = None;
-        peers[3].standing = Standing::Gone;
+        peers[3].standing = PeerState::Gone;
         assert_eq!(order(&peers, 7, Some(2), 1), [2, 5, 1, 3]);
         assert_eq!(order(&peers, 7, None, 1), [5, 2, 1, 3]);
         // The result contains neither the node itself nor a node without a replica.

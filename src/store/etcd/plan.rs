@@ -25,7 +25,7 @@ pub(super) struct Wanted {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Reading {
     /// Only its revisions, not the value.
-    Standing,
+    Metadata,
     /// Revisions and value.
     Value,
 }
@@ -36,7 +36,7 @@ impl Wanted {
         for compare in &transaction.compare {
             let reading = match compare.with {
                 Operand::Value(_) => Reading::Value,
-                Operand::Modified(_) | Operand::Created(_) | Operand::Version(_) => Reading::Standing,
+                Operand::Modified(_) | Operand::Created(_) | Operand::Version(_) => Reading::Metadata,
             };
             wanted.key(&compare.key, reading);
         }
@@ -46,8 +46,8 @@ impl Wanted {
             for operation in branch {
                 match operation {
                     Operation::Get(key) => wanted.key(key, Reading::Value),
-                    Operation::Delete(key) => wanted.key(key, Reading::Standing),
-                    Operation::Put { key, .. } if looks => wanted.key(key, Reading::Standing),
+                    Operation::Delete(key) => wanted.key(key, Reading::Metadata),
+                    Operation::Put { key, .. } if looks => wanted.key(key, Reading::Metadata),
                     Operation::Put { .. } => {}
                     Operation::DeletePrefix(prefix) => drop(wanted.prefixes.insert(prefix.clone())),
                 }
@@ -66,7 +66,7 @@ impl Wanted {
 #[derive(Debug, Default)]
 pub(super) struct Seen {
     pub(super) revision: Revision,
-    /// The existing keys. Those read with [`Reading::Standing`] have no value.
+    /// The existing keys. Those read with [`Reading::Metadata`] have no value.
     pub(super) keys: BTreeMap<Key, Versioned>,
     /// Number of keys with each prefix.
     pub(super) counts: BTreeMap<String, u64>,

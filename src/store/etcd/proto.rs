@@ -153,7 +153,7 @@ impl From<Request> for Operation {
 
 /// `ResponseOp`. Only results of range requests are read.
 #[derive(Clone, PartialEq, Message)]
-pub(super) struct Answer {
+pub(super) struct ResponseOp {
     #[prost(message, optional, tag = "1")]
     pub(super) range: Option<Found>,
 }
@@ -227,7 +227,7 @@ pub(super) struct TxnDone {
     #[prost(bool, tag = "2")]
     pub(super) succeeded: bool,
     #[prost(message, repeated, tag = "3")]
-    pub(super) responses: Vec<Answer>,
+    pub(super) responses: Vec<ResponseOp>,
 }
 
 /// `WatchRequest` with a `WatchCreateRequest`: the only kind that is used.

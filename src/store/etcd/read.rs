@@ -179,7 +179,7 @@ impl EtcdStore {
         let mut range = Range { key, revision: at.map_or(0, |at| number(at.0)), ..Range::default() };
         match one {
             Asked::Note | Asked::Key(_, Reading::Value) => {}
-            Asked::Key(_, Reading::Standing) => range.keys_only = true,
+            Asked::Key(_, Reading::Metadata) => range.keys_only = true,
             Asked::Count(prefix) => (range.range_end, range.count_only) = (layout.end(prefix), true),
         }
         Request::Range(range).into()

@@ -14,7 +14,7 @@ use super::core::rules::Planted;
 use super::{
     core::{
         machine::Machine,
-        rules::{Answer, Input, Now, Output, QuorumStatus, Reach, Rules},
+        rules::{Input, Now, Output, QuorumReply, QuorumStatus, Reach, Rules},
     },
     disk,
     handle::Job,
@@ -26,7 +26,7 @@ use crate::store::planted::{Bug, has};
 use crate::{
     peer::rpc::Caller,
     rt::clock,
-    store::{Standing, StoreError, backend::StorageBackend, fence::Fence, peers::Peers},
+    store::{PeerState, StoreError, backend::StorageBackend, fence::Fence, peers::Peers},
     types::Mono,
 };
 
@@ -49,7 +49,7 @@ pub(crate) struct Driver {
     jobs: mpsc::Receiver<Job>,
     peers: Peers,
     links: Links,
-    asking: HashMap<u64, oneshot::Sender<Result<Answer, StoreError>>>,
+    asking: HashMap<u64, oneshot::Sender<Result<QuorumReply, StoreError>>>,
     asked: u64,
     status: watch::Sender<QuorumStatus>,
     told: Mono,
@@ -129,8 +129,8 @@ impl Driver {
         let peers = Arc::clone(&self.peers.borrow_and_update());
         let servers = peers.iter().filter(|peer| peer.is_server).map(|peer| {
             let reach = match peer.standing {
-                Standing::Alive | Standing::Suspect => Reach::There,
-                Standing::Gone => Reach::Gone,
+                PeerState::Alive | PeerState::Suspect => Reach::There,
+                PeerState::Gone => Reach::Gone,
             };
             (peer.id, reach)
         });

@@ -16,7 +16,7 @@ use super::{
         clock::Stamp,
         message::Packet,
         record::Record,
-        rules::{Answer, Failure, Level, QuorumStatus, Want},
+        rules::{Failure, Level, QuorumReply, QuorumStatus, Want},
     },
     keyspaces::{Keyspace, Keyspaces},
     token::Token,
@@ -38,7 +38,7 @@ use crate::{
 
 /// Packets between servers; the response is empty.
 pub(crate) const PACKET: &str = "store/quorum";
-/// Requests of a node that is not a server: `(Want, Level)`, with the response [`Answer`].
+/// Requests of a node that is not a server: `(Want, Level)`, with the response [`QuorumReply`].
 pub(crate) const ASK: &str = "store/quorum_ask";
 /// Additional time for the round trip, beyond the timeout of the keyspace.
 const WAY: Duration = Duration::from_secs(1);
@@ -49,7 +49,7 @@ pub(crate) enum Job {
     /// A packet of another server.
     Received(u64, Packet),
     /// A request of a client.
-    Asked(Want, Level, oneshot::Sender<Result<Answer, StoreError>>),
+    Asked(Want, Level, oneshot::Sender<Result<QuorumReply, StoreError>>),
 }
 
 /// Value of a key.
@@ -148,7 +148,7 @@ impl Quorum {
         let (space, consistency) = self.of(key.as_str(), consistency)?;
         let level = consistency.level(Some(key));
         let answer = self.ask(Want::Get(key.clone()), level, space.spec.read_timeout).await?;
-        let Answer::Got(record) = answer else { return Err(unfit(&answer)) };
+        let QuorumReply::Got(record) = answer else { return Err(unfit(&answer)) };
         let session = seen(consistency, key, record.as_ref().map(|record| record.stamp));
         Ok(Reached { found: record.and_then(held), session })
     }
@@ -170,7 +170,7 @@ impl Quorum {
         let want = Want::Put(key.clone(), op, value);
         check(&want)?;
         let answer = self.ask(want, level, space.spec.write_timeout).await?;
-        let Answer::Written(stamp, existed) = answer else { return Err(unfit(&answer)) };
+        let QuorumReply::Written(stamp, existed) = answer else { return Err(unfit(&answer)) };
         let existed = (level != Level::Eventual).then_some(existed);
         let session = seen(consistency, key, Some(stamp));
         Ok(Reached { found: Written { stamp, existed }, session })
@@ -191,7 +191,7 @@ impl Quorum {
         let (space, consistency) = self.of(prefix, consistency)?;
         let want = Want::List { prefix: prefix.to_owned(), after, limit };
         let answer = self.ask(want, consistency.level(None), space.spec.read_timeout).await?;
-        let Answer::Listed(entries, next) = answer else { return Err(unfit(&answer)) };
+        let QuorumReply::Listed(entries, next) = answer else { return Err(unfit(&answer)) };
         let entries = entries.into_iter().filter_map(|(key, record)| Some((key, held(record)?)));
         Ok(Listed { entries: entries.collect(), next })
     }
@@ -236,25 +236,30 @@ impl Quorum {
         Ok((space, consistency.unwrap_or_else(|| space.level.into())))
     }
 
-    async fn ask(&self, want: Want, level: Level, limit: Duration) -> Result<Answer, StoreError> {
+    async fn ask(&self, want: Want, level: Level, limit: Duration) -> Result<QuorumReply, StoreError> {
         let answer = match self.jobs() {
             Some(jobs) => here(&jobs, want, level, limit).await?,
             None => self.ask_servers(&want, level, limit).await?,
         };
         match answer {
-            Answer::Failed(failure) => Err(failure.into()),
+            QuorumReply::Failed(failure) => Err(failure.into()),
             answer => Ok(answer),
         }
     }
 
     /// Forwards a request to a server. Tries another one only if the first has certainly changed nothing, or for reads.
-    async fn ask_servers(&self, want: &Want, level: Level, limit: Duration) -> Result<Answer, StoreError> {
+    async fn ask_servers(
+        &self,
+        want: &Want,
+        level: Level,
+        limit: Duration,
+    ) -> Result<QuorumReply, StoreError> {
         let (body, is_write) = (self.0.fence.of_asker(&(want, level)), matches!(want, Want::Put(..)));
         let mut last = StoreError::Quorum(Failure::NoQuorum);
         for target in self.servers() {
             match self.0.caller.call(&target, Lane::Log, ASK, body.clone(), limit + WAY).await {
                 Ok(answer) => match protocol::read(&answer) {
-                    Some(Answer::Failed(failure)) if failure.is_undone() => last = failure.into(),
+                    Some(QuorumReply::Failed(failure)) if failure.is_undone() => last = failure.into(),
                     Some(answer) => return Ok(answer),
                     // The response may report success in a format of a later release.
                     None if is_write => return Err(Failure::TimedOut.into()),
@@ -287,11 +292,11 @@ impl Quorum {
         let peers = self.0.peers.borrow();
         let mut servers: Vec<_> = peers
             .iter()
-            .filter(|peer| peer.is_server && peer.id != self.0.own && peer.standing != peers::Standing::Gone)
+            .filter(|peer| peer.is_server && peer.id != self.0.own && peer.standing != peers::PeerState::Gone)
             .collect();
         // Different nodes prefer different servers.
         servers.sort_by_key(|peer| {
-            (peer.standing == peers::Standing::Suspect, peer.is_draining, peer.id ^ self.0.own)
+            (peer.standing == peers::PeerState::Suspect, peer.is_draining, peer.id ^ self.0.own)
         });
         servers.iter().take(3).map(|peer| Target { node: peer.id, address: peer.address }).collect()
     }
@@ -319,17 +324,17 @@ async fn here(
     want: Want,
     level: Level,
     limit: Duration,
-) -> Result<Answer, StoreError> {
+) -> Result<QuorumReply, StoreError> {
     let (reply, answer) = oneshot::channel();
     match jobs.try_send(Job::Asked(want, level, reply)) {
         Ok(()) => {}
-        Err(mpsc::error::TrySendError::Full(_)) => return Ok(Answer::Failed(Failure::Busy)),
+        Err(mpsc::error::TrySendError::Full(_)) => return Ok(QuorumReply::Failed(Failure::Busy)),
         Err(mpsc::error::TrySendError::Closed(_)) => return Err(StoreError::Leaving),
     }
     match timeout(limit + WAY, answer).await {
         Ok(Ok(answer)) => answer,
         Ok(Err(_)) => Err(StoreError::Leaving),
-        Err(_) => Ok(Answer::Failed(Failure::TimedOut)),
+        Err(_) => Ok(QuorumReply::Failed(Failure::TimedOut)),
     }
 }
 
@@ -387,6 +392,6 @@ fn seen(consistency: Consistency, key: &Key, stamp: Option<Stamp>) -> Option<Tok
     Some(token)
 }
 
-fn unfit(answer: &Answer) -> StoreError {
+fn unfit(answer: &QuorumReply) -> StoreError {
     StoreError::Failed(format!("unexpected response: {answer:?}"))
 }

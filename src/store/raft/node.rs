@@ -31,7 +31,7 @@ use crate::{
     rt::clock,
     store::{
         Command, Kv, Outcome, Revision, Role, Timing, backend::StorageBackend, commit_freshness::Freshness,
-        core::log_time::Clocks, meters::Meters, protocol::Answer, shown,
+        core::log_time::Clocks, meters::Meters, protocol::StoreReply, shown,
     },
     types::{Live, Mono},
 };
@@ -242,26 +242,26 @@ impl Node {
 
     /// Proposes `command` and waits until it is committed. This leader sets its time. Cancel-safe, but the command may
     /// be committed nevertheless.
-    pub(in crate::store) async fn propose(&self, command: Command) -> Answer<Outcome> {
-        let Some(raft) = self.raft() else { return Answer::Elsewhere(None) };
+    pub(in crate::store) async fn propose(&self, command: Command) -> StoreReply<Outcome> {
+        let Some(raft) = self.raft() else { return StoreReply::Elsewhere(None) };
         let command = Command { at_ms: self.log_time(), ..command };
         // Boxed, because these futures are large and callers nest them.
         let write = Box::pin(raft.client_write(Proposal(vec![command])));
         let began = clock::now();
-        let Ok(written) = tokio::time::timeout(LIMIT, write).await else { return Answer::TimedOut };
+        let Ok(written) = tokio::time::timeout(LIMIT, write).await else { return StoreReply::TimedOut };
         if let (Ok(_), Some(metrics)) = (&written, self.meters.replica.get()) {
             metrics.decided(clock::now().since(began));
         }
         match written {
             Ok(written) => match written.data.0.into_iter().next() {
-                Some(outcome) => Answer::Done(outcome),
-                None => Answer::Failed("no outcome for the command".to_owned()),
+                Some(outcome) => StoreReply::Done(outcome),
+                None => StoreReply::Failed("no outcome for the command".to_owned()),
             },
             Err(RaftError::APIError(ClientWriteError::ForwardToLeader(elsewhere))) => {
-                Answer::Elsewhere(elsewhere.leader_id)
+                StoreReply::Elsewhere(elsewhere.leader_id)
             }
-            Err(RaftError::APIError(ClientWriteError::LogEntryDiscarded(_))) => Answer::TimedOut,
-            Err(error) => Answer::Failed(error.to_string()),
+            Err(RaftError::APIError(ClientWriteError::LogEntryDiscarded(_))) => StoreReply::TimedOut,
+            Err(error) => StoreReply::Failed(error.to_string()),
         }
     }
 
@@ -270,15 +270,15 @@ impl Node {
         &self,
         revision: Revision,
         limit: Duration,
-    ) -> Result<(), Answer<T>> {
+    ) -> Result<(), StoreReply<T>> {
         let mut applied = self.state().watch();
         let reached = applied.wait_for(|applied| applied.revision >= revision);
         let reached = tokio::time::timeout(limit, reached).await;
-        if matches!(reached, Ok(Ok(_))) { Ok(()) } else { Err(Answer::NoQuorum) }
+        if matches!(reached, Ok(Ok(_))) { Ok(()) } else { Err(StoreReply::NoQuorum) }
     }
 
     /// Waits until the state of this leader contains all earlier writes.
-    pub(in crate::store) async fn certain<T>(&self, by: LeadershipCheck) -> Result<(), Answer<T>> {
+    pub(in crate::store) async fn certain<T>(&self, by: LeadershipCheck) -> Result<(), StoreReply<T>> {
         #[cfg(feature = "planted-bugs")]
         if planted::has(planted::Bug::StaleRead) {
             return Ok(());
@@ -288,7 +288,7 @@ impl Node {
             // Asks the other voters when the lease is over.
             LeadershipCheck::Leased => LinearizerOption::new(Some(timing::LEASE), true),
         };
-        let raft = self.raft().ok_or(Answer::Elsewhere(None))?;
+        let raft = self.raft().ok_or(StoreReply::Elsewhere(None))?;
         let asking = async {
             let linearizer = raft.get_read_linearizer(policy).await?;
             linearizer.try_await_ready(&raft, Some(LIMIT)).await.map_err(RaftError::Fatal)
@@ -296,24 +296,24 @@ impl Node {
         Err(match tokio::time::timeout(LIMIT, Box::pin(asking)).await {
             Ok(Ok(Ok(_))) => return Ok(()),
             Ok(Err(RaftError::APIError(LinearizableReadError::ForwardToLeader(elsewhere)))) => {
-                Answer::Elsewhere(elsewhere.leader_id)
+                StoreReply::Elsewhere(elsewhere.leader_id)
             }
-            Ok(Err(RaftError::Fatal(error))) => Answer::Failed(error.to_string()),
+            Ok(Err(RaftError::Fatal(error))) => StoreReply::Failed(error.to_string()),
             Err(_) | Ok(Ok(Err(_)) | Err(RaftError::APIError(LinearizableReadError::QuorumNotEnough(_)))) => {
-                Answer::NoQuorum
+                StoreReply::NoQuorum
             }
         })
     }
 
     /// Waits until the state has all entries that are in the log now, committed or not.
-    pub(in crate::store) async fn caught_up<T>(&self) -> Result<(), Answer<T>> {
+    pub(in crate::store) async fn caught_up<T>(&self) -> Result<(), StoreReply<T>> {
         let wanted = self.status().last_log;
         let reached = async {
             while self.status().applied < wanted {
                 tokio::time::sleep(LOOK_AGAIN).await;
             }
         };
-        tokio::time::timeout(LIMIT, reached).await.map_err(|_| Answer::NoQuorum)
+        tokio::time::timeout(LIMIT, reached).await.map_err(|_| StoreReply::NoQuorum)
     }
 }
 

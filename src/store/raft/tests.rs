@@ -35,7 +35,7 @@ use crate::{
             kv::Kv,
         },
         fence::Fence,
-        protocol::{self, Answer},
+        protocol::{self, StoreReply},
     },
 };
 
@@ -372,7 +372,7 @@ fn a_leader_that_was_killed_leads_again_in_a_later_term_only_and_with_all_that_i
         let first = lone_voter(&backend).await;
         first.found([(1, Voter::default())].into()).await.unwrap();
         for number in 1..=20 {
-            while !matches!(first.propose(command(number, "k", 10)).await, Answer::Done(_)) {}
+            while !matches!(first.propose(command(number, "k", 10)).await, StoreReply::Done(_)) {}
         }
         let (written, term) = (first.state().read(Kv::revision), first.status().term);
         // State after a kill: all entries exist, but none is known to be committed.

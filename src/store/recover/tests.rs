@@ -8,8 +8,8 @@ use super::*;
 use crate::{
     rt::{Drain, Tasks},
     store::{
-        Away, Backend, Concerns, Keyspaces, Level, Mode, Params, Peer, Readable as _, Service, ServiceParams,
-        Standing, Store, StoreError, StoreKey, Timing, Watch as _, Watchable as _, Writable as _,
+        Away, Backend, Concerns, Keyspaces, Level, Mode, Params, Peer, PeerState, Readable as _, Service,
+        ServiceParams, Store, StoreError, StoreKey, Timing, Watch as _, Watchable as _, Writable as _,
         backend::{Batch, Durability, Table},
         core::{autopilot::Patience, command::Stay, key::Key},
         files::{Files, OpenFiles},
@@ -87,7 +87,7 @@ impl Server {
             is_server: true,
             is_seed: true,
             founded: None,
-            standing: Standing::Alive,
+            standing: PeerState::Alive,
             since: Mono::ZERO,
             zone: "".into(),
             is_draining: false,

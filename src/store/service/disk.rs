@@ -19,7 +19,7 @@ use crate::{
         core::bootstrap::SeedList,
         disk_problem::RepairAction,
         embedded::Parts,
-        files::{Files, Kept, OpenFiles, Place, ReadmittedState},
+        files::{Files, OpenFiles, Place, ReadmittedState, SealedDisk},
         meters::Meters,
         quorum::{Driver, Opened as OpenedTier},
         raft::{Network, blocking},
@@ -66,7 +66,7 @@ pub(super) struct Opened {
     founding: BootstrapRunner,
     driver: Option<Driver>,
     /// All storage on disk.
-    kept: Vec<Arc<Kept>>,
+    kept: Vec<Arc<SealedDisk>>,
     /// Closes all files when dropped.
     files: Arc<OpenFiles>,
 }

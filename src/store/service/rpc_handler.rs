@@ -14,7 +14,7 @@ use crate::{
         commit_freshness::{self, PULSE},
         fence::{self, SenderPolicy},
         order,
-        protocol::{self, Answer, COMMAND, ORDER, QUERY},
+        protocol::{self, COMMAND, ORDER, QUERY, StoreReply},
         quorum::{
             self,
             core::rules::{Level, Want},
@@ -92,13 +92,13 @@ impl RpcHandler {
         let steers = || is_order.then(|| parts.owners.refuse_membership_change(is_operator)).flatten();
         if let Some(why) = refusal.or_else(steers) {
             // This result has the same encoding for all methods.
-            return Ok(at_once(protocol::write(&Answer::<Outcome>::Denied(why))));
+            return Ok(at_once(protocol::write(&StoreReply::<Outcome>::Denied(why))));
         }
         let store = self.store.clone();
         Ok(Box::pin(async move {
             if !node.runs() && door == Some(SenderPolicy::Welcome) {
                 // This result has the same encoding for all methods. Another server may handle the request.
-                return Ok(protocol::write(&Answer::<Outcome>::Elsewhere(None)));
+                return Ok(protocol::write(&StoreReply::<Outcome>::Elsewhere(None)));
             }
             match call.method.as_str() {
                 PULSE => commit_freshness::answer(&node, &call),

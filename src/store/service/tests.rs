@@ -9,7 +9,7 @@ use crate::{
     rt::{Drain, Tasks},
     store::{
         Backend, Concerns, Historical as _, Keyspace, KeyspaceLevel, Keyspaces, Level, Mode, Params, Peer,
-        Readable as _, Spec, Standing, Store, StoreError, StoreKeys, Timing, Writable as _, Writer,
+        PeerState, Readable as _, Spec, Store, StoreError, StoreKeys, Timing, Writable as _, Writer,
         conformance::conforms,
         core::{
             autopilot::Patience,
@@ -55,7 +55,7 @@ fn peer(id: u64, mode: Mode, address: SocketAddr) -> Peer {
         is_server: mode == Mode::Server,
         is_seed: id == 1,
         founded: None,
-        standing: Standing::Alive,
+        standing: PeerState::Alive,
         since: Mono::ZERO,
         zone: "".into(),
         is_draining: false,

@@ -70,15 +70,15 @@ fn line(format: LogFormat, record: &AccessRecord<'_>) -> String {
 
 /// A sink that stores its input.
 #[derive(Clone, Default)]
-struct Kept(Arc<Mutex<Vec<u8>>>);
+struct MemorySink(Arc<Mutex<Vec<u8>>>);
 
-impl Kept {
+impl MemorySink {
     fn lines(&self) -> Vec<String> {
         String::from_utf8(self.0.lock().unwrap().clone()).unwrap().lines().map(str::to_owned).collect()
     }
 }
 
-impl Write for Kept {
+impl Write for MemorySink {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         self.0.lock().unwrap().extend_from_slice(bytes);
         Ok(bytes.len())
@@ -242,7 +242,7 @@ fn a_sample_takes_about_its_share() {
 
 #[test]
 fn lines_reach_the_sink_in_order_when_flushed_or_stopped() {
-    let kept = Kept::default();
+    let kept = MemorySink::default();
     let (mut writer, owner, _) = start(params(LogFormat::Text), kept.clone());
     writer.record(&AccessRecord { path: "/1", ..record() });
     writer.record(&AccessRecord { path: "/2", ..record() });

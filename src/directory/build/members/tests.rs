@@ -93,7 +93,7 @@ pub(in crate::directory) fn view(members: Vec<Member>) -> MembershipView {
 fn api(members: Vec<Member>) -> Vec<String> {
     let gathered = gather(&[of_mesh("api")], &view(members));
     let Instances { endpoints, standings } = &gathered.instances["api"];
-    let shown = |(endpoint, standing): (&EndpointParams, &Standing)| {
+    let shown = |(endpoint, standing): (&EndpointParams, &ReportedHealth)| {
         let address = endpoint.address.to_string();
         let unhealthy = if standing.is_unhealthy { "u" } else { "" };
         let suspected = if standing.is_suspected { "s" } else { "" };
@@ -288,7 +288,7 @@ fn what_is_said_of_an_endpoint_is_found_by_its_address() {
     let view = view(vec![member(1, Routable::Thinned, facts("api", 1)), member(2, Routable::Yes, unwell)]);
     let instances = &gather(&[of_mesh("api")], &view).instances["api"];
     let of = |text: &str| instances.standing(&text.parse().unwrap());
-    assert_eq!(of("10.0.0.1:1"), Standing { is_unhealthy: false, is_suspected: true });
-    assert_eq!(of("10.0.0.1:2"), Standing { is_unhealthy: true, is_suspected: false });
-    assert_eq!(of("10.0.0.1:3"), Standing::default());
+    assert_eq!(of("10.0.0.1:1"), ReportedHealth { is_unhealthy: false, is_suspected: true });
+    assert_eq!(of("10.0.0.1:2"), ReportedHealth { is_unhealthy: true, is_suspected: false });
+    assert_eq!(of("10.0.0.1:3"), ReportedHealth::default());
 }

@@ -155,7 +155,7 @@ async fn serve(entries: Vec<Entry>) -> SocketAddr {
     address
 }
 
-fn endpoints(answer: &Answer) -> Vec<(String, u32)> {
+fn endpoints(answer: &Resolution) -> Vec<(String, u32)> {
     answer.endpoints.iter().map(|endpoint| (endpoint.address.to_string(), endpoint.weight)).collect()
 }
 

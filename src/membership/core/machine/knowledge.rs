@@ -9,7 +9,7 @@ use crate::{
     membership::core::{
         fact::Facts,
         message::MemberInfo,
-        packet::{FactRecord, Knowledge, Seen, Standing},
+        packet::{FactRecord, Knowledge, Seen, SwimState},
         roster::MemberStatus,
         view::{MemberId, MemberState, MembershipView},
     },
@@ -45,7 +45,7 @@ impl Machine {
             generation: own.generation,
             address: own.address,
             incarnation: self.hooks.own_incarnation,
-            standing: if self.has_left { Standing::Down } else { Standing::Alive },
+            standing: if self.has_left { SwimState::Down } else { SwimState::Alive },
         }
     }
 
@@ -58,9 +58,9 @@ impl Machine {
             address: member.id().address,
             incarnation: member.incarnation(),
             standing: match member.state() {
-                State::Alive => Standing::Alive,
-                State::Suspect => Standing::Suspect,
-                State::Down => Standing::Down,
+                State::Alive => SwimState::Alive,
+                State::Suspect => SwimState::Suspect,
+                State::Down => SwimState::Down,
             },
         });
         let facts = self.roster.records().chain([&self.own]).cloned();
@@ -96,13 +96,13 @@ impl Machine {
         let (own, generation) = (self.hooks.own, self.swim.identity().generation);
         // Makes room first, and only for live members, so that removed members are not added again below.
         let is_fresh = |seen: &&Seen| {
-            seen.standing != Standing::Down && seen.id != own && self.roster.sight(seen.id).is_none()
+            seen.standing != SwimState::Down && seen.id != own && self.roster.sight(seen.id).is_none()
         };
         self.make_room(knowledge.members.iter().filter(is_fresh).count());
         // Dead members that are unknown here are ignored, since others may be about to remove them.
         let is_known = |id: MemberId| self.roster.sight(id).is_some() || id == own;
         let mut wanted = knowledge.members;
-        wanted.retain(|seen| seen.standing != Standing::Down || is_known(seen.id));
+        wanted.retain(|seen| seen.standing != SwimState::Down || is_known(seen.id));
         let ids: BTreeSet<MemberId> = wanted.iter().map(|seen| seen.id).collect();
         if self.roster.room() < ids.len() {
             self.roster.drop_orphans();
@@ -112,14 +112,16 @@ impl Machine {
         }
         let updates: Vec<foca::Member<Identity>> = wanted
             .into_iter()
-            .filter(|seen| seen.id != own || seen.standing != Standing::Alive || seen.generation > generation)
+            .filter(|seen| {
+                seen.id != own || seen.standing != SwimState::Alive || seen.generation > generation
+            })
             .map(|seen| {
                 self.hooks.touched.insert(seen.id);
                 let state = match seen.standing {
-                    Standing::Alive => State::Alive,
-                    Standing::Suspect => State::Suspect,
-                    Standing::Down if self.is_hearsay(&seen) => State::Suspect,
-                    Standing::Down => State::Down,
+                    SwimState::Alive => State::Alive,
+                    SwimState::Suspect => State::Suspect,
+                    SwimState::Down if self.is_hearsay(&seen) => State::Suspect,
+                    SwimState::Down => State::Down,
                 };
                 let identity = Identity { id: seen.id, generation: seen.generation, address: seen.address };
                 foca::Member::new(identity, seen.incarnation, state)

@@ -7,7 +7,7 @@ use crate::membership::{
     Profile,
     core::{
         fact::tests::facts,
-        packet::{Knowledge, Seen, Standing},
+        packet::{Knowledge, Seen, SwimState},
     },
 };
 
@@ -210,7 +210,7 @@ fn whoever_is_misquoted_has_the_last_word() {
     }
 }
 
-fn says(seen: &[(u64, u64, Standing)], facts: Vec<FactRecord>) -> Knowledge {
+fn says(seen: &[(u64, u64, SwimState)], facts: Vec<FactRecord>) -> Knowledge {
     let seen = seen.iter().map(|(id, generation, standing)| Seen {
         id: MemberId(*id),
         generation: *generation,
@@ -233,7 +233,7 @@ fn a_death_that_another_tells_of_on_a_connection_is_a_suspicion() {
         let mut table = Table::of(3);
         let goodbye = FactRecord { sequence: 9, has_left, ..table.machines[2].own.clone() };
         let told =
-            says(&[(2, generation, Standing::Down)], if has_left { vec![goodbye] } else { Vec::new() });
+            says(&[(2, generation, SwimState::Down)], if has_left { vec![goodbye] } else { Vec::new() });
         table.machines[0].merge(told, MemberId(1), Mono::ZERO);
         assert_eq!(table.machines[0].state(MemberId(2)), Some(expected), "{name}");
     }
@@ -262,19 +262,19 @@ fn ones_own_accusation_confirms_nothing_when_it_comes_back() {
 #[test]
 fn a_newcomer_takes_the_place_of_whoever_is_gone_the_longest() {
     let mut one = machine(0);
-    let others: Vec<(u64, u64, Standing)> =
-        (1..packet::MAX_MEMBERS as u64).map(|id| (id, 1, Standing::Alive)).collect();
+    let others: Vec<(u64, u64, SwimState)> =
+        (1..packet::MAX_MEMBERS as u64).map(|id| (id, 1, SwimState::Alive)).collect();
     one.merge(says(&others, Vec::new()), MemberId(1), Mono::ZERO);
     one.mark_dead(MemberId(7), Mono::from_nanos(1));
     one.mark_dead(MemberId(3), Mono::from_nanos(2));
-    one.merge(says(&[(9000, 1, Standing::Alive)], Vec::new()), MemberId(1), Mono::from_nanos(3));
+    one.merge(says(&[(9000, 1, SwimState::Alive)], Vec::new()), MemberId(1), Mono::from_nanos(3));
     let states = [3, 7, 9000].map(|id| one.state(MemberId(id)));
     assert_eq!(states, [Some(MemberState::Dead), None, Some(MemberState::Alive)]);
     assert!(one.knowledge().is_plausible(), "others would refuse what it tells");
     // Members that still know the removed ones do not add them again, and a state exchange without new members removes
     // none.
     let told =
-        says(&[(7, 1, Standing::Down), (0, 1, Standing::Alive), (9000, 1, Standing::Alive)], Vec::new());
+        says(&[(7, 1, SwimState::Down), (0, 1, SwimState::Alive), (9000, 1, SwimState::Alive)], Vec::new());
     one.merge(told, MemberId(1), Mono::from_nanos(4));
     assert_eq!([3, 7, 9000].map(|id| one.state(MemberId(id))), states);
 }
@@ -282,7 +282,7 @@ fn a_newcomer_takes_the_place_of_whoever_is_gone_the_longest() {
 #[test]
 fn whoever_begins_again_forgets_the_gone_and_not_those_who_were_never_gone() {
     let mut one = machine(0);
-    let known = [(1, 1, Standing::Alive), (2, 1, Standing::Alive)];
+    let known = [(1, 1, SwimState::Alive), (2, 1, SwimState::Alive)];
     one.merge(says(&known, Vec::new()), MemberId(1), Mono::ZERO);
     known.iter().for_each(|(id, ..)| one.mark_dead(MemberId(*id), Mono::from_nanos(1)));
     // It has lost all members, and receives a packet from one that was not dead.
@@ -309,7 +309,7 @@ fn whoever_lives_again_takes_back_what_it_judged_lately_and_nothing_older() {
         table.run(40 * SECOND, |from, to| from < 3 && to < 3);
         let judge = (0..3).find(|node| !table.machines[*node].hooks.judged.is_empty()).unwrap();
         table.run(after, |from, to| from < 3 && to < 3);
-        let told = says(&[(judge as u64, 1, Standing::Down)], Vec::new());
+        let told = says(&[(judge as u64, 1, SwimState::Down)], Vec::new());
         let judged: Vec<MemberId> = table.machines[judge].hooks.judged.keys().copied().collect();
         let other = MemberId((judge as u64 + 1) % 3);
         let now = table.now;

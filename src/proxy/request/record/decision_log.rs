@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use super::RequestRecord;
 use crate::{
-    proxy::{message::error::ProxyError, upstream::attempt::Answer},
+    proxy::{message::error::ProxyError, upstream::attempt::UpstreamResponse},
     snapshot::{Cluster, Endpoint},
     telemetry::{access_log::Failure, metrics::RetryReason},
     types::{RetryDenied, text_enum},
@@ -47,7 +47,7 @@ pub(crate) fn chosen(record: &RequestRecord, endpoint: &Endpoint, why: Choice) {
 }
 
 #[inline]
-pub(crate) fn tried(record: &mut RequestRecord, result: &Result<Box<Answer>, ProxyError>) {
+pub(crate) fn tried(record: &mut RequestRecord, result: &Result<Box<UpstreamResponse>, ProxyError>) {
     record.tried(result);
     match result {
         Ok(answer) => tracing::debug!(

@@ -11,7 +11,7 @@ use http::HeaderMap;
 use super::RequestRecord;
 use crate::{
     policy::classify::GRPC_STATUS,
-    proxy::{message::error::ProxyError, upstream::attempt::Answer},
+    proxy::{message::error::ProxyError, upstream::attempt::UpstreamResponse},
     rt::clock,
     snapshot::Endpoint,
     telemetry::{
@@ -48,7 +48,7 @@ impl RequestRecord {
 
     /// Records the result of an attempt.
     #[inline]
-    pub(in crate::proxy) fn tried(&mut self, result: &Result<Box<Answer>, ProxyError>) {
+    pub(in crate::proxy) fn tried(&mut self, result: &Result<Box<UpstreamResponse>, ProxyError>) {
         if let Some(spans) = &mut self.spans {
             spans.tried(result, if self.grpc { Call::Grpc } else { Call::Http });
         }
@@ -148,7 +148,7 @@ impl Spans {
     }
 
     /// Records the result of the current attempt.
-    fn tried(&mut self, result: &Result<Box<Answer>, ProxyError>, call: Call) {
+    fn tried(&mut self, result: &Result<Box<UpstreamResponse>, ProxyError>, call: Call) {
         if !self.others.is_empty() {
             self.cancel_others();
         }

@@ -8,7 +8,7 @@ use http::{
     header::{CONTENT_LENGTH, SEC_WEBSOCKET_ACCEPT, SEC_WEBSOCKET_KEY, UPGRADE},
 };
 
-use super::{Answer, Lease, Opening, UpstreamRequest, run_http1, stamp, within};
+use super::{Lease, Opening, UpstreamRequest, UpstreamResponse, run_http1, stamp, within};
 use crate::{
     proxy::{
         message::{
@@ -42,7 +42,7 @@ pub(crate) async fn run(
     outgoing: &mut UpstreamRequest,
     deadline: &mut Deadline,
     began: Mono,
-) -> Result<Box<Answer>, ProxyError> {
+) -> Result<Box<UpstreamResponse>, ProxyError> {
     let lease =
         within(deadline, pin!(H2Lease::checkout(pool, cluster, outgoing.connection, began))).await??;
     if !within(deadline, pin!(lease.takes_extended_connect())).await? {
@@ -78,7 +78,7 @@ pub(crate) async fn run(
         response.headers_mut().insert(SEC_WEBSOCKET_ACCEPT, handshake::accept(&key));
     }
     let tunnel = stream.map(|stream| Opening::Stream(Box::new(stream)));
-    Ok(Box::new(Answer {
+    Ok(Box::new(UpstreamResponse {
         response,
         lease: Lease::Http2(lease),
         tunnel,

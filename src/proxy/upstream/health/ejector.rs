@@ -8,7 +8,7 @@ use rustc_hash::{FxHashMap, FxHashSet};
 use crate::{
     policy::{
         classify::Outcome,
-        outlier::{Observation, OutlierDetector, OutlierParams, Verdict},
+        outlier::{Observation, OutlierAction, OutlierDetector, OutlierParams},
     },
     rt::{DrainWatch, Phase, clock},
     snapshot::{Cluster, EndpointLive, SnapshotCell, TlsEpoch},
@@ -82,17 +82,17 @@ fn judge(
 ) {
     let seen: Vec<Observation> = cluster.endpoints.iter().map(|one| observation(&one.live)).collect();
     for verdict in detector.look(params, &seen, now, rng) {
-        let (Verdict::Eject { index, .. } | Verdict::Return { index }) = verdict;
+        let (OutlierAction::Eject { index, .. } | OutlierAction::Return { index }) = verdict;
         let Some(endpoint) = cluster.endpoints.get(index) else { continue };
         let service = &cluster.params.name;
         match verdict {
-            Verdict::Eject { cause, until, .. } => {
+            OutlierAction::Eject { cause, until, .. } => {
                 endpoint.live.eject(cause, now);
                 cluster.metrics.ejected(cause);
                 let (reason, out_for) = (cause.as_str(), until.since(now));
                 tracing::warn!(%service, endpoint = %endpoint.label, reason, ?out_for, "endpoint is ejected");
             }
-            Verdict::Return { .. } => {
+            OutlierAction::Return { .. } => {
                 endpoint.live.take_back(now);
                 tracing::info!(%service, endpoint = %endpoint.label, "endpoint is no longer ejected");
             }

@@ -8,7 +8,7 @@ use prost::Message;
 
 use super::{
     CheckFailure,
-    http::{Answer, Question, post_over_http2},
+    http::{CheckResponse, Question, post_over_http2},
 };
 use crate::{net::Stream, policy::classify::GRPC_STATUS};
 
@@ -78,7 +78,7 @@ pub(super) fn status_name(code: u32) -> &'static str {
     crate::types::GrpcStatus::NAMES.get(code as usize).copied().unwrap_or("unknown code")
 }
 
-fn serving_status(answer: &Answer) -> Result<ServingStatus, CheckFailure> {
+fn serving_status(answer: &CheckResponse) -> Result<ServingStatus, CheckFailure> {
     if answer.head.status() != http::StatusCode::OK {
         let only_ok = vec![crate::snapshot::StatusRange { first: 200, last: 200 }];
         return Err(CheckFailure::Status { status: answer.head.status().as_u16(), expected: only_ok });

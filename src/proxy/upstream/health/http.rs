@@ -25,7 +25,7 @@ pub(super) struct Question<'a> {
 }
 
 /// A complete response over HTTP/2.
-pub(super) struct Answer {
+pub(super) struct CheckResponse {
     pub(super) head: Response<()>,
     pub(super) body: Bytes,
     pub(super) trailers: Option<HeaderMap>,
@@ -63,7 +63,7 @@ pub(super) async fn post_over_http2(
     question: &Question<'_>,
     body: Bytes,
     stream: Stream,
-) -> Result<Answer, CheckFailure> {
+) -> Result<CheckResponse, CheckFailure> {
     let mut request = question.request(format!("http://{}{}", question.authority, question.path))?;
     *request.method_mut() = http::Method::POST;
     let (mut sender, connection) = handshake(stream).await?;
@@ -82,7 +82,7 @@ pub(super) async fn post_over_http2(
             body.extend_from_slice(&chunk);
         }
         let trailers = receiving.trailers().await.map_err(broken)?;
-        Ok(Answer { head: Response::from_parts(head, ()), body: body.freeze(), trailers })
+        Ok(CheckResponse { head: Response::from_parts(head, ()), body: body.freeze(), trailers })
     };
     beside(connection, exchange).await
 }

@@ -104,14 +104,14 @@ pub enum ForwardResult {
 
 /// The response of the destination's sidecar.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Answer {
+pub struct ForwardResponse {
     /// Result for this connection.
     pub fate: ForwardResult,
     /// What the sidecar accepts in general.
     pub said: Said,
 }
 
-impl Answer {
+impl ForwardResponse {
     /// Encodes the response.
     pub fn write(self) -> [u8; ANSWER] {
         let (what, port) = match self.said {
@@ -187,9 +187,9 @@ mod tests {
             (ForwardResult::Elsewhere, takes(Some(8080), false)),
             (ForwardResult::Elsewhere, Said::Nothing),
         ] {
-            let answer = Answer { fate, said };
-            assert_eq!(Answer::read(answer.write()), answer);
+            let answer = ForwardResponse { fate, said };
+            assert_eq!(ForwardResponse::read(answer.write()), answer);
         }
-        assert_eq!(Answer::read([99, 0, 0, 0]).fate, ForwardResult::Refused);
+        assert_eq!(ForwardResponse::read([99, 0, 0, 0]).fate, ForwardResult::Refused);
     }
 }

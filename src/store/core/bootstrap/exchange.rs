@@ -55,7 +55,7 @@ pub struct Known {
 
 /// State that this node has on disk.
 #[derive(Clone, Debug, Default)]
-pub struct Kept {
+pub struct DiskState {
     /// The last promise written.
     pub promise: Promise,
     /// Id of the store that it belongs to.

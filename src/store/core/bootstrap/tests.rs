@@ -15,7 +15,7 @@ fn config(expect: Expect, seeds: SeedList) -> Config {
     Config { expect, settle: 2 * SECOND, seeds }
 }
 
-fn node(node: u64, is_seed: bool, kept: Kept) -> Bootstrap {
+fn node(node: u64, is_seed: bool, kept: DiskState) -> Bootstrap {
     let me = Me { node, eligible: true, is_seed };
     Bootstrap::new(me, config(Expect::Three, SEEDS), kept, fastrand::Rng::with_seed(node), Mono::ZERO)
 }
@@ -72,7 +72,7 @@ fn refusal(message: Option<Message>) -> Refusal {
 
 /// Node 1 of 1, 2 (the seed) and 3, after it has asked itself.
 fn proposer() -> (Bootstrap, Ballot) {
-    let mut one = node(1, false, Kept::default());
+    let mut one = node(1, false, DiskState::default());
     one.handle(Input::Known(vec![known(2), known(3)]), at(0));
     one.advance(at(2_000));
     assert!(matches!(outputs(&mut one)[..], [Output::Persist { number: 1, .. }]));
@@ -93,7 +93,7 @@ fn promised(ballot: Ballot) -> Message {
 
 #[test]
 fn a_store_that_is_there_is_joined_and_none_founded() {
-    let mut one = node(1, true, Kept::default());
+    let mut one = node(1, true, DiskState::default());
     one.handle(Input::Known(vec![Known { founded: Some(StoreId(9)), ..known(4) }, known(3)]), at(0));
     one.advance(at(60_000));
     assert_eq!(outputs(&mut one), [Output::Join(StoreId(9))]);
@@ -103,7 +103,7 @@ fn a_store_that_is_there_is_joined_and_none_founded() {
 
 #[test]
 fn whoever_belongs_to_a_store_after_a_restart_founds_none() {
-    let mut one = node(1, true, Kept { store: Some(StoreId(9)), ..Kept::default() });
+    let mut one = node(1, true, DiskState { store: Some(StoreId(9)), ..DiskState::default() });
     one.handle(Input::Known(vec![known(5), known(3)]), at(0));
     one.advance(at(60_000));
     assert_eq!(outputs(&mut one), []);
@@ -112,7 +112,7 @@ fn whoever_belongs_to_a_store_after_a_restart_founds_none() {
 
 #[test]
 fn two_stores_in_one_mesh_are_left_to_people() {
-    let mut one = node(1, true, Kept::default());
+    let mut one = node(1, true, DiskState::default());
     let [first, second] = [4, 5].map(|number| StoreId(number << 16));
     let both = [first, second].map(|store| Known { founded: Some(store), ..known(store.0) });
     one.handle(Input::Known(both.to_vec()), at(0));
@@ -124,15 +124,15 @@ fn two_stores_in_one_mesh_are_left_to_people() {
 fn of_a_store_the_latest_epoch_is_joined_and_an_earlier_one_left() {
     let (first, second) = (StoreId(7 << 16), StoreId(7 << 16 | 1));
     let both = [first, second].map(|store| Known { founded: Some(store), ..known(4 + store.0) });
-    let mut fresh = node(1, true, Kept::default());
+    let mut fresh = node(1, true, DiskState::default());
     fresh.handle(Input::Known(both.to_vec()), at(0));
     assert_eq!(outputs(&mut fresh), [Output::Join(second)]);
-    let mut old = node(1, true, Kept { store: Some(first), ..Kept::default() });
+    let mut old = node(1, true, DiskState { store: Some(first), ..DiskState::default() });
     old.handle(Input::Known(both.to_vec()), at(0));
     old.handle(Input::Known(both.to_vec()), at(10));
     assert_eq!(outputs(&mut old), [Output::Superseded(second)]);
     // No node returns to the earlier epoch.
-    let mut new = node(1, true, Kept { store: Some(second), ..Kept::default() });
+    let mut new = node(1, true, DiskState { store: Some(second), ..DiskState::default() });
     new.handle(Input::Known(both.to_vec()), at(0));
     assert_eq!(outputs(&mut new), []);
 }
@@ -154,7 +154,7 @@ fn one_without_seeds_founds_at_once_when_it_is_all_that_is_expected() {
         let seeds = SeedList { count, digest: 7 };
         let me = Me { node: 8, eligible: true, is_seed };
         let rng = fastrand::Rng::with_seed(1);
-        let mut alone = Bootstrap::new(me, config(Expect::One, seeds), Kept::default(), rng, Mono::ZERO);
+        let mut alone = Bootstrap::new(me, config(Expect::One, seeds), DiskState::default(), rng, Mono::ZERO);
         for number in 1..=2 {
             let said = outputs(&mut alone);
             assert!(matches!(said[..], [Output::Persist { number: n, .. }] if n == number), "{said:?}");
@@ -173,7 +173,7 @@ fn several_without_seeds_found_nothing() {
     let me = Me { node: 1, eligible: true, is_seed: false };
     let none = SeedList { count: 0, digest: 0 };
     let rng = fastrand::Rng::with_seed(1);
-    let mut one = Bootstrap::new(me, config(Expect::Three, none), Kept::default(), rng, Mono::ZERO);
+    let mut one = Bootstrap::new(me, config(Expect::Three, none), DiskState::default(), rng, Mono::ZERO);
     one.handle(Input::Known([3, 4].map(known).to_vec()), at(0));
     one.advance(at(60_000));
     assert_eq!(outputs(&mut one), []);
@@ -194,13 +194,13 @@ fn only_the_lowest_of_enough_settled_eligible_nodes_proposes() {
         vec![no_seed, known(3)],
         vec![known(2), two_seeds],
     ] {
-        let mut one = node(1, false, Kept::default());
+        let mut one = node(1, false, DiskState::default());
         one.handle(Input::Known(nodes.clone()), at(0));
         one.advance(at(10_000));
         assert_eq!(outputs(&mut one), [], "{nodes:?}");
     }
     // Ephemeral nodes are skipped, whatever their ids.
-    let mut one = node(1, false, Kept::default());
+    let mut one = node(1, false, DiskState::default());
     one.handle(Input::Known(vec![Known { node: 0, ..ephemeral }, known(2), known(3), known(4)]), at(0));
     assert_eq!(one.next_deadline(), Some(at(2_000)));
     one.advance(at(2_000));
@@ -245,16 +245,16 @@ fn members_are_told_when_one_that_is_none_of_them_learns_that_they_were_decided_
     let said = receive(&mut one, 2, Message::Confirmed { ballot: now }, at(2_020));
     let decided = Message::Decided(earlier.clone());
     assert_eq!(said, [7, 8, 9].map(|to| Output::Send { to, message: decided.clone() }));
-    let mut seven = node(7, false, Kept::default());
+    let mut seven = node(7, false, DiskState::default());
     assert_eq!(receive(&mut seven, 1, decided.clone(), at(0)), [Output::Found(earlier)]);
     assert_eq!(receive(&mut seven, 1, decided.clone(), at(0)), []);
-    let mut six = node(6, false, Kept::default());
+    let mut six = node(6, false, DiskState::default());
     assert_eq!(receive(&mut six, 1, decided, at(0)), []);
 }
 
 #[test]
 fn nothing_is_promised_before_it_is_written() {
-    let mut two = node(2, true, Kept::default());
+    let mut two = node(2, true, DiskState::default());
     let said = receive(&mut two, 1, propose(1, 1), at(0));
     assert!(matches!(&said[..], [Output::Persist { number: 1, promise }] if promise.ballot == ballot(1, 1)));
     assert_eq!(receive(&mut two, 1, propose(1, 1), at(10)), [], "again, while it is being written");
@@ -271,7 +271,7 @@ fn nothing_is_promised_before_it_is_written() {
 fn a_promise_excludes_others_while_its_proposer_lives_and_is_heard() {
     let bound = |two: &mut Bootstrap, now| refusal(answer(two, 4, propose(9, 4), now));
     let bound_two = || {
-        let mut two = node(2, true, Kept::default());
+        let mut two = node(2, true, DiskState::default());
         two.handle(Input::Known(vec![known(1), known(4)]), at(0));
         assert_eq!(answer(&mut two, 1, propose(1, 1), at(0)), Some(promised(ballot(1, 1))));
         assert_eq!(bound(&mut two, at(5_000)), Refusal::Bound(ballot(1, 1)));
@@ -298,7 +298,7 @@ fn a_promise_excludes_others_while_its_proposer_lives_and_is_heard() {
 
 #[test]
 fn whoever_promised_to_a_later_try_neither_promises_to_nor_votes_in_an_earlier_one() {
-    let mut two = node(2, true, Kept::default());
+    let mut two = node(2, true, DiskState::default());
     assert!(answer(&mut two, 4, propose(9, 4), at(0)).is_some());
     let earlier = Proposal { members: members(&[1, 2, 3]), store: StoreId(5) };
     assert_eq!(refusal(answer(&mut two, 1, propose(8, 1), at(90_000))), Refusal::Bound(ballot(9, 4)));
@@ -309,20 +309,20 @@ fn whoever_promised_to_a_later_try_neither_promises_to_nor_votes_in_an_earlier_o
 #[test]
 fn a_restart_forgets_neither_promise_nor_vote_nor_ballot() {
     let proposal = Proposal { members: members(&[1, 2, 3]), store: StoreId(5) };
-    let mut two = node(2, true, Kept::default());
+    let mut two = node(2, true, DiskState::default());
     answer(&mut two, 4, propose(9, 4), at(0));
     let said = receive(&mut two, 4, confirm(9, 4, &proposal), at(0));
     let Some(Output::Persist { promise, .. }) = said.first() else { panic!("{said:?}") };
     let bytes = postcard::to_allocvec(promise).unwrap();
     let promise: Promise = postcard::from_bytes(&bytes).unwrap();
-    let mut two = node(2, true, Kept { promise, store: None });
+    let mut two = node(2, true, DiskState { promise, store: None });
     assert_eq!(refusal(answer(&mut two, 1, propose(8, 1), at(0))), Refusal::Bound(ballot(9, 4)));
     let accepted = Some(Accepted { ballot: ballot(9, 4), proposal });
     let promised = Message::Promised { ballot: ballot(10, 1), accepted };
     assert_eq!(answer(&mut two, 1, propose(10, 1), at(0)), Some(promised));
 
     let promise = Promise { ballot: ballot(3, 1), accepted: None };
-    let mut one = node(1, false, Kept { promise, store: None });
+    let mut one = node(1, false, DiskState { promise, store: None });
     one.handle(Input::Known(vec![known(2), known(3)]), at(0));
     one.advance(at(2_000));
     let said = outputs(&mut one);
@@ -369,7 +369,7 @@ fn a_refusal_that_tells_of_a_store_is_an_invitation() {
 
 #[test]
 fn whoever_has_other_seeds_or_lies_about_itself_gets_nothing() {
-    let mut two = node(2, true, Kept::default());
+    let mut two = node(2, true, DiskState::default());
     let other = SeedList { count: 1, digest: 8 };
     let message = Message::Propose { ballot: ballot(1, 1), seeds: other, members: members(&[1, 2, 3]) };
     assert_eq!(refusal(answer(&mut two, 1, message, at(0))), Refusal::OtherSeeds);
@@ -377,7 +377,8 @@ fn whoever_has_other_seeds_or_lies_about_itself_gets_nothing() {
     assert_eq!(answer(&mut two, 1, propose(u64::MAX, 1), at(0)), None, "no such round");
     let me = Me { node: 2, eligible: false, is_seed: true };
     let rng = fastrand::Rng::with_seed(1);
-    let mut ephemeral = Bootstrap::new(me, config(Expect::Three, SEEDS), Kept::default(), rng, Mono::ZERO);
+    let mut ephemeral =
+        Bootstrap::new(me, config(Expect::Three, SEEDS), DiskState::default(), rng, Mono::ZERO);
     assert_eq!(refusal(answer(&mut ephemeral, 1, propose(1, 1), at(0))), Refusal::Ineligible);
     assert!(answer(&mut ephemeral, 4, propose(1, 4), at(0)).is_some(), "a seed promises to others");
 }

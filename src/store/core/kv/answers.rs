@@ -24,7 +24,7 @@ pub(super) const MAX_ANSWERS_BYTES: usize = 64 * 1024 * 1024;
 /// The remembered responses.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Answers {
-    by_op: BTreeMap<OpId, Answer>,
+    by_op: BTreeMap<OpId, StoredResult>,
     /// Time and id of each response, the oldest first.
     in_order: VecDeque<(u64, OpId)>,
     bytes: usize,
@@ -33,7 +33,7 @@ pub(super) struct Answers {
 /// A response. The result is kept serialized: the bytes are much smaller than the value, and hold no reference to
 /// values of the store.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Answer {
+pub(super) struct StoredResult {
     revision: Revision,
     result: Box<[u8]>,
 }
@@ -56,21 +56,21 @@ impl Answers {
     /// Remembers the first response to a write.
     pub(super) fn remember(&mut self, op: OpId, at_ms: u64, outcome: &Outcome) {
         let result = encode(&outcome.result);
-        self.restore(op, at_ms, Answer { revision: outcome.revision, result: result.into() });
+        self.restore(op, at_ms, StoredResult { revision: outcome.revision, result: result.into() });
         while self.in_order.len() > MAX_ANSWERS || self.bytes > MAX_ANSWERS_BYTES {
             self.forget_oldest();
         }
     }
 
     /// Restores an entry of [`Answers::iter`]. Returns whether it was new.
-    pub(super) fn restore(&mut self, op: OpId, at_ms: u64, answer: Answer) -> bool {
+    pub(super) fn restore(&mut self, op: OpId, at_ms: u64, answer: StoredResult) -> bool {
         self.bytes += answer.result.len();
         self.in_order.push_back((at_ms, op));
         self.by_op.insert(op, answer).is_none()
     }
 
     /// Returns all responses, the oldest first.
-    pub(super) fn iter(&self) -> impl Iterator<Item = (u64, OpId, &Answer)> {
+    pub(super) fn iter(&self) -> impl Iterator<Item = (u64, OpId, &StoredResult)> {
         self.in_order.iter().filter_map(|(at_ms, op)| Some((*at_ms, *op, self.by_op.get(op)?)))
     }
 
@@ -80,7 +80,7 @@ impl Answers {
     }
 }
 
-impl Answer {
+impl StoredResult {
     /// Returns whether the result is small enough to remember.
     pub(super) fn is_readable(&self) -> bool {
         postcard::from_bytes::<CommandResult>(&self.result).is_ok()

@@ -12,7 +12,7 @@ use super::{
         outcome::{Change, Versioned},
     },
     Kv, Limits,
-    answers::{Answer, Answers},
+    answers::{Answers, StoredResult},
     history::History,
     leases::{Leases, Terms},
     size,
@@ -49,8 +49,12 @@ struct Image<Keys, Leases, Answers, Changes> {
     changes: Changes,
 }
 
-type Read =
-    Image<BTreeMap<Key, Versioned>, BTreeMap<LeaseId, Terms>, Vec<(u64, OpId, Answer)>, VecDeque<Change>>;
+type Read = Image<
+    BTreeMap<Key, Versioned>,
+    BTreeMap<LeaseId, Terms>,
+    Vec<(u64, OpId, StoredResult)>,
+    VecDeque<Change>,
+>;
 
 impl Kv {
     /// Serializes the whole state. Equal states give equal bytes.

@@ -63,7 +63,7 @@ fn read(kv: &Kv, wanted: &Wanted) -> Seen {
     let all = keys(kv);
     let of = |(key, reading): (&Key, &Reading)| {
         let mut found = all.get(key)?.clone();
-        if *reading == Reading::Standing {
+        if *reading == Reading::Metadata {
             found.value = Bytes::from_static(b"not read");
         }
         Some((key.clone(), found))

@@ -7,7 +7,7 @@ use std::{collections::BTreeSet, time::Duration};
 use super::{
     clock::{MOST_AHEAD, Stamp},
     machine::{Machine, PendingOperation},
-    message::{Message, Standing},
+    message::{Message, Reliability},
     record::Record,
     rules::{Change, Failure},
 };
@@ -49,8 +49,8 @@ impl Machine {
     /// Checks whether this server was away for so long that it may have missed removals whose tombstones are deleted.
     pub(super) fn check_absence(&mut self) {
         let away = Duration::from_millis(self.now.wall_ms.saturating_sub(self.together_ms));
-        if self.standing == Standing::Serving && away > self.rules.tombstone_age {
-            self.standing = Standing::Returning;
+        if self.standing == Reliability::Serving && away > self.rules.tombstone_age {
+            self.standing = Reliability::Returning;
             (self.returning_since, self.asking) = (self.now.mono, None);
             self.peers.values_mut().for_each(|peer| (peer.says, peer.heard) = (None, None));
             self.give_up();
@@ -98,7 +98,7 @@ impl Machine {
     /// Returns whether this node was heard recently and was never absent.
     fn serves(&self, node: u64) -> bool {
         let says = self.peers.get(&node).and_then(|peer| peer.says);
-        says == Some(Standing::Serving) && self.is_fresh(node)
+        says == Some(Reliability::Serving) && self.is_fresh(node)
     }
 
     /// Returns whether others have continued without this server; `None` while this is unknown. Tombstones that a
@@ -223,15 +223,15 @@ impl Machine {
 
     fn serve_again(&mut self) {
         self.asking = None;
-        self.standing = Standing::Serving;
+        self.standing = Reliability::Serving;
         self.was_together();
     }
 
     /// Returns the standing to send with `messages`. A node that only asks spreads no records, and would get no
     /// response if it reported that it is returning.
-    pub(super) fn standing_of(&self, messages: &[Message]) -> Standing {
+    pub(super) fn standing_of(&self, messages: &[Message]) -> Reliability {
         let asks = messages.iter().any(|message| matches!(message, Message::Fetch { .. }));
-        if asks { Standing::Serving } else { self.standing }
+        if asks { Reliability::Serving } else { self.standing }
     }
 
     pub(super) fn was_together(&mut self) {

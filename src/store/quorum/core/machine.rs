@@ -12,17 +12,17 @@ use super::{
     clock::{Clock, Stamp},
     handover::{HandoverQueue, Move},
     hints::Hints,
-    message::{Message, Packet, RELEASE, Refusal, Standing},
+    message::{Message, Packet, RELEASE, Refusal, Reliability},
     peer::Peer,
     read::Read,
     record::{Record, keyspace},
     ring::{Before, MOST_BEFORE, Ring, Rings},
     rules::{
-        Answer, Change, Counts, Failure, Input, Level, Loaded, Now, Output, QuorumStatus, Reach, Rules, Spec,
-        Specs, Want,
+        Change, Counts, Failure, Input, Level, Loaded, Now, Output, QuorumReply, QuorumStatus, Reach, Rules,
+        Spec, Specs, Want,
     },
     scan::Scanning,
-    table::{Kept, Table},
+    table::{Table, TableRecord},
     write::Write,
 };
 use crate::{store::core::key::Key, types::Mono};
@@ -65,7 +65,7 @@ pub struct Machine {
     pub(super) hints: Hints,
     pub(super) clock: Clock,
     pub(super) peers: BTreeMap<u64, Peer>,
-    pub(super) standing: Standing,
+    pub(super) standing: Reliability,
     pub(super) together_ms: u64,
     pub(super) together_written: u64,
     pub(super) doing: BTreeMap<u64, (PendingOperation, Mono)>,
@@ -88,7 +88,7 @@ pub struct Machine {
     due: BTreeMap<u64, Vec<Due>>,
     /// Messages by recipient. This server handles its own before it returns to the caller.
     outbox: BTreeMap<u64, Vec<Message>>,
-    answers: VecDeque<(u64, Answer)>,
+    answers: VecDeque<(u64, QuorumReply)>,
     next_tick: Mono,
     /// The latest time received from the caller.
     pub(super) now: Now,
@@ -111,7 +111,7 @@ impl Machine {
             hints: Hints::default(),
             clock: Clock::new(writer),
             peers: BTreeMap::new(),
-            standing: Standing::Serving,
+            standing: Reliability::Serving,
             together_ms: now.wall_ms,
             together_written: 0,
             doing: BTreeMap::new(),
@@ -144,7 +144,7 @@ impl Machine {
                 Change::Record(key, Some(record)) => {
                     // Makes later stamps of this server greater, if its clock permits.
                     let _ = self.clock.observe(record.stamp, self.now.wall_ms);
-                    self.table.put(&key, Kept { record, batch: 0 }, &[]);
+                    self.table.put(&key, TableRecord { record, batch: 0 }, &[]);
                 }
                 Change::Hint(number, Some(hint)) => self.hints.load(number, hint),
                 Change::Op(op, Some((stamp, at_ms))) => {
@@ -241,7 +241,7 @@ impl Machine {
             room: self.rules.room,
             hints: self.hints.len(),
             members: self.rings.current.members().to_vec(),
-            is_returning: self.standing == Standing::Returning,
+            is_returning: self.standing == Reliability::Returning,
         }
     }
 
@@ -272,10 +272,10 @@ impl Machine {
                 Message::Ping => self.send(from, Message::Pong),
                 Message::Pong => {}
                 // A node that is returning from a long absence must not spread its records, and is asked nothing.
-                _ if Standing::Returning == standing => {}
+                _ if Reliability::Returning == standing => {}
                 // This server asks about its own records.
                 Message::Found { .. } => self.take(from, message),
-                _ if Standing::Returning == self.standing => {}
+                _ if Reliability::Returning == self.standing => {}
                 message => self.take(from, message),
             }
         }
@@ -376,7 +376,7 @@ impl Machine {
     }
 
     fn begin(&mut self, request: u64, want: Want, level: Level) {
-        if self.standing == Standing::Returning {
+        if self.standing == Reliability::Returning {
             return self.fail(request, Failure::Returning);
         }
         if self.doing.len() >= MOST_DOING {
@@ -427,12 +427,12 @@ impl Machine {
     }
 
     /// Responds to a client, unless it already has its response.
-    pub(super) fn answer(&mut self, request: impl Into<Option<u64>>, answer: Answer) {
+    pub(super) fn answer(&mut self, request: impl Into<Option<u64>>, answer: QuorumReply) {
         self.answers.extend(request.into().map(|request| (request, answer)));
     }
 
     pub(super) fn fail(&mut self, request: impl Into<Option<u64>>, failure: Failure) {
-        self.answer(request, Answer::Failed(failure));
+        self.answer(request, QuorumReply::Failed(failure));
     }
 
     pub(super) fn new_id(&mut self) -> u64 {
@@ -467,7 +467,7 @@ impl Machine {
         }
         let batch = self.write(Change::Record(key.clone(), Some(record.clone())));
         let owners = self.owners(key);
-        self.table.put(key, Kept { record, batch }, &owners);
+        self.table.put(key, TableRecord { record, batch }, &owners);
         if !owners.contains(&self.own) {
             self.leaving.add(key.clone());
         }

@@ -15,14 +15,14 @@ pub struct Packet {
     /// entry and sends none.
     pub before: Vec<(Vec<u64>, u32)>,
     /// Whether the records of the sender are reliable.
-    pub standing: Standing,
+    pub standing: Reliability,
     /// The messages, in order.
     pub messages: Vec<Message>,
 }
 
 /// Whether the records of a node are reliable.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Standing {
+pub enum Reliability {
     /// It was never separated from the others for long.
     Serving,
     /// It was away for so long that it may have records that others have removed. It serves no requests until this is

@@ -1,6 +1,6 @@
 //! State of another server: whether it is reachable, its version, and which of the shared records it has.
 
-use super::{merkle::LEAVES, message::Standing, rules::Reach};
+use super::{merkle::LEAVES, message::Reliability, rules::Reach};
 use crate::{store::core::key::Key, types::Mono};
 
 /// State of another server.
@@ -9,7 +9,7 @@ pub(super) struct Peer {
     pub(super) reach: Reach,
     pub(super) gone_since: Option<Mono>,
     pub(super) heard: Option<Mono>,
-    pub(super) says: Option<Standing>,
+    pub(super) says: Option<Reliability>,
     /// Version of the messages that it supports, as last reported; `None` before its first packet.
     pub(super) release: Option<u32>,
     /// Whether it reported a ring without this server.

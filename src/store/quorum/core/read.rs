@@ -9,7 +9,7 @@ use super::{
     message::Message,
     record::Record,
     ring::{reached, replace, union},
-    rules::{Answer, Failure, Level, Spec},
+    rules::{Failure, Level, QuorumReply, Spec},
 };
 use crate::store::core::{key::Key, log_time::millis};
 
@@ -122,7 +122,7 @@ impl Machine {
             self.repair(read, best);
         }
         if read.request.is_some() && self.may_answer(read, latest, is_certain) {
-            self.answer(read.request.take(), Answer::Got(best));
+            self.answer(read.request.take(), QuorumReply::Got(best));
         }
         let is_heard = union(&read.sets).iter().all(|node| read.answers.contains_key(node));
         let is_background = read.request.is_none();

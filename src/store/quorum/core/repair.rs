@@ -7,12 +7,12 @@ use super::{
     clock::Stamp,
     machine::{Machine, PendingOperation},
     merkle::LEAVES,
-    message::{KeyRange, Message, Standing},
+    message::{KeyRange, Message, Reliability},
     peer::{Peer, Same},
     record::Record,
     ring::Ring,
     rules::{Change, Reach},
-    table::{Kept, page},
+    table::{TableRecord, page},
 };
 use crate::store::core::{key::Key, log_time::millis};
 
@@ -48,7 +48,7 @@ impl Machine {
     /// Adds reachable servers to the ring at once. Removes unreachable ones late, and only while most of the others are
     /// reachable: one half of a partitioned mesh must not remove the other.
     fn update_ring(&mut self) {
-        if self.standing == Standing::Returning {
+        if self.standing == Reliability::Returning {
             return;
         }
         let may_remove = self.is_with_most();
@@ -88,7 +88,7 @@ impl Machine {
 
     /// Periodic work.
     pub(super) fn tick(&mut self) {
-        if self.standing == Standing::Returning {
+        if self.standing == Reliability::Returning {
             return self.continue_recovery();
         }
         let is_with_most = self.is_with_most();
@@ -218,7 +218,7 @@ impl Machine {
     pub(super) fn answer_range(&mut self, from: u64, range: &KeyRange, entries: &[(Key, Stamp)]) {
         let theirs: BTreeMap<&Key, Stamp> = entries.iter().map(|(key, stamp)| (key, *stamp)).collect();
         let is_later =
-            |key: &Key, kept: &Kept| theirs.get(key).is_none_or(|stamp| *stamp < kept.record.stamp);
+            |key: &Key, kept: &TableRecord| theirs.get(key).is_none_or(|stamp| *stamp < kept.record.stamp);
         let later = self.table.part(range).filter(|(key, kept)| is_later(key, kept)).map(|(key, _)| key);
         let later: Vec<Key> = later.filter(|key| self.is_shared(key, from)).cloned().collect();
         let is_earlier = |key: &Key, stamp| self.table.find(key).is_none_or(|kept| kept.record.stamp < stamp);

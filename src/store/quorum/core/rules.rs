@@ -142,7 +142,7 @@ pub enum Want {
 
 /// Response to a client.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Answer {
+pub enum QuorumReply {
     /// The record of the key; for a removed key, the tombstone with its stamp.
     Got(Option<Record>),
     /// The write succeeded. Contains its stamp, and whether there was a value before, if known.
@@ -213,7 +213,7 @@ pub enum Output {
     /// A packet for another server.
     Send(u64, Packet),
     /// The response to a client request.
-    Answer(u64, Answer),
+    Answer(u64, QuorumReply),
 }
 
 /// A change to write to disk.

@@ -8,7 +8,7 @@ use super::{
     message::Message,
     record::Record,
     ring::{replace, union},
-    rules::{Answer, Failure, Level, Spec},
+    rules::{Failure, Level, QuorumReply, Spec},
     table::page,
 };
 use crate::store::core::key::Key;
@@ -93,7 +93,7 @@ impl Machine {
 
     fn answer_scan(&mut self, scan: &mut Scanning) {
         let (entries, next) = scan.merged();
-        self.answer(scan.request.take(), Answer::Listed(entries, next));
+        self.answer(scan.request.take(), QuorumReply::Listed(entries, next));
     }
 
     /// Ends a scan that has timed out.

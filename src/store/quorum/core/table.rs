@@ -11,7 +11,7 @@ use crate::store::core::key::{Key, OpId};
 
 /// A record, and the batch that writes it to disk.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Kept {
+pub struct TableRecord {
     /// The record.
     pub record: Record,
     /// Number of the batch.
@@ -22,7 +22,7 @@ pub struct Kept {
 #[derive(Debug, Default)]
 pub struct Table {
     own: u64,
-    kept: BTreeMap<Key, Kept>,
+    kept: BTreeMap<Key, TableRecord>,
     pub(super) tombstones: BTreeSet<(Stamp, Key)>,
     /// Keys of each part of the trees.
     parts: Vec<BTreeSet<Key>>,
@@ -45,7 +45,7 @@ impl Table {
     }
 
     /// Returns the record of `key`.
-    pub(super) fn find(&self, key: &Key) -> Option<&Kept> {
+    pub(super) fn find(&self, key: &Key) -> Option<&TableRecord> {
         self.kept.get(key)
     }
 
@@ -55,7 +55,7 @@ impl Table {
     }
 
     /// Sets the record of `key`, whose replicas are `owners`.
-    pub(super) fn put(&mut self, key: &Key, kept: Kept, owners: &[u64]) {
+    pub(super) fn put(&mut self, key: &Key, kept: TableRecord, owners: &[u64]) {
         self.remove(key, owners);
         let bytes = key.as_str().len() + kept.record.size();
         self.bytes += bytes;
@@ -70,7 +70,7 @@ impl Table {
 
     /// Deletes the record of `key`.
     pub(super) fn remove(&mut self, key: &Key, owners: &[u64]) -> Option<Record> {
-        let Kept { record, .. } = self.kept.remove(key)?;
+        let TableRecord { record, .. } = self.kept.remove(key)?;
         let bytes = key.as_str().len() + record.size();
         self.bytes -= bytes;
         self.parts[merkle::leaf(key)].remove(key);
@@ -113,7 +113,10 @@ impl Table {
     }
 
     /// Returns the records of this range in order.
-    pub(super) fn part<'a>(&'a self, range: &'a KeyRange) -> impl Iterator<Item = (&'a Key, &'a Kept)> {
+    pub(super) fn part<'a>(
+        &'a self,
+        range: &'a KeyRange,
+    ) -> impl Iterator<Item = (&'a Key, &'a TableRecord)> {
         let from = range.after.as_ref().map_or(Bound::Unbounded, Bound::Excluded);
         let part = self.parts.get(range.leaf as usize).into_iter();
         let keys = part.flat_map(move |keys| keys.range::<Key, _>((from, Bound::Unbounded)));
@@ -122,7 +125,11 @@ impl Table {
     }
 
     /// Returns records with this prefix in order, after `after`.
-    pub fn with_prefix(&self, prefix: &str, after: Option<&Key>) -> impl Iterator<Item = (&Key, &Kept)> {
+    pub fn with_prefix(
+        &self,
+        prefix: &str,
+        after: Option<&Key>,
+    ) -> impl Iterator<Item = (&Key, &TableRecord)> {
         let from = match after {
             Some(key) if key.as_str() >= prefix => Bound::Excluded(key.as_str()),
             _ => Bound::Included(prefix),
@@ -183,7 +190,7 @@ impl Table {
 /// Copies records up to a number and a size in bytes, but at least one. Returns them, the batch that writes the last of
 /// them to disk, and whether there are more.
 pub(super) fn page<'a>(
-    records: impl Iterator<Item = (&'a Key, &'a Kept)>,
+    records: impl Iterator<Item = (&'a Key, &'a TableRecord)>,
     most: usize,
     most_bytes: usize,
 ) -> (Vec<(Key, Record)>, u64, bool) {

@@ -13,7 +13,7 @@ use super::{
     message::{Message, Refusal},
     record::Record,
     ring::{reached, replace, union},
-    rules::{Answer, Change, Failure, Level, Spec},
+    rules::{Change, Failure, Level, QuorumReply, Spec},
 };
 use crate::{
     store::core::key::{Key, OpId},
@@ -220,7 +220,7 @@ impl Machine {
 
     fn succeed(&mut self, write: &mut Write) {
         if let Some(record) = &write.record {
-            self.answer(write.request.take(), Answer::Written(record.stamp, write.existed));
+            self.answer(write.request.take(), QuorumReply::Written(record.stamp, write.existed));
         }
     }
 

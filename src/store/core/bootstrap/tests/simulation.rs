@@ -41,7 +41,7 @@ struct Node {
     /// `None` while the node is down.
     machine: Option<Bootstrap>,
     starts: u64,
-    disk: Kept,
+    disk: DiskState,
     is_slow: bool,
     /// The nodes known from gossip, and when they were last heard.
     view: BTreeMap<u64, (Known, Mono)>,
@@ -68,7 +68,7 @@ impl Mesh {
                 me: Me { node: ids[at], eligible: at < count, is_seed: false },
                 machine: None,
                 starts: 0,
-                disk: Kept::default(),
+                disk: DiskState::default(),
                 is_slow: rng.u8(..8) == 0,
                 view: BTreeMap::new(),
             })

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use super::super::{
     merkle::leaf,
-    rules::{Answer, Failure, Level, Rules, Want},
+    rules::{Failure, Level, QuorumReply, Rules, Want},
 };
 use super::{
     world::{BEGIN, STEP, World, rules},
@@ -22,7 +22,7 @@ fn pass(world: &mut World, time: u64) {
 }
 
 /// Sends a request to server `at` and waits for the response.
-fn ask(world: &mut World, at: usize, want: Want, level: Level) -> Answer {
+fn ask(world: &mut World, at: usize, want: Want, level: Level) -> QuorumReply {
     world.answers.clear();
     let request = world.rng.u64(..);
     world.ask(at, request, want, level);
@@ -35,7 +35,7 @@ fn ask(world: &mut World, at: usize, want: Want, level: Level) -> Answer {
     panic!("it is not answered")
 }
 
-fn put(world: &mut World, at: usize, name: &Key, value: Option<Bytes>) -> Answer {
+fn put(world: &mut World, at: usize, name: &Key, value: Option<Bytes>) -> QuorumReply {
     let op = OpId { client: 1, sequence: world.rng.u64(..) };
     ask(world, at, Want::Put(name.clone(), op, value), Level::Quorum)
 }
@@ -66,7 +66,7 @@ fn a_part_with_more_keys_than_one_look_takes_is_compared_to_its_end() {
 fn removals_are_forgotten_also_while_all_the_time_something_is_written() {
     let mut world = calm(5, 3, rules());
     pass(&mut world, 500);
-    assert!(matches!(put(&mut world, 0, &key("grave/1"), None), Answer::Written(..)));
+    assert!(matches!(put(&mut world, 0, &key("grave/1"), None), QuorumReply::Written(..)));
     for number in 0..32_000 / STEP {
         for of_step in 0..4 {
             let name = key(&format!("shared/{}", (4 * number + of_step) % 50));
@@ -84,27 +84,27 @@ fn removals_fill_the_room_as_values_do_and_what_is_there_can_be_read_and_removed
     let mut world = calm(1, 3, Rules { room: 20_000, ..rules() });
     pass(&mut world, 500);
     let kept = key("shared/kept");
-    assert!(matches!(put(&mut world, 0, &kept, Some("here".into())), Answer::Written(..)));
+    assert!(matches!(put(&mut world, 0, &kept, Some("here".into())), QuorumReply::Written(..)));
     let mut refused = None;
     for number in 0..400 {
         let answer = put(&mut world, 0, &key(&format!("grave/{number}")), None);
-        if !matches!(answer, Answer::Written(..)) {
+        if !matches!(answer, QuorumReply::Written(..)) {
             refused = Some(answer);
             break;
         }
     }
-    assert_eq!(refused, Some(Answer::Failed(Failure::Full)));
+    assert_eq!(refused, Some(QuorumReply::Failed(Failure::Full)));
     let status = world.servers[0].machine.as_ref().unwrap().status();
     assert!(status.bytes <= status.room && status.removed_bytes > status.room * 9 / 10, "{status:?}");
     assert!(world.counts().room_refusals > 0);
-    let Answer::Got(Some(found)) = ask(&mut world, 1, Want::Get(kept.clone()), Level::Quorum) else {
+    let QuorumReply::Got(Some(found)) = ask(&mut world, 1, Want::Get(kept.clone()), Level::Quorum) else {
         panic!("it is there")
     };
     assert_eq!(found.value, Some("here".into()));
-    assert!(matches!(put(&mut world, 2, &kept, None), Answer::Written(..)));
+    assert!(matches!(put(&mut world, 2, &kept, None), QuorumReply::Written(..)));
     // After a day, the tombstones expire and there is free space again.
     pass(&mut world, 30_000);
-    assert!(matches!(put(&mut world, 0, &kept, Some("again".into())), Answer::Written(..)));
+    assert!(matches!(put(&mut world, 0, &kept, Some("again".into())), QuorumReply::Written(..)));
 }
 
 /// Writes `records` to the disks of these servers, as of the last time when all `members` were connected.
@@ -117,9 +117,9 @@ fn plant(world: &mut World, servers: &[usize], members: &[usize], records: &BTre
     }
 }
 
-fn value_of(answer: &Answer) -> Option<&[u8]> {
+fn value_of(answer: &QuorumReply) -> Option<&[u8]> {
     match answer {
-        Answer::Got(Some(Record { value: Some(value), .. })) => Some(value),
+        QuorumReply::Got(Some(Record { value: Some(value), .. })) => Some(value),
         _ => None,
     }
 }

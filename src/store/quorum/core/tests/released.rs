@@ -2,14 +2,14 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::super::message::{Message, Packet as Now, RELEASE, Refusal, Standing};
+use super::super::message::{Message, Packet as Now, RELEASE, Refusal, Reliability};
 use super::*;
 
 #[derive(Debug, PartialEq, Serialize, Deserialize)]
 struct Packet {
     members: Vec<u64>,
     before: Vec<(Vec<u64>, u32)>,
-    standing: Standing,
+    standing: Reliability,
     messages: Vec<Word>,
 }
 
@@ -56,7 +56,7 @@ pub(super) fn said(mut packet: Now) -> Now {
 }
 
 fn packet(messages: Vec<Message>) -> Now {
-    Now { members: vec![1, 2], before: vec![(Vec::new(), RELEASE)], standing: Standing::Serving, messages }
+    Now { members: vec![1, 2], before: vec![(Vec::new(), RELEASE)], standing: Reliability::Serving, messages }
 }
 
 #[test]

@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::super::rules::{Answer, Failure, Level, Planted, Rules, Want};
+use super::super::rules::{Failure, Level, Planted, QuorumReply, Rules, Want};
 use super::{
     world::{STEP, World, rules},
     *,
@@ -213,17 +213,17 @@ impl Story {
             // The client may have abandoned the request.
             let Some(client) = asking else { continue };
             let Some(asked) = self.clients[client].asked.take() else { continue };
-            if !matches!(answer, Answer::Failed(_)) {
+            if !matches!(answer, QuorumReply::Failed(_)) {
                 self.answered += 1;
             }
             match (&asked.want, answer) {
-                (Want::Get(key), Answer::Got(record)) => {
+                (Want::Get(key), QuorumReply::Got(record)) => {
                     self.check_read(client, &asked, key, record.as_ref());
                 }
-                (Want::Put(key, _, value), Answer::Written(stamp, _)) => {
+                (Want::Put(key, _, value), QuorumReply::Written(stamp, _)) => {
                     self.check_write(client, &asked, key, value.is_some(), stamp);
                 }
-                (_, Answer::Failed(Failure::Full | Failure::Returning | Failure::Busy)) => {
+                (_, QuorumReply::Failed(Failure::Full | Failure::Returning | Failure::Busy)) => {
                     self.wrong.push(format!("{:?} failed as it cannot", asked.want));
                 }
                 _ => {}
@@ -435,7 +435,7 @@ fn absence(seed: u64, rules: Rules) -> (bool, u64) {
                     is_done =
                         answers.into_iter().find(|(asked, _)| *asked == request).map(|(_, answer)| answer);
                 }
-                if matches!(is_done, Some(Answer::Written(..))) {
+                if matches!(is_done, Some(QuorumReply::Written(..))) {
                     break;
                 }
             }
@@ -498,7 +498,7 @@ fn if_all_were_away_nothing_is_forgotten() {
         world.ask(1, 2, Want::Get(name), Level::Quorum);
         (0..50).for_each(|_| world.step());
         let value = world.answers.iter().find_map(|(_, answer)| match answer {
-            Answer::Got(Some(record)) => record.value.clone(),
+            QuorumReply::Got(Some(record)) => record.value.clone(),
             _ => None,
         });
         assert_eq!(value, Some("kept".into()), "seed {seed}");
@@ -518,16 +518,16 @@ fn a_repeated_write_is_done_once() {
         std::mem::take(&mut world.answers).pop().map(|(_, answer)| answer)
     };
     let written = ask(1, Want::Put(name.clone(), first, Some("one".into())));
-    assert!(matches!(written, Some(Answer::Written(..))), "{written:?}");
+    assert!(matches!(written, Some(QuorumReply::Written(..))), "{written:?}");
     ask(2, Want::Put(name.clone(), second, Some("two".into())));
     // Repeat the first write through another server: it was applied, and does not overwrite the second one.
-    let (Some(Answer::Written(again, _)), Some(Answer::Written(then, _))) =
+    let (Some(QuorumReply::Written(again, _)), Some(QuorumReply::Written(then, _))) =
         (ask(4, Want::Put(name.clone(), first, Some("one".into()))), written)
     else {
         panic!("it is confirmed again")
     };
     assert_eq!(again, then);
-    let Some(Answer::Got(Some(record))) = ask(5, Want::Get(name)) else { panic!("it is there") };
+    let Some(QuorumReply::Got(Some(record))) = ask(5, Want::Get(name)) else { panic!("it is there") };
     assert_eq!(record.value, Some("two".into()));
 }
 

@@ -6,7 +6,9 @@ use std::{collections::BTreeMap, time::Duration};
 use super::super::{
     machine::Machine,
     message::Packet,
-    rules::{Answer, Change, Counts, Input, Level, Loaded, Now, Output, Reach, Rules, Spec, Specs, Want},
+    rules::{
+        Change, Counts, Input, Level, Loaded, Now, Output, QuorumReply, Reach, Rules, Spec, Specs, Want,
+    },
 };
 use super::{released, *};
 
@@ -103,7 +105,7 @@ pub(super) struct World {
     pub(super) loss: f64,
     pub(super) slowest: u64,
     pub(super) rules: Rules,
-    pub(super) answers: Vec<(u64, Answer)>,
+    pub(super) answers: Vec<(u64, QuorumReply)>,
     /// Whether a starting server knows no others, instead of all.
     is_growing: bool,
     specs: Specs,
