@@ -178,8 +178,8 @@ pub(super) fn keep_copy(authority: Option<Arc<Authority>>, store: Option<&Store>
     let Some(store) = store else {
         if authority.has_copies() {
             tracing::error!(
-                "there is a copy of this certificate authority in the store of its mesh, and this sidecar has no part in that \
-                 (`store`): it cannot announce that it holds the authority, nor detect another holder"
+                "the certificate authority has a copy in the store, but `store` is not configured: this sidecar cannot \
+                 announce that it runs the authority, nor detect a second one"
             );
         }
         return;

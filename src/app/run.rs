@@ -279,7 +279,7 @@ fn announce(state: &ProcessState, plane: &DataPlane) {
         outbound = plane.outbound.map(tracing::field::display),
         admin = %bundle.admin.address,
         workers = workers(&bundle),
-        "serving"
+        "sidecar is serving"
     );
 }
 

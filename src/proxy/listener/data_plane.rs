@@ -184,7 +184,7 @@ impl TcpListeners {
                     self.open.extend(kept.inspect(|kept| drop(kept.behind.swap(behind))));
                 }
                 Step::Open(listener, new) => {
-                    tracing::info!(listener = %listener.name(), address = %listener.address, "listening");
+                    tracing::info!(listener = %listener.name(), address = %listener.address, "TCP listener opened");
                     doors.iter_mut().zip(new).for_each(|(doors, door)| doors.push(door));
                     self.open.push(listener);
                 }
