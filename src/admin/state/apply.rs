@@ -43,6 +43,7 @@ struct Order {
     /// Reason for the change, for the history.
     message: Option<String>,
     /// Starts a rollout: a few sidecars get the change first, and the others if it does no harm.
+    #[serde(default, deserialize_with = "rollout_object")]
     rollout: Option<rollout::Asked>,
     /// Only reports the effect.
     #[serde(default)]
@@ -131,4 +132,25 @@ fn wanted(order: &Order) -> Result<BTreeMap<Key, Bytes>, Problem> {
         wanted.insert(key, Bytes::copy_from_slice(text.as_bytes()));
     }
     Ok(wanted)
+}
+
+/// Reads `rollout`. Without this, serde would take a list for the values of its keys.
+fn rollout_object<'de, D: serde::Deserializer<'de>>(from: D) -> Result<Option<rollout::Asked>, D::Error> {
+    let keys = Option::<serde_json::Map<String, serde_json::Value>>::deserialize(from)?;
+    keys.map(|keys| serde_json::from_value(keys.into()).map_err(serde::de::Error::custom)).transpose()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_rollout_is_an_object() {
+        let read = |rollout: &str| {
+            let order =
+                serde_json::from_str::<Order>(&format!(r#"{{"entries": {{}}, "rollout": {rollout}}}"#));
+            order.ok().map(|order| order.rollout.is_some())
+        };
+        assert_eq!(["{}", "null", "[]"].map(read), [Some(true), Some(false), None]);
+    }
 }
