@@ -25,7 +25,7 @@ bench *ARGS:
 
 # Run a small mesh on loopback; one instance is killed and restarted
 demo *ARGS:
-    cargo run --release --locked -- demo {{ ARGS }}
+    cargo run --locked -- demo {{ ARGS }}
 
 # Compare CPU, latency and memory with nginx, HAProxy and Envoy, with a report
 peers *ARGS:
