@@ -150,7 +150,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> GuardedIo<S> {
             return;
         };
         if self.state.read_fate.get() == ReadFate::Open && !self.state.write_failed.get() {
-            linger.close(&mut self.io).await;
+            // Boxed, so that the future of every connection does not include its size.
+            Box::pin(linger.close(&mut self.io)).await;
         }
     }
 

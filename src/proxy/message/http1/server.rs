@@ -99,21 +99,12 @@ where
     B: Body<Data = Bytes, Error: Into<Box<dyn Error + Send + Sync>>>,
 {
     while let Some(head) = poll_fn(|cx| connection.poll_head(cx)).await? {
-        let Some(head) = RequestHead::parse(head, settings.max_headers, settings.header_case) else {
+        let Some((asked, serving)) = begin(connection, head, settings, &service) else {
             connection.refuse().await?;
             break;
         };
-        let RequestHead { parts, body, keep_alive, expects_continue } = head;
-        let is_http11 = parts.version == Version::HTTP_11;
-        let asked = Asked { method: parts.method.clone(), is_http11, keep_alive };
-        if !body.is_done() {
-            connection.upload.set(Upload::Open);
-            connection.continues.set(expects_continue);
-        }
-        let source: Rc<dyn BodySource> = Rc::<Connection<S>>::clone(connection);
-        let request = Request::from_parts(parts, IncomingBody::new(source, body));
         let response = {
-            let mut serving = pin!(service(request));
+            let mut serving = pin!(serving);
             poll_fn(|cx| match serving.as_mut().poll(cx) {
                 Poll::Ready(response) => Poll::Ready(Ok(response)),
                 Poll::Pending => connection.poll_idle(cx).map(Err),
@@ -128,6 +119,26 @@ where
         }
     }
     Ok(())
+}
+
+/// Passes the request with this head to `service`; `None` if it cannot be parsed. Not async, so that idle connections
+/// do not reserve memory for a request.
+fn begin<S: AsyncRead + AsyncWrite + Unpin + 'static, F>(
+    connection: &Rc<Connection<S>>,
+    head: BytesMut,
+    settings: Settings,
+    service: impl Fn(Request<IncomingBody>) -> F,
+) -> Option<(Asked, F)> {
+    let RequestHead { parts, body, keep_alive, expects_continue } =
+        RequestHead::parse(head, settings.max_headers, settings.header_case)?;
+    let is_http11 = parts.version == Version::HTTP_11;
+    let asked = Asked { method: parts.method.clone(), is_http11, keep_alive };
+    if !body.is_done() {
+        connection.upload.set(Upload::Open);
+        connection.continues.set(expects_continue);
+    }
+    let source: Rc<dyn BodySource> = Rc::<Connection<S>>::clone(connection);
+    Some((asked, service(Request::from_parts(parts, IncomingBody::new(source, body)))))
 }
 
 /// State of a request body.
