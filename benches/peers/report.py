@@ -112,6 +112,7 @@ def publish(page: Path, results, arguments, versions: dict[str, str]) -> None:
     def scenarios(measure: str) -> list[tuple[str, str, str, float]]:
         return [(f"`{name}`", name, measure, 1) for name in results.samples if measure in (headline(name), "rss_mib")]
 
+    failures = [f"- {failure.splitlines()[0].rstrip(':')}" for failure in results.failures]
     percentiles = {"p50": "p50_us", "p99": "p99_us", "p99.9": "p999_us"} if "latency" in results.samples else {}
     page.write_text("\n".join([
         "# Compared with HAProxy, nginx and Envoy", "",
@@ -128,7 +129,8 @@ def publish(page: Path, results, arguments, versions: dict[str, str]) -> None:
                  scenarios("rss_mib")),
         "## Targets", "", "| target | figure | at most | |", "|---|--:|--:|---|",
         *(markdown_row([text, f"{figure:.2f}", str(limit), "met" if met else "**missed**"])
-          for text, figure, limit, met in judged(results)), ""]), encoding="utf-8")
+          for text, figure, limit, met in judged(results)), "",
+        *(["## Rounds without a figure", "", *failures, ""] if failures else [])]), encoding="utf-8")
 
 
 def rounded(figure: float) -> str:

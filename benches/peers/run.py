@@ -89,7 +89,7 @@ def main():
     print(report.table(results))
     print(report.verdicts(results))
     print(f"total {time.monotonic() - started:.0f} s")
-    if arguments.publish and not results.failures:
+    if arguments.publish:
         report.publish(PAGE, results, arguments, {contestant.name: contestant.version() for contestant in contestants})
         print(f"wrote {PAGE}")
     for failure in results.failures:
