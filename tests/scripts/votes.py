@@ -66,7 +66,13 @@ class Trouble(Cluster):
         super().start()
         for watcher in self.watchers():
             watcher.start().until_ready()
+        # A member is verified again when it announces its endpoint, and counts as absent in votes until then.
+        self.until(self.has_all_endpoints, "all members know each other's endpoints", BACK_SECONDS)
         self.until_alive("all members see each other as alive")
+
+    def has_all_endpoints(self) -> bool:
+        views = [node.members() for node in self.nodes.values()]
+        return all(view.get(name, {}).get("endpoint") for view in views for name in self.nodes)
 
     def watchers(self):
         return [node for node in self.nodes.values() if node not in self.api]
