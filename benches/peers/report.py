@@ -115,7 +115,7 @@ def publish(page: Path, results, arguments, versions: dict[str, str]) -> None:
     failures = [f"- {failure.splitlines()[0].rstrip(':')}" for failure in results.failures]
     percentiles = {"p50": "p50_us", "p99": "p99_us", "p99.9": "p999_us"} if "latency" in results.samples else {}
     page.write_text("\n".join([
-        "# Compared with HAProxy, nginx and Envoy", "",
+        "# Compared with other proxies", "",
         f"Written by `benches/peers/run.py --publish` on {datetime.date.today()}. Figures are the median (min-max) of",
         f"{arguments.rounds} interleaved rounds of {arguments.seconds} s. Compare ratios, not absolute figures.",
         "[Scenarios, method, and what the peers are configured to do](../../benches/README.md#peers).", "",
