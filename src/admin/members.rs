@@ -122,6 +122,7 @@ mod tests {
             address: ([10, 0, 0, 1], 7946).into(),
             state: MemberState::Alive,
             since: Mono::from_nanos(1_000_000_000),
+            is_identified: true,
             is_confirmed: true,
             routable: Routable::Yes,
             facts: None,

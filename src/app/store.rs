@@ -220,7 +220,7 @@ impl Following {
 
 /// Authenticated members, and this sidecar.
 fn proved(view: &MembershipView) -> impl Iterator<Item = &Arc<Member>> {
-    view.members.iter().filter(|member| member.is_confirmed || view.own == Some(member.id))
+    view.members.iter().filter(|member| member.is_identified || view.own == Some(member.id))
 }
 
 /// The keyspaces of a member that is not dead.

@@ -5,7 +5,7 @@ other sidecars that propose the changes, all with mutual TLS. Needs root, iprout
 different clocks also need libfaketime.
 
     votes.py                    # all: less than a minute
-    votes.py --only partition   # slow, partition or clocks
+    votes.py --only partition   # slow, unverified, partition or clocks
 
 tests/process/voters.rs has the same tests with sidecars that hang or die."""
 
@@ -33,7 +33,7 @@ NEAR_MS, FAR_MS, TOO_FAR_MS = 40, 150, 1100
 AN_HOUR = 3600
 OLD, NEW = 8080, 8081
 # Versions that no sidecar may ever use.
-REFUSED = {"too-far", "cut-off", "cut-off-by-force", "without-quorum"}
+REFUSED = {"too-far", "unverified", "cut-off", "cut-off-by-force", "without-quorum"}
 SAID = "vote received"
 
 
@@ -66,13 +66,7 @@ class Trouble(Cluster):
         super().start()
         for watcher in self.watchers():
             watcher.start().until_ready()
-        # A member is verified again when it announces its endpoint, and counts as absent in votes until then.
-        self.until(self.has_all_endpoints, "all members know each other's endpoints", BACK_SECONDS)
         self.until_alive("all members see each other as alive")
-
-    def has_all_endpoints(self) -> bool:
-        views = [node.members() for node in self.nodes.values()]
-        return all(view.get(name, {}).get("endpoint") for view in views for name in self.nodes)
 
     def watchers(self):
         return [node for node in self.nodes.values() if node not in self.api]
@@ -170,6 +164,25 @@ def slow(cluster):
     cluster.network.between(asked.host, far.host)
     cluster.until_alive(f"{far} has a short delay again")
     apply(cluster, asked, "near-again")
+
+
+def unverified(cluster):
+    """The proposing sidecar restarts and cannot reach another one, which it therefore never verifies. All others reach
+    both, so that one is alive and would apply the change."""
+    asked, hidden = cluster.nodes["w1"], cluster.nodes["w2"]
+    apply(cluster, asked, "verified")
+    asked.terminate()
+    cluster.network.cut(asked.host, hidden.host)
+    cluster.network.cut(hidden.host, asked.host)
+    asked.start().until_ready()
+    cluster.until_alive(f"{asked} is back")
+    until_served(cluster, [asked], "verified")
+    answer = ask(asked, "unverified")
+    check_refused(answer, {hidden.name}, f"{hidden} is not verified")
+    check("not verified" in answer[1]["detail"], "the rejection names the cause", answer)
+    cluster.network.reset()
+    cluster.until(lambda: ask(asked, "verified-again")[0] == 200, f"{hidden} is verified and votes", BACK_SECONDS)
+    until_served(cluster, cluster.nodes.values(), "verified-again")
 
 
 def partition(cluster):
@@ -286,7 +299,7 @@ def canary(node):
     return json.loads(node.host.ask(ADMIN, "/v1/canaries")[1])["items"][0]
 
 
-SCENARIOS = {"slow": slow, "partition": partition, "clocks": clocks}
+SCENARIOS = {"slow": slow, "unverified": unverified, "partition": partition, "clocks": clocks}
 
 
 def main():

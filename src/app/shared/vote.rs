@@ -217,9 +217,10 @@ async fn ask(
         Ok(Voted { against: None, effect, concerned, .. }) => ("yes", None, effect, concerned),
         Ok(Voted { against, effect, concerned, .. }) => ("no", against, effect, concerned),
         Err(NodeCallError::Unknown) => ("untold", None, Value::Null, false),
-        // It counts as absent, and takes the current shared configuration before it serves.
-        Err(error @ NodeCallError::Unverified) => ("untold", Some(error.to_string()), Value::Null, false),
-        Err(NodeCallError::Failed(why)) => ("silent", Some(why), Value::Null, true),
+        // A member that this node has not verified may be verified by the servers, and would apply the change.
+        Err(error @ (NodeCallError::Unverified | NodeCallError::Failed(_))) => {
+            ("silent", Some(error.to_string()), Value::Null, true)
+        }
     }
 }
 

@@ -42,7 +42,7 @@ pub struct MemberStatus {
 
 /// What a member has proved on a connection: the holder of a certificate for `service` at `address` accepts requests at
 /// `endpoint`.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug)]
 struct Proof {
     address: SocketAddr,
     service: Arc<str>,
@@ -194,12 +194,20 @@ impl Roster {
         self.penalties.retain(|_, penalty| penalty.now(now) > 1.0);
     }
 
+    /// The proof and the facts of a member, if the proof is for its current address and service.
+    fn proof(&self, id: MemberId) -> Option<(&Proof, &Facts)> {
+        let (proof, facts) = (self.proofs.get(&id)?, &self.records.get(&id)?.facts);
+        (proof.address == self.sights.get(&id)?.address && proof.service == facts.service)
+            .then_some((proof, facts))
+    }
+
+    /// A new endpoint does not change who a member is, so it keeps its part in the store and in votes.
+    fn is_identified(&self, id: MemberId) -> bool {
+        !self.needs_proof || self.proof(id).is_some()
+    }
+
     fn is_confirmed(&self, id: MemberId) -> bool {
-        let is_proved = || {
-            let (proof, sight) = (self.proofs.get(&id)?, self.sights.get(&id)?);
-            Some(*proof == Proof::new(sight.address, &self.records.get(&id)?.facts))
-        };
-        !self.needs_proof || is_proved().unwrap_or(false)
+        !self.needs_proof || self.proof(id).is_some_and(|(proof, facts)| proof.endpoint == facts.endpoint)
     }
 
     /// Live members that accept requests or store RPCs, but have not proved their identity.
@@ -292,6 +300,7 @@ impl Roster {
                 address: sight.address,
                 state: sight.state,
                 since: sight.since,
+                is_identified: id == self.own || self.is_identified(id),
                 is_confirmed: id == self.own || self.is_confirmed(id),
                 routable,
                 facts,

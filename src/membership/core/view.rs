@@ -80,7 +80,9 @@ pub struct Member {
     pub state: MemberState,
     /// Time of the last state change.
     pub since: Mono,
-    /// Whether it has proved its identity on a direct connection. Always true without mTLS.
+    /// Whether it has proved its service on a direct connection. Always true without mTLS.
+    pub is_identified: bool,
+    /// Whether it has also proved its current endpoint there. Always true without mTLS.
     pub is_confirmed: bool,
     /// Whether it can get requests.
     pub routable: Routable,

@@ -125,6 +125,13 @@ impl Caller {
         Self::made(own, anyone, Some(known))
     }
 
+    /// Has this node and `node` verify each other now, instead of at the next periodic attempt.
+    pub fn request_verification(&self, node: u64) {
+        if let Some(known) = &self.0.ourselves.known {
+            known.meet(node);
+        }
+    }
+
     fn made(own: &Own, anyone: Option<AnyMemberTls>, known: Option<Arc<Known>>) -> Self {
         let ourselves = Arc::new(CallerIdentity {
             cluster: wire::cluster_value(own),
@@ -170,8 +177,8 @@ impl Caller {
         let peer = self.0.peer(*to);
         let called = self.0.called(&peer[lane as usize], method, (body, token), limit.min(LONGEST)).await;
         called.map_err(|failure| {
-            if let Some(known) = self.0.ourselves.known.as_ref().filter(|_| failure.is_unproved()) {
-                known.meet(to.node);
+            if failure.is_unproved() {
+                self.request_verification(to.node);
             }
             RpcError { to: *to, failure }
         })

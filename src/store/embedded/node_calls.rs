@@ -22,7 +22,7 @@ pub enum NodeCallError {
     /// The node does not support the method.
     #[error("the version of the node does not support this request")]
     Unknown,
-    /// One of the two has only just joined.
+    /// One of the two has only just joined, or they have not reached each other yet.
     #[error("the identity of the node is not verified yet")]
     Unverified,
     /// The node did not respond, or rejected the request.
@@ -55,7 +55,10 @@ impl EmbeddedStore {
         body: Bytes,
         limit: Duration,
     ) -> Result<Bytes, NodeCallError> {
-        let address = peers::address(&self.parts.peers, id).ok_or(NodeCallError::Unverified)?;
+        let Some(address) = peers::address(&self.parts.peers, id) else {
+            self.parts.caller.request_verification(id);
+            return Err(NodeCallError::Unverified);
+        };
         let answer = self.call(&Target { node: id, address }, method, body, limit).await;
         answer.map_err(|error| match error.failure {
             Failure::Refused { status: StatusCode::NOT_FOUND | StatusCode::BAD_REQUEST, .. } => {

@@ -76,6 +76,7 @@ pub(in crate::directory) fn member(id: u64, routable: Routable, facts: Facts) ->
         address: SocketAddr::from(([10, 0, 0, 1], 7946)),
         state: MemberState::Alive,
         since: Mono::ZERO,
+        is_identified: true,
         is_confirmed: true,
         routable,
         facts: Some(Arc::new(facts)),

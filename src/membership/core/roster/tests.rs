@@ -73,12 +73,12 @@ fn whoever_has_not_proved_who_it_is_gets_nothing() {
 
 #[test]
 fn another_service_or_endpoint_must_be_proved_again_and_other_tags_need_not() {
-    let changes: [(Change<Facts>, Routable); 3] = [
-        (|facts| facts.service = "other".into(), Routable::No),
-        (|facts| facts.endpoint = Some(([10, 0, 0, 9], 1).into()), Routable::No),
-        (|facts| facts.tags = Tags::new([("version".to_owned(), "v2".to_owned())]), Routable::Yes),
+    let changes: [(Change<Facts>, Routable, bool); 3] = [
+        (|facts| facts.service = "other".into(), Routable::No, false),
+        (|facts| facts.endpoint = Some(([10, 0, 0, 9], 1).into()), Routable::No, true),
+        (|facts| facts.tags = Tags::new([("version".to_owned(), "v2".to_owned())]), Routable::Yes, true),
     ];
-    for (change, expected) in changes {
+    for (change, expected, stays_identified) in changes {
         let mut roster = Roster::new(OWN, true);
         roster.learn(&record(1, facts("n1")));
         roster.see(MemberId(1), sight(MemberState::Alive), at(0));
@@ -87,6 +87,7 @@ fn another_service_or_endpoint_must_be_proved_again_and_other_tags_need_not() {
         change(&mut next.facts);
         assert!(roster.learn(&next));
         assert_eq!(routable(&roster, 1, at(0)), expected);
+        assert_eq!(roster.is_identified(MemberId(1)), stays_identified);
     }
 }
 
