@@ -16,6 +16,8 @@ use crate::{
 const PERIOD: Duration = Duration::from_millis(500);
 /// Measurements between two sweeps of rate limits: every 30 s.
 const SWEEP_EVERY: u32 = 60;
+/// Measurements between two readings of the cgroup's limit: every 5 s. It rarely changes, and is in several files.
+const CGROUP_EVERY: u32 = 10;
 
 /// Starts the measuring task. Returns the state that it updates for the workers.
 pub(super) fn start(cell: &SnapshotCell, workers: usize, process: &mut Process) -> Arc<Pressure> {
@@ -38,12 +40,16 @@ async fn sample(
     let mut overload = Overload::default();
     let mut before = overload.update(&state.running().bundle.overload, &[None; 3]);
     let (mut last_lag, mut count) = (Duration::ZERO, 0_u32);
+    let mut cgroup = None;
     loop {
         tokio::time::sleep(PERIOD).await;
         let params = state.running().bundle.overload;
+        if count.is_multiple_of(CGROUP_EVERY) {
+            cgroup = cgroup_limit();
+        }
         let lag = pressure.lag(clock::now());
         // The lower of two measurements: a single long task or a suspended machine is over when it is noticed.
-        let used = measure(&params, lag.min(last_lag));
+        let used = measure(&params, cgroup, lag.min(last_lag));
         last_lag = lag;
         let actions = overload.update(&params, &used);
         pressure.set(actions);
@@ -76,11 +82,11 @@ fn sweep(cell: &SnapshotCell) {
 }
 
 /// Used share of each resource; `None` if the usage or the limit is unknown.
-fn measure(params: &OverloadParams, lag: Duration) -> [Option<f64>; Resource::ALL.len()] {
+fn measure(params: &OverloadParams, cgroup: Option<u64>, lag: Duration) -> [Option<f64>; Resource::ALL.len()] {
     if !params.enabled {
         return [None; 3];
     }
-    let limit = params.max_memory.map(u64::from).or_else(cgroup_limit);
+    let limit = params.max_memory.map(u64::from).or(cgroup);
     let memory = limit.and_then(|limit| Some(resident()? as f64 / limit as f64));
     let descriptors = max_descriptors().and_then(|most| Some(open_descriptors()? as f64 / most as f64));
     [memory, descriptors, Some(lag.as_secs_f64() / params.max_lag.as_secs_f64())]
