@@ -312,7 +312,13 @@ impl Driver {
             Ok(true) if *state == CanaryState::RolledBack => {
                 tracing::warn!(service, to, reason, "canary rolled back; all requests go to the old version");
             }
-            Ok(true) => tracing::info!(service, to, percent, state = state.as_str(), "canary advanced"),
+            Ok(true) => tracing::info!(
+                service,
+                to,
+                percent,
+                state = state.as_str(),
+                "canary moved to its next step or state"
+            ),
             Ok(false) => {}
             // The next tick tries again.
             Err(error) => tracing::warn!(service, %error, "cannot write the next canary step; retrying"),

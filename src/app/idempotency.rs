@@ -113,7 +113,7 @@ impl Keeper {
             let outcome = match self.transact(claim, reachable).await {
                 Ok(outcome) => outcome,
                 Err(error) => {
-                    tracing::warn!(%error, "cannot write the claim of a request with an idempotency key");
+                    tracing::warn!(%error, "cannot reserve the idempotency key in the store; request rejected");
                     return Decision::Refuse(Refusal::NoStore);
                 }
             };

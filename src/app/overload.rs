@@ -63,7 +63,7 @@ async fn sample(
             let overloaded = actions.has(Action::RefuseRequests);
             state.update(|running| running.overloaded = overloaded);
             let [memory, descriptors, lag] = used;
-            tracing::warn!(?memory, ?descriptors, ?lag, was = ?before, now = ?actions, "overload protection changed its actions");
+            tracing::warn!(?memory, ?descriptors, ?lag, was = ?before, now = ?actions, "active overload protection actions changed");
             before = actions;
         }
         count = count.wrapping_add(1);

@@ -184,7 +184,12 @@ impl Driver {
             }
             Ok(true) => {
                 let ring = next.rings.get(next.ring).map(ToString::to_string);
-                tracing::info!(rollout = name, state = state.as_str(), ring, "rollout advanced");
+                tracing::info!(
+                    rollout = name,
+                    state = state.as_str(),
+                    ring,
+                    "rollout moved to its next ring or state"
+                );
             }
             Ok(false) => {}
             // The next tick tries again.
@@ -260,7 +265,7 @@ impl Comparison {
             if before.requests + after.requests > 0
                 && let Err(error) = note(store, revision, before, after).await
             {
-                tracing::debug!(revision = revision.0, %error, "cannot write the outcome of requests after a change");
+                tracing::debug!(revision = revision.0, %error, "cannot store the request statistics of a shared configuration change");
             }
         }
     }

@@ -26,7 +26,7 @@ use super::{
 #[command(
     after_help = "A file has `routes`, `intentions`, `policies` and `ratelimits`, each with its entries by name, as\n\
                   printed by `outrigger state at`. With `rollout`, a few sidecars get the change first. Every live\n\
-                  sidecar first checks the entries against its own file; if one rejects them or does not respond,\n\
+                  sidecar first checks the entries against its own configuration; if one rejects them or does not respond,\n\
                   nothing is changed. Entries that are already up to date are left alone.\n\n\
                   Exit codes: 0 applied, or nothing to do, 1 failed, 2 usage error, 3 invalid entry, 4 cannot reach\n\
                   the sidecar, 5 no store, 6 access denied, 7 a sidecar rejected the change, or a concurrent\n\
@@ -52,14 +52,14 @@ pub(super) struct ApplyArgs {
     /// Reason for the change, shown by `outrigger state log`
     #[arg(short, long, value_name = "TEXT")]
     message: Option<String>,
-    /// Show the changes and the votes of the sidecars without applying them
+    /// Show the changes, and whether each sidecar would accept them, without applying them
     #[arg(long)]
     dry_run: bool,
     /// With --dry-run: exit with 2 if there are differences, like `terraform plan`
     #[arg(long, requires = "dry_run")]
     detailed_exitcode: bool,
     /// Apply even if sidecars reject the change or do not respond (they skip invalid entries), or if others have
-    /// changed entries that it removes
+    /// changed entries that would be removed
     #[arg(long)]
     force: bool,
     /// Keep running: apply again when the files or the shared configuration change

@@ -24,7 +24,7 @@ use super::{
                   outrigger canary abort shop"
 )]
 pub(super) enum CanaryCommand {
-    /// Start a canary with the first step
+    /// Start a canary at its first traffic percentage
     Start(StartArgs),
     /// Show the progress of canaries
     Status {

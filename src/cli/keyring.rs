@@ -28,7 +28,7 @@ use crate::{
     after_help = "Rotate the gossip key in three steps: `install` the new key on all members, `use` it, and `rm`\n\
                   the old key. Traffic and membership are not affected. A key is identified by its mark, as shown\n\
                   by `keyring ls`.\n\n\
-                  Exit codes: 0 all members succeeded, 1 failed, also on a single member, 2 usage error, 4 cannot\n\
+                  Exit codes: 0 all members succeeded, 1 at least one member failed, 2 usage error, 4 cannot\n\
                   reach the sidecar, 5 no such key, or no mesh, 6 access denied, 7 not possible in the current\n\
                   state.\n\n\
                   Examples:\n  \
@@ -38,7 +38,7 @@ use crate::{
                   outrigger keyring rm 5e6f7a8b"
 )]
 pub(super) enum KeyringCommand {
-    /// List the gossip keys by mark, with the number of members that have them and that encrypt with them
+    /// List the gossip keys by mark (fingerprint), with the number of members that have them and that encrypt with them
     Ls(QueryArgs),
     /// Generate a gossip key and print it or write it to a file
     Generate(SecretOutput),
@@ -66,7 +66,7 @@ pub(super) struct InstallArgs {
 pub(super) struct MarkArgs {
     #[command(flatten)]
     asked: QueryArgs,
-    /// Mark of the key, as shown by `keyring ls`
+    /// Mark (fingerprint) of the key, as shown by `keyring ls`
     mark: GossipKeyId,
 }
 

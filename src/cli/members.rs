@@ -43,11 +43,11 @@ pub(super) struct MembersArgs {
 /// Output format.
 #[derive(clap::ValueEnum, Clone, Copy, Debug, PartialEq, Eq)]
 enum Shape {
-    /// For people
+    /// Human-readable text
     Text,
-    /// For people, with more columns
+    /// Human-readable, with more columns
     Wide,
-    /// For tools: one document
+    /// One JSON document
     Json,
 }
 

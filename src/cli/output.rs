@@ -13,9 +13,9 @@ use super::exit;
 /// Output format.
 #[derive(clap::ValueEnum, Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Output {
-    /// For people
+    /// Human-readable text
     Text,
-    /// For tools: one document
+    /// One JSON document
     Json,
 }
 

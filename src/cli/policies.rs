@@ -23,7 +23,7 @@ use super::{
                   outrigger policies rm api"
 )]
 pub(super) enum PoliciesCommand {
-    /// List the services with their shared keys, and the rejected policies
+    /// List the services with their shared settings, and the rejected policies
     Ls(QueryArgs),
     /// Write the shared policy of a service
     #[command(

@@ -31,7 +31,7 @@ pub(super) enum RolloutCommand {
         /// Show only this rollout
         name: Option<String>,
     },
-    /// Pause a rollout at its current ring; a harmful change is still withdrawn
+    /// Pause a rollout at its current ring (group of sidecars); a harmful change is still withdrawn
     Pause(OneArgs),
     /// Resume a paused rollout
     Resume(OneArgs),

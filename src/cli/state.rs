@@ -81,9 +81,9 @@ pub(super) enum StateCommand {
 /// Output format of a state.
 #[derive(clap::ValueEnum, Clone, Copy, Debug, PartialEq, Eq)]
 enum Form {
-    /// For people, and for files
+    /// YAML, as accepted by `outrigger apply`
     Yaml,
-    /// For tools: one document
+    /// One JSON document
     Json,
 }
 
@@ -117,7 +117,7 @@ pub(super) struct RevertArgs {
     /// Reason for the change, shown by `outrigger state log`
     #[arg(short, long, value_name = "TEXT")]
     message: Option<String>,
-    /// Show the changes and the votes of the sidecars without applying them
+    /// Show the changes, and whether each sidecar would accept them, without applying them
     #[arg(long)]
     dry_run: bool,
     /// Apply even if sidecars reject the change or do not respond; they skip invalid entries

@@ -27,8 +27,8 @@ use crate::{
 #[command(
     after_help = "Rules about the callers of a service are written by its own sidecars, or with this token. Once a\n\
                   token is configured, it is also required to change shared routes, policies and limits, the\n\
-                  keyring, and the servers of the store. Sidecars have the public half of the token in their\n\
-                  configuration, which is not secret. The other commands find the token file by default, and send\n\
+                  keyring, and the servers of the store. Sidecars have the public key of the token in their\n\
+                  configuration; it is not secret. The other commands find the token file by default, and send\n\
                   the token to a sidecar on the same machine if it asks for one; to other machines only with\n\
                   --token-file. Sidecars never forward the token.\n\n\
                   Exit codes: 0 success, 1 cannot read or write the file, 7 the file already exists.\n\n\

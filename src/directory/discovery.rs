@@ -149,7 +149,7 @@ impl Discovery {
             } else {
                 "the member does not use mutual TLS, the service requires it"
             };
-            tracing::info!(%service, %node, reason, "member excluded from the service");
+            tracing::info!(%service, %node, reason, "mesh member not used as an endpoint: mutual TLS mismatch");
         }
         self.told = mismatches.into_iter().collect();
     }

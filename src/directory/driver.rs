@@ -215,8 +215,9 @@ impl Directory {
             tracing::info!(
                 ?rules,
                 count = wide.len(),
-                "authorization rules deny more than their text suggests: a path in any case and with a slash at its end (not with `exact: true`), \
-                 a field also as an item of a list, `*` also clients without an identity"
+                "authorization rules deny more than their text suggests: paths also match in other letter case \
+                 and with a trailing slash (unless `exact: true`), header values also match list items, and `*` \
+                 also matches clients without an identity"
             );
         }
         self.wide = wide;

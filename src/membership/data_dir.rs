@@ -114,9 +114,9 @@ impl DataDir {
                 if later >= MAX_LIFE {
                     tracing::error!(
                         path = %path.display(),
-                        "generation of this node was forged with a gossip key; using the current time instead: change the \
-                         gossip key. Members that consider this node dead accept it a day after they last heard of the \
-                         forged generation, or at once if this file is deleted, which makes it a new member"
+                        "generation of this node was forged with a gossip key; using the current time as the generation. \
+                         Change the gossip key. Members that consider this node dead accept it one day after they last \
+                         saw the forged generation. To rejoin at once as a new member, delete the file in `path`"
                     );
                 }
                 let generation = if later < MAX_LIFE { now.max(later) } else { now };

@@ -382,7 +382,7 @@ impl Driver {
             // Without it, the next start uses the current time, which is later.
             self.errands.tasks.spawn_blocking(move || {
                 if let Err(error) = home.remember(node) {
-                    tracing::warn!(%error, "cannot write node state");
+                    tracing::warn!(%error, "cannot write node state to mesh.data_dir");
                 }
                 Done::Nothing
             });

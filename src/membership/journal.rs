@@ -64,7 +64,7 @@ impl Journal {
             Event::Misquoted => {
                 self.metrics.conflicted();
                 tracing::error!(
-                    "newer facts were published under the ID of this node: mesh.data_dir was copied, or the gossip key was \
+                    "newer member metadata was gossiped under the ID of this node: mesh.data_dir was copied, or the gossip key was \
                      leaked; starting a new generation"
                 );
             }
@@ -97,7 +97,7 @@ impl Journal {
             (!names.is_empty()).then(|| tracing::field::debug(names))
         };
         match state {
-            MemberState::Alive => tracing::info!(%node, service, by = %by_node, "member alive"),
+            MemberState::Alive => tracing::info!(%node, service, by = %by_node, "member is alive"),
             MemberState::Suspect => {
                 self.metrics.suspected(1);
                 tracing::info!(%node, service, by = %by_node, accusers = accused_by(), "member suspected: no response to probes");

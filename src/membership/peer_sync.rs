@@ -410,7 +410,7 @@ impl Driver {
         self.journal.metrics.push_pulled(pushed(error));
         if matches!(error, CallError::NameTaken(_)) {
             self.journal.metrics.conflicted();
-            tracing::error!(node = %self.machine.own().facts.node, %error, "node name is already in use");
+            tracing::error!(node = %self.machine.own().facts.node, %error, "node name is already in use in the mesh (mesh.node)");
         }
         let Some(round) = &mut self.errands.round else { return };
         round.result = match error {
@@ -441,7 +441,7 @@ impl Driver {
         failures.dedup();
         if purpose != Purpose::Join || in_touch {
             if !failures.is_empty() {
-                tracing::debug!(reason = %failures.join("; "), "state exchange failed");
+                tracing::debug!(reason = %failures.join("; "), "gossip state exchange with a member failed");
             }
             return;
         }

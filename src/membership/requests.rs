@@ -61,7 +61,7 @@ impl Driver {
 
     fn welcome(&mut self, card: MemberInfo, service: Option<&str>) -> Result<(), Box<SyncReply>> {
         if let Err(why) = self.prove(&card, service) {
-            tracing::warn!(address = %card.seen.address, node = %card.record.facts.node, reason = %why, "member rejected");
+            tracing::warn!(address = %card.seen.address, node = %card.record.facts.node, reason = %why, "member rejected: identity check failed");
             return Err(Box::new(SyncReply::Refused(why)));
         }
         let now = clock::now();

@@ -184,7 +184,7 @@ async fn connection(shared: Arc<Shared>, stream: TcpStream, peer: SocketAddr) {
         Ok(accepted) => accepted,
         Err(error) => {
             shared.metrics.answered(CaRequest::Connect, CaResult::Handshake);
-            tracing::info!(%peer, reason = error.reason.as_str(), error = %error.source, "TLS handshake with the certificate authority failed");
+            tracing::info!(%peer, reason = error.reason.as_str(), error = %error.source, "TLS handshake with a client of the certificate authority failed");
             return;
         }
     };

@@ -35,7 +35,7 @@ impl Tasks {
         let all = async {
             while let Some(ended) = self.0.join_next().await {
                 match ended {
-                    Ok(name) => tracing::debug!(task = name, "task ended"),
+                    Ok(name) => tracing::debug!(task = name, "background task ended"),
                     Err(error) if error.is_panic() => tracing::error!(%error, "task panicked"),
                     Err(_) => {}
                 }

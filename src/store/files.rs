@@ -309,7 +309,7 @@ impl Place {
             label.write(fresh)
         })?;
         if let Some(kept) = aside {
-            tracing::warn!(kept = %kept.display(), "old store log kept; receiving a new one from the other servers");
+            tracing::warn!(kept = %kept.display(), "old store log moved aside; receiving a new one from the other servers");
         }
         Ok(())
     }

@@ -224,7 +224,7 @@ pub(super) async fn step_down(node: &Node) {
     let best = others.max_by_key(|(id, _)| status.followers.get(id).and_then(|one| one.matching));
     let (Role::Leader, Some((to, _))) = (status.role, best) else { return };
     if let Err(error) = node.transfer(*to).await {
-        tracing::debug!(error, "cannot transfer leadership");
+        tracing::debug!(error, "cannot transfer leadership of the store");
         return;
     }
     has_stepped_down(node, HAND_OVER).await;

@@ -168,7 +168,7 @@ async fn who_is_configured_otherwise_is_named_by_the_others_until_it_is_not() {
         .await;
     }
     let told = trio.node(0).log();
-    assert!(told.contains("keyspaces differ from those of this node"), "{told}");
+    assert!(told.contains("keyspaces of another server differ from those of this node"), "{told}");
     assert!(told.contains("more: quorum, 2 reads and 2 writes of 3"), "{told}");
 }
 

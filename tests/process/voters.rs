@@ -106,7 +106,11 @@ async fn whoever_agrees_and_dies_has_the_change_when_it_is_back() {
     let name = format!("node-{victim}");
     let votes = || {
         let log = trio.node(asked).log();
-        log.lines().filter(|line| line.contains("vote received") && line.contains(&name)).count()
+        log.lines()
+            .filter(|line| {
+                line.contains("sidecar voted on a shared configuration change") && line.contains(&name)
+            })
+            .count()
     };
     let (change, before) = (change(2), votes());
     let dies = async {

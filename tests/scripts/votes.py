@@ -34,7 +34,7 @@ AN_HOUR = 3600
 OLD, NEW = 8080, 8081
 # Versions that no sidecar may ever use.
 REFUSED = {"too-far", "unverified", "cut-off", "cut-off-by-force", "without-quorum"}
-SAID = "vote received"
+SAID = "sidecar voted on a shared configuration change"
 
 
 class Trouble(Cluster):

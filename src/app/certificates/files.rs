@@ -67,7 +67,7 @@ impl Follower {
         let (mesh, used) = load(&params, &places)?;
         shown.show(&mesh);
         let until = humantime::format_rfc3339_seconds(mesh.material().leaf.facts.not_after);
-        tracing::info!(%until, file = %places.cert.display(), "certificate loaded; this file has to be renewed externally");
+        tracing::info!(%until, file = %places.cert.display(), "certificate loaded from a file; the sidecar does not renew it");
         Ok(Self { params, places, mesh, used, seen: None, shown })
     }
 

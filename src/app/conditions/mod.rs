@@ -287,7 +287,7 @@ impl Conditions {
             let is_over = looks >= PATIENCE && !seen.holding.contains_key(&(condition, subject.clone()));
             if is_over && ALL.iter().any(|kind| kind.name == condition && !kind.is_logged_there) {
                 let subject = (!subject.is_empty()).then_some(subject);
-                tracing::info!(condition, subject, "condition resolved");
+                tracing::info!(condition, subject, "status condition resolved");
             }
         }
     }

@@ -92,7 +92,7 @@ impl SharedView {
             if !told.contains(&mark) {
                 tracing::error!(
                     key = %mark.0, revision = mark.1.0, %reason,
-                    "shared entry rejected; the others are applied"
+                    "shared configuration entry rejected; the other entries are applied"
                 );
             }
             now.insert(mark);

@@ -166,7 +166,7 @@ impl Voter {
                 let began = clock::now();
                 let (vote, reason, effect, concerned) = ask(&store, (id, &facts), (&short, &whole)).await;
                 let took = clock::now().since(began);
-                tracing::debug!(node = &*facts.node, vote, ?took, "vote received");
+                tracing::debug!(node = &*facts.node, vote, ?took, "sidecar voted on a shared configuration change");
                 let told = json!({
                     "node": &*facts.node, "service": &*facts.service, "vote": vote, "reason": reason, "concerned": concerned,
                 });

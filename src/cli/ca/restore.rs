@@ -15,10 +15,10 @@ use crate::{
 
 #[derive(clap::Args, Debug)]
 #[command(
-    after_help = "The sidecar that will run the CA needs access to the store (`store:`) with the right to write its\n\
-                  copy: the previous CA then stops signing as soon as it reads the new copy. Without a quorum, use\n\
-                  the copy of a sidecar; certificates issued or revoked after that copy are lost, even when the\n\
-                  quorum returns.\n\n\
+    after_help = "The sidecar that will run the CA needs access to the store (`store:`) and the right to write the\n\
+                  CA's copy there: the previous CA then stops signing as soon as it reads the new copy. Without a\n\
+                  quorum, use the copy that a sidecar has; certificates issued or revoked after that copy are lost,\n\
+                  even when the quorum returns.\n\n\
                   Examples:\n  \
                   outrigger ca restore --key-file /root/ca.key\n  \
                   outrigger kv get outrigger/authority --consistency eventual --raw > copy\n  \

@@ -11,10 +11,10 @@ use crate::{
 pub(in crate::cli) struct RotateArgs {
     #[command(flatten)]
     place: Place,
-    /// Take the next step instead of only showing it
+    /// Perform the next step of the rotation instead of only showing it
     #[arg(long)]
     yes: bool,
-    /// Take the step even if some certificates or sidecars are not ready for it
+    /// Perform the step even if some certificates or sidecars are not ready for it
     #[arg(long)]
     force: bool,
 }

@@ -37,7 +37,7 @@ pub(in crate::cli) enum TokenCommand {
     Rm {
         #[command(flatten)]
         place: Place,
-        /// ID of the token: its second part
+        /// ID of the token (its second part), as shown by `ca token ls`
         id: TokenId,
     },
 }

@@ -53,7 +53,7 @@ use super::{
 pub(super) enum IptablesCommand {
     /// Print the firewall rules without changing anything; needs no privileges
     Print(RuleArgs),
-    /// Apply the firewall rules; can be repeated
+    /// Apply the firewall rules; safe to run again
     Apply(RuleArgs),
     /// Remove the firewall rules, regardless of the tool that made them; succeeds if there are none
     Remove(ToolArgs),

@@ -58,7 +58,7 @@ pub(in crate::cli) struct ImportArgs {
     /// File with one JSON document per line, `-` for standard input
     #[arg(default_value = "-", conflicts_with = "from")]
     file: String,
-    /// Import the keys from the store of this sidecar (same format as --admin) instead of a file
+    /// Admin API of a sidecar (same format as --admin) whose store is imported instead of a file
     #[arg(long, value_name = "URL")]
     from: Option<AdminAddress>,
     /// With --from: prefix of the keys

@@ -10,7 +10,7 @@ use crate::cli::{
     failure::Failure,
 };
 
-/// Add a replica on a server now: the server becomes a standby, and a voter when one is missing
+/// Add a replica on a server now: the server becomes a standby, and is promoted when the store lacks a voter
 #[derive(clap::Args, Debug)]
 pub(in crate::cli) struct AddArgs {
     #[command(flatten)]

@@ -49,7 +49,7 @@ impl Files {
     pub(super) fn hosts(&self) -> Hosts {
         let mut hosts = Hosts::default();
         if let Err(error) = hosts.read_hosts_conf(self.hosts.as_slice()) {
-            tracing::warn!(%error, file = HOSTS, "cannot read all of the hosts file");
+            tracing::warn!(%error, file = HOSTS, "cannot parse the whole hosts file");
         }
         hosts
     }

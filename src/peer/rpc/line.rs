@@ -282,7 +282,7 @@ async fn keep(ourselves: Arc<CallerIdentity>, to: Target, lane: Lane, stage: wat
     let Made { line, mut connection, pings, life } = match dialled {
         Ok(dialled) => dialled,
         Err(why) => {
-            tracing::debug!(node = %format_args!("{:016x}", to.node), address = %to.address, ?lane, error = %why, "cannot connect to peer");
+            tracing::debug!(node = %format_args!("{:016x}", to.node), address = %to.address, ?lane, error = %why, "cannot open an RPC connection to another sidecar");
             stage.send_replace(Stage::Down { next: clock::now().after(BACKOFF), why });
             return;
         }
@@ -372,7 +372,7 @@ async fn make(ourselves: &Arc<CallerIdentity>, to: &Target, limit: Duration) -> 
             if let Some(known) = &ourselves.known
                 && let Err(error) = known.judge(to.node, &facts.id)
             {
-                known.tell("RPC call not sent", &error);
+                known.tell("RPC call not sent: the peer has not proved its node identity", &error);
                 return Err(Failure::Unreachable(error.to_string()));
             }
             let left = facts.not_after.duration_since(clock::wall()).unwrap_or_default();

@@ -421,7 +421,7 @@ async fn answer_call(seat: &RpcConnectionState, request: Request<RecvStream>) ->
     if let (Some(known), Some(proof)) = (&port.known, &seat.proof)
         && let Err(error) = known.judge(from, &proof.id)
     {
-        known.tell("RPC call rejected", &error);
+        known.tell("RPC call rejected: the caller has not proved its node identity", &error);
         return Err(Refusal::new(StatusCode::FORBIDDEN, error.to_string()));
     }
     let late = || Refusal::new(StatusCode::GATEWAY_TIMEOUT, "the deadline has passed");

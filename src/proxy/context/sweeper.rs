@@ -136,7 +136,7 @@ impl Sweeper {
                 Next::Cut => state.cut(),
             }
             if let Some(expired) = state.sweep(now, &watched.limits) {
-                tracing::debug!(limit = expired.as_str(), "connection timed out");
+                tracing::debug!(limit = expired.as_str(), "client connection timed out");
             }
             true
         });

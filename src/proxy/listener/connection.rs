@@ -134,7 +134,7 @@ async fn serve_http(
     let Known { stream, caller, only_probes, .. } = known;
     // Without TCP_NODELAY the last small segment of a response waits for the client's delayed ACK.
     if let Some(Err(error)) = stream.tcp().map(|stream| stream.set_nodelay(true)) {
-        tracing::debug!(%error, "connection closed before the first request");
+        tracing::debug!(%error, "client connection closed before the first request");
         return;
     }
     let state = ConnState::new(Rc::clone(&worker.clock));
@@ -204,7 +204,7 @@ async fn serve_http1(downstream: Rc<Downstream>, io: GuardedIo<Stream>) {
             io.close().await;
         }
         (Err(error), plan) => {
-            tracing::debug!(%error, peer = %downstream.peer, "connection ended");
+            tracing::debug!(%error, peer = %downstream.peer, "client connection ended");
             if let Some(mut plan) = plan {
                 plan.record.fail(Flag::DownstreamClosed);
             }

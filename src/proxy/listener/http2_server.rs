@@ -48,7 +48,7 @@ pub(crate) async fn serve(downstream: Rc<Downstream>, io: GuardedIo<Stream>) {
         downstream.worker.listener_metrics(downstream.side).rejected(flood.as_str());
     }
     if let Err(error) = served {
-        tracing::debug!(%error, peer = %downstream.peer, "connection ended");
+        tracing::debug!(%error, peer = %downstream.peer, "HTTP/2 client connection ended");
     }
 }
 
@@ -124,7 +124,7 @@ async fn answer(
             if let Err(error) =
                 send(Response::from_parts(head, ()), body, respond, &stream, &downstream).await
             {
-                tracing::debug!(%error, peer = %downstream.peer, "response not sent completely");
+                tracing::debug!(%error, peer = %downstream.peer, "HTTP/2 response not sent completely");
             }
         }
     }

@@ -242,7 +242,7 @@ pub(crate) async fn receive(
     let wish = match tokio::time::timeout(limits.header_timeout, read(&mut stream)).await {
         Ok(Ok(wish)) => wish,
         Ok(Err(error)) => {
-            tracing::debug!(%peer, %error, "invalid header on a forwarded connection");
+            tracing::debug!(%peer, %error, "invalid header on a connection forwarded by another sidecar");
             worker.listener_metrics(Direction::Inbound).rejected("onward");
             return None;
         }

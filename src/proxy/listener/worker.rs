@@ -407,7 +407,7 @@ impl Entrance {
         let accepting = TcpAcceptor::new(door.listener).and_then(|accepting| accepting.beside(door.twin));
         let mut accepting = match accepting {
             Ok(accepting) => accepting,
-            Err(error) => return tracing::error!(%error, "cannot use listener"),
+            Err(error) => return tracing::error!(%error, "worker cannot accept on a listener"),
         };
         let mut end = pin!(end);
         loop {
@@ -432,7 +432,7 @@ impl Entrance {
     fn keep_handed(&self, stream: std::net::TcpStream, peer: SocketAddr) {
         match TcpStream::from_std(stream) {
             Ok(stream) => self.keep(stream, peer),
-            Err(error) => tracing::debug!(%error, "lost a connection from another worker"),
+            Err(error) => tracing::debug!(%error, "cannot take over a connection from another worker"),
         }
     }
 
@@ -451,7 +451,7 @@ impl Entrance {
         let Ok(permit) = self.load.handovers[other].try_reserve() else { return self.keep(stream, peer) };
         match stream.into_std() {
             Ok(stream) => permit.send((stream, peer)),
-            Err(error) => tracing::debug!(%error, "lost a connection on the way to another worker"),
+            Err(error) => tracing::debug!(%error, "cannot hand over a connection to another worker"),
         }
     }
 

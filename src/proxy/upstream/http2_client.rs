@@ -119,7 +119,7 @@ impl Sender {
         }
         let task = tokio::task::spawn_local(async move {
             if let Err(error) = pipe.await {
-                tracing::debug!(%error, "request body not sent completely");
+                tracing::debug!(%error, "HTTP/2 request body not sent completely");
             }
         });
         if let Some(upload) = upload {

@@ -119,9 +119,11 @@ pub(crate) async fn consult(handshakes: &TlsMetrics, sidecars: &[Arc<Sidecar>]) 
             match tokio::time::timeout(ASKING_LIMIT, asked).await {
                 Ok(Ok(answered)) => said = Some(answered.map_or(Said::Nothing, |(_, answer)| answer.said)),
                 Ok(Err(error)) => {
-                    tracing::debug!(sidecar = %sidecar.address, %error, "remote sidecar did not respond");
+                    tracing::debug!(sidecar = %sidecar.address, %error, "capability query to a remote sidecar failed");
                 }
-                Err(_) => tracing::debug!(sidecar = %sidecar.address, "remote sidecar timed out"),
+                Err(_) => {
+                    tracing::debug!(sidecar = %sidecar.address, "capability query to a remote sidecar timed out");
+                }
             }
             if said.is_none() {
                 sidecar.live.note_silence(clock::now());

@@ -49,7 +49,7 @@ impl EtcdService {
                 }
                 // For example a certificate or password that is not valid: this needs an operator.
                 Err(error @ StoreError::Failed(_)) if was_there != Some(false) => {
-                    tracing::error!(%error, ?endpoints, "etcd rejected the request");
+                    tracing::error!(%error, ?endpoints, "etcd rejected a request of this sidecar");
                 }
                 Err(error) if was_there != Some(false) => {
                     tracing::warn!(%error, ?endpoints, "etcd unavailable; using the last known shared configuration");

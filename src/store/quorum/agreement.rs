@@ -39,7 +39,7 @@ impl Agreement {
             let before = self.differing.get(&id);
             if digest == own {
                 if before.is_some() {
-                    tracing::info!(node = %name, "keyspaces match those of this node again");
+                    tracing::info!(node = %name, "keyspaces of another server match those of this node again");
                 }
                 continue;
             }
@@ -51,7 +51,7 @@ impl Agreement {
                     theirs = %format_args!("{digest:08x}"),
                     ours = %format_args!("{own:08x}"),
                     keyspaces = %self.own,
-                    "keyspaces differ from those of this node (store.keyspaces); quorum reads may miss writes until they match"
+                    "keyspaces of another server differ from those of this node (store.keyspaces); quorum reads may miss writes until they match"
                 );
             }
             differing.insert(id, digest);

@@ -174,7 +174,7 @@ impl Driver {
 
     /// Rejects all requests after a disk failure: a write that cannot be stored must not be confirmed.
     async fn fail(mut self, error: &io::Error) {
-        tracing::error!(%error, "cannot write to store.data_dir; the leaderless tier is stopped on this node until the disk is reopened or the node restarted");
+        tracing::error!(%error, "cannot write to store.data_dir; leaderless keyspaces are unavailable on this node until the disk is reopened or the node restarted");
         self.asking.clear();
         while let Some(job) = self.jobs.recv().await {
             if let Job::Asked(_, _, reply) = job {

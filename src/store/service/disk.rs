@@ -279,7 +279,7 @@ impl DiskManager {
                 let aside = blocking(move || place.replace_quorum_file(servers)).await?;
                 tracing::error!(
                     error = %away, kept = %aside.unwrap_or_default().display(),
-                    "data of the leaderless tier lost; restoring it from the other servers"
+                    "data of leaderless keyspaces lost; restoring it from the other servers"
                 );
                 Ok(None)
             }
