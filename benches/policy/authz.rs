@@ -7,8 +7,8 @@ use http::{HeaderMap, HeaderValue, Method};
 use outrigger::{
     policy::{
         authz::{
-            Action, Intentions, IntentionsParams, Mode, Permission, Policy, Request, RuleParams, Scope,
-            Source,
+            Action, EnforcementMode, Intentions, IntentionsParams, Permission, Policy, Request, RuleParams,
+            RuleSource, Scope,
         },
         route::PathPattern,
     },
@@ -25,16 +25,20 @@ fn policy(count: usize, domain: &TrustDomain) -> Policy {
     let rule = |index: usize| RuleParams {
         name: format!("rule-{index}").into(),
         source: match index % 10 {
-            0 => Source::ServicePrefix(format!("batch{}-", index / 10).into()),
-            _ => Source::Service(format!("service{index}").into()),
+            0 => RuleSource::ServicePrefix(format!("batch{}-", index / 10).into()),
+            _ => RuleSource::Service(format!("service{index}").into()),
         },
         action: if index % 10 == 1 { Action::Deny } else { Action::Allow },
         scope: under(if index % 10 == 1 { "/admin" } else { "/api/v1" }),
         claims: Vec::new(),
     };
     let rules = (0..count).map(rule).collect();
-    let params =
-        IntentionsParams { mode: Mode::Enforce, default_action: Action::Deny, roles: Vec::new(), rules };
+    let params = IntentionsParams {
+        mode: EnforcementMode::Enforce,
+        default_action: Action::Deny,
+        roles: Vec::new(),
+        rules,
+    };
     Policy::compile(&Intentions::Given(params), domain)
 }
 

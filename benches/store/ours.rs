@@ -15,8 +15,8 @@ use std::{
 use anyhow::{Context as _, Result};
 use outrigger::{
     store::{
-        Backend, Concerns, Keyspaces, Level, Mode, Params, Peer, PeerState, Readable as _, Service,
-        ServiceParams, Store, StoreKeys, Timing,
+        Backend, Concerns, Keyspaces, Level, Params, Peer, PeerState, Readable as _, ServiceParams, Store,
+        StoreKeys, StoreMode, StoreService, Timing,
         core::{autopilot::Patience, key::Key},
     },
     types::Mono,
@@ -238,7 +238,7 @@ fn peer(id: u64, name: &str, address: SocketAddr, founded: Option<u64>) -> Peer 
     }
 }
 
-fn params(mode: Mode, data_dir: Option<PathBuf>, bind: SocketAddr) -> Params {
+fn params(mode: StoreMode, data_dir: Option<PathBuf>, bind: SocketAddr) -> Params {
     Params {
         backend: Backend::Embedded,
         mode,
@@ -260,7 +260,7 @@ fn params(mode: Mode, data_dir: Option<PathBuf>, bind: SocketAddr) -> Params {
 async fn client(known: Vec<Peer>) -> Result<Store> {
     static NEXT: AtomicU64 = AtomicU64::new(1);
     let (_, peers) = watch::channel(Arc::new(known));
-    let service = Service::open(ServiceParams {
+    let service = StoreService::open(ServiceParams {
         concerns: Concerns::NONE,
         operator: None,
         id: NEXT.fetch_add(1, Relaxed),
@@ -271,7 +271,7 @@ async fn client(known: Vec<Peer>) -> Result<Store> {
         mesh: None,
         peers,
         promises: None,
-        store: params(Mode::Client, None, ([127, 0, 0, 1], 0).into()),
+        store: params(StoreMode::Client, None, ([127, 0, 0, 1], 0).into()),
     });
     Ok(service.await?.store())
 }
@@ -282,7 +282,7 @@ pub(crate) async fn within(directory: &Directory) -> Result<(Vec<Store>, usize)>
     let mut services = Vec::new();
     let addresses = [free_address()?, free_address()?, free_address()?];
     for (id, address) in (1..).zip(addresses) {
-        let service = Service::open(ServiceParams {
+        let service = StoreService::open(ServiceParams {
             concerns: Concerns::NONE,
             operator: None,
             id,
@@ -293,11 +293,11 @@ pub(crate) async fn within(directory: &Directory) -> Result<(Vec<Store>, usize)>
             mesh: None,
             peers: known.clone(),
             promises: None,
-            store: params(Mode::Server, Some(directory.0.join(id.to_string())), address),
+            store: params(StoreMode::Server, Some(directory.0.join(id.to_string())), address),
         });
         services.push(service.await?);
     }
-    let stores: Vec<Store> = services.iter().map(Service::store).collect();
+    let stores: Vec<Store> = services.iter().map(StoreService::store).collect();
     let seen = (1..).zip(addresses).map(|(id, address)| peer(id, &format!("node-{id}"), address, None));
     peers.send_replace(Arc::new(seen.collect()));
     let peers = Arc::new(peers);

@@ -53,7 +53,7 @@ struct Start {
 /// Body that changes a canary or a rollout.
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
-struct Order {
+struct ControlRequest {
     action: Action,
 }
 
@@ -151,7 +151,7 @@ pub(super) async fn answer_canary(
         }
         (Method::DELETE, _) if revision > 0 => None,
         (Method::POST, Some(canary)) => {
-            let Order { action } = parse(&text, ORDER)?;
+            let ControlRequest { action } = parse(&text, ORDER)?;
             Some(changed_canary(canary, action, store.author())?)
         }
         _ => return Err(Problem::not_found(format!("`{service}` has no canary"))),
@@ -197,7 +197,7 @@ pub(super) async fn answer_rollout(
         }
         (Method::DELETE, _) => None,
         (_, Some(rollout)) => {
-            let Order { action } = parse(&text, ORDER)?;
+            let ControlRequest { action } = parse(&text, ORDER)?;
             Some(changed_rollout(rollout, action, store.author())?)
         }
         (_, None) => return Err(none()),

@@ -15,7 +15,7 @@ use super::{
     author,
     body::{body, parse},
     canary,
-    endpoints::{ENDPOINTS, Endpoint, INTENTIONS, NAME},
+    endpoints::{ENDPOINTS, Handler, INTENTIONS, NAME},
     gate::TokenAuthenticator,
     guard, keyring, kv,
     query::switch,
@@ -96,20 +96,20 @@ async fn route(
     let backend = &context.backend;
     let name = name_in(place, request.uri().path()).unwrap_or_default().to_owned();
     match endpoint {
-        Endpoint::Index => Ok(ok(&index(context.scope))),
-        Endpoint::Live => Ok(answer::health(&backend.liveness(), is_verbose(&request)?)),
-        Endpoint::Ready => Ok(answer::readiness(&**backend, is_verbose(&request)?)),
-        Endpoint::Metrics => metrics(backend, answer::takes_openmetrics(request.headers())).await,
-        Endpoint::Document(tell) => context.dump(|| tell(&**backend)).await,
-        Endpoint::Intentions if guard::is_change(request.method()) => try_request(context, request).await,
-        Endpoint::Intentions => context.dump(|| backend.intentions()).await,
-        Endpoint::Shared(_)
-        | Endpoint::Canary
-        | Endpoint::Rollout
-        | Endpoint::State(_)
-        | Endpoint::Kv
-        | Endpoint::Leases
-        | Endpoint::Lease => {
+        Handler::Index => Ok(ok(&index(context.scope))),
+        Handler::Live => Ok(answer::health(&backend.liveness(), is_verbose(&request)?)),
+        Handler::Ready => Ok(answer::readiness(&**backend, is_verbose(&request)?)),
+        Handler::Metrics => metrics(backend, answer::takes_openmetrics(request.headers())).await,
+        Handler::Document(tell) => context.dump(|| tell(&**backend)).await,
+        Handler::Intentions if guard::is_change(request.method()) => try_request(context, request).await,
+        Handler::Intentions => context.dump(|| backend.intentions()).await,
+        Handler::Shared(_)
+        | Handler::Canary
+        | Handler::Rollout
+        | Handler::State(_)
+        | Handler::Kv
+        | Handler::Leases
+        | Handler::Lease => {
             let store = kv::present(author::store(context, caller, &request).await)?;
             let answered = on_store(backend, &store, (*endpoint, &name), request).await;
             // Rejections have an author, too.
@@ -117,29 +117,29 @@ async fn route(
             answer.extensions_mut().insert(Author(store.author().to_owned()));
             Ok(answer)
         }
-        Endpoint::Canaries => canary::canaries(backend).await,
-        Endpoint::Rollouts => canary::rollouts(backend).await,
-        Endpoint::Certificates => backend.certificates().map(|told| ok(&told)),
-        Endpoint::Members => backend.members().map(|told| ok(&told)),
-        Endpoint::Keyring if guard::is_change(request.method()) => {
+        Handler::Canaries => canary::canaries(backend).await,
+        Handler::Rollouts => canary::rollouts(backend).await,
+        Handler::Certificates => backend.certificates().map(|told| ok(&told)),
+        Handler::Members => backend.members().map(|told| ok(&told)),
+        Handler::Keyring if guard::is_change(request.method()) => {
             context.gate.admit_operator(request.headers())?;
             keyring_order(backend, request).await
         }
-        Endpoint::Keyring => backend.keyring().map(|told| ok(&told)),
-        Endpoint::Raft => kv::raft(backend.store()).map(|told| ok(&told)),
-        Endpoint::Seats => raft::members(backend.store()).await.map(|told| ok(&told)),
-        Endpoint::Order(verb) => {
+        Handler::Keyring => backend.keyring().map(|told| ok(&told)),
+        Handler::Raft => kv::raft(backend.store()).map(|told| ok(&told)),
+        Handler::Seats => raft::members(backend.store()).await.map(|told| ok(&told)),
+        Handler::Order(verb) => {
             context.gate.admit_operator(request.headers())?;
             let store = author::store(context, caller, &request).await;
             raft::order(store, *verb, &body(request).await?).await
         }
-        Endpoint::Snapshot => {
+        Handler::Snapshot => {
             raft::snapshot(backend.store(), only_switch(request.uri().query(), "stale")?).await
         }
-        Endpoint::Reload => reload(backend, request).await,
-        Endpoint::Renew => renew(backend, request).await,
-        Endpoint::LogLevel if guard::is_change(request.method()) => set_log_level(backend, request).await,
-        Endpoint::LogLevel => Ok(ok(&json!({ "level": backend.log_level() }))),
+        Handler::Reload => reload(backend, request).await,
+        Handler::Renew => renew(backend, request).await,
+        Handler::LogLevel if guard::is_change(request.method()) => set_log_level(backend, request).await,
+        Handler::LogLevel => Ok(ok(&json!({ "level": backend.log_level() }))),
     }
 }
 
@@ -147,16 +147,16 @@ async fn route(
 async fn on_store(
     backend: &Arc<dyn Backend>,
     store: &Store,
-    (endpoint, name): (Endpoint, &str),
+    (endpoint, name): (Handler, &str),
     request: Request<Incoming>,
 ) -> Result<AdminResponse, Problem> {
     match endpoint {
-        Endpoint::Shared(kind) => shared::answer(backend, store, kind, name, request).await,
-        Endpoint::Canary => canary::answer_canary(backend, store, name, request).await,
-        Endpoint::Rollout => canary::answer_rollout(backend, store, name, request).await,
-        Endpoint::State(look) => state::answer(backend, store, look, request).await,
-        Endpoint::Leases => kv::leases::grant(store, request).await,
-        Endpoint::Lease => kv::leases::one(store, name, request).await,
+        Handler::Shared(kind) => shared::answer(backend, store, kind, name, request).await,
+        Handler::Canary => canary::answer_canary(backend, store, name, request).await,
+        Handler::Rollout => canary::answer_rollout(backend, store, name, request).await,
+        Handler::State(look) => state::answer(backend, store, look, request).await,
+        Handler::Leases => kv::leases::grant(store, request).await,
+        Handler::Lease => kv::leases::one(store, name, request).await,
         _ => kv::answer(backend, store, request).await,
     }
 }
@@ -180,7 +180,7 @@ fn name_in<'p>(place: &str, path: &'p str) -> Option<&'p str> {
 /// The paths that a listener serves.
 fn offered(
     scope: Scope,
-) -> impl Iterator<Item = &'static (&'static str, Endpoint, &'static str, &'static str)> {
+) -> impl Iterator<Item = &'static (&'static str, Handler, &'static str, &'static str)> {
     ENDPOINTS.iter().filter(move |(_, endpoint, ..)| scope == Scope::Full || endpoint.scope() == scope)
 }
 

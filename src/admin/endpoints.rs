@@ -2,7 +2,7 @@
 
 use serde_json::Value;
 
-use self::Endpoint::*;
+use self::Handler::*;
 use super::{
     Backend, Scope, SharedKind,
     raft::Verb::{self, *},
@@ -11,7 +11,7 @@ use super::{
 
 /// Handler of a path.
 #[derive(Clone, Copy, Debug)]
-pub(super) enum Endpoint {
+pub(super) enum Handler {
     Index,
     Live,
     Ready,
@@ -40,7 +40,7 @@ pub(super) enum Endpoint {
     LogLevel,
 }
 
-impl Endpoint {
+impl Handler {
     /// The smallest scope that includes the path.
     pub(super) const fn scope(self) -> Scope {
         let is_for_monitoring = matches!(self, Index | Live | Ready | Metrics);
@@ -49,7 +49,7 @@ impl Endpoint {
 }
 
 /// Path, handler, methods, purpose.
-pub(super) const ENDPOINTS: [(&str, Endpoint, &str, &str); 40] = [
+pub(super) const ENDPOINTS: [(&str, Handler, &str, &str); 40] = [
     ("/", Index, READ, "list of all paths"),
     ("/livez", Live, READ, "liveness probe; ?verbose"),
     ("/readyz", Ready, READ, "readiness probe; ?verbose"),

@@ -61,7 +61,7 @@ impl From<KeyringError> for Problem {
 /// JSON form of a command.
 #[derive(Deserialize)]
 #[serde(rename_all = "lowercase")]
-enum Written {
+enum KeyringCommandBody {
     Install(String),
     Use(String),
     Remove(String),
@@ -75,9 +75,11 @@ pub(super) fn order(body: &[u8]) -> Result<KeyringCommand, Problem> {
         Problem::bad_request(detail)
     })?;
     Ok(match written {
-        Written::Install(key) => KeyringCommand::Install(GossipKey::parse(&key).map_err(Problem::invalid)?),
-        Written::Use(mark) => KeyringCommand::Use(mark.parse().map_err(Problem::invalid)?),
-        Written::Remove(mark) => KeyringCommand::Remove(mark.parse().map_err(Problem::invalid)?),
+        KeyringCommandBody::Install(key) => {
+            KeyringCommand::Install(GossipKey::parse(&key).map_err(Problem::invalid)?)
+        }
+        KeyringCommandBody::Use(mark) => KeyringCommand::Use(mark.parse().map_err(Problem::invalid)?),
+        KeyringCommandBody::Remove(mark) => KeyringCommand::Remove(mark.parse().map_err(Problem::invalid)?),
     })
 }
 

@@ -18,7 +18,7 @@ use hyper::body::Incoming;
 use serde_json::Value;
 
 use self::{
-    parse::{Ask, Change, Read},
+    parse::{Ask, KvRead, KvWrite},
     repeat::Repeatable,
 };
 use super::{
@@ -117,14 +117,14 @@ pub(super) async fn write_key(
     Ok((done.told, done.came))
 }
 
-async fn read(store: &Store, read: Read) -> Result<AdminResponse, Problem> {
+async fn read(store: &Store, read: KvRead) -> Result<AdminResponse, Problem> {
     let told = match read {
-        Read::Key(key, level) => match in_time(store.get(&key, level)).await? {
+        KvRead::Key(key, level) => match in_time(store.get(&key, level)).await? {
             Some(found) => json::entry(&key, &found),
             None => return Err(parse::no_key(&key)),
         },
-        Read::Scan(scan, level) => json::page(&in_time(store.scan(&scan, level)).await?),
-        Read::Watch { prefix, after, wait } => watch(store, &prefix, after, wait).await?,
+        KvRead::Scan(scan, level) => json::page(&in_time(store.scan(&scan, level)).await?),
+        KvRead::Watch { prefix, after, wait } => watch(store, &prefix, after, wait).await?,
     };
     Ok(answer::ok(&told))
 }
@@ -162,7 +162,7 @@ async fn write(
     backend: &Arc<dyn Backend>,
     store: &Store,
     op: OpId,
-    change: Result<Change, Problem>,
+    change: Result<KvWrite, Problem>,
 ) -> Result<AdminResponse, Problem> {
     let began = clock::now();
     let change = match change {
@@ -173,7 +173,7 @@ async fn write(
     let doubts = shared::doubts(backend, &change.transaction.then).await;
     let named = change.named.clone();
     let done = match carry_out(store, op, change).await {
-        Ok(Done { mut told, came, served }) => {
+        Ok(WriteResult { mut told, came, served }) => {
             if !doubts.is_empty() {
                 told["warnings"] = doubts.join("\n").into();
             }
@@ -188,7 +188,7 @@ async fn write(
 }
 
 /// A successful write.
-struct Done {
+struct WriteResult {
     told: Value,
     /// Result for the audit log.
     came: String,
@@ -196,8 +196,8 @@ struct Done {
     served: Option<Revision>,
 }
 
-async fn carry_out(store: &Store, op: OpId, change: Change) -> Result<Done, Problem> {
-    let Change { transaction, ask, .. } = change;
+async fn carry_out(store: &Store, op: OpId, change: KvWrite) -> Result<WriteResult, Problem> {
+    let KvWrite { transaction, ask, .. } = change;
     let asked = transaction.clone();
     let patience = PATIENCE + time_for(transaction.size());
     let written = store.transact(op, transaction);
@@ -220,7 +220,7 @@ async fn carry_out(store: &Store, op: OpId, change: Change) -> Result<Done, Prob
             (json::transaction(revision, held, branch, &results), format!("{came}, revision {revision}"))
         }
     };
-    Ok(Done { told, came, served })
+    Ok(WriteResult { told, came, served })
 }
 
 /// The condition of a put or a delete failed. The other branch has read the current revision.

@@ -13,7 +13,7 @@ use super::{
 };
 use crate::store::{
     EmbeddedStore, Level, Store, StoreError,
-    core::order::{MembershipError, Order},
+    core::order::{MembershipError, OperatorCommand},
 };
 
 /// Command.
@@ -43,9 +43,9 @@ pub(super) async fn members(store: Option<Store>) -> Result<Value, Problem> {
 pub(super) async fn order(store: Option<Store>, verb: Verb, body: &Bytes) -> Result<AdminResponse, Problem> {
     let order = written(verb, body)?;
     let named = match &order {
-        Order::Add(node) => format!("add {node}"),
-        Order::Remove(node) => format!("remove {node}"),
-        Order::Transfer(to) => {
+        OperatorCommand::Add(node) => format!("add {node}"),
+        OperatorCommand::Remove(node) => format!("remove {node}"),
+        OperatorCommand::Transfer(to) => {
             format!("transfer to {}", to.as_deref().unwrap_or("the most up-to-date voter"))
         }
     };
@@ -69,13 +69,13 @@ fn embedded(store: &Store) -> Result<&EmbeddedStore, Problem> {
     store.embedded().ok_or_else(|| Problem::not_found(none))
 }
 
-fn written(verb: Verb, body: &[u8]) -> Result<Order, Problem> {
+fn written(verb: Verb, body: &[u8]) -> Result<OperatorCommand, Problem> {
     let expected = "a body like {\"node\": \"its name or id\"}";
     let Named { node } = parse(if body.is_empty() { b"{}" } else { body }, expected)?;
     match (verb, node.filter(|node| !node.is_empty())) {
-        (Verb::Add, Some(node)) => Ok(Order::Add(node)),
-        (Verb::Remove, Some(node)) => Ok(Order::Remove(node)),
-        (Verb::Transfer, node) => Ok(Order::Transfer(node)),
+        (Verb::Add, Some(node)) => Ok(OperatorCommand::Add(node)),
+        (Verb::Remove, Some(node)) => Ok(OperatorCommand::Remove(node)),
+        (Verb::Transfer, node) => Ok(OperatorCommand::Transfer(node)),
         (Verb::Add | Verb::Remove, None) => Err(Problem::bad_request(format!("expected {expected}"))),
     }
 }
@@ -96,9 +96,9 @@ mod tests {
     #[test]
     fn an_order_names_a_node_and_only_a_transfer_need_not() {
         let node = br#"{"node": "a"}"#;
-        assert_eq!(written(Verb::Add, node), Ok(Order::Add("a".into())));
-        assert_eq!(written(Verb::Remove, node), Ok(Order::Remove("a".into())));
-        assert_eq!(written(Verb::Transfer, b""), Ok(Order::Transfer(None)));
+        assert_eq!(written(Verb::Add, node), Ok(OperatorCommand::Add("a".into())));
+        assert_eq!(written(Verb::Remove, node), Ok(OperatorCommand::Remove("a".into())));
+        assert_eq!(written(Verb::Transfer, b""), Ok(OperatorCommand::Transfer(None)));
         for wrong in [&b""[..], b"{}", b"{\"node\": 5}", b"{\"node\": \"a\", \"x\": 1}", b"[]"] {
             assert!(written(Verb::Add, wrong).is_err());
         }

@@ -76,7 +76,7 @@ struct Entries {
 
 /// A change without its values.
 #[derive(Clone, Debug, PartialEq, Eq)]
-struct Step {
+struct HistoryEntry {
     revision: Revision,
     at_ms: u64,
     author: Arc<str>,
@@ -209,7 +209,7 @@ async fn entries(store: &Store, revision: Revision) -> Result<Entries, Problem> 
 }
 
 /// Changes after `after`, up to and including `to`, oldest first.
-async fn steps(store: &Store, after: Revision, to: Revision) -> Result<Vec<Step>, Problem> {
+async fn steps(store: &Store, after: Revision, to: Revision) -> Result<Vec<HistoryEntry>, Problem> {
     steps_of(store, &SharedKind::ALL.map(SharedKind::prefix), after, to).await
 }
 
@@ -219,7 +219,7 @@ async fn steps_of(
     prefixes: &[&str],
     after: Revision,
     to: Revision,
-) -> Result<Vec<Step>, Problem> {
+) -> Result<Vec<HistoryEntry>, Problem> {
     let mut steps = Vec::new();
     for prefix in prefixes {
         let mut seen = after;
@@ -229,14 +229,14 @@ async fn steps_of(
                 break;
             }
             seen = reached;
-            steps.extend(changes.into_iter().filter(|change| change.revision <= to).map(Step::of));
+            steps.extend(changes.into_iter().filter(|change| change.revision <= to).map(HistoryEntry::of));
         }
     }
     steps.sort_by(|one, other| (one.revision, &one.key).cmp(&(other.revision, &other.key)));
     Ok(steps)
 }
 
-impl Step {
+impl HistoryEntry {
     fn of(change: Change) -> Self {
         let Change { revision, at_ms, author, key, after, .. } = change;
         Self { revision, at_ms, author, key, is_put: after.is_some() }

@@ -27,7 +27,7 @@ use crate::{
     peer::rpc::{Call, Refusal},
     policy::{
         canary::{self, Canary, CanaryState},
-        step::{Decision, Step, Tally, Versions},
+        step::{Decision, StepMonitor, Tally, Versions},
     },
     rt::clock,
     store::{
@@ -87,7 +87,7 @@ pub(crate) struct Leader {
 }
 
 /// A canary or a rollout in the store.
-pub(crate) struct Found<T> {
+pub(crate) struct StoredEntry<T> {
     pub(crate) name: String,
     pub(crate) revision: Revision,
     pub(crate) entry: T,
@@ -100,13 +100,13 @@ impl Leader {
         prefix: &str,
         limit: usize,
         under_way: impl Fn(&T) -> bool,
-    ) -> Vec<Found<T>> {
+    ) -> Vec<StoredEntry<T>> {
         let scan = Scan { prefix: prefix.to_owned(), after: None, limit };
         let Ok(page) = self.store.scan(&scan, Level::Eventual).await else { return Vec::new() };
         let found = page.entries.into_iter().filter_map(|(key, has)| {
             let entry = serde_json::from_slice(&has.value).ok().filter(&under_way)?;
             let name = key.as_str().strip_prefix(prefix)?.to_owned();
-            Some(Found { name, revision: has.modified, entry })
+            Some(StoredEntry { name, revision: has.modified, entry })
         });
         found.collect()
     }
@@ -182,7 +182,7 @@ impl ProgressBoard {
 type Heard = (u64, Arc<str>, Option<Vec<Tally>>);
 
 /// Advances canaries while this sidecar leads the store.
-pub(crate) struct Driver {
+pub(crate) struct CanaryDriver {
     leader: Leader,
     /// By service.
     watched: BTreeMap<String, Watched>,
@@ -191,12 +191,12 @@ pub(crate) struct Driver {
 /// A canary at one of its steps.
 struct Watched {
     revision: Revision,
-    step: Step,
+    step: StepMonitor,
     /// Last counts of each sidecar, by member ID.
     last: HashMap<u64, Versions>,
 }
 
-impl Driver {
+impl CanaryDriver {
     pub(crate) fn new(leader: Leader) -> Self {
         Self { leader, watched: BTreeMap::new() }
     }
@@ -232,18 +232,18 @@ impl Driver {
     }
 
     /// Canaries that are running or paused.
-    async fn active(&self) -> Vec<Found<Canary>> {
+    async fn active(&self) -> Vec<StoredEntry<Canary>> {
         let is_active = |canary: &Canary| matches!(canary.state, CanaryState::Running | CanaryState::Paused);
         self.leader.read(RecordKind::Canary.prefix(), MOST, is_active).await
     }
 
     /// Collects the outcome of requests from every sidecar that may send any.
-    async fn hear(&self, found: &[Found<Canary>]) -> Vec<Heard> {
+    async fn hear(&self, found: &[StoredEntry<Canary>]) -> Vec<Heard> {
         let Leader { store, members, registry, state } = &self.leader;
-        let asked: Vec<Asked> = found
+        let asked: Vec<CountedService> = found
             .iter()
             .flat_map(|one| [&one.name, &one.entry.to].map(|service| (service.clone(), one)))
-            .map(|(service, one)| Asked { service, slow_after_ms: one.entry.max_p99_ms })
+            .map(|(service, one)| CountedService { service, slow_after_ms: one.entry.max_p99_ms })
             .collect();
         state.canaries.asked(clock::now());
         let question = Bytes::from(serde_json::to_vec(&asked).unwrap_or_default());
@@ -263,16 +263,16 @@ impl Driver {
 
     /// Adds the counts in `heard` to the step of a canary, and decides on the next step. The counts of its two services
     /// begin at index `at`.
-    async fn look(&mut self, found: Found<Canary>, at: usize, heard: &[Heard]) -> Progress {
+    async fn look(&mut self, found: StoredEntry<Canary>, at: usize, heard: &[Heard]) -> Progress {
         let now = clock::now();
-        let Found { name: service, revision, entry: canary } = found;
+        let StoredEntry { name: service, revision, entry: canary } = found;
         let watched = self.watched.entry(service.clone()).or_insert_with(|| Watched {
             revision,
-            step: Step::new(canary::BASELINE, now),
+            step: StepMonitor::new(canary::BASELINE, now),
             last: HashMap::new(),
         });
         if watched.revision != revision {
-            (watched.revision, watched.step) = (revision, Step::new(canary::BASELINE, now));
+            (watched.revision, watched.step) = (revision, StepMonitor::new(canary::BASELINE, now));
         }
         let mut unheard = None;
         for (id, node, told) in heard {
@@ -334,7 +334,7 @@ fn is_canary(name: &str) -> bool {
 
 /// A service whose requests are counted.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-struct Asked {
+struct CountedService {
     service: String,
     /// Responses that begin later count as slow.
     slow_after_ms: Option<u64>,
@@ -342,12 +342,12 @@ struct Asked {
 
 /// Responds to another sidecar, in the order of its request.
 pub(crate) fn answer_numbers(registry: &Arc<Registry>, call: &Call) -> Result<Bytes, Refusal> {
-    reply(&numbers(registry, &question::<Vec<Asked>>(call)?))
+    reply(&numbers(registry, &question::<Vec<CountedService>>(call)?))
 }
 
 /// Outcome of the requests that this sidecar has sent since the first query.
-fn numbers(registry: &Arc<Registry>, asked: &[Asked]) -> Vec<Tally> {
-    let tally = |Asked { service, slow_after_ms }: &Asked| {
+fn numbers(registry: &Arc<Registry>, asked: &[CountedService]) -> Vec<Tally> {
+    let tally = |CountedService { service, slow_after_ms }: &CountedService| {
         let ended = registry.watch(service, slow_after_ms.map(Duration::from_millis));
         Tally { requests: ended.requests, errors: ended.errors, refused: ended.refused, slow: ended.slow }
     };

@@ -24,7 +24,7 @@ use super::{
 use crate::{
     identity::{Facts, IdentityParams, IdentitySource, Material, MeshTls, ca::Authority},
     membership::{MemberState, MembershipView},
-    peer::{Source, backoff},
+    peer::{CertificateSource, backoff},
     rt::{Phase, random},
     store::Store,
     telemetry::metrics::{CertificateMetrics, CopyMetrics},
@@ -78,18 +78,18 @@ impl Renewed {
 }
 
 /// A request to the task that maintains the certificates.
-enum Asked {
+enum MaintenanceRequest {
     /// Renew the certificates and report the result.
     Renew(oneshot::Sender<Result<Renewed, String>>),
     /// Fetch the trust bundle.
     Look,
 }
 
-type Requests = mpsc::Receiver<Asked>;
+type Requests = mpsc::Receiver<MaintenanceRequest>;
 
 /// Requests renewals; cheap to clone. Empty without mTLS.
 #[derive(Clone, Default)]
-pub(crate) struct RenewHandle(Option<mpsc::Sender<Asked>>);
+pub(crate) struct RenewHandle(Option<mpsc::Sender<MaintenanceRequest>>);
 
 impl RenewHandle {
     /// Renews the certificates, or reads their files, now.
@@ -99,7 +99,9 @@ impl RenewHandle {
     pub(crate) async fn renew(&self) -> Result<Renewed, String> {
         let Some(keeper) = &self.0 else { return Err("mTLS is disabled".to_owned()) };
         let (answer, outcome) = oneshot::channel();
-        keeper.try_send(Asked::Renew(answer)).map_err(|_| "too many pending renewals".to_owned())?;
+        keeper
+            .try_send(MaintenanceRequest::Renew(answer))
+            .map_err(|_| "too many pending renewals".to_owned())?;
         outcome.await.unwrap_or_else(|_| Err("the sidecar is shutting down".to_owned()))
     }
 
@@ -107,7 +109,7 @@ impl RenewHandle {
     async fn look(&self) {
         if let Some(keeper) = &self.0 {
             // Fails only at shutdown.
-            let _ = keeper.send(Asked::Look).await;
+            let _ = keeper.send(MaintenanceRequest::Look).await;
         }
     }
 }
@@ -158,7 +160,7 @@ pub(super) async fn start(
         }
         IdentitySource::Builtin(how) => {
             let source = builtin::source(&how, process).await?;
-            if let Source::Local(held) = &source {
+            if let CertificateSource::Local(held) = &source {
                 authority = Some(Arc::clone(held));
             }
             let keeping = builtin::Keeper::new(params, how, source, shown, is_in_mesh).first(waiting).await?;

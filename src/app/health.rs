@@ -12,7 +12,7 @@ use futures_util::future::join_all;
 use serde::{Deserialize, Serialize};
 
 use super::{
-    shared::State,
+    shared::RecordState,
     state::{ProcessState, Running},
 };
 use crate::{
@@ -81,9 +81,9 @@ fn numbers(totals: Totals) -> Numbers {
 pub(crate) fn own(state: &ProcessState, registry: &Registry) -> Health {
     let Running { shared, .. } = state.running();
     let all = numbers(registry.totals());
-    let reason = |state: &State| match state {
-        State::Quarantined { reason, .. } => reason.split(':').next().map(str::to_owned),
-        State::Applied | State::Elsewhere => None,
+    let reason = |state: &RecordState| match state {
+        RecordState::Quarantined { reason, .. } => reason.split(':').next().map(str::to_owned),
+        RecordState::Applied | RecordState::Elsewhere => None,
     };
     let left_out =
         shared.records.iter().filter_map(|record| Some((record.record.key(), reason(&record.state)?)));

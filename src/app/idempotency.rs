@@ -38,18 +38,18 @@ const LOOK: Duration = Duration::from_secs(1);
 
 /// A claim in the store.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-struct Entry {
+struct StoredClaim {
     /// Hash of the request.
     fingerprint: String,
     /// Member ID and generation of the sidecar that runs it.
     node: u64,
     life: u64,
-    state: State,
+    state: ClaimState,
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-enum State {
+enum ClaimState {
     Running,
     Unknown,
     NotKept,
@@ -100,7 +100,7 @@ impl Keeper {
         let name = digest(&joined(&[scope.as_bytes(), key.as_bytes()]));
         let Ok(key) = Key::new(&format!("{PREFIX}{name}")) else { return Decision::Refuse(Refusal::NoStore) };
         let (node, life) = self.own();
-        let own = Entry { fingerprint: fingerprint.clone(), node, life, state: State::Running };
+        let own = StoredClaim { fingerprint: fingerprint.clone(), node, life, state: ClaimState::Running };
         let now = clock::now();
         let (until, mut reachable) = (now.after(params.wait), now.after(STORE));
         let mut seen = Revision(0);
@@ -128,13 +128,15 @@ impl Keeper {
             seen = Revision(0);
             let Some(OperationResult::Got(Some(found))) = results.pop() else { continue };
             match self.judge(&found, &fingerprint) {
-                Found::Decided(decision) => return decision,
-                Found::Unknown if params.unknown == WhenUnknown::Refuse => {
+                EarlierRequest::Decided(decision) => return decision,
+                EarlierRequest::Unknown if params.unknown == WhenUnknown::Refuse => {
                     return Decision::Refuse(Refusal::Unknown);
                 }
-                Found::Unknown => seen = found.modified,
-                Found::Running if clock::now() >= until => return Decision::Refuse(Refusal::Running),
-                Found::Running => self.wait(&key, found.modified, until).await,
+                EarlierRequest::Unknown => seen = found.modified,
+                EarlierRequest::Running if clock::now() >= until => {
+                    return Decision::Refuse(Refusal::Running);
+                }
+                EarlierRequest::Running => self.wait(&key, found.modified, until).await,
             }
         }
     }
@@ -155,17 +157,17 @@ impl Keeper {
     }
 
     /// Interprets the entry of an earlier request with the same key.
-    fn judge(&self, found: &Versioned, fingerprint: &str) -> Found {
-        let entry = serde_json::from_slice::<Entry>(&found.value).ok();
+    fn judge(&self, found: &Versioned, fingerprint: &str) -> EarlierRequest {
+        let entry = serde_json::from_slice::<StoredClaim>(&found.value).ok();
         let Some(entry) = entry.filter(|entry| entry.fingerprint == fingerprint) else {
-            return Found::Decided(Decision::Refuse(Refusal::OtherRequest));
+            return EarlierRequest::Decided(Decision::Refuse(Refusal::OtherRequest));
         };
         match entry.state {
-            State::Running if self.is_gone(entry.node, entry.life) => Found::Unknown,
-            State::Running => Found::Running,
-            State::Unknown => Found::Unknown,
-            State::NotKept => Found::Decided(Decision::Refuse(Refusal::NotKept)),
-            State::Answered(answered) => Found::Decided(match answered.response() {
+            ClaimState::Running if self.is_gone(entry.node, entry.life) => EarlierRequest::Unknown,
+            ClaimState::Running => EarlierRequest::Running,
+            ClaimState::Unknown => EarlierRequest::Unknown,
+            ClaimState::NotKept => EarlierRequest::Decided(Decision::Refuse(Refusal::NotKept)),
+            ClaimState::Answered(answered) => EarlierRequest::Decided(match answered.response() {
                 Some(response) => Decision::Replay(Box::new(response)),
                 None => Decision::Refuse(Refusal::NotKept),
             }),
@@ -187,14 +189,14 @@ impl Keeper {
         let Ok(key) = Key::new(&claim.key) else { return };
         let (node, life) = self.own();
         let put = |state| {
-            put(&key, &Entry { fingerprint: claim.fingerprint.clone(), node, life, state }, claim.ttl)
+            put(&key, &StoredClaim { fingerprint: claim.fingerprint.clone(), node, life, state }, claim.ttl)
         };
         let operation = match outcome {
             Outcome::NotRun => Operation::Delete(key.clone()),
-            Outcome::Unknown => put(State::Unknown),
-            Outcome::TooLarge => put(State::NotKept),
-            Outcome::Answered(response) => match put(State::Answered(Answered::of(&response))) {
-                Operation::Put { value, .. } if value.len() > MAX_VALUE => put(State::NotKept),
+            Outcome::Unknown => put(ClaimState::Unknown),
+            Outcome::TooLarge => put(ClaimState::NotKept),
+            Outcome::Answered(response) => match put(ClaimState::Answered(Answered::of(&response))) {
+                Operation::Put { value, .. } if value.len() > MAX_VALUE => put(ClaimState::NotKept),
                 operation => operation,
             },
         };
@@ -230,7 +232,7 @@ impl Keeper {
 }
 
 /// State of an earlier request with the same key.
-enum Found {
+enum EarlierRequest {
     Decided(Decision),
     Running,
     /// It may or may not have run.
@@ -269,7 +271,7 @@ fn joined(parts: &[&[u8]]) -> Vec<u8> {
     text
 }
 
-fn put(key: &Key, entry: &Entry, ttl: Duration) -> Operation {
+fn put(key: &Key, entry: &StoredClaim, ttl: Duration) -> Operation {
     let value = serde_json::to_vec(entry).unwrap_or_default().into();
     let ttl_ms = u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX);
     Operation::Put { key: key.clone(), value, stay: Stay::Ttl(ttl_ms) }

@@ -14,8 +14,8 @@ use crate::{
     config::{self, FileSource, ProcessEnvironment, Style},
     membership::{self, DataDirError},
     net,
-    peer::rpc::{Caller, Failure, Lane, Own, RpcError, Target},
-    store::{self, Archive, Mode, Position, Renewed, ReplicaPosition, Seat, StoreKeys, Whose},
+    peer::rpc::{Caller, Lane, Own, RpcError, RpcFailure, RpcTarget},
+    store::{self, Archive, Position, Renewed, ReplicaPosition, Seat, StoreKeys, StoreMode, Whose},
     types::EndpointAddress,
 };
 
@@ -77,12 +77,12 @@ pub struct Other {
     /// The voter as recorded on the disk.
     pub seat: Seat,
     /// Result of the search for it.
-    pub found: Found,
+    pub found: VoterProbe,
 }
 
 /// What responds at the address of a voter.
 #[derive(Clone, Debug)]
-pub enum Found {
+pub enum VoterProbe {
     /// The voter.
     There(ReplicaPosition),
     /// A node that cannot be identified, with the reason.
@@ -107,7 +107,8 @@ impl Disk {
         let (bundle, _) =
             loaded.map_err(|findings| DiskError::Invalid(findings.render_text(Style::Plain)))?;
         let (Some(mesh), Some(store)) = (bundle.mesh, bundle.store) else { return Err(DiskError::NoServer) };
-        let (Mode::Server, Some(directory), Some(home)) = (store.mode, store.data_dir, mesh.data_dir) else {
+        let (StoreMode::Server, Some(directory), Some(home)) = (store.mode, store.data_dir, mesh.data_dir)
+        else {
             return Err(DiskError::NoServer);
         };
         let id = membership::kept_id(&home)?.ok_or(DiskError::Nobody(home))?;
@@ -172,7 +173,7 @@ impl Disk {
             let others = position.voters.iter().filter(|seat| seat.number != self.id);
             let looking = others.map(async |seat| {
                 let is_gone = gone.iter().any(|gone| *gone == seat.id || *gone == seat.node);
-                let found = if is_gone { Found::Gone } else { find(&caller, seat, self.is_plain).await };
+                let found = if is_gone { VoterProbe::Gone } else { find(&caller, seat, self.is_plain).await };
                 Other { seat: seat.clone(), found }
             });
             Ok(join_all(looking).await)
@@ -197,26 +198,26 @@ pub fn position(directory: &Path, keys: &StoreKeys) -> Result<Position, DiskErro
     store::inspect(directory, keys).map_err(failed)
 }
 
-async fn find(caller: &Caller, seat: &Seat, is_plain: bool) -> Found {
+async fn find(caller: &Caller, seat: &Seat, is_plain: bool) -> VoterProbe {
     if let Err(error) = net::dial(&EndpointAddress::Tcp(seat.address), LIMIT).await {
-        return Found::Nobody(with_cause(&error));
+        return VoterProbe::Nobody(with_cause(&error));
     }
     if !is_plain {
-        return Found::Somebody("a node responds, but with mTLS it cannot be identified".to_owned());
+        return VoterProbe::Somebody("a node responds, but with mTLS it cannot be identified".to_owned());
     }
-    let target = Target { node: seat.number, address: seat.address };
+    let target = RpcTarget { node: seat.number, address: seat.address };
     let question = bytes::Bytes::from_static(store::WITH_LAST_TERM);
     match caller.call(&target, Lane::Beat, store::POSITION, question, LIMIT).await {
         Ok(answer) => match ReplicaPosition::read(&answer) {
-            Some(whereabouts) => Found::There(whereabouts),
-            None => Found::Somebody("unexpected response".to_owned()),
+            Some(whereabouts) => VoterProbe::There(whereabouts),
+            None => VoterProbe::Somebody("unexpected response".to_owned()),
         },
-        Err(RpcError { failure: Failure::Refused { status, .. }, .. })
+        Err(RpcError { failure: RpcFailure::Refused { status, .. }, .. })
             if status == http::StatusCode::MISDIRECTED_REQUEST =>
         {
-            Found::AnotherNode
+            VoterProbe::AnotherNode
         }
-        Err(error) => Found::Somebody(error.failure.to_string()),
+        Err(error) => VoterProbe::Somebody(error.failure.to_string()),
     }
 }
 

@@ -12,7 +12,7 @@ use bytes::Bytes;
 use serde_json::Value;
 
 use super::{
-    canary::{Found, Leader, Progress, failed},
+    canary::{Leader, Progress, StoredEntry, failed},
     health::{self, Health},
 };
 use crate::{
@@ -21,7 +21,7 @@ use crate::{
     membership::{MemberState, MembershipView},
     policy::{
         rollout::{
-            Change, Figures, Numbers, Rollout, RolloutState,
+            Figures, Numbers, Rollout, RolloutChange, RolloutState,
             ring::{Presence, RingMonitor, Sidecar, SidecarReport},
         },
         step::Decision,
@@ -48,13 +48,13 @@ const AFTER: Duration = Duration::from_secs(70);
 const MOST_PENDING: usize = 100;
 
 /// Advances rollouts while this sidecar leads the store.
-pub(crate) struct Driver {
+pub(crate) struct RolloutDriver {
     leader: Leader,
     /// By name.
     watched: BTreeMap<String, RingMonitor>,
 }
 
-impl Driver {
+impl RolloutDriver {
     pub(crate) fn new(leader: Leader) -> Self {
         Self { leader, watched: BTreeMap::new() }
     }
@@ -105,12 +105,12 @@ impl Driver {
     /// Evaluates the health of the sidecars and decides on the next ring.
     async fn look(
         &mut self,
-        found: Found<Rollout>,
+        found: StoredEntry<Rollout>,
         view: &MembershipView,
         healths: &BTreeMap<Arc<str>, Health>,
     ) -> Progress {
         let now = clock::now();
-        let Found { name, revision, entry: rollout } = found;
+        let StoredEntry { name, revision, entry: rollout } = found;
         let disturbed = self.disturbed(&rollout).await;
         let new = || RingMonitor::new(revision.0, &rollout, now);
         let watched = self.watched.entry(name.clone()).or_insert_with(new);
@@ -163,7 +163,7 @@ impl Driver {
             let then = vec![put(own.clone(), json), put(key(BUNDLE)?, note)];
             let mut transaction = Transaction { then, ..Transaction::default() }.if_modified_at(own, before);
             if next.state == RolloutState::Done {
-                for (name, Change { text, seen }) in &now.changes {
+                for (name, RolloutChange { text, seen }) in &now.changes {
                     let key = key(name)?;
                     transaction.then.push(match text {
                         Some(text) => put(key.clone(), text.clone().into_bytes()),

@@ -31,7 +31,7 @@ use crate::{
     identity::{IdentitySource, MeshTls, edge::EdgeTls},
     membership::Membership,
     proxy::{DataPlane, PlaneParams, RunClaims, health, jwks},
-    rt::{Drain, Phase, Place, ReservedThread, Tasks, clock, raise_descriptor_limit, random},
+    rt::{Drain, Phase, ReservedThread, Spawner, Tasks, clock, raise_descriptor_limit, random},
     snapshot::SnapshotCell,
     store::Store,
     telemetry::{
@@ -109,7 +109,7 @@ pub fn run(params: &RunParams) -> Result<(), RunError> {
     let reserved = (!is_alone).then(|| ReservedThread::start("mesh")).transpose();
     let reserved = reserved.map_err(RunError::start("cannot start the thread of the mesh"))?;
     let served = runtime.block_on(async {
-        let heart = reserved.as_ref().map_or_else(Place::here, ReservedThread::place);
+        let heart = reserved.as_ref().map_or_else(Spawner::here, ReservedThread::place);
         Box::pin(serve(loaded, Arc::new(log), heart)).await
     });
     // Blocked lookups and file reads must not keep the process alive.
@@ -121,7 +121,7 @@ pub fn run(params: &RunParams) -> Result<(), RunError> {
 }
 
 /// `heart` is the thread for the mesh, if there is one.
-async fn serve(file: LoadedFile, log: Arc<LogHandle>, heart: Place) -> Result<(), RunError> {
+async fn serve(file: LoadedFile, log: Arc<LogHandle>, heart: Spawner) -> Result<(), RunError> {
     // First, so that a signal during the start does not kill the process half-way.
     let mut signals = Signals::listen().map_err(RunError::start("cannot listen to signals"))?;
     let (first, has_copy) = SharedRecords::before_start(file.base.bundle());
@@ -251,8 +251,8 @@ fn follow_store(
         let (state, registry) = (Arc::clone(&process.state), Arc::clone(&process.registry));
         let leader = canary::Leader { store: store.clone(), members, registry, state };
         rpc_methods::answer(embedded, &leader, reload);
-        process.spawn_until(Phase::Stopped, "canaries", canary::Driver::new(leader.clone()).run());
-        process.spawn_until(Phase::Stopped, "rollouts", rollout::Driver::new(leader).run());
+        process.spawn_until(Phase::Stopped, "canaries", canary::CanaryDriver::new(leader.clone()).run());
+        process.spawn_until(Phase::Stopped, "rollouts", rollout::RolloutDriver::new(leader).run());
     }
     shared::start(store, reload.clone(), shared, members, process);
 }

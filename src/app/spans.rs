@@ -6,17 +6,17 @@ use tokio::sync::watch;
 
 use crate::{
     config::{Bundle, ProcessEnvironment, span_batches},
-    peer::collector::{Exporter, Target},
+    peer::collector::{ExportTarget, Exporter},
     rt::random,
     telemetry::{
         metrics::{Registry, SpanMetrics, SpanResult},
-        spans::{Source, SpanParams, SpanQueue, span_queue},
+        spans::{SpanParams, SpanQueue, SpanSource, span_queue},
     },
 };
 
 /// Sets the target of the spans.
 pub(super) struct SpanTarget {
-    target: watch::Sender<Option<Arc<Target>>>,
+    target: watch::Sender<Option<Arc<ExportTarget>>>,
     params: Option<SpanParams>,
 }
 
@@ -48,14 +48,14 @@ impl SpanTarget {
         self.params.clone_from(params);
         let target = params.as_ref().map(|SpanParams { collector, resource, .. }| {
             let name = &*bundle.directory.local.name;
-            Arc::new(Target { collector: collector.clone(), source: source(name, resource) })
+            Arc::new(ExportTarget { collector: collector.clone(), source: source(name, resource) })
         });
         self.target.send_replace(target);
     }
 }
 
 /// Service name of the spans: the service of the sidecar, unless another name is configured.
-fn source(service: &str, resource: &[(String, String)]) -> Source {
+fn source(service: &str, resource: &[(String, String)]) -> SpanSource {
     let given = resource.iter().map(|(name, value)| (name.as_str(), value.as_str()));
     let usual = [
         ("service.name", service),
@@ -64,5 +64,5 @@ fn source(service: &str, resource: &[(String, String)]) -> Source {
         ("telemetry.sdk.version", env!("CARGO_PKG_VERSION")),
     ];
     let is_given = |name: &str| resource.iter().any(|(given, _)| given == name);
-    Source::new(usual.into_iter().filter(|(name, _)| !is_given(name)).chain(given))
+    SpanSource::new(usual.into_iter().filter(|(name, _)| !is_given(name)).chain(given))
 }

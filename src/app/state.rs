@@ -12,7 +12,7 @@ use super::{canary::ProgressBoard, health::LastMinute, reload::ReloadError, shar
 use crate::{
     config::Bundle,
     proxy::{Opening, Recent},
-    rt::{Drain, DrainWatch, Phase, Place, Tasks, clock},
+    rt::{Drain, DrainWatch, Phase, Spawner, Tasks, clock},
     store::core::key::Revision,
     telemetry::metrics::Registry,
     types::Mono,
@@ -25,7 +25,7 @@ pub(super) struct Process {
     pub(super) drain: Drain,
     pub(super) tasks: Tasks,
     /// The thread of the mesh. Heartbeats and votes run there, so that they do not wait for the rest.
-    pub(super) heart: Place,
+    pub(super) heart: Spawner,
 }
 
 impl Process {

@@ -15,11 +15,11 @@ use crate::{
     config::{self, Bundle},
     identity::MeshTls,
     membership::{Handle, Member, MemberId, MemberState, Membership, MembershipView, Seed, StoreRole},
-    peer::rpc::Known,
+    peer::rpc::VerifiedNodes,
     rt::Phase,
     store::{
-        Agreement, Backend, EtcdService, Mode, Peer, PeerState, Quorum, QuorumStatus, Says, Service,
-        ServiceParams, Store,
+        Agreement, Backend, EtcdService, Peer, PeerState, Quorum, QuorumStatus, Says, ServiceParams, Store,
+        StoreMode, StoreService,
     },
     telemetry::metrics::{QuorumMetrics, QuorumNumbers, Registry},
     types::Feature,
@@ -71,7 +71,7 @@ pub(super) async fn open(
         // The first member of a mesh, which the others use as their seed.
         seeds.push(membership.address());
     }
-    let service = Service::open(ServiceParams {
+    let service = StoreService::open(ServiceParams {
         seeds: seeds.clone(),
         is_seed: seeds.contains(&membership.address()),
         id: membership.id().0,
@@ -89,7 +89,7 @@ pub(super) async fn open(
     service.count_into(registry);
     let role = StoreRole {
         address: params.advertise.unwrap_or_else(|| reached(service.local_address(), membership.address())),
-        is_server: params.mode == Mode::Server,
+        is_server: params.mode == StoreMode::Server,
         founded: None,
         keyspaces: params.keyspaces.digest(),
     };
@@ -109,7 +109,7 @@ pub(super) async fn open(
 /// The sidecar's part in the store, before it is started.
 pub(super) enum OpenedStore {
     /// The embedded store of the mesh.
-    Embedded(Box<(Service, StoreFacts, Following)>),
+    Embedded(Box<(StoreService, StoreFacts, Following)>),
     Etcd(EtcdService),
 }
 
@@ -188,7 +188,7 @@ pub(super) struct Following {
     members: Handle,
     seeds: Vec<SocketAddr>,
     peers: watch::Sender<Arc<Vec<Peer>>>,
-    known: Arc<Known>,
+    known: Arc<VerifiedNodes>,
     agreement: Agreement,
     metrics: QuorumMetrics,
 }

@@ -17,7 +17,7 @@ use crate::{
     config::{self, Bundle, CombinedConfig, Record, RecordKind, RecordStatus},
     membership::{Facts, MemberState, MembershipView},
     peer::rpc::{Call, OperatorSignature, Refusal},
-    policy::authz::{Action, Mode, Policy, Reason, Request},
+    policy::authz::{Action, EnforcementMode, Policy, Reason, Request},
     proxy::{MtlsMode, path},
     rt::{clock, long_work},
     store::Store,
@@ -68,7 +68,7 @@ pub(crate) struct RequestEvaluator {
 }
 
 /// A request in the form that the rules are evaluated on.
-struct Asked {
+struct TrialRequest {
     source: Option<SpiffeId>,
     method: Method,
     target: Uri,
@@ -90,7 +90,7 @@ impl Trial {
         })
     }
 
-    fn asked(&self, bundle: &Bundle) -> Result<Asked, String> {
+    fn asked(&self, bundle: &Bundle) -> Result<TrialRequest, String> {
         let domain = &bundle.directory.trust_domain;
         let source = match self.from.as_str() {
             "anonymous" => None,
@@ -116,7 +116,7 @@ impl Trial {
         let upgrade = headers.remove(header::UPGRADE);
         let pairs = self.claims.iter().map(|(name, value)| (name.as_str().into(), value.as_str().into()));
         let claims = (!self.claims.is_empty()).then(|| pairs.collect());
-        Ok(Asked { source, method, target, headers, host, upgrade, claims })
+        Ok(TrialRequest { source, method, target, headers, host, upgrade, claims })
     }
 }
 
@@ -220,8 +220,8 @@ async fn ask(store: Option<&Store>, id: u64, body: Bytes) -> Result<Value, Strin
 }
 
 /// Decision of the rules in `bundle`.
-fn verdict(bundle: &Bundle, shared: &SharedView, asked: &Asked, may_know: bool) -> Value {
-    let Asked { source, method, target, headers, host, upgrade, claims } = asked;
+fn verdict(bundle: &Bundle, shared: &SharedView, asked: &TrialRequest, may_know: bool) -> Value {
+    let TrialRequest { source, method, target, headers, host, upgrade, claims } = asked;
     if source.is_none() && bundle.listeners.mtls.mode == MtlsMode::Strict {
         return json!({ "action": "deny", "rule": Value::Null, "reason": "mtls" });
     }
@@ -253,7 +253,7 @@ fn verdict(bundle: &Bundle, shared: &SharedView, asked: &Asked, may_know: bool) 
         "action": action,
         "rule": rule,
         "reason": reason,
-        "mode": if policy.mode() == Mode::Audit { "audit" } else { "enforce" },
+        "mode": if policy.mode() == EnforcementMode::Audit { "audit" } else { "enforce" },
         "also_asked": also.into_iter().flatten().collect::<Vec<_>>(),
     })
 }

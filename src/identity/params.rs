@@ -9,7 +9,7 @@ use std::{
 use super::{
     PemFiles, PemPart, TlsVersion,
     bounded_file::{FileError, Readers, read},
-    ca::{JoinToken, Node, TokenError},
+    ca::{JoinToken, NodeName, TokenError},
 };
 use crate::types::{EndpointAddress, SpiffeId, TrustDomain, decode_text};
 
@@ -65,7 +65,7 @@ pub struct Builtin {
     /// Lifetime of the certificate. If this sidecar hosts the authority, also the maximum lifetime for others.
     pub leaf_ttl: Duration,
     /// Name of this instance of the service; `None` for the host name.
-    pub node: Option<Node>,
+    pub node: Option<NodeName>,
 }
 
 impl Builtin {

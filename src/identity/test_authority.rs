@@ -14,7 +14,7 @@ use super::PemFiles;
 pub(super) struct Authority(CertifiedIssuer<'static, KeyPair>);
 
 /// Parameters of a leaf certificate.
-pub(super) struct Asked {
+pub(super) struct LeafParams {
     pub(super) uris: Vec<&'static str>,
     pub(super) from: SystemTime,
     pub(super) until: SystemTime,
@@ -30,7 +30,7 @@ pub(super) fn now() -> SystemTime {
 
 pub(super) const HOUR: Duration = Duration::from_secs(3600);
 
-impl Asked {
+impl LeafParams {
     /// A valid leaf certificate.
     pub(super) fn good(uri: &'static str) -> Self {
         Self {
@@ -60,7 +60,7 @@ impl Authority {
     }
 
     /// Returns TLS material with a leaf certificate, and this authority as the only trusted root.
-    pub(super) fn issue(&self, asked: &Asked) -> PemFiles {
+    pub(super) fn issue(&self, asked: &LeafParams) -> PemFiles {
         let key = KeyPair::generate().unwrap();
         let mut params = CertificateParams::default();
         params.subject_alt_names =

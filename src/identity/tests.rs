@@ -6,7 +6,7 @@ use rustls::pki_types::{CertificateDer, pem::PemObject};
 use super::{
     material::unix,
     refusal::to_tls,
-    test_authority::{Asked, Authority, HOUR, now},
+    test_authority::{Authority, HOUR, LeafParams, now},
     trust::{Purpose, Trust},
     *,
 };
@@ -45,38 +45,42 @@ fn refusal(trusted: &Authority, shown: &PemFiles, lists: &[u8], purpose: Purpose
 #[test]
 fn each_bad_certificate_is_refused_for_its_own_reason() {
     let (ours, theirs) = (Authority::new("ours"), Authority::new("theirs"));
-    let good = || Asked::good(SHOP);
+    let good = || LeafParams::good(SHOP);
     let cases = [
         ("good", good(), None),
         (
             "expired",
-            Asked { from: now() - 3 * HOUR, until: now() - HOUR, ..good() },
+            LeafParams { from: now() - 3 * HOUR, until: now() - HOUR, ..good() },
             Some(TlsRefusal::Expired),
         ),
         (
             "early",
-            Asked { from: now() + HOUR, until: now() + 2 * HOUR, ..good() },
+            LeafParams { from: now() + HOUR, until: now() + 2 * HOUR, ..good() },
             Some(TlsRefusal::NotYetValid),
         ),
         (
             "other domain",
-            Asked { uris: vec!["spiffe://other/service/shop"], ..good() },
+            LeafParams { uris: vec!["spiffe://other/service/shop"], ..good() },
             Some(TlsRefusal::Identity),
         ),
-        ("nobody", Asked { uris: vec![], ..good() }, Some(TlsRefusal::Identity)),
-        ("two", Asked { uris: vec![SHOP, WEB], ..good() }, Some(TlsRefusal::Identity)),
+        ("nobody", LeafParams { uris: vec![], ..good() }, Some(TlsRefusal::Identity)),
+        ("two", LeafParams { uris: vec![SHOP, WEB], ..good() }, Some(TlsRefusal::Identity)),
         (
             "no spiffe",
-            Asked { uris: vec!["https://mesh.local/service/shop"], ..good() },
+            LeafParams { uris: vec!["https://mesh.local/service/shop"], ..good() },
             Some(TlsRefusal::Identity),
         ),
         (
             "dots",
-            Asked { uris: vec!["spiffe://mesh.local/service/x/../web"], ..good() },
+            LeafParams { uris: vec!["spiffe://mesh.local/service/x/../web"], ..good() },
             Some(TlsRefusal::Identity),
         ),
-        ("server only", Asked { usages: vec![Usage::ServerAuth], ..good() }, Some(TlsRefusal::WrongUsage)),
-        ("authority", Asked { is_ca: true, ..good() }, Some(TlsRefusal::WrongUsage)),
+        (
+            "server only",
+            LeafParams { usages: vec![Usage::ServerAuth], ..good() },
+            Some(TlsRefusal::WrongUsage),
+        ),
+        ("authority", LeafParams { is_ca: true, ..good() }, Some(TlsRefusal::WrongUsage)),
     ];
     for (name, asked, expected) in cases {
         assert_eq!(refusal(&ours, &ours.issue(&asked), b"", Purpose::Client), expected, "{name}");
@@ -91,7 +95,7 @@ fn each_bad_certificate_is_refused_for_its_own_reason() {
 #[test]
 fn a_certificate_for_clients_is_no_certificate_for_servers() {
     let ours = Authority::new("ours");
-    let client = ours.issue(&Asked { usages: vec![Usage::ClientAuth], ..Asked::good(SHOP) });
+    let client = ours.issue(&LeafParams { usages: vec![Usage::ClientAuth], ..LeafParams::good(SHOP) });
     assert_eq!(refusal(&ours, &client, b"", Purpose::Client), None);
     assert_eq!(refusal(&ours, &client, b"", Purpose::Server), Some(TlsRefusal::WrongUsage));
 }
@@ -100,8 +104,8 @@ fn a_certificate_for_clients_is_no_certificate_for_servers() {
 fn a_revoked_certificate_is_refused_and_others_of_the_same_authority_are_not() {
     let ours = Authority::new("ours");
     let list = ours.revoke(7);
-    let revoked = ours.issue(&Asked::good(SHOP));
-    let other = ours.issue(&Asked { serial: 8, ..Asked::good(SHOP) });
+    let revoked = ours.issue(&LeafParams::good(SHOP));
+    let other = ours.issue(&LeafParams { serial: 8, ..LeafParams::good(SHOP) });
     assert_eq!(refusal(&ours, &revoked, &list, Purpose::Client), Some(TlsRefusal::Revoked));
     assert_eq!(refusal(&ours, &other, &list, Purpose::Client), None);
     // The revocation list of another authority has no effect.
@@ -112,7 +116,7 @@ fn a_revoked_certificate_is_refused_and_others_of_the_same_authority_are_not() {
 #[test]
 fn good_files_make_a_material() {
     let ours = Authority::new("ours");
-    let material = read(&ours.issue(&Asked::good(WEB))).unwrap();
+    let material = read(&ours.issue(&LeafParams::good(WEB))).unwrap();
     assert_eq!(material.leaf.facts.id, web());
     assert_eq!(material.leaf.facts.not_after, now() + HOUR);
     assert_eq!((material.leaf.facts.serial.as_str(), material.roots().count()), ("07", 1));
@@ -121,8 +125,8 @@ fn good_files_make_a_material() {
 #[test]
 fn files_that_do_not_fit_together_make_none_and_say_why() {
     let ours = Authority::new("ours");
-    let good = ours.issue(&Asked::good(WEB));
-    let other = ours.issue(&Asked::good(WEB));
+    let good = ours.issue(&LeafParams::good(WEB));
+    let other = ours.issue(&LeafParams::good(WEB));
     let cut = |text: &[u8]| text[..text.len() / 2].to_vec();
     let said = |files: PemFiles| read(&files).unwrap_err().to_string();
     let cases = [
@@ -134,9 +138,12 @@ fn files_that_do_not_fit_together_make_none_and_say_why() {
         (PemFiles { roots: cut(&good.roots), ..good.clone() }, "the CA file contains no complete"),
         (PemFiles { roots: Authority::new("theirs").root(), ..good.clone() }, "UnknownIssuer"),
         (PemFiles { lists: b"nonsense".to_vec(), ..good.clone() }, "the CRL file"),
-        (ours.issue(&Asked::good(SHOP)), "but this sidecar is spiffe://mesh.local/service/web"),
-        (ours.issue(&Asked { until: now() - HOUR / 2, ..Asked::good(WEB) }), "CertExpired"),
-        (ours.issue(&Asked { usages: vec![Usage::ServerAuth], ..Asked::good(WEB) }), "invalid certificate"),
+        (ours.issue(&LeafParams::good(SHOP)), "but this sidecar is spiffe://mesh.local/service/web"),
+        (ours.issue(&LeafParams { until: now() - HOUR / 2, ..LeafParams::good(WEB) }), "CertExpired"),
+        (
+            ours.issue(&LeafParams { usages: vec![Usage::ServerAuth], ..LeafParams::good(WEB) }),
+            "invalid certificate",
+        ),
     ];
     for (files, expected) in cases {
         let said = said(files);
@@ -148,7 +155,7 @@ fn files_that_do_not_fit_together_make_none_and_say_why() {
 
 #[test]
 fn a_secret_is_not_shown_by_what_holds_it() {
-    let files = Authority::new("ours").issue(&Asked::good(WEB));
+    let files = Authority::new("ours").issue(&LeafParams::good(WEB));
     let shown = format!("{files:?} {:?}", read(&files).unwrap());
     assert!(!shown.contains("PRIVATE"), "{shown}");
     let key = String::from_utf8(files.key).unwrap();
@@ -159,14 +166,14 @@ fn a_secret_is_not_shown_by_what_holds_it() {
 #[test]
 fn no_session_outlives_the_material_that_it_was_made_with() {
     let (ours, theirs) = (Authority::new("ours"), Authority::new("theirs"));
-    let mesh = MeshTls::new(read(&ours.issue(&Asked::good(WEB))).unwrap(), TlsVersion::V13).unwrap();
+    let mesh = MeshTls::new(read(&ours.issue(&LeafParams::good(WEB))).unwrap(), TlsVersion::V13).unwrap();
     let peer = mesh.peer("shop").unwrap();
     let (before, called) = (mesh.inbound().config(), peer.config(Alpn::Http2));
     let ticket = before.ticketer.encrypt(b"a session").unwrap();
     assert!(std::sync::Arc::ptr_eq(&called, &peer.config(Alpn::Http2)));
     // A new certificate of the same authority: the trusted roots are unchanged, but the old certificate must not be
     // presented any more.
-    assert!(!mesh.replace(read(&ours.issue(&Asked::good(WEB))).unwrap()));
+    assert!(!mesh.replace(read(&ours.issue(&LeafParams::good(WEB))).unwrap()));
     assert_eq!((mesh.epoch(), peer.epoch()), (0, 1));
     assert_eq!(mesh.inbound().config().ticketer.decrypt(&ticket), None);
     // A handshake that is in progress meanwhile issues invalid tickets.
@@ -174,7 +181,7 @@ fn no_session_outlives_the_material_that_it_was_made_with() {
     assert_eq!(mesh.inbound().config().ticketer.decrypt(&late), None);
     assert!(!std::sync::Arc::ptr_eq(&called, &peer.config(Alpn::Http2)));
     // Another root, then a revocation list.
-    let mut both = ours.issue(&Asked::good(WEB));
+    let mut both = ours.issue(&LeafParams::good(WEB));
     both.roots.extend(theirs.root());
     assert!(mesh.replace(read(&both).unwrap()));
     both.lists = ours.revoke(9);
@@ -185,13 +192,13 @@ fn no_session_outlives_the_material_that_it_was_made_with() {
 #[test]
 fn a_list_with_our_own_certificate_on_it_counts_for_the_others() {
     let ours = Authority::new("ours");
-    let mesh = MeshTls::new(read(&ours.issue(&Asked::good(WEB))).unwrap(), TlsVersion::V13).unwrap();
-    let other = ours.issue(&Asked::good(SHOP));
+    let mesh = MeshTls::new(read(&ours.issue(&LeafParams::good(WEB))).unwrap(), TlsVersion::V13).unwrap();
+    let other = ours.issue(&LeafParams::good(SHOP));
     let shown: Vec<_> = CertificateDer::pem_slice_iter(&other.chain).map(Result::unwrap).collect();
     assert!(mesh.believes(&shown, now()) && !mesh.believes(&shown, now() + 2 * HOUR));
     assert!(!mesh.believes(&[], now()));
     // Both have the serial number 7.
-    let files = PemFiles { lists: ours.revoke(7), ..ours.issue(&Asked::good(WEB)) };
+    let files = PemFiles { lists: ours.revoke(7), ..ours.issue(&LeafParams::good(WEB)) };
     assert!(matches!(read(&files), Err(MaterialError::Gone(_))));
     assert!(mesh.replace_trust(NewTrust::read(&files, &domain()).unwrap()));
     assert!(!mesh.believes(&shown, now()));
@@ -201,7 +208,7 @@ fn a_list_with_our_own_certificate_on_it_counts_for_the_others() {
 #[test]
 fn a_service_is_asked_for_by_its_name_in_the_trust_domain() {
     let ours = Authority::new("ours");
-    let mesh = MeshTls::new(read(&ours.issue(&Asked::good(WEB))).unwrap(), TlsVersion::V13).unwrap();
+    let mesh = MeshTls::new(read(&ours.issue(&LeafParams::good(WEB))).unwrap(), TlsVersion::V13).unwrap();
     let name = |service: &str| mesh.peer(service).unwrap().server_name().to_str().into_owned();
     assert_eq!(name("shop"), "shop.mesh.local");
     // Not a valid DNS name: no server name is sent, and only the identity is checked, as always.

@@ -18,7 +18,7 @@ use tokio::{
 
 pub(super) use super::core::message::{KeyChange, MemberInfo, Question, SyncReply};
 use super::core::{
-    encryption::{Keyring, Place, Refused, Way, open_message, seal_message},
+    encryption::{Keyring, Refused, StreamPosition, Way, open_message, seal_message},
     message,
 };
 use crate::{
@@ -238,7 +238,8 @@ impl Session {
     ) -> Result<(), CallError> {
         let number = self.counts[way as usize];
         let message = message::write(message);
-        let place = Place { chance: self.chance.as_flattened(), way, number, cluster: &self.cluster };
+        let place =
+            StreamPosition { chance: self.chance.as_flattened(), way, number, cluster: &self.cluster };
         let sealed = seal_message(&message, place, keyring).ok_or(CallError::Nonsense)?;
         let length = u32::try_from(sealed.len()).ok().filter(|length| *length <= largest(number));
         let length = length.ok_or(CallError::Nonsense)?;
@@ -272,7 +273,8 @@ impl Session {
             return Err(CallError::Broken(io::ErrorKind::UnexpectedEof.into()));
         }
         self.bytes.1 += read + 4;
-        let place = Place { chance: self.chance.as_flattened(), way, number, cluster: &self.cluster };
+        let place =
+            StreamPosition { chance: self.chance.as_flattened(), way, number, cluster: &self.cluster };
         let message = open_message(&sealed, place, keyring).map_err(CallError::Sealed)?;
         self.counts[way as usize] += 1;
         // Both buffers are large, and decoding may need as much memory again.

@@ -65,7 +65,7 @@ struct LockedDir {
 
 /// ID and generation of a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Node {
+pub(super) struct NodeIncarnation {
     pub(super) id: MemberId,
     pub(super) generation: u64,
 }
@@ -100,9 +100,9 @@ impl DataDir {
     /// A stored generation at the limit ([`MAX_LIFE`]) must be forged. The node then uses the current time and keeps
     /// its ID. It starts anyway, so that its application is available; logs what to do if other members ignore it; and
     /// does not take a new ID, because its role in the store depends on it.
-    pub(super) fn node(&self, fresh: MemberId, now: u64) -> Result<Node, DataDirError> {
+    pub(super) fn node(&self, fresh: MemberId, now: u64) -> Result<NodeIncarnation, DataDirError> {
         let now = now.min(MAX_LIFE);
-        let Some(kept) = &self.0 else { return Ok(Node { id: fresh, generation: now }) };
+        let Some(kept) = &self.0 else { return Ok(NodeIncarnation { id: fresh, generation: now }) };
         let path = kept.directory.join(NODE);
         let node = match read(&path)? {
             Some(text) => {
@@ -120,9 +120,9 @@ impl DataDir {
                     );
                 }
                 let generation = if later < MAX_LIFE { now.max(later) } else { now };
-                Node { id: MemberId(id), generation }
+                NodeIncarnation { id: MemberId(id), generation }
             }
-            None => Node { id: fresh, generation: now },
+            None => NodeIncarnation { id: fresh, generation: now },
         };
         if let Err(error) = self.remember(node) {
             // The next start gets a later generation from the clock as well.
@@ -135,7 +135,7 @@ impl DataDir {
     }
 
     /// Stores the generation. Blocks.
-    pub(super) fn remember(&self, node: Node) -> Result<(), DataDirError> {
+    pub(super) fn remember(&self, node: NodeIncarnation) -> Result<(), DataDirError> {
         let Some(kept) = &self.0 else { return Ok(()) };
         let mut written = kept.written.lock().unwrap_or_else(PoisonError::into_inner);
         if node.generation <= *written {
@@ -252,7 +252,7 @@ mod tests {
         for forged in [MAX_LIFE - 1, MAX_LIFE, u64::MAX] {
             replace(&directory.0.join(NODE), &format!("{} {forged}\n", MemberId(1))).unwrap();
             let begun = home.node(MemberId(2), 100).unwrap();
-            assert_eq!(begun, Node { id: MemberId(1), generation: 100 }, "{forged}");
+            assert_eq!(begun, NodeIncarnation { id: MemberId(1), generation: 100 }, "{forged}");
         }
         replace(&directory.0.join(NODE), &format!("{} {}\n", MemberId(1), MAX_LIFE - 2)).unwrap();
         assert_eq!(home.node(MemberId(2), 100).unwrap().generation, MAX_LIFE - 1);
@@ -262,9 +262,9 @@ mod tests {
     fn of_two_lives_the_later_one_is_kept_whichever_is_written_last() {
         let directory = Directory::new("lives");
         let home = directory.open();
-        let Node { id, .. } = home.node(MemberId(1), 100).unwrap();
-        home.remember(Node { id, generation: 300 }).unwrap();
-        home.remember(Node { id, generation: 200 }).unwrap();
+        let NodeIncarnation { id, .. } = home.node(MemberId(1), 100).unwrap();
+        home.remember(NodeIncarnation { id, generation: 300 }).unwrap();
+        home.remember(NodeIncarnation { id, generation: 200 }).unwrap();
         drop(home);
         assert_eq!(directory.open().node(MemberId(2), 0).unwrap().generation, 301);
     }
@@ -272,7 +272,7 @@ mod tests {
     #[test]
     fn without_a_directory_each_start_is_somebody_new() {
         let home = DataDir::open(None).unwrap();
-        assert_eq!(home.node(MemberId(1), 5).unwrap(), Node { id: MemberId(1), generation: 5 });
+        assert_eq!(home.node(MemberId(1), 5).unwrap(), NodeIncarnation { id: MemberId(1), generation: 5 });
         assert!(!home.keep(&Keyring::new(key("a"))).unwrap());
     }
 

@@ -23,9 +23,9 @@ use super::{
         machine::{Event, Machine, Output, Setup},
         tuning::Tuning,
     },
-    data_dir::{DataDir, Node},
+    data_dir::{DataDir, NodeIncarnation},
     journal::Journal,
-    peer_sync::{Done, Lookup, PeerSync},
+    peer_sync::{Lookup, PeerSync, TaskResult},
     requests::{Answered, answer},
     sockets::{Sockets, advertised},
 };
@@ -76,7 +76,7 @@ pub enum StartError {
 }
 
 /// A request from a connection, with the service that the client has proved, and the channel for the response.
-pub(super) struct Asked {
+pub(super) struct InboundRequest {
     pub(super) question: Question,
     pub(super) service: Option<Arc<str>>,
     pub(super) answer: oneshot::Sender<super::connection::SyncReply>,
@@ -86,7 +86,7 @@ pub(super) struct Asked {
 pub struct Membership {
     params: Params,
     home: Arc<DataDir>,
-    node: Node,
+    node: NodeIncarnation,
     keyring: Keyring,
     sockets: Sockets,
     address: SocketAddr,
@@ -247,7 +247,7 @@ pub(super) struct Driver {
     pub(super) errands: PeerSync,
     sessions: JoinSet<Answered>,
     seats: SessionLimiter,
-    questions: mpsc::Sender<Asked>,
+    questions: mpsc::Sender<InboundRequest>,
     own: watch::Receiver<Facts>,
     draining: bool,
     /// The facts of this node will not change any more.
@@ -266,7 +266,7 @@ impl Driver {
     async fn run(
         mut self,
         tcp: tokio::net::TcpListener,
-        mut asked: mpsc::Receiver<Asked>,
+        mut asked: mpsc::Receiver<InboundRequest>,
         mut orders: mpsc::Receiver<KeyringRequest>,
         mut ticks: Interval,
         mut drain: DrainWatch,
@@ -377,14 +377,14 @@ impl Driver {
                      the gossip key, then restart this node"
                 );
             }
-            let node = Node { id: self.machine.own().id, generation };
+            let node = NodeIncarnation { id: self.machine.own().id, generation };
             let home = Arc::clone(&self.home);
             // Without it, the next start uses the current time, which is later.
             self.errands.tasks.spawn_blocking(move || {
                 if let Err(error) = home.remember(node) {
                     tracing::warn!(%error, "cannot write node state to mesh.data_dir");
                 }
-                Done::Nothing
+                TaskResult::Nothing
             });
         }
         is_news

@@ -66,17 +66,17 @@ mod tests {
     use super::*;
     use crate::membership::GossipKeyId;
 
-    struct Driver {
+    struct DriverParts {
         view: watch::Sender<Arc<MembershipView>>,
         keys: watch::Sender<Arc<Vec<GossipKeyUsage>>>,
         orders: mpsc::Receiver<KeyringRequest>,
     }
 
-    fn driven() -> (Handle, Driver) {
+    fn driven() -> (Handle, DriverParts) {
         let (view, seen) = watch::channel(Arc::default());
         let (keys, known) = watch::channel(Arc::default());
         let (asking, orders) = mpsc::channel(1);
-        (Handle::new(seen, known, asking), Driver { view, keys, orders })
+        (Handle::new(seen, known, asking), DriverParts { view, keys, orders })
     }
 
     #[test]

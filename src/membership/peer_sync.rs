@@ -54,7 +54,7 @@ pub type Lookup =
     Arc<dyn Fn(Seed) -> Pin<Box<dyn Future<Output = Result<Vec<SocketAddr>, String>> + Send>> + Send + Sync>;
 
 /// Result of a background task.
-pub(super) enum Done {
+pub(super) enum TaskResult {
     /// The addresses of a seed were resolved for the current round.
     Found(Result<Vec<SocketAddr>, String>),
     /// A state exchange of the current round has ended.
@@ -115,7 +115,7 @@ struct Again {
 
 /// Periodic tasks beside the protocol.
 pub(super) struct PeerSync {
-    pub(super) tasks: JoinSet<Done>,
+    pub(super) tasks: JoinSet<TaskResult>,
     lookup: Lookup,
     seeds: Vec<Seed>,
     own: SocketAddr,
@@ -235,7 +235,9 @@ impl Driver {
         for (id, address) in wanted {
             let greeting = self.greet(address);
             self.errands.asking.insert(id);
-            self.errands.tasks.spawn(async move { Done::Met { id, outcome: Box::new(greeting.await) } });
+            self.errands
+                .tasks
+                .spawn(async move { TaskResult::Met { id, outcome: Box::new(greeting.await) } });
         }
     }
 
@@ -260,9 +262,9 @@ impl Driver {
             let greeting = self.greet(member.address);
             self.errands.tasks.spawn(async move {
                 match greeting.await {
-                    Ok(heard) => Done::Met { id, outcome: Box::new(Ok(heard)) },
+                    Ok(heard) => TaskResult::Met { id, outcome: Box::new(Ok(heard)) },
                     // The next rejected call adds the member again.
-                    Err(_) => Done::Nothing,
+                    Err(_) => TaskResult::Nothing,
                 }
             });
         }
@@ -306,7 +308,7 @@ impl Driver {
                 Seed::Address(address) => self.call(address),
                 named => {
                     let found = (self.errands.lookup)(named);
-                    self.errands.tasks.spawn(async move { Done::Found(found.await) });
+                    self.errands.tasks.spawn(async move { TaskResult::Found(found.await) });
                     self.errands.round.iter_mut().for_each(|round| round.left += 1);
                 }
             }
@@ -325,18 +327,18 @@ impl Driver {
         let (question, everything) = (Arc::clone(&round.question), Arc::clone(&round.everything));
         errands.tasks.spawn(async move {
             let called = ask(&line, address, &question, Some(&everything), &keyring, LIMIT).await;
-            Done::Called(Box::new(called))
+            TaskResult::Called(Box::new(called))
         });
     }
 
     /// Processes the result of a task.
-    pub(super) fn finished(&mut self, done: Done) {
+    pub(super) fn finished(&mut self, done: TaskResult) {
         match done {
-            Done::Nothing => {}
-            Done::Met { id, outcome } => self.met(id, *outcome),
-            Done::Found(found) => self.found(found),
-            Done::Called(outcome) => self.called(*outcome),
-            Done::Told { report, cards, answer } => {
+            TaskResult::Nothing => {}
+            TaskResult::Met { id, outcome } => self.met(id, *outcome),
+            TaskResult::Found(found) => self.found(found),
+            TaskResult::Called(outcome) => self.called(*outcome),
+            TaskResult::Told { report, cards, answer } => {
                 for heard in cards {
                     let _ = self.hear(heard);
                 }

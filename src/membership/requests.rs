@@ -9,7 +9,7 @@ use tokio::{
 use super::{
     connection::{CallError, LIMIT, MemberConnector, MemberInfo, QUESTIONS, Question, SyncReply},
     core::encryption::{Keyring, Refused},
-    driver::{Asked, Driver},
+    driver::{Driver, InboundRequest},
 };
 use crate::{
     net::Stream,
@@ -99,7 +99,7 @@ pub(super) async fn answer(
     line: MemberConnector,
     stream: Stream,
     keyring: Keyring,
-    questions: mpsc::Sender<Asked>,
+    questions: mpsc::Sender<InboundRequest>,
 ) -> Answered {
     let mut answered = Answered::default();
     let answering = async {
@@ -109,7 +109,7 @@ pub(super) async fn answer(
             answered.bytes = session.bytes;
             let Some(question) = question? else { break };
             let (answer, made) = oneshot::channel();
-            let asked = Asked { question, service: session.service.clone(), answer };
+            let asked = InboundRequest { question, service: session.service.clone(), answer };
             if questions.send(asked).await.is_err() {
                 break;
             }

@@ -12,7 +12,7 @@ use super::{
     connection::{KeyChange, LIMIT, Question},
     core::encryption::{Keyring, MAX_KEYS},
     driver::Driver,
-    peer_sync::{Done, ask},
+    peer_sync::{TaskResult, ask},
 };
 use crate::rt::clock;
 
@@ -58,7 +58,7 @@ impl Driver {
             }
             report.done.sort_unstable();
             report.failed.sort_unstable();
-            Done::Told { report, cards, answer }
+            TaskResult::Told { report, cards, answer }
         });
     }
 

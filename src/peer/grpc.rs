@@ -27,7 +27,7 @@ use tokio::{
 };
 
 use super::shown;
-use crate::{net::Stream, rt::Place};
+use crate::{net::Stream, rt::Spawner};
 
 /// Length of the message prefix: a flag and the message length.
 const PREFIX: usize = 5;
@@ -118,7 +118,7 @@ impl Channel {
             .map_err(|error| CallError::Unsent(error.to_string()))?;
         let calls = Arc::<AtomicUsize>::default();
         let mut task = JoinSet::new();
-        Place::here().spawn(&mut task, drive(connection, Arc::clone(&calls)));
+        Spawner::here().spawn(&mut task, drive(connection, Arc::clone(&calls)));
         Ok(Self {
             sender,
             authority: authority.into(),
@@ -333,7 +333,7 @@ async fn drive(mut connection: client::Connection<Stream, Bytes>, calls: Arc<Ato
 #[cfg(test)]
 mod tests {
     use super::{
-        double::{GrpcTestServer, Told},
+        double::{GrpcTestServer, ScriptedReply},
         *,
     };
     use crate::{net, types::EndpointAddress};
@@ -348,9 +348,9 @@ mod tests {
         let server = GrpcTestServer::start(|path, asked| {
             assert_eq!(&asked[..], [8, 7]);
             match path {
-                "/good" => Told::All(vec![framed(&9_u64)], 0),
-                "/bad" => Told::All(vec![framed(&9_u64)], 14),
-                _ => Told::All(Vec::new(), 0),
+                "/good" => ScriptedReply::All(vec![framed(&9_u64)], 0),
+                "/bad" => ScriptedReply::All(vec![framed(&9_u64)], 14),
+                _ => ScriptedReply::All(Vec::new(), 0),
             }
         })
         .await;
@@ -364,7 +364,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_call_on_a_connection_that_has_ended_was_not_sent() {
-        let server = GrpcTestServer::start(|_, _| Told::Begun(vec![framed(&9_u64)])).await;
+        let server = GrpcTestServer::start(|_, _| ScriptedReply::Begun(vec![framed(&9_u64)])).await;
         let channel = channel(&server).await;
         let mut answers: Answers<u64> =
             channel.stream("/", &[], framed(&7_u64), (100, End::WithTheCall)).await.unwrap();

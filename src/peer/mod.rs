@@ -15,8 +15,8 @@ mod token_bucket;
 pub use crate::identity::ca::{Phase as MeshPhase, Published as Bundle};
 pub use agent::{AgentError, Identities, Updates};
 pub use schedule::{backoff, is_due, life, look_interval, renew_at};
-pub use server::{Service, ServiceError, ServiceParams};
-pub use source::{CaClientError, Obtained, Proof, Source, SourceError, Wanted};
+pub use server::{CaService, ServiceError, ServiceParams};
+pub use source::{CaClientError, CertificateSource, Obtained, Proof, SourceError, Wanted};
 
 use crate::types::harmless;
 

@@ -25,7 +25,7 @@ use super::{
 use crate::{
     identity::{
         AuthorityPlace, AuthorityTls, Facts, Material, PemFiles, TlsSetupError,
-        ca::{Authority, CaError, MasterKey, Order, Presented, Published},
+        ca::{Authority, CaError, CertificateSpec, MasterKey, Presented, Published},
     },
     net::{self, BindError, Stream, tls},
     rt::{DrainWatch, Phase, clock},
@@ -85,14 +85,14 @@ pub enum ServiceError {
 }
 
 /// The certificate authority, ready to serve requests.
-pub struct Service {
-    shared: Arc<Shared>,
+pub struct CaService {
+    shared: Arc<CaServerState>,
     listener: TcpListener,
     own: Own,
 }
 
 /// State that all connections share.
-struct Shared {
+struct CaServerState {
     authority: Arc<Authority>,
     tls: AuthorityTls,
     published: Live<Published>,
@@ -104,7 +104,7 @@ struct Shared {
     metrics: CaMetrics,
 }
 
-impl Service {
+impl CaService {
     /// Opens the authority, signs its own certificate, and binds its address.
     ///
     /// # Errors
@@ -124,7 +124,7 @@ impl Service {
         let socket = net::bind(address, 1)?.into_iter().next().ok_or(ServiceError::Leaving)?;
         let listener = TcpListener::from_std(socket).map_err(|_| ServiceError::Leaving)?;
         let now = clock::now();
-        let shared = Shared {
+        let shared = CaServerState {
             authority,
             tls: AuthorityTls::new(material)?,
             published: Live::new(Arc::new(published)),
@@ -156,7 +156,7 @@ impl Service {
     }
 }
 
-async fn accept(shared: Arc<Shared>, listener: TcpListener) {
+async fn accept(shared: Arc<CaServerState>, listener: TcpListener) {
     let mut connections = JoinSet::new();
     loop {
         let accepted = tokio::select! {
@@ -176,7 +176,7 @@ async fn accept(shared: Arc<Shared>, listener: TcpListener) {
     }
 }
 
-async fn connection(shared: Arc<Shared>, stream: TcpStream, peer: SocketAddr) {
+async fn connection(shared: Arc<CaServerState>, stream: TcpStream, peer: SocketAddr) {
     // A failure only costs latency.
     let _ = stream.set_nodelay(true);
     let accepted = tls::accept_joiner(Stream::Tcp(stream), &shared.tls, HANDSHAKE_LIMIT).await;
@@ -203,7 +203,7 @@ async fn connection(shared: Arc<Shared>, stream: TcpStream, peer: SocketAddr) {
 }
 
 /// Follows the state on disk, and renews the authority's own certificate.
-async fn follow(shared: Arc<Shared>, own: Own) {
+async fn follow(shared: Arc<CaServerState>, own: Own) {
     let mut own = Arc::new(own);
     let mut seen = None;
     let mut looks: u32 = 0;
@@ -271,7 +271,7 @@ struct Own {
 impl Own {
     /// Signs the first certificate. Blocks.
     fn make(authority: &Authority, now: SystemTime) -> Result<(Self, Material, Published), ServiceError> {
-        let order = Order { identity: authority.trust_domain().authority(), node: None, ttl: None };
+        let order = CertificateSpec { identity: authority.trust_domain().authority(), node: None, ttl: None };
         let issued = authority.issue(&order, now)?;
         let published = authority.published(now)?;
         // A joining client has a fingerprint of the root, and needs the root itself to compare.

@@ -17,7 +17,10 @@ use super::{
 use crate::{
     identity::{
         Alpn, AuthorityCall, Facts, Material, PemFiles,
-        ca::{Authority, CaError, Fingerprint, JoinToken, KeyRequest, Node, Order, Presented, PrivateKeyPem},
+        ca::{
+            Authority, CaError, CertificateSpec, Fingerprint, JoinToken, KeyRequest, NodeName, Presented,
+            PrivateKeyPem,
+        },
     },
     net::{
         self,
@@ -34,7 +37,7 @@ const STEP_LIMIT: Duration = Duration::from_secs(5);
 
 /// The authority that signs for this sidecar.
 #[derive(Clone)]
-pub enum Source {
+pub enum CertificateSource {
     /// The authority on this machine.
     Local(Arc<Authority>),
     /// Authorities over the network, tried in turn.
@@ -60,7 +63,7 @@ pub struct Wanted {
     /// The identity.
     pub own: SpiffeId,
     /// The instance.
-    pub node: Option<Node>,
+    pub node: Option<NodeName>,
     /// The lifetime; an authority may grant less.
     pub ttl: Duration,
 }
@@ -112,7 +115,7 @@ pub struct CaClientError {
     pub is_refused: bool,
 }
 
-impl Source {
+impl CertificateSource {
     /// Requests a certificate for a newly created key.
     ///
     /// # Errors
@@ -176,7 +179,7 @@ fn obtained(answer: SigningAnswer, key: &PrivateKeyPem) -> Obtained {
 
 async fn local_certificate(authority: Arc<Authority>, wanted: Wanted) -> Result<Obtained, SourceError> {
     blocking(move || {
-        let order = Order { identity: wanted.own, node: wanted.node, ttl: Some(wanted.ttl) };
+        let order = CertificateSpec { identity: wanted.own, node: wanted.node, ttl: Some(wanted.ttl) };
         let issued = authority.issue(&order, clock::wall()).map_err(SourceError::Local)?;
         Ok(obtained(issued.signed.into(), &issued.key))
     })

@@ -46,7 +46,7 @@ impl PeakEwma {
         let asked = sample.retry_after.unwrap_or_default().as_secs_f32();
         let tick = tick(now);
         let _ = self.0.fetch_update(Relaxed, Relaxed, |word| {
-            let state = State::of(word);
+            let state = EwmaState::of(word);
             let known = state.decayed(tick);
             let next = if bad {
                 let penalty = (known * PENALTY_FACTOR).clamp(SHORTEST_PENALTY, LONGEST_PENALTY);
@@ -57,7 +57,7 @@ impl PeakEwma {
                 let old = weight_of_old(tick, state.tick, DECAY);
                 state.seconds * old + latency * (1.0 - old)
             };
-            Some(State { seconds: next.clamp(f32::MIN_POSITIVE, LONGEST), penalised: bad, tick }.word())
+            Some(EwmaState { seconds: next.clamp(f32::MIN_POSITIVE, LONGEST), penalised: bad, tick }.word())
         });
     }
 
@@ -66,16 +66,16 @@ impl PeakEwma {
     pub fn abandoned(&self, waited: Duration, now: Mono) {
         let (waited, tick) = (waited.as_secs_f32().min(LONGEST), tick(now));
         let _ = self.0.fetch_update(Relaxed, Relaxed, |word| {
-            let state = State::of(word);
+            let state = EwmaState::of(word);
             let slower = waited > state.decayed(tick);
-            slower.then(|| State { seconds: waited, penalised: state.penalised, tick }.word())
+            slower.then(|| EwmaState { seconds: waited, penalised: state.penalised, tick }.word())
         });
     }
 
     /// Returns the cost of one more request in seconds: the latency times the requests in flight, including the new
     /// one. Without new samples the latency decays, so that a slow endpoint is tried again eventually.
     pub fn cost(&self, pending: u32, now: Mono) -> f32 {
-        let state = State::of(self.0.load(Relaxed));
+        let state = EwmaState::of(self.0.load(Relaxed));
         if !state.is_known() {
             // One request measures the endpoint; until it ends, others assume an average latency.
             return if pending == 0 { 0.0 } else { UNKNOWN_SECONDS * (pending as f32 + 1.0) };
@@ -85,19 +85,19 @@ impl PeakEwma {
 
     /// Returns the current average; `None` before the first sample.
     pub fn latency(&self, now: Mono) -> Option<Duration> {
-        let state = State::of(self.0.load(Relaxed));
+        let state = EwmaState::of(self.0.load(Relaxed));
         state.is_known().then(|| Duration::from_secs_f32(state.decayed(tick(now))))
     }
 }
 
 #[derive(Clone, Copy)]
-struct State {
+struct EwmaState {
     seconds: f32,
     penalised: bool,
     tick: u32,
 }
 
-impl State {
+impl EwmaState {
     fn of(word: u64) -> Self {
         Self {
             seconds: f32::from_bits((word >> 32) as u32),

@@ -14,7 +14,7 @@ use crate::types::text_enum;
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Rollout {
     /// The changes, by key; empty once the rollout has ended.
-    pub changes: BTreeMap<String, Change>,
+    pub changes: BTreeMap<String, RolloutChange>,
     /// Fingerprint of the changes; kept when the rollout has ended.
     pub mark: String,
     /// The rings, in order.
@@ -49,7 +49,7 @@ pub struct Rollout {
 
 /// The change of one key.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Change {
+pub struct RolloutChange {
     /// New value; `None` deletes the key.
     pub text: Option<String>,
     /// Revision of the replaced value; 0 if there is none. If the key is written otherwise in the meantime, the rollout

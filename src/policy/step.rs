@@ -105,7 +105,7 @@ pub struct Baseline {
 
 /// Monitors one step, by the clock of the process that monitors it. If another process takes over, it starts again.
 #[derive(Debug)]
-pub struct Step {
+pub struct StepMonitor {
     baseline: Baseline,
     began: Mono,
     all: Versions,
@@ -113,7 +113,7 @@ pub struct Step {
     recent: VecDeque<(Mono, Versions)>,
 }
 
-impl Step {
+impl StepMonitor {
     /// Starts with zero counts.
     pub const fn new(baseline: Baseline, now: Mono) -> Self {
         Self { baseline, began: now, all: Versions { old: NONE, new: NONE }, recent: VecDeque::new() }

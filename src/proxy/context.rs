@@ -39,7 +39,7 @@ use crate::{
     snapshot::SnapshotCell,
     telemetry::{
         access_log::AccessLogWriter,
-        metrics::{ListenerMetrics, Source, TcpMetrics},
+        metrics::{CallerLabel, ListenerMetrics, TcpMetrics},
         spans::SpanWriter,
     },
     types::{Direction, Live, Mono, SpiffeId},
@@ -80,7 +80,7 @@ pub(crate) struct Worker {
     /// Whether inbound traffic has ended, and the application no longer needs to call other services.
     pub(crate) is_leaving: Cell<bool>,
     /// Names of clients without a verified identity in metrics: from the network, and from the application.
-    pub(crate) sources: [Source; 2],
+    pub(crate) sources: [CallerLabel; 2],
     /// `None` if no connections are redirected, or if the kernel does not report the owners of sockets.
     pub(crate) owners: Option<Owners>,
 }
@@ -123,7 +123,7 @@ impl Worker {
 
     /// Returns the metrics name of clients on `side` without a verified identity: on the outbound side, the
     /// application.
-    pub(crate) fn unproven(&self, side: Direction) -> &Source {
+    pub(crate) fn unproven(&self, side: Direction) -> &CallerLabel {
         &self.sources[side as usize]
     }
 
@@ -150,7 +150,7 @@ pub(crate) struct Downstream {
     /// Verified identity of the client; `None` if there is none.
     pub(crate) caller: Option<Rc<Caller>>,
     /// Name of the client in metrics.
-    pub(crate) source: Source,
+    pub(crate) source: CallerLabel,
     /// Whether the client has no certificate although one is required, so that only platform probes are allowed.
     pub(crate) only_probes: bool,
     /// Counters for authorization decisions.

@@ -15,5 +15,5 @@ pub use boxed::boxed;
 pub use drain::{Drain, DrainWatch, Phase, ShutdownParams};
 pub use long::long_work;
 pub use process::{raise_descriptor_limit, user};
-pub use reserved::{Place, ReservedThread};
+pub use reserved::{ReservedThread, Spawner};
 pub use tasks::Tasks;

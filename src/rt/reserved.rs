@@ -13,7 +13,7 @@ pub struct ReservedThread(Runtime);
 
 /// A handle to spawn tasks on a runtime from any thread; clones are cheap.
 #[derive(Clone, Debug)]
-pub struct Place(pub(super) Handle);
+pub struct Spawner(pub(super) Handle);
 
 impl ReservedThread {
     /// Starts the thread `name`.
@@ -26,8 +26,8 @@ impl ReservedThread {
     }
 
     /// Returns a handle to spawn tasks on this thread.
-    pub fn place(&self) -> Place {
-        Place(self.0.handle().clone())
+    pub fn place(&self) -> Spawner {
+        Spawner(self.0.handle().clone())
     }
 
     /// Shuts the runtime down and aborts its tasks. Waits for blocking work for at most `limit`.
@@ -36,7 +36,7 @@ impl ReservedThread {
     }
 }
 
-impl Place {
+impl Spawner {
     /// Returns a handle of the current runtime.
     ///
     /// # Panics

@@ -4,7 +4,7 @@ use std::{future::Future, time::Duration};
 
 use tokio::task::JoinSet;
 
-use super::Place;
+use super::Spawner;
 
 /// Tasks that are stopped and joined together. Dropping it aborts those that still run.
 #[derive(Debug, Default)]
@@ -13,13 +13,13 @@ pub struct Tasks(JoinSet<&'static str>);
 impl Tasks {
     /// Spawns `work` on the current runtime as the task `name`.
     pub fn spawn(&mut self, name: &'static str, work: impl Future<Output = ()> + Send + 'static) {
-        self.spawn_at(&Place::here(), name, work);
+        self.spawn_at(&Spawner::here(), name, work);
     }
 
     /// Spawns `work` on the runtime of `place` as the task `name`.
     pub fn spawn_at(
         &mut self,
-        place: &Place,
+        place: &Spawner,
         name: &'static str,
         work: impl Future<Output = ()> + Send + 'static,
     ) {

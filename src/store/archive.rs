@@ -29,7 +29,7 @@ const LIMIT: Duration = Duration::from_secs(3);
 
 /// Header of the file.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Head {
+pub(super) struct ArchiveHeader {
     pub(super) cluster: String,
     pub(super) store: StoreId,
     pub(super) last: Place,
@@ -83,7 +83,7 @@ pub enum ArchiveError {
 }
 
 /// Serializes a state with its header.
-pub(super) fn written(head: &Head, kv: &Kv) -> Vec<u8> {
+pub(super) fn written(head: &ArchiveHeader, kv: &Kv) -> Vec<u8> {
     // Writing to memory does not fail. If it did, the bytes would be detected as damaged.
     let mut bytes = postcard::to_extend(head, MAGIC.to_vec()).unwrap_or_default();
     bytes.extend_from_slice(&kv.to_bytes());
@@ -108,7 +108,8 @@ impl Archive {
         }
         let body = whole.get(MAGIC.len()..).unwrap_or_default();
         let contradiction = |error: &dyn std::fmt::Display| ArchiveError::Contradiction(error.to_string());
-        let (head, state) = postcard::take_from_bytes::<Head>(body).map_err(|error| contradiction(&error))?;
+        let (head, state) =
+            postcard::take_from_bytes::<ArchiveHeader>(body).map_err(|error| contradiction(&error))?;
         let kv = Kv::from_bytes(state).map_err(|error| contradiction(&error))?;
         Ok(Self {
             cluster: head.cluster,
@@ -148,8 +149,9 @@ impl EmbeddedStore {
             node.reached(revision, LIMIT).await.or_else(StoreReply::result)?;
         }
         let (cluster, taken_ms) = (cluster.as_ref().to_owned(), clock::wall_ms());
-        let archived =
-            node.archived(move |kv, last| written(&Head { cluster, store, last, taken_ms }, kv)).await;
+        let archived = node
+            .archived(move |kv, last| written(&ArchiveHeader { cluster, store, last, taken_ms }, kv))
+            .await;
         let archived = archived.map_err(|error| StoreError::Failed(error.to_string()))?;
         archived.ok_or_else(|| StoreError::Failed("this server has no log yet".to_owned()))
     }

@@ -9,7 +9,7 @@ use super::{
     Command, Outcome,
     commit_freshness::CommitFreshness,
     core::bootstrap::Message,
-    protocol::{self, Found, Query, StoreReply},
+    protocol::{self, Query, QueryResult, StoreReply},
     quorum::{
         self,
         core::{
@@ -30,7 +30,7 @@ impl Kind {
         Self("command", again::<Command>),
         Self("result of a command", again::<StoreReply<Outcome>>),
         Self("query", again::<(Query, super::Level)>),
-        Self("result of a query", again::<StoreReply<Found>>),
+        Self("result of a query", again::<StoreReply<QueryResult>>),
         Self("bootstrap message", again::<Message>),
         Self("freshness of a replica", again::<StoreReply<CommitFreshness>>),
         Self("entries of the log", |body| raft::read_append(body).as_ref().map(write)),

@@ -20,7 +20,8 @@ use super::{
     EmbeddedStore, Peer, PeerState, Peers, StoreId,
     backend::StorageBackend,
     core::bootstrap::{
-        Bootstrap, Config, DiskState, Expect, Input, Known, Me, Message, Output, Promise, Proposal, SeedList,
+        Bootstrap, Config, DiskState, Expect, Input, LivePeer, Me, Message, Output, Promise, Proposal,
+        SeedList,
     },
     embedded::Parts,
     peers, protocol,
@@ -29,7 +30,7 @@ use super::{
 };
 use crate::{
     identity::{bounded_file, bounded_file::Readers, ca::replace_private},
-    peer::rpc::{Lane, Target},
+    peer::rpc::{Lane, RpcTarget},
     rt::{clock, random},
     types::Mono,
 };
@@ -52,11 +53,11 @@ pub(super) const ANOTHER_MEMBER: &str =
 const FORMAT: u8 = 1;
 
 /// A message from another node, with the id of its sender.
-pub(super) type Told = (u64, Message);
+pub(super) type InboundMessage = (u64, Message);
 
 /// State that survives a restart.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
-struct Written {
+struct PersistedBootstrap {
     node: u64,
     promise: Promise,
     store: Option<StoreId>,
@@ -66,7 +67,7 @@ struct Written {
 pub(super) struct BootstrapRunner {
     pub(super) store: EmbeddedStore,
     pub(super) peers: Peers,
-    pub(super) messages: mpsc::Receiver<Told>,
+    pub(super) messages: mpsc::Receiver<InboundMessage>,
     pub(super) founded: watch::Sender<Option<u64>>,
     pub(super) memory: Memory,
     pub(super) seeds: SeedList,
@@ -97,7 +98,7 @@ pub(super) enum Ended {
 #[derive(Clone, Debug)]
 pub(super) struct Memory {
     file: Option<PathBuf>,
-    written: Written,
+    written: PersistedBootstrap,
 }
 
 impl Memory {
@@ -106,7 +107,7 @@ impl Memory {
     /// # Errors
     /// If the file cannot be read, is damaged, or belongs to another node.
     pub(super) fn open(directory: Option<&Path>, id: u64) -> io::Result<Self> {
-        let fresh = Written { node: id, ..Written::default() };
+        let fresh = PersistedBootstrap { node: id, ..PersistedBootstrap::default() };
         let Some(directory) = directory else { return Ok(Self { file: None, written: fresh }) };
         let file = directory.join(FILE);
         let written = match bounded_file::read(&file, Readers::OwnerAndGroup) {
@@ -131,7 +132,9 @@ impl Memory {
     /// Returns the store of node `id` according to the file in `directory`, if it can be read. Blocks. Changes nothing.
     pub(super) fn peek(directory: Option<&Path>, id: u64) -> Option<StoreId> {
         let content = bounded_file::read(&directory?.join(FILE), Readers::OwnerAndGroup).ok()?;
-        protocol::read_record(FORMAT, &content).filter(|written: &Written| written.node == id)?.store
+        protocol::read_record(FORMAT, &content)
+            .filter(|written: &PersistedBootstrap| written.node == id)?
+            .store
     }
 
     /// Returns the store that this node belonged to before the restart.
@@ -151,7 +154,7 @@ impl Memory {
     }
 
     /// Changes the state durably. Waits for the disk, because the bootstrap cannot continue without it.
-    async fn change(&mut self, change: impl FnOnce(&mut Written)) -> io::Result<()> {
+    async fn change(&mut self, change: impl FnOnce(&mut PersistedBootstrap)) -> io::Result<()> {
         let mut next = self.clone();
         change(&mut next.written);
         let writing = tokio::task::spawn_blocking(move || next.write().map(|()| next));
@@ -230,7 +233,7 @@ impl BootstrapRunner {
                     calls.spawn(async move {
                         // Lost messages are repeated.
                         let _ = caller
-                            .call(&Target { node: to, address }, Lane::Beat, FOUNDING, body, LIMIT)
+                            .call(&RpcTarget { node: to, address }, Lane::Beat, FOUNDING, body, LIMIT)
                             .await;
                     });
                 }
@@ -324,8 +327,8 @@ pub(super) fn voter(peer: &Peer) -> Voter {
     Voter { address: peer.address, name: peer.name.as_ref().to_owned(), zone: peer.zone.as_ref().to_owned() }
 }
 
-fn known(peer: &Peer) -> Known {
-    Known {
+fn known(peer: &Peer) -> LivePeer {
+    LivePeer {
         node: peer.id,
         eligible: peer.is_server && !peer.is_draining,
         founded: peer.founded.map(StoreId),

@@ -31,7 +31,7 @@ use super::{
     meters::Meters,
     millis,
     owners::{Owners, Writing},
-    protocol::{COMMAND, Found, QUERY, Query, StoreReply},
+    protocol::{COMMAND, QUERY, Query, QueryResult, StoreReply},
     raft::Node,
 };
 use crate::{
@@ -206,14 +206,14 @@ impl EmbeddedStore {
         self.parts.node.as_ref().filter(|node| node.role() == Role::Leader)
     }
 
-    async fn query(&self, query: Query, level: Level, wait: Duration) -> Result<Found, StoreError> {
+    async fn query(&self, query: Query, level: Level, wait: Duration) -> Result<QueryResult, StoreError> {
         let operation = query.operation();
         let result = self.find(query, level, wait).await;
         self.parts.meters.asked(operation, &result);
         result
     }
 
-    async fn find(&self, query: Query, level: Level, wait: Duration) -> Result<Found, StoreError> {
+    async fn find(&self, query: Query, level: Level, wait: Duration) -> Result<QueryResult, StoreError> {
         self.parts.quorum.refuse_query(&query)?;
         let limit = LIMIT + wait;
         let asked = (query.clone(), level);
@@ -260,12 +260,12 @@ impl EmbeddedStore {
 impl Readable for EmbeddedStore {
     async fn get(&self, key: &Key, level: Level) -> Result<Option<Versioned>, StoreError> {
         let found = self.query(Query::Get(key.clone()), level, Duration::ZERO).await?;
-        if let Found::Got(got) = found { Ok(got) } else { Err(StoreError::unexpected()) }
+        if let QueryResult::Got(got) = found { Ok(got) } else { Err(StoreError::unexpected()) }
     }
 
     async fn scan(&self, scan: &Scan, level: Level) -> Result<Page, StoreError> {
         let found = self.query(scan.into(), level, Duration::ZERO).await?;
-        if let Found::Page(page) = found { Ok(page) } else { Err(StoreError::unexpected()) }
+        if let QueryResult::Page(page) = found { Ok(page) } else { Err(StoreError::unexpected()) }
     }
 }
 
@@ -374,7 +374,8 @@ impl EmbeddedWatch {
     async fn ask(&mut self, least: Revision, wait: Duration) -> Result<Vec<Change>, StoreError> {
         let wait_ms = u32::try_from(wait.as_millis()).unwrap_or(u32::MAX);
         let query = Query::Changes { prefix: self.prefix.clone(), after: self.after, wait_ms };
-        let Found::Changes(changes, to) = self.store.query(query, Level::AtLeast(least), wait).await? else {
+        let QueryResult::Changes(changes, to) = self.store.query(query, Level::AtLeast(least), wait).await?
+        else {
             return Err(StoreError::unexpected());
         };
         self.after = self.after.max(to);

@@ -48,7 +48,7 @@ pub enum StoreError {
     },
     /// Error of the leaderless tier.
     #[error(transparent)]
-    Quorum(#[from] super::quorum::core::rules::Failure),
+    Quorum(#[from] super::quorum::core::rules::QuorumFailure),
     /// Any other error, of this or another node or of an external store.
     #[error("the store failed: {0}")]
     Failed(String),

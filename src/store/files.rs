@@ -11,7 +11,7 @@ use std::{
 use serde::{Deserialize, Serialize};
 
 use super::{
-    Away, Mode, StoreId, StoreKeys,
+    Away, StoreId, StoreKeys, StoreMode,
     backend::{self, Alarm, Disk, Guarded, Keys, Plain, SealKey, Sealed, StorageBackend, WriteMetrics},
     bootstrap_runner::{ANOTHER_MEMBER, Memory},
     quorum,
@@ -82,7 +82,7 @@ impl Drop for OpenFiles {
 
 /// Owner and location of the files.
 #[derive(Clone, Debug)]
-pub(super) struct Place {
+pub(super) struct FileLocation {
     /// Directory of the log; `None` keeps it in memory.
     pub(super) directory: Option<PathBuf>,
     /// Directory for the promises of this node; `None` stores none.
@@ -90,7 +90,7 @@ pub(super) struct Place {
     pub(super) node: u64,
     pub(super) cluster: Arc<str>,
     pub(super) keys: Keys,
-    pub(super) mode: Mode,
+    pub(super) mode: StoreMode,
 }
 
 /// Initial state of a node that the others have readmitted without a log. The leader sends it, except for the servers.
@@ -123,7 +123,7 @@ pub(super) fn log(directory: &Path) -> PathBuf {
     directory.join(LOG)
 }
 
-impl Place {
+impl FileLocation {
     /// Opens the files. A log of an earlier epoch of the store is replaced and kept. With `beginning`, any log is, and
     /// the node continues with an empty one. Blocks.
     ///
@@ -150,7 +150,7 @@ impl Place {
         let store = memory.store();
         let Some(directory) = &self.directory else { return self.in_memory(memory, store, beginning) };
         let path = log(directory);
-        let has_part = self.mode == Mode::Server;
+        let has_part = self.mode == StoreMode::Server;
         if let Some(store) = store.filter(|_| has_part && !has_bytes(&path)) {
             return Err(Away::lost(store));
         }
@@ -184,7 +184,7 @@ impl Place {
         store: Option<StoreId>,
         beginning: Option<&ReadmittedState>,
     ) -> Result<Files, Away> {
-        if let Some(store) = store.filter(|_| self.mode == Mode::Server && beginning.is_none()) {
+        if let Some(store) = store.filter(|_| self.mode == StoreMode::Server && beginning.is_none()) {
             return Err(Away::lost(store));
         }
         let in_memory =
@@ -245,7 +245,7 @@ impl Place {
         label: &Label,
     ) -> Result<Arc<SealedDisk>, Away> {
         let path = directory.join(quorum::FILE);
-        if self.mode == Mode::Server && label.store.is_some() && !has_bytes(&path) {
+        if self.mode == StoreMode::Server && label.store.is_some() && !has_bytes(&path) {
             return Err(Away::lost_records());
         }
         // Use separate metrics: the shared ones measure only writes of the log.

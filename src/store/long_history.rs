@@ -18,7 +18,7 @@ use super::{
     core::long_history::LongHistory,
     embedded::HistoryGap,
     files::{OpenFiles, SealedDisk},
-    protocol::{self, Found, Query},
+    protocol::{self, Query, QueryResult},
     raft::Node,
 };
 use crate::types::Live;
@@ -187,7 +187,8 @@ impl KeptHistory {
             let mut after = from;
             while after < until {
                 let query = Query::Changes { prefix: (*prefix).to_owned(), after, wait_ms: 0 };
-                let Found::Changes(changes, to) = store.ask_others(&query, Level::AtLeast(until)).await?
+                let QueryResult::Changes(changes, to) =
+                    store.ask_others(&query, Level::AtLeast(until)).await?
                 else {
                     return Err(HistoryGap::Perhaps);
                 };

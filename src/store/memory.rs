@@ -17,22 +17,22 @@ use crate::rt::clock;
 /// The store. Clones share it. Expired keys are removed before the next request.
 #[derive(Clone, Debug)]
 pub struct MemoryStore {
-    shared: Arc<Shared>,
+    shared: Arc<SharedMemory>,
     /// Author of changes.
     author: Arc<str>,
 }
 
 #[derive(Debug)]
-struct Shared {
+struct SharedMemory {
     /// Author of changes if no other one is given.
     own: Arc<str>,
-    state: Mutex<State>,
+    state: Mutex<MemoryState>,
     /// The revision of the state, for waiting tasks.
     revision: watch::Sender<Revision>,
 }
 
 #[derive(Debug, Default)]
-struct State {
+struct MemoryState {
     kv: Kv,
     /// Number of commands created by the store itself.
     own: u64,
@@ -43,7 +43,7 @@ impl MemoryStore {
     pub fn new(own: &str) -> Self {
         let (revision, _) = watch::channel(Revision::default());
         let own: Arc<str> = own.into();
-        let shared = Shared { own: Arc::clone(&own), state: Mutex::default(), revision };
+        let shared = SharedMemory { own: Arc::clone(&own), state: Mutex::default(), revision };
         Self { shared: Arc::new(shared), author: own }
     }
 
@@ -59,7 +59,7 @@ impl MemoryStore {
     }
 
     /// Locks the current state, after removing expired keys.
-    fn now(&self) -> (MutexGuard<'_, State>, u64) {
+    fn now(&self) -> (MutexGuard<'_, MemoryState>, u64) {
         let now_ms = clock::wall_ms();
         // A panic while the lock was held occurred in `Kv`, which changes nothing before all checks are done.
         let mut state = self.shared.state.lock().unwrap_or_else(PoisonError::into_inner);
@@ -70,7 +70,7 @@ impl MemoryStore {
         (state, now_ms)
     }
 
-    fn apply(&self, state: &mut State, command: &Command) -> Outcome {
+    fn apply(&self, state: &mut MemoryState, command: &Command) -> Outcome {
         let outcome = state.kv.apply(command);
         let revision = state.kv.revision();
         self.shared.revision.send_if_modified(|known| {
@@ -99,7 +99,7 @@ impl MemoryStore {
     }
 }
 
-impl State {
+impl MemoryState {
     /// Returns an operation id for a command of the store itself. Clients never draw the id 0.
     fn next_op(&mut self) -> OpId {
         self.own += 1;

@@ -12,7 +12,7 @@ use super::{
     Away, Request, Role, StoreError,
     backend::WriteMetrics,
     protocol::Query,
-    quorum::core::rules::Failure,
+    quorum::core::rules::QuorumFailure,
     raft::{Node, Status},
 };
 use crate::{
@@ -84,17 +84,17 @@ fn outcome(error: &StoreError) -> StoreOutcome {
     match error {
         StoreError::NoQuorum
         | StoreError::Leaving
-        | StoreError::Quorum(Failure::NoQuorum | Failure::Behind | Failure::Returning | Failure::Busy) => {
-            StoreOutcome::NoQuorum
-        }
-        StoreError::TimedOut | StoreError::Quorum(Failure::TimedOut | Failure::Clock) => {
+        | StoreError::Quorum(
+            QuorumFailure::NoQuorum | QuorumFailure::Behind | QuorumFailure::Returning | QuorumFailure::Busy,
+        ) => StoreOutcome::NoQuorum,
+        StoreError::TimedOut | StoreError::Quorum(QuorumFailure::TimedOut | QuorumFailure::Clock) => {
             StoreOutcome::TimedOut
         }
         StoreError::Denied(_) => StoreOutcome::Denied,
         StoreError::Request(_)
         | StoreError::NoLease(_)
         | StoreError::Full
-        | StoreError::Quorum(Failure::Full)
+        | StoreError::Quorum(QuorumFailure::Full)
         | StoreError::Keyspace { .. }
         | StoreError::Compacted { .. }
         | StoreError::Level(_) => StoreOutcome::Refused,
@@ -131,7 +131,7 @@ pub(super) async fn look(node: Node, file: Option<PathBuf>) {
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let (mut term, mut leader) = (None, None);
     let mut snapshot: (u64, Mono) = (0, clock::now());
-    let mut told = Told::default();
+    let mut told = QuorumLogState::default();
     loop {
         ticks.tick().await;
         let (now, status) = (clock::now(), node.status());
@@ -179,7 +179,7 @@ pub(super) async fn look(node: Node, file: Option<PathBuf>) {
 
 /// The last reported state of the quorum, and the number of samples since it differs.
 #[derive(Default)]
-struct Told {
+struct QuorumLogState {
     has_quorum: Option<bool>,
     looks: u32,
 }
@@ -187,7 +187,7 @@ struct Told {
 /// Number of samples without a quorum before this is logged at startup: a store being bootstrapped has none yet.
 const FOUNDING: u32 = 5;
 
-impl Told {
+impl QuorumLogState {
     /// Logs when the quorum is lost and when it is back.
     fn tell(&mut self, has_quorum: Option<bool>, status: &Status) {
         let Some(has_quorum) = has_quorum.filter(|has| self.has_quorum != Some(*has)) else {

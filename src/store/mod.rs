@@ -47,10 +47,10 @@ pub use etcd::{EtcdService, EtcdStore, EtcdWatch};
 pub use handle::{Store, StoreWatch};
 #[cfg(test)]
 pub use memory::{MemoryStore, MemoryWatch};
-pub use order::{Done, StoreMember};
+pub use order::{CommandOutcome, StoreMember};
 pub use owners::{Concern, Concerns, Whom};
 pub use params::{
-    Backend, EtcdCertificate, EtcdLogin, EtcdParams, EtcdTls, Mode, Params, StoreKey, StoreKeys, Timing,
+    Backend, EtcdCertificate, EtcdLogin, EtcdParams, EtcdTls, Params, StoreKey, StoreKeys, StoreMode, Timing,
 };
 pub use peers::{Peer, PeerState, Peers};
 pub use protocol::{POSITION, ReplicaPosition, WITH_LAST_TERM};
@@ -59,7 +59,7 @@ pub use quorum::{
     core as quorum_core, core::rules::Spec,
 };
 pub use recover::{Position, Renewed, Seat, Whose, inspect, recover};
-pub use service::{Service, ServiceParams, StartError};
+pub use service::{ServiceParams, StartError, StoreService};
 pub use status::{Replica, StoreStatus};
 pub use traits::{
     Historical, Leasable, Level, Progress, Readable, Replicated, Reply, Role, Scan, Transactional, Watch,

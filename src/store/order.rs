@@ -9,12 +9,12 @@ use tokio::time::{sleep, timeout};
 use super::{
     EmbeddedStore, PeerState, Role, StoreError,
     core::{
-        autopilot::Step,
-        order::{Entry, MembershipError, MembershipState, Order, steps},
+        autopilot::MembershipStep,
+        order::{MembershipError, MembershipState, NodeEntry, OperatorCommand, steps},
     },
     embedded::Whom,
     millis,
-    protocol::{self, Asked, ORDER, StoreReply, Told},
+    protocol::{self, ORDER, OperatorRequest, OperatorResponse, StoreReply},
     raft::{Node, Status},
     shown,
     voters::{self, RemovalReason},
@@ -38,7 +38,7 @@ const HAND_OVER: Duration = Duration::from_secs(3);
 
 /// Result of a command.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct Done {
+pub struct CommandOutcome {
     /// Descriptions of the executed steps.
     pub steps: Vec<String>,
 }
@@ -70,9 +70,9 @@ impl EmbeddedStore {
     /// # Errors
     /// If there is no leader, or it does not respond.
     pub async fn members(&self) -> Result<Vec<StoreMember>, StoreError> {
-        match self.steer(Asked::Members).await? {
-            Ok(Told::Members(members)) => Ok(members),
-            Ok(Told::Done(_)) => Err(StoreError::unexpected()),
+        match self.steer(OperatorRequest::Members).await? {
+            Ok(OperatorResponse::Members(members)) => Ok(members),
+            Ok(OperatorResponse::Done(_)) => Err(StoreError::unexpected()),
             Err(error) => Err(StoreError::Failed(error.to_string())),
         }
     }
@@ -81,15 +81,21 @@ impl EmbeddedStore {
     ///
     /// # Errors
     /// If there is no leader, or it does not respond. The inner error is the reason why the leader rejects the command.
-    pub async fn order(&self, order: Order) -> Result<Result<Done, MembershipError>, StoreError> {
-        match self.steer(Asked::Order(order)).await? {
-            Ok(Told::Done(done)) => Ok(Ok(done)),
-            Ok(Told::Members(_)) => Err(StoreError::unexpected()),
+    pub async fn order(
+        &self,
+        order: OperatorCommand,
+    ) -> Result<Result<CommandOutcome, MembershipError>, StoreError> {
+        match self.steer(OperatorRequest::Order(order)).await? {
+            Ok(OperatorResponse::Done(done)) => Ok(Ok(done)),
+            Ok(OperatorResponse::Members(_)) => Err(StoreError::unexpected()),
             Err(error) => Ok(Err(error)),
         }
     }
 
-    async fn steer(&self, asked: Asked) -> Result<Result<Told, MembershipError>, StoreError> {
+    async fn steer(
+        &self,
+        asked: OperatorRequest,
+    ) -> Result<Result<OperatorResponse, MembershipError>, StoreError> {
         let steering = async {
             loop {
                 let answer = match self.leads() {
@@ -108,7 +114,10 @@ impl EmbeddedStore {
     }
 
     /// Handles a request if this node is the leader.
-    pub(super) async fn answer_order(&self, asked: &Asked) -> StoreReply<Result<Told, MembershipError>> {
+    pub(super) async fn answer_order(
+        &self,
+        asked: &OperatorRequest,
+    ) -> StoreReply<Result<OperatorResponse, MembershipError>> {
         let Some(node) = self.leads() else {
             return StoreReply::Elsewhere(self.parts.node.as_ref().and_then(Node::leader));
         };
@@ -119,20 +128,24 @@ impl EmbeddedStore {
             return StoreReply::NoQuorum;
         }
         StoreReply::Done(match asked {
-            Asked::Members => Ok(Told::Members(self.seated(node))),
-            Asked::Order(order) => self.carry_out(node, order).await.map(Told::Done),
+            OperatorRequest::Members => Ok(OperatorResponse::Members(self.seated(node))),
+            OperatorRequest::Order(order) => self.carry_out(node, order).await.map(OperatorResponse::Done),
         })
     }
 
     /// Executes `order` on `node`, the leader. A cancelled command may be partly executed; it can be repeated.
-    async fn carry_out(&self, node: &Node, order: &Order) -> Result<Done, MembershipError> {
+    async fn carry_out(
+        &self,
+        node: &Node,
+        order: &OperatorCommand,
+    ) -> Result<CommandOutcome, MembershipError> {
         let mut done = Vec::new();
         for step in steps(order, &self.roll(node))? {
             self.insist(node, step).await.map_err(MembershipError::Failed)?;
             done.push(voters::told(step));
         }
         tracing::warn!(?order, ?done, "store members changed by an operator");
-        Ok(Done { steps: done })
+        Ok(CommandOutcome { steps: done })
     }
 
     /// Lists the members of the store and the nodes that may become members, as known to `node`, the leader.
@@ -190,10 +203,10 @@ impl EmbeddedStore {
             ..MembershipState::default()
         };
         for (id, seat) in status.members() {
-            roll.nodes.insert(*id, Entry { name: seat.name.clone(), ..entry(&status, *id) });
+            roll.nodes.insert(*id, NodeEntry { name: seat.name.clone(), ..entry(&status, *id) });
         }
         for peer in parts.peers.borrow().iter() {
-            let entry = Entry {
+            let entry = NodeEntry {
                 name: peer.name.as_ref().to_owned(),
                 is_server: peer.is_server,
                 is_fit: peer.founded.is_none_or(|store| parts.fence.is_replicas(store)),
@@ -206,7 +219,7 @@ impl EmbeddedStore {
     }
 
     /// Repeats a step: the autopilot may be changing the members at the same time.
-    async fn insist(&self, node: &Node, step: Step) -> Result<(), String> {
+    async fn insist(&self, node: &Node, step: MembershipStep) -> Result<(), String> {
         for _ in 1..TRIES {
             let done = self.step(node, step).await;
             if done.is_ok() || node.role() != Role::Leader {
@@ -217,14 +230,14 @@ impl EmbeddedStore {
         self.step(node, step).await
     }
 
-    async fn step(&self, node: &Node, step: Step) -> Result<(), String> {
-        if let Step::Demote(id) | Step::Tombstone(id) = step {
+    async fn step(&self, node: &Node, step: MembershipStep) -> Result<(), String> {
+        if let MembershipStep::Demote(id) | MembershipStep::Tombstone(id) = step {
             // Add the tombstone first, otherwise the autopilot could promote or add the node again.
             voters::add_tombstone(self, id, RemovalReason::ByOperator).await?;
         }
         voters::execute(node, &self.parts.peers, step).await?;
         match step {
-            Step::TransferLeadership(to) if !voters::has_stepped_down(node, HAND_OVER).await => {
+            MembershipStep::TransferLeadership(to) if !voters::has_stepped_down(node, HAND_OVER).await => {
                 Err(format!("{} did not become the leader in time", shown(to)))
             }
             _ => Ok(()),
@@ -234,14 +247,14 @@ impl EmbeddedStore {
 
 /// Returns whether `call` changes the members: this requires permission to write.
 pub(super) fn is_change(call: &Call) -> bool {
-    call.method.as_str() == ORDER && !matches!(protocol::read(&call.body), Some(Asked::Members))
+    call.method.as_str() == ORDER && !matches!(protocol::read(&call.body), Some(OperatorRequest::Members))
 }
 
-fn entry(status: &Status, id: u64) -> Entry {
+fn entry(status: &Status, id: u64) -> NodeEntry {
     let (follower, _) = status.follower(id);
-    Entry {
+    NodeEntry {
         is_heard: follower.heard.is_some_and(|heard| heard < FRESH),
         matching: follower.matching.unwrap_or(0),
-        ..Entry::default()
+        ..NodeEntry::default()
     }
 }

@@ -11,7 +11,7 @@ pub struct Params {
     /// The backend. The settings for voting, listening and encryption apply only to the embedded store.
     pub backend: Backend,
     /// The role of the node.
-    pub mode: Mode,
+    pub mode: StoreMode,
     /// Listen address for other nodes.
     pub bind: SocketAddr,
     /// Address for other nodes; `None` combines the advertised IP of the mesh with the port of `bind`.
@@ -39,7 +39,7 @@ pub struct Params {
 
 /// Role of a node.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum Mode {
+pub enum StoreMode {
     /// A server: a voter, or a learner that can become one.
     Server,
     /// A client: never a voter, forwards its requests to the servers.

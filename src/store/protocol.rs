@@ -6,8 +6,8 @@ use http::StatusCode;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
 use super::{
-    Change, Done, Key, LeaseId, Page, Revision, Scan, StoreError, StoreMember, Versioned, core::order::Order,
-    shown,
+    Change, CommandOutcome, Key, LeaseId, Page, Revision, Scan, StoreError, StoreMember, Versioned,
+    core::order::OperatorCommand, shown,
 };
 use crate::peer::rpc::{Call, Refusal};
 
@@ -59,23 +59,23 @@ impl ReplicaPosition {
     }
 }
 
-/// A request of an operator to the leader, an [`Asked`], with the response `StoreReply<Result<Told, MembershipError>>`.
+/// A request of an operator to the leader, an [`OperatorRequest`], with the response `StoreReply<Result<Told, MembershipError>>`.
 pub(super) const ORDER: &str = "store/order";
 
 /// A request of an operator to the leader.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub(super) enum Asked {
+pub(super) enum OperatorRequest {
     /// Lists the members, and the nodes that may become members.
     Members,
     /// Changes the members.
-    Order(Order),
+    Order(OperatorCommand),
 }
 
-/// Response to [`Asked`].
+/// Response to [`OperatorRequest`].
 #[derive(Debug, Serialize, Deserialize)]
-pub(super) enum Told {
+pub(super) enum OperatorResponse {
     Members(Vec<StoreMember>),
-    Done(Done),
+    Done(CommandOutcome),
 }
 
 /// A query.
@@ -108,7 +108,7 @@ pub(super) enum Query {
 
 /// Result of a query.
 #[derive(Debug, Serialize, Deserialize)]
-pub(super) enum Found {
+pub(super) enum QueryResult {
     Got(Option<Versioned>),
     Page(Page),
     /// Changes, and the revision up to which they are complete.

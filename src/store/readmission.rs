@@ -17,7 +17,7 @@ use super::{
 };
 use crate::peer::rpc::{Call, Refusal};
 
-/// Method for the request to the leader to readmit a server, an [`Asked`], with the response `StoreReply<ReadmittedState>`.
+/// Method for the request to the leader to readmit a server, an [`ReadmissionRequest`], with the response `StoreReply<ReadmittedState>`.
 pub(super) const RENEW: &str = "store/renew";
 /// Timeout for the response: the leader may have to change the voters.
 const LIMIT: Duration = Duration::from_secs(8);
@@ -28,7 +28,7 @@ const STEP: Duration = Duration::from_secs(3);
 
 /// The request of a server.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) enum Asked {
+pub(super) enum ReadmissionRequest {
     /// The server has a log and asks whether it was removed as dead. Changes nothing.
     Whether,
     /// The server has no log and asks to be removed from the members if it is one.
@@ -39,7 +39,7 @@ pub(super) enum Asked {
 ///
 /// # Errors
 /// Why the leader does not readmit it, as text.
-pub(super) async fn ask(store: &EmbeddedStore, asked: Asked) -> Result<ReadmittedState, String> {
+pub(super) async fn ask(store: &EmbeddedStore, asked: ReadmissionRequest) -> Result<ReadmittedState, String> {
     let members = store.members().await.map_err(|error| error.to_string())?;
     let leader = members.iter().find(|member| member.role == "leader");
     let leader = leader.and_then(|leader| u64::from_str_radix(&leader.id, 16).ok());
@@ -51,7 +51,9 @@ pub(super) async fn ask(store: &EmbeddedStore, asked: Asked) -> Result<Readmitte
             Some(StoreReply::Refused(why) | StoreReply::Failed(why) | StoreReply::Denied(why)) => Err(why),
             Some(_) | None => Err("the leader has changed".to_owned()),
         },
-        Err(NodeCallError::Unknown) if asked == Asked::TakeOut => ask_older(store, &members, leader).await,
+        Err(NodeCallError::Unknown) if asked == ReadmissionRequest::TakeOut => {
+            ask_older(store, &members, leader).await
+        }
         Err(error) => Err(error.to_string()),
     }
 }
@@ -116,7 +118,7 @@ async fn renew(
     store: &EmbeddedStore,
     node: &Node,
     id: u64,
-    asked: Asked,
+    asked: ReadmissionRequest,
 ) -> Result<ReadmittedState, StoreReply<ReadmittedState>> {
     // After this check, the state has all committed entries, including membership changes.
     node.certain(LeadershipCheck::Asked).await?;
@@ -129,9 +131,11 @@ async fn renew(
                     .to_owned(),
             ));
         }
-        (Asked::Whether, None) => return Err(StoreReply::Refused("the server is still a member".to_owned())),
-        (Asked::Whether, Some(RemovalReason::DeclaredDead)) => {}
-        (Asked::TakeOut, _) => {
+        (ReadmissionRequest::Whether, None) => {
+            return Err(StoreReply::Refused("the server is still a member".to_owned()));
+        }
+        (ReadmissionRequest::Whether, Some(RemovalReason::DeclaredDead)) => {}
+        (ReadmissionRequest::TakeOut, _) => {
             if is_known {
                 take_out(node, &status, id).await.map_err(StoreReply::Failed)?;
             }

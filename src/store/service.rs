@@ -22,13 +22,13 @@ use self::{
     rpc_handler::RpcHandler,
 };
 use super::{
-    Away, Concerns, EmbeddedStore, Kv, Mode, OpId, Params, Peers, Quorum, Request, Role, Store,
-    bootstrap_runner::Told,
+    Away, Concerns, EmbeddedStore, Kv, OpId, Params, Peers, Quorum, Request, Role, Store, StoreMode,
+    bootstrap_runner::InboundMessage,
     commit_freshness,
-    core::{autopilot::Target, bootstrap::SeedList},
+    core::{autopilot::VoterTarget, bootstrap::SeedList},
     embedded::{Learned, Parts},
     fence::Fence,
-    files::{self, Place},
+    files::{self, FileLocation},
     long_history::KeptHistory,
     meters::{self, Meters},
     owners::Owners,
@@ -39,7 +39,7 @@ use super::{
 use crate::{
     identity::MeshTls,
     net::BindError,
-    peer::rpc::{Caller, Known, Own, Rpc},
+    peer::rpc::{Caller, Own, Rpc, VerifiedNodes},
     rt::{DrainWatch, Phase, Tasks},
     telemetry::metrics::Registry,
     types::{Live, OperatorKey},
@@ -90,12 +90,12 @@ pub struct ServiceParams {
 }
 
 /// Queue of the bootstrap messages, while the bootstrap is running.
-type Inbox = Arc<Live<Option<mpsc::Sender<Told>>>>;
+type Inbox = Arc<Live<Option<mpsc::Sender<InboundMessage>>>>;
 
 /// The store on this node, before it runs.
-pub struct Service {
+pub struct StoreService {
     rpc: Rpc,
-    known: Arc<Known>,
+    known: Arc<VerifiedNodes>,
     desk: RpcHandler,
     /// Manages the voters; `None` on a node without a replica.
     voters: Option<Voters>,
@@ -104,9 +104,9 @@ pub struct Service {
     opened: Result<Opened, Away>,
 }
 
-impl Service {
+impl StoreService {
     /// Opens the port and, if possible, the files; otherwise the files are opened later. Other nodes are not called
-    /// before [`Service::run`].
+    /// before [`StoreService::run`].
     ///
     /// # Errors
     /// See [`StartError`]. Nothing stays open.
@@ -115,12 +115,12 @@ impl Service {
         let ServiceParams { store: params, concerns, operator, .. } = params;
         let owners = Owners::new(concerns, operator, mesh.as_ref().map(|mesh| mesh.own().clone()));
         let anyone = mesh.as_ref().map(|mesh| mesh.anyone()).transpose().map_err(|_| StartError::Tls)?;
-        let (own, known) = (Own { cluster, node: id }, Arc::new(Known::default()));
+        let (own, known) = (Own { cluster, node: id }, Arc::new(VerifiedNodes::default()));
         let rpc = Rpc::bind(params.bind, mesh, own.clone())?.knowing(Arc::clone(&known)).until_stopped();
         let caller = Caller::knowing(&own, anyone, Arc::clone(&known));
         let keepers = ServerPermissions::new(&params.servers, owners.own.clone(), Arc::clone(&known));
         let (meters, fence) = (Arc::<Meters>::default(), Fence::new(None, None));
-        let is_server = params.mode == Mode::Server;
+        let is_server = params.mode == StoreMode::Server;
         let node = is_server.then(|| Node::new(id, Arc::clone(&meters)));
         let (founded, store_known) = watch::channel(None);
         let store = EmbeddedStore::new(Parts {
@@ -139,7 +139,7 @@ impl Service {
             others: OnceLock::new(),
             learned: Learned::default(),
         });
-        let place = Place {
+        let place = FileLocation {
             promises: params.data_dir.clone().or(promises),
             directory: params.data_dir,
             node: id,
@@ -164,7 +164,7 @@ impl Service {
             node,
             store: store.clone(),
             keepers: keepers.clone(),
-            target: if params.bootstrap_expect == 5 { Target::Five } else { Target::Auto },
+            target: if params.bootstrap_expect == 5 { VoterTarget::Five } else { VoterTarget::Auto },
             patience: params.patience,
             led_since: None,
             stable: BTreeMap::new(),
@@ -181,7 +181,7 @@ impl Service {
 
     /// Returns the record of verified identities, which the caller must fill. With mTLS, calls of nodes that are missing
     /// there are rejected.
-    pub fn known(&self) -> Arc<Known> {
+    pub fn known(&self) -> Arc<VerifiedNodes> {
         Arc::clone(&self.known)
     }
 

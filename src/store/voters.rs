@@ -12,7 +12,9 @@ use tokio::time::{MissedTickBehavior, interval, sleep};
 use super::{
     EmbeddedStore, Key, Peer, PeerState, Peers, Request, Role, Scan, Stay, Store, Transaction,
     bootstrap_runner::voter,
-    core::autopilot::{Change, Liveness, Node as Seen, Patience, Situation, Step, Target, decide},
+    core::autopilot::{
+        Liveness, MembershipChange, MembershipStep, NodeState, Patience, Situation, VoterTarget, decide,
+    },
     raft::{Node, Status},
     shown,
     writers::ServerPermissions,
@@ -31,7 +33,7 @@ pub(super) struct Voters {
     pub(super) node: Node,
     pub(super) store: EmbeddedStore,
     pub(super) keepers: ServerPermissions,
-    pub(super) target: Target,
+    pub(super) target: VoterTarget,
     pub(super) patience: Patience,
     /// When this node became the leader; `None` if it is not.
     pub(super) led_since: Option<Mono>,
@@ -82,13 +84,13 @@ impl Voters {
             learners: status.learners.iter().map(|(id, _)| *id).collect(),
             nodes,
             tombstones: tombstones(&self.node),
-            change: if status.is_changing { Change::InFlight } else { Change::None },
+            change: if status.is_changing { MembershipChange::InFlight } else { MembershipChange::None },
             target: self.target,
             patience: self.patience,
         }
     }
 
-    fn seen(&mut self, peer: &Peer, is_replica: bool, status: &Status, now: Mono) -> Seen {
+    fn seen(&mut self, peer: &Peer, is_replica: bool, status: &Status, now: Mono) -> NodeState {
         let (follower, lag) = status.follower(peer.id);
         let is_own = peer.id == self.store.parts.own;
         let is_stable = peer.standing == PeerState::Alive && (!is_replica || is_own || lag <= CAUGHT_UP);
@@ -98,7 +100,7 @@ impl Voters {
             self.stable.remove(&peer.id);
         }
         let heard = follower.heard.map(|ago| Mono::ZERO.after(now.since(Mono::ZERO).saturating_sub(ago)));
-        Seen {
+        NodeState {
             liveness: match peer.standing {
                 PeerState::Alive => Liveness::Alive,
                 PeerState::Suspect => Liveness::Suspect,
@@ -124,12 +126,12 @@ impl Voters {
         is_keeper
     }
 
-    async fn carry_out(&mut self, step: Step, now: Mono) {
-        if let Step::AddLearner(id) = step {
+    async fn carry_out(&mut self, step: MembershipStep, now: Mono) {
+        if let MembershipStep::AddLearner(id) = step {
             self.added.insert(id, now);
         }
         let mut done = execute(&self.node, &self.store.parts.peers, step).await;
-        if let (Ok(()), Step::Tombstone(id)) = (&done, step) {
+        if let (Ok(()), MembershipStep::Tombstone(id)) = (&done, step) {
             done = add_tombstone(&self.store, id, RemovalReason::DeclaredDead).await;
         }
         match done {
@@ -142,18 +144,20 @@ impl Voters {
 }
 
 /// Executes a step on `node`, the leader, except for the tombstone of a removed node.
-pub(super) async fn execute(node: &Node, peers: &Peers, step: Step) -> Result<(), String> {
+pub(super) async fn execute(node: &Node, peers: &Peers, step: MembershipStep) -> Result<(), String> {
     let status = node.status();
     let without = |gone: Option<u64>| status.voter_ids().filter(move |id| Some(*id) != gone);
     match step {
-        Step::AddLearner(id) => {
+        MembershipStep::AddLearner(id) => {
             let known = peers.borrow().iter().find(|peer| peer.id == id).map(voter);
             node.add_learner(id, known.ok_or("the node has left the mesh")?).await
         }
-        Step::Promote { add, remove } => node.set_voters(without(remove).chain([add]).collect()).await,
-        Step::Demote(id) => node.set_voters(without(Some(id)).collect()).await,
-        Step::RemoveLearner(id) | Step::Tombstone(id) => node.remove_learner(id).await,
-        Step::TransferLeadership(to) => node.transfer(to).await,
+        MembershipStep::Promote { add, remove } => {
+            node.set_voters(without(remove).chain([add]).collect()).await
+        }
+        MembershipStep::Demote(id) => node.set_voters(without(Some(id)).collect()).await,
+        MembershipStep::RemoveLearner(id) | MembershipStep::Tombstone(id) => node.remove_learner(id).await,
+        MembershipStep::TransferLeadership(to) => node.transfer(to).await,
     }
 }
 
@@ -203,17 +207,17 @@ async fn change(store: &EmbeddedStore, change: Transaction) -> Result<(), String
     store.execute(op, Request::Transact(change)).await.map(|_| ()).map_err(|error| error.to_string())
 }
 
-pub(super) fn told(step: Step) -> String {
+pub(super) fn told(step: MembershipStep) -> String {
     match step {
-        Step::AddLearner(id) => format!("{} added as a learner", shown(id)),
-        Step::Promote { add, remove: Some(remove) } => {
+        MembershipStep::AddLearner(id) => format!("{} added as a learner", shown(id)),
+        MembershipStep::Promote { add, remove: Some(remove) } => {
             format!("{} replaced {} as a voter", shown(add), shown(remove))
         }
-        Step::Promote { add, remove: None } => format!("{} promoted to voter", shown(add)),
-        Step::Demote(id) => format!("{} demoted to learner", shown(id)),
-        Step::RemoveLearner(id) => format!("{} removed from the learners", shown(id)),
-        Step::Tombstone(id) => format!("{} permanently removed", shown(id)),
-        Step::TransferLeadership(to) => format!("leadership transferred to {}", shown(to)),
+        MembershipStep::Promote { add, remove: None } => format!("{} promoted to voter", shown(add)),
+        MembershipStep::Demote(id) => format!("{} demoted to learner", shown(id)),
+        MembershipStep::RemoveLearner(id) => format!("{} removed from the learners", shown(id)),
+        MembershipStep::Tombstone(id) => format!("{} permanently removed", shown(id)),
+        MembershipStep::TransferLeadership(to) => format!("leadership transferred to {}", shown(to)),
     }
 }
 

@@ -13,7 +13,7 @@ use std::{
 
 use super::raft::Node;
 use crate::{
-    peer::rpc::{Call, Known},
+    peer::rpc::{Call, VerifiedNodes},
     rt::clock,
     types::{Mono, SpiffeId},
 };
@@ -94,12 +94,12 @@ pub(super) struct ServerPermissions {
     servers: Arc<[Writer]>,
     /// The identity of this node. Without mTLS there are no identities, and all nodes are permitted.
     own: Option<SpiffeId>,
-    known: Arc<Known>,
+    known: Arc<VerifiedNodes>,
     told: Arc<Mutex<BTreeSet<u64>>>,
 }
 
 impl ServerPermissions {
-    pub(super) fn new(servers: &[Writer], own: Option<SpiffeId>, known: Arc<Known>) -> Self {
+    pub(super) fn new(servers: &[Writer], own: Option<SpiffeId>, known: Arc<VerifiedNodes>) -> Self {
         Self { servers: servers.into(), own, known, told: Arc::default() }
     }
 

@@ -9,11 +9,11 @@ use outrigger::{
         Facts, GossipKey, Health, MemberId, Profile, Speaks,
         core::{
             encryption::{
-                Keyring, OVERHEAD, Opener, Place, Refused, Sealer, Way, open_message, seal_message,
+                Keyring, OVERHEAD, Opener, Refused, Sealer, StreamPosition, Way, open_message, seal_message,
             },
             machine::{Machine, Output, Setup},
             message::{self, Question, SyncReply},
-            packet::{self, Knowledge, MAX_MEMBERS, Seen, SwimState},
+            packet::{self, Knowledge, MAX_MEMBERS, MemberDigest, SwimState},
             tuning::{MAX_PACKET, Tuning},
         },
     },
@@ -70,7 +70,7 @@ fn one_of_three(now: Mono) -> Machine {
     let mut machine = member(1, now);
     for other in [2, 3] {
         let own = member(other, now);
-        let seen = Seen {
+        let seen = MemberDigest {
             id: own.own().id,
             generation: 1,
             address: address(other),
@@ -176,7 +176,7 @@ pub(crate) fn gossip_envelope(input: &[u8]) {
 /// contains.
 pub(crate) fn gossip_message(input: &[u8]) {
     let ring = keyring();
-    let place = Place { chance: &[3; 32], way: Way::Question, number: 0, cluster: "mesh" };
+    let place = StreamPosition { chance: &[3; 32], way: Way::Question, number: 0, cluster: "mesh" };
     let real = seal_message(b"who are you?", place, &ring).expect("a short message");
     assert_eq!(open_message(&real, place, &ring), Ok(b"who are you?".to_vec()));
     // The fuzzer traces comparisons, so it can find the real message.

@@ -11,7 +11,7 @@ use outrigger::{
             clock::MOST_AHEAD,
             machine::Machine,
             record::Record,
-            rules::{Change, Input, Level, Loaded, Now, Output, Reach, Rules, Specs, Want},
+            rules::{DiskChange, Input, Level, Loaded, Now, Output, Reach, Rules, Specs, Want},
         },
     },
     types::Mono,
@@ -58,7 +58,7 @@ pub(crate) fn store_quorum(input: &[u8]) {
 }
 
 /// Executes all outputs until there are none left.
-fn settle(machine: &mut Machine, disk: &mut BTreeMap<String, Change>, now: Now) {
+fn settle(machine: &mut Machine, disk: &mut BTreeMap<String, DiskChange>, now: Now) {
     let mut said = 0;
     loop {
         while let Some(output) = machine.poll() {
@@ -70,11 +70,11 @@ fn settle(machine: &mut Machine, disk: &mut BTreeMap<String, Change>, now: Now) 
         let Some((number, changes)) = machine.batch() else { return };
         for change in changes {
             let name = match &change {
-                Change::Record(key, _) => format!("record {}", key.as_str()),
-                Change::Hint(number, _) => format!("hint {number}"),
-                Change::Op(op, _) => format!("op {op:?}"),
-                Change::Ring(_) => "ring".to_owned(),
-                Change::Together(_) => "together".to_owned(),
+                DiskChange::Record(key, _) => format!("record {}", key.as_str()),
+                DiskChange::Hint(number, _) => format!("hint {number}"),
+                DiskChange::Op(op, _) => format!("op {op:?}"),
+                DiskChange::Ring(_) => "ring".to_owned(),
+                DiskChange::Together(_) => "together".to_owned(),
             };
             disk.insert(name, change);
         }

@@ -11,7 +11,9 @@ use outrigger::{
         backend::{Batch, Durability, Keys, Memory, Plain, SealKey, Sealed, Span, StorageBackend, Table},
         bodies,
         core::{
-            bootstrap::{Bootstrap, Config, DiskState, Expect, Input, Known, Me, Output, SeedList, StoreId},
+            bootstrap::{
+                Bootstrap, Config, DiskState, Expect, Input, LivePeer, Me, Output, SeedList, StoreId,
+            },
             command::{Command, Request},
             key::Revision,
             kv::{Kv, MAX_EXPIRED},
@@ -112,7 +114,7 @@ pub(crate) fn store_founding(input: &[u8]) {
     let config = Config { expect, settle: Duration::from_millis(1), seeds };
     let mut now = Mono::ZERO.after(Duration::from_secs(1));
     let mut machine = Bootstrap::new(me, config, DiskState::default(), fastrand::Rng::with_seed(1), now);
-    let other = |node| Known { node, eligible: true, founded: None, since: Mono::ZERO, is_seed: true };
+    let other = |node| LivePeer { node, eligible: true, founded: None, since: Mono::ZERO, is_seed: true };
     machine.handle(Input::Known([2, 3].map(other).to_vec()), now);
     let mut store: Option<StoreId> = None;
     let mut rest = input;

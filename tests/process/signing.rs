@@ -19,7 +19,7 @@ use outrigger::{
         self, Stream,
         tls::{self, TlsTarget},
     },
-    peer::{Proof, Source, Wanted},
+    peer::{CertificateSource, Proof, Wanted},
     types::{EndpointAddress, SpiffeId, TrustDomain},
 };
 use serde_json::{Value, json};
@@ -237,7 +237,7 @@ async fn whoever_is_not_the_pinned_authority_is_told_no_token() {
 async fn a_certificate_is_renewed_until_it_is_revoked() {
     let desk = Desk::new();
     let holder = Sidecar::start(desk.holder()).await;
-    let source = Source::Remote(desk.servers());
+    let source = CertificateSource::Remote(desk.servers());
     let token = desk.token("api");
     let files = source.certificate(Proof::Token(&token), &wanted("api")).await.unwrap().files;
     let first = material(&files, "api");

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use outrigger::{
     policy::rollout::{
-        Change, Numbers, Ring, Rollout, RolloutState,
+        Numbers, Ring, Rollout, RolloutChange, RolloutState,
         ring::{Presence, RingMonitor, Sidecar, SidecarReport},
     },
     types::Mono,
@@ -63,8 +63,11 @@ impl World {
         };
         let nodes: Vec<Node> = (0..3 + seed as usize % 60).map(node).collect();
         let first = Rollout {
-            changes: [("routes/a".to_owned(), Change { text: Some("service: b".to_owned()), seen: 0 })]
-                .into(),
+            changes: [(
+                "routes/a".to_owned(),
+                RolloutChange { text: Some("service: b".to_owned()), seen: 0 },
+            )]
+            .into(),
             mark: "m".to_owned(),
             rings: vec![Ring::Count(1), Ring::Percent(10), Ring::Percent(50), Ring::Percent(100)],
             ring: 0,

@@ -20,7 +20,7 @@ use crate::{
     store::{
         Consistency, Held, Quorum, Store, StoreError, Token,
         core::key::{Key, OpId},
-        quorum::core::{clock::Stamp, rules::Failure},
+        quorum::core::{clock::Stamp, rules::QuorumFailure},
     },
 };
 
@@ -187,17 +187,17 @@ fn refused(quorum: &Quorum, text: &str, what: &'static str) -> StoreError {
 }
 
 async fn in_time<T>(asking: impl Future<Output = Result<T, StoreError>>) -> Result<T, Problem> {
-    in_time_or(StoreError::Quorum(Failure::TimedOut), asking).await
+    in_time_or(StoreError::Quorum(QuorumFailure::TimedOut), asking).await
 }
 
 /// HTTP status of a failed operation.
-pub(super) fn status(failure: Failure) -> StatusCode {
+pub(super) fn status(failure: QuorumFailure) -> StatusCode {
     match failure {
-        Failure::NoQuorum | Failure::Behind | Failure::Returning | Failure::Busy => {
+        QuorumFailure::NoQuorum | QuorumFailure::Behind | QuorumFailure::Returning | QuorumFailure::Busy => {
             StatusCode::SERVICE_UNAVAILABLE
         }
-        Failure::TimedOut | Failure::Clock => StatusCode::GATEWAY_TIMEOUT,
-        Failure::Full => StatusCode::INSUFFICIENT_STORAGE,
+        QuorumFailure::TimedOut | QuorumFailure::Clock => StatusCode::GATEWAY_TIMEOUT,
+        QuorumFailure::Full => StatusCode::INSUFFICIENT_STORAGE,
     }
 }
 

@@ -22,7 +22,7 @@ use crate::{
 
 /// A read.
 #[derive(Debug, PartialEq)]
-pub(super) enum Read {
+pub(super) enum KvRead {
     /// One key.
     Key(Key, Level),
     /// A page of keys.
@@ -33,7 +33,7 @@ pub(super) enum Read {
 
 /// A write, with its description for the audit log.
 #[derive(Debug, PartialEq)]
-pub(super) struct Change {
+pub(super) struct KvWrite {
     pub(super) ask: Ask,
     pub(super) transaction: Transaction,
     pub(super) named: String,
@@ -48,20 +48,20 @@ pub(super) enum Ask {
 }
 
 /// Parses `?key=K`, `?prefix=P` (all keys without one), or `?watch=P`.
-pub(super) fn read(mut query: Query) -> Result<Read, Problem> {
+pub(super) fn read(mut query: Query) -> Result<KvRead, Problem> {
     let read = match (query.take("key"), query.take("watch"), query.take("prefix")) {
-        (Some(key), None, None) => Read::Key(self::key(&key)?, level(&mut query)?),
+        (Some(key), None, None) => KvRead::Key(self::key(&key)?, level(&mut query)?),
         (None, Some(prefix), None) => {
             let after = query.take_as("after", "a revision", number)?;
             let after = after
                 .ok_or_else(|| Problem::bad_request("a watch requires `after`, the last known revision"))?;
             let wait = query.take_wait()?.unwrap_or(USUAL_WAIT);
-            Read::Watch { prefix, after: Revision(after), wait }
+            KvRead::Watch { prefix, after: Revision(after), wait }
         }
         (None, None, prefix) => {
             let limit = query.take_limit()?.unwrap_or(LARGEST_PAGE);
             let after = query.take("after").map(|after| key(&after)).transpose()?;
-            Read::Scan(Scan { prefix: prefix.unwrap_or_default(), after, limit }, level(&mut query)?)
+            KvRead::Scan(Scan { prefix: prefix.unwrap_or_default(), after, limit }, level(&mut query)?)
         }
         _ => return Err(Problem::bad_request("use only one of `key`, `prefix` and `watch`")),
     };
@@ -70,18 +70,18 @@ pub(super) fn read(mut query: Query) -> Result<Read, Problem> {
 }
 
 /// Parses `?key=K[&if_revision=N]`.
-pub(super) fn delete(mut query: Query) -> Result<Change, Problem> {
+pub(super) fn delete(mut query: Query) -> Result<KvWrite, Problem> {
     let key = query.take("key").ok_or_else(|| Problem::bad_request("missing `?key=`"))?;
     let key = self::key(&key)?;
     let if_revision = query.take_as("if_revision", "a revision", number)?;
     query.end()?;
     let named = format!("delete {}", named(&key));
     let transaction = only_if(Transaction::delete(key.clone()), &key, if_revision);
-    Ok(Change { ask: Ask::Delete, transaction, named })
+    Ok(KvWrite { ask: Ask::Delete, transaction, named })
 }
 
 /// Parses a body that sets one key.
-pub(super) fn put(body: &[u8]) -> Result<Change, Problem> {
+pub(super) fn put(body: &[u8]) -> Result<KvWrite, Problem> {
     let Put { key, value, value_base64, ttl, lease, if_revision } = parse(
         body,
         "{\"key\": ..., \"value\" or \"value_base64\": ..., \"ttl\": \"30s\" or \"lease\": 7, \"if_revision\": 3}, the \
@@ -92,16 +92,16 @@ pub(super) fn put(body: &[u8]) -> Result<Change, Problem> {
     let stay = stay(ttl.as_deref(), lease)?;
     let named = format!("put {}", named(&key));
     let transaction = only_if(Transaction::put(key.clone(), value, stay), &key, if_revision);
-    Ok(Change { ask: Ask::Put, transaction, named })
+    Ok(KvWrite { ask: Ask::Put, transaction, named })
 }
 
 /// Sets one key without an expiry, or deletes it.
-pub(super) fn change(key: &Key, value: Option<Bytes>, if_revision: Option<u64>) -> Change {
+pub(super) fn change(key: &Key, value: Option<Bytes>, if_revision: Option<u64>) -> KvWrite {
     let (ask, transaction) = match value {
         Some(value) => (Ask::Put, Transaction::put(key.clone(), value, Stay::Forever)),
         None => (Ask::Delete, Transaction::delete(key.clone())),
     };
-    Change { ask, transaction: only_if(transaction, key, if_revision), named: named(key) }
+    KvWrite { ask, transaction: only_if(transaction, key, if_revision), named: named(key) }
 }
 
 /// Makes the transaction conditional on the revision, if there is one. It reads the key if the condition fails.
@@ -116,21 +116,22 @@ fn only_if(transaction: Transaction, key: &Key, revision: Option<u64>) -> Transa
 }
 
 /// Parses a transaction: conditions, operations if all hold, and operations otherwise.
-pub(super) fn transaction(body: &[u8]) -> Result<Change, Problem> {
+pub(super) fn transaction(body: &[u8]) -> Result<KvWrite, Problem> {
     let written: TransactionBody = parse(
         body,
         "{\"if\": [{\"key\": ..., \"revision\": 3}], \"then\": [{\"put\": {\"key\": ..., \"value\": ...}}], \"else\": \
          [{\"get\": ...}]}",
     )?;
-    let operations =
-        |written: Vec<Step>| written.into_iter().map(operation).collect::<Result<Vec<Operation>, Problem>>();
+    let operations = |written: Vec<OperationBody>| {
+        written.into_iter().map(operation).collect::<Result<Vec<Operation>, Problem>>()
+    };
     let transaction = Transaction {
         compare: written.compare.into_iter().map(compare).collect::<Result<_, _>>()?,
         then: operations(written.then)?,
         otherwise: operations(written.otherwise)?,
     };
     let named = format!("transaction on {}", all_named(&transaction));
-    Ok(Change { ask: Ask::Transaction, transaction, named })
+    Ok(KvWrite { ask: Ask::Transaction, transaction, named })
 }
 
 #[derive(Deserialize)]
@@ -148,16 +149,16 @@ struct Put {
 #[serde(deny_unknown_fields)]
 struct TransactionBody {
     #[serde(default, rename = "if")]
-    compare: Vec<Condition>,
+    compare: Vec<ComparisonBody>,
     #[serde(default)]
-    then: Vec<Step>,
+    then: Vec<OperationBody>,
     #[serde(default, rename = "else")]
-    otherwise: Vec<Step>,
+    otherwise: Vec<OperationBody>,
 }
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
-struct Condition {
+struct ComparisonBody {
     key: String,
     #[serde(default = "equal", deserialize_with = "Relates::deserialize")]
     relation: Relation,
@@ -184,7 +185,7 @@ enum Relates {
 
 #[derive(Deserialize)]
 #[serde(rename_all = "snake_case")]
-enum Step {
+enum OperationBody {
     Get(String),
     Put(StepPut),
     Delete(String),
@@ -201,7 +202,7 @@ struct StepPut {
     lease: Option<u64>,
 }
 
-fn compare(written: Condition) -> Result<Compare, Problem> {
+fn compare(written: ComparisonBody) -> Result<Compare, Problem> {
     let has_value = written.value.is_some() || written.value_base64.is_some();
     let with = match (written.revision, written.created, written.version, has_value) {
         (Some(revision), None, None, false) => Operand::Modified(Revision(revision)),
@@ -216,16 +217,16 @@ fn compare(written: Condition) -> Result<Compare, Problem> {
     Ok(Compare { key: key(&written.key)?, relation: written.relation, with })
 }
 
-fn operation(written: Step) -> Result<Operation, Problem> {
+fn operation(written: OperationBody) -> Result<Operation, Problem> {
     Ok(match written {
-        Step::Get(text) => Operation::Get(key(&text)?),
-        Step::Put(put) => Operation::Put {
+        OperationBody::Get(text) => Operation::Get(key(&text)?),
+        OperationBody::Put(put) => Operation::Put {
             key: key(&put.key)?,
             value: value(put.value, put.value_base64.as_deref())?,
             stay: stay(put.ttl.as_deref(), put.lease)?,
         },
-        Step::Delete(text) => Operation::Delete(key(&text)?),
-        Step::DeletePrefix(prefix) => Operation::DeletePrefix(prefix),
+        OperationBody::Delete(text) => Operation::Delete(key(&text)?),
+        OperationBody::DeletePrefix(prefix) => Operation::DeletePrefix(prefix),
     })
 }
 

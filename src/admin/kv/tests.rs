@@ -4,7 +4,7 @@ use std::{sync::atomic::Ordering, time::Duration};
 
 use serde_json::{Value, json};
 
-use super::parse::{self, Ask, Read};
+use super::parse::{self, Ask, KvRead};
 use crate::{
     admin::{
         Scope, base64,
@@ -283,16 +283,16 @@ fn key(text: &str) -> Key {
 #[test]
 fn queries_say_what_is_read() {
     let read = |query: &str| parse::read(Query::parse(Some(query)).unwrap()).unwrap();
-    assert_eq!(read("key=a"), Read::Key(key("a"), Level::Strong));
-    assert_eq!(read("key=a&level=at_least:7"), Read::Key(key("a"), Level::AtLeast(Revision(7))));
-    assert_eq!(read("key=a&level=within:5s"), Read::Key(key("a"), Level::Within(Duration::from_secs(5))));
+    assert_eq!(read("key=a"), KvRead::Key(key("a"), Level::Strong));
+    assert_eq!(read("key=a&level=at_least:7"), KvRead::Key(key("a"), Level::AtLeast(Revision(7))));
+    assert_eq!(read("key=a&level=within:5s"), KvRead::Key(key("a"), Level::Within(Duration::from_secs(5))));
     let scan = Scan { prefix: "p".to_owned(), after: Some(key("pa")), limit: 5 };
-    assert_eq!(read("prefix=p&after=pa&limit=5&level=lease"), Read::Scan(scan, Level::Lease));
-    assert_eq!(read(""), Read::Scan(Scan { limit: 1000, ..Scan::default() }, Level::Strong));
+    assert_eq!(read("prefix=p&after=pa&limit=5&level=lease"), KvRead::Scan(scan, Level::Lease));
+    assert_eq!(read(""), KvRead::Scan(Scan { limit: 1000, ..Scan::default() }, Level::Strong));
     let wait = Duration::from_secs(5);
     assert_eq!(
         read("watch=p&after=9&wait=5s"),
-        Read::Watch { prefix: "p".to_owned(), after: Revision(9), wait }
+        KvRead::Watch { prefix: "p".to_owned(), after: Revision(9), wait }
     );
 }
 

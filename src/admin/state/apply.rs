@@ -15,9 +15,9 @@ use super::{
     bundle::{self, Bundle},
     entries,
     plan::Plan,
-    proposal::{self, Mode, Proposal},
+    proposal::{self, ApplyMode, Proposal},
     resolve,
-    rollout::{self, Known, RolloutDecision},
+    rollout::{self, RolloutDecision, RolloutsByKey},
 };
 use crate::{
     admin::{Backend, Problem, SharedKind, answer::AdminResponse},
@@ -35,7 +35,7 @@ const EXPECTED: &str = "{\"entries\": {\"routes/shop\": \"...\"}}, optionally wi
 /// Body of the request.
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
-struct Order {
+struct ApplyRequest {
     /// Texts by key, such as `routes/shop`.
     entries: BTreeMap<String, String>,
     /// Owner of the entries. Entries of its last apply that are missing here are deleted.
@@ -44,7 +44,7 @@ struct Order {
     message: Option<String>,
     /// Starts a rollout: a few sidecars get the change first, and the others if it does no harm.
     #[serde(default, deserialize_with = "rollout_object")]
-    rollout: Option<rollout::Asked>,
+    rollout: Option<rollout::RolloutRequest>,
     /// Only reports the effect.
     #[serde(default)]
     dry_run: bool,
@@ -59,14 +59,18 @@ pub(super) async fn answer(
     store: &Store,
     request: Request<Incoming>,
 ) -> Result<AdminResponse, Problem> {
-    let named = |order: &Order| {
+    let named = |order: &ApplyRequest| {
         order.owner.as_ref().map_or_else(|| "files".to_owned(), |owner| format!("files of {owner}"))
     };
     proposal::answer(backend, store, request, EXPECTED, named, |order| propose(backend, store, order)).await
 }
 
 /// Determines the differences and conflicts.
-async fn propose(backend: &Arc<dyn Backend>, store: &Store, order: Order) -> Result<Proposal, Problem> {
+async fn propose(
+    backend: &Arc<dyn Backend>,
+    store: &Store,
+    order: ApplyRequest,
+) -> Result<Proposal, Problem> {
     let wanted = wanted(&order)?;
     let revision = resolve(store, Moment::Now).await?;
     let now = entries(store, revision).await?;
@@ -95,7 +99,7 @@ async fn propose(backend: &Arc<dyn Backend>, store: &Store, order: Order) -> Res
     keys.sort();
     let mut plan = Plan { now, then, keys };
     plan.check(note.as_ref(), "apply them in parts")?;
-    let (known, mut start, mut under_way) = (Known::read(store).await?, None, Value::Null);
+    let (known, mut start, mut under_way) = (RolloutsByKey::read(store).await?, None, Value::Null);
     let key = order.rollout.as_ref().map(|asked| asked.key(store, order.owner.as_deref())).transpose()?;
     conflicts.extend(known.conflicts(&plan, key.as_ref()));
     if let Some((asked, key)) = order.rollout.as_ref().zip(key).filter(|_| !plan.keys.is_empty()) {
@@ -114,12 +118,12 @@ async fn propose(backend: &Arc<dyn Backend>, store: &Store, order: Order) -> Res
     }
     let message = bundle::message(order.message.as_ref())?;
     let bundle = Bundle { order: "apply".to_owned(), owner: order.owner, message, ..Bundle::default() };
-    let mode = Mode::of(order.dry_run, order.force);
+    let mode = ApplyMode::of(order.dry_run, order.force);
     Ok(Proposal { plan, note, conflicts, bundle, told, start, mode })
 }
 
 /// The entries by their keys.
-fn wanted(order: &Order) -> Result<BTreeMap<Key, Bytes>, Problem> {
+fn wanted(order: &ApplyRequest) -> Result<BTreeMap<Key, Bytes>, Problem> {
     let mut wanted = BTreeMap::new();
     for (name, text) in &order.entries {
         // Canaries advance by themselves, so applying one again would set it back.
@@ -135,7 +139,9 @@ fn wanted(order: &Order) -> Result<BTreeMap<Key, Bytes>, Problem> {
 }
 
 /// Reads `rollout`. Without this, serde would take a list for the values of its keys.
-fn rollout_object<'de, D: serde::Deserializer<'de>>(from: D) -> Result<Option<rollout::Asked>, D::Error> {
+fn rollout_object<'de, D: serde::Deserializer<'de>>(
+    from: D,
+) -> Result<Option<rollout::RolloutRequest>, D::Error> {
     let keys = Option::<serde_json::Map<String, serde_json::Value>>::deserialize(from)?;
     keys.map(|keys| serde_json::from_value(keys.into()).map_err(serde::de::Error::custom)).transpose()
 }
@@ -147,8 +153,9 @@ mod tests {
     #[test]
     fn a_rollout_is_an_object() {
         let read = |rollout: &str| {
-            let order =
-                serde_json::from_str::<Order>(&format!(r#"{{"entries": {{}}, "rollout": {rollout}}}"#));
+            let order = serde_json::from_str::<ApplyRequest>(&format!(
+                r#"{{"entries": {{}}, "rollout": {rollout}}}"#
+            ));
             order.ok().map(|order| order.rollout.is_some())
         };
         assert_eq!(["{}", "null", "[]"].map(read), [Some(true), Some(false), None]);

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, HashMap};
 
 use serde_json::{Value, json};
 
-use super::{Entries, Step, bundle::Bundle};
+use super::{Entries, HistoryEntry, bundle::Bundle};
 use crate::{
     admin::{API, kv::json},
     store::core::{
@@ -27,7 +27,7 @@ pub(super) fn state(entries: &Entries) -> Value {
 pub(super) fn diff(
     before: &Entries,
     after: &Entries,
-    steps: &[Step],
+    steps: &[HistoryEntry],
     bundles: &HashMap<Revision, Bundle>,
 ) -> Value {
     let mut by_key: BTreeMap<&Key, Vec<Value>> = BTreeMap::new();
@@ -52,10 +52,10 @@ pub(super) fn diff(
 pub(super) fn log<'s>(
     now: Revision,
     oldest: Revision,
-    steps: impl Iterator<Item = &'s Step>,
+    steps: impl Iterator<Item = &'s HistoryEntry>,
     bundles: &HashMap<Revision, Bundle>,
 ) -> Value {
-    let item = |one: &Step| {
+    let item = |one: &HistoryEntry| {
         let mut item = step(one, bundles);
         item["key"] = one.key.as_str().into();
         item
@@ -82,7 +82,7 @@ pub(super) fn difference(key: &Key, before: Option<&Versioned>, after: Option<&V
     json!({ "key": key, "what": what, "before": before.map(json::of_key), "after": after.map(json::of_key) })
 }
 
-fn step(step: &Step, bundles: &HashMap<Revision, Bundle>) -> Value {
+fn step(step: &HistoryEntry, bundles: &HashMap<Revision, Bundle>) -> Value {
     json!({
         "revision": step.revision,
         "change": if step.is_put { "put" } else { "delete" },

@@ -25,7 +25,7 @@ use crate::{
 };
 
 /// A response, and the result for the audit log: keys and nodes, but no text of an entry.
-type Done = (AdminResponse, String);
+type AuditedResponse = (AdminResponse, String);
 
 /// Parses a command, carries out what `propose` makes of it, and describes it with `named` for the audit log.
 /// `expected` describes the body in errors.
@@ -61,12 +61,12 @@ pub(super) struct Proposal {
     pub(super) told: Value,
     /// The rollout that brings the change to the sidecars in rings; `None` changes all at once.
     pub(super) start: Option<Start>,
-    pub(super) mode: Mode,
+    pub(super) mode: ApplyMode,
 }
 
 /// Whether to write the change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Mode {
+pub(super) enum ApplyMode {
     /// Only report the effect.
     Try,
     /// Write it if no sidecar objects.
@@ -75,7 +75,7 @@ pub(super) enum Mode {
     Force,
 }
 
-impl Mode {
+impl ApplyMode {
     pub(super) fn of(dry_run: bool, force: bool) -> Self {
         match (dry_run, force) {
             (true, _) => Self::Try,
@@ -86,7 +86,7 @@ impl Mode {
 }
 
 impl Proposal {
-    async fn carry_out(self, backend: &Arc<dyn Backend>, store: &Store) -> Result<Done, Problem> {
+    async fn carry_out(self, backend: &Arc<dyn Backend>, store: &Store) -> Result<AuditedResponse, Problem> {
         let Self { plan, note, conflicts, mut bundle, mut told, start, mode } = self;
         let (entries, changed) = plan.outcome();
         // The error quotes entries, but the audit log contains only keys.
@@ -101,7 +101,7 @@ impl Proposal {
             return Ok((answer::ok(&told), "no changes".to_owned()));
         }
         if !conflicts.is_empty() {
-            if mode == Mode::IfAgreed {
+            if mode == ApplyMode::IfAgreed {
                 return Err(disputed(&conflicts));
             }
             told["conflicts"] = conflicts.iter().map(Conflict::told).collect();
@@ -114,12 +114,12 @@ impl Proposal {
         }
         let against = against(&told["votes"]);
         match mode {
-            Mode::Try => return Ok((answer::ok(&told), "tried".to_owned())),
-            Mode::IfAgreed if !against.is_empty() => return Ok(refusal(&against, told["votes"].take())),
-            Mode::IfAgreed | Mode::Force => {}
+            ApplyMode::Try => return Ok((answer::ok(&told), "tried".to_owned())),
+            ApplyMode::IfAgreed if !against.is_empty() => return Ok(refusal(&against, told["votes"].take())),
+            ApplyMode::IfAgreed | ApplyMode::Force => {}
         }
         bundle.count(&told["votes"]);
-        (bundle.entries, bundle.forced) = (plan.keys.len(), mode == Mode::Force);
+        (bundle.entries, bundle.forced) = (plan.keys.len(), mode == ApplyMode::Force);
         let (revision, how) = match start {
             Some(start) => (start.begin(backend, store, (&mut told, &own), &bundle).await?, "rollout from "),
             None => (plan.commit(backend, store, &mut told, (note, &bundle)).await?, ""),
@@ -151,7 +151,7 @@ fn against(votes: &Value) -> Vec<Objection> {
 }
 
 /// Rejects the change. The reasons quote entries, so they are in the response but not in the audit log.
-fn refusal(against: &[Objection], votes: Value) -> Done {
+fn refusal(against: &[Objection], votes: Value) -> AuditedResponse {
     let what = "nothing was changed, because some sidecars reject it";
     let reasons: Vec<String> = against.iter().map(|one| format!("{}: {}", one.node, one.reason)).collect();
     let nodes: Vec<&str> = against.iter().map(|one| &*one.node).collect();

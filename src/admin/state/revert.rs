@@ -12,7 +12,7 @@ use super::{
     bundle::{self, Bundle},
     entries,
     plan::Plan,
-    proposal::{self, Mode, Proposal},
+    proposal::{self, ApplyMode, Proposal},
     resolve, steps,
 };
 use crate::{
@@ -29,7 +29,7 @@ const EXPECTED: &str =
 /// Body of the request.
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
-struct Order {
+struct RevertRequest {
     /// The revision to revert to.
     revision: u64,
     /// Keys, or prefixes that end with a slash; empty for all entries.
@@ -53,23 +53,23 @@ pub(super) async fn answer(
     store: &Store,
     request: Request<Incoming>,
 ) -> Result<AdminResponse, Problem> {
-    let named = |order: &Order| format!("to revision {}", order.revision);
+    let named = |order: &RevertRequest| format!("to revision {}", order.revision);
     proposal::answer(backend, store, request, EXPECTED, named, |order| propose(store, order)).await
 }
 
-async fn propose(store: &Store, order: Order) -> Result<Proposal, Problem> {
+async fn propose(store: &Store, order: RevertRequest) -> Result<Proposal, Problem> {
     let message = bundle::message(order.message.as_ref())?;
     let plan = plan(store, &order).await?;
     let mut told = plan.told("SharedRevert");
     told["to"] = plan.then.revision.0.into();
     let to = Some(plan.then.revision);
     let bundle = Bundle { order: "revert".to_owned(), message, to, ..Bundle::default() };
-    let mode = Mode::of(order.dry_run, order.force);
+    let mode = ApplyMode::of(order.dry_run, order.force);
     Ok(Proposal { plan, note: None, conflicts: Vec::new(), bundle, told, start: None, mode })
 }
 
 /// Determines the differences, and checks that they can be reverted.
-async fn plan(store: &Store, order: &Order) -> Result<Plan, Problem> {
+async fn plan(store: &Store, order: &RevertRequest) -> Result<Plan, Problem> {
     let revision = resolve(store, Moment::At(Revision(order.revision))).await?;
     let now = resolve(store, Moment::Now).await?;
     let (now, then) = (entries(store, now).await?, entries(store, revision).await?);

@@ -19,7 +19,7 @@ use crate::{
         canary::{ROLLOUTS, milliseconds},
         query::LARGEST_PAGE,
     },
-    policy::rollout::{Change, Numbers, Ring, Rollout, RolloutState},
+    policy::rollout::{Numbers, Ring, Rollout, RolloutChange, RolloutState},
     store::{
         Level, Readable as _, Scan, Store,
         core::{
@@ -33,7 +33,7 @@ use crate::{
 /// `rollout` in the body of an apply.
 #[derive(Clone, Debug, Deserialize)]
 #[serde(default, deny_unknown_fields)]
-pub(super) struct Asked {
+pub(super) struct RolloutRequest {
     /// Defaults to the owner.
     name: Option<String>,
     /// Numbers of sidecars, or shares such as `5%`.
@@ -47,7 +47,7 @@ pub(super) struct Asked {
     min_requests: u64,
 }
 
-impl Default for Asked {
+impl Default for RolloutRequest {
     fn default() -> Self {
         Self {
             name: None,
@@ -76,9 +76,9 @@ pub(super) enum RolloutDecision {
 }
 
 /// Rollouts in the store, by key.
-pub(super) struct Known(BTreeMap<Key, (Revision, Rollout)>);
+pub(super) struct RolloutsByKey(BTreeMap<Key, (Revision, Rollout)>);
 
-impl Known {
+impl RolloutsByKey {
     pub(super) async fn read(store: &Store) -> Result<Self, Problem> {
         let scan = Scan { prefix: ROLLOUTS.to_owned(), after: None, limit: LARGEST_PAGE };
         let page = store.scan(&scan, Level::Strong).await?;
@@ -100,7 +100,7 @@ impl Known {
     }
 }
 
-impl Asked {
+impl RolloutRequest {
     /// The key of the rollout.
     pub(super) fn key(&self, store: &Store, owner: Option<&str>) -> Result<Key, Problem> {
         if store.embedded().is_none() {
@@ -119,7 +119,7 @@ impl Asked {
     /// before.
     pub(super) fn plan(
         &self,
-        (key, known): (Key, &Known),
+        (key, known): (Key, &RolloutsByKey),
         (plan, note): (&Plan, Option<&Note>),
         conflicts: &mut Vec<Conflict>,
     ) -> Result<RolloutDecision, Problem> {
@@ -152,7 +152,7 @@ impl Asked {
         Ok(RolloutDecision::Begin(Box::new(Start { key, seen, rollout })))
     }
 
-    fn rollout(&self, changes: BTreeMap<String, Change>, mark: String) -> Result<Rollout, Problem> {
+    fn rollout(&self, changes: BTreeMap<String, RolloutChange>, mark: String) -> Result<Rollout, Problem> {
         let plain = |value: &Value| value.as_str().map_or_else(|| value.to_string(), str::to_owned);
         let rings = self.rings.iter().map(|ring| plain(ring).parse::<Ring>().map_err(Problem::bad_request));
         let rate = plain(&self.max_error_rate);
@@ -248,7 +248,7 @@ fn order<'v>(
 }
 
 /// The changes: the entries, and the list of the owner.
-fn changes(plan: &Plan, note: Option<&Note>) -> Result<BTreeMap<String, Change>, Problem> {
+fn changes(plan: &Plan, note: Option<&Note>) -> Result<BTreeMap<String, RolloutChange>, Problem> {
     let text = |value: &[u8]| {
         String::from_utf8(value.to_vec()).map_err(|_| Problem::bad_request("an entry is not valid UTF-8"))
     };
@@ -256,10 +256,10 @@ fn changes(plan: &Plan, note: Option<&Note>) -> Result<BTreeMap<String, Change>,
     for key in &plan.keys {
         let text = plan.then.items.get(key).map(|has| text(&has.value)).transpose()?;
         let seen = plan.now.items.get(key).map_or(0, |has| has.modified.0);
-        changes.insert(key.as_str().to_owned(), Change { text, seen });
+        changes.insert(key.as_str().to_owned(), RolloutChange { text, seen });
     }
     if let Some(Note { key, value, seen }) = note {
-        changes.insert(key.as_str().to_owned(), Change { text: Some(text(value)?), seen: seen.0 });
+        changes.insert(key.as_str().to_owned(), RolloutChange { text: Some(text(value)?), seen: seen.0 });
     }
     Ok(changes)
 }
@@ -299,7 +299,7 @@ mod tests {
     #[test]
     fn what_is_asked_for_is_read_as_people_write_it() {
         let read = |value: Value| -> Result<Rollout, String> {
-            let asked: Asked = serde_json::from_value(value).map_err(|error| error.to_string())?;
+            let asked: RolloutRequest = serde_json::from_value(value).map_err(|error| error.to_string())?;
             asked.rollout(BTreeMap::new(), String::new()).map_err(|problem| problem.detail().to_owned())
         };
         let usual = read(json!({})).unwrap();

@@ -3,7 +3,7 @@
 
 use std::{sync::Arc, time::Duration};
 
-use super::{Asked, NoCertificate, Renewed, Requests, Shown};
+use super::{MaintenanceRequest, NoCertificate, Renewed, Requests, Shown};
 use crate::{
     identity::{IdentityParams, Material, MaterialError, MeshTls, PemFiles},
     peer::{AgentError, Updates, backoff, renew_at},
@@ -101,7 +101,7 @@ impl Follower {
                 () = drain.reached(Phase::Stopped) => return,
                 Some(asked) = requests.recv() => {
                     // Another sidecar's change of trust is no reason to query our agent.
-                    if let Asked::Renew(answer) = asked {
+                    if let MaintenanceRequest::Renew(answer) = asked {
                         let renewed = self.ask_again().await;
                         // The caller may have gone.
                         let _ = answer.send(renewed.map(|changed| Renewed::of(&self.mesh, changed)));

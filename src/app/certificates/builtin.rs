@@ -8,16 +8,16 @@ use std::{
     time::{Duration, SystemTime},
 };
 
-use super::{Asked, NoCertificate, Renewed, Requests, Shown, chain};
+use super::{MaintenanceRequest, NoCertificate, Renewed, Requests, Shown, chain};
 use crate::{
     app::state::Process,
     identity::{
         Builtin, CertificateDir, IdentityParams, Material, MeshTls, PemFiles,
-        ca::{CaError, JoinToken, Node, TokenId, Version},
+        ca::{CaError, JoinToken, NodeName, TokenId, Version},
     },
     peer::{
-        MeshPhase, Proof, Service, ServiceError, ServiceParams, Source, SourceError, Wanted, backoff, is_due,
-        look_interval, renew_at,
+        CaService, CertificateSource, MeshPhase, Proof, ServiceError, ServiceParams, SourceError, Wanted,
+        backoff, is_due, look_interval, renew_at,
     },
     rt::{DrainWatch, Phase, clock, random},
     telemetry::metrics::CopyMetrics,
@@ -33,11 +33,13 @@ const HOST_NAME: &str = "/proc/sys/kernel/hostname";
 
 /// Returns where this sidecar requests certificates. Starts the authority's service if this sidecar holds the
 /// authority.
-pub(super) async fn source(how: &Builtin, process: &mut Process) -> Result<Source, NoCertificate> {
-    let others = || Source::Remote(how.servers.iter().map(|server| EndpointAddress::Tcp(*server)).collect());
+pub(super) async fn source(how: &Builtin, process: &mut Process) -> Result<CertificateSource, NoCertificate> {
+    let others = || {
+        CertificateSource::Remote(how.servers.iter().map(|server| EndpointAddress::Tcp(*server)).collect())
+    };
     let Some(place) = &how.authority else { return Ok(others()) };
     let params = ServiceParams { place: place.clone(), leaf_ttl: how.leaf_ttl };
-    let service = match Service::start(params, &process.registry).await {
+    let service = match CaService::start(params, &process.registry).await {
         Ok(service) => service,
         Err(error @ ServiceError::Authority(CaError::Superseded { .. })) => {
             // The certificate on disk stays valid until it expires, so the mesh does not lose this sidecar.
@@ -56,14 +58,14 @@ pub(super) async fn source(how: &Builtin, process: &mut Process) -> Result<Sourc
     };
     let authority = service.authority();
     process.tasks.spawn("authority", service.run(process.drain.watch()));
-    Ok(Source::Local(authority))
+    Ok(CertificateSource::Local(authority))
 }
 
 /// Obtains certificates.
 pub(super) struct Keeper {
     params: IdentityParams,
     how: Builtin,
-    source: Source,
+    source: CertificateSource,
     kept: CertificateDir,
     shown: Shown,
     chance: fastrand::Rng,
@@ -78,7 +80,7 @@ impl Keeper {
     pub(super) fn new(
         params: IdentityParams,
         how: Builtin,
-        source: Source,
+        source: CertificateSource,
         shown: Shown,
         is_in_mesh: bool,
     ) -> Self {
@@ -176,7 +178,7 @@ impl Keeper {
             node: self.how.node.clone().or_else(host_name),
             ttl: self.how.leaf_ttl,
         };
-        if matches!(self.source, Source::Local(_)) {
+        if matches!(self.source, CertificateSource::Local(_)) {
             return self.ask(Proof::Nothing, &wanted).await.map_err(|error| error.to_string());
         }
         let mut refusal = None;
@@ -225,7 +227,7 @@ async fn read<T: Send + 'static, E: Error + Send + 'static>(
 }
 
 /// The host name, if it is a valid node name.
-fn host_name() -> Option<Node> {
+fn host_name() -> Option<NodeName> {
     std::fs::read_to_string(HOST_NAME).ok()?.trim().parse().ok()
 }
 
@@ -259,7 +261,7 @@ impl CertificateRenewal {
                 self.look().await;
             }
             self.look_at_others().await;
-            if let Some(Asked::Renew(answer)) = asked {
+            if let Some(MaintenanceRequest::Renew(answer)) = asked {
                 // The caller may have gone.
                 let _ = answer.send(self.renew().await);
                 continue;
@@ -275,7 +277,7 @@ impl CertificateRenewal {
 
     /// Whether the authority on this machine has changed since the last check.
     async fn has_changed(&mut self) -> bool {
-        let Source::Local(authority) = &self.keeper.source else { return false };
+        let CertificateSource::Local(authority) = &self.keeper.source else { return false };
         let authority = Arc::clone(authority);
         let version = tokio::task::spawn_blocking(move || authority.version().ok()).await.ok().flatten();
         let has_changed = version.is_some() && version != self.seen;

@@ -3,7 +3,7 @@
 
 use std::{sync::Arc, time::Duration};
 
-use super::{Asked, NoCertificate, Renewed, Requests, Shown, chain};
+use super::{MaintenanceRequest, NoCertificate, Renewed, Requests, Shown, chain};
 use crate::{
     identity::{
         FileError, IdentityFiles, IdentityParams, Material, MaterialError, MeshTls, NewTrust, PemFiles,
@@ -89,8 +89,8 @@ impl Follower {
             let read = read.map_err(|error| chain(&error));
             match asked {
                 // The caller may have gone.
-                Some(Asked::Renew(answer)) => drop(answer.send(self.take_now(read))),
-                Some(Asked::Look) | None => match read {
+                Some(MaintenanceRequest::Renew(answer)) => drop(answer.send(self.take_now(read))),
+                Some(MaintenanceRequest::Look) | None => match read {
                     Ok(files) => self.look(files),
                     Err(problem) => self.complain(&problem),
                 },

@@ -99,7 +99,7 @@ enum Find {
 /// Everything that conditions are derived from, at one moment.
 struct ConditionInput<'a> {
     parts: &'a Parts,
-    seen: &'a Seen,
+    seen: &'a ConditionHistory,
     running: &'a Running,
     snapshot: &'a MeshSnapshot,
     now: Mono,
@@ -123,7 +123,7 @@ pub(super) struct Finding {
 
 /// A condition that holds.
 #[derive(Clone, Debug)]
-pub(super) struct Condition {
+pub(super) struct ActiveCondition {
     kind: &'static Kind,
     finding: Finding,
     since: SystemTime,
@@ -132,9 +132,9 @@ pub(super) struct Condition {
 }
 
 /// All conditions that hold, as JSON.
-pub(super) fn to_json(conditions: &[Condition]) -> Value {
-    let told =
-        conditions.iter().map(|Condition { kind, finding: Finding { subject, text, .. }, since, .. }| {
+pub(super) fn to_json(conditions: &[ActiveCondition]) -> Value {
+    let told = conditions.iter().map(
+        |ActiveCondition { kind, finding: Finding { subject, text, .. }, since, .. }| {
             json!({
                 "name": kind.name,
                 "severity": kind.severity.as_str(),
@@ -144,18 +144,19 @@ pub(super) fn to_json(conditions: &[Condition]) -> Value {
                 "remedy": kind.remedy,
                 "since": rfc3339(*since),
             })
-        });
+        },
+    );
     told.collect()
 }
 
 /// Names of the conditions, for clients without a token.
-pub(super) fn names(conditions: &[Condition]) -> Value {
-    let name = |one: &Condition| json!({ "name": one.kind.name, "severity": one.kind.severity.as_str(), "since": rfc3339(one.since) });
+pub(super) fn names(conditions: &[ActiveCondition]) -> Value {
+    let name = |one: &ActiveCondition| json!({ "name": one.kind.name, "severity": one.kind.severity.as_str(), "since": rfc3339(one.since) });
     conditions.iter().map(name).collect()
 }
 
 /// Answers each [`Concern`] with `yes`, `partly` or `no`. `shared` is null without a store.
-pub(super) fn answers(conditions: &[Condition], has_store: bool) -> Value {
+pub(super) fn answers(conditions: &[ActiveCondition], has_store: bool) -> Value {
     let answer = |concern: Concern| {
         let touching = conditions.iter().filter(|one| one.kind.concerns.contains(&concern));
         match touching.map(|one| one.kind.severity).min() {
@@ -183,12 +184,12 @@ pub(super) struct Parts {
 pub(super) struct Conditions {
     parts: Arc<Parts>,
     metrics: ConditionMetrics,
-    seen: Mutex<Seen>,
+    seen: Mutex<ConditionHistory>,
 }
 
 /// Results of slow checks, and the history of conditions.
 #[derive(Default)]
-struct Seen {
+struct ConditionHistory {
     /// Why the application refuses connections; `None` if nothing indicates that.
     application: Option<String>,
     /// Free space on the disks that the sidecar writes to.
@@ -233,7 +234,7 @@ impl Conditions {
     }
 
     /// All conditions that hold now, sorted by severity.
-    pub(super) fn now(&self) -> Vec<Condition> {
+    pub(super) fn now(&self) -> Vec<ActiveCondition> {
         self.find(&mut self.lock(), false)
     }
 
@@ -292,7 +293,7 @@ impl Conditions {
         }
     }
 
-    fn find(&self, seen: &mut Seen, is_look: bool) -> Vec<Condition> {
+    fn find(&self, seen: &mut ConditionHistory, is_look: bool) -> Vec<ActiveCondition> {
         let running = self.parts.state.running();
         let (snapshot, wall) = (self.parts.cell.load(), clock::wall());
         let sight = ConditionInput {
@@ -327,7 +328,7 @@ impl Conditions {
                 let since = finding.since.unwrap_or(since);
                 let looks = looks.saturating_add(u32::from(is_look));
                 holding.insert(key, (since, looks));
-                conditions.push(Condition { kind, finding, since, looks });
+                conditions.push(ActiveCondition { kind, finding, since, looks });
             }
         }
         // A query changes nothing, so that the next check still detects the end of a condition.
@@ -338,7 +339,7 @@ impl Conditions {
         conditions
     }
 
-    fn lock(&self) -> MutexGuard<'_, Seen> {
+    fn lock(&self) -> MutexGuard<'_, ConditionHistory> {
         // Each field is replaced as a whole, so a panic elsewhere leaves a valid state.
         self.seen.lock().unwrap_or_else(PoisonError::into_inner)
     }

@@ -4,9 +4,9 @@ use super::*;
 
 const PAGE: &str = include_str!("../../../docs/operations/status.md");
 
-fn condition(kind: &'static Kind) -> Condition {
+fn condition(kind: &'static Kind) -> ActiveCondition {
     let finding = Finding { subject: String::new(), text: "it is so".to_owned(), since: None };
-    Condition { kind, finding, since: SystemTime::UNIX_EPOCH, looks: 0 }
+    ActiveCondition { kind, finding, since: SystemTime::UNIX_EPOCH, looks: 0 }
 }
 
 fn kind(name: &str) -> &'static Kind {
@@ -27,8 +27,8 @@ fn each_condition_has_one_name_and_a_row_in_the_docs() {
 fn an_answer_is_as_bad_as_the_worst_that_concerns_it() {
     let [slow, down, restart] =
         ["application-slow", "service-down", "restart-awaited"].map(|name| condition(kind(name)));
-    let told = |all: &[&Condition], has_store| {
-        let all: Vec<Condition> = all.iter().copied().cloned().collect();
+    let told = |all: &[&ActiveCondition], has_store| {
+        let all: Vec<ActiveCondition> = all.iter().copied().cloned().collect();
         answers(&all, has_store)
     };
     assert_eq!(told(&[&restart], true), json!({ "inbound": "yes", "outbound": "yes", "shared": "yes" }));

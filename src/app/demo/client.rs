@@ -49,12 +49,12 @@ pub(super) struct WholeResponse {
 
 /// A persistent connection to `address`, opened when needed.
 #[derive(Debug)]
-pub(super) struct Connection {
+pub(super) struct DemoConnection {
     address: SocketAddr,
     idle: Option<TcpStream>,
 }
 
-impl Connection {
+impl DemoConnection {
     /// Creates a connection that is opened by the first request.
     pub(super) fn new(address: SocketAddr) -> Self {
         Self { address, idle: None }
@@ -73,7 +73,7 @@ impl Connection {
         serde_json::from_slice(&answer.body).ok()
     }
 
-    /// Like [`Connection::get`], with another method.
+    /// Like [`DemoConnection::get`], with another method.
     pub(super) async fn ask(
         &mut self,
         method: &str,
@@ -94,7 +94,7 @@ impl Connection {
         let mut received = Vec::with_capacity(1024);
         let head = loop {
             read_more(&mut stream, &mut received).await?;
-            if let Some(head) = Head::parse(&received)? {
+            if let Some(head) = ParsedHead::parse(&received)? {
                 break head;
             }
             if received.len() > MAX_HEAD {
@@ -125,7 +125,7 @@ async fn read_more(stream: &mut TcpStream, received: &mut Vec<u8>) -> Result<(),
 
 /// The parts of a head that are needed to read the rest.
 #[derive(Debug, PartialEq, Eq)]
-struct Head {
+struct ParsedHead {
     status: u16,
     instance: Option<String>,
     /// Length of the head in bytes.
@@ -136,7 +136,7 @@ struct Head {
     closes: bool,
 }
 
-impl Head {
+impl ParsedHead {
     /// Returns `None` if `received` does not contain the whole head yet.
     fn parse(received: &[u8]) -> Result<Option<Self>, ClientError> {
         let mut fields = [httparse::EMPTY_HEADER; MAX_FIELDS];
@@ -174,7 +174,7 @@ mod tests {
     fn a_head_tells_instance_length_and_whether_the_connection_stays() {
         let bytes =
             b"HTTP/1.1 200 OK\r\nX-Instance: api-1\r\nContent-Length: 5\r\nConnection: close\r\n\r\nhello";
-        let head = Head::parse(bytes).unwrap().unwrap();
+        let head = ParsedHead::parse(bytes).unwrap().unwrap();
         assert_eq!((head.status, head.body, head.closes), (200, 5, true));
         assert_eq!(head.instance.as_deref(), Some("api-1"));
         assert_eq!(&bytes[head.length..], b"hello");
@@ -182,9 +182,9 @@ mod tests {
 
     #[test]
     fn an_answer_of_unknown_length_is_refused_and_half_a_head_waited_for() {
-        assert!(Head::parse(b"HTTP/1.1 200 OK\r\n\r\n").is_err());
-        assert!(Head::parse(b"SSH-2.0-OpenSSH\r\n\r\n").is_err());
-        assert_eq!(Head::parse(b"HTTP/1.1 200 OK\r\nContent-").unwrap(), None);
+        assert!(ParsedHead::parse(b"HTTP/1.1 200 OK\r\n\r\n").is_err());
+        assert!(ParsedHead::parse(b"SSH-2.0-OpenSSH\r\n\r\n").is_err());
+        assert_eq!(ParsedHead::parse(b"HTTP/1.1 200 OK\r\nContent-").unwrap(), None);
     }
 
     /// Sends `answers` for the requests of one connection, then closes it.
@@ -202,7 +202,7 @@ mod tests {
     #[tokio::test]
     async fn a_connection_is_kept_until_the_server_says_close() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let mut connection = Connection::new(listener.local_addr().unwrap());
+        let mut connection = DemoConnection::new(listener.local_addr().unwrap());
         let keep = "HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nok";
         let close = "HTTP/1.1 200 OK\r\nContent-Length: 2\r\nConnection: close\r\n\r\nok";
         let serving = async {
@@ -220,7 +220,7 @@ mod tests {
     #[tokio::test]
     async fn a_body_cut_short_is_an_error() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let mut connection = Connection::new(listener.local_addr().unwrap());
+        let mut connection = DemoConnection::new(listener.local_addr().unwrap());
         let cut = "HTTP/1.1 200 OK\r\nContent-Length: 5\r\n\r\nhel";
         let serving = async { serve(&listener, &[cut]).await };
         let ((), asked) = tokio::join!(serving, connection.get("/", LIMIT));

@@ -19,7 +19,7 @@ use tokio::{
 
 use super::{
     DemoError,
-    client::Connection,
+    client::DemoConnection,
     sidecar::{FIRST, ROUTE, SECOND, SERVICE},
     store::{ask, taken_over},
     workspace::Workspace,
@@ -129,7 +129,7 @@ pub(super) async fn shift(
     .await?;
     let (written, count) = (clock::now(), sidecars.len());
     let mut waiting: Vec<_> =
-        sidecars.into_iter().map(|(name, admin)| (name, Connection::new(admin))).collect();
+        sidecars.into_iter().map(|(name, admin)| (name, DemoConnection::new(admin))).collect();
     loop {
         let mut missing = Vec::with_capacity(waiting.len());
         for (name, mut admin) in waiting {

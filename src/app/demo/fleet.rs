@@ -8,7 +8,7 @@ use tokio::time::sleep;
 use super::{
     DemoError, Scenario,
     application::{AppBehaviour, LISTENING},
-    client::Connection,
+    client::DemoConnection,
     process::{LOOK, Process, START_LIMIT},
     rotation::Look,
     schedule::Schedule,
@@ -175,7 +175,7 @@ impl<'a> Fleet<'a> {
             return Ok(());
         };
         // Sent directly, without a sidecar, because this simulates an event inside the application.
-        let told = Connection::new(alive.address).ask("PUT", mood.as_str(), TOLD).await;
+        let told = DemoConnection::new(alive.address).ask("PUT", mood.as_str(), TOLD).await;
         let failed = |why: String| DemoError::Start {
             what: format!("the change of behaviour of {}", NAMES[instance]),
             source: std::io::Error::other(why),
@@ -250,7 +250,7 @@ fn role(index: usize, application: SocketAddr, scenario: Scenario) -> Role {
 /// healthy endpoints. `log` is the log of one of them.
 async fn gather(admins: Vec<(SocketAddr, bool)>, callable: usize, log: &Path) -> Result<(), DemoError> {
     let (begun, members) = (clock::now(), admins.len());
-    let waiting = admins.into_iter().map(|(admin, is_client)| (Connection::new(admin), is_client));
+    let waiting = admins.into_iter().map(|(admin, is_client)| (DemoConnection::new(admin), is_client));
     let mut waiting: Vec<_> = waiting.collect();
     while let Some((admin, is_client)) = waiting.last_mut() {
         let look = Look::take(admin).await.unwrap_or_default();

@@ -8,8 +8,8 @@ use tokio::{
 };
 
 use super::{
-    client::{ClientError, Connection, WholeResponse},
-    tally::{Failure, Sample},
+    client::{ClientError, DemoConnection, WholeResponse},
+    tally::{LoadFailure, Sample},
 };
 use crate::rt::{Tasks, clock};
 
@@ -63,7 +63,7 @@ async fn send(
     report: mpsc::Sender<Sample>,
     mut going: watch::Receiver<()>,
 ) {
-    let mut connection = Connection::new(target);
+    let mut connection = DemoConnection::new(target);
     let mut ticks = interval_at(clock::instant(clock::now()) + delay, period);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
@@ -83,7 +83,7 @@ async fn send(
 }
 
 /// Returns the instance that responded, or why the request failed.
-fn judge(answer: Result<WholeResponse, ClientError>) -> Result<String, Failure> {
+fn judge(answer: Result<WholeResponse, ClientError>) -> Result<String, LoadFailure> {
     let (why, instance) = match answer {
         Ok(WholeResponse { status: 200, instance: Some(name), .. }) => return Ok(name),
         Ok(WholeResponse { status: 200, .. }) => ("the response has no x-instance header".to_owned(), None),
@@ -92,7 +92,7 @@ fn judge(answer: Result<WholeResponse, ClientError>) -> Result<String, Failure> 
         }
         Err(error) => (error.to_string(), None),
     };
-    Err(Failure { why, instance })
+    Err(LoadFailure { why, instance })
 }
 
 #[cfg(test)]
@@ -110,7 +110,7 @@ mod tests {
         };
         assert_eq!(answer(200, Some("api-1")), Ok("api-1".to_owned()));
         assert!(answer(200, None).is_err());
-        let failure = Failure { why: "status 503: why".to_owned(), instance: Some("api-1".to_owned()) };
+        let failure = LoadFailure { why: "status 503: why".to_owned(), instance: Some("api-1".to_owned()) };
         assert_eq!(answer(503, Some("api-1")), Err(failure));
         assert!(judge(Err(ClientError::Closed(3))).is_err());
     }

@@ -7,19 +7,22 @@ use serde_json::Value;
 use super::{
     DemoError,
     application::AppBehaviour,
-    client::Connection,
+    client::DemoConnection,
     commands::{self, said},
     fleet::{Fleet, NAMES, OTHER, PICKY},
-    rollout::{Order, STEPS},
+    rollout::{ReleaseAction, STEPS},
     sidecar::{NEXT, OWN_RULE, ROUTE, SERVICE},
     store::{ask, taken_over},
 };
 
 /// Performs the action. Returns a description of the result, or why it failed.
-pub(super) async fn carry_out(order: Order, fleet: &Fleet<'_>) -> Result<Result<String, String>, DemoError> {
+pub(super) async fn carry_out(
+    order: ReleaseAction,
+    fleet: &Fleet<'_>,
+) -> Result<Result<String, String>, DemoError> {
     let admin = fleet.clients[0].ports.admin;
     Ok(match order {
-        Order::Change => {
+        ReleaseAction::Change => {
             let file = fleet.kit.workspace.write("change.yaml", &change()).map_err(DemoError::Workspace)?;
             // Only the sidecars of a service may change its authorization rules.
             let admin = fleet.instances[0].ports.admin;
@@ -30,9 +33,9 @@ pub(super) async fn carry_out(order: Order, fleet: &Fleet<'_>) -> Result<Result<
                 Err(why) => Err(why),
             }
         }
-        Order::Start => start(&STEPS.map(|step| format!("{step}%")).join(","), admin).await,
-        Order::Clear => clear(admin).await,
-        Order::StartBad => {
+        ReleaseAction::Start => start(&STEPS.map(|step| format!("{step}%")).join(","), admin).await,
+        ReleaseAction::Clear => clear(admin).await,
+        ReleaseAction::StartBad => {
             fleet.tell(OTHER, AppBehaviour::Failing).await?;
             start("5%,100%", admin).await.map(|done| format!("{} responds with errors; {done}", NAMES[OTHER]))
         }
@@ -80,7 +83,7 @@ async fn nobody_has_it(fleet: &Fleet<'_>) -> Result<(), String> {
 
 /// The routes of a sidecar. Retried, because it may be busy.
 async fn routes(admin: SocketAddr) -> Option<Value> {
-    let mut admin = Connection::new(admin);
+    let mut admin = DemoConnection::new(admin);
     for _ in 0..TRIES {
         if let Some(routes) = ask(&mut admin, "/v1/routes").await {
             return Some(routes);

@@ -14,7 +14,7 @@ use crate::types::Mono;
 
 /// Actions that are performed with commands, in this order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Order {
+pub(super) enum ReleaseAction {
     /// Apply a change that one sidecar rejects.
     Change,
     /// Start the canary.
@@ -27,12 +27,12 @@ pub(super) enum Order {
 
 /// Current step.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-enum Step {
+enum RolloutStep {
     /// Waiting for the bootstrap of the store.
     #[default]
     Founding,
     /// Performing this action.
-    Acting(Order),
+    Acting(ReleaseAction),
     /// Killing the leader.
     Killing,
     /// The change was rejected: the traffic stays the same.
@@ -54,7 +54,7 @@ enum Step {
 /// Progress of the scenario.
 #[derive(Debug, Default)]
 pub(super) struct Rollout {
-    step: Step,
+    step: RolloutStep,
     since: Mono,
     /// When the current canary was started.
     began: Mono,
@@ -98,35 +98,37 @@ impl Rollout {
         }
         let (leader, has_enough) = (store.leading(), self.stages.has(ENOUGH));
         let order = match self.step {
-            Step::Acting(_) | Step::Killing | Step::Done => return None,
+            RolloutStep::Acting(_) | RolloutStep::Killing | RolloutStep::Done => return None,
             // After a failed expectation, the following steps prove nothing.
             _ if !self.faults.is_empty() => return Some(NextAction::End),
-            Step::Founding => (store.voters.len() == SERVERS && leader.is_some()).then_some(Order::Change),
-            Step::Refused => has_enough.then_some(Order::Start),
-            Step::Rising => {
+            RolloutStep::Founding => {
+                (store.voters.len() == SERVERS && leader.is_some()).then_some(ReleaseAction::Change)
+            }
+            RolloutStep::Refused => has_enough.then_some(ReleaseAction::Start),
+            RolloutStep::Rising => {
                 if let Some(canary) = &store.canary {
                     self.rise(canary, now);
                     let is_time = canary.percent == KILLED_AT && self.killed.is_none();
                     if let Some(leader) = leader.filter(|_| is_time) {
-                        self.step = Step::Killing;
+                        self.step = RolloutStep::Killing;
                         return Some(NextAction::Kill(leader));
                     }
                 }
                 None
             }
-            Step::Promoted => has_enough.then_some(Order::Clear),
-            Step::Clearing => store.canary.is_none().then_some(Order::StartBad),
-            Step::Failing => {
+            RolloutStep::Promoted => has_enough.then_some(ReleaseAction::Clear),
+            RolloutStep::Clearing => store.canary.is_none().then_some(ReleaseAction::StartBad),
+            RolloutStep::Failing => {
                 if let Some(canary) = &store.canary {
                     self.fall(canary, now);
                 }
                 None
             }
-            Step::Back if has_enough => {
-                self.enter(Step::Done, now);
+            RolloutStep::Back if has_enough => {
+                self.enter(RolloutStep::Done, now);
                 return Some(NextAction::End);
             }
-            Step::Back => None,
+            RolloutStep::Back => None,
         };
         if let Some(order) = order {
             return Some(self.act(order, now));
@@ -138,8 +140,8 @@ impl Rollout {
     }
 
     /// The action to perform.
-    pub(super) fn order(&self) -> Option<Order> {
-        let Step::Acting(order) = self.step else { return None };
+    pub(super) fn order(&self) -> Option<ReleaseAction> {
+        let RolloutStep::Acting(order) = self.step else { return None };
         Some(order)
     }
 
@@ -147,14 +149,14 @@ impl Rollout {
     pub(super) fn done(&mut self, outcome: Result<String, String>, now: Mono) {
         let Some(order) = self.order() else { return };
         let next = match order {
-            Order::Change => Step::Refused,
-            Order::Start => Step::Rising,
-            Order::Clear => Step::Clearing,
-            Order::StartBad => Step::Failing,
+            ReleaseAction::Change => RolloutStep::Refused,
+            ReleaseAction::Start => RolloutStep::Rising,
+            ReleaseAction::Clear => RolloutStep::Clearing,
+            ReleaseAction::StartBad => RolloutStep::Failing,
         };
         self.enter(next, now);
         match outcome {
-            Ok(refusal) if order == Order::Change => {
+            Ok(refusal) if order == ReleaseAction::Change => {
                 self.refusal = Some(refusal);
                 self.stages.open("change rejected", FEW, now);
             }
@@ -166,13 +168,13 @@ impl Rollout {
     /// Records that the sidecar of this instance was killed at `at`.
     pub(super) fn killed(&mut self, instance: usize, pid: u32, at: Mono) {
         self.killed = Some(Killed::new(instance, pid, at));
-        self.enter(Step::Rising, at);
+        self.enter(RolloutStep::Rising, at);
     }
 
     /// Failed expectations; empty if all were met.
     pub(super) fn faults(&self) -> Vec<String> {
         let mut faults = self.faults.clone();
-        if self.step != Step::Done {
+        if self.step != RolloutStep::Done {
             faults.push("the scenario is incomplete".to_owned());
         }
         if self.promoted.is_some() && self.shares != STEPS {
@@ -217,7 +219,7 @@ impl Rollout {
             "running" => {}
             "promoted" => {
                 self.promoted = Some(now.since(self.began).as_secs_f64());
-                self.enter(Step::Promoted, now);
+                self.enter(RolloutStep::Promoted, now);
                 self.stages.open("promoted", MOST, now);
             }
             state => {
@@ -234,24 +236,24 @@ impl Rollout {
             "rolled_back" => {
                 let reason = canary.reason.clone().unwrap_or_default();
                 self.back = Some((reason, now.since(self.began).as_secs_f64()));
-                self.enter(Step::Back, now);
+                self.enter(RolloutStep::Back, now);
                 self.stages.open("rolled back", FEW, now);
             }
             state => self.faults.push(format!("the bad version is {state}")),
         }
     }
 
-    fn act(&mut self, order: Order, now: Mono) -> NextAction {
-        self.step = Step::Acting(order);
+    fn act(&mut self, order: ReleaseAction, now: Mono) -> NextAction {
+        self.step = RolloutStep::Acting(order);
         self.stages.close(now);
         self.began = now;
-        if order == Order::StartBad {
+        if order == ReleaseAction::StartBad {
             self.spoilt = Some(now);
         }
         NextAction::Act
     }
 
-    fn enter(&mut self, step: Step, now: Mono) {
+    fn enter(&mut self, step: RolloutStep, now: Mono) {
         (self.step, self.since) = (step, now);
     }
 }

@@ -9,7 +9,7 @@ use tokio::{
     time::{MissedTickBehavior, interval},
 };
 
-use super::client::Connection;
+use super::client::DemoConnection;
 
 /// Interval of the queries.
 const INTERVAL: Duration = Duration::from_millis(200);
@@ -21,7 +21,7 @@ const LIMIT: Duration = Duration::from_secs(2);
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Look {
     members: Vec<Member>,
-    endpoints: Vec<Endpoint>,
+    endpoints: Vec<ObservedEndpoint>,
 }
 
 /// A member as seen by the sidecar.
@@ -47,13 +47,13 @@ enum ListedState {
 
 /// An endpoint as seen by the sidecar.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
-struct Endpoint {
+struct ObservedEndpoint {
     address: String,
     state: String,
     reason: Option<String>,
 }
 
-impl Endpoint {
+impl ObservedEndpoint {
     fn is_healthy(&self) -> bool {
         self.state == "healthy"
     }
@@ -80,7 +80,7 @@ pub(super) enum Turn {
 
 impl Look {
     /// Queries the state; `None` if there is no valid response.
-    pub(super) async fn take(admin: &mut Connection) -> Option<Self> {
+    pub(super) async fn take(admin: &mut DemoConnection) -> Option<Self> {
         let members = admin.json("/v1/members", LIMIT).await?;
         let services = admin.json("/v1/services", LIMIT).await?;
         Some(Self::read(&members, &services))
@@ -100,20 +100,23 @@ impl Look {
 
     /// Number of members in rotation.
     pub(super) fn in_rotation(&self) -> usize {
-        self.members.iter().filter(|member| self.endpoint(member).is_some_and(Endpoint::is_healthy)).count()
+        self.members
+            .iter()
+            .filter(|member| self.endpoint(member).is_some_and(ObservedEndpoint::is_healthy))
+            .count()
     }
 
-    fn endpoint(&self, member: &Member) -> Option<&Endpoint> {
+    fn endpoint(&self, member: &Member) -> Option<&ObservedEndpoint> {
         self.endpoints.iter().find(|endpoint| Some(&endpoint.address) == member.endpoint.as_ref())
     }
 }
 
 /// Last known state of each member.
 #[derive(Debug, Default)]
-pub(super) struct Rotation(BTreeMap<String, Seen>);
+pub(super) struct Rotation(BTreeMap<String, ObservedMember>);
 
 #[derive(Debug)]
-struct Seen {
+struct ObservedMember {
     state: ListedState,
     generation: u64,
     is_in_rotation: bool,
@@ -129,7 +132,7 @@ impl Rotation {
             // A member without an endpoint keeps its rotation state; its membership state explains the rest.
             let endpoint = look.endpoint(member);
             let was_in_rotation = seen.is_none_or(|seen| seen.is_in_rotation);
-            let is_in_rotation = endpoint.map_or(was_in_rotation, Endpoint::is_healthy);
+            let is_in_rotation = endpoint.map_or(was_in_rotation, ObservedEndpoint::is_healthy);
             match (was_in_rotation, is_in_rotation) {
                 (true, false) => {
                     let reason = endpoint.and_then(|endpoint| endpoint.reason.clone()).unwrap_or_default();
@@ -139,13 +142,13 @@ impl Rotation {
                 (true, true) | (false, false) => {}
             }
             let Member { state, generation, .. } = *member;
-            self.0.insert(member.node.clone(), Seen { state, generation, is_in_rotation });
+            self.0.insert(member.node.clone(), ObservedMember { state, generation, is_in_rotation });
         }
         turns
     }
 }
 
-fn turn(seen: Option<&Seen>, now: &Member) -> Option<Turn> {
+fn turn(seen: Option<&ObservedMember>, now: &Member) -> Option<Turn> {
     // A restarted member, with a higher generation, counts as new.
     let before = seen.filter(|seen| seen.generation == now.generation).map(|seen| seen.state);
     if before == Some(now.state) {
@@ -163,7 +166,7 @@ fn turn(seen: Option<&Seen>, now: &Member) -> Option<Turn> {
 /// Queries the admin API regularly and sends the state, until the receiver is dropped. Failed queries are skipped, and
 /// the next one follows at once.
 pub(super) async fn watch(admin: SocketAddr, report: mpsc::Sender<Look>) {
-    let mut connection = Connection::new(admin);
+    let mut connection = DemoConnection::new(admin);
     let mut ticks = interval(INTERVAL);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {

@@ -13,14 +13,14 @@ use data_encoding::HEXLOWER;
 
 use super::{
     DemoError, Scenario,
-    client::Connection,
+    client::DemoConnection,
     process::{Process, START_LIMIT},
     workspace::Workspace,
 };
 use crate::{
     identity::{
         self,
-        ca::{Authority, MasterKey, Node, Order, Params},
+        ca::{Authority, CertificateSpec, MasterKey, NodeName, Params},
     },
     net,
     rt::{clock, random},
@@ -225,9 +225,9 @@ impl<'a> Kit<'a> {
     /// Writes a certificate for the instance `node` of `service`, with its private key and trusted roots. Returns their
     /// directory.
     fn issue(&self, service: &str, node: &str) -> Result<PathBuf, DemoError> {
-        let order = Order {
+        let order = CertificateSpec {
             identity: TrustDomain::default().service(service).map_err(refused)?,
-            node: Some(node.parse::<Node>().map_err(refused)?),
+            node: Some(node.parse::<NodeName>().map_err(refused)?),
             ttl: None,
         };
         let issued = self.authority.issue(&order, clock::wall()).map_err(refused)?;
@@ -313,7 +313,7 @@ impl Sidecar {
         let log = kit.workspace.log(&format!("{name}-sidecar")).map_err(DemoError::Workspace)?;
         let arguments = [OsStr::new("run"), OsStr::new("--config"), file.as_os_str()];
         let mut process = Process::start(format!("the sidecar of {name}"), &arguments, log)?;
-        let mut admin = Connection::new(ports.admin);
+        let mut admin = DemoConnection::new(ports.admin);
         process.until_ready(async || Ok(serves(&mut admin, &ports).await.then_some(()))).await?;
         Ok(Self { process, ports })
     }
@@ -321,7 +321,7 @@ impl Sidecar {
 
 /// Whether the sidecar with these addresses is ready. Its reported addresses must match, because another process may
 /// have taken a port at the last moment.
-async fn serves(admin: &mut Connection, ports: &Ports) -> bool {
+async fn serves(admin: &mut DemoConnection, ports: &Ports) -> bool {
     let Some(status) = admin.json("/v1/status", START_LIMIT).await else { return false };
     let traffic = ports.traffic.to_string();
     let listeners = &status["listeners"];
@@ -336,7 +336,7 @@ mod tests {
         config::{self, Bundle, ProcessEnvironment, Text},
         membership::Seed,
         snapshot::EndpointSource,
-        store::Mode,
+        store::StoreMode,
         types::EndpointAddress,
     };
 
@@ -368,13 +368,16 @@ mod tests {
         let mesh = bundle.mesh.unwrap();
         assert_eq!((&*mesh.node, mesh.bind, mesh.join), ("api-1", loopback(20_003), Vec::new()));
         let store = bundle.store.unwrap();
-        assert_eq!((store.mode, store.bind, store.bootstrap_expect), (Mode::Server, loopback(20_004), 3));
+        assert_eq!(
+            (store.mode, store.bind, store.bootstrap_expect),
+            (StoreMode::Server, loopback(20_004), 3)
+        );
     }
 
     #[test]
     fn who_does_not_keep_the_store_asks_those_who_do() {
         let modes = [instance(false), CLIENT].map(|role| load(role, None).store.unwrap().mode);
-        assert_eq!(modes, [Mode::Client, Mode::Client]);
+        assert_eq!(modes, [StoreMode::Client, StoreMode::Client]);
     }
 
     #[test]

@@ -12,7 +12,7 @@ use tokio::{
 
 use super::{
     Scenario,
-    client::Connection,
+    client::DemoConnection,
     fleet::{NAMES, SERVERS},
     sidecar::{ROUTE, SERVICE},
 };
@@ -197,7 +197,7 @@ pub(super) fn taken_over(routes: &Value) -> Option<u64> {
 }
 
 /// The document at `path`; `None` without a valid response.
-pub(super) async fn ask(admin: &mut Connection, path: &str) -> Option<Value> {
+pub(super) async fn ask(admin: &mut DemoConnection, path: &str) -> Option<Value> {
     admin.json(path, LIMIT).await
 }
 
@@ -209,7 +209,7 @@ pub(super) async fn follow(
     scenario: Scenario,
     report: mpsc::Sender<StoreState>,
 ) {
-    let connect = |all: &[SocketAddr]| all.iter().copied().map(Connection::new).collect::<Vec<_>>();
+    let connect = |all: &[SocketAddr]| all.iter().copied().map(DemoConnection::new).collect::<Vec<_>>();
     let (mut keepers, mut clients) = (connect(&servers.borrow_and_update()), connect(&clients));
     let mut ticks = interval(INTERVAL);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);

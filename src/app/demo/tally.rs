@@ -14,12 +14,12 @@ pub(super) struct Sample {
     /// Time from the first byte sent to the last byte received, or to the failure.
     pub(super) latency: Duration,
     /// The instance that responded, or why the request failed.
-    pub(super) outcome: Result<String, Failure>,
+    pub(super) outcome: Result<String, LoadFailure>,
 }
 
 /// Why a request failed.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Failure {
+pub(super) struct LoadFailure {
     /// Description.
     pub(super) why: String,
     /// The instance that responded with an error, if one did.

@@ -14,7 +14,7 @@ use crate::types::Mono;
 
 /// Current step.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-enum Step {
+enum WalkStep {
     /// Waiting for the bootstrap of the store.
     #[default]
     Founding,
@@ -35,7 +35,7 @@ enum Step {
 /// Progress of the scenario.
 #[derive(Debug, Default)]
 pub(super) struct StoreScenario {
-    step: Step,
+    step: WalkStep,
     since: Mono,
     /// When the last sidecar was ready.
     started: Mono,
@@ -66,25 +66,29 @@ impl StoreScenario {
         }
         let leader = store.leading();
         match self.step {
-            Step::Founding if store.voters.len() == SERVERS && leader.is_some() => {
+            WalkStep::Founding if store.voters.len() == SERVERS && leader.is_some() => {
                 self.founded = Some((store.voters.clone(), now.since(self.started).as_secs_f64()));
-                self.enter(Step::Before, now);
+                self.enter(WalkStep::Before, now);
                 self.stages.open("initial routes", NONE, now);
                 None
             }
-            Step::Before if self.stages.has(ENOUGH) => self.demand(NextAction::Act, now),
-            Step::After if self.stages.has(MANY) => {
+            WalkStep::Before if self.stages.has(ENOUGH) => self.demand(NextAction::Act, now),
+            WalkStep::After if self.stages.has(MANY) => {
                 leader.and_then(|leader| self.demand(NextAction::Kill(leader), now))
             }
-            Step::WithoutLeader if self.stages.has(ENOUGH) && self.is_settled() => {
+            WalkStep::WithoutLeader if self.stages.has(ENOUGH) && self.is_settled() => {
                 leader.and_then(|leader| self.demand(NextAction::Kill(leader), now))
             }
-            Step::WithoutMajority if self.stages.has(ENOUGH) && self.is_settled() => {
-                self.enter(Step::Done, now);
+            WalkStep::WithoutMajority if self.stages.has(ENOUGH) && self.is_settled() => {
+                self.enter(WalkStep::Done, now);
                 Some(NextAction::End)
             }
-            Step::Acting | Step::Done => None,
-            Step::Founding | Step::Before | Step::After | Step::WithoutLeader | Step::WithoutMajority => {
+            WalkStep::Acting | WalkStep::Done => None,
+            WalkStep::Founding
+            | WalkStep::Before
+            | WalkStep::After
+            | WalkStep::WithoutLeader
+            | WalkStep::WithoutMajority => {
                 if now.since(self.since) <= STEP_LIMIT {
                     return None;
                 }
@@ -100,7 +104,7 @@ impl StoreScenario {
             Ok(shifted) => self.shifted = Some(shifted),
             Err(why) => self.faults.push(why),
         }
-        self.enter(Step::After, now);
+        self.enter(WalkStep::After, now);
         self.stages.open("shifted", SHIFTED, now);
     }
 
@@ -108,14 +112,14 @@ impl StoreScenario {
     pub(super) fn killed(&mut self, instance: usize, pid: u32, at: Mono) {
         let is_first = self.killed.is_empty();
         self.killed.push(Killed::new(instance, pid, at));
-        self.enter(if is_first { Step::WithoutLeader } else { Step::WithoutMajority }, at);
+        self.enter(if is_first { WalkStep::WithoutLeader } else { WalkStep::WithoutMajority }, at);
         self.stages.open(if is_first { "leader killed" } else { "two servers killed" }, SHIFTED, at);
     }
 
     /// Failed expectations; empty if all were met.
     pub(super) fn faults(&self) -> Vec<String> {
         let mut faults = self.faults.clone();
-        if self.step != Step::Done {
+        if self.step != WalkStep::Done {
             faults.push("the scenario is incomplete".to_owned());
         }
         faults.extend(self.stages.faults());
@@ -150,12 +154,12 @@ impl StoreScenario {
     }
 
     fn demand(&mut self, demand: NextAction, now: Mono) -> Option<NextAction> {
-        self.step = Step::Acting;
+        self.step = WalkStep::Acting;
         self.stages.close(now);
         Some(demand)
     }
 
-    fn enter(&mut self, step: Step, now: Mono) {
+    fn enter(&mut self, step: WalkStep, now: Mono) {
         (self.step, self.since) = (step, now);
     }
 }

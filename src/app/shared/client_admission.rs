@@ -35,7 +35,7 @@ pub(super) struct ClientAdmission {
 
 /// Knowledge about a store.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Known {
+enum StorePresence {
     /// A store exists.
     Founded,
     /// Other members are known, and none has a store.
@@ -65,7 +65,7 @@ impl ClientAdmission {
                 return;
             }
             let (now, known) = (clock::now(), self.known());
-            unfounded = (known == Known::Unfounded).then(|| unfounded.unwrap_or(now));
+            unfounded = (known == StorePresence::Unfounded).then(|| unfounded.unwrap_or(now));
             let unfounded = unfounded.map(|since: Mono| now.since(since));
             if let Some(why) = self.may_open(known, now.since(began), unfounded) {
                 self.opening.open();
@@ -79,8 +79,8 @@ impl ClientAdmission {
             }
             // A local copy implies a store, which may have newer rules, even if the configuration has no seeds.
             let is_known = self.has_seeds || self.has_copy;
-            let may_hear = known == Known::Nothing && is_known && now.since(began) < SILENCE;
-            self.opening.expect(known == Known::Founded || may_hear);
+            let may_hear = known == StorePresence::Nothing && is_known && now.since(began) < SILENCE;
+            self.opening.expect(known == StorePresence::Founded || may_hear);
             if !is_told && now.since(began) >= SILENCE {
                 tracing::warn!(
                     "rejecting clients until the authorization rules are read from the store (`store.wait_for_rules`)"
@@ -91,31 +91,38 @@ impl ClientAdmission {
         }
     }
 
-    fn may_open(&self, known: Known, waited: Duration, unfounded: Option<Duration>) -> Option<Without> {
+    fn may_open(
+        &self,
+        known: StorePresence,
+        waited: Duration,
+        unfounded: Option<Duration>,
+    ) -> Option<Without> {
         if self.has_copy && waited >= NEWER {
             return Some(Without::Copy);
         }
-        let is_alone = || known == Known::Nothing && !self.has_seeds && waited >= ALONE;
+        let is_alone = || known == StorePresence::Nothing && !self.has_seeds && waited >= ALONE;
         (unfounded.is_some_and(|since| since >= UNFOUNDED) || is_alone()).then_some(Without::Store)
     }
 
     /// Evaluates the facts of all other members, including dead ones.
-    fn known(&self) -> Known {
+    fn known(&self) -> StorePresence {
         // Without a mesh, the store is an etcd.
-        let Some(view) = self.members.as_ref().map(|members| members.borrow()) else { return Known::Founded };
+        let Some(view) = self.members.as_ref().map(|members| members.borrow()) else {
+            return StorePresence::Founded;
+        };
         // The rules may be on this unusable disk.
         if (self.is_without_disk)() {
-            return Known::Founded;
+            return StorePresence::Founded;
         }
         let others = view.members.iter().filter(|member| view.own != Some(member.id));
         let mut is_met = false;
         for facts in others.filter_map(|member| member.facts.as_ref()) {
             is_met = true;
             if facts.store.is_some_and(|store| store.founded.is_some()) {
-                return Known::Founded;
+                return StorePresence::Founded;
             }
         }
-        if is_met { Known::Unfounded } else { Known::Nothing }
+        if is_met { StorePresence::Unfounded } else { StorePresence::Nothing }
     }
 }
 
@@ -133,25 +140,25 @@ mod tests {
     #[test]
     fn a_disk_that_cannot_be_read_may_have_rules() {
         let alone = opener(false, false);
-        assert_eq!(alone.known(), Known::Nothing);
+        assert_eq!(alone.known(), StorePresence::Nothing);
         let without_disk = ClientAdmission { is_without_disk: Box::new(|| true), ..alone };
-        assert_eq!(without_disk.known(), Known::Founded);
+        assert_eq!(without_disk.known(), StorePresence::Founded);
     }
 
     #[test]
     fn callers_are_let_in_without_the_store_only_if_there_is_none_or_a_copy() {
         let long = Duration::from_secs(3600);
         let (fresh, first, copy) = (opener(false, true), opener(false, false), opener(true, true));
-        for known in [Known::Founded, Known::Nothing] {
+        for known in [StorePresence::Founded, StorePresence::Nothing] {
             assert_eq!(fresh.may_open(known, long, None), None, "{known:?}");
         }
-        assert_eq!(first.may_open(Known::Founded, long, None), None);
-        assert_eq!(first.may_open(Known::Nothing, ALONE, None), Some(Without::Store));
-        assert_eq!(first.may_open(Known::Nothing, ALONE - LOOK, None), None);
-        assert_eq!(fresh.may_open(Known::Unfounded, long, Some(UNFOUNDED - LOOK)), None);
-        assert_eq!(fresh.may_open(Known::Unfounded, long, Some(UNFOUNDED)), Some(Without::Store));
-        assert_eq!(copy.may_open(Known::Founded, NEWER - LOOK, None), None);
-        assert_eq!(copy.may_open(Known::Founded, NEWER, None), Some(Without::Copy));
+        assert_eq!(first.may_open(StorePresence::Founded, long, None), None);
+        assert_eq!(first.may_open(StorePresence::Nothing, ALONE, None), Some(Without::Store));
+        assert_eq!(first.may_open(StorePresence::Nothing, ALONE - LOOK, None), None);
+        assert_eq!(fresh.may_open(StorePresence::Unfounded, long, Some(UNFOUNDED - LOOK)), None);
+        assert_eq!(fresh.may_open(StorePresence::Unfounded, long, Some(UNFOUNDED)), Some(Without::Store));
+        assert_eq!(copy.may_open(StorePresence::Founded, NEWER - LOOK, None), None);
+        assert_eq!(copy.may_open(StorePresence::Founded, NEWER, None), Some(Without::Copy));
     }
 
     #[tokio::test]

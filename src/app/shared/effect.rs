@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 
 use crate::{
     config::{Bundle, RecordKind},
-    policy::route::{Place, Routing},
+    policy::route::{RouteDestination, Routing},
     proxy::Recent,
     types::Tags,
 };
@@ -63,14 +63,18 @@ impl Effect {
     }
 }
 
-impl From<Place> for RequestDestination {
-    fn from(place: Place) -> Self {
+impl From<RouteDestination> for RequestDestination {
+    fn from(place: RouteDestination) -> Self {
         match place {
-            Place::Service(service, subset) if subset.is_empty() => Self::Service(service.to_string()),
-            Place::Service(service, subset) => Self::Service(format!("{service} ({})", listed(&subset))),
-            Place::Answered => Self::Answered,
-            Place::Onward => Self::PassedOn,
-            Place::Nowhere => Self::NoRoute,
+            RouteDestination::Service(service, subset) if subset.is_empty() => {
+                Self::Service(service.to_string())
+            }
+            RouteDestination::Service(service, subset) => {
+                Self::Service(format!("{service} ({})", listed(&subset)))
+            }
+            RouteDestination::Answered => Self::Answered,
+            RouteDestination::Onward => Self::PassedOn,
+            RouteDestination::Nowhere => Self::NoRoute,
         }
     }
 }

@@ -7,7 +7,7 @@ use tokio::sync::watch;
 
 use super::{
     SharedRecords,
-    rollouts::{Found, PREFIXES},
+    rollouts::{PREFIXES, StoredRollouts},
 };
 use crate::{
     app::reload::ReloadHandle,
@@ -49,7 +49,7 @@ pub(super) struct Follower {
     /// Records that are applied.
     given: Arc<SharedRecords>,
     /// Content of the store.
-    found: Found,
+    found: StoredRollouts,
     revision: Revision,
     /// Since when the store is behind the known revision.
     behind: Option<Mono>,
@@ -98,7 +98,7 @@ impl Follower {
             keep,
             node,
             given,
-            found: Found::default(),
+            found: StoredRollouts::default(),
             revision,
             behind: None,
             catching_up: CATCHING_UP,
@@ -174,8 +174,8 @@ impl Follower {
     }
 
     /// Reads all entries, with their revision.
-    async fn scan(&self, level: Level) -> Result<(Found, Revision), StoreError> {
-        let mut found = Found::default();
+    async fn scan(&self, level: Level) -> Result<(StoredRollouts, Revision), StoreError> {
+        let mut found = StoredRollouts::default();
         let mut revision: Option<Revision> = None;
         for prefix in PREFIXES {
             let mut scan = Scan { prefix: prefix.to_owned(), after: None, limit: PAGE };

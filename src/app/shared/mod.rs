@@ -23,7 +23,8 @@ pub(crate) use self::{
     neighbours::neighbours,
     standing::{STANDING, answer as answer_standing, ask_all as ask_sidecars},
     view::{
-        SharedRecord, SharedView, State, intentions, list, mark, policies, rate_limits, routes_elsewhere,
+        RecordState, SharedRecord, SharedView, intentions, list, mark, policies, rate_limits,
+        routes_elsewhere,
     },
     vote::{VOTE, Voter},
 };

@@ -9,7 +9,7 @@ use super::Stored;
 use crate::{
     admin::ROLLOUTS,
     config::{Record, RecordKind},
-    policy::rollout::{Change, Rollout},
+    policy::rollout::{Rollout, RolloutChange},
     store::core::key::Revision,
 };
 
@@ -21,14 +21,14 @@ pub(super) const PREFIXES: [&str; RecordKind::ALL.len() + 1] = {
 
 /// Content of the store.
 #[derive(Debug, Default)]
-pub(super) struct Found {
+pub(super) struct StoredRollouts {
     /// By key.
     entries: BTreeMap<String, Stored>,
     /// By name.
     rollouts: BTreeMap<String, (Revision, Rollout)>,
 }
 
-impl Found {
+impl StoredRollouts {
     /// Updates a key; `value` is `None` if it was deleted. An invalid rollout counts as deleted.
     pub(super) fn take(&mut self, key: &str, value: Option<(Bytes, Revision)>) {
         if let Some(name) = key.strip_prefix(ROLLOUTS) {
@@ -56,7 +56,8 @@ impl Found {
         let mut served = self.entries.clone();
         let mut touched: HashSet<&str> = HashSet::new();
         for (revision, rollout) in self.rollouts.values().filter(|(_, rollout)| rollout.reaches(node)) {
-            let fits = |(key, change): (&String, &Change)| !touched.contains(&**key) && self.has(key, change);
+            let fits =
+                |(key, change): (&String, &RolloutChange)| !touched.contains(&**key) && self.has(key, change);
             if !rollout.changes.iter().all(fits) {
                 continue;
             }
@@ -74,7 +75,7 @@ impl Found {
 
     /// Whether `change` still applies to the current entry. Keys that are not entries are checked at the end of the
     /// rollout.
-    fn has(&self, key: &str, change: &Change) -> bool {
+    fn has(&self, key: &str, change: &RolloutChange) -> bool {
         let seen = self.entries.get(key).map_or(0, |has| has.revision.0);
         Record::of_key(key, Bytes::new()).is_none() || seen == change.seen
     }
@@ -91,13 +92,13 @@ mod tests {
     use super::*;
 
     /// Entries in the form `routes/a=text`.
-    fn served(found: &Found, node: &str) -> Vec<String> {
+    fn served(found: &StoredRollouts, node: &str) -> Vec<String> {
         let text = |stored: &Stored| String::from_utf8_lossy(&stored.record.text).into_owned();
         let served = found.served_by(node);
         served.iter().map(|stored| format!("{}={}", stored.record.key(), text(stored))).collect()
     }
 
-    fn put(found: &mut Found, key: &str, text: &str, revision: u64) {
+    fn put(found: &mut StoredRollouts, key: &str, text: &str, revision: u64) {
         found.take(key, Some((Bytes::copy_from_slice(text.as_bytes()), Revision(revision))));
     }
 
@@ -112,7 +113,7 @@ mod tests {
 
     #[test]
     fn who_is_in_the_ring_serves_all_changes_and_others_none() {
-        let mut found = Found::default();
+        let mut found = StoredRollouts::default();
         put(&mut found, "routes/a", "1", 1);
         put(&mut found, "routes/b", "1", 2);
         let changes = json!({
@@ -129,7 +130,7 @@ mod tests {
 
     #[test]
     fn a_rollout_whose_entries_were_written_meanwhile_is_served_by_nobody() {
-        let mut found = Found::default();
+        let mut found = StoredRollouts::default();
         put(&mut found, "routes/a", "1", 1);
         let changes =
             json!({ "routes/a": { "text": "2", "seen": 1 }, "routes/b": { "text": "2", "seen": 0 } });

@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 
 use super::{
     neighbours::others,
-    view::{SharedRecord, SharedView, State},
+    view::{RecordState, SharedRecord, SharedView},
 };
 use crate::{
     admin::{API, SidecarsAsked},
@@ -73,10 +73,10 @@ fn told(view: &SharedView, asked: Option<&str>) -> SidecarStatus {
     let records =
         || view.records.iter().filter(|record| asked.is_none_or(|asked| record.record.key() == asked));
     let left_out = |record: &SharedRecord| match &record.state {
-        State::Quarantined { reason, .. } => {
+        RecordState::Quarantined { reason, .. } => {
             Some(LeftOut { key: record.record.key(), revision: record.revision, reason: reason.clone() })
         }
-        State::Applied | State::Elsewhere => None,
+        RecordState::Applied | RecordState::Elsewhere => None,
     };
     let found = asked.and_then(|_| records().next());
     SidecarStatus {

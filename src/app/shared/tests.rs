@@ -12,7 +12,7 @@ use tokio::sync::watch;
 use super::*;
 use crate::{
     config::{ProcessEnvironment, RecordKind, parse},
-    peer::grpc::double::{GrpcTestServer, Told},
+    peer::grpc::double::{GrpcTestServer, ScriptedReply},
     rt::{Drain, clock},
     store::{
         EtcdParams, EtcdStore, MemoryStore, Transactional as _, Writable as _,
@@ -125,7 +125,10 @@ async fn a_replica_that_is_cut_off_and_lags_is_not_believed() {
     let etcd = GrpcTestServer::start(move |path, asked| {
         let answer = |revision| {
             // A header with the ID of the cluster and the revision.
-            Told::All(vec![Bytes::copy_from_slice(&[0, 0, 0, 0, 6, 0x0a, 4, 8, 7, 0x18, revision])], 0)
+            ScriptedReply::All(
+                vec![Bytes::copy_from_slice(&[0, 0, 0, 0, 6, 0x0a, 4, 8, 7, 0x18, revision])],
+                0,
+            )
         };
         let is_of_one_member = asked.windows(2).any(|field| field == [0x38, 1]);
         match path.ends_with("/Range") {
@@ -133,7 +136,7 @@ async fn a_replica_that_is_cut_off_and_lags_is_not_believed() {
             true if certain.fetch_add(1, Relaxed) < super::rollouts::PREFIXES.len() => answer(9),
             _ => {
                 refused.send_modify(|count| *count += usize::from(path.ends_with("/Range")));
-                Told::All(Vec::new(), 14)
+                ScriptedReply::All(Vec::new(), 14)
             }
         }
     })

@@ -26,12 +26,12 @@ pub(crate) struct SharedView {
 pub(crate) struct SharedRecord {
     pub(crate) record: Record,
     pub(crate) revision: Revision,
-    pub(crate) state: State,
+    pub(crate) state: RecordState,
 }
 
 /// Status of a record.
 #[derive(Clone, Debug, PartialEq)]
-pub(crate) enum State {
+pub(crate) enum RecordState {
     Applied,
     /// It applies to other sidecars.
     Elsewhere,
@@ -43,7 +43,7 @@ pub(crate) enum State {
     },
 }
 
-impl State {
+impl RecordState {
     /// Value of the metric label `state`.
     pub(crate) const fn as_str(&self) -> &'static str {
         match self {
@@ -61,12 +61,14 @@ impl SharedView {
             record: stored.record.clone(),
             revision: stored.revision,
             state: match standing {
-                RecordStatus::Applied(_) => State::Applied,
-                RecordStatus::Elsewhere => State::Elsewhere,
-                RecordStatus::Quarantined(findings) | RecordStatus::Widened(findings) => State::Quarantined {
-                    reason: standing.reason().unwrap_or_default(),
-                    findings: findings.to_json(),
-                },
+                RecordStatus::Applied(_) => RecordState::Applied,
+                RecordStatus::Elsewhere => RecordState::Elsewhere,
+                RecordStatus::Quarantined(findings) | RecordStatus::Widened(findings) => {
+                    RecordState::Quarantined {
+                        reason: standing.reason().unwrap_or_default(),
+                        findings: findings.to_json(),
+                    }
+                }
             },
         };
         Self { revision: records.revision, records: records.items.iter().zip(standings).map(item).collect() }
@@ -74,7 +76,7 @@ impl SharedView {
 
     /// The record with this name, if it is applied.
     pub(crate) fn applied(&self, kind: RecordKind, name: &str) -> Option<&SharedRecord> {
-        self.find(kind, name).filter(|record| record.state == State::Applied)
+        self.find(kind, name).filter(|record| record.state == RecordState::Applied)
     }
 
     /// The record with this name.
@@ -87,7 +89,7 @@ impl SharedView {
     pub(crate) fn tell(&self, told: &mut HashSet<(String, Revision)>, metrics: &SharedMetrics) {
         let mut now = HashSet::new();
         for record in &self.records {
-            let State::Quarantined { reason, .. } = &record.state else { continue };
+            let RecordState::Quarantined { reason, .. } = &record.state else { continue };
             let mark = (record.record.key(), record.revision);
             if !told.contains(&mark) {
                 tracing::error!(
@@ -97,12 +99,12 @@ impl SharedView {
             }
             now.insert(mark);
         }
-        let (applied, quarantined) = (self.count(&State::Applied), now.len());
-        metrics.records(applied, self.count(&State::Elsewhere), quarantined);
+        let (applied, quarantined) = (self.count(&RecordState::Applied), now.len());
+        metrics.records(applied, self.count(&RecordState::Elsewhere), quarantined);
         *told = now;
     }
 
-    fn count(&self, state: &State) -> usize {
+    fn count(&self, state: &RecordState) -> usize {
         self.records.iter().filter(|record| record.state == *state).count()
     }
 }
@@ -152,13 +154,13 @@ pub(crate) fn routes_elsewhere(view: &SharedView) -> Value {
 /// The rejected records of a kind, with the reasons.
 fn quarantined(view: &SharedView, kind: RecordKind) -> Value {
     let left_out = |record: &SharedRecord| match &record.state {
-        State::Quarantined { reason, findings } if record.record.kind == kind => Some(json!({
+        RecordState::Quarantined { reason, findings } if record.record.kind == kind => Some(json!({
             "name": &*record.record.name,
             "revision": record.revision,
             "reason": reason,
             "findings": findings,
         })),
-        State::Quarantined { .. } | State::Applied | State::Elsewhere => None,
+        RecordState::Quarantined { .. } | RecordState::Applied | RecordState::Elsewhere => None,
     };
     view.records.iter().filter_map(left_out).collect()
 }
@@ -175,7 +177,7 @@ pub(crate) fn intentions(bundle: &Bundle, view: &SharedView) -> Value {
         let record = view.applied(RecordKind::Intention, &name).or(widened);
         mark_with(item, record);
         item["destination"] = destination(record, bundle).into();
-        item["state"] = record.map_or(&State::Applied, |record| &record.state).as_str().into();
+        item["state"] = record.map_or(&RecordState::Applied, |record| &record.state).as_str().into();
     }
     items.extend(elsewhere(view, RecordKind::Intention, &["source", "action"]));
     let mut told = list("IntentionList", RecordKind::Intention, &items, view);
@@ -195,7 +197,7 @@ pub(crate) fn policies(bundle: &Bundle, view: &SharedView) -> Value {
             Value::Object(keys) => keys.into_iter().filter(|(key, _)| config::is_policy(key)).collect(),
             _ => Map::new(),
         };
-        let mut item = json!({ "name": name, "policy": keys, "state": State::Applied.as_str() });
+        let mut item = json!({ "name": name, "policy": keys, "state": RecordState::Applied.as_str() });
         let record = view.applied(RecordKind::Policy, &name);
         mark_with(&mut item, record);
         item["shared"] = record.map_or(Value::Null, |record| record.record.keys().into());
@@ -214,7 +216,7 @@ pub(crate) fn rate_limits(bundle: &Bundle, view: &SharedView) -> Value {
     for (item, limit) in all.as_array_mut().into_iter().flatten().zip(limits) {
         let mut item = item.take();
         item["name"] = (&*limit.name).into();
-        item["state"] = State::Applied.as_str().into();
+        item["state"] = RecordState::Applied.as_str().into();
         let record = view.applied(RecordKind::Limit, &limit.name);
         mark_with(&mut item, record);
         item["destination"] = destination(record, bundle).into();
@@ -232,7 +234,8 @@ fn elsewhere<'v>(
     kind: RecordKind,
     keys: &'v [&'v str],
 ) -> impl Iterator<Item = Value> + 'v {
-    let is_it = move |record: &&SharedRecord| record.record.kind == kind && record.state == State::Elsewhere;
+    let is_it =
+        move |record: &&SharedRecord| record.record.kind == kind && record.state == RecordState::Elsewhere;
     let everybody = match kind {
         RecordKind::Intention | RecordKind::Limit => Some("*"),
         RecordKind::Route | RecordKind::Policy | RecordKind::Canary => None,

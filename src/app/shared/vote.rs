@@ -22,7 +22,7 @@ use super::{
     SharedRecords,
     effect::{Effect, Total, reroutes},
     neighbours::others,
-    view::{SharedRecord, State},
+    view::{RecordState, SharedRecord},
 };
 use crate::{
     app::{
@@ -116,7 +116,7 @@ impl Voter {
     async fn trial(&self, records: &[Record], changed: &HashSet<String>, reroutes: bool) -> (Value, bool) {
         let Ok((base, _)) = self.reload.in_force().await else { return (Value::Null, true) };
         let running = self.state.running();
-        let is_here = |one: &&SharedRecord| one.state != State::Elsewhere;
+        let is_here = |one: &&SharedRecord| one.state != RecordState::Elsewhere;
         let keys = running.shared.records.iter().filter(is_here).map(|one| one.record.key());
         let concerned = keys.into_iter().any(|key| changed.contains(&key));
         long_work(|| {

@@ -28,7 +28,7 @@ const SETTLED: Duration = Duration::from_secs(1);
 const LONGEST_REST: u32 = 15;
 
 /// Content of the files, and the revision of each shared entry.
-type Seen = (DesiredState, Value);
+type WatchedInputs = (DesiredState, Value);
 
 /// State from previous rounds.
 #[derive(Default)]
@@ -36,9 +36,9 @@ struct WatchState {
     /// Result of the last read.
     read: Option<Result<DesiredState, String>>,
     /// State of the last round without an error. Nothing is done while it stays the same.
-    kept: Option<Seen>,
+    kept: Option<WatchedInputs>,
     /// Last state that was rejected, and the number of rejections.
-    refused: Option<(Seen, u32)>,
+    refused: Option<(WatchedInputs, u32)>,
     /// Rounds until the next retry.
     rest: u32,
     /// Last error that was printed.
@@ -124,14 +124,14 @@ impl WatchState {
     }
 
     /// Returns whether to skip a state that was recently rejected: each attempt queries all sidecars.
-    fn rests(&mut self, seen: &Seen) -> bool {
+    fn rests(&mut self, seen: &WatchedInputs) -> bool {
         let is_same = self.refused.as_ref().is_some_and(|(refused, _)| refused == seen);
         let rests = is_same && self.rest > 0;
         self.rest = self.rest.saturating_sub(1);
         rests
     }
 
-    fn refuse(&mut self, seen: Seen) {
+    fn refuse(&mut self, seen: WatchedInputs) {
         let times = self.refused.take().filter(|(refused, _)| *refused == seen).map_or(0, |(_, times)| times);
         self.rest = ((1 << times.min(8)) - 1).min(LONGEST_REST);
         self.refused = Some((seen, times + 1));

@@ -2,7 +2,7 @@
 
 use crate::{
     cli::{exit, failure::Failure},
-    identity::ca::{CaError, Leaf, Node},
+    identity::ca::{CaError, Leaf, NodeName},
 };
 
 impl From<CaError> for Failure {
@@ -20,7 +20,7 @@ impl From<CaError> for Failure {
 /// Describes the certificates, each on an indented line, up to [`MAX_LISTED`].
 pub(super) fn listed(leaves: &[Leaf]) -> String {
     let line = |leaf: &Leaf| {
-        let node = leaf.node.as_ref().map_or("-", Node::as_str);
+        let node = leaf.node.as_ref().map_or("-", NodeName::as_str);
         format!("\n  {} {node} {} until {}", leaf.identity, leaf.serial, leaf.not_after)
     };
     let mut lines: String = leaves.iter().take(MAX_LISTED).map(line).collect();

@@ -21,8 +21,8 @@ use super::{
 use crate::{
     identity::{
         ca::{
-            Authority, CaError, MasterKey, Node, Order, Params, Reason, RootStatus, Serial, Status,
-            check_output, write_public,
+            Authority, CaError, CertificateSpec, MasterKey, NodeName, Params, Reason, RootStatus, Serial,
+            Status, check_output, write_public,
         },
         inspect,
     },
@@ -71,7 +71,7 @@ pub(super) enum CaCommand {
 
 /// Location of the CA.
 #[derive(clap::Args, Debug)]
-pub(super) struct Place {
+pub(super) struct CaLocation {
     /// Directory of the CA
     #[arg(long, value_name = "DIR", default_value = "/var/lib/outrigger/ca")]
     dir: PathBuf,
@@ -83,7 +83,7 @@ pub(super) struct Place {
 #[derive(clap::Args, Debug)]
 pub(super) struct InitArgs {
     #[command(flatten)]
-    place: Place,
+    place: CaLocation,
     /// Trust domain of the mesh, as in spiffe://NAME/service/web
     #[arg(long, value_name = "NAME")]
     trust_domain: TrustDomain,
@@ -105,7 +105,7 @@ struct OrderArgs {
     service: String,
     /// Instance of the service; a later certificate for the same instance replaces this one
     #[arg(long, value_name = "NAME")]
-    node: Option<Node>,
+    node: Option<NodeName>,
     /// Lifetime of the certificate. Default: the lifetime set by `init`
     #[arg(long, value_name = "TIME", value_parser = humantime::parse_duration)]
     ttl: Option<Duration>,
@@ -114,7 +114,7 @@ struct OrderArgs {
 #[derive(clap::Args, Debug)]
 pub(super) struct IssueArgs {
     #[command(flatten)]
-    place: Place,
+    place: CaLocation,
     #[command(flatten)]
     order: OrderArgs,
     /// Output directory for tls.crt, tls.key, ca.crt and crl.pem
@@ -128,7 +128,7 @@ pub(super) struct IssueArgs {
 #[derive(clap::Args, Debug)]
 pub(super) struct SignArgs {
     #[command(flatten)]
-    place: Place,
+    place: CaLocation,
     #[command(flatten)]
     order: OrderArgs,
     /// Certificate signing request in PEM; `-` reads standard input
@@ -139,7 +139,7 @@ pub(super) struct SignArgs {
 #[derive(clap::Args, Debug)]
 pub(super) struct RevokeArgs {
     #[command(flatten)]
-    place: Place,
+    place: CaLocation,
     /// Serial number of the certificate
     #[arg(required_unless_present = "cert", conflicts_with = "cert")]
     serial: Option<Serial>,
@@ -158,7 +158,7 @@ pub(super) struct RevokeArgs {
 #[derive(clap::Args, Debug)]
 pub(super) struct PublicArgs {
     #[command(flatten)]
-    place: Place,
+    place: CaLocation,
     /// Write to this file instead of standard output; the file is replaced atomically
     #[arg(long, value_name = "FILE")]
     out: Option<PathBuf>,
@@ -311,7 +311,7 @@ impl PublicArgs {
     }
 }
 
-impl Place {
+impl CaLocation {
     fn open(&self) -> Result<Authority, Failure> {
         // Checked before the key, which does not exist either if there is no CA.
         if Authority::is_absent(&self.dir) {
@@ -344,9 +344,9 @@ impl Place {
 }
 
 impl OrderArgs {
-    fn order(&self, authority: &Authority) -> Result<Order, Failure> {
+    fn order(&self, authority: &Authority) -> Result<CertificateSpec, Failure> {
         let identity = identity(authority, &self.service)?;
-        Ok(Order { identity, node: self.node.clone(), ttl: self.ttl })
+        Ok(CertificateSpec { identity, node: self.node.clone(), ttl: self.ttl })
     }
 }
 

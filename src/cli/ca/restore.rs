@@ -2,7 +2,7 @@
 
 use std::{fs::File, path::PathBuf};
 
-use super::{Place, exit, roots};
+use super::{CaLocation, exit, roots};
 use crate::{
     cli::{
         admin::{AdminArgs, AdminError},
@@ -26,7 +26,7 @@ use crate::{
 )]
 pub(in crate::cli) struct RestoreArgs {
     #[command(flatten)]
-    place: Place,
+    place: CaLocation,
     #[command(flatten)]
     admin: AdminArgs,
     /// Read the copy from this file instead of the store

@@ -1,16 +1,16 @@
 //! `outrigger ca rotate`: shows the next step of a root rotation, and takes it with `--yes`.
 
-use super::{Place, failure::listed};
+use super::{CaLocation, failure::listed};
 use crate::{
     cli::failure::Failure,
-    identity::ca::{Force, Leaf, Rotation, Step},
+    identity::ca::{Force, Leaf, Rotation, RotationStep},
     rt,
 };
 
 #[derive(clap::Args, Debug)]
 pub(in crate::cli) struct RotateArgs {
     #[command(flatten)]
-    place: Place,
+    place: CaLocation,
     /// Perform the next step of the rotation instead of only showing it
     #[arg(long)]
     yes: bool,
@@ -32,15 +32,15 @@ pub(super) fn rotate(args: &RotateArgs) -> Result<String, Failure> {
 fn plan(rotation: &Rotation, force: Force) -> String {
     let Rotation { old, new, .. } = rotation;
     let mut text = match rotation.step {
-        Step::Trust => format!(
+        RotationStep::Trust => format!(
             "step 1 of 3, trust: creates root {new} and adds it to the bundle; root {old} still signs.\n\
              Effect on the mesh: none until sidecars have the new bundle. Distribute it before step 2.\n"
         ),
-        Step::Reissue => format!(
+        RotationStep::Reissue => format!(
             "step 2 of 3, reissue: root {new} signs from now on; root {old} is still trusted.\n\
              Effect on the mesh: sidecars without the new bundle reject certificates that are issued from now on.\n"
         ),
-        Step::Drop => format!(
+        RotationStep::Drop => format!(
             "step 3 of 3, drop: removes root {old} from the bundle and deletes its key. This cannot be undone.\n\
              Effect on the mesh: sidecars with the new bundle reject certificates of root {old}.\n"
         ),
@@ -54,20 +54,20 @@ fn plan(rotation: &Rotation, force: Force) -> String {
         &rotation.unaware,
         format!("certificate(s) were issued without root {new} in the bundle; their owners may not trust it"),
     );
-    if rotation.step == Step::Drop {
+    if rotation.step == RotationStep::Drop {
         list(
             &rotation.in_the_way,
             format!("certificate(s) of root {old} have not been reissued with root {new}"),
         );
     }
-    if rotation.stale_tokens > 0 && rotation.step != Step::Trust {
+    if rotation.stale_tokens > 0 && rotation.step != RotationStep::Trust {
         let tokens = rotation.stale_tokens;
         text.push_str(&format!("{tokens} join token(s) pin only root {old}: create new ones\n"));
     }
     let is_in_the_way = match rotation.step {
-        Step::Trust => false,
-        Step::Reissue => !rotation.unaware.is_empty(),
-        Step::Drop => !rotation.in_the_way.is_empty(),
+        RotationStep::Trust => false,
+        RotationStep::Reissue => !rotation.unaware.is_empty(),
+        RotationStep::Drop => !rotation.in_the_way.is_empty(),
     };
     text + if is_in_the_way && force == Force::No {
         "This step is refused until the list is empty, unless --force is used.\n"
@@ -79,14 +79,16 @@ fn plan(rotation: &Rotation, force: Force) -> String {
 fn done(rotation: &Rotation) -> String {
     let Rotation { old, new, .. } = rotation;
     match rotation.step {
-        Step::Trust => format!(
+        RotationStep::Trust => format!(
             "root {new} is trusted; root {old} signs\n\
              next: distribute the bundle (`outrigger ca bundle`, or with each certificate), then rotate again\n"
         ),
-        Step::Reissue => format!(
+        RotationStep::Reissue => format!(
             "root {new} signs; root {old} is trusted\n\
              next: reissue every certificate, then rotate again\n"
         ),
-        Step::Drop => format!("root {old} was removed and its key deleted\nnext: distribute the bundle\n"),
+        RotationStep::Drop => {
+            format!("root {old} was removed and its key deleted\nnext: distribute the bundle\n")
+        }
     }
 }

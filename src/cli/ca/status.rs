@@ -4,17 +4,17 @@ use std::fmt::Write as _;
 
 use serde_json::{Value, json};
 
-use super::Place;
+use super::CaLocation;
 use crate::{
     cli::{Output, failure::Failure, output::note},
-    identity::ca::{CopyStatus, Leaf, Node, RootStatus, Stamp, Status},
+    identity::ca::{CopyStatus, Leaf, NodeName, RootStatus, Stamp, Status},
     rt,
 };
 
 #[derive(clap::Args, Debug)]
 pub(in crate::cli) struct StatusArgs {
     #[command(flatten)]
-    place: Place,
+    place: CaLocation,
     /// `text` or `json`
     #[arg(short, long, value_enum, default_value_t = Output::Text)]
     output: Output,
@@ -73,7 +73,7 @@ fn leaf(leaf: &Leaf) -> Value {
     json!({
         "serial": leaf.serial.to_string(),
         "identity": leaf.identity.as_str(),
-        "node": leaf.node.as_ref().map(Node::as_str),
+        "node": leaf.node.as_ref().map(NodeName::as_str),
         "root": leaf.root,
         "issued_at": leaf.issued_at.to_string(),
         "not_after": leaf.not_after.to_string(),
@@ -102,7 +102,7 @@ fn text(status: &Status, now: Stamp) -> String {
     }
     line("certificates", format!("{} not expired", status.leaves.len()));
     for leaf in &status.leaves {
-        let node = leaf.node.as_ref().map_or("-", Node::as_str);
+        let node = leaf.node.as_ref().map_or("-", NodeName::as_str);
         let end = match leaf.revoked {
             Some(revocation) => format!("REVOKED at {} ({})", revocation.at, revocation.reason),
             None => left(leaf.not_after, now),

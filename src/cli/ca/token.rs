@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use serde_json::json;
 
-use super::{Place, exit, identity};
+use super::{CaLocation, exit, identity};
 use crate::{
     cli::{Output, failure::Failure, output::note, secrets::SecretOutput},
     identity::ca::{Stamp, Token, TokenId},
@@ -16,7 +16,7 @@ pub(in crate::cli) enum TokenCommand {
     /// Create a join token and print it or write it to a file; it cannot be shown again
     Create {
         #[command(flatten)]
-        place: Place,
+        place: CaLocation,
         /// Name of the service that may join
         service: String,
         /// Lifetime of the token
@@ -28,7 +28,7 @@ pub(in crate::cli) enum TokenCommand {
     /// List the join tokens
     Ls {
         #[command(flatten)]
-        place: Place,
+        place: CaLocation,
         /// `text` or `json`
         #[arg(short, long, value_enum, default_value_t = Output::Text)]
         output: Output,
@@ -36,7 +36,7 @@ pub(in crate::cli) enum TokenCommand {
     /// Remove a join token
     Rm {
         #[command(flatten)]
-        place: Place,
+        place: CaLocation,
         /// ID of the token (its second part), as shown by `ca token ls`
         id: TokenId,
     },

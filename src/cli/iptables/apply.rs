@@ -6,7 +6,7 @@ use super::{
     change::FirewallRules,
     rules::{Family, RedirectRules},
     sockets::Sockets,
-    tools::{Flavor, Place, Tool, ToolError, places},
+    tools::{FirewallBackend, Flavor, Tool, ToolError, places},
 };
 
 /// IPv6 addresses of this machine; the file does not exist if the kernel has no IPv6.
@@ -74,8 +74,8 @@ impl ChangeError {
 
 /// Change of the rules in one place.
 #[derive(Debug)]
-struct Step {
-    place: Place,
+struct FirewallChange {
+    place: FirewallBackend,
     before: FirewallRules,
     after: FirewallRules,
     /// Whether the whole change may succeed if this step fails.
@@ -100,18 +100,18 @@ pub(super) fn apply(wanted: &RedirectRules, tool: Tool, ipv6: Ipv6) -> Result<Ch
     let with_ipv6 = ipv6 != Ipv6::Never && done.without_ipv6.is_none();
     let (mut steps, mut resting) = (Vec::new(), Vec::new());
     let after = match first {
-        Place::Nft => FirewallRules::Table(wanted.nft(ipv6 != Ipv6::Never)),
-        Place::Iptables(..) => FirewallRules::wanted(wanted, Family::V4),
+        FirewallBackend::Nft => FirewallRules::Table(wanted.nft(ipv6 != Ipv6::Never)),
+        FirewallBackend::Iptables(..) => FirewallRules::wanted(wanted, Family::V4),
     };
-    steps.push(Step { place: first, before, after, is_optional: false });
-    if first != Place::Nft {
-        let place = Place::Iptables(Flavor::Usual, Family::V6);
+    steps.push(FirewallChange { place: first, before, after, is_optional: false });
+    if first != FirewallBackend::Nft {
+        let place = FirewallBackend::Iptables(Flavor::Usual, Family::V6);
         match place.read() {
             Ok(before) if with_ipv6 => {
                 let after = FirewallRules::wanted(wanted, Family::V6);
                 // If no other machine can reach this one over IPv6, a failure for IPv6 is harmless.
                 let is_optional = ipv6 == Ipv6::IfPossible && before.is_empty() && !is_ipv6_used();
-                steps.push(Step { place, before, after, is_optional });
+                steps.push(FirewallChange { place, before, after, is_optional });
             }
             Ok(before) => steps.extend(without_redirect(place, before, &mut resting)),
             Err(error) if ipv6 == Ipv6::Required => return Err(error.into()),
@@ -120,7 +120,7 @@ pub(super) fn apply(wanted: &RedirectRules, tool: Tool, ipv6: Ipv6) -> Result<Ch
             Err(_) => {}
         }
     }
-    let used = if first == Place::Nft { Tool::Nft } else { Tool::Any };
+    let used = if first == FirewallBackend::Nft { Tool::Nft } else { Tool::Any };
     for place in places().into_iter().filter(|place| !place.is_of(used)) {
         // Tools that cannot list their rules are skipped, because the new rules were made with another one.
         let Ok(before) = place.read() else { continue };
@@ -129,10 +129,10 @@ pub(super) fn apply(wanted: &RedirectRules, tool: Tool, ipv6: Ipv6) -> Result<Ch
         }
         if !before.is_empty() {
             let after = before.nothing();
-            steps.push(Step { place, before, after, is_optional: false });
+            steps.push(FirewallChange { place, before, after, is_optional: false });
         }
     }
-    let failed = commit(&steps, Place::write)?;
+    let failed = commit(&steps, FirewallBackend::write)?;
     done.open = settle(resting)?;
     done.without_ipv6 = done.without_ipv6.or_else(|| failed.first().map(ToString::to_string));
     done.families.push(Family::V4);
@@ -157,7 +157,7 @@ pub(super) fn remove(tool: Tool, ipv6: Ipv6) -> Result<ChangeSummary, ChangeErro
             steps.extend(without_redirect(place, before, &mut resting));
         }
     }
-    commit(&steps, Place::write)?;
+    commit(&steps, FirewallBackend::write)?;
     done.open = settle(resting)?;
     Ok(done)
 }
@@ -166,7 +166,7 @@ pub(super) fn remove(tool: Tool, ipv6: Ipv6) -> Result<ChangeSummary, ChangeErro
 ///
 /// # Errors
 /// If the requested tool cannot list its rules, or if no tool can.
-pub(super) fn survey(tool: Tool, ipv6: Ipv6) -> Result<Vec<(Place, FirewallRules)>, ToolError> {
+pub(super) fn survey(tool: Tool, ipv6: Ipv6) -> Result<Vec<(FirewallBackend, FirewallRules)>, ToolError> {
     let mut found = Vec::new();
     let mut unread: Option<ToolError> = None;
     for place in places() {
@@ -189,9 +189,9 @@ pub(super) fn survey(tool: Tool, ipv6: Ipv6) -> Result<Vec<(Place, FirewallRules
 }
 
 /// Returns the place for new rules, and its current rules.
-fn chosen(tool: Tool) -> Result<(Place, FirewallRules), ToolError> {
-    let usual = Place::Iptables(Flavor::Usual, Family::V4);
-    let nft = || Place::Nft.read().map(|before| (Place::Nft, before));
+fn chosen(tool: Tool) -> Result<(FirewallBackend, FirewallRules), ToolError> {
+    let usual = FirewallBackend::Iptables(Flavor::Usual, Family::V4);
+    let nft = || FirewallBackend::Nft.read().map(|before| (FirewallBackend::Nft, before));
     if tool == Tool::Nft {
         return nft();
     }
@@ -208,21 +208,21 @@ fn chosen(tool: Tool) -> Result<(Place, FirewallRules), ToolError> {
 /// Returns the step that stops redirection in a place, if it redirects now. Rules that open connections may still need
 /// are added to `resting`.
 fn without_redirect(
-    place: Place,
+    place: FirewallBackend,
     before: FirewallRules,
-    resting: &mut Vec<(Place, FirewallRules)>,
-) -> Option<Step> {
+    resting: &mut Vec<(FirewallBackend, FirewallRules)>,
+) -> Option<FirewallChange> {
     if before.is_empty() {
         return None;
     }
     let after = before.without_redirect();
     resting.push((place, if before.redirects() { after.clone() } else { before.clone() }));
-    before.redirects().then_some(Step { place, before, after, is_optional: false })
+    before.redirects().then_some(FirewallChange { place, before, after, is_optional: false })
 }
 
 /// Removes the rules that no open connection needs. Returns the number of open connections that still need the
 /// remaining rules.
-fn settle(resting: Vec<(Place, FirewallRules)>) -> Result<usize, ChangeError> {
+fn settle(resting: Vec<(FirewallBackend, FirewallRules)>) -> Result<usize, ChangeError> {
     let sockets = Sockets::read();
     // Rules in one place are enough for the kernel to keep all connections of an IP version working.
     let mut kept: Vec<Family> = Vec::new();
@@ -243,11 +243,11 @@ fn settle(resting: Vec<(Place, FirewallRules)>) -> Result<usize, ChangeError> {
 
 /// Executes all steps, or rolls back on the first error. Returns the errors of optional steps.
 fn commit(
-    steps: &[Step],
-    mut write: impl FnMut(Place, &str) -> Result<(), ToolError>,
+    steps: &[FirewallChange],
+    mut write: impl FnMut(FirewallBackend, &str) -> Result<(), ToolError>,
 ) -> Result<Vec<ToolError>, ChangeError> {
     let mut failed = Vec::new();
-    let mut taken: Vec<&Step> = Vec::new();
+    let mut taken: Vec<&FirewallChange> = Vec::new();
     for step in steps {
         match write(step.place, &step.before.script(&step.after)) {
             Ok(()) => taken.push(step),
@@ -285,14 +285,18 @@ fn is_for_others(line: &str) -> bool {
 mod tests {
     use super::*;
 
-    const V4: Place = Place::Iptables(Flavor::Usual, Family::V4);
-    const V6: Place = Place::Iptables(Flavor::Usual, Family::V6);
+    const V4: FirewallBackend = FirewallBackend::Iptables(Flavor::Usual, Family::V4);
+    const V6: FirewallBackend = FirewallBackend::Iptables(Flavor::Usual, Family::V6);
 
     /// Returns steps that install the first rules of each IP version.
-    fn steps() -> [Step; 2] {
+    fn steps() -> [FirewallChange; 2] {
         let wanted = |family| FirewallRules::wanted(&RedirectRules::everything(), family);
-        let step =
-            |place, after: FirewallRules| Step { place, before: after.nothing(), after, is_optional: false };
+        let step = |place, after: FirewallRules| FirewallChange {
+            place,
+            before: after.nothing(),
+            after,
+            is_optional: false,
+        };
         [step(V4, wanted(Family::V4)), step(V6, wanted(Family::V6))]
     }
 

@@ -115,13 +115,13 @@ impl Chain {
 /// One rule for TCP connections; all conditions must match.
 #[derive(Clone, Debug)]
 struct Rule {
-    conditions: Vec<Condition>,
+    conditions: Vec<RuleMatch>,
     verdict: RuleAction,
     why: &'static str,
 }
 
 #[derive(Clone, Debug)]
-enum Condition {
+enum RuleMatch {
     /// Only needed without a condition for a network, which implies the IP version.
     Version(Family),
     Users(Vec<User>),
@@ -164,16 +164,16 @@ impl RedirectRules {
             Family::ALL.into_iter().find(|family| self.inbound_only.is_some_and(|only| only != *family));
         if let Some(family) = deaf {
             let why = "the inbound listener has no address of this IP version";
-            rules.push(leave_alone(why, vec![Condition::Version(family)]));
+            rules.push(leave_alone(why, vec![RuleMatch::Version(family)]));
         }
         let skipped = self.skip_inbound.and(self.own.0.iter().cloned()).and([SSH..=SSH]);
-        rules.push(leave_alone("own ports, SSH, --skip-inbound", vec![Condition::Ports(skipped)]));
+        rules.push(leave_alone("own ports, SSH, --skip-inbound", vec![RuleMatch::Ports(skipped)]));
         for network in &self.skip_inbound_networks {
-            rules.push(leave_alone("excluded source networks", vec![Condition::From(*network)]));
+            rules.push(leave_alone("excluded source networks", vec![RuleMatch::From(*network)]));
         }
         let conditions = match ports {
             InboundPorts::All => Vec::new(),
-            InboundPorts::Only(ports) => vec![Condition::Ports(ports.clone())],
+            InboundPorts::Only(ports) => vec![RuleMatch::Ports(ports.clone())],
         };
         let why = "redirect to the inbound listener";
         rules.push(Rule { conditions, verdict: RuleAction::Redirect(*to), why });
@@ -182,7 +182,7 @@ impl RedirectRules {
 
     fn outbound_rules(&self) -> Vec<Rule> {
         let Some(to) = self.outbound else { return Vec::new() };
-        let own = || Condition::Users(self.users.clone());
+        let own = || RuleMatch::Users(self.users.clone());
         let mut rules = Vec::new();
         if let Some((_, ports)) = &self.inbound {
             let application = self.application.map(|to| (to.ip(), Ports::new([to.port()..=to.port()])));
@@ -191,35 +191,35 @@ impl RedirectRules {
             let only = application.as_ref().map(|(_, port)| InboundPorts::Only(port.clone()));
             if only.as_ref() != Some(ports) {
                 let conditions =
-                    vec![own(), Condition::ToLoopbackDevice, Condition::FromPorts(PASSED_ON_FROM)];
+                    vec![own(), RuleMatch::ToLoopbackDevice, RuleMatch::FromPorts(PASSED_ON_FROM)];
                 rules.push(leave_alone("already passed the inbound listener", conditions));
             }
             if let Some((address, port)) = application {
-                let conditions = vec![own(), Condition::To(Network::only(address)), Condition::Ports(port)];
+                let conditions = vec![own(), RuleMatch::To(Network::only(address)), RuleMatch::Ports(port)];
                 rules.push(leave_alone("from the sidecar to the application", conditions));
             }
             for family in Family::ALL {
-                let elsewhere = Condition::NotTo(family.loopback());
+                let elsewhere = RuleMatch::NotTo(family.loopback());
                 rules.push(Rule {
-                    conditions: vec![own(), Condition::ToLoopbackDevice, elsewhere],
+                    conditions: vec![own(), RuleMatch::ToLoopbackDevice, elsewhere],
                     verdict: RuleAction::Jump(Chain::Inbound),
                     why: "calls of a service to itself pass the inbound listener",
                 });
             }
         }
-        rules.push(leave_alone("local connections", vec![Condition::ToLoopbackDevice]));
+        rules.push(leave_alone("local connections", vec![RuleMatch::ToLoopbackDevice]));
         rules.push(leave_alone("connections from the sidecar", vec![own()]));
         for network in Family::ALL.into_iter().flat_map(Family::local) {
             let why = "loopback, link-local addresses, metadata services";
-            rules.push(leave_alone(why, vec![Condition::To(network)]));
+            rules.push(leave_alone(why, vec![RuleMatch::To(network)]));
         }
         for network in &self.skip_networks {
-            rules.push(leave_alone("excluded destination networks", vec![Condition::To(*network)]));
+            rules.push(leave_alone("excluded destination networks", vec![RuleMatch::To(*network)]));
         }
         // DNS queries precede every other connection.
         let skipped =
             self.skip_outbound.and(self.own.0.iter().cloned()).and([SSH..=SSH, DNS_PORT..=DNS_PORT]);
-        rules.push(leave_alone("own ports, SSH, DNS, --skip-outbound", vec![Condition::Ports(skipped)]));
+        rules.push(leave_alone("own ports, SSH, DNS, --skip-outbound", vec![RuleMatch::Ports(skipped)]));
         let why = "redirect to the outbound listener";
         rules.push(Rule { conditions: Vec::new(), verdict: RuleAction::Redirect(to), why });
         rules
@@ -259,7 +259,7 @@ impl RedirectRules {
     }
 }
 
-fn leave_alone(why: &'static str, conditions: Vec<Condition>) -> Rule {
+fn leave_alone(why: &'static str, conditions: Vec<RuleMatch>) -> Rule {
     Rule { conditions, verdict: RuleAction::LeaveAlone, why }
 }
 
@@ -267,12 +267,12 @@ impl Rule {
     /// Returns the IP version that the conditions imply; `None` means both.
     fn family(&self) -> Option<Family> {
         self.conditions.iter().find_map(|condition| match condition {
-            Condition::Version(family) => Some(*family),
-            Condition::From(net) | Condition::To(net) | Condition::NotTo(net) => Some(net.family()),
-            Condition::Users(_)
-            | Condition::ToLoopbackDevice
-            | Condition::FromPorts(_)
-            | Condition::Ports(_) => None,
+            RuleMatch::Version(family) => Some(*family),
+            RuleMatch::From(net) | RuleMatch::To(net) | RuleMatch::NotTo(net) => Some(net.family()),
+            RuleMatch::Users(_)
+            | RuleMatch::ToLoopbackDevice
+            | RuleMatch::FromPorts(_)
+            | RuleMatch::Ports(_) => None,
         })
     }
 
@@ -283,16 +283,16 @@ impl Rule {
         for condition in &self.conditions {
             match condition {
                 // Each IP version has a table of its own.
-                Condition::Version(_) => {}
-                Condition::Users(users) => {
+                RuleMatch::Version(_) => {}
+                RuleMatch::Users(users) => {
                     owners = users.iter().map(|user| format!(" -m owner --uid-owner {}", user.0)).collect();
                 }
-                Condition::ToLoopbackDevice => middle += " -o lo",
-                Condition::FromPorts(from) => middle += &format!(" --sport {}:{}", from.start(), from.end()),
-                Condition::From(net) => middle += &format!(" -s {net}"),
-                Condition::To(net) => middle += &format!(" -d {net}"),
-                Condition::NotTo(net) => middle += &format!(" ! -d {net}"),
-                Condition::Ports(these) => {
+                RuleMatch::ToLoopbackDevice => middle += " -o lo",
+                RuleMatch::FromPorts(from) => middle += &format!(" --sport {}:{}", from.start(), from.end()),
+                RuleMatch::From(net) => middle += &format!(" -s {net}"),
+                RuleMatch::To(net) => middle += &format!(" -d {net}"),
+                RuleMatch::NotTo(net) => middle += &format!(" ! -d {net}"),
+                RuleMatch::Ports(these) => {
                     let lists = multiports(these).into_iter();
                     ports = lists.map(|list| format!(" -m multiport --dports {list}")).collect();
                 }
@@ -309,7 +309,7 @@ impl Rule {
     }
 
     fn nft(&self) -> String {
-        let is_tcp = |one: &Condition| matches!(one, Condition::FromPorts(_) | Condition::Ports(_));
+        let is_tcp = |one: &RuleMatch| matches!(one, RuleMatch::FromPorts(_) | RuleMatch::Ports(_));
         let verdict = match self.verdict {
             RuleAction::LeaveAlone => "return".to_owned(),
             RuleAction::Jump(to) => format!("jump {to}"),
@@ -323,7 +323,7 @@ impl Rule {
     }
 }
 
-impl Condition {
+impl RuleMatch {
     fn nft(&self) -> String {
         let ip = |net: &Network| if net.family() == Family::V6 { "ip6" } else { "ip" };
         match self {

@@ -15,11 +15,11 @@ struct Socket {
     family: Family,
     port: u16,
     owner: User,
-    state: State,
+    state: SocketState,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum State {
+enum SocketState {
     Listening,
     Open,
     /// The connection needs no address translation any more.
@@ -35,15 +35,15 @@ impl Sockets {
 
     /// Returns the users who listen on one of these ports.
     pub(super) fn listeners(&self, ports: &[u16]) -> BTreeSet<User> {
-        self.of(ports, State::Listening).map(|socket| socket.owner).collect()
+        self.of(ports, SocketState::Listening).map(|socket| socket.owner).collect()
     }
 
     /// Returns the number of open connections of these IP versions to one of these ports.
     pub(super) fn open(&self, ports: &[u16], families: &[Family]) -> usize {
-        self.of(ports, State::Open).filter(|socket| families.contains(&socket.family)).count()
+        self.of(ports, SocketState::Open).filter(|socket| families.contains(&socket.family)).count()
     }
 
-    fn of(&self, ports: &[u16], state: State) -> impl Iterator<Item = &Socket> {
+    fn of(&self, ports: &[u16], state: SocketState) -> impl Iterator<Item = &Socket> {
         self.0.iter().filter(move |socket| socket.state == state && ports.contains(&socket.port))
     }
 }
@@ -59,10 +59,10 @@ fn socket(line: &str) -> Option<Socket> {
         port: u16::from_str_radix(port, 16).ok()?,
         owner: User(words.get(7)?.parse().ok()?),
         state: match *words.get(3)? {
-            "0A" => State::Listening,
+            "0A" => SocketState::Listening,
             // TIME_WAIT and CLOSE.
-            "06" | "07" => State::Over,
-            _ => State::Open,
+            "06" | "07" => SocketState::Over,
+            _ => SocketState::Open,
         },
     })
 }

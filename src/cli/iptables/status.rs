@@ -10,7 +10,7 @@ use super::{
     parse::ParsedRules,
     rules::{Family, RedirectRules},
     sockets::Sockets,
-    tools::{Place, Tool},
+    tools::{FirewallBackend, Tool},
     users::User,
 };
 use crate::cli::{columns::columns, exit, failure::Failure};
@@ -77,19 +77,19 @@ fn text(versions: &[Compared], users: &[User], problems: &[String], mend: &str) 
     format!("{table}\nThe sidecar {runs}.\n{found}")
 }
 
-fn is_redirected(installed: &[(Place, FirewallRules)], family: Family) -> bool {
+fn is_redirected(installed: &[(FirewallBackend, FirewallRules)], family: Family) -> bool {
     installed.iter().any(|(place, installed)| {
         place.families().contains(&family) && ParsedRules::new(installed, family).redirects()
     })
 }
 
 fn compared(
-    installed: &[(Place, FirewallRules)],
+    installed: &[(FirewallBackend, FirewallRules)],
     wanted: Option<&RedirectRules>,
     tool: Tool,
     family: Family,
 ) -> Compared {
-    let readings: Vec<(Place, ParsedRules)> = installed
+    let readings: Vec<(FirewallBackend, ParsedRules)> = installed
         .iter()
         .filter(|(place, _)| place.families().contains(&family))
         .map(|(place, installed)| (*place, ParsedRules::new(installed, family)))
@@ -97,7 +97,7 @@ fn compared(
         .collect();
     let tools: Vec<&str> = readings.iter().map(|(place, _)| place.name()).collect();
     // Compare in the format of the tool that made the rules, because each tool splits them differently.
-    let is_nft = readings.first().map_or(tool == Tool::Nft, |(place, _)| *place == Place::Nft);
+    let is_nft = readings.first().map_or(tool == Tool::Nft, |(place, _)| *place == FirewallBackend::Nft);
     let wanted = wanted.map(|wanted| {
         let with_ipv6 = true;
         let rules = if is_nft {
@@ -118,7 +118,7 @@ fn compared(
         ([(_, reading)], Some(wanted)) if reading != wanted => {
             Some("the rules were created by another version or changed by hand".to_owned())
         }
-        ([(place, _)], Some(_)) if tool == Tool::Nft && *place != Place::Nft => {
+        ([(place, _)], Some(_)) if tool == Tool::Nft && *place != FirewallBackend::Nft => {
             Some(format!("the rules were made with {}, not with nft", place.name()))
         }
         ([_], Some(_)) => None,

@@ -16,7 +16,7 @@ const LOCK_SECONDS: &str = "5";
 
 /// Place for firewall rules. Each place has its own rules, and the rules of all places are active.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Place {
+pub(super) enum FirewallBackend {
     Iptables(Flavor, Family),
     Nft,
 }
@@ -83,7 +83,7 @@ impl ToolError {
     }
 }
 
-impl fmt::Display for Place {
+impl fmt::Display for FirewallBackend {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Iptables(_, family) => write!(f, "{} for {}", self.name(), family.as_str()),
@@ -92,7 +92,7 @@ impl fmt::Display for Place {
     }
 }
 
-impl Place {
+impl FirewallBackend {
     /// Returns whether the tool uses this place.
     pub(super) fn is_of(self, tool: Tool) -> bool {
         match tool {
@@ -164,18 +164,18 @@ impl Place {
 }
 
 /// Returns all places that may have Outrigger rules on this machine, the default ones first.
-pub(super) fn places() -> Vec<Place> {
+pub(super) fn places() -> Vec<FirewallBackend> {
     let version = run("iptables-save", &["--version"], "").unwrap_or_default();
     let is_usually_new = version.contains("nf_tables");
-    let mut places = Family::ALL.map(|family| Place::Iptables(Flavor::Usual, family)).to_vec();
+    let mut places = Family::ALL.map(|family| FirewallBackend::Iptables(Flavor::Usual, family)).to_vec();
     for family in Family::ALL {
         if !is_usually_new {
-            places.push(Place::Iptables(Flavor::NfTables, family));
+            places.push(FirewallBackend::Iptables(Flavor::NfTables, family));
         } else if has_legacy_table(family) {
-            places.push(Place::Iptables(Flavor::Legacy, family));
+            places.push(FirewallBackend::Iptables(Flavor::Legacy, family));
         }
     }
-    places.push(Place::Nft);
+    places.push(FirewallBackend::Nft);
     places
 }
 

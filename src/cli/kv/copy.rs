@@ -25,34 +25,34 @@ pub(super) enum ExtraKeys {
 
 /// Value of a key in one of the stores.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Found {
+pub(super) struct CopiedValue {
     pub(super) value: Vec<u8>,
     pub(super) revision: u64,
     pub(super) is_leased: bool,
 }
 
-pub(super) type Keys = BTreeMap<String, Found>;
+pub(super) type Keys = BTreeMap<String, CopiedValue>;
 
 /// Write that removes a difference, with the current revision of the key in this store; 0 if it does not exist.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum Step<'k> {
+pub(super) enum CopyWrite<'k> {
     Put(&'k str, &'k [u8], u64),
     Remove(&'k str, u64),
 }
 
 /// Returns the writes that make `here` equal to `there`. Keys with a lease in either store are skipped, because their
 /// lease does not exist in the other store.
-pub(super) fn steps<'k>(there: &'k Keys, here: &'k Keys, surplus: ExtraKeys) -> Vec<Step<'k>> {
+pub(super) fn steps<'k>(there: &'k Keys, here: &'k Keys, surplus: ExtraKeys) -> Vec<CopyWrite<'k>> {
     let mut steps = Vec::new();
     for (key, found) in there.iter().filter(|(_, found)| !found.is_leased) {
         match here.get(key) {
             Some(own) if own.is_leased || own.value == found.value => {}
-            own => steps.push(Step::Put(key, &found.value, own.map_or(0, |own| own.revision))),
+            own => steps.push(CopyWrite::Put(key, &found.value, own.map_or(0, |own| own.revision))),
         }
     }
     if surplus == ExtraKeys::Goes {
         let own = here.iter().filter(|(key, own)| !own.is_leased && !there.contains_key(*key));
-        steps.extend(own.map(|(key, own)| Step::Remove(key, own.revision)));
+        steps.extend(own.map(|(key, own)| CopyWrite::Remove(key, own.revision)));
     }
     steps
 }
@@ -84,12 +84,12 @@ pub(super) fn copy(
         }
         for step in steps {
             let (done, count) = match step {
-                Step::Put(key, value, revision) => {
+                CopyWrite::Put(key, value, revision) => {
                     let mut body = json!({ "key": key, "if_revision": revision });
                     set_value(&mut body, value);
                     (to.send("PUT", "/v1/kv", body), &mut put)
                 }
-                Step::Remove(key, revision) => {
+                CopyWrite::Remove(key, revision) => {
                     let revision = revision.to_string();
                     let path = path(&[("key", key), ("if_revision", &revision)]);
                     (to.send("DELETE", &path, ""), &mut removed)
@@ -112,7 +112,7 @@ pub(super) fn copy(
 fn keys(admin: &AdminArgs, prefix: &str) -> Result<Keys, Failure> {
     let mut keys = Keys::new();
     pages(admin, prefix, &[], |item| {
-        let found = Found {
+        let found = CopiedValue {
             value: StoredValue::in_response(item)?.into_bytes(),
             revision: item["revision"].as_u64().unwrap_or_default(),
             is_leased: !item["lease"].is_null(),

@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 
 use super::{
     StoredValue,
-    copy::{ExtraKeys, Found, Keys, Step, steps},
+    copy::{CopiedValue, CopyWrite, ExtraKeys, Keys, steps},
     path,
     read::{listed, text},
     set_value,
@@ -213,8 +213,8 @@ fn what_was_exported_is_imported_but_for_leases() {
 
 #[test]
 fn a_copy_puts_what_differs_and_leaves_leases_alone() {
-    let found = |value: &str, revision, is_leased| Found { value: value.into(), revision, is_leased };
-    let keys = |all: &[(&str, Found)]| {
+    let found = |value: &str, revision, is_leased| CopiedValue { value: value.into(), revision, is_leased };
+    let keys = |all: &[(&str, CopiedValue)]| {
         all.iter().map(|(key, found)| ((*key).to_owned(), found.clone())).collect::<Keys>()
     };
     let there = keys(&[
@@ -229,10 +229,10 @@ fn a_copy_puts_what_differs_and_leaves_leases_alone() {
         ("same", found("s", 6, false)),
         ("surplus", found("z", 7, false)),
     ]);
-    let put = [Step::Put("changed", b"new", 4), Step::Put("new", b"1", 0)];
+    let put = [CopyWrite::Put("changed", b"new", 4), CopyWrite::Put("new", b"1", 0)];
     assert_eq!(steps(&there, &here, ExtraKeys::Stays), put);
     let [changed, new] = put;
-    assert_eq!(steps(&there, &here, ExtraKeys::Goes), [changed, new, Step::Remove("surplus", 7)]);
+    assert_eq!(steps(&there, &here, ExtraKeys::Goes), [changed, new, CopyWrite::Remove("surplus", 7)]);
     assert_eq!(steps(&there, &there, ExtraKeys::Goes), []);
 }
 

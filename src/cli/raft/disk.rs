@@ -6,7 +6,7 @@ use std::{
 };
 
 use crate::{
-    app::recovery::{self, Disk, DiskError, Found, Other},
+    app::recovery::{self, Disk, DiskError, Other, VoterProbe},
     cli::{
         Output,
         columns::{columns, or_dash},
@@ -96,9 +96,9 @@ pub(super) fn recover(args: &RecoverArgs) -> Result<(), Failure> {
 fn check(position: &Position, others: &[Other]) -> Result<(), Failure> {
     let refused = |error: String, hint| Err(Failure::new(exit::CONFLICT, error).with_hint(hint));
     let is_left = |other: &&Other| match &other.found {
-        Found::There(there) => there.is_of(position.store.as_deref()),
-        Found::Somebody(_) => true,
-        Found::AnotherNode | Found::Nobody(_) | Found::Gone => false,
+        VoterProbe::There(there) => there.is_of(position.store.as_deref()),
+        VoterProbe::Somebody(_) => true,
+        VoterProbe::AnotherNode | VoterProbe::Nobody(_) | VoterProbe::Gone => false,
     };
     let (left, all) = (others.iter().filter(is_left).count() + 1, position.voters.len());
     let quorum = all / 2 + 1;
@@ -111,7 +111,7 @@ fn check(position: &Position, others: &[Other]) -> Result<(), Failure> {
         );
     }
     let is_ahead = |other: &&Other| {
-        matches!(&other.found, Found::There(there) if there.is_of(position.store.as_deref())
+        matches!(&other.found, VoterProbe::There(there) if there.is_of(position.store.as_deref())
             && there.is_ahead_of(position.last_term, position.last_index))
     };
     match others.iter().find(is_ahead) {
@@ -129,13 +129,13 @@ fn seats(disk: &Disk, position: &Position, others: &[Other]) -> String {
         let other = others.iter().find(|other| other.seat.number == seat.number);
         let found = match other.map(|other| &other.found) {
             _ if seat.number == own => "this disk".to_owned(),
-            Some(Found::There(there)) => {
+            Some(VoterProbe::There(there)) => {
                 format!("alive: last entry {}, revision {}", there.last_log, there.revision)
             }
-            Some(Found::Somebody(what)) => what.clone(),
-            Some(Found::AnotherNode) => "gone: replaced by another node".to_owned(),
-            Some(Found::Nobody(why)) => format!("no response ({why})"),
-            Some(Found::Gone) | None => "gone (--gone)".to_owned(),
+            Some(VoterProbe::Somebody(what)) => what.clone(),
+            Some(VoterProbe::AnotherNode) => "gone: replaced by another node".to_owned(),
+            Some(VoterProbe::Nobody(why)) => format!("no response ({why})"),
+            Some(VoterProbe::Gone) | None => "gone (--gone)".to_owned(),
         };
         [seat.node.clone(), seat.address.to_string(), seat.id.clone(), found]
     });

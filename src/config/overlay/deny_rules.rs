@@ -6,7 +6,7 @@ use std::sync::Arc;
 use super::{Base, Record, RecordKind, RecordStatus, only, record::destination};
 use crate::{
     config::{Bundle, report::Report, sections::intentions, tree::Node, yaml},
-    policy::authz::{Action, Intentions, IntentionsParams, Mode, RuleParams, Scope, Source},
+    policy::authz::{Action, EnforcementMode, Intentions, IntentionsParams, RuleParams, RuleSource, Scope},
 };
 
 impl Record {
@@ -62,7 +62,7 @@ impl Base {
         let intentions = &mut bundle.directory.intentions;
         if let Intentions::Absent(default_action) = *intentions {
             let given = IntentionsParams {
-                mode: Mode::Enforce,
+                mode: EnforcementMode::Enforce,
                 default_action,
                 roles: Vec::new(),
                 rules: Vec::new(),
@@ -83,7 +83,7 @@ fn is_here(node: &Node, bundle: &Bundle) -> bool {
 }
 
 /// Returns the source of the rule; any source if it is invalid.
-fn source(node: &Node) -> Source {
+fn source(node: &Node) -> RuleSource {
     let named = node.get("source").and_then(|node| intentions::source(node, &mut Report::default()));
-    named.unwrap_or(Source::Any)
+    named.unwrap_or(RuleSource::Any)
 }

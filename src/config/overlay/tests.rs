@@ -7,7 +7,7 @@ use proptest::prelude::*;
 use super::*;
 use crate::{
     config::{Diff, ProcessEnvironment, routes_in_order},
-    policy::authz::{Action, RuleParams, Scope, Source},
+    policy::authz::{Action, RuleParams, RuleSource, Scope},
 };
 
 const FILE: &str = "
@@ -124,14 +124,14 @@ fn a_bad_record_is_left_out_with_its_reason_and_the_rest_applies() {
 #[test]
 fn a_denial_that_cannot_be_read_denies_its_source() {
     for (text, expected) in [
-        ("{ source: x, action: deny, role: unknown }", Some(Source::Service("x".into()))),
-        ("{ source: x, action: deny, at: night }", Some(Source::Service("x".into()))),
-        ("{ source: x, action: block }", Some(Source::Service("x".into()))),
-        ("{ source: \"x*\", action: deny, permissions: [{}] }", Some(Source::ServicePrefix("x".into()))),
-        ("{ source: [x, y], action: deny }", Some(Source::Any)),
+        ("{ source: x, action: deny, role: unknown }", Some(RuleSource::Service("x".into()))),
+        ("{ source: x, action: deny, at: night }", Some(RuleSource::Service("x".into()))),
+        ("{ source: x, action: block }", Some(RuleSource::Service("x".into()))),
+        ("{ source: \"x*\", action: deny, permissions: [{}] }", Some(RuleSource::ServicePrefix("x".into()))),
+        ("{ source: [x, y], action: deny }", Some(RuleSource::Any)),
         (
             "{ source: x, action: deny, role: unknown, destination: [web, shop] }",
-            Some(Source::Service("x".into())),
+            Some(RuleSource::Service("x".into())),
         ),
         ("{ source: x, action: deny, role: unknown, destination: shop }", None),
         ("{ source: x, action: allow, role: unknown }", None),

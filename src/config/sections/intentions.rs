@@ -27,13 +27,14 @@ use crate::{
     },
     identity::jwt::JwtParams,
     policy::authz::{
-        Action, ClaimMatch, Intentions, IntentionsParams, Mode, Permission, RuleParams, Scope, Source,
-        shadowed_rules,
+        Action, ClaimMatch, EnforcementMode, Intentions, IntentionsParams, Permission, RuleParams,
+        RuleSource, Scope, shadowed_rules,
     },
     snapshot::ExtAuthzParams,
 };
 
-const MODES: [(&str, Mode); 2] = [("enforce", Mode::Enforce), ("audit", Mode::Audit)];
+const MODES: [(&str, EnforcementMode); 2] =
+    [("enforce", EnforcementMode::Enforce), ("audit", EnforcementMode::Audit)];
 
 /// Values of `action` and `default_action`.
 pub(in crate::config) const ACTIONS: [(&str, Action); 2] = [("allow", Action::Allow), ("deny", Action::Deny)];
@@ -47,7 +48,7 @@ pub(in crate::config) const ANONYMOUS: &str = "anonymous";
 type Role = (Arc<str>, Arc<[Permission]>);
 
 /// A rule with its position.
-struct Read {
+struct ParsedRule {
     params: RuleParams,
     span: Span,
     source: Span,
@@ -87,7 +88,7 @@ pub(in crate::config) fn read(
         return Intentions::Absent(absent);
     };
     let mut params = IntentionsParams {
-        mode: Mode::Enforce,
+        mode: EnforcementMode::Enforce,
         default_action: Action::Deny,
         roles: Vec::new(),
         rules: Vec::new(),
@@ -166,7 +167,7 @@ fn roles(node: &Node, report: &mut Report) -> Option<Vec<Role>> {
     Some(roles)
 }
 
-fn rules(node: &Node, roles: &[Role], report: &mut Report) -> Option<Vec<Read>> {
+fn rules(node: &Node, roles: &[Role], report: &mut Report) -> Option<Vec<ParsedRule>> {
     let mut place = 0;
     let known: FxHashMap<&str, &Role> = roles.iter().map(|role| (&*role.0, role)).collect();
     each(node, "rules", report, |node, report| {
@@ -187,11 +188,16 @@ keys! {
     rest { scope: _, claims: _ }
 }
 
-fn rule(node: &Node, place: usize, roles: &FxHashMap<&str, &Role>, report: &mut Report) -> Option<Read> {
+fn rule(
+    node: &Node,
+    place: usize,
+    roles: &FxHashMap<&str, &Role>,
+    report: &mut Report,
+) -> Option<ParsedRule> {
     let fields = Fields::open(node, RULE.section, report)?;
     let mut params = RuleParams {
         name: format!("rule-{place}").into(),
-        source: Source::Any,
+        source: RuleSource::Any,
         action: Action::Deny,
         scope: Scope::Everything,
         claims: Vec::new(),
@@ -206,37 +212,37 @@ fn rule(node: &Node, place: usize, roles: &FxHashMap<&str, &Role>, report: &mut 
         params.claims = claims(node, report)?;
     }
     params.scope = scope?;
-    is_complete.map(|()| Read { params, span: node.span, source: fields.span_of("source") })
+    is_complete.map(|()| ParsedRule { params, span: node.span, source: fields.span_of("source") })
 }
 
-const SOURCE: Plain<Source> = Plain {
+const SOURCE: Plain<RuleSource> = Plain {
     read: source,
     show: |source| match source {
-        Source::Service(name) => (&**name).into(),
-        Source::ServicePrefix(prefix) => format!("{prefix}*").into(),
-        Source::Any => "*".into(),
-        Source::Id(id) => id.to_string().into(),
-        Source::Anonymous => ANONYMOUS.into(),
+        RuleSource::Service(name) => (&**name).into(),
+        RuleSource::ServicePrefix(prefix) => format!("{prefix}*").into(),
+        RuleSource::Any => "*".into(),
+        RuleSource::Id(id) => id.to_string().into(),
+        RuleSource::Anonymous => ANONYMOUS.into(),
     },
 };
 
 /// Reads a source: a service, a name prefix with `*`, a SPIFFE ID, or `anonymous`.
-pub(in crate::config) fn source(node: &Node, report: &mut Report) -> Option<Source> {
+pub(in crate::config) fn source(node: &Node, report: &mut Report) -> Option<RuleSource> {
     let scalar = value::text_scalar(node, "a source", "web", report)?;
     let text = scalar.text.as_str();
     let prefix = text.strip_suffix('*');
     let is_service = |name: &str| form::is_name(name, "") && name != "." && name != "..";
     match prefix {
-        _ if text == ANONYMOUS => return Some(Source::Anonymous),
-        Some("") => return Some(Source::Any),
-        Some(prefix) if form::is_name(prefix, "") => return Some(Source::ServicePrefix(prefix.into())),
-        None if is_service(text) => return Some(Source::Service(text.into())),
+        _ if text == ANONYMOUS => return Some(RuleSource::Anonymous),
+        Some("") => return Some(RuleSource::Any),
+        Some(prefix) if form::is_name(prefix, "") => return Some(RuleSource::ServicePrefix(prefix.into())),
+        None if is_service(text) => return Some(RuleSource::Service(text.into())),
         _ => {}
     }
     let finding = form::malformed(node, scalar, "a source");
     if text.contains("://") && !text.ends_with('*') {
         return match text.parse() {
-            Ok(id) => Some(Source::Id(id)),
+            Ok(id) => Some(RuleSource::Id(id)),
             Err(problem) => finding.label(problem.to_string()).refuse(report),
         };
     }
@@ -330,9 +336,9 @@ fn claims(node: &Node, report: &mut Report) -> Option<Vec<ClaimMatch>> {
     entries.iter().map(claim).collect()
 }
 
-fn check_names(rules: &[Read], report: &mut Report) {
+fn check_names(rules: &[ParsedRule], report: &mut Report) {
     let mut seen: FxHashMap<&str, Span> = FxHashMap::default();
-    for Read { params, span, .. } in rules {
+    for ParsedRule { params, span, .. } in rules {
         if let Some(first) = seen.get(&*params.name) {
             error(codes::DUPLICATE_NAME, *span, format!("duplicate rule name `{}`", params.name))
                 .repeated(*first)
@@ -351,7 +357,7 @@ fn advise(fields: &Fields<'_>, params: &IntentionsParams, report: &mut Report) {
             .help("keep `deny`, and add rules for the callers")
             .add_to(report);
     }
-    if let Some(node) = fields.get("mode").filter(|_| params.mode == Mode::Audit) {
+    if let Some(node) = fields.get("mode").filter(|_| params.mode == EnforcementMode::Audit) {
         warning(codes::ONLY_AUDITED, node.span, "no request is rejected")
             .label("denied requests are only counted and logged")
             .help("set `mode: enforce` when the rules work as expected")
@@ -360,7 +366,7 @@ fn advise(fields: &Fields<'_>, params: &IntentionsParams, report: &mut Report) {
 }
 
 /// Warns about rules without effect.
-fn advise_rules(rules: &[Read], mtls: &Mtls, report: &mut Report) {
+fn advise_rules(rules: &[ParsedRule], mtls: &Mtls, report: &mut Report) {
     let params: Vec<RuleParams> = rules.iter().map(|rule| rule.params.clone()).collect();
     for (rule, by) in shadowed_rules(&params, &mtls.domain) {
         warning(codes::NEVER_DECIDES, rules[rule].span, "this rule never decides a request")
@@ -370,13 +376,13 @@ fn advise_rules(rules: &[Read], mtls: &Mtls, report: &mut Report) {
             .add_to(report);
     }
     for rule in rules {
-        let is_about_everybody = rule.params.action == Action::Deny && rule.params.source == Source::Any;
-        if !mtls.has_identities() && rule.params.source != Source::Anonymous && !is_about_everybody {
+        let is_about_everybody = rule.params.action == Action::Deny && rule.params.source == RuleSource::Any;
+        if !mtls.has_identities() && rule.params.source != RuleSource::Anonymous && !is_about_everybody {
             warning(codes::NO_IDENTITIES, rule.source, "this rule never matches")
                 .label("without mTLS no caller has an identity")
                 .help("all callers are `anonymous` while `mtls.mode` is `disabled`")
                 .add_to(report);
-        } else if let Source::Id(id) = &rule.params.source
+        } else if let RuleSource::Id(id) = &rule.params.source
             && !mtls.believes(id.trust_domain())
         {
             let message = format!("no caller can have an identity of `{}`", id.trust_domain());

@@ -180,15 +180,19 @@ const MAX_WEIGHT: u32 = 1000;
 const MAX_ENDPOINTS: u32 = 10_000;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Mode {
+enum ZoneMode {
     None,
     Aware,
     Local,
     Weighted,
 }
 
-const MODES: [(&str, Mode); 4] =
-    [("none", Mode::None), ("aware", Mode::Aware), ("local", Mode::Local), ("weighted", Mode::Weighted)];
+const MODES: [(&str, ZoneMode); 4] = [
+    ("none", ZoneMode::None),
+    ("aware", ZoneMode::Aware),
+    ("local", ZoneMode::Local),
+    ("weighted", ZoneMode::Weighted),
+];
 
 /// Values of `subset_fallback`.
 pub(in crate::config) const FALLBACKS: [(&str, SubsetFallback); 2] =
@@ -248,7 +252,7 @@ fn zones(node: &Node, report: &mut Report) -> Option<ZoneParams> {
     let fields = Fields::open(node, &ZONES, report)?;
     let mode_node = fields.require("mode", "mode: aware", report)?;
     let mode = value::word(mode_node, &MODES, &[], report)?;
-    for (key, its) in [("min_endpoints", Mode::Aware), ("weights", Mode::Weighted)] {
+    for (key, its) in [("min_endpoints", ZoneMode::Aware), ("weights", ZoneMode::Weighted)] {
         let Some(node) = fields.get(key).filter(|_| its != mode) else { continue };
         error(codes::CHOICE, node.span, format!("`{key}` has no effect with this mode"))
             .label("only for another mode")
@@ -256,14 +260,14 @@ fn zones(node: &Node, report: &mut Report) -> Option<ZoneParams> {
             .add_to(report);
     }
     Some(match mode {
-        Mode::None => ZoneParams::None,
-        Mode::Aware => {
+        ZoneMode::None => ZoneParams::None,
+        ZoneMode::Aware => {
             let count = Count(0..=MAX_ENDPOINTS);
             let usual = defaults::ZONES_MIN_ENDPOINTS;
             ZoneParams::Aware { min_endpoints: fields.value("min_endpoints", &count, usual, report) }
         }
-        Mode::Local => ZoneParams::Local,
-        Mode::Weighted => {
+        ZoneMode::Local => ZoneParams::Local,
+        ZoneMode::Weighted => {
             ZoneParams::Weighted(fields.required("weights", "weights: { eu-1: 3 }", report, weights)?)
         }
     })

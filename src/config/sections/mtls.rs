@@ -18,8 +18,7 @@ use crate::{
         value,
     },
     identity::{
-        AuthorityPlace, Builtin, IdentityFiles, IdentityParams, IdentitySource, TlsVersion,
-        ca::Node as Instance,
+        AuthorityPlace, Builtin, IdentityFiles, IdentityParams, IdentitySource, TlsVersion, ca::NodeName,
     },
     proxy::{MtlsMode, MtlsParams},
     types::{ServicePath, TrustDomain},
@@ -293,7 +292,7 @@ fn servers(node: &Node, report: &mut Report) -> Option<Vec<SocketAddr>> {
     each(node, "addresses", report, form::listen_address)
 }
 
-fn instance(node: &Node, report: &mut Report) -> Option<Instance> {
+fn instance(node: &Node, report: &mut Report) -> Option<NodeName> {
     match value::text(node, report)?.parse() {
         Ok(name) => Some(name),
         Err(reason) => error(codes::MALFORMED, node.span, "invalid instance name")

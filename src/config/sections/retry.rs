@@ -16,7 +16,7 @@ use crate::{
         value,
     },
     policy::retry::{
-        Backoff, BudgetParams, Condition, HedgeParams, MAX_ATTEMPTS, NonIdempotent, RetryOn, RetryParams,
+        Backoff, BudgetParams, HedgeParams, MAX_ATTEMPTS, NonIdempotent, RetryCondition, RetryOn, RetryParams,
     },
 };
 
@@ -130,8 +130,8 @@ fn condition(node: &Node, set: &mut RetryOn, report: &mut Report) {
         }
         return;
     }
-    let names = || Condition::WORDS.iter().map(|(name, _)| *name);
-    if let Some((_, word)) = Condition::WORDS.iter().find(|(name, _)| *name == scalar.text) {
+    let names = || RetryCondition::WORDS.iter().map(|(name, _)| *name);
+    if let Some((_, word)) = RetryCondition::WORDS.iter().find(|(name, _)| *name == scalar.text) {
         set.add(*word);
         return;
     }

@@ -28,12 +28,12 @@ use crate::{
     },
     membership,
     store::{
-        Backend, Keyspace, KeyspaceLevel, Keyspaces, Mode, Params, Spec, StoreKey, StoreKeys, Timing, Writer,
-        core::autopilot::Patience,
+        Backend, Keyspace, KeyspaceLevel, Keyspaces, Params, Spec, StoreKey, StoreKeys, StoreMode, Timing,
+        Writer, core::autopilot::Patience,
     },
 };
 
-const MODES: [(&str, Mode); 2] = [("server", Mode::Server), ("client", Mode::Client)];
+const MODES: [(&str, StoreMode); 2] = [("server", StoreMode::Server), ("client", StoreMode::Client)];
 
 const LEVELS: [(&str, KeyspaceLevel); 3] = [
     ("quorum", KeyspaceLevel::Quorum),
@@ -104,7 +104,7 @@ pub(in crate::config) fn read(
     let fields = Fields::open(section, STORE.section, report)?;
     let mut store = Params {
         backend: Backend::Embedded,
-        mode: Mode::default(),
+        mode: StoreMode::default(),
         bind: defaults::STORE_BIND,
         advertise: None,
         data_dir: None,
@@ -158,7 +158,7 @@ fn in_etcd(
     let example = "etcd: { endpoints: [\"http://10.0.0.1:2379\"] }";
     let etcd = fields.required("etcd", example, report, |node, report| etcd::read(node, cluster, report));
     Some(Params {
-        mode: Mode::Client,
+        mode: StoreMode::Client,
         // Directory for the last known shared configuration.
         data_dir: fields.optional("data_dir", report, directory),
         wait_for_rules: fields.value("wait_for_rules", &FLAG, true, report),
@@ -181,7 +181,7 @@ pub(in crate::config) fn show(store: &Params) -> Value {
     let mut fields = STORE.shown(store);
     put(&mut fields, "heartbeat", DURATION.show(&timing.heartbeat));
     put(&mut fields, "election_timeout", DURATION.show(&timing.election_timeout));
-    put(&mut fields, "data_dir", (*mode == Mode::Server).then_some(NO_DIR));
+    put(&mut fields, "data_dir", (*mode == StoreMode::Server).then_some(NO_DIR));
     put(&mut fields, "data_dir", PATH.show(data_dir));
     let mut shown = keys.keys.iter().map(StoreKey::expose);
     put(&mut fields, "encryption_key", shown.next());
@@ -201,7 +201,7 @@ pub(in crate::config) fn check(
     let (Some(store), Some(section)) = (store, root.get("store")) else { return };
     // The votes of a server belong to its identity: it must not lose only one of them.
     let forgets_half = mesh.is_some_and(|mesh| mesh.data_dir.is_some() != store.data_dir.is_some());
-    if store.mode == Mode::Server && forgets_half {
+    if store.mode == StoreMode::Server && forgets_half {
         let message = "`mesh.data_dir` and `store.data_dir` must both be set or both be `none`";
         error(codes::FORGETS_HALF, section.span, message)
             .label("a server that keeps only its identity or only its log could vote twice")
@@ -217,7 +217,7 @@ pub(in crate::config) fn check(
             .add_to(report);
     }
     // Clients listen as well, but have no data to protect.
-    if store.mode == Mode::Server && !mtls.has_identities() && !store.bind.ip().is_loopback() {
+    if store.mode == StoreMode::Server && !mtls.has_identities() && !store.bind.ip().is_loopback() {
         error(codes::STORE_EXPOSED, section.span, "without mTLS, everyone could change the store")
             .label(format!("everyone who can reach `{}` would have access", store.bind))
             .help("enable `mtls`, or use `bind: \"127.0.0.1:7947\"`")
@@ -248,9 +248,9 @@ fn timing(fields: &Fields<'_>, report: &mut Report) -> Timing {
 }
 
 /// Reads a directory; required for servers, which can also use `none`.
-fn data_dir(fields: &Fields<'_>, mode: Mode, report: &mut Report) -> Option<PathBuf> {
+fn data_dir(fields: &Fields<'_>, mode: StoreMode, report: &mut Report) -> Option<PathBuf> {
     let Some(node) = fields.get("data_dir") else {
-        if mode == Mode::Server {
+        if mode == StoreMode::Server {
             error(codes::MISSING_KEY, fields.span, "`data_dir` is missing in `store`")
                 .label("servers store the shared data")
                 .help(
@@ -261,7 +261,7 @@ fn data_dir(fields: &Fields<'_>, mode: Mode, report: &mut Report) -> Option<Path
         }
         return None;
     };
-    if mode == Mode::Client {
+    if mode == StoreMode::Client {
         fields.ignore("data_dir", "for a client of the store", "only servers have a log", report);
     }
     directory(node, report)

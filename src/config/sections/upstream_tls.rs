@@ -24,15 +24,19 @@ use crate::{
 const TLS_VERSIONS: [(&str, TlsVersion); 2] = [("tls1.2", TlsVersion::V12), ("tls1.3", TlsVersion::V13)];
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Mode {
+enum UpstreamTlsMode {
     Mesh,
     Disabled,
     Simple,
     Mutual,
 }
 
-const MODES: [(&str, Mode); 4] =
-    [("simple", Mode::Simple), ("mutual", Mode::Mutual), ("mesh", Mode::Mesh), ("disabled", Mode::Disabled)];
+const MODES: [(&str, UpstreamTlsMode); 4] = [
+    ("simple", UpstreamTlsMode::Simple),
+    ("mutual", UpstreamTlsMode::Mutual),
+    ("mesh", UpstreamTlsMode::Mesh),
+    ("disabled", UpstreamTlsMode::Disabled),
+];
 
 /// Keys that only apply to external services.
 const OUTSIDE: [&str; 5] = ["server_name", "ca_file", "cert_file", "key_file", "min_version"];
@@ -64,23 +68,23 @@ fn read(node: &Node, report: &mut Report) -> Option<UpstreamTlsParams> {
             report,
         )
     });
-    if mode != Mode::Mesh {
+    if mode != UpstreamTlsMode::Mesh {
         fields.refuse("identity", "in this mode", "only for `mesh`", report);
     }
-    if matches!(mode, Mode::Mesh | Mode::Disabled) {
+    if matches!(mode, UpstreamTlsMode::Mesh | UpstreamTlsMode::Disabled) {
         for key in OUTSIDE {
             fields.refuse(key, "in this mode", "only for `simple` and `mutual`", report);
         }
         return Some(match (mode, identity) {
-            (Mode::Mesh, Some(identity)) => UpstreamTlsParams::Workload(identity),
-            (Mode::Mesh, None) => UpstreamTlsParams::Mesh,
+            (UpstreamTlsMode::Mesh, Some(identity)) => UpstreamTlsParams::Workload(identity),
+            (UpstreamTlsMode::Mesh, None) => UpstreamTlsParams::Mesh,
             _ => UpstreamTlsParams::Disabled,
         });
     }
     let server_name = fields.optional("server_name", report, form::host).map(Into::into);
     let ca = fields.optional("ca_file", report, form::file_path);
     let min_version = fields.value("min_version", &Words(&TLS_VERSIONS), TlsVersion::V12, report);
-    let client = if mode == Mode::Mutual {
+    let client = if mode == UpstreamTlsMode::Mutual {
         let certificate =
             fields.required("cert_file", "cert_file: /etc/ssl/client.pem", report, form::file_path);
         let key = fields.required("key_file", "key_file: /etc/ssl/client.key", report, form::file_path);

@@ -28,7 +28,7 @@ use super::{
     files::{self, Lock, Mode, failed},
     root,
     seal::{Keys, MasterKey},
-    state::{Crl, Root, State},
+    state::{CaState, Crl, Root},
 };
 use crate::types::TrustDomain;
 
@@ -82,7 +82,7 @@ impl Authority {
         check_lifetime("revocation list", params.crl_ttl, HOUR, YEAR)?;
         let (_lock, authority) = Self::begin(directory, Keys::derive(master)?, &params.trust_domain)?;
         let first = authority.make_root(1, params.root_ttl, now)?;
-        let state = State {
+        let state = CaState {
             trust_domain: params.trust_domain.clone(),
             leaf_ttl_s: params.leaf_ttl.as_secs(),
             root_ttl_s: params.root_ttl.as_secs(),
@@ -145,7 +145,7 @@ impl Authority {
     }
 
     /// Reads the current state. Needs no lock, since the file is replaced as a whole.
-    pub(super) fn state(&self) -> Result<State, CaError> {
+    pub(super) fn state(&self) -> Result<CaState, CaError> {
         load(&self.directory, &self.keys)
     }
 
@@ -154,8 +154,8 @@ impl Authority {
     pub(super) fn change<T>(
         &self,
         now: Stamp,
-        change: impl FnOnce(&mut State) -> Result<T, CaError>,
-    ) -> Result<(T, State), CaError> {
+        change: impl FnOnce(&mut CaState) -> Result<T, CaError>,
+    ) -> Result<(T, CaState), CaError> {
         let _lock = Lock::take(&self.directory)?;
         self.is_holder()?;
         let before = self.state()?;
@@ -189,7 +189,7 @@ impl Authority {
     }
 
     /// Returns the exported copies that differ from the state.
-    pub(super) fn stale_copies(&self, state: &State) -> Vec<PathBuf> {
+    pub(super) fn stale_copies(&self, state: &CaState) -> Vec<PathBuf> {
         let copies = self.copies(state).into_iter();
         copies.filter(|(path, content)| !is_content(path, content)).map(|(path, _)| path).collect()
     }
@@ -197,10 +197,10 @@ impl Authority {
     /// Writes `state` if it differs from `before`, and the files that depend on it. The caller holds the lock.
     pub(super) fn commit(
         &self,
-        before: Option<&State>,
-        mut state: State,
+        before: Option<&CaState>,
+        mut state: CaState,
         now: Stamp,
-    ) -> Result<State, CaError> {
+    ) -> Result<CaState, CaError> {
         if let Some(crl) = crl::due(&state, |root| self.issuer(root), now)? {
             state.crl = crl;
         }
@@ -229,7 +229,7 @@ impl Authority {
         Ok(state)
     }
 
-    fn copies(&self, state: &State) -> Vec<(PathBuf, String)> {
+    fn copies(&self, state: &CaState) -> Vec<(PathBuf, String)> {
         let file = |name: &str| self.directory.join(name);
         let roots = state.roots.iter();
         let roots =
@@ -243,12 +243,12 @@ impl Authority {
     }
 }
 
-fn load(directory: &Path, keys: &Keys) -> Result<State, CaError> {
+fn load(directory: &Path, keys: &Keys) -> Result<CaState, CaError> {
     let path = directory.join(STATE);
     let file = files::read(&path, MAX_STATE)?;
     let body = keys.verify(STATE_MAGIC, &file, &path)?;
     let damaged = |why: String| CaError::Damaged { path: path.clone(), why };
-    let state: State = serde_json::from_slice(body)
+    let state: CaState = serde_json::from_slice(body)
         .map_err(|error| damaged(format!("it is of another version: {error}")))?;
     state.check().map_err(|why| damaged(why.to_owned()))?;
     Ok(state)

@@ -25,7 +25,7 @@ use super::{
     names::random,
     root,
     seal::{Keys, MasterKey},
-    state::{Crl, State},
+    state::{CaState, Crl},
 };
 use crate::identity::sha256;
 
@@ -175,7 +175,7 @@ impl Authority {
     }
 
     /// Returns the last copy and how it compares to `state`; `None` if there was none.
-    pub(super) fn copied(&self, state: &State) -> Result<Option<CopyStatus>, CaError> {
+    pub(super) fn copied(&self, state: &CaState) -> Result<Option<CopyStatus>, CaError> {
         let Some(note) = self.note()? else { return Ok(None) };
         Ok(Some(CopyStatus {
             last: note.number,
@@ -213,7 +213,7 @@ impl Authority {
         }
     }
 
-    fn copy(&self, note: &Note, state: &State, now: Stamp) -> Result<Vec<u8>, CaError> {
+    fn copy(&self, note: &Note, state: &CaState, now: Stamp) -> Result<Vec<u8>, CaError> {
         let keys = state.roots.iter().map(|root| {
             let sealed = self.sealed_key(root.generation)?;
             Ok(SealedKey { root: root.generation, sealed: HEXLOWER.encode(&sealed) })
@@ -303,7 +303,7 @@ struct Label {
 impl Label {
     /// Whether this is a copy of the authority with this state. If all roots have changed since, it is not recognised,
     /// but then its roots are no longer trusted either.
-    fn is_of(&self, state: &State) -> bool {
+    fn is_of(&self, state: &CaState) -> bool {
         fingerprints(state).any(|root| self.roots.contains(&root))
     }
 }
@@ -318,7 +318,7 @@ struct Labelled {
 #[derive(Debug, Serialize, Deserialize)]
 struct Content {
     label: Label,
-    state: State,
+    state: CaState,
     /// Keys of the roots, one each.
     keys: Vec<SealedKey>,
 }
@@ -332,7 +332,7 @@ struct SealedKey {
 }
 
 /// Removes from a copy what has expired, and the revocation lists, which are created again.
-fn slim(state: &State, now: Stamp) -> State {
+fn slim(state: &CaState, now: Stamp) -> CaState {
     let mut slim = state.clone();
     slim.leaves.retain(|leaf| leaf.not_after > now || leaf.revoked.is_some());
     slim.tokens.retain(|token| token.is_usable(now));
@@ -341,12 +341,12 @@ fn slim(state: &State, now: Stamp) -> State {
     slim
 }
 
-fn digest(state: &State) -> Result<String, CaError> {
+fn digest(state: &CaState) -> Result<String, CaError> {
     let body = serde_json::to_vec(state).map_err(|source| failed("write", &place(), source.into()))?;
     Ok(HEXLOWER.encode(&sha256(&body)))
 }
 
-fn fingerprints(state: &State) -> impl Iterator<Item = String> {
+fn fingerprints(state: &CaState) -> impl Iterator<Item = String> {
     state.roots.iter().map(|root| root.fingerprint.to_string())
 }
 

@@ -13,7 +13,7 @@ use super::{
     error::CaError,
     names::Serial,
     root::SKEW,
-    state::{Crl, LISTED_AFTER_END, Leaf, Reason, Revocation, Root, State},
+    state::{CaState, Crl, LISTED_AFTER_END, Leaf, Reason, Revocation, Root},
 };
 
 impl Authority {
@@ -76,7 +76,7 @@ impl Authority {
 
 /// Creates new revocation lists if the current ones do not match `state`, or after half of their validity.
 pub(super) fn due(
-    state: &State,
+    state: &CaState,
     issuer: impl Fn(&Root) -> Result<Issuer<'static, KeyPair>, CaError>,
     now: Stamp,
 ) -> Result<Option<Crl>, CaError> {

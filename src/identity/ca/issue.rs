@@ -17,9 +17,9 @@ use super::{
     csr::{self, PrivateKeyPem},
     error::{CaError, RenewalError},
     files::{self, Mode},
-    names::{Node, Serial},
+    names::{NodeName, Serial},
     root::SKEW,
-    state::{Leaf, State},
+    state::{CaState, Leaf},
     token::{JoinToken, spend},
 };
 use crate::{
@@ -29,11 +29,11 @@ use crate::{
 
 /// Parameters of a certificate.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Order {
+pub struct CertificateSpec {
     /// The only identity in it, in the authority's trust domain.
     pub identity: SpiffeId,
     /// The instance. A later certificate for the same instance replaces this one.
-    pub node: Option<Node>,
+    pub node: Option<NodeName>,
     /// Its lifetime, at least a minute; without one, the authority's default. Ends with the root at the latest.
     pub ttl: Option<Duration>,
 }
@@ -84,7 +84,7 @@ impl Authority {
     /// # Errors
     /// [`CaError::Foreign`], [`CaError::Lifetime`], [`CaError::RootExpired`], [`CaError::Full`], and as
     /// [`Authority::open`].
-    pub fn issue(&self, order: &Order, now: SystemTime) -> Result<Issued, CaError> {
+    pub fn issue(&self, order: &CertificateSpec, now: SystemTime) -> Result<Issued, CaError> {
         let failed = |source| CaError::Make { what: "a key", source };
         let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).map_err(failed)?;
         let signed = self.sign_key(&key, order, now)?;
@@ -95,18 +95,23 @@ impl Authority {
     ///
     /// # Errors
     /// [`CaError::Request`], and as [`Self::issue`].
-    pub fn sign(&self, request: &str, order: &Order, now: SystemTime) -> Result<Signed, CaError> {
+    pub fn sign(&self, request: &str, order: &CertificateSpec, now: SystemTime) -> Result<Signed, CaError> {
         let key = csr::public_key(request, None).map_err(CaError::Request)?;
         self.sign_key(&key, order, now)
     }
 
-    fn sign_key(&self, key: &impl PublicKeyData, order: &Order, now: SystemTime) -> Result<Signed, CaError> {
+    fn sign_key(
+        &self,
+        key: &impl PublicKeyData,
+        order: &CertificateSpec,
+        now: SystemTime,
+    ) -> Result<Signed, CaError> {
         let now = Stamp::from(now);
         self.signed(now, |state| self.make_leaf(state, key, order, now))
     }
 
     /// Signs the key of `request` for the token's identity, and marks the token as used. A rejected request, such as
-    /// one for another identity, does not use up the token. `node` and `ttl` are as in an [`Order`].
+    /// one for another identity, does not use up the token. `node` and `ttl` are as in an [`CertificateSpec`].
     ///
     /// # Errors
     /// [`CaError::Token`], and as [`Authority::sign`].
@@ -114,7 +119,7 @@ impl Authority {
         &self,
         request: &str,
         token: &JoinToken,
-        node: Option<Node>,
+        node: Option<NodeName>,
         ttl: Option<Duration>,
         now: SystemTime,
     ) -> Result<Signed, CaError> {
@@ -124,7 +129,7 @@ impl Authority {
         self.signed(now, |state| {
             let identity = spend(state, token, now).map_err(CaError::Token)?;
             let key = csr::public_key(request, Some(&identity)).map_err(CaError::Request)?;
-            let order = Order { identity, node, ttl };
+            let order = CertificateSpec { identity, node, ttl };
             let (leaf, certificate) = self.make_leaf(state, &key, &order, now)?;
             // Not seen in use yet: the response may be lost.
             Ok((Leaf { unconfirmed: true, ..leaf }, certificate))
@@ -159,7 +164,7 @@ impl Authority {
             }
             // Identity and instance come from the record. A renewal under another instance's name would hide that this
             // instance still needs the old root.
-            let order = Order { identity: leaf.identity.clone(), node: leaf.node.clone(), ttl };
+            let order = CertificateSpec { identity: leaf.identity.clone(), node: leaf.node.clone(), ttl };
             let (leaf, certificate) = self.make_leaf(state, &key, &order, now)?;
             // Not seen in use yet: the response may be lost.
             Ok((Leaf { unconfirmed: true, ..leaf }, certificate))
@@ -171,7 +176,7 @@ impl Authority {
     /// # Errors
     /// As [`Authority::open`].
     pub fn acknowledge(&self, presented: &Presented, now: SystemTime) -> Result<(), CaError> {
-        let is_known = |state: &State| {
+        let is_known = |state: &CaState| {
             let newest = state.newest_root();
             let is_known = |leaf: &Leaf| leaf.newest_root == newest && !leaf.unconfirmed;
             state.leaves.iter().all(|leaf| !presented.is(leaf) || is_known(leaf))
@@ -194,7 +199,7 @@ impl Authority {
     fn signed(
         &self,
         now: Stamp,
-        make: impl FnOnce(&mut State) -> Result<(Leaf, String), CaError>,
+        make: impl FnOnce(&mut CaState) -> Result<(Leaf, String), CaError>,
     ) -> Result<Signed, CaError> {
         let ((leaf, certificate), state) = self.change(now, |state| {
             let (leaf, certificate) = make(state)?;
@@ -207,9 +212,9 @@ impl Authority {
     /// Signs a certificate. Returns its record and the certificate in PEM.
     fn make_leaf(
         &self,
-        state: &State,
+        state: &CaState,
         key: &impl PublicKeyData,
-        order: &Order,
+        order: &CertificateSpec,
         now: Stamp,
     ) -> Result<(Leaf, String), CaError> {
         if !order.identity.is_of(&state.trust_domain) {
@@ -218,7 +223,7 @@ impl Authority {
         }
         let ttl = order.ttl.unwrap_or(state.leaf_ttl());
         check_lifetime("certificate", ttl, MINUTE, Duration::from_secs(state.root_ttl_s))?;
-        // `State::check` has verified that the root exists.
+        // `CaState::check` has verified that the root exists.
         let root = state.roots.iter().find(|root| root.generation == state.signing);
         let root = root.ok_or_else(|| CaError::Absent(self.directory.clone()))?;
         if root.not_after < now.plus(MINUTE) {

@@ -102,22 +102,22 @@ impl FromStr for TokenId {
 
 /// Name of the instance that a certificate is for. Distinguishes the instances of a service.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct Node(String);
+pub struct NodeName(String);
 
-impl Node {
+impl NodeName {
     /// The name as text.
     pub fn as_str(&self) -> &str {
         &self.0
     }
 }
 
-impl fmt::Display for Node {
+impl fmt::Display for NodeName {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.0)
     }
 }
 
-impl FromStr for Node {
+impl FromStr for NodeName {
     type Err = NameError;
 
     fn from_str(text: &str) -> Result<Self, NameError> {
@@ -169,9 +169,9 @@ mod tests {
 
     #[test]
     fn the_name_of_a_node_is_one_word() {
-        assert!("api-1.example:2".parse::<Node>().is_ok());
+        assert!("api-1.example:2".parse::<NodeName>().is_ok());
         for wrong in ["", "a b", "a/b", "a\n", "é", &"x".repeat(254)] {
-            assert!(wrong.parse::<Node>().is_err(), "{wrong:?}");
+            assert!(wrong.parse::<NodeName>().is_err(), "{wrong:?}");
         }
     }
 

@@ -7,12 +7,12 @@ use super::{
     Stamp,
     authority::Authority,
     error::CaError,
-    state::{Leaf, Phase, State},
+    state::{CaState, Leaf, Phase},
 };
 
 /// A step of a root rotation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Step {
+pub enum RotationStep {
     /// Creates a new root and adds it to the bundle. The old root still signs.
     Trust,
     /// The new root signs from now on. Both roots are trusted.
@@ -35,7 +35,7 @@ pub enum Force {
 #[derive(Clone, Debug, PartialEq)]
 pub struct Rotation {
     /// The step.
-    pub step: Step,
+    pub step: RotationStep,
     /// Generation of the old root.
     pub old: u32,
     /// Generation of the new root.
@@ -70,18 +70,18 @@ impl Authority {
         let (taken, _) = self.change(now, |state| {
             let rotation = next(state, now);
             match rotation.step {
-                Step::Trust => {
+                RotationStep::Trust => {
                     let ttl = Duration::from_secs(state.root_ttl_s);
                     state.roots.push(self.make_root(rotation.new, ttl, now)?);
                 }
-                Step::Reissue if force == Force::No && !rotation.unaware.is_empty() => {
+                RotationStep::Reissue if force == Force::No && !rotation.unaware.is_empty() => {
                     return Err(CaError::Unaware(rotation.unaware));
                 }
-                Step::Reissue => state.signing = rotation.new,
-                Step::Drop if force == Force::No && !rotation.in_the_way.is_empty() => {
+                RotationStep::Reissue => state.signing = rotation.new,
+                RotationStep::Drop if force == Force::No && !rotation.in_the_way.is_empty() => {
                     return Err(CaError::InTheWay(rotation.in_the_way));
                 }
-                Step::Drop => state.roots.retain(|root| root.generation != rotation.old),
+                RotationStep::Drop => state.roots.retain(|root| root.generation != rotation.old),
             }
             Ok(rotation)
         })?;
@@ -89,17 +89,19 @@ impl Authority {
     }
 }
 
-fn next(state: &State, now: Stamp) -> Rotation {
+fn next(state: &CaState, now: Stamp) -> Rotation {
     let (step, old, new) = match state.phase() {
-        Phase::Steady => (Step::Trust, state.signing, state.signing.saturating_add(1)),
-        Phase::Trust => (Step::Reissue, state.signing, state.newest_root()),
-        Phase::Reissue => {
-            (Step::Drop, state.roots.first().map_or(state.signing, |root| root.generation), state.signing)
-        }
+        Phase::Steady => (RotationStep::Trust, state.signing, state.signing.saturating_add(1)),
+        Phase::Trust => (RotationStep::Reissue, state.signing, state.newest_root()),
+        Phase::Reissue => (
+            RotationStep::Drop,
+            state.roots.first().map_or(state.signing, |root| root.generation),
+            state.signing,
+        ),
     };
     let (unaware, stale_tokens) = match step {
-        Step::Trust => (Vec::new(), 0),
-        Step::Reissue | Step::Drop => {
+        RotationStep::Trust => (Vec::new(), 0),
+        RotationStep::Reissue | RotationStep::Drop => {
             let tokens = state.tokens.iter().filter(|token| token.is_usable(now) && token.newest_root < new);
             let newest = state.newest_root();
             let unaware =

@@ -7,14 +7,14 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use super::{
     Stamp,
-    names::{Fingerprint, Node, Serial, TokenId},
+    names::{Fingerprint, NodeName, Serial, TokenId},
 };
 use crate::types::{SpiffeId, TrustDomain, text_enum};
 
 /// The whole state, in one file, so that one rename is an atomic change.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub(super) struct State {
+pub(super) struct CaState {
     #[serde(with = "text")]
     pub(super) trust_domain: TrustDomain,
     pub(super) leaf_ttl_s: u64,
@@ -68,7 +68,7 @@ pub struct Leaf {
     pub identity: SpiffeId,
     /// The instance that it is for. Without a name, all instances of a service count as one.
     #[serde(skip_serializing_if = "Option::is_none", default)]
-    pub node: Option<Node>,
+    pub node: Option<NodeName>,
     /// Generation of the root that signed it.
     pub root: u32,
     /// Generation of the newest root in the bundle that was issued with it.
@@ -91,7 +91,7 @@ impl Leaf {
         self.not_after > now && self.revoked.is_none()
     }
 
-    pub(super) fn instance(&self) -> (&SpiffeId, Option<&Node>) {
+    pub(super) fn instance(&self) -> (&SpiffeId, Option<&NodeName>) {
         (&self.identity, self.node.as_ref())
     }
 }
@@ -171,7 +171,7 @@ text_enum! {
     }
 }
 
-impl State {
+impl CaState {
     /// Checks the consistency of a state that was read.
     pub(super) fn check(&self) -> Result<(), &'static str> {
         let generations: Vec<u32> = self.roots.iter().map(|root| root.generation).collect();
@@ -221,7 +221,7 @@ impl State {
     }
 
     /// Removes records that expired so long ago that no clock can still consider them valid. `before` is
-    /// [`State::latest`] before this change: it limits the effect of a clock that is temporarily ahead.
+    /// [`CaState::latest`] before this change: it limits the effect of a clock that is temporarily ahead.
     pub(super) fn prune(&mut self, now: Stamp, before: Stamp) {
         let now = now.min(before);
         let kept_since = now.minus(KEPT_AFTER_END);
@@ -290,4 +290,4 @@ macro_rules! serialize_as_text {
     )+};
 }
 
-serialize_as_text!(Fingerprint, Node, Reason, Serial, Stamp, TokenId);
+serialize_as_text!(Fingerprint, NodeName, Reason, Serial, Stamp, TokenId);

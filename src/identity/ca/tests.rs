@@ -29,9 +29,9 @@ const HOUR: Duration = Duration::from_secs(3600);
 const DAY: Duration = Duration::from_secs(24 * 3600);
 
 /// A directory with an authority, removed after the test.
-struct Place(PathBuf);
+struct CaDirectory(PathBuf);
 
-impl Place {
+impl CaDirectory {
     fn new() -> Self {
         static NUMBER: AtomicU32 = AtomicU32::new(0);
         let number = NUMBER.fetch_add(1, Ordering::Relaxed);
@@ -56,7 +56,7 @@ impl Place {
     }
 }
 
-impl Drop for Place {
+impl Drop for CaDirectory {
     fn drop(&mut self) {
         let _ = fs::remove_dir_all(&self.0);
     }
@@ -83,8 +83,8 @@ fn identity(service: &str) -> SpiffeId {
     params().trust_domain.service(service).unwrap()
 }
 
-fn order(service: &str, node: &str) -> Order {
-    Order { identity: identity(service), node: Some(node.parse().unwrap()), ttl: None }
+fn order(service: &str, node: &str) -> CertificateSpec {
+    CertificateSpec { identity: identity(service), node: Some(node.parse().unwrap()), ttl: None }
 }
 
 /// A request with a new key and with `params`.
@@ -111,7 +111,7 @@ fn lists(pem: &str) -> Vec<(u64, Vec<String>)> {
 
 #[test]
 fn a_leaf_says_who_its_bearer_is_and_nothing_else() {
-    let place = Place::new();
+    let place = CaDirectory::new();
     let issued = place.init().issue(&order("web", "web-1"), start()).unwrap();
     let der = certificate(&issued.signed.certificate);
     let (_, leaf) = X509Certificate::from_der(&der).unwrap();
@@ -145,7 +145,7 @@ fn a_leaf_says_who_its_bearer_is_and_nothing_else() {
 
 #[test]
 fn a_request_gives_its_key_and_nothing_else_to_the_certificate() {
-    let place = Place::new();
+    let place = CaDirectory::new();
     let mut forged = CertificateParams::new(vec!["admin.mesh.local".to_owned()]).unwrap();
     forged.subject_alt_names.push(SanType::URI("spiffe://mesh.local/service/admin".try_into().unwrap()));
     forged.distinguished_name.push(DnType::CommonName, "admin");
@@ -168,7 +168,7 @@ fn a_request_gives_its_key_and_nothing_else_to_the_certificate() {
 
 #[test]
 fn requests_are_refused_that_prove_nothing_or_have_a_weak_key() {
-    let place = Place::new();
+    let place = CaDirectory::new();
     let authority = place.init();
     let refusal = |pem: &str| match authority.sign(pem, &order("web", "1"), start()) {
         Err(CaError::Request(why)) => why,
@@ -217,28 +217,29 @@ fn armored(der: &[u8]) -> String {
 
 #[test]
 fn identities_of_other_meshes_are_not_signed() {
-    let place = Place::new();
-    let foreign = Order { identity: "spiffe://other/service/web".parse().unwrap(), node: None, ttl: None };
+    let place = CaDirectory::new();
+    let foreign =
+        CertificateSpec { identity: "spiffe://other/service/web".parse().unwrap(), node: None, ttl: None };
     let refused = place.init().issue(&foreign, start()).unwrap_err();
     assert!(matches!(refused, CaError::Foreign { .. }), "{refused}");
 }
 
 #[test]
 fn no_leaf_outlives_its_root_and_a_root_at_its_end_signs_no_more() {
-    let place = Place::new();
+    let place = CaDirectory::new();
     let authority = place.init();
     let late = start() + 3650 * DAY - HOUR;
     let issued = authority.issue(&order("web", "1"), late).unwrap();
     assert_eq!(issued.signed.leaf.not_after, Stamp::from(start() + 3650 * DAY));
     let refused = authority.issue(&order("web", "1"), start() + 3650 * DAY).unwrap_err();
     assert!(matches!(refused, CaError::RootExpired { generation: 1, .. }), "{refused}");
-    let short = Order { ttl: Some(Duration::from_secs(59)), ..order("web", "1") };
+    let short = CertificateSpec { ttl: Some(Duration::from_secs(59)), ..order("web", "1") };
     assert!(matches!(authority.issue(&short, start()), Err(CaError::Lifetime { .. })));
 }
 
 #[test]
 fn files_are_for_their_owner_only() {
-    let place = Place::new();
+    let place = CaDirectory::new();
     place.init().issue(&order("web", "1"), start()).unwrap();
     let mode = |path: &Path| fs::metadata(path).unwrap().permissions().mode() & 0o777;
     assert_eq!(mode(&place.0), 0o700);
@@ -255,7 +256,7 @@ fn files_are_for_their_owner_only() {
 #[test]
 fn a_file_that_was_changed_or_cut_off_is_refused_by_name() {
     for name in ["ca.state", "root-1.key"] {
-        let place = Place::new();
+        let place = CaDirectory::new();
         place.init();
         let whole = fs::read(place.file(name)).unwrap();
         let mut changed = whole.clone();
@@ -273,7 +274,7 @@ fn a_file_that_was_changed_or_cut_off_is_refused_by_name() {
 
 #[test]
 fn the_key_of_another_root_is_refused_although_it_is_whole() {
-    let (place, other) = (Place::new(), Place::new());
+    let (place, other) = (CaDirectory::new(), CaDirectory::new());
     place.init();
     other.init();
     fs::copy(other.file("root-1.key"), place.file("root-1.key")).unwrap();
@@ -283,7 +284,7 @@ fn the_key_of_another_root_is_refused_although_it_is_whole() {
 
 #[test]
 fn a_wrong_key_is_told_from_a_damaged_file() {
-    let place = Place::new();
+    let place = CaDirectory::new();
     place.init();
     let wrong = MasterKey::from_hex(&"08".repeat(32), "test").unwrap();
     let refused = Authority::open(&place.0, &wrong).err().unwrap();
@@ -295,7 +296,7 @@ fn a_wrong_key_is_told_from_a_damaged_file() {
 fn each_encryption_of_a_root_has_a_nonce_of_its_own() {
     let nonces: HashSet<Vec<u8>> = (0..16)
         .map(|_| {
-            let place = Place::new();
+            let place = CaDirectory::new();
             place.init();
             // Magic, version, algorithm, length, `private key of root 1`, key ID; then the nonce.
             fs::read(place.file("root-1.key")).unwrap()[11 + 21 + 8..][..12].to_vec()
@@ -306,11 +307,11 @@ fn each_encryption_of_a_root_has_a_nonce_of_its_own() {
 
 #[test]
 fn an_authority_is_not_made_where_there_is_one_or_something_else() {
-    let place = Place::new();
+    let place = CaDirectory::new();
     place.init();
     let again = Authority::init(&place.0, &key(), &params(), start()).err().unwrap();
     assert!(matches!(again, CaError::Exists(_)), "{again}");
-    let other = Place::new();
+    let other = CaDirectory::new();
     fs::create_dir(&other.0).unwrap();
     fs::write(other.file("notes.txt"), "mine").unwrap();
     let refused = Authority::init(&other.0, &key(), &params(), start()).err().unwrap();
@@ -320,7 +321,7 @@ fn an_authority_is_not_made_where_there_is_one_or_something_else() {
 
 #[test]
 fn what_an_interrupted_start_left_behind_is_no_obstacle() {
-    let place = Place::new();
+    let place = CaDirectory::new();
     place.init();
     fs::remove_file(place.file("ca.state")).unwrap();
     fs::write(place.file(".ca.state.draft"), "half").unwrap();
@@ -331,7 +332,7 @@ fn what_an_interrupted_start_left_behind_is_no_obstacle() {
 
 #[test]
 fn a_key_file_of_ours_that_others_can_read_is_refused() {
-    let place = Place::new();
+    let place = CaDirectory::new();
     fs::create_dir(&place.0).unwrap();
     let file = place.file("ca.key");
     key().write(&file).unwrap();
@@ -347,7 +348,7 @@ fn a_key_file_of_ours_that_others_can_read_is_refused() {
 
 #[test]
 fn a_key_file_that_a_platform_mounted_may_be_readable_and_not_writable() {
-    let place = Place::new();
+    let place = CaDirectory::new();
     fs::create_dir(&place.0).unwrap();
     let file = place.file("ca.key");
     key().write(&file).unwrap();
@@ -364,7 +365,7 @@ fn a_key_file_that_a_platform_mounted_may_be_readable_and_not_writable() {
 
 #[test]
 fn a_pipe_in_the_place_of_the_key_file_is_refused_and_not_waited_for() {
-    let place = Place::new();
+    let place = CaDirectory::new();
     fs::create_dir(&place.0).unwrap();
     let pipe = place.file("ca.key");
     assert!(Command::new("mkfifo").args(["-m", "600"]).arg(&pipe).status().unwrap().success());
@@ -377,7 +378,7 @@ fn a_pipe_in_the_place_of_the_key_file_is_refused_and_not_waited_for() {
 
 #[test]
 fn copies_that_somebody_changed_are_noticed_and_put_right() {
-    let place = Place::new();
+    let place = CaDirectory::new();
     let authority = place.init();
     fs::write(place.file("bundle.pem"), "forged").unwrap();
     assert_eq!(authority.status(start()).unwrap().stale_copies, [place.file("bundle.pem")]);
@@ -389,7 +390,7 @@ fn copies_that_somebody_changed_are_noticed_and_put_right() {
 
 #[test]
 fn a_revoked_certificate_is_listed_until_no_clock_takes_it_for_valid() {
-    let place = Place::new();
+    let place = CaDirectory::new();
     let authority = place.init();
     let serial = authority.issue(&order("web", "1"), start()).unwrap().signed.leaf.serial;
     let other = authority.issue(&order("web", "2"), start()).unwrap().signed;
@@ -417,7 +418,7 @@ fn a_revoked_certificate_is_listed_until_no_clock_takes_it_for_valid() {
 
 #[test]
 fn a_clock_that_was_ahead_makes_no_revoked_certificate_valid_again() {
-    let place = Place::new();
+    let place = CaDirectory::new();
     let authority = place.init();
     let issue = |node: &str, at| authority.issue(&order("web", node), at).unwrap().signed.leaf.serial;
     let (revoked, other) = (issue("1", start()), issue("2", start()));
@@ -437,10 +438,10 @@ fn a_clock_that_was_ahead_makes_no_revoked_certificate_valid_again() {
 
 #[test]
 fn what_an_instance_had_before_is_revoked_with_what_it_has() {
-    let place = Place::new();
+    let place = CaDirectory::new();
     let authority = place.init();
-    let leaf = |order: &Order| authority.issue(order, start()).unwrap().signed.leaf.serial;
-    let unnamed = Order { node: None, ..order("web", "1") };
+    let leaf = |order: &CertificateSpec| authority.issue(order, start()).unwrap().signed.leaf.serial;
+    let unnamed = CertificateSpec { node: None, ..order("web", "1") };
     let (first, other, colleague) = (leaf(&order("web", "1")), leaf(&order("web", "2")), leaf(&unnamed));
     let (current, later, another) = (leaf(&order("web", "1")), leaf(&order("web", "1")), leaf(&unnamed));
     let revoke = |serial| authority.revoke_with_earlier(serial, Reason::KeyCompromise, start()).unwrap().1;
@@ -453,7 +454,7 @@ fn what_an_instance_had_before_is_revoked_with_what_it_has() {
 
 #[test]
 fn a_list_is_made_anew_after_half_its_time_and_its_number_never_falls() {
-    let place = Place::new();
+    let place = CaDirectory::new();
     let authority = place.init();
     let number = |at: SystemTime| lists(&authority.crl(at).unwrap())[0].0;
     let first = number(start());
@@ -472,10 +473,10 @@ fn a_list_is_made_anew_after_half_its_time_and_its_number_never_falls() {
 
 #[test]
 fn roots_change_in_three_steps() {
-    let place = Place::new();
+    let place = CaDirectory::new();
     let authority = place.init();
     let old = authority.issue(&order("web", "1"), start()).unwrap().signed;
-    assert_eq!(authority.rotation(start()).unwrap().step, Step::Trust);
+    assert_eq!(authority.rotation(start()).unwrap().step, RotationStep::Trust);
 
     authority.rotate(Force::No, start() + HOUR).unwrap();
     let status = authority.status(start()).unwrap();
@@ -484,7 +485,7 @@ fn roots_change_in_three_steps() {
     assert_eq!(CertificateDer::pem_slice_iter(authority.bundle().unwrap().as_bytes()).count(), 2);
     assert_eq!(lists(&authority.crl(start() + HOUR).unwrap()).len(), 2, "one list for each root");
     let next = authority.rotation(start() + HOUR).unwrap();
-    assert_eq!(next.step, Step::Reissue);
+    assert_eq!(next.step, RotationStep::Reissue);
     assert_eq!(
         next.unaware,
         std::slice::from_ref(&old.leaf),
@@ -513,7 +514,7 @@ fn roots_change_in_three_steps() {
     assert_eq!(verified.collect::<Vec<_>>(), [false, true]);
 
     let dropped = authority.rotate(Force::No, start() + 3 * HOUR).unwrap();
-    assert_eq!((dropped.step, dropped.old, dropped.new), (Step::Drop, 1, 2));
+    assert_eq!((dropped.step, dropped.old, dropped.new), (RotationStep::Drop, 1, 2));
     let status = authority.status(start() + 3 * HOUR).unwrap();
     assert_eq!((status.phase, status.roots.len(), status.roots[0].generation), (Phase::Steady, 1, 2));
     let names = place.names();
@@ -524,12 +525,12 @@ fn roots_change_in_three_steps() {
 
 #[test]
 fn an_old_root_stays_while_somebody_presents_a_certificate_of_it() {
-    let place = Place::new();
+    let place = CaDirectory::new();
     let authority = place.init();
     let leaf = |service, node, at| authority.issue(&order(service, node), at).unwrap().signed.leaf;
     let blocking = leaf("web", "1", start());
     let expiring = {
-        let order = Order { ttl: Some(HOUR), ..order("web", "2") };
+        let order = CertificateSpec { ttl: Some(HOUR), ..order("web", "2") };
         authority.issue(&order, start()).unwrap().signed.leaf
     };
     let revoked = leaf("web", "3", start());
@@ -548,13 +549,13 @@ fn an_old_root_stays_while_somebody_presents_a_certificate_of_it() {
     assert_eq!(blockers(start() + HOUR), [blocking]);
     assert_eq!(authority.status(start()).unwrap().phase, Phase::Reissue, "a refused step changes nothing");
     let forced = authority.rotate(Force::Yes, start() + HOUR).unwrap();
-    assert_eq!((forced.step, forced.in_the_way.len()), (Step::Drop, 1));
+    assert_eq!((forced.step, forced.in_the_way.len()), (RotationStep::Drop, 1));
     assert_eq!(authority.status(start()).unwrap().roots.len(), 1);
 }
 
 #[test]
 fn a_successor_that_is_revoked_itself_is_none() {
-    let place = Place::new();
+    let place = CaDirectory::new();
     let authority = place.init();
     authority.issue(&order("web", "1"), start()).unwrap();
     authority.rotate(Force::No, start()).unwrap();
@@ -567,7 +568,7 @@ fn a_successor_that_is_revoked_itself_is_none() {
 
 #[test]
 fn a_step_that_was_interrupted_before_its_state_was_written_is_taken_again() {
-    let place = Place::new();
+    let place = CaDirectory::new();
     let authority = place.init();
     // The state after a crash between writing the key of root 2 and the state.
     fs::write(place.file("root-2.key"), "half").unwrap();
@@ -584,7 +585,7 @@ fn a_step_that_was_interrupted_before_its_state_was_written_is_taken_again() {
 
 #[test]
 fn a_token_lets_its_service_join_once() {
-    let place = Place::new();
+    let place = CaDirectory::new();
     let authority = place.init();
     let (bearer, token) = authority.create_token(&identity("api"), HOUR, start()).unwrap();
     let bearer: JoinToken = bearer.reveal().parse().unwrap();
@@ -605,7 +606,7 @@ fn a_token_lets_its_service_join_once() {
 
 #[test]
 fn tokens_that_are_late_forged_or_taken_back_are_refused() {
-    let place = Place::new();
+    let place = CaDirectory::new();
     let authority = place.init();
     let (bearer, _) = authority.create_token(&identity("api"), HOUR, start()).unwrap();
     let csr = request(&CertificateParams::default());
@@ -628,7 +629,7 @@ fn tokens_that_are_late_forged_or_taken_back_are_refused() {
 
 #[test]
 fn the_secret_of_a_token_is_in_no_file_and_no_debug_output() {
-    let place = Place::new();
+    let place = CaDirectory::new();
     let authority = place.init();
     let (bearer, _) = authority.create_token(&identity("api"), HOUR, start()).unwrap();
     let text = bearer.reveal();
@@ -647,7 +648,7 @@ fn the_secret_of_a_token_is_in_no_file_and_no_debug_output() {
 
 #[test]
 fn a_token_made_during_a_rotation_pins_both_roots_and_an_older_one_is_told() {
-    let place = Place::new();
+    let place = CaDirectory::new();
     let authority = place.init();
     authority.create_token(&identity("api"), HOUR, start()).unwrap();
     authority.rotate(Force::No, start()).unwrap();
@@ -660,7 +661,7 @@ fn a_token_made_during_a_rotation_pins_both_roots_and_an_older_one_is_told() {
 
 #[test]
 fn a_request_for_another_identity_costs_no_token() {
-    let place = Place::new();
+    let place = CaDirectory::new();
     let authority = place.init();
     let (bearer, _) = authority.create_token(&identity("api"), HOUR, start()).unwrap();
     let join = |service: &str| {
@@ -685,7 +686,7 @@ fn presented(leaf: &Leaf) -> Presented {
 
 #[test]
 fn a_certificate_is_renewed_for_its_own_identity_and_instance_while_it_is_good() {
-    let place = Place::new();
+    let place = CaDirectory::new();
     let authority = place.init();
     let first = authority.issue(&order("web", "1"), start()).unwrap().signed.leaf;
     let csr = KeyRequest::new(&identity("web")).unwrap().request;
@@ -717,7 +718,7 @@ fn a_certificate_is_renewed_for_its_own_identity_and_instance_while_it_is_good()
 
 #[test]
 fn a_rotation_waits_until_a_peer_has_shown_that_it_uses_what_it_was_sent() {
-    let place = Place::new();
+    let place = CaDirectory::new();
     let authority = place.init();
     let first = authority.issue(&order("web", "1"), start()).unwrap().signed.leaf;
     let csr = KeyRequest::new(&identity("web")).unwrap().request;
@@ -740,7 +741,7 @@ fn a_rotation_waits_until_a_peer_has_shown_that_it_uses_what_it_was_sent() {
 
 #[test]
 fn what_ended_a_day_ago_is_forgotten() {
-    let place = Place::new();
+    let place = CaDirectory::new();
     let authority = place.init();
     let first = authority.issue(&order("web", "1"), start()).unwrap().signed.leaf;
     authority.create_token(&identity("api"), HOUR, start()).unwrap();
@@ -756,7 +757,7 @@ fn what_ended_a_day_ago_is_forgotten() {
 
 #[test]
 fn two_processes_that_issue_at_once_lose_nothing() {
-    let place = Place::new();
+    let place = CaDirectory::new();
     place.init();
     std::thread::scope(|scope| {
         for worker in 0..4 {

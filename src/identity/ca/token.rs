@@ -16,7 +16,7 @@ use super::{
     authority::{Authority, MINUTE, check_lifetime},
     error::{CaError, TokenError},
     names::{Fingerprint, TokenId, from_hex, random},
-    state::{State, Token},
+    state::{CaState, Token},
 };
 use crate::types::SpiffeId;
 
@@ -133,7 +133,7 @@ impl Authority {
 }
 
 /// Marks a token as used and returns its identity.
-pub(super) fn spend(state: &mut State, bearer: &JoinToken, now: Stamp) -> Result<SpiffeId, TokenError> {
+pub(super) fn spend(state: &mut CaState, bearer: &JoinToken, now: Stamp) -> Result<SpiffeId, TokenError> {
     let token = state.tokens.iter_mut().find(|token| token.id == bearer.id).ok_or(TokenError::Unknown)?;
     // Check the secret first, so that clients without it learn nothing about the token's state.
     let is_bearer = verify_slices_are_equal(&Fingerprint::of(&bearer.secret).0, &token.hash.0).is_ok();

@@ -15,10 +15,10 @@ const SHARDS: usize = 16;
 const MAX_TOKENS: usize = 128;
 
 /// Keyed by the SHA-256 hash of the token, which does not reveal the token.
-type Shard = FxHashMap<[u8; 32], Entry>;
+type Shard = FxHashMap<[u8; 32], CacheEntry>;
 
 #[derive(Debug)]
-struct Entry {
+struct CacheEntry {
     verified: Arc<Verified>,
     /// Version of the keys that it was verified with.
     keys: u64,
@@ -58,7 +58,7 @@ impl Cache {
         {
             shard.remove(&any);
         }
-        shard.insert(digest, Entry { verified: Arc::clone(verified), keys });
+        shard.insert(digest, CacheEntry { verified: Arc::clone(verified), keys });
     }
 
     fn shard(&self, digest: &[u8; 32]) -> &Mutex<Shard> {

@@ -17,12 +17,12 @@ const MAX_ITEMS: usize = 2048;
 pub struct Broadcasts {
     /// The member that owns the queue.
     own: MemberId,
-    queue: Vec<Entry>,
+    queue: Vec<QueuedBroadcast>,
     next: u64,
 }
 
 #[derive(Debug)]
-struct Entry {
+struct QueuedBroadcast {
     sent: u8,
     /// Among equally often sent updates, later ones are sent first.
     order: u64,
@@ -57,7 +57,7 @@ impl Broadcasts {
             Item::SuspicionReport(accusation) => (accusation.generation, accusation.incarnation),
             _ => (0, 0),
         };
-        self.queue.push(Entry { sent: 0, order: self.next, topic, life, bytes: item.encode() });
+        self.queue.push(QueuedBroadcast { sent: 0, order: self.next, topic, life, bytes: item.encode() });
     }
 
     /// Removes suspicions of `target` from before `life` (generation and incarnation), since they are refuted.

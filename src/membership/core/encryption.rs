@@ -117,7 +117,7 @@ impl Keyring {
 pub struct Sealer {
     cluster: Vec<u8>,
     /// The header of the last packet.
-    head: Head,
+    head: PacketHeader,
     /// Belongs to the header.
     key: Option<LessSafeKey>,
 }
@@ -133,7 +133,7 @@ pub struct Opener {
 
 /// The header of a packet.
 #[derive(Clone, Copy, Debug)]
-struct Head {
+struct PacketHeader {
     mark: GossipKeyId,
     sender: MemberId,
     started: u64,
@@ -145,7 +145,7 @@ struct Head {
 #[derive(Debug)]
 struct Window {
     /// The header with the highest counter.
-    head: Head,
+    head: PacketHeader,
     key: LessSafeKey,
     /// Bit n: the packet with the highest counter − n was received.
     seen: u64,
@@ -155,7 +155,7 @@ impl Sealer {
     /// Creates an encryptor for the member `sender` of the mesh `cluster`. `started` increases with each start. The
     /// random number `chance` makes the key unique even if `started` repeats, as after data loss.
     pub fn new(cluster: &str, sender: MemberId, started: u64, chance: u32) -> Self {
-        let head = Head { mark: GossipKeyId(0), sender, started, chance, counter: 0 };
+        let head = PacketHeader { mark: GossipKeyId(0), sender, started, chance, counter: 0 };
         Self { cluster: cluster.as_bytes().to_vec(), head, key: None }
     }
 
@@ -193,7 +193,7 @@ impl Opener {
         if start[0] != VERSION {
             return Err(Refused::Version);
         }
-        let head = Head::read(start);
+        let head = PacketHeader::read(start);
         if head.started > MAX_LIFE {
             return Err(Refused::Version);
         }
@@ -216,7 +216,7 @@ impl Opener {
     }
 
     /// Starts the replay window of a sender that was not known, has restarted or uses another key.
-    fn remember(&mut self, head: Head, key: LessSafeKey, keyring: &Keyring) {
+    fn remember(&mut self, head: PacketHeader, key: LessSafeKey, keyring: &Keyring) {
         if self.senders.len() >= MAX_SENDERS && !self.senders.contains_key(&head.sender) {
             // The sender that started longest ago is the most likely to be gone. Senders without a current key are
             // removed first.
@@ -237,7 +237,7 @@ fn latest_start(windows: &[Window], keyring: &Keyring) -> Option<u64> {
     counting.map(|window| window.head.started).max()
 }
 
-impl Head {
+impl PacketHeader {
     /// Parses the first [`HEAD`] bytes of a packet.
     fn read(head: &[u8]) -> Self {
         let number = |from: usize, length: usize| {
@@ -267,13 +267,13 @@ impl Head {
 }
 
 impl Window {
-    fn is_of(&self, head: &Head) -> bool {
+    fn is_of(&self, head: &PacketHeader) -> bool {
         (self.head.started, self.head.chance) == (head.started, head.chance)
     }
 
     /// Whether a packet of this sender is from an earlier start, under any key; or, under the same key, is a duplicate
     /// or too old to check.
-    fn is_past(&self, head: &Head) -> bool {
+    fn is_past(&self, head: &PacketHeader) -> bool {
         if !self.is_of(head) {
             return head.started <= self.head.started;
         }
@@ -330,7 +330,7 @@ pub enum Way {
 
 /// Position of a message on a connection, which determines its key. Each side has chosen half of `chance`.
 #[derive(Clone, Copy, Debug)]
-pub struct Place<'a> {
+pub struct StreamPosition<'a> {
     /// Random bytes from both sides.
     pub chance: &'a [u8],
     /// The direction.
@@ -341,7 +341,7 @@ pub struct Place<'a> {
     pub cluster: &'a str,
 }
 
-impl Place<'_> {
+impl StreamPosition<'_> {
     fn key(&self, master: &GossipKey) -> Option<LessSafeKey> {
         let way: &[u8] = match self.way {
             Way::Question => b"question",
@@ -352,7 +352,7 @@ impl Place<'_> {
 }
 
 /// Encrypts a message for its position; `None` only for impossible lengths.
-pub fn seal_message(message: &[u8], place: Place<'_>, keyring: &Keyring) -> Option<Vec<u8>> {
+pub fn seal_message(message: &[u8], place: StreamPosition<'_>, keyring: &Keyring) -> Option<Vec<u8>> {
     let key = place.key(&keyring.0[0].1)?;
     let sealed = encrypt(&key, 0, place.cluster.as_bytes(), message)?;
     Some([&keyring.primary().0.to_be_bytes()[..], &sealed].concat())
@@ -362,7 +362,7 @@ pub fn seal_message(message: &[u8], place: Place<'_>, keyring: &Keyring) -> Opti
 ///
 /// # Errors
 /// As [`Opener::open`].
-pub fn open_message(sealed: &[u8], place: Place<'_>, keyring: &Keyring) -> Result<Vec<u8>, Refused> {
+pub fn open_message(sealed: &[u8], place: StreamPosition<'_>, keyring: &Keyring) -> Result<Vec<u8>, Refused> {
     let (mark, body) = sealed.split_first_chunk::<4>().ok_or(Refused::Size)?;
     let master = keyring.find(GossipKeyId(u32::from_be_bytes(*mark))).ok_or(Refused::Key)?;
     let key = place.key(master).ok_or(Refused::Seal)?;

@@ -5,13 +5,13 @@ use std::net::SocketAddr;
 
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
-use super::packet::{FactRecord, Knowledge, Seen, Unreadable};
+use super::packet::{FactRecord, Knowledge, MemberDigest, Unreadable};
 
 /// A member's description of itself.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MemberInfo {
     /// Its state.
-    pub seen: Seen,
+    pub seen: MemberDigest,
     /// Its facts.
     pub record: FactRecord,
 }

@@ -154,7 +154,7 @@ pub fn read(packet: &[u8]) -> Result<(&[u8], Vec<Item>), Unreadable> {
 
 /// State of a member in a state exchange.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Seen {
+pub struct MemberDigest {
     /// The member.
     pub id: MemberId,
     /// Its generation.
@@ -183,7 +183,7 @@ pub enum SwimState {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Knowledge {
     /// All members, including the sender.
-    pub members: Vec<Seen>,
+    pub members: Vec<MemberDigest>,
     /// The facts of the members.
     pub facts: Vec<FactRecord>,
 }
@@ -275,9 +275,9 @@ mod tests {
                 assert_eq!(read(&packet).is_ok(), is_read, "{item:?}");
             }
             let address = ([10, 0, 0, 1], 7946).into();
-            let seen = Seen { id, generation, address, incarnation, standing: SwimState::Alive };
+            let seen = MemberDigest { id, generation, address, incarnation, standing: SwimState::Alive };
             let seen = postcard::to_allocvec(&seen).unwrap();
-            assert_eq!(postcard::from_bytes::<Seen>(&seen).is_ok(), is_read, "{generation}");
+            assert_eq!(postcard::from_bytes::<MemberDigest>(&seen).is_ok(), is_read, "{generation}");
         }
     }
 }

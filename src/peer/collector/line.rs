@@ -11,7 +11,7 @@ use hyper_util::rt::TokioIo;
 use prost::Message;
 use tokio::task::JoinSet;
 
-use super::Target;
+use super::ExportTarget;
 use crate::{
     identity::{
         Alpn, TlsVersion,
@@ -25,7 +25,7 @@ use crate::{
         grpc::{CallError, Channel},
         shown,
     },
-    rt::{Place, clock},
+    rt::{Spawner, clock},
     telemetry::spans::{CollectorParams, OtlpProtocol},
     types::EndpointAddress,
 };
@@ -62,7 +62,7 @@ impl Exported {
 
 /// Reason why a batch was not accepted.
 #[derive(Debug, Default)]
-pub(super) struct Refusal {
+pub(super) struct ExportRejection {
     /// Description for the log.
     pub(super) why: String,
     /// A retry would fail as well.
@@ -73,7 +73,7 @@ pub(super) struct Refusal {
     pub(super) retry_after: Option<Duration>,
 }
 
-impl Refusal {
+impl ExportRejection {
     /// A failure after which a retry may succeed.
     pub(super) fn later(why: impl Into<String>) -> Self {
         Self { why: why.into(), ..Self::default() }
@@ -87,7 +87,7 @@ impl Refusal {
 /// A connection to a collector.
 #[derive(Debug)]
 pub(super) struct CollectorConnection {
-    to: Arc<Target>,
+    to: Arc<ExportTarget>,
     spoken: Spoken,
 }
 
@@ -100,19 +100,19 @@ enum Spoken {
 impl CollectorConnection {
     /// Connects to the collector. Reads certificate files again each time. Cancel-safe: dropping the future closes the
     /// connection.
-    pub(super) async fn open(target: &Arc<Target>) -> Result<Self, Refusal> {
+    pub(super) async fn open(target: &Arc<ExportTarget>) -> Result<Self, ExportRejection> {
         let CollectorParams { endpoint, protocol, .. } = &target.collector;
         let stream = connect(&target.collector).await?;
         let spoken = match protocol {
             OtlpProtocol::Grpc => {
                 let channel = Channel::over(stream, &endpoint.authority()).await;
-                Spoken::Grpc(channel.map_err(|error| Refusal::disconnected(&error))?)
+                Spoken::Grpc(channel.map_err(|error| ExportRejection::disconnected(&error))?)
             }
             OtlpProtocol::Http => {
                 let made = http1::handshake(TokioIo::new(stream)).await;
-                let (sender, connection) = made.map_err(|error| Refusal::disconnected(&error))?;
+                let (sender, connection) = made.map_err(|error| ExportRejection::disconnected(&error))?;
                 let mut driven = JoinSet::new();
-                Place::here().spawn(&mut driven, async move {
+                Spawner::here().spawn(&mut driven, async move {
                     // Requests on the connection report the error.
                     let _ = connection.await;
                 });
@@ -123,7 +123,7 @@ impl CollectorConnection {
     }
 
     /// Whether the connection is for `target`.
-    pub(super) fn is_to(&self, target: &Arc<Target>) -> bool {
+    pub(super) fn is_to(&self, target: &Arc<ExportTarget>) -> bool {
         Arc::ptr_eq(&self.to, target)
     }
 
@@ -137,7 +137,7 @@ impl CollectorConnection {
 
     /// Sends a message, which has [`CollectorConnection::room`] bytes reserved at its start. Returns the number of spans that the
     /// collector rejected.
-    pub(super) async fn send(&mut self, mut message: Vec<u8>) -> Result<usize, Refusal> {
+    pub(super) async fn send(&mut self, mut message: Vec<u8>) -> Result<usize, ExportRejection> {
         let collector = &self.to.collector;
         match &mut self.spoken {
             Spoken::Grpc(channel) => {
@@ -149,11 +149,12 @@ impl CollectorConnection {
                 answer.map(|answer| answer.rejected()).map_err(of_call)
             }
             Spoken::Http { sender, .. } => {
-                sender.ready().await.map_err(|error| Refusal::disconnected(&error))?;
-                let request =
-                    post(collector, message.into()).map_err(|error| Refusal::later(error.to_string()))?;
+                sender.ready().await.map_err(|error| ExportRejection::disconnected(&error))?;
+                let request = post(collector, message.into())
+                    .map_err(|error| ExportRejection::later(error.to_string()))?;
                 let response = sender.send_request(request).await;
-                let (head, body) = response.map_err(|error| Refusal::disconnected(&error))?.into_parts();
+                let (head, body) =
+                    response.map_err(|error| ExportRejection::disconnected(&error))?.into_parts();
                 // Read in any case, so that the connection can be reused.
                 let body = Limited::new(body, MAX_ANSWER).collect().await;
                 if head.status.is_success() {
@@ -178,11 +179,15 @@ fn post(collector: &CollectorParams, message: Bytes) -> Result<Request<Full<Byte
 }
 
 /// Maps an HTTP status to the result for a batch.
-fn of_status(status: StatusCode, headers: &HeaderMap) -> Refusal {
+fn of_status(status: StatusCode, headers: &HeaderMap) -> ExportRejection {
     let may_be_taken = matches!(status.as_u16(), 429 | 502 | 503 | 504);
     let asked = headers.get(header::RETRY_AFTER).and_then(|value| value.to_str().ok()).and_then(retry_after);
     let retry_after = asked.filter(|_| may_be_taken);
-    Refusal { is_final: !may_be_taken, retry_after, ..Refusal::later(format!("HTTP status {status}")) }
+    ExportRejection {
+        is_final: !may_be_taken,
+        retry_after,
+        ..ExportRejection::later(format!("HTTP status {status}"))
+    }
 }
 
 /// Parses `Retry-After`: seconds or a date.
@@ -192,7 +197,7 @@ fn retry_after(text: &str) -> Option<Duration> {
 }
 
 /// Maps an error of a gRPC call to the result for a batch.
-fn of_call(error: CallError) -> Refusal {
+fn of_call(error: CallError) -> ExportRejection {
     match error {
         CallError::Refused(status) => {
             // Cancelled, deadline exceeded, aborted, out of range, unavailable, data loss. Resource exhausted is only
@@ -200,20 +205,25 @@ fn of_call(error: CallError) -> Refusal {
             let may_be_taken = matches!(status.code, 1 | 4 | 10 | 11 | 14 | 15)
                 || (status.code == 8 && status.retry_after.is_some());
             let why = format!("gRPC status {}: {}", status.code, status.message);
-            Refusal { is_final: !may_be_taken, retry_after: status.retry_after, ..Refusal::later(why) }
+            ExportRejection {
+                is_final: !may_be_taken,
+                retry_after: status.retry_after,
+                ..ExportRejection::later(why)
+            }
         }
-        CallError::Unsent(_) | CallError::Lost(_) => Refusal::disconnected(&error),
+        CallError::Unsent(_) | CallError::Lost(_) => ExportRejection::disconnected(&error),
         // Probably not from the collector, but from a proxy in front of it.
-        CallError::TooLong(_) | CallError::Malformed(_) => Refusal::later(error.to_string()),
+        CallError::TooLong(_) | CallError::Malformed(_) => ExportRejection::later(error.to_string()),
     }
 }
 
-async fn connect(collector: &CollectorParams) -> Result<Stream, Refusal> {
+async fn connect(collector: &CollectorParams) -> Result<Stream, ExportRejection> {
     let url = &collector.endpoint;
     let external = if url.is_secure { Some(trust(collector).await?) } else { None };
     let found = tokio::net::lookup_host((&*url.host, url.port)).await;
-    let found = found.map_err(|error| Refusal::later(format!("cannot resolve {}: {error}", url.host)))?;
-    let mut last = Refusal::later(format!("{} has no address", url.host));
+    let found =
+        found.map_err(|error| ExportRejection::later(format!("cannot resolve {}: {error}", url.host)))?;
+    let mut last = ExportRejection::later(format!("{} has no address", url.host));
     for address in found {
         match net::dial(&EndpointAddress::Tcp(address), STEP_LIMIT).await {
             Ok(stream) => {
@@ -223,16 +233,16 @@ async fn connect(collector: &CollectorParams) -> Result<Stream, Refusal> {
                     OtlpProtocol::Http => Alpn::Http1,
                 };
                 let secured = tls::connect(stream, TlsTarget::External(&external), alpn, STEP_LIMIT).await;
-                return secured.map_err(|error| Refusal::later(format!("TLS: {error}")));
+                return secured.map_err(|error| ExportRejection::later(format!("TLS: {error}")));
             }
-            Err(error) => last = Refusal::later(with_causes(&error)),
+            Err(error) => last = ExportRejection::later(with_causes(&error)),
         }
     }
     Err(last)
 }
 
 /// Loads the trusted roots.
-async fn trust(collector: &CollectorParams) -> Result<ExternalTls, Refusal> {
+async fn trust(collector: &CollectorParams) -> Result<ExternalTls, ExportRejection> {
     let params = ExternalTlsParams {
         server_name: Some(Arc::clone(&collector.endpoint.host)),
         roots: collector.ca_file.clone().map_or(Roots::System, Roots::File),
@@ -241,8 +251,8 @@ async fn trust(collector: &CollectorParams) -> Result<ExternalTls, Refusal> {
     };
     // Reads files.
     let read = tokio::task::spawn_blocking(move || ExternalTls::new(&params)).await;
-    let read = read.map_err(io::Error::other).map_err(|error| Refusal::later(error.to_string()))?;
-    read.map_err(|error| Refusal::later(with_causes(&error)))
+    let read = read.map_err(io::Error::other).map_err(|error| ExportRejection::later(error.to_string()))?;
+    read.map_err(|error| ExportRejection::later(with_causes(&error)))
 }
 
 /// Formats an error with all its causes, safe for logs.

@@ -13,12 +13,12 @@ use tokio::{
     time::{sleep, timeout},
 };
 
-use self::line::{CollectorConnection, Refusal};
+use self::line::{CollectorConnection, ExportRejection};
 use crate::{
     rt::{DrainWatch, Phase, clock},
     telemetry::{
         metrics::{SpanMetrics, SpanResult},
-        spans::{BatchParams, CollectorParams, Source, Span, WaitingSpans, request},
+        spans::{BatchParams, CollectorParams, Span, SpanSource, WaitingSpans, request},
     },
     types::Mono,
 };
@@ -31,11 +31,11 @@ const LAST_WORDS: Duration = Duration::from_millis(1500);
 
 /// Destination and origin of the spans.
 #[derive(Debug)]
-pub struct Target {
+pub struct ExportTarget {
     /// The collector.
     pub collector: CollectorParams,
     /// This sidecar.
-    pub source: Source,
+    pub source: SpanSource,
 }
 
 /// The task that exports spans.
@@ -43,7 +43,7 @@ pub struct Target {
 pub struct Exporter {
     waiting: WaitingSpans,
     batches: BatchParams,
-    target: watch::Receiver<Option<Arc<Target>>>,
+    target: watch::Receiver<Option<Arc<ExportTarget>>>,
     metrics: SpanMetrics,
     rng: fastrand::Rng,
     line: Option<CollectorConnection>,
@@ -56,7 +56,7 @@ impl Exporter {
     pub fn new(
         waiting: WaitingSpans,
         batches: BatchParams,
-        target: watch::Receiver<Option<Arc<Target>>>,
+        target: watch::Receiver<Option<Arc<ExportTarget>>>,
         metrics: SpanMetrics,
         rng: fastrand::Rng,
     ) -> Self {
@@ -124,11 +124,12 @@ impl Exporter {
             let limit = target.collector.timeout.min(end.since(clock::now()));
             let was_open = self.line.as_ref().is_some_and(|line| line.is_to(&target));
             let sent = timeout(limit, self.send(&target, spans)).await;
-            let refusal =
-                match sent.unwrap_or_else(|_| Err(Refusal::later(format!("no response within {limit:?}")))) {
-                    Ok(rejected) => return self.delivered(&target, spans.len(), rejected),
-                    Err(refusal) => refusal,
-                };
+            let refusal = match sent
+                .unwrap_or_else(|_| Err(ExportRejection::later(format!("no response within {limit:?}"))))
+            {
+                Ok(rejected) => return self.delivered(&target, spans.len(), rejected),
+                Err(refusal) => refusal,
+            };
             self.line = None;
             if was_open && refusal.is_disconnected {
                 // A collector closes idle connections, and may have been restarted.
@@ -153,7 +154,7 @@ impl Exporter {
     }
 
     /// Makes one attempt. Returns the number of spans that the collector rejected.
-    async fn send(&mut self, target: &Arc<Target>, spans: &[Span]) -> Result<usize, Refusal> {
+    async fn send(&mut self, target: &Arc<ExportTarget>, spans: &[Span]) -> Result<usize, ExportRejection> {
         let line = match self.line.take().filter(|line| line.is_to(target)) {
             Some(line) => line,
             None => CollectorConnection::open(target).await?,
@@ -162,7 +163,7 @@ impl Exporter {
         line.send(request(&target.source, spans, line.room())).await
     }
 
-    fn delivered(&mut self, target: &Target, count: usize, rejected: usize) {
+    fn delivered(&mut self, target: &ExportTarget, count: usize, rejected: usize) {
         let rejected = rejected.min(count);
         self.count(SpanResult::Sent, count - rejected);
         self.count(SpanResult::Refused, rejected);
@@ -172,7 +173,7 @@ impl Exporter {
         }
     }
 
-    fn tell(&mut self, target: &Target, refusal: &Refusal) {
+    fn tell(&mut self, target: &ExportTarget, refusal: &ExportRejection) {
         if !self.is_failing {
             let (endpoint, reason) = (&target.collector.endpoint, &*refusal.why);
             tracing::warn!(%endpoint, reason, "span export failed; spans that do not fit into the queue are dropped");

@@ -7,10 +7,10 @@ use tokio::task::JoinSet;
 use super::*;
 use crate::{
     peer::grpc::{
-        double::{GrpcTestServer, Told},
+        double::{GrpcTestServer, ScriptedReply},
         framed,
     },
-    rt::{Drain, Place},
+    rt::{Drain, Spawner},
     telemetry::{
         metrics::Registry,
         spans::{CollectorUrl, OtlpProtocol, SpanQueue, span_queue},
@@ -23,7 +23,7 @@ struct Running {
     registry: Arc<Registry>,
     drain: Drain,
     task: JoinSet<()>,
-    _target: watch::Sender<Option<Arc<Target>>>,
+    _target: watch::Sender<Option<Arc<ExportTarget>>>,
 }
 
 impl Running {
@@ -40,11 +40,11 @@ impl Running {
             timeout: Duration::from_secs(5),
             ca_file: None,
         };
-        let target = Target { collector, source: Source::new([]) };
+        let target = ExportTarget { collector, source: SpanSource::new([]) };
         let (sender, receiver) = watch::channel(Some(Arc::new(target)));
         let exporter = Exporter::new(waiting, batches, receiver, metrics, fastrand::Rng::with_seed(1));
         let (drain, mut task) = (Drain::default(), JoinSet::new());
-        Place::here().spawn(&mut task, exporter.run(drain.watch()));
+        Spawner::here().spawn(&mut task, exporter.run(drain.watch()));
         Self { queue, registry, drain, task, _target: sender }
     }
 
@@ -65,8 +65,8 @@ impl Running {
 }
 
 /// The response of a collector that has accepted everything: an empty message.
-fn taken() -> Told {
-    Told::All(vec![framed(&())], 0)
+fn taken() -> ScriptedReply {
+    ScriptedReply::All(vec![framed(&())], 0)
 }
 
 #[tokio::test]
@@ -76,7 +76,7 @@ async fn a_batch_that_the_collector_cannot_take_now_is_sent_again() {
         let asked = Arc::clone(&asked);
         move |path, _| {
             assert_eq!(path, "/opentelemetry.proto.collector.trace.v1.TraceService/Export");
-            if asked.fetch_add(1, Relaxed) == 0 { Told::All(Vec::new(), 14) } else { taken() }
+            if asked.fetch_add(1, Relaxed) == 0 { ScriptedReply::All(Vec::new(), 14) } else { taken() }
         }
     })
     .await;
@@ -88,7 +88,7 @@ async fn a_batch_that_the_collector_cannot_take_now_is_sent_again() {
 
 #[tokio::test]
 async fn a_batch_that_the_collector_does_not_want_is_not_sent_again() {
-    let collector = GrpcTestServer::start(|_, _| Told::All(Vec::new(), 3)).await;
+    let collector = GrpcTestServer::start(|_, _| ScriptedReply::All(Vec::new(), 3)).await;
     let running = Running::start(collector.address.port(), Duration::from_secs(30));
     running.queue.put(b"one");
     running.until_counted("refused", 1).await;

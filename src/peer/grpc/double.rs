@@ -8,10 +8,10 @@ use http::{HeaderMap, HeaderValue, Request, Response};
 use tokio::{net::TcpListener, task::JoinSet};
 
 use super::{PREFIX, first};
-use crate::rt::Place;
+use crate::rt::Spawner;
 
 /// Response to a call.
-pub(crate) enum Told {
+pub(crate) enum ScriptedReply {
     /// These messages, then this status.
     All(Vec<Bytes>, u32),
     /// These messages, without an end.
@@ -24,24 +24,24 @@ pub(crate) struct GrpcTestServer {
     _serving: JoinSet<()>,
 }
 
-type Responder = dyn Fn(&str, Bytes) -> Told + Send + Sync;
+type Responder = dyn Fn(&str, Bytes) -> ScriptedReply + Send + Sync;
 
 impl GrpcTestServer {
     /// `answer` gets the path and the message of each call.
-    pub(crate) async fn start(answer: impl Fn(&str, Bytes) -> Told + Send + Sync + 'static) -> Self {
+    pub(crate) async fn start(answer: impl Fn(&str, Bytes) -> ScriptedReply + Send + Sync + 'static) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
         let answer: Arc<Responder> = Arc::new(answer);
         let mut serving = JoinSet::new();
-        Place::here().spawn(&mut serving, async move {
+        Spawner::here().spawn(&mut serving, async move {
             let mut connections = JoinSet::new();
             while let Ok((stream, _)) = listener.accept().await {
                 let answer = Arc::clone(&answer);
-                Place::here().spawn(&mut connections, async move {
+                Spawner::here().spawn(&mut connections, async move {
                     let mut connection = server::handshake(stream).await.unwrap();
                     let mut calls = JoinSet::new();
                     while let Some(Ok((request, respond))) = connection.accept().await {
-                        Place::here().spawn(&mut calls, serve(request, respond, Arc::clone(&answer)));
+                        Spawner::here().spawn(&mut calls, serve(request, respond, Arc::clone(&answer)));
                     }
                 });
             }
@@ -61,8 +61,8 @@ async fn serve(request: Request<h2::RecvStream>, mut respond: SendResponse<Bytes
     };
     let mut ours = respond.send_response(Response::new(()), false).unwrap();
     let (messages, status) = match answer(head.uri.path(), asked) {
-        Told::All(messages, status) => (messages, Some(status)),
-        Told::Begun(messages) => (messages, None),
+        ScriptedReply::All(messages, status) => (messages, Some(status)),
+        ScriptedReply::Begun(messages) => (messages, None),
     };
     for message in messages {
         ours.send_data(message, false).unwrap();

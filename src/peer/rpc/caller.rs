@@ -12,14 +12,14 @@ use http::{HeaderValue, StatusCode};
 use tokio::time::timeout_at;
 
 use super::{
-    Known, Lane, Method, Own, Target,
+    Lane, Method, Own, RpcTarget, VerifiedNodes,
     line::{self, CallerIdentity, Link, Sent},
     verified_nodes::is_unknown,
     wire::{self, LARGEST, LONGEST, ReadError, Received},
 };
 use crate::{
     identity::AnyMemberTls,
-    rt::{Place, clock},
+    rt::{Spawner, clock},
     types::{Mono, Secret, text_enum},
 };
 
@@ -31,14 +31,14 @@ const MAX_PEERS: usize = 64;
 #[error("node {} at {}: {failure}", to.node, to.address)]
 pub struct RpcError {
     /// The called node.
-    pub to: Target,
+    pub to: RpcTarget,
     /// The reason.
-    pub failure: Failure,
+    pub failure: RpcFailure,
 }
 
 /// Reason why a call failed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum Failure {
+pub enum RpcFailure {
     /// There is no connection, for this reason. Nothing was sent.
     #[error("cannot be reached: {0}")]
     Unreachable(String),
@@ -72,7 +72,7 @@ text_enum! {
     }
 }
 
-impl Failure {
+impl RpcFailure {
     /// Whether the peer certainly has not processed the call, and will not.
     pub fn is_undone(&self) -> bool {
         match self {
@@ -103,7 +103,7 @@ pub struct Caller(Arc<Peers>);
 
 struct Peers {
     ourselves: Arc<CallerIdentity>,
-    known: Mutex<HashMap<Target, Peer>>,
+    known: Mutex<HashMap<RpcTarget, Peer>>,
 }
 
 /// The connections to a peer, and the time of the last call.
@@ -121,7 +121,7 @@ impl Caller {
 
     /// As [`Caller::new`], but with mTLS only calls nodes that have proved to belong to the service in their
     /// certificate.
-    pub fn knowing(own: &Own, anyone: Option<AnyMemberTls>, known: Arc<Known>) -> Self {
+    pub fn knowing(own: &Own, anyone: Option<AnyMemberTls>, known: Arc<VerifiedNodes>) -> Self {
         Self::made(own, anyone, Some(known))
     }
 
@@ -132,13 +132,13 @@ impl Caller {
         }
     }
 
-    fn made(own: &Own, anyone: Option<AnyMemberTls>, known: Option<Arc<Known>>) -> Self {
+    fn made(own: &Own, anyone: Option<AnyMemberTls>, known: Option<Arc<VerifiedNodes>>) -> Self {
         let ourselves = Arc::new(CallerIdentity {
             cluster: wire::cluster_value(own),
             node: HeaderValue::from(own.node),
             anyone,
             known,
-            place: Place::here(),
+            place: Spawner::here(),
         });
         Self(Arc::new(Peers { ourselves, known: Mutex::default() }))
     }
@@ -148,10 +148,10 @@ impl Caller {
     /// still process it.
     ///
     /// # Errors
-    /// The reason for the failure; see [`Failure::is_undone`].
+    /// The reason for the failure; see [`RpcFailure::is_undone`].
     pub async fn call(
         &self,
-        to: &Target,
+        to: &RpcTarget,
         lane: Lane,
         method: &'static str,
         body: Bytes,
@@ -168,7 +168,7 @@ impl Caller {
     pub async fn call_for(
         &self,
         token: Option<&Secret>,
-        to: &Target,
+        to: &RpcTarget,
         lane: Lane,
         method: &'static str,
         body: Bytes,
@@ -186,7 +186,7 @@ impl Caller {
 }
 
 impl Peers {
-    fn peer(&self, to: Target) -> Arc<[Link; 3]> {
+    fn peer(&self, to: RpcTarget) -> Arc<[Link; 3]> {
         let now = clock::now();
         let mut known = self.known.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(peer) = known.get_mut(&to) {
@@ -210,20 +210,20 @@ impl Peers {
         method: &str,
         (body, token): (Bytes, Option<&Secret>),
         limit: Duration,
-    ) -> Result<Bytes, Failure> {
+    ) -> Result<Bytes, RpcFailure> {
         if body.len() > LARGEST {
-            return Err(Failure::TooLong(Part::Call));
+            return Err(RpcFailure::TooLong(Part::Call));
         }
         if !Method::is_name(method) {
             // Same as the response of a peer.
             let text = format!("unknown method {method:?}");
-            return Err(Failure::Refused { status: StatusCode::NOT_FOUND, text });
+            return Err(RpcFailure::Refused { status: StatusCode::NOT_FOUND, text });
         }
         let deadline = clock::now().after(limit);
         let until = clock::instant(deadline);
-        let unsent = || Failure::Unreachable(format!("connection timed out after {limit:?}"));
+        let unsent = || RpcFailure::Unreachable(format!("connection timed out after {limit:?}"));
         let Ok(Ok(_place)) = timeout_at(until, link.room.acquire()).await else {
-            return Err(Failure::Unreachable(format!("too many calls in progress for {limit:?}")));
+            return Err(RpcFailure::Unreachable(format!("too many calls in progress for {limit:?}")));
         };
         // The connection may just have been closed. A call that was not sent is retried once, on a new connection.
         for _ in 0..2 {
@@ -238,35 +238,35 @@ impl Peers {
                 match line.send(method, (body.clone(), token), left).await {
                     Sent::Answered(response) => Some(answered(response, &link.to, limit).await),
                     Sent::Not => None,
-                    Sent::Perhaps(why) => Some(Err(Failure::Broken(why))),
+                    Sent::Perhaps(why) => Some(Err(RpcFailure::Broken(why))),
                 }
             };
             match timeout_at(until, exchange).await {
                 Ok(Some(answer)) => return answer,
                 Ok(None) => {}
-                Err(_) => return Err(Failure::TimedOut(limit)),
+                Err(_) => return Err(RpcFailure::TimedOut(limit)),
             }
         }
-        Err(Failure::Unreachable("the peer closes new connections immediately".to_owned()))
+        Err(RpcFailure::Unreachable("the peer closes new connections immediately".to_owned()))
     }
 }
 
 async fn answered(
     response: http::Response<Received>,
-    to: &Target,
+    to: &RpcTarget,
     limit: Duration,
-) -> Result<Bytes, Failure> {
+) -> Result<Bytes, RpcFailure> {
     if !line::is_from(&response, to) {
-        return Err(Failure::Broken("another node responded".to_owned()));
+        return Err(RpcFailure::Broken("another node responded".to_owned()));
     }
     match response.status() {
         StatusCode::OK => match wire::read(response.into_body(), LARGEST, None).await {
             Ok((body, _)) => Ok(body),
-            Err(ReadError::TooLong(_)) => Err(Failure::TooLong(Part::Answer)),
-            Err(error) => Err(Failure::Broken(error.to_string())),
+            Err(ReadError::TooLong(_)) => Err(RpcFailure::TooLong(Part::Answer)),
+            Err(error) => Err(RpcFailure::Broken(error.to_string())),
         },
         // The peer's deadline expired just before ours.
-        StatusCode::GATEWAY_TIMEOUT => Err(Failure::TimedOut(limit)),
+        StatusCode::GATEWAY_TIMEOUT => Err(RpcFailure::TimedOut(limit)),
         status => Err(line::refused(status, response).await),
     }
 }

@@ -25,8 +25,8 @@ use tokio::{
 };
 
 use super::{
-    Known, Lane, Target,
-    caller::Failure,
+    Lane, RpcTarget, VerifiedNodes,
+    caller::RpcFailure,
     operator_signature::vouch,
     wire::{
         self, Activity, CLUSTER, CountingStream, DEADLINE, FROM, HELLO, LONGEST_TEXT, OPERATOR, Received, TO,
@@ -37,7 +37,7 @@ use crate::{
     identity::{Alpn, AnyMemberTls},
     net::{self, tls},
     peer::grpc::is_refused,
-    rt::{Place, clock},
+    rt::{Spawner, clock},
     types::{EndpointAddress, Mono, Secret},
 };
 
@@ -54,10 +54,10 @@ pub(super) struct CallerIdentity {
     pub(super) node: HeaderValue,
     pub(super) anyone: Option<AnyMemberTls>,
     /// Proved identities of nodes; `None` accepts all.
-    pub(super) known: Option<Arc<Known>>,
+    pub(super) known: Option<Arc<VerifiedNodes>>,
     /// Runtime of all connections, whichever task needs one first: heartbeats must not wait for the thread of an admin
     /// call.
-    pub(super) place: Place,
+    pub(super) place: Spawner,
 }
 
 impl CallerIdentity {
@@ -71,14 +71,14 @@ impl CallerIdentity {
 #[derive(Clone)]
 pub(super) struct RpcConnection {
     sender: SendRequest<Bytes>,
-    shared: Arc<Shared>,
+    shared: Arc<SharedConnection>,
     epoch: u64,
 }
 
 /// State shared by the calls on a connection and the task that drives it.
-struct Shared {
+struct SharedConnection {
     ourselves: Arc<CallerIdentity>,
-    to: Target,
+    to: RpcTarget,
     activity: Arc<Activity>,
     traffic: Arc<Traffic>,
     /// The peer rejected a call; the connection takes no further ones.
@@ -87,7 +87,7 @@ struct Shared {
     why: OnceLock<&'static str>,
 }
 
-impl Shared {
+impl SharedConnection {
     /// Builds the head of a call with the time limit `limit`.
     fn request(&self, method: &str, length: usize, limit: Duration) -> Result<Request<()>, http::Error> {
         let Self { ourselves, to, .. } = self;
@@ -112,7 +112,7 @@ enum Stage {
     /// Not connected; no attempt before `next`.
     Down {
         next: Mono,
-        why: Failure,
+        why: RpcFailure,
     },
     /// Closed for new calls.
     Over,
@@ -120,7 +120,7 @@ enum Stage {
 
 /// The connection to one peer in one lane. Dropping it closes the connection and aborts its calls.
 pub(super) struct Link {
-    pub(super) to: Target,
+    pub(super) to: RpcTarget,
     lane: Lane,
     current: Mutex<Current>,
     /// Limits the calls in progress.
@@ -135,7 +135,7 @@ struct Current {
 }
 
 impl Link {
-    pub(super) fn new(to: Target, lane: Lane) -> Self {
+    pub(super) fn new(to: RpcTarget, lane: Lane) -> Self {
         Self { to, lane, current: Mutex::default(), room: Semaphore::new(wire::STREAMS as usize) }
     }
 
@@ -144,7 +144,7 @@ impl Link {
     pub(super) async fn line(
         &self,
         ourselves: &Arc<CallerIdentity>,
-    ) -> Result<Option<RpcConnection>, Failure> {
+    ) -> Result<Option<RpcConnection>, RpcFailure> {
         let mut stage = self.stage(ourselves);
         let reached = stage.wait_for(|stage| !matches!(stage, Stage::Dialling)).await;
         match reached.map(|stage| stage.clone()) {
@@ -251,12 +251,12 @@ impl Lane {
     }
 }
 
-type Connection = client::Connection<CountingStream, Bytes>;
+type OutboundConnection = client::Connection<CountingStream, Bytes>;
 
 /// An open connection with its driver.
 struct Made {
     line: RpcConnection,
-    connection: Box<Connection>,
+    connection: Box<OutboundConnection>,
     pings: Option<PingPong>,
     /// Time until the peer's certificate expires or the connection reaches its maximum age.
     life: Duration,
@@ -273,12 +273,12 @@ enum End {
 }
 
 /// Opens, drives and closes a connection, and publishes its state in `stage`.
-async fn keep(ourselves: Arc<CallerIdentity>, to: Target, lane: Lane, stage: watch::Sender<Stage>) {
+async fn keep(ourselves: Arc<CallerIdentity>, to: RpcTarget, lane: Lane, stage: watch::Sender<Stage>) {
     let began = clock::now();
     let limit = lane.dial_limit();
     let dialled = timeout(limit, make(&ourselves, &to, limit)).await;
     let dialled = dialled
-        .unwrap_or_else(|_| Err(Failure::Unreachable(format!("connection timed out after {limit:?}"))));
+        .unwrap_or_else(|_| Err(RpcFailure::Unreachable(format!("connection timed out after {limit:?}"))));
     let Made { line, mut connection, pings, life } = match dialled {
         Ok(dialled) => dialled,
         Err(why) => {
@@ -301,7 +301,7 @@ async fn keep(ourselves: Arc<CallerIdentity>, to: Target, lane: Lane, stage: wat
     drop(sender);
     let next = began.after(BACKOFF);
     let is_early = clock::now() < next;
-    let down = |why: &str| Stage::Down { next, why: Failure::Unreachable(why.to_owned()) };
+    let down = |why: &str| Stage::Down { next, why: RpcFailure::Unreachable(why.to_owned()) };
     stage.send_replace(match &end {
         // The next attempt follows at once, unless the connection broke immediately.
         End::Broken(why) if is_early => down(why),
@@ -326,13 +326,13 @@ async fn keep(ourselves: Arc<CallerIdentity>, to: Target, lane: Lane, stage: wat
 const SILENT: &str = "the peer does not respond to pings";
 
 /// Completes when the peer stops responding.
-async fn silence(shared: &Shared, pings: Option<PingPong>) {
+async fn silence(shared: &SharedConnection, pings: Option<PingPong>) {
     shared.traffic.silence(pings).await;
     let _ = shared.why.set(SILENT);
 }
 
 /// Drives a connection until it is closed or takes no more calls.
-async fn drive(connection: &mut Connection, sender: &mut SendRequest<Bytes>) -> End {
+async fn drive(connection: &mut OutboundConnection, sender: &mut SendRequest<Bytes>) -> End {
     poll_fn(|cx| match Pin::new(&mut *connection).poll(cx) {
         Poll::Ready(Ok(())) => Poll::Ready(End::Broken("connection closed by peer".to_owned())),
         Poll::Ready(Err(error)) => Poll::Ready(End::Broken(with_causes(&error))),
@@ -346,7 +346,7 @@ async fn drive(connection: &mut Connection, sender: &mut SendRequest<Bytes>) -> 
 }
 
 /// Drives a connection until all calls have finished, then closes it.
-async fn finish(connection: &mut Connection, activity: &Activity) {
+async fn finish(connection: &mut OutboundConnection, activity: &Activity) {
     loop {
         tokio::select! {
             _ = &mut *connection => return,
@@ -360,26 +360,27 @@ async fn finish(connection: &mut Connection, activity: &Activity) {
 }
 
 /// Connects to the peer, and checks that it is the expected node.
-async fn make(ourselves: &Arc<CallerIdentity>, to: &Target, limit: Duration) -> Result<Made, Failure> {
+async fn make(ourselves: &Arc<CallerIdentity>, to: &RpcTarget, limit: Duration) -> Result<Made, RpcFailure> {
     let epoch = ourselves.epoch();
     let dialled = net::dial(&EndpointAddress::Tcp(to.address), limit).await;
-    let plain = dialled.map_err(|error| Failure::Unreachable(with_causes(&error)))?;
+    let plain = dialled.map_err(|error| RpcFailure::Unreachable(with_causes(&error)))?;
     let (stream, life) = match &ourselves.anyone {
         None => (plain, wire::LIFE),
         Some(anyone) => {
             let connected = tls::connect_to_anyone(plain, anyone, Alpn::Http2, limit).await;
-            let (stream, facts) = connected.map_err(|error| Failure::Unreachable(format!("TLS: {error}")))?;
+            let (stream, facts) =
+                connected.map_err(|error| RpcFailure::Unreachable(format!("TLS: {error}")))?;
             if let Some(known) = &ourselves.known
                 && let Err(error) = known.judge(to.node, &facts.id)
             {
                 known.tell("RPC call not sent: the peer has not proved its node identity", &error);
-                return Err(Failure::Unreachable(error.to_string()));
+                return Err(RpcFailure::Unreachable(error.to_string()));
             }
             let left = facts.not_after.duration_since(clock::wall()).unwrap_or_default();
             (stream, wire::LIFE.min(left))
         }
     };
-    let shared = Arc::new(Shared {
+    let shared = Arc::new(SharedConnection {
         ourselves: Arc::clone(ourselves),
         to: *to,
         activity: Arc::default(),
@@ -398,7 +399,7 @@ async fn make(ourselves: &Arc<CallerIdentity>, to: &Target, limit: Duration) -> 
         .initial_max_send_streams(1)
         .handshake(CountingStream::new(stream, Arc::clone(&shared.traffic)))
         .await;
-    let (sender, connection) = handshake.map_err(|error| Failure::Unreachable(with_causes(&error)))?;
+    let (sender, connection) = handshake.map_err(|error| RpcFailure::Unreachable(with_causes(&error)))?;
     let mut connection = Box::new(connection);
     let pings = connection.ping_pong();
     let line = RpcConnection { sender, shared, epoch };
@@ -409,9 +410,9 @@ async fn make(ourselves: &Arc<CallerIdentity>, to: &Target, limit: Duration) -> 
 /// Returns the connection if the peer is the expected node.
 async fn greeted(
     line: &RpcConnection,
-    mut connection: Box<Connection>,
+    mut connection: Box<OutboundConnection>,
     limit: Duration,
-) -> Result<Box<Connection>, Failure> {
+) -> Result<Box<OutboundConnection>, RpcFailure> {
     let mut greeting = pin!(greet(line.clone(), limit));
     let ended = tokio::select! {
         greeted = greeting.as_mut() => return greeted.map(|()| connection),
@@ -421,19 +422,19 @@ async fn greeted(
     drop(connection);
     let why = ended.err().map_or_else(|| "connection closed by peer".to_owned(), |error| with_causes(&error));
     Err(match greeting.await {
-        Err(refused @ Failure::Refused { .. }) => refused,
-        Ok(()) | Err(_) => Failure::Unreachable(why),
+        Err(refused @ RpcFailure::Refused { .. }) => refused,
+        Ok(()) | Err(_) => RpcFailure::Unreachable(why),
     })
 }
 
 /// Asks the peer to confirm that it is the expected node, before confidential data is sent. In TLS 1.3, this also shows
 /// whether the peer accepted our certificate.
-async fn greet(line: RpcConnection, limit: Duration) -> Result<(), Failure> {
+async fn greet(line: RpcConnection, limit: Duration) -> Result<(), RpcFailure> {
     let to = line.shared.to;
     match line.send(HELLO, (Bytes::new(), None), limit).await {
         Sent::Answered(response) => {
             if wire::number(response.headers(), &FROM).is_none() {
-                return Err(Failure::Unreachable(
+                return Err(RpcFailure::Unreachable(
                     "the server at this address is not a node of a mesh".to_owned(),
                 ));
             }
@@ -443,23 +444,23 @@ async fn greet(line: RpcConnection, limit: Duration) -> Result<(), Failure> {
             }
             Err(refused(status, response).await)
         }
-        Sent::Not => Err(Failure::Unreachable("connection closed by peer".to_owned())),
-        Sent::Perhaps(why) => Err(Failure::Unreachable(why)),
+        Sent::Not => Err(RpcFailure::Unreachable("connection closed by peer".to_owned())),
+        Sent::Perhaps(why) => Err(RpcFailure::Unreachable(why)),
     }
 }
 
 /// Whether the response is from the called node.
-pub(super) fn is_from(response: &Response<Received>, to: &Target) -> bool {
+pub(super) fn is_from(response: &Response<Received>, to: &RpcTarget) -> bool {
     wire::number(response.headers(), &FROM) == Some(to.node)
 }
 
 /// Reads the reason of a rejection.
-pub(super) async fn refused(status: StatusCode, response: Response<Received>) -> Failure {
+pub(super) async fn refused(status: StatusCode, response: Response<Received>) -> RpcFailure {
     let text = wire::read(response.into_body(), LONGEST_TEXT, None).await;
     let text = text.map(|(text, _)| String::from_utf8_lossy(&text).into_owned()).unwrap_or_default();
     match status {
-        StatusCode::BAD_GATEWAY => Failure::Broken(text),
-        _ => Failure::Refused { status, text },
+        StatusCode::BAD_GATEWAY => RpcFailure::Broken(text),
+        _ => RpcFailure::Refused { status, text },
     }
 }
 

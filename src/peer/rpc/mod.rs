@@ -2,7 +2,7 @@
 //! its own, with the mTLS of the mesh if it is enabled. Independent of the content of the bodies.
 //!
 //! Guarantees: only the called node responds; a call is processed at most once (nothing that may have arrived is sent
-//! again); and the caller knows whether the peer certainly did not process the call ([`Failure::is_undone`]).
+//! again); and the caller knows whether the peer certainly did not process the call ([`RpcFailure::is_undone`]).
 
 mod caller;
 mod line;
@@ -19,10 +19,10 @@ use bytes::Bytes;
 use http::StatusCode;
 
 pub use self::{
-    caller::{Caller, Failure, Part, RpcError},
+    caller::{Caller, Part, RpcError, RpcFailure},
     operator_signature::OperatorSignature,
     server::Rpc,
-    verified_nodes::{Known, NodeIdentityError},
+    verified_nodes::{NodeIdentityError, VerifiedNodes},
     wire::{LARGEST, LONGEST},
 };
 use crate::types::{Mono, SpiffeId};
@@ -51,7 +51,7 @@ pub enum Lane {
 
 /// The node to call.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub struct Target {
+pub struct RpcTarget {
     /// Its number. Another node at the same address rejects the call.
     pub node: u64,
     /// The address of its RPC port.
@@ -74,7 +74,8 @@ pub struct Own {
 /// The call is for another node, or headers are missing.
 pub fn read_head(headers: &http::HeaderMap, cluster: &str, node: u64) -> Result<(u64, Duration), Refusal> {
     let own = Own { cluster: cluster.into(), node };
-    let wire::Head { from, limit } = wire::Head::read(headers, &wire::cluster_value(&own), node)?;
+    let wire::CallHeaders { from, limit } =
+        wire::CallHeaders::read(headers, &wire::cluster_value(&own), node)?;
     Ok((from, limit))
 }
 

@@ -26,9 +26,9 @@ use tokio::{
 };
 
 use super::{
-    Answering, Call, Known, Method, OperatorSignature, Own, Refusal,
+    Answering, Call, Method, OperatorSignature, Own, Refusal, VerifiedNodes,
     wire::{
-        self, Activity, Budget, CountingStream, FROM, HELLO, Head, LARGEST, LONGEST_TEXT, OPERATOR,
+        self, Activity, Budget, CallHeaders, CountingStream, FROM, HELLO, LARGEST, LONGEST_TEXT, OPERATOR,
         ReadError, Received, Traffic,
     },
 };
@@ -69,7 +69,7 @@ pub struct Rpc {
     accepting: TcpAcceptor,
     local: SocketAddr,
     mesh: Option<Arc<MeshTls>>,
-    known: Option<Arc<Known>>,
+    known: Option<Arc<VerifiedNodes>>,
     closes: Phase,
     own: Own,
 }
@@ -90,7 +90,7 @@ impl Rpc {
     }
 
     /// With mTLS, rejects callers whose node has not proved to belong to the service in their certificate.
-    pub fn knowing(mut self, known: Arc<Known>) -> Self {
+    pub fn knowing(mut self, known: Arc<VerifiedNodes>) -> Self {
         self.known = Some(known);
         self
     }
@@ -205,10 +205,10 @@ async fn prove(port: &Port, stream: Stream) -> Result<(Stream, Option<Proof>, Du
     Ok((accepted.stream, Some(proof), LIFE.min(left)))
 }
 
-type Connection = server::Connection<CountingStream, Bytes>;
+type InboundConnection = server::Connection<CountingStream, Bytes>;
 
 /// Performs the HTTP/2 handshake.
-async fn shake_hands(stream: Stream, traffic: &Arc<Traffic>) -> Result<Box<Connection>, h2::Error> {
+async fn shake_hands(stream: Stream, traffic: &Arc<Traffic>) -> Result<Box<InboundConnection>, h2::Error> {
     let handshake = server::Builder::new()
         .max_concurrent_streams(wire::STREAMS)
         .max_pending_accept_reset_streams(MAX_GIVEN_UP)
@@ -278,7 +278,7 @@ async fn serve(
 /// Accepts calls and handles each in a task of its own, until the connection is closed. The owner of the tasks drops
 /// unfinished ones.
 async fn receive(
-    connection: &mut Connection,
+    connection: &mut InboundConnection,
     seat: &Arc<RpcConnectionState>,
     answers: &mut JoinSet<()>,
 ) -> Result<(), h2::Error> {
@@ -306,7 +306,7 @@ struct Port {
     node: u64,
     mesh: Option<Arc<MeshTls>>,
     /// Proved identities of nodes; `None` accepts all.
-    known: Option<Arc<Known>>,
+    known: Option<Arc<VerifiedNodes>>,
     /// Phase of the shutdown in which the port closes.
     closes: Phase,
     answering: Arc<dyn Answering>,
@@ -414,7 +414,7 @@ async fn answer_call(seat: &RpcConnectionState, request: Request<RecvStream>) ->
     let name = request.uri().path().strip_prefix(wire::PREFIX);
     let method = name.filter(|_| request.method() == http::Method::POST).and_then(Method::parse);
     let method = method.ok_or_else(|| Refusal::new(StatusCode::NOT_FOUND, "there is no such method"))?;
-    let Head { from, limit } = Head::read(request.headers(), &port.cluster, port.node)?;
+    let CallHeaders { from, limit } = CallHeaders::read(request.headers(), &port.cluster, port.node)?;
     if method.as_str() == HELLO {
         return Ok(Bytes::new());
     }

@@ -19,7 +19,7 @@ use tokio::{
 
 use self::{
     relay::{Relay, Wire},
-    world::{Authorities, Node, caller, eventually, own, raw},
+    world::{Authorities, TestNode, caller, eventually, own, raw},
 };
 use super::{caller::Part, *};
 use crate::rt::Phase;
@@ -27,17 +27,17 @@ use crate::rt::Phase;
 const SECOND: Duration = Duration::from_secs(1);
 const LONG: Duration = Duration::from_secs(20);
 
-fn target(node: u64, address: SocketAddr) -> Target {
-    Target { node, address }
+fn target(node: u64, address: SocketAddr) -> RpcTarget {
+    RpcTarget { node, address }
 }
 
-async fn echo(caller: &Caller, to: &Target, lane: Lane) -> Result<Bytes, RpcError> {
+async fn echo(caller: &Caller, to: &RpcTarget, lane: Lane) -> Result<Bytes, RpcError> {
     caller.call(to, lane, "echo", Bytes::from_static(b"hello"), LONG).await
 }
 
 #[tokio::test]
 async fn a_call_is_answered_in_plain_text() {
-    let node = Node::start(7, None).await;
+    let node = TestNode::start(7, None).await;
     let caller = caller(3, None);
     assert_eq!(echo(&caller, &node.target(), Lane::Log).await.unwrap(), "hello");
     let who = caller.call(&node.target(), Lane::Beat, "who", Bytes::new(), LONG).await.unwrap();
@@ -47,7 +47,7 @@ async fn a_call_is_answered_in_plain_text() {
 #[tokio::test]
 async fn a_call_within_mtls_is_answered_and_says_whose_identity_was_proved() {
     let world = Authorities::new();
-    let node = Node::start(7, Some(world.ours("api"))).await;
+    let node = TestNode::start(7, Some(world.ours("api"))).await;
     let caller = caller(3, Some(&world.ours("web")));
     let body = Bytes::from(vec![7; LARGEST]);
     let answer = caller.call(&node.target(), Lane::Bulk, "echo", body.clone(), LONG).await.unwrap();
@@ -59,11 +59,11 @@ async fn a_call_within_mtls_is_answered_and_says_whose_identity_was_proved() {
 #[tokio::test]
 async fn nobody_calls_in_the_name_of_a_node_of_another_service() {
     let world = Authorities::new();
-    let known = Arc::new(Known::default());
-    let node = Node::start_knowing(7, world.ours("api"), Arc::clone(&known)).await;
+    let known = Arc::new(VerifiedNodes::default());
+    let node = TestNode::start_knowing(7, world.ours("api"), Arc::clone(&known)).await;
     let web = caller(3, Some(&world.ours("web")));
     let refused = |error: RpcError| match error.failure {
-        Failure::Refused { status: StatusCode::FORBIDDEN, text } => text,
+        RpcFailure::Refused { status: StatusCode::FORBIDDEN, text } => text,
         other => panic!("{other}"),
     };
     let text = refused(echo(&web, &node.target(), Lane::Log).await.unwrap_err());
@@ -81,8 +81,8 @@ async fn nobody_calls_in_the_name_of_a_node_of_another_service() {
 #[tokio::test]
 async fn a_node_that_is_not_known_yet_learns_to_whom_it_has_to_prove_itself() {
     let world = Authorities::new();
-    let node = Node::start_knowing(7, world.ours("api"), Arc::default()).await;
-    let known = Arc::new(Known::default());
+    let node = TestNode::start_knowing(7, world.ours("api"), Arc::default()).await;
+    let known = Arc::new(VerifiedNodes::default());
     let ours = Caller::knowing(&own(3), Some(world.ours("web").anyone().unwrap()), Arc::clone(&known));
     // First it does not know the other node, then the other node does not know it.
     for service in [None, Some("api")] {
@@ -97,8 +97,8 @@ async fn a_node_that_is_not_known_yet_learns_to_whom_it_has_to_prove_itself() {
 #[tokio::test]
 async fn nobody_answers_in_the_place_of_a_node_of_another_service() {
     let world = Authorities::new();
-    let node = Node::start(7, Some(world.ours("web"))).await;
-    let known = Arc::new(Known::default());
+    let node = TestNode::start(7, Some(world.ours("web"))).await;
+    let known = Arc::new(VerifiedNodes::default());
     let ours = Caller::knowing(&own(3), Some(world.ours("api").anyone().unwrap()), Arc::clone(&known));
     for (service, is_answered) in [(None, false), (Some("db"), false), (Some("web"), true)] {
         known.learn(service.map(|service| (7, Arc::from(service))));
@@ -113,7 +113,7 @@ async fn nobody_answers_in_the_place_of_a_node_of_another_service() {
 #[tokio::test]
 async fn a_port_that_others_need_to_the_end_answers_until_the_process_stops() {
     let rpc = Rpc::bind(([127, 0, 0, 1], 0).into(), None, own(7)).unwrap();
-    let node = Node::run(rpc.until_stopped(), 7);
+    let node = TestNode::run(rpc.until_stopped(), 7);
     node.drain.advance(Phase::Draining);
     assert_eq!(echo(&caller(3, None), &node.target(), Lane::Log).await.unwrap(), "hello");
     node.stop().await;
@@ -121,10 +121,10 @@ async fn a_port_that_others_need_to_the_end_answers_until_the_process_stops() {
 
 #[tokio::test]
 async fn another_cluster_and_another_node_refuse() {
-    let node = Node::start(7, None).await;
+    let node = TestNode::start(7, None).await;
     let other = Own { cluster: "else where %".into(), node: 3 };
     let error = echo(&Caller::new(&other, None), &node.target(), Lane::Log).await.unwrap_err();
-    assert!(matches!(error.failure, Failure::Refused { status: StatusCode::FORBIDDEN, .. }), "{error}");
+    assert!(matches!(error.failure, RpcFailure::Refused { status: StatusCode::FORBIDDEN, .. }), "{error}");
     let wrong = target(8, node.address);
     let error = echo(&caller(3, None), &wrong, Lane::Log).await.unwrap_err();
     let expected = format!("node 8 at {}: rejected the call (421): this is node 7, not node 8", node.address);
@@ -135,30 +135,30 @@ async fn another_cluster_and_another_node_refuse() {
 
 #[tokio::test]
 async fn a_refusal_comes_back_as_it_was_said() {
-    let node = Node::start(7, None).await;
+    let node = TestNode::start(7, None).await;
     let caller = caller(3, None);
     let refused = caller.call(&node.target(), Lane::Log, "refuse", Bytes::new(), LONG).await;
     let text = "not today".to_owned();
-    assert_eq!(refused.unwrap_err().failure, Failure::Refused { status: StatusCode::CONFLICT, text });
+    assert_eq!(refused.unwrap_err().failure, RpcFailure::Refused { status: StatusCode::CONFLICT, text });
     let unknown = caller.call(&node.target(), Lane::Log, "Nonsense!", Bytes::new(), LONG).await;
     let failure = unknown.unwrap_err().failure;
-    assert!(matches!(failure, Failure::Refused { status: StatusCode::NOT_FOUND, .. }), "{failure}");
+    assert!(matches!(failure, RpcFailure::Refused { status: StatusCode::NOT_FOUND, .. }), "{failure}");
 }
 
 #[tokio::test]
 async fn when_the_deadline_has_passed_the_caller_knows_it_and_the_answer_is_dropped() {
-    let node = Node::start(7, None).await;
+    let node = TestNode::start(7, None).await;
     let limit = Duration::from_millis(200);
     let began = Instant::now();
     let late = caller(3, None).call(&node.target(), Lane::Log, "hang", Bytes::new(), limit).await;
-    assert_eq!(late.unwrap_err().failure, Failure::TimedOut(limit));
+    assert_eq!(late.unwrap_err().failure, RpcFailure::TimedOut(limit));
     assert!(began.elapsed() >= limit && began.elapsed() < 5 * SECOND);
     eventually("the answer is dropped", || node.answers.dropped.load(Relaxed) == 1).await;
 }
 
 #[tokio::test]
 async fn a_node_gives_up_at_the_deadline_though_its_caller_waits() {
-    let node = Node::start(7, None).await;
+    let node = TestNode::start(7, None).await;
     let request = raw::request("hang", 7, 100).body(raw::empty()).unwrap();
     let response = raw::send(node.address, request).await;
     assert_eq!(response.status(), StatusCode::GATEWAY_TIMEOUT);
@@ -167,7 +167,7 @@ async fn a_node_gives_up_at_the_deadline_though_its_caller_waits() {
 
 #[tokio::test]
 async fn a_call_that_is_given_up_is_dropped_over_there() {
-    let node = Node::start(7, None).await;
+    let node = TestNode::start(7, None).await;
     let (caller, to) = (caller(3, None), node.target());
     let hanging = caller.call(&to, Lane::Log, "hang", Bytes::from(vec![0; 1 << 20]), LONG);
     tokio::select! {
@@ -180,10 +180,10 @@ async fn a_call_that_is_given_up_is_dropped_over_there() {
 
 #[tokio::test]
 async fn a_body_that_is_too_long_is_refused_without_being_read() {
-    let node = Node::start(7, None).await;
+    let node = TestNode::start(7, None).await;
     let long = Bytes::from(vec![0; LARGEST + 1]);
     let error = caller(3, None).call(&node.target(), Lane::Log, "echo", long, LONG).await.unwrap_err();
-    assert_eq!(error.failure, Failure::TooLong(Part::Call));
+    assert_eq!(error.failure, RpcFailure::TooLong(Part::Call));
     // A body that only announces a large length.
     let (body, pulled) = raw::endless();
     let said = raw::request("echo", 7, 20_000).header("content-length", LARGEST + 1).body(body).unwrap();
@@ -202,7 +202,7 @@ async fn a_body_that_is_too_long_is_refused_without_being_read() {
 
 #[tokio::test]
 async fn malformed_calls_are_refused_one_by_one() {
-    let node = Node::start(7, None).await;
+    let node = TestNode::start(7, None).await;
     for (name, value) in [
         ("outrigger-to", "seven"),
         ("outrigger-to", "+7"),
@@ -231,7 +231,7 @@ async fn malformed_calls_are_refused_one_by_one() {
 async fn a_peer_that_is_gone_is_unreachable_at_once_and_works_again_when_it_is_back() {
     let world = Authorities::new();
     let mesh = world.ours("api");
-    let node = Node::start(7, Some(mesh.clone())).await;
+    let node = TestNode::start(7, Some(mesh.clone())).await;
     let to = node.target();
     let caller = caller(3, Some(&world.ours("web")));
     assert!(echo(&caller, &to, Lane::Beat).await.is_ok());
@@ -239,10 +239,10 @@ async fn a_peer_that_is_gone_is_unreachable_at_once_and_works_again_when_it_is_b
     let began = Instant::now();
     for _ in 0..100 {
         let error = echo(&caller, &to, Lane::Beat).await.unwrap_err();
-        assert!(matches!(error.failure, Failure::Unreachable(_)), "{error}");
+        assert!(matches!(error.failure, RpcFailure::Unreachable(_)), "{error}");
     }
     assert!(began.elapsed() < 5 * SECOND, "{:?}", began.elapsed());
-    let _back = Node::start_at(to.address, 7, Some(mesh)).await;
+    let _back = TestNode::start_at(to.address, 7, Some(mesh)).await;
     let again = tokio::time::timeout(LONG, async {
         while echo(&caller, &to, Lane::Beat).await.is_err() {
             tokio::time::sleep(Duration::from_millis(10)).await;
@@ -253,7 +253,7 @@ async fn a_peer_that_is_gone_is_unreachable_at_once_and_works_again_when_it_is_b
 
 #[tokio::test]
 async fn a_connection_that_has_ended_costs_no_call() {
-    let node = Node::start(7, None).await;
+    let node = TestNode::start(7, None).await;
     let relay = Relay::to(node.address).await;
     let (caller, to) = (caller(3, None), target(7, relay.address));
     for round in 1..5 {
@@ -272,7 +272,7 @@ async fn a_connection_that_has_ended_costs_no_call() {
 /// connection was closed and that the test continues, and the test runs first.
 #[tokio::test]
 async fn a_call_that_met_the_end_of_its_connection_before_it_left_is_undone() {
-    let node = Node::start(7, None).await;
+    let node = TestNode::start(7, None).await;
     let wire = Wire::to(node.address);
     let (caller, to) = (caller(3, None), target(7, wire.address));
     let starting_signal = tokio::net::UdpSocket::bind("127.0.0.1:0").await.unwrap();
@@ -290,7 +290,7 @@ async fn a_call_that_met_the_end_of_its_connection_before_it_left_is_undone() {
 
 #[tokio::test]
 async fn lanes_are_connections_of_their_own() {
-    let node = Node::start(7, None).await;
+    let node = TestNode::start(7, None).await;
     let relay = Relay::to(node.address).await;
     let (caller, to) = (caller(3, None), target(7, relay.address));
     assert!(echo(&caller, &to, Lane::Bulk).await.is_ok());
@@ -306,21 +306,21 @@ async fn lanes_are_connections_of_their_own() {
     };
     let (stalled, took) = tokio::join!(big, beats);
     assert!(took < SECOND, "{took:?}");
-    assert!(matches!(stalled.unwrap_err().failure, Failure::TimedOut(_)));
+    assert!(matches!(stalled.unwrap_err().failure, RpcFailure::TimedOut(_)));
     assert!(echo(&caller, &to, Lane::Log).await.is_ok());
     assert_eq!(relay.count(), 3);
 }
 
 #[tokio::test]
 async fn a_peer_that_falls_silent_is_noticed_by_pings() {
-    let node = Node::start(7, None).await;
+    let node = TestNode::start(7, None).await;
     let relay = Relay::to(node.address).await;
     let (caller, to) = (caller(3, None), target(7, relay.address));
     assert!(echo(&caller, &to, Lane::Beat).await.is_ok());
     relay.freeze();
     let began = Instant::now();
     let error = echo(&caller, &to, Lane::Beat).await.unwrap_err();
-    assert!(matches!(error.failure, Failure::Broken(_)), "{error}");
+    assert!(matches!(error.failure, RpcFailure::Broken(_)), "{error}");
     assert!(began.elapsed() < 10 * SECOND, "{:?}", began.elapsed());
     assert!(echo(&caller, &to, Lane::Beat).await.is_ok());
 }
@@ -328,7 +328,7 @@ async fn a_peer_that_falls_silent_is_noticed_by_pings() {
 #[tokio::test]
 async fn two_hundred_calls_at_once_share_one_connection() {
     let world = Authorities::new();
-    let node = Node::start(7, Some(world.ours("api"))).await;
+    let node = TestNode::start(7, Some(world.ours("api"))).await;
     let relay = Relay::to(node.address).await;
     let (caller, to) = (caller(3, Some(&world.ours("web"))), target(7, relay.address));
     let mut calls = JoinSet::new();
@@ -348,18 +348,18 @@ async fn two_hundred_calls_at_once_share_one_connection() {
 #[tokio::test]
 async fn strangers_get_nothing() {
     let world = Authorities::new();
-    let node = Node::start(7, Some(world.ours("api"))).await;
+    let node = TestNode::start(7, Some(world.ours("api"))).await;
     for stranger in [world.of_another_domain("web"), world.of_another_root("web")] {
         let error = echo(&caller(3, Some(&stranger)), &node.target(), Lane::Log).await.unwrap_err();
-        assert!(matches!(error.failure, Failure::Unreachable(_)), "{error}");
+        assert!(matches!(error.failure, RpcFailure::Unreachable(_)), "{error}");
     }
     let plain = echo(&caller(3, None), &node.target(), Lane::Log).await.unwrap_err();
-    assert!(matches!(plain.failure, Failure::Unreachable(_)), "{plain}");
+    assert!(matches!(plain.failure, RpcFailure::Unreachable(_)), "{plain}");
     assert_eq!(node.answers.calls.load(Relaxed), 0);
     // An unknown server does not receive a call either.
-    let stranger = Node::start(8, Some(world.of_another_root("api"))).await;
+    let stranger = TestNode::start(8, Some(world.of_another_root("api"))).await;
     let error = echo(&caller(3, Some(&world.ours("web"))), &stranger.target(), Lane::Log).await.unwrap_err();
-    assert!(matches!(error.failure, Failure::Unreachable(_)), "{error}");
+    assert!(matches!(error.failure, RpcFailure::Unreachable(_)), "{error}");
     assert_eq!(stranger.answers.calls.load(Relaxed), 0);
 }
 
@@ -367,19 +367,19 @@ async fn strangers_get_nothing() {
 async fn who_is_not_believed_any_more_is_refused_on_the_connection_that_it_has() {
     let world = Authorities::new();
     let mesh = world.ours("api");
-    let node = Node::start(7, Some(mesh.clone())).await;
+    let node = TestNode::start(7, Some(mesh.clone())).await;
     let caller = caller(3, Some(&world.ours("web")));
     assert!(echo(&caller, &node.target(), Lane::Log).await.is_ok());
     mesh.replace_trust(world.trust_in_another_root());
     let error = echo(&caller, &node.target(), Lane::Log).await.unwrap_err();
-    assert!(matches!(error.failure, Failure::Refused { status: StatusCode::FORBIDDEN, .. }), "{error}");
+    assert!(matches!(error.failure, RpcFailure::Refused { status: StatusCode::FORBIDDEN, .. }), "{error}");
     assert_eq!(node.answers.calls.load(Relaxed), 1);
 }
 
 #[tokio::test]
 async fn a_new_certificate_is_shown_on_a_new_connection_and_calls_in_progress_go_on() {
     let world = Authorities::new();
-    let node = Node::start(7, Some(world.ours("api"))).await;
+    let node = TestNode::start(7, Some(world.ours("api"))).await;
     let relay = Relay::to(node.address).await;
     let mesh = world.ours("web");
     let (caller, to) = (caller(3, Some(&mesh)), target(7, relay.address));
@@ -400,7 +400,7 @@ async fn a_new_certificate_is_shown_on_a_new_connection_and_calls_in_progress_go
 async fn garbage_and_silence_harm_nobody() {
     let world = Authorities::new();
     for mesh in [None, Some(world.ours("api"))] {
-        let node = Node::start(7, mesh.clone()).await;
+        let node = TestNode::start(7, mesh.clone()).await;
         let mut silent = Vec::new();
         for text in [
             &b"GET / HTTP/1.1\r\n\r\n"[..],
@@ -428,13 +428,13 @@ async fn garbage_and_silence_harm_nobody() {
 async fn a_listener_that_is_no_node_is_sent_no_call() {
     let service = raw::service_that_says_yes().await;
     let error = echo(&caller(3, None), &target(7, service.address), Lane::Log).await.unwrap_err();
-    assert!(matches!(error.failure, Failure::Unreachable(_)), "{error}");
+    assert!(matches!(error.failure, RpcFailure::Unreachable(_)), "{error}");
     assert_eq!(*service.paths.lock().unwrap(), ["/v1/hello"]);
 }
 
 #[tokio::test]
 async fn calls_in_progress_are_answered_before_the_port_closes() {
-    let node = Node::start(7, None).await;
+    let node = TestNode::start(7, None).await;
     let (caller, to) = (caller(3, None), node.target());
     let slow = caller.call(&to, Lane::Log, "wait", Bytes::new(), LONG);
     let draining = async {
@@ -453,7 +453,7 @@ async fn calls_in_progress_are_answered_before_the_port_closes() {
 
 #[tokio::test]
 async fn what_hangs_is_dropped_when_the_process_stops() {
-    let node = Node::start(7, None).await;
+    let node = TestNode::start(7, None).await;
     let (caller, to) = (caller(3, None), node.target());
     let hanging = caller.call(&to, Lane::Log, "hang", Bytes::new(), LONG);
     let answers = node.answers.clone();
@@ -477,7 +477,7 @@ async fn a_call_that_is_turned_away_unread_is_sent_once_more_and_is_undone() {
 
 #[tokio::test]
 async fn a_node_that_stops_says_which_calls_it_has_received() {
-    let node = Node::start(7, None).await;
+    let node = TestNode::start(7, None).await;
     let (mut sender, connection) =
         h2::client::handshake(TcpStream::connect(node.address).await.unwrap()).await.unwrap();
     let mut tasks = JoinSet::new();
@@ -493,7 +493,7 @@ async fn a_node_that_stops_says_which_calls_it_has_received() {
 
 #[tokio::test]
 async fn the_peer_that_was_called_least_recently_makes_room() {
-    let node = Node::start(7, None).await;
+    let node = TestNode::start(7, None).await;
     let relay = Relay::to(node.address).await;
     let (caller, first) = (caller(3, None), target(7, relay.address));
     assert!(echo(&caller, &first, Lane::Log).await.is_ok());

@@ -25,7 +25,7 @@ const QUIET: Duration = Duration::from_secs(10);
 /// Services that nodes have proved to belong to. A proof is valid until the node proves another service, so that a node
 /// which the mesh considers lost can still call.
 #[derive(Debug, Default)]
-pub struct Known {
+pub struct VerifiedNodes {
     services: RwLock<HashMap<u64, Arc<str>>>,
     told: AtomicU64,
     /// Nodes with a failed call because one side has not yet verified the other.
@@ -62,7 +62,7 @@ pub enum NodeIdentityError {
     },
 }
 
-impl Known {
+impl VerifiedNodes {
     /// Stores the services that nodes have proved to belong to.
     pub fn learn(&self, nodes: impl IntoIterator<Item = (u64, Arc<str>)>) {
         let mut services = self.services.write().unwrap_or_else(PoisonError::into_inner);
@@ -134,7 +134,7 @@ mod tests {
 
     #[test]
     fn a_node_is_held_to_what_it_has_proved() {
-        let known = Known::default();
+        let known = VerifiedNodes::default();
         let id = |name: &str| format!("spiffe://mesh.local/service/{name}").parse::<SpiffeId>().unwrap();
         assert_eq!(known.judge(7, &id("web")), Err(NodeIdentityError::Unknown(7)));
         assert!(is_unknown(&NodeIdentityError::Unknown(7).to_string()));

@@ -91,12 +91,12 @@ fn single<'a>(headers: &'a HeaderMap, name: &HeaderName) -> Option<&'a HeaderVal
 
 /// The headers of a call to this node.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Head {
+pub(super) struct CallHeaders {
     pub(super) from: u64,
     pub(super) limit: Duration,
 }
 
-impl Head {
+impl CallHeaders {
     /// Parses the headers. Rejects calls for another node than `node`, or for another cluster than `cluster`.
     pub(super) fn read(headers: &HeaderMap, cluster: &HeaderValue, node: u64) -> Result<Self, Refusal> {
         let missing = |name: &HeaderName| {

@@ -9,7 +9,7 @@ use http_body_util::{BodyExt as _, Full, LengthLimitError, Limited};
 use hyper::body::Incoming;
 use serde::Serialize;
 
-use super::Shared;
+use super::CaServerState;
 use crate::{
     identity::{
         Facts,
@@ -28,14 +28,14 @@ use crate::{
 const SHORTEST: Duration = Duration::from_secs(60);
 
 /// Reason why a request was rejected.
-struct Refusal {
+struct CaRejection {
     status: StatusCode,
     result: CaResult,
     /// Only for the local log.
     reason: String,
 }
 
-impl Refusal {
+impl CaRejection {
     fn new(status: StatusCode, result: CaResult, reason: impl Into<String>) -> Self {
         Self { status, result, reason: reason.into() }
     }
@@ -54,7 +54,7 @@ impl Refusal {
 
 /// Handles a request.
 pub(super) async fn answer(
-    shared: &Arc<Shared>,
+    shared: &Arc<CaServerState>,
     caller: Option<&Facts>,
     peer: SocketAddr,
     request: Request<Incoming>,
@@ -67,7 +67,7 @@ pub(super) async fn answer(
             kind = CaRequest::Bundle;
             bundle(shared, caller, request.uri().query()).await
         }
-        _ => Err(Refusal::new(StatusCode::NOT_FOUND, CaResult::Malformed, "unknown path")),
+        _ => Err(CaRejection::new(StatusCode::NOT_FOUND, CaResult::Malformed, "unknown path")),
     };
     let caller = caller.map_or("-", |facts| facts.id.as_str());
     let response = match outcome {
@@ -75,7 +75,7 @@ pub(super) async fn answer(
             shared.metrics.answered(kind, CaResult::Ok);
             respond(StatusCode::OK, body)
         }
-        Err(Refusal { status, result, reason }) => {
+        Err(CaRejection { status, result, reason }) => {
             shared.metrics.answered(kind, result);
             tracing::warn!(%peer, caller, result = result.as_str(), reason, "certificate authority rejected a request");
             respond(status, Bytes::from_static(b"{}"))
@@ -96,10 +96,11 @@ fn respond(status: StatusCode, body: Bytes) -> Response<Full<Bytes>> {
     response
 }
 
-fn json(value: &impl Serialize) -> Result<Bytes, Refusal> {
+fn json(value: &impl Serialize) -> Result<Bytes, CaRejection> {
     let written = serde_json::to_vec(value).map(Bytes::from);
-    written
-        .map_err(|error| Refusal::new(StatusCode::SERVICE_UNAVAILABLE, CaResult::Failed, error.to_string()))
+    written.map_err(|error| {
+        CaRejection::new(StatusCode::SERVICE_UNAVAILABLE, CaResult::Failed, error.to_string())
+    })
 }
 
 /// Authorization of a request for a certificate.
@@ -110,18 +111,18 @@ enum CertificateAuthorization {
 
 /// Signs a certificate, and sets the `kind` of the request as soon as it is known.
 async fn certificate(
-    shared: &Arc<Shared>,
+    shared: &Arc<CaServerState>,
     caller: Option<&Facts>,
     request: Request<Incoming>,
     kind: &mut CaRequest,
-) -> Result<Bytes, Refusal> {
+) -> Result<Bytes, CaRejection> {
     // Before the body is read, a client with a certificate counts as a renewal for the rate limits.
     *kind = if caller.is_some() { CaRequest::Renew } else { CaRequest::Join };
     let pace = if caller.is_some() { &shared.renewals } else { &shared.joins };
     let is_in_time = pace.lock().unwrap_or_else(std::sync::PoisonError::into_inner).take(clock::now());
     if !is_in_time {
         let reason = "too many requests per second";
-        return Err(Refusal::new(StatusCode::TOO_MANY_REQUESTS, CaResult::Overflow, reason));
+        return Err(CaRejection::new(StatusCode::TOO_MANY_REQUESTS, CaResult::Overflow, reason));
     }
     let asked = read(request).await?;
     let title = title(&asked, caller)?;
@@ -132,8 +133,8 @@ async fn certificate(
     json(&SigningAnswer::from(sign(shared, asked, title).await?))
 }
 
-fn title(asked: &SigningRequest, caller: Option<&Facts>) -> Result<CertificateAuthorization, Refusal> {
-    let refused = |result, reason: &str| Refusal::new(StatusCode::FORBIDDEN, result, reason);
+fn title(asked: &SigningRequest, caller: Option<&Facts>) -> Result<CertificateAuthorization, CaRejection> {
+    let refused = |result, reason: &str| CaRejection::new(StatusCode::FORBIDDEN, result, reason);
     if let Some(token) = &asked.token {
         let token =
             token.parse().map_err(|error| refused(CaResult::Token, &format!("invalid token: {error}")))?;
@@ -147,14 +148,14 @@ fn title(asked: &SigningRequest, caller: Option<&Facts>) -> Result<CertificateAu
         .ok_or_else(|| refused("the certificate's serial number is not from this authority"))
 }
 
-async fn read(request: Request<Incoming>) -> Result<SigningRequest, Refusal> {
-    let malformed = |reason: String| Refusal::new(StatusCode::BAD_REQUEST, CaResult::Malformed, reason);
+async fn read(request: Request<Incoming>) -> Result<SigningRequest, CaRejection> {
+    let malformed = |reason: String| CaRejection::new(StatusCode::BAD_REQUEST, CaResult::Malformed, reason);
     let body = Limited::new(request.into_body(), MAX_REQUEST).collect().await;
     let body = match body {
         Ok(body) => body.to_bytes(),
         Err(error) if error.is::<LengthLimitError>() => {
             let reason = format!("the body is longer than {MAX_REQUEST} bytes");
-            return Err(Refusal::new(StatusCode::PAYLOAD_TOO_LARGE, CaResult::Malformed, reason));
+            return Err(CaRejection::new(StatusCode::PAYLOAD_TOO_LARGE, CaResult::Malformed, reason));
         }
         Err(error) => return Err(malformed(format!("incomplete body: {error}"))),
     };
@@ -165,17 +166,18 @@ async fn read(request: Request<Incoming>) -> Result<SigningRequest, Refusal> {
 
 /// Signs a certificate when it is the request's turn. If the client disconnects, signing continues.
 async fn sign(
-    shared: &Arc<Shared>,
+    shared: &Arc<CaServerState>,
     asked: SigningRequest,
     title: CertificateAuthorization,
-) -> Result<Signed, Refusal> {
+) -> Result<Signed, CaRejection> {
     let node = asked.node.as_deref().map(str::parse).transpose().map_err(|error| {
-        Refusal::new(StatusCode::BAD_REQUEST, CaResult::Malformed, format!("invalid node: {error}"))
+        CaRejection::new(StatusCode::BAD_REQUEST, CaResult::Malformed, format!("invalid node: {error}"))
     })?;
-    let busy = |_| Refusal::new(StatusCode::SERVICE_UNAVAILABLE, CaResult::Overflow, "the queue is full");
+    let busy = |_| CaRejection::new(StatusCode::SERVICE_UNAVAILABLE, CaResult::Overflow, "the queue is full");
     let place = Arc::clone(&shared.queue).try_acquire_owned().map_err(busy)?;
-    let ended =
-        || Refusal::new(StatusCode::SERVICE_UNAVAILABLE, CaResult::Failed, "the process is shutting down");
+    let ended = || {
+        CaRejection::new(StatusCode::SERVICE_UNAVAILABLE, CaResult::Failed, "the process is shutting down")
+    };
     let turn = Arc::clone(&shared.turn).acquire_owned().await.map_err(|_| ended())?;
     let wished = asked.ttl_seconds.map_or(shared.leaf_ttl, Duration::from_secs);
     let ttl = Some(wished.min(shared.leaf_ttl).max(SHORTEST));
@@ -191,16 +193,20 @@ async fn sign(
             }
         }
     });
-    let signed = signing.await.map_err(|_| ended())?.map_err(|error| Refusal::of(&error))?;
+    let signed = signing.await.map_err(|_| ended())?.map_err(|error| CaRejection::of(&error))?;
     let leaf = &signed.leaf;
     let node = leaf.node.as_ref().map_or("-", |node| node.as_str());
     tracing::info!(identity = %leaf.identity, node, serial = %leaf.serial, until = %leaf.not_after, "certificate signed");
     Ok(signed)
 }
 
-async fn bundle(shared: &Arc<Shared>, caller: Option<&Facts>, query: Option<&str>) -> Result<Bytes, Refusal> {
+async fn bundle(
+    shared: &Arc<CaServerState>,
+    caller: Option<&Facts>,
+    query: Option<&str>,
+) -> Result<Bytes, CaRejection> {
     let caller = caller.ok_or_else(|| {
-        Refusal::new(StatusCode::FORBIDDEN, CaResult::Certificate, "no certificate was presented")
+        CaRejection::new(StatusCode::FORBIDDEN, CaResult::Certificate, "no certificate was presented")
     })?;
     let published = shared.published.load();
     let in_use = query.and_then(|query| query.strip_prefix(IN_USE)).map(str::parse::<Fingerprint>);

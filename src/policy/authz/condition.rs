@@ -17,7 +17,7 @@ use crate::{
 
 /// A compiled rule.
 #[derive(Debug)]
-pub(super) struct Condition {
+pub(super) struct CompiledRule {
     /// Index of the rule in the configuration.
     pub(super) index: usize,
     action: Action,
@@ -48,7 +48,7 @@ pub(super) struct View<'a> {
     pub(super) path: reading::Readings<'a>,
 }
 
-impl Condition {
+impl CompiledRule {
     pub(super) fn new(index: usize, rule: &RuleParams) -> Self {
         let compile = |all: &[Permission]| all.iter().map(|one| Compiled::new(one, rule.action)).collect();
         let permissions = rule.scope.permissions().map(compile);

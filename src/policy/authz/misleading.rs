@@ -5,7 +5,7 @@ use std::{hash::Hash, sync::Arc};
 
 use rustc_hash::FxHashMap;
 
-use super::{Action, Intentions, Permission, RuleParams, Scope, Source, table::BySource};
+use super::{Action, Intentions, Permission, RuleParams, RuleSource, Scope, table::BySource};
 use crate::{policy::route::PathPattern, types::TrustDomain};
 
 /// Returns the indices of rules that can never take effect, each with the rule that shadows it: an earlier rule of the
@@ -27,13 +27,15 @@ pub fn shadowed_rules(rules: &[RuleParams], trust_domain: &TrustDomain) -> Vec<(
         }
         let covering = || match &rule.source {
             _ if rule.action == Action::Deny => None,
-            Source::Anonymous => denied.denying(None, trust_domain),
-            Source::Any => denied.any.first(),
-            Source::ServicePrefix(prefix) => {
+            RuleSource::Anonymous => denied.denying(None, trust_domain),
+            RuleSource::Any => denied.any.first(),
+            RuleSource::ServicePrefix(prefix) => {
                 denied.of_prefix(prefix, &|_| true).or_else(|| denied.any.first())
             }
-            Source::Service(name) => denied.denying(Some(&trust_domain.service(name).ok()?), trust_domain),
-            Source::Id(id) => denied.denying(Some(&trust_domain.read(id.clone())), trust_domain),
+            RuleSource::Service(name) => {
+                denied.denying(Some(&trust_domain.service(name).ok()?), trust_domain)
+            }
+            RuleSource::Id(id) => denied.denying(Some(&trust_domain.read(id.clone())), trust_domain),
         };
         if let Some(by) = before.or_else(|| covering().copied()) {
             found.push((index, by));
@@ -50,7 +52,7 @@ pub fn overbroad_denials(intentions: &Intentions) -> Vec<Arc<str>> {
         |one: &Permission| (!one.exact && !matches!(one.path, PathPattern::Any)) || !one.headers.is_empty();
     let is_overbroad = |rule: &&RuleParams| {
         let permissions = rule.scope.permissions().unwrap_or_default();
-        rule.action == Action::Deny && (rule.source == Source::Any || permissions.iter().any(is_wide))
+        rule.action == Action::Deny && (rule.source == RuleSource::Any || permissions.iter().any(is_wide))
     };
     params.rules.iter().filter(is_overbroad).map(|rule| Arc::clone(&rule.name)).collect()
 }
@@ -66,11 +68,11 @@ fn is_unconditional(rule: &RuleParams) -> bool {
 }
 
 /// Gives both spellings of one identity the same key.
-fn source_key(source: &Source, trust_domain: &TrustDomain) -> Source {
+fn source_key(source: &RuleSource, trust_domain: &TrustDomain) -> RuleSource {
     match source {
-        Source::Id(id) => {
-            trust_domain.service_of(id).map_or_else(|| source.clone(), |name| Source::Service(name.into()))
-        }
+        RuleSource::Id(id) => trust_domain
+            .service_of(id)
+            .map_or_else(|| source.clone(), |name| RuleSource::Service(name.into())),
         other => other.clone(),
     }
 }

@@ -32,7 +32,7 @@ pub enum Action {
 
 /// Whether decisions are enforced.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum Mode {
+pub enum EnforcementMode {
     /// Denied requests are rejected.
     #[default]
     Enforce,
@@ -53,7 +53,7 @@ pub enum Intentions {
 #[derive(Clone, Debug)]
 pub struct IntentionsParams {
     /// Whether decisions are enforced.
-    pub mode: Mode,
+    pub mode: EnforcementMode,
     /// Action for requests that no rule matches.
     pub default_action: Action,
     /// Permissions of each role by name, in file order. They are already copied into the rules.
@@ -68,7 +68,7 @@ pub struct RuleParams {
     /// Unique name; appears in logs, never in responses.
     pub name: Arc<str>,
     /// The callers that the rule applies to.
-    pub source: Source,
+    pub source: RuleSource,
     /// Action for matching requests.
     pub action: Action,
     /// The requests that the rule applies to.
@@ -79,7 +79,7 @@ pub struct RuleParams {
 
 /// The callers that a rule applies to. Service names are those of this sidecar's trust domain.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub enum Source {
+pub enum RuleSource {
     /// One service.
     Service(Arc<str>),
     /// All services whose names start with this prefix.

@@ -7,8 +7,8 @@ use rustc_hash::FxHashMap;
 use xxhash_rust::xxh64::xxh64;
 
 use super::{
-    Action, Decision, Intentions, Mode, Reason, Request, Source,
-    condition::{Condition, View},
+    Action, Decision, EnforcementMode, Intentions, Reason, Request, RuleSource,
+    condition::{CompiledRule, View},
     reading::Readings,
 };
 use crate::{
@@ -23,25 +23,25 @@ use crate::{
 #[derive(Debug)]
 pub struct Policy {
     trust_domain: TrustDomain,
-    mode: Mode,
+    mode: EnforcementMode,
     default_action: Action,
     given: bool,
     mark: u64,
     names: Vec<Arc<str>>,
-    deny: BySource<Condition>,
-    allow: BySource<Condition>,
+    deny: BySource<CompiledRule>,
+    allow: BySource<CompiledRule>,
 }
 
 impl Policy {
     /// Compiles the rules. They were validated when they were parsed, so nothing can fail here.
     pub fn compile(intentions: &Intentions, trust_domain: &TrustDomain) -> Self {
         let (mode, default_action, rules) = match intentions {
-            Intentions::Absent(action) => (Mode::Enforce, *action, &[][..]),
+            Intentions::Absent(action) => (EnforcementMode::Enforce, *action, &[][..]),
             Intentions::Given(params) => (params.mode, params.default_action, &*params.rules),
         };
         let table = |action| {
             let of_action = rules.iter().enumerate().filter(|(_, rule)| rule.action == action);
-            let conditions = of_action.map(|(index, rule)| (&rule.source, Condition::new(index, rule)));
+            let conditions = of_action.map(|(index, rule)| (&rule.source, CompiledRule::new(index, rule)));
             BySource::new(conditions, trust_domain)
         };
         Self {
@@ -67,7 +67,7 @@ impl Policy {
     }
 
     /// Whether decisions are enforced.
-    pub fn mode(&self) -> Mode {
+    pub fn mode(&self) -> EnforcementMode {
         self.mode
     }
 
@@ -95,7 +95,7 @@ impl Policy {
 
     fn decision(&self, source: Option<&SpiffeId>, view: Option<&View<'_>>) -> Decision {
         for (action, table) in [(Action::Deny, &self.deny), (Action::Allow, &self.allow)] {
-            let holds = |condition: &Condition| condition.holds(view);
+            let holds = |condition: &CompiledRule| condition.holds(view);
             if let Some(rule) = table.find(source, &self.trust_domain, action, holds) {
                 return Decision { action, reason: Reason::Rule(rule.index) };
             }
@@ -123,7 +123,10 @@ pub(super) struct BySource<T> {
 
 impl<T> BySource<T> {
     /// Indexes `items` by their sources.
-    pub(super) fn new<'r>(items: impl Iterator<Item = (&'r Source, T)>, trust_domain: &TrustDomain) -> Self {
+    pub(super) fn new<'r>(
+        items: impl Iterator<Item = (&'r RuleSource, T)>,
+        trust_domain: &TrustDomain,
+    ) -> Self {
         let mut table = Self {
             exact: FxHashMap::default(),
             services: FxHashMap::default(),
@@ -134,14 +137,14 @@ impl<T> BySource<T> {
         };
         for (source, item) in items {
             let list = match source {
-                Source::Service(name) => table.services.entry((**name).into()).or_default(),
-                Source::Id(id) => match trust_domain.service_of(id) {
+                RuleSource::Service(name) => table.services.entry((**name).into()).or_default(),
+                RuleSource::Id(id) => match trust_domain.service_of(id) {
                     Some(name) => table.services.entry(name).or_default(),
                     None => table.exact.entry(id.as_str().into()).or_default(),
                 },
-                Source::ServicePrefix(prefix) => table.prefix.entry((**prefix).into()).or_default(),
-                Source::Any => &mut table.any,
-                Source::Anonymous => &mut table.anonymous,
+                RuleSource::ServicePrefix(prefix) => table.prefix.entry((**prefix).into()).or_default(),
+                RuleSource::Any => &mut table.any,
+                RuleSource::Anonymous => &mut table.anonymous,
             };
             list.push(item);
         }

@@ -15,13 +15,13 @@ fn id(text: &str) -> SpiffeId {
     if text.contains("://") { text.parse().unwrap() } else { domain().service(text).unwrap() }
 }
 
-fn source(text: &str) -> Source {
+fn source(text: &str) -> RuleSource {
     match (text, text.strip_suffix('*')) {
-        ("anonymous", _) => Source::Anonymous,
-        (_, Some("")) => Source::Any,
-        (_, Some(prefix)) => Source::ServicePrefix(prefix.into()),
-        _ if text.contains("://") => Source::Id(id(text)),
-        _ => Source::Service(text.into()),
+        ("anonymous", _) => RuleSource::Anonymous,
+        (_, Some("")) => RuleSource::Any,
+        (_, Some(prefix)) => RuleSource::ServicePrefix(prefix.into()),
+        _ if text.contains("://") => RuleSource::Id(id(text)),
+        _ => RuleSource::Service(text.into()),
     }
 }
 
@@ -56,7 +56,8 @@ fn permission(methods: &[Method], path: PathPattern, headers: Vec<HeaderMatch>) 
 }
 
 fn with(default_action: Action, rules: Vec<RuleParams>) -> Policy {
-    let params = IntentionsParams { mode: Mode::Enforce, default_action, roles: Vec::new(), rules };
+    let params =
+        IntentionsParams { mode: EnforcementMode::Enforce, default_action, roles: Vec::new(), rules };
     Policy::compile(&Intentions::Given(params), &domain())
 }
 
@@ -64,20 +65,20 @@ fn policy(rules: Vec<RuleParams>) -> Policy {
     with(Action::Deny, rules)
 }
 
-struct Asked<'a> {
+struct TestRequest<'a> {
     method: Method,
     path: &'a str,
     headers: HeaderMap,
     claims: Option<Claims>,
 }
 
-fn get(path: &str) -> Asked<'_> {
-    Asked { method: Method::GET, path, headers: HeaderMap::new(), claims: None }
+fn get(path: &str) -> TestRequest<'_> {
+    TestRequest { method: Method::GET, path, headers: HeaderMap::new(), claims: None }
 }
 
-fn decide(policy: &Policy, caller: &str, asked: &Asked<'_>) -> Decision {
+fn decide(policy: &Policy, caller: &str, asked: &TestRequest<'_>) -> Decision {
     let source = (caller != "anonymous").then(|| id(caller));
-    let Asked { method, path, headers, claims } = asked;
+    let TestRequest { method, path, headers, claims } = asked;
     let none = HeaderValue::from_static("");
     policy.decide(&Request {
         source: source.as_ref(),
@@ -90,7 +91,7 @@ fn decide(policy: &Policy, caller: &str, asked: &Asked<'_>) -> Decision {
     })
 }
 
-fn passes(policy: &Policy, caller: &str, asked: &Asked<'_>) -> bool {
+fn passes(policy: &Policy, caller: &str, asked: &TestRequest<'_>) -> bool {
     decide(policy, caller, asked).action == Action::Allow
 }
 
@@ -141,7 +142,7 @@ fn conditions_see_the_host_the_protocol_and_each_item_of_a_list() {
     let asked = |name: &'static str, value: &'static str| {
         let headers =
             HeaderMap::from_iter([(HeaderName::from_static(name), HeaderValue::from_static(value))]);
-        Asked { headers, ..get("/") }
+        TestRequest { headers, ..get("/") }
     };
     for (name, wanted, sent) in [
         ("host", "admin.example", "ADMIN.example:8080"),
@@ -243,8 +244,8 @@ fn a_path_that_can_be_read_in_two_ways_is_denied_by_either_and_allowed_by_both()
 #[test]
 fn methods_are_exact_to_allow_and_in_any_case_to_deny() {
     let any = || permission(&[Method::DELETE], PathPattern::Any, vec![]);
-    let lower = Asked { method: Method::from_bytes(b"delete").unwrap(), ..get("/") };
-    let upper = Asked { method: Method::DELETE, ..get("/") };
+    let lower = TestRequest { method: Method::from_bytes(b"delete").unwrap(), ..get("/") };
+    let upper = TestRequest { method: Method::DELETE, ..get("/") };
     let allowed = policy(vec![rule("web", Action::Allow, any())]);
     assert!(passes(&allowed, "web", &upper) && !passes(&allowed, "web", &lower));
     let denied = with(Action::Allow, vec![rule("web", Action::Deny, any())]);
@@ -331,7 +332,7 @@ fn all_claims_must_have_one_of_their_values() {
     let policy = policy(vec![wanted]);
     let bearing = |pairs: &[(&str, &str)]| {
         let claims = pairs.iter().map(|(name, value)| ((*name).into(), (*value).into())).collect();
-        Asked { claims: Some(claims), ..get("/") }
+        TestRequest { claims: Some(claims), ..get("/") }
     };
     assert!(passes(&policy, "web", &bearing(&[("role", "owner"), ("role", "dev"), ("team", "pay")])));
     assert!(!passes(&policy, "web", &bearing(&[("role", "owner")])));
@@ -383,7 +384,7 @@ fn rules_that_deny_more_than_their_words_are_known() {
     };
     let admin = || rule("web", Action::Deny, under("/admin"));
     let wide = |rule: RuleParams| {
-        let (mode, default_action) = (Mode::Enforce, Action::Allow);
+        let (mode, default_action) = (EnforcementMode::Enforce, Action::Allow);
         let params = IntentionsParams { mode, default_action, roles: Vec::new(), rules: vec![rule] };
         !overbroad_denials(&Intentions::Given(params)).is_empty()
     };
@@ -420,27 +421,27 @@ fn naive(
     rules: &[RuleParams],
     default: Action,
     caller: Option<&SpiffeId>,
-    asked: Option<&Asked<'_>>,
+    asked: Option<&TestRequest<'_>>,
 ) -> Decision {
-    let specificity = |source: &Source| match source {
-        Source::Service(_) | Source::Id(_) => 1000,
-        Source::ServicePrefix(prefix) => prefix.len(),
-        Source::Anonymous => 1,
-        Source::Any => 0,
+    let specificity = |source: &RuleSource| match source {
+        RuleSource::Service(_) | RuleSource::Id(_) => 1000,
+        RuleSource::ServicePrefix(prefix) => prefix.len(),
+        RuleSource::Anonymous => 1,
+        RuleSource::Any => 0,
     };
     let is_from = |rule: &RuleParams| match (&rule.source, caller) {
-        (Source::Any, _) if rule.action == Action::Deny => true,
-        (Source::Anonymous, caller) => caller.is_none(),
+        (RuleSource::Any, _) if rule.action == Action::Deny => true,
+        (RuleSource::Anonymous, caller) => caller.is_none(),
         (_, None) => false,
-        (Source::Service(name), Some(caller)) => {
+        (RuleSource::Service(name), Some(caller)) => {
             caller.as_str() == format!("spiffe://mesh.local/service/{name}")
         }
-        (Source::ServicePrefix(prefix), Some(caller)) => {
+        (RuleSource::ServicePrefix(prefix), Some(caller)) => {
             caller.as_str().starts_with(&format!("spiffe://mesh.local/service/{prefix}"))
                 && caller.service().is_some()
         }
-        (Source::Any, Some(caller)) => caller.trust_domain() == "mesh.local",
-        (Source::Id(id), Some(caller)) => id == caller,
+        (RuleSource::Any, Some(caller)) => caller.trust_domain() == "mesh.local",
+        (RuleSource::Id(id), Some(caller)) => id == caller,
     };
     let path_is = |path: &PathPattern, text: &str| match path {
         PathPattern::Any => true,
@@ -545,7 +546,7 @@ proptest! {
     ) {
         let policy = with(default, rules.clone());
         let caller = (caller != "anonymous").then(|| id(caller));
-        let asked = Asked { method, ..get(path) };
+        let asked = TestRequest { method, ..get(path) };
         let request = Request {
             source: caller.as_ref(),
             method: &asked.method,

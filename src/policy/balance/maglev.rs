@@ -12,9 +12,9 @@ const PROBES: u64 = 64;
 
 /// Index of the endpoint that owns each slot.
 #[derive(Debug)]
-pub(super) struct Table(Box<[u32]>);
+pub(super) struct MaglevTable(Box<[u32]>);
 
-impl Table {
+impl MaglevTable {
     /// Fills the table with Envoy's weighted variant: in round i an endpoint takes its next free slot if i × weight has
     /// reached its target, which then grows by the highest weight.
     pub(super) fn new<C: Candidate>(candidates: &[C]) -> Self {
@@ -88,11 +88,11 @@ impl Turn {
 #[cfg(test)]
 mod tests {
     use super::{
-        super::tests::{Endpoint, endpoints},
+        super::tests::{TestEndpoint, endpoints},
         *,
     };
 
-    fn owners(table: &Table, count: usize) -> Vec<usize> {
+    fn owners(table: &MaglevTable, count: usize) -> Vec<usize> {
         let mut owned = vec![0; count];
         for slot in &table.0 {
             owned[*slot as usize] += 1;
@@ -102,12 +102,12 @@ mod tests {
 
     #[test]
     fn slots_are_shared_out_by_weight() {
-        let owned = owners(&Table::new(&endpoints(&[1; 7])), 7);
+        let owned = owners(&MaglevTable::new(&endpoints(&[1; 7])), 7);
         assert!(owned.iter().max().unwrap() - owned.iter().min().unwrap() <= 1, "{owned:?}");
-        let owned = owners(&Table::new(&endpoints(&[1, 2, 4])), 3);
+        let owned = owners(&MaglevTable::new(&endpoints(&[1, 2, 4])), 3);
         let share = |index: usize| owned[index] as f64 / SLOTS as f64;
         assert!((share(0) - 1.0 / 7.0).abs() < 0.01 && (share(2) - 4.0 / 7.0).abs() < 0.01, "{owned:?}");
-        assert!(Table::new(&endpoints(&[])).0.is_empty());
+        assert!(MaglevTable::new(&endpoints(&[])).0.is_empty());
     }
 
     #[test]
@@ -115,7 +115,7 @@ mod tests {
         let candidates = endpoints(&[1, 2, 1, 3]);
         let mut turned = candidates.clone();
         turned.reverse();
-        let (one, other) = (Table::new(&candidates), Table::new(&turned));
+        let (one, other) = (MaglevTable::new(&candidates), MaglevTable::new(&turned));
         assert!(
             one.0
                 .iter()
@@ -133,7 +133,7 @@ mod tests {
             let gone = rng.usize(0..count);
             let mut rest = all.clone();
             rest.remove(gone);
-            let (before, after) = (Table::new(&all), Table::new(&rest));
+            let (before, after) = (MaglevTable::new(&all), MaglevTable::new(&rest));
             let moved =
                 before.0.iter().zip(&after.0).filter(|(a, b)| {
                     **a as usize != gone && all[**a as usize].name != rest[**b as usize].name
@@ -146,9 +146,10 @@ mod tests {
     #[test]
     fn the_keys_of_a_closed_endpoint_spread_over_the_others_and_come_back() {
         let mut candidates = endpoints(&[1; 5]);
-        let table = Table::new(&candidates);
-        let pick =
-            |candidates: &[Endpoint], key: u64| table.pick(key, |index| candidates[*index].eligible).unwrap();
+        let table = MaglevTable::new(&candidates);
+        let pick = |candidates: &[TestEndpoint], key: u64| {
+            table.pick(key, |index| candidates[*index].eligible).unwrap()
+        };
         let before: Vec<usize> = (0..2000).map(|key| pick(&candidates, key * 77)).collect();
         candidates[2].eligible = false;
         let mut heirs = [0; 5];

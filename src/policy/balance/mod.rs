@@ -20,7 +20,8 @@ pub(in crate::policy) use hash::{cookie, hash_bytes};
 use http::HeaderName;
 
 use self::{
-    maglev::Table, random::Weights, ring::Ring, round_robin::Cursor, thinning::thinned, weighted::Schedule,
+    maglev::MaglevTable, random::Weights, ring::Ring, round_robin::Cursor, thinning::thinned,
+    weighted::Schedule,
 };
 use crate::types::Mono;
 
@@ -128,7 +129,7 @@ enum Policy {
 #[derive(Debug)]
 enum Places {
     Ring(Ring),
-    Maglev(Table),
+    Maglev(MaglevTable),
     Jump,
 }
 
@@ -148,7 +149,7 @@ impl Balancer {
             BalanceParams::LeastRequest { full_scan } => Policy::LeastRequest { full_scan: *full_scan },
             BalanceParams::PeakEwma => Policy::PeakEwma,
             BalanceParams::RingHash(hashing) => hashed(hashing, Places::Ring(Ring::new(candidates))),
-            BalanceParams::Maglev(hashing) => hashed(hashing, Places::Maglev(Table::new(candidates))),
+            BalanceParams::Maglev(hashing) => hashed(hashing, Places::Maglev(MaglevTable::new(candidates))),
             BalanceParams::JumpHash(hashing) => hashed(hashing, Places::Jump),
         })
     }

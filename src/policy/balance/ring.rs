@@ -113,9 +113,9 @@ impl BuildHasher for MeshHasher {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::policy::balance::tests::{Endpoint, endpoints};
+    use crate::policy::balance::tests::{TestEndpoint, endpoints};
 
-    fn owner(ring: &Ring, candidates: &[Endpoint], key: u64) -> usize {
+    fn owner(ring: &Ring, candidates: &[TestEndpoint], key: u64) -> usize {
         ring.pick(key, |index| candidates[*index].eligible).unwrap()
     }
 
@@ -131,7 +131,7 @@ mod tests {
     #[test]
     fn the_order_of_the_endpoints_does_not_matter() {
         let candidates = endpoints(&[1, 2, 3, 4]);
-        let reversed: Vec<Endpoint> = candidates.iter().rev().cloned().collect();
+        let reversed: Vec<TestEndpoint> = candidates.iter().rev().cloned().collect();
         let (ring, other) = (Ring::new(&candidates), Ring::new(&reversed));
         for key in 0..1000 {
             assert_eq!(owner(&ring, &candidates, key), 3 - owner(&other, &reversed, key));

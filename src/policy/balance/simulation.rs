@@ -12,7 +12,7 @@ use crate::{
 };
 
 /// An endpoint with a fixed response time that may fail all requests.
-struct Endpoint {
+struct SimulatedEndpoint {
     name: String,
     in_flight: u32,
     millis: u64,
@@ -20,7 +20,7 @@ struct Endpoint {
     latency: PeakEwma,
 }
 
-impl Candidate for Endpoint {
+impl Candidate for SimulatedEndpoint {
     fn eligible(&self, _now: Mono) -> bool {
         true
     }
@@ -43,7 +43,7 @@ impl Candidate for Endpoint {
 }
 
 struct World {
-    endpoints: Vec<Endpoint>,
+    endpoints: Vec<SimulatedEndpoint>,
     balancer: Balancer,
     rng: fastrand::Rng,
     /// Microseconds.
@@ -54,14 +54,14 @@ struct World {
 
 impl World {
     fn new(params: &BalanceParams, count: usize, millis: u64, seed: u64) -> Self {
-        let endpoint = |index: usize| Endpoint {
+        let endpoint = |index: usize| SimulatedEndpoint {
             name: format!("10.0.0.{index}:80"),
             in_flight: 0,
             millis,
             failing: false,
             latency: PeakEwma::default(),
         };
-        let endpoints: Vec<Endpoint> = (0..count).map(endpoint).collect();
+        let endpoints: Vec<SimulatedEndpoint> = (0..count).map(endpoint).collect();
         Self {
             balancer: Balancer::new(params, &endpoints, seed),
             endpoints,

@@ -3,7 +3,7 @@
 use super::*;
 
 #[derive(Clone, Debug)]
-pub(super) struct Endpoint {
+pub(super) struct TestEndpoint {
     pub(super) name: String,
     pub(super) eligible: bool,
     pub(super) weight: u32,
@@ -11,7 +11,7 @@ pub(super) struct Endpoint {
     pub(super) latency: f32,
 }
 
-impl Candidate for Endpoint {
+impl Candidate for TestEndpoint {
     fn eligible(&self, _now: Mono) -> bool {
         self.eligible
     }
@@ -34,8 +34,8 @@ impl Candidate for Endpoint {
 }
 
 /// Returns idle endpoints with these weights; their addresses are the hash keys.
-pub(super) fn endpoints(weights: &[u32]) -> Vec<Endpoint> {
-    let endpoint = |(index, &weight): (usize, &u32)| Endpoint {
+pub(super) fn endpoints(weights: &[u32]) -> Vec<TestEndpoint> {
+    let endpoint = |(index, &weight): (usize, &u32)| TestEndpoint {
         name: format!("10.0.0.{index}:80"),
         eligible: true,
         weight,
@@ -63,7 +63,7 @@ fn all_policies() -> [BalanceParams; 9] {
     ]
 }
 
-fn picks(params: &BalanceParams, candidates: &[Endpoint], seed: u64, count: usize) -> Vec<usize> {
+fn picks(params: &BalanceParams, candidates: &[TestEndpoint], seed: u64, count: usize) -> Vec<usize> {
     let balancer = Balancer::new(params, candidates, seed);
     let mut rng = fastrand::Rng::with_seed(seed);
     (0..count).map(|_| balancer.pick(candidates, &[], None, Mono::ZERO, &mut rng).unwrap()).collect()

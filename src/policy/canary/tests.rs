@@ -1,7 +1,7 @@
 //! The state of a canary after each decision.
 
 use super::{
-    super::step::{Step, Versions},
+    super::step::{StepMonitor, Versions},
     *,
 };
 use crate::types::Mono;
@@ -77,7 +77,7 @@ fn good_versions_arrive_and_bad_ones_go_back_whatever_chance_does() {
         let mut rng = fastrand::Rng::with_seed(seed);
         let (mut now, mut second) = (canary(), 0);
         while now.state == CanaryState::Running {
-            let mut step = Step::new(BASELINE, at(second));
+            let mut step = StepMonitor::new(BASELINE, at(second));
             let decision = loop {
                 second += 1;
                 assert!(second < 100_000, "seed {seed}: it never ends");

@@ -29,9 +29,9 @@ fn rng() -> fastrand::Rng {
 }
 
 /// Endpoints with their counters.
-struct Service(Vec<Observation>);
+struct TestCluster(Vec<Observation>);
 
-impl Service {
+impl TestCluster {
     fn of(count: u64) -> Self {
         Self(
             (0..count)
@@ -55,7 +55,7 @@ impl Service {
 
 /// Returns the decision of the first comparison, after an interval in which the first endpoint had this failure rate.
 fn judged(params: &OutlierParams, hosts: u64, bad: u64, outcome: Outcome) -> Vec<OutlierAction> {
-    let (mut detector, mut service) = (OutlierDetector::default(), Service::of(hosts));
+    let (mut detector, mut service) = (OutlierDetector::default(), TestCluster::of(hosts));
     assert_eq!(detector.look(params, &service.0, at(0), &mut rng()), []);
     service.interval(0, bad, outcome);
     assert_eq!(detector.look(params, &service.0, at(9), &mut rng()), [], "before the interval is over");
@@ -101,7 +101,7 @@ fn a_500_makes_no_outlier_unless_it_is_told_to_count() {
 
 #[test]
 fn a_sign_that_it_is_well_ends_an_ejection_at_once() {
-    let (mut detector, mut service) = (OutlierDetector::default(), Service::of(5));
+    let (mut detector, mut service) = (OutlierDetector::default(), TestCluster::of(5));
     detector.look(&params(), &service.0, at(0), &mut rng());
     service.interval(0, 100, Outcome::GatewayError);
     assert!(matches!(
@@ -118,7 +118,7 @@ fn a_sign_that_it_is_well_ends_an_ejection_at_once() {
 
 #[test]
 fn an_endpoint_with_little_traffic_is_not_judged() {
-    let (mut detector, mut service) = (OutlierDetector::default(), Service::of(10));
+    let (mut detector, mut service) = (OutlierDetector::default(), TestCluster::of(10));
     detector.look(&params(), &service.0, at(0), &mut rng());
     (0..10).for_each(|index| service.add(index, Outcome::Success, 1000));
     service.0[0].outcomes = [0; 5];
@@ -128,9 +128,10 @@ fn an_endpoint_with_little_traffic_is_not_judged() {
 
 #[test]
 fn who_is_put_out_again_at_once_stays_out_longer_and_good_intervals_make_up_for_it() {
-    let (mut detector, mut service) = (OutlierDetector::default(), Service::of(5));
+    let (mut detector, mut service) = (OutlierDetector::default(), TestCluster::of(5));
     let mut out =
-        |service: &Service, now: u64| match detector.look(&params(), &service.0, at(now), &mut rng())[..] {
+        |service: &TestCluster, now: u64| match detector.look(&params(), &service.0, at(now), &mut rng())[..]
+        {
             [OutlierAction::Eject { index: 0, until, .. }] => Some(until.since(at(now)).as_secs()),
             [OutlierAction::Return { index: 0 }] => Some(0),
             [] => None,
@@ -161,7 +162,7 @@ fn no_ejection_is_longer_than_the_longest_and_the_jitter() {
         max_ejection_time_jitter: Duration::from_secs(5),
         ..params()
     };
-    let (mut detector, mut service) = (OutlierDetector::default(), Service::of(2));
+    let (mut detector, mut service) = (OutlierDetector::default(), TestCluster::of(2));
     let (mut now, mut rng) = (0, rng());
     for round in 0..20 {
         service.0[1].accused = Some(EjectionCause::Consecutive5xx);
@@ -199,8 +200,8 @@ fn the_cap_always_leaves_one_of_several_to_be_put_out_and_never_the_only_one() {
 
 #[test]
 fn whoever_leaves_the_service_makes_room_under_the_cap() {
-    let (mut detector, mut service) = (OutlierDetector::default(), Service::of(3));
-    let accuse = |service: &mut Service, index: usize| {
+    let (mut detector, mut service) = (OutlierDetector::default(), TestCluster::of(3));
+    let accuse = |service: &mut TestCluster, index: usize| {
         service.0[index].accused = Some(EjectionCause::ConsecutiveGatewayFailure);
     };
     accuse(&mut service, 0);
@@ -221,7 +222,7 @@ fn the_cap_holds_everybody_comes_back_and_repeated_ejections_are_longer() {
             max_ejection_time_jitter: Duration::from_secs(rng.u64(0..3)),
             ..params()
         };
-        let mut service = Service::of(rng.u64(1..20));
+        let mut service = TestCluster::of(rng.u64(1..20));
         let mut next_id = 1000;
         let mut detector = OutlierDetector::default();
         let mut out: FxHashMap<u64, Mono> = FxHashMap::default();

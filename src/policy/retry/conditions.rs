@@ -7,7 +7,7 @@ use super::Failure;
 /// A named condition of `retry_on`, with Envoy's meaning (`x-envoy-retry-on`, `x-envoy-retry-grpc-on`).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
-pub enum Condition {
+pub enum RetryCondition {
     /// Connecting failed.
     ConnectFailure,
     /// The endpoint signalled that it did not process the request.
@@ -34,7 +34,7 @@ pub enum Condition {
     Unavailable,
 }
 
-impl Condition {
+impl RetryCondition {
     /// All conditions with their configuration values.
     pub const WORDS: [(&'static str, Self); 12] = [
         ("connect-failure", Self::ConnectFailure),
@@ -75,7 +75,7 @@ impl RetryOn {
     /// request was certainly not processed are retried.
     pub fn builtin() -> Self {
         let mut set = Self::unprocessed();
-        set.add(Condition::Reset);
+        set.add(RetryCondition::Reset);
         set
     }
 
@@ -83,14 +83,18 @@ impl RetryOn {
     /// the caller's sidecar retries the rest.
     pub fn unprocessed() -> Self {
         let mut set = Self::default();
-        for word in [Condition::ConnectFailure, Condition::RefusedStream, Condition::ResetBeforeRequest] {
+        for word in [
+            RetryCondition::ConnectFailure,
+            RetryCondition::RefusedStream,
+            RetryCondition::ResetBeforeRequest,
+        ] {
             set.add(word);
         }
         set
     }
 
     /// Adds a condition.
-    pub fn add(&mut self, word: Condition) {
+    pub fn add(&mut self, word: RetryCondition) {
         self.words |= 1 << word as u8;
     }
 
@@ -103,38 +107,40 @@ impl RetryOn {
 
     /// Returns the conditions as written in the configuration.
     pub fn words(&self) -> Vec<String> {
-        let words =
-            Condition::WORDS.iter().filter(|(_, word)| self.has(*word)).map(|(name, _)| (*name).to_owned());
+        let words = RetryCondition::WORDS
+            .iter()
+            .filter(|(_, word)| self.has(*word))
+            .map(|(name, _)| (*name).to_owned());
         words.chain(self.statuses.iter().map(|status| status.as_u16().to_string())).collect()
     }
 
-    const fn has(&self, word: Condition) -> bool {
+    const fn has(&self, word: RetryCondition) -> bool {
         self.words & (1 << word as u8) != 0
     }
 
     /// Whether the failure matches one of the conditions.
     pub fn holds(&self, failure: Failure) -> bool {
-        let no_answer = self.has(Condition::GatewayError) || self.has(Condition::ServerError);
+        let no_answer = self.has(RetryCondition::GatewayError) || self.has(RetryCondition::ServerError);
         match failure {
-            Failure::NotConnected => no_answer || self.has(Condition::ConnectFailure),
+            Failure::NotConnected => no_answer || self.has(RetryCondition::ConnectFailure),
             Failure::NothingSent => {
-                no_answer || self.has(Condition::ResetBeforeRequest) || self.has(Condition::Reset)
+                no_answer || self.has(RetryCondition::ResetBeforeRequest) || self.has(RetryCondition::Reset)
             }
-            Failure::Unprocessed => no_answer || self.has(Condition::RefusedStream),
-            Failure::NoResponseByte | Failure::TryTimedOut => no_answer || self.has(Condition::Reset),
+            Failure::Unprocessed => no_answer || self.has(RetryCondition::RefusedStream),
+            Failure::NoResponseByte | Failure::TryTimedOut => no_answer || self.has(RetryCondition::Reset),
             Failure::Answered(status) => self.has_status(status),
-            Failure::AnsweredGrpc(code) => {
-                Condition::WORDS.iter().any(|(_, word)| word.grpc_code() == Some(code) && self.has(*word))
-            }
+            Failure::AnsweredGrpc(code) => RetryCondition::WORDS
+                .iter()
+                .any(|(_, word)| word.grpc_code() == Some(code) && self.has(*word)),
             Failure::Final => false,
         }
     }
 
     fn has_status(&self, status: StatusCode) -> bool {
         match status.as_u16() {
-            502..=504 if self.has(Condition::GatewayError) => true,
-            500..=599 if self.has(Condition::ServerError) => true,
-            409 if self.has(Condition::Retriable4xx) => true,
+            502..=504 if self.has(RetryCondition::GatewayError) => true,
+            500..=599 if self.has(RetryCondition::ServerError) => true,
+            409 if self.has(RetryCondition::Retriable4xx) => true,
             _ => self.statuses.contains(&status),
         }
     }

@@ -7,7 +7,7 @@ mod conditions;
 
 pub use backoff::{Backoff, LONGEST_RETRY_AFTER, pushback, retry_after};
 pub use budget::{BudgetParams, RetryBudget};
-pub use conditions::{Condition, RetryOn};
+pub use conditions::{RetryCondition, RetryOn};
 
 use std::time::Duration;
 

@@ -10,7 +10,7 @@ fn params(words: &[&str]) -> RetryParams {
     for word in words {
         match word.parse::<u16>() {
             Ok(status) => retry_on.add_status(StatusCode::from_u16(status).unwrap()),
-            Err(_) => retry_on.add(Condition::WORDS.iter().find(|(name, _)| name == word).unwrap().1),
+            Err(_) => retry_on.add(RetryCondition::WORDS.iter().find(|(name, _)| name == word).unwrap().1),
         }
     }
     RetryParams {

@@ -8,7 +8,7 @@ use std::{
 
 use super::{Figures, Numbers, Rollout};
 use crate::{
-    policy::step::{Decision, Step, Versions},
+    policy::step::{Decision, StepMonitor, Versions},
     types::Mono,
 };
 
@@ -55,7 +55,7 @@ pub struct SidecarReport<'s> {
 pub struct RingMonitor {
     /// Store revision at which the ring started.
     pub revision: u64,
-    step: Step,
+    step: StepMonitor,
     /// Latest counts of each sidecar, with its incarnation.
     last: HashMap<String, (u64, Numbers)>,
     /// Since when each sidecar of the ring has not reported that it applies the change.
@@ -69,7 +69,7 @@ impl RingMonitor {
     pub fn new(revision: u64, rollout: &Rollout, now: Mono) -> Self {
         Self {
             revision,
-            step: Step::new(rollout.baseline(), now),
+            step: StepMonitor::new(rollout.baseline(), now),
             last: HashMap::new(),
             silent: HashMap::new(),
             inside: Numbers::default(),

@@ -4,7 +4,8 @@ use super::*;
 
 fn rollout(sidecars: usize) -> Rollout {
     Rollout {
-        changes: [("routes/a".to_owned(), Change { text: Some("service: b".to_owned()), seen: 3 })].into(),
+        changes: [("routes/a".to_owned(), RolloutChange { text: Some("service: b".to_owned()), seen: 3 })]
+            .into(),
         mark: "m".to_owned(),
         rings: [Ring::Count(1), Ring::Percent(5), Ring::Percent(50), Ring::Percent(100)].to_vec(),
         ring: 0,

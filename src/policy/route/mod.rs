@@ -19,7 +19,7 @@ pub use action::{RequestOrigin, TargetError, pick_target, redirect_location, rew
 pub use host::{host_without_port, normal_host};
 pub use pattern::Pattern;
 pub use precedence::PrecedenceRow;
-pub use replay::{Flows, Place, Routing};
+pub use replay::{Flows, RouteDestination, Routing};
 pub use sample::{Criteria, Sample};
 pub use shadow::{Shadows, shadowed};
 pub use table::{RequestView, RouteTable};

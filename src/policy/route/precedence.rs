@@ -26,7 +26,7 @@ pub struct PrecedenceRow {
 
 /// A route with one of its host patterns.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Entry {
+pub(super) struct RankedRoute {
     /// Index in the routes of the table.
     pub(super) route: usize,
     /// Index in the hosts of the route; `None` for a route without hosts.
@@ -35,13 +35,13 @@ pub(super) struct Entry {
 
 /// Returns all routes with all their hosts, highest precedence first. Mutually exclusive hosts are grouped for
 /// readability.
-pub(super) fn order(routes: &[Arc<RouteParams>]) -> Vec<Entry> {
-    let mut order: Vec<Entry> = Vec::with_capacity(routes.len());
+pub(super) fn order(routes: &[Arc<RouteParams>]) -> Vec<RankedRoute> {
+    let mut order: Vec<RankedRoute> = Vec::with_capacity(routes.len());
     for (route, named) in routes.iter().enumerate() {
         if named.matcher.hosts.is_empty() {
-            order.push(Entry { route, host: None });
+            order.push(RankedRoute { route, host: None });
         }
-        order.extend((0..named.matcher.hosts.len()).map(|host| Entry { route, host: Some(host) }));
+        order.extend((0..named.matcher.hosts.len()).map(|host| RankedRoute { route, host: Some(host) }));
     }
     order.sort_by_cached_key(|entry| {
         let matcher = &routes[entry.route].matcher;

@@ -8,7 +8,7 @@ use crate::types::Tags;
 
 /// Destination of a request.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Place {
+pub enum RouteDestination {
     /// A service, or its endpoints with these tags.
     Service(Arc<str>, Tags),
     /// The sidecar replies by itself.
@@ -20,7 +20,7 @@ pub enum Place {
 }
 
 /// Number of requests by old and new destination.
-pub type Flows = BTreeMap<(Place, Place), f64>;
+pub type Flows = BTreeMap<(RouteDestination, RouteDestination), f64>;
 
 /// The routing of one configuration.
 #[derive(Debug)]
@@ -54,19 +54,20 @@ impl<'r> Routing<'r> {
     }
 
     /// Returns the probability of each destination of a request; the sum is 1.
-    fn shares(&self, sample: &Sample) -> BTreeMap<Place, f64> {
+    fn shares(&self, sample: &Sample) -> BTreeMap<RouteDestination, f64> {
         let found = self.table.find(&sample.view()).and_then(|index| self.routes.get(index));
         let Some(route) = found else {
-            return [(if sample.passes { Place::Onward } else { Place::Nowhere }, 1.0)].into();
+            return [(if sample.passes { RouteDestination::Onward } else { RouteDestination::Nowhere }, 1.0)]
+                .into();
         };
         let targets = match &route.action {
             Action::Forward { targets, .. } => targets,
-            Action::Redirect(_) | Action::Direct(_) => return [(Place::Answered, 1.0)].into(),
+            Action::Redirect(_) | Action::Direct(_) => return [(RouteDestination::Answered, 1.0)].into(),
         };
         let total: u32 = targets.iter().map(|target| target.weight).sum();
         let mut shares = BTreeMap::new();
         for target in targets.iter().filter(|target| target.weight > 0) {
-            let place = Place::Service(Arc::clone(&target.service), target.subset.clone());
+            let place = RouteDestination::Service(Arc::clone(&target.service), target.subset.clone());
             *shares.entry(place).or_default() += f64::from(target.weight) / f64::from(total);
         }
         shares
@@ -75,9 +76,14 @@ impl<'r> Routing<'r> {
 
 /// Returns how one distribution becomes another with as few moves as possible. What a destination loses is split
 /// between all that gain, in proportion to their gains.
-fn moved(now: &BTreeMap<Place, f64>, then: &BTreeMap<Place, f64>) -> Vec<((Place, Place), f64)> {
-    let share = |of: &BTreeMap<Place, f64>, place: &Place| of.get(place).copied().unwrap_or_default();
-    let gains: Vec<(&Place, f64)> = then
+fn moved(
+    now: &BTreeMap<RouteDestination, f64>,
+    then: &BTreeMap<RouteDestination, f64>,
+) -> Vec<((RouteDestination, RouteDestination), f64)> {
+    let share = |of: &BTreeMap<RouteDestination, f64>, place: &RouteDestination| {
+        of.get(place).copied().unwrap_or_default()
+    };
+    let gains: Vec<(&RouteDestination, f64)> = then
         .iter()
         .map(|(place, then)| (place, then - share(now, place)))
         .filter(|(_, gain)| *gain > NOTHING)
@@ -146,8 +152,8 @@ mod tests {
 
     /// Returns `from>to` with the number of requests.
     fn told(flows: &Flows) -> Vec<String> {
-        let name = |place: &Place| match place {
-            Place::Service(name, _) => name.to_string(),
+        let name = |place: &RouteDestination| match place {
+            RouteDestination::Service(name, _) => name.to_string(),
             other => format!("{other:?}"),
         };
         flows.iter().map(|((from, to), count)| format!("{}>{} {count:.1}", name(from), name(to))).collect()

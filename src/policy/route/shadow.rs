@@ -21,12 +21,12 @@ pub struct Shadows {
 #[derive(Debug, PartialEq, Eq, Hash)]
 struct RouteConditions {
     path: (u8, Box<str>),
-    headers: BTreeSet<Condition>,
-    query: BTreeSet<Condition>,
+    headers: BTreeSet<MatchCondition>,
+    query: BTreeSet<MatchCondition>,
 }
 
 /// Name of a field or parameter, kind of condition, and its text.
-type Condition = (Box<str>, u8, Box<str>);
+type MatchCondition = (Box<str>, u8, Box<str>);
 
 /// Kind of a host pattern, and its text.
 type Host = (u8, Box<str>);
@@ -135,7 +135,7 @@ fn host(pattern: &HostPattern) -> Host {
     }
 }
 
-fn condition(name: &str, value: &ValueMatch) -> Condition {
+fn condition(name: &str, value: &ValueMatch) -> MatchCondition {
     let (kind, text) = match value {
         ValueMatch::Exact(text) => (0, text.as_str()),
         ValueMatch::Prefix(text) => (1, text.as_str()),

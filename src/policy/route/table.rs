@@ -44,7 +44,7 @@ pub struct RequestView<'a> {
 #[derive(Debug, Default)]
 pub struct RouteTable {
     pub(super) routes: Vec<Arc<RouteParams>>,
-    pub(super) order: Vec<precedence::Entry>,
+    pub(super) order: Vec<precedence::RankedRoute>,
     exact: FxHashMap<Box<str>, HostRoutes>,
     suffix: FxHashMap<Box<str>, HostRoutes>,
     /// Distinct key lengths of `suffix`, longest first.

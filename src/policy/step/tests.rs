@@ -22,7 +22,7 @@ fn tally(requests: u64, errors: u64, slow: u64) -> Tally {
 }
 
 fn judged(old: Tally, new: Tally, seconds: u64) -> Decision {
-    let mut step = Step::new(OLD, at(0));
+    let mut step = StepMonitor::new(OLD, at(0));
     step.count(Versions { old, new }, at(seconds));
     step.judge(&conditions(), None, at(seconds))
 }
@@ -80,7 +80,7 @@ fn a_version_that_refuses_what_the_old_one_answers_goes_back() {
 
 #[test]
 fn failures_of_now_are_not_hidden_by_a_good_past() {
-    let mut step = Step::new(OLD, at(0));
+    let mut step = StepMonitor::new(OLD, at(0));
     step.count(Versions { old: NONE, new: tally(1_000_000, 0, 0) }, at(0));
     step.count(Versions { old: NONE, new: tally(30, 30, 0) }, at(100));
     assert!(goes_back(&step.judge(&conditions(), None, at(100))));
@@ -88,7 +88,7 @@ fn failures_of_now_are_not_hidden_by_a_good_past() {
 
 #[test]
 fn nothing_is_called_good_while_somebody_does_not_tell() {
-    let mut step = Step::new(OLD, at(0));
+    let mut step = StepMonitor::new(OLD, at(0));
     step.count(Versions { old: NONE, new: tally(1000, 0, 0) }, at(10));
     assert!(waits(&step.judge(&conditions(), Some("web-3"), at(10))));
     step.count(Versions { old: NONE, new: tally(1000, 900, 0) }, at(10));
@@ -105,7 +105,7 @@ fn a_count_that_began_anew_is_taken_whole() {
 fn what_was_so_before_is_not_the_changes_fault() {
     let refusing = |requests, refused| Tally { refused, ..tally(requests, 0, 0) };
     let judged = |before, old, new| {
-        let mut step = Step::new(Baseline { name: "others", before }, at(0));
+        let mut step = StepMonitor::new(Baseline { name: "others", before }, at(0));
         step.count(Versions { old, new }, at(10));
         step.judge(&conditions(), None, at(10))
     };

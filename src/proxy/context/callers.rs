@@ -20,7 +20,7 @@ use rustc_hash::FxHashMap;
 
 use super::log_throttle::DenialLog;
 use crate::{
-    policy::authz::{self, Action, Decision, Mode, Policy},
+    policy::authz::{self, Action, Decision, EnforcementMode, Policy},
     rt::clock,
     telemetry::metrics::{AuthzAction, AuthzMetrics, AuthzReason, Registry},
     types::{Mono, SpiffeId},
@@ -50,7 +50,7 @@ impl AuthzState {
 
     /// Whether callers must wait because the shared rules, which may deny them, are not known yet.
     pub(crate) fn is_closed(&self, policy: &Policy) -> bool {
-        !self.opening.is_open() && policy.mode() == Mode::Enforce
+        !self.opening.is_open() && policy.mode() == EnforcementMode::Enforce
     }
 
     /// Returns the counters for `caller`.
@@ -82,7 +82,7 @@ impl AuthzState {
         }
         let metrics = self.of(caller, policy);
         let decision = policy.decide_connection(caller);
-        self.passes(policy, decision, &metrics, caller.is_some(), Asked::Connection)
+        self.passes(policy, decision, &metrics, caller.is_some(), AccessSubject::Connection)
     }
 
     /// Counts a decision and logs a denial. Returns whether the request may continue.
@@ -92,12 +92,12 @@ impl AuthzState {
         decision: Decision,
         metrics: &AuthzMetrics,
         identified: bool,
-        asked: Asked<'_>,
+        asked: AccessSubject<'_>,
     ) -> bool {
         let action = match (decision.action, policy.mode()) {
             (Action::Allow, _) => AuthzAction::Allow,
-            (Action::Deny, Mode::Enforce) => AuthzAction::Deny,
-            (Action::Deny, Mode::Audit) => AuthzAction::AuditDeny,
+            (Action::Deny, EnforcementMode::Enforce) => AuthzAction::Deny,
+            (Action::Deny, EnforcementMode::Audit) => AuthzAction::AuditDeny,
         };
         let reason = match decision.reason {
             authz::Reason::Rule(_) => AuthzReason::Intention,
@@ -113,13 +113,13 @@ impl AuthzState {
     }
 
     /// Logs a denial, unless there was a similar one recently.
-    pub(crate) fn tell(&self, action: AuthzAction, source: &str, rule: &str, asked: Asked<'_>) {
+    pub(crate) fn tell(&self, action: AuthzAction, source: &str, rule: &str, asked: AccessSubject<'_>) {
         let Some(left_out) = self.refusals.note(source, rule, clock::now()) else { return };
         let (method, path) = match asked {
-            Asked::Request(head) => (head.method.as_str(), head.uri.path()),
-            Asked::Begun { method, path } => (method.as_str(), path),
-            Asked::Tunnel => ("CONNECT", ""),
-            Asked::Connection => ("", ""),
+            AccessSubject::Request(head) => (head.method.as_str(), head.uri.path()),
+            AccessSubject::Begun { method, path } => (method.as_str(), path),
+            AccessSubject::Tunnel => ("CONNECT", ""),
+            AccessSubject::Connection => ("", ""),
         };
         // The path of a request is ASCII, so it can be cut anywhere.
         let path = path.get(..MAX_LOGGED_PATH).unwrap_or(path);
@@ -144,7 +144,7 @@ pub(crate) struct Decisions(pub(crate) OnceCell<Rc<AuthzMetrics>>);
 
 /// The checked request or connection, for the log.
 #[derive(Clone, Copy)]
-pub(crate) enum Asked<'a> {
+pub(crate) enum AccessSubject<'a> {
     Request(&'a Parts),
     /// A request in progress that is checked again because the rules changed.
     Begun {

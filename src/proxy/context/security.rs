@@ -19,7 +19,7 @@ use crate::{
     net::tls,
     proxy::upstream::pool::handshake_metrics,
     rt::clock,
-    telemetry::metrics::{Registry, Source, TlsMetrics},
+    telemetry::metrics::{CallerLabel, Registry, TlsMetrics},
     types::{Direction, SpiffeId},
 };
 
@@ -44,7 +44,7 @@ pub(crate) struct Caller {
     /// Name of its service; the SPIFFE ID if it has none.
     pub(crate) source: HeaderValue,
     /// The same name for metrics.
-    pub(crate) label: Source,
+    pub(crate) label: CallerLabel,
     /// Its certificate, to verify it again when the trust settings change.
     pub(crate) shown: Arc<PresentedCertificate>,
     /// [`MeshTls::epoch`] at the handshake.
@@ -88,7 +88,7 @@ impl Caller {
         Some(Self {
             forwarded: HeaderValue::try_from(format!("By={own};Hash={hash};URI={id}")).ok()?,
             source: HeaderValue::from_str(name).ok()?,
-            label: Source::resolve(registry, name),
+            label: CallerLabel::resolve(registry, name),
             shown: Arc::new(PresentedCertificate {
                 until: accepted.caller.not_after,
                 chain: accepted.chain.clone(),

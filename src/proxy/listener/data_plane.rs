@@ -14,7 +14,7 @@ use super::{
 use crate::{
     net::{self, BindError},
     proxy::params::{ListenersParams, TcpListenerParams},
-    telemetry::metrics::{ListenerMetrics, Registry, Source, TcpMetrics},
+    telemetry::metrics::{CallerLabel, ListenerMetrics, Registry, TcpMetrics},
     types::{Direction, Live},
 };
 
@@ -65,8 +65,8 @@ impl DataPlane {
         let application = Arc::clone(&params.snapshot.peek().inbound.cluster.params.name);
         // Clients outside of the mesh have no identity.
         let is_edge = listeners.trusted_hops(Direction::Outbound).is_some();
-        let unknown = Source::unknown(&registry);
-        let caller = if is_edge { unknown.clone() } else { Source::resolve(&registry, &application) };
+        let unknown = CallerLabel::unknown(&registry);
+        let caller = if is_edge { unknown.clone() } else { CallerLabel::resolve(&registry, &application) };
         let shared = Shared {
             params,
             listener_metrics: Direction::ALL.map(|side| ListenerMetrics::resolve(&registry, side)),

@@ -46,7 +46,7 @@ use crate::{
     snapshot::SnapshotCell,
     telemetry::{
         access_log::AccessLog,
-        metrics::{ListenerMetrics, Registry, Source, TcpMetrics},
+        metrics::{CallerLabel, ListenerMetrics, Registry, TcpMetrics},
         spans::SpanQueue,
     },
     types::{Direction, Live},
@@ -102,7 +102,7 @@ pub(super) struct Shared {
     pub(super) inbound_tcp: Arc<TcpMetrics>,
     pub(super) refusals: Arc<DenialLog>,
     pub(super) proofs: Arc<CertificateCache>,
-    pub(super) sources: [Source; 2],
+    pub(super) sources: [CallerLabel; 2],
 }
 
 /// Starts the thread of worker `index`, which accepts on `doors` and on listeners that are added later.
@@ -319,14 +319,14 @@ impl Door {
 /// direction after the other.
 struct WorkerListeners {
     /// Each open connection has a weak reference to it.
-    place: Rc<Place>,
+    place: Rc<ListenerContext>,
     /// The sender is dropped when the application no longer needs to call other services.
     served: watch::Receiver<()>,
     opened: Vec<Opened>,
 }
 
 /// What the listeners of a worker share.
-struct Place {
+struct ListenerContext {
     worker: Rc<Worker>,
     index: usize,
 }
@@ -339,7 +339,7 @@ struct Opened {
 
 impl WorkerListeners {
     fn new(worker: &Rc<Worker>, index: usize, served: watch::Receiver<()>) -> Self {
-        let place = Rc::new(Place { worker: Rc::clone(worker), index });
+        let place = Rc::new(ListenerContext { worker: Rc::clone(worker), index });
         Self { place, served, opened: Vec::new() }
     }
 
@@ -396,7 +396,7 @@ impl WorkerListeners {
 
 /// One listener in one worker.
 struct Entrance {
-    place: Rc<Place>,
+    place: Rc<ListenerContext>,
     behind: ListenerKind,
     load: Arc<Load>,
 }
@@ -481,7 +481,7 @@ impl Entrance {
     }
 
     /// Counts a connection until the guards are dropped; `None` if the listener already has `cap`.
-    fn enter(&self, cap: u32) -> Option<(Counted, Weak<Place>)> {
+    fn enter(&self, cap: u32) -> Option<(Counted, Weak<ListenerContext>)> {
         Some((self.load.enter(self.place.index, cap)?, Rc::downgrade(&self.place)))
     }
 }

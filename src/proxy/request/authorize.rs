@@ -10,8 +10,8 @@ use super::{
     reply::Reason,
 };
 use crate::{
-    policy::authz::{Action, Decision, Mode, Policy, Request},
-    proxy::context::callers::{Asked, DEFAULT, rule},
+    policy::authz::{Action, Decision, EnforcementMode, Policy, Request},
+    proxy::context::callers::{AccessSubject, DEFAULT, rule},
     snapshot::MeshSnapshot,
     telemetry::metrics::{AuthzAction, AuthzReason},
     types::Direction,
@@ -45,7 +45,7 @@ pub(super) fn check(snapshot: &MeshSnapshot, request: &mut ClientRequest) -> Res
         upgrade: facts.upgrade.as_ref().map(|upgrade| &upgrade.protocol),
         claims: record.claims(),
     };
-    enforce(policy, policy.decide(&request), Asked::Request(head), record)
+    enforce(policy, policy.decide(&request), AccessSubject::Request(head), record)
 }
 
 /// Checks whether the caller may open a tunnel, of which only the caller is known.
@@ -63,13 +63,13 @@ pub(super) fn check_tunnel(snapshot: &MeshSnapshot, record: &mut RequestRecord) 
     if policy.is_open() {
         return Ok(());
     }
-    enforce(policy, policy.decide_connection(downstream.caller_id()), Asked::Tunnel, record)
+    enforce(policy, policy.decide_connection(downstream.caller_id()), AccessSubject::Tunnel, record)
 }
 
 fn enforce(
     policy: &Policy,
     decision: Decision,
-    asked: Asked<'_>,
+    asked: AccessSubject<'_>,
     record: &mut RequestRecord,
 ) -> Result<(), Reason> {
     let passes = permit::passes(&record.downstream, policy, decision, asked);
@@ -90,7 +90,7 @@ pub(super) fn is_only_audited(
 ) -> bool {
     let ClientRequest { head, record, .. } = request;
     let (policy, downstream) = (&snapshot.inbound.callers, &record.downstream);
-    if downstream.side == Direction::Outbound || policy.mode() == Mode::Enforce {
+    if downstream.side == Direction::Outbound || policy.mode() == EnforcementMode::Enforce {
         return false;
     }
     let metrics = permit::metrics(downstream, policy);
@@ -99,7 +99,7 @@ pub(super) fn is_only_audited(
         AuthzAction::AuditDeny,
         metrics.source(),
         why.as_str(),
-        Asked::Request(head),
+        AccessSubject::Request(head),
     );
     record.rule = Some(why.as_str().into());
     record.is_audited = true;
@@ -114,8 +114,8 @@ mod tests {
     use crate::{
         policy::{
             authz::{
-                Action, Intentions, IntentionsParams, Mode, Permission, Policy, Request, RuleParams, Scope,
-                Source,
+                Action, EnforcementMode, Intentions, IntentionsParams, Permission, Policy, Request,
+                RuleParams, RuleSource, Scope,
             },
             route::PathPattern,
         },
@@ -126,12 +126,12 @@ mod tests {
     fn under_admin(action: Action, otherwise: Action) -> Policy {
         let path = PathPattern::Prefix("/admin".into());
         let params = IntentionsParams {
-            mode: Mode::Enforce,
+            mode: EnforcementMode::Enforce,
             default_action: otherwise,
             roles: Vec::new(),
             rules: vec![RuleParams {
                 name: "admin".into(),
-                source: Source::Anonymous,
+                source: RuleSource::Anonymous,
                 action,
                 scope: Scope::Permissions([Permission { path, ..Permission::default() }].into()),
                 claims: Vec::new(),

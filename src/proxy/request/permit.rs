@@ -9,7 +9,7 @@ use crate::{
     identity::jwt::Verified,
     policy::authz::{Decision, Policy, Request},
     proxy::{
-        context::{Downstream, callers::Asked},
+        context::{Downstream, callers::AccessSubject},
         message::headers::RequestFacts,
     },
     telemetry::metrics::AuthzMetrics,
@@ -66,7 +66,7 @@ impl AuthorizedRequest {
             upgrade: self.upgrade.as_ref(),
             claims: self.verified.as_deref().map(|verified| &*verified.claims),
         };
-        let asked = Asked::Begun { method: request.method, path: request.path };
+        let asked = AccessSubject::Begun { method: request.method, path: request.path };
         passes(downstream, policy, policy.decide(&request), asked)
     }
 }
@@ -84,7 +84,12 @@ pub(super) async fn forbidden(downstream: &Downstream, permit: Option<&Authorize
 }
 
 /// Counts and logs a decision. Returns whether the request may continue, which it also does in audit mode.
-pub(super) fn passes(downstream: &Downstream, policy: &Policy, decision: Decision, asked: Asked<'_>) -> bool {
+pub(super) fn passes(
+    downstream: &Downstream,
+    policy: &Policy,
+    decision: Decision,
+    asked: AccessSubject<'_>,
+) -> bool {
     let (metrics, identified) = (metrics(downstream, policy), downstream.caller.is_some());
     downstream.worker.callers.passes(policy, decision, metrics, identified, asked)
 }

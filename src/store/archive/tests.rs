@@ -45,8 +45,12 @@ fn what_is_no_whole_copy_is_refused() {
         "leader_id": { "term": 3, "node_id": 1 },
         "index": 7,
     }));
-    let head =
-        Head { cluster: "tests".to_owned(), store: StoreId(7 << 16), last: last.unwrap(), taken_ms: 1 };
+    let head = ArchiveHeader {
+        cluster: "tests".to_owned(),
+        store: StoreId(7 << 16),
+        last: last.unwrap(),
+        taken_ms: 1,
+    };
     let bytes = written(&head, &Kv::default());
     let archive = Archive::read(&bytes).unwrap();
     assert_eq!((archive.last_term, archive.last_index, archive.keys), (3, 7, 0));

@@ -10,7 +10,7 @@ use std::{
 
 use redb::{Builder, Database, ReadableDatabase, StorageError, TableDefinition, backends::FileBackend};
 
-use super::{Batch, Change, Durability, Records, Span, StorageBackend, Table, memory::bounds, named};
+use super::{Batch, BatchChange, Durability, Records, Span, StorageBackend, Table, memory::bounds, named};
 use crate::identity::ca::hand_over;
 
 /// Tables in one file, which is locked against other processes.
@@ -86,22 +86,22 @@ impl Disk {
                 transaction.open_table(definition(Table::Snapshot))?,
             ];
             for change in batch.changes {
-                let (Change::Put { table, .. }
-                | Change::Delete { table, .. }
-                | Change::DeleteSpan { table, .. }) = &change;
+                let (BatchChange::Put { table, .. }
+                | BatchChange::Delete { table, .. }
+                | BatchChange::DeleteSpan { table, .. }) = &change;
                 let target = match table {
                     Table::Log => &mut log,
                     Table::Meta => &mut meta,
                     Table::Snapshot => &mut snapshot,
                 };
                 match change {
-                    Change::Put { key, value, .. } => {
+                    BatchChange::Put { key, value, .. } => {
                         target.insert(key.as_slice(), value.as_slice())?;
                     }
-                    Change::Delete { key, .. } => {
+                    BatchChange::Delete { key, .. } => {
                         target.remove(key.as_slice())?;
                     }
-                    Change::DeleteSpan { from, before, .. } => {
+                    BatchChange::DeleteSpan { from, before, .. } => {
                         let span = Span { from: &from, before: before.as_deref() };
                         if !span.is_empty() {
                             target.retain_in::<&[u8], _>(bounds(span), |_, _| false)?;

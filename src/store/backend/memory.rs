@@ -7,7 +7,7 @@ use std::{
     sync::{Mutex, MutexGuard, PoisonError},
 };
 
-use super::{Batch, Change, Durability, Records, Span, StorageBackend, Table};
+use super::{Batch, BatchChange, Durability, Records, Span, StorageBackend, Table};
 
 /// Tables in memory. All data is lost when the value is dropped.
 #[derive(Debug, Default)]
@@ -41,13 +41,13 @@ impl StorageBackend for Memory {
         let mut tables = self.tables();
         for change in batch.changes {
             match change {
-                Change::Put { table, key, value } => {
+                BatchChange::Put { table, key, value } => {
                     tables.entry(table).or_default().insert(key, value);
                 }
-                Change::Delete { table, key } => {
+                BatchChange::Delete { table, key } => {
                     tables.entry(table).or_default().remove(&key);
                 }
-                Change::DeleteSpan { table, from, before } => {
+                BatchChange::DeleteSpan { table, from, before } => {
                     let span = Span { from: &from, before: before.as_deref() };
                     tables.entry(table).or_default().retain(|key, _| !span.contains(key));
                 }

@@ -98,13 +98,13 @@ pub enum Durability {
 /// Changes that are applied atomically, in the order in which they were added.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Batch {
-    changes: Vec<Change>,
+    changes: Vec<BatchChange>,
     pub(super) bytes: usize,
 }
 
 /// A change of a batch.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Change {
+pub enum BatchChange {
     /// Sets a key.
     Put {
         /// The table.
@@ -137,20 +137,20 @@ impl Batch {
     pub fn put(&mut self, table: Table, key: impl Into<Vec<u8>>, value: impl Into<Vec<u8>>) -> &mut Self {
         let (key, value) = (key.into(), value.into());
         self.bytes += key.len() + value.len();
-        self.changes.push(Change::Put { table, key, value });
+        self.changes.push(BatchChange::Put { table, key, value });
         self
     }
 
     /// Removes `key` if it exists.
     pub fn delete(&mut self, table: Table, key: impl Into<Vec<u8>>) -> &mut Self {
-        self.changes.push(Change::Delete { table, key: key.into() });
+        self.changes.push(BatchChange::Delete { table, key: key.into() });
         self
     }
 
     /// Removes all keys of `span`.
     pub fn delete_span(&mut self, table: Table, span: Span<'_>) -> &mut Self {
         let (from, before) = (span.from.to_vec(), span.before.map(<[u8]>::to_vec));
-        self.changes.push(Change::DeleteSpan { table, from, before });
+        self.changes.push(BatchChange::DeleteSpan { table, from, before });
         self
     }
 
@@ -169,8 +169,10 @@ impl Batch {
     fn try_map(mut self, change: impl Fn(Table, &[u8], Vec<u8>) -> io::Result<Vec<u8>>) -> io::Result<Self> {
         for one in &mut self.changes {
             match one {
-                Change::Put { table, key, value } => *value = change(*table, key, std::mem::take(value))?,
-                Change::Delete { .. } | Change::DeleteSpan { .. } => {}
+                BatchChange::Put { table, key, value } => {
+                    *value = change(*table, key, std::mem::take(value))?;
+                }
+                BatchChange::Delete { .. } | BatchChange::DeleteSpan { .. } => {}
             }
         }
         Ok(self)

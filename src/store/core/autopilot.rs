@@ -9,7 +9,7 @@ mod situation;
 
 use std::collections::BTreeSet;
 
-pub use situation::{Change, Liveness, Node, Patience, Situation, Target};
+pub use situation::{Liveness, MembershipChange, NodeState, Patience, Situation, VoterTarget};
 use situation::{View, quorum};
 
 use crate::types::Mono;
@@ -17,7 +17,7 @@ use crate::types::Mono;
 /// One membership change. A node that stops being a voter always becomes a learner, which can be removed or promoted
 /// again.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Step {
+pub enum MembershipStep {
     /// Makes a node without a replica a learner: it receives the log and has no vote.
     AddLearner(u64),
     /// Makes a learner a voter, and demotes another voter in the same joint change.
@@ -41,10 +41,10 @@ pub enum Step {
 /// Returns the next step of the leader. Returns `None` if no change is needed, if a change is in flight, or if the
 /// leader cannot be sure that a change would be committed. Deterministic: the same situation at the same time gives the
 /// same step. If nothing else happens, the steps converge.
-pub fn decide(situation: &Situation, now: Mono) -> Option<Step> {
+pub fn decide(situation: &Situation, now: Mono) -> Option<MembershipStep> {
     let view = View { situation, now };
     let reachable = view.voters().filter(|voter| view.is_reachable(*voter)).count();
-    let may_change = situation.change == Change::None
+    let may_change = situation.change == MembershipChange::None
         && situation.voters.contains(&situation.leader)
         && reachable >= quorum(situation.voters.len());
     if !may_change {
@@ -55,17 +55,17 @@ pub fn decide(situation: &Situation, now: Mono) -> Option<Step> {
 }
 
 /// A leader that is leaving transfers leadership first.
-fn hand_over(view: &View<'_>) -> Option<Step> {
+fn hand_over(view: &View<'_>) -> Option<MembershipStep> {
     if !view.is_leaving(view.situation.leader) {
         return None;
     }
     let sound = view.voters().filter(|voter| *voter != view.situation.leader && view.is_sound(*voter));
-    sound.min_by_key(|voter| (view.lag(*voter), *voter)).map(Step::TransferLeadership)
+    sound.min_by_key(|voter| (view.lag(*voter), *voter)).map(MembershipStep::TransferLeadership)
 }
 
 /// Replaces a voter that is dead or leaving. Without a replacement, dead voters are demoted first and replaced later,
 /// as long as enough voters remain.
-fn replace(view: &View<'_>) -> Option<Step> {
+fn replace(view: &View<'_>) -> Option<MembershipStep> {
     let count = view.voters().count();
     if count > view.target() || removable(count) == 0 {
         return None;
@@ -74,23 +74,27 @@ fn replace(view: &View<'_>) -> Option<Step> {
         view.followers().filter(|voter| view.is_dead(*voter) || view.is_leaving(*voter)).collect();
     going.sort_by_key(|voter| (!view.is_dead(*voter), *voter));
     let replaced = going.iter().find_map(|remove| promote(view, Some(*remove)));
-    let demoted =
-        || going.into_iter().find(|voter| view.is_dead(*voter) && may_demote(view, *voter)).map(Step::Demote);
+    let demoted = || {
+        going
+            .into_iter()
+            .find(|voter| view.is_dead(*voter) && may_demote(view, *voter))
+            .map(MembershipStep::Demote)
+    };
     replaced.or_else(demoted)
 }
 
 /// Demotes the least useful voter if there are more voters than the target.
-fn shrink(view: &View<'_>) -> Option<Step> {
+fn shrink(view: &View<'_>) -> Option<MembershipStep> {
     if view.voters().count() <= view.target() {
         return None;
     }
     let surplus = view.followers().filter(|voter| may_demote(view, *voter));
-    surplus.max_by_key(|voter| removal_priority(view, *voter)).map(Step::Demote)
+    surplus.max_by_key(|voter| removal_priority(view, *voter)).map(MembershipStep::Demote)
 }
 
 /// Adds voters up to the target. An even number of voters tolerates no more failures than one fewer, so it is only an
 /// intermediate step.
-fn grow(view: &View<'_>) -> Option<Step> {
+fn grow(view: &View<'_>) -> Option<MembershipStep> {
     let count = view.voters().count();
     let needed = if count.is_multiple_of(2) { 1 } else { 2 };
     let ready = view.learners().filter(|learner| view.is_sound(*learner)).count();
@@ -98,32 +102,32 @@ fn grow(view: &View<'_>) -> Option<Step> {
 }
 
 /// Moves a vote to another zone if the failure of the most crowded zone would then affect fewer voters.
-fn spread(view: &View<'_>) -> Option<Step> {
+fn spread(view: &View<'_>) -> Option<MembershipStep> {
     let swaps = view.learners().filter(|learner| view.is_sound(*learner)).filter_map(|add| {
         let remove = view.relieved_by(add)?;
         let fits = holds(view, &view.voters_with(Some(add), Some(remove)));
         fits.then_some((view.crowd(add), add, remove))
     });
-    swaps.min().map(|(_, add, remove)| Step::Promote { add, remove: Some(remove) })
+    swaps.min().map(|(_, add, remove)| MembershipStep::Promote { add, remove: Some(remove) })
 }
 
 /// Removes a learner that is dead, leaving, or surplus.
-fn dismiss_learner(view: &View<'_>) -> Option<Step> {
+fn dismiss_learner(view: &View<'_>) -> Option<MembershipStep> {
     if let Some(dead) = view.learners().find(|learner| view.is_dead(*learner)) {
-        return Some(Step::Tombstone(dead));
+        return Some(MembershipStep::Tombstone(dead));
     }
     if let Some(leaving) = view.learners().find(|learner| view.is_leaving(*learner)) {
-        return Some(Step::RemoveLearner(leaving));
+        return Some(MembershipStep::RemoveLearner(leaving));
     }
     if view.learners().count() <= STANDBYS {
         return None;
     }
     let priority = |node: &u64| (view.relieved_by(*node).is_none(), removal_priority(view, *node));
-    view.learners().max_by_key(priority).map(Step::RemoveLearner)
+    view.learners().max_by_key(priority).map(MembershipStep::RemoveLearner)
 }
 
 /// Adds a learner if one is missing, or if only a node that is not a learner yet can relieve a crowded zone.
-fn add_learner(view: &View<'_>) -> Option<Step> {
+fn add_learner(view: &View<'_>) -> Option<MembershipStep> {
     let is_missing = view.learners().count() < STANDBYS;
     let relieves = |node: u64| view.relieved_by(node).is_some();
     if !is_missing && view.learners().any(relieves) {
@@ -131,16 +135,16 @@ fn add_learner(view: &View<'_>) -> Option<Step> {
     }
     let fitting = view.candidates().filter(|node| is_missing || relieves(*node));
     let beside = |node: u64| (view.crowd(node), view.crowd_among(node, &view.situation.learners));
-    fitting.min_by_key(|node| (beside(*node), *node)).map(Step::AddLearner)
+    fitting.min_by_key(|node| (beside(*node), *node)).map(MembershipStep::AddLearner)
 }
 
 /// Promotes the best learner, in place of `remove` or in addition to the voters.
-fn promote(view: &View<'_>, remove: Option<u64>) -> Option<Step> {
+fn promote(view: &View<'_>, remove: Option<u64>) -> Option<MembershipStep> {
     let left = view.voters_with(None, remove);
     let sound = view.learners().filter(|learner| view.is_sound(*learner));
     let fitting = sound.filter(|add| holds(view, &view.voters_with(Some(*add), remove)));
     let best = fitting.min_by_key(|add| (view.crowd_among(*add, &left), view.lag(*add), *add));
-    best.map(|add| Step::Promote { add, remove })
+    best.map(|add| MembershipStep::Promote { add, remove })
 }
 
 /// Returns whether `voter` may be demoted without a replacement.

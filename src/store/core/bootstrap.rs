@@ -37,9 +37,9 @@ use std::{
 
 use acceptor::Acceptor;
 use attempt::{Attempt, Promised, REPEAT};
-pub use exchange::{Config, DiskState, Expect, Input, Known, Me, Output};
+pub use exchange::{Config, DiskState, Expect, Input, LivePeer, Me, Output};
 pub use message::{
-    Accepted, Ballot, Members, MembersError, Message, Promise, Proposal, Refusal, SeedList, StoreId,
+    Accepted, Ballot, BallotRejection, Members, MembersError, Message, Promise, Proposal, SeedList, StoreId,
 };
 
 use crate::types::Mono;
@@ -53,7 +53,7 @@ pub struct Bootstrap {
     /// Start time of this node. `now` is the latest time received from the caller.
     started: Mono,
     now: Mono,
-    known: Vec<Known>,
+    known: Vec<LivePeer>,
     /// Id of the store that this node belongs to.
     store: Option<StoreId>,
     has_conflict: bool,
@@ -157,7 +157,7 @@ impl Bootstrap {
         self.outputs.pop_front()
     }
 
-    fn learn(&mut self, mut known: Vec<Known>) {
+    fn learn(&mut self, mut known: Vec<LivePeer>) {
         known.retain(|known| known.node != self.me.node);
         self.known = known;
         let mut stores: Vec<StoreId> = self.known.iter().filter_map(|known| known.founded).collect();
@@ -182,7 +182,7 @@ impl Bootstrap {
         match message {
             Message::Propose { ballot, seeds, members } => {
                 let is_ineligible = members.contains(self.me.node) && !self.me.eligible;
-                let refusal = is_ineligible.then_some(Refusal::Ineligible);
+                let refusal = is_ineligible.then_some(BallotRejection::Ineligible);
                 if self.may_judge(from, ballot, seeds, refusal) {
                     let bound = self.acceptor.promise.ballot.proposer;
                     let is_living = bound == self.me.node || self.known.iter().any(|node| node.node == bound);
@@ -215,12 +215,18 @@ impl Bootstrap {
 
     /// Returns whether to decide on a request now. Otherwise it is refused, or ignored while a promise is being
     /// written: the response depends on that write, and the sender repeats its request.
-    fn may_judge(&mut self, from: u64, ballot: Ballot, seeds: SeedList, refusal: Option<Refusal>) -> bool {
+    fn may_judge(
+        &mut self,
+        from: u64,
+        ballot: Ballot,
+        seeds: SeedList,
+        refusal: Option<BallotRejection>,
+    ) -> bool {
         if ballot.proposer != from || ballot.round > LAST_ROUND || self.writing.is_some() {
             return false;
         }
-        let other = (seeds != self.config.seeds).then_some(Refusal::OtherSeeds);
-        let why = self.store.map(Refusal::Founded).or(other).or(refusal);
+        let other = (seeds != self.config.seeds).then_some(BallotRejection::OtherSeeds);
+        let why = self.store.map(BallotRejection::Founded).or(other).or(refusal);
         if let Some(why) = why {
             self.send(from, Message::Refused { ballot, why });
         }
@@ -253,11 +259,13 @@ impl Bootstrap {
         }
     }
 
-    fn heed(&mut self, from: u64, ballot: Ballot, why: Refusal) {
+    fn heed(&mut self, from: u64, ballot: Ballot, why: BallotRejection) {
         match why {
-            Refusal::Founded(store) => return self.join(store),
-            Refusal::Bound(bound) if bound.round <= LAST_ROUND => self.round = self.round.max(bound.round),
-            Refusal::Bound(_) | Refusal::OtherSeeds | Refusal::Ineligible => {}
+            BallotRejection::Founded(store) => return self.join(store),
+            BallotRejection::Bound(bound) if bound.round <= LAST_ROUND => {
+                self.round = self.round.max(bound.round);
+            }
+            BallotRejection::Bound(_) | BallotRejection::OtherSeeds | BallotRejection::Ineligible => {}
         }
         let seeds = self.seeds();
         if self.attempt_of(ballot).is_some_and(|attempt| attempt.refused(from, &seeds)) {

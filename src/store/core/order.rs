@@ -5,11 +5,11 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
-use super::autopilot::Step;
+use super::autopilot::MembershipStep;
 
 /// A command of an operator. Nodes are given by id or by name.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Order {
+pub enum OperatorCommand {
     /// Adds a server as a learner. The autopilot decides whether it becomes a voter, as for all others.
     Add(String),
     /// Permanently removes a server from the voters and learners.
@@ -98,7 +98,7 @@ pub struct MembershipState {
     /// The learners.
     pub learners: BTreeSet<u64>,
     /// All of these, and all other nodes of the mesh.
-    pub nodes: BTreeMap<u64, Entry>,
+    pub nodes: BTreeMap<u64, NodeEntry>,
     /// Ids of permanently removed nodes.
     pub tombstones: BTreeSet<u64>,
     /// Whether a membership change is in progress.
@@ -107,7 +107,7 @@ pub struct MembershipState {
 
 /// A node.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Entry {
+pub struct NodeEntry {
     /// Its name.
     pub name: String,
     /// Whether it is a server, and so may keep a replica.
@@ -126,39 +126,42 @@ pub struct Entry {
 ///
 /// # Errors
 /// If it cannot be executed; see [`MembershipError`].
-pub fn steps(order: &Order, roll: &MembershipState) -> Result<Vec<Step>, MembershipError> {
+pub fn steps(
+    order: &OperatorCommand,
+    roll: &MembershipState,
+) -> Result<Vec<MembershipStep>, MembershipError> {
     if roll.is_changing {
         return Err(MembershipError::Changing);
     }
     match order {
-        Order::Add(name) => add(roll, name),
-        Order::Remove(name) => remove(roll, name),
-        Order::Transfer(Some(name)) => transfer(roll, name),
-        Order::Transfer(None) => hand_over(roll),
+        OperatorCommand::Add(name) => add(roll, name),
+        OperatorCommand::Remove(name) => remove(roll, name),
+        OperatorCommand::Transfer(Some(name)) => transfer(roll, name),
+        OperatorCommand::Transfer(None) => hand_over(roll),
     }
 }
 
-fn add(roll: &MembershipState, name: &str) -> Result<Vec<Step>, MembershipError> {
+fn add(roll: &MembershipState, name: &str) -> Result<Vec<MembershipStep>, MembershipError> {
     let has_seat = |id: u64| roll.voters.contains(&id) || roll.learners.contains(&id);
     let (id, entry) = roll.find(name, |id| !has_seat(id))?;
     let refusal = match entry {
         _ if has_seat(id) => MembershipError::AlreadyThere,
         _ if roll.tombstones.contains(&id) => MembershipError::Tombstoned,
-        Entry { is_server: false, .. } => MembershipError::Client,
-        Entry { is_fit: false, .. } => MembershipError::OtherEpoch,
-        Entry { is_alive: false, .. } => MembershipError::Silent,
-        Entry { .. } => return Ok(vec![Step::AddLearner(id)]),
+        NodeEntry { is_server: false, .. } => MembershipError::Client,
+        NodeEntry { is_fit: false, .. } => MembershipError::OtherEpoch,
+        NodeEntry { is_alive: false, .. } => MembershipError::Silent,
+        NodeEntry { .. } => return Ok(vec![MembershipStep::AddLearner(id)]),
     };
     Err(refusal(name.to_owned()))
 }
 
-fn remove(roll: &MembershipState, name: &str) -> Result<Vec<Step>, MembershipError> {
+fn remove(roll: &MembershipState, name: &str) -> Result<Vec<MembershipStep>, MembershipError> {
     let (id, _) = roll.find(name, |id| roll.voters.contains(&id) || roll.learners.contains(&id))?;
     if id == roll.leader {
         return Err(MembershipError::Leads(name.to_owned()));
     }
     if roll.learners.contains(&id) {
-        return Ok(vec![Step::Tombstone(id)]);
+        return Ok(vec![MembershipStep::Tombstone(id)]);
     }
     if !roll.voters.contains(&id) {
         return Err(MembershipError::NotThere(name.to_owned()));
@@ -169,31 +172,31 @@ fn remove(roll: &MembershipState, name: &str) -> Result<Vec<Step>, MembershipErr
     if left < quorum {
         return Err(MembershipError::LosesQuorum { node: name.to_owned(), left, voters, quorum });
     }
-    Ok(vec![Step::Demote(id), Step::Tombstone(id)])
+    Ok(vec![MembershipStep::Demote(id), MembershipStep::Tombstone(id)])
 }
 
-fn transfer(roll: &MembershipState, name: &str) -> Result<Vec<Step>, MembershipError> {
+fn transfer(roll: &MembershipState, name: &str) -> Result<Vec<MembershipStep>, MembershipError> {
     let (id, _) = roll.find(name, |id| roll.voters.contains(&id))?;
     let refusal = match id {
         _ if id == roll.leader => MembershipError::LeadsAlready,
         _ if !roll.voters.contains(&id) => MembershipError::NotAVoter,
         _ if !roll.is_heard(id) => MembershipError::Silent,
-        _ => return Ok(vec![Step::TransferLeadership(id)]),
+        _ => return Ok(vec![MembershipStep::TransferLeadership(id)]),
     };
     Err(refusal(name.to_owned()))
 }
 
-fn hand_over(roll: &MembershipState) -> Result<Vec<Step>, MembershipError> {
+fn hand_over(roll: &MembershipState) -> Result<Vec<MembershipStep>, MembershipError> {
     let others = roll.voters.iter().filter(|id| **id != roll.leader && roll.is_heard(**id));
     let matching = |id: &u64| roll.nodes.get(id).map_or(0, |entry| entry.matching);
     let best = others.max_by_key(|id| (matching(id), std::cmp::Reverse(**id)));
-    best.map(|id| vec![Step::TransferLeadership(*id)]).ok_or(MembershipError::Alone)
+    best.map(|id| vec![MembershipStep::TransferLeadership(*id)]).ok_or(MembershipError::Alone)
 }
 
 impl MembershipState {
     /// Returns the node with this id or name. If several have this name, returns the only one for which `is_meant` is
     /// true: a name may have belonged to another node before.
-    fn find(&self, name: &str, is_meant: impl Fn(u64) -> bool) -> Result<(u64, &Entry), MembershipError> {
+    fn find(&self, name: &str, is_meant: impl Fn(u64) -> bool) -> Result<(u64, &NodeEntry), MembershipError> {
         let by_id = u64::from_str_radix(name, 16).ok().filter(|_| name.len() == 16);
         if let Some((id, entry)) = by_id.and_then(|id| self.nodes.get_key_value(&id)) {
             return Ok((*id, entry));
@@ -218,7 +221,7 @@ mod tests {
 
     /// Voters 1 to 3 with the leader 1, the learner 4, the server 5 and the client 6.
     fn roll() -> MembershipState {
-        let entry = |id: u64| Entry {
+        let entry = |id: u64| NodeEntry {
             name: format!("n{id}"),
             is_server: id != 6,
             is_fit: true,
@@ -236,27 +239,30 @@ mod tests {
         }
     }
 
-    fn order(verb: &str, node: &str) -> Order {
+    fn order(verb: &str, node: &str) -> OperatorCommand {
         let node = node.to_owned();
         match verb {
-            "add" => Order::Add(node),
-            "remove" => Order::Remove(node),
-            _ => Order::Transfer(Some(node)),
+            "add" => OperatorCommand::Add(node),
+            "remove" => OperatorCommand::Remove(node),
+            _ => OperatorCommand::Transfer(Some(node)),
         }
     }
 
     #[test]
     fn what_makes_sense_is_done() {
         for (verb, node, expected) in [
-            ("add", "n5", vec![Step::AddLearner(5)]),
-            ("add", "0000000000000005", vec![Step::AddLearner(5)]),
-            ("remove", "n4", vec![Step::Tombstone(4)]),
-            ("remove", "n3", vec![Step::Demote(3), Step::Tombstone(3)]),
-            ("transfer", "n2", vec![Step::TransferLeadership(2)]),
+            ("add", "n5", vec![MembershipStep::AddLearner(5)]),
+            ("add", "0000000000000005", vec![MembershipStep::AddLearner(5)]),
+            ("remove", "n4", vec![MembershipStep::Tombstone(4)]),
+            ("remove", "n3", vec![MembershipStep::Demote(3), MembershipStep::Tombstone(3)]),
+            ("transfer", "n2", vec![MembershipStep::TransferLeadership(2)]),
         ] {
             assert_eq!(steps(&order(verb, node), &roll()), Ok(expected), "{verb} {node}");
         }
-        assert_eq!(steps(&Order::Transfer(None), &roll()), Ok(vec![Step::TransferLeadership(3)]));
+        assert_eq!(
+            steps(&OperatorCommand::Transfer(None), &roll()),
+            Ok(vec![MembershipStep::TransferLeadership(3)])
+        );
     }
 
     #[test]
@@ -293,17 +299,25 @@ mod tests {
         assert!(steps(&order("remove", "n3"), &roll).is_ok());
         assert_eq!(steps(&order("transfer", "n3"), &roll), Err(MembershipError::Silent("n3".into())));
         roll.voters = [1, 3].into();
-        assert_eq!(steps(&Order::Transfer(None), &roll), Err(MembershipError::Alone));
+        assert_eq!(steps(&OperatorCommand::Transfer(None), &roll), Err(MembershipError::Alone));
     }
 
     #[test]
     fn of_two_by_one_name_the_one_is_meant_that_the_order_can_be_about() {
         let mut roll = roll();
-        let twin =
-            Entry { name: "n3".into(), is_server: true, is_fit: true, is_alive: true, ..Entry::default() };
+        let twin = NodeEntry {
+            name: "n3".into(),
+            is_server: true,
+            is_fit: true,
+            is_alive: true,
+            ..NodeEntry::default()
+        };
         roll.nodes.insert(7, twin);
-        assert_eq!(steps(&order("remove", "n3"), &roll), Ok(vec![Step::Demote(3), Step::Tombstone(3)]));
-        assert_eq!(steps(&order("add", "n3"), &roll), Ok(vec![Step::AddLearner(7)]));
+        assert_eq!(
+            steps(&order("remove", "n3"), &roll),
+            Ok(vec![MembershipStep::Demote(3), MembershipStep::Tombstone(3)])
+        );
+        assert_eq!(steps(&order("add", "n3"), &roll), Ok(vec![MembershipStep::AddLearner(7)]));
         roll.nodes.insert(8, roll.nodes[&7].clone());
         assert_eq!(steps(&order("add", "n3"), &roll), Err(MembershipError::Ambiguous("n3".into())));
     }

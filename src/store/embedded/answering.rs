@@ -12,7 +12,7 @@ use crate::{
         Command, Compacted, Key, Level, Revision, Role, Scan,
         long_history::KeptHistory,
         owners::Writing,
-        protocol::{self, Found, Query, StoreReply},
+        protocol::{self, Query, QueryResult, StoreReply},
         raft::{LeadershipCheck, Node},
     },
 };
@@ -39,21 +39,26 @@ impl EmbeddedStore {
         let (query, level): (Query, Level) = protocol::asked(call)?;
         if node.role() == Role::Searching {
             // The state of this replica is empty; another server has a newer one.
-            return Ok(protocol::write(&StoreReply::<Found>::Elsewhere(None)));
+            return Ok(protocol::write(&StoreReply::<QueryResult>::Elsewhere(None)));
         }
         Ok(protocol::write(&self.answer_query(node, &query, level).await))
     }
 
-    pub(super) async fn answer_query(&self, node: &Node, query: &Query, level: Level) -> StoreReply<Found> {
+    pub(super) async fn answer_query(
+        &self,
+        node: &Node,
+        query: &Query,
+        level: Level,
+    ) -> StoreReply<QueryResult> {
         if let Err(not) = ready(node, level).await {
             return not;
         }
         let history = self.parts.history.as_deref();
         let found = match query {
-            Query::Get(key) => Ok(Found::Got(node.state().read(|kv| kv.get(key).cloned()))),
+            Query::Get(key) => Ok(QueryResult::Got(node.state().read(|kv| kv.get(key).cloned()))),
             Query::Scan { prefix, after, limit } => {
                 let scan = scan(prefix, after.as_ref(), *limit);
-                Ok(Found::Page(node.state().read(|kv| kv.scan(&scan))))
+                Ok(QueryResult::Page(node.state().read(|kv| kv.scan(&scan))))
             }
             Query::Changes { prefix, after, wait_ms } => {
                 let wait = Duration::from_millis(u64::from(*wait_ms)).min(WAIT);
@@ -63,12 +68,12 @@ impl EmbeddedStore {
                 let scan = scan(prefix, after.as_ref(), *limit);
                 let page = node.state().read(|kv| kv.at(*revision).map(|past| past.scan(&scan)));
                 let longer = |gone| history.map_or(Err(gone), |held| held.scan(node, *revision, &scan));
-                page.or_else(longer).map(Found::Page)
+                page.or_else(longer).map(QueryResult::Page)
             }
             Query::RevisionAt { at_ms } => {
                 let found = node.state().read(|kv| kv.revision_at(*at_ms));
                 let longer = |gone| history.map_or(Err(gone), |held| held.revision_at(*at_ms, gone));
-                found.or_else(longer).map(Found::Revision)
+                found.or_else(longer).map(QueryResult::Revision)
             }
         };
         match found {
@@ -83,7 +88,7 @@ fn scan(prefix: &str, after: Option<&Key>, limit: u32) -> Scan {
 }
 
 /// Waits until the replica satisfies `level`.
-async fn ready(node: &Node, level: Level) -> Result<(), StoreReply<Found>> {
+async fn ready(node: &Node, level: Level) -> Result<(), StoreReply<QueryResult>> {
     match level {
         Level::Strong => node.certain(LeadershipCheck::Asked).await,
         Level::Lease => node.certain(LeadershipCheck::Leased).await,
@@ -103,7 +108,7 @@ async fn changes(
     prefix: &str,
     mut after: Revision,
     wait: Duration,
-) -> Result<Found, Compacted> {
+) -> Result<QueryResult, Compacted> {
     let _waiting = Arc::clone(&node.meters.watchers);
     let mut applied = node.state().watch();
     let end = clock::instant(clock::now().after(wait));
@@ -113,11 +118,11 @@ async fn changes(
         let longer = |gone| history.map_or(Err(gone), |held| held.changes(after, prefix, gone));
         let (changes, to) = found.or_else(longer)?;
         if !changes.is_empty() {
-            return Ok(Found::Changes(changes, to));
+            return Ok(QueryResult::Changes(changes, to));
         }
         after = to;
         if !matches!(tokio::time::timeout_at(end, applied.changed()).await, Ok(Ok(()))) {
-            return Ok(Found::Changes(Vec::new(), after));
+            return Ok(QueryResult::Changes(Vec::new(), after));
         }
     }
 }

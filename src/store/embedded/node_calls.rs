@@ -8,7 +8,7 @@ use http::StatusCode;
 
 use super::EmbeddedStore;
 use crate::{
-    peer::rpc::{Call, Failure, Refusal, RpcError, Target},
+    peer::rpc::{Call, Refusal, RpcError, RpcFailure, RpcTarget},
     store::{StoreError, peers},
 };
 
@@ -59,9 +59,9 @@ impl EmbeddedStore {
             self.parts.caller.request_verification(id);
             return Err(NodeCallError::Unverified);
         };
-        let answer = self.call(&Target { node: id, address }, method, body, limit).await;
+        let answer = self.call(&RpcTarget { node: id, address }, method, body, limit).await;
         answer.map_err(|error| match error.failure {
-            Failure::Refused { status: StatusCode::NOT_FOUND | StatusCode::BAD_REQUEST, .. } => {
+            RpcFailure::Refused { status: StatusCode::NOT_FOUND | StatusCode::BAD_REQUEST, .. } => {
                 NodeCallError::Unknown
             }
             failure if failure.is_unproved() => NodeCallError::Unverified,

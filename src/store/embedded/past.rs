@@ -6,7 +6,7 @@ use std::time::Duration;
 use super::{EmbeddedStore, QUESTION, Whom};
 use crate::store::{
     Change, Historical, Level, Page, Revision, Scan, StoreError,
-    protocol::{self, Found, QUERY, Query, StoreReply},
+    protocol::{self, QUERY, Query, QueryResult, StoreReply},
 };
 
 /// Why no other server could read the history.
@@ -20,7 +20,7 @@ pub(in crate::store) enum HistoryGap {
 
 impl EmbeddedStore {
     /// Reads from this node, or from another server with a longer history.
-    async fn look_back(&self, query: Query, level: Level) -> Result<Found, StoreError> {
+    async fn look_back(&self, query: Query, level: Level) -> Result<QueryResult, StoreError> {
         let found = self.query(query.clone(), level, Duration::ZERO).await;
         let Err(StoreError::Compacted { oldest }) = found else { return found };
         // The missing changes are those before `oldest`: a server whose state has reached them has seen them all.
@@ -36,12 +36,12 @@ impl EmbeddedStore {
         &self,
         query: &Query,
         level: Level,
-    ) -> Result<Found, HistoryGap> {
+    ) -> Result<QueryResult, HistoryGap> {
         let body = self.parts.fence.of_asker(&(query, level));
         let mut why = HistoryGap::Before(Revision(u64::MAX));
         for target in self.servers(Whom::Any) {
             let answer = self.call(&target, QUERY, body.clone(), QUESTION).await.ok();
-            why = match (answer.and_then(|answer| protocol::read::<StoreReply<Found>>(&answer)), why) {
+            why = match (answer.and_then(|answer| protocol::read::<StoreReply<QueryResult>>(&answer)), why) {
                 (Some(StoreReply::Done(found)), _) => return Ok(found),
                 (Some(StoreReply::Compacted(oldest)), HistoryGap::Before(least)) => {
                     HistoryGap::Before(oldest.min(least))
@@ -62,20 +62,22 @@ impl Historical for EmbeddedStore {
             limit: u32::try_from(scan.limit).unwrap_or(u32::MAX),
         };
         let found = self.look_back(query, Level::AtLeast(revision)).await?;
-        if let Found::Page(page) = found { Ok(page) } else { Err(StoreError::unexpected()) }
+        if let QueryResult::Page(page) = found { Ok(page) } else { Err(StoreError::unexpected()) }
     }
 
     async fn changes(&self, prefix: &str, after: Revision) -> Result<(Vec<Change>, Revision), StoreError> {
         let query = Query::Changes { prefix: prefix.to_owned(), after, wait_ms: 0 };
         match self.look_back(query, Level::AtLeast(after)).await? {
-            Found::Changes(changes, to) => Ok((changes, to)),
-            Found::Got(_) | Found::Page(_) | Found::Revision(_) => Err(StoreError::unexpected()),
+            QueryResult::Changes(changes, to) => Ok((changes, to)),
+            QueryResult::Got(_) | QueryResult::Page(_) | QueryResult::Revision(_) => {
+                Err(StoreError::unexpected())
+            }
         }
     }
 
     async fn revision_at(&self, at_ms: u64) -> Result<Revision, StoreError> {
         // Strong, because everything acknowledged by then must count.
         let found = self.look_back(Query::RevisionAt { at_ms }, Level::Strong).await?;
-        if let Found::Revision(revision) = found { Ok(revision) } else { Err(StoreError::unexpected()) }
+        if let QueryResult::Revision(revision) = found { Ok(revision) } else { Err(StoreError::unexpected()) }
     }
 }

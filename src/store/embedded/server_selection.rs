@@ -13,11 +13,11 @@ use tokio::time::sleep;
 
 use super::EmbeddedStore;
 use crate::{
-    peer::rpc::{Failure, Lane, RpcError, Target},
+    peer::rpc::{Lane, RpcError, RpcFailure, RpcTarget},
     rt::clock,
     store::{
         Key, Level, POSITION, Peer, PeerState,
-        protocol::{self, COMMAND, Found, QUERY, Query, StoreReply},
+        protocol::{self, COMMAND, QUERY, Query, QueryResult, StoreReply},
         raft::Node,
     },
 };
@@ -51,7 +51,7 @@ impl EmbeddedStore {
     }
 
     /// Returns the servers to ask, the best one first.
-    pub(super) fn servers(&self, whom: Whom) -> Vec<Target> {
+    pub(super) fn servers(&self, whom: Whom) -> Vec<RpcTarget> {
         let known = || self.informed().and_then(Node::leader);
         let first = match whom {
             Whom::Leader => Some(known().unwrap_or_else(|| self.parts.learned.leader.load(Relaxed))),
@@ -66,7 +66,7 @@ impl EmbeddedStore {
 
     pub(super) async fn call(
         &self,
-        to: &Target,
+        to: &RpcTarget,
         method: &'static str,
         body: Bytes,
         limit: Duration,
@@ -130,7 +130,7 @@ impl EmbeddedStore {
                     None => said = StoreReply::Failed("unexpected response from another node".to_owned()),
                 },
                 Err(error) => {
-                    if !matches!(error.failure, Failure::Refused { .. }) {
+                    if !matches!(error.failure, RpcFailure::Refused { .. }) {
                         self.avoid(target.node);
                     }
                     if !error.failure.is_undone() {
@@ -166,7 +166,7 @@ impl EmbeddedStore {
         let body = self.parts.fence.of_asker(&question);
         for target in self.servers(Whom::Any).iter().filter(|target| !asked.contains(&target.node)) {
             let Ok(answer) = self.call(target, QUERY, body.clone(), SHORT).await else { continue };
-            let leader = match protocol::read::<StoreReply<Found>>(&answer) {
+            let leader = match protocol::read::<StoreReply<QueryResult>>(&answer) {
                 Some(StoreReply::Done(_)) => Some(target.node),
                 Some(StoreReply::Elsewhere(leader)) => leader,
                 _ => None,
@@ -179,11 +179,11 @@ impl EmbeddedStore {
     }
 
     /// Waits until a server does not respond to a short request while a long one is pending.
-    async fn hangs(&self, server: &Target) {
+    async fn hangs(&self, server: &RpcTarget) {
         loop {
             sleep(PATIENCE).await;
             let answer = self.call(server, POSITION, Bytes::new(), SHORT).await;
-            if answer.is_err_and(|error| matches!(error.failure, Failure::TimedOut(_))) {
+            if answer.is_err_and(|error| matches!(error.failure, RpcFailure::TimedOut(_))) {
                 return;
             }
             // A watch may wait for a long time if nothing changes.
@@ -202,7 +202,7 @@ fn ranked(
     first: Option<u64>,
     avoided: impl Fn(u64) -> bool,
     is_latest: impl Fn(u64) -> bool,
-) -> Vec<Target> {
+) -> Vec<RpcTarget> {
     let is_there = |peer: &&Peer| peer.is_server && peer.id != own && peer.standing != PeerState::Gone;
     let mut servers: Vec<&Peer> = peers.iter().filter(is_there).collect();
     servers.sort_by_cached_key(|peer| {
@@ -210,7 +210,7 @@ fn ranked(
         let doubts = (avoided(peer.id), peer.standing == PeerState::Suspect);
         (is_elsewhere, Some(peer.id) != first, doubts, peer.is_draining, Reverse(weight(own, peer.id)))
     });
-    servers.iter().map(|peer| Target { node: peer.id, address: peer.address }).collect()
+    servers.iter().map(|peer| RpcTarget { node: peer.id, address: peer.address }).collect()
 }
 
 fn weight(own: u64, server: u64) -> u64 {

@@ -31,7 +31,7 @@ pub(super) struct Layout {
 
 /// Kind of a key below the prefix.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum Place<'k> {
+pub(super) enum KeyKind<'k> {
     /// A key of the store. Another client may have written it, so it need not be valid.
     Kv(&'k [u8]),
     /// A note.
@@ -78,16 +78,16 @@ impl Layout {
 
     /// Returns the key of the store for an etcd key; `None` for others, and for invalid ones of another client.
     pub(super) fn key(&self, key: &[u8]) -> Option<Key> {
-        let Place::Kv(name) = self.place(key) else { return None };
+        let KeyKind::Kv(name) = self.place(key) else { return None };
         Key::new(std::str::from_utf8(name).ok()?).ok()
     }
 
-    pub(super) fn place<'k>(&self, key: &'k [u8]) -> Place<'k> {
-        let Some(rest) = key.strip_prefix(self.prefix.as_bytes()) else { return Place::Other };
+    pub(super) fn place<'k>(&self, key: &'k [u8]) -> KeyKind<'k> {
+        let Some(rest) = key.strip_prefix(self.prefix.as_bytes()) else { return KeyKind::Other };
         match (rest.strip_prefix(b"kv/"), rest.strip_prefix(b"op/")) {
-            (Some(key), _) => Place::Kv(key),
-            (None, Some(_)) => Place::Note,
-            (None, None) => Place::Other,
+            (Some(key), _) => KeyKind::Kv(key),
+            (None, Some(_)) => KeyKind::Note,
+            (None, None) => KeyKind::Other,
         }
     }
 }
@@ -192,11 +192,11 @@ mod tests {
     #[test]
     fn keys_notes_and_strangers_are_told_apart() {
         let (layout, op) = (layout(), OpId { client: 7, sequence: 255 });
-        assert_eq!(layout.place(&layout.kv("routes/web")), Place::Kv(b"routes/web"));
-        assert_eq!(layout.place(&layout.note(op)), Place::Note);
+        assert_eq!(layout.place(&layout.kv("routes/web")), KeyKind::Kv(b"routes/web"));
+        assert_eq!(layout.place(&layout.note(op)), KeyKind::Note);
         assert_eq!(layout.note(op), b"outrigger/shop/op/0000000000000007-ff");
-        assert_eq!(layout.place(b"outrigger/shop/leader"), Place::Other);
-        assert_eq!(layout.place(b"outrigger/shops/kv/a"), Place::Other);
+        assert_eq!(layout.place(b"outrigger/shop/leader"), KeyKind::Other);
+        assert_eq!(layout.place(b"outrigger/shops/kv/a"), KeyKind::Other);
     }
 
     #[test]

@@ -22,7 +22,7 @@ use super::{
 };
 use crate::{
     peer::grpc::{Answers, CallError, Status, framed},
-    rt::{Place, clock},
+    rt::{Spawner, clock},
     store::{EtcdParams, Revision, StoreError},
     types::Mono,
 };
@@ -36,7 +36,7 @@ pub(super) struct Link {
     pub(super) params: Arc<EtcdParams>,
     members: Vec<Member>,
     /// Runtime for the connections, whichever task opens them.
-    place: Place,
+    place: Spawner,
     /// Index of the current member.
     at: AtomicUsize,
     /// Cluster id of etcd; 0 before the first response.
@@ -74,7 +74,7 @@ pub(super) enum Purpose {
 
 /// Reason for a failed call.
 #[derive(Debug)]
-pub(super) enum Failure {
+pub(super) enum EtcdFailure {
     /// The lease does not exist.
     NoLease,
     /// A lease with this id already exists.
@@ -89,15 +89,15 @@ pub(super) enum Failure {
     Store(StoreError),
 }
 
-impl From<Failure> for StoreError {
-    fn from(failure: Failure) -> Self {
+impl From<EtcdFailure> for StoreError {
+    fn from(failure: EtcdFailure) -> Self {
         match failure {
-            Failure::Store(error) => error,
-            Failure::NoLease => Self::Failed("lease not found in etcd".to_owned()),
-            Failure::LeaseExists => Self::Failed("etcd already has a lease with this id".to_owned()),
-            Failure::Compacted => Self::Failed("etcd has compacted the requested revision".to_owned()),
-            Failure::Future => Self::Failed("etcd has not reached the requested revision yet".to_owned()),
-            Failure::TooLong => {
+            EtcdFailure::Store(error) => error,
+            EtcdFailure::NoLease => Self::Failed("lease not found in etcd".to_owned()),
+            EtcdFailure::LeaseExists => Self::Failed("etcd already has a lease with this id".to_owned()),
+            EtcdFailure::Compacted => Self::Failed("etcd has compacted the requested revision".to_owned()),
+            EtcdFailure::Future => Self::Failed("etcd has not reached the requested revision yet".to_owned()),
+            EtcdFailure::TooLong => {
                 Self::Failed(format!("the response of etcd is larger than {} MiB", MAX_ANSWER >> 20))
             }
         }
@@ -111,7 +111,7 @@ impl Link {
         Self {
             params: Arc::new(params),
             members,
-            place: Place::here(),
+            place: Spawner::here(),
             at: AtomicUsize::new(0),
             cluster: AtomicU64::new(0),
             revision: AtomicU64::new(0),
@@ -163,7 +163,7 @@ impl Link {
     }
 
     /// Sends a request to one of the members. It may be sent several times, so a write must be idempotent.
-    pub(super) async fn call<C: Call>(&self, purpose: Purpose, asked: &C) -> Result<C::Answer, Failure> {
+    pub(super) async fn call<C: Call>(&self, purpose: Purpose, asked: &C) -> Result<C::Answer, EtcdFailure> {
         self.call_in_doubt(purpose, &AtomicBool::new(false), asked).await
     }
 
@@ -173,7 +173,7 @@ impl Link {
         purpose: Purpose,
         doubt: &AtomicBool,
         asked: &C,
-    ) -> Result<C::Answer, Failure> {
+    ) -> Result<C::Answer, EtcdFailure> {
         let asked = framed(asked);
         self.in_turn(purpose, doubt, |line: Line| {
             let asked = asked.clone();
@@ -183,7 +183,7 @@ impl Link {
     }
 
     /// Opens a watch on one of the members. Returns the stream of messages, and its first message.
-    pub(super) async fn watch(&self, asked: &Watch) -> Result<(Answers<Watched>, Watched), Failure> {
+    pub(super) async fn watch(&self, asked: &Watch) -> Result<(Answers<Watched>, Watched), EtcdFailure> {
         let asked = framed(asked);
         let is_known = self.params.login.is_some();
         self.in_turn(Purpose::Read, &AtomicBool::new(false), |line: Line| {
@@ -200,7 +200,7 @@ impl Link {
         .await
     }
 
-    async fn in_turn<T, F, W>(&self, purpose: Purpose, doubt: &AtomicBool, ask: F) -> Result<T, Failure>
+    async fn in_turn<T, F, W>(&self, purpose: Purpose, doubt: &AtomicBool, ask: F) -> Result<T, EtcdFailure>
     where
         F: Fn(Line) -> W + Send + Sync,
         W: Future<Output = Result<T, CallFailure>> + Send,
@@ -217,7 +217,7 @@ impl Link {
                 let at = self.at.load(Relaxed) % self.members.len();
                 let left = end.since(clock::now());
                 if left.is_zero() {
-                    return Err(Failure::Store(late(purpose, unsettled)));
+                    return Err(EtcdFailure::Store(late(purpose, unsettled)));
                 }
                 // A member that does not respond must leave time for another one.
                 let share = if self.members.len() > 1 { (left / 2).max(PAUSE).min(left) } else { left };
@@ -226,7 +226,7 @@ impl Link {
                     Ok(Ok(answer)) => return Ok(answer),
                     Ok(Err(CallFailure::Final(failure))) => return Err(failure),
                     Ok(Err(CallFailure::Stranger(why))) => {
-                        return Err(Failure::Store(StoreError::Failed(why)));
+                        return Err(EtcdFailure::Store(StoreError::Failed(why)));
                     }
                     Ok(Err(judged)) => judged,
                     Err(_) => CallFailure::Unknown("no response in time".to_owned()),
@@ -239,7 +239,7 @@ impl Link {
                 last = judged;
             }
         }
-        Err(Failure::Store(match last {
+        Err(EtcdFailure::Store(match last {
             _ if unsettled && purpose == Purpose::Write => StoreError::TimedOut,
             CallFailure::Leaderless => StoreError::NoQuorum,
             CallFailure::Away(why) | CallFailure::Unknown(why) => StoreError::Unreachable(why),
@@ -340,7 +340,7 @@ const DENIED: &str = "permission denied by etcd: the user needs read and write a
 #[derive(Debug)]
 enum CallFailure {
     /// The result is final.
-    Final(Failure),
+    Final(EtcdFailure),
     /// The member is unreachable; the request was not executed.
     Away(String),
     /// The result is unknown.
@@ -378,15 +378,17 @@ fn judge(error: &CallError) -> CallFailure {
     let Status { code, message, .. } = match error {
         CallError::Refused(status) => status,
         CallError::Unsent(why) => return CallFailure::Away(why.clone()),
-        CallError::TooLong(_) => return CallFailure::Final(Failure::TooLong),
+        CallError::TooLong(_) => return CallFailure::Final(EtcdFailure::TooLong),
         CallError::Lost(_) | CallError::Malformed(_) => return CallFailure::Unknown(error.to_string()),
     };
     let has = |part: &str| message.contains(part);
     match *code {
-        code::NOT_FOUND if has("lease") => CallFailure::Final(Failure::NoLease),
-        code::FAILED_PRECONDITION if has("lease already exists") => CallFailure::Final(Failure::LeaseExists),
-        code::OUT_OF_RANGE if has("compacted") => CallFailure::Final(Failure::Compacted),
-        code::OUT_OF_RANGE if has("future revision") => CallFailure::Final(Failure::Future),
+        code::NOT_FOUND if has("lease") => CallFailure::Final(EtcdFailure::NoLease),
+        code::FAILED_PRECONDITION if has("lease already exists") => {
+            CallFailure::Final(EtcdFailure::LeaseExists)
+        }
+        code::OUT_OF_RANGE if has("compacted") => CallFailure::Final(EtcdFailure::Compacted),
+        code::OUT_OF_RANGE if has("future revision") => CallFailure::Final(EtcdFailure::Future),
         code::RESOURCE_EXHAUSTED if has("space exceeded") => final_(StoreError::Full),
         code::RESOURCE_EXHAUSTED if has("too many requests") => CallFailure::Away(message.clone()),
         code::INVALID_ARGUMENT if has("too many operations") => failed(
@@ -416,5 +418,5 @@ fn failed(why: &str) -> CallFailure {
 }
 
 fn final_(error: StoreError) -> CallFailure {
-    CallFailure::Final(Failure::Store(error))
+    CallFailure::Final(EtcdFailure::Store(error))
 }

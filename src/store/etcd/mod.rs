@@ -26,8 +26,8 @@ use tokio::time::timeout;
 use xxhash_rust::xxh64::Xxh64;
 
 use self::{
-    layout::{Layout, Place},
-    link::{Failure, Link, Purpose},
+    layout::{KeyKind, Layout},
+    link::{EtcdFailure, Link, Purpose},
     proto::{LeaseGrant, LeaseKeepAlive, LeaseRevoke, LeaseTimeToLive},
 };
 pub use self::{service::EtcdService, watch::EtcdWatch};
@@ -124,11 +124,11 @@ impl EtcdStore {
     }
 
     /// Grants a lease with this time to live. Repeating the call with the same id returns the same lease.
-    async fn lease(&self, id: i64, ttl_ms: u64) -> Result<LeaseId, Failure> {
+    async fn lease(&self, id: i64, ttl_ms: u64) -> Result<LeaseId, EtcdFailure> {
         // etcd counts in seconds. Round up, because a key must not expire too early.
         let seconds = layout::number(ttl_ms.div_ceil(1000));
         match self.0.link.call(Purpose::Write, &LeaseGrant { ttl: seconds, id }).await {
-            Ok(_) | Err(Failure::LeaseExists) => Ok(LeaseId(id.cast_unsigned())),
+            Ok(_) | Err(EtcdFailure::LeaseExists) => Ok(LeaseId(id.cast_unsigned())),
             Err(failure) => Err(failure),
         }
     }
@@ -154,8 +154,11 @@ impl EtcdStore {
                 if found.ttl <= 0 {
                     return Err(StoreError::NoLease(lease));
                 }
-                let bound =
-                    found.keys.iter().filter(|key| matches!(self.0.layout.place(key), Place::Kv(_))).count();
+                let bound = found
+                    .keys
+                    .iter()
+                    .filter(|key| matches!(self.0.layout.place(key), KeyKind::Kv(_)))
+                    .count();
                 let keys = u64::try_from(bound).unwrap_or(u64::MAX);
                 self.note_alone(op, &CommandResult::Ended { keys }).await?;
                 keys
@@ -164,7 +167,7 @@ impl EtcdStore {
         match self.0.link.call(Purpose::Write, &LeaseRevoke { id }).await {
             Ok(ended) => drop(self.0.link.learn(ended.header.as_ref())),
             // The lease has ended meanwhile, or an earlier attempt has ended it.
-            Err(Failure::NoLease) => {}
+            Err(EtcdFailure::NoLease) => {}
             Err(failure) => return Err(failure.into()),
         }
         Ok(keys)
@@ -217,7 +220,7 @@ impl Leasable for EtcdStore {
         let work = async {
             match self.0.link.call(Purpose::Write, &kept).await {
                 Ok(kept) if kept.ttl > 0 => Ok(Duration::from_secs(kept.ttl.unsigned_abs())),
-                Ok(_) | Err(Failure::NoLease) => Err(StoreError::NoLease(lease)),
+                Ok(_) | Err(EtcdFailure::NoLease) => Err(StoreError::NoLease(lease)),
                 Err(failure) => Err(failure.into()),
             }
         };

@@ -4,7 +4,7 @@
 use super::{
     EtcdStore, EtcdWatch, late_read,
     layout::{Note, number, revision},
-    link::{Failure, Purpose},
+    link::{EtcdFailure, Purpose},
     proto::{BY_MOD_REVISION, DESCEND, Put, Range, Request, Txn},
     write::REMEMBERED,
 };
@@ -22,7 +22,7 @@ impl Historical for EtcdStore {
             // For etcd, 0 is the newest revision, and 1 is before the first change.
             match self.page(scan, Level::AtLeast(at), Some(at.max(Revision(1)))).await {
                 Ok(page) => Ok(Page { revision: at, ..page }),
-                Err(Failure::Compacted) => Err(self.forgotten().await),
+                Err(EtcdFailure::Compacted) => Err(self.forgotten().await),
                 Err(failure) => Err(failure.into()),
             }
         };
@@ -122,7 +122,7 @@ impl EtcdStore {
     async fn forgotten(&self) -> StoreError {
         match EtcdWatch::of_the_past(self.clone(), "", Revision(0)).next().await {
             Err(error) => as_state(error),
-            Ok(_) => Failure::Compacted.into(),
+            Ok(_) => EtcdFailure::Compacted.into(),
         }
     }
 }

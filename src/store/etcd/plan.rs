@@ -64,7 +64,7 @@ impl Wanted {
 
 /// Data read at one revision.
 #[derive(Debug, Default)]
-pub(super) struct Seen {
+pub(super) struct ReadSet {
     pub(super) revision: Revision,
     /// The existing keys. Those read with [`Reading::Metadata`] have no value.
     pub(super) keys: BTreeMap<Key, Versioned>,
@@ -89,7 +89,7 @@ pub(super) struct Plan {
 
 impl Plan {
     /// Returns the effect of `transaction` if nothing has changed since `seen`.
-    pub(super) fn new(transaction: &Transaction, seen: &Seen) -> Self {
+    pub(super) fn new(transaction: &Transaction, seen: &ReadSet) -> Self {
         let failed = transaction.compare.iter().find(|compare| !compare.holds(seen.keys.get(&compare.key)));
         let branch = if failed.is_none() { &transaction.then } else { &transaction.otherwise };
         let mut run = Run { seen, written: BTreeMap::new(), cleared: Vec::new(), has_effect: false };
@@ -108,9 +108,9 @@ impl Plan {
         let (mut puts, mut deletes) = (BTreeMap::new(), BTreeSet::new());
         for (key, state) in written {
             match state {
-                Written::Put { value, stay, .. } => drop(puts.insert(key, (value, stay))),
-                Written::Gone if clears.iter().any(|prefix| key.as_str().starts_with(prefix)) => {}
-                Written::Gone => drop(deletes.insert(key)),
+                PlannedWrite::Put { value, stay, .. } => drop(puts.insert(key, (value, stay))),
+                PlannedWrite::Gone if clears.iter().any(|prefix| key.as_str().starts_with(prefix)) => {}
+                PlannedWrite::Gone => drop(deletes.insert(key)),
             }
         }
         let result = CommandResult::Transacted { held: failed.is_none(), results };
@@ -140,12 +140,12 @@ impl Plan {
             }
         }
         let certain = Transaction { compare: Vec::new(), ..transaction.clone() };
-        Some(Self { unchanged, ..Self::new(&certain, &Seen::default()) })
+        Some(Self { unchanged, ..Self::new(&certain, &ReadSet::default()) })
     }
 
     /// Returns a plan that only writes a note with this result.
     pub(super) fn alone(result: CommandResult) -> Self {
-        Self { result, ..Self::new(&Transaction::default(), &Seen::default()) }
+        Self { result, ..Self::new(&Transaction::default(), &ReadSet::default()) }
     }
 
     /// Returns the lease that one of the keys refers to, if any.
@@ -156,15 +156,15 @@ impl Plan {
 
 /// State of a transaction being planned.
 struct Run<'t> {
-    seen: &'t Seen,
-    written: BTreeMap<Key, Written>,
+    seen: &'t ReadSet,
+    written: BTreeMap<Key, PlannedWrite>,
     /// Prefixes of removed keys; none of them is a prefix of another.
     cleared: Vec<&'t str>,
     has_effect: bool,
 }
 
 #[derive(Clone)]
-enum Written {
+enum PlannedWrite {
     Gone,
     Put { value: Bytes, stay: Stay, created: Revision, version: u64 },
 }
@@ -178,7 +178,7 @@ impl<'t> Run<'t> {
                     Some(found) => (found.created, found.version + 1),
                     None => (PENDING, 1),
                 };
-                let put = Written::Put { value: value.clone(), stay: *stay, created, version };
+                let put = PlannedWrite::Put { value: value.clone(), stay: *stay, created, version };
                 self.written.insert(key.clone(), put);
                 self.has_effect = true;
                 OperationResult::Put
@@ -186,7 +186,7 @@ impl<'t> Run<'t> {
             Operation::Delete(key) => {
                 let was_there = self.find(key).is_some();
                 if was_there {
-                    self.written.insert(key.clone(), Written::Gone);
+                    self.written.insert(key.clone(), PlannedWrite::Gone);
                     self.has_effect = true;
                 }
                 OperationResult::Deleted(u64::from(was_there))
@@ -198,8 +198,8 @@ impl<'t> Run<'t> {
     /// Returns the state of `key` at this point of the transaction.
     fn find(&self, key: &Key) -> Option<Versioned> {
         match self.written.get(key) {
-            Some(Written::Gone) => None,
-            Some(Written::Put { value, stay, created, version }) => Some(Versioned {
+            Some(PlannedWrite::Gone) => None,
+            Some(PlannedWrite::Put { value, stay, created, version }) => Some(Versioned {
                 value: value.clone(),
                 created: *created,
                 modified: PENDING,
@@ -225,9 +225,9 @@ impl<'t> Run<'t> {
         for (key, state) in self.written.iter().filter(|(key, _)| key.as_str().starts_with(prefix)) {
             let was_counted = self.seen.keys.contains_key(key) && !is_cleared(key);
             match state {
-                Written::Gone if was_counted => count = count.saturating_sub(1),
-                Written::Put { .. } if !was_counted => count += 1,
-                Written::Gone | Written::Put { .. } => {}
+                PlannedWrite::Gone if was_counted => count = count.saturating_sub(1),
+                PlannedWrite::Put { .. } if !was_counted => count += 1,
+                PlannedWrite::Gone | PlannedWrite::Put { .. } => {}
             }
         }
         // Keys written under the prefix earlier in the transaction need no delete of their own: the prefix covers them.

@@ -24,7 +24,7 @@ macro_rules! calls {
 }
 
 calls! {
-    Range => "/etcdserverpb.KV/Range" => Found;
+    Range => "/etcdserverpb.KV/Range" => RangeResponse;
     Txn => "/etcdserverpb.KV/Txn" => TxnDone;
     Watch => "/etcdserverpb.Watch/Watch" => Watched;
     LeaseGrant => "/etcdserverpb.Lease/LeaseGrant" => Lease;
@@ -96,7 +96,7 @@ pub(super) const BY_MOD_REVISION: i32 = 3;
 
 /// `RangeResponse`.
 #[derive(Clone, PartialEq, Message)]
-pub(super) struct Found {
+pub(super) struct RangeResponse {
     #[prost(message, optional, tag = "1")]
     pub(super) header: Option<Header>,
     #[prost(message, repeated, tag = "2")]
@@ -155,7 +155,7 @@ impl From<Request> for Operation {
 #[derive(Clone, PartialEq, Message)]
 pub(super) struct ResponseOp {
     #[prost(message, optional, tag = "1")]
-    pub(super) range: Option<Found>,
+    pub(super) range: Option<RangeResponse>,
 }
 
 /// `Compare`, limited to revisions.
@@ -274,12 +274,12 @@ pub(super) struct Watched {
     #[prost(bool, tag = "7")]
     pub(super) fragment: bool,
     #[prost(message, repeated, tag = "11")]
-    pub(super) events: Vec<Event>,
+    pub(super) events: Vec<WatchEvent>,
 }
 
-/// `Event`.
+/// `WatchEvent`.
 #[derive(Clone, PartialEq, Message)]
-pub(super) struct Event {
+pub(super) struct WatchEvent {
     /// 0 for a put.
     #[prost(int32, tag = "1")]
     pub(super) kind: i32,

@@ -5,9 +5,9 @@ use std::time::Duration;
 use super::{
     EtcdStore,
     layout::{Note, number, revision, versioned},
-    link::{Failure, Purpose},
-    plan::{Reading, Seen, Wanted},
-    proto::{Found, KeyValue, Operation, Range, Request, Txn, TxnDone},
+    link::{EtcdFailure, Purpose},
+    plan::{ReadSet, Reading, Wanted},
+    proto::{KeyValue, Operation, Range, RangeResponse, Request, Txn, TxnDone},
 };
 use crate::store::{Key, Level, OpId, Outcome, Page, Revision, Scan, StoreError, Versioned};
 
@@ -22,11 +22,11 @@ const BATCH: usize = 128;
 const READS: usize = 120;
 
 /// Whether a write was already applied.
-pub(super) enum Known {
+pub(super) enum PriorWrite {
     /// The write was applied.
     Done(Outcome),
     /// The write was not applied; contains the current state.
-    Not(Seen),
+    Not(ReadSet),
 }
 
 impl EtcdStore {
@@ -36,14 +36,18 @@ impl EtcdStore {
     }
 
     /// Repeats a read until the response satisfies `level`. Returns the response and its revision.
-    pub(super) async fn range(&self, mut asked: Range, level: Level) -> Result<(Found, Revision), Failure> {
+    pub(super) async fn range(
+        &self,
+        mut asked: Range,
+        level: Level,
+    ) -> Result<(RangeResponse, Revision), EtcdFailure> {
         // etcd has no lease reads; its linearizable reads give a stronger guarantee.
         let is_certain = matches!(level, Level::Strong | Level::Lease | Level::Within(_));
         asked.serializable = !is_certain;
         loop {
             let answer = match self.0.link.call(Purpose::Read, &asked).await {
                 // This member is behind the one that responded before.
-                Err(Failure::Future) if !is_certain => {
+                Err(EtcdFailure::Future) if !is_certain => {
                     tokio::time::sleep(AGAIN).await;
                     continue;
                 }
@@ -64,7 +68,7 @@ impl EtcdStore {
         loop {
             match self.page(scan, level, None).await {
                 // The revision was compacted before the last part of the page was read: start again.
-                Err(Failure::Compacted) => {}
+                Err(EtcdFailure::Compacted) => {}
                 page => return Ok(page?),
             }
         }
@@ -76,7 +80,7 @@ impl EtcdStore {
         scan: &Scan,
         level: Level,
         mut at: Option<Revision>,
-    ) -> Result<Page, Failure> {
+    ) -> Result<Page, EtcdFailure> {
         let limit = scan.limit.clamp(1, PAGE);
         let end = self.0.layout.end(&scan.prefix);
         let mut from = self.0.layout.kv(&scan.prefix);
@@ -97,14 +101,14 @@ impl EtcdStore {
             // Read the following parts at the same revision. Any member that has reached it can respond.
             let asked = at.map_or(level, Level::AtLeast);
             let (answer, now) = match self.range(range, asked).await {
-                Err(Failure::TooLong) if wanted > 1 => {
+                Err(EtcdFailure::TooLong) if wanted > 1 => {
                     batch = wanted / 2;
                     continue;
                 }
                 answer => answer?,
             };
             page.revision = *at.get_or_insert(now);
-            let Found { kvs: pairs, more, .. } = answer;
+            let RangeResponse { kvs: pairs, more, .. } = answer;
             let last = pairs.len();
             for (nth, pair) in pairs.into_iter().enumerate() {
                 from = behind(pair.key.clone());
@@ -126,17 +130,17 @@ impl EtcdStore {
     /// Returns the outcome of the write `op`, if it was applied.
     pub(super) async fn noted(&self, op: OpId) -> Result<Option<Outcome>, StoreError> {
         match self.known(op, &Wanted::default()).await? {
-            Known::Done(outcome) => Ok(Some(outcome)),
-            Known::Not(_) => Ok(None),
+            PriorWrite::Done(outcome) => Ok(Some(outcome)),
+            PriorWrite::Not(_) => Ok(None),
         }
     }
 
     /// Returns the outcome of the write `op` if it was applied, otherwise the data that it needs, at one revision.
-    pub(super) async fn known(&self, op: OpId, wanted: &Wanted) -> Result<Known, Failure> {
-        let mut asked: Vec<Asked<'_>> = vec![Asked::Note];
-        asked.extend(wanted.keys.iter().map(|(key, reading)| Asked::Key(key, *reading)));
-        asked.extend(wanted.prefixes.iter().map(|prefix| Asked::Count(prefix)));
-        let mut seen = Seen::default();
+    pub(super) async fn known(&self, op: OpId, wanted: &Wanted) -> Result<PriorWrite, EtcdFailure> {
+        let mut asked: Vec<TransactionRead<'_>> = vec![TransactionRead::Note];
+        asked.extend(wanted.keys.iter().map(|(key, reading)| TransactionRead::Key(key, *reading)));
+        asked.extend(wanted.prefixes.iter().map(|prefix| TransactionRead::Count(prefix)));
+        let mut seen = ReadSet::default();
         for part in asked.chunks(READS) {
             // Later parts are read at the revision of the first.
             let at = (seen.revision > Revision(0)).then_some(seen.revision);
@@ -149,61 +153,63 @@ impl EtcdStore {
             }
             for (one, mut found) in part.iter().zip(ranges(answer)) {
                 match one {
-                    Asked::Note => {
+                    TransactionRead::Note => {
                         if let Some(note) = found.kvs.pop() {
-                            return note_of(&note).map(Known::Done);
+                            return note_of(&note).map(PriorWrite::Done);
                         }
                     }
-                    Asked::Key(key, _) => {
+                    TransactionRead::Key(key, _) => {
                         if let Some(pair) = found.kvs.pop() {
                             seen.keys.insert((*key).clone(), versioned(pair));
                         }
                     }
-                    Asked::Count(prefix) => {
+                    TransactionRead::Count(prefix) => {
                         let count = u64::try_from(found.count).unwrap_or_default();
                         seen.counts.insert((*prefix).to_owned(), count);
                     }
                 }
             }
         }
-        Ok(Known::Not(seen))
+        Ok(PriorWrite::Not(seen))
     }
 
-    fn read(&self, op: OpId, one: &Asked<'_>, at: Option<Revision>) -> Operation {
+    fn read(&self, op: OpId, one: &TransactionRead<'_>, at: Option<Revision>) -> Operation {
         let layout = &self.0.layout;
         let key = match one {
-            Asked::Note => layout.note(op),
-            Asked::Key(key, _) => layout.kv(key.as_str()),
-            Asked::Count(prefix) => layout.kv(prefix),
+            TransactionRead::Note => layout.note(op),
+            TransactionRead::Key(key, _) => layout.kv(key.as_str()),
+            TransactionRead::Count(prefix) => layout.kv(prefix),
         };
         let mut range = Range { key, revision: at.map_or(0, |at| number(at.0)), ..Range::default() };
         match one {
-            Asked::Note | Asked::Key(_, Reading::Value) => {}
-            Asked::Key(_, Reading::Metadata) => range.keys_only = true,
-            Asked::Count(prefix) => (range.range_end, range.count_only) = (layout.end(prefix), true),
+            TransactionRead::Note | TransactionRead::Key(_, Reading::Value) => {}
+            TransactionRead::Key(_, Reading::Metadata) => range.keys_only = true,
+            TransactionRead::Count(prefix) => {
+                (range.range_end, range.count_only) = (layout.end(prefix), true);
+            }
         }
         Request::Range(range).into()
     }
 }
 
 /// A read for a transaction.
-enum Asked<'w> {
+enum TransactionRead<'w> {
     Note,
     Key(&'w Key, Reading),
     Count(&'w str),
 }
 
 /// Returns the responses of a transaction that only reads.
-pub(super) fn ranges(answer: TxnDone) -> impl Iterator<Item = Found> {
+pub(super) fn ranges(answer: TxnDone) -> impl Iterator<Item = RangeResponse> {
     answer.responses.into_iter().filter_map(|one| one.range)
 }
 
 /// Returns the outcome of the write that created the note.
-pub(super) fn note_of(pair: &KeyValue) -> Result<Outcome, Failure> {
+pub(super) fn note_of(pair: &KeyValue) -> Result<Outcome, EtcdFailure> {
     let outcome = Note::read(&pair.value).and_then(|note| note.outcome(revision(pair.mod_revision)));
     outcome.ok_or_else(|| {
         let at = pair.mod_revision;
-        Failure::Store(StoreError::Failed(format!(
+        EtcdFailure::Store(StoreError::Failed(format!(
             "the write was already applied at revision {at}, but its response is no longer stored"
         )))
     })

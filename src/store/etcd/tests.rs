@@ -17,11 +17,11 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
 use super::{
     EtcdParams, EtcdStore,
-    proto::{Event, Found, Header, KeyValue, Watched},
+    proto::{Header, KeyValue, RangeResponse, WatchEvent, Watched},
 };
 use crate::{
     peer::grpc::{
-        double::{GrpcTestServer, Told},
+        double::{GrpcTestServer, ScriptedReply},
         framed,
     },
     store::{
@@ -365,16 +365,16 @@ async fn watched_with_one_that_is_behind(cluster: u64, newest: i64) -> Result<Ve
     let header = |cluster_id, revision| Some(Header { cluster_id, revision });
     let member = GrpcTestServer::start(move |path, _| {
         if path.ends_with("/Range") {
-            return Told::All(
-                vec![framed(&Found { header: header(cluster, newest), ..Found::default() })],
+            return ScriptedReply::All(
+                vec![framed(&RangeResponse { header: header(cluster, newest), ..RangeResponse::default() })],
                 0,
             );
         }
         let created = Watched { header: header(cluster, 9), created: true, ..Watched::default() };
         let pair = KeyValue { key: "outrigger/tests/kv/a".into(), mod_revision: 11, ..KeyValue::default() };
-        let events = vec![Event { kv: Some(pair), ..Event::default() }];
+        let events = vec![WatchEvent { kv: Some(pair), ..WatchEvent::default() }];
         let changed = Watched { header: header(cluster, 11), events, ..Watched::default() };
-        Told::Begun(vec![framed(&created), framed(&changed)])
+        ScriptedReply::Begun(vec![framed(&created), framed(&changed)])
     })
     .await;
     let store = EtcdStore::new("tests", params(&[&format!("http://{}", member.address).into()]));

@@ -5,8 +5,8 @@ use std::{collections::BTreeMap, fmt, pin::Pin, sync::Arc, time::Duration};
 
 use super::{
     EtcdStore,
-    layout::{Note, Place, number, revision, versioned},
-    proto::{self, Event, Header, Range, WatchCreate, Watched},
+    layout::{KeyKind, Note, number, revision, versioned},
+    proto::{self, Header, Range, WatchCreate, WatchEvent, Watched},
 };
 use crate::{
     peer::grpc::Answers,
@@ -19,7 +19,7 @@ const STRANGER: &str = "etcd";
 /// Pause before a watch is reopened that ended without any message.
 const PAUSE: Duration = Duration::from_millis(200);
 
-type Opening = Pin<Box<dyn Future<Output = Result<(Answers<Watched>, Watched), StoreError>> + Send>>;
+type PendingWatch = Pin<Box<dyn Future<Output = Result<(Answers<Watched>, Watched), StoreError>> + Send>>;
 
 /// Changes reported by etcd.
 pub struct EtcdWatch {
@@ -32,7 +32,7 @@ pub struct EtcdWatch {
     /// Whether the last stream delivered any message. If not, there is a pause before the next one.
     is_fruitful: bool,
     /// Events of an incomplete revision.
-    begun: Vec<Event>,
+    begun: Vec<WatchEvent>,
     /// Time of the last change, if this watch reads the history.
     past: Option<u64>,
 }
@@ -40,7 +40,7 @@ pub struct EtcdWatch {
 enum Stream {
     Closed,
     /// Stored here, so that a caller which stops waiting does not restart it.
-    Opening(Opening),
+    Opening(PendingWatch),
     Open(Box<Answers<Watched>>),
 }
 
@@ -75,7 +75,7 @@ impl EtcdWatch {
         self.take(message)
     }
 
-    fn open(&self) -> Opening {
+    fn open(&self) -> PendingWatch {
         let (store, after, cluster) = (self.store.clone(), self.after, self.cluster);
         let pause = if self.is_fruitful { Duration::ZERO } else { PAUSE };
         Box::pin(async move {
@@ -150,22 +150,22 @@ impl EtcdWatch {
         self.begun.extend(message.events);
         let newest = self.begun.iter().map(modified).max().unwrap_or_default();
         // More events of the newest revision may follow a fragment.
-        let is_begun = |event: &Event| message.fragment && modified(event) == newest;
+        let is_begun = |event: &WatchEvent| message.fragment && modified(event) == newest;
         let (begun, whole) = std::mem::take(&mut self.begun).into_iter().partition(is_begun);
         self.begun = begun;
         Ok(self.told(whole))
     }
 
     /// Converts the events of whole revisions.
-    fn told(&mut self, events: Vec<Event>) -> Vec<Change> {
-        let mut revisions: BTreeMap<Revision, (Option<Note>, Vec<Event>)> = BTreeMap::new();
+    fn told(&mut self, events: Vec<WatchEvent>) -> Vec<Change> {
+        let mut revisions: BTreeMap<Revision, (Option<Note>, Vec<WatchEvent>)> = BTreeMap::new();
         for event in events {
             let (note, changed) = revisions.entry(modified(&event)).or_default();
             let Some(pair) = &event.kv else { continue };
             match self.store.0.layout.place(&pair.key) {
-                Place::Note if is_put(&event) => *note = Note::read(&pair.value),
-                Place::Kv(name) if name.starts_with(self.prefix.as_bytes()) => changed.push(event),
-                Place::Kv(_) | Place::Note | Place::Other => {}
+                KeyKind::Note if is_put(&event) => *note = Note::read(&pair.value),
+                KeyKind::Kv(name) if name.starts_with(self.prefix.as_bytes()) => changed.push(event),
+                KeyKind::Kv(_) | KeyKind::Note | KeyKind::Other => {}
             }
         }
         let mut changes = Vec::new();
@@ -178,7 +178,7 @@ impl EtcdWatch {
             self.past = self.past.map(|_| at_ms);
             for event in events {
                 let is_put = is_put(&event);
-                let Event { kv: Some(pair), prev_kv, .. } = event else { continue };
+                let WatchEvent { kv: Some(pair), prev_kv, .. } = event else { continue };
                 let Some(key) = self.store.0.layout.key(&pair.key) else { continue };
                 changes.push(Change {
                     revision: at,
@@ -237,10 +237,10 @@ impl Watch for EtcdWatch {
     }
 }
 
-fn modified(event: &Event) -> Revision {
+fn modified(event: &WatchEvent) -> Revision {
     revision(event.kv.as_ref().map_or(0, |pair| pair.mod_revision))
 }
 
-fn is_put(event: &Event) -> bool {
+fn is_put(event: &WatchEvent) -> bool {
     event.kind == 0
 }

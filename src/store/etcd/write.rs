@@ -13,10 +13,10 @@ use std::{
 use super::{
     EtcdStore,
     layout::{Note, number, settled},
-    link::{Failure, Purpose},
+    link::{EtcdFailure, Purpose},
     plan::{Plan, Wanted, gaps},
     proto::{Compare, DeleteRange, LeaseGrant, Operation, Put, Range, Request, Txn},
-    read::{Known, note_of, ranges},
+    read::{PriorWrite, note_of, ranges},
 };
 use crate::{
     rt::{clock, random},
@@ -47,8 +47,8 @@ impl EtcdStore {
         let (mut chance, mut pause) = (random::seeded(op.client ^ op.sequence), FIRST_PAUSE);
         loop {
             let seen = match self.known(op, &wanted).await? {
-                Known::Done(outcome) => return Ok(outcome),
-                Known::Not(seen) => seen,
+                PriorWrite::Done(outcome) => return Ok(outcome),
+                PriorWrite::Not(seen) => seen,
             };
             let plan = Plan::new(transaction, &seen);
             if !plan.has_effect && !doubt.load(Relaxed) {
@@ -80,13 +80,13 @@ impl EtcdStore {
         doubt: &AtomicBool,
     ) -> Result<Option<Outcome>, StoreError> {
         let tried = self.write(op, plan, seen, doubt).await;
-        if !matches!(tried, Err(Failure::NoLease)) {
+        if !matches!(tried, Err(EtcdFailure::NoLease)) {
             return Ok(tried?);
         }
         // Either the lease of the notes was revoked early, or the lease of a key does not exist.
         *self.0.notes.lock().unwrap_or_else(PoisonError::into_inner) = None;
         match (self.write(op, plan, seen, doubt).await, plan.lease()) {
-            (Err(Failure::NoLease), Some(lease)) => Err(StoreError::NoLease(lease)),
+            (Err(EtcdFailure::NoLease), Some(lease)) => Err(StoreError::NoLease(lease)),
             (tried, _) => Ok(tried?),
         }
     }
@@ -97,14 +97,14 @@ impl EtcdStore {
         plan: &Plan,
         seen: Revision,
         doubt: &AtomicBool,
-    ) -> Result<Option<Outcome>, Failure> {
+    ) -> Result<Option<Outcome>, EtcdFailure> {
         let note_key = self.0.layout.note(op);
         let mut operations = Vec::with_capacity(plan.puts.len() + plan.deletes.len() + 1);
         for (nth, (key, (value, stay))) in plan.puts.iter().enumerate() {
             let lease = match stay {
                 Stay::Forever => 0,
                 // For etcd, 0 means no lease; for the store, it is a lease that does not exist.
-                Stay::Lease(LeaseId(0)) => return Err(Failure::Store(StoreError::NoLease(LeaseId(0)))),
+                Stay::Lease(LeaseId(0)) => return Err(EtcdFailure::Store(StoreError::NoLease(LeaseId(0)))),
                 Stay::Lease(lease) => lease.0.cast_signed(),
                 Stay::Ttl(ttl_ms) => {
                     // Number 0 is for a lease that is granted by itself.
@@ -166,7 +166,7 @@ impl EtcdStore {
     }
 
     /// Returns the lease for a new note. Concurrent calls may create two.
-    async fn note_lease(&self) -> Result<i64, Failure> {
+    async fn note_lease(&self) -> Result<i64, EtcdFailure> {
         let (now, held) = (clock::now(), *self.0.notes.lock().unwrap_or_else(PoisonError::into_inner));
         if let Some((id, _)) = held.filter(|(_, granted)| now.since(*granted) < USED) {
             return Ok(id);

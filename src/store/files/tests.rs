@@ -25,13 +25,13 @@ fn founded(name: &str) -> (Folder, StoreKeys) {
 }
 
 fn begun(folder: &Folder, keys: &StoreKeys) -> (OpenFiles, Files) {
-    let place = Place {
+    let place = FileLocation {
         directory: Some(folder.0.clone()),
         promises: Some(folder.0.clone()),
         node: 1,
         cluster: "tests".into(),
         keys: super::keys(keys),
-        mode: Mode::Server,
+        mode: StoreMode::Server,
     };
     let files = OpenFiles::default();
     let beginning =
@@ -81,13 +81,13 @@ fn what_was_kept_by_quorum_and_is_gone_is_taken_over_before_anything_is_answered
     fs::write(&path, vec![b'x'; 10_000]).unwrap();
     let away = open(&folder, &keys).err().unwrap();
     assert_eq!((away.trouble, away.remedy), (DiskProblem::Damaged, RepairAction::NewRecords));
-    let place = Place {
+    let place = FileLocation {
         directory: Some(folder.0.clone()),
         promises: None,
         node: 1,
         cluster: "tests".into(),
         keys: super::keys(&keys),
-        mode: Mode::Server,
+        mode: StoreMode::Server,
     };
     assert_eq!(place.replace_quorum_file(vec![1, 2]).unwrap(), Some(folder.0.join("quorum.redb.damaged")));
     // The new file contains the other servers, and that this one was away for too long.

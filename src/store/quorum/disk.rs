@@ -5,7 +5,7 @@ use std::{io, sync::Arc};
 
 use serde::Serialize;
 
-use super::core::rules::{Change, Loaded};
+use super::core::rules::{DiskChange, Loaded};
 use crate::store::{
     backend::{Batch, Durability, Span, StorageBackend, Table},
     core::key::{Key, OpId},
@@ -52,22 +52,22 @@ pub(super) fn load(backend: &dyn StorageBackend) -> io::Result<(Loaded, Vec<Stri
     }
 }
 
-fn parse(name: &[u8], value: &[u8]) -> Option<Change> {
+fn parse(name: &[u8], value: &[u8]) -> Option<DiskChange> {
     let number = |name: &[u8]| Some(u64::from_be_bytes(name.try_into().ok()?));
     let (kind, name) = name.split_first()?;
     Some(match *kind {
         RECORD => {
             let key = Key::new(std::str::from_utf8(name).ok()?).ok()?;
-            Change::Record(key, Some(read_record(FORMAT, value)?))
+            DiskChange::Record(key, Some(read_record(FORMAT, value)?))
         }
-        HINT => Change::Hint(number(name)?, Some(read_record(FORMAT, value)?)),
+        HINT => DiskChange::Hint(number(name)?, Some(read_record(FORMAT, value)?)),
         OP => {
             let (client, sequence) = name.split_at_checked(8)?;
             let op = OpId { client: number(client)?, sequence: number(sequence)? };
-            Change::Op(op, Some(read_record(FORMAT, value)?))
+            DiskChange::Op(op, Some(read_record(FORMAT, value)?))
         }
-        RING if name.is_empty() => Change::Ring(read_record(FORMAT, value)?),
-        TOGETHER if name.is_empty() => Change::Together(read_record(FORMAT, value)?),
+        RING if name.is_empty() => DiskChange::Ring(read_record(FORMAT, value)?),
+        TOGETHER if name.is_empty() => DiskChange::Together(read_record(FORMAT, value)?),
         _ => return None,
     })
 }
@@ -76,7 +76,7 @@ fn parse(name: &[u8], value: &[u8]) -> Option<Change> {
 ///
 /// # Errors
 /// If the write fails.
-pub(super) fn store(backend: &Arc<dyn StorageBackend>, changes: Vec<Change>) -> io::Result<()> {
+pub(super) fn store(backend: &Arc<dyn StorageBackend>, changes: Vec<DiskChange>) -> io::Result<()> {
     let mut batch = Batch::default();
     for change in changes {
         match written(&change)? {
@@ -90,20 +90,22 @@ pub(super) fn store(backend: &Arc<dyn StorageBackend>, changes: Vec<Change>) -> 
 /// Makes a server that lost its data start like one that was away for too long: it serves no requests until it has
 /// received all records from the others, which are `members`. Blocks.
 pub(in crate::store) fn begin_again(backend: &Arc<dyn StorageBackend>, members: Vec<u64>) -> io::Result<()> {
-    store(backend, vec![Change::Ring(members), Change::Together(1)])
+    store(backend, vec![DiskChange::Ring(members), DiskChange::Together(1)])
 }
 
 /// Returns the name and the value of a record; no value deletes it.
-fn written(change: &Change) -> io::Result<(Vec<u8>, Option<Vec<u8>>)> {
+fn written(change: &DiskChange) -> io::Result<(Vec<u8>, Option<Vec<u8>>)> {
     Ok(match change {
-        Change::Record(key, record) => (named(RECORD, key.as_str().as_bytes()), encoded(record.as_ref())?),
-        Change::Hint(number, hint) => (named(HINT, &number.to_be_bytes()), encoded(hint.as_ref())?),
-        Change::Op(op, seen) => {
+        DiskChange::Record(key, record) => {
+            (named(RECORD, key.as_str().as_bytes()), encoded(record.as_ref())?)
+        }
+        DiskChange::Hint(number, hint) => (named(HINT, &number.to_be_bytes()), encoded(hint.as_ref())?),
+        DiskChange::Op(op, seen) => {
             let name = [op.client.to_be_bytes(), op.sequence.to_be_bytes()].concat();
             (named(OP, &name), encoded(seen.as_ref())?)
         }
-        Change::Ring(members) => (named(RING, &[]), encoded(Some(members))?),
-        Change::Together(ms) => (named(TOGETHER, &[]), encoded(Some(ms))?),
+        DiskChange::Ring(members) => (named(RING, &[]), encoded(Some(members))?),
+        DiskChange::Together(ms) => (named(TOGETHER, &[]), encoded(Some(ms))?),
     })
 }
 

@@ -37,13 +37,13 @@ const TOGETHER: usize = 128;
 
 /// A server of this tier that is not running yet.
 pub(crate) struct Opened {
-    pub(crate) driver: Driver,
+    pub(crate) driver: QuorumDriver,
     pub(crate) jobs: mpsc::Sender<Job>,
     pub(crate) status: watch::Receiver<QuorumStatus>,
 }
 
 /// The task that runs the state machine.
-pub(crate) struct Driver {
+pub(crate) struct QuorumDriver {
     machine: Machine,
     backend: Arc<dyn StorageBackend>,
     jobs: mpsc::Receiver<Job>,
@@ -55,7 +55,7 @@ pub(crate) struct Driver {
     told: Mono,
 }
 
-impl Driver {
+impl QuorumDriver {
     /// Reads the state from disk. Blocks.
     ///
     /// # Errors

@@ -16,13 +16,13 @@ use super::{
         clock::Stamp,
         message::Packet,
         record::Record,
-        rules::{Failure, Level, QuorumReply, QuorumStatus, Want},
+        rules::{Level, QuorumFailure, QuorumReply, QuorumStatus, Want},
     },
     keyspaces::{Keyspace, Keyspaces},
     token::Token,
 };
 use crate::{
-    peer::rpc::{self, Call, Caller, Lane, Part, Refusal, Target},
+    peer::rpc::{self, Call, Caller, Lane, Part, Refusal, RpcTarget},
     store::{
         StoreError,
         core::{
@@ -72,7 +72,7 @@ pub struct Reached<T> {
 
 /// Result of a write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Written {
+pub struct QuorumWriteResult {
     /// Time of the write.
     pub stamp: Stamp,
     /// Whether there was a value before; `None` for an eventual write, which does not check.
@@ -164,7 +164,7 @@ impl Quorum {
         key: &Key,
         value: Option<Bytes>,
         consistency: Option<Consistency>,
-    ) -> Result<Reached<Written>, StoreError> {
+    ) -> Result<Reached<QuorumWriteResult>, StoreError> {
         let (space, consistency) = self.of(key.as_str(), consistency)?;
         let level = consistency.level(Some(key));
         let want = Want::Put(key.clone(), op, value);
@@ -173,7 +173,7 @@ impl Quorum {
         let QuorumReply::Written(stamp, existed) = answer else { return Err(unfit(&answer)) };
         let existed = (level != Level::Eventual).then_some(existed);
         let session = seen(consistency, key, Some(stamp));
-        Ok(Reached { found: Written { stamp, existed }, session })
+        Ok(Reached { found: QuorumWriteResult { stamp, existed }, session })
     }
 
     /// Lists keys by `prefix`, which contains the full name of a keyspace and a slash. Sessions do not apply here: such
@@ -255,32 +255,33 @@ impl Quorum {
         limit: Duration,
     ) -> Result<QuorumReply, StoreError> {
         let (body, is_write) = (self.0.fence.of_asker(&(want, level)), matches!(want, Want::Put(..)));
-        let mut last = StoreError::Quorum(Failure::NoQuorum);
+        let mut last = StoreError::Quorum(QuorumFailure::NoQuorum);
         for target in self.servers() {
             match self.0.caller.call(&target, Lane::Log, ASK, body.clone(), limit + WAY).await {
                 Ok(answer) => match protocol::read(&answer) {
                     Some(QuorumReply::Failed(failure)) if failure.is_undone() => last = failure.into(),
                     Some(answer) => return Ok(answer),
                     // The response may report success in a format of a later release.
-                    None if is_write => return Err(Failure::TimedOut.into()),
+                    None if is_write => return Err(QuorumFailure::TimedOut.into()),
                     None => last = StoreError::Failed("unexpected response from another node".to_owned()),
                 },
                 Err(error) => match &error.failure {
                     // All servers have the same list of permitted writers. But a node whose identity is not verified
                     // yet will be soon.
-                    rpc::Failure::Refused { status: StatusCode::FORBIDDEN, text }
+                    rpc::RpcFailure::Refused { status: StatusCode::FORBIDDEN, text }
                         if is_write && !error.failure.is_unproved() =>
                     {
                         return Err(StoreError::Denied(text.clone()));
                     }
                     // Only errors that persist are reported as failures.
-                    rpc::Failure::Refused {
-                        status: StatusCode::NOT_FOUND | StatusCode::BAD_REQUEST, ..
+                    rpc::RpcFailure::Refused {
+                        status: StatusCode::NOT_FOUND | StatusCode::BAD_REQUEST,
+                        ..
                     }
-                    | rpc::Failure::TooLong(Part::Call) => last = StoreError::Failed(error.to_string()),
+                    | rpc::RpcFailure::TooLong(Part::Call) => last = StoreError::Failed(error.to_string()),
                     failure if failure.is_undone() => last = StoreError::Unreachable(error.to_string()),
-                    _ if is_write => return Err(Failure::TimedOut.into()),
-                    _ => last = Failure::NoQuorum.into(),
+                    _ if is_write => return Err(QuorumFailure::TimedOut.into()),
+                    _ => last = QuorumFailure::NoQuorum.into(),
                 },
             }
         }
@@ -288,7 +289,7 @@ impl Quorum {
     }
 
     /// Returns three servers to ask, the reachable ones first.
-    fn servers(&self) -> Vec<Target> {
+    fn servers(&self) -> Vec<RpcTarget> {
         let peers = self.0.peers.borrow();
         let mut servers: Vec<_> = peers
             .iter()
@@ -298,7 +299,7 @@ impl Quorum {
         servers.sort_by_key(|peer| {
             (peer.standing == peers::PeerState::Suspect, peer.is_draining, peer.id ^ self.0.own)
         });
-        servers.iter().take(3).map(|peer| Target { node: peer.id, address: peer.address }).collect()
+        servers.iter().take(3).map(|peer| RpcTarget { node: peer.id, address: peer.address }).collect()
     }
 }
 
@@ -308,7 +309,7 @@ impl std::fmt::Debug for Quorum {
     }
 }
 
-impl Failure {
+impl QuorumFailure {
     /// Returns whether nothing has changed and another server may succeed.
     fn is_undone(self) -> bool {
         match self {
@@ -328,13 +329,13 @@ async fn here(
     let (reply, answer) = oneshot::channel();
     match jobs.try_send(Job::Asked(want, level, reply)) {
         Ok(()) => {}
-        Err(mpsc::error::TrySendError::Full(_)) => return Ok(QuorumReply::Failed(Failure::Busy)),
+        Err(mpsc::error::TrySendError::Full(_)) => return Ok(QuorumReply::Failed(QuorumFailure::Busy)),
         Err(mpsc::error::TrySendError::Closed(_)) => return Err(StoreError::Leaving),
     }
     match timeout(limit + WAY, answer).await {
         Ok(Ok(answer)) => answer,
         Ok(Err(_)) => Err(StoreError::Leaving),
-        Err(_) => Ok(QuorumReply::Failed(Failure::TimedOut)),
+        Err(_) => Ok(QuorumReply::Failed(QuorumFailure::TimedOut)),
     }
 }
 

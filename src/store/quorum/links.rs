@@ -10,7 +10,7 @@ use super::{
     handle::PACKET,
 };
 use crate::{
-    peer::rpc::{Caller, Lane, Target},
+    peer::rpc::{Caller, Lane, RpcTarget},
     store::{fence::Fence, peers::Peers},
 };
 
@@ -87,7 +87,7 @@ impl Links {
             let lane = if size > SMALL { Lane::Bulk } else { Lane::Log };
             link.sent += 1;
             self.sending.spawn(async move {
-                let sent = caller.call(&Target { node: to, address }, lane, PACKET, body, LIMIT).await;
+                let sent = caller.call(&RpcTarget { node: to, address }, lane, PACKET, body, LIMIT).await;
                 (to, sent.is_ok())
             });
         }

@@ -17,10 +17,10 @@ mod token;
 pub use self::core::rules::QuorumStatus;
 pub use agreement::{Agreement, Says};
 pub use consistency::Consistency;
-pub use handle::{Held, Listed, Quorum, Reached, Written};
+pub use handle::{Held, Listed, Quorum, QuorumWriteResult, Reached};
 pub use keyspaces::{Keyspace, KeyspaceLevel, Keyspaces};
 pub use token::{Token, TokenError};
 
 pub(super) use disk::{FILE, begin_again, reread};
-pub(super) use driver::{Driver, Opened};
+pub(super) use driver::{Opened, QuorumDriver};
 pub(super) use handle::{ASK, PACKET, answer, receive};

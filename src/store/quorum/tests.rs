@@ -10,7 +10,7 @@ use super::{
         hints::Hint,
         message::Message,
         record::Record,
-        rules::{Change, Loaded, Spec},
+        rules::{DiskChange, Loaded, Spec},
         session::MOST_KEYS,
     },
     disk,
@@ -33,21 +33,21 @@ fn what_is_written_is_loaded_and_what_is_removed_is_not() {
     let op = OpId { client: 3, sequence: 4 };
     let record = |number: usize| Record { stamp, op, value: number.is_multiple_of(2).then(|| "v".into()) };
     let hint = Hint { to: 8, key: key(1), record: record(0), at_ms: 77 };
-    let mut changes: Vec<Change> =
-        (0..2_500).map(|number| Change::Record(key(number), Some(record(number)))).collect();
+    let mut changes: Vec<DiskChange> =
+        (0..2_500).map(|number| DiskChange::Record(key(number), Some(record(number)))).collect();
     changes.extend([
-        Change::Hint(4, Some(hint.clone())),
-        Change::Hint(5, Some(hint)),
-        Change::Op(op, Some((stamp, 6))),
-        Change::Ring(vec![1, 2, 3]),
-        Change::Together(44),
+        DiskChange::Hint(4, Some(hint.clone())),
+        DiskChange::Hint(5, Some(hint)),
+        DiskChange::Op(op, Some((stamp, 6))),
+        DiskChange::Ring(vec![1, 2, 3]),
+        DiskChange::Together(44),
     ]);
     disk::store(&backend, changes.clone()).unwrap();
-    disk::store(&backend, vec![Change::Record(key(0), None), Change::Hint(5, None)]).unwrap();
+    disk::store(&backend, vec![DiskChange::Record(key(0), None), DiskChange::Hint(5, None)]).unwrap();
     let (Loaded(loaded), unknown) = disk::load(backend.as_ref()).unwrap();
     assert!(unknown.is_empty(), "{unknown:?}");
     changes.retain(|change| {
-        !matches!(change, Change::Hint(5, _)) && *change != Change::Record(key(0), Some(record(0)))
+        !matches!(change, DiskChange::Hint(5, _)) && *change != DiskChange::Record(key(0), Some(record(0)))
     });
     assert_eq!(loaded.len(), changes.len());
     for change in changes {
@@ -68,7 +68,7 @@ fn what_a_later_release_has_written_is_named_and_all_else_is_read() {
     batch.put(Table::Log, b"znew".to_vec(), vec![1]);
     backend.apply(batch, Durability::Durable).unwrap();
     let (Loaded(loaded), unknown) = disk::load(backend.as_ref()).unwrap();
-    assert_eq!(loaded, [Change::Record(Key::new("space/2").unwrap(), Some(record))]);
+    assert_eq!(loaded, [DiskChange::Record(Key::new("space/2").unwrap(), Some(record))]);
     assert_eq!(unknown, ["rspace/1", "znew"]);
 }
 

@@ -40,15 +40,15 @@ pub struct LogStore {
 
 /// Reads the log, including entries that are not written yet.
 #[derive(Clone, Debug)]
-pub struct LogReader(Arc<Shared>);
+pub struct LogReader(Arc<SharedLog>);
 
 #[derive(Debug)]
-struct Shared {
+struct SharedLog {
     backend: Arc<dyn StorageBackend>,
     view: Mutex<View>,
 }
 
-impl Shared {
+impl SharedLog {
     fn view(&self) -> MutexGuard<'_, View> {
         // Each change of the view is a single step, so the data is consistent even if the lock is poisoned.
         self.view.lock().unwrap_or_else(PoisonError::into_inner)
@@ -71,7 +71,7 @@ impl LogStore {
             }
             view.found(expected, log_id, records.iter().map(|(_, record)| record.len()));
         }
-        let shared = Arc::new(Shared { backend: Arc::clone(backend), view: Mutex::new(view) });
+        let shared = Arc::new(SharedLog { backend: Arc::clone(backend), view: Mutex::new(view) });
         let queue = Arc::new(Queue::default());
         let writer = writer::start(Arc::clone(&shared), Arc::clone(&queue))?;
         Ok(Self { reader: LogReader(shared), queue, writer: Some(writer), sequence: 0 })

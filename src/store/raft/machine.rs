@@ -11,15 +11,15 @@ use openraft::{
 
 use super::{
     snapshots::{Snapshots, Which},
-    state::{Held, State},
+    state::{Held, ReplicatedState},
     types::{LogId, Snapshot, SnapshotData, SnapshotMeta, StoredMembership, TypeConfig},
 };
 use crate::store::{Kv, backend::StorageBackend};
 
-/// Applies log entries to [`State`].
+/// Applies log entries to [`ReplicatedState`].
 #[derive(Debug)]
 pub struct StateMachine {
-    pub(super) state: Arc<State>,
+    pub(super) state: Arc<ReplicatedState>,
     snapshots: Arc<Snapshots>,
 }
 
@@ -39,7 +39,7 @@ impl StateMachine {
             Some((meta, bytes)) => Held { kv: read(&bytes)?, meta },
             None => Held::default(),
         };
-        Ok(Self { state: Arc::new(State::new(held)), snapshots: Arc::new(snapshots) })
+        Ok(Self { state: Arc::new(ReplicatedState::new(held)), snapshots: Arc::new(snapshots) })
     }
 }
 

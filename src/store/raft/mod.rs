@@ -29,7 +29,7 @@ pub(in crate::store) use self::{
 pub use self::{
     log::{LogReader, LogStore},
     machine::{SnapshotBuilder, StateMachine},
-    state::{Applied, State},
+    state::{Applied, ReplicatedState},
     types::{
         Entry, LogId, Membership, Outcomes, Proposal, SnapshotData, SnapshotMeta, StoredMembership,
         TypeConfig, Vote, Voter,
@@ -41,14 +41,14 @@ use crate::store::backend::StorageBackend;
 /// records are read, so that a damaged one is detected now and not later.
 ///
 /// Pass the first two results to `openraft::Raft::new`, which replays the entries committed after the snapshot.
-/// [`State`] is for readers and waiting tasks. `backend` must have no other writers meanwhile. A thread writes the log;
+/// [`ReplicatedState`] is for readers and waiting tasks. `backend` must have no other writers meanwhile. A thread writes the log;
 /// dropping [`LogStore`] completes all pending writes and stops the thread. Drop it before `backend` is opened again.
 ///
 /// # Errors
 /// - [`io::ErrorKind::InvalidData`] if a record is damaged or missing, [`io::ErrorKind::Unsupported`] if it has the
 ///   format of another release; the error names the record.
 /// - Otherwise the reason why `backend` cannot be read or the thread cannot be started.
-pub fn open(backend: &Arc<dyn StorageBackend>) -> io::Result<(LogStore, StateMachine, Arc<State>)> {
+pub fn open(backend: &Arc<dyn StorageBackend>) -> io::Result<(LogStore, StateMachine, Arc<ReplicatedState>)> {
     let machine = StateMachine::open(backend)?;
     let state = Arc::clone(&machine.state);
     Ok((LogStore::open(backend)?, machine, state))

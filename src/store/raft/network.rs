@@ -23,7 +23,7 @@ use super::{
     types::{Append, Ballot, Handover, LogId, Snapshot, SnapshotData, SnapshotMeta, TypeConfig, Vote, Voter},
 };
 use crate::{
-    peer::rpc::{Caller, Failure, Lane, RpcError, Target, time_for},
+    peer::rpc::{Caller, Lane, RpcError, RpcFailure, RpcTarget, time_for},
     rt::clock,
     store::{Peers, fence::Fence, peers, protocol},
     types::Mono,
@@ -144,7 +144,7 @@ impl Link {
     ) -> impl Future<Output = Result<Bytes, RpcError>> + Send + 'static {
         // Its address may have changed; the membership has the latest one.
         let address = peers::address(&self.links.network.peers, self.target).unwrap_or(self.known);
-        let target = Target { node: self.target, address };
+        let target = RpcTarget { node: self.target, address };
         let limit = limit + time_for(body.len());
         let caller = self.links.network.caller.clone();
         async move { caller.call(&target, lane, method, body, limit).await }
@@ -216,12 +216,12 @@ impl Link {
         match answer {
             Ok(answer) => protocol::read(&answer).ok_or_else(|| failed("unexpected response")),
             Err(error) => Err(match &error.failure {
-                Failure::Unreachable(_) => RPCError::Unreachable(Unreachable::new(&error)),
-                Failure::TimedOut(timeout) => {
+                RpcFailure::Unreachable(_) => RPCError::Unreachable(Unreachable::new(&error)),
+                RpcFailure::TimedOut(timeout) => {
                     let (id, target) = (self.links.network.own, self.target);
                     RPCError::Timeout(Timeout { action, id, target, timeout: *timeout })
                 }
-                Failure::Refused { .. } | Failure::Broken(_) | Failure::TooLong(_) => {
+                RpcFailure::Refused { .. } | RpcFailure::Broken(_) | RpcFailure::TooLong(_) => {
                     RPCError::Network(NetworkError::new(&error))
                 }
             }),

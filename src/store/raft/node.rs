@@ -21,7 +21,7 @@ use super::{
     machine::{self, StateMachine},
     network::{Links, Network},
     offline_replica::Place,
-    state::State,
+    state::ReplicatedState,
     timing::{self, HeartbeatPause, Promise},
     types::{LogId, Proposal, TypeConfig, Voter, seats},
 };
@@ -47,7 +47,7 @@ pub(in crate::store) struct Node {
     /// Age of the state.
     pub(in crate::store) freshness: Arc<Freshness>,
     pub(in crate::store) meters: Arc<Meters>,
-    clocks: Arc<Mutex<Told>>,
+    clocks: Arc<Mutex<PeerClocks>>,
     /// The snapshot being received, and its sender.
     pub(super) incoming: Arc<Mutex<Option<Incoming>>>,
 }
@@ -55,7 +55,7 @@ pub(in crate::store) struct Node {
 /// The running replica, or the last one that ran.
 struct Replica {
     raft: Raft<TypeConfig, StateMachine>,
-    state: Arc<State>,
+    state: Arc<ReplicatedState>,
     log: LogReader,
     promise: Promise,
 }
@@ -225,7 +225,7 @@ impl Node {
     }
 
     /// Returns the state of the running or last replica; an empty state if there never was one.
-    pub(in crate::store) fn state(&self) -> Arc<State> {
+    pub(in crate::store) fn state(&self) -> Arc<ReplicatedState> {
         self.last(|replica| Arc::clone(&replica.state)).unwrap_or_default()
     }
 
@@ -423,7 +423,7 @@ const LOST: Duration = Duration::from_secs(5);
 
 /// Clocks of the other nodes, and the time of the last warning.
 #[derive(Default)]
-struct Told {
+struct PeerClocks {
     clocks: Clocks,
     at: Option<Mono>,
 }

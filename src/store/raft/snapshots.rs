@@ -31,7 +31,7 @@ pub(super) enum Which {
 
 /// Describes the pieces of the snapshot.
 #[derive(Debug, Serialize, Deserialize)]
-struct Head {
+struct SnapshotHeader {
     /// Distinguishes its pieces from those of other snapshots.
     number: u64,
     length: u64,
@@ -64,7 +64,12 @@ impl Snapshots {
             // One commit per piece, so that writes of the log can run in between.
             self.backend.apply(batch, Durability::Durable)?;
         }
-        let head = Head { number, length: bytes.len() as u64, checksum: xxh64(bytes, 0), meta: meta.clone() };
+        let head = SnapshotHeader {
+            number,
+            length: bytes.len() as u64,
+            checksum: xxh64(bytes, 0),
+            meta: meta.clone(),
+        };
         let mut batch = Batch::default();
         batch.put(Table::Meta, HEAD, codec::encode(&head)?);
         batch.delete_span(Table::Snapshot, Span { from: &[], before: Some(&piece_key(number, 0)) });
@@ -93,7 +98,7 @@ impl Snapshots {
         Ok(Some((head.meta, bytes)))
     }
 
-    fn head(&self) -> io::Result<Option<Head>> {
+    fn head(&self) -> io::Result<Option<SnapshotHeader>> {
         codec::load(&self.backend, Table::Meta, HEAD)
     }
 }

@@ -10,7 +10,7 @@ use crate::store::{Kv, Revision};
 
 /// State of the strong tier. Only the state machine of this node changes it.
 #[derive(Debug, Default)]
-pub struct State {
+pub struct ReplicatedState {
     held: RwLock<Held>,
     applied: watch::Sender<Applied>,
 }
@@ -37,7 +37,7 @@ impl Held {
     }
 }
 
-impl State {
+impl ReplicatedState {
     pub(super) fn new(held: Held) -> Self {
         Self { applied: watch::Sender::new(held.applied()), held: RwLock::new(held) }
     }

@@ -8,8 +8,9 @@ use super::*;
 use crate::{
     rt::{Drain, Tasks},
     store::{
-        Away, Backend, Concerns, Keyspaces, Level, Mode, Params, Peer, PeerState, Readable as _, Service,
-        ServiceParams, Store, StoreError, StoreKey, Timing, Watch as _, Watchable as _, Writable as _,
+        Away, Backend, Concerns, Keyspaces, Level, Params, Peer, PeerState, Readable as _, ServiceParams,
+        Store, StoreError, StoreKey, StoreMode, StoreService, Timing, Watch as _, Watchable as _,
+        Writable as _,
         backend::{Batch, Durability, Table},
         core::{autopilot::Patience, command::Stay, key::Key},
         files::{Files, OpenFiles},
@@ -49,7 +50,7 @@ impl Server {
     pub(in crate::store) async fn start(folder: &Folder, keys: &StoreKeys) -> Self {
         let (peers, known) = watch::channel(Arc::new(Vec::new()));
         let (drain, mut tasks) = (Drain::default(), Tasks::default());
-        let service = Service::open(ServiceParams {
+        let service = StoreService::open(ServiceParams {
             concerns: Concerns::NONE,
             operator: None,
             id: 1,
@@ -62,7 +63,7 @@ impl Server {
             promises: None,
             store: Params {
                 backend: Backend::Embedded,
-                mode: Mode::Server,
+                mode: StoreMode::Server,
                 bind: ([127, 0, 0, 1], 0).into(),
                 advertise: None,
                 data_dir: Some(folder.0.clone()),
@@ -189,13 +190,13 @@ async fn the_disk_of_another_mesh_or_member_is_refused() {
 
 /// Opens the files of server 1 of the mesh `tests`. They stay open while the first part of the result exists.
 pub(in crate::store) fn open(folder: &Folder, keys: &StoreKeys) -> Result<(OpenFiles, Files), Away> {
-    let place = files::Place {
+    let place = files::FileLocation {
         directory: Some(folder.0.clone()),
         promises: Some(folder.0.clone()),
         node: 1,
         cluster: "tests".into(),
         keys: files::keys(keys),
-        mode: Mode::Server,
+        mode: StoreMode::Server,
     };
     let open = OpenFiles::default();
     let files = place.open(&open, &Arc::default(), None)?;

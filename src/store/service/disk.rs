@@ -19,11 +19,11 @@ use crate::{
         core::bootstrap::SeedList,
         disk_problem::RepairAction,
         embedded::Parts,
-        files::{Files, OpenFiles, Place, ReadmittedState, SealedDisk},
+        files::{FileLocation, Files, OpenFiles, ReadmittedState, SealedDisk},
         meters::Meters,
-        quorum::{Driver, Opened as OpenedTier},
+        quorum::{Opened as OpenedTier, QuorumDriver},
         raft::{Network, blocking},
-        readmission::{self, Asked},
+        readmission::{self, ReadmissionRequest},
         resealing,
     },
     types::Mono,
@@ -50,7 +50,7 @@ const QUIET_TRIES: u32 = 4;
 
 /// Opens the disk, and reopens it after a failure.
 pub(super) struct DiskManager {
-    pub(super) place: Place,
+    pub(super) place: FileLocation,
     pub(super) timing: Timing,
     pub(super) spaces: Keyspaces,
     pub(super) seeds: SeedList,
@@ -64,7 +64,7 @@ pub(super) struct DiskManager {
 /// The open parts, which run while the disk works.
 pub(super) struct Opened {
     founding: BootstrapRunner,
-    driver: Option<Driver>,
+    driver: Option<QuorumDriver>,
     /// All storage on disk.
     kept: Vec<Arc<SealedDisk>>,
     /// Closes all files when dropped.
@@ -144,14 +144,15 @@ impl DiskManager {
     }
 
     /// Opens the leaderless tier. All servers take part in it, whatever their configuration.
-    async fn open_tier(&self, records: Arc<dyn StorageBackend>) -> Result<Option<Driver>, Away> {
+    async fn open_tier(&self, records: Arc<dyn StorageBackend>) -> Result<Option<QuorumDriver>, Away> {
         let Parts { own, node: Some(_), caller, peers, fence, quorum, .. } = &*self.store.parts else {
             return Ok(None);
         };
         let (own, spaces) = (*own, self.spaces.clone());
         let (caller, peers, fence) = (caller.clone(), peers.clone(), fence.clone());
         let writer = u64::from_be_bytes(crate::identity::random_bytes().map_err(io::Error::other)?);
-        let opening = blocking(move || Driver::open(own, writer, &spaces, records, caller, peers, fence));
+        let opening =
+            blocking(move || QuorumDriver::open(own, writer, &spaces, records, caller, peers, fence));
         let OpenedTier { driver, jobs, status } = opening.await.map_err(Away::from_records)?;
         quorum.serve_by(Some((jobs, status)));
         Ok(Some(driver))
@@ -160,7 +161,7 @@ impl DiskManager {
     /// Runs `opened`, and reopens the disk after each failure. Never returns.
     pub(super) async fn keep(self, opened: Result<Opened, Away>) {
         let meters = &self.store.parts.meters;
-        let (mut next, mut pause, mut told) = (opened, FIRST_PAUSE, Told::default());
+        let (mut next, mut pause, mut told) = (opened, FIRST_PAUSE, DiskLogState::default());
         loop {
             let away = match next {
                 Ok(opened) => {
@@ -252,7 +253,7 @@ impl DiskManager {
             unheard = if node.has_quorum() == Some(false) { unheard + 1 } else { 0 };
             if unheard >= UNHEARD {
                 unheard = 0;
-                let asking = Box::pin(readmission::ask(&self.store, Asked::Whether));
+                let asking = Box::pin(readmission::ask(&self.store, ReadmissionRequest::Whether));
                 if let Ok(Ok(ReadmittedState { store, .. })) = timeout(PATIENCE, asking).await {
                     return Away::replaced(store);
                 }
@@ -284,7 +285,8 @@ impl DiskManager {
                 Ok(None)
             }
             RepairAction::NewLog(store) => {
-                let asking = timeout(PATIENCE, Box::pin(readmission::ask(&self.store, Asked::TakeOut)));
+                let asking =
+                    timeout(PATIENCE, Box::pin(readmission::ask(&self.store, ReadmissionRequest::TakeOut)));
                 match asking.await.unwrap_or_else(|_| Err("no response from the leader".to_owned())) {
                     Ok(beginning) if store.is_none_or(|store| store.is_same_store(beginning.store)) => {
                         Ok(Some(beginning))
@@ -305,12 +307,12 @@ async fn rest(pause: Duration) -> Duration {
 
 /// The last reported state of the disk, and the number of failed attempts to join.
 #[derive(Default)]
-struct Told {
+struct DiskLogState {
     last: Option<Away>,
     joining: u32,
 }
 
-impl Told {
+impl DiskLogState {
     /// Updates the status, and logs each change once.
     fn tell(&mut self, meters: &Meters, away: Option<&Away>) {
         let is_joining = away.is_some_and(|away| away.trouble == DiskProblem::Joining);

@@ -4,12 +4,13 @@ use std::{net::SocketAddr, sync::Arc, time::Duration};
 
 use tokio::sync::watch;
 
-use super::{Service, ServiceParams};
+use super::{ServiceParams, StoreService};
 use crate::{
     rt::{Drain, Tasks},
     store::{
-        Backend, Concerns, Historical as _, Keyspace, KeyspaceLevel, Keyspaces, Level, Mode, Params, Peer,
-        PeerState, Readable as _, Spec, Store, StoreError, StoreKeys, Timing, Writable as _, Writer,
+        Backend, Concerns, Historical as _, Keyspace, KeyspaceLevel, Keyspaces, Level, Params, Peer,
+        PeerState, Readable as _, Spec, Store, StoreError, StoreKeys, StoreMode, Timing, Writable as _,
+        Writer,
         conformance::conforms,
         core::{
             autopilot::Patience,
@@ -27,7 +28,7 @@ struct Running {
     _peers: watch::Sender<Arc<Vec<Peer>>>,
 }
 
-fn params(mode: Mode, expect: usize, allow: &[Writer]) -> Params {
+fn params(mode: StoreMode, expect: usize, allow: &[Writer]) -> Params {
     let alone = Spec { replicas: 1, reads: 1, writes: 1, ..Spec::default() };
     let space = Keyspace { level: KeyspaceLevel::Quorum, spec: alone };
     Params {
@@ -47,12 +48,12 @@ fn params(mode: Mode, expect: usize, allow: &[Writer]) -> Params {
     }
 }
 
-fn peer(id: u64, mode: Mode, address: SocketAddr) -> Peer {
+fn peer(id: u64, mode: StoreMode, address: SocketAddr) -> Peer {
     Peer {
         id,
         name: "node".into(),
         address,
-        is_server: mode == Mode::Server,
+        is_server: mode == StoreMode::Server,
         is_seed: id == 1,
         founded: None,
         standing: PeerState::Alive,
@@ -69,8 +70,8 @@ async fn started(expect: usize, allow: &[Writer]) -> ([Store; 2], Running) {
     let (drain, mut tasks) = (Drain::default(), Tasks::default());
     let mut stores = Vec::new();
     let mut seen = Vec::new();
-    for (id, mode) in [(1, Mode::Server), (2, Mode::Client)] {
-        let service = Service::open(ServiceParams {
+    for (id, mode) in [(1, StoreMode::Server), (2, StoreMode::Client)] {
+        let service = StoreService::open(ServiceParams {
             concerns: Concerns::NONE,
             operator: None,
             id,

@@ -77,14 +77,14 @@ text_enum! {
 
 /// The message that a header belongs to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Message {
+pub enum HeadersOf {
     /// The request from the client.
     Request,
     /// The response to the client.
     Response,
 }
 
-impl Message {
+impl HeadersOf {
     /// Prefix of its header fields in the log.
     pub const fn prefix(self) -> &'static str {
         match self {
@@ -107,7 +107,7 @@ pub enum LoggedField {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LoggedHeader {
     /// The message it belongs to.
-    pub message: Message,
+    pub message: HeadersOf,
     /// Name of the header.
     pub name: HeaderName,
     /// Log only whether the header was present, not its value.

@@ -2,17 +2,17 @@
 
 use http::{HeaderMap, HeaderName, HeaderValue};
 
-use super::{AccessLogParams, LoggedField, LoggedHeader, field::Message};
+use super::{AccessLogParams, LoggedField, LoggedHeader, field::HeadersOf};
 
 const MASKED: HeaderValue = HeaderValue::from_static("***");
 
 /// The logged headers of one request and its response.
 #[derive(Clone, Debug, Default)]
-pub struct KeptHeaders(Vec<(Message, HeaderName, HeaderValue)>);
+pub struct KeptHeaders(Vec<(HeadersOf, HeaderName, HeaderValue)>);
 
 impl KeptHeaders {
     /// Copies the headers that `params` select. Replaces those of an earlier message of the same kind.
-    pub(super) fn keep(&mut self, params: &AccessLogParams, message: Message, headers: &HeaderMap) {
+    pub(super) fn keep(&mut self, params: &AccessLogParams, message: HeadersOf, headers: &HeaderMap) {
         self.0.retain(|(of, ..)| *of != message);
         for field in &params.fields {
             if let LoggedField::Header(header) = field

@@ -24,7 +24,7 @@ use std::{
 use http::HeaderMap;
 
 pub use self::{
-    field::{Field, LoggedField, LoggedHeader, Message as HeadersOf, SECRET_HEADERS, is_secret},
+    field::{Field, HeadersOf, LoggedField, LoggedHeader, SECRET_HEADERS, is_secret},
     headers::KeptHeaders,
     record::{AccessRecord, Failure},
     tcp::TcpRecord,
@@ -43,7 +43,7 @@ const MAX_QUEUED_LINES: usize = 8192;
 const MAX_QUEUED_BYTES: usize = 8 << 20;
 
 /// An item of the queue.
-enum Message {
+enum QueueItem {
     /// One complete line.
     Line(Box<[u8]>),
     /// Wakes the writer thread so that it checks its [`Control`].
@@ -53,7 +53,7 @@ enum Message {
 /// The sending side of the queue.
 #[derive(Debug)]
 struct Queue {
-    sender: SyncSender<Message>,
+    sender: SyncSender<QueueItem>,
     bytes: Arc<AtomicUsize>,
     dropped: metrics::Counter,
 }
@@ -155,7 +155,7 @@ impl AccessLogOwner {
     fn wake(&self) {
         if let Some(queue) = &self.queue {
             // If the queue is full, the writer is awake.
-            let _ = queue.sender.try_send(Message::Wake);
+            let _ = queue.sender.try_send(QueueItem::Wake);
         }
     }
 }
@@ -207,7 +207,7 @@ impl Queue {
             self.dropped.increment(1);
             return;
         }
-        match self.sender.try_send(Message::Line(Box::from(line))) {
+        match self.sender.try_send(QueueItem::Line(Box::from(line))) {
             Ok(()) => {}
             Err(TrySendError::Full(_) | TrySendError::Disconnected(_)) => {
                 self.bytes.fetch_sub(line.len(), Ordering::Relaxed);

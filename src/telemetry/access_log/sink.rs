@@ -14,7 +14,7 @@ use std::{
     time::Duration,
 };
 
-use super::{AccessLogSink, MAX_QUEUED_LINES, Message};
+use super::{AccessLogSink, MAX_QUEUED_LINES, QueueItem};
 
 /// Size at which a batch is written. A smaller batch is written when the queue is empty.
 const BATCH: usize = 64 << 10;
@@ -138,7 +138,7 @@ impl Control {
 /// Starts the writer thread. It ends on request, or when all senders are gone.
 pub(super) fn spawn(
     sink: Sink,
-    receiver: Receiver<Message>,
+    receiver: Receiver<QueueItem>,
     queued_bytes: Arc<AtomicUsize>,
     control: Arc<Control>,
     dropped: metrics::Counter,
@@ -160,7 +160,7 @@ pub(super) fn spawn(
 
 struct Writer {
     sink: Sink,
-    receiver: Receiver<Message>,
+    receiver: Receiver<QueueItem>,
     queued_bytes: Arc<AtomicUsize>,
     control: Arc<Control>,
     dropped: metrics::Counter,
@@ -173,7 +173,7 @@ struct Writer {
 
 /// Result of polling the queue.
 #[derive(PartialEq, Eq)]
-enum Found {
+enum QueuePoll {
     Lines,
     Nothing,
     /// All senders are gone.
@@ -189,10 +189,10 @@ impl Writer {
             let found = self.drain();
             self.write_batch();
             self.obey(orders);
-            if orders.stop || found == Found::TheEnd {
+            if orders.stop || found == QueuePoll::TheEnd {
                 break;
             }
-            idle_looks = if found == Found::Lines { 0 } else { idle_looks + 1 };
+            idle_looks = if found == QueuePoll::Lines { 0 } else { idle_looks + 1 };
             if idle_looks < IDLE_LOOKS {
                 thread::sleep(PAUSE);
             } else if let Ok(message) = self.receiver.recv() {
@@ -208,23 +208,23 @@ impl Writer {
 
     /// Takes lines from the queue and writes full batches. Stops after one queue length, so that requests of the owner
     /// are handled even if workers refill the queue as fast as it is emptied.
-    fn drain(&mut self) -> Found {
-        let mut found = Found::Nothing;
+    fn drain(&mut self) -> QueuePoll {
+        let mut found = QueuePoll::Nothing;
         for _ in 0..=MAX_QUEUED_LINES {
             match self.receiver.try_recv() {
                 Ok(message) => {
                     self.take(message);
-                    found = Found::Lines;
+                    found = QueuePoll::Lines;
                 }
                 Err(TryRecvError::Empty) => return found,
-                Err(TryRecvError::Disconnected) => return Found::TheEnd,
+                Err(TryRecvError::Disconnected) => return QueuePoll::TheEnd,
             }
         }
         found
     }
 
-    fn take(&mut self, message: Message) {
-        let Message::Line(line) = message else { return };
+    fn take(&mut self, message: QueueItem) {
+        let QueueItem::Line(line) = message else { return };
         self.queued_bytes.fetch_sub(line.len(), Ordering::Relaxed);
         self.batch.extend_from_slice(&line);
         self.lines += 1;

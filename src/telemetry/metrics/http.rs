@@ -14,7 +14,7 @@ use ::http::Method;
 use rustc_hash::FxHashMap;
 
 use super::{
-    Exemplar, HotCounter, HotGauge, HotHistogram, Registry, RouteLabels, Source,
+    CallerLabel, Exemplar, HotCounter, HotGauge, HotHistogram, Registry, RouteLabels,
     failures::{FAILURES, GrpcCalls, LazyCounters},
     family,
     labels::OVERFLOW,
@@ -73,7 +73,7 @@ const UNWATCHED: u64 = u64::MAX;
 #[derive(Clone, Copy, Debug)]
 pub struct RequestOutcome<'a> {
     /// The caller.
-    pub source: &'a Source,
+    pub source: &'a CallerLabel,
     /// Method as received.
     pub method: &'a Method,
     /// Status sent to the client; 0 if the client disconnected before.

@@ -57,7 +57,7 @@ pub use self::{
         ConcurrencyMetrics, FaultMetrics, LimitDecision, MirrorMetrics, MirrorOutcome, OverloadMetrics,
         RateLimitMetrics,
     },
-    source::Source,
+    source::CallerLabel,
     spans::{SpanMetrics, SpanResult},
     store::{
         QuorumMetrics, QuorumNumbers, ReplicaMetrics, ReplicaState, StoreMetrics, StoreOperation,
@@ -83,7 +83,7 @@ pub struct Registry {
     rendered: PrometheusHandle,
     max_series: usize,
     writers: usize,
-    state: Mutex<State>,
+    state: Mutex<RegistryState>,
 }
 
 /// Whether to write exemplars. The Prometheus text format does not support them.
@@ -94,7 +94,7 @@ enum Exemplars {
 }
 
 #[derive(Default)]
-struct State {
+struct RegistryState {
     guards: FxHashMap<&'static str, FamilyGuard>,
     counters: FxHashMap<(&'static str, Labels), Arc<HotCounter>>,
     gauges: FxHashMap<(&'static str, Labels), Arc<HotGauge>>,
@@ -104,7 +104,7 @@ struct State {
     /// The handle of all services beyond the limit of series.
     other_clusters: Option<Arc<ClusterMetrics>>,
     listeners: FxHashMap<Direction, Arc<ListenerMetrics>>,
-    sources: FxHashMap<Arc<str>, Source>,
+    sources: FxHashMap<Arc<str>, CallerLabel>,
     retention: Retention,
     config: Option<control::RunningConfig>,
 }
@@ -242,7 +242,7 @@ impl Registry {
         self.lock().http.values().for_each(|route| route.unwatch());
     }
 
-    fn lock(&self) -> MutexGuard<'_, State> {
+    fn lock(&self) -> MutexGuard<'_, RegistryState> {
         // Every change under the lock is a single insertion, so a panic elsewhere leaves no inconsistent state.
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }

@@ -10,12 +10,12 @@ const UNKNOWN: &str = "unknown";
 
 /// The caller of a connection; resolved once per connection.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Source {
+pub struct CallerLabel {
     number: u32,
     name: Arc<str>,
 }
 
-impl Source {
+impl CallerLabel {
     /// Returns the caller with this name. Above the maximum, all further callers share one.
     pub fn resolve(registry: &Registry, name: &str) -> Self {
         let known = &mut registry.lock().sources;
@@ -49,10 +49,11 @@ mod tests {
     #[test]
     fn each_caller_has_one_number_and_too_many_share_one() {
         let registry = Registry::new(10, 1);
-        let of = |name: &str| Source::resolve(&registry, name);
+        let of = |name: &str| CallerLabel::resolve(&registry, name);
         assert_eq!(of("web"), of("web"));
-        assert_ne!(of("web").number(), Source::unknown(&registry).number());
-        let many: Vec<Source> = (0..2 * MAX_SOURCES).map(|caller| of(&format!("caller-{caller}"))).collect();
+        assert_ne!(of("web").number(), CallerLabel::unknown(&registry).number());
+        let many: Vec<CallerLabel> =
+            (0..2 * MAX_SOURCES).map(|caller| of(&format!("caller-{caller}"))).collect();
         assert_eq!(many[many.len() - 1].name(), OVERFLOW);
         assert!(registry.lock().sources.len() <= MAX_SOURCES + 1);
         assert_eq!(of("web").name(), "web");

@@ -16,8 +16,8 @@ use crate::types::Flag;
 const MINUTE: Duration = Duration::from_secs(60);
 
 fn ok() -> RequestOutcome<'static> {
-    static UNKNOWN: std::sync::LazyLock<Source> =
-        std::sync::LazyLock::new(|| Source::unknown(&Registry::new(10, 1)));
+    static UNKNOWN: std::sync::LazyLock<CallerLabel> =
+        std::sync::LazyLock::new(|| CallerLabel::unknown(&Registry::new(10, 1)));
     RequestOutcome {
         source: &UNKNOWN,
         method: &Method::GET,

@@ -248,9 +248,9 @@ impl KeyValue {
 
 /// The sidecar as the source of its spans.
 #[derive(Clone, Debug)]
-pub struct Source(Resource);
+pub struct SpanSource(Resource);
 
-impl Source {
+impl SpanSource {
     /// A sidecar with these attributes.
     pub fn new<'a>(attributes: impl IntoIterator<Item = (&'a str, &'a str)>) -> Self {
         let copy = |text: &str| Bytes::copy_from_slice(text.as_bytes());
@@ -262,7 +262,7 @@ impl Source {
 }
 
 /// Encodes the request that exports `spans`, after `room` bytes that are 0.
-pub fn request(source: &Source, spans: &[super::Span], room: usize) -> Vec<u8> {
+pub fn request(source: &SpanSource, spans: &[super::Span], room: usize) -> Vec<u8> {
     let scope =
         Scope { name: env!("CARGO_PKG_NAME").to_owned(), version: env!("CARGO_PKG_VERSION").to_owned() };
     let scope_spans = ScopeSpans {

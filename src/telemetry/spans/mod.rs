@@ -14,7 +14,7 @@ use std::time::Duration;
 pub use self::{
     collector::{CollectorParams, CollectorUrl, OtlpProtocol},
     conventions::{AttemptSpan, Call, Exchange, ServedSpan, Times},
-    encode::{Source, request},
+    encode::{SpanSource, request},
     queue::{Span, SpanQueue, SpanWriter, WaitingSpans, span_queue},
 };
 use super::trace::TraceId;

@@ -80,7 +80,7 @@ fn queue() -> (SpanQueue, WaitingSpans) {
 fn read(write: impl FnOnce(&mut SpanWriter)) -> (Vec<otlp::Span>, ExportTraceServiceRequest) {
     let (queue, mut waiting) = queue();
     write(&mut queue.writer());
-    let source = Source::new([("service.name", "web"), ("zone", "a")]);
+    let source = SpanSource::new([("service.name", "web"), ("zone", "a")]);
     let bytes = request(&source, &waiting.take(100), 5);
     assert_eq!(bytes[..5], [0; 5]);
     let message = ExportTraceServiceRequest::decode(&bytes[5..]).unwrap();

@@ -9,7 +9,7 @@ use super::{of, one};
 use crate::{
     app::{
         conditions::{ConditionInput, Finding},
-        shared::{SharedRecord, State},
+        shared::{RecordState, SharedRecord},
     },
     membership::{Handle, MemberState},
     store::{DiskProblem, Quorum, QuorumStatus, Replicated as _, Store, StoreStatus},
@@ -90,7 +90,7 @@ pub(super) fn filled(sight: &ConditionInput<'_>, percent: Range<usize>) -> Optio
 
 pub(super) fn shared_left_out(sight: &ConditionInput<'_>) -> Vec<Finding> {
     let tell = |record: &SharedRecord| {
-        let State::Quarantined { reason, .. } = &record.state else { return None };
+        let RecordState::Quarantined { reason, .. } = &record.state else { return None };
         let key = record.record.key();
         Some(of(&key, format!("the shared entry `{key}` is rejected by this sidecar: {reason}")))
     };

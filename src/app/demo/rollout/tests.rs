@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use super::{
-    super::{fleet::CLIENTS, store::Leader, tally::Failure},
+    super::{fleet::CLIENTS, store::Leader, tally::LoadFailure},
     *,
 };
 
@@ -37,7 +37,7 @@ fn send(rollout: &mut Rollout, instance: usize, began: Mono) {
 
 fn error_of(instance: Option<usize>, began: Mono) -> Sample {
     let instance = instance.map(|instance| NAMES[instance].to_owned());
-    let outcome = Err(Failure { why: "status 503".to_owned(), instance });
+    let outcome = Err(LoadFailure { why: "status 503".to_owned(), instance });
     Sample { sender: 0, began, latency: Duration::from_millis(1), outcome }
 }
 
@@ -46,12 +46,12 @@ fn up_to_start() -> Rollout {
     let mut rollout = Rollout::new(at(0));
     assert_eq!(rollout.next(&StoreState::default(), at(100)), None);
     assert_eq!(rollout.next(&look(Some("api-2"), None), at(1_000)), Some(NextAction::Act));
-    assert_eq!(rollout.order(), Some(Order::Change));
+    assert_eq!(rollout.order(), Some(ReleaseAction::Change));
     rollout.done(Ok("refused by api-3: it has that".to_owned()), at(1_100));
     assert_eq!(rollout.next(&look(Some("api-2"), None), at(1_200)), None);
     send(&mut rollout, 0, at(1_200));
     assert_eq!(rollout.next(&look(Some("api-2"), None), at(3_000)), Some(NextAction::Act));
-    assert_eq!(rollout.order(), Some(Order::Start));
+    assert_eq!(rollout.order(), Some(ReleaseAction::Start));
     rollout.done(Ok("started".to_owned()), at(3_100));
     rollout
 }
@@ -73,12 +73,12 @@ fn up_to_bad() -> Rollout {
     send(&mut rollout, OTHER, at(14_000));
     let promoted = look(Some("api-1"), Some((100, "promoted")));
     assert_eq!(rollout.next(&promoted, at(15_000)), Some(NextAction::Act));
-    assert_eq!(rollout.order(), Some(Order::Clear));
+    assert_eq!(rollout.order(), Some(ReleaseAction::Clear));
     rollout.done(Ok("gone".to_owned()), at(15_100));
     // The last observation is from before that.
     assert_eq!(rollout.next(&promoted, at(15_100)), None);
     assert_eq!(rollout.next(&look(Some("api-1"), None), at(15_300)), Some(NextAction::Act));
-    assert_eq!(rollout.order(), Some(Order::StartBad));
+    assert_eq!(rollout.order(), Some(ReleaseAction::StartBad));
     rollout.done(Ok("started".to_owned()), at(15_500));
     rollout
 }

@@ -15,7 +15,7 @@ impl Elsewhere {
         Ok(())
     }
 
-    fn restore(&self, place: &Place) -> Result<Authority, CaError> {
+    fn restore(&self, place: &CaDirectory) -> Result<Authority, CaError> {
         restore(&place.0, self.0.as_deref().unwrap(), start())
     }
 }
@@ -38,7 +38,7 @@ fn is_superseded<T>(outcome: &Result<T, CaError>) -> bool {
 
 #[test]
 fn an_authority_is_restored_from_its_copy_with_all_that_it_knows() {
-    let (lost, found) = (Place::new(), Place::new());
+    let (lost, found) = (CaDirectory::new(), CaDirectory::new());
     let authority = lost.init();
     let web = authority.issue(&order("web", "web-1"), start()).unwrap().signed.leaf;
     authority.revoke(web.serial, Reason::KeyCompromise, start()).unwrap();
@@ -64,7 +64,7 @@ fn an_authority_is_restored_from_its_copy_with_all_that_it_knows() {
 
 #[test]
 fn lists_of_a_restored_authority_have_later_numbers_than_those_that_the_lost_one_may_have_made() {
-    let (lost, found) = (Place::new(), Place::new());
+    let (lost, found) = (CaDirectory::new(), CaDirectory::new());
     let authority = lost.init();
     let mut elsewhere = Elsewhere::default();
     elsewhere.keep(&authority).unwrap();
@@ -78,7 +78,7 @@ fn lists_of_a_restored_authority_have_later_numbers_than_those_that_the_lost_one
 
 #[test]
 fn a_copy_is_made_of_each_change_and_of_nothing_else() {
-    let place = Place::new();
+    let place = CaDirectory::new();
     let authority = place.init();
     let mut elsewhere = Elsewhere::default();
     elsewhere.keep(&authority).unwrap();
@@ -93,7 +93,7 @@ fn a_copy_is_made_of_each_change_and_of_nothing_else() {
 
 #[test]
 fn whoever_held_an_authority_before_signs_nothing_more_once_it_hears_of_the_first_copy_of_the_next() {
-    let (old, new) = (Place::new(), Place::new());
+    let (old, new) = (CaDirectory::new(), CaDirectory::new());
     let (authority, mut elsewhere) = (old.init(), Elsewhere::default());
     elsewhere.keep(&authority).unwrap();
     let restored = elsewhere.restore(&new).unwrap();
@@ -117,7 +117,7 @@ fn whoever_held_an_authority_before_signs_nothing_more_once_it_hears_of_the_firs
 
 #[test]
 fn of_two_who_restored_the_same_copy_the_first_to_say_so_holds_the_authority() {
-    let (lost, one, other) = (Place::new(), Place::new(), Place::new());
+    let (lost, one, other) = (CaDirectory::new(), CaDirectory::new(), CaDirectory::new());
     let (authority, mut elsewhere) = (lost.init(), Elsewhere::default());
     elsewhere.keep(&authority).unwrap();
     let (one, other) = (elsewhere.restore(&one).unwrap(), elsewhere.restore(&other).unwrap());
@@ -134,7 +134,7 @@ fn of_two_who_restored_the_same_copy_the_first_to_say_so_holds_the_authority() {
 
 #[test]
 fn a_holder_that_is_cut_off_does_not_outnumber_the_next_one() {
-    let (old, new) = (Place::new(), Place::new());
+    let (old, new) = (CaDirectory::new(), CaDirectory::new());
     let (authority, mut elsewhere) = (old.init(), Elsewhere::default());
     elsewhere.keep(&authority).unwrap();
     let restored = elsewhere.restore(&new).unwrap();
@@ -151,7 +151,7 @@ fn a_holder_that_is_cut_off_does_not_outnumber_the_next_one() {
 
 #[test]
 fn a_copy_whose_fate_is_unknown_is_told_from_that_of_another() {
-    let place = Place::new();
+    let place = CaDirectory::new();
     let authority = place.init();
     let mut elsewhere = Elsewhere::default();
     elsewhere.keep(&authority).unwrap();
@@ -168,7 +168,7 @@ fn a_copy_whose_fate_is_unknown_is_told_from_that_of_another() {
 
 #[test]
 fn what_was_removed_put_back_or_is_no_copy_is_replaced() {
-    let place = Place::new();
+    let place = CaDirectory::new();
     let authority = place.init();
     let mut elsewhere = Elsewhere::default();
     elsewhere.keep(&authority).unwrap();
@@ -180,7 +180,7 @@ fn what_was_removed_put_back_or_is_no_copy_is_replaced() {
     for there in [None, old, Some(b"nonsense".to_vec()), Some(Vec::new()), Some(flipped)] {
         elsewhere.0 = there;
         elsewhere.keep(&authority).unwrap();
-        let restored = Place::new();
+        let restored = CaDirectory::new();
         let leaves = elsewhere.restore(&restored).unwrap().status(start()).unwrap().leaves;
         assert_eq!(leaves.len(), 1);
     }
@@ -188,7 +188,7 @@ fn what_was_removed_put_back_or_is_no_copy_is_replaced() {
 
 #[test]
 fn a_copy_of_another_key_is_left_alone() {
-    let (place, others) = (Place::new(), Place::new());
+    let (place, others) = (CaDirectory::new(), CaDirectory::new());
     let stranger = MasterKey::from_hex(&"08".repeat(32), "test").unwrap();
     let theirs = Authority::init(&others.0, &stranger, &params(), start()).unwrap();
     let NextCopy::Put(copy) = theirs.next_copy(None, start()).unwrap() else { panic!() };
@@ -199,7 +199,7 @@ fn a_copy_of_another_key_is_left_alone() {
 
 #[test]
 fn an_old_backup_of_a_directory_does_not_take_the_place_of_a_later_state() {
-    let place = Place::new();
+    let place = CaDirectory::new();
     let (authority, mut elsewhere) = (place.init(), Elsewhere::default());
     elsewhere.keep(&authority).unwrap();
     let backup = ["ca.state", "copy.state"].map(|name| (name, fs::read(place.file(name)).unwrap()));
@@ -216,7 +216,7 @@ fn an_old_backup_of_a_directory_does_not_take_the_place_of_a_later_state() {
 
 #[test]
 fn another_authority_with_the_same_key_leaves_the_copy_alone_and_signs_on() {
-    let (place, new) = (Place::new(), Place::new());
+    let (place, new) = (CaDirectory::new(), CaDirectory::new());
     let (old, mut elsewhere) = (place.init(), Elsewhere::default());
     elsewhere.keep(&old).unwrap();
     let authority = new.init();
@@ -231,7 +231,7 @@ fn another_authority_with_the_same_key_leaves_the_copy_alone_and_signs_on() {
 
 #[test]
 fn a_successor_made_of_an_older_copy_holds_the_authority_all_the_same() {
-    let (lost, new) = (Place::new(), Place::new());
+    let (lost, new) = (CaDirectory::new(), CaDirectory::new());
     let (authority, mut elsewhere) = (lost.init(), Elsewhere::default());
     elsewhere.keep(&authority).unwrap();
     let older = elsewhere.0.clone().unwrap();
@@ -249,7 +249,7 @@ fn a_successor_made_of_an_older_copy_holds_the_authority_all_the_same() {
 
 #[test]
 fn a_store_that_was_set_back_does_not_give_the_authority_back_to_the_lost_one() {
-    let (lost, new) = (Place::new(), Place::new());
+    let (lost, new) = (CaDirectory::new(), CaDirectory::new());
     let (authority, mut elsewhere) = (lost.init(), Elsewhere::default());
     elsewhere.keep(&authority).unwrap();
     let set_back = elsewhere.0.clone();
@@ -265,7 +265,7 @@ fn a_store_that_was_set_back_does_not_give_the_authority_back_to_the_lost_one() 
 
 #[test]
 fn a_copy_of_a_later_version_says_who_holds_the_authority_and_is_not_replaced() {
-    let (old, new) = (Place::new(), Place::new());
+    let (old, new) = (CaDirectory::new(), CaDirectory::new());
     let (authority, mut elsewhere) = (old.init(), Elsewhere::default());
     elsewhere.keep(&authority).unwrap();
     let restored = elsewhere.restore(&new).unwrap();
@@ -275,7 +275,7 @@ fn a_copy_of_a_later_version_says_who_holds_the_authority_and_is_not_replaced() 
     let mut body: serde_json::Value = serde_json::from_slice(body).unwrap();
     body["state"]["more"] = true.into();
     let later = restored.keys.sign("outrigger-ca-copy 1 hmac-sha256", body.to_string().as_bytes());
-    let third = Place::new();
+    let third = CaDirectory::new();
     assert!(matches!(restore(&third.0, &later, start()), Err(CaError::OtherVersion { .. })));
     assert!(is_superseded(&authority.next_copy(Some(&later), start())));
     // A copy without a readable label.
@@ -285,10 +285,10 @@ fn a_copy_of_a_later_version_says_who_holds_the_authority_and_is_not_replaced() 
 
 #[test]
 fn what_has_ended_has_no_place_in_a_copy() {
-    let (place, new) = (Place::new(), Place::new());
+    let (place, new) = (CaDirectory::new(), CaDirectory::new());
     let authority = place.init();
     for node in 1..20 {
-        let order = Order { ttl: Some(HOUR), ..order("web", &format!("web-{node}")) };
+        let order = CertificateSpec { ttl: Some(HOUR), ..order("web", &format!("web-{node}")) };
         authority.issue(&order, start()).unwrap();
     }
     let later = start() + 2 * HOUR;
@@ -301,7 +301,7 @@ fn what_has_ended_has_no_place_in_a_copy() {
 
 #[test]
 fn a_new_authority_does_not_begin_where_an_attempt_to_restore_ended() {
-    let (lost, place) = (Place::new(), Place::new());
+    let (lost, place) = (CaDirectory::new(), CaDirectory::new());
     let mut elsewhere = Elsewhere::default();
     elsewhere.keep(&lost.init()).unwrap();
     elsewhere.restore(&place).unwrap();
@@ -313,9 +313,9 @@ fn a_new_authority_does_not_begin_where_an_attempt_to_restore_ended() {
 
 #[test]
 fn nothing_is_made_of_a_copy_that_is_damaged_or_of_another_key() {
-    let place = Place::new();
+    let place = CaDirectory::new();
     let NextCopy::Put(copy) = place.init().next_copy(None, start()).unwrap() else { panic!() };
-    let new = Place::new();
+    let new = CaDirectory::new();
     for at in (0..copy.len()).step_by(7) {
         let mut changed = copy.clone();
         changed[at] ^= 1;
@@ -330,14 +330,14 @@ fn nothing_is_made_of_a_copy_that_is_damaged_or_of_another_key() {
 
 #[test]
 fn a_copy_is_restored_into_an_empty_directory_only() {
-    let place = Place::new();
+    let place = CaDirectory::new();
     let NextCopy::Put(copy) = place.init().next_copy(None, start()).unwrap() else { panic!() };
     let again = || restore(&place.0, &copy, start());
     assert!(matches!(again(), Err(CaError::Exists(_))));
     fs::remove_file(place.file("ca.state")).unwrap();
     // The state after an interrupted attempt.
     again().unwrap();
-    let other = Place::new();
+    let other = CaDirectory::new();
     fs::create_dir(&other.0).unwrap();
     fs::write(other.file("notes.txt"), "mine").unwrap();
     let refused = restore(&other.0, &copy, start());
@@ -346,7 +346,7 @@ fn a_copy_is_restored_into_an_empty_directory_only() {
 
 #[test]
 fn no_key_and_no_token_is_readable_in_a_copy() {
-    let place = Place::new();
+    let place = CaDirectory::new();
     let authority = place.init();
     let token = authority.create_token(&identity("web"), HOUR, start()).unwrap();
     let NextCopy::Put(copy) = authority.next_copy(None, start()).unwrap() else { panic!() };

@@ -155,14 +155,14 @@ fn the_key_that_is_sealed_with_stays_and_the_ring_is_bounded() {
 
 #[test]
 fn a_message_is_opened_only_in_its_place() {
-    let place = Place { chance: &[1; 32], way: Way::Question, number: 0, cluster: "mesh" };
+    let place = StreamPosition { chance: &[1; 32], way: Way::Question, number: 0, cluster: "mesh" };
     let sealed = seal_message(b"all", place, &ring()).unwrap();
     assert_eq!(open_message(&sealed, place, &ring()).unwrap(), b"all");
     for other in [
-        Place { way: Way::Answer, ..place },
-        Place { chance: &[2; 32], ..place },
-        Place { number: 1, ..place },
-        Place { cluster: "other", ..place },
+        StreamPosition { way: Way::Answer, ..place },
+        StreamPosition { chance: &[2; 32], ..place },
+        StreamPosition { number: 1, ..place },
+        StreamPosition { cluster: "other", ..place },
     ] {
         assert_eq!(open_message(&sealed, other, &ring()), Err(Refused::Seal), "{other:?}");
     }

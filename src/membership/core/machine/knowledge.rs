@@ -9,7 +9,7 @@ use crate::{
     membership::core::{
         fact::Facts,
         message::MemberInfo,
-        packet::{FactRecord, Knowledge, Seen, SwimState},
+        packet::{FactRecord, Knowledge, MemberDigest, SwimState},
         roster::MemberStatus,
         view::{MemberId, MemberState, MembershipView},
     },
@@ -38,9 +38,9 @@ impl Machine {
         MemberInfo { seen: self.seen(), record: self.own.clone() }
     }
 
-    fn seen(&self) -> Seen {
+    fn seen(&self) -> MemberDigest {
         let own = self.swim.identity();
-        Seen {
+        MemberDigest {
             id: own.id,
             generation: own.generation,
             address: own.address,
@@ -52,7 +52,7 @@ impl Machine {
     /// The full state of this node, for exchange with another member.
     pub fn knowledge(&self) -> Knowledge {
         let others = self.swim.iter_membership_state().filter(|member| member.id().id != self.hooks.own);
-        let members = others.map(|member| Seen {
+        let members = others.map(|member| MemberDigest {
             id: member.id().id,
             generation: member.id().generation,
             address: member.id().address,
@@ -95,7 +95,7 @@ impl Machine {
         let is_news = self.others() > 0;
         let (own, generation) = (self.hooks.own, self.swim.identity().generation);
         // Makes room first, and only for live members, so that removed members are not added again below.
-        let is_fresh = |seen: &&Seen| {
+        let is_fresh = |seen: &&MemberDigest| {
             seen.standing != SwimState::Down && seen.id != own && self.roster.sight(seen.id).is_none()
         };
         self.make_room(knowledge.members.iter().filter(is_fresh).count());
@@ -133,7 +133,7 @@ impl Machine {
 
     /// Whether another member considers a member dead that is live here, in the same generation and without a leave
     /// message.
-    fn is_hearsay(&self, seen: &Seen) -> bool {
+    fn is_hearsay(&self, seen: &MemberDigest) -> bool {
         let known = self.roster.sight(seen.id).filter(|sight| sight.generation == seen.generation);
         let is_there = known.is_some_and(|sight| sight.state.is_live());
         let has_left = |record: &FactRecord| record.has_left && record.generation == seen.generation;
@@ -142,7 +142,7 @@ impl Machine {
 
     /// Records a member after a direct connection on which it proved its identity: it is alive, and `record` has its
     /// own facts.
-    pub fn meet(&mut self, seen: &Seen, record: FactRecord, now: Mono) {
+    pub fn meet(&mut self, seen: &MemberDigest, record: FactRecord, now: Mono) {
         self.roster.confirm(seen.address, &record, now);
         let knowledge = Knowledge { members: vec![seen.clone()], facts: vec![record] };
         self.merge(knowledge, seen.id, now);

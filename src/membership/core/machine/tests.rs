@@ -7,7 +7,7 @@ use crate::membership::{
     Profile,
     core::{
         fact::tests::facts,
-        packet::{Knowledge, Seen, SwimState},
+        packet::{Knowledge, MemberDigest, SwimState},
     },
 };
 
@@ -38,7 +38,7 @@ fn a_member_that_has_said_nothing_is_a_gap_until_it_does() {
 }
 
 /// Members that know each other, and the packets between them. The test decides which packets are delivered.
-struct Table {
+struct TestMesh {
     machines: Vec<Machine>,
     now: Mono,
     /// Sender, receiver, packet.
@@ -46,7 +46,7 @@ struct Table {
     events: Vec<(usize, Event)>,
 }
 
-impl Table {
+impl TestMesh {
     fn of(count: u64) -> Self {
         let mut machines: Vec<Machine> = (0..count).map(machine).collect();
         let all: Vec<Knowledge> = machines.iter().map(Machine::knowledge).collect();
@@ -111,7 +111,7 @@ const SECOND: Duration = Duration::from_secs(1);
 
 #[test]
 fn whoever_gets_no_answers_at_all_distrusts_itself() {
-    let mut table = Table::of(4);
+    let mut table = TestMesh::of(4);
     table.run(6 * SECOND, |_, to| to != 0);
     assert!(table.score(0) >= 3, "{}", table.score(0));
     assert_eq!(table.score(1), 0);
@@ -119,7 +119,7 @@ fn whoever_gets_no_answers_at_all_distrusts_itself() {
 
 #[test]
 fn helpers_who_hear_nothing_either_say_so_and_the_prober_trusts_itself() {
-    let mut table = Table::of(5);
+    let mut table = TestMesh::of(5);
     // The last member receives nothing, which must not affect the health score of the others.
     table.run(4 * SECOND, |from, to| from != 4 && to != 4);
     let scores: Vec<u8> = (0..4).map(|node| table.score(node)).collect();
@@ -130,7 +130,7 @@ fn helpers_who_hear_nothing_either_say_so_and_the_prober_trusts_itself() {
 #[test]
 fn distrust_of_oneself_makes_probes_rarer() {
     let asks = |score: u8| {
-        let mut table = Table::of(2);
+        let mut table = TestMesh::of(2);
         table.machines[0].hooks.health.worse(score);
         table.run(SECOND, |_, _| false);
         let timers = table.machines[0].hooks.timers.iter();
@@ -143,7 +143,7 @@ fn distrust_of_oneself_makes_probes_rarer() {
 
 #[test]
 fn whoever_is_suspected_hears_of_it_with_the_next_packet_and_speaks_up() {
-    let mut table = Table::of(3);
+    let mut table = TestMesh::of(3);
     // Packets of the last member to the first are lost, so that the first suspects it.
     table.run(2 * SECOND, |from, to| (from, to) != (2, 0) && (from, to) != (1, 0));
     assert_eq!(table.machines[0].state(MemberId(2)), Some(MemberState::Suspect));
@@ -154,7 +154,7 @@ fn whoever_is_suspected_hears_of_it_with_the_next_packet_and_speaks_up() {
 
 #[test]
 fn whoever_spreads_an_accusation_that_is_refuted_is_told_so() {
-    let mut table = Table::of(4);
+    let mut table = TestMesh::of(4);
     // The last two members cannot reach each other. The others know that both have refuted the suspicion, but their
     // updates are lost.
     let alone = |from, to| (from, to) != (3, 2) && (from, to) != (2, 3);
@@ -184,7 +184,7 @@ fn whoever_spreads_an_accusation_that_is_refuted_is_told_so() {
 
 #[test]
 fn nobody_is_made_to_speak_up_by_a_suspicion_of_another_life() {
-    let mut table = Table::of(2);
+    let mut table = TestMesh::of(2);
     for generation in [0, 2] {
         table.machines[0].take(MemberId(1), Item::Suspected { generation, incarnation: 0 });
     }
@@ -197,7 +197,7 @@ fn nobody_is_made_to_speak_up_by_a_suspicion_of_another_life() {
 
 #[test]
 fn whoever_is_misquoted_has_the_last_word() {
-    let mut table = Table::of(3);
+    let mut table = TestMesh::of(3);
     let forged = FactRecord { sequence: 1000, facts: facts("liar"), ..table.machines[1].own.clone() };
     table.machines[0].learn(forged, true);
     assert_eq!(&*table.machines[0].facts(MemberId(1)).unwrap().node, "liar");
@@ -211,7 +211,7 @@ fn whoever_is_misquoted_has_the_last_word() {
 }
 
 fn says(seen: &[(u64, u64, SwimState)], facts: Vec<FactRecord>) -> Knowledge {
-    let seen = seen.iter().map(|(id, generation, standing)| Seen {
+    let seen = seen.iter().map(|(id, generation, standing)| MemberDigest {
         id: MemberId(*id),
         generation: *generation,
         address: ([10, 0, (*id >> 8) as u8, *id as u8], 7946).into(),
@@ -230,7 +230,7 @@ fn a_death_that_another_tells_of_on_a_connection_is_a_suspicion() {
         ("an earlier life", 0, false, MemberState::Alive),
     ];
     for (name, generation, has_left, expected) in cases {
-        let mut table = Table::of(3);
+        let mut table = TestMesh::of(3);
         let goodbye = FactRecord { sequence: 9, has_left, ..table.machines[2].own.clone() };
         let told =
             says(&[(2, generation, SwimState::Down)], if has_left { vec![goodbye] } else { Vec::new() });
@@ -241,7 +241,7 @@ fn a_death_that_another_tells_of_on_a_connection_is_a_suspicion() {
 
 #[test]
 fn ones_own_accusation_confirms_nothing_when_it_comes_back() {
-    let mut table = Table::of(6);
+    let mut table = TestMesh::of(6);
     table.run(3 * SECOND, |from, to| from != 5 && to != 5);
     let accuser = (0..5).find(|node| table.machines[*node].hooks.pending.contains_key(&MemberId(5))).unwrap();
     let alone = table.machines[accuser].hooks.pending[&MemberId(5)].suspicion.accusers.clone();
@@ -303,7 +303,7 @@ fn whoever_begins_again_forgets_the_gone_and_not_those_who_were_never_gone() {
 #[test]
 fn whoever_lives_again_takes_back_what_it_judged_lately_and_nothing_older() {
     let verdict = |after: Duration| {
-        let mut table = Table::of(5);
+        let mut table = TestMesh::of(5);
         // The last two members are unreachable. One of the others declares them dead, and later learns that it was
         // declared dead itself.
         table.run(40 * SECOND, |from, to| from < 3 && to < 3);
@@ -328,7 +328,7 @@ fn whoever_lives_again_takes_back_what_it_judged_lately_and_nothing_older() {
 
 #[test]
 fn whoever_is_misquoted_in_the_last_life_lives_it_and_is_there() {
-    let mut table = Table::of(3);
+    let mut table = TestMesh::of(3);
     let forged = FactRecord { generation: packet::MAX_LIFE, sequence: 1000, ..table.machines[1].own.clone() };
     assert!(table.machines[1].has_later_life());
     for _ in 0..2 {
@@ -344,7 +344,7 @@ fn whoever_is_misquoted_in_the_last_life_lives_it_and_is_there() {
 
 #[test]
 fn whoever_hears_a_later_goodbye_alone_hears_that_it_is_one() {
-    let mut table = Table::of(4);
+    let mut table = TestMesh::of(4);
     let now = table.now;
     table.machines[3].leave(now, 1);
     table.machines[3].leave_again(now);

@@ -3,7 +3,7 @@
 use super::*;
 use crate::{membership::core::fact::tests::facts, types::Tags};
 
-type Change<T> = fn(&mut T);
+type RosterChange<T> = fn(&mut T);
 
 const OWN: MemberId = MemberId(0);
 
@@ -42,7 +42,7 @@ fn routable(roster: &Roster, id: u64, now: Mono) -> Routable {
 
 #[test]
 fn requests_go_to_those_that_live_and_take_them() {
-    let cases: [(&str, MemberState, Change<FactRecord>, Routable); 6] = [
+    let cases: [(&str, MemberState, RosterChange<FactRecord>, Routable); 6] = [
         ("alive", MemberState::Alive, |_| {}, Routable::Yes),
         ("suspect", MemberState::Suspect, |_| {}, Routable::Thinned),
         ("dead", MemberState::Dead, |_| {}, Routable::No),
@@ -73,7 +73,7 @@ fn whoever_has_not_proved_who_it_is_gets_nothing() {
 
 #[test]
 fn another_service_or_endpoint_must_be_proved_again_and_other_tags_need_not() {
-    let changes: [(Change<Facts>, Routable, bool); 3] = [
+    let changes: [(RosterChange<Facts>, Routable, bool); 3] = [
         (|facts| facts.service = "other".into(), Routable::No, false),
         (|facts| facts.endpoint = Some(([10, 0, 0, 9], 1).into()), Routable::No, true),
         (|facts| facts.tags = Tags::new([("version".to_owned(), "v2".to_owned())]), Routable::Yes, true),

@@ -14,11 +14,11 @@ use bytes::Bytes;
 use http::StatusCode;
 use tokio::sync::{Barrier, Semaphore};
 
-use super::super::{Answering, Call, Caller, Known, Own, Refusal, Rpc, Target};
+use super::super::{Answering, Call, Caller, Own, Refusal, Rpc, RpcTarget, VerifiedNodes};
 use crate::{
     identity::{
         Material, MeshTls, NewTrust, PemFiles, TlsVersion,
-        ca::{Authority, MasterKey, Order, Params},
+        ca::{Authority, CertificateSpec, MasterKey, Params},
     },
     rt::{Drain, Phase, Tasks},
     types::TrustDomain,
@@ -46,13 +46,13 @@ pub(super) async fn eventually(what: &str, is_so: impl Fn() -> bool) {
 }
 
 /// An authority in a directory that is removed after the test.
-struct Place {
+struct TempAuthority {
     directory: PathBuf,
     authority: Authority,
     domain: TrustDomain,
 }
 
-impl Place {
+impl TempAuthority {
     fn new(domain: &str) -> Self {
         static NUMBER: AtomicU32 = AtomicU32::new(0);
         let name = format!("outrigger-rpc-{}-{}", std::process::id(), NUMBER.fetch_add(1, Relaxed));
@@ -66,7 +66,8 @@ impl Place {
     }
 
     fn files(&self, service: &str) -> PemFiles {
-        let order = Order { identity: self.domain.service(service).unwrap(), node: None, ttl: None };
+        let order =
+            CertificateSpec { identity: self.domain.service(service).unwrap(), node: None, ttl: None };
         let issued = self.authority.issue(&order, SystemTime::now()).unwrap();
         PemFiles {
             chain: issued.signed.certificate.into_bytes(),
@@ -88,7 +89,7 @@ impl Place {
     }
 }
 
-impl Drop for Place {
+impl Drop for TempAuthority {
     fn drop(&mut self) {
         let _ = std::fs::remove_dir_all(&self.directory);
     }
@@ -96,14 +97,14 @@ impl Drop for Place {
 
 /// The authority of the mesh, and two unrelated ones.
 pub(super) struct Authorities {
-    ours: Place,
-    twin: Place,
-    other: Place,
+    ours: TempAuthority,
+    twin: TempAuthority,
+    other: TempAuthority,
 }
 
 impl Authorities {
     pub(super) fn new() -> Self {
-        let [ours, twin, other] = ["mesh.local", "mesh.local", "elsewhere"].map(Place::new);
+        let [ours, twin, other] = ["mesh.local", "mesh.local", "elsewhere"].map(TempAuthority::new);
         Self { ours, twin, other }
     }
 
@@ -150,9 +151,9 @@ impl Drop for Unfinished {
 }
 
 #[derive(Clone)]
-struct Shared(Arc<Answers>);
+struct ServiceState(Arc<Answers>);
 
-impl Answering for Shared {
+impl Answering for ServiceState {
     fn answer(&self, call: Call) -> std::pin::Pin<Box<dyn Future<Output = Result<Bytes, Refusal>> + Send>> {
         let answers = Arc::clone(&self.0);
         Box::pin(async move {
@@ -183,7 +184,7 @@ impl Answering for Shared {
 }
 
 /// A node with an RPC port. Dropping it closes the port.
-pub(super) struct Node {
+pub(super) struct TestNode {
     pub(super) address: SocketAddr,
     pub(super) answers: Arc<Answers>,
     pub(super) drain: Drain,
@@ -191,7 +192,7 @@ pub(super) struct Node {
     tasks: Tasks,
 }
 
-impl Node {
+impl TestNode {
     pub(super) async fn start(number: u64, mesh: Option<Arc<MeshTls>>) -> Self {
         Self::start_at(([127, 0, 0, 1], 0).into(), number, mesh).await
     }
@@ -203,7 +204,7 @@ impl Node {
 
     /// Starts a node that checks the proved identities of callers.
     #[expect(clippy::unused_async, reason = "a node is bound on a runtime")]
-    pub(super) async fn start_knowing(number: u64, mesh: Arc<MeshTls>, known: Arc<Known>) -> Self {
+    pub(super) async fn start_knowing(number: u64, mesh: Arc<MeshTls>, known: Arc<VerifiedNodes>) -> Self {
         let rpc = Rpc::bind(([127, 0, 0, 1], 0).into(), Some(mesh), own(number)).unwrap();
         Self::run(rpc.knowing(known), number)
     }
@@ -218,12 +219,12 @@ impl Node {
         });
         let drain = Drain::default();
         let mut tasks = Tasks::default();
-        tasks.spawn("node", rpc.run(Arc::new(Shared(Arc::clone(&answers))), drain.watch()));
+        tasks.spawn("node", rpc.run(Arc::new(ServiceState(Arc::clone(&answers))), drain.watch()));
         Self { address, answers, drain, number, tasks }
     }
 
-    pub(super) fn target(&self) -> Target {
-        Target { node: self.number, address: self.address }
+    pub(super) fn target(&self) -> RpcTarget {
+        RpcTarget { node: self.number, address: self.address }
     }
 
     /// Waits until the node has ended by itself.

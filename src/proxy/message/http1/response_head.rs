@@ -131,7 +131,7 @@ fn unfold(head: &[u8]) -> Option<Bytes> {
 }
 
 /// What the form of a response depends on.
-pub(super) struct Asked {
+pub(super) struct ResponseContext {
     pub(super) method: Method,
     pub(super) is_http11: bool,
     /// Whether another request may follow.
@@ -152,7 +152,7 @@ pub(super) fn write(
     out: &mut Vec<u8>,
     parts: &Parts,
     body: &impl Body,
-    asked: &Asked,
+    asked: &ResponseContext,
     case: HeaderCase,
 ) -> Written {
     let (status, headers) = (parts.status, &parts.headers);
@@ -276,7 +276,11 @@ mod tests {
         assert_eq!(out, b"HTTP/1.1 299 Odd\r\n");
     }
 
-    fn written(response: http::response::Builder, body: &'static str, asked: &Asked) -> (String, Written) {
+    fn written(
+        response: http::response::Builder,
+        body: &'static str,
+        asked: &ResponseContext,
+    ) -> (String, Written) {
         let (parts, body) =
             response.body(Full::new(Bytes::from_static(body.as_bytes()))).unwrap().into_parts();
         let mut out = Vec::new();
@@ -286,7 +290,7 @@ mod tests {
 
     #[test]
     fn a_response_says_how_long_it_is_and_whether_the_connection_stays() {
-        let asked = |method, is_http11, keep_alive| Asked { method, is_http11, keep_alive };
+        let asked = |method, is_http11, keep_alive| ResponseContext { method, is_http11, keep_alive };
         let ok = || Response::builder().header("content-length", "9");
         let get = asked(Method::GET, true, true);
         let (text, how) = written(ok(), "four", &get);
@@ -320,13 +324,13 @@ mod tests {
             (false, "Connection: close\r\n\r\n", Encoder::UntilClose, false),
         ] {
             let mut out = Vec::new();
-            let asked = Asked { method: Method::GET, is_http11, keep_alive: true };
+            let asked = ResponseContext { method: Method::GET, is_http11, keep_alive: true };
             let written = write(&mut out, &parts, &stream, &asked, HeaderCase::Title);
             assert!(out.ends_with(end.as_bytes()));
             assert_eq!(written, Written { body, keep_alive, is_tunnel: false });
         }
         let mut out = Vec::new();
-        let asked = Asked { method: Method::GET, is_http11: true, keep_alive: true };
+        let asked = ResponseContext { method: Method::GET, is_http11: true, keep_alive: true };
         write(&mut out, &parts, &Empty::<Bytes>::new(), &asked, HeaderCase::Lower);
         assert_eq!(out, b"HTTP/1.1 200 OK\r\ncontent-length: 0\r\n\r\n");
     }

@@ -20,7 +20,7 @@ use super::{
     body::{BodySource, IncomingBody},
     encoder::{Encoder, TooShort},
     request_head::RequestHead,
-    response_head::{self, Asked, Written},
+    response_head::{self, ResponseContext, Written},
     wire::{SMALL, Wire},
 };
 use crate::proxy::message::{params::HeaderCase, waker::WakerSlot};
@@ -128,11 +128,11 @@ fn begin<S: AsyncRead + AsyncWrite + Unpin + 'static, F>(
     head: BytesMut,
     settings: Settings,
     service: impl Fn(Request<IncomingBody>) -> F,
-) -> Option<(Asked, F)> {
+) -> Option<(ResponseContext, F)> {
     let RequestHead { parts, body, keep_alive, expects_continue } =
         RequestHead::parse(head, settings.max_headers, settings.header_case)?;
     let is_http11 = parts.version == Version::HTTP_11;
-    let asked = Asked { method: parts.method.clone(), is_http11, keep_alive };
+    let asked = ResponseContext { method: parts.method.clone(), is_http11, keep_alive };
     if !body.is_done() {
         connection.upload.set(Upload::Open);
         connection.continues.set(expects_continue);
@@ -231,7 +231,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
     async fn respond<B>(
         &self,
         response: Response<B>,
-        mut asked: Asked,
+        mut asked: ResponseContext,
         case: HeaderCase,
     ) -> Result<Written, ServeError>
     where

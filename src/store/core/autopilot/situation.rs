@@ -20,13 +20,13 @@ pub struct Situation {
     /// The learners: nodes that receive the log and have no vote.
     pub learners: BTreeSet<u64>,
     /// All nodes of the mesh, including the leader. Nodes that are missing here count as dead.
-    pub nodes: BTreeMap<u64, Node>,
+    pub nodes: BTreeMap<u64, NodeState>,
     /// Ids of permanently removed nodes.
     pub tombstones: BTreeSet<u64>,
     /// Whether a membership change is in flight.
-    pub change: Change,
+    pub change: MembershipChange,
     /// Target number of voters.
-    pub target: Target,
+    pub target: VoterTarget,
     /// Waiting times before a node counts as dead or stable.
     pub patience: Patience,
 }
@@ -49,7 +49,7 @@ impl Patience {
 
 /// State of one node, as known to the leader.
 #[derive(Clone, Debug)]
-pub struct Node {
+pub struct NodeState {
     /// State of the node in the membership.
     pub liveness: Liveness,
     /// Time of its last acknowledgement to this leader. For a learner without one: the time it was added.
@@ -79,7 +79,7 @@ pub enum Liveness {
 
 /// State of membership changes of the store.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Change {
+pub enum MembershipChange {
     /// No change is in progress.
     None,
     /// A change is not committed yet, or a leadership transfer is in progress.
@@ -88,7 +88,7 @@ pub enum Change {
 
 /// Target number of voters.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Target {
+pub enum VoterTarget {
     /// Five voters from seven eligible nodes on, otherwise three. Five voters remain five while at least five nodes are
     /// eligible, so that a mesh of about seven nodes does not alternate between three and five.
     Auto,
@@ -144,14 +144,14 @@ impl<'a> View<'a> {
 
     /// Returns the target number of voters: 3 or 5.
     pub(super) fn target(&self) -> usize {
-        let is_fit = |(id, node): &(&u64, &Node)| {
+        let is_fit = |(id, node): &(&u64, &NodeState)| {
             let is_there = node.liveness != Liveness::Dead || !self.is_silent(**id);
             is_there && !self.is_leaving(**id)
         };
         match self.situation.target {
-            Target::Three => 3,
-            Target::Five => 5,
-            Target::Auto => {
+            VoterTarget::Three => 3,
+            VoterTarget::Five => 5,
+            VoterTarget::Auto => {
                 let fit = self.situation.nodes.iter().filter(is_fit).count();
                 let are_many = self.situation.voters.len() > 3;
                 if fit >= GROW_AT || (are_many && fit >= STAY_AT) { 5 } else { 3 }
@@ -165,8 +165,9 @@ impl<'a> View<'a> {
 
     /// Returns whether it is alive, stable for long enough, reachable, and nearly caught up. The leader always is.
     pub(super) fn is_healthy(&self, id: u64) -> bool {
-        let is_in_order =
-            |node: &Node| node.liveness == Liveness::Alive && node.lag <= MAX_LAG && self.is_stable(node);
+        let is_in_order = |node: &NodeState| {
+            node.liveness == Liveness::Alive && node.lag <= MAX_LAG && self.is_stable(node)
+        };
         id == self.situation.leader || (self.is_reachable(id) && self.node(id).is_some_and(is_in_order))
     }
 
@@ -220,7 +221,7 @@ impl<'a> View<'a> {
         self.now.since(last.max(self.situation.led_since)) >= self.situation.patience.dead_after
     }
 
-    fn is_stable(&self, node: &Node) -> bool {
+    fn is_stable(&self, node: &NodeState) -> bool {
         node.stable_since.is_some_and(|since| self.now.since(since) >= self.situation.patience.stable_after)
     }
 
@@ -228,7 +229,7 @@ impl<'a> View<'a> {
         self.node(id).and_then(|node| node.zone.as_deref())
     }
 
-    fn node(&self, id: u64) -> Option<&'a Node> {
+    fn node(&self, id: u64) -> Option<&'a NodeState> {
         self.situation.nodes.get(&id)
     }
 }

@@ -13,8 +13,8 @@ fn ago(millis: u64) -> Mono {
 }
 
 /// A node that is alive, reachable, caught up and stable, in zone `a`.
-fn sound() -> Node {
-    Node {
+fn sound() -> NodeState {
+    NodeState {
         liveness: Liveness::Alive,
         last_ack: Some(ago(20)),
         lag: 0,
@@ -25,16 +25,16 @@ fn sound() -> Node {
     }
 }
 
-fn dead() -> Node {
-    Node { liveness: Liveness::Dead, last_ack: Some(ago(15_000)), stable_since: None, ..sound() }
+fn dead() -> NodeState {
+    NodeState { liveness: Liveness::Dead, last_ack: Some(ago(15_000)), stable_since: None, ..sound() }
 }
 
-fn draining() -> Node {
-    Node { draining: true, ..sound() }
+fn draining() -> NodeState {
+    NodeState { draining: true, ..sound() }
 }
 
-fn zone(name: &str) -> Node {
-    Node { zone: Some(name.into()), ..sound() }
+fn zone(name: &str) -> NodeState {
+    NodeState { zone: Some(name.into()), ..sound() }
 }
 
 /// A situation with the voters 1, 2, …, of which 1 is the leader, then learners, then other nodes, all healthy.
@@ -46,8 +46,8 @@ fn mesh(voters: u64, learners: u64, watchers: u64) -> Situation {
         learners: (voters + 1..=voters + learners).collect(),
         nodes: (1..=voters + learners + watchers).map(|id| (id, sound())).collect(),
         tombstones: BTreeSet::new(),
-        change: Change::None,
-        target: Target::Auto,
+        change: MembershipChange::None,
+        target: VoterTarget::Auto,
         patience: Patience::USUAL,
     }
 }
@@ -61,38 +61,38 @@ impl Situation {
         View { situation: self, now }.is_healthy(node)
     }
 
-    fn with(mut self, id: u64, node: Node) -> Self {
+    fn with(mut self, id: u64, node: NodeState) -> Self {
         self.nodes.insert(id, node);
         self
     }
 
-    fn wanting(mut self, target: Target) -> Self {
+    fn wanting(mut self, target: VoterTarget) -> Self {
         self.target = target;
         self
     }
 
-    fn carry_out(&mut self, step: Step) {
+    fn carry_out(&mut self, step: MembershipStep) {
         let steps_down = match step {
-            Step::AddLearner(node) => {
+            MembershipStep::AddLearner(node) => {
                 self.learners.insert(node);
                 None
             }
-            Step::Promote { add, remove } => {
+            MembershipStep::Promote { add, remove } => {
                 self.learners.remove(&add);
                 self.voters.insert(add);
                 remove
             }
-            Step::Demote(node) => Some(node),
-            Step::RemoveLearner(node) => {
+            MembershipStep::Demote(node) => Some(node),
+            MembershipStep::RemoveLearner(node) => {
                 self.learners.remove(&node);
                 None
             }
-            Step::Tombstone(node) => {
+            MembershipStep::Tombstone(node) => {
                 self.learners.remove(&node);
                 self.tombstones.insert(node);
                 None
             }
-            Step::TransferLeadership(to) => {
+            MembershipStep::TransferLeadership(to) => {
                 self.leader = to;
                 None
             }
@@ -103,7 +103,7 @@ impl Situation {
         }
     }
 
-    fn steps(mut self) -> Vec<Step> {
+    fn steps(mut self) -> Vec<MembershipStep> {
         let mut steps = Vec::new();
         while let Some(step) = decide(&self, NOW) {
             self.carry_out(step);
@@ -114,8 +114,8 @@ impl Situation {
     }
 }
 
-fn replacing(remove: u64, add: u64) -> Option<Step> {
-    Some(Step::Promote { add, remove: Some(remove) })
+fn replacing(remove: u64, add: u64) -> Option<MembershipStep> {
+    Some(MembershipStep::Promote { add, remove: Some(remove) })
 }
 
 #[test]
@@ -127,17 +127,17 @@ fn a_mesh_in_order_is_left_alone() {
 
 #[test]
 fn two_of_the_watchers_stand_by() {
-    assert_eq!(mesh(3, 0, 3).steps(), [Step::AddLearner(4), Step::AddLearner(5)]);
+    assert_eq!(mesh(3, 0, 3).steps(), [MembershipStep::AddLearner(4), MembershipStep::AddLearner(5)]);
 }
 
 #[test]
 fn only_whoever_is_alive_stable_eligible_and_staying_is_made_a_standby() {
     for watcher in [
-        Node { liveness: Liveness::Suspect, ..sound() },
-        Node { liveness: Liveness::Dead, ..sound() },
-        Node { stable_since: None, ..sound() },
-        Node { stable_since: Some(ago(9_999)), ..sound() },
-        Node { eligible: false, ..sound() },
+        NodeState { liveness: Liveness::Suspect, ..sound() },
+        NodeState { liveness: Liveness::Dead, ..sound() },
+        NodeState { stable_since: None, ..sound() },
+        NodeState { stable_since: Some(ago(9_999)), ..sound() },
+        NodeState { eligible: false, ..sound() },
         draining(),
     ] {
         assert_eq!(decide(&mesh(3, 0, 1).with(4, watcher.clone()), NOW), None, "{watcher:?}");
@@ -145,8 +145,8 @@ fn only_whoever_is_alive_stable_eligible_and_staying_is_made_a_standby() {
     let mut buried = mesh(3, 0, 1);
     buried.tombstones.insert(4);
     assert_eq!(decide(&buried, NOW), None);
-    let barely = Node { stable_since: Some(ago(10_000)), ..sound() };
-    assert_eq!(decide(&mesh(3, 0, 1).with(4, barely), NOW), Some(Step::AddLearner(4)));
+    let barely = NodeState { stable_since: Some(ago(10_000)), ..sound() };
+    assert_eq!(decide(&mesh(3, 0, 1).with(4, barely), NOW), Some(MembershipStep::AddLearner(4)));
 }
 
 #[test]
@@ -154,7 +154,11 @@ fn a_dead_voter_is_replaced_by_a_standby_in_one_change_and_buried() {
     let one_dead = mesh(3, 2, 1).with(3, dead());
     assert_eq!(
         one_dead.steps(),
-        [Step::Promote { add: 4, remove: Some(3) }, Step::Tombstone(3), Step::AddLearner(6)]
+        [
+            MembershipStep::Promote { add: 4, remove: Some(3) },
+            MembershipStep::Tombstone(3),
+            MembershipStep::AddLearner(6)
+        ]
     );
 }
 
@@ -168,13 +172,13 @@ fn whoever_the_membership_has_forgotten_is_dead() {
 #[test]
 fn nobody_is_dead_who_acknowledged_lately_or_whom_this_leader_cannot_know() {
     for voter in [
-        Node { last_ack: Some(ago(14_999)), ..dead() },
-        Node { liveness: Liveness::Suspect, ..dead() },
-        Node { liveness: Liveness::Alive, ..dead() },
+        NodeState { last_ack: Some(ago(14_999)), ..dead() },
+        NodeState { liveness: Liveness::Suspect, ..dead() },
+        NodeState { liveness: Liveness::Alive, ..dead() },
     ] {
         assert_eq!(decide(&mesh(3, 2, 0).with(3, voter.clone()), NOW), None, "{voter:?}");
     }
-    let mut new_leader = mesh(3, 2, 0).with(3, Node { last_ack: None, ..dead() });
+    let mut new_leader = mesh(3, 2, 0).with(3, NodeState { last_ack: None, ..dead() });
     new_leader.led_since = ago(14_999);
     assert_eq!(decide(&new_leader, NOW), None);
     new_leader.led_since = ago(15_000);
@@ -184,23 +188,23 @@ fn nobody_is_dead_who_acknowledged_lately_or_whom_this_leader_cannot_know() {
 #[test]
 fn only_a_healthy_standby_becomes_a_voter() {
     for standby in [
-        Node { liveness: Liveness::Suspect, ..sound() },
-        Node { last_ack: Some(ago(600)), ..sound() },
-        Node { last_ack: None, ..sound() },
-        Node { lag: 251, ..sound() },
-        Node { stable_since: Some(ago(9_999)), ..sound() },
+        NodeState { liveness: Liveness::Suspect, ..sound() },
+        NodeState { last_ack: Some(ago(600)), ..sound() },
+        NodeState { last_ack: None, ..sound() },
+        NodeState { lag: 251, ..sound() },
+        NodeState { stable_since: Some(ago(9_999)), ..sound() },
     ] {
         let one_dead = mesh(3, 1, 0).with(3, dead()).with(4, standby.clone());
         assert_eq!(decide(&one_dead, NOW), None, "{standby:?}");
     }
-    let barely = Node { last_ack: Some(ago(599)), lag: 250, stable_since: Some(ago(10_000)), ..sound() };
+    let barely = NodeState { last_ack: Some(ago(599)), lag: 250, stable_since: Some(ago(10_000)), ..sound() };
     assert_eq!(decide(&mesh(3, 1, 0).with(3, dead()).with(4, barely), NOW), replacing(3, 4));
 }
 
 #[test]
 fn nothing_is_changed_while_a_change_is_in_flight_or_without_a_quorum_that_answers() {
     let mut changing = mesh(3, 2, 1).with(3, dead());
-    changing.change = Change::InFlight;
+    changing.change = MembershipChange::InFlight;
     assert_eq!(decide(&changing, NOW), None);
     assert_eq!(decide(&mesh(3, 2, 1).with(3, dead()).with(2, dead()), NOW), None);
     let mut stranger = mesh(3, 2, 1).with(3, dead());
@@ -212,24 +216,32 @@ fn nothing_is_changed_while_a_change_is_in_flight_or_without_a_quorum_that_answe
 fn three_are_never_made_fewer() {
     assert_eq!(decide(&mesh(3, 0, 0).with(3, dead()), NOW), None);
     assert_eq!(decide(&mesh(3, 0, 0).with(3, draining()), NOW), None);
-    assert_eq!(decide(&mesh(2, 0, 0).wanting(Target::Three), NOW), None);
+    assert_eq!(decide(&mesh(2, 0, 0).wanting(VoterTarget::Three), NOW), None);
 }
 
 #[test]
 fn the_dead_go_first_if_nobody_can_replace_them_and_more_than_three_vote() {
-    let steps = mesh(5, 0, 0).wanting(Target::Five).with(4, dead()).with(5, dead()).steps();
-    assert_eq!(steps, [Step::Demote(4), Step::Demote(5), Step::Tombstone(4), Step::Tombstone(5)]);
-    let draining = mesh(5, 0, 0).wanting(Target::Five).with(4, draining());
+    let steps = mesh(5, 0, 0).wanting(VoterTarget::Five).with(4, dead()).with(5, dead()).steps();
+    assert_eq!(
+        steps,
+        [
+            MembershipStep::Demote(4),
+            MembershipStep::Demote(5),
+            MembershipStep::Tombstone(4),
+            MembershipStep::Tombstone(5)
+        ]
+    );
+    let draining = mesh(5, 0, 0).wanting(VoterTarget::Five).with(4, draining());
     assert_eq!(decide(&draining, NOW), None, "whoever drains still serves");
 }
 
 #[test]
 fn no_step_leaves_fewer_healthy_voters_than_decide() {
     let lagging = |ids: &[u64]| {
-        let mesh = mesh(5, 0, 0).wanting(Target::Three);
-        ids.iter().fold(mesh, |mesh, id| mesh.with(*id, Node { lag: 9_000, ..sound() }))
+        let mesh = mesh(5, 0, 0).wanting(VoterTarget::Three);
+        ids.iter().fold(mesh, |mesh, id| mesh.with(*id, NodeState { lag: 9_000, ..sound() }))
     };
-    assert_eq!(lagging(&[3, 4]).steps(), [Step::Demote(4), Step::Demote(3)]);
+    assert_eq!(lagging(&[3, 4]).steps(), [MembershipStep::Demote(4), MembershipStep::Demote(3)]);
     // Two healthy voters are no quorum of four.
     assert_eq!(decide(&lagging(&[3, 4, 5]), NOW), None);
 }
@@ -241,45 +253,45 @@ fn five_vote_from_seven_nodes_and_stay_down_to_five() {
         mesh.nodes.retain(|id, _| *id <= all);
         assert_eq!(mesh.target_voters(NOW), target, "{voters} of {all}");
     }
-    let ephemeral = Node { eligible: false, ..sound() };
+    let ephemeral = NodeState { eligible: false, ..sound() };
     assert_eq!(mesh(3, 0, 4).with(7, ephemeral).target_voters(NOW), 3);
-    assert_eq!(mesh(5, 0, 0).wanting(Target::Three).target_voters(NOW), 3);
+    assert_eq!(mesh(5, 0, 0).wanting(VoterTarget::Three).target_voters(NOW), 3);
 }
 
 #[test]
 fn three_become_five_by_way_of_four_only_when_two_are_ready() {
-    assert_eq!(decide(&mesh(3, 1, 0).wanting(Target::Five), NOW), None);
-    let add = |add| Step::Promote { add, remove: None };
-    assert_eq!(mesh(3, 2, 0).wanting(Target::Five).steps(), [add(4), add(5)]);
+    assert_eq!(decide(&mesh(3, 1, 0).wanting(VoterTarget::Five), NOW), None);
+    let add = |add| MembershipStep::Promote { add, remove: None };
+    assert_eq!(mesh(3, 2, 0).wanting(VoterTarget::Five).steps(), [add(4), add(5)]);
     assert_eq!(mesh(1, 2, 0).steps(), [add(2), add(3)]);
-    assert_eq!(decide(&mesh(4, 1, 0).wanting(Target::Five), NOW), Some(add(5)));
+    assert_eq!(decide(&mesh(4, 1, 0).wanting(VoterTarget::Five), NOW), Some(add(5)));
 }
 
 #[test]
 fn five_become_three_and_the_least_useful_go() {
-    let lagging = Node { lag: 9_000, ..sound() };
-    let steps = mesh(5, 0, 0).wanting(Target::Three).with(2, lagging).steps();
-    assert_eq!(steps, [Step::Demote(2), Step::Demote(5)]);
+    let lagging = NodeState { lag: 9_000, ..sound() };
+    let steps = mesh(5, 0, 0).wanting(VoterTarget::Three).with(2, lagging).steps();
+    assert_eq!(steps, [MembershipStep::Demote(2), MembershipStep::Demote(5)]);
 }
 
 #[test]
 fn a_draining_leader_lets_another_lead_and_is_then_replaced() {
-    let behind = Node { lag: 10, ..sound() };
+    let behind = NodeState { lag: 10, ..sound() };
     let steps = mesh(3, 2, 1).with(1, draining()).with(2, behind).steps();
     assert_eq!(
         steps,
         [
-            Step::TransferLeadership(3),
-            Step::Promote { add: 4, remove: Some(1) },
-            Step::RemoveLearner(1),
-            Step::AddLearner(6)
+            MembershipStep::TransferLeadership(3),
+            MembershipStep::Promote { add: 4, remove: Some(1) },
+            MembershipStep::RemoveLearner(1),
+            MembershipStep::AddLearner(6)
         ]
     );
 }
 
 #[test]
 fn leadership_goes_only_to_a_healthy_voter_that_stays() {
-    let lagging = Node { lag: 251, ..sound() };
+    let lagging = NodeState { lag: 251, ..sound() };
     let nobody = mesh(3, 0, 0).with(1, draining()).with(2, draining()).with(3, lagging);
     assert_eq!(decide(&nobody, NOW), None);
     // First add a learner that can replace it.
@@ -287,15 +299,15 @@ fn leadership_goes_only_to_a_healthy_voter_that_stays() {
     (1..=3).for_each(|id| drop(replaced.nodes.insert(id, draining())));
     assert_eq!(
         replaced.steps()[..2],
-        [Step::Promote { add: 4, remove: Some(2) }, Step::TransferLeadership(4)]
+        [MembershipStep::Promote { add: 4, remove: Some(2) }, MembershipStep::TransferLeadership(4)]
     );
 }
 
 #[test]
 fn whoever_may_not_vote_is_replaced_like_whoever_drains() {
-    let ephemeral = Node { eligible: false, ..sound() };
+    let ephemeral = NodeState { eligible: false, ..sound() };
     assert_eq!(decide(&mesh(3, 1, 0).with(2, ephemeral.clone()), NOW), replacing(2, 4));
-    assert_eq!(decide(&mesh(3, 1, 0).with(4, ephemeral), NOW), Some(Step::RemoveLearner(4)));
+    assert_eq!(decide(&mesh(3, 1, 0).with(4, ephemeral), NOW), Some(MembershipStep::RemoveLearner(4)));
 }
 
 #[test]
@@ -307,35 +319,35 @@ fn the_dead_are_replaced_before_those_who_drain() {
 fn the_standby_of_the_emptiest_zone_is_taken() {
     let one_dead = mesh(3, 2, 0).with(3, dead()).with(5, zone("b"));
     assert_eq!(decide(&one_dead, NOW), replacing(3, 5));
-    assert_eq!(decide(&mesh(3, 0, 2).with(5, zone("b")), NOW), Some(Step::AddLearner(5)));
+    assert_eq!(decide(&mesh(3, 0, 2).with(5, zone("b")), NOW), Some(MembershipStep::AddLearner(5)));
 }
 
 #[test]
 fn voters_are_spread_over_zones_by_swaps() {
-    let steps = mesh(3, 2, 2).with(6, zone("b")).with(7, zone("c")).wanting(Target::Three).steps();
+    let steps = mesh(3, 2, 2).with(6, zone("b")).with(7, zone("c")).wanting(VoterTarget::Three).steps();
     // Learners of other zones are added although there are two already.
     assert_eq!(
         steps,
         [
-            Step::AddLearner(6),
-            Step::Promote { add: 6, remove: Some(3) },
-            Step::RemoveLearner(5),
-            Step::AddLearner(7),
-            Step::Promote { add: 7, remove: Some(2) },
-            Step::RemoveLearner(4)
+            MembershipStep::AddLearner(6),
+            MembershipStep::Promote { add: 6, remove: Some(3) },
+            MembershipStep::RemoveLearner(5),
+            MembershipStep::AddLearner(7),
+            MembershipStep::Promote { add: 7, remove: Some(2) },
+            MembershipStep::RemoveLearner(4)
         ]
     );
 }
 
 #[test]
 fn a_dead_learner_is_buried_and_one_too_many_sent_back() {
-    assert_eq!(decide(&mesh(3, 2, 0).with(4, dead()), NOW), Some(Step::Tombstone(4)));
-    let lagging = Node { lag: 251, ..sound() };
-    assert_eq!(decide(&mesh(3, 3, 0).with(5, lagging), NOW), Some(Step::RemoveLearner(5)));
-    assert_eq!(decide(&mesh(3, 3, 0), NOW), Some(Step::RemoveLearner(6)));
+    assert_eq!(decide(&mesh(3, 2, 0).with(4, dead()), NOW), Some(MembershipStep::Tombstone(4)));
+    let lagging = NodeState { lag: 251, ..sound() };
+    assert_eq!(decide(&mesh(3, 3, 0).with(5, lagging), NOW), Some(MembershipStep::RemoveLearner(5)));
+    assert_eq!(decide(&mesh(3, 3, 0), NOW), Some(MembershipStep::RemoveLearner(6)));
 }
 
-fn nodes() -> impl Strategy<Value = Node> {
+fn nodes() -> impl Strategy<Value = NodeState> {
     let liveness = prop_oneof![
         6 => Just(Liveness::Alive),
         1 => Just(Liveness::Suspect),
@@ -348,7 +360,7 @@ fn nodes() -> impl Strategy<Value = Node> {
     let zone = prop_oneof![Just(None), Just(Some("a")), Just(Some("b")), Just(Some("c"))];
     let (eligible, draining) = (prop::bool::weighted(0.9), prop::bool::weighted(0.1));
     (liveness, ack, lag, stable, zone, eligible, draining).prop_map(
-        |(liveness, ack, lag, stable, zone, eligible, draining)| Node {
+        |(liveness, ack, lag, stable, zone, eligible, draining)| NodeState {
             liveness,
             last_ack: ack.map(ago),
             lag,
@@ -361,7 +373,7 @@ fn nodes() -> impl Strategy<Value = Node> {
 }
 
 fn situations() -> impl Strategy<Value = Situation> {
-    let target = prop_oneof![Just(Target::Auto), Just(Target::Three), Just(Target::Five)];
+    let target = prop_oneof![Just(VoterTarget::Auto), Just(VoterTarget::Three), Just(VoterTarget::Five)];
     let led = prop_oneof![3 => Just(600_000), 1 => Just(5_000)];
     let tombstones = prop::collection::btree_set(0..16_u64, 0..3);
     let nodes = prop::collection::vec(prop::option::weighted(0.95, nodes()), 3..16);
@@ -369,12 +381,12 @@ fn situations() -> impl Strategy<Value = Situation> {
         |(voters, learners, nodes, tombstones, target, led)| {
             let (voters, count) = (voters.min(nodes.len()) as u64, nodes.len() as u64);
             let learners = (learners as u64).min(count - voters);
-            let nodes: BTreeMap<u64, Node> =
+            let nodes: BTreeMap<u64, NodeState> =
                 (0..count).zip(nodes).filter_map(|(id, node)| Some((id, node?))).collect();
             let led_since = ago(led);
             let voters_set: BTreeSet<u64> = (0..voters).collect();
             let learners = (voters..voters + learners).collect();
-            let (leader, change) = (0, Change::None);
+            let (leader, change) = (0, MembershipChange::None);
             let (voters, patience) = (voters_set, Patience::USUAL);
             Situation { leader, led_since, voters, learners, nodes, tombstones, change, target, patience }
         },
@@ -386,7 +398,7 @@ fn healthy(situation: &Situation, voters: &BTreeSet<u64>) -> usize {
 }
 
 /// Checks the properties of any step.
-fn check(before: &Situation, step: Step) {
+fn check(before: &Situation, step: MembershipStep) {
     let mut after = before.clone();
     after.carry_out(step);
     let had_quorum = healthy(before, &before.voters) >= quorum(before.voters.len());
@@ -406,11 +418,11 @@ fn check(before: &Situation, step: Step) {
         let is_fit = before.nodes.get(node).is_some_and(|node| node.eligible && !node.draining);
         assert!(is_fit && !before.tombstones.contains(node), "{step:?} of one that may not");
     }
-    if let Step::Tombstone(node) = step {
+    if let MembershipStep::Tombstone(node) = step {
         let is_gone = before.nodes.get(&node).is_none_or(|node| node.liveness == Liveness::Dead);
         assert!(is_gone, "{step:?} of one that lives");
     }
-    if let Step::TransferLeadership(to) = step {
+    if let MembershipStep::TransferLeadership(to) = step {
         assert!(before.voters.contains(&to) && before.is_healthy(to, NOW) && to != before.leader);
     }
 }

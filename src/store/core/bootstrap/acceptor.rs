@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use super::message::{Accepted, Ballot, Message, Promise, Proposal, Refusal};
+use super::message::{Accepted, Ballot, BallotRejection, Message, Promise, Proposal};
 use crate::types::Mono;
 
 /// A promise blocks other proposers until this long after the last message of its proposer, so that two proposers do
@@ -28,7 +28,7 @@ impl Acceptor {
         let bound = self.promise.ballot;
         let is_held = is_bound_to_living && now < self.held_until && bound.proposer != ballot.proposer;
         if ballot < bound || (ballot > bound && is_held) {
-            return Message::Refused { ballot, why: Refusal::Bound(bound) };
+            return Message::Refused { ballot, why: BallotRejection::Bound(bound) };
         }
         self.held_until = now.after(HOLD);
         self.promise.ballot = ballot;
@@ -39,7 +39,7 @@ impl Acceptor {
     /// does not matter here: a proposer with a majority must not be blocked.
     pub(super) fn confirm(&mut self, ballot: Ballot, proposal: Proposal, now: Mono) -> Message {
         if ballot < self.promise.ballot {
-            return Message::Refused { ballot, why: Refusal::Bound(self.promise.ballot) };
+            return Message::Refused { ballot, why: BallotRejection::Bound(self.promise.ballot) };
         }
         self.held_until = now.after(HOLD);
         if self.promise.accepted.as_ref().is_none_or(|accepted| accepted.ballot != ballot) {

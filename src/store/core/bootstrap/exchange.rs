@@ -40,7 +40,7 @@ pub struct Me {
 
 /// Another node that is alive according to gossip.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Known {
+pub struct LivePeer {
     /// Its id.
     pub node: u64,
     /// Whether it may be a member of a store.
@@ -66,7 +66,7 @@ pub struct DiskState {
 #[derive(Clone, Debug)]
 pub enum Input {
     /// All other living nodes, according to gossip. Sent on each change.
-    Known(Vec<Known>),
+    Known(Vec<LivePeer>),
     /// A message was received from an authenticated sender.
     Received {
         /// The sender.

@@ -96,7 +96,7 @@ pub struct SeedList {
 
 /// Reason for refusing a promise or a vote.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Refusal {
+pub enum BallotRejection {
     /// The node has promised to this later or unexpired ballot.
     Bound(Ballot),
     /// The node belongs to this store.
@@ -145,7 +145,7 @@ pub enum Message {
         /// Ballot of the request.
         ballot: Ballot,
         /// The reason.
-        why: Refusal,
+        why: BallotRejection,
     },
     /// Releases a promise.
     Abandon {

@@ -20,8 +20,8 @@ fn node(node: u64, is_seed: bool, kept: DiskState) -> Bootstrap {
     Bootstrap::new(me, config(Expect::Three, SEEDS), kept, fastrand::Rng::with_seed(node), Mono::ZERO)
 }
 
-fn known(node: u64) -> Known {
-    Known { node, eligible: true, founded: None, since: Mono::ZERO, is_seed: node == 2 }
+fn known(node: u64) -> LivePeer {
+    LivePeer { node, eligible: true, founded: None, since: Mono::ZERO, is_seed: node == 2 }
 }
 
 fn outputs(bootstrap: &mut Bootstrap) -> Vec<Output> {
@@ -63,7 +63,7 @@ fn answer(bootstrap: &mut Bootstrap, from: u64, message: Message, now: Mono) -> 
     })
 }
 
-fn refusal(message: Option<Message>) -> Refusal {
+fn refusal(message: Option<Message>) -> BallotRejection {
     match message {
         Some(Message::Refused { why, .. }) => why,
         other => panic!("{other:?} is no refusal"),
@@ -94,11 +94,11 @@ fn promised(ballot: Ballot) -> Message {
 #[test]
 fn a_store_that_is_there_is_joined_and_none_founded() {
     let mut one = node(1, true, DiskState::default());
-    one.handle(Input::Known(vec![Known { founded: Some(StoreId(9)), ..known(4) }, known(3)]), at(0));
+    one.handle(Input::Known(vec![LivePeer { founded: Some(StoreId(9)), ..known(4) }, known(3)]), at(0));
     one.advance(at(60_000));
     assert_eq!(outputs(&mut one), [Output::Join(StoreId(9))]);
     let refused = answer(&mut one, 3, propose(4, 3), at(60_000));
-    assert_eq!(refusal(refused), Refusal::Founded(StoreId(9)));
+    assert_eq!(refusal(refused), BallotRejection::Founded(StoreId(9)));
 }
 
 #[test]
@@ -114,7 +114,7 @@ fn whoever_belongs_to_a_store_after_a_restart_founds_none() {
 fn two_stores_in_one_mesh_are_left_to_people() {
     let mut one = node(1, true, DiskState::default());
     let [first, second] = [4, 5].map(|number| StoreId(number << 16));
-    let both = [first, second].map(|store| Known { founded: Some(store), ..known(store.0) });
+    let both = [first, second].map(|store| LivePeer { founded: Some(store), ..known(store.0) });
     one.handle(Input::Known(both.to_vec()), at(0));
     one.handle(Input::Known(both.to_vec()), at(10_000));
     assert_eq!(outputs(&mut one), [Output::Conflict(vec![first, second])]);
@@ -123,7 +123,7 @@ fn two_stores_in_one_mesh_are_left_to_people() {
 #[test]
 fn of_a_store_the_latest_epoch_is_joined_and_an_earlier_one_left() {
     let (first, second) = (StoreId(7 << 16), StoreId(7 << 16 | 1));
-    let both = [first, second].map(|store| Known { founded: Some(store), ..known(4 + store.0) });
+    let both = [first, second].map(|store| LivePeer { founded: Some(store), ..known(4 + store.0) });
     let mut fresh = node(1, true, DiskState::default());
     fresh.handle(Input::Known(both.to_vec()), at(0));
     assert_eq!(outputs(&mut fresh), [Output::Join(second)]);
@@ -181,11 +181,11 @@ fn several_without_seeds_found_nothing() {
 
 #[test]
 fn only_the_lowest_of_enough_settled_eligible_nodes_proposes() {
-    let late = Known { since: at(9_000), ..known(3) };
-    let ephemeral = Known { eligible: false, ..known(3) };
-    let lower = Known { node: 0, ..known(3) };
-    let no_seed = Known { is_seed: false, ..known(2) };
-    let two_seeds = Known { is_seed: true, ..known(3) };
+    let late = LivePeer { since: at(9_000), ..known(3) };
+    let ephemeral = LivePeer { eligible: false, ..known(3) };
+    let lower = LivePeer { node: 0, ..known(3) };
+    let no_seed = LivePeer { is_seed: false, ..known(2) };
+    let two_seeds = LivePeer { is_seed: true, ..known(3) };
     for nodes in [
         vec![known(2)],
         vec![known(2), late],
@@ -201,7 +201,7 @@ fn only_the_lowest_of_enough_settled_eligible_nodes_proposes() {
     }
     // Ephemeral nodes are skipped, whatever their ids.
     let mut one = node(1, false, DiskState::default());
-    one.handle(Input::Known(vec![Known { node: 0, ..ephemeral }, known(2), known(3), known(4)]), at(0));
+    one.handle(Input::Known(vec![LivePeer { node: 0, ..ephemeral }, known(2), known(3), known(4)]), at(0));
     assert_eq!(one.next_deadline(), Some(at(2_000)));
     one.advance(at(2_000));
     assert!(matches!(outputs(&mut one)[..], [Output::Persist { .. }]));
@@ -274,7 +274,7 @@ fn a_promise_excludes_others_while_its_proposer_lives_and_is_heard() {
         let mut two = node(2, true, DiskState::default());
         two.handle(Input::Known(vec![known(1), known(4)]), at(0));
         assert_eq!(answer(&mut two, 1, propose(1, 1), at(0)), Some(promised(ballot(1, 1))));
-        assert_eq!(bound(&mut two, at(5_000)), Refusal::Bound(ballot(1, 1)));
+        assert_eq!(bound(&mut two, at(5_000)), BallotRejection::Bound(ballot(1, 1)));
         two
     };
     let promise_to_four = Some(promised(ballot(9, 4)));
@@ -286,7 +286,7 @@ fn a_promise_excludes_others_while_its_proposer_lives_and_is_heard() {
     let mut two = bound_two();
     receive(&mut two, 4, Message::Abandon { ballot: ballot(1, 1) }, at(5_000));
     receive(&mut two, 1, Message::Abandon { ballot: ballot(0, 1) }, at(5_000));
-    assert_eq!(bound(&mut two, at(5_000)), Refusal::Bound(ballot(1, 1)));
+    assert_eq!(bound(&mut two, at(5_000)), BallotRejection::Bound(ballot(1, 1)));
     // The proposer is dead.
     let mut two = bound_two();
     two.handle(Input::Known(vec![known(4)]), at(5_000));
@@ -301,9 +301,9 @@ fn whoever_promised_to_a_later_try_neither_promises_to_nor_votes_in_an_earlier_o
     let mut two = node(2, true, DiskState::default());
     assert!(answer(&mut two, 4, propose(9, 4), at(0)).is_some());
     let earlier = Proposal { members: members(&[1, 2, 3]), store: StoreId(5) };
-    assert_eq!(refusal(answer(&mut two, 1, propose(8, 1), at(90_000))), Refusal::Bound(ballot(9, 4)));
+    assert_eq!(refusal(answer(&mut two, 1, propose(8, 1), at(90_000))), BallotRejection::Bound(ballot(9, 4)));
     let vote = answer(&mut two, 1, confirm(8, 1, &earlier), at(90_000));
-    assert_eq!(refusal(vote), Refusal::Bound(ballot(9, 4)));
+    assert_eq!(refusal(vote), BallotRejection::Bound(ballot(9, 4)));
 }
 
 #[test]
@@ -316,7 +316,7 @@ fn a_restart_forgets_neither_promise_nor_vote_nor_ballot() {
     let bytes = postcard::to_allocvec(promise).unwrap();
     let promise: Promise = postcard::from_bytes(&bytes).unwrap();
     let mut two = node(2, true, DiskState { promise, store: None });
-    assert_eq!(refusal(answer(&mut two, 1, propose(8, 1), at(0))), Refusal::Bound(ballot(9, 4)));
+    assert_eq!(refusal(answer(&mut two, 1, propose(8, 1), at(0))), BallotRejection::Bound(ballot(9, 4)));
     let accepted = Some(Accepted { ballot: ballot(9, 4), proposal });
     let promised = Message::Promised { ballot: ballot(10, 1), accepted };
     assert_eq!(answer(&mut two, 1, propose(10, 1), at(0)), Some(promised));
@@ -351,7 +351,7 @@ fn what_was_not_answered_is_said_again_and_given_up_at_last() {
 #[test]
 fn a_try_that_a_member_refuses_ends_and_the_next_is_above_what_it_was_told() {
     let (mut one, now) = proposer();
-    let why = Refusal::Bound(ballot(40, 9));
+    let why = BallotRejection::Bound(ballot(40, 9));
     let said = receive(&mut one, 3, Message::Refused { ballot: now, why }, at(2_020));
     assert_eq!(said.len(), 2, "{said:?}");
     one.advance(one.next_deadline().unwrap());
@@ -362,7 +362,7 @@ fn a_try_that_a_member_refuses_ends_and_the_next_is_above_what_it_was_told() {
 #[test]
 fn a_refusal_that_tells_of_a_store_is_an_invitation() {
     let (mut one, now) = proposer();
-    let why = Refusal::Founded(StoreId(3));
+    let why = BallotRejection::Founded(StoreId(3));
     let said = receive(&mut one, 3, Message::Refused { ballot: now, why }, at(2_020));
     assert_eq!(said.last(), Some(&Output::Join(StoreId(3))));
 }
@@ -372,14 +372,14 @@ fn whoever_has_other_seeds_or_lies_about_itself_gets_nothing() {
     let mut two = node(2, true, DiskState::default());
     let other = SeedList { count: 1, digest: 8 };
     let message = Message::Propose { ballot: ballot(1, 1), seeds: other, members: members(&[1, 2, 3]) };
-    assert_eq!(refusal(answer(&mut two, 1, message, at(0))), Refusal::OtherSeeds);
+    assert_eq!(refusal(answer(&mut two, 1, message, at(0))), BallotRejection::OtherSeeds);
     assert_eq!(answer(&mut two, 3, propose(1, 1), at(0)), None, "the try of another");
     assert_eq!(answer(&mut two, 1, propose(u64::MAX, 1), at(0)), None, "no such round");
     let me = Me { node: 2, eligible: false, is_seed: true };
     let rng = fastrand::Rng::with_seed(1);
     let mut ephemeral =
         Bootstrap::new(me, config(Expect::Three, SEEDS), DiskState::default(), rng, Mono::ZERO);
-    assert_eq!(refusal(answer(&mut ephemeral, 1, propose(1, 1), at(0))), Refusal::Ineligible);
+    assert_eq!(refusal(answer(&mut ephemeral, 1, propose(1, 1), at(0))), BallotRejection::Ineligible);
     assert!(answer(&mut ephemeral, 4, propose(1, 4), at(0)).is_some(), "a seed promises to others");
 }
 

@@ -49,7 +49,7 @@ struct Image<Keys, Leases, Answers, Changes> {
     changes: Changes,
 }
 
-type Read = Image<
+type DecodedImage = Image<
     BTreeMap<Key, Versioned>,
     BTreeMap<LeaseId, Terms>,
     Vec<(u64, OpId, StoredResult)>,
@@ -90,14 +90,14 @@ impl Kv {
         if xxh64(whole, 0) != u64::from_le_bytes(*checksum) {
             return Err(Damaged::Checksum);
         }
-        match postcard::take_from_bytes::<Read>(body) {
+        match postcard::take_from_bytes::<DecodedImage>(body) {
             Ok((image, [])) => image.state().ok_or(Damaged::Contradiction),
             Ok(_) | Err(_) => Err(Damaged::Contradiction),
         }
     }
 }
 
-impl Read {
+impl DecodedImage {
     /// Returns the state with its derived data; `None` if it is inconsistent.
     fn state(self) -> Option<Kv> {
         let revision = self.revision;

@@ -59,7 +59,7 @@ fn keys(kv: &Kv) -> BTreeMap<Key, Versioned> {
 }
 
 /// Reads the data for `wanted`, without the values that are not needed.
-fn read(kv: &Kv, wanted: &Wanted) -> Seen {
+fn read(kv: &Kv, wanted: &Wanted) -> ReadSet {
     let all = keys(kv);
     let of = |(key, reading): (&Key, &Reading)| {
         let mut found = all.get(key)?.clone();
@@ -72,7 +72,7 @@ fn read(kv: &Kv, wanted: &Wanted) -> Seen {
         let count = all.keys().filter(|key| key.as_str().starts_with(prefix.as_str())).count();
         (prefix.clone(), u64::try_from(count).unwrap())
     };
-    Seen {
+    ReadSet {
         revision: kv.revision(),
         keys: wanted.keys.iter().filter_map(of).collect(),
         counts: wanted.prefixes.iter().map(count).collect(),
@@ -151,7 +151,7 @@ fn only_what_decided_must_not_change() {
         then: vec![Operation::Get(named("d"))],
         otherwise: vec![Operation::Delete(named("e"))],
     };
-    let plan = Plan::new(&transaction, &Seen::default());
+    let plan = Plan::new(&transaction, &ReadSet::default());
     let unchanged: Vec<_> = plan.unchanged.keys().map(Key::as_str).collect();
     assert_eq!(unchanged, ["b", "e"]);
     assert!(!plan.has_effect);

@@ -9,7 +9,7 @@ use super::{
     machine::{Machine, PendingOperation},
     message::{Message, Reliability},
     record::Record,
-    rules::{Change, Failure},
+    rules::{DiskChange, QuorumFailure},
 };
 use crate::{
     store::core::{key::Key, log_time::millis},
@@ -63,11 +63,11 @@ impl Machine {
         for (doing, _) in std::mem::take(&mut self.doing).into_values() {
             let (request, failure) = match doing {
                 PendingOperation::Write(write) if write.record.is_some() => {
-                    (write.request, Failure::TimedOut)
+                    (write.request, QuorumFailure::TimedOut)
                 }
-                PendingOperation::Write(write) => (write.request, Failure::Returning),
-                PendingOperation::Read(read) => (read.request, Failure::Returning),
-                PendingOperation::Scan(scan) => (scan.request, Failure::Returning),
+                PendingOperation::Write(write) => (write.request, QuorumFailure::Returning),
+                PendingOperation::Read(read) => (read.request, QuorumFailure::Returning),
+                PendingOperation::Scan(scan) => (scan.request, QuorumFailure::Returning),
                 PendingOperation::Move(moved) => {
                     self.end_move(&moved);
                     continue;
@@ -238,7 +238,7 @@ impl Machine {
         self.together_ms = self.together_ms.max(self.now.wall_ms);
         if self.together_ms.saturating_sub(self.together_written) > millis(self.rules.contact) {
             self.together_written = self.together_ms;
-            self.write(Change::Together(self.together_ms));
+            self.write(DiskChange::Together(self.together_ms));
         }
     }
 }

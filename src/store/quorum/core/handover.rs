@@ -8,7 +8,7 @@ use super::{
     machine::{Machine, PendingOperation},
     message::Message,
     peer::Peer,
-    rules::{Change, Spec},
+    rules::{DiskChange, Spec},
 };
 use crate::{
     store::core::{key::Key, log_time::millis},
@@ -88,7 +88,7 @@ impl Machine {
         let members = self.rings.current.members();
         if *members != *self.ring_kept {
             self.ring_kept = members.to_vec();
-            self.write(Change::Ring(self.ring_kept.clone()));
+            self.write(DiskChange::Ring(self.ring_kept.clone()));
         }
     }
 

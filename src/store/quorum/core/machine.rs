@@ -12,17 +12,17 @@ use super::{
     clock::{Clock, Stamp},
     handover::{HandoverQueue, Move},
     hints::Hints,
-    message::{Message, Packet, RELEASE, Refusal, Reliability},
+    message::{Message, Packet, RELEASE, Reliability, WriteRejection},
     peer::Peer,
-    read::Read,
+    read::PendingRead,
     record::{Record, keyspace},
     ring::{Before, MOST_BEFORE, Ring, Rings},
     rules::{
-        Change, Counts, Failure, Input, Level, Loaded, Now, Output, QuorumReply, QuorumStatus, Reach, Rules,
-        Spec, Specs, Want,
+        Counts, DiskChange, Input, Level, Loaded, Now, Output, QuorumFailure, QuorumReply, QuorumStatus,
+        Reach, Rules, Spec, Specs, Want,
     },
     scan::Scanning,
-    table::{Table, TableRecord},
+    table::{RecordTable, TableRecord},
     write::Write,
 };
 use crate::{store::core::key::Key, types::Mono};
@@ -31,7 +31,7 @@ use crate::{store::core::key::Key, types::Mono};
 #[derive(Debug)]
 pub(super) enum PendingOperation {
     Write(Write),
-    Read(Read),
+    Read(PendingRead),
     Scan(Scanning),
     /// Delivers a hint.
     Replay(u64),
@@ -61,7 +61,7 @@ pub struct Machine {
     pub(super) rules: Rules,
     pub(super) specs: Specs,
     pub(super) rings: Rings,
-    pub(super) table: Table,
+    pub(super) table: RecordTable,
     pub(super) hints: Hints,
     pub(super) clock: Clock,
     pub(super) peers: BTreeMap<u64, Peer>,
@@ -84,7 +84,7 @@ pub struct Machine {
     batch: u64,
     /// The last batch on disk.
     pub(super) synced: u64,
-    changes: Vec<Change>,
+    changes: Vec<DiskChange>,
     due: BTreeMap<u64, Vec<Due>>,
     /// Messages by recipient. This server handles its own before it returns to the caller.
     outbox: BTreeMap<u64, Vec<Message>>,
@@ -107,7 +107,7 @@ impl Machine {
             own,
             specs,
             rings: Rings::new(Ring::default(), now.mono),
-            table: Table::new(own),
+            table: RecordTable::new(own),
             hints: Hints::default(),
             clock: Clock::new(writer),
             peers: BTreeMap::new(),
@@ -141,21 +141,21 @@ impl Machine {
     fn load(&mut self, Loaded(changes): Loaded) {
         for change in changes {
             match change {
-                Change::Record(key, Some(record)) => {
+                DiskChange::Record(key, Some(record)) => {
                     // Makes later stamps of this server greater, if its clock permits.
                     let _ = self.clock.observe(record.stamp, self.now.wall_ms);
                     self.table.put(&key, TableRecord { record, batch: 0 }, &[]);
                 }
-                Change::Hint(number, Some(hint)) => self.hints.load(number, hint),
-                Change::Op(op, Some((stamp, at_ms))) => {
+                DiskChange::Hint(number, Some(hint)) => self.hints.load(number, hint),
+                DiskChange::Op(op, Some((stamp, at_ms))) => {
                     self.table.remember(op, stamp, at_ms);
                 }
-                Change::Ring(members) => {
+                DiskChange::Ring(members) => {
                     self.rings = Rings::new(Ring::new(members), self.now.mono);
                     self.ring_kept = self.rings.current.members().to_vec();
                 }
-                Change::Together(ms) => self.together_ms = ms.min(self.now.wall_ms),
-                Change::Record(_, None) | Change::Hint(_, None) | Change::Op(_, None) => {}
+                DiskChange::Together(ms) => self.together_ms = ms.min(self.now.wall_ms),
+                DiskChange::Record(_, None) | DiskChange::Hint(_, None) | DiskChange::Op(_, None) => {}
             }
         }
         self.check_absence();
@@ -221,7 +221,7 @@ impl Machine {
     }
 
     /// Returns the next batch to write and its number. Call this only after the previous batch is on disk.
-    pub fn batch(&mut self) -> Option<(u64, Vec<Change>)> {
+    pub fn batch(&mut self) -> Option<(u64, Vec<DiskChange>)> {
         if self.changes.is_empty() {
             return None;
         }
@@ -246,7 +246,7 @@ impl Machine {
     }
 
     /// Returns the records of this server, for inspection.
-    pub fn table(&self) -> &Table {
+    pub fn table(&self) -> &RecordTable {
         &self.table
     }
 
@@ -377,10 +377,10 @@ impl Machine {
 
     fn begin(&mut self, request: u64, want: Want, level: Level) {
         if self.standing == Reliability::Returning {
-            return self.fail(request, Failure::Returning);
+            return self.fail(request, QuorumFailure::Returning);
         }
         if self.doing.len() >= MOST_DOING {
-            return self.fail(request, Failure::Busy);
+            return self.fail(request, QuorumFailure::Busy);
         }
         match want {
             Want::Get(key) => self.begin_read(request, key, level),
@@ -407,7 +407,7 @@ impl Machine {
     }
 
     /// Adds a change to the next batch and returns its number.
-    pub(super) fn write(&mut self, change: Change) -> u64 {
+    pub(super) fn write(&mut self, change: DiskChange) -> u64 {
         self.changes.push(change);
         self.batch
     }
@@ -431,7 +431,7 @@ impl Machine {
         self.answers.extend(request.into().map(|request| (request, answer)));
     }
 
-    pub(super) fn fail(&mut self, request: impl Into<Option<u64>>, failure: Failure) {
+    pub(super) fn fail(&mut self, request: impl Into<Option<u64>>, failure: QuorumFailure) {
         self.answer(request, QuorumReply::Failed(failure));
     }
 
@@ -446,10 +446,10 @@ impl Machine {
     }
 
     /// Stores a record unless the present one is later. Returns the batch that writes the resulting record to disk.
-    pub(super) fn absorb(&mut self, key: &Key, record: Record) -> Result<u64, Refusal> {
+    pub(super) fn absorb(&mut self, key: &Key, record: Record) -> Result<u64, WriteRejection> {
         if self.clock.observe(record.stamp, self.now.wall_ms).is_err() {
             self.counts.clock_refusals += 1;
-            return Err(Refusal::Clock);
+            return Err(WriteRejection::Clock);
         }
         let kept = self.table.find(key);
         if let Some(kept) = kept.filter(|kept| !record.is_after(&kept.record)) {
@@ -460,12 +460,12 @@ impl Machine {
         let name = if kept.is_none() { key.as_str().len() } else { 0 };
         if needed + name > freed && self.table.bytes + needed + name - freed > self.rules.room {
             self.counts.room_refusals += 1;
-            return Err(Refusal::Full);
+            return Err(WriteRejection::Full);
         }
         if self.table.remember(record.op, record.stamp, self.now.wall_ms) {
-            self.write(Change::Op(record.op, Some((record.stamp, self.now.wall_ms))));
+            self.write(DiskChange::Op(record.op, Some((record.stamp, self.now.wall_ms))));
         }
-        let batch = self.write(Change::Record(key.clone(), Some(record.clone())));
+        let batch = self.write(DiskChange::Record(key.clone(), Some(record.clone())));
         let owners = self.owners(key);
         self.table.put(key, TableRecord { record, batch }, &owners);
         if !owners.contains(&self.own) {
@@ -479,7 +479,7 @@ impl Machine {
         let owners = self.owners(key);
         let was_there = self.table.remove(key, &owners).is_some();
         if was_there {
-            self.write(Change::Record(key.clone(), None));
+            self.write(DiskChange::Record(key.clone(), None));
         }
         was_there
     }

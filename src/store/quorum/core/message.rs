@@ -76,7 +76,7 @@ pub enum Message {
         /// Number of the request.
         id: u64,
         /// The reason.
-        why: Refusal,
+        why: WriteRejection,
     },
     /// Reads a key.
     Fetch {
@@ -179,7 +179,7 @@ pub const RELEASE: u32 = 2;
 
 /// Reason for not storing a record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Refusal {
+pub enum WriteRejection {
     /// Its stamp is too far ahead: one of the two clocks is wrong.
     Clock,
     /// The server is full.

@@ -9,13 +9,13 @@ use super::{
     message::Message,
     record::Record,
     ring::{reached, replace, union},
-    rules::{Failure, Level, QuorumReply, Spec},
+    rules::{Level, QuorumFailure, QuorumReply, Spec},
 };
 use crate::store::core::{key::Key, log_time::millis};
 
 /// A read in progress.
 #[derive(Debug)]
-pub(super) struct Read {
+pub(super) struct PendingRead {
     /// Number of its messages.
     id: u64,
     /// Number of the client request; `None` after the response.
@@ -48,7 +48,7 @@ impl Machine {
         let spec = self.spec(key.as_str());
         let sets = self.sets(&key);
         if level == Level::Quorum && !reached(&sets, spec.reads, |node| self.is_there(node)) {
-            return self.fail(request, Failure::NoQuorum);
+            return self.fail(request, QuorumFailure::NoQuorum);
         }
         let id = self.new_id();
         let replicas = union(&sets);
@@ -61,7 +61,7 @@ impl Machine {
             self.send(*node, Message::Fetch { id, key: key.clone(), whole });
         }
         let asked = if is_any { replicas.into_iter().collect() } else { nearest.into_iter().collect() };
-        let read = Read {
+        let read = PendingRead {
             id,
             request: Some(request),
             key,
@@ -78,14 +78,14 @@ impl Machine {
     }
 
     /// Asks additional replicas after a change of the rings.
-    pub(super) fn replan_read(&mut self, read: &mut Read) {
+    pub(super) fn replan_read(&mut self, read: &mut PendingRead) {
         for node in replace(&mut read.sets, self.sets(&read.key)) {
             self.send(node, Message::Fetch { id: read.id, key: read.key.clone(), whole: false });
         }
     }
 
     /// Handles a response to a read. Returns whether to wait for more.
-    pub(super) fn continue_read(&mut self, read: &mut Read, from: u64, message: Message) -> bool {
+    pub(super) fn continue_read(&mut self, read: &mut PendingRead, from: u64, message: Message) -> bool {
         match message {
             Message::Found { stamp, record, .. } => {
                 let known = read.answers.entry(from).or_insert(stamp);
@@ -104,7 +104,7 @@ impl Machine {
         self.judge_read(read)
     }
 
-    fn judge_read(&mut self, read: &mut Read) -> bool {
+    fn judge_read(&mut self, read: &mut PendingRead) -> bool {
         let latest = read.answers.values().copied().max().flatten();
         let best = read.best.clone().filter(|best| Some(best.stamp) >= latest);
         let is_certain = reached(&read.sets, read.spec.reads, |node| read.answers.contains_key(&node));
@@ -130,7 +130,7 @@ impl Machine {
     }
 
     /// Sends the latest record to replicas with an older one.
-    fn repair(&mut self, read: &mut Read, best: &Record) {
+    fn repair(&mut self, read: &mut PendingRead, best: &Record) {
         let behind = read.answers.iter().filter(|(_, has)| **has < Some(best.stamp)).map(|(node, _)| *node);
         let behind: Vec<u64> =
             behind.filter(|node| read.repaired.get(node).is_none_or(|sent| *sent < best.stamp)).collect();
@@ -142,7 +142,7 @@ impl Machine {
         }
     }
 
-    fn may_answer(&self, read: &Read, latest: Option<Stamp>, is_certain: bool) -> bool {
+    fn may_answer(&self, read: &PendingRead, latest: Option<Stamp>, is_certain: bool) -> bool {
         let has = |node: u64| {
             read.answers.get(&node).is_some_and(|has| *has >= latest) || read.stored.contains(&node)
         };
@@ -165,10 +165,10 @@ impl Machine {
     }
 
     /// Ends a read that has timed out.
-    pub(super) fn end_read(&mut self, read: &mut Read) {
+    pub(super) fn end_read(&mut self, read: &mut PendingRead) {
         let is_certain = reached(&read.sets, read.spec.reads, |node| read.answers.contains_key(&node));
         let is_session = matches!(read.level, Level::Session(_));
-        let failure = if is_certain && is_session { Failure::Behind } else { Failure::NoQuorum };
+        let failure = if is_certain && is_session { QuorumFailure::Behind } else { QuorumFailure::NoQuorum };
         self.fail(read.request.take(), failure);
     }
 }

@@ -11,7 +11,7 @@ use super::{
     peer::{Peer, Same},
     record::Record,
     ring::Ring,
-    rules::{Change, Reach},
+    rules::{DiskChange, Reach},
     table::{TableRecord, page},
 };
 use crate::store::core::{key::Key, log_time::millis};
@@ -97,7 +97,7 @@ impl Machine {
         }
         self.update_ring();
         for op in self.table.forget(self.now.wall_ms.saturating_sub(millis(self.rules.op_age))) {
-            self.write(Change::Op(op, None));
+            self.write(DiskChange::Op(op, None));
         }
         let ttl_ms = millis(self.rules.hint_ttl);
         while let Some(number) = self.hints.surplus(self.now.wall_ms, ttl_ms, self.rules.hint_room) {
@@ -123,7 +123,7 @@ impl Machine {
     fn remove_hint(&mut self, number: u64) -> bool {
         let was_there = self.hints.remove(number).is_some();
         if was_there {
-            self.write(Change::Hint(number, None));
+            self.write(DiskChange::Hint(number, None));
         }
         was_there
     }

@@ -150,12 +150,12 @@ pub enum QuorumReply {
     /// The keys, and the key after which the next page begins.
     Listed(Vec<(Key, Record)>, Option<Key>),
     /// The request failed.
-    Failed(Failure),
+    Failed(QuorumFailure),
 }
 
 /// Reason for a failed request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
-pub enum Failure {
+pub enum QuorumFailure {
     /// Too few replicas are reachable. Nothing has changed.
     #[error("too few replicas of this key are reachable; consistency `eventual` needs only one")]
     NoQuorum,
@@ -218,7 +218,7 @@ pub enum Output {
 
 /// A change to write to disk.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Change {
+pub enum DiskChange {
     /// A record; `None` deletes it.
     Record(Key, Option<Record>),
     /// A hint; `None` deletes it.
@@ -286,4 +286,4 @@ impl QuorumStatus {
 
 /// State read from disk.
 #[derive(Clone, Debug, Default)]
-pub struct Loaded(pub Vec<Change>);
+pub struct Loaded(pub Vec<DiskChange>);

@@ -8,7 +8,7 @@ use super::{
     message::Message,
     record::Record,
     ring::{replace, union},
-    rules::{Failure, Level, QuorumReply, Spec},
+    rules::{Level, QuorumFailure, QuorumReply, Spec},
     table::page,
 };
 use crate::store::core::key::Key;
@@ -52,7 +52,7 @@ impl Machine {
             answers: BTreeMap::new(),
         };
         if !scan.is_eventual && !scan.is_enough(|node| self.is_there(node)) {
-            return self.fail(request, Failure::NoQuorum);
+            return self.fail(request, QuorumFailure::NoQuorum);
         }
         for node in union(&scan.rings) {
             self.send(node, scan.ask.clone());
@@ -101,7 +101,7 @@ impl Machine {
         if scan.is_eventual && !scan.answers.is_empty() {
             return self.answer_scan(scan);
         }
-        self.fail(scan.request.take(), Failure::NoQuorum);
+        self.fail(scan.request.take(), QuorumFailure::NoQuorum);
     }
 }
 

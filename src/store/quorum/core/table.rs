@@ -20,7 +20,7 @@ pub struct TableRecord {
 
 /// The records of one server.
 #[derive(Debug, Default)]
-pub struct Table {
+pub struct RecordTable {
     own: u64,
     kept: BTreeMap<Key, TableRecord>,
     pub(super) tombstones: BTreeSet<(Stamp, Key)>,
@@ -38,7 +38,7 @@ pub struct Table {
 /// Maximum number of remembered writes.
 const MOST_OPS: usize = 65_536;
 
-impl Table {
+impl RecordTable {
     /// Returns an empty table of server `own`.
     pub(super) fn new(own: u64) -> Self {
         Self { own, parts: vec![BTreeSet::new(); merkle::LEAVES], ..Self::default() }

@@ -10,10 +10,10 @@ use super::{
     clock::Stamp,
     hints::Hint,
     machine::{Due, Machine, PendingOperation},
-    message::{Message, Refusal},
+    message::{Message, WriteRejection},
     record::Record,
     ring::{reached, replace, union},
-    rules::{Change, Failure, Level, QuorumReply, Spec},
+    rules::{DiskChange, Level, QuorumFailure, QuorumReply, Spec},
 };
 use crate::{
     store::core::key::{Key, OpId},
@@ -43,7 +43,7 @@ pub(super) struct Write {
     /// The record to write, once its stamp is chosen. From then on, any replica may have it.
     pub(super) record: Option<Record>,
     acks: BTreeSet<u64>,
-    refused: BTreeMap<u64, Refusal>,
+    refused: BTreeMap<u64, WriteRejection>,
     hinted: BTreeSet<u64>,
     deadline: Mono,
 }
@@ -90,7 +90,7 @@ impl Machine {
         #[cfg(any(test, feature = "planted-bugs"))]
         let can_reach = can_reach || self.rules.planted == Some(super::rules::Planted::HintsCount);
         if !can_reach {
-            return self.fail(request, Failure::NoQuorum);
+            return self.fail(request, QuorumFailure::NoQuorum);
         }
         let replicas = union(&write.sets);
         self.contact(&mut write, replicas);
@@ -160,7 +160,7 @@ impl Machine {
             }
             (None, None) => self.clock.next(wall_ms),
         };
-        let Ok(stamp) = stamp else { return self.fail(write.request.take(), Failure::Clock) };
+        let Ok(stamp) = stamp else { return self.fail(write.request.take(), QuorumFailure::Clock) };
         write.record = Some(Record { stamp, op: write.op, value: write.value.take() });
         let replicas = union(&write.sets);
         self.contact(write, replicas);
@@ -173,7 +173,7 @@ impl Machine {
         {
             let hint = Hint { to, key: write.key.clone(), record: record.clone(), at_ms: self.now.wall_ms };
             let number = self.hints.add(hint.clone());
-            let batch = self.write(Change::Hint(number, Some(hint)));
+            let batch = self.write(DiskChange::Hint(number, Some(hint)));
             self.counts.hints_queued += 1;
             self.after_batch(batch, Due::Hinted(write.id));
         }
@@ -208,8 +208,8 @@ impl Machine {
         if is_done {
             self.succeed(write);
         } else if !write.is_eventual && !reached(&write.sets, write.spec.writes, may) {
-            let is_full = write.refused.values().any(|why| *why == Refusal::Full);
-            self.fail(write.request.take(), if is_full { Failure::Full } else { Failure::Clock });
+            let is_full = write.refused.values().any(|why| *why == WriteRejection::Full);
+            self.fail(write.request.take(), if is_full { QuorumFailure::Full } else { QuorumFailure::Clock });
         }
         let is_settled = |node: &u64| {
             write.acks.contains(node) || write.hinted.contains(node) || write.refused.contains_key(node)
@@ -235,9 +235,9 @@ impl Machine {
             return Some(write.deadline);
         }
         let failure = match write.record {
-            Some(_) if write.is_eventual && !write.refused.is_empty() => Failure::Clock,
-            Some(_) => Failure::TimedOut,
-            None => Failure::NoQuorum,
+            Some(_) if write.is_eventual && !write.refused.is_empty() => QuorumFailure::Clock,
+            Some(_) => QuorumFailure::TimedOut,
+            None => QuorumFailure::NoQuorum,
         };
         self.fail(write.request.take(), failure);
         None

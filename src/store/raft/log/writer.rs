@@ -15,17 +15,17 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 
 use super::{
     super::{codec, types::TypeConfig},
-    Shared,
+    SharedLog,
 };
 use crate::store::backend::{Batch, Durability, Table};
 #[cfg(feature = "planted-bugs")]
 use crate::store::planted;
 
-pub(super) fn start(shared: Arc<Shared>, queue: Arc<Queue>) -> io::Result<JoinHandle<()>> {
+pub(super) fn start(shared: Arc<SharedLog>, queue: Arc<Queue>) -> io::Result<JoinHandle<()>> {
     thread::Builder::new().name("store-log".into()).spawn(move || run(&shared, &queue))
 }
 
-fn run(shared: &Shared, queue: &Queue) {
+fn run(shared: &SharedLog, queue: &Queue) {
     while let Some(mut group) = queue.next() {
         let batch = group.take_batch();
         #[cfg(feature = "planted-bugs")]
@@ -44,7 +44,7 @@ fn run(shared: &Shared, queue: &Queue) {
 }
 
 /// Report results in order, and only now: an acknowledged entry is on disk.
-fn tell(shared: &Shared, queue: &Queue, group: Group, written: &io::Result<()>) {
+fn tell(shared: &SharedLog, queue: &Queue, group: Group, written: &io::Result<()>) {
     if let (Ok(()), Some(last)) = (written, group.operations.last()) {
         shared.view().written(last.sequence);
     }

@@ -115,12 +115,12 @@ impl Far {
         let (mut places, mut peers) = (Vec::new(), Vec::new());
         for id in 0..=SERVERS {
             let (sender, known) = watch::channel(Arc::new(Vec::new()));
-            let mode = if id < SERVERS { Mode::Server } else { Mode::Client };
+            let mode = if id < SERVERS { StoreMode::Server } else { StoreMode::Client };
             let timing = Timing {
                 heartbeat: Duration::from_millis(200),
                 election_timeout: Duration::from_millis(300),
             };
-            let service = Service::open(ServiceParams {
+            let service = StoreService::open(ServiceParams {
                 concerns: Concerns::NONE,
                 operator: None,
                 id: id as u64 + 1,
@@ -145,7 +145,7 @@ impl Far {
             let (mut row, mut seen) = (Vec::new(), Vec::new());
             for (at, place) in places.iter().enumerate() {
                 let (way, carried) = watch::channel(FAST);
-                let mode = if at < SERVERS { Mode::Server } else { Mode::Client };
+                let mode = if at < SERVERS { StoreMode::Server } else { StoreMode::Client };
                 seen.push(peer(at as u64 + 1, mode, link(*place, carried, &mut links).await));
                 row.push(way);
             }

@@ -14,11 +14,11 @@ struct Mesh {
     rng: fastrand::Rng,
     now: Mono,
     config: Config,
-    nodes: Vec<Node>,
+    nodes: Vec<SimulatedNode>,
     /// Network partition of each node.
     part: Vec<u8>,
     loss: f64,
-    on_the_way: BTreeMap<(Mono, u64), Event>,
+    on_the_way: BTreeMap<(Mono, u64), SimulationEvent>,
     events: u64,
     /// All promises that each node has ever had on its disk.
     promises: BTreeMap<Ballot, BTreeSet<u64>>,
@@ -36,7 +36,7 @@ struct Faults {
     amnesia: bool,
 }
 
-struct Node {
+struct SimulatedNode {
     me: Me,
     /// `None` while the node is down.
     machine: Option<Bootstrap>,
@@ -44,10 +44,10 @@ struct Node {
     disk: DiskState,
     is_slow: bool,
     /// The nodes known from gossip, and when they were last heard.
-    view: BTreeMap<u64, (Known, Mono)>,
+    view: BTreeMap<u64, (LivePeer, Mono)>,
 }
 
-enum Event {
+enum SimulationEvent {
     Deliver { to: usize, from: u64, message: Message },
     Written { node: usize, start: u64, number: u64, promise: Promise },
     Belongs { node: usize, start: u64, store: StoreId },
@@ -63,8 +63,8 @@ impl Mesh {
         let seeds = rng.usize(1..=4.min(count + spare));
         let mut ids: Vec<u64> = (1..60).collect();
         rng.shuffle(&mut ids);
-        let mut nodes: Vec<Node> = (0..count + spare)
-            .map(|at| Node {
+        let mut nodes: Vec<SimulatedNode> = (0..count + spare)
+            .map(|at| SimulatedNode {
                 me: Me { node: ids[at], eligible: at < count, is_seed: false },
                 machine: None,
                 starts: 0,
@@ -97,12 +97,12 @@ impl Mesh {
         let spread = [1, 1_000, 10_000][mesh.rng.usize(..3)];
         for node in 0..mesh.nodes.len() {
             let wait = mesh.rng.u64(..spread);
-            mesh.later(wait, Event::Start { node });
+            mesh.later(wait, SimulationEvent::Start { node });
         }
         mesh
     }
 
-    fn later(&mut self, millis: u64, event: Event) {
+    fn later(&mut self, millis: u64, event: SimulationEvent) {
         self.events += 1;
         self.on_the_way.insert((self.now.after(Duration::from_millis(millis)), self.events), event);
     }
@@ -166,7 +166,7 @@ impl Mesh {
             .on_the_way
             .iter()
             .filter(|(_, event)| {
-                matches!(event, Event::Written { node, start: of, .. } | Event::Belongs { node, start: of, .. }
+                matches!(event, SimulationEvent::Written { node, start: of, .. } | SimulationEvent::Belongs { node, start: of, .. }
                     if *node == at && *of == start)
             })
             .map(|(key, _)| *key)
@@ -183,7 +183,7 @@ impl Mesh {
         let may_die = self.faults.deaths && self.may_die(at);
         if !may_die || self.rng.u8(..3) > 0 {
             let wait = self.rng.u64(..5_000);
-            self.later(wait, Event::Start { node: at });
+            self.later(wait, SimulationEvent::Start { node: at });
         }
     }
 
@@ -191,7 +191,10 @@ impl Mesh {
     fn may_die(&self, at: usize) -> bool {
         let starts = |at: usize| {
             self.nodes[at].machine.is_some()
-                || self.on_the_way.values().any(|event| matches!(event, Event::Start { node } if *node == at))
+                || self
+                    .on_the_way
+                    .values()
+                    .any(|event| matches!(event, SimulationEvent::Start { node } if *node == at))
         };
         let left: Vec<_> = (0..self.nodes.len())
             .filter(|other| *other != at && starts(*other))
@@ -201,25 +204,27 @@ impl Mesh {
             && left.iter().filter(|me| me.is_seed).count() >= self.config.seeds.majority()
     }
 
-    fn write(&mut self, event: &Event) {
+    fn write(&mut self, event: &SimulationEvent) {
         match event {
-            Event::Written { node, promise, .. } => {
+            SimulationEvent::Written { node, promise, .. } => {
                 let node = &mut self.nodes[*node];
                 node.disk.promise = promise.clone();
                 self.promises.entry(promise.ballot).or_default().insert(node.me.node);
             }
-            Event::Belongs { node, store, .. } => self.nodes[*node].disk.store = Some(*store),
-            Event::Deliver { .. } | Event::Start { .. } => {}
+            SimulationEvent::Belongs { node, store, .. } => self.nodes[*node].disk.store = Some(*store),
+            SimulationEvent::Deliver { .. } | SimulationEvent::Start { .. } => {}
         }
     }
 
-    fn happen(&mut self, event: Event) {
+    fn happen(&mut self, event: SimulationEvent) {
         self.write(&event);
         match event {
-            Event::Deliver { to, from, message } => self.tell(to, Input::Received { from, message }),
-            Event::Written { node, number, .. } => self.tell(node, Input::Persisted(number)),
-            Event::Belongs { .. } => {}
-            Event::Start { node } => {
+            SimulationEvent::Deliver { to, from, message } => {
+                self.tell(to, Input::Received { from, message });
+            }
+            SimulationEvent::Written { node, number, .. } => self.tell(node, Input::Persisted(number)),
+            SimulationEvent::Belongs { .. } => {}
+            SimulationEvent::Start { node } => {
                 let rng = fastrand::Rng::with_seed(self.rng.u64(..));
                 let at = &mut self.nodes[node];
                 at.starts += 1;
@@ -250,7 +255,7 @@ impl Mesh {
                 && self.rng.u8(..5) == 0;
             if is_heard {
                 let Me { node, eligible, is_seed } = me;
-                let known = Known { node, eligible, founded: store, since: self.now, is_seed };
+                let known = LivePeer { node, eligible, founded: store, since: self.now, is_seed };
                 let entry = self.nodes[at].view.entry(node).or_insert_with(|| {
                     has_changed = true;
                     (known, self.now)
@@ -275,18 +280,18 @@ impl Mesh {
             match output {
                 Output::Persist { number, promise } => {
                     let wait = self.rng.u64(1..slow);
-                    self.later(wait, Event::Written { node: at, start, number, promise });
+                    self.later(wait, SimulationEvent::Written { node: at, start, number, promise });
                 }
                 Output::Send { to, message } => self.send(at, to, &message),
                 Output::Join(store) => {
                     self.joined.push(store);
-                    self.later(slow, Event::Belongs { node: at, start, store });
+                    self.later(slow, SimulationEvent::Belongs { node: at, start, store });
                 }
                 Output::Found(proposal) => {
                     let store = proposal.store;
                     self.check_found(at, &proposal);
                     self.founded.push(proposal);
-                    self.later(slow, Event::Belongs { node: at, start, store });
+                    self.later(slow, SimulationEvent::Belongs { node: at, start, store });
                 }
                 Output::Superseded(store) => panic!("an epoch {store:?} that nobody has begun"),
                 Output::Conflict(stores) => assert!(self.faults.amnesia, "two stores: {stores:?}"),
@@ -312,7 +317,7 @@ impl Mesh {
             }
             let slowest = if copy > 0 || (self.is_chaos() && self.rng.u8(..20) == 0) { 5_000 } else { 30 };
             let wait = self.rng.u64(1..slowest);
-            self.later(wait, Event::Deliver { to, from: id, message: message.clone() });
+            self.later(wait, SimulationEvent::Deliver { to, from: id, message: message.clone() });
         }
     }
 

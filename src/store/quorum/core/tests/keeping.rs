@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use super::super::{
     merkle::leaf,
-    rules::{Failure, Level, QuorumReply, Rules, Want},
+    rules::{Level, QuorumFailure, QuorumReply, Rules, Want},
 };
 use super::{
     world::{BEGIN, STEP, World, rules},
@@ -93,7 +93,7 @@ fn removals_fill_the_room_as_values_do_and_what_is_there_can_be_read_and_removed
             break;
         }
     }
-    assert_eq!(refused, Some(QuorumReply::Failed(Failure::Full)));
+    assert_eq!(refused, Some(QuorumReply::Failed(QuorumFailure::Full)));
     let status = world.servers[0].machine.as_ref().unwrap().status();
     assert!(status.bytes <= status.room && status.removed_bytes > status.room * 9 / 10, "{status:?}");
     assert!(world.counts().room_refusals > 0);

@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::super::message::{Message, Packet as Now, RELEASE, Refusal, Reliability};
+use super::super::message::{Message, Packet as Now, RELEASE, Reliability, WriteRejection};
 use super::*;
 
 #[derive(Debug, PartialEq, Serialize, Deserialize)]
@@ -22,7 +22,7 @@ enum Word {
     Told(u64, Option<Stamp>, bool, Option<Stamp>),
     Store(u64, Key, Record),
     Stored(u64),
-    Refused(u64, Refusal),
+    Refused(u64, WriteRejection),
     Fetch(u64, Key, bool),
     Found(u64, Option<Stamp>, Option<Record>),
     List(u64, String, Option<Key>, u32),

@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::super::rules::{Failure, Level, Planted, QuorumReply, Rules, Want};
+use super::super::rules::{Level, Planted, QuorumFailure, QuorumReply, Rules, Want};
 use super::{
     world::{STEP, World, rules},
     *,
@@ -28,7 +28,7 @@ struct Client {
     session: Session,
     /// What it has seen at level session, recorded independently of the tested code.
     seen: BTreeMap<Key, (Stamp, bool)>,
-    asked: Option<Asked>,
+    asked: Option<PendingRequest>,
     rest: u64,
     /// Progress with a key that is written, removed, and never written again.
     grave: Grave,
@@ -41,7 +41,7 @@ struct Grave {
     repeated: Option<OpId>,
 }
 
-struct Asked {
+struct PendingRequest {
     request: u64,
     began: u64,
     want: Want,
@@ -49,7 +49,7 @@ struct Asked {
 }
 
 /// A confirmed quorum operation.
-struct Done {
+struct ConfirmedOperation {
     ended: u64,
     stamp: Stamp,
 }
@@ -59,7 +59,7 @@ struct Story {
     clients: Vec<Client>,
     requests: u64,
     /// Confirmed quorum writes, by key.
-    done: BTreeMap<Key, Vec<Done>>,
+    done: BTreeMap<Key, Vec<ConfirmedOperation>>,
     /// Keys with a confirmed removal, and its time.
     graves: BTreeMap<Key, u64>,
     wrong: Vec<String>,
@@ -164,7 +164,7 @@ impl Story {
         self.requests += 1;
         let request = self.requests;
         self.world.ask(at, request, want.clone(), level);
-        self.clients[client].asked = Some(Asked { request, began: now, want, level });
+        self.clients[client].asked = Some(PendingRequest { request, began: now, want, level });
     }
 
     fn choose(&mut self, client: usize) -> (Want, Level) {
@@ -223,7 +223,10 @@ impl Story {
                 (Want::Put(key, _, value), QuorumReply::Written(stamp, _)) => {
                     self.check_write(client, &asked, key, value.is_some(), stamp);
                 }
-                (_, QuorumReply::Failed(Failure::Full | Failure::Returning | Failure::Busy)) => {
+                (
+                    _,
+                    QuorumReply::Failed(QuorumFailure::Full | QuorumFailure::Returning | QuorumFailure::Busy),
+                ) => {
                     self.wrong.push(format!("{:?} failed as it cannot", asked.want));
                 }
                 _ => {}
@@ -231,7 +234,7 @@ impl Story {
         }
     }
 
-    fn check_read(&mut self, client: usize, asked: &Asked, key: &Key, record: Option<&Record>) {
+    fn check_read(&mut self, client: usize, asked: &PendingRequest, key: &Key, record: Option<&Record>) {
         let stamp = record.map(|record| record.stamp);
         match asked.level {
             Level::Quorum => {
@@ -265,7 +268,14 @@ impl Story {
         }
     }
 
-    fn check_write(&mut self, client: usize, asked: &Asked, key: &Key, is_value: bool, stamp: Stamp) {
+    fn check_write(
+        &mut self,
+        client: usize,
+        asked: &PendingRequest,
+        key: &Key,
+        is_value: bool,
+        stamp: Stamp,
+    ) {
         if let Level::Session(_) = asked.level {
             let client = &mut self.clients[client];
             client.session.saw(key, stamp);
@@ -282,7 +292,7 @@ impl Story {
                 self.wrong
                     .push(format!("{key}: a write has {stamp:?}, and {before:?} was confirmed before it"));
             }
-            done.push(Done { ended: self.world.now, stamp });
+            done.push(ConfirmedOperation { ended: self.world.now, stamp });
         }
         if key.as_str().starts_with("grave/") {
             let grave = &mut self.clients[client].grave;

@@ -7,7 +7,7 @@ use super::super::{
     machine::Machine,
     message::Packet,
     rules::{
-        Change, Counts, Input, Level, Loaded, Now, Output, QuorumReply, Reach, Rules, Spec, Specs, Want,
+        Counts, DiskChange, Input, Level, Loaded, Now, Output, QuorumReply, Reach, Rules, Spec, Specs, Want,
     },
 };
 use super::{released, *};
@@ -41,7 +41,7 @@ pub(super) struct Server {
     pub(super) id: u64,
     pub(super) machine: Option<Machine>,
     pub(super) disk: Disk,
-    writing: Option<(u64, Vec<Change>)>,
+    writing: Option<(u64, Vec<DiskChange>)>,
     life: u64,
     skew: i64,
     /// When each server was last heard, according to gossip.
@@ -62,7 +62,7 @@ pub(super) struct Disk {
 }
 
 impl Disk {
-    fn apply(&mut self, changes: Vec<Change>) {
+    fn apply(&mut self, changes: Vec<DiskChange>) {
         fn set<K: Ord, V>(map: &mut BTreeMap<K, V>, key: K, value: Option<V>) {
             match value {
                 Some(value) => drop(map.insert(key, value)),
@@ -71,27 +71,27 @@ impl Disk {
         }
         for change in changes {
             match change {
-                Change::Record(key, record) => set(&mut self.records, key, record),
-                Change::Hint(number, hint) => set(&mut self.hints, number, hint),
-                Change::Op(op, seen) => set(&mut self.ops, op, seen),
-                Change::Ring(members) => self.ring = members,
-                Change::Together(ms) => self.together = Some(ms),
+                DiskChange::Record(key, record) => set(&mut self.records, key, record),
+                DiskChange::Hint(number, hint) => set(&mut self.hints, number, hint),
+                DiskChange::Op(op, seen) => set(&mut self.ops, op, seen),
+                DiskChange::Ring(members) => self.ring = members,
+                DiskChange::Together(ms) => self.together = Some(ms),
             }
         }
     }
 
     fn load(&self) -> Loaded {
         let records =
-            self.records.iter().map(|(key, record)| Change::Record(key.clone(), Some(record.clone())));
-        let hints = self.hints.iter().map(|(number, hint)| Change::Hint(*number, Some(hint.clone())));
-        let ops = self.ops.iter().map(|(op, seen)| Change::Op(*op, Some(*seen)));
-        let ring = Some(Change::Ring(self.ring.clone())).filter(|_| !self.ring.is_empty());
-        let rest = ring.into_iter().chain(self.together.map(Change::Together));
+            self.records.iter().map(|(key, record)| DiskChange::Record(key.clone(), Some(record.clone())));
+        let hints = self.hints.iter().map(|(number, hint)| DiskChange::Hint(*number, Some(hint.clone())));
+        let ops = self.ops.iter().map(|(op, seen)| DiskChange::Op(*op, Some(*seen)));
+        let ring = Some(DiskChange::Ring(self.ring.clone())).filter(|_| !self.ring.is_empty());
+        let rest = ring.into_iter().chain(self.together.map(DiskChange::Together));
         Loaded(records.chain(hints).chain(ops).chain(rest).collect())
     }
 }
 
-enum Event {
+enum WorldEvent {
     Deliver { to: usize, from: u64, packet: Packet },
     Written { at: usize, life: u64, number: u64 },
 }
@@ -109,7 +109,7 @@ pub(super) struct World {
     /// Whether a starting server knows no others, instead of all.
     is_growing: bool,
     specs: Specs,
-    events: BTreeMap<(u64, u64), Event>,
+    events: BTreeMap<(u64, u64), WorldEvent>,
     count: u64,
 }
 
@@ -246,7 +246,7 @@ impl World {
             server.writing = Some((number, changes));
             let life = server.life;
             let wait = self.rng.u64(1..40);
-            self.later(wait, Event::Written { at, life, number });
+            self.later(wait, WorldEvent::Written { at, life, number });
         }
     }
 
@@ -267,11 +267,11 @@ impl World {
             }
             let wait = self.rng.u64(1..=self.slowest);
             let from = self.servers[at].id;
-            self.later(wait, Event::Deliver { to, from, packet: packet.clone() });
+            self.later(wait, WorldEvent::Deliver { to, from, packet: packet.clone() });
         }
     }
 
-    fn later(&mut self, wait: u64, event: Event) {
+    fn later(&mut self, wait: u64, event: WorldEvent) {
         self.count += 1;
         self.events.insert((self.now + wait, self.count), event);
     }
@@ -280,13 +280,13 @@ impl World {
         self.now += STEP;
         while let Some(event) = self.events.first_entry().filter(|event| event.key().0 <= self.now) {
             match event.remove() {
-                Event::Deliver { to, from, packet } => {
+                WorldEvent::Deliver { to, from, packet } => {
                     let sender = self.servers.iter().position(|server| server.id == from).unwrap();
                     if self.part[to] == self.part[sender] {
                         self.put_in(to, Input::Received(from, packet));
                     }
                 }
-                Event::Written { at, life, number } => {
+                WorldEvent::Written { at, life, number } => {
                     if self.servers[at].life == life
                         && let Some((_, changes)) = self.servers[at].writing.take()
                     {
