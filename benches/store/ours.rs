@@ -303,7 +303,7 @@ pub(crate) async fn within(directory: &Directory) -> Result<(Vec<Store>, usize)>
     let peers = Arc::new(peers);
     for (at, service) in services.into_iter().enumerate() {
         // Replaces gossip: each server announces the store that it belongs to, so that the others find it.
-        let (peers, mut founded) = (Arc::clone(&peers), service.founded());
+        let (peers, mut founded) = (Arc::clone(&peers), service.store_id());
         tokio::spawn(async move {
             while founded.changed().await.is_ok() {
                 let store = *founded.borrow_and_update();

@@ -138,20 +138,20 @@ pub(super) fn takes_openmetrics(headers: &HeaderMap) -> bool {
 
 /// Health: 200 if all checks pass, else 503 with the reasons. `verbose` includes all checks.
 pub(super) fn health(checks: &[super::Check], verbose: bool) -> AdminResponse {
-    let (status, told) = judged(checks, verbose);
+    let (status, told) = check_results(checks, verbose);
     json(status, &told)
 }
 
 /// Like [`health`], with the current conditions if `verbose`.
 pub(super) fn readiness(backend: &dyn super::Backend, verbose: bool) -> AdminResponse {
-    let (status, mut told) = judged(&backend.readiness(), verbose);
+    let (status, mut told) = check_results(&backend.readiness(), verbose);
     if verbose {
         told["conditions"] = backend.conditions();
     }
     json(status, &told)
 }
 
-fn judged(checks: &[super::Check], verbose: bool) -> (StatusCode, Value) {
+fn check_results(checks: &[super::Check], verbose: bool) -> (StatusCode, Value) {
     let ok = checks.iter().all(|check| check.ok);
     let status = if ok { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
     let mut told = json!({ "ok": ok });

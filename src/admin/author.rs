@@ -18,7 +18,7 @@ pub(super) async fn store<B>(context: &Context, caller: &Caller, request: &Reque
     if !guard::is_change(request.method()) {
         return Some(store);
     }
-    let who = author(caller, context.gate.asks()).await;
+    let who = author(caller, context.gate.requires_token()).await;
     let store = store.on_behalf_of(&who);
     Some(match context.gate.offered(request.headers()) {
         Some(token) => store.offering(token),

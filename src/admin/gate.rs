@@ -71,7 +71,7 @@ impl TokenAuthenticator {
     }
 
     /// Whether this listener requires a token.
-    pub(super) fn asks(&self) -> bool {
+    pub(super) fn requires_token(&self) -> bool {
         self.token.is_some()
     }
 

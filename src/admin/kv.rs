@@ -113,7 +113,7 @@ pub(super) async fn write_key(
     if_revision: Option<u64>,
 ) -> Result<(Value, String), Problem> {
     let change = parse::change(key, value, if_revision);
-    let done = carry_out(store, Store::next_op()?, change).await?;
+    let done = execute(store, Store::next_op()?, change).await?;
     Ok((done.told, done.came))
 }
 
@@ -170,9 +170,9 @@ async fn write(
         // The error may quote the body.
         Err(problem) => return Ok(answer::with_detail(problem.answer(), "invalid request".to_owned())),
     };
-    let doubts = shared::doubts(backend, &change.transaction.then).await;
+    let doubts = shared::entry_warnings(backend, &change.transaction.then).await;
     let named = change.named.clone();
-    let done = match carry_out(store, op, change).await {
+    let done = match execute(store, op, change).await {
         Ok(WriteResult { mut told, came, served }) => {
             if !doubts.is_empty() {
                 told["warnings"] = doubts.join("\n").into();
@@ -196,7 +196,7 @@ struct WriteResult {
     served: Option<Revision>,
 }
 
-async fn carry_out(store: &Store, op: OpId, change: KvWrite) -> Result<WriteResult, Problem> {
+async fn execute(store: &Store, op: OpId, change: KvWrite) -> Result<WriteResult, Problem> {
     let KvWrite { transaction, ask, .. } = change;
     let asked = transaction.clone();
     let patience = PATIENCE + time_for(transaction.size());

@@ -77,7 +77,7 @@ pub(super) fn not_written(key: &Key, problem: &Problem) -> AdminResponse {
 
 /// Warnings for entries of shared configuration among `operations`, and errors of entries that sidecars will ignore.
 /// Direct writes to the store are not rejected for them.
-pub(super) async fn doubts(backend: &Arc<dyn Backend>, operations: &[Operation]) -> Vec<String> {
+pub(super) async fn entry_warnings(backend: &Arc<dyn Backend>, operations: &[Operation]) -> Vec<String> {
     let mut doubts = Vec::new();
     for operation in operations {
         let Operation::Put { key, value, .. } = operation else { continue };

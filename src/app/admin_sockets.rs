@@ -43,7 +43,7 @@ impl AdminSockets {
     }
 
     /// Duplicates the sockets.
-    pub(super) fn twin(&self) -> Result<Self, RunError> {
+    pub(super) fn try_clone(&self) -> Result<Self, RunError> {
         let admin = match &self.admin {
             AdminSocket::Tcp(socket) => AdminSocket::Tcp(socket.try_clone().map_err(failed)?),
             AdminSocket::Unix(socket, place) => {

@@ -135,7 +135,7 @@ pub(crate) struct ProgressBoard {
 
 impl ProgressBoard {
     /// Replaces the progress of the entries that `is_one` selects.
-    pub(crate) fn tell(&self, is_one: fn(&str) -> bool, now: BTreeMap<String, Progress>) {
+    pub(crate) fn publish(&self, is_one: fn(&str) -> bool, now: BTreeMap<String, Progress>) {
         let mut steps = self.steps();
         steps.retain(|name, _| !is_one(name));
         steps.extend(now);
@@ -216,18 +216,18 @@ impl CanaryDriver {
             if found.is_empty() {
                 if !self.watched.is_empty() {
                     self.watched.clear();
-                    state.canaries.tell(is_canary, BTreeMap::new());
+                    state.canaries.publish(is_canary, BTreeMap::new());
                 }
                 continue;
             }
-            let heard = self.hear(&found).await;
+            let heard = self.collect_counts(&found).await;
             self.watched.retain(|service, _| found.iter().any(|one| one.name == *service));
             let mut progresses = BTreeMap::new();
             for (at, one) in found.into_iter().enumerate() {
                 let service = one.name.clone();
-                progresses.insert(service, self.look(one, at * 2, &heard).await);
+                progresses.insert(service, self.evaluate(one, at * 2, &heard).await);
             }
-            state.canaries.tell(is_canary, progresses);
+            state.canaries.publish(is_canary, progresses);
         }
     }
 
@@ -238,7 +238,7 @@ impl CanaryDriver {
     }
 
     /// Collects the outcome of requests from every sidecar that may send any.
-    async fn hear(&self, found: &[StoredEntry<Canary>]) -> Vec<Heard> {
+    async fn collect_counts(&self, found: &[StoredEntry<Canary>]) -> Vec<Heard> {
         let Leader { store, members, registry, state } = &self.leader;
         let asked: Vec<CountedService> = found
             .iter()
@@ -263,7 +263,7 @@ impl CanaryDriver {
 
     /// Adds the counts in `heard` to the step of a canary, and decides on the next step. The counts of its two services
     /// begin at index `at`.
-    async fn look(&mut self, found: StoredEntry<Canary>, at: usize, heard: &[Heard]) -> Progress {
+    async fn evaluate(&mut self, found: StoredEntry<Canary>, at: usize, heard: &[Heard]) -> Progress {
         let now = clock::now();
         let StoredEntry { name: service, revision, entry: canary } = found;
         let watched = self.watched.entry(service.clone()).or_insert_with(|| Watched {
@@ -291,7 +291,7 @@ impl CanaryDriver {
                 None => unheard = Some(&**node),
             }
         }
-        let decision = watched.step.judge(&canary.conditions(), unheard, now);
+        let decision = watched.step.evaluate(&canary.conditions(), unheard, now);
         let counted = watched.step.counted();
         if let Some(next) = canary.after(&decision) {
             self.write(&service, revision, &next).await;

@@ -106,7 +106,7 @@ impl RenewHandle {
     }
 
     /// Triggers a fetch of the trust bundle.
-    async fn look(&self) {
+    async fn request_trust_update(&self) {
         if let Some(keeper) = &self.0 {
             // Fails only at shutdown.
             let _ = keeper.send(MaintenanceRequest::Look).await;
@@ -243,7 +243,7 @@ impl Shown {
     /// Logs a certificate that is about to expire and was not renewed.
     fn worry(&mut self, mesh: &MeshTls, now: SystemTime) {
         let material = mesh.material();
-        let (from, life) = crate::peer::life(&material.leaf.facts);
+        let (from, life) = crate::peer::validity_period(&material.leaf.facts);
         let not_after = from + life;
         let left = not_after.duration_since(now).unwrap_or_default();
         let recently = |last: SystemTime| now.duration_since(last).is_ok_and(|since| since < WORRY_INTERVAL);
@@ -274,11 +274,11 @@ pub(super) async fn follow_trust(mut members: Members, mesh: Arc<MeshTls>, renew
     let mut rng = random::seeded(u64::MAX - 5);
     let mut heard = None;
     loop {
-        let said = said(&members.borrow_and_update());
+        let said = announced_trust_mark(&members.borrow_and_update());
         if said.is_some() && said != heard && said.as_ref() != Some(&mesh.trust_mark()) {
             heard = said;
             tokio::time::sleep(SPREAD.mul_f64(rng.f64())).await;
-            renewal.look().await;
+            renewal.request_trust_update().await;
         }
         if members.changed().await.is_err() {
             return;
@@ -287,7 +287,7 @@ pub(super) async fn follow_trust(mut members: Members, mesh: Arc<MeshTls>, renew
 }
 
 /// The mark announced by the holder of the authority. A false announcement by another member only causes a fetch.
-fn said(view: &MembershipView) -> Option<String> {
+fn announced_trust_mark(view: &MembershipView) -> Option<String> {
     let alive =
         view.members.iter().filter(|member| member.state == MemberState::Alive && member.is_confirmed);
     let mut tags = alive.filter_map(|member| member.facts.as_ref()?.tags.get(TRUST_TAG).map(str::to_owned));

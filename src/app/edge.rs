@@ -15,7 +15,9 @@ pub(super) async fn follow(tls: Arc<EdgeTls>) {
         tokio::time::sleep(LOOK).await;
         let looking = Arc::clone(&tls);
         // A file on an unreachable file server must not block the control runtime.
-        let Ok(looked) = tokio::task::spawn_blocking(move || looking.look()).await else { continue };
+        let Ok(looked) = tokio::task::spawn_blocking(move || looking.reload_if_changed()).await else {
+            continue;
+        };
         match looked {
             Ok(changed) => {
                 if changed {

@@ -14,7 +14,7 @@ pub fn problems(bundle: &Bundle) -> Vec<String> {
         problems.push(format!("{key}: {}", certificates::chain(problem)));
     };
     if let Some(identity) = &bundle.identity {
-        judge_identity(identity, &mut note);
+        check_identity(identity, &mut note);
     }
     let outbound = bundle.listeners.outbound.as_ref().and_then(|listener| listener.tls.as_ref());
     if let Some(Err(error)) = outbound.map(EdgeTls::new) {
@@ -28,7 +28,7 @@ pub fn problems(bundle: &Bundle) -> Vec<String> {
     problems
 }
 
-fn judge_identity(identity: &IdentityParams, note: &mut impl FnMut(&str, &dyn std::error::Error)) {
+fn check_identity(identity: &IdentityParams, note: &mut impl FnMut(&str, &dyn std::error::Error)) {
     if let IdentitySource::Files(places) = &identity.source {
         if let Err(error) = certificates::files::load(identity, places) {
             note("mtls.ca", &error);

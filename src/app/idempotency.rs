@@ -127,7 +127,7 @@ impl Keeper {
             }
             seen = Revision(0);
             let Some(OperationResult::Got(Some(found))) = results.pop() else { continue };
-            match self.judge(&found, &fingerprint) {
+            match self.interpret(&found, &fingerprint) {
                 EarlierRequest::Decided(decision) => return decision,
                 EarlierRequest::Unknown if params.unknown == WhenUnknown::Refuse => {
                     return Decision::Refuse(Refusal::Unknown);
@@ -157,7 +157,7 @@ impl Keeper {
     }
 
     /// Interprets the entry of an earlier request with the same key.
-    fn judge(&self, found: &Versioned, fingerprint: &str) -> EarlierRequest {
+    fn interpret(&self, found: &Versioned, fingerprint: &str) -> EarlierRequest {
         let entry = serde_json::from_slice::<StoredClaim>(&found.value).ok();
         let Some(entry) = entry.filter(|entry| entry.fingerprint == fingerprint) else {
             return EarlierRequest::Decided(Decision::Refuse(Refusal::OtherRequest));

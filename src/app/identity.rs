@@ -42,7 +42,7 @@ impl LastProblem {
         self.0.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    fn told(&self) -> Option<Value> {
+    fn to_json(&self) -> Option<Value> {
         self.last().map(|(at, text)| json!({ "at": rfc3339(at), "text": text }))
     }
 }
@@ -80,7 +80,7 @@ impl Identity {
             "roots": roots.len(),
             "root_fingerprints_sha256": roots,
             "trust_epoch": self.mesh.epoch(),
-            "problem": self.problem.told(),
+            "problem": self.problem.to_json(),
         })
     }
 
@@ -108,10 +108,10 @@ mod tests {
         let (problem, at) = (LastProblem::default(), SystemTime::UNIX_EPOCH);
         let elsewhere = problem.clone();
         assert!(problem.note("half a file", at) && !problem.note("half a file", at + Duration::from_secs(9)));
-        let told = elsewhere.told().unwrap();
+        let told = elsewhere.to_json().unwrap();
         assert_eq!(told, json!({ "at": "1970-01-01T00:00:00Z", "text": "half a file" }));
         assert!(problem.note("another key", at));
         problem.clear();
-        assert_eq!(elsewhere.told(), None);
+        assert_eq!(elsewhere.to_json(), None);
     }
 }

@@ -73,7 +73,7 @@ pub(super) struct FactSources {
 pub(super) fn start(membership: Membership, sources: FactSources, process: &mut Process) -> Handle {
     let (handle, gossip) = (membership.handle(), membership.address());
     let tags = &sources.state.running().bundle.directory.local.tags;
-    if told(tags, None) != *tags {
+    if announced_tags(tags, None) != *tags {
         tracing::warn!(
             "too many tags to announce in the mesh; only {MAX_TAGS} tags with {MAX_TAG_BYTES} bytes in total are sent"
         );
@@ -87,7 +87,7 @@ pub(super) fn start(membership: Membership, sources: FactSources, process: &mut 
 }
 
 /// The announced tags: `first`, and as many of `tags` as fit, in the order of their names.
-fn told<'a>(tags: &'a Tags, first: impl IntoIterator<Item = (&'a str, &'a str)>) -> Tags {
+fn announced_tags<'a>(tags: &'a Tags, first: impl IntoIterator<Item = (&'a str, &'a str)>) -> Tags {
     let mut room = MAX_TAG_BYTES;
     let fits = first.into_iter().chain(tags.iter()).take(MAX_TAGS).take_while(|(name, value)| {
         let length = name.len() + value.len();
@@ -169,7 +169,7 @@ impl FactSources {
             },
             secured: bundle.identity.is_some(),
             weight: mesh.map_or(1, |mesh| mesh.weight),
-            tags: told(&local.tags, own_tags.into_iter().flatten()),
+            tags: announced_tags(&local.tags, own_tags.into_iter().flatten()),
             health,
             is_draining: self.state.drain.phase() > Phase::Running,
             load,
@@ -212,9 +212,9 @@ mod tests {
 
     #[test]
     fn no_more_tags_are_told_than_one_packet_holds() {
-        assert_eq!(told(&tags(16, 20), None), tags(16, 20));
-        assert_eq!(told(&tags(17, 1), None), tags(16, 1));
-        assert_eq!(told(&tags(16, 62), None), tags(8, 62));
-        assert_eq!(told(&tags(1, 65), None), Tags::default());
+        assert_eq!(announced_tags(&tags(16, 20), None), tags(16, 20));
+        assert_eq!(announced_tags(&tags(17, 1), None), tags(16, 1));
+        assert_eq!(announced_tags(&tags(16, 62), None), tags(8, 62));
+        assert_eq!(announced_tags(&tags(1, 65), None), Tags::default());
     }
 }

@@ -253,7 +253,7 @@ impl Reloader {
     /// Handles requests and watches the file until shutdown.
     pub(crate) async fn run(mut self, mut requests: ReloadRequests, mut drain: DrainWatch) {
         let mut debounce = Debounce::new(self.file.fingerprint);
-        self.state.running().shared.tell(&mut self.told, &self.shared_metrics);
+        self.state.running().shared.report_rejections(&mut self.told, &self.shared_metrics);
         loop {
             let params = self.state.running().bundle.reload.clone();
             tokio::select! {
@@ -396,7 +396,7 @@ impl Reloader {
                 "shared configuration applied"
             );
         }
-        shared.tell(&mut self.told, &self.shared_metrics);
+        shared.report_rejections(&mut self.told, &self.shared_metrics);
         self.shared = records;
         Ok(())
     }
@@ -429,7 +429,7 @@ impl Reloader {
         let before = self.state.running().bundle;
         let replaced = std::mem::replace(&mut self.file.base, base);
         self.file.fingerprint = fingerprint;
-        shared.tell(&mut self.told, &self.shared_metrics);
+        shared.report_rejections(&mut self.told, &self.shared_metrics);
         self.state.update(|running| {
             running.bundle = Arc::new(apply);
             running.hash.clone_from(&report.hash);

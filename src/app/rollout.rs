@@ -66,7 +66,7 @@ impl RolloutDriver {
             let state = Arc::clone(&self.leader.state);
             state.last_minute.note(&self.leader.registry, clock::now());
             let mut found = if self.leader.store.role() == Role::Leader {
-                comparison.look(&self.leader.store, clock::now(), || self.last_minute()).await;
+                comparison.record_if_due(&self.leader.store, clock::now(), || self.last_minute()).await;
                 let is_under_way = |rollout: &Rollout| rollout.state.is_under_way();
                 self.leader.read(ROLLOUTS, MOST * 10, is_under_way).await
             } else {
@@ -80,10 +80,10 @@ impl RolloutDriver {
                 let (view, healths) = self.healths().await;
                 for one in found {
                     let key = format!("{ROLLOUTS}{}", one.name);
-                    progresses.insert(key, self.look(one, &view, &healths).await);
+                    progresses.insert(key, self.evaluate(one, &view, &healths).await);
                 }
             }
-            state.canaries.tell(|key| key.starts_with(ROLLOUTS), progresses);
+            state.canaries.publish(|key| key.starts_with(ROLLOUTS), progresses);
         }
     }
 
@@ -103,7 +103,7 @@ impl RolloutDriver {
     }
 
     /// Evaluates the health of the sidecars and decides on the next ring.
-    async fn look(
+    async fn evaluate(
         &mut self,
         found: StoredEntry<Rollout>,
         view: &MembershipView,
@@ -117,7 +117,7 @@ impl RolloutDriver {
         if watched.revision != revision.0 {
             *watched = new();
         }
-        let decision = watched.look(&rollout, sidecars(view, healths), now);
+        let decision = watched.evaluate(&rollout, sidecars(view, healths), now);
         let decision = disturbed.map_or(decision, Decision::RollBack);
         let (counted, figures) = (watched.counted(), watched.figures());
         if let Some(mut next) = rollout.after(&decision, figures) {
@@ -245,7 +245,12 @@ struct Pending {
 impl Comparison {
     /// Checks for a new change, and writes the result of one that is due. `minute` returns the counts of the last
     /// minute.
-    async fn look<F: Future<Output = Figures>>(&mut self, store: &Store, now: Mono, minute: impl Fn() -> F) {
+    async fn record_if_due<F: Future<Output = Figures>>(
+        &mut self,
+        store: &Store,
+        now: Mono,
+        minute: impl Fn() -> F,
+    ) {
         let Ok(key) = Key::new(BUNDLE) else { return };
         if let Ok(note) = store.get(&key, Level::Eventual).await {
             let revision = note.as_ref().map_or(Revision(0), |note| note.modified);
@@ -300,12 +305,12 @@ mod tests {
         let at = |seconds: u64| Mono::from_nanos(seconds * 1_000_000_000);
         let mut comparison = Comparison::default();
         put(BUNDLE, "{}").await;
-        comparison.look(&store, at(0), minute).await;
+        comparison.record_if_due(&store, at(0), minute).await;
         put(BUNDLE, "{ \"rollout\": { \"name\": \"x\" } }").await;
-        comparison.look(&store, at(1), minute).await;
+        comparison.record_if_due(&store, at(1), minute).await;
         put(BUNDLE, "{}").await;
         for second in 2..200 {
-            comparison.look(&store, at(second), minute).await;
+            comparison.record_if_due(&store, at(second), minute).await;
         }
         let noted = store.get(&Key::new(NUMBERS).unwrap(), Level::Eventual).await.unwrap().unwrap();
         let told: Value = serde_json::from_slice(&noted.value).unwrap();

@@ -310,7 +310,7 @@ async fn start_identity(
             log: Arc::clone(log),
             why: Arc::clone(&why),
         });
-        sockets.twin()?.serve(&backend, &bundle.admin.access, &closes, process)?;
+        sockets.try_clone()?.serve(&backend, &bundle.admin.access, &closes, process)?;
     }
     let started = certificates::start(params, bundle.mesh.is_some(), &why, process);
     let started = readiness::while_waiting(&why, readiness::SIGN_OF_LIFE, started, notify).await;

@@ -93,7 +93,7 @@ pub(super) async fn open(
         founded: None,
         keyspaces: params.keyspaces.digest(),
     };
-    let says = StoreFacts { role, founded: service.founded() };
+    let says = StoreFacts { role, founded: service.store_id() };
     let following = Following {
         view: membership.view(),
         members: membership.handle(),
@@ -212,7 +212,7 @@ impl Following {
             });
             tokio::select! {
                 changed = self.view.changed() => if changed.is_err() { return },
-                strangers = self.known.strangers() => self.members.introduce(strangers.into_iter().map(MemberId)),
+                strangers = self.known.wait_for_unverified() => self.members.introduce(strangers.into_iter().map(MemberId)),
             }
         }
     }
@@ -249,6 +249,6 @@ fn peer(member: &Member, seeds: &[SocketAddr]) -> Option<Peer> {
         since: member.since,
         zone: facts.tags.zone().unwrap_or_default().into(),
         is_draining: facts.is_draining,
-        features: Feature::told_by(&facts.tags),
+        features: Feature::from_tags(&facts.tags),
     })
 }

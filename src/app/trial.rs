@@ -122,7 +122,7 @@ impl Trial {
 
 impl RequestEvaluator {
     /// Decision of this sidecar. Names of rules in its file are only included if the client `may_know` them.
-    async fn judge(&self, trial: &Trial, may_know: bool) -> Value {
+    async fn decide_locally(&self, trial: &Trial, may_know: bool) -> Value {
         let running = self.state.running();
         let (bundle, shared) = (&running.bundle, &running.shared);
         let asked = match trial.asked(bundle) {
@@ -173,7 +173,7 @@ impl RequestEvaluator {
         let to = trial.to.clone().unwrap_or_else(|| own.to_string());
         let mut items = Vec::new();
         if *own == *to {
-            items.push(self.judge(&trial, true).await);
+            items.push(self.decide_locally(&trial, true).await);
         }
         let view = members.unwrap_or_default();
         let others =
@@ -208,7 +208,7 @@ impl RequestEvaluator {
         };
         let is_own = call.caller.as_ref().and_then(SpiffeId::service) == Some(&bundle.directory.local.name);
         let may_know = is_own || call.vouched.as_ref().is_some_and(is_operator) || bundle.identity.is_none();
-        Ok(self.judge(&trial, may_know).await.to_string().into())
+        Ok(self.decide_locally(&trial, may_know).await.to_string().into())
     }
 }
 

@@ -15,7 +15,7 @@ use super::{
     columns::{elements, word},
     exit,
     failure::{Failure, ensure},
-    output::say,
+    output::print_text,
     propagation, rollout,
     shared::confirm,
     state,
@@ -102,7 +102,7 @@ pub(super) fn apply(args: &ApplyArgs) -> Result<(), Failure> {
     })?;
     let code = if args.detailed_exitcode { detailed(&told, args.force) } else { 0 };
     let rollout = told["rollout"].clone();
-    tell(args, told);
+    print_result(args, told);
     match rollout["name"].as_str() {
         Some(name) if args.follow => {
             let begun = rollout["revision"].as_u64().unwrap_or_default();
@@ -135,11 +135,11 @@ fn detailed(told: &Value, is_forced: bool) -> u8 {
     }
 }
 
-fn tell(args: &ApplyArgs, mut told: Value) {
+fn print_result(args: &ApplyArgs, mut told: Value) {
     confirm(&mut told, &args.admin, args.wait, args.output);
     if args.watch && args.output == Output::Json {
         // One document per line.
-        say(&format!("{told}\n"));
+        print_text(&format!("{told}\n"));
     } else {
         args.output.print(&told, |told| state::entries(told) + &summary(told));
     }
@@ -175,7 +175,7 @@ fn summary(told: &Value) -> String {
         (Some(written), _) => format!("applied at revision {written}{}\n", agreed("agreed")),
         (None, _) => format!("would be applied{}\n", agreed("agree")),
     };
-    objections(told) + &propagation::said(told) + &last
+    objections(told) + &propagation::format_effect(told) + &last
 }
 
 /// Describes the rollout that was started or is already running.

@@ -16,7 +16,7 @@ use super::{
     exit,
     failure::{Failure, context, ensure},
     input::file_or_stdin,
-    output::say,
+    output::print_text,
 };
 use crate::{
     identity::{
@@ -68,7 +68,7 @@ fn renew(admin: &AdminArgs) -> Result<(), Failure> {
     let renewed = admin.send("POST", "/v1/certificates/renew", "")?;
     let [serial, not_after] = ["serial", "not_after"].map(|key| renewed[key].as_str().unwrap_or("-"));
     let what = if renewed["changed"] == true { "renewed" } else { "unchanged" };
-    say(&format!("{what}: {serial} until {not_after}\n"));
+    print_text(&format!("{what}: {serial} until {not_after}\n"));
     Ok(())
 }
 

@@ -36,12 +36,12 @@ impl Failure {
     }
 
     /// Standard output was closed. Nobody reads the rest, so the command ends as if it had succeeded.
-    pub(super) fn unheard(_: io::Error) -> Self {
+    pub(super) fn stdout_closed(_: io::Error) -> Self {
         Self::silent(0)
     }
 
     /// Prints the text to standard error; returns the exit code.
-    pub(super) fn tell(&self) -> ExitCode {
+    pub(super) fn report(&self) -> ExitCode {
         if !self.text.is_empty() {
             note(&self.text);
         }

@@ -13,7 +13,7 @@ use super::{
     exit,
     failure::{Failure, context, ensure},
     input::{bounded, prompted_stdin},
-    output::{note, say},
+    output::{note, print_text},
     secrets::{self, SecretOutput},
 };
 use crate::{
@@ -89,7 +89,7 @@ pub(super) fn keyring(command: &KeyringCommand) -> Result<(), Failure> {
 
 fn generate(out: &SecretOutput) -> Result<(), Failure> {
     let (key, mark) = new_key().map_err(context("cannot generate a key"))?;
-    say(&out.write(&key)?);
+    print_text(&out.write(&key)?);
     note(format!("key {mark}{}", out.told()));
     Ok(())
 }

@@ -11,8 +11,8 @@ use super::{
     admin::{AdminArgs, AdminError, printable},
     columns::{columns, elements, number, or_dash, word, words},
     failure::Failure,
-    output::say,
-    status::shortly,
+    output::print_text,
+    status::format_age,
 };
 use crate::membership::MemberState;
 
@@ -83,7 +83,7 @@ pub(super) fn members(args: &MembersArgs) -> Result<(), Failure> {
         return watch(args);
     }
     let list = args.list()?;
-    say(&if args.output == Shape::Json { format!("{list:#}\n") } else { text(&list, args.output) });
+    print_text(&if args.output == Shape::Json { format!("{list:#}\n") } else { text(&list, args.output) });
     Ok(())
 }
 
@@ -101,13 +101,13 @@ fn watch(args: &MembersArgs) -> Result<(), Failure> {
             Err(error) if !was_told => return Err(error.into()),
             Err(error) if is_screen => format!("error: {error}\n"),
             Err(error) => {
-                Failure::from(error).tell();
+                Failure::from(error).report();
                 String::new()
             }
         };
         was_told = true;
         let begin = if is_screen { CLEAR } else { "" };
-        write!(stdout, "{begin}{told}").and_then(|()| stdout.flush()).map_err(Failure::unheard)?;
+        write!(stdout, "{begin}{told}").and_then(|()| stdout.flush()).map_err(Failure::stdout_closed)?;
         std::thread::sleep(PAUSE);
     }
 }
@@ -161,7 +161,7 @@ const COLUMNS: [Column; 14] = [
     ("SERVICE", |item| word(&item["service"])),
     ("ADDRESS", |item| word(&item["address"])),
     ("STATE", |item| if is_draining(item) { DRAINING.to_owned() } else { word(&item["state"]) }),
-    ("SINCE", |item| or_dash(item["since_seconds"].as_f64().map(|age| shortly(age as u64)))),
+    ("SINCE", |item| or_dash(item["since_seconds"].as_f64().map(|age| format_age(age as u64)))),
     ("ZONE", |item| word(&item["zone"])),
     ("VERSION", |item| word(&item["version"])),
     ("ENDPOINT", |item| word(&item["endpoint"])),

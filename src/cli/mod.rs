@@ -38,7 +38,7 @@ use clap::{Parser, Subcommand};
 
 use self::{
     failure::Failure,
-    output::{Output, aside, note},
+    output::{Output, note, note_text},
 };
 use crate::identity;
 
@@ -139,20 +139,20 @@ pub fn main() -> ExitCode {
     #[cfg(feature = "planted-bugs")]
     match crate::store::planted::plant() {
         Ok(warning) => note(warning),
-        Err(error) => return Failure::failed(error).tell(),
+        Err(error) => return Failure::failed(error).report(),
     }
     let verb = match Cli::try_parse() {
         Ok(cli) => cli.verb,
         // With this flag, 2 means that there are differences; usage errors must not exit with 2.
         Err(error) if error.use_stderr() && std::env::args_os().any(|word| word == "--detailed-exitcode") => {
-            aside(&error.to_string());
+            note_text(&error.to_string());
             return ExitCode::from(exit::FAILED);
         }
         Err(error) => error.exit(),
     };
     // These commands log the warnings themselves.
     let has_log = matches!(verb, Verb::Run(_) | Verb::Demo(_) | Verb::DemoApp(_));
-    let code = run_verb(verb).map_or_else(|failure| failure.tell(), |()| ExitCode::SUCCESS);
+    let code = run_verb(verb).map_or_else(|failure| failure.report(), |()| ExitCode::SUCCESS);
     if !has_log {
         identity::exposed_secrets().iter().for_each(|warning| note(format!("warning: {warning}")));
     }

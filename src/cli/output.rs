@@ -30,13 +30,13 @@ impl Output {
 
     /// Prints a document; `text` formats it for people.
     pub(super) fn print<T: Serialize>(self, document: &T, text: impl FnOnce(&T) -> String) {
-        say(&self.format(document, text));
+        print_text(&self.format(document, text));
     }
 }
 
 /// Prints a part of the result. It is no error if the reader has seen enough, as in `outrigger members | head -1`; the
 /// command still ends with its own exit code.
-pub(super) fn say(text: &str) {
+pub(super) fn print_text(text: &str) {
     let mut out = io::stdout().lock();
     match out.write_all(text.as_bytes()).and_then(|()| out.flush()) {
         Err(error) if error.kind() != io::ErrorKind::BrokenPipe => {
@@ -49,11 +49,11 @@ pub(super) fn say(text: &str) {
 
 /// Prints a line to standard error, which keeps standard output for the result.
 pub(super) fn note(line: impl fmt::Display) {
-    aside(&format!("{line}\n"));
+    note_text(&format!("{line}\n"));
 }
 
 /// Like [`note`], for a text with its newlines.
 #[expect(clippy::print_stderr, reason = "commands other than `run` have no log")]
-pub(super) fn aside(text: &str) {
+pub(super) fn note_text(text: &str) {
     eprint!("{text}");
 }

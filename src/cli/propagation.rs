@@ -9,7 +9,7 @@ use super::{
 
 /// Formats `effect` and `not_asked` of a response to `outrigger apply`, with one line per service whose requests would
 /// be routed differently.
-pub(super) fn said(told: &Value) -> String {
+pub(super) fn format_effect(told: &Value) -> String {
     let mut text = match told["not_asked"].as_u64() {
         Some(more @ 1..) => format!("{more} more sidecars were not queried\n"),
         Some(0) | None => String::new(),
@@ -126,15 +126,15 @@ mod tests {
 
     #[test]
     fn nothing_is_said_where_nothing_was_asked() {
-        assert_eq!(said(&json!({ "effect": null, "not_asked": 0 })), "");
+        assert_eq!(format_effect(&json!({ "effect": null, "not_asked": 0 })), "");
         let nobody = json!({ "effect": { "items": [], "unseen": ["x-canary"] }, "not_asked": 3 });
         assert_eq!(
-            said(&nobody),
+            format_effect(&nobody),
             "3 more sidecars were not queried\nno route has matched on `x-canary` so far; recent requests are evaluated without \
              it\nno recent requests are known that could be affected\n"
         );
         let stays = item("service", Some("shop"), &json!({ "shop": 200.0 }), [0.0; 3]);
         let stays = json!({ "effect": { "items": [stays], "unseen": [] } });
-        assert_eq!(said(&stays), "no recent request would be routed differently\n");
+        assert_eq!(format_effect(&stays), "no recent request would be routed differently\n");
     }
 }

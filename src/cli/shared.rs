@@ -12,7 +12,7 @@ use super::{
     exit,
     failure::{Failure, context},
     input::file_or_stdin,
-    output::{aside, note, say},
+    output::{note, note_text, print_text},
     sidecars,
 };
 use crate::{
@@ -89,13 +89,13 @@ impl WriteArgs {
         let mut written = admin.send(method, path, body)?;
         warn(&written);
         if self.output == Output::Text {
-            say(&revision(&written));
+            print_text(&revision(&written));
         }
         let told =
             taken(admin, written["key"].as_str(), written["revision"].as_u64(), self.wait, self.output);
         if self.output == Output::Json {
             written["sidecars"] = told;
-            say(&format!("{written:#}\n"));
+            print_text(&format!("{written:#}\n"));
         }
         Ok(())
     }
@@ -142,7 +142,7 @@ pub(super) fn confirm(told: &mut Value, admin: &AdminArgs, wait: Duration, outpu
 
 /// Prints the warnings about a write, and the parts that the sidecar does not serve yet.
 pub(super) fn warn(written: &Value) {
-    aside(&lines(written["warnings"].as_str().unwrap_or_default()));
+    note_text(&lines(written["warnings"].as_str().unwrap_or_default()));
     if let Some(pending) = written["pending"].as_str() {
         note(format!("warning: {}", printable(pending)));
     }

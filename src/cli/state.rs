@@ -13,7 +13,7 @@ use super::{
     apply::VOTES,
     columns::elements,
     failure::Failure,
-    output::say,
+    output::print_text,
     shared::confirm,
     sidecars,
 };
@@ -203,7 +203,7 @@ pub(super) fn state(command: &StateCommand) -> Result<(), Failure> {
 fn at(args: &AtArgs) -> Result<(), Failure> {
     let query = args.at.as_ref().map_or_else(String::new, |at| format!("?at={}", at.parameter()));
     let told = args.admin.get(&format!("/v1/state{query}"))?;
-    say(&match args.output {
+    print_text(&match args.output {
         Form::Json => format!("{told:#}\n"),
         Form::Yaml => {
             let records: Vec<Record> = elements(&told["items"]).iter().filter_map(record).collect();

@@ -122,7 +122,7 @@ fn identity(identity: &Value) -> String {
     };
     let left = match identity["remaining_seconds"].as_u64().unwrap_or_default() {
         0 => "EXPIRED".to_owned(),
-        seconds => format!("expires in {}", shortly(seconds)),
+        seconds => format!("expires in {}", format_age(seconds)),
     };
     format!("{id} ({left})")
 }
@@ -148,7 +148,7 @@ fn keyspaces(kept: &Value) -> Option<String> {
 }
 
 /// Formats a duration in its largest unit, rounded down.
-pub(super) fn shortly(seconds: u64) -> String {
+pub(super) fn format_age(seconds: u64) -> String {
     const MINUTE: u64 = 60;
     const HOUR: u64 = 60 * MINUTE;
     const DAY: u64 = 24 * HOUR;
@@ -314,7 +314,7 @@ mod tests {
     fn what_is_left_is_told_in_one_unit() {
         for (seconds, told) in [(59, "59s"), (61, "1m"), (7_199, "1h"), (86_400, "1day"), (200_000, "2days")]
         {
-            assert_eq!(shortly(seconds), told);
+            assert_eq!(format_age(seconds), told);
         }
     }
 }

@@ -12,7 +12,7 @@ use data_encoding::HEXLOWER;
 use super::{
     admin, exit,
     failure::{Failure, context},
-    output::{note, say},
+    output::{note, print_text},
 };
 use crate::{
     identity::{
@@ -71,7 +71,7 @@ pub(super) fn token(command: &TokenCommand) -> Result<(), Failure> {
     let key = OperatorKey::of(&token)
         .ok_or_else(|| Failure::failed(format!("{name}: not a token created by `outrigger token new`")))?;
     note(format!("the token is in {name}; add this line to the configuration of all sidecars:"));
-    say(&format!("admin: {{ operator_token: \"{key}\" }}\n"));
+    print_text(&format!("admin: {{ operator_token: \"{key}\" }}\n"));
     Ok(())
 }
 

@@ -116,7 +116,7 @@ impl EdgeTls {
         let contents = contents(params)?;
         let shown = Arc::new(Live::new(Arc::new(all(params, &contents)?)));
         let mut config = ServerConfig::builder_with_provider(Arc::clone(provider()))
-            .with_protocol_versions(params.version.spoken())
+            .with_protocol_versions(params.version.accepted_versions())
             .map_err(EdgeError::Settings)?
             .with_no_client_auth()
             .with_cert_resolver(Arc::new(ByName(Arc::clone(&shown))));
@@ -132,7 +132,7 @@ impl EdgeTls {
     ///
     /// # Errors
     /// See [`EdgeError`]; the current certificates remain in use.
-    pub fn look(&self) -> Result<bool, EdgeError> {
+    pub fn reload_if_changed(&self) -> Result<bool, EdgeError> {
         let contents = contents(&self.params)?;
         let found = fingerprints(&contents);
         let mut used = self.used.lock().unwrap_or_else(PoisonError::into_inner);

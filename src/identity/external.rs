@@ -111,7 +111,7 @@ pub fn client_config(
     };
     let provider = Arc::new(aws_lc_rs::default_provider());
     let builder = ClientConfig::builder_with_provider(provider)
-        .with_protocol_versions(params.min_version.spoken())
+        .with_protocol_versions(params.min_version.accepted_versions())
         .map_err(ExternalTlsError::Versions)?
         .with_root_certificates(roots);
     let mut config = match &params.client {

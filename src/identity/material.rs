@@ -210,7 +210,7 @@ impl Material {
         }
         let at = unix(now);
         for purpose in [Purpose::Server, Purpose::Client] {
-            trust.judge(leaf, intermediates, at, purpose).map_err(|distrust| match &distrust {
+            trust.check_chain(leaf, intermediates, at, purpose).map_err(|distrust| match &distrust {
                 VerifyError::Names(error) => MaterialError::Certificate(error.clone()),
                 VerifyError::Chain(webpki::Error::CertExpired { .. } | webpki::Error::CertRevoked) => {
                     MaterialError::Gone(distrust.to_string())
@@ -238,7 +238,7 @@ impl Material {
         let Some((leaf, intermediates)) = self.leaf.certified.cert.split_first() else { return false };
         let trust =
             found.and_then(|root| Trust::new(self.trust.domain.clone(), vec![root.clone()], &[]).ok());
-        trust.is_some_and(|trust| trust.judge(leaf, intermediates, unix(now), Purpose::Client).is_ok())
+        trust.is_some_and(|trust| trust.check_chain(leaf, intermediates, unix(now), Purpose::Client).is_ok())
     }
 
     /// The trusted roots, as DER.

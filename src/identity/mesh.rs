@@ -86,7 +86,7 @@ pub enum TlsVersion {
 
 impl TlsVersion {
     /// Returns the accepted versions.
-    pub fn spoken(self) -> &'static [&'static SupportedProtocolVersion] {
+    pub fn accepted_versions(self) -> &'static [&'static SupportedProtocolVersion] {
         static ALL: [&SupportedProtocolVersion; 2] = [&version::TLS13, &version::TLS12];
         match self {
             Self::V12 => &ALL,
@@ -115,7 +115,7 @@ fn server_config(
     alpn: &[Alpn],
 ) -> Result<ServerConfig, rustls::Error> {
     let mut config = ServerConfig::builder_with_provider(Arc::clone(provider()))
-        .with_protocol_versions(version.spoken())?
+        .with_protocol_versions(version.accepted_versions())?
         .with_client_cert_verifier(Arc::new(callers))
         .with_cert_resolver(Arc::new(ours));
     config.alpn_protocols = alpn.iter().map(|alpn| alpn.as_bytes().to_vec()).collect();
@@ -131,7 +131,7 @@ fn client_builder(
     called: ServerVerifier,
 ) -> Result<ConfigBuilder<ClientConfig, WantsClientCert>, rustls::Error> {
     let builder = ClientConfig::builder_with_provider(Arc::clone(provider()))
-        .with_protocol_versions(version.spoken())?;
+        .with_protocol_versions(version.accepted_versions())?;
     Ok(builder.dangerous().with_custom_certificate_verifier(Arc::new(called)))
 }
 
@@ -415,14 +415,14 @@ impl MeshTls {
     }
 
     /// Whether a client with `chain` would still be accepted at `now`.
-    pub fn believes(&self, chain: &[CertificateDer<'_>], now: SystemTime) -> bool {
-        self.judge(chain, now) == CertificateStatus::Good
+    pub fn accepts_client(&self, chain: &[CertificateDer<'_>], now: SystemTime) -> bool {
+        self.verify_client(chain, now) == CertificateStatus::Good
     }
 
     /// Verifies the `chain` of a client again, at `now`.
-    pub fn judge(&self, chain: &[CertificateDer<'_>], now: SystemTime) -> CertificateStatus {
+    pub fn verify_client(&self, chain: &[CertificateDer<'_>], now: SystemTime) -> CertificateStatus {
         let Some((leaf, intermediates)) = chain.split_first() else { return CertificateStatus::Unfounded };
-        match self.material().trust.judge_any(leaf, intermediates, unix(now), Purpose::Client) {
+        match self.material().trust.check_federated_chain(leaf, intermediates, unix(now), Purpose::Client) {
             Ok(_) => CertificateStatus::Good,
             Err(VerifyError::Chain(webpki::Error::CertRevoked)) => CertificateStatus::Revoked,
             Err(_) => CertificateStatus::Unfounded,
@@ -430,8 +430,8 @@ impl MeshTls {
     }
 
     /// Verifies this sidecar's own certificate at `now`, as peers with the same trusted roots would.
-    pub fn judge_own(&self, now: SystemTime) -> CertificateStatus {
-        self.judge(&self.material().leaf.certified.cert, now)
+    pub fn verify_own(&self, now: SystemTime) -> CertificateStatus {
+        self.verify_client(&self.material().leaf.certified.cert, now)
     }
 }
 

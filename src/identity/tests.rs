@@ -37,7 +37,7 @@ fn refusal(trusted: &Authority, shown: &PemFiles, lists: &[u8], purpose: Purpose
         .collect();
     let trust = Trust::new(domain(), certificates(&trusted.root()), &lists).unwrap();
     let leaf = &certificates(&shown.chain)[0];
-    let distrust = trust.judge(leaf, &[], unix(now()), purpose).err()?;
+    let distrust = trust.check_chain(leaf, &[], unix(now()), purpose).err()?;
     let error = std::io::Error::new(std::io::ErrorKind::InvalidData, to_tls(&distrust));
     Some(TlsRefusal::of_io(&error))
 }
@@ -195,13 +195,13 @@ fn a_list_with_our_own_certificate_on_it_counts_for_the_others() {
     let mesh = MeshTls::new(read(&ours.issue(&LeafParams::good(WEB))).unwrap(), TlsVersion::V13).unwrap();
     let other = ours.issue(&LeafParams::good(SHOP));
     let shown: Vec<_> = CertificateDer::pem_slice_iter(&other.chain).map(Result::unwrap).collect();
-    assert!(mesh.believes(&shown, now()) && !mesh.believes(&shown, now() + 2 * HOUR));
-    assert!(!mesh.believes(&[], now()));
+    assert!(mesh.accepts_client(&shown, now()) && !mesh.accepts_client(&shown, now() + 2 * HOUR));
+    assert!(!mesh.accepts_client(&[], now()));
     // Both have the serial number 7.
     let files = PemFiles { lists: ours.revoke(7), ..ours.issue(&LeafParams::good(WEB)) };
     assert!(matches!(read(&files), Err(MaterialError::Gone(_))));
     assert!(mesh.replace_trust(NewTrust::read(&files, &domain()).unwrap()));
-    assert!(!mesh.believes(&shown, now()));
+    assert!(!mesh.accepts_client(&shown, now()));
     assert_eq!(mesh.material().leaf.facts.id, web());
 }
 

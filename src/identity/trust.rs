@@ -106,7 +106,7 @@ impl Trust {
     ///
     /// # Errors
     /// The reason why the certificate is not trusted.
-    pub(crate) fn judge(
+    pub(crate) fn check_chain(
         &self,
         leaf: &CertificateDer<'_>,
         intermediates: &[CertificateDer<'_>],
@@ -122,12 +122,12 @@ impl Trust {
         Ok(facts)
     }
 
-    /// As [`Trust::judge`], but also accepts federated trust domains. Revocation lists do not apply to them, because
+    /// As [`Trust::check_chain`], but also accepts federated trust domains. Revocation lists do not apply to them, because
     /// their issuer may have the same name as ours.
     ///
     /// # Errors
-    /// As [`Trust::judge`].
-    pub(crate) fn judge_any(
+    /// As [`Trust::check_chain`].
+    pub(crate) fn check_federated_chain(
         &self,
         leaf: &CertificateDer<'_>,
         intermediates: &[CertificateDer<'_>],
@@ -141,7 +141,7 @@ impl Trust {
                 return Ok(facts);
             }
         }
-        self.judge(leaf, intermediates, now, purpose)
+        self.check_chain(leaf, intermediates, now, purpose)
     }
 }
 

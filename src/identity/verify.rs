@@ -81,8 +81,8 @@ impl ClientCertVerifier for ClientVerifier {
     ) -> Result<ClientCertVerified, Error> {
         let material = self.material.load();
         let judged = match self.others {
-            true => material.trust.judge_any(end_entity, intermediates, now, Purpose::Client),
-            false => material.trust.judge(end_entity, intermediates, now, Purpose::Client),
+            true => material.trust.check_federated_chain(end_entity, intermediates, now, Purpose::Client),
+            false => material.trust.check_chain(end_entity, intermediates, now, Purpose::Client),
         };
         judged.map(|_| ClientCertVerified::assertion()).map_err(|distrust| to_tls(&distrust))
     }
@@ -112,17 +112,17 @@ impl ServerCertVerifier for ServerVerifier {
     ) -> Result<ServerCertVerified, Error> {
         let judged = match self {
             Self::Member(material) => {
-                material.load().trust.judge(end_entity, intermediates, now, Purpose::Server)
+                material.load().trust.check_chain(end_entity, intermediates, now, Purpose::Server)
             }
             Self::Workload(material, _) => {
-                material.load().trust.judge_any(end_entity, intermediates, now, Purpose::Server)
+                material.load().trust.check_federated_chain(end_entity, intermediates, now, Purpose::Server)
             }
             Self::Authority(domain, pins) => {
                 let unknown = || Error::InvalidCertificate(Tls::UnknownIssuer);
                 let is_pinned = |root: &&CertificateDer<'_>| pins.contains(&Fingerprint::of(root));
                 let root = intermediates.iter().find(is_pinned).ok_or_else(unknown)?;
                 let trust = Trust::new(domain.clone(), vec![root.clone().into_owned()], &[]);
-                trust.map_err(|_| unknown())?.judge(end_entity, &[], now, Purpose::Server)
+                trust.map_err(|_| unknown())?.check_chain(end_entity, &[], now, Purpose::Server)
             }
         };
         let shown = judged.map_err(|distrust| to_tls(&distrust))?.id;

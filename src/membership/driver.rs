@@ -275,7 +275,7 @@ impl Driver {
         let mut grace = drain.clone();
         loop {
             if self.flush() {
-                self.run_errands();
+                self.start_due_tasks();
             }
             // Publishes changes soon, whatever else is due.
             let shown = self.dirty.then(|| self.published.after(PUBLISH_EVERY));
@@ -284,7 +284,7 @@ impl Driver {
                 () = drain.reached(Phase::Stopped) => break,
                 () = grace.reached(Phase::Grace), if !self.draining => {
                     self.draining = true;
-                    self.say();
+                    self.publish_facts();
                 }
                 _ = self.udp.readable() => self.read(&mut buffer),
                 () = sleep_until(clock::instant(due.unwrap_or(Mono::ZERO))), if due.is_some() => {}
@@ -306,7 +306,7 @@ impl Driver {
                 },
                 Some((order, answer)) = orders.recv() => self.order(&order, answer),
                 changed = self.own.changed(), if !self.is_final => match changed {
-                    Ok(()) => self.say(),
+                    Ok(()) => self.publish_facts(),
                     // The sender is gone; the last facts remain valid.
                     Err(_) => self.is_final = true,
                 },
@@ -371,7 +371,7 @@ impl Driver {
         let generation = self.machine.generation();
         if generation != self.remembered {
             self.remembered = generation;
-            if !self.machine.has_later_life() {
+            if !self.machine.has_next_generation() {
                 tracing::error!(
                     "last generation of this node was forged with a gossip key; it cannot rejoin if it is declared dead: change \
                      the gossip key, then restart this node"
@@ -406,11 +406,11 @@ impl Driver {
     }
 
     /// Publishes the current facts of this node.
-    pub(super) fn say(&mut self) {
+    pub(super) fn publish_facts(&mut self) {
         let facts = self.own.borrow_and_update().clone();
         let is_draining = facts.is_draining || self.draining;
         let facts = Facts { keys: marks(&self.keyring), is_draining, ..facts };
-        self.machine.say(facts, micros(clock::wall()));
+        self.machine.set_facts(facts, micros(clock::wall()));
         self.dirty = true;
     }
 
@@ -433,7 +433,7 @@ impl Driver {
         self.ticks = self.ticks.wrapping_add(1);
         self.dirty |= self.ticks.is_multiple_of(REFRESH);
         self.introduce();
-        self.run_errands();
+        self.start_due_tasks();
     }
 
     /// Leaves the mesh. Sends several leave messages to different members.

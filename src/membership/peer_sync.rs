@@ -179,7 +179,7 @@ impl PeerSync {
 
 impl Driver {
     /// Starts the tasks that are due.
-    pub(super) fn run_errands(&mut self) {
+    pub(super) fn start_due_tasks(&mut self) {
         let now = clock::now();
         let others = self.machine.others();
         let errands = &mut self.errands;
@@ -243,7 +243,7 @@ impl Driver {
 
     /// Exchanges descriptions with the member at `address`.
     fn greet(&self, address: SocketAddr) -> impl Future<Output = Result<Heard, CallError>> + Send + use<> {
-        let question = Question::Hello(self.machine.card());
+        let question = Question::Hello(self.machine.own_info());
         let (line, keyring) = (self.line.clone(), self.keyring.clone());
         async move { ask(&line, address, &question, None, &keyring, LIMIT).await }
     }
@@ -257,7 +257,7 @@ impl Driver {
             std::mem::take(&mut *self.errands.strangers.lock().unwrap_or_else(PoisonError::into_inner));
         for id in strangers {
             let is_recent = self.errands.greeted.contains_key(&id);
-            let Some(member) = self.machine.roster.sight(id).filter(|_| !is_recent) else { continue };
+            let Some(member) = self.machine.roster.status_of(id).filter(|_| !is_recent) else { continue };
             self.errands.greeted.insert(id, now);
             let greeting = self.greet(member.address);
             self.errands.tasks.spawn(async move {
@@ -286,12 +286,12 @@ impl Driver {
 
     fn compare(&mut self, purpose: Purpose, seeds: Vec<Seed>) {
         let (card, digest, knowledge) =
-            (self.machine.card(), self.machine.digest(), self.machine.knowledge());
+            (self.machine.own_info(), self.machine.digest(), self.machine.knowledge());
         let is_joining = purpose == Purpose::Join;
         let mut called = BTreeSet::from([self.errands.own]);
         if purpose == Purpose::Seeds {
             // Seeds that are known to be live need no connection.
-            called.extend(self.machine.living());
+            called.extend(self.machine.live_addresses());
         }
         self.errands.round = Some(Round {
             purpose,
@@ -340,7 +340,7 @@ impl Driver {
             TaskResult::Called(outcome) => self.called(*outcome),
             TaskResult::Told { report, cards, answer } => {
                 for heard in cards {
-                    let _ = self.hear(heard);
+                    let _ = self.process_response(heard);
                 }
                 // Publish first, so that a later query of the keys includes this change.
                 self.publish();
@@ -353,7 +353,7 @@ impl Driver {
     fn met(&mut self, id: MemberId, outcome: Result<Heard, CallError>) {
         self.errands.asking.remove(&id);
         let why = match outcome {
-            Ok(heard) if heard.card.seen.id == id => self.hear(heard).err(),
+            Ok(heard) if heard.card.seen.id == id => self.process_response(heard).err(),
             Ok(_) => Some("another member responded at its address".to_owned()),
             Err(error) => Some(error.to_string()),
         };
@@ -383,7 +383,7 @@ impl Driver {
     }
 
     fn called(&mut self, outcome: Result<Heard, CallError>) {
-        match outcome.and_then(|heard| self.hear(heard).map_err(CallError::Refused)) {
+        match outcome.and_then(|heard| self.process_response(heard).map_err(CallError::Refused)) {
             Ok(()) => {
                 self.journal.metrics.push_pulled(PushPullResult::Ok);
                 self.in_touch();
@@ -462,7 +462,7 @@ impl Driver {
     }
 
     /// Verifies the identity of a member and processes its response.
-    fn hear(&mut self, heard: Heard) -> Result<(), String> {
+    fn process_response(&mut self, heard: Heard) -> Result<(), String> {
         let Heard { card, service, knowledge, bytes } = heard;
         self.journal.metrics.message(GossipKind::PushPull, GossipSide::Sent, bytes.0);
         self.journal.metrics.message(GossipKind::PushPull, GossipSide::Received, bytes.1);
@@ -475,7 +475,7 @@ impl Driver {
             }
             self.machine.merge(knowledge, id, now);
         }
-        self.machine.meet(&card.seen, card.record, now);
+        self.machine.record_verified(&card.seen, card.record, now);
         self.dirty = true;
         Ok(())
     }

@@ -38,7 +38,7 @@ impl Driver {
             Question::Compare { card, digest, .. } => {
                 self.welcome(card, service)?;
                 let is_same = digest == self.machine.digest();
-                let card = self.machine.card();
+                let card = self.machine.own_info();
                 return Ok(if is_same { SyncReply::Same(card) } else { SyncReply::Different(card) });
             }
             Question::Everything(card, knowledge) => {
@@ -50,13 +50,13 @@ impl Driver {
                 self.machine.merge(knowledge, id, clock::now());
                 self.errands.has_compared = true;
                 self.dirty = true;
-                return Ok(SyncReply::Everything(self.machine.card(), own));
+                return Ok(SyncReply::Everything(self.machine.own_info(), own));
             }
             Question::Keyring(change) => {
                 self.change_keys(change).map_err(|error| Box::new(SyncReply::Refused(error.to_string())))?;
             }
         }
-        Ok(SyncReply::Hello(self.machine.card()))
+        Ok(SyncReply::Hello(self.machine.own_info()))
     }
 
     fn welcome(&mut self, card: MemberInfo, service: Option<&str>) -> Result<(), Box<SyncReply>> {
@@ -75,7 +75,7 @@ impl Driver {
             // data directory.
             self.machine.mark_dead(other, now);
         }
-        self.machine.meet(&card.seen, card.record, now);
+        self.machine.record_verified(&card.seen, card.record, now);
         self.dirty = true;
         Ok(())
     }

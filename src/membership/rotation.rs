@@ -25,7 +25,7 @@ impl Driver {
     ) {
         // The key that was in use before the change; all members can decrypt it.
         let sealed_with = self.keyring.clone();
-        if let Err(error) = self.may(order).and_then(|()| self.carry_out(order)) {
+        if let Err(error) = self.may(order).and_then(|()| self.execute(order)) {
             let _ = answer.send(Err(error));
             return;
         }
@@ -73,7 +73,7 @@ impl Driver {
             KeyChange::Use(mark) => KeyringCommand::Use(GossipKeyId(mark)),
             KeyChange::Remove(mark) => KeyringCommand::Remove(GossipKeyId(mark)),
         };
-        self.carry_out(&order)
+        self.execute(&order)
     }
 
     /// Addresses and facts of the other live members.
@@ -107,7 +107,7 @@ impl Driver {
         }
     }
 
-    fn carry_out(&mut self, order: &KeyringCommand) -> Result<(), KeyringError> {
+    fn execute(&mut self, order: &KeyringCommand) -> Result<(), KeyringError> {
         let mut keyring = self.keyring.clone();
         let (is_done, error) = match order {
             KeyringCommand::Install(key) => (keyring.install(key), KeyringError::Full(MAX_KEYS)),
@@ -130,7 +130,7 @@ impl Driver {
         let (primary, keys) = (keyring.primary(), keyring.keys().count());
         self.keyring = keyring;
         tracing::info!(%primary, keys, "gossip keyring changed");
-        self.say();
+        self.publish_facts();
         Ok(())
     }
 }

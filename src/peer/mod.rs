@@ -14,7 +14,7 @@ mod token_bucket;
 
 pub use crate::identity::ca::{Phase as MeshPhase, Published as Bundle};
 pub use agent::{AgentError, Identities, Updates};
-pub use schedule::{backoff, is_due, life, look_interval, renew_at};
+pub use schedule::{backoff, is_due, look_interval, renew_at, validity_period};
 pub use server::{CaService, ServiceError, ServiceParams};
 pub use source::{CaClientError, CertificateSource, Obtained, Proof, SourceError, Wanted};
 

@@ -23,7 +23,7 @@ const LOOKS_PER_LIFE: u32 = 20;
 
 /// Returns when a certificate's lifetime starts, and how long it is. The built-in authority backdates certificates by
 /// some minutes for clocks that are slow; these minutes are not part of the lifetime.
-pub fn life(facts: &Facts) -> (SystemTime, Duration) {
+pub fn validity_period(facts: &Facts) -> (SystemTime, Duration) {
     let whole = facts.not_after.duration_since(facts.not_before).unwrap_or_default();
     match whole.checked_sub(SKEW) {
         Some(life) if !life.is_zero() => (facts.not_before + SKEW, life),
@@ -33,7 +33,7 @@ pub fn life(facts: &Facts) -> (SystemTime, Duration) {
 
 /// Returns when to renew a certificate. `draw` is a random number from 0 to 1.
 pub fn renew_at(facts: &Facts, draw: f64) -> SystemTime {
-    let (from, life) = life(facts);
+    let (from, life) = validity_period(facts);
     from + life.mul_f64(RENEWAL + JITTER * draw.clamp(0.0, 1.0))
 }
 
@@ -56,7 +56,7 @@ pub fn look_interval(phase: MeshPhase, facts: &Facts) -> Duration {
         MeshPhase::Steady => LOOK,
         MeshPhase::Trust | MeshPhase::Reissue => ROTATING_LOOK,
     };
-    longest.min(life(facts).1 / LOOKS_PER_LIFE).max(SHORTEST_LOOK)
+    longest.min(validity_period(facts).1 / LOOKS_PER_LIFE).max(SHORTEST_LOOK)
 }
 
 #[cfg(test)]

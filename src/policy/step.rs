@@ -135,7 +135,7 @@ impl StepMonitor {
 
     /// Evaluates the step. `unheard` names a sidecar that sends requests but does not report their results: without
     /// them no step succeeds.
-    pub fn judge(&self, conditions: &Conditions, unheard: Option<&str>, now: Mono) -> Decision {
+    pub fn evaluate(&self, conditions: &Conditions, unheard: Option<&str>, now: Mono) -> Decision {
         let recent = self.recent.iter().fold(Versions::default(), |sum, (_, came)| sum.and(*came));
         let failure = |counted| self.baseline.failure(conditions, counted);
         if let Some(why) = failure(recent).or_else(|| failure(self.all)) {

@@ -13,7 +13,7 @@ use super::{
     files,
     protocol::StoreReply,
     raft::Place,
-    recover::{look, renew},
+    recover::{read_replica, renew},
     shown,
 };
 use crate::{identity::ca::make_directory, rt::clock};
@@ -185,7 +185,7 @@ pub fn restore(
     }
     // The directory does not exist yet on a replacement machine.
     make_directory(directory).map_err(io::Error::other)?;
-    let found = if has_log(directory)? { Some(look(directory, keys)?) } else { None };
+    let found = if has_log(directory)? { Some(read_replica(directory, keys)?) } else { None };
     let mut own = Memory::open(Some(directory), whose.id)?.store();
     if let Some((Some(label), _)) = &found {
         files::belongs(label, whose.cluster, whose.id)?;

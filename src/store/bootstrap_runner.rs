@@ -204,7 +204,7 @@ impl BootstrapRunner {
     /// Executes all pending actions.
     async fn act(&mut self, machine: &mut Bootstrap, calls: &mut JoinSet<()>) -> io::Result<()> {
         while let Some(output) = machine.poll() {
-            self.carry_out(output, machine, calls).await?;
+            self.execute(output, machine, calls).await?;
         }
         self.begin().await
     }
@@ -215,7 +215,7 @@ impl BootstrapRunner {
         machine.handle(Input::Known(living.map(known).collect()), clock::now());
     }
 
-    async fn carry_out(
+    async fn execute(
         &mut self,
         output: Output,
         machine: &mut Bootstrap,
@@ -275,7 +275,7 @@ impl BootstrapRunner {
         let (store, count) = (proposal.store, proposal.members.nodes().len());
         // The other voters need the id of the store before they receive vote requests.
         fence.adopt(store);
-        if let Err(error) = node.found(voters).await {
+        if let Err(error) = node.initialize(voters).await {
             // Another member has started the store already, which is equivalent.
             tracing::debug!(error, "store log is already initialized");
         }

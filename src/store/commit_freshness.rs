@@ -61,7 +61,7 @@ impl Freshness {
 
 /// Handles a request to this replica. The request contains the clock of the sender.
 pub(super) fn answer(node: &Node, call: &Call) -> Result<Bytes, Refusal> {
-    node.hear_clock(call.from, protocol::asked(call)?);
+    node.record_clock(call.from, protocol::asked(call)?);
     let pulse = match node.age() {
         Some(age) => StoreReply::Done(CommitFreshness {
             // Everything up to this entry was committed `age` ago.

@@ -104,7 +104,7 @@ async fn soon<T>(waiting: impl Future<Output = T>) -> T {
 }
 
 /// Returns the changes of a watch up to and including revision `last`.
-async fn told(watch: &mut impl Watch, last: Revision) -> Vec<Change> {
+async fn changes_until(watch: &mut impl Watch, last: Revision) -> Vec<Change> {
     let mut all: Vec<Change> = Vec::new();
     while all.last().is_none_or(|change| change.revision < last) {
         let next = soon(watch.next()).await.unwrap();
@@ -295,7 +295,7 @@ pub(super) async fn a_watch_tells_each_change_once_and_in_order(store: &impl Who
     let both = store.transact(op(), Transaction { then, ..Transaction::default() }).await.unwrap().revision;
     store.delete(op(), key("w/a")).await.unwrap();
     let last = revision(store).await;
-    let changes = told(&mut watch, last).await;
+    let changes = changes_until(&mut watch, last).await;
     let mut all = summary(&changes);
     // The order within one revision is not specified.
     all.sort();
@@ -321,7 +321,7 @@ pub(super) async fn a_watch_resumes_after_any_revision(store: &impl Whole) {
         revisions.push(put(store, "a", value).await);
     }
     for (at, after) in revisions[..3].iter().enumerate() {
-        let changes = told(&mut store.watch("", *after), revisions[3]).await;
+        let changes = changes_until(&mut store.watch("", *after), revisions[3]).await;
         let seen: Vec<Revision> = changes.iter().map(|change| change.revision).collect();
         assert_eq!(seen, revisions[at + 1..]);
     }
@@ -352,7 +352,7 @@ pub(super) async fn a_watch_that_is_cancelled_loses_nothing(store: &impl Whole) 
         last = put(store, "a", value).await;
     }
     if changes.last().is_none_or(|change: &Change| change.revision < last) {
-        changes.extend(told(&mut watch, last).await);
+        changes.extend(changes_until(&mut watch, last).await);
     }
     let values: Vec<_> = summary(&changes).into_iter().filter_map(|(_, _, value)| value).collect();
     assert_eq!(values, [b"0", b"1", b"2", b"3", b"4"]);
@@ -465,5 +465,5 @@ pub(super) async fn a_watch_says_that_changes_are_forgotten(store: &impl Whole) 
     // The state and its revision are a valid starting point for a watch.
     let mut watch = store.watch("", last);
     let next = put(store, "a", "next").await;
-    assert_eq!(told(&mut watch, next).await.len(), 1);
+    assert_eq!(changes_until(&mut watch, next).await.len(), 1);
 }

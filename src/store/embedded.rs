@@ -179,8 +179,8 @@ impl EmbeddedStore {
                 None => self.ask(Whom::Leader, COMMAND, command.clone(), QUESTION + limit).await,
             };
             match answer {
-                StoreReply::Elsewhere(leader) => self.heard_of(leader),
-                StoreReply::NoQuorum => self.heard_of(None),
+                StoreReply::Elsewhere(leader) => self.record_leader(leader),
+                StoreReply::NoQuorum => self.record_leader(None),
                 // The new leader may already be known.
                 StoreReply::TimedOut => may_have_happened = true,
                 other => return other.result()?.checked(),
@@ -198,7 +198,7 @@ impl EmbeddedStore {
     }
 
     /// Records the leader reported by another node, if any.
-    pub(super) fn heard_of(&self, leader: Option<u64>) {
+    pub(super) fn record_leader(&self, leader: Option<u64>) {
         self.parts.learned.leader.store(leader.unwrap_or(0), Relaxed);
     }
 
@@ -232,7 +232,7 @@ impl EmbeddedStore {
                 if let StoreReply::Elsewhere(Some(leader)) = answer
                     && leader != self.parts.own
                 {
-                    self.heard_of(Some(leader));
+                    self.record_leader(Some(leader));
                     answer = self.ask(Whom::Leader, QUERY, &asked, QUESTION + wait).await;
                 }
                 if level == Level::Eventual

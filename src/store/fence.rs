@@ -1,7 +1,7 @@
 //! Separates the epochs of a store. Messages of replicas and clients begin with the id of the intended store, including
 //! its epoch; messages for another one are rejected. So a voter that returns with the log of an earlier epoch takes
 //! part in no vote, and its state is never read (docs/adr/0028). The leaderless tier has no votes and accepts all
-//! epochs of one store: see [`Fence::admit_kin`].
+//! epochs of one store: see [`Fence::admit_any_epoch`].
 
 use std::sync::{
     Arc,
@@ -44,7 +44,7 @@ pub(super) enum SenderPolicy {
 }
 
 /// Returns which senders may call `method`; `None` if it does not belong to the strong tier.
-pub(super) fn door(method: &str) -> Option<SenderPolicy> {
+pub(super) fn sender_policy(method: &str) -> Option<SenderPolicy> {
     match method {
         COMMAND | QUERY | PULSE | ORDER | RENEW => Some(SenderPolicy::Welcome),
         method if method.starts_with("raft/") => Some(SenderPolicy::Refused),
@@ -105,14 +105,14 @@ impl Fence {
     }
 
     /// Serializes a message of a client.
-    pub(super) fn of_asker(&self, what: &impl Serialize) -> Bytes {
+    pub(super) fn encode_as_client(&self, what: &impl Serialize) -> Bytes {
         marked(self.0.latest.load(Relaxed), what)
     }
 
     /// Removes the store id from a message to the leaderless tier, if it is for this store in any epoch. Writes
     /// acknowledged there are on most of their replicas, and stay valid when the log continues from another disk
     /// (docs/adr/0029). A node that has not found its store yet has no data of another one.
-    pub(super) fn admit_kin(&self, mut said: Bytes) -> Result<Bytes, Refusal> {
+    pub(super) fn admit_any_epoch(&self, mut said: Bytes) -> Result<Bytes, Refusal> {
         let (own, meant) = (StoreId(self.0.latest.load(Relaxed)), meant(&mut said)?);
         if own.0 == 0 || meant.0 == 0 || own.is_same_store(meant) {
             Ok(said)
@@ -192,10 +192,10 @@ mod tests {
         left.supersede(SECOND);
         let unfounded = Fence::new(None, None);
         for (one, other) in [(&at(FIRST), &at(SECOND)), (&left, &at(SECOND)), (&unfounded, &at(SECOND))] {
-            assert_eq!(one.admit_kin(other.of_replica(&7_u8)).unwrap()[..], [7]);
-            assert_eq!(other.admit_kin(one.of_replica(&7_u8)).unwrap()[..], [7]);
+            assert_eq!(one.admit_any_epoch(other.of_replica(&7_u8)).unwrap()[..], [7]);
+            assert_eq!(other.admit_any_epoch(one.of_replica(&7_u8)).unwrap()[..], [7]);
         }
-        let refused = |said| at(SECOND).admit_kin(said).unwrap_err().status.as_u16();
+        let refused = |said| at(SECOND).admit_any_epoch(said).unwrap_err().status.as_u16();
         assert_eq!(refused(at(StoreId(9 << 16)).of_replica(&7_u8)), 409);
         assert_eq!(refused(Bytes::from_static(b"short")), 400);
     }
@@ -203,10 +203,10 @@ mod tests {
     #[test]
     fn who_knows_no_store_yet_may_ask_and_has_no_say() {
         let asker = Fence::new(None, None);
-        assert_eq!(status(&at(FIRST), asker.of_asker(&7_u8), SenderPolicy::Welcome), None);
-        assert_eq!(status(&at(FIRST), asker.of_asker(&7_u8), SenderPolicy::Refused), Some(409));
+        assert_eq!(status(&at(FIRST), asker.encode_as_client(&7_u8), SenderPolicy::Welcome), None);
+        assert_eq!(status(&at(FIRST), asker.encode_as_client(&7_u8), SenderPolicy::Refused), Some(409));
         // A node without a store does not serve such requests either.
-        assert_eq!(status(&asker, asker.of_asker(&7_u8), SenderPolicy::Welcome), Some(503));
+        assert_eq!(status(&asker, asker.encode_as_client(&7_u8), SenderPolicy::Welcome), Some(503));
     }
 
     #[test]
@@ -218,7 +218,7 @@ mod tests {
         for said in [at(FIRST).of_replica(&7_u8), at(SECOND).of_replica(&7_u8)] {
             assert_eq!(status(&left, said, SenderPolicy::Welcome), Some(409));
         }
-        assert_eq!(status(&at(SECOND), left.of_asker(&7_u8), SenderPolicy::Welcome), None);
+        assert_eq!(status(&at(SECOND), left.encode_as_client(&7_u8), SenderPolicy::Welcome), None);
         assert_eq!(status(&at(SECOND), left.of_replica(&7_u8), SenderPolicy::Welcome), Some(409));
         left.adopt(SECOND);
         assert_eq!(left.superseded(), None);

@@ -60,7 +60,7 @@ impl Meters {
         }
     }
 
-    pub(super) fn tell_older_keys(&self, are: OlderKeys) {
+    pub(super) fn set_older_keys(&self, are: OlderKeys) {
         *self.older_keys.lock().unwrap_or_else(PoisonError::into_inner) = Some(are);
     }
 
@@ -70,11 +70,11 @@ impl Meters {
     }
 
     /// Why the disk of this node is unavailable; `None` if it works.
-    pub(super) fn tell_away(&self, away: Option<Away>) {
+    pub(super) fn set_disk_problem(&self, away: Option<Away>) {
         *self.away.lock().unwrap_or_else(PoisonError::into_inner) = away;
     }
 
-    /// See [`Meters::tell_away`].
+    /// See [`Meters::set_disk_problem`].
     pub(super) fn away(&self) -> Option<Away> {
         self.away.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
@@ -124,7 +124,7 @@ impl Query {
 }
 
 /// Samples `node` once a second. Never returns.
-pub(super) async fn look(node: Node, file: Option<PathBuf>) {
+pub(super) async fn sample_replica(node: Node, file: Option<PathBuf>) {
     let meters = Arc::clone(&node.meters);
     let Some(metrics) = meters.replica.get() else { return };
     let mut ticks = interval(LOOK);
@@ -155,7 +155,7 @@ pub(super) async fn look(node: Node, file: Option<PathBuf>) {
         let (keys, bytes, revision) = node.state().read(|kv| (kv.len(), kv.bytes(), kv.revision().0));
         // `None` if this node is no member.
         let has_quorum = node.has_quorum();
-        told.tell(has_quorum, &status);
+        told.log_quorum_change(has_quorum, &status);
         metrics.show(&ReplicaState {
             term: status.term,
             committed: status.committed,
@@ -189,7 +189,7 @@ const FOUNDING: u32 = 5;
 
 impl QuorumLogState {
     /// Logs when the quorum is lost and when it is back.
-    fn tell(&mut self, has_quorum: Option<bool>, status: &Status) {
+    fn log_quorum_change(&mut self, has_quorum: Option<bool>, status: &Status) {
         let Some(has_quorum) = has_quorum.filter(|has| self.has_quorum != Some(*has)) else {
             self.looks = 0;
             return;

@@ -103,8 +103,8 @@ impl EmbeddedStore {
                     None => self.ask(Whom::Leader, ORDER, &asked, LIMIT).await,
                 };
                 match answer {
-                    StoreReply::Elsewhere(leader) => self.heard_of(leader),
-                    StoreReply::NoQuorum => self.heard_of(None),
+                    StoreReply::Elsewhere(leader) => self.record_leader(leader),
+                    StoreReply::NoQuorum => self.record_leader(None),
                     other => return other.result(),
                 }
                 sleep(AGAIN).await;
@@ -129,12 +129,14 @@ impl EmbeddedStore {
         }
         StoreReply::Done(match asked {
             OperatorRequest::Members => Ok(OperatorResponse::Members(self.seated(node))),
-            OperatorRequest::Order(order) => self.carry_out(node, order).await.map(OperatorResponse::Done),
+            OperatorRequest::Order(order) => {
+                self.execute_command(node, order).await.map(OperatorResponse::Done)
+            }
         })
     }
 
     /// Executes `order` on `node`, the leader. A cancelled command may be partly executed; it can be repeated.
-    async fn carry_out(
+    async fn execute_command(
         &self,
         node: &Node,
         order: &OperatorCommand,
@@ -142,7 +144,7 @@ impl EmbeddedStore {
         let mut done = Vec::new();
         for step in steps(order, &self.roll(node))? {
             self.insist(node, step).await.map_err(MembershipError::Failed)?;
-            done.push(voters::told(step));
+            done.push(voters::describe_step(step));
         }
         tracing::warn!(?order, ?done, "store members changed by an operator");
         Ok(CommandOutcome { steps: done })

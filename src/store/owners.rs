@@ -116,7 +116,7 @@ impl Owners {
     }
 
     /// Returns whether `call` is signed with the operator token. Pass the call as received.
-    pub(super) fn vouch_for(&self, call: &Call) -> bool {
+    pub(super) fn is_signed_by_operator(&self, call: &Call) -> bool {
         self.operator
             .zip(call.vouched.as_ref())
             .is_some_and(|(key, vouched)| vouched.is_by(&key, clock::wall_ms()))

@@ -44,7 +44,7 @@ pub(super) async fn ask(store: &EmbeddedStore, asked: ReadmissionRequest) -> Res
     let leader = members.iter().find(|member| member.role == "leader");
     let leader = leader.and_then(|leader| u64::from_str_radix(&leader.id, 16).ok());
     let leader = leader.ok_or("no leader")?;
-    let body = store.parts.fence.of_asker(&asked);
+    let body = store.parts.fence.encode_as_client(&asked);
     match store.ask_node(leader, RENEW, body, LIMIT).await {
         Ok(answer) => match protocol::read(&answer) {
             Some(StoreReply::Done(state)) => Ok(ReadmittedState { servers: servers(store), ..state }),
@@ -122,7 +122,7 @@ async fn renew(
 ) -> Result<ReadmittedState, StoreReply<ReadmittedState>> {
     // After this check, the state has all committed entries, including membership changes.
     node.certain(LeadershipCheck::Asked).await?;
-    let (status, buried) = (node.status(), voters::buried(node, id));
+    let (status, buried) = (node.status(), voters::removal_reason(node, id));
     let is_known = status.members().any(|(member, _)| *member == id);
     match (asked, buried) {
         (_, Some(RemovalReason::ByOperator)) => {

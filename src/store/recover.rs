@@ -105,7 +105,7 @@ pub struct Renewed {
 /// - [`io::ErrorKind::InvalidData`] if it is damaged, [`io::ErrorKind::Unsupported`] if it has the format of another
 ///   release, [`io::ErrorKind::InvalidInput`] if it is encrypted with a key that is not among `keys`.
 pub fn inspect(directory: &Path, keys: &StoreKeys) -> io::Result<Position> {
-    let (label, salvage) = look(directory, keys)?;
+    let (label, salvage) = read_replica(directory, keys)?;
     let store = label.as_ref().and_then(|label| label.store);
     let seat = |(id, voter): &(u64, Voter)| Seat {
         id: shown(*id),
@@ -139,7 +139,7 @@ pub fn inspect(directory: &Path, keys: &StoreKeys) -> io::Result<Position> {
 /// As for [`inspect`]; and [`io::ErrorKind::InvalidInput`] if the disk has another owner or is not part of a store. The
 /// old log still exists then, and remains in use unless the error occurred after it was replaced.
 pub fn recover(directory: &Path, keys: &StoreKeys, whose: Whose<'_>) -> io::Result<Renewed> {
-    let (label, salvage) = look(directory, keys)?;
+    let (label, salvage) = read_replica(directory, keys)?;
     if let Some(label) = &label {
         files::belongs(label, whose.cluster, whose.id)?;
     }
@@ -160,7 +160,10 @@ pub fn recover(directory: &Path, keys: &StoreKeys, whose: Whose<'_>) -> io::Resu
     renew(directory, keys, whose, store, (&salvage.kv, last), Some(&salvage))
 }
 
-pub(super) fn look(directory: &Path, keys: &StoreKeys) -> io::Result<(Option<Label>, OfflineReplica)> {
+pub(super) fn read_replica(
+    directory: &Path,
+    keys: &StoreKeys,
+) -> io::Result<(Option<Label>, OfflineReplica)> {
     let path = files::log(directory);
     if !path.try_exists()? {
         let why = format!("{} not found: there is no log of a server in this directory", path.display());

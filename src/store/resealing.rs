@@ -28,7 +28,7 @@ pub(super) async fn run<Inner: StorageBackend>(
     if backends.is_empty() {
         return;
     }
-    meters.tell_older_keys(OlderKeys::Needed);
+    meters.set_older_keys(OlderKeys::Needed);
     let resealing = async {
         let mut records = 0;
         for backend in &backends {
@@ -38,7 +38,7 @@ pub(super) async fn run<Inner: StorageBackend>(
     };
     match resealing.await {
         Ok(records) => {
-            meters.tell_older_keys(OlderKeys::Done);
+            meters.set_older_keys(OlderKeys::Done);
             tracing::info!(
                 records,
                 "all records of the store use the newest key; store.older_encryption_keys can be removed"

@@ -116,8 +116,10 @@ impl StoreService {
         let owners = Owners::new(concerns, operator, mesh.as_ref().map(|mesh| mesh.own().clone()));
         let anyone = mesh.as_ref().map(|mesh| mesh.anyone()).transpose().map_err(|_| StartError::Tls)?;
         let (own, known) = (Own { cluster, node: id }, Arc::new(VerifiedNodes::default()));
-        let rpc = Rpc::bind(params.bind, mesh, own.clone())?.knowing(Arc::clone(&known)).until_stopped();
-        let caller = Caller::knowing(&own, anyone, Arc::clone(&known));
+        let rpc = Rpc::bind(params.bind, mesh, own.clone())?
+            .with_verified_nodes(Arc::clone(&known))
+            .until_stopped();
+        let caller = Caller::with_verified_nodes(&own, anyone, Arc::clone(&known));
         let keepers = ServerPermissions::new(&params.servers, owners.own.clone(), Arc::clone(&known));
         let (meters, fence) = (Arc::<Meters>::default(), Fence::new(None, None));
         let is_server = params.mode == StoreMode::Server;
@@ -196,7 +198,7 @@ impl StoreService {
     }
 
     /// Returns the id of the store that this node belongs to, once it does.
-    pub fn founded(&self) -> watch::Receiver<Option<u64>> {
+    pub fn store_id(&self) -> watch::Receiver<Option<u64>> {
         self.desk.store.parts.founded.clone()
     }
 
@@ -209,10 +211,10 @@ impl StoreService {
         let node = voters.as_ref().map(|voters| voters.node.clone());
         if let (Some(node), Some(voters)) = (&node, voters) {
             let file = keeper.place.directory.as_deref().map(files::log);
-            tasks.spawn("metrics of the store", meters::look(node.clone(), file));
+            tasks.spawn("metrics of the store", meters::sample_replica(node.clone(), file));
             tasks.spawn("size of the store's log", shorten(node.clone()));
             tasks.spawn("leases of the store", expire(node.clone(), store));
-            tasks.spawn("voters of the store", voters.look_after());
+            tasks.spawn("voters of the store", voters.run_autopilot());
         }
         let leaving = async {
             drain.reached(Phase::Draining).await;

@@ -48,7 +48,7 @@ const CAUGHT_UP: u64 = 250;
 
 impl Voters {
     /// Runs the autopilot. Never returns.
-    pub(super) async fn look_after(mut self) {
+    pub(super) async fn run_autopilot(mut self) {
         let mut ticks = interval(LOOK);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
@@ -62,7 +62,7 @@ impl Voters {
             }
             let situation = self.situation(&status, now);
             if let Some(step) = decide(&situation, now) {
-                self.carry_out(step, now).await;
+                self.execute_step(step, now).await;
             }
         }
     }
@@ -121,12 +121,12 @@ impl Voters {
     fn is_keeper(&self, peer: &Peer) -> bool {
         let is_keeper = self.keepers.include(peer.id, &self.node);
         if !is_keeper {
-            self.keepers.tell(peer.id, &peer.name);
+            self.keepers.log_rejection(peer.id, &peer.name);
         }
         is_keeper
     }
 
-    async fn carry_out(&mut self, step: MembershipStep, now: Mono) {
+    async fn execute_step(&mut self, step: MembershipStep, now: Mono) {
         if let MembershipStep::AddLearner(id) = step {
             self.added.insert(id, now);
         }
@@ -135,9 +135,9 @@ impl Voters {
             done = add_tombstone(&self.store, id, RemovalReason::DeclaredDead).await;
         }
         match done {
-            Ok(()) => tracing::info!(step = %told(step), "store membership changed"),
+            Ok(()) => tracing::info!(step = %describe_step(step), "store membership changed"),
             Err(error) => {
-                tracing::warn!(step = %told(step), error, "store membership change failed; the step was not completed");
+                tracing::warn!(step = %describe_step(step), error, "store membership change failed; the step was not completed");
             }
         }
     }
@@ -182,7 +182,7 @@ pub(super) enum RemovalReason {
 const ORDERED: &[u8] = b"removed by order";
 
 /// Returns why the node was removed; `None` if it was not.
-pub(super) fn buried(node: &Node, id: u64) -> Option<RemovalReason> {
+pub(super) fn removal_reason(node: &Node, id: u64) -> Option<RemovalReason> {
     let stone = node.state().read(|kv| kv.get(&tombstone(id).ok()?).cloned())?;
     Some(if stone.value[..] == *ORDERED { RemovalReason::ByOperator } else { RemovalReason::DeclaredDead })
 }
@@ -207,7 +207,7 @@ async fn change(store: &EmbeddedStore, change: Transaction) -> Result<(), String
     store.execute(op, Request::Transact(change)).await.map(|_| ()).map_err(|error| error.to_string())
 }
 
-pub(super) fn told(step: MembershipStep) -> String {
+pub(super) fn describe_step(step: MembershipStep) -> String {
     match step {
         MembershipStep::AddLearner(id) => format!("{} added as a learner", shown(id)),
         MembershipStep::Promote { add, remove: Some(remove) } => {

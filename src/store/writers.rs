@@ -74,11 +74,11 @@ impl Writers {
         }
         let who = caller.map_or_else(|| "a client without an identity".to_owned(), ToString::to_string);
         let why = format!("{who} may not write to the store (see store.allow of its servers)");
-        self.tell(call.from, &why);
+        self.log_rejection(call.from, &why);
         Some(why)
     }
 
-    fn tell(&self, from: u64, why: &str) {
+    fn log_rejection(&self, from: u64, why: &str) {
         let (now, last) = (clock::now(), self.told.load(Relaxed));
         let is_quiet = last != 0 && now.since(Mono::from_nanos(last)) < QUIET;
         if !is_quiet && self.told.compare_exchange(last, now.as_nanos(), Relaxed, Relaxed).is_ok() {
@@ -120,7 +120,7 @@ impl ServerPermissions {
     }
 
     /// Logs once that a server is not permitted.
-    pub(super) fn tell(&self, id: u64, name: &str) {
+    pub(super) fn log_rejection(&self, id: u64, name: &str) {
         if self.told.lock().unwrap_or_else(PoisonError::into_inner).insert(id) {
             tracing::warn!(
                 node = name,

@@ -23,7 +23,7 @@ impl Feature {
     }
 
     /// Returns the features of a member that this release knows.
-    pub fn told_by(tags: &Tags) -> Vec<Self> {
+    pub fn from_tags(tags: &Tags) -> Vec<Self> {
         tags.get(FEATURES).unwrap_or_default().split(' ').filter_map(Self::parse).collect()
     }
 }
@@ -34,12 +34,12 @@ mod tests {
 
     #[test]
     fn what_a_later_release_tells_besides_is_left_out() {
-        let told = |text: &str| Feature::told_by(&Tags::new([(FEATURES.to_owned(), text.to_owned())]));
+        let told = |text: &str| Feature::from_tags(&Tags::new([(FEATURES.to_owned(), text.to_owned())]));
         assert_eq!(
             told(&format!("of-tomorrow {}", Feature::known())),
             [Feature::StoreLimits, Feature::ShortBallots]
         );
         assert_eq!(told(""), []);
-        assert_eq!(Feature::told_by(&Tags::default()), []);
+        assert_eq!(Feature::from_tags(&Tags::default()), []);
     }
 }

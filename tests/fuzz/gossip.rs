@@ -77,7 +77,7 @@ fn one_of_three(now: Mono) -> Machine {
             incarnation: 0,
             standing: SwimState::Alive,
         };
-        machine.meet(&seen, own.own().clone(), now);
+        machine.record_verified(&seen, own.own().clone(), now);
     }
     machine
 }
@@ -202,7 +202,7 @@ pub(crate) fn gossip_message(input: &[u8]) {
         Ok(Question::Hello(card) | Question::Compare { card, .. }) => card,
         Ok(Question::Everything(..) | Question::Keyring(_)) | Err(_) => return,
     };
-    machine.meet(&from.seen, from.record, now);
+    machine.record_verified(&from.seen, from.record, now);
     for _ in 0..STEPS {
         let Some(due) = machine.next_deadline() else { break };
         now = now.max(due);

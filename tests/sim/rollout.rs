@@ -136,7 +136,7 @@ impl World {
                 told: (!is_mute).then_some(told),
             }
         });
-        let decision = watched.look(&rollout, sidecars, now);
+        let decision = watched.evaluate(&rollout, sidecars, now);
         if let Some(next) = rollout.after(&decision, watched.figures())
             && revision + 1 == self.log.len()
         {

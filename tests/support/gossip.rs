@@ -302,7 +302,7 @@ impl Mesh {
     pub(crate) fn say(&mut self, node: usize, weight: u16) {
         let mut facts = self.nodes[node].machine.own().facts.clone();
         facts.weight = weight;
-        self.nodes[node].machine.say(facts, 0);
+        self.nodes[node].machine.set_facts(facts, 0);
     }
 
     /// Returns the membership as seen by a member.

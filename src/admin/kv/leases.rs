@@ -36,7 +36,7 @@ pub(in crate::admin) async fn grant(
     let written: Grant = parse(&body, "{\"ttl\": \"30s\"}")?;
     let ttl = lifetime(&written.ttl)?;
     let lease = in_time(store.grant(repeatable.op(&[b"grant", &body])?, ttl)).await?;
-    Ok(done(&told(lease, ttl), format!("granted lease {}", lease.0)))
+    Ok(done(&lease_json(lease, ttl), format!("granted lease {}", lease.0)))
 }
 
 /// Keeps alive or revokes the lease whose ID is `name`.
@@ -56,10 +56,10 @@ pub(in crate::admin) async fn one(
         return Ok(done(&told, format!("revoked, {keys} keys deleted")));
     }
     let ttl = in_time(store.keep_alive(lease)).await?;
-    Ok(done(&told(lease, ttl), "kept alive".to_owned()))
+    Ok(done(&lease_json(lease, ttl), "kept alive".to_owned()))
 }
 
-fn told(lease: LeaseId, ttl: Duration) -> Value {
+fn lease_json(lease: LeaseId, ttl: Duration) -> Value {
     json!({ "apiVersion": API, "kind": "Lease", "lease": lease, "ttl_seconds": ttl.as_secs_f64() })
 }
 

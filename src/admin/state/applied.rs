@@ -133,7 +133,7 @@ impl Conflict {
         Self { key, why }
     }
 
-    pub(super) fn told(&self) -> Value {
+    pub(super) fn to_json(&self) -> Value {
         json!({ "key": self.key, "reason": self.why })
     }
 

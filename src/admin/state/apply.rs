@@ -112,7 +112,7 @@ async fn propose(
             }
         }
     }
-    let mut told = plan.told("SharedChange");
+    let mut told = plan.to_json("SharedChange");
     if !under_way.is_null() {
         told["rollout"] = under_way;
     }

@@ -122,7 +122,7 @@ impl Plan {
         transaction
     }
 
-    pub(super) fn told(&self, kind: &str) -> Value {
+    pub(super) fn to_json(&self, kind: &str) -> Value {
         let item = |key: &Key| difference(key, self.now.items.get(key), self.then.items.get(key));
         json!({
             "apiVersion": API,

@@ -43,7 +43,7 @@ pub(super) async fn answer<O: DeserializeOwned, F: Future<Output = Result<Propos
     let order: O = parse(&escaped_body(request).await?, expected)?;
     let named = named(&order);
     let done = match in_time(propose(order)).await {
-        Ok(proposal) => proposal.carry_out(backend, store).await,
+        Ok(proposal) => proposal.execute(backend, store).await,
         Err(problem) => Err(problem),
     };
     Ok(answer::outcome(&named, done))
@@ -86,7 +86,7 @@ impl ApplyMode {
 }
 
 impl Proposal {
-    async fn carry_out(self, backend: &Arc<dyn Backend>, store: &Store) -> Result<AuditedResponse, Problem> {
+    async fn execute(self, backend: &Arc<dyn Backend>, store: &Store) -> Result<AuditedResponse, Problem> {
         let Self { plan, note, conflicts, mut bundle, mut told, start, mode } = self;
         let (entries, changed) = plan.outcome();
         // The error quotes entries, but the audit log contains only keys.
@@ -104,7 +104,7 @@ impl Proposal {
             if mode == ApplyMode::IfAgreed {
                 return Err(disputed(&conflicts));
             }
-            told["conflicts"] = conflicts.iter().map(Conflict::told).collect();
+            told["conflicts"] = conflicts.iter().map(Conflict::to_json).collect();
         }
         let mut own = Value::Null;
         if !plan.keys.is_empty() {
@@ -133,7 +133,7 @@ fn disputed(conflicts: &[Conflict]) -> Problem {
     let lines: Vec<String> = conflicts.iter().map(Conflict::line).collect();
     let detail =
         format!("nothing was changed because of conflicts (use `force` to override): {}", lines.join("; "));
-    let told: Value = conflicts.iter().map(Conflict::told).collect();
+    let told: Value = conflicts.iter().map(Conflict::to_json).collect();
     Problem::conflict(detail).with("conflicts", told)
 }
 

@@ -60,7 +60,7 @@ pub(super) async fn answer(
 async fn propose(store: &Store, order: RevertRequest) -> Result<Proposal, Problem> {
     let message = bundle::message(order.message.as_ref())?;
     let plan = plan(store, &order).await?;
-    let mut told = plan.told("SharedRevert");
+    let mut told = plan.to_json("SharedRevert");
     told["to"] = plan.then.revision.0.into();
     let to = Some(plan.then.revision);
     let bundle = Bundle { order: "revert".to_owned(), message, to, ..Bundle::default() };

@@ -137,7 +137,7 @@ impl RolloutRequest {
             let reason = same.reason.as_deref().unwrap_or("it failed");
             match same.state {
                 RolloutState::Running | RolloutState::Paused => {
-                    return Ok(RolloutDecision::UnderWay(told(&key, same)));
+                    return Ok(RolloutDecision::UnderWay(rollout_json(&key, same)));
                 }
                 RolloutState::Withdrawn => conflicts.push(Conflict::new(
                     key.clone(),
@@ -222,7 +222,7 @@ impl Start {
             otherwise: Vec::new(),
         };
         let revision = transact(store, transaction).await?;
-        told_all["rollout"] = told(&key, &rollout);
+        told_all["rollout"] = rollout_json(&key, &rollout);
         told_all["rollout"]["revision"] = revision.0.into();
         Ok(revision)
     }
@@ -264,7 +264,7 @@ fn changes(plan: &Plan, note: Option<&Note>) -> Result<BTreeMap<String, RolloutC
     Ok(changes)
 }
 
-fn told(key: &Key, rollout: &Rollout) -> Value {
+fn rollout_json(key: &Key, rollout: &Rollout) -> Value {
     json!({ "name": name(key), "state": rollout.state, "sidecars": rollout.reached() })
 }
 

@@ -258,7 +258,7 @@ impl CertificateRenewal {
             };
             self.keeper.shown.worry(&self.mesh, clock::wall());
             if asked.is_some() || clock::now() >= self.next_look || self.has_changed().await {
-                self.look().await;
+                self.update_trust().await;
             }
             self.look_at_others().await;
             if let Some(MaintenanceRequest::Renew(answer)) = asked {
@@ -298,7 +298,7 @@ impl CertificateRenewal {
     }
 
     /// Fetches the trust bundle and applies it.
-    async fn look(&mut self) {
+    async fn update_trust(&mut self) {
         let material = self.mesh.material();
         let facts = &material.leaf.facts;
         let bundle = match self.keeper.source.bundle(&material, &self.used.roots).await {

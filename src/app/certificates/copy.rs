@@ -95,7 +95,7 @@ impl AuthorityBackup {
     pub(super) async fn run(mut self) {
         let mut pause = LOOK;
         loop {
-            match self.look().await {
+            match self.update_if_due().await {
                 Ok(()) => {
                     pause = LOOK;
                     self.good = clock::now();
@@ -120,7 +120,7 @@ impl AuthorityBackup {
     }
 
     /// Updates the copy if the authority has changed or a check is due.
-    async fn look(&mut self) -> Result<(), Problem> {
+    async fn update_if_due(&mut self) -> Result<(), Problem> {
         let authority = Arc::clone(&self.authority);
         let version = tokio::task::spawn_blocking(move || authority.version());
         let version = version.await.map_err(|_| Problem::Leaving)?.map_err(Problem::Authority)?;

@@ -24,7 +24,7 @@ pub(in crate::app) fn load(
 ) -> Result<(Arc<MeshTls>, PemFiles), NoCertificate> {
     let files = read(params, places).map_err(|error| NoCertificate(chain(&error)))?;
     let material = Material::read(&files, &params.domain, &params.own, clock::wall())
-        .map_err(|error| NoCertificate(told(places, &error)))?;
+        .map_err(|error| NoCertificate(describe_error(places, &error)))?;
     let mesh = MeshTls::new(material, params.version).map_err(|error| NoCertificate(error.to_string()))?;
     Ok((Arc::new(mesh), files))
 }
@@ -35,7 +35,7 @@ fn read(params: &IdentityParams, places: &IdentityFiles) -> Result<PemFiles, Fil
 }
 
 /// Describes an error with the file that it is in.
-fn told(places: &IdentityFiles, error: &MaterialError) -> String {
+fn describe_error(places: &IdentityFiles, error: &MaterialError) -> String {
     match error.part() {
         Some(part) => format!("{}: {error}", places.path(part).display()),
         None => error.to_string(),
@@ -91,7 +91,7 @@ impl Follower {
                 // The caller may have gone.
                 Some(MaintenanceRequest::Renew(answer)) => drop(answer.send(self.take_now(read))),
                 Some(MaintenanceRequest::Look) | None => match read {
-                    Ok(files) => self.look(files),
+                    Ok(files) => self.apply_if_stable(files),
                     Err(problem) => self.complain(&problem),
                 },
             }
@@ -107,7 +107,7 @@ impl Follower {
     }
 
     /// Applies the files once two checks in a row read the same, because they are written one after the other.
-    fn look(&mut self, files: PemFiles) {
+    fn apply_if_stable(&mut self, files: PemFiles) {
         if files == self.used {
             self.seen = None;
             self.shown.problem.clear();
@@ -128,7 +128,7 @@ impl Follower {
             if matches!(error, MaterialError::Gone(_)) {
                 self.believe(&files);
             }
-            told(&self.places, &error)
+            describe_error(&self.places, &error)
         })?;
         self.shown.apply(material, &self.mesh);
         self.used = files;

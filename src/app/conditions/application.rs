@@ -14,7 +14,7 @@ const LIMIT: Duration = Duration::from_secs(1);
 
 /// Returns why the application refuses connections; `None` if nothing indicates that. `kernel` knows who listens, if it
 /// can be asked.
-pub(super) async fn look(kernel: Option<&Owners>, inbound: &InboundApp) -> Option<String> {
+pub(super) async fn refusal_reason(kernel: Option<&Owners>, inbound: &InboundApp) -> Option<String> {
     let endpoint = inbound.cluster.endpoints.first()?;
     if !is_doubtful(kernel, endpoint) {
         return None;

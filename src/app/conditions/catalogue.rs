@@ -81,34 +81,34 @@ pub(super) static ALL: [Kind; 36] = [
     ),
     logged("store-stopped", Error, &[Shared], Once(shared::store_stopped))
         .remedy("fix the reported cause, then restart this sidecar"),
-    logged("store-disk-full", Error, &[Shared], Once(|sight| without_disk(sight, &[Full])))
+    logged("store-disk-full", Error, &[Shared], Once(|input| without_disk(input, &[Full])))
         .remedy("free space in `store.data_dir`; this server then rejoins by itself"),
-    logged("store-other-release", Error, &[Shared], Once(|sight| without_disk(sight, &[OtherRelease])))
+    logged("store-other-release", Error, &[Shared], Once(|input| without_disk(input, &[OtherRelease])))
         .remedy(
             "start the version that wrote the file, or move the file away to get a new replica from the \
          other servers",
         ),
-    logged("store-log-lost", Error, &[Shared], Once(|sight| without_disk(sight, &LOG_LOST))).remedy(
+    logged("store-log-lost", Error, &[Shared], Once(|input| without_disk(input, &LOG_LOST))).remedy(
         "keep most other servers running, so that this one can rejoin; without them, restore the \
          file from a backup",
     ),
-    logged("store-disk-unusable", Error, &[Shared], Once(|sight| without_disk(sight, &[InUse, Unusable])))
+    logged("store-disk-unusable", Error, &[Shared], Once(|input| without_disk(input, &[InUse, Unusable])))
         .remedy("fix the reported cause; the disk is retried without a restart"),
     logged("store-unreachable", Error, &[Shared], Once(shared::store_unreachable)).remedy(
         "run `outrigger raft status` on a server of the store; until then the last known \
          configuration is used",
     ),
-    kind("keyspaces-full", Error, &[Shared], Once(|sight| filled(sight, FULL..usize::MAX)))
+    kind("keyspaces-full", Error, &[Shared], Once(|input| filled(input, FULL..usize::MAX)))
         .remedy("delete unneeded keys, which frees their space after a day, or add servers"),
-    kind("keyspaces-low", Warning, &[], Once(|sight| filled(sight, LOW..FULL)))
+    kind("keyspaces-low", Warning, &[], Once(|input| filled(input, LOW..FULL)))
         .remedy("delete unneeded keys, write fewer short-lived ones, or add servers"),
     logged("shared-left-out", Warning, &[Shared], Each(shared::shared_left_out))
         .remedy("correct the entry, or the local configuration that it requires"),
-    kind("disk-full", Error, &[Shared], Each(|sight| process::disks(sight, Space::is_full))).remedy(
+    kind("disk-full", Error, &[Shared], Each(|input| process::disks(input, Space::is_full))).remedy(
         "free disk space; data that cannot be written is lost at the next restart, and a server of \
          the store is inactive until there is space",
     ),
-    kind("disk-low", Warning, &[], Each(|sight| process::disks(sight, Space::is_low)))
+    kind("disk-low", Warning, &[], Each(|input| process::disks(input, Space::is_low)))
         .remedy("free disk space"),
     logged("configuration-refused", Warning, &[], Once(process::configuration_refused)).remedy(
         "correct the file (`outrigger check` shows the errors); until then the previous \
@@ -145,7 +145,7 @@ fn of(subject: &str, text: String) -> Finding {
 }
 
 /// Formats a duration with a short precision.
-fn shortly(time: Duration) -> String {
+fn format_duration(time: Duration) -> String {
     match time.as_millis() {
         0 => "less than 1 ms".to_owned(),
         millis @ 1..1000 => format!("{millis} ms"),

@@ -50,7 +50,7 @@ pub(super) struct Watch {
 
 impl Watch {
     /// Returns the result of the last measurement, once it has finished.
-    pub(super) async fn look(&mut self, bundle: &Bundle) -> Option<Vec<Space>> {
+    pub(super) async fn poll_measurement(&mut self, bundle: &Bundle) -> Option<Vec<Space>> {
         if let Some(measuring) = self.measuring.take_if(|measuring| measuring.is_finished()) {
             return measuring.await.ok();
         }

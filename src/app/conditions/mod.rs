@@ -216,11 +216,11 @@ impl Conditions {
             let snapshot = self.parts.cell.load();
             // Without an inbound listener, the application is not used.
             let refused = match self.parts.state.running().inbound {
-                Some(_) => application::look(kernel.as_ref(), &snapshot.inbound).await,
+                Some(_) => application::refusal_reason(kernel.as_ref(), &snapshot.inbound).await,
                 None => None,
             };
             drop(snapshot);
-            let spaces = disks.look(&self.parts.state.running().bundle).await;
+            let spaces = disks.poll_measurement(&self.parts.state.running().bundle).await;
             {
                 let mut seen = self.lock();
                 seen.application = refused;
@@ -228,7 +228,7 @@ impl Conditions {
                     seen.disks = spaces;
                 }
             }
-            long_work(|| self.tell());
+            long_work(|| self.report_changes());
             tokio::time::sleep(LOOK).await;
         }
     }
@@ -243,7 +243,7 @@ impl Conditions {
         let (snapshot, now, seen) = (self.parts.cell.load(), clock::now(), self.lock());
         let call = |cluster: &Arc<Cluster>| {
             let trend = seen.trends.outbound(&cluster.params.name);
-            let lately = trend.map(Trend::lately).unwrap_or_default();
+            let lately = trend.map(Trend::recent_counts).unwrap_or_default();
             let usable = cluster.endpoints.iter().filter(|one| one.state(now) == EndpointState::Healthy);
             (Arc::clone(cluster), usable.count(), trend.and_then(Trend::median), lately)
         };
@@ -265,7 +265,7 @@ impl Conditions {
     }
 
     /// Logs changes and updates the metrics.
-    fn tell(&self) {
+    fn report_changes(&self) {
         let mut seen = self.lock();
         seen.trends.follow(&self.parts.cell.load(), clock::now());
         let before = seen.holding.clone();
@@ -296,7 +296,7 @@ impl Conditions {
     fn find(&self, seen: &mut ConditionHistory, is_look: bool) -> Vec<ActiveCondition> {
         let running = self.parts.state.running();
         let (snapshot, wall) = (self.parts.cell.load(), clock::wall());
-        let sight = ConditionInput {
+        let input = ConditionInput {
             parts: &self.parts,
             seen,
             running: &running,
@@ -310,10 +310,10 @@ impl Conditions {
         let mut holding = BTreeMap::new();
         for kind in &ALL {
             let mut findings = match kind.find {
-                Find::Once(find) => find(&sight).into_iter().collect(),
-                Find::Each(find) => find(&sight),
+                Find::Once(find) => find(&input).into_iter().collect(),
+                Find::Each(find) => find(&input),
                 Find::Service(find) => {
-                    snapshot.clusters.iter().filter_map(|cluster| find(&sight, cluster)).collect()
+                    snapshot.clusters.iter().filter_map(|cluster| find(&input, cluster)).collect()
                 }
             };
             if findings.len() > MOST_TOLD {

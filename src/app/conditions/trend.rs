@@ -128,7 +128,7 @@ impl Trend {
     }
 
     /// Attempts and failures of the last 10 to 20 seconds. Those of removed endpoints are missing.
-    pub(super) fn lately(&self) -> Counts {
+    pub(super) fn recent_counts(&self) -> Counts {
         let [now, _, before] = self.counted;
         let attempts = now.attempts.saturating_sub(before.attempts);
         Counts {
@@ -151,7 +151,7 @@ impl Trend {
 
     /// Recent attempts and failures, if the service is failing.
     pub(super) fn failing(&self) -> Option<Counts> {
-        let lately = self.lately();
+        let lately = self.recent_counts();
         let is_much =
             lately.failures >= FAILING && lately.failures as f64 >= lately.attempts as f64 * FAILING_SHARE;
         is_much.then_some(lately)
@@ -160,7 +160,7 @@ impl Trend {
     /// Recent attempts, if at least as many were cancelled by clients as completed, and at least [`FAILING`]. A few
     /// cancellations are normal: a client disconnects, or sends a hedged request.
     pub(super) fn hanging(&self) -> Option<Counts> {
-        let lately = self.lately();
+        let lately = self.recent_counts();
         (lately.cancelled >= FAILING && lately.cancelled >= lately.attempts).then_some(lately)
     }
 }

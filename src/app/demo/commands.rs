@@ -54,7 +54,7 @@ pub(super) async fn run<T>(
                 None => {
                     let code =
                         done.status.code().map_or_else(|| "a signal".to_owned(), |code| code.to_string());
-                    format!("{} exited with {code}: {}", name(words), said(&done).trim_end())
+                    format!("{} exited with {code}: {}", name(words), stderr_text(&done).trim_end())
                 }
             },
             Err(why) => why,
@@ -76,7 +76,7 @@ async fn once(words: &[&OsStr], admin: SocketAddr) -> Result<Output, String> {
 }
 
 /// The standard error of a command.
-pub(super) fn said(done: &Output) -> Cow<'_, str> {
+pub(super) fn stderr_text(done: &Output) -> Cow<'_, str> {
     String::from_utf8_lossy(&done.stderr)
 }
 

@@ -170,7 +170,7 @@ impl<'a> Fleet<'a> {
     }
 
     /// Changes the behaviour of an instance's application. Does nothing if it is dead.
-    pub(super) async fn tell(&self, instance: usize, mood: AppBehaviour) -> Result<(), DemoError> {
+    pub(super) async fn set_behaviour(&self, instance: usize, mood: AppBehaviour) -> Result<(), DemoError> {
         let Some(alive) = self.instances.get(instance).and_then(|instance| instance.alive.as_ref()) else {
             return Ok(());
         };
@@ -188,7 +188,7 @@ impl<'a> Fleet<'a> {
     }
 
     /// Returns the first process that exited unexpectedly. A sidecar that was killed by hand is returned once.
-    pub(super) fn casualty(&mut self) -> Option<UnexpectedExit> {
+    pub(super) fn unexpected_exit(&mut self) -> Option<UnexpectedExit> {
         let Self { instances, clients, .. } = self;
         for (index, instance) in instances.iter_mut().enumerate() {
             let Some(alive) = &mut instance.alive else { continue };

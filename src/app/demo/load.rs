@@ -75,7 +75,7 @@ async fn send(
         let began = clock::now();
         let answer = connection.get("/", LIMIT).await;
         let latency = clock::now().since(began);
-        let sample = Sample { sender, began, latency, outcome: judge(answer) };
+        let sample = Sample { sender, began, latency, outcome: classify(answer) };
         if report.send(sample).await.is_err() {
             return;
         }
@@ -83,7 +83,7 @@ async fn send(
 }
 
 /// Returns the instance that responded, or why the request failed.
-fn judge(answer: Result<WholeResponse, ClientError>) -> Result<String, LoadFailure> {
+fn classify(answer: Result<WholeResponse, ClientError>) -> Result<String, LoadFailure> {
     let (why, instance) = match answer {
         Ok(WholeResponse { status: 200, instance: Some(name), .. }) => return Ok(name),
         Ok(WholeResponse { status: 200, .. }) => ("the response has no x-instance header".to_owned(), None),
@@ -102,7 +102,7 @@ mod tests {
     #[test]
     fn only_a_200_from_an_instance_is_no_failure() {
         let answer = |status, instance: Option<&str>| {
-            judge(Ok(WholeResponse {
+            classify(Ok(WholeResponse {
                 status,
                 instance: instance.map(str::to_owned),
                 body: b"why\n".to_vec(),
@@ -112,6 +112,6 @@ mod tests {
         assert!(answer(200, None).is_err());
         let failure = LoadFailure { why: "status 503: why".to_owned(), instance: Some("api-1".to_owned()) };
         assert_eq!(answer(503, Some("api-1")), Err(failure));
-        assert!(judge(Err(ClientError::Closed(3))).is_err());
+        assert!(classify(Err(ClientError::Closed(3))).is_err());
     }
 }

@@ -88,7 +88,7 @@ impl Plan {
             }
             Self::Canary(rollout) => {
                 let Some(order) = rollout.order() else { return Ok(None) };
-                let outcome = release::carry_out(order, fleet).await?;
+                let outcome = release::perform(order, fleet).await?;
                 let told = match &outcome {
                     Ok(done) => done.clone(),
                     Err(why) => format!("cannot continue: {why}"),

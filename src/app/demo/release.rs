@@ -8,7 +8,7 @@ use super::{
     DemoError,
     application::AppBehaviour,
     client::DemoConnection,
-    commands::{self, said},
+    commands::{self, stderr_text},
     fleet::{Fleet, NAMES, OTHER, PICKY},
     rollout::{ReleaseAction, STEPS},
     sidecar::{NEXT, OWN_RULE, ROUTE, SERVICE},
@@ -16,7 +16,7 @@ use super::{
 };
 
 /// Performs the action. Returns a description of the result, or why it failed.
-pub(super) async fn carry_out(
+pub(super) async fn perform(
     order: ReleaseAction,
     fleet: &Fleet<'_>,
 ) -> Result<Result<String, String>, DemoError> {
@@ -36,7 +36,7 @@ pub(super) async fn carry_out(
         ReleaseAction::Start => start(&STEPS.map(|step| format!("{step}%")).join(","), admin).await,
         ReleaseAction::Clear => clear(admin).await,
         ReleaseAction::StartBad => {
-            fleet.tell(OTHER, AppBehaviour::Failing).await?;
+            fleet.set_behaviour(OTHER, AppBehaviour::Failing).await?;
             start("5%,100%", admin).await.map(|done| format!("{} responds with errors; {done}", NAMES[OTHER]))
         }
     })
@@ -55,7 +55,7 @@ fn change() -> String {
 
 /// The reason given by the expected sidecar. Timeouts of others are ignored.
 fn refusal(done: &Output) -> Option<String> {
-    let said = said(done);
+    let said = stderr_text(done);
     let (_, why) = said.split_once(&format!("{}: ", NAMES[PICKY]))?;
     // Remove the place in the entry, which follows the reason.
     let why = why.split("-->").next()?.trim();

@@ -94,7 +94,7 @@ impl Rollout {
     /// The next action, given the state of the store.
     pub(super) fn next(&mut self, store: &StoreState, now: Mono) -> Option<NextAction> {
         if let Some(killed) = &mut self.killed {
-            killed.see(store, false, now);
+            killed.observe(store, false, now);
         }
         let (leader, has_enough) = (store.leading(), self.stages.has(ENOUGH));
         let order = match self.step {

@@ -158,13 +158,13 @@ impl<'a> Show<'a> {
                 Some(sample) = samples.recv() => self.count(sample)?,
                 Some(look) = looks.recv() => self.look(&look)?,
                 Some(look) = stores.recv() => self.look_at_store(look)?,
-                _ = seconds.tick() => self.tell_second()?,
-                _ = pulses.tick() => self.look_after()?,
+                _ = seconds.tick() => self.report_second()?,
+                _ = pulses.tick() => self.check_processes()?,
             }
             let demand = self.plan.as_mut().and_then(|plan| plan.next(&self.store, clock::now()));
             if let Some(demand) = demand {
                 let met = tokio::select! {
-                    met = self.meet(demand) => met?,
+                    met = self.perform(demand) => met?,
                     () = ending.come() => true,
                 };
                 if met {
@@ -175,7 +175,7 @@ impl<'a> Show<'a> {
     }
 
     /// Performs the next action of the scenario. Returns whether that was the last one.
-    async fn meet(&mut self, demand: NextAction) -> Result<bool, DemoError> {
+    async fn perform(&mut self, demand: NextAction) -> Result<bool, DemoError> {
         match demand {
             NextAction::Act => {
                 let Some(plan) = &mut self.plan else { return Ok(true) };
@@ -201,8 +201,8 @@ impl<'a> Show<'a> {
     }
 
     /// Checks that all processes are running. A sidecar that was killed by hand is part of the demo.
-    fn look_after(&mut self) -> Result<(), DemoError> {
-        match self.fleet.casualty() {
+    fn check_processes(&mut self) -> Result<(), DemoError> {
+        match self.fleet.unexpected_exit() {
             None => Ok(()),
             Some(UnexpectedExit::Fault(error)) => Err(error),
             Some(UnexpectedExit::Killed(instance)) => {
@@ -249,7 +249,7 @@ impl<'a> Show<'a> {
     }
 
     async fn change(&mut self, instance: usize, to: AppBehaviour, what: &str) -> Result<(), DemoError> {
-        self.fleet.tell(instance, to).await?;
+        self.fleet.set_behaviour(instance, to).await?;
         self.happen(format!("{} {what}", NAMES[instance]))
     }
 
@@ -307,7 +307,7 @@ impl<'a> Show<'a> {
         Ok(())
     }
 
-    fn tell_second(&mut self) -> Result<(), DemoError> {
+    fn report_second(&mut self) -> Result<(), DemoError> {
         let line = report::second(
             self.elapsed(),
             &self.second,

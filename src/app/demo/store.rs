@@ -144,7 +144,7 @@ impl Killed {
     }
 
     /// Records the next leader. After the loss of the majority (`is_last`) there is none.
-    pub(super) fn see(&mut self, store: &StoreState, is_last: bool, now: Mono) {
+    pub(super) fn observe(&mut self, store: &StoreState, is_last: bool, now: Mono) {
         let leader = store.leader.as_ref().map(|leader| leader.node.clone());
         let is_next = match &leader {
             Some(leader) => *leader != NAMES[self.instance],

@@ -62,7 +62,7 @@ impl StoreScenario {
     pub(super) fn next(&mut self, store: &StoreState, now: Mono) -> Option<NextAction> {
         let is_last = self.killed.len() > 1;
         if let Some(killed) = self.killed.last_mut() {
-            killed.see(store, is_last, now);
+            killed.observe(store, is_last, now);
         }
         let leader = store.leading();
         match self.step {

@@ -103,7 +103,7 @@ impl Total {
     }
 
     /// The effect as JSON.
-    pub(super) fn told(&self) -> Value {
+    pub(super) fn to_json(&self) -> Value {
         let items: Vec<Value> = self.by_goal.iter().map(|(from, to)| item(from, to)).collect();
         let requests = self.by_goal.values().flat_map(BTreeMap::values).sum();
         json!({
@@ -155,7 +155,7 @@ mod tests {
             |from: Value, to: Value, requests: f64| json!({ "from": from, "to": to, "requests": requests });
         let (shop, canary) = (json!({ "service": "shop" }), json!({ "service": "shop (version=v2)" }));
         let mut total = Total::default();
-        assert_eq!(total.told()["requests"].to_string(), "0.0");
+        assert_eq!(total.to_json()["requests"].to_string(), "0.0");
         let ways = [way(shop.clone(), shop.clone(), 8.0), way(shop.clone(), canary.clone(), 1.25)];
         total.add(json!({ "ways": ways, "unseen": ["x-canary"] }));
         let ways = [way(shop, canary, 1.0), way(json!("no_route"), json!("answered"), 3.0)];
@@ -163,7 +163,7 @@ mod tests {
         total.add(json!({ "ways": [way(json!("moon"), json!("no_route"), 1.0)], "unseen": [] }));
         total.add(Value::Null);
         assert_eq!(
-            total.told(),
+            total.to_json(),
             json!({
                 "sidecars": 2,
                 "requests": 13.3,

@@ -13,7 +13,7 @@ pub(crate) fn neighbours(view: Option<&MembershipView>) -> KnownServices {
     let Some(view) = view else { return around };
     let (mut others, mut silent) = (0, 0);
     for member in &view.members {
-        let is_there = is_there(member);
+        let is_there = is_present(member);
         others += usize::from(is_there && view.own != Some(member.id));
         match &member.facts {
             Some(facts) if is_there => {
@@ -31,10 +31,10 @@ pub(crate) fn neighbours(view: Option<&MembershipView>) -> KnownServices {
 /// Member IDs and facts of all other reachable sidecars. Includes suspected members: they may only be slow, and would
 /// apply a change without having voted.
 pub(super) fn others(view: &MembershipView) -> Vec<(u64, Arc<Facts>)> {
-    let others = view.members.iter().filter(|one| view.own != Some(one.id) && is_there(one));
+    let others = view.members.iter().filter(|one| view.own != Some(one.id) && is_present(one));
     others.filter_map(|one| Some((one.id.0, Arc::clone(one.facts.as_ref()?)))).collect()
 }
 
-fn is_there(member: &Member) -> bool {
+fn is_present(member: &Member) -> bool {
     matches!(member.state, MemberState::Alive | MemberState::Suspect)
 }

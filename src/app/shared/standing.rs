@@ -66,10 +66,10 @@ async fn of(state: &ProcessState, question: &Question) -> SidecarStatus {
     let mut served = state.served();
     // After a timeout, the response has a lower revision.
     let _ = tokio::time::timeout(wait, served.wait_for(|served| *served >= question.revision)).await;
-    told(&state.running().shared, question.key.as_deref())
+    local_status(&state.running().shared, question.key.as_deref())
 }
 
-fn told(view: &SharedView, asked: Option<&str>) -> SidecarStatus {
+fn local_status(view: &SharedView, asked: Option<&str>) -> SidecarStatus {
     let records =
         || view.records.iter().filter(|record| asked.is_none_or(|asked| record.record.key() == asked));
     let left_out = |record: &SharedRecord| match &record.state {
@@ -212,7 +212,7 @@ services: { api: { endpoints: [127.0.0.1:9000] } }
     #[test]
     fn a_sidecar_says_of_an_entry_what_became_of_it() {
         let view = view();
-        let of = |key: &str, revision| state(Some(key), revision, Some(&Ok(told(&view, Some(key)))));
+        let of = |key: &str, revision| state(Some(key), revision, Some(&Ok(local_status(&view, Some(key)))));
         assert_eq!(of("routes/good", 9)["state"], "applied");
         assert_eq!(of("ratelimits/far", 9)["state"], "elsewhere");
         assert_eq!(of("routes/none", 9)["state"], "absent");
@@ -226,7 +226,7 @@ services: { api: { endpoints: [127.0.0.1:9000] } }
             (&of("routes/good", 10)["state"], &of("routes/good", 10)["revision"]),
             (&json!("behind"), &json!(9))
         );
-        let all = state(None, 9, Some(&Ok(told(&view, None))));
+        let all = state(None, 9, Some(&Ok(local_status(&view, None))));
         assert_eq!((&all["state"], &all["left_out"][0]["key"]), (&json!("current"), &json!("routes/bad")));
     }
 

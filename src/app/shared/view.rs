@@ -86,7 +86,7 @@ impl SharedView {
 
     /// Logs each rejected record once per revision, and updates the metrics. `told` has the records that are already
     /// logged.
-    pub(crate) fn tell(&self, told: &mut HashSet<(String, Revision)>, metrics: &SharedMetrics) {
+    pub(crate) fn report_rejections(&self, told: &mut HashSet<(String, Revision)>, metrics: &SharedMetrics) {
         let mut now = HashSet::new();
         for record in &self.records {
             let RecordState::Quarantined { reason, .. } = &record.state else { continue };

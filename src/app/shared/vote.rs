@@ -178,7 +178,7 @@ impl Voter {
         votes.sort_by_key(|vote| vote["node"].as_str().unwrap_or_default().to_owned());
         let mut total = Total::default();
         effects.into_iter().chain([own]).for_each(|effect| total.add(effect));
-        let effect = if reroutes { total.told() } else { Value::Null };
+        let effect = if reroutes { total.to_json() } else { Value::Null };
         let own = json!({ "node": &**self.state.running().bundle.node(), "concerned": concerned });
         json!({ "votes": votes, "own": own, "not_asked": not_asked, "effect": effect })
     }
@@ -208,7 +208,7 @@ async fn ask(
         };
         serde_json::from_slice::<Voted>(&answer).map_err(|error| NodeCallError::Failed(error.to_string()))
     };
-    let takes_short = Feature::told_by(&facts.tags).contains(&Feature::ShortBallots);
+    let takes_short = Feature::from_tags(&facts.tags).contains(&Feature::ShortBallots);
     let mut heard = ask(if takes_short { short } else { whole }).await;
     if takes_short && matches!(&heard, Ok(voted) if voted.lacks) {
         heard = ask(whole).await;

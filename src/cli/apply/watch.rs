@@ -12,7 +12,7 @@ use tokio::{
 use super::{
     ApplyArgs, ask,
     files::{DesiredState, wanted},
-    tell,
+    print_result,
 };
 use crate::cli::{
     admin::AdminError,
@@ -109,7 +109,7 @@ impl WatchState {
         match ask(args, &seen.0) {
             Ok(told) => {
                 if !elements(&told["items"]).is_empty() {
-                    tell(args, told);
+                    print_result(args, told);
                 }
                 (self.kept, self.refused) = (Some(seen), None);
                 Ok(())

@@ -7,7 +7,7 @@ use crate::{
 
 impl From<CaError> for Failure {
     fn from(error: CaError) -> Self {
-        let (code, hint) = judge(&error);
+        let (code, hint) = classify(&error);
         let details = match &error {
             CaError::InTheWay(leaves) | CaError::Unaware(leaves) => listed(leaves),
             _ => String::new(),
@@ -31,7 +31,7 @@ pub(super) fn listed(leaves: &[Leaf]) -> String {
 }
 
 /// Returns the exit code and a hint.
-fn judge(error: &CaError) -> (u8, Option<&'static str>) {
+fn classify(error: &CaError) -> (u8, Option<&'static str>) {
     let (code, hint) = match error {
         CaError::Absent(_) => (
             exit::NOT_FOUND,

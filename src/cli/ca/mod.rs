@@ -16,7 +16,7 @@ use super::{
     exit,
     failure::{Failure, context},
     input::file_or_stdin,
-    output::say,
+    output::print_text,
 };
 use crate::{
     identity::{
@@ -178,7 +178,7 @@ pub(super) fn ca(command: &CaCommand) -> Result<(), Failure> {
         CaCommand::Token(args) => token::token(args)?,
         CaCommand::Restore(args) => restore::restore(args)?,
     };
-    say(&text);
+    print_text(&text);
     Ok(())
 }
 

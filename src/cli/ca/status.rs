@@ -98,7 +98,7 @@ fn text(status: &Status, now: Stamp) -> String {
     line("revocations", format!("{crl_entries} in list {crl_number}, valid until {crl_next_update}"));
     line("join tokens", format!("{} usable", status.usable_tokens));
     if let Some(copy) = status.copy {
-        line("copy", told(copy));
+        line("copy", describe_copy(copy));
     }
     line("certificates", format!("{} not expired", status.leaves.len()));
     for leaf in &status.leaves {
@@ -112,7 +112,7 @@ fn text(status: &Status, now: Stamp) -> String {
     text
 }
 
-fn told(copy: CopyStatus) -> String {
+fn describe_copy(copy: CopyStatus) -> String {
     let last = copy.last;
     let kept = format!("{last} is in the store of the mesh");
     match (copy.superseded_by, copy.is_kept, copy.is_current) {

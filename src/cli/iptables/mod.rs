@@ -29,7 +29,7 @@ use self::{
 use super::{
     Output,
     failure::{Failure, ensure},
-    output::{note, say},
+    output::{note, print_text},
 };
 
 /// Redirect the connections of an unmodified application through the sidecar
@@ -138,7 +138,7 @@ pub(super) fn iptables(command: &IptablesCommand) -> Result<(), Failure> {
     let said = run(command, &mut warnings);
     warnings.iter().for_each(|warning| note(format!("warning: {warning}")));
     let (text, code) = said?;
-    say(&text);
+    print_text(&text);
     ensure(code == 0, code)
 }
 
@@ -158,7 +158,7 @@ fn run(command: &IptablesCommand, warnings: &mut Vec<String>) -> Result<(String,
             let replaced = |tool| format!("removed additional rules that were made with {tool}");
             warnings.extend(done.replaced.iter().map(replaced));
             warnings.extend(left_open(&done));
-            told(&wanted, &done)
+            describe_changes(&wanted, &done)
         }
         IptablesCommand::Remove(tool) => {
             let done = apply::remove(tool.tool(), tool.ipv6())?;
@@ -184,7 +184,7 @@ fn left_open(done: &ChangeSummary) -> Option<String> {
     })
 }
 
-fn told(wanted: &RedirectRules, done: &ChangeSummary) -> String {
+fn describe_changes(wanted: &RedirectRules, done: &ChangeSummary) -> String {
     let families: Vec<&str> = done.families.iter().map(|family| family.as_str()).collect();
     let inbound = wanted.inbound.as_ref().map(|(port, _)| format!(" inbound to port {port}"));
     let outbound = wanted.outbound.map(|port| format!(" outbound to port {port}"));

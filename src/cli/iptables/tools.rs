@@ -212,11 +212,11 @@ fn run(tool: &'static str, arguments: &[&str], input: &str) -> Result<String, To
         return Ok(String::from_utf8_lossy(&output.stdout).into_owned());
     }
     let said = String::from_utf8_lossy(&output.stderr);
-    Err(judge(tool, said.trim()))
+    Err(classify_error(tool, said.trim()))
 }
 
 /// Classifies the error message of a tool.
-fn judge(tool: &'static str, said: &str) -> ToolError {
+fn classify_error(tool: &'static str, said: &str) -> ToolError {
     let said = if said.is_empty() {
         "no error message".to_owned()
     } else {
@@ -249,11 +249,11 @@ mod tests {
             "iptables-restore v1.8.9 (nf_tables): Could not fetch rule set generation id: Permission denied (you must be root)",
             "netlink: Error: cache initialization failed: Operation not permitted",
         ] {
-            let error = judge("iptables-restore", said);
+            let error = classify_error("iptables-restore", said);
             assert!(matches!(error, ToolError::Denied { .. }), "{error}");
             assert!(error.hint().contains("CAP_NET_ADMIN"));
         }
-        let error = judge("iptables-restore", "line 3 failed\nline 4 failed");
+        let error = classify_error("iptables-restore", "line 3 failed\nline 4 failed");
         assert_eq!(error.to_string(), "`iptables-restore` failed: line 3 failed; line 4 failed");
     }
 

@@ -9,7 +9,7 @@ use super::{StoredValue, pages, path, set_value};
 use crate::cli::{
     admin::{AdminArgs, AdminError},
     failure::Failure,
-    output::say,
+    output::print_text,
 };
 
 /// Maximum number of comparisons: one if nothing differs, one more after each round of writes. More than two are only
@@ -73,12 +73,12 @@ pub(super) fn copy(
             let leased = there.iter().filter(|(key, found)| found.is_leased || is_leased(key)).count();
             let only = here.keys().filter(|key| !there.contains_key(*key)).count();
             let same = there.len() - leased;
-            say(&format!("{same} keys are equal in both stores: {put} put, {removed} removed\n"));
+            print_text(&format!("{same} keys are equal in both stores: {put} put, {removed} removed\n"));
             if leased > 0 {
-                say(&format!("{leased} keys with a lease skipped\n"));
+                print_text(&format!("{leased} keys with a lease skipped\n"));
             }
             if only > 0 {
-                say(&format!("{only} more keys exist only in the target store\n"));
+                print_text(&format!("{only} more keys exist only in the target store\n"));
             }
             return Ok(());
         }

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 
-use super::{lifetime, tell, watch::may_pass};
+use super::{lifetime, watch::may_pass, write_stdout};
 use crate::{
     cli::{
         Output,
@@ -93,7 +93,7 @@ fn keep_alive(args: &KeepAliveArgs) -> Result<(), Failure> {
             }
             // The lease may still be valid, so retry.
             Err(error) if end.is_some_and(|end| clock::now() < end) && may_pass(&error) => {
-                Failure::from(error).tell();
+                Failure::from(error).report();
                 PAUSE
             }
             Err(error) => return Err(error.into()),
@@ -108,8 +108,8 @@ fn keep_alive(args: &KeepAliveArgs) -> Result<(), Failure> {
 /// Prints a result on one line in both formats.
 fn line(output: Output, document: &Value, text: &str) -> Result<(), Failure> {
     match output {
-        Output::Json => tell(format!("{document}\n").as_bytes()),
-        Output::Text => tell(format!("{text}\n").as_bytes()),
+        Output::Json => write_stdout(format!("{document}\n").as_bytes()),
+        Output::Text => write_stdout(format!("{text}\n").as_bytes()),
     }
 }
 

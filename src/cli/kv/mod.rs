@@ -80,9 +80,9 @@ pub(super) fn kv(command: &KvCommand) -> Result<(), Failure> {
 }
 
 /// Writes to standard output at once, for a reader that waits for it.
-fn tell(text: &[u8]) -> Result<(), Failure> {
+fn write_stdout(text: &[u8]) -> Result<(), Failure> {
     let mut stdout = io::stdout();
-    stdout.write_all(text).and_then(|()| stdout.flush()).map_err(Failure::unheard)
+    stdout.write_all(text).and_then(|()| stdout.flush()).map_err(Failure::stdout_closed)
 }
 
 /// Query parameter of the store in the admin API: name and value.
@@ -141,7 +141,7 @@ fn lifetime(text: &str) -> Result<Duration, humantime::DurationError> {
 }
 
 /// Prints the session token to standard error, separate from the result.
-fn tell_session(told: &Value) {
+fn print_session(told: &Value) {
     if let Some(session) = told["session"].as_str() {
         note(format!("session: {session}"));
     }

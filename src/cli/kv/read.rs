@@ -4,7 +4,7 @@ use std::io::{self, IsTerminal as _};
 
 use serde_json::{Value, json};
 
-use super::{SessionArgs, StoredValue, pages, path, shown_key, tell, tell_session};
+use super::{SessionArgs, StoredValue, pages, path, print_session, shown_key, write_stdout};
 use crate::{
     admin::API,
     cli::{
@@ -60,10 +60,10 @@ pub(super) fn get(args: &GetArgs) -> Result<(), Failure> {
     let parameters = [vec![("key", args.key.as_str())], args.reading.parameters()].concat();
     let found = args.admin.get(&path(&parameters))?;
     if args.raw || args.output == Output::Text {
-        tell_session(&found);
+        print_session(&found);
     }
     let held = StoredValue::in_response(&found)?;
-    tell(&match args.output {
+    write_stdout(&match args.output {
         _ if args.raw => held.into_bytes(),
         Output::Json => format!("{found:#}\n").into_bytes(),
         Output::Text => text(held, io::stdout().is_terminal())?.into_bytes(),
@@ -92,7 +92,7 @@ pub(super) fn list(args: &ListArgs) -> Result<(), Failure> {
     let mut items = Vec::new();
     pages(&args.admin, &args.prefix, &args.reading.parameters(), |item| {
         if args.keys_only {
-            return tell(format!("{}\n", shown_key(item)).as_bytes());
+            return write_stdout(format!("{}\n", shown_key(item)).as_bytes());
         }
         items.push(if args.output == Output::Json { item.clone() } else { shown(item) });
         Ok(())
@@ -104,7 +104,7 @@ pub(super) fn list(args: &ListArgs) -> Result<(), Failure> {
         }
         Output::Text => listed(&items),
     };
-    tell(told.as_bytes())
+    write_stdout(told.as_bytes())
 }
 
 /// Shortens the value for the table: the full values of all keys may not fit into memory.

@@ -261,8 +261,8 @@ fn an_import_ends_at_the_first_line_that_fails_and_says_which() {
         imported(&long).2.as_deref(),
         Some("line 1: the line is longer than the maximum size of a key and a value")
     );
-    assert_eq!(Imported { put: 1, leased: 0 }.told(), "1 key imported");
-    assert_eq!(Imported { put: 2, leased: 3 }.told(), "2 keys imported, 3 with a lease skipped");
+    assert_eq!(Imported { put: 1, leased: 0 }.summary(), "1 key imported");
+    assert_eq!(Imported { put: 2, leased: 3 }.summary(), "2 keys imported, 3 with a lease skipped");
 }
 
 #[test]

@@ -17,7 +17,7 @@ use crate::{
         admin::{AdminAddress, AdminArgs, AdminError, printable},
         failure::{Failure, context},
         input::prompted_stdin,
-        output::say,
+        output::print_text,
     },
     types::decode_text,
 };
@@ -74,9 +74,9 @@ pub(super) fn export(args: &ExportArgs) -> Result<(), Failure> {
     let mut stdout = BufWriter::new(io::stdout().lock());
     let reading: Vec<_> = args.reading.parameter().into_iter().collect();
     pages(&args.admin, &args.prefix, &reading, |item| {
-        writeln!(stdout, "{}", exported(item)).map_err(Failure::unheard)
+        writeln!(stdout, "{}", exported(item)).map_err(Failure::stdout_closed)
     })?;
-    stdout.flush().map_err(Failure::unheard)
+    stdout.flush().map_err(Failure::stdout_closed)
 }
 
 /// Returns the exported form of a key.
@@ -102,7 +102,7 @@ pub(super) fn import(args: &ImportArgs) -> Result<(), Failure> {
     };
     let mut came = Imported::default();
     let done = put_all(&mut *source, &mut came, |body| args.admin.send("PUT", "/v1/kv", body).map(drop));
-    say(&format!("{}\n", came.told()));
+    print_text(&format!("{}\n", came.summary()));
     done
 }
 
@@ -115,7 +115,7 @@ pub(super) struct Imported {
 }
 
 impl Imported {
-    pub(super) fn told(&self) -> String {
+    pub(super) fn summary(&self) -> String {
         let keys = if self.put == 1 { "key" } else { "keys" };
         match self.leased {
             0 => format!("{} {keys} imported", self.put),

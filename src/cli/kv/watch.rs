@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use serde_json::Value;
 
-use super::{ConsistencyArgs, StoredValue, path, shown_key, tell};
+use super::{ConsistencyArgs, StoredValue, path, shown_key, write_stdout};
 use crate::cli::{
     Output,
     admin::{AdminArgs, AdminError, printable},
@@ -57,12 +57,12 @@ pub(super) fn watch(args: &WatchArgs) -> Result<(), Failure> {
             Ok(told) => {
                 (was_answered, is_lost) = (true, false);
                 let lines = elements(&told["items"]).iter().map(|item| line(item, args.output) + "\n");
-                tell(lines.collect::<String>().as_bytes())?;
+                write_stdout(lines.collect::<String>().as_bytes())?;
                 after = after.max(revision(&told)?);
             }
             Err(error) if was_answered && may_pass(&error) => {
                 if !is_lost {
-                    Failure::from(error).tell();
+                    Failure::from(error).report();
                 }
                 is_lost = true;
                 std::thread::sleep(PAUSE);

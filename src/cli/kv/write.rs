@@ -4,7 +4,7 @@ use std::{fs::File, time::Duration};
 
 use serde_json::{Value, json};
 
-use super::{SessionArgs, StoredValue, lifetime, path, remove, set_value, tell_session};
+use super::{SessionArgs, StoredValue, lifetime, path, print_session, remove, set_value};
 use crate::{
     cli::{
         Output,
@@ -137,7 +137,7 @@ pub(super) fn put(args: &PutArgs) -> Result<(), Failure> {
     }
     let path = path(&args.reading.parameters());
     let written = args.admin.send_once("PUT", &path, body, args.once.id.as_deref())?;
-    tell(&written, args.output, &at(&written))
+    print_result(&written, args.output, &at(&written))
 }
 
 /// Removes a key.
@@ -155,7 +155,7 @@ pub(super) fn remove(args: &RmArgs) -> Result<(), Failure> {
         let error = format!("there is no key `{}`", printable(&args.key));
         return Err(Failure::new(exit::NOT_FOUND, error));
     }
-    tell(&removed, args.output, &at(&removed))
+    print_result(&removed, args.output, &at(&removed))
 }
 
 /// Runs a transaction.
@@ -164,7 +164,7 @@ pub(super) fn transact(args: &TxnArgs) -> Result<(), Failure> {
     let text = decode_text(&bytes).map_err(context("cannot decode the transaction"))?;
     let body: Value = serde_json::from_str(&text).map_err(context("the transaction is not valid JSON"))?;
     let done = args.admin.send_once("POST", "/v1/kv", body, args.once.id.as_deref())?;
-    tell(&done, args.output, &transacted(&done))?;
+    print_result(&done, args.output, &transacted(&done))?;
     ensure(done["held"] == true, exit::CONFLICT)
 }
 
@@ -200,12 +200,12 @@ fn at(written: &Value) -> String {
     }
 }
 
-fn tell(document: &Value, output: Output, text: &str) -> Result<(), Failure> {
+fn print_result(document: &Value, output: Output, text: &str) -> Result<(), Failure> {
     if output == Output::Text {
         warn(document);
-        tell_session(document);
+        print_session(document);
     }
-    super::tell(output.format(document, |_| text.to_owned()).as_bytes())
+    super::write_stdout(output.format(document, |_| text.to_owned()).as_bytes())
 }
 
 /// Reads the value that an argument refers to.

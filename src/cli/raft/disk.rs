@@ -12,7 +12,7 @@ use crate::{
         columns::{columns, or_dash},
         exit,
         failure::{Failure, context},
-        output::aside,
+        output::note_text,
         secrets,
     },
     store::{Position, Renewed, StoreKey, StoreKeys},
@@ -79,7 +79,7 @@ pub(super) fn recover(args: &RecoverArgs) -> Result<(), Failure> {
     let disk = Disk::of_config(&args.config)?;
     let position = disk.position()?;
     let others = disk.others(&position, &args.gone)?;
-    aside(&format!("{}\n{}", text(&position), seats(&disk, &position, &others)));
+    note_text(&format!("{}\n{}", text(&position), seats(&disk, &position, &others)));
     check(&position, &others)?;
     if !args.accept_data_loss {
         let error = "nothing was changed: entries that only the other servers have would be lost";

@@ -11,7 +11,7 @@ use super::{
     columns::{columns, elements, number, word},
     exit,
     failure::{Failure, ensure},
-    status::shortly,
+    status::format_age,
 };
 
 /// Show and manage the replicated store
@@ -70,7 +70,7 @@ fn lost_quorum(status: &Value) -> Option<String> {
     if status["has_quorum"] != false {
         return None;
     }
-    let since = status["age_ms"].as_u64().map(|age| format!(" for {}", shortly(age / 1000)));
+    let since = status["age_ms"].as_u64().map(|age| format!(" for {}", format_age(age / 1000)));
     let voters = elements(&status["voters"]).len();
     Some(format!(
         "no contact with most of its {voters} voters{}: writes fail. Restart their sidecars; if most are \

@@ -16,7 +16,7 @@ use crate::{
         exit,
         failure::{Failure, context},
         input::bounded,
-        output::{aside, say},
+        output::{note_text, print_text},
     },
     store::Archive,
 };
@@ -85,7 +85,7 @@ fn save(args: &SaveArgs) -> Result<(), Failure> {
     let archive = Archive::read(&bytes).map_err(context("the sidecar sent an invalid snapshot"))?;
     let file = args.file.display();
     write(&args.file, &bytes).map_err(context(format!("cannot write {file}")))?;
-    say(&format!("saved {file}: revision {}, {} keys\n", archive.revision, archive.keys));
+    print_text(&format!("saved {file}: revision {}, {} keys\n", archive.revision, archive.keys));
     Ok(())
 }
 
@@ -93,7 +93,7 @@ fn restore(args: &RestoreArgs) -> Result<(), Failure> {
     let archive = read(&args.file)?;
     let disk = Disk::of_config(&args.config)?;
     let has_log = disk.has_log()?;
-    aside(&text(&archive));
+    note_text(&text(&archive));
     if has_log && !args.accept_data_loss {
         let error = "nothing was changed: the disk has a log, and writes since the snapshot would be lost";
         return Err(Failure::new(exit::CONFLICT, error)

@@ -69,7 +69,7 @@ impl Base {
         let node = yaml::read(text, &mut Report::default());
         let services = node.iter().flat_map(|node| mentions(record, node));
         let services =
-            services.filter_map(|mention| Some((mention.span, self.doubt(others, &mention, around)?)));
+            services.filter_map(|mention| Some((mention.span, self.problem_with(others, &mention, around)?)));
         let weighted = node.iter().filter(|_| record.kind == RecordKind::Policy).flat_map(zones);
         let weighted = weighted.map(|zone| (zone.key.as_str(), zone.key_span));
         let zones = weighted.chain(node.iter().flat_map(|node| names_in(node, "zones")));
@@ -85,7 +85,7 @@ impl Base {
     }
 
     /// Returns the problem with a reference; `None` if it is valid.
-    fn doubt(
+    fn problem_with(
         &self,
         others: &[Record],
         mention: &ServiceReference<'_>,

@@ -383,7 +383,7 @@ fn advise_rules(rules: &[ParsedRule], mtls: &Mtls, report: &mut Report) {
                 .help("all callers are `anonymous` while `mtls.mode` is `disabled`")
                 .add_to(report);
         } else if let RuleSource::Id(id) = &rule.params.source
-            && !mtls.believes(id.trust_domain())
+            && !mtls.trusts(id.trust_domain())
         {
             let message = format!("no caller can have an identity of `{}`", id.trust_domain());
             warning(codes::NOT_FEDERATED, rule.source, message)

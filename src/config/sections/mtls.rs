@@ -55,7 +55,7 @@ impl Mtls {
 
     /// Returns whether callers can have an identity of `domain`. With a SPIFFE agent, the agent decides which domains
     /// are trusted.
-    pub(in crate::config) fn believes(&self, domain: &str) -> bool {
+    pub(in crate::config) fn trusts(&self, domain: &str) -> bool {
         domain == self.domain.as_str()
             || self.others.iter().any(|(other, _)| other.as_str() == domain)
             || self.source.as_ref().is_none_or(|(_, source)| matches!(source, IdentitySource::Agent(_)))

@@ -214,7 +214,7 @@ impl Verifier {
     ) -> Result<Option<Arc<Verified>>, Refusal> {
         let now = now.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_secs();
         let found = match token {
-            Ok(Some(token)) => self.look(token, now),
+            Ok(Some(token)) => self.cached_or_verified(token, now),
             Ok(None) if self.required => Err((Refusal::Missing, None)),
             Ok(None) => return Ok(None),
             Err(refusal) => Err((refusal, None)),
@@ -228,14 +228,14 @@ impl Verifier {
             }
             Err((refusal, issuer)) => {
                 issuer.map_or(&self.unknown, |issuer| &issuer.metrics).verified(refusal.result());
-                self.tell(refusal, issuer, now);
+                self.log_rejection(refusal, issuer, now);
                 Err(refusal)
             }
         }
     }
 
     /// Returns the token from the cache, or verifies it. An error includes the issuer that it is counted for.
-    fn look(&self, text: &[u8], now: u64) -> Result<Arc<Verified>, (Refusal, Option<&Issuer>)> {
+    fn cached_or_verified(&self, text: &[u8], now: u64) -> Result<Arc<Verified>, (Refusal, Option<&Issuer>)> {
         let nobodys = |refusal: Refusal| (refusal, None::<&Issuer>);
         if text.len() > self.max_token {
             return Err(nobodys(Refusal::TooLarge));
@@ -259,7 +259,7 @@ impl Verifier {
     }
 
     /// Logs a rejection. Limited to one line a second, because clients can send any number of invalid tokens.
-    fn tell(&self, refusal: Refusal, issuer: Option<&Issuer>, now: u64) {
+    fn log_rejection(&self, refusal: Refusal, issuer: Option<&Issuer>, now: u64) {
         if self.told.swap(now, Relaxed) != now {
             let issuer = issuer.map_or("none", |issuer| &*issuer.params.issuer);
             tracing::warn!(issuer, reason = %refusal, "request rejected: missing or invalid token");

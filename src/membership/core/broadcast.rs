@@ -39,7 +39,7 @@ impl Broadcasts {
     }
 
     /// Whether an update has been sent fewer than `limit` times, so that packets must be sent for it.
-    pub fn is_pressing(&self, limit: u8) -> bool {
+    pub fn has_pending(&self, limit: u8) -> bool {
         self.queue.iter().any(|entry| entry.sent < limit)
     }
 
@@ -61,7 +61,7 @@ impl Broadcasts {
     }
 
     /// Removes suspicions of `target` from before `life` (generation and incarnation), since they are refuted.
-    pub fn acquit(&mut self, target: MemberId, life: (u64, u16)) {
+    pub fn clear_suspicions(&mut self, target: MemberId, life: (u64, u16)) {
         self.queue.retain(|entry| {
             !matches!(entry.topic, Topic::SuspicionReport(_, accused) if accused == target)
                 || entry.life >= life
@@ -69,7 +69,7 @@ impl Broadcasts {
     }
 
     /// Removes this member's own suspicions.
-    pub fn recant(&mut self) {
+    pub fn withdraw_suspicions(&mut self) {
         let own = self.own;
         self.queue
             .retain(|entry| !matches!(entry.topic, Topic::SuspicionReport(accuser, _) if accuser == own));
@@ -157,11 +157,11 @@ mod tests {
         let mut broadcasts = Broadcasts::new(MemberId(0));
         broadcasts.add(&item(2, 0));
         broadcasts.add(&item(3, 0));
-        broadcasts.acquit(MemberId(2), (1, 1));
+        broadcasts.clear_suspicions(MemberId(2), (1, 1));
         assert_eq!(broadcasts.queue.len(), 1);
-        broadcasts.acquit(MemberId(3), (1, 0));
+        broadcasts.clear_suspicions(MemberId(3), (1, 0));
         assert_eq!(broadcasts.queue.len(), 1);
-        broadcasts.acquit(MemberId(3), (1, 1));
+        broadcasts.clear_suspicions(MemberId(3), (1, 1));
         assert!(broadcasts.queue.is_empty());
     }
 
@@ -169,13 +169,13 @@ mod tests {
     fn an_accusation_of_ones_own_goes_along_until_it_is_settled_but_presses_no_longer() {
         let mut broadcasts = Broadcasts::new(MemberId(1));
         broadcasts.add(&item(2, 0));
-        assert!(broadcasts.is_pressing(3));
+        assert!(broadcasts.has_pending(3));
         assert!((0..300).all(|_| sent(&mut broadcasts, 1000) > 0));
-        assert!(!broadcasts.is_pressing(3));
-        broadcasts.acquit(MemberId(2), (1, 1));
+        assert!(!broadcasts.has_pending(3));
+        broadcasts.clear_suspicions(MemberId(2), (1, 1));
         assert_eq!(sent(&mut broadcasts, 1000), 0);
         broadcasts.add(&item(2, 1));
-        broadcasts.recant();
+        broadcasts.withdraw_suspicions();
         assert_eq!(sent(&mut broadcasts, 1000), 0);
     }
 

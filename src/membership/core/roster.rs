@@ -95,7 +95,7 @@ impl Roster {
     }
 
     /// The state of a member.
-    pub fn sight(&self, id: MemberId) -> Option<&MemberStatus> {
+    pub fn status_of(&self, id: MemberId) -> Option<&MemberStatus> {
         self.sights.get(&id)
     }
 

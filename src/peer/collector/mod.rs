@@ -135,7 +135,7 @@ impl Exporter {
                 // A collector closes idle connections, and may have been restarted.
                 continue;
             }
-            self.tell(&target, &refusal);
+            self.log_failure(&target, &refusal);
             if refusal.is_final {
                 return self.count(SpanResult::Refused, spans.len());
             }
@@ -173,7 +173,7 @@ impl Exporter {
         }
     }
 
-    fn tell(&mut self, target: &ExportTarget, refusal: &ExportRejection) {
+    fn log_failure(&mut self, target: &ExportTarget, refusal: &ExportRejection) {
         if !self.is_failing {
             let (endpoint, reason) = (&target.collector.endpoint, &*refusal.why);
             tracing::warn!(%endpoint, reason, "span export failed; spans that do not fit into the queue are dropped");

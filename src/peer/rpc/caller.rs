@@ -121,14 +121,14 @@ impl Caller {
 
     /// As [`Caller::new`], but with mTLS only calls nodes that have proved to belong to the service in their
     /// certificate.
-    pub fn knowing(own: &Own, anyone: Option<AnyMemberTls>, known: Arc<VerifiedNodes>) -> Self {
+    pub fn with_verified_nodes(own: &Own, anyone: Option<AnyMemberTls>, known: Arc<VerifiedNodes>) -> Self {
         Self::made(own, anyone, Some(known))
     }
 
     /// Has this node and `node` verify each other now, instead of at the next periodic attempt.
     pub fn request_verification(&self, node: u64) {
         if let Some(known) = &self.0.ourselves.known {
-            known.meet(node);
+            known.request_proof(node);
         }
     }
 

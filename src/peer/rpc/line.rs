@@ -27,7 +27,7 @@ use tokio::{
 use super::{
     Lane, RpcTarget, VerifiedNodes,
     caller::RpcFailure,
-    operator_signature::vouch,
+    operator_signature::sign_call,
     wire::{
         self, Activity, CLUSTER, CountingStream, DEADLINE, FROM, HELLO, LONGEST_TEXT, OPERATOR, Received, TO,
         Traffic,
@@ -196,7 +196,8 @@ impl RpcConnection {
         let Self { mut sender, shared, .. } = self;
         // A valid address and method always form a valid request.
         let Ok(mut request) = shared.request(method, body.len(), limit) else { return Sent::Not };
-        let vouched = token.and_then(|token| vouch(token, shared.to.node, method, &body, clock::wall_ms()));
+        let vouched =
+            token.and_then(|token| sign_call(token, shared.to.node, method, &body, clock::wall_ms()));
         if let Some(vouched) = vouched {
             request.headers_mut().insert(OPERATOR, vouched);
         }
@@ -371,9 +372,9 @@ async fn make(ourselves: &Arc<CallerIdentity>, to: &RpcTarget, limit: Duration) 
             let (stream, facts) =
                 connected.map_err(|error| RpcFailure::Unreachable(format!("TLS: {error}")))?;
             if let Some(known) = &ourselves.known
-                && let Err(error) = known.judge(to.node, &facts.id)
+                && let Err(error) = known.check_identity(to.node, &facts.id)
             {
-                known.tell("RPC call not sent: the peer has not proved its node identity", &error);
+                known.log_rejection("RPC call not sent: the peer has not proved its node identity", &error);
                 return Err(RpcFailure::Unreachable(error.to_string()));
             }
             let left = facts.not_after.duration_since(clock::wall()).unwrap_or_default();

@@ -33,7 +33,7 @@ impl OperatorSignature {
 }
 
 /// Signs a call to `node` with `token`; `None` if it is not an operator's token.
-pub(super) fn vouch(
+pub(super) fn sign_call(
     token: &Secret,
     node: u64,
     method: &str,
@@ -56,7 +56,7 @@ mod tests {
     fn what_an_operator_vouches_for_is_one_call_to_one_node_for_a_while() {
         let token = Secret::new("9d61b19deffd5a60ba844af492ec2cc44449c5697b326919703bac031cae7f60");
         let (key, body) = (OperatorKey::of(token.expose()).unwrap(), Bytes::from_static(b"body"));
-        let value = vouch(&token, 7, "store/command", &body, 1000).unwrap();
+        let value = sign_call(&token, 7, "store/command", &body, 1000).unwrap();
         assert!(!value.to_str().unwrap().contains(token.expose()));
         let is_by = |node, method, body: &'static [u8], now| {
             let read = OperatorSignature::read(&value, node, method, &Bytes::from_static(body));
@@ -66,7 +66,7 @@ mod tests {
         assert!(!is_by(7, "store/command", b"body", 1001 + WINDOW_MS));
         assert!(!is_by(8, "store/command", b"body", 1000) && !is_by(7, "store/order", b"body", 1000));
         assert!(!is_by(7, "store/command", b"other", 1000));
-        assert!(vouch(&Secret::new("word"), 7, "store/command", &body, 1000).is_none());
+        assert!(sign_call(&Secret::new("word"), 7, "store/command", &body, 1000).is_none());
         for wrong in ["", "1", "x.00", "1.0g", "."] {
             let read = OperatorSignature::read(&HeaderValue::from_static(wrong), 7, "store/command", &body);
             assert!(read.is_none_or(|vouched| !vouched.is_by(&key, 1)), "{wrong}");

@@ -90,7 +90,7 @@ impl Rpc {
     }
 
     /// With mTLS, rejects callers whose node has not proved to belong to the service in their certificate.
-    pub fn knowing(mut self, known: Arc<VerifiedNodes>) -> Self {
+    pub fn with_verified_nodes(mut self, known: Arc<VerifiedNodes>) -> Self {
         self.known = Some(known);
         self
     }
@@ -339,7 +339,7 @@ impl RpcConnectionState {
         if proof.epoch.load(Relaxed) == epoch {
             return true;
         }
-        let is_believed = mesh.believes(&proof.chain, clock::wall());
+        let is_believed = mesh.accepts_client(&proof.chain, clock::wall());
         if is_believed {
             proof.epoch.store(epoch, Relaxed);
         } else {
@@ -419,9 +419,9 @@ async fn answer_call(seat: &RpcConnectionState, request: Request<RecvStream>) ->
         return Ok(Bytes::new());
     }
     if let (Some(known), Some(proof)) = (&port.known, &seat.proof)
-        && let Err(error) = known.judge(from, &proof.id)
+        && let Err(error) = known.check_identity(from, &proof.id)
     {
-        known.tell("RPC call rejected: the caller has not proved its node identity", &error);
+        known.log_rejection("RPC call rejected: the caller has not proved its node identity", &error);
         return Err(Refusal::new(StatusCode::FORBIDDEN, error.to_string()));
     }
     let late = || Refusal::new(StatusCode::GATEWAY_TIMEOUT, "the deadline has passed");

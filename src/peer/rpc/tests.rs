@@ -83,14 +83,15 @@ async fn a_node_that_is_not_known_yet_learns_to_whom_it_has_to_prove_itself() {
     let world = Authorities::new();
     let node = TestNode::start_knowing(7, world.ours("api"), Arc::default()).await;
     let known = Arc::new(VerifiedNodes::default());
-    let ours = Caller::knowing(&own(3), Some(world.ours("web").anyone().unwrap()), Arc::clone(&known));
+    let ours =
+        Caller::with_verified_nodes(&own(3), Some(world.ours("web").anyone().unwrap()), Arc::clone(&known));
     // First it does not know the other node, then the other node does not know it.
     for service in [None, Some("api")] {
         known.learn(service.map(|service| (7, Arc::from(service))));
         tokio::time::sleep(line::BACKOFF).await;
         let error = echo(&ours, &node.target(), Lane::Log).await.unwrap_err();
         assert!(error.failure.is_unproved() && error.failure.is_undone(), "{error}");
-        assert_eq!(known.strangers().await, [7].into(), "{service:?}");
+        assert_eq!(known.wait_for_unverified().await, [7].into(), "{service:?}");
     }
 }
 
@@ -99,7 +100,8 @@ async fn nobody_answers_in_the_place_of_a_node_of_another_service() {
     let world = Authorities::new();
     let node = TestNode::start(7, Some(world.ours("web"))).await;
     let known = Arc::new(VerifiedNodes::default());
-    let ours = Caller::knowing(&own(3), Some(world.ours("api").anyone().unwrap()), Arc::clone(&known));
+    let ours =
+        Caller::with_verified_nodes(&own(3), Some(world.ours("api").anyone().unwrap()), Arc::clone(&known));
     for (service, is_answered) in [(None, false), (Some("db"), false), (Some("web"), true)] {
         known.learn(service.map(|service| (7, Arc::from(service))));
         // A failed connection is not retried at once.

@@ -74,7 +74,7 @@ impl VerifiedNodes {
     }
 
     /// Records that a call failed because `node` and this node have not yet verified each other.
-    pub(super) fn meet(&self, node: u64) {
+    pub(super) fn request_proof(&self, node: u64) {
         let mut strangers = self.strangers.lock().unwrap_or_else(PoisonError::into_inner);
         if strangers.len() < MOST && strangers.insert(node) {
             self.met.notify_one();
@@ -83,7 +83,7 @@ impl VerifiedNodes {
 
     /// Returns the nodes that must exchange proofs with this one; waits until there are some. For one task.
     /// Cancel-safe.
-    pub async fn strangers(&self) -> BTreeSet<u64> {
+    pub async fn wait_for_unverified(&self) -> BTreeSet<u64> {
         loop {
             let strangers =
                 std::mem::take(&mut *self.strangers.lock().unwrap_or_else(PoisonError::into_inner));
@@ -103,7 +103,7 @@ impl VerifiedNodes {
     ///
     /// # Errors
     /// The reason why not.
-    pub fn judge(&self, node: u64, shown: &SpiffeId) -> Result<(), NodeIdentityError> {
+    pub fn check_identity(&self, node: u64, shown: &SpiffeId) -> Result<(), NodeIdentityError> {
         let services = self.services.read().unwrap_or_else(PoisonError::into_inner);
         match services.get(&node) {
             None => Err(NodeIdentityError::Unknown(node)),
@@ -115,7 +115,7 @@ impl VerifiedNodes {
     }
 
     /// Logs the rejection, at a limited rate.
-    pub(super) fn tell(&self, what: &'static str, error: &NodeIdentityError) {
+    pub(super) fn log_rejection(&self, what: &'static str, error: &NodeIdentityError) {
         let (now, last) = (clock::now(), self.told.load(Relaxed));
         let is_quiet = last != 0 && now.since(Mono::from_nanos(last)) < QUIET;
         if is_quiet || self.told.compare_exchange(last, now.as_nanos(), Relaxed, Relaxed).is_err() {
@@ -136,14 +136,14 @@ mod tests {
     fn a_node_is_held_to_what_it_has_proved() {
         let known = VerifiedNodes::default();
         let id = |name: &str| format!("spiffe://mesh.local/service/{name}").parse::<SpiffeId>().unwrap();
-        assert_eq!(known.judge(7, &id("web")), Err(NodeIdentityError::Unknown(7)));
+        assert_eq!(known.check_identity(7, &id("web")), Err(NodeIdentityError::Unknown(7)));
         assert!(is_unknown(&NodeIdentityError::Unknown(7).to_string()));
         known.learn([(7, Arc::from("web"))]);
-        assert_eq!(known.judge(7, &id("web")), Ok(()));
+        assert_eq!(known.check_identity(7, &id("web")), Ok(()));
         let other = NodeIdentityError::Other { node: 7, proved: "web".into(), shown: id("api") };
-        assert_eq!(known.judge(7, &id("api")), Err(other));
+        assert_eq!(known.check_identity(7, &id("api")), Err(other));
         // The node was moved to another service and has proved that.
         known.learn([(7, Arc::from("api"))]);
-        assert_eq!(known.judge(7, &id("api")), Ok(()));
+        assert_eq!(known.check_identity(7, &id("api")), Ok(()));
     }
 }

@@ -94,8 +94,8 @@ impl Compiled {
 impl Path {
     fn new(sent: PathPattern) -> Self {
         let free = match &sent {
-            PathPattern::Exact(path) => PathPattern::Exact(reading::freely(path).into_owned()),
-            PathPattern::Prefix(prefix) => PathPattern::Prefix(reading::freely(prefix).into_owned()),
+            PathPattern::Exact(path) => PathPattern::Exact(reading::normalise_path(path).into_owned()),
+            PathPattern::Prefix(prefix) => PathPattern::Prefix(reading::normalise_path(prefix).into_owned()),
             PathPattern::Any | PathPattern::Regex(_) => sent.clone(),
         };
         Self { sent, free }

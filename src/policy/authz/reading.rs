@@ -35,12 +35,12 @@ impl<'a> Readings<'a> {
     }
 
     fn both(&self) -> &[Cow<'a, str>; 2] {
-        self.free.get_or_init(|| [freely(self.sent), cut_first(self.sent)])
+        self.free.get_or_init(|| [normalise_path(self.sent), cut_first(self.sent)])
     }
 }
 
 /// Normalises a path; borrowed if it does not change.
-pub(super) fn freely(path: &str) -> Cow<'_, str> {
+pub(super) fn normalise_path(path: &str) -> Cow<'_, str> {
     let bytes = path.as_bytes();
     let is_special = |at: usize, byte: u8| {
         matches!(byte, b'%' | b';' | b'\\') || (byte == b'/' && bytes.get(at + 1) == Some(&b'/'))
@@ -53,7 +53,7 @@ pub(super) fn freely(path: &str) -> Cow<'_, str> {
 
 /// Normalises a path for a server that removes parameters before decoding; borrowed if the path does not change.
 fn cut_first(path: &str) -> Cow<'_, str> {
-    match freely(path) {
+    match normalise_path(path) {
         Cow::Owned(_) if path.contains(';') => {
             let cut = path.split('/').map(|segment| segment.split(';').next().unwrap_or_default());
             Cow::Owned(resolved(&decoded(&cut.collect::<Vec<_>>().join("/"))))
@@ -135,8 +135,8 @@ mod tests {
             ("/%zz%+1", "/%zz%+1"),
             ("/é%c3", "/é%C3"),
         ] {
-            assert_eq!(freely(sent), free, "{sent}");
-            assert!(matches!(freely(sent), Cow::Owned(_)), "{sent}");
+            assert_eq!(normalise_path(sent), free, "{sent}");
+            assert!(matches!(normalise_path(sent), Cow::Owned(_)), "{sent}");
         }
     }
 

@@ -4,7 +4,7 @@ use http::{HeaderName, HeaderValue};
 use proptest::{prelude::*, sample::select};
 use regex::Regex;
 
-use super::{reading::freely, *};
+use super::{reading::normalise_path, *};
 use crate::{policy::route::ValueMatch, types::TrustDomain};
 
 fn domain() -> TrustDomain {
@@ -457,7 +457,7 @@ fn naive(
     let fits = |rule: &RuleParams, permission: &Permission| {
         let Some(asked) = asked else { return rule.action == Action::Deny };
         let (sent, free) =
-            (path_is(&permission.path, asked.path), path_is(&permission.path, &freely(asked.path)));
+            (path_is(&permission.path, asked.path), path_is(&permission.path, &normalise_path(asked.path)));
         let insensitive = |path: &str| {
             let wanted = match &permission.path {
                 PathPattern::Exact(path) if path.len() > 1 => {
@@ -470,7 +470,9 @@ fn naive(
         };
         let path = match rule.action {
             Action::Allow => sent && free,
-            Action::Deny => sent || free || insensitive(asked.path) || insensitive(&freely(asked.path)),
+            Action::Deny => {
+                sent || free || insensitive(asked.path) || insensitive(&normalise_path(asked.path))
+            }
         };
         path && (permission.methods.is_empty() || permission.methods.contains(&asked.method))
     };

@@ -87,7 +87,7 @@ fn good_versions_arrive_and_bad_ones_go_back_whatever_chance_does() {
                 };
                 let new = requests(20);
                 step.count(Versions { old: tally(20, 0), new }, at(second));
-                match step.judge(&now.conditions(), None, at(second)) {
+                match step.evaluate(&now.conditions(), None, at(second)) {
                     Decision::Wait(_) => {}
                     decision => break decision,
                 }

@@ -77,7 +77,7 @@ impl RingMonitor {
     }
 
     /// Adds the requests since the last call, and decides.
-    pub fn look<'s>(
+    pub fn evaluate<'s>(
         &mut self,
         rollout: &Rollout,
         sidecars: impl Iterator<Item = Sidecar<'s>>,
@@ -116,7 +116,7 @@ impl RingMonitor {
         self.step.count(came, now);
         match broken {
             Some(why) => Decision::RollBack(why),
-            None => self.step.judge(&rollout.conditions(), unheard, now),
+            None => self.step.evaluate(&rollout.conditions(), unheard, now),
         }
     }
 

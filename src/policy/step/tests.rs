@@ -24,7 +24,7 @@ fn tally(requests: u64, errors: u64, slow: u64) -> Tally {
 fn judged(old: Tally, new: Tally, seconds: u64) -> Decision {
     let mut step = StepMonitor::new(OLD, at(0));
     step.count(Versions { old, new }, at(seconds));
-    step.judge(&conditions(), None, at(seconds))
+    step.evaluate(&conditions(), None, at(seconds))
 }
 
 fn waits(decision: &Decision) -> bool {
@@ -83,16 +83,16 @@ fn failures_of_now_are_not_hidden_by_a_good_past() {
     let mut step = StepMonitor::new(OLD, at(0));
     step.count(Versions { old: NONE, new: tally(1_000_000, 0, 0) }, at(0));
     step.count(Versions { old: NONE, new: tally(30, 30, 0) }, at(100));
-    assert!(goes_back(&step.judge(&conditions(), None, at(100))));
+    assert!(goes_back(&step.evaluate(&conditions(), None, at(100))));
 }
 
 #[test]
 fn nothing_is_called_good_while_somebody_does_not_tell() {
     let mut step = StepMonitor::new(OLD, at(0));
     step.count(Versions { old: NONE, new: tally(1000, 0, 0) }, at(10));
-    assert!(waits(&step.judge(&conditions(), Some("web-3"), at(10))));
+    assert!(waits(&step.evaluate(&conditions(), Some("web-3"), at(10))));
     step.count(Versions { old: NONE, new: tally(1000, 900, 0) }, at(10));
-    assert!(goes_back(&step.judge(&conditions(), Some("web-3"), at(10))), "but it can still fail");
+    assert!(goes_back(&step.evaluate(&conditions(), Some("web-3"), at(10))), "but it can still fail");
 }
 
 #[test]
@@ -107,7 +107,7 @@ fn what_was_so_before_is_not_the_changes_fault() {
     let judged = |before, old, new| {
         let mut step = StepMonitor::new(Baseline { name: "others", before }, at(0));
         step.count(Versions { old, new }, at(10));
-        step.judge(&conditions(), None, at(10))
+        step.evaluate(&conditions(), None, at(10))
     };
     // This service always had more rejected or failed requests than others.
     assert_eq!(judged(refusing(1000, 400), refusing(1000, 1), refusing(1000, 410)), Decision::Advance);

@@ -67,7 +67,7 @@ impl Caller {
         }
         let epoch = mesh.epoch();
         if epoch != self.judged.get() {
-            if !mesh.believes(&self.shown.chain, wall) {
+            if !mesh.accepts_client(&self.shown.chain, wall) {
                 return false;
             }
             self.judged.set(epoch);
@@ -240,7 +240,7 @@ impl VerificationCache {
         }
         self.left.set(self.left.get().checked_sub(1)?);
         // Only revocation matters here: an expired certificate may have been renewed.
-        let verdict = mesh.judge(&shown.chain, wall.min(shown.until));
+        let verdict = mesh.verify_client(&shown.chain, wall.min(shown.until));
         known.insert(shown.fingerprint, verdict);
         Some(verdict)
     }

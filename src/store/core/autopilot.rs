@@ -104,9 +104,9 @@ fn grow(view: &View<'_>) -> Option<MembershipStep> {
 /// Moves a vote to another zone if the failure of the most crowded zone would then affect fewer voters.
 fn spread(view: &View<'_>) -> Option<MembershipStep> {
     let swaps = view.learners().filter(|learner| view.is_sound(*learner)).filter_map(|add| {
-        let remove = view.relieved_by(add)?;
+        let remove = view.voter_replaceable_by(add)?;
         let fits = holds(view, &view.voters_with(Some(add), Some(remove)));
-        fits.then_some((view.crowd(add), add, remove))
+        fits.then_some((view.voters_in_zone(add), add, remove))
     });
     swaps.min().map(|(_, add, remove)| MembershipStep::Promote { add, remove: Some(remove) })
 }
@@ -122,19 +122,20 @@ fn dismiss_learner(view: &View<'_>) -> Option<MembershipStep> {
     if view.learners().count() <= STANDBYS {
         return None;
     }
-    let priority = |node: &u64| (view.relieved_by(*node).is_none(), removal_priority(view, *node));
+    let priority = |node: &u64| (view.voter_replaceable_by(*node).is_none(), removal_priority(view, *node));
     view.learners().max_by_key(priority).map(MembershipStep::RemoveLearner)
 }
 
 /// Adds a learner if one is missing, or if only a node that is not a learner yet can relieve a crowded zone.
 fn add_learner(view: &View<'_>) -> Option<MembershipStep> {
     let is_missing = view.learners().count() < STANDBYS;
-    let relieves = |node: u64| view.relieved_by(node).is_some();
+    let relieves = |node: u64| view.voter_replaceable_by(node).is_some();
     if !is_missing && view.learners().any(relieves) {
         return None;
     }
     let fitting = view.candidates().filter(|node| is_missing || relieves(*node));
-    let beside = |node: u64| (view.crowd(node), view.crowd_among(node, &view.situation.learners));
+    let beside =
+        |node: u64| (view.voters_in_zone(node), view.members_in_zone(node, &view.situation.learners));
     fitting.min_by_key(|node| (beside(*node), *node)).map(MembershipStep::AddLearner)
 }
 
@@ -143,7 +144,7 @@ fn promote(view: &View<'_>, remove: Option<u64>) -> Option<MembershipStep> {
     let left = view.voters_with(None, remove);
     let sound = view.learners().filter(|learner| view.is_sound(*learner));
     let fitting = sound.filter(|add| holds(view, &view.voters_with(Some(*add), remove)));
-    let best = fitting.min_by_key(|add| (view.crowd_among(*add, &left), view.lag(*add), *add));
+    let best = fitting.min_by_key(|add| (view.members_in_zone(*add, &left), view.lag(*add), *add));
     best.map(|add| MembershipStep::Promote { add, remove })
 }
 
@@ -166,7 +167,7 @@ fn removable(voters: usize) -> usize {
 /// Sort key: the node with the greatest value is removed first.
 fn removal_priority(view: &View<'_>, node: u64) -> (bool, bool, bool, usize, u64) {
     let is_healthy = view.is_healthy(node);
-    (view.is_dead(node), view.is_leaving(node), !is_healthy, view.crowd(node), node)
+    (view.is_dead(node), view.is_leaving(node), !is_healthy, view.voters_in_zone(node), node)
 }
 
 /// Number of learners: one for the next failure, and one for a failure during its replacement.

@@ -208,7 +208,7 @@ impl Bootstrap {
                 }
             }
             Message::Confirmed { ballot } => self.count(from, ballot),
-            Message::Refused { ballot, why } => self.heed(from, ballot, why),
+            Message::Refused { ballot, why } => self.handle_rejection(from, ballot, why),
             Message::Decided(proposal) => self.found(proposal),
         }
     }
@@ -259,7 +259,7 @@ impl Bootstrap {
         }
     }
 
-    fn heed(&mut self, from: u64, ballot: Ballot, why: BallotRejection) {
+    fn handle_rejection(&mut self, from: u64, ballot: Ballot, why: BallotRejection) {
         match why {
             BallotRejection::Founded(store) => return self.join(store),
             BallotRejection::Bound(bound) if bound.round <= LAST_ROUND => {

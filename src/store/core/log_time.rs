@@ -29,7 +29,7 @@ pub struct Stamp {
 
 impl Clocks {
     /// Records that the clock of `node` showed `wall_ms` just before `now`.
-    pub fn hear(&mut self, node: u64, wall_ms: u64, now: Mono) {
+    pub fn record(&mut self, node: u64, wall_ms: u64, now: Mono) {
         if self.0.len() >= MOST {
             self.0.retain(|_, (_, heard)| now.since(*heard) <= HEARD);
         }
@@ -76,7 +76,7 @@ mod tests {
 
     fn heard(clocks: &[(u64, u64)]) -> Clocks {
         let mut all = Clocks::default();
-        clocks.iter().for_each(|(node, wall_ms)| all.hear(*node, *wall_ms, at(100)));
+        clocks.iter().for_each(|(node, wall_ms)| all.record(*node, *wall_ms, at(100)));
         all
     }
 

@@ -37,7 +37,7 @@ impl EmbeddedStore {
         query: &Query,
         level: Level,
     ) -> Result<QueryResult, HistoryGap> {
-        let body = self.parts.fence.of_asker(&(query, level));
+        let body = self.parts.fence.encode_as_client(&(query, level));
         let mut why = HistoryGap::Before(Revision(u64::MAX));
         for target in self.servers(Whom::Any) {
             let answer = self.call(&target, QUERY, body.clone(), QUESTION).await.ok();

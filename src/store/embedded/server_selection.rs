@@ -99,7 +99,7 @@ impl EmbeddedStore {
         what: Q,
         limit: Duration,
     ) -> StoreReply<A> {
-        let body = self.parts.fence.of_asker(&what);
+        let body = self.parts.fence.encode_as_client(&what);
         // A write has an operation id. A command of an operator has none.
         let may_repeat = matches!(method, COMMAND | QUERY);
         let mut said = StoreReply::NoQuorum;
@@ -110,7 +110,7 @@ impl EmbeddedStore {
                 answer = self.call(&target, method, body.clone(), limit) => answer,
                 leader = self.led_by_another(&asked), if may_repeat && whom == Whom::Leader => {
                     self.avoid(target.node);
-                    self.heard_of(Some(leader));
+                    self.record_leader(Some(leader));
                     return StoreReply::TimedOut;
                 }
                 () = self.hangs(&target), if may_repeat && whom == Whom::Any => {
@@ -163,7 +163,7 @@ impl EmbeddedStore {
     async fn find_leader(&self, asked: &[u64]) -> Option<u64> {
         // The key does not matter: only a leader responds to a lease read, and all others return the leader.
         let question = (Query::Get(Key::new("-").ok()?), Level::Lease);
-        let body = self.parts.fence.of_asker(&question);
+        let body = self.parts.fence.encode_as_client(&question);
         for target in self.servers(Whom::Any).iter().filter(|target| !asked.contains(&target.node)) {
             let Ok(answer) = self.call(target, QUERY, body.clone(), SHORT).await else { continue };
             let leader = match protocol::read::<StoreReply<QueryResult>>(&answer) {

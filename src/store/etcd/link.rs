@@ -125,7 +125,7 @@ impl Link {
     }
 
     /// Returns the time since a quorum was last proved.
-    pub(super) fn heard(&self) -> Option<Duration> {
+    pub(super) fn since_quorum(&self) -> Option<Duration> {
         match self.heard.load(Relaxed) {
             0 => None,
             at => Some(clock::now().since(Mono::from_nanos(at))),
@@ -153,7 +153,7 @@ impl Link {
     }
 
     /// Sets the newest revision to an earlier one: etcd was restored from a backup.
-    pub(super) fn gone_back(&self, to: Revision) {
+    pub(super) fn reset_revision(&self, to: Revision) {
         self.revision.store(to.0, SeqCst);
     }
 
@@ -177,7 +177,7 @@ impl Link {
         let asked = framed(asked);
         self.in_turn(purpose, doubt, |line: Line| {
             let asked = asked.clone();
-            async move { line.call::<C>(asked).await.map_err(|error| judge(&error)) }
+            async move { line.call::<C>(asked).await.map_err(|error| classify_error(&error)) }
         })
         .await
     }
@@ -189,7 +189,7 @@ impl Link {
         self.in_turn(Purpose::Read, &AtomicBool::new(false), |line: Line| {
             let asked = asked.clone();
             async move {
-                let (answers, first) = line.watch(asked).await.map_err(|error| judge(&error))?;
+                let (answers, first) = line.watch(asked).await.map_err(|error| classify_error(&error))?;
                 // etcd also cancels a watch like this if the token has expired.
                 if is_known && first.canceled && first.compact_revision == 0 {
                     return Err(CallFailure::Stranger(DENIED.to_owned()));
@@ -292,7 +292,7 @@ impl Link {
         let mut attempt = self.attempt(at);
         match attempt.wait_for(Option::is_some).await.as_deref() {
             Ok(Some(Ok(line))) => Ok(line.clone()),
-            Ok(Some(Err(error))) => Err(judge(error).before_asking()),
+            Ok(Some(Err(error))) => Err(classify_error(error).before_asking()),
             Ok(None) | Err(_) => Err(CallFailure::Away("the process is shutting down".to_owned())),
         }
     }
@@ -374,7 +374,7 @@ mod code {
 }
 
 /// Classifies errors of etcd, which distinguishes most of them only by their texts (api/v3rpc/rpctypes/error.go).
-fn judge(error: &CallError) -> CallFailure {
+fn classify_error(error: &CallError) -> CallFailure {
     let Status { code, message, .. } = match error {
         CallError::Refused(status) => status,
         CallError::Unsent(why) => return CallFailure::Away(why.clone()),

@@ -191,7 +191,7 @@ impl Transactional for EtcdStore {
         let Request::Transact(transaction) = self.check(op, Request::Transact(transaction))? else {
             return Err(StoreError::mismatch());
         };
-        let outcome = self.in_time(StoreError::TimedOut, Box::pin(self.carry_out(op, &transaction))).await;
+        let outcome = self.in_time(StoreError::TimedOut, Box::pin(self.execute(op, &transaction))).await;
         if matches!(outcome, Err(StoreError::TimedOut)) {
             self.0.unsettled.add(op);
         }
@@ -246,7 +246,7 @@ impl Replicated for EtcdStore {
     }
 
     fn progress(&self) -> Progress {
-        Progress { revision: self.0.link.revision(), heard: self.0.link.heard() }
+        Progress { revision: self.0.link.revision(), heard: self.0.link.since_quorum() }
     }
 }
 

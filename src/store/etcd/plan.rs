@@ -93,7 +93,7 @@ impl Plan {
         let failed = transaction.compare.iter().find(|compare| !compare.holds(seen.keys.get(&compare.key)));
         let branch = if failed.is_none() { &transaction.then } else { &transaction.otherwise };
         let mut run = Run { seen, written: BTreeMap::new(), cleared: Vec::new(), has_effect: false };
-        let results = branch.iter().map(|operation| run.carry_out(operation)).collect();
+        let results = branch.iter().map(|operation| run.execute(operation)).collect();
         // One comparison that fails is sufficient.
         let compared = transaction.compare.iter().filter(|one| failed.is_none_or(|failed| *one == failed));
         let looked_at = branch.iter().filter_map(|operation| match operation {
@@ -170,7 +170,7 @@ enum PlannedWrite {
 }
 
 impl<'t> Run<'t> {
-    fn carry_out(&mut self, operation: &'t Operation) -> OperationResult {
+    fn execute(&mut self, operation: &'t Operation) -> OperationResult {
         match operation {
             Operation::Get(key) => OperationResult::Got(self.find(key)),
             Operation::Put { key, value, stay } => {

@@ -153,11 +153,11 @@ impl EtcdWatch {
         let is_begun = |event: &WatchEvent| message.fragment && modified(event) == newest;
         let (begun, whole) = std::mem::take(&mut self.begun).into_iter().partition(is_begun);
         self.begun = begun;
-        Ok(self.told(whole))
+        Ok(self.convert_events(whole))
     }
 
     /// Converts the events of whole revisions.
-    fn told(&mut self, events: Vec<WatchEvent>) -> Vec<Change> {
+    fn convert_events(&mut self, events: Vec<WatchEvent>) -> Vec<Change> {
         let mut revisions: BTreeMap<Revision, (Option<Note>, Vec<WatchEvent>)> = BTreeMap::new();
         for event in events {
             let (note, changed) = revisions.entry(modified(&event)).or_default();
@@ -217,7 +217,7 @@ impl EtcdStore {
         if newest >= after {
             return Ok(());
         }
-        self.0.link.gone_back(newest);
+        self.0.link.reset_revision(newest);
         Err(StoreError::Compacted { oldest: Revision(newest.0 + 1) })
     }
 }

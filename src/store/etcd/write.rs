@@ -34,7 +34,7 @@ pub(super) const REMEMBERED: Duration = Duration::from_secs(15 * 60);
 const USED: Duration = Duration::from_secs(15 * 60);
 
 impl EtcdStore {
-    pub(super) async fn carry_out(&self, op: OpId, transaction: &Transaction) -> Result<Outcome, StoreError> {
+    pub(super) async fn execute(&self, op: OpId, transaction: &Transaction) -> Result<Outcome, StoreError> {
         // A write with an unknown result may still be in progress. If it would change nothing now, write its note
         // nevertheless, so that it changes nothing later either.
         let doubt = AtomicBool::new(self.0.unsettled.has(op));

@@ -90,7 +90,7 @@ impl QuorumDriver {
         let mut jobs = Vec::with_capacity(TOGETHER);
         self.learn();
         loop {
-            self.carry_out();
+            self.execute_outputs();
             if writing.is_none()
                 && let Some((number, changes)) = self.machine.batch()
             {
@@ -153,7 +153,7 @@ impl QuorumDriver {
         }
     }
 
-    fn carry_out(&mut self) {
+    fn execute_outputs(&mut self) {
         while let Some(output) = self.machine.poll() {
             match output {
                 Output::Send(to, packet) => self.links.send(to, packet),

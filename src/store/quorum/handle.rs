@@ -254,7 +254,7 @@ impl Quorum {
         level: Level,
         limit: Duration,
     ) -> Result<QuorumReply, StoreError> {
-        let (body, is_write) = (self.0.fence.of_asker(&(want, level)), matches!(want, Want::Put(..)));
+        let (body, is_write) = (self.0.fence.encode_as_client(&(want, level)), matches!(want, Want::Put(..)));
         let mut last = StoreError::Quorum(QuorumFailure::NoQuorum);
         for target in self.servers() {
             match self.0.caller.call(&target, Lane::Log, ASK, body.clone(), limit + WAY).await {
@@ -389,7 +389,7 @@ fn held(record: Record) -> Option<Held> {
 /// Returns the session after `stamp` of `key` was seen.
 fn seen(consistency: Consistency, key: &Key, stamp: Option<Stamp>) -> Option<Token> {
     let Consistency::Session(mut token) = consistency else { return None };
-    stamp.into_iter().for_each(|stamp| token.0.saw(key, stamp));
+    stamp.into_iter().for_each(|stamp| token.0.record(key, stamp));
     Some(token)
 }
 

@@ -105,7 +105,7 @@ fn a_token_is_read_as_it_was_written_and_not_otherwise() {
     let mut token = Token::default();
     for number in 0..2 * MOST_KEYS as u64 {
         let stamp = Stamp { ms: u64::MAX, count: u32::MAX, writer: u64::MAX - number };
-        token.0.saw(&Key::new(&format!("space/{number}")).unwrap(), stamp);
+        token.0.record(&Key::new(&format!("space/{number}")).unwrap(), stamp);
     }
     let text = token.text();
     assert!(text.len() < 8 * 1024, "{}", text.len());

@@ -158,7 +158,7 @@ impl Link {
         limit: Duration,
     ) -> Heard<A> {
         let body = self.links.network.fence.of_replica(question);
-        self.heard(action, self.call(asked, body, limit).await)
+        self.decode_response(action, self.call(asked, body, limit).await)
     }
 
     /// Sends a heartbeat. openraft stops waiting for the response when the next heartbeat is due, and a cancelled call
@@ -176,7 +176,7 @@ impl Link {
             let _ = answer.send(call.await);
         });
         match answered.await {
-            Ok(answer) => self.heard(RPCTypes::AppendEntries, answer),
+            Ok(answer) => self.decode_response(RPCTypes::AppendEntries, answer),
             Err(gone) => Err(RPCError::Network(NetworkError::new(&gone))),
         }
     }
@@ -205,14 +205,18 @@ impl Link {
             }
         }
         let answer = self.call((self.lane, APPEND), body, APPEND_LIMIT).await;
-        let answer = self.heard(RPCTypes::AppendEntries, answer)?;
+        let answer = self.decode_response(RPCTypes::AppendEntries, answer)?;
         if matches!(answer, AppendEntriesResponse::Success) {
             self.matching = Some(last.or(request.prev_log_id));
         }
         Ok(answer)
     }
 
-    fn heard<A: DeserializeOwned>(&self, action: RPCTypes, answer: Result<Bytes, RpcError>) -> Heard<A> {
+    fn decode_response<A: DeserializeOwned>(
+        &self,
+        action: RPCTypes,
+        answer: Result<Bytes, RpcError>,
+    ) -> Heard<A> {
         match answer {
             Ok(answer) => protocol::read(&answer).ok_or_else(|| failed("unexpected response")),
             Err(error) => Err(match &error.failure {

@@ -23,7 +23,7 @@ use super::{
     offline_replica::Place,
     state::ReplicatedState,
     timing::{self, HeartbeatPause, Promise},
-    types::{LogId, Proposal, TypeConfig, Voter, seats},
+    types::{LogId, Proposal, TypeConfig, Voter, voters_and_learners},
 };
 #[cfg(feature = "planted-bugs")]
 use crate::store::planted;
@@ -105,7 +105,7 @@ pub(in crate::store) struct Follower {
 impl Status {
     fn of(seen: &RaftMetrics<TypeConfig>) -> Self {
         let membership = seen.membership_config.membership();
-        let (voters, learners) = seats(membership);
+        let (voters, learners) = voters_and_learners(membership);
         let index = |id: &Option<LogId>| id.as_ref().map_or(0, |id| id.index);
         let mut followers: BTreeMap<u64, Follower> = BTreeMap::new();
         for (id, at) in seen.replication.iter().flatten() {
@@ -190,7 +190,7 @@ impl Node {
     }
 
     /// Reads the metrics of the replica; `None` if there never was one.
-    pub(super) fn look<T>(&self, read: impl FnOnce(&RaftMetrics<TypeConfig>) -> T) -> Option<T> {
+    pub(super) fn with_metrics<T>(&self, read: impl FnOnce(&RaftMetrics<TypeConfig>) -> T) -> Option<T> {
         self.last(|replica| read(&replica.raft.metrics().borrow_watched()))
     }
 
@@ -211,7 +211,7 @@ impl Node {
 
     /// Returns whether it is running. It is stopped while its disk is unavailable.
     pub(in crate::store) fn runs(&self) -> bool {
-        self.look(|seen| seen.running_state.is_ok()) == Some(true)
+        self.with_metrics(|seen| seen.running_state.is_ok()) == Some(true)
     }
 
     /// Returns an additional reader of the log.
@@ -323,27 +323,27 @@ impl Node {
     ///
     /// # Errors
     /// The error of openraft; nothing has changed.
-    pub(in crate::store) async fn found(&self, voters: BTreeMap<u64, Voter>) -> Result<(), String> {
-        told(self.raft().ok_or_else(away)?.initialize(voters).await)
+    pub(in crate::store) async fn initialize(&self, voters: BTreeMap<u64, Voter>) -> Result<(), String> {
+        stringify_error(self.raft().ok_or_else(away)?.initialize(voters).await)
     }
 
     pub(in crate::store) async fn add_learner(&self, id: u64, node: Voter) -> Result<(), String> {
-        told(self.raft().ok_or_else(away)?.add_learner(id, node, false).await)
+        stringify_error(self.raft().ok_or_else(away)?.add_learner(id, node, false).await)
     }
 
     /// Makes these nodes the voters; each must be a voter or a learner. Previous voters become learners.
     pub(in crate::store) async fn set_voters(&self, voters: Vec<u64>) -> Result<(), String> {
         let voters: std::collections::BTreeSet<u64> = voters.into_iter().collect();
-        told(self.raft().ok_or_else(away)?.change_membership(voters, true).await)
+        stringify_error(self.raft().ok_or_else(away)?.change_membership(voters, true).await)
     }
 
     pub(in crate::store) async fn remove_learner(&self, id: u64) -> Result<(), String> {
         let gone = openraft::ChangeMembers::RemoveNodes([id].into());
-        told(self.raft().ok_or_else(away)?.change_membership(gone, false).await)
+        stringify_error(self.raft().ok_or_else(away)?.change_membership(gone, false).await)
     }
 
     pub(in crate::store) async fn transfer(&self, to: u64) -> Result<(), String> {
-        told(self.raft().ok_or_else(away)?.trigger().transfer_leader(to).await)
+        stringify_error(self.raft().ok_or_else(away)?.trigger().transfer_leader(to).await)
     }
 
     /// Stops the replica. Its data stays on disk.
@@ -356,7 +356,7 @@ impl Node {
 
     /// Returns the current status without contacting other nodes.
     pub(in crate::store) fn status(&self) -> Status {
-        self.look(Status::of).unwrap_or_else(|| Status::of(&RaftMetrics::new_initial(self.id)))
+        self.with_metrics(Status::of).unwrap_or_else(|| Status::of(&RaftMetrics::new_initial(self.id)))
     }
 
     /// Returns whether it ever took part in the log.
@@ -370,29 +370,29 @@ impl Node {
         let ids = |seen: &RaftMetrics<TypeConfig>| {
             seen.membership_config.membership().nodes().map(|(id, _)| *id).collect()
         };
-        self.look(ids).unwrap_or_default()
+        self.with_metrics(ids).unwrap_or_default()
     }
 
     /// Returns whether `id` has a replica of this log.
     pub(in crate::store) fn has_replica(&self, id: u64) -> bool {
-        self.look(|seen| seen.membership_config.membership().get_node(&id).is_some()).unwrap_or(false)
+        self.with_metrics(|seen| seen.membership_config.membership().get_node(&id).is_some()).unwrap_or(false)
     }
 
     /// Returns its role. Called for each read and write, so it copies nothing.
     pub(in crate::store) fn role(&self) -> Role {
         let is_member =
             |seen: &RaftMetrics<TypeConfig>| seen.membership_config.membership().get_node(&seen.id).is_some();
-        self.look(|seen| role(seen.state, || is_member(seen))).unwrap_or(Role::Searching)
+        self.with_metrics(|seen| role(seen.state, || is_member(seen))).unwrap_or(Role::Searching)
     }
 
     /// Returns the leader, if known.
     pub(in crate::store) fn leader(&self) -> Option<u64> {
-        self.look(|seen| seen.current_leader.filter(|_| seen.running_state.is_ok())).flatten()
+        self.with_metrics(|seen| seen.current_leader.filter(|_| seen.running_state.is_ok())).flatten()
     }
 
     /// Returns the error that has stopped it; `None` if it is running or never ran.
     pub(in crate::store) fn failure(&self) -> Option<String> {
-        self.look(|seen| seen.running_state.as_ref().err().map(ToString::to_string)).flatten()
+        self.with_metrics(|seen| seen.running_state.as_ref().err().map(ToString::to_string)).flatten()
     }
 }
 
@@ -411,7 +411,7 @@ fn role(state: ServerState, is_member: impl FnOnce() -> bool) -> Role {
     }
 }
 
-fn told<T, E: std::fmt::Display>(result: Result<T, E>) -> Result<(), String> {
+fn stringify_error<T, E: std::fmt::Display>(result: Result<T, E>) -> Result<(), String> {
     result.map(|_| ()).map_err(|error| error.to_string())
 }
 
@@ -431,18 +431,18 @@ struct PeerClocks {
 /// Log time.
 impl Node {
     /// Records the clock of another node. Only those of replicas count, and there are many other nodes.
-    pub(in crate::store) fn hear_clock(&self, node: u64, wall_ms: u64) {
+    pub(in crate::store) fn record_clock(&self, node: u64, wall_ms: u64) {
         if !self.has_replica(node) {
             return;
         }
         let mut told = self.clocks.lock().unwrap_or_else(PoisonError::into_inner);
-        told.clocks.hear(node, wall_ms, clock::now());
+        told.clocks.record(node, wall_ms, clock::now());
     }
 
     /// Returns the time that a leader writes into the log: see core/log_time.rs.
     pub(in crate::store) fn log_time(&self) -> u64 {
         let (id, voters): (u64, Vec<u64>) = self
-            .look(|seen| (seen.id, seen.membership_config.membership().voter_ids().collect()))
+            .with_metrics(|seen| (seen.id, seen.membership_config.membership().voter_ids().collect()))
             .unwrap_or_default();
         let now = clock::now();
         let mut told = self.clocks.lock().unwrap_or_else(PoisonError::into_inner);
@@ -466,7 +466,7 @@ impl Node {
     /// Returns how long ago the state contained all committed entries; `None` if unknown.
     pub(in crate::store) fn age(&self) -> Option<Duration> {
         let freshness = self.freshness.age(clock::now());
-        self.look(|seen| age(seen, freshness)).flatten()
+        self.with_metrics(|seen| age(seen, freshness)).flatten()
     }
 
     /// Returns whether most voters follow one leader, according to recent messages; `None` if it takes no part in the

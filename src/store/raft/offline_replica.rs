@@ -12,7 +12,7 @@ use super::{
     StateMachine,
     log::LogStore,
     snapshots::{Snapshots, Which},
-    types::{LogId, Membership, SnapshotMeta, StoredMembership, Voter, seats},
+    types::{LogId, Membership, SnapshotMeta, StoredMembership, Voter, voters_and_learners},
 };
 use crate::store::{Kv, backend::StorageBackend};
 
@@ -73,7 +73,7 @@ pub(in crate::store) fn read(backend: &Arc<dyn StorageBackend>) -> io::Result<Of
             state.apply_entry(&entry);
         }
     }
-    let (voters, learners) = seats(state.meta().last_membership.membership());
+    let (voters, learners) = voters_and_learners(state.meta().last_membership.membership());
     Ok(OfflineReplica {
         kv: state.read(Kv::clone),
         vote: vote.map(|vote| (vote.leader_id.term, vote.leader_id.node_id)),

@@ -370,7 +370,7 @@ fn a_leader_that_was_killed_leads_again_in_a_later_term_only_and_with_all_that_i
     runtime().block_on(async {
         let backend: Arc<dyn StorageBackend> = Arc::new(Memory::default());
         let first = lone_voter(&backend).await;
-        first.found([(1, Voter::default())].into()).await.unwrap();
+        first.initialize([(1, Voter::default())].into()).await.unwrap();
         for number in 1..=20 {
             while !matches!(first.propose(command(number, "k", 10)).await, StoreReply::Done(_)) {}
         }

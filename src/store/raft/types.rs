@@ -88,7 +88,7 @@ pub(super) type Snapshot = alias::SnapshotOf<TypeConfig, SnapshotData>;
 type Seats = Vec<(u64, Voter)>;
 
 /// Returns the voters and the learners, ordered by id.
-pub(super) fn seats(membership: &Membership) -> (Seats, Seats) {
+pub(super) fn voters_and_learners(membership: &Membership) -> (Seats, Seats) {
     let voting: BTreeSet<u64> = membership.voter_ids().collect();
     let nodes = membership.nodes().map(|(id, node)| (*id, node.clone()));
     nodes.partition(|(id, _)| voting.contains(id))

@@ -165,13 +165,13 @@ impl DiskManager {
         loop {
             let away = match next {
                 Ok(opened) => {
-                    told.tell(meters, None);
+                    told.report_status(meters, None);
                     let began = clock::now();
                     let away = self.run(opened).await;
                     if clock::now().since(began) >= GOOD {
                         pause = FIRST_PAUSE;
                     } else if away.remedy == RepairAction::Wait {
-                        told.tell(meters, Some(&away));
+                        told.report_status(meters, Some(&away));
                         pause = rest(pause).await;
                     }
                     away
@@ -188,7 +188,7 @@ impl DiskManager {
                 Err(still) => Err(still),
             };
             if let Err(away) = &next {
-                told.tell(meters, Some(away));
+                told.report_status(meters, Some(away));
                 pause = rest(pause).await;
             }
         }
@@ -222,7 +222,7 @@ impl DiskManager {
             away = self.ended() => away,
         };
         // Report the failure before cleaning up.
-        meters.tell_away(Some(away.clone()).filter(|away| away.trouble != DiskProblem::Joining));
+        meters.set_disk_problem(Some(away.clone()).filter(|away| away.trouble != DiskProblem::Joining));
         quorum.serve_by(None);
         self.inbox.swap(None.into());
         if let Some(node) = node {
@@ -314,11 +314,11 @@ struct DiskLogState {
 
 impl DiskLogState {
     /// Updates the status, and logs each change once.
-    fn tell(&mut self, meters: &Meters, away: Option<&Away>) {
+    fn report_status(&mut self, meters: &Meters, away: Option<&Away>) {
         let is_joining = away.is_some_and(|away| away.trouble == DiskProblem::Joining);
         self.joining = if is_joining { self.joining + 1 } else { 0 };
         let away = away.filter(|_| !is_joining || self.joining > QUIET_TRIES);
-        meters.tell_away(away.cloned());
+        meters.set_disk_problem(away.cloned());
         if self.last.as_ref() == away {
             return;
         }

@@ -66,7 +66,7 @@ impl RpcHandler {
             return Err(Refusal::new(StatusCode::FORBIDDEN, why));
         }
         if matches!(call.method.as_str(), quorum::PACKET | quorum::ASK) {
-            let body = parts.fence.admit_kin(call.body.clone())?;
+            let body = parts.fence.admit_any_epoch(call.body.clone())?;
             return self.leaderless(&Call { body, ..call }, &node);
         }
         if call.method.as_str() == POSITION {
@@ -80,8 +80,8 @@ impl RpcHandler {
             })));
         }
         // Check the call as received, because that is what was signed.
-        let is_operator = parts.owners.vouch_for(&call);
-        let door = fence::door(call.method.as_str());
+        let is_operator = parts.owners.is_signed_by_operator(&call);
+        let door = fence::sender_policy(call.method.as_str());
         let call = match door {
             Some(strangers) => Call { body: parts.fence.admit(call.body.clone(), strangers)?, ..call },
             None => call,

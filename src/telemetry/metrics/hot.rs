@@ -181,7 +181,7 @@ impl HotHistogram {
 
     /// Stores the trace of an observation as an exemplar. Never blocks: if another thread is storing one, this one is
     /// dropped.
-    pub fn exemplify(&self, exemplar: Exemplar) {
+    pub fn set_exemplar(&self, exemplar: Exemplar) {
         let bucket = self.bucket(u64::try_from(exemplar.duration.as_nanos()).unwrap_or(u64::MAX));
         let exemplars = self.exemplars.get_or_init(Box::default);
         let second = exemplar.at.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_secs();

@@ -185,7 +185,7 @@ impl HttpMetrics {
         }
         self.duration.observe(outcome.duration);
         if let Some((trace, at)) = outcome.trace {
-            self.duration.exemplify(Exemplar { trace, duration: outcome.duration, at });
+            self.duration.set_exemplar(Exemplar { trace, duration: outcome.duration, at });
         }
         if let Some(elapsed) = outcome.time_to_first_byte {
             self.time_to_first_byte.observe(elapsed);

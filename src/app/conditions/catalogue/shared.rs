@@ -22,24 +22,24 @@ pub(super) const FULL: usize = 99;
 /// How long no server of the store may respond before it counts as unreachable. An election is shorter.
 const UNHEARD: Duration = Duration::from_secs(15);
 
-pub(super) fn mesh_not_joined(sight: &ConditionInput<'_>) -> Option<Finding> {
-    let members = sight.parts.membership.as_ref().map(Handle::view)?;
+pub(super) fn mesh_not_joined(input: &ConditionInput<'_>) -> Option<Finding> {
+    let members = input.parts.membership.as_ref().map(Handle::view)?;
     let problem = members.join_problem.as_ref().filter(|_| members.count(MemberState::Alive) <= 1)?;
     Some(one(format!("this sidecar cannot join its mesh: {problem}")))
 }
 
-pub(super) fn mesh_cut_off(sight: &ConditionInput<'_>) -> Option<Finding> {
+pub(super) fn mesh_cut_off(input: &ConditionInput<'_>) -> Option<Finding> {
     let text = "most members became unreachable at once; this sidecar is probably isolated from the network";
-    sight.parts.membership.as_ref()?.view().is_isolated.then(|| one(text))
+    input.parts.membership.as_ref()?.view().is_isolated.then(|| one(text))
 }
 
 /// The time that was `age` ago.
-fn ago(sight: &ConditionInput<'_>, age: Duration) -> SystemTime {
-    sight.wall.checked_sub(age).unwrap_or(SystemTime::UNIX_EPOCH)
+fn ago(input: &ConditionInput<'_>, age: Duration) -> SystemTime {
+    input.wall.checked_sub(age).unwrap_or(SystemTime::UNIX_EPOCH)
 }
 
-pub(super) fn store_no_quorum(sight: &ConditionInput<'_>) -> Option<Finding> {
-    let status = sight.store_status.as_ref().filter(|store| store.has_quorum == Some(false))?;
+pub(super) fn store_no_quorum(input: &ConditionInput<'_>) -> Option<Finding> {
+    let status = input.store_status.as_ref().filter(|store| store.has_quorum == Some(false))?;
     let heard = status.quorum_heard_ms.or(status.age_ms).map(Duration::from_millis);
     let voters: Vec<&str> = status.voters.iter().map(|voter| voter.node.as_str()).collect();
     let text = match voters.len() {
@@ -50,35 +50,35 @@ pub(super) fn store_no_quorum(sight: &ConditionInput<'_>) -> Option<Finding> {
             voters.join(", ")
         ),
     };
-    Some(Finding { since: heard.map(|heard| ago(sight, heard)), ..one(text) })
+    Some(Finding { since: heard.map(|heard| ago(input, heard)), ..one(text) })
 }
 
-pub(super) fn store_stopped(sight: &ConditionInput<'_>) -> Option<Finding> {
-    let failure = sight.store_status.as_ref()?.failure.as_ref()?;
+pub(super) fn store_stopped(input: &ConditionInput<'_>) -> Option<Finding> {
+    let failure = input.store_status.as_ref()?.failure.as_ref()?;
     Some(one(format!("the store has stopped here: {failure}")))
 }
 
 /// Reports that this server works without its disk, if the cause is one of `reasons`.
-pub(super) fn without_disk(sight: &ConditionInput<'_>, reasons: &[DiskProblem]) -> Option<Finding> {
-    let away = sight.store_status.as_ref()?.away.as_ref().filter(|away| reasons.contains(&away.trouble))?;
+pub(super) fn without_disk(input: &ConditionInput<'_>, reasons: &[DiskProblem]) -> Option<Finding> {
+    let away = input.store_status.as_ref()?.away.as_ref().filter(|away| reasons.contains(&away.trouble))?;
     let text = "this sidecar has no replica of the store at present and uses the other servers";
     Some(one(format!("{text}: {}", away.why)))
 }
 
-pub(super) fn store_unreachable(sight: &ConditionInput<'_>) -> Option<Finding> {
+pub(super) fn store_unreachable(input: &ConditionInput<'_>) -> Option<Finding> {
     let is_known_better = |store: &StoreStatus| store.has_quorum.is_some() || store.failure.is_some();
-    if sight.store_status.as_ref().is_some_and(is_known_better) {
+    if input.store_status.as_ref().is_some_and(is_known_better) {
         return None;
     }
-    let heard = sight.parts.store.as_ref()?.progress().heard;
-    let heard = heard.unwrap_or_else(|| sight.now.since(sight.parts.state.started_mono));
+    let heard = input.parts.store.as_ref()?.progress().heard;
+    let heard = heard.unwrap_or_else(|| input.now.since(input.parts.state.started_mono));
     let text = "no server of the store with a quorum responds; writes fail";
-    (heard >= UNHEARD).then(|| Finding { since: Some(ago(sight, heard)), ..one(text) })
+    (heard >= UNHEARD).then(|| Finding { since: Some(ago(input, heard)), ..one(text) })
 }
 
 /// Reports the used space of the leaderless keyspaces, if its percentage is in the range.
-pub(super) fn filled(sight: &ConditionInput<'_>, percent: Range<usize>) -> Option<Finding> {
-    let status = sight.parts.store.as_ref().and_then(Store::quorum).and_then(Quorum::status)?;
+pub(super) fn filled(input: &ConditionInput<'_>, percent: Range<usize>) -> Option<Finding> {
+    let status = input.parts.store.as_ref().and_then(Store::quorum).and_then(Quorum::status)?;
     let status = status.borrow();
     let QuorumStatus { bytes, removed_bytes, room, .. } = *status;
     let [bytes, removed, room] = [bytes, removed_bytes, room].map(|bytes| bytes >> 20);
@@ -88,11 +88,11 @@ pub(super) fn filled(sight: &ConditionInput<'_>, percent: Range<usize>) -> Optio
     percent.contains(&status.filled()).then(|| one(text))
 }
 
-pub(super) fn shared_left_out(sight: &ConditionInput<'_>) -> Vec<Finding> {
+pub(super) fn shared_left_out(input: &ConditionInput<'_>) -> Vec<Finding> {
     let tell = |record: &SharedRecord| {
         let RecordState::Quarantined { reason, .. } = &record.state else { return None };
         let key = record.record.key();
         Some(of(&key, format!("the shared entry `{key}` is rejected by this sidecar: {reason}")))
     };
-    sight.running.shared.records.iter().filter_map(tell).collect()
+    input.running.shared.records.iter().filter_map(tell).collect()
 }

@@ -150,7 +150,7 @@ impl Hooks {
     }
 
     /// Records a suspicion by another member; returns whether it is new.
-    pub(super) fn accuse(&mut self, accusation: &SuspicionReport) -> bool {
+    pub(super) fn record_suspicion(&mut self, accusation: &SuspicionReport) -> bool {
         let accused = (accusation.target, accusation.generation, accusation.incarnation);
         if self.accusers.len() >= MAX_ACCUSED && !self.accusers.contains_key(&accused) {
             self.accusers.pop_first();
@@ -169,11 +169,11 @@ impl Hooks {
     }
 
     /// Removes suspicions of a member from before `life` (generation and incarnation).
-    pub(super) fn acquit(&mut self, id: MemberId, life: (u64, u16)) {
+    pub(super) fn clear_suspicions(&mut self, id: MemberId, life: (u64, u16)) {
         let of_it = (id, 0, 0)..(id, life.0, life.1);
         let accused: Vec<Accused> = self.accusers.range(of_it).map(|(accused, _)| *accused).collect();
         accused.iter().for_each(|accused| drop(self.accusers.remove(accused)));
-        self.broadcasts.acquit(id, life);
+        self.broadcasts.clear_suspicions(id, life);
         if self.pending.get(&id).is_some_and(|pending| pending.life < life) {
             self.pending.remove(&id);
         }
@@ -188,15 +188,15 @@ impl Hooks {
     }
 
     /// Withdraws this node's own suspicions.
-    pub(super) fn recant(&mut self) {
+    pub(super) fn withdraw_suspicions(&mut self) {
         self.pending.clear();
-        self.broadcasts.recant();
+        self.broadcasts.withdraw_suspicions();
     }
 
     /// Clears the state of the previous engine.
     pub(super) fn begin_again(&mut self) {
         self.timers.clear();
-        self.recant();
+        self.withdraw_suspicions();
         self.suspected.clear();
         self.accusers.clear();
         self.judged.clear();

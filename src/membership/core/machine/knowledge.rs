@@ -18,7 +18,7 @@ use crate::{
 
 impl Machine {
     /// Gossip addresses of members that are not dead.
-    pub fn living(&self) -> impl Iterator<Item = SocketAddr> + '_ {
+    pub fn live_addresses(&self) -> impl Iterator<Item = SocketAddr> + '_ {
         self.swim.iter_members().map(|member| member.id().address)
     }
 
@@ -30,11 +30,11 @@ impl Machine {
     /// Members that are servers of the store, dead or alive.
     pub fn servers(&self) -> impl Iterator<Item = &MemberStatus> {
         let keeps = |record: &&FactRecord| record.facts.store.is_some_and(|store| store.is_server);
-        self.roster.records().filter(keeps).filter_map(|record| self.roster.sight(record.id))
+        self.roster.records().filter(keeps).filter_map(|record| self.roster.status_of(record.id))
     }
 
     /// This node's description of itself.
-    pub fn card(&self) -> MemberInfo {
+    pub fn own_info(&self) -> MemberInfo {
         MemberInfo { seen: self.seen(), record: self.own.clone() }
     }
 
@@ -96,11 +96,11 @@ impl Machine {
         let (own, generation) = (self.hooks.own, self.swim.identity().generation);
         // Makes room first, and only for live members, so that removed members are not added again below.
         let is_fresh = |seen: &&MemberDigest| {
-            seen.standing != SwimState::Down && seen.id != own && self.roster.sight(seen.id).is_none()
+            seen.standing != SwimState::Down && seen.id != own && self.roster.status_of(seen.id).is_none()
         };
         self.make_room(knowledge.members.iter().filter(is_fresh).count());
         // Dead members that are unknown here are ignored, since others may be about to remove them.
-        let is_known = |id: MemberId| self.roster.sight(id).is_some() || id == own;
+        let is_known = |id: MemberId| self.roster.status_of(id).is_some() || id == own;
         let mut wanted = knowledge.members;
         wanted.retain(|seen| seen.standing != SwimState::Down || is_known(seen.id));
         let ids: BTreeSet<MemberId> = wanted.iter().map(|seen| seen.id).collect();
@@ -134,7 +134,7 @@ impl Machine {
     /// Whether another member considers a member dead that is live here, in the same generation and without a leave
     /// message.
     fn is_hearsay(&self, seen: &MemberDigest) -> bool {
-        let known = self.roster.sight(seen.id).filter(|sight| sight.generation == seen.generation);
+        let known = self.roster.status_of(seen.id).filter(|sight| sight.generation == seen.generation);
         let is_there = known.is_some_and(|sight| sight.state.is_live());
         let has_left = |record: &FactRecord| record.has_left && record.generation == seen.generation;
         is_there && !self.roster.record(seen.id).is_some_and(has_left)
@@ -142,7 +142,7 @@ impl Machine {
 
     /// Records a member after a direct connection on which it proved its identity: it is alive, and `record` has its
     /// own facts.
-    pub fn meet(&mut self, seen: &MemberDigest, record: FactRecord, now: Mono) {
+    pub fn record_verified(&mut self, seen: &MemberDigest, record: FactRecord, now: Mono) {
         self.roster.confirm(seen.address, &record, now);
         let knowledge = Knowledge { members: vec![seen.clone()], facts: vec![record] };
         self.merge(knowledge, seen.id, now);
@@ -181,7 +181,7 @@ impl Machine {
 
     /// The state of a member.
     pub fn state(&self, id: MemberId) -> Option<MemberState> {
-        self.roster.sight(id).map(|sight| sight.state)
+        self.roster.status_of(id).map(|sight| sight.state)
     }
 
     /// Whether this node is probably cut off, rather than most others being dead.

@@ -69,7 +69,7 @@ impl Machine {
             self.expect(sender, swim)?;
         }
         self.roster.hear(now);
-        if self.roster.sight(sender).is_some_and(|sight| sight.state == MemberState::Dead) {
+        if self.roster.status_of(sender).is_some_and(|sight| sight.state == MemberState::Dead) {
             self.begin_again();
         }
         for item in items {
@@ -106,7 +106,7 @@ impl Machine {
                 Due::Nack { to, probe, .. } => self.hooks.send(&to, &[], Some(&Item::Nack { probe })),
             }
         }
-        self.judge();
+        self.expire_suspicions();
         self.settle(self.hooks.own);
     }
 
@@ -121,10 +121,10 @@ impl Machine {
     }
 
     /// Publishes new facts of this node; `said_at` is the time by its clock.
-    pub fn say(&mut self, facts: Facts, said_at: u64) {
+    pub fn set_facts(&mut self, facts: Facts, said_at: u64) {
         if self.own.facts != facts {
             self.own.facts = facts;
-            self.tell(said_at);
+            self.announce_facts(said_at);
         }
     }
 
@@ -140,7 +140,7 @@ impl Machine {
 
     /// Whether this node can start another generation. If not, it is gone as soon as a member declares it dead, because
     /// the engine then stops participating (foca: defunct).
-    pub fn has_later_life(&self) -> bool {
+    pub fn has_next_generation(&self) -> bool {
         self.generation() < MAX_LIFE
     }
 
@@ -149,7 +149,7 @@ impl Machine {
         self.hooks.now = now;
         self.own.has_left = true;
         self.own.facts.is_draining = true;
-        self.tell(said_at);
+        self.announce_facts(said_at);
         self.has_left = true;
         // The engine notifies only some members and then stops; those members spread the message.
         let _ = self.swim.leave_cluster(&mut self.hooks);
@@ -187,7 +187,7 @@ impl Machine {
         self.hooks.sent_swim = false;
         // Notifications here concern this node itself: a probe that was interrupted by a new generation.
         let _ = self.swim.handle_timer(timer, &mut self.hooks);
-        if is_gossip && !self.hooks.sent_swim && self.hooks.broadcasts.is_pressing(self.hooks.transmissions())
+        if is_gossip && !self.hooks.sent_swim && self.hooks.broadcasts.has_pending(self.hooks.transmissions())
         {
             self.whisper();
         }
@@ -285,7 +285,7 @@ impl Machine {
     }
 
     /// Declares members dead whose time to refute a suspicion has expired.
-    fn judge(&mut self) {
+    fn expire_suspicions(&mut self) {
         let now = self.hooks.now;
         let over = self.hooks.pending.iter().filter(|(_, pending)| pending.suspicion.deadline <= now);
         let over: Vec<MemberId> = over.map(|(id, _)| *id).collect();

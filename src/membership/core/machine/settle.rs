@@ -21,7 +21,7 @@ impl Machine {
         if header.src.id != sender {
             return Err(Unreadable);
         }
-        let known = self.roster.sight(sender);
+        let known = self.roster.status_of(sender);
         let is_as_known = known.is_some_and(|known| {
             (known.generation, known.incarnation) == (header.src.generation, header.src_incarnation)
                 && known.state == MemberState::Alive
@@ -32,7 +32,7 @@ impl Machine {
         // Most states are already known and need no check afterwards.
         let news = about
             .iter()
-            .filter(|told| !self.roster.sight(told.id().id).is_some_and(|known| is_known(known, told)));
+            .filter(|told| !self.roster.status_of(told.id().id).is_some_and(|known| is_known(known, told)));
         self.hooks.touched.extend(news.map(|told| told.id().id));
         for told in about.iter().filter(|told| told.state() == State::Suspect) {
             self.defend(sender, told.id().id, told.id().generation, told.incarnation());
@@ -47,7 +47,7 @@ impl Machine {
         let known = if target == self.hooks.own {
             (self.swim.identity().generation, self.hooks.own_incarnation)
         } else {
-            let sight = self.roster.sight(target).filter(|sight| sight.state.is_live());
+            let sight = self.roster.status_of(target).filter(|sight| sight.state.is_live());
             let Some(sight) = sight else { return false };
             (sight.generation, sight.incarnation)
         };
@@ -59,7 +59,7 @@ impl Machine {
 
     /// Sends the queued refutations to the sender of the packet.
     pub(super) fn correct(&mut self, sender: MemberId) {
-        let sight = self.roster.sight(sender).filter(|sight| sight.state != MemberState::Dead);
+        let sight = self.roster.status_of(sender).filter(|sight| sight.state != MemberState::Dead);
         let sender =
             sight.map(|sight| Identity { id: sender, generation: sight.generation, address: sight.address });
         self.hooks.correct(sender.as_ref());
@@ -75,7 +75,7 @@ impl Machine {
                 }
                 if target == self.hooks.own {
                     self.speak_up(generation, incarnation);
-                } else if self.hooks.accuse(&accusation) {
+                } else if self.hooks.record_suspicion(&accusation) {
                     self.hooks.broadcasts.add(&Item::SuspicionReport(accusation));
                     self.believe(target, generation, incarnation, State::Suspect);
                 }
@@ -101,7 +101,7 @@ impl Machine {
 
     /// Applies a state reported by another member, for the known generation; outdated states have no effect.
     fn believe(&mut self, target: MemberId, generation: u64, incarnation: u16, state: State) {
-        let Some(known) = self.roster.sight(target).filter(|known| known.generation == generation) else {
+        let Some(known) = self.roster.status_of(target).filter(|known| known.generation == generation) else {
             return;
         };
         let identity = Identity { id: target, generation, address: known.address };
@@ -135,7 +135,7 @@ impl Machine {
     /// Adopts a later generation from a member's own facts. Otherwise both sides could reject each other's packets,
     /// since those for an earlier generation are ignored.
     pub(super) fn follow(&mut self, record: &FactRecord) {
-        let Some(sight) = self.roster.sight(record.id) else { return };
+        let Some(sight) = self.roster.status_of(record.id) else { return };
         if record.has_left || record.generation <= sight.generation {
             return;
         }
@@ -144,7 +144,7 @@ impl Machine {
         let _ = self.swim.apply_many([alive].into_iter(), true, &mut self.hooks);
     }
 
-    pub(super) fn tell(&mut self, said_at: u64) {
+    pub(super) fn announce_facts(&mut self, said_at: u64) {
         self.own.generation = self.swim.identity().generation;
         self.own.sequence += 1;
         self.own.said_at = said_at;
@@ -154,10 +154,10 @@ impl Machine {
     /// Records the decisions of the engine about the members that the packet concerned.
     pub(super) fn settle(&mut self, by: MemberId) {
         if std::mem::take(&mut self.hooks.rejoined) {
-            self.hooks.recant();
+            self.hooks.withdraw_suspicions();
             self.take_back(0);
             let said_at = self.own.said_at;
-            self.tell(said_at);
+            self.announce_facts(said_at);
             let generation = self.own.generation;
             self.hooks.out.push(Output::Event(Event::Returned { generation }));
         }
@@ -166,12 +166,12 @@ impl Machine {
         }
         let touched = std::mem::take(&mut self.hooks.touched);
         if touched.contains(&self.hooks.own) {
-            self.outlive();
+            self.advance_generation();
         }
         if self.roster.room() < touched.len() {
             let unknown = |member: &&foca::Member<Identity>| {
                 let id = member.id().id;
-                touched.contains(&id) && id != self.hooks.own && self.roster.sight(id).is_none()
+                touched.contains(&id) && id != self.hooks.own && self.roster.status_of(id).is_none()
             };
             self.make_room(self.swim.iter_membership_state().filter(unknown).count());
         }
@@ -187,9 +187,9 @@ impl Machine {
             let record = self.roster.record(id).filter(|record| record.generation == generation);
             let state = identity::state(member, record.is_some_and(|record| record.has_left));
             let incarnation = member.incarnation();
-            let before = self.roster.sight(id).map(|before| before.state);
+            let before = self.roster.status_of(id).map(|before| before.state);
             self.roster.see(id, MemberStatus { generation, incarnation, address, state, since: now }, now);
-            self.hooks.acquit(id, (generation, incarnation));
+            self.hooks.clear_suspicions(id, (generation, incarnation));
             if before == Some(state) {
                 continue;
             }
@@ -202,7 +202,7 @@ impl Machine {
             } else {
                 self.hooks.suspected.remove(&id);
                 self.hooks.pending.remove(&id);
-                self.hooks.acquit(id, (u64::MAX, u16::MAX));
+                self.hooks.clear_suspicions(id, (u64::MAX, u16::MAX));
             }
             if state != MemberState::Alive {
                 self.hooks.round_trips.remove(&id);
@@ -217,7 +217,7 @@ impl Machine {
     }
 
     /// Starts a new generation if others know a later one of this node, because they would ignore this one.
-    pub(super) fn outlive(&mut self) {
+    pub(super) fn advance_generation(&mut self) {
         let own = self.swim.identity().clone();
         let others = self.swim.iter_membership_state().map(foca::Member::id);
         let later = others
@@ -237,10 +237,10 @@ impl Machine {
         if !self.has_left && self.swim.change_identity(next, &mut self.hooks).is_ok() {
             // The new generation has refuted nothing yet, and suspects no member.
             self.hooks.own_incarnation = 0;
-            self.hooks.recant();
+            self.hooks.withdraw_suspicions();
             self.take_back(sent);
             let said_at = self.own.said_at;
-            self.tell(said_at);
+            self.announce_facts(said_at);
         }
     }
 

@@ -179,7 +179,7 @@ fn whoever_spreads_an_accusation_that_is_refuted_is_told_so() {
         table.packets.iter().map(|(_, to, packet)| (*to, packet::read(packet).unwrap().1)).collect();
     assert!(answers.len() == 1 && answers[0].0 == 2 && answers[0].1.contains(&refuted), "{answers:?}");
     table.run(Duration::ZERO, alone);
-    assert_eq!(table.machines[2].roster.sight(MemberId(3)).map(|sight| sight.incarnation), Some(1));
+    assert_eq!(table.machines[2].roster.status_of(MemberId(3)).map(|sight| sight.incarnation), Some(1));
 }
 
 #[test]
@@ -248,7 +248,7 @@ fn ones_own_accusation_confirms_nothing_when_it_comes_back() {
     assert!(!alone.contains(&MemberId(accuser as u64)));
     for (by, more) in [(accuser, 0), (90, 1)] {
         let before = table.machines[accuser].hooks.pending[&MemberId(5)].suspicion.clone();
-        table.machines[accuser].hooks.accuse(&crate::membership::core::packet::SuspicionReport {
+        table.machines[accuser].hooks.record_suspicion(&crate::membership::core::packet::SuspicionReport {
             accuser: MemberId(by as u64),
             target: MemberId(5),
             generation: 1,
@@ -330,12 +330,12 @@ fn whoever_lives_again_takes_back_what_it_judged_lately_and_nothing_older() {
 fn whoever_is_misquoted_in_the_last_life_lives_it_and_is_there() {
     let mut table = TestMesh::of(3);
     let forged = FactRecord { generation: packet::MAX_LIFE, sequence: 1000, ..table.machines[1].own.clone() };
-    assert!(table.machines[1].has_later_life());
+    assert!(table.machines[1].has_next_generation());
     for _ in 0..2 {
         table.machines[1].learn(forged.clone(), true);
         table.run(5 * SECOND, |_, _| true);
         let machine = &table.machines[1];
-        assert_eq!((machine.generation(), machine.has_later_life()), (packet::MAX_LIFE, false));
+        assert_eq!((machine.generation(), machine.has_next_generation()), (packet::MAX_LIFE, false));
         for observer in [0, 2] {
             assert_eq!(table.machines[observer].state(MemberId(1)), Some(MemberState::Alive));
         }

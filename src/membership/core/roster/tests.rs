@@ -145,12 +145,12 @@ fn those_who_die_one_by_one_while_nobody_is_heard_are_lost_at_once() {
 fn there_is_room_for_as_many_as_a_comparison_may_name_beside_this_node() {
     let all = MAX_MEMBERS as u64;
     let mut full = roster(all);
-    assert_eq!((full.room(), full.sight(MemberId(all)).is_some()), (0, false));
+    assert_eq!((full.room(), full.status_of(MemberId(all)).is_some()), (0, false));
     full.see(MemberId(1), sight(MemberState::Dead), at(1));
     assert_eq!(full.gone().map(|(id, _)| id).collect::<Vec<_>>(), [MemberId(1)]);
     full.forget(MemberId(1), 1);
     full.see(MemberId(all), sight(MemberState::Alive), at(2));
-    assert_eq!((full.room(), full.sight(MemberId(all)).is_some()), (0, true));
+    assert_eq!((full.room(), full.status_of(MemberId(all)).is_some()), (0, true));
 }
 
 #[test]

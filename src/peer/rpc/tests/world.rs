@@ -206,7 +206,7 @@ impl TestNode {
     #[expect(clippy::unused_async, reason = "a node is bound on a runtime")]
     pub(super) async fn start_knowing(number: u64, mesh: Arc<MeshTls>, known: Arc<VerifiedNodes>) -> Self {
         let rpc = Rpc::bind(([127, 0, 0, 1], 0).into(), Some(mesh), own(number)).unwrap();
-        Self::run(rpc.knowing(known), number)
+        Self::run(rpc.with_verified_nodes(known), number)
     }
 
     pub(super) fn run(rpc: Rpc, number: u64) -> Self {

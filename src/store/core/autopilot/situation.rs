@@ -196,22 +196,24 @@ impl<'a> View<'a> {
     }
 
     /// Returns the number of voters in the zone of `id`.
-    pub(super) fn crowd(&self, id: u64) -> usize {
-        self.crowd_among(id, &self.situation.voters)
+    pub(super) fn voters_in_zone(&self, id: u64) -> usize {
+        self.members_in_zone(id, &self.situation.voters)
     }
 
     /// Returns the number of `members` in the zone of `id`.
-    pub(super) fn crowd_among(&self, id: u64, members: &BTreeSet<u64>) -> usize {
+    pub(super) fn members_in_zone(&self, id: u64, members: &BTreeSet<u64>) -> usize {
         members.iter().filter(|member| self.zone(**member) == self.zone(id)).count()
     }
 
     /// Returns the voter that `id` can replace to spread the voters more evenly over the zones. Each such swap reduces
     /// the sum of the squared voter counts per zone, so swapping terminates.
-    pub(super) fn relieved_by(&self, id: u64) -> Option<u64> {
-        let crowd = self.crowd(id);
-        let crowded = self.followers().filter(|voter| self.crowd(*voter) >= crowd + 2);
+    pub(super) fn voter_replaceable_by(&self, id: u64) -> Option<u64> {
+        let crowd = self.voters_in_zone(id);
+        let crowded = self.followers().filter(|voter| self.voters_in_zone(*voter) >= crowd + 2);
         let fewest = self.situation.voters.len() >= 3;
-        crowded.max_by_key(|voter| (self.crowd(*voter), !self.is_healthy(*voter), *voter)).filter(|_| fewest)
+        crowded
+            .max_by_key(|voter| (self.voters_in_zone(*voter), !self.is_healthy(*voter), *voter))
+            .filter(|_| fewest)
     }
 
     /// Returns whether it has not acknowledged anything for `dead_after`, to a leader that has led for at least as

@@ -187,7 +187,7 @@ impl Machine {
     }
 
     /// Handles the response of another server about a key. Returns whether to wait for more.
-    pub(super) fn continue_doubt(
+    pub(super) fn continue_stale_check(
         &mut self,
         doubt: &mut StaleRecordCheck,
         from: u64,
@@ -214,7 +214,7 @@ impl Machine {
     }
 
     /// Too few servers responded about the key in time.
-    pub(super) fn end_doubt(&mut self, doubt: &StaleRecordCheck) {
+    pub(super) fn end_stale_check(&mut self, doubt: &StaleRecordCheck) {
         if let Some(asking) = &mut self.asking {
             asking.under_way -= 1;
             asking.open.insert(doubt.key.clone());
@@ -229,7 +229,7 @@ impl Machine {
 
     /// Returns the standing to send with `messages`. A node that only asks spreads no records, and would get no
     /// response if it reported that it is returning.
-    pub(super) fn standing_of(&self, messages: &[Message]) -> Reliability {
+    pub(super) fn reliability_for(&self, messages: &[Message]) -> Reliability {
         let asks = messages.iter().any(|message| matches!(message, Message::Fetch { .. }));
         if asks { Reliability::Serving } else { self.standing }
     }

@@ -133,7 +133,7 @@ impl Machine {
     }
 
     /// Reports the progress of this server to `to`, if that server supports the message.
-    pub(super) fn tell_settled(&mut self, to: u64) {
+    pub(super) fn send_settled(&mut self, to: u64) {
         if self.peers.get(&to).is_some_and(|peer| peer.release >= Some(2))
             && let Some(then) = self.settled()
         {
@@ -143,7 +143,7 @@ impl Machine {
     }
 
     /// Handles the progress report of another server.
-    pub(super) fn hear_settled(&mut self, from: u64, epoch: u64, ago_ms: u64) {
+    pub(super) fn receive_settled(&mut self, from: u64, epoch: u64, ago_ms: u64) {
         let ago = std::time::Duration::from_millis(ago_ms);
         // Subtract the maximum time that the message may have been in transit.
         let since_start = self.now.mono.since(Mono::ZERO);

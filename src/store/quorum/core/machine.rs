@@ -213,10 +213,10 @@ impl Machine {
         }
         let (to, messages) = self.outbox.pop_first()?;
         let members = self.rings.current.members().to_vec();
-        let mut before = self.rings.told(self.now.mono, self.rules.handover);
+        let mut before = self.rings.to_report(self.now.mono, self.rules.handover);
         before.truncate(MOST_BEFORE - 1);
         before.push((Vec::new(), RELEASE));
-        let standing = self.standing_of(&messages);
+        let standing = self.reliability_for(&messages);
         Some(Output::Send(to, Packet { members, before, standing, messages }))
     }
 
@@ -292,7 +292,7 @@ impl Machine {
 
     fn take(&mut self, from: u64, message: Message) {
         match message {
-            Message::Ask { id, key, op } => self.tell(from, id, &key, op),
+            Message::Ask { id, key, op } => self.send_stamp(from, id, &key, op),
             Message::Store { id, key, record } => match self.absorb(&key, record) {
                 Ok(batch) => self.send_after(batch, from, Message::Stored { id }),
                 Err(why) => self.send(from, Message::Refused { id, why }),
@@ -318,7 +318,7 @@ impl Machine {
             Message::Want(keys) => self.send_records(from, &keys),
             Message::Records(records) => self.take_records(from, records),
             Message::Collect { id, epoch, tombstones } => self.collect(from, id, epoch, tombstones),
-            Message::Settled { epoch, ago_ms } => self.hear_settled(from, epoch, ago_ms),
+            Message::Settled { epoch, ago_ms } => self.receive_settled(from, epoch, ago_ms),
             Message::Ping | Message::Pong => {}
         }
     }
@@ -332,7 +332,7 @@ impl Machine {
             PendingOperation::Scan(scan) => self.continue_scan(scan, from, message),
             PendingOperation::Replay(number) => self.end_replay(*number, &message),
             PendingOperation::Move(moved) => self.continue_move(moved, from, &message),
-            PendingOperation::StaleRecordCheck(doubt) => self.continue_doubt(doubt, from, &message),
+            PendingOperation::StaleRecordCheck(doubt) => self.continue_stale_check(doubt, from, &message),
             PendingOperation::Collect(tombstones) => self.continue_collect(tombstones, from, message),
         };
         if goes_on {
@@ -354,7 +354,7 @@ impl Machine {
                 self.replaying.remove(number);
             }
             PendingOperation::Move(moved) => self.end_move(moved),
-            PendingOperation::StaleRecordCheck(doubt) => self.end_doubt(doubt),
+            PendingOperation::StaleRecordCheck(doubt) => self.end_stale_check(doubt),
             PendingOperation::Collect(_) => {}
         }
     }

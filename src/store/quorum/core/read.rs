@@ -101,10 +101,10 @@ impl Machine {
             }
             _ => {}
         }
-        self.judge_read(read)
+        self.try_finish_read(read)
     }
 
-    fn judge_read(&mut self, read: &mut PendingRead) -> bool {
+    fn try_finish_read(&mut self, read: &mut PendingRead) -> bool {
         let latest = read.answers.values().copied().max().flatten();
         let best = read.best.clone().filter(|best| Some(best.stamp) >= latest);
         let is_certain = reached(&read.sets, read.spec.reads, |node| read.answers.contains_key(&node));

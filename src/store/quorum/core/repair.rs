@@ -142,7 +142,7 @@ impl Machine {
             asked += 1;
             let root = self.table.tree(node).root();
             self.send(node, Message::Compare { root, at });
-            self.tell_settled(node);
+            self.send_settled(node);
         }
     }
 

@@ -120,7 +120,7 @@ impl Rings {
     /// Returns the rings to report to others, and the minimum remaining time of each in milliseconds: at least half of
     /// `handover` while it counts. Rings reported by others are not reported again, otherwise nodes would repeat them
     /// forever; nodes of the first release repeat those with more than that half remaining.
-    pub(super) fn told(&self, now: Mono, handover: Duration) -> Vec<(Vec<u64>, u32)> {
+    pub(super) fn to_report(&self, now: Mono, handover: Duration) -> Vec<(Vec<u64>, u32)> {
         let seen = self.before.iter().filter(|before| before.is_seen);
         let left = |before: &Before| before.until.since(now).max(handover / 2);
         let millis = |left: Duration| u32::try_from(left.as_millis()).unwrap_or(u32::MAX);
@@ -161,7 +161,8 @@ impl Rings {
         let mut sets = vec![current.clone()];
         for Before { ring, .. } in &self.before {
             let set = ring.replicas(key, count);
-            let meets = meet(&set, &current, reads, writes) && meet(&current, &set, reads, writes);
+            let meets = quorums_overlap(&set, &current, reads, writes)
+                && quorums_overlap(&current, &set, reads, writes);
             if set.len() >= writes && !meets && !sets.contains(&set) {
                 sets.push(set);
             }
@@ -178,7 +179,7 @@ impl Rings {
 }
 
 /// Returns whether any `reads` of `readers` and any `writes` of `writers` have a member in common.
-fn meet(writers: &[u64], readers: &[u64], reads: usize, writes: usize) -> bool {
+fn quorums_overlap(writers: &[u64], readers: &[u64], reads: usize, writes: usize) -> bool {
     let apart = writers.iter().filter(|writer| !readers.contains(writer)).count();
     writes.saturating_sub(apart) + reads > readers.len()
 }

@@ -32,7 +32,7 @@ impl Session {
     }
 
     /// Records that `stamp` of `key` was read or written.
-    pub fn saw(&mut self, key: &Key, stamp: Stamp) {
+    pub fn record(&mut self, key: &Key, stamp: Stamp) {
         match self.find(key) {
             Some(at) => self.0[at].1 = self.0[at].1.max(stamp),
             None if self.0.len() < MOST_KEYS => self.0.push((digest(key), stamp)),

@@ -141,12 +141,12 @@ fn the_oldest_hints_go_for_age_and_for_room() {
 fn a_session_asks_for_what_it_has_seen_and_for_a_quorum_once_it_has_seen_much() {
     let stamp = |ms| Stamp { ms, count: 0, writer: 0 };
     let mut session = Session::default();
-    session.saw(&key("a"), stamp(5));
-    session.saw(&key("a"), stamp(3));
+    session.record(&key("a"), stamp(5));
+    session.record(&key("a"), stamp(3));
     assert_eq!(session.floor(&key("a")).least, Some(stamp(5)));
     assert!(!session.floor(&key("b")).by_quorum);
     for number in 0..2 * MOST_KEYS {
-        session.saw(&key(&format!("k{number}")), stamp(1));
+        session.record(&key(&format!("k{number}")), stamp(1));
     }
     assert!(session.is_sound());
     assert!(session.floor(&key("new")).by_quorum);

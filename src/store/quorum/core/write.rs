@@ -118,7 +118,7 @@ impl Machine {
     }
 
     /// Sends the stamp of this replica for a write.
-    pub(super) fn tell(&mut self, to: u64, id: u64, key: &Key, op: OpId) {
+    pub(super) fn send_stamp(&mut self, to: u64, id: u64, key: &Key, op: OpId) {
         let kept = self.table.find(key);
         let batch = kept.map_or(0, |kept| kept.batch);
         let stamp = kept.map(|kept| kept.record.stamp);
@@ -147,7 +147,7 @@ impl Machine {
             }
             _ => {}
         }
-        self.judge_write(write)
+        self.try_finish_write(write)
     }
 
     /// Chooses the stamp, and sends the record.
@@ -189,13 +189,13 @@ impl Machine {
         if self.rules.planted == Some(super::rules::Planted::HintsCount) {
             write.acks.append(&mut write.hinted.clone());
         }
-        if self.judge_write(&mut write) {
+        if self.try_finish_write(&mut write) {
             self.doing.insert(id, (PendingOperation::Write(write), due));
         }
     }
 
     /// Responds to the client if the result is known. Returns whether to wait for more.
-    fn judge_write(&mut self, write: &mut Write) -> bool {
+    fn try_finish_write(&mut self, write: &mut Write) -> bool {
         if write.record.is_none() {
             return write.request.is_some();
         }

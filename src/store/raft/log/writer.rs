@@ -30,7 +30,7 @@ fn run(shared: &SharedLog, queue: &Queue) {
         let batch = group.take_batch();
         #[cfg(feature = "planted-bugs")]
         if planted::has(planted::Bug::EarlyAck) {
-            tell(shared, queue, std::mem::take(&mut group), &Ok(()));
+            report_results(shared, queue, std::mem::take(&mut group), &Ok(()));
             thread::sleep(planted::HELD);
         }
         // Turn a panic of the engine into an error, otherwise tasks would wait forever for this write.
@@ -39,12 +39,12 @@ fn run(shared: &SharedLog, queue: &Queue) {
         if let Err(error) = &written {
             tracing::error!(%error, "cannot write the log of the store");
         }
-        tell(shared, queue, group, &written);
+        report_results(shared, queue, group, &written);
     }
 }
 
 /// Report results in order, and only now: an acknowledged entry is on disk.
-fn tell(shared: &SharedLog, queue: &Queue, group: Group, written: &io::Result<()>) {
+fn report_results(shared: &SharedLog, queue: &Queue, group: Group, written: &io::Result<()>) {
     if let (Ok(()), Some(last)) = (written, group.operations.last()) {
         shared.view().written(last.sequence);
     }

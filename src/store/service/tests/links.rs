@@ -136,7 +136,7 @@ impl Far {
             let service = service.await.unwrap();
             places.push(service.local_address());
             stores.push(service.store());
-            founded.push(service.founded());
+            founded.push(service.store_id());
             peers.push(sender);
             tasks.spawn("store", service.run(drain.watch()));
         }

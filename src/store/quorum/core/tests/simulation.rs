@@ -260,7 +260,7 @@ impl Story {
                     self.wrong.push(format!("{key}: a session reads {stamp:?} after {least:?}"));
                 }
                 if let Some(record) = record {
-                    client.session.saw(key, record.stamp);
+                    client.session.record(key, record.stamp);
                     client.seen.insert(key.clone(), (record.stamp, record.value.is_some()));
                 }
             }
@@ -278,7 +278,7 @@ impl Story {
     ) {
         if let Level::Session(_) = asked.level {
             let client = &mut self.clients[client];
-            client.session.saw(key, stamp);
+            client.session.record(key, stamp);
             client.seen.insert(key.clone(), (stamp, is_value));
         }
         if asked.level != Level::Eventual {
