@@ -16,12 +16,12 @@ use super::{
     body::{body, parse},
     canary,
     endpoints::{ENDPOINTS, Handler, INTENTIONS, NAME},
-    gate::TokenAuthenticator,
     guard, keyring, kv,
     query::switch,
     raft,
     server::Caller,
     shared, state,
+    token_auth::TokenAuthenticator,
 };
 use crate::{
     rt::long_work,

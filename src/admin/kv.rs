@@ -24,9 +24,10 @@ use self::{
 use super::{
     API, Backend, Problem,
     answer::{self, AdminResponse},
+    await_applied,
     body::{body, escaped_body},
     query::Query,
-    served, shared,
+    shared,
 };
 use crate::rt::clock;
 use crate::store::{
@@ -178,7 +179,7 @@ async fn write(
                 told["warnings"] = doubts.join("\n").into();
             }
             if let Some(revision) = served {
-                served::wait(backend, revision, began, &mut told).await;
+                await_applied::wait(backend, revision, began, &mut told).await;
             }
             Ok((answer::ok(&told), came))
         }
@@ -206,7 +207,7 @@ async fn execute(store: &Store, op: OpId, change: KvWrite) -> Result<WriteResult
         return Err(StoreError::Failed("unexpected result of a transaction".to_owned()).into());
     };
     let branch = if held { &asked.then } else { &asked.otherwise };
-    let served = served::is_about_shared(branch, &results).then_some(revision);
+    let served = await_applied::is_about_shared(branch, &results).then_some(revision);
     let (told, came) = match ask {
         Ask::Put | Ask::Delete if !held => return Err(conflict(&asked, &results)),
         Ask::Put => (json::put(revision), format!("revision {revision}")),

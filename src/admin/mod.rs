@@ -4,24 +4,24 @@
 mod answer;
 mod audit;
 mod author;
+mod await_applied;
 pub(crate) mod base64;
 mod body;
 mod canary;
 mod dispatch;
 mod endpoints;
-mod gate;
 mod guard;
 mod keyring;
 mod kv;
 mod members;
 mod query;
 mod raft;
-mod served;
 mod server;
 mod shared;
 mod state;
 #[cfg(test)]
 mod tests;
+mod token_auth;
 
 use std::{collections::HashSet, net::SocketAddr, pin::Pin, sync::Arc, time::Duration};
 

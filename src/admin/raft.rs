@@ -13,7 +13,7 @@ use super::{
 };
 use crate::store::{
     EmbeddedStore, Level, Store, StoreError,
-    core::order::{MembershipError, OperatorCommand},
+    core::operator_command::{MembershipError, OperatorCommand},
 };
 
 /// Command.

@@ -14,7 +14,7 @@ use tokio::{
 use super::{
     Access, Backend, Scope,
     dispatch::{self, Context},
-    gate::TokenAuthenticator,
+    token_auth::TokenAuthenticator,
 };
 use crate::{
     net::{SocketFile, Stream},

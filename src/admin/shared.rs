@@ -11,10 +11,10 @@ use serde_json::{Value, json};
 use super::{
     API, Backend, Problem, SharedKind, UnknownNames,
     answer::{self, AdminResponse},
+    await_applied,
     body::body,
     kv,
     query::{Query, decoded, number, switch},
-    served,
 };
 use crate::{
     rt::clock,
@@ -118,7 +118,7 @@ pub(super) async fn done(
         document["warnings"] = warnings;
     }
     let revision = Revision(told["revision"].as_u64().unwrap_or_default());
-    served::wait(backend, revision, began, &mut document).await;
+    await_applied::wait(backend, revision, began, &mut document).await;
     answer::with_detail(answer::ok(&document), format!("{key}: {came}"))
 }
 

@@ -12,13 +12,13 @@ use serde_json::{Map, Value, json};
 use tokio::sync::watch;
 
 use super::{
+    authz_dry_run::{RequestEvaluator, Trial},
     certificates::RenewHandle,
     conditions::{self, Conditions, Parts},
     health, readiness,
     reload::{ReloadError, ReloadHandle},
     shared::{self, Voter},
     store::kept_by_quorum,
-    trial::{RequestEvaluator, Trial},
 };
 use crate::{
     admin::{

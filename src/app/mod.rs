@@ -1,6 +1,7 @@
 //! The composition root: the only place where modules are wired together.
 
 mod admin_sockets;
+mod authz_dry_run;
 mod backend;
 mod canary;
 mod certificates;
@@ -24,7 +25,6 @@ mod signals;
 mod spans;
 mod state;
 mod store;
-mod trial;
 mod waiting;
 
 pub use run::{RunError, RunParams, run};

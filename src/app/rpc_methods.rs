@@ -7,11 +7,11 @@ use http::StatusCode;
 use serde::{Serialize, de::DeserializeOwned};
 
 use super::{
+    authz_dry_run::RequestEvaluator,
     canary::{self, Leader},
     health,
     reload::ReloadHandle,
     shared::{self, Voter},
-    trial::RequestEvaluator,
 };
 use crate::{
     peer::rpc::{Call, Refusal},

@@ -4,13 +4,13 @@
 pub(crate) mod bounded_file;
 pub mod ca;
 mod certificate;
+mod certificate_dir;
 mod crypto;
 pub mod edge;
 mod encoded;
 pub mod external;
 pub mod inspect;
 pub mod jwt;
-mod kept;
 mod material;
 mod mesh;
 mod params;
@@ -25,9 +25,9 @@ mod verify;
 
 pub use bounded_file::{FileError, exposed_secrets};
 pub use certificate::{CertificateError, Facts};
+pub use certificate_dir::CertificateDir;
 pub use crypto::{RandomError, random_bytes, sha256};
 pub use encoded::{EncodedError, certificate_pem};
-pub use kept::CertificateDir;
 pub use material::{Leaf, Material, MaterialError, NewTrust, PemFiles, PemPart};
 pub(crate) use mesh::no_name;
 pub use mesh::{

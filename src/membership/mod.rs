@@ -8,7 +8,7 @@ mod data_dir;
 mod driver;
 mod handle;
 mod journal;
-mod order;
+mod keyring_command;
 mod params;
 mod peer_sync;
 mod requests;
@@ -23,7 +23,9 @@ pub use self::{
     data_dir::{DataDirError, kept_id},
     driver::{Membership, StartError},
     handle::{Handle, KeyringRequest},
-    order::{GossipKeyId, GossipKeyIdError, GossipKeyUsage, KeyringCommand, KeyringError, KeyringReport},
+    keyring_command::{
+        GossipKeyId, GossipKeyIdError, GossipKeyUsage, KeyringCommand, KeyringError, KeyringReport,
+    },
     params::{GossipKey, GossipKeyError, Params, Profile, Seed},
     peer_sync::Lookup,
 };

@@ -1,7 +1,7 @@
 //! The certificate authority as a network service: accepts connections, renews its own certificate, and follows changes
 //! by the command line. `server/answer.rs` handles the requests.
 
-mod answer;
+mod handlers;
 
 use std::{
     net::SocketAddr,
@@ -188,7 +188,7 @@ async fn connection(shared: Arc<CaServerState>, stream: TcpStream, peer: SocketA
             return;
         }
     };
-    let service = service_fn(|request| answer::answer(&shared, caller.as_ref(), peer, request));
+    let service = service_fn(|request| handlers::answer(&shared, caller.as_ref(), peer, request));
     let serving = http1::Builder::new()
         .timer(TokioTimer::new())
         .header_read_timeout(REQUEST_LIMIT)

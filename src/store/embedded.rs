@@ -1,9 +1,9 @@
 //! The store that the sidecars replicate themselves. A node with a replica of the log reads from it; all others forward
 //! requests to such a node. A replica that is not the leader forwards a write to the leader, once.
 
-mod answering;
 mod node_calls;
 mod past;
+mod request_handler;
 mod server_selection;
 
 use std::{
@@ -28,7 +28,7 @@ use super::{
     core::command::author,
     fence::Fence,
     long_history::KeptHistory,
-    meters::Meters,
+    metrics::Meters,
     millis,
     owners::{Owners, Writing},
     protocol::{COMMAND, QUERY, Query, QueryResult, StoreReply},

@@ -20,8 +20,8 @@ mod limits;
 mod long_history;
 #[cfg(test)]
 mod memory;
-mod meters;
-mod order;
+mod metrics;
+mod operator_commands;
 mod owners;
 mod params;
 mod peers;
@@ -47,7 +47,7 @@ pub use etcd::{EtcdService, EtcdStore, EtcdWatch};
 pub use handle::{Store, StoreWatch};
 #[cfg(test)]
 pub use memory::{MemoryStore, MemoryWatch};
-pub use order::{CommandOutcome, StoreMember};
+pub use operator_commands::{CommandOutcome, StoreMember};
 pub use owners::{Concern, Concerns, Whom};
 pub use params::{
     Backend, EtcdCertificate, EtcdLogin, EtcdParams, EtcdTls, Params, StoreKey, StoreKeys, StoreMode, Timing,

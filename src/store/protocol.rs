@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
 use super::{
     Change, CommandOutcome, Key, LeaseId, Page, Revision, Scan, StoreError, StoreMember, Versioned,
-    core::order::OperatorCommand, shown,
+    core::operator_command::OperatorCommand, shown,
 };
 use crate::peer::rpc::{Call, Refusal};
 
@@ -60,7 +60,7 @@ impl ReplicaPosition {
 }
 
 /// A request of an operator to the leader, an [`OperatorRequest`], with the response `StoreReply<Result<Told, MembershipError>>`.
-pub(super) const ORDER: &str = "store/order";
+pub(super) const ORDER: &str = "store/operator_commands";
 
 /// A request of an operator to the leader.
 #[derive(Clone, Debug, Serialize, Deserialize)]

@@ -7,7 +7,7 @@ use tokio::time::sleep;
 
 use super::{
     backend::{Batch, Durability, Resealed, Sealed, StorageBackend, Table},
-    meters::{Meters, OlderKeys},
+    metrics::{Meters, OlderKeys},
 };
 
 /// Number of records examined in one step, and the pause after it.

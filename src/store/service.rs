@@ -30,7 +30,7 @@ use super::{
     fence::Fence,
     files::{self, FileLocation},
     long_history::KeptHistory,
-    meters::{self, Meters},
+    metrics::{self, Meters},
     owners::Owners,
     raft::{CompactionProgress, Node},
     voters::{self, Voters},
@@ -211,7 +211,7 @@ impl StoreService {
         let node = voters.as_ref().map(|voters| voters.node.clone());
         if let (Some(node), Some(voters)) = (&node, voters) {
             let file = keeper.place.directory.as_deref().map(files::log);
-            tasks.spawn("metrics of the store", meters::sample_replica(node.clone(), file));
+            tasks.spawn("metrics of the store", metrics::sample_replica(node.clone(), file));
             tasks.spawn("size of the store's log", shorten(node.clone()));
             tasks.spawn("leases of the store", expire(node.clone(), store));
             tasks.spawn("voters of the store", voters.run_autopilot());

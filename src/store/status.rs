@@ -7,7 +7,7 @@ use serde::Serialize;
 use super::{
     Away, Revision, Role, StoreId,
     embedded::Parts,
-    meters::OlderKeys,
+    metrics::OlderKeys,
     millis,
     raft::{Status, Voter},
 };

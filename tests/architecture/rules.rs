@@ -693,7 +693,7 @@ pub(crate) const SPAWNING_FILES: &[Exception] = &[
         reason: "the data directory is opened beside the runtime; whoever starts the membership waits for it",
     },
     Exception {
-        place: "src/peer/collector/line.rs",
+        place: "src/peer/collector/connection.rs",
         reason: "reads certificates on the blocking pool and waits for it",
     },
     Exception {
@@ -701,7 +701,7 @@ pub(crate) const SPAWNING_FILES: &[Exception] = &[
         reason: "reads the authority on the blocking pool and waits for it",
     },
     Exception {
-        place: "src/peer/server/answer.rs",
+        place: "src/peer/server/handlers.rs",
         reason: "signs on the blocking pool: one at a time, in a bounded queue",
     },
     Exception {
@@ -713,7 +713,7 @@ pub(crate) const SPAWNING_FILES: &[Exception] = &[
         reason: "writes what was promised on the blocking pool and waits for it",
     },
     Exception {
-        place: "src/store/etcd/line.rs",
+        place: "src/store/etcd/connection.rs",
         reason: "reads certificates on the blocking pool and waits for it",
     },
     Exception {

@@ -13,7 +13,7 @@ use super::{
     json::difference,
 };
 use crate::{
-    admin::{API, Backend, Problem, kv::in_time_or, served},
+    admin::{API, Backend, Problem, await_applied, kv::in_time_or},
     rt::clock,
     store::{
         Store, StoreError, Transactional as _,
@@ -92,7 +92,7 @@ impl Plan {
         let revision = transact(store, self.transaction(note, bundle)).await?;
         told["applied"] = true.into();
         told["written"] = revision.0.into();
-        served::wait(backend, revision, began, told).await;
+        await_applied::wait(backend, revision, began, told).await;
         Ok(revision)
     }
 

@@ -20,12 +20,12 @@ mod release;
 mod report;
 mod rollout;
 mod rotation;
+mod runner;
 mod schedule;
-mod show;
 mod sidecar;
 mod store;
+mod store_scenario;
 mod tally;
-mod walk;
 mod workspace;
 
 use std::{io, io::Write, path::PathBuf, process::ExitStatus, time::Duration};
@@ -33,7 +33,7 @@ use std::{io, io::Write, path::PathBuf, process::ExitStatus, time::Duration};
 use futures_util::future::select_all;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
-use self::{fleet::Fleet, schedule::Schedule, show::Show, workspace::Workspace};
+use self::{fleet::Fleet, runner::Show, schedule::Schedule, workspace::Workspace};
 
 pub use self::application::{ApplicationParams, application};
 

@@ -11,8 +11,8 @@ use super::{
     rollout::Rollout,
     sidecar::SECOND,
     store::StoreState,
+    store_scenario::StoreScenario,
     tally::{Sample, Tally},
-    walk::StoreScenario,
 };
 use crate::{rt::clock, types::Mono};
 

@@ -8,7 +8,7 @@ mod follow;
 mod local_copy;
 mod neighbours;
 mod rollouts;
-mod standing;
+mod sidecar_status;
 #[cfg(test)]
 mod tests;
 mod view;
@@ -21,7 +21,7 @@ use tokio::sync::watch;
 use self::{client_admission::ClientAdmission, follow::Follower};
 pub(crate) use self::{
     neighbours::neighbours,
-    standing::{STANDING, answer as answer_standing, ask_all as ask_sidecars},
+    sidecar_status::{STANDING, answer as answer_standing, ask_all as ask_sidecars},
     view::{
         RecordState, SharedRecord, SharedView, intentions, list, mark, policies, rate_limits,
         routes_elsewhere,

@@ -2,7 +2,7 @@
 //! spans that the collector does not accept in time are dropped and counted. `telemetry::spans` selects the requests,
 //! `line` has the protocol.
 
-mod line;
+mod connection;
 #[cfg(test)]
 mod tests;
 
@@ -13,7 +13,7 @@ use tokio::{
     time::{sleep, timeout},
 };
 
-use self::line::{CollectorConnection, ExportRejection};
+use self::connection::{CollectorConnection, ExportRejection};
 use crate::{
     rt::{DrainWatch, Phase, clock},
     telemetry::{

@@ -1,4 +1,4 @@
-//! Calls other nodes: selects the connection to a peer, sends the call and classifies failures. `line.rs` handles
+//! Calls other nodes: selects the connection to a peer, sends the call and classifies failures. `connection.rs` handles
 //! connections.
 
 use std::{
@@ -13,7 +13,7 @@ use tokio::time::timeout_at;
 
 use super::{
     Lane, Method, Own, RpcTarget, VerifiedNodes,
-    line::{self, CallerIdentity, Link, Sent},
+    connection::{self, CallerIdentity, Link, Sent},
     verified_nodes::is_unknown,
     wire::{self, LARGEST, LONGEST, ReadError, Received},
 };
@@ -256,7 +256,7 @@ async fn answered(
     to: &RpcTarget,
     limit: Duration,
 ) -> Result<Bytes, RpcFailure> {
-    if !line::is_from(&response, to) {
+    if !connection::is_from(&response, to) {
         return Err(RpcFailure::Broken("another node responded".to_owned()));
     }
     match response.status() {
@@ -267,6 +267,6 @@ async fn answered(
         },
         // The peer's deadline expired just before ours.
         StatusCode::GATEWAY_TIMEOUT => Err(RpcFailure::TimedOut(limit)),
-        status => Err(line::refused(status, response).await),
+        status => Err(connection::refused(status, response).await),
     }
 }

@@ -5,7 +5,7 @@
 //! again); and the caller knows whether the peer certainly did not process the call ([`RpcFailure::is_undone`]).
 
 mod caller;
-mod line;
+mod connection;
 mod operator_signature;
 mod server;
 #[cfg(test)]

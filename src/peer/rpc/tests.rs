@@ -88,7 +88,7 @@ async fn a_node_that_is_not_known_yet_learns_to_whom_it_has_to_prove_itself() {
     // First it does not know the other node, then the other node does not know it.
     for service in [None, Some("api")] {
         known.learn(service.map(|service| (7, Arc::from(service))));
-        tokio::time::sleep(line::BACKOFF).await;
+        tokio::time::sleep(connection::BACKOFF).await;
         let error = echo(&ours, &node.target(), Lane::Log).await.unwrap_err();
         assert!(error.failure.is_unproved() && error.failure.is_undone(), "{error}");
         assert_eq!(known.wait_for_unverified().await, [7].into(), "{service:?}");
@@ -105,7 +105,7 @@ async fn nobody_answers_in_the_place_of_a_node_of_another_service() {
     for (service, is_answered) in [(None, false), (Some("db"), false), (Some("web"), true)] {
         known.learn(service.map(|service| (7, Arc::from(service))));
         // A failed connection is not retried at once.
-        tokio::time::sleep(line::BACKOFF).await;
+        tokio::time::sleep(connection::BACKOFF).await;
         let answer = echo(&ours, &node.target(), Lane::Log).await;
         assert_eq!(answer.is_ok(), is_answered, "{service:?} {answer:?}");
     }
@@ -266,7 +266,7 @@ async fn a_connection_that_has_ended_costs_no_call() {
         eventually("it is cut", || relay.open() == 0).await;
         // A connection that breaks immediately is not retried at once.
         let cut = Instant::now();
-        eventually("the back-off is over", || cut.elapsed() > 2 * line::BACKOFF).await;
+        eventually("the back-off is over", || cut.elapsed() > 2 * connection::BACKOFF).await;
     }
 }
 

@@ -6,7 +6,7 @@ use std::borrow::Cow;
 use http::{HeaderValue, Method, header};
 use regex::RegexBuilder;
 
-use super::{Action, ClaimMatch, Permission, Request, RuleParams, reading};
+use super::{Action, ClaimMatch, Permission, Request, RuleParams, normalise};
 use crate::{
     policy::route::{
         HeaderMatch, PathPattern, ValueMatch, field_holds, host_without_port, lower_case, normal_host,
@@ -45,7 +45,7 @@ struct Path {
 /// A request, with all interpretations of its path.
 pub(super) struct View<'a> {
     pub(super) request: &'a Request<'a>,
-    pub(super) path: reading::Readings<'a>,
+    pub(super) path: normalise::Readings<'a>,
 }
 
 impl CompiledRule {
@@ -94,8 +94,10 @@ impl Compiled {
 impl Path {
     fn new(sent: PathPattern) -> Self {
         let free = match &sent {
-            PathPattern::Exact(path) => PathPattern::Exact(reading::normalise_path(path).into_owned()),
-            PathPattern::Prefix(prefix) => PathPattern::Prefix(reading::normalise_path(prefix).into_owned()),
+            PathPattern::Exact(path) => PathPattern::Exact(normalise::normalise_path(path).into_owned()),
+            PathPattern::Prefix(prefix) => {
+                PathPattern::Prefix(normalise::normalise_path(prefix).into_owned())
+            }
             PathPattern::Any | PathPattern::Regex(_) => sent.clone(),
         };
         Self { sent, free }
@@ -175,9 +177,9 @@ fn header_holds(header: &HeaderMatch, view: &View<'_>, action: Action) -> bool {
         let mut parts = value.as_bytes().split(|byte| *byte == b',').map(<[u8]>::trim_ascii);
         holds(value) || parts.any(|part| value_holds(&header.value, part))
     };
-    let mut alike = headers
-        .iter()
-        .filter(|(name, _)| **name != header.name && reading::reads_as(name.as_str(), header.name.as_str()));
+    let mut alike = headers.iter().filter(|(name, _)| {
+        **name != header.name && normalise::reads_as(name.as_str(), header.name.as_str())
+    });
     match action {
         Action::Allow => field_holds(header, headers) && alike.all(|(_, value)| holds(value)),
         Action::Deny => {

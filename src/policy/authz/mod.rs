@@ -5,12 +5,12 @@
 
 mod condition;
 mod misleading;
-mod reading;
+mod normalise;
 mod table;
 
 pub use self::{
     misleading::{overbroad_denials, shadowed_rules},
-    reading::reads_as,
+    normalise::reads_as,
     table::Policy,
 };
 

@@ -9,7 +9,7 @@ use xxhash_rust::xxh64::xxh64;
 use super::{
     Action, Decision, EnforcementMode, Intentions, Reason, Request, RuleSource,
     condition::{CompiledRule, View},
-    reading::Readings,
+    normalise::Readings,
 };
 use crate::{
     policy::route::key_lengths,

@@ -4,7 +4,7 @@ use http::{HeaderName, HeaderValue};
 use proptest::{prelude::*, sample::select};
 use regex::Regex;
 
-use super::{reading::normalise_path, *};
+use super::{normalise::normalise_path, *};
 use crate::{policy::route::ValueMatch, types::TrustDomain};
 
 fn domain() -> TrustDomain {

@@ -8,5 +8,5 @@ pub mod key;
 pub mod kv;
 pub mod log_time;
 pub mod long_history;
-pub mod order;
+pub mod operator_command;
 pub mod outcome;

@@ -16,8 +16,8 @@ use http::HeaderValue;
 use tokio::{sync::watch, task::JoinSet, time::timeout};
 
 use super::{
+    connection::{Line, MAX_ANSWER},
     layout::revision,
-    line::{Line, MAX_ANSWER},
     proto::{Call, Header, Watch, Watched},
 };
 use crate::{

@@ -1,8 +1,8 @@
 //! The store in an external etcd. No data is kept here: reads, writes, revisions and leases are those of etcd. ADR
 //! 0030.
 
+mod connection;
 mod layout;
-mod line;
 mod link;
 mod past;
 mod plan;

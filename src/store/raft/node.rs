@@ -31,7 +31,7 @@ use crate::{
     rt::clock,
     store::{
         Command, Kv, Outcome, Revision, Role, Timing, backend::StorageBackend, commit_freshness::Freshness,
-        core::log_time::Clocks, meters::Meters, protocol::StoreReply, shown,
+        core::log_time::Clocks, metrics::Meters, protocol::StoreReply, shown,
     },
     types::{Live, Mono},
 };

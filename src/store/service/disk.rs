@@ -20,7 +20,7 @@ use crate::{
         disk_problem::RepairAction,
         embedded::Parts,
         files::{FileLocation, Files, OpenFiles, ReadmittedState, SealedDisk},
-        meters::Meters,
+        metrics::Meters,
         quorum::{Opened as OpenedTier, QuorumDriver},
         raft::{Network, blocking},
         readmission::{self, ReadmissionRequest},

@@ -13,7 +13,7 @@ use crate::{
         bootstrap_runner::FOUNDING,
         commit_freshness::{self, PULSE},
         fence::{self, SenderPolicy},
-        order,
+        operator_commands,
         protocol::{self, COMMAND, ORDER, QUERY, StoreReply},
         quorum::{
             self,
@@ -86,7 +86,7 @@ impl RpcHandler {
             Some(strangers) => Call { body: parts.fence.admit(call.body.clone(), strangers)?, ..call },
             None => call,
         };
-        let is_order = order::is_change(&call);
+        let is_order = operator_commands::is_change(&call);
         let is_write = is_order || call.method.as_str() == COMMAND;
         let refusal = is_write.then(|| self.writers.refuse(&call, &node)).flatten();
         let steers = || is_order.then(|| parts.owners.refuse_membership_change(is_operator)).flatten();

@@ -8,7 +8,6 @@ use std::{
 };
 
 use super::{
-    absence::{Asking, StaleRecordCheck},
     clock::{Clock, Stamp},
     handover::{HandoverQueue, Move},
     hints::Hints,
@@ -16,6 +15,7 @@ use super::{
     peer::Peer,
     read::PendingRead,
     record::{Record, keyspace},
+    recovery::{Asking, StaleRecordCheck},
     ring::{Before, MOST_BEFORE, Ring, Rings},
     rules::{
         Counts, DiskChange, Input, Level, Loaded, Now, Output, QuorumFailure, QuorumReply, QuorumStatus,

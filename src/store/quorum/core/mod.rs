@@ -1,7 +1,6 @@
 //! The leaderless tier as values: records that merge, the placement of records on servers, and one state machine per
 //! server that reads, writes and repairs them. Pure: time, random numbers, messages and the disk are arguments.
 
-mod absence;
 pub mod clock;
 mod handover;
 pub mod hints;
@@ -11,6 +10,7 @@ pub mod message;
 mod peer;
 mod read;
 pub mod record;
+mod recovery;
 mod removals;
 mod repair;
 mod ring;

@@ -1,5 +1,5 @@
 //! Background work of a server: tracks which servers are reachable, compares its records with theirs, and delivers
-//! hints. Changes of replicas are in handover.rs, the return after a long absence is in absence.rs.
+//! hints. Changes of replicas are in handover.rs, the return after a long absence is in recovery.rs.
 
 use std::collections::BTreeMap;
 

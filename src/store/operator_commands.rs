@@ -1,4 +1,4 @@
-//! Executes commands of operators about replicas, and lists the members of the store, on the leader. core/order.rs
+//! Executes commands of operators about replicas, and lists the members of the store, on the leader. core/operator_command.rs
 //! checks the commands.
 
 use std::time::Duration;
@@ -10,7 +10,7 @@ use super::{
     EmbeddedStore, PeerState, Role, StoreError,
     core::{
         autopilot::MembershipStep,
-        order::{MembershipError, MembershipState, NodeEntry, OperatorCommand, steps},
+        operator_command::{MembershipError, MembershipState, NodeEntry, OperatorCommand, steps},
     },
     embedded::Whom,
     millis,
