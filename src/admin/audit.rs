@@ -5,8 +5,8 @@ use http::{Method, Request};
 
 use super::{
     answer::{AdminResponse, Author, Detail},
+    caller::Caller,
     endpoints::{KEYRING, KV},
-    server::Caller,
 };
 use crate::telemetry::{log::AUDIT, metrics::AdminResult, shortened};
 

@@ -9,7 +9,7 @@ use std::{
 
 use http::Request;
 
-use super::{dispatch::Context, guard, server::Caller};
+use super::{caller::Caller, context::Context, guard};
 use crate::store::Store;
 
 /// Returns the store. For a change, it records the client as the author.

@@ -5,7 +5,7 @@ use std::{sync::Arc, time::Duration};
 
 use serde_json::Value;
 
-use super::{Backend, SharedKind, kv::PATIENCE};
+use super::{Backend, SharedKind, timeouts::PATIENCE};
 use crate::{
     rt::clock,
     store::core::{command::Operation, key::Revision, outcome::OperationResult},

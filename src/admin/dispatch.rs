@@ -1,12 +1,11 @@
 //! Routes requests of the admin API to their handlers.
 
-use std::{sync::Arc, time::Duration};
+use std::sync::Arc;
 
 use http::{Request, StatusCode};
 use hyper::body::Incoming;
 use serde::Deserialize;
 use serde_json::{Value, json};
-use tokio::sync::Semaphore;
 
 use super::{
     Backend, Problem, ReloadFuture, ReloadMode, Scope,
@@ -14,43 +13,18 @@ use super::{
     audit::Audit,
     author,
     body::{body, parse},
+    caller::Caller,
     canary,
+    context::Context,
     endpoints::{ENDPOINTS, Handler, INTENTIONS, NAME},
     guard, keyring, kv,
     query::switch,
-    raft,
-    server::Caller,
-    shared, state,
-    token_auth::TokenAuthenticator,
+    raft, shared, state,
 };
 use crate::{
-    rt::long_work,
     store::Store,
-    telemetry::metrics::{AdminMetrics, AdminResult, OPENMETRICS},
+    telemetry::metrics::{AdminResult, OPENMETRICS},
 };
-
-/// State of a listener, shared by its requests.
-pub(super) struct Context {
-    pub(super) backend: Arc<dyn Backend>,
-    pub(super) scope: Scope,
-    pub(super) hosts: Vec<String>,
-    pub(super) gate: TokenAuthenticator,
-    pub(super) metrics: AdminMetrics,
-    /// Limits large responses to one at a time.
-    pub(super) dumps: Semaphore,
-    /// Timeout for a request head.
-    pub(super) head_timeout: Duration,
-}
-
-impl Context {
-    /// Responds with the document that `tell` returns, whose size may grow with the configuration. Only one is built at
-    /// a time, so that parallel requests do not multiply the memory.
-    async fn dump(&self, tell: impl FnOnce() -> Value) -> Result<AdminResponse, Problem> {
-        // The semaphore is never closed. If it were, the response would be built all the same.
-        let _turn = self.dumps.acquire().await;
-        Ok(long_work(|| ok(&tell())))
-    }
-}
 
 /// Handles one request.
 pub(super) async fn answer(context: &Context, caller: &Caller, request: Request<Incoming>) -> AdminResponse {

@@ -10,7 +10,7 @@ use http::{
     uri::Authority,
 };
 
-use super::{Problem, Scope, server::Caller};
+use super::{Problem, Scope, caller::Caller};
 
 /// Proves that a program sent the request: an HTML form cannot set this header.
 const OWN_HEADER: HeaderName = HeaderName::from_static("x-outrigger");

@@ -26,8 +26,9 @@ use super::{
     answer::{self, AdminResponse},
     await_applied,
     body::{body, escaped_body},
+    entry_warnings,
     query::Query,
-    shared,
+    timeouts::PATIENCE,
 };
 use crate::rt::clock;
 use crate::store::{
@@ -39,10 +40,6 @@ use crate::store::{
     },
     time_for,
 };
-
-/// Timeout for responses of the store, except for long polls. Longer than two elections, and shorter than the timeout
-/// of the command line, so that the client learns that the store was the cause.
-pub(super) const PATIENCE: Duration = Duration::from_secs(4);
 
 /// Status of the store.
 pub(super) fn raft(store: Option<Store>) -> Result<Value, Problem> {
@@ -171,7 +168,7 @@ async fn write(
         // The error may quote the body.
         Err(problem) => return Ok(answer::with_detail(problem.answer(), "invalid request".to_owned())),
     };
-    let doubts = shared::entry_warnings(backend, &change.transaction.then).await;
+    let doubts = entry_warnings::collect(backend, &change.transaction.then).await;
     let named = change.named.clone();
     let done = match execute(store, op, change).await {
         Ok(WriteResult { mut told, came, served }) => {

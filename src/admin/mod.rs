@@ -7,9 +7,12 @@ mod author;
 mod await_applied;
 pub(crate) mod base64;
 mod body;
+mod caller;
 mod canary;
+mod context;
 mod dispatch;
 mod endpoints;
+mod entry_warnings;
 mod guard;
 mod keyring;
 mod kv;
@@ -21,6 +24,7 @@ mod shared;
 mod state;
 #[cfg(test)]
 mod tests;
+mod timeouts;
 mod token_auth;
 
 use std::{collections::HashSet, net::SocketAddr, pin::Pin, sync::Arc, time::Duration};

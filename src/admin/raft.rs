@@ -9,7 +9,8 @@ use super::{
     API, Problem,
     answer::{self, AdminResponse},
     body::parse,
-    kv::{PATIENCE, present},
+    kv::present,
+    timeouts::PATIENCE,
 };
 use crate::store::{
     EmbeddedStore, Level, Store, StoreError,

@@ -1,6 +1,6 @@
 //! Accepts connections of the admin API, and closes them at shutdown.
 
-use std::{convert::Infallible, fmt, io, net::SocketAddr, pin::pin, sync::Arc, time::Duration};
+use std::{convert::Infallible, io, pin::pin, sync::Arc, time::Duration};
 
 use hyper::{server::conn::http1, service::service_fn};
 use hyper_util::rt::{TokioIo, TokioTimer};
@@ -12,9 +12,7 @@ use tokio::{
 };
 
 use super::{
-    Access, Backend, Scope,
-    dispatch::{self, Context},
-    token_auth::TokenAuthenticator,
+    Access, Backend, Scope, caller::Caller, context::Context, dispatch, token_auth::TokenAuthenticator,
 };
 use crate::{
     net::{SocketFile, Stream},
@@ -59,33 +57,6 @@ pub struct Serving {
     pub access: Access,
     /// Request counters.
     pub metrics: AdminMetrics,
-}
-
-/// The client of a connection.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Caller {
-    /// A client on the network.
-    Tcp {
-        /// Its address.
-        peer: SocketAddr,
-        /// The local address of the connection.
-        local: SocketAddr,
-    },
-    /// A client on this machine; the kernel reports its user.
-    Unix {
-        /// The user ID, if the kernel reports it.
-        uid: Option<u32>,
-    },
-}
-
-impl fmt::Display for Caller {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Tcp { peer, .. } => peer.fmt(f),
-            Self::Unix { uid: Some(uid) } => write!(f, "unix socket, uid {uid}"),
-            Self::Unix { uid: None } => f.write_str("unix socket"),
-        }
-    }
 }
 
 /// Serves the API on `listener` until `drain` is true or its sender is dropped. Then closes the connections, which

@@ -20,10 +20,7 @@ use crate::{
     rt::clock,
     store::{
         Store,
-        core::{
-            command::Operation,
-            key::{Key, Revision},
-        },
+        core::key::{Key, Revision},
     },
     types::{Mono, decode_text},
 };
@@ -73,22 +70,6 @@ pub(super) async fn answer(
 pub(super) fn not_written(key: &Key, problem: &Problem) -> AdminResponse {
     // The error quotes the entry, but the audit log contains only keys.
     answer::with_detail(problem.answer(), format!("{key}: not written"))
-}
-
-/// Warnings for entries of shared configuration among `operations`, and errors of entries that sidecars will ignore.
-/// Direct writes to the store are not rejected for them.
-pub(super) async fn entry_warnings(backend: &Arc<dyn Backend>, operations: &[Operation]) -> Vec<String> {
-    let mut doubts = Vec::new();
-    for operation in operations {
-        let Operation::Put { key, value, .. } = operation else { continue };
-        let Some((kind, name)) = SharedKind::of_key(key.as_str()) else { continue };
-        let unknown = UnknownNames::Accepted;
-        match Arc::clone(backend).check_shared(kind, name.to_owned(), value.clone(), unknown).await {
-            Ok(checked) => doubts.extend(checked["warnings"].as_str().map(str::to_owned)),
-            Err(problem) => doubts.push(format!("{key} is written, but ignored: {}", problem.detail())),
-        }
-    }
-    doubts
 }
 
 /// Converts a text to UTF-8 from the encoding it was saved in.

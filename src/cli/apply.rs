@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 use self::files::{DesiredState, wanted};
 use super::{
     Output,
-    admin::{AdminArgs, AdminError, printable},
+    admin::{AdminArgs, AdminError},
     columns::{elements, word},
     exit,
     failure::{Failure, ensure},
@@ -19,6 +19,7 @@ use super::{
     propagation, rollout,
     shared::confirm,
     state,
+    votes::{VOTES, objections},
 };
 
 /// Apply shared configuration from files in one transaction
@@ -82,9 +83,6 @@ pub(super) struct ApplyArgs {
     output: Output,
 }
 
-/// Extra time for the votes of the other sidecars.
-pub(super) const VOTES: Duration = Duration::from_secs(3);
-
 fn interval(text: &str) -> Result<Duration, String> {
     let every = humantime::parse_duration(text).map_err(|error| error.to_string())?;
     if every < Duration::from_secs(1) { Err("must be at least 1s".to_owned()) } else { Ok(every) }
@@ -143,21 +141,6 @@ fn print_result(args: &ApplyArgs, mut told: Value) {
     } else {
         args.output.print(&told, |told| state::entries(told) + &summary(told));
     }
-}
-
-/// Lists conflicts and rejections with their reasons.
-pub(super) fn objections(told: &Value) -> String {
-    let mut text = String::new();
-    for conflict in elements(&told["conflicts"]) {
-        text.push_str(&format!("{}: {}\n", word(&conflict["key"]), word(&conflict["reason"])));
-    }
-    for vote in elements(&told["votes"]).iter().filter(|vote| vote["vote"] != "yes") {
-        let why = vote["reason"]
-            .as_str()
-            .map_or_else(|| "the sidecar runs an older version without votes".to_owned(), printable);
-        text.push_str(&format!("{} votes {}: {}\n", word(&vote["node"]), word(&vote["vote"]), why.trim()));
-    }
-    text
 }
 
 /// Returns the votes of the sidecars and the result.

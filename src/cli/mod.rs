@@ -31,6 +31,7 @@ mod state;
 mod status;
 mod steps;
 mod token;
+mod votes;
 
 use std::process::ExitCode;
 

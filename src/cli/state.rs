@@ -10,12 +10,12 @@ use serde_json::{Value, json};
 pub(super) use self::format::entries;
 use super::{
     admin::{AdminArgs, QueryArgs, encoded},
-    apply::VOTES,
     columns::elements,
     failure::Failure,
     output::print_text,
     shared::confirm,
     sidecars,
+    votes::VOTES,
 };
 use crate::{
     config::{Record, shared_yaml},

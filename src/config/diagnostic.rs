@@ -8,23 +8,13 @@ use serde::Serialize;
 use super::{
     codes::Code,
     lookalikes,
-    report::{Finding, Report},
+    report::{Finding, Report, Severity},
     span::{Lines, Span},
     tree::Node,
 };
 
 /// Maximum number of findings in the text output; the rest is only counted.
 const MAX_SHOWN: usize = 20;
-
-/// Severity of a finding.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
-#[serde(rename_all = "lowercase")]
-pub enum Severity {
-    /// The configuration cannot be used.
-    Error,
-    /// The configuration can be used, but is probably not what was intended.
-    Warning,
-}
 
 /// One finding. Lines and columns start at 1, columns count characters; the end is exclusive.
 #[derive(Clone, Debug, Serialize)]

@@ -2,8 +2,7 @@
 
 use super::{
     codes,
-    diagnostic::Severity,
-    report::{Finding, Report, error, warning},
+    report::{Finding, Report, Severity, error, warning},
     schema::Section,
     span::Span,
     suggest::closest,

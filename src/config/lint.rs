@@ -59,43 +59,6 @@ fn octal(text: &str) -> bool {
     text.len() > 1 && text.starts_with('0') && text.bytes().all(|b| b.is_ascii_digit())
 }
 
-/// Warns about paths with wildcards of other programs, which are literal characters here.
-pub(super) fn wildcard(path: &Node, report: &mut Report) {
-    let Some(scalar) = path.scalar() else { return };
-    let text = &scalar.text;
-    if scalar.secret || !text.contains(['*', '{']) {
-        return;
-    }
-    let prefix =
-        text.strip_suffix('*').map(|start| if start == "/" { start } else { start.trim_end_matches('/') });
-    let meant = match prefix {
-        Some(prefix) if !prefix.contains(['*', '{']) => format!("path_prefix: {prefix}"),
-        _ => format!("path_regex: '{}'", as_regex(text)),
-    };
-    warning(codes::WILDCARD, path.span, format!("`{text}` is a literal path, not a pattern"))
-        .label("not a wildcard")
-        .help(format!("write `{meant}`"))
-        .add_to(report);
-}
-
-/// Converts patterns such as `/id/{id}` and `/a/*/b` to a regular expression.
-fn as_regex(text: &str) -> String {
-    let mut pattern = String::new();
-    let mut rest = text;
-    while let Some(first) = rest.chars().next() {
-        let end = if first == '{' { rest.find('}') } else { None };
-        rest = match (first, end) {
-            (_, Some(end)) => &rest[end + 1..],
-            _ => rest.strip_prefix("**").unwrap_or(&rest[first.len_utf8()..]),
-        };
-        match first {
-            '*' | '{' => pattern.push_str("[^/]+"),
-            _ => pattern.push_str(&regex::escape(first.encode_utf8(&mut [0; 4]))),
-        }
-    }
-    pattern
-}
-
 /// Warns about routes that no request can reach.
 pub(super) fn shadowed_routes(routes: &Routes, report: &mut Report) {
     for (route, by) in shadowed(routes.params.iter().map(|route| &route.matcher)) {
@@ -114,21 +77,4 @@ pub(super) fn shadowed_route(span: Span, winner: &str, place: Span) -> Finding {
         .label(format!("route `{winner}` matches all of its requests"))
         .also(place, "this route has the same precedence and comes first")
         .help("delete one of the two routes, or make this match narrower")
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn wildcards_of_other_programs_have_a_regular_expression() {
-        for (text, pattern) in [
-            ("/id/{id}", "/id/[^/]+"),
-            ("/a/*/b.c", r"/a/[^/]+/b\.c"),
-            ("/{a}/x/{b}", "/[^/]+/x/[^/]+"),
-            ("/{", "/[^/]+"),
-        ] {
-            assert_eq!(as_regex(text), pattern);
-        }
-    }
 }

@@ -36,12 +36,13 @@ mod suggest;
 mod surrogates;
 mod tree;
 mod value;
+mod wildcards;
 mod yaml;
 
 use std::time::Duration;
 
 pub use codes::Code;
-pub use diagnostic::{Diagnostic, Findings, Related, Severity, Style};
+pub use diagnostic::{Diagnostic, Findings, Related, Style};
 pub use diff::Diff;
 pub use effective::{effective_json, effective_yaml};
 pub use environment::{Environment, ProcessEnvironment};
@@ -51,6 +52,7 @@ pub use overlay::{
 };
 pub use parse::{load, parse};
 pub use precedence::{precedence, routes_in_order};
+pub use report::Severity;
 pub use sections::otel_variables::span_batches;
 pub use source::{Debounce, FileSource, Fingerprint, Text};
 

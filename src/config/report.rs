@@ -1,6 +1,12 @@
 //! Collects findings, so that one run reports all of them.
 
-use super::{codes, codes::Code, diagnostic::Severity, span::Span, tree::Aim};
+use serde::Serialize;
+
+use super::{
+    codes::{self, Code},
+    span::Span,
+    tree::Aim,
+};
 
 /// Maximum number of findings to keep; the rest is only counted. Otherwise a file of another type could use too much
 /// memory.
@@ -153,4 +159,14 @@ impl Report {
         self.findings.sort_by_key(|f| (f.span.start, f.code.id()));
         (self.findings, self.dropped)
     }
+}
+
+/// Severity of a finding.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Severity {
+    /// The configuration cannot be used.
+    Error,
+    /// The configuration can be used, but is probably not what was intended.
+    Warning,
 }

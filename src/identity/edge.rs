@@ -19,8 +19,8 @@ use super::{
     Alpn, TlsVersion,
     bounded_file::{FileError, Readers, read},
     certificate::alternative_names,
+    crypto::provider,
     encoded::{self, EncodedError},
-    mesh::provider,
     sha256,
 };
 use crate::types::Live;

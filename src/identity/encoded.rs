@@ -11,8 +11,8 @@ use rustls::{
 };
 use x509_parser::{asn1_rs::Any, certificate::X509Certificate, prelude::FromDer as _};
 
-use super::mesh::provider;
-use crate::types::decode_text;
+use super::crypto::provider;
+use crate::types::{decode_text, text_enum};
 
 /// Reason why a file has no usable content. Contains nothing of the file but the names of PEM sections.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -249,6 +249,20 @@ const KEYS: [&str; 3] = ["PRIVATE KEY", "RSA PRIVATE KEY", "EC PRIVATE KEY"];
 const PKCS7: &[u8] = &[0x2A, 0x86, 0x48, 0x86, 0xF7, 0x0D, 0x01, 0x07];
 const PKCS5: &[u8] = &[0x2A, 0x86, 0x48, 0x86, 0xF7, 0x0D, 0x01, 0x05];
 const PKCS12_PBE: &[u8] = &[0x2A, 0x86, 0x48, 0x86, 0xF7, 0x0D, 0x01, 0x0C, 0x01];
+
+text_enum! {
+    /// One of the source texts.
+    pub enum PemPart {
+        /// The leaf certificate and its intermediates.
+        Chain = "the certificate file",
+        /// The private key.
+        Key = "the key file",
+        /// The trusted roots.
+        Roots = "the CA file",
+        /// The revocation lists.
+        Lists = "the CRL file",
+    }
+}
 
 #[cfg(test)]
 mod tests;

@@ -12,10 +12,10 @@ use rustls::{
 use super::{
     CertificateError, Facts,
     ca::Fingerprint,
-    encoded::{self, EncodedError},
+    encoded::{self, EncodedError, PemPart},
     trust::{Purpose, Trust, VerifyError},
 };
-use crate::types::{SpiffeId, TrustDomain, text_enum};
+use crate::types::{SpiffeId, TrustDomain};
 
 /// Maximum number of certificates in a chain, of roots in a bundle, and of revocation lists.
 const MAX_PARTS: usize = 64;
@@ -39,20 +39,6 @@ impl std::fmt::Debug for PemFiles {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         // The key is secret, and the rest is long.
         f.debug_struct("PemFiles").finish_non_exhaustive()
-    }
-}
-
-text_enum! {
-    /// One of the source texts.
-    pub enum PemPart {
-        /// The leaf certificate and its intermediates.
-        Chain = "the certificate file",
-        /// The private key.
-        Key = "the key file",
-        /// The trusted roots.
-        Roots = "the CA file",
-        /// The revocation lists.
-        Lists = "the CRL file",
     }
 }
 
@@ -219,7 +205,7 @@ impl Material {
             })?;
         }
         let certified =
-            CertifiedKey::from_der(chain, key, super::mesh::provider()).map_err(|error| match error {
+            CertifiedKey::from_der(chain, key, super::crypto::provider()).map_err(|error| match error {
                 Error::InconsistentKeys(InconsistentKeys::KeyMismatch) => MaterialError::KeyMismatch,
                 _ => MaterialError::Key(EncodedError::Unsupported),
             })?;

@@ -4,7 +4,7 @@
 
 use std::{
     sync::{
-        Arc, LazyLock,
+        Arc,
         atomic::{
             AtomicU64,
             Ordering::{Acquire, Release},
@@ -17,7 +17,6 @@ use data_encoding::HEXLOWER;
 use rustls::{
     ClientConfig, ConfigBuilder, ServerConfig, SupportedProtocolVersion,
     client::{Resumption, WantsClientCert},
-    crypto::{CryptoProvider, aws_lc_rs, aws_lc_rs::kx_group},
     pki_types::{CertificateDer, ServerName},
     version,
 };
@@ -25,10 +24,11 @@ use rustls::{
 use super::{
     Material, NewTrust,
     ca::Fingerprint,
+    crypto::provider,
     material::unix,
     sessions::{ClientSessions, ticketer},
     trust::{Purpose, VerifyError},
-    verify::{CertResolver, ClientVerifier, ServerVerifier},
+    verify::{CertResolver, ClientVerifier, ServerVerifier, no_name},
 };
 use crate::types::{IdentityError, Live, SpiffeId, TrustDomain};
 
@@ -95,18 +95,6 @@ impl TlsVersion {
     }
 }
 
-/// The crypto provider of the whole process: aws-lc-rs. The post-quantum key exchange is preferred, so that recorded
-/// traffic stays secret; connections between sidecars are long-lived enough for its cost.
-pub(super) fn provider() -> &'static Arc<CryptoProvider> {
-    static PROVIDER: LazyLock<Arc<CryptoProvider>> = LazyLock::new(|| {
-        let mut provider = aws_lc_rs::default_provider();
-        provider.kx_groups =
-            vec![kx_group::X25519MLKEM768, kx_group::X25519, kx_group::SECP256R1, kx_group::SECP384R1];
-        Arc::new(provider)
-    });
-    &PROVIDER
-}
-
 /// Creates a server configuration that selects the first of `alpn` that the client offers. Keeps no sessions.
 fn server_config(
     version: TlsVersion,
@@ -133,11 +121,6 @@ fn client_builder(
     let builder = ClientConfig::builder_with_provider(Arc::clone(provider()))
         .with_protocol_versions(version.accepted_versions())?;
     Ok(builder.dangerous().with_custom_certificate_verifier(Arc::new(called)))
-}
-
-/// Placeholder if no server name is sent.
-pub(crate) fn no_name() -> ServerName<'static> {
-    ServerName::IpAddress(std::net::IpAddr::from([0, 0, 0, 0]).into())
 }
 
 /// TLS material that can be replaced, and the configurations that use it.

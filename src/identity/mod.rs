@@ -27,9 +27,8 @@ pub use bounded_file::{FileError, exposed_secrets};
 pub use certificate::{CertificateError, Facts};
 pub use certificate_dir::CertificateDir;
 pub use crypto::{RandomError, random_bytes, sha256};
-pub use encoded::{EncodedError, certificate_pem};
-pub use material::{Leaf, Material, MaterialError, NewTrust, PemFiles, PemPart};
-pub(crate) use mesh::no_name;
+pub use encoded::{EncodedError, PemPart, certificate_pem};
+pub use material::{Leaf, Material, MaterialError, NewTrust, PemFiles};
 pub use mesh::{
     Alpn, AnyMemberTls, AuthorityCall, AuthorityTls, CertificateStatus, InboundTls, MeshTls, PeerError,
     PeerTls, TlsVersion,
@@ -37,5 +36,6 @@ pub use mesh::{
 pub use params::{AuthorityPlace, Builtin, IdentityFiles, IdentityParams, IdentitySource, TokenFileError};
 pub use refusal::{TlsRefusal, distrust_by_peer, refusal_by_peer, with_identity_reason};
 pub use rustls::Error as TlsSetupError;
+pub(crate) use verify::no_name;
 // For code that stores the certificates of peers without parsing them.
 pub use rustls::pki_types::CertificateDer;

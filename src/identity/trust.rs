@@ -122,8 +122,8 @@ impl Trust {
         Ok(facts)
     }
 
-    /// As [`Trust::check_chain`], but also accepts federated trust domains. Revocation lists do not apply to them, because
-    /// their issuer may have the same name as ours.
+    /// As [`Trust::check_chain`], but also accepts federated trust domains. Revocation lists do not apply to them,
+    /// because their issuer may have the same name as ours.
     ///
     /// # Errors
     /// As [`Trust::check_chain`].
@@ -154,7 +154,7 @@ fn verify(
     anchors: &[TrustAnchor<'static>],
     lists: &[&CertRevocationList<'_>],
 ) -> Result<(), VerifyError> {
-    let algorithms = super::mesh::provider().signature_verification_algorithms.all;
+    let algorithms = super::crypto::provider().signature_verification_algorithms.all;
     let end = EndEntityCert::try_from(leaf).map_err(VerifyError::Chain)?;
     let revocation = RevocationOptionsBuilder::new(lists).ok().map(|options| {
         options

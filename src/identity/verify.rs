@@ -20,7 +20,7 @@ use rustls::{
 use super::{
     Material,
     ca::Fingerprint,
-    mesh::provider,
+    crypto::provider,
     refusal::to_tls,
     trust::{Purpose, Trust},
 };
@@ -131,7 +131,7 @@ impl ServerCertVerifier for ServerVerifier {
                 // The identity is decisive, not the DNS name, because the server at this address may be any workload.
                 Err(Error::InvalidCertificate(Tls::NotValidForNameContext {
                     expected: ServerName::try_from(expected.service().unwrap_or("service").to_owned())
-                        .unwrap_or_else(|_| super::mesh::no_name()),
+                        .unwrap_or_else(|_| no_name()),
                     presented: vec![shown.to_string()],
                 }))
             }
@@ -170,4 +170,9 @@ impl ResolvesServerCert for CertResolver {
         let known = |asked: &str| self.names.iter().any(|name| name.eq_ignore_ascii_case(asked));
         hello.server_name().is_none_or(known).then(|| Arc::clone(&self.material.peek().leaf.certified))
     }
+}
+
+/// Placeholder if no server name is sent.
+pub(crate) fn no_name() -> ServerName<'static> {
+    ServerName::IpAddress(std::net::IpAddr::from([0, 0, 0, 0]).into())
 }

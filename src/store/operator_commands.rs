@@ -1,5 +1,5 @@
-//! Executes commands of operators about replicas, and lists the members of the store, on the leader. core/operator_command.rs
-//! checks the commands.
+//! Executes commands of operators about replicas, and lists the members of the store, on the leader.
+//! core/operator_command.rs checks the commands.
 
 use std::time::Duration;
 

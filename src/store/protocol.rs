@@ -13,7 +13,7 @@ use crate::peer::rpc::{Call, Refusal};
 
 /// A command, with the response `StoreReply<Outcome>`.
 pub(super) const COMMAND: &str = "store/command";
-/// A query, with the response `StoreReply<Found>`.
+/// A query, with the response `StoreReply<QueryResult>`.
 pub(super) const QUERY: &str = "store/query";
 
 /// The position of a replica in the log, in any epoch, with the response [`ReplicaPosition`].
@@ -59,7 +59,8 @@ impl ReplicaPosition {
     }
 }
 
-/// A request of an operator to the leader, an [`OperatorRequest`], with the response `StoreReply<Result<Told, MembershipError>>`.
+/// A request of an operator to the leader, an [`OperatorRequest`], with the response
+/// `StoreReply<Result<OperatorResponse, MembershipError>>`.
 pub(super) const ORDER: &str = "store/operator_commands";
 
 /// A request of an operator to the leader.

@@ -17,7 +17,8 @@ use super::{
 };
 use crate::peer::rpc::{Call, Refusal};
 
-/// Method for the request to the leader to readmit a server, an [`ReadmissionRequest`], with the response `StoreReply<ReadmittedState>`.
+/// Method for the request to the leader to readmit a server, a [`ReadmissionRequest`], with the response
+/// `StoreReply<ReadmittedState>`.
 pub(super) const RENEW: &str = "store/renew";
 /// Timeout for the response: the leader may have to change the voters.
 const LIMIT: Duration = Duration::from_secs(8);

@@ -5,8 +5,8 @@
 //! loses most of its servers, or run a canary for a good and a bad version.
 //!
 //! The processes run this binary. `fleet` owns them, `load` sends requests, `tally` counts, `rotation` and `store`
-//! query the sidecars for members, endpoints and the leader, `plan` has the scenarios with steps (`walk` for the store,
-//! `rollout` for the canaries), and `show` runs all of it.
+//! query the sidecars for members, endpoints and the leader, `plan` has the scenarios with steps (`store_scenario` for
+//! the store, `rollout` for the canaries), and `runner` runs all of it.
 
 mod application;
 mod client;
@@ -23,6 +23,7 @@ mod rotation;
 mod runner;
 mod schedule;
 mod sidecar;
+mod stages;
 mod store;
 mod store_scenario;
 mod tally;

@@ -6,7 +6,7 @@ use std::fmt::Write as _;
 
 use super::{
     fleet::{NAMES, OTHER, SERVERS},
-    plan::{Bounds, NextAction, STEP_LIMIT, Stages},
+    stages::{Bounds, NextAction, STEP_LIMIT, Stages},
     store::{Canary, Killed, StoreState},
     tally::Sample,
 };

@@ -13,10 +13,11 @@ use super::{
     fleet::{CLIENTS, FAILING, Fleet, NAMES, SLOW, SPARE, UnexpectedExit, VICTIM},
     introduction::{self, binary},
     load::Load,
-    plan::{NextAction, Plan},
+    plan::Plan,
     report::{self, Happening},
     rotation::{self, Look, Rotation, Turn},
     schedule::{Act, Schedule},
+    stages::NextAction,
     store::{self, StoreState},
     tally::{Sample, Tally},
 };

@@ -6,7 +6,7 @@ use std::fmt::Write as _;
 use super::{
     commands::{PERCENT, Shifted},
     fleet::SERVERS,
-    plan::{Bounds, NextAction, STEP_LIMIT, Stages},
+    stages::{Bounds, NextAction, STEP_LIMIT, Stages},
     store::{Killed, StoreState},
     tally::Sample,
 };

@@ -4,7 +4,8 @@ use std::fs;
 
 use super::{
     change::FirewallRules,
-    rules::{Family, RedirectRules},
+    networks::Family,
+    rules::RedirectRules,
     sockets::Sockets,
     tools::{FirewallBackend, Flavor, Tool, ToolError, places},
 };

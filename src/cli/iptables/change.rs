@@ -3,7 +3,10 @@
 
 use std::{collections::BTreeMap, fmt::Write as _};
 
-use super::rules::{Chain, Family, RedirectRules, TABLE};
+use super::{
+    networks::Family,
+    rules::{Chain, RedirectRules, TABLE},
+};
 
 /// Chain without incoming jumps. Its rules make the kernel continue to translate the addresses of open connections.
 /// Without any redirect rule the kernel would stop, and the connections would be reset.

@@ -8,8 +8,9 @@ use std::{
 use super::{
     RuleArgs,
     apply::Ipv6,
+    networks::Family,
     ports::{InboundPorts, Ports},
-    rules::{Family, OWN_PORTS, RedirectRules, to_except},
+    rules::{OWN_PORTS, RedirectRules, to_except},
     sockets::Sockets,
     users::User,
 };

@@ -2,7 +2,7 @@
 
 use std::{fmt, net::IpAddr, str::FromStr};
 
-use super::rules::Family;
+use crate::types::text_enum;
 
 /// IP network in CIDR notation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -61,6 +61,35 @@ impl FromStr for Network {
 impl fmt::Display for Network {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}/{}", self.first, self.bits)
+    }
+}
+
+text_enum! {
+    /// IP version.
+    pub(super) enum Family {
+        V4 = "IPv4",
+        V6 = "IPv6",
+    }
+}
+
+impl Family {
+    pub(super) fn loopback(self) -> Network {
+        match self {
+            Self::V4 => Network::new([127, 0, 0, 0], 8),
+            Self::V6 => Network::new([0, 0, 0, 0, 0, 0, 0, 1], 128),
+        }
+    }
+
+    /// Loopback, link-local networks and cloud metadata services, which identify a machine by its connection.
+    pub(super) fn local(self) -> Vec<Network> {
+        match self {
+            Self::V4 => vec![self.loopback(), Network::new([169, 254, 0, 0], 16)],
+            Self::V6 => vec![
+                self.loopback(),
+                Network::new([0xfe80, 0, 0, 0, 0, 0, 0, 0], 10),
+                Network::new([0xfd00, 0xec2, 0, 0, 0, 0, 0, 0x254], 128),
+            ],
+        }
     }
 }
 

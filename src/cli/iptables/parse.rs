@@ -6,9 +6,9 @@ use serde_json::{Value, json};
 
 use super::{
     change::FirewallRules,
-    networks::Network,
+    networks::{Family, Network},
     ports::Ports,
-    rules::{Chain, Family},
+    rules::Chain,
 };
 
 /// Rules of one IP version, in their order.

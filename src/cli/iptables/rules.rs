@@ -3,7 +3,7 @@
 use std::{fmt::Write as _, net::SocketAddr, ops::RangeInclusive};
 
 use super::{
-    networks::Network,
+    networks::{Family, Network},
     ports::{InboundPorts, Ports},
     users::User,
 };
@@ -48,35 +48,6 @@ pub(super) struct RedirectRules {
     pub(super) served: Option<u16>,
     /// Address of the application, if the sidecar reaches it by an address other than loopback.
     pub(super) application: Option<SocketAddr>,
-}
-
-text_enum! {
-    /// IP version.
-    pub(super) enum Family {
-        V4 = "IPv4",
-        V6 = "IPv6",
-    }
-}
-
-impl Family {
-    fn loopback(self) -> Network {
-        match self {
-            Self::V4 => Network::new([127, 0, 0, 0], 8),
-            Self::V6 => Network::new([0, 0, 0, 0, 0, 0, 0, 1], 128),
-        }
-    }
-
-    /// Loopback, link-local networks and cloud metadata services, which identify a machine by its connection.
-    fn local(self) -> Vec<Network> {
-        match self {
-            Self::V4 => vec![self.loopback(), Network::new([169, 254, 0, 0], 16)],
-            Self::V6 => vec![
-                self.loopback(),
-                Network::new([0xfe80, 0, 0, 0, 0, 0, 0, 0], 10),
-                Network::new([0xfd00, 0xec2, 0, 0, 0, 0, 0, 0x254], 128),
-            ],
-        }
-    }
 }
 
 text_enum! {

@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeSet, fs};
 
-use super::{rules::Family, users::User};
+use super::{networks::Family, users::User};
 
 const LISTS: [&str; 2] = ["/proc/net/tcp", "/proc/net/tcp6"];
 

@@ -6,10 +6,7 @@ use std::{
     process::{Command, Stdio},
 };
 
-use super::{
-    change::FirewallRules,
-    rules::{Family, TABLE},
-};
+use super::{change::FirewallRules, networks::Family, rules::TABLE};
 
 /// Time to wait for the lock of iptables, in seconds.
 const LOCK_SECONDS: &str = "5";

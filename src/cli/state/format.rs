@@ -4,8 +4,8 @@ use serde_json::Value;
 
 use crate::cli::{
     admin::printable,
-    apply::objections,
     columns::{columns, elements, word},
+    votes::objections,
 };
 
 /// Formats the changes, entry by entry.

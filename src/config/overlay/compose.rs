@@ -11,10 +11,8 @@ use super::{
 };
 use crate::{
     config::{
-        Bundle, codes,
-        diagnostic::Severity,
-        lint, parse,
-        report::{Finding, Report},
+        Bundle, codes, lint, parse,
+        report::{Finding, Report, Severity},
         sections::intentions::ACTIONS,
         span::{Lines, Span},
         tree::{Content, Entry, Node},

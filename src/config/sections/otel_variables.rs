@@ -5,7 +5,6 @@ use std::{collections::BTreeMap, path::PathBuf, time::Duration};
 
 use http::{HeaderName, HeaderValue};
 
-use super::span_export::PROTOCOLS;
 use crate::{
     config::{
         codes,
@@ -196,3 +195,6 @@ pub fn span_batches(environment: &dyn Environment) -> BatchParams {
         timeout: millis("OTEL_BSP_EXPORT_TIMEOUT", usual.timeout),
     }
 }
+
+pub(super) const PROTOCOLS: [(&str, OtlpProtocol); 2] =
+    [("grpc", OtlpProtocol::Grpc), ("http/protobuf", OtlpProtocol::Http)];

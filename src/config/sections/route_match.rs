@@ -10,11 +10,11 @@ use crate::{
         fields::{AllowMissing, Fields},
         form,
         keys::keys,
-        lint, patterns,
+        patterns,
         report::{Report, error, warning},
         show::put,
         tree::Node,
-        value,
+        value, wildcards,
     },
     policy::route::{HeaderMatch, HostPattern, PathPattern, QueryMatch, RouteMatch, ValueMatch},
 };
@@ -98,7 +98,7 @@ fn show_condition(name: &str, value: &ValueMatch) -> Value {
 pub(super) fn path_pattern(fields: &Fields<'_>, report: &mut Report) -> Option<PathPattern> {
     let (key, node) = fields.one_of(&["path", "path_prefix", "path_regex"], AllowMissing::Yes, report)?;
     if key != "path_regex" {
-        lint::wildcard(node, report);
+        wildcards::wildcard(node, report);
     }
     match key {
         "path" => form::path(node, report).map(PathPattern::Exact),

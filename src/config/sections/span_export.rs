@@ -6,7 +6,10 @@ use std::collections::BTreeMap;
 use http::{HeaderName, HeaderValue};
 use serde_json::{Value, json};
 
-use super::{http_edits, otel_variables::Variables};
+use super::{
+    http_edits,
+    otel_variables::{PROTOCOLS, Variables},
+};
 use crate::{
     config::{
         codec::{Codec, LIMIT, Optional, SHARE, WAIT, Words},
@@ -23,9 +26,6 @@ use crate::{
     },
     telemetry::spans::{CollectorParams, CollectorUrl, OtlpProtocol, SpanParams, SpanRules},
 };
-
-pub(super) const PROTOCOLS: [(&str, OtlpProtocol); 2] =
-    [("grpc", OtlpProtocol::Grpc), ("http/protobuf", OtlpProtocol::Http)];
 
 /// Disables the export, regardless of environment variables.
 const NOBODY: &str = "none";

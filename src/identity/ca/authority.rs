@@ -23,7 +23,7 @@ use std::{
 use rcgen::{Issuer, KeyPair};
 
 use super::{
-    Stamp, copy, crl,
+    Stamp, crl,
     error::CaError,
     files::{self, Lock, Mode, failed},
     root,
@@ -112,7 +112,7 @@ impl Authority {
             return Err(CaError::Exists(directory.to_owned()));
         }
         // May remain from an attempt to restore another authority.
-        files::remove(&directory.join(copy::NOTE))?;
+        files::remove(&directory.join(files::NOTE))?;
         fs::set_permissions(directory, Permissions::from_mode(0o700))
             .map_err(|source| failed("protect", directory, source))?;
         Ok((lock, Self { directory: directory.to_owned(), keys, trust_domain: trust_domain.clone() }))
@@ -274,7 +274,7 @@ fn is_content(path: &Path, content: &str) -> bool {
 /// Whether a file name belongs to an authority, or to an attempt to create one.
 fn is_ours(name: &str) -> bool {
     let name = name.strip_prefix('.').and_then(|name| name.strip_suffix(".draft")).unwrap_or(name);
-    [STATE, copy::NOTE, "lock", "bundle.pem", "crl.pem"].contains(&name) || root_of(name).is_some()
+    [STATE, files::NOTE, "lock", "bundle.pem", "crl.pem"].contains(&name) || root_of(name).is_some()
 }
 
 /// The generation of the root that a file belongs to.

@@ -21,13 +21,13 @@ use super::{
     Stamp,
     authority::Authority,
     error::CaError,
-    files::{self, Lock, Mode, failed},
-    names::random,
+    files::{self, Lock, Mode, NOTE, failed},
+    names::CopyNumber,
     root,
     seal::{Keys, MasterKey},
     state::{CaState, Crl},
 };
-use crate::identity::sha256;
+use crate::identity::{random_bytes, sha256};
 
 /// Key of the copy in the store of a mesh.
 pub const COPY_KEY: &str = "outrigger/authority";
@@ -39,21 +39,6 @@ pub enum NextCopy {
     UpToDate,
     /// Replace the stored copy with this one, unless it was changed meanwhile.
     Put(Vec<u8>),
-}
-
-/// Number of a copy. Later copies have greater numbers.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct CopyNumber {
-    /// Number of times the authority was restored.
-    pub term: u64,
-    /// Counts from 1 over the lifetime of the authority.
-    pub number: u64,
-}
-
-impl fmt::Display for CopyNumber {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}.{}", self.term, self.number)
-    }
 }
 
 /// The last copy of an authority.
@@ -280,7 +265,7 @@ impl Note {
         let CopyNumber { term, number } = self.number;
         Ok(Self {
             number: CopyNumber { term, number: number.saturating_add(1) },
-            mark: HEXLOWER.encode(&random::<16>()?),
+            mark: HEXLOWER.encode(&random_bytes::<16>()?),
             digest,
             ..Self::default()
         })
@@ -359,8 +344,6 @@ fn place() -> PathBuf {
     PathBuf::from("the copy of the authority")
 }
 
-/// The file with the [`Note`].
-pub(super) const NOTE: &str = "copy.state";
 const NOTE_MAGIC: &str = "outrigger-ca-copied 1 hmac-sha256";
 const COPY_MAGIC: &str = "outrigger-ca-copy 1 hmac-sha256";
 /// A note has less than 500 bytes.

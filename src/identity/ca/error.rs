@@ -2,7 +2,11 @@
 
 use std::{io, path::PathBuf};
 
-use super::{copy::CopyNumber, names::Serial, seal::KeyId, state::Leaf};
+use super::{
+    names::{CopyNumber, KeyId, Serial},
+    state::Leaf,
+};
+use crate::identity::RandomError;
 
 /// An error of the certificate authority. Unless stated otherwise, nothing was changed.
 #[derive(Debug, thiserror::Error)]
@@ -155,6 +159,12 @@ pub enum CaError {
     /// Encryption failed, which only happens for sizes that do not occur.
     #[error("cannot encrypt")]
     Encrypt,
+}
+
+impl From<RandomError> for CaError {
+    fn from(_: RandomError) -> Self {
+        Self::RandomError
+    }
 }
 
 /// Reason why a certificate signing request was rejected.

@@ -237,6 +237,9 @@ const TRIES: u32 = 400;
 const PAUSE: Duration = Duration::from_millis(25);
 const GROUP_READS: u32 = 0o040;
 
+/// The file with the note about the last copy; see `copy`.
+pub(super) const NOTE: &str = "copy.state";
+
 #[cfg(test)]
 mod tests {
     use std::os::unix::fs::chown;

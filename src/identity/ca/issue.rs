@@ -111,7 +111,7 @@ impl Authority {
     }
 
     /// Signs the key of `request` for the token's identity, and marks the token as used. A rejected request, such as
-    /// one for another identity, does not use up the token. `node` and `ttl` are as in an [`CertificateSpec`].
+    /// one for another identity, does not use up the token. `node` and `ttl` are as in a [`CertificateSpec`].
     ///
     /// # Errors
     /// [`CaError::Token`], and as [`Authority::sign`].

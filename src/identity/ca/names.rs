@@ -3,9 +3,9 @@
 use std::{fmt, str::FromStr};
 
 use data_encoding::{HEXLOWER, HEXLOWER_PERMISSIVE};
+use serde::{Deserialize, Serialize};
 
-use super::error::CaError;
-use crate::identity::{random_bytes, sha256};
+use crate::identity::{RandomError, random_bytes, sha256};
 
 /// Serial number of a certificate: positive, 128 bits, 126 of them random, so that it is unpredictable and unique (RFC
 /// 5280 §4.1.2.2).
@@ -13,8 +13,8 @@ use crate::identity::{random_bytes, sha256};
 pub struct Serial(pub(super) [u8; 16]);
 
 impl Serial {
-    pub(super) fn random() -> Result<Self, CaError> {
-        let mut bytes: [u8; 16] = random()?;
+    pub(super) fn random() -> Result<Self, RandomError> {
+        let mut bytes: [u8; 16] = random_bytes()?;
         // Positive in DER, and always of full length: a serial number with leading zeros has several notations.
         bytes[0] = bytes[0] & 0x3f | 0x40;
         Ok(Self(bytes))
@@ -81,8 +81,8 @@ impl FromStr for Fingerprint {
 pub struct TokenId([u8; 8]);
 
 impl TokenId {
-    pub(super) fn random() -> Result<Self, CaError> {
-        random().map(Self)
+    pub(super) fn random() -> Result<Self, RandomError> {
+        random_bytes().map(Self)
     }
 }
 
@@ -129,11 +129,6 @@ impl FromStr for NodeName {
     }
 }
 
-/// Returns unpredictable random bytes.
-pub(super) fn random<const N: usize>() -> Result<[u8; N], CaError> {
-    random_bytes().map_err(|_| CaError::RandomError)
-}
-
 /// Decodes exactly `N` bytes from hexadecimal digits of either case.
 pub(super) fn from_hex<const N: usize>(digits: &str) -> Option<[u8; N]> {
     HEXLOWER_PERMISSIVE.decode(digits.as_bytes()).ok()?.try_into().ok()
@@ -141,6 +136,31 @@ pub(super) fn from_hex<const N: usize>(digits: &str) -> Option<[u8; N]> {
 
 /// Maximum length of a host name (RFC 1035).
 const MAX_NODE: usize = 253;
+
+/// Number of a copy. Later copies have greater numbers.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct CopyNumber {
+    /// Number of times the authority was restored.
+    pub term: u64,
+    /// Counts from 1 over the lifetime of the authority.
+    pub number: u64,
+}
+
+impl fmt::Display for CopyNumber {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}.{}", self.term, self.number)
+    }
+}
+
+/// ID of a master key in files and messages. Reveals nothing about the key.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct KeyId(pub(super) [u8; 8]);
+
+impl fmt::Display for KeyId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&HEXLOWER.encode(&self.0))
+    }
+}
 
 #[cfg(test)]
 mod tests {

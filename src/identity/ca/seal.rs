@@ -16,10 +16,13 @@ use data_encoding::HEXLOWER;
 use super::{
     error::CaError,
     files,
-    names::{from_hex, random},
+    names::{KeyId, from_hex},
 };
 use crate::{
-    identity::bounded_file::{self, Readers},
+    identity::{
+        bounded_file::{self, Readers},
+        random_bytes,
+    },
     types::decode_text,
 };
 
@@ -33,7 +36,7 @@ impl MasterKey {
     /// # Errors
     /// [`CaError::RandomError`].
     pub fn random() -> Result<Self, CaError> {
-        random().map(Self)
+        Ok(Self(random_bytes()?))
     }
 
     /// Parses a key of 64 hexadecimal digits, with optional white space around it. `place` is its source, for errors.
@@ -83,16 +86,6 @@ impl fmt::Debug for MasterKey {
     }
 }
 
-/// ID of a master key in files and messages. Reveals nothing about the key.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct KeyId([u8; 8]);
-
-impl fmt::Display for KeyId {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&HEXLOWER.encode(&self.0))
-    }
-}
-
 /// Keys derived from a master key, one for each purpose.
 pub(super) struct Keys {
     id: KeyId,
@@ -120,7 +113,7 @@ impl Keys {
     /// Encrypts `plain` as a file for `purpose`, a text of at most 255 bytes.
     pub(super) fn seal(&self, purpose: &str, plain: &[u8]) -> Result<Vec<u8>, CaError> {
         let header = self.header(purpose)?;
-        let nonce: [u8; NONCE_LEN] = random()?;
+        let nonce: [u8; NONCE_LEN] = random_bytes()?;
         let mut sealed = plain.to_vec();
         self.encryption
             .seal_in_place_append_tag(Nonce::assume_unique_for_key(nonce), Aad::from(&header), &mut sealed)

@@ -15,10 +15,10 @@ use super::{
     Stamp,
     authority::{Authority, MINUTE, check_lifetime},
     error::{CaError, TokenError},
-    names::{Fingerprint, TokenId, from_hex, random},
+    names::{Fingerprint, TokenId, from_hex},
     state::{CaState, Token},
 };
-use crate::types::SpiffeId;
+use crate::{identity::random_bytes, types::SpiffeId};
 
 /// The token as given to the client: `ort1.ID.SECRET.FINGERPRINT`, with one fingerprint per root, joined by `-`.
 #[derive(Clone, PartialEq, Eq)]
@@ -94,7 +94,7 @@ impl Authority {
                 return Err(CaError::Foreign { identity, trust_domain });
             }
             let pins = state.roots.iter().map(|root| root.fingerprint).collect();
-            let bearer = JoinToken { id: TokenId::random()?, secret: random()?, pins };
+            let bearer = JoinToken { id: TokenId::random()?, secret: random_bytes()?, pins };
             let token = Token {
                 id: bearer.id,
                 hash: Fingerprint::of(&bearer.secret),

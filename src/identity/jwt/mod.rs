@@ -7,12 +7,16 @@
 mod cache;
 mod json;
 mod keys;
+mod refusal;
 mod token;
+mod verified;
 mod verifier;
 
 pub use keys::{IssuerKeys, KeySet, KeySetError, KeySource, Update, UrlSource, read_keys};
+pub use refusal::Refusal;
 pub use token::Token;
-pub use verifier::{Issuer, IssuerParams, JwtParams, Refusal, Verified, Verifier};
+pub use verified::Verified;
+pub use verifier::{Issuer, IssuerParams, JwtParams, Verifier};
 
 #[cfg(test)]
 mod tests;

@@ -1,6 +1,6 @@
 //! Exports the spans of this sidecar to a collector. One task collects them into batches and sends one batch at a time;
 //! spans that the collector does not accept in time are dropped and counted. `telemetry::spans` selects the requests,
-//! `line` has the protocol.
+//! `connection` has the protocol.
 
 mod connection;
 #[cfg(test)]

@@ -41,8 +41,9 @@ use crate::store::backend::StorageBackend;
 /// records are read, so that a damaged one is detected now and not later.
 ///
 /// Pass the first two results to `openraft::Raft::new`, which replays the entries committed after the snapshot.
-/// [`ReplicatedState`] is for readers and waiting tasks. `backend` must have no other writers meanwhile. A thread writes the log;
-/// dropping [`LogStore`] completes all pending writes and stops the thread. Drop it before `backend` is opened again.
+/// [`ReplicatedState`] is for readers and waiting tasks. `backend` must have no other writers meanwhile. A thread
+/// writes the log; dropping [`LogStore`] completes all pending writes and stops the thread. Drop it before `backend` is
+/// opened again.
 ///
 /// # Errors
 /// - [`io::ErrorKind::InvalidData`] if a record is damaged or missing, [`io::ErrorKind::Unsupported`] if it has the

@@ -1,0 +1,30 @@
+//! The client of a connection to the admin API, for access checks and the audit log.
+
+use std::{fmt, net::SocketAddr};
+
+/// The client of a connection.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Caller {
+    /// A client on the network.
+    Tcp {
+        /// Its address.
+        peer: SocketAddr,
+        /// The local address of the connection.
+        local: SocketAddr,
+    },
+    /// A client on this machine; the kernel reports its user.
+    Unix {
+        /// The user ID, if the kernel reports it.
+        uid: Option<u32>,
+    },
+}
+
+impl fmt::Display for Caller {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Tcp { peer, .. } => peer.fmt(f),
+            Self::Unix { uid: Some(uid) } => write!(f, "unix socket, uid {uid}"),
+            Self::Unix { uid: None } => f.write_str("unix socket"),
+        }
+    }
+}

@@ -1,0 +1,22 @@
+//! Checks direct writes to the store for problems with entries of shared configuration.
+
+use std::sync::Arc;
+
+use super::{Backend, SharedKind, UnknownNames};
+use crate::store::core::command::Operation;
+
+/// Warnings for entries of shared configuration among `operations`, and errors of entries that sidecars will ignore.
+/// Direct writes to the store are not rejected for them.
+pub(super) async fn collect(backend: &Arc<dyn Backend>, operations: &[Operation]) -> Vec<String> {
+    let mut doubts = Vec::new();
+    for operation in operations {
+        let Operation::Put { key, value, .. } = operation else { continue };
+        let Some((kind, name)) = SharedKind::of_key(key.as_str()) else { continue };
+        let unknown = UnknownNames::Accepted;
+        match Arc::clone(backend).check_shared(kind, name.to_owned(), value.clone(), unknown).await {
+            Ok(checked) => doubts.extend(checked["warnings"].as_str().map(str::to_owned)),
+            Err(problem) => doubts.push(format!("{key} is written, but ignored: {}", problem.detail())),
+        }
+    }
+    doubts
+}

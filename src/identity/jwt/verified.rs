@@ -1,0 +1,29 @@
+//! The result of verifying a token, as it is cached and passed to the proxy.
+
+use std::sync::Arc;
+
+use http::{HeaderName, HeaderValue};
+
+use crate::types::Claims;
+
+/// A verified token.
+#[derive(Debug)]
+pub struct Verified {
+    /// Its claims.
+    pub claims: Arc<Claims>,
+    /// Headers with claims for the application.
+    pub headers: Vec<(HeaderName, HeaderValue)>,
+    /// Whether the token itself is forwarded to the application.
+    pub forward_token: bool,
+    /// Index of its issuer.
+    pub(super) issuer: usize,
+    /// Validity in seconds since 1970, including the leeway.
+    pub(super) from: u64,
+    pub(super) until: u64,
+}
+
+impl Verified {
+    pub(super) fn is_good_at(&self, now: u64) -> bool {
+        (self.from..self.until).contains(&now)
+    }
+}
