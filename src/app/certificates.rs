@@ -54,12 +54,6 @@ const SPREAD: Duration = Duration::from_millis(500);
 #[error("{0}")]
 pub(crate) struct NoCertificate(String);
 
-/// Formats an error with its causes in one line.
-pub(super) fn chain(error: &dyn std::error::Error) -> String {
-    let causes = std::iter::successors(error.source(), |cause| cause.source());
-    causes.fold(error.to_string(), |text, cause| format!("{text}: {cause}"))
-}
-
 /// The certificate in use after a renewal request.
 #[derive(Clone, Debug)]
 pub(crate) struct Renewed {

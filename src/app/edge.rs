@@ -2,7 +2,7 @@
 
 use std::{sync::Arc, time::Duration};
 
-use crate::identity::edge::EdgeTls;
+use crate::{identity::edge::EdgeTls, types::error_chain};
 
 /// Interval at which the files are checked.
 const LOOK: Duration = Duration::from_secs(1);
@@ -26,7 +26,7 @@ pub(super) async fn follow(tls: Arc<EdgeTls>) {
                 checks = 0;
             }
             Err(error) => {
-                let text = super::certificates::chain(&error);
+                let text = error_chain(&error);
                 checks = if checks > 0 && text == problem { checks + 1 } else { 1 };
                 problem = text;
                 // Files are written one after the other, so only an error that two checks see is real.

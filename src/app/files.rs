@@ -4,6 +4,7 @@ use super::certificates;
 use crate::{
     config::Bundle,
     identity::{IdentityParams, IdentitySource, edge::EdgeTls, jwt},
+    types::error_chain,
 };
 
 /// Errors that would prevent a sidecar with this configuration from starting, or from verifying JWTs, each with the key
@@ -11,7 +12,7 @@ use crate::{
 pub fn problems(bundle: &Bundle) -> Vec<String> {
     let mut problems = Vec::new();
     let mut note = |key: &str, problem: &dyn std::error::Error| {
-        problems.push(format!("{key}: {}", certificates::chain(problem)));
+        problems.push(format!("{key}: {}", error_chain(problem)));
     };
     if let Some(identity) = &bundle.identity {
         check_identity(identity, &mut note);

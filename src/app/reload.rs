@@ -7,7 +7,6 @@ use serde_json::json;
 use tokio::sync::{mpsc, oneshot};
 
 use super::{
-    certificates::chain,
     run::{RunError, RunParams},
     shared::{SharedRecords, SharedView},
     spans::SpanTarget,
@@ -28,7 +27,7 @@ use crate::{
         log::LogHandle,
         metrics::{ConfigMetrics, ReloadOutcome, ReloadTrigger, SharedMetrics},
     },
-    types::{Live, Mono},
+    types::{Live, Mono, error_chain},
 };
 
 /// Length of the queue of requests; further callers wait for a free place.
@@ -319,7 +318,7 @@ impl Reloader {
 
     async fn reload(&mut self, trigger: ReloadTrigger, dry_run: bool) -> Result<Reloaded, ReloadError> {
         let noticed = clock::now();
-        let cannot_listen = |error: BindError| ReloadError::Listen(chain(&error));
+        let cannot_listen = |error: BindError| ReloadError::Listen(error_chain(&error));
         if dry_run {
             let prepared = self.prepare().await?;
             self.tcp.check(&prepared.apply.listeners.tcp).map_err(cannot_listen)?;

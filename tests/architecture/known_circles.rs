@@ -8,7 +8,6 @@ pub(crate) const KNOWN_CIRCLES: &[&str] = &[
     "src/app/canary",
     "src/app/certificates",
     "src/app/conditions",
-    "src/app/edge",
     "src/app/health",
     "src/app/identity",
     "src/app/mesh",

@@ -8,7 +8,7 @@ use std::{
     time::{Duration, SystemTime},
 };
 
-use super::{MaintenanceRequest, NoCertificate, Renewed, Requests, Shown, chain};
+use super::{MaintenanceRequest, NoCertificate, Renewed, Requests, Shown};
 use crate::{
     app::state::Process,
     identity::{
@@ -21,7 +21,7 @@ use crate::{
     },
     rt::{DrainWatch, Phase, clock, random},
     telemetry::metrics::CopyMetrics,
-    types::{EndpointAddress, Live, Mono, TrustDomain},
+    types::{EndpointAddress, Live, Mono, TrustDomain, error_chain},
 };
 
 /// Interval of the checks.
@@ -44,7 +44,7 @@ pub(super) async fn source(how: &Builtin, process: &mut Process) -> Result<Certi
         Err(error @ ServiceError::Authority(CaError::Superseded { .. })) => {
             // The certificate on disk stays valid until it expires, so the mesh does not lose this sidecar.
             tracing::error!(
-                error = chain(&error),
+                error = error_chain(&error),
                 "this sidecar no longer holds the certificate authority: name the one that does in `mtls.ca.servers`, \
                  and remove `mtls.ca.authority`"
             );
@@ -52,7 +52,7 @@ pub(super) async fn source(how: &Builtin, process: &mut Process) -> Result<Certi
             return Ok(others());
         }
         Err(error) => {
-            let why = format!("the certificate authority cannot be started: {}", chain(&error));
+            let why = format!("the certificate authority cannot be started: {}", error_chain(&error));
             return Err(NoCertificate(why));
         }
     };
@@ -164,7 +164,7 @@ impl Keeper {
         let written = tokio::task::spawn_blocking(move || kept.write(&files)).await;
         if let Ok(Err(error)) = written {
             tracing::error!(
-                error = chain(&error),
+                error = error_chain(&error),
                 "cannot write the certificate to disk; it is used until the next start"
             );
         }
@@ -223,7 +223,7 @@ async fn read<T: Send + 'static, E: Error + Send + 'static>(
     files: impl FnOnce() -> Result<T, E> + Send + 'static,
 ) -> Result<T, String> {
     let read = tokio::task::spawn_blocking(files).await.map_err(|error| error.to_string())?;
-    read.map_err(|error| chain(&error))
+    read.map_err(|error| error_chain(&error))
 }
 
 /// The host name, if it is a valid node name.

@@ -15,10 +15,8 @@ use crate::{
         },
     },
     telemetry::metrics::CopyMetrics,
-    types::Mono,
+    types::{Mono, error_chain},
 };
-
-use super::chain;
 
 /// Interval at which the authority is checked for changes.
 const LOOK: Duration = Duration::from_secs(1);
@@ -62,7 +60,7 @@ enum Compared {
 /// Why there is no current copy.
 #[derive(Debug, thiserror::Error)]
 enum Problem {
-    #[error("{}", chain(.0))]
+    #[error("{}", error_chain(.0))]
     Authority(CaError),
     #[error("store error: {0}")]
     Store(#[from] StoreError),

@@ -3,12 +3,13 @@
 
 use std::{sync::Arc, time::Duration};
 
-use super::{MaintenanceRequest, NoCertificate, Renewed, Requests, Shown, chain};
+use super::{MaintenanceRequest, NoCertificate, Renewed, Requests, Shown};
 use crate::{
     identity::{
         FileError, IdentityFiles, IdentityParams, Material, MaterialError, MeshTls, NewTrust, PemFiles,
     },
     rt::{DrainWatch, Phase, clock},
+    types::error_chain,
 };
 
 /// Interval at which the files are checked.
@@ -22,7 +23,7 @@ pub(in crate::app) fn load(
     params: &IdentityParams,
     places: &IdentityFiles,
 ) -> Result<(Arc<MeshTls>, PemFiles), NoCertificate> {
-    let files = read(params, places).map_err(|error| NoCertificate(chain(&error)))?;
+    let files = read(params, places).map_err(|error| NoCertificate(error_chain(&error)))?;
     let material = Material::read(&files, &params.domain, &params.own, clock::wall())
         .map_err(|error| NoCertificate(describe_error(places, &error)))?;
     let mesh = MeshTls::new(material, params.version).map_err(|error| NoCertificate(error.to_string()))?;
@@ -86,7 +87,7 @@ impl Follower {
             let Ok(read) = tokio::task::spawn_blocking(move || read(&params, &places)).await else {
                 continue;
             };
-            let read = read.map_err(|error| chain(&error));
+            let read = read.map_err(|error| error_chain(&error));
             match asked {
                 // The caller may have gone.
                 Some(MaintenanceRequest::Renew(answer)) => drop(answer.send(self.take_now(read))),

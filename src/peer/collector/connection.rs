@@ -27,7 +27,7 @@ use crate::{
     },
     rt::{Spawner, clock},
     telemetry::spans::{CollectorParams, OtlpProtocol},
-    types::EndpointAddress,
+    types::{EndpointAddress, error_chain},
 };
 
 /// Time limit for connecting to one address, and for a TLS handshake.
@@ -257,9 +257,7 @@ async fn trust(collector: &CollectorParams) -> Result<ExternalTls, ExportRejecti
 
 /// Formats an error with all its causes, safe for logs.
 fn with_causes(error: &dyn std::error::Error) -> String {
-    let causes = std::iter::successors(error.source(), |cause| cause.source());
-    let text = causes.fold(error.to_string(), |text, cause| format!("{text}: {cause}"));
-    shown(&text)
+    shown(&error_chain(error))
 }
 
 #[cfg(test)]

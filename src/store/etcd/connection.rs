@@ -18,7 +18,7 @@ use crate::{
     },
     peer::grpc::{Answers, CallError, Channel, End, Status, framed},
     store::{EtcdLogin, EtcdParams, EtcdTls},
-    types::EndpointAddress,
+    types::{EndpointAddress, error_chain},
 };
 
 /// Timeout for connecting to one member, including handshakes.
@@ -147,6 +147,5 @@ async fn token(channel: &Channel, login: &EtcdLogin) -> Result<Option<HeaderValu
 
 /// Converts an error with all its causes, for a failure before the request was sent.
 fn unsent(error: &dyn std::error::Error) -> CallError {
-    let causes = std::iter::successors(error.source(), |cause| cause.source());
-    CallError::Unsent(causes.fold(error.to_string(), |text, cause| format!("{text}: {cause}")))
+    CallError::Unsent(error_chain(error))
 }
