@@ -82,7 +82,11 @@ fn sweep(cell: &SnapshotCell) {
 }
 
 /// Used share of each resource; `None` if the usage or the limit is unknown.
-fn measure(params: &OverloadParams, cgroup: Option<u64>, lag: Duration) -> [Option<f64>; Resource::ALL.len()] {
+fn measure(
+    params: &OverloadParams,
+    cgroup: Option<u64>,
+    lag: Duration,
+) -> [Option<f64>; Resource::ALL.len()] {
     if !params.enabled {
         return [None; 3];
     }
