@@ -12,7 +12,7 @@ use std::{
 const ORDER: &str = "build/text.order";
 const SWITCH: &str = "OUTRIGGER_TEXT_ORDER";
 /// Profiles for distributed or measured builds. Others are linked too often.
-const ORDERED_PROFILES: [&str; 2] = ["dist", "profiling"];
+const ORDERED_PROFILES: [&str; 3] = ["dist", "pgo", "profiling"];
 /// Linkers without support for `SECTIONS`.
 const WITHOUT_SCRIPTS: [&str; 3] = ["mold", "wild", "gold"];
 /// Flags of rustc that select a linker.
@@ -76,6 +76,8 @@ fn write_script(order: &str) -> io::Result<PathBuf> {
         // Functions marked as cold have a different section name.
         let _ = writeln!(script, "*(.text.{name} .text.unlikely.{name})");
     }
+    // Functions that profile-guided optimization found to be hot.
+    script += "*(.text.hot.*)\n";
     script += "} } INSERT BEFORE .text;\n";
     let path = Path::new(&env::var("OUT_DIR").map_err(io::Error::other)?).join("text.ld");
     fs::write(&path, script)?;
