@@ -292,7 +292,7 @@ async fn a_name_that_is_taken_is_refused_and_both_say_so() {
     until_endpoints(&caller, 1).await;
     let second = Sidecar::start(api("one", &[&seed], &second_app)).await;
     second.until_metric(JOINS, &["result=\"conflict\""], 1.0).await;
-    let told = lines(&second, "node name is already in use");
+    let told = lines(&second, "node name is already in use in the mesh (mesh.node)");
     let error = told[0]["error"].as_str().expect("a reason");
     assert!(error.contains(&seed) && error.contains("mesh.node"), "{error}");
     let told = lines(&first, "member rejected: its name is already in use");
