@@ -136,7 +136,8 @@ class Outrigger(Proxy):
         return run_version([self.binary, "--version"]).split()[-1]
 
 
-KINDS = {kind.name: kind for kind in (Nginx, Haproxy, Envoy, Outrigger)}
+# In the order of a round: Outrigger runs between the two that most of its targets refer to.
+KINDS = {kind.name: kind for kind in (Nginx, Haproxy, Outrigger, Envoy)}
 
 
 def run_version(command):

@@ -3,6 +3,7 @@
 import datetime
 import os
 import platform
+import statistics
 from pathlib import Path
 
 # (scenario, measure, rival or None for an absolute value, limit): the project's targets.
@@ -57,8 +58,8 @@ def rows(results):
 
 
 def ratio_cell(results, scenario, proxy, rival, measure):
-    ratio = results.ratio(scenario, proxy, rival, measure)
-    return f"{ratio:.2f}" if ratio else "-"
+    ratios = results.ratios(scenario, proxy, rival, measure)
+    return f"{statistics.median(ratios):.2f}" if ratios else "-"
 
 
 HEAD = ["scenario", "proxy", "median", "min-max", "requests/s", "p50 ms", "p99 ms", "p99.9 ms", "RSS MiB",
@@ -78,17 +79,18 @@ def judged(results):
     """Returns (text, result, limit, met) for each target that this run has measured."""
     for scenario, measure, rival, limit in TARGETS:
         if rival:
-            figure = results.ratio(scenario, "outrigger", rival, measure)
+            figures = results.ratios(scenario, "outrigger", rival, measure)
             text = f"{scenario}: {unit(scenario, measure)}, outrigger / {rival}"
         else:
-            figure = results.median(scenario, "outrigger", measure)
+            figures = [getattr(sample, measure) for sample in results.samples.get(scenario, {}).get("outrigger", [])]
             text = f"{scenario}: {unit(scenario, measure)}"
-        if figure is not None:
-            yield text, figure, limit, figure <= limit
+        if figures:
+            median = statistics.median(figures)
+            yield text, f"{median:.2f} ({min(figures):.2f}-{max(figures):.2f})", limit, median <= limit
 
 
 def verdicts(results):
-    lines = [f"{'met   ' if met else 'MISSED'} {text}: {figure:.2f}, at most {limit}"
+    lines = [f"{'met   ' if met else 'MISSED'} {text}: {figure}, at most {limit}"
              for text, figure, limit, met in judged(results)]
     return "\n".join(lines) or "no figures of outrigger to judge"
 
@@ -120,7 +122,8 @@ def publish(page: Path, results, arguments, versions: dict[str, str]) -> None:
         f"{arguments.rounds} interleaved rounds of {arguments.seconds} s. Compare ratios, not absolute figures.",
         "[Scenarios, method, and what the peers are configured to do](../../benches/README.md#peers).", "",
         *(f"- {fact}" for fact in machine_facts()),
-        f"- {', '.join(f'{NAMES[proxy]} {versions[proxy]}' for proxy in proxies)}", "",
+        f"- {', '.join(f'{NAMES[proxy]} {versions[proxy]}' for proxy in proxies)}",
+        *([f"- Outrigger's build profile: `{Path(arguments.outrigger or 'dist/outrigger').parent.name}`"] if "outrigger" in versions else []), "",
         *section("CPU", "µs per request or handshake. `mesh` figures are the sum of two sidecars.", scenarios("cpu_us")),
         *section("Latency", f"ms at {arguments.rate} requests per second, counted from when each request was due.",
                  [(name, "latency", measure, 1000) for name, measure in percentiles.items()]),
@@ -128,7 +131,7 @@ def publish(page: Path, results, arguments, versions: dict[str, str]) -> None:
         *section("Memory of the process", "Resident MiB after the load; in `idle` and `idle-mtls` before it.",
                  scenarios("rss_mib")),
         "## Targets", "", "| target | figure | at most | |", "|---|--:|--:|---|",
-        *(markdown_row([text, f"{figure:.2f}", str(limit), "met" if met else "**missed**"])
+        *(markdown_row([text, figure, str(limit), "met" if met else "**missed**"])
           for text, figure, limit, met in judged(results)), "",
         *(["## Rounds without a figure", "", *failures, ""] if failures else [])]), encoding="utf-8")
 

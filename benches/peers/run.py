@@ -48,6 +48,7 @@ class Sample:
     p999_us: float = 0.0
     rss_mib: float = 0.0
     idle_kib: float = 0.0
+    round: int = 0
 
 
 @dataclass
@@ -67,9 +68,11 @@ class Results:
         values = [getattr(sample, what) for sample in self.samples[scenario][proxy]]
         return min(values), max(values)
 
-    def ratio(self, scenario, proxy, other, what):
-        ours, theirs = self.median(scenario, proxy, what), self.median(scenario, other, what)
-        return ours / theirs if ours and theirs else None
+    def ratios(self, scenario: str, proxy: str, other: str, what: str) -> list[float]:
+        """Returns one ratio per round in which both have a figure. The speed of a machine changes less within a round."""
+        ours, theirs = ({sample.round: getattr(sample, what) for sample in self.samples.get(scenario, {}).get(name, [])}
+                        for name in (proxy, other))
+        return [figure / theirs[number] for number, figure in ours.items() if theirs.get(number)]
 
 
 def main():
@@ -155,10 +158,10 @@ def measure_all(arguments, contestants):
                 saturated = (measure("h1", one, address, arguments, directory).requests_per_second for one in pacers)
                 arguments.rate = int(min(saturated) / 2)
             for number in range(arguments.rounds):
-                # Rotates the order, so that no proxy always runs first.
-                turn = number % len(contestants)
+                # No proxy always runs before another, and neighbours stay neighbours.
+                step = -1 if number % 2 else 1
                 for scenario in arguments.scenarios:
-                    for contestant in contestants[turn:] + contestants[:turn]:
+                    for contestant in contestants[::step]:
                         if scenario.startswith("tcp") and not contestant.tcp_config:
                             continue
                         measure_into(results, scenario, contestant, address, keys, arguments, directory, number)
@@ -176,6 +179,7 @@ def measure_into(results, scenario, contestant, app, keys, arguments, directory,
         results.failures.append(f"{scenario} {contestant.name}: {failure}")
         print(f"round {number + 1} {scenario:9} {contestant.name:10} FAILED: {failure}", flush=True)
         return
+    sample.round = number
     results.add(scenario, contestant.name, sample)
     figure = f"{sample.idle_kib:8.2f} KiB each" if scenario.startswith("idle") else f"{sample.cpu_us:8.2f} us CPU"
     print(f"round {number + 1} {scenario:9} {contestant.name:10} {figure} {sample.requests_per_second:8.0f}/s "
