@@ -61,7 +61,7 @@ impl ReplicaPosition {
 
 /// A request of an operator to the leader, an [`OperatorRequest`], with the response
 /// `StoreReply<Result<OperatorResponse, MembershipError>>`.
-pub(super) const ORDER: &str = "store/operator_commands";
+pub(super) const ORDER: &str = "store/order";
 
 /// A request of an operator to the leader.
 #[derive(Clone, Debug, Serialize, Deserialize)]

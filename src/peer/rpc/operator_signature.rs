@@ -64,9 +64,7 @@ mod tests {
         };
         assert!(is_by(7, "store/command", b"body", 1000 + WINDOW_MS));
         assert!(!is_by(7, "store/command", b"body", 1001 + WINDOW_MS));
-        assert!(
-            !is_by(8, "store/command", b"body", 1000) && !is_by(7, "store/operator_commands", b"body", 1000)
-        );
+        assert!(!is_by(8, "store/command", b"body", 1000) && !is_by(7, "store/order", b"body", 1000));
         assert!(!is_by(7, "store/command", b"other", 1000));
         assert!(sign_call(&Secret::new("word"), 7, "store/command", &body, 1000).is_none());
         for wrong in ["", "1", "x.00", "1.0g", "."] {
