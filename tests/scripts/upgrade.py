@@ -208,6 +208,9 @@ def trial(mesh, new, load, seed):
             mesh.until(lambda: change_limits(mesh).returncode == 0, "the limits of the store change", AGREES_SECONDS)
         if release is mesh.old:
             share(mesh.second, 3)
+            # Each node asks the leader, so at least one call is between the releases.
+            mesh.until(lambda: all(node.get("/v1/raft/members") for node in mesh.nodes.values()),
+                       "nodes of both releases list the servers of the store", AGREES_SECONDS)
             mesh.until(lambda: set(keys(back, "eventual") or {}) >= set(writer.acknowledged), f"{back} has every key", AGREES_SECONDS)
     check(True, f"one node was downgraded and upgraded again: {busy.stop()} requests, none failed")
     writer.end()
