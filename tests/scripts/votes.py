@@ -175,7 +175,7 @@ def unverified(cluster):
     cluster.network.cut(asked.host, hidden.host)
     cluster.network.cut(hidden.host, asked.host)
     asked.start().until_ready()
-    cluster.until_alive(f"{asked} is back")
+    cluster.until(lambda: asked.view().get(hidden.name) == "alive", f"{asked} hears of {hidden} from others", BACK_SECONDS)
     until_served(cluster, [asked], "verified")
     answer = ask(asked, "unverified")
     check_refused(answer, {hidden.name}, f"{hidden} is not verified")
