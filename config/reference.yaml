@@ -537,7 +537,7 @@ reload: # SIGHUP and POST /v1/reload always work
 
 overload: # protection against overload of the process; does not affect the admin API and metrics
   enabled: true
-  max_memory: 0B # maximum resident memory; 0B: the limit of the cgroup, if any
+  max_memory: 0B # maximum resident memory; 0B: the limit of the cgroup, if any, read every 5 s
   max_lag: 5s # maximum delay of a worker
   # Percentage of memory, file descriptors or lag at which an action starts; it stops 3 below.
   stop_keep_alive: 95 # memory, descriptors: close connections after the current requests
