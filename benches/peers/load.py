@@ -68,10 +68,21 @@ def wrk_percentile(output, percent):
 
 
 def h2load(core, url, seconds, connections=16, streams=16):
+    return logged_h2load(core, url, [f"-c{connections}", f"-m{streams}", f"-D{seconds}"], seconds)
+
+
+def counted(core: int, url: str, requests: int) -> Load:
+    """Sends HTTP/1.1 requests on 64 connections, and waits for the last response. A load that ends after a time abandons
+    its requests, so a proxy closes their upstream connections, and pays for new handshakes in the next measurement."""
+    return logged_h2load(core, url, ["--h1", "-c64", f"-n{requests}"], 120)
+
+
+def logged_h2load(core: int, url: str, options: list[str], most_seconds: int) -> Load:
     """h2load prints no percentiles, but logs every request: start time, status, microseconds."""
     with tempfile.NamedTemporaryFile("r", prefix="h2load-", suffix=".tsv") as log:
-        output = run_on(core, ["h2load", "-t1", f"-c{connections}", f"-m{streams}", f"-D{seconds}",
-                               f"--log-file={log.name}", url], seconds)
+        began = time.monotonic()
+        output = run_on(core, ["h2load", "-t1", *options, f"--log-file={log.name}", url], most_seconds)
+        seconds = time.monotonic() - began
         done, failed = parse_h2load(output)
         rows = [line.split("\t") for line in log]
     statuses = {row[1] for row in rows}

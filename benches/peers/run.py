@@ -36,6 +36,8 @@ MTLS_SCENARIOS = ["mesh", "mesh-64k", "mesh-1m", "handshake", "idle-mtls"]
 SCENARIOS = ["h1", "h1-64k", "h2", "conn", "latency", "idle", "tcp", "tcp-64k", *MTLS_SCENARIOS]
 # Path of the request; "" returns 52 bytes.
 PATHS = {"h1-64k": "bytes/65536", "tcp-64k": "bytes/65536", "mesh-64k": "bytes/65536", "mesh-1m": "bytes/1048576"}
+# Requests for each second that a measurement should take.
+COUNTS = {"mesh": 6400, "mesh-64k": 1280, "mesh-1m": 128}
 
 
 @dataclass
@@ -239,6 +241,8 @@ def drive(scenario, listen, core, seconds):
     url = f"http://{listen}/{PATHS.get(scenario, '')}"
     if scenario == "h2":
         return load.h2load(core, url, seconds)
+    if scenario in COUNTS:
+        return load.counted(core, url, COUNTS[scenario] * seconds)
     return load.wrk(core, url, seconds, headers=["Connection: close"] if scenario == "conn" else [])
 
 
