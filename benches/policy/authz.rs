@@ -39,7 +39,7 @@ fn policy(count: usize, domain: &TrustDomain) -> Policy {
         roles: Vec::new(),
         rules,
     };
-    Policy::compile(&Intentions::Given(params), domain)
+    Policy::compile(&Intentions::Configured(params), domain)
 }
 
 pub(super) fn decide(criterion: &mut Criterion) {

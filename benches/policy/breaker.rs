@@ -31,7 +31,7 @@ pub(crate) fn admit_and_settle(criterion: &mut Criterion) {
         let now = Mono::from_nanos(nanos);
         if let Admit::Yes(ticket) = black_box(&breaker).admit(&PARAMS, now) {
             let sample = Sample { outcome, latency: Duration::from_micros(300), retry_after: None };
-            black_box(breaker.settle(ticket, &sample, &PARAMS, now, || true));
+            black_box(breaker.record(ticket, &sample, &PARAMS, now, || true));
         }
     };
     group.bench_function("success", |bencher| bencher.iter(|| round(Outcome::Success)));

@@ -6,7 +6,7 @@ use anyhow::Result;
 use bytes::Bytes;
 use outrigger::store::{
     Level, Readable as _, Store, Writable as _,
-    core::{command::Stay, key::Key},
+    core::{command::Lifetime, key::Key},
 };
 use tokio::task::JoinSet;
 
@@ -36,7 +36,7 @@ impl Client {
     async fn ask(&self, verb: Verb, key: &str) -> Result<()> {
         match (self, verb) {
             (Self::Ours(store), Verb::Put) => {
-                store.put(Store::next_op()?, Key::new(key)?, VALUE, Stay::Forever).await?;
+                store.put(Store::next_op()?, Key::new(key)?, VALUE, Lifetime::Forever).await?;
             }
             (Self::Ours(store), Verb::Get) => drop(store.get(&Key::new(key)?, Level::Strong).await?),
             (Self::Ours(store), Verb::Lease) => drop(store.get(&Key::new(key)?, Level::Lease).await?),

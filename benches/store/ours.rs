@@ -17,7 +17,7 @@ use outrigger::{
     store::{
         Backend, Concerns, Keyspaces, Level, Params, Peer, PeerState, Readable as _, ServiceParams, Store,
         StoreKeys, StoreMode, StoreService, Timing,
-        core::{autopilot::Patience, key::Key},
+        core::{autopilot::Thresholds, key::Key},
     },
     types::Mono,
 };
@@ -229,8 +229,8 @@ fn peer(id: u64, name: &str, address: SocketAddr, founded: Option<u64>) -> Peer 
         address,
         is_server: true,
         is_seed: founded.is_none(),
-        founded,
-        standing: PeerState::Alive,
+        store: founded,
+        state: PeerState::Alive,
         since: Mono::ZERO,
         zone: "".into(),
         is_draining: false,
@@ -248,7 +248,7 @@ fn params(mode: StoreMode, data_dir: Option<PathBuf>, bind: SocketAddr) -> Param
         bootstrap_expect: 3,
         // The defaults of the configuration.
         timing: Timing { heartbeat: Duration::from_millis(50), election_timeout: Duration::from_millis(150) },
-        patience: Patience::USUAL,
+        thresholds: Thresholds::DEFAULT,
         keys: StoreKeys::default(),
         allow: Vec::new(),
         servers: Vec::new(),
@@ -270,7 +270,7 @@ async fn client(known: Vec<Peer>) -> Result<Store> {
         is_seed: false,
         mesh: None,
         peers,
-        promises: None,
+        promise_dir: None,
         store: params(StoreMode::Client, None, ([127, 0, 0, 1], 0).into()),
     });
     Ok(service.await?.store())
@@ -292,7 +292,7 @@ pub(crate) async fn within(directory: &Directory) -> Result<(Vec<Store>, usize)>
             is_seed: true,
             mesh: None,
             peers: known.clone(),
-            promises: None,
+            promise_dir: None,
             store: params(StoreMode::Server, Some(directory.0.join(id.to_string())), address),
         });
         services.push(service.await?);
@@ -307,7 +307,7 @@ pub(crate) async fn within(directory: &Directory) -> Result<(Vec<Store>, usize)>
         tokio::spawn(async move {
             while founded.changed().await.is_ok() {
                 let store = *founded.borrow_and_update();
-                peers.send_modify(|known| Arc::make_mut(known)[at].founded = store);
+                peers.send_modify(|known| Arc::make_mut(known)[at].store = store);
             }
         });
         let drain = outrigger::rt::Drain::default();

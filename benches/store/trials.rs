@@ -13,7 +13,7 @@ use bytes::Bytes;
 use outrigger::store::{
     Level, Readable as _, Store, Watch as _, Watchable as _, Writable as _,
     core::{
-        command::Stay,
+        command::Lifetime,
         key::{Key, Revision},
     },
 };
@@ -368,7 +368,7 @@ async fn put(store: &Store, key: &str, value: &str) -> Result<()> {
     let (op, key, value) = (Store::next_op()?, Key::new(key)?, Bytes::copy_from_slice(value.as_bytes()));
     let end = Instant::now() + Duration::from_secs(30);
     loop {
-        match store.put(op, key.clone(), value.clone(), Stay::Forever).await {
+        match store.put(op, key.clone(), value.clone(), Lifetime::Forever).await {
             Ok(_) => return Ok(()),
             Err(error) if Instant::now() > end => return Err(error.into()),
             Err(_) => {}

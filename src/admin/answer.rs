@@ -23,14 +23,14 @@ pub(super) type AdminResponse = Response<Full<Bytes>>;
 pub struct Problem {
     status: StatusCode,
     detail: String,
-    more: Map<String, Value>,
+    extra: Map<String, Value>,
 }
 
 #[expect(clippy::needless_pass_by_value, reason = "callers pass texts and errors that they no longer need")]
 impl Problem {
     /// Creates a problem with the HTTP status `status`; `detail` is a sentence for people.
     pub fn new(status: StatusCode, detail: impl Into<String>) -> Self {
-        Self { status, detail: detail.into(), more: Map::new() }
+        Self { status, detail: detail.into(), extra: Map::new() }
     }
 
     /// 400: the request cannot be understood.
@@ -55,7 +55,7 @@ impl Problem {
 
     /// Adds a member for programs. `type`, `title`, `status` and `detail` are reserved.
     pub fn with(mut self, name: &str, value: Value) -> Self {
-        self.more.insert(name.to_owned(), value);
+        self.extra.insert(name.to_owned(), value);
         self
     }
 
@@ -64,33 +64,36 @@ impl Problem {
         &self.detail
     }
 
-    pub(super) fn answer(&self) -> AdminResponse {
-        let mut members = self.more.clone();
+    pub(super) fn to_response(&self) -> AdminResponse {
+        let mut members = self.extra.clone();
         members.insert("type".into(), "about:blank".into());
         members.insert("title".into(), self.status.canonical_reason().unwrap_or("Error").into());
         members.insert("status".into(), self.status.as_u16().into());
         members.insert("detail".into(), self.detail.as_str().into());
         let text = Value::Object(members).to_string() + "\n";
-        with_detail(answer(self.status, "application/problem+json", text), self.detail.clone())
+        with_detail(build_response(self.status, "application/problem+json", text), self.detail.clone())
     }
 }
 
 /// Adds the outcome of a change for the audit log. Replaces an earlier one.
-pub(super) fn with_detail(mut answer: AdminResponse, detail: String) -> AdminResponse {
-    answer.extensions_mut().insert(Detail(detail));
-    answer
+pub(super) fn with_detail(mut response: AdminResponse, detail: String) -> AdminResponse {
+    response.extensions_mut().insert(Detail(detail));
+    response
 }
 
 /// Describes a change for the audit log: what it was, and its result or why it failed.
-pub(super) fn outcome(named: &str, done: Result<(AdminResponse, String), Problem>) -> AdminResponse {
-    let (answer, came) = done.unwrap_or_else(|problem| (problem.answer(), problem.detail));
-    with_detail(answer, format!("{named}: {came}"))
+pub(super) fn with_outcome(
+    description: &str,
+    result: Result<(AdminResponse, String), Problem>,
+) -> AdminResponse {
+    let (response, detail) = result.unwrap_or_else(|problem| (problem.to_response(), problem.detail));
+    with_detail(response, format!("{description}: {detail}"))
 }
 
 /// Replies 405 with the allowed methods.
 pub(super) fn method_not_allowed(allowed: &'static str) -> AdminResponse {
     let detail = format!("method not allowed; use {allowed}");
-    let mut response = Problem::new(StatusCode::METHOD_NOT_ALLOWED, detail).answer();
+    let mut response = Problem::new(StatusCode::METHOD_NOT_ALLOWED, detail).to_response();
     response.headers_mut().insert(ALLOW, HeaderValue::from_static(allowed));
     response
 }
@@ -102,30 +105,30 @@ pub(super) fn ok(value: &Value) -> AdminResponse {
 
 fn json(status: StatusCode, value: &Value) -> AdminResponse {
     // Indented, because many people read it with curl.
-    answer(status, "application/json", format!("{value:#}\n"))
+    build_response(status, "application/json", format!("{value:#}\n"))
 }
 
-/// Adds the members of the object `more` to the object `told`.
-pub(super) fn extend(told: &mut Value, more: Value) {
-    if let (Value::Object(told), Value::Object(more)) = (told, more) {
-        told.extend(more);
+/// Adds the members of the object `extra` to the object `document`.
+pub(super) fn extend(document: &mut Value, extra: Value) {
+    if let (Value::Object(document), Value::Object(extra)) = (document, extra) {
+        document.extend(extra);
     }
 }
 
 /// A response other than JSON, with status 200.
 pub(super) fn content(content_type: &'static str, body: impl Into<Bytes>) -> AdminResponse {
-    answer(StatusCode::OK, content_type, body)
+    build_response(StatusCode::OK, content_type, body)
 }
 
 /// Returns whether a scraper prefers the OpenMetrics text format (RFC 9110 §12.5.1).
-pub(super) fn takes_openmetrics(headers: &HeaderMap) -> bool {
+pub(super) fn prefers_openmetrics(headers: &HeaderMap) -> bool {
     let accepted = || {
         headers.get_all(ACCEPT).iter().filter_map(|value| value.to_str().ok()).flat_map(|one| one.split(','))
     };
-    let quality = |wanted: &str| {
+    let quality = |media_type: &str| {
         let ranges = accepted().filter_map(|range| {
             let mut parts = range.split(';').map(str::trim);
-            (parts.next()? == wanted).then(|| {
+            (parts.next()? == media_type).then(|| {
                 let quality = parts.find_map(|part| part.strip_prefix("q="));
                 quality.map_or(1.0, |quality| quality.parse().unwrap_or(0.0))
             })
@@ -138,38 +141,38 @@ pub(super) fn takes_openmetrics(headers: &HeaderMap) -> bool {
 
 /// Health: 200 if all checks pass, else 503 with the reasons. `verbose` includes all checks.
 pub(super) fn health(checks: &[super::Check], verbose: bool) -> AdminResponse {
-    let (status, told) = check_results(checks, verbose);
-    json(status, &told)
+    let (status, document) = check_results(checks, verbose);
+    json(status, &document)
 }
 
 /// Like [`health`], with the current conditions if `verbose`.
 pub(super) fn readiness(backend: &dyn super::Backend, verbose: bool) -> AdminResponse {
-    let (status, mut told) = check_results(&backend.readiness(), verbose);
+    let (status, mut document) = check_results(&backend.readiness(), verbose);
     if verbose {
-        told["conditions"] = backend.conditions();
+        document["conditions"] = backend.conditions();
     }
-    json(status, &told)
+    json(status, &document)
 }
 
 fn check_results(checks: &[super::Check], verbose: bool) -> (StatusCode, Value) {
     let ok = checks.iter().all(|check| check.ok);
     let status = if ok { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
-    let mut told = json!({ "ok": ok });
+    let mut document = json!({ "ok": ok });
     if !ok {
         let reasons: Vec<&str> =
             checks.iter().filter(|check| !check.ok).map(|check| check.detail.as_str()).collect();
-        told["reason"] = reasons.join("; ").into();
+        document["reason"] = reasons.join("; ").into();
     }
     if verbose {
-        told["checks"] = checks
+        document["checks"] = checks
             .iter()
             .map(|check| json!({ "name": check.name, "ok": check.ok, "detail": check.detail }))
             .collect();
     }
-    (status, told)
+    (status, document)
 }
 
-fn answer(status: StatusCode, content_type: &'static str, body: impl Into<Bytes>) -> AdminResponse {
+fn build_response(status: StatusCode, content_type: &'static str, body: impl Into<Bytes>) -> AdminResponse {
     let mut response = Response::new(Full::new(body.into()));
     *response.status_mut() = status;
     let fields = [
@@ -200,7 +203,7 @@ mod tests {
             ("", false),
         ] {
             let headers = HeaderMap::from_iter([(ACCEPT, HeaderValue::from_static(accept))]);
-            assert_eq!(takes_openmetrics(&headers), expected, "{accept:?}");
+            assert_eq!(prefers_openmetrics(&headers), expected, "{accept:?}");
         }
     }
 }

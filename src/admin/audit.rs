@@ -8,10 +8,10 @@ use super::{
     caller::Caller,
     endpoints::{KEYRING, KV},
 };
-use crate::telemetry::{log::AUDIT, metrics::AdminResult, shortened};
+use crate::telemetry::{log::AUDIT, metrics::AdminResult, truncate_str};
 
 /// Most bytes of a target or a detail in a line.
-const LONGEST: usize = 256;
+const MAX_FIELD_LEN: usize = 256;
 
 /// A change in progress. If it is dropped before its end (the client disconnected), the outcome is logged as unknown.
 pub(super) struct Audit {
@@ -33,18 +33,19 @@ impl Audit {
         Self {
             who: caller.to_string(),
             method: request.method().clone(),
-            what: shortened(target, LONGEST).to_owned(),
+            what: truncate_str(target, MAX_FIELD_LEN).to_owned(),
             ended: false,
         }
     }
 
     /// Logs the outcome.
-    pub(super) fn end(mut self, answer: &AdminResponse, result: AdminResult) {
+    pub(super) fn end(mut self, response: &AdminResponse, result: AdminResult) {
         self.ended = true;
-        let detail = answer.extensions().get::<Detail>().map_or("", |detail| shortened(&detail.0, LONGEST));
-        let author = answer.extensions().get::<Author>().map(|author| author.0.as_str());
+        let detail =
+            response.extensions().get::<Detail>().map_or("", |detail| truncate_str(&detail.0, MAX_FIELD_LEN));
+        let author = response.extensions().get::<Author>().map(|author| author.0.as_str());
         let (who, method, what) = (&self.who, &self.method, &self.what);
-        let (outcome, status) = (result.as_str(), answer.status().as_u16());
+        let (outcome, status) = (result.as_str(), response.status().as_u16());
         if result == AdminResult::Ok {
             tracing::info!(target: AUDIT, who, author, %method, what, outcome, status, detail, "change through the admin API");
         } else {
@@ -69,8 +70,8 @@ mod tests {
 
     #[test]
     fn long_texts_are_cut_at_a_whole_character() {
-        assert_eq!(shortened("short", LONGEST), "short");
-        assert_eq!(shortened(&"é".repeat(200), LONGEST).len(), 256);
-        assert_eq!(shortened(&format!("x{}", "é".repeat(200)), LONGEST).len(), 255);
+        assert_eq!(truncate_str("short", MAX_FIELD_LEN), "short");
+        assert_eq!(truncate_str(&"é".repeat(200), MAX_FIELD_LEN).len(), 256);
+        assert_eq!(truncate_str(&format!("x{}", "é".repeat(200)), MAX_FIELD_LEN).len(), 255);
     }
 }

@@ -13,15 +13,15 @@ use super::{caller::Caller, context::Context, guard};
 use crate::store::Store;
 
 /// Returns the store. For a change, it records the client as the author.
-pub(super) async fn store<B>(context: &Context, caller: &Caller, request: &Request<B>) -> Option<Store> {
+pub(super) async fn store_for<B>(context: &Context, caller: &Caller, request: &Request<B>) -> Option<Store> {
     let store = context.backend.store()?;
     if !guard::is_change(request.method()) {
         return Some(store);
     }
-    let who = author(caller, context.gate.requires_token()).await;
-    let store = store.on_behalf_of(&who);
-    Some(match context.gate.offered(request.headers()) {
-        Some(token) => store.offering(token),
+    let identity = author(caller, context.auth.requires_token()).await;
+    let store = store.on_behalf_of(&identity);
+    Some(match context.auth.operator_token(request.headers()) {
+        Some(token) => store.with_token(token),
         None => store,
     })
 }
@@ -33,7 +33,7 @@ async fn author(caller: &Caller, has_token: bool) -> String {
         Caller::Unix { uid: Some(uid) } => {
             let uid = *uid;
             // Reads a file, though a small local one.
-            let name = tokio::task::spawn_blocking(move || user(Path::new(USERS), uid)).await;
+            let name = tokio::task::spawn_blocking(move || user_name(Path::new(PASSWD_PATH), uid)).await;
             name.ok().flatten().map_or_else(|| format!("uid/{uid}"), |name| format!("user/{name}"))
         }
         Caller::Unix { uid: None } => "unix".to_owned(),
@@ -43,20 +43,20 @@ async fn author(caller: &Caller, has_token: bool) -> String {
 }
 
 /// The name of a user from passwd(5). Blocks.
-fn user(file: &Path, uid: u32) -> Option<String> {
-    let lines = BufReader::new(File::open(file).ok()?.take(MAX_USERS)).lines();
+fn user_name(file: &Path, uid: u32) -> Option<String> {
+    let lines = BufReader::new(File::open(file).ok()?.take(MAX_PASSWD_BYTES)).lines();
     lines.map_while(Result::ok).find_map(|line| {
         let mut fields = line.split(':');
-        let (name, its) = (fields.next()?, fields.nth(1)?);
-        let is_name =
+        let (name, line_uid) = (fields.next()?, fields.nth(1)?);
+        let is_valid_name =
             !name.is_empty() && name.len() <= MAX_NAME && name.bytes().all(|byte| byte.is_ascii_graphic());
-        (is_name && its.parse() == Ok(uid)).then(|| name.to_owned())
+        (is_valid_name && line_uid.parse() == Ok(uid)).then(|| name.to_owned())
     })
 }
 
-const USERS: &str = "/etc/passwd";
+const PASSWD_PATH: &str = "/etc/passwd";
 /// Most bytes that are read of the file.
-const MAX_USERS: u64 = 1 << 20;
+const MAX_PASSWD_BYTES: u64 = 1 << 20;
 /// Longest user name.
 const MAX_NAME: usize = 64;
 
@@ -82,9 +82,9 @@ mod tests {
         let folder = std::env::temp_dir().join(format!("outrigger-users-{}", std::process::id()));
         let text = "root:x:0:0:root:/root:/bin/sh\n\n:x:7::\nodd name:x:8:8:::\nalice:x:1000:1000:,,,:/home/alice:/bin/sh\n";
         std::fs::write(&folder, text).unwrap();
-        let names = [0, 7, 8, 1000, 1001].map(|uid| user(&folder, uid));
+        let names = [0, 7, 8, 1000, 1001].map(|uid| user_name(&folder, uid));
         std::fs::remove_file(&folder).unwrap();
         assert_eq!(names.map(Option::unwrap_or_default), ["root", "", "", "alice", ""]);
-        assert_eq!(user(&folder, 0), None);
+        assert_eq!(user_name(&folder, 0), None);
     }
 }

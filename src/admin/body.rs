@@ -13,18 +13,18 @@ use super::Problem;
 /// Largest request body.
 const MAX_BODY: usize = 1 << 20;
 /// Largest body with keys and values: a whole transaction with every byte escaped (`\u0001`), and the JSON around it.
-const MAX_ESCAPED: usize = 8 << 20;
+const MAX_ESCAPED_BODY: usize = 8 << 20;
 /// Timeout for reading a body.
 const BODY_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Reads the whole body, with limits on its size and time.
-pub(super) async fn body(request: Request<Incoming>) -> Result<Bytes, Problem> {
+pub(super) async fn read_body(request: Request<Incoming>) -> Result<Bytes, Problem> {
     read(request, MAX_BODY).await
 }
 
 /// Like `body`, with the limit for keys and values in JSON, where one byte may take six.
-pub(super) async fn escaped_body(request: Request<Incoming>) -> Result<Bytes, Problem> {
-    read(request, MAX_ESCAPED).await
+pub(super) async fn read_escaped_body(request: Request<Incoming>) -> Result<Bytes, Problem> {
+    read(request, MAX_ESCAPED_BODY).await
 }
 
 /// Parses a body in JSON; `expected` describes it in errors.
@@ -33,12 +33,12 @@ pub(super) fn parse<T: DeserializeOwned>(body: &[u8], expected: &str) -> Result<
         .map_err(|error| Problem::bad_request(format!("expected {expected}: {error}")))
 }
 
-async fn read(request: Request<Incoming>, most: usize) -> Result<Bytes, Problem> {
-    let collected = Limited::new(request.into_body(), most).collect();
+async fn read(request: Request<Incoming>, max_bytes: usize) -> Result<Bytes, Problem> {
+    let collected = Limited::new(request.into_body(), max_bytes).collect();
     match tokio::time::timeout(BODY_TIMEOUT, collected).await {
         Ok(Ok(body)) => Ok(body.to_bytes()),
         Ok(Err(error)) if error.is::<LengthLimitError>() => {
-            let detail = format!("the body is larger than {} MiB", most >> 20);
+            let detail = format!("the body is larger than {} MiB", max_bytes >> 20);
             Err(Problem::new(StatusCode::PAYLOAD_TOO_LARGE, detail))
         }
         Ok(Err(_)) => Err(Problem::bad_request("cannot read the body")),

@@ -12,9 +12,9 @@ use serde_json::{Value, json};
 use super::{
     API, Backend, Problem, SharedKind, UnknownNames,
     answer::{self, AdminResponse},
-    body::{body, parse},
+    body::{parse, read_body},
     kv,
-    query::{LARGEST_PAGE, Query, decoded},
+    query::{MAX_PAGE_SIZE, Query, percent_decode},
     shared,
 };
 use crate::{
@@ -35,18 +35,18 @@ pub const ROLLOUTS: &str = "rollouts/";
 /// Body that starts a canary.
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
-struct Start {
+struct StartRequest {
     to: String,
-    #[serde(default = "usual_steps")]
+    #[serde(default = "default_steps")]
     steps: Vec<u8>,
     /// Shortest time of a step, such as `5m`.
-    #[serde(default = "usual_time")]
+    #[serde(default = "default_every")]
     every: String,
-    #[serde(default = "usual_errors")]
+    #[serde(default = "default_max_error_percent")]
     max_error_percent: f64,
     /// A duration, such as `300ms`.
     max_p99: Option<String>,
-    #[serde(default = "usual_requests")]
+    #[serde(default = "default_min_requests")]
     min_requests: u64,
 }
 
@@ -84,35 +84,36 @@ async fn list_of(
     kind: &str,
     item: fn(&Key, &Versioned, &Value) -> Option<Value>,
 ) -> Result<AdminResponse, Problem> {
-    let store = kv::present(backend.store())?;
-    let scan = Scan { prefix: prefix.to_owned(), after: None, limit: LARGEST_PAGE };
-    let page = kv::in_time(store.scan(&scan, Level::Strong)).await?;
+    let store = kv::require_store(backend.store())?;
+    let scan = Scan { prefix: prefix.to_owned(), after: None, limit: MAX_PAGE_SIZE };
+    let page = kv::with_timeout(store.scan(&scan, Level::Strong)).await?;
     let progress = Arc::clone(backend).canary_progress().await?;
-    let items: Vec<Value> = page.entries.iter().filter_map(|(key, has)| item(key, has, &progress)).collect();
+    let items: Vec<Value> =
+        page.entries.iter().filter_map(|(key, entry)| item(key, entry, &progress)).collect();
     Ok(answer::ok(&json!({ "apiVersion": API, "kind": kind, "items": items })))
 }
 
-fn canary(key: &Key, has: &Versioned, progress: &Value) -> Option<Value> {
+fn canary(key: &Key, entry: &Versioned, progress: &Value) -> Option<Value> {
     let service = key.as_str().strip_prefix(SharedKind::Canary.prefix())?;
-    let mut told =
-        serde_json::from_slice(&has.value).ok().filter(Value::is_object).unwrap_or_else(|| json!({}));
-    told["service"] = service.into();
-    told["revision"] = has.modified.0.into();
-    told["progress"] = progress[service].clone();
-    Some(told)
+    let mut document =
+        serde_json::from_slice(&entry.value).ok().filter(Value::is_object).unwrap_or_else(|| json!({}));
+    document["service"] = service.into();
+    document["revision"] = entry.modified.0.into();
+    document["progress"] = progress[service].clone();
+    Some(document)
 }
 
-fn rollout(key: &Key, has: &Versioned, progress: &Value) -> Option<Value> {
-    let rollout: Rollout = serde_json::from_slice(&has.value).ok()?;
+fn rollout(key: &Key, entry: &Versioned, progress: &Value) -> Option<Value> {
+    let rollout: Rollout = serde_json::from_slice(&entry.value).ok()?;
     Some(json!({
         "name": key.as_str().strip_prefix(ROLLOUTS)?,
-        "revision": has.modified,
+        "revision": entry.modified,
         "state": rollout.state,
         "reason": rollout.reason,
         "rings": rollout.rings,
         "ring": rollout.rings.get(rollout.ring),
         // `null` means all sidecars.
-        "sidecars": if rollout.state.is_under_way() { json!(rollout.reached()) } else { json!([]) },
+        "sidecars": if rollout.state.is_in_progress() { json!(rollout.updated_sidecars()) } else { json!([]) },
         "keys": rollout.changes.keys().collect::<Vec<_>>(),
         "before": rollout.before.figures(),
         "passed": rollout.passed,
@@ -124,25 +125,25 @@ fn rollout(key: &Key, has: &Versioned, progress: &Value) -> Option<Value> {
 }
 
 /// Starts, changes or removes the canary of the service in `path`, which is percent-encoded.
-pub(super) async fn answer_canary(
+pub(super) async fn handle_canary(
     backend: &Arc<dyn Backend>,
     store: &Store,
     path: &str,
     request: Request<Incoming>,
 ) -> Result<AdminResponse, Problem> {
-    let began = clock::now();
+    let started = clock::now();
     if store.embedded().is_none() {
         let detail = "canaries require the embedded store; this sidecar uses another one";
         return Err(Problem::conflict(detail));
     }
-    let (service, key) = named(SharedKind::Canary.prefix(), path, &request)?;
-    let found = kv::in_time(store.get(&key, Level::Strong)).await?;
-    let revision = found.as_ref().map_or(0, |has| has.modified.0);
-    let now = found.and_then(|has| serde_json::from_slice::<Canary>(&has.value).ok());
+    let (service, key) = name_and_key(SharedKind::Canary.prefix(), path, &request)?;
+    let found = kv::with_timeout(store.get(&key, Level::Strong)).await?;
+    let revision = found.as_ref().map_or(0, |entry| entry.modified.0);
+    let current = found.and_then(|entry| serde_json::from_slice::<Canary>(&entry.value).ok());
     let method = request.method().clone();
-    let text = body(request).await?;
-    let next = match (method, now) {
-        (Method::PUT, now) => Some(start(&service, now, parse(&text, START)?)?),
+    let text = read_body(request).await?;
+    let next = match (method, current) {
+        (Method::PUT, current) => Some(start(&service, current, parse(&text, EXPECTED_START)?)?),
         (Method::DELETE, Some(canary)) if canary.percent > 0 => {
             let percent = canary.percent;
             let detail =
@@ -151,8 +152,8 @@ pub(super) async fn answer_canary(
         }
         (Method::DELETE, _) if revision > 0 => None,
         (Method::POST, Some(canary)) => {
-            let ControlRequest { action } = parse(&text, ORDER)?;
-            Some(changed_canary(canary, action, store.author())?)
+            let ControlRequest { action } = parse(&text, EXPECTED_ACTION)?;
+            Some(apply_canary_action(canary, action, store.author())?)
         }
         _ => return Err(Problem::not_found(format!("`{service}` has no canary"))),
     };
@@ -165,69 +166,72 @@ pub(super) async fn answer_canary(
                 Arc::clone(backend).check_shared(SharedKind::Canary, service.clone(), text.clone(), unknown);
             match checking.await {
                 Ok(mut checked) => warnings = checked["warnings"].take(),
-                Err(problem) => return Ok(shared::not_written(&key, &problem)),
+                Err(problem) => return Ok(shared::invalid_entry(&key, &problem)),
             }
             Some(text)
         }
         None => None,
     };
-    let (told, came) = kv::write_key(store, &key, text, Some(revision)).await?;
-    let came = next.map_or(came, |next| format!("{}, {} %", next.state, next.percent));
-    Ok(shared::done(backend, began, &key, (told, came), warnings).await)
+    let (document, detail) = kv::write_key(store, &key, text, Some(revision)).await?;
+    let detail = next.map_or(detail, |next| format!("{}, {} %", next.state, next.percent));
+    Ok(shared::respond_when_applied(backend, started, &key, (document, detail), warnings).await)
 }
 
 /// Changes or removes the rollout in `path`, which is percent-encoded.
-pub(super) async fn answer_rollout(
+pub(super) async fn handle_rollout(
     backend: &Arc<dyn Backend>,
     store: &Store,
     path: &str,
     request: Request<Incoming>,
 ) -> Result<AdminResponse, Problem> {
-    let began = clock::now();
-    let (name, key) = named(ROLLOUTS, path, &request)?;
-    let found = kv::in_time(store.get(&key, Level::Strong)).await?;
-    let none = || Problem::not_found(format!("rollout `{name}` not found"));
-    let found = found.ok_or_else(none)?;
+    let started = clock::now();
+    let (name, key) = name_and_key(ROLLOUTS, path, &request)?;
+    let found = kv::with_timeout(store.get(&key, Level::Strong)).await?;
+    let not_found = || Problem::not_found(format!("rollout `{name}` not found"));
+    let found = found.ok_or_else(not_found)?;
     let rollout: Option<Rollout> = serde_json::from_slice(&found.value).ok();
     let method = request.method().clone();
-    let text = body(request).await?;
+    let text = read_body(request).await?;
     let next = match (method, rollout) {
-        (Method::DELETE, Some(rollout)) if rollout.state.is_under_way() => {
+        (Method::DELETE, Some(rollout)) if rollout.state.is_in_progress() => {
             return Err(Problem::conflict(format!("rollout `{name}` is running; abort it first")));
         }
         (Method::DELETE, _) => None,
         (_, Some(rollout)) => {
-            let ControlRequest { action } = parse(&text, ORDER)?;
-            Some(changed_rollout(rollout, action, store.author())?)
+            let ControlRequest { action } = parse(&text, EXPECTED_ACTION)?;
+            Some(apply_rollout_action(rollout, action, store.author())?)
         }
-        (_, None) => return Err(none()),
+        (_, None) => return Err(not_found()),
     };
     let state = next.as_ref().map(|next| next.state);
     let text = next.map(|next| serde_json::to_vec(&next)).transpose();
     let text = text.map_err(|error| Problem::new(StatusCode::INTERNAL_SERVER_ERROR, error.to_string()))?;
-    let (told, came) = kv::write_key(store, &key, text.map(Into::into), Some(found.modified.0)).await?;
-    let came = state.map_or(came, |state| state.to_string());
-    Ok(shared::done(backend, began, &key, (told, came), Value::Null).await)
+    let (document, detail) = kv::write_key(store, &key, text.map(Into::into), Some(found.modified.0)).await?;
+    let detail = state.map_or(detail, |state| state.to_string());
+    Ok(shared::respond_when_applied(backend, started, &key, (document, detail), Value::Null).await)
 }
 
 /// The name in `path`, which is percent-encoded, and its key. The request must have no query.
-fn named<B>(prefix: &str, path: &str, request: &Request<B>) -> Result<(String, Key), Problem> {
-    let name = decoded(path).ok_or_else(|| Problem::bad_request("the name is not percent-encoded UTF-8"))?;
-    Query::parse(request.uri().query())?.end()?;
+fn name_and_key<B>(prefix: &str, path: &str, request: &Request<B>) -> Result<(String, Key), Problem> {
+    let name =
+        percent_decode(path).ok_or_else(|| Problem::bad_request("the name is not percent-encoded UTF-8"))?;
+    Query::parse(request.uri().query())?.finish()?;
     let key = Key::new(&format!("{prefix}{name}")).map_err(Problem::invalid)?;
     Ok((name, key))
 }
 
-fn start(service: &str, now: Option<Canary>, start: Start) -> Result<Canary, Problem> {
-    if let Some(now) = now.filter(|now| matches!(now.state, CanaryState::Running | CanaryState::Paused)) {
-        let Canary { to, percent, .. } = now;
+fn start(service: &str, current: Option<Canary>, start: StartRequest) -> Result<Canary, Problem> {
+    if let Some(current) =
+        current.filter(|current| matches!(current.state, CanaryState::Running | CanaryState::Paused))
+    {
+        let Canary { to, percent, .. } = current;
         let detail = format!("the canary of `{service}` to `{to}` is at {percent} %; abort it first");
         return Err(Problem::conflict(detail));
     }
     let canary = Canary {
         percent: start.steps.first().copied().unwrap_or_default(),
-        every_ms: milliseconds("every", &start.every)?,
-        max_p99_ms: start.max_p99.as_deref().map(|text| milliseconds("max_p99", text)).transpose()?,
+        every_ms: parse_millis("every", &start.every)?,
+        max_p99_ms: start.max_p99.as_deref().map(|text| parse_millis("max_p99", text)).transpose()?,
         to: start.to,
         steps: start.steps,
         max_error_percent: start.max_error_percent,
@@ -235,20 +239,20 @@ fn start(service: &str, now: Option<Canary>, start: Start) -> Result<Canary, Pro
         state: CanaryState::Running,
         reason: None,
     };
-    canary.check().map_err(Problem::bad_request)?;
+    canary.validate().map_err(Problem::bad_request)?;
     Ok(canary)
 }
 
 /// Parses the duration `text` of the key `name`.
-pub(super) fn milliseconds(name: &str, text: &str) -> Result<u64, Problem> {
-    let time = humantime::parse_duration(text).ok().filter(|time| *time <= LONGEST);
+pub(super) fn parse_millis(name: &str, text: &str) -> Result<u64, Problem> {
+    let time = humantime::parse_duration(text).ok().filter(|time| *time <= MAX_DURATION);
     time.and_then(|time| u64::try_from(time.as_millis()).ok()).ok_or_else(|| {
         let expected = "a duration of at most 30 days, such as `5m` or `300ms`";
         Problem::bad_request(format!("`{name}` must be {expected}"))
     })
 }
 
-fn changed_canary(canary: Canary, action: Action, author: &str) -> Result<Canary, Problem> {
+fn apply_canary_action(canary: Canary, action: Action, author: &str) -> Result<Canary, Problem> {
     let by = |what: &str| format!("{what} by {author}");
     match (action, canary.state) {
         (Action::Pause, CanaryState::Running) => {
@@ -257,15 +261,15 @@ fn changed_canary(canary: Canary, action: Action, author: &str) -> Result<Canary
         (Action::Resume, CanaryState::Paused) => {
             Ok(Canary { state: CanaryState::Running, reason: None, ..canary })
         }
-        (Action::Promote, _) => Ok(canary.promoted(&by("promoted"))),
-        (Action::Abort, _) => Ok(canary.back(&by("aborted"))),
+        (Action::Promote, _) => Ok(canary.promote(&by("promoted"))),
+        (Action::Abort, _) => Ok(canary.roll_back(&by("aborted"))),
         (Action::Pause | Action::Resume, state) => {
             Err(Problem::conflict(format!("the canary is {}", state.as_str().replace('_', " "))))
         }
     }
 }
 
-fn changed_rollout(rollout: Rollout, action: Action, author: &str) -> Result<Rollout, Problem> {
+fn apply_rollout_action(rollout: Rollout, action: Action, author: &str) -> Result<Rollout, Problem> {
     let by = |what: &str| format!("{what} by {author}");
     match (action, rollout.state) {
         (Action::Pause, RolloutState::Running) => {
@@ -275,31 +279,29 @@ fn changed_rollout(rollout: Rollout, action: Action, author: &str) -> Result<Rol
             Ok(Rollout { state: RolloutState::Running, reason: None, ..rollout })
         }
         (Action::Promote, RolloutState::Running | RolloutState::Paused) => {
-            Ok(rollout.promoted(&by("promoted")))
+            Ok(rollout.promote(&by("promoted")))
         }
-        (Action::Abort, RolloutState::Running | RolloutState::Paused) => {
-            Ok(rollout.withdrawn(&by("aborted")))
-        }
+        (Action::Abort, RolloutState::Running | RolloutState::Paused) => Ok(rollout.withdraw(&by("aborted"))),
         (_, state) => Err(Problem::conflict(format!("the rollout is {}", state.as_str()))),
     }
 }
 
-fn usual_steps() -> Vec<u8> {
+fn default_steps() -> Vec<u8> {
     vec![1, 10, 50, 100]
 }
 
-fn usual_time() -> String {
+fn default_every() -> String {
     "5m".to_owned()
 }
 
-const fn usual_errors() -> f64 {
+const fn default_max_error_percent() -> f64 {
     1.0
 }
 
-const fn usual_requests() -> u64 {
+const fn default_min_requests() -> u64 {
     100
 }
 
-const START: &str = "{\"to\": \"shop-v2\"}, optionally with `steps`, `every`, `max_error_percent`, `max_p99` and `min_requests`";
-const ORDER: &str = "{\"action\": \"pause\"}, `resume`, `promote` or `abort`";
-const LONGEST: Duration = Duration::from_secs(30 * 24 * 3600);
+const EXPECTED_START: &str = "{\"to\": \"shop-v2\"}, optionally with `steps`, `every`, `max_error_percent`, `max_p99` and `min_requests`";
+const EXPECTED_ACTION: &str = "{\"action\": \"pause\"}, `resume`, `promote` or `abort`";
+const MAX_DURATION: Duration = Duration::from_secs(30 * 24 * 3600);

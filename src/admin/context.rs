@@ -10,27 +10,27 @@ use super::{
     answer::{AdminResponse, ok},
     token_auth::TokenAuthenticator,
 };
-use crate::{rt::long_work, telemetry::metrics::AdminMetrics};
+use crate::{rt::run_blocking, telemetry::metrics::AdminMetrics};
 
 /// State of a listener, shared by its requests.
 pub(super) struct Context {
     pub(super) backend: Arc<dyn Backend>,
     pub(super) scope: Scope,
     pub(super) hosts: Vec<String>,
-    pub(super) gate: TokenAuthenticator,
+    pub(super) auth: TokenAuthenticator,
     pub(super) metrics: AdminMetrics,
     /// Limits large responses to one at a time.
-    pub(super) dumps: Semaphore,
+    pub(super) dump_permits: Semaphore,
     /// Timeout for a request head.
     pub(super) head_timeout: Duration,
 }
 
 impl Context {
-    /// Responds with the document that `tell` returns, whose size may grow with the configuration. Only one is built at
+    /// Responds with the document that `build` returns, whose size may grow with the configuration. Only one is built at
     /// a time, so that parallel requests do not multiply the memory.
-    pub(super) async fn dump(&self, tell: impl FnOnce() -> Value) -> Result<AdminResponse, Problem> {
+    pub(super) async fn dump(&self, build: impl FnOnce() -> Value) -> Result<AdminResponse, Problem> {
         // The semaphore is never closed. If it were, the response would be built all the same.
-        let _turn = self.dumps.acquire().await;
-        Ok(long_work(|| ok(&tell())))
+        let _permit = self.dump_permits.acquire().await;
+        Ok(run_blocking(|| ok(&build())))
     }
 }

@@ -8,17 +8,17 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 
 use super::{
-    Backend, Problem, ReloadFuture, ReloadMode, Scope,
+    Backend, Problem, ReloadMode, ReportFuture, Scope,
     answer::{self, AdminResponse, Author, ok},
     audit::Audit,
     author,
-    body::{body, parse},
+    body::{parse, read_body},
     caller::Caller,
     canary,
     context::Context,
     endpoints::{ENDPOINTS, Handler, INTENTIONS, NAME},
     guard, keyring, kv,
-    query::switch,
+    query::parse_flag,
     raft, shared, state,
 };
 use crate::{
@@ -27,23 +27,23 @@ use crate::{
 };
 
 /// Handles one request.
-pub(super) async fn answer(context: &Context, caller: &Caller, request: Request<Incoming>) -> AdminResponse {
+pub(super) async fn handle(context: &Context, caller: &Caller, request: Request<Incoming>) -> AdminResponse {
     let changes = guard::is_change(request.method()) && request.uri().path() != INTENTIONS;
     let audit = changes.then(|| Audit::begin(caller, &request));
-    let answer = route(context, caller, request).await.unwrap_or_else(|problem| problem.answer());
-    let result = match answer.status() {
+    let response = route(context, caller, request).await.unwrap_or_else(|problem| problem.to_response());
+    let result = match response.status() {
         StatusCode::UNAUTHORIZED => AdminResult::Unauthenticated,
         status if status.is_client_error() => AdminResult::Refused,
         status if status.is_server_error() => AdminResult::Failed,
         _ => AdminResult::Ok,
     };
     if context.scope == Scope::Full {
-        context.metrics.answered(result);
+        context.metrics.record_request(result);
     }
     if let Some(audit) = audit {
-        audit.end(&answer, result);
+        audit.end(&response, result);
     }
-    answer
+    response
 }
 
 async fn route(
@@ -53,12 +53,13 @@ async fn route(
 ) -> Result<AdminResponse, Problem> {
     guard::check_caller(&request, context.scope, caller, &context.hosts)?;
     // Probes have no token, and health contains no secrets.
-    let is_open = matches!(request.uri().path(), "/livez" | "/readyz") && !guard::is_change(request.method());
-    if !is_open && let Err(denied) = context.gate.admit(request.headers(), caller).await {
+    let is_probe =
+        matches!(request.uri().path(), "/livez" | "/readyz") && !guard::is_change(request.method());
+    if !is_probe && let Err(denied) = context.auth.authenticate(request.headers(), caller).await {
         return Ok(denied);
     }
-    let known = offered(context.scope).find(|(path, ..)| is_at(path, request.uri().path()));
-    let Some((place, endpoint, methods, _)) = known else {
+    let matched = endpoints_in(context.scope).find(|(path, ..)| matches_pattern(path, request.uri().path()));
+    let Some((pattern, handler, methods, _)) = matched else {
         return Err(Problem::not_found("path not found; GET / lists all paths"));
     };
     if !methods.split(", ").any(|method| method == request.method().as_str()) {
@@ -68,14 +69,14 @@ async fn route(
         guard::check_change(request.headers())?;
     }
     let backend = &context.backend;
-    let name = name_in(place, request.uri().path()).unwrap_or_default().to_owned();
-    match endpoint {
+    let name = path_param(pattern, request.uri().path()).unwrap_or_default().to_owned();
+    match handler {
         Handler::Index => Ok(ok(&index(context.scope))),
         Handler::Live => Ok(answer::health(&backend.liveness(), is_verbose(&request)?)),
         Handler::Ready => Ok(answer::readiness(&**backend, is_verbose(&request)?)),
-        Handler::Metrics => metrics(backend, answer::takes_openmetrics(request.headers())).await,
-        Handler::Document(tell) => context.dump(|| tell(&**backend)).await,
-        Handler::Intentions if guard::is_change(request.method()) => try_request(context, request).await,
+        Handler::Metrics => metrics(backend, answer::prefers_openmetrics(request.headers())).await,
+        Handler::Document(build) => context.dump(|| build(&**backend)).await,
+        Handler::Intentions if guard::is_change(request.method()) => evaluate_request(context, request).await,
         Handler::Intentions => context.dump(|| backend.intentions()).await,
         Handler::Shared(_)
         | Handler::Canary
@@ -84,31 +85,31 @@ async fn route(
         | Handler::Kv
         | Handler::Leases
         | Handler::Lease => {
-            let store = kv::present(author::store(context, caller, &request).await)?;
-            let answered = on_store(backend, &store, (*endpoint, &name), request).await;
+            let store = kv::require_store(author::store_for(context, caller, &request).await)?;
+            let result = handle_store_request(backend, &store, (*handler, &name), request).await;
             // Rejections have an author, too.
-            let mut answer = answered.unwrap_or_else(|problem| problem.answer());
-            answer.extensions_mut().insert(Author(store.author().to_owned()));
-            Ok(answer)
+            let mut response = result.unwrap_or_else(|problem| problem.to_response());
+            response.extensions_mut().insert(Author(store.author().to_owned()));
+            Ok(response)
         }
         Handler::Canaries => canary::canaries(backend).await,
         Handler::Rollouts => canary::rollouts(backend).await,
-        Handler::Certificates => backend.certificates().map(|told| ok(&told)),
-        Handler::Members => backend.members().map(|told| ok(&told)),
+        Handler::Certificates => backend.certificates().map(|document| ok(&document)),
+        Handler::Members => backend.members().map(|document| ok(&document)),
         Handler::Keyring if guard::is_change(request.method()) => {
-            context.gate.admit_operator(request.headers())?;
-            keyring_order(backend, request).await
+            context.auth.require_operator(request.headers())?;
+            keyring_command(backend, request).await
         }
-        Handler::Keyring => backend.keyring().map(|told| ok(&told)),
-        Handler::Raft => kv::raft(backend.store()).map(|told| ok(&told)),
-        Handler::Seats => raft::members(backend.store()).await.map(|told| ok(&told)),
-        Handler::Order(verb) => {
-            context.gate.admit_operator(request.headers())?;
-            let store = author::store(context, caller, &request).await;
-            raft::order(store, *verb, &body(request).await?).await
+        Handler::Keyring => backend.keyring().map(|document| ok(&document)),
+        Handler::Raft => kv::raft_status(backend.store()).map(|document| ok(&document)),
+        Handler::RaftMembers => raft::members(backend.store()).await.map(|document| ok(&document)),
+        Handler::RaftCommand(verb) => {
+            context.auth.require_operator(request.headers())?;
+            let store = author::store_for(context, caller, &request).await;
+            raft::execute(store, *verb, &read_body(request).await?).await
         }
         Handler::Snapshot => {
-            raft::snapshot(backend.store(), only_switch(request.uri().query(), "stale")?).await
+            raft::snapshot(backend.store(), parse_only_flag(request.uri().query(), "stale")?).await
         }
         Handler::Reload => reload(backend, request).await,
         Handler::Renew => renew(backend, request).await,
@@ -118,48 +119,48 @@ async fn route(
 }
 
 /// Handles requests that read or write the store.
-async fn on_store(
+async fn handle_store_request(
     backend: &Arc<dyn Backend>,
     store: &Store,
-    (endpoint, name): (Handler, &str),
+    (handler, name): (Handler, &str),
     request: Request<Incoming>,
 ) -> Result<AdminResponse, Problem> {
-    match endpoint {
-        Handler::Shared(kind) => shared::answer(backend, store, kind, name, request).await,
-        Handler::Canary => canary::answer_canary(backend, store, name, request).await,
-        Handler::Rollout => canary::answer_rollout(backend, store, name, request).await,
-        Handler::State(look) => state::answer(backend, store, look, request).await,
+    match handler {
+        Handler::Shared(kind) => shared::handle(backend, store, kind, name, request).await,
+        Handler::Canary => canary::handle_canary(backend, store, name, request).await,
+        Handler::Rollout => canary::handle_rollout(backend, store, name, request).await,
+        Handler::State(operation) => state::handle(backend, store, operation, request).await,
         Handler::Leases => kv::leases::grant(store, request).await,
-        Handler::Lease => kv::leases::one(store, name, request).await,
-        _ => kv::answer(backend, store, request).await,
+        Handler::Lease => kv::leases::keep_alive_or_revoke(store, name, request).await,
+        _ => kv::handle(backend, store, request).await,
     }
 }
 
-async fn try_request(context: &Context, request: Request<Incoming>) -> Result<AdminResponse, Problem> {
-    let token = context.gate.offered(request.headers());
-    let asked = body(request).await?;
-    Arc::clone(&context.backend).try_request(asked, token).await.map(|told| ok(&told))
+async fn evaluate_request(context: &Context, request: Request<Incoming>) -> Result<AdminResponse, Problem> {
+    let token = context.auth.operator_token(request.headers());
+    let payload = read_body(request).await?;
+    Arc::clone(&context.backend).evaluate_request(payload, token).await.map(|document| ok(&document))
 }
 
-/// Whether `path` matches the entry `place` of the list of paths.
-fn is_at(place: &str, path: &str) -> bool {
-    place == path || name_in(place, path).is_some()
+/// Whether `path` matches the entry `pattern` of the list of paths.
+fn matches_pattern(pattern: &str, path: &str) -> bool {
+    pattern == path || path_param(pattern, path).is_some()
 }
 
-/// The part of `path` that matches `{name}` in `place`. It may contain slashes.
-fn name_in<'p>(place: &str, path: &'p str) -> Option<&'p str> {
-    place.strip_suffix(NAME).and_then(|before| path.strip_prefix(before)).filter(|name| !name.is_empty())
+/// The part of `path` that matches `{name}` in `pattern`. It may contain slashes.
+fn path_param<'p>(pattern: &str, path: &'p str) -> Option<&'p str> {
+    pattern.strip_suffix(NAME).and_then(|before| path.strip_prefix(before)).filter(|name| !name.is_empty())
 }
 
 /// The paths that a listener serves.
-fn offered(
+fn endpoints_in(
     scope: Scope,
 ) -> impl Iterator<Item = &'static (&'static str, Handler, &'static str, &'static str)> {
-    ENDPOINTS.iter().filter(move |(_, endpoint, ..)| scope == Scope::Full || endpoint.scope() == scope)
+    ENDPOINTS.iter().filter(move |(_, handler, ..)| scope == Scope::Full || handler.scope() == scope)
 }
 
 fn index(scope: Scope) -> Value {
-    let endpoints: Vec<Value> = offered(scope)
+    let endpoints: Vec<Value> = endpoints_in(scope)
         .map(|(path, _, methods, purpose)| {
             json!({ "path": path, "methods": methods.split(", ").collect::<Vec<_>>(), "purpose": purpose })
         })
@@ -168,13 +169,13 @@ fn index(scope: Scope) -> Value {
 }
 
 fn is_verbose<B>(request: &Request<B>) -> Result<bool, Problem> {
-    only_switch(request.uri().query(), "verbose")
+    parse_only_flag(request.uri().query(), "verbose")
 }
 
-async fn metrics(backend: &Arc<dyn Backend>, takes_openmetrics: bool) -> Result<AdminResponse, Problem> {
+async fn metrics(backend: &Arc<dyn Backend>, prefers_openmetrics: bool) -> Result<AdminResponse, Problem> {
     let backend = Arc::clone(backend);
     let render = move || {
-        let openmetrics = if takes_openmetrics { backend.openmetrics() } else { None };
+        let openmetrics = if prefers_openmetrics { backend.openmetrics() } else { None };
         match openmetrics {
             Some(text) => answer::content(OPENMETRICS, text),
             None => answer::content("text/plain; version=0.0.4; charset=utf-8", backend.metrics()),
@@ -184,36 +185,39 @@ async fn metrics(backend: &Arc<dyn Backend>, takes_openmetrics: bool) -> Result<
 }
 
 async fn reload(backend: &Arc<dyn Backend>, request: Request<Incoming>) -> Result<AdminResponse, Problem> {
-    let dry_run = only_switch(request.uri().query(), "dry_run")?;
+    let dry_run = parse_only_flag(request.uri().query(), "dry_run")?;
     let mode = if dry_run { ReloadMode::DryRun } else { ReloadMode::Apply };
-    body(request).await?;
+    read_body(request).await?;
     let report = detached("reload", Arc::clone(backend).reload(mode)).await?;
     Ok(answer::with_detail(ok(&report), format!("changed: {}", report["changed"])))
 }
 
 async fn renew(backend: &Arc<dyn Backend>, request: Request<Incoming>) -> Result<AdminResponse, Problem> {
-    body(request).await?;
+    read_body(request).await?;
     // A token is valid once, so the certificates that it pays for must be installed.
     detached("renewal", Arc::clone(backend).renew()).await.map(|report| ok(&report))
 }
 
-async fn keyring_order(
+async fn keyring_command(
     backend: &Arc<dyn Backend>,
     request: Request<Incoming>,
 ) -> Result<AdminResponse, Problem> {
     if request.uri().query().is_some() {
         return Err(Problem::bad_request("this path takes no query; use the body"));
     }
-    let order = keyring::order(&body(request).await?)?;
-    let named = keyring::named(&order);
+    let command = keyring::parse_command(&read_body(request).await?)?;
+    let description = keyring::describe_command(&command);
     // A command must not stop half way.
-    let ordered = tokio::spawn(Arc::clone(backend).keyring_order(order));
-    let done = ordered.await.map_err(|error| internal("keyring command", &error))?;
-    Ok(answer::outcome(&named, done.map(|report| (ok(&report), keyring::outcome(&report)))))
+    let task = tokio::spawn(Arc::clone(backend).keyring_command(command));
+    let result = task.await.map_err(|error| internal("keyring command", &error))?;
+    Ok(answer::with_outcome(
+        &description,
+        result.map(|report| (ok(&report), keyring::describe_report(&report))),
+    ))
 }
 
 /// Runs `work` to its end, even if the client disconnects and the future of its request is dropped.
-async fn detached(what: &str, work: ReloadFuture) -> Result<Value, Problem> {
+async fn detached(what: &str, work: ReportFuture) -> Result<Value, Problem> {
     tokio::spawn(work).await.map_err(|error| internal(what, &error))?
 }
 
@@ -227,7 +231,7 @@ async fn set_log_level(
     backend: &Arc<dyn Backend>,
     request: Request<Incoming>,
 ) -> Result<AdminResponse, Problem> {
-    let change: LogChange = parse(&body(request).await?, "a body like {\"level\": \"debug\"}")?;
+    let change: LogChange = parse(&read_body(request).await?, "a body like {\"level\": \"debug\"}")?;
     backend.set_log_level(&change.level).map_err(Problem::invalid)?;
     let level = backend.log_level();
     Ok(answer::with_detail(ok(&json!({ "level": level })), format!("level: {level}")))
@@ -235,10 +239,10 @@ async fn set_log_level(
 
 /// Parses a query that may only contain one switch: `name`, `name=true` or `name=false`. Anything else is rejected,
 /// because a misspelt `dry_run` would otherwise reload.
-fn only_switch(query: Option<&str>, name: &str) -> Result<bool, Problem> {
+fn parse_only_flag(query: Option<&str>, name: &str) -> Result<bool, Problem> {
     let Some(query) = query.filter(|query| !query.is_empty()) else { return Ok(false) };
     let (key, value) = query.split_once('=').unwrap_or((query, ""));
-    let value = switch(value).filter(|_| key == name);
+    let value = parse_flag(value).filter(|_| key == name);
     value.ok_or_else(|| Problem::bad_request(format!("the query must be `?{name}` or `?{name}=false`")))
 }
 

@@ -8,15 +8,15 @@ use crate::store::core::command::Operation;
 /// Warnings for entries of shared configuration among `operations`, and errors of entries that sidecars will ignore.
 /// Direct writes to the store are not rejected for them.
 pub(super) async fn collect(backend: &Arc<dyn Backend>, operations: &[Operation]) -> Vec<String> {
-    let mut doubts = Vec::new();
+    let mut warnings = Vec::new();
     for operation in operations {
         let Operation::Put { key, value, .. } = operation else { continue };
-        let Some((kind, name)) = SharedKind::of_key(key.as_str()) else { continue };
+        let Some((kind, name)) = SharedKind::from_key(key.as_str()) else { continue };
         let unknown = UnknownNames::Accepted;
         match Arc::clone(backend).check_shared(kind, name.to_owned(), value.clone(), unknown).await {
-            Ok(checked) => doubts.extend(checked["warnings"].as_str().map(str::to_owned)),
-            Err(problem) => doubts.push(format!("{key} is written, but ignored: {}", problem.detail())),
+            Ok(checked) => warnings.extend(checked["warnings"].as_str().map(str::to_owned)),
+            Err(problem) => warnings.push(format!("{key} is written, but ignored: {}", problem.detail())),
         }
     }
-    doubts
+    warnings
 }

@@ -13,7 +13,7 @@ use http::{
 use super::{Problem, Scope, caller::Caller};
 
 /// Proves that a program sent the request: an HTML form cannot set this header.
-const OWN_HEADER: HeaderName = HeaderName::from_static("x-outrigger");
+const CSRF_HEADER: HeaderName = HeaderName::from_static("x-outrigger");
 
 /// Checks `Host` and `Origin`. `hosts` are names of the listener besides its address.
 ///
@@ -29,8 +29,8 @@ pub(super) fn check_caller<B>(
     if scope == Scope::Full
         && let Caller::Tcp { local, .. } = caller
     {
-        let mut named = [host.as_ref(), request.uri().authority()].into_iter().flatten();
-        if !named.all(|name| is_ours(name, local.ip(), hosts)) {
+        let mut authorities = [host.as_ref(), request.uri().authority()].into_iter().flatten();
+        if !authorities.all(|name| is_allowed_host(name, local.ip(), hosts)) {
             let detail = "the Host header does not match this API: use localhost, its address, or a name in \
                           `admin.hosts`";
             return Err(Problem::new(StatusCode::FORBIDDEN, detail));
@@ -50,8 +50,8 @@ pub(super) fn check_change(headers: &HeaderMap) -> Result<(), Problem> {
     let json = headers.get(CONTENT_TYPE).and_then(|value| value.to_str().ok()).is_some_and(|value| {
         value.split(';').next().is_some_and(|kind| kind.trim().eq_ignore_ascii_case("application/json"))
     });
-    let own = headers.get(OWN_HEADER).is_some_and(|value| value == "1");
-    if json || own {
+    let has_csrf_header = headers.get(CSRF_HEADER).is_some_and(|value| value == "1");
+    if json || has_csrf_header {
         return Ok(());
     }
     let detail = "changes require `Content-Type: application/json` or `X-Outrigger: 1`";
@@ -79,7 +79,7 @@ fn host<B>(request: &http::Request<B>) -> Result<Option<Authority>, Problem> {
 
 /// Whether a name is a loopback name, the address that the client connected to, or a configured name. The port is
 /// ignored: it may be forwarded, and an attacker cannot choose the name that goes with it.
-fn is_ours(name: &Authority, local: IpAddr, hosts: &[String]) -> bool {
+fn is_allowed_host(name: &Authority, local: IpAddr, hosts: &[String]) -> bool {
     let host = name.host();
     if let Ok(address) = bare_host(host).parse::<IpAddr>() {
         let (address, local) = (address.to_canonical(), local.to_canonical());
@@ -118,7 +118,9 @@ mod tests {
 
     fn status_of(scope: Scope, request: &Request<()>, caller: &Caller) -> Option<u16> {
         let hosts = ["admin.test".to_owned(), "203.0.113.5".to_owned(), "[2001:db8::1]".to_owned()];
-        check_caller(request, scope, caller, &hosts).err().map(|problem| problem.answer().status().as_u16())
+        check_caller(request, scope, caller, &hosts)
+            .err()
+            .map(|problem| problem.to_response().status().as_u16())
     }
 
     #[test]

@@ -14,10 +14,10 @@ use crate::membership::{
 pub fn key_list(keys: &[GossipKeyUsage]) -> Value {
     let item = |key: &GossipKeyUsage| {
         json!({
-            "mark": key.mark.to_string(),
+            "mark": key.id.to_string(),
             "primary": key.is_primary,
             "holders": key.holders,
-            "sealers": key.sealers,
+            "sealers": key.primary_users,
             "members": key.members,
         })
     };
@@ -32,13 +32,13 @@ pub fn keyring_report(mark: GossipKeyId, report: &KeyringReport) -> Value {
         "kind": "KeyringReport",
         "mark": mark.to_string(),
         "done": report.done.iter().map(AsRef::as_ref).collect::<Vec<&str>>(),
-        "failed": failed.map(|(node, why)| json!({ "node": &**node, "reason": why })).collect::<Vec<_>>(),
+        "failed": failed.map(|(node, reason)| json!({ "node": &**node, "reason": reason })).collect::<Vec<_>>(),
     })
 }
 
 /// The mark of the key in a command.
-pub fn order_mark(order: &KeyringCommand) -> GossipKeyId {
-    match order {
+pub fn command_mark(command: &KeyringCommand) -> GossipKeyId {
+    match command {
         KeyringCommand::Install(key) => GossipKeyId::of(key),
         KeyringCommand::Use(mark) | KeyringCommand::Remove(mark) => *mark,
     }
@@ -52,7 +52,7 @@ impl From<KeyringError> for Problem {
                 StatusCode::CONFLICT
             }
             KeyringError::Storage(_) => StatusCode::INTERNAL_SERVER_ERROR,
-            KeyringError::Leaving => StatusCode::SERVICE_UNAVAILABLE,
+            KeyringError::ShuttingDown => StatusCode::SERVICE_UNAVAILABLE,
         };
         Self::new(status, error.to_string())
     }
@@ -68,13 +68,13 @@ enum KeyringCommandBody {
 }
 
 /// Parses a command from the body of a request.
-pub(super) fn order(body: &[u8]) -> Result<KeyringCommand, Problem> {
+pub(super) fn parse_command(body: &[u8]) -> Result<KeyringCommand, Problem> {
     // Without the error of the parser, which would quote the body, and that may contain a key.
-    let written = serde_json::from_slice(body).map_err(|_| {
+    let parsed = serde_json::from_slice(body).map_err(|_| {
         let detail = "expected one of {\"install\": \"64 hexadecimal digits\"}, {\"use\": \"mark\"} and {\"remove\": \"mark\"}";
         Problem::bad_request(detail)
     })?;
-    Ok(match written {
+    Ok(match parsed {
         KeyringCommandBody::Install(key) => {
             KeyringCommand::Install(GossipKey::parse(&key).map_err(Problem::invalid)?)
         }
@@ -84,17 +84,17 @@ pub(super) fn order(body: &[u8]) -> Result<KeyringCommand, Problem> {
 }
 
 /// Describes a command for the audit log: `install 1a2b3c4d`.
-pub(super) fn named(order: &KeyringCommand) -> String {
-    let verb = match order {
+pub(super) fn describe_command(command: &KeyringCommand) -> String {
+    let verb = match command {
         KeyringCommand::Install(_) => "install",
         KeyringCommand::Use(_) => "use",
         KeyringCommand::Remove(_) => "remove",
     };
-    format!("{verb} {}", order_mark(order))
+    format!("{verb} {}", command_mark(command))
 }
 
 /// Describes the result for the audit log.
-pub(super) fn outcome(report: &Value) -> String {
+pub(super) fn describe_report(report: &Value) -> String {
     let done = report["done"].as_array().map_or(0, Vec::len);
     let nodes = report["failed"].as_array().into_iter().flatten().filter_map(|one| one["node"].as_str());
     let nodes: Vec<&str> = nodes.collect();
@@ -118,20 +118,20 @@ mod tests {
             (json!({ "use": "0a1b2c3d" }), KeyringCommand::Use(GossipKeyId(0x0a1b_2c3d))),
             (json!({ "remove": "0a1b2c3d" }), KeyringCommand::Remove(GossipKeyId(0x0a1b_2c3d))),
         ] {
-            assert_eq!(order(body.to_string().as_bytes()).unwrap(), expected);
+            assert_eq!(parse_command(body.to_string().as_bytes()).unwrap(), expected);
         }
         assert_eq!(
-            named(&KeyringCommand::Install(key.clone())),
+            describe_command(&KeyringCommand::Install(key.clone())),
             format!("install {}", GossipKeyId::of(&key))
         );
-        assert_eq!(named(&KeyringCommand::Remove(GossipKeyId(7))), "remove 00000007");
+        assert_eq!(describe_command(&KeyringCommand::Remove(GossipKeyId(7))), "remove 00000007");
     }
 
     #[test]
     fn what_is_no_order_is_refused_and_never_repeated() {
         let both = json!({ "install": KEY, "use": "0a1b2c3d" }).to_string();
         let (twice, short) = (json!({ "use": KEY }).to_string(), json!({ "install": &KEY[1..] }).to_string());
-        let (bare, named) = (json!(KEY).to_string(), json!({ KEY: "install" }).to_string());
+        let (bare, describe_command) = (json!(KEY).to_string(), json!({ KEY: "install" }).to_string());
         for body in [
             "",
             "{}",
@@ -143,9 +143,9 @@ mod tests {
             &twice,
             &short,
             &bare,
-            &named,
+            &describe_command,
         ] {
-            let refused = format!("{:?}", order(body.as_bytes()).unwrap_err());
+            let refused = format!("{:?}", parse_command(body.as_bytes()).unwrap_err());
             assert!(!refused.contains(&KEY[1..9]), "{refused}");
         }
     }
@@ -159,14 +159,19 @@ mod tests {
         let told = keyring_report(GossipKeyId(0xff), &report);
         assert_eq!(told["mark"], "000000ff");
         assert_eq!(told["failed"], json!([{ "node": "c", "reason": "no answer" }]));
-        assert_eq!(outcome(&told), "done on 2, failed on c");
-        assert_eq!(outcome(&keyring_report(GossipKeyId(1), &KeyringReport::default())), "done on 0");
+        assert_eq!(describe_report(&told), "done on 2, failed on c");
+        assert_eq!(describe_report(&keyring_report(GossipKeyId(1), &KeyringReport::default())), "done on 0");
     }
 
     #[test]
     fn keys_are_listed_by_their_marks() {
-        let key =
-            GossipKeyUsage { mark: GossipKeyId(0xabc), is_primary: true, holders: 3, sealers: 2, members: 4 };
+        let key = GossipKeyUsage {
+            id: GossipKeyId(0xabc),
+            is_primary: true,
+            holders: 3,
+            primary_users: 2,
+            members: 4,
+        };
         let item = json!({ "mark": "00000abc", "primary": true, "holders": 3, "sealers": 2, "members": 4 });
         assert_eq!(key_list(&[key])["items"], json!([item]));
     }

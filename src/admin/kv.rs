@@ -18,17 +18,17 @@ use hyper::body::Incoming;
 use serde_json::Value;
 
 use self::{
-    parse::{Ask, KvRead, KvWrite},
-    repeat::Repeatable,
+    parse::{KvRead, KvWrite, WriteKind},
+    repeat::IdempotencyKey,
 };
 use super::{
     API, Backend, Problem,
     answer::{self, AdminResponse},
     await_applied,
-    body::{body, escaped_body},
+    body::{read_body, read_escaped_body},
     entry_warnings,
     query::Query,
-    timeouts::PATIENCE,
+    timeouts::STORE_TIMEOUT,
 };
 use crate::rt::clock;
 use crate::store::{
@@ -38,32 +38,32 @@ use crate::store::{
         key::{Key, OpId, Revision},
         outcome::{CommandResult, OperationResult, Outcome},
     },
-    time_for,
+    transfer_time,
 };
 
 /// Status of the store.
-pub(super) fn raft(store: Option<Store>) -> Result<Value, Problem> {
-    let status = present(store)?.status();
+pub(super) fn raft_status(store: Option<Store>) -> Result<Value, Problem> {
+    let status = require_store(store)?.status();
     let status = status.and_then(|status| serde_json::to_value(status).ok());
-    let Some(Value::Object(mut told)) = status else {
+    let Some(Value::Object(mut document)) = status else {
         let detail = "this sidecar does not use the embedded store; its store is an etcd or in memory";
         return Err(Problem::not_found(detail));
     };
-    told.insert("apiVersion".to_owned(), API.into());
-    told.insert("kind".to_owned(), "StoreStatus".into());
-    Ok(Value::Object(told))
+    document.insert("apiVersion".to_owned(), API.into());
+    document.insert("kind".to_owned(), "StoreStatus".into());
+    Ok(Value::Object(document))
 }
 
 /// Handles a request to the store.
-pub(super) async fn answer(
+pub(super) async fn handle(
     backend: &Arc<dyn Backend>,
     store: &Store,
     request: Request<Incoming>,
 ) -> Result<AdminResponse, Problem> {
     let mut query = Query::parse(request.uri().query())?;
-    let repeatable = Repeatable::of(request.headers())?;
-    let asked = format!("{} {}", request.method(), request.uri().query().unwrap_or_default());
-    let op = |body: &[u8]| repeatable.op(&[asked.as_bytes(), body]);
+    let idempotency = IdempotencyKey::from_headers(request.headers())?;
+    let request_line = format!("{} {}", request.method(), request.uri().query().unwrap_or_default());
+    let op = |body: &[u8]| idempotency.op_id(&[request_line.as_bytes(), body]);
     match *request.method() {
         Method::GET | Method::HEAD => match leaderless::of_query(store, &query) {
             Some(quorum) => leaderless::read(quorum, query).await,
@@ -71,35 +71,35 @@ pub(super) async fn answer(
         },
         Method::DELETE => {
             if let Some(quorum) = leaderless::of_query(store, &query) {
-                body(request).await?;
+                read_body(request).await?;
                 return leaderless::delete(quorum, query, op(b"")?).await;
             }
-            leaderless::only_strong(&mut query)?;
+            leaderless::require_strong(&mut query)?;
             let change = parse::delete(query);
-            body(request).await?;
+            read_body(request).await?;
             write(backend, store, op(b"")?, change).await
         }
         Method::PUT => {
-            let body = escaped_body(request).await?;
+            let body = read_escaped_body(request).await?;
             if let Some(quorum) = leaderless::of_body(store, &body) {
                 return leaderless::put(quorum, query, &body, op(&body)?).await;
             }
-            leaderless::only_strong(&mut query)?;
-            query.end()?;
+            leaderless::require_strong(&mut query)?;
+            query.finish()?;
             write(backend, store, op(&body)?, parse::put(&body)).await
         }
         _ => {
-            query.end()?;
-            let body = escaped_body(request).await?;
+            query.finish()?;
+            let body = read_escaped_body(request).await?;
             write(backend, store, op(&body)?, parse::transaction(&body)).await
         }
     }
 }
 
 /// Returns the store, or 404 without one.
-pub(super) fn present(store: Option<Store>) -> Result<Store, Problem> {
-    let none = "this sidecar has no store (`store` in its configuration)";
-    store.ok_or_else(|| Problem::not_found(none))
+pub(super) fn require_store(store: Option<Store>) -> Result<Store, Problem> {
+    let detail = "this sidecar has no store (`store` in its configuration)";
+    store.ok_or_else(|| Problem::not_found(detail))
 }
 
 /// Writes or deletes one key, on condition that its last change was at `if_revision`, if given. Returns the result for
@@ -111,20 +111,20 @@ pub(super) async fn write_key(
     if_revision: Option<u64>,
 ) -> Result<(Value, String), Problem> {
     let change = parse::change(key, value, if_revision);
-    let done = execute(store, Store::next_op()?, change).await?;
-    Ok((done.told, done.came))
+    let result = execute(store, Store::next_op()?, change).await?;
+    Ok((result.document, result.detail))
 }
 
 async fn read(store: &Store, read: KvRead) -> Result<AdminResponse, Problem> {
-    let told = match read {
-        KvRead::Key(key, level) => match in_time(store.get(&key, level)).await? {
+    let document = match read {
+        KvRead::Key(key, level) => match with_timeout(store.get(&key, level)).await? {
             Some(found) => json::entry(&key, &found),
-            None => return Err(parse::no_key(&key)),
+            None => return Err(parse::key_not_found(&key)),
         },
-        KvRead::Scan(scan, level) => json::page(&in_time(store.scan(&scan, level)).await?),
+        KvRead::Scan(scan, level) => json::page(&with_timeout(store.scan(&scan, level)).await?),
         KvRead::Watch { prefix, after, wait } => watch(store, &prefix, after, wait).await?,
     };
-    Ok(answer::ok(&told))
+    Ok(answer::ok(&document))
 }
 
 /// Returns changes as soon as there are any, or none after `wait`.
@@ -138,20 +138,21 @@ async fn watch(store: &Store, prefix: &str, after: Revision, wait: Duration) -> 
 }
 
 /// Waits for a response of the store.
-pub(super) async fn in_time<T, E: Into<Problem>>(
-    asking: impl Future<Output = Result<T, E>>,
+pub(super) async fn with_timeout<T, E: Into<Problem>>(
+    future: impl Future<Output = Result<T, E>>,
 ) -> Result<T, Problem> {
-    in_time_or(Problem::new(StatusCode::GATEWAY_TIMEOUT, "the store did not respond in time"), asking).await
+    with_timeout_or(Problem::new(StatusCode::GATEWAY_TIMEOUT, "the store did not respond in time"), future)
+        .await
 }
 
-/// Waits for a response of the store; without one it returns `late`.
-pub(super) async fn in_time_or<T, E: Into<Problem>>(
-    late: impl Into<Problem>,
-    asking: impl Future<Output = Result<T, E>>,
+/// Waits for a response of the store; without one it returns `timeout_error`.
+pub(super) async fn with_timeout_or<T, E: Into<Problem>>(
+    timeout_error: impl Into<Problem>,
+    future: impl Future<Output = Result<T, E>>,
 ) -> Result<T, Problem> {
-    match tokio::time::timeout(PATIENCE, asking).await {
-        Ok(answered) => answered.map_err(Into::into),
-        Err(_) => Err(late.into()),
+    match tokio::time::timeout(STORE_TIMEOUT, future).await {
+        Ok(result) => result.map_err(Into::into),
+        Err(_) => Err(timeout_error.into()),
     }
 }
 
@@ -162,72 +163,73 @@ async fn write(
     op: OpId,
     change: Result<KvWrite, Problem>,
 ) -> Result<AdminResponse, Problem> {
-    let began = clock::now();
+    let started = clock::now();
     let change = match change {
         Ok(change) => change,
         // The error may quote the body.
-        Err(problem) => return Ok(answer::with_detail(problem.answer(), "invalid request".to_owned())),
+        Err(problem) => return Ok(answer::with_detail(problem.to_response(), "invalid request".to_owned())),
     };
-    let doubts = entry_warnings::collect(backend, &change.transaction.then).await;
-    let named = change.named.clone();
-    let done = match execute(store, op, change).await {
-        Ok(WriteResult { mut told, came, served }) => {
-            if !doubts.is_empty() {
-                told["warnings"] = doubts.join("\n").into();
+    let warnings = entry_warnings::collect(backend, &change.transaction.then).await;
+    let description = change.description.clone();
+    let result = match execute(store, op, change).await {
+        Ok(WriteResult { mut document, detail, shared_revision }) => {
+            if !warnings.is_empty() {
+                document["warnings"] = warnings.join("\n").into();
             }
-            if let Some(revision) = served {
-                await_applied::wait(backend, revision, began, &mut told).await;
+            if let Some(revision) = shared_revision {
+                await_applied::wait(backend, revision, started, &mut document).await;
             }
-            Ok((answer::ok(&told), came))
+            Ok((answer::ok(&document), detail))
         }
         Err(problem) => Err(problem),
     };
-    Ok(answer::outcome(&named, done))
+    Ok(answer::with_outcome(&description, result))
 }
 
 /// A successful write.
 struct WriteResult {
-    told: Value,
+    document: Value,
     /// Result for the audit log.
-    came: String,
+    detail: String,
     /// Its revision, if it changes shared configuration.
-    served: Option<Revision>,
+    shared_revision: Option<Revision>,
 }
 
 async fn execute(store: &Store, op: OpId, change: KvWrite) -> Result<WriteResult, Problem> {
-    let KvWrite { transaction, ask, .. } = change;
-    let asked = transaction.clone();
-    let patience = PATIENCE + time_for(transaction.size());
+    let KvWrite { transaction, kind, .. } = change;
+    let original = transaction.clone();
+    let timeout = STORE_TIMEOUT + transfer_time(transaction.size());
     let written = store.transact(op, transaction);
-    let outcome = tokio::time::timeout(patience, written).await.map_err(|_| StoreError::TimedOut)??;
+    let outcome = tokio::time::timeout(timeout, written).await.map_err(|_| StoreError::TimedOut)??;
     let Outcome { revision, result: CommandResult::Transacted { held, results } } = outcome else {
         return Err(StoreError::Failed("unexpected result of a transaction".to_owned()).into());
     };
-    let branch = if held { &asked.then } else { &asked.otherwise };
-    let served = await_applied::is_about_shared(branch, &results).then_some(revision);
-    let (told, came) = match ask {
-        Ask::Put | Ask::Delete if !held => return Err(conflict(&asked, &results)),
-        Ask::Put => (json::put(revision), format!("revision {revision}")),
-        Ask::Delete => {
+    let branch = if held { &original.then } else { &original.otherwise };
+    let shared_revision = await_applied::changes_shared(branch, &results).then_some(revision);
+    let (document, detail) = match kind {
+        WriteKind::Put | WriteKind::Delete if !held => return Err(conflict(&original, &results)),
+        WriteKind::Put => (json::put(revision), format!("revision {revision}")),
+        WriteKind::Delete => {
             let deleted = matches!(results.first(), Some(OperationResult::Deleted(1..)));
-            let came = if deleted { format!("revision {revision}") } else { "key did not exist".to_owned() };
-            (json::deleted(revision, deleted), came)
+            let detail =
+                if deleted { format!("revision {revision}") } else { "key did not exist".to_owned() };
+            (json::deleted(revision, deleted), detail)
         }
-        Ask::Transaction => {
-            let came = if held { "held" } else { "did not hold" };
-            (json::transaction(revision, held, branch, &results), format!("{came}, revision {revision}"))
+        WriteKind::Transaction => {
+            let detail = if held { "held" } else { "did not hold" };
+            (json::transaction(revision, held, branch, &results), format!("{detail}, revision {revision}"))
         }
     };
-    Ok(WriteResult { told, came, served })
+    Ok(WriteResult { document, detail, shared_revision })
 }
 
 /// The condition of a put or a delete failed. The other branch has read the current revision.
-fn conflict(asked: &Transaction, results: &[OperationResult]) -> Problem {
+fn conflict(transaction: &Transaction, results: &[OperationResult]) -> Problem {
     let current = match results.first() {
         Some(OperationResult::Got(Some(found))) => found.modified,
         _ => Revision::default(),
     };
-    let key = asked.compare.first().map_or(String::new(), |compare| parse::named(&compare.key));
+    let key = transaction.compare.first().map_or(String::new(), |compare| parse::display_key(&compare.key));
     let detail = match current {
         Revision(0) => format!("there is no key `{key}`"),
         Revision(current) => format!("the last change of `{key}` was at revision {current}"),
@@ -238,7 +240,7 @@ fn conflict(asked: &Transaction, results: &[OperationResult]) -> Problem {
 impl From<StoreError> for Problem {
     fn from(error: StoreError) -> Self {
         let status = match &error {
-            StoreError::NoQuorum | StoreError::Unreachable(_) | StoreError::Leaving => {
+            StoreError::NoQuorum | StoreError::Unreachable(_) | StoreError::ShuttingDown => {
                 StatusCode::SERVICE_UNAVAILABLE
             }
             StoreError::TimedOut => StatusCode::GATEWAY_TIMEOUT,

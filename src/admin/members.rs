@@ -37,7 +37,7 @@ pub fn member_summary(view: &MembershipView) -> Value {
 
 fn member(member: &Member, names: &BTreeMap<MemberId, &str>, now: Mono) -> Value {
     let accuser = |id: &MemberId| names.get(id).map_or_else(|| id.to_string(), |name| (*name).to_owned());
-    let mut told = json!({
+    let mut document = json!({
         "id": member.id.to_string(),
         "address": member.address.to_string(),
         "state": member.state.as_str(),
@@ -49,8 +49,8 @@ fn member(member: &Member, names: &BTreeMap<MemberId, &str>, now: Mono) -> Value
         "accusers": member.accusers.iter().map(accuser).collect::<Vec<_>>(),
         "round_trip_seconds": member.round_trip.map(|took| took.as_secs_f64()),
     });
-    extend(&mut told, facts(member.facts.as_deref()));
-    told
+    extend(&mut document, facts(member.facts.as_deref()));
+    document
 }
 
 /// Data that a member publishes about itself. All keys are present, even if it has not published anything yet.
@@ -73,7 +73,7 @@ fn facts(facts: Option<&Facts>) -> Value {
 fn routable(routable: Routable) -> &'static str {
     match routable {
         Routable::Yes => "yes",
-        Routable::Thinned => "thinned",
+        Routable::Reduced => "thinned",
         Routable::LastResort => "last_resort",
         Routable::No => "no",
     }
@@ -92,7 +92,7 @@ mod tests {
     use std::{sync::Arc, time::Duration};
 
     use super::*;
-    use crate::{membership::Speaks, types::Tags};
+    use crate::{membership::AppProtocol, types::Tags};
 
     fn named(id: u64, node: &str) -> Member {
         let tags = [("zone", "a"), ("version", "v2")];
@@ -100,7 +100,7 @@ mod tests {
             node: node.into(),
             service: "api".into(),
             endpoint: Some(([10, 0, 0, 1], 15006).into()),
-            speaks: Speaks::Auto,
+            speaks: AppProtocol::Auto,
             secured: true,
             weight: 3,
             tags: Tags::new(tags.map(|(name, value)| (name.to_owned(), value.to_owned()))),
@@ -147,12 +147,13 @@ mod tests {
     fn a_member_is_told_with_all_that_is_known_of_it() {
         let suspected = Member {
             state: MemberState::Suspect,
-            routable: Routable::Thinned,
+            routable: Routable::Reduced,
             accusers: vec![MemberId(1), MemberId(0xabc)],
             round_trip: Some(Duration::from_micros(1_500)),
             ..named(2, "api-2")
         };
-        let told = member_list(&view(vec![named(1, "api-1"), suspected]), Mono::from_nanos(3_500_000_000));
+        let document =
+            member_list(&view(vec![named(1, "api-1"), suspected]), Mono::from_nanos(3_500_000_000));
         let expected = json!({
             "id": "0000000000000002",
             "node": "api-2",
@@ -175,26 +176,26 @@ mod tests {
             "draining": true,
             "load": 4,
         });
-        assert_eq!(told["items"][1], expected);
+        assert_eq!(document["items"][1], expected);
         let head =
-            ["apiVersion", "kind", "own", "revision", "health_score", "isolated"].map(|key| &told[key]);
+            ["apiVersion", "kind", "own", "revision", "health_score", "isolated"].map(|key| &document[key]);
         assert_eq!(json!(head), json!(["v1", "MemberList", "0000000000000001", 5, 2, true]));
     }
 
     #[test]
     fn members_come_by_name_and_those_without_one_last() {
-        let told = member_list(&view(vec![unnamed(1), named(2, "b"), named(3, "a")]), Mono::ZERO);
-        let ids: Vec<_> = (0..3).map(|at| told["items"][at]["id"].as_str().unwrap()).collect();
+        let document = member_list(&view(vec![unnamed(1), named(2, "b"), named(3, "a")]), Mono::ZERO);
+        let ids: Vec<_> = (0..3).map(|at| document["items"][at]["id"].as_str().unwrap()).collect();
         assert_eq!(ids, ["0000000000000003", "0000000000000002", "0000000000000001"]);
-        let silent = told["items"][2].as_object().unwrap();
+        let silent = document["items"][2].as_object().unwrap();
         assert!(silent["node"].is_null() && silent["draining"].is_null() && silent["tags"].is_null());
-        assert_eq!(silent.len(), told["items"][0].as_object().unwrap().len());
+        assert_eq!(silent.len(), document["items"][0].as_object().unwrap().len());
     }
 
     #[test]
     fn a_summary_counts_each_state() {
         let dead = Member { state: MemberState::Dead, ..unnamed(3) };
-        let told = member_summary(&view(vec![unnamed(1), unnamed(2), dead]));
-        assert_eq!(told, json!({ "alive": 2, "suspect": 0, "dead": 1, "left": 0, "isolated": true }));
+        let document = member_summary(&view(vec![unnamed(1), unnamed(2), dead]));
+        assert_eq!(document, json!({ "alive": 2, "suspect": 0, "dead": 1, "left": 0, "isolated": true }));
     }
 }

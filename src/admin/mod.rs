@@ -36,10 +36,10 @@ use tokio::sync::watch;
 pub use self::{
     answer::Problem,
     canary::ROLLOUTS,
-    keyring::{key_list, keyring_report, order_mark},
+    keyring::{command_mark, key_list, keyring_report},
     members::{member_list, member_summary},
-    server::{Listener, Serving, serve},
-    state::{APPLIED, BUNDLE, NUMBERS},
+    server::{Listener, ServeParams, serve},
+    state::{APPLIED_PREFIX, BUNDLE_KEY, NUMBERS_KEY},
 };
 pub use crate::types::{RecordKind as SharedKind, UnknownNames};
 use crate::{
@@ -104,7 +104,7 @@ pub enum ReloadMode {
 
 /// Query for the status of the shared configuration on all sidecars.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct SidecarsAsked {
+pub struct SidecarsQuery {
     /// Key of one entry; `None` for all.
     pub key: Option<String>,
     /// Revision that they should apply; `None` for the one that this sidecar applies.
@@ -114,7 +114,7 @@ pub struct SidecarsAsked {
 }
 
 /// Result of an operation: a JSON report, or why nothing was changed.
-pub type ReloadFuture = Pin<Box<dyn Future<Output = Result<Value, Problem>> + Send>>;
+pub type ReportFuture = Pin<Box<dyn Future<Output = Result<Value, Problem>> + Send>>;
 
 /// Data and operations behind the admin API; implemented by the composition root.
 ///
@@ -144,8 +144,8 @@ pub trait Backend: Send + Sync + 'static {
     fn routes(&self) -> Value;
     /// Authorization rules: those in force, and the shared ones.
     fn intentions(&self) -> Value;
-    /// Evaluates the request described in `asked` on the sidecars of its target. `token` may be the operator's token.
-    fn try_request(self: Arc<Self>, asked: Bytes, token: Option<Secret>) -> ReloadFuture;
+    /// Evaluates the request described in `payload` on the sidecars of its target. `token` may be the operator's token.
+    fn evaluate_request(self: Arc<Self>, payload: Bytes, token: Option<Secret>) -> ReportFuture;
     /// Policies of upstream services: those in force, and the shared ones.
     fn policies(&self) -> Value;
     /// Rate limits: those in force, and the shared ones.
@@ -157,29 +157,29 @@ pub trait Backend: Send + Sync + 'static {
         name: String,
         text: Bytes,
         unknown: UnknownNames,
-    ) -> ReloadFuture;
+    ) -> ReportFuture;
     /// Validates the entries with the keys `changed`, as if `entries` were the whole shared configuration. Returns
     /// `warnings` like [`Backend::check_shared`].
     fn check_all_shared(
         self: Arc<Self>,
         entries: Vec<(String, Bytes)>,
         changed: HashSet<String>,
-    ) -> ReloadFuture;
+    ) -> ReportFuture;
     /// Lets all reachable sidecars vote on a change: the entries with the keys `changed`, as if `entries` were the
     /// whole shared configuration. Returns `votes`, a list of items with `node`, `service`, `vote` (`yes`, `no`,
     /// `silent`, `untold`), an optional `reason`, and whether the change affects the sidecar (`concerned`); the same
     /// for this sidecar as `own`, without a vote; the number of sidecars that were `not_asked`; and the `effect` on
     /// recent requests, if it can be predicted.
-    fn vote(self: Arc<Self>, entries: Vec<(String, Bytes)>, changed: HashSet<String>) -> ReloadFuture;
+    fn vote(self: Arc<Self>, entries: Vec<(String, Bytes)>, changed: HashSet<String>) -> ReportFuture;
     /// Whether two texts of the entry `key` have the same meaning, regardless of their formatting.
-    fn says_the_same(&self, key: &str, one: &Bytes, other: &Bytes) -> bool;
+    fn is_equivalent(&self, key: &str, one: &Bytes, other: &Bytes) -> bool;
     /// Status of the shared configuration on all sidecars.
-    fn sidecars(self: Arc<Self>, asked: SidecarsAsked) -> ReloadFuture;
+    fn sidecars(self: Arc<Self>, query: SidecarsQuery) -> ReportFuture;
     /// Progress of canaries, by service, and of rollouts, by key, from the leader of the store.
-    fn canary_progress(self: Arc<Self>) -> ReloadFuture;
+    fn canary_progress(self: Arc<Self>) -> ReportFuture;
     /// Recent outcome of requests at all sidecars: by name an object with `minute`, which is a
-    /// `policy::rollout::Numbers`.
-    fn health(self: Arc<Self>) -> ReloadFuture;
+    /// `policy::rollout::RequestStats`.
+    fn request_stats(self: Arc<Self>) -> ReportFuture;
     /// Certificate chain and trusted roots of the sidecar, without the private key.
     ///
     /// # Errors
@@ -196,15 +196,15 @@ pub trait Backend: Send + Sync + 'static {
     /// 404 without a mesh.
     fn keyring(&self) -> Result<Value, Problem>;
     /// Changes the keyrings of all members. Continues if the client disconnects.
-    fn keyring_order(self: Arc<Self>, order: KeyringCommand) -> ReloadFuture;
+    fn keyring_command(self: Arc<Self>, command: KeyringCommand) -> ReportFuture;
     /// The replicated store; `None` without one.
     fn store(&self) -> Option<Store>;
     /// Revision of the shared configuration that requests are served with.
-    fn served(&self) -> watch::Receiver<Revision>;
+    fn applied_revision(&self) -> watch::Receiver<Revision>;
     /// Reloads the configuration. Continues if the client disconnects.
-    fn reload(self: Arc<Self>, mode: ReloadMode) -> ReloadFuture;
+    fn reload(self: Arc<Self>, mode: ReloadMode) -> ReportFuture;
     /// Renews the certificates, or reads their files. Continues if the client disconnects.
-    fn renew(self: Arc<Self>) -> ReloadFuture;
+    fn renew(self: Arc<Self>) -> ReportFuture;
     /// The log level.
     fn log_level(&self) -> String;
     /// Changes the log level.

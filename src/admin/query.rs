@@ -5,10 +5,10 @@ use std::time::Duration;
 use super::Problem;
 
 /// Most items in one response.
-pub(super) const LARGEST_PAGE: usize = 1000;
+pub(super) const MAX_PAGE_SIZE: usize = 1000;
 /// Shorter than the timeouts of proxies in between, and a limit on how long a client that disappeared holds its
 /// connection.
-const LONGEST_WAIT: Duration = Duration::from_secs(60);
+const MAX_WAIT: Duration = Duration::from_secs(60);
 
 /// Parameters of a query that are not processed yet.
 #[derive(Debug, Default)]
@@ -23,7 +23,7 @@ impl Query {
         let mut parameters: Vec<(String, String)> = Vec::new();
         for part in query.unwrap_or_default().split('&').filter(|part| !part.is_empty()) {
             let (name, value) = part.split_once('=').unwrap_or((part, ""));
-            let both = decoded(name).zip(decoded(value));
+            let both = percent_decode(name).zip(percent_decode(value));
             let (name, value) =
                 both.ok_or_else(|| Problem::bad_request("the query is not percent-encoded UTF-8"))?;
             if parameters.iter().any(|(known, _)| *known == name) {
@@ -64,14 +64,14 @@ impl Query {
     /// Removes `limit`, the maximum number of items in the response.
     pub(super) fn take_limit(&mut self) -> Result<Option<usize>, Problem> {
         self.take_as("limit", "a number from 1 to 1000", |text| {
-            text.parse().ok().filter(|limit| (1..=LARGEST_PAGE).contains(limit))
+            text.parse().ok().filter(|limit| (1..=MAX_PAGE_SIZE).contains(limit))
         })
     }
 
     /// Removes `wait`, the time after which the response comes in any case.
     pub(super) fn take_wait(&mut self) -> Result<Option<Duration>, Problem> {
         self.take_as("wait", "a duration of at most 60s", |text| {
-            humantime::parse_duration(text).ok().filter(|wait| *wait <= LONGEST_WAIT)
+            humantime::parse_duration(text).ok().filter(|wait| *wait <= MAX_WAIT)
         })
     }
 
@@ -79,7 +79,7 @@ impl Query {
     ///
     /// # Errors
     /// 400 with the name of an unknown parameter.
-    pub(super) fn end(self) -> Result<(), Problem> {
+    pub(super) fn finish(self) -> Result<(), Problem> {
         match self.0.first() {
             Some((name, _)) => Err(Problem::bad_request(format!("unknown query parameter `{name}`"))),
             None => Ok(()),
@@ -93,7 +93,7 @@ pub(super) fn number(text: &str) -> Option<u64> {
 }
 
 /// Parses the value of a switch, which may be empty.
-pub(super) fn switch(text: &str) -> Option<bool> {
+pub(super) fn parse_flag(text: &str) -> Option<bool> {
     match text {
         "" | "true" | "1" => Some(true),
         "false" | "0" => Some(false),
@@ -102,19 +102,19 @@ pub(super) fn switch(text: &str) -> Option<bool> {
 }
 
 /// Percent-decodes `text`; `None` if it is not percent-encoded UTF-8.
-pub(super) fn decoded(text: &str) -> Option<String> {
+pub(super) fn percent_decode(text: &str) -> Option<String> {
     let mut bytes = Vec::with_capacity(text.len());
     let mut rest = text.bytes();
     while let Some(byte) = rest.next() {
         bytes.push(match byte {
-            b'%' => digit(rest.next()?)? << 4 | digit(rest.next()?)?,
+            b'%' => hex_digit(rest.next()?)? << 4 | hex_digit(rest.next()?)?,
             other => other,
         });
     }
     String::from_utf8(bytes).ok()
 }
 
-fn digit(byte: u8) -> Option<u8> {
+fn hex_digit(byte: u8) -> Option<u8> {
     char::from(byte).to_digit(16).and_then(|value| u8::try_from(value).ok())
 }
 
@@ -129,8 +129,8 @@ mod tests {
         assert_eq!(query.take("key"), None);
         assert_eq!(query.take("empty").as_deref(), Some(""));
         assert_eq!(query.take_as("limit", "a number", |text| text.parse().ok()).unwrap(), Some(7_u64));
-        assert!(query.end().is_ok());
-        assert!(Query::parse(None).unwrap().end().is_ok());
+        assert!(query.finish().is_ok());
+        assert!(Query::parse(None).unwrap().finish().is_ok());
     }
 
     #[test]
@@ -141,6 +141,6 @@ mod tests {
         let mut query = Query::parse(Some("limit=x&lmit=3")).unwrap();
         let refused = query.take_as("limit", "a number", |text| text.parse::<u64>().ok()).unwrap_err();
         assert_eq!(refused.detail(), "`limit` must be a number");
-        assert_eq!(query.end().unwrap_err().detail(), "unknown query parameter `lmit`");
+        assert_eq!(query.finish().unwrap_err().detail(), "unknown query parameter `lmit`");
     }
 }

@@ -9,8 +9,8 @@ use super::{
     API, Problem,
     answer::{self, AdminResponse},
     body::parse,
-    kv::present,
-    timeouts::PATIENCE,
+    kv::require_store,
+    timeouts::STORE_TIMEOUT,
 };
 use crate::store::{
     EmbeddedStore, Level, Store, StoreError,
@@ -28,51 +28,55 @@ pub(super) enum Verb {
 /// Body with a node.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
-struct Named {
+struct NodeBody {
     node: Option<String>,
 }
 
 /// Lists the servers of the store, and the nodes that may become one.
 pub(super) async fn members(store: Option<Store>) -> Result<Value, Problem> {
-    let store = present(store)?;
-    let members = tokio::time::timeout(PATIENCE, embedded(&store)?.members());
+    let store = require_store(store)?;
+    let members = tokio::time::timeout(STORE_TIMEOUT, embedded(&store)?.members());
     let members = members.await.map_err(|_| StoreError::NoQuorum)??;
     Ok(json!({ "apiVersion": API, "kind": "StoreMemberList", "items": members }))
 }
 
 /// Executes a command, and describes the result for the audit log.
-pub(super) async fn order(store: Option<Store>, verb: Verb, body: &Bytes) -> Result<AdminResponse, Problem> {
-    let order = written(verb, body)?;
-    let named = match &order {
+pub(super) async fn execute(
+    store: Option<Store>,
+    verb: Verb,
+    body: &Bytes,
+) -> Result<AdminResponse, Problem> {
+    let command = parse_command(verb, body)?;
+    let description = match &command {
         OperatorCommand::Add(node) => format!("add {node}"),
         OperatorCommand::Remove(node) => format!("remove {node}"),
         OperatorCommand::Transfer(to) => {
             format!("transfer to {}", to.as_deref().unwrap_or("the most up-to-date voter"))
         }
     };
-    let outcome = embedded(&present(store)?)?.order(order).await?;
-    let done = outcome.map_err(|error| refused(&error)).map(|done| {
-        let told = json!({ "apiVersion": API, "kind": "StoreOrder", "steps": done.steps });
-        (answer::ok(&told), done.steps.join("; "))
+    let outcome = embedded(&require_store(store)?)?.run_command(command).await?;
+    let done = outcome.map_err(|error| to_problem(&error)).map(|done| {
+        let document = json!({ "apiVersion": API, "kind": "StoreOrder", "steps": done.steps });
+        (answer::ok(&document), done.steps.join("; "))
     });
-    Ok(answer::outcome(&named, done))
+    Ok(answer::with_outcome(&description, done))
 }
 
 /// A backup of the whole store; with `stale`, from the replica of this node.
 pub(super) async fn snapshot(store: Option<Store>, stale: bool) -> Result<AdminResponse, Problem> {
     let level = if stale { Level::Eventual } else { Level::Strong };
-    let store = present(store)?;
+    let store = require_store(store)?;
     Ok(answer::content("application/octet-stream", embedded(&store)?.archive(level).await?))
 }
 
 fn embedded(store: &Store) -> Result<&EmbeddedStore, Problem> {
-    let none = "this sidecar does not use the embedded store";
-    store.embedded().ok_or_else(|| Problem::not_found(none))
+    let detail = "this sidecar does not use the embedded store";
+    store.embedded().ok_or_else(|| Problem::not_found(detail))
 }
 
-fn written(verb: Verb, body: &[u8]) -> Result<OperatorCommand, Problem> {
+fn parse_command(verb: Verb, body: &[u8]) -> Result<OperatorCommand, Problem> {
     let expected = "a body like {\"node\": \"its name or id\"}";
-    let Named { node } = parse(if body.is_empty() { b"{}" } else { body }, expected)?;
+    let NodeBody { node } = parse(if body.is_empty() { b"{}" } else { body }, expected)?;
     match (verb, node.filter(|node| !node.is_empty())) {
         (Verb::Add, Some(node)) => Ok(OperatorCommand::Add(node)),
         (Verb::Remove, Some(node)) => Ok(OperatorCommand::Remove(node)),
@@ -81,7 +85,7 @@ fn written(verb: Verb, body: &[u8]) -> Result<OperatorCommand, Problem> {
     }
 }
 
-fn refused(error: &MembershipError) -> Problem {
+fn to_problem(error: &MembershipError) -> Problem {
     let status = match error {
         MembershipError::Failed(_) => StatusCode::INTERNAL_SERVER_ERROR,
         error if error.is_unknown() => StatusCode::NOT_FOUND,
@@ -97,11 +101,11 @@ mod tests {
     #[test]
     fn an_order_names_a_node_and_only_a_transfer_need_not() {
         let node = br#"{"node": "a"}"#;
-        assert_eq!(written(Verb::Add, node), Ok(OperatorCommand::Add("a".into())));
-        assert_eq!(written(Verb::Remove, node), Ok(OperatorCommand::Remove("a".into())));
-        assert_eq!(written(Verb::Transfer, b""), Ok(OperatorCommand::Transfer(None)));
+        assert_eq!(parse_command(Verb::Add, node), Ok(OperatorCommand::Add("a".into())));
+        assert_eq!(parse_command(Verb::Remove, node), Ok(OperatorCommand::Remove("a".into())));
+        assert_eq!(parse_command(Verb::Transfer, b""), Ok(OperatorCommand::Transfer(None)));
         for wrong in [&b""[..], b"{}", b"{\"node\": 5}", b"{\"node\": \"a\", \"x\": 1}", b"[]"] {
-            assert!(written(Verb::Add, wrong).is_err());
+            assert!(parse_command(Verb::Add, wrong).is_err());
         }
     }
 }

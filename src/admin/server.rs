@@ -30,10 +30,10 @@ const HEAD_TIMEOUT: Duration = Duration::from_secs(10);
 const MAX_AGE: Duration = Duration::from_secs(300);
 
 /// Time limit for requests in flight at shutdown.
-const LAST_ANSWER: Duration = Duration::from_secs(10);
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Delay before accepting again when the process is out of file descriptors or memory.
-const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
+const ACCEPT_BACKOFF: Duration = Duration::from_millis(50);
 
 /// Largest request head.
 const MAX_HEAD: usize = 32 << 10;
@@ -48,7 +48,7 @@ pub enum Listener {
 }
 
 /// Configuration of a listener.
-pub struct Serving {
+pub struct ServeParams {
     /// Provides the data and executes commands.
     pub backend: Arc<dyn Backend>,
     /// Which paths are served.
@@ -63,25 +63,25 @@ pub struct Serving {
 /// takes at most ten seconds, and returns.
 ///
 /// Errors of clients or the kernel do not stop it.
-pub async fn serve(listener: Listener, serving: Serving, drain: watch::Receiver<bool>) {
-    serve_within(listener, serving, drain, HEAD_TIMEOUT).await;
+pub async fn serve(listener: Listener, config: ServeParams, drain: watch::Receiver<bool>) {
+    serve_with_head_timeout(listener, config, drain, HEAD_TIMEOUT).await;
 }
 
 /// Like [`serve`], with another head timeout.
-pub(super) async fn serve_within(
+pub(super) async fn serve_with_head_timeout(
     listener: Listener,
-    serving: Serving,
+    config: ServeParams,
     mut drain: watch::Receiver<bool>,
     head_timeout: Duration,
 ) {
-    let Serving { backend, scope, access: Access { token, hosts, operator }, metrics } = serving;
+    let ServeParams { backend, scope, access: Access { token, hosts, operator }, metrics } = config;
     // A Unix socket has its file mode, and metrics need no token.
-    let asks = scope == Scope::Full && matches!(listener, Listener::Tcp(_));
-    let gate = TokenAuthenticator::new(token.filter(|_| asks), operator);
-    let dumps = Semaphore::new(1);
-    let context = Arc::new(Context { backend, scope, hosts, gate, metrics, dumps, head_timeout });
+    let needs_token = scope == Scope::Full && matches!(listener, Listener::Tcp(_));
+    let auth = TokenAuthenticator::new(token.filter(|_| needs_token), operator);
+    let dump_permits = Semaphore::new(1);
+    let context = Arc::new(Context { backend, scope, hosts, auth, metrics, dump_permits, head_timeout });
     let mut connections = JoinSet::new();
-    let mut starved = false;
+    let mut accept_failing = false;
     let draining = drain.clone();
     let mut ended = pin!(drained(&mut drain));
     loop {
@@ -93,17 +93,17 @@ pub(super) async fn serve_within(
         match accepted {
             Ok((stream, _)) if connections.len() >= MAX_CONNECTIONS => refuse(&stream),
             Ok((stream, caller)) => {
-                starved = false;
+                accept_failing = false;
                 connections.spawn(connection(stream, caller, Arc::clone(&context), draining.clone()));
             }
             // The client disconnected before its connection was accepted.
-            Err(error) if is_about_one_connection(&error) => {}
+            Err(error) if is_connection_error(&error) => {}
             Err(error) => {
-                if !starved {
+                if !accept_failing {
                     tracing::error!(%error, "admin listener cannot accept connections; retrying");
                 }
-                starved = true;
-                sleep(ACCEPT_PAUSE).await;
+                accept_failing = true;
+                sleep(ACCEPT_BACKOFF).await;
             }
         }
     }
@@ -129,7 +129,7 @@ impl Listener {
     }
 }
 
-fn is_about_one_connection(error: &io::Error) -> bool {
+fn is_connection_error(error: &io::Error) -> bool {
     matches!(
         error.kind(),
         io::ErrorKind::ConnectionAborted
@@ -158,20 +158,20 @@ async fn drained(drain: &mut watch::Receiver<bool>) {
 
 async fn connection(stream: Stream, caller: Caller, context: Arc<Context>, mut drain: watch::Receiver<bool>) {
     let service = service_fn(|request| async {
-        Ok::<_, Infallible>(dispatch::answer(&context, &caller, request).await)
+        Ok::<_, Infallible>(dispatch::handle(&context, &caller, request).await)
     });
-    let serving = http1::Builder::new()
+    let conn = http1::Builder::new()
         .timer(TokioTimer::new())
         .header_read_timeout(context.head_timeout)
         .max_buf_size(MAX_HEAD)
         .serve_connection(TokioIo::new(stream), service);
-    let mut serving = pin!(serving);
+    let mut conn = pin!(conn);
     tokio::select! {
         // Connection errors are caused by the client and not logged.
-        _ = serving.as_mut() => return,
+        _ = conn.as_mut() => return,
         () = drained(&mut drain) => {}
         () = sleep(MAX_AGE) => {}
     }
-    serving.as_mut().graceful_shutdown();
-    let _ = timeout(LAST_ANSWER, serving).await;
+    conn.as_mut().graceful_shutdown();
+    let _ = timeout(DRAIN_TIMEOUT, conn).await;
 }

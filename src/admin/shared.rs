@@ -12,9 +12,9 @@ use super::{
     API, Backend, Problem, SharedKind, UnknownNames,
     answer::{self, AdminResponse},
     await_applied,
-    body::body,
+    body::read_body,
     kv,
-    query::{Query, decoded, number, switch},
+    query::{Query, number, parse_flag, percent_decode},
 };
 use crate::{
     rt::clock,
@@ -26,50 +26,51 @@ use crate::{
 };
 
 /// Writes or deletes the entry in `path`, which is percent-encoded.
-pub(super) async fn answer(
+pub(super) async fn handle(
     backend: &Arc<dyn Backend>,
     store: &Store,
     kind: SharedKind,
     path: &str,
     request: Request<Incoming>,
 ) -> Result<AdminResponse, Problem> {
-    let began = clock::now();
-    let name = decoded(path).ok_or_else(|| Problem::bad_request("the name is not percent-encoded UTF-8"))?;
+    let started = clock::now();
+    let name =
+        percent_decode(path).ok_or_else(|| Problem::bad_request("the name is not percent-encoded UTF-8"))?;
     let mut query = Query::parse(request.uri().query())?;
-    let asked = query.take_as("if_revision", "a revision", number)?;
-    let is_forced = query.take_as("force", "`true`, `false` or empty", switch)?.unwrap_or(false);
-    query.end()?;
-    let if_revision = match (asked, if_match(request.headers())?) {
+    let from_query = query.take_as("if_revision", "a revision", number)?;
+    let is_forced = query.take_as("force", "`true`, `false` or empty", parse_flag)?.unwrap_or(false);
+    query.finish()?;
+    let if_revision = match (from_query, if_match(request.headers())?) {
         (Some(_), Some(_)) => {
             return Err(Problem::bad_request("`if_revision` and `If-Match` cannot be combined"));
         }
-        (asked, matched) => asked.or(matched),
+        (from_query, from_header) => from_query.or(from_header),
     };
-    let is_removed = *request.method() == Method::DELETE;
-    let text = as_utf8(body(request).await?);
+    let is_delete = *request.method() == Method::DELETE;
+    let text = as_utf8(read_body(request).await?);
     let key = Key::new(&format!("{}{name}", kind.prefix())).map_err(Problem::invalid)?;
-    if is_removed {
+    if is_delete {
         let written = kv::write_key(store, &key, None, if_revision).await?;
         if written.0["deleted"] == false {
             return Err(Problem::not_found(format!(
                 "there is no {kind} `{name}` in the store; entries of the configuration file are changed there"
             )));
         }
-        return Ok(done(backend, began, &key, written, Value::Null).await);
+        return Ok(respond_when_applied(backend, started, &key, written, Value::Null).await);
     }
     let unknown = if is_forced { UnknownNames::Accepted } else { UnknownNames::Refused };
     let checked = match Arc::clone(backend).check_shared(kind, name, Bytes::clone(&text), unknown).await {
         Ok(checked) => checked,
-        Err(problem) => return Ok(not_written(&key, &problem)),
+        Err(problem) => return Ok(invalid_entry(&key, &problem)),
     };
     let written = kv::write_key(store, &key, Some(text), if_revision).await?;
-    Ok(done(backend, began, &key, written, checked["warnings"].clone()).await)
+    Ok(respond_when_applied(backend, started, &key, written, checked["warnings"].clone()).await)
 }
 
 /// Responds that the entry is invalid.
-pub(super) fn not_written(key: &Key, problem: &Problem) -> AdminResponse {
+pub(super) fn invalid_entry(key: &Key, problem: &Problem) -> AdminResponse {
     // The error quotes the entry, but the audit log contains only keys.
-    answer::with_detail(problem.answer(), format!("{key}: not written"))
+    answer::with_detail(problem.to_response(), format!("{key}: not written"))
 }
 
 /// Converts a text to UTF-8 from the encoding it was saved in.
@@ -81,26 +82,26 @@ fn as_utf8(text: Bytes) -> Bytes {
     }
 }
 
-/// Responds to a write that began at `began`, as soon as this sidecar applies it.
-pub(super) async fn done(
+/// Responds to a write that began at `started`, as soon as this sidecar applies it.
+pub(super) async fn respond_when_applied(
     backend: &Arc<dyn Backend>,
-    began: Mono,
+    started: Mono,
     key: &Key,
-    (told, came): (Value, String),
+    (result, detail): (Value, String),
     warnings: Value,
 ) -> AdminResponse {
     let mut document = json!({
         "apiVersion": API,
         "kind": "SharedEntry",
         "key": key.as_str(),
-        "revision": told["revision"],
+        "revision": result["revision"],
     });
     if !warnings.is_null() {
         document["warnings"] = warnings;
     }
-    let revision = Revision(told["revision"].as_u64().unwrap_or_default());
-    await_applied::wait(backend, revision, began, &mut document).await;
-    answer::with_detail(answer::ok(&document), format!("{key}: {came}"))
+    let revision = Revision(result["revision"].as_u64().unwrap_or_default());
+    await_applied::wait(backend, revision, started, &mut document).await;
+    answer::with_detail(answer::ok(&document), format!("{key}: {detail}"))
 }
 
 /// The revision in `If-Match`, with or without quotes (RFC 9110 §13.1.1).
@@ -139,8 +140,8 @@ mod tests {
         let api = start(Scope::Full).await;
         let written = put(&api, "/v1/routes/a%2Fcanary", "", "service: api # v2\n").await;
         assert_eq!(written.status, 200, "{}", written.body);
-        let (told, found) = (written.json(), api.get("/v1/kv?key=routes/a/canary").await.json());
-        assert_eq!((&told["key"], &told["revision"]), (&json!("routes/a/canary"), &found["revision"]));
+        let (result, found) = (written.json(), api.get("/v1/kv?key=routes/a/canary").await.json());
+        assert_eq!((&result["key"], &result["revision"]), (&json!("routes/a/canary"), &found["revision"]));
         assert_eq!(found["value"], "service: api # v2\n");
         let intention = put(&api, "/v1/intentions/web", "", "{}").await.json();
         assert_eq!((&intention["key"], &intention["warnings"]), (&json!("intentions/web"), &json!("beware")));
@@ -180,8 +181,8 @@ mod tests {
         let revision = first.json()["revision"].as_u64().unwrap();
         let late = put(&api, "/v1/routes/a", "If-Match: \"0\"\r\n", "2").await;
         assert_eq!((late.status, late.json()["revision"].as_u64()), (409, Some(revision)));
-        let matched = format!("If-Match: \"{revision}\"\r\n");
-        assert_eq!(put(&api, "/v1/routes/a", &matched, "2").await.status, 200);
+        let from_header = format!("If-Match: \"{revision}\"\r\n");
+        assert_eq!(put(&api, "/v1/routes/a", &from_header, "2").await.status, 200);
         assert_eq!(delete(&api, &format!("/v1/routes/a?if_revision={revision}")).await.status, 409);
         for (path, fields) in [
             ("/v1/routes/a?if_revision=x", ""),

@@ -23,14 +23,14 @@ use hyper::body::Incoming;
 use serde_json::Value;
 
 pub use self::{
-    applied::APPLIED,
-    bundle::{BUNDLE, NUMBERS},
+    applied::APPLIED_PREFIX,
+    bundle::{BUNDLE_KEY, NUMBERS_KEY},
 };
 use super::{
-    Backend, Problem, SharedKind, SidecarsAsked,
+    Backend, Problem, SharedKind, SidecarsQuery,
     answer::{self, AdminResponse},
     canary::ROLLOUTS,
-    kv::in_time,
+    kv::with_timeout,
     query::Query,
 };
 use crate::store::{
@@ -85,49 +85,49 @@ struct HistoryEntry {
 }
 
 /// Handles a request.
-pub(super) async fn answer(
+pub(super) async fn handle(
     backend: &Arc<dyn Backend>,
     store: &Store,
-    look: StateOperation,
+    operation: StateOperation,
     request: Request<Incoming>,
 ) -> Result<AdminResponse, Problem> {
-    match look {
-        StateOperation::Revert => return revert::answer(backend, store, request).await,
-        StateOperation::Apply => return apply::answer(backend, store, request).await,
+    match operation {
+        StateOperation::Revert => return revert::handle(backend, store, request).await,
+        StateOperation::Apply => return apply::handle(backend, store, request).await,
         StateOperation::At | StateOperation::Diff | StateOperation::Log | StateOperation::Sidecars => {}
     }
     let mut query = Query::parse(request.uri().query())?;
-    let told = match look {
+    let document = match operation {
         StateOperation::At => {
-            let at = query.take_as("at", MOMENT, moment)?.unwrap_or(Moment::Now);
-            query.end()?;
-            in_time(at_moment(store, at)).await?
+            let at = query.take_as("at", EXPECTED_MOMENT, moment)?.unwrap_or(Moment::Now);
+            query.finish()?;
+            with_timeout(state_at(store, at)).await?
         }
         StateOperation::Diff => {
-            let from = query.take_as("from", MOMENT, moment)?;
-            let to = query.take_as("to", MOMENT, moment)?.unwrap_or(Moment::Now);
-            query.end()?;
-            in_time(diff(store, from, to)).await?
+            let from = query.take_as("from", EXPECTED_MOMENT, moment)?;
+            let to = query.take_as("to", EXPECTED_MOMENT, moment)?.unwrap_or(Moment::Now);
+            query.finish()?;
+            with_timeout(diff(store, from, to)).await?
         }
         StateOperation::Sidecars => {
-            let asked = SidecarsAsked {
+            let params = SidecarsQuery {
                 key: query.take("key"),
                 revision: query.take_as("revision", "a revision", |text| text.parse().ok())?.map(Revision),
-                wait: query.take_wait()?.unwrap_or(USUAL_WAIT),
+                wait: query.take_wait()?.unwrap_or(DEFAULT_WAIT),
             };
-            query.end()?;
-            Arc::clone(backend).sidecars(asked).await?
+            query.finish()?;
+            Arc::clone(backend).sidecars(params).await?
         }
         StateOperation::Log | StateOperation::Revert | StateOperation::Apply => {
-            let limit = query.take_limit()?.unwrap_or(USUAL_STEPS);
-            query.end()?;
-            in_time(log(store, limit)).await?
+            let limit = query.take_limit()?.unwrap_or(DEFAULT_LOG_LIMIT);
+            query.finish()?;
+            with_timeout(log(store, limit)).await?
         }
     };
-    Ok(answer::ok(&told))
+    Ok(answer::ok(&document))
 }
 
-async fn at_moment(store: &Store, at: Moment) -> Result<Value, Problem> {
+async fn state_at(store: &Store, at: Moment) -> Result<Value, Problem> {
     let revision = resolve(store, at).await?;
     Ok(json::state(&entries(store, revision).await?))
 }
@@ -143,8 +143,8 @@ async fn diff(store: &Store, from: Option<Moment>, to: Moment) -> Result<Value, 
         return Err(Problem::bad_request(format!("revision {from} is after revision {to}; swap them")));
     }
     let (before, after) = (entries(store, from).await?, entries(store, to).await?);
-    let (steps, bundles) = (steps(store, from, to).await?, bundle::between(store, from, to).await);
-    Ok(json::diff(&before, &after, &steps, &bundles))
+    let (events, bundles) = (history(store, from, to).await?, bundle::between(store, from, to).await);
+    Ok(json::diff(&before, &after, &events, &bundles))
 }
 
 /// The latest changes, newest first.
@@ -152,11 +152,11 @@ async fn log(store: &Store, limit: usize) -> Result<Value, Problem> {
     let now = resolve(store, Moment::Now).await?;
     let oldest = oldest(store).await?;
     let [one, two, three, four, five] = SharedKind::ALL.map(SharedKind::prefix);
-    let steps = steps_of(store, &[one, two, three, four, five, ROLLOUTS], oldest, now).await?;
-    let told = steps.get(steps.len().saturating_sub(limit)..).unwrap_or_default();
-    let before = told.first().map_or(now, |first| Revision(first.revision.0.saturating_sub(1)));
+    let events = history_of(store, &[one, two, three, four, five, ROLLOUTS], oldest, now).await?;
+    let latest = events.get(events.len().saturating_sub(limit)..).unwrap_or_default();
+    let before = latest.first().map_or(now, |first| Revision(first.revision.0.saturating_sub(1)));
     let bundles = bundle::between(store, before, now).await;
-    Ok(json::log(now, oldest, told.iter().rev(), &bundles))
+    Ok(json::log(now, oldest, latest.iter().rev(), &bundles))
 }
 
 /// The first revision in the history.
@@ -178,7 +178,7 @@ async fn resolve(store: &Store, moment: Moment) -> Result<Revision, Problem> {
             Err(Problem::not_found(format!("revision {revision} does not exist yet; the store is at {now}")))
         }
         Moment::At(revision) => Ok(revision),
-        Moment::Time(at_ms) => Ok(store.revision_at(at_ms).await.map_err(forgotten)?.min(now)),
+        Moment::Time(at_ms) => Ok(store.revision_at(at_ms).await.map_err(history_error)?.min(now)),
     }
 }
 
@@ -186,16 +186,16 @@ async fn entries(store: &Store, revision: Revision) -> Result<Entries, Problem> 
     let mut entries = Entries { revision, items: BTreeMap::new() };
     let mut bytes = 0;
     for kind in SharedKind::ALL {
-        let mut scan = Scan { prefix: kind.prefix().to_owned(), after: None, limit: PAGE };
+        let mut scan = Scan { prefix: kind.prefix().to_owned(), after: None, limit: PAGE_SIZE };
         loop {
-            let page = store.scan_at(revision, &scan).await.map_err(forgotten)?;
+            let page = store.scan_at(revision, &scan).await.map_err(history_error)?;
             bytes +=
-                page.entries.iter().map(|(key, has)| key.as_str().len() + has.value.len()).sum::<usize>();
+                page.entries.iter().map(|(key, entry)| key.as_str().len() + entry.value.len()).sum::<usize>();
             entries.items.extend(page.entries);
-            if entries.items.len() > MOST_ENTRIES || bytes > MOST_BYTES {
+            if entries.items.len() > MAX_ENTRIES || bytes > MAX_BYTES {
                 let detail = format!(
-                    "the shared configuration has more than {MOST_ENTRIES} entries or {} MiB",
-                    MOST_BYTES >> 20
+                    "the shared configuration has more than {MAX_ENTRIES} entries or {} MiB",
+                    MAX_BYTES >> 20
                 );
                 return Err(Problem::new(StatusCode::PAYLOAD_TOO_LARGE, detail));
             }
@@ -209,31 +209,31 @@ async fn entries(store: &Store, revision: Revision) -> Result<Entries, Problem> 
 }
 
 /// Changes after `after`, up to and including `to`, oldest first.
-async fn steps(store: &Store, after: Revision, to: Revision) -> Result<Vec<HistoryEntry>, Problem> {
-    steps_of(store, &SharedKind::ALL.map(SharedKind::prefix), after, to).await
+async fn history(store: &Store, after: Revision, to: Revision) -> Result<Vec<HistoryEntry>, Problem> {
+    history_of(store, &SharedKind::ALL.map(SharedKind::prefix), after, to).await
 }
 
-/// Like [`steps`], for keys with one of these prefixes.
-async fn steps_of(
+/// Like [`history`], for keys with one of these prefixes.
+async fn history_of(
     store: &Store,
     prefixes: &[&str],
     after: Revision,
     to: Revision,
 ) -> Result<Vec<HistoryEntry>, Problem> {
-    let mut steps = Vec::new();
+    let mut events = Vec::new();
     for prefix in prefixes {
-        let mut seen = after;
-        while seen < to {
-            let (changes, reached) = store.changes(prefix, seen).await.map_err(forgotten)?;
-            if reached <= seen {
+        let mut cursor = after;
+        while cursor < to {
+            let (changes, reached) = store.changes(prefix, cursor).await.map_err(history_error)?;
+            if reached <= cursor {
                 break;
             }
-            seen = reached;
-            steps.extend(changes.into_iter().filter(|change| change.revision <= to).map(HistoryEntry::of));
+            cursor = reached;
+            events.extend(changes.into_iter().filter(|change| change.revision <= to).map(HistoryEntry::of));
         }
     }
-    steps.sort_by(|one, other| (one.revision, &one.key).cmp(&(other.revision, &other.key)));
-    Ok(steps)
+    events.sort_by(|one, other| (one.revision, &one.key).cmp(&(other.revision, &other.key)));
+    Ok(events)
 }
 
 impl HistoryEntry {
@@ -254,7 +254,7 @@ fn moment(text: &str) -> Option<Moment> {
 }
 
 /// Reports that a revision is no longer in the history, with the first one that is.
-fn forgotten(error: StoreError) -> Problem {
+fn history_error(error: StoreError) -> Problem {
     let StoreError::Compacted { oldest } = error else { return error.into() };
     let first = oldest.0.saturating_sub(1);
     let detail = format!("the history no longer has this revision; it starts at revision {first}");
@@ -262,12 +262,12 @@ fn forgotten(error: StoreError) -> Problem {
 }
 
 /// Default wait for the sidecars to apply a revision.
-const USUAL_WAIT: Duration = Duration::from_secs(2);
-const MOMENT: &str = "a revision, or a time such as 2026-01-31T14:02:00Z";
+const DEFAULT_WAIT: Duration = Duration::from_secs(2);
+const EXPECTED_MOMENT: &str = "a revision, or a time such as 2026-01-31T14:02:00Z";
 /// Entries per page.
-const PAGE: usize = 500;
+const PAGE_SIZE: usize = 500;
 /// Limits on the entries that are read; sidecars apply fewer.
-const MOST_ENTRIES: usize = 4000;
-const MOST_BYTES: usize = 4 << 20;
+const MAX_ENTRIES: usize = 4000;
+const MAX_BYTES: usize = 4 << 20;
 /// Default number of changes in a list.
-const USUAL_STEPS: usize = 50;
+const DEFAULT_LOG_LIMIT: usize = 50;

@@ -18,7 +18,7 @@ use tokio::{
     task::JoinHandle,
 };
 
-use super::{server::serve_within, *};
+use super::{server::serve_with_head_timeout, *};
 use crate::{
     membership::{KeyringError, KeyringReport},
     net::bind_unix,
@@ -98,13 +98,13 @@ impl Backend for Fake {
         self.meshed(json!({ "kind": "KeyList" }))
     }
 
-    fn keyring_order(self: Arc<Self>, order: KeyringCommand) -> ReloadFuture {
+    fn keyring_command(self: Arc<Self>, order: KeyringCommand) -> ReportFuture {
         Box::pin(async move {
-            let mark = order_mark(&order);
+            let mark = command_mark(&order);
             self.orders.lock().unwrap().push(order.clone());
             match order {
                 KeyringCommand::Remove(mark) => {
-                    Err(KeyringError::InUse { mark, names: "web-1".into() }.into())
+                    Err(KeyringError::InUse { id: mark, names: "web-1".into() }.into())
                 }
                 KeyringCommand::Install(_) | KeyringCommand::Use(_) => {
                     self.meshed(keyring_report(mark, &KeyringReport::default()))
@@ -125,7 +125,7 @@ impl Backend for Fake {
         json!({ "items": [] })
     }
 
-    fn try_request(self: Arc<Self>, asked: Bytes, token: Option<Secret>) -> ReloadFuture {
+    fn evaluate_request(self: Arc<Self>, asked: Bytes, token: Option<Secret>) -> ReportFuture {
         Box::pin(async move { Ok(json!({ "asked": asked.len(), "token": token.is_some() })) })
     }
 
@@ -135,7 +135,7 @@ impl Backend for Fake {
         _: String,
         text: Bytes,
         unknown: UnknownNames,
-    ) -> ReloadFuture {
+    ) -> ReportFuture {
         Box::pin(async move {
             if text == "nobody" {
                 return match unknown {
@@ -154,7 +154,7 @@ impl Backend for Fake {
         })
     }
 
-    fn sidecars(self: Arc<Self>, asked: SidecarsAsked) -> ReloadFuture {
+    fn sidecars(self: Arc<Self>, asked: SidecarsQuery) -> ReportFuture {
         Box::pin(async move {
             Ok(
                 json!({ "key": asked.key, "revision": asked.revision, "wait_ms": asked.wait.as_millis() as u64 }),
@@ -166,7 +166,7 @@ impl Backend for Fake {
         self: Arc<Self>,
         entries: Vec<(String, Bytes)>,
         changed: HashSet<String>,
-    ) -> ReloadFuture {
+    ) -> ReportFuture {
         Box::pin(async move {
             let is_wrong = |(key, text): &(String, Bytes)| changed.contains(key) && text == "wrong";
             match entries.iter().any(is_wrong) {
@@ -177,15 +177,15 @@ impl Backend for Fake {
         })
     }
 
-    fn canary_progress(self: Arc<Self>) -> ReloadFuture {
+    fn canary_progress(self: Arc<Self>) -> ReportFuture {
         Box::pin(async { Ok(json!({})) })
     }
 
-    fn health(self: Arc<Self>) -> ReloadFuture {
+    fn request_stats(self: Arc<Self>) -> ReportFuture {
         Box::pin(async { Ok(json!({})) })
     }
 
-    fn vote(self: Arc<Self>, entries: Vec<(String, Bytes)>, changed: HashSet<String>) -> ReloadFuture {
+    fn vote(self: Arc<Self>, entries: Vec<(String, Bytes)>, changed: HashSet<String>) -> ReportFuture {
         let is_refused =
             |(key, text): &(String, Bytes)| changed.contains(key) && text.starts_with(b"refused");
         let vote = if entries.iter().any(is_refused) { "no" } else { "yes" };
@@ -194,7 +194,7 @@ impl Backend for Fake {
         })
     }
 
-    fn says_the_same(&self, _: &str, one: &Bytes, other: &Bytes) -> bool {
+    fn is_equivalent(&self, _: &str, one: &Bytes, other: &Bytes) -> bool {
         one.trim_ascii() == other.trim_ascii()
     }
 
@@ -202,12 +202,12 @@ impl Backend for Fake {
         self.store.clone().filter(|_| !self.alone.load(Ordering::Relaxed))
     }
 
-    fn served(&self) -> watch::Receiver<Revision> {
+    fn applied_revision(&self) -> watch::Receiver<Revision> {
         let revision = if self.behind.load(Ordering::Relaxed) { 0 } else { u64::MAX };
         watch::channel(Revision(revision)).1
     }
 
-    fn reload(self: Arc<Self>, mode: ReloadMode) -> ReloadFuture {
+    fn reload(self: Arc<Self>, mode: ReloadMode) -> ReportFuture {
         Box::pin(async move {
             if self.slow.load(Ordering::Relaxed) {
                 self.waiting.notify_one();
@@ -222,7 +222,7 @@ impl Backend for Fake {
         })
     }
 
-    fn renew(self: Arc<Self>) -> ReloadFuture {
+    fn renew(self: Arc<Self>) -> ReportFuture {
         Box::pin(async { Ok(json!({ "serial": "4a" })) })
     }
 
@@ -269,13 +269,14 @@ async fn start_for(access: Access, scope: Scope, head_timeout: Duration) -> Runn
     let backend = Arc::new(Fake { store, ..Fake::default() });
     let registry = Registry::new(100, 1);
     let (drain, draining) = watch::channel(false);
-    let serving = Serving {
+    let serving = ServeParams {
         backend: Arc::<Fake>::clone(&backend),
         scope,
         access,
         metrics: AdminMetrics::resolve(&registry),
     };
-    let server = tokio::spawn(serve_within(Listener::Tcp(listener), serving, draining, head_timeout));
+    let server =
+        tokio::spawn(serve_with_head_timeout(Listener::Tcp(listener), serving, draining, head_timeout));
     Running { address, backend, drain, server, registry }
 }
 
@@ -542,14 +543,14 @@ async fn a_unix_socket_asks_for_no_token_and_goes_with_its_server() {
     let listener = Listener::Unix(UnixListener::from_std(socket).unwrap(), Arc::new(place));
     let store = Store::Memory(MemoryStore::new("node/web"));
     let backend = Arc::new(Fake { store: Some(store), ..Fake::default() });
-    let serving = Serving {
+    let serving = ServeParams {
         backend: Arc::<Fake>::clone(&backend),
         scope: Scope::Full,
         access: Access { token: Some(Secret::new(TOKEN)), ..Access::default() },
         metrics: AdminMetrics::resolve(&Registry::new(100, 1)),
     };
     let (drain, draining) = watch::channel(false);
-    let server = tokio::spawn(serve_within(listener, serving, draining, SOON));
+    let server = tokio::spawn(serve_with_head_timeout(listener, serving, draining, SOON));
     let request = b"POST /v1/reload HTTP/1.1\r\nHost: any\r\nX-Outrigger: 1\r\nConnection: close\r\n\r\n";
     let answer = converse(UnixStream::connect(&path).await.unwrap(), request).await;
     assert!(answer.starts_with("HTTP/1.1 200 "), "{answer}");
@@ -595,7 +596,7 @@ async fn an_order_to_the_keyring_is_given_and_told_of_by_its_mark() {
     let body = json!({ "install": key }).to_string();
     let reply = api.send("POST /v1/keyring", JSON, &body).await;
     let order = api.backend.orders.lock().unwrap().pop().expect("an order");
-    assert_eq!((reply.status, &reply.json()["mark"]), (200, &json!(order_mark(&order).to_string())));
+    assert_eq!((reply.status, &reply.json()["mark"]), (200, &json!(command_mark(&order).to_string())));
     assert!(matches!(&order, KeyringCommand::Install(installed) if installed.expose() == key));
     assert!(!reply.body.contains(&key), "{}", reply.body);
 

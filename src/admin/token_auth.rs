@@ -19,9 +19,9 @@ use crate::{
 
 /// Delay between two replies to requests without a valid token, for all clients together. Five guesses per second are
 /// too few for an attack, and cannot fill the log.
-const PACE: Duration = Duration::from_millis(200);
+const REJECT_INTERVAL: Duration = Duration::from_millis(200);
 /// Shortest time between two log lines about rejected requests.
-const QUIET: Duration = Duration::from_secs(10);
+const LOG_INTERVAL: Duration = Duration::from_secs(10);
 
 text_enum! {
     /// Why a request is not authenticated.
@@ -29,7 +29,7 @@ text_enum! {
         /// It has no token.
         Missing = "missing token; send `Authorization: Bearer TOKEN`",
         /// It has a wrong token, or several.
-        Wrong = "invalid token",
+        Invalid = "invalid token",
     }
 }
 
@@ -48,13 +48,13 @@ impl TokenAuthenticator {
     }
 
     /// The token of a request, if it may be an operator's token. The token of this sidecar alone is not passed on.
-    pub(super) fn offered(&self, headers: &HeaderMap) -> Option<Secret> {
-        let offered = bearer(headers).ok().and_then(|token| std::str::from_utf8(token).ok())?;
-        let may_be = match &self.operator {
-            Some(operator) => operator.matches(offered),
+    pub(super) fn operator_token(&self, headers: &HeaderMap) -> Option<Secret> {
+        let presented = bearer(headers).ok().and_then(|token| std::str::from_utf8(token).ok())?;
+        let may_be_operator = match &self.operator {
+            Some(operator) => operator.matches(presented),
             None => self.token.is_none(),
         };
-        may_be.then(|| Secret::new(offered))
+        may_be_operator.then(|| Secret::new(presented))
     }
 
     /// Checks the operator's token, which is required for changes to the whole mesh. Allows everything if none is
@@ -62,8 +62,8 @@ impl TokenAuthenticator {
     ///
     /// # Errors
     /// 403 without the operator's token.
-    pub(super) fn admit_operator(&self, headers: &HeaderMap) -> Result<(), Problem> {
-        if self.operator.is_none() || self.offered(headers).is_some() {
+    pub(super) fn require_operator(&self, headers: &HeaderMap) -> Result<(), Problem> {
+        if self.operator.is_none() || self.operator_token(headers).is_some() {
             return Ok(());
         }
         let detail = "changes to the whole mesh require the operator's token (`admin.operator_token`)";
@@ -79,24 +79,28 @@ impl TokenAuthenticator {
     ///
     /// # Errors
     /// 401 without a valid token. These replies are delayed and sent one after the other, for all connections together.
-    pub(super) async fn admit(&self, headers: &HeaderMap, caller: &Caller) -> Result<(), AdminResponse> {
+    pub(super) async fn authenticate(
+        &self,
+        headers: &HeaderMap,
+        caller: &Caller,
+    ) -> Result<(), AdminResponse> {
         let Err(denied) = check(self.token.as_ref(), headers) else { return Ok(()) };
-        if self.operator.is_some() && self.offered(headers).is_some() {
+        if self.operator.is_some() && self.operator_token(headers).is_some() {
             return Ok(());
         }
         // The fields are plain numbers, which a panic elsewhere cannot leave in an invalid state.
-        let turn = self.failures.lock().unwrap_or_else(PoisonError::into_inner).note(clock::now());
-        if let Some(left_out) = turn.say {
+        let penalty = self.failures.lock().unwrap_or_else(PoisonError::into_inner).record(clock::now());
+        if let Some(left_out) = penalty.log_suppressed {
             tracing::warn!(peer = %caller, reason = denied.as_str(), left_out, "admin request rejected");
         }
-        tokio::time::sleep(turn.wait).await;
-        Err(answer(denied))
+        tokio::time::sleep(penalty.delay).await;
+        Err(unauthorized(denied))
     }
 }
 
 fn check(token: Option<&Secret>, headers: &HeaderMap) -> Result<(), Denied> {
     let Some(token) = token else { return Ok(()) };
-    if token.matches(bearer(headers)?) { Ok(()) } else { Err(Denied::Wrong) }
+    if token.matches(bearer(headers)?) { Ok(()) } else { Err(Denied::Invalid) }
 }
 
 /// The only bearer token of a request.
@@ -104,52 +108,52 @@ fn bearer(headers: &HeaderMap) -> Result<&[u8], Denied> {
     let mut fields = headers.get_all(AUTHORIZATION).iter();
     let field = fields.next().ok_or(Denied::Missing)?;
     if fields.next().is_some() {
-        return Err(Denied::Wrong);
+        return Err(Denied::Invalid);
     }
-    let (scheme, offered) = field.as_bytes().split_at_checked(SCHEME.len()).ok_or(Denied::Wrong)?;
-    if scheme.eq_ignore_ascii_case(SCHEME) { Ok(offered.trim_ascii()) } else { Err(Denied::Wrong) }
+    let (scheme, presented) = field.as_bytes().split_at_checked(SCHEME.len()).ok_or(Denied::Invalid)?;
+    if scheme.eq_ignore_ascii_case(SCHEME) { Ok(presented.trim_ascii()) } else { Err(Denied::Invalid) }
 }
 
 const SCHEME: &[u8] = b"Bearer ";
 
-fn answer(denied: Denied) -> AdminResponse {
-    let mut answer = Problem::new(StatusCode::UNAUTHORIZED, denied.as_str()).answer();
+fn unauthorized(denied: Denied) -> AdminResponse {
+    let mut response = Problem::new(StatusCode::UNAUTHORIZED, denied.as_str()).to_response();
     // RFC 6750 §3.1: without a token, the challenge contains no error.
     let challenge = match denied {
         Denied::Missing => "Bearer realm=\"outrigger\"",
-        Denied::Wrong => "Bearer realm=\"outrigger\", error=\"invalid_token\"",
+        Denied::Invalid => "Bearer realm=\"outrigger\", error=\"invalid_token\"",
     };
-    answer.headers_mut().insert(WWW_AUTHENTICATE, HeaderValue::from_static(challenge));
-    answer
+    response.headers_mut().insert(WWW_AUTHENTICATE, HeaderValue::from_static(challenge));
+    response
 }
 
 /// Time of the next reply, and time of the last log line.
 #[derive(Debug, Default)]
 struct Failures {
-    next: Mono,
-    logged: Option<Mono>,
-    left_out: u64,
+    next_reply: Mono,
+    last_logged: Option<Mono>,
+    suppressed: u64,
 }
 
 #[derive(Debug, PartialEq, Eq)]
-struct Turn {
-    wait: Duration,
+struct Penalty {
+    delay: Duration,
     /// If a log line is due: how many lines were suppressed since the last one.
-    say: Option<u64>,
+    log_suppressed: Option<u64>,
 }
 
 impl Failures {
-    fn note(&mut self, now: Mono) -> Turn {
-        let turn = self.next.max(now.after(PACE));
-        self.next = turn.after(PACE);
-        let say = if self.logged.is_none_or(|last| now.since(last) >= QUIET) {
-            self.logged = Some(now);
-            Some(std::mem::take(&mut self.left_out))
+    fn record(&mut self, now: Mono) -> Penalty {
+        let reply_at = self.next_reply.max(now.after(REJECT_INTERVAL));
+        self.next_reply = reply_at.after(REJECT_INTERVAL);
+        let log_suppressed = if self.last_logged.is_none_or(|last| now.since(last) >= LOG_INTERVAL) {
+            self.last_logged = Some(now);
+            Some(std::mem::take(&mut self.suppressed))
         } else {
-            self.left_out += 1;
+            self.suppressed += 1;
             None
         };
-        Turn { wait: turn.since(now), say }
+        Penalty { delay: reply_at.since(now), log_suppressed }
     }
 }
 
@@ -173,7 +177,7 @@ mod tests {
         for wrong in
             ["", "Bearer", "Bearer ", "Bearer 0123456789abcde", "Basic 0123456789abcdef", "0123456789abcdef"]
         {
-            assert_eq!(offered(&[wrong]), Err(Denied::Wrong), "{wrong}");
+            assert_eq!(offered(&[wrong]), Err(Denied::Invalid), "{wrong}");
         }
         assert_eq!(offered(&[]), Err(Denied::Missing));
     }
@@ -181,7 +185,7 @@ mod tests {
     #[test]
     fn two_tokens_are_none() {
         let right = "Bearer 0123456789abcdef";
-        assert_eq!(offered(&[right, right]), Err(Denied::Wrong));
+        assert_eq!(offered(&[right, right]), Err(Denied::Invalid));
     }
 
     #[test]
@@ -193,18 +197,18 @@ mod tests {
     fn failures_are_answered_one_after_the_other_at_a_fixed_pace() {
         let mut failures = Failures::default();
         let now = Mono::from_nanos(7_000_000_000);
-        let waits: Vec<Duration> = (0..4).map(|_| failures.note(now).wait).collect();
-        assert_eq!(waits, [PACE, 2 * PACE, 3 * PACE, 4 * PACE]);
+        let waits: Vec<Duration> = (0..4).map(|_| failures.record(now).delay).collect();
+        assert_eq!(waits, [REJECT_INTERVAL, 2 * REJECT_INTERVAL, 3 * REJECT_INTERVAL, 4 * REJECT_INTERVAL]);
         // After a pause the delays start again.
-        assert_eq!(failures.note(now.after(60 * PACE)).wait, PACE);
+        assert_eq!(failures.record(now.after(60 * REJECT_INTERVAL)).delay, REJECT_INTERVAL);
     }
 
     #[test]
     fn a_flood_of_failures_is_one_line_in_a_while_with_their_number() {
         let mut failures = Failures::default();
         let now = Mono::from_nanos(7_000_000_000);
-        assert_eq!(failures.note(now).say, Some(0));
-        assert!((0..50).all(|_| failures.note(now.after(PACE)).say.is_none()));
-        assert_eq!(failures.note(now.after(QUIET)).say, Some(50));
+        assert_eq!(failures.record(now).log_suppressed, Some(0));
+        assert!((0..50).all(|_| failures.record(now.after(REJECT_INTERVAL)).log_suppressed.is_none()));
+        assert_eq!(failures.record(now.after(LOG_INTERVAL)).log_suppressed, Some(50));
     }
 }

@@ -10,7 +10,7 @@ use tokio::{
 
 use super::{run::RunError, state::Process};
 use crate::{
-    admin::{self, Access, Listener, Scope, Serving},
+    admin::{self, Access, Listener, Scope, ServeParams},
     config::Bundle,
     net::{self, SocketFile},
     telemetry::metrics::AdminMetrics,
@@ -31,59 +31,60 @@ pub(super) struct AdminSockets {
 
 impl AdminSockets {
     pub(super) fn bind(bundle: &Bundle) -> Result<Self, RunError> {
-        let one = |address| net::bind(address, 1).map(|mut sockets| sockets.remove(0)).map_err(failed);
+        let bind_one =
+            |address| net::bind(address, 1).map(|mut sockets| sockets.remove(0)).map_err(bind_error);
         let admin = match &bundle.admin.address {
-            EndpointAddress::Tcp(address) => AdminSocket::Tcp(one(*address)?),
+            EndpointAddress::Tcp(address) => AdminSocket::Tcp(bind_one(*address)?),
             EndpointAddress::Unix(path) => {
-                let (socket, place) = net::bind_unix(path).map_err(failed)?;
-                AdminSocket::Unix(socket, Arc::new(place))
+                let (socket, socket_file) = net::bind_unix(path).map_err(bind_error)?;
+                AdminSocket::Unix(socket, Arc::new(socket_file))
             }
         };
-        Ok(Self { admin, metrics: bundle.admin.metrics_address.map(one).transpose()? })
+        Ok(Self { admin, metrics: bundle.admin.metrics_address.map(bind_one).transpose()? })
     }
 
     /// Duplicates the sockets.
     pub(super) fn try_clone(&self) -> Result<Self, RunError> {
         let admin = match &self.admin {
-            AdminSocket::Tcp(socket) => AdminSocket::Tcp(socket.try_clone().map_err(failed)?),
-            AdminSocket::Unix(socket, place) => {
-                AdminSocket::Unix(socket.try_clone().map_err(failed)?, Arc::clone(place))
+            AdminSocket::Tcp(socket) => AdminSocket::Tcp(socket.try_clone().map_err(bind_error)?),
+            AdminSocket::Unix(socket, socket_file) => {
+                AdminSocket::Unix(socket.try_clone().map_err(bind_error)?, Arc::clone(socket_file))
             }
         };
         let metrics = self.metrics.as_ref().map(std::net::TcpListener::try_clone);
-        Ok(Self { admin, metrics: metrics.transpose().map_err(failed)? })
+        Ok(Self { admin, metrics: metrics.transpose().map_err(bind_error)? })
     }
 
-    /// Serves until the sender of `closes` is dropped.
+    /// Serves until the sender of `shutdown` is dropped.
     pub(super) fn serve(
         self,
         backend: &Arc<dyn admin::Backend>,
         access: &Access,
-        closes: &watch::Receiver<bool>,
+        shutdown: &watch::Receiver<bool>,
         process: &mut Process,
     ) -> Result<(), RunError> {
-        let tcp = |socket| TcpListener::from_std(socket).map(Listener::Tcp).map_err(failed);
+        let tcp = |socket| TcpListener::from_std(socket).map(Listener::Tcp).map_err(bind_error);
         let admin = match self.admin {
             AdminSocket::Tcp(socket) => tcp(socket)?,
-            AdminSocket::Unix(socket, place) => {
-                Listener::Unix(UnixListener::from_std(socket).map_err(failed)?, place)
+            AdminSocket::Unix(socket, socket_file) => {
+                Listener::Unix(UnixListener::from_std(socket).map_err(bind_error)?, socket_file)
             }
         };
         let metrics = self.metrics.map(tcp).transpose()?;
         let metrics = metrics.map(|listener| (listener, Scope::MetricsOnly));
         for (listener, scope) in [(admin, Scope::Full)].into_iter().chain(metrics) {
-            let serving = Serving {
+            let serving = ServeParams {
                 backend: Arc::clone(backend),
                 scope,
                 access: access.clone(),
                 metrics: AdminMetrics::resolve(&process.registry),
             };
-            process.tasks.spawn("admin", admin::serve(listener, serving, closes.clone()));
+            process.tasks.spawn("admin", admin::serve(listener, serving, shutdown.clone()));
         }
         Ok(())
     }
 }
 
-fn failed(error: impl Into<Box<dyn std::error::Error + Send + Sync>>) -> RunError {
+fn bind_error(error: impl Into<Box<dyn std::error::Error + Send + Sync>>) -> RunError {
     RunError::start("cannot open the admin listener")(error)
 }

@@ -10,7 +10,8 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use super::{
-    health::MAX_ASKED, reload::ReloadHandle, rpc_methods::question, shared::SharedView, state::ProcessState,
+    health::MAX_QUERIED, reload::ReloadHandle, rpc_methods::parse_request, shared::SharedView,
+    state::ProcessState,
 };
 use crate::{
     admin::{API, Problem},
@@ -19,7 +20,7 @@ use crate::{
     peer::rpc::{Call, OperatorSignature, Refusal},
     policy::authz::{Action, EnforcementMode, Policy, Reason, Request},
     proxy::{MtlsMode, path},
-    rt::{clock, long_work},
+    rt::{clock, run_blocking},
     store::Store,
     types::{Claims, SpiffeId},
 };
@@ -27,7 +28,7 @@ use crate::{
 /// RPC method: evaluate a request.
 pub(crate) const METHOD: &str = "rules/try";
 /// Timeout for the response of one sidecar.
-const LIMIT: Duration = Duration::from_secs(3);
+const RPC_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// A hypothetical request.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -83,26 +84,27 @@ impl Trial {
     ///
     /// # Errors
     /// 400 if the body is invalid.
-    pub(crate) fn read(body: &[u8]) -> Result<Self, Problem> {
+    pub(crate) fn parse(body: &[u8]) -> Result<Self, Problem> {
         serde_json::from_slice(body).map_err(|error| {
             let example = "{\"from\": \"batch\", \"to\": \"shop\", \"method\": \"GET\", \"path\": \"/\", \"headers\": [[\"x-a\", \"1\"]]}";
             Problem::new(StatusCode::BAD_REQUEST, format!("expected a body like {example}: {error}"))
         })
     }
 
-    fn asked(&self, bundle: &Bundle) -> Result<TrialRequest, String> {
+    fn to_request(&self, bundle: &Bundle) -> Result<TrialRequest, String> {
         let domain = &bundle.directory.trust_domain;
         let source = match self.from.as_str() {
             "anonymous" => None,
             id if id.contains("://") => {
-                Some(domain.read(id.parse().map_err(|error| format!("`{id}`: {error}"))?))
+                Some(domain.resolve_service(id.parse().map_err(|error| format!("`{id}`: {error}"))?))
             }
             name => Some(domain.service(name).map_err(|error| format!("`{name}`: {error}"))?),
         };
         let method = self.method.parse().map_err(|_| format!("`{}` is not a valid method", self.method))?;
-        let normal = path::normalise(&self.path, &bundle.listeners.normalisation)
+        let normalised = path::normalise(&self.path, &bundle.listeners.normalisation)
             .map_err(|_| format!("`{}` is rejected before any rule is evaluated", self.path))?;
-        let text = normal.as_deref().and_then(|path| std::str::from_utf8(path).ok()).unwrap_or(&self.path);
+        let text =
+            normalised.as_deref().and_then(|path| std::str::from_utf8(path).ok()).unwrap_or(&self.path);
         let target = text.parse().map_err(|_| format!("`{}` is not a valid path", self.path))?;
         let mut headers = HeaderMap::new();
         for (name, value) in &self.headers {
@@ -110,9 +112,11 @@ impl Trial {
             let (name, value) = pair.ok_or_else(|| format!("`{name}: {value}` is not a valid header"))?;
             headers.try_append(name, value).map_err(|_| "too many headers".to_owned())?;
         }
-        let named = HeaderValue::from_str(&bundle.directory.local.name);
-        let host =
-            headers.remove(header::HOST).or(named.ok()).unwrap_or(HeaderValue::from_static("localhost"));
+        let default_host = HeaderValue::from_str(&bundle.directory.local.name);
+        let host = headers
+            .remove(header::HOST)
+            .or(default_host.ok())
+            .unwrap_or(HeaderValue::from_static("localhost"));
         let upgrade = headers.remove(header::UPGRADE);
         let pairs = self.claims.iter().map(|(name, value)| (name.as_str().into(), value.as_str().into()));
         let claims = (!self.claims.is_empty()).then(|| pairs.collect());
@@ -121,41 +125,41 @@ impl Trial {
 }
 
 impl RequestEvaluator {
-    /// Decision of this sidecar. Names of rules in its file are only included if the client `may_know` them.
-    async fn decide_locally(&self, trial: &Trial, may_know: bool) -> Value {
+    /// Decision of this sidecar. Names of rules in its file are only included if the client `show_local_rules` them.
+    async fn decide_locally(&self, trial: &Trial, show_local_rules: bool) -> Value {
         let running = self.state.running();
         let (bundle, shared) = (&running.bundle, &running.shared);
-        let asked = match trial.asked(bundle) {
-            Ok(asked) => asked,
+        let request = match trial.to_request(bundle) {
+            Ok(request) => request,
             Err(error) => return json!({ "error": error }),
         };
-        let telling = |bundle: &Bundle| verdict(bundle, shared, &asked, may_know);
-        let mut told = telling(bundle);
+        let evaluate = |bundle: &Bundle| decide(bundle, shared, &request, show_local_rules);
+        let mut result = evaluate(bundle);
         if !self.state.opening.is_open() {
-            told = json!({ "action": "deny", "rule": Value::Null, "reason": "rules_unread" });
+            result = json!({ "action": "deny", "rule": Value::Null, "reason": "rules_unread" });
         }
         if let Some(text) = &trial.with {
-            told["with"] = match self.overlaid(text).await {
-                Ok(bundle) => telling(&bundle),
+            result["with"] = match self.bundle_with_rules(text).await {
+                Ok(bundle) => evaluate(&bundle),
                 Err(error) => json!({ "error": error }),
             };
         }
-        told["node"] = bundle.mesh.as_ref().map_or(Value::Null, |mesh| (*mesh.node).into());
-        told["service"] = (*bundle.directory.local.name).into();
-        told
+        result["node"] = bundle.mesh.as_ref().map_or(Value::Null, |mesh| (*mesh.node).into());
+        result["service"] = (*bundle.directory.local.name).into();
+        result
     }
 
     /// The configuration with these additional rules, which replace existing ones with the same name.
-    async fn overlaid(&self, text: &str) -> Result<Bundle, String> {
-        let new = config::rules_in(text)?;
-        let (base, shared) = self.reload.in_force().await.map_err(|error| error.to_string())?;
+    async fn bundle_with_rules(&self, text: &str) -> Result<Bundle, String> {
+        let new = config::parse_rules(text)?;
+        let (base, shared) = self.reload.current().await.map_err(|error| error.to_string())?;
         let is_new = |record: &Record| new.iter().any(|new| new.key() == record.key());
         let mut all: Vec<Record> = shared.records().into_iter().filter(|record| !is_new(record)).collect();
         all.extend(new.iter().cloned());
-        let CombinedConfig { bundle, standings } = long_work(|| base.overlay(&all));
-        let wrong = all.iter().zip(&standings).filter(|(record, _)| is_new(record));
+        let CombinedConfig { bundle, statuses: standings } = run_blocking(|| base.overlay(&all));
+        let new_statuses = all.iter().zip(&standings).filter(|(record, _)| is_new(record));
         let reasons: Vec<String> =
-            wrong.filter_map(|(_, standing): (_, &RecordStatus)| standing.reason()).collect();
+            new_statuses.filter_map(|(_, status): (_, &RecordStatus)| status.reason()).collect();
         if reasons.is_empty() { Ok(bundle) } else { Err(reasons.join("; ")) }
     }
 
@@ -163,34 +167,38 @@ impl RequestEvaluator {
     ///
     /// # Errors
     /// 404 if none is known.
-    pub(crate) async fn ask_all(
+    pub(crate) async fn query_all(
         &self,
         trial: Trial,
         members: Option<Arc<MembershipView>>,
         store: Option<&Store>,
     ) -> Result<Value, Problem> {
-        let own = Arc::clone(&self.state.running().bundle.directory.local.name);
-        let to = trial.to.clone().unwrap_or_else(|| own.to_string());
+        let own_service = Arc::clone(&self.state.running().bundle.directory.local.name);
+        let to = trial.to.clone().unwrap_or_else(|| own_service.to_string());
         let mut items = Vec::new();
-        if *own == *to {
+        if *own_service == *to {
             items.push(self.decide_locally(&trial, true).await);
         }
         let view = members.unwrap_or_default();
+        let others = view
+            .members
+            .iter()
+            .filter(|member| view.own != Some(member.id) && member.state == MemberState::Alive);
         let others =
-            view.members.iter().filter(|one| view.own != Some(one.id) && one.state == MemberState::Alive);
-        let others = others.filter_map(|one| Some((one.id.0, one.facts.as_ref()?))).take(MAX_ASKED);
+            others.filter_map(|member| Some((member.id.0, member.facts.as_ref()?))).take(MAX_QUERIED);
         let body = Bytes::from(serde_json::to_vec(&trial).unwrap_or_default());
-        let ask = |(id, facts): (u64, &Arc<Facts>)| {
+        let query_member = |(id, facts): (u64, &Arc<Facts>)| {
             let (facts, body) = (Arc::clone(facts), body.clone());
             async move {
-                let mut told = ask(store, id, body).await.unwrap_or_else(|error| json!({ "error": error }));
-                told["node"] = (*facts.node).into();
-                told["service"] = (*facts.service).into();
-                told
+                let mut result =
+                    query_node(store, id, body).await.unwrap_or_else(|error| json!({ "error": error }));
+                result["node"] = (*facts.node).into();
+                result["service"] = (*facts.service).into();
+                result
             }
         };
-        let asking: Vec<_> = others.filter(|(_, facts)| *facts.service == *to).map(ask).collect();
-        items.extend(join_all(asking).await);
+        let queries: Vec<_> = others.filter(|(_, facts)| *facts.service == *to).map(query_member).collect();
+        items.extend(join_all(queries).await);
         if items.is_empty() {
             let detail = format!("no sidecar of `{to}` is known here; send the request to one of them");
             return Err(Problem::new(StatusCode::NOT_FOUND, detail));
@@ -200,28 +208,29 @@ impl RequestEvaluator {
     }
 
     /// Responds to another sidecar.
-    pub(crate) async fn answer(self, call: Call) -> Result<Bytes, Refusal> {
-        let trial: Trial = question(&call)?;
+    pub(crate) async fn handle_rpc(self, call: Call) -> Result<Bytes, Refusal> {
+        let trial: Trial = parse_request(&call)?;
         let bundle = self.state.running().bundle;
-        let is_operator = |vouched: &OperatorSignature| {
-            bundle.admin.access.operator.is_some_and(|key| vouched.is_by(&key, clock::wall_ms()))
+        let is_operator = |signature: &OperatorSignature| {
+            bundle.admin.access.operator.is_some_and(|key| signature.is_signed_by(&key, clock::wall_ms()))
         };
         let is_own = call.caller.as_ref().and_then(SpiffeId::service) == Some(&bundle.directory.local.name);
-        let may_know = is_own || call.vouched.as_ref().is_some_and(is_operator) || bundle.identity.is_none();
-        Ok(self.decide_locally(&trial, may_know).await.to_string().into())
+        let show_local_rules =
+            is_own || call.operator_signature.as_ref().is_some_and(is_operator) || bundle.identity.is_none();
+        Ok(self.decide_locally(&trial, show_local_rules).await.to_string().into())
     }
 }
 
-async fn ask(store: Option<&Store>, id: u64, body: Bytes) -> Result<Value, String> {
+async fn query_node(store: Option<&Store>, id: u64, body: Bytes) -> Result<Value, String> {
     let store = store.and_then(Store::embedded);
     let store = store.ok_or("other sidecars can only be queried through a shared store")?;
-    let answer = store.ask_node(id, METHOD, body, LIMIT).await.map_err(|error| error.to_string())?;
-    serde_json::from_slice(&answer).map_err(|error| error.to_string())
+    let response = store.call_node(id, METHOD, body, RPC_TIMEOUT).await.map_err(|error| error.to_string())?;
+    serde_json::from_slice(&response).map_err(|error| error.to_string())
 }
 
 /// Decision of the rules in `bundle`.
-fn verdict(bundle: &Bundle, shared: &SharedView, asked: &TrialRequest, may_know: bool) -> Value {
-    let TrialRequest { source, method, target, headers, host, upgrade, claims } = asked;
+fn decide(bundle: &Bundle, shared: &SharedView, request: &TrialRequest, show_local_rules: bool) -> Value {
+    let TrialRequest { source, method, target, headers, host, upgrade, claims } = request;
     if source.is_none() && bundle.listeners.mtls.mode == MtlsMode::Strict {
         return json!({ "action": "deny", "rule": Value::Null, "reason": "mtls" });
     }
@@ -243,9 +252,9 @@ fn verdict(bundle: &Bundle, shared: &SharedView, asked: &TrialRequest, may_know:
         let name = name.strip_prefix(RecordKind::Intention.prefix()).unwrap_or(name);
         shared.find(RecordKind::Intention, name).is_some()
     };
-    let rule = rule.filter(|name| may_know || is_shared(name));
+    let rule = rule.filter(|name| show_local_rules || is_shared(name));
     let action = if decision.action == Action::Allow { "allow" } else { "deny" };
-    let also = [
+    let other_checks = [
         bundle.directory.jwt.as_ref().map(|_| "jwt"),
         bundle.directory.ext_authz.as_ref().map(|_| "ext_authz"),
     ];
@@ -254,6 +263,6 @@ fn verdict(bundle: &Bundle, shared: &SharedView, asked: &TrialRequest, may_know:
         "rule": rule,
         "reason": reason,
         "mode": if policy.mode() == EnforcementMode::Audit { "audit" } else { "enforce" },
-        "also_asked": also.into_iter().flatten().collect::<Vec<_>>(),
+        "also_asked": other_checks.into_iter().flatten().collect::<Vec<_>>(),
     })
 }

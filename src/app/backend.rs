@@ -18,11 +18,11 @@ use super::{
     health, readiness,
     reload::{ReloadError, ReloadHandle},
     shared::{self, Voter},
-    store::kept_by_quorum,
+    store::keyspace_usage,
 };
 use crate::{
     admin::{
-        self, API, Backend, Check, Problem, ReloadFuture, ReloadMode, SharedKind, SidecarsAsked, UnknownNames,
+        self, API, Backend, Check, Problem, ReloadMode, ReportFuture, SharedKind, SidecarsQuery, UnknownNames,
     },
     config::{self, Record, RecordKind, Style},
     identity::jwt::{Issuer, Verifier},
@@ -55,18 +55,18 @@ impl Backend for AppBackend {
     }
 
     fn readiness(&self) -> Vec<Check> {
-        let why_not = self.parts.state.not_ready();
-        let detail = why_not.unwrap_or("listeners are bound and a snapshot is live");
-        let mut checks = vec![Check { name: "serving", ok: why_not.is_none(), detail: detail.to_owned() }];
+        let not_ready = self.parts.state.not_ready_reason();
+        let detail = not_ready.unwrap_or("listeners are bound and a snapshot is live");
+        let mut checks = vec![Check { name: "serving", ok: not_ready.is_none(), detail: detail.to_owned() }];
         let snapshot = self.parts.cell.load();
-        let missing = readiness::missing(&snapshot);
+        let missing = readiness::services_without_endpoints(&snapshot);
         if !missing.is_empty() {
             // The sidecar stays ready, because it can serve all other routes.
             let detail = format!("no endpoints for {}", missing.join(", "));
             checks.push(Check { name: "discovery", ok: true, detail });
         }
         if let Some(identity) = &self.parts.identity {
-            let invalid = identity.invalidity(clock::wall());
+            let invalid = identity.invalid_reason(clock::wall());
             let ok = invalid.is_none();
             let detail = invalid.unwrap_or_else(|| "the certificate is valid".to_owned());
             checks.push(Check { name: "identity", ok, detail });
@@ -79,7 +79,7 @@ impl Backend for AppBackend {
     }
 
     fn conditions(&self) -> Value {
-        conditions::names(&self.conditions.now())
+        conditions::names(&self.conditions.current())
     }
 
     fn metrics(&self) -> String {
@@ -94,8 +94,8 @@ impl Backend for AppBackend {
         let running = self.parts.state.running();
         let snapshot = self.parts.cell.load();
         let now = clock::now();
-        let all = || snapshot.clusters.iter().flat_map(|cluster| &cluster.endpoints);
-        let count = |state| all().filter(|endpoint| endpoint.state(now) == state).count();
+        let all_endpoints = || snapshot.clusters.iter().flat_map(|cluster| &cluster.endpoints);
+        let count = |state| all_endpoints().filter(|endpoint| endpoint.state(now) == state).count();
         let endpoints = BTreeMap::from(EndpointState::ALL.map(|state| (state.as_str(), count(state))));
         let last = running.last_reload.as_ref().map(|last| {
             json!({
@@ -106,16 +106,17 @@ impl Backend for AppBackend {
             })
         });
         let tcp = running.tcp.iter().map(|(name, address)| (&**name, address.to_string()));
-        let conditions = self.conditions.now();
+        let conditions = self.conditions.current();
         let (wall, mode) = (clock::wall(), running.bundle.listeners.mtls.mode);
         let identity = self.parts.identity.as_ref();
-        let expired = identity.and_then(|identity| identity.invalidity(wall)).map(|_| "certificate_invalid");
+        let expired =
+            identity.and_then(|identity| identity.invalid_reason(wall)).map(|_| "certificate_invalid");
         json!({
             "apiVersion": API,
             "kind": "Status",
             "version": env!("CARGO_PKG_VERSION"),
             "service": &*running.bundle.directory.local.name,
-            "state": self.parts.state.not_ready().or(expired).unwrap_or("ready"),
+            "state": self.parts.state.not_ready_reason().or(expired).unwrap_or("ready"),
             "answers": conditions::answers(&conditions, self.parts.store.is_some()),
             "conditions": conditions::to_json(&conditions),
             "started_at": rfc3339(self.parts.state.started),
@@ -147,7 +148,7 @@ impl Backend for AppBackend {
                 "voters": store.voters.iter().map(|one| &one.node).collect::<Vec<_>>(),
                 "failure": store.failure,
             })),
-            "keyspaces": self.parts.store.as_ref().map(kept_by_quorum),
+            "keyspaces": self.parts.store.as_ref().map(keyspace_usage),
             "members": self.parts.membership.as_ref().map(|handle| admin::member_summary(&handle.view())),
         })
     }
@@ -173,12 +174,12 @@ impl Backend for AppBackend {
             item["host"] = row.host.into();
             item["path"] = row.path.into();
             item["conditions"] = row.conditions.into();
-            shared::mark(&mut item, &shared, RecordKind::Route, &found.name);
+            shared::add_source(&mut item, &shared, RecordKind::Route, &found.name);
             Some(item)
         });
-        let mut told = shared::list("RouteList", RecordKind::Route, &items.collect::<Vec<_>>(), &shared);
-        told["elsewhere"] = shared::routes_elsewhere(&shared);
-        told
+        let mut json = shared::list("RouteList", RecordKind::Route, &items.collect::<Vec<_>>(), &shared);
+        json["elsewhere"] = shared::routes_elsewhere(&shared);
+        json
     }
 
     fn intentions(&self) -> Value {
@@ -196,16 +197,16 @@ impl Backend for AppBackend {
         shared::rate_limits(&running.bundle, &running.shared)
     }
 
-    fn try_request(self: Arc<Self>, asked: Bytes, token: Option<Secret>) -> ReloadFuture {
+    fn evaluate_request(self: Arc<Self>, body: Bytes, token: Option<Secret>) -> ReportFuture {
         Box::pin(async move {
-            let trial = Trial::read(&asked)?;
+            let trial = Trial::parse(&body)?;
             let store = self.parts.store.clone().map(|store| match token {
-                Some(token) => store.offering(token),
+                Some(token) => store.with_token(token),
                 None => store,
             });
-            let judge =
+            let evaluator =
                 RequestEvaluator { state: Arc::clone(&self.parts.state), reload: self.reload.clone() };
-            judge.ask_all(trial, self.view(), store.as_ref()).await
+            evaluator.query_all(trial, self.view(), store.as_ref()).await
         })
     }
 
@@ -215,13 +216,13 @@ impl Backend for AppBackend {
         name: String,
         text: Bytes,
         unknown: UnknownNames,
-    ) -> ReloadFuture {
+    ) -> ReportFuture {
         Box::pin(async move {
             let record = Record::new(kind, name.into(), text);
-            let around = shared::neighbours(self.view().as_deref());
-            let warnings = self.reload.check(record, around, unknown).await?;
-            let told = (!warnings.is_empty()).then(|| warnings.render_text(Style::Plain));
-            Ok(json!({ "warnings": told }))
+            let neighbours = shared::known_services(self.view().as_deref());
+            let warnings = self.reload.check(record, neighbours, unknown).await?;
+            let rendered = (!warnings.is_empty()).then(|| warnings.render_text(Style::Plain));
+            Ok(json!({ "warnings": rendered }))
         })
     }
 
@@ -229,45 +230,46 @@ impl Backend for AppBackend {
         self: Arc<Self>,
         entries: Vec<(String, Bytes)>,
         changed: HashSet<String>,
-    ) -> ReloadFuture {
+    ) -> ReportFuture {
         Box::pin(async move {
-            let records = entries.into_iter().filter_map(|(key, text)| Record::of_key(&key, text)).collect();
-            let around = shared::neighbours(self.view().as_deref());
-            let warnings = self.reload.check_all(records, changed, around).await?;
-            let told: String = warnings.iter().map(|found| found.render_text(Style::Plain)).collect();
-            Ok(json!({ "warnings": (!told.is_empty()).then_some(told) }))
+            let records =
+                entries.into_iter().filter_map(|(key, text)| Record::from_key(&key, text)).collect();
+            let neighbours = shared::known_services(self.view().as_deref());
+            let warnings = self.reload.check_all(records, changed, neighbours).await?;
+            let rendered: String = warnings.iter().map(|found| found.render_text(Style::Plain)).collect();
+            Ok(json!({ "warnings": (!rendered.is_empty()).then_some(rendered) }))
         })
     }
 
-    fn vote(self: Arc<Self>, entries: Vec<(String, Bytes)>, changed: HashSet<String>) -> ReloadFuture {
+    fn vote(self: Arc<Self>, entries: Vec<(String, Bytes)>, changed: HashSet<String>) -> ReportFuture {
         Box::pin(async move {
             let voter = Voter::new(Arc::clone(&self.parts.state), self.reload.clone());
-            Ok(voter.ask_all(self.view(), self.parts.store.as_ref(), entries, changed).await)
+            Ok(voter.collect_votes(self.view(), self.parts.store.as_ref(), entries, changed).await)
         })
     }
 
-    fn canary_progress(self: Arc<Self>) -> ReloadFuture {
+    fn canary_progress(self: Arc<Self>) -> ReportFuture {
         Box::pin(
-            async move { Ok(self.parts.state.canaries.ask(self.view(), self.parts.store.as_ref()).await) },
+            async move { Ok(self.parts.state.canaries.fetch(self.view(), self.parts.store.as_ref()).await) },
         )
     }
 
-    fn health(self: Arc<Self>) -> ReloadFuture {
+    fn request_stats(self: Arc<Self>) -> ReportFuture {
         Box::pin(async move {
             let view = self.view().unwrap_or_default();
             let Some(store) = &self.parts.store else { return Ok(json!({})) };
-            Ok(json!(health::of_all(store, &view, &self.parts.state, &self.registry).await))
+            Ok(json!(health::collect_all(store, &view, &self.parts.state, &self.registry).await))
         })
     }
 
-    fn says_the_same(&self, key: &str, one: &Bytes, other: &Bytes) -> bool {
-        let read = |text: &Bytes| Record::of_key(key, text.clone());
+    fn is_equivalent(&self, key: &str, one: &Bytes, other: &Bytes) -> bool {
+        let read = |text: &Bytes| Record::from_key(key, text.clone());
         read(one).zip(read(other)).is_some_and(|(one, other)| one.has_same_content(&other))
     }
 
-    fn sidecars(self: Arc<Self>, asked: SidecarsAsked) -> ReloadFuture {
+    fn sidecars(self: Arc<Self>, query: SidecarsQuery) -> ReportFuture {
         Box::pin(async move {
-            Ok(shared::ask_sidecars(&self.parts.state, self.view(), self.parts.store.as_ref(), asked).await)
+            Ok(shared::ask_sidecars(&self.parts.state, self.view(), self.parts.store.as_ref(), query).await)
         })
     }
 
@@ -286,10 +288,10 @@ impl Backend for AppBackend {
         Ok(admin::key_list(&self.membership()?.keys()))
     }
 
-    fn keyring_order(self: Arc<Self>, order: KeyringCommand) -> ReloadFuture {
+    fn keyring_command(self: Arc<Self>, command: KeyringCommand) -> ReportFuture {
         Box::pin(async move {
-            let mark = admin::order_mark(&order);
-            let report = self.membership()?.keyring(order).await?;
+            let mark = admin::command_mark(&command);
+            let report = self.membership()?.keyring(command).await?;
             Ok(admin::keyring_report(mark, &report))
         })
     }
@@ -298,11 +300,11 @@ impl Backend for AppBackend {
         self.parts.store.clone()
     }
 
-    fn served(&self) -> watch::Receiver<Revision> {
+    fn applied_revision(&self) -> watch::Receiver<Revision> {
         self.parts.state.served()
     }
 
-    fn reload(self: Arc<Self>, mode: ReloadMode) -> ReloadFuture {
+    fn reload(self: Arc<Self>, mode: ReloadMode) -> ReportFuture {
         Box::pin(async move {
             let report = self.reload.reload(ReloadTrigger::Api, mode == ReloadMode::DryRun).await?;
             Ok(json!({
@@ -317,7 +319,7 @@ impl Backend for AppBackend {
         })
     }
 
-    fn renew(self: Arc<Self>) -> ReloadFuture {
+    fn renew(self: Arc<Self>) -> ReportFuture {
         Box::pin(async move {
             let renewed = self.renewal.renew().await;
             let renewed = renewed.map_err(|detail| Problem::new(StatusCode::BAD_GATEWAY, detail))?;
@@ -359,10 +361,10 @@ impl From<ReloadError> for Problem {
                 Self::new(StatusCode::UNPROCESSABLE_ENTITY, rendered).with("findings", findings)
             }
             ReloadError::Unreadable(detail) => Self::new(StatusCode::UNPROCESSABLE_ENTITY, detail),
-            refused @ (ReloadError::Switch | ReloadError::Mesh | ReloadError::Listen(_)) => {
+            refused @ (ReloadError::MtlsToggled | ReloadError::MeshToggled | ReloadError::Listen(_)) => {
                 Self::new(StatusCode::CONFLICT, refused.to_string())
             }
-            ReloadError::Leaving => Self::new(StatusCode::SERVICE_UNAVAILABLE, error.to_string()),
+            ReloadError::ShuttingDown => Self::new(StatusCode::SERVICE_UNAVAILABLE, error.to_string()),
         }
     }
 }
@@ -387,22 +389,22 @@ fn cluster(cluster: &Arc<Cluster>, direction: &str) -> Value {
 fn token_issuers(snapshot: &MeshSnapshot) -> Value {
     let issuer = |Issuer { params, keys, .. }: &Issuer| {
         let (issuer, count) = (&*params.issuer, keys.load().len());
-        json!({ "issuer": issuer, "keys": count, "problem": keys.problem() })
+        json!({ "issuer": issuer, "keys": count, "problem": keys.last_error() })
     };
     snapshot.inbound.jwt.as_deref().map(Verifier::issuers).unwrap_or_default().iter().map(issuer).collect()
 }
 
 /// Shares of the traffic by priority and zone.
-fn groups(all: &Selection) -> Value {
+fn groups(selection: &Selection) -> Value {
     let group =
         |group: &Group| json!({ "priority": group.priority, "zone": group.zone, "share": group.share() });
-    all.groups().iter().map(group).collect()
+    selection.groups().iter().map(group).collect()
 }
 
 fn endpoint(endpoint: &Endpoint) -> Value {
     let now = clock::now();
     let state = endpoint.state(now);
-    let (reason, since) = why(endpoint, state);
+    let (reason, since) = state_reason(endpoint, state);
     json!({
         "address": &*endpoint.label,
         "weight": endpoint.weight,
@@ -416,32 +418,35 @@ fn endpoint(endpoint: &Endpoint) -> Value {
 }
 
 /// Why an endpoint is in `state`, and since when.
-pub(super) fn why(endpoint: &Endpoint, state: EndpointState) -> (Option<String>, Option<SystemTime>) {
+pub(super) fn state_reason(
+    endpoint: &Endpoint,
+    state: EndpointState,
+) -> (Option<String>, Option<SystemTime>) {
     let wall = |at: Mono| clock::epoch() + at.since(Mono::ZERO);
-    let told = |(at, reason): (Mono, &str)| (Some(reason.to_owned()), Some(wall(at)));
+    let with_wall_time = |(at, reason): (Mono, &str)| (Some(reason.to_owned()), Some(wall(at)));
     match state {
         EndpointState::Unhealthy | EndpointState::Healthy => {
-            let verdict = endpoint.live.verdict();
+            let verdict = endpoint.live.health_result();
             (verdict.reason, verdict.since)
         }
         EndpointState::Ejected => {
             let ejection = endpoint.live.ejection().map(|(cause, at)| (at, cause.as_str()));
-            ejection.map(told).unwrap_or_default()
+            ejection.map(with_wall_time).unwrap_or_default()
         }
         EndpointState::Open | EndpointState::HalfOpen => {
             let change = endpoint.live.breaker().last_change().map(|(at, cause)| (at, cause.as_str()));
-            change.map(told).unwrap_or_default()
+            change.map(with_wall_time).unwrap_or_default()
         }
     }
 }
 
 /// A target of a route; with `subset` if it selects instances by tags.
 fn target(share: &Target) -> Value {
-    let mut told = json!({ "service": &*share.service, "weight": share.weight });
+    let mut json = json!({ "service": &*share.service, "weight": share.weight });
     if !share.subset.is_empty() {
-        told["subset"] = tags(&share.subset);
+        json["subset"] = tags(&share.subset);
     }
-    told
+    json
 }
 
 fn tags(tags: &Tags) -> Value {

@@ -18,7 +18,7 @@ use serde_json::{Value, json};
 
 use super::{
     Members, health,
-    rpc_methods::{question, reply},
+    rpc_methods::{parse_request, reply},
     state::ProcessState,
 };
 use crate::{
@@ -27,14 +27,14 @@ use crate::{
     peer::rpc::{Call, Refusal},
     policy::{
         canary::{self, Canary, CanaryState},
-        step::{Decision, StepMonitor, Tally, Versions},
+        step::{Decision, StepMonitor, Tally, VersionTallies},
     },
     rt::clock,
     store::{
         Level, NodeCallError, Readable as _, Replicated as _, Role, Scan, Store, StoreError,
         Transactional as _,
         core::{
-            command::{Stay, Transaction},
+            command::{Lifetime, Transaction},
             key::{Key, Revision},
             outcome::CommandResult,
         },
@@ -44,17 +44,17 @@ use crate::{
 };
 
 /// RPC method of servers of the store: progress of the steps that they observe.
-pub(crate) const PROGRESS: &str = "canary/progress";
+pub(crate) const PROGRESS_METHOD: &str = "canary/progress";
 /// Counting stops if no leader has asked for this long. Longer than a change of leader takes.
-const FORGOTTEN: Duration = Duration::from_secs(60);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Interval of the checks.
-const TICK: Duration = Duration::from_secs(1);
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Most canaries that are advanced at the same time.
-const MOST: usize = 100;
+const MAX_CANARIES: usize = 100;
 /// RPC method: counts of a sidecar.
-pub(crate) const NUMBERS: &str = "canary/numbers";
+pub(crate) const COUNTS_METHOD: &str = "canary/numbers";
 /// Most services in one response.
-const MOST_COUNTED: usize = 200;
+const MAX_COUNTED_SERVICES: usize = 200;
 
 /// Progress of a step.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -68,9 +68,9 @@ pub(crate) struct Progress {
 }
 
 impl Progress {
-    pub(crate) fn new(Versions { old, new }: Versions, decision: Decision) -> Self {
+    pub(crate) fn new(VersionTallies { old, new }: VersionTallies, decision: Decision) -> Self {
         let waits = match decision {
-            Decision::Wait(why) => Some(why),
+            Decision::Wait(reason) => Some(reason),
             Decision::Advance | Decision::RollBack(_) => None,
         };
         Self { old, new, waits }
@@ -94,33 +94,33 @@ pub(crate) struct StoredEntry<T> {
 }
 
 impl Leader {
-    /// The first `limit` entries below `prefix`, without invalid ones and those that are not `under_way`.
+    /// The first `limit` entries below `prefix`, without invalid ones and those that are not `is_active`.
     pub(crate) async fn read<T: DeserializeOwned>(
         &self,
         prefix: &str,
         limit: usize,
-        under_way: impl Fn(&T) -> bool,
+        is_active: impl Fn(&T) -> bool,
     ) -> Vec<StoredEntry<T>> {
         let scan = Scan { prefix: prefix.to_owned(), after: None, limit };
         let Ok(page) = self.store.scan(&scan, Level::Eventual).await else { return Vec::new() };
-        let found = page.entries.into_iter().filter_map(|(key, has)| {
-            let entry = serde_json::from_slice(&has.value).ok().filter(&under_way)?;
+        let found = page.entries.into_iter().filter_map(|(key, stored)| {
+            let entry = serde_json::from_slice(&stored.value).ok().filter(&is_active)?;
             let name = key.as_str().strip_prefix(prefix)?.to_owned();
-            Some(StoredEntry { name, revision: has.modified, entry })
+            Some(StoredEntry { name, revision: stored.modified, entry })
         });
         found.collect()
     }
 
     /// Executes `transaction` on behalf of `author`. Returns whether its conditions held.
     pub(crate) async fn write(&self, author: &str, transaction: Transaction) -> Result<bool, StoreError> {
-        let store = self.store.on_behalf_of(author).for_itself();
+        let store = self.store.on_behalf_of(author).as_internal();
         let outcome = store.transact(Store::next_op()?, transaction).await?;
         Ok(matches!(outcome.result, CommandResult::Transacted { held: true, .. }))
     }
 }
 
 /// Reports that an entry cannot be written.
-pub(crate) fn failed(error: impl std::fmt::Display) -> StoreError {
+pub(crate) fn store_error(error: impl std::fmt::Display) -> StoreError {
     StoreError::Failed(error.to_string())
 }
 
@@ -130,28 +130,28 @@ pub(crate) struct ProgressBoard {
     /// Observed steps: canaries by service, rollouts by key. Empty unless this sidecar leads the store.
     steps: Mutex<BTreeMap<String, Progress>>,
     /// Last request for the counts of this sidecar, in nanoseconds; 0 if they are not collected.
-    asked: AtomicU64,
+    last_query: AtomicU64,
 }
 
 impl ProgressBoard {
-    /// Replaces the progress of the entries that `is_one` selects.
-    pub(crate) fn publish(&self, is_one: fn(&str) -> bool, now: BTreeMap<String, Progress>) {
+    /// Replaces the progress of the entries that `selects` selects.
+    pub(crate) fn publish(&self, selects: fn(&str) -> bool, progress: BTreeMap<String, Progress>) {
         let mut steps = self.steps();
-        steps.retain(|name, _| !is_one(name));
-        steps.extend(now);
+        steps.retain(|name, _| !selects(name));
+        steps.extend(progress);
     }
 
     /// Records that a leader asked for the counts.
-    pub(crate) fn asked(&self, now: Mono) {
-        self.asked.store(now.as_nanos().max(1), Relaxed);
+    pub(crate) fn record_query(&self, now: Mono) {
+        self.last_query.store(now.as_nanos().max(1), Relaxed);
     }
 
     /// Whether no leader has asked for a while. True once per pause.
-    fn is_forgotten(&self, now: Mono) -> bool {
-        let last = self.asked.load(Relaxed);
+    fn take_idle(&self, now: Mono) -> bool {
+        let last = self.last_query.load(Relaxed);
         last != 0
-            && now.since(Mono::from_nanos(last)) > FORGOTTEN
-            && self.asked.compare_exchange(last, 0, Relaxed, Relaxed).is_ok()
+            && now.since(Mono::from_nanos(last)) > IDLE_TIMEOUT
+            && self.last_query.compare_exchange(last, 0, Relaxed, Relaxed).is_ok()
     }
 
     /// The progress, for another sidecar.
@@ -160,40 +160,40 @@ impl ProgressBoard {
     }
 
     /// Progress of all canaries and rollouts, from this sidecar or from the leader of the store.
-    pub(crate) async fn ask(&self, view: Option<Arc<MembershipView>>, store: Option<&Store>) -> Value {
+    pub(crate) async fn fetch(&self, view: Option<Arc<MembershipView>>, store: Option<&Store>) -> Value {
         let own = self.steps().clone();
         let (Some(view), Some(store)) = (view, store) else { return json!({}) };
         if !own.is_empty() {
             return json!(own);
         }
-        let servers = health::others(&view).filter(|member| {
-            let place = member.facts.as_ref().and_then(|facts| facts.store);
-            place.is_some_and(|place| place.is_server)
+        let servers = health::queryable_members(&view).filter(|member| {
+            let store_role = member.facts.as_ref().and_then(|facts| facts.store);
+            store_role.is_some_and(|store_role| store_role.is_server)
         });
-        let answers = health::ask(store, servers, PROGRESS, Bytes::new()).await;
-        let told =
-            answers.into_iter().filter_map(|(_, _, answer)| serde_json::from_slice(&answer.ok()?).ok());
-        let is_leader = |told: &Value| told.as_object().is_some_and(|told| !told.is_empty());
-        told.into_iter().find(is_leader).unwrap_or(json!({}))
+        let responses = health::query_members(store, servers, PROGRESS_METHOD, Bytes::new()).await;
+        let progress =
+            responses.into_iter().filter_map(|(_, _, response)| serde_json::from_slice(&response.ok()?).ok());
+        let is_leader = |progress: &Value| progress.as_object().is_some_and(|progress| !progress.is_empty());
+        progress.into_iter().find(is_leader).unwrap_or(json!({}))
     }
 }
 
 /// Member ID and name of a sidecar, and its counts for all requested services; `None` if it did not respond.
-type Heard = (u64, Arc<str>, Option<Vec<Tally>>);
+type NodeCounts = (u64, Arc<str>, Option<Vec<Tally>>);
 
 /// Advances canaries while this sidecar leads the store.
 pub(crate) struct CanaryDriver {
     leader: Leader,
     /// By service.
-    watched: BTreeMap<String, Watched>,
+    watched: BTreeMap<String, WatchedCanary>,
 }
 
 /// A canary at one of its steps.
-struct Watched {
+struct WatchedCanary {
     revision: Revision,
     step: StepMonitor,
     /// Last counts of each sidecar, by member ID.
-    last: HashMap<u64, Versions>,
+    last: HashMap<u64, VersionTallies>,
 }
 
 impl CanaryDriver {
@@ -203,29 +203,29 @@ impl CanaryDriver {
 
     pub(crate) async fn run(mut self) {
         loop {
-            tokio::time::sleep(TICK).await;
+            tokio::time::sleep(CHECK_INTERVAL).await;
             let state = Arc::clone(&self.leader.state);
-            if state.canaries.is_forgotten(clock::now()) {
+            if state.canaries.take_idle(clock::now()) {
                 self.leader.registry.unwatch();
             }
             // The shared configuration is in memory, so without canaries the store is not queried.
-            let has_some =
+            let has_canaries =
                 state.running().shared.records.iter().any(|one| one.record.kind == RecordKind::Canary);
-            let leads = has_some && self.leader.store.role() == Role::Leader;
-            let found = if leads { self.active().await } else { Vec::new() };
-            if found.is_empty() {
+            let is_leader = has_canaries && self.leader.store.role() == Role::Leader;
+            let canaries = if is_leader { self.active().await } else { Vec::new() };
+            if canaries.is_empty() {
                 if !self.watched.is_empty() {
                     self.watched.clear();
                     state.canaries.publish(is_canary, BTreeMap::new());
                 }
                 continue;
             }
-            let heard = self.collect_counts(&found).await;
-            self.watched.retain(|service, _| found.iter().any(|one| one.name == *service));
+            let reports = self.collect_counts(&canaries).await;
+            self.watched.retain(|service, _| canaries.iter().any(|one| one.name == *service));
             let mut progresses = BTreeMap::new();
-            for (at, one) in found.into_iter().enumerate() {
+            for (index, one) in canaries.into_iter().enumerate() {
                 let service = one.name.clone();
-                progresses.insert(service, self.evaluate(one, at * 2, &heard).await);
+                progresses.insert(service, self.evaluate(one, index * 2, &reports).await);
             }
             state.canaries.publish(is_canary, progresses);
         }
@@ -234,39 +234,44 @@ impl CanaryDriver {
     /// Canaries that are running or paused.
     async fn active(&self) -> Vec<StoredEntry<Canary>> {
         let is_active = |canary: &Canary| matches!(canary.state, CanaryState::Running | CanaryState::Paused);
-        self.leader.read(RecordKind::Canary.prefix(), MOST, is_active).await
+        self.leader.read(RecordKind::Canary.prefix(), MAX_CANARIES, is_active).await
     }
 
     /// Collects the outcome of requests from every sidecar that may send any.
-    async fn collect_counts(&self, found: &[StoredEntry<Canary>]) -> Vec<Heard> {
+    async fn collect_counts(&self, canaries: &[StoredEntry<Canary>]) -> Vec<NodeCounts> {
         let Leader { store, members, registry, state } = &self.leader;
-        let asked: Vec<CountedService> = found
+        let services: Vec<CountedService> = canaries
             .iter()
             .flat_map(|one| [&one.name, &one.entry.to].map(|service| (service.clone(), one)))
             .map(|(service, one)| CountedService { service, slow_after_ms: one.entry.max_p99_ms })
             .collect();
-        state.canaries.asked(clock::now());
-        let question = Bytes::from(serde_json::to_vec(&asked).unwrap_or_default());
+        state.canaries.record_query(clock::now());
+        let request = Bytes::from(serde_json::to_vec(&services).unwrap_or_default());
         let view = Arc::clone(&members.borrow());
-        let mut heard = vec![(0, Arc::from("this sidecar"), Some(numbers(registry, &asked)))];
-        let others = health::others(&view).take(health::MAX_ASKED);
-        for (node, id, answer) in health::ask(store, others, NUMBERS, question).await {
-            match answer {
-                Ok(answer) => heard.push((id, node, serde_json::from_slice(&answer).ok())),
+        let mut reports = vec![(0, Arc::from("this sidecar"), Some(local_counts(registry, &services)))];
+        let others = health::queryable_members(&view).take(health::MAX_QUERIED);
+        for (node, id, response) in health::query_members(store, others, COUNTS_METHOD, request).await {
+            match response {
+                Ok(response) => reports.push((id, node, serde_json::from_slice(&response).ok())),
                 // An older version without canaries, which sends no requests to them.
                 Err(NodeCallError::Unknown) => {}
-                Err(NodeCallError::Unverified | NodeCallError::Failed(_)) => heard.push((id, node, None)),
+                Err(NodeCallError::Unverified | NodeCallError::Failed(_)) => reports.push((id, node, None)),
             }
         }
-        heard
+        reports
     }
 
-    /// Adds the counts in `heard` to the step of a canary, and decides on the next step. The counts of its two services
-    /// begin at index `at`.
-    async fn evaluate(&mut self, found: StoredEntry<Canary>, at: usize, heard: &[Heard]) -> Progress {
+    /// Adds the counts in `reports` to the step of a canary, and decides on the next step. The counts of its two services
+    /// begin at index `index`.
+    async fn evaluate(
+        &mut self,
+        stored: StoredEntry<Canary>,
+        index: usize,
+        reports: &[NodeCounts],
+    ) -> Progress {
         let now = clock::now();
-        let StoredEntry { name: service, revision, entry: canary } = found;
-        let watched = self.watched.entry(service.clone()).or_insert_with(|| Watched {
+        let StoredEntry { name: service, revision, entry: canary } = stored;
+        let watched = self.watched.entry(service.clone()).or_insert_with(|| WatchedCanary {
             revision,
             step: StepMonitor::new(canary::BASELINE, now),
             last: HashMap::new(),
@@ -274,41 +279,41 @@ impl CanaryDriver {
         if watched.revision != revision {
             (watched.revision, watched.step) = (revision, StepMonitor::new(canary::BASELINE, now));
         }
-        let mut unheard = None;
-        for (id, node, told) in heard {
-            let told = told
-                .as_ref()
-                .and_then(|told| Some(Versions { old: *told.get(at)?, new: *told.get(at + 1)? }));
-            match told {
-                Some(told) => {
+        let mut unresponsive = None;
+        for (id, node, counts) in reports {
+            let counts = counts.as_ref().and_then(|counts| {
+                Some(VersionTallies { old: *counts.get(index)?, new: *counts.get(index + 1)? })
+            });
+            match counts {
+                Some(counts) => {
                     // Counts from before the first query belong to no step.
-                    let last = watched.last.insert(*id, told).unwrap_or(told);
-                    watched.step.count(
-                        Versions { old: told.old.since(last.old), new: told.new.since(last.new) },
+                    let last = watched.last.insert(*id, counts).unwrap_or(counts);
+                    watched.step.record(
+                        VersionTallies { old: counts.old.since(last.old), new: counts.new.since(last.new) },
                         now,
                     );
                 }
-                None => unheard = Some(&**node),
+                None => unresponsive = Some(&**node),
             }
         }
-        let decision = watched.step.evaluate(&canary.conditions(), unheard, now);
-        let counted = watched.step.counted();
-        if let Some(next) = canary.after(&decision) {
+        let decision = watched.step.evaluate(&canary.conditions(), unresponsive, now);
+        let counted = watched.step.totals();
+        if let Some(next) = canary.apply(&decision) {
             self.write(&service, revision, &next).await;
         }
         Progress::new(counted, decision)
     }
 
     /// Writes the next step, unless the canary was changed meanwhile.
-    async fn write(&self, service: &str, before: Revision, next: &Canary) {
+    async fn write(&self, service: &str, revision: Revision, next: &Canary) {
         let Canary { to, percent, state, reason, .. } = next;
-        let writing = async {
-            let key = Key::new(&format!("{}{service}", RecordKind::Canary.prefix())).map_err(failed)?;
-            let value = serde_json::to_vec(next).map_err(failed)?.into();
-            let put = Transaction::put(key.clone(), value, Stay::Forever).if_modified_at(key, before);
+        let write = async {
+            let key = Key::new(&format!("{}{service}", RecordKind::Canary.prefix())).map_err(store_error)?;
+            let value = serde_json::to_vec(next).map_err(store_error)?.into();
+            let put = Transaction::put(key.clone(), value, Lifetime::Forever).if_modified_at(key, revision);
             self.leader.write("canary", put).await
         };
-        match writing.await {
+        match write.await {
             Ok(true) if *state == CanaryState::RolledBack => {
                 tracing::warn!(service, to, reason, "canary rolled back; all requests go to the old version");
             }
@@ -341,17 +346,22 @@ struct CountedService {
 }
 
 /// Responds to another sidecar, in the order of its request.
-pub(crate) fn answer_numbers(registry: &Arc<Registry>, call: &Call) -> Result<Bytes, Refusal> {
-    reply(&numbers(registry, &question::<Vec<CountedService>>(call)?))
+pub(crate) fn handle_counts_rpc(registry: &Arc<Registry>, call: &Call) -> Result<Bytes, Refusal> {
+    reply(&local_counts(registry, &parse_request::<Vec<CountedService>>(call)?))
 }
 
 /// Outcome of the requests that this sidecar has sent since the first query.
-fn numbers(registry: &Arc<Registry>, asked: &[CountedService]) -> Vec<Tally> {
+fn local_counts(registry: &Arc<Registry>, services: &[CountedService]) -> Vec<Tally> {
     let tally = |CountedService { service, slow_after_ms }: &CountedService| {
-        let ended = registry.watch(service, slow_after_ms.map(Duration::from_millis));
-        Tally { requests: ended.requests, errors: ended.errors, refused: ended.refused, slow: ended.slow }
+        let counts = registry.watch(service, slow_after_ms.map(Duration::from_millis));
+        Tally {
+            requests: counts.requests,
+            errors: counts.errors,
+            refused: counts.rejected,
+            slow: counts.slow,
+        }
     };
-    asked.iter().take(MOST_COUNTED).map(tally).collect()
+    services.iter().take(MAX_COUNTED_SERVICES).map(tally).collect()
 }
 
 #[cfg(test)]
@@ -360,10 +370,11 @@ mod tests {
 
     #[test]
     fn requests_are_counted_until_nobody_has_asked_for_a_while() {
-        let (work, at) = (ProgressBoard::default(), |seconds: u64| Mono::from_nanos(seconds * 1_000_000_000));
-        assert!(!work.is_forgotten(at(1000)), "nobody has ever asked");
-        work.asked(at(1000));
-        assert!(!work.is_forgotten(at(1060)));
-        assert!(work.is_forgotten(at(1061)) && !work.is_forgotten(at(1062)), "once");
+        let (work, index) =
+            (ProgressBoard::default(), |seconds: u64| Mono::from_nanos(seconds * 1_000_000_000));
+        assert!(!work.take_idle(index(1000)), "nobody has ever asked");
+        work.record_query(index(1000));
+        assert!(!work.take_idle(index(1060)));
+        assert!(work.take_idle(index(1061)) && !work.take_idle(index(1062)), "once");
     }
 }

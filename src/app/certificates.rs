@@ -22,32 +22,32 @@ use super::{
     state::Process,
 };
 use crate::{
-    identity::{Facts, IdentityParams, IdentitySource, Material, MeshTls, ca::Authority},
+    identity::{CertificateInfo, IdentityParams, IdentitySource, Material, MeshTls, ca::Authority},
     membership::{MemberState, MembershipView},
     peer::{CertificateSource, backoff},
     rt::{Phase, random},
     store::Store,
-    telemetry::metrics::{CertificateMetrics, CopyMetrics},
+    telemetry::metrics::{CaCopyMetrics, CertificateMetrics},
     types::Live,
 };
 
 /// Share of a certificate's lifetime that is left when a missing renewal is logged. This one applies if the sidecar
 /// renews the certificate itself.
-const WORRY_SHARE: f64 = 0.2;
+const EXPIRY_WARN_SHARE: f64 = 0.2;
 /// The same, if others write the certificate into a file. Automatic renewals have happened before; people need more
 /// time.
-const EARLY_WORRY_SHARE: f64 = 0.3;
+const FILE_EXPIRY_WARN_SHARE: f64 = 0.3;
 /// Interval of these log lines.
-const WORRY_INTERVAL: Duration = Duration::from_secs(600);
+const EXPIRY_WARN_INTERVAL: Duration = Duration::from_secs(600);
 /// Shortest delay between two attempts to get the first certificate.
-const SHORTEST_PAUSE: Duration = Duration::from_millis(250);
+const MIN_RETRY_DELAY: Duration = Duration::from_millis(250);
 /// Most pending renewal requests.
-const ASKING: usize = 4;
+const MAX_PENDING_REQUESTS: usize = 4;
 
 /// Tag of the holder with the mark of the current trust bundle.
 pub(super) const TRUST_TAG: &str = "outrigger.trust";
 /// Longest random delay before a fetch, so that not all sidecars ask at the same moment.
-const SPREAD: Duration = Duration::from_millis(500);
+const MAX_FETCH_JITTER: Duration = Duration::from_millis(500);
 
 /// Why the sidecar could not obtain its first certificate.
 #[derive(Debug, thiserror::Error)]
@@ -66,7 +66,7 @@ pub(crate) struct Renewed {
 impl Renewed {
     fn of(mesh: &MeshTls, changed: bool) -> Self {
         let material = mesh.material();
-        let Facts { serial, not_after, .. } = &material.leaf.facts;
+        let CertificateInfo { serial, not_after, .. } = &material.leaf.info;
         Self { serial: serial.clone(), not_after: *not_after, changed }
     }
 }
@@ -76,7 +76,7 @@ enum MaintenanceRequest {
     /// Renew the certificates and report the result.
     Renew(oneshot::Sender<Result<Renewed, String>>),
     /// Fetch the trust bundle.
-    Look,
+    UpdateTrust,
 }
 
 type Requests = mpsc::Receiver<MaintenanceRequest>;
@@ -91,19 +91,19 @@ impl RenewHandle {
     /// # Errors
     /// Why the current certificate stays in use.
     pub(crate) async fn renew(&self) -> Result<Renewed, String> {
-        let Some(keeper) = &self.0 else { return Err("mTLS is disabled".to_owned()) };
-        let (answer, outcome) = oneshot::channel();
-        keeper
-            .try_send(MaintenanceRequest::Renew(answer))
+        let Some(sender) = &self.0 else { return Err("mTLS is disabled".to_owned()) };
+        let (reply, outcome) = oneshot::channel();
+        sender
+            .try_send(MaintenanceRequest::Renew(reply))
             .map_err(|_| "too many pending renewals".to_owned())?;
         outcome.await.unwrap_or_else(|_| Err("the sidecar is shutting down".to_owned()))
     }
 
     /// Triggers a fetch of the trust bundle.
     async fn request_trust_update(&self) {
-        if let Some(keeper) = &self.0 {
+        if let Some(sender) = &self.0 {
             // Fails only at shutdown.
-            let _ = keeper.send(MaintenanceRequest::Look).await;
+            let _ = sender.send(MaintenanceRequest::UpdateTrust).await;
         }
     }
 }
@@ -128,48 +128,51 @@ pub(super) async fn start(
     waiting: &Live<String>,
     process: &mut Process,
 ) -> Result<Started, NoCertificate> {
-    let (asking, requests) = mpsc::channel(ASKING);
+    let (sender, requests) = mpsc::channel(MAX_PENDING_REQUESTS);
     let problem = LastProblem::default();
-    let mut shown = Shown {
+    let mut reporter = CertificateReporter {
         metrics: CertificateMetrics::resolve(&process.registry),
         problem: problem.clone(),
-        worried: None,
+        last_expiry_warning: None,
         file: None,
     };
     let (params, drain) = (params.clone(), process.drain.watch());
     let mut authority = None;
     let mesh = match params.source.clone() {
-        IdentitySource::Files(places) => {
-            shown.file = Some(places.cert.clone());
-            let follower = files::Follower::first(params, places, shown)?;
-            let mesh = Arc::clone(&follower.mesh);
-            process.tasks.spawn("certificates", follower.run(drain, requests));
+        IdentitySource::Files(paths) => {
+            reporter.file = Some(paths.cert.clone());
+            let watcher = files::FileWatcher::start(params, paths, reporter)?;
+            let mesh = Arc::clone(&watcher.mesh);
+            process.tasks.spawn("certificates", watcher.run(drain, requests));
             mesh
         }
         IdentitySource::Agent(address) => {
-            let follower = agent::Follower::first(params, address, shown, waiting).await?;
-            let mesh = Arc::clone(&follower.mesh);
-            process.tasks.spawn("certificates", follower.run(drain, requests));
+            let watcher = agent::AgentWatcher::start(params, address, reporter, waiting).await?;
+            let mesh = Arc::clone(&watcher.mesh);
+            process.tasks.spawn("certificates", watcher.run(drain, requests));
             mesh
         }
-        IdentitySource::Builtin(how) => {
-            let source = builtin::source(&how, process).await?;
-            if let CertificateSource::Local(held) = &source {
-                authority = Some(Arc::clone(held));
+        IdentitySource::Builtin(builtin_params) => {
+            let source = builtin::source(&builtin_params, process).await?;
+            if let CertificateSource::Local(local) = &source {
+                authority = Some(Arc::clone(local));
             }
-            let keeping = builtin::Keeper::new(params, how, source, shown, is_in_mesh).first(waiting).await?;
-            let mesh = Arc::clone(&keeping.mesh);
-            process.tasks.spawn("certificates", keeping.run(drain, requests));
+            let renewer =
+                builtin::CertificateFetcher::new(params, builtin_params, source, reporter, is_in_mesh)
+                    .start(waiting)
+                    .await?;
+            let mesh = Arc::clone(&renewer.mesh);
+            process.tasks.spawn("certificates", renewer.run(drain, requests));
             mesh
         }
     };
     tracing::info!(identity = %mesh.own(), "certificates loaded");
-    let (identity, renewal) = (Identity { mesh, problem }, RenewHandle(Some(asking)));
+    let (identity, renewal) = (Identity { mesh, problem }, RenewHandle(Some(sender)));
     Ok(Started { identity: Some(identity), renewal, authority })
 }
 
 /// Starts the task that keeps a copy of `authority` in the store, if there are both.
-pub(super) fn keep_copy(authority: Option<Arc<Authority>>, store: Option<&Store>, process: &mut Process) {
+pub(super) fn start_backup(authority: Option<Arc<Authority>>, store: Option<&Store>, process: &mut Process) {
     let Some(authority) = authority else { return };
     let Some(store) = store else {
         if authority.has_copies() {
@@ -180,72 +183,73 @@ pub(super) fn keep_copy(authority: Option<Arc<Authority>>, store: Option<&Store>
         }
         return;
     };
-    let metrics = CopyMetrics::resolve(&process.registry);
+    let metrics = CaCopyMetrics::resolve(&process.registry);
     if let Some(backup) = copy::AuthorityBackup::new(authority, store, metrics) {
         process.spawn_until(Phase::Stopped, "backup of the authority", backup.run());
     }
 }
 
 /// Reports the state of the certificates in metrics, status and log.
-struct Shown {
+struct CertificateReporter {
     metrics: CertificateMetrics,
     problem: LastProblem,
-    worried: Option<SystemTime>,
+    last_expiry_warning: Option<SystemTime>,
     /// Path of the certificate, if others renew it.
     file: Option<PathBuf>,
 }
 
-impl Shown {
-    /// Reports why there is no first certificate after so many attempts, and waits before the next one. `draw` is a
+impl CertificateReporter {
+    /// Reports why there is no first certificate after so many attempts, and waits before the next one. `jitter` is a
     /// random number from 0 to 1.
-    async fn wait_for_first(&self, why: String, waiting: &Live<String>, failures: u32, draw: f64) {
-        let told = format!("waiting for a certificate: {why}");
-        if **waiting.load() != told {
+    async fn back_off(&self, why: String, waiting: &Live<String>, failures: u32, jitter: f64) {
+        let message = format!("waiting for a certificate: {why}");
+        if **waiting.load() != message {
             tracing::warn!(why, "cannot get the first certificate; retrying");
         }
-        drop(waiting.swap(Arc::new(told)));
-        self.metrics.renewed(false);
+        drop(waiting.swap(Arc::new(message)));
+        self.metrics.record_renewal(false);
         // With full jitter the delay may be zero; the minimum prevents a busy loop.
-        tokio::time::sleep(backoff(failures, draw).max(SHORTEST_PAUSE)).await;
+        tokio::time::sleep(backoff(failures, jitter).max(MIN_RETRY_DELAY)).await;
     }
 
-    fn show(&self, mesh: &MeshTls) {
+    fn record_validity(&self, mesh: &MeshTls) {
         let material = mesh.material();
-        let Facts { not_before, not_after, .. } = material.leaf.facts;
-        self.metrics.validity("leaf", not_before, not_after);
+        let CertificateInfo { not_before, not_after, .. } = material.leaf.info;
+        self.metrics.set_validity("leaf", not_before, not_after);
         if let Some((from, until)) = material.roots_validity() {
-            self.metrics.validity("ca", from, until);
+            self.metrics.set_validity("ca", from, until);
         }
     }
 
     /// Puts new certificates to use.
     fn apply(&mut self, material: Material, mesh: &MeshTls) {
-        let serial = material.leaf.facts.serial.clone();
+        let serial = material.leaf.info.serial.clone();
         let trust_changed = mesh.replace(material);
-        self.renewed(mesh);
+        self.record_renewal(mesh);
         tracing::info!(serial, trust_changed, "new certificates applied");
     }
 
     /// Records a successful renewal.
-    fn renewed(&mut self, mesh: &MeshTls) {
-        self.worried = None;
+    fn record_renewal(&mut self, mesh: &MeshTls) {
+        self.last_expiry_warning = None;
         self.problem.clear();
-        self.metrics.renewed(true);
-        self.show(mesh);
+        self.metrics.record_renewal(true);
+        self.record_validity(mesh);
     }
 
     /// Logs a certificate that is about to expire and was not renewed.
-    fn worry(&mut self, mesh: &MeshTls, now: SystemTime) {
+    fn warn_if_expiring(&mut self, mesh: &MeshTls, now: SystemTime) {
         let material = mesh.material();
-        let (from, life) = crate::peer::validity_period(&material.leaf.facts);
-        let not_after = from + life;
+        let (from, lifetime) = crate::peer::validity_period(&material.leaf.info);
+        let not_after = from + lifetime;
         let left = not_after.duration_since(now).unwrap_or_default();
-        let recently = |last: SystemTime| now.duration_since(last).is_ok_and(|since| since < WORRY_INTERVAL);
-        let share = if self.file.is_some() { EARLY_WORRY_SHARE } else { WORRY_SHARE };
-        if left > life.mul_f64(share) || self.worried.is_some_and(recently) {
+        let recently =
+            |last: SystemTime| now.duration_since(last).is_ok_and(|since| since < EXPIRY_WARN_INTERVAL);
+        let share = if self.file.is_some() { FILE_EXPIRY_WARN_SHARE } else { EXPIRY_WARN_SHARE };
+        if left > lifetime.mul_f64(share) || self.last_expiry_warning.is_some_and(recently) {
             return;
         }
-        self.worried = Some(now);
+        self.last_expiry_warning = Some(now);
         let left = humantime::format_duration(Duration::from_secs(left.as_secs())).to_string();
         if now > not_after {
             tracing::error!("the certificate has expired; other members reject this sidecar");
@@ -266,12 +270,15 @@ impl Shown {
 /// from the one of `mesh`.
 pub(super) async fn follow_trust(mut members: Members, mesh: Arc<MeshTls>, renewal: RenewHandle) {
     let mut rng = random::seeded(u64::MAX - 5);
-    let mut heard = None;
+    let mut last_announced = None;
     loop {
-        let said = announced_trust_mark(&members.borrow_and_update());
-        if said.is_some() && said != heard && said.as_ref() != Some(&mesh.trust_mark()) {
-            heard = said;
-            tokio::time::sleep(SPREAD.mul_f64(rng.f64())).await;
+        let announced = announced_trust_mark(&members.borrow_and_update());
+        if announced.is_some()
+            && announced != last_announced
+            && announced.as_ref() != Some(&mesh.trust_fingerprint())
+        {
+            last_announced = announced;
+            tokio::time::sleep(MAX_FETCH_JITTER.mul_f64(rng.f64())).await;
             renewal.request_trust_update().await;
         }
         if members.changed().await.is_err() {

@@ -5,20 +5,20 @@ use std::{sync::Arc, time::Duration};
 use crate::{identity::edge::EdgeTls, types::error_chain};
 
 /// Interval at which the files are checked.
-const LOOK: Duration = Duration::from_secs(1);
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Applies new certificates, forever. Invalid files are logged once, and the current certificates stay in use.
-pub(super) async fn follow(tls: Arc<EdgeTls>) {
+pub(super) async fn watch_certificates(tls: Arc<EdgeTls>) {
     // The last error, and the number of checks in a row that found it.
     let (mut problem, mut checks) = (String::new(), 0_u64);
     loop {
-        tokio::time::sleep(LOOK).await;
-        let looking = Arc::clone(&tls);
+        tokio::time::sleep(CHECK_INTERVAL).await;
+        let edge_tls = Arc::clone(&tls);
         // A file on an unreachable file server must not block the control runtime.
-        let Ok(looked) = tokio::task::spawn_blocking(move || looking.reload_if_changed()).await else {
+        let Ok(result) = tokio::task::spawn_blocking(move || edge_tls.reload_if_changed()).await else {
             continue;
         };
-        match looked {
+        match result {
             Ok(changed) => {
                 if changed {
                     tracing::info!("new certificates for clients outside of the mesh applied");

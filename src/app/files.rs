@@ -11,37 +11,37 @@ use crate::{
 /// that names the file. Blocks.
 pub fn problems(bundle: &Bundle) -> Vec<String> {
     let mut problems = Vec::new();
-    let mut note = |key: &str, problem: &dyn std::error::Error| {
+    let mut report = |key: &str, problem: &dyn std::error::Error| {
         problems.push(format!("{key}: {}", error_chain(problem)));
     };
     if let Some(identity) = &bundle.identity {
-        check_identity(identity, &mut note);
+        check_identity(identity, &mut report);
     }
     let outbound = bundle.listeners.outbound.as_ref().and_then(|listener| listener.tls.as_ref());
     if let Some(Err(error)) = outbound.map(EdgeTls::new) {
-        note("listeners.outbound.tls", &error);
+        report("listeners.outbound.tls", &error);
     }
     for issuer in bundle.directory.jwt.iter().flat_map(|jwt| &jwt.issuers) {
         if let Some(Err(error)) = jwt::read_keys(&issuer.source) {
-            note("intentions.jwt", &error);
+            report("intentions.jwt", &error);
         }
     }
     problems
 }
 
-fn check_identity(identity: &IdentityParams, note: &mut impl FnMut(&str, &dyn std::error::Error)) {
-    if let IdentitySource::Files(places) = &identity.source {
-        if let Err(error) = certificates::files::load(identity, places) {
-            note("mtls.ca", &error);
+fn check_identity(identity: &IdentityParams, report: &mut impl FnMut(&str, &dyn std::error::Error)) {
+    if let IdentitySource::Files(paths) = &identity.source {
+        if let Err(error) = certificates::files::load(identity, paths) {
+            report("mtls.ca", &error);
         }
         return;
     }
-    if let Err(error) = identity.read_others() {
-        note("mtls.federates_with", &error);
+    if let Err(error) = identity.read_federated_roots() {
+        report("mtls.federates_with", &error);
     }
-    if let IdentitySource::Builtin(how) = &identity.source
-        && let Err(error) = how.token()
+    if let IdentitySource::Builtin(builtin) = &identity.source
+        && let Err(error) = builtin.token()
     {
-        note("mtls.ca.token_file", &error);
+        report("mtls.ca.token_file", &error);
     }
 }

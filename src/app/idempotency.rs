@@ -13,13 +13,13 @@ use super::Members;
 use crate::{
     membership::MemberState,
     policy::idempotency::WhenUnknown,
-    proxy::{Decision, IdempotentRequest, Outcome, Question, Refusal, RunClaim, StoredResponse},
+    proxy::{ClaimMessage, Decision, IdempotentRequest, Outcome, Refusal, RunClaim, StoredResponse},
     rt::clock,
     store::{
         Store, StoreError, Transactional as _, Watch as _, Watchable as _,
         backend::digest,
         core::{
-            command::{MAX_VALUE, Operation, Stay, Transaction},
+            command::{Lifetime, MAX_VALUE, Operation, Transaction},
             key::{Key, Revision},
             outcome::{self, CommandResult, OperationResult, Versioned},
         },
@@ -30,11 +30,11 @@ use crate::{
 /// Prefix of the keys of claims.
 const PREFIX: &str = "outrigger/idempotency/";
 /// How long a failing write to the store is retried. A new leader is elected within this time.
-const STORE: Duration = Duration::from_secs(10);
+const STORE_RETRY_TIMEOUT: Duration = Duration::from_secs(10);
 /// Delay between two attempts to reach the store.
-const PAUSE: Duration = Duration::from_millis(100);
+const RETRY_DELAY: Duration = Duration::from_millis(100);
 /// Interval at which the sidecar that runs a request is checked.
-const LOOK: Duration = Duration::from_secs(1);
+const OWNER_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A claim in the store.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -67,91 +67,99 @@ struct Answered {
 
 /// Handles questions of the workers.
 #[derive(Clone)]
-pub(super) struct Keeper {
+pub(super) struct ClaimManager {
     pub(super) store: Store,
     /// `None` without a mesh.
     pub(super) members: Option<Members>,
 }
 
-impl Keeper {
+impl ClaimManager {
     /// Handles questions until their sender is dropped.
-    pub(super) async fn run(self, mut questions: mpsc::Receiver<Question>) {
-        let mut answering = JoinSet::new();
-        while let Some(question) = questions.recv().await {
-            while answering.try_join_next().is_some() {}
-            answering.spawn(self.clone().answer(question));
+    pub(super) async fn run(self, mut requests: mpsc::Receiver<ClaimMessage>) {
+        let mut handlers = JoinSet::new();
+        while let Some(request) = requests.recv().await {
+            while handlers.try_join_next().is_some() {}
+            handlers.spawn(self.clone().handle(request));
         }
     }
 
-    async fn answer(self, question: Question) {
+    async fn handle(self, request: ClaimMessage) {
         // The client may have disconnected.
-        match question {
-            Question::Decide(request, answer) => drop(answer.send(self.decide(*request).await)),
-            Question::Settle(claim, outcome, answer) => {
+        match request {
+            ClaimMessage::Decide(request, reply) => drop(reply.send(self.decide(*request).await)),
+            ClaimMessage::Settle(claim, outcome, reply) => {
                 self.settle(claim, outcome).await;
-                let _ = answer.send(());
+                let _ = reply.send(());
             }
         }
     }
 
     async fn decide(&self, request: IdempotentRequest) -> Decision {
         let IdempotentRequest { key, scope, method, target, body, params } = request;
-        let fingerprint = digest(&joined(&[method.as_str().as_bytes(), target.as_bytes(), &body]));
-        let name = digest(&joined(&[scope.as_bytes(), key.as_bytes()]));
-        let Ok(key) = Key::new(&format!("{PREFIX}{name}")) else { return Decision::Refuse(Refusal::NoStore) };
-        let (node, life) = self.own();
-        let own = StoredClaim { fingerprint: fingerprint.clone(), node, life, state: ClaimState::Running };
+        let fingerprint = digest(&join_with_lengths(&[method.as_str().as_bytes(), target.as_bytes(), &body]));
+        let name = digest(&join_with_lengths(&[scope.as_bytes(), key.as_bytes()]));
+        let Ok(key) = Key::new(&format!("{PREFIX}{name}")) else {
+            return Decision::Refuse(Refusal::StoreUnavailable);
+        };
+        let (node, generation) = self.local_instance();
+        let own = StoredClaim {
+            fingerprint: fingerprint.clone(),
+            node,
+            life: generation,
+            state: ClaimState::Running,
+        };
         let now = clock::now();
-        let (until, mut reachable) = (now.after(params.wait), now.after(STORE));
-        let mut seen = Revision(0);
+        let (deadline, mut store_deadline) = (now.after(params.wait), now.after(STORE_RETRY_TIMEOUT));
+        let mut expected_revision = Revision(0);
         loop {
             let claim = || {
                 let then = vec![put(&key, &own, params.ttl)];
                 let otherwise = vec![Operation::Get(key.clone())];
-                Transaction { then, otherwise, ..Transaction::default() }.if_modified_at(key.clone(), seen)
+                Transaction { then, otherwise, ..Transaction::default() }
+                    .if_modified_at(key.clone(), expected_revision)
             };
-            let outcome = match self.transact(claim, reachable).await {
+            let outcome = match self.transact(claim, store_deadline).await {
                 Ok(outcome) => outcome,
                 Err(error) => {
                     tracing::warn!(%error, "cannot reserve the idempotency key in the store; request rejected");
-                    return Decision::Refuse(Refusal::NoStore);
+                    return Decision::Refuse(Refusal::StoreUnavailable);
                 }
             };
-            reachable = clock::now().after(STORE);
+            store_deadline = clock::now().after(STORE_RETRY_TIMEOUT);
             let CommandResult::Transacted { held, mut results } = outcome.result else {
-                return Decision::Refuse(Refusal::NoStore);
+                return Decision::Refuse(Refusal::StoreUnavailable);
             };
             if held {
                 let (key, revision) = (String::from(key), outcome.revision.0);
                 return Decision::Run(RunClaim { key, revision, fingerprint, ttl: params.ttl });
             }
-            seen = Revision(0);
+            expected_revision = Revision(0);
             let Some(OperationResult::Got(Some(found))) = results.pop() else { continue };
             match self.interpret(&found, &fingerprint) {
                 EarlierRequest::Decided(decision) => return decision,
                 EarlierRequest::Unknown if params.unknown == WhenUnknown::Refuse => {
                     return Decision::Refuse(Refusal::Unknown);
                 }
-                EarlierRequest::Unknown => seen = found.modified,
-                EarlierRequest::Running if clock::now() >= until => {
+                EarlierRequest::Unknown => expected_revision = found.modified,
+                EarlierRequest::Running if clock::now() >= deadline => {
                     return Decision::Refuse(Refusal::Running);
                 }
-                EarlierRequest::Running => self.wait(&key, found.modified, until).await,
+                EarlierRequest::Running => self.wait(&key, found.modified, deadline).await,
             }
         }
     }
 
-    /// Executes a transaction once, and retries it with the same operation ID until the time `until`.
+    /// Executes a transaction once, and retries it with the same operation ID until the time `deadline`.
     async fn transact(
         &self,
         transaction: impl Fn() -> Transaction,
-        until: Mono,
+        deadline: Mono,
     ) -> Result<outcome::Outcome, StoreError> {
         let op = Store::next_op()?;
         loop {
             match self.store.transact(op, transaction()).await {
-                Err(_) if clock::now() < until => tokio::time::sleep(PAUSE).await,
-                done => return done,
+                Err(_) if clock::now() < deadline => tokio::time::sleep(RETRY_DELAY).await,
+                result => return result,
             }
         }
     }
@@ -160,42 +168,46 @@ impl Keeper {
     fn interpret(&self, found: &Versioned, fingerprint: &str) -> EarlierRequest {
         let entry = serde_json::from_slice::<StoredClaim>(&found.value).ok();
         let Some(entry) = entry.filter(|entry| entry.fingerprint == fingerprint) else {
-            return EarlierRequest::Decided(Decision::Refuse(Refusal::OtherRequest));
+            return EarlierRequest::Decided(Decision::Refuse(Refusal::KeyReused));
         };
         match entry.state {
             ClaimState::Running if self.is_gone(entry.node, entry.life) => EarlierRequest::Unknown,
             ClaimState::Running => EarlierRequest::Running,
             ClaimState::Unknown => EarlierRequest::Unknown,
-            ClaimState::NotKept => EarlierRequest::Decided(Decision::Refuse(Refusal::NotKept)),
+            ClaimState::NotKept => EarlierRequest::Decided(Decision::Refuse(Refusal::NotStored)),
             ClaimState::Answered(answered) => EarlierRequest::Decided(match answered.response() {
                 Some(response) => Decision::Replay(Box::new(response)),
-                None => Decision::Refuse(Refusal::NotKept),
+                None => Decision::Refuse(Refusal::NotStored),
             }),
         }
     }
 
     /// Waits until the entry changes, or until the sidecar that runs the request has to be checked again.
-    async fn wait(&self, key: &Key, after: Revision, until: Mono) {
+    async fn wait(&self, key: &Key, after: Revision, deadline: Mono) {
         let mut watch = self.store.watch(key.as_str(), after);
-        let limit = until.since(clock::now()).min(LOOK);
+        let limit = deadline.since(clock::now()).min(OWNER_CHECK_INTERVAL);
         // If the store cannot watch the key, read it again after a pause.
         if let Ok(Err(_)) = tokio::time::timeout(limit, watch.next()).await {
-            tokio::time::sleep(PAUSE).await;
+            tokio::time::sleep(RETRY_DELAY).await;
         }
     }
 
     /// Writes the outcome of a claim, unless another sidecar has taken the claim over.
     async fn settle(&self, claim: RunClaim, outcome: Outcome) {
         let Ok(key) = Key::new(&claim.key) else { return };
-        let (node, life) = self.own();
+        let (node, generation) = self.local_instance();
         let put = |state| {
-            put(&key, &StoredClaim { fingerprint: claim.fingerprint.clone(), node, life, state }, claim.ttl)
+            put(
+                &key,
+                &StoredClaim { fingerprint: claim.fingerprint.clone(), node, life: generation, state },
+                claim.ttl,
+            )
         };
         let operation = match outcome {
             Outcome::NotRun => Operation::Delete(key.clone()),
             Outcome::Unknown => put(ClaimState::Unknown),
             Outcome::TooLarge => put(ClaimState::NotKept),
-            Outcome::Answered(response) => match put(ClaimState::Answered(Answered::of(&response))) {
+            Outcome::Responded(response) => match put(ClaimState::Answered(Answered::of(&response))) {
                 Operation::Put { value, .. } if value.len() > MAX_VALUE => put(ClaimState::NotKept),
                 operation => operation,
             },
@@ -204,13 +216,13 @@ impl Keeper {
             let transaction = Transaction { then: vec![operation.clone()], ..Transaction::default() };
             transaction.if_modified_at(key.clone(), Revision(claim.revision))
         };
-        if let Err(error) = self.transact(settle, clock::now().after(STORE)).await {
+        if let Err(error) = self.transact(settle, clock::now().after(STORE_RETRY_TIMEOUT)).await {
             tracing::warn!(%error, "cannot store the response to a request with an idempotency key");
         }
     }
 
     /// Member ID and generation of this sidecar.
-    fn own(&self) -> (u64, u64) {
+    fn local_instance(&self) -> (u64, u64) {
         let Some(view) = self.members.as_ref().map(|members| Arc::clone(&members.borrow())) else {
             return (0, 0);
         };
@@ -219,14 +231,14 @@ impl Keeper {
     }
 
     /// Whether a sidecar certainly no longer runs its requests.
-    fn is_gone(&self, node: u64, life: u64) -> bool {
+    fn is_gone(&self, node: u64, generation: u64) -> bool {
         let Some(members) = &self.members else { return false };
         let view = Arc::clone(&members.borrow());
         let member = view.members.iter().find(|member| member.id.0 == node);
         // The view of a member may be older than the claim.
         member.is_some_and(|member| {
             let has_ended = matches!(member.state, MemberState::Dead | MemberState::Left);
-            member.generation > life || (member.generation == life && has_ended)
+            member.generation > generation || (member.generation == generation && has_ended)
         })
     }
 }
@@ -262,7 +274,7 @@ impl Answered {
 }
 
 /// Joins parts with their lengths, so that they cannot be confused by moving their boundaries.
-fn joined(parts: &[&[u8]]) -> Vec<u8> {
+fn join_with_lengths(parts: &[&[u8]]) -> Vec<u8> {
     let mut text = Vec::new();
     for part in parts {
         text.extend_from_slice(&(part.len() as u64).to_be_bytes());
@@ -274,7 +286,7 @@ fn joined(parts: &[&[u8]]) -> Vec<u8> {
 fn put(key: &Key, entry: &StoredClaim, ttl: Duration) -> Operation {
     let value = serde_json::to_vec(entry).unwrap_or_default().into();
     let ttl_ms = u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX);
-    Operation::Put { key: key.clone(), value, stay: Stay::Ttl(ttl_ms) }
+    Operation::Put { key: key.clone(), value, stay: Lifetime::Ttl(ttl_ms) }
 }
 
 #[cfg(test)]

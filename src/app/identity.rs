@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 use super::backend::rfc3339;
 use crate::{
     admin::API,
-    identity::{Facts, MeshTls, ca::Fingerprint, certificate_pem},
+    identity::{CertificateInfo, MeshTls, ca::Fingerprint, certificate_pem},
     proxy::MtlsMode,
 };
 
@@ -22,7 +22,7 @@ pub(crate) struct LastProblem(Arc<Mutex<Option<(SystemTime, String)>>>);
 
 impl LastProblem {
     /// Records a problem; returns whether it differs from the last one.
-    pub(crate) fn note(&self, problem: &str, now: SystemTime) -> bool {
+    pub(crate) fn record(&self, problem: &str, now: SystemTime) -> bool {
         // Replaced as a whole, so a panic elsewhere leaves the old value.
         let mut last = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         if last.as_ref().is_some_and(|(_, known)| known == problem) {
@@ -56,8 +56,8 @@ pub(crate) struct Identity {
 
 impl Identity {
     /// Why the certificate is not valid at `now`; `None` if it is valid.
-    pub(crate) fn invalidity(&self, now: SystemTime) -> Option<String> {
-        let Facts { not_before, not_after, .. } = self.mesh.material().leaf.facts;
+    pub(crate) fn invalid_reason(&self, now: SystemTime) -> Option<String> {
+        let CertificateInfo { not_before, not_after, .. } = self.mesh.material().leaf.info;
         if now > not_after {
             return Some(format!("the certificate expired at {}", rfc3339(not_after)));
         }
@@ -67,7 +67,7 @@ impl Identity {
     /// Identity for the status.
     pub(crate) fn status(&self, mode: MtlsMode, now: SystemTime) -> Value {
         let material = self.mesh.material();
-        let facts = &material.leaf.facts;
+        let facts = &material.leaf.info;
         let roots: Vec<String> = material.roots().map(|der| Fingerprint::of(der).to_string()).collect();
         json!({
             "spiffe_id": facts.id.as_str(),
@@ -92,7 +92,7 @@ impl Identity {
         json!({
             "apiVersion": API,
             "kind": "Certificates",
-            "spiffe_id": material.leaf.facts.id.as_str(),
+            "spiffe_id": material.leaf.info.id.as_str(),
             "chain_pem": chain,
             "roots_pem": roots,
         })
@@ -107,10 +107,12 @@ mod tests {
     fn a_problem_is_new_once_and_told_until_it_is_gone() {
         let (problem, at) = (LastProblem::default(), SystemTime::UNIX_EPOCH);
         let elsewhere = problem.clone();
-        assert!(problem.note("half a file", at) && !problem.note("half a file", at + Duration::from_secs(9)));
+        assert!(
+            problem.record("half a file", at) && !problem.record("half a file", at + Duration::from_secs(9))
+        );
         let told = elsewhere.to_json().unwrap();
         assert_eq!(told, json!({ "at": "1970-01-01T00:00:00Z", "text": "half a file" }));
-        assert!(problem.note("another key", at));
+        assert!(problem.record("another key", at));
         problem.clear();
         assert_eq!(elsewhere.to_json(), None);
     }

@@ -18,11 +18,11 @@ use crate::{
     config::Bundle,
     directory::dns::Resolver,
     identity::MeshTls,
-    membership::{Facts, Handle, Health, Lookup, Membership, Seed, Speaks, core::fact},
+    membership::{AppProtocol, Facts, Handle, Health, Lookup, Membership, Seed, core::fact},
     net,
     rt::{Phase, clock},
     snapshot::{Protocol, SnapshotCell},
-    types::{ALSO_AT, EndpointAddress, FEATURES, Feature, Mono, Tags},
+    types::{ALT_ADDRESS, EndpointAddress, FEATURES, Feature, Mono, Tags},
 };
 
 /// Limits on announced tags: their number, and the bytes of all together. All members receive them, and one packet must
@@ -30,9 +30,9 @@ use crate::{
 const MAX_TAGS: usize = 16;
 const MAX_TAG_BYTES: usize = 512;
 /// Interval at which the announced facts are updated.
-const LOOK: Duration = Duration::from_millis(250);
+const UPDATE_INTERVAL: Duration = Duration::from_millis(250);
 /// Shortest interval between updates of the load, which changes all the time and is sent to all members.
-const LOAD_EVERY: Duration = Duration::from_secs(5);
+const LOAD_UPDATE_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Opens the sidecar's part in the mesh and in the store, if the configuration has them, on the thread of the mesh. All
 /// communication with other members stays there, so that heartbeats, votes and probes do not wait for the rest of the
@@ -43,19 +43,19 @@ pub(super) async fn open(
     resolver: &Arc<Resolver>,
     process: &Process,
 ) -> Result<(Option<Membership>, Option<OpenedStore>), RunError> {
-    let failed = "cannot take part in the mesh";
+    let context = "cannot take part in the mesh";
     let (bundle, registry) = (Arc::clone(bundle), Arc::clone(&process.registry));
     let lookup = lookup(Arc::clone(resolver));
-    let opened = process.heart.run(async move {
+    let opened = process.mesh_thread.run(async move {
         let mut membership = None;
         if let Some(params) = bundle.mesh.clone() {
             let bound = Membership::bind(params, mesh.clone(), &registry, lookup).await;
-            membership = Some(bound.map_err(RunError::start(failed))?);
+            membership = Some(bound.map_err(RunError::start(context))?);
         }
         let store = store::open(&bundle, membership.as_ref(), mesh, &registry).await?;
         Ok((membership, store))
     });
-    opened.await.unwrap_or_else(|| Err(RunError::start(failed)("its thread has stopped")))
+    opened.await.unwrap_or_else(|| Err(RunError::start(context)("its thread has stopped")))
 }
 
 /// Sources of the facts that this sidecar announces.
@@ -78,21 +78,25 @@ pub(super) fn start(membership: Membership, sources: FactSources, process: &mut 
             "too many tags to announce in the mesh; only {MAX_TAGS} tags with {MAX_TAG_BYTES} bytes in total are sent"
         );
     }
-    let also = sources.second_address(gossip);
-    let (sender, facts) = watch::channel(sources.facts(gossip, also.as_deref(), 0));
-    process.spawn_until(Phase::Stopped, "facts for the mesh", sources.keep(gossip, also, sender));
+    let second_address = sources.second_address(gossip);
+    let (sender, facts) = watch::channel(sources.facts(gossip, second_address.as_deref(), 0));
+    process.spawn_until(
+        Phase::Stopped,
+        "facts for the mesh",
+        sources.publish_updates(gossip, second_address, sender),
+    );
     let running = membership.run(facts, process.drain.watch());
-    process.tasks.spawn_at(&process.heart, "membership", running);
+    process.tasks.spawn_on(&process.mesh_thread, "membership", running);
     handle
 }
 
 /// The announced tags: `first`, and as many of `tags` as fit, in the order of their names.
 fn announced_tags<'a>(tags: &'a Tags, first: impl IntoIterator<Item = (&'a str, &'a str)>) -> Tags {
-    let mut room = MAX_TAG_BYTES;
+    let mut remaining = MAX_TAG_BYTES;
     let fits = first.into_iter().chain(tags.iter()).take(MAX_TAGS).take_while(|(name, value)| {
         let length = name.len() + value.len();
-        let fits = length <= room && name.len().max(value.len()) <= fact::MAX_NAME;
-        room = room.saturating_sub(length);
+        let fits = length <= remaining && name.len().max(value.len()) <= fact::MAX_NAME;
+        remaining = remaining.saturating_sub(length);
         fits
     });
     Tags::new(fits.map(|(name, value)| (name.to_owned(), value.to_owned())))
@@ -107,8 +111,8 @@ fn lookup(resolver: Arc<Resolver>) -> Lookup {
                 Seed::Name { name, port } => (name, Some(port)),
                 Seed::Service { name } => (name, None),
             };
-            let answer = resolver.resolve(&name, port).await.map_err(|error| format!("{name}: {error}"))?;
-            let addresses = answer.endpoints.into_iter().filter_map(|endpoint| match endpoint.address {
+            let resolved = resolver.resolve(&name, port).await.map_err(|error| format!("{name}: {error}"))?;
+            let addresses = resolved.endpoints.into_iter().filter_map(|endpoint| match endpoint.address {
                 EndpointAddress::Tcp(address) => Some(address),
                 EndpointAddress::Unix(_) => None,
             });
@@ -118,7 +122,7 @@ fn lookup(resolver: Arc<Resolver>) -> Lookup {
 }
 
 /// The address at which others reach the socket `bound`, if they reach this sidecar at `own`.
-pub(super) fn reached(bound: SocketAddr, own: SocketAddr) -> SocketAddr {
+pub(super) fn advertised_address(bound: SocketAddr, own: SocketAddr) -> SocketAddr {
     SocketAddr::new(if bound.ip().is_unspecified() { own.ip() } else { bound.ip() }, bound.port())
 }
 
@@ -126,25 +130,27 @@ impl FactSources {
     /// The address of this machine in the other IP version than `gossip`, if connections to it are redirected here.
     fn second_address(&self, gossip: SocketAddr) -> Option<String> {
         let bundle = self.state.running().bundle;
-        let is_reached = bundle.listeners.transparent && self.inbound.is_some();
-        let is_known = bundle.mesh.as_ref().is_none_or(|mesh| mesh.advertise_endpoint.is_none());
+        let is_transparent = bundle.listeners.transparent && self.inbound.is_some();
+        let is_auto_advertised = bundle.mesh.as_ref().is_none_or(|mesh| mesh.advertise_endpoint.is_none());
         let other: IpAddr =
             if gossip.is_ipv4() { Ipv6Addr::UNSPECIFIED.into() } else { Ipv4Addr::UNSPECIFIED.into() };
-        let own = (is_reached && is_known).then(|| net::own_address(SocketAddr::new(other, 0))).flatten();
+        let own = (is_transparent && is_auto_advertised)
+            .then(|| net::routable_address(SocketAddr::new(other, 0)))
+            .flatten();
         own.map(|own| own.to_string())
     }
 
-    /// The current facts, with `load`. `also` is the machine's address in the other IP version.
-    fn facts(&self, gossip: SocketAddr, also: Option<&str>, load: u8) -> Facts {
+    /// The current facts, with `load`. `second_address` is the machine's address in the other IP version.
+    fn facts(&self, gossip: SocketAddr, second_address: Option<&str>, load: u8) -> Facts {
         let bundle = self.state.running().bundle;
         let local = &bundle.directory.local;
-        let trust = self.trust.as_ref().map(|mesh| mesh.trust_mark());
+        let trust = self.trust.as_ref().map(|mesh| mesh.trust_fingerprint());
         let mesh = bundle.mesh.as_ref();
         // Without a store, no other member needs the features.
         let features = self.store.is_some().then(Feature::known);
         let own_tags = [
             trust.as_deref().map(|mark| (TRUST_TAG, mark)),
-            also.map(|at| (ALSO_AT, at)),
+            second_address.map(|at| (ALT_ADDRESS, at)),
             features.as_deref().map(|known| (FEATURES, known)),
         ];
         let snapshot = self.cell.load();
@@ -156,16 +162,19 @@ impl FactSources {
         };
         // Without an address while clients are rejected, so that no requests are sent here.
         let inbound = self.inbound.filter(|_| self.state.opening.is_open());
-        let reached = inbound.map(|bound| reached(bound, gossip));
+        let advertised = inbound.map(|bound| advertised_address(bound, gossip));
         Facts {
             node: mesh.map_or_else(|| Arc::from("-"), |mesh| Arc::clone(&mesh.node)),
             service: Arc::clone(&local.name),
-            endpoint: mesh.and_then(|mesh| mesh.advertise_endpoint).filter(|_| reached.is_some()).or(reached),
+            endpoint: mesh
+                .and_then(|mesh| mesh.advertise_endpoint)
+                .filter(|_| advertised.is_some())
+                .or(advertised),
             speaks: match local.protocol {
-                Protocol::Auto => Speaks::Auto,
-                Protocol::Http1 => Speaks::Http1,
-                Protocol::Http2 => Speaks::Http2,
-                Protocol::Tcp => Speaks::Tcp,
+                Protocol::Auto => AppProtocol::Auto,
+                Protocol::Http1 => AppProtocol::Http1,
+                Protocol::Http2 => AppProtocol::Http2,
+                Protocol::Tcp => AppProtocol::Tcp,
             },
             secured: bundle.identity.is_some(),
             weight: mesh.map_or(1, |mesh| mesh.weight),
@@ -174,7 +183,7 @@ impl FactSources {
             is_draining: self.state.drain.phase() > Phase::Running,
             load,
             version: env!("CARGO_PKG_VERSION").into(),
-            store: self.store.as_ref().map(StoreFacts::place),
+            store: self.store.as_ref().map(StoreFacts::current_role),
             keys: Vec::new(),
         }
     }
@@ -182,19 +191,24 @@ impl FactSources {
     fn load(&self) -> u8 {
         let snapshot = self.cell.load();
         let endpoints = &snapshot.inbound.cluster.endpoints;
-        fact::load(endpoints.iter().map(|endpoint| u64::from(endpoint.live.in_flight())).sum())
+        fact::encode_load(endpoints.iter().map(|endpoint| u64::from(endpoint.live.in_flight())).sum())
     }
 
-    async fn keep(self, gossip: SocketAddr, also: Option<String>, said: watch::Sender<Facts>) {
-        let (mut load, mut told) = (0, Mono::ZERO);
+    async fn publish_updates(
+        self,
+        gossip: SocketAddr,
+        second_address: Option<String>,
+        sender: watch::Sender<Facts>,
+    ) {
+        let (mut load, mut load_updated) = (0, Mono::ZERO);
         loop {
-            sleep(LOOK).await;
+            sleep(UPDATE_INTERVAL).await;
             let now = clock::now();
-            if now.since(told) >= LOAD_EVERY {
-                (load, told) = (self.load(), now);
+            if now.since(load_updated) >= LOAD_UPDATE_INTERVAL {
+                (load, load_updated) = (self.load(), now);
             }
-            let facts = self.facts(gossip, also.as_deref(), load);
-            said.send_if_modified(|current| {
+            let facts = self.facts(gossip, second_address.as_deref(), load);
+            sender.send_if_modified(|current| {
                 let before = std::mem::replace(current, facts);
                 before != *current
             });

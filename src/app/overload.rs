@@ -13,7 +13,7 @@ use crate::{
 };
 
 /// Interval of the measurements.
-const PERIOD: Duration = Duration::from_millis(500);
+const SAMPLE_INTERVAL: Duration = Duration::from_millis(500);
 /// Measurements between two sweeps of rate limits: every 30 s.
 const SWEEP_EVERY: u32 = 60;
 /// Measurements between two readings of the cgroup's limit: every 5 s. It rarely changes, and is in several files.
@@ -42,7 +42,7 @@ async fn sample(
     let (mut last_lag, mut count) = (Duration::ZERO, 0_u32);
     let mut cgroup = None;
     loop {
-        tokio::time::sleep(PERIOD).await;
+        tokio::time::sleep(SAMPLE_INTERVAL).await;
         let params = state.running().bundle.overload;
         if count.is_multiple_of(CGROUP_EVERY) {
             cgroup = cgroup_limit();
@@ -57,10 +57,10 @@ async fn sample(
             metrics.set_pressure(resource as usize, used[resource as usize].unwrap_or_default());
         }
         for action in Action::ALL {
-            metrics.set_active(action as usize, actions.has(action));
+            metrics.set_active(action as usize, actions.contains(action));
         }
         if actions != before {
-            let overloaded = actions.has(Action::RefuseRequests);
+            let overloaded = actions.contains(Action::RefuseRequests);
             state.update(|running| running.overloaded = overloaded);
             let [memory, descriptors, lag] = used;
             tracing::warn!(?memory, ?descriptors, ?lag, was = ?before, now = ?actions, "active overload protection actions changed");
@@ -91,13 +91,13 @@ fn measure(
         return [None; 3];
     }
     let limit = params.max_memory.map(u64::from).or(cgroup);
-    let memory = limit.and_then(|limit| Some(resident()? as f64 / limit as f64));
-    let descriptors = max_descriptors().and_then(|most| Some(open_descriptors()? as f64 / most as f64));
+    let memory = limit.and_then(|limit| Some(resident_memory()? as f64 / limit as f64));
+    let descriptors = max_descriptors().and_then(|max| Some(open_descriptors()? as f64 / max as f64));
     [memory, descriptors, Some(lag.as_secs_f64() / params.max_lag.as_secs_f64())]
 }
 
 /// Resident memory of this process. The application may share the cgroup, but its memory cannot be freed here.
-fn resident() -> Option<u64> {
+fn resident_memory() -> Option<u64> {
     let status = fs::read_to_string("/proc/self/status").ok()?;
     let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:"))?;
     let kilobytes: u64 = line.trim().strip_suffix("kB")?.trim().parse().ok()?;
@@ -120,10 +120,10 @@ fn cgroup_limit() -> Option<u64> {
         }
     };
     // In a container the path is often that of the host, while the container's cgroup is mounted at the top.
-    let tops = ["/sys/fs/cgroup/memory.max", "/sys/fs/cgroup/memory/memory.limit_in_bytes"];
-    let tops = tops.into_iter().filter_map(|path| limit(path.to_owned()));
+    let root_limits = ["/sys/fs/cgroup/memory.max", "/sys/fs/cgroup/memory/memory.limit_in_bytes"];
+    let root_limits = root_limits.into_iter().filter_map(|path| limit(path.to_owned()));
     // Version 1 represents "no limit" by a number near the maximum.
-    membership.lines().filter_map(own).chain(tops).filter(|limit| (1..1 << 60).contains(limit)).min()
+    membership.lines().filter_map(own).chain(root_limits).filter(|limit| (1..1 << 60).contains(limit)).min()
 }
 
 fn open_descriptors() -> Option<u64> {
@@ -144,9 +144,7 @@ mod tests {
 
     #[test]
     fn the_kernel_tells_what_this_process_uses() {
-        assert!(resident().is_some_and(|bytes| bytes > 100_000));
-        assert!(
-            open_descriptors().zip(max_descriptors()).is_some_and(|(open, most)| 0 < open && open <= most)
-        );
+        assert!(resident_memory().is_some_and(|bytes| bytes > 100_000));
+        assert!(open_descriptors().zip(max_descriptors()).is_some_and(|(open, max)| 0 < open && open <= max));
     }
 }

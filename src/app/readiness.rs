@@ -13,42 +13,42 @@ use crate::{
 };
 
 /// Longest wait for endpoints.
-const LIMIT: Duration = Duration::from_secs(5);
+const ENDPOINT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Longest wait after another member was found. Existing services are discovered within this time.
-const AFTER_FIRST_MEMBER: Duration = Duration::from_secs(1);
+const DISCOVERY_TIMEOUT: Duration = Duration::from_secs(1);
 /// Interval at which the endpoints are checked.
-const INTERVAL: Duration = Duration::from_millis(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Interval of the notifications to the service manager during a slow start; shorter than any sensible start timeout.
-pub(super) const SIGN_OF_LIFE: Duration = Duration::from_secs(4);
+pub(super) const NOTIFY_INTERVAL: Duration = Duration::from_secs(4);
 /// Extension of the start timeout with each notification.
-const MORE_TIME: Duration = Duration::from_secs(30);
+const TIMEOUT_EXTENSION: Duration = Duration::from_secs(30);
 
-/// Runs `work`, which readiness depends on. If it takes longer than `patience`, `tell` notifies the service manager at
-/// that interval that the start continues and what it waits for (`why`). Killing the process would only restart the
+/// Runs `work`, which readiness depends on. If it takes longer than `interval`, `send_notification` notifies the service manager at
+/// that interval that the start continues and what it waits for (`reason`). Killing the process would only restart the
 /// wait.
-pub(super) async fn while_waiting<T>(
-    why: &Live<String>,
-    patience: Duration,
+pub(super) async fn with_start_notifications<T>(
+    reason: &Live<String>,
+    interval: Duration,
     work: impl Future<Output = T>,
-    tell: impl Fn(&[NotifyState<'_>]),
+    send_notification: impl Fn(&[NotifyState<'_>]),
 ) -> T {
     let mut work = pin!(work);
-    let more = u32::try_from(MORE_TIME.as_micros()).unwrap_or(u32::MAX);
+    let extension = u32::try_from(TIMEOUT_EXTENSION.as_micros()).unwrap_or(u32::MAX);
     loop {
-        match tokio::time::timeout(patience, &mut work).await {
+        match tokio::time::timeout(interval, &mut work).await {
             Ok(done) => return done,
             Err(_) => {
                 // The status ends at a line break.
-                let status = why.load().replace(char::is_control, " ");
-                tell(&[NotifyState::ExtendTimeoutUsec(more), NotifyState::Status(&status)]);
+                let status = reason.load().replace(char::is_control, " ");
+                send_notification(&[NotifyState::ExtendTimeoutUsec(extension), NotifyState::Status(&status)]);
             }
         }
     }
 }
 
 /// Names of services that are discovered in the mesh or by DNS and have no endpoint.
-pub(super) fn missing(snapshot: &MeshSnapshot) -> Vec<&str> {
+pub(super) fn services_without_endpoints(snapshot: &MeshSnapshot) -> Vec<&str> {
     let clusters = snapshot.clusters.iter().filter(|one| one.endpoints.is_empty());
     let missing = clusters.filter(|one| !matches!(one.params.source, EndpointSource::Static(_)));
     missing.map(|cluster| &*cluster.params.name).collect()
@@ -56,32 +56,32 @@ pub(super) fn missing(snapshot: &MeshSnapshot) -> Vec<&str> {
 
 /// Waits for endpoints, if other members may provide them, and then reports readiness.
 pub(super) async fn report(state: Arc<ProcessState>, cell: SnapshotCell, members: Option<Members>) {
-    let joins = state.running().bundle.mesh.as_ref().is_some_and(|mesh| !mesh.join.is_empty());
-    let members = members.filter(|_| joins);
-    let began = clock::now();
-    let mut met = None;
+    let has_seeds = state.running().bundle.mesh.as_ref().is_some_and(|mesh| !mesh.join.is_empty());
+    let members = members.filter(|_| has_seeds);
+    let started = clock::now();
+    let mut first_member_at = None;
     while let Some(members) = &members {
         let now = clock::now();
         if members.borrow().members.len() > 1 {
-            met.get_or_insert(now);
+            first_member_at.get_or_insert(now);
         }
-        let is_over =
-            now.since(began) >= LIMIT || met.is_some_and(|met| now.since(met) >= AFTER_FIRST_MEMBER);
-        if is_over || missing(&cell.load()).is_empty() {
+        let timed_out = now.since(started) >= ENDPOINT_TIMEOUT
+            || first_member_at.is_some_and(|first_member_at| now.since(first_member_at) >= DISCOVERY_TIMEOUT);
+        if timed_out || services_without_endpoints(&cell.load()).is_empty() {
             break;
         }
-        tokio::time::sleep(INTERVAL).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
     let rules = async {
         while state.opening.is_awaited() {
-            tokio::time::sleep(INTERVAL).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     };
-    let why = Live::new(Arc::new("waiting for the authorization rules".to_owned()));
+    let reason = Live::new(Arc::new("waiting for the authorization rules".to_owned()));
     // Without a time limit.
-    while_waiting(&why, SIGN_OF_LIFE, rules, notify).await;
+    with_start_notifications(&reason, NOTIFY_INTERVAL, rules, notify).await;
     let snapshot = cell.load();
-    let missing = missing(&snapshot);
+    let missing = services_without_endpoints(&snapshot);
     if !missing.is_empty() {
         tracing::warn!(
             services = ?missing,
@@ -102,17 +102,18 @@ mod tests {
 
     #[tokio::test]
     async fn a_start_that_takes_long_asks_the_service_manager_for_more_time() {
-        let why = Live::new(Arc::new("waiting for\na certificate".to_owned()));
+        let reason = Live::new(Arc::new("waiting for\na certificate".to_owned()));
         let (told, enough) = (RefCell::new(Vec::new()), Notify::new());
-        let tell = |states: &[NotifyState<'_>]| {
+        let send_notification = |states: &[NotifyState<'_>]| {
             let mut told = told.borrow_mut();
             told.push(states.iter().map(ToString::to_string).collect::<Vec<_>>().join(" "));
             if told.len() == 2 {
                 enough.notify_one();
             }
         };
-        while_waiting(&why, LIMIT, async {}, tell).await;
-        while_waiting(&why, Duration::from_millis(1), enough.notified(), tell).await;
+        with_start_notifications(&reason, ENDPOINT_TIMEOUT, async {}, send_notification).await;
+        with_start_notifications(&reason, Duration::from_millis(1), enough.notified(), send_notification)
+            .await;
         let asked = "EXTEND_TIMEOUT_USEC=30000000 STATUS=waiting for a certificate";
         assert_eq!(*told.borrow(), [asked, asked]);
     }

@@ -14,13 +14,15 @@ use crate::{
     config::{self, FileSource, ProcessEnvironment, Style},
     membership::{self, DataDirError},
     net,
-    peer::rpc::{Caller, Lane, Own, RpcError, RpcFailure, RpcTarget},
-    store::{self, Archive, Position, Renewed, ReplicaPosition, Seat, StoreKeys, StoreMode, Whose},
+    peer::rpc::{Caller, Lane, LocalNode, RpcError, RpcFailure, RpcTarget},
+    store::{
+        self, Archive, DiskOwner, NewEpoch, Position, RecordedMember, ReplicaPosition, StoreKeys, StoreMode,
+    },
     types::EndpointAddress,
 };
 
 /// Timeout for the response of one voter.
-const LIMIT: Duration = Duration::from_secs(3);
+const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The disk cannot be used; nothing was changed.
 #[derive(Debug, thiserror::Error)]
@@ -41,10 +43,10 @@ pub enum DiskError {
     NoServer,
     /// The data directory of the mesh has no node ID: the sidecar never ran with it.
     #[error("unknown node ID: there is no file `node` in {} (mesh.data_dir)", .0.display())]
-    Nobody(PathBuf),
+    NoNodeId(PathBuf),
     /// The node state of the mesh cannot be read.
     #[error(transparent)]
-    Home(#[from] DataDirError),
+    DataDir(#[from] DataDirError),
     /// The log cannot be used.
     #[error("cannot use the store in {}: {source}", .directory.display())]
     Log {
@@ -55,7 +57,7 @@ pub enum DiskError {
     },
     /// The runtime for the requests to other voters cannot be started.
     #[error("cannot ask the other voters: {0}")]
-    Asking(io::Error),
+    Runtime(io::Error),
 }
 
 /// The disk of a store server.
@@ -68,31 +70,31 @@ pub struct Disk {
     node: Arc<str>,
     id: u64,
     /// Whether calls between nodes are plaintext, so that no certificate is needed.
-    is_plain: bool,
+    is_plaintext: bool,
 }
 
 /// A voter other than the owner of the disk.
 #[derive(Clone, Debug)]
-pub struct Other {
+pub struct OtherVoter {
     /// The voter as recorded on the disk.
-    pub seat: Seat,
+    pub voter: RecordedMember,
     /// Result of the search for it.
-    pub found: VoterProbe,
+    pub probe: VoterProbe,
 }
 
 /// What responds at the address of a voter.
 #[derive(Clone, Debug)]
 pub enum VoterProbe {
     /// The voter.
-    There(ReplicaPosition),
+    Found(ReplicaPosition),
     /// A node that cannot be identified, with the reason.
-    Somebody(String),
+    Unidentified(String),
     /// Another node: the voter no longer runs there.
     AnotherNode,
     /// No response, with the reason.
-    Nobody(String),
+    Unreachable(String),
     /// Not queried, because the operator declared it lost.
-    Gone,
+    DeclaredLost,
 }
 
 impl Disk {
@@ -100,20 +102,21 @@ impl Disk {
     ///
     /// # Errors
     /// See [`DiskError`].
-    pub fn of_config(path: &Path) -> Result<Self, DiskError> {
+    pub fn from_config(path: &Path) -> Result<Self, DiskError> {
         let unreadable = |source| DiskError::Unreadable { path: path.to_owned(), source };
         let text = FileSource::new(path).read().map_err(unreadable)?;
         let loaded = config::load(&text, &ProcessEnvironment);
         let (bundle, _) =
             loaded.map_err(|findings| DiskError::Invalid(findings.render_text(Style::Plain)))?;
         let (Some(mesh), Some(store)) = (bundle.mesh, bundle.store) else { return Err(DiskError::NoServer) };
-        let (StoreMode::Server, Some(directory), Some(home)) = (store.mode, store.data_dir, mesh.data_dir)
+        let (StoreMode::Server, Some(directory), Some(mesh_dir)) =
+            (store.mode, store.data_dir, mesh.data_dir)
         else {
             return Err(DiskError::NoServer);
         };
-        let id = membership::kept_id(&home)?.ok_or(DiskError::Nobody(home))?;
-        let (cluster, node, is_plain) = (mesh.cluster, mesh.node, bundle.identity.is_none());
-        Ok(Self { directory, keys: store.keys, cluster, node, id: id.0, is_plain })
+        let id = membership::stored_id(&mesh_dir)?.ok_or(DiskError::NoNodeId(mesh_dir))?;
+        let (cluster, node, is_plaintext) = (mesh.cluster, mesh.node, bundle.identity.is_none());
+        Ok(Self { directory, keys: store.keys, cluster, node, id: id.0, is_plaintext })
     }
 
     /// Its directory.
@@ -138,8 +141,8 @@ impl Disk {
     ///
     /// # Errors
     /// [`DiskError::Log`].
-    pub fn recover(&self) -> Result<Renewed, DiskError> {
-        store::recover(&self.directory, &self.keys, self.whose()).map_err(|source| self.failed(source))
+    pub fn recover(&self) -> Result<NewEpoch, DiskError> {
+        store::recover(&self.directory, &self.keys, self.owner()).map_err(|source| self.log_error(source))
     }
 
     /// Whether it has a log, which a restored snapshot would replace. Blocks.
@@ -147,44 +150,48 @@ impl Disk {
     /// # Errors
     /// [`DiskError::Log`].
     pub fn has_log(&self) -> Result<bool, DiskError> {
-        store::has_log(&self.directory).map_err(|source| self.failed(source))
+        store::has_log(&self.directory).map_err(|source| self.log_error(source))
     }
 
     /// Restores the store from `archive`. Blocks.
     ///
     /// # Errors
     /// [`DiskError::Log`].
-    pub fn restore(&self, archive: &Archive) -> Result<Renewed, DiskError> {
-        let restored = store::restore(&self.directory, &self.keys, self.whose(), archive);
-        restored.map_err(|source| self.failed(source))
+    pub fn restore(&self, archive: &Archive) -> Result<NewEpoch, DiskError> {
+        let restored = store::restore(&self.directory, &self.keys, self.owner(), archive);
+        restored.map_err(|source| self.log_error(source))
     }
 
-    /// Queries the addresses of the other voters in `position`, except those in `gone`. Blocks, for seconds.
+    /// Queries the addresses of the other voters in `position`, except those in `lost`. Blocks, for seconds.
     ///
     /// # Errors
-    /// [`DiskError::Asking`].
-    pub fn others(&self, position: &Position, gone: &[String]) -> Result<Vec<Other>, DiskError> {
+    /// [`DiskError::Runtime`].
+    pub fn probe_voters(&self, position: &Position, lost: &[String]) -> Result<Vec<OtherVoter>, DiskError> {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-        let runtime = runtime.map_err(DiskError::Asking)?;
+        let runtime = runtime.map_err(DiskError::Runtime)?;
         // ID 0 belongs to no node: this process is not one, and must not pass for the owner of the disk.
-        let own = Own { cluster: Arc::clone(&self.cluster), node: 0 };
+        let own = LocalNode { cluster: Arc::clone(&self.cluster), node: 0 };
         runtime.block_on(async {
             let caller = Caller::new(&own, None);
-            let others = position.voters.iter().filter(|seat| seat.number != self.id);
-            let looking = others.map(async |seat| {
-                let is_gone = gone.iter().any(|gone| *gone == seat.id || *gone == seat.node);
-                let found = if is_gone { VoterProbe::Gone } else { find(&caller, seat, self.is_plain).await };
-                Other { seat: seat.clone(), found }
+            let others = position.voters.iter().filter(|voter| voter.number != self.id);
+            let probes = others.map(async |voter| {
+                let is_lost = lost.iter().any(|lost| *lost == voter.id || *lost == voter.node);
+                let probe = if is_lost {
+                    VoterProbe::DeclaredLost
+                } else {
+                    probe_voter(&caller, voter, self.is_plaintext).await
+                };
+                OtherVoter { voter: voter.clone(), probe }
             });
-            Ok(join_all(looking).await)
+            Ok(join_all(probes).await)
         })
     }
 
-    fn whose(&self) -> Whose<'_> {
-        Whose { cluster: &self.cluster, id: self.id, node: &self.node }
+    fn owner(&self) -> DiskOwner<'_> {
+        DiskOwner { cluster: &self.cluster, id: self.id, node: &self.node }
     }
 
-    fn failed(&self, source: io::Error) -> DiskError {
+    fn log_error(&self, source: io::Error) -> DiskError {
         DiskError::Log { directory: self.directory.clone(), source }
     }
 }
@@ -194,30 +201,30 @@ impl Disk {
 /// # Errors
 /// [`DiskError::Log`].
 pub fn position(directory: &Path, keys: &StoreKeys) -> Result<Position, DiskError> {
-    let failed = |source| DiskError::Log { directory: directory.to_owned(), source };
-    store::inspect(directory, keys).map_err(failed)
+    let log_error = |source| DiskError::Log { directory: directory.to_owned(), source };
+    store::inspect(directory, keys).map_err(log_error)
 }
 
-async fn find(caller: &Caller, seat: &Seat, is_plain: bool) -> VoterProbe {
-    if let Err(error) = net::dial(&EndpointAddress::Tcp(seat.address), LIMIT).await {
-        return VoterProbe::Nobody(with_cause(&error));
+async fn probe_voter(caller: &Caller, voter: &RecordedMember, is_plaintext: bool) -> VoterProbe {
+    if let Err(error) = net::dial(&EndpointAddress::Tcp(voter.address), PROBE_TIMEOUT).await {
+        return VoterProbe::Unreachable(with_cause(&error));
     }
-    if !is_plain {
-        return VoterProbe::Somebody("a node responds, but with mTLS it cannot be identified".to_owned());
+    if !is_plaintext {
+        return VoterProbe::Unidentified("a node responds, but with mTLS it cannot be identified".to_owned());
     }
-    let target = RpcTarget { node: seat.number, address: seat.address };
-    let question = bytes::Bytes::from_static(store::WITH_LAST_TERM);
-    match caller.call(&target, Lane::Beat, store::POSITION, question, LIMIT).await {
-        Ok(answer) => match ReplicaPosition::read(&answer) {
-            Some(whereabouts) => VoterProbe::There(whereabouts),
-            None => VoterProbe::Somebody("unexpected response".to_owned()),
+    let target = RpcTarget { node: voter.number, address: voter.address };
+    let request = bytes::Bytes::from_static(store::WITH_LAST_TERM);
+    match caller.call(&target, Lane::Heartbeat, store::POSITION, request, PROBE_TIMEOUT).await {
+        Ok(response) => match ReplicaPosition::read(&response) {
+            Some(position) => VoterProbe::Found(position),
+            None => VoterProbe::Unidentified("unexpected response".to_owned()),
         },
         Err(RpcError { failure: RpcFailure::Refused { status, .. }, .. })
             if status == http::StatusCode::MISDIRECTED_REQUEST =>
         {
             VoterProbe::AnotherNode
         }
-        Err(error) => VoterProbe::Somebody(error.failure.to_string()),
+        Err(error) => VoterProbe::Unidentified(error.failure.to_string()),
     }
 }
 

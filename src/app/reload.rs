@@ -20,7 +20,7 @@ use crate::{
     directory::Publisher,
     net::BindError,
     proxy::{ListenersParams, NewTcpListeners, TcpListeners},
-    rt::{DrainWatch, Phase, clock, long_work},
+    rt::{DrainWatch, Phase, clock, run_blocking},
     store::core::key::Revision,
     telemetry::{
         access_log::AccessLog,
@@ -31,7 +31,7 @@ use crate::{
 };
 
 /// Length of the queue of requests; further callers wait for a free place.
-const QUEUE: usize = 16;
+const QUEUE_CAPACITY: usize = 16;
 
 /// Effect of a reload, or of a dry run.
 #[derive(Clone, Debug)]
@@ -62,26 +62,26 @@ pub(crate) enum ReloadError {
     },
     /// mTLS was switched on or off. Existing connections and pools use either one or the other.
     #[error("switching mTLS on or off requires a restart; use `mode: permissive` to migrate a running mesh")]
-    Switch,
+    MtlsToggled,
     /// `mesh` was added or removed. Services that are discovered in the mesh would have no endpoints until the restart.
     #[error("adding or removing `mesh` requires a restart")]
-    Mesh,
+    MeshToggled,
     /// A new listener of a TCP service cannot be opened.
     #[error("`listeners.tcp`: {0}")]
     Listen(String),
     /// The process is shutting down.
     #[error("the sidecar is shutting down")]
-    Leaving,
+    ShuttingDown,
 }
 
 /// A request to the reloader.
 pub(crate) enum ReloadRequest {
     /// Read the file again.
-    File { trigger: ReloadTrigger, dry_run: bool, answer: oneshot::Sender<Result<Reloaded, ReloadError>> },
+    File { trigger: ReloadTrigger, dry_run: bool, reply: oneshot::Sender<Result<Reloaded, ReloadError>> },
     /// Replace the shared configuration without reading the file.
-    Share { records: Arc<SharedRecords>, answer: oneshot::Sender<Result<(), ReloadError>> },
+    ApplyShared { records: Arc<SharedRecords>, reply: oneshot::Sender<Result<(), ReloadError>> },
     /// Run work that changes nothing.
-    Read(Box<dyn FnOnce(&Reloader) + Send>),
+    Inspect(Box<dyn FnOnce(&Reloader) + Send>),
 }
 
 /// Receives the requests of all handles.
@@ -94,27 +94,27 @@ pub(crate) struct ReloadHandle(mpsc::Sender<ReloadRequest>);
 impl ReloadHandle {
     /// Creates a handle for the reloader that gets these requests.
     pub(crate) fn new() -> (Self, ReloadRequests) {
-        let (sender, requests) = mpsc::channel(QUEUE);
+        let (sender, requests) = mpsc::channel(QUEUE_CAPACITY);
         (Self(sender), requests)
     }
 
     /// Sends a request and waits for its answer.
-    async fn ask<T>(
+    async fn call<T>(
         &self,
         request: impl FnOnce(oneshot::Sender<T>) -> ReloadRequest,
     ) -> Result<T, ReloadError> {
-        let (answer, outcome) = oneshot::channel();
-        self.0.send(request(answer)).await.map_err(|_| ReloadError::Leaving)?;
-        outcome.await.map_err(|_| ReloadError::Leaving)
+        let (reply, outcome) = oneshot::channel();
+        self.0.send(request(reply)).await.map_err(|_| ReloadError::ShuttingDown)?;
+        outcome.await.map_err(|_| ReloadError::ShuttingDown)
     }
 
     /// Runs `work` in the reloader: after all earlier requests, and one piece at a time.
-    async fn read<T: Send + 'static>(
+    async fn inspect<T: Send + 'static>(
         &self,
         work: impl FnOnce(&Reloader) -> T + Send + 'static,
     ) -> Result<T, ReloadError> {
         // The caller may have gone.
-        self.ask(|answer| ReloadRequest::Read(Box::new(|reloader| drop(answer.send(work(reloader)))))).await
+        self.call(|reply| ReloadRequest::Inspect(Box::new(|reloader| drop(reply.send(work(reloader)))))).await
     }
 
     /// Reloads now and returns the result. With `dry_run`, everything but the commit happens.
@@ -123,15 +123,15 @@ impl ReloadHandle {
         trigger: ReloadTrigger,
         dry_run: bool,
     ) -> Result<Reloaded, ReloadError> {
-        self.ask(|answer| ReloadRequest::File { trigger, dry_run, answer }).await?
+        self.call(|reply| ReloadRequest::File { trigger, dry_run, reply }).await?
     }
 
     /// Replaces the shared configuration with `records`, and waits until it is live. Invalid records are skipped.
     ///
     /// # Errors
-    /// [`ReloadError::Leaving`] only.
-    pub(crate) async fn share(&self, records: Arc<SharedRecords>) -> Result<(), ReloadError> {
-        self.ask(|answer| ReloadRequest::Share { records, answer }).await?
+    /// [`ReloadError::ShuttingDown`] only.
+    pub(crate) async fn apply_shared(&self, records: Arc<SharedRecords>) -> Result<(), ReloadError> {
+        self.call(|reply| ReloadRequest::ApplyShared { records, reply }).await?
     }
 
     /// Checks `record` with the file, the other shared records and the members of the mesh. Returns warnings.
@@ -141,19 +141,19 @@ impl ReloadHandle {
     pub(crate) async fn check(
         &self,
         record: Record,
-        around: KnownServices,
+        services: KnownServices,
         absent: Absent,
     ) -> Result<Findings, ReloadError> {
-        let checked = self.read(move |reloader| reloader.check(&record, &around, absent)).await?;
+        let checked = self.inspect(move |reloader| reloader.check(&record, &services, absent)).await?;
         checked.map_err(|findings| invalid(&findings))
     }
 
     /// Returns the current file and shared configuration, for checks outside of the reloader.
     ///
     /// # Errors
-    /// [`ReloadError::Leaving`].
-    pub(crate) async fn in_force(&self) -> Result<(Arc<Base>, Arc<SharedRecords>), ReloadError> {
-        self.read(|reloader| (Arc::clone(&reloader.file.base), Arc::clone(&reloader.shared))).await
+    /// [`ReloadError::ShuttingDown`].
+    pub(crate) async fn current(&self) -> Result<(Arc<Base>, Arc<SharedRecords>), ReloadError> {
+        self.inspect(|reloader| (Arc::clone(&reloader.file.base), Arc::clone(&reloader.shared))).await
     }
 
     /// Checks the records with the keys `changed`, as if `records` were the whole shared configuration. Returns
@@ -165,9 +165,9 @@ impl ReloadHandle {
         &self,
         records: Vec<Record>,
         changed: HashSet<String>,
-        around: KnownServices,
+        services: KnownServices,
     ) -> Result<Vec<Findings>, ReloadError> {
-        let checked = self.read(move |reloader| reloader.check_all(&records, &changed, &around)).await?;
+        let checked = self.inspect(move |reloader| reloader.check_all(&records, &changed, &services)).await?;
         checked.map_err(|findings| all_invalid(&findings))
     }
 }
@@ -203,8 +203,8 @@ impl LoadedFile {
 
     /// The initial configuration, with the last known shared configuration over the file.
     pub(super) fn bundle(&self, shared: &SharedRecords) -> (Arc<Bundle>, SharedView) {
-        let CombinedConfig { bundle, standings } = self.base.overlay(&shared.records());
-        (Arc::new(self.override_with_command_line(bundle)), SharedView::new(shared, &standings))
+        let CombinedConfig { bundle, statuses } = self.base.overlay(&shared.records());
+        (Arc::new(self.override_with_command_line(bundle)), SharedView::new(shared, &statuses))
     }
 
     /// Replaces values of `bundle` by those of the command line.
@@ -233,7 +233,7 @@ pub(crate) struct Reloader {
     pub(crate) shared: Arc<SharedRecords>,
     pub(crate) tcp: TcpListeners,
     /// Rejected shared records that are already logged.
-    pub(crate) told: HashSet<(String, Revision)>,
+    pub(crate) logged_rejections: HashSet<(String, Revision)>,
 }
 
 /// A validated configuration, ready for a commit that cannot fail.
@@ -241,7 +241,7 @@ struct Prepared {
     base: Arc<Base>,
     shared: SharedView,
     /// File and shared configuration, as far as they can be applied without a restart.
-    apply: Bundle,
+    effective: Bundle,
     /// Keys that require a restart.
     pending: Vec<String>,
     fingerprint: Fingerprint,
@@ -252,7 +252,7 @@ impl Reloader {
     /// Handles requests and watches the file until shutdown.
     pub(crate) async fn run(mut self, mut requests: ReloadRequests, mut drain: DrainWatch) {
         let mut debounce = Debounce::new(self.file.fingerprint);
-        self.state.running().shared.report_rejections(&mut self.told, &self.shared_metrics);
+        self.state.running().shared.report_rejections(&mut self.logged_rejections, &self.shared_metrics);
         loop {
             let params = self.state.running().bundle.reload.clone();
             tokio::select! {
@@ -261,21 +261,21 @@ impl Reloader {
                     let Some(request) = request else { return };
                     // The caller may have gone; the result is also in the log and in the state.
                     match request {
-                        ReloadRequest::File { trigger, dry_run, answer } => {
+                        ReloadRequest::File { trigger, dry_run, reply } => {
                             // Boxed, so that the future of this loop stays small.
                             let outcome = Box::pin(self.reload(trigger, dry_run)).await;
                             debounce.acknowledge(self.file.fingerprint);
-                            let _ = answer.send(outcome);
+                            let _ = reply.send(outcome);
                         }
-                        ReloadRequest::Share { records, answer } => {
-                            let _ = answer.send(Box::pin(self.share(records)).await);
+                        ReloadRequest::ApplyShared { records, reply } => {
+                            let _ = reply.send(Box::pin(self.apply_shared(records)).await);
                         }
-                        ReloadRequest::Read(work) => long_work(|| work(&self)),
+                        ReloadRequest::Inspect(work) => run_blocking(|| work(&self)),
                     }
                 }
                 () = tokio::time::sleep(params.interval), if params.watch => {
                     let read = self.read().await;
-                    self.state.note_readable(read.as_ref().err());
+                    self.state.record_read_result(read.as_ref().err());
                     let changed = read.is_ok_and(|text| debounce.observe(text.fingerprint()));
                     if changed {
                         // The result is logged and kept in the state.
@@ -286,10 +286,10 @@ impl Reloader {
         }
     }
 
-    fn check(&self, record: &Record, around: &KnownServices, absent: Absent) -> Result<Findings, Findings> {
+    fn check(&self, record: &Record, services: &KnownServices, absent: Absent) -> Result<Findings, Findings> {
         let others = self.shared.records();
         let warnings = self.file.base.check(&others, record)?;
-        let findings = warnings.with(self.file.base.check_names(&others, record, around, absent));
+        let findings = warnings.merge(self.file.base.check_names(&others, record, services, absent));
         if findings.count(Severity::Error) == 0 { Ok(findings) } else { Err(findings) }
     }
 
@@ -297,11 +297,11 @@ impl Reloader {
         &self,
         records: &[Record],
         changed: &HashSet<String>,
-        around: &KnownServices,
+        services: &KnownServices,
     ) -> Result<Vec<Findings>, Vec<Findings>> {
         let is_changed = |record: &&Record| changed.contains(&record.key());
         self.file.base.check_all(records, |record| is_changed(&record))?;
-        let names = |record: &Record| self.file.base.check_names(&[], record, around, Absent::Accepted);
+        let names = |record: &Record| self.file.base.check_names(&[], record, services, Absent::Accepted);
         Ok(records.iter().filter(is_changed).map(names).filter(|found| !found.is_empty()).collect())
     }
 
@@ -317,74 +317,74 @@ impl Reloader {
     }
 
     async fn reload(&mut self, trigger: ReloadTrigger, dry_run: bool) -> Result<Reloaded, ReloadError> {
-        let noticed = clock::now();
+        let detected_at = clock::now();
         let cannot_listen = |error: BindError| ReloadError::Listen(error_chain(&error));
         if dry_run {
             let prepared = self.prepare().await?;
-            self.tcp.check(&prepared.apply.listeners.tcp).map_err(cannot_listen)?;
+            self.tcp.check(&prepared.effective.listeners.tcp).map_err(cannot_listen)?;
             return Ok(prepared.report);
         }
         let applying = async {
             let prepared = self.prepare().await?;
-            let tcp = self.tcp.prepare(&prepared.apply.listeners.tcp).map_err(cannot_listen)?;
-            self.commit(prepared, tcp, trigger, noticed).await
+            let tcp = self.tcp.prepare(&prepared.effective.listeners.tcp).map_err(cannot_listen)?;
+            self.commit(prepared, tcp, trigger, detected_at).await
         };
         let outcome = applying.await;
-        self.tell(trigger, &outcome);
+        self.record_outcome(trigger, &outcome);
         outcome
     }
 
     /// Reads and validates the file: everything that can fail.
     async fn prepare(&self) -> Result<Prepared, ReloadError> {
         let text = self.read().await?;
-        long_work(|| self.judge(&text))
+        run_blocking(|| self.validate(&text))
     }
 
     /// Compares `text` with the running configuration.
-    fn judge(&self, text: &config::Text) -> Result<Prepared, ReloadError> {
+    fn validate(&self, text: &config::Text) -> Result<Prepared, ReloadError> {
         let running = self.state.running().bundle;
         let base = self.file.base.reload(text, &ProcessEnvironment).map_err(|findings| invalid(&findings))?;
         let base = Arc::new(base);
-        let CombinedConfig { mut bundle, standings } = base.overlay(&self.shared.records());
+        let CombinedConfig { mut bundle, statuses } = base.overlay(&self.shared.records());
         bundle.reuse(&running);
         let file = self.file.override_with_command_line(bundle);
-        let shared = SharedView::new(&self.shared, &standings);
+        let shared = SharedView::new(&self.shared, &statuses);
         if running.identity.is_some() != file.identity.is_some() {
-            return Err(ReloadError::Switch);
+            return Err(ReloadError::MtlsToggled);
         }
         if running.mesh.is_some() != file.mesh.is_some() {
-            return Err(ReloadError::Mesh);
+            return Err(ReloadError::MeshToggled);
         }
         let findings = base.findings();
         let warnings = if findings.is_empty() { String::new() } else { findings.render_text(Style::Plain) };
         let Diff { changed, restart_required } = Diff::between(&running, &file);
-        let apply = file.clone().with_restart_keys_of(&running);
-        let pending = Diff::between(&apply, &file).restart_required;
+        let effective = file.clone().with_restart_keys_of(&running);
+        let pending = Diff::between(&effective, &file).restart_required;
         let fingerprint = text.fingerprint();
         let report = Reloaded { changed, restart_required, warnings, hash: fingerprint.to_string() };
-        Ok(Prepared { base, shared, apply, pending, fingerprint, report })
+        Ok(Prepared { base, shared, effective, pending, fingerprint, report })
     }
 
     /// Applies `records` over the current file. Only the parts of the configuration that they affect change.
-    async fn share(&mut self, records: Arc<SharedRecords>) -> Result<(), ReloadError> {
-        let noticed = clock::now();
+    async fn apply_shared(&mut self, records: Arc<SharedRecords>) -> Result<(), ReloadError> {
+        let detected_at = clock::now();
         let running = self.state.running().bundle;
-        let (apply, shared, changed) = long_work(|| {
-            let CombinedConfig { mut bundle, standings } = self.file.base.overlay(&records.records());
+        let (effective, shared, changed) = run_blocking(|| {
+            let CombinedConfig { mut bundle, statuses } = self.file.base.overlay(&records.records());
             bundle.reuse(&running);
-            let apply =
+            let effective =
                 Bundle { telemetry: running.telemetry.clone(), ..bundle.with_restart_keys_of(&running) };
-            let changed = Diff::between(&running, &apply).changed;
-            (apply, SharedView::new(&records, &standings), changed)
+            let changed = Diff::between(&running, &effective).changed;
+            (effective, SharedView::new(&records, &statuses), changed)
         });
         if changed.is_empty() {
-            self.metrics.shared(ReloadOutcome::Unchanged);
+            self.metrics.record_shared_update(ReloadOutcome::Unchanged);
             self.state.update(|running| running.shared = Arc::new(shared.clone()));
         } else {
-            let generation = self.publish(&apply, noticed).await?;
-            self.metrics.shared(ReloadOutcome::Success);
+            let generation = self.publish(&effective, detected_at).await?;
+            self.metrics.record_shared_update(ReloadOutcome::Success);
             self.state.update(|running| {
-                running.bundle = Arc::new(apply);
+                running.bundle = Arc::new(effective);
                 running.generation = generation;
                 running.shared = Arc::new(shared.clone());
             });
@@ -395,15 +395,15 @@ impl Reloader {
                 "shared configuration applied"
             );
         }
-        shared.report_rejections(&mut self.told, &self.shared_metrics);
+        shared.report_rejections(&mut self.logged_rejections, &self.shared_metrics);
         self.shared = records;
         Ok(())
     }
 
     /// Builds and publishes the snapshot of `bundle`. Returns its generation.
-    async fn publish(&self, bundle: &Bundle, noticed: Mono) -> Result<u64, ReloadError> {
+    async fn publish(&self, bundle: &Bundle, detected_at: Mono) -> Result<u64, ReloadError> {
         let (directory, tracing) = (bundle.directory.clone(), bundle.telemetry.tracing());
-        self.publisher.configure(directory, tracing, noticed).await.ok_or(ReloadError::Leaving)
+        self.publisher.configure(directory, tracing, detected_at).await.ok_or(ReloadError::ShuttingDown)
     }
 
     /// Applies the configuration. Nothing here can fail, so it is never applied in part.
@@ -412,25 +412,25 @@ impl Reloader {
         prepared: Prepared,
         tcp: NewTcpListeners,
         trigger: ReloadTrigger,
-        noticed: Mono,
+        detected_at: Mono,
     ) -> Result<Reloaded, ReloadError> {
-        let Prepared { base, shared, apply, pending, fingerprint, report } = prepared;
-        let generation = self.publish(&apply, noticed).await?;
-        drop(self.limits.swap(Arc::new(apply.listeners.clone())));
-        self.spans.configure(&apply);
+        let Prepared { base, shared, effective, pending, fingerprint, report } = prepared;
+        let generation = self.publish(&effective, detected_at).await?;
+        drop(self.limits.swap(Arc::new(effective.listeners.clone())));
+        self.spans.configure(&effective);
         // After the services that they forward to.
         self.tcp.commit(tcp);
-        self.access_log.configure(&apply.telemetry.access_log);
-        if let Err(error) = self.log.set(&apply.telemetry.log.level) {
+        self.access_log.configure(&effective.telemetry.access_log);
+        if let Err(error) = self.log.set(&effective.telemetry.log.level) {
             tracing::warn!(%error, "cannot change the log level; keeping the current one");
         }
-        self.metrics.running(&report.hash, &apply.directory.local.name);
+        self.metrics.set_active_config(&report.hash, &effective.directory.local.name);
         let before = self.state.running().bundle;
         let replaced = std::mem::replace(&mut self.file.base, base);
         self.file.fingerprint = fingerprint;
-        shared.report_rejections(&mut self.told, &self.shared_metrics);
+        shared.report_rejections(&mut self.logged_rejections, &self.shared_metrics);
         self.state.update(|running| {
-            running.bundle = Arc::new(apply);
+            running.bundle = Arc::new(effective);
             running.hash.clone_from(&report.hash);
             running.loaded = clock::wall();
             running.generation = generation;
@@ -439,7 +439,7 @@ impl Reloader {
             running.shared = Arc::new(shared);
         });
         // Freeing a large configuration takes time as well.
-        long_work(|| drop((before, replaced)));
+        run_blocking(|| drop((before, replaced)));
         tracing::info!(trigger = trigger.as_str(), generation, changed = ?report.changed, "configuration reloaded");
         if !report.restart_required.is_empty() {
             tracing::warn!(keys = ?report.restart_required, "some changed configuration keys require a restart");
@@ -447,7 +447,7 @@ impl Reloader {
         Ok(report)
     }
 
-    fn tell(&self, trigger: ReloadTrigger, outcome: &Result<Reloaded, ReloadError>) {
+    fn record_outcome(&self, trigger: ReloadTrigger, outcome: &Result<Reloaded, ReloadError>) {
         let at = clock::wall();
         let result = match outcome {
             Ok(report) if report.changed.is_empty() => ReloadOutcome::Unchanged,
@@ -457,7 +457,7 @@ impl Reloader {
         if let Err(error) = outcome {
             tracing::error!(trigger = trigger.as_str(), %error, "reload failed; keeping the current configuration");
         }
-        self.metrics.reloaded(trigger, result, at);
+        self.metrics.record_reload(trigger, result, at);
         self.state.update(|running| {
             running.last_reload = Some(LastReload {
                 at,
@@ -470,24 +470,24 @@ impl Reloader {
 
 /// Receives the requests of a [`ReloadHandle`] in tests.
 #[cfg(test)]
-pub(crate) struct Shares(ReloadRequests);
+pub(crate) struct SharedUpdates(ReloadRequests);
 
 #[cfg(test)]
 impl ReloadHandle {
     /// Creates a handle whose requests go to the test.
-    pub(crate) fn of_test() -> (Self, Shares) {
+    pub(crate) fn for_test() -> (Self, SharedUpdates) {
         let (handle, requests) = Self::new();
-        (handle, Shares(requests))
+        (handle, SharedUpdates(requests))
     }
 }
 
 #[cfg(test)]
-impl Shares {
+impl SharedUpdates {
     /// Returns the next shared configuration and reports it as applied.
     pub(crate) async fn next(&mut self) -> Option<Arc<SharedRecords>> {
         loop {
-            if let ReloadRequest::Share { records, answer } = self.0.recv().await? {
-                let _ = answer.send(Ok(()));
+            if let ReloadRequest::ApplyShared { records, reply } = self.0.recv().await? {
+                let _ = reply.send(Ok(()));
                 return Some(records);
             }
         }

@@ -12,13 +12,13 @@ use super::{
     certificates::{self, Started},
     conditions::{Conditions, Parts},
     edge,
-    idempotency::Keeper,
+    idempotency::ClaimManager,
     mesh::{self, FactSources},
     overload, readiness,
     reload::{LoadedFile, ReloadHandle, Reloader},
     rollout, rpc_methods,
     shared::{self, SharedRecords},
-    signals::{Signals, leave, notify},
+    signals::{Signals, notify, shut_down},
     spans,
     state::{Process, ProcessState},
     store::{self, OpenedStore},
@@ -43,7 +43,7 @@ use crate::{
 };
 
 /// Time limit for the end of control tasks and of the access log.
-const TASKS_LIMIT: Duration = Duration::from_secs(2);
+const TASK_STOP_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Values of the command line.
 #[derive(Clone, Debug)]
@@ -95,8 +95,8 @@ impl RunError {
 pub fn run(params: &RunParams) -> Result<(), RunError> {
     raise_descriptor_limit();
     let loaded = LoadedFile::read(params)?;
-    let told = loaded.override_with_command_line(loaded.base.bundle().clone());
-    let log = log::init(&told.telemetry.log).map_err(RunError::start("cannot start the log"))?;
+    let bundle = loaded.override_with_command_line(loaded.base.bundle().clone());
+    let log = log::init(&bundle.telemetry.log).map_err(RunError::start("cannot start the log"))?;
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(1)
         .thread_name("control")
@@ -104,27 +104,27 @@ pub fn run(params: &RunParams) -> Result<(), RunError> {
         .build()
         .map_err(RunError::start("cannot start the control runtime"))?;
     // Other members wait for its heartbeats, so nothing else may run on this thread.
-    let is_alone = told.mesh.is_none() && told.store.is_none();
-    drop(told);
-    let reserved = (!is_alone).then(|| ReservedThread::start("mesh")).transpose();
+    let is_standalone = bundle.mesh.is_none() && bundle.store.is_none();
+    drop(bundle);
+    let reserved = (!is_standalone).then(|| ReservedThread::start("mesh")).transpose();
     let reserved = reserved.map_err(RunError::start("cannot start the thread of the mesh"))?;
-    let served = runtime.block_on(async {
-        let heart = reserved.as_ref().map_or_else(Spawner::here, ReservedThread::place);
-        Box::pin(serve(loaded, Arc::new(log), heart)).await
+    let result = runtime.block_on(async {
+        let mesh_thread = reserved.as_ref().map_or_else(Spawner::current, ReservedThread::spawner);
+        Box::pin(serve(loaded, Arc::new(log), mesh_thread)).await
     });
     // Blocked lookups and file reads must not keep the process alive.
     if let Some(reserved) = reserved {
-        reserved.end(TASKS_LIMIT);
+        reserved.shutdown(TASK_STOP_TIMEOUT);
     }
-    runtime.shutdown_timeout(TASKS_LIMIT);
-    served
+    runtime.shutdown_timeout(TASK_STOP_TIMEOUT);
+    result
 }
 
-/// `heart` is the thread for the mesh, if there is one.
-async fn serve(file: LoadedFile, log: Arc<LogHandle>, heart: Spawner) -> Result<(), RunError> {
+/// `mesh_thread` is the thread for the mesh, if there is one.
+async fn serve(file: LoadedFile, log: Arc<LogHandle>, mesh_thread: Spawner) -> Result<(), RunError> {
     // First, so that a signal during the start does not kill the process half-way.
     let mut signals = Signals::listen().map_err(RunError::start("cannot listen to signals"))?;
-    let (first, has_copy) = SharedRecords::before_start(file.base.bundle());
+    let (first, has_copy) = SharedRecords::load_local_copy(file.base.bundle());
     let (bundle, view) = file.bundle(&first);
     let registry = Registry::new(bundle.telemetry.max_series_per_metric, workers(&bundle));
     registry.install_global();
@@ -133,11 +133,11 @@ async fn serve(file: LoadedFile, log: Arc<LogHandle>, heart: Spawner) -> Result<
     let access_log = AccessLog::start(bundle.telemetry.access_log.clone(), registry.access_log_dropped());
     let (access_log, access_owner) = access_log.map_err(RunError::start("cannot open the access log"))?;
     let admin_sockets = AdminSockets::bind(&bundle)?;
-    let mut process = Process { state, registry, drain, tasks: Tasks::default(), heart };
+    let mut process = Process { state, registry, drain, tasks: Tasks::default(), mesh_thread };
 
     let started = tokio::select! {
         started = start_identity(&bundle, &log, &admin_sockets, &mut process) => Some(started?),
-        () = signals.end() => None,
+        () = signals.recv_stop() => None,
     };
     let Some(started) = started else {
         process.drain.advance(Phase::Stopped);
@@ -149,7 +149,7 @@ async fn serve(file: LoadedFile, log: Arc<LogHandle>, heart: Spawner) -> Result<
     let starting = start(file, shared, log, access_log, admin_sockets, started, &mut process);
     let (plane, reload, admin_open) = Box::pin(starting).await?;
     signals.until_shutdown_signal(&reload, &access_owner).await;
-    leave(signals, &process.drain, &process.state, plane).await;
+    shut_down(signals, &process.drain, &process.state, plane).await;
     // The admin API stays available during the drain.
     drop(admin_open);
     finish(process.tasks, access_owner).await
@@ -174,11 +174,11 @@ async fn start(
     let limits = Arc::new(Live::new(Arc::new(bundle.listeners.clone())));
     let (queue, spans, exporter) = spans::create(&bundle, &registry);
     process.tasks.spawn("spans", exporter.run(process.drain.watch()));
-    let (claims, questions) = RunClaims::new();
+    let (claims, claim_requests) = RunClaims::new();
     let plane = DataPlane::start(PlaneParams {
         spans: queue,
         claims,
-        opening: Arc::clone(&state.opening),
+        gate: Arc::clone(&state.opening),
         recent: Arc::clone(&state.recent),
         edge: start_edge(&bundle, process)?,
         pressure: overload::start(&cell, workers(&bundle), process),
@@ -191,20 +191,21 @@ async fn start(
         mesh: tls.clone(),
     });
     let (plane, tcp) = plane.map_err(RunError::start("cannot start the data plane"))?;
-    let failed_look_ups = publisher.failed_look_ups.clone();
-    let (store, says) = store.map(|store| store::start(store, process)).unzip();
+    let failed_lookups = publisher.failed_lookups.clone();
+    let (store, store_facts) = store.map(|store| store::start(store, process)).unzip();
     if let Some(store) = store.clone() {
-        let keeper = Keeper { store, members: members.clone() };
-        process.spawn_until(Phase::Stopped, "idempotency keys", keeper.run(questions));
+        let claim_manager = ClaimManager { store, members: members.clone() };
+        process.spawn_until(Phase::Stopped, "idempotency keys", claim_manager.run(claim_requests));
     }
     let trust = tls.clone().filter(|_| authority.is_some());
     if let (Some(members), Some(tls)) = (members.clone(), tls) {
         let following = certificates::follow_trust(members, tls, renewal.clone());
         process.spawn_until(Phase::Stopped, "trust notifications", following);
     }
-    certificates::keep_copy(authority, store.as_ref(), process);
-    let (inbound, cell_told, state_told) = (plane.inbound, Arc::clone(&cell), Arc::clone(&state));
-    let sources = FactSources { inbound, store: says.flatten(), state: state_told, cell: cell_told, trust };
+    certificates::start_backup(authority, store.as_ref(), process);
+    let (inbound, facts_cell, facts_state) = (plane.inbound, Arc::clone(&cell), Arc::clone(&state));
+    let sources =
+        FactSources { inbound, store: store_facts.flatten(), state: facts_state, cell: facts_cell, trust };
     let membership = membership.map(|membership| mesh::start(membership, sources, process));
     state.update(|running| running.tcp = tcp.addresses());
     let reloader = Reloader {
@@ -214,12 +215,12 @@ async fn start(
         access_log,
         spans,
         log: Arc::clone(&log),
-        metrics: started_with(&file, &bundle, &registry),
+        metrics: init_config_metrics(&file, &bundle, &registry),
         shared_metrics: SharedMetrics::resolve(&registry),
         file,
         shared: Arc::clone(&shared.0),
         tcp,
-        told: HashSet::new(),
+        logged_rejections: HashSet::new(),
     };
     let (reload, requests) = ReloadHandle::new();
     process.tasks.spawn("reload", reloader.run(requests, process.drain.watch()));
@@ -227,13 +228,13 @@ async fn start(
         follow_store(store, shared, &reload, members.clone(), process);
     }
     let ready = readiness::report(Arc::clone(&state), Arc::clone(&cell), members);
-    let parts = Parts { state: Arc::clone(&state), cell, identity, membership, store, failed_look_ups };
+    let parts = Parts { state: Arc::clone(&state), cell, identity, membership, store, failed_lookups };
     let parts = Arc::new(parts);
     let conditions = Conditions::start(Arc::clone(&parts), process);
     let backend = AppBackend { registry, reload: reload.clone(), log, renewal, parts, conditions };
     let backend: Arc<dyn admin::Backend> = Arc::new(backend);
-    let (admin_open, admin_closes) = watch::channel(false);
-    admin_sockets.serve(&backend, &bundle.admin.access, &admin_closes, process)?;
+    let (admin_open, admin_shutdown) = watch::channel(false);
+    admin_sockets.serve(&backend, &bundle.admin.access, &admin_shutdown, process)?;
     announce(&state, &plane);
     process.spawn_until(Phase::Draining, "readiness", ready);
     Ok((plane, reload, admin_open))
@@ -250,7 +251,7 @@ fn follow_store(
     if let (Some(embedded), Some(members)) = (store.embedded(), members.clone()) {
         let (state, registry) = (Arc::clone(&process.state), Arc::clone(&process.registry));
         let leader = canary::Leader { store: store.clone(), members, registry, state };
-        rpc_methods::answer(embedded, &leader, reload);
+        rpc_methods::register(embedded, &leader, reload);
         process.spawn_until(Phase::Stopped, "canaries", canary::CanaryDriver::new(leader.clone()).run());
         process.spawn_until(Phase::Stopped, "rollouts", rollout::RolloutDriver::new(leader).run());
     }
@@ -258,10 +259,10 @@ fn follow_store(
 }
 
 /// Records the initial configuration in the metrics.
-fn started_with(file: &LoadedFile, bundle: &Bundle, registry: &Arc<Registry>) -> ConfigMetrics {
+fn init_config_metrics(file: &LoadedFile, bundle: &Bundle, registry: &Arc<Registry>) -> ConfigMetrics {
     let metrics = ConfigMetrics::resolve(registry);
-    metrics.running(&file.fingerprint.to_string(), &bundle.directory.local.name);
-    metrics.reloaded(ReloadTrigger::Start, ReloadOutcome::Success, clock::wall());
+    metrics.set_active_config(&file.fingerprint.to_string(), &bundle.directory.local.name);
+    metrics.record_reload(ReloadTrigger::Start, ReloadOutcome::Success, clock::wall());
     metrics
 }
 
@@ -285,8 +286,8 @@ fn announce(state: &ProcessState, plane: &DataPlane) {
 
 /// Stops the remaining tasks after the data plane.
 async fn finish(tasks: Tasks, access_log: AccessLogOwner) -> Result<(), RunError> {
-    tasks.finish(TASKS_LIMIT).await;
-    if !access_log.stop(TASKS_LIMIT) {
+    tasks.join_all(TASK_STOP_TIMEOUT).await;
+    if !access_log.stop(TASK_STOP_TIMEOUT) {
         tracing::warn!("access log not completely written before the exit");
     }
     tracing::info!("shutdown complete");
@@ -301,19 +302,20 @@ async fn start_identity(
     process: &mut Process,
 ) -> Result<Started, RunError> {
     let Some(params) = &bundle.identity else { return Ok(Started::default()) };
-    let why = Arc::new(Live::new(Arc::new("waiting for a certificate".to_owned())));
-    let (open, closes) = watch::channel(false);
+    let reason = Arc::new(Live::new(Arc::new("waiting for a certificate".to_owned())));
+    let (open, shutdown) = watch::channel(false);
     if !matches!(params.source, IdentitySource::Files(_)) {
         let backend: Arc<dyn admin::Backend> = Arc::new(WaitingBackend {
             state: Arc::clone(&process.state),
             registry: Arc::clone(&process.registry),
             log: Arc::clone(log),
-            why: Arc::clone(&why),
+            reason: Arc::clone(&reason),
         });
-        sockets.try_clone()?.serve(&backend, &bundle.admin.access, &closes, process)?;
+        sockets.try_clone()?.serve(&backend, &bundle.admin.access, &shutdown, process)?;
     }
-    let started = certificates::start(params, bundle.mesh.is_some(), &why, process);
-    let started = readiness::while_waiting(&why, readiness::SIGN_OF_LIFE, started, notify).await;
+    let started = certificates::start(params, bundle.mesh.is_some(), &reason, process);
+    let started =
+        readiness::with_start_notifications(&reason, readiness::NOTIFY_INTERVAL, started, notify).await;
     drop(open);
     started.map_err(RunError::start("cannot obtain a certificate"))
 }
@@ -324,7 +326,7 @@ fn start_edge(bundle: &Bundle, process: &mut Process) -> Result<Option<Arc<EdgeT
     let Some(params) = listener.and_then(|listener| listener.tls.as_ref()) else { return Ok(None) };
     let edge = EdgeTls::new(params).map(Arc::new);
     let edge = edge.map_err(RunError::start("invalid certificate for `listeners.outbound.tls`"))?;
-    process.spawn_until(Phase::Stopped, "edge certificates", edge::follow(Arc::clone(&edge)));
+    process.spawn_until(Phase::Stopped, "edge certificates", edge::watch_certificates(Arc::clone(&edge)));
     Ok(Some(edge))
 }
 

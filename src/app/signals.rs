@@ -13,7 +13,7 @@ use crate::{
 };
 
 /// Time limit for the workers after all connections are closed.
-const LAST_WORDS: Duration = Duration::from_secs(1);
+const WORKER_EXIT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The signals that the process handles.
 pub(super) struct Signals {
@@ -43,7 +43,7 @@ impl Signals {
                 _ = interrupt.recv() => return,
                 _ = hangup.recv() => {
                     // In a task of its own: a configuration file on an unreachable server must not delay SIGTERM.
-                    tokio::spawn(reload_and_tell(reload.clone()));
+                    tokio::spawn(reload_and_notify(reload.clone()));
                 }
                 _ = reopen.recv() => access_log.reopen(),
             }
@@ -51,7 +51,7 @@ impl Signals {
     }
 
     /// Waits for SIGTERM or SIGINT.
-    pub(super) async fn end(&mut self) {
+    pub(super) async fn recv_stop(&mut self) {
         tokio::select! {
             _ = self.terminate.recv() => {}
             _ = self.interrupt.recv() => {}
@@ -60,7 +60,7 @@ impl Signals {
 }
 
 /// Reloads after SIGHUP. The result is in the log, in the metrics and in the admin API.
-async fn reload_and_tell(reload: ReloadHandle) {
+async fn reload_and_notify(reload: ReloadHandle) {
     match NotifyState::monotonic_usec_now() {
         Ok(since) => notify(&[NotifyState::Reloading, since]),
         Err(_) => notify(&[NotifyState::Reloading]),
@@ -70,13 +70,13 @@ async fn reload_and_tell(reload: ReloadHandle) {
 }
 
 /// Shuts down gracefully: grace period, then drain. A second signal skips both.
-pub(super) async fn leave(mut signals: Signals, drain: &Drain, state: &ProcessState, plane: DataPlane) {
+pub(super) async fn shut_down(mut signals: Signals, drain: &Drain, state: &ProcessState, plane: DataPlane) {
     let shutdown = state.running().bundle.shutdown.clone();
     tracing::info!(grace = ?shutdown.grace, drain_timeout = ?shutdown.drain_timeout, "shutting down");
     notify(&[NotifyState::Stopping]);
     drain.advance(Phase::Grace);
     let mut workers = tokio::task::spawn_blocking(move || plane.join());
-    let orderly = async {
+    let graceful = async {
         tokio::time::sleep(shutdown.grace).await;
         drain.advance(Phase::Draining);
         if tokio::time::timeout(shutdown.drain_timeout, &mut workers).await.is_err() {
@@ -84,13 +84,13 @@ pub(super) async fn leave(mut signals: Signals, drain: &Drain, state: &ProcessSt
         }
     };
     tokio::select! {
-        () = orderly => {}
-        () = signals.end() => tracing::warn!("second signal received; exiting immediately"),
+        () = graceful => {}
+        () = signals.recv_stop() => tracing::warn!("second signal received; exiting immediately"),
     }
     drain.advance(Phase::Stopped);
     if !workers.is_finished() {
         // Each worker logs its closed requests before it ends. A worker that hangs is not waited for.
-        let _ = tokio::time::timeout(LAST_WORDS, workers).await;
+        let _ = tokio::time::timeout(WORKER_EXIT_TIMEOUT, workers).await;
     }
 }
 

@@ -24,11 +24,11 @@ pub(super) struct SpanTarget {
 pub(super) fn create(bundle: &Bundle, registry: &Arc<Registry>) -> (SpanQueue, SpanTarget, Exporter) {
     let batches = span_batches(&ProcessEnvironment);
     let metrics = SpanMetrics::resolve(registry);
-    let (queue, waiting) = span_queue(&batches, metrics.of(SpanResult::QueueFull).clone());
+    let (queue, pending) = span_queue(&batches, metrics.counter(SpanResult::QueueFull).clone());
     let (sender, receiver) = watch::channel(None);
     let mut target = SpanTarget { target: sender, params: None };
     target.configure(bundle);
-    let exporter = Exporter::new(waiting, batches, receiver, metrics, random::seeded(u64::MAX - 4));
+    let exporter = Exporter::new(pending, batches, receiver, metrics, random::seeded(u64::MAX - 4));
     (queue, target, exporter)
 }
 
@@ -41,7 +41,7 @@ impl SpanTarget {
         }
         match params {
             Some(SpanParams { rules, collector, .. }) => {
-                tracing::info!(endpoint = %collector.endpoint, share = rules.share, "span export enabled");
+                tracing::info!(endpoint = %collector.endpoint, share = rules.sample_rate, "span export enabled");
             }
             None => tracing::info!("span export disabled"),
         }
@@ -56,13 +56,13 @@ impl SpanTarget {
 
 /// Service name of the spans: the service of the sidecar, unless another name is configured.
 fn source(service: &str, resource: &[(String, String)]) -> SpanSource {
-    let given = resource.iter().map(|(name, value)| (name.as_str(), value.as_str()));
-    let usual = [
+    let configured = resource.iter().map(|(name, value)| (name.as_str(), value.as_str()));
+    let defaults = [
         ("service.name", service),
         ("telemetry.sdk.name", env!("CARGO_PKG_NAME")),
         ("telemetry.sdk.language", "rust"),
         ("telemetry.sdk.version", env!("CARGO_PKG_VERSION")),
     ];
-    let is_given = |name: &str| resource.iter().any(|(given, _)| given == name);
-    SpanSource::new(usual.into_iter().filter(|(name, _)| !is_given(name)).chain(given))
+    let is_configured = |name: &str| resource.iter().any(|(configured, _)| configured == name);
+    SpanSource::new(defaults.into_iter().filter(|(name, _)| !is_configured(name)).chain(configured))
 }

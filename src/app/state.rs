@@ -11,7 +11,7 @@ use tokio::sync::watch;
 use super::{canary::ProgressBoard, health::LastMinute, reload::ReloadError, shared::SharedView};
 use crate::{
     config::Bundle,
-    proxy::{Opening, Recent},
+    proxy::{RecentRequests, StartupGate},
     rt::{Drain, DrainWatch, Phase, Spawner, Tasks, clock},
     store::core::key::Revision,
     telemetry::metrics::Registry,
@@ -25,7 +25,7 @@ pub(super) struct Process {
     pub(super) drain: Drain,
     pub(super) tasks: Tasks,
     /// The thread of the mesh. Heartbeats and votes run there, so that they do not wait for the rest.
-    pub(super) heart: Spawner,
+    pub(super) mesh_thread: Spawner,
 }
 
 impl Process {
@@ -36,12 +36,12 @@ impl Process {
         name: &'static str,
         work: impl Future<Output = ()> + Send + 'static,
     ) {
-        self.tasks.spawn(name, until(self.drain.watch(), phase, work));
+        self.tasks.spawn(name, run_until(self.drain.watch(), phase, work));
     }
 }
 
 /// Runs `work`, and drops it when the shutdown reaches `phase`.
-pub(super) async fn until(mut drain: DrainWatch, phase: Phase, work: impl Future<Output = ()>) {
+pub(super) async fn run_until(mut drain: DrainWatch, phase: Phase, work: impl Future<Output = ()>) {
     tokio::select! {
         () = drain.reached(phase) => {}
         () = work => {}
@@ -56,13 +56,13 @@ pub(crate) struct ProcessState {
     pub(crate) started_mono: Mono,
     pub(crate) drain: DrainWatch,
     /// Whether clients are accepted.
-    pub(crate) opening: Arc<Opening>,
+    pub(crate) opening: Arc<StartupGate>,
     /// Progress of the canaries and rollouts that this sidecar advances.
     pub(crate) canaries: ProgressBoard,
     /// Counts of recent requests.
     pub(crate) last_minute: LastMinute,
     /// A sample of the application's recent requests.
-    pub(crate) recent: Arc<Recent>,
+    pub(crate) recent: Arc<RecentRequests>,
     running: Mutex<Running>,
     /// Revision of the applied shared configuration.
     served: watch::Sender<Revision>,
@@ -125,7 +125,7 @@ impl ProcessState {
             started: wall,
             started_mono: clock::now(),
             drain,
-            opening: Arc::new(Opening::new(waits)),
+            opening: Arc::new(StartupGate::new(waits)),
             canaries: ProgressBoard::default(),
             last_minute: LastMinute::default(),
             recent: Arc::default(),
@@ -148,7 +148,7 @@ impl ProcessState {
     }
 
     /// Records whether the file can be read. It may be missing for a moment while it is replaced.
-    pub(crate) fn note_readable(&self, error: Option<&ReloadError>) {
+    pub(crate) fn record_read_result(&self, error: Option<&ReloadError>) {
         let mut running = self.lock();
         let since = running.unreadable.take().map(|(since, _)| since);
         running.unreadable = error.map(|error| (since.unwrap_or_else(clock::wall), error.to_string()));
@@ -160,7 +160,7 @@ impl ProcessState {
     }
 
     /// Why the process is not ready; `None` if it is.
-    pub(crate) fn not_ready(&self) -> Option<&'static str> {
+    pub(crate) fn not_ready_reason(&self) -> Option<&'static str> {
         if self.drain.phase() > Phase::Running {
             return Some("draining");
         }

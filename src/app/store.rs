@@ -7,9 +7,9 @@ use tokio::{sync::watch, time::sleep};
 
 use super::{
     Members,
-    mesh::reached,
+    mesh::advertised_address,
     run::RunError,
-    state::{Process, until},
+    state::{Process, run_until},
 };
 use crate::{
     config::{self, Bundle},
@@ -18,25 +18,25 @@ use crate::{
     peer::rpc::VerifiedNodes,
     rt::Phase,
     store::{
-        Agreement, Backend, EtcdService, Peer, PeerState, Quorum, QuorumStatus, Says, ServiceParams, Store,
-        StoreMode, StoreService,
+        Agreement, Backend, EtcdService, Peer, PeerKeyspaces, PeerState, Quorum, QuorumStatus, ServiceParams,
+        Store, StoreMode, StoreService,
     },
-    telemetry::metrics::{QuorumMetrics, QuorumNumbers, Registry},
+    telemetry::metrics::{QuorumMetrics, QuorumStats, Registry},
     types::Feature,
 };
 
 /// Interval at which the disk of the leaderless keyspaces is checked.
-const LOOK: Duration = Duration::from_secs(1);
+const DISK_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Facts about the store that this sidecar announces in the mesh.
 pub(super) struct StoreFacts {
     role: StoreRole,
-    founded: watch::Receiver<Option<u64>>,
+    store_id: watch::Receiver<Option<u64>>,
 }
 
 impl StoreFacts {
-    pub(super) fn place(&self) -> StoreRole {
-        StoreRole { founded: *self.founded.borrow(), ..self.role }
+    pub(super) fn current_role(&self) -> StoreRole {
+        StoreRole { founded: *self.store_id.borrow(), ..self.role }
     }
 }
 
@@ -61,7 +61,7 @@ pub(super) async fn open(
         return Ok(Some(OpenedStore::Etcd(EtcdService::new(&format!("node/{}", bundle.node()), etcd))));
     }
     let (Some(membership), Some(gossip)) = (membership, &bundle.mesh) else { return Ok(None) };
-    let (peers, known) = watch::channel(Arc::new(Vec::new()));
+    let (peers, peers_rx) = watch::channel(Arc::new(Vec::new()));
     let joined = gossip.join.iter().filter_map(|seed| match seed {
         Seed::Address(address) => Some(*address),
         Seed::Name { .. } | Seed::Service { .. } => None,
@@ -78,84 +78,86 @@ pub(super) async fn open(
         node: Arc::clone(&gossip.node),
         cluster: Arc::clone(&gossip.cluster),
         mesh,
-        peers: known,
-        promises: gossip.data_dir.clone(),
+        peers: peers_rx,
+        promise_dir: gossip.data_dir.clone(),
         store: params.clone(),
         concerns: config::CONCERNS,
         operator: bundle.admin.access.operator,
     })
     .await
     .map_err(RunError::start("cannot take part in the store"))?;
-    service.count_into(registry);
+    service.register_metrics(registry);
     let role = StoreRole {
-        address: params.advertise.unwrap_or_else(|| reached(service.local_address(), membership.address())),
+        address: params
+            .advertise
+            .unwrap_or_else(|| advertised_address(service.local_address(), membership.address())),
         is_server: params.mode == StoreMode::Server,
         founded: None,
         keyspaces: params.keyspaces.digest(),
     };
-    let says = StoreFacts { role, founded: service.store_id() };
-    let following = Following {
+    let facts = StoreFacts { role, store_id: service.store_id() };
+    let peer_sync = PeerSync {
         view: membership.view(),
         members: membership.handle(),
         seeds,
         peers,
-        known: service.known(),
+        verified: service.verified_nodes(),
         agreement: Agreement::new(params.keyspaces),
         metrics: QuorumMetrics::resolve(registry),
     };
-    Ok(Some(OpenedStore::Embedded(Box::new((service, says, following)))))
+    Ok(Some(OpenedStore::Embedded(Box::new((service, facts, peer_sync)))))
 }
 
 /// The sidecar's part in the store, before it is started.
 pub(super) enum OpenedStore {
     /// The embedded store of the mesh.
-    Embedded(Box<(StoreService, StoreFacts, Following)>),
+    Embedded(Box<(StoreService, StoreFacts, PeerSync)>),
     Etcd(EtcdService),
 }
 
 /// Starts the tasks of `opened` on the thread of the mesh, where it was opened. Returns the store, and the facts to
 /// announce in the mesh.
 pub(super) fn start(opened: OpenedStore, process: &mut Process) -> (Store, Option<StoreFacts>) {
-    let Process { drain, tasks, heart, .. } = process;
+    let Process { drain, tasks, mesh_thread: heart, .. } = process;
     match opened {
         OpenedStore::Embedded(embedded) => {
-            let (service, says, following) = *embedded;
+            let (service, facts, peer_sync) = *embedded;
             let store = service.store();
-            if let Some(quorum) = store.quorum().filter(|_| says.role.is_server) {
-                let showing = show(quorum.clone(), following.metrics.clone());
-                tasks.spawn_at(heart, "quorum metrics", until(drain.watch(), Phase::Stopped, showing));
+            if let Some(quorum) = store.quorum().filter(|_| facts.role.is_server) {
+                let reporting = report_quorum_metrics(quorum.clone(), peer_sync.metrics.clone());
+                tasks.spawn_on(heart, "quorum metrics", run_until(drain.watch(), Phase::Stopped, reporting));
             }
-            let following = until(drain.watch(), Phase::Stopped, following.follow());
-            tasks.spawn_at(heart, "store peers", following);
-            tasks.spawn_at(heart, "store", service.run(drain.watch()));
-            (store, Some(says))
+            let peer_sync = run_until(drain.watch(), Phase::Stopped, peer_sync.run());
+            tasks.spawn_on(heart, "store peers", peer_sync);
+            tasks.spawn_on(heart, "store", service.run(drain.watch()));
+            (store, Some(facts))
         }
         OpenedStore::Etcd(service) => {
             let store = service.store();
-            tasks.spawn_at(heart, "etcd", service.run(drain.watch()));
+            tasks.spawn_on(heart, "etcd", service.run(drain.watch()));
             (store, None)
         }
     }
 }
 
 /// Updates the metrics of the leaderless keyspaces whenever their status changes. Never returns.
-async fn show(quorum: Quorum, metrics: QuorumMetrics) {
+async fn report_quorum_metrics(quorum: Quorum, metrics: QuorumMetrics) {
     loop {
         // Missing while the disk is unusable.
         if let Some(mut status) = quorum.status() {
             loop {
-                metrics.show(&numbers(&status.borrow_and_update()));
+                metrics.publish(&quorum_numbers(&status.borrow_and_update()));
                 if status.changed().await.is_err() {
                     break;
                 }
             }
         }
-        sleep(LOOK).await;
+        sleep(DISK_CHECK_INTERVAL).await;
     }
 }
 
 /// Size of the leaderless keyspaces on this server, for the status; null on other nodes.
-pub(super) fn kept_by_quorum(store: &Store) -> Value {
+pub(super) fn keyspace_usage(store: &Store) -> Value {
     let Some(status) = store.quorum().and_then(Quorum::status) else { return Value::Null };
     let status = status.borrow();
     json!({
@@ -163,85 +165,88 @@ pub(super) fn kept_by_quorum(store: &Store) -> Value {
         "removals": status.tombstones,
         "bytes": status.bytes,
         "removals_bytes": status.removed_bytes,
-        "room_bytes": status.room,
+        "room_bytes": status.max_bytes,
     })
 }
 
-fn numbers(status: &QuorumStatus) -> QuorumNumbers {
-    let QuorumStatus { counts, records, tombstones, hints, bytes, removed_bytes, room, .. } = status;
-    QuorumNumbers {
+fn quorum_numbers(status: &QuorumStatus) -> QuorumStats {
+    let QuorumStatus { counts, records, tombstones, hints, bytes, removed_bytes, max_bytes: room, .. } =
+        status;
+    QuorumStats {
         read_repairs: counts.read_repairs,
         hints: [counts.hints_queued, counts.hints_replayed, counts.hints_dropped],
         differences: counts.differences,
         collected: counts.tombstones_collected,
-        clock_refusals: counts.clock_refusals,
-        room_refusals: counts.room_refusals,
+        clock_rejections: counts.clock_rejections,
+        capacity_rejections: counts.full_rejections,
         bytes: [bytes.saturating_sub(*removed_bytes), *removed_bytes, *room],
         purges: counts.purges,
-        kept: [records.saturating_sub(*tombstones), *tombstones, *hints],
+        stored: [records.saturating_sub(*tombstones), *tombstones, *hints],
     }
 }
 
 /// Passes members of the mesh to the store.
-pub(super) struct Following {
+pub(super) struct PeerSync {
     view: Members,
     members: Handle,
     seeds: Vec<SocketAddr>,
     peers: watch::Sender<Arc<Vec<Peer>>>,
-    known: Arc<VerifiedNodes>,
+    verified: Arc<VerifiedNodes>,
     agreement: Agreement,
     metrics: QuorumMetrics,
 }
 
-impl Following {
+impl PeerSync {
     /// Updates the store whenever the members or their authenticated services change, and reports members with other
     /// keyspaces in the metrics.
-    async fn follow(mut self) {
+    async fn run(mut self) {
         loop {
             let view = Arc::clone(&self.view.borrow_and_update());
-            self.known.learn(proved(&view).filter_map(|member| {
+            self.verified.extend(authenticated(&view).filter_map(|member| {
                 let facts = member.facts.as_ref()?;
                 Some((member.id.0, Arc::clone(&facts.service)))
             }));
-            self.metrics
-                .show_disagreeing(self.agreement.compare(proved(&view).filter_map(|member| says(member))));
-            let peers: Vec<Peer> = proved(&view).filter_map(|member| peer(member, &self.seeds)).collect();
+            self.metrics.set_disagreeing(
+                self.agreement.compare(authenticated(&view).filter_map(|member| announced_keyspaces(member))),
+            );
+            let peers: Vec<Peer> =
+                authenticated(&view).filter_map(|member| peer(member, &self.seeds)).collect();
             self.peers.send_if_modified(|last| {
                 let before = std::mem::replace(last, Arc::new(peers));
                 before != *last
             });
             tokio::select! {
                 changed = self.view.changed() => if changed.is_err() { return },
-                strangers = self.known.wait_for_unverified() => self.members.introduce(strangers.into_iter().map(MemberId)),
+                unverified = self.verified.wait_for_unverified() => self.members.request_handshakes(unverified.into_iter().map(MemberId)),
             }
         }
     }
 }
 
 /// Authenticated members, and this sidecar.
-fn proved(view: &MembershipView) -> impl Iterator<Item = &Arc<Member>> {
+fn authenticated(view: &MembershipView) -> impl Iterator<Item = &Arc<Member>> {
     view.members.iter().filter(|member| member.is_identified || view.own == Some(member.id))
 }
 
 /// The keyspaces of a member that is not dead.
-fn says(member: &Member) -> Option<Says<'_>> {
+fn announced_keyspaces(member: &Member) -> Option<PeerKeyspaces<'_>> {
     let facts = member.facts.as_ref()?;
-    let is_there = matches!(member.state, MemberState::Alive | MemberState::Suspect);
-    let digest = facts.store.filter(|_| is_there)?.keyspaces;
-    Some(Says { id: member.id.0, name: &facts.node, digest })
+    let is_present = matches!(member.state, MemberState::Alive | MemberState::Suspect);
+    let digest = facts.store.filter(|_| is_present)?.keyspaces;
+    Some(PeerKeyspaces { id: member.id.0, name: &facts.node, digest })
 }
 
 fn peer(member: &Member, seeds: &[SocketAddr]) -> Option<Peer> {
     let facts = member.facts.as_ref()?;
-    let place = facts.store?;
+    let role = facts.store?;
     Some(Peer {
         id: member.id.0,
         name: Arc::clone(&facts.node),
-        address: place.address,
-        is_server: place.is_server,
+        address: role.address,
+        is_server: role.is_server,
         is_seed: seeds.contains(&member.address),
-        founded: place.founded,
-        standing: match member.state {
+        store: role.founded,
+        state: match member.state {
             MemberState::Alive => PeerState::Alive,
             MemberState::Suspect => PeerState::Suspect,
             MemberState::Dead | MemberState::Left => PeerState::Gone,

@@ -10,7 +10,7 @@ use tokio::sync::watch;
 use super::state::ProcessState;
 use crate::{
     admin::{
-        API, Backend, Check, Problem, ReloadFuture, ReloadMode, SharedKind, SidecarsAsked, UnknownNames,
+        API, Backend, Check, Problem, ReloadMode, ReportFuture, SharedKind, SidecarsQuery, UnknownNames,
     },
     config,
     membership::KeyringCommand,
@@ -26,7 +26,7 @@ pub(crate) struct WaitingBackend {
     pub(crate) registry: Arc<Registry>,
     pub(crate) log: Arc<LogHandle>,
     /// What it waits for.
-    pub(crate) why: Arc<Live<String>>,
+    pub(crate) reason: Arc<Live<String>>,
 }
 
 impl Backend for WaitingBackend {
@@ -35,7 +35,7 @@ impl Backend for WaitingBackend {
     }
 
     fn readiness(&self) -> Vec<Check> {
-        vec![Check { name: "certificate", ok: false, detail: self.why.load().to_string() }]
+        vec![Check { name: "certificate", ok: false, detail: self.reason.load().to_string() }]
     }
 
     fn conditions(&self) -> Value {
@@ -59,7 +59,7 @@ impl Backend for WaitingBackend {
             "version": env!("CARGO_PKG_VERSION"),
             "service": &*running.bundle.directory.local.name,
             "state": "waiting",
-            "reason": &**self.why.load(),
+            "reason": &**self.reason.load(),
             "started_at": humantime::format_rfc3339_seconds(self.state.started).to_string(),
             "config": { "hash": running.hash },
         })
@@ -78,19 +78,19 @@ impl Backend for WaitingBackend {
     }
 
     fn certificates(&self) -> Result<Value, Problem> {
-        Err(self.not_yet())
+        Err(self.unavailable())
     }
 
     fn members(&self) -> Result<Value, Problem> {
-        Err(self.not_yet())
+        Err(self.unavailable())
     }
 
     fn keyring(&self) -> Result<Value, Problem> {
-        Err(self.not_yet())
+        Err(self.unavailable())
     }
 
-    fn keyring_order(self: Arc<Self>, _: KeyringCommand) -> ReloadFuture {
-        Box::pin(async move { Err(self.not_yet()) })
+    fn keyring_command(self: Arc<Self>, _: KeyringCommand) -> ReportFuture {
+        Box::pin(async move { Err(self.unavailable()) })
     }
 
     fn intentions(&self) -> Value {
@@ -105,35 +105,35 @@ impl Backend for WaitingBackend {
         json!({ "apiVersion": API, "kind": "RateLimitList", "items": [] })
     }
 
-    fn try_request(self: Arc<Self>, _: Bytes, _: Option<Secret>) -> ReloadFuture {
-        Box::pin(async move { Err(self.not_yet()) })
+    fn evaluate_request(self: Arc<Self>, _: Bytes, _: Option<Secret>) -> ReportFuture {
+        Box::pin(async move { Err(self.unavailable()) })
     }
 
-    fn check_shared(self: Arc<Self>, _: SharedKind, _: String, _: Bytes, _: UnknownNames) -> ReloadFuture {
-        Box::pin(async move { Err(self.not_yet()) })
+    fn check_shared(self: Arc<Self>, _: SharedKind, _: String, _: Bytes, _: UnknownNames) -> ReportFuture {
+        Box::pin(async move { Err(self.unavailable()) })
     }
 
-    fn sidecars(self: Arc<Self>, _: SidecarsAsked) -> ReloadFuture {
-        Box::pin(async move { Err(self.not_yet()) })
+    fn sidecars(self: Arc<Self>, _: SidecarsQuery) -> ReportFuture {
+        Box::pin(async move { Err(self.unavailable()) })
     }
 
-    fn check_all_shared(self: Arc<Self>, _: Vec<(String, Bytes)>, _: HashSet<String>) -> ReloadFuture {
-        Box::pin(async move { Err(self.not_yet()) })
+    fn check_all_shared(self: Arc<Self>, _: Vec<(String, Bytes)>, _: HashSet<String>) -> ReportFuture {
+        Box::pin(async move { Err(self.unavailable()) })
     }
 
-    fn canary_progress(self: Arc<Self>) -> ReloadFuture {
-        Box::pin(async move { Err(self.not_yet()) })
+    fn canary_progress(self: Arc<Self>) -> ReportFuture {
+        Box::pin(async move { Err(self.unavailable()) })
     }
 
-    fn health(self: Arc<Self>) -> ReloadFuture {
-        Box::pin(async move { Err(self.not_yet()) })
+    fn request_stats(self: Arc<Self>) -> ReportFuture {
+        Box::pin(async move { Err(self.unavailable()) })
     }
 
-    fn vote(self: Arc<Self>, _: Vec<(String, Bytes)>, _: HashSet<String>) -> ReloadFuture {
-        Box::pin(async move { Err(self.not_yet()) })
+    fn vote(self: Arc<Self>, _: Vec<(String, Bytes)>, _: HashSet<String>) -> ReportFuture {
+        Box::pin(async move { Err(self.unavailable()) })
     }
 
-    fn says_the_same(&self, _: &str, one: &Bytes, other: &Bytes) -> bool {
+    fn is_equivalent(&self, _: &str, one: &Bytes, other: &Bytes) -> bool {
         one == other
     }
 
@@ -141,16 +141,16 @@ impl Backend for WaitingBackend {
         None
     }
 
-    fn served(&self) -> watch::Receiver<Revision> {
+    fn applied_revision(&self) -> watch::Receiver<Revision> {
         self.state.served()
     }
 
-    fn reload(self: Arc<Self>, _: ReloadMode) -> ReloadFuture {
-        Box::pin(async move { Err(self.not_yet()) })
+    fn reload(self: Arc<Self>, _: ReloadMode) -> ReportFuture {
+        Box::pin(async move { Err(self.unavailable()) })
     }
 
-    fn renew(self: Arc<Self>) -> ReloadFuture {
-        Box::pin(async move { Err(self.not_yet()) })
+    fn renew(self: Arc<Self>) -> ReportFuture {
+        Box::pin(async move { Err(self.unavailable()) })
     }
 
     fn log_level(&self) -> String {
@@ -163,7 +163,7 @@ impl Backend for WaitingBackend {
 }
 
 impl WaitingBackend {
-    fn not_yet(&self) -> Problem {
-        Problem::new(StatusCode::SERVICE_UNAVAILABLE, self.why.load().to_string())
+    fn unavailable(&self) -> Problem {
+        Problem::new(StatusCode::SERVICE_UNAVAILABLE, self.reason.load().to_string())
     }
 }

@@ -15,15 +15,15 @@ use serde_json::Value;
 use super::{Output, exit, failure::Failure, output::note, secrets};
 use crate::{
     rt::clock,
-    types::{Mono, harmless},
+    types::{Mono, sanitise_char},
 };
 
 /// Default path of the admin socket.
-const USUAL_SOCKET: &str = "/run/outrigger/admin.sock";
+const DEFAULT_SOCKET: &str = "/run/outrigger/admin.sock";
 /// Default address of the admin API if there is no socket.
-const USUAL_AUTHORITY: &str = "127.0.0.1:15000";
+const DEFAULT_AUTHORITY: &str = "127.0.0.1:15000";
 /// Maximum size of a response: enough for thousands of members with all their tags.
-const MAX_ANSWER: u64 = 32 * 1024 * 1024;
+const MAX_RESPONSE: u64 = 32 * 1024 * 1024;
 /// Maximum size of a token file.
 const MAX_TOKEN: u64 = 4 * 1024;
 
@@ -62,7 +62,7 @@ pub(super) enum AdminAddress {
 
 impl AdminAddress {
     /// Returns whether the address is on this machine.
-    fn is_here(&self) -> bool {
+    fn is_local(&self) -> bool {
         let Self::Http(authority) = self else { return true };
         let Ok(authority) = authority.parse::<http::uri::Authority>() else { return false };
         let host = authority.host().trim_start_matches('[').trim_end_matches(']');
@@ -77,21 +77,21 @@ impl FromStr for AdminAddress {
         if let Some(path) = text.strip_prefix("unix:") {
             // URL form: `unix:///run/outrigger/admin.sock`.
             let path = path.strip_prefix("//").unwrap_or(path);
-            let needed = "a Unix socket needs an absolute path, as in `unix:/run/outrigger/admin.sock`";
-            return if path.starts_with('/') { Ok(Self::Unix(path.into())) } else { Err(needed.to_owned()) };
+            let error = "a Unix socket needs an absolute path, as in `unix:/run/outrigger/admin.sock`";
+            return if path.starts_with('/') { Ok(Self::Unix(path.into())) } else { Err(error.to_owned()) };
         }
         if text.starts_with("https://") {
             return Err("the admin API does not support TLS: use `http://`, or a tunnel".into());
         }
         let authority = text.strip_prefix("http://").unwrap_or(text);
         let authority = authority.strip_suffix('/').unwrap_or(authority);
-        let is_good = authority.parse::<http::uri::Authority>().is_ok_and(|authority| {
+        let is_valid = authority.parse::<http::uri::Authority>().is_ok_and(|authority| {
             authority.port_u16().is_some()
                 && !authority.host().is_empty()
                 && !authority.as_str().contains('@')
         });
         let expected = "expected `http://HOST:PORT`, `HOST:PORT` or `unix:/PATH`";
-        if is_good { Ok(Self::Http(authority.to_owned())) } else { Err(expected.to_owned()) }
+        if is_valid { Ok(Self::Http(authority.to_owned())) } else { Err(expected.to_owned()) }
     }
 }
 
@@ -110,7 +110,7 @@ struct AdminRequest<'a> {
     path: &'a str,
     body: String,
     /// Idempotency key: repeated requests with the same key are executed once.
-    id: Option<&'a str>,
+    idempotency_key: Option<&'a str>,
 }
 
 /// Reason for a failed request.
@@ -124,7 +124,7 @@ pub(super) enum AdminError {
     Unreachable(String, io::Error),
     /// No permission to connect to the socket.
     #[error("permission denied to connect to the sidecar at {0}")]
-    Closed(String),
+    PermissionDenied(String),
     /// The response is not from a sidecar.
     #[error("no sidecar at {0}: {1}")]
     NoSidecar(String, String),
@@ -132,11 +132,11 @@ pub(super) enum AdminError {
     #[error("the sidecar rejected the input as invalid\n{}", .0.trim_end())]
     Invalid(String),
     /// The sidecar rejected the request.
-    #[error("{}", refusal(*.0, .1))]
-    Refused(u16, String),
+    #[error("{}", describe_rejection(*.0, .1))]
+    Rejected(u16, String),
 }
 
-fn refusal(status: u16, detail: &str) -> String {
+fn describe_rejection(status: u16, detail: &str) -> String {
     match status {
         401 => format!("access denied by the sidecar: {detail}"),
         _ => format!("the sidecar rejected the request ({status}): {detail}"),
@@ -145,16 +145,16 @@ fn refusal(status: u16, detail: &str) -> String {
 
 impl AdminError {
     /// Returns the exit code.
-    pub(super) fn code(&self) -> u8 {
+    pub(super) fn exit_code(&self) -> u8 {
         match self {
             Self::Token(..) => exit::FAILED,
             Self::Unreachable(..) | Self::NoSidecar(..) => exit::UNREACHABLE,
-            Self::Closed(_) | Self::Refused(401 | 403, _) => exit::DENIED,
+            Self::PermissionDenied(_) | Self::Rejected(401 | 403, _) => exit::DENIED,
             Self::Invalid(_) => exit::INVALID,
-            Self::Refused(404, _) => exit::NOT_FOUND,
-            Self::Refused(409, _) => exit::CONFLICT,
-            Self::Refused(504, _) => exit::TIMED_OUT,
-            Self::Refused(..) => exit::FAILED,
+            Self::Rejected(404, _) => exit::NOT_FOUND,
+            Self::Rejected(409, _) => exit::CONFLICT,
+            Self::Rejected(504, _) => exit::TIMED_OUT,
+            Self::Rejected(..) => exit::FAILED,
         }
     }
 
@@ -165,23 +165,23 @@ impl AdminError {
                 Some("is the sidecar running? Set another address with --admin or OUTRIGGER_ADMIN")
             }
             Self::NoSidecar(..) => Some("is this the admin address? Set it with --admin or OUTRIGGER_ADMIN"),
-            Self::Closed(_) => {
+            Self::PermissionDenied(_) => {
                 Some("only the user of the sidecar can use the socket: run this command as that user")
             }
-            Self::Refused(401, _) => Some(
+            Self::Rejected(401, _) => Some(
                 "pass a file with the admin token (`admin.token`) in --token-file or OUTRIGGER_TOKEN_FILE",
             ),
-            Self::Refused(403, detail) if detail.starts_with("the Host") => {
+            Self::Rejected(403, detail) if detail.starts_with("the Host") => {
                 Some("use the IP address of the sidecar, or add the name to its `admin.hosts`")
             }
-            Self::Invalid(_) | Self::Refused(..) => None,
+            Self::Invalid(_) | Self::Rejected(..) => None,
         }
     }
 }
 
 impl From<AdminError> for Failure {
     fn from(error: AdminError) -> Self {
-        Self::new(error.code(), &error).with_hint(error.hint())
+        Self::new(error.exit_code(), &error).with_hint(error.hint())
     }
 }
 
@@ -195,12 +195,12 @@ impl QueryArgs {
 
 impl AdminArgs {
     /// Returns the same arguments for another sidecar.
-    pub(super) fn at(&self, place: &AdminAddress) -> Self {
-        Self { admin: Some(place.clone()), ..self.clone() }
+    pub(super) fn with_address(&self, addr: &AdminAddress) -> Self {
+        Self { admin: Some(addr.clone()), ..self.clone() }
     }
 
     /// Returns the same arguments with `wait` added to the timeout.
-    pub(super) fn waiting(&self, wait: Duration) -> Self {
+    pub(super) fn with_extra_timeout(&self, wait: Duration) -> Self {
         Self { timeout: self.timeout.saturating_add(wait), ..self.clone() }
     }
 
@@ -222,83 +222,87 @@ impl AdminArgs {
         path: &str,
         body: impl fmt::Display,
     ) -> Result<Value, AdminError> {
-        self.send_once(method, path, body, None)
+        self.send_idempotent(method, path, body, None)
     }
 
-    /// Sends a request with an optional idempotency key `id`, which must be visible ASCII.
+    /// Sends a request with an optional idempotency key `idempotency_key`, which must be visible ASCII.
     ///
     /// # Errors
     /// See [`AdminError`]. Without a response, the request may have been executed.
-    pub(super) fn send_once(
+    pub(super) fn send_idempotent(
         &self,
         method: &str,
         path: &str,
         body: impl fmt::Display,
-        id: Option<&str>,
+        idempotency_key: Option<&str>,
     ) -> Result<Value, AdminError> {
-        let asked = AdminRequest { method, path, body: body.to_string(), id };
-        let (place, answer) = self.answer(&asked, MAX_ANSWER)?;
-        read_answer(&answer, &place)
+        let request = AdminRequest { method, path, body: body.to_string(), idempotency_key };
+        let (addr, response) = self.round_trip(&request, MAX_RESPONSE)?;
+        parse_response(&response, &addr)
     }
 
-    /// Downloads the file at `path`, at most `most` bytes.
+    /// Downloads the file at `path`, at most `max_bytes` bytes.
     ///
     /// # Errors
     /// See [`AdminError`].
-    pub(super) fn fetch(&self, path: &str, most: u64) -> Result<Vec<u8>, AdminError> {
-        let asked = AdminRequest { method: "GET", path, body: String::new(), id: None };
-        let (place, answer) = self.answer(&asked, most)?;
-        if let Some((200, file)) = split(&answer) {
+    pub(super) fn fetch(&self, path: &str, max_bytes: u64) -> Result<Vec<u8>, AdminError> {
+        let request = AdminRequest { method: "GET", path, body: String::new(), idempotency_key: None };
+        let (addr, response) = self.round_trip(&request, max_bytes)?;
+        if let Some((200, file)) = split_response(&response) {
             return Ok(file.to_vec());
         }
         // An error response is a JSON document.
-        let strange = AdminError::NoSidecar(place.to_string(), "the response is not a file".to_owned());
-        Err(read_answer(&answer, &place).err().unwrap_or(strange))
+        let unexpected = AdminError::NoSidecar(addr.to_string(), "the response is not a file".to_owned());
+        Err(parse_response(&response, &addr).err().unwrap_or(unexpected))
     }
 
-    fn answer(&self, asked: &AdminRequest<'_>, most: u64) -> Result<(AdminAddress, Vec<u8>), AdminError> {
-        let place = self.admin.clone().unwrap_or_else(usual);
+    fn round_trip(
+        &self,
+        request: &AdminRequest<'_>,
+        max_bytes: u64,
+    ) -> Result<(AdminAddress, Vec<u8>), AdminError> {
+        let addr = self.admin.clone().unwrap_or_else(default_address);
         // The default token is not sent unless the sidecar requires one.
-        let named = self.token_file.as_deref().filter(|file| !file.as_os_str().is_empty());
-        let token = named.map(read_token).transpose()?;
+        let explicit = self.token_file.as_deref().filter(|file| !file.as_os_str().is_empty());
+        let token = explicit.map(read_token).transpose()?;
         let deadline = clock::now().after(self.timeout);
-        let mut answered = exchange(&place, asked, token.as_deref(), deadline, most);
+        let mut result = exchange(&addr, request, token.as_deref(), deadline, max_bytes);
         // The default token is only sent after a 401 or 403, and only to this machine.
-        let usual = || usual_token_file().filter(|file| place.is_here() && file.exists());
-        if named.is_none()
-            && answered.as_ref().is_ok_and(|answer| matches!(split(answer), Some((401 | 403, _))))
-            && let Some(file) = usual()
+        let default_file = || default_token_file().filter(|file| addr.is_local() && file.exists());
+        if explicit.is_none()
+            && result.as_ref().is_ok_and(|response| matches!(split_response(response), Some((401 | 403, _))))
+            && let Some(file) = default_file()
         {
             match read_token(&file) {
-                Ok(token) => answered = exchange(&place, asked, Some(&token), deadline, most),
+                Ok(token) => result = exchange(&addr, request, Some(&token), deadline, max_bytes),
                 // The command still fails with the original 401 or 403.
                 Err(error) => note(format!("warning: {error}")),
             }
         }
-        let answer = answered.map_err(|error| {
-            let is_socket = matches!(place, AdminAddress::Unix(_));
+        let response = result.map_err(|error| {
+            let is_socket = matches!(addr, AdminAddress::Unix(_));
             match error.kind() {
-                ErrorKind::PermissionDenied if is_socket => AdminError::Closed(place.to_string()),
-                _ => AdminError::Unreachable(place.to_string(), error),
+                ErrorKind::PermissionDenied if is_socket => AdminError::PermissionDenied(addr.to_string()),
+                _ => AdminError::Unreachable(addr.to_string(), error),
             }
         })?;
-        Ok((place, answer))
+        Ok((addr, response))
     }
 }
 
-fn usual() -> AdminAddress {
-    let socket = Path::new(USUAL_SOCKET);
+fn default_address() -> AdminAddress {
+    let socket = Path::new(DEFAULT_SOCKET);
     if socket.symlink_metadata().is_ok_and(|found| found.file_type().is_socket()) {
         return AdminAddress::Unix(socket.to_owned());
     }
-    AdminAddress::Http(USUAL_AUTHORITY.to_owned())
+    AdminAddress::Http(DEFAULT_AUTHORITY.to_owned())
 }
 
 /// Returns the default path of the operator's token.
-pub(super) fn usual_token_file() -> Option<PathBuf> {
-    let set = |name: &str| std::env::var_os(name).filter(|value| !value.is_empty()).map(PathBuf::from);
-    let folder = set("XDG_CONFIG_HOME").or_else(|| Some(set("HOME")?.join(".config")))?;
-    Some(folder.join("outrigger/token"))
+pub(super) fn default_token_file() -> Option<PathBuf> {
+    let env_path = |name: &str| std::env::var_os(name).filter(|value| !value.is_empty()).map(PathBuf::from);
+    let dir = env_path("XDG_CONFIG_HOME").or_else(|| Some(env_path("HOME")?.join(".config")))?;
+    Some(dir.join("outrigger/token"))
 }
 
 /// Reads a token from a file with one line.
@@ -316,124 +320,124 @@ pub(super) fn read_token(file: &Path) -> Result<String, AdminError> {
 
 /// Sends one HTTP/1.0 request; the response ends when the connection closes.
 fn exchange(
-    place: &AdminAddress,
-    asked: &AdminRequest<'_>,
+    addr: &AdminAddress,
+    admin_request: &AdminRequest<'_>,
     token: Option<&str>,
     deadline: Mono,
-    most: u64,
+    max_bytes: u64,
 ) -> io::Result<Vec<u8>> {
-    let host = if let AdminAddress::Http(authority) = place { authority } else { "localhost" };
-    let AdminRequest { method, path, body, id } = asked;
+    let host = if let AdminAddress::Http(authority) = addr { authority } else { "localhost" };
+    let AdminRequest { method, path, body, idempotency_key } = admin_request;
     let mut request = format!("{method} {path} HTTP/1.0\r\nHost: {host}\r\nConnection: close\r\n");
     if *method != "GET" {
         // Browsers do not let a page of another site send this header.
         request.push_str(&format!("X-Outrigger: 1\r\nContent-Length: {}\r\n", body.len()));
     }
-    if let Some(id) = id {
-        request.push_str(&format!("Idempotency-Key: {id}\r\n"));
+    if let Some(idempotency_key) = idempotency_key {
+        request.push_str(&format!("Idempotency-Key: {idempotency_key}\r\n"));
     }
     if let Some(token) = token {
         request.push_str(&format!("Authorization: Bearer {token}\r\n"));
     }
     request.push_str("\r\n");
     request.push_str(body);
-    match place {
+    match addr {
         AdminAddress::Http(authority) => {
             let timeouts = [TcpStream::set_read_timeout, TcpStream::set_write_timeout];
-            converse(connect(authority, deadline)?, timeouts, &request, deadline, most)
+            write_and_read(connect(authority, deadline)?, timeouts, &request, deadline, max_bytes)
         }
         AdminAddress::Unix(path) => {
             let timeouts = [UnixStream::set_read_timeout, UnixStream::set_write_timeout];
-            converse(UnixStream::connect(path)?, timeouts, &request, deadline, most)
+            write_and_read(UnixStream::connect(path)?, timeouts, &request, deadline, max_bytes)
         }
     }
 }
 
 fn connect(authority: &str, deadline: Mono) -> io::Result<TcpStream> {
-    let mut last = io::Error::new(ErrorKind::NotFound, "the name has no address");
+    let mut last_error = io::Error::new(ErrorKind::NotFound, "the name has no address");
     for address in authority.to_socket_addrs()? {
-        match TcpStream::connect_timeout(&address, left(deadline)?) {
+        match TcpStream::connect_timeout(&address, time_left(deadline)?) {
             Ok(stream) => return Ok(stream),
-            Err(error) => last = error,
+            Err(error) => last_error = error,
         }
     }
-    Err(last)
+    Err(last_error)
 }
 
 /// Sets a timeout of a stream.
 type SetTimeout<S> = fn(&S, Option<Duration>) -> io::Result<()>;
 
 /// Sends the request and reads the response; `timeouts` set the limits of the next operation.
-fn converse<S: Read + Write>(
+fn write_and_read<S: Read + Write>(
     mut stream: S,
     timeouts: [SetTimeout<S>; 2],
     request: &str,
     deadline: Mono,
-    most: u64,
+    max_bytes: u64,
 ) -> io::Result<Vec<u8>> {
-    let limit = |stream: &S| {
-        let left = left(deadline)?;
+    let set_timeouts = |stream: &S| {
+        let left = time_left(deadline)?;
         timeouts.iter().try_for_each(|set| set(stream, Some(left)))
     };
-    limit(&stream)?;
+    set_timeouts(&stream)?;
     stream.write_all(request.as_bytes())?;
-    let mut answer = Vec::new();
+    let mut response = Vec::new();
     let mut chunk = [0; 16 * 1024];
     loop {
-        limit(&stream)?;
+        set_timeouts(&stream)?;
         match stream.read(&mut chunk) {
-            Ok(0) => return Ok(answer),
-            Ok(length) => answer.extend_from_slice(&chunk[..length]),
+            Ok(0) => return Ok(response),
+            Ok(length) => response.extend_from_slice(&chunk[..length]),
             Err(error) if error.kind() == ErrorKind::Interrupted => {}
             // Error kind of a socket timeout.
-            Err(error) if error.kind() == ErrorKind::WouldBlock => return Err(late()),
+            Err(error) if error.kind() == ErrorKind::WouldBlock => return Err(timeout_error()),
             Err(error) => return Err(error),
         }
-        if answer.len() as u64 > most {
-            let why = format!("the response is larger than {} MiB", most >> 20);
-            return Err(io::Error::new(ErrorKind::FileTooLarge, why));
+        if response.len() as u64 > max_bytes {
+            let message = format!("the response is larger than {} MiB", max_bytes >> 20);
+            return Err(io::Error::new(ErrorKind::FileTooLarge, message));
         }
     }
 }
 
-fn left(deadline: Mono) -> io::Result<Duration> {
+fn time_left(deadline: Mono) -> io::Result<Duration> {
     let left = deadline.since(clock::now());
-    if left.is_zero() { Err(late()) } else { Ok(left) }
+    if left.is_zero() { Err(timeout_error()) } else { Ok(left) }
 }
 
-fn late() -> io::Error {
+fn timeout_error() -> io::Error {
     io::Error::new(ErrorKind::TimedOut, "timeout")
 }
 
 /// Returns the status and the body of a response; `None` if it is not HTTP/1.
-fn split(answer: &[u8]) -> Option<(u16, &[u8])> {
-    let end = answer.windows(4).position(|window| window == b"\r\n\r\n")?;
-    let head = String::from_utf8_lossy(&answer[..end]);
+fn split_response(response: &[u8]) -> Option<(u16, &[u8])> {
+    let end = response.windows(4).position(|window| window == b"\r\n\r\n")?;
+    let head = String::from_utf8_lossy(&response[..end]);
     let (_, status) =
         head.lines().next()?.split_once(' ').filter(|(version, _)| version.starts_with("HTTP/1."))?;
-    Some((status.split(' ').next()?.parse().ok()?, &answer[end + 4..]))
+    Some((status.split(' ').next()?.parse().ok()?, &response[end + 4..]))
 }
 
-fn read_answer(answer: &[u8], place: &AdminAddress) -> Result<Value, AdminError> {
-    let strange = |what: &str| AdminError::NoSidecar(place.to_string(), what.to_owned());
-    let (status, body) = split(answer).ok_or_else(|| strange("the response is not HTTP"))?;
+fn parse_response(response: &[u8], addr: &AdminAddress) -> Result<Value, AdminError> {
+    let unexpected = |what: &str| AdminError::NoSidecar(addr.to_string(), what.to_owned());
+    let (status, body) = split_response(response).ok_or_else(|| unexpected("the response is not HTTP"))?;
     let document = serde_json::from_slice::<Value>(body);
     match (status, document) {
         (200, Ok(document)) => Ok(document),
-        (200, Err(_)) => Err(strange("the response is not JSON")),
+        (200, Err(_)) => Err(unexpected("the response is not JSON")),
         (422, Ok(problem)) if problem["findings"].is_object() => {
-            Err(AdminError::Invalid(lines(problem["detail"].as_str().unwrap_or_default())))
+            Err(AdminError::Invalid(printable_lines(problem["detail"].as_str().unwrap_or_default())))
         }
         (_, document) => {
             let detail = document.ok().and_then(|problem| problem["detail"].as_str().map(printable));
-            Err(AdminError::Refused(status, detail.unwrap_or_else(|| "no reason given".to_owned())))
+            Err(AdminError::Rejected(status, detail.unwrap_or_else(|| "no reason given".to_owned())))
         }
     }
 }
 
 /// Percent-encodes everything but unreserved characters (RFC 3986 §2.3) and slashes. Slashes are common in keys and
 /// have no meaning in a query.
-pub(super) fn encoded(text: &str) -> String {
+pub(super) fn percent_encode(text: &str) -> String {
     let encode = |byte: u8| match byte {
         b'A'..=b'Z' | b'a'..=b'z' | b'0'..=b'9' | b'-' | b'.' | b'_' | b'~' | b'/' => {
             char::from(byte).to_string()
@@ -445,11 +449,11 @@ pub(super) fn encoded(text: &str) -> String {
 
 /// Replaces control characters, so that untrusted text cannot send commands to the terminal.
 pub(super) fn printable(text: &str) -> String {
-    text.chars().map(harmless).take(1000).collect()
+    text.chars().map(sanitise_char).take(1000).collect()
 }
 
 /// Like [`printable`], for each line.
-pub(super) fn lines(text: &str) -> String {
+pub(super) fn printable_lines(text: &str) -> String {
     text.lines().map(|line| printable(line) + "\n").collect()
 }
 
@@ -477,15 +481,15 @@ mod tests {
 
     #[test]
     fn answers_are_read_for_what_they_say() {
-        let place = AdminAddress::Http("h:1".into());
-        let read = |answer: &str| read_answer(answer.as_bytes(), &place);
+        let addr = AdminAddress::Http("h:1".into());
+        let read = |answer: &str| parse_response(answer.as_bytes(), &addr);
         assert_eq!(read("HTTP/1.0 200 OK\r\n\r\n{\"a\":1}").unwrap()["a"], 1);
-        for strange in ["", "SSH-2.0-x\r\n\r\n", "HTTP/1.1 ok\r\n\r\n", "HTTP/1.1 200 OK\r\n\r\n<html>"] {
-            assert!(matches!(read(strange), Err(AdminError::NoSidecar(..))), "{strange}");
+        for unexpected in ["", "SSH-2.0-x\r\n\r\n", "HTTP/1.1 ok\r\n\r\n", "HTTP/1.1 200 OK\r\n\r\n<html>"] {
+            assert!(matches!(read(unexpected), Err(AdminError::NoSidecar(..))), "{unexpected}");
         }
         let denied = read("HTTP/1.1 401 Unauthorized\r\n\r\n{\"detail\":\"the token\\u001b[1m is wrong\"}");
         match denied {
-            Err(error @ AdminError::Refused(401, _)) => {
+            Err(error @ AdminError::Rejected(401, _)) => {
                 assert_eq!(error.to_string(), "access denied by the sidecar: the token [1m is wrong");
             }
             other => panic!("{other:?}"),
@@ -494,7 +498,7 @@ mod tests {
 
     #[test]
     fn only_who_asked_by_an_unknown_name_is_told_how_to_add_one() {
-        let hint = |detail: &str| AdminError::Refused(403, detail.to_owned()).hint();
+        let hint = |detail: &str| AdminError::Rejected(403, detail.to_owned()).hint();
         assert!(hint("the Host of the request is no name").is_some_and(|hint| hint.contains("admin.hosts")));
         assert_eq!(hint("`batch` is not in `store.allow`"), None);
     }

@@ -8,18 +8,18 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 
-use self::files::{DesiredState, wanted};
+use self::files::{DesiredState, read_desired};
 use super::{
     Output,
     admin::{AdminArgs, AdminError},
-    columns::{elements, word},
+    columns::{elements, text_cell},
     exit,
     failure::{Failure, ensure},
     output::print_text,
     propagation, rollout,
     shared::confirm,
     state,
-    votes::{VOTES, objections},
+    votes::{VOTE_TIMEOUT, objections},
 };
 
 /// Apply shared configuration from files in one transaction
@@ -67,7 +67,7 @@ pub(super) struct ApplyArgs {
     #[arg(long, requires = "owner", conflicts_with = "dry_run")]
     watch: bool,
     /// With --watch: interval between checks, at least 1s
-    #[arg(long, value_name = "DURATION", default_value = "30s", value_parser = interval)]
+    #[arg(long, value_name = "DURATION", default_value = "30s", value_parser = parse_interval)]
     every: Duration,
     /// Accept a directory (with --watch: files) without entries: removes everything that the owner has applied
     #[arg(long, requires = "owner")]
@@ -83,7 +83,7 @@ pub(super) struct ApplyArgs {
     output: Output,
 }
 
-fn interval(text: &str) -> Result<Duration, String> {
+fn parse_interval(text: &str) -> Result<Duration, String> {
     let every = humantime::parse_duration(text).map_err(|error| error.to_string())?;
     if every < Duration::from_secs(1) { Err("must be at least 1s".to_owned()) } else { Ok(every) }
 }
@@ -93,84 +93,88 @@ pub(super) fn apply(args: &ApplyArgs) -> Result<(), Failure> {
     if args.watch {
         return watch::watch(args);
     }
-    let told = wanted(args).and_then(|wanted| Ok(ask(args, &wanted)?)).map_err(|failure| {
-        // Exit code 2 would mean that there are differences.
-        let code = if args.detailed_exitcode { exit::FAILED } else { failure.code };
-        Failure { code, ..failure }
-    })?;
-    let code = if args.detailed_exitcode { detailed(&told, args.force) } else { 0 };
-    let rollout = told["rollout"].clone();
-    print_result(args, told);
+    let response =
+        read_desired(args).and_then(|desired| Ok(send_apply(args, &desired)?)).map_err(|failure| {
+            // Exit code 2 would mean that there are differences.
+            let code = if args.detailed_exitcode { exit::FAILED } else { failure.code };
+            Failure { code, ..failure }
+        })?;
+    let code = if args.detailed_exitcode { detailed_exit_code(&response, args.force) } else { 0 };
+    let rollout = response["rollout"].clone();
+    print_result(args, response);
     match rollout["name"].as_str() {
         Some(name) if args.follow => {
-            let begun = rollout["revision"].as_u64().unwrap_or_default();
-            rollout::ROLLOUTS.follow(&args.admin, name, begun)
+            let start_revision = rollout["revision"].as_u64().unwrap_or_default();
+            rollout::ROLLOUTS.follow(&args.admin, name, start_revision)
         }
         _ => ensure(code == 0, code),
     }
 }
 
-fn ask(args: &ApplyArgs, DesiredState { entries, rollout }: &DesiredState) -> Result<Value, AdminError> {
-    let mut order = json!({
+fn send_apply(
+    args: &ApplyArgs,
+    DesiredState { entries, rollout }: &DesiredState,
+) -> Result<Value, AdminError> {
+    let mut body = json!({
         "entries": entries, "owner": args.owner, "message": args.message, "dry_run": args.dry_run, "force": args.force,
     });
     // Older sidecars do not know this key.
     if !rollout.is_null() {
-        order["rollout"] = rollout.clone();
+        body["rollout"] = rollout.clone();
     }
-    args.admin.waiting(VOTES).send("POST", "/v1/state/apply", order)
+    args.admin.with_extra_timeout(VOTE_TIMEOUT).send("POST", "/v1/state/apply", body)
 }
 
 /// Returns the exit code as `terraform plan` does: 0 no differences, 1 would be rejected, 2 differences.
-fn detailed(told: &Value, is_forced: bool) -> u8 {
+fn detailed_exit_code(response: &Value, is_forced: bool) -> u8 {
     let is_against = |vote: &Value| matches!(vote["vote"].as_str(), Some("no" | "silent"));
-    let is_refused =
-        elements(&told["votes"]).iter().any(is_against) || !elements(&told["conflicts"]).is_empty();
-    match elements(&told["items"]) {
+    let is_rejected =
+        elements(&response["votes"]).iter().any(is_against) || !elements(&response["conflicts"]).is_empty();
+    match elements(&response["items"]) {
         [] => 0,
-        _ if is_refused && !is_forced => exit::FAILED,
+        _ if is_rejected && !is_forced => exit::FAILED,
         _ => 2,
     }
 }
 
-fn print_result(args: &ApplyArgs, mut told: Value) {
-    confirm(&mut told, &args.admin, args.wait, args.output);
+fn print_result(args: &ApplyArgs, mut response: Value) {
+    confirm(&mut response, &args.admin, args.wait, args.output);
     if args.watch && args.output == Output::Json {
         // One document per line.
-        print_text(&format!("{told}\n"));
+        print_text(&format!("{response}\n"));
     } else {
-        args.output.print(&told, |told| state::entries(told) + &summary(told));
+        args.output.print(&response, |response| state::entries(response) + &summary(response));
     }
 }
 
 /// Returns the votes of the sidecars and the result.
-fn summary(told: &Value) -> String {
-    let votes = elements(&told["votes"]);
-    let fits = votes.iter().filter(|vote| vote["vote"] == "yes").count();
-    let agreed = |word: &str| match votes.len() {
+fn summary(response: &Value) -> String {
+    let votes = elements(&response["votes"]);
+    let yes_votes = votes.iter().filter(|vote| vote["vote"] == "yes").count();
+    let agreed = |verb: &str| match votes.len() {
         0 => String::new(),
-        all => format!("; {fits} of {all} other sidecars {word}"),
+        all => format!("; {yes_votes} of {all} other sidecars {verb}"),
     };
-    let rollout = &told["rollout"];
-    let last = match (told["written"].as_u64(), elements(&told["items"]).len()) {
-        _ if rollout.is_object() => begun(rollout, &agreed("agreed")),
+    let rollout = &response["rollout"];
+    let last = match (response["written"].as_u64(), elements(&response["items"]).len()) {
+        _ if rollout.is_object() => describe_rollout(rollout, &agreed("agreed")),
         (_, 0) => "nothing to do: the shared configuration matches the files\n".to_owned(),
         (Some(written), _) => format!("applied at revision {written}{}\n", agreed("agreed")),
         (None, _) => format!("would be applied{}\n", agreed("agree")),
     };
-    objections(told) + &propagation::format_effect(told) + &last
+    objections(response) + &propagation::format_effect(response) + &last
 }
 
 /// Describes the rollout that was started or is already running.
-fn begun(rollout: &Value, agreed: &str) -> String {
-    let name = word(&rollout["name"]);
-    let how = format!("`outrigger rollout status {name}` shows its progress\n");
+fn describe_rollout(rollout: &Value, agreed: &str) -> String {
+    let name = text_cell(&rollout["name"]);
+    let hint = format!("`outrigger rollout status {name}` shows its progress\n");
     if rollout["revision"].is_null() {
-        return format!("rollout `{name}` is already applying this change; {how}");
+        return format!("rollout `{name}` is already applying this change; {hint}");
     }
-    let first: Vec<String> = elements(&rollout["sidecars"]).iter().map(word).collect();
+    let first: Vec<String> = elements(&rollout["sidecars"]).iter().map(text_cell).collect();
     let first = if first.is_empty() { "all sidecars".to_owned() } else { first.join(", ") };
-    format!("rollout `{name}` starts with {first}{agreed}; {how}")
+    format!("rollout `{name}` starts with {first}{agreed}; {hint}")
 }
 
 #[cfg(test)]
@@ -183,9 +187,9 @@ mod tests {
             { "node": "a", "vote": "yes" }, { "node": "b", "vote": "untold" },
             { "node": "c", "vote": "no", "reason": "OR201: no `x`\n" },
         ]);
-        let told = json!({ "votes": votes, "items": [{}] });
+        let response = json!({ "votes": votes, "items": [{}] });
         assert_eq!(
-            summary(&told),
+            summary(&response),
             "b votes untold: the sidecar runs an older version without votes\nc votes no: OR201: no `x`\n\
              would be applied; 1 of 3 other sidecars agree\n"
         );
@@ -195,10 +199,13 @@ mod tests {
 
     #[test]
     fn a_plan_exits_as_that_of_terraform() {
-        let told = |vote: &str| json!({ "items": [{}], "votes": [{ "vote": "yes" }, { "vote": vote }] });
-        assert_eq!(detailed(&json!({ "items": [], "votes": [{ "vote": "no" }] }), false), 0);
-        assert_eq!(["untold", "no", "silent"].map(|vote| detailed(&told(vote), false)), [2, 1, 1]);
-        assert_eq!(detailed(&told("no"), true), 2);
-        assert_eq!(detailed(&json!({ "items": [{}], "conflicts": [{}] }), false), 1);
+        let response = |vote: &str| json!({ "items": [{}], "votes": [{ "vote": "yes" }, { "vote": vote }] });
+        assert_eq!(detailed_exit_code(&json!({ "items": [], "votes": [{ "vote": "no" }] }), false), 0);
+        assert_eq!(
+            ["untold", "no", "silent"].map(|vote| detailed_exit_code(&response(vote), false)),
+            [2, 1, 1]
+        );
+        assert_eq!(detailed_exit_code(&response("no"), true), 2);
+        assert_eq!(detailed_exit_code(&json!({ "items": [{}], "conflicts": [{}] }), false), 1);
     }
 }

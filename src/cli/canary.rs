@@ -4,7 +4,7 @@ use serde_json::{Value, json};
 
 use super::{
     admin::QueryArgs,
-    columns::{columns, elements, number, word},
+    columns::{elements, format_columns, number_cell, text_cell},
     failure::Failure,
     steps::{StepwiseOperation, progress},
 };
@@ -34,32 +34,32 @@ pub(super) enum CanaryCommand {
         service: Option<String>,
     },
     /// Pause a canary at its current step; a failing version is still rolled back
-    Pause(OneArgs),
+    Pause(TargetArgs),
     /// Resume a paused canary
-    Resume(OneArgs),
+    Resume(TargetArgs),
     /// Send all requests to the new version now
-    Promote(OneArgs),
+    Promote(TargetArgs),
     /// Send all requests to the old version now, also after a promotion
-    Abort(OneArgs),
+    Abort(TargetArgs),
     /// Delete a canary that receives no requests
-    Rm(OneArgs),
+    Rm(TargetArgs),
 }
 
 #[derive(clap::Args, Debug)]
 pub(super) struct StartArgs {
     #[command(flatten)]
-    one: OneArgs,
+    one: TargetArgs,
     /// Service of the new version
     #[arg(long, value_name = "SERVICE")]
     to: String,
     /// Percentage of requests for the new version in each step
-    #[arg(long, value_name = "PERCENT,...", value_delimiter = ',', value_parser = percent, default_value = "1%,10%,50%,100%")]
+    #[arg(long, value_name = "PERCENT,...", value_delimiter = ',', value_parser = parse_step_percent, default_value = "1%,10%,50%,100%")]
     steps: Vec<u8>,
     /// Minimum duration of a step
     #[arg(long, value_name = "DURATION", default_value = "5m")]
     every: String,
     /// Maximum percentage of failed requests
-    #[arg(long, value_name = "PERCENT", default_value = "1%", value_parser = share)]
+    #[arg(long, value_name = "PERCENT", default_value = "1%", value_parser = parse_percent)]
     max_error_rate: f64,
     /// Maximum 99th percentile of the response time; default: no limit
     #[arg(long, value_name = "DURATION")]
@@ -73,7 +73,7 @@ pub(super) struct StartArgs {
 }
 
 #[derive(clap::Args, Debug)]
-pub(super) struct OneArgs {
+pub(super) struct TargetArgs {
     #[command(flatten)]
     asked: QueryArgs,
     /// Service whose requests are shifted
@@ -82,20 +82,21 @@ pub(super) struct OneArgs {
 
 /// Runs the command.
 pub(super) fn canary(command: &CanaryCommand) -> Result<(), Failure> {
-    let order = |one: &OneArgs, action: &str| CANARIES.order(&one.asked, &one.service, action);
+    let send_action =
+        |target: &TargetArgs, action: &str| CANARIES.send_action(&target.asked, &target.service, action);
     match command {
         CanaryCommand::Start(args) => start(args),
-        CanaryCommand::Status { asked, service } => CANARIES.status(asked, service.as_deref(), listed),
-        CanaryCommand::Pause(one) => order(one, "pause"),
-        CanaryCommand::Resume(one) => order(one, "resume"),
-        CanaryCommand::Promote(one) => order(one, "promote"),
-        CanaryCommand::Abort(one) => order(one, "abort"),
-        CanaryCommand::Rm(one) => CANARIES.remove(&one.asked, &one.service),
+        CanaryCommand::Status { asked, service } => CANARIES.status(asked, service.as_deref(), format_table),
+        CanaryCommand::Pause(target) => send_action(target, "pause"),
+        CanaryCommand::Resume(target) => send_action(target, "resume"),
+        CanaryCommand::Promote(target) => send_action(target, "promote"),
+        CanaryCommand::Abort(target) => send_action(target, "abort"),
+        CanaryCommand::Rm(target) => CANARIES.remove(&target.asked, &target.service),
     }
 }
 
 fn start(args: &StartArgs) -> Result<(), Failure> {
-    let OneArgs { asked, service } = &args.one;
+    let TargetArgs { asked, service } = &args.one;
     let body = json!({
         "to": args.to,
         "steps": args.steps,
@@ -111,33 +112,33 @@ fn start(args: &StartArgs) -> Result<(), Failure> {
 }
 
 /// Formats the canaries as a table.
-fn listed(told: &Value) -> String {
+fn format_table(response: &Value) -> String {
     let heading = ["SERVICE", "TO", "PERCENT", "STATE", "REQUESTS", "ERRORS", "WHY"];
-    columns(heading, elements(&told["items"]).iter().map(row))
+    format_columns(heading, elements(&response["items"]).iter().map(row))
 }
 
 fn row(item: &Value) -> [String; 7] {
-    let [service, to, state] = ["service", "to", "state"].map(|key| word(&item[key]));
-    let [requests, errors, why] = progress(item);
-    [service, to, number(&item["percent"]), state, requests, errors, why]
+    let [service, to, state] = ["service", "to", "state"].map(|key| text_cell(&item[key]));
+    let [requests, errors, reason] = progress(item);
+    [service, to, number_cell(&item["percent"]), state, requests, errors, reason]
 }
 
-fn percent(text: &str) -> Result<u8, String> {
+fn parse_step_percent(text: &str) -> Result<u8, String> {
     let number = text.trim().trim_end_matches('%').trim_end().parse().ok();
     number.filter(|percent| (1..=100).contains(percent)).ok_or_else(|| "expected 1% to 100%".to_owned())
 }
 
-fn share(text: &str) -> Result<f64, String> {
+fn parse_percent(text: &str) -> Result<f64, String> {
     let number = text.trim().trim_end_matches('%').trim_end().parse().ok();
     number.filter(|percent| (0.0..=100.0).contains(percent)).ok_or_else(|| "expected 0% to 100%".to_owned())
 }
 
 const CANARIES: StepwiseOperation = StepwiseOperation {
-    place: "/v1/canaries",
+    path: "/v1/canaries",
     noun: "canary",
-    name: "service",
-    ends: ("promoted", "rolled_back"),
-    step: |item| format!("{} %", item["percent"]),
+    name_key: "service",
+    final_states: ("promoted", "rolled_back"),
+    format_step: |item| format!("{} %", item["percent"]),
 };
 
 #[cfg(test)]
@@ -146,14 +147,14 @@ mod tests {
 
     #[test]
     fn canaries_are_listed_with_what_they_wait_for() {
-        let told = json!({ "items": [
+        let response = json!({ "items": [
             { "service": "shop", "to": "shop-v2", "percent": 10, "state": "running", "reason": null,
               "progress": { "new": { "requests": 40, "errors": 1 }, "waits": "40 of 100 requests have come" } },
             { "service": "cart", "to": "cart-v2", "percent": 0, "state": "rolled_back", "reason": "at 1 %: it fails",
               "progress": null },
         ] });
         assert_eq!(
-            listed(&told),
+            format_table(&response),
             "SERVICE  TO       PERCENT  STATE        REQUESTS  ERRORS  WHY\n\
              shop     shop-v2  10       running      40        1       40 of 100 requests have come\n\
              cart     cart-v2  0        rolled_back  -         -       at 1 %: it fails\n"
@@ -162,9 +163,12 @@ mod tests {
 
     #[test]
     fn percentages_are_written_with_or_without_their_sign() {
-        assert_eq!([percent("1%"), percent("100"), percent(" 5 % ")], [Ok(1), Ok(100), Ok(5)]);
-        assert!(["0%", "101%", "x", "", "1.5%"].iter().all(|text| percent(text).is_err()));
-        assert_eq!(share("0.5%"), Ok(0.5));
-        assert!(share("NaN").is_err() && share("-1").is_err());
+        assert_eq!(
+            [parse_step_percent("1%"), parse_step_percent("100"), parse_step_percent(" 5 % ")],
+            [Ok(1), Ok(100), Ok(5)]
+        );
+        assert!(["0%", "101%", "x", "", "1.5%"].iter().all(|text| parse_step_percent(text).is_err()));
+        assert_eq!(parse_percent("0.5%"), Ok(0.5));
+        assert!(parse_percent("NaN").is_err() && parse_percent("-1").is_err());
     }
 }

@@ -12,10 +12,10 @@ use serde_json::{Value, json};
 
 use super::{
     admin::{AdminArgs, QueryArgs},
-    ca::left,
+    ca::format_remaining,
     exit,
     failure::{Failure, context, ensure},
-    input::file_or_stdin,
+    input::read_file_or_stdin,
     output::print_text,
 };
 use crate::{
@@ -73,33 +73,33 @@ fn renew(admin: &AdminArgs) -> Result<(), Failure> {
 }
 
 fn show(args: &ShowArgs) -> Result<(), Failure> {
-    let (content, whose) = match &args.file {
+    let (content, source) = match &args.file {
         Some(file) => {
-            let whose = file.display().to_string();
-            let content = file_or_stdin(file, inspect::MAX_FILE).map_err(|error| {
+            let source = file.display().to_string();
+            let content = read_file_or_stdin(file, inspect::MAX_FILE_BYTES).map_err(|error| {
                 let code = if error.kind() == ErrorKind::NotFound { exit::NOT_FOUND } else { exit::FAILED };
-                Failure::new(code, format!("cannot read {whose}: {error}"))
+                Failure::new(code, format!("cannot read {source}: {error}"))
             })?;
-            (content, whose)
+            (content, source)
         }
         None => {
-            let told = args.asked.admin.get("/v1/certificates")?;
+            let response = args.asked.admin.get("/v1/certificates")?;
             // The certificate chain of the sidecar, followed by its trusted roots.
-            let parts = ["chain_pem", "roots_pem"].map(|part| told[part].as_str().unwrap_or_default());
+            let parts = ["chain_pem", "roots_pem"].map(|part| response[part].as_str().unwrap_or_default());
             (parts.concat().into_bytes(), "the certificates of the sidecar".to_owned())
         }
     };
     let now = Stamp::from(rt::clock::wall());
-    let certificates = inspect::describe(&content, now).map_err(context(format!("cannot show {whose}")))?;
-    let warnings: Vec<String> = args.file.as_deref().and_then(exposed_key).into_iter().collect();
+    let certificates = inspect::describe(&content, now).map_err(context(format!("cannot show {source}")))?;
+    let warnings: Vec<String> = args.file.as_deref().and_then(exposed_key_warning).into_iter().collect();
     let document = to_json(&certificates, &warnings, now);
     args.asked.output.print(&document, |_| text(&certificates, &warnings, now));
-    let is_well = warnings.is_empty() && certificates.iter().all(|one| one.problems.is_empty());
-    ensure(is_well || !args.fail, exit::UNHEALTHY)
+    let is_healthy = warnings.is_empty() && certificates.iter().all(|one| one.problems.is_empty());
+    ensure(is_healthy || !args.fail, exit::UNHEALTHY)
 }
 
 /// Returns a warning if the key file next to the certificate (same name with `.key`) is world-readable.
-fn exposed_key(certificate: &Path) -> Option<String> {
+fn exposed_key_warning(certificate: &Path) -> Option<String> {
     let key = certificate.with_extension("key");
     let mode = fs::metadata(&key).ok()?.permissions().mode() & 0o777;
     (mode & 0o004 != 0).then(|| format!("the key file {} is world-readable (mode {mode:04o})", key.display()))
@@ -145,7 +145,7 @@ fn text(certificates: &[Description], warnings: &[String], now: Stamp) -> String
             ("serial", one.serial.clone()),
             ("key", one.key.clone()),
             ("valid", format!("{} to {}", one.not_before, one.not_after)),
-            ("", left(one.not_after, now)),
+            ("", format_remaining(one.not_after, now)),
             ("sha256", one.fingerprint.to_string()),
         ];
         for (name, value) in lines {

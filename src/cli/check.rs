@@ -113,8 +113,8 @@ fn run(args: &CheckArgs, streams: &mut Streams<'_>) -> io::Result<u8> {
         _ if findings.is_empty() && !problems.is_empty() && args.output == Output::Text => {}
         _ => report(&findings, args.output, streams.out_style, streams.out)?,
     }
-    let refused = if args.strict { findings.items().len() } else { findings.count(Severity::Error) };
-    Ok(match refused {
+    let failures = if args.strict { findings.items().len() } else { findings.count(Severity::Error) };
+    Ok(match failures {
         0 if problems.is_empty() => 0,
         0 => exit::FAILED,
         _ => exit::INVALID,

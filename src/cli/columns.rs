@@ -5,7 +5,7 @@ use serde_json::Value;
 use super::admin::printable;
 
 /// Formats `rows` under `heading`, with two spaces between columns and no trailing spaces.
-pub(super) fn columns<const N: usize>(
+pub(super) fn format_columns<const N: usize>(
     heading: [&str; N],
     rows: impl IntoIterator<Item = [String; N]>,
 ) -> String {
@@ -26,7 +26,11 @@ pub(super) fn section<const N: usize>(
     rows: impl IntoIterator<Item = [String; N]>,
 ) -> String {
     let mut rows = rows.into_iter().peekable();
-    if rows.peek().is_none() { String::new() } else { format!("\n{title}:\n{}", columns(heading, rows)) }
+    if rows.peek().is_none() {
+        String::new()
+    } else {
+        format!("\n{title}:\n{}", format_columns(heading, rows))
+    }
 }
 
 /// Returns the elements of an array; none if it is missing.
@@ -35,12 +39,12 @@ pub(super) fn elements(value: &Value) -> &[Value] {
 }
 
 /// Returns a string value in printable form, or `-` if it is missing or empty.
-pub(super) fn word(value: &Value) -> String {
+pub(super) fn text_cell(value: &Value) -> String {
     or_dash(value.as_str().filter(|text| !text.is_empty()).map(printable))
 }
 
 /// Returns a count, or `-` if it is missing.
-pub(super) fn number(value: &Value) -> String {
+pub(super) fn number_cell(value: &Value) -> String {
     or_dash(value.as_u64())
 }
 
@@ -62,13 +66,13 @@ mod tests {
     #[test]
     fn columns_are_as_wide_as_their_longest_word() {
         let rows = [["é".to_owned(), "x".to_owned()], ["longer".to_owned(), "-".to_owned()]];
-        assert_eq!(columns(["A", "B"], rows), "A       B\né       x\nlonger  -\n");
-        assert_eq!(columns(["A", "B"], []), "A  B\n");
+        assert_eq!(format_columns(["A", "B"], rows), "A       B\né       x\nlonger  -\n");
+        assert_eq!(format_columns(["A", "B"], []), "A  B\n");
     }
 
     #[test]
     fn a_terminal_takes_no_commands_from_an_answer() {
-        assert_eq!(word(&Value::from("a\u{1b}[2Jb")), "a [2Jb");
-        assert_eq!((word(&Value::Null), word(&Value::from(""))), ("-".to_owned(), "-".to_owned()));
+        assert_eq!(text_cell(&Value::from("a\u{1b}[2Jb")), "a [2Jb");
+        assert_eq!((text_cell(&Value::Null), text_cell(&Value::from(""))), ("-".to_owned(), "-".to_owned()));
     }
 }

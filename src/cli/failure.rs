@@ -49,9 +49,9 @@ impl Failure {
     }
 }
 
-/// Ends the command with only this exit code, unless `is_well`.
-pub(super) fn ensure(is_well: bool, code: u8) -> Result<(), Failure> {
-    if is_well { Ok(()) } else { Err(Failure::silent(code)) }
+/// Ends the command with only this exit code, unless `ok`.
+pub(super) fn ensure(ok: bool, code: u8) -> Result<(), Failure> {
+    if ok { Ok(()) } else { Err(Failure::silent(code)) }
 }
 
 /// Adds `what` in front of an error, for `map_err`.

@@ -8,16 +8,20 @@ use std::{
 
 use super::output::note;
 
-/// Reads at most `most` bytes of `source`.
-pub(super) fn bounded(source: impl Read, most: u64) -> io::Result<Vec<u8>> {
+/// Reads at most `max_bytes` bytes of `source`.
+pub(super) fn read_bounded(source: impl Read, max_bytes: u64) -> io::Result<Vec<u8>> {
     let mut content = Vec::new();
-    source.take(most).read_to_end(&mut content)?;
+    source.take(max_bytes).read_to_end(&mut content)?;
     Ok(content)
 }
 
-/// Reads at most `most` bytes of a file, or of standard input for `-`.
-pub(super) fn file_or_stdin(file: &Path, most: u64) -> io::Result<Vec<u8>> {
-    if file == Path::new("-") { bounded(io::stdin(), most) } else { bounded(File::open(file)?, most) }
+/// Reads at most `max_bytes` bytes of a file, or of standard input for `-`.
+pub(super) fn read_file_or_stdin(file: &Path, max_bytes: u64) -> io::Result<Vec<u8>> {
+    if file == Path::new("-") {
+        read_bounded(io::stdin(), max_bytes)
+    } else {
+        read_bounded(File::open(file)?, max_bytes)
+    }
 }
 
 /// Returns standard input. Prints `prompt` if the user has to type there.

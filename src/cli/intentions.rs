@@ -4,10 +4,10 @@ use serde_json::{Value, json};
 
 use super::{
     admin::{AdminArgs, QueryArgs},
-    columns::{columns, elements, word},
+    columns::{elements, format_columns, text_cell},
     failure::Failure,
     intentions_test::{self, TestArgs},
-    shared::{self, ForceArgs, PutArgs, RmArgs, WriteArgs, from, notes},
+    shared::{self, ForceArgs, PutArgs, RmArgs, WriteArgs, notes, origin},
 };
 
 /// List and change the rules about who may call a service
@@ -60,12 +60,12 @@ pub(super) struct RuleArgs {
 /// Runs the command.
 pub(super) fn intentions(command: &IntentionsCommand) -> Result<(), Failure> {
     match command {
-        IntentionsCommand::Ls(args) => args.show(PLACE, listed),
+        IntentionsCommand::Ls(args) => args.show(API_PATH, format_table),
         IntentionsCommand::Allow(args) => write(args, "allow"),
         IntentionsCommand::Deny(args) => write(args, "deny"),
-        IntentionsCommand::Put(args) => shared::put(args, PLACE),
+        IntentionsCommand::Put(args) => shared::put(args, API_PATH),
         IntentionsCommand::Test(args) => intentions_test::test(args),
-        IntentionsCommand::Rm(args) => shared::remove(args, PLACE),
+        IntentionsCommand::Rm(args) => shared::remove(args, API_PATH),
     }
 }
 
@@ -74,33 +74,33 @@ fn write(args: &RuleArgs, action: &str) -> Result<(), Failure> {
         Some(to) => to.clone(),
         None => args.admin.get("/v1/status")?["service"].as_str().unwrap_or_default().to_owned(),
     };
-    let name = args.name.clone().unwrap_or_else(|| usual_name(&args.source, &to));
+    let name = args.name.clone().unwrap_or_else(|| default_name(&args.source, &to));
     let rule = json!({ "source": args.source, "action": action, "destination": to });
-    let path = args.writing.path(PLACE, &name, Some(args.insisting));
+    let path = args.writing.path(API_PATH, &name, Some(args.insisting));
     args.writing.write(&args.admin, ("PUT", &path), format!("{rule}\n"))
 }
 
 /// Returns the default name of a rule, such as `web/shop`. Service names have no slash, so `/any` is unique.
-fn usual_name(source: &str, to: &str) -> String {
+fn default_name(source: &str, to: &str) -> String {
     let part = |text: &str| text.replace('*', "/any").replace("://", "/");
     format!("{}/{}", part(source), part(to))
 }
 
 /// Formats the rules as a table.
-fn listed(told: &Value) -> String {
-    let rows = elements(&told["items"]).iter().map(row);
-    let table = columns(["NAME", "FROM", "SOURCE", "ACTION", "TO", "STATE"], rows);
-    let default = told["default_action"].as_str().map(|action| format!("\ndefault action: {action}\n"));
-    table + &default.unwrap_or_default() + &notes(told)
+fn format_table(response: &Value) -> String {
+    let rows = elements(&response["items"]).iter().map(row);
+    let table = format_columns(["NAME", "FROM", "SOURCE", "ACTION", "TO", "STATE"], rows);
+    let default = response["default_action"].as_str().map(|action| format!("\ndefault action: {action}\n"));
+    table + &default.unwrap_or_default() + &notes(response)
 }
 
 fn row(item: &Value) -> [String; 6] {
-    let told = ["name", "source", "action", "destination", "state"].map(|key| word(&item[key]));
-    let [name, source, action, to, state] = told;
-    [name, from(item), source, action, to, state]
+    let cells = ["name", "source", "action", "destination", "state"].map(|key| text_cell(&item[key]));
+    let [name, source, action, to, state] = cells;
+    [name, origin(item), source, action, to, state]
 }
 
-const PLACE: &str = "/v1/intentions";
+const API_PATH: &str = "/v1/intentions";
 
 #[cfg(test)]
 mod tests {
@@ -108,9 +108,9 @@ mod tests {
 
     #[test]
     fn a_rule_is_called_after_both_of_its_sides() {
-        assert_eq!(usual_name("web", "shop"), "web/shop");
-        assert_eq!(usual_name("batch-*", "*"), "batch-/any//any");
-        assert_eq!(usual_name("spiffe://a.test/service/web", "shop"), "spiffe/a.test/service/web/shop");
+        assert_eq!(default_name("web", "shop"), "web/shop");
+        assert_eq!(default_name("batch-*", "*"), "batch-/any//any");
+        assert_eq!(default_name("spiffe://a.test/service/web", "shop"), "spiffe/a.test/service/web/shop");
     }
 
     #[test]
@@ -125,7 +125,7 @@ mod tests {
             ],
         });
         assert_eq!(
-            listed(&told),
+            format_table(&told),
             "NAME  FROM     SOURCE  ACTION  TO   STATE\n\
              own   file     shop    allow   web  applied\n\
              x/y   store@4  x       deny    y    elsewhere\n\

@@ -5,7 +5,7 @@ use serde_json::{Value, json};
 use super::{
     Output,
     admin::{AdminArgs, printable},
-    columns::{columns, elements, word},
+    columns::{elements, format_columns, text_cell},
     exit,
     failure::{Failure, ensure},
     shared,
@@ -38,10 +38,10 @@ pub(super) struct TestArgs {
     #[arg(long, default_value = "/")]
     path: String,
     /// Header of the request, such as `-H 'host: admin.example'`; can be repeated
-    #[arg(short = 'H', long = "header", value_name = "NAME: VALUE", value_parser = header)]
+    #[arg(short = 'H', long = "header", value_name = "NAME: VALUE", value_parser = parse_header)]
     headers: Vec<(String, String)>,
     /// Claim in the token of the end user, such as `--claim scope=read`; can be repeated
-    #[arg(long = "claim", value_name = "NAME=VALUE", value_parser = claim)]
+    #[arg(long = "claim", value_name = "NAME=VALUE", value_parser = parse_claim)]
     claims: Vec<(String, String)>,
     /// File with proposed rules: one rule, a list, or `intentions` of a configuration; shows their effect
     #[arg(long, value_name = "FILE")]
@@ -60,12 +60,12 @@ enum Expected {
     Denied,
 }
 
-fn header(text: &str) -> Result<(String, String), String> {
+fn parse_header(text: &str) -> Result<(String, String), String> {
     let (name, value) = text.split_once(':').ok_or("expected `NAME: VALUE`")?;
     Ok((name.trim().to_owned(), value.trim().to_owned()))
 }
 
-fn claim(text: &str) -> Result<(String, String), String> {
+fn parse_claim(text: &str) -> Result<(String, String), String> {
     let (name, value) = text.split_once('=').ok_or("expected `NAME=VALUE`")?;
     Ok((name.to_owned(), value.to_owned()))
 }
@@ -74,11 +74,11 @@ fn claim(text: &str) -> Result<(String, String), String> {
 pub(super) fn test(args: &TestArgs) -> Result<(), Failure> {
     let with = args.with.as_deref().map(shared::read).transpose()?;
     let TestArgs { from, to, method, path, headers, claims, .. } = args;
-    let asked = json!({
+    let body = json!({
         "from": from, "to": to, "method": method, "path": path, "headers": headers, "claims": claims, "with": with,
     });
-    let told = args.admin.send("POST", "/v1/intentions", asked)?;
-    args.output.print(&told, |told| shown(told, with.is_some()));
+    let response = args.admin.send("POST", "/v1/intentions", body)?;
+    args.output.print(&response, |response| format_decisions(response, with.is_some()));
     let is_expected = |item: &Value| {
         let decided = if with.is_some() { &item["with"] } else { item };
         args.expect.is_none_or(|expected| match expected {
@@ -86,22 +86,22 @@ pub(super) fn test(args: &TestArgs) -> Result<(), Failure> {
             Expected::Denied => decided["action"] == "deny",
         })
     };
-    let is_well = told["items"].as_array().is_some_and(|items| items.iter().all(is_expected));
-    ensure(is_well, exit::FAILED)
+    let as_expected = response["items"].as_array().is_some_and(|items| items.iter().all(is_expected));
+    ensure(as_expected, exit::FAILED)
 }
 
 /// Formats the decisions, one line per sidecar.
-fn shown(told: &Value, has_with: bool) -> String {
-    let items = elements(&told["items"]).iter();
-    let row = |item: &Value| [word(&item["node"]), word(&item["service"]), decision(item)];
-    if !has_with {
-        return columns(["NODE", "SERVICE", "DECISION"], items.map(row));
+fn format_decisions(response: &Value, has_proposed: bool) -> String {
+    let items = elements(&response["items"]).iter();
+    let row = |item: &Value| [text_cell(&item["node"]), text_cell(&item["service"]), decision(item)];
+    if !has_proposed {
+        return format_columns(["NODE", "SERVICE", "DECISION"], items.map(row));
     }
     let rows = items.map(|item| {
         let [node, service, now] = row(item);
         [node, service, now, decision(&item["with"])]
     });
-    columns(["NODE", "SERVICE", "NOW", "WITH THE FILE"], rows)
+    format_columns(["NODE", "SERVICE", "NOW", "WITH THE FILE"], rows)
 }
 
 fn decision(item: &Value) -> String {
@@ -109,7 +109,7 @@ fn decision(item: &Value) -> String {
         return format!("unknown: {}", printable(error));
     }
     let decided = if item["action"] == "allow" { "allowed" } else { "denied" };
-    let why = match (item["rule"].as_str(), item["reason"].as_str()) {
+    let reason = match (item["rule"].as_str(), item["reason"].as_str()) {
         (Some(rule), _) => format!("by `{}`", printable(rule)),
         (None, Some("rule")) => "by a rule in its file".to_owned(),
         (None, Some("default_action")) => "because no rule matches".to_owned(),
@@ -125,7 +125,7 @@ fn decision(item: &Value) -> String {
     } else {
         format!(", if {} allows it", also.join(" and "))
     };
-    format!("{decided} {why}{audit}{also}")
+    format!("{decided} {reason}{audit}{also}")
 }
 
 #[cfg(test)]
@@ -134,7 +134,7 @@ mod tests {
 
     #[test]
     fn each_sidecar_says_what_it_would_do_and_why() {
-        let told = json!({ "items": [
+        let response = json!({ "items": [
             { "node": "a", "service": "shop", "action": "allow", "rule": "web", "reason": "rule", "also_asked": ["jwt"],
               "with": { "action": "deny", "rule": "new-1", "reason": "rule", "mode": "audit" } },
             { "node": "b", "service": "shop", "action": "deny", "rule": null, "reason": "default_action",
@@ -142,13 +142,13 @@ mod tests {
             { "node": "c", "service": "shop", "error": "the version of the node does not support this request" },
         ] });
         assert_eq!(
-            shown(&told, false),
+            format_decisions(&response, false),
             "NODE  SERVICE  DECISION\n\
              a     shop     allowed by `web`, if jwt allows it\n\
              b     shop     denied because no rule matches\n\
              c     shop     unknown: the version of the node does not support this request\n"
         );
-        let with = shown(&told, true);
+        let with = format_decisions(&response, true);
         assert!(with.contains("denied by `new-1`, but allowed by `mode: audit`\n"), "{with}");
         assert!(
             with.contains("denied because no rule matches ") && with.contains("  unknown: OR104: unknown\n"),
@@ -158,8 +158,8 @@ mod tests {
 
     #[test]
     fn headers_and_claims_are_pairs() {
-        assert_eq!(header("Host : a:80"), Ok(("Host".to_owned(), "a:80".to_owned())));
-        assert_eq!(claim("scope=a=b"), Ok(("scope".to_owned(), "a=b".to_owned())));
-        assert!(header("host").is_err() && claim("scope").is_err());
+        assert_eq!(parse_header("Host : a:80"), Ok(("Host".to_owned(), "a:80".to_owned())));
+        assert_eq!(parse_claim("scope=a=b"), Ok(("scope".to_owned(), "a=b".to_owned())));
+        assert!(parse_header("host").is_err() && parse_claim("scope").is_err());
     }
 }

@@ -9,10 +9,10 @@ use serde_json::{Value, json};
 use super::{
     Output,
     admin::{AdminArgs, QueryArgs},
-    columns::{columns, elements, word, words},
+    columns::{elements, format_columns, text_cell, words},
     exit,
     failure::{Failure, context, ensure},
-    input::{bounded, prompted_stdin},
+    input::{prompted_stdin, read_bounded},
     output::{note, print_text},
     secrets::{self, SecretOutput},
 };
@@ -73,14 +73,14 @@ pub(super) struct MarkArgs {
 /// Runs the command.
 pub(super) fn keyring(command: &KeyringCommand) -> Result<(), Failure> {
     let with_mark = |MarkArgs { asked, mark }: &MarkArgs, verb| {
-        order(&asked.admin, verb, &mark.to_string(), asked.output)
+        send_command(&asked.admin, verb, &mark.to_string(), asked.output)
     };
     match command {
-        KeyringCommand::Ls(args) => args.show("/v1/keyring", listed),
+        KeyringCommand::Ls(args) => args.show("/v1/keyring", format_table),
         KeyringCommand::Generate(out) => generate(out),
         KeyringCommand::Install(args) => {
             let key = read_key(args.file.as_deref())?;
-            order(&args.admin, Verb::Install, key.expose(), args.output)
+            send_command(&args.admin, Verb::Install, key.expose(), args.output)
         }
         KeyringCommand::Use(args) => with_mark(args, Verb::Use),
         KeyringCommand::Rm(args) => with_mark(args, Verb::Remove),
@@ -90,7 +90,7 @@ pub(super) fn keyring(command: &KeyringCommand) -> Result<(), Failure> {
 fn generate(out: &SecretOutput) -> Result<(), Failure> {
     let (key, mark) = new_key().map_err(context("cannot generate a key"))?;
     print_text(&out.write(&key)?);
-    note(format!("key {mark}{}", out.told()));
+    note(format!("key {mark}{}", out.location_suffix()));
     Ok(())
 }
 
@@ -102,16 +102,16 @@ fn new_key() -> anyhow::Result<(String, GossipKeyId)> {
 }
 
 fn read_key(file: Option<&Path>) -> Result<GossipKey, Failure> {
-    let (place, text) = match file {
+    let (source, text) = match file {
         Some(file) => (file.display().to_string(), secrets::read(file, MAX_KEY)),
         None => {
-            let read = bounded(prompted_stdin("reading the key from standard input"), MAX_KEY);
-            let text = read.map_err(|error| error.to_string()).and_then(|content| secrets::text(&content));
+            let read = read_bounded(prompted_stdin("reading the key from standard input"), MAX_KEY);
+            let text = read.map_err(|error| error.to_string()).and_then(|content| secrets::decode(&content));
             ("standard input".to_owned(), text)
         }
     };
-    let text = text.map_err(context(format!("cannot read the key from {place}")))?;
-    GossipKey::parse(&text).map_err(context(format!("invalid key in {place}")))
+    let text = text.map_err(context(format!("cannot read the key from {source}")))?;
+    GossipKey::parse(&text).map_err(context(format!("invalid key in {source}")))
 }
 
 text_enum! {
@@ -124,26 +124,26 @@ text_enum! {
 }
 
 /// Sends a command about a key or its mark to all members and prints which of them have executed it.
-fn order(admin: &AdminArgs, verb: Verb, key: &str, output: Output) -> Result<(), Failure> {
+fn send_command(admin: &AdminArgs, verb: Verb, key: &str, output: Output) -> Result<(), Failure> {
     let report = admin.send("POST", "/v1/keyring", json!({ verb.as_str(): key }))?;
-    output.print(&report, |report| reported(report, verb));
+    output.print(&report, |report| format_report(report, verb));
     if !failures(&report).is_empty() {
         note("hint: repeat the command; it does not affect members that have already executed it");
     }
     ensure(failures(&report).is_empty(), exit::FAILED)
 }
 
-fn listed(keys: &Value) -> String {
+fn format_table(keys: &Value) -> String {
     let row = |key: &Value| {
         let of_all = |count: &Value| format!("{count} of {}", key["members"]);
         let primary = if key["primary"] == true { "primary" } else { "-" };
-        [word(&key["mark"]), primary.to_owned(), of_all(&key["holders"]), of_all(&key["sealers"])]
+        [text_cell(&key["mark"]), primary.to_owned(), of_all(&key["holders"]), of_all(&key["sealers"])]
     };
-    columns(["MARK", "LOCAL", "INSTALLED", "PRIMARY"], elements(&keys["items"]).iter().map(row))
+    format_columns(["MARK", "LOCAL", "INSTALLED", "PRIMARY"], elements(&keys["items"]).iter().map(row))
 }
 
-fn reported(report: &Value, verb: Verb) -> String {
-    let (mark, done, failures) = (word(&report["mark"]), elements(&report["done"]), failures(report));
+fn format_report(report: &Value, verb: Verb) -> String {
+    let (mark, done, failures) = (text_cell(&report["mark"]), elements(&report["done"]), failures(report));
     let all = done.len() + failures.len();
     let count = format!("{} of {all} members", done.len());
     let mut text = match verb {
@@ -151,7 +151,7 @@ fn reported(report: &Value, verb: Verb) -> String {
         Verb::Use => format!("{count} encrypt with {mark}\n"),
         Verb::Remove => format!("removed {mark} from {count}\n"),
     };
-    text.push_str(&format!("done    {}\n", words(done.iter().map(word))));
+    text.push_str(&format!("done    {}\n", words(done.iter().map(text_cell))));
     for (node, reason) in failures {
         text.push_str(&format!("FAILED  {node}: {reason}\n"));
     }
@@ -160,7 +160,10 @@ fn reported(report: &Value, verb: Verb) -> String {
 
 /// Returns the members that have not executed the command, with the reasons.
 fn failures(report: &Value) -> Vec<(String, String)> {
-    elements(&report["failed"]).iter().map(|one| (word(&one["node"]), word(&one["reason"]))).collect()
+    elements(&report["failed"])
+        .iter()
+        .map(|one| (text_cell(&one["node"]), text_cell(&one["reason"])))
+        .collect()
 }
 
 /// Maximum size of a key file, with whitespace.
@@ -184,7 +187,7 @@ MARK      LOCAL    INSTALLED  PRIMARY
 1a2b3c4d  primary  5 of 5     4 of 5
 5e6f7a8b  -        12 of 12   1 of 12
 ";
-        assert_eq!(listed(&keys), expected);
+        assert_eq!(format_table(&keys), expected);
     }
 
     #[test]
@@ -196,14 +199,14 @@ MARK      LOCAL    INSTALLED  PRIMARY
         });
         let expected =
             "installed 1a2b3c4d on 2 of 3 members\ndone    api-1,web-1\nFAILED  web-2: no answer\n";
-        assert_eq!(reported(&report, Verb::Install), expected);
+        assert_eq!(format_report(&report, Verb::Install), expected);
         assert_eq!(failures(&report).len(), 1);
         report["failed"] = json!([]);
         assert_eq!(
-            reported(&report, Verb::Use),
+            format_report(&report, Verb::Use),
             "2 of 2 members encrypt with 1a2b3c4d\ndone    api-1,web-1\n"
         );
-        assert!(reported(&report, Verb::Remove).starts_with("removed 1a2b3c4d from 2 of 2 members\n"));
+        assert!(format_report(&report, Verb::Remove).starts_with("removed 1a2b3c4d from 2 of 2 members\n"));
     }
 
     #[test]

@@ -9,7 +9,7 @@ use serde_json::Value;
 
 use super::{
     admin::{AdminArgs, AdminError, printable},
-    columns::{columns, elements, number, or_dash, word, words},
+    columns::{elements, format_columns, number_cell, or_dash, text_cell, words},
     failure::Failure,
     output::print_text,
     status::format_age,
@@ -30,11 +30,11 @@ pub(super) struct MembersArgs {
     #[command(flatten)]
     admin: AdminArgs,
     /// Show only members in these states: alive, suspect, dead, left, or draining (a subset of alive)
-    #[arg(long, value_name = "STATE,...", value_delimiter = ',', value_parser = state)]
+    #[arg(long, value_name = "STATE,...", value_delimiter = ',', value_parser = parse_filter)]
     status: Vec<MemberFilter>,
     /// `text`, `wide` or `json`
-    #[arg(short, long, value_enum, default_value_t = Shape::Text)]
-    output: Shape,
+    #[arg(short, long, value_enum, default_value_t = ListFormat::Text)]
+    output: ListFormat,
     /// Refresh the list every second until interrupted; with `-o json` prints one line each time
     #[arg(long)]
     watch: bool,
@@ -42,7 +42,7 @@ pub(super) struct MembersArgs {
 
 /// Output format.
 #[derive(clap::ValueEnum, Clone, Copy, Debug, PartialEq, Eq)]
-enum Shape {
+enum ListFormat {
     /// Human-readable text
     Text,
     /// Human-readable, with more columns
@@ -61,7 +61,7 @@ enum MemberFilter {
 /// State of a member that is alive and does not accept new requests.
 const DRAINING: &str = "draining";
 
-fn state(text: &str) -> Result<MemberFilter, String> {
+fn parse_filter(text: &str) -> Result<MemberFilter, String> {
     if text == DRAINING {
         return Ok(MemberFilter::Draining);
     }
@@ -83,32 +83,36 @@ pub(super) fn members(args: &MembersArgs) -> Result<(), Failure> {
         return watch(args);
     }
     let list = args.list()?;
-    print_text(&if args.output == Shape::Json { format!("{list:#}\n") } else { text(&list, args.output) });
+    print_text(&if args.output == ListFormat::Json {
+        format!("{list:#}\n")
+    } else {
+        text(&list, args.output)
+    });
     Ok(())
 }
 
 /// Prints the members until interrupted, or until standard output is closed.
 fn watch(args: &MembersArgs) -> Result<(), Failure> {
     let mut stdout = std::io::stdout();
-    let is_screen = stdout.is_terminal() && args.output != Shape::Json;
-    let mut was_told = false;
+    let is_terminal = stdout.is_terminal() && args.output != ListFormat::Json;
+    let mut has_succeeded = false;
     loop {
-        let told = match args.list() {
-            Ok(list) if args.output == Shape::Json => format!("{list}\n"),
+        let output = match args.list() {
+            Ok(list) if args.output == ListFormat::Json => format!("{list}\n"),
             Ok(list) => text(&list, args.output),
             // After a first success, an error probably means that the sidecar is restarting. Without one, it is a usage
             // problem.
-            Err(error) if !was_told => return Err(error.into()),
-            Err(error) if is_screen => format!("error: {error}\n"),
+            Err(error) if !has_succeeded => return Err(error.into()),
+            Err(error) if is_terminal => format!("error: {error}\n"),
             Err(error) => {
                 Failure::from(error).report();
                 String::new()
             }
         };
-        was_told = true;
-        let begin = if is_screen { CLEAR } else { "" };
-        write!(stdout, "{begin}{told}").and_then(|()| stdout.flush()).map_err(Failure::stdout_closed)?;
-        std::thread::sleep(PAUSE);
+        has_succeeded = true;
+        let begin = if is_terminal { CLEAR_SCREEN } else { "" };
+        write!(stdout, "{begin}{output}").and_then(|()| stdout.flush()).map_err(Failure::stdout_closed)?;
+        std::thread::sleep(REFRESH_INTERVAL);
     }
 }
 
@@ -117,25 +121,27 @@ impl MembersArgs {
     fn list(&self) -> Result<Value, AdminError> {
         let mut list = self.admin.get("/v1/members")?;
         if let Some(items) = list["items"].as_array_mut() {
-            items.retain(|item| is_wanted(item, &self.status));
+            items.retain(|item| matches_filters(item, &self.status));
         }
         Ok(list)
     }
 }
 
-fn is_wanted(item: &Value, wanted: &[MemberFilter]) -> bool {
-    let is_it = |wanted: &MemberFilter| match wanted {
+fn matches_filters(item: &Value, filters: &[MemberFilter]) -> bool {
+    let is_match = |filter: &MemberFilter| match filter {
         MemberFilter::State(state) => item["state"] == state.as_str(),
         MemberFilter::Draining => is_draining(item),
     };
-    wanted.is_empty() || wanted.iter().any(is_it)
+    filters.is_empty() || filters.iter().any(is_match)
 }
 
-fn text(list: &Value, shape: Shape) -> String {
+fn text(list: &Value, shape: ListFormat) -> String {
     let [node, service, address, state, since, zone, version, ..] = COLUMNS;
     let mut text = match shape {
-        Shape::Text | Shape::Json => table(list, [node, service, address, state, since, zone, version]),
-        Shape::Wide => table(list, COLUMNS),
+        ListFormat::Text | ListFormat::Json => {
+            table(list, [node, service, address, state, since, zone, version])
+        }
+        ListFormat::Wide => table(list, COLUMNS),
     };
     if list["isolated"] == true {
         text.push_str(
@@ -157,34 +163,34 @@ type Column = (&'static str, fn(&Value) -> String);
 /// Columns of the wide table; the normal one has the first seven.
 const COLUMNS: [Column; 14] = [
     // Members that have not announced their name yet are shown by ID.
-    ("NODE", |item| word(if item["node"].is_string() { &item["node"] } else { &item["id"] })),
-    ("SERVICE", |item| word(&item["service"])),
-    ("ADDRESS", |item| word(&item["address"])),
-    ("STATE", |item| if is_draining(item) { DRAINING.to_owned() } else { word(&item["state"]) }),
+    ("NODE", |item| text_cell(if item["node"].is_string() { &item["node"] } else { &item["id"] })),
+    ("SERVICE", |item| text_cell(&item["service"])),
+    ("ADDRESS", |item| text_cell(&item["address"])),
+    ("STATE", |item| if is_draining(item) { DRAINING.to_owned() } else { text_cell(&item["state"]) }),
     ("SINCE", |item| or_dash(item["since_seconds"].as_f64().map(|age| format_age(age as u64)))),
-    ("ZONE", |item| word(&item["zone"])),
-    ("VERSION", |item| word(&item["version"])),
-    ("ENDPOINT", |item| word(&item["endpoint"])),
-    ("INCARNATION", |item| number(&item["incarnation"])),
+    ("ZONE", |item| text_cell(&item["zone"])),
+    ("VERSION", |item| text_cell(&item["version"])),
+    ("ENDPOINT", |item| text_cell(&item["endpoint"])),
+    ("INCARNATION", |item| number_cell(&item["incarnation"])),
     ("RTT", |item| or_dash(item["round_trip_seconds"].as_f64().map(|took| format!("{:.1}ms", took * 1e3)))),
-    ("ROUTABLE", |item| word(&item["routable"]).replace('_', "-")),
-    ("ACCUSED-BY", |item| words(elements(&item["accusers"]).iter().map(word))),
+    ("ROUTABLE", |item| text_cell(&item["routable"]).replace('_', "-")),
+    ("ACCUSED-BY", |item| words(elements(&item["accusers"]).iter().map(text_cell))),
     ("TAGS", |item| {
         let tags = item["tags"].as_object().into_iter().flatten();
-        words(tags.map(|(name, value)| printable(&format!("{name}={}", word(value)))))
+        words(tags.map(|(name, value)| printable(&format!("{name}={}", text_cell(value)))))
     }),
-    ("HEALTH", |item| word(&item["health"])),
+    ("HEALTH", |item| text_cell(&item["health"])),
 ];
 
 fn table<const N: usize>(list: &Value, shown: [Column; N]) -> String {
     let row = |item: &Value| shown.map(|(_, value)| value(item));
-    columns(shown.map(|(heading, _)| heading), elements(&list["items"]).iter().map(row))
+    format_columns(shown.map(|(heading, _)| heading), elements(&list["items"]).iter().map(row))
 }
 
 /// Escape sequence that clears the screen and moves the cursor to the top left.
-const CLEAR: &str = "\u{1b}[H\u{1b}[2J";
+const CLEAR_SCREEN: &str = "\u{1b}[H\u{1b}[2J";
 /// Refresh interval.
-const PAUSE: Duration = Duration::from_secs(1);
+const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
 
 #[cfg(test)]
 mod tests {
@@ -227,14 +233,14 @@ api-1             api      10.0.0.1:7946   alive    2h     a     0.1.0
 web-10            web      [fd00::2]:7946  suspect  0s     -     0.1.0
 0000000000000003  -        10.0.0.3:7946   dead     1m     -     -
 ";
-        assert_eq!(text(&list(), Shape::Text), expected);
+        assert_eq!(text(&list(), ListFormat::Text), expected);
     }
 
     #[test]
     fn wide_tells_the_rest() {
-        let told = text(&list(), Shape::Wide);
+        let output = text(&list(), ListFormat::Wide);
         let ends: Vec<_> =
-            told.lines().map(|line| line.split("  VERSION").last().unwrap_or_default()).collect();
+            output.lines().map(|line| line.split("  VERSION").last().unwrap_or_default()).collect();
         assert_eq!(
             ends[0],
             "  ENDPOINT        INCARNATION  RTT    ROUTABLE     ACCUSED-BY              TAGS               HEALTH"
@@ -256,14 +262,18 @@ web-10            web      [fd00::2]:7946  suspect  0s     -     0.1.0
     #[test]
     fn only_the_wanted_states_are_told() {
         let wanted = |states: &[&str]| {
-            let (list, states) = (list(), states.iter().map(|text| state(text).unwrap()).collect::<Vec<_>>());
+            let (list, states) =
+                (list(), states.iter().map(|text| parse_filter(text).unwrap()).collect::<Vec<_>>());
             let items = list["items"].as_array().unwrap();
-            items.iter().filter(|item| is_wanted(item, &states)).count()
+            items.iter().filter(|item| matches_filters(item, &states)).count()
         };
         assert_eq!(wanted(&[]), 3);
         assert_eq!(wanted(&["suspect", "dead"]), 2);
         assert_eq!((wanted(&["left"]), wanted(&["draining"])), (0, 0));
-        assert_eq!(state("ill"), Err("expected one of alive, suspect, dead, left, draining".to_owned()));
+        assert_eq!(
+            parse_filter("ill"),
+            Err("expected one of alive, suspect, dead, left, draining".to_owned())
+        );
     }
 
     #[test]
@@ -272,22 +282,22 @@ web-10            web      [fd00::2]:7946  suspect  0s     -     0.1.0
         for at in [0, 2] {
             list["items"][at]["draining"] = true.into();
         }
-        let told = text(&list, Shape::Text);
+        let output = text(&list, ListFormat::Text);
         let state =
-            |line: usize| told.lines().nth(line).unwrap().split_whitespace().nth(3).unwrap().to_owned();
-        assert_eq!([state(1), state(2), state(3)], ["draining", "suspect", "dead"], "{told}");
+            |line: usize| output.lines().nth(line).unwrap().split_whitespace().nth(3).unwrap().to_owned();
+        assert_eq!([state(1), state(2), state(3)], ["draining", "suspect", "dead"], "{output}");
         let items = list["items"].as_array().unwrap();
-        let count = |wanted| items.iter().filter(|item| is_wanted(item, &[wanted])).count();
+        let count = |wanted| items.iter().filter(|item| matches_filters(item, &[wanted])).count();
         assert_eq!([count(MemberFilter::Draining), count(MemberFilter::State(MemberState::Alive))], [1, 1]);
     }
 
     #[test]
     fn a_sidecar_that_doubts_itself_is_told_of() {
         let mut list = json!({ "items": [], "isolated": true, "health_score": 3 });
-        let told = text(&list, Shape::Text);
-        assert!(told.contains("WARNING  most members") && told.contains("sidecar (3 of 8)"), "{told}");
+        let output = text(&list, ListFormat::Text);
+        assert!(output.contains("WARNING  most members") && output.contains("sidecar (3 of 8)"), "{output}");
         list["isolated"] = false.into();
         list["health_score"] = 0.into();
-        assert_eq!(text(&list, Shape::Text).lines().count(), 1);
+        assert_eq!(text(&list, ListFormat::Text).lines().count(), 1);
     }
 }

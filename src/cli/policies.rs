@@ -4,9 +4,9 @@ use serde_json::Value;
 
 use super::{
     admin::QueryArgs,
-    columns::{columns, elements, word, words},
+    columns::{elements, format_columns, text_cell, words},
     failure::Failure,
-    shared::{self, PutArgs, RmArgs, from, notes},
+    shared::{self, PutArgs, RmArgs, notes, origin},
 };
 
 /// List and change the policies for calls to services
@@ -41,25 +41,27 @@ pub(super) enum PoliciesCommand {
 /// Runs the command.
 pub(super) fn policies(command: &PoliciesCommand) -> Result<(), Failure> {
     match command {
-        PoliciesCommand::Ls(args) => args.show(PLACE, listed),
-        PoliciesCommand::Put(args) => shared::put(args, PLACE),
-        PoliciesCommand::Rm(args) => shared::remove(args, PLACE),
+        PoliciesCommand::Ls(args) => args.show(API_PATH, format_table),
+        PoliciesCommand::Put(args) => shared::put(args, API_PATH),
+        PoliciesCommand::Rm(args) => shared::remove(args, API_PATH),
     }
 }
 
 /// Formats the policies as a table.
-fn listed(told: &Value) -> String {
-    columns(["SERVICE", "FROM", "BALANCER", "SHARED", "STATE"], elements(&told["items"]).iter().map(row))
-        + &notes(told)
+fn format_table(response: &Value) -> String {
+    format_columns(
+        ["SERVICE", "FROM", "BALANCER", "SHARED", "STATE"],
+        elements(&response["items"]).iter().map(row),
+    ) + &notes(response)
 }
 
 fn row(item: &Value) -> [String; 5] {
-    let shared = elements(&item["shared"]).iter().map(word);
-    let balancer = word(&item["policy"]["load_balancer"]["policy"]);
-    [word(&item["name"]), from(item), balancer, words(shared), word(&item["state"])]
+    let shared = elements(&item["shared"]).iter().map(text_cell);
+    let balancer = text_cell(&item["policy"]["load_balancer"]["policy"]);
+    [text_cell(&item["name"]), origin(item), balancer, words(shared), text_cell(&item["state"])]
 }
 
-const PLACE: &str = "/v1/policies";
+const API_PATH: &str = "/v1/policies";
 
 #[cfg(test)]
 mod tests {
@@ -69,7 +71,7 @@ mod tests {
 
     #[test]
     fn policies_are_listed_with_which_keys_are_shared() {
-        let told = json!({
+        let response = json!({
             "items": [
                 { "name": "api", "from": "store", "revision": 4, "state": "applied",
                   "policy": { "load_balancer": { "policy": "maglev" } }, "shared": ["load_balancer", "limits"] },
@@ -78,7 +80,7 @@ mod tests {
             ],
         });
         assert_eq!(
-            listed(&told),
+            format_table(&response),
             "SERVICE  FROM     BALANCER  SHARED                STATE\n\
              api      store@4  maglev    load_balancer,limits  applied\n\
              db       file     -         -                     applied\n\

@@ -4,21 +4,21 @@ use serde_json::Value;
 
 use super::{
     admin::printable,
-    columns::{elements, word},
+    columns::{elements, text_cell},
 };
 
 /// Formats `effect` and `not_asked` of a response to `outrigger apply`, with one line per service whose requests would
 /// be routed differently.
-pub(super) fn format_effect(told: &Value) -> String {
-    let mut text = match told["not_asked"].as_u64() {
+pub(super) fn format_effect(response: &Value) -> String {
+    let mut text = match response["not_asked"].as_u64() {
         Some(more @ 1..) => format!("{more} more sidecars were not queried\n"),
         Some(0) | None => String::new(),
     };
-    let effect = &told["effect"];
+    let effect = &response["effect"];
     if effect.is_null() {
         return text;
     }
-    for name in elements(&effect["unseen"]).iter().map(word) {
+    for name in elements(&effect["unseen"]).iter().map(text_cell) {
         text.push_str(&format!(
             "no route has matched on `{name}` so far; recent requests are evaluated without it\n"
         ));
@@ -36,8 +36,8 @@ pub(super) fn format_effect(told: &Value) -> String {
 /// Formats a line such as `12 % of recent requests to shop would go to shop-v2; 0 would find no route`; `None` if
 /// nothing changes.
 fn line(item: &Value) -> Option<String> {
-    let (from, all) = (item["from"].as_str().unwrap_or_default(), item["requests"].as_f64()?);
-    let share = |requests: &Value| percent(requests.as_f64().unwrap_or_default(), all);
+    let (from, total) = (item["from"].as_str().unwrap_or_default(), item["requests"].as_f64()?);
+    let share = |requests: &Value| percent(requests.as_f64().unwrap_or_default(), total);
     let mut moved = Vec::new();
     for (service, requests) in item["to"].as_object().into_iter().flatten() {
         if item["service"].as_str() != Some(service) {
@@ -53,7 +53,7 @@ fn line(item: &Value) -> Option<String> {
     }
     let lost = share(&item["no_route"]).filter(|_| from != "no_route");
     let which = match from {
-        "service" => format!("to {}", word(&item["service"])),
+        "service" => format!("to {}", text_cell(&item["service"])),
         "answered" => "with a response from their sidecar".to_owned(),
         "passed_on" => "that pass through without a route".to_owned(),
         _ => "that match no route".to_owned(),
@@ -70,10 +70,10 @@ fn line(item: &Value) -> Option<String> {
 }
 
 /// Formats a percentage; `None` for zero. A part that is neither zero nor everything is never rounded to 0 % or 100 %.
-fn percent(part: f64, all: f64) -> Option<String> {
-    let percent = 100.0 * part / all;
+fn percent(part: f64, total: f64) -> Option<String> {
+    let percent = 100.0 * part / total;
     match percent {
-        _ if part <= 0.0 || all <= 0.0 => None,
+        _ if part <= 0.0 || total <= 0.0 => None,
         ..1.0 => Some("less than 1 %".to_owned()),
         99.0..100.0 => Some("99 %".to_owned()),
         _ => Some(format!("{percent:.0} %")),

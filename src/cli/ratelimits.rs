@@ -4,9 +4,9 @@ use serde_json::Value;
 
 use super::{
     admin::QueryArgs,
-    columns::{columns, elements, word},
+    columns::{elements, format_columns, text_cell},
     failure::Failure,
-    shared::{self, PutArgs, RmArgs, from, notes},
+    shared::{self, PutArgs, RmArgs, notes, origin},
 };
 
 /// List and change the rate limits that all sidecars share
@@ -42,28 +42,30 @@ pub(super) enum RateLimitsCommand {
 /// Runs the command.
 pub(super) fn rate_limits(command: &RateLimitsCommand) -> Result<(), Failure> {
     match command {
-        RateLimitsCommand::Ls(args) => args.show(PLACE, listed),
-        RateLimitsCommand::Put(args) => shared::put(args, PLACE),
-        RateLimitsCommand::Rm(args) => shared::remove(args, PLACE),
+        RateLimitsCommand::Ls(args) => args.show(API_PATH, format_table),
+        RateLimitsCommand::Put(args) => shared::put(args, API_PATH),
+        RateLimitsCommand::Rm(args) => shared::remove(args, API_PATH),
     }
 }
 
 /// Formats the rate limits as a table.
-fn listed(told: &Value) -> String {
-    columns(["NAME", "FROM", "RATE", "KEY", "TO", "STATE"], elements(&told["items"]).iter().map(row))
-        + &notes(told)
+fn format_table(response: &Value) -> String {
+    format_columns(
+        ["NAME", "FROM", "RATE", "KEY", "TO", "STATE"],
+        elements(&response["items"]).iter().map(row),
+    ) + &notes(response)
 }
 
 fn row(item: &Value) -> [String; 6] {
     let key = match item["key"]["header"].as_str() {
-        Some(_) => format!("header {}", word(&item["key"]["header"])),
-        None => word(&item["key"]),
+        Some(_) => format!("header {}", text_cell(&item["key"]["header"])),
+        None => text_cell(&item["key"]),
     };
-    let [name, rate, to, state] = ["name", "rate", "destination", "state"].map(|name| word(&item[name]));
-    [name, from(item), rate, key, to, state]
+    let [name, rate, to, state] = ["name", "rate", "destination", "state"].map(|name| text_cell(&item[name]));
+    [name, origin(item), rate, key, to, state]
 }
 
-const PLACE: &str = "/v1/ratelimits";
+const API_PATH: &str = "/v1/ratelimits";
 
 #[cfg(test)]
 mod tests {
@@ -73,7 +75,7 @@ mod tests {
 
     #[test]
     fn limits_are_listed_with_whose_requests_they_count() {
-        let told = json!({
+        let response = json!({
             "items": [
                 { "name": "inbound#1", "from": "file", "rate": "9/s", "key": "route", "destination": "web",
                   "state": "applied" },
@@ -85,7 +87,7 @@ mod tests {
             "quarantined": [{ "name": "bad", "revision": 9, "reason": "OR110: no rate" }],
         });
         assert_eq!(
-            listed(&told),
+            format_table(&response),
             "NAME       FROM     RATE  KEY              TO    STATE\n\
              inbound#1  file     9/s   route            web   applied\n\
              tenants    store@4  5/m   header x-tenant  *     applied\n\

@@ -5,7 +5,7 @@ use serde_json::Value;
 
 use super::{
     admin::QueryArgs,
-    columns::{columns, elements, word},
+    columns::{elements, format_columns, text_cell},
     failure::Failure,
     steps::{StepwiseOperation, progress},
 };
@@ -32,19 +32,19 @@ pub(super) enum RolloutCommand {
         name: Option<String>,
     },
     /// Pause a rollout at its current ring (group of sidecars); a harmful change is still withdrawn
-    Pause(OneArgs),
+    Pause(TargetArgs),
     /// Resume a paused rollout
-    Resume(OneArgs),
+    Resume(TargetArgs),
     /// Apply the change on all sidecars now
-    Promote(OneArgs),
+    Promote(TargetArgs),
     /// Withdraw the change on all sidecars; the same change is rejected from now on
-    Abort(OneArgs),
+    Abort(TargetArgs),
     /// Delete a finished rollout, so that the same change can be applied again
-    Rm(OneArgs),
+    Rm(TargetArgs),
 }
 
 #[derive(clap::Args, Debug)]
-pub(super) struct OneArgs {
+pub(super) struct TargetArgs {
     #[command(flatten)]
     asked: QueryArgs,
     /// Name of the rollout. Default: the owner of the files
@@ -53,28 +53,37 @@ pub(super) struct OneArgs {
 
 /// Runs the command.
 pub(super) fn rollout(command: &RolloutCommand) -> Result<(), Failure> {
-    let order = |one: &OneArgs, action: &str| ROLLOUTS.order(&one.asked, &one.name, action);
+    let send_action =
+        |target: &TargetArgs, action: &str| ROLLOUTS.send_action(&target.asked, &target.name, action);
     match command {
-        RolloutCommand::Status { asked, name } => ROLLOUTS.status(asked, name.as_deref(), listed),
-        RolloutCommand::Pause(one) => order(one, "pause"),
-        RolloutCommand::Resume(one) => order(one, "resume"),
-        RolloutCommand::Promote(one) => order(one, "promote"),
-        RolloutCommand::Abort(one) => order(one, "abort"),
-        RolloutCommand::Rm(one) => ROLLOUTS.remove(&one.asked, &one.name),
+        RolloutCommand::Status { asked, name } => ROLLOUTS.status(asked, name.as_deref(), format_table),
+        RolloutCommand::Pause(target) => send_action(target, "pause"),
+        RolloutCommand::Resume(target) => send_action(target, "resume"),
+        RolloutCommand::Promote(target) => send_action(target, "promote"),
+        RolloutCommand::Abort(target) => send_action(target, "abort"),
+        RolloutCommand::Rm(target) => ROLLOUTS.remove(&target.asked, &target.name),
     }
 }
 
 /// Formats the rollouts as a table.
-fn listed(told: &Value) -> String {
+fn format_table(response: &Value) -> String {
     let heading = ["NAME", "STATE", "RING", "SIDECARS", "REQUESTS", "ERRORS", "WHY"];
-    columns(heading, elements(&told["items"]).iter().map(row))
+    format_columns(heading, elements(&response["items"]).iter().map(row))
 }
 
 fn row(item: &Value) -> [String; 7] {
-    let is_under_way = matches!(item["state"].as_str(), Some("running" | "paused"));
-    let ring = if is_under_way { step(item) } else { "-".to_owned() };
-    let [requests, errors, why] = progress(item);
-    [word(&item["name"]), word(&item["state"]), ring, sidecars(&item["sidecars"]), requests, errors, why]
+    let is_active = matches!(item["state"].as_str(), Some("running" | "paused"));
+    let ring = if is_active { step(item) } else { "-".to_owned() };
+    let [requests, errors, reason] = progress(item);
+    [
+        text_cell(&item["name"]),
+        text_cell(&item["state"]),
+        ring,
+        sidecars(&item["sidecars"]),
+        requests,
+        errors,
+        reason,
+    ]
 }
 
 fn step(item: &Value) -> String {
@@ -82,22 +91,22 @@ fn step(item: &Value) -> String {
 }
 
 /// Returns the names of up to three sidecars, or the number of sidecars.
-fn sidecars(named: &Value) -> String {
-    match named.as_array().map(Vec::as_slice) {
+fn sidecars(names: &Value) -> String {
+    match names.as_array().map(Vec::as_slice) {
         None => "all".to_owned(),
         Some([]) => "-".to_owned(),
-        Some(few) if few.len() <= 3 => few.iter().map(word).collect::<Vec<_>>().join(", "),
+        Some(few) if few.len() <= 3 => few.iter().map(text_cell).collect::<Vec<_>>().join(", "),
         Some(many) => many.len().to_string(),
     }
 }
 
 /// Rollouts, as described by [`StepwiseOperation`].
 pub(super) const ROLLOUTS: StepwiseOperation = StepwiseOperation {
-    place: "/v1/rollouts",
+    path: "/v1/rollouts",
     noun: "rollout",
-    name: "name",
-    ends: ("done", "withdrawn"),
-    step: |item| format!("{}, {}", step(item), sidecars(&item["sidecars"])),
+    name_key: "name",
+    final_states: ("done", "withdrawn"),
+    format_step: |item| format!("{}, {}", step(item), sidecars(&item["sidecars"])),
 };
 
 #[cfg(test)]
@@ -108,7 +117,7 @@ mod tests {
 
     #[test]
     fn rollouts_are_listed_with_who_has_them_and_what_they_wait_for() {
-        let told = json!({ "items": [
+        let response = json!({ "items": [
             { "name": "shop", "state": "running", "ring": "1", "sidecars": ["web-1"], "reason": null,
               "progress": { "new": { "requests": 40, "errors": 1 }, "waits": "40 of 100 requests have come" } },
             { "name": "cart", "state": "withdrawn", "ring": "5%", "sidecars": [], "reason": "at ring 5%: it fails",
@@ -116,7 +125,7 @@ mod tests {
             { "name": "all", "state": "running", "ring": "100%", "sidecars": null, "reason": null, "progress": null },
         ] });
         assert_eq!(
-            listed(&told),
+            format_table(&response),
             "NAME  STATE      RING  SIDECARS  REQUESTS  ERRORS  WHY\n\
              shop  running    1     web-1     40        1       40 of 100 requests have come\n\
              cart  withdrawn  -     -         -         -       at ring 5%: it fails\n\

@@ -4,9 +4,9 @@ use serde_json::Value;
 
 use super::{
     admin::QueryArgs,
-    columns::{columns, elements, word},
+    columns::{elements, format_columns, text_cell},
     failure::Failure,
-    shared::{self, PutArgs, RmArgs, from, notes, tags},
+    shared::{self, PutArgs, RmArgs, notes, origin, tags},
 };
 
 /// List and change the routes that all sidecars share
@@ -42,21 +42,30 @@ pub(super) enum RoutesCommand {
 /// Runs the command.
 pub(super) fn routes(command: &RoutesCommand) -> Result<(), Failure> {
     match command {
-        RoutesCommand::Ls(args) => args.show(PLACE, listed),
-        RoutesCommand::Put(args) => shared::put(args, PLACE),
-        RoutesCommand::Rm(args) => shared::remove(args, PLACE),
+        RoutesCommand::Ls(args) => args.show(API_PATH, format_table),
+        RoutesCommand::Put(args) => shared::put(args, API_PATH),
+        RoutesCommand::Rm(args) => shared::remove(args, API_PATH),
     }
 }
 
 /// Formats the routes as a table.
-fn listed(told: &Value) -> String {
-    columns(["NAME", "FROM", "HOST", "PATH", "TO", "HITS"], elements(&told["items"]).iter().map(row))
-        + &notes(told)
+fn format_table(response: &Value) -> String {
+    format_columns(
+        ["NAME", "FROM", "HOST", "PATH", "TO", "HITS"],
+        elements(&response["items"]).iter().map(row),
+    ) + &notes(response)
 }
 
 fn row(item: &Value) -> [String; 6] {
     let hits = item["hits"].as_u64().unwrap_or_default().to_string();
-    [word(&item["name"]), from(item), word(&item["host"]), word(&item["path"]), action(&item["action"]), hits]
+    [
+        text_cell(&item["name"]),
+        origin(item),
+        text_cell(&item["host"]),
+        text_cell(&item["path"]),
+        action(&item["action"]),
+        hits,
+    ]
 }
 
 /// Formats the action of a route: `api`, `api 90, api (version=v2) 10`, `redirect 302`, `reply 200`.
@@ -79,10 +88,10 @@ fn action(action: &Value) -> String {
 fn target(share: &Value) -> String {
     let tags = share["subset"].as_object().map(tags).unwrap_or_default();
     let subset = if tags.is_empty() { String::new() } else { format!(" ({})", tags.join(" ")) };
-    word(&share["service"]) + &subset
+    text_cell(&share["service"]) + &subset
 }
 
-const PLACE: &str = "/v1/routes";
+const API_PATH: &str = "/v1/routes";
 
 #[cfg(test)]
 mod tests {
@@ -92,7 +101,7 @@ mod tests {
 
     #[test]
     fn routes_are_listed_with_where_they_are_from() {
-        let told = json!({
+        let response = json!({
             "items": [
                 { "name": "api", "from": "store", "revision": 17, "host": "*", "path": "/api*", "hits": 3,
                   "action": { "forward": [{ "service": "api", "weight": 90 }, { "service": "api-v2", "weight": 10 }] } },
@@ -105,7 +114,7 @@ mod tests {
             "quarantined": [{ "name": "bad", "revision": 9, "reason": "OR201: route sends to nobody" }],
         });
         assert_eq!(
-            listed(&told),
+            format_table(&response),
             "NAME  FROM      HOST  PATH   TO                                        HITS\n\
              api   store@17  *     /api*  api 90, api-v2 10                         3\n\
              old   file      *     *      redirect 302                              0\n\

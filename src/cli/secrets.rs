@@ -8,11 +8,11 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use super::{exit, failure::Failure, input::bounded};
+use super::{exit, failure::Failure, input::read_bounded};
 use crate::{
     identity::{
         bounded_file::{self, Readers},
-        ca::{Existing, check_place, write_secret},
+        ca::{Existing, check_destination, write_secret},
     },
     types::decode_text,
 };
@@ -31,23 +31,23 @@ pub(super) struct SecretOutput {
 impl SecretOutput {
     /// Checks that [`SecretOutput::write`] can write the file, before the secret is created.
     pub(super) fn check(&self) -> Result<(), Failure> {
-        self.at_file(check_place).map(drop)
+        self.with_file(check_destination).map(drop)
     }
 
     /// Writes `secret` as one line to the file, or returns the line for standard output.
     pub(super) fn write(&self, secret: &str) -> Result<String, Failure> {
         let line = format!("{secret}\n");
-        let written = self.at_file(|file, existing| write_secret(file, line.as_bytes(), existing))?;
+        let written = self.with_file(|file, existing| write_secret(file, line.as_bytes(), existing))?;
         Ok(if written { String::new() } else { line })
     }
 
     /// Returns `, in FILE` for a message; empty if the secret was printed.
-    pub(super) fn told(&self) -> String {
+    pub(super) fn location_suffix(&self) -> String {
         self.out.as_ref().map_or_else(String::new, |file| format!(", in {}", file.display()))
     }
 
     /// Runs `act` on the output file; returns whether there is one.
-    fn at_file(&self, act: impl Fn(&Path, Existing) -> io::Result<()>) -> Result<bool, Failure> {
+    fn with_file(&self, act: impl Fn(&Path, Existing) -> io::Result<()>) -> Result<bool, Failure> {
         let Some(file) = &self.out else { return Ok(false) };
         let existing = if self.force { Existing::Replace } else { Existing::Keep };
         let name = file.display();
@@ -61,11 +61,11 @@ impl SecretOutput {
     }
 }
 
-/// Reads a secret of at most `most` bytes from a file.
+/// Reads a secret of at most `max_bytes` bytes from a file.
 ///
 /// # Errors
 /// If the file cannot be read, or if other users can write it. The error does not have the file name.
-pub(super) fn read(file: &Path, most: u64) -> Result<String, String> {
+pub(super) fn read(file: &Path, max_bytes: u64) -> Result<String, String> {
     let is_file = fs::metadata(file).map_err(|error| error.to_string())?.is_file();
     let content = if is_file {
         bounded_file::read(file, Readers::AnybodyWithWarning).map_err(|error| match error {
@@ -74,15 +74,17 @@ pub(super) fn read(file: &Path, most: u64) -> Result<String, String> {
         })?
     } else {
         // A pipe from the shell: `--token-file <(pass show mesh)`.
-        File::open(file).and_then(|open| bounded(open, most + 1)).map_err(|error| error.to_string())?
+        File::open(file)
+            .and_then(|open| read_bounded(open, max_bytes + 1))
+            .map_err(|error| error.to_string())?
     };
-    if content.len() as u64 > most {
-        return Err(format!("longer than {most} bytes"));
+    if content.len() as u64 > max_bytes {
+        return Err(format!("longer than {max_bytes} bytes"));
     }
-    text(&content)
+    decode(&content)
 }
 
 /// Decodes text in any of the supported encodings.
-pub(super) fn text(content: &[u8]) -> Result<String, String> {
+pub(super) fn decode(content: &[u8]) -> Result<String, String> {
     decode_text(content).map(Cow::into_owned).map_err(|error| error.to_string())
 }

@@ -7,11 +7,11 @@ use serde_json::{Map, Value};
 
 use super::{
     Output,
-    admin::{AdminArgs, AdminError, encoded, lines, printable},
-    columns::{elements, section, word},
+    admin::{AdminArgs, AdminError, percent_encode, printable, printable_lines},
+    columns::{elements, section, text_cell},
     exit,
     failure::{Failure, context},
-    input::file_or_stdin,
+    input::read_file_or_stdin,
     output::{note, note_text, print_text},
     sidecars,
 };
@@ -70,13 +70,13 @@ pub(super) struct WriteArgs {
 }
 
 impl WriteArgs {
-    /// Returns the path and query for writing an entry; `place` is the path of its list.
-    pub(super) fn path(self, place: &str, name: &str, insisting: Option<ForceArgs>) -> String {
+    /// Returns the path and query for writing an entry; `base_path` is the path of its list.
+    pub(super) fn path(self, base_path: &str, name: &str, force_args: Option<ForceArgs>) -> String {
         let revision = self.cas.map(|revision| format!("if_revision={revision}"));
-        let force = insisting.filter(|insisting| insisting.force).map(|_| "force".to_owned());
+        let force = force_args.filter(|force_args| force_args.force).map(|_| "force".to_owned());
         let query: Vec<String> = revision.into_iter().chain(force).collect();
-        let mark = if query.is_empty() { "" } else { "?" };
-        format!("{place}/{}{mark}{}", encoded(name), query.join("&"))
+        let separator = if query.is_empty() { "" } else { "?" };
+        format!("{base_path}/{}{separator}{}", percent_encode(name), query.join("&"))
     }
 
     /// Writes an entry, and prints the result and the sidecars that have applied it.
@@ -87,14 +87,19 @@ impl WriteArgs {
         body: impl std::fmt::Display,
     ) -> Result<(), Failure> {
         let mut written = admin.send(method, path, body)?;
-        warn(&written);
+        print_warnings(&written);
         if self.output == Output::Text {
-            print_text(&revision(&written));
+            print_text(&format_revision(&written));
         }
-        let told =
-            taken(admin, written["key"].as_str(), written["revision"].as_u64(), self.wait, self.output);
+        let statuses = check_applied(
+            admin,
+            written["key"].as_str(),
+            written["revision"].as_u64(),
+            self.wait,
+            self.output,
+        );
         if self.output == Output::Json {
-            written["sidecars"] = told;
+            written["sidecars"] = statuses;
             print_text(&format!("{written:#}\n"));
         }
         Ok(())
@@ -102,13 +107,13 @@ impl WriteArgs {
 }
 
 /// Formats the key and the revision of a write.
-pub(super) fn revision(written: &Value) -> String {
-    format!("{} revision {}\n", word(&written["key"]), written["revision"])
+pub(super) fn format_revision(written: &Value) -> String {
+    format!("{} revision {}\n", text_cell(&written["key"]), written["revision"])
 }
 
 /// Queries which sidecars have applied the change at `revision`, and prints a summary for text output; returns the
 /// response.
-fn taken(
+fn check_applied(
     admin: &AdminArgs,
     key: Option<&str>,
     revision: Option<u64>,
@@ -118,49 +123,49 @@ fn taken(
     if wait.is_zero() {
         return Value::Null;
     }
-    let told = sidecars::ask(admin, key, revision, wait);
+    let response = sidecars::query(admin, key, revision, wait);
     if output == Output::Text {
         let unknown = "cannot check which sidecars have applied the change";
-        note(match &told {
-            Ok(told) => sidecars::summary(told),
-            Err(AdminError::Refused(404, _)) => {
+        note(match &response {
+            Ok(response) => sidecars::summary(response),
+            Err(AdminError::Rejected(404, _)) => {
                 format!("{unknown}: the queried sidecar runs an older version")
             }
             Err(error) => format!("{unknown}: {error}"),
         });
     }
-    told.unwrap_or_default()
+    response.unwrap_or_default()
 }
 
 /// Prints the warnings about a change of several entries, and adds the sidecars that have applied it.
-pub(super) fn confirm(told: &mut Value, admin: &AdminArgs, wait: Duration, output: Output) {
-    warn(told);
-    if let Some(written) = told["written"].as_u64() {
-        told["sidecars"] = taken(admin, None, Some(written), wait, output);
+pub(super) fn confirm(response: &mut Value, admin: &AdminArgs, wait: Duration, output: Output) {
+    print_warnings(response);
+    if let Some(written) = response["written"].as_u64() {
+        response["sidecars"] = check_applied(admin, None, Some(written), wait, output);
     }
 }
 
 /// Prints the warnings about a write, and the parts that the sidecar does not serve yet.
-pub(super) fn warn(written: &Value) {
-    note_text(&lines(written["warnings"].as_str().unwrap_or_default()));
+pub(super) fn print_warnings(written: &Value) {
+    note_text(&printable_lines(written["warnings"].as_str().unwrap_or_default()));
     if let Some(pending) = written["pending"].as_str() {
         note(format!("warning: {}", printable(pending)));
     }
 }
 
 /// Writes an entry.
-pub(super) fn put(args: &PutArgs, place: &str) -> Result<(), Failure> {
+pub(super) fn put(args: &PutArgs, base_path: &str) -> Result<(), Failure> {
     let text = read(&args.file)?;
-    let name = args.name.clone().map_or_else(|| named(&args.file, &text), Ok)?;
-    let path = args.writing.path(place, &name, Some(args.insisting));
+    let name = args.name.clone().map_or_else(|| entry_name(&args.file, &text), Ok)?;
+    let path = args.writing.path(base_path, &name, Some(args.insisting));
     args.writing.write(&args.admin, ("PUT", &path), text)
 }
 
 /// Returns the name in an entry. If the entry is invalid, the error has the positions of the problems.
-fn named(file: &str, text: &str) -> Result<String, Failure> {
-    let name = Record::name_in(if file == "-" { "<stdin>" } else { file }, text);
+fn entry_name(file: &str, text: &str) -> Result<String, Failure> {
+    let name = Record::parse_name(if file == "-" { "<stdin>" } else { file }, text);
     let name = name.map_err(|findings| {
-        let findings = lines(&findings.render_text(Style::Plain));
+        let findings = printable_lines(&findings.render_text(Style::Plain));
         Failure::new(exit::INVALID, format!("the entry is invalid\n{}", findings.trim_end()))
     })?;
     name.ok_or_else(|| Failure::failed("the entry has no `name`, and no name was given"))
@@ -168,10 +173,10 @@ fn named(file: &str, text: &str) -> Result<String, Failure> {
 
 /// Reads entries from a file, or from standard input for `-`.
 pub(super) fn read(file: &str) -> Result<String, Failure> {
-    let text = file_or_stdin(Path::new(file), MAX_TEXT + 1).and_then(|text| {
+    let text = read_file_or_stdin(Path::new(file), MAX_TEXT + 1).and_then(|text| {
         if text.len() as u64 > MAX_TEXT {
-            let why = "larger than 512 KiB, the maximum size of an entry";
-            return Err(io::Error::new(io::ErrorKind::FileTooLarge, why));
+            let message = "larger than 512 KiB, the maximum size of an entry";
+            return Err(io::Error::new(io::ErrorKind::FileTooLarge, message));
         }
         let text = decode_text(&text).map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))?;
         Ok(text.into_owned())
@@ -183,52 +188,53 @@ pub(super) fn read(file: &str) -> Result<String, Failure> {
 const MAX_TEXT: u64 = 512 << 10;
 
 /// Removes an entry.
-pub(super) fn remove(args: &RmArgs, place: &str) -> Result<(), Failure> {
-    args.writing.write(&args.admin, ("DELETE", &args.writing.path(place, &args.name, None)), "")
+pub(super) fn remove(args: &RmArgs, base_path: &str) -> Result<(), Failure> {
+    args.writing.write(&args.admin, ("DELETE", &args.writing.path(base_path, &args.name, None)), "")
 }
 
 /// Returns the notes below a list: entries that apply to some sidecars only, and rejected entries.
-pub(super) fn notes(told: &Value) -> String {
-    aimed(told) + &left_out(told)
+pub(super) fn notes(response: &Value) -> String {
+    scoped_section(response) + &rejected_section(response)
 }
 
 /// Lists entries that apply to some sidecars only, with their selectors; empty if there are none.
-fn aimed(told: &Value) -> String {
-    let items = ["items", "elsewhere"].into_iter().flat_map(|key| elements(&told[key]));
+fn scoped_section(response: &Value) -> String {
+    let items = ["items", "elsewhere"].into_iter().flat_map(|key| elements(&response[key]));
     let rows = items.filter_map(|item| {
-        let only: Vec<String> = item["only"].as_object()?.iter().map(named_by).collect();
+        let only: Vec<String> = item["only"].as_object()?.iter().map(format_selector).collect();
         let state = item["state"].as_str().unwrap_or("applied");
-        Some([word(&item["name"]), printable(state), only.join("; ")])
+        Some([text_cell(&item["name"]), printable(state), only.join("; ")])
     });
     section("limited to some sidecars", ["NAME", "STATE", "ONLY"], rows)
 }
 
 /// Formats a selector: `zones: eu-1, eu-2` or `tags: version=v2`.
-fn named_by((key, names): (&String, &Value)) -> String {
+fn format_selector((key, names): (&String, &Value)) -> String {
     let names = match names {
         Value::Object(names) => tags(names),
-        names => elements(names).iter().map(word).collect(),
+        names => elements(names).iter().map(text_cell).collect(),
     };
     format!("{}: {}", printable(key), names.join(", "))
 }
 
 /// Formats tags as `version=v2`.
 pub(super) fn tags(tags: &Map<String, Value>) -> Vec<String> {
-    tags.iter().map(|(name, value)| format!("{}={}", printable(name), word(value))).collect()
+    tags.iter().map(|(name, value)| format!("{}={}", printable(name), text_cell(value))).collect()
 }
 
 /// Lists rejected entries with the reasons; empty if there are none.
-fn left_out(told: &Value) -> String {
-    let row = |item: &Value| [word(&item["name"]), item["revision"].to_string(), word(&item["reason"])];
-    let rows = elements(&told["quarantined"]).iter().map(row);
+fn rejected_section(response: &Value) -> String {
+    let row =
+        |item: &Value| [text_cell(&item["name"]), item["revision"].to_string(), text_cell(&item["reason"])];
+    let rows = elements(&response["quarantined"]).iter().map(row);
     section("rejected entries", ["NAME", "REVISION", "REASON"], rows)
 }
 
 /// Returns the origin of an item: `file`, or `store@17`.
-pub(super) fn from(item: &Value) -> String {
+pub(super) fn origin(item: &Value) -> String {
     match item["revision"].as_u64() {
-        Some(revision) => format!("{}@{revision}", word(&item["from"])),
-        None => word(&item["from"]),
+        Some(revision) => format!("{}@{revision}", text_cell(&item["from"])),
+        None => text_cell(&item["from"]),
     }
 }
 
@@ -268,10 +274,10 @@ mod tests {
 
     #[test]
     fn what_is_left_out_is_named_with_the_reason() {
-        assert_eq!(left_out(&json!({ "quarantined": [] })), "");
+        assert_eq!(rejected_section(&json!({ "quarantined": [] })), "");
         let told = json!({ "quarantined": [{ "name": "a", "revision": 3, "reason": "OR201: no\u{1b}" }] });
         assert_eq!(
-            left_out(&told),
+            rejected_section(&told),
             "\nrejected entries:\nNAME  REVISION  REASON\na     3         OR201: no \n".replace(" \n", "\n")
         );
     }

@@ -9,13 +9,13 @@ use serde_json::{Value, json};
 
 pub(super) use self::format::entries;
 use super::{
-    admin::{AdminArgs, QueryArgs, encoded},
+    admin::{AdminArgs, QueryArgs, percent_encode},
     columns::elements,
     failure::Failure,
     output::print_text,
     shared::confirm,
     sidecars,
-    votes::VOTES,
+    votes::VOTE_TIMEOUT,
 };
 use crate::{
     config::{Record, shared_yaml},
@@ -80,7 +80,7 @@ pub(super) enum StateCommand {
 
 /// Output format of a state.
 #[derive(clap::ValueEnum, Clone, Copy, Debug, PartialEq, Eq)]
-enum Form {
+enum StateFormat {
     /// YAML, as accepted by `outrigger apply`
     Yaml,
     /// One JSON document
@@ -92,8 +92,8 @@ pub(super) struct AtArgs {
     #[command(flatten)]
     admin: AdminArgs,
     /// `yaml` or `json`
-    #[arg(short, long, value_enum, default_value_t = Form::Yaml)]
-    output: Form,
+    #[arg(short, long, value_enum, default_value_t = StateFormat::Yaml)]
+    output: StateFormat,
     /// Moment to print. Default: now
     #[arg(value_name = "MOMENT")]
     at: Option<Moment>,
@@ -135,7 +135,7 @@ pub(super) struct RevertArgs {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Moment {
     /// A revision or a time.
-    Named(String),
+    Absolute(String),
     Ago(Duration),
 }
 
@@ -145,13 +145,13 @@ impl FromStr for Moment {
     fn from_str(text: &str) -> Result<Self, String> {
         let is_revision = !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit());
         if is_revision || humantime::parse_rfc3339_weak(text).is_ok() {
-            return Ok(Self::Named(text.to_owned()));
+            return Ok(Self::Absolute(text.to_owned()));
         }
         // Shorter forms: `2026-01-31T14:02`, `2026-01-31`.
         let bare = text.strip_suffix('Z').unwrap_or(text);
         let whole = [":00", "T00:00:00"].map(|rest| format!("{bare}{rest}"));
         if let Some(time) = whole.into_iter().find(|time| humantime::parse_rfc3339_weak(time).is_ok()) {
-            return Ok(Self::Named(time + "Z"));
+            return Ok(Self::Absolute(time + "Z"));
         }
         let ago = humantime::parse_duration(text);
         ago.map(Self::Ago).map_err(|_| {
@@ -163,18 +163,18 @@ impl FromStr for Moment {
 impl Moment {
     fn revision(&self) -> Option<u64> {
         match self {
-            Self::Named(text) => text.parse().ok(),
+            Self::Absolute(text) => text.parse().ok(),
             Self::Ago(_) => None,
         }
     }
 
     fn parameter(&self) -> String {
         match self {
-            Self::Named(text) => encoded(text),
+            Self::Absolute(text) => percent_encode(text),
             Self::Ago(ago) => {
                 let then = clock::wall().checked_sub(*ago).filter(|then| *then >= std::time::UNIX_EPOCH);
                 let then = then.unwrap_or(std::time::UNIX_EPOCH);
-                encoded(&humantime::format_rfc3339_millis(then).to_string())
+                percent_encode(&humantime::format_rfc3339_millis(then).to_string())
             }
         }
     }
@@ -192,8 +192,8 @@ pub(super) fn state(command: &StateCommand) -> Result<(), Failure> {
             asked.show(&format!("/v1/state/log?limit={limit}"), format::log)
         }
         StateCommand::Sidecars { asked, wait, key } => {
-            let told = sidecars::ask(&asked.admin, key.as_deref(), None, *wait)?;
-            asked.output.print(&told, sidecars::table);
+            let response = sidecars::query(&asked.admin, key.as_deref(), None, *wait)?;
+            asked.output.print(&response, sidecars::table);
             Ok(())
         }
         StateCommand::Revert(args) => revert(args),
@@ -202,12 +202,12 @@ pub(super) fn state(command: &StateCommand) -> Result<(), Failure> {
 
 fn at(args: &AtArgs) -> Result<(), Failure> {
     let query = args.at.as_ref().map_or_else(String::new, |at| format!("?at={}", at.parameter()));
-    let told = args.admin.get(&format!("/v1/state{query}"))?;
+    let response = args.admin.get(&format!("/v1/state{query}"))?;
     print_text(&match args.output {
-        Form::Json => format!("{told:#}\n"),
-        Form::Yaml => {
-            let records: Vec<Record> = elements(&told["items"]).iter().filter_map(record).collect();
-            format!("# revision {}\n{}", told["revision"], shared_yaml(&records))
+        StateFormat::Json => format!("{response:#}\n"),
+        StateFormat::Yaml => {
+            let records: Vec<Record> = elements(&response["items"]).iter().filter_map(record).collect();
+            format!("# revision {}\n{}", response["revision"], shared_yaml(&records))
         }
     });
     Ok(())
@@ -215,7 +215,7 @@ fn at(args: &AtArgs) -> Result<(), Failure> {
 
 fn record(item: &Value) -> Option<Record> {
     let text = item["value"].as_str().unwrap_or_default();
-    Record::of_key(item["key"].as_str()?, Bytes::copy_from_slice(text.as_bytes()))
+    Record::from_key(item["key"].as_str()?, Bytes::copy_from_slice(text.as_bytes()))
 }
 
 fn revert(args: &RevertArgs) -> Result<(), Failure> {
@@ -224,7 +224,7 @@ fn revert(args: &RevertArgs) -> Result<(), Failure> {
         Some(revision) => revision.into(),
         None => admin.get(&format!("/v1/state?at={}", args.to.parameter()))?["revision"].take(),
     };
-    let order = json!({
+    let body = json!({
         "revision": revision,
         "only": args.only,
         "if_revision": args.cas,
@@ -232,9 +232,9 @@ fn revert(args: &RevertArgs) -> Result<(), Failure> {
         "dry_run": args.dry_run,
         "force": args.force,
     });
-    let mut told = admin.waiting(VOTES).send("POST", "/v1/state/revert", order)?;
-    confirm(&mut told, admin, args.wait, *output);
-    output.print(&told, format::revert);
+    let mut response = admin.with_extra_timeout(VOTE_TIMEOUT).send("POST", "/v1/state/revert", body)?;
+    confirm(&mut response, admin, args.wait, *output);
+    output.print(&response, format::revert);
     Ok(())
 }
 
@@ -255,7 +255,7 @@ mod tests {
             ("2026-01-31 14:02Z", "2026-01-31 14:02:00Z"),
             ("2026-01-31", "2026-01-31T00:00:00Z"),
         ] {
-            assert_eq!(text.parse(), Ok(Moment::Named(time.to_owned())), "{text}");
+            assert_eq!(text.parse(), Ok(Moment::Absolute(time.to_owned())), "{text}");
         }
         for bad in ["", "-1", "yesterday", "14:02", "2026-13-31"] {
             assert!(bad.parse::<Moment>().is_err(), "{bad}");

@@ -7,7 +7,7 @@ use serde_json::Value;
 use super::{
     Output,
     admin::{AdminArgs, printable},
-    columns::{columns, elements, or_dash},
+    columns::{elements, format_columns, or_dash},
     exit,
     failure::{Failure, ensure},
 };
@@ -40,12 +40,12 @@ pub(super) fn status(args: &StatusArgs) -> Result<(), Failure> {
     if !args.quiet {
         args.output.print(&status, text);
     }
-    let is_well = if args.fail { status["state"] == "ready" } else { !is_trouble(&status) };
-    ensure(is_well, exit::UNHEALTHY)
+    let is_healthy = if args.fail { status["state"] == "ready" } else { !has_problems(&status) };
+    ensure(is_healthy, exit::UNHEALTHY)
 }
 
 /// Returns whether there is an error or a warning.
-fn is_trouble(status: &Value) -> bool {
+fn has_problems(status: &Value) -> bool {
     elements(&status["conditions"]).iter().any(|one| one["severity"] != "note")
 }
 
@@ -68,20 +68,20 @@ fn answers(status: &Value) -> String {
 }
 
 /// Formats each problem with its start and a remedy.
-fn troubles(status: &Value) -> String {
+fn format_problems(status: &Value) -> String {
     let line = |text: &str| text.lines().map(printable).collect::<Vec<_>>().join("\n         ");
-    let tell = |one: &Value| {
-        let word = |key: &str| one[key].as_str().unwrap_or_default();
+    let format_problem = |one: &Value| {
+        let field = |key: &str| one[key].as_str().unwrap_or_default();
         format!(
             "\n{:<8} {}\n         since {} ({})\n         -> {}\n",
-            word("severity").to_uppercase(),
-            line(word("text")),
-            word("since"),
-            word("name"),
-            line(word("remedy")),
+            field("severity").to_uppercase(),
+            line(field("text")),
+            field("since"),
+            field("name"),
+            line(field("remedy")),
         )
     };
-    elements(&status["conditions"]).iter().map(tell).collect()
+    elements(&status["conditions"]).iter().map(format_problem).collect()
 }
 
 /// Lists the services that the application may call, as seen by this sidecar.
@@ -99,7 +99,7 @@ fn services(status: &Value) -> String {
             format!("{} of {}", call["failed"], call["attempts"]),
         ]
     };
-    let table = columns(["SERVICE", "USABLE", "LATENCY", "FAILED LATELY"], calls.iter().map(row));
+    let table = format_columns(["SERVICE", "USABLE", "LATENCY", "FAILED LATELY"], calls.iter().map(row));
     match status["services"].as_u64().unwrap_or_default().saturating_sub(calls.len() as u64) {
         0 => format!("\n{table}"),
         more => format!("\n{table}... and {more} more: GET /v1/services\n"),
@@ -107,7 +107,7 @@ fn services(status: &Value) -> String {
 }
 
 /// Counts by state: `3 healthy, 1 open`. The first state is named even if there are none.
-fn counted(counts: &Value, first: &str, others: &[&str]) -> String {
+fn format_counts(counts: &Value, first: &str, others: &[&str]) -> String {
     let mut text = format!("{} {first}", counts[first]);
     for state in others.iter().filter(|state| counts[**state].as_u64().is_some_and(|count| count > 0)) {
         text.push_str(&format!(", {} {}", counts[*state], state.replace('_', "-")));
@@ -139,11 +139,11 @@ fn store(store: &Value) -> String {
 }
 
 /// Summarizes the quorum keyspaces: `120 values, 30 removals, 12 of 256 MiB`; `None` if they are empty.
-fn keyspaces(kept: &Value) -> Option<String> {
-    let number = |key: &str| kept[key].as_u64();
+fn keyspaces(usage: &Value) -> Option<String> {
+    let number = |key: &str| usage[key].as_u64();
     let (values, removals) = (number("values")?, number("removals")?);
-    let (bytes, room) = (number("bytes")?, number("room_bytes")?);
-    let text = format!("{values} values, {removals} removals, {} of {} MiB", bytes >> 20, room >> 20);
+    let (bytes, capacity) = (number("bytes")?, number("room_bytes")?);
+    let text = format!("{values} values, {removals} removals, {} of {} MiB", bytes >> 20, capacity >> 20);
     (values + removals > 0).then_some(text)
 }
 
@@ -163,58 +163,60 @@ pub(super) fn format_age(seconds: u64) -> String {
 
 fn text(status: &Value) -> String {
     if status["state"] == "waiting" {
-        return waiting(status);
+        return format_waiting(status);
     }
     let config = &status["config"];
     let reload = match &config["last_reload"] {
         Value::Null => "none since startup".to_owned(),
-        last if last["successful"] == true => format!("{} at {}", word(&last["trigger"]), word(&last["at"])),
-        last => format!("REJECTED at {} ({})", word(&last["at"]), word(&last["trigger"])),
+        last if last["successful"] == true => {
+            format!("{} at {}", str_or_dash(&last["trigger"]), str_or_dash(&last["at"]))
+        }
+        last => format!("REJECTED at {} ({})", str_or_dash(&last["at"]), str_or_dash(&last["trigger"])),
     };
     let mut lines = vec![
-        ("state", word(&status["state"])),
-        ("service", word(&status["service"])),
+        ("state", str_or_dash(&status["state"])),
+        ("service", str_or_dash(&status["service"])),
         ("identity", identity(&status["identity"])),
-        ("version", word(&status["version"])),
-        ("started", word(&status["started_at"])),
-        ("inbound", word(&status["listeners"]["inbound"])),
-        ("outbound", word(&status["listeners"]["outbound"])),
+        ("version", str_or_dash(&status["version"])),
+        ("started", str_or_dash(&status["started_at"])),
+        ("inbound", str_or_dash(&status["listeners"]["inbound"])),
+        ("outbound", str_or_dash(&status["listeners"]["outbound"])),
         ("routes", status["routes"].to_string()),
         (
             "endpoints",
-            counted(&status["endpoints"], "healthy", &["unhealthy", "ejected", "open", "half_open"]),
+            format_counts(&status["endpoints"], "healthy", &["unhealthy", "ejected", "open", "half_open"]),
         ),
     ];
     if status["members"].is_object() {
-        lines.push(("members", counted(&status["members"], "alive", &["suspect", "dead"])));
+        lines.push(("members", format_counts(&status["members"], "alive", &["suspect", "dead"])));
     }
     if status["store"].is_object() {
         lines.push(("store", store(&status["store"])));
     }
-    if let Some(kept) = keyspaces(&status["keyspaces"]) {
-        lines.push(("keyspaces", kept));
+    if let Some(summary) = keyspaces(&status["keyspaces"]) {
+        lines.push(("keyspaces", summary));
     }
     lines.extend([
-        ("config", format!("{} (generation {})", word(&config["hash"]), config["generation"])),
+        ("config", format!("{} (generation {})", str_or_dash(&config["hash"]), config["generation"])),
         ("last reload", reload),
     ]);
-    format!("{}{}\n{}\n{}", answers(status), troubles(status), table(&lines), services(status))
+    format!("{}{}\n{}\n{}", answers(status), format_problems(status), table(&lines), services(status))
 }
 
 /// Formats the status of a sidecar that is still waiting for its certificate.
-fn waiting(status: &Value) -> String {
+fn format_waiting(status: &Value) -> String {
     let known = table(&[
-        ("state", word(&status["state"])),
-        ("reason", word(&status["reason"])),
-        ("service", word(&status["service"])),
-        ("version", word(&status["version"])),
-        ("started", word(&status["started_at"])),
-        ("config", word(&status["config"]["hash"])),
+        ("state", str_or_dash(&status["state"])),
+        ("reason", str_or_dash(&status["reason"])),
+        ("service", str_or_dash(&status["service"])),
+        ("version", str_or_dash(&status["version"])),
+        ("started", str_or_dash(&status["started_at"])),
+        ("config", str_or_dash(&status["config"]["hash"])),
     ]);
     known + "\n"
 }
 
-fn word(value: &Value) -> String {
+fn str_or_dash(value: &Value) -> String {
     value.as_str().unwrap_or("-").to_owned()
 }
 
@@ -261,13 +263,13 @@ mod tests {
             "\n         since 2026-01-01T00:00:00Z (store-no-quorum)\n         -> start the others\n"
         ));
         assert!(!told.contains('\u{1b}'), "{told}");
-        assert!(is_trouble(&status));
+        assert!(has_problems(&status));
     }
 
     #[test]
     fn a_note_is_no_trouble() {
-        assert!(!is_trouble(&json!({ "conditions": [{ "severity": "note" }] })));
-        assert!(!is_trouble(&json!({ "state": "ready" })), "an older sidecar tells of none");
+        assert!(!has_problems(&json!({ "conditions": [{ "severity": "note" }] })));
+        assert!(!has_problems(&json!({ "state": "ready" })), "an older sidecar tells of none");
     }
 
     #[test]
@@ -294,7 +296,7 @@ mod tests {
     #[test]
     fn members_are_counted_where_there_is_a_mesh() {
         let counts = json!({ "alive": 5, "suspect": 0, "dead": 2, "left": 1, "isolated": false });
-        assert_eq!(counted(&counts, "alive", &["suspect", "dead"]), "5 alive, 2 dead");
+        assert_eq!(format_counts(&counts, "alive", &["suspect", "dead"]), "5 alive, 2 dead");
         assert!(text(&json!({ "members": counts })).contains("\nmembers      5 alive, 2 dead\n"));
         assert!(!text(&json!({ "members": null })).contains("members"));
     }

@@ -53,13 +53,13 @@ pub(super) struct FileArgs {
 /// Runs the command.
 pub(super) fn token(command: &TokenCommand) -> Result<(), Failure> {
     let (TokenCommand::New(FileArgs { token_file }) | TokenCommand::Show(FileArgs { token_file })) = command;
-    let named =
-        token_file.clone().filter(|file| !file.as_os_str().is_empty()).or_else(admin::usual_token_file);
+    let path =
+        token_file.clone().filter(|file| !file.as_os_str().is_empty()).or_else(admin::default_token_file);
     let file =
-        named.ok_or_else(|| Failure::failed("no home directory found; set the file with --token-file"))?;
+        path.ok_or_else(|| Failure::failed("no home directory found; set the file with --token-file"))?;
     let name = file.display();
     let token = match command {
-        TokenCommand::New(_) => new(&file).map_err(|error| match error.kind() {
+        TokenCommand::New(_) => create_token(&file).map_err(|error| match error.kind() {
             ErrorKind::AlreadyExists => {
                 let hint = "`outrigger token show` prints its configuration line";
                 Failure::new(exit::CONFLICT, format!("{name} already exists; {hint}"))
@@ -68,7 +68,7 @@ pub(super) fn token(command: &TokenCommand) -> Result<(), Failure> {
         })?,
         TokenCommand::Show(_) => admin::read_token(&file).map_err(context(&name))?,
     };
-    let key = OperatorKey::of(&token)
+    let key = OperatorKey::from_token(&token)
         .ok_or_else(|| Failure::failed(format!("{name}: not a token created by `outrigger token new`")))?;
     note(format!("the token is in {name}; add this line to the configuration of all sidecars:"));
     print_text(&format!("admin: {{ operator_token: \"{key}\" }}\n"));
@@ -76,10 +76,10 @@ pub(super) fn token(command: &TokenCommand) -> Result<(), Failure> {
 }
 
 /// Creates a token in a file that only its owner can read.
-fn new(file: &Path) -> io::Result<String> {
+fn create_token(file: &Path) -> io::Result<String> {
     let token = HEXLOWER.encode(&identity::random_bytes::<32>().map_err(io::Error::other)?);
-    if let Some(folder) = file.parent().filter(|folder| !folder.as_os_str().is_empty()) {
-        std::fs::DirBuilder::new().recursive(true).mode(0o700).create(folder)?;
+    if let Some(dir) = file.parent().filter(|dir| !dir.as_os_str().is_empty()) {
+        std::fs::DirBuilder::new().recursive(true).mode(0o700).create(dir)?;
     }
     write_secret(file, format!("{token}\n").as_bytes(), Existing::Keep)?;
     Ok(token)

@@ -6,23 +6,28 @@ use serde_json::Value;
 
 use super::{
     admin::printable,
-    columns::{elements, word},
+    columns::{elements, text_cell},
 };
 
 /// Extra time for the votes of the other sidecars.
-pub(super) const VOTES: Duration = Duration::from_secs(3);
+pub(super) const VOTE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Lists conflicts and rejections with their reasons.
-pub(super) fn objections(told: &Value) -> String {
+pub(super) fn objections(response: &Value) -> String {
     let mut text = String::new();
-    for conflict in elements(&told["conflicts"]) {
-        text.push_str(&format!("{}: {}\n", word(&conflict["key"]), word(&conflict["reason"])));
+    for conflict in elements(&response["conflicts"]) {
+        text.push_str(&format!("{}: {}\n", text_cell(&conflict["key"]), text_cell(&conflict["reason"])));
     }
-    for vote in elements(&told["votes"]).iter().filter(|vote| vote["vote"] != "yes") {
-        let why = vote["reason"]
+    for vote in elements(&response["votes"]).iter().filter(|vote| vote["vote"] != "yes") {
+        let reason = vote["reason"]
             .as_str()
             .map_or_else(|| "the sidecar runs an older version without votes".to_owned(), printable);
-        text.push_str(&format!("{} votes {}: {}\n", word(&vote["node"]), word(&vote["vote"]), why.trim()));
+        text.push_str(&format!(
+            "{} votes {}: {}\n",
+            text_cell(&vote["node"]),
+            text_cell(&vote["vote"]),
+            reason.trim()
+        ));
     }
     text
 }

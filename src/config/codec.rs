@@ -17,18 +17,18 @@ use super::{
 
 /// A kind of value, in both directions.
 pub(super) trait Codec<V> {
-    /// Reads a value and reports errors. Mappings that set only some of their keys take the rest from `usual`, the
+    /// Reads a value and reports errors. Mappings that set only some of their keys take the rest from `default`, the
     /// inherited or default value.
-    fn read(&self, node: &Node, usual: &V, report: &mut Report) -> Option<V>;
+    fn read(&self, node: &Node, default: &V, report: &mut Report) -> Option<V>;
 
     /// Formats a value as in the file; null means that the key is left out.
     fn show(&self, value: &V) -> Value;
 }
 
 impl Fields<'_> {
-    /// Reads the value of `key`; returns `usual` if it is missing or invalid.
-    pub(super) fn value<T>(&self, key: &str, codec: &impl Codec<T>, usual: T, report: &mut Report) -> T {
-        self.get(key).and_then(|node| codec.read(node, &usual, report)).unwrap_or(usual)
+    /// Reads the value of `key`; returns `default` if it is missing or invalid.
+    pub(super) fn value<T>(&self, key: &str, codec: &impl Codec<T>, default: T, report: &mut Report) -> T {
+        self.get(key).and_then(|node| codec.read(node, &default, report)).unwrap_or(default)
     }
 }
 
@@ -105,7 +105,7 @@ pub(super) const FLAG: Plain<bool> = Plain { read: value::flag, show: |flag| jso
 pub(super) const DURATION: Plain<Duration> =
     Plain { read: value::duration, show: |duration| show_duration(*duration).into() };
 /// A timeout of at least one millisecond.
-pub(super) const WAIT: Between = at_least(Duration::from_millis(1));
+pub(super) const WAIT: DurationRange = at_least(Duration::from_millis(1));
 /// A limit that `0s` disables.
 pub(super) const LIMIT: OrZero<Plain<Duration>> = OrZero(DURATION);
 
@@ -113,14 +113,14 @@ pub(super) const LIMIT: OrZero<Plain<Duration>> = OrZero(DURATION);
 pub(super) const SHARE: Plain<f64> = Plain { read: value::share, show: |share| show_share(*share).into() };
 
 /// A duration with a minimum.
-pub(super) const fn at_least(least: Duration) -> Between {
-    Between(least..=value::LONGEST)
+pub(super) const fn at_least(min: Duration) -> DurationRange {
+    DurationRange(min..=value::MAX_CHARS)
 }
 
 /// A duration within a range.
-pub(super) struct Between(pub(super) RangeInclusive<Duration>);
+pub(super) struct DurationRange(pub(super) RangeInclusive<Duration>);
 
-impl Codec<Duration> for Between {
+impl Codec<Duration> for DurationRange {
     fn read(&self, node: &Node, _: &Duration, report: &mut Report) -> Option<Duration> {
         let value = value::duration(node, report)?;
         let (message, label) = if value < *self.0.start() {
@@ -130,7 +130,7 @@ impl Codec<Duration> for Between {
         } else {
             return Some(value);
         };
-        error(codes::OUT_OF_RANGE, node.span, message).label(label).refuse(report)
+        error(codes::OUT_OF_RANGE, node.span, message).label(label).fail(report)
     }
 
     fn show(&self, value: &Duration) -> Value {
@@ -181,8 +181,8 @@ impl<V: Clone + PartialEq> Codec<V> for Words<V> {
 pub(super) struct OrZero<C>(pub(super) C);
 
 impl<V: Copy + Default + PartialEq, C: Codec<V>> Codec<Option<V>> for OrZero<C> {
-    fn read(&self, node: &Node, usual: &Option<V>, report: &mut Report) -> Option<Option<V>> {
-        let value = self.0.read(node, &usual.unwrap_or_default(), report)?;
+    fn read(&self, node: &Node, default: &Option<V>, report: &mut Report) -> Option<Option<V>> {
+        let value = self.0.read(node, &default.unwrap_or_default(), report)?;
         Some((value != V::default()).then_some(value))
     }
 
@@ -195,8 +195,8 @@ impl<V: Copy + Default + PartialEq, C: Codec<V>> Codec<Option<V>> for OrZero<C> 
 pub(super) struct Optional<C>(pub(super) C);
 
 impl<V: Clone + Default, C: Codec<V>> Codec<Option<V>> for Optional<C> {
-    fn read(&self, node: &Node, usual: &Option<V>, report: &mut Report) -> Option<Option<V>> {
-        self.0.read(node, &usual.clone().unwrap_or_default(), report).map(Some)
+    fn read(&self, node: &Node, default: &Option<V>, report: &mut Report) -> Option<Option<V>> {
+        self.0.read(node, &default.clone().unwrap_or_default(), report).map(Some)
     }
 
     fn show(&self, value: &Option<V>) -> Value {
@@ -208,8 +208,8 @@ impl<V: Clone + Default, C: Codec<V>> Codec<Option<V>> for Optional<C> {
 pub(super) struct OrNone<C>(pub(super) C);
 
 impl<V, C: Codec<Option<V>>> Codec<Option<V>> for OrNone<C> {
-    fn read(&self, node: &Node, usual: &Option<V>, report: &mut Report) -> Option<Option<V>> {
-        if is_off(node) { Some(None) } else { self.0.read(node, usual, report) }
+    fn read(&self, node: &Node, default: &Option<V>, report: &mut Report) -> Option<Option<V>> {
+        if is_off(node) { Some(None) } else { self.0.read(node, default, report) }
     }
 
     fn show(&self, value: &Option<V>) -> Value {

@@ -49,7 +49,7 @@ codes! {
     UNKNOWN_KEY = "OR104", "The key is unknown in this section. Unknown keys are never ignored, because a \
         misspelled limit would then silently have no effect. The notes list the valid keys; spelling is \
         snake_case.";
-    LATER_KEY = "OR105", "The key is reserved for a later version of Outrigger and has no effect yet. It is \
+    RESERVED_KEY = "OR105", "The key is reserved for a later version of Outrigger and has no effect yet. It is \
         rejected instead of ignored, because it could be a protection that you rely on. Remove it.";
     MISSING_KEY = "OR106", "A required key is missing. The message names the key and the help shows an \
         example.";
@@ -60,7 +60,7 @@ codes! {
         `15s` or `500ms`. Sizes: `B`, `KB`, `KiB`, `MB`, `MiB`, as in `60KiB`. Shares: a number with a \
         percent sign, as in `5%`.";
     UNKNOWN_WORD = "OR109", "The value is not one of the allowed words. The notes list them all.";
-    LATER_WORD = "OR110", "The value is reserved for a later version of Outrigger. It is rejected instead of \
+    RESERVED_WORD = "OR110", "The value is reserved for a later version of Outrigger. It is rejected instead of \
         replaced by something similar. The notes list the values that this version supports.";
     OUT_OF_RANGE = "OR111", "The number or duration is out of range; the message gives the limits.";
     MALFORMED = "OR112", "The text does not have the required format: an address (`ip:port` or \
@@ -112,7 +112,7 @@ codes! {
         reached. Set the address of the application or of the other service.";
     PREFIX_REWRITE = "OR216", "`path_prefix` in a rewrite or redirect replaces the part of the path that the \
         route matched, so the route needs `match.path_prefix`. Use `path` to replace the whole path.";
-    FORGETS_HALF = "OR217", "A server of the store keeps its identity in `mesh.data_dir`, and its votes and \
+    PARTIAL_PERSISTENCE = "OR217", "A server of the store keeps its identity in `mesh.data_dir`, and its votes and \
         log in `store.data_dir`. A server that keeps its identity but loses its log could vote twice in one \
         term, and acknowledged writes could be lost. Keep both or neither: without both, it is a new server \
         after each start.";
@@ -125,7 +125,7 @@ codes! {
     UNKNOWN_ROLE = "OR240", "A rule of `intentions` refers to a role that is not defined under \
         `intentions.roles`. Without its permissions, the rule can neither allow nor deny anything. Define \
         the role, or correct the name.";
-    UNREAD = "OR241", "The application uses `protocol: tcp`: its connections are forwarded as a byte stream, \
+    NEEDS_HTTP = "OR241", "The application uses `protocol: tcp`: its connections are forwarded as a byte stream, \
         so there is no token to verify (`intentions.jwt`) and no request to authorize \
         (`intentions.ext_authz`). Rules about callers also apply to connections. Set `service.protocol` to \
         the protocol of the application, or remove the key.";
@@ -133,7 +133,7 @@ codes! {
         `destination` does not match service names, a rule in the file has the same name, or the entries \
         exceed the limits of a sidecar (1000 entries, 1 MiB). The entry is rejected, and everything else is \
         applied. Write it again, or remove it.";
-    ABSENT = "OR251", "A shared entry refers to something that is not in the mesh: no member is an instance \
+    NOT_IN_MESH = "OR251", "A shared entry refers to something that is not in the mesh: no member is an instance \
         of the service, or none has the tags of the `subset`. If requests would fail, or if the name looks \
         like a misspelling of another one, the entry is rejected unless `--force` is used; otherwise it is \
         written with this warning. In a file, the name of a service that is discovered in the mesh looks \
@@ -148,7 +148,7 @@ codes! {
         anonymous, in addition to authenticated callers. This mode is for the migration of a mesh to mTLS. \
         When `outrigger_mtls_plaintext_connections_total` no longer increases, switch to `strict`.";
     NO_EFFECT = "OR304", "The key has no effect in combination with another key. Remove one of them.";
-    NOBODY = "OR305", "With mTLS, callers are rejected unless a rule under `intentions` allows them, and \
+    NO_INTENTIONS = "OR305", "With mTLS, callers are rejected unless a rule under `intentions` allows them, and \
         there are no rules: every request from another service would get a 403 reply. Add rules for the \
         callers of this service; `intentions: { rules: [{ source: \"*\", action: allow }] }` allows every \
         member of the mesh. For a sidecar that only makes calls and receives none, set `intentions: { rules: \
@@ -156,7 +156,7 @@ codes! {
     ADMIN_PLAINTEXT = "OR306", "The admin API does not support TLS, so anyone on the network path can read \
         the token and use it. Listen on loopback or on a Unix socket and connect through an encrypted \
         channel (an SSH tunnel, `kubectl port-forward`), or limit the address to a trusted network.";
-    FORGETFUL = "OR307", "Without `mesh.data_dir` a sidecar loses its identity: after each start it joins as \
+    NO_DATA_DIR = "OR307", "Without `mesh.data_dir` a sidecar loses its identity: after each start it joins as \
         a new member, and the old member counts as dead until it is removed. It also loses the keyring: once \
         `outrigger keyring rm` has removed the key in the file, the sidecar cannot rejoin. Set a directory \
         that survives restarts, or `data_dir: none`.";
@@ -169,7 +169,7 @@ codes! {
     EMPTY_SUBSET = "OR311", "A route selects endpoints with tags that no endpoint of the service has. Its \
         requests fail, or go to any endpoint if the service has `subset_fallback: any`. Correct the tags of \
         the route or of the endpoints.";
-    NEVER_DECIDES = "OR320", "This rule never decides a request: an earlier rule with the same source and \
+    SHADOWED_RULE = "OR320", "This rule never decides a request: an earlier rule with the same source and \
         action matches all of its requests, or a rule that denies all requests of the same source overrides \
         it. Delete one of the two, or make it narrower.";
     NO_IDENTITIES = "OR321", "The rule matches callers by identity, but without mTLS all callers are \
@@ -181,7 +181,7 @@ codes! {
         or if their token is invalid or missing. These requests are counted and logged. Use this mode to \
         test rules. Set `mode: enforce` when `outrigger_authz_decisions_total{action=\"audit_deny\"}` has \
         the expected values.";
-    NEVER_HOLDS = "OR324", "The condition uses a hop-by-hop header (`te`, `transfer-encoding`). A sidecar \
+    NEVER_MATCHES = "OR324", "The condition uses a hop-by-hop header (`te`, `transfer-encoding`). A sidecar \
         removes it before it evaluates the rules, so the rule matches no request. Remove the condition.";
     NOT_FEDERATED = "OR325", "The rule has an identity of another trust domain, but this sidecar does not \
         have the roots of that domain: certificates from it are rejected before the rules are evaluated. Set \

@@ -95,12 +95,12 @@ impl Findings {
     }
 
     /// Merges the findings of the same text.
-    pub fn with(mut self, more: Self) -> Self {
-        self.items.extend(more.items);
+    pub fn merge(mut self, other: Self) -> Self {
+        self.items.extend(other.items);
         self.items.sort_by_key(|item| (item.span.start, item.code.id()));
-        self.dropped += more.dropped;
+        self.dropped += other.dropped;
         if self.text.is_empty() {
-            self.text = more.text;
+            self.text = other.text;
         }
         self
     }
@@ -172,20 +172,19 @@ impl Findings {
 
     /// Formats `item` with only the affected lines, because rendering a large file for each finding would be slow.
     fn group<'a>(&'a self, item: &'a Diagnostic, lines: &Lines<'_>) -> Group<'a> {
-        let places = || std::iter::once(&item.span).chain(item.related.iter().map(|related| &related.span));
-        let first = places().map(|span| lines.position(span.start).line).min().unwrap_or(1);
-        let last = places().map(|span| lines.position(span.end).line).max().unwrap_or(first);
+        let spans = || std::iter::once(&item.span).chain(item.related.iter().map(|related| &related.span));
+        let first = spans().map(|span| lines.position(span.start).line).min().unwrap_or(1);
+        let last = spans().map(|span| lines.position(span.end).line).max().unwrap_or(first);
         let excerpt = lines.range(first, last);
-        let within = |span: &Range<usize>| {
+        let relative = |span: &Range<usize>| {
             let clamp = |at: usize| at.clamp(excerpt.start, excerpt.end) - excerpt.start;
             clamp(span.start)..clamp(span.end)
         };
         let source = self.text.get(excerpt.start..excerpt.end).unwrap_or_default();
-        let primary = AnnotationKind::Primary.span(within(&item.span)).label(item.label.as_deref());
-        let related = item
-            .related
-            .iter()
-            .map(|related| AnnotationKind::Context.span(within(&related.span)).label(related.label.as_str()));
+        let primary = AnnotationKind::Primary.span(relative(&item.span)).label(item.label.as_deref());
+        let related = item.related.iter().map(|related| {
+            AnnotationKind::Context.span(relative(&related.span)).label(related.label.as_str())
+        });
         let snippet = Snippet::source(source)
             .line_start(first)
             .path(self.file.as_str())
@@ -210,22 +209,27 @@ fn diagnostic(
     text: &str,
     root: Option<&Node>,
 ) -> Diagnostic {
-    let span = whole_characters(finding.span, text);
+    let span = clamp_to_chars(finding.span, text);
     let (start, end) = (lines.position(span.start), lines.position(span.end));
-    let related = finding.secondary.into_iter().map(|(place, label)| {
-        let position = lines.position(place.start);
-        Related { line: position.line, column: position.column, label, span: whole_characters(place, text) }
+    let related = finding.secondary.into_iter().map(|(related_span, label)| {
+        let position = lines.position(related_span.start);
+        Related {
+            line: position.line,
+            column: position.column,
+            label,
+            span: clamp_to_chars(related_span, text),
+        }
     });
     let mut notes = finding.notes;
     if finding.severity == Severity::Error {
-        notes.extend(lookalikes::near(text, span.start));
+        notes.extend(lookalikes::describe_near(text, span.start));
     }
     Diagnostic {
         code: finding.code,
         severity: finding.severity,
         message: finding.message,
         file: file.to_owned(),
-        path: root.map(|root| root.path_at(span.start, finding.aim)).unwrap_or_default(),
+        path: root.map(|root| root.path_at(span.start, finding.subject)).unwrap_or_default(),
         line: start.line,
         column: start.column,
         end_line: end.line,
@@ -239,7 +243,7 @@ fn diagnostic(
 }
 
 /// Clamps the span to the text and to character boundaries.
-fn whole_characters(span: Span, text: &str) -> Range<usize> {
+fn clamp_to_chars(span: Span, text: &str) -> Range<usize> {
     let boundary = |at: usize| (at.min(text.len())..=text.len()).find(|at| text.is_char_boundary(*at));
     let start = boundary(span.start).unwrap_or(text.len());
     start..boundary(span.end).unwrap_or(text.len()).max(start)

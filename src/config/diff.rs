@@ -9,7 +9,7 @@ use super::{Bundle, effective::document};
 use crate::{membership, policy::route::RouteParams, snapshot::ClusterParams};
 
 /// Keys that are only read at startup.
-const RESTART: [&str; 17] = [
+const RESTART_KEYS: [&str; 17] = [
     "workers",
     "mesh",
     "store",
@@ -29,8 +29,8 @@ const RESTART: [&str; 17] = [
     "telemetry.metrics",
 ];
 
-/// Exceptions from [`RESTART`] that are applied immediately.
-const HOT: [&str; 1] = ["mesh.weight"];
+/// Exceptions from [`RESTART_KEYS`] that are applied immediately.
+const HOT_RELOAD_KEYS: [&str; 1] = ["mesh.weight"];
 
 /// Paths of changed keys, without values, which may be secret.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -45,9 +45,9 @@ impl Diff {
     /// Returns the keys that differ in `new`.
     pub fn between(old: &Bundle, new: &Bundle) -> Self {
         // Canaries are not a key of the file, so the documents do not contain them.
-        let has_moved = old.directory.canaries != new.directory.canaries;
+        let canaries_changed = old.directory.canaries != new.directory.canaries;
         let (old, new) = without_common(old, new);
-        let mut changed: Vec<String> = has_moved.then(|| "canaries".to_owned()).into_iter().collect();
+        let mut changed: Vec<String> = canaries_changed.then(|| "canaries".to_owned()).into_iter().collect();
         compare("", &document(&old), &document(&new), &mut changed);
         changed.sort();
         let restart_required = changed.iter().filter(|path| needs_restart(path)).cloned().collect();
@@ -81,8 +81,9 @@ impl Bundle {
         self.telemetry.access_log.sink.clone_from(&running.telemetry.access_log.sink);
         self.telemetry.access_log.format = running.telemetry.access_log.format;
         self.telemetry.max_series_per_metric = running.telemetry.max_series_per_metric;
-        let kept = |pointer: &&String| needs_restart(&pointer.trim_start_matches('/').replace('/', "."));
-        for pointer in running.masked.iter().filter(kept) {
+        let is_restart_key =
+            |pointer: &&String| needs_restart(&pointer.trim_start_matches('/').replace('/', "."));
+        for pointer in running.masked.iter().filter(is_restart_key) {
             // Avoid duplicates, because this runs for every change of the shared configuration.
             if !self.masked.contains(pointer) {
                 self.masked.push(pointer.clone());
@@ -96,20 +97,20 @@ impl Bundle {
 /// that is most of them, and comparing their documents would be expensive.
 fn without_common(old: &Bundle, new: &Bundle) -> (Bundle, Bundle) {
     let (mut old, mut new) = (old.clone(), new.clone());
-    let (before, now) = (&mut old.directory, &mut new.directory);
+    let (before, after) = (&mut old.directory, &mut new.directory);
     // The order of routes matters, so only a common start and a common end are removed.
     let is_same = |(one, other): &(&Arc<RouteParams>, &Arc<RouteParams>)| Arc::ptr_eq(one, other);
-    let first = before.routes.iter().zip(&now.routes).take_while(is_same).count();
-    before.routes.drain(..first);
-    now.routes.drain(..first);
-    let last = before.routes.iter().rev().zip(now.routes.iter().rev()).take_while(is_same).count();
-    before.routes.truncate(before.routes.len() - last);
-    now.routes.truncate(now.routes.len() - last);
+    let prefix_len = before.routes.iter().zip(&after.routes).take_while(is_same).count();
+    before.routes.drain(..prefix_len);
+    after.routes.drain(..prefix_len);
+    let suffix_len = before.routes.iter().rev().zip(after.routes.iter().rev()).take_while(is_same).count();
+    before.routes.truncate(before.routes.len() - suffix_len);
+    after.routes.truncate(after.routes.len() - suffix_len);
     let addresses =
         |clusters: &[Arc<ClusterParams>]| clusters.iter().map(Arc::as_ptr).collect::<FxHashSet<_>>();
-    let (known, wanted) = (addresses(&before.clusters), addresses(&now.clusters));
-    before.clusters.retain(|cluster| !wanted.contains(&Arc::as_ptr(cluster)));
-    now.clusters.retain(|cluster| !known.contains(&Arc::as_ptr(cluster)));
+    let (old_clusters, new_clusters) = (addresses(&before.clusters), addresses(&after.clusters));
+    before.clusters.retain(|cluster| !new_clusters.contains(&Arc::as_ptr(cluster)));
+    after.clusters.retain(|cluster| !old_clusters.contains(&Arc::as_ptr(cluster)));
     (old, new)
 }
 
@@ -118,7 +119,7 @@ fn needs_restart(path: &str) -> bool {
         keys.iter()
             .any(|key| path.strip_prefix(key).is_some_and(|rest| rest.is_empty() || rest.starts_with('.')))
     };
-    is_in(&RESTART) && !is_in(&HOT)
+    is_in(&RESTART_KEYS) && !is_in(&HOT_RELOAD_KEYS)
 }
 
 fn compare(path: &str, old: &Value, new: &Value, changed: &mut Vec<String>) {
@@ -202,8 +203,8 @@ mtls: { mode: disabled }
             &BASE.replace("routes: [", "routes: [{ name: a, service: api }, { name: b, service: api }, "),
         );
         let mut new = old.clone();
-        let (before, now) = without_common(&old, &new);
-        assert!(before.directory.routes.is_empty() && now.directory.clusters.is_empty());
+        let (before, after) = without_common(&old, &new);
+        assert!(before.directory.routes.is_empty() && after.directory.clusters.is_empty());
         new.directory.routes.swap(1, 2);
         assert_eq!(without_common(&old, &new).0.directory.routes.len(), 2);
         assert_eq!(Diff::between(&old, &new).changed, ["routes"]);

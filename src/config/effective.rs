@@ -15,7 +15,7 @@ use super::{
         store, telemetry,
         traffic::OVERLOAD,
     },
-    show::present,
+    show::without_nulls,
 };
 use crate::directory::DirectoryParams;
 
@@ -76,7 +76,7 @@ pub(super) fn document(bundle: &Bundle) -> Value {
     } = directory;
     let services: Map<String, Value> =
         clusters.iter().map(|cluster| (cluster.name.to_string(), services::show(cluster))).collect();
-    present(json!({
+    without_nulls(json!({
         "version": 1,
         "service": SERVICE.show(local),
         "listeners": listeners::show(listeners),

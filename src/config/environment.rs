@@ -16,7 +16,7 @@ use crate::{
 };
 
 /// Substituted files contain tokens or passwords, not documents.
-const MAX_FILE: usize = 64 * 1024;
+const MAX_FILE_BYTES: usize = 64 * 1024;
 
 /// Source of substituted values.
 pub trait Environment {
@@ -59,7 +59,7 @@ fn read(path: &Path, readers: Readers) -> io::Result<String> {
         FileError::Unreadable { source, .. } => source,
         other => io::Error::other(other),
     })?;
-    if content.len() > MAX_FILE {
+    if content.len() > MAX_FILE_BYTES {
         return Err(io::Error::new(io::ErrorKind::FileTooLarge, "larger than 64 KiB"));
     }
     let text = decode_text(&content).map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))?;
@@ -77,8 +77,8 @@ pub(super) fn substitute(root: &mut Node, environment: &dyn Environment, report:
 
 /// Unescapes `$${` in the values of `root` like [`substitute`], but reports every substitution as an error: shared
 /// entries must not read variables or files of this machine.
-pub(super) fn refuse(root: &mut Node, report: &mut Report) {
-    let unescape = |text: &str| match expand(text, &Nothing) {
+pub(super) fn reject_substitutions(root: &mut Node, report: &mut Report) {
+    let unescape = |text: &str| match expand(text, &EmptyEnvironment) {
         Ok((text, false)) => Ok((text, false)),
         Ok((_, true)) | Err(_) => Err("substitutions are not allowed in shared entries".to_owned()),
     };
@@ -86,9 +86,9 @@ pub(super) fn refuse(root: &mut Node, report: &mut Report) {
 }
 
 /// Environment without variables and files.
-struct Nothing;
+struct EmptyEnvironment;
 
-impl Environment for Nothing {
+impl Environment for EmptyEnvironment {
     fn variable(&self, _: &str) -> Option<String> {
         None
     }
@@ -169,7 +169,7 @@ fn look_up(inner: &str, environment: &dyn Environment) -> Result<String, String>
         Some(("file", path)) if !path.is_empty() => {
             let content = environment
                 .file(Path::new(path))
-                .map_err(|problem| format!("cannot read the file `{path}`: {problem}"))?;
+                .map_err(|error| format!("cannot read the file `{path}`: {error}"))?;
             let line = content.strip_suffix('\n').unwrap_or(&content);
             Ok(line.strip_suffix('\r').unwrap_or(line).to_owned())
         }

@@ -25,21 +25,27 @@ impl<'n> Fields<'n> {
         let Content::Map(entries) = &node.content else {
             let message = format!("`{}` is a mapping of keys to values", section.name);
             return error(codes::WRONG_TYPE, node.span, message)
-                .label(format!("found {}", node.found()))
+                .label(format!("found {}", node.type_name()))
                 .help(format!("write it as `{{ {} }}`", section.example))
-                .refuse(report);
+                .fail(report);
         };
         let fields = Self { entries, section, span: node.span };
         for entry in entries.iter().filter(|entry| !section.known.contains(&entry.key.as_str())) {
-            report.add_with(Severity::Error, || fields.refusal(entry));
+            report.add_with(Severity::Error, || fields.unknown_key(entry));
         }
         Some(fields)
     }
 
-    /// Opens the mapping at `key`. If it is missing or invalid, it is empty and has the position `absent`.
-    pub(super) fn section(&self, key: &str, section: &'n Section, absent: Span, report: &mut Report) -> Self {
+    /// Opens the mapping at `key`. If it is missing or invalid, it is empty and has the position `fallback_span`.
+    pub(super) fn section(
+        &self,
+        key: &str,
+        section: &'n Section,
+        fallback_span: Span,
+        report: &mut Report,
+    ) -> Self {
         let opened = self.get(key).and_then(|node| Self::open(node, section, report));
-        opened.unwrap_or(Self::empty(section, absent))
+        opened.unwrap_or(Self::empty(section, fallback_span))
     }
 
     /// Returns an empty mapping, for a section that is replaced by the name at `span`.
@@ -48,11 +54,11 @@ impl<'n> Fields<'n> {
     }
 
     /// Returns the finding for an unknown key.
-    fn refusal(&self, entry: &Entry) -> Finding {
+    fn unknown_key(&self, entry: &Entry) -> Finding {
         let Section { name, known, later, aliases, .. } = self.section;
         if later.contains(&entry.key.as_str()) {
             let message = format!("`{}` is not available in this version", entry.key);
-            return error(codes::LATER_KEY, entry.key_span, message)
+            return error(codes::RESERVED_KEY, entry.key_span, message)
                 .label("not supported yet")
                 .help("remove the key: it has no effect");
         }
@@ -78,19 +84,19 @@ impl<'n> Fields<'n> {
         self.get(key).map_or(self.span, |node| node.span)
     }
 
-    /// Reports that `key` has no effect, if it is present; `why` completes the sentence.
-    pub(super) fn refuse(&self, key: &str, why: &str, label: &str, report: &mut Report) {
+    /// Reports that `key` has no effect, if it is present; `reason` completes the sentence.
+    pub(super) fn reject_key(&self, key: &str, reason: &str, label: &str, report: &mut Report) {
         if let Some(node) = self.get(key) {
-            error(codes::CHOICE, node.span, format!("`{key}` has no effect {why}"))
+            error(codes::CHOICE, node.span, format!("`{key}` has no effect {reason}"))
                 .label(label)
                 .add_to(report);
         }
     }
 
-    /// Like [`Fields::refuse`], but only warns.
-    pub(super) fn ignore(&self, key: &str, why: &str, label: &str, report: &mut Report) {
+    /// Like [`Fields::reject_key`], but only warns.
+    pub(super) fn warn_ignored(&self, key: &str, reason: &str, label: &str, report: &mut Report) {
         if let Some(node) = self.get(key) {
-            let message = format!("`{key}` has no effect {why}");
+            let message = format!("`{key}` has no effect {reason}");
             warning(codes::NO_EFFECT, node.span, message).label(label).add_to(report);
         }
     }
@@ -102,7 +108,7 @@ impl<'n> Fields<'n> {
                 .label(format!("needs `{key}`"))
                 .help(format!("add `{example}`"))
                 .of_mapping()
-                .refuse(report)
+                .fail(report)
         })
     }
 
@@ -138,18 +144,18 @@ impl<'n> Fields<'n> {
         self.get(key).and_then(|node| read(node, report))
     }
 
-    /// Returns the only key of `keys` that is present. More than one is an error; none is an error unless `may_lack`
+    /// Returns the only key of `keys` that is present. More than one is an error; none is an error unless `allow_missing`
     /// allows it.
     pub(super) fn one_of(
         &self,
         keys: &[&'static str],
-        may_lack: AllowMissing,
+        allow_missing: AllowMissing,
         report: &mut Report,
     ) -> Option<(&'static str, &'n Node)> {
         let list = || keys.iter().map(|key| format!("`{key}`")).collect::<Vec<_>>().join(", ");
         let mut present = keys.iter().filter_map(|key| self.entry(key).map(|entry| (*key, entry)));
         let Some((key, first)) = present.next() else {
-            if may_lack == AllowMissing::No {
+            if allow_missing == AllowMissing::No {
                 error(codes::CHOICE, self.span, format!("`{}` needs one of {}", self.section.name, list()))
                     .label("none of them is set")
                     .of_mapping()
@@ -160,7 +166,7 @@ impl<'n> Fields<'n> {
         for (other, second) in present {
             error(codes::CHOICE, second.key_span, format!("`{other}` and `{key}` exclude each other"))
                 .label("remove one of them")
-                .also(first.key_span, "conflicts with this key")
+                .related(first.key_span, "conflicts with this key")
                 .note(format!("only one of {} can be set", list()))
                 .add_to(report);
         }
@@ -181,21 +187,21 @@ pub(super) fn list<'n>(node: &'n Node, what: &str, report: &mut Report) -> Optio
         Content::List(items) => Some(items),
         Content::Scalar(_) | Content::Map(_) => {
             error(codes::WRONG_TYPE, node.span, format!("expected a list of {what}"))
-                .label(format!("found {}", node.found()))
+                .label(format!("found {}", node.type_name()))
                 .help("write it as `[a, b]`, or as lines that start with `- `")
-                .refuse(report)
+                .fail(report)
         }
     }
 }
 
 /// Returns the entries of a mapping with user-defined keys.
-pub(super) fn named<'n>(node: &'n Node, what: &str, report: &mut Report) -> Option<&'n [Entry]> {
+pub(super) fn named_entries<'n>(node: &'n Node, what: &str, report: &mut Report) -> Option<&'n [Entry]> {
     match &node.content {
         Content::Map(entries) => Some(entries),
         Content::Scalar(_) | Content::List(_) => {
             error(codes::WRONG_TYPE, node.span, format!("expected a mapping of {what}"))
-                .label(format!("found {}", node.found()))
-                .refuse(report)
+                .label(format!("found {}", node.type_name()))
+                .fail(report)
         }
     }
 }

@@ -20,32 +20,32 @@ use super::{
 use crate::{policy::route::Pattern, types::EndpointAddress};
 
 /// Names are labels of metrics, so their length is limited.
-pub(super) const LONGEST_NAME: usize = 64;
+pub(super) const MAX_NAME_LEN: usize = 64;
 
 /// Returns the finding that the scalar at `node` is not `what`.
 pub(super) fn malformed(node: &Node, scalar: &Scalar, what: &str) -> Finding {
     error(codes::MALFORMED, node.span, format!("{} is not {what}", shown(scalar)))
 }
 
-/// Reads a text that parses itself; `wrong` and `help` are for the message about an invalid one.
+/// Reads a text that parses itself; `message` and `help` are for the message about an invalid one.
 pub(super) fn parsed<T: FromStr<Err: ToString>>(
     node: &Node,
-    wrong: &str,
+    message: &str,
     help: &str,
     report: &mut Report,
 ) -> Option<T> {
     let text = text(node, report)?;
     match text.parse::<T>() {
         Ok(value) => Some(value),
-        Err(reason) => error(codes::MALFORMED, node.span, format!("{text:?} {wrong}"))
+        Err(reason) => error(codes::MALFORMED, node.span, format!("{text:?} {message}"))
             .label(reason.to_string())
             .help(help)
-            .refuse(report),
+            .fail(report),
     }
 }
 
 /// Reads `ip:port` or `unix:/path` for a listener; port 0 selects a free port.
-pub(super) fn listen_place(node: &Node, report: &mut Report) -> Option<EndpointAddress> {
+pub(super) fn listen_endpoint(node: &Node, report: &mut Report) -> Option<EndpointAddress> {
     let scalar = text_scalar(node, "an address", "127.0.0.1:15000", report)?;
     if !scalar.text.starts_with("unix:") {
         return listen_address(node, report).map(EndpointAddress::Tcp);
@@ -54,7 +54,7 @@ pub(super) fn listen_place(node: &Node, report: &mut Report) -> Option<EndpointA
         malformed(node, scalar, "an address to listen on")
             .label("a Unix socket needs an absolute path")
             .help("for example `unix:/run/outrigger/admin.sock`")
-            .refuse(report)
+            .fail(report)
     })
 }
 
@@ -63,47 +63,47 @@ pub(super) fn listen_address(node: &Node, report: &mut Report) -> Option<SocketA
     let scalar = text_scalar(node, "an address", "127.0.0.1:15000", report)?;
     if scalar.text.starts_with("unix:") {
         let message = "listening on a Unix socket is not available in this version";
-        return error(codes::LATER_WORD, node.span, message).label("not supported yet").refuse(report);
+        return error(codes::RESERVED_WORD, node.span, message).label("not supported yet").fail(report);
     }
-    as_address(&scalar.text).parse().ok().or_else(|| {
+    normalize_address(&scalar.text).parse().ok().or_else(|| {
         malformed(node, scalar, "an address to listen on")
             .label("expected `ip:port`")
-            .help(match completed(&scalar.text, "15000").filter(|_| !scalar.secret) {
-                Some(whole) => format!("for example `{whole}`"),
+            .help(match complete_address(&scalar.text, "15000").filter(|_| !scalar.secret) {
+                Some(example) => format!("for example `{example}`"),
                 None => "for example `127.0.0.1:15000`, `\"0.0.0.0:15006\"` or `\"[::]:15006\"`".to_owned(),
             })
-            .refuse(report)
+            .fail(report)
     })
 }
 
 /// Reads `ip:port` or `unix:/path` of an endpoint.
 pub(super) fn endpoint_address(node: &Node, report: &mut Report) -> Option<EndpointAddress> {
     let scalar = text_scalar(node, "an address", "127.0.0.1:8080", report)?;
-    let address = as_address(&scalar.text);
+    let address = normalize_address(&scalar.text);
     match EndpointAddress::from_str(&address) {
         Ok(address) => Some(address),
         Err(reason) => {
             let finding = malformed(node, scalar, "an address to connect to").label(reason.to_string());
             let host = address.rsplit_once(':').map(|(host, _)| host);
-            let named =
+            let is_hostname =
                 host.is_some_and(|host| is_host(host) && host.contains(|c: char| c.is_ascii_alphabetic()));
-            match named && !scalar.secret {
+            match is_hostname && !scalar.secret {
                 true => finding.help(format!("to resolve a name, use `dns: {address}`")),
                 false if address.starts_with("https://") => {
                     finding.help("write `ip:port`, and set `tls` in the service")
                 }
-                false => match completed(&address, "8080") {
-                    Some(whole) if !scalar.secret => finding.help(format!("for example `{whole}`")),
+                false => match complete_address(&address, "8080") {
+                    Some(example) if !scalar.secret => finding.help(format!("for example `{example}`")),
                     Some(_) | None => finding,
                 },
             }
-            .refuse(report)
+            .fail(report)
         }
     }
 }
 
 /// Completes a port without an address, or an address without a port.
-fn completed(text: &str, port: &str) -> Option<String> {
+fn complete_address(text: &str, port: &str) -> Option<String> {
     if text.parse::<u16>().is_ok() {
         return Some(format!("127.0.0.1:{text}"));
     }
@@ -112,32 +112,32 @@ fn completed(text: &str, port: &str) -> Option<String> {
 }
 
 /// Removes the scheme and the trailing slash of a copied URL.
-pub(super) fn without_url(text: &str) -> &str {
+pub(super) fn strip_url(text: &str) -> &str {
     let text = text.trim();
     let url = text.strip_prefix("http://").or_else(|| text.strip_prefix("tcp://"));
     url.map_or(text, |rest| rest.strip_suffix('/').unwrap_or(rest))
 }
 
 /// Returns the address with `localhost` replaced by 127.0.0.1.
-fn as_address(text: &str) -> Cow<'_, str> {
-    let address = without_url(text);
+fn normalize_address(text: &str) -> Cow<'_, str> {
+    let address = strip_url(text);
     match address.strip_prefix("localhost:") {
         Some(port) => Cow::Owned(format!("127.0.0.1:{port}")),
         None => Cow::Borrowed(address),
     }
 }
 
-/// Returns whether the name has 1 to 64 letters, digits, `._-` and characters of `also`.
-pub(super) fn is_name(name: &str, also: &str) -> bool {
-    let allowed = |c: char| c.is_ascii_alphanumeric() || "._-".contains(c) || also.contains(c);
-    (1..=LONGEST_NAME).contains(&name.len()) && name.chars().all(allowed)
+/// Returns whether the name has 1 to 64 letters, digits, `._-` and characters of `extra_chars`.
+pub(super) fn is_name(name: &str, extra_chars: &str) -> bool {
+    let allowed = |c: char| c.is_ascii_alphanumeric() || "._-".contains(c) || extra_chars.contains(c);
+    (1..=MAX_NAME_LEN).contains(&name.len()) && name.chars().all(allowed)
 }
 
 /// Returns the finding for an invalid name.
-pub(super) fn bad_name(span: Span, what: &str, also: &str) -> Finding {
+pub(super) fn bad_name(span: Span, what: &str, extra_chars: &str) -> Finding {
     error(codes::MALFORMED, span, format!("invalid name of a {what}"))
         .label("names are labels of metrics")
-        .help(format!("1 to {LONGEST_NAME} letters, digits and `._-{also}`"))
+        .help(format!("1 to {MAX_NAME_LEN} letters, digits and `._-{extra_chars}`"))
 }
 
 /// Reads the name of a service.
@@ -145,10 +145,14 @@ pub(super) fn service_name(node: &Node, report: &mut Report) -> Option<Arc<str>>
     name(node, "service", "", report)
 }
 
-/// Reads the name of a `what`, which may contain the characters of `also`, as in [`is_name`].
-pub(super) fn name(node: &Node, what: &str, also: &str, report: &mut Report) -> Option<Arc<str>> {
+/// Reads the name of a `what`, which may contain the characters of `extra_chars`, as in [`is_name`].
+pub(super) fn name(node: &Node, what: &str, extra_chars: &str, report: &mut Report) -> Option<Arc<str>> {
     let name = text(node, report)?;
-    if is_name(name, also) { Some(name.into()) } else { bad_name(node.span, what, also).refuse(report) }
+    if is_name(name, extra_chars) {
+        Some(name.into())
+    } else {
+        bad_name(node.span, what, extra_chars).fail(report)
+    }
 }
 
 /// Reads a path that starts with `/` and only has characters of a request target, without those in `forbidden`.
@@ -163,7 +167,7 @@ fn target(node: &Node, forbidden: &[char], report: &mut Report) -> Option<String
     } else {
         "a path starts with `/`"
     };
-    malformed(node, scalar, "a path").label(label).help("for example `/api`").refuse(report)
+    malformed(node, scalar, "a path").label(label).help("for example `/api`").fail(report)
 }
 
 /// Reads a path without a query.
@@ -182,7 +186,7 @@ pub(super) fn file_path(node: &Node, report: &mut Report) -> Option<PathBuf> {
     if !scalar.text.is_empty() && !scalar.text.contains('\0') {
         return Some(PathBuf::from(&scalar.text));
     }
-    malformed(node, scalar, "the path of a file").label("expected a path").refuse(report)
+    malformed(node, scalar, "the path of a file").label("expected a path").fail(report)
 }
 
 /// Returns whether the text has letters, digits, `-`, `_` and `.`, or is an IPv6 address in brackets.
@@ -203,7 +207,7 @@ pub(super) fn host(node: &Node, report: &mut Report) -> Option<String> {
     if is_host(&scalar.text) {
         return Some(scalar.text.to_ascii_lowercase());
     }
-    malformed(node, scalar, "a host").label("expected a host name without a port").refuse(report)
+    malformed(node, scalar, "a host").label("expected a host name without a port").fail(report)
 }
 
 /// Reads a host with an optional port, as in the Host header.
@@ -216,7 +220,7 @@ pub(super) fn authority(node: &Node, report: &mut Report) -> Option<HeaderValue>
     let port_ok = port.is_none_or(|port| port.parse::<u16>().is_ok());
     match HeaderValue::from_str(&scalar.text) {
         Ok(value) if port_ok && is_host(name) => Some(value),
-        _ => malformed(node, scalar, "a host").label("expected `host` or `host:port`").refuse(report),
+        _ => malformed(node, scalar, "a host").label("expected `host` or `host:port`").fail(report),
     }
 }
 
@@ -231,7 +235,7 @@ pub(super) fn header_name_at(name: &str, span: Span, report: &mut Report) -> Opt
     HeaderName::from_str(name).ok().or_else(|| {
         error(codes::MALFORMED, span, "invalid header name")
             .label("expected letters, digits, and characters such as `-` and `_`")
-            .refuse(report)
+            .fail(report)
     })
 }
 
@@ -242,7 +246,7 @@ pub(super) fn header(entry: &Entry, report: &mut Report) -> Option<(HeaderName, 
     let Ok(mut value) = HeaderValue::from_str(&scalar.text) else {
         return error(codes::MALFORMED, entry.value.span, "invalid header value")
             .label("control characters are not allowed")
-            .refuse(report);
+            .fail(report);
     };
     value.set_sensitive(scalar.secret);
     Some((name?, value))
@@ -257,7 +261,7 @@ pub(super) fn method(node: &Node, report: &mut Report) -> Option<Method> {
         _ => malformed(node, scalar, "a method")
             .label("methods are case-sensitive")
             .suggest(Method::from_bytes(upper.as_bytes()).is_ok().then_some(upper.as_str()))
-            .refuse(report),
+            .fail(report),
     }
 }
 
@@ -269,7 +273,7 @@ pub(super) fn regex(node: &Node, report: &mut Report) -> Option<Pattern> {
         Err(reason) => {
             let reason = reason.lines().last().unwrap_or_default().trim_start_matches("error: ").to_owned();
             let finding = error(codes::BAD_REGEX, node.span, "the regular expression does not compile");
-            if scalar.secret { finding } else { finding.label(reason) }.refuse(report)
+            if scalar.secret { finding } else { finding.label(reason) }.fail(report)
         }
     }
 }
@@ -283,8 +287,8 @@ mod tests {
         for host in ["api", "api.mesh.", "10.0.0.1", "[::1]", "_http._tcp.x"] {
             assert!(is_host(host), "{host}");
         }
-        for wrong in ["", ".", "a..b", "a b", "api:80", "*.api", "[::1", "ü"] {
-            assert!(!is_host(wrong), "{wrong}");
+        for message in ["", ".", "a..b", "a b", "api:80", "*.api", "[::1", "ü"] {
+            assert!(!is_host(message), "{message}");
         }
     }
 
@@ -298,7 +302,7 @@ mod tests {
             ("http://api:8080", "api:8080"),
             ("https://10.0.0.1:80", "https://10.0.0.1:80"),
         ] {
-            assert_eq!(as_address(text), address);
+            assert_eq!(normalize_address(text), address);
         }
     }
 

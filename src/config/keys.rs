@@ -42,24 +42,24 @@ impl<P> Table<P> {
     }
 
     /// Returns all keys as in the file.
-    pub(super) fn shown(&self, params: &P) -> Map<String, Value> {
+    pub(super) fn to_map(&self, params: &P) -> Map<String, Value> {
         let values = self.keys.iter().map(|key| (key.name.to_owned(), (key.show)(params)));
         values.filter(|(_, value)| !value.is_null()).collect()
     }
 }
 
 impl<P: Clone> Codec<P> for Table<P> {
-    fn read(&self, node: &Node, usual: &P, report: &mut Report) -> Option<P> {
+    fn read(&self, node: &Node, default: &P, report: &mut Report) -> Option<P> {
         let fields = Fields::open(node, self.section, report)?;
-        let mut params = usual.clone();
+        let mut params = default.clone();
         self.fill(&mut params, &fields, report)?;
         Some(params)
     }
 
     /// A mapping in which every key is left out is left out itself.
     fn show(&self, params: &P) -> Value {
-        let shown = self.shown(params);
-        if shown.is_empty() { Value::Null } else { shown.into() }
+        let map = self.to_map(params);
+        if map.is_empty() { Value::Null } else { map.into() }
     }
 }
 
@@ -67,8 +67,8 @@ impl<P: Clone> Codec<P> for Table<P> {
 pub(super) struct OptionalMapping<P: 'static>(pub(super) &'static Table<P>, pub(super) fn(&Option<P>) -> P);
 
 impl<P: Clone> Codec<Option<P>> for OptionalMapping<P> {
-    fn read(&self, node: &Node, usual: &Option<P>, report: &mut Report) -> Option<Option<P>> {
-        self.0.read(node, &(self.1)(usual), report).map(Some)
+    fn read(&self, node: &Node, default: &Option<P>, report: &mut Report) -> Option<Option<P>> {
+        self.0.read(node, &(self.1)(default), report).map(Some)
     }
 
     fn show(&self, value: &Option<P>) -> Value {
@@ -164,9 +164,9 @@ macro_rules! keys {
 pub(super) use keys;
 
 /// Reads the value of a key into its place, if the key is present and valid. Returns whether it is.
-pub(super) fn set<V>(place: &mut V, codec: &impl Codec<V>, node: Option<&Node>, report: &mut Report) -> bool {
-    let value = node.and_then(|node| codec.read(node, place, report));
-    value.map(|value| *place = value).is_some()
+pub(super) fn set<V>(slot: &mut V, codec: &impl Codec<V>, node: Option<&Node>, report: &mut Report) -> bool {
+    let value = node.and_then(|node| codec.read(node, slot, report));
+    value.map(|value| *slot = value).is_some()
 }
 
 /// The params themselves, for keys that are not the value of one field.

@@ -13,8 +13,8 @@ use crate::policy::route::shadowed;
 pub(super) fn yaml_words(node: &Node, report: &mut Report) {
     match &node.content {
         Content::Scalar(scalar) => {
-            let word = scalar.kind == Kind::Text && misread(&scalar.text);
-            if scalar.plain && (word || octal(&scalar.text)) {
+            let ambiguous = scalar.kind == Kind::Text && is_ambiguous(&scalar.text);
+            if scalar.plain && (ambiguous || is_octal(&scalar.text)) {
                 warn(&scalar.text, node.span, report);
             }
         }
@@ -25,7 +25,7 @@ pub(super) fn yaml_words(node: &Node, report: &mut Report) {
         }
         Content::Map(entries) => {
             for entry in entries {
-                if misread(&entry.key) && entry.key_span.end - entry.key_span.start == entry.key.len() {
+                if is_ambiguous(&entry.key) && entry.key_span.end - entry.key_span.start == entry.key.len() {
                     warn(&entry.key, entry.key_span, report);
                 }
                 yaml_words(&entry.value, report);
@@ -41,13 +41,13 @@ fn warn(text: &str, span: Span, report: &mut Report) {
         .add_to(report);
 }
 
-fn misread(text: &str) -> bool {
+fn is_ambiguous(text: &str) -> bool {
     ["y", "n", "yes", "no", "on", "off"].iter().any(|word| text.eq_ignore_ascii_case(word))
-        || sexagesimal(text)
+        || is_sexagesimal(text)
 }
 
 /// `22:22` is 1342 in YAML 1.1.
-fn sexagesimal(text: &str) -> bool {
+fn is_sexagesimal(text: &str) -> bool {
     let mut parts = text.split(':');
     let digits = |part: &str| !part.is_empty() && part.bytes().all(|b| b.is_ascii_digit());
     let small = |part: &str| digits(part) && part.parse::<u32>().is_ok_and(|n| n < 60);
@@ -55,26 +55,26 @@ fn sexagesimal(text: &str) -> bool {
 }
 
 /// `012` is 10 in YAML 1.1.
-fn octal(text: &str) -> bool {
+fn is_octal(text: &str) -> bool {
     text.len() > 1 && text.starts_with('0') && text.bytes().all(|b| b.is_ascii_digit())
 }
 
 /// Warns about routes that no request can reach.
 pub(super) fn shadowed_routes(routes: &Routes, report: &mut Report) {
-    for (route, by) in shadowed(routes.params.iter().map(|route| &route.matcher)) {
-        let (Some(span), Some(place), Some(winner)) =
-            (routes.spans.get(route), routes.spans.get(by), routes.params.get(by))
+    for (route, winner_index) in shadowed(routes.params.iter().map(|route| &route.matcher)) {
+        let (Some(span), Some(winner_span), Some(winner)) =
+            (routes.spans.get(route), routes.spans.get(winner_index), routes.params.get(winner_index))
         else {
             continue;
         };
-        shadowed_route(*span, &winner.name, *place).add_to(report);
+        shadowed_route(*span, &winner.name, *winner_span).add_to(report);
     }
 }
 
-/// Returns the finding for the route at `span`, whose requests are all matched by `winner` at `place`.
-pub(super) fn shadowed_route(span: Span, winner: &str, place: Span) -> Finding {
+/// Returns the finding for the route at `span`, whose requests are all matched by `winner` at `winner_span`.
+pub(super) fn shadowed_route(span: Span, winner: &str, winner_span: Span) -> Finding {
     warning(codes::SHADOWED, span, "route can never match")
         .label(format!("route `{winner}` matches all of its requests"))
-        .also(place, "this route has the same precedence and comes first")
+        .related(winner_span, "this route has the same precedence and comes first")
         .help("delete one of the two routes, or make this match narrower")
 }

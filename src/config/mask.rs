@@ -42,9 +42,9 @@ pub(super) fn values(document: &mut Value, pointer: &str) {
 
 /// Masks the value at `pointer`; returns whether it is present.
 pub(super) fn value(document: &mut Value, pointer: &str) -> bool {
-    let place = document.pointer_mut(pointer);
-    place.is_some_and(|place| {
-        *place = Value::from(MASK);
+    let slot = document.pointer_mut(pointer);
+    slot.is_some_and(|slot| {
+        *slot = Value::from(MASK);
         true
     })
 }

@@ -13,7 +13,7 @@ use super::{
     report::{Report, error},
     sections::{
         admin, ext_authz, intentions, jwt,
-        listeners::{self, Bound},
+        listeners::{self, BindAddress},
         mesh, mtls, process, routes,
         services::{self, Discovery},
         store, telemetry, traffic,
@@ -34,18 +34,18 @@ use crate::{
 /// # Errors
 /// All findings, sorted by position, if there are errors.
 pub fn load(text: &Text, environment: &dyn Environment) -> Result<(Bundle, Findings), Findings> {
-    decoded(text).and_then(|content| parse(text.name(), &content, environment))
+    decode(text).and_then(|content| parse(text.name(), &content, environment))
 }
 
 /// Decodes the content as text.
-pub(super) fn decoded(text: &Text) -> Result<Cow<'_, str>, Findings> {
+pub(super) fn decode(text: &Text) -> Result<Cow<'_, str>, Findings> {
     match decode_text(text.bytes()) {
         Ok(content) => Ok(content),
-        Err(problem) => {
+        Err(decode_error) => {
             let mut report = Report::default();
-            let valid = match problem {
+            let valid = match decode_error {
                 EncodingError::NotUtf8 { valid_up_to } => valid_up_to,
-                EncodingError::DamagedUtf16 => 0,
+                EncodingError::InvalidUtf16 => 0,
             };
             // Cut before the invalid byte: the rest cannot be shown, and the error is at the end.
             let readable = text.bytes().get(..valid).unwrap_or_default();
@@ -66,13 +66,13 @@ pub(super) fn decoded(text: &Text) -> Result<Cow<'_, str>, Findings> {
 /// # Errors
 /// All findings, sorted by position, if there are errors.
 pub fn parse(file: &str, text: &str, environment: &dyn Environment) -> Result<(Bundle, Findings), Findings> {
-    let read = read(file, text, environment)?;
-    Ok((read.bundle, read.findings))
+    let parsed = read(file, text, environment)?;
+    Ok((parsed.bundle, parsed.findings))
 }
 
 /// Result of parsing a file.
 #[derive(Clone, Debug)]
-pub(super) struct Read {
+pub(super) struct ParsedFile {
     /// Tree with all substitutions.
     pub(super) root: Node,
     pub(super) bundle: Bundle,
@@ -80,7 +80,7 @@ pub(super) struct Read {
 }
 
 /// Like [`parse`], but keeps the tree.
-pub(super) fn read(file: &str, text: &str, environment: &dyn Environment) -> Result<Read, Findings> {
+pub(super) fn read(file: &str, text: &str, environment: &dyn Environment) -> Result<ParsedFile, Findings> {
     // A byte order mark is not part of the text; columns count from after it.
     let text = text.strip_prefix('\u{feff}').unwrap_or(text);
     let mut report = Report::default();
@@ -99,7 +99,7 @@ pub(super) fn read(file: &str, text: &str, environment: &dyn Environment) -> Res
     let failed = report.failed();
     let findings = Findings::new(file, text, Some(&root), report);
     match bundle {
-        Some(bundle) if !failed => Ok(Read { root, bundle, findings }),
+        Some(bundle) if !failed => Ok(ParsedFile { root, bundle, findings }),
         _ => Err(findings),
     }
 }
@@ -167,9 +167,9 @@ pub(super) fn bundle(
     traffic::check_idempotency(&fields, report);
     if discovery == Discovery::Mesh {
         routes.check_spelling(&services.names, report);
-        let asked = ext_authz.iter().map(|(params, span)| ext_authz::named(params, *span));
-        let named = routes.named().chain(forwards.iter().cloned()).chain(asked);
-        services.discover(named, &inherited, report);
+        let authz_refs = ext_authz.iter().map(|(params, span)| ext_authz::service_ref(params, *span));
+        let references = routes.service_refs().chain(forwards.iter().cloned()).chain(authz_refs);
+        services.discover(references, &inherited, report);
     }
     listeners::check_clashes(&bound, report);
     routes.check_references(&services.names, report);
@@ -177,14 +177,14 @@ pub(super) fn bundle(
     if let Some((params, span)) = &ext_authz {
         ext_authz::check(params, *span, &services, report);
     }
-    routes.check_protocols(&services.read, report);
-    routes.check_subsets(&services.read, report);
+    routes.check_protocols(&services.valid, report);
+    routes.check_subsets(&services.valid, report);
     lint::shadowed_routes(&routes, report);
     if let Some((local, span)) = &local {
-        check_unread(local, &fields, report);
+        check_needs_http(local, &fields, report);
         check_loop(&local.address, *span, &bound, report);
     }
-    for service in &services.read {
+    for service in &services.valid {
         check_endpoints(service, &bound, report);
     }
     let (local, _) = local?;
@@ -199,8 +199,8 @@ pub(super) fn bundle(
             trust_domain: mtls.domain.clone(),
             jwt,
             ext_authz: ext_authz.map(|(params, _)| params),
-            routes: shared(routes.params),
-            clusters: shared(services.read.into_iter().map(|service| service.params)),
+            routes: into_arcs(routes.params),
+            clusters: into_arcs(services.valid.into_iter().map(|service| service.params)),
             passthrough: listeners::passthrough(&listeners),
             canaries: Vec::new(),
         },
@@ -215,16 +215,16 @@ pub(super) fn bundle(
 }
 
 /// Puts each item into an `Arc`. Not by `collect`, which would keep the much larger buffer of the items.
-fn shared<T>(items: impl IntoIterator<Item = T>) -> Vec<Arc<T>> {
+fn into_arcs<T>(items: impl IntoIterator<Item = T>) -> Vec<Arc<T>> {
     let mut all = Vec::new();
     all.extend(items.into_iter().map(Arc::new));
     all
 }
 
-fn check_endpoints(service: &services::Service, bound: &[Bound], report: &mut Report) {
+fn check_endpoints(service: &services::Service, bound: &[BindAddress], report: &mut Report) {
     let EndpointSource::Static(endpoints) = &service.params.source else { return };
     // The outbound listener would route its own requests to itself again.
-    let outbound: Vec<Bound> =
+    let outbound: Vec<BindAddress> =
         bound.iter().filter(|bound| bound.name == "listeners.outbound").copied().collect();
     for (endpoint, span) in endpoints.iter().zip(&service.endpoints) {
         check_loop(&endpoint.address, *span, &outbound, report);
@@ -232,25 +232,25 @@ fn check_endpoints(service: &services::Service, bound: &[Bound], report: &mut Re
 }
 
 /// Reports keys that need requests if the application uses TCP: a byte stream has no token and no request to authorize.
-fn check_unread(local: &LocalServiceParams, root: &Fields<'_>, report: &mut Report) {
+fn check_needs_http(local: &LocalServiceParams, root: &Fields<'_>, report: &mut Report) {
     if local.protocol != Protocol::Tcp {
         return;
     }
     let protocol = root.get("service").and_then(|service| service.get("protocol"));
     for key in ["jwt", "ext_authz"] {
         let Some(entry) = root.get("intentions").and_then(|rules| rules.entry(key)) else { continue };
-        let what = format!("`intentions.{key}` needs requests, but the application uses TCP");
-        let mut finding = error(codes::UNREAD, entry.key_span, what)
+        let message = format!("`intentions.{key}` needs requests, but the application uses TCP");
+        let mut finding = error(codes::NEEDS_HTTP, entry.key_span, message)
             .label("cannot be enforced")
             .help("remove this key, or set `service.protocol` if the application uses HTTP");
         if let Some(protocol) = protocol {
-            finding = finding.also(protocol.span, "its connections are forwarded as a byte stream");
+            finding = finding.related(protocol.span, "its connections are forwarded as a byte stream");
         }
         finding.add_to(report);
     }
 }
 
-fn check_loop(address: &EndpointAddress, span: Span, bound: &[Bound], report: &mut Report) {
+fn check_loop(address: &EndpointAddress, span: Span, bound: &[BindAddress], report: &mut Report) {
     let EndpointAddress::Tcp(address) = address else { return };
     let Some(listener) = bound.iter().find(|bound| reaches(*address, bound.address)) else { return };
     error(codes::LOOP, span, format!("requests would loop back to `{}`", listener.name))

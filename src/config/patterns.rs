@@ -11,7 +11,7 @@ use regex::{Regex, RegexBuilder};
 use crate::policy::route::Pattern;
 
 /// Maximum size of a compiled expression, to limit the memory use of a configuration.
-const REGEX_SIZE: usize = 1024 * 1024;
+const MAX_REGEX_BYTES: usize = 1024 * 1024;
 const ANCHOR_START: &str = "^(?:";
 const ANCHOR_END: &str = ")$";
 
@@ -25,15 +25,15 @@ pub(super) fn compile(text: &str) -> Result<Pattern, String> {
         return Ok(Pattern(known));
     }
     // Without anchors first: `a)(b` would become valid between their brackets.
-    regex_syntax::parse(text).map_err(|problem| problem.to_string())?;
+    regex_syntax::parse(text).map_err(|error| error.to_string())?;
     let built =
-        RegexBuilder::new(&format!("{ANCHOR_START}{text}{ANCHOR_END}")).size_limit(REGEX_SIZE).build();
-    let pattern = Pattern::from(built.map_err(|problem| problem.to_string())?);
-    let mut all = compiled();
-    if all.len() == all.capacity() {
-        all.retain(|_, regex| regex.strong_count() > 0);
+        RegexBuilder::new(&format!("{ANCHOR_START}{text}{ANCHOR_END}")).size_limit(MAX_REGEX_BYTES).build();
+    let pattern = Pattern::from(built.map_err(|error| error.to_string())?);
+    let mut cache = compiled();
+    if cache.len() == cache.capacity() {
+        cache.retain(|_, regex| regex.strong_count() > 0);
     }
-    all.insert(text.into(), Arc::downgrade(&pattern.0));
+    cache.insert(text.into(), Arc::downgrade(&pattern.0));
     Ok(pattern)
 }
 

@@ -13,8 +13,8 @@ pub fn routes_in_order(bundle: &Bundle) -> String {
     };
     let (name, host, path) = (width(|row| &row.name), width(|row| &row.host), width(|row| &row.path));
     let line = |row: &PrecedenceRow| {
-        let PrecedenceRow { rank, route: _, name: called, host: hosts, path: paths, conditions } = row;
-        let line = format!("{rank:>4}  {called:name$}  {hosts:host$}  {paths:path$}  {conditions}");
+        let PrecedenceRow { rank, route: _, name: route_name, host: hosts, path: paths, conditions } = row;
+        let line = format!("{rank:>4}  {route_name:name$}  {hosts:host$}  {paths:path$}  {conditions}");
         format!("{}\n", line.trim_end())
     };
     rows.iter().map(line).collect()
@@ -24,8 +24,8 @@ pub fn routes_in_order(bundle: &Bundle) -> String {
 pub fn precedence(bundle: &Bundle, table: &RouteTable) -> Vec<PrecedenceRow> {
     let mut secret: FxHashMap<&str, Vec<&str>> = FxHashMap::default();
     for pointer in &bundle.masked {
-        let place = pointer.strip_prefix("/routes/").and_then(|rest| rest.split_once('/'));
-        let Some((index, key)) = place else { continue };
+        let parts = pointer.strip_prefix("/routes/").and_then(|rest| rest.split_once('/'));
+        let Some((index, key)) = parts else { continue };
         let route = index.parse().ok().and_then(|index: usize| bundle.directory.routes.get(index));
         if let Some(route) = route {
             secret.entry(&route.name).or_default().push(key);

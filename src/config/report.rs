@@ -5,12 +5,12 @@ use serde::Serialize;
 use super::{
     codes::{self, Code},
     span::Span,
-    tree::Aim,
+    tree::Subject,
 };
 
 /// Maximum number of findings to keep; the rest is only counted. Otherwise a file of another type could use too much
 /// memory.
-const MAX_KEPT: usize = 1_000;
+const MAX_FINDINGS: usize = 1_000;
 
 /// Findings so far.
 #[derive(Debug, Default)]
@@ -27,7 +27,7 @@ pub(super) struct Finding {
     pub(super) code: Code,
     pub(super) severity: Severity,
     pub(super) span: Span,
-    pub(super) aim: Aim,
+    pub(super) subject: Subject,
     pub(super) message: String,
     pub(super) label: Option<String>,
     pub(super) help: Option<String>,
@@ -44,7 +44,7 @@ impl Finding {
 
     /// The finding is about the mapping that starts here, not about its first key.
     pub(super) fn of_mapping(mut self) -> Self {
-        self.aim = Aim::Mapping;
+        self.subject = Subject::Mapping;
         self
     }
 
@@ -70,11 +70,11 @@ impl Finding {
 
     /// Marks the second place of a name that must be unique; `first` is the first one.
     pub(super) fn repeated(self, first: Span) -> Self {
-        self.label("again here").also(first, "first here")
+        self.label("again here").related(first, "first here")
     }
 
     /// Adds a related position.
-    pub(super) fn also(mut self, span: Span, label: impl Into<String>) -> Self {
+    pub(super) fn related(mut self, span: Span, label: impl Into<String>) -> Self {
         self.secondary.push((span, label.into()));
         self
     }
@@ -82,7 +82,7 @@ impl Finding {
     /// Adds the finding to the report.
     pub(super) fn add_to(self, report: &mut Report) {
         report.failed |= self.severity == Severity::Error;
-        if report.findings.len() < MAX_KEPT {
+        if report.findings.len() < MAX_FINDINGS {
             report.findings.push(self);
         } else {
             report.dropped += 1;
@@ -90,7 +90,7 @@ impl Finding {
     }
 
     /// Like [`Finding::add_to`]. Returns `None` of any type, so that a reader can end with it.
-    pub(super) fn refuse<T>(self, report: &mut Report) -> Option<T> {
+    pub(super) fn fail<T>(self, report: &mut Report) -> Option<T> {
         self.add_to(report);
         None
     }
@@ -111,7 +111,7 @@ fn finding(code: Code, severity: Severity, span: Span, message: String) -> Findi
         code,
         severity,
         span,
-        aim: Aim::Value,
+        subject: Subject::Value,
         message,
         label: None,
         help: None,
@@ -124,7 +124,7 @@ impl Report {
     /// Adds the finding that `describe` returns, which is only called if the finding will be kept. Computing a
     /// suggestion for each of a million keys would take minutes.
     pub(super) fn add_with(&mut self, severity: Severity, describe: impl FnOnce() -> Finding) {
-        if self.findings.len() < MAX_KEPT {
+        if self.findings.len() < MAX_FINDINGS {
             describe().add_to(self);
         } else {
             self.failed |= severity == Severity::Error;

@@ -8,22 +8,22 @@ use rustc_hash::FxHashMap;
 use super::Bundle;
 
 impl Bundle {
-    /// Replaces each route and service by the one of `before`, if both are equal.
-    pub fn reuse(&mut self, before: &Self) {
-        reuse(&mut self.directory.routes, &before.directory.routes, |route| &route.name);
-        reuse(&mut self.directory.clusters, &before.directory.clusters, |cluster| &cluster.name);
+    /// Replaces each route and service by the one of `previous`, if both are equal.
+    pub fn reuse(&mut self, previous: &Self) {
+        reuse(&mut self.directory.routes, &previous.directory.routes, |route| &route.name);
+        reuse(&mut self.directory.clusters, &previous.directory.clusters, |cluster| &cluster.name);
     }
 }
 
-fn reuse<T: PartialEq>(items: &mut [Arc<T>], before: &[Arc<T>], name: fn(&T) -> &str) {
+fn reuse<T: PartialEq>(items: &mut [Arc<T>], previous: &[Arc<T>], name: fn(&T) -> &str) {
     // Only needed for items that have moved.
     let mut by_name: Option<FxHashMap<&str, &Arc<T>>> = None;
-    for (place, item) in items.iter_mut().enumerate() {
-        let old = match before.get(place) {
+    for (index, item) in items.iter_mut().enumerate() {
+        let old = match previous.get(index) {
             Some(old) if Arc::ptr_eq(old, item) => continue,
             Some(old) if name(old) == name(item) => Some(old),
             _ => {
-                let all = || before.iter().map(|old| (name(old), old)).collect();
+                let all = || previous.iter().map(|old| (name(old), old)).collect();
                 by_name.get_or_insert_with(all).get(name(item)).copied()
             }
         };

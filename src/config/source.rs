@@ -93,9 +93,9 @@ pub struct Debounce {
 }
 
 impl Debounce {
-    /// Creates a debouncer; `in_force` is the active content.
-    pub const fn new(in_force: Fingerprint) -> Self {
-        Self { reported: in_force, last: in_force }
+    /// Creates a debouncer; `active` is the active content.
+    pub const fn new(active: Fingerprint) -> Self {
+        Self { reported: active, last: active }
     }
 
     /// Processes one observation of the file. Returns true if the content is the same as in the previous observation

@@ -13,8 +13,8 @@ pub(super) fn closest<'c>(
         return None;
     }
     let folded = fold(word);
-    let alias = aliases.iter().find(|(foreign, _)| fold(foreign) == folded).map(|(_, ours)| *ours);
-    let allowed = (word.chars().count() / 3).max(1);
+    let alias = aliases.iter().find(|(foreign, _)| fold(foreign) == folded).map(|(_, key)| *key);
+    let max_distance = (word.chars().count() / 3).max(1);
     candidates
         .into_iter()
         .filter_map(|candidate| {
@@ -23,7 +23,7 @@ pub(super) fn closest<'c>(
             } else {
                 strsim::osa_distance(&word.to_lowercase(), &candidate.to_lowercase())
             };
-            (distance <= allowed).then_some((distance, candidate))
+            (distance <= max_distance).then_some((distance, candidate))
         })
         .min_by_key(|(distance, _)| *distance)
         .map(|(_, candidate)| candidate)

@@ -10,76 +10,88 @@ use super::tree::{Content, Node};
 
 /// First code points of both halves, and of the private-use characters that replace them during parsing. The file must
 /// not contain other characters in these ranges.
-const HALVES: [u32; 2] = [0xD800, 0xDC00];
-const STAND_INS: [u32; 2] = [0xE000, 0xE400];
+const SURROGATES: [u32; 2] = [0xD800, 0xDC00];
+const PLACEHOLDERS: [u32; 2] = [0xE000, 0xE400];
 /// Number of characters in each range.
-const EACH: u32 = 0x400;
+const RANGE_LEN: u32 = 0x400;
 
-/// Returns `text` with replaced surrogates, with all characters at the same positions. If the result is owned, [`join`]
+/// Returns `text` with replaced surrogates, with all characters at the same positions. If the result is owned, [`restore_pairs`]
 /// must be called.
-pub(super) fn part(text: &str) -> Cow<'_, str> {
-    let is_wanted = text.contains("\\ud") || text.contains("\\uD");
-    if !is_wanted || serde_json::from_str::<IgnoredAny>(text).is_err() || text.chars().any(is_stand_in) {
+pub(super) fn replace_pairs(text: &str) -> Cow<'_, str> {
+    let has_surrogates = text.contains("\\ud") || text.contains("\\uD");
+    if !has_surrogates
+        || serde_json::from_str::<IgnoredAny>(text).is_err()
+        || text.chars().any(is_placeholder)
+    {
         return Cow::Borrowed(text);
     }
-    let mut parted = String::with_capacity(text.len());
+    let mut replaced = String::with_capacity(text.len());
     let mut rest = text;
     while let Some(at) = rest.find('\\') {
         let (before, escape) = rest.split_at(at);
-        parted.push_str(before);
+        replaced.push_str(before);
         // An escape is a backslash and at least one more character, which can be another backslash.
         let mut length = 2;
-        match (half(escape, HALVES[0]), escape.get(6..).and_then(|next| half(next, HALVES[1]))) {
+        match (
+            escape_offset(escape, SURROGATES[0]),
+            escape.get(6..).and_then(|next| escape_offset(next, SURROGATES[1])),
+        ) {
             (Some(high), Some(low)) => {
-                parted.push_str(&format!("\\u{:04x}\\u{:04x}", STAND_INS[0] + high, STAND_INS[1] + low));
+                replaced.push_str(&format!(
+                    "\\u{:04x}\\u{:04x}",
+                    PLACEHOLDERS[0] + high,
+                    PLACEHOLDERS[1] + low
+                ));
                 length = 12;
             }
-            _ if STAND_INS.iter().any(|range| half(escape, *range).is_some()) => return Cow::Borrowed(text),
-            _ => parted.push_str(escape.get(..length).unwrap_or_default()),
+            _ if PLACEHOLDERS.iter().any(|range| escape_offset(escape, *range).is_some()) => {
+                return Cow::Borrowed(text);
+            }
+            _ => replaced.push_str(escape.get(..length).unwrap_or_default()),
         }
         rest = escape.get(length..).unwrap_or_default();
     }
-    parted.push_str(rest);
-    Cow::Owned(parted)
+    replaced.push_str(rest);
+    Cow::Owned(replaced)
 }
 
 /// Returns the index in the range that starts at `first`, if `text` starts with an escaped character of this range.
-fn half(text: &str, first: u32) -> Option<u32> {
+fn escape_offset(text: &str, first: u32) -> Option<u32> {
     let digits = text.strip_prefix("\\u")?.get(..4)?;
     let code = u32::from_str_radix(digits, 16).ok()?;
-    code.checked_sub(first).filter(|offset| *offset < EACH)
+    code.checked_sub(first).filter(|offset| *offset < RANGE_LEN)
 }
 
-fn is_stand_in(letter: char) -> bool {
-    (STAND_INS[0]..STAND_INS[1] + EACH).contains(&u32::from(letter))
+fn is_placeholder(character: char) -> bool {
+    (PLACEHOLDERS[0]..PLACEHOLDERS[1] + RANGE_LEN).contains(&u32::from(character))
 }
 
-/// Restores the characters in a tree that was parsed from a text changed by [`part`].
-pub(super) fn join(node: &mut Node) {
+/// Restores the characters in a tree that was parsed from a text changed by [`replace_pairs`].
+pub(super) fn restore_pairs(node: &mut Node) {
     match &mut node.content {
-        Content::Scalar(scalar) => join_text(&mut scalar.text),
-        Content::List(items) => items.iter_mut().for_each(join),
+        Content::Scalar(scalar) => restore_text(&mut scalar.text),
+        Content::List(items) => items.iter_mut().for_each(restore_pairs),
         Content::Map(entries) => {
             for entry in entries {
-                join_text(&mut entry.key);
-                join(&mut entry.value);
+                restore_text(&mut entry.key);
+                restore_pairs(&mut entry.value);
             }
         }
     }
 }
 
-fn join_text(text: &mut String) {
-    if !text.contains(is_stand_in) {
+fn restore_text(text: &mut String) {
+    if !text.contains(is_placeholder) {
         return;
     }
     let mut high = 0;
-    let joined = |letter: char| match u32::from(letter) {
-        code if !is_stand_in(letter) => char::from_u32(code),
-        code if code < STAND_INS[1] => {
-            high = code - STAND_INS[0];
+    let joined = |character: char| match u32::from(character) {
+        code if !is_placeholder(character) => char::from_u32(code),
+        code if code < PLACEHOLDERS[1] => {
+            high = code - PLACEHOLDERS[0];
             None
         }
-        code => char::from_u32(0x10000 + (high << 10) + (code - STAND_INS[1])),
+        code => char::from_u32(0x10000 + (high << 10) + (code - PLACEHOLDERS[1])),
     };
     *text = text.chars().filter_map(joined).collect();
 }
@@ -125,6 +137,6 @@ mod tests {
     #[test]
     fn places_are_those_of_the_file() {
         let text = r#"{"a": "\ud83d\ude00", "b": 1}"#;
-        assert_eq!(part(text).len(), text.len());
+        assert_eq!(replace_pairs(text).len(), text.len());
     }
 }

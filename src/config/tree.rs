@@ -51,7 +51,7 @@ pub(super) struct Entry {
 
 /// Subject of a finding, for block mappings that start at the same position as their first key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Aim {
+pub(super) enum Subject {
     /// The key or value.
     Value,
     /// The whole mapping, for example because a key is missing.
@@ -59,22 +59,22 @@ pub(super) enum Aim {
 }
 
 impl Node {
-    /// Returns a copy, moved by `by` bytes.
-    pub(super) fn moved(&self, by: usize) -> Self {
-        let moved = |span: Span| Span::new(span.start + by, span.end + by);
+    /// Returns a copy, moved by `offset` bytes.
+    pub(super) fn shifted(&self, offset: usize) -> Self {
+        let shift = |span: Span| Span::new(span.start + offset, span.end + offset);
         let content = match &self.content {
             Content::Scalar(scalar) => Content::Scalar(scalar.clone()),
-            Content::List(items) => Content::List(items.iter().map(|item| item.moved(by)).collect()),
+            Content::List(items) => Content::List(items.iter().map(|item| item.shifted(offset)).collect()),
             Content::Map(entries) => {
                 let entry = |entry: &Entry| Entry {
                     key: entry.key.clone(),
-                    key_span: moved(entry.key_span),
-                    value: entry.value.moved(by),
+                    key_span: shift(entry.key_span),
+                    value: entry.value.shifted(offset),
                 };
                 Content::Map(entries.iter().map(entry).collect())
             }
         };
-        Self { span: moved(self.span), content }
+        Self { span: shift(self.span), content }
     }
 
     /// Returns the single value, if this is one.
@@ -122,7 +122,7 @@ impl Node {
     }
 
     /// Returns the type for messages such as "expected …, found …".
-    pub(super) fn found(&self) -> &'static str {
+    pub(super) fn type_name(&self) -> &'static str {
         match &self.content {
             Content::List(_) => "a list",
             Content::Map(_) => "a mapping",
@@ -137,16 +137,16 @@ impl Node {
 
     /// Returns the path of the deepest key or item at or before `offset`, such as `routes[0].timeout`. With
     /// `Aim::Mapping`, a key that starts at `offset` means its mapping.
-    pub(super) fn path_at(&self, offset: usize, aim: Aim) -> String {
+    pub(super) fn path_at(&self, offset: usize, subject: Subject) -> String {
         let mut path = String::new();
         let mut node = self;
         loop {
             node = match &node.content {
                 Content::Scalar(_) => return path,
                 Content::Map(entries) => {
-                    let after = entries.partition_point(|entry| match aim {
-                        Aim::Value => entry.key_span.start <= offset,
-                        Aim::Mapping => entry.key_span.start < offset,
+                    let after = entries.partition_point(|entry| match subject {
+                        Subject::Value => entry.key_span.start <= offset,
+                        Subject::Mapping => entry.key_span.start < offset,
                     });
                     let Some(entry) = after.checked_sub(1).and_then(|index| entries.get(index)) else {
                         return path;

@@ -12,13 +12,13 @@ use super::{
     tree::{Content, Kind, Node, Scalar},
     yaml,
 };
-use crate::types::harmless;
+use crate::types::sanitise_char;
 
 /// Maximum duration: a year. Longer values are mistakes.
-pub(super) const LONGEST: Duration = Duration::from_secs(365 * 24 * 3600);
+pub(super) const MAX_CHARS: Duration = Duration::from_secs(365 * 24 * 3600);
 
 fn expected(node: &Node, what: &str, example: &str) -> Finding {
-    error(codes::WRONG_TYPE, node.span, format!("expected {what}, found {}", node.found()))
+    error(codes::WRONG_TYPE, node.span, format!("expected {what}, found {}", node.type_name()))
         .label(format!("not {what}"))
         .help(format!("for example `{example}`"))
 }
@@ -30,10 +30,10 @@ pub(super) fn shown(scalar: &Scalar) -> String {
 
 /// Shortens text to one line.
 pub(super) fn shorten(text: &str) -> String {
-    const LONGEST: usize = 60;
+    const MAX_CHARS: usize = 60;
     let text = text.trim();
-    let mut line: String = text.chars().take(LONGEST).map(harmless).collect();
-    if text.chars().nth(LONGEST).is_some() {
+    let mut line: String = text.chars().take(MAX_CHARS).map(sanitise_char).collect();
+    if text.chars().nth(MAX_CHARS).is_some() {
         line.push('…');
     }
     line
@@ -43,7 +43,7 @@ pub(super) fn shorten(text: &str) -> String {
 fn scalar<'n>(node: &'n Node, what: &str, example: &str, report: &mut Report) -> Option<&'n Scalar> {
     match &node.content {
         Content::Scalar(scalar) if scalar.kind != Kind::Null => Some(scalar),
-        _ => expected(node, what, example).refuse(report),
+        _ => expected(node, what, example).fail(report),
     }
 }
 
@@ -76,7 +76,7 @@ pub(super) fn text_scalar<'n>(
         }
         _ => finding.help(format!("quote it: \"{}\"", scalar.text)),
     }
-    .refuse(report)
+    .fail(report)
 }
 
 /// Reads an integer within `range`, which must fit into `N`.
@@ -91,7 +91,7 @@ pub(super) fn number<N: TryFrom<u32>>(
         Kind::Unsigned(value) => u32::try_from(value).ok().filter(|value| range.contains(value)),
         Kind::Number(_) => None,
         Kind::Null | Kind::Bool(_) | Kind::Text => {
-            return expected(node, "a whole number", &example).refuse(report);
+            return expected(node, "a whole number", &example).fail(report);
         }
     };
     if let Some(value) = value {
@@ -103,7 +103,7 @@ pub(super) fn number<N: TryFrom<u32>>(
     } else {
         format!("{value} is not a whole number from {} to {}", range.start(), range.end())
     };
-    error(codes::OUT_OF_RANGE, node.span, message).label("out of range").refuse(report)
+    error(codes::OUT_OF_RANGE, node.span, message).label("out of range").fail(report)
 }
 
 /// Reads `true` or `false`.
@@ -118,16 +118,16 @@ pub(super) fn flag(node: &Node, report: &mut Report) -> Option<bool> {
                 "no" | "off" | "n" | "disabled" => finding.suggest(Some("false")),
                 _ => finding,
             }
-            .refuse(report)
+            .fail(report)
         }
     }
 }
 
-/// Reads one of `words`. The words of `later` are reserved for later versions.
+/// Reads one of `words`. The words of `reserved` are reserved for later versions.
 pub(super) fn word<T: Clone>(
     node: &Node,
     words: &[(&'static str, T)],
-    later: &[&'static str],
+    reserved: &[&'static str],
     report: &mut Report,
 ) -> Option<T> {
     let names: Vec<&str> = words.iter().map(|(name, _)| *name).collect();
@@ -137,18 +137,18 @@ pub(super) fn word<T: Clone>(
     if let Some((_, value)) = words.iter().find(|(name, _)| *name == scalar.text) {
         return Some(value.clone());
     }
-    if later.contains(&scalar.text.as_str()) {
+    if reserved.contains(&scalar.text.as_str()) {
         let message = format!("`{}` is not available in this version", scalar.text);
-        return error(codes::LATER_WORD, node.span, message)
+        return error(codes::RESERVED_WORD, node.span, message)
             .label("not supported yet")
             .note(choice)
-            .refuse(report);
+            .fail(report);
     }
     error(codes::UNKNOWN_WORD, node.span, format!("{} is not an allowed value", shown(scalar)))
         .label("unknown")
-        .suggest(closest(&scalar.text, names.iter().chain(later).copied(), &[]))
+        .suggest(closest(&scalar.text, names.iter().chain(reserved).copied(), &[]))
         .note(choice)
-        .refuse(report)
+        .fail(report)
 }
 
 /// Returns the word for `value`.
@@ -162,21 +162,19 @@ pub(super) fn duration(node: &Node, report: &mut Report) -> Option<Duration> {
     match kind(scalar) {
         Kind::Unsigned(_) | Kind::Number(_) => {
             let finding = error(codes::BAD_QUANTITY, node.span, format!("{} has no unit", shown(scalar)));
-            let meant = (!scalar.secret).then(|| format!("{}s", scalar.text));
-            return finding.label("a duration needs a unit").suggest(meant.as_deref()).refuse(report);
+            let suggestion = (!scalar.secret).then(|| format!("{}s", scalar.text));
+            return finding.label("a duration needs a unit").suggest(suggestion.as_deref()).fail(report);
         }
-        Kind::Bool(_) | Kind::Null => return expected(node, "a duration", "30s").refuse(report),
+        Kind::Bool(_) | Kind::Null => return expected(node, "a duration", "30s").fail(report),
         Kind::Text => {}
     }
     match parse_duration(&scalar.text) {
-        Some(value) if value <= LONGEST => Some(value),
-        Some(_) => {
-            error(codes::OUT_OF_RANGE, node.span, "longer than a year").label("too long").refuse(report)
-        }
+        Some(value) if value <= MAX_CHARS => Some(value),
+        Some(_) => error(codes::OUT_OF_RANGE, node.span, "longer than a year").label("too long").fail(report),
         None => error(codes::BAD_QUANTITY, node.span, format!("{} is not a duration", shown(scalar)))
             .label("expected numbers with the units h, m, s, ms")
             .help("for example `500ms`, `15s` or `1h30m`")
-            .refuse(report),
+            .fail(report),
     }
 }
 
@@ -188,10 +186,10 @@ fn parse_duration(text: &str) -> Option<Duration> {
         return None;
     }
     while !rest.is_empty() {
-        let (number, behind) = rest.split_at(rest.find(|c: char| !c.is_ascii_digit() && c != '.')?);
-        let behind = behind.trim_start();
-        let end = behind.find(|c: char| !c.is_ascii_alphabetic()).unwrap_or(behind.len());
-        let (unit, behind) = behind.split_at(end);
+        let (number, tail) = rest.split_at(rest.find(|c: char| !c.is_ascii_digit() && c != '.')?);
+        let tail = tail.trim_start();
+        let end = tail.find(|c: char| !c.is_ascii_alphabetic()).unwrap_or(tail.len());
+        let (unit, tail) = tail.split_at(end);
         let seconds = match unit {
             "ms" | "msec" | "msecs" | "millisecond" | "milliseconds" => 0.001,
             "s" | "sec" | "secs" | "second" | "seconds" => 1.0,
@@ -206,7 +204,7 @@ fn parse_duration(text: &str) -> Option<Duration> {
             return None;
         }
         sum = sum.checked_add(Duration::try_from_secs_f64(millis.round() / 1_000.0).ok()?)?;
-        rest = behind.trim_start();
+        rest = tail.trim_start();
     }
     Some(sum)
 }
@@ -233,8 +231,8 @@ pub(super) fn size(node: &Node, range: RangeInclusive<u32>, report: &mut Report)
     match kind(scalar) {
         Kind::Unsigned(_) | Kind::Number(_) => {
             let finding = error(codes::BAD_QUANTITY, node.span, format!("{} has no unit", shown(scalar)));
-            let meant = (!scalar.secret).then(|| format!("{}B", scalar.text));
-            return finding.label("a size needs a unit").suggest(meant.as_deref()).refuse(report);
+            let suggestion = (!scalar.secret).then(|| format!("{}B", scalar.text));
+            return finding.label("a size needs a unit").suggest(suggestion.as_deref()).fail(report);
         }
         Kind::Bool(_) | Kind::Null | Kind::Text => {}
     }
@@ -247,16 +245,16 @@ pub(super) fn size(node: &Node, range: RangeInclusive<u32>, report: &mut Report)
             .label("expected a whole number with the unit B, KB, KiB, MB or MiB")
             .help("for example `60KiB`");
         // Ambiguous: some programs mean 1000, others 1024.
-        let meant = (digits > 0 && matches!(&*unit, "k" | "m" | "g") && !scalar.secret)
+        let suggestion = (digits > 0 && matches!(&*unit, "k" | "m" | "g") && !scalar.secret)
             .then(|| format!("{}{}iB", &scalar.text[..digits], unit.to_ascii_uppercase()));
-        return finding.suggest(meant.as_deref()).refuse(report);
+        return finding.suggest(suggestion.as_deref()).fail(report);
     };
     match u32::try_from(bytes.as_u64()) {
         Ok(value) if range.contains(&value) => Some(value),
         _ => {
             let message =
                 format!("must be from {} to {}", show_size(*range.start()), show_size(*range.end()));
-            error(codes::OUT_OF_RANGE, node.span, message).label("out of range").refuse(report)
+            error(codes::OUT_OF_RANGE, node.span, message).label("out of range").fail(report)
         }
     }
 }
@@ -282,18 +280,18 @@ pub(super) fn share(node: &Node, report: &mut Report) -> Option<f64> {
     });
     match percent.and_then(|number| number.parse::<f64>().ok()) {
         Some(percent) if percent <= 100.0 => Some(percent / 100.0),
-        Some(_) => error(codes::OUT_OF_RANGE, node.span, "more than 100%").label("too much").refuse(report),
+        Some(_) => error(codes::OUT_OF_RANGE, node.span, "more than 100%").label("too much").fail(report),
         None => {
             let finding =
                 error(codes::BAD_QUANTITY, node.span, format!("{} is not a percentage", shown(scalar)));
             let finding = finding.label("expected a number with a percent sign");
-            let meant = matches!(kind(scalar), Kind::Unsigned(0..=100)) && !scalar.secret;
-            if meant {
+            let lacks_sign = matches!(kind(scalar), Kind::Unsigned(0..=100)) && !scalar.secret;
+            if lacks_sign {
                 finding.suggest(Some(&format!("{}%", scalar.text)))
             } else {
                 finding.help("for example `5%`")
             }
-            .refuse(report)
+            .fail(report)
         }
     }
 }

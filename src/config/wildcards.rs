@@ -7,7 +7,7 @@ use super::{
 };
 
 /// Warns about paths with wildcards of other programs, which are literal characters here.
-pub(super) fn wildcard(path: &Node, report: &mut Report) {
+pub(super) fn warn_on_wildcard(path: &Node, report: &mut Report) {
     let Some(scalar) = path.scalar() else { return };
     let text = &scalar.text;
     if scalar.secret || !text.contains(['*', '{']) {
@@ -15,13 +15,13 @@ pub(super) fn wildcard(path: &Node, report: &mut Report) {
     }
     let prefix =
         text.strip_suffix('*').map(|start| if start == "/" { start } else { start.trim_end_matches('/') });
-    let meant = match prefix {
+    let suggestion = match prefix {
         Some(prefix) if !prefix.contains(['*', '{']) => format!("path_prefix: {prefix}"),
         _ => format!("path_regex: '{}'", as_regex(text)),
     };
     warning(codes::WILDCARD, path.span, format!("`{text}` is a literal path, not a pattern"))
         .label("not a wildcard")
-        .help(format!("write `{meant}`"))
+        .help(format!("write `{suggestion}`"))
         .add_to(report);
 }
 

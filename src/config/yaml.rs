@@ -25,20 +25,20 @@ const MAX_NODES: usize = 500_000;
 /// # Errors
 /// Returns `None`, with the reason in `report`, if there is no usable tree.
 pub(super) fn read(text: &str, report: &mut Report) -> Option<Node> {
-    let text = &surrogates::part(text);
+    let text = &surrogates::replace_pairs(text);
     let mut builder = Builder::new(text);
     let mut root = match builder.document(report) {
         Ok(root) => root,
-        Err(finding) => return (*finding).refuse(report),
+        Err(finding) => return (*finding).fail(report),
     };
     let deserializer = serde_yaml::Deserializer::from_str(text);
-    if let Err(problem) = Resolve(&mut root).deserialize(deserializer) {
-        let at = problem.location().map_or(0, |location| location.index().min(text.len()));
-        let finding = error(codes::SYNTAX, Span::new(at, at + 1), format!("ambiguous YAML: {problem}"));
-        return finding.help("quote the values near this position").refuse(report);
+    if let Err(cause) = Resolve(&mut root).deserialize(deserializer) {
+        let at = cause.location().map_or(0, |location| location.index().min(text.len()));
+        let finding = error(codes::SYNTAX, Span::new(at, at + 1), format!("ambiguous YAML: {cause}"));
+        return finding.help("quote the values near this position").fail(report);
     }
     if let Cow::Owned(_) = text {
-        surrogates::join(&mut root);
+        surrogates::restore_pairs(&mut root);
     }
     Some(root)
 }
@@ -119,7 +119,7 @@ impl<'t> Builder<'t> {
             Some(Ok((event, SaphyrSpan { start, end }))) => {
                 Ok((event, Span::new(self.offset(start.index()), self.offset(end.index()))))
             }
-            Some(Err(problem)) => Err(self.syntax_error(*problem.marker(), problem.info())),
+            Some(Err(cause)) => Err(self.syntax_error(*cause.marker(), cause.info())),
             None => Ok((Event::StreamEnd, Span::default())),
         }
     }
@@ -190,7 +190,7 @@ impl<'t> Builder<'t> {
             if event == Event::SequenceEnd {
                 items.shrink_to_fit();
                 let first = items.first().map(|item: &Node| item.span);
-                return Ok(Node { span: collection(start, span, first), content: Content::List(items) });
+                return Ok(Node { span: collection_span(start, span, first), content: Content::List(items) });
             }
             items.push(self.node(event, span, depth + 1, report)?);
         }
@@ -207,7 +207,7 @@ impl<'t> Builder<'t> {
                     entries.shrink_to_fit();
                     let first = entries.first().map(|entry| entry.key_span);
                     return Ok(Node {
-                        span: collection(start, key_span, first),
+                        span: collection_span(start, key_span, first),
                         content: Content::Map(entries),
                     });
                 }
@@ -252,7 +252,7 @@ fn quoted_length(text: &str, quote: u8) -> usize {
 
 /// Returns the span of a collection: flow collections include their brackets, block collections are represented by
 /// their first element.
-fn collection(start: Span, end: Span, first: Option<Span>) -> Span {
+fn collection_span(start: Span, end: Span, first: Option<Span>) -> Span {
     if start.is_empty() { first.unwrap_or(start) } else { Span::new(start.start, end.end) }
 }
 
@@ -280,12 +280,12 @@ impl Resolve<'_> {
                 scalar.kind = kind;
                 Ok(())
             }
-            Content::List(_) | Content::Map(_) => Err(differs()),
+            Content::List(_) | Content::Map(_) => Err(mismatch()),
         }
     }
 }
 
-fn differs<E: Error>() -> E {
+fn mismatch<E: Error>() -> E {
     E::custom("YAML parsers disagree on the structure")
 }
 
@@ -327,26 +327,26 @@ impl<'de> Visitor<'de> for Resolve<'_> {
     fn visit_str<E: Error>(self, value: &str) -> Result<(), E> {
         match &self.0.content {
             Content::Scalar(scalar) if scalar.text == value => self.scalar(Kind::Text),
-            _ => Err(differs()),
+            _ => Err(mismatch()),
         }
     }
 
     fn visit_seq<A: SeqAccess<'de>>(self, mut seq: A) -> Result<(), A::Error> {
         let Content::List(items) = &mut self.0.content else {
-            return Err(differs());
+            return Err(mismatch());
         };
         for item in items {
-            seq.next_element_seed(Resolve(item))?.ok_or_else(differs)?;
+            seq.next_element_seed(Resolve(item))?.ok_or_else(mismatch)?;
         }
         Ok(())
     }
 
     fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<(), A::Error> {
         let Content::Map(entries) = &mut self.0.content else {
-            return Err(differs());
+            return Err(mismatch());
         };
         for entry in entries {
-            map.next_key::<IgnoredAny>()?.ok_or_else(differs)?;
+            map.next_key::<IgnoredAny>()?.ok_or_else(mismatch)?;
             map.next_value_seed(Resolve(&mut entry.value))?;
         }
         Ok(())

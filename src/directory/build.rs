@@ -65,7 +65,7 @@ pub struct Inputs<'a> {
     pub seed: u64,
     /// Discovery time of new endpoints, which start their warm-up then. `None` when the process starts, because
     /// everything is new and a warm-up of all endpoints would have no effect.
-    pub found: Option<Mono>,
+    pub discovered_at: Option<Mono>,
 }
 
 /// Builds snapshot number `generation`. `live` provides the live state, registers new endpoints, and has the services
@@ -79,23 +79,24 @@ pub fn build(
 ) -> MeshSnapshot {
     let DirectoryParams { routes: route_params, clusters: cluster_params, .. } = inputs.params;
     let mut builder = Builder { inputs, live, registry };
-    let (subsets, mut made) = (subsets(route_params), FxHashSet::default());
+    let (subsets, mut rebuilt) = (subsets(route_params), FxHashSet::default());
     let mut clusters: Vec<Arc<Cluster>> = Vec::with_capacity(cluster_params.len());
     for params in cluster_params {
         let subsets = subsets.get(&params.name).map(Vec::as_slice).unwrap_or_default();
-        clusters.push(builder.unchanged(params, subsets).unwrap_or_else(|| {
-            made.insert(Arc::clone(&params.name));
+        clusters.push(builder.reusable_cluster(params, subsets).unwrap_or_else(|| {
+            rebuilt.insert(Arc::clone(&params.name));
             Arc::new(builder.cluster(params, subsets, false))
         }));
     }
-    let of_params: Vec<_> = cluster_params.iter().cloned().zip(clusters.iter().cloned()).collect();
+    let cluster_entries: Vec<_> = cluster_params.iter().cloned().zip(clusters.iter().cloned()).collect();
     clusters.sort_by(|one, other| one.params.name.cmp(&other.params.name));
-    let moved = canary::moved(&builder.live.last.canaries, &inputs.params.canaries, &made);
+    let canary_changed =
+        canary::changed_services(&builder.live.last.canaries, &inputs.params.canaries, &rebuilt);
     let mut routes: Vec<Arc<Route>> = Vec::with_capacity(route_params.len());
     for params in route_params {
-        let is_new = |service: &Arc<str>| made.contains(service) || moved.contains(service);
-        let known = builder.live.last.route(params, is_new);
-        routes.push(known.unwrap_or_else(|| Arc::new(builder.route(params, &clusters))));
+        let is_new = |service: &Arc<str>| rebuilt.contains(service) || canary_changed.contains(service);
+        let cached = builder.live.last.route(params, is_new);
+        routes.push(cached.unwrap_or_else(|| Arc::new(builder.route(params, &clusters))));
     }
     let inbound = builder.inbound(&clusters);
     let passthrough = inputs.params.passthrough.as_ref().map(|params| builder.passthrough(params, &clusters));
@@ -116,10 +117,10 @@ pub fn build(
         .all_clusters()
         .flat_map(|cluster| cluster.endpoints.iter().map(|endpoint| Arc::clone(&endpoint.live)))
         .collect();
-    let of_routes = route_params.iter().cloned().zip(snapshot.routes.iter().cloned());
-    live.last.remember(of_params.into_iter(), of_routes);
+    let route_entries = route_params.iter().cloned().zip(snapshot.routes.iter().cloned());
+    live.last.store(cluster_entries.into_iter(), route_entries);
     live.last.canaries.clone_from(&inputs.params.canaries);
-    live.forget_unused(&used);
+    live.remove_unused(&used);
     snapshot
 }
 
@@ -152,18 +153,18 @@ struct Builder<'a> {
 
 impl Builder<'_> {
     /// The service of the last snapshot, if nothing has changed.
-    fn unchanged(&self, params: &Arc<ClusterParams>, subsets: &[Tags]) -> Option<Arc<Cluster>> {
-        let known = self.live.last.cluster(params)?;
+    fn reusable_cluster(&self, params: &Arc<ClusterParams>, subsets: &[Tags]) -> Option<Arc<Cluster>> {
+        let cached = self.live.last.cluster(params)?;
         let found = match &params.source {
             EndpointSource::Static(_) => None,
-            EndpointSource::Dns { .. } | EndpointSource::Mesh => Some(self.found(params)),
+            EndpointSource::Dns { .. } | EndpointSource::Mesh => Some(self.endpoint_params(params)),
         };
-        let is_there = known.zone.as_deref() == self.inputs.params.local.tags.zone();
-        (is_there && reuse::is_still(&known, found.as_deref(), subsets)).then_some(known)
+        let is_same_zone = cached.zone.as_deref() == self.inputs.params.local.tags.zone();
+        (is_same_zone && reuse::is_unchanged(&cached, found.as_deref(), subsets)).then_some(cached)
     }
 
     /// The endpoints of a service, sorted by address, each address once.
-    fn found(&self, params: &ClusterParams) -> Vec<EndpointParams> {
+    fn endpoint_params(&self, params: &ClusterParams) -> Vec<EndpointParams> {
         let mut found: Vec<EndpointParams> = match &params.source {
             EndpointSource::Static(endpoints) => endpoints.clone(),
             EndpointSource::Dns { .. } => self.inputs.resolved.get(&params.name).cloned().unwrap_or_default(),
@@ -179,14 +180,14 @@ impl Builder<'_> {
 
     /// Builds a service with the `subsets` that routes select.
     fn cluster(&mut self, params: &Arc<ClusterParams>, subsets: &[Tags], local: bool) -> Cluster {
-        let live = self.live.cluster(local, &params.name, self.inputs.found.unwrap_or(Mono::ZERO));
-        let found = self.found(params);
+        let live = self.live.cluster(local, &params.name, self.inputs.discovered_at.unwrap_or(Mono::ZERO));
+        let found = self.endpoint_params(params);
         let alternates = match &params.source {
             EndpointSource::Static(_) | EndpointSource::Mesh => vec![None; found.len()],
             EndpointSource::Dns { .. } => alternates(&found),
         };
         let metrics = ClusterMetrics::resolve(self.registry, &params.name);
-        let safeguards = Arc::new(FailureProtection {
+        let protection = Arc::new(FailureProtection {
             breaker: params.circuit_breaker,
             consecutive: params.outlier_detection.map(|outlier| outlier.consecutive).unwrap_or_default(),
             slow_start: params.slow_start,
@@ -199,8 +200,10 @@ impl Builder<'_> {
                 let label: Arc<str> = endpoint.address.to_string().into();
                 let (endpoint_live, is_new) =
                     self.live.endpoint(local, &params.name, &endpoint.address, self.inputs.seed);
-                if let Some(found) = self.inputs.found.filter(|_| is_new && !params.slow_start.is_zero()) {
-                    endpoint_live.warm_up(found);
+                if let Some(discovered_at) =
+                    self.inputs.discovered_at.filter(|_| is_new && !params.slow_start.is_zero())
+                {
+                    endpoint_live.warm_up(discovered_at);
                 }
                 Arc::new(Endpoint {
                     alternate,
@@ -215,7 +218,7 @@ impl Builder<'_> {
                     cluster: Arc::clone(&live),
                     service: Arc::clone(&params.name),
                     metrics: Arc::clone(&metrics),
-                    safeguards: Arc::clone(&safeguards),
+                    protection: Arc::clone(&protection),
                 })
             })
             .collect();
@@ -229,7 +232,7 @@ impl Builder<'_> {
             live,
             metrics,
         };
-        cluster.divide(self.inputs.found.unwrap_or(Mono::ZERO));
+        cluster.update_shares(self.inputs.discovered_at.unwrap_or(Mono::ZERO));
         cluster
     }
 
@@ -239,7 +242,7 @@ impl Builder<'_> {
             (UpstreamTlsParams::Mesh, Some(mesh)) => self.live.peer(&params.name, mesh),
             (UpstreamTlsParams::Workload(id), Some(mesh)) => self.live.workload(id, mesh),
             // Never fall back to plaintext.
-            (UpstreamTlsParams::Workload(_), None) => UpstreamTls::Impossible,
+            (UpstreamTlsParams::Workload(_), None) => UpstreamTls::Unusable,
             // Validation reports a service with `mtls` in a mesh without it.
             (UpstreamTlsParams::Disabled, _) | (UpstreamTlsParams::Mesh, None) => UpstreamTls::None,
             (UpstreamTlsParams::External(_), _) => self.live.external(&params.name),
@@ -252,26 +255,26 @@ impl Builder<'_> {
         let action = match &params.action {
             Action::Forward { targets, rewrite } => {
                 // Validation rejects unknown services. A target without one would get no traffic.
-                let (mut shares, mut found): (Vec<Target>, Vec<_>) =
+                let (mut shares, mut destinations): (Vec<Target>, Vec<_>) =
                     canary::shares(targets, &self.inputs.params.canaries)
                         .into_iter()
-                        .filter_map(|Share { target, before }| {
+                        .filter_map(|Share { target, fallback }| {
                             let cluster = find(clusters, &target.service)?;
                             let destination = Destination {
                                 cluster: Arc::clone(cluster),
                                 selection: cluster.subset(&target.subset),
                                 metrics: metrics(&target.service),
-                                before,
+                                fallback,
                             };
                             Some((target, destination))
                         })
                         .unzip();
                 shares.shrink_to_fit();
-                found.shrink_to_fit();
+                destinations.shrink_to_fit();
                 RouteAction::Forward(Forward {
                     total_weight: shares.iter().map(|share| share.weight).sum(),
                     shares,
-                    destinations: found,
+                    destinations: destinations,
                     rewrite: rewrite.clone(),
                 })
             }
@@ -288,7 +291,7 @@ impl Builder<'_> {
             request_headers: params.request_headers.clone(),
             response_headers: params.response_headers.clone(),
             traffic: self.traffic(&params.name, Direction::Outbound, &params.traffic, clusters),
-            reserved: Arc::default(),
+            reserved_headers: Arc::default(),
         }
     }
 
@@ -355,7 +358,7 @@ impl Builder<'_> {
                     cluster: Arc::clone(&cluster),
                     selection: SelectionId::ALL,
                     metrics,
-                    before: None,
+                    fallback: None,
                 }],
                 total_weight: 1,
                 rewrite: Rewrite::default(),
@@ -365,14 +368,14 @@ impl Builder<'_> {
             request_headers: HeaderEdits::default(),
             response_headers: HeaderEdits::default(),
             traffic,
-            reserved: reserved(self.inputs.params),
+            reserved_headers: reserved_headers(self.inputs.params),
         });
         let concurrency = (local.concurrency.mode != ConcurrencyMode::Off).then(|| {
             let metrics = ConcurrencyMetrics::resolve(self.registry);
             AdaptiveLimiter::new(local.concurrency, Arc::clone(&self.live.concurrency), metrics)
         });
         let DirectoryParams { intentions, trust_domain, jwt, ext_authz, .. } = self.inputs.params;
-        let callers = Policy::compile(intentions, trust_domain);
+        let authz = Policy::compile(intentions, trust_domain);
         let jwt = self.live.verifier(jwt.as_ref(), self.registry);
         // Validation rejects unknown services.
         let ext_authz = ext_authz.as_ref().and_then(|params| {
@@ -380,15 +383,15 @@ impl Builder<'_> {
             let metrics = ExtAuthzMetrics::resolve(self.registry);
             Some(ExtAuthz { params: params.clone(), cluster: Arc::clone(cluster), metrics })
         });
-        InboundApp { route, cluster, jwt, ext_authz, concurrency, callers }
+        InboundApp { route, cluster, jwt, ext_authz, concurrency, authz }
     }
 }
 
 /// Headers of inbound requests that a client cannot set.
-fn reserved(params: &DirectoryParams) -> Arc<[HeaderName]> {
+fn reserved_headers(params: &DirectoryParams) -> Arc<[HeaderName]> {
     let claims = params.jwt.iter().flat_map(|jwt| &jwt.issuers).flat_map(|issuer| &issuer.forward_claims);
-    let said = params.ext_authz.iter().flat_map(|authz| &authz.upstream_headers);
-    claims.map(|(_, name)| name).chain(said).cloned().collect()
+    let authz_headers = params.ext_authz.iter().flat_map(|authz| &authz.upstream_headers);
+    claims.map(|(_, name)| name).chain(authz_headers).cloned().collect()
 }
 
 /// Pairs each endpoint of a name with one of the other address family: the n-th of one with the n-th of the other.
@@ -397,11 +400,11 @@ fn alternates(found: &[EndpointParams]) -> Vec<Option<EndpointAddress>> {
         EndpointAddress::Tcp(address) => address.is_ipv6(),
         EndpointAddress::Unix(_) => false,
     };
-    let (six, four): (Vec<&EndpointParams>, Vec<&EndpointParams>) = found.iter().partition(|one| is_v6(one));
-    let (mut next_six, mut next_four) = (six.iter().cycle(), four.iter().cycle());
+    let (v6, v4): (Vec<&EndpointParams>, Vec<&EndpointParams>) = found.iter().partition(|one| is_v6(one));
+    let (mut next_v6, mut next_v4) = (v6.iter().cycle(), v4.iter().cycle());
     found
         .iter()
-        .map(|endpoint| if is_v6(endpoint) { next_four.next() } else { next_six.next() })
+        .map(|endpoint| if is_v6(endpoint) { next_v4.next() } else { next_v6.next() })
         .map(|other| other.map(|other| other.address.clone()))
         .collect()
 }

@@ -8,7 +8,10 @@ use tokio::sync::watch;
 
 use super::{
     DirectoryParams,
-    build::members::{DiscoveredEndpoints, FailedInstances, Instances, Mismatch, fallen, gather, sidecars},
+    build::members::{
+        DiscoveredEndpoints, FailedInstances, Instances, Mismatch, discover_endpoints, failed_instances,
+        sidecars,
+    },
 };
 use crate::{
     membership::{Member, MemberState, MembershipView},
@@ -19,7 +22,7 @@ use crate::{
 
 /// Shortest time between two snapshots caused by members. A thousand members that join one by one would otherwise cause
 /// a thousand snapshots, each with new hash rings for all services.
-const PAUSE: Duration = Duration::from_millis(100);
+const MIN_PUBLISH_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Effect of a new view of the members.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -27,7 +30,7 @@ pub(super) enum ViewChange {
     /// No change for requests.
     Nothing,
     /// Only the health of endpoints changed, which needs no new snapshot.
-    Standings,
+    Health,
     /// The endpoints changed.
     Endpoints,
 }
@@ -45,9 +48,9 @@ pub(super) struct Discovery {
     pub(super) sidecars: Vec<(SocketAddr, Arc<str>)>,
     /// Addresses of failed instances as of the last snapshot. Empty for the first snapshot: this process has not seen
     /// any of its endpoints fail.
-    fallen: FailedInstances,
+    failed: FailedInstances,
     /// Mismatches that are already logged.
-    told: FxHashSet<Mismatch>,
+    logged_mismatches: FxHashSet<Mismatch>,
     not_before: Mono,
 }
 
@@ -55,7 +58,7 @@ impl Discovery {
     /// Starts with the current view.
     pub(super) fn new(views: Option<watch::Receiver<Arc<MembershipView>>>, params: &DirectoryParams) -> Self {
         let mut discovery = Self { views, ..Self::default() };
-        discovery.look(params);
+        discovery.refresh(params);
         discovery
     }
 
@@ -78,37 +81,39 @@ impl Discovery {
     }
 
     /// Updates the endpoints of the services in `params` from the latest view.
-    pub(super) fn look(&mut self, params: &DirectoryParams) -> ViewChange {
-        let awaited = self.awaits_members();
+    pub(super) fn refresh(&mut self, params: &DirectoryParams) -> ViewChange {
+        let was_awaiting = self.awaits_members();
         if let Some(views) = &mut self.views {
             self.view = Arc::clone(&views.borrow_and_update());
         }
-        let DiscoveredEndpoints { instances, mismatches } = gather(&params.clusters, &self.view);
+        let DiscoveredEndpoints { instances, mismatches } = discover_endpoints(&params.clusters, &self.view);
         self.log_mismatches(mismatches);
-        let mut seen = if instances == self.instances { ViewChange::Nothing } else { ViewChange::Standings };
+        let mut change = if instances == self.instances { ViewChange::Nothing } else { ViewChange::Health };
         for (service, found) in &instances {
             let known =
                 self.instances.get(service).map(|known| known.endpoints.as_slice()).unwrap_or_default();
             if known != found.endpoints {
                 let (before, now) = (known.len(), found.endpoints.len());
                 tracing::info!(%service, before, now, "mesh endpoints of the service changed");
-                seen = ViewChange::Endpoints;
+                change = ViewChange::Endpoints;
             }
         }
         self.instances = instances;
         let sidecars = if params.passthrough.is_some() { sidecars(&self.view) } else { Vec::new() };
-        if sidecars != self.sidecars || (params.passthrough.is_some() && awaited != self.awaits_members()) {
+        if sidecars != self.sidecars
+            || (params.passthrough.is_some() && was_awaiting != self.awaits_members())
+        {
             self.sidecars = sidecars;
-            seen = ViewChange::Endpoints;
+            change = ViewChange::Endpoints;
         }
-        seen
+        change
     }
 
     /// Records that a snapshot was built from the latest view.
-    pub(super) fn published(&mut self, now: Mono) {
-        self.not_before = now.after(PAUSE);
+    pub(super) fn on_published(&mut self, now: Mono) {
+        self.not_before = now.after(MIN_PUBLISH_INTERVAL);
         // After the build, which needed the old addresses to distinguish recovered endpoints from new ones.
-        self.fallen = fallen(&self.view, &self.instances, &self.fallen);
+        self.failed = failed_instances(&self.view, &self.instances, &self.failed);
     }
 
     /// Applies the reported health to the endpoints of `snapshot`, where requests read it.
@@ -120,29 +125,29 @@ impl Discovery {
 
     fn apply_to(&self, cluster: &Cluster, now: Mono) {
         let instances = self.instances.get(&cluster.params.name);
-        let fallen = self.fallen.get(&cluster.params.name);
-        let mut is_due = false;
+        let failed = self.failed.get(&cluster.params.name);
+        let mut needs_recount = false;
         for endpoint in &cluster.endpoints {
-            if fallen.is_some_and(|fallen| fallen.contains(&endpoint.address)) {
+            if failed.is_some_and(|failed| failed.contains(&endpoint.address)) {
                 endpoint.live.replace_failed();
-                is_due = true;
+                needs_recount = true;
             }
             // Services that are not discovered in the mesh have no reports.
-            let standing = instances.map(|of| of.standing(&endpoint.address)).unwrap_or_default();
-            let before = endpoint.live.heed(standing, clock::wall());
+            let health = instances.map(|of| of.health(&endpoint.address)).unwrap_or_default();
+            let before = endpoint.live.set_reported_health(health, clock::wall());
             // A new endpoint has to be counted once; otherwise its recovery from a failure would not be detected.
-            is_due |= before != standing || endpoint.live.is_new();
-            tell_health(cluster, &endpoint.label, before, standing);
+            needs_recount |= before != health || endpoint.live.is_new();
+            log_health_change(cluster, &endpoint.label, before, health);
         }
-        if is_due {
-            cluster.recount(now);
+        if needs_recount {
+            cluster.refresh(now);
         }
     }
 
     /// Logs each excluded member once, and again if it is excluded again later.
     fn log_mismatches(&mut self, mismatches: Vec<Mismatch>) {
         for Mismatch { service, node, is_secured, .. } in
-            mismatches.iter().filter(|one| !self.told.contains(one))
+            mismatches.iter().filter(|one| !self.logged_mismatches.contains(one))
         {
             let reason = if *is_secured {
                 "the member uses mutual TLS, the service is configured without it"
@@ -151,11 +156,11 @@ impl Discovery {
             };
             tracing::info!(%service, %node, reason, "mesh member not used as an endpoint: mutual TLS mismatch");
         }
-        self.told = mismatches.into_iter().collect();
+        self.logged_mismatches = mismatches.into_iter().collect();
     }
 }
 
-fn tell_health(cluster: &Cluster, endpoint: &str, before: ReportedHealth, now: ReportedHealth) {
+fn log_health_change(cluster: &Cluster, endpoint: &str, before: ReportedHealth, now: ReportedHealth) {
     let service = &cluster.params.name;
     match (before.is_unhealthy, now.is_unhealthy) {
         (false, true) => {

@@ -21,7 +21,7 @@ use crate::{snapshot::EndpointParams, telemetry::metrics::DnsResult};
 const MAX_ENDPOINTS: usize = 4096;
 
 /// Timeout of one resolution, including retries and the targets of SRV records.
-const DEADLINE: Duration = Duration::from_secs(10);
+const RESOLVE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Endpoints of a name.
 #[derive(Clone, Debug, PartialEq)]
@@ -31,7 +31,7 @@ pub struct Resolution {
     /// The lowest TTL of all records involved; may be zero.
     pub ttl: Duration,
     /// Number of endpoints over the limit, which are ignored.
-    pub left_out: usize,
+    pub ignored: usize,
 }
 
 /// Why a name has no endpoints. The message includes the cause.
@@ -66,7 +66,7 @@ pub enum DnsError {
 /// A failed lookup.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{error}")]
-pub struct Unresolved {
+pub struct LookupError {
     /// The name without endpoints: the requested one, completed with the last search domain, or the target of an SRV
     /// record.
     pub name: String,
@@ -98,9 +98,9 @@ impl Resolution {
             a.address.cmp(&b.address).then(a.priority.cmp(&b.priority)).then(b.weight.cmp(&a.weight))
         });
         endpoints.dedup_by(|later, first| later.address == first.address);
-        let left_out = endpoints.len().saturating_sub(MAX_ENDPOINTS);
+        let ignored = endpoints.len().saturating_sub(MAX_ENDPOINTS);
         endpoints.truncate(MAX_ENDPOINTS);
-        Self { endpoints, ttl, left_out }
+        Self { endpoints, ttl, ignored }
     }
 }
 
@@ -124,6 +124,6 @@ mod tests {
         let many = (0..5000_u16)
             .map(|port| EndpointParams::new(EndpointAddress::Tcp(([10, 0, 0, 1], port + 1).into())));
         let answer = Resolution::new(many.collect(), Duration::ZERO);
-        assert_eq!((answer.endpoints.len(), answer.left_out), (MAX_ENDPOINTS, 904));
+        assert_eq!((answer.endpoints.len(), answer.ignored), (MAX_ENDPOINTS, 904));
     }
 }

@@ -12,14 +12,14 @@ use super::{
     DirectoryParams, Inputs, LiveTable,
     build::{self, build, canary},
     discovery::{Discovery, ViewChange},
-    dns::{Resolver, Unresolved},
+    dns::{LookupError, Resolver},
     failed_lookups::FailedLookups,
 };
 use crate::{
     identity::MeshTls,
     membership::MembershipView,
     policy::{authz::overbroad_denials, route::Action},
-    rt::{DrainWatch, Phase, clock, long_work},
+    rt::{DrainWatch, Phase, clock, run_blocking},
     snapshot::{ClusterParams, EndpointParams, EndpointSource, SnapshotCell},
     telemetry::{
         metrics::{ConfigMetrics, DnsMetrics, DnsResult, LiveLabels, Registry, RouteLabels},
@@ -29,19 +29,19 @@ use crate::{
 };
 
 /// Length of the queue of changes. Senders wait when it is full, so no change is lost.
-const QUEUE: usize = 64;
+const QUEUE_CAPACITY: usize = 64;
 /// Most rules in one log line.
-const MOST_TOLD: usize = 20;
+const MAX_LOGGED_RULES: usize = 20;
 /// First delay after a failed lookup; doubled up to the service's refresh interval.
-const RETRY_AFTER: Duration = Duration::from_secs(1);
+const INITIAL_RETRY_DELAY: Duration = Duration::from_secs(1);
 /// How long the first snapshot waits for DNS.
-const FIRST_LOOK_UP: Duration = Duration::from_secs(3);
+const INITIAL_LOOKUP_TIMEOUT: Duration = Duration::from_secs(3);
 
 enum Change {
     Configure {
         params: Box<DirectoryParams>,
         tracing: TraceParams,
-        noticed: Mono,
+        detected_at: Mono,
         done: oneshot::Sender<u64>,
     },
     Resolved {
@@ -58,20 +58,20 @@ pub struct Publisher {
     /// Generation of the last published snapshot.
     pub published: watch::Receiver<u64>,
     /// Names that cannot be resolved at present.
-    pub failed_look_ups: FailedLookups,
+    pub failed_lookups: FailedLookups,
 }
 
 impl Publisher {
-    /// Applies `params` and returns the generation of the snapshot once it is live. `noticed` is when the change was
+    /// Applies `params` and returns the generation of the snapshot once it is live. `detected_at` is when the change was
     /// detected, for the metric. Returns `None` if the directory has stopped.
     pub async fn configure(
         &self,
         params: DirectoryParams,
         tracing: TraceParams,
-        noticed: Mono,
+        detected_at: Mono,
     ) -> Option<u64> {
         let (done, published) = oneshot::channel();
-        let change = Change::Configure { params: Box::new(params), tracing, noticed, done };
+        let change = Change::Configure { params: Box::new(params), tracing, detected_at, done };
         self.changes.send(change).await.ok()?;
         published.await.ok()
     }
@@ -89,12 +89,12 @@ pub struct Directory {
     metrics: ConfigMetrics,
     resolver: Arc<Resolver>,
     mesh: Option<Arc<MeshTls>>,
-    look_ups: FxHashMap<Arc<str>, (EndpointSource, AbortHandle)>,
-    failed_look_ups: FailedLookups,
+    lookups: FxHashMap<Arc<str>, (EndpointSource, AbortHandle)>,
+    failed_lookups: FailedLookups,
     seed: u64,
     generation: u64,
     /// Rules that are already logged as denying more than their text suggests.
-    wide: Vec<Arc<str>>,
+    overbroad: Vec<Arc<str>>,
     cell: SnapshotCell,
     changes: mpsc::Receiver<Change>,
     sender: mpsc::Sender<Change>,
@@ -113,8 +113,8 @@ impl Directory {
         members: Option<watch::Receiver<Arc<MembershipView>>>,
         seed: u64,
     ) -> (Self, SnapshotCell, Publisher) {
-        let failed_look_ups = FailedLookups::default();
-        let resolved = first_look_up(&params.clusters, &FxHashMap::default(), &resolver).await;
+        let failed_lookups = FailedLookups::default();
+        let resolved = initial_lookup(&params.clusters, &FxHashMap::default(), &resolver).await;
         // After DNS, so that the first snapshot has all members that are known by then.
         let discovery = Discovery::new(members, &params);
         let mut live = LiveTable::default();
@@ -128,15 +128,15 @@ impl Directory {
             tracing: &tracing,
             mesh: mesh.as_deref(),
             seed,
-            found: None,
+            discovered_at: None,
         };
         let snapshot = build(&inputs, 1, &mut live, &registry);
         discovery.apply(&snapshot, clock::now());
         let cell: SnapshotCell = Arc::new(Live::new(Arc::new(snapshot)));
-        let (sender, changes) = mpsc::channel(QUEUE);
+        let (sender, changes) = mpsc::channel(QUEUE_CAPACITY);
         let (published, watch) = watch::channel(1);
         let publisher =
-            Publisher { changes: sender.clone(), published: watch, failed_look_ups: failed_look_ups.clone() };
+            Publisher { changes: sender.clone(), published: watch, failed_lookups: failed_lookups.clone() };
         let metrics = ConfigMetrics::resolve(&registry);
         let mut directory = Self {
             params,
@@ -148,18 +148,18 @@ impl Directory {
             registry,
             resolver,
             mesh,
-            look_ups: FxHashMap::default(),
-            failed_look_ups,
+            lookups: FxHashMap::default(),
+            failed_lookups,
             seed,
             generation: 1,
-            wide: Vec::new(),
+            overbroad: Vec::new(),
             cell: Arc::clone(&cell),
             changes,
             sender,
             published,
         };
-        directory.keep_resolving();
-        directory.log_wide_rules();
+        directory.reconcile_lookups();
+        directory.log_overbroad_rules();
         (directory, cell, publisher)
     }
 
@@ -169,35 +169,36 @@ impl Directory {
             let change = tokio::select! {
                 () = drain.reached(Phase::Stopped) => return,
                 () = self.discovery.changed() => {
-                    self.look_at_members();
+                    self.refresh_members();
                     continue;
                 }
                 change = self.changes.recv() => change,
             };
             let Some(change) = change else { return };
             match change {
-                Change::Configure { params, tracing, noticed, done } => {
+                Change::Configure { params, tracing, detected_at, done } => {
                     // The old params may be large and are freed here, too.
-                    long_work(|| {
+                    run_blocking(|| {
                         self.params = *params;
                         self.live.read_external(&self.params.clusters);
                     });
                     self.tracing = tracing;
-                    self.keep_resolving();
+                    self.reconcile_lookups();
                     // A new service would otherwise be published without endpoints while its first lookup runs.
-                    let found = first_look_up(&self.params.clusters, &self.resolved, &self.resolver).await;
+                    let found = initial_lookup(&self.params.clusters, &self.resolved, &self.resolver).await;
                     self.resolved.extend(found);
-                    self.discovery.look(&self.params);
+                    self.discovery.refresh(&self.params);
                     self.publish();
-                    self.log_wide_rules();
-                    self.metrics.published(clock::now().since(noticed));
+                    self.log_overbroad_rules();
+                    self.metrics.record_publish(clock::now().since(detected_at));
                     // If the caller no longer waits, the configuration is live all the same.
                     let _ = done.send(self.generation);
                 }
                 Change::Resolved { service, source, endpoints } => {
                     // Ignore results for a source that was replaced by a reload.
-                    let wanted = self.look_ups.get(&service).is_some_and(|(current, _)| *current == source);
-                    if wanted && self.resolved.get(&service) != Some(&endpoints) {
+                    let is_current =
+                        self.lookups.get(&service).is_some_and(|(current, _)| *current == source);
+                    if is_current && self.resolved.get(&service) != Some(&endpoints) {
                         tracing::info!(%service, endpoints = endpoints.len(), "resolved addresses of the service changed");
                         self.resolved.insert(service, endpoints);
                         self.publish();
@@ -208,31 +209,31 @@ impl Directory {
     }
 
     /// Logs once which rules deny more than their text suggests.
-    fn log_wide_rules(&mut self) {
-        let wide = overbroad_denials(&self.params.intentions);
-        if !wide.is_empty() && wide != self.wide {
-            let rules: Vec<_> = wide.iter().take(MOST_TOLD).collect();
+    fn log_overbroad_rules(&mut self) {
+        let overbroad = overbroad_denials(&self.params.intentions);
+        if !overbroad.is_empty() && overbroad != self.overbroad {
+            let rules: Vec<_> = overbroad.iter().take(MAX_LOGGED_RULES).collect();
             tracing::info!(
                 ?rules,
-                count = wide.len(),
+                count = overbroad.len(),
                 "authorization rules deny more than their text suggests: paths also match in other letter case \
                  and with a trailing slash (unless `exact: true`), header values also match list items, and `*` \
                  also matches clients without an identity"
             );
         }
-        self.wide = wide;
+        self.overbroad = overbroad;
     }
 
-    fn look_at_members(&mut self) {
-        match self.discovery.look(&self.params) {
+    fn refresh_members(&mut self) {
+        match self.discovery.refresh(&self.params) {
             ViewChange::Nothing => {}
-            ViewChange::Standings => self.discovery.apply(&self.cell.load(), clock::now()),
+            ViewChange::Health => self.discovery.apply(&self.cell.load(), clock::now()),
             ViewChange::Endpoints => self.publish(),
         }
     }
 
     fn publish(&mut self) {
-        long_work(|| self.build_and_swap());
+        run_blocking(|| self.build_and_swap());
         self.published.send_replace(self.generation);
     }
 
@@ -247,39 +248,39 @@ impl Directory {
             tracing: &self.tracing,
             mesh: self.mesh.as_deref(),
             seed: self.seed,
-            found: Some(clock::now()),
+            discovered_at: Some(clock::now()),
         };
         let snapshot = build(&inputs, self.generation, &mut self.live, &self.registry);
         // Before publishing, so that no endpoint that is known to be unhealthy gets a request.
         self.discovery.apply(&snapshot, clock::now());
-        self.discovery.published(clock::now());
+        self.discovery.on_published(clock::now());
         self.registry.retain(&labels(&self.params), clock::now());
         // Requests keep the parts of the old snapshot that they use. The rest is freed here, not on a worker.
         drop(self.cell.swap(Arc::new(snapshot)));
     }
 
     /// Starts lookups of new names and stops those of removed names.
-    fn keep_resolving(&mut self) {
+    fn reconcile_lookups(&mut self) {
         let clusters = self.params.clusters.iter();
         let named = clusters.filter(|cluster| matches!(cluster.source, EndpointSource::Dns { .. }));
-        let wanted: FxHashMap<Arc<str>, EndpointSource> =
+        let desired: FxHashMap<Arc<str>, EndpointSource> =
             named.map(|cluster| (Arc::clone(&cluster.name), cluster.source.clone())).collect();
         let resolved = &mut self.resolved;
-        self.look_ups.retain(|service, (source, task)| {
-            let now = wanted.get(service);
-            let keep = now == Some(source);
+        self.lookups.retain(|service, (source, task)| {
+            let current = desired.get(service);
+            let keep = current == Some(source);
             if !keep {
                 task.abort();
-                self.failed_look_ups.clear(service);
+                self.failed_lookups.clear(service);
             }
             // A change of the refresh interval keeps the addresses.
-            if !now.is_some_and(|now| asks_the_same(now, source)) {
+            if !current.is_some_and(|current| is_same_query(current, source)) {
                 resolved.remove(service);
             }
             keep
         });
-        for (service, source) in wanted {
-            if self.look_ups.contains_key(&service) {
+        for (service, source) in desired {
+            if self.lookups.contains_key(&service) {
                 continue;
             }
             let work = resolve_periodically(
@@ -287,34 +288,34 @@ impl Directory {
                 Arc::clone(&service),
                 source.clone(),
                 self.sender.clone(),
-                self.failed_look_ups.clone(),
+                self.failed_lookups.clone(),
                 DnsMetrics::resolve(&self.registry, &service),
             );
             let task = tokio::spawn(work).abort_handle();
-            self.look_ups.insert(service, (source, task));
+            self.lookups.insert(service, (source, task));
         }
     }
 }
 
 impl Drop for Directory {
     fn drop(&mut self) {
-        for (_, task) in self.look_ups.values() {
+        for (_, task) in self.lookups.values() {
             task.abort();
         }
     }
 }
 
 /// Whether two sources have the same name and port, and so the same addresses.
-fn asks_the_same(one: &EndpointSource, other: &EndpointSource) -> bool {
-    let asked = |source: &EndpointSource| match source {
+fn is_same_query(one: &EndpointSource, other: &EndpointSource) -> bool {
+    let query = |source: &EndpointSource| match source {
         EndpointSource::Dns { name, port, .. } => Some((Arc::clone(name), *port)),
         EndpointSource::Static(_) | EndpointSource::Mesh => None,
     };
-    asked(one) == asked(other)
+    query(one) == query(other)
 }
 
 /// Resolves the names of services that are not `known`, waiting a few seconds at most.
-async fn first_look_up(
+async fn initial_lookup(
     clusters: &[Arc<ClusterParams>],
     known: &FxHashMap<Arc<str>, Vec<EndpointParams>>,
     resolver: &Arc<Resolver>,
@@ -324,7 +325,7 @@ async fn first_look_up(
     for cluster in clusters.iter().filter(|cluster| !known.contains_key(&cluster.name)) {
         let EndpointSource::Dns { name, port, .. } = cluster.source.clone() else { continue };
         let (resolver, service) = (Arc::clone(resolver), Arc::clone(&cluster.name));
-        running.spawn(async move { (service, resolver.look_up(&name, port).await) });
+        running.spawn(async move { (service, resolver.lookup(&name, port).await) });
     }
     let all = async {
         while let Some(done) = running.join_next().await {
@@ -334,7 +335,7 @@ async fn first_look_up(
             }
         }
     };
-    if tokio::time::timeout(FIRST_LOOK_UP, all).await.is_err() {
+    if tokio::time::timeout(INITIAL_LOOKUP_TIMEOUT, all).await.is_err() {
         tracing::warn!("some service names are not resolved yet; starting without them");
     }
     found
@@ -350,22 +351,22 @@ async fn resolve_periodically(
 ) {
     let EndpointSource::Dns { name, port, min_refresh } = &source else { return };
     let mut failures: u32 = 0;
-    let mut told: Option<Unresolved> = None;
-    let mut left_out = 0;
+    let mut last_logged: Option<LookupError> = None;
+    let mut ignored = 0;
     loop {
-        let wait = match resolver.look_up(name, *port).await {
+        let wait = match resolver.lookup(name, *port).await {
             Ok(answer) => {
                 failures = 0;
                 failed.clear(&service);
-                metrics.looked_up(DnsResult::Ok);
-                if let Some(Unresolved { name, .. }) = told.take() {
+                metrics.record_lookup(DnsResult::Ok);
+                if let Some(LookupError { name, .. }) = last_logged.take() {
                     tracing::info!(%service, name, endpoints = answer.endpoints.len(), "service name resolved again");
                 }
-                if answer.left_out > 0 && left_out == 0 {
+                if answer.ignored > 0 && ignored == 0 {
                     let used = answer.endpoints.len();
-                    tracing::warn!(%service, used, left_out = answer.left_out, "service name resolves to too many addresses; ignoring the rest");
+                    tracing::warn!(%service, used, left_out = answer.ignored, "service name resolves to too many addresses; ignoring the rest");
                 }
-                left_out = answer.left_out;
+                ignored = answer.ignored;
                 let wait = answer.ttl.max(*min_refresh);
                 let resolved = Change::Resolved {
                     service: Arc::clone(&service),
@@ -378,11 +379,13 @@ async fn resolve_periodically(
                 wait
             }
             Err(unresolved) => {
-                metrics.looked_up(unresolved.error.result());
-                failed.note(&service, sentence(&unresolved), clock::wall());
-                tell_unresolved(&service, &unresolved, &mut told);
+                metrics.record_lookup(unresolved.error.result());
+                failed.record(&service, describe_lookup_error(&unresolved), clock::wall());
+                log_lookup_error(&service, &unresolved, &mut last_logged);
                 failures = failures.saturating_add(1);
-                RETRY_AFTER.saturating_mul(1 << failures.min(6)).min((*min_refresh).max(RETRY_AFTER))
+                INITIAL_RETRY_DELAY
+                    .saturating_mul(1 << failures.min(6))
+                    .min((*min_refresh).max(INITIAL_RETRY_DELAY))
             }
         };
         tokio::time::sleep(wait).await;
@@ -390,26 +393,26 @@ async fn resolve_periodically(
 }
 
 /// Logs a failed lookup, unless the same failure was logged last.
-fn tell_unresolved(service: &str, unresolved: &Unresolved, told: &mut Option<Unresolved>) {
-    if told.as_ref().is_some_and(|told| is_same(told, unresolved)) {
+fn log_lookup_error(service: &str, unresolved: &LookupError, last_logged: &mut Option<LookupError>) {
+    if last_logged.as_ref().is_some_and(|last_logged| is_same_failure(last_logged, unresolved)) {
         return;
     }
-    let Unresolved { name, servers, error } = unresolved;
+    let LookupError { name, servers, error } = unresolved;
     tracing::warn!(
         service, name, ?servers, answer = error.result().as_str(), %error,
         "cannot resolve service name; keeping the last known addresses"
     );
-    *told = Some(unresolved.clone());
+    *last_logged = Some(unresolved.clone());
 }
 
 /// Describes a failed lookup: the name, the servers and the cause.
-fn sentence(Unresolved { name, servers, error }: &Unresolved) -> String {
-    let asked = if servers.is_empty() { String::new() } else { format!(" by {}", servers.join(", ")) };
-    format!("cannot resolve {name}{asked}: {error}")
+fn describe_lookup_error(LookupError { name, servers, error }: &LookupError) -> String {
+    let by_servers = if servers.is_empty() { String::new() } else { format!(" by {}", servers.join(", ")) };
+    format!("cannot resolve {name}{by_servers}: {error}")
 }
 
 /// Whether two lookups failed for the same reason, regardless of the exact message.
-fn is_same(one: &Unresolved, other: &Unresolved) -> bool {
+fn is_same_failure(one: &LookupError, other: &LookupError) -> bool {
     one.name == other.name && one.error.result() == other.error.result()
 }
 

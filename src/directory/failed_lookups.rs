@@ -21,7 +21,7 @@ pub struct FailedLookups(Arc<Mutex<BTreeMap<Arc<str>, FailedLookup>>>);
 
 impl FailedLookups {
     /// Records that the lookup for `service` failed at `now`.
-    pub(super) fn note(&self, service: &Arc<str>, error: String, now: SystemTime) {
+    pub(super) fn record(&self, service: &Arc<str>, error: String, now: SystemTime) {
         let mut all = self.lock();
         let known = all
             .entry(Arc::clone(service))
@@ -54,8 +54,8 @@ mod tests {
     #[test]
     fn a_failure_keeps_its_beginning_and_has_the_last_reason() {
         let (failed, at, service) = (FailedLookups::default(), SystemTime::UNIX_EPOCH, Arc::from("db"));
-        failed.note(&service, "timeout".to_owned(), at);
-        failed.note(&service, "NXDOMAIN".to_owned(), at + Duration::from_secs(9));
+        failed.record(&service, "timeout".to_owned(), at);
+        failed.record(&service, "NXDOMAIN".to_owned(), at + Duration::from_secs(9));
         let expected = FailedLookup { since: at, error: "NXDOMAIN".to_owned() };
         assert_eq!(failed.all().get("db"), Some(&expected));
         failed.clear("db");

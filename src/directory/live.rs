@@ -52,7 +52,7 @@ pub struct LiveTable {
 }
 
 /// Formats an error with its causes in one line.
-fn chain(error: &dyn std::error::Error) -> String {
+fn error_chain(error: &dyn std::error::Error) -> String {
     let causes = std::iter::successors(error.source(), |cause| cause.source());
     causes.fold(error.to_string(), |text, cause| format!("{text}: {cause}"))
 }
@@ -96,16 +96,16 @@ impl LiveTable {
     /// The TLS of a service in the mesh, with its sessions for resumption.
     pub(super) fn peer(&mut self, service: &Arc<str>, mesh: &MeshTls) -> UpstreamTls {
         // Never fall back to plaintext. Validation ensures that every service name fits into a SPIFFE ID.
-        let made =
-            || mesh.peer(service).map_or(UpstreamTls::Impossible, |peer| UpstreamTls::Mesh(Arc::new(peer)));
-        self.peers.entry(Arc::clone(service)).or_insert_with(made).clone()
+        let create =
+            || mesh.peer(service).map_or(UpstreamTls::Unusable, |peer| UpstreamTls::Mesh(Arc::new(peer)));
+        self.peers.entry(Arc::clone(service)).or_insert_with(create).clone()
     }
 
     /// The TLS of the workload `id`.
     pub(super) fn workload(&mut self, id: &SpiffeId, mesh: &MeshTls) -> UpstreamTls {
-        let made =
-            || mesh.workload(id).map_or(UpstreamTls::Impossible, |peer| UpstreamTls::Mesh(Arc::new(peer)));
-        self.workloads.entry(id.clone()).or_insert_with(made).clone()
+        let create =
+            || mesh.workload(id).map_or(UpstreamTls::Unusable, |peer| UpstreamTls::Mesh(Arc::new(peer)));
+        self.workloads.entry(id.clone()).or_insert_with(create).clone()
     }
 
     /// The sidecars of other machines: members of the mesh, and configured endpoints that use its TLS.
@@ -119,7 +119,7 @@ impl LiveTable {
             }
         }
         let Some(mesh) = inputs.mesh else { return known };
-        known.are_awaited = inputs.awaits_members;
+        known.is_discovering = inputs.awaits_members;
         let mut add = |address: SocketAddr, service: &Arc<str>, tls: Arc<PeerTls>, live: &mut Self| {
             let live = live.sidecars.entry((address, Arc::clone(service))).or_default();
             let live = Arc::clone(live);
@@ -152,8 +152,8 @@ impl LiveTable {
             let tls = match ExternalTls::new(params) {
                 Ok(tls) => UpstreamTls::External(Arc::new(tls)),
                 Err(error) => {
-                    tracing::error!(service = %cluster.name, error = %chain(&error), "cannot set up TLS to the service; no connections are made");
-                    UpstreamTls::Impossible
+                    tracing::error!(service = %cluster.name, error = %error_chain(&error), "cannot set up TLS to the service; no connections are made");
+                    UpstreamTls::Unusable
                 }
             };
             Some((Arc::clone(&cluster.name), tls))
@@ -163,7 +163,7 @@ impl LiveTable {
 
     /// The TLS of a service outside of the mesh, as last read.
     pub(super) fn external(&self, service: &Arc<str>) -> UpstreamTls {
-        self.externals.get(service).cloned().unwrap_or(UpstreamTls::Impossible)
+        self.externals.get(service).cloned().unwrap_or(UpstreamTls::Unusable)
     }
 
     /// The JWT verifier for `params`. It is reused while they are the same; the keys of an issuer are always reused.
@@ -192,7 +192,7 @@ impl LiveTable {
     }
 
     /// Removes all state that no snapshot uses. Endpoints are marked as retired, so that pools close their connections.
-    pub(super) fn forget_unused(&mut self, used: &[Arc<EndpointLive>]) {
+    pub(super) fn remove_unused(&mut self, used: &[Arc<EndpointLive>]) {
         let used: rustc_hash::FxHashSet<_> = used.iter().map(|live| live.id()).collect();
         self.endpoints.retain(|_, live| {
             let keep = used.contains(&live.id());

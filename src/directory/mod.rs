@@ -11,7 +11,7 @@ pub mod dns;
 
 pub use build::{
     Inputs, build,
-    members::{DiscoveredEndpoints, Instances, Mismatch, gather},
+    members::{DiscoveredEndpoints, Instances, Mismatch, discover_endpoints},
 };
 pub use driver::{Directory, Publisher};
 pub use failed_lookups::{FailedLookup, FailedLookups};

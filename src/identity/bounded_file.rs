@@ -10,7 +10,7 @@ use std::{
 };
 
 /// Maximum file size. The certificates of all public authorities together need a fifth of it.
-pub(crate) const MAX_FILE: u64 = 1024 * 1024;
+pub(crate) const MAX_FILE_BYTES: u64 = 1024 * 1024;
 
 /// Permission bits of users that neither own a file nor belong to its group.
 const OTHERS: u32 = 0o007;
@@ -52,7 +52,7 @@ pub enum FileError {
     Exposed(PathBuf),
     /// A secret that every user of the machine can change.
     #[error("{} holds a secret that every user can change: remove this permission (chmod o-w)", .0.display())]
-    Changeable(PathBuf),
+    WorldWritable(PathBuf),
 }
 
 /// Reads the file at `path`. Blocks.
@@ -64,8 +64,8 @@ pub(crate) fn read(path: &Path, readers: Readers) -> Result<Vec<u8>, FileError> 
     let (file, mode) = open(path).map_err(unreadable)?;
     check_mode(path, mode, readers)?;
     let mut content = Vec::new();
-    file.take(MAX_FILE + 1).read_to_end(&mut content).map_err(unreadable)?;
-    if content.len() as u64 > MAX_FILE {
+    file.take(MAX_FILE_BYTES + 1).read_to_end(&mut content).map_err(unreadable)?;
+    if content.len() as u64 > MAX_FILE_BYTES {
         return Err(FileError::TooLong(path.to_owned()));
     }
     Ok(content)
@@ -74,12 +74,12 @@ pub(crate) fn read(path: &Path, readers: Readers) -> Result<Vec<u8>, FileError> 
 /// Checks whether a file with these permission bits may be used.
 ///
 /// # Errors
-/// [`FileError::Exposed`], [`FileError::Changeable`].
+/// [`FileError::Exposed`], [`FileError::WorldWritable`].
 pub(super) fn check_mode(path: &Path, mode: u32, readers: Readers) -> Result<(), FileError> {
     match readers {
         Readers::OwnerAndGroup if mode & OTHERS != 0 => Err(FileError::Exposed(path.to_owned())),
         Readers::AnybodyWithWarning if mode & OTHERS_WRITE != 0 => {
-            Err(FileError::Changeable(path.to_owned()))
+            Err(FileError::WorldWritable(path.to_owned()))
         }
         Readers::AnybodyWithWarning if mode & OTHERS != 0 => {
             warn_once(path, mode);
@@ -106,11 +106,11 @@ fn warn_once(path: &Path, mode: u32) {
 /// Returns a warning for each secret file that every user can read, for commands without a log.
 pub fn exposed_secrets() -> Vec<String> {
     let exposed = EXPOSED.lock().unwrap_or_else(PoisonError::into_inner);
-    let told = |(path, mode): &(PathBuf, u32)| {
+    let warning = |(path, mode): &(PathBuf, u32)| {
         let mode = mode & 0o777;
         format!("{} holds a secret that every user can read (mode {mode:04o}): chmod o-rwx", path.display())
     };
-    exposed.iter().map(told).collect()
+    exposed.iter().map(warning).collect()
 }
 
 /// Opens a regular file for reading and returns its permission bits. Never waits: opening a pipe without a writer would

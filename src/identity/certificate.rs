@@ -31,7 +31,7 @@ pub enum CertificateError {
 
 /// The relevant content of a certificate.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Facts {
+pub struct CertificateInfo {
     /// The identity of its holder.
     pub id: SpiffeId,
     /// The serial number, in hexadecimal digits without separators.
@@ -42,7 +42,7 @@ pub struct Facts {
     pub not_after: SystemTime,
 }
 
-impl Facts {
+impl CertificateInfo {
     /// Reads a leaf certificate. Checks only the names and dates.
     ///
     /// # Errors
@@ -63,7 +63,7 @@ impl Facts {
 
     /// Returns the facts with the service name that the identity has in `domain`.
     pub fn in_domain(self, domain: &TrustDomain) -> Self {
-        Self { id: domain.read(self.id), ..self }
+        Self { id: domain.resolve_service(self.id), ..self }
     }
 }
 
@@ -89,11 +89,11 @@ fn identity(certificate: &X509Certificate<'_>) -> Result<SpiffeId, CertificateEr
 pub(super) fn alternative_names<'c>(
     certificate: &'c X509Certificate<'_>,
 ) -> impl Iterator<Item = &'c GeneralName<'c>> {
-    certificate.extensions().iter().flat_map(|extension| names_in(extension.parsed_extension()))
+    certificate.extensions().iter().flat_map(|extension| extension_names(extension.parsed_extension()))
 }
 
 /// Returns the alternative names in an extension; none if it is of another kind.
-pub(super) fn names_in<'c>(extension: &'c ParsedExtension<'_>) -> &'c [GeneralName<'c>] {
+pub(super) fn extension_names<'c>(extension: &'c ParsedExtension<'_>) -> &'c [GeneralName<'c>] {
     match extension {
         ParsedExtension::SubjectAlternativeName(names) => &names.general_names,
         _ => &[],

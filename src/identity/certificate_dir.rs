@@ -37,7 +37,7 @@ impl CertificateDir {
             cert: current.join(CERTIFICATE),
             key: current.join(KEY),
             ca: current.join(ROOTS),
-            crl: Some(current.join(LISTS)),
+            crl: Some(current.join(CRLS)),
         };
         files.read().map(Some)
     }
@@ -50,18 +50,18 @@ impl CertificateDir {
         ca::make_directory(&self.0)?;
         let sets: Vec<(u64, String)> = ca::names_in(&self.0)?
             .into_iter()
-            .filter_map(|name| Some((name.strip_prefix(SET)?.parse().ok()?, name)))
+            .filter_map(|name| Some((name.strip_prefix(SET_PREFIX)?.parse().ok()?, name)))
             .collect();
         let number = sets.iter().map(|(number, _)| *number).max().unwrap_or(0).saturating_add(1);
-        let name = format!("{SET}{number}");
+        let name = format!("{SET_PREFIX}{number}");
         let set = self.0.join(&name);
         ca::make_directory(&set)?;
         ca::write(&set.join(KEY), &files.key, Mode::Private)?;
         ca::write(&set.join(CERTIFICATE), &files.chain, Mode::Public)?;
         ca::write(&set.join(ROOTS), &files.roots, Mode::Public)?;
-        ca::write(&set.join(LISTS), &files.lists, Mode::Public)?;
+        ca::write(&set.join(CRLS), &files.crls, Mode::Public)?;
         let current = self.0.join(CURRENT);
-        self.point(&current, &name).map_err(|source| ca::failed("write", &current, source))?;
+        self.update_link(&current, &name).map_err(|source| ca::file_error("write", &current, source))?;
         for (_, old) in sets {
             // No longer needed. If this fails, the next write tries again.
             let _ = fs::remove_dir_all(self.0.join(old));
@@ -69,21 +69,21 @@ impl CertificateDir {
         Ok(())
     }
 
-    fn point(&self, current: &Path, name: &str) -> io::Result<()> {
-        let draft = self.0.join(".current.draft");
-        ca::remove_if_there(&draft)?;
-        symlink(name, &draft)?;
-        fs::rename(&draft, current)?;
+    fn update_link(&self, current: &Path, name: &str) -> io::Result<()> {
+        let temp_path = self.0.join(".current.draft");
+        ca::remove_if_exists(&temp_path)?;
+        symlink(name, &temp_path)?;
+        fs::rename(&temp_path, current)?;
         File::open(&self.0)?.sync_all()
     }
 }
 
 const CURRENT: &str = "current";
-const SET: &str = "set-";
+const SET_PREFIX: &str = "set-";
 const CERTIFICATE: &str = "tls.crt";
 const KEY: &str = "tls.key";
 const ROOTS: &str = "ca.crt";
-const LISTS: &str = "crl.pem";
+const CRLS: &str = "crl.pem";
 
 #[cfg(test)]
 mod tests {
@@ -102,8 +102,8 @@ mod tests {
                 chain: part("chain"),
                 key: part("key"),
                 roots: part("roots"),
-                lists: part("lists"),
-                others: Vec::new(),
+                crls: part("lists"),
+                federated: Vec::new(),
             }
         };
         for text in ["first", "second", "third"] {

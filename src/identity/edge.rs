@@ -50,14 +50,14 @@ pub enum EdgeError {
     #[error(transparent)]
     File(#[from] FileError),
     /// A file does not contain a certificate or a key.
-    #[error("{} contains no usable {what}: {why}", .path.display())]
+    #[error("{} contains no usable {what}: {reason}", .path.display())]
     Malformed {
         /// The file.
         path: PathBuf,
         /// The expected content.
         what: &'static str,
         /// The reason.
-        why: EncodedError,
+        reason: EncodedError,
     },
     /// Certificate and key do not match.
     #[error("the key {} does not match the certificate {}", .key.display(), .cert.display())]
@@ -74,7 +74,7 @@ pub enum EdgeError {
 
 /// A certificate and the names that it is valid for.
 #[derive(Debug)]
-struct Shown {
+struct ServerCertificate {
     names: Vec<String>,
     certified: Arc<CertifiedKey>,
 }
@@ -86,24 +86,26 @@ type Contents = Vec<(Vec<u8>, Vec<u8>)>;
 #[derive(Debug)]
 pub struct EdgeTls {
     params: EdgeParams,
-    shown: Arc<Live<Vec<Shown>>>,
+    certificates: Arc<Live<Vec<ServerCertificate>>>,
     /// Digests of the files in use, which avoid a second copy of the keys.
-    used: Mutex<Vec<[u8; 32]>>,
+    digests: Mutex<Vec<[u8; 32]>>,
     /// The rustls configuration.
     pub(crate) config: Arc<ServerConfig>,
 }
 
 #[derive(Debug)]
-struct ByName(Arc<Live<Vec<Shown>>>);
+struct SniResolver(Arc<Live<Vec<ServerCertificate>>>);
 
-impl ResolvesServerCert for ByName {
+impl ResolvesServerCert for SniResolver {
     fn resolve(&self, hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
-        let shown = self.0.peek();
-        let asked = hello.server_name();
-        let fits = |one: &&Shown| asked.is_some_and(|asked| one.names.iter().any(|name| covers(name, asked)));
+        let certificates = self.0.peek();
+        let requested = hello.server_name();
+        let fits = |one: &&ServerCertificate| {
+            requested.is_some_and(|requested| one.names.iter().any(|name| matches_name(name, requested)))
+        };
         // A client that asked for another name rejects the certificate itself, with a better error than an alert could
         // give.
-        shown.iter().find(fits).or_else(|| shown.first()).map(|one| Arc::clone(&one.certified))
+        certificates.iter().find(fits).or_else(|| certificates.first()).map(|one| Arc::clone(&one.certified))
     }
 }
 
@@ -113,19 +115,19 @@ impl EdgeTls {
     /// # Errors
     /// See [`EdgeError`].
     pub fn new(params: &EdgeParams) -> Result<Self, EdgeError> {
-        let contents = contents(params)?;
-        let shown = Arc::new(Live::new(Arc::new(all(params, &contents)?)));
+        let contents = read_files(params)?;
+        let certificates = Arc::new(Live::new(Arc::new(parse_all(params, &contents)?)));
         let mut config = ServerConfig::builder_with_provider(Arc::clone(provider()))
             .with_protocol_versions(params.version.accepted_versions())
             .map_err(EdgeError::Settings)?
             .with_no_client_auth()
-            .with_cert_resolver(Arc::new(ByName(Arc::clone(&shown))));
+            .with_cert_resolver(Arc::new(SniResolver(Arc::clone(&certificates))));
         config.alpn_protocols = [Alpn::Http2, Alpn::Http1].map(|alpn| alpn.as_bytes().to_vec()).into();
         if let Ok(ticketer) = rustls::crypto::aws_lc_rs::Ticketer::new() {
             config.ticketer = ticketer;
         }
-        let used = Mutex::new(fingerprints(&contents));
-        Ok(Self { params: params.clone(), shown, used, config: Arc::new(config) })
+        let digests = Mutex::new(fingerprints(&contents));
+        Ok(Self { params: params.clone(), certificates, digests, config: Arc::new(config) })
     }
 
     /// Reads the files again. If they have changed and are all valid, uses them and returns `true`. Blocks.
@@ -133,37 +135,38 @@ impl EdgeTls {
     /// # Errors
     /// See [`EdgeError`]; the current certificates remain in use.
     pub fn reload_if_changed(&self) -> Result<bool, EdgeError> {
-        let contents = contents(&self.params)?;
+        let contents = read_files(&self.params)?;
         let found = fingerprints(&contents);
-        let mut used = self.used.lock().unwrap_or_else(PoisonError::into_inner);
-        if *used == found {
+        let mut digests = self.digests.lock().unwrap_or_else(PoisonError::into_inner);
+        if *digests == found {
             return Ok(false);
         }
-        let shown = all(&self.params, &contents)?;
-        drop(self.shown.swap(Arc::new(shown)));
-        *used = found;
+        let certificates = parse_all(&self.params, &contents)?;
+        drop(self.certificates.swap(Arc::new(certificates)));
+        *digests = found;
         Ok(true)
     }
 }
 
-fn contents(params: &EdgeParams) -> Result<Contents, EdgeError> {
-    let one = |files: &EdgeFiles| {
+fn read_files(params: &EdgeParams) -> Result<Contents, EdgeError> {
+    let read_pair = |files: &EdgeFiles| {
         Ok((read(&files.cert, Readers::Anybody)?, read(&files.key, Readers::AnybodyWithWarning)?))
     };
-    params.certificates.iter().map(one).collect()
+    params.certificates.iter().map(read_pair).collect()
 }
 
 fn fingerprints(contents: &Contents) -> Vec<[u8; 32]> {
     contents.iter().flat_map(|(cert, key)| [sha256(cert), sha256(key)]).collect()
 }
 
-fn all(params: &EdgeParams, contents: &Contents) -> Result<Vec<Shown>, EdgeError> {
-    params.certificates.iter().zip(contents).map(|(files, (cert, key))| one(files, cert, key)).collect()
+fn parse_all(params: &EdgeParams, contents: &Contents) -> Result<Vec<ServerCertificate>, EdgeError> {
+    params.certificates.iter().zip(contents).map(|(files, (cert, key))| parse_one(files, cert, key)).collect()
 }
 
-fn one(files: &EdgeFiles, cert: &[u8], key: &[u8]) -> Result<Shown, EdgeError> {
-    let no_certificate = |why| EdgeError::Malformed { path: files.cert.clone(), what: "certificate", why };
-    let no_key = |why| EdgeError::Malformed { path: files.key.clone(), what: "private key", why };
+fn parse_one(files: &EdgeFiles, cert: &[u8], key: &[u8]) -> Result<ServerCertificate, EdgeError> {
+    let no_certificate =
+        |reason| EdgeError::Malformed { path: files.cert.clone(), what: "certificate", reason };
+    let no_key = |reason| EdgeError::Malformed { path: files.key.clone(), what: "private key", reason };
     let chain = encoded::certificates(cert).map_err(no_certificate)?;
     let key = encoded::private_key(key).map_err(no_key)?;
     let certified = encoded::certified(chain, key).map_err(|error| match error {
@@ -172,13 +175,13 @@ fn one(files: &EdgeFiles, cert: &[u8], key: &[u8]) -> Result<Shown, EdgeError> {
         }
         _ => no_key(EncodedError::Unsupported),
     })?;
-    let names = certified.cert.first().and_then(names);
+    let names = certified.cert.first().and_then(dns_names);
     let names = names.ok_or_else(|| no_certificate(EncodedError::Damaged(1)))?;
-    Ok(Shown { names, certified: Arc::new(certified) })
+    Ok(ServerCertificate { names, certified: Arc::new(certified) })
 }
 
 /// Returns the DNS names that a certificate is valid for.
-fn names(leaf: &CertificateDer<'_>) -> Option<Vec<String>> {
+fn dns_names(leaf: &CertificateDer<'_>) -> Option<Vec<String>> {
     let (_, certificate) = X509Certificate::from_der(leaf.as_ref()).ok()?;
     let names = alternative_names(&certificate).filter_map(|name| match name {
         GeneralName::DNSName(name) => Some(name.to_ascii_lowercase()),
@@ -189,12 +192,12 @@ fn names(leaf: &CertificateDer<'_>) -> Option<Vec<String>> {
 
 /// Whether a name in a certificate matches the requested one: the same name, or with `*` one more label (RFC 6125
 /// §6.4.3).
-fn covers(name: &str, asked: &str) -> bool {
-    let asked = asked.to_ascii_lowercase();
+fn matches_name(name: &str, requested: &str) -> bool {
+    let requested = requested.to_ascii_lowercase();
     match name.strip_prefix("*.") {
-        None => name == asked,
+        None => name == requested,
         Some(parent) => {
-            asked.split_once('.').is_some_and(|(label, rest)| !label.is_empty() && rest == parent)
+            requested.split_once('.').is_some_and(|(label, rest)| !label.is_empty() && rest == parent)
         }
     }
 }
@@ -205,10 +208,10 @@ mod tests {
 
     #[test]
     fn a_wildcard_covers_one_label_and_no_more() {
-        assert!(covers("shop.example", "Shop.Example"));
-        assert!(covers("*.shop.example", "a.shop.example"));
-        assert!(!covers("*.shop.example", "shop.example"));
-        assert!(!covers("*.shop.example", "a.b.shop.example"));
-        assert!(!covers("*.shop.example", ".shop.example"));
+        assert!(matches_name("shop.example", "Shop.Example"));
+        assert!(matches_name("*.shop.example", "a.shop.example"));
+        assert!(!matches_name("*.shop.example", "shop.example"));
+        assert!(!matches_name("*.shop.example", "a.b.shop.example"));
+        assert!(!matches_name("*.shop.example", ".shop.example"));
     }
 }

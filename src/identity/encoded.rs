@@ -43,7 +43,7 @@ pub enum EncodedError {
 
 /// Splits PEM text into trimmed lines. In concatenated files, a byte-order mark or the END of the previous section may
 /// precede a BEGIN, and strict parsers silently skip such a section.
-fn plain_pem(content: &[u8]) -> String {
+fn normalize_pem(content: &[u8]) -> String {
     let text = decode_text(content).unwrap_or_else(|_| String::from_utf8_lossy(content));
     // Zero bytes occur if UTF-16 was appended to UTF-8.
     let text = text.replace(['\u{feff}', '\0'], "").replace("----------BEGIN ", "-----\n-----BEGIN ");
@@ -55,11 +55,11 @@ pub(super) fn certificates(content: &[u8]) -> Result<Vec<CertificateDer<'static>
     if is_der(content) {
         let certificate = |(index, der): (usize, &[u8])| match X509Certificate::from_der(der) {
             Ok(([], _)) => Ok(CertificateDer::from(der.to_vec())),
-            _ => Err(other_der(der).unwrap_or(EncodedError::Damaged(index + 1))),
+            _ => Err(detect_other_der(der).unwrap_or(EncodedError::Damaged(index + 1))),
         };
-        return each_der(content).into_iter().enumerate().map(certificate).collect();
+        return split_der(content).into_iter().enumerate().map(certificate).collect();
     }
-    all(content, &["CERTIFICATE", "X509 CERTIFICATE"])
+    parse_sections(content, &["CERTIFICATE", "X509 CERTIFICATE"])
 }
 
 /// Returns all signing requests of a file.
@@ -67,7 +67,7 @@ pub(super) fn requests(content: &[u8]) -> Result<Vec<CertificateSigningRequestDe
     if is_der(content) {
         return Ok(vec![CertificateSigningRequestDer::from(content.to_vec())]);
     }
-    all(content, &["CERTIFICATE REQUEST", "NEW CERTIFICATE REQUEST"])
+    parse_sections(content, &["CERTIFICATE REQUEST", "NEW CERTIFICATE REQUEST"])
 }
 
 /// Returns all revocation lists of a file.
@@ -75,22 +75,22 @@ pub(super) fn revocation_lists(
     content: &[u8],
 ) -> Result<Vec<CertificateRevocationListDer<'static>>, EncodedError> {
     if is_der(content) {
-        let lists = each_der(content).into_iter();
+        let lists = split_der(content).into_iter();
         return Ok(lists.map(|der| CertificateRevocationListDer::from(der.to_vec())).collect());
     }
-    all(content, &["X509 CRL", "CRL"])
+    parse_sections(content, &["X509 CRL", "CRL"])
 }
 
 /// Returns the first usable private key of a file.
 pub(super) fn private_key(content: &[u8]) -> Result<PrivateKeyDer<'static>, EncodedError> {
     if is_der(content) {
         // Checked first, since a PKCS#12 store starts like a key.
-        if let Some(error) = other_der(content) {
+        if let Some(error) = detect_other_der(content) {
             return Err(error);
         }
         return PrivateKeyDer::try_from(content.to_vec()).map_err(|_| EncodedError::Damaged(1));
     }
-    let text = plain_pem(content);
+    let text = normalize_pem(content);
     let sections = sections(&text);
     let is_encrypted = |section: &Section<'_>| {
         section.label == "ENCRYPTED PRIVATE KEY" || section.text.contains("\nProc-Type: 4,ENCRYPTED")
@@ -99,13 +99,13 @@ pub(super) fn private_key(content: &[u8]) -> Result<PrivateKeyDer<'static>, Enco
     match keys.next() {
         Some(key) => PrivateKeyDer::from_pem_slice(key.text.as_bytes()).map_err(|_| EncodedError::Damaged(1)),
         None if sections.iter().any(is_encrypted) => Err(EncodedError::Encrypted),
-        None => Err(other_sections(&sections)),
+        None => Err(unexpected_sections(&sections)),
     }
 }
 
 /// Sorts `chain` as TLS requires: the certificate of `key`, then its issuer, and so on, with unrelated certificates at
 /// the end. Unchanged if no certificate matches the key.
-pub(super) fn in_order(
+pub(super) fn sort_chain(
     mut chain: Vec<CertificateDer<'static>>,
     key: &PrivateKeyDer<'static>,
 ) -> Vec<CertificateDer<'static>> {
@@ -113,14 +113,17 @@ pub(super) fn in_order(
     let Some(public) = key.ok().and_then(|key| key.public_key().map(|public| public.to_vec())) else {
         return chain;
     };
-    let is_leaf = |der: &CertificateDer<'_>| parsed(der).is_some_and(|one| one.public_key().raw == public);
+    let is_leaf =
+        |der: &CertificateDer<'_>| parse_certificate(der).is_some_and(|one| one.public_key().raw == public);
     let mut next = chain.iter().position(is_leaf);
     let mut ordered = Vec::with_capacity(chain.len());
-    while let Some(place) = next {
-        let certificate = chain.remove(place);
-        next = parsed(&certificate).and_then(|one| {
+    while let Some(index) = next {
+        let certificate = chain.remove(index);
+        next = parse_certificate(&certificate).and_then(|one| {
             let issuer = one.issuer().as_raw();
-            chain.iter().position(|der| parsed(der).is_some_and(|other| other.subject().as_raw() == issuer))
+            chain.iter().position(|der| {
+                parse_certificate(der).is_some_and(|other| other.subject().as_raw() == issuer)
+            })
         });
         ordered.push(certificate);
     }
@@ -136,24 +139,24 @@ pub(super) fn certified(
     chain: Vec<CertificateDer<'static>>,
     key: PrivateKeyDer<'static>,
 ) -> Result<CertifiedKey, rustls::Error> {
-    CertifiedKey::from_der(in_order(chain, &key), key, provider())
+    CertifiedKey::from_der(sort_chain(chain, &key), key, provider())
 }
 
-fn parsed<'d>(der: &'d CertificateDer<'_>) -> Option<X509Certificate<'d>> {
+fn parse_certificate<'d>(der: &'d CertificateDer<'_>) -> Option<X509Certificate<'d>> {
     X509Certificate::from_der(der).ok().map(|(_, certificate)| certificate)
 }
 
 /// Parses the sections with one of `labels`, which are synonyms; parsers expect the first.
-fn all<T: PemObject>(content: &[u8], labels: &[&str; 2]) -> Result<Vec<T>, EncodedError> {
-    let text = plain_pem(content);
+fn parse_sections<T: PemObject>(content: &[u8], labels: &[&str; 2]) -> Result<Vec<T>, EncodedError> {
+    let text = normalize_pem(content);
     let sections = sections(&text);
-    let wanted = sections.iter().filter(|section| labels.contains(&section.label));
+    let matching = sections.iter().filter(|section| labels.contains(&section.label));
     let read = |(index, section): (usize, &Section<'_>)| {
         let text = section.text.replace(&format!(" {}-----", section.label), &format!(" {}-----", labels[0]));
         T::from_pem_slice(text.as_bytes()).map_err(|_| EncodedError::Damaged(index + 1))
     };
-    let found: Vec<T> = wanted.enumerate().map(read).collect::<Result<_, _>>()?;
-    if found.is_empty() { Err(other_sections(&sections)) } else { Ok(found) }
+    let found: Vec<T> = matching.enumerate().map(read).collect::<Result<_, _>>()?;
+    if found.is_empty() { Err(unexpected_sections(&sections)) } else { Ok(found) }
 }
 
 /// A section of a PEM text, from BEGIN to END, or to where it is truncated.
@@ -183,7 +186,7 @@ fn sections(text: &str) -> Vec<Section<'_>> {
     sections
 }
 
-fn other_sections(sections: &[Section<'_>]) -> EncodedError {
+fn unexpected_sections(sections: &[Section<'_>]) -> EncodedError {
     let Some(first) = sections.first() else { return EncodedError::Missing };
     let advice = match first.label {
         "PKCS7" => "; get them with `openssl pkcs7 -print_certs -in OLD.p7b -out NEW.pem`",
@@ -201,7 +204,7 @@ fn is_der(content: &[u8]) -> bool {
 }
 
 /// Splits `content` into consecutive DER values; the last one may be truncated.
-fn each_der(mut content: &[u8]) -> Vec<&[u8]> {
+fn split_der(mut content: &[u8]) -> Vec<&[u8]> {
     let mut found = Vec::new();
     while !content.is_empty() {
         let left = Any::from_der(content).map_or(0, |(rest, _)| rest.len());
@@ -213,24 +216,24 @@ fn each_der(mut content: &[u8]) -> Vec<&[u8]> {
 }
 
 /// Recognises other DER formats of Windows and openssl by bytes near the start.
-fn other_der(content: &[u8]) -> Option<EncodedError> {
+fn detect_other_der(content: &[u8]) -> Option<EncodedError> {
     let head = content.get(..content.len().min(40))?;
-    let has = |bytes: &[u8]| head.windows(bytes.len()).any(|window| window == bytes);
+    let contains = |bytes: &[u8]| head.windows(bytes.len()).any(|window| window == bytes);
     let other = |found: &str, advice| Some(EncodedError::Other { found: found.to_owned(), advice });
     // PKCS#12 has version 3, followed by signed or plain data (RFC 7292 §4); PKCS#7 has only the data.
-    if has(&[0x02, 0x01, 0x03]) && has(PKCS7) {
+    if contains(&[0x02, 0x01, 0x03]) && contains(PKCS7) {
         return other(
             "a PKCS#12 store",
             "; get certificates and key with `openssl pkcs12 -nodes -in OLD.pfx -out NEW.pem`",
         );
     }
-    if has(PKCS7) {
+    if contains(PKCS7) {
         return other(
             "PKCS#7",
             "; get the certificates with `openssl pkcs7 -inform DER -print_certs -in OLD.p7b -out NEW.pem`",
         );
     }
-    (has(PKCS5) || has(PKCS12_PBE)).then_some(EncodedError::Encrypted)
+    (contains(PKCS5) || contains(PKCS12_PBE)).then_some(EncodedError::Encrypted)
 }
 
 /// Encodes a certificate as PEM (RFC 7468) from parsed data, because the original file may also contain a key.

@@ -90,7 +90,7 @@ pub enum ExternalTlsError {
     NoSystemRoots(String),
     /// The server name is invalid.
     #[error("{0:?} is not a valid server name; set `server_name`")]
-    NoName(String),
+    InvalidServerName(String),
     /// The crypto provider does not support the TLS versions.
     #[error("these TLS versions are not supported")]
     Versions(#[source] rustls::Error),
@@ -107,7 +107,7 @@ pub fn client_config(
 ) -> Result<Arc<ClientConfig>, ExternalTlsError> {
     let roots = match &params.roots {
         Roots::System => system_roots()?,
-        Roots::File(path) => Arc::new(roots_in(path)?),
+        Roots::File(path) => Arc::new(read_roots(path)?),
     };
     let provider = Arc::new(aws_lc_rs::default_provider());
     let builder = ClientConfig::builder_with_provider(provider)
@@ -117,8 +117,8 @@ pub fn client_config(
     let mut config = match &params.client {
         None => builder.with_no_client_auth(),
         Some(ClientFiles { certificate, key }) => {
-            let (chain, secret) = (certificates_in(certificate)?, key_in(key)?);
-            builder.with_client_auth_cert(encoded::in_order(chain, &secret), secret).map_err(|source| {
+            let (chain, secret) = (read_certificates(certificate)?, read_key(key)?);
+            builder.with_client_auth_cert(encoded::sort_chain(chain, &secret), secret).map_err(|source| {
                 ExternalTlsError::Mismatch { certificate: certificate.clone(), key: key.clone(), source }
             })?
         }
@@ -134,7 +134,7 @@ pub struct ExternalTls {
     pub(crate) name: ServerName<'static>,
     configs: [Arc<ClientConfig>; 3],
     /// A hash of configuration and files. Equal as long as neither changes.
-    pub(crate) mark: u64,
+    pub(crate) fingerprint: u64,
 }
 
 impl ExternalTls {
@@ -144,13 +144,13 @@ impl ExternalTls {
     /// As [`client_config`]; also if the server name is invalid.
     pub fn new(params: &ExternalTlsParams) -> Result<Self, ExternalTlsError> {
         let name = params.server_name.as_deref().unwrap_or_default();
-        let name =
-            ServerName::try_from(name.to_owned()).map_err(|_| ExternalTlsError::NoName(name.to_owned()))?;
+        let name = ServerName::try_from(name.to_owned())
+            .map_err(|_| ExternalTlsError::InvalidServerName(name.to_owned()))?;
         // Connections that are forwarded as bytes offer no ALPN protocol, since they may carry any.
         let config = |alpn: &[&[u8]]| client_config(params, alpn);
         let http1 = config(&[Alpn::Http1.as_bytes()])?;
         let http2 = config(&[Alpn::Http2.as_bytes()])?;
-        Ok(Self { name, configs: [http1, http2, config(&[])?], mark: mark(params)? })
+        Ok(Self { name, configs: [http1, http2, config(&[])?], fingerprint: fingerprint(params)? })
     }
 
     /// The rustls configuration for `alpn`.
@@ -159,7 +159,7 @@ impl ExternalTls {
     }
 }
 
-fn mark(params: &ExternalTlsParams) -> Result<u64, FileError> {
+fn fingerprint(params: &ExternalTlsParams) -> Result<u64, FileError> {
     let mut digest = Context::new(&SHA256);
     // Names and paths; the file contents follow.
     digest.update(format!("{params:?}").as_bytes());
@@ -171,7 +171,12 @@ fn mark(params: &ExternalTlsParams) -> Result<u64, FileError> {
         digest.update(&bounded_file::read(certificate, Readers::Anybody)?);
         digest.update(&bounded_file::read(key, Readers::AnybodyWithWarning)?);
     }
-    let first = digest.finish().as_ref().iter().take(8).fold(0, |mark, byte| mark << 8 | u64::from(*byte));
+    let first = digest
+        .finish()
+        .as_ref()
+        .iter()
+        .take(8)
+        .fold(0, |fingerprint, byte| fingerprint << 8 | u64::from(*byte));
     Ok(first)
 }
 
@@ -192,21 +197,21 @@ fn system_roots() -> Result<Arc<RootCertStore>, ExternalTlsError> {
     Ok(Arc::clone(LOADED.get_or_init(|| Arc::new(roots))))
 }
 
-fn roots_in(path: &Path) -> Result<RootCertStore, ExternalTlsError> {
+fn read_roots(path: &Path) -> Result<RootCertStore, ExternalTlsError> {
     let mut roots = RootCertStore::empty();
-    for certificate in certificates_in(path)? {
+    for certificate in read_certificates(path)? {
         // The operator chose each of these certificates, so an unusable one is an error.
         roots.add(certificate).map_err(|error| malformed(path, CERTIFICATE, &error))?;
     }
     Ok(roots)
 }
 
-fn certificates_in(path: &Path) -> Result<Vec<CertificateDer<'static>>, ExternalTlsError> {
+fn read_certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, ExternalTlsError> {
     let content = bounded_file::read(path, Readers::Anybody)?;
     encoded::certificates(&content).map_err(|error| unusable(path, CERTIFICATE, &error))
 }
 
-fn key_in(path: &Path) -> Result<PrivateKeyDer<'static>, ExternalTlsError> {
+fn read_key(path: &Path) -> Result<PrivateKeyDer<'static>, ExternalTlsError> {
     let content = bounded_file::read(path, Readers::AnybodyWithWarning)?;
     encoded::private_key(&content).map_err(|error| unusable(path, KEY, &error))
 }

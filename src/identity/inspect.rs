@@ -20,7 +20,7 @@ use super::{
 use crate::types::{IdentityError, SpiffeId, is_unsafe_char};
 
 /// Maximum size of an inspected file.
-pub const MAX_FILE: u64 = 4 * 1024 * 1024;
+pub const MAX_FILE_BYTES: u64 = 4 * 1024 * 1024;
 
 /// Description of a certificate.
 #[derive(Clone, Debug, PartialEq)]
@@ -65,12 +65,12 @@ pub enum Problem {
     #[error("it has {0} URIs among its alternative names, but exactly one is allowed")]
     SeveralUris(usize),
     /// Its URI is not a SPIFFE identity.
-    #[error("its URI `{uri}` is not a SPIFFE identity: {why}")]
+    #[error("its URI `{uri}` is not a SPIFFE identity: {reason}")]
     NoIdentity {
         /// The URI.
         uri: String,
         /// The reason.
-        why: IdentityError,
+        reason: IdentityError,
     },
     /// Not valid for servers.
     #[error("its extended key usage lacks serverAuth")]
@@ -148,8 +148,8 @@ fn description(der: &[u8], certificate: &X509Certificate<'_>, now: Stamp) -> Des
     } else {
         match (&parsed, &uris[..]) {
             (_, []) => problems.push(Problem::NoUri),
-            (Some(Err(why)), [uri]) => {
-                problems.push(Problem::NoIdentity { uri: printable(uri), why: *why });
+            (Some(Err(reason)), [uri]) => {
+                problems.push(Problem::NoIdentity { uri: printable(uri), reason: *reason });
             }
             (_, [_]) => {}
             (_, uris) => problems.push(Problem::SeveralUris(uris.len())),
@@ -172,8 +172,8 @@ fn description(der: &[u8], certificate: &X509Certificate<'_>, now: Stamp) -> Des
 }
 
 /// Returns a key usage; `None` without the extension, which permits every usage.
-fn usage(certificate: &X509Certificate<'_>, has: impl Fn(&KeyUsage) -> bool) -> Option<bool> {
-    certificate.key_usage().ok().flatten().map(|usage| has(usage.value))
+fn usage(certificate: &X509Certificate<'_>, is_set: impl Fn(&KeyUsage) -> bool) -> Option<bool> {
+    certificate.key_usage().ok().flatten().map(|usage| is_set(usage.value))
 }
 
 fn missing_usages(certificate: &X509Certificate<'_>) -> Vec<Problem> {

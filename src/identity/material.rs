@@ -10,7 +10,7 @@ use rustls::{
 };
 
 use super::{
-    CertificateError, Facts,
+    CertificateError, CertificateInfo,
     ca::Fingerprint,
     encoded::{self, EncodedError, PemPart},
     trust::{Purpose, Trust, VerifyError},
@@ -30,9 +30,9 @@ pub struct PemFiles {
     /// All trusted roots.
     pub roots: Vec<u8>,
     /// Revocation lists; may be empty.
-    pub lists: Vec<u8>,
+    pub crls: Vec<u8>,
     /// Roots of federated trust domains.
-    pub others: Vec<(TrustDomain, Vec<u8>)>,
+    pub federated: Vec<(TrustDomain, Vec<u8>)>,
 }
 
 impl std::fmt::Debug for PemFiles {
@@ -46,12 +46,12 @@ impl std::fmt::Debug for PemFiles {
 #[derive(Debug, thiserror::Error)]
 pub enum MaterialError {
     /// A certificate is missing or truncated.
-    #[error("{part} contains no complete PEM certificate: {why}")]
+    #[error("{part} contains no complete PEM certificate: {reason}")]
     NoCertificate {
         /// The file.
         part: PemPart,
         /// The reason.
-        why: EncodedError,
+        reason: EncodedError,
     },
     /// The file has too many entries.
     #[error("{0} has more than {MAX_PARTS} entries")]
@@ -67,24 +67,24 @@ pub enum MaterialError {
     Certificate(#[source] CertificateError),
     /// The certificate is for another identity.
     #[error(
-        "the certificate is of {found}, but this sidecar is {wanted} (see `service.name`, `mtls.trust_domain`, \
+        "the certificate is of {found}, but this sidecar is {expected} (see `service.name`, `mtls.trust_domain`, \
          `mtls.service_paths`)"
     )]
     WrongIdentity {
         /// The identity in the certificate.
         found: SpiffeId,
         /// The expected identity.
-        wanted: SpiffeId,
+        expected: SpiffeId,
     },
     /// The trusted roots do not verify the certificate, or it is not valid at this time.
     #[error("invalid certificate: {0}")]
     Chain(String),
     /// The certificate has expired or was revoked.
     #[error("the certificate is no longer valid: {0}")]
-    Gone(String),
+    NoLongerValid(String),
     /// The roots of another trust domain are invalid.
     #[error("invalid CA file of the trust domain {domain}: {reason}")]
-    Other {
+    FederatedRoots {
         /// The trust domain.
         domain: TrustDomain,
         /// The reason.
@@ -108,10 +108,10 @@ impl MaterialError {
         Some(match self {
             Self::NoCertificate { part, .. } | Self::TooMany(part) | Self::Part { part, .. } => *part,
             Self::Key(_) | Self::KeyMismatch => PemPart::Key,
-            Self::Certificate(_) | Self::WrongIdentity { .. } | Self::Chain(_) | Self::Gone(_) => {
+            Self::Certificate(_) | Self::WrongIdentity { .. } | Self::Chain(_) | Self::NoLongerValid(_) => {
                 PemPart::Chain
             }
-            Self::Other { .. } => return None,
+            Self::FederatedRoots { .. } => return None,
         })
     }
 }
@@ -121,7 +121,7 @@ impl MaterialError {
 pub struct Leaf {
     pub(super) certified: Arc<CertifiedKey>,
     /// Facts from the certificate.
-    pub facts: Facts,
+    pub info: CertificateInfo,
 }
 
 impl Leaf {
@@ -150,17 +150,17 @@ impl NewTrust {
     /// As [`Material::read`], for these two.
     pub fn read(files: &PemFiles, domain: &TrustDomain) -> Result<Self, MaterialError> {
         let roots = certificates(&files.roots, PemPart::Roots)?;
-        let trust = Trust::new(domain.clone(), roots, &lists(&files.lists)?);
+        let trust = Trust::new(domain.clone(), roots, &parse_crls(&files.crls)?);
         let mut trust = trust.map_err(|(part, index, error)| MaterialError::Part {
             part,
             number: index + 1,
             reason: error.to_string(),
         })?;
-        for (domain, roots) in &files.others {
-            let unusable = |reason: String| MaterialError::Other { domain: domain.clone(), reason };
+        for (domain, roots) in &files.federated {
+            let unusable = |reason: String| MaterialError::FederatedRoots { domain: domain.clone(), reason };
             let roots = encoded::certificates(roots).map_err(|error| unusable(error.to_string()))?;
             trust = trust
-                .with_other(domain.clone(), &roots)
+                .with_federated(domain.clone(), &roots)
                 .map_err(|(index, error)| unusable(format!("entry {}: {error}", index + 1)))?;
         }
         Ok(Self(trust))
@@ -169,9 +169,9 @@ impl NewTrust {
 
 impl Material {
     /// Returns the same certificate with new roots and lists.
-    pub(super) fn with(&self, NewTrust(trust): NewTrust) -> Self {
-        let Leaf { certified, facts } = &self.leaf;
-        Self { leaf: Leaf { certified: Arc::clone(certified), facts: facts.clone() }, trust }
+    pub(super) fn with_trust(&self, NewTrust(trust): NewTrust) -> Self {
+        let Leaf { certified, info } = &self.leaf;
+        Self { leaf: Leaf { certified: Arc::clone(certified), info: info.clone() }, trust }
     }
 
     /// Parses and checks `files` as a whole. `own` is the expected identity; `now` is the wall clock.
@@ -187,19 +187,19 @@ impl Material {
         let chain = certificates(&files.chain, PemPart::Chain)?;
         let NewTrust(trust) = NewTrust::read(files, domain)?;
         let key = encoded::private_key(&files.key).map_err(MaterialError::Key)?;
-        let chain = encoded::in_order(chain, &key);
+        let chain = encoded::sort_chain(chain, &key);
         let (leaf, intermediates) =
             chain.split_first().ok_or_else(|| no_certificate(PemPart::Chain, EncodedError::Missing))?;
-        let facts = Facts::read(leaf).map_err(MaterialError::Certificate)?.in_domain(domain);
-        if !own.is_proved_by(&facts.id) {
-            return Err(MaterialError::WrongIdentity { found: facts.id, wanted: own.clone() });
+        let info = CertificateInfo::read(leaf).map_err(MaterialError::Certificate)?.in_domain(domain);
+        if !own.is_satisfied_by(&info.id) {
+            return Err(MaterialError::WrongIdentity { found: info.id, expected: own.clone() });
         }
-        let at = unix(now);
+        let at = unix_time(now);
         for purpose in [Purpose::Server, Purpose::Client] {
-            trust.check_chain(leaf, intermediates, at, purpose).map_err(|distrust| match &distrust {
-                VerifyError::Names(error) => MaterialError::Certificate(error.clone()),
+            trust.check_chain(leaf, intermediates, at, purpose).map_err(|cause| match &cause {
+                VerifyError::Identity(error) => MaterialError::Certificate(error.clone()),
                 VerifyError::Chain(webpki::Error::CertExpired { .. } | webpki::Error::CertRevoked) => {
-                    MaterialError::Gone(distrust.to_string())
+                    MaterialError::NoLongerValid(cause.to_string())
                 }
                 other => MaterialError::Chain(other.to_string()),
             })?;
@@ -209,13 +209,13 @@ impl Material {
                 Error::InconsistentKeys(InconsistentKeys::KeyMismatch) => MaterialError::KeyMismatch,
                 _ => MaterialError::Key(EncodedError::Unsupported),
             })?;
-        Ok(Self { leaf: Leaf { certified: Arc::new(certified), facts }, trust })
+        Ok(Self { leaf: Leaf { certified: Arc::new(certified), info }, trust })
     }
 
     /// Returns start and end of the validity of the root that expires first; `None` if none can be parsed.
     pub fn roots_validity(&self) -> Option<(SystemTime, SystemTime)> {
-        let each = self.trust.roots.iter().filter_map(super::certificate::validity);
-        each.min_by_key(|(_, until)| *until)
+        let validities = self.trust.roots.iter().filter_map(super::certificate::validity);
+        validities.min_by_key(|(_, until)| *until)
     }
 
     /// Whether the root with this fingerprint verifies the leaf certificate at `now`.
@@ -224,7 +224,9 @@ impl Material {
         let Some((leaf, intermediates)) = self.leaf.certified.cert.split_first() else { return false };
         let trust =
             found.and_then(|root| Trust::new(self.trust.domain.clone(), vec![root.clone()], &[]).ok());
-        trust.is_some_and(|trust| trust.check_chain(leaf, intermediates, unix(now), Purpose::Client).is_ok())
+        trust.is_some_and(|trust| {
+            trust.check_chain(leaf, intermediates, unix_time(now), Purpose::Client).is_ok()
+        })
     }
 
     /// The trusted roots, as DER.
@@ -234,7 +236,7 @@ impl Material {
 }
 
 /// Converts the wall clock for rustls. Times before 1970 become 1970, when no certificate was valid.
-pub(super) fn unix(now: SystemTime) -> UnixTime {
+pub(super) fn unix_time(now: SystemTime) -> UnixTime {
     UnixTime::since_unix_epoch(now.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default())
 }
 
@@ -242,15 +244,15 @@ fn certificates(pem: &[u8], part: PemPart) -> Result<Vec<CertificateDer<'static>
     match encoded::certificates(pem) {
         Ok(found) if found.len() > MAX_PARTS => Err(MaterialError::TooMany(part)),
         Ok(found) => Ok(found),
-        Err(why) => Err(no_certificate(part, why)),
+        Err(reason) => Err(no_certificate(part, reason)),
     }
 }
 
-fn no_certificate(part: PemPart, why: EncodedError) -> MaterialError {
-    MaterialError::NoCertificate { part, why }
+fn no_certificate(part: PemPart, reason: EncodedError) -> MaterialError {
+    MaterialError::NoCertificate { part, reason }
 }
 
-fn lists(pem: &[u8]) -> Result<Vec<CertificateRevocationListDer<'static>>, MaterialError> {
+fn parse_crls(pem: &[u8]) -> Result<Vec<CertificateRevocationListDer<'static>>, MaterialError> {
     let part = PemPart::Lists;
     // An existing but empty file revokes nothing, which is the responsibility of its author. Other text that is not a
     // list is an error.
@@ -260,6 +262,6 @@ fn lists(pem: &[u8]) -> Result<Vec<CertificateRevocationListDer<'static>>, Mater
     match encoded::revocation_lists(pem) {
         Ok(found) if found.len() > MAX_PARTS => Err(MaterialError::TooMany(part)),
         Ok(found) => Ok(found),
-        Err(why) => Err(MaterialError::Part { part, number: 1, reason: why.to_string() }),
+        Err(error) => Err(MaterialError::Part { part, number: 1, reason: error.to_string() }),
     }
 }

@@ -25,7 +25,7 @@ use super::{
     Material, NewTrust,
     ca::Fingerprint,
     crypto::provider,
-    material::unix,
+    material::unix_time,
     sessions::{ClientSessions, ticketer},
     trust::{Purpose, VerifyError},
     verify::{CertResolver, ClientVerifier, ServerVerifier, no_name},
@@ -62,15 +62,15 @@ impl Alpn {
     const ALL: [Self; 4] = [Self::Http1, Self::Http2, Self::Bytes, Self::Onward];
 
     /// Returns the negotiated protocol; `None` if there is none, or an unknown one.
-    pub fn agreed(protocol: Option<&[u8]>) -> Option<Self> {
+    pub fn negotiated(protocol: Option<&[u8]>) -> Option<Self> {
         Self::ALL.into_iter().find(|known| Some(known.as_bytes()) == protocol)
     }
 
     /// Returns the protocols that a client offers. A sidecar without support for [`Alpn::Onward`] selects the
     /// alternative. Its certificate authenticates this choice, so that an attacker on the network cannot force it.
     fn offered(self) -> Vec<Vec<u8>> {
-        let instead = (self == Self::Onward).then_some(Self::Http1);
-        std::iter::once(self).chain(instead).map(|alpn| alpn.as_bytes().to_vec()).collect()
+        let fallback = (self == Self::Onward).then_some(Self::Http1);
+        std::iter::once(self).chain(fallback).map(|alpn| alpn.as_bytes().to_vec()).collect()
     }
 }
 
@@ -98,14 +98,14 @@ impl TlsVersion {
 /// Creates a server configuration that selects the first of `alpn` that the client offers. Keeps no sessions.
 fn server_config(
     version: TlsVersion,
-    callers: ClientVerifier,
-    ours: CertResolver,
+    verifier: ClientVerifier,
+    resolver: CertResolver,
     alpn: &[Alpn],
 ) -> Result<ServerConfig, rustls::Error> {
     let mut config = ServerConfig::builder_with_provider(Arc::clone(provider()))
         .with_protocol_versions(version.accepted_versions())?
-        .with_client_cert_verifier(Arc::new(callers))
-        .with_cert_resolver(Arc::new(ours));
+        .with_client_cert_verifier(Arc::new(verifier))
+        .with_cert_resolver(Arc::new(resolver));
     config.alpn_protocols = alpn.iter().map(|alpn| alpn.as_bytes().to_vec()).collect();
     config.session_storage = Arc::new(rustls::server::NoServerSessionStorage {});
     // Early data could be replayed by an attacker.
@@ -113,14 +113,14 @@ fn server_config(
     Ok(config)
 }
 
-/// Starts a client configuration that verifies servers with `called`.
+/// Starts a client configuration that verifies servers with `verifier`.
 fn client_builder(
     version: TlsVersion,
-    called: ServerVerifier,
+    verifier: ServerVerifier,
 ) -> Result<ConfigBuilder<ClientConfig, WantsClientCert>, rustls::Error> {
     let builder = ClientConfig::builder_with_provider(Arc::clone(provider()))
         .with_protocol_versions(version.accepted_versions())?;
-    Ok(builder.dangerous().with_custom_certificate_verifier(Arc::new(called)))
+    Ok(builder.dangerous().with_custom_certificate_verifier(Arc::new(verifier)))
 }
 
 /// TLS material that can be replaced, and the configurations that use it.
@@ -152,7 +152,7 @@ impl InboundTls {
     }
 
     /// Replaces the ticket key, so that older sessions cannot be resumed.
-    fn forget_sessions(&self) {
+    fn invalidate_sessions(&self) {
         let mut server = ServerConfig::clone(&self.config());
         server.ticketer = ticketer();
         drop(self.config.swap(Arc::new(server)));
@@ -252,21 +252,22 @@ impl MeshTls {
     /// # Errors
     /// If the TLS library rejects its configuration, which would be a bug in this program.
     pub fn new(material: Material, version: TlsVersion) -> Result<Self, rustls::Error> {
-        let own = material.leaf.facts.id.clone();
+        let own = material.leaf.info.id.clone();
         let domain = material.trust.domain.clone();
         let material = Arc::new(Live::new(Arc::new(material)));
-        let receiving = |others: bool| {
-            let callers = ClientVerifier { material: Arc::clone(&material), others, is_mandatory: true };
-            let ours = CertResolver { material: Arc::clone(&material), names: names(&own) };
+        let inbound_tls = |accepts_federated: bool| {
+            let verifier =
+                ClientVerifier { material: Arc::clone(&material), accepts_federated, is_mandatory: true };
+            let resolver = CertResolver { material: Arc::clone(&material), names: server_names(&own) };
             let alpn = [Alpn::Onward, Alpn::Http2, Alpn::Http1, Alpn::Bytes];
-            let mut server = server_config(version, callers, ours, &alpn)?;
+            let mut server = server_config(version, verifier, resolver, &alpn)?;
             server.ticketer = ticketer();
             // A sidecar resumes one session per connection.
             server.send_tls13_tickets = 1;
             let config = Arc::new(Live::new(Arc::new(server)));
             Ok::<_, rustls::Error>(InboundTls { config, domain: domain.clone() })
         };
-        let (inbound, members) = (receiving(true)?, receiving(false)?);
+        let (inbound, members) = (inbound_tls(true)?, inbound_tls(false)?);
         Ok(Self {
             own,
             version,
@@ -294,8 +295,8 @@ impl MeshTls {
     }
 
     /// A short hash of trusted roots and revocation lists, to compare them between sidecars.
-    pub fn trust_mark(&self) -> String {
-        HEXLOWER.encode(&self.material.load().trust.mark[..8])
+    pub fn trust_fingerprint(&self) -> String {
+        HEXLOWER.encode(&self.material.load().trust.fingerprint[..8])
     }
 
     /// Server configuration for calls to the application, from this and all federated trust domains.
@@ -321,8 +322,8 @@ impl MeshTls {
         let changed = !old.trust.equals(&self.material.peek().trust);
         // After the swap. A handshake that started earlier may still issue a ticket, but this ticket is encrypted with
         // the old key and will be rejected.
-        self.inbound.forget_sessions();
-        self.members.forget_sessions();
+        self.inbound.invalidate_sessions();
+        self.members.invalidate_sessions();
         self.generation.fetch_add(1, Release);
         if changed {
             self.epoch.fetch_add(1, Release);
@@ -333,7 +334,7 @@ impl MeshTls {
     /// Uses new roots and revocation lists, but keeps the current certificate, for when it has expired or was revoked
     /// and there is no new one. Returns the same as [`MeshTls::replace`].
     pub fn replace_trust(&self, trust: NewTrust) -> bool {
-        self.replace(self.material().with(trust))
+        self.replace(self.material().with_trust(trust))
     }
 
     /// Creates a client configuration for any member of the mesh, whose identity is determined by the handshake. For
@@ -341,10 +342,10 @@ impl MeshTls {
     ///
     /// # Errors
     /// As [`MeshTls::new`].
-    pub fn anyone(&self) -> Result<AnyMemberTls, rustls::Error> {
-        let called = ServerVerifier::Member(Arc::clone(&self.material));
+    pub fn any_member(&self) -> Result<AnyMemberTls, rustls::Error> {
+        let verifier = ServerVerifier::Member(Arc::clone(&self.material));
         // The identity must be proved in each handshake.
-        let by_alpn = self.clients(called, &no_name(), Resumption::disabled())?;
+        let by_alpn = self.client_configs(verifier, &no_name(), Resumption::disabled())?;
         Ok(AnyMemberTls { by_alpn, generation: Arc::clone(&self.generation), domain: self.domain().clone() })
     }
 
@@ -355,7 +356,7 @@ impl MeshTls {
     pub fn peer(&self, name: &str) -> Result<PeerTls, PeerError> {
         let expected = self.domain().service(name)?;
         let server_name = server_name(&expected);
-        Ok(self.holder(expected, server_name)?)
+        Ok(self.peer_tls(expected, server_name)?)
     }
 
     /// Creates a client configuration that only accepts the workload `id`, which may be in another trust domain. Sends
@@ -364,14 +365,18 @@ impl MeshTls {
     /// # Errors
     /// As [`MeshTls::new`].
     pub fn workload(&self, id: &SpiffeId) -> Result<PeerTls, rustls::Error> {
-        self.holder(id.alone(), no_name())
+        self.peer_tls(id.without_service(), no_name())
     }
 
-    fn holder(&self, expected: SpiffeId, server_name: ServerName<'static>) -> Result<PeerTls, rustls::Error> {
+    fn peer_tls(
+        &self,
+        expected: SpiffeId,
+        server_name: ServerName<'static>,
+    ) -> Result<PeerTls, rustls::Error> {
         let generation = self.generation.load(Acquire);
-        let called = ServerVerifier::Workload(Arc::clone(&self.material), expected.clone());
+        let verifier = ServerVerifier::Workload(Arc::clone(&self.material), expected.clone());
         let sessions = Resumption::store(Arc::new(ClientSessions::default()));
-        let by_alpn = self.clients(called, &server_name, sessions)?;
+        let by_alpn = self.client_configs(verifier, &server_name, sessions)?;
         Ok(PeerTls {
             configs: Arc::new(Live::new(Arc::new(Configs { generation, by_alpn }))),
             generation: Arc::clone(&self.generation),
@@ -381,14 +386,15 @@ impl MeshTls {
     }
 
     /// Creates a client configuration for each protocol, in the order of [`Alpn::ALL`].
-    fn clients(
+    fn client_configs(
         &self,
-        called: ServerVerifier,
+        verifier: ServerVerifier,
         name: &ServerName<'_>,
         resumption: Resumption,
     ) -> Result<[Arc<ClientConfig>; 4], rustls::Error> {
-        let ours = CertResolver { material: Arc::clone(&self.material), names: Vec::new() };
-        let mut config = client_builder(self.version, called)?.with_client_cert_resolver(Arc::new(ours));
+        let resolver = CertResolver { material: Arc::clone(&self.material), names: Vec::new() };
+        let mut config =
+            client_builder(self.version, verifier)?.with_client_cert_resolver(Arc::new(resolver));
         config.resumption = resumption;
         config.enable_sni = matches!(name, ServerName::DnsName(_));
         Ok(Alpn::ALL.map(|alpn| {
@@ -404,11 +410,16 @@ impl MeshTls {
 
     /// Verifies the `chain` of a client again, at `now`.
     pub fn verify_client(&self, chain: &[CertificateDer<'_>], now: SystemTime) -> CertificateStatus {
-        let Some((leaf, intermediates)) = chain.split_first() else { return CertificateStatus::Unfounded };
-        match self.material().trust.check_federated_chain(leaf, intermediates, unix(now), Purpose::Client) {
+        let Some((leaf, intermediates)) = chain.split_first() else { return CertificateStatus::Untrusted };
+        match self.material().trust.check_federated_chain(
+            leaf,
+            intermediates,
+            unix_time(now),
+            Purpose::Client,
+        ) {
             Ok(_) => CertificateStatus::Good,
             Err(VerifyError::Chain(webpki::Error::CertRevoked)) => CertificateStatus::Revoked,
-            Err(_) => CertificateStatus::Unfounded,
+            Err(_) => CertificateStatus::Untrusted,
         }
     }
 
@@ -426,11 +437,11 @@ pub enum CertificateStatus {
     /// Revoked.
     Revoked,
     /// Expired, or no longer signed by a trusted root.
-    Unfounded,
+    Untrusted,
 }
 
 /// Server names (SNI) that clients may use for this sidecar.
-fn names(own: &SpiffeId) -> Vec<String> {
+fn server_names(own: &SpiffeId) -> Vec<String> {
     let service = own.service().unwrap_or_default();
     vec![service.to_owned(), format!("{service}.{}", own.trust_domain())]
 }
@@ -458,9 +469,10 @@ impl AuthorityTls {
     /// If the TLS library rejects its configuration, which would be a bug in this program.
     pub fn new(material: Material) -> Result<Self, rustls::Error> {
         let material = Arc::new(Live::new(Arc::new(material)));
-        let ours = CertResolver { material: Arc::clone(&material), names: Vec::new() };
-        let callers = ClientVerifier { material: Arc::clone(&material), others: false, is_mandatory: false };
-        let mut config = server_config(TlsVersion::V13, callers, ours, &[Alpn::Http1])?;
+        let resolver = CertResolver { material: Arc::clone(&material), names: Vec::new() };
+        let verifier =
+            ClientVerifier { material: Arc::clone(&material), accepts_federated: false, is_mandatory: false };
+        let mut config = server_config(TlsVersion::V13, verifier, resolver, &[Alpn::Http1])?;
         config.send_tls13_tickets = 0;
         Ok(Self { material, config: Arc::new(config) })
     }
@@ -473,16 +485,16 @@ impl AuthorityTls {
 
 /// TLS client configuration for calls to the authority. Sends no server name.
 #[derive(Clone, Debug)]
-pub struct AuthorityCall(pub(crate) Arc<ClientConfig>);
+pub struct AuthorityClientTls(pub(crate) Arc<ClientConfig>);
 
-impl AuthorityCall {
+impl AuthorityClientTls {
     /// For a client without a certificate, which knows the roots of `domain` by the fingerprints in a join token.
     ///
     /// # Errors
     /// If the TLS library rejects its configuration, which would be a bug in this program.
     pub fn joining(domain: &TrustDomain, pins: &[Fingerprint]) -> Result<Self, rustls::Error> {
-        let called = ServerVerifier::Authority(domain.clone(), pins.to_vec());
-        Ok(Self::with(client_builder(TlsVersion::V13, called)?.with_no_client_auth()))
+        let verifier = ServerVerifier::Authority(domain.clone(), pins.to_vec());
+        Ok(Self::from_config(client_builder(TlsVersion::V13, verifier)?.with_no_client_auth()))
     }
 
     /// For a client with a certificate and the trust bundle of the mesh.
@@ -492,12 +504,12 @@ impl AuthorityCall {
     pub fn member(material: &Arc<Material>) -> Result<Self, rustls::Error> {
         let expected = material.trust.domain.authority();
         let material = Arc::new(Live::new(Arc::clone(material)));
-        let ours = Arc::new(CertResolver { material: Arc::clone(&material), names: Vec::new() });
-        let called = ServerVerifier::Workload(material, expected);
-        Ok(Self::with(client_builder(TlsVersion::V13, called)?.with_client_cert_resolver(ours)))
+        let resolver = Arc::new(CertResolver { material: Arc::clone(&material), names: Vec::new() });
+        let verifier = ServerVerifier::Workload(material, expected);
+        Ok(Self::from_config(client_builder(TlsVersion::V13, verifier)?.with_client_cert_resolver(resolver)))
     }
 
-    fn with(mut config: ClientConfig) -> Self {
+    fn from_config(mut config: ClientConfig) -> Self {
         config.alpn_protocols = vec![Alpn::Http1.as_bytes().to_vec()];
         config.resumption = Resumption::disabled();
         config.enable_sni = false;

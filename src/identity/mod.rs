@@ -24,17 +24,17 @@ mod trust;
 mod verify;
 
 pub use bounded_file::{FileError, exposed_secrets};
-pub use certificate::{CertificateError, Facts};
+pub use certificate::{CertificateError, CertificateInfo};
 pub use certificate_dir::CertificateDir;
 pub use crypto::{RandomError, random_bytes, sha256};
 pub use encoded::{EncodedError, PemPart, certificate_pem};
 pub use material::{Leaf, Material, MaterialError, NewTrust, PemFiles};
 pub use mesh::{
-    Alpn, AnyMemberTls, AuthorityCall, AuthorityTls, CertificateStatus, InboundTls, MeshTls, PeerError,
+    Alpn, AnyMemberTls, AuthorityClientTls, AuthorityTls, CertificateStatus, InboundTls, MeshTls, PeerError,
     PeerTls, TlsVersion,
 };
-pub use params::{AuthorityPlace, Builtin, IdentityFiles, IdentityParams, IdentitySource, TokenFileError};
-pub use refusal::{TlsRefusal, distrust_by_peer, refusal_by_peer, with_identity_reason};
+pub use params::{Builtin, HostedAuthority, IdentityFiles, IdentityParams, IdentitySource, TokenFileError};
+pub use refusal::{TlsRefusal, certificate_refusal_by_peer, refusal_by_peer, with_identity_reason};
 pub use rustls::Error as TlsSetupError;
 pub(crate) use verify::no_name;
 // For code that stores the certificates of peers without parsing them.

@@ -25,7 +25,7 @@ pub struct IdentityParams {
     /// Source of the certificates.
     pub source: IdentitySource,
     /// Federated trust domains, each with the file of its roots.
-    pub others: Vec<(TrustDomain, PathBuf)>,
+    pub federated: Vec<(TrustDomain, PathBuf)>,
 }
 
 impl IdentityParams {
@@ -33,10 +33,10 @@ impl IdentityParams {
     ///
     /// # Errors
     /// The first file that cannot be read.
-    pub fn read_others(&self) -> Result<Vec<(TrustDomain, Vec<u8>)>, FileError> {
+    pub fn read_federated_roots(&self) -> Result<Vec<(TrustDomain, Vec<u8>)>, FileError> {
         let read =
             |(domain, path): &(TrustDomain, PathBuf)| Ok((domain.clone(), read(path, Readers::Anybody)?));
-        self.others.iter().map(read).collect()
+        self.federated.iter().map(read).collect()
     }
 }
 
@@ -57,7 +57,7 @@ pub struct Builtin {
     /// Directory that stores the certificate across restarts.
     pub dir: PathBuf,
     /// The authority that this sidecar hosts, if any.
-    pub authority: Option<AuthorityPlace>,
+    pub authority: Option<HostedAuthority>,
     /// Addresses of the authority, tried in this order. Empty if this sidecar hosts it.
     pub servers: Vec<SocketAddr>,
     /// File with a join token, for the first certificate.
@@ -100,7 +100,7 @@ pub enum TokenFileError {
 
 /// An authority on the local disk, and its address.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct AuthorityPlace {
+pub struct HostedAuthority {
     /// Its directory.
     pub dir: PathBuf,
     /// The file with its master key.
@@ -143,8 +143,8 @@ impl IdentityFiles {
             chain: read(&self.cert, Readers::Anybody)?,
             key: read(&self.key, Readers::AnybodyWithWarning)?,
             roots: read(&self.ca, Readers::Anybody)?,
-            lists: self.crl.as_deref().map_or_else(|| Ok(Vec::new()), |path| read(path, Readers::Anybody))?,
-            others: Vec::new(),
+            crls: self.crl.as_deref().map_or_else(|| Ok(Vec::new()), |path| read(path, Readers::Anybody))?,
+            federated: Vec::new(),
         })
     }
 }

@@ -50,11 +50,11 @@ text_enum! {
 
 impl TlsRefusal {
     /// Classifies the error of a failed handshake.
-    pub fn of_io(error: &io::Error) -> Self {
+    pub fn from_io_error(error: &io::Error) -> Self {
         let inner = error.get_ref().and_then(|inner| inner.downcast_ref::<Error>());
         let Some(error) = inner else { return Self::Closed };
         match error {
-            Error::InvalidCertificate(certificate) => Self::of_certificate(certificate),
+            Error::InvalidCertificate(certificate) => Self::from_certificate_error(certificate),
             Error::NoCertificatesPresented => Self::Absent,
             Error::NoApplicationProtocol => Self::Alpn,
             Error::AlertReceived(AlertDescription::NoApplicationProtocol) => Self::Alpn,
@@ -67,7 +67,7 @@ impl TlsRefusal {
         }
     }
 
-    fn of_certificate(error: &Tls) -> Self {
+    fn from_certificate_error(error: &Tls) -> Self {
         match error {
             Tls::Expired | Tls::ExpiredContext { .. } => Self::Expired,
             Tls::NotValidYet | Tls::NotValidYetContext { .. } => Self::NotYetValid,
@@ -75,7 +75,7 @@ impl TlsRefusal {
             Tls::Revoked => Self::Revoked,
             Tls::InvalidPurpose | Tls::InvalidPurposeContext { .. } => Self::WrongUsage,
             Tls::NotValidForName | Tls::NotValidForNameContext { .. } => Self::WrongService,
-            Tls::Other(OtherError(cause)) if cause.is::<NamesError>() => Self::Identity,
+            Tls::Other(OtherError(cause)) if cause.is::<PeerIdentityError>() => Self::Identity,
             _ => Self::BadCertificate,
         }
     }
@@ -92,7 +92,7 @@ pub fn refusal_by_peer(error: &(dyn StdError + 'static)) -> Option<&'static str>
 /// Returns the reason for which the peer rejected our certificate, if `error` or one of its causes is such an alert. In
 /// TLS 1.3 the peer verifies the certificate after our side of the handshake has finished, so that the alert arrives
 /// with the first request, which the peer has not processed. After any other alert it may have been processed.
-pub fn distrust_by_peer(error: &(dyn StdError + 'static)) -> Option<&'static str> {
+pub fn certificate_refusal_by_peer(error: &(dyn StdError + 'static)) -> Option<&'static str> {
     let ends_handshakes_only = |alert: &String| {
         alert.starts_with("Certificate")
             || matches!(
@@ -129,24 +129,26 @@ fn reason_of(alert: &str) -> &'static str {
 /// An invalid identity in a certificate. Carries the reason through rustls to the log.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
-pub(super) struct NamesError(String);
+pub(super) struct PeerIdentityError(String);
 
 /// Extracts the reason for an invalid identity from the error of a failed handshake. Other errors are unchanged.
 pub fn with_identity_reason(error: io::Error) -> io::Error {
     let names = match error.get_ref().and_then(|inner| inner.downcast_ref::<Error>()) {
-        Some(Error::InvalidCertificate(Tls::Other(OtherError(cause)))) => cause.downcast_ref::<NamesError>(),
+        Some(Error::InvalidCertificate(Tls::Other(OtherError(cause)))) => {
+            cause.downcast_ref::<PeerIdentityError>()
+        }
         _ => None,
     };
-    let text = names.map(|NamesError(text)| format!("invalid certificate: {text}"));
+    let text = names.map(|PeerIdentityError(text)| format!("invalid certificate: {text}"));
     text.map_or(error, |text| io::Error::new(io::ErrorKind::InvalidData, text))
 }
 
 /// Converts the reason for rejecting a certificate to a rustls error, which determines the alert for the peer.
-pub(super) fn to_tls(distrust: &VerifyError) -> Error {
-    let names = |text: String| Tls::Other(OtherError(std::sync::Arc::new(NamesError(text))));
-    Error::InvalidCertificate(match distrust {
-        VerifyError::Names(CertificateError::Malformed) => Tls::BadEncoding,
-        VerifyError::Names(_) | VerifyError::Domain(..) => names(distrust.to_string()),
+pub(super) fn to_tls(cause: &VerifyError) -> Error {
+    let names = |text: String| Tls::Other(OtherError(std::sync::Arc::new(PeerIdentityError(text))));
+    Error::InvalidCertificate(match cause {
+        VerifyError::Identity(CertificateError::Malformed) => Tls::BadEncoding,
+        VerifyError::Identity(_) | VerifyError::Domain(..) => names(cause.to_string()),
         VerifyError::Chain(error) => match error {
             webpki::Error::CertExpired { .. } => Tls::Expired,
             webpki::Error::CertNotValidYet { .. } => Tls::NotValidYet,
@@ -181,7 +183,10 @@ mod tests {
     #[test]
     fn only_an_alert_about_the_certificate_says_that_no_request_was_looked_at() {
         let told = |alert| {
-            distrust_by_peer(&io::Error::new(io::ErrorKind::InvalidData, Error::AlertReceived(alert)))
+            certificate_refusal_by_peer(&io::Error::new(
+                io::ErrorKind::InvalidData,
+                Error::AlertReceived(alert),
+            ))
         };
         assert_eq!(told(AlertDescription::CertificateExpired), Some("tls_own_certificate_expired"));
         assert_eq!(told(AlertDescription::BadCertificate), Some("tls_refused_by_peer"));

@@ -34,11 +34,11 @@ impl ClientSessions {
 
 impl ClientSessionStore for ClientSessions {
     fn set_kx_hint(&self, _: ServerName<'static>, group: NamedGroup) {
-        self.with(|kept| kept.group = Some(group));
+        self.with(|table| table.group = Some(group));
     }
 
     fn kx_hint(&self, _: &ServerName<'_>) -> Option<NamedGroup> {
-        self.with(|kept| kept.group)
+        self.with(|table| table.group)
     }
 
     // Within a mesh, TLS 1.2 must be enabled explicitly, and then has no resumption.
@@ -51,16 +51,16 @@ impl ClientSessionStore for ClientSessions {
     fn remove_tls12_session(&self, _: &ServerName<'static>) {}
 
     fn insert_tls13_ticket(&self, _: ServerName<'static>, ticket: Tls13ClientSessionValue) {
-        self.with(|kept| {
-            if kept.tickets.len() == MAX_TICKETS {
-                kept.tickets.pop_front();
+        self.with(|table| {
+            if table.tickets.len() == MAX_TICKETS {
+                table.tickets.pop_front();
             }
-            kept.tickets.push_back(ticket);
+            table.tickets.push_back(ticket);
         });
     }
 
     fn take_tls13_ticket(&self, _: &ServerName<'static>) -> Option<Tls13ClientSessionValue> {
-        self.with(|kept| kept.tickets.pop_back())
+        self.with(|table| table.tickets.pop_back())
     }
 }
 

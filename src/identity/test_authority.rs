@@ -77,8 +77,8 @@ impl Authority {
             chain: leaf.pem().into_bytes(),
             key: key.serialize_pem().into_bytes(),
             roots: self.root(),
-            lists: Vec::new(),
-            others: Vec::new(),
+            crls: Vec::new(),
+            federated: Vec::new(),
         }
     }
 

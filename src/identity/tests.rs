@@ -4,7 +4,7 @@ use rcgen::ExtendedKeyUsagePurpose as Usage;
 use rustls::pki_types::{CertificateDer, pem::PemObject};
 
 use super::{
-    material::unix,
+    material::unix_time,
     refusal::to_tls,
     test_authority::{Authority, HOUR, LeafParams, now},
     trust::{Purpose, Trust},
@@ -37,9 +37,9 @@ fn refusal(trusted: &Authority, shown: &PemFiles, lists: &[u8], purpose: Purpose
         .collect();
     let trust = Trust::new(domain(), certificates(&trusted.root()), &lists).unwrap();
     let leaf = &certificates(&shown.chain)[0];
-    let distrust = trust.check_chain(leaf, &[], unix(now()), purpose).err()?;
+    let distrust = trust.check_chain(leaf, &[], unix_time(now()), purpose).err()?;
     let error = std::io::Error::new(std::io::ErrorKind::InvalidData, to_tls(&distrust));
-    Some(TlsRefusal::of_io(&error))
+    Some(TlsRefusal::from_io_error(&error))
 }
 
 #[test]
@@ -117,9 +117,9 @@ fn a_revoked_certificate_is_refused_and_others_of_the_same_authority_are_not() {
 fn good_files_make_a_material() {
     let ours = Authority::new("ours");
     let material = read(&ours.issue(&LeafParams::good(WEB))).unwrap();
-    assert_eq!(material.leaf.facts.id, web());
-    assert_eq!(material.leaf.facts.not_after, now() + HOUR);
-    assert_eq!((material.leaf.facts.serial.as_str(), material.roots().count()), ("07", 1));
+    assert_eq!(material.leaf.info.id, web());
+    assert_eq!(material.leaf.info.not_after, now() + HOUR);
+    assert_eq!((material.leaf.info.serial.as_str(), material.roots().count()), ("07", 1));
 }
 
 #[test]
@@ -137,7 +137,7 @@ fn files_that_do_not_fit_together_make_none_and_say_why() {
         (PemFiles { chain: cut(&good.chain), ..good.clone() }, "the certificate file contains no complete"),
         (PemFiles { roots: cut(&good.roots), ..good.clone() }, "the CA file contains no complete"),
         (PemFiles { roots: Authority::new("theirs").root(), ..good.clone() }, "UnknownIssuer"),
-        (PemFiles { lists: b"nonsense".to_vec(), ..good.clone() }, "the CRL file"),
+        (PemFiles { crls: b"nonsense".to_vec(), ..good.clone() }, "the CRL file"),
         (ours.issue(&LeafParams::good(SHOP)), "but this sidecar is spiffe://mesh.local/service/web"),
         (ours.issue(&LeafParams { until: now() - HOUR / 2, ..LeafParams::good(WEB) }), "CertExpired"),
         (
@@ -184,7 +184,7 @@ fn no_session_outlives_the_material_that_it_was_made_with() {
     let mut both = ours.issue(&LeafParams::good(WEB));
     both.roots.extend(theirs.root());
     assert!(mesh.replace(read(&both).unwrap()));
-    both.lists = ours.revoke(9);
+    both.crls = ours.revoke(9);
     assert!(mesh.replace(read(&both).unwrap()));
     assert_eq!((mesh.epoch(), peer.epoch()), (2, 3));
 }
@@ -198,11 +198,11 @@ fn a_list_with_our_own_certificate_on_it_counts_for_the_others() {
     assert!(mesh.accepts_client(&shown, now()) && !mesh.accepts_client(&shown, now() + 2 * HOUR));
     assert!(!mesh.accepts_client(&[], now()));
     // Both have the serial number 7.
-    let files = PemFiles { lists: ours.revoke(7), ..ours.issue(&LeafParams::good(WEB)) };
-    assert!(matches!(read(&files), Err(MaterialError::Gone(_))));
+    let files = PemFiles { crls: ours.revoke(7), ..ours.issue(&LeafParams::good(WEB)) };
+    assert!(matches!(read(&files), Err(MaterialError::NoLongerValid(_))));
     assert!(mesh.replace_trust(NewTrust::read(&files, &domain()).unwrap()));
     assert!(!mesh.accepts_client(&shown, now()));
-    assert_eq!(mesh.material().leaf.facts.id, web());
+    assert_eq!(mesh.material().leaf.info.id, web());
 }
 
 #[test]

@@ -7,7 +7,7 @@ use webpki::{
     RevocationCheckDepth, RevocationOptionsBuilder, UnknownStatusPolicy,
 };
 
-use super::{CertificateError, Facts, PemPart};
+use super::{CertificateError, CertificateInfo, PemPart};
 use crate::types::{SpiffeId, TrustDomain};
 
 /// Role of the certificate's holder.
@@ -27,7 +27,7 @@ pub(crate) enum VerifyError {
     Chain(webpki::Error),
     /// The identity in the certificate is invalid.
     #[error(transparent)]
-    Names(#[from] CertificateError),
+    Identity(#[from] CertificateError),
     /// The identity belongs to another trust domain.
     #[error("{0} does not belong to the trust domain {1}")]
     Domain(SpiffeId, TrustDomain),
@@ -38,11 +38,11 @@ pub(crate) struct Trust {
     pub(super) domain: TrustDomain,
     pub(super) roots: Vec<CertificateDer<'static>>,
     anchors: Vec<TrustAnchor<'static>>,
-    lists: Vec<CertRevocationList<'static>>,
+    crls: Vec<CertRevocationList<'static>>,
     /// Hash of roots and lists. If it is equal, the trust within the own domain is equal.
-    pub(super) mark: Box<[u8]>,
+    pub(super) fingerprint: Box<[u8]>,
     /// Federated trust domains, each with its own roots.
-    others: Vec<(TrustDomain, Vec<TrustAnchor<'static>>)>,
+    federated: Vec<(TrustDomain, Vec<TrustAnchor<'static>>)>,
 }
 
 impl std::fmt::Debug for Trust {
@@ -50,54 +50,56 @@ impl std::fmt::Debug for Trust {
         f.debug_struct("Trust")
             .field("domain", &self.domain)
             .field("roots", &self.roots.len())
-            .field("lists", &self.lists.len())
-            .field("others", &self.others.len())
+            .field("lists", &self.crls.len())
+            .field("others", &self.federated.len())
             .finish()
     }
 }
 
 impl Trust {
-    /// Trusts `roots`, except for certificates revoked by `lists`.
+    /// Trusts `roots`, except for certificates revoked by `crls`.
     ///
     /// # Errors
     /// The invalid root or list, counted from 0.
     pub(crate) fn new(
         domain: TrustDomain,
         roots: Vec<CertificateDer<'static>>,
-        lists: &[CertificateRevocationListDer<'static>],
+        crls: &[CertificateRevocationListDer<'static>],
     ) -> Result<Self, (PemPart, usize, webpki::Error)> {
         let anchors = anchors(&roots).map_err(|(index, error)| (PemPart::Roots, index, error))?;
-        let mut parsed = Vec::with_capacity(lists.len());
-        for (index, list) in lists.iter().enumerate() {
+        let mut parsed = Vec::with_capacity(crls.len());
+        for (index, list) in crls.iter().enumerate() {
             let list = OwnedCertRevocationList::from_der(list.as_ref());
             let list = list.map_err(|error| (PemPart::Lists, index, error))?;
             parsed.push(CertRevocationList::Owned(list));
         }
         let mut digest = aws_lc_rs::digest::Context::new(&aws_lc_rs::digest::SHA256);
-        for part in roots.iter().map(AsRef::<[u8]>::as_ref).chain(lists.iter().map(AsRef::as_ref)) {
+        for part in roots.iter().map(AsRef::<[u8]>::as_ref).chain(crls.iter().map(AsRef::as_ref)) {
             digest.update(&(part.len() as u64).to_be_bytes());
             digest.update(part);
         }
-        let mark = digest.finish().as_ref().into();
-        Ok(Self { domain, roots, anchors, lists: parsed, mark, others: Vec::new() })
+        let fingerprint = digest.finish().as_ref().into();
+        Ok(Self { domain, roots, anchors, crls: parsed, fingerprint, federated: Vec::new() })
     }
 
     /// Also trusts workloads of `domain` whose certificates `roots` verify.
     ///
     /// # Errors
     /// The index of the invalid root, counted from 0.
-    pub(crate) fn with_other(
+    pub(crate) fn with_federated(
         mut self,
         domain: TrustDomain,
         roots: &[CertificateDer<'static>],
     ) -> Result<Self, (usize, webpki::Error)> {
-        self.others.push((domain, anchors(roots)?));
+        self.federated.push((domain, anchors(roots)?));
         Ok(self)
     }
 
     /// Whether both trust the same certificates.
     pub(crate) fn equals(&self, other: &Self) -> bool {
-        self.mark == other.mark && self.domain == other.domain && self.others == other.others
+        self.fingerprint == other.fingerprint
+            && self.domain == other.domain
+            && self.federated == other.federated
     }
 
     /// Verifies the certificate `leaf` with its `intermediates` at `now`: chain, validity, usage, revocation, and that
@@ -112,14 +114,14 @@ impl Trust {
         intermediates: &[CertificateDer<'_>],
         now: UnixTime,
         purpose: Purpose,
-    ) -> Result<Facts, VerifyError> {
-        let lists: Vec<&CertRevocationList<'_>> = self.lists.iter().collect();
-        verify(leaf, intermediates, now, purpose, &self.anchors, &lists)?;
-        let facts = Facts::read(leaf)?.in_domain(&self.domain);
-        if !facts.id.is_of(&self.domain) {
-            return Err(VerifyError::Domain(facts.id, self.domain.clone()));
+    ) -> Result<CertificateInfo, VerifyError> {
+        let crls: Vec<&CertRevocationList<'_>> = self.crls.iter().collect();
+        verify(leaf, intermediates, now, purpose, &self.anchors, &crls)?;
+        let info = CertificateInfo::read(leaf)?.in_domain(&self.domain);
+        if !info.id.belongs_to(&self.domain) {
+            return Err(VerifyError::Domain(info.id, self.domain.clone()));
         }
-        Ok(facts)
+        Ok(info)
     }
 
     /// As [`Trust::check_chain`], but also accepts federated trust domains. Revocation lists do not apply to them,
@@ -133,12 +135,12 @@ impl Trust {
         intermediates: &[CertificateDer<'_>],
         now: UnixTime,
         purpose: Purpose,
-    ) -> Result<Facts, VerifyError> {
-        if !self.others.is_empty() {
-            let facts = Facts::read(leaf)?.in_domain(&self.domain);
-            if let Some((_, anchors)) = self.others.iter().find(|(domain, _)| facts.id.is_of(domain)) {
+    ) -> Result<CertificateInfo, VerifyError> {
+        if !self.federated.is_empty() {
+            let info = CertificateInfo::read(leaf)?.in_domain(&self.domain);
+            if let Some((_, anchors)) = self.federated.iter().find(|(domain, _)| info.id.belongs_to(domain)) {
                 verify(leaf, intermediates, now, purpose, anchors, &[])?;
-                return Ok(facts);
+                return Ok(info);
             }
         }
         self.check_chain(leaf, intermediates, now, purpose)
@@ -152,11 +154,11 @@ fn verify(
     now: UnixTime,
     purpose: Purpose,
     anchors: &[TrustAnchor<'static>],
-    lists: &[&CertRevocationList<'_>],
+    crls: &[&CertRevocationList<'_>],
 ) -> Result<(), VerifyError> {
     let algorithms = super::crypto::provider().signature_verification_algorithms.all;
-    let end = EndEntityCert::try_from(leaf).map_err(VerifyError::Chain)?;
-    let revocation = RevocationOptionsBuilder::new(lists).ok().map(|options| {
+    let end_entity = EndEntityCert::try_from(leaf).map_err(VerifyError::Chain)?;
+    let revocation = RevocationOptionsBuilder::new(crls).ok().map(|options| {
         options
             .with_depth(RevocationCheckDepth::EndEntity)
             .with_status_policy(UnknownStatusPolicy::Allow)
@@ -167,7 +169,8 @@ fn verify(
         Purpose::Client => KeyUsage::client_auth(),
         Purpose::Server => KeyUsage::server_auth(),
     };
-    let verified = end.verify_for_usage(algorithms, anchors, intermediates, now, usage, revocation, None);
+    let verified =
+        end_entity.verify_for_usage(algorithms, anchors, intermediates, now, usage, revocation, None);
     verified.map(drop).map_err(VerifyError::Chain)
 }
 

@@ -58,7 +58,7 @@ macro_rules! signature_checks {
 pub(super) struct ClientVerifier {
     pub(super) material: Arc<Live<Material>>,
     /// Whether clients of federated trust domains are accepted.
-    pub(super) others: bool,
+    pub(super) accepts_federated: bool,
     /// Whether clients without a certificate are rejected. Invalid certificates always are.
     pub(super) is_mandatory: bool,
 }
@@ -80,11 +80,11 @@ impl ClientCertVerifier for ClientVerifier {
         now: UnixTime,
     ) -> Result<ClientCertVerified, Error> {
         let material = self.material.load();
-        let judged = match self.others {
+        let verified = match self.accepts_federated {
             true => material.trust.check_federated_chain(end_entity, intermediates, now, Purpose::Client),
             false => material.trust.check_chain(end_entity, intermediates, now, Purpose::Client),
         };
-        judged.map(|_| ClientCertVerified::assertion()).map_err(|distrust| to_tls(&distrust))
+        verified.map(|_| ClientCertVerified::assertion()).map_err(|error| to_tls(&error))
     }
 
     signature_checks!();
@@ -110,7 +110,7 @@ impl ServerCertVerifier for ServerVerifier {
         _: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
-        let judged = match self {
+        let verified = match self {
             Self::Member(material) => {
                 material.load().trust.check_chain(end_entity, intermediates, now, Purpose::Server)
             }
@@ -125,17 +125,17 @@ impl ServerCertVerifier for ServerVerifier {
                 trust.map_err(|_| unknown())?.check_chain(end_entity, &[], now, Purpose::Server)
             }
         };
-        let shown = judged.map_err(|distrust| to_tls(&distrust))?.id;
+        let presented = verified.map_err(|error| to_tls(&error))?.id;
         match self {
-            Self::Workload(_, expected) if !expected.is_proved_by(&shown) => {
+            Self::Workload(_, expected) if !expected.is_satisfied_by(&presented) => {
                 // The identity is decisive, not the DNS name, because the server at this address may be any workload.
                 Err(Error::InvalidCertificate(Tls::NotValidForNameContext {
                     expected: ServerName::try_from(expected.service().unwrap_or("service").to_owned())
                         .unwrap_or_else(|_| no_name()),
-                    presented: vec![shown.to_string()],
+                    presented: vec![presented.to_string()],
                 }))
             }
-            Self::Authority(domain, _) if shown != domain.authority() => {
+            Self::Authority(domain, _) if presented != domain.authority() => {
                 Err(Error::InvalidCertificate(Tls::NotValidForName))
             }
             Self::Member(_) | Self::Workload(..) | Self::Authority(..) => Ok(ServerCertVerified::assertion()),
@@ -167,7 +167,7 @@ impl ResolvesServerCert for CertResolver {
     /// `None`, and an alert, for another server name: the client has reached the wrong server and should learn that
     /// before it sends data.
     fn resolve(&self, hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
-        let known = |asked: &str| self.names.iter().any(|name| name.eq_ignore_ascii_case(asked));
+        let known = |requested: &str| self.names.iter().any(|name| name.eq_ignore_ascii_case(requested));
         hello.server_name().is_none_or(known).then(|| Arc::clone(&self.material.peek().leaf.certified))
     }
 }

@@ -16,9 +16,9 @@ use tokio::{
     time::timeout,
 };
 
-pub(super) use super::core::message::{KeyChange, MemberInfo, Question, SyncReply};
+pub(super) use super::core::message::{KeyChange, MemberInfo, SyncReply, SyncRequest};
 use super::core::{
-    encryption::{Keyring, Refused, StreamPosition, Way, open_message, seal_message},
+    encryption::{Direction, DropReason, Keyring, StreamPosition, open_message, seal_message},
     message,
 };
 use crate::{
@@ -28,23 +28,23 @@ use crate::{
 };
 
 /// Time limit of a connection. It carries at most some megabytes, within one mesh.
-pub(super) const LIMIT: Duration = Duration::from_secs(10);
+pub(super) const SESSION_TIMEOUT: Duration = Duration::from_secs(10);
 /// Time limit for connecting, and for the TLS handshake.
-const STEP: Duration = Duration::from_secs(3);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 /// Maximum size of a message: the full state of a mesh with some thousand members.
-const LARGEST: u32 = 8 * 1024 * 1024;
+const MAX_MESSAGE: u32 = 8 * 1024 * 1024;
 /// Maximum size of the first message of each side, which bounds the memory that a client without a key can occupy. The
 /// full state is only exchanged after that. The longest description of a member is below 3 KiB; a rejection may contain
 /// a path, and is below 5.
-const LARGEST_FIRST: u32 = 16 * 1024;
-/// Maximum number of concurrent incoming connections. With [`LARGEST_FIRST`], and twice that during decryption, clients
+const MAX_FIRST_MESSAGE: u32 = 16 * 1024;
+/// Maximum number of concurrent incoming connections. With [`MAX_FIRST_MESSAGE`], and twice that during decryption, clients
 /// without a key can occupy 4 MiB.
 const MAX_SESSIONS: usize = 128;
 /// Maximum number of them from one address, so that no client can block others. Fifty sidecars that start at the same
 /// time on one machine, or behind one NAT, can still all join through the same seed.
-const MAX_SESSIONS_OF_ONE: usize = MAX_SESSIONS / 2;
+const MAX_SESSIONS_PER_ORIGIN: usize = MAX_SESSIONS / 2;
 /// Maximum number of requests per connection.
-pub(super) const QUESTIONS: u8 = 2;
+pub(super) const MAX_REQUESTS: u8 = 2;
 
 /// Reason why a request to a member failed.
 #[derive(Debug, thiserror::Error)]
@@ -53,18 +53,18 @@ pub(super) enum CallError {
     Unreachable(String),
     #[error("TLS: {0}")]
     Tls(String),
-    #[error("timed out after {LIMIT:?}")]
-    Late,
+    #[error("timed out after {SESSION_TIMEOUT:?}")]
+    TimedOut,
     #[error("connection lost: {0}")]
-    Broken(#[from] io::Error),
+    Io(#[from] io::Error),
     #[error("{0}")]
-    Sealed(Refused),
+    Decrypt(DropReason),
     #[error(
         "connection closed without a response: different gossip key (mesh.gossip_key) or mesh name (mesh.cluster)"
     )]
-    HungUp,
+    Closed,
     #[error("unexpected response")]
-    Nonsense,
+    Protocol,
     #[error("rejected by the member: {0}")]
     Refused(String),
     #[error("the live member at {0} has the name of this node: choose another name (mesh.node)")]
@@ -83,31 +83,31 @@ pub(super) struct SessionLimiter(Arc<Mutex<BTreeMap<IpAddr, usize>>>);
 /// The permit of one connection, released when dropped.
 #[derive(Debug)]
 pub(super) struct SessionPermit {
-    seats: SessionLimiter,
+    limiter: SessionLimiter,
     origin: IpAddr,
 }
 
 impl SessionLimiter {
     /// Returns a permit for a connection from `address`; `None` if the total limit or the limit per address is reached.
-    pub(super) fn take(&self, address: IpAddr) -> Option<SessionPermit> {
+    pub(super) fn try_acquire(&self, address: IpAddr) -> Option<SessionPermit> {
         let origin = origin(address);
-        let mut taken = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        let of_one = taken.get(&origin).copied().unwrap_or_default();
-        if of_one >= MAX_SESSIONS_OF_ONE || taken.values().sum::<usize>() >= MAX_SESSIONS {
+        let mut counts = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let count = counts.get(&origin).copied().unwrap_or_default();
+        if count >= MAX_SESSIONS_PER_ORIGIN || counts.values().sum::<usize>() >= MAX_SESSIONS {
             return None;
         }
-        taken.insert(origin, of_one + 1);
-        Some(SessionPermit { seats: self.clone(), origin })
+        counts.insert(origin, count + 1);
+        Some(SessionPermit { limiter: self.clone(), origin })
     }
 }
 
 impl Drop for SessionPermit {
     fn drop(&mut self) {
-        let mut taken = self.seats.0.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some(of_one) = taken.get_mut(&self.origin) {
-            *of_one -= 1;
-            if *of_one == 0 {
-                taken.remove(&self.origin);
+        let mut counts = self.limiter.0.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some(count) = counts.get_mut(&self.origin) {
+            *count -= 1;
+            if *count == 0 {
+                counts.remove(&self.origin);
             }
         }
     }
@@ -123,8 +123,8 @@ fn origin(address: IpAddr) -> IpAddr {
 }
 
 /// Maximum size of message `number` in one direction.
-fn largest(number: u8) -> u32 {
-    if number == 0 { LARGEST_FIRST } else { LARGEST }
+fn max_message_size(number: u8) -> u32 {
+    if number == 0 { MAX_FIRST_MESSAGE } else { MAX_MESSAGE }
 }
 
 /// Connects to members and authenticates them.
@@ -132,16 +132,16 @@ fn largest(number: u8) -> u32 {
 pub(super) struct MemberConnector {
     pub(super) cluster: Arc<str>,
     pub(super) mesh: Option<Arc<MeshTls>>,
-    pub(super) anyone: Option<AnyMemberTls>,
+    pub(super) client_tls: Option<AnyMemberTls>,
 }
 
 /// One side of a connection between members.
 pub(super) struct Session {
     stream: Stream,
     /// Random bytes of the caller, and of the called side.
-    chance: [[u8; 16]; 2],
+    salt: [[u8; 16]; 2],
     cluster: Arc<str>,
-    /// Numbers of messages in each direction, by [`Way`].
+    /// Numbers of messages in each direction, by [`Direction`].
     counts: [u8; 2],
     /// The service that the peer has proved; `None` without mTLS.
     pub(super) service: Option<Arc<str>>,
@@ -151,135 +151,138 @@ pub(super) struct Session {
 
 impl MemberConnector {
     /// Connects to the member at `address`. Cancel-safe: dropping the future closes the connection.
-    pub(super) async fn call(&self, address: SocketAddr) -> Result<Session, CallError> {
-        let plain = net::dial(&EndpointAddress::Tcp(address), STEP)
+    pub(super) async fn connect(&self, address: SocketAddr) -> Result<Session, CallError> {
+        let plain = net::dial(&EndpointAddress::Tcp(address), CONNECT_TIMEOUT)
             .await
             .map_err(|error| CallError::Unreachable(with_cause(&error)))?;
-        let (stream, service) = match &self.anyone {
+        let (stream, service) = match &self.client_tls {
             None => (plain, None),
-            Some(anyone) => {
-                let connected = tls::connect_to_anyone(plain, anyone, Alpn::Bytes, STEP).await;
+            Some(client_tls) => {
+                let connected =
+                    tls::connect_any_member(plain, client_tls, Alpn::Bytes, CONNECT_TIMEOUT).await;
                 let (stream, facts) = connected.map_err(|error| CallError::Tls(error.to_string()))?;
                 (stream, facts.id.service().map(Arc::from))
             }
         };
         let mut session = Session::new(stream, Arc::clone(&self.cluster), service);
         let own = session.send_random().await?;
-        let mut other = [0; 16];
-        session.stream.read_exact(&mut other).await?;
-        session.chance = [own, other];
+        let mut peer_random = [0; 16];
+        session.stream.read_exact(&mut peer_random).await?;
+        session.salt = [own, peer_random];
         Ok(session)
     }
 
-    /// Accepts a connection. Cancel-safe as [`MemberConnector::call`].
+    /// Accepts a connection. Cancel-safe as [`MemberConnector::connect`].
     pub(super) async fn accept(&self, stream: Stream) -> Result<Session, CallError> {
         let (stream, service) = match &self.mesh {
             None => (stream, None),
             Some(mesh) => {
-                let accepted = tls::accept(stream, mesh.members(), STEP).await;
+                let accepted = tls::accept(stream, mesh.members(), CONNECT_TIMEOUT).await;
                 let accepted = accepted.map_err(|error| CallError::Tls(error.to_string()))?;
                 if accepted.alpn != Some(Alpn::Bytes) {
-                    return Err(CallError::Nonsense);
+                    return Err(CallError::Protocol);
                 }
                 (accepted.stream, accepted.caller.id.service().map(Arc::from))
             }
         };
         let mut session = Session::new(stream, Arc::clone(&self.cluster), service);
-        let mut other = [0; 16];
-        timeout(STEP, session.stream.read_exact(&mut other)).await.map_err(|_| CallError::Late)??;
+        let mut peer_random = [0; 16];
+        timeout(CONNECT_TIMEOUT, session.stream.read_exact(&mut peer_random))
+            .await
+            .map_err(|_| CallError::TimedOut)??;
         let own = session.send_random().await?;
-        session.chance = [other, own];
+        session.salt = [peer_random, own];
         Ok(session)
     }
 }
 
 impl Session {
     fn new(stream: Stream, cluster: Arc<str>, service: Option<Arc<str>>) -> Self {
-        Self { stream, chance: [[0; 16]; 2], cluster, counts: [0; 2], service, bytes: (0, 0) }
+        Self { stream, salt: [[0; 16]; 2], cluster, counts: [0; 2], service, bytes: (0, 0) }
     }
 
     /// Sends the random bytes of this side, and returns them.
     async fn send_random(&mut self) -> Result<[u8; 16], CallError> {
-        let own = random_bytes().map_err(|error| CallError::Broken(io::Error::other(error)))?;
+        let own = random_bytes().map_err(|error| CallError::Io(io::Error::other(error)))?;
         self.stream.write_all(&own).await?;
         self.stream.flush().await?;
         Ok(own)
     }
 
     /// Sends a request and waits for the response.
-    pub(super) async fn ask(
+    pub(super) async fn request(
         &mut self,
-        question: &Question,
+        request: &SyncRequest,
         keyring: &Keyring,
     ) -> Result<SyncReply, CallError> {
-        self.send(question, Way::Question, keyring).await?;
-        match self.receive(Way::Answer, keyring).await?.ok_or(CallError::HungUp)? {
+        self.send(request, Direction::Request, keyring).await?;
+        match self.receive(Direction::Response, keyring).await?.ok_or(CallError::Closed)? {
             SyncReply::NameTaken { address } => Err(CallError::NameTaken(address)),
-            SyncReply::Refused(why) => Err(CallError::Refused(why)),
-            answer => Ok(answer),
+            SyncReply::Refused(reason) => Err(CallError::Refused(reason)),
+            response => Ok(response),
         }
     }
 
     /// Waits for a request; `None` after the last one.
-    pub(super) async fn asked(&mut self, keyring: &Keyring) -> Result<Option<Question>, CallError> {
-        self.receive(Way::Question, keyring).await
+    pub(super) async fn recv_request(&mut self, keyring: &Keyring) -> Result<Option<SyncRequest>, CallError> {
+        self.receive(Direction::Request, keyring).await
     }
 
     /// Sends a response.
-    pub(super) async fn answer(&mut self, answer: &SyncReply, keyring: &Keyring) -> Result<(), CallError> {
-        self.send(answer, Way::Answer, keyring).await
+    pub(super) async fn reply(&mut self, reply: &SyncReply, keyring: &Keyring) -> Result<(), CallError> {
+        self.send(reply, Direction::Response, keyring).await
     }
 
     async fn send<T: Serialize>(
         &mut self,
         message: &T,
-        way: Way,
+        direction: Direction,
         keyring: &Keyring,
     ) -> Result<(), CallError> {
-        let number = self.counts[way as usize];
-        let message = message::write(message);
-        let place =
-            StreamPosition { chance: self.chance.as_flattened(), way, number, cluster: &self.cluster };
-        let sealed = seal_message(&message, place, keyring).ok_or(CallError::Nonsense)?;
-        let length = u32::try_from(sealed.len()).ok().filter(|length| *length <= largest(number));
-        let length = length.ok_or(CallError::Nonsense)?;
+        let number = self.counts[direction as usize];
+        let message = message::encode(message);
+        let position =
+            StreamPosition { salt: self.salt.as_flattened(), direction, number, cluster: &self.cluster };
+        let sealed = seal_message(&message, position, keyring).ok_or(CallError::Protocol)?;
+        let length = u32::try_from(sealed.len()).ok().filter(|length| *length <= max_message_size(number));
+        let length = length.ok_or(CallError::Protocol)?;
         let framed = [&length.to_be_bytes()[..], &sealed].concat();
         self.bytes.0 += framed.len();
         self.stream.write_all(&framed).await?;
         self.stream.flush().await?;
-        self.counts[way as usize] += 1;
+        self.counts[direction as usize] += 1;
         Ok(())
     }
 
     async fn receive<T: DeserializeOwned>(
         &mut self,
-        way: Way,
+        direction: Direction,
         keyring: &Keyring,
     ) -> Result<Option<T>, CallError> {
-        let number = self.counts[way as usize];
+        let number = self.counts[direction as usize];
         let mut length = [0; 4];
         match self.stream.read_exact(&mut length).await {
             Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => return Ok(None),
             read => read?,
         };
         let length = u32::from_be_bytes(length);
-        if length > largest(number) {
-            return Err(CallError::Sealed(Refused::Size));
+        if length > max_message_size(number) {
+            return Err(CallError::Decrypt(DropReason::Size));
         }
         // Reads without allocating the announced length in advance.
         let mut sealed = Vec::new();
         let read = (&mut self.stream).take(length.into()).read_to_end(&mut sealed).await?;
         if read != length as usize {
-            return Err(CallError::Broken(io::ErrorKind::UnexpectedEof.into()));
+            return Err(CallError::Io(io::ErrorKind::UnexpectedEof.into()));
         }
         self.bytes.1 += read + 4;
-        let place =
-            StreamPosition { chance: self.chance.as_flattened(), way, number, cluster: &self.cluster };
-        let message = open_message(&sealed, place, keyring).map_err(CallError::Sealed)?;
-        self.counts[way as usize] += 1;
+        let position =
+            StreamPosition { salt: self.salt.as_flattened(), direction, number, cluster: &self.cluster };
+        let message = open_message(&sealed, position, keyring).map_err(CallError::Decrypt)?;
+        self.counts[direction as usize] += 1;
         // Both buffers are large, and decoding may need as much memory again.
         drop(sealed);
-        message::read(&message).map(Some).map_err(|_| CallError::Nonsense)
+        message::decode(&message).map(Some).map_err(|_| CallError::Protocol)
     }
 }
 
@@ -291,7 +294,7 @@ mod tests {
     use crate::membership::GossipKey;
 
     fn line() -> MemberConnector {
-        MemberConnector { cluster: "mesh".into(), mesh: None, anyone: None }
+        MemberConnector { cluster: "mesh".into(), mesh: None, client_tls: None }
     }
 
     fn ring() -> Keyring {
@@ -299,8 +302,8 @@ mod tests {
     }
 
     /// A request that is a little longer than `length` bytes.
-    fn long(length: usize) -> Question {
-        Question::Keyring(KeyChange::Install("x".repeat(length)))
+    fn long(length: usize) -> SyncRequest {
+        SyncRequest::Keyring(KeyChange::Install("x".repeat(length)))
     }
 
     #[tokio::test]
@@ -311,9 +314,9 @@ mod tests {
         stranger.write_all(&[0; 16]).await.unwrap();
         let mut session = line().accept(Stream::Tcp(stream)).await.unwrap();
         // No data follows, so the announced length must not be allocated.
-        stranger.write_all(&(LARGEST_FIRST + 1).to_be_bytes()).await.unwrap();
-        let asked = timeout(LIMIT, session.asked(&ring())).await.unwrap();
-        assert!(matches!(asked, Err(CallError::Sealed(Refused::Size))), "{asked:?}");
+        stranger.write_all(&(MAX_FIRST_MESSAGE + 1).to_be_bytes()).await.unwrap();
+        let asked = timeout(SESSION_TIMEOUT, session.recv_request(&ring())).await.unwrap();
+        assert!(matches!(asked, Err(CallError::Decrypt(DropReason::Size))), "{asked:?}");
     }
 
     #[tokio::test]
@@ -324,42 +327,43 @@ mod tests {
             let (stream, _) = listener.accept().await.unwrap();
             line.accept(Stream::Tcp(stream)).await.unwrap()
         };
-        let (caller, mut called) = tokio::join!(line.call(address), called);
+        let (caller, mut called) = tokio::join!(line.connect(address), called);
         let (mut caller, ring) = (caller.unwrap(), ring());
-        let large = long(LARGEST as usize / 2);
-        assert!(matches!(caller.ask(&large, &ring).await, Err(CallError::Nonsense)));
-        for question in [long(LARGEST_FIRST as usize / 2), large] {
+        let large = long(MAX_MESSAGE as usize / 2);
+        assert!(matches!(caller.request(&large, &ring).await, Err(CallError::Protocol)));
+        for request in [long(MAX_FIRST_MESSAGE as usize / 2), large] {
             let replied = async {
-                let asked = called.asked(&ring).await.unwrap();
-                called.answer(&SyncReply::Done, &ring).await.unwrap();
+                let asked = called.recv_request(&ring).await.unwrap();
+                called.reply(&SyncReply::Done, &ring).await.unwrap();
                 asked
             };
-            let (answer, asked) = tokio::join!(caller.ask(&question, &ring), replied);
-            assert_eq!((answer.unwrap(), asked), (SyncReply::Done, Some(question)));
+            let (answer, asked) = tokio::join!(caller.request(&request, &ring), replied);
+            assert_eq!((answer.unwrap(), asked), (SyncReply::Done, Some(request)));
         }
     }
 
     #[test]
     fn one_address_leaves_seats_for_others() {
-        let seats = SessionLimiter::default();
-        let (one, other) = (IpAddr::from([10, 0, 0, 1]), IpAddr::from([10, 0, 0, 2]));
-        let mut taken: Vec<SessionPermit> = (0..MAX_SESSIONS_OF_ONE).map_while(|_| seats.take(one)).collect();
-        assert_eq!(taken.len(), MAX_SESSIONS_OF_ONE);
-        assert!(seats.take(one).is_none() && seats.take(other).is_some());
-        taken.pop();
-        assert!(seats.take(one).is_some());
+        let limiter = SessionLimiter::default();
+        let (one, peer_random) = (IpAddr::from([10, 0, 0, 1]), IpAddr::from([10, 0, 0, 2]));
+        let mut counts: Vec<SessionPermit> =
+            (0..MAX_SESSIONS_PER_ORIGIN).map_while(|_| limiter.try_acquire(one)).collect();
+        assert_eq!(counts.len(), MAX_SESSIONS_PER_ORIGIN);
+        assert!(limiter.try_acquire(one).is_none() && limiter.try_acquire(peer_random).is_some());
+        counts.pop();
+        assert!(limiter.try_acquire(one).is_some());
     }
 
     #[test]
     fn no_more_are_answered_at_a_time_than_there_are_seats() {
-        let seats = SessionLimiter::default();
+        let limiter = SessionLimiter::default();
         let from = |number: usize| IpAddr::from([10, 0, 0, number as u8]);
-        let taken: Vec<SessionPermit> =
-            (0..MAX_SESSIONS).map_while(|number| seats.take(from(number))).collect();
-        assert_eq!(taken.len(), MAX_SESSIONS);
-        assert!(seats.take(from(MAX_SESSIONS)).is_none());
-        drop(taken);
-        assert!(seats.0.lock().unwrap().is_empty());
+        let counts: Vec<SessionPermit> =
+            (0..MAX_SESSIONS).map_while(|number| limiter.try_acquire(from(number))).collect();
+        assert_eq!(counts.len(), MAX_SESSIONS);
+        assert!(limiter.try_acquire(from(MAX_SESSIONS)).is_none());
+        drop(counts);
+        assert!(limiter.0.lock().unwrap().is_empty());
     }
 
     #[test]

@@ -14,7 +14,7 @@ use super::{
     GossipKey, MemberId,
     core::{
         encryption::{Keyring, MAX_KEYS},
-        packet::MAX_LIFE,
+        packet::MAX_GENERATION,
     },
 };
 use crate::identity::{
@@ -23,9 +23,9 @@ use crate::identity::{
     ca::replace_private,
 };
 
-const LOCK: &str = "lock";
-const NODE: &str = "node";
-const KEYS: &str = "keyring";
+const LOCK_FILE: &str = "lock";
+const NODE_FILE: &str = "node";
+const KEYRING_FILE: &str = "keyring";
 
 /// The data directory cannot be used; nothing in it has changed.
 #[derive(Debug, thiserror::Error)]
@@ -60,12 +60,12 @@ struct LockedDir {
     /// Held until this is dropped.
     _lock: File,
     /// The generation in the file. Writers hold the lock; of concurrent writes, the later generation wins.
-    written: Mutex<u64>,
+    stored_generation: Mutex<u64>,
 }
 
 /// ID and generation of a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct NodeIncarnation {
+pub(super) struct NodeGeneration {
     pub(super) id: MemberId,
     pub(super) generation: u64,
 }
@@ -79,7 +79,7 @@ impl DataDir {
             move |source| DataDirError::File { path, source }
         };
         fs::DirBuilder::new().recursive(true).mode(0o700).create(directory).map_err(failed(directory))?;
-        let path = directory.join(LOCK);
+        let path = directory.join(LOCK_FILE);
         let lock = OpenOptions::new().write(true).create(true).truncate(false).mode(0o600).open(&path);
         // On a read-only disk, an existing file can still be locked.
         let lock = lock.or_else(|error| File::open(&path).map_err(|_| error)).map_err(failed(&path))?;
@@ -87,7 +87,7 @@ impl DataDir {
             Ok(()) => Ok(Self(Some(LockedDir {
                 directory: directory.to_owned(),
                 _lock: lock,
-                written: Mutex::default(),
+                stored_generation: Mutex::default(),
             }))),
             Err(fs::TryLockError::WouldBlock) => Err(DataDirError::InUse(directory.to_owned())),
             Err(fs::TryLockError::Error(source)) => Err(DataDirError::File { path, source }),
@@ -97,13 +97,13 @@ impl DataDir {
     /// Returns the stored ID with a generation later than all before, or the ID `fresh` if none is stored. `now` is the
     /// time in microseconds since 1970. Blocks.
     ///
-    /// A stored generation at the limit ([`MAX_LIFE`]) must be forged. The node then uses the current time and keeps
+    /// A stored generation at the limit ([`MAX_GENERATION`]) must be forged. The node then uses the current time and keeps
     /// its ID. It starts anyway, so that its application is available; logs what to do if other members ignore it; and
     /// does not take a new ID, because its role in the store depends on it.
-    pub(super) fn node(&self, fresh: MemberId, now: u64) -> Result<NodeIncarnation, DataDirError> {
-        let now = now.min(MAX_LIFE);
-        let Some(kept) = &self.0 else { return Ok(NodeIncarnation { id: fresh, generation: now }) };
-        let path = kept.directory.join(NODE);
+    pub(super) fn load_node(&self, fresh: MemberId, now: u64) -> Result<NodeGeneration, DataDirError> {
+        let now = now.min(MAX_GENERATION);
+        let Some(dir) = &self.0 else { return Ok(NodeGeneration { id: fresh, generation: now }) };
+        let path = dir.directory.join(NODE_FILE);
         let node = match read(&path)? {
             Some(text) => {
                 let mut words = text.split_whitespace();
@@ -111,7 +111,7 @@ impl DataDir {
                 let last = words.next().and_then(|word| word.parse::<u64>().ok());
                 let (Some(id), Some(last)) = (id, last) else { return Err(DataDirError::Damaged(path)) };
                 let later = last.saturating_add(1);
-                if later >= MAX_LIFE {
+                if later >= MAX_GENERATION {
                     tracing::error!(
                         path = %path.display(),
                         "generation of this node was forged with a gossip key; using the current time as the generation. \
@@ -119,12 +119,12 @@ impl DataDir {
                          saw the forged generation. To rejoin at once as a new member, delete the file in `path`"
                     );
                 }
-                let generation = if later < MAX_LIFE { now.max(later) } else { now };
-                NodeIncarnation { id: MemberId(id), generation }
+                let generation = if later < MAX_GENERATION { now.max(later) } else { now };
+                NodeGeneration { id: MemberId(id), generation }
             }
-            None => NodeIncarnation { id: fresh, generation: now },
+            None => NodeGeneration { id: fresh, generation: now },
         };
-        if let Err(error) = self.remember(node) {
+        if let Err(error) = self.persist_node(node) {
             // The next start gets a later generation from the clock as well.
             tracing::error!(
                 path = %path.display(), %error, cause = error.source().map(tracing::field::display),
@@ -135,21 +135,21 @@ impl DataDir {
     }
 
     /// Stores the generation. Blocks.
-    pub(super) fn remember(&self, node: NodeIncarnation) -> Result<(), DataDirError> {
-        let Some(kept) = &self.0 else { return Ok(()) };
-        let mut written = kept.written.lock().unwrap_or_else(PoisonError::into_inner);
-        if node.generation <= *written {
+    pub(super) fn persist_node(&self, node: NodeGeneration) -> Result<(), DataDirError> {
+        let Some(dir) = &self.0 else { return Ok(()) };
+        let mut stored_generation = dir.stored_generation.lock().unwrap_or_else(PoisonError::into_inner);
+        if node.generation <= *stored_generation {
             return Ok(());
         }
-        replace(&kept.directory.join(NODE), &format!("{} {}\n", node.id, node.generation))?;
-        *written = node.generation;
+        replace(&dir.directory.join(NODE_FILE), &format!("{} {}\n", node.id, node.generation))?;
+        *stored_generation = node.generation;
         Ok(())
     }
 
     /// Returns the stored keyring, which overrides the configuration, or a new one with the key `configured`. Blocks.
-    pub(super) fn keyring(&self, configured: &GossipKey) -> Result<Keyring, DataDirError> {
-        let Some(kept) = &self.0 else { return Ok(Keyring::new(configured.clone())) };
-        let path = kept.directory.join(KEYS);
+    pub(super) fn load_keyring(&self, configured: &GossipKey) -> Result<Keyring, DataDirError> {
+        let Some(dir) = &self.0 else { return Ok(Keyring::new(configured.clone())) };
+        let path = dir.directory.join(KEYRING_FILE);
         let Some(text) = read(&path)? else { return Ok(Keyring::new(configured.clone())) };
         let keys: Option<Vec<GossipKey>> = text.lines().map(|line| GossipKey::parse(line).ok()).collect();
         let keys = keys.filter(|keys| keys.len() <= MAX_KEYS).unwrap_or_default();
@@ -162,11 +162,11 @@ impl DataDir {
     }
 
     /// Stores the keyring; returns whether there is a data directory. Blocks.
-    pub(super) fn keep(&self, keyring: &Keyring) -> Result<bool, DataDirError> {
-        let Some(kept) = &self.0 else { return Ok(false) };
+    pub(super) fn persist_keyring(&self, keyring: &Keyring) -> Result<bool, DataDirError> {
+        let Some(dir) = &self.0 else { return Ok(false) };
         let text: String = keyring.keys().map(|(_, key)| format!("{}\n", key.expose())).collect();
-        let _turn = kept.written.lock().unwrap_or_else(PoisonError::into_inner);
-        replace(&kept.directory.join(KEYS), &text).map(|()| true)
+        let _guard = dir.stored_generation.lock().unwrap_or_else(PoisonError::into_inner);
+        replace(&dir.directory.join(KEYRING_FILE), &text).map(|()| true)
     }
 }
 
@@ -174,8 +174,8 @@ impl DataDir {
 ///
 /// # Errors
 /// The file cannot be read, or is damaged.
-pub fn kept_id(directory: &Path) -> Result<Option<MemberId>, DataDirError> {
-    let path = directory.join(NODE);
+pub fn stored_id(directory: &Path) -> Result<Option<MemberId>, DataDirError> {
+    let path = directory.join(NODE_FILE);
     let Some(text) = read(&path)? else { return Ok(None) };
     let id = text.split_whitespace().next().and_then(|word| u64::from_str_radix(word, 16).ok());
     id.map(|id| Some(MemberId(id))).ok_or(DataDirError::Damaged(path))
@@ -238,9 +238,9 @@ mod tests {
     #[test]
     fn a_node_stays_who_it_is_and_each_start_is_later_even_if_the_clock_goes_back() {
         let directory = Directory::new("node");
-        let first = directory.open().node(MemberId(1), 100).unwrap();
-        let second = directory.open().node(MemberId(2), 50).unwrap();
-        let third = directory.open().node(MemberId(3), 1000).unwrap();
+        let first = directory.open().load_node(MemberId(1), 100).unwrap();
+        let second = directory.open().load_node(MemberId(2), 50).unwrap();
+        let third = directory.open().load_node(MemberId(3), 1000).unwrap();
         assert_eq!((first.id, second.id, third.id), (MemberId(1), MemberId(1), MemberId(1)));
         assert_eq!((first.generation, second.generation, third.generation), (100, 101, 1000));
     }
@@ -249,31 +249,34 @@ mod tests {
     fn after_a_forged_last_life_a_node_begins_with_the_time_of_day_as_who_it_was() {
         let directory = Directory::new("forged");
         let home = directory.open();
-        for forged in [MAX_LIFE - 1, MAX_LIFE, u64::MAX] {
-            replace(&directory.0.join(NODE), &format!("{} {forged}\n", MemberId(1))).unwrap();
-            let begun = home.node(MemberId(2), 100).unwrap();
-            assert_eq!(begun, NodeIncarnation { id: MemberId(1), generation: 100 }, "{forged}");
+        for forged in [MAX_GENERATION - 1, MAX_GENERATION, u64::MAX] {
+            replace(&directory.0.join(NODE_FILE), &format!("{} {forged}\n", MemberId(1))).unwrap();
+            let begun = home.load_node(MemberId(2), 100).unwrap();
+            assert_eq!(begun, NodeGeneration { id: MemberId(1), generation: 100 }, "{forged}");
         }
-        replace(&directory.0.join(NODE), &format!("{} {}\n", MemberId(1), MAX_LIFE - 2)).unwrap();
-        assert_eq!(home.node(MemberId(2), 100).unwrap().generation, MAX_LIFE - 1);
+        replace(&directory.0.join(NODE_FILE), &format!("{} {}\n", MemberId(1), MAX_GENERATION - 2)).unwrap();
+        assert_eq!(home.load_node(MemberId(2), 100).unwrap().generation, MAX_GENERATION - 1);
     }
 
     #[test]
     fn of_two_lives_the_later_one_is_kept_whichever_is_written_last() {
         let directory = Directory::new("lives");
         let home = directory.open();
-        let NodeIncarnation { id, .. } = home.node(MemberId(1), 100).unwrap();
-        home.remember(NodeIncarnation { id, generation: 300 }).unwrap();
-        home.remember(NodeIncarnation { id, generation: 200 }).unwrap();
+        let NodeGeneration { id, .. } = home.load_node(MemberId(1), 100).unwrap();
+        home.persist_node(NodeGeneration { id, generation: 300 }).unwrap();
+        home.persist_node(NodeGeneration { id, generation: 200 }).unwrap();
         drop(home);
-        assert_eq!(directory.open().node(MemberId(2), 0).unwrap().generation, 301);
+        assert_eq!(directory.open().load_node(MemberId(2), 0).unwrap().generation, 301);
     }
 
     #[test]
     fn without_a_directory_each_start_is_somebody_new() {
         let home = DataDir::open(None).unwrap();
-        assert_eq!(home.node(MemberId(1), 5).unwrap(), NodeIncarnation { id: MemberId(1), generation: 5 });
-        assert!(!home.keep(&Keyring::new(key("a"))).unwrap());
+        assert_eq!(
+            home.load_node(MemberId(1), 5).unwrap(),
+            NodeGeneration { id: MemberId(1), generation: 5 }
+        );
+        assert!(!home.persist_keyring(&Keyring::new(key("a"))).unwrap());
     }
 
     #[test]
@@ -287,12 +290,12 @@ mod tests {
     fn a_kept_keyring_wins_over_the_configured_key() {
         let directory = Directory::new("keys");
         let home = directory.open();
-        let mut keyring = home.keyring(&key("a")).unwrap();
+        let mut keyring = home.load_keyring(&key("a")).unwrap();
         assert!(keyring.install(&key("b")) && keyring.promote(super::super::GossipKeyId::of(&key("b"))));
-        assert!(home.keep(&keyring).unwrap());
+        assert!(home.persist_keyring(&keyring).unwrap());
         let marks = |keyring: &Keyring| keyring.keys().map(|(mark, _)| mark).collect::<Vec<_>>();
-        assert_eq!(marks(&home.keyring(&key("a")).unwrap()), marks(&keyring));
-        let mode = fs::metadata(directory.0.join(KEYS)).unwrap().permissions().mode();
+        assert_eq!(marks(&home.load_keyring(&key("a")).unwrap()), marks(&keyring));
+        let mode = fs::metadata(directory.0.join(KEYRING_FILE)).unwrap().permissions().mode();
         assert_eq!(mode & 0o777, 0o600);
     }
 
@@ -301,15 +304,15 @@ mod tests {
         let directory = Directory::new("damaged");
         let home = directory.open();
         for text in ["", "zz 1", "12", "12 x"] {
-            replace(&directory.0.join(NODE), text).unwrap();
-            assert!(matches!(home.node(MemberId(1), 1), Err(DataDirError::Damaged(_))), "{text}");
+            replace(&directory.0.join(NODE_FILE), text).unwrap();
+            assert!(matches!(home.load_node(MemberId(1), 1), Err(DataDirError::Damaged(_))), "{text}");
         }
         for text in ["", "abc\n", &format!("{}\n", "a".repeat(63))] {
-            replace(&directory.0.join(KEYS), text).unwrap();
-            assert!(matches!(home.keyring(&key("a")), Err(DataDirError::Damaged(_))), "{text}");
+            replace(&directory.0.join(KEYRING_FILE), text).unwrap();
+            assert!(matches!(home.load_keyring(&key("a")), Err(DataDirError::Damaged(_))), "{text}");
         }
-        replace(&directory.0.join(KEYS), &"a".repeat(64)).unwrap();
-        fs::set_permissions(directory.0.join(KEYS), fs::Permissions::from_mode(0o644)).unwrap();
-        assert!(matches!(home.keyring(&key("a")), Err(DataDirError::Read(FileError::Exposed(_)))));
+        replace(&directory.0.join(KEYRING_FILE), &"a".repeat(64)).unwrap();
+        fs::set_permissions(directory.0.join(KEYRING_FILE), fs::Permissions::from_mode(0o644)).unwrap();
+        assert!(matches!(home.load_keyring(&key("a")), Err(DataDirError::Read(FileError::Exposed(_)))));
     }
 }

@@ -17,17 +17,17 @@ use tokio::{
 use super::{
     DataDirError, Facts, GossipKeyId, GossipKeyUsage, Handle, KeyringRequest, MemberId, MembershipView,
     Params,
-    connection::{MemberConnector, Question, SessionLimiter},
+    connection::{MemberConnector, SessionLimiter, SyncRequest},
     core::{
         encryption::{Keyring, MAX_SEALED, Opener, Sealer},
         machine::{Event, Machine, Output, Setup},
         tuning::Tuning,
     },
-    data_dir::{DataDir, NodeIncarnation},
-    journal::Journal,
+    data_dir::{DataDir, NodeGeneration},
+    journal::EventLog,
     peer_sync::{Lookup, PeerSync, TaskResult},
-    requests::{Answered, answer},
-    sockets::{Sockets, advertised},
+    requests::{SessionOutcome, serve_session},
+    sockets::{Sockets, advertise_address},
 };
 use crate::{
     identity::{MeshTls, RandomError, random_bytes},
@@ -38,19 +38,19 @@ use crate::{
 };
 
 /// Maximum number of packets that are read in a row.
-const READ_AT_ONCE: usize = 256;
+const MAX_READ_BATCH: usize = 256;
 /// Maximum number of queued requests and commands; further senders wait.
-const QUEUE: usize = 64;
+const QUEUE_CAPACITY: usize = 64;
 /// Minimum interval between updates of the view, whose cost grows with the number of members.
-const PUBLISH_EVERY: Duration = Duration::from_millis(20);
+const PUBLISH_INTERVAL: Duration = Duration::from_millis(20);
 /// Interval of the periodic tasks beside the protocol; they also run after each change of members. Long enough to make
 /// an idle mesh cheap.
 const TICK: Duration = Duration::from_millis(250);
 /// Number of ticks after which displayed round-trip times are updated.
-const REFRESH: u32 = 4;
+const REFRESH_TICKS: u32 = 4;
 /// Number of leave messages, and the pause between them.
-const GOODBYES: u32 = 4;
-const GOODBYE_PAUSE: Duration = Duration::from_millis(100);
+const LEAVE_REPEATS: u32 = 4;
+const LEAVE_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The member cannot start; no socket stays open.
 #[derive(Debug, thiserror::Error)]
@@ -66,37 +66,37 @@ pub enum StartError {
     NoAddress,
     /// The operating system provides no random numbers.
     #[error(transparent)]
-    Chance(#[from] RandomError),
+    Random(#[from] RandomError),
     /// A bug in this program.
     #[error("the TLS library rejected its configuration")]
     Tls,
     /// The runtime is shutting down.
     #[error("the process is shutting down")]
-    Leaving,
+    ShuttingDown,
 }
 
 /// A request from a connection, with the service that the client has proved, and the channel for the response.
 pub(super) struct InboundRequest {
-    pub(super) question: Question,
+    pub(super) request: SyncRequest,
     pub(super) service: Option<Arc<str>>,
-    pub(super) answer: oneshot::Sender<super::connection::SyncReply>,
+    pub(super) reply: oneshot::Sender<super::connection::SyncReply>,
 }
 
 /// A member with open sockets that is not running yet.
 pub struct Membership {
     params: Params,
-    home: Arc<DataDir>,
-    node: NodeIncarnation,
+    data_dir: Arc<DataDir>,
+    node: NodeGeneration,
     keyring: Keyring,
     sockets: Sockets,
     address: SocketAddr,
-    line: MemberConnector,
+    connector: MemberConnector,
     metrics: GossipMetrics,
     lookup: Lookup,
-    chance: u32,
+    salt: u32,
     view: watch::Sender<Arc<MembershipView>>,
     keys: watch::Sender<Arc<Vec<GossipKeyUsage>>>,
-    orders: mpsc::Receiver<KeyringRequest>,
+    commands: mpsc::Receiver<KeyringRequest>,
     handle: Handle,
 }
 
@@ -114,14 +114,14 @@ impl Membership {
     ) -> Result<Self, StartError> {
         let (directory, key) = (params.data_dir.clone(), params.key.clone());
         let fresh = MemberId(u64::from_be_bytes(random_bytes()?));
-        let started = micros(clock::wall());
+        let started = unix_micros(clock::wall());
         let opened = tokio::task::spawn_blocking(move || {
-            let home = DataDir::open(directory.as_deref())?;
-            let node = home.node(fresh, started)?;
-            let keyring = home.keyring(&key)?;
-            Ok::<_, DataDirError>((home, node, keyring))
+            let data_dir = DataDir::open(directory.as_deref())?;
+            let node = data_dir.load_node(fresh, started)?;
+            let keyring = data_dir.load_keyring(&key)?;
+            Ok::<_, DataDirError>((data_dir, node, keyring))
         });
-        let (home, node, keyring) = opened.await.map_err(|_| StartError::Leaving)??;
+        let (data_dir, node, keyring) = opened.await.map_err(|_| StartError::ShuttingDown)??;
         if keyring.find(GossipKeyId::of(&params.key)).is_none() {
             tracing::warn!(
                 configured = %GossipKeyId::of(&params.key),
@@ -130,32 +130,33 @@ impl Membership {
             );
         }
         let sockets = Sockets::bind(params.bind)?;
-        let towards = params.join.iter().find_map(|seed| match seed {
+        let seed_address = params.join.iter().find_map(|seed| match seed {
             super::Seed::Address(address) => Some(*address),
             super::Seed::Name { .. } | super::Seed::Service { .. } => None,
         });
-        let address = params.advertise.or_else(|| advertised(sockets.local, towards));
+        let address = params.advertise.or_else(|| advertise_address(sockets.local, seed_address));
         let address = address.ok_or(StartError::NoAddress)?;
-        let anyone = mesh.as_ref().map(|mesh| mesh.anyone()).transpose().map_err(|_| StartError::Tls)?;
-        let line = MemberConnector { cluster: Arc::clone(&params.cluster), mesh, anyone };
-        let (view, seen) = watch::channel(Arc::new(MembershipView::default()));
-        let (keys, known) = watch::channel(Arc::new(Vec::new()));
-        let (asking, orders) = mpsc::channel(QUEUE);
+        let client_tls =
+            mesh.as_ref().map(|mesh| mesh.any_member()).transpose().map_err(|_| StartError::Tls)?;
+        let connector = MemberConnector { cluster: Arc::clone(&params.cluster), mesh, client_tls };
+        let (view, view_rx) = watch::channel(Arc::new(MembershipView::default()));
+        let (keys, keys_rx) = watch::channel(Arc::new(Vec::new()));
+        let (commands_tx, commands) = mpsc::channel(QUEUE_CAPACITY);
         Ok(Self {
             params,
-            home: Arc::new(home),
+            data_dir: Arc::new(data_dir),
             node,
             keyring,
             sockets,
             address,
-            line,
+            connector,
             metrics: GossipMetrics::resolve(registry),
             lookup,
-            chance: u32::from_be_bytes(random_bytes()?),
+            salt: u32::from_be_bytes(random_bytes()?),
             view,
             keys,
-            orders,
-            handle: Handle::new(seen, known, asking),
+            commands,
+            handle: Handle::new(view_rx, keys_rx, commands_tx),
         })
     }
 
@@ -179,24 +180,25 @@ impl Membership {
         self.address
     }
 
-    /// Runs until the process stops, then leaves the mesh. Publishes the facts in `own`, except for the key IDs.
-    pub async fn run(self, own: watch::Receiver<Facts>, drain: DrainWatch) {
+    /// Runs until the process stops, then leaves the mesh. Publishes the facts in `local_facts`, except for the key IDs.
+    pub async fn run(self, local_facts: watch::Receiver<Facts>, drain: DrainWatch) {
         let now = clock::now();
         let rng = random::seeded(self.node.id.0);
-        let tuning = Tuning::of(self.params.profile);
-        let facts = Facts { keys: marks(&self.keyring), ..own.borrow().clone() };
+        let tuning = Tuning::for_profile(self.params.profile);
+        let facts = Facts { keys: key_ids(&self.keyring), ..local_facts.borrow().clone() };
         let setup = Setup {
             id: self.node.id,
             generation: self.node.generation,
             address: self.address,
             tuning: tuning.clone(),
             facts,
-            said_at: micros(clock::wall()),
-            needs_proof: self.line.mesh.is_some(),
+            published_at: unix_micros(clock::wall()),
+            needs_proof: self.connector.mesh.is_some(),
             rng,
         };
-        let (questions, asked) = mpsc::channel(QUEUE);
-        let errands = PeerSync::new(self.lookup, &self.params, self.address, tuning, self.handle.strangers);
+        let (requests_tx, requests) = mpsc::channel(QUEUE_CAPACITY);
+        let peer_sync =
+            PeerSync::new(self.lookup, &self.params, self.address, tuning, self.handle.pending_handshakes);
         let mut ticks = interval(TICK);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         tracing::info!(
@@ -208,29 +210,29 @@ impl Membership {
         );
         let driver = Driver {
             machine: Machine::new(setup, now),
-            sealer: Sealer::new(&self.params.cluster, self.node.id, self.node.generation, self.chance),
+            sealer: Sealer::new(&self.params.cluster, self.node.id, self.node.generation, self.salt),
             opener: Opener::new(&self.params.cluster),
             keyring: self.keyring,
-            home: self.home,
+            data_dir: self.data_dir,
             udp: self.sockets.udp,
-            journal: Journal::new(self.metrics, self.node.id),
-            line: self.line,
-            errands,
+            journal: EventLog::new(self.metrics, self.node.id),
+            connector: self.connector,
+            peer_sync,
             sessions: JoinSet::new(),
-            seats: SessionLimiter::default(),
-            questions,
-            own,
+            limiter: SessionLimiter::default(),
+            requests_tx,
+            local_facts,
             draining: false,
-            is_final: false,
+            facts_closed: false,
             view: self.view,
             keys: self.keys,
             dirty: true,
             ticks: 0,
-            remembered: self.node.generation,
-            published: Mono::ZERO,
-            accepts_from: Mono::ZERO,
+            persisted_generation: self.node.generation,
+            published_at: Mono::ZERO,
+            accept_after: Mono::ZERO,
         };
-        driver.run(self.sockets.tcp, asked, self.orders, ticks, drain).await;
+        driver.run(self.sockets.tcp, requests, self.commands, ticks, drain).await;
     }
 }
 
@@ -240,34 +242,34 @@ pub(super) struct Driver {
     sealer: Sealer,
     opener: Opener,
     pub(super) keyring: Keyring,
-    pub(super) home: Arc<DataDir>,
+    pub(super) data_dir: Arc<DataDir>,
     udp: UdpSocket,
-    pub(super) journal: Journal,
-    pub(super) line: MemberConnector,
-    pub(super) errands: PeerSync,
-    sessions: JoinSet<Answered>,
-    seats: SessionLimiter,
-    questions: mpsc::Sender<InboundRequest>,
-    own: watch::Receiver<Facts>,
+    pub(super) journal: EventLog,
+    pub(super) connector: MemberConnector,
+    pub(super) peer_sync: PeerSync,
+    sessions: JoinSet<SessionOutcome>,
+    limiter: SessionLimiter,
+    requests_tx: mpsc::Sender<InboundRequest>,
+    local_facts: watch::Receiver<Facts>,
     draining: bool,
     /// The facts of this node will not change any more.
-    is_final: bool,
+    facts_closed: bool,
     view: watch::Sender<Arc<MembershipView>>,
     keys: watch::Sender<Arc<Vec<GossipKeyUsage>>>,
     /// The view may have changed.
     pub(super) dirty: bool,
     ticks: u32,
-    remembered: u64,
-    published: Mono,
-    accepts_from: Mono,
+    persisted_generation: u64,
+    published_at: Mono,
+    accept_after: Mono,
 }
 
 impl Driver {
     async fn run(
         mut self,
         tcp: tokio::net::TcpListener,
-        mut asked: mpsc::Receiver<InboundRequest>,
-        mut orders: mpsc::Receiver<KeyringRequest>,
+        mut requests: mpsc::Receiver<InboundRequest>,
+        mut commands: mpsc::Receiver<KeyringRequest>,
         mut ticks: Interval,
         mut drain: DrainWatch,
     ) {
@@ -278,44 +280,44 @@ impl Driver {
                 self.start_due_tasks();
             }
             // Publishes changes soon, whatever else is due.
-            let shown = self.dirty.then(|| self.published.after(PUBLISH_EVERY));
-            let due = self.machine.next_deadline().into_iter().chain(shown).min();
+            let publish_at = self.dirty.then(|| self.published_at.after(PUBLISH_INTERVAL));
+            let due = self.machine.next_deadline().into_iter().chain(publish_at).min();
             tokio::select! {
                 () = drain.reached(Phase::Stopped) => break,
                 () = grace.reached(Phase::Grace), if !self.draining => {
                     self.draining = true;
                     self.publish_facts();
                 }
-                _ = self.udp.readable() => self.read(&mut buffer),
+                _ = self.udp.readable() => self.read_packets(&mut buffer),
                 () = sleep_until(clock::instant(due.unwrap_or(Mono::ZERO))), if due.is_some() => {}
-                accepted = tcp.accept(), if self.accepts_from <= clock::now() => match accepted {
+                accepted = tcp.accept(), if self.accept_after <= clock::now() => match accepted {
                     Ok((stream, from)) => self.admit(stream, from.ip()),
                     // Probably out of file descriptors; an immediate retry would busy-loop.
-                    Err(_) => self.accepts_from = clock::now().after(TICK),
+                    Err(_) => self.accept_after = clock::now().after(TICK),
                 },
-                Some(asked) = asked.recv() => {
-                    let answer = self.reply(asked.question, asked.service.as_deref());
+                Some(inbound) = requests.recv() => {
+                    let response = self.handle_request(inbound.request, inbound.service.as_deref());
                     // The client may have disconnected.
-                    let _ = asked.answer.send(answer.unwrap_or_else(|rejection| *rejection));
+                    let _ = inbound.reply.send(response.unwrap_or_else(|rejection| *rejection));
                 }
-                Some(ended) = self.sessions.join_next() => if let Ok(answered) = ended {
-                    self.answered(answered);
+                Some(joined) = self.sessions.join_next() => if let Ok(outcome) = joined {
+                    self.record_session(outcome);
                 },
-                Some(done) = self.errands.tasks.join_next() => if let Ok(done) = done {
-                    self.finished(done);
+                Some(result) = self.peer_sync.tasks.join_next() => if let Ok(result) = result {
+                    self.on_task_done(result);
                 },
-                Some((order, answer)) = orders.recv() => self.order(&order, answer),
-                changed = self.own.changed(), if !self.is_final => match changed {
+                Some((command, reply)) = commands.recv() => self.run_keyring_command(&command, reply),
+                changed = self.local_facts.changed(), if !self.facts_closed => match changed {
                     Ok(()) => self.publish_facts(),
                     // The sender is gone; the last facts remain valid.
-                    Err(_) => self.is_final = true,
+                    Err(_) => self.facts_closed = true,
                 },
                 _ = ticks.tick() => self.tick(),
             }
             let now = clock::now();
             if self.machine.next_deadline().is_some_and(|due| due <= now) {
                 // Process packets that arrived in time before members are declared dead.
-                self.read(&mut buffer);
+                self.read_packets(&mut buffer);
                 self.machine.advance(clock::now());
             }
         }
@@ -323,22 +325,22 @@ impl Driver {
     }
 
     /// Reads the received packets.
-    fn read(&mut self, buffer: &mut [u8]) {
-        for _ in 0..READ_AT_ONCE {
+    fn read_packets(&mut self, buffer: &mut [u8]) {
+        for _ in 0..MAX_READ_BATCH {
             // May also report errors of earlier packets, such as an unreachable port; they do not concern this one.
             let length = match self.udp.try_recv_from(buffer) {
                 Ok((length, _)) => length,
                 Err(error) if error.kind() == std::io::ErrorKind::WouldBlock => return,
                 Err(_) => continue,
             };
-            self.journal.metrics.message(GossipKind::Udp, GossipSide::Received, length);
+            self.journal.metrics.record_message(GossipKind::Udp, GossipSide::Received, length);
             match self.opener.open(&buffer[..length], &self.keyring) {
                 Ok((sender, packet)) => {
                     if self.machine.receive(sender, &packet, clock::now()).is_err() {
-                        self.journal.metrics.dropped(GossipDrop::Decode);
+                        self.journal.metrics.record_drop(GossipDrop::Decode);
                     }
                 }
-                Err(refused) => self.journal.dropped(refused),
+                Err(reason) => self.journal.count_drop(reason),
             }
         }
     }
@@ -346,116 +348,117 @@ impl Driver {
     /// Sends the outputs of the state machine, logs its events and publishes changes. Returns whether members have
     /// changed.
     fn flush(&mut self) -> bool {
-        let mut is_news = false;
-        for output in self.machine.outputs() {
+        let mut has_changed = false;
+        for output in self.machine.take_outputs() {
             match output {
                 Output::Send { to, packet } => {
                     let sealed = self.sealer.seal(&packet, &self.keyring);
                     // A packet that the kernel rejects counts as lost.
                     if self.udp.try_send_to(&sealed, to).is_ok() {
-                        self.journal.metrics.message(GossipKind::Udp, GossipSide::Sent, sealed.len());
+                        self.journal.metrics.record_message(GossipKind::Udp, GossipSide::Sent, sealed.len());
                     }
                 }
                 Output::Event(event) => {
-                    is_news |= matches!(event, Event::Member { .. } | Event::Fact { .. });
+                    has_changed |= matches!(event, Event::Member { .. } | Event::Fact { .. });
                     self.dirty = true;
-                    self.journal.note(&event, &self.machine, clock::wall());
+                    self.journal.record(&event, &self.machine, clock::wall());
                 }
             }
         }
         let now = clock::now();
-        if self.dirty && now.since(self.published) >= PUBLISH_EVERY {
-            (self.dirty, self.published) = (false, now);
+        if self.dirty && now.since(self.published_at) >= PUBLISH_INTERVAL {
+            (self.dirty, self.published_at) = (false, now);
             self.publish();
         }
         let generation = self.machine.generation();
-        if generation != self.remembered {
-            self.remembered = generation;
+        if generation != self.persisted_generation {
+            self.persisted_generation = generation;
             if !self.machine.has_next_generation() {
                 tracing::error!(
                     "last generation of this node was forged with a gossip key; it cannot rejoin if it is declared dead: change \
                      the gossip key, then restart this node"
                 );
             }
-            let node = NodeIncarnation { id: self.machine.own().id, generation };
-            let home = Arc::clone(&self.home);
+            let node = NodeGeneration { id: self.machine.own_record().id, generation };
+            let data_dir = Arc::clone(&self.data_dir);
             // Without it, the next start uses the current time, which is later.
-            self.errands.tasks.spawn_blocking(move || {
-                if let Err(error) = home.remember(node) {
+            self.peer_sync.tasks.spawn_blocking(move || {
+                if let Err(error) = data_dir.persist_node(node) {
                     tracing::warn!(%error, "cannot write node state to mesh.data_dir");
                 }
                 TaskResult::Nothing
             });
         }
-        is_news
+        has_changed
     }
 
     pub(super) fn publish(&mut self) {
         let mut view = self.machine.view(clock::now());
-        view.join_problem = self.errands.join_problem.clone();
-        let holders = super::rotation::holders(&self.keyring, &view);
-        if **self.keys.borrow() != holders {
-            self.keys.send_replace(Arc::new(holders));
+        view.join_problem = self.peer_sync.join_problem.clone();
+        let usage = super::rotation::key_usage(&self.keyring, &view);
+        if **self.keys.borrow() != usage {
+            self.keys.send_replace(Arc::new(usage));
         }
         view.revision = self.view.borrow().revision;
         if **self.view.borrow() != view {
             view.revision += 1;
             self.view.send_replace(Arc::new(view));
         }
-        self.journal.seen(&self.view.borrow());
+        self.journal.update_metrics(&self.view.borrow());
     }
 
     /// Publishes the current facts of this node.
     pub(super) fn publish_facts(&mut self) {
-        let facts = self.own.borrow_and_update().clone();
+        let facts = self.local_facts.borrow_and_update().clone();
         let is_draining = facts.is_draining || self.draining;
-        let facts = Facts { keys: marks(&self.keyring), is_draining, ..facts };
-        self.machine.set_facts(facts, micros(clock::wall()));
+        let facts = Facts { keys: key_ids(&self.keyring), is_draining, ..facts };
+        self.machine.set_facts(facts, unix_micros(clock::wall()));
         self.dirty = true;
     }
 
     /// Handles a connection if the limits allow it; otherwise closes and counts it.
     fn admit(&mut self, stream: tokio::net::TcpStream, from: IpAddr) {
-        let Some(seat) = self.seats.take(from) else {
-            self.journal.metrics.dropped(GossipDrop::Limit);
+        let Some(permit) = self.limiter.try_acquire(from) else {
+            self.journal.metrics.record_drop(GossipDrop::Limit);
             return;
         };
         // A failure only costs latency.
         let _ = stream.set_nodelay(true);
-        let (line, keyring, questions) = (self.line.clone(), self.keyring.clone(), self.questions.clone());
+        let (connector, keyring, requests_tx) =
+            (self.connector.clone(), self.keyring.clone(), self.requests_tx.clone());
         self.sessions.spawn(async move {
-            let _seat = seat;
-            answer(line, Stream::Tcp(stream), keyring, questions).await
+            let _permit = permit;
+            serve_session(connector, Stream::Tcp(stream), keyring, requests_tx).await
         });
     }
 
     fn tick(&mut self) {
         self.ticks = self.ticks.wrapping_add(1);
-        self.dirty |= self.ticks.is_multiple_of(REFRESH);
-        self.introduce();
+        self.dirty |= self.ticks.is_multiple_of(REFRESH_TICKS);
+        self.start_handshakes();
         self.start_due_tasks();
     }
 
     /// Leaves the mesh. Sends several leave messages to different members.
     async fn leave(&mut self, buffer: &mut [u8]) {
-        self.machine.leave(clock::now(), micros(clock::wall()));
+        self.machine.leave(clock::now(), unix_micros(clock::wall()));
         self.flush();
-        for _ in 0..GOODBYES {
-            sleep(GOODBYE_PAUSE).await;
-            self.read(buffer);
-            self.machine.leave_again(clock::now());
+        for _ in 0..LEAVE_REPEATS {
+            sleep(LEAVE_INTERVAL).await;
+            self.read_packets(buffer);
+            self.machine.repeat_leave(clock::now());
             self.flush();
         }
     }
 }
 
 /// IDs of the keys; the first one encrypts.
-pub(super) fn marks(keyring: &Keyring) -> Vec<u32> {
-    keyring.keys().map(|(mark, _)| mark.0).collect()
+pub(super) fn key_ids(keyring: &Keyring) -> Vec<u32> {
+    keyring.keys().map(|(id, _)| id.0).collect()
 }
 
 /// Converts to microseconds since 1970.
-pub(super) fn micros(at: SystemTime) -> u64 {
+pub(super) fn unix_micros(at: SystemTime) -> u64 {
     let since = at.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
     u64::try_from(since.as_micros()).unwrap_or(u64::MAX)
 }

@@ -18,19 +18,19 @@ pub type KeyringRequest = (KeyringCommand, oneshot::Sender<Result<KeyringReport,
 pub struct Handle {
     view: watch::Receiver<Arc<MembershipView>>,
     keys: watch::Receiver<Arc<Vec<GossipKeyUsage>>>,
-    orders: mpsc::Sender<KeyringRequest>,
+    commands: mpsc::Sender<KeyringRequest>,
     /// Members to which this node must prove its identity.
-    pub(super) strangers: Arc<Mutex<BTreeSet<MemberId>>>,
+    pub(super) pending_handshakes: Arc<Mutex<BTreeSet<MemberId>>>,
 }
 
 impl Handle {
-    /// Reads `view` and `keys`, sends to `orders`. While `orders` is full, senders wait.
+    /// Reads `view` and `keys`, sends to `commands`. While `commands` is full, senders wait.
     pub fn new(
         view: watch::Receiver<Arc<MembershipView>>,
         keys: watch::Receiver<Arc<Vec<GossipKeyUsage>>>,
-        orders: mpsc::Sender<KeyringRequest>,
+        commands: mpsc::Sender<KeyringRequest>,
     ) -> Self {
-        Self { view, keys, orders, strangers: Arc::default() }
+        Self { view, keys, commands, pending_handshakes: Arc::default() }
     }
 
     /// Returns the latest view of the mesh.
@@ -45,19 +45,19 @@ impl Handle {
 
     /// Makes this node and these members prove their identities to each other, within half a second. Needed when one
     /// side has not yet verified the other.
-    pub fn introduce(&self, members: impl IntoIterator<Item = MemberId>) {
-        self.strangers.lock().unwrap_or_else(PoisonError::into_inner).extend(members);
+    pub fn request_handshakes(&self, members: impl IntoIterator<Item = MemberId>) {
+        self.pending_handshakes.lock().unwrap_or_else(PoisonError::into_inner).extend(members);
     }
 
     /// Changes the keyring on every member. Cancel-safe: an accepted command is executed, a waiting one is not.
     ///
     /// # Errors
-    /// [`KeyringError`]: nothing has changed. [`KeyringError::Leaving`] also if the membership ended before it
+    /// [`KeyringError`]: nothing has changed. [`KeyringError::ShuttingDown`] also if the membership ended before it
     /// responded.
-    pub async fn keyring(&self, order: KeyringCommand) -> Result<KeyringReport, KeyringError> {
-        let (answer, outcome) = oneshot::channel();
-        self.orders.send((order, answer)).await.map_err(|_| KeyringError::Leaving)?;
-        outcome.await.unwrap_or(Err(KeyringError::Leaving))
+    pub async fn keyring(&self, command: KeyringCommand) -> Result<KeyringReport, KeyringError> {
+        let (reply, outcome) = oneshot::channel();
+        self.commands.send((command, reply)).await.map_err(|_| KeyringError::ShuttingDown)?;
+        outcome.await.unwrap_or(Err(KeyringError::ShuttingDown))
     }
 }
 
@@ -69,14 +69,14 @@ mod tests {
     struct DriverParts {
         view: watch::Sender<Arc<MembershipView>>,
         keys: watch::Sender<Arc<Vec<GossipKeyUsage>>>,
-        orders: mpsc::Receiver<KeyringRequest>,
+        commands: mpsc::Receiver<KeyringRequest>,
     }
 
     fn driven() -> (Handle, DriverParts) {
         let (view, seen) = watch::channel(Arc::default());
         let (keys, known) = watch::channel(Arc::default());
-        let (asking, orders) = mpsc::channel(1);
-        (Handle::new(seen, known, asking), DriverParts { view, keys, orders })
+        let (asking, commands) = mpsc::channel(1);
+        (Handle::new(seen, known, asking), DriverParts { view, keys, commands })
     }
 
     #[test]
@@ -85,7 +85,7 @@ mod tests {
         assert_eq!((handle.view().revision, handle.keys().len()), (0, 0));
         driver.view.send_replace(Arc::new(MembershipView { revision: 7, ..MembershipView::default() }));
         let key =
-            GossipKeyUsage { mark: GossipKeyId(1), is_primary: true, holders: 2, sealers: 2, members: 2 };
+            GossipKeyUsage { id: GossipKeyId(1), is_primary: true, holders: 2, primary_users: 2, members: 2 };
         driver.keys.send_replace(Arc::new(vec![key.clone()]));
         assert_eq!((handle.view().revision, handle.keys()), (7, vec![key]));
     }
@@ -94,9 +94,9 @@ mod tests {
     async fn an_order_comes_back_with_its_outcome() {
         let (handle, mut driver) = driven();
         let asked = tokio::spawn(async move { handle.keyring(KeyringCommand::Use(GossipKeyId(5))).await });
-        let (order, answer) = driver.orders.recv().await.unwrap();
-        assert_eq!(order, KeyringCommand::Use(GossipKeyId(5)));
-        answer.send(Err(KeyringError::Unknown(GossipKeyId(5)))).unwrap();
+        let (command, reply) = driver.commands.recv().await.unwrap();
+        assert_eq!(command, KeyringCommand::Use(GossipKeyId(5)));
+        reply.send(Err(KeyringError::Unknown(GossipKeyId(5)))).unwrap();
         assert_eq!(asked.await.unwrap(), Err(KeyringError::Unknown(GossipKeyId(5))));
     }
 
@@ -106,9 +106,16 @@ mod tests {
         let waiting = handle.clone();
         let asked =
             tokio::spawn(async move { waiting.keyring(KeyringCommand::Remove(GossipKeyId(1))).await });
-        drop(driver.orders.recv().await);
-        assert_eq!(asked.await.unwrap(), Err(KeyringError::Leaving), "it ends while the order is under way");
+        drop(driver.commands.recv().await);
+        assert_eq!(
+            asked.await.unwrap(),
+            Err(KeyringError::ShuttingDown),
+            "it ends while the order is under way"
+        );
         drop(driver);
-        assert_eq!(handle.keyring(KeyringCommand::Remove(GossipKeyId(1))).await, Err(KeyringError::Leaving));
+        assert_eq!(
+            handle.keyring(KeyringCommand::Remove(GossipKeyId(1))).await,
+            Err(KeyringError::ShuttingDown)
+        );
     }
 }

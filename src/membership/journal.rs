@@ -9,7 +9,7 @@ use std::{
 use super::{
     MemberId, MemberState, MembershipView,
     core::{
-        encryption::Refused,
+        encryption::DropReason,
         machine::{Event, Machine},
     },
 };
@@ -17,52 +17,54 @@ use crate::telemetry::metrics::{GossipDrop, GossipMetrics, MemberCounts};
 
 /// Logs and counts the events of one member.
 #[derive(Debug)]
-pub(super) struct Journal {
+pub(super) struct EventLog {
     pub(super) metrics: GossipMetrics,
     own: MemberId,
     /// Duplicate node names that were already logged.
-    doubled: BTreeSet<Arc<str>>,
+    duplicate_names: BTreeSet<Arc<str>>,
 }
 
-impl Journal {
+impl EventLog {
     pub(super) fn new(metrics: GossipMetrics, own: MemberId) -> Self {
-        Self { metrics, own, doubled: BTreeSet::new() }
+        Self { metrics, own, duplicate_names: BTreeSet::new() }
     }
 
     /// Logs and counts an event; `machine` has the names of members.
-    pub(super) fn note(&mut self, event: &Event, machine: &Machine, now: SystemTime) {
+    pub(super) fn record(&mut self, event: &Event, machine: &Machine, now: SystemTime) {
         match event {
-            Event::Member { id, state, by, accusers } => self.member(*id, *state, *by, accusers, machine),
-            Event::Fact { id, said_at } => {
-                let said = SystemTime::UNIX_EPOCH + Duration::from_micros(*said_at);
-                if let Ok(took) = now.duration_since(said) {
-                    self.metrics.converged(took);
+            Event::Member { id, state, by, accusers } => {
+                self.log_state_change(*id, *state, *by, accusers, machine)
+            }
+            Event::Fact { id, published_at } => {
+                let published = SystemTime::UNIX_EPOCH + Duration::from_micros(*published_at);
+                if let Ok(took) = now.duration_since(published) {
+                    self.metrics.record_convergence(took);
                 }
-                self.names(*id, machine);
+                self.check_duplicate_name(*id, machine);
             }
-            Event::Answered(took) => self.metrics.probed(*took),
-            Event::Unanswered(id) => {
-                tracing::debug!(node = %name(*id, machine), "member did not respond to direct or indirect probes");
+            Event::ProbeAcked(took) => self.metrics.record_probe(*took),
+            Event::ProbeFailed(id) => {
+                tracing::debug!(node = %member_name(*id, machine), "member did not respond to direct or indirect probes");
             }
-            Event::SpokeUp { incarnation } => {
-                self.metrics.refuted();
+            Event::Refuted { incarnation } => {
+                self.metrics.record_refutation();
                 tracing::info!(incarnation, "node was suspected by other members; suspicion refuted");
             }
-            Event::Returned { generation } => {
+            Event::Rejoined { generation } => {
                 tracing::warn!(generation, "node was declared dead by other members; rejoining");
             }
             Event::Lagged(lag) => {
                 tracing::warn!(?lag, "node was paused; extending its timeouts for other members");
             }
-            Event::Impostor(address) => {
-                self.metrics.conflicted();
+            Event::DuplicateId(address) => {
+                self.metrics.record_conflict();
                 tracing::error!(
                     %address,
                     "duplicate node ID: mesh.data_dir was copied between this node and another one; delete the copy"
                 );
             }
-            Event::Misquoted => {
-                self.metrics.conflicted();
+            Event::ForgedFacts => {
+                self.metrics.record_conflict();
                 tracing::error!(
                     "newer member metadata was gossiped under the ID of this node: mesh.data_dir was copied, or the gossip key was \
                      leaked; starting a new generation"
@@ -81,7 +83,7 @@ impl Journal {
         }
     }
 
-    fn member(
+    fn log_state_change(
         &self,
         id: MemberId,
         state: MemberState,
@@ -89,17 +91,17 @@ impl Journal {
         accusers: &[MemberId],
         machine: &Machine,
     ) {
-        let (node, by_node) = (name(id, machine), name(by, machine));
+        let (node, by_node) = (member_name(id, machine), member_name(by, machine));
         let service = machine.facts(id).map(|facts| Arc::clone(&facts.service));
         let service = service.as_deref().unwrap_or("-");
         let accused_by = || {
-            let names: Vec<String> = accusers.iter().map(|accuser| name(*accuser, machine)).collect();
+            let names: Vec<String> = accusers.iter().map(|accuser| member_name(*accuser, machine)).collect();
             (!names.is_empty()).then(|| tracing::field::debug(names))
         };
         match state {
             MemberState::Alive => tracing::info!(%node, service, by = %by_node, "member is alive"),
             MemberState::Suspect => {
-                self.metrics.suspected(1);
+                self.metrics.record_suspicions(1);
                 tracing::info!(%node, service, by = %by_node, accusers = accused_by(), "member suspected: no response to probes");
             }
             MemberState::Dead if by == self.own => {
@@ -113,21 +115,21 @@ impl Journal {
     }
 
     /// Logs an error if two live members have the same name, once per name.
-    fn names(&mut self, id: MemberId, machine: &Machine) {
+    fn check_duplicate_name(&mut self, id: MemberId, machine: &Machine) {
         let Some(facts) = machine.facts(id) else { return };
-        let Some((other, address)) = machine.named(&facts.node, id) else { return };
+        let Some((other, address)) = machine.find_by_name(&facts.node, id) else { return };
         if other != id
             && machine.state(id) == Some(MemberState::Alive)
-            && self.doubled.len() < 64
-            && self.doubled.insert(Arc::clone(&facts.node))
+            && self.duplicate_names.len() < 64
+            && self.duplicate_names.insert(Arc::clone(&facts.node))
         {
-            self.metrics.conflicted();
+            self.metrics.record_conflict();
             tracing::error!(node = %facts.node, %address, %other, "duplicate node name: rename one of the members (mesh.node)");
         }
     }
 
     /// Updates the metrics from the current view.
-    pub(super) fn seen(&self, view: &MembershipView) {
+    pub(super) fn update_metrics(&self, view: &MembershipView) {
         self.metrics.set_members(MemberCounts {
             alive: view.count(MemberState::Alive),
             suspect: view.count(MemberState::Suspect),
@@ -138,21 +140,21 @@ impl Journal {
     }
 
     /// Counts a dropped packet.
-    pub(super) fn dropped(&self, refused: Refused) {
-        self.metrics.dropped(match refused {
-            Refused::Size => GossipDrop::Size,
-            Refused::Version => GossipDrop::Version,
-            Refused::Key => GossipDrop::Key,
-            Refused::Seal => GossipDrop::Seal,
-            Refused::Replay => GossipDrop::Replay,
+    pub(super) fn count_drop(&self, reason: DropReason) {
+        self.metrics.record_drop(match reason {
+            DropReason::Size => GossipDrop::Size,
+            DropReason::Version => GossipDrop::Version,
+            DropReason::Key => GossipDrop::Key,
+            DropReason::Seal => GossipDrop::Seal,
+            DropReason::Replay => GossipDrop::Replay,
         });
     }
 }
 
 /// The name of a member, or its ID while the name is unknown.
-pub(super) fn name(id: MemberId, machine: &Machine) -> String {
-    if machine.own().id == id {
-        return machine.own().facts.node.as_ref().to_owned();
+pub(super) fn member_name(id: MemberId, machine: &Machine) -> String {
+    if machine.own_record().id == id {
+        return machine.own_record().facts.node.as_ref().to_owned();
     }
     machine.facts(id).map_or_else(|| id.to_string(), |facts| facts.node.as_ref().to_owned())
 }

@@ -24,9 +24,9 @@ impl std::str::FromStr for GossipKeyId {
 
     fn from_str(text: &str) -> Result<Self, GossipKeyIdError> {
         // Checks the length, so that the start of a full key is not taken for an ID.
-        let is_mark = text.len() == 8 && text.bytes().all(|byte| byte.is_ascii_hexdigit());
+        let is_id = text.len() == 8 && text.bytes().all(|byte| byte.is_ascii_hexdigit());
         let number = u32::from_str_radix(text, 16).map_err(|_| GossipKeyIdError)?;
-        if is_mark { Ok(Self(number)) } else { Err(GossipKeyIdError) }
+        if is_id { Ok(Self(number)) } else { Err(GossipKeyIdError) }
     }
 }
 
@@ -54,13 +54,13 @@ pub struct KeyringReport {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct GossipKeyUsage {
     /// The ID of the key.
-    pub mark: GossipKeyId,
+    pub id: GossipKeyId,
     /// Whether this node encrypts with it.
     pub is_primary: bool,
     /// Number of live members that have it, including this node.
     pub holders: usize,
     /// Number of live members that encrypt with it.
-    pub sealers: usize,
+    pub primary_users: usize,
     /// Number of live members.
     pub members: usize,
 }
@@ -72,18 +72,18 @@ pub enum KeyringError {
     #[error("key {0} is not in the keyring; `outrigger keyring ls` lists the existing keys")]
     Unknown(GossipKeyId),
     /// Some members do not have the key yet.
-    #[error("some members do not have key {mark} yet ({names}); install it again, then use it")]
+    #[error("some members do not have key {id} yet ({names}); install it again, then use it")]
     NotEverywhere {
         /// The ID of the key.
-        mark: GossipKeyId,
+        id: GossipKeyId,
         /// Names of the members without it.
         names: String,
     },
     /// Some members encrypt with the key.
-    #[error("key {mark} is in use by {names}; use another key first")]
+    #[error("key {id} is in use by {names}; use another key first")]
     InUse {
         /// The ID of the key.
-        mark: GossipKeyId,
+        id: GossipKeyId,
         /// Names of the members that encrypt with it.
         names: String,
     },
@@ -95,7 +95,7 @@ pub enum KeyringError {
     Storage(String),
     /// The process is shutting down.
     #[error("the process is shutting down")]
-    Leaving,
+    ShuttingDown,
 }
 
 #[cfg(test)]
@@ -104,8 +104,8 @@ mod tests {
 
     #[test]
     fn a_mark_is_read_as_it_is_shown() {
-        let mark = GossipKeyId(0x0a1b_2c3d);
-        assert_eq!((mark.to_string().as_str(), mark.to_string().parse()), ("0a1b2c3d", Ok(mark)));
+        let id = GossipKeyId(0x0a1b_2c3d);
+        assert_eq!((id.to_string().as_str(), id.to_string().parse()), ("0a1b2c3d", Ok(id)));
         for wrong in ["", "a1b2c3d", "0a1b2c3d4", "+a1b2c3d", "0a1b2c3g"] {
             assert_eq!(wrong.parse::<GossipKeyId>(), Err(GossipKeyIdError), "{wrong}");
         }

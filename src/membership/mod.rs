@@ -17,10 +17,10 @@ mod sockets;
 
 pub use self::{
     core::{
-        fact::{Facts, Health, Speaks, StoreRole},
+        fact::{AppProtocol, Facts, Health, StoreRole},
         view::{Member, MemberId, MemberState, MembershipView, Routable},
     },
-    data_dir::{DataDirError, kept_id},
+    data_dir::{DataDirError, stored_id},
     driver::{Membership, StartError},
     handle::{Handle, KeyringRequest},
     keyring_command::{

@@ -15,8 +15,8 @@ use tokio::{sync::oneshot, task::JoinSet, time::timeout};
 
 use super::{
     KeyringReport, MemberId, MemberState, Params, Seed,
-    connection::{CallError, LIMIT, MemberConnector, MemberInfo, Question, SyncReply},
-    core::{encryption::Keyring, packet::Knowledge, tuning::Tuning},
+    connection::{CallError, MemberConnector, MemberInfo, SESSION_TIMEOUT, SyncReply, SyncRequest},
+    core::{encryption::Keyring, packet::FullState, tuning::Tuning},
     driver::Driver,
 };
 use crate::{
@@ -26,28 +26,28 @@ use crate::{
 };
 
 /// First wait after a failed attempt to join; doubles up to the maximum.
-const JOIN_AFTER: Duration = Duration::from_millis(500);
-const JOIN_AFTER_AT_MOST: Duration = Duration::from_secs(10);
+const MIN_JOIN_DELAY: Duration = Duration::from_millis(500);
+const MAX_JOIN_DELAY: Duration = Duration::from_secs(10);
 /// Interval in which seeds that are not live members are contacted, so that two parts of a split mesh find each other.
-const SEEDS_AFTER: Duration = Duration::from_secs(15);
+const SEED_INTERVAL: Duration = Duration::from_secs(15);
 /// Interval of the check for missing facts. If some are missing twice in a row, the packets with them were lost, and
 /// this node starts a state exchange at once.
-const GAPS_AFTER: Duration = Duration::from_secs(2);
+const GAP_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// First wait before a member is asked for its identity again; doubles up to the maximum.
-const PROOF_AFTER: Duration = Duration::from_secs(1);
-const PROOF_AFTER_AT_MOST: Duration = Duration::from_secs(30);
+const MIN_VERIFY_DELAY: Duration = Duration::from_secs(1);
+const MAX_VERIFY_DELAY: Duration = Duration::from_secs(30);
 /// Minimum interval between connections to a member that does not know this node.
-const GREETED_AFTER: Duration = Duration::from_millis(500);
+const HANDSHAKE_INTERVAL: Duration = Duration::from_millis(500);
 /// Interval of connections to the servers of the store while all of them are dead. Starts with the first value and
 /// grows to an eighth of the time since they died, up to the second.
-const SOUGHT_AFTER: Duration = Duration::from_secs(1);
-const SOUGHT_AFTER_AT_MOST: Duration = Duration::from_secs(15);
+const MIN_RECONNECT_DELAY: Duration = Duration::from_secs(1);
+const MAX_RECONNECT_DELAY: Duration = Duration::from_secs(15);
 /// Maximum number of concurrent identity checks.
-const PROOFS_AT_ONCE: usize = 8;
+const MAX_VERIFICATIONS: usize = 8;
 /// Maximum number of addresses per seed.
-const ADDRESSES: usize = 16;
+const MAX_SEED_ADDRESSES: usize = 16;
 /// Maximum number of connections in one round, for all seeds together.
-const CALLS: usize = 64;
+const MAX_ROUND_CONNECTIONS: usize = 64;
 
 /// Resolves the addresses of a seed; the error is the complete reason.
 pub type Lookup =
@@ -56,16 +56,16 @@ pub type Lookup =
 /// Result of a background task.
 pub(super) enum TaskResult {
     /// The addresses of a seed were resolved for the current round.
-    Found(Result<Vec<SocketAddr>, String>),
+    Resolved(Result<Vec<SocketAddr>, String>),
     /// A state exchange of the current round has ended.
-    Called(Box<Result<Heard, CallError>>),
+    PushPull(Box<Result<PeerResponse, CallError>>),
     /// An identity check has ended.
-    Met { id: MemberId, outcome: Box<Result<Heard, CallError>> },
+    Handshake { id: MemberId, outcome: Box<Result<PeerResponse, CallError>> },
     /// All members were asked to change the keyring.
-    Told {
+    KeyringChanged {
         report: KeyringReport,
-        cards: Vec<Heard>,
-        answer: oneshot::Sender<Result<KeyringReport, super::KeyringError>>,
+        responses: Vec<PeerResponse>,
+        reply: oneshot::Sender<Result<KeyringReport, super::KeyringError>>,
     },
     /// No result.
     Nothing,
@@ -79,38 +79,38 @@ pub(super) enum Purpose {
     /// Check whether seeds that are not live members belong to another part of the mesh.
     Seeds,
     /// Periodic exchange.
-    Compare,
+    Periodic,
 }
 
 /// A round of concurrent state exchanges, so that one slow member does not delay others.
 pub(super) struct Round {
     purpose: Purpose,
-    question: Arc<Question>,
-    everything: Arc<Question>,
+    request: Arc<SyncRequest>,
+    full_state: Arc<SyncRequest>,
     /// Addresses that were contacted, or need not be.
-    called: BTreeSet<SocketAddr>,
+    contacted: BTreeSet<SocketAddr>,
     /// Number of pending connections and look-ups.
-    left: usize,
-    in_touch: bool,
+    pending: usize,
+    succeeded: bool,
     /// Metrics result of the last failure.
     result: JoinResult,
     failures: Vec<String>,
 }
 
 /// The response of a member.
-pub(super) struct Heard {
-    pub(super) card: MemberInfo,
+pub(super) struct PeerResponse {
+    pub(super) info: MemberInfo,
     /// The service that the member has proved.
     pub(super) service: Option<Arc<str>>,
-    pub(super) knowledge: Option<Knowledge>,
+    pub(super) state: Option<FullState>,
     pub(super) bytes: (usize, usize),
 }
 
 /// Time of the next attempt.
 #[derive(Clone, Copy, Debug)]
-struct Again {
+struct Backoff {
     at: Mono,
-    wait: Duration,
+    delay: Duration,
 }
 
 /// Periodic tasks beside the protocol.
@@ -121,24 +121,24 @@ pub(super) struct PeerSync {
     own: SocketAddr,
     tuning: Tuning,
     rng: fastrand::Rng,
-    join: Again,
+    join: Backoff,
     pub(super) round: Option<Round>,
     next_seeds: Mono,
-    next_compare: Mono,
-    proofs: BTreeMap<MemberId, Again>,
-    asking: BTreeSet<MemberId>,
+    next_push_pull: Mono,
+    verify_backoffs: BTreeMap<MemberId, Backoff>,
+    verifying: BTreeSet<MemberId>,
     pub(super) join_problem: Option<Arc<str>>,
     /// A full state exchange with another member has taken place.
-    pub(super) has_compared: bool,
+    pub(super) has_synced: bool,
     has_joined: bool,
-    next_gaps: Mono,
+    next_gap_check: Mono,
     had_gaps: bool,
     /// Members that do not know this node.
-    strangers: Arc<Mutex<BTreeSet<MemberId>>>,
+    pending_handshakes: Arc<Mutex<BTreeSet<MemberId>>>,
     /// Those of them to which it has connected recently.
-    greeted: BTreeMap<MemberId, Mono>,
+    last_handshake: BTreeMap<MemberId, Mono>,
     /// When it last connected to the servers of the store.
-    sought: Mono,
+    last_reconnect: Mono,
 }
 
 impl PeerSync {
@@ -147,7 +147,7 @@ impl PeerSync {
         params: &Params,
         own: SocketAddr,
         tuning: Tuning,
-        strangers: Arc<Mutex<BTreeSet<MemberId>>>,
+        pending_handshakes: Arc<Mutex<BTreeSet<MemberId>>>,
     ) -> Self {
         let now = clock::now();
         let mut rng = random::seeded(u64::from(own.port()));
@@ -159,20 +159,20 @@ impl PeerSync {
             own,
             tuning,
             rng,
-            join: Again { at: now, wait: JOIN_AFTER },
+            join: Backoff { at: now, delay: MIN_JOIN_DELAY },
             round: None,
-            next_seeds: now.after(SEEDS_AFTER),
-            next_compare: now.after(first),
-            proofs: BTreeMap::new(),
-            asking: BTreeSet::new(),
+            next_seeds: now.after(SEED_INTERVAL),
+            next_push_pull: now.after(first),
+            verify_backoffs: BTreeMap::new(),
+            verifying: BTreeSet::new(),
             join_problem: None,
-            has_compared: false,
+            has_synced: false,
             has_joined: false,
-            next_gaps: now.after(GAPS_AFTER),
+            next_gap_check: now.after(GAP_CHECK_INTERVAL),
             had_gaps: false,
-            strangers,
-            greeted: BTreeMap::new(),
-            sought: Mono::ZERO,
+            pending_handshakes,
+            last_handshake: BTreeMap::new(),
+            last_reconnect: Mono::ZERO,
         }
     }
 }
@@ -181,243 +181,251 @@ impl Driver {
     /// Starts the tasks that are due.
     pub(super) fn start_due_tasks(&mut self) {
         let now = clock::now();
-        let others = self.machine.others();
-        let errands = &mut self.errands;
+        let peers = self.machine.num_peers();
+        let sync = &mut self.peer_sync;
         let mut is_gap = false;
-        if errands.next_gaps <= now {
-            errands.next_gaps = now.after(GAPS_AFTER);
-            is_gap = std::mem::replace(&mut errands.had_gaps, self.machine.has_gaps()) && errands.had_gaps;
+        if sync.next_gap_check <= now {
+            sync.next_gap_check = now.after(GAP_CHECK_INTERVAL);
+            is_gap = std::mem::replace(&mut sync.had_gaps, self.machine.has_missing_facts()) && sync.had_gaps;
         }
-        if errands.round.is_none() {
+        if sync.round.is_none() {
             // Gossip may arrive first, but it lacks facts that were published long ago.
-            let is_out = others == 0 || !(errands.has_compared || errands.seeds.is_empty());
+            let needs_join = peers == 0 || !(sync.has_synced || sync.seeds.is_empty());
             // A restarted node without seeds is found by others, and needs their facts just as soon.
-            let is_found = errands.seeds.is_empty()
-                && !errands.has_compared
-                && errands.join.at <= now
-                && self.machine.has_gaps();
+            let was_discovered = sync.seeds.is_empty()
+                && !sync.has_synced
+                && sync.join.at <= now
+                && self.machine.has_missing_facts();
             let mut lost: Vec<SocketAddr> =
-                if is_out { self.machine.roster.lost().collect() } else { Vec::new() };
-            if is_out && errands.join.at <= now && !(errands.seeds.is_empty() && lost.is_empty()) {
+                if needs_join { self.machine.roster.dead_addresses().collect() } else { Vec::new() };
+            if needs_join && sync.join.at <= now && !(sync.seeds.is_empty() && lost.is_empty()) {
                 // A random selection, since some may have been gone for hours.
-                errands.rng.shuffle(&mut lost);
-                lost.truncate(ADDRESSES);
-                let seeds =
-                    errands.seeds.iter().cloned().chain(lost.into_iter().map(Seed::Address)).collect();
-                self.compare(Purpose::Join, seeds);
-            } else if others > 0 && errands.next_seeds <= now {
-                errands.next_seeds = now.after(SEEDS_AFTER);
-                let seeds = errands.seeds.clone();
+                sync.rng.shuffle(&mut lost);
+                lost.truncate(MAX_SEED_ADDRESSES);
+                let seeds = sync.seeds.iter().cloned().chain(lost.into_iter().map(Seed::Address)).collect();
+                self.start_round(Purpose::Join, seeds);
+            } else if peers > 0 && sync.next_seeds <= now {
+                sync.next_seeds = now.after(SEED_INTERVAL);
+                let seeds = sync.seeds.clone();
                 if !seeds.is_empty() {
-                    self.compare(Purpose::Seeds, seeds);
+                    self.start_round(Purpose::Seeds, seeds);
                 }
-            } else if others > 0 && (errands.next_compare <= now || is_gap || is_found) {
-                if is_found {
-                    errands.join.at = now.after(JOIN_AFTER);
+            } else if peers > 0 && (sync.next_push_pull <= now || is_gap || was_discovered) {
+                if was_discovered {
+                    sync.join.at = now.after(MIN_JOIN_DELAY);
                 }
-                let interval = errands.tuning.push_pull(others + 1);
-                errands.next_compare = now.after(interval.mul_f64(0.9 + 0.2 * errands.rng.f64()));
-                if let Some((_, address)) = self.machine.companion() {
-                    self.compare(Purpose::Compare, vec![Seed::Address(address)]);
+                let interval = sync.tuning.push_pull(peers + 1);
+                sync.next_push_pull = now.after(interval.mul_f64(0.9 + 0.2 * sync.rng.f64()));
+                if let Some((_, address)) = self.machine.random_peer() {
+                    self.start_round(Purpose::Periodic, vec![Seed::Address(address)]);
                 }
             }
         }
-        self.ask_for_proof(now);
+        self.verify_members(now);
     }
 
-    fn ask_for_proof(&mut self, now: Mono) {
+    fn verify_members(&mut self, now: Mono) {
         let unconfirmed = self.machine.roster.unconfirmed();
-        let wanted: Vec<(MemberId, SocketAddr)> = unconfirmed
-            .filter(|(id, _)| !self.errands.asking.contains(id))
-            .filter(|(id, _)| self.errands.proofs.get(id).is_none_or(|again| again.at <= now))
-            .take(PROOFS_AT_ONCE.saturating_sub(self.errands.asking.len()))
+        let due: Vec<(MemberId, SocketAddr)> = unconfirmed
+            .filter(|(id, _)| !self.peer_sync.verifying.contains(id))
+            .filter(|(id, _)| self.peer_sync.verify_backoffs.get(id).is_none_or(|backoff| backoff.at <= now))
+            .take(MAX_VERIFICATIONS.saturating_sub(self.peer_sync.verifying.len()))
             .collect();
-        for (id, address) in wanted {
-            let greeting = self.greet(address);
-            self.errands.asking.insert(id);
-            self.errands
+        for (id, address) in due {
+            let handshake = self.handshake(address);
+            self.peer_sync.verifying.insert(id);
+            self.peer_sync
                 .tasks
-                .spawn(async move { TaskResult::Met { id, outcome: Box::new(greeting.await) } });
+                .spawn(async move { TaskResult::Handshake { id, outcome: Box::new(handshake.await) } });
         }
     }
 
     /// Exchanges descriptions with the member at `address`.
-    fn greet(&self, address: SocketAddr) -> impl Future<Output = Result<Heard, CallError>> + Send + use<> {
-        let question = Question::Hello(self.machine.own_info());
-        let (line, keyring) = (self.line.clone(), self.keyring.clone());
-        async move { ask(&line, address, &question, None, &keyring, LIMIT).await }
+    fn handshake(
+        &self,
+        address: SocketAddr,
+    ) -> impl Future<Output = Result<PeerResponse, CallError>> + Send + use<> {
+        let request = SyncRequest::Hello(self.machine.own_info());
+        let (connector, keyring) = (self.connector.clone(), self.keyring.clone());
+        async move { call_member(&connector, address, &request, None, &keyring, SESSION_TIMEOUT).await }
     }
 
     /// Connects to members that do not know this node, which happens when all members that had verified it were
     /// restarted at once; and to the servers of the store if all of them are dead.
-    pub(super) fn introduce(&mut self) {
+    pub(super) fn start_handshakes(&mut self) {
         let now = clock::now();
-        self.errands.greeted.retain(|_, at| now.since(*at) < GREETED_AFTER);
-        let strangers =
-            std::mem::take(&mut *self.errands.strangers.lock().unwrap_or_else(PoisonError::into_inner));
-        for id in strangers {
-            let is_recent = self.errands.greeted.contains_key(&id);
+        self.peer_sync.last_handshake.retain(|_, at| now.since(*at) < HANDSHAKE_INTERVAL);
+        let pending_handshakes = std::mem::take(
+            &mut *self.peer_sync.pending_handshakes.lock().unwrap_or_else(PoisonError::into_inner),
+        );
+        for id in pending_handshakes {
+            let is_recent = self.peer_sync.last_handshake.contains_key(&id);
             let Some(member) = self.machine.roster.status_of(id).filter(|_| !is_recent) else { continue };
-            self.errands.greeted.insert(id, now);
-            let greeting = self.greet(member.address);
-            self.errands.tasks.spawn(async move {
-                match greeting.await {
-                    Ok(heard) => TaskResult::Met { id, outcome: Box::new(Ok(heard)) },
+            self.peer_sync.last_handshake.insert(id, now);
+            let handshake = self.handshake(member.address);
+            self.peer_sync.tasks.spawn(async move {
+                match handshake.await {
+                    Ok(response) => TaskResult::Handshake { id, outcome: Box::new(Ok(response)) },
                     // The next rejected call adds the member again.
                     Err(_) => TaskResult::Nothing,
                 }
             });
         }
-        self.seek_servers(now);
+        self.reconnect_servers(now);
     }
 
     /// Restarted servers only know each other. A node without another source of information has to contact them itself.
-    fn seek_servers(&mut self, now: Mono) {
+    fn reconnect_servers(&mut self, now: Mono) {
         let is_lost = self.machine.servers().all(|server| server.state == MemberState::Dead);
         let lost_at = self.machine.servers().map(|server| server.since).max();
         let Some(lost_at) = lost_at.filter(|_| is_lost) else { return };
-        let pause = (now.since(lost_at) / 8).clamp(SOUGHT_AFTER, SOUGHT_AFTER_AT_MOST);
-        if self.errands.round.is_none() && now.since(self.errands.sought) >= pause {
-            self.errands.sought = now;
+        let delay = (now.since(lost_at) / 8).clamp(MIN_RECONNECT_DELAY, MAX_RECONNECT_DELAY);
+        if self.peer_sync.round.is_none() && now.since(self.peer_sync.last_reconnect) >= delay {
+            self.peer_sync.last_reconnect = now;
             let servers = self.machine.servers().map(|server| Seed::Address(server.address)).collect();
-            self.compare(Purpose::Seeds, servers);
+            self.start_round(Purpose::Seeds, servers);
         }
     }
 
-    fn compare(&mut self, purpose: Purpose, seeds: Vec<Seed>) {
-        let (card, digest, knowledge) =
-            (self.machine.own_info(), self.machine.digest(), self.machine.knowledge());
+    fn start_round(&mut self, purpose: Purpose, seeds: Vec<Seed>) {
+        let (info, digest, state) =
+            (self.machine.own_info(), self.machine.digest(), self.machine.local_state());
         let is_joining = purpose == Purpose::Join;
-        let mut called = BTreeSet::from([self.errands.own]);
+        let mut contacted = BTreeSet::from([self.peer_sync.own]);
         if purpose == Purpose::Seeds {
             // Seeds that are known to be live need no connection.
-            called.extend(self.machine.live_addresses());
+            contacted.extend(self.machine.live_addresses());
         }
-        self.errands.round = Some(Round {
+        self.peer_sync.round = Some(Round {
             purpose,
-            question: Arc::new(Question::Compare { card: card.clone(), digest, is_joining }),
-            everything: Arc::new(Question::Everything(card, knowledge)),
-            called,
-            left: 0,
-            in_touch: false,
+            request: Arc::new(SyncRequest::Compare { card: info.clone(), digest, is_joining }),
+            full_state: Arc::new(SyncRequest::Everything(info, state)),
+            contacted,
+            pending: 0,
+            succeeded: false,
             result: JoinResult::Unresolved,
             failures: Vec::new(),
         });
         for seed in seeds {
             match seed {
-                Seed::Address(address) => self.call(address),
+                Seed::Address(address) => self.start_push_pull(address),
                 named => {
-                    let found = (self.errands.lookup)(named);
-                    self.errands.tasks.spawn(async move { TaskResult::Found(found.await) });
-                    self.errands.round.iter_mut().for_each(|round| round.left += 1);
+                    let found = (self.peer_sync.lookup)(named);
+                    self.peer_sync.tasks.spawn(async move { TaskResult::Resolved(found.await) });
+                    self.peer_sync.round.iter_mut().for_each(|round| round.pending += 1);
                 }
             }
         }
-        self.conclude();
+        self.finish_round_if_done();
     }
 
-    fn call(&mut self, address: SocketAddr) {
-        let errands = &mut self.errands;
-        let Some(round) = &mut errands.round else { return };
-        if round.left >= CALLS || !round.called.insert(address) {
+    fn start_push_pull(&mut self, address: SocketAddr) {
+        let sync = &mut self.peer_sync;
+        let Some(round) = &mut sync.round else { return };
+        if round.pending >= MAX_ROUND_CONNECTIONS || !round.contacted.insert(address) {
             return;
         }
-        round.left += 1;
-        let (line, keyring) = (self.line.clone(), self.keyring.clone());
-        let (question, everything) = (Arc::clone(&round.question), Arc::clone(&round.everything));
-        errands.tasks.spawn(async move {
-            let called = ask(&line, address, &question, Some(&everything), &keyring, LIMIT).await;
-            TaskResult::Called(Box::new(called))
+        round.pending += 1;
+        let (connector, keyring) = (self.connector.clone(), self.keyring.clone());
+        let (request, full_state) = (Arc::clone(&round.request), Arc::clone(&round.full_state));
+        sync.tasks.spawn(async move {
+            let outcome =
+                call_member(&connector, address, &request, Some(&full_state), &keyring, SESSION_TIMEOUT)
+                    .await;
+            TaskResult::PushPull(Box::new(outcome))
         });
     }
 
     /// Processes the result of a task.
-    pub(super) fn finished(&mut self, done: TaskResult) {
-        match done {
+    pub(super) fn on_task_done(&mut self, result: TaskResult) {
+        match result {
             TaskResult::Nothing => {}
-            TaskResult::Met { id, outcome } => self.met(id, *outcome),
-            TaskResult::Found(found) => self.found(found),
-            TaskResult::Called(outcome) => self.called(*outcome),
-            TaskResult::Told { report, cards, answer } => {
-                for heard in cards {
-                    let _ = self.process_response(heard);
+            TaskResult::Handshake { id, outcome } => self.on_handshake(id, *outcome),
+            TaskResult::Resolved(found) => self.resolved(found),
+            TaskResult::PushPull(outcome) => self.on_push_pull(*outcome),
+            TaskResult::KeyringChanged { report, responses, reply } => {
+                for response in responses {
+                    let _ = self.process_response(response);
                 }
                 // Publish first, so that a later query of the keys includes this change.
                 self.publish();
                 // The client may have disconnected; the change stays in effect.
-                let _ = answer.send(Ok(report));
+                let _ = reply.send(Ok(report));
             }
         }
     }
 
-    fn met(&mut self, id: MemberId, outcome: Result<Heard, CallError>) {
-        self.errands.asking.remove(&id);
-        let why = match outcome {
-            Ok(heard) if heard.card.seen.id == id => self.process_response(heard).err(),
+    fn on_handshake(&mut self, id: MemberId, outcome: Result<PeerResponse, CallError>) {
+        self.peer_sync.verifying.remove(&id);
+        let reason = match outcome {
+            Ok(response) if response.info.seen.id == id => self.process_response(response).err(),
             Ok(_) => Some("another member responded at its address".to_owned()),
             Err(error) => Some(error.to_string()),
         };
-        let Some(why) = why else {
-            self.errands.proofs.remove(&id);
+        let Some(reason) = reason else {
+            self.peer_sync.verify_backoffs.remove(&id);
             return;
         };
         let now = clock::now();
-        let before = self.errands.proofs.get(&id).map(|again| again.wait);
-        let wait = before.map_or(PROOF_AFTER, |wait| (wait * 2).min(PROOF_AFTER_AT_MOST));
+        let before = self.peer_sync.verify_backoffs.get(&id).map(|backoff| backoff.delay);
+        let delay = before.map_or(MIN_VERIFY_DELAY, |delay| (delay * 2).min(MAX_VERIFY_DELAY));
         if before.is_none() {
-            let node = super::journal::name(id, &self.machine);
-            tracing::warn!(%node, reason = %why, "member has not proved its identity; not sending requests to it");
+            let node = super::journal::member_name(id, &self.machine);
+            tracing::warn!(%node, reason = %reason, "member has not proved its identity; not sending requests to it");
         }
-        self.errands.proofs.retain(|id, _| self.machine.state(*id).is_some());
-        self.errands.proofs.insert(id, Again { at: now.after(wait), wait });
+        self.peer_sync.verify_backoffs.retain(|id, _| self.machine.state(*id).is_some());
+        self.peer_sync.verify_backoffs.insert(id, Backoff { at: now.after(delay), delay });
     }
 
-    fn found(&mut self, found: Result<Vec<SocketAddr>, String>) {
-        match found {
-            Ok(addresses) => addresses.into_iter().take(ADDRESSES).for_each(|address| self.call(address)),
+    fn resolved(&mut self, resolved: Result<Vec<SocketAddr>, String>) {
+        match resolved {
+            Ok(addresses) => addresses
+                .into_iter()
+                .take(MAX_SEED_ADDRESSES)
+                .for_each(|address| self.start_push_pull(address)),
             Err(reason) => {
-                self.errands.round.iter_mut().for_each(|round| round.failures.push(reason.clone()));
+                self.peer_sync.round.iter_mut().for_each(|round| round.failures.push(reason.clone()));
             }
         }
-        self.returned();
+        self.finish_pending();
     }
 
-    fn called(&mut self, outcome: Result<Heard, CallError>) {
-        match outcome.and_then(|heard| self.process_response(heard).map_err(CallError::Refused)) {
+    fn on_push_pull(&mut self, outcome: Result<PeerResponse, CallError>) {
+        match outcome.and_then(|response| self.process_response(response).map_err(CallError::Refused)) {
             Ok(()) => {
-                self.journal.metrics.push_pulled(PushPullResult::Ok);
-                self.in_touch();
+                self.journal.metrics.record_push_pull(PushPullResult::Ok);
+                self.record_success();
             }
-            Err(error) => self.failed(&error),
+            Err(error) => self.record_failure(&error),
         }
-        self.returned();
+        self.finish_pending();
     }
 
     /// Records a successful state exchange.
-    fn in_touch(&mut self) {
-        self.errands.has_compared = true;
-        let Some(round) = &mut self.errands.round else { return };
-        if std::mem::replace(&mut round.in_touch, true) || round.purpose != Purpose::Join {
+    fn record_success(&mut self) {
+        self.peer_sync.has_synced = true;
+        let Some(round) = &mut self.peer_sync.round else { return };
+        if std::mem::replace(&mut round.succeeded, true) || round.purpose != Purpose::Join {
             return;
         }
-        self.journal.metrics.joined(JoinResult::Ok);
-        self.dirty |= self.errands.join_problem.take().is_some();
-        self.errands.join.wait = JOIN_AFTER;
-        if !std::mem::replace(&mut self.errands.has_joined, true) {
-            tracing::info!(members = self.machine.others() + 1, "joined the mesh");
+        self.journal.metrics.record_join(JoinResult::Ok);
+        self.dirty |= self.peer_sync.join_problem.take().is_some();
+        self.peer_sync.join.delay = MIN_JOIN_DELAY;
+        if !std::mem::replace(&mut self.peer_sync.has_joined, true) {
+            tracing::info!(members = self.machine.num_peers() + 1, "joined the mesh");
         }
     }
 
-    fn failed(&mut self, error: &CallError) {
-        self.journal.metrics.push_pulled(pushed(error));
+    fn record_failure(&mut self, error: &CallError) {
+        self.journal.metrics.record_push_pull(push_pull_result(error));
         if matches!(error, CallError::NameTaken(_)) {
-            self.journal.metrics.conflicted();
-            tracing::error!(node = %self.machine.own().facts.node, %error, "node name is already in use in the mesh (mesh.node)");
+            self.journal.metrics.record_conflict();
+            tracing::error!(node = %self.machine.own_record().facts.node, %error, "node name is already in use in the mesh (mesh.node)");
         }
-        let Some(round) = &mut self.errands.round else { return };
+        let Some(round) = &mut self.peer_sync.round else { return };
         round.result = match error {
             CallError::NameTaken(_) => JoinResult::Conflict,
-            CallError::Refused(_) | CallError::Sealed(_) | CallError::Tls(_) | CallError::HungUp => {
+            CallError::Refused(_) | CallError::Decrypt(_) | CallError::Tls(_) | CallError::Closed => {
                 JoinResult::Refused
             }
             _ if round.result == JoinResult::Unresolved => JoinResult::Unreachable,
@@ -427,69 +435,69 @@ impl Driver {
     }
 
     /// Counts a finished connection or look-up of the round.
-    fn returned(&mut self) {
-        self.errands.round.iter_mut().for_each(|round| round.left = round.left.saturating_sub(1));
-        self.conclude();
+    fn finish_pending(&mut self) {
+        self.peer_sync.round.iter_mut().for_each(|round| round.pending = round.pending.saturating_sub(1));
+        self.finish_round_if_done();
     }
 
     /// Ends the round when nothing is pending.
-    fn conclude(&mut self) {
-        let Some(Round { purpose, in_touch, result, mut failures, .. }) =
-            self.errands.round.take_if(|round| round.left == 0)
+    fn finish_round_if_done(&mut self) {
+        let Some(Round { purpose, succeeded, result, mut failures, .. }) =
+            self.peer_sync.round.take_if(|round| round.pending == 0)
         else {
             return;
         };
         failures.sort_unstable();
         failures.dedup();
-        if purpose != Purpose::Join || in_touch {
+        if purpose != Purpose::Join || succeeded {
             if !failures.is_empty() {
                 tracing::debug!(reason = %failures.join("; "), "gossip state exchange with a member failed");
             }
             return;
         }
-        self.journal.metrics.joined(result);
-        let errands = &mut self.errands;
-        let wait = errands.join.wait.mul_f64(0.75 + 0.5 * errands.rng.f64());
-        errands.join.at = clock::now().after(wait);
-        errands.join.wait = (errands.join.wait * 2).min(JOIN_AFTER_AT_MOST);
+        self.journal.metrics.record_join(result);
+        let sync = &mut self.peer_sync;
+        let delay = sync.join.delay.mul_f64(0.75 + 0.5 * sync.rng.f64());
+        sync.join.at = clock::now().after(delay);
+        sync.join.delay = (sync.join.delay * 2).min(MAX_JOIN_DELAY);
         // No failure: the only seed is this node itself, which therefore is the first member.
         let problem = failures.join("; ");
-        if !problem.is_empty() && errands.join_problem.as_deref() != Some(&problem) {
+        if !problem.is_empty() && sync.join_problem.as_deref() != Some(&problem) {
             tracing::warn!(reason = %problem, "cannot join the mesh; retrying");
-            errands.join_problem = Some(problem.into());
+            sync.join_problem = Some(problem.into());
             self.dirty = true;
         }
     }
 
     /// Verifies the identity of a member and processes its response.
-    fn process_response(&mut self, heard: Heard) -> Result<(), String> {
-        let Heard { card, service, knowledge, bytes } = heard;
-        self.journal.metrics.message(GossipKind::PushPull, GossipSide::Sent, bytes.0);
-        self.journal.metrics.message(GossipKind::PushPull, GossipSide::Received, bytes.1);
-        self.prove(&card, service.as_deref())?;
-        let (now, id) = (clock::now(), card.seen.id);
-        if let Some(knowledge) = knowledge {
-            if !knowledge.is_plausible() {
-                self.journal.metrics.dropped(GossipDrop::Size);
+    fn process_response(&mut self, response: PeerResponse) -> Result<(), String> {
+        let PeerResponse { info, service, state, bytes } = response;
+        self.journal.metrics.record_message(GossipKind::PushPull, GossipSide::Sent, bytes.0);
+        self.journal.metrics.record_message(GossipKind::PushPull, GossipSide::Received, bytes.1);
+        self.verify_identity(&info, service.as_deref())?;
+        let (now, id) = (clock::now(), info.seen.id);
+        if let Some(state) = state {
+            if !state.is_within_limits() {
+                self.journal.metrics.record_drop(GossipDrop::Size);
                 return Err("too many members in the response".to_owned());
             }
-            self.machine.merge(knowledge, id, now);
+            self.machine.merge(state, id, now);
         }
-        self.machine.record_verified(&card.seen, card.record, now);
+        self.machine.record_verified(&info.seen, info.record, now);
         self.dirty = true;
         Ok(())
     }
 
     /// Checks whether the description of a member matches the service that it has proved.
-    pub(super) fn prove(&self, card: &MemberInfo, service: Option<&str>) -> Result<(), String> {
-        let facts = &card.record.facts;
-        if card.seen.id != card.record.id || card.seen.generation != card.record.generation {
+    pub(super) fn verify_identity(&self, info: &MemberInfo, service: Option<&str>) -> Result<(), String> {
+        let facts = &info.record.facts;
+        if info.seen.id != info.record.id || info.seen.generation != info.record.generation {
             return Err("inconsistent description".to_owned());
         }
-        if card.seen.id == self.machine.own().id {
+        if info.seen.id == self.machine.own_record().id {
             return Err("duplicate node ID: mesh.data_dir was copied between two nodes".to_owned());
         }
-        if self.line.mesh.is_some() && service != Some(&*facts.service) {
+        if self.connector.mesh.is_some() && service != Some(&*facts.service) {
             let proved = service.unwrap_or("-");
             return Err(format!(
                 "the certificate is for the service `{proved}`, but the member claims `{}`",
@@ -500,38 +508,40 @@ impl Driver {
     }
 }
 
-fn pushed(error: &CallError) -> PushPullResult {
+fn push_pull_result(error: &CallError) -> PushPullResult {
     match error {
-        CallError::Unreachable(_) | CallError::Broken(_) => PushPullResult::Unreachable,
-        CallError::Late => PushPullResult::Timeout,
-        CallError::Refused(_) | CallError::NameTaken(_) | CallError::Tls(_) | CallError::HungUp => {
+        CallError::Unreachable(_) | CallError::Io(_) => PushPullResult::Unreachable,
+        CallError::TimedOut => PushPullResult::Timeout,
+        CallError::Refused(_) | CallError::NameTaken(_) | CallError::Tls(_) | CallError::Closed => {
             PushPullResult::Refused
         }
-        CallError::Sealed(_) | CallError::Nonsense => PushPullResult::Malformed,
+        CallError::Decrypt(_) | CallError::Protocol => PushPullResult::Malformed,
     }
 }
 
 /// Sends a request to which the member responds with its description. If it responds that the states differ, they are
-/// exchanged with the request `everything`.
-pub(super) async fn ask(
-    line: &MemberConnector,
+/// exchanged with the request `full_state`.
+pub(super) async fn call_member(
+    connector: &MemberConnector,
     address: SocketAddr,
-    question: &Question,
-    everything: Option<&Question>,
+    request: &SyncRequest,
+    full_state: Option<&SyncRequest>,
     keyring: &Keyring,
-    limit: Duration,
-) -> Result<Heard, CallError> {
+    time_limit: Duration,
+) -> Result<PeerResponse, CallError> {
     let call = async {
-        let mut session = line.call(address).await?;
-        let (card, knowledge) = match (session.ask(question, keyring).await?, everything) {
-            (SyncReply::Hello(card), None) | (SyncReply::Same(card), Some(_)) => (card, None),
-            (SyncReply::Different(_), Some(everything)) => match session.ask(everything, keyring).await? {
-                SyncReply::Everything(card, knowledge) => (card, Some(knowledge)),
-                _ => return Err(CallError::Nonsense),
-            },
-            _ => return Err(CallError::Nonsense),
+        let mut session = connector.connect(address).await?;
+        let (info, state) = match (session.request(request, keyring).await?, full_state) {
+            (SyncReply::Hello(info), None) | (SyncReply::Same(info), Some(_)) => (info, None),
+            (SyncReply::Different(_), Some(full_state)) => {
+                match session.request(full_state, keyring).await? {
+                    SyncReply::Everything(info, state) => (info, Some(state)),
+                    _ => return Err(CallError::Protocol),
+                }
+            }
+            _ => return Err(CallError::Protocol),
         };
-        Ok(Heard { card, service: session.service.clone(), knowledge, bytes: session.bytes })
+        Ok(PeerResponse { info, service: session.service.clone(), state, bytes: session.bytes })
     };
-    timeout(limit, call).await.unwrap_or(Err(CallError::Late))
+    timeout(time_limit, call).await.unwrap_or(Err(CallError::TimedOut))
 }

@@ -7,8 +7,10 @@ use tokio::{
 };
 
 use super::{
-    connection::{CallError, LIMIT, MemberConnector, MemberInfo, QUESTIONS, Question, SyncReply},
-    core::encryption::{Keyring, Refused},
+    connection::{
+        CallError, MAX_REQUESTS, MemberConnector, MemberInfo, SESSION_TIMEOUT, SyncReply, SyncRequest,
+    },
+    core::encryption::{DropReason, Keyring},
     driver::{Driver, InboundRequest},
 };
 use crate::{
@@ -19,116 +21,120 @@ use crate::{
 
 /// Metrics data of a handled connection.
 #[derive(Debug, Default)]
-pub(super) struct Answered {
+pub(super) struct SessionOutcome {
     /// Bytes sent and received.
     bytes: (usize, usize),
     /// Reason why a message could not be decrypted.
-    refused: Option<Refused>,
+    drop_reason: Option<DropReason>,
 }
 
 impl Driver {
     /// Handles a request. Also a rejection is a response.
-    pub(super) fn reply(
+    pub(super) fn handle_request(
         &mut self,
-        question: Question,
+        request: SyncRequest,
         service: Option<&str>,
     ) -> Result<SyncReply, Box<SyncReply>> {
-        match question {
-            Question::Hello(card) => self.welcome(card, service)?,
-            Question::Compare { card, digest, .. } => {
-                self.welcome(card, service)?;
+        match request {
+            SyncRequest::Hello(info) => self.admit_member(info, service)?,
+            SyncRequest::Compare { card: info, digest, .. } => {
+                self.admit_member(info, service)?;
                 let is_same = digest == self.machine.digest();
-                let card = self.machine.own_info();
-                return Ok(if is_same { SyncReply::Same(card) } else { SyncReply::Different(card) });
+                let info = self.machine.own_info();
+                return Ok(if is_same { SyncReply::Same(info) } else { SyncReply::Different(info) });
             }
-            Question::Everything(card, knowledge) => {
-                let (own, id) = (self.machine.knowledge(), card.seen.id);
-                self.welcome(card, service)?;
-                if !knowledge.is_plausible() {
+            SyncRequest::Everything(info, remote) => {
+                let (local, id) = (self.machine.local_state(), info.seen.id);
+                self.admit_member(info, service)?;
+                if !remote.is_within_limits() {
                     return Ok(SyncReply::Refused("too many members".to_owned()));
                 }
-                self.machine.merge(knowledge, id, clock::now());
-                self.errands.has_compared = true;
+                self.machine.merge(remote, id, clock::now());
+                self.peer_sync.has_synced = true;
                 self.dirty = true;
-                return Ok(SyncReply::Everything(self.machine.own_info(), own));
+                return Ok(SyncReply::Everything(self.machine.own_info(), local));
             }
-            Question::Keyring(change) => {
-                self.change_keys(change).map_err(|error| Box::new(SyncReply::Refused(error.to_string())))?;
+            SyncRequest::Keyring(change) => {
+                self.apply_key_change(change)
+                    .map_err(|error| Box::new(SyncReply::Refused(error.to_string())))?;
             }
         }
         Ok(SyncReply::Hello(self.machine.own_info()))
     }
 
-    fn welcome(&mut self, card: MemberInfo, service: Option<&str>) -> Result<(), Box<SyncReply>> {
-        if let Err(why) = self.prove(&card, service) {
-            tracing::warn!(address = %card.seen.address, node = %card.record.facts.node, reason = %why, "member rejected: identity check failed");
-            return Err(Box::new(SyncReply::Refused(why)));
+    fn admit_member(&mut self, info: MemberInfo, service: Option<&str>) -> Result<(), Box<SyncReply>> {
+        if let Err(reason) = self.verify_identity(&info, service) {
+            tracing::warn!(address = %info.seen.address, node = %info.record.facts.node, reason = %reason, "member rejected: identity check failed");
+            return Err(Box::new(SyncReply::Refused(reason)));
         }
         let now = clock::now();
-        if let Some((other, address)) = self.machine.named(&card.record.facts.node, card.seen.id) {
-            if address != card.seen.address {
-                self.journal.metrics.conflicted();
-                tracing::warn!(node = %card.record.facts.node, %address, newcomer = %card.seen.address, "member rejected: its name is already in use");
+        if let Some((other, address)) = self.machine.find_by_name(&info.record.facts.node, info.seen.id) {
+            if address != info.seen.address {
+                self.journal.metrics.record_conflict();
+                tracing::warn!(node = %info.record.facts.node, %address, newcomer = %info.seen.address, "member rejected: its name is already in use");
                 return Err(Box::new(SyncReply::NameTaken { address }));
             }
             // It has the address of the other member, which therefore no longer exists: it was restarted without its
             // data directory.
             self.machine.mark_dead(other, now);
         }
-        self.machine.record_verified(&card.seen, card.record, now);
+        self.machine.record_verified(&info.seen, info.record, now);
         self.dirty = true;
         Ok(())
     }
 
     /// Records the metrics of a handled connection.
-    pub(super) fn answered(&self, Answered { bytes: (sent, received), refused }: Answered) {
+    pub(super) fn record_session(
+        &self,
+        SessionOutcome { bytes: (sent, received), drop_reason }: SessionOutcome,
+    ) {
         let metrics = &self.journal.metrics;
         for (side, bytes) in [(GossipSide::Sent, sent), (GossipSide::Received, received)] {
             if bytes > 0 {
-                metrics.message(GossipKind::PushPull, side, bytes);
+                metrics.record_message(GossipKind::PushPull, side, bytes);
             }
         }
-        if let Some(refused) = refused {
-            self.journal.dropped(refused);
+        if let Some(drop_reason) = drop_reason {
+            self.journal.count_drop(drop_reason);
         }
     }
 }
 
 /// Handles the requests of one connection within its time limit.
-pub(super) async fn answer(
-    line: MemberConnector,
+pub(super) async fn serve_session(
+    connector: MemberConnector,
     stream: Stream,
     keyring: Keyring,
-    questions: mpsc::Sender<InboundRequest>,
-) -> Answered {
-    let mut answered = Answered::default();
-    let answering = async {
-        let mut session = line.accept(stream).await?;
-        for _ in 0..QUESTIONS {
-            let question = session.asked(&keyring).await;
-            answered.bytes = session.bytes;
-            let Some(question) = question? else { break };
-            let (answer, made) = oneshot::channel();
-            let asked = InboundRequest { question, service: session.service.clone(), answer };
-            if questions.send(asked).await.is_err() {
+    requests: mpsc::Sender<InboundRequest>,
+) -> SessionOutcome {
+    let mut outcome = SessionOutcome::default();
+    let serving = async {
+        let mut session = connector.accept(stream).await?;
+        for _ in 0..MAX_REQUESTS {
+            let request = session.recv_request(&keyring).await;
+            outcome.bytes = session.bytes;
+            let Some(request) = request? else { break };
+            let (reply, reply_rx) = oneshot::channel();
+            let inbound = InboundRequest { request, service: session.service.clone(), reply };
+            if requests.send(inbound).await.is_err() {
                 break;
             }
-            let Ok(answer) = made.await else { break };
-            session.answer(&answer, &keyring).await?;
-            answered.bytes = session.bytes;
+            let Ok(response) = reply_rx.await else { break };
+            session.reply(&response, &keyring).await?;
+            outcome.bytes = session.bytes;
         }
         Ok::<_, CallError>(())
     };
-    let ended = timeout(LIMIT, answering).await;
-    match ended {
+    let result = timeout(SESSION_TIMEOUT, serving).await;
+    match result {
         Ok(Ok(())) => {}
         Ok(Err(error)) => {
             tracing::debug!(%error, "gossip request from a member failed");
-            if let CallError::Sealed(refused) = error {
-                answered.refused = Some(refused);
+            if let CallError::Decrypt(drop_reason) = error {
+                outcome.drop_reason = Some(drop_reason);
             }
         }
         Err(_) => tracing::debug!("gossip request from a member timed out"),
     }
-    answered
+    outcome
 }

@@ -47,12 +47,12 @@ impl Sockets {
 /// is the source address for packets to `towards`, or else the source address of the default route. `None` if this
 /// machine has no such address of the right IP version: `0.0.0.0` does not receive IPv6 packets, and `[::]` no IPv4
 /// connections.
-pub(super) fn advertised(local: SocketAddr, towards: Option<SocketAddr>) -> Option<SocketAddr> {
+pub(super) fn advertise_address(local: SocketAddr, towards: Option<SocketAddr>) -> Option<SocketAddr> {
     if !local.ip().is_unspecified() {
         return Some(local);
     }
-    let heard = towards.filter(|to| to.is_ipv4() == local.is_ipv4());
-    let ip = heard.and_then(net::source_towards).or_else(|| net::source_to_world(local))?;
+    let target = towards.filter(|to| to.is_ipv4() == local.is_ipv4());
+    let ip = target.and_then(net::source_towards).or_else(|| net::default_route_source(local))?;
     Some(SocketAddr::new(ip, local.port()))
 }
 
@@ -73,7 +73,7 @@ mod tests {
     #[test]
     fn a_single_address_is_where_others_reach_it() {
         let local = (Ipv4Addr::LOCALHOST, 7946).into();
-        assert_eq!(advertised(local, None), Some(local));
+        assert_eq!(advertise_address(local, None), Some(local));
     }
 
     #[test]
@@ -83,7 +83,7 @@ mod tests {
             (Ipv6Addr::UNSPECIFIED.into(), Ipv4Addr::LOCALHOST.into()),
         ];
         for (local, seed) in kinds {
-            let found = advertised((local, 7946).into(), Some((seed, 1).into()));
+            let found = advertise_address((local, 7946).into(), Some((seed, 1).into()));
             assert!(
                 found.is_none_or(|found| found.is_ipv4() == local.is_ipv4()),
                 "{local} {seed}: {found:?}"
@@ -94,7 +94,7 @@ mod tests {
     #[test]
     fn on_all_addresses_it_is_the_one_that_leads_to_the_seed() {
         let towards = Some((Ipv4Addr::LOCALHOST, 1).into());
-        let found = advertised((Ipv4Addr::UNSPECIFIED, 7946).into(), towards);
+        let found = advertise_address((Ipv4Addr::UNSPECIFIED, 7946).into(), towards);
         assert_eq!(found, Some((Ipv4Addr::LOCALHOST, 7946).into()));
     }
 }

@@ -5,14 +5,14 @@ use std::{io, net::SocketAddr, time::Duration};
 use tokio::net::{TcpListener, TcpStream};
 
 /// Pause after a shortage of descriptors or memory: long enough not to busy-loop, short enough not to delay recovery.
-const SHORTAGE_PAUSE: Duration = Duration::from_millis(50);
+const EXHAUSTED_BACKOFF: Duration = Duration::from_millis(50);
 
 /// One listening socket, or two for the two IP versions.
 #[derive(Debug)]
 pub struct TcpAcceptor {
     listener: TcpListener,
-    twin: Option<TcpListener>,
-    short: bool,
+    secondary: Option<TcpListener>,
+    is_exhausted: bool,
 }
 
 impl TcpAcceptor {
@@ -21,15 +21,15 @@ impl TcpAcceptor {
     /// # Errors
     /// If the socket cannot be registered with the runtime.
     pub fn new(listener: std::net::TcpListener) -> io::Result<Self> {
-        Ok(Self { listener: TcpListener::from_std(listener)?, twin: None, short: false })
+        Ok(Self { listener: TcpListener::from_std(listener)?, secondary: None, is_exhausted: false })
     }
 
-    /// Also accepts from `twin`.
+    /// Also accepts from `secondary`.
     ///
     /// # Errors
     /// If the socket cannot be registered with the runtime.
-    pub fn beside(mut self, twin: Option<std::net::TcpListener>) -> io::Result<Self> {
-        self.twin = twin.map(TcpListener::from_std).transpose()?;
+    pub fn with_secondary(mut self, secondary: Option<std::net::TcpListener>) -> io::Result<Self> {
+        self.secondary = secondary.map(TcpListener::from_std).transpose()?;
         Ok(self)
     }
 
@@ -37,26 +37,26 @@ impl TcpAcceptor {
     /// memory it retries, and logs the shortage once until it is over. Cancel-safe.
     pub async fn accept(&mut self) -> (TcpStream, SocketAddr) {
         loop {
-            let accepted = match &self.twin {
+            let accepted = match &self.secondary {
                 None => self.listener.accept().await,
-                Some(twin) => tokio::select! {
+                Some(secondary) => tokio::select! {
                     accepted = self.listener.accept() => accepted,
-                    accepted = twin.accept() => accepted,
+                    accepted = secondary.accept() => accepted,
                 },
             };
             match accepted {
                 Ok(accepted) => {
-                    if std::mem::take(&mut self.short) {
+                    if std::mem::take(&mut self.is_exhausted) {
                         tracing::info!("accepting connections again");
                     }
                     return accepted;
                 }
-                Err(error) if is_of_the_peer(&error) => {}
+                Err(error) if is_connection_error(&error) => {}
                 Err(error) => {
-                    if !std::mem::replace(&mut self.short, true) {
+                    if !std::mem::replace(&mut self.is_exhausted, true) {
                         tracing::error!(%error, "cannot accept connections; retrying");
                     }
-                    tokio::time::sleep(SHORTAGE_PAUSE).await;
+                    tokio::time::sleep(EXHAUSTED_BACKOFF).await;
                 }
             }
         }
@@ -64,31 +64,31 @@ impl TcpAcceptor {
 
     /// Returns the connections that the kernel has already completed; then the socket closes. Asks the kernel itself,
     /// because the runtime may not know all of them yet.
-    pub fn into_waiting(self) -> Vec<(TcpStream, SocketAddr)> {
-        let mut waiting = Vec::new();
-        for listener in [Some(self.listener), self.twin].into_iter().flatten() {
-            take_waiting(listener, &mut waiting);
+    pub fn drain_backlog(self) -> Vec<(TcpStream, SocketAddr)> {
+        let mut pending = Vec::new();
+        for listener in [Some(self.listener), self.secondary].into_iter().flatten() {
+            accept_pending(listener, &mut pending);
         }
-        waiting
+        pending
     }
 }
 
-fn take_waiting(listener: TcpListener, waiting: &mut Vec<(TcpStream, SocketAddr)>) {
+fn accept_pending(listener: TcpListener, pending: &mut Vec<(TcpStream, SocketAddr)>) {
     let Ok(listener) = listener.into_std() else { return };
     loop {
         match listener.accept() {
             Ok((stream, peer)) => {
                 let stream = stream.set_nonblocking(true).and_then(|()| TcpStream::from_std(stream));
-                waiting.extend(stream.ok().map(|stream| (stream, peer)));
+                pending.extend(stream.ok().map(|stream| (stream, peer)));
             }
-            Err(error) if is_of_the_peer(&error) => {}
+            Err(error) if is_connection_error(&error) => {}
             Err(_) => return,
         }
     }
 }
 
 /// Whether the error concerns only one connection, which was aborted before it was accepted.
-fn is_of_the_peer(error: &io::Error) -> bool {
+fn is_connection_error(error: &io::Error) -> bool {
     matches!(
         error.kind(),
         io::ErrorKind::ConnectionAborted | io::ErrorKind::ConnectionReset | io::ErrorKind::Interrupted

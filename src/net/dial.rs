@@ -14,14 +14,14 @@ use tokio::net::{TcpSocket, TcpStream, UnixStream};
 
 use super::{
     Stream, liveness,
-    own::{is_own, own_address},
+    own::{is_local_ip, routable_address},
 };
-use crate::types::{EndpointAddress, PASSED_ON_FROM};
+use crate::types::{BYPASS_SOURCE_PORTS, EndpointAddress};
 
 /// Time before the second address of a name is tried as well (RFC 8305 §5, "Connection Attempt Delay").
-const HEAD_START: Duration = Duration::from_millis(250);
+const CONNECTION_ATTEMPT_DELAY: Duration = Duration::from_millis(250);
 /// Maximum number of ports tried for one connection. If so many in a row are in use, nearly all are.
-const PORTS_TO_TRY: usize = 64;
+const MAX_PORT_ATTEMPTS: usize = 64;
 
 /// The connection failed. No socket stays open, and nothing was sent.
 #[derive(Debug, thiserror::Error)]
@@ -38,9 +38,9 @@ pub enum DialError {
 /// Cancel-safe: dropping the future closes the socket.
 ///
 /// # Errors
-/// [`DialError::Refused`] with the kernel's error, or [`DialError::TimedOut`] after `limit`.
-pub async fn dial(address: &EndpointAddress, limit: Duration) -> Result<Stream, DialError> {
-    within(limit, connect(address)).await
+/// [`DialError::Refused`] with the kernel's error, or [`DialError::TimedOut`] after `timeout`.
+pub async fn dial(address: &EndpointAddress, timeout: Duration) -> Result<Stream, DialError> {
+    with_timeout(timeout, connect(address)).await
 }
 
 /// Connects to `first` or `second`, addresses of the same name with different IP versions (Happy Eyeballs, RFC 8305
@@ -48,13 +48,13 @@ pub async fn dial(address: &EndpointAddress, limit: Duration) -> Result<Stream, 
 /// connection is used. Cancel-safe as [`dial`].
 ///
 /// # Errors
-/// The failure of the last attempt, or [`DialError::TimedOut`] after `limit` for both together.
-pub async fn dial_either(
+/// The failure of the last attempt, or [`DialError::TimedOut`] after `timeout` for both together.
+pub async fn dial_happy_eyeballs(
     first: &EndpointAddress,
     second: &EndpointAddress,
-    limit: Duration,
+    timeout: Duration,
 ) -> Result<Stream, DialError> {
-    within(limit, race(first, second)).await
+    with_timeout(timeout, race(first, second)).await
 }
 
 /// Connects to `destination`, an address of this machine, from the same address and one of `ports`. The receiving
@@ -66,26 +66,26 @@ pub async fn dial_either(
 pub async fn dial_from_ports(
     destination: SocketAddr,
     ports: RangeInclusive<u16>,
-    limit: Duration,
+    timeout: Duration,
 ) -> Result<Stream, DialError> {
     /// Offset of the next port to try. It advances with each call, because recently used ports are probably still in
     /// use.
     static NEXT: AtomicU16 = AtomicU16::new(0);
     let count = ports.end() - ports.start() + 1;
     let connecting = async {
-        let mut last = io::ErrorKind::AddrInUse.into();
-        for _ in 0..PORTS_TO_TRY {
+        let mut last_error = io::ErrorKind::AddrInUse.into();
+        for _ in 0..MAX_PORT_ATTEMPTS {
             let mut source = destination;
             source.set_port(ports.start() + NEXT.fetch_add(1, Ordering::Relaxed) % count);
             match connect_from(source, destination).await {
-                Ok(stream) => return prepared(stream),
-                Err(error) if error.kind() == io::ErrorKind::AddrInUse => last = error,
+                Ok(stream) => return configure_stream(stream),
+                Err(error) if error.kind() == io::ErrorKind::AddrInUse => last_error = error,
                 Err(error) => return Err(error),
             }
         }
-        Err(last)
+        Err(last_error)
     };
-    within(limit, connecting).await
+    with_timeout(timeout, connecting).await
 }
 
 /// Connects to `address` as if from another machine. For a loopback address, the source is an address under which other
@@ -95,32 +95,34 @@ pub async fn dial_from_ports(
 ///
 /// # Errors
 /// As [`dial`].
-pub async fn dial_as_remote(address: &EndpointAddress, limit: Duration) -> Result<Stream, DialError> {
+pub async fn dial_as_remote(address: &EndpointAddress, timeout: Duration) -> Result<Stream, DialError> {
     let source = match address {
-        EndpointAddress::Tcp(to) if to.ip().is_loopback() => own_address(*to).map(|own| (own, *to)),
-        EndpointAddress::Tcp(to) if is_own(to.ip()) => {
-            return match dial_from_ports(*to, PASSED_ON_FROM, limit).await {
+        EndpointAddress::Tcp(to) if to.ip().is_loopback() => routable_address(*to).map(|own| (own, *to)),
+        EndpointAddress::Tcp(to) if is_local_ip(to.ip()) => {
+            return match dial_from_ports(*to, BYPASS_SOURCE_PORTS, timeout).await {
                 // All ports are in use. Most firewall rules also match the address.
                 Err(DialError::Refused(error)) if error.kind() == io::ErrorKind::AddrInUse => {
-                    dial(address, limit).await
+                    dial(address, timeout).await
                 }
                 dialed => dialed,
             };
         }
         EndpointAddress::Tcp(_) | EndpointAddress::Unix(_) => None,
     };
-    let Some((source, to)) = source else { return dial(address, limit).await };
+    let Some((source, to)) = source else { return dial(address, timeout).await };
     let connecting = async {
         let mut tries = 0;
         loop {
             // The kernel may choose a port that already has a connection to this destination.
             match connect_from(SocketAddr::new(source, 0), to).await {
-                Err(error) if error.kind() == io::ErrorKind::AddrInUse && tries < PORTS_TO_TRY => tries += 1,
-                connected => return prepared(connected?),
+                Err(error) if error.kind() == io::ErrorKind::AddrInUse && tries < MAX_PORT_ATTEMPTS => {
+                    tries += 1
+                }
+                connected => return configure_stream(connected?),
             }
         }
     };
-    within(limit, connecting).await
+    with_timeout(timeout, connecting).await
 }
 
 /// Connects from `source`. Fails with `AddrInUse` if the port is in use, even if only for this destination.
@@ -135,20 +137,20 @@ async fn connect_from(source: SocketAddr, destination: SocketAddr) -> io::Result
     })
 }
 
-async fn within(
-    limit: Duration,
+async fn with_timeout(
+    timeout: Duration,
     connecting: impl Future<Output = io::Result<Stream>>,
 ) -> Result<Stream, DialError> {
-    match tokio::time::timeout(limit, connecting).await {
+    match tokio::time::timeout(timeout, connecting).await {
         Ok(Ok(stream)) => Ok(stream),
         Ok(Err(error)) => Err(DialError::Refused(error)),
-        Err(_) => Err(DialError::TimedOut(limit)),
+        Err(_) => Err(DialError::TimedOut(timeout)),
     }
 }
 
 async fn race(first: &EndpointAddress, second: &EndpointAddress) -> io::Result<Stream> {
     let mut one = pin!(connect(first));
-    match tokio::time::timeout(HEAD_START, &mut one).await {
+    match tokio::time::timeout(CONNECTION_ATTEMPT_DELAY, &mut one).await {
         Ok(Ok(stream)) => return Ok(stream),
         Ok(Err(_)) => return connect(second).await,
         Err(_) => {}
@@ -168,12 +170,12 @@ async fn race(first: &EndpointAddress, second: &EndpointAddress) -> io::Result<S
 
 async fn connect(address: &EndpointAddress) -> io::Result<Stream> {
     match address {
-        EndpointAddress::Tcp(socket) => prepared(TcpStream::connect(socket).await?),
+        EndpointAddress::Tcp(socket) => configure_stream(TcpStream::connect(socket).await?),
         EndpointAddress::Unix(path) => Ok(Stream::Unix(UnixStream::connect(path).await?)),
     }
 }
 
-fn prepared(stream: TcpStream) -> io::Result<Stream> {
+fn configure_stream(stream: TcpStream) -> io::Result<Stream> {
     stream.set_nodelay(true)?;
     liveness::enable_keepalive(&SockRef::from(&stream))?;
     // If nothing listens on a port of the ephemeral range, the kernel may choose it as the source port. TCP then
@@ -202,7 +204,7 @@ mod tests {
     async fn the_first_address_is_used_if_it_answers() {
         let (one, first) = listener("127.0.0.1:0").await;
         let (_two, second) = listener("127.0.0.2:0").await;
-        let (dialed, accepted) = tokio::join!(dial_either(&first, &second, LIMIT), one.accept());
+        let (dialed, accepted) = tokio::join!(dial_happy_eyeballs(&first, &second, LIMIT), one.accept());
         assert!(dialed.is_ok() && accepted.is_ok());
     }
 
@@ -211,7 +213,7 @@ mod tests {
         let (gone, first) = listener("127.0.0.1:0").await;
         drop(gone);
         let (two, second) = listener("127.0.0.2:0").await;
-        let (dialed, accepted) = tokio::join!(dial_either(&first, &second, LIMIT), two.accept());
+        let (dialed, accepted) = tokio::join!(dial_happy_eyeballs(&first, &second, LIMIT), two.accept());
         assert!(dialed.is_ok() && accepted.is_ok());
     }
 
@@ -241,7 +243,7 @@ mod tests {
             let (dialed, accepted) = tokio::join!(dial_as_remote(&to, LIMIT), listener.accept());
             assert!(dialed.is_ok());
             let peer = accepted.unwrap().1.ip();
-            assert_eq!(peer.is_loopback(), own_address(address).is_none(), "{peer}");
+            assert_eq!(peer.is_loopback(), routable_address(address).is_none(), "{peer}");
         }
     }
 

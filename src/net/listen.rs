@@ -10,7 +10,7 @@ use super::liveness;
 const BACKLOG: i32 = 4096;
 
 /// EAFNOSUPPORT of Linux: the kernel lacks the address family. std has no error kind for it.
-const NO_SUCH_FAMILY: i32 = 97;
+const EAFNOSUPPORT: i32 = 97;
 
 /// Listening failed; no socket stays open.
 #[derive(Debug, thiserror::Error)]
@@ -30,7 +30,7 @@ pub struct BindError {
 /// The first error of the kernel, such as an address in use; sockets that were already bound are closed.
 pub fn bind(address: SocketAddr, count: usize) -> Result<Vec<std::net::TcpListener>, BindError> {
     probe(address)?;
-    bind_shared(address, count, Families::AsBound)
+    bind_shared(address, count, Families::KernelDefault)
 }
 
 /// As [`bind`], while this process still listens on an overlapping address and is about to close it: on `127.0.0.1:80`
@@ -38,8 +38,8 @@ pub fn bind(address: SocketAddr, count: usize) -> Result<Vec<std::net::TcpListen
 ///
 /// # Errors
 /// As [`bind`], but a port that another process of the same user shares is not detected.
-pub fn bind_in_turn(address: SocketAddr, count: usize) -> Result<Vec<std::net::TcpListener>, BindError> {
-    bind_shared(address, count, Families::AsBound)
+pub fn bind_overlapping(address: SocketAddr, count: usize) -> Result<Vec<std::net::TcpListener>, BindError> {
+    bind_shared(address, count, Families::KernelDefault)
 }
 
 /// Checks whether [`bind`] would succeed, without accepting connections.
@@ -47,7 +47,7 @@ pub fn bind_in_turn(address: SocketAddr, count: usize) -> Result<Vec<std::net::T
 /// # Errors
 /// As [`bind`].
 pub fn probe(address: SocketAddr) -> Result<(), BindError> {
-    probe_family(address, Families::AsBound)
+    probe_family(address, Families::KernelDefault)
 }
 
 /// Binds `count` sockets to the equivalent of `address` in the other IP version: `::1` for `127.0.0.1`, all IPv6
@@ -57,33 +57,33 @@ pub fn probe(address: SocketAddr) -> Result<(), BindError> {
 ///
 /// # Errors
 /// As [`bind`].
-pub fn bind_twin(address: SocketAddr, count: usize) -> Result<Vec<std::net::TcpListener>, BindError> {
-    let twin = match address.ip() {
+pub fn bind_other_family(address: SocketAddr, count: usize) -> Result<Vec<std::net::TcpListener>, BindError> {
+    let other = match address.ip() {
         IpAddr::V4(Ipv4Addr::LOCALHOST) => IpAddr::V6(Ipv6Addr::LOCALHOST),
         IpAddr::V4(Ipv4Addr::UNSPECIFIED) => IpAddr::V6(Ipv6Addr::UNSPECIFIED),
         IpAddr::V6(Ipv6Addr::LOCALHOST) => IpAddr::V4(Ipv4Addr::LOCALHOST),
         _ => return Ok(Vec::new()),
     };
-    let twin = SocketAddr::new(twin, address.port());
+    let other = SocketAddr::new(other, address.port());
     let bound =
-        probe_family(twin, Families::OnlyOwn).and_then(|()| bind_shared(twin, count, Families::OnlyOwn));
+        probe_family(other, Families::V6Only).and_then(|()| bind_shared(other, count, Families::V6Only));
     match bound {
-        Err(error) if has_no_family(&error.source) => Ok(Vec::new()),
+        Err(error) if is_family_unsupported(&error.source) => Ok(Vec::new()),
         bound => bound,
     }
 }
 
-fn has_no_family(error: &std::io::Error) -> bool {
-    error.kind() == std::io::ErrorKind::AddrNotAvailable || error.raw_os_error() == Some(NO_SUCH_FAMILY)
+fn is_family_unsupported(error: &std::io::Error) -> bool {
+    error.kind() == std::io::ErrorKind::AddrNotAvailable || error.raw_os_error() == Some(EAFNOSUPPORT)
 }
 
 /// IP versions that a socket bound to `::` accepts.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Families {
     /// The kernel's default; on Linux both.
-    AsBound,
+    KernelDefault,
     /// Only IPv6, beside another socket for IPv4.
-    OnlyOwn,
+    V6Only,
 }
 
 fn probe_family(address: SocketAddr, families: Families) -> Result<(), BindError> {
@@ -106,18 +106,22 @@ fn bind_shared(
     Ok(sockets)
 }
 
-fn bind_one(address: SocketAddr, share: bool, families: Families) -> std::io::Result<std::net::TcpListener> {
+fn bind_one(
+    address: SocketAddr,
+    reuse_port: bool,
+    families: Families,
+) -> std::io::Result<std::net::TcpListener> {
     let socket = Socket::new(Domain::for_address(address), Type::STREAM, Some(Protocol::TCP))?;
-    if address.is_ipv6() && families == Families::OnlyOwn {
+    if address.is_ipv6() && families == Families::V6Only {
         socket.set_only_v6(true)?;
     }
     socket.set_reuse_address(true)?;
-    if share {
+    if reuse_port {
         socket.set_reuse_port(true)?;
     }
     socket.set_nonblocking(true)?;
     socket.bind(&address.into())?;
-    if share {
+    if reuse_port {
         liveness::enable_keepalive(&socket)?;
         socket.listen(BACKLOG)?;
     }
@@ -139,14 +143,14 @@ mod tests {
 
     #[test]
     fn loopback_and_all_addresses_have_a_twin_and_single_addresses_have_none() {
-        for (address, twin) in [("127.0.0.1:0", "::1"), ("0.0.0.0:0", "::"), ("[::1]:0", "127.0.0.1")] {
+        for (address, other) in [("127.0.0.1:0", "::1"), ("0.0.0.0:0", "::"), ("[::1]:0", "127.0.0.1")] {
             // A machine without IPv6 returns no sockets, and no error.
-            for socket in bind_twin(address.parse().unwrap(), 2).unwrap() {
-                assert_eq!(socket.local_addr().unwrap().ip().to_string(), twin);
+            for socket in bind_other_family(address.parse().unwrap(), 2).unwrap() {
+                assert_eq!(socket.local_addr().unwrap().ip().to_string(), other);
             }
         }
-        assert!(bind_twin("127.0.0.2:0".parse().unwrap(), 1).unwrap().is_empty());
-        assert!(bind_twin("[::]:0".parse().unwrap(), 1).unwrap().is_empty());
+        assert!(bind_other_family("127.0.0.2:0".parse().unwrap(), 1).unwrap().is_empty());
+        assert!(bind_other_family("[::]:0".parse().unwrap(), 1).unwrap().is_empty());
     }
 
     #[test]
@@ -154,10 +158,10 @@ mod tests {
         let sockets = bind("0.0.0.0:0".parse().unwrap(), 1).unwrap();
         let address = sockets[0].local_addr().unwrap();
         assert!(
-            bind_twin(address, 1)
+            bind_other_family(address, 1)
                 .unwrap()
                 .iter()
-                .all(|twin| twin.local_addr().unwrap().port() == address.port())
+                .all(|other| other.local_addr().unwrap().port() == address.port())
         );
     }
 }

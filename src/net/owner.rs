@@ -12,24 +12,24 @@ use socket2::{Domain, Protocol, Socket, Type};
 const NETLINK: i32 = 16;
 const SOCK_DIAG: i32 = 4;
 /// Message type of a request for one socket, and of its response.
-const BY_FAMILY: u16 = 20;
-const REQUEST: u16 = 1;
+const SOCK_DIAG_BY_FAMILY: u16 = 20;
+const NLM_F_REQUEST: u16 = 1;
 /// `NLMSG_ERROR` and `ENOENT`: there is no such socket.
-const ERROR: u16 = 2;
+const NLMSG_ERROR: u16 = 2;
 const NOT_FOUND: i32 = 2;
-const HEADER: usize = 16;
-const QUESTION: usize = HEADER + 56;
+const HEADER_LEN: usize = 16;
+const REQUEST_LEN: usize = HEADER_LEN + 56;
 /// Offsets of the socket's state and user in the response.
-const STATE: usize = HEADER + 1;
-const USER: usize = HEADER + 64;
+const STATE_OFFSET: usize = HEADER_LEN + 1;
+const UID_OFFSET: usize = HEADER_LEN + 64;
 /// State of a listening socket: the requested connection no longer exists.
 const LISTENING: u8 = 10;
 
 /// A netlink socket for such requests; one per thread.
 #[derive(Debug)]
-pub struct Owners(Socket);
+pub struct SockDiag(Socket);
 
-impl Owners {
+impl SockDiag {
     /// Opens the netlink socket.
     ///
     /// # Errors
@@ -43,70 +43,70 @@ impl Owners {
 
     /// Returns the user whose process has a connection from `source`, a local address, to `destination`. `None` if
     /// there is no such connection, or if the kernel does not respond. Takes a few microseconds.
-    pub fn user(&self, source: SocketAddr, destination: SocketAddr) -> Option<u32> {
-        let mut answer = [0; 512];
-        let length = self.ask(source, destination, &mut answer)?;
-        read(&answer[..length])
+    pub fn owner_uid(&self, source: SocketAddr, destination: SocketAddr) -> Option<u32> {
+        let mut response = [0; 512];
+        let length = self.query(source, destination, &mut response)?;
+        parse_uid(&response[..length])
     }
 
     /// Whether a program listens at `address`, a local address. `None` if the kernel does not respond. Opens no
     /// connection. Takes a few microseconds.
-    pub fn is_listened_at(&self, address: SocketAddr) -> Option<bool> {
-        let nobody = match address {
+    pub fn has_listener(&self, address: SocketAddr) -> Option<bool> {
+        let unspecified = match address {
             SocketAddr::V4(_) => SocketAddr::from((Ipv4Addr::UNSPECIFIED, 0)),
             SocketAddr::V6(_) => SocketAddr::from((Ipv6Addr::UNSPECIFIED, 0)),
         };
-        let mut answer = [0; 512];
-        let length = self.ask(address, nobody, &mut answer)?;
-        listens(&answer[..length])
+        let mut response = [0; 512];
+        let length = self.query(address, unspecified, &mut response)?;
+        parse_listening(&response[..length])
     }
 
-    /// Writes the kernel's response about a socket to `answer` and returns its length.
-    fn ask(&self, source: SocketAddr, destination: SocketAddr, answer: &mut [u8]) -> Option<usize> {
+    /// Writes the kernel's response about a socket to `response` and returns its length.
+    fn query(&self, source: SocketAddr, destination: SocketAddr, response: &mut [u8]) -> Option<usize> {
         // Discard late responses to earlier requests.
-        while (&self.0).read(answer).is_ok() {}
-        (&self.0).write_all(&question(source, destination)).ok()?;
-        (&self.0).read(answer).ok()
+        while (&self.0).read(response).is_ok() {}
+        (&self.0).write_all(&encode_request(source, destination)).ok()?;
+        (&self.0).read(response).ok()
     }
 }
 
 /// `nlmsghdr` and `inet_diag_req_v2`, in native byte order except for ports and addresses.
-fn question(source: SocketAddr, destination: SocketAddr) -> [u8; QUESTION] {
+fn encode_request(source: SocketAddr, destination: SocketAddr) -> [u8; REQUEST_LEN] {
     const TCP: u8 = 6;
-    let mut bytes = [0; QUESTION];
-    let mut put = |at: usize, what: &[u8]| bytes[at..at + what.len()].copy_from_slice(what);
-    put(0, &(QUESTION as u32).to_ne_bytes());
-    put(4, &BY_FAMILY.to_ne_bytes());
-    put(6, &REQUEST.to_ne_bytes());
-    put(HEADER, &[if source.is_ipv4() { 2 } else { 10 }, TCP]);
+    let mut bytes = [0; REQUEST_LEN];
+    let mut put = |at: usize, value: &[u8]| bytes[at..at + value.len()].copy_from_slice(value);
+    put(0, &(REQUEST_LEN as u32).to_ne_bytes());
+    put(4, &SOCK_DIAG_BY_FAMILY.to_ne_bytes());
+    put(6, &NLM_F_REQUEST.to_ne_bytes());
+    put(HEADER_LEN, &[if source.is_ipv4() { 2 } else { 10 }, TCP]);
     // All states.
-    put(HEADER + 4, &u32::MAX.to_ne_bytes());
-    put(HEADER + 8, &source.port().to_be_bytes());
-    put(HEADER + 10, &destination.port().to_be_bytes());
+    put(HEADER_LEN + 4, &u32::MAX.to_ne_bytes());
+    put(HEADER_LEN + 8, &source.port().to_be_bytes());
+    put(HEADER_LEN + 10, &destination.port().to_be_bytes());
     for (at, ip) in [(12, source.ip()), (28, destination.ip())] {
         match ip {
-            IpAddr::V4(ip) => put(HEADER + at, &ip.octets()),
-            IpAddr::V6(ip) => put(HEADER + at, &ip.octets()),
+            IpAddr::V4(ip) => put(HEADER_LEN + at, &ip.octets()),
+            IpAddr::V6(ip) => put(HEADER_LEN + at, &ip.octets()),
         }
     }
     // Any cookie.
-    put(HEADER + 48, &[0xff; 8]);
+    put(HEADER_LEN + 48, &[0xff; 8]);
     bytes
 }
 
-fn read(answer: &[u8]) -> Option<u32> {
-    let kind = u16::from_ne_bytes([*answer.get(4)?, *answer.get(5)?]);
-    let user = answer.get(USER..USER + 4)?.try_into().ok()?;
-    (kind == BY_FAMILY && answer[STATE] != LISTENING).then(|| u32::from_ne_bytes(user))
+fn parse_uid(response: &[u8]) -> Option<u32> {
+    let kind = u16::from_ne_bytes([*response.get(4)?, *response.get(5)?]);
+    let user = response.get(UID_OFFSET..UID_OFFSET + 4)?.try_into().ok()?;
+    (kind == SOCK_DIAG_BY_FAMILY && response[STATE_OFFSET] != LISTENING).then(|| u32::from_ne_bytes(user))
 }
 
-fn listens(answer: &[u8]) -> Option<bool> {
-    let kind = u16::from_ne_bytes([*answer.get(4)?, *answer.get(5)?]);
+fn parse_listening(response: &[u8]) -> Option<bool> {
+    let kind = u16::from_ne_bytes([*response.get(4)?, *response.get(5)?]);
     match kind {
-        BY_FAMILY => Some(*answer.get(STATE)? == LISTENING),
+        SOCK_DIAG_BY_FAMILY => Some(*response.get(STATE_OFFSET)? == LISTENING),
         // The payload is the negated error number.
-        ERROR => {
-            let number = i32::from_ne_bytes(answer.get(HEADER..HEADER + 4)?.try_into().ok()?);
+        NLMSG_ERROR => {
+            let number = i32::from_ne_bytes(response.get(HEADER_LEN..HEADER_LEN + 4)?.try_into().ok()?);
             (number == -NOT_FOUND).then_some(false)
         }
         _ => None,
@@ -121,24 +121,24 @@ mod tests {
 
     #[test]
     fn the_kernel_knows_whose_a_connection_is() {
-        let Ok(owners) = Owners::new() else { return };
+        let Ok(owners) = SockDiag::new() else { return };
         for ip in ["127.0.0.1:0", "[::1]:0"] {
             let Ok(listener) = TcpListener::bind(ip) else { continue };
             let client = TcpStream::connect(listener.local_addr().unwrap()).unwrap();
             let (source, destination) = (client.local_addr().unwrap(), client.peer_addr().unwrap());
             // Some sandboxes do not respond.
-            if let Some(user) = owners.user(source, destination) {
-                assert_eq!(user, crate::rt::user().unwrap());
+            if let Some(user) = owners.owner_uid(source, destination) {
+                assert_eq!(user, crate::rt::uid().unwrap());
             }
             drop(client);
             let other = SocketAddr::new(destination.ip(), 1);
-            assert_eq!(owners.user(source, other), None, "there is no such connection");
+            assert_eq!(owners.owner_uid(source, other), None, "there is no such connection");
         }
     }
 
     #[test]
     fn the_kernel_knows_whether_anybody_listens() {
-        let Ok(owners) = Owners::new() else { return };
+        let Ok(owners) = SockDiag::new() else { return };
         for place in ["127.0.0.1:0", "[::1]:0", "0.0.0.0:0", "[::]:0"] {
             let Ok(listener) = TcpListener::bind(place) else { continue };
             let mut address = listener.local_addr().unwrap();
@@ -146,10 +146,10 @@ mod tests {
                 address.set_ip(IpAddr::V4(Ipv4Addr::LOCALHOST));
             }
             // Some sandboxes do not respond.
-            let Some(listens) = owners.is_listened_at(address) else { return };
-            assert!(listens, "{place}");
+            let Some(parse_listening) = owners.has_listener(address) else { return };
+            assert!(parse_listening, "{place}");
             drop(listener);
-            assert_eq!(owners.is_listened_at(address), Some(false), "{place}");
+            assert_eq!(owners.has_listener(address), Some(false), "{place}");
         }
     }
 }

@@ -18,7 +18,7 @@ const MAX_LINE: usize = 107;
 /// Signature of version 2.
 const SIGNATURE: &[u8; 12] = b"\r\n\r\n\0\r\nQUIT\n";
 /// Signature, command, family, length.
-const FIXED: usize = 16;
+const V2_FIXED_LEN: usize = 16;
 
 /// Addresses of the client connection that the sender passes on.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -86,28 +86,28 @@ fn parse_line(bytes: &[u8]) -> Result<Parsed, HeaderError> {
     let addresses = match text.split_once(' ').map_or((text, ""), |(family, rest)| (family, rest)) {
         // The rest of the line must be ignored.
         ("UNKNOWN", _) => None,
-        ("TCP4", rest) => Some(words::<Ipv4Addr>(rest).ok_or(HeaderError::Malformed)?),
-        ("TCP6", rest) => Some(words::<Ipv6Addr>(rest).ok_or(HeaderError::Malformed)?),
+        ("TCP4", rest) => Some(parse_v1_addresses::<Ipv4Addr>(rest).ok_or(HeaderError::Malformed)?),
+        ("TCP6", rest) => Some(parse_v1_addresses::<Ipv6Addr>(rest).ok_or(HeaderError::Malformed)?),
         _ => return Err(HeaderError::Malformed),
     };
     Ok(Parsed::Complete { length: end + 1, addresses })
 }
 
 /// Parses `source destination source-port destination-port`, separated by single spaces.
-fn words<A: std::str::FromStr + Into<IpAddr>>(text: &str) -> Option<Addresses> {
-    let mut words = text.split(' ');
-    let mut address = || words.next()?.parse::<A>().ok().map(Into::<IpAddr>::into);
+fn parse_v1_addresses<A: std::str::FromStr + Into<IpAddr>>(text: &str) -> Option<Addresses> {
+    let mut fields = text.split(' ');
+    let mut address = || fields.next()?.parse::<A>().ok().map(Into::<IpAddr>::into);
     let (source, destination) = (address()?, address()?);
-    let mut port = || words.next().and_then(port);
+    let mut port = || fields.next().and_then(parse_port);
     let (from, to) = (port()?, port()?);
-    words.next().is_none().then_some(Addresses {
+    fields.next().is_none().then_some(Addresses {
         source: SocketAddr::new(source, from),
         destination: SocketAddr::new(destination, to),
     })
 }
 
 /// Parses digits without a sign or leading zeros.
-fn port(text: &str) -> Option<u16> {
+fn parse_port(text: &str) -> Option<u16> {
     let plain = text.bytes().all(|byte| byte.is_ascii_digit()) && (text == "0" || !text.starts_with('0'));
     if plain { text.parse().ok() } else { None }
 }
@@ -122,20 +122,20 @@ fn parse_binary(bytes: &[u8]) -> Result<Parsed, HeaderError> {
     if !matches!(command, 0x20 | 0x21) {
         return Err(HeaderError::Malformed);
     }
-    let Some(fixed) = bytes.get(..FIXED) else { return Ok(Parsed::Incomplete) };
-    let length = FIXED + usize::from(u16::from_be_bytes([fixed[14], fixed[15]]));
+    let Some(fixed) = bytes.get(..V2_FIXED_LEN) else { return Ok(Parsed::Incomplete) };
+    let length = V2_FIXED_LEN + usize::from(u16::from_be_bytes([fixed[14], fixed[15]]));
     if length > MAX_HEADER {
         return Err(HeaderError::TooLong);
     }
-    let Some(payload) = bytes.get(FIXED..length) else { return Ok(Parsed::Incomplete) };
+    let Some(payload) = bytes.get(V2_FIXED_LEN..length) else { return Ok(Parsed::Incomplete) };
     // LOCAL: the sender connects for itself, and the rest must be skipped whatever it contains, such as addresses of
     // any family or none (CVE-2024-23327 was a proxy that parsed them).
-    let addresses = if command == 0x20 { None } else { block(fixed[13], payload)? };
+    let addresses = if command == 0x20 { None } else { parse_v2_addresses(fixed[13], payload)? };
     Ok(Parsed::Complete { length, addresses })
 }
 
 /// Parses the addresses before the extensions, if they are TCP addresses.
-fn block(family: u8, payload: &[u8]) -> Result<Option<Addresses>, HeaderError> {
+fn parse_v2_addresses(family: u8, payload: &[u8]) -> Result<Option<Addresses>, HeaderError> {
     let needed = match family {
         0x00 => 0,
         0x11 | 0x12 => 12,
@@ -170,7 +170,7 @@ pub fn write(version: ProxyVersion, addresses: Addresses) -> Vec<u8> {
     let Addresses { source, destination } = addresses;
     let (from, to) = match (source.ip().to_canonical(), destination.ip().to_canonical()) {
         (from @ IpAddr::V4(_), to @ IpAddr::V4(_)) => (from, to),
-        (from, to) => (IpAddr::V6(mapped(from)), IpAddr::V6(mapped(to))),
+        (from, to) => (IpAddr::V6(to_ipv6_mapped(from)), IpAddr::V6(to_ipv6_mapped(to))),
     };
     let mut header = Vec::with_capacity(MAX_LINE);
     match version {
@@ -199,7 +199,7 @@ pub fn write(version: ProxyVersion, addresses: Addresses) -> Vec<u8> {
     header
 }
 
-fn mapped(address: IpAddr) -> Ipv6Addr {
+fn to_ipv6_mapped(address: IpAddr) -> Ipv6Addr {
     match address {
         IpAddr::V4(address) => address.to_ipv6_mapped(),
         IpAddr::V6(address) => address,

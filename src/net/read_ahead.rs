@@ -10,46 +10,46 @@ use std::{
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, ReadBuf};
 
 /// Size of a large read or write: 64 KiB of a body, with room for its head and the framing.
-pub const BULK: usize = 80 * 1024;
+pub const BULK_IO_SIZE: usize = 80 * 1024;
 /// After a read of this size, the next one is a large one.
-const MUCH: usize = 4 * 1024;
+const BULK_THRESHOLD: usize = 4 * 1024;
 
 /// A stream that reads more than it is asked for while much data arrives.
 #[derive(Debug)]
 pub struct ReadAhead<S> {
     pub(super) io: S,
     /// Received data; the reader has it up to `taken`.
-    ahead: Vec<u8>,
-    taken: usize,
-    expects_much: bool,
+    buffer: Vec<u8>,
+    consumed: usize,
+    expects_bulk: bool,
 }
 
 impl<S> ReadAhead<S> {
     pub(super) fn new(io: S) -> Self {
-        Self { io, ahead: Vec::new(), taken: 0, expects_much: false }
+        Self { io, buffer: Vec::new(), consumed: 0, expects_bulk: false }
     }
 }
 
 impl<S: AsyncRead + Unpin> AsyncRead for ReadAhead<S> {
     fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         let this = self.get_mut();
-        if this.ahead.is_empty() {
-            if !this.expects_much {
+        if this.buffer.is_empty() {
+            if !this.expects_bulk {
                 let before = buf.filled().len();
                 ready!(Pin::new(&mut this.io).poll_read(cx, buf))?;
-                this.expects_much = buf.filled().len() - before >= MUCH;
+                this.expects_bulk = buf.filled().len() - before >= BULK_THRESHOLD;
                 return Poll::Ready(Ok(()));
             }
-            let mut ahead = Vec::with_capacity(BULK);
-            this.expects_much = ready!(pin!(this.io.read_buf(&mut ahead)).poll(cx))? >= MUCH;
-            this.ahead = ahead;
+            let mut buffer = Vec::with_capacity(BULK_IO_SIZE);
+            this.expects_bulk = ready!(pin!(this.io.read_buf(&mut buffer)).poll(cx))? >= BULK_THRESHOLD;
+            this.buffer = buffer;
         }
-        let rest = &this.ahead[this.taken..];
+        let rest = &this.buffer[this.consumed..];
         let count = rest.len().min(buf.remaining());
         buf.put_slice(&rest[..count]);
-        this.taken += count;
-        if this.taken == this.ahead.len() {
-            (this.ahead, this.taken) = (Vec::new(), 0);
+        this.consumed += count;
+        if this.consumed == this.buffer.len() {
+            (this.buffer, this.consumed) = (Vec::new(), 0);
         }
         Poll::Ready(Ok(()))
     }
@@ -90,20 +90,20 @@ mod tests {
 
     #[tokio::test]
     async fn much_data_is_read_ahead_in_order_and_a_waiting_stream_has_no_buffer() {
-        let sent: Vec<u8> = (0..3 * BULK).map(|at| (at % 251) as u8).collect();
+        let sent: Vec<u8> = (0..3 * BULK_IO_SIZE).map(|at| (at % 251) as u8).collect();
         let (mut peer, io) = tokio::io::duplex(sent.len());
         peer.write_all(&sent).await.unwrap();
-        let (mut stream, mut piece) = (ReadAhead::new(io), [0; MUCH + 1]);
+        let (mut stream, mut piece) = (ReadAhead::new(io), [0; BULK_THRESHOLD + 1]);
         let (mut received, mut most_ahead) = (Vec::new(), 0);
         while received.len() < sent.len() {
             let count = stream.read(&mut piece).await.unwrap();
             received.extend_from_slice(&piece[..count]);
-            most_ahead = most_ahead.max(stream.ahead.len());
+            most_ahead = most_ahead.max(stream.buffer.len());
         }
         assert!(received == sent);
-        assert_eq!(most_ahead, BULK);
+        assert_eq!(most_ahead, BULK_IO_SIZE);
         assert!(stream.read(&mut piece).now_or_never().is_none());
-        assert_eq!(stream.ahead.capacity(), 0);
+        assert_eq!(stream.buffer.capacity(), 0);
         drop(peer);
         assert_eq!(stream.read(&mut piece).await.unwrap(), 0);
     }

@@ -12,19 +12,19 @@ use tokio::{
 };
 use tokio_rustls::TlsStream;
 
-use super::{BULK, ReadAhead};
+use super::{BULK_IO_SIZE, ReadAhead};
 
 /// Writes up to this size are copied into one buffer: `send` is cheaper than `writev` by more than the copy costs.
-pub const JOINED: usize = 1024;
+pub const MAX_COALESCED: usize = 1024;
 
-/// Copies the buffers into `room`; `None` if they do not fit.
-pub fn join_small<'a>(bufs: &[io::IoSlice<'_>], room: &'a mut [u8; JOINED]) -> Option<&'a [u8]> {
+/// Copies the buffers into `scratch`; `None` if they do not fit.
+pub fn coalesce<'a>(bufs: &[io::IoSlice<'_>], scratch: &'a mut [u8; MAX_COALESCED]) -> Option<&'a [u8]> {
     let mut length = 0;
     for buffer in bufs {
-        room.get_mut(length..length + buffer.len())?.copy_from_slice(buffer);
+        scratch.get_mut(length..length + buffer.len())?.copy_from_slice(buffer);
         length += buffer.len();
     }
-    room.get(..length)
+    scratch.get(..length)
 }
 
 /// A connected stream.
@@ -42,8 +42,8 @@ impl Stream {
     /// Wraps a connection after its handshake.
     pub(super) fn tls(mut stream: TlsStream<ReadAhead<Self>>) -> Self {
         match &mut stream {
-            TlsStream::Client(client) => client.get_mut().1.set_buffer_limit(Some(BULK)),
-            TlsStream::Server(server) => server.get_mut().1.set_buffer_limit(Some(BULK)),
+            TlsStream::Client(client) => client.get_mut().1.set_buffer_limit(Some(BULK_IO_SIZE)),
+            TlsStream::Server(server) => server.get_mut().1.set_buffer_limit(Some(BULK_IO_SIZE)),
         }
         Self::Tls(Box::new(stream))
     }
@@ -95,8 +95,8 @@ impl AsyncWrite for Stream {
         cx: &mut Context<'_>,
         bufs: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        let mut room = [0; JOINED];
-        if let Some(joined) = join_small(bufs, &mut room) {
+        let mut scratch = [0; MAX_COALESCED];
+        if let Some(joined) = coalesce(bufs, &mut scratch) {
             return self.poll_write(cx, joined);
         }
         match self.get_mut() {

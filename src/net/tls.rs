@@ -12,8 +12,8 @@ use tokio_rustls::{TlsAcceptor, TlsConnector, client::TlsStream};
 use super::{ReadAhead, Stream};
 use crate::{
     identity::{
-        self, Alpn, AnyMemberTls, AuthorityCall, AuthorityTls, Facts, InboundTls, PeerTls, TlsRefusal,
-        edge::EdgeTls, external::ExternalTls,
+        self, Alpn, AnyMemberTls, AuthorityClientTls, AuthorityTls, CertificateInfo, InboundTls, PeerTls,
+        TlsRefusal, edge::EdgeTls, external::ExternalTls,
     },
     rt::clock,
 };
@@ -31,24 +31,27 @@ pub struct TlsError {
 
 impl TlsError {
     fn new(source: io::Error) -> Self {
-        Self { reason: TlsRefusal::of_io(&source), source: identity::with_identity_reason(source) }
+        Self { reason: TlsRefusal::from_io_error(&source), source: identity::with_identity_reason(source) }
     }
 
-    fn of(reason: TlsRefusal, text: impl Into<String>) -> Self {
+    fn with_reason(reason: TlsRefusal, text: impl Into<String>) -> Self {
         Self { reason, source: io::Error::new(io::ErrorKind::InvalidData, text.into()) }
     }
 
     fn no_alpn() -> Self {
-        Self::of(TlsRefusal::Alpn, "the server did not accept the offered ALPN protocol")
+        Self::with_reason(TlsRefusal::Alpn, "the server did not accept the offered ALPN protocol")
     }
 }
 
-/// Waits for a handshake for at most `limit`.
-async fn within<S>(limit: Duration, handshake: impl Future<Output = io::Result<S>>) -> Result<S, TlsError> {
-    match tokio::time::timeout(limit, handshake).await {
+/// Waits for a handshake for at most `timeout`.
+async fn with_timeout<S>(
+    timeout: Duration,
+    handshake: impl Future<Output = io::Result<S>>,
+) -> Result<S, TlsError> {
+    match tokio::time::timeout(timeout, handshake).await {
         Ok(done) => done.map_err(TlsError::new),
         Err(_) => {
-            let text = format!("handshake timed out after {limit:?}");
+            let text = format!("handshake timed out after {timeout:?}");
             Err(TlsError {
                 reason: TlsRefusal::Timeout,
                 source: io::Error::new(io::ErrorKind::TimedOut, text),
@@ -63,7 +66,7 @@ pub struct Accepted {
     /// The connection.
     pub stream: Stream,
     /// Facts from the client's certificate.
-    pub caller: Facts,
+    pub caller: CertificateInfo,
     /// SHA-256 fingerprint of the client's certificate.
     pub fingerprint: [u8; 32],
     /// The certificate chain, the client's own certificate first.
@@ -74,27 +77,28 @@ pub struct Accepted {
     pub resumed: bool,
 }
 
-/// Accepts a connection and authenticates the client. Takes at most `limit`. Cancel-safe: dropping the future closes
+/// Accepts a connection and authenticates the client. Takes at most `timeout`. Cancel-safe: dropping the future closes
 /// the connection.
 ///
 /// # Errors
 /// The reason for the rejection. The client gets a TLS alert, if it still reads.
-pub async fn accept(stream: Stream, tls: &InboundTls, limit: Duration) -> Result<Accepted, TlsError> {
-    let accepted = within(limit, TlsAcceptor::from(tls.config()).accept(ReadAhead::new(stream))).await?;
+pub async fn accept(stream: Stream, tls: &InboundTls, timeout: Duration) -> Result<Accepted, TlsError> {
+    let accepted =
+        with_timeout(timeout, TlsAcceptor::from(tls.config()).accept(ReadAhead::new(stream))).await?;
     let session = accepted.get_ref().1;
-    let certificate = shown(session)?;
-    let caller = current(certificate)?.in_domain(&tls.domain);
+    let certificate = peer_certificate(session)?;
+    let caller = unexpired_facts(certificate)?.in_domain(&tls.domain);
     Ok(Accepted {
         caller,
         fingerprint: identity::sha256(certificate),
         chain: session.peer_certificates().unwrap_or_default().to_vec(),
-        alpn: Alpn::agreed(session.alpn_protocol()),
+        alpn: Alpn::negotiated(session.alpn_protocol()),
         resumed: session.handshake_kind() == Some(HandshakeKind::Resumed),
         stream: Stream::tls(accepted.into()),
     })
 }
 
-/// Accepts a connection to the certificate authority. The client may not have a certificate yet. Takes at most `limit`.
+/// Accepts a connection to the certificate authority. The client may not have a certificate yet. Takes at most `timeout`.
 /// Cancel-safe: dropping the future closes the connection.
 ///
 /// # Errors
@@ -102,16 +106,17 @@ pub async fn accept(stream: Stream, tls: &InboundTls, limit: Duration) -> Result
 pub async fn accept_joiner(
     stream: Stream,
     tls: &AuthorityTls,
-    limit: Duration,
-) -> Result<(Stream, Option<Facts>), TlsError> {
+    timeout: Duration,
+) -> Result<(Stream, Option<CertificateInfo>), TlsError> {
     let accepted =
-        within(limit, TlsAcceptor::from(Arc::clone(&tls.config)).accept(ReadAhead::new(stream))).await?;
+        with_timeout(timeout, TlsAcceptor::from(Arc::clone(&tls.config)).accept(ReadAhead::new(stream)))
+            .await?;
     let certificate = accepted.get_ref().1.peer_certificates().and_then(<[_]>::first);
-    let caller = certificate.map(current).transpose()?;
+    let caller = certificate.map(unexpired_facts).transpose()?;
     Ok((Stream::tls(accepted.into()), caller))
 }
 
-/// Starts TLS on `stream` to an endpoint of a service secured with `tls`, speaking `alpn`. Takes at most `limit`.
+/// Starts TLS on `stream` to an endpoint of a service secured with `tls`, speaking `alpn`. Takes at most `timeout`.
 /// Cancel-safe: dropping the future closes the connection.
 ///
 /// # Errors
@@ -120,33 +125,34 @@ pub async fn connect(
     stream: Stream,
     tls: TlsTarget<'_>,
     alpn: Alpn,
-    limit: Duration,
+    timeout: Duration,
 ) -> Result<Stream, TlsError> {
     let (config, name) = match tls {
         TlsTarget::Peer(peer) => (peer.config(alpn), peer.server_name()),
         TlsTarget::External(external) => (external.config(alpn), external.name.clone()),
         TlsTarget::Authority(authority) => (Arc::clone(&authority.0), identity::no_name()),
     };
-    let connected = within(limit, TlsConnector::from(config).connect(name, ReadAhead::new(stream))).await?;
+    let connected =
+        with_timeout(timeout, TlsConnector::from(config).connect(name, ReadAhead::new(stream))).await?;
     let session = connected.get_ref().1;
-    let agreed = Alpn::agreed(session.alpn_protocol());
-    let fits = match tls {
+    let negotiated = Alpn::negotiated(session.alpn_protocol());
+    let alpn_matches = match tls {
         TlsTarget::Peer(_) | TlsTarget::Authority(_) => {
-            current(shown(session)?)?;
+            unexpired_facts(peer_certificate(session)?)?;
             // Sidecars always negotiate a protocol.
-            agreed == Some(alpn)
+            negotiated == Some(alpn)
         }
         // Many HTTP/1.1 servers do not negotiate a protocol. HTTP/2 must be negotiated (RFC 9113 §3.2).
-        TlsTarget::External(_) => agreed == Some(alpn) || (agreed.is_none() && alpn != Alpn::Http2),
+        TlsTarget::External(_) => negotiated == Some(alpn) || (negotiated.is_none() && alpn != Alpn::Http2),
     };
-    if !fits {
+    if !alpn_matches {
         return Err(TlsError::no_alpn());
     }
     Ok(Stream::tls(connected.into()))
 }
 
 /// Starts TLS on `stream` to a service of the mesh, for a connection that first names its original destination
-/// ([`Alpn::Onward`]). `None` if the server is authenticated but does not support that. Takes at most `limit`.
+/// ([`Alpn::Onward`]). `None` if the server is authenticated but does not support that. Takes at most `timeout`.
 /// Cancel-safe as [`connect`].
 ///
 /// # Errors
@@ -154,14 +160,14 @@ pub async fn connect(
 pub async fn connect_onward(
     stream: Stream,
     peer: &PeerTls,
-    limit: Duration,
+    timeout: Duration,
 ) -> Result<Option<Stream>, TlsError> {
     let connecting =
         TlsConnector::from(peer.config(Alpn::Onward)).connect(peer.server_name(), ReadAhead::new(stream));
-    let connected = within(limit, connecting).await?;
+    let connected = with_timeout(timeout, connecting).await?;
     let session = connected.get_ref().1;
-    current(shown(session)?)?;
-    match Alpn::agreed(session.alpn_protocol()) {
+    unexpired_facts(peer_certificate(session)?)?;
+    match Alpn::negotiated(session.alpn_protocol()) {
         Some(Alpn::Onward) => Ok(Some(Stream::tls(connected.into()))),
         Some(Alpn::Http1 | Alpn::Http2 | Alpn::Bytes) => Ok(None),
         None => Err(TlsError::no_alpn()),
@@ -169,22 +175,22 @@ pub async fn connect_onward(
 }
 
 /// Starts TLS on `stream` to any member of the mesh, speaking `alpn`, and returns the member's identity. Takes at most
-/// `limit`. Cancel-safe as [`connect`].
+/// `timeout`. Cancel-safe as [`connect`].
 ///
 /// # Errors
 /// As [`connect`].
-pub async fn connect_to_anyone(
+pub async fn connect_any_member(
     stream: Stream,
     tls: &AnyMemberTls,
     alpn: Alpn,
-    limit: Duration,
-) -> Result<(Stream, Facts), TlsError> {
+    timeout: Duration,
+) -> Result<(Stream, CertificateInfo), TlsError> {
     let connecting = TlsConnector::from(Arc::clone(&tls.by_alpn[alpn as usize]))
         .connect(identity::no_name(), ReadAhead::new(stream));
-    let connected = within(limit, connecting).await?;
+    let connected = with_timeout(timeout, connecting).await?;
     let session = connected.get_ref().1;
-    let facts = current(shown(session)?)?.in_domain(&tls.domain);
-    if Alpn::agreed(session.alpn_protocol()) != Some(alpn) {
+    let facts = unexpired_facts(peer_certificate(session)?)?.in_domain(&tls.domain);
+    if Alpn::negotiated(session.alpn_protocol()) != Some(alpn) {
         return Err(TlsError::no_alpn());
     }
     Ok((Stream::tls(connected.into()), facts))
@@ -198,17 +204,18 @@ pub enum TlsTarget<'a> {
     /// A server outside of the mesh.
     External(&'a ExternalTls),
     /// The certificate authority of the mesh, which speaks HTTP/1.1 only.
-    Authority(&'a AuthorityCall),
+    Authority(&'a AuthorityClientTls),
 }
 
-/// Accepts TLS from a client without a certificate. Takes at most `limit`. Cancel-safe: dropping the future closes the
+/// Accepts TLS from a client without a certificate. Takes at most `timeout`. Cancel-safe: dropping the future closes the
 /// connection.
 ///
 /// # Errors
 /// The reason why the handshake failed; the client gets a TLS alert, if it still reads.
-pub async fn terminate(stream: Stream, tls: &EdgeTls, limit: Duration) -> Result<Stream, TlsError> {
+pub async fn terminate(stream: Stream, tls: &EdgeTls, timeout: Duration) -> Result<Stream, TlsError> {
     let accepted =
-        within(limit, TlsAcceptor::from(Arc::clone(&tls.config)).accept(ReadAhead::new(stream))).await?;
+        with_timeout(timeout, TlsAcceptor::from(Arc::clone(&tls.config)).accept(ReadAhead::new(stream)))
+            .await?;
     Ok(Stream::tls(accepted.into()))
 }
 
@@ -227,18 +234,18 @@ where
     TlsConnector::from(config).connect(name, stream).await
 }
 
-fn shown(session: &CommonState) -> Result<&CertificateDer<'static>, TlsError> {
+fn peer_certificate(session: &CommonState) -> Result<&CertificateDer<'static>, TlsError> {
     let certificate = session.peer_certificates().and_then(<[_]>::first);
-    certificate.ok_or_else(|| TlsError::of(TlsRefusal::Absent, "no certificate was presented"))
+    certificate.ok_or_else(|| TlsError::with_reason(TlsRefusal::Absent, "no certificate was presented"))
 }
 
 /// Returns the facts of a verified certificate. A resumed session has the certificate of its first handshake, so its
 /// expiry is checked again here.
-fn current(certificate: &CertificateDer<'_>) -> Result<Facts, TlsError> {
-    let facts =
-        Facts::read(certificate).map_err(|error| TlsError::of(TlsRefusal::Identity, error.to_string()))?;
+fn unexpired_facts(certificate: &CertificateDer<'_>) -> Result<CertificateInfo, TlsError> {
+    let facts = CertificateInfo::read(certificate)
+        .map_err(|error| TlsError::with_reason(TlsRefusal::Identity, error.to_string()))?;
     if clock::wall() > facts.not_after {
-        return Err(TlsError::of(TlsRefusal::Expired, "the certificate of the session has expired"));
+        return Err(TlsError::with_reason(TlsRefusal::Expired, "the certificate of the session has expired"));
     }
     Ok(facts)
 }

@@ -27,13 +27,13 @@ pub enum UnixError {
     NoDirectory(PathBuf),
     /// Another process listens on the socket.
     #[error("another process listens on {0}")]
-    Taken(PathBuf),
+    InUse(PathBuf),
     /// The path exists and is not a socket.
     #[error("{0} exists and is not a socket")]
-    NoSocket(PathBuf),
+    NotSocket(PathBuf),
     /// Any other error of the kernel.
     #[error("cannot listen on {path}")]
-    Kernel {
+    Io {
         /// The path.
         path: PathBuf,
         /// The kernel's error.
@@ -52,8 +52,9 @@ pub struct SocketFile {
 
 impl Drop for SocketFile {
     fn drop(&mut self) {
-        let is_ours = |found: fs::Metadata| found.dev() == self.device && found.ino() == self.inode;
-        if fs::symlink_metadata(&self.path).is_ok_and(is_ours) {
+        let is_same_file =
+            |metadata: fs::Metadata| metadata.dev() == self.device && metadata.ino() == self.inode;
+        if fs::symlink_metadata(&self.path).is_ok_and(is_same_file) {
             // A file that remains is replaced at the next start.
             let _ = fs::remove_file(&self.path);
         }
@@ -65,7 +66,7 @@ impl Drop for SocketFile {
 /// # Errors
 /// See [`UnixError`].
 pub fn bind_unix(path: &Path) -> Result<(UnixListener, SocketFile), UnixError> {
-    let failed = |source| UnixError::Kernel { path: path.to_owned(), source };
+    let failed = |source| UnixError::Io { path: path.to_owned(), source };
     let listener = match listen(path) {
         Err(error) if error.kind() == ErrorKind::AddrInUse => {
             remove_stale(path)?;
@@ -75,15 +76,15 @@ pub fn bind_unix(path: &Path) -> Result<(UnixListener, SocketFile), UnixError> {
     };
     let listener = listener.map_err(|error| match error.kind() {
         ErrorKind::NotFound => UnixError::NoDirectory(path.to_owned()),
-        ErrorKind::AddrInUse => UnixError::Taken(path.to_owned()),
+        ErrorKind::AddrInUse => UnixError::InUse(path.to_owned()),
         _ => failed(error),
     })?;
-    let found = fs::symlink_metadata(path).map_err(failed)?;
-    let place = SocketFile { path: path.to_owned(), device: found.dev(), inode: found.ino() };
-    if found.permissions().mode() & 0o777 != OWNER_ONLY {
+    let metadata = fs::symlink_metadata(path).map_err(failed)?;
+    let socket_file = SocketFile { path: path.to_owned(), device: metadata.dev(), inode: metadata.ino() };
+    if metadata.permissions().mode() & 0o777 != OWNER_ONLY {
         fs::set_permissions(path, fs::Permissions::from_mode(OWNER_ONLY)).map_err(failed)?;
     }
-    Ok((listener, place))
+    Ok((listener, socket_file))
 }
 
 fn listen(path: &Path) -> io::Result<UnixListener> {
@@ -99,9 +100,11 @@ fn listen(path: &Path) -> io::Result<UnixListener> {
 
 /// Removes a socket on which no process listens.
 fn remove_stale(path: &Path) -> Result<(), UnixError> {
-    let failed = |source| UnixError::Kernel { path: path.to_owned(), source };
+    let failed = |source| UnixError::Io { path: path.to_owned(), source };
     match fs::symlink_metadata(path) {
-        Ok(found) if !found.file_type().is_socket() => return Err(UnixError::NoSocket(path.to_owned())),
+        Ok(metadata) if !metadata.file_type().is_socket() => {
+            return Err(UnixError::NotSocket(path.to_owned()));
+        }
         Ok(_) => {}
         // The other process has just removed it.
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(()),
@@ -114,7 +117,7 @@ fn remove_stale(path: &Path) -> Result<(), UnixError> {
         Err(error) if error.kind() == ErrorKind::ConnectionRefused => fs::remove_file(path).map_err(failed),
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
         Err(error) if error.kind() == ErrorKind::PermissionDenied => Err(failed(error)),
-        Ok(()) | Err(_) => Err(UnixError::Taken(path.to_owned())),
+        Ok(()) | Err(_) => Err(UnixError::InUse(path.to_owned())),
     }
 }
 
@@ -153,11 +156,11 @@ mod tests {
     #[test]
     fn the_socket_is_its_owners_and_goes_with_its_place() {
         let folder = Folder::new();
-        let (_listener, place) = bind_unix(&folder.socket()).unwrap();
+        let (_listener, socket_file) = bind_unix(&folder.socket()).unwrap();
         let mode = fs::metadata(folder.socket()).unwrap().permissions().mode();
         assert_eq!(mode & 0o777, 0o600);
         assert!(UnixStream::connect(folder.socket()).is_ok());
-        drop(place);
+        drop(socket_file);
         assert!(!folder.socket().exists());
     }
 
@@ -174,7 +177,7 @@ mod tests {
     fn a_socket_that_is_served_is_left_alone() {
         let folder = Folder::new();
         let _served = UnixListener::bind(folder.socket()).unwrap();
-        assert!(matches!(bind_unix(&folder.socket()), Err(UnixError::Taken(_))));
+        assert!(matches!(bind_unix(&folder.socket()), Err(UnixError::InUse(_))));
         assert!(UnixStream::connect(folder.socket()).is_ok());
     }
 
@@ -182,7 +185,7 @@ mod tests {
     fn a_file_of_another_kind_is_left_alone() {
         let folder = Folder::new();
         fs::write(folder.socket(), "mine").unwrap();
-        assert!(matches!(bind_unix(&folder.socket()), Err(UnixError::NoSocket(_))));
+        assert!(matches!(bind_unix(&folder.socket()), Err(UnixError::NotSocket(_))));
         assert_eq!(fs::read(folder.socket()).unwrap(), b"mine");
     }
 
@@ -197,10 +200,10 @@ mod tests {
     #[test]
     fn the_socket_of_a_successor_is_not_removed() {
         let folder = Folder::new();
-        let (_listener, place) = bind_unix(&folder.socket()).unwrap();
+        let (_listener, socket_file) = bind_unix(&folder.socket()).unwrap();
         fs::rename(folder.socket(), folder.0.join("moved")).unwrap();
         let (_successor, _its_place) = bind_unix(&folder.socket()).unwrap();
-        drop(place);
+        drop(socket_file);
         assert!(folder.socket().exists());
     }
 }

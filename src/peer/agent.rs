@@ -8,8 +8,8 @@ use http::{HeaderName, HeaderValue};
 use tokio::time::timeout;
 
 use super::{
-    grpc::{Answers, CallError, Channel, End, Status, framed},
-    shown, with_cause,
+    grpc::{CallError, Channel, RequestEnd, ResponseStream, Status, framed},
+    sanitize, with_cause,
 };
 use crate::{
     identity::PemFiles,
@@ -17,14 +17,14 @@ use crate::{
     types::{EndpointAddress, SpiffeId, TrustDomain},
 };
 
-const CALL: &str = "/SpiffeWorkloadAPI/FetchX509SVID";
+const FETCH_SVID_PATH: &str = "/SpiffeWorkloadAPI/FetchX509SVID";
 /// Required header, which a browser cannot be tricked into sending; an agent rejects calls without it (Workload
 /// Endpoint §5.1).
-const MARK: &str = "workload.spiffe.io";
+const SECURITY_HEADER: &str = "workload.spiffe.io";
 /// Time limit for the agent's response.
-const LIMIT: Duration = Duration::from_secs(10);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Default limit of gRPC clients.
-const LARGEST_MESSAGE: usize = 4 * 1024 * 1024;
+const MAX_MESSAGE: usize = 4 * 1024 * 1024;
 /// gRPC status if the agent has no identity for the process.
 const PERMISSION_DENIED: u32 = 7;
 
@@ -36,7 +36,7 @@ pub enum AgentError {
     Unreachable(String),
     /// The agent has no registration entry for this process.
     #[error("the SPIFFE agent has no identity for this process; it needs a registration entry ({0})")]
-    Unknown(String),
+    NoIdentity(String),
     /// Any other gRPC status.
     #[error("the SPIFFE agent rejected the request with gRPC status {0}: {1}")]
     Refused(u32, String),
@@ -45,14 +45,14 @@ pub enum AgentError {
     Malformed(String),
     /// The agent issued the identity of another workload.
     #[error(
-        "the SPIFFE agent issued {given}, but this sidecar is {wanted} (see `service.name`, \
+        "the SPIFFE agent issued {issued}, but this sidecar is {expected} (see `service.name`, \
          `mtls.trust_domain`, `mtls.service_paths`)"
     )]
-    Other {
+    WrongIdentity {
         /// The issued identities.
-        given: String,
+        issued: String,
         /// The identity of this sidecar.
-        wanted: SpiffeId,
+        expected: SpiffeId,
     },
 }
 
@@ -94,20 +94,20 @@ impl Identities {
     /// Returns the certificate, key and trusted roots of the workload `own`.
     ///
     /// # Errors
-    /// [`AgentError::Other`] if none of the identities matches.
-    pub fn of(&self, own: &SpiffeId, domain: &TrustDomain) -> Result<PemFiles, AgentError> {
+    /// [`AgentError::WrongIdentity`] if none of the identities matches.
+    pub fn files_for(&self, own: &SpiffeId, domain: &TrustDomain) -> Result<PemFiles, AgentError> {
         let SvidResponse { svids, crl, federated_bundles } = &self.0;
-        let is_ours = |svid: &&Svid| {
-            let id = svid.spiffe_id.parse().map(|id| domain.read(id));
-            id.is_ok_and(|id| own.is_proved_by(&id))
+        let is_match = |svid: &&Svid| {
+            let id = svid.spiffe_id.parse().map(|id| domain.resolve_service(id));
+            id.is_ok_and(|id| own.is_satisfied_by(&id))
         };
-        let svid = svids.iter().find(is_ours).ok_or_else(|| {
-            let given: Vec<_> = svids.iter().map(|svid| shown(&svid.spiffe_id)).collect();
-            let given = if given.is_empty() { "no identity".to_owned() } else { given.join(" or ") };
-            AgentError::Other { given, wanted: own.clone() }
+        let svid = svids.iter().find(is_match).ok_or_else(|| {
+            let issued: Vec<_> = svids.iter().map(|svid| sanitize(&svid.spiffe_id)).collect();
+            let issued = if issued.is_empty() { "no identity".to_owned() } else { issued.join(" or ") };
+            AgentError::WrongIdentity { issued, expected: own.clone() }
         })?;
         // Keyed by the SPIFFE ID of the trust domain; some agents use its name alone.
-        let other = |(name, roots): (&String, &Vec<u8>)| {
+        let federated = |(name, roots): (&String, &Vec<u8>)| {
             let name = name.strip_prefix("spiffe://").unwrap_or(name).trim_end_matches('/');
             name.parse().ok().filter(|_| !roots.is_empty()).map(|domain| (domain, roots.clone()))
         };
@@ -115,15 +115,15 @@ impl Identities {
             chain: svid.x509_svid.clone(),
             key: svid.x509_svid_key.clone(),
             roots: svid.bundle.clone(),
-            lists: crl.concat(),
-            others: federated_bundles.iter().filter_map(other).collect(),
+            crls: crl.concat(),
+            federated: federated_bundles.iter().filter_map(federated).collect(),
         })
     }
 }
 
 /// Identity updates from an agent: one at once, and another whenever something changes.
 #[derive(Debug)]
-pub struct Updates(Answers<SvidResponse>);
+pub struct Updates(ResponseStream<SvidResponse>);
 
 impl Updates {
     /// Opens a stream of updates from the agent at `address`. Cancel-safe: dropping the future closes the connection.
@@ -132,16 +132,16 @@ impl Updates {
     /// The reason why the agent did not respond.
     pub async fn open(address: &EndpointAddress) -> Result<Self, AgentError> {
         let opening = async {
-            let stream = net::dial(address, LIMIT)
+            let stream = net::dial(address, RESPONSE_TIMEOUT)
                 .await
                 .map_err(|error| AgentError::Unreachable(format!("{address}: {}", with_cause(&error))))?;
-            let channel = Channel::over(stream, "localhost").await?;
-            let mark = [(HeaderName::from_static(MARK), HeaderValue::from_static("true"))];
-            let end = (LARGEST_MESSAGE, End::AfterTheFirst);
-            Ok(Self(channel.stream(CALL, &mark, framed(&()), end).await?))
+            let channel = Channel::handshake(stream, "localhost").await?;
+            let headers = [(HeaderName::from_static(SECURITY_HEADER), HeaderValue::from_static("true"))];
+            let end = (MAX_MESSAGE, RequestEnd::AfterMessage);
+            Ok(Self(channel.stream(FETCH_SVID_PATH, &headers, framed(&()), end).await?))
         };
-        let late = |_| Err(AgentError::Unreachable(format!("no response within {LIMIT:?}")));
-        timeout(LIMIT, opening).await.unwrap_or_else(late)
+        let timed_out = |_| Err(AgentError::Unreachable(format!("no response within {RESPONSE_TIMEOUT:?}")));
+        timeout(RESPONSE_TIMEOUT, opening).await.unwrap_or_else(timed_out)
     }
 
     /// Waits for the next update. Cancel-safe.
@@ -150,7 +150,7 @@ impl Updates {
     /// The reason why the stream ended; no more updates will follow.
     pub async fn next(&mut self) -> Result<Identities, AgentError> {
         match self.0.next().await? {
-            Some(answer) => Ok(Identities(answer)),
+            Some(response) => Ok(Identities(response)),
             None => Err(AgentError::Unreachable("the agent closed the connection".to_owned())),
         }
     }
@@ -159,9 +159,9 @@ impl Updates {
 impl From<CallError> for AgentError {
     fn from(error: CallError) -> Self {
         match error {
-            CallError::Refused(Status { code: PERMISSION_DENIED, message, .. }) => Self::Unknown(message),
+            CallError::Refused(Status { code: PERMISSION_DENIED, message, .. }) => Self::NoIdentity(message),
             CallError::Refused(Status { code, message, .. }) => Self::Refused(code, message),
-            CallError::Unsent(why) | CallError::Lost(why) => Self::Unreachable(why),
+            CallError::Unsent(reason) | CallError::Lost(reason) => Self::Unreachable(reason),
             CallError::Malformed(_) | CallError::TooLong(_) => Self::Malformed(error.to_string()),
         }
     }

@@ -26,18 +26,18 @@ use tokio::{
     time::{sleep, timeout},
 };
 
-use super::shown;
+use super::sanitize;
 use crate::{net::Stream, rt::Spawner};
 
 /// Length of the message prefix: a flag and the message length.
-const PREFIX: usize = 5;
+const PREFIX_LEN: usize = 5;
 /// Flow-control windows of one call, and of all calls of a connection.
 const STREAM_WINDOW: u32 = 256 * 1024;
 const CONNECTION_WINDOW: u32 = 64 * 1024 * 1024;
 /// Interval of keep-alive pings while calls are in progress, and time limit for the response. gRPC servers reject pings
 /// more often than every five seconds, or without a call.
-const ASKED_EVERY: Duration = Duration::from_secs(10);
-const SILENT_AFTER: Duration = Duration::from_secs(3);
+const PING_INTERVAL: Duration = Duration::from_secs(10);
+const PING_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Reason why a call failed.
 #[derive(Clone, Debug, thiserror::Error)]
@@ -75,7 +75,7 @@ pub struct Status {
 pub struct Channel {
     sender: SendRequest<Bytes>,
     authority: Arc<str>,
-    driven: Arc<ConnectionDriver>,
+    driver: Arc<ConnectionDriver>,
 }
 
 /// The task that drives a connection. Dropping it closes the connection.
@@ -90,9 +90,9 @@ struct ConnectionDriver {
 struct CallGuard(Arc<ConnectionDriver>);
 
 impl CallGuard {
-    fn new(driven: &Arc<ConnectionDriver>) -> Self {
-        driven.calls.fetch_add(1, Relaxed);
-        Self(Arc::clone(driven))
+    fn new(driver: &Arc<ConnectionDriver>) -> Self {
+        driver.calls.fetch_add(1, Relaxed);
+        Self(Arc::clone(driver))
     }
 }
 
@@ -108,7 +108,7 @@ impl Channel {
     ///
     /// # Errors
     /// [`CallError::Unsent`] if the connection was closed.
-    pub async fn over(stream: Stream, authority: &str) -> Result<Self, CallError> {
+    pub async fn handshake(stream: Stream, authority: &str) -> Result<Self, CallError> {
         let (sender, connection) = client::Builder::new()
             .initial_window_size(STREAM_WINDOW)
             .initial_connection_window_size(CONNECTION_WINDOW)
@@ -118,20 +118,20 @@ impl Channel {
             .map_err(|error| CallError::Unsent(error.to_string()))?;
         let calls = Arc::<AtomicUsize>::default();
         let mut task = JoinSet::new();
-        Spawner::here().spawn(&mut task, drive(connection, Arc::clone(&calls)));
+        Spawner::current().spawn(&mut task, drive(connection, Arc::clone(&calls)));
         Ok(Self {
             sender,
             authority: authority.into(),
-            driven: Arc::new(ConnectionDriver { calls, _task: task }),
+            driver: Arc::new(ConnectionDriver { calls, _task: task }),
         })
     }
 
     /// Whether both use the same connection.
-    pub fn is(&self, other: &Self) -> bool {
-        Arc::ptr_eq(&self.driven, &other.driven)
+    pub fn is_same_connection(&self, other: &Self) -> bool {
+        Arc::ptr_eq(&self.driver, &other.driver)
     }
 
-    /// Makes a unary call to `path`, with a response of at most `most` bytes. Cancel-safe: dropping the future cancels
+    /// Makes a unary call to `path`, with a response of at most `max_size` bytes. Cancel-safe: dropping the future cancels
     /// the call.
     ///
     /// # Errors
@@ -139,19 +139,19 @@ impl Channel {
     pub async fn call<A: Message + Default>(
         &self,
         path: &str,
-        fields: &[(HeaderName, HeaderValue)],
+        headers: &[(HeaderName, HeaderValue)],
         message: Bytes,
-        most: usize,
+        max_size: usize,
     ) -> Result<A, CallError> {
-        let mut answers = self.stream(path, fields, message, (most, End::AfterTheFirst)).await?;
-        let answer = answers.next().await?;
-        let answer = answer.ok_or_else(|| CallError::Malformed("no message".to_owned()))?;
+        let mut responses = self.stream(path, headers, message, (max_size, RequestEnd::AfterMessage)).await?;
+        let response = responses.next().await?;
+        let response = response.ok_or_else(|| CallError::Malformed("no message".to_owned()))?;
         // Only the status at the end confirms success.
-        answers.next().await?;
-        Ok(answer)
+        responses.next().await?;
+        Ok(response)
     }
 
-    /// Calls `path`, which returns a stream of responses of at most `most` bytes each. Cancel-safe as
+    /// Calls `path`, which returns a stream of responses of at most `max_size` bytes each. Cancel-safe as
     /// [`Channel::call`].
     ///
     /// # Errors
@@ -159,78 +159,78 @@ impl Channel {
     pub async fn stream<A: Message + Default>(
         &self,
         path: &str,
-        fields: &[(HeaderName, HeaderValue)],
+        headers: &[(HeaderName, HeaderValue)],
         message: Bytes,
-        (most, end): (usize, End),
-    ) -> Result<Answers<A>, CallError> {
+        (max_size, end): (usize, RequestEnd),
+    ) -> Result<ResponseStream<A>, CallError> {
         let mut request = Request::post(format!("http://{}{path}", self.authority))
             .header("content-type", "application/grpc")
             .header("te", "trailers");
-        for (name, value) in fields {
+        for (name, value) in headers {
             request = request.header(name, value);
         }
         let request = request.body(()).map_err(|error| CallError::Unsent(error.to_string()))?;
         let unsent = |error: h2::Error| CallError::Unsent(error.to_string());
-        let in_call = CallGuard::new(&self.driven);
+        let guard = CallGuard::new(&self.driver);
         let mut sender = self.sender.clone().ready().await.map_err(unsent)?;
-        let (response, mut ours) = sender.send_request(request, false).map_err(unsent)?;
+        let (response, mut request_stream) = sender.send_request(request, false).map_err(unsent)?;
         // If the connection was closed meanwhile, the response has the error.
-        let _ = ours.send_data(message, end == End::AfterTheFirst);
-        let response = response.await.map_err(|error| lost(&error))?;
+        let _ = request_stream.send_data(message, end == RequestEnd::AfterMessage);
+        let response = response.await.map_err(|error| classify_error(&error))?;
         if response.status() != StatusCode::OK {
             return Err(CallError::Malformed(format!("HTTP status {}", response.status())));
         }
-        let ended = Status::of(response.headers());
-        if let Some(status) = ended.clone().filter(|status| status.code != 0) {
+        let early_status = Status::from_headers(response.headers());
+        if let Some(status) = early_status.clone().filter(|status| status.code != 0) {
             return Err(CallError::Refused(status));
         }
         let body = response.into_body();
-        let arrived = BytesMut::new();
-        Ok(Answers { body, arrived, most, ours, in_call, of: PhantomData })
+        let buffer = BytesMut::new();
+        Ok(ResponseStream { body, buffer, max_size, request_stream, guard, marker: PhantomData })
     }
 }
 
 /// When the client's side of a call ends.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum End {
+pub enum RequestEnd {
     /// After the only message.
-    AfterTheFirst,
+    AfterMessage,
     /// With the call: more messages could follow.
-    WithTheCall,
+    KeepOpen,
 }
 
 /// The responses of one call. Dropping them cancels the call.
 #[derive(Debug)]
-pub struct Answers<A> {
+pub struct ResponseStream<A> {
     body: RecvStream,
-    arrived: BytesMut,
-    most: usize,
+    buffer: BytesMut,
+    max_size: usize,
     #[expect(dead_code, reason = "dropping it would end the client's side of the call")]
-    ours: SendStream<Bytes>,
+    request_stream: SendStream<Bytes>,
     #[expect(dead_code, reason = "keeps the connection open")]
-    in_call: CallGuard,
-    of: PhantomData<fn() -> A>,
+    guard: CallGuard,
+    marker: PhantomData<fn() -> A>,
 }
 
-impl<A: Message + Default> Answers<A> {
+impl<A: Message + Default> ResponseStream<A> {
     /// Waits for the next response; `None` after the last, if the call succeeded. Cancel-safe.
     ///
     /// # Errors
     /// See [`CallError`]; no more responses will follow.
     pub async fn next(&mut self) -> Result<Option<A>, CallError> {
         loop {
-            if let Some(message) = first(&mut self.arrived, self.most)? {
+            if let Some(message) = take_message(&mut self.buffer, self.max_size)? {
                 let read = A::decode(message).map_err(|error| CallError::Malformed(error.to_string()))?;
                 return Ok(Some(read));
             }
             let Some(data) = self.body.data().await else { break };
-            let data = data.map_err(|error| lost(&error))?;
+            let data = data.map_err(|error| classify_error(&error))?;
             // The window is released at once: the size limit of a message bounds the buffer.
             let _ = self.body.flow_control().release_capacity(data.len());
-            self.arrived.extend_from_slice(&data);
+            self.buffer.extend_from_slice(&data);
         }
-        let trailers = self.body.trailers().await.map_err(|error| lost(&error))?;
-        match trailers.as_ref().and_then(Status::of) {
+        let trailers = self.body.trailers().await.map_err(|error| classify_error(&error))?;
+        match trailers.as_ref().and_then(Status::from_headers) {
             Some(status) if status.code != 0 => Err(CallError::Refused(status)),
             Some(_) => Ok(None),
             None => Err(CallError::Lost("no status at the end of the response".to_owned())),
@@ -240,18 +240,19 @@ impl<A: Message + Default> Answers<A> {
 
 impl Status {
     /// Parses the status from headers or trailers, if they have one.
-    fn of(fields: &HeaderMap) -> Option<Self> {
-        let code = fields.get("grpc-status")?.to_str().ok().and_then(|code| code.parse().ok());
-        let message = fields.get("grpc-message").map(|text| plain(text.as_bytes())).unwrap_or_default();
+    fn from_headers(headers: &HeaderMap) -> Option<Self> {
+        let code = headers.get("grpc-status")?.to_str().ok().and_then(|code| code.parse().ok());
+        let message =
+            headers.get("grpc-message").map(|text| decode_message_text(text.as_bytes())).unwrap_or_default();
         let retry_after =
-            fields.get(retry_info::FIELD).and_then(|details| retry_info::read(details.as_bytes()));
+            headers.get(retry_info::DETAILS_HEADER).and_then(|details| retry_info::parse(details.as_bytes()));
         // 2 is UNKNOWN.
         Some(Self { code: code.unwrap_or(2), message, retry_after })
     }
 }
 
 /// Decodes an external text with percent-encoding and makes it safe for logs.
-fn plain(text: &[u8]) -> String {
+fn decode_message_text(text: &[u8]) -> String {
     let mut bytes = Vec::with_capacity(text.len());
     let mut rest = text;
     while let [first, more @ ..] = rest {
@@ -267,13 +268,13 @@ fn plain(text: &[u8]) -> String {
             }
         }
     }
-    shown(&String::from_utf8_lossy(&bytes))
+    sanitize(&String::from_utf8_lossy(&bytes))
 }
 
 /// Encodes `message` with its prefix.
 pub fn framed(message: &impl Message) -> Bytes {
     let length = message.encoded_len();
-    let mut framed = BytesMut::with_capacity(PREFIX + length);
+    let mut framed = BytesMut::with_capacity(PREFIX_LEN + length);
     framed.put_u8(0);
     // Longer messages do not occur; the server would reject one.
     framed.put_u32(u32::try_from(length).unwrap_or(u32::MAX));
@@ -283,20 +284,20 @@ pub fn framed(message: &impl Message) -> Bytes {
 }
 
 /// Takes the first message from the received data, if it is complete.
-fn first(arrived: &mut BytesMut, most: usize) -> Result<Option<Bytes>, CallError> {
-    let Some(&[flag, a, b, c, d]) = arrived.first_chunk::<PREFIX>() else { return Ok(None) };
+fn take_message(buffer: &mut BytesMut, max_size: usize) -> Result<Option<Bytes>, CallError> {
+    let Some(&[flag, a, b, c, d]) = buffer.first_chunk::<PREFIX_LEN>() else { return Ok(None) };
     let length = u32::from_be_bytes([a, b, c, d]) as usize;
     if flag != 0 {
         return Err(CallError::Malformed("a message is compressed".to_owned()));
     }
-    if length > most {
-        return Err(CallError::TooLong(most));
+    if length > max_size {
+        return Err(CallError::TooLong(max_size));
     }
-    if arrived.len() < PREFIX + length {
+    if buffer.len() < PREFIX_LEN + length {
         return Ok(None);
     }
-    arrived.advance(PREFIX);
-    Ok(Some(arrived.split_to(length).freeze()))
+    buffer.advance(PREFIX_LEN);
+    Ok(Some(buffer.split_to(length).freeze()))
 }
 
 /// Whether the server reports that it has not processed a call: its stream came after the last accepted one, or the
@@ -306,19 +307,19 @@ pub(super) fn is_refused(error: &h2::Error) -> bool {
 }
 
 /// Classifies an error that occurred after sending.
-fn lost(error: &h2::Error) -> CallError {
+fn classify_error(error: &h2::Error) -> CallError {
     if is_refused(error) { CallError::Unsent(error.to_string()) } else { CallError::Lost(error.to_string()) }
 }
 
 /// Drives the connection until it ends, or until the server stops responding to pings during a call.
 async fn drive(mut connection: client::Connection<Stream, Bytes>, calls: Arc<AtomicUsize>) {
     let pings = connection.ping_pong();
-    let silence = async {
+    let keepalive = async {
         let Some(mut pings) = pings else { return std::future::pending().await };
         loop {
-            sleep(ASKED_EVERY).await;
-            let is_asked = calls.load(Relaxed) > 0;
-            if is_asked && !matches!(timeout(SILENT_AFTER, pings.ping(Ping::opaque())).await, Ok(Ok(_))) {
+            sleep(PING_INTERVAL).await;
+            let has_calls = calls.load(Relaxed) > 0;
+            if has_calls && !matches!(timeout(PING_TIMEOUT, pings.ping(Ping::opaque())).await, Ok(Ok(_))) {
                 return;
             }
         }
@@ -326,7 +327,7 @@ async fn drive(mut connection: client::Connection<Stream, Bytes>, calls: Arc<Ato
     tokio::select! {
         // The calls report the error.
         _ = connection => {}
-        () = silence => {}
+        () = keepalive => {}
     }
 }
 
@@ -340,7 +341,7 @@ mod tests {
 
     async fn channel(to: &GrpcTestServer) -> Channel {
         let address = EndpointAddress::Tcp(to.address);
-        Channel::over(net::dial(&address, Duration::from_secs(9)).await.unwrap(), "tests").await.unwrap()
+        Channel::handshake(net::dial(&address, Duration::from_secs(9)).await.unwrap(), "tests").await.unwrap()
     }
 
     #[tokio::test]
@@ -348,9 +349,9 @@ mod tests {
         let server = GrpcTestServer::start(|path, asked| {
             assert_eq!(&asked[..], [8, 7]);
             match path {
-                "/good" => ScriptedReply::All(vec![framed(&9_u64)], 0),
-                "/bad" => ScriptedReply::All(vec![framed(&9_u64)], 14),
-                _ => ScriptedReply::All(Vec::new(), 0),
+                "/good" => ScriptedReply::Complete(vec![framed(&9_u64)], 0),
+                "/bad" => ScriptedReply::Complete(vec![framed(&9_u64)], 14),
+                _ => ScriptedReply::Complete(Vec::new(), 0),
             }
         })
         .await;
@@ -364,34 +365,34 @@ mod tests {
 
     #[tokio::test]
     async fn a_call_on_a_connection_that_has_ended_was_not_sent() {
-        let server = GrpcTestServer::start(|_, _| ScriptedReply::Begun(vec![framed(&9_u64)])).await;
+        let server = GrpcTestServer::start(|_, _| ScriptedReply::Open(vec![framed(&9_u64)])).await;
         let channel = channel(&server).await;
-        let mut answers: Answers<u64> =
-            channel.stream("/", &[], framed(&7_u64), (100, End::WithTheCall)).await.unwrap();
-        assert_eq!(answers.next().await.unwrap(), Some(9));
+        let mut responses: ResponseStream<u64> =
+            channel.stream("/", &[], framed(&7_u64), (100, RequestEnd::KeepOpen)).await.unwrap();
+        assert_eq!(responses.next().await.unwrap(), Some(9));
         drop(server);
-        assert!(matches!(answers.next().await, Err(CallError::Lost(_))));
+        assert!(matches!(responses.next().await, Err(CallError::Lost(_))));
         let late = channel.call::<u64>("/", &[], framed(&7_u64), 100).await;
         assert!(matches!(late, Err(CallError::Unsent(_))), "{late:?}");
     }
 
     #[test]
     fn a_message_is_taken_when_it_is_complete_and_not_too_long() {
-        let mut arrived = BytesMut::from(&[0, 0, 0, 0, 2, 7][..]);
-        assert!(matches!(first(&mut arrived, 9), Ok(None)));
-        arrived.extend_from_slice(&[8, 0, 0]);
-        assert_eq!(first(&mut arrived, 9).unwrap().as_deref(), Some(&[7, 8][..]));
-        assert_eq!(&arrived[..], [0, 0]);
+        let mut buffer = BytesMut::from(&[0, 0, 0, 0, 2, 7][..]);
+        assert!(matches!(take_message(&mut buffer, 9), Ok(None)));
+        buffer.extend_from_slice(&[8, 0, 0]);
+        assert_eq!(take_message(&mut buffer, 9).unwrap().as_deref(), Some(&[7, 8][..]));
+        assert_eq!(&buffer[..], [0, 0]);
         let mut long = BytesMut::from(&[0, 0, 0, 0, 10][..]);
-        assert!(matches!(first(&mut long, 9), Err(CallError::TooLong(9))));
+        assert!(matches!(take_message(&mut long, 9), Err(CallError::TooLong(9))));
         let mut compressed = BytesMut::from(&[1, 0, 0, 0, 1, 0][..]);
-        assert!(matches!(first(&mut compressed, 9), Err(CallError::Malformed(_))));
+        assert!(matches!(take_message(&mut compressed, 9), Err(CallError::Malformed(_))));
     }
 
     #[test]
     fn a_text_is_read_with_its_escapes_and_harmless() {
-        assert_eq!(plain(b"50%25 of caf%C3%A9, 100% %zz"), "50% of café, 100% %zz");
-        assert!(!plain(b"a%1B[2J%0Ab").contains(['\u{1b}', '\n']));
-        assert_eq!(plain(&[b'x'; 1000]).len(), crate::peer::LONGEST_SHOWN);
+        assert_eq!(decode_message_text(b"50%25 of caf%C3%A9, 100% %zz"), "50% of café, 100% %zz");
+        assert!(!decode_message_text(b"a%1B[2J%0Ab").contains(['\u{1b}', '\n']));
+        assert_eq!(decode_message_text(&[b'x'; 1000]).len(), crate::peer::MAX_TEXT_CHARS);
     }
 }

@@ -14,18 +14,20 @@ mod token_bucket;
 
 pub use crate::identity::ca::{Phase as MeshPhase, Published as Bundle};
 pub use agent::{AgentError, Identities, Updates};
-pub use schedule::{backoff, is_due, look_interval, renew_at, validity_period};
+pub use schedule::{backoff, fetch_interval, is_due, renew_at, validity_period};
 pub use server::{CaService, ServiceError, ServiceParams};
-pub use source::{CaClientError, CertificateSource, Obtained, Proof, SourceError, Wanted};
+pub use source::{
+    CaClientError, CertificateRequest, CertificateSource, Credential, IssuedCertificate, SourceError,
+};
 
-use crate::types::harmless;
+use crate::types::sanitise_char;
 
 /// Maximum length of a text of another program in errors and logs, in characters.
-const LONGEST_SHOWN: usize = 200;
+const MAX_TEXT_CHARS: usize = 200;
 
 /// Truncates an external text and makes it safe for logs.
-fn shown(text: &str) -> String {
-    text.chars().take(LONGEST_SHOWN).map(harmless).collect()
+fn sanitize(text: &str) -> String {
+    text.chars().take(MAX_TEXT_CHARS).map(sanitise_char).collect()
 }
 
 /// Formats an error with its cause.

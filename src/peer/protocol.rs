@@ -5,16 +5,16 @@ use serde::{Deserialize, Serialize};
 use crate::identity::ca::Signed;
 
 /// POST: request a certificate.
-pub(super) const CERTIFICATES: &str = "/v1/certificates";
+pub(super) const CERTIFICATES_PATH: &str = "/v1/certificates";
 /// GET: the trust bundle. The query can name the bundle that the client uses.
-pub(super) const BUNDLE: &str = "/v1/bundle";
+pub(super) const BUNDLE_PATH: &str = "/v1/bundle";
 /// Query parameter: SHA-256 of the bundle in use, in hexadecimal digits.
-pub(super) const IN_USE: &str = "in_use=";
+pub(super) const IN_USE_PARAM: &str = "in_use=";
 
 /// Maximum size of a request; a signing request with the largest key needs a sixth of it.
 pub(super) const MAX_REQUEST: usize = 32 * 1024;
 /// Maximum size of a response. Revocation lists need most of it: 5000 certificates fit.
-pub(super) const MAX_ANSWER: usize = 1024 * 1024;
+pub(super) const MAX_RESPONSE: usize = 1024 * 1024;
 
 /// A request for a certificate. Unknown fields are rejected, since one could be a restriction.
 #[derive(Debug, Serialize, Deserialize)]
@@ -35,13 +35,13 @@ pub(super) struct SigningRequest {
 
 /// A signed certificate.
 #[derive(Debug, Serialize, Deserialize)]
-pub(super) struct SigningAnswer {
+pub(super) struct SigningResponse {
     pub(super) certificate: String,
     pub(super) bundle: String,
     pub(super) crl: String,
 }
 
-impl From<Signed> for SigningAnswer {
+impl From<Signed> for SigningResponse {
     fn from(signed: Signed) -> Self {
         let Signed { leaf: _, certificate, bundle, crl } = signed;
         Self { certificate, bundle, crl }

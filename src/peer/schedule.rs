@@ -3,38 +3,38 @@
 use std::time::{Duration, SystemTime};
 
 use super::MeshPhase;
-use crate::identity::{Facts, ca::SKEW};
+use crate::identity::{CertificateInfo, ca::SKEW};
 
 /// Part of its lifetime after which a certificate is renewed. The rest is a reserve for an unavailable authority.
-const RENEWAL: f64 = 0.7;
+const RENEWAL_SHARE: f64 = 0.7;
 /// Part of the lifetime over which renewals are spread, for meshes that were started at once.
 const JITTER: f64 = 0.1;
 /// Upper limit of the first wait before a retry, and of the longest.
-const FIRST_WAIT: Duration = Duration::from_secs(1);
-const LONGEST_WAIT: Duration = Duration::from_secs(60);
+const INITIAL_BACKOFF: Duration = Duration::from_secs(1);
+const MAX_BACKOFF: Duration = Duration::from_secs(60);
 /// Interval at which a sidecar fetches the trust bundle.
-const LOOK: Duration = Duration::from_secs(60);
+const FETCH_INTERVAL: Duration = Duration::from_secs(60);
 /// The same during a root rotation.
-const ROTATING_LOOK: Duration = Duration::from_secs(10);
-const SHORTEST_LOOK: Duration = Duration::from_secs(1);
+const ROTATION_FETCH_INTERVAL: Duration = Duration::from_secs(10);
+const MIN_FETCH_INTERVAL: Duration = Duration::from_secs(1);
 /// Minimum number of fetches during a certificate's lifetime, so that a mesh with short lifetimes learns of changes
 /// soon.
-const LOOKS_PER_LIFE: u32 = 20;
+const FETCHES_PER_LIFETIME: u32 = 20;
 
 /// Returns when a certificate's lifetime starts, and how long it is. The built-in authority backdates certificates by
 /// some minutes for clocks that are slow; these minutes are not part of the lifetime.
-pub fn validity_period(facts: &Facts) -> (SystemTime, Duration) {
-    let whole = facts.not_after.duration_since(facts.not_before).unwrap_or_default();
-    match whole.checked_sub(SKEW) {
-        Some(life) if !life.is_zero() => (facts.not_before + SKEW, life),
-        _ => (facts.not_before, whole),
+pub fn validity_period(facts: &CertificateInfo) -> (SystemTime, Duration) {
+    let total = facts.not_after.duration_since(facts.not_before).unwrap_or_default();
+    match total.checked_sub(SKEW) {
+        Some(lifetime) if !lifetime.is_zero() => (facts.not_before + SKEW, lifetime),
+        _ => (facts.not_before, total),
     }
 }
 
-/// Returns when to renew a certificate. `draw` is a random number from 0 to 1.
-pub fn renew_at(facts: &Facts, draw: f64) -> SystemTime {
-    let (from, life) = validity_period(facts);
-    from + life.mul_f64(RENEWAL + JITTER * draw.clamp(0.0, 1.0))
+/// Returns when to renew a certificate. `jitter` is a random number from 0 to 1.
+pub fn renew_at(facts: &CertificateInfo, jitter: f64) -> SystemTime {
+    let (from, lifetime) = validity_period(facts);
+    from + lifetime.mul_f64(RENEWAL_SHARE + JITTER * jitter.clamp(0.0, 1.0))
 }
 
 /// Whether a certificate must be renewed now: because of its age, or because it is not valid yet, which happens if a
@@ -43,33 +43,33 @@ pub fn is_due(not_before: SystemTime, renew_at: SystemTime, now: SystemTime) -> 
     now >= renew_at || now < not_before
 }
 
-/// Returns the wait after the `failures`th consecutive failure, counted from 1. `draw` is a random number from 0 to 1,
+/// Returns the wait after the `failures`th consecutive failure, counted from 1. `jitter` is a random number from 0 to 1,
 /// so that sidecars which lost the authority at the same time do not return at the same time.
-pub fn backoff(failures: u32, draw: f64) -> Duration {
+pub fn backoff(failures: u32, jitter: f64) -> Duration {
     let doubled = 1_u32.checked_shl(failures.saturating_sub(1)).unwrap_or(u32::MAX);
-    FIRST_WAIT.saturating_mul(doubled).min(LONGEST_WAIT).mul_f64(draw.clamp(0.0, 1.0))
+    INITIAL_BACKOFF.saturating_mul(doubled).min(MAX_BACKOFF).mul_f64(jitter.clamp(0.0, 1.0))
 }
 
 /// Returns the interval until the next fetch of the trust bundle.
-pub fn look_interval(phase: MeshPhase, facts: &Facts) -> Duration {
-    let longest = match phase {
-        MeshPhase::Steady => LOOK,
-        MeshPhase::Trust | MeshPhase::Reissue => ROTATING_LOOK,
+pub fn fetch_interval(phase: MeshPhase, facts: &CertificateInfo) -> Duration {
+    let max = match phase {
+        MeshPhase::Steady => FETCH_INTERVAL,
+        MeshPhase::Trust | MeshPhase::Reissue => ROTATION_FETCH_INTERVAL,
     };
-    longest.min(validity_period(facts).1 / LOOKS_PER_LIFE).max(SHORTEST_LOOK)
+    max.min(validity_period(facts).1 / FETCHES_PER_LIFETIME).max(MIN_FETCH_INTERVAL)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn facts(life: Duration) -> Facts {
+    fn facts(lifetime: Duration) -> CertificateInfo {
         let not_before = SystemTime::UNIX_EPOCH + Duration::from_secs(1_800_000_000);
-        Facts {
+        CertificateInfo {
             id: "spiffe://mesh.local/service/web".parse().unwrap(),
             serial: String::new(),
             not_before,
-            not_after: not_before + life,
+            not_after: not_before + lifetime,
         }
     }
 
@@ -85,7 +85,7 @@ mod tests {
 
     #[test]
     fn a_certificate_is_due_when_it_is_old_and_when_it_is_of_a_time_that_has_not_come() {
-        let Facts { not_before, not_after, .. } = facts(Duration::from_secs(100));
+        let CertificateInfo { not_before, not_after, .. } = facts(Duration::from_secs(100));
         let renew_at = not_before + Duration::from_secs(70);
         assert!(!is_due(not_before, renew_at, not_before));
         assert!(!is_due(not_before, renew_at, not_before + Duration::from_secs(69)));
@@ -106,10 +106,10 @@ mod tests {
     #[test]
     fn looks_come_every_minute_sooner_while_the_root_changes_and_for_short_lives() {
         let day = facts(SKEW + Duration::from_secs(86_400));
-        assert_eq!(look_interval(MeshPhase::Steady, &day), Duration::from_secs(60));
-        assert_eq!(look_interval(MeshPhase::Trust, &day), Duration::from_secs(10));
+        assert_eq!(fetch_interval(MeshPhase::Steady, &day), Duration::from_secs(60));
+        assert_eq!(fetch_interval(MeshPhase::Trust, &day), Duration::from_secs(10));
         let minute = facts(SKEW + Duration::from_secs(60));
-        assert_eq!(look_interval(MeshPhase::Steady, &minute), Duration::from_secs(3));
-        assert_eq!(look_interval(MeshPhase::Reissue, &facts(SKEW)), Duration::from_secs(10));
+        assert_eq!(fetch_interval(MeshPhase::Steady, &minute), Duration::from_secs(3));
+        assert_eq!(fetch_interval(MeshPhase::Reissue, &facts(SKEW)), Duration::from_secs(10));
     }
 }

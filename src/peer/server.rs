@@ -24,7 +24,7 @@ use super::{
 };
 use crate::{
     identity::{
-        AuthorityPlace, AuthorityTls, Facts, Material, PemFiles, TlsSetupError,
+        AuthorityTls, CertificateInfo, HostedAuthority, Material, PemFiles, TlsSetupError,
         ca::{Authority, CaError, CertificateSpec, MasterKey, Presented, Published},
     },
     net::{self, BindError, Stream, tls},
@@ -36,30 +36,30 @@ use crate::{
 /// Maximum number of connections. Each has one request.
 const MAX_CONNECTIONS: usize = 64;
 /// Time limit for a TLS handshake.
-const HANDSHAKE_LIMIT: Duration = Duration::from_secs(5);
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Time limit from the end of the handshake to the end of the response.
-const REQUEST_LIMIT: Duration = Duration::from_secs(10);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum number of queued requests for certificates. Each takes some milliseconds, so the last one waits up to a
 /// second.
-const QUEUE: usize = 32;
+const QUEUE_CAPACITY: usize = 32;
 /// Rate limit and burst for requests for certificates: a tenth of what one core can sign. Clients with a certificate
 /// have a limit of their own, so that unknown clients cannot use it up.
-const PER_SECOND: u32 = 20;
+const RATE_PER_SECOND: u32 = 20;
 const BURST: u32 = 40;
 /// Maximum size of a request head.
 const MAX_HEAD: usize = 16 * 1024;
 /// Interval at which the state on disk is checked.
-const LOOK: Duration = Duration::from_secs(1);
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Number of checks after which the state is read although it has not changed, because revocation lists expire.
-const LOOKS_PER_READ: u32 = 60;
+const CHECKS_PER_READ: u32 = 60;
 /// Pause before accepting again when the process is out of descriptors or memory.
-const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
+const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(50);
 
 /// Parameters of the service.
 #[derive(Clone, Debug)]
 pub struct ServiceParams {
     /// The authority's directory and address.
-    pub place: AuthorityPlace,
+    pub location: HostedAuthority,
     /// Maximum lifetime of the certificates that it signs.
     pub leaf_ttl: Duration,
 }
@@ -75,20 +75,20 @@ pub enum ServiceError {
     Bind(#[from] BindError),
     /// The authority cannot use its own certificate.
     #[error("the authority's own certificate cannot be used: {0}")]
-    Own(String),
+    OwnCertificate(String),
     /// A bug in this program.
     #[error("the TLS library rejected its configuration")]
     Tls(#[from] TlsSetupError),
     /// The process is shutting down.
     #[error("the process is shutting down")]
-    Leaving,
+    ShuttingDown,
 }
 
 /// The certificate authority, ready to serve requests.
 pub struct CaService {
     shared: Arc<CaServerState>,
     listener: TcpListener,
-    own: Own,
+    certificate: ServerCertificate,
 }
 
 /// State that all connections share.
@@ -98,7 +98,7 @@ struct CaServerState {
     published: Live<Published>,
     leaf_ttl: Duration,
     queue: Arc<Semaphore>,
-    turn: Arc<Semaphore>,
+    signer: Arc<Semaphore>,
     joins: Mutex<TokenBucket>,
     renewals: Mutex<TokenBucket>,
     metrics: CaMetrics,
@@ -110,32 +110,33 @@ impl CaService {
     /// # Errors
     /// See [`ServiceError`]; no socket stays open.
     pub async fn start(params: ServiceParams, registry: &Arc<Registry>) -> Result<Self, ServiceError> {
-        let ServiceParams { place, leaf_ttl } = params;
-        let AuthorityPlace { dir, key_file, address } = place;
+        let ServiceParams { location, leaf_ttl } = params;
+        let HostedAuthority { dir, key_file, address } = location;
         let opened = tokio::task::spawn_blocking(move || {
             if Authority::is_absent(&dir) {
                 return Err(ServiceError::from(CaError::Absent(dir)));
             }
             let authority = Authority::open(&dir, &MasterKey::read(&key_file)?)?;
-            let (own, material, published) = Own::make(&authority, clock::wall())?;
-            Ok((Arc::new(authority), own, material, published))
+            let (certificate, material, published) = ServerCertificate::issue(&authority, clock::wall())?;
+            Ok((Arc::new(authority), certificate, material, published))
         });
-        let (authority, own, material, published) = opened.await.map_err(|_| ServiceError::Leaving)??;
-        let socket = net::bind(address, 1)?.into_iter().next().ok_or(ServiceError::Leaving)?;
-        let listener = TcpListener::from_std(socket).map_err(|_| ServiceError::Leaving)?;
+        let (authority, certificate, material, published) =
+            opened.await.map_err(|_| ServiceError::ShuttingDown)??;
+        let socket = net::bind(address, 1)?.into_iter().next().ok_or(ServiceError::ShuttingDown)?;
+        let listener = TcpListener::from_std(socket).map_err(|_| ServiceError::ShuttingDown)?;
         let now = clock::now();
         let shared = CaServerState {
             authority,
             tls: AuthorityTls::new(material)?,
             published: Live::new(Arc::new(published)),
             leaf_ttl,
-            queue: Arc::new(Semaphore::new(QUEUE)),
-            turn: Arc::new(Semaphore::new(1)),
-            joins: Mutex::new(TokenBucket::new(PER_SECOND, BURST, now)),
-            renewals: Mutex::new(TokenBucket::new(PER_SECOND, BURST, now)),
+            queue: Arc::new(Semaphore::new(QUEUE_CAPACITY)),
+            signer: Arc::new(Semaphore::new(1)),
+            joins: Mutex::new(TokenBucket::new(RATE_PER_SECOND, BURST, now)),
+            renewals: Mutex::new(TokenBucket::new(RATE_PER_SECOND, BURST, now)),
             metrics: CaMetrics::resolve(registry),
         };
-        Ok(Self { shared: Arc::new(shared), listener, own })
+        Ok(Self { shared: Arc::new(shared), listener, certificate })
     }
 
     /// Returns the authority, for the sidecar that hosts it.
@@ -145,13 +146,13 @@ impl CaService {
 
     /// Serves until the process stops, then aborts the requests in progress.
     pub async fn run(self, mut drain: DrainWatch) {
-        let Self { shared, listener, own } = self;
+        let Self { shared, listener, certificate } = self;
         let address = listener.local_addr().ok();
         tracing::info!(address = address.map(tracing::field::display), "certificate authority listening");
         tokio::select! {
             () = drain.reached(Phase::Stopped) => {}
             () = accept(Arc::clone(&shared), listener) => {}
-            () = follow(shared, own) => {}
+            () = watch_state(shared, certificate) => {}
         }
     }
 }
@@ -166,70 +167,70 @@ async fn accept(shared: Arc<CaServerState>, listener: TcpListener) {
         match accepted {
             // Closed without a response, since a handshake would cost the resources that the limit protects.
             Ok(_) if connections.len() >= MAX_CONNECTIONS => {
-                shared.metrics.answered(CaRequest::Connect, CaResult::Overflow);
+                shared.metrics.record_request(CaRequest::Connect, CaResult::Overflow);
             }
             Ok((stream, peer)) => {
-                connections.spawn(connection(Arc::clone(&shared), stream, peer));
+                connections.spawn(handle_connection(Arc::clone(&shared), stream, peer));
             }
-            Err(_) => tokio::time::sleep(ACCEPT_PAUSE).await,
+            Err(_) => tokio::time::sleep(ACCEPT_RETRY_DELAY).await,
         }
     }
 }
 
-async fn connection(shared: Arc<CaServerState>, stream: TcpStream, peer: SocketAddr) {
+async fn handle_connection(shared: Arc<CaServerState>, stream: TcpStream, peer: SocketAddr) {
     // A failure only costs latency.
     let _ = stream.set_nodelay(true);
-    let accepted = tls::accept_joiner(Stream::Tcp(stream), &shared.tls, HANDSHAKE_LIMIT).await;
+    let accepted = tls::accept_joiner(Stream::Tcp(stream), &shared.tls, HANDSHAKE_TIMEOUT).await;
     let (stream, caller) = match accepted {
         Ok(accepted) => accepted,
         Err(error) => {
-            shared.metrics.answered(CaRequest::Connect, CaResult::Handshake);
+            shared.metrics.record_request(CaRequest::Connect, CaResult::Handshake);
             tracing::info!(%peer, reason = error.reason.as_str(), error = %error.source, "TLS handshake with a client of the certificate authority failed");
             return;
         }
     };
-    let service = service_fn(|request| handlers::answer(&shared, caller.as_ref(), peer, request));
+    let service = service_fn(|request| handlers::handle(&shared, caller.as_ref(), peer, request));
     let serving = http1::Builder::new()
         .timer(TokioTimer::new())
-        .header_read_timeout(REQUEST_LIMIT)
+        .header_read_timeout(REQUEST_TIMEOUT)
         .max_buf_size(MAX_HEAD)
         // One request per connection, so that a revoked client cannot send more on an old connection.
         .keep_alive(false)
         .serve_connection(TokioIo::new(stream), service);
-    if timeout(REQUEST_LIMIT, serving).await.is_err() {
-        shared.metrics.answered(CaRequest::Connect, CaResult::Timeout);
+    if timeout(REQUEST_TIMEOUT, serving).await.is_err() {
+        shared.metrics.record_request(CaRequest::Connect, CaResult::Timeout);
         tracing::info!(%peer, "certificate request timed out");
     }
 }
 
 /// Follows the state on disk, and renews the authority's own certificate.
-async fn follow(shared: Arc<CaServerState>, own: Own) {
-    let mut own = Arc::new(own);
-    let mut seen = None;
-    let mut looks: u32 = 0;
+async fn watch_state(shared: Arc<CaServerState>, certificate: ServerCertificate) {
+    let mut certificate = Arc::new(certificate);
+    let mut last_version = None;
+    let mut checks: u32 = 0;
     let mut problem = None;
     loop {
-        let (authority, current) = (Arc::clone(&shared.authority), Arc::clone(&own));
-        let is_due = looks.is_multiple_of(LOOKS_PER_READ);
-        looks = looks.wrapping_add(1);
-        let looked = tokio::task::spawn_blocking(move || {
+        let (authority, current) = (Arc::clone(&shared.authority), Arc::clone(&certificate));
+        let is_due = checks.is_multiple_of(CHECKS_PER_READ);
+        checks = checks.wrapping_add(1);
+        let checked = tokio::task::spawn_blocking(move || {
             let now = clock::wall();
             // The state of a superseded authority does not change, so this must be checked separately.
-            authority.is_holder()?;
+            authority.check_holder()?;
             let version = authority.version().ok();
-            if version.is_some() && version == seen && !is_due && !current.is_due(now) {
+            if version.is_some() && version == last_version && !is_due && !current.is_due(now) {
                 return Ok(None);
             }
             // The state is at least as new as the observed version. If it is newer, it is read once more.
-            current.follow(&authority, now).map(|followed| Some((version, followed)))
+            current.refresh(&authority, now).map(|refreshed| Some((version, refreshed)))
         });
-        match looked.await {
+        match checked.await {
             Ok(Ok(None)) => {}
             Ok(Ok(Some((version, (changed, published))))) => {
-                seen = version;
+                last_version = version;
                 problem = None;
                 if let Some((next, material)) = changed {
-                    own = Arc::new(next);
+                    certificate = Arc::new(next);
                     shared.tls.replace(material);
                 }
                 // Published after the certificate was replaced: a sidecar that learns of a new signing root can request
@@ -255,24 +256,24 @@ async fn follow(shared: Arc<CaServerState>, own: Own) {
             }
             Err(_) => return,
         }
-        tokio::time::sleep(LOOK).await;
+        tokio::time::sleep(CHECK_INTERVAL).await;
     }
 }
 
 /// The certificate in use, and the data that it depends on.
 #[derive(Clone, Debug)]
-struct Own {
+struct ServerCertificate {
     files: PemFiles,
-    facts: Facts,
+    facts: CertificateInfo,
     /// Fingerprint of the root that signed the certificate.
     signed_by: String,
 }
 
-impl Own {
+impl ServerCertificate {
     /// Signs the first certificate. Blocks.
-    fn make(authority: &Authority, now: SystemTime) -> Result<(Self, Material, Published), ServiceError> {
-        let order = CertificateSpec { identity: authority.trust_domain().authority(), node: None, ttl: None };
-        let issued = authority.issue(&order, now)?;
+    fn issue(authority: &Authority, now: SystemTime) -> Result<(Self, Material, Published), ServiceError> {
+        let spec = CertificateSpec { identity: authority.trust_domain().authority(), node: None, ttl: None };
+        let issued = authority.issue(&spec, now)?;
         let published = authority.published(now)?;
         // A joining client has a fingerprint of the root, and needs the root itself to compare.
         let chain = format!("{}{}", issued.signed.certificate, published.signing_root);
@@ -280,12 +281,13 @@ impl Own {
             chain: chain.into_bytes(),
             key: issued.key.reveal().as_bytes().to_vec(),
             roots: published.bundle.clone().into_bytes(),
-            lists: published.crl.clone().into_bytes(),
-            others: Vec::new(),
+            crls: published.crl.clone().into_bytes(),
+            federated: Vec::new(),
         };
-        let material = read(&files, authority, now)?;
-        let own = Self { files, facts: material.leaf.facts.clone(), signed_by: published.signing.clone() };
-        Ok((own, material, published))
+        let material = parse_material(&files, authority, now)?;
+        let certificate =
+            Self { files, facts: material.leaf.info.clone(), signed_by: published.signing.clone() };
+        Ok((certificate, material, published))
     }
 
     /// Whether the certificate must be renewed.
@@ -294,32 +296,36 @@ impl Own {
     }
 
     /// Reads the state of the authority. Also returns new TLS material, if it has changed. Blocks.
-    fn follow(
+    fn refresh(
         &self,
         authority: &Authority,
         now: SystemTime,
     ) -> Result<(Option<(Self, Material)>, Published), ServiceError> {
         let published = authority.published(now)?;
         if self.is_due(now) || published.signing != self.signed_by {
-            let (own, material, published) = Self::make(authority, now)?;
-            return Ok((Some((own, material)), published));
+            let (certificate, material, published) = Self::issue(authority, now)?;
+            return Ok((Some((certificate, material)), published));
         }
-        if published.bundle.as_bytes() == self.files.roots && published.crl.as_bytes() == self.files.lists {
+        if published.bundle.as_bytes() == self.files.roots && published.crl.as_bytes() == self.files.crls {
             return Ok((None, published));
         }
-        let mut own = self.clone();
-        own.files.roots = published.bundle.clone().into_bytes();
-        own.files.lists = published.crl.clone().into_bytes();
-        let material = read(&own.files, authority, now)?;
-        if let Some(presented) = Presented::of(&own.facts) {
+        let mut certificate = self.clone();
+        certificate.files.roots = published.bundle.clone().into_bytes();
+        certificate.files.crls = published.crl.clone().into_bytes();
+        let material = parse_material(&certificate.files, authority, now)?;
+        if let Some(presented) = Presented::of(&certificate.facts) {
             authority.acknowledge(&presented, now)?;
         }
-        Ok((Some((own, material)), published))
+        Ok((Some((certificate, material)), published))
     }
 }
 
-fn read(files: &PemFiles, authority: &Authority, now: SystemTime) -> Result<Material, ServiceError> {
+fn parse_material(
+    files: &PemFiles,
+    authority: &Authority,
+    now: SystemTime,
+) -> Result<Material, ServiceError> {
     let domain = authority.trust_domain();
     let read = Material::read(files, domain, &domain.authority(), now);
-    read.map_err(|error| ServiceError::Own(error.to_string()))
+    read.map_err(|error| ServiceError::OwnCertificate(error.to_string()))
 }

@@ -11,12 +11,12 @@ use hyper_util::rt::TokioIo;
 
 use super::{
     Bundle,
-    protocol::{BUNDLE, CERTIFICATES, IN_USE, MAX_ANSWER, SigningAnswer, SigningRequest},
+    protocol::{BUNDLE_PATH, CERTIFICATES_PATH, IN_USE_PARAM, MAX_RESPONSE, SigningRequest, SigningResponse},
     with_cause,
 };
 use crate::{
     identity::{
-        Alpn, AuthorityCall, Facts, Material, PemFiles,
+        Alpn, AuthorityClientTls, CertificateInfo, Material, PemFiles,
         ca::{
             Authority, CaError, CertificateSpec, Fingerprint, JoinToken, KeyRequest, NodeName, Presented,
             PrivateKeyPem,
@@ -31,9 +31,9 @@ use crate::{
 };
 
 /// Time limit for one request to one address, much longer than a healthy authority needs.
-const LIMIT: Duration = Duration::from_secs(15);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(15);
 /// Time limit for the connection, and for the TLS handshake.
-const STEP_LIMIT: Duration = Duration::from_secs(5);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The authority that signs for this sidecar.
 #[derive(Clone)]
@@ -46,7 +46,7 @@ pub enum CertificateSource {
 
 /// Authorization of a request for a certificate.
 #[derive(Clone, Copy, Debug)]
-pub enum Proof<'a> {
+pub enum Credential<'a> {
     /// A join token, for the first certificate.
     Token(&'a JoinToken),
     /// The current certificate.
@@ -57,7 +57,7 @@ pub enum Proof<'a> {
 
 /// The requested certificate.
 #[derive(Clone, Debug)]
-pub struct Wanted {
+pub struct CertificateRequest {
     /// The trust domain.
     pub domain: TrustDomain,
     /// The identity.
@@ -70,7 +70,7 @@ pub struct Wanted {
 
 /// A certificate with its key and trusted roots; not verified yet.
 #[derive(Debug)]
-pub struct Obtained {
+pub struct IssuedCertificate {
     /// The PEM data.
     pub files: PemFiles,
 }
@@ -86,16 +86,16 @@ pub enum SourceError {
     Remote(#[from] CaClientError),
     /// The response is invalid.
     #[error("invalid response from the certificate authority")]
-    Answer(#[source] serde_json::Error),
+    InvalidResponse(#[source] serde_json::Error),
     /// Authorities over the network require authorization.
     #[error("neither a join token nor a certificate is available")]
-    NoProof,
+    NoCredential,
     /// A bug in this program.
     #[error("the TLS library rejected its configuration")]
     Tls(#[from] crate::identity::TlsSetupError),
     /// The runtime is shutting down.
     #[error("the process is shutting down")]
-    Leaving,
+    ShuttingDown,
 }
 
 impl SourceError {
@@ -120,29 +120,34 @@ impl CertificateSource {
     ///
     /// # Errors
     /// See [`SourceError`]. A token may be used up even so, if a response was lost.
-    pub async fn certificate(&self, proof: Proof<'_>, wanted: &Wanted) -> Result<Obtained, SourceError> {
+    pub async fn certificate(
+        &self,
+        credential: Credential<'_>,
+        spec: &CertificateRequest,
+    ) -> Result<IssuedCertificate, SourceError> {
         let servers = match self {
-            Self::Local(authority) => return local_certificate(Arc::clone(authority), wanted.clone()).await,
+            Self::Local(authority) => return local_certificate(Arc::clone(authority), spec.clone()).await,
             Self::Remote(servers) => servers,
         };
-        let KeyRequest { key, request } = KeyRequest::new(&wanted.own).map_err(SourceError::Local)?;
-        let (call, token) = match proof {
-            Proof::Token(token) => {
-                (AuthorityCall::joining(&wanted.domain, token.pins())?, Some(token.reveal()))
+        let KeyRequest { key, request } = KeyRequest::new(&spec.own).map_err(SourceError::Local)?;
+        let (call, token) = match credential {
+            Credential::Token(token) => {
+                (AuthorityClientTls::joining(&spec.domain, token.pins())?, Some(token.reveal()))
             }
-            Proof::Member(material) => (AuthorityCall::member(material)?, None),
-            Proof::Nothing => return Err(SourceError::NoProof),
+            Credential::Member(material) => (AuthorityClientTls::member(material)?, None),
+            Credential::Nothing => return Err(SourceError::NoCredential),
         };
-        let asked = SigningRequest {
+        let signing_request = SigningRequest {
             csr: request,
-            node: wanted.node.as_ref().map(ToString::to_string),
+            node: spec.node.as_ref().map(ToString::to_string),
             token,
-            ttl_seconds: Some(wanted.ttl.as_secs()),
+            ttl_seconds: Some(spec.ttl.as_secs()),
         };
-        let body = Bytes::from(serde_json::to_vec(&asked).map_err(SourceError::Answer)?);
-        let answer = ask(servers, &call, &Method::POST, CERTIFICATES, &body).await?;
-        let answer: SigningAnswer = serde_json::from_slice(&answer).map_err(SourceError::Answer)?;
-        Ok(obtained(answer, &key))
+        let body = Bytes::from(serde_json::to_vec(&signing_request).map_err(SourceError::InvalidResponse)?);
+        let response = request_any(servers, &call, &Method::POST, CERTIFICATES_PATH, &body).await?;
+        let response: SigningResponse =
+            serde_json::from_slice(&response).map_err(SourceError::InvalidResponse)?;
+        Ok(into_issued(response, &key))
     }
 
     /// Fetches the trust bundle, and reports that the holder of `material` uses `roots`.
@@ -153,40 +158,43 @@ impl CertificateSource {
         let servers = match self {
             Self::Local(authority) => {
                 let (authority, facts, roots) =
-                    (Arc::clone(authority), material.leaf.facts.clone(), roots.to_vec());
+                    (Arc::clone(authority), material.leaf.info.clone(), roots.to_vec());
                 return blocking(move || local_bundle(&authority, &facts, &roots)).await;
             }
             Self::Remote(servers) => servers,
         };
-        let target = format!("{BUNDLE}?{IN_USE}{}", Fingerprint::of(roots));
-        let call = AuthorityCall::member(material)?;
-        let answer = ask(servers, &call, &Method::GET, &target, &Bytes::new()).await?;
-        serde_json::from_slice(&answer).map_err(SourceError::Answer)
+        let target = format!("{BUNDLE_PATH}?{IN_USE_PARAM}{}", Fingerprint::of(roots));
+        let call = AuthorityClientTls::member(material)?;
+        let response = request_any(servers, &call, &Method::GET, &target, &Bytes::new()).await?;
+        serde_json::from_slice(&response).map_err(SourceError::InvalidResponse)
     }
 }
 
-fn obtained(answer: SigningAnswer, key: &PrivateKeyPem) -> Obtained {
-    Obtained {
+fn into_issued(response: SigningResponse, key: &PrivateKeyPem) -> IssuedCertificate {
+    IssuedCertificate {
         files: PemFiles {
-            chain: answer.certificate.into_bytes(),
+            chain: response.certificate.into_bytes(),
             key: key.reveal().as_bytes().to_vec(),
-            roots: answer.bundle.into_bytes(),
-            lists: answer.crl.into_bytes(),
-            others: Vec::new(),
+            roots: response.bundle.into_bytes(),
+            crls: response.crl.into_bytes(),
+            federated: Vec::new(),
         },
     }
 }
 
-async fn local_certificate(authority: Arc<Authority>, wanted: Wanted) -> Result<Obtained, SourceError> {
+async fn local_certificate(
+    authority: Arc<Authority>,
+    spec: CertificateRequest,
+) -> Result<IssuedCertificate, SourceError> {
     blocking(move || {
-        let order = CertificateSpec { identity: wanted.own, node: wanted.node, ttl: Some(wanted.ttl) };
+        let order = CertificateSpec { identity: spec.own, node: spec.node, ttl: Some(spec.ttl) };
         let issued = authority.issue(&order, clock::wall()).map_err(SourceError::Local)?;
-        Ok(obtained(issued.signed.into(), &issued.key))
+        Ok(into_issued(issued.signed.into(), &issued.key))
     })
     .await
 }
 
-fn local_bundle(authority: &Authority, facts: &Facts, roots: &[u8]) -> Result<Bundle, SourceError> {
+fn local_bundle(authority: &Authority, facts: &CertificateInfo, roots: &[u8]) -> Result<Bundle, SourceError> {
     let now = clock::wall();
     let published = authority.published(now).map_err(SourceError::Local)?;
     if published.bundle.as_bytes() == roots
@@ -200,27 +208,29 @@ fn local_bundle(authority: &Authority, facts: &Facts, roots: &[u8]) -> Result<Bu
 async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, SourceError> + Send + 'static,
 ) -> Result<T, SourceError> {
-    tokio::task::spawn_blocking(work).await.unwrap_or(Err(SourceError::Leaving))
+    tokio::task::spawn_blocking(work).await.unwrap_or(Err(SourceError::ShuttingDown))
 }
 
 /// Returns the first successful response. Cancel-safe: dropping the future closes the connection, but the request may
 /// still be processed.
-async fn ask(
+async fn request_any(
     servers: &[EndpointAddress],
-    call: &AuthorityCall,
+    call: &AuthorityClientTls,
     method: &Method,
     target: &str,
     body: &Bytes,
 ) -> Result<Bytes, CaClientError> {
-    let nobody = if servers.is_empty() { "`mtls.ca.servers` is empty" } else { "" };
-    let mut error = CaClientError { text: nobody.to_owned(), is_refused: false };
+    let initial_text = if servers.is_empty() { "`mtls.ca.servers` is empty" } else { "" };
+    let mut error = CaClientError { text: initial_text.to_owned(), is_refused: false };
     for server in servers {
-        let asked = tokio::time::timeout(LIMIT, ask_one(server, call, method, target, body)).await;
-        let failure =
-            match asked.unwrap_or_else(|_| Err(unreachable(format!("no response within {LIMIT:?}")))) {
-                Ok(answer) => return Ok(answer),
-                Err(failure) => failure,
-            };
+        let result =
+            tokio::time::timeout(REQUEST_TIMEOUT, request_one(server, call, method, target, body)).await;
+        let failure = match result
+            .unwrap_or_else(|_| Err(unreachable(format!("no response within {REQUEST_TIMEOUT:?}"))))
+        {
+            Ok(response) => return Ok(response),
+            Err(failure) => failure,
+        };
         error.is_refused |= failure.is_refused;
         let separator = if error.text.is_empty() { "" } else { "; " };
         // Writing to memory cannot fail.
@@ -237,16 +247,16 @@ fn refused(text: String) -> CaClientError {
     CaClientError { text, is_refused: true }
 }
 
-async fn ask_one(
+async fn request_one(
     server: &EndpointAddress,
-    call: &AuthorityCall,
+    call: &AuthorityClientTls,
     method: &Method,
     target: &str,
     body: &Bytes,
 ) -> Result<Bytes, CaClientError> {
     let failed = |error: &dyn std::error::Error| unreachable(with_cause(error));
-    let stream = net::dial(server, STEP_LIMIT).await.map_err(|error| failed(&error))?;
-    let secured = tls::connect(stream, TlsTarget::Authority(call), Alpn::Http1, STEP_LIMIT).await;
+    let stream = net::dial(server, CONNECT_TIMEOUT).await.map_err(|error| failed(&error))?;
+    let secured = tls::connect(stream, TlsTarget::Authority(call), Alpn::Http1, CONNECT_TIMEOUT).await;
     let stream = secured.map_err(|error| refused(format!("TLS: {error}")))?;
     let (mut sender, connection) =
         http1::handshake(TokioIo::new(stream)).await.map_err(|error| failed(&error))?;
@@ -256,10 +266,10 @@ async fn ask_one(
         .header(HOST, "outrigger-ca")
         .body(Full::new(body.clone()))
         .map_err(|error| failed(&error))?;
-    let answered = async {
+    let exchange = async {
         let response = sender.send_request(request).await.map_err(|error| failed(&error))?;
         let status = response.status();
-        let body = Limited::new(response.into_body(), MAX_ANSWER).collect().await;
+        let body = Limited::new(response.into_body(), MAX_RESPONSE).collect().await;
         let body = body.map_err(|error| unreachable(format!("incomplete response: {error}")))?;
         match status {
             StatusCode::OK => Ok(body.to_bytes()),
@@ -269,14 +279,14 @@ async fn ask_one(
             other => Err(unreachable(format!("HTTP status {other}"))),
         }
     };
-    let mut answered = std::pin::pin!(answered);
+    let mut exchange = std::pin::pin!(exchange);
     let mut connection = std::pin::pin!(connection);
     tokio::select! {
         // The response may be complete at the moment when the connection ends.
         biased;
-        answer = &mut answered => answer,
+        response = &mut exchange => response,
         ended = &mut connection => match ended {
-            Ok(()) => answered.await,
+            Ok(()) => exchange.await,
             // A server that rejects our certificate sends its alert after our side of the handshake (RFC 8446
             // §4.4.2.4), so the error appears here.
             Err(error) => Err(match std::error::Error::source(&error) {

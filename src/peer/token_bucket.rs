@@ -7,27 +7,27 @@ use crate::types::Mono;
 pub(super) struct TokenBucket {
     per_second: f64,
     burst: f64,
-    left: f64,
-    last: Mono,
+    tokens: f64,
+    last_refill: Mono,
 }
 
 impl TokenBucket {
     /// Creates a full bucket of size `burst`.
     pub(super) fn new(per_second: u32, burst: u32, now: Mono) -> Self {
         let burst = f64::from(burst);
-        Self { per_second: f64::from(per_second), burst, left: burst, last: now }
+        Self { per_second: f64::from(per_second), burst, tokens: burst, last_refill: now }
     }
 
     /// Takes a token; returns whether there was one.
     pub(super) fn take(&mut self, now: Mono) -> bool {
-        let since = now.since(self.last).as_secs_f64();
-        self.last = now;
-        self.left = (self.left + since * self.per_second).min(self.burst);
-        let is_there = self.left >= 1.0;
-        if is_there {
-            self.left -= 1.0;
+        let elapsed = now.since(self.last_refill).as_secs_f64();
+        self.last_refill = now;
+        self.tokens = (self.tokens + elapsed * self.per_second).min(self.burst);
+        let has_token = self.tokens >= 1.0;
+        if has_token {
+            self.tokens -= 1.0;
         }
-        is_there
+        has_token
     }
 }
 

@@ -37,7 +37,7 @@ impl SessionId {
 
 impl AffinityParams {
     /// Returns the endpoint that the request's cookie names. A malformed value is ignored.
-    pub fn asked_for(&self, headers: &HeaderMap) -> Option<SessionId> {
+    pub fn requested_session(&self, headers: &HeaderMap) -> Option<SessionId> {
         SessionId::parse(cookie(headers, self.cookie.as_bytes())?)
     }
 
@@ -68,7 +68,7 @@ mod tests {
         let mut headers = HeaderMap::new();
         let pair = field.split(';').next().unwrap();
         headers.insert("cookie", format!("a=b; {pair}; c=d").parse().unwrap());
-        assert_eq!(params(None).asked_for(&headers), Some(session));
+        assert_eq!(params(None).requested_session(&headers), Some(session));
         assert_ne!(SessionId::of("10.0.0.2:80"), session);
     }
 
@@ -79,7 +79,7 @@ mod tests {
         {
             let mut headers = HeaderMap::new();
             headers.insert("cookie", format!("sid={value}").parse().unwrap());
-            assert_eq!(params(None).asked_for(&headers), None, "{value}");
+            assert_eq!(params(None).requested_session(&headers), None, "{value}");
         }
     }
 }

@@ -9,7 +9,7 @@ use std::{
     time::Duration,
 };
 
-use self::state::Word;
+use self::state::BreakerState;
 use super::{
     classify::{CountedErrors, Outcome, Sample},
     window::{Tick, Window},
@@ -63,7 +63,7 @@ pub struct SlowCalls {
     pub percent: u32,
 }
 
-/// Permission for one attempt. Return it with [`Breaker::settle`] or [`Breaker::cancel`].
+/// Permission for one attempt. Return it with [`Breaker::record`] or [`Breaker::cancel`].
 #[derive(Debug, PartialEq, Eq)]
 #[must_use]
 pub struct Ticket {
@@ -128,7 +128,7 @@ pub struct Breaker {
     failed: Window,
     slow: Window,
     /// Time of the last state change and cause of the last opening, for display.
-    changed: AtomicU64,
+    changed_at: AtomicU64,
     cause: AtomicU8,
     /// Seed of the jitter; differs between circuits and sidecars.
     seed: u64,
@@ -145,24 +145,24 @@ impl Breaker {
     /// Requests an attempt at `now`. Settle or cancel the ticket afterwards.
     pub fn admit(&self, params: &BreakerParams, now: Mono) -> Admit {
         loop {
-            let word = Word::unpack(self.state.load(Acquire));
-            let (next, first) = match word.circuit {
+            let state = BreakerState::unpack(self.state.load(Acquire));
+            let (next, first) = match state.circuit {
                 Circuit::Closed => {
-                    return Admit::Yes(Ticket { period: word.period, is_probe: false });
+                    return Admit::Yes(Ticket { period: state.period, is_probe: false });
                 }
-                Circuit::Open if now < word.until => return Admit::No { retry_at: word.until },
-                Circuit::Open => (word.half_open(now.after(params.probe_timeout)), true),
-                Circuit::HalfOpen if word.outstanding() > 0 && now >= word.until => {
-                    (word.another(now.after(params.probe_timeout)), false)
+                Circuit::Open if now < state.until => return Admit::No { retry_at: state.until },
+                Circuit::Open => (state.half_open(now.after(params.probe_timeout)), true),
+                Circuit::HalfOpen if state.outstanding() > 0 && now >= state.until => {
+                    (state.replace_probe(now.after(params.probe_timeout)), false)
                 }
-                Circuit::HalfOpen if word.taken >= params.half_open_requests => {
-                    return Admit::No { retry_at: word.until };
+                Circuit::HalfOpen if state.admitted >= params.half_open_requests => {
+                    return Admit::No { retry_at: state.until };
                 }
-                Circuit::HalfOpen => (word.one_more(now.after(params.probe_timeout)), false),
+                Circuit::HalfOpen => (state.add_probe(now.after(params.probe_timeout)), false),
             };
-            if self.exchange(word, next) {
+            if self.try_transition(state, next) {
                 if first {
-                    self.changed.store(now.as_nanos(), Relaxed);
+                    self.changed_at.store(now.as_nanos(), Relaxed);
                 }
                 return Admit::Probe { ticket: Ticket { period: next.period, is_probe: true }, first };
             }
@@ -171,18 +171,18 @@ impl Breaker {
 
     /// Admits an attempt regardless of the state, for when no other endpoint is left. If it succeeds, the circuit closes.
     pub fn force_admit(&self) -> Ticket {
-        Ticket { period: Word::unpack(self.state.load(Acquire)).period, is_probe: false }
+        Ticket { period: BreakerState::unpack(self.state.load(Acquire)).period, is_probe: false }
     }
 
     /// Ends the open time early because the endpoint seems to have recovered: the next attempt is the probe. Returns
     /// whether the circuit was open.
     pub fn probe_now(&self) -> bool {
         loop {
-            let word = Word::unpack(self.state.load(Acquire));
-            if word.circuit != Circuit::Open || word.until == Mono::ZERO {
+            let state = BreakerState::unpack(self.state.load(Acquire));
+            if state.circuit != Circuit::Open || state.until == Mono::ZERO {
                 return false;
             }
-            if self.exchange(word, word.waiting()) {
+            if self.try_transition(state, state.ready_to_probe()) {
                 return true;
             }
         }
@@ -192,22 +192,22 @@ impl Breaker {
     /// call.
     pub fn may_admit(&self, params: &BreakerParams, now: Mono) -> bool {
         let bits = self.state.load(Acquire);
-        Word::is_closed(bits) || Self::retry_at_of(Word::unpack(bits), params, now).is_none()
+        BreakerState::is_closed(bits) || Self::retry_at_of(BreakerState::unpack(bits), params, now).is_none()
     }
 
     /// Returns when the next attempt may be admitted; `None` means now. While all probes are in flight it returns
     /// `now`, because they may end at any moment.
     pub fn retry_at(&self, params: &BreakerParams, now: Mono) -> Option<Mono> {
-        Self::retry_at_of(Word::unpack(self.state.load(Acquire)), params, now)
+        Self::retry_at_of(BreakerState::unpack(self.state.load(Acquire)), params, now)
     }
 
-    fn retry_at_of(word: Word, params: &BreakerParams, now: Mono) -> Option<Mono> {
-        let full = word.outstanding() > 0 && word.taken >= params.half_open_requests;
-        match word.circuit {
+    fn retry_at_of(state: BreakerState, params: &BreakerParams, now: Mono) -> Option<Mono> {
+        let full = state.outstanding() > 0 && state.admitted >= params.half_open_requests;
+        match state.circuit {
             // After its probe timeout, a half-open circuit admits another probe.
-            _ if now >= word.until => None,
+            _ if now >= state.until => None,
             Circuit::Closed => None,
-            Circuit::Open => Some(word.until),
+            Circuit::Open => Some(state.until),
             Circuit::HalfOpen => full.then_some(now),
         }
     }
@@ -215,7 +215,7 @@ impl Breaker {
     /// Returns a ticket with the result of the attempt, which ended at `now`. Returns the state change, if there was
     /// one. `may_open` is called before a closed circuit opens and can prevent it.
     #[expect(clippy::needless_pass_by_value, reason = "a ticket is used once")]
-    pub fn settle(
+    pub fn record(
         &self,
         ticket: Ticket,
         sample: &Sample,
@@ -223,28 +223,28 @@ impl Breaker {
         now: Mono,
         may_open: impl FnOnce() -> bool,
     ) -> Option<Transition> {
-        let word = Word::unpack(self.state.load(Acquire));
-        if word.period != ticket.period {
+        let state = BreakerState::unpack(self.state.load(Acquire));
+        if state.period != ticket.period {
             return None;
         }
         let slow = params.slow_calls.is_some_and(|slow| sample.latency > slow.duration);
-        let failed = params.errors.count(sample.outcome) || slow;
+        let failed = params.errors.counts_as_failure(sample.outcome) || slow;
         if ticket.is_probe {
-            return self.settle_probe(ticket.period, failed, sample.retry_after, params, now);
+            return self.record_probe(ticket.period, failed, sample.retry_after, params, now);
         }
-        if word.circuit != Circuit::Closed {
-            return if failed { None } else { self.close(word, now) };
+        if state.circuit != Circuit::Closed {
+            return if failed { None } else { self.close(state, now) };
         }
         let cause = self.count(sample.outcome, slow, params, now)?;
         if !may_open() {
             return None;
         }
         // Failures soon after closing are a relapse: the open time keeps growing.
-        let relapsed = self.streak.load(Relaxed) > 0 && now < word.until.after(params.window);
+        let relapsed = self.streak.load(Relaxed) > 0 && now < state.until.after(params.window);
         if !relapsed {
             self.streak.store(0, Relaxed);
         }
-        self.reopen(word, cause, sample.retry_after, params, now)
+        self.reopen(state, cause, sample.retry_after, params, now)
     }
 
     /// Returns the ticket of an attempt without a result. The slot of a probe is free again.
@@ -254,13 +254,14 @@ impl Breaker {
             return;
         }
         loop {
-            let word = Word::unpack(self.state.load(Acquire));
-            if word.period != ticket.period || word.circuit != Circuit::HalfOpen || word.outstanding() == 0 {
+            let state = BreakerState::unpack(self.state.load(Acquire));
+            if state.period != ticket.period || state.circuit != Circuit::HalfOpen || state.outstanding() == 0
+            {
                 return;
             }
             // Without any probe the circuit is open again, and the next attempt is the first probe.
-            let next = if word.taken == 1 { word.waiting() } else { word.one_less() };
-            if self.exchange(word, next) {
+            let next = if state.admitted == 1 { state.ready_to_probe() } else { state.cancel_probe() };
+            if self.try_transition(state, next) {
                 return;
             }
         }
@@ -268,9 +269,9 @@ impl Breaker {
 
     /// Returns the state at `now`. An open circuit whose open time is over counts as half-open.
     pub fn circuit(&self, now: Mono) -> Circuit {
-        let word = Word::unpack(self.state.load(Acquire));
-        match word.circuit {
-            Circuit::Open if now >= word.until => Circuit::HalfOpen,
+        let state = BreakerState::unpack(self.state.load(Acquire));
+        match state.circuit {
+            Circuit::Open if now >= state.until => Circuit::HalfOpen,
             circuit => circuit,
         }
     }
@@ -278,7 +279,7 @@ impl Breaker {
     /// Returns the time of the last state change and the cause of the last opening, for display; `None` if the circuit
     /// never changed.
     pub fn last_change(&self) -> Option<(Mono, TripCause)> {
-        let at = self.changed.load(Relaxed);
+        let at = self.changed_at.load(Relaxed);
         let cause = TripCause::ALL.get(usize::from(self.cause.load(Relaxed))).copied()?;
         (at > 0).then_some((Mono::from_nanos(at), cause))
     }
@@ -293,24 +294,24 @@ impl Breaker {
         if slow {
             self.slow.add(tick);
         }
-        if !params.errors.count(outcome) {
+        if !params.errors.counts_as_failure(outcome) {
             // Usually zero already, and a load is cheaper than a store to a cache line that all threads read.
             if self.consecutive.load(Relaxed) != 0 {
                 self.consecutive.store(0, Relaxed);
             }
             self.ok.add(tick);
-            return if slow { self.share(tick, params) } else { None };
+            return if slow { self.check_rates(tick, params) } else { None };
         }
         self.failed.add(tick);
-        let in_a_row = self.consecutive.fetch_add(1, Relaxed).saturating_add(1);
-        if params.consecutive_errors > 0 && in_a_row >= params.consecutive_errors {
+        let consecutive = self.consecutive.fetch_add(1, Relaxed).saturating_add(1);
+        if params.consecutive_errors > 0 && consecutive >= params.consecutive_errors {
             return Some(TripCause::Consecutive);
         }
-        self.share(tick, params)
+        self.check_rates(tick, params)
     }
 
     /// Checks the rates in the window. Only needed after a failure or a slow response, since nothing else raises them.
-    fn share(&self, tick: Tick, params: &BreakerParams) -> Option<TripCause> {
+    fn check_rates(&self, tick: Tick, params: &BreakerParams) -> Option<TripCause> {
         let failed = self.failed.sum(tick);
         let total = failed + self.ok.sum(tick);
         if total < u64::from(params.min_requests) {
@@ -324,7 +325,7 @@ impl Breaker {
         slow.then_some(TripCause::SlowCalls)
     }
 
-    fn settle_probe(
+    fn record_probe(
         &self,
         period: u16,
         failed: bool,
@@ -333,16 +334,16 @@ impl Breaker {
         now: Mono,
     ) -> Option<Transition> {
         loop {
-            let word = Word::unpack(self.state.load(Acquire));
-            if word.circuit != Circuit::HalfOpen || word.period != period {
+            let state = BreakerState::unpack(self.state.load(Acquire));
+            if state.circuit != Circuit::HalfOpen || state.period != period {
                 return None;
             }
-            let next = word.one_passed();
+            let next = state.probe_succeeded();
             let transition = if failed {
-                self.reopen(word, TripCause::ProbeFailed, retry_after, params, now)
-            } else if next.passed >= params.half_open_requests {
-                self.close(word, now)
-            } else if self.exchange(word, next) {
+                self.reopen(state, TripCause::ProbeFailed, retry_after, params, now)
+            } else if next.succeeded >= params.half_open_requests {
+                self.close(state, now)
+            } else if self.try_transition(state, next) {
                 return None;
             } else {
                 None
@@ -354,21 +355,21 @@ impl Breaker {
         }
     }
 
-    /// Closes the circuit that was in state `word`; `None` if another thread changed it first.
-    fn close(&self, word: Word, now: Mono) -> Option<Transition> {
+    /// Closes the circuit that was in state `state`; `None` if another thread changed it first.
+    fn close(&self, state: BreakerState, now: Mono) -> Option<Transition> {
         // Cleared before the circuit closes: afterwards other threads already count.
         self.consecutive.store(0, Relaxed);
         [&self.ok, &self.failed, &self.slow].into_iter().for_each(Window::clear);
-        self.exchange(word, word.closed(now)).then(|| {
-            self.changed.store(now.as_nanos(), Relaxed);
+        self.try_transition(state, state.closed(now)).then(|| {
+            self.changed_at.store(now.as_nanos(), Relaxed);
             Transition::Closed
         })
     }
 
-    /// Opens the circuit that was in state `word`; `None` if another thread changed it first.
+    /// Opens the circuit that was in state `state`; `None` if another thread changed it first.
     fn reopen(
         &self,
-        word: Word,
+        state: BreakerState,
         cause: TripCause,
         retry_after: Option<Duration>,
         params: &BreakerParams,
@@ -376,22 +377,23 @@ impl Breaker {
     ) -> Option<Transition> {
         let streak = self.streak.load(Relaxed);
         // `min(max, open_time * 2^k)`, or the `Retry-After` of the endpoint within the same bounds.
-        let most = params.max_open_time.max(params.open_time);
-        let own = params.open_time.saturating_mul(1_u32.checked_shl(streak).unwrap_or(u32::MAX)).min(most);
-        let time = retry_after.map_or(own, |asked| asked.clamp(params.open_time, most));
+        let max_time = params.max_open_time.max(params.open_time);
+        let backoff =
+            params.open_time.saturating_mul(1_u32.checked_shl(streak).unwrap_or(u32::MAX)).min(max_time);
+        let time = retry_after.map_or(backoff, |requested| requested.clamp(params.open_time, max_time));
         // Up to 50 % longer, so that sidecars that opened at the same time do not probe at the same time.
-        let jitter = fastrand::Rng::with_seed(self.seed ^ u64::from(word.period)).f64() * 0.5;
-        let next = word.open(now.after(time.mul_f64(1.0 + jitter)));
-        if !self.exchange(word, next) {
+        let jitter = fastrand::Rng::with_seed(self.seed ^ u64::from(state.period)).f64() * 0.5;
+        let next = state.open(now.after(time.mul_f64(1.0 + jitter)));
+        if !self.try_transition(state, next) {
             return None;
         }
         self.streak.store(streak.saturating_add(1), Relaxed);
-        self.changed.store(now.as_nanos(), Relaxed);
+        self.changed_at.store(now.as_nanos(), Relaxed);
         self.cause.store(cause as u8, Relaxed);
         Some(Transition::Opened { cause, until: next.until })
     }
 
-    fn exchange(&self, from: Word, to: Word) -> bool {
+    fn try_transition(&self, from: BreakerState, to: BreakerState) -> bool {
         self.state.compare_exchange(from.pack(), to.pack(), AcqRel, Acquire).is_ok()
     }
 }

@@ -56,7 +56,7 @@ impl Canary {
     /// Returns the conditions for a successful step.
     pub fn conditions(&self) -> Conditions {
         Conditions {
-            every: Duration::from_millis(self.every_ms),
+            min_duration: Duration::from_millis(self.every_ms),
             max_error_percent: self.max_error_percent,
             max_p99: self.max_p99_ms.map(Duration::from_millis),
             min_requests: self.min_requests,
@@ -67,15 +67,15 @@ impl Canary {
     ///
     /// # Errors
     /// A description of the first mistake.
-    pub fn check(&self) -> Result<(), String> {
+    pub fn validate(&self) -> Result<(), String> {
         let ascends = self.steps.is_sorted_by(|one, next| one < next);
         match &*self.steps {
             [] => return Err("no steps given".to_owned()),
             [first, .., last] | [first @ last] if *first == 0 || *last > 100 || !ascends => {
                 return Err("steps must be ascending percentages from 1 to 100".to_owned());
             }
-            _ if self.steps.len() > MOST_STEPS => {
-                return Err(format!("more than {MOST_STEPS} steps given"));
+            _ if self.steps.len() > MAX_STEPS => {
+                return Err(format!("more than {MAX_STEPS} steps given"));
             }
             _ => {}
         }
@@ -89,17 +89,19 @@ impl Canary {
     }
 
     /// Returns the canary after `decision`; `None` if nothing changes.
-    pub fn after(&self, decision: &Decision) -> Option<Self> {
+    pub fn apply(&self, decision: &Decision) -> Option<Self> {
         match (self.state, decision) {
-            (CanaryState::Running | CanaryState::Paused, Decision::RollBack(why)) => Some(self.back(why)),
-            (CanaryState::Running, Decision::Advance) => Some(self.next()),
+            (CanaryState::Running | CanaryState::Paused, Decision::RollBack(reason)) => {
+                Some(self.roll_back(reason))
+            }
+            (CanaryState::Running, Decision::Advance) => Some(self.advance()),
             (CanaryState::Promoted | CanaryState::RolledBack, _)
             | (_, Decision::Wait(_) | Decision::Advance) => None,
         }
     }
 
     /// Advances to the next step.
-    fn next(&self) -> Self {
+    fn advance(&self) -> Self {
         let (percent, state, reason) = match self.steps.iter().find(|step| **step > self.percent) {
             Some(step) => (*step, self.state, None),
             None if self.percent == 100 => (100, CanaryState::Promoted, Some("all steps succeeded")),
@@ -112,18 +114,18 @@ impl Canary {
     }
 
     /// Sends all requests to the old version again.
-    pub fn back(&self, why: &str) -> Self {
-        let reason = Some(format!("at {} %: {why}", self.percent));
+    pub fn roll_back(&self, cause: &str) -> Self {
+        let reason = Some(format!("at {} %: {cause}", self.percent));
         Self { percent: 0, state: CanaryState::RolledBack, reason, ..self.clone() }
     }
 
     /// Sends all requests to the new version.
-    pub fn promoted(&self, why: &str) -> Self {
-        Self { percent: 100, state: CanaryState::Promoted, reason: Some(why.to_owned()), ..self.clone() }
+    pub fn promote(&self, reason: &str) -> Self {
+        Self { percent: 100, state: CanaryState::Promoted, reason: Some(reason.to_owned()), ..self.clone() }
     }
 }
 
-const MOST_STEPS: usize = 50;
+const MAX_STEPS: usize = 50;
 
 #[cfg(test)]
 mod tests;

@@ -52,7 +52,7 @@ pub enum CountedErrors {
 
 impl CountedErrors {
     /// Whether an attempt with this result counts as a failure.
-    pub const fn count(self, outcome: Outcome) -> bool {
+    pub const fn counts_as_failure(self, outcome: Outcome) -> bool {
         match outcome {
             Outcome::LocalOrigin | Outcome::GatewayError => true,
             Outcome::ServerError => matches!(self, Self::ServerErrors),
@@ -123,7 +123,7 @@ mod tests {
 
     #[test]
     fn a_500_counts_against_an_endpoint_only_where_that_is_configured() {
-        let counted = |errors: CountedErrors| Outcome::ALL.map(|outcome| errors.count(outcome));
+        let counted = |errors: CountedErrors| Outcome::ALL.map(|outcome| errors.counts_as_failure(outcome));
         assert_eq!(counted(CountedErrors::Gateway), [false, false, false, true, true]);
         assert_eq!(counted(CountedErrors::ServerErrors), [false, false, true, true, true]);
     }

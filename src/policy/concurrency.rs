@@ -1,6 +1,6 @@
 //! Adaptive concurrency: learns from response times how many requests the application can handle at once, with the
 //! Gradient2 algorithm of Netflix's concurrency-limits. If responses take longer than in the past, the limit shrinks
-//! until they no longer do. No requests are held back to measure a baseline. [`fits`] applies the priority classes.
+//! until they no longer do. No requests are held back to measure a baseline. [`admits`] applies the priority classes.
 
 use std::time::Duration;
 
@@ -11,11 +11,11 @@ const TOLERANCE: f64 = 1.5;
 /// Smoothing factor of each update.
 const SMOOTHING: f64 = 0.2;
 /// Lower bound of the gradient: the smallest factor for the limit in one step.
-const LEAST_GRADIENT: f64 = 0.5;
+const MIN_GRADIENT: f64 = 0.5;
 /// Windows in the long-term latency average: ten minutes of one second each.
 const LONG_WINDOWS: f64 = 600.0;
 /// Windows during which the long-term average is a plain mean.
-const WARM_UP: u32 = 10;
+const WARM_UP_WINDOWS: u32 = 10;
 
 /// Settings of the concurrency limit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -52,7 +52,7 @@ pub struct Window {
 #[derive(Clone, Copy, Debug)]
 pub struct Gradient2 {
     limit: f64,
-    long: f64,
+    long_rtt: f64,
     windows: u32,
 }
 
@@ -67,7 +67,7 @@ impl ConcurrencyParams {
 impl Gradient2 {
     /// Creates the initial limit.
     pub fn new(params: &ConcurrencyParams) -> Self {
-        Self { limit: f64::from(params.initial()), long: 0.0, windows: 0 }
+        Self { limit: f64::from(params.initial()), long_rtt: 0.0, windows: 0 }
     }
 
     /// Returns the current limit.
@@ -78,24 +78,24 @@ impl Gradient2 {
 
     /// Updates the limit from one window.
     pub fn update(&mut self, params: &ConcurrencyParams, window: Window) {
-        let short = window.latency.as_secs_f64();
-        if short <= 0.0 {
+        let short_rtt = window.latency.as_secs_f64();
+        if short_rtt <= 0.0 {
             return;
         }
         self.windows = self.windows.saturating_add(1);
-        self.long = if self.windows <= WARM_UP {
-            self.long + (short - self.long) / f64::from(self.windows)
+        self.long_rtt = if self.windows <= WARM_UP_WINDOWS {
+            self.long_rtt + (short_rtt - self.long_rtt) / f64::from(self.windows)
         } else {
-            self.long + (short - self.long) * 2.0 / (LONG_WINDOWS + 1.0)
+            self.long_rtt + (short_rtt - self.long_rtt) * 2.0 / (LONG_WINDOWS + 1.0)
         };
         // After a long period of high latency, the average falls faster than it rose.
-        if self.long > 2.0 * short {
-            self.long *= 0.95;
+        if self.long_rtt > 2.0 * short_rtt {
+            self.long_rtt *= 0.95;
         }
         let (min, max) = (f64::from(params.min), f64::from(params.max.max(params.min)));
         // The limit can only be evaluated if at least half of it is used.
         if f64::from(window.in_flight) >= self.limit / 2.0 {
-            let gradient = (TOLERANCE * self.long / short).clamp(LEAST_GRADIENT, 1.0);
+            let gradient = (TOLERANCE * self.long_rtt / short_rtt).clamp(MIN_GRADIENT, 1.0);
             let queue = self.limit.sqrt();
             let target = gradient * self.limit + queue;
             self.limit = (1.0 - SMOOTHING) * self.limit + SMOOTHING * target;
@@ -106,7 +106,7 @@ impl Gradient2 {
 
 /// Whether a request of this class fits in addition to `in_flight` others. Lower classes may use only a part of the
 /// limit, so they are rejected first.
-pub fn fits(limit: u32, in_flight: u32, priority: Priority) -> bool {
+pub fn admits(limit: u32, in_flight: u32, priority: Priority) -> bool {
     let share = u64::from(limit) * u64::from(priority.share_percent()) / 100;
     u64::from(in_flight) < share.max(1)
 }
@@ -189,10 +189,10 @@ mod tests {
     #[test]
     fn lower_classes_are_refused_first_and_one_request_always_fits() {
         let refused_at =
-            |priority| (0..200).find(|in_flight| !fits(100, *in_flight, priority)).unwrap_or_default();
+            |priority| (0..200).find(|in_flight| !admits(100, *in_flight, priority)).unwrap_or_default();
         assert_eq!(refused_at(Priority::Sheddable), 75);
         assert_eq!(refused_at(Priority::Default), 90);
         assert_eq!(refused_at(Priority::Critical), 100);
-        assert!(fits(1, 0, Priority::Sheddable));
+        assert!(admits(1, 0, Priority::Sheddable));
     }
 }

@@ -12,17 +12,17 @@ pub const REQUEST_TIMEOUT_MS: HeaderName = HeaderName::from_static("x-request-ti
 pub const GRPC_TIMEOUT: HeaderName = HeaderName::from_static("grpc-timeout");
 
 /// Maximum length of a header value.
-pub(super) const LONGEST: usize = 10;
+pub(super) const MAX_DIGITS: usize = 10;
 
 /// Parses `x-request-timeout-ms`. Returns `None` for a malformed value, which must not fail the request.
 pub fn parse_timeout_ms(value: &[u8]) -> Option<Duration> {
-    digits(value, LONGEST).map(Duration::from_millis)
+    parse_digits(value, MAX_DIGITS).map(Duration::from_millis)
 }
 
 /// Parses `grpc-timeout`.
 pub fn parse_grpc_timeout(value: &[u8]) -> Option<Duration> {
     let (unit, value) = value.split_last()?;
-    let amount = digits(value, 8)?;
+    let amount = parse_digits(value, 8)?;
     Some(match unit {
         b'H' => Duration::from_secs(amount * 3600),
         b'M' => Duration::from_secs(amount * 60),
@@ -36,13 +36,13 @@ pub fn parse_grpc_timeout(value: &[u8]) -> Option<Duration> {
 
 /// Formats `grpc-timeout` for this many milliseconds, at most 10^8 seconds.
 pub fn grpc_timeout(millis: u64) -> String {
-    const MOST: u64 = 99_999_999;
-    if millis <= MOST { format!("{millis}m") } else { format!("{}S", (millis / 1000).min(MOST)) }
+    const MAX_VALUE: u64 = 99_999_999;
+    if millis <= MAX_VALUE { format!("{millis}m") } else { format!("{}S", (millis / 1000).min(MAX_VALUE)) }
 }
 
-/// Parses a number of at most `most` decimal digits.
-pub(super) fn digits(value: &[u8], most: usize) -> Option<u64> {
-    if value.is_empty() || value.len() > most || !value.iter().all(u8::is_ascii_digit) {
+/// Parses a number of at most `max_digits` decimal digits.
+pub(super) fn parse_digits(value: &[u8], max_digits: usize) -> Option<u64> {
+    if value.is_empty() || value.len() > max_digits || !value.iter().all(u8::is_ascii_digit) {
         return None;
     }
     Some(value.iter().fold(0, |number, digit| number * 10 + u64::from(digit - b'0')))

@@ -14,20 +14,20 @@ const DECAY: f32 = 10.0;
 /// Decay time constant of a failure penalty. Shorter, so that a recovered endpoint does not wait a minute for requests.
 const PENALTY_DECAY: f32 = 1.0;
 /// Latency assumed for an endpoint without samples while it has a request in flight (linkerd2-proxy's estimate).
-const UNKNOWN_SECONDS: f32 = 0.030;
+const DEFAULT_LATENCY: f32 = 0.030;
 /// A failure counts as this multiple of the average latency,
 const PENALTY_FACTOR: f32 = 10.0;
 /// but at least this long, or a fast failure of a fast endpoint would hardly count,
-const SHORTEST_PENALTY: f32 = 0.030;
+const MIN_PENALTY: f32 = 0.030;
 /// and at most this long, unless it actually took longer (linkerd2-proxy's penalty).
-const LONGEST_PENALTY: f32 = 5.0;
+const MAX_PENALTY: f32 = 5.0;
 /// Maximum latency, including a `Retry-After` of the endpoint.
-const LONGEST: f32 = 300.0;
+const MAX_LATENCY: f32 = 300.0;
 
 /// Timestamps are in ticks of 2^22 ns, about 4 ms: 31 bits cover 104 days.
 const TICK_BITS: u32 = 22;
 const SECONDS_PER_TICK: f32 = (1_u64 << TICK_BITS) as f32 / 1e9;
-const TICKS: u32 = (1 << 31) - 1;
+const TICK_MASK: u32 = (1 << 31) - 1;
 const PENALISED: u64 = 1 << 31;
 
 /// Moving latency average in one atomic word: the upper half has the seconds as `f32`; the lower half has a flag for a
@@ -43,49 +43,52 @@ impl PeakEwma {
     pub fn observe(&self, sample: &Sample, now: Mono) {
         let latency = sample.latency.as_secs_f32();
         let bad = sample.outcome != super::classify::Outcome::Success;
-        let asked = sample.retry_after.unwrap_or_default().as_secs_f32();
+        let retry_after = sample.retry_after.unwrap_or_default().as_secs_f32();
         let tick = tick(now);
-        let _ = self.0.fetch_update(Relaxed, Relaxed, |word| {
-            let state = EwmaState::of(word);
-            let known = state.decayed(tick);
+        let _ = self.0.fetch_update(Relaxed, Relaxed, |bits| {
+            let state = EwmaState::unpack(bits);
+            let estimate = state.decayed(tick);
             let next = if bad {
-                let penalty = (known * PENALTY_FACTOR).clamp(SHORTEST_PENALTY, LONGEST_PENALTY);
-                known.max(latency).max(penalty).max(asked)
-            } else if state.penalised || latency > known || !state.is_known() {
+                let penalty = (estimate * PENALTY_FACTOR).clamp(MIN_PENALTY, MAX_PENALTY);
+                estimate.max(latency).max(penalty).max(retry_after)
+            } else if state.penalised || latency > estimate || !state.is_known() {
                 latency
             } else {
-                let old = weight_of_old(tick, state.tick, DECAY);
+                let old = decay_factor(tick, state.tick, DECAY);
                 state.seconds * old + latency * (1.0 - old)
             };
-            Some(EwmaState { seconds: next.clamp(f32::MIN_POSITIVE, LONGEST), penalised: bad, tick }.word())
+            Some(
+                EwmaState { seconds: next.clamp(f32::MIN_POSITIVE, MAX_LATENCY), penalised: bad, tick }
+                    .pack(),
+            )
         });
     }
 
     /// Adds an attempt that was abandoned after `waited`. It would have taken longer, so the value counts only if it is
     /// above the current average.
-    pub fn abandoned(&self, waited: Duration, now: Mono) {
-        let (waited, tick) = (waited.as_secs_f32().min(LONGEST), tick(now));
-        let _ = self.0.fetch_update(Relaxed, Relaxed, |word| {
-            let state = EwmaState::of(word);
+    pub fn observe_abandoned(&self, waited: Duration, now: Mono) {
+        let (waited, tick) = (waited.as_secs_f32().min(MAX_LATENCY), tick(now));
+        let _ = self.0.fetch_update(Relaxed, Relaxed, |bits| {
+            let state = EwmaState::unpack(bits);
             let slower = waited > state.decayed(tick);
-            slower.then(|| EwmaState { seconds: waited, penalised: state.penalised, tick }.word())
+            slower.then(|| EwmaState { seconds: waited, penalised: state.penalised, tick }.pack())
         });
     }
 
     /// Returns the cost of one more request in seconds: the latency times the requests in flight, including the new
     /// one. Without new samples the latency decays, so that a slow endpoint is tried again eventually.
     pub fn cost(&self, pending: u32, now: Mono) -> f32 {
-        let state = EwmaState::of(self.0.load(Relaxed));
+        let state = EwmaState::unpack(self.0.load(Relaxed));
         if !state.is_known() {
             // One request measures the endpoint; until it ends, others assume an average latency.
-            return if pending == 0 { 0.0 } else { UNKNOWN_SECONDS * (pending as f32 + 1.0) };
+            return if pending == 0 { 0.0 } else { DEFAULT_LATENCY * (pending as f32 + 1.0) };
         }
         state.decayed(tick(now)) * (pending as f32 + 1.0)
     }
 
     /// Returns the current average; `None` before the first sample.
     pub fn latency(&self, now: Mono) -> Option<Duration> {
-        let state = EwmaState::of(self.0.load(Relaxed));
+        let state = EwmaState::unpack(self.0.load(Relaxed));
         state.is_known().then(|| Duration::from_secs_f32(state.decayed(tick(now))))
     }
 }
@@ -98,15 +101,15 @@ struct EwmaState {
 }
 
 impl EwmaState {
-    fn of(word: u64) -> Self {
+    fn unpack(bits: u64) -> Self {
         Self {
-            seconds: f32::from_bits((word >> 32) as u32),
-            penalised: word & PENALISED != 0,
-            tick: word as u32 & TICKS,
+            seconds: f32::from_bits((bits >> 32) as u32),
+            penalised: bits & PENALISED != 0,
+            tick: bits as u32 & TICK_MASK,
         }
     }
 
-    fn word(self) -> u64 {
+    fn pack(self) -> u64 {
         let penalised = if self.penalised { PENALISED } else { 0 };
         (u64::from(self.seconds.to_bits()) << 32) | penalised | u64::from(self.tick)
     }
@@ -118,18 +121,18 @@ impl EwmaState {
     /// Returns the average, decayed since the last sample.
     fn decayed(self, now: u32) -> f32 {
         let decay = if self.penalised { PENALTY_DECAY } else { DECAY };
-        self.seconds * weight_of_old(now, self.tick, decay)
+        self.seconds * decay_factor(now, self.tick, decay)
     }
 }
 
 fn tick(now: Mono) -> u32 {
-    (now.as_nanos() >> TICK_BITS) as u32 & TICKS
+    (now.as_nanos() >> TICK_BITS) as u32 & TICK_MASK
 }
 
 /// Another thread's sample may be one tick ahead of this clock: that counts as no time, not as 104 days.
-fn weight_of_old(now: u32, then: u32, decay: f32) -> f32 {
-    let ticks = now.wrapping_sub(then) & TICKS;
-    if ticks == 0 || ticks > TICKS / 2 {
+fn decay_factor(now: u32, then: u32, decay: f32) -> f32 {
+    let ticks = now.wrapping_sub(then) & TICK_MASK;
+    if ticks == 0 || ticks > TICK_MASK / 2 {
         return 1.0;
     }
     (-(ticks as f32) * SECONDS_PER_TICK / decay).exp()
@@ -172,9 +175,9 @@ mod tests {
     fn an_attempt_that_was_given_up_can_only_make_it_slower() {
         let ewma = PeakEwma::default();
         ewma.observe(&sample(Outcome::Success, 20), at(0));
-        ewma.abandoned(Duration::from_millis(5), at(1));
+        ewma.observe_abandoned(Duration::from_millis(5), at(1));
         assert!((millis(&ewma, at(1)) - 20.0).abs() < 0.1);
-        ewma.abandoned(Duration::from_millis(80), at(2));
+        ewma.observe_abandoned(Duration::from_millis(80), at(2));
         assert!((millis(&ewma, at(2)) - 80.0).abs() < 0.1);
     }
 

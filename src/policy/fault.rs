@@ -27,25 +27,25 @@ pub struct Fault {
 }
 
 /// Maximum delay that a header can request.
-pub const LONGEST_ASKED_DELAY: Duration = Duration::from_secs(60);
+pub const MAX_REQUESTED_DELAY: Duration = Duration::from_secs(60);
 
 impl FaultParams {
     /// Returns the fault for a request. `roll` must be uniform from 0 to 99. A fault requested by the client takes
     /// precedence, if the route permits it.
-    pub fn decide(&self, asked: Fault, roll: u8) -> Fault {
+    pub fn decide(&self, requested: Fault, roll: u8) -> Fault {
         let hit = roll < self.percent;
-        let asked = if self.headers { asked } else { Fault::default() };
+        let requested = if self.headers { requested } else { Fault::default() };
         Fault {
-            delay: asked.delay.or(self.delay.filter(|_| hit)),
-            abort: asked.abort.or(self.abort.filter(|_| hit)),
+            delay: requested.delay.or(self.delay.filter(|_| hit)),
+            abort: requested.abort.or(self.abort.filter(|_| hit)),
         }
     }
 }
 
-/// Parses `x-outrigger-fault-delay`: milliseconds, at most [`LONGEST_ASKED_DELAY`].
+/// Parses `x-outrigger-fault-delay`: milliseconds, at most [`MAX_REQUESTED_DELAY`].
 pub fn parse_delay(value: &[u8]) -> Option<Duration> {
     let millis: u64 = std::str::from_utf8(value).ok()?.trim().parse().ok()?;
-    Some(Duration::from_millis(millis).min(LONGEST_ASKED_DELAY))
+    Some(Duration::from_millis(millis).min(MAX_REQUESTED_DELAY))
 }
 
 /// Parses `x-outrigger-fault-abort`: a status from 400 to 599.
@@ -71,17 +71,17 @@ mod tests {
 
     #[test]
     fn a_header_is_heard_only_where_it_is_allowed() {
-        let asked = Fault { delay: None, abort: Some(StatusCode::BAD_GATEWAY) };
+        let requested = Fault { delay: None, abort: Some(StatusCode::BAD_GATEWAY) };
         let closed = FaultParams { delay: DELAY, abort: None, percent: 0, headers: false };
-        assert_eq!(closed.decide(asked, 0), Fault::default());
+        assert_eq!(closed.decide(requested, 0), Fault::default());
         let open = FaultParams { headers: true, ..closed };
-        assert_eq!(open.decide(asked, 99), Fault { delay: None, abort: Some(StatusCode::BAD_GATEWAY) });
+        assert_eq!(open.decide(requested, 99), Fault { delay: None, abort: Some(StatusCode::BAD_GATEWAY) });
     }
 
     #[test]
     fn headers_of_faults_are_bounded_and_nonsense_is_ignored() {
         assert_eq!(parse_delay(b"250"), Some(Duration::from_millis(250)));
-        assert_eq!(parse_delay(b"99999999"), Some(LONGEST_ASKED_DELAY));
+        assert_eq!(parse_delay(b"99999999"), Some(MAX_REQUESTED_DELAY));
         for nonsense in [&b""[..], b"-1", b"1s", b"\xff"] {
             assert_eq!(parse_delay(nonsense), None);
             assert_eq!(parse_abort(nonsense), None);

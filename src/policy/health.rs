@@ -39,30 +39,30 @@ pub struct HealthState {
     /// the endpoint receives traffic.
     state: Option<CheckResult>,
     /// Consecutive results that contradict the current state.
-    against: u32,
+    streak: u32,
 }
 
 impl HealthState {
     /// Creates a tracker without results.
     pub const fn new(thresholds: Thresholds) -> Self {
-        Self { thresholds, state: None, against: 0 }
+        Self { thresholds, state: None, streak: 0 }
     }
 
     /// Adds a result. Returns the state change, if there was one.
     pub fn observe(&mut self, result: CheckResult) -> Option<Transition> {
         if self.state == Some(result) {
-            self.against = 0;
+            self.streak = 0;
             return None;
         }
         let (threshold, transition) = match result {
             CheckResult::Passed => (self.thresholds.healthy, Transition::BecameHealthy),
             CheckResult::Failed => (self.thresholds.unhealthy, Transition::BecameUnhealthy),
         };
-        self.against = self.against.saturating_add(1);
-        if self.state.is_some() && self.against < threshold {
+        self.streak = self.streak.saturating_add(1);
+        if self.state.is_some() && self.streak < threshold {
             return None;
         }
-        (self.state, self.against) = (Some(result), 0);
+        (self.state, self.streak) = (Some(result), 0);
         Some(transition)
     }
 }

@@ -11,64 +11,65 @@ use crate::types::Mono;
 /// Four buckets per doubling, from 1 µs: an error of at most 19 %.
 const BUCKETS: usize = 112;
 /// Each half is filled for this long, then the other one: the percentiles cover the last 10 to 20 seconds.
-const TURN: Duration = Duration::from_secs(10);
+const ROTATE_INTERVAL: Duration = Duration::from_secs(10);
 /// With fewer responses no percentile is reported.
-const FEWEST: u32 = 20;
+const MIN_SAMPLES: u32 = 20;
 
 /// Histogram of recent response times. Lock-free; a response costs one atomic addition.
 #[derive(Debug)]
 pub struct Latencies {
     halves: [[AtomicU32; BUCKETS]; 2],
     /// Number of the current turn.
-    turn: AtomicU64,
+    epoch: AtomicU64,
 }
 
 impl Default for Latencies {
     fn default() -> Self {
         let half = || std::array::from_fn(|_| AtomicU32::new(0));
-        Self { halves: [half(), half()], turn: AtomicU64::new(0) }
+        Self { halves: [half(), half()], epoch: AtomicU64::new(0) }
     }
 }
 
 impl Latencies {
     /// Adds a response time.
     pub fn observe(&self, latency: Duration, now: Mono) {
-        let turn = turn(now);
-        let seen = self.turn.load(Relaxed);
-        if seen < turn && self.turn.compare_exchange(seen, turn, Relaxed, Relaxed).is_ok() {
+        let epoch = epoch(now);
+        let stored = self.epoch.load(Relaxed);
+        if stored < epoch && self.epoch.compare_exchange(stored, epoch, Relaxed, Relaxed).is_ok() {
             // After a pause both halves are outdated.
-            let old = if turn - seen > 1 { &self.halves[..] } else { &self.halves[half(turn)..=half(turn)] };
+            let old =
+                if epoch - stored > 1 { &self.halves[..] } else { &self.halves[half(epoch)..=half(epoch)] };
             old.iter().flatten().for_each(|bucket| bucket.store(0, Relaxed));
         }
-        self.halves[half(turn)][bucket(latency)].fetch_add(1, Relaxed);
+        self.halves[half(epoch)][bucket(latency)].fetch_add(1, Relaxed);
     }
 
     /// Returns the given percentile, rounded up by at most 19 %; `None` while there are too few responses.
     pub fn percentile(&self, percent: u8, now: Mono) -> Option<Duration> {
-        if turn(now) > self.turn.load(Relaxed) + 1 {
+        if epoch(now) > self.epoch.load(Relaxed) + 1 {
             return None;
         }
         let count = |index: usize| -> u32 { self.halves.iter().map(|half| half[index].load(Relaxed)).sum() };
         let total: u32 = (0..BUCKETS).map(count).sum();
-        if total < FEWEST {
+        if total < MIN_SAMPLES {
             return None;
         }
-        let wanted = (u64::from(total) * u64::from(percent.min(100))).div_ceil(100);
-        let mut seen = 0;
+        let rank = (u64::from(total) * u64::from(percent.min(100))).div_ceil(100);
+        let mut cumulative = 0;
         let index = (0..BUCKETS).find(|&index| {
-            seen += u64::from(count(index));
-            seen >= wanted
+            cumulative += u64::from(count(index));
+            cumulative >= rank
         })?;
         Some(upper_bound(index))
     }
 }
 
-fn turn(now: Mono) -> u64 {
-    now.since(Mono::ZERO).as_secs() / TURN.as_secs()
+fn epoch(now: Mono) -> u64 {
+    now.since(Mono::ZERO).as_secs() / ROTATE_INTERVAL.as_secs()
 }
 
-fn half(turn: u64) -> usize {
-    usize::from(!turn.is_multiple_of(2))
+fn half(epoch: u64) -> usize {
+    usize::from(!epoch.is_multiple_of(2))
 }
 
 /// Returns the quarter octave of the microseconds: the position of the highest bit and the two bits below it.

@@ -1,7 +1,7 @@
 //! Splits the traffic of a service between priorities, and the traffic of a priority between zones, by the number of
 //! available endpoints.
 
-use super::panic_threshold::{self, Level};
+use super::panic_threshold::{self, PriorityLevel};
 
 /// How the traffic of one priority is split between zones.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -26,7 +26,7 @@ pub enum ZoneParams {
 
 impl ZoneParams {
     /// Whether endpoints are grouped by zone.
-    pub const fn divides(&self) -> bool {
+    pub const fn groups_by_zone(&self) -> bool {
         !matches!(self, Self::None)
     }
 }
@@ -39,93 +39,97 @@ pub struct GroupState<'a> {
     /// Zone; `None` if unknown.
     pub zone: Option<&'a str>,
     /// All endpoints.
-    pub all: u32,
+    pub total: u32,
     /// Endpoints that are neither unhealthy nor ejected.
     pub usable: u32,
     /// Usable endpoints whose circuit is not open.
     pub available: u32,
 }
 
-/// Result of [`divide`].
+/// Result of [`split_load`].
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Division {
-    /// Share of each group, as a part of [`WHOLE`].
+pub struct LoadSplit {
+    /// Share of each group, as a part of [`TOTAL_SHARE`].
     pub shares: Vec<u32>,
     /// Priorities in panic mode, one bit each.
     pub panic: u16,
 }
 
 /// The total of all shares.
-pub const WHOLE: u32 = 10_000;
+pub const TOTAL_SHARE: u32 = 10_000;
 /// The lowest priority.
 pub const MAX_PRIORITY: u8 = 15;
 
 /// Splits the traffic between `groups`, which must be sorted by priority.
 ///
-/// Each priority gets as much as its healthy endpoints can take ([`panic_threshold::available`]), starting with the
+/// Each priority gets as much as its healthy endpoints can take ([`panic_threshold::availability`]), starting with the
 /// lowest number; the rest goes to the next one. If all priorities together cannot take everything, the traffic is
 /// split in proportion. Endpoints with an open circuit get no share here, although they do not count towards panic
 /// mode, because their traffic has to go to others.
-pub fn divide(
+pub fn split_load(
     groups: &[GroupState<'_>],
     zones: &ZoneParams,
-    own_zone: Option<&str>,
+    local_zone: Option<&str>,
     threshold_percent: u8,
-) -> Division {
+) -> LoadSplit {
     let levels: Vec<&[GroupState<'_>]> =
         groups.chunk_by(|one, other| one.priority == other.priority).collect();
-    let count = |level: &&[GroupState<'_>], healthy: fn(&GroupState<'_>) -> u32| Level {
-        all: level.iter().map(|group| group.all).sum(),
+    let count = |level: &&[GroupState<'_>], healthy: fn(&GroupState<'_>) -> u32| PriorityLevel {
+        total: level.iter().map(|group| group.total).sum(),
         healthy: level.iter().map(healthy).sum(),
     };
-    let by_checks: Vec<Level> = levels.iter().map(|level| count(level, |group| group.usable)).collect();
+    let by_checks: Vec<PriorityLevel> =
+        levels.iter().map(|level| count(level, |group| group.usable)).collect();
     let in_panic: Vec<bool> = panic_threshold::in_panic(&by_checks, threshold_percent).collect();
-    let now: Vec<Level> = levels.iter().map(|level| count(level, |group| group.available)).collect();
-    let loads = loads(&now, &in_panic);
+    let by_availability: Vec<PriorityLevel> =
+        levels.iter().map(|level| count(level, |group| group.available)).collect();
+    let loads = loads(&by_availability, &in_panic);
 
     let mut shares = Vec::with_capacity(groups.len());
     let mut panic = 0;
     for ((level, load), in_panic) in levels.iter().zip(loads).zip(in_panic) {
-        let capacity = |group: &GroupState<'_>| if in_panic { group.all } else { group.available };
-        shares.extend(within(level, zones, own_zone, capacity).into_iter().map(|part| share(load * part)));
+        let capacity = |group: &GroupState<'_>| if in_panic { group.total } else { group.available };
+        shares.extend(
+            zone_shares(level, zones, local_zone, capacity).into_iter().map(|part| share(load * part)),
+        );
         if let Some(first) = level.first().filter(|_| in_panic) {
             panic |= 1 << first.priority.min(MAX_PRIORITY);
         }
     }
-    Division { shares, panic }
+    LoadSplit { shares, panic }
 }
 
 #[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "a part of a whole, rounded")]
 fn share(part: f64) -> u32 {
-    (part * f64::from(WHOLE)).round() as u32
+    (part * f64::from(TOTAL_SHARE)).round() as u32
 }
 
 /// Returns the traffic share of each priority.
-fn loads(levels: &[Level], in_panic: &[bool]) -> Vec<f64> {
-    let available: Vec<f64> = levels.iter().copied().map(panic_threshold::available).collect();
+fn loads(levels: &[PriorityLevel], in_panic: &[bool]) -> Vec<f64> {
+    let available: Vec<f64> = levels.iter().copied().map(panic_threshold::availability).collect();
     let total: f64 = available.iter().sum();
     if total >= 100.0 {
-        let mut left = 100.0;
+        let mut remaining = 100.0;
         let load = |available: &f64| {
-            let load = available.min(left);
-            left -= load;
+            let load = available.min(remaining);
+            remaining -= load;
             load / 100.0
         };
         return available.iter().map(load).collect();
     }
     // If no endpoint is available, priorities in panic mode share by size; without any, the first gets everything and
     // fails.
-    let size = |(level, panic): (&Level, &bool)| if *panic { f64::from(level.all) } else { 0.0 };
+    let size = |(level, panic): (&PriorityLevel, &bool)| if *panic { f64::from(level.total) } else { 0.0 };
     let sizes: Vec<f64> = levels.iter().zip(in_panic).map(size).collect();
     let loads = normalised(&available).or_else(|| normalised(&sizes));
     loads.unwrap_or_else(|| (0..levels.len()).map(|index| f64::from(u8::from(index == 0))).collect())
 }
 
 /// Returns each zone's share of the traffic of a priority.
-fn within(
+fn zone_shares(
     level: &[GroupState<'_>],
     zones: &ZoneParams,
-    own_zone: Option<&str>,
+    local_zone: Option<&str>,
     capacity: impl Fn(&GroupState<'_>) -> u32,
 ) -> Vec<f64> {
     let capacities: Vec<f64> = level.iter().map(|group| f64::from(capacity(group))).collect();
@@ -133,29 +137,33 @@ fn within(
         // No endpoint can be picked, so the shares do not matter.
         return level.iter().map(|_| 1.0 / level.len() as f64).collect();
     };
-    let own = own_zone.and_then(|own| level.iter().position(|group| group.zone == Some(own)));
+    let local = local_zone.and_then(|local| level.iter().position(|group| group.zone == Some(local)));
     let parts = match zones {
         ZoneParams::None => None,
         ZoneParams::Aware { min_endpoints } => {
-            let all: u32 = level.iter().map(|group| group.all).sum();
-            own.filter(|_| all >= *min_endpoints).map(|own| {
+            let total: u32 = level.iter().map(|group| group.total).sum();
+            local.filter(|_| total >= *min_endpoints).map(|local| {
                 // Each zone is assumed to have an equal share of the callers. Other zones take what their endpoints can
                 // beyond the needs of their own callers.
                 let callers = 1.0 / even.len() as f64;
                 let spare = even.iter().map(|part| (part - callers).max(0.0)).collect();
-                stay(own, (even[own] / callers).min(1.0), spare)
+                prefer_local(local, (even[local] / callers).min(1.0), spare)
             })
         }
-        ZoneParams::Local => own.map(|own| {
-            let group = &level[own];
-            let left = panic_threshold::available(Level { all: group.all, healthy: capacity(group) });
-            stay(own, left / 100.0, capacities)
+        ZoneParams::Local => local.map(|local| {
+            let group = &level[local];
+            let availability =
+                panic_threshold::availability(PriorityLevel { total: group.total, healthy: capacity(group) });
+            prefer_local(local, availability / 100.0, capacities)
         }),
         ZoneParams::Weighted(weights) => {
             let weight = |group: &GroupState<'_>| {
                 let named = weights.iter().find(|(zone, _)| Some(&**zone) == group.zone);
-                let left = panic_threshold::available(Level { all: group.all, healthy: capacity(group) });
-                f64::from(named.map_or(1, |(_, weight)| *weight)) * left
+                let availability = panic_threshold::availability(PriorityLevel {
+                    total: group.total,
+                    healthy: capacity(group),
+                });
+                f64::from(named.map_or(1, |(_, weight)| *weight)) * availability
             };
             normalised(&level.iter().map(weight).collect::<Vec<_>>())
         }
@@ -163,14 +171,14 @@ fn within(
     parts.unwrap_or(even)
 }
 
-/// Returns the shares if the part `stays` of the traffic stays in the zone `own`, and the other zones get the rest in
+/// Returns the shares if the part `local_share` of the traffic stays in the zone `local`, and the other zones get the rest in
 /// proportion to `others`. All of it stays if they can take nothing.
-fn stay(own: usize, stays: f64, mut others: Vec<f64>) -> Vec<f64> {
-    others[own] = 0.0;
+fn prefer_local(local: usize, local_share: f64, mut others: Vec<f64>) -> Vec<f64> {
+    others[local] = 0.0;
     let total: f64 = others.iter().sum();
-    let stays = if total > 0.0 { stays } else { 1.0 };
-    others.iter_mut().for_each(|part| *part = (1.0 - stays) * *part / total.max(f64::MIN_POSITIVE));
-    others[own] = stays;
+    let local_share = if total > 0.0 { local_share } else { 1.0 };
+    others.iter_mut().for_each(|part| *part = (1.0 - local_share) * *part / total.max(f64::MIN_POSITIVE));
+    others[local] = local_share;
     others
 }
 
@@ -185,19 +193,19 @@ mod tests {
 
     fn group(priority: u8, zone: &'static str, all: u32, left: u32) -> GroupState<'static> {
         let zone = Some(zone).filter(|zone| !zone.is_empty());
-        GroupState { priority, zone, all, usable: left, available: left }
+        GroupState { priority, zone, total: all, usable: left, available: left }
     }
 
-    fn priorities(levels: &[(u32, u32)]) -> Division {
+    fn priorities(levels: &[(u32, u32)]) -> LoadSplit {
         let groups: Vec<GroupState<'_>> =
             (0..).zip(levels).map(|(priority, &(left, all))| group(priority, "", all, left)).collect();
-        divide(&groups, &ZoneParams::None, None, 50)
+        split_load(&groups, &ZoneParams::None, None, 50)
     }
 
-    fn zones(params: &ZoneParams, own: &str, groups: &[(&'static str, u32, u32)]) -> Vec<u32> {
+    fn zones(params: &ZoneParams, local: &str, groups: &[(&'static str, u32, u32)]) -> Vec<u32> {
         let groups: Vec<GroupState<'_>> =
             groups.iter().map(|&(zone, left, all)| group(0, zone, all, left)).collect();
-        divide(&groups, params, Some(own), 50).shares
+        split_load(&groups, params, Some(local), 50).shares
     }
 
     #[test]
@@ -220,8 +228,8 @@ mod tests {
     #[test]
     fn priorities_in_panic_keep_their_part() {
         let division = priorities(&[(25, 100), (25, 100)]);
-        assert_eq!(division, Division { shares: vec![5000, 5000], panic: 0b11 });
-        assert_eq!(priorities(&[(0, 3), (0, 1)]), Division { shares: vec![7500, 2500], panic: 0b11 });
+        assert_eq!(division, LoadSplit { shares: vec![5000, 5000], panic: 0b11 });
+        assert_eq!(priorities(&[(0, 3), (0, 1)]), LoadSplit { shares: vec![7500, 2500], panic: 0b11 });
         assert_eq!(priorities(&[(0, 4), (4, 4)]).panic, 0);
     }
 
@@ -229,11 +237,11 @@ mod tests {
     fn open_circuits_send_traffic_on_without_panic() {
         let mut groups = [group(0, "", 4, 4), group(1, "", 4, 4)];
         groups[0].available = 0;
-        let division = divide(&groups, &ZoneParams::None, None, 50);
-        assert_eq!(division, Division { shares: vec![0, 10_000], panic: 0 });
+        let division = split_load(&groups, &ZoneParams::None, None, 50);
+        assert_eq!(division, LoadSplit { shares: vec![0, 10_000], panic: 0 });
         // Without other endpoints, open circuits only get their probes.
-        let division = divide(&groups[..1], &ZoneParams::None, None, 50);
-        assert_eq!(division, Division { shares: vec![10_000], panic: 0 });
+        let division = split_load(&groups[..1], &ZoneParams::None, None, 50);
+        assert_eq!(division, LoadSplit { shares: vec![10_000], panic: 0 });
     }
 
     #[test]
@@ -283,7 +291,7 @@ mod tests {
                     let all = rng.u32(1..20);
                     let usable = rng.u32(0..=all);
                     let available = rng.u32(0..=usable);
-                    groups.push(GroupState { priority, zone: Some(zone), all, usable, available });
+                    groups.push(GroupState { priority, zone: Some(zone), total: all, usable, available });
                 }
             }
             let weights = names.map(|zone| (zone.into(), rng.u32(0..5))).to_vec();
@@ -293,9 +301,9 @@ mod tests {
                 ZoneParams::Local,
                 ZoneParams::Weighted(weights),
             ] {
-                let division = divide(&groups, &params, Some("a"), 50);
+                let division = split_load(&groups, &params, Some("a"), 50);
                 let sum: u32 = division.shares.iter().sum();
-                assert!(sum.abs_diff(WHOLE) <= 10, "seed {seed}: {params:?} {division:?}");
+                assert!(sum.abs_diff(TOTAL_SHARE) <= 10, "seed {seed}: {params:?} {division:?}");
                 let total: u32 = groups.iter().map(|group| group.available).sum();
                 for (group, share) in groups.iter().zip(&division.shares) {
                     let in_panic = division.panic & (1 << group.priority) != 0;

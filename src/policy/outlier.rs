@@ -73,7 +73,7 @@ pub struct Observation {
     /// Number of attempts since the endpoint was added, by [`Outcome`].
     pub outcomes: [u64; Outcome::ALL.len()],
     /// Set if the endpoint reached a limit for consecutive failures since the last call: it is ejected immediately.
-    pub accused: Option<EjectionCause>,
+    pub tripped: Option<EjectionCause>,
     /// Set if the endpoint passed a health check since the last call: this ends an ejection.
     pub has_recovered: bool,
 }
@@ -102,7 +102,7 @@ pub enum OutlierAction {
 pub struct OutlierDetector {
     hosts: FxHashMap<u64, Host>,
     /// Time of the next comparison; `None` before the first call.
-    due: Option<Mono>,
+    next_comparison: Option<Mono>,
 }
 
 #[derive(Clone, Copy, Debug, Default)]
@@ -111,9 +111,9 @@ struct Host {
     outcomes: [u64; Outcome::ALL.len()],
     ejected_until: Option<Mono>,
     /// Ejection multiplier: goes up with each ejection, and down with each interval without one.
-    times: u32,
+    multiplier: u32,
     /// The endpoint was added or returned since the last comparison, so its interval is incomplete.
-    is_back: bool,
+    has_partial_interval: bool,
 }
 
 /// The kind of failures in a rate. They are never mixed: an endpoint that is unreachable from here may be healthy.
@@ -126,66 +126,67 @@ enum Origin {
 impl OutlierDetector {
     /// Evaluates all endpoints of the service. Call it often: a periodic comparison runs in the first call after it is
     /// due.
-    pub fn look(
+    pub fn evaluate(
         &mut self,
         params: &OutlierParams,
-        seen: &[Observation],
+        observations: &[Observation],
         now: Mono,
         rng: &mut fastrand::Rng,
     ) -> Vec<OutlierAction> {
-        self.follow(seen);
-        let mut verdicts = self.returning(seen, now);
-        let mut court =
-            Evaluation { params, seen, now, rng, verdicts: &mut verdicts, hosts: &mut self.hosts };
-        for (index, one) in seen.iter().enumerate() {
-            if let Some(cause) = one.accused {
-                court.eject(index, cause);
+        self.sync_hosts(observations);
+        let mut actions = self.end_ejections(observations, now);
+        let mut evaluation =
+            Evaluation { params, observations, now, rng, actions: &mut actions, hosts: &mut self.hosts };
+        for (index, one) in observations.iter().enumerate() {
+            if let Some(cause) = one.tripped {
+                evaluation.eject(index, cause);
             }
         }
-        match self.due {
-            None => self.due = Some(now.after(params.interval)),
+        match self.next_comparison {
+            None => self.next_comparison = Some(now.after(params.interval)),
             Some(due) if now >= due => {
-                court.compare();
-                self.close_interval(seen);
-                self.due = Some(now.after(params.interval));
+                evaluation.compare();
+                self.close_interval(observations);
+                self.next_comparison = Some(now.after(params.interval));
             }
             Some(_) => {}
         }
-        verdicts
+        actions
     }
 
     /// Adds new endpoints and removes old ones.
-    fn follow(&mut self, seen: &[Observation]) {
-        for one in seen {
+    fn sync_hosts(&mut self, observations: &[Observation]) {
+        for one in observations {
             self.hosts.entry(one.id).or_insert_with(|| Host { outcomes: one.outcomes, ..Host::default() });
         }
-        if self.hosts.len() > seen.len() {
-            self.hosts.retain(|id, _| seen.iter().any(|one| one.id == *id));
+        if self.hosts.len() > observations.len() {
+            self.hosts.retain(|id, _| observations.iter().any(|one| one.id == *id));
         }
     }
 
-    fn returning(&mut self, seen: &[Observation], now: Mono) -> Vec<OutlierAction> {
-        let mut verdicts = Vec::new();
-        for (index, one) in seen.iter().enumerate() {
+    fn end_ejections(&mut self, observations: &[Observation], now: Mono) -> Vec<OutlierAction> {
+        let mut actions = Vec::new();
+        for (index, one) in observations.iter().enumerate() {
             let Some(host) = self.hosts.get_mut(&one.id) else { continue };
             if host.ejected_until.is_some_and(|until| one.has_recovered || now >= until) {
                 // Results from before or during the ejection no longer count.
-                *host = Host { outcomes: one.outcomes, ejected_until: None, is_back: true, ..*host };
-                verdicts.push(OutlierAction::Return { index });
+                *host =
+                    Host { outcomes: one.outcomes, ejected_until: None, has_partial_interval: true, ..*host };
+                actions.push(OutlierAction::Return { index });
             }
         }
-        verdicts
+        actions
     }
 
     /// Starts a new interval. The ejection multiplier goes down for endpoints that were not ejected in all of the last
     /// one.
-    fn close_interval(&mut self, seen: &[Observation]) {
-        for one in seen {
+    fn close_interval(&mut self, observations: &[Observation]) {
+        for one in observations {
             let Some(host) = self.hosts.get_mut(&one.id) else { continue };
-            if host.ejected_until.is_none() && !host.is_back {
-                host.times = host.times.saturating_sub(1);
+            if host.ejected_until.is_none() && !host.has_partial_interval {
+                host.multiplier = host.multiplier.saturating_sub(1);
             }
-            host.is_back = false;
+            host.has_partial_interval = false;
             host.outcomes = one.outcomes;
         }
     }
@@ -194,10 +195,10 @@ impl OutlierDetector {
 /// The context of one evaluation.
 struct Evaluation<'a> {
     params: &'a OutlierParams,
-    seen: &'a [Observation],
+    observations: &'a [Observation],
     now: Mono,
     rng: &'a mut fastrand::Rng,
-    verdicts: &'a mut Vec<OutlierAction>,
+    actions: &'a mut Vec<OutlierAction>,
     hosts: &'a mut FxHashMap<u64, Host>,
 }
 
@@ -239,22 +240,22 @@ impl Evaluation<'_> {
                 one.outcomes[outcome as usize].saturating_sub(host.outcomes[outcome as usize])
             };
             let errors = [Outcome::ServerError, Outcome::GatewayError];
-            let answers = count(Outcome::Success) + errors.into_iter().map(count).sum::<u64>();
+            let responses = count(Outcome::Success) + errors.into_iter().map(count).sum::<u64>();
             let (total, bad) = match origin {
                 // Throttled requests do not count: an overloaded endpoint is not worse than its peers.
                 Origin::External => {
-                    let counted = errors.into_iter().filter(|one| self.params.errors.count(*one));
-                    (answers, counted.map(count).sum())
+                    let counted = errors.into_iter().filter(|one| self.params.errors.counts_as_failure(*one));
+                    (responses, counted.map(count).sum())
                 }
                 Origin::Local => {
                     let unanswered = count(Outcome::LocalOrigin);
-                    (answers + count(Outcome::Throttled) + unanswered, unanswered)
+                    (responses + count(Outcome::Throttled) + unanswered, unanswered)
                 }
             };
             let good = total - bad;
             (total > 0 && total >= u64::from(volume)).then(|| (index, good as f64 * 100.0 / total as f64))
         };
-        let mut rates: Vec<(usize, f64)> = self.seen.iter().enumerate().filter_map(rate).collect();
+        let mut rates: Vec<(usize, f64)> = self.observations.iter().enumerate().filter_map(rate).collect();
         if (rates.len() as u64) < u64::from(minimum) {
             return Vec::new();
         }
@@ -264,30 +265,32 @@ impl Evaluation<'_> {
 
     /// Ejects the endpoint, unless it is ejected already or the maximum is reached.
     fn eject(&mut self, index: usize, cause: EjectionCause) {
-        let out = self.hosts.values().filter(|host| host.ejected_until.is_some()).count();
-        if !may_eject(out, self.seen.len(), self.params.max_ejection_percent) {
+        let ejected = self.hosts.values().filter(|host| host.ejected_until.is_some()).count();
+        if !may_eject(ejected, self.observations.len(), self.params.max_ejection_percent) {
             return;
         }
-        let Some(host) = self.seen.get(index).and_then(|one| self.hosts.get_mut(&one.id)) else { return };
+        let Some(host) = self.observations.get(index).and_then(|one| self.hosts.get_mut(&one.id)) else {
+            return;
+        };
         if host.ejected_until.is_some() {
             return;
         }
-        host.times = host.times.saturating_add(1);
+        host.multiplier = host.multiplier.saturating_add(1);
         let OutlierParams { base_ejection_time: base, max_ejection_time, max_ejection_time_jitter, .. } =
             *self.params;
-        let time = base.saturating_mul(host.times).min(max_ejection_time.max(base));
+        let time = base.saturating_mul(host.multiplier).min(max_ejection_time.max(base));
         let until = self.now.after(time + max_ejection_time_jitter.mul_f64(self.rng.f64()));
         host.ejected_until = Some(until);
-        self.verdicts.push(OutlierAction::Eject { index, cause, until });
+        self.actions.push(OutlierAction::Eject { index, cause, until });
     }
 }
 
-/// Whether one more of `all` endpoints may be ejected when `out` are: up to the percentage, but always one of several.
+/// Whether one more of `total` endpoints may be ejected when `ejected` are: up to the percentage, but always one of several.
 /// With the percentage alone, a small service could never eject an endpoint (ADR 0037).
-pub const fn may_eject(out: usize, all: usize, max_percent: u8) -> bool {
-    let share = all * max_percent as usize / 100;
-    let most = if share > 1 { share } else { 1 };
-    all > 1 && out < most
+pub const fn may_eject(ejected: usize, total: usize, max_percent: u8) -> bool {
+    let share = total * max_percent as usize / 100;
+    let max_ejected = if share > 1 { share } else { 1 };
+    total > 1 && ejected < max_ejected
 }
 
 #[cfg(test)]

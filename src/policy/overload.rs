@@ -20,7 +20,7 @@ impl Resource {
 
     /// Whether `action` relieves this resource. Rejecting requests frees no client's descriptor, and closing
     /// connections makes more work for a slow worker.
-    const fn helped_by(self, action: Action) -> bool {
+    const fn is_relieved_by(self, action: Action) -> bool {
         match (self, action) {
             (Self::Memory, _)
             | (Self::Descriptors, Action::StopKeepAlive | Action::StopAccepting)
@@ -56,7 +56,7 @@ pub struct Actions(u8);
 
 impl Actions {
     /// Whether the set contains `action`.
-    pub const fn has(self, action: Action) -> bool {
+    pub const fn contains(self, action: Action) -> bool {
         self.0 & (1 << action as u8) != 0
     }
 
@@ -104,8 +104,8 @@ impl Overload {
         let mut active = 0;
         for action in Action::ALL.into_iter().filter(|_| params.enabled) {
             let threshold = f64::from(params.thresholds[action as usize]);
-            let threshold = if self.active.has(action) { threshold - HYSTERESIS } else { threshold };
-            let helps = |resource: &Resource| resource.helped_by(action);
+            let threshold = if self.active.contains(action) { threshold - HYSTERESIS } else { threshold };
+            let helps = |resource: &Resource| resource.is_relieved_by(action);
             let reached =
                 |resource: Resource| used[resource as usize].is_some_and(|used| used * 100.0 >= threshold);
             if Resource::ALL.into_iter().filter(helps).any(reached) {
@@ -130,7 +130,7 @@ mod tests {
 
     fn active(overload: &mut Overload, used: [f64; 3]) -> Vec<Action> {
         let actions = overload.update(&PARAMS, &used.map(Some));
-        Action::ALL.into_iter().filter(|action| actions.has(*action)).collect()
+        Action::ALL.into_iter().filter(|action| actions.contains(*action)).collect()
     }
 
     #[test]

@@ -32,10 +32,10 @@ pub struct Rollout {
     /// Minimum number of requests before a ring can succeed.
     pub min_requests: u64,
     /// Request results at the sidecars of this ring in the minute before it started.
-    pub before: Numbers,
+    pub before: RequestStats,
     /// Results of the completed rings.
     #[serde(default)]
-    pub passed: Vec<Passed>,
+    pub passed: Vec<CompletedRing>,
     /// Current state.
     pub state: RolloutState,
     /// Reason for the state.
@@ -85,7 +85,7 @@ pub enum Ring {
 
 /// Request results with a histogram of the time to the response head.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Numbers {
+pub struct RequestStats {
     /// All requests, including those without a response.
     pub requests: u64,
     /// Failed requests.
@@ -98,7 +98,7 @@ pub struct Numbers {
 
 /// Request results for display.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
-pub struct Figures {
+pub struct StatsSummary {
     /// All requests.
     pub requests: u64,
     /// Percentage of failed requests.
@@ -109,29 +109,29 @@ pub struct Figures {
 
 /// A completed ring.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub struct Passed {
+pub struct CompletedRing {
     /// Size of the ring.
     pub ring: Ring,
     /// Number of sidecars in it.
     pub sidecars: usize,
     /// Request results at these sidecars.
-    pub figures: Figures,
+    pub figures: StatsSummary,
 }
 
 impl RolloutState {
     /// Whether the rollout is in progress: some sidecars have the change and others do not.
-    pub const fn is_under_way(self) -> bool {
+    pub const fn is_in_progress(self) -> bool {
         matches!(self, Self::Running | Self::Paused)
     }
 }
 
 impl Ring {
-    /// Returns how many of `all` sidecars the ring has; `None` for all of them, including later ones.
-    fn size(self, all: usize) -> Option<usize> {
+    /// Returns how many of `total` sidecars the ring has; `None` for all of them, including later ones.
+    fn size(self, total: usize) -> Option<usize> {
         match self {
-            Self::Count(count) => Some(count.min(all)),
+            Self::Count(count) => Some(count.min(total)),
             Self::Percent(100..) => None,
-            Self::Percent(percent) => Some((all * usize::from(percent)).div_ceil(100).max(1)),
+            Self::Percent(percent) => Some((total * usize::from(percent)).div_ceil(100).max(1)),
         }
     }
 }
@@ -173,20 +173,24 @@ impl From<Ring> for String {
     }
 }
 
-impl Numbers {
+impl RequestStats {
     /// Returns the difference to `before`; zero if a count went down, as when the metrics of a removed route were
     /// dropped.
     pub fn since(&self, before: &Self) -> Self {
         if self.requests < before.requests || self.errors < before.errors || self.refused < before.refused {
             return Self::default();
         }
-        let had = |wait: &u64| before.waits.get(wait).copied().unwrap_or_default();
+        let previous_count = |bucket: &u64| before.waits.get(bucket).copied().unwrap_or_default();
         Self {
             requests: self.requests - before.requests,
             errors: self.errors - before.errors,
             refused: self.refused - before.refused,
             // Empty buckets stay: the bound of each is the lower bound of the next one.
-            waits: self.waits.iter().map(|(wait, count)| (*wait, count.saturating_sub(had(wait)))).collect(),
+            waits: self
+                .waits
+                .iter()
+                .map(|(bucket, count)| (*bucket, count.saturating_sub(previous_count(bucket))))
+                .collect(),
         }
     }
 
@@ -195,8 +199,8 @@ impl Numbers {
         self.requests += other.requests;
         self.errors += other.errors;
         self.refused += other.refused;
-        for (wait, count) in &other.waits {
-            *self.waits.entry(*wait).or_default() += count;
+        for (bucket, count) in &other.waits {
+            *self.waits.entry(*bucket).or_default() += count;
         }
     }
 
@@ -204,36 +208,36 @@ impl Numbers {
     pub fn tally(&self, limit: Duration) -> Tally {
         let limit = u64::try_from(limit.as_micros()).unwrap_or(u64::MAX);
         // A response took longer than the upper bound of the previous bucket.
-        let (mut slow, mut below) = (0, 0);
-        for (wait, count) in &self.waits {
-            if below >= limit {
+        let (mut slow, mut lower_bound) = (0, 0);
+        for (bucket, count) in &self.waits {
+            if lower_bound >= limit {
                 slow += count;
             }
-            below = *wait;
+            lower_bound = *bucket;
         }
         Tally { requests: self.requests, errors: self.errors, refused: self.refused, slow }
     }
 
     /// Returns the 99th percentile of the time to the response head.
     fn p99(&self) -> Option<Duration> {
-        let all: u64 = self.waits.values().sum();
-        if all == 0 {
+        let total: u64 = self.waits.values().sum();
+        if total == 0 {
             return None;
         }
         let mut seen = 0;
-        let bound = self.waits.iter().find_map(|(wait, count)| {
+        let bound = self.waits.iter().find_map(|(bucket, count)| {
             seen += count;
-            (seen * 100 >= all * 99).then_some(*wait)
+            (seen * 100 >= total * 99).then_some(*bucket)
         })?;
         // The last bucket has no upper bound.
-        let longest = self.waits.keys().rev().find(|wait| **wait < u64::MAX).copied().unwrap_or_default();
+        let longest = self.waits.keys().rev().find(|bucket| **bucket < u64::MAX).copied().unwrap_or_default();
         Some(Duration::from_micros(if bound == u64::MAX { longest } else { bound }))
     }
 
     /// Returns the results for display.
-    pub fn figures(&self) -> Figures {
+    pub fn figures(&self) -> StatsSummary {
         let tally = self.tally(Duration::MAX);
-        Figures {
+        StatsSummary {
             requests: self.requests,
             error_percent: (tally.error_percent() * 100.0).round() / 100.0,
             p99_ms: self.p99().map(|time| time.as_micros() as f64 / 1000.0),
@@ -246,9 +250,9 @@ impl Rollout {
     ///
     /// # Errors
     /// A description of the first mistake.
-    pub fn check(&self) -> Result<(), String> {
-        if self.rings.is_empty() || self.rings.len() > MOST_RINGS {
-            return Err(format!("{} rings given; must be 1 to {MOST_RINGS}", self.rings.len()));
+    pub fn validate(&self) -> Result<(), String> {
+        if self.rings.is_empty() || self.rings.len() > MAX_RINGS {
+            return Err(format!("{} rings given; must be 1 to {MAX_RINGS}", self.rings.len()));
         }
         if !(0.0..=100.0).contains(&self.max_error_percent) {
             return Err("maximum error rate must be a percentage from 0 to 100".to_owned());
@@ -257,36 +261,37 @@ impl Rollout {
     }
 
     /// Returns the sidecars that have the change; `None` for all.
-    pub fn reached(&self) -> Option<&[String]> {
+    pub fn updated_sidecars(&self) -> Option<&[String]> {
         let size = self.rings.get(self.ring).copied().unwrap_or(Ring::Percent(100)).size(self.sidecars.len());
         size.map(|size| &self.sidecars[..size.min(self.sidecars.len())])
     }
 
     /// Whether the sidecar `node` has the change.
-    pub fn reaches(&self, node: &str) -> bool {
-        self.state.is_under_way() && self.reached().is_none_or(|some| some.iter().any(|one| one == node))
+    pub fn applies_to(&self, node: &str) -> bool {
+        self.state.is_in_progress()
+            && self.updated_sidecars().is_none_or(|nodes| nodes.iter().any(|one| one == node))
     }
 
     /// Returns the conditions for a successful ring.
     pub fn conditions(&self) -> Conditions {
         Conditions {
-            every: Duration::from_millis(self.every_ms),
+            min_duration: Duration::from_millis(self.every_ms),
             max_error_percent: self.max_error_percent,
-            max_p99: self.limit(),
+            max_p99: self.slow_threshold(),
             min_requests: self.min_requests,
         }
     }
 
     /// Returns the time above which responses are slow; `None` if it is neither configured nor known from earlier
     /// requests.
-    pub fn limit(&self) -> Option<Duration> {
-        let usual = || self.before.p99().map(|p99| (p99 * 2).max(LEAST_LIMIT));
-        self.max_p99_ms.map(Duration::from_millis).or_else(usual)
+    pub fn slow_threshold(&self) -> Option<Duration> {
+        let from_baseline = || self.before.p99().map(|p99| (p99 * 2).max(MIN_SLOW_THRESHOLD));
+        self.max_p99_ms.map(Duration::from_millis).or_else(from_baseline)
     }
 
-    /// Returns the totals of `numbers`, including slow responses.
-    pub fn tally(&self, numbers: &Numbers) -> Tally {
-        numbers.tally(self.limit().unwrap_or(Duration::MAX))
+    /// Returns the totals of `stats`, including slow responses.
+    pub fn tally(&self, stats: &RequestStats) -> Tally {
+        stats.tally(self.slow_threshold().unwrap_or(Duration::MAX))
     }
 
     /// Returns the baseline for comparison, besides the results of the other sidecars.
@@ -296,16 +301,16 @@ impl Rollout {
 
     /// Returns the rollout after `decision`; `figures` are the results of the current ring. `None` if nothing changes.
     /// After the last ring the rollout is done.
-    pub fn after(&self, decision: &Decision, figures: Figures) -> Option<Self> {
+    pub fn apply(&self, decision: &Decision, figures: StatsSummary) -> Option<Self> {
         match (self.state, decision) {
-            (RolloutState::Running | RolloutState::Paused, Decision::RollBack(why)) => {
-                Some(self.withdrawn(why))
+            (RolloutState::Running | RolloutState::Paused, Decision::RollBack(reason)) => {
+                Some(self.withdraw(reason))
             }
             // An operator has already promoted it.
             (RolloutState::Running, _) if self.ring >= self.rings.len() => {
-                Some(self.clone().done(self.reason.as_deref().unwrap_or_default()))
+                Some(self.clone().complete(self.reason.as_deref().unwrap_or_default()))
             }
-            (RolloutState::Running, Decision::Advance) => Some(self.next(figures)),
+            (RolloutState::Running, Decision::Advance) => Some(self.advance(figures)),
             (RolloutState::Done | RolloutState::Withdrawn, _)
             | (_, Decision::Wait(_) | Decision::Advance) => None,
         }
@@ -313,14 +318,14 @@ impl Rollout {
 
     /// Records the recent results at the sidecars of the current ring. `minutes` has those of all sidecars, by node
     /// name.
-    pub fn note_before<'n>(&mut self, minutes: impl Iterator<Item = (&'n str, &'n Numbers)>) {
-        let mut before = Numbers::default();
-        minutes.filter(|(node, _)| self.reaches(node)).for_each(|(_, minute)| before.add(minute));
+    pub fn record_baseline<'n>(&mut self, minutes: impl Iterator<Item = (&'n str, &'n RequestStats)>) {
+        let mut before = RequestStats::default();
+        minutes.filter(|(node, _)| self.applies_to(node)).for_each(|(_, minute)| before.add(minute));
         self.before = before;
     }
 
     /// Returns the entry for the store's history, with the progress of the rollout and the results before and since.
-    pub fn noted(&self, name: &str) -> serde_json::Value {
+    pub fn history_entry(&self, name: &str) -> serde_json::Value {
         let mut note = self.note.clone();
         note["rollout"] = serde_json::json!({
             "name": name,
@@ -333,47 +338,48 @@ impl Rollout {
         note
     }
 
-    fn next(&self, figures: Figures) -> Self {
-        let (ring, reached) = (self.rings.get(self.ring).copied(), self.reached().map(<[String]>::len));
-        let sidecars = reached.unwrap_or(self.sidecars.len());
+    fn advance(&self, figures: StatsSummary) -> Self {
+        let (ring, updated) =
+            (self.rings.get(self.ring).copied(), self.updated_sidecars().map(<[String]>::len));
+        let sidecars = updated.unwrap_or(self.sidecars.len());
         let mut next = self.clone();
-        next.passed.extend(ring.map(|ring| Passed { ring, sidecars, figures }));
+        next.passed.extend(ring.map(|ring| CompletedRing { ring, sidecars, figures }));
         // Skips rings that add no sidecar: they would test nothing.
         let grows = |ring: &usize| {
             let size = self.rings.get(*ring).and_then(|ring| ring.size(self.sidecars.len()));
-            reached.is_some_and(|reached| size.is_none_or(|size| size > reached))
+            updated.is_some_and(|reached| size.is_none_or(|size| size > reached))
         };
         match (self.ring + 1..self.rings.len()).find(grows) {
             Some(ring) => Self { ring, reason: None, ..next },
-            None => next.done("all rings succeeded"),
+            None => next.complete("all rings succeeded"),
         }
     }
 
     /// Applies the change on every sidecar at once, then permanently.
-    pub fn promoted(self, why: &str) -> Self {
-        let (ring, reason) = (self.rings.len(), Some(why.to_owned()));
+    pub fn promote(self, message: &str) -> Self {
+        let (ring, reason) = (self.rings.len(), Some(message.to_owned()));
         Self { ring, state: RolloutState::Running, reason, ..self }
     }
 
     /// Applies the change on every sidecar permanently.
-    fn done(self, why: &str) -> Self {
-        self.ended(RolloutState::Done, why.to_owned())
+    fn complete(self, message: &str) -> Self {
+        self.finish(RolloutState::Done, message.to_owned())
     }
 
     /// Withdraws the change from all sidecars.
-    pub fn withdrawn(&self, why: &str) -> Self {
+    pub fn withdraw(&self, reason: &str) -> Self {
         let ring = self.rings.get(self.ring).map_or_else(String::new, |ring| format!("at ring {ring}: "));
-        self.clone().ended(RolloutState::Withdrawn, format!("{ring}{why}"))
+        self.clone().finish(RolloutState::Withdrawn, format!("{ring}{reason}"))
     }
 
-    fn ended(self, state: RolloutState, reason: String) -> Self {
+    fn finish(self, state: RolloutState, reason: String) -> Self {
         Self { changes: BTreeMap::new(), sidecars: Vec::new(), state, reason: Some(reason), ..self }
     }
 }
 
-const MOST_RINGS: usize = 20;
+const MAX_RINGS: usize = 20;
 /// Minimum limit: twice a very short time would be exceeded by any pause of the machine.
-const LEAST_LIMIT: Duration = Duration::from_millis(20);
+const MIN_SLOW_THRESHOLD: Duration = Duration::from_millis(20);
 
 #[cfg(test)]
 mod tests;

@@ -4,15 +4,15 @@
 use std::time::Duration;
 
 /// Minimum factor; with less, an endpoint would never warm up.
-const LEAST: f32 = 0.1;
+const MIN_FACTOR: f32 = 0.1;
 
-/// Returns the share of its usual traffic for an endpoint that started to warm up `since` ago, if the slow start takes
-/// `whole`. It grows linearly (Envoy's aggression 1), from 0.1 to 1.
-pub fn share(since: Duration, whole: Duration) -> f32 {
-    if since >= whole {
+/// Returns the share of its usual traffic for an endpoint that started to warm up `elapsed` ago, if the slow start takes
+/// `window`. It grows linearly (Envoy's aggression 1), from 0.1 to 1.
+pub fn share(elapsed: Duration, window: Duration) -> f32 {
+    if elapsed >= window {
         return 1.0;
     }
-    (since.as_secs_f32() / whole.as_secs_f32()).clamp(LEAST, 1.0)
+    (elapsed.as_secs_f32() / window.as_secs_f32()).clamp(MIN_FACTOR, 1.0)
 }
 
 #[cfg(test)]

@@ -11,7 +11,7 @@ use crate::types::Mono;
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Conditions {
     /// Minimum duration of a step.
-    pub every: Duration,
+    pub min_duration: Duration,
     /// Maximum percentage of failed requests.
     pub max_error_percent: f64,
     /// Maximum 99th percentile of the time to the response head; without it, latency is not checked.
@@ -37,11 +37,11 @@ pub struct Tally {
 impl Tally {
     /// Returns the difference to `before`; all of it if the counter was reset.
     pub const fn since(self, before: Self) -> Self {
-        let has_begun_anew = self.requests < before.requests
+        let was_reset = self.requests < before.requests
             || self.errors < before.errors
             || self.refused < before.refused
             || self.slow < before.slow;
-        if has_begun_anew {
+        if was_reset {
             return self;
         }
         Self {
@@ -53,7 +53,7 @@ impl Tally {
     }
 
     /// Returns the sum of both.
-    pub const fn and(self, other: Self) -> Self {
+    pub const fn plus(self, other: Self) -> Self {
         Self {
             requests: self.requests.saturating_add(other.requests),
             errors: self.errors.saturating_add(other.errors),
@@ -64,22 +64,22 @@ impl Tally {
 
     /// Returns the percentage of failed requests.
     pub fn error_percent(self) -> f64 {
-        share(self.errors, self.requests) * 100.0
+        ratio(self.errors, self.requests) * 100.0
     }
 }
 
 /// Request counts of both versions.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Versions {
+pub struct VersionTallies {
     /// Old version.
     pub old: Tally,
     /// New version.
     pub new: Tally,
 }
 
-impl Versions {
-    const fn and(self, other: Self) -> Self {
-        Self { old: self.old.and(other.old), new: self.new.and(other.new) }
+impl VersionTallies {
+    const fn plus(self, other: Self) -> Self {
+        Self { old: self.old.plus(other.old), new: self.new.plus(other.new) }
     }
 }
 
@@ -107,49 +107,54 @@ pub struct Baseline {
 #[derive(Debug)]
 pub struct StepMonitor {
     baseline: Baseline,
-    began: Mono,
-    all: Versions,
+    started_at: Mono,
+    totals: VersionTallies,
     /// Counts of the last minute, oldest first.
-    recent: VecDeque<(Mono, Versions)>,
+    recent: VecDeque<(Mono, VersionTallies)>,
 }
 
 impl StepMonitor {
     /// Starts with zero counts.
     pub const fn new(baseline: Baseline, now: Mono) -> Self {
-        Self { baseline, began: now, all: Versions { old: NONE, new: NONE }, recent: VecDeque::new() }
+        Self {
+            baseline,
+            started_at: now,
+            totals: VersionTallies { old: ZERO_TALLY, new: ZERO_TALLY },
+            recent: VecDeque::new(),
+        }
     }
 
     /// Adds the requests since the last call.
-    pub fn count(&mut self, came: Versions, now: Mono) {
-        self.all = self.all.and(came);
-        self.recent.push_back((now, came));
-        while self.recent.front().is_some_and(|(at, _)| now.since(*at) > RECENT) {
+    pub fn record(&mut self, delta: VersionTallies, now: Mono) {
+        self.totals = self.totals.plus(delta);
+        self.recent.push_back((now, delta));
+        while self.recent.front().is_some_and(|(at, _)| now.since(*at) > RECENT_WINDOW) {
             self.recent.pop_front();
         }
     }
 
     /// Returns the total counts.
-    pub const fn counted(&self) -> Versions {
-        self.all
+    pub const fn totals(&self) -> VersionTallies {
+        self.totals
     }
 
-    /// Evaluates the step. `unheard` names a sidecar that sends requests but does not report their results: without
+    /// Evaluates the step. `unreported` names a sidecar that sends requests but does not report their results: without
     /// them no step succeeds.
-    pub fn evaluate(&self, conditions: &Conditions, unheard: Option<&str>, now: Mono) -> Decision {
-        let recent = self.recent.iter().fold(Versions::default(), |sum, (_, came)| sum.and(*came));
-        let failure = |counted| self.baseline.failure(conditions, counted);
-        if let Some(why) = failure(recent).or_else(|| failure(self.all)) {
-            return Decision::RollBack(why);
+    pub fn evaluate(&self, conditions: &Conditions, unreported: Option<&str>, now: Mono) -> Decision {
+        let recent = self.recent.iter().fold(VersionTallies::default(), |sum, (_, delta)| sum.plus(*delta));
+        let failure = |tallies| self.baseline.failure(conditions, tallies);
+        if let Some(reason) = failure(recent).or_else(|| failure(self.totals)) {
+            return Decision::RollBack(reason);
         }
-        let new = self.all.new;
-        let wait = |why: String| Decision::Wait(why);
-        if let Some(node) = unheard {
+        let new = self.totals.new;
+        let wait = |reason: String| Decision::Wait(reason);
+        if let Some(node) = unreported {
             return wait(format!("{node} does not report its request results"));
         }
-        let lasted = now.since(self.began);
-        if lasted < conditions.every {
-            let left = Duration::from_secs((conditions.every - lasted).as_secs() + 1);
-            return wait(format!("minimum duration ends in {}", humantime::format_duration(left)));
+        let elapsed = now.since(self.started_at);
+        if elapsed < conditions.min_duration {
+            let remaining = Duration::from_secs((conditions.min_duration - elapsed).as_secs() + 1);
+            return wait(format!("minimum duration ends in {}", humantime::format_duration(remaining)));
         }
         if new.requests < conditions.min_requests {
             return wait(format!("{} of {} requests received", new.requests, conditions.min_requests));
@@ -157,8 +162,8 @@ impl StepMonitor {
         if new.error_percent() > conditions.max_error_percent {
             return wait(format!("{:.1} % of requests fail", new.error_percent()));
         }
-        if conditions.max_p99.is_some() && share(new.slow, new.requests) > SLOWEST {
-            return wait(format!("{:.1} % of responses are slow", share(new.slow, new.requests) * 100.0));
+        if conditions.max_p99.is_some() && ratio(new.slow, new.requests) > MAX_SLOW_RATIO {
+            return wait(format!("{:.1} % of responses are slow", ratio(new.slow, new.requests) * 100.0));
         }
         Decision::Advance
     }
@@ -167,68 +172,76 @@ impl StepMonitor {
 impl Baseline {
     /// Returns why the new version failed, if it did: its results are significantly worse than permitted and than every
     /// baseline.
-    fn failure(&self, conditions: &Conditions, Versions { old, new }: Versions) -> Option<String> {
-        let others = [old, self.before].map(|other| (other.requests >= ENOUGH).then_some(other));
-        let than_others = |part: fn(Tally) -> u64| {
-            let shares = others.iter().flatten().map(|other| share(part(*other), other.requests));
+    fn failure(
+        &self,
+        conditions: &Conditions,
+        VersionTallies { old, new }: VersionTallies,
+    ) -> Option<String> {
+        let others =
+            [old, self.before].map(|other| (other.requests >= MIN_BASELINE_REQUESTS).then_some(other));
+        let baseline_rate = |part: fn(Tally) -> u64| {
+            let shares = others.iter().flatten().map(|other| ratio(part(*other), other.requests));
             shares.fold(0.0, f64::max)
         };
-        let may_fail = (conditions.max_error_percent / 100.0).max(than_others(|tally| tally.errors));
-        if is_surely_more(new.errors, new.requests, may_fail) {
-            let (rate, most) = (new.error_percent(), conditions.max_error_percent);
+        let max_error_rate = (conditions.max_error_percent / 100.0).max(baseline_rate(|tally| tally.errors));
+        if is_significantly_above(new.errors, new.requests, max_error_rate) {
+            let (rate, max_percent) = (new.error_percent(), conditions.max_error_percent);
             return Some(format!(
-                "{} of {} requests failed: {rate:.1} % (limit {most} %)",
+                "{} of {} requests failed: {rate:.1} % (limit {max_percent} %)",
                 new.errors, new.requests
             ));
         }
         // The permitted rate of 4xx is unknown: it only matters in comparison with a baseline.
-        let refused = than_others(|tally| tally.refused);
+        let refused = baseline_rate(|tally| tally.refused);
         if others.iter().any(Option::is_some)
-            && is_surely_more(new.refused, new.requests, may_fail.max(refused))
+            && is_significantly_above(new.refused, new.requests, max_error_rate.max(refused))
         {
             return Some(format!(
                 "{:.1} % of requests rejected (4xx); {}: {:.1} %",
-                share(new.refused, new.requests) * 100.0,
+                ratio(new.refused, new.requests) * 100.0,
                 self.name,
                 refused * 100.0
             ));
         }
         let limit = conditions.max_p99?;
-        is_surely_more(new.slow, new.requests, SLOWEST.max(than_others(|tally| tally.slow))).then(|| {
-            let (slow, all, limit) = (new.slow, new.requests, limit.as_millis());
-            format!("{slow} of {all} responses took more than {limit} ms (limit 1 %)")
-        })
+        is_significantly_above(new.slow, new.requests, MAX_SLOW_RATIO.max(baseline_rate(|tally| tally.slow)))
+            .then(|| {
+                let (slow, total, limit) = (new.slow, new.requests, limit.as_millis());
+                format!("{slow} of {total} responses took more than {limit} ms (limit 1 %)")
+            })
     }
 }
 
-/// Whether `part` of `all` is significantly above the share `most`, by the Chernoff bound: fewer than one in 400,000
+/// Whether `part` of `total` is significantly above the share `max_rate`, by the Chernoff bound: fewer than one in 400,000
 /// services that are as good as required would show this result by chance.
-fn is_surely_more(part: u64, all: u64, most: f64) -> bool {
-    let rate = share(part, all);
-    if rate <= most {
+fn is_significantly_above(part: u64, total: u64, max_rate: f64) -> bool {
+    let rate = ratio(part, total);
+    if rate <= max_rate {
         return false;
     }
-    if most <= 0.0 {
+    if max_rate <= 0.0 {
         return true;
     }
-    let term = |seen: f64, expected: f64| if seen > 0.0 { seen * (seen / expected).ln() } else { 0.0 };
-    let distance = term(rate, most) + term(1.0 - rate, 1.0 - most);
-    all as f64 * distance > CERTAINTY
+    let term = |observed: f64, expected: f64| {
+        if observed > 0.0 { observed * (observed / expected).ln() } else { 0.0 }
+    };
+    let divergence = term(rate, max_rate) + term(1.0 - rate, 1.0 - max_rate);
+    total as f64 * divergence > SIGNIFICANCE
 }
 
-fn share(part: u64, all: u64) -> f64 {
-    if all == 0 { 0.0 } else { part.min(all) as f64 / all as f64 }
+fn ratio(part: u64, total: u64) -> f64 {
+    if total == 0 { 0.0 } else { part.min(total) as f64 / total as f64 }
 }
 
-const NONE: Tally = Tally { requests: 0, errors: 0, refused: 0, slow: 0 };
+const ZERO_TALLY: Tally = Tally { requests: 0, errors: 0, refused: 0, slow: 0 };
 /// Recent failures are also evaluated alone, so that hours without failures do not hide them.
-const RECENT: Duration = Duration::from_secs(60);
+const RECENT_WINDOW: Duration = Duration::from_secs(60);
 /// Minimum requests of a baseline.
-const ENOUGH: u64 = 100;
+const MIN_BASELINE_REQUESTS: u64 = 100;
 /// Permitted share of slow responses.
-const SLOWEST: f64 = 0.01;
+const MAX_SLOW_RATIO: f64 = 0.01;
 /// Required significance: with 1 % permitted, three failures of three requests reach it.
-const CERTAINTY: f64 = 13.0;
+const SIGNIFICANCE: f64 = 13.0;
 
 #[cfg(test)]
 mod tests;

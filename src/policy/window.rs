@@ -20,20 +20,20 @@ impl Tick {
         let width = (window.as_nanos() as u64 / BUCKETS as u64).max(1);
         // Starts at 1, so that an unused bucket belongs to no time. Buckets of a nanosecond would wrap after four
         // seconds. Buckets of a millisecond wrap after 49 days, and then the old count is cleared anyway.
-        Self((now.as_nanos() / width) as u32 | FIRST)
+        Self((now.as_nanos() / width) as u32 | WRITTEN_BIT)
     }
 
     fn slot(self) -> usize {
-        (self.0 & !FIRST) as usize % BUCKETS
+        (self.0 & !WRITTEN_BIT) as usize % BUCKETS
     }
 
     fn age(self, other: u32) -> u32 {
-        self.0.wrapping_sub(other) & !FIRST
+        self.0.wrapping_sub(other) & !WRITTEN_BIT
     }
 }
 
 /// Marks a bucket that has been written.
-const FIRST: u32 = 1 << 31;
+const WRITTEN_BIT: u32 = 1 << 31;
 
 /// A sliding window counter. Lock-free; counting costs one atomic addition. The upper half of a bucket has the tick
 /// that it belongs to, so that the first writer of a new tick also clears the old count.
@@ -50,16 +50,16 @@ impl Window {
             return;
         }
         // Another thread may have been first. An event that is reported late, after a full round, counts for the later time.
-        let _ = bucket.fetch_update(Relaxed, Relaxed, |seen| {
-            let is_later = seen != 0 && Tick((seen >> 32) as u32).age(tick.0) < 1 << 16;
-            Some(if is_later { seen + 1 } else { (u64::from(tick.0) << 32) | 1 })
+        let _ = bucket.fetch_update(Relaxed, Relaxed, |current| {
+            let is_later = current != 0 && Tick((current >> 32) as u32).age(tick.0) < 1 << 16;
+            Some(if is_later { current + 1 } else { (u64::from(tick.0) << 32) | 1 })
         });
     }
 
     /// Takes back an event that was counted at `tick`, unless its bucket is used for a later time by now.
-    pub fn take_back(&self, tick: Tick) {
-        let _ = self.0[tick.slot()].fetch_update(Relaxed, Relaxed, |seen| {
-            (seen >> 32 == u64::from(tick.0) && seen & u64::from(u32::MAX) > 0).then(|| seen - 1)
+    pub fn undo(&self, tick: Tick) {
+        let _ = self.0[tick.slot()].fetch_update(Relaxed, Relaxed, |current| {
+            (current >> 32 == u64::from(tick.0) && current & u64::from(u32::MAX) > 0).then(|| current - 1)
         });
     }
 
@@ -67,11 +67,11 @@ impl Window {
     pub fn sum(&self, tick: Tick) -> u64 {
         let buckets = self.0.iter().map(|bucket| bucket.load(Relaxed));
         // Another thread may be one tick ahead.
-        let counts = |tagged: &u64| {
-            let age = tick.age((tagged >> 32) as u32).wrapping_add(1) & !FIRST;
+        let in_window = |tagged: &u64| {
+            let age = tick.age((tagged >> 32) as u32).wrapping_add(1) & !WRITTEN_BIT;
             *tagged != 0 && age as usize <= BUCKETS
         };
-        buckets.filter(counts).map(|bucket| bucket & u64::from(u32::MAX)).sum()
+        buckets.filter(in_window).map(|bucket| bucket & u64::from(u32::MAX)).sum()
     }
 
     /// Resets the count.

@@ -20,7 +20,7 @@ use std::{
 use http::Version;
 
 use self::{
-    callers::{AuthzState, Decisions},
+    callers::{AuthzState, CachedAuthzMetrics},
     intercepted::{Intercepted, ServerFirstDestinations},
     pressure::Pressure,
     recent_requests::Recorder,
@@ -29,7 +29,7 @@ use self::{
     sweeper::{PolicyChanges, Sweeper},
 };
 use crate::{
-    net::Owners,
+    net::SockDiag,
     proxy::{
         message::{deadline::SpareTimer, framing::ConnState},
         params::{ListenersParams, MtlsMode},
@@ -68,21 +68,21 @@ pub(crate) struct Worker {
     pub(crate) listener_metrics: [Arc<ListenerMetrics>; 2],
     pub(crate) inbound_tcp: Arc<TcpMetrics>,
     /// `None` if all traffic of the mesh is plaintext.
-    pub(crate) security: Option<Rc<MeshTlsAcceptor>>,
+    pub(crate) mesh_tls: Option<Rc<MeshTlsAcceptor>>,
     /// `None` if the outbound listener accepts plaintext.
     pub(crate) edge: Option<Rc<Edge>>,
-    pub(crate) callers: AuthzState,
-    pub(crate) reviews: PolicyChanges,
+    pub(crate) authz: AuthzState,
+    pub(crate) policy_changes: PolicyChanges,
     /// Samples requests of the application.
-    pub(crate) recent: Recorder,
+    pub(crate) recorder: Recorder,
     /// Destinations whose servers speak first.
-    pub(crate) greeters: ServerFirstDestinations,
+    pub(crate) server_first: ServerFirstDestinations,
     /// Whether inbound traffic has ended, and the application no longer needs to call other services.
-    pub(crate) is_leaving: Cell<bool>,
+    pub(crate) is_outbound_draining: Cell<bool>,
     /// Names of clients without a verified identity in metrics: from the network, and from the application.
-    pub(crate) sources: [CallerLabel; 2],
+    pub(crate) anonymous_labels: [CallerLabel; 2],
     /// `None` if no connections are redirected, or if the kernel does not report the owners of sockets.
-    pub(crate) owners: Option<Owners>,
+    pub(crate) socket_owners: Option<SockDiag>,
 }
 
 impl Worker {
@@ -92,39 +92,42 @@ impl Worker {
     }
 
     /// Whether this sidecar itself opened the connection from `source`, an address of this machine, to `destination`.
-    pub(crate) fn is_own(&self, source: SocketAddr, destination: SocketAddr) -> bool {
-        let user = self.owners.as_ref().and_then(|owners| owners.user(source, destination));
-        user.is_some() && user == rt::user()
+    pub(crate) fn is_own_connection(&self, source: SocketAddr, destination: SocketAddr) -> bool {
+        let user = self
+            .socket_owners
+            .as_ref()
+            .and_then(|socket_owners| socket_owners.owner_uid(source, destination));
+        user.is_some() && user == rt::uid()
     }
 
     /// Whether clients on `side` are asked to close their connections. The application may continue to call other
     /// services until inbound traffic has ended.
-    pub(crate) fn asks_to_leave(&self, side: Direction) -> bool {
+    pub(crate) fn is_draining(&self, side: Direction) -> bool {
         match side {
             Direction::Inbound => self.drain.phase() >= Phase::Draining,
-            Direction::Outbound => self.is_leaving.get(),
+            Direction::Outbound => self.is_outbound_draining.get(),
         }
     }
 
     /// Waits until idle clients on `side` should close their connections.
-    pub(crate) async fn dismisses(&self, side: Direction) {
+    pub(crate) async fn wait_for_drain(&self, side: Direction) {
         self.drain.clone().reached(Phase::Draining).await;
-        while !self.asks_to_leave(side) {
+        while !self.is_draining(side) {
             tokio::time::sleep(DRAIN_TICK).await;
         }
     }
 
     /// Asks clients of the outbound listener to close their connections, once.
     pub(crate) fn close_outbound(&self) {
-        if !self.is_leaving.replace(true) {
-            self.sweeper.ask_to_leave(Direction::Outbound);
+        if !self.is_outbound_draining.replace(true) {
+            self.sweeper.drain(Direction::Outbound);
         }
     }
 
     /// Returns the metrics name of clients on `side` without a verified identity: on the outbound side, the
     /// application.
-    pub(crate) fn unproven(&self, side: Direction) -> &CallerLabel {
-        &self.sources[side as usize]
+    pub(crate) fn anonymous_label(&self, side: Direction) -> &CallerLabel {
+        &self.anonymous_labels[side as usize]
     }
 
     pub(crate) fn listener_metrics(&self, side: Direction) -> &Arc<ListenerMetrics> {
@@ -132,13 +135,13 @@ impl Worker {
     }
 
     /// Returns the worker's TLS state if connections on this listener need it.
-    pub(crate) fn security_for(
+    pub(crate) fn mesh_tls_for(
         &self,
         limits: &ListenersParams,
         side: Direction,
     ) -> Option<&Rc<MeshTlsAcceptor>> {
-        let wanted = side == Direction::Inbound && limits.mtls.mode != MtlsMode::Disabled;
-        self.security.as_ref().filter(|_| wanted)
+        let is_enabled = side == Direction::Inbound && limits.mtls.mode != MtlsMode::Disabled;
+        self.mesh_tls.as_ref().filter(|_| is_enabled)
     }
 }
 
@@ -154,7 +157,7 @@ pub(crate) struct Downstream {
     /// Whether the client has no certificate although one is required, so that only platform probes are allowed.
     pub(crate) only_probes: bool,
     /// Counters for authorization decisions.
-    pub(crate) decisions: Decisions,
+    pub(crate) decisions: CachedAuthzMetrics,
     pub(crate) state: Rc<ConnState>,
     /// Limits, as they were when the connection was accepted.
     pub(crate) limits: Arc<ListenersParams>,

@@ -9,11 +9,11 @@ mod stream;
 mod upstream;
 
 pub use context::{
-    callers::Opening,
+    callers::StartupGate,
     pressure::Pressure,
-    recent_requests::Recent,
+    recent_requests::RecentRequests,
     run_claims::{
-        Decision, IdempotentRequest, Outcome, Question, Refusal, RunClaim, RunClaims, StoredResponse,
+        ClaimMessage, Decision, IdempotentRequest, Outcome, Refusal, RunClaim, RunClaims, StoredResponse,
     },
 };
 pub use listener::data_plane::{DataPlane, NewTcpListeners, PlaneParams, StartError, TcpListeners};

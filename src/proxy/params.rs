@@ -137,7 +137,7 @@ impl ListenersParams {
     }
 
     /// Whether connections on `side` may use protocols other than HTTP.
-    pub(crate) fn detects(&self, side: Direction) -> bool {
+    pub(crate) fn detects_protocol(&self, side: Direction) -> bool {
         side == Direction::Inbound && self.inbound.as_ref().is_some_and(|listener| listener.detect)
     }
 

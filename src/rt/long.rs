@@ -7,7 +7,7 @@ use tokio::runtime::{Handle, RuntimeFlavor};
 ///
 /// For work that grows with the configuration. The caller owns the work and runs one piece at a time. On a
 /// single-threaded runtime, as in tests, `work` blocks all other tasks.
-pub fn long_work<T>(work: impl FnOnce() -> T) -> T {
+pub fn run_blocking<T>(work: impl FnOnce() -> T) -> T {
     match Handle::try_current().map(|handle| handle.runtime_flavor()) {
         Ok(RuntimeFlavor::MultiThread) => tokio::task::block_in_place(work),
         Ok(_) | Err(_) => work(),
@@ -27,7 +27,7 @@ mod tests {
         let (begun, begins) = tokio::sync::oneshot::channel();
         runtime.spawn(async move {
             // The other task has to run before this work can end.
-            let came = long_work(|| {
+            let came = run_blocking(|| {
                 let _ = begun.send(());
                 receiver.recv_timeout(Duration::from_secs(30))
             });
@@ -43,6 +43,6 @@ mod tests {
 
     #[tokio::test]
     async fn work_is_done_where_there_is_one_thread_only() {
-        assert_eq!(long_work(|| 7), 7);
+        assert_eq!(run_blocking(|| 7), 7);
     }
 }

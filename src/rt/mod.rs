@@ -13,7 +13,7 @@ pub mod random;
 
 pub use boxed::boxed;
 pub use drain::{Drain, DrainWatch, Phase, ShutdownParams};
-pub use long::long_work;
-pub use process::{raise_descriptor_limit, user};
+pub use long::run_blocking;
+pub use process::{raise_descriptor_limit, uid};
 pub use reserved::{ReservedThread, Spawner};
 pub use tasks::Tasks;

@@ -12,7 +12,7 @@ pub fn raise_descriptor_limit() {
 }
 
 /// The real user ID of this process; `None` on systems without user IDs.
-pub fn user() -> Option<u32> {
+pub fn uid() -> Option<u32> {
     #[cfg(unix)]
     return Some(rustix::process::getuid().as_raw());
     #[cfg(not(unix))]

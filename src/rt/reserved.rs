@@ -26,13 +26,13 @@ impl ReservedThread {
     }
 
     /// Returns a handle to spawn tasks on this thread.
-    pub fn place(&self) -> Spawner {
+    pub fn spawner(&self) -> Spawner {
         Spawner(self.0.handle().clone())
     }
 
-    /// Shuts the runtime down and aborts its tasks. Waits for blocking work for at most `limit`.
-    pub fn end(self, limit: Duration) {
-        self.0.shutdown_timeout(limit);
+    /// Shuts the runtime down and aborts its tasks. Waits for blocking work for at most `timeout`.
+    pub fn shutdown(self, timeout: Duration) {
+        self.0.shutdown_timeout(timeout);
     }
 }
 
@@ -41,16 +41,16 @@ impl Spawner {
     ///
     /// # Panics
     /// Outside of a runtime.
-    pub fn here() -> Self {
+    pub fn current() -> Self {
         Self(Handle::current())
     }
 
     /// Runs `work` on that runtime and waits for it. Sockets that it opens and tasks that it starts stay on that
     /// runtime. `None` if the runtime is shutting down or `work` panicked. Dropping the future aborts `work`.
     pub async fn run<T: Send + 'static>(&self, work: impl Future<Output = T> + Send + 'static) -> Option<T> {
-        let mut one = JoinSet::new();
-        self.spawn(&mut one, work);
-        one.join_next().await?.ok()
+        let mut task = JoinSet::new();
+        self.spawn(&mut task, work);
+        task.join_next().await?.ok()
     }
 
     /// Spawns `work` on that runtime, as one of `tasks`.
@@ -74,9 +74,9 @@ mod tests {
     #[test]
     fn what_is_started_from_elsewhere_runs_on_the_thread() {
         let reserved = ReservedThread::start("reserved").unwrap();
-        let place = reserved.place();
+        let spawner = reserved.spawner();
         let caller = tokio::runtime::Builder::new_current_thread().build().unwrap();
-        let found = caller.block_on(place.run(async {
+        let found = caller.block_on(spawner.run(async {
             // Tasks that it starts stay on the thread as well.
             let mut inner = JoinSet::new();
             inner.spawn(async { thread() });
@@ -84,7 +84,7 @@ mod tests {
         }));
         let name = Some("reserved".to_owned());
         assert_eq!(found, Some((name.clone(), name)));
-        reserved.end(Duration::from_secs(10));
-        assert_eq!(caller.block_on(place.run(async {})), None);
+        reserved.shutdown(Duration::from_secs(10));
+        assert_eq!(caller.block_on(spawner.run(async {})), None);
     }
 }

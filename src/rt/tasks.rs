@@ -13,25 +13,25 @@ pub struct Tasks(JoinSet<&'static str>);
 impl Tasks {
     /// Spawns `work` on the current runtime as the task `name`.
     pub fn spawn(&mut self, name: &'static str, work: impl Future<Output = ()> + Send + 'static) {
-        self.spawn_at(&Spawner::here(), name, work);
+        self.spawn_on(&Spawner::current(), name, work);
     }
 
-    /// Spawns `work` on the runtime of `place` as the task `name`.
-    pub fn spawn_at(
+    /// Spawns `work` on the runtime of `spawner` as the task `name`.
+    pub fn spawn_on(
         &mut self,
-        place: &Spawner,
+        spawner: &Spawner,
         name: &'static str,
         work: impl Future<Output = ()> + Send + 'static,
     ) {
-        place.spawn(&mut self.0, async move {
+        spawner.spawn(&mut self.0, async move {
             work.await;
             name
         });
     }
 
-    /// Waits for all tasks to end by themselves, at most `limit`, then aborts the rest. A panic of one task is logged
+    /// Waits for all tasks to end by themselves, at most `timeout`, then aborts the rest. A panic of one task is logged
     /// and does not stop the others.
-    pub async fn finish(mut self, limit: Duration) {
+    pub async fn join_all(mut self, timeout: Duration) {
         let all = async {
             while let Some(ended) = self.0.join_next().await {
                 match ended {
@@ -41,7 +41,7 @@ impl Tasks {
                 }
             }
         };
-        if tokio::time::timeout(limit, all).await.is_err() {
+        if tokio::time::timeout(timeout, all).await.is_err() {
             tracing::warn!(tasks = self.0.len(), "tasks did not end in time; aborting them");
         }
     }

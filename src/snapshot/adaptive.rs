@@ -10,7 +10,7 @@ use std::{
 };
 
 use crate::{
-    policy::concurrency::{ConcurrencyMode, ConcurrencyParams, Gradient2, Window, fits},
+    policy::concurrency::{ConcurrencyMode, ConcurrencyParams, Gradient2, Window, admits},
     telemetry::metrics::ConcurrencyMetrics,
     types::{Mono, Priority},
 };
@@ -18,7 +18,7 @@ use crate::{
 /// Shortest measurement window.
 const WINDOW: Duration = Duration::from_secs(1);
 /// Fewest samples per window. With fewer, the window is extended.
-const LEAST_SAMPLES: u32 = 10;
+const MIN_SAMPLES: u32 = 10;
 
 /// State of an adaptive limit that outlives snapshots.
 #[derive(Debug, Default)]
@@ -28,11 +28,11 @@ pub struct AdaptiveLive {
     limit: AtomicU32,
     /// Current window: its start, the sum of its latencies in nanoseconds, the number of samples and the peak of
     /// requests in flight.
-    began: AtomicU64,
+    window_start: AtomicU64,
     sum: AtomicU64,
     samples: AtomicU32,
     peak: AtomicU32,
-    learned: Mutex<Option<Gradient2>>,
+    gradient: Mutex<Option<Gradient2>>,
 }
 
 /// The adaptive limit with its configuration and metrics.
@@ -63,24 +63,24 @@ impl AdaptiveLimiter {
     pub fn limit(&self) -> u32 {
         match self.live.limit.load(Relaxed) {
             0 => self.params.initial(),
-            learned => learned,
+            limit => limit,
         }
     }
 
     /// Counts a request as in flight until the slot is dropped. Returns `None`, without counting, if the request
     /// exceeds an enforced limit.
     #[must_use]
-    pub fn enter(self: &Arc<Self>, priority: Priority) -> Option<ConcurrencySlot> {
+    pub fn try_acquire(self: &Arc<Self>, priority: Priority) -> Option<ConcurrencySlot> {
         // Increment before the comparison: of two requests that see the last free slot, only one may get it.
         let before = self.live.in_flight.fetch_add(1, Relaxed);
         self.metrics.in_flight().increment();
         let slot = ConcurrencySlot(Arc::clone(self));
-        if fits(self.limit(), before, priority) {
+        if admits(self.limit(), before, priority) {
             self.live.peak.fetch_max(before + 1, Relaxed);
             return Some(slot);
         }
         let enforced = self.params.mode == ConcurrencyMode::Enforce;
-        self.metrics.beyond(priority, enforced);
+        self.metrics.record_over_limit(priority, enforced);
         (!enforced).then_some(slot)
     }
 }
@@ -92,25 +92,25 @@ impl ConcurrencySlot {
         let live = &limiter.live;
         live.sum.fetch_add(u64::try_from(latency.as_nanos()).unwrap_or(u64::MAX), Relaxed);
         let samples = live.samples.fetch_add(1, Relaxed) + 1;
-        let began = Mono::from_nanos(live.began.load(Relaxed));
-        if samples < LEAST_SAMPLES || now.since(began) < WINDOW {
+        let window_start = Mono::from_nanos(live.window_start.load(Relaxed));
+        if samples < MIN_SAMPLES || now.since(window_start) < WINDOW {
             return;
         }
-        let mut learned = match live.learned.try_lock() {
-            Ok(learned) => learned,
+        let mut gradient = match live.gradient.try_lock() {
+            Ok(gradient) => gradient,
             // Another thread is closing the window.
             Err(TryLockError::WouldBlock) => return,
             Err(TryLockError::Poisoned(poisoned)) => poisoned.into_inner(),
         };
-        live.began.store(now.as_nanos(), Relaxed);
+        live.window_start.store(now.as_nanos(), Relaxed);
         let (sum, samples) = (live.sum.swap(0, Relaxed), live.samples.swap(0, Relaxed));
         let peak = live.peak.swap(live.in_flight.load(Relaxed), Relaxed);
         // A sample between the two swaps makes the mean of one window slightly wrong.
         let mean = Duration::from_nanos(sum / u64::from(samples.max(1)));
-        let core = learned.get_or_insert_with(|| Gradient2::new(&limiter.params));
-        core.update(&limiter.params, Window { latency: mean, in_flight: peak });
-        live.limit.store(core.limit(), Relaxed);
-        limiter.metrics.set_limit(core.limit());
+        let algorithm = gradient.get_or_insert_with(|| Gradient2::new(&limiter.params));
+        algorithm.update(&limiter.params, Window { latency: mean, in_flight: peak });
+        live.limit.store(algorithm.limit(), Relaxed);
+        limiter.metrics.set_limit(algorithm.limit());
     }
 }
 

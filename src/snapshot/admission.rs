@@ -19,17 +19,17 @@ pub struct Admission {
     endpoint: Arc<Endpoint>,
     /// Returned to the circuit breaker with the outcome, or without one after a cancellation.
     ticket: Option<Ticket>,
-    began: Mono,
-    settled: bool,
+    started_at: Mono,
+    is_recorded: bool,
     /// Time to the response head, if the outcome is only known at the end of the response.
-    answered: Option<Duration>,
+    head_latency: Option<Duration>,
 }
 
 impl Admission {
     pub(super) fn new(endpoint: Arc<Endpoint>, ticket: Option<Ticket>, now: Mono) -> Self {
-        endpoint.cluster.note_attempt();
-        endpoint.live.begin();
-        Self { endpoint, ticket, began: now, settled: false, answered: None }
+        endpoint.cluster.mark_used();
+        endpoint.live.begin_request();
+        Self { endpoint, ticket, started_at: now, is_recorded: false, head_latency: None }
     }
 
     /// The endpoint of this attempt.
@@ -39,36 +39,38 @@ impl Admission {
 
     /// Records the head of a response whose end decides the outcome. A circuit that is not closed does not wait for the
     /// end.
-    pub fn answered(&mut self, now: Mono) {
-        let is_awaited = self.ticket.as_ref().is_some_and(Ticket::is_probe);
-        if self.settled || is_awaited || self.endpoint.circuit(now) != Circuit::Closed {
-            return self.settle(Outcome::Success, None, now);
+    pub fn on_response_head(&mut self, now: Mono) {
+        let is_probe = self.ticket.as_ref().is_some_and(Ticket::is_probe);
+        if self.is_recorded || is_probe || self.endpoint.circuit(now) != Circuit::Closed {
+            return self.record_outcome(Outcome::Success, None, now);
         }
-        let latency = now.since(self.began);
-        self.endpoint.live.hear(&Sample { outcome: Outcome::Success, latency, retry_after: None }, now);
-        self.answered = Some(latency);
+        let latency = now.since(self.started_at);
+        self.endpoint
+            .live
+            .record_latency(&Sample { outcome: Outcome::Success, latency, retry_after: None }, now);
+        self.head_latency = Some(latency);
     }
 
     /// Records the outcome with the policies of the endpoint. Only the first call counts.
-    pub fn settle(&mut self, outcome: Outcome, retry_after: Option<Duration>, now: Mono) {
-        if std::mem::replace(&mut self.settled, true) {
+    pub fn record_outcome(&mut self, outcome: Outcome, retry_after: Option<Duration>, now: Mono) {
+        if std::mem::replace(&mut self.is_recorded, true) {
             return;
         }
         let endpoint = &*self.endpoint;
-        let latency = self.answered.unwrap_or_else(|| now.since(self.began));
+        let latency = self.head_latency.unwrap_or_else(|| now.since(self.started_at));
         let sample = Sample { outcome, latency, retry_after };
-        if self.answered.is_some() && outcome == Outcome::Success {
-            endpoint.live.count_outcome(outcome, &endpoint.safeguards.consecutive);
+        if self.head_latency.is_some() && outcome == Outcome::Success {
+            endpoint.live.count_outcome(outcome, &endpoint.protection.consecutive);
         } else {
-            endpoint.live.learn(&sample, &endpoint.safeguards.consecutive, now);
+            endpoint.live.record_sample(&sample, &endpoint.protection.consecutive, now);
         }
-        let (Some(params), Some(ticket)) = (&endpoint.safeguards.breaker, self.ticket.take()) else { return };
+        let (Some(params), Some(ticket)) = (&endpoint.protection.breaker, self.ticket.take()) else { return };
         if let Some(transition) = endpoint
             .live
             .breaker()
-            .settle(ticket, &sample, params, now, || endpoint.cluster.may_open_circuit())
+            .record(ticket, &sample, params, now, || endpoint.cluster.may_open_circuit())
         {
-            endpoint.note(transition, now);
+            endpoint.on_circuit_transition(transition, now);
         }
     }
 }
@@ -78,9 +80,9 @@ impl Drop for Admission {
         if let Some(ticket) = self.ticket.take() {
             self.endpoint.live.breaker().cancel(ticket);
         }
-        if !self.settled {
-            self.endpoint.cluster.cancel();
+        if !self.is_recorded {
+            self.endpoint.cluster.record_cancelled();
         }
-        self.endpoint.live.end();
+        self.endpoint.live.end_request();
     }
 }

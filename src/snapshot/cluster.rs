@@ -18,9 +18,9 @@ use crate::{
 };
 
 /// Most endpoints that are skipped because another thread took their last probe slot since the pick.
-const MISSED: usize = 4;
+const MAX_PROBE_RACES: usize = 4;
 /// Longest list of tried endpoints.
-const MOST_TRIED: usize = crate::policy::retry::MAX_ATTEMPTS;
+const MAX_TRIED: usize = crate::policy::retry::MAX_ATTEMPTS;
 
 /// State of a service that outlives snapshots.
 #[derive(Debug, Default)]
@@ -59,7 +59,7 @@ impl ClusterLive {
     }
 
     /// Whether `priority` is in panic mode.
-    pub fn panics_at(&self, priority: u8) -> bool {
+    pub fn in_panic_at(&self, priority: u8) -> bool {
         self.panic.load(Relaxed) & (1 << priority) != 0
     }
 
@@ -73,7 +73,7 @@ impl ClusterLive {
         self.cancelled.load(Relaxed)
     }
 
-    pub(super) fn cancel(&self) {
+    pub(super) fn record_cancelled(&self) {
         self.cancelled.fetch_add(1, Relaxed);
     }
 
@@ -84,9 +84,9 @@ impl ClusterLive {
 
     /// Counts a retry as in flight until the guard is dropped.
     #[must_use]
-    pub fn begin_retrying(self: &Arc<Self>) -> Retrying {
+    pub fn begin_retry(self: &Arc<Self>) -> ActiveRetry {
         self.retries.fetch_add(1, Relaxed);
-        Retrying(Arc::clone(self))
+        ActiveRetry(Arc::clone(self))
     }
 
     /// The retry budget.
@@ -105,7 +105,7 @@ impl ClusterLive {
     }
 
     /// Records that an attempt begins.
-    pub(super) fn note_attempt(&self) {
+    pub(super) fn mark_used(&self) {
         self.latencies.get_or_init(Box::default);
     }
 
@@ -127,9 +127,9 @@ impl Drop for ActiveRequest {
 
 /// A retry in flight. Dropping it ends the retry.
 #[derive(Debug)]
-pub struct Retrying(Arc<ClusterLive>);
+pub struct ActiveRetry(Arc<ClusterLive>);
 
-impl Drop for Retrying {
+impl Drop for ActiveRetry {
     fn drop(&mut self) {
         self.0.retries.fetch_sub(1, Relaxed);
     }
@@ -139,11 +139,11 @@ impl Cluster {
     /// Counts a request as in flight until the guard is dropped. Returns `None`, without counting, if the limit is
     /// reached.
     #[must_use]
-    pub fn enter(&self) -> Option<ActiveRequest> {
+    pub fn try_begin_request(&self) -> Option<ActiveRequest> {
         // Increment before the comparison: of two requests that see the last free slot, only one may get it.
         let before = self.live.requests.fetch_add(1, Relaxed);
-        let place = ActiveRequest(Arc::clone(&self.live));
-        (before < self.params.limits.max_requests).then_some(place)
+        let guard = ActiveRequest(Arc::clone(&self.live));
+        (before < self.params.limits.max_requests).then_some(guard)
     }
 
     /// Picks an available endpoint of `selection` that is not in `tried`.
@@ -156,15 +156,15 @@ impl Cluster {
         now: Mono,
         rng: &mut fastrand::Rng,
     ) -> Option<(usize, Admission)> {
-        let mut closed = [usize::MAX; MOST_TRIED + MISSED];
-        let tried = &tried[..tried.len().min(MOST_TRIED)];
-        closed[..tried.len()].copy_from_slice(tried);
-        for count in tried.len()..tried.len() + MISSED {
-            let index = self.pick(selection, &closed[..count], key, now, rng)?;
+        let mut excluded = [usize::MAX; MAX_TRIED + MAX_PROBE_RACES];
+        let tried = &tried[..tried.len().min(MAX_TRIED)];
+        excluded[..tried.len()].copy_from_slice(tried);
+        for count in tried.len()..tried.len() + MAX_PROBE_RACES {
+            let index = self.pick(selection, &excluded[..count], key, now, rng)?;
             if let Some(admission) = self.endpoints[index].admit(now) {
                 return Some((index, admission));
             }
-            closed[count] = index;
+            excluded[count] = index;
         }
         None
     }
@@ -179,14 +179,15 @@ impl Cluster {
         now: Mono,
         rng: &mut fastrand::Rng,
     ) -> Option<(usize, Admission)> {
-        let all = self.endpoints.len();
-        if all == 0 || self.params.panic_threshold_percent == 0 {
+        let total = self.endpoints.len();
+        if total == 0 || self.params.panic_threshold_percent == 0 {
             return None;
         }
         let tags = &self.selection(selection).tags;
-        let start = rng.usize(0..all);
-        let fits = |index: &usize| !tried.contains(index) && self.endpoints[*index].tags.contain(tags);
-        let index = (start..all).chain(0..start).find(fits)?;
+        let start = rng.usize(0..total);
+        let is_match =
+            |index: &usize| !tried.contains(index) && self.endpoints[*index].tags.contains_all(tags);
+        let index = (start..total).chain(0..start).find(is_match)?;
         Some((index, self.endpoints[index].force_admit(now)))
     }
 
@@ -204,10 +205,11 @@ impl Cluster {
     }
 
     /// Index of the endpoint of `selection` with session affinity to the client, if it is eligible at `now`.
-    pub fn find(&self, selection: SelectionId, session: SessionId, now: Mono) -> Option<usize> {
+    pub fn find_session(&self, selection: SelectionId, session: SessionId, now: Mono) -> Option<usize> {
         let tags = &self.selection(selection).tags;
-        let fits = |endpoint: &Arc<Endpoint>| endpoint.session == session && endpoint.tags.contain(tags);
-        self.endpoints.iter().position(fits).filter(|index| self.endpoints[*index].eligible(now))
+        let is_match =
+            |endpoint: &Arc<Endpoint>| endpoint.session == session && endpoint.tags.contains_all(tags);
+        self.endpoints.iter().position(is_match).filter(|index| self.endpoints[*index].eligible(now))
     }
 
     /// The endpoints for requests with the selection `id`. An ID from another snapshot selects all endpoints.
@@ -216,7 +218,7 @@ impl Cluster {
     }
 
     /// Whether any endpoint of `selection` accepts requests at `now`.
-    pub fn can_take(&self, selection: SelectionId, now: Mono) -> bool {
+    pub fn has_available(&self, selection: SelectionId, now: Mono) -> bool {
         self.selection(selection).endpoints().any(|one| one.is_usable() && one.eligible(now))
     }
 
@@ -234,22 +236,23 @@ impl Cluster {
     /// When the first circuit breaker of `selection` allows an attempt again. `None` if no breaker excludes an endpoint
     /// at `now`.
     pub fn earliest_probe(&self, selection: SelectionId, now: Mono) -> Option<Mono> {
-        let may = |endpoint: &&Arc<Endpoint>| endpoint.is_usable() || self.live.panics_at(endpoint.priority);
-        let usable = self.selection(selection).endpoints().filter(may);
+        let is_candidate =
+            |endpoint: &&Arc<Endpoint>| endpoint.is_usable() || self.live.in_panic_at(endpoint.priority);
+        let usable = self.selection(selection).endpoints().filter(is_candidate);
         usable.filter_map(|endpoint| endpoint.retry_at(now)).min()
     }
 
     /// Divides the traffic by the state of the endpoints at `now`, and decides on panic mode. Only the control runtime
     /// calls it.
-    pub fn divide(&self, now: Mono) -> Changes {
-        let divide = |part: &Selection| part.divide(&self.params, self.zone.as_deref(), now);
+    pub fn update_shares(&self, now: Mono) -> LoadChanges {
+        let update = |part: &Selection| part.update_shares(&self.params, self.zone.as_deref(), now);
         let Selections(all, subsets) = &self.selections;
-        let panic = divide(all);
+        let panic = update(all);
         for subset in subsets {
-            divide(subset);
+            update(subset);
         }
         let failing_over = all.failover() > 0.0;
-        Changes {
+        LoadChanges {
             panic: (self.live.panic.swap(panic, Relaxed) != 0) != (panic != 0),
             failover: self.live.failing_over.swap(failing_over, Relaxed) != failing_over,
         }
@@ -258,7 +261,7 @@ impl Cluster {
     /// Counts the endpoints, divides the traffic by their state at `now`, and warms up endpoints that have recovered.
     /// Call it whenever the health of an endpoint changes, and periodically for changes that depend on time. Only the
     /// control runtime calls it.
-    pub fn recount(&self, now: Mono) {
+    pub fn refresh(&self, now: Mono) {
         let mut counts = [0; EndpointState::ALL.len()];
         for endpoint in &self.endpoints {
             counts[endpoint.state(now) as usize] += 1;
@@ -266,16 +269,16 @@ impl Cluster {
         self.metrics.set_endpoints(counts);
         let openable = self.openable_circuits(counts[EndpointState::Healthy as usize]);
         self.live.openable_circuits.store(openable, Relaxed);
-        let changes = self.divide(now);
+        let changes = self.update_shares(now);
         // After `divide`, which decides which priorities are in panic mode.
-        self.endpoints.iter().for_each(|endpoint| endpoint.follow(now));
+        self.endpoints.iter().for_each(|endpoint| endpoint.check_recovery(now));
         let panic = self.live.in_panic();
         self.metrics.set_panic_mode(panic);
         let failover = self.selection(SelectionId::ALL).failover();
         self.metrics.set_failover(failover);
         self.metrics.set_retry_budget(self.live.budget().remaining_ratio(self.params.retry_budget, now));
-        if changes != Changes::default() {
-            tell(self, changes, panic, failover);
+        if changes != LoadChanges::default() {
+            log_changes(self, changes, panic, failover);
         }
     }
 
@@ -290,7 +293,7 @@ impl Cluster {
     }
 }
 
-fn tell(cluster: &Cluster, changes: Changes, panic: bool, failover: f64) {
+fn log_changes(cluster: &Cluster, changes: LoadChanges, panic: bool, failover: f64) {
     let all = cluster.endpoints.len();
     let healthy = cluster.endpoints.iter().filter(|endpoint| endpoint.is_usable()).count();
     let service = &cluster.params.name;
@@ -311,9 +314,9 @@ fn tell(cluster: &Cluster, changes: Changes, panic: bool, failover: f64) {
     }
 }
 
-/// Changes made by [`Cluster::divide`].
+/// Changes made by [`Cluster::update_shares`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Changes {
+pub struct LoadChanges {
     /// Panic mode was enabled or disabled.
     pub panic: bool,
     /// Failover to lower priorities began or ended.

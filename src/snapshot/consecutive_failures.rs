@@ -15,7 +15,7 @@ pub(super) struct ConsecutiveFailures {
     gateway: AtomicU32,
     local_origin: AtomicU32,
     /// Cause of the last threshold that was reached, plus one; 0 if there is none.
-    accused: AtomicU8,
+    tripped: AtomicU8,
 }
 
 impl ConsecutiveFailures {
@@ -23,7 +23,7 @@ impl ConsecutiveFailures {
     /// that any response resets the connection errors.
     pub(super) fn count(&self, outcome: Outcome, params: &ConsecutiveParams) {
         if outcome == Outcome::LocalOrigin {
-            self.strike(
+            self.record_failure(
                 &self.local_origin,
                 params.local_origin_failure,
                 EjectionCause::ConsecutiveLocalOriginFailure,
@@ -33,12 +33,16 @@ impl ConsecutiveFailures {
         self.local_origin.store(0, Relaxed);
         match outcome {
             Outcome::GatewayError => {
-                self.strike(&self.gateway, params.gateway_failure, EjectionCause::ConsecutiveGatewayFailure);
-                self.strike(&self.any_5xx, params.any_5xx, EjectionCause::Consecutive5xx);
+                self.record_failure(
+                    &self.gateway,
+                    params.gateway_failure,
+                    EjectionCause::ConsecutiveGatewayFailure,
+                );
+                self.record_failure(&self.any_5xx, params.any_5xx, EjectionCause::Consecutive5xx);
             }
             Outcome::ServerError => {
                 self.gateway.store(0, Relaxed);
-                self.strike(&self.any_5xx, params.any_5xx, EjectionCause::Consecutive5xx);
+                self.record_failure(&self.any_5xx, params.any_5xx, EjectionCause::Consecutive5xx);
             }
             Outcome::Success => {
                 self.gateway.store(0, Relaxed);
@@ -49,29 +53,29 @@ impl ConsecutiveFailures {
         }
     }
 
-    fn strike(&self, row: &AtomicU32, threshold: u32, cause: EjectionCause) {
-        if threshold > 0 && row.fetch_add(1, Relaxed).saturating_add(1) >= threshold {
-            row.store(0, Relaxed);
-            self.accused.store(cause as u8 + 1, Relaxed);
+    fn record_failure(&self, counter: &AtomicU32, threshold: u32, cause: EjectionCause) {
+        if threshold > 0 && counter.fetch_add(1, Relaxed).saturating_add(1) >= threshold {
+            counter.store(0, Relaxed);
+            self.tripped.store(cause as u8 + 1, Relaxed);
         }
     }
 
     /// Returns the threshold that was reached since the last call.
     pub(super) fn take_reached_threshold(&self) -> Option<EjectionCause> {
         // Usually there is none, and a load is cheaper than an exchange.
-        if self.accused.load(Relaxed) == 0 {
+        if self.tripped.load(Relaxed) == 0 {
             return None;
         }
-        let index = usize::from(self.accused.swap(0, Relaxed)).checked_sub(1)?;
+        let index = usize::from(self.tripped.swap(0, Relaxed)).checked_sub(1)?;
         EjectionCause::ALL.get(index).copied()
     }
 
     /// Resets all counters, at the end of an ejection.
-    pub(super) fn forgive(&self) {
-        for row in [&self.any_5xx, &self.gateway, &self.local_origin] {
-            row.store(0, Relaxed);
+    pub(super) fn reset(&self) {
+        for counter in [&self.any_5xx, &self.gateway, &self.local_origin] {
+            counter.store(0, Relaxed);
         }
-        self.accused.store(0, Relaxed);
+        self.tripped.store(0, Relaxed);
     }
 }
 

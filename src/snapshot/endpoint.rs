@@ -47,11 +47,11 @@ pub struct EndpointLive {
     /// Cause of the current ejection, plus one; 0 if not ejected.
     ejected: AtomicU8,
     /// Failures and suspicions that the endpoint has to recover from.
-    absence: EndpointRecovery,
+    recovery: EndpointRecovery,
     /// Start of the warm-up; 0 if the endpoint is warm.
     warming_since: AtomicU64,
     breaker: Breaker,
-    strikes: ConsecutiveFailures,
+    consecutive_failures: ConsecutiveFailures,
     /// A health check passed since outlier detection last looked, which ends the ejection.
     recovered: AtomicBool,
     /// When the endpoint was ejected. Only displayed.
@@ -63,7 +63,7 @@ pub struct EndpointLive {
     outcomes: [AtomicU64; Outcome::ALL.len()],
     latency: PeakEwma,
     /// Reasons to display; never read by requests.
-    verdicts: Mutex<HealthResults>,
+    health_results: Mutex<HealthResults>,
 }
 
 impl EndpointLive {
@@ -101,21 +101,21 @@ impl EndpointLive {
     }
 
     /// Records the result of the active checks of this sidecar, obtained at `at`.
-    pub fn judge(&self, healthy: bool, reason: Option<String>, at: SystemTime) {
+    pub fn record_health_check(&self, healthy: bool, reason: Option<String>, at: SystemTime) {
         self.healthy.store(healthy, Relaxed);
-        self.lock().own = HealthResult { reason, since: Some(at) };
+        self.lock().local = HealthResult { reason, since: Some(at) };
     }
 
     /// Counts the endpoint as healthy, because this sidecar does not check it any more.
-    pub fn trust(&self) {
+    pub fn assume_healthy(&self) {
         if !self.healthy.swap(true, Relaxed) {
-            self.lock().own = HealthResult::default();
+            self.lock().local = HealthResult::default();
         }
     }
 
     /// Records what the mesh reports about the endpoint since `at`. Returns the previous report.
-    pub fn heed(&self, standing: ReportedHealth, at: SystemTime) -> ReportedHealth {
-        let ReportedHealth { is_unhealthy, is_suspected } = standing;
+    pub fn set_reported_health(&self, health: ReportedHealth, at: SystemTime) -> ReportedHealth {
+        let ReportedHealth { is_unhealthy, is_suspected } = health;
         let before = ReportedHealth {
             is_unhealthy: self.reported_unhealthy.swap(is_unhealthy, Relaxed),
             is_suspected: self.suspected.swap(is_suspected, Relaxed),
@@ -128,18 +128,18 @@ impl EndpointLive {
 
     /// Result of the latest checks, to display: those of this sidecar or, if these pass, those of the endpoint's
     /// sidecar.
-    pub fn verdict(&self) -> HealthResult {
-        let verdicts = self.lock();
-        match verdicts.reported_since {
-            Some(since) if verdicts.own.reason.is_none() => {
-                HealthResult { reason: Some(REPORTED.to_owned()), since: Some(since) }
+    pub fn health_result(&self) -> HealthResult {
+        let health_results = self.lock();
+        match health_results.reported_since {
+            Some(since) if health_results.local.reason.is_none() => {
+                HealthResult { reason: Some(REPORTED_UNHEALTHY.to_owned()), since: Some(since) }
             }
-            _ => verdicts.own.clone(),
+            _ => health_results.local.clone(),
         }
     }
 
     fn lock(&self) -> MutexGuard<'_, HealthResults> {
-        self.verdicts.lock().unwrap_or_else(PoisonError::into_inner)
+        self.health_results.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Whether the endpoint was removed from the configuration.
@@ -186,9 +186,9 @@ impl EndpointLive {
     }
 
     /// Ends the ejection at `now` and starts the warm-up. Does nothing if the endpoint is not ejected.
-    pub fn take_back(&self, now: Mono) {
+    pub fn uneject(&self, now: Mono) {
         if self.ejected.swap(0, Relaxed) != 0 {
-            self.strikes.forgive();
+            self.consecutive_failures.reset();
             self.warm_up(now);
         }
     }
@@ -202,13 +202,13 @@ impl EndpointLive {
     }
 
     /// Records an accepted connection, which ends the open time of the circuit early.
-    pub fn connected(&self) {
+    pub fn on_connected(&self) {
         self.unreachable.store(false, Relaxed);
         self.breaker.probe_now();
     }
 
     /// Records a failed connection attempt or TLS handshake.
-    pub fn not_connected(&self) {
+    pub fn on_connect_failure(&self) {
         self.unreachable.store(true, Relaxed);
     }
 
@@ -227,18 +227,18 @@ impl EndpointLive {
     /// Returns the threshold of consecutive failures that was reached since the last call.
     #[must_use]
     pub fn take_reached_threshold(&self) -> Option<EjectionCause> {
-        self.strikes.take_reached_threshold()
+        self.consecutive_failures.take_reached_threshold()
     }
 
     /// Whether the endpoint has not received traffic yet, as of the last count of its service.
     pub fn is_new(&self) -> bool {
-        self.absence.is_new()
+        self.recovery.is_new()
     }
 
     /// Records that an endpoint at the same address failed and was removed: once this one is healthy, it warms up like
     /// one that was excluded. Takes effect at the next count of its service.
     pub fn replace_failed(&self) {
-        self.absence.begin();
+        self.recovery.mark_excluded();
     }
 
     /// Starts the warm-up: the share of the traffic grows from `now` on.
@@ -246,21 +246,21 @@ impl EndpointLive {
         self.warming_since.store(now.as_nanos().max(1), Relaxed);
     }
 
-    pub(super) fn begin(&self) {
+    pub(super) fn begin_request(&self) {
         self.in_flight.fetch_add(1, Relaxed);
     }
 
-    pub(super) fn end(&self) {
+    pub(super) fn end_request(&self) {
         self.in_flight.fetch_sub(1, Relaxed);
     }
 
-    pub(super) fn learn(&self, sample: &Sample, consecutive: &ConsecutiveParams, now: Mono) {
-        self.hear(sample, now);
+    pub(super) fn record_sample(&self, sample: &Sample, consecutive: &ConsecutiveParams, now: Mono) {
+        self.record_latency(sample, now);
         self.count_outcome(sample.outcome, consecutive);
     }
 
     /// Records the latency of an attempt, and that the endpoint is reachable.
-    pub(super) fn hear(&self, sample: &Sample, now: Mono) {
+    pub(super) fn record_latency(&self, sample: &Sample, now: Mono) {
         self.latency.observe(sample, now);
         if sample.outcome != Outcome::LocalOrigin && !self.is_reachable() {
             self.unreachable.store(false, Relaxed);
@@ -271,7 +271,7 @@ impl EndpointLive {
     pub(super) fn count_outcome(&self, outcome: Outcome, consecutive: &ConsecutiveParams) {
         self.outcomes[outcome as usize].fetch_add(1, Relaxed);
         if *consecutive != ConsecutiveParams::default() {
-            self.strikes.count(outcome, consecutive);
+            self.consecutive_failures.count(outcome, consecutive);
         }
     }
 }
@@ -288,7 +288,7 @@ pub struct ReportedHealth {
 /// Results by source.
 #[derive(Debug, Default)]
 struct HealthResults {
-    own: HealthResult,
+    local: HealthResult,
     /// When its sidecar first reported it as unhealthy.
     reported_since: Option<SystemTime>,
 }
@@ -331,31 +331,31 @@ pub struct Endpoint {
     /// Metric handles of its service.
     pub metrics: Arc<ClusterMetrics>,
     /// Its circuit breaker, outlier detection and slow start.
-    pub safeguards: Arc<FailureProtection>,
+    pub protection: Arc<FailureProtection>,
 }
 
 /// Length of the warm-up after an exclusion if no slow start is configured.
-const RECOVERY: Duration = Duration::from_secs(10);
+const DEFAULT_WARM_UP: Duration = Duration::from_secs(10);
 /// Traffic share of a suspected endpoint, equal to the initial share of slow start. Most suspected endpoints are alive,
 /// and requests that fail there are retried elsewhere. Policies that compare costs treat the endpoint as ten times as
 /// costly. Hash policies keep keys in place, because a suspicion lasts for seconds and a moved key means a cold cache.
-const SUSPECTED: f32 = 0.1;
+const SUSPECTED_SHARE: f32 = 0.1;
 /// Reason for an unhealthy endpoint whose checks by this sidecar pass.
-const REPORTED: &str = "reported unhealthy by its sidecar";
+const REPORTED_UNHEALTHY: &str = "reported unhealthy by its sidecar";
 
 impl Endpoint {
     /// Admits an attempt that began at `now`, and counts it as in flight until the admission is dropped. Returns `None`
     /// if another thread took the last probe slot since the pick.
     #[must_use]
     pub fn admit(self: &Arc<Self>, now: Mono) -> Option<Admission> {
-        let Some(params) = &self.safeguards.breaker else {
+        let Some(params) = &self.protection.breaker else {
             return Some(Admission::new(Arc::clone(self), None, now));
         };
         match self.live.breaker.admit(params, now) {
             Admit::Yes(ticket) => Some(Admission::new(Arc::clone(self), Some(ticket), now)),
             Admit::Probe { ticket, first } => {
                 if first {
-                    self.metrics.circuit_changed(Circuit::HalfOpen);
+                    self.metrics.record_circuit_change(Circuit::HalfOpen);
                     tracing::info!(service = %self.service, endpoint = %self.label, "circuit breaker half-open; probing the endpoint");
                 }
                 Some(Admission::new(Arc::clone(self), Some(ticket), now))
@@ -366,7 +366,7 @@ impl Endpoint {
 
     /// Admits an attempt although the endpoint is excluded, because no other one is left.
     pub fn force_admit(self: &Arc<Self>, now: Mono) -> Admission {
-        let ticket = self.safeguards.breaker.map(|_| self.live.breaker.force_admit());
+        let ticket = self.protection.breaker.map(|_| self.live.breaker.force_admit());
         Admission::new(Arc::clone(self), ticket, now)
     }
 
@@ -377,12 +377,12 @@ impl Endpoint {
 
     /// When its circuit breaker may allow an attempt again; `None` means now.
     pub fn retry_at(&self, now: Mono) -> Option<Mono> {
-        self.safeguards.breaker.as_ref().and_then(|params| self.live.breaker.retry_at(params, now))
+        self.protection.breaker.as_ref().and_then(|params| self.live.breaker.retry_at(params, now))
     }
 
     /// State of its circuit breaker at `now`.
     pub fn circuit(&self, now: Mono) -> Circuit {
-        self.safeguards.breaker.map_or(Circuit::Closed, |_| self.live.breaker.circuit(now))
+        self.protection.breaker.map_or(Circuit::Closed, |_| self.live.breaker.circuit(now))
     }
 
     /// State of the endpoint at `now`.
@@ -401,16 +401,16 @@ impl Endpoint {
     }
 
     /// Logs and counts a change of the circuit breaker. A closed circuit starts the warm-up.
-    pub(super) fn note(&self, transition: Transition, now: Mono) {
+    pub(super) fn on_circuit_transition(&self, transition: Transition, now: Mono) {
         let (service, endpoint) = (&self.service, &self.label);
         match transition {
             Transition::Closed => {
                 self.live.warm_up(now);
-                self.metrics.circuit_changed(Circuit::Closed);
+                self.metrics.record_circuit_change(Circuit::Closed);
                 tracing::info!(%service, %endpoint, "circuit breaker closed; the endpoint gets requests again");
             }
             Transition::Opened { cause, until } => {
-                self.metrics.circuit_changed(Circuit::Open);
+                self.metrics.record_circuit_change(Circuit::Open);
                 let (reason, open_for) = (cause.as_str(), until.since(now));
                 tracing::warn!(%service, %endpoint, reason, ?open_for, "circuit breaker opened; the endpoint is failing");
             }
@@ -419,30 +419,30 @@ impl Endpoint {
 
     /// Starts the warm-up if the endpoint has recovered at `now`. Call it whenever its health may have changed, after
     /// the panic mode of its service is decided.
-    pub(super) fn follow(&self, now: Mono) {
-        let thought = HealthView {
+    pub(super) fn check_recovery(&self, now: Mono) {
+        let health = HealthView {
             is_healthy: self.live.is_healthy(),
             is_suspected: self.live.is_suspected(),
-            in_panic: self.cluster.panics_at(self.priority),
+            in_panic: self.cluster.in_panic_at(self.priority),
         };
-        if self.live.absence.ends(thought, self.recovery(), now) {
+        if self.live.recovery.has_recovered(health, self.warm_up_duration(), now) {
             self.live.warm_up(now);
         }
     }
 
     /// Length of the warm-up.
-    fn recovery(&self) -> Duration {
-        let own = self.safeguards.slow_start;
-        if own.is_zero() { RECOVERY } else { own }
+    fn warm_up_duration(&self) -> Duration {
+        let slow_start_time = self.protection.slow_start;
+        if slow_start_time.is_zero() { DEFAULT_WARM_UP } else { slow_start_time }
     }
 
     /// Share of its usual traffic during the warm-up, above 0 and at most 1.
-    fn warmth(&self, now: Mono) -> f32 {
+    fn warm_up_factor(&self, now: Mono) -> f32 {
         let since = self.live.warming_since.load(Relaxed);
         if since == 0 {
             return 1.0;
         }
-        let share = slow_start::share(now.since(Mono::from_nanos(since)), self.recovery());
+        let share = slow_start::share(now.since(Mono::from_nanos(since)), self.warm_up_duration());
         if share >= 1.0 {
             // The warm-up is over, so later calls return early. A warm-up that restarted meanwhile is kept.
             let _ = self.live.warming_since.compare_exchange(since, 0, Relaxed, Relaxed);
@@ -454,8 +454,8 @@ impl Endpoint {
 impl Candidate for Arc<Endpoint> {
     /// Panic mode overrides active checks and ejections, but never an open circuit (ADR 0037).
     fn eligible(&self, now: Mono) -> bool {
-        (self.is_usable() || self.cluster.panics_at(self.priority))
-            && self.safeguards.breaker.as_ref().is_none_or(|params| self.live.breaker.may_admit(params, now))
+        (self.is_usable() || self.cluster.in_panic_at(self.priority))
+            && self.protection.breaker.as_ref().is_none_or(|params| self.live.breaker.may_admit(params, now))
     }
 
     fn weight(&self) -> u32 {
@@ -475,8 +475,8 @@ impl Candidate for Arc<Endpoint> {
     }
 
     fn ramp(&self, now: Mono) -> f32 {
-        let share = self.warmth(now);
-        if self.live.is_suspected() { share.min(SUSPECTED) } else { share }
+        let share = self.warm_up_factor(now);
+        if self.live.is_suspected() { share.min(SUSPECTED_SHARE) } else { share }
     }
 }
 
@@ -487,14 +487,14 @@ mod tests {
     #[test]
     fn whoever_answers_can_be_reached() {
         let live = EndpointLive::new(true, 0);
-        let learn = |outcome| {
+        let record_sample = |outcome| {
             let sample = Sample { outcome, latency: Duration::ZERO, retry_after: None };
-            live.learn(&sample, &ConsecutiveParams::default(), Mono::ZERO);
+            live.record_sample(&sample, &ConsecutiveParams::default(), Mono::ZERO);
         };
-        live.not_connected();
-        learn(Outcome::LocalOrigin);
+        live.on_connect_failure();
+        record_sample(Outcome::LocalOrigin);
         assert!(!live.is_reachable());
-        learn(Outcome::ServerError);
+        record_sample(Outcome::ServerError);
         assert!(live.is_reachable());
     }
 }

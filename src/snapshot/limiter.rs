@@ -23,7 +23,7 @@ const SHARDS: usize = 64;
 
 /// Shortest time between two sweeps of a full table by requests. A sweep is linear, and a client that sends new keys
 /// all the time would otherwise cause one per request.
-const SWEEP_EVERY: Duration = Duration::from_millis(100);
+const MIN_SWEEP_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The buckets of one rate limit. They outlive snapshots, so a reload does not refill them.
 #[derive(Debug)]
@@ -32,7 +32,7 @@ pub struct KeyStore {
     /// Keys in all shards; never more than the limit's `max_keys`.
     keys: AtomicUsize,
     /// Last sweep by a request, in nanoseconds of [`Mono`].
-    swept: AtomicU64,
+    last_sweep: AtomicU64,
     /// The bucket shared by all keys that do not fit into the table.
     overflow: Mutex<Option<FullAt>>,
 }
@@ -42,7 +42,7 @@ impl Default for KeyStore {
         Self {
             shards: std::array::from_fn(|_| Mutex::default()),
             keys: AtomicUsize::new(0),
-            swept: AtomicU64::new(0),
+            last_sweep: AtomicU64::new(0),
             overflow: Mutex::default(),
         }
     }
@@ -90,30 +90,30 @@ impl RateLimiter {
     /// # Errors
     /// If the request is over the limit.
     pub fn check_key(&self, key: u64, now: Mono) -> Result<(), Limited> {
-        let (verdict, own) = self.verdict(key, now);
+        let (verdict, has_bucket) = self.evaluate(key, now);
         let LimitResult::Denied { wait } = verdict else {
-            self.metrics.decided(LimitDecision::Allow);
+            self.metrics.record_decision(LimitDecision::Allow);
             return Ok(());
         };
         if self.params.shadow {
-            self.metrics.decided(LimitDecision::WouldDeny);
+            self.metrics.record_decision(LimitDecision::WouldDeny);
             return Ok(());
         }
-        self.metrics.decided(if own { LimitDecision::Deny } else { LimitDecision::Overflow });
+        self.metrics.record_decision(if has_bucket { LimitDecision::Deny } else { LimitDecision::Overflow });
         Err(Limited { wait })
     }
 
     /// Returns the decision, and whether the key has a bucket of its own.
-    fn verdict(&self, key: u64, now: Mono) -> (LimitResult, bool) {
+    fn evaluate(&self, key: u64, now: Mono) -> (LimitResult, bool) {
         if self.params.key == LimitKey::Route {
             // A single bucket needs no table.
             return (self.params.check(&mut lock(&self.store.overflow), now), true);
         }
-        let own = self.own_bucket(key, now).or_else(|| {
-            self.make_room(now);
-            self.own_bucket(key, now)
+        let result = self.check_bucket(key, now).or_else(|| {
+            self.maybe_sweep(now);
+            self.check_bucket(key, now)
         });
-        match own {
+        match result {
             Some(verdict) => (verdict, true),
             // Allowing every new key would let a flood of keys bypass the limit; denying would lock out all new
             // clients.
@@ -122,7 +122,7 @@ impl RateLimiter {
     }
 
     /// Checks the key's own bucket, which is created if there is room for it.
-    fn own_bucket(&self, key: u64, now: Mono) -> Option<LimitResult> {
+    fn check_bucket(&self, key: u64, now: Mono) -> Option<LimitResult> {
         let mut shard = lock(&self.store.shards[(key >> 32) as usize % SHARDS]);
         if let Some(verdict) = shard.check(key, &self.params, now) {
             return Some(verdict);
@@ -137,19 +137,19 @@ impl RateLimiter {
     }
 
     /// Sweeps, unless another request did so recently.
-    fn make_room(&self, now: Mono) {
-        let last = self.store.swept.load(Relaxed);
-        let due = now.since(Mono::from_nanos(last)) >= SWEEP_EVERY;
-        if due && self.store.swept.compare_exchange(last, now.as_nanos(), Relaxed, Relaxed).is_ok() {
+    fn maybe_sweep(&self, now: Mono) {
+        let last = self.store.last_sweep.load(Relaxed);
+        let due = now.since(Mono::from_nanos(last)) >= MIN_SWEEP_INTERVAL;
+        if due && self.store.last_sweep.compare_exchange(last, now.as_nanos(), Relaxed, Relaxed).is_ok() {
             self.sweep(now);
         }
     }
 
     /// Reserves room for one more key; false if the table is full.
     fn reserve(&self) -> bool {
-        let most = self.params.max_keys as usize;
-        let one_more = |keys: usize| (keys < most).then_some(keys + 1);
-        self.store.keys.fetch_update(Relaxed, Relaxed, one_more).is_ok()
+        let max_keys = self.params.max_keys as usize;
+        let increment = |keys: usize| (keys < max_keys).then_some(keys + 1);
+        self.store.keys.fetch_update(Relaxed, Relaxed, increment).is_ok()
     }
 
     /// Number of keys in the table.

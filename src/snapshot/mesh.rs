@@ -63,7 +63,7 @@ pub struct Unrouted {
 
 impl Unrouted {
     /// Metrics of one listener.
-    pub fn of(&self, side: Direction) -> &Arc<HttpMetrics> {
+    pub fn for_direction(&self, side: Direction) -> &Arc<HttpMetrics> {
         match side {
             Direction::Inbound => &self.inbound,
             Direction::Outbound => &self.outbound,
@@ -85,14 +85,14 @@ pub struct InboundApp {
     /// Adaptive concurrency limit of the application; `None` disables it.
     pub concurrency: Option<Arc<AdaptiveLimiter>>,
     /// Authorization rules for its clients.
-    pub callers: Policy,
+    pub authz: Policy,
 }
 
 impl InboundApp {
     /// Whether raw connections may reach the application. False if every request must carry something, such as a token,
     /// because that cannot be checked in a byte stream.
     #[must_use]
-    pub fn takes_unread(&self) -> bool {
+    pub fn allows_raw_tcp(&self) -> bool {
         self.ext_authz.is_none() && !self.jwt.as_ref().is_some_and(|verifier| verifier.is_required())
     }
 }
@@ -124,14 +124,14 @@ pub struct Route {
     /// Rate limits, faults, mirroring, sticky splits.
     pub traffic: Traffic,
     /// Headers that only a JWT or external authorization may set. They are removed from trailers too.
-    pub reserved: Arc<[HeaderName]>,
+    pub reserved_headers: Arc<[HeaderName]>,
     /// Requests of this route, for the route table of the admin API.
     pub hits: Arc<AtomicU64>,
 }
 
 impl Route {
     /// Counts a request.
-    pub fn hit(&self) {
+    pub fn record_hit(&self) {
         self.hits.fetch_add(1, Relaxed);
     }
 }
@@ -170,7 +170,7 @@ pub struct Destination {
     /// Metrics of this route with this service.
     pub metrics: Arc<HttpMetrics>,
     /// Index of the fallback target if no endpoint of this one is available: for a canary, the previous version.
-    pub before: Option<usize>,
+    pub fallback: Option<usize>,
 }
 
 /// Traffic tools of one route. The default has none.
@@ -193,7 +193,7 @@ pub struct Traffic {
 impl Traffic {
     /// Whether a request may be delayed or rejected before it is sent.
     #[must_use]
-    pub fn guards(&self) -> bool {
+    pub fn has_admission_checks(&self) -> bool {
         !self.limits.is_empty() || self.fault.is_some() || self.max_request_bytes > 0
     }
 }

@@ -17,7 +17,7 @@ mod upstream_tls;
 
 pub use adaptive::{AdaptiveLimiter, AdaptiveLive, ConcurrencySlot};
 pub use admission::Admission;
-pub use cluster::{ActiveRequest, Changes, Cluster, ClusterLive, Retrying, Selections};
+pub use cluster::{ActiveRequest, ActiveRetry, Cluster, ClusterLive, LoadChanges, Selections};
 pub use endpoint::{Endpoint, EndpointId, EndpointLive, HealthResult, ReportedHealth};
 pub use limiter::{KeyStore, Limited, RateLimiter};
 pub use mesh::{
@@ -30,5 +30,5 @@ pub use params::{
 };
 pub use passthrough::{Passthrough, PassthroughParams, PassthroughSide};
 pub use selection::{Group, Selection, SelectionId};
-pub use sidecars::{Said, Sidecar, SidecarLive, Sidecars};
+pub use sidecars::{AcceptedPorts, Sidecar, SidecarLive, Sidecars};
 pub use upstream_tls::{Onward, TlsEpoch, UpstreamTls};

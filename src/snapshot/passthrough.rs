@@ -59,7 +59,7 @@ pub struct PassthroughSide {
 
 impl Passthrough {
     /// The direction of one listener.
-    pub fn of(&self, side: Direction) -> &PassthroughSide {
+    pub fn for_direction(&self, side: Direction) -> &PassthroughSide {
         match side {
             Direction::Inbound => &self.inbound,
             Direction::Outbound => &self.outbound,
@@ -71,7 +71,7 @@ impl Passthrough {
     pub fn route_to(&self, destination: SocketAddr, client: SocketAddr) -> (Arc<Route>, Arc<EndpointLive>) {
         let address = EndpointAddress::Tcp(destination);
         // The endpoint exists for one connection only, too short for a circuit breaker or outlier detection.
-        let safeguards = FailureProtection {
+        let protection = FailureProtection {
             breaker: None,
             consecutive: ConsecutiveParams::default(),
             slow_start: Duration::ZERO,
@@ -90,7 +90,7 @@ impl Passthrough {
             cluster: Arc::clone(&self.cluster.live),
             service: Arc::clone(&self.cluster.params.name),
             metrics: Arc::clone(&self.cluster.metrics),
-            safeguards: Arc::new(safeguards),
+            protection: Arc::new(protection),
         });
         let params = Arc::clone(&self.cluster.params);
         let name = Arc::clone(&params.name);
@@ -110,7 +110,7 @@ impl Passthrough {
             action: RouteAction::Forward(Forward {
                 shares: vec![Target { service: name, subset: Tags::default(), weight: 1 }],
                 destinations: vec![Destination {
-                    before: None,
+                    fallback: None,
                     cluster: Arc::new(cluster),
                     selection: SelectionId::ALL,
                     metrics: Arc::clone(&self.http),
@@ -124,7 +124,7 @@ impl Passthrough {
             request_headers: HeaderEdits::default(),
             response_headers: HeaderEdits::default(),
             traffic: Traffic::default(),
-            reserved: Arc::default(),
+            reserved_headers: Arc::default(),
             hits: Arc::new(AtomicU64::new(0)),
         };
         (Arc::new(route), live)

@@ -15,7 +15,7 @@ pub(super) struct EndpointRecovery {
     /// Whether it ever got its usual traffic. Until then the endpoint is new and cannot recover.
     was_used: AtomicBool,
     /// Whether it is excluded at present.
-    is_missed: AtomicBool,
+    is_excluded: AtomicBool,
     /// Start of the current suspicion; 0 without one.
     suspected_since: AtomicU64,
 }
@@ -32,30 +32,31 @@ pub(super) struct HealthView {
 }
 
 impl EndpointRecovery {
-    /// Whether it never got its usual traffic, as far as [`ends`](Self::ends) has seen.
+    /// Whether it never got its usual traffic, as far as [`has_recovered`](Self::ends) has seen.
     pub(super) fn is_new(&self) -> bool {
         !self.was_used.load(Relaxed)
     }
 
     /// Marks an endpoint that replaces a failed one: once healthy, it counts as recovered, not as new.
-    pub(super) fn begin(&self) {
-        self.is_missed.store(true, Relaxed);
+    pub(super) fn mark_excluded(&self) {
+        self.is_excluded.store(true, Relaxed);
     }
 
-    /// Whether the endpoint has recovered at `now`; true once per recovery. `recovery` is the length of its warm-up.
-    pub(super) fn ends(&self, thought: HealthView, recovery: Duration, now: Mono) -> bool {
-        let mut is_back = self.doubt_ended(thought.is_suspected, now).is_some_and(|time| time >= recovery);
-        if thought.is_healthy || thought.in_panic {
+    /// Whether the endpoint has recovered at `now`; true once per recovery. `warm_up` is the length of its warm-up.
+    pub(super) fn has_recovered(&self, health: HealthView, warm_up: Duration, now: Mono) -> bool {
+        let mut recovered =
+            self.ended_suspicion(health.is_suspected, now).is_some_and(|time| time >= warm_up);
+        if health.is_healthy || health.in_panic {
             self.was_used.store(true, Relaxed);
-            if self.is_missed.load(Relaxed) {
-                self.is_missed.store(false, Relaxed);
-                is_back = true;
+            if self.is_excluded.load(Relaxed) {
+                self.is_excluded.store(false, Relaxed);
+                recovered = true;
             }
         } else if self.was_used.load(Relaxed) {
-            self.is_missed.store(true, Relaxed);
+            self.is_excluded.store(true, Relaxed);
         }
         // In panic mode unhealthy endpoints get their full share, so a recovered one must not start at a tenth.
-        is_back && !thought.in_panic
+        recovered && !health.in_panic
     }
 
     /// Length of a suspicion that has just ended.
@@ -64,7 +65,7 @@ impl EndpointRecovery {
     /// endpoint had a tenth of its share, so connections and caches are still warm. A warm-up after each would take
     /// more traffic away than the suspicion did. So a suspicion has to last at least as long as the warm-up: a member
     /// that was damped for flapping, or a suspicion in a large or slow mesh.
-    fn doubt_ended(&self, is_suspected: bool, now: Mono) -> Option<Duration> {
+    fn ended_suspicion(&self, is_suspected: bool, now: Mono) -> Option<Duration> {
         let since = self.suspected_since.load(Relaxed);
         if is_suspected {
             if since == 0 {
@@ -90,53 +91,57 @@ mod tests {
     const RECOVERY: Duration = Duration::from_secs(10);
 
     /// Result for each of `thoughts`, a second apart.
-    fn ends(absence: &EndpointRecovery, thoughts: &[HealthView]) -> Vec<bool> {
+    fn has_recovered(absence: &EndpointRecovery, thoughts: &[HealthView]) -> Vec<bool> {
         let at = |second: usize| Mono::ZERO.after(Duration::from_secs(second as u64));
-        thoughts.iter().enumerate().map(|(second, one)| absence.ends(*one, RECOVERY, at(second))).collect()
+        thoughts
+            .iter()
+            .enumerate()
+            .map(|(second, one)| absence.has_recovered(*one, RECOVERY, at(second)))
+            .collect()
     }
 
     #[test]
     fn who_was_well_and_is_well_again_is_back_once_each_time() {
         let absence = EndpointRecovery::default();
-        let said = ends(&absence, &[WELL, WELL, SICK, SICK, WELL, WELL, SICK, WELL]);
+        let said = has_recovered(&absence, &[WELL, WELL, SICK, SICK, WELL, WELL, SICK, WELL]);
         assert_eq!(said, [false, false, false, false, true, false, false, true]);
     }
 
     #[test]
     fn who_is_well_for_the_first_time_is_new_and_not_back() {
         let absence = EndpointRecovery::default();
-        assert_eq!(ends(&absence, &[SICK, SICK]), [false; 2]);
+        assert_eq!(has_recovered(&absence, &[SICK, SICK]), [false; 2]);
         assert!(absence.is_new());
-        assert_eq!(ends(&absence, &[WELL]), [false]);
+        assert_eq!(has_recovered(&absence, &[WELL]), [false]);
         assert!(!absence.is_new());
     }
 
     #[test]
     fn who_was_away_as_a_whole_is_back_when_it_is_well() {
         let absence = EndpointRecovery::default();
-        absence.begin();
-        assert_eq!(ends(&absence, &[SICK, SICK, WELL, WELL]), [false, false, true, false]);
+        absence.mark_excluded();
+        assert_eq!(has_recovered(&absence, &[SICK, SICK, WELL, WELL]), [false, false, true, false]);
     }
 
     #[test]
     fn who_gets_traffic_in_panic_was_not_away_and_is_not_spared() {
         let absence = EndpointRecovery::default();
-        let in_panic = |thought| HealthView { in_panic: true, ..thought };
-        assert_eq!(ends(&absence, &[WELL, in_panic(SICK), WELL]), [false; 3]);
-        absence.begin();
-        assert_eq!(ends(&absence, &[in_panic(WELL), WELL]), [false; 2]);
+        let in_panic = |health| HealthView { in_panic: true, ..health };
+        assert_eq!(has_recovered(&absence, &[WELL, in_panic(SICK), WELL]), [false; 3]);
+        absence.mark_excluded();
+        assert_eq!(has_recovered(&absence, &[in_panic(WELL), WELL]), [false; 2]);
         // Panic mode ends while it is still unhealthy.
-        assert_eq!(ends(&absence, &[in_panic(SICK), SICK, WELL]), [false, false, true]);
+        assert_eq!(has_recovered(&absence, &[in_panic(SICK), SICK, WELL]), [false, false, true]);
     }
 
     #[test]
     fn a_suspicion_has_to_last_as_long_as_a_warm_up_to_be_followed_by_one() {
         let absence = EndpointRecovery::default();
         let for_seconds = |seconds| [vec![WELL], vec![SUSPECTED; seconds], vec![WELL, WELL]].concat();
-        assert_eq!(ends(&absence, &for_seconds(1)), [false; 4]);
-        assert_eq!(ends(&absence, &for_seconds(9)), [false; 12]);
-        let said = ends(&absence, &for_seconds(10));
-        assert_eq!(said.iter().filter(|is_back| **is_back).count(), 1);
+        assert_eq!(has_recovered(&absence, &for_seconds(1)), [false; 4]);
+        assert_eq!(has_recovered(&absence, &for_seconds(9)), [false; 12]);
+        let said = has_recovered(&absence, &for_seconds(10));
+        assert_eq!(said.iter().filter(|recovered| **recovered).count(), 1);
         assert!(said[11], "{said:?}");
     }
 }

@@ -9,13 +9,13 @@ use super::{ClusterParams, Endpoint};
 use crate::{
     policy::{
         balance::Balancer,
-        locality::{self, Division, GroupState, WHOLE},
+        locality::{self, GroupState, LoadSplit, TOTAL_SHARE},
     },
     types::{Circuit, Mono, Tags},
 };
 
 /// Most endpoints that a pick can exclude.
-const MAX_LEFT_OUT: usize = 16;
+const MAX_EXCLUDED: usize = 16;
 
 /// Index of a selection of a service.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -47,24 +47,24 @@ pub struct Group {
     members: Option<Vec<usize>>,
     endpoints: Vec<Arc<Endpoint>>,
     balancer: Balancer,
-    /// Share of the traffic, in parts of [`WHOLE`].
+    /// Share of the traffic, in parts of [`TOTAL_SHARE`].
     share: AtomicU32,
 }
 
 impl Group {
     /// Share of the traffic, from 0 to 1.
     pub fn share(&self) -> f64 {
-        f64::from(self.share.load(Relaxed)) / f64::from(WHOLE)
+        f64::from(self.share.load(Relaxed)) / f64::from(TOTAL_SHARE)
     }
 
     fn pick(&self, tried: &[usize], key: Option<u64>, now: Mono, rng: &mut fastrand::Rng) -> Option<usize> {
         let Some(members) = &self.members else {
             return self.balancer.pick(&self.endpoints, tried, key, now, rng);
         };
-        let mut own = [usize::MAX; MAX_LEFT_OUT];
+        let mut local_tried = [usize::MAX; MAX_EXCLUDED];
         let known = tried.iter().filter_map(|index| members.binary_search(index).ok());
-        let count = own.iter_mut().zip(known).map(|(place, index)| *place = index).count();
-        let picked = self.balancer.pick(&self.endpoints, &own[..count], key, now, rng)?;
+        let count = local_tried.iter_mut().zip(known).map(|(slot, index)| *slot = index).count();
+        let picked = self.balancer.pick(&self.endpoints, &local_tried[..count], key, now, rng)?;
         members.get(picked).copied()
     }
 }
@@ -72,25 +72,26 @@ impl Group {
 impl Selection {
     /// Selects those of `endpoints` that have all of `tags`. `seed` is the one of [`Balancer::new`].
     pub fn new(params: &ClusterParams, tags: Tags, endpoints: &[Arc<Endpoint>], seed: u64) -> Self {
-        let place = |endpoint: &Arc<Endpoint>| {
-            let zone = endpoint.tags.zone().filter(|_| params.zones.divides());
+        let locality_of = |endpoint: &Arc<Endpoint>| {
+            let zone = endpoint.tags.zone().filter(|_| params.zones.groups_by_zone());
             (endpoint.priority, zone.map(Box::<str>::from))
         };
         let mut chosen: Vec<usize> =
-            (0..endpoints.len()).filter(|&index| endpoints[index].tags.contain(&tags)).collect();
+            (0..endpoints.len()).filter(|&index| endpoints[index].tags.contains_all(&tags)).collect();
         let members = chosen.len();
-        chosen.sort_by_cached_key(|&index| (place(&endpoints[index]), index));
+        chosen.sort_by_cached_key(|&index| (locality_of(&endpoints[index]), index));
         let group = |indices: &[usize]| {
-            let own: Vec<Arc<Endpoint>> =
+            let group_endpoints: Vec<Arc<Endpoint>> =
                 indices.iter().map(|&index| Arc::clone(&endpoints[index])).collect();
-            let (priority, zone) = own.first().map(place).unwrap_or_default();
-            let balancer = Balancer::new(&params.balance, &own, seed);
-            let has_all = !own.is_empty() && own.len() == endpoints.len();
+            let (priority, zone) = group_endpoints.first().map(locality_of).unwrap_or_default();
+            let balancer = Balancer::new(&params.balance, &group_endpoints, seed);
+            let has_all = !group_endpoints.is_empty() && group_endpoints.len() == endpoints.len();
             let members = (!has_all).then(|| indices.to_vec());
-            Group { priority, zone, members, endpoints: own, balancer, share: AtomicU32::new(0) }
+            Group { priority, zone, members, endpoints: group_endpoints, balancer, share: AtomicU32::new(0) }
         };
-        let same_place = |&one: &usize, &other: &usize| place(&endpoints[one]) == place(&endpoints[other]);
-        let mut groups: Vec<Group> = chosen.chunk_by(same_place).map(group).collect();
+        let same_locality =
+            |&one: &usize, &other: &usize| locality_of(&endpoints[one]) == locality_of(&endpoints[other]);
+        let mut groups: Vec<Group> = chosen.chunk_by(same_locality).map(group).collect();
         if groups.is_empty() {
             groups.push(group(&[]));
         }
@@ -141,10 +142,10 @@ impl Selection {
         }
         let draw = match key {
             // The balancer of the group uses the same key, so the choice of the group uses other bits of it.
-            Some(key) => scaled(key.wrapping_mul(0x9e37_79b9_7f4a_7c15)),
-            None => rng.u32(0..WHOLE),
+            Some(key) => scale_to_share(key.wrapping_mul(0x9e37_79b9_7f4a_7c15)),
+            None => rng.u32(0..TOTAL_SHARE),
         };
-        let first = self.drawn(draw);
+        let first = self.group_for(draw);
         if let Some(picked) = self.groups[first].pick(tried, key, now, rng) {
             return Some(picked);
         }
@@ -156,16 +157,16 @@ impl Selection {
         others(true).chain(others(false)).find_map(|group| group.pick(tried, key, now, rng))
     }
 
-    /// Index of the group for the number `draw`, which is below [`WHOLE`].
-    fn drawn(&self, draw: u32) -> usize {
-        let mut left = draw;
+    /// Index of the group for the number `draw`, which is below [`TOTAL_SHARE`].
+    fn group_for(&self, draw: u32) -> usize {
+        let mut remaining = draw;
         let mut last = 0;
         for (index, group) in self.groups.iter().enumerate() {
             let share = group.share.load(Relaxed);
-            if left < share {
+            if remaining < share {
                 return index;
             }
-            left -= share;
+            remaining -= share;
             if share > 0 {
                 // The last group with a share gets the rounding remainder.
                 last = index;
@@ -175,30 +176,30 @@ impl Selection {
     }
 
     /// Divides the traffic by the state of the endpoints at `now`. Returns which priorities are in panic mode.
-    pub(super) fn divide(&self, params: &ClusterParams, own_zone: Option<&str>, now: Mono) -> u16 {
+    pub(super) fn update_shares(&self, params: &ClusterParams, local_zone: Option<&str>, now: Mono) -> u16 {
         let states = self.groups.iter().map(|group| {
-            let count = |fits: &dyn Fn(&Endpoint) -> bool| {
-                let fitting = group.endpoints.iter().filter(|endpoint| fits(endpoint));
-                u32::try_from(fitting.count()).unwrap_or(u32::MAX)
+            let count = |predicate: &dyn Fn(&Endpoint) -> bool| {
+                let matching = group.endpoints.iter().filter(|endpoint| predicate(endpoint));
+                u32::try_from(matching.count()).unwrap_or(u32::MAX)
             };
             GroupState {
                 priority: group.priority,
                 zone: group.zone.as_deref(),
-                all: count(&|_| true),
+                total: count(&|_| true),
                 usable: count(&Endpoint::is_usable),
                 // Endpoints that are due for a probe count as available; otherwise no request would ever probe them.
                 available: count(&|one| one.is_usable() && one.circuit(now) != Circuit::Open),
             }
         });
         let states: Vec<GroupState<'_>> = states.collect();
-        let Division { shares, panic } =
-            locality::divide(&states, &params.zones, own_zone, params.panic_threshold_percent);
+        let LoadSplit { shares, panic } =
+            locality::split_load(&states, &params.zones, local_zone, params.panic_threshold_percent);
         self.groups.iter().zip(shares).for_each(|(group, share)| group.share.store(share, Relaxed));
         panic
     }
 }
 
-/// Maps `key` to a number below [`WHOLE`].
-const fn scaled(key: u64) -> u32 {
-    (((key >> 32) * WHOLE as u64) >> 32) as u32
+/// Maps `key` to a number below [`TOTAL_SHARE`].
+const fn scale_to_share(key: u64) -> u32 {
+    (((key >> 32) * TOTAL_SHARE as u64) >> 32) as u32
 }

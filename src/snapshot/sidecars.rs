@@ -15,11 +15,11 @@ use rustc_hash::FxHashMap;
 use crate::{identity::PeerTls, types::Mono};
 
 /// How long the response of a sidecar is valid. It may be replaced by another version, or get another application.
-const MEMORY: Duration = Duration::from_secs(60);
+const RESPONSE_TTL: Duration = Duration::from_secs(60);
 /// Delay before a sidecar that did not respond is queried again.
-const SILENCE: Duration = Duration::from_secs(5);
+const RETRY_DELAY: Duration = Duration::from_secs(5);
 /// Most sidecars per machine that are kept. Connections can be redirected to one of them only.
-const MOST_AT_ONE: usize = 4;
+const MAX_PER_MACHINE: usize = 4;
 
 /// A sidecar of the mesh as a route to its machine.
 #[derive(Debug)]
@@ -36,25 +36,27 @@ pub struct Sidecar {
 
 /// Which redirected connections a sidecar accepts for its machine.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Said {
+pub enum AcceptedPorts {
     /// None: the sidecar has an older version, or no connections are redirected to it.
     Nothing,
     /// Connections to the ports below.
-    Takes {
+    Ports {
         /// Port of its application; `None` if it has none.
         application: Option<u16>,
         /// Whether it accepts connections to other ports. If not, these are reached directly.
-        others: bool,
+        other_ports: bool,
     },
 }
 
-impl Said {
+impl AcceptedPorts {
     /// Whether a connection to `port` goes through the sidecar.
     #[must_use]
-    pub fn takes(self, port: u16) -> bool {
+    pub fn accepts(self, port: u16) -> bool {
         match self {
             Self::Nothing => false,
-            Self::Takes { application, others } => others || application.is_none_or(|own| own == port),
+            Self::Ports { application, other_ports } => {
+                other_ports || application.is_none_or(|app_port| app_port == port)
+            }
         }
     }
 }
@@ -63,72 +65,75 @@ impl Said {
 #[derive(Debug, Default)]
 pub struct SidecarLive {
     /// Time of the response in milliseconds, above 20 bits for its content; 0 without a response.
-    said: AtomicU64,
+    response: AtomicU64,
     /// Epoch of our certificate that was last presented to it.
-    shown: AtomicU64,
+    presented_epoch: AtomicU64,
     /// When it last failed to respond, in milliseconds.
-    silent: AtomicU64,
+    failed_at: AtomicU64,
 }
 
 const KNOWN: u64 = 1;
-const TAKES: u64 = 2;
+const ACCEPTS: u64 = 2;
 const OTHERS: u64 = 4;
 const SHIFT_PORT: u32 = 3;
 const SHIFT_TIME: u32 = 20;
 
 impl SidecarLive {
     /// Its last response; `None` if that expired, so that the sidecar has to be queried.
-    pub fn said(&self, now: Mono) -> Option<Said> {
-        let word = self.said.load(Relaxed);
-        let age = millis(now).saturating_sub(word >> SHIFT_TIME);
-        if word & KNOWN == 0 || u128::from(age) > MEMORY.as_millis() {
+    pub fn accepted_ports(&self, now: Mono) -> Option<AcceptedPorts> {
+        let bits = self.response.load(Relaxed);
+        let age = millis(now).saturating_sub(bits >> SHIFT_TIME);
+        if bits & KNOWN == 0 || u128::from(age) > RESPONSE_TTL.as_millis() {
             return None;
         }
-        if word & TAKES == 0 {
-            return Some(Said::Nothing);
+        if bits & ACCEPTS == 0 {
+            return Some(AcceptedPorts::Nothing);
         }
-        let port = (word >> SHIFT_PORT) as u16;
-        Some(Said::Takes { application: (port != 0).then_some(port), others: word & OTHERS != 0 })
+        let port = (bits >> SHIFT_PORT) as u16;
+        Some(AcceptedPorts::Ports {
+            application: (port != 0).then_some(port),
+            other_ports: bits & OTHERS != 0,
+        })
     }
 
-    /// Whether `said` is the first response, or differs from the last one in whether connections are accepted at all.
-    pub fn is_news(&self, said: Said) -> bool {
-        let word = self.said.load(Relaxed);
-        let takes = matches!(said, Said::Takes { .. });
-        word & KNOWN == 0 || (word & TAKES != 0) != takes
+    /// Whether `response` is the first response, or differs from the last one in whether connections are accepted at all.
+    pub fn is_change(&self, response: AcceptedPorts) -> bool {
+        let bits = self.response.load(Relaxed);
+        let accepts = matches!(response, AcceptedPorts::Ports { .. });
+        bits & KNOWN == 0 || (bits & ACCEPTS != 0) != accepts
     }
 
     /// Whether it may be queried at `now`: not shortly after it failed to respond.
-    pub fn may_be_asked(&self, now: Mono) -> bool {
-        let silent = self.silent.load(Relaxed);
-        silent == 0 || u128::from(millis(now).saturating_sub(silent)) > SILENCE.as_millis()
+    pub fn may_query(&self, now: Mono) -> bool {
+        let failed_at = self.failed_at.load(Relaxed);
+        failed_at == 0 || u128::from(millis(now).saturating_sub(failed_at)) > RETRY_DELAY.as_millis()
     }
 
     /// Records that it did not respond at `now`.
-    pub fn note_silence(&self, now: Mono) {
-        self.silent.store(millis(now).max(1), Relaxed);
+    pub fn record_failure(&self, now: Mono) {
+        self.failed_at.store(millis(now).max(1), Relaxed);
     }
 
     /// Returns true to one caller if our certificate of this epoch was not presented yet; that caller presents it.
     pub fn claim_proof(&self, epoch: u64) -> bool {
-        self.shown.swap(epoch, Relaxed) != epoch
+        self.presented_epoch.swap(epoch, Relaxed) != epoch
     }
 
     /// Records that the certificate was not presented after all.
-    pub fn give_up_proof(&self) {
-        self.shown.store(u64::MAX, Relaxed);
+    pub fn release_proof(&self) {
+        self.presented_epoch.store(u64::MAX, Relaxed);
     }
 
     /// Records a response at `now`.
-    pub fn note(&self, said: Said, now: Mono) {
-        let what = match said {
-            Said::Nothing => KNOWN,
-            Said::Takes { application, others } => {
+    pub fn record_response(&self, response: AcceptedPorts, now: Mono) {
+        let flags = match response {
+            AcceptedPorts::Nothing => KNOWN,
+            AcceptedPorts::Ports { application, other_ports } => {
                 let port = u64::from(application.unwrap_or_default()) << SHIFT_PORT;
-                KNOWN | TAKES | if others { OTHERS } else { 0 } | port
+                KNOWN | ACCEPTS | if other_ports { OTHERS } else { 0 } | port
             }
         };
-        self.said.store(millis(now) << SHIFT_TIME | what, Relaxed);
+        self.response.store(millis(now) << SHIFT_TIME | flags, Relaxed);
     }
 }
 
@@ -142,7 +147,7 @@ pub struct Sidecars {
     by_machine: FxHashMap<IpAddr, Vec<Arc<Sidecar>>>,
     plain: FxHashMap<IpAddr, Vec<u16>>,
     /// Whether gossip may still discover more of them.
-    pub are_awaited: bool,
+    pub is_discovering: bool,
 }
 
 impl Sidecars {
@@ -153,7 +158,7 @@ impl Sidecars {
 
     /// Whether services are known at the address of `destination`, but none at its port, so another program listens
     /// there. Port 80 never counts, because URLs without a port use it for names of services.
-    pub fn is_beside(&self, destination: SocketAddr) -> bool {
+    pub fn is_unknown_port(&self, destination: SocketAddr) -> bool {
         let ports = self.plain.get(&destination.ip());
         ports.is_some_and(|ports| destination.port() != 80 && !ports.contains(&destination.port()))
     }
@@ -172,7 +177,7 @@ impl Sidecars {
             return;
         }
         let known = self.by_machine.entry(ip).or_default();
-        if known.len() < MOST_AT_ONE && known.iter().all(|other| other.address != sidecar.address) {
+        if known.len() < MAX_PER_MACHINE && known.iter().all(|other| other.address != sidecar.address) {
             known.push(Arc::clone(sidecar));
         }
     }
@@ -185,32 +190,36 @@ mod tests {
     #[test]
     fn what_a_sidecar_said_counts_for_a_while() {
         let (live, now) = (SidecarLive::default(), Mono::from_nanos(5_000_000_000));
-        assert_eq!(live.said(now), None);
+        assert_eq!(live.accepted_ports(now), None);
         for said in [
-            Said::Nothing,
-            Said::Takes { application: Some(65535), others: true },
-            Said::Takes { application: Some(1), others: false },
-            Said::Takes { application: None, others: false },
+            AcceptedPorts::Nothing,
+            AcceptedPorts::Ports { application: Some(65535), other_ports: true },
+            AcceptedPorts::Ports { application: Some(1), other_ports: false },
+            AcceptedPorts::Ports { application: None, other_ports: false },
         ] {
-            live.note(said, now);
-            assert_eq!(live.said(now.after(MEMORY)), Some(said));
-            assert_eq!(live.said(now.after(MEMORY + Duration::from_millis(1))), None);
+            live.record_response(said, now);
+            assert_eq!(live.accepted_ports(now.after(RESPONSE_TTL)), Some(said));
+            assert_eq!(live.accepted_ports(now.after(RESPONSE_TTL + Duration::from_millis(1))), None);
         }
     }
 
     #[test]
     fn without_other_ports_only_the_one_of_the_application_is_taken() {
-        let said = |others| Said::Takes { application: Some(8080), others };
-        assert!(said(true).takes(5432) && said(false).takes(8080));
-        assert!(!said(false).takes(5432) && !Said::Nothing.takes(8080));
+        let said = |other_ports| AcceptedPorts::Ports { application: Some(8080), other_ports };
+        assert!(said(true).accepts(5432) && said(false).accepts(8080));
+        assert!(!said(false).accepts(5432) && !AcceptedPorts::Nothing.accepts(8080));
     }
 
     #[test]
     fn a_port_is_beside_services_where_some_are_known_and_none_is_at_it() {
         let mut known = Sidecars::default();
         known.add_plain("10.0.0.2:8080".parse().unwrap());
-        let is_beside = |address: &str| known.is_beside(address.parse().unwrap());
-        assert!(is_beside("10.0.0.2:8081"));
-        assert!(!is_beside("10.0.0.2:8080") && !is_beside("10.0.0.2:80") && !is_beside("10.0.0.3:8081"));
+        let is_unknown_port = |address: &str| known.is_unknown_port(address.parse().unwrap());
+        assert!(is_unknown_port("10.0.0.2:8081"));
+        assert!(
+            !is_unknown_port("10.0.0.2:8080")
+                && !is_unknown_port("10.0.0.2:80")
+                && !is_unknown_port("10.0.0.3:8081")
+        );
     }
 }

@@ -18,7 +18,7 @@ pub enum UpstreamTls {
     /// Mutual TLS with the sidecar on the destination machine of a redirected connection.
     Onward(Arc<Onward>),
     /// TLS is configured but cannot be used: no connections are made.
-    Impossible,
+    Unusable,
 }
 
 /// Destination of a redirected connection, and the sidecars that can forward it there.
@@ -42,7 +42,7 @@ pub enum TlsEpoch {
     /// TLS to a server outside of the mesh, with a mark of its settings, trusted roots and client certificate.
     External(u64),
     /// No connections are made.
-    Impossible,
+    Unusable,
 }
 
 impl UpstreamTls {
@@ -50,7 +50,7 @@ impl UpstreamTls {
     pub fn scheme(&self) -> http::uri::Scheme {
         match self {
             // The client sent plaintext, and so does the destination.
-            Self::None | Self::Onward(_) | Self::Impossible => http::uri::Scheme::HTTP,
+            Self::None | Self::Onward(_) | Self::Unusable => http::uri::Scheme::HTTP,
             Self::Mesh(_) | Self::External(_) => http::uri::Scheme::HTTPS,
         }
     }
@@ -60,12 +60,11 @@ impl UpstreamTls {
         match self {
             Self::None => TlsEpoch::Plain,
             Self::Mesh(peer) => TlsEpoch::Mesh(peer.epoch()),
-            Self::External(external) => TlsEpoch::External(external.mark),
-            Self::Onward(onward) => onward
-                .sidecars
-                .first()
-                .map_or(TlsEpoch::Impossible, |first| TlsEpoch::Mesh(first.tls.epoch())),
-            Self::Impossible => TlsEpoch::Impossible,
+            Self::External(external) => TlsEpoch::External(external.fingerprint),
+            Self::Onward(onward) => {
+                onward.sidecars.first().map_or(TlsEpoch::Unusable, |first| TlsEpoch::Mesh(first.tls.epoch()))
+            }
+            Self::Unusable => TlsEpoch::Unusable,
         }
     }
 }

@@ -6,15 +6,15 @@ use std::{io, path::Path, time::Duration};
 use serde::{Deserialize, Serialize};
 
 use super::{
-    EmbeddedStore, Kv, Level, Readable as _, Renewed, Revision, Scan, StoreError, StoreId, StoreKeys, Whose,
+    DiskOwner, EmbeddedStore, Kv, Level, NewEpoch, Readable as _, Revision, Scan, StoreError, StoreId,
+    StoreKeys,
     backend::digest,
-    bootstrap_runner::Memory,
-    embedded::Parts,
-    files,
+    bootstrap_runner::BootstrapFile,
+    embedded::StoreInner,
+    files, format_id,
     protocol::StoreReply,
-    raft::Place,
-    recover::{read_replica, renew},
-    shown,
+    raft::LogPosition,
+    recover::{read_replica, start_next_epoch},
 };
 use crate::{identity::ca::make_directory, rt::clock};
 
@@ -22,17 +22,17 @@ use crate::{identity::ca::make_directory, rt::clock};
 const MAGIC: &[u8] = b"outrigger store 1\n";
 
 /// Length of the digest at the end: hexadecimal digits, as printed by other programs.
-const DIGEST: usize = 64;
+const DIGEST_LENGTH: usize = 64;
 
 /// Timeout for the replica of this node to catch up with the leader.
-const LIMIT: Duration = Duration::from_secs(3);
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Header of the file.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct ArchiveHeader {
     pub(super) cluster: String,
     pub(super) store: StoreId,
-    pub(super) last: Place,
+    pub(super) last: LogPosition,
     /// Time of the snapshot, in milliseconds since 1970.
     pub(super) taken_ms: u64,
 }
@@ -61,7 +61,7 @@ pub struct Archive {
     /// SHA-256 digest of the file, without the digest at its end.
     pub digest: String,
     #[serde(skip)]
-    place: Place,
+    place: LogPosition,
     #[serde(skip)]
     number: StoreId,
     #[serde(skip)]
@@ -73,19 +73,19 @@ pub struct Archive {
 pub enum ArchiveError {
     /// The file has another format.
     #[error("not a snapshot of a store, or from a later version of outrigger")]
-    Foreign,
+    UnknownFormat,
     /// The digest does not match.
     #[error("the snapshot is truncated or damaged: its digest does not match")]
     Damaged,
     /// The digest matches, but the content is not valid.
     #[error("cannot parse the snapshot: {0}")]
-    Contradiction(String),
+    Malformed(String),
 }
 
 /// Serializes a state with its header.
-pub(super) fn written(head: &ArchiveHeader, kv: &Kv) -> Vec<u8> {
+pub(super) fn encode(header: &ArchiveHeader, kv: &Kv) -> Vec<u8> {
     // Writing to memory does not fail. If it did, the bytes would be detected as damaged.
-    let mut bytes = postcard::to_extend(head, MAGIC.to_vec()).unwrap_or_default();
+    let mut bytes = postcard::to_extend(header, MAGIC.to_vec()).unwrap_or_default();
     bytes.extend_from_slice(&kv.to_bytes());
     let digest = digest(&bytes);
     bytes.extend_from_slice(digest.as_bytes());
@@ -99,31 +99,31 @@ impl Archive {
     /// See [`ArchiveError`]. Invalid bytes never cause a panic.
     pub fn read(bytes: &[u8]) -> Result<Self, ArchiveError> {
         if !bytes.starts_with(MAGIC) {
-            return Err(ArchiveError::Foreign);
+            return Err(ArchiveError::UnknownFormat);
         }
-        let (whole, found) = bytes.split_last_chunk::<DIGEST>().ok_or(ArchiveError::Damaged)?;
-        let digest = digest(whole);
+        let (content, found) = bytes.split_last_chunk::<DIGEST_LENGTH>().ok_or(ArchiveError::Damaged)?;
+        let digest = digest(content);
         if digest.as_bytes() != found {
             return Err(ArchiveError::Damaged);
         }
-        let body = whole.get(MAGIC.len()..).unwrap_or_default();
-        let contradiction = |error: &dyn std::fmt::Display| ArchiveError::Contradiction(error.to_string());
-        let (head, state) =
-            postcard::take_from_bytes::<ArchiveHeader>(body).map_err(|error| contradiction(&error))?;
-        let kv = Kv::from_bytes(state).map_err(|error| contradiction(&error))?;
+        let body = content.get(MAGIC.len()..).unwrap_or_default();
+        let malformed = |error: &dyn std::fmt::Display| ArchiveError::Malformed(error.to_string());
+        let (header, state) =
+            postcard::take_from_bytes::<ArchiveHeader>(body).map_err(|error| malformed(&error))?;
+        let kv = Kv::from_bytes(state).map_err(|error| malformed(&error))?;
         Ok(Self {
-            cluster: head.cluster,
-            store: shown(head.store.0),
-            epoch: head.store.epoch(),
-            last_term: head.last.term(),
-            last_index: head.last.index(),
+            cluster: header.cluster,
+            store: format_id(header.store.0),
+            epoch: header.store.epoch(),
+            last_term: header.last.term(),
+            last_index: header.last.index(),
             revision: kv.revision(),
             keys: kv.len(),
             bytes: kv.bytes(),
-            taken_ms: head.taken_ms,
+            taken_ms: header.taken_ms,
             digest,
-            place: head.last,
-            number: head.store,
+            place: header.last,
+            number: header.store,
             kv,
         })
     }
@@ -136,7 +136,7 @@ impl EmbeddedStore {
     /// # Errors
     /// If there is no quorum, or this node has no replica.
     pub async fn archive(&self, level: Level) -> Result<Vec<u8>, StoreError> {
-        let Parts { node, fence, cluster, .. } = &*self.parts;
+        let StoreInner { node, fence, cluster, .. } = &*self.inner;
         let (Some(node), Some(store)) = (node, fence.replica().filter(|_| fence.superseded().is_none()))
         else {
             return Err(StoreError::Level(
@@ -146,11 +146,11 @@ impl EmbeddedStore {
         if level != Level::Eventual {
             let all = Scan { limit: 1, ..Scan::default() };
             let revision = self.scan(&all, level).await?.revision;
-            node.reached(revision, LIMIT).await.or_else(StoreReply::result)?;
+            node.wait_for_revision(revision, CATCH_UP_TIMEOUT).await.or_else(StoreReply::result)?;
         }
         let (cluster, taken_ms) = (cluster.as_ref().to_owned(), clock::wall_ms());
         let archived = node
-            .archived(move |kv, last| written(&ArchiveHeader { cluster, store, last, taken_ms }, kv))
+            .with_state_copy(move |kv, last| encode(&ArchiveHeader { cluster, store, last, taken_ms }, kv))
             .await;
         let archived = archived.map_err(|error| StoreError::Failed(error.to_string()))?;
         archived.ok_or_else(|| StoreError::Failed("this server has no log yet".to_owned()))
@@ -162,38 +162,38 @@ impl EmbeddedStore {
 /// # Errors
 /// If the directory cannot be accessed.
 pub fn has_log(directory: &Path) -> io::Result<bool> {
-    files::log(directory).try_exists()
+    files::log_path(directory).try_exists()
 }
 
 /// Restores the store from `archive`, in a later epoch than those of the archive and of the log in `directory`, with
-/// the node `whose` as the only voter. Blocks. No process may have the log open.
+/// the node `identity` as the only voter. Blocks. No process may have the log open.
 ///
 /// # Errors
 /// As for [`super::recover`]; and [`io::ErrorKind::InvalidData`] if the snapshot is of another mesh.
 pub fn restore(
     directory: &Path,
     keys: &StoreKeys,
-    whose: Whose<'_>,
+    identity: DiskOwner<'_>,
     archive: &Archive,
-) -> io::Result<Renewed> {
-    if archive.cluster != whose.cluster {
-        let why = format!(
+) -> io::Result<NewEpoch> {
+    if archive.cluster != identity.cluster {
+        let message = format!(
             "the snapshot is of the mesh `{}`, but this sidecar is configured for the mesh `{}` (mesh.cluster)",
-            archive.cluster, whose.cluster
+            archive.cluster, identity.cluster
         );
-        return Err(io::Error::new(io::ErrorKind::InvalidData, why));
+        return Err(io::Error::new(io::ErrorKind::InvalidData, message));
     }
     // The directory does not exist yet on a replacement machine.
     make_directory(directory).map_err(io::Error::other)?;
     let found = if has_log(directory)? { Some(read_replica(directory, keys)?) } else { None };
-    let mut own = Memory::open(Some(directory), whose.id)?.store();
+    let mut own_store = BootstrapFile::open(Some(directory), identity.id)?.store();
     if let Some((Some(label), _)) = &found {
-        files::belongs(label, whose.cluster, whose.id)?;
-        own = own.max(label.store);
+        files::check_owner(label, identity.cluster, identity.id)?;
+        own_store = own_store.max(label.store);
     }
-    let latest = own.filter(|own| !own.is_before(archive.number)).unwrap_or(archive.number);
+    let latest = own_store.filter(|own_store| !own_store.is_before(archive.number)).unwrap_or(archive.number);
     let replaced = found.as_ref().map(|(_, replica)| replica);
-    renew(directory, keys, whose, latest, (&archive.kv, archive.place), replaced)
+    start_next_epoch(directory, keys, identity, latest, (&archive.kv, archive.place), replaced)
 }
 
 #[cfg(test)]

@@ -14,7 +14,7 @@ use super::{
         self,
         core::{
             message::Packet,
-            rules::{Level, Want},
+            rules::{Level, QuorumRequest},
         },
     },
     raft,
@@ -27,19 +27,19 @@ pub struct Kind(&'static str, fn(&[u8]) -> Option<Vec<u8>>);
 impl Kind {
     /// All kinds.
     pub const ALL: [Self; 13] = [
-        Self("command", again::<Command>),
-        Self("result of a command", again::<StoreReply<Outcome>>),
-        Self("query", again::<(Query, super::Level)>),
-        Self("result of a query", again::<StoreReply<QueryResult>>),
-        Self("bootstrap message", again::<Message>),
-        Self("freshness of a replica", again::<StoreReply<CommitFreshness>>),
+        Self("command", round_trip::<Command>),
+        Self("result of a command", round_trip::<StoreReply<Outcome>>),
+        Self("query", round_trip::<(Query, super::Level)>),
+        Self("result of a query", round_trip::<StoreReply<QueryResult>>),
+        Self("bootstrap message", round_trip::<Message>),
+        Self("freshness of a replica", round_trip::<StoreReply<CommitFreshness>>),
         Self("entries of the log", |body| raft::read_append(body).as_ref().map(write)),
-        Self("vote request", again::<raft::Ballot>),
-        Self("part of a snapshot", again::<raft::Part>),
-        Self("leadership transfer", again::<raft::Handover>),
+        Self("vote request", round_trip::<raft::Ballot>),
+        Self("part of a snapshot", round_trip::<raft::SnapshotPart>),
+        Self("leadership transfer", round_trip::<raft::TransferRequest>),
         Self("packet between servers of the leaderless tier", |body| packet(body).as_ref().map(write)),
-        Self("request to the leaderless tier", again::<(Want, Level)>),
-        Self("response of the leaderless tier", again::<quorum::core::rules::QuorumReply>),
+        Self("request to the leaderless tier", round_trip::<(QuorumRequest, Level)>),
+        Self("response of the leaderless tier", round_trip::<quorum::core::rules::QuorumReply>),
     ];
 }
 
@@ -50,16 +50,16 @@ impl fmt::Debug for Kind {
 }
 
 /// Parses `body` and serializes it again; `None` if it is not valid for this kind.
-pub fn reread(Kind(_, again): Kind, body: &[u8]) -> Option<Vec<u8>> {
-    again(body)
+pub fn reread(Kind(_, round_trip): Kind, body: &[u8]) -> Option<Vec<u8>> {
+    round_trip(body)
 }
 
-fn again<T: Serialize + DeserializeOwned>(body: &[u8]) -> Option<Vec<u8>> {
+fn round_trip<T: Serialize + DeserializeOwned>(body: &[u8]) -> Option<Vec<u8>> {
     protocol::read::<T>(body).as_ref().map(write)
 }
 
-fn write<T: Serialize>(what: &T) -> Vec<u8> {
-    protocol::write(what).to_vec()
+fn write<T: Serialize>(message: &T) -> Vec<u8> {
+    protocol::write(message).to_vec()
 }
 
 /// Splits `bytes` into the first command and the rest.
@@ -69,7 +69,7 @@ pub fn take_command(bytes: &[u8]) -> Option<(Command, &[u8])> {
 }
 
 /// Parses a bootstrap message and serializes it again.
-pub fn founding(body: &[u8]) -> Option<Message> {
+pub fn bootstrap_message(body: &[u8]) -> Option<Message> {
     protocol::read(body)
 }
 

@@ -20,13 +20,12 @@ use super::{
     EmbeddedStore, Peer, PeerState, Peers, StoreId,
     backend::StorageBackend,
     core::bootstrap::{
-        Bootstrap, Config, DiskState, Expect, Input, LivePeer, Me, Message, Output, Promise, Proposal,
+        Bootstrap, Config, DiskState, Expect, Input, LivePeer, LocalNode, Message, Output, Promise, Proposal,
         SeedList,
     },
-    embedded::Parts,
-    peers, protocol,
+    embedded::StoreInner,
+    format_id, peers, protocol,
     raft::{Label, Voter},
-    shown,
 };
 use crate::{
     identity::{bounded_file, bounded_file::Readers, ca::replace_private},
@@ -36,15 +35,15 @@ use crate::{
 };
 
 /// Method for messages of the bootstrap protocol; the response is empty.
-pub(super) const FOUNDING: &str = "store/founding";
+pub(super) const BOOTSTRAP_METHOD: &str = "store/founding";
 /// Maximum number of waiting messages. Further ones are dropped, and their senders repeat them.
-pub(super) const QUEUE: usize = 256;
+pub(super) const QUEUE_CAPACITY: usize = 256;
 /// Timeout for one message.
-const LIMIT: Duration = Duration::from_secs(1);
+const CALL_TIMEOUT: Duration = Duration::from_secs(1);
 /// Maximum number of messages in flight; further ones are dropped.
-const MOST: usize = 64;
+const MAX_IN_FLIGHT: usize = 64;
 /// A node counts after it has been known for this long.
-const SETTLE: Duration = Duration::from_secs(2);
+const SETTLE_TIME: Duration = Duration::from_secs(2);
 const FILE: &str = "founding";
 /// Error text for files of another node.
 pub(super) const ANOTHER_MEMBER: &str =
@@ -69,7 +68,7 @@ pub(super) struct BootstrapRunner {
     pub(super) peers: Peers,
     pub(super) messages: mpsc::Receiver<InboundMessage>,
     pub(super) founded: watch::Sender<Option<u64>>,
-    pub(super) memory: Memory,
+    pub(super) state_file: BootstrapFile,
     pub(super) seeds: SeedList,
     pub(super) is_seed: bool,
     pub(super) expect: usize,
@@ -79,38 +78,38 @@ pub(super) struct BootstrapRunner {
     pub(super) backend: Arc<dyn StorageBackend>,
     pub(super) label: Label,
     /// Whether the log was just created: it is unknown what this node has done before.
-    pub(super) is_blank: bool,
+    pub(super) is_log_new: bool,
     /// A store that this node can only join after the leader has readmitted it.
-    pub(super) anew: Option<StoreId>,
+    pub(super) needs_readmission: Option<StoreId>,
 }
 
 /// Why the bootstrap has ended on this node.
-pub(super) enum Ended {
+pub(super) enum BootstrapExit {
     /// A promise could not be written.
     Disk(io::Error),
     /// The store exists already, and this node may have voted in it with a log that it has lost.
-    Anew(StoreId),
+    NeedsReadmission(StoreId),
     /// The process is stopping, or no store is configured.
-    Over,
+    Stopped,
 }
 
 /// Storage of this node's promises.
 #[derive(Clone, Debug)]
-pub(super) struct Memory {
+pub(super) struct BootstrapFile {
     file: Option<PathBuf>,
-    written: PersistedBootstrap,
+    state: PersistedBootstrap,
 }
 
-impl Memory {
+impl BootstrapFile {
     /// Reads the promises of node `id`. Blocks.
     ///
     /// # Errors
     /// If the file cannot be read, is damaged, or belongs to another node.
     pub(super) fn open(directory: Option<&Path>, id: u64) -> io::Result<Self> {
         let fresh = PersistedBootstrap { node: id, ..PersistedBootstrap::default() };
-        let Some(directory) = directory else { return Ok(Self { file: None, written: fresh }) };
+        let Some(directory) = directory else { return Ok(Self { file: None, state: fresh }) };
         let file = directory.join(FILE);
-        let written = match bounded_file::read(&file, Readers::OwnerAndGroup) {
+        let state = match bounded_file::read(&file, Readers::OwnerAndGroup) {
             Ok(content) => protocol::read_record(FORMAT, &content).ok_or_else(|| {
                 io::Error::new(io::ErrorKind::InvalidData, format!("{} is damaged", file.display()))
             })?,
@@ -121,42 +120,40 @@ impl Memory {
             }
             Err(error) => return Err(io::Error::other(error)),
         };
-        if written.node != id {
+        if state.node != id {
             return Err(io::Error::new(io::ErrorKind::InvalidData, ANOTHER_MEMBER));
         }
-        let memory = Self { file: Some(file), written };
-        memory.write()?;
-        Ok(memory)
+        let state_file = Self { file: Some(file), state };
+        state_file.write()?;
+        Ok(state_file)
     }
 
     /// Returns the store of node `id` according to the file in `directory`, if it can be read. Blocks. Changes nothing.
     pub(super) fn peek(directory: Option<&Path>, id: u64) -> Option<StoreId> {
         let content = bounded_file::read(&directory?.join(FILE), Readers::OwnerAndGroup).ok()?;
-        protocol::read_record(FORMAT, &content)
-            .filter(|written: &PersistedBootstrap| written.node == id)?
-            .store
+        protocol::read_record(FORMAT, &content).filter(|state: &PersistedBootstrap| state.node == id)?.store
     }
 
     /// Returns the store that this node belonged to before the restart.
     pub(super) fn store(&self) -> Option<StoreId> {
-        self.written.store
+        self.state.store
     }
 
     /// Records that this node belongs to `store`. Blocks.
-    pub(super) fn remember(&mut self, store: StoreId) -> io::Result<()> {
-        self.written.store = Some(store);
+    pub(super) fn set_store(&mut self, store: StoreId) -> io::Result<()> {
+        self.state.store = Some(store);
         self.write()
     }
 
     fn write(&self) -> io::Result<()> {
         let Some(file) = &self.file else { return Ok(()) };
-        replace_private(file, &protocol::write_record(FORMAT, &self.written)?)
+        replace_private(file, &protocol::write_record(FORMAT, &self.state)?)
     }
 
     /// Changes the state durably. Waits for the disk, because the bootstrap cannot continue without it.
-    async fn change(&mut self, change: impl FnOnce(&mut PersistedBootstrap)) -> io::Result<()> {
+    async fn update(&mut self, update: impl FnOnce(&mut PersistedBootstrap)) -> io::Result<()> {
         let mut next = self.clone();
-        change(&mut next.written);
+        update(&mut next.state);
         let writing = tokio::task::spawn_blocking(move || next.write().map(|()| next));
         *self = writing.await.map_err(io::Error::other)??;
         Ok(())
@@ -166,33 +163,33 @@ impl Memory {
 impl BootstrapRunner {
     /// Runs until the process stops, the disk fails, or the node has to be readmitted. Continues to respond to other
     /// nodes after the store is known.
-    pub(super) async fn run(mut self) -> Ended {
-        let own = self.store.parts.own;
-        let kept =
-            DiskState { promise: self.memory.written.promise.clone(), store: self.memory.written.store };
-        let Some(expect) = Expect::from_count(self.expect) else { return Ended::Over };
-        let config = Config { expect, settle: SETTLE, seeds: self.seeds };
-        let me = Me { node: own, eligible: self.store.parts.node.is_some(), is_seed: self.is_seed };
-        let mut machine = Bootstrap::new(me, config, kept, random::seeded(own), clock::now());
+    pub(super) async fn run(mut self) -> BootstrapExit {
+        let own_id = self.store.inner.own_id;
+        let disk_state =
+            DiskState { promise: self.state_file.state.promise.clone(), store: self.state_file.state.store };
+        let Some(expect) = Expect::from_count(self.expect) else { return BootstrapExit::Stopped };
+        let config = Config { expect, settle_time: SETTLE_TIME, seeds: self.seeds };
+        let me = LocalNode { node: own_id, eligible: self.store.inner.node.is_some(), is_seed: self.is_seed };
+        let mut machine = Bootstrap::new(me, config, disk_state, random::seeded(own_id), clock::now());
         let mut calls = JoinSet::new();
-        self.learn(&mut machine, own);
+        self.update_peers(&mut machine, own_id);
         loop {
-            if let Err(error) = self.act(&mut machine, &mut calls).await {
-                return Ended::Disk(error);
+            if let Err(error) = self.execute_pending(&mut machine, &mut calls).await {
+                return BootstrapExit::Disk(error);
             }
-            if let Some(store) = self.anew {
-                return Ended::Anew(store);
+            if let Some(store) = self.needs_readmission {
+                return BootstrapExit::NeedsReadmission(store);
             }
             let due = machine.next_deadline();
             tokio::select! {
                 Some(_) = calls.join_next(), if !calls.is_empty() => {}
                 changed = self.peers.changed() => match changed {
-                    Ok(()) => self.learn(&mut machine, own),
-                    Err(_) => return Ended::Over,
+                    Ok(()) => self.update_peers(&mut machine, own_id),
+                    Err(_) => return BootstrapExit::Stopped,
                 },
-                told = self.messages.recv() => match told {
+                received = self.messages.recv() => match received {
                     Some((from, message)) => machine.handle(Input::Received { from, message }, clock::now()),
-                    None => return Ended::Over,
+                    None => return BootstrapExit::Stopped,
                 },
                 () = sleep_until(clock::instant(due.unwrap_or(Mono::ZERO))), if due.is_some() => {
                     machine.advance(clock::now());
@@ -202,17 +199,17 @@ impl BootstrapRunner {
     }
 
     /// Executes all pending actions.
-    async fn act(&mut self, machine: &mut Bootstrap, calls: &mut JoinSet<()>) -> io::Result<()> {
+    async fn execute_pending(&mut self, machine: &mut Bootstrap, calls: &mut JoinSet<()>) -> io::Result<()> {
         while let Some(output) = machine.poll() {
             self.execute(output, machine, calls).await?;
         }
-        self.begin().await
+        self.start_store().await
     }
 
-    fn learn(&mut self, machine: &mut Bootstrap, own: u64) {
+    fn update_peers(&mut self, machine: &mut Bootstrap, own_id: u64) {
         let peers = Arc::clone(&self.peers.borrow_and_update());
-        let living = peers.iter().filter(|peer| peer.id != own && peer.standing == PeerState::Alive);
-        machine.handle(Input::Known(living.map(known).collect()), clock::now());
+        let alive = peers.iter().filter(|peer| peer.id != own_id && peer.state == PeerState::Alive);
+        machine.handle(Input::Peers(alive.map(live_peer).collect()), clock::now());
     }
 
     async fn execute(
@@ -223,39 +220,45 @@ impl BootstrapRunner {
     ) -> io::Result<()> {
         match output {
             Output::Persist { number, promise } => {
-                self.memory.change(|written| written.promise = promise).await?;
+                self.state_file.update(|state| state.promise = promise).await?;
                 machine.handle(Input::Persisted(number), clock::now());
             }
             Output::Send { to, message } => {
                 let address = peers::address(&self.peers, to);
-                if let Some(address) = address.filter(|_| calls.len() < MOST) {
-                    let (caller, body) = (self.store.parts.caller.clone(), protocol::write(&message));
+                if let Some(address) = address.filter(|_| calls.len() < MAX_IN_FLIGHT) {
+                    let (caller, body) = (self.store.inner.caller.clone(), protocol::write(&message));
                     calls.spawn(async move {
                         // Lost messages are repeated.
                         let _ = caller
-                            .call(&RpcTarget { node: to, address }, Lane::Beat, FOUNDING, body, LIMIT)
+                            .call(
+                                &RpcTarget { node: to, address },
+                                Lane::Heartbeat,
+                                BOOTSTRAP_METHOD,
+                                body,
+                                CALL_TIMEOUT,
+                            )
                             .await;
                     });
                 }
             }
             // A founding member has made a promise before, so it cannot get here.
             Output::Join(store)
-                if self.is_blank
-                    && self.store.parts.node.is_some()
-                    && self.memory.written.promise == Promise::default() =>
+                if self.is_log_new
+                    && self.store.inner.node.is_some()
+                    && self.state_file.state.promise == Promise::default() =>
             {
-                self.anew = Some(store);
+                self.needs_readmission = Some(store);
             }
             Output::Join(store) => {
-                self.belong(store).await?;
-                tracing::info!(store = %shown(store.0), "joined the store of the mesh");
+                self.adopt_store(store).await?;
+                tracing::info!(store = %format_id(store.0), "joined the store of the mesh");
             }
-            Output::Superseded(store) => self.leave_behind(store).await?,
-            Output::Found(proposal) => self.agreed = Some(proposal),
+            Output::Superseded(store) => self.handle_superseded(store).await?,
+            Output::Start(proposal) => self.agreed = Some(proposal),
             Output::Conflict(stores) => {
                 // One of the stores was bootstrapped separately. This node joins none of them by itself.
                 tracing::error!(
-                    stores = ?stores.iter().map(|store| shown(store.0)).collect::<Vec<_>>(),
+                    stores = ?stores.iter().map(|store| format_id(store.0)).collect::<Vec<_>>(),
                     "members of the mesh belong to different stores; one was bootstrapped separately: remove its servers and empty their store.data_dir"
                 );
             }
@@ -265,12 +268,12 @@ impl BootstrapRunner {
 
     /// Starts the agreed store once all of its voters are known. If a node stops before that, it reaches the same
     /// agreement after its restart.
-    async fn begin(&mut self) -> io::Result<()> {
-        let Parts { node, fence, .. } = &*self.store.parts;
+    async fn start_store(&mut self) -> io::Result<()> {
+        let StoreInner { node, fence, .. } = &*self.store.inner;
         let (Some(proposal), Some(node)) = (&self.agreed, node) else { return Ok(()) };
         let peers = Arc::clone(&self.peers.borrow());
-        let known = |id: &u64| Some((*id, voter(peers.iter().find(|peer| peer.id == *id)?)));
-        let voters = proposal.members.nodes().iter().map(known).collect::<Option<BTreeMap<u64, Voter>>>();
+        let to_voter = |id: &u64| Some((*id, voter(peers.iter().find(|peer| peer.id == *id)?)));
+        let voters = proposal.members.nodes().iter().map(to_voter).collect::<Option<BTreeMap<u64, Voter>>>();
         let Some(voters) = voters else { return Ok(()) };
         let (store, count) = (proposal.store, proposal.members.nodes().len());
         // The other voters need the id of the store before they receive vote requests.
@@ -280,18 +283,18 @@ impl BootstrapRunner {
             tracing::debug!(error, "store log is already initialized");
         }
         self.agreed = None;
-        self.belong(store).await?;
-        tracing::info!(store = %shown(store.0), voters = count, "bootstrapped the store of the mesh");
+        self.adopt_store(store).await?;
+        tracing::info!(store = %format_id(store.0), voters = count, "bootstrapped the store of the mesh");
         Ok(())
     }
 
     /// Records the store that the log of this node belongs to, first in the log itself, which takes precedence.
-    async fn belong(&mut self, store: StoreId) -> io::Result<()> {
+    async fn adopt_store(&mut self, store: StoreId) -> io::Result<()> {
         self.label.store = Some(store);
         let (label, backend) = (self.label.clone(), Arc::clone(&self.backend));
         tokio::task::spawn_blocking(move || label.write(&backend)).await.map_err(io::Error::other)??;
-        self.store.parts.fence.adopt(store);
-        self.memory.change(|written| written.store = Some(store)).await?;
+        self.store.inner.fence.adopt(store);
+        self.state_file.update(|state| state.store = Some(store)).await?;
         self.founded.send_replace(Some(store.0));
         Ok(())
     }
@@ -299,12 +302,12 @@ impl BootstrapRunner {
     /// Handles a later epoch of the store that does not include the log of this node. A node without a log joins that
     /// epoch at once. A replica stops: until its restart, which replaces its log, this node forwards requests like a
     /// client.
-    async fn leave_behind(&mut self, store: StoreId) -> io::Result<()> {
-        let Parts { node, fence, .. } = &*self.store.parts;
+    async fn handle_superseded(&mut self, store: StoreId) -> io::Result<()> {
+        let StoreInner { node, fence, .. } = &*self.store.inner;
         fence.supersede(store);
         let Some(node) = node.as_ref().filter(|node| node.has_log()) else {
             tracing::warn!(epoch = store.epoch(), "store was recovered in a later epoch; joining it");
-            return self.belong(store).await;
+            return self.adopt_store(store).await;
         };
         let left = self.label.store.map_or(0, StoreId::epoch);
         // Entries that only this log has are not in the recovered store. After the restart, the old log is kept next to the
@@ -314,11 +317,11 @@ impl BootstrapRunner {
             left,
             "store was recovered without the log of this server (outrigger raft recover); restart this server to rejoin with a new log"
         );
-        let ending = tokio::time::timeout(LIMIT, node.shut_down());
-        if ending.await.is_err() {
+        let shutdown = tokio::time::timeout(CALL_TIMEOUT, node.shut_down());
+        if shutdown.await.is_err() {
             tracing::error!("obsolete replica of the store did not stop in time");
         }
-        self.memory.change(|written| written.store = Some(store)).await
+        self.state_file.update(|state| state.store = Some(store)).await
     }
 }
 
@@ -327,11 +330,11 @@ pub(super) fn voter(peer: &Peer) -> Voter {
     Voter { address: peer.address, name: peer.name.as_ref().to_owned(), zone: peer.zone.as_ref().to_owned() }
 }
 
-fn known(peer: &Peer) -> LivePeer {
+fn live_peer(peer: &Peer) -> LivePeer {
     LivePeer {
         node: peer.id,
         eligible: peer.is_server && !peer.is_draining,
-        founded: peer.founded.map(StoreId),
+        founded: peer.store.map(StoreId),
         since: peer.since,
         is_seed: peer.is_seed,
     }

@@ -13,7 +13,7 @@ use tokio::time::{sleep, timeout};
 
 use super::{
     EmbeddedStore, Role,
-    embedded::{QUESTION, Whom},
+    embedded::{CALL_TIMEOUT, Destination},
     millis,
     protocol::{self, StoreReply},
     raft::Node,
@@ -25,12 +25,12 @@ use crate::{
 };
 
 /// Requests a [`CommitFreshness`], with the response `StoreReply<CommitFreshness>`.
-pub(super) const PULSE: &str = "store/pulse";
+pub(super) const FRESHNESS_METHOD: &str = "store/pulse";
 /// Interval of requests from a replica, and from a node without one, because there are many of those.
-const EVERY: Duration = Duration::from_millis(500);
-const SELDOM: Duration = Duration::from_secs(2);
+const REPLICA_INTERVAL: Duration = Duration::from_millis(500);
+const CLIENT_INTERVAL: Duration = Duration::from_secs(2);
 /// Timeout for the response, and for applying the entries up to the returned index.
-const LIMIT: Duration = Duration::from_secs(1);
+const TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A committed index, and when it was current.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -60,9 +60,9 @@ impl Freshness {
 }
 
 /// Handles a request to this replica. The request contains the clock of the sender.
-pub(super) fn answer(node: &Node, call: &Call) -> Result<Bytes, Refusal> {
-    node.record_clock(call.from, protocol::asked(call)?);
-    let pulse = match node.age() {
+pub(super) fn handle(node: &Node, call: &Call) -> Result<Bytes, Refusal> {
+    node.record_clock(call.from, protocol::parse_request(call)?);
+    let reply = match node.age() {
         Some(age) => StoreReply::Done(CommitFreshness {
             // Everything up to this entry was committed `age` ago.
             committed: node.state().applied().log.map_or(0, |log| log.index),
@@ -70,38 +70,40 @@ pub(super) fn answer(node: &Node, call: &Call) -> Result<Bytes, Refusal> {
         }),
         None => StoreReply::NoQuorum,
     };
-    Ok(protocol::write(&pulse))
+    Ok(protocol::write(&reply))
 }
 
 /// Updates the age of the state. Never returns.
-pub(super) async fn keep(store: EmbeddedStore) {
-    let mut pause = Duration::ZERO;
+pub(super) async fn run(store: EmbeddedStore) {
+    let mut delay = Duration::ZERO;
     loop {
-        sleep(pause).await;
-        pause = if store.replica().is_some() { EVERY } else { SELDOM };
+        sleep(delay).await;
+        delay = if store.replica().is_some() { REPLICA_INTERVAL } else { CLIENT_INTERVAL };
         // A leader needs no requests for this.
         if store.replica().is_some_and(|node| matches!(node.role(), Role::Leader | Role::Searching)) {
             continue;
         }
-        let asked = clock::now();
+        let sent_at = clock::now();
         // A node without a replica asks any server.
-        let whom = if store.replica().is_some() { Whom::Leader } else { Whom::Any };
-        let asking = Box::pin(store.ask(whom, PULSE, clock::wall_ms(), QUESTION));
-        let Ok(StoreReply::Done(pulse)) = timeout(LIMIT, asking).await else { continue };
-        let Some(at) = certain_at(asked, &pulse) else { continue };
+        let target = if store.replica().is_some() { Destination::Leader } else { Destination::Any };
+        let request = Box::pin(store.send_request(target, FRESHNESS_METHOD, clock::wall_ms(), CALL_TIMEOUT));
+        let Ok(StoreReply::Done(freshness)) = timeout(TIMEOUT, request).await else { continue };
+        let Some(at) = valid_at(sent_at, &freshness) else { continue };
         match store.replica() {
-            Some(node) if node.has_applied(pulse.committed, LIMIT).await => node.freshness.confirm(at),
+            Some(node) if node.wait_for_index(freshness.committed, TIMEOUT).await => {
+                node.freshness.confirm(at)
+            }
             Some(_) => {}
-            None => store.parts.learned.contact.confirm(at),
+            None => store.inner.hints.freshness.confirm(at),
         }
     }
 }
 
-/// Returns the latest time at which `pulse` was certainly valid: the response was created after the request, so its age
+/// Returns the latest time at which `freshness` was certainly valid: the response was created after the request, so its age
 /// counts from the time of the request. Returns `None` if that was before this process started.
-fn certain_at(asked: Mono, pulse: &CommitFreshness) -> Option<Mono> {
-    let age = Duration::from_millis(pulse.age_ms);
-    let since_start = asked.since(Mono::ZERO);
+fn valid_at(sent_at: Mono, freshness: &CommitFreshness) -> Option<Mono> {
+    let age = Duration::from_millis(freshness.age_ms);
+    let since_start = sent_at.since(Mono::ZERO);
     (age < since_start).then(|| Mono::ZERO.after(since_start - age))
 }
 
@@ -116,9 +118,9 @@ mod tests {
     #[test]
     fn what_is_certain_counts_from_before_it_was_asked() {
         let pulse = |age_ms| CommitFreshness { committed: 7, age_ms };
-        assert_eq!(certain_at(at(10), &pulse(2000)), Some(at(8)));
-        assert_eq!(certain_at(at(1), &pulse(2000)), None);
-        assert_eq!(certain_at(at(1), &pulse(u64::MAX)), None);
+        assert_eq!(valid_at(at(10), &pulse(2000)), Some(at(8)));
+        assert_eq!(valid_at(at(1), &pulse(2000)), None);
+        assert_eq!(valid_at(at(1), &pulse(u64::MAX)), None);
     }
 
     #[test]

@@ -12,8 +12,8 @@ use super::{
     Writable,
     core::{
         command::{
-            Compare, MAX_OPERATIONS, MAX_TRANSACTION, MAX_VALUE, Operand, Operation, Relation, RequestError,
-            Stay, Transaction,
+            Compare, Lifetime, MAX_OPERATIONS, MAX_TRANSACTION, MAX_VALUE, Operand, Operation, Relation,
+            RequestError, Transaction,
         },
         key::{Key, LeaseId, MAX_KEY, OpId, Revision},
         outcome::{Change, CommandResult, OperationResult, Outcome},
@@ -83,10 +83,10 @@ fn op() -> OpId {
 }
 
 async fn put(store: &impl Whole, text: &str, value: &str) -> Revision {
-    put_while(store, text, value, Stay::Forever).await
+    put_while(store, text, value, Lifetime::Forever).await
 }
 
-async fn put_while(store: &impl Whole, text: &str, value: &str, stay: Stay) -> Revision {
+async fn put_while(store: &impl Whole, text: &str, value: &str, stay: Lifetime) -> Revision {
     store.put(op(), key(text), Bytes::copy_from_slice(value.as_bytes()), stay).await.unwrap()
 }
 
@@ -184,8 +184,9 @@ pub(super) async fn a_comparison_decides_which_branch_is_done(store: &impl Whole
         let (was_held, results) = held(&outcome);
         assert_eq!((was_held, results.len()), (holds, usize::from(holds)), "{about}");
     }
-    let swap =
-        |from: Revision| Transaction::put(key("a"), "n".into(), Stay::Forever).if_modified_at(key("a"), from);
+    let swap = |from: Revision| {
+        Transaction::put(key("a"), "n".into(), Lifetime::Forever).if_modified_at(key("a"), from)
+    };
     assert!(!held(&store.transact(op(), swap(Revision(0))).await.unwrap()).0);
     assert_eq!(value(store, "a").await.as_deref(), Some("m"));
     assert!(held(&store.transact(op(), swap(at)).await.unwrap()).0);
@@ -195,7 +196,7 @@ pub(super) async fn a_comparison_decides_which_branch_is_done(store: &impl Whole
 
 pub(super) async fn of_those_who_make_one_key_one_does(store: &impl Whole) {
     let make = |name: &str| {
-        let put = Transaction::put(key("lock"), Bytes::copy_from_slice(name.as_bytes()), Stay::Forever);
+        let put = Transaction::put(key("lock"), Bytes::copy_from_slice(name.as_bytes()), Lifetime::Forever);
         store.transact(op(), put.if_modified_at(key("lock"), Revision(0)))
     };
     let (first, second, third) = tokio::join!(make("1"), make("2"), make("3"));
@@ -206,7 +207,7 @@ pub(super) async fn of_those_who_make_one_key_one_does(store: &impl Whole) {
 }
 
 fn put_of(text: &str, value: &'static str) -> Operation {
-    Operation::Put { key: key(text), value: value.into(), stay: Stay::Forever }
+    Operation::Put { key: key(text), value: value.into(), stay: Lifetime::Forever }
 }
 
 pub(super) async fn a_transaction_is_one_revision_or_none(store: &impl Whole) {
@@ -244,9 +245,9 @@ pub(super) async fn a_transaction_reads_what_it_has_written(store: &impl Whole) 
 
 pub(super) async fn a_repeat_does_nothing_twice(store: &impl Whole) {
     let once = op();
-    let first = store.put(once, key("a"), "1".into(), Stay::Forever).await.unwrap();
+    let first = store.put(once, key("a"), "1".into(), Lifetime::Forever).await.unwrap();
     put(store, "a", "2").await;
-    let again = store.put(once, key("a"), "1".into(), Stay::Forever).await.unwrap();
+    let again = store.put(once, key("a"), "1".into(), Lifetime::Forever).await.unwrap();
     assert_eq!(again, first, "it is answered as it was");
     assert_eq!(value(store, "a").await.as_deref(), Some("2"));
     let once = op();
@@ -254,7 +255,7 @@ pub(super) async fn a_repeat_does_nothing_twice(store: &impl Whole) {
     put(store, "a", "3").await;
     assert!(store.delete(once, key("a")).await.unwrap());
     assert_eq!(value(store, "a").await.as_deref(), Some("3"));
-    let (once, swap) = (op(), Transaction::put(key("b"), "1".into(), Stay::Forever));
+    let (once, swap) = (op(), Transaction::put(key("b"), "1".into(), Lifetime::Forever));
     let swap = swap.if_modified_at(key("b"), Revision(0));
     let first = store.transact(once, swap.clone()).await.unwrap();
     assert_eq!(store.transact(once, swap).await.unwrap(), first, "the comparison is not made again");
@@ -361,9 +362,9 @@ pub(super) async fn a_watch_that_is_cancelled_loses_nothing(store: &impl Whole) 
 pub(super) async fn a_lease_takes_its_keys_along(store: &impl Whole) {
     let lease = store.grant(op(), Duration::from_secs(60)).await.unwrap();
     assert!(!store.keep_alive(lease).await.unwrap().is_zero());
-    put_while(store, "l/a", "1", Stay::Lease(lease)).await;
-    put_while(store, "l/b", "1", Stay::Lease(lease)).await;
-    put_while(store, "l/c", "1", Stay::Lease(lease)).await;
+    put_while(store, "l/a", "1", Lifetime::Lease(lease)).await;
+    put_while(store, "l/b", "1", Lifetime::Lease(lease)).await;
+    put_while(store, "l/c", "1", Lifetime::Lease(lease)).await;
     assert_eq!(store.get(&key("l/a"), Level::Strong).await.unwrap().unwrap().lease, Some(lease));
     // Written without a lease, a key is no longer bound to one.
     put(store, "l/c", "2").await;
@@ -378,7 +379,7 @@ pub(super) async fn a_lease_that_is_not_there_holds_nothing(store: &impl Whole) 
     for gone in [lease, LeaseId(u64::MAX)] {
         let kept = store.keep_alive(gone).await;
         assert!(matches!(kept, Err(StoreError::NoLease(named)) if named == gone), "{kept:?}");
-        let bound = store.put(op(), key("a"), "1".into(), Stay::Lease(gone)).await;
+        let bound = store.put(op(), key("a"), "1".into(), Lifetime::Lease(gone)).await;
         assert!(matches!(bound, Err(StoreError::NoLease(named)) if named == gone), "{bound:?}");
         let ended = store.revoke(op(), gone).await;
         assert!(matches!(ended, Err(StoreError::NoLease(named)) if named == gone), "{ended:?}");
@@ -387,7 +388,7 @@ pub(super) async fn a_lease_that_is_not_there_holds_nothing(store: &impl Whole) 
 }
 
 pub(super) async fn a_key_with_a_ttl_goes_by_itself(store: &impl Whole) {
-    let at = put_while(store, "a", "1", Stay::Ttl(1000)).await;
+    let at = put_while(store, "a", "1", Lifetime::Ttl(1000)).await;
     assert!(store.get(&key("a"), Level::Strong).await.unwrap().unwrap().lease.is_some());
     let changes = soon(store.watch("a", at).next()).await.unwrap();
     assert_eq!((changes.len(), &changes[0].after), (1, &None));
@@ -396,7 +397,7 @@ pub(super) async fn a_key_with_a_ttl_goes_by_itself(store: &impl Whole) {
 
 pub(super) async fn a_lease_that_nobody_keeps_ends(store: &impl Whole) {
     let lease = store.grant(op(), Duration::from_secs(1)).await.unwrap();
-    let at = put_while(store, "a", "1", Stay::Lease(lease)).await;
+    let at = put_while(store, "a", "1", Lifetime::Lease(lease)).await;
     let changes = soon(store.watch("a", at).next()).await.unwrap();
     assert_eq!(changes[0].after, None);
     assert!(matches!(store.keep_alive(lease).await, Err(StoreError::NoLease(_))));
@@ -405,14 +406,14 @@ pub(super) async fn a_lease_that_nobody_keeps_ends(store: &impl Whole) {
 pub(super) async fn what_is_beyond_a_limit_is_refused_and_changes_nothing(store: &impl Whole) {
     let longest = key(&"k".repeat(MAX_KEY));
     let largest = Bytes::from(vec![7; MAX_VALUE]);
-    store.put(op(), longest.clone(), largest.clone(), Stay::Forever).await.unwrap();
+    store.put(op(), longest.clone(), largest.clone(), Lifetime::Forever).await.unwrap();
     assert_eq!(store.get(&longest, Level::Strong).await.unwrap().unwrap().value, largest);
     let before = revision(store).await;
     let larger = Bytes::from(vec![7; MAX_VALUE + 1]);
-    let refused = store.put(op(), key("a"), larger, Stay::Forever).await;
+    let refused = store.put(op(), key("a"), larger, Lifetime::Forever).await;
     assert!(matches!(refused, Err(StoreError::Request(RequestError::Value { .. }))), "{refused:?}");
     for ttl_ms in [999, 86_400_001] {
-        let refused = store.put(op(), key("a"), "1".into(), Stay::Ttl(ttl_ms)).await;
+        let refused = store.put(op(), key("a"), "1".into(), Lifetime::Ttl(ttl_ms)).await;
         assert!(matches!(refused, Err(StoreError::Request(RequestError::Ttl(_)))), "{refused:?}");
         let refused = store.grant(op(), Duration::from_millis(ttl_ms)).await;
         assert!(matches!(refused, Err(StoreError::Request(RequestError::Ttl(_)))), "{refused:?}");
@@ -420,7 +421,7 @@ pub(super) async fn what_is_beyond_a_limit_is_refused_and_changes_nothing(store:
     let many = vec![Operation::Get(key("a")); MAX_OPERATIONS + 1];
     let half = Bytes::from(vec![7; MAX_TRANSACTION / 2]);
     let large: Vec<Operation> = ["a", "b", "c"]
-        .map(|text| Operation::Put { key: key(text), value: half.clone(), stay: Stay::Forever })
+        .map(|text| Operation::Put { key: key(text), value: half.clone(), stay: Lifetime::Forever })
         .into();
     for then in [many, large] {
         let refused = store.transact(op(), Transaction { then, ..Transaction::default() }).await;
@@ -447,7 +448,7 @@ pub(super) async fn progress_follows_the_state(store: &impl Whole) {
     assert_eq!(store.get(&key("a"), Level::AtLeast(at)).await.unwrap().unwrap().modified, at);
     let progress = store.progress();
     assert_eq!(progress.revision, at);
-    assert!(progress.heard.is_some(), "{progress:?}");
+    assert!(progress.since_contact.is_some(), "{progress:?}");
 }
 
 pub(super) async fn a_watch_says_that_changes_are_forgotten(store: &impl Whole) {
@@ -456,7 +457,7 @@ pub(super) async fn a_watch_says_that_changes_are_forgotten(store: &impl Whole) 
     // More than any store should remember.
     let large = Bytes::from(vec![7; MAX_VALUE]);
     for _ in 0..64 {
-        store.put(op(), key("a"), large.clone(), Stay::Forever).await.unwrap();
+        store.put(op(), key("a"), large.clone(), Lifetime::Forever).await.unwrap();
     }
     let over = soon(watch.next()).await;
     let Err(StoreError::Compacted { oldest }) = over else { panic!("{over:?}") };

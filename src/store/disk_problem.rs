@@ -31,7 +31,7 @@ pub enum DiskProblem {
 /// Why a node currently has no access to its disk. Meanwhile it forwards requests to other servers, like a client.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, thiserror::Error)]
 #[error("{why}")]
-pub struct Away {
+pub struct DiskUnavailable {
     /// Kind of the problem.
     pub trouble: DiskProblem,
     /// Description of the problem, with the affected file.
@@ -51,9 +51,9 @@ pub(super) enum RepairAction {
     NewRecords,
 }
 
-impl Away {
-    pub(super) fn new(trouble: DiskProblem, why: impl Into<String>, remedy: RepairAction) -> Self {
-        Self { trouble, why: why.into(), remedy }
+impl DiskUnavailable {
+    pub(super) fn new(trouble: DiskProblem, why: impl Into<String>, repair: RepairAction) -> Self {
+        Self { trouble, why: why.into(), remedy: repair }
     }
 
     /// Returns the problem for an unusable log of a node in `store`.
@@ -66,8 +66,8 @@ impl Away {
         Self::from(error).if_damaged(RepairAction::NewRecords)
     }
 
-    fn if_damaged(self, remedy: RepairAction) -> Self {
-        if self.trouble == DiskProblem::Damaged { Self { remedy, ..self } } else { self }
+    fn if_damaged(self, repair: RepairAction) -> Self {
+        if self.trouble == DiskProblem::Damaged { Self { remedy: repair, ..self } } else { self }
     }
 
     /// Returns the problem for a missing file of the leaderless tier on a node that is part of a store.
@@ -77,7 +77,7 @@ impl Away {
     }
 
     /// Returns the problem for a missing log on a node that is part of `store`.
-    pub(super) fn lost(store: StoreId) -> Self {
+    pub(super) fn lost_log(store: StoreId) -> Self {
         let why = "the log of this server (raft.redb) is missing";
         Self::new(DiskProblem::Lost, why, RepairAction::NewLog(Some(store)))
     }
@@ -94,16 +94,16 @@ impl Away {
     }
 
     /// Returns the same problem, with the reason why it persists.
-    pub(super) fn because(&self, why: &str) -> Self {
-        let said = self.why.split_once(STILL).map_or(self.why.as_str(), |(said, _)| said);
-        Self { why: format!("{said}{STILL}{why}"), ..self.clone() }
+    pub(super) fn with_rejoin_error(&self, reason: &str) -> Self {
+        let base = self.why.split_once(REJOIN_SEPARATOR).map_or(self.why.as_str(), |(base, _)| base);
+        Self { why: format!("{base}{REJOIN_SEPARATOR}{reason}"), ..self.clone() }
     }
 }
 
 /// Separates the problem from the reason why it persists.
-const STILL: &str = "; rejoining failed: ";
+const REJOIN_SEPARATOR: &str = "; rejoining failed: ";
 
-impl From<io::Error> for Away {
+impl From<io::Error> for DiskUnavailable {
     fn from(error: io::Error) -> Self {
         let trouble = match error.kind() {
             io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded | io::ErrorKind::FileTooLarge => {

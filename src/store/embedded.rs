@@ -18,8 +18,8 @@ use std::{
 
 use tokio::{sync::watch, time::timeout};
 
-pub use self::node_calls::{NodeCallError, Others};
-pub(super) use self::{past::HistoryGap, server_selection::Whom};
+pub use self::node_calls::{CallHandler, NodeCallError};
+pub(super) use self::{past::HistoryGap, server_selection::Destination};
 use super::{
     Change, Command, CommandResult, Key, Kv, Leasable, LeaseId, Level, OpId, OperationResult, Outcome, Page,
     Peers, Progress, Quorum, Readable, Replicated, Request, Revision, Role, Scan, StoreError, StoreStatus,
@@ -27,66 +27,66 @@ use super::{
     commit_freshness::Freshness,
     core::command::author,
     fence::Fence,
-    long_history::KeptHistory,
-    metrics::Meters,
+    long_history::HistoryStore,
+    metrics::StoreMeters,
     millis,
-    owners::{Owners, Writing},
+    owners::{Owners, WriteClient},
     protocol::{COMMAND, QUERY, Query, QueryResult, StoreReply},
     raft::Node,
 };
 use crate::{
-    peer::rpc::{Caller, time_for},
+    peer::rpc::{Caller, transfer_time},
     rt::clock,
     types::{Mono, Secret},
 };
 
 /// Timeout for one write or strong read, including retries. Shorter than the timeout of the admin API, which would
 /// otherwise report an unknown result where this node knows that nothing has happened.
-const LIMIT: Duration = Duration::from_millis(3500);
+const REQUEST_TIMEOUT: Duration = Duration::from_millis(3500);
 /// Pause before the leader is looked up again if there was none.
-const AGAIN: Duration = Duration::from_millis(50);
+const RETRY_DELAY: Duration = Duration::from_millis(50);
 /// Timeout for one request to one node, in addition to the time that the node may wait.
-pub(super) const QUESTION: Duration = Duration::from_secs(2);
+pub(super) const CALL_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum number of changes returned at once.
-const CHANGES: usize = 1000;
+const MAX_CHANGES: usize = 1000;
 /// How long a watch on another node waits for changes before it sends the next request.
-const WAIT: Duration = Duration::from_secs(10);
+const WATCH_WAIT: Duration = Duration::from_secs(10);
 
 /// Access to the store of a mesh from this node, for one author. Cheap to clone.
 #[derive(Clone)]
 pub struct EmbeddedStore {
-    pub(super) parts: Arc<Parts>,
+    pub(super) inner: Arc<StoreInner>,
     pub(super) author: Arc<str>,
     /// Operator token of the client, if any.
     pub(super) token: Option<Secret>,
     /// Whether the request originates from the store itself.
-    pub(super) is_itself: bool,
+    pub(super) is_internal: bool,
 }
 
 /// What this node has learned about the servers from their responses.
 #[derive(Default)]
-pub(super) struct Learned {
+pub(super) struct ServerHints {
     /// Id of the last known leader; 0 if unknown.
     leader: AtomicU64,
     /// Servers that did not respond, and when.
-    silent: Mutex<HashMap<u64, Mono>>,
+    unresponsive: Mutex<HashMap<u64, Mono>>,
     /// For a node without a replica: when the last server that it asked was up to date.
-    pub(super) contact: Freshness,
+    pub(super) freshness: Freshness,
     /// Why no server is reachable, if one side rejected the identity of the other.
-    distrust: Mutex<Option<String>>,
+    trust_error: Mutex<Option<String>>,
 }
 
 impl fmt::Debug for EmbeddedStore {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_tuple("EmbeddedStore").field(&self.parts.own).finish()
+        f.debug_tuple("EmbeddedStore").field(&self.inner.own_id).finish()
     }
 }
 
 /// Dependencies of the store on this node.
-pub(super) struct Parts {
+pub(super) struct StoreInner {
     /// Author of changes if no other one is given.
     pub(super) author: Arc<str>,
-    pub(super) own: u64,
+    pub(super) own_id: u64,
     /// Name of the mesh.
     pub(super) cluster: Arc<str>,
     /// The replica of this node, if any.
@@ -97,27 +97,27 @@ pub(super) struct Parts {
     pub(super) founded: watch::Receiver<Option<u64>>,
     /// The epoch for requests of this node.
     pub(super) fence: Fence,
-    pub(super) meters: Arc<Meters>,
+    pub(super) meters: Arc<StoreMeters>,
     /// The leaderless tier, which has its own keyspaces.
     pub(super) quorum: Quorum,
     /// Rules for writes of entries that concern other services.
     pub(super) owners: Owners,
     /// Long history of such entries. `None` on a node without a replica.
-    pub(super) history: Option<Arc<KeptHistory>>,
+    pub(super) history: Option<Arc<HistoryStore>>,
     /// Handler for calls that do not concern the store.
-    pub(super) others: OnceLock<Others>,
-    pub(super) learned: Learned,
+    pub(super) other_handler: OnceLock<CallHandler>,
+    pub(super) hints: ServerHints,
 }
 
 impl EmbeddedStore {
-    pub(super) fn new(parts: Parts) -> Self {
-        let author = Arc::clone(&parts.author);
-        Self { parts: Arc::new(parts), author, token: None, is_itself: false }
+    pub(super) fn new(inner: StoreInner) -> Self {
+        let author = Arc::clone(&inner.author);
+        Self { inner: Arc::new(inner), author, token: None, is_internal: false }
     }
 
-    /// Returns the same store with `who` as the author of changes, through this node.
-    pub(super) fn on_behalf_of(&self, who: &str) -> Self {
-        let author = author(&format!("{who} via {}", self.parts.author));
+    /// Returns the same store with `client` as the author of changes, through this node.
+    pub(super) fn on_behalf_of(&self, client: &str) -> Self {
+        let author = author(&format!("{client} via {}", self.inner.author));
         Self { author, ..self.clone() }
     }
 
@@ -128,12 +128,12 @@ impl EmbeddedStore {
 
     /// Returns the status of the store, as known to this node.
     pub fn status(&self) -> StoreStatus {
-        StoreStatus::of(&self.parts)
+        StoreStatus::of(&self.inner)
     }
 
     /// Returns the leaderless tier.
     pub fn quorum(&self) -> &Quorum {
-        &self.parts.quorum
+        &self.inner.quorum
     }
 
     /// Executes `request` on the leader, wherever it is.
@@ -142,118 +142,128 @@ impl EmbeddedStore {
     /// See [`StoreError`].
     pub(super) async fn execute(&self, op: OpId, request: Request) -> Result<Outcome, StoreError> {
         let operation = request.operation();
-        let result = self.have_decided(op, request).await;
-        self.parts.meters.asked(operation, &result);
+        let result = self.validate_and_commit(op, request).await;
+        self.inner.meters.record_request(operation, &result);
         result
     }
 
-    async fn have_decided(&self, op: OpId, request: Request) -> Result<Outcome, StoreError> {
+    async fn validate_and_commit(&self, op: OpId, request: Request) -> Result<Outcome, StoreError> {
         let command = Command { op, at_ms: clock::wall_ms(), author: Arc::clone(&self.author), request };
         command.check()?;
-        self.parts.quorum.refuse_request(&command.request)?;
-        let way = match &command.request {
-            Request::Transact(transaction) => time_for(transaction.size()),
+        self.inner.quorum.refuse_request(&command.request)?;
+        let transfer_time = match &command.request {
+            Request::Transact(transaction) => transfer_time(transaction.size()),
             Request::Grant { .. } | Request::KeepAlive(_) | Request::Revoke(_) | Request::Expire => {
                 Duration::ZERO
             }
         };
-        let limit = LIMIT + way;
-        let deciding = Box::pin(self.decide(&command, limit));
+        let limit = REQUEST_TIMEOUT + transfer_time;
+        let commit = Box::pin(self.commit_with_retries(&command, limit));
         // The request may have been committed: only a repetition with the same operation id tells.
-        timeout(limit, deciding).await.unwrap_or(Err(StoreError::TimedOut))
+        timeout(limit, commit).await.unwrap_or(Err(StoreError::TimedOut))
     }
 
-    async fn decide(&self, command: &Command, limit: Duration) -> Result<Outcome, StoreError> {
-        let began = clock::now();
-        let mut may_have_happened = false;
+    async fn commit_with_retries(&self, command: &Command, limit: Duration) -> Result<Outcome, StoreError> {
+        let started = clock::now();
+        let mut may_be_applied = false;
         loop {
-            let answer = match self.leads() {
+            let reply = match self.as_leader() {
                 Some(node) => {
-                    let owners = &self.parts.owners;
-                    let who = Writing {
-                        caller: owners.own.as_ref(),
-                        is_operator: self.is_itself || owners.is_operator(self.token.as_ref()),
+                    let owners = &self.inner.owners;
+                    let writer = WriteClient {
+                        caller: owners.identity.as_ref(),
+                        is_operator: self.is_internal || owners.is_operator(self.token.as_ref()),
                     };
-                    self.propose(node, command.clone(), who).await
+                    self.propose(node, command.clone(), writer).await
                 }
-                None => self.ask(Whom::Leader, COMMAND, command.clone(), QUESTION + limit).await,
+                None => {
+                    self.send_request(Destination::Leader, COMMAND, command.clone(), CALL_TIMEOUT + limit)
+                        .await
+                }
             };
-            match answer {
+            match reply {
                 StoreReply::Elsewhere(leader) => self.record_leader(leader),
                 StoreReply::NoQuorum => self.record_leader(None),
                 // The new leader may already be known.
-                StoreReply::TimedOut => may_have_happened = true,
-                other => return other.result()?.checked(),
+                StoreReply::TimedOut => may_be_applied = true,
+                other => return other.result()?.into_result(),
             }
-            if clock::now().since(began) + AGAIN >= limit {
-                return Err(if may_have_happened { StoreError::TimedOut } else { self.undecided() });
+            if clock::now().since(started) + RETRY_DELAY >= limit {
+                return Err(if may_be_applied { StoreError::TimedOut } else { self.unavailable_error() });
             }
-            tokio::time::sleep(AGAIN).await;
+            tokio::time::sleep(RETRY_DELAY).await;
         }
     }
 
     /// Returns the replica of this node if it is running.
     pub(super) fn replica(&self) -> Option<&Node> {
-        self.parts.node.as_ref().filter(|node| node.runs())
+        self.inner.node.as_ref().filter(|node| node.is_running())
     }
 
     /// Records the leader reported by another node, if any.
     pub(super) fn record_leader(&self, leader: Option<u64>) {
-        self.parts.learned.leader.store(leader.unwrap_or(0), Relaxed);
+        self.inner.hints.leader.store(leader.unwrap_or(0), Relaxed);
     }
 
-    pub(super) fn leads(&self) -> Option<&Node> {
-        self.parts.node.as_ref().filter(|node| node.role() == Role::Leader)
+    pub(super) fn as_leader(&self) -> Option<&Node> {
+        self.inner.node.as_ref().filter(|node| node.role() == Role::Leader)
     }
 
     async fn query(&self, query: Query, level: Level, wait: Duration) -> Result<QueryResult, StoreError> {
         let operation = query.operation();
-        let result = self.find(query, level, wait).await;
-        self.parts.meters.asked(operation, &result);
+        let result = self.query_with_retries(query, level, wait).await;
+        self.inner.meters.record_request(operation, &result);
         result
     }
 
-    async fn find(&self, query: Query, level: Level, wait: Duration) -> Result<QueryResult, StoreError> {
-        self.parts.quorum.refuse_query(&query)?;
-        let limit = LIMIT + wait;
-        let asked = (query.clone(), level);
-        let mut whom = match level {
-            Level::Strong | Level::Lease => Whom::Leader,
-            Level::AtLeast(_) | Level::Eventual | Level::Within(_) => Whom::Any,
+    async fn query_with_retries(
+        &self,
+        query: Query,
+        level: Level,
+        wait: Duration,
+    ) -> Result<QueryResult, StoreError> {
+        self.inner.quorum.refuse_query(&query)?;
+        let limit = REQUEST_TIMEOUT + wait;
+        let request = (query.clone(), level);
+        let mut destination = match level {
+            Level::Strong | Level::Lease => Destination::Leader,
+            Level::AtLeast(_) | Level::Eventual | Level::Within(_) => Destination::Any,
         };
-        let answering = async {
+        let attempts = async {
             loop {
-                let mut answer = match &self.parts.node {
+                let mut reply = match &self.inner.node {
                     Some(node) if node.role() != Role::Searching => {
-                        self.answer_query(node, &query, level).await
+                        self.execute_query(node, &query, level).await
                     }
-                    _ => self.ask(whom, QUERY, &asked, QUESTION + wait).await,
+                    _ => self.send_request(destination, QUERY, &request, CALL_TIMEOUT + wait).await,
                 };
-                if let StoreReply::Elsewhere(Some(leader)) = answer
-                    && leader != self.parts.own
+                if let StoreReply::Elsewhere(Some(leader)) = reply
+                    && leader != self.inner.own_id
                 {
                     self.record_leader(Some(leader));
-                    answer = self.ask(Whom::Leader, QUERY, &asked, QUESTION + wait).await;
+                    reply =
+                        self.send_request(Destination::Leader, QUERY, &request, CALL_TIMEOUT + wait).await;
                 }
                 if level == Level::Eventual
-                    && matches!(answer, StoreReply::NoQuorum | StoreReply::Elsewhere(_))
-                    && let Some(node) = self.parts.node.as_ref().filter(|node| !node.runs() && node.has_log())
+                    && matches!(reply, StoreReply::NoQuorum | StoreReply::Elsewhere(_))
+                    && let Some(node) =
+                        self.inner.node.as_ref().filter(|node| !node.is_running() && node.has_log())
                 {
                     // The disk of this node has failed, and no other server responds: use the last state in memory.
-                    answer = self.answer_query(node, &query, level).await;
+                    reply = self.execute_query(node, &query, level).await;
                 }
-                match answer {
+                match reply {
                     // Reads may be repeated.
                     StoreReply::Elsewhere(_) | StoreReply::NoQuorum | StoreReply::TimedOut => {
                         // The server that was asked may be behind the others.
-                        whom = Whom::Leader;
-                        tokio::time::sleep(AGAIN).await;
+                        destination = Destination::Leader;
+                        tokio::time::sleep(RETRY_DELAY).await;
                     }
-                    answer => return answer.result(),
+                    reply => return reply.result(),
                 }
             }
         };
-        timeout(limit, Box::pin(answering)).await.unwrap_or_else(|_| Err(self.undecided()))
+        timeout(limit, Box::pin(attempts)).await.unwrap_or_else(|_| Err(self.unavailable_error()))
     }
 }
 
@@ -312,16 +322,16 @@ impl Leasable for EmbeddedStore {
 
 impl Replicated for EmbeddedStore {
     fn role(&self) -> Role {
-        self.parts.node.as_ref().map_or(Role::Watcher, Node::role)
+        self.inner.node.as_ref().map_or(Role::Watcher, Node::role)
     }
 
     fn progress(&self) -> Progress {
-        let revision = self.parts.node.as_ref().map_or(Revision(0), |node| node.state().read(Kv::revision));
-        let heard = match self.replica() {
+        let revision = self.inner.node.as_ref().map_or(Revision(0), |node| node.state().read(Kv::revision));
+        let age = match self.replica() {
             Some(node) => node.age(),
-            None => self.parts.learned.contact.age(clock::now()),
+            None => self.inner.hints.freshness.age(clock::now()),
         };
-        Progress { revision, heard }
+        Progress { revision, since_contact: age }
     }
 }
 
@@ -329,7 +339,7 @@ impl Watchable for EmbeddedStore {
     type Watch = EmbeddedWatch;
 
     fn watch(&self, prefix: &str, after: Revision) -> EmbeddedWatch {
-        EmbeddedWatch { store: self.clone(), prefix: prefix.to_owned(), after, is_fresh: false }
+        EmbeddedWatch { store: self.clone(), prefix: prefix.to_owned(), after, had_changes: false }
     }
 }
 
@@ -340,27 +350,31 @@ pub struct EmbeddedWatch {
     prefix: String,
     after: Revision,
     /// Whether the last call returned changes and was not cancelled.
-    is_fresh: bool,
+    had_changes: bool,
 }
 
 impl Watch for EmbeddedWatch {
     async fn next(&mut self) -> Result<Vec<Change>, StoreError> {
         // Unless the last call returned changes, the first request does not wait: if the caller cancels this call too,
         // `seen` nevertheless has the latest revision.
-        let mut wait = if std::mem::take(&mut self.is_fresh) { WAIT } else { Duration::ZERO };
+        let mut wait = if std::mem::take(&mut self.had_changes) { WATCH_WAIT } else { Duration::ZERO };
         loop {
             // Each response must be at least as recent as the previous one.
-            let changes = self.ask(self.after, wait).await?;
+            let changes = self.fetch_changes(self.after, wait).await?;
             if !changes.is_empty() {
-                self.is_fresh = true;
+                self.had_changes = true;
                 return Ok(changes);
             }
-            wait = WAIT;
+            wait = WATCH_WAIT;
         }
     }
 
-    async fn reach(&mut self, revision: Revision) -> Result<Vec<Change>, StoreError> {
-        if self.after >= revision { Ok(Vec::new()) } else { self.ask(revision, Duration::ZERO).await }
+    async fn catch_up(&mut self, revision: Revision) -> Result<Vec<Change>, StoreError> {
+        if self.after >= revision {
+            Ok(Vec::new())
+        } else {
+            self.fetch_changes(revision, Duration::ZERO).await
+        }
     }
 
     fn seen(&self) -> Revision {
@@ -369,12 +383,17 @@ impl Watch for EmbeddedWatch {
 }
 
 impl EmbeddedWatch {
-    /// Returns the changes since the last response, from a replica that has reached `least`. Waits up to `wait` if
+    /// Returns the changes since the last response, from a replica that has reached `min_revision`. Waits up to `wait` if
     /// there are none.
-    async fn ask(&mut self, least: Revision, wait: Duration) -> Result<Vec<Change>, StoreError> {
+    async fn fetch_changes(
+        &mut self,
+        min_revision: Revision,
+        wait: Duration,
+    ) -> Result<Vec<Change>, StoreError> {
         let wait_ms = u32::try_from(wait.as_millis()).unwrap_or(u32::MAX);
         let query = Query::Changes { prefix: self.prefix.clone(), after: self.after, wait_ms };
-        let QueryResult::Changes(changes, to) = self.store.query(query, Level::AtLeast(least), wait).await?
+        let QueryResult::Changes(changes, to) =
+            self.store.query(query, Level::AtLeast(min_revision), wait).await?
         else {
             return Err(StoreError::unexpected());
         };

@@ -54,7 +54,7 @@ pub enum StoreError {
     Failed(String),
     /// The store of this node has stopped or is shutting down.
     #[error("the store of this node is shutting down")]
-    Leaving,
+    ShuttingDown,
 }
 
 impl StoreError {
@@ -71,7 +71,7 @@ impl StoreError {
 
 impl Outcome {
     /// Converts a rejected command to an error.
-    pub(super) fn checked(self) -> Result<Self, StoreError> {
+    pub(super) fn into_result(self) -> Result<Self, StoreError> {
         match self.result {
             CommandResult::NoLease(lease) => Err(StoreError::NoLease(lease)),
             CommandResult::Full => Err(StoreError::Full),

@@ -14,20 +14,20 @@ use serde::Serialize;
 
 use super::{
     StoreId,
-    commit_freshness::PULSE,
-    protocol::{COMMAND, ORDER, QUERY},
-    readmission::RENEW,
-    shown,
+    commit_freshness::FRESHNESS_METHOD,
+    format_id,
+    protocol::{COMMAND, OPERATOR_REQUEST, QUERY},
+    readmission::READMIT,
 };
 use crate::peer::rpc::Refusal;
 
 /// Store ids known to this node. Clones share them.
 #[derive(Clone, Debug)]
-pub(super) struct Fence(Arc<Numbers>);
+pub(super) struct Fence(Arc<StoreIds>);
 
 /// Store ids; 0 means unknown.
 #[derive(Debug, Default)]
-struct Numbers {
+struct StoreIds {
     /// Store of this node's replica.
     replica: AtomicU64,
     /// Store that this node sends requests to: the same, or a later epoch.
@@ -38,16 +38,16 @@ struct Numbers {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum SenderPolicy {
     /// Also senders that do not know the store yet: they only send requests.
-    Welcome,
+    AllowUnknown,
     /// Only senders of this epoch: they vote and replicate the log.
-    Refused,
+    SameEpoch,
 }
 
 /// Returns which senders may call `method`; `None` if it does not belong to the strong tier.
 pub(super) fn sender_policy(method: &str) -> Option<SenderPolicy> {
     match method {
-        COMMAND | QUERY | PULSE | ORDER | RENEW => Some(SenderPolicy::Welcome),
-        method if method.starts_with("raft/") => Some(SenderPolicy::Refused),
+        COMMAND | QUERY | FRESHNESS_METHOD | OPERATOR_REQUEST | READMIT => Some(SenderPolicy::AllowUnknown),
+        method if method.starts_with("raft/") => Some(SenderPolicy::SameEpoch),
         _ => None,
     }
 }
@@ -56,12 +56,12 @@ impl Fence {
     /// Creates a fence. `replica` is the store of this node's replica, `latest` the store that this node belongs to.
     pub(super) fn new(replica: Option<StoreId>, latest: Option<StoreId>) -> Self {
         let fence = Self(Arc::default());
-        fence.learn(replica, latest);
+        fence.set(replica, latest);
         fence
     }
 
     /// Sets both values, once they are read from disk.
-    pub(super) fn learn(&self, replica: Option<StoreId>, latest: Option<StoreId>) {
+    pub(super) fn set(&self, replica: Option<StoreId>, latest: Option<StoreId>) {
         let number = |store: Option<StoreId>| store.map_or(0, |store| store.0);
         self.0.latest.store(number(latest.or(replica)), Relaxed);
         self.0.replica.store(number(replica), Relaxed);
@@ -69,7 +69,7 @@ impl Fence {
 
     /// Sets the store of the replica.
     pub(super) fn adopt(&self, store: StoreId) {
-        self.learn(Some(store), None);
+        self.set(Some(store), None);
     }
 
     /// Sets a later epoch of the store, in which the replica of this node takes no part.
@@ -95,69 +95,70 @@ impl Fence {
     }
 
     /// Returns whether this is the store of this node's replica.
-    pub(super) fn is_replicas(&self, store: u64) -> bool {
+    pub(super) fn is_replica_store(&self, store: u64) -> bool {
         self.0.replica.load(Relaxed) == store
     }
 
     /// Serializes a message of the replica.
-    pub(super) fn of_replica(&self, what: &impl Serialize) -> Bytes {
-        marked(self.0.replica.load(Relaxed), what)
+    pub(super) fn encode_as_replica(&self, message: &impl Serialize) -> Bytes {
+        encode_with_id(self.0.replica.load(Relaxed), message)
     }
 
     /// Serializes a message of a client.
-    pub(super) fn encode_as_client(&self, what: &impl Serialize) -> Bytes {
-        marked(self.0.latest.load(Relaxed), what)
+    pub(super) fn encode_as_client(&self, message: &impl Serialize) -> Bytes {
+        encode_with_id(self.0.latest.load(Relaxed), message)
     }
 
     /// Removes the store id from a message to the leaderless tier, if it is for this store in any epoch. Writes
     /// acknowledged there are on most of their replicas, and stay valid when the log continues from another disk
     /// (docs/adr/0029). A node that has not found its store yet has no data of another one.
-    pub(super) fn admit_any_epoch(&self, mut said: Bytes) -> Result<Bytes, Refusal> {
-        let (own, meant) = (StoreId(self.0.latest.load(Relaxed)), meant(&mut said)?);
-        if own.0 == 0 || meant.0 == 0 || own.is_same_store(meant) {
-            Ok(said)
+    pub(super) fn admit_any_epoch(&self, mut body: Bytes) -> Result<Bytes, Refusal> {
+        let (own, target) = (StoreId(self.0.latest.load(Relaxed)), take_store_id(&mut body)?);
+        if own.0 == 0 || target.0 == 0 || own.is_same_store(target) {
+            Ok(body)
         } else {
-            Err(foreign(own, meant))
+            Err(wrong_store(own, target))
         }
     }
 
     /// Removes the store id from a message, if it is for this replica.
-    pub(super) fn admit(&self, mut said: Bytes, strangers: SenderPolicy) -> Result<Bytes, Refusal> {
-        let (own, meant) = (StoreId(self.0.replica.load(Relaxed)), meant(&mut said)?);
+    pub(super) fn admit(&self, mut body: Bytes, policy: SenderPolicy) -> Result<Bytes, Refusal> {
+        let (own, target) = (StoreId(self.0.replica.load(Relaxed)), take_store_id(&mut body)?);
         if let Some((_, latest)) = self.superseded() {
-            let why = format!("this replica is obsolete: the store is now in epoch {}", latest.epoch());
-            return Err(Refusal::new(StatusCode::CONFLICT, why));
+            let reason = format!("this replica is obsolete: the store is now in epoch {}", latest.epoch());
+            return Err(Refusal::new(StatusCode::CONFLICT, reason));
         }
         if own.0 == 0 {
-            let why = "this node has not found its store yet";
-            return Err(Refusal::new(StatusCode::SERVICE_UNAVAILABLE, why));
+            let reason = "this node has not found its store yet";
+            return Err(Refusal::new(StatusCode::SERVICE_UNAVAILABLE, reason));
         }
-        if own == meant || (meant.0 == 0 && strangers == SenderPolicy::Welcome) {
-            return Ok(said);
+        if own == target || (target.0 == 0 && policy == SenderPolicy::AllowUnknown) {
+            return Ok(body);
         }
-        if !own.is_same_store(meant) {
-            return Err(foreign(own, meant));
+        if !own.is_same_store(target) {
+            return Err(wrong_store(own, target));
         }
-        let (own, meant) = (own.epoch(), meant.epoch());
-        let why = format!("the message is for epoch {meant} of the store, but this is epoch {own}");
-        Err(Refusal::new(StatusCode::CONFLICT, why))
+        let (own, target) = (own.epoch(), target.epoch());
+        let reason = format!("the message is for epoch {target} of the store, but this is epoch {own}");
+        Err(Refusal::new(StatusCode::CONFLICT, reason))
     }
 }
 
 /// Removes the store id from the start of a message.
-fn meant(said: &mut Bytes) -> Result<StoreId, Refusal> {
-    let unmarked = |_| Refusal::new(StatusCode::BAD_REQUEST, "the message has no store id");
-    said.try_get_u64().map(StoreId).map_err(unmarked)
+fn take_store_id(body: &mut Bytes) -> Result<StoreId, Refusal> {
+    let missing_id = |_| Refusal::new(StatusCode::BAD_REQUEST, "the message has no store id");
+    body.try_get_u64().map(StoreId).map_err(missing_id)
 }
 
-fn foreign(own: StoreId, meant: StoreId) -> Refusal {
-    let why = format!("the message is for store {}, but this is store {}", shown(meant.0), shown(own.0));
-    Refusal::new(StatusCode::CONFLICT, why)
+fn wrong_store(own: StoreId, target: StoreId) -> Refusal {
+    let reason =
+        format!("the message is for store {}, but this is store {}", format_id(target.0), format_id(own.0));
+    Refusal::new(StatusCode::CONFLICT, reason)
 }
 
 /// Serializes a message. This does not fail for messages created by this process.
-fn marked(store: u64, what: &impl Serialize) -> Bytes {
-    postcard::to_extend(what, store.to_be_bytes().to_vec()).unwrap_or_default().into()
+fn encode_with_id(store: u64, message: &impl Serialize) -> Bytes {
+    postcard::to_extend(message, store.to_be_bytes().to_vec()).unwrap_or_default().into()
 }
 
 #[cfg(test)]
@@ -171,19 +172,19 @@ mod tests {
         Fence::new(Some(store), None)
     }
 
-    fn status(fence: &Fence, said: Bytes, strangers: SenderPolicy) -> Option<u16> {
-        fence.admit(said, strangers).err().map(|refusal| refusal.status.as_u16())
+    fn status(fence: &Fence, body: Bytes, policy: SenderPolicy) -> Option<u16> {
+        fence.admit(body, policy).err().map(|refusal| refusal.status.as_u16())
     }
 
     #[test]
     fn only_who_is_of_the_same_epoch_is_heard() {
-        let heard = at(SECOND).admit(at(SECOND).of_replica(&7_u8), SenderPolicy::Refused).unwrap();
+        let heard = at(SECOND).admit(at(SECOND).encode_as_replica(&7_u8), SenderPolicy::SameEpoch).unwrap();
         assert_eq!(heard[..], [7]);
         for other in [at(FIRST), at(StoreId(9 << 16)), Fence::new(None, None)] {
-            assert!(status(&at(SECOND), other.of_replica(&7_u8), SenderPolicy::Refused).is_some());
-            assert!(status(&other, at(SECOND).of_replica(&7_u8), SenderPolicy::Refused).is_some());
+            assert!(status(&at(SECOND), other.encode_as_replica(&7_u8), SenderPolicy::SameEpoch).is_some());
+            assert!(status(&other, at(SECOND).encode_as_replica(&7_u8), SenderPolicy::SameEpoch).is_some());
         }
-        assert_eq!(status(&at(SECOND), Bytes::from_static(b"short"), SenderPolicy::Welcome), Some(400));
+        assert_eq!(status(&at(SECOND), Bytes::from_static(b"short"), SenderPolicy::AllowUnknown), Some(400));
     }
 
     #[test]
@@ -192,21 +193,21 @@ mod tests {
         left.supersede(SECOND);
         let unfounded = Fence::new(None, None);
         for (one, other) in [(&at(FIRST), &at(SECOND)), (&left, &at(SECOND)), (&unfounded, &at(SECOND))] {
-            assert_eq!(one.admit_any_epoch(other.of_replica(&7_u8)).unwrap()[..], [7]);
-            assert_eq!(other.admit_any_epoch(one.of_replica(&7_u8)).unwrap()[..], [7]);
+            assert_eq!(one.admit_any_epoch(other.encode_as_replica(&7_u8)).unwrap()[..], [7]);
+            assert_eq!(other.admit_any_epoch(one.encode_as_replica(&7_u8)).unwrap()[..], [7]);
         }
-        let refused = |said| at(SECOND).admit_any_epoch(said).unwrap_err().status.as_u16();
-        assert_eq!(refused(at(StoreId(9 << 16)).of_replica(&7_u8)), 409);
+        let refused = |body| at(SECOND).admit_any_epoch(body).unwrap_err().status.as_u16();
+        assert_eq!(refused(at(StoreId(9 << 16)).encode_as_replica(&7_u8)), 409);
         assert_eq!(refused(Bytes::from_static(b"short")), 400);
     }
 
     #[test]
     fn who_knows_no_store_yet_may_ask_and_has_no_say() {
         let asker = Fence::new(None, None);
-        assert_eq!(status(&at(FIRST), asker.encode_as_client(&7_u8), SenderPolicy::Welcome), None);
-        assert_eq!(status(&at(FIRST), asker.encode_as_client(&7_u8), SenderPolicy::Refused), Some(409));
+        assert_eq!(status(&at(FIRST), asker.encode_as_client(&7_u8), SenderPolicy::AllowUnknown), None);
+        assert_eq!(status(&at(FIRST), asker.encode_as_client(&7_u8), SenderPolicy::SameEpoch), Some(409));
         // A node without a store does not serve such requests either.
-        assert_eq!(status(&asker, asker.encode_as_client(&7_u8), SenderPolicy::Welcome), Some(503));
+        assert_eq!(status(&asker, asker.encode_as_client(&7_u8), SenderPolicy::AllowUnknown), Some(503));
     }
 
     #[test]
@@ -215,11 +216,11 @@ mod tests {
         assert_eq!(left.superseded(), None);
         left.supersede(SECOND);
         assert_eq!(left.superseded(), Some((FIRST, SECOND)));
-        for said in [at(FIRST).of_replica(&7_u8), at(SECOND).of_replica(&7_u8)] {
-            assert_eq!(status(&left, said, SenderPolicy::Welcome), Some(409));
+        for body in [at(FIRST).encode_as_replica(&7_u8), at(SECOND).encode_as_replica(&7_u8)] {
+            assert_eq!(status(&left, body, SenderPolicy::AllowUnknown), Some(409));
         }
-        assert_eq!(status(&at(SECOND), left.encode_as_client(&7_u8), SenderPolicy::Welcome), None);
-        assert_eq!(status(&at(SECOND), left.of_replica(&7_u8), SenderPolicy::Welcome), Some(409));
+        assert_eq!(status(&at(SECOND), left.encode_as_client(&7_u8), SenderPolicy::AllowUnknown), None);
+        assert_eq!(status(&at(SECOND), left.encode_as_replica(&7_u8), SenderPolicy::AllowUnknown), Some(409));
         left.adopt(SECOND);
         assert_eq!(left.superseded(), None);
     }

@@ -11,37 +11,36 @@ use std::{
 use serde::{Deserialize, Serialize};
 
 use super::{
-    Away, StoreId, StoreKeys, StoreMode,
+    DiskUnavailable, StoreId, StoreKeys, StoreMode,
     backend::{self, Alarm, Disk, Guarded, Keys, Plain, SealKey, Sealed, StorageBackend, WriteMetrics},
-    bootstrap_runner::{ANOTHER_MEMBER, Memory},
-    quorum,
+    bootstrap_runner::{ANOTHER_MEMBER, BootstrapFile},
+    format_id, quorum,
     raft::{self, Label},
-    shown,
 };
-use crate::identity::ca::remove_if_there;
+use crate::identity::ca::remove_if_exists;
 
 /// File of the log and the snapshot.
-const LOG: &str = "raft.redb";
+const LOG_FILE: &str = "raft.redb";
 /// Free space in bytes that is required before a full disk is used again: several writes of the log.
-const ROOM: usize = 1 << 20;
+const MIN_FREE_BYTES: usize = 1 << 20;
 /// Maximum number of kept files with the same name.
-const MOST_KEPT: u32 = 1000;
+const MAX_BACKUPS: u32 = 1000;
 
 /// Storage on disk.
 pub(super) type SealedDisk = Sealed<Arc<Guarded<Disk>>>;
 
 /// The open storage of a node.
 pub(super) struct Files {
-    pub(super) memory: Memory,
+    pub(super) state_file: BootstrapFile,
     pub(super) backend: Arc<dyn StorageBackend>,
     /// Storage of the leaderless tier.
     pub(super) records: Arc<dyn StorageBackend>,
     /// The storages on disk.
-    pub(super) kept: Vec<Arc<SealedDisk>>,
+    pub(super) disks: Vec<Arc<SealedDisk>>,
     /// The label of `backend`.
     pub(super) label: Label,
     /// Whether the log was just created: it is unknown what this node has done before.
-    pub(super) is_blank: bool,
+    pub(super) is_log_new: bool,
 }
 
 /// Open files. All of them are closed when this is dropped, even if others still hold them.
@@ -65,7 +64,7 @@ impl OpenFiles {
     }
 
     fn close(&self, path: &Path) {
-        self.lock().extract_if(.., |(of, _)| of == path).for_each(|(_, file)| file.close());
+        self.lock().extract_if(.., |(open_path, _)| open_path == path).for_each(|(_, file)| file.close());
     }
 
     fn lock(&self) -> MutexGuard<'_, Vec<(PathBuf, Arc<Guarded<Disk>>)>> {
@@ -86,7 +85,7 @@ pub(super) struct FileLocation {
     /// Directory of the log; `None` keeps it in memory.
     pub(super) directory: Option<PathBuf>,
     /// Directory for the promises of this node; `None` stores none.
-    pub(super) promises: Option<PathBuf>,
+    pub(super) promise_dir: Option<PathBuf>,
     pub(super) node: u64,
     pub(super) cluster: Arc<str>,
     pub(super) keys: Keys,
@@ -119,12 +118,12 @@ pub(super) fn keys(params: &StoreKeys) -> Keys {
 }
 
 /// Returns the path of the log in `directory`.
-pub(super) fn log(directory: &Path) -> PathBuf {
-    directory.join(LOG)
+pub(super) fn log_path(directory: &Path) -> PathBuf {
+    directory.join(LOG_FILE)
 }
 
 impl FileLocation {
-    /// Opens the files. A log of an earlier epoch of the store is replaced and kept. With `beginning`, any log is, and
+    /// Opens the files. A log of an earlier epoch of the store is replaced and kept. With `readmitted`, any log is, and
     /// the node continues with an empty one. Blocks.
     ///
     /// # Errors
@@ -134,44 +133,47 @@ impl FileLocation {
         &self,
         files: &OpenFiles,
         metrics: &WriteMetrics,
-        beginning: Option<&ReadmittedState>,
-    ) -> Result<Files, Away> {
+        readmitted: Option<&ReadmittedState>,
+    ) -> Result<Files, DiskUnavailable> {
         if let Some(directory) = &self.directory {
-            let made = fs::DirBuilder::new().recursive(true).mode(0o700).create(directory);
-            made.map_err(|error| backend::named(directory, &error))?;
+            let created = fs::DirBuilder::new().recursive(true).mode(0o700).create(directory);
+            created.map_err(|error| backend::with_path(directory, &error))?;
         }
-        let mut memory = Memory::open(self.promises.as_deref(), self.node)?;
-        if let Some(beginning) = beginning {
+        let mut state_file = BootstrapFile::open(self.promise_dir.as_deref(), self.node)?;
+        if let Some(readmitted) = readmitted {
             if let Some(directory) = &self.directory {
-                self.begin_anew(directory, beginning)?;
+                self.reset_log(directory, readmitted)?;
             }
-            memory.remember(beginning.store)?;
+            state_file.set_store(readmitted.store)?;
         }
-        let store = memory.store();
-        let Some(directory) = &self.directory else { return self.in_memory(memory, store, beginning) };
-        let path = log(directory);
-        let has_part = self.mode == StoreMode::Server;
-        if let Some(store) = store.filter(|_| has_part && !has_bytes(&path)) {
-            return Err(Away::lost(store));
+        let store = state_file.store();
+        let Some(directory) = &self.directory else { return self.in_memory(state_file, store, readmitted) };
+        let path = log_path(directory);
+        let is_server = self.mode == StoreMode::Server;
+        if let Some(store) = store.filter(|_| is_server && !is_nonempty_file(&path)) {
+            return Err(DiskUnavailable::lost_log(store));
         }
-        let kept = files.open(&path, &self.keys, metrics).map_err(|error| Away::from_log(store, error))?;
-        let found = Label::read(&kept).map_err(|error| Away::from_log(store, error))?;
-        let (kept, label, is_blank) = match (found, store) {
-            (None, Some(store)) if has_part => return Err(Away::lost(store)),
+        let disk = files
+            .open(&path, &self.keys, metrics)
+            .map_err(|error| DiskUnavailable::from_log(store, error))?;
+        let found = Label::read(&disk).map_err(|error| DiskUnavailable::from_log(store, error))?;
+        let (disk, label, is_log_new) = match (found, store) {
+            (None, Some(store)) if is_server => return Err(DiskUnavailable::lost_log(store)),
             (None, store) => {
                 let label = self.label(store);
-                label.write(&kept)?;
-                (kept, label, true)
+                label.write(&disk)?;
+                (disk, label, true)
             }
             (Some(found), _) => {
-                let (kept, label) = self.settle(directory, files, metrics, (kept, found), &mut memory)?;
-                let is_blank = label.store.is_none();
-                (kept, label, is_blank)
+                let (disk, label) =
+                    self.reconcile_label(directory, files, metrics, (disk, found), &mut state_file)?;
+                let is_log_new = label.store.is_none();
+                (disk, label, is_log_new)
             }
         };
         let records = self.open_records(directory, files, &label)?;
-        let (backend, leaderless) = (Arc::clone(&kept) as _, Arc::clone(&records) as _);
-        Ok(Files { memory, backend, records: leaderless, kept: vec![kept, records], label, is_blank })
+        let (backend, leaderless) = (Arc::clone(&disk) as _, Arc::clone(&records) as _);
+        Ok(Files { state_file, backend, records: leaderless, disks: vec![disk, records], label, is_log_new })
     }
 
     fn label(&self, store: Option<StoreId>) -> Label {
@@ -180,61 +182,64 @@ impl FileLocation {
 
     fn in_memory(
         &self,
-        memory: Memory,
+        state_file: BootstrapFile,
         store: Option<StoreId>,
-        beginning: Option<&ReadmittedState>,
-    ) -> Result<Files, Away> {
-        if let Some(store) = store.filter(|_| self.mode == StoreMode::Server && beginning.is_none()) {
-            return Err(Away::lost(store));
+        readmitted: Option<&ReadmittedState>,
+    ) -> Result<Files, DiskUnavailable> {
+        if let Some(store) = store.filter(|_| self.mode == StoreMode::Server && readmitted.is_none()) {
+            return Err(DiskUnavailable::lost_log(store));
         }
         let in_memory =
             || -> Arc<dyn StorageBackend> { Arc::new(Sealed::new(backend::Memory::default(), Keys::None)) };
         let (backend, records) = (in_memory(), in_memory());
-        if let Some(ReadmittedState { term, leader, was_known, servers, .. }) = beginning {
-            raft::LogStore::begin_after(&backend, *term, *leader)?;
+        if let Some(ReadmittedState { term, leader, was_known, servers, .. }) = readmitted {
+            raft::LogStore::init_with_vote(&backend, *term, *leader)?;
             if *was_known {
-                quorum::begin_again(&records, servers.clone())?;
+                quorum::init_as_returning(&records, servers.clone())?;
             }
         }
-        let is_blank = beginning.is_none();
-        Ok(Files { memory, backend, records, kept: Vec::new(), label: self.label(store), is_blank })
+        let is_log_new = readmitted.is_none();
+        Ok(Files { state_file, backend, records, disks: Vec::new(), label: self.label(store), is_log_new })
     }
 
     /// Compares the label `found` in the log with the store that this node belongs to, and replaces an obsolete log.
-    fn settle(
+    fn reconcile_label(
         &self,
         directory: &Path,
         files: &OpenFiles,
         metrics: &WriteMetrics,
-        (kept, found): (Arc<SealedDisk>, Label),
-        memory: &mut Memory,
-    ) -> Result<(Arc<SealedDisk>, Label), Away> {
-        belongs(&found, &self.cluster, self.node)?;
-        let label = self.label(memory.store());
+        (disk, found): (Arc<SealedDisk>, Label),
+        state_file: &mut BootstrapFile,
+    ) -> Result<(Arc<SealedDisk>, Label), DiskUnavailable> {
+        check_owner(&found, &self.cluster, self.node)?;
+        let label = self.label(state_file.store());
         match (found.store, label.store) {
-            (Some(of), Some(latest)) if of.is_before(latest) => {
-                drop(kept);
-                files.close(&log(directory));
-                let aside = replace(directory, &self.keys, |fresh| label.write(fresh))?;
+            (Some(log_store), Some(latest)) if log_store.is_before(latest) => {
+                drop(disk);
+                files.close(&log_path(directory));
+                let old_log = replace(directory, &self.keys, |fresh| label.write(fresh))?;
                 tracing::warn!(
-                    epoch = of.epoch(),
+                    epoch = log_store.epoch(),
                     latest = latest.epoch(),
-                    kept = %aside.unwrap_or_default().display(),
+                    kept = %old_log.unwrap_or_default().display(),
                     "store log belongs to an earlier epoch; old log kept, rejoining with an empty one"
                 );
-                return Ok((files.open(&log(directory), &self.keys, metrics)?, label));
+                return Ok((files.open(&log_path(directory), &self.keys, metrics)?, label));
             }
             // The log was written first, so its store is correct.
-            (Some(of), known) if known.is_none_or(|known| known.is_before(of)) => memory.remember(of)?,
-            (Some(of), Some(known)) if of != known => {
-                let (of, known) = (shown(of.0), shown(known.0));
-                let why = format!("the log is of store {of}, but this node belongs to store {known}");
-                return Err(refused(&why).into());
+            (Some(log_store), known) if known.is_none_or(|known| known.is_before(log_store)) => {
+                state_file.set_store(log_store)?
             }
-            (None, Some(_)) => label.write(&kept)?,
+            (Some(log_store), Some(known)) if log_store != known => {
+                let (log_store, known) = (format_id(log_store.0), format_id(known.0));
+                let message =
+                    format!("the log is of store {log_store}, but this node belongs to store {known}");
+                return Err(mismatch_error(&message).into());
+            }
+            (None, Some(_)) => label.write(&disk)?,
             (Some(_) | None, _) => {}
         }
-        Ok((kept, Label { store: memory.store(), ..found }))
+        Ok((disk, Label { store: state_file.store(), ..found }))
     }
 
     /// Opens the storage of the leaderless tier.
@@ -243,16 +248,16 @@ impl FileLocation {
         directory: &Path,
         files: &OpenFiles,
         label: &Label,
-    ) -> Result<Arc<SealedDisk>, Away> {
+    ) -> Result<Arc<SealedDisk>, DiskUnavailable> {
         let path = directory.join(quorum::FILE);
-        if self.mode == StoreMode::Server && label.store.is_some() && !has_bytes(&path) {
-            return Err(Away::lost_records());
+        if self.mode == StoreMode::Server && label.store.is_some() && !is_nonempty_file(&path) {
+            return Err(DiskUnavailable::lost_records());
         }
         // Use separate metrics: the shared ones measure only writes of the log.
-        let kept = files.open(&path, &self.keys, &Arc::default());
-        let kept = kept.map_err(Away::from_records)?;
-        claim(&kept, label).map_err(Away::from_records)?;
-        Ok(kept)
+        let disk = files.open(&path, &self.keys, &Arc::default());
+        let disk = disk.map_err(DiskUnavailable::from_records)?;
+        claim_records(&disk, label).map_err(DiskUnavailable::from_records)?;
+        Ok(disk)
     }
 
     /// Replaces the lost or damaged file of the leaderless tier by an empty one. The tier receives all records from
@@ -261,21 +266,21 @@ impl FileLocation {
         let Some(directory) = &self.directory else { return Ok(None) };
         let path = directory.join(quorum::FILE);
         // A file without a store was created by this start and is empty.
-        let is_worth = has_bytes(&path) && !matches!(self.store_of(&path), Ok(None));
-        let kept = if is_worth { Some(keep(&path, "damaged")?) } else { None };
-        put_in_place(&path, &self.keys, None, |fresh| quorum::begin_again(fresh, servers))?;
-        Ok(kept)
+        let needs_backup = is_nonempty_file(&path) && !matches!(self.store_of(&path), Ok(None));
+        let backup = if needs_backup { Some(link_backup(&path, "damaged")?) } else { None };
+        replace_file(&path, &self.keys, None, |fresh| quorum::init_as_returning(fresh, servers))?;
+        Ok(backup)
     }
 
     /// Checks that the disk of the log has free space. Blocks.
     ///
     /// # Errors
     /// If a test file cannot be written.
-    pub(super) fn try_room(&self) -> io::Result<()> {
+    pub(super) fn check_free_space(&self) -> io::Result<()> {
         let Some(directory) = &self.directory else { return Ok(()) };
         let path = directory.join("room");
-        let written = fs::write(&path, [1; ROOM]).and_then(|()| fs::File::open(&path)?.sync_all());
-        remove_if_there(&path).and(written)
+        let written = fs::write(&path, [1; MIN_FREE_BYTES]).and_then(|()| fs::File::open(&path)?.sync_all());
+        remove_if_exists(&path).and(written)
     }
 
     /// Returns the store in the label of a file.
@@ -284,10 +289,10 @@ impl FileLocation {
     }
 
     /// Replaces the present log, whatever its state, by an empty one.
-    fn begin_anew(&self, directory: &Path, beginning: &ReadmittedState) -> io::Result<()> {
-        let label = self.label(Some(beginning.store));
-        let (path, records) = (log(directory), directory.join(quorum::FILE));
-        for file in [&path, &records].into_iter().filter(|file| has_bytes(file)) {
+    fn reset_log(&self, directory: &Path, readmitted: &ReadmittedState) -> io::Result<()> {
+        let label = self.label(Some(readmitted.store));
+        let (path, records) = (log_path(directory), directory.join(quorum::FILE));
+        for file in [&path, &records].into_iter().filter(|file| is_nonempty_file(file)) {
             // Change nothing while another process has one of the files open.
             if let Err(error) = self.store_of(file)
                 && error.kind() == io::ErrorKind::ResourceBusy
@@ -296,50 +301,52 @@ impl FileLocation {
             }
         }
         // A file without a store was created by this start and is empty.
-        let name = if has_bytes(&path) {
-            self.store_of(&path).map_or_else(|_| Some("damaged".to_owned()), |store| store.map(by_epoch))
+        let name = if is_nonempty_file(&path) {
+            self.store_of(&path).map_or_else(|_| Some("damaged".to_owned()), |store| store.map(epoch_suffix))
         } else {
             None
         };
-        if beginning.was_known && (!has_bytes(&records) || matches!(self.store_of(&records), Ok(None))) {
-            self.replace_quorum_file(beginning.servers.clone())?;
+        if readmitted.was_known
+            && (!is_nonempty_file(&records) || matches!(self.store_of(&records), Ok(None)))
+        {
+            self.replace_quorum_file(readmitted.servers.clone())?;
         }
-        let aside = put_in_place(&path, &self.keys, name.as_deref(), |fresh| {
-            raft::LogStore::begin_after(fresh, beginning.term, beginning.leader)?;
+        let old_log = replace_file(&path, &self.keys, name.as_deref(), |fresh| {
+            raft::LogStore::init_with_vote(fresh, readmitted.term, readmitted.leader)?;
             label.write(fresh)
         })?;
-        if let Some(kept) = aside {
-            tracing::warn!(kept = %kept.display(), "old store log moved aside; receiving a new one from the other servers");
+        if let Some(backup) = old_log {
+            tracing::warn!(kept = %backup.display(), "old store log moved aside; receiving a new one from the other servers");
         }
         Ok(())
     }
 }
 
 /// Returns whether the file exists and is not empty.
-fn has_bytes(path: &Path) -> bool {
-    fs::metadata(path).is_ok_and(|about| about.len() > 0)
+fn is_nonempty_file(path: &Path) -> bool {
+    fs::metadata(path).is_ok_and(|metadata| metadata.len() > 0)
 }
 
 /// Checks that the storage of the leaderless tier belongs to this node and its store, in any epoch, because it is kept
 /// when the log is replaced (docs/adr/0029). Then updates its label. Blocks.
-fn claim(records: &Arc<SealedDisk>, label: &Label) -> io::Result<()> {
+fn claim_records(records: &Arc<SealedDisk>, label: &Label) -> io::Result<()> {
     let found = Label::read(records)?;
     if let Some(found) = &found {
-        belongs(found, &label.cluster, label.node)?;
+        check_owner(found, &label.cluster, label.node)?;
     }
-    let of = found.as_ref().and_then(|found| found.store);
-    if let (Some(of), Some(own)) = (of, label.store)
-        && !of.is_same_store(own)
+    let file_store = found.as_ref().and_then(|found| found.store);
+    if let (Some(file_store), Some(own)) = (file_store, label.store)
+        && !file_store.is_same_store(own)
     {
-        return Err(refused(&format!(
+        return Err(mismatch_error(&format!(
             "the file of the leaderless tier ({}) is of store {}, but this node belongs to store {}: move the file away",
             quorum::FILE,
-            shown(of.0),
-            shown(own.0)
+            format_id(file_store.0),
+            format_id(own.0)
         )));
     }
-    let now = Label { store: label.store.or(of), ..label.clone() };
-    if found.as_ref() == Some(&now) { Ok(()) } else { now.write(records) }
+    let updated = Label { store: label.store.or(file_store), ..label.clone() };
+    if found.as_ref() == Some(&updated) { Ok(()) } else { updated.write(records) }
 }
 
 /// Opens a log, or creates an empty one. Blocks.
@@ -348,15 +355,15 @@ pub(super) fn open_log(path: &Path, keys: Keys) -> io::Result<Arc<dyn StorageBac
 }
 
 /// Checks that the files belong to node `id` of `cluster`.
-pub(super) fn belongs(label: &Label, cluster: &str, id: u64) -> io::Result<()> {
+pub(super) fn check_owner(label: &Label, cluster: &str, id: u64) -> io::Result<()> {
     if label.cluster != cluster {
-        return Err(refused(&format!(
+        return Err(mismatch_error(&format!(
             "store.data_dir is of the mesh `{}`, but this sidecar is configured for the mesh `{cluster}` (mesh.cluster)",
             label.cluster
         )));
     }
     if label.node != id {
-        return Err(refused(ANOTHER_MEMBER));
+        return Err(mismatch_error(ANOTHER_MEMBER));
     }
     Ok(())
 }
@@ -368,59 +375,61 @@ pub(super) fn replace(
     keys: &Keys,
     fill: impl FnOnce(&Arc<dyn StorageBackend>) -> io::Result<()>,
 ) -> io::Result<Option<PathBuf>> {
-    let path = log(directory);
+    let path = log_path(directory);
     let name = if path.try_exists()? {
         let old = open_log(&path, keys.clone())?;
-        Some(by_epoch(Label::read(&old)?.and_then(|label| label.store).unwrap_or(StoreId(0))))
+        Some(epoch_suffix(Label::read(&old)?.and_then(|label| label.store).unwrap_or(StoreId(0))))
     } else {
         None
     };
-    put_in_place(&path, keys, name.as_deref(), fill)
+    replace_file(&path, keys, name.as_deref(), fill)
 }
 
 /// Returns the suffix for a kept log of `store`.
-fn by_epoch(store: StoreId) -> String {
+fn epoch_suffix(store: StoreId) -> String {
     format!("epoch-{}", store.epoch())
 }
 
 /// Replaces the file at `path` atomically by a new one. The old file is kept with the suffix `name`, if there is one.
-fn put_in_place(
+fn replace_file(
     path: &Path,
     keys: &Keys,
     name: Option<&str>,
     fill: impl FnOnce(&Arc<dyn StorageBackend>) -> io::Result<()>,
 ) -> io::Result<Option<PathBuf>> {
     let fresh = path.with_extension("redb.new");
-    remove_if_there(&fresh)?;
+    remove_if_exists(&fresh)?;
     let backend = open_log(&fresh, keys.clone())?;
     fill(&backend)?;
     drop(backend);
     fs::File::open(&fresh)?.sync_all()?;
-    let kept = name.map(|name| keep(path, name)).transpose()?;
+    let backup = name.map(|name| link_backup(path, name)).transpose()?;
     fs::rename(&fresh, path)?;
     if let Some(directory) = path.parent() {
         fs::File::open(directory)?.sync_all()?;
     }
-    Ok(kept)
+    Ok(backup)
 }
 
 /// Adds a hard link to the file, so that it is kept when the original name is reused.
-fn keep(path: &Path, name: &str) -> io::Result<PathBuf> {
-    for number in 1..=MOST_KEPT {
-        let again = if number == 1 { String::new() } else { format!("-{number}") };
-        let kept = path.with_extension(format!("redb.{name}{again}"));
-        match fs::hard_link(path, &kept) {
-            Ok(()) => return Ok(kept),
+fn link_backup(path: &Path, name: &str) -> io::Result<PathBuf> {
+    for number in 1..=MAX_BACKUPS {
+        let counter = if number == 1 { String::new() } else { format!("-{number}") };
+        let backup = path.with_extension(format!("redb.{name}{counter}"));
+        match fs::hard_link(path, &backup) {
+            Ok(()) => return Ok(backup),
             Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {}
             Err(error) => return Err(error),
         }
     }
-    Err(refused("too many old files in store.data_dir: remove some (*.redb.epoch-*, *.redb.damaged-*)"))
+    Err(mismatch_error(
+        "too many old files in store.data_dir: remove some (*.redb.epoch-*, *.redb.damaged-*)",
+    ))
 }
 
 /// Returns the error for an intact file that does not match the configuration.
-fn refused(why: &str) -> io::Error {
-    io::Error::new(io::ErrorKind::InvalidInput, why)
+fn mismatch_error(message: &str) -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidInput, message)
 }
 
 #[cfg(test)]

@@ -64,27 +64,27 @@ impl Store {
             None => {
                 // Not `rt::random`, which can be seeded: two nodes with the same seed would count as one writer, and
                 // writes of one would be ignored as repetitions of the other.
-                let drawn =
+                let random =
                     identity::random_bytes().map_err(|error| StoreError::Failed(error.to_string()))?;
-                *CLIENT.get_or_init(|| u64::from_be_bytes(drawn))
+                *CLIENT.get_or_init(|| u64::from_be_bytes(random))
             }
         };
         Ok(OpId { client, sequence: SEQUENCE.fetch_add(1, Relaxed) })
     }
 
-    /// Returns the same store with `who` as the author of changes, through this node. Characters that are not valid in
+    /// Returns the same store with `client` as the author of changes, through this node. Characters that are not valid in
     /// the name of an author are removed, and long names are cut.
-    pub fn on_behalf_of(&self, who: &str) -> Self {
+    pub fn on_behalf_of(&self, client: &str) -> Self {
         match self {
             #[cfg(test)]
-            Self::Memory(store) => Self::Memory(store.on_behalf_of(who)),
-            Self::Embedded(store) => Self::Embedded(store.on_behalf_of(who)),
-            Self::Etcd(store) => Self::Etcd(store.on_behalf_of(who)),
+            Self::Memory(store) => Self::Memory(store.on_behalf_of(client)),
+            Self::Embedded(store) => Self::Embedded(store.on_behalf_of(client)),
+            Self::Etcd(store) => Self::Etcd(store.on_behalf_of(client)),
         }
     }
 
     /// Returns the same store for a client with `token` as its operator token. Only the embedded store checks it.
-    pub fn offering(&self, token: Secret) -> Self {
+    pub fn with_token(&self, token: Secret) -> Self {
         match self {
             Self::Embedded(store) => Self::Embedded(EmbeddedStore { token: Some(token), ..store.clone() }),
             other => other.clone(),
@@ -93,9 +93,9 @@ impl Store {
 
     /// Returns the same store for writes that its leader decides by itself: the leader may write entries that concern
     /// any service. Has no effect on other nodes and in other kinds of stores.
-    pub fn for_itself(&self) -> Self {
+    pub fn as_internal(&self) -> Self {
         match self {
-            Self::Embedded(store) => Self::Embedded(EmbeddedStore { is_itself: true, ..store.clone() }),
+            Self::Embedded(store) => Self::Embedded(EmbeddedStore { is_internal: true, ..store.clone() }),
             other => other.clone(),
         }
     }
@@ -175,8 +175,8 @@ impl Watch for StoreWatch {
         each!(self, watch => watch.next().await)
     }
 
-    async fn reach(&mut self, revision: Revision) -> Result<Vec<Change>, StoreError> {
-        each!(self, watch => watch.reach(revision).await)
+    async fn catch_up(&mut self, revision: Revision) -> Result<Vec<Change>, StoreError> {
+        each!(self, watch => watch.catch_up(revision).await)
     }
 
     fn seen(&self) -> Revision {

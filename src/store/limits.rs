@@ -2,11 +2,11 @@
 
 use super::{
     Command, EmbeddedStore, Operation, Outcome, Peer, Request,
-    core::kv::{LIMITS, Limits},
-    owners::Writing,
+    core::kv::{LIMITS_KEY, Limits},
+    format_id,
+    owners::WriteClient,
     protocol::StoreReply,
     raft::Node,
-    shown,
 };
 use crate::types::Feature;
 
@@ -17,17 +17,17 @@ impl EmbeddedStore {
         &self,
         node: &Node,
         command: Command,
-        who: Writing<'_>,
+        writer: WriteClient<'_>,
     ) -> StoreReply<Outcome> {
         if let Some(value) = new_limits(&command.request) {
-            let peers = self.parts.peers.borrow().clone();
-            let refusal = Limits::read(value).err().or_else(|| unaware(&node.replicas(), &peers));
-            if let Some(why) = refusal {
-                return StoreReply::Denied(format!("cannot change the limits of the store: {why}"));
+            let peers = self.inner.peers.borrow().clone();
+            let refusal = Limits::read(value).err().or_else(|| check_support(&node.replicas(), &peers));
+            if let Some(reason) = refusal {
+                return StoreReply::Denied(format!("cannot change the limits of the store: {reason}"));
             }
             tracing::info!(limits = %String::from_utf8_lossy(value), "changing the limits of the store");
         }
-        self.parts.owners.propose(node, command, who).await
+        self.inner.owners.propose(node, command, writer).await
     }
 }
 
@@ -36,24 +36,24 @@ fn new_limits(request: &Request) -> Option<&[u8]> {
     let Request::Transact(transaction) = request else { return None };
     let operations = transaction.then.iter().chain(&transaction.otherwise);
     operations.into_iter().find_map(|operation| match operation {
-        Operation::Put { key, value, .. } if key.as_str() == LIMITS => Some(&value[..]),
+        Operation::Put { key, value, .. } if key.as_str() == LIMITS_KEY => Some(&value[..]),
         _ => None,
     })
 }
 
 /// Returns the error if some servers do not support the limits.
-fn unaware(replicas: &[u64], peers: &[Peer]) -> Option<String> {
-    let knows =
+fn check_support(replicas: &[u64], peers: &[Peer]) -> Option<String> {
+    let supports =
         |id: &u64| peers.iter().any(|peer| peer.id == *id && peer.features.contains(&Feature::StoreLimits));
     let name = |id: &u64| {
         let peer = peers.iter().find(|peer| peer.id == *id);
-        peer.map_or_else(|| shown(*id), |peer| peer.name.as_ref().to_owned())
+        peer.map_or_else(|| format_id(*id), |peer| peer.name.as_ref().to_owned())
     };
-    let others: Vec<String> = replicas.iter().filter(|id| !knows(id)).map(name).collect();
-    (!others.is_empty()).then(|| {
+    let unsupported: Vec<String> = replicas.iter().filter(|id| !supports(id)).map(name).collect();
+    (!unsupported.is_empty()).then(|| {
         format!(
             "not supported by all servers of the store, which have an earlier release or have just started: {}",
-            others.join(", ")
+            unsupported.join(", ")
         )
     })
 }
@@ -64,7 +64,7 @@ mod tests {
     use crate::store::{
         PeerState,
         core::{
-            command::{Stay, Transaction},
+            command::{Lifetime, Transaction},
             key::Key,
         },
     };
@@ -76,8 +76,8 @@ mod tests {
             address: ([127, 0, 0, 1], 7947).into(),
             is_server: true,
             is_seed: false,
-            founded: None,
-            standing: PeerState::Alive,
+            store: None,
+            state: PeerState::Alive,
             since: crate::types::Mono::ZERO,
             zone: "".into(),
             is_draining: false,
@@ -88,17 +88,17 @@ mod tests {
     #[test]
     fn limits_change_once_all_who_keep_the_store_know_of_them() {
         let peers = [peer(1, &[Feature::StoreLimits]), peer(2, &[]), peer(3, &[Feature::StoreLimits])];
-        assert_eq!(unaware(&[1, 3], &peers), None);
-        assert!(unaware(&[1, 2, 3], &peers).unwrap().ends_with("just started: n2"));
+        assert_eq!(check_support(&[1, 3], &peers), None);
+        assert!(check_support(&[1, 2, 3], &peers).unwrap().ends_with("just started: n2"));
         // An unknown node may return.
-        assert!(unaware(&[1, 9], &peers).unwrap().ends_with(": 0000000000000009"));
+        assert!(check_support(&[1, 9], &peers).unwrap().ends_with(": 0000000000000009"));
     }
 
     #[test]
     fn a_request_that_sets_them_is_noticed_wherever_it_says_so() {
-        let put = |key: &str| Transaction::put(Key::new(key).unwrap(), "{}".into(), Stay::Forever);
-        assert_eq!(new_limits(&Request::Transact(put(LIMITS))), Some(&b"{}"[..]));
-        let otherwise = Transaction { otherwise: put(LIMITS).then, ..Transaction::default() };
+        let put = |key: &str| Transaction::put(Key::new(key).unwrap(), "{}".into(), Lifetime::Forever);
+        assert_eq!(new_limits(&Request::Transact(put(LIMITS_KEY))), Some(&b"{}"[..]));
+        let otherwise = Transaction { otherwise: put(LIMITS_KEY).then, ..Transaction::default() };
         assert_eq!(new_limits(&Request::Transact(otherwise)), Some(&b"{}"[..]));
         assert_eq!(new_limits(&Request::Transact(put("a"))), None);
     }

@@ -26,31 +26,31 @@ use crate::types::Live;
 /// Name of the file.
 pub(super) const FILE: &str = "history.redb";
 /// Interval of reading new changes. The state keeps thousands of them.
-const PAUSE: Duration = Duration::from_millis(200);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// The position is written to disk after this many revisions even without relevant changes. So after a restart, the
 /// file is at most this far behind the state.
-const UNWRITTEN: u64 = 1_000;
+const MAX_UNWRITTEN: u64 = 1_000;
 /// Number of attempts to request missing changes while a server does not respond: several minutes.
-const MOST_SILENT: u32 = 100;
+const MAX_FETCH_ATTEMPTS: u32 = 100;
 /// Number of changes read from disk or requested from another server at once.
-const PAGE: usize = 1_000;
+const PAGE_SIZE: usize = 1_000;
 
 /// The history of keys with one of these `prefixes`.
 #[derive(Debug)]
-pub(super) struct KeptHistory {
+pub(super) struct HistoryStore {
     prefixes: &'static [&'static str],
-    held: RwLock<LongHistory>,
+    history: RwLock<LongHistory>,
     /// `None` keeps the history in memory only.
     disk: Live<Option<Arc<dyn StorageBackend>>>,
     /// A write has failed: the next one must write everything again.
-    is_torn: AtomicBool,
+    needs_rewrite: AtomicBool,
 }
 
-impl KeptHistory {
+impl HistoryStore {
     /// Returns an empty history in memory.
     pub(super) fn new(prefixes: &'static [&'static str]) -> Self {
         let disk = Live::new(None.into());
-        Self { prefixes, held: RwLock::default(), disk, is_torn: AtomicBool::default() }
+        Self { prefixes, history: RwLock::default(), disk, needs_rewrite: AtomicBool::default() }
     }
 
     /// Loads the history from `directory`, and returns its file. If the file cannot be read, logs an error and leaves
@@ -59,8 +59,8 @@ impl KeptHistory {
         let disk = files.open(&directory.join(FILE), keys, &Arc::default());
         let found = disk.and_then(|disk| Ok((read(&disk)?.unwrap_or_default(), disk)));
         let disk = match found {
-            Ok((held, disk)) => {
-                *self.held.write().unwrap_or_else(PoisonError::into_inner) = held;
+            Ok((history, disk)) => {
+                *self.history.write().unwrap_or_else(PoisonError::into_inner) = history;
                 Some(disk)
             }
             Err(error) => {
@@ -71,13 +71,13 @@ impl KeptHistory {
                 None
             }
         };
-        self.is_torn.store(false, Relaxed);
+        self.needs_rewrite.store(false, Relaxed);
         self.disk.swap(Arc::new(disk.clone().map(|disk| disk as Arc<dyn StorageBackend>)));
         disk
     }
 
-    fn held(&self) -> RwLockReadGuard<'_, LongHistory> {
-        self.held.read().unwrap_or_else(PoisonError::into_inner)
+    fn history(&self) -> RwLockReadGuard<'_, LongHistory> {
+        self.history.read().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn covers(&self, prefix: &str) -> bool {
@@ -86,9 +86,9 @@ impl KeptHistory {
 
     /// Returns a page of keys as of a revision that the state of `node` no longer has.
     pub(super) fn scan(&self, node: &Node, revision: Revision, scan: &Scan) -> Result<Page, Compacted> {
-        let held = self.held();
+        let history = self.history();
         node.state().read(|kv| match self.covers(&scan.prefix) {
-            true => kv.at_within(&held, revision).map(|past| past.scan(scan)),
+            true => kv.at_with_history(&history, revision).map(|past| past.scan(scan)),
             false => kv.at(revision).map(|past| past.scan(scan)),
         })
     }
@@ -100,10 +100,10 @@ impl KeptHistory {
         prefix: &str,
         compacted: Compacted,
     ) -> Result<(Vec<Change>, Revision), Compacted> {
-        let held = self.held();
+        let history = self.history();
         // The history may be behind if the state has dropped changes before they were read.
-        if self.covers(prefix) && after < held.seen {
-            held.changes(after, prefix, PAGE)
+        if self.covers(prefix) && after < history.seen {
+            history.changes(after, prefix, PAGE_SIZE)
         } else {
             Err(compacted)
         }
@@ -111,46 +111,47 @@ impl KeptHistory {
 
     /// Returns the last revision of these keys by a time that the state no longer covers, according to `compacted`.
     pub(super) fn revision_at(&self, at_ms: u64, compacted: Compacted) -> Result<Revision, Compacted> {
-        if self.prefixes.is_empty() { Err(compacted) } else { self.held().kept.revision_at(at_ms) }
+        if self.prefixes.is_empty() { Err(compacted) } else { self.history().history.revision_at(at_ms) }
     }
 
     /// Adds the changes of the state of `node` while it is running.
     pub(super) async fn follow(self: Arc<Self>, node: Node, store: EmbeddedStore) {
         let mut applied = node.state().watch();
-        let (mut written, mut is_told, mut silent) = (self.held().seen, false, 0);
+        let (mut written, mut is_logged, mut attempts) = (self.history().seen, false, 0);
         loop {
             applied.mark_unchanged();
-            let seen = self.held().seen;
+            let seen = self.history().seen;
             let found = node.state().read(|kv| kv.changes_among(self.prefixes, seen));
             let found = match found {
-                Ok((changes, to)) => Some(Taken { changes, to, anew: None }),
+                Ok((changes, to)) => Some(HistoryUpdate { changes, to, restart_at: None }),
                 Err(Compacted { oldest }) => {
                     let until = Revision(oldest.0.saturating_sub(1));
-                    let missing = self.missing(&store, seen, until).await;
-                    silent += 1;
+                    let missing = self.fetch_missing(&store, seen, until).await;
+                    attempts += 1;
                     // A server that has the changes may return.
-                    missing.or_else(|| (silent > MOST_SILENT).then(|| Taken::nothing_before(until)))
+                    missing.or_else(|| (attempts > MAX_FETCH_ATTEMPTS).then(|| HistoryUpdate::restart(until)))
                 }
             };
             let Some(found) = found else {
-                tokio::time::sleep(PAUSE).await;
+                tokio::time::sleep(POLL_INTERVAL).await;
                 continue;
             };
-            silent = 0;
-            let is_due =
-                !found.changes.is_empty() || found.anew.is_some() || found.to.0 >= written.0 + UNWRITTEN;
+            attempts = 0;
+            let is_due = !found.changes.is_empty()
+                || found.restart_at.is_some()
+                || found.to.0 >= written.0 + MAX_UNWRITTEN;
             if is_due {
                 written = found.to;
             }
-            match self.take(found, is_due).await {
-                Ok(()) => is_told = false,
-                Err(_) if is_told => {}
+            match self.append(found, is_due).await {
+                Ok(()) => is_logged = false,
+                Err(_) if is_logged => {}
                 Err(error) => {
                     tracing::error!(%error, "cannot write the history of the shared configuration ({FILE})");
-                    is_told = true;
+                    is_logged = true;
                 }
             }
-            tokio::time::sleep(PAUSE).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
             if applied.changed().await.is_err() {
                 return;
             }
@@ -160,23 +161,32 @@ impl KeptHistory {
     /// Requests the changes after `seen` up to `until`, which the state of this server no longer has, from other
     /// servers. If no server has all of them, the history restarts with those available. Returns `None` if one of the
     /// servers does not respond.
-    async fn missing(&self, store: &EmbeddedStore, seen: Revision, until: Revision) -> Option<Taken> {
+    async fn fetch_missing(
+        &self,
+        store: &EmbeddedStore,
+        seen: Revision,
+        until: Revision,
+    ) -> Option<HistoryUpdate> {
         let mut from = seen;
         loop {
-            match self.ask(store, from, until).await {
+            match self.fetch_changes(store, from, until).await {
                 Ok(changes) => {
-                    return Some(Taken { changes, to: until, anew: (from != seen).then_some(from) });
+                    return Some(HistoryUpdate {
+                        changes,
+                        to: until,
+                        restart_at: (from != seen).then_some(from),
+                    });
                 }
                 Err(HistoryGap::Before(oldest)) if oldest.0 > from.0 + 1 && oldest <= until => {
                     from = Revision(oldest.0 - 1);
                 }
-                Err(HistoryGap::Before(_)) => return Some(Taken::nothing_before(until)),
-                Err(HistoryGap::Perhaps) => return None,
+                Err(HistoryGap::Before(_)) => return Some(HistoryUpdate::restart(until)),
+                Err(HistoryGap::Unknown) => return None,
             }
         }
     }
 
-    async fn ask(
+    async fn fetch_changes(
         &self,
         store: &EmbeddedStore,
         from: Revision,
@@ -188,9 +198,9 @@ impl KeptHistory {
             while after < until {
                 let query = Query::Changes { prefix: (*prefix).to_owned(), after, wait_ms: 0 };
                 let QueryResult::Changes(changes, to) =
-                    store.ask_others(&query, Level::AtLeast(until)).await?
+                    store.query_other_servers(&query, Level::AtLeast(until)).await?
                 else {
-                    return Err(HistoryGap::Perhaps);
+                    return Err(HistoryGap::Unknown);
                 };
                 if to <= after {
                     break;
@@ -204,44 +214,45 @@ impl KeptHistory {
     }
 
     /// Adds changes, and writes them to disk if `is_due`.
-    async fn take(&self, found: Taken, is_due: bool) -> io::Result<()> {
-        let Taken { changes, to, anew } = found;
+    async fn append(&self, found: HistoryUpdate, is_due: bool) -> io::Result<()> {
+        let HistoryUpdate { changes, to, restart_at } = found;
         let batch = {
-            let mut held = self.held.write().unwrap_or_else(PoisonError::into_inner);
-            if let Some(from) = anew {
-                *held = LongHistory::after(from);
+            let mut history = self.history.write().unwrap_or_else(PoisonError::into_inner);
+            if let Some(from) = restart_at {
+                *history = LongHistory::after(from);
             }
-            let before = held.seen;
-            held.take(changes, to);
-            let from = if anew.is_some() || self.is_torn.load(Relaxed) { None } else { Some(before) };
-            is_due.then(|| batch(&held, from))
+            let before = history.seen;
+            history.append(changes, to);
+            let from =
+                if restart_at.is_some() || self.needs_rewrite.load(Relaxed) { None } else { Some(before) };
+            is_due.then(|| batch(&history, from))
         };
         let (Some(disk), Some(batch)) = (Option::clone(&self.disk.load()), batch) else { return Ok(()) };
-        self.is_torn.store(true, Relaxed);
+        self.needs_rewrite.store(true, Relaxed);
         let batch = batch?;
         let writing = move || disk.apply(batch, Durability::Durable);
         tokio::task::spawn_blocking(writing).await.map_err(io::Error::other)??;
-        self.is_torn.store(false, Relaxed);
+        self.needs_rewrite.store(false, Relaxed);
         Ok(())
     }
 }
 
 /// New changes, and the revision up to which they are complete.
-struct Taken {
+struct HistoryUpdate {
     changes: Vec<Change>,
     to: Revision,
     /// The new start of the history, if it does not continue the present one.
-    anew: Option<Revision>,
+    restart_at: Option<Revision>,
 }
 
-impl Taken {
-    fn nothing_before(revision: Revision) -> Self {
-        Self { changes: Vec::new(), to: revision, anew: Some(revision) }
+impl HistoryUpdate {
+    fn restart(revision: Revision) -> Self {
+        Self { changes: Vec::new(), to: revision, restart_at: Some(revision) }
     }
 }
 
 const TABLE: Table = Table::Log;
-const RANGE: &[u8] = b"range";
+const RANGE_KEY: &[u8] = b"range";
 /// Version of the value format.
 const FORMAT: u8 = 1;
 
@@ -249,13 +260,13 @@ const FORMAT: u8 = 1;
 fn read(disk: &impl StorageBackend) -> io::Result<Option<LongHistory>> {
     let damaged =
         || io::Error::new(io::ErrorKind::InvalidData, "the record is damaged or has another format version");
-    let Some(range) = disk.get(Table::Meta, RANGE)? else { return Ok(None) };
-    let (forgotten, seen): (Revision, Revision) =
+    let Some(range) = disk.get(Table::Meta, RANGE_KEY)? else { return Ok(None) };
+    let (compacted, seen): (Revision, Revision) =
         protocol::read_record(FORMAT, &range).ok_or_else(damaged)?;
     let (mut changes, mut from) = (Vec::<Change>::new(), Vec::new());
     loop {
-        let page = disk.range(TABLE, Span { from: &from, before: None }, PAGE)?;
-        let is_last = page.len() < PAGE;
+        let page = disk.range(TABLE, Span { from: &from, before: None }, PAGE_SIZE)?;
+        let is_last = page.len() < PAGE_SIZE;
         for (name, value) in page {
             changes.push(protocol::read_record(FORMAT, &value).ok_or_else(damaged)?);
             from = name;
@@ -265,27 +276,27 @@ fn read(disk: &impl StorageBackend) -> io::Result<Option<LongHistory>> {
             break;
         }
     }
-    LongHistory::restore(forgotten, seen, changes).map(Some).ok_or_else(damaged)
+    LongHistory::restore(compacted, seen, changes).map(Some).ok_or_else(damaged)
 }
 
 /// Returns a batch with the changes after `from`, or with the whole history: the key of each change is its revision and
 /// its position within that.
-fn batch(held: &LongHistory, from: Option<Revision>) -> io::Result<Batch> {
+fn batch(history: &LongHistory, from: Option<Revision>) -> io::Result<Batch> {
     let mut batch = Batch::default();
     if from.is_none() {
         batch.delete_span(TABLE, Span::ALL);
     }
-    let (mut last, mut place) = (Revision::default(), 0_u32);
-    for change in held.kept.since(from.unwrap_or_default()) {
-        place = if change.revision == last { place + 1 } else { 0 };
+    let (mut last, mut index) = (Revision::default(), 0_u32);
+    for change in history.history.since(from.unwrap_or_default()) {
+        index = if change.revision == last { index + 1 } else { 0 };
         last = change.revision;
-        let name = [&last.0.to_be_bytes()[..], &place.to_be_bytes()].concat();
+        let name = [&last.0.to_be_bytes()[..], &index.to_be_bytes()].concat();
         batch.put(TABLE, name, protocol::write_record(FORMAT, change)?);
     }
-    let first = (held.kept.forgotten.0 + 1).to_be_bytes();
+    let first = (history.history.compacted.0 + 1).to_be_bytes();
     batch.delete_span(TABLE, Span { from: &[], before: Some(&first) });
-    let range = (held.kept.forgotten, held.seen);
-    batch.put(Table::Meta, RANGE, protocol::write_record(FORMAT, &range)?);
+    let range = (history.history.compacted, history.seen);
+    batch.put(Table::Meta, RANGE_KEY, protocol::write_record(FORMAT, &range)?);
     Ok(batch)
 }
 
@@ -345,25 +356,30 @@ mod tests {
     #[tokio::test]
     async fn what_a_full_disk_did_not_take_is_written_later() {
         let disk = Arc::new(Full::default());
-        let history = KeptHistory::new(&["routes/"]);
+        let history = HistoryStore::new(&["routes/"]);
         history.disk.swap(Arc::new(Some(Arc::clone(&disk) as _)));
-        let take = async |changes: Vec<Change>, to: u64, anew: Option<u64>| {
-            history.take(Taken { changes, to: Revision(to), anew: anew.map(Revision) }, true).await
+        let append = async |changes: Vec<Change>, to: u64, restart_at: Option<u64>| {
+            history
+                .append(
+                    HistoryUpdate { changes, to: Revision(to), restart_at: restart_at.map(Revision) },
+                    true,
+                )
+                .await
         };
-        take(vec![change(1), change(1), change(3)], 5, None).await.unwrap();
-        assert_eq!(read(&disk).unwrap().as_ref(), Some(&*history.held()));
+        append(vec![change(1), change(1), change(3)], 5, None).await.unwrap();
+        assert_eq!(read(&disk).unwrap().as_ref(), Some(&*history.history()));
         disk.1.store(true, Relaxed);
-        assert!(take(vec![change(6)], 6, None).await.is_err());
+        assert!(append(vec![change(6)], 6, None).await.is_err());
         assert_eq!(read(&disk).unwrap().unwrap().seen, Revision(5));
         disk.1.store(false, Relaxed);
-        take(vec![change(8)], 9, None).await.unwrap();
-        assert_eq!(read(&disk).unwrap().as_ref(), Some(&*history.held()));
-        assert_eq!(history.held().kept.since(Revision(0)).count(), 5);
+        append(vec![change(8)], 9, None).await.unwrap();
+        assert_eq!(read(&disk).unwrap().as_ref(), Some(&*history.history()));
+        assert_eq!(history.history().history.since(Revision(0)).count(), 5);
 
         // A new start replaces the whole history.
-        take(vec![change(30)], 31, Some(20)).await.unwrap();
+        append(vec![change(30)], 31, Some(20)).await.unwrap();
         let found = read(&disk).unwrap().unwrap();
-        assert_eq!((found.kept.forgotten, found.kept.since(Revision(0)).count()), (Revision(20), 1));
+        assert_eq!((found.history.compacted, found.history.since(Revision(0)).count()), (Revision(20), 1));
         // Beyond the history, the result of the state is returned.
         let compacted = Compacted { oldest: Revision(99) };
         assert_eq!(history.changes(Revision(31), "routes/", compacted), Err(compacted));

@@ -25,7 +25,7 @@ pub struct MemoryStore {
 #[derive(Debug)]
 struct SharedMemory {
     /// Author of changes if no other one is given.
-    own: Arc<str>,
+    default_author: Arc<str>,
     state: Mutex<MemoryState>,
     /// The revision of the state, for waiting tasks.
     revision: watch::Sender<Revision>,
@@ -35,21 +35,22 @@ struct SharedMemory {
 struct MemoryState {
     kv: Kv,
     /// Number of commands created by the store itself.
-    own: u64,
+    sequence: u64,
 }
 
 impl MemoryStore {
-    /// Returns an empty store. `own` is the author of its changes.
-    pub fn new(own: &str) -> Self {
+    /// Returns an empty store. `default_author` is the author of its changes.
+    pub fn new(default_author: &str) -> Self {
         let (revision, _) = watch::channel(Revision::default());
-        let own: Arc<str> = own.into();
-        let shared = SharedMemory { own: Arc::clone(&own), state: Mutex::default(), revision };
-        Self { shared: Arc::new(shared), author: own }
+        let default_author: Arc<str> = default_author.into();
+        let shared =
+            SharedMemory { default_author: Arc::clone(&default_author), state: Mutex::default(), revision };
+        Self { shared: Arc::new(shared), author: default_author }
     }
 
-    /// Returns the same store with `who` as the author of changes.
-    pub(super) fn on_behalf_of(&self, who: &str) -> Self {
-        let name = author(&format!("{who} via {}", self.shared.own));
+    /// Returns the same store with `client` as the author of changes.
+    pub(super) fn on_behalf_of(&self, client: &str) -> Self {
+        let name = author(&format!("{client} via {}", self.shared.default_author));
         Self { shared: Arc::clone(&self.shared), author: name }
     }
 
@@ -59,12 +60,12 @@ impl MemoryStore {
     }
 
     /// Locks the current state, after removing expired keys.
-    fn now(&self) -> (MutexGuard<'_, MemoryState>, u64) {
+    fn lock_state(&self) -> (MutexGuard<'_, MemoryState>, u64) {
         let now_ms = clock::wall_ms();
         // A panic while the lock was held occurred in `Kv`, which changes nothing before all checks are done.
         let mut state = self.shared.state.lock().unwrap_or_else(PoisonError::into_inner);
         while state.kv.next_expiry().is_some_and(|due| due <= now_ms) {
-            let (op, author) = (state.next_op(), Arc::clone(&self.shared.own));
+            let (op, author) = (state.next_op(), Arc::clone(&self.shared.default_author));
             self.apply(&mut state, &Command { op, at_ms: now_ms, author, request: Request::Expire });
         }
         (state, now_ms)
@@ -82,40 +83,40 @@ impl MemoryStore {
     }
 
     /// Executes a request. `op` may be omitted if repeating the request is harmless.
-    fn ask(&self, op: Option<OpId>, request: Request) -> Result<Outcome, StoreError> {
-        let (mut state, at_ms) = self.now();
+    fn execute(&self, op: Option<OpId>, request: Request) -> Result<Outcome, StoreError> {
+        let (mut state, at_ms) = self.lock_state();
         let op = op.unwrap_or_else(|| state.next_op());
         let command = Command { op, at_ms, author: Arc::clone(&self.author), request };
         command.check()?;
-        self.apply(&mut state, &command).checked()
+        self.apply(&mut state, &command).into_result()
     }
 
     /// Waits until the state satisfies `level`.
-    async fn reach(&self, level: Level) {
-        let Level::AtLeast(wanted) = level else { return };
+    async fn wait_for_level(&self, level: Level) {
+        let Level::AtLeast(min_revision) = level else { return };
         let mut revision = self.shared.revision.subscribe();
         // The sender exists as long as `self`.
-        let _ = revision.wait_for(|revision| *revision >= wanted).await;
+        let _ = revision.wait_for(|revision| *revision >= min_revision).await;
     }
 }
 
 impl MemoryState {
     /// Returns an operation id for a command of the store itself. Clients never draw the id 0.
     fn next_op(&mut self) -> OpId {
-        self.own += 1;
-        OpId { client: 0, sequence: self.own }
+        self.sequence += 1;
+        OpId { client: 0, sequence: self.sequence }
     }
 }
 
 impl Readable for MemoryStore {
     async fn get(&self, key: &Key, level: Level) -> Result<Option<Versioned>, StoreError> {
-        self.reach(level).await;
-        Ok(self.now().0.kv.get(key).cloned())
+        self.wait_for_level(level).await;
+        Ok(self.lock_state().0.kv.get(key).cloned())
     }
 
     async fn scan(&self, scan: &Scan, level: Level) -> Result<Page, StoreError> {
-        self.reach(level).await;
-        Ok(self.now().0.kv.scan(scan))
+        self.wait_for_level(level).await;
+        Ok(self.lock_state().0.kv.scan(scan))
     }
 }
 
@@ -123,26 +124,26 @@ impl Writable for MemoryStore {}
 
 impl Transactional for MemoryStore {
     async fn transact(&self, op: OpId, transaction: Transaction) -> Result<Outcome, StoreError> {
-        self.ask(Some(op), Request::Transact(transaction))
+        self.execute(Some(op), Request::Transact(transaction))
     }
 }
 
 impl Leasable for MemoryStore {
     async fn grant(&self, op: OpId, ttl: Duration) -> Result<LeaseId, StoreError> {
         let ttl_ms = millis(ttl);
-        let result = self.ask(Some(op), Request::Grant { ttl_ms })?.result;
+        let result = self.execute(Some(op), Request::Grant { ttl_ms })?.result;
         if let CommandResult::Leased { lease, .. } = result { Ok(lease) } else { Err(StoreError::mismatch()) }
     }
 
     async fn keep_alive(&self, lease: LeaseId) -> Result<Duration, StoreError> {
-        match self.ask(None, Request::KeepAlive(lease))?.result {
+        match self.execute(None, Request::KeepAlive(lease))?.result {
             CommandResult::Leased { ttl_ms, .. } => Ok(Duration::from_millis(ttl_ms)),
             _ => Err(StoreError::mismatch()),
         }
     }
 
     async fn revoke(&self, op: OpId, lease: LeaseId) -> Result<u64, StoreError> {
-        let result = self.ask(Some(op), Request::Revoke(lease))?.result;
+        let result = self.execute(Some(op), Request::Revoke(lease))?.result;
         if let CommandResult::Ended { keys } = result { Ok(keys) } else { Err(StoreError::mismatch()) }
     }
 }
@@ -153,7 +154,7 @@ impl Replicated for MemoryStore {
     }
 
     fn progress(&self) -> Progress {
-        Progress { revision: self.now().0.kv.revision(), heard: Some(Duration::ZERO) }
+        Progress { revision: self.lock_state().0.kv.revision(), since_contact: Some(Duration::ZERO) }
     }
 }
 
@@ -165,17 +166,17 @@ impl From<Compacted> for StoreError {
 
 impl Historical for MemoryStore {
     async fn scan_at(&self, revision: Revision, scan: &Scan) -> Result<Page, StoreError> {
-        self.reach(Level::AtLeast(revision)).await;
-        Ok(self.now().0.kv.at(revision)?.scan(scan))
+        self.wait_for_level(Level::AtLeast(revision)).await;
+        Ok(self.lock_state().0.kv.at(revision)?.scan(scan))
     }
 
     async fn changes(&self, prefix: &str, after: Revision) -> Result<(Vec<Change>, Revision), StoreError> {
-        self.reach(Level::AtLeast(after)).await;
-        Ok(self.now().0.kv.changes_after(after, prefix, MOST_CHANGES)?)
+        self.wait_for_level(Level::AtLeast(after)).await;
+        Ok(self.lock_state().0.kv.changes_after(after, prefix, MAX_CHANGES)?)
     }
 
     async fn revision_at(&self, at_ms: u64) -> Result<Revision, StoreError> {
-        Ok(self.now().0.kv.revision_at(at_ms)?)
+        Ok(self.lock_state().0.kv.revision_at(at_ms)?)
     }
 }
 
@@ -202,7 +203,7 @@ impl Watch for MemoryWatch {
         loop {
             // Before reading: a change between the read and the wait must still count as new.
             self.revision.borrow_and_update();
-            let (changes, pause) = self.look()?;
+            let (changes, pause) = self.poll_changes()?;
             if !changes.is_empty() {
                 return Ok(changes);
             }
@@ -221,24 +222,24 @@ impl Watch for MemoryWatch {
 
 impl MemoryWatch {
     /// Returns the current changes, and the time of the next check.
-    fn look(&mut self) -> Result<(Vec<Change>, Duration), StoreError> {
-        let (state, now_ms) = self.store.now();
-        let (changes, seen) = state.kv.changes_after(self.after, &self.prefix, MOST_CHANGES)?;
+    fn poll_changes(&mut self) -> Result<(Vec<Change>, Duration), StoreError> {
+        let (state, now_ms) = self.store.lock_state();
+        let (changes, seen) = state.kv.changes_after(self.after, &self.prefix, MAX_CHANGES)?;
         self.after = seen;
         let due = state.kv.next_expiry().map(|due| Duration::from_millis(due.saturating_sub(now_ms)));
-        Ok((changes, due.map_or(LONGEST_PAUSE, |due| due.min(LONGEST_PAUSE))))
+        Ok((changes, due.map_or(MAX_POLL_INTERVAL, |due| due.min(MAX_POLL_INTERVAL))))
     }
 }
 
 /// Maximum number of changes returned at once.
-const MOST_CHANGES: usize = 1000;
+const MAX_CHANGES: usize = 1000;
 /// A watch detects a clock that was set forward within this time.
-const LONGEST_PAUSE: Duration = Duration::from_secs(1);
+const MAX_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::store::{Stay, conformance::conforms};
+    use crate::store::{Lifetime, conformance::conforms};
 
     async fn open() -> (MemoryStore, ()) {
         (MemoryStore::new("tests"), ())
@@ -251,8 +252,8 @@ mod tests {
         let (store, ()) = open().await;
         let op = |sequence| OpId { client: 1, sequence };
         let (key, alice) = (Key::new("a").unwrap(), store.on_behalf_of("user/alice"));
-        alice.put(op(1), key.clone(), "1".into(), Stay::Forever).await.unwrap();
-        store.put(op(2), key, "2".into(), Stay::Forever).await.unwrap();
+        alice.put(op(1), key.clone(), "1".into(), Lifetime::Forever).await.unwrap();
+        store.put(op(2), key, "2".into(), Lifetime::Forever).await.unwrap();
         let (changes, _) = store.changes("", Revision(0)).await.unwrap();
         let authors: Vec<&str> = changes.iter().map(|change| &*change.author).collect();
         assert_eq!(authors, ["user/alice via tests", "tests"]);
@@ -263,7 +264,7 @@ mod tests {
     async fn clones_are_the_same_store() {
         let (store, ()) = open().await;
         let (key, op) = (Key::new("a").unwrap(), OpId { client: 1, sequence: 1 });
-        store.clone().put(op, key.clone(), "1".into(), Stay::Forever).await.unwrap();
+        store.clone().put(op, key.clone(), "1".into(), Lifetime::Forever).await.unwrap();
         assert_eq!(store.get(&key, Level::Strong).await.unwrap().unwrap().value, "1");
     }
 
@@ -271,7 +272,7 @@ mod tests {
     async fn a_name_that_was_given_to_another_write_is_no_panic() {
         let (store, ()) = open().await;
         let op = OpId { client: 1, sequence: 1 };
-        store.put(op, Key::new("a").unwrap(), "1".into(), Stay::Forever).await.unwrap();
+        store.put(op, Key::new("a").unwrap(), "1".into(), Lifetime::Forever).await.unwrap();
         let granted = store.grant(op, Duration::from_secs(9)).await;
         assert!(matches!(granted, Err(StoreError::Failed(_))), "{granted:?}");
     }

@@ -9,7 +9,7 @@ use std::{
 use tokio::time::{MissedTickBehavior, interval};
 
 use super::{
-    Away, Request, Role, StoreError,
+    DiskUnavailable, Request, Role, StoreError,
     backend::WriteMetrics,
     protocol::Query,
     quorum::core::rules::QuorumFailure,
@@ -24,17 +24,17 @@ use crate::{
 };
 
 /// Interval of sampling.
-const LOOK: Duration = Duration::from_secs(1);
+const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Metrics of the store on this node. Without effect until a registry is set.
 #[derive(Debug, Default)]
-pub(super) struct Meters {
-    asked: OnceLock<StoreMetrics>,
+pub(super) struct StoreMeters {
+    requests: OnceLock<StoreMetrics>,
     pub(super) replica: WriteMetrics,
     /// Has one clone for each waiting watch.
     pub(super) watchers: Arc<()>,
     older_keys: Mutex<Option<OlderKeys>>,
-    away: Mutex<Option<Away>>,
+    disk_problem: Mutex<Option<DiskUnavailable>>,
 }
 
 /// Whether records may need an older encryption key.
@@ -46,22 +46,22 @@ pub(super) enum OlderKeys {
     Done,
 }
 
-impl Meters {
-    pub(super) fn count_into(&self, registry: &Arc<Registry>, has_replica: bool) {
-        let _ = self.asked.set(StoreMetrics::resolve(registry));
+impl StoreMeters {
+    pub(super) fn register(&self, registry: &Arc<Registry>, has_replica: bool) {
+        let _ = self.requests.set(StoreMetrics::resolve(registry));
         if has_replica {
             let _ = self.replica.set(ReplicaMetrics::resolve(registry));
         }
     }
 
-    pub(super) fn asked<T>(&self, operation: StoreOperation, result: &Result<T, StoreError>) {
-        if let Some(metrics) = self.asked.get() {
-            metrics.asked(operation, result.as_ref().err().map_or(StoreOutcome::Ok, outcome));
+    pub(super) fn record_request<T>(&self, operation: StoreOperation, result: &Result<T, StoreError>) {
+        if let Some(metrics) = self.requests.get() {
+            metrics.record_request(operation, result.as_ref().err().map_or(StoreOutcome::Ok, outcome));
         }
     }
 
-    pub(super) fn set_older_keys(&self, are: OlderKeys) {
-        *self.older_keys.lock().unwrap_or_else(PoisonError::into_inner) = Some(are);
+    pub(super) fn set_older_keys(&self, state: OlderKeys) {
+        *self.older_keys.lock().unwrap_or_else(PoisonError::into_inner) = Some(state);
     }
 
     /// `None` if there are no older keys.
@@ -70,20 +70,20 @@ impl Meters {
     }
 
     /// Why the disk of this node is unavailable; `None` if it works.
-    pub(super) fn set_disk_problem(&self, away: Option<Away>) {
-        *self.away.lock().unwrap_or_else(PoisonError::into_inner) = away;
+    pub(super) fn set_disk_problem(&self, problem: Option<DiskUnavailable>) {
+        *self.disk_problem.lock().unwrap_or_else(PoisonError::into_inner) = problem;
     }
 
     /// See [`Meters::set_disk_problem`].
-    pub(super) fn away(&self) -> Option<Away> {
-        self.away.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    pub(super) fn disk_problem(&self) -> Option<DiskUnavailable> {
+        self.disk_problem.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 }
 
 fn outcome(error: &StoreError) -> StoreOutcome {
     match error {
         StoreError::NoQuorum
-        | StoreError::Leaving
+        | StoreError::ShuttingDown
         | StoreError::Quorum(
             QuorumFailure::NoQuorum | QuorumFailure::Behind | QuorumFailure::Returning | QuorumFailure::Busy,
         ) => StoreOutcome::NoQuorum,
@@ -127,20 +127,20 @@ impl Query {
 pub(super) async fn sample_replica(node: Node, file: Option<PathBuf>) {
     let meters = Arc::clone(&node.meters);
     let Some(metrics) = meters.replica.get() else { return };
-    let mut ticks = interval(LOOK);
+    let mut ticks = interval(SAMPLE_INTERVAL);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let (mut term, mut leader) = (None, None);
     let mut snapshot: (u64, Mono) = (0, clock::now());
-    let mut told = QuorumLogState::default();
+    let mut quorum_log = QuorumLogState::default();
     loop {
         ticks.tick().await;
         let (now, status) = (clock::now(), node.status());
         // Do not count the leader at startup as an election.
-        metrics.elected(status.term.saturating_sub(term.unwrap_or(status.term)));
+        metrics.record_elections(status.term.saturating_sub(term.unwrap_or(status.term)));
         term = Some(status.term);
         if status.leader.is_some() && status.leader != leader {
             if leader.is_some() {
-                metrics.leader_changed();
+                metrics.record_leader_change();
             }
             leader = status.leader;
             let elected = status.voters.iter().find(|(id, _)| Some(*id) == leader);
@@ -151,12 +151,12 @@ pub(super) async fn sample_replica(node: Node, file: Option<PathBuf>) {
             snapshot = (status.snapshot, now);
         }
         // Reads only the metadata of the file, so this normally does not wait for the disk.
-        let disk = file.as_ref().and_then(|file| std::fs::metadata(file).ok()).map(|about| about.len());
+        let disk = file.as_ref().and_then(|file| std::fs::metadata(file).ok()).map(|metadata| metadata.len());
         let (keys, bytes, revision) = node.state().read(|kv| (kv.len(), kv.bytes(), kv.revision().0));
         // `None` if this node is no member.
         let has_quorum = node.has_quorum();
-        told.log_quorum_change(has_quorum, &status);
-        metrics.show(&ReplicaState {
+        quorum_log.log_quorum_change(has_quorum, &status);
+        metrics.publish(&ReplicaState {
             term: status.term,
             committed: status.committed,
             applied: status.applied,
@@ -181,21 +181,21 @@ pub(super) async fn sample_replica(node: Node, file: Option<PathBuf>) {
 #[derive(Default)]
 struct QuorumLogState {
     has_quorum: Option<bool>,
-    looks: u32,
+    samples: u32,
 }
 
 /// Number of samples without a quorum before this is logged at startup: a store being bootstrapped has none yet.
-const FOUNDING: u32 = 5;
+const STARTUP_SAMPLES: u32 = 5;
 
 impl QuorumLogState {
     /// Logs when the quorum is lost and when it is back.
     fn log_quorum_change(&mut self, has_quorum: Option<bool>, status: &Status) {
-        let Some(has_quorum) = has_quorum.filter(|has| self.has_quorum != Some(*has)) else {
-            self.looks = 0;
+        let Some(has_quorum) = has_quorum.filter(|value| self.has_quorum != Some(*value)) else {
+            self.samples = 0;
             return;
         };
-        self.looks += 1;
-        if !has_quorum && self.has_quorum.is_none() && self.looks < FOUNDING {
+        self.samples += 1;
+        if !has_quorum && self.has_quorum.is_none() && self.samples < STARTUP_SAMPLES {
             return;
         }
         let voters: Vec<&str> = status.voters.iter().map(|(_, voter)| voter.name.as_str()).collect();
@@ -205,6 +205,6 @@ impl QuorumLogState {
         } else if self.has_quorum.is_some() {
             tracing::info!(voters, term, "store has a quorum again");
         }
-        *self = Self { has_quorum: Some(has_quorum), looks: 0 };
+        *self = Self { has_quorum: Some(has_quorum), samples: 0 };
     }
 }

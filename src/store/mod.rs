@@ -40,25 +40,25 @@ mod voters;
 mod writers;
 
 pub use archive::{Archive, ArchiveError, has_log, restore};
-pub use disk_problem::{Away, DiskProblem};
-pub use embedded::{EmbeddedStore, EmbeddedWatch, NodeCallError, Others};
+pub use disk_problem::{DiskProblem, DiskUnavailable};
+pub use embedded::{CallHandler, EmbeddedStore, EmbeddedWatch, NodeCallError};
 pub use error::StoreError;
 pub use etcd::{EtcdService, EtcdStore, EtcdWatch};
 pub use handle::{Store, StoreWatch};
 #[cfg(test)]
 pub use memory::{MemoryStore, MemoryWatch};
 pub use operator_commands::{CommandOutcome, StoreMember};
-pub use owners::{Concern, Concerns, Whom};
+pub use owners::{Concern, Concerns, Subject};
 pub use params::{
     Backend, EtcdCertificate, EtcdLogin, EtcdParams, EtcdTls, Params, StoreKey, StoreKeys, StoreMode, Timing,
 };
 pub use peers::{Peer, PeerState, Peers};
 pub use protocol::{POSITION, ReplicaPosition, WITH_LAST_TERM};
 pub use quorum::{
-    Agreement, Consistency, Held, Keyspace, KeyspaceLevel, Keyspaces, Quorum, QuorumStatus, Says, Token,
-    core as quorum_core, core::rules::Spec,
+    Agreement, Consistency, Keyspace, KeyspaceLevel, Keyspaces, PeerKeyspaces, Quorum, QuorumStatus,
+    StampedValue, Token, core as quorum_core, core::rules::Spec,
 };
-pub use recover::{Position, Renewed, Seat, Whose, inspect, recover};
+pub use recover::{DiskOwner, NewEpoch, Position, RecordedMember, inspect, recover};
 pub use service::{ServiceParams, StartError, StoreService};
 pub use status::{Replica, StoreStatus};
 pub use traits::{
@@ -71,14 +71,14 @@ pub use writers::Writer;
 use self::{
     core::{
         bootstrap::StoreId,
-        command::{Command, Operation, Request, RequestError, Stay, Transaction},
+        command::{Command, Lifetime, Operation, Request, RequestError, Transaction},
         key::{Key, LeaseId, OpId, Revision},
         kv::{Compacted, Kv},
         log_time::millis,
         outcome::{Change, CommandResult, OperationResult, Outcome, Page, Versioned},
     },
-    status::shown,
+    status::format_id,
 };
 
 /// Returns the additional time that a timeout for a write needs for the transfer of its bytes.
-pub use crate::peer::rpc::time_for;
+pub use crate::peer::rpc::transfer_time;

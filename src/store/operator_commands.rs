@@ -12,29 +12,28 @@ use super::{
         autopilot::MembershipStep,
         operator_command::{MembershipError, MembershipState, NodeEntry, OperatorCommand, steps},
     },
-    embedded::Whom,
-    millis,
-    protocol::{self, ORDER, OperatorRequest, OperatorResponse, StoreReply},
+    embedded::Destination,
+    format_id, millis,
+    protocol::{self, OPERATOR_REQUEST, OperatorRequest, OperatorResponse, StoreReply},
     raft::{Node, Status},
-    shown,
     voters::{self, RemovalReason},
 };
 use crate::peer::rpc::Call;
 
 /// Twelve heartbeats. A follower that missed all of them counts as unreachable.
-const FRESH: Duration = Duration::from_millis(600);
+const MAX_ACK_AGE: Duration = Duration::from_millis(600);
 /// A leader without contact to a quorum for this long gives no information about the store. Longer than a large entry
 /// takes on a slow link.
-const UNHEARD: Duration = Duration::from_secs(3);
+const MAX_QUORUM_AGE: Duration = Duration::from_secs(3);
 /// Timeout for a command with all its steps.
-const LIMIT: Duration = Duration::from_secs(10);
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(10);
 /// Pause before the leader is looked up again if there was none.
-const AGAIN: Duration = Duration::from_millis(50);
+const LEADER_RETRY_DELAY: Duration = Duration::from_millis(50);
 /// Maximum number of attempts for a step, and the pause between them.
-const TRIES: usize = 8;
-const PAUSE: Duration = Duration::from_millis(250);
+const MAX_ATTEMPTS: usize = 8;
+const STEP_RETRY_DELAY: Duration = Duration::from_millis(250);
 /// Timeout for a leadership transfer.
-const HAND_OVER: Duration = Duration::from_secs(3);
+const TRANSFER_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Result of a command.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -70,67 +69,70 @@ impl EmbeddedStore {
     /// # Errors
     /// If there is no leader, or it does not respond.
     pub async fn members(&self) -> Result<Vec<StoreMember>, StoreError> {
-        match self.steer(OperatorRequest::Members).await? {
+        match self.send_to_leader(OperatorRequest::Members).await? {
             Ok(OperatorResponse::Members(members)) => Ok(members),
             Ok(OperatorResponse::Done(_)) => Err(StoreError::unexpected()),
             Err(error) => Err(StoreError::Failed(error.to_string())),
         }
     }
 
-    /// Executes `order` on the leader. Without a response, the command may still be executed; it can be repeated.
+    /// Executes `command` on the leader. Without a response, the command may still be executed; it can be repeated.
     ///
     /// # Errors
     /// If there is no leader, or it does not respond. The inner error is the reason why the leader rejects the command.
-    pub async fn order(
+    pub async fn run_command(
         &self,
-        order: OperatorCommand,
+        command: OperatorCommand,
     ) -> Result<Result<CommandOutcome, MembershipError>, StoreError> {
-        match self.steer(OperatorRequest::Order(order)).await? {
+        match self.send_to_leader(OperatorRequest::Order(command)).await? {
             Ok(OperatorResponse::Done(done)) => Ok(Ok(done)),
             Ok(OperatorResponse::Members(_)) => Err(StoreError::unexpected()),
             Err(error) => Ok(Err(error)),
         }
     }
 
-    async fn steer(
+    async fn send_to_leader(
         &self,
-        asked: OperatorRequest,
+        request: OperatorRequest,
     ) -> Result<Result<OperatorResponse, MembershipError>, StoreError> {
-        let steering = async {
+        let attempts = async {
             loop {
-                let answer = match self.leads() {
-                    Some(_) => self.answer_order(&asked).await,
-                    None => self.ask(Whom::Leader, ORDER, &asked, LIMIT).await,
+                let reply = match self.as_leader() {
+                    Some(_) => self.handle_operator_request(&request).await,
+                    None => {
+                        self.send_request(Destination::Leader, OPERATOR_REQUEST, &request, COMMAND_TIMEOUT)
+                            .await
+                    }
                 };
-                match answer {
+                match reply {
                     StoreReply::Elsewhere(leader) => self.record_leader(leader),
                     StoreReply::NoQuorum => self.record_leader(None),
                     other => return other.result(),
                 }
-                sleep(AGAIN).await;
+                sleep(LEADER_RETRY_DELAY).await;
             }
         };
-        timeout(LIMIT, Box::pin(steering)).await.unwrap_or(Err(StoreError::NoQuorum))
+        timeout(COMMAND_TIMEOUT, Box::pin(attempts)).await.unwrap_or(Err(StoreError::NoQuorum))
     }
 
     /// Handles a request if this node is the leader.
-    pub(super) async fn answer_order(
+    pub(super) async fn handle_operator_request(
         &self,
-        asked: &OperatorRequest,
+        request: &OperatorRequest,
     ) -> StoreReply<Result<OperatorResponse, MembershipError>> {
-        let Some(node) = self.leads() else {
-            return StoreReply::Elsewhere(self.parts.node.as_ref().and_then(Node::leader));
+        let Some(node) = self.as_leader() else {
+            return StoreReply::Elsewhere(self.inner.node.as_ref().and_then(Node::leader));
         };
         // Without a quorum, a node may still consider itself the leader, but its information may be outdated.
         let status = node.status();
-        let is_heard = status.quorum_heard.is_some_and(|heard| heard < UNHEARD);
-        if status.voters.len() > 1 && !is_heard {
+        let has_quorum = status.since_quorum_ack.is_some_and(|age| age < MAX_QUORUM_AGE);
+        if status.voters.len() > 1 && !has_quorum {
             return StoreReply::NoQuorum;
         }
-        StoreReply::Done(match asked {
-            OperatorRequest::Members => Ok(OperatorResponse::Members(self.seated(node))),
-            OperatorRequest::Order(order) => {
-                self.execute_command(node, order).await.map(OperatorResponse::Done)
+        StoreReply::Done(match request {
+            OperatorRequest::Members => Ok(OperatorResponse::Members(self.list_members(node))),
+            OperatorRequest::Order(command) => {
+                self.execute_command(node, command).await.map(OperatorResponse::Done)
             }
         })
     }
@@ -142,8 +144,8 @@ impl EmbeddedStore {
         order: &OperatorCommand,
     ) -> Result<CommandOutcome, MembershipError> {
         let mut done = Vec::new();
-        for step in steps(order, &self.roll(node))? {
-            self.insist(node, step).await.map_err(MembershipError::Failed)?;
+        for step in steps(order, &self.membership(node))? {
+            self.step_with_retries(node, step).await.map_err(MembershipError::Failed)?;
             done.push(voters::describe_step(step));
         }
         tracing::warn!(?order, ?done, "store members changed by an operator");
@@ -151,11 +153,11 @@ impl EmbeddedStore {
     }
 
     /// Lists the members of the store and the nodes that may become members, as known to `node`, the leader.
-    fn seated(&self, node: &Node) -> Vec<StoreMember> {
+    fn list_members(&self, node: &Node) -> Vec<StoreMember> {
         let (status, tombstones) = (node.status(), voters::tombstones(node));
-        let peers = self.parts.peers.borrow();
+        let peers = self.inner.peers.borrow();
         let mut members = Vec::new();
-        for (id, seat) in status.members() {
+        for (id, member) in status.members() {
             let peer = peers.iter().find(|peer| peer.id == *id);
             let (follower, lag) = status.follower(*id);
             let role = match (*id == status.id, status.voter_ids().any(|voter| voter == *id)) {
@@ -164,14 +166,14 @@ impl EmbeddedStore {
                 (false, false) => "standby",
             };
             members.push(StoreMember {
-                id: shown(*id),
-                node: seat.name.clone(),
-                address: peer.map_or(seat.address, |peer| peer.address).to_string(),
-                zone: (!seat.zone.is_empty()).then(|| seat.zone.clone()),
+                id: format_id(*id),
+                node: member.name.clone(),
+                address: peer.map_or(member.address, |peer| peer.address).to_string(),
+                zone: (!member.zone.is_empty()).then(|| member.zone.clone()),
                 role: role.to_owned(),
-                state: peer.map_or(PeerState::Gone, |peer| peer.standing).to_string(),
+                state: peer.map_or(PeerState::Gone, |peer| peer.state).to_string(),
                 lag: Some(lag),
-                heard_ms: follower.heard.map(millis),
+                heard_ms: follower.since_ack.map(millis),
             });
         }
         for peer in peers.iter().filter(|peer| status.members().all(|(id, _)| *id != peer.id)) {
@@ -181,12 +183,12 @@ impl EmbeddedStore {
                 (false, false) => "client",
             };
             members.push(StoreMember {
-                id: shown(peer.id),
+                id: format_id(peer.id),
                 node: peer.name.as_ref().to_owned(),
                 address: peer.address.to_string(),
                 zone: (!peer.zone.is_empty()).then(|| peer.zone.as_ref().to_owned()),
                 role: role.to_owned(),
-                state: peer.standing.to_string(),
+                state: peer.state.to_string(),
                 lag: None,
                 heard_ms: None,
             });
@@ -194,9 +196,9 @@ impl EmbeddedStore {
         members
     }
 
-    fn roll(&self, node: &Node) -> MembershipState {
-        let (parts, status) = (&self.parts, node.status());
-        let mut roll = MembershipState {
+    fn membership(&self, node: &Node) -> MembershipState {
+        let (parts, status) = (&self.inner, node.status());
+        let mut membership = MembershipState {
             leader: status.id,
             voters: status.voter_ids().collect(),
             learners: status.learners.iter().map(|(id, _)| *id).collect(),
@@ -204,30 +206,30 @@ impl EmbeddedStore {
             is_changing: status.is_changing,
             ..MembershipState::default()
         };
-        for (id, seat) in status.members() {
-            roll.nodes.insert(*id, NodeEntry { name: seat.name.clone(), ..entry(&status, *id) });
+        for (id, member) in status.members() {
+            membership.nodes.insert(*id, NodeEntry { name: member.name.clone(), ..entry(&status, *id) });
         }
         for peer in parts.peers.borrow().iter() {
             let entry = NodeEntry {
                 name: peer.name.as_ref().to_owned(),
                 is_server: peer.is_server,
-                is_fit: peer.founded.is_none_or(|store| parts.fence.is_replicas(store)),
-                is_alive: peer.standing == PeerState::Alive,
+                is_current_epoch: peer.store.is_none_or(|store| parts.fence.is_replica_store(store)),
+                is_alive: peer.state == PeerState::Alive,
                 ..entry(&status, peer.id)
             };
-            roll.nodes.insert(peer.id, entry);
+            membership.nodes.insert(peer.id, entry);
         }
-        roll
+        membership
     }
 
     /// Repeats a step: the autopilot may be changing the members at the same time.
-    async fn insist(&self, node: &Node, step: MembershipStep) -> Result<(), String> {
-        for _ in 1..TRIES {
+    async fn step_with_retries(&self, node: &Node, step: MembershipStep) -> Result<(), String> {
+        for _ in 1..MAX_ATTEMPTS {
             let done = self.step(node, step).await;
             if done.is_ok() || node.role() != Role::Leader {
                 return done;
             }
-            sleep(PAUSE).await;
+            sleep(STEP_RETRY_DELAY).await;
         }
         self.step(node, step).await
     }
@@ -237,10 +239,12 @@ impl EmbeddedStore {
             // Add the tombstone first, otherwise the autopilot could promote or add the node again.
             voters::add_tombstone(self, id, RemovalReason::ByOperator).await?;
         }
-        voters::execute(node, &self.parts.peers, step).await?;
+        voters::execute(node, &self.inner.peers, step).await?;
         match step {
-            MembershipStep::TransferLeadership(to) if !voters::has_stepped_down(node, HAND_OVER).await => {
-                Err(format!("{} did not become the leader in time", shown(to)))
+            MembershipStep::TransferLeadership(to)
+                if !voters::has_stepped_down(node, TRANSFER_TIMEOUT).await =>
+            {
+                Err(format!("{} did not become the leader in time", format_id(to)))
             }
             _ => Ok(()),
         }
@@ -249,14 +253,15 @@ impl EmbeddedStore {
 
 /// Returns whether `call` changes the members: this requires permission to write.
 pub(super) fn is_change(call: &Call) -> bool {
-    call.method.as_str() == ORDER && !matches!(protocol::read(&call.body), Some(OperatorRequest::Members))
+    call.method.as_str() == OPERATOR_REQUEST
+        && !matches!(protocol::read(&call.body), Some(OperatorRequest::Members))
 }
 
 fn entry(status: &Status, id: u64) -> NodeEntry {
     let (follower, _) = status.follower(id);
     NodeEntry {
-        is_heard: follower.heard.is_some_and(|heard| heard < FRESH),
-        matching: follower.matching.unwrap_or(0),
+        is_reachable: follower.since_ack.is_some_and(|age| age < MAX_ACK_AGE),
+        match_index: follower.match_index.unwrap_or(0),
         ..NodeEntry::default()
     }
 }

@@ -17,7 +17,7 @@ use crate::{
 
 /// The services that an entry concerns.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Whom {
+pub enum Subject {
     /// One service.
     Service(String),
     /// Several services.
@@ -28,7 +28,7 @@ pub enum Whom {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Concern {
     /// The services.
-    pub whom: Whom,
+    pub subject: Subject,
     /// Whether it controls access to them. All other entries may be written by anyone while no operator token is
     /// configured.
     pub is_access: bool,
@@ -40,31 +40,31 @@ pub struct Concerns {
     /// Key prefixes of such entries.
     pub prefixes: &'static [&'static str],
     /// Key prefixes with a long history: those, and the entries with notes about them.
-    pub remembered: &'static [&'static str],
+    pub history_prefixes: &'static [&'static str],
     /// Returns the services that an entry concerns, by its key, which has one of these prefixes, and its value.
-    pub of: fn(&str, &[u8]) -> Concern,
+    pub classify: fn(&str, &[u8]) -> Concern,
     /// Returns the entries that an entry with this key and value will change later, with their new values; a missing
     /// value removes the entry. Returns `None` for entries without such an effect. Writing the entry requires
     /// permission to write all of these.
-    pub within: Within,
+    pub nested_writes: NestedWrites,
 }
 
-/// See [`Concerns::within`].
-type Within = fn(&str, &[u8]) -> Option<Vec<(String, Option<Vec<u8>>)>>;
+/// See [`Concerns::nested_writes`].
+type NestedWrites = fn(&str, &[u8]) -> Option<Vec<(String, Option<Vec<u8>>)>>;
 
 impl Concerns {
     /// No entry concerns any service.
     pub const NONE: Self = Self {
         prefixes: &[],
-        remembered: &[],
-        of: |_, _| Concern { whom: Whom::Several, is_access: false },
-        within: |_, _| None,
+        history_prefixes: &[],
+        classify: |_, _| Concern { subject: Subject::Several, is_access: false },
+        nested_writes: |_, _| None,
     };
 }
 
 /// The client of a write.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Writing<'a> {
+pub(super) struct WriteClient<'a> {
     /// Verified identity of its sidecar; `None` without mTLS.
     pub(super) caller: Option<&'a SpiffeId>,
     /// Whether it has the operator token.
@@ -77,14 +77,14 @@ pub(super) struct Owners {
     concerns: Concerns,
     operator: Option<OperatorKey>,
     /// The identity of this node; `None` without mTLS.
-    pub(super) own: Option<SpiffeId>,
+    pub(super) identity: Option<SpiffeId>,
     /// Serializes writes of entries that concern others, because each check reads the present entries.
-    turn: Mutex<()>,
+    write_lock: Mutex<()>,
 }
 
 impl Owners {
-    pub(super) fn new(concerns: Concerns, operator: Option<OperatorKey>, own: Option<SpiffeId>) -> Self {
-        Self { concerns, operator, own, turn: Mutex::default() }
+    pub(super) fn new(concerns: Concerns, operator: Option<OperatorKey>, identity: Option<SpiffeId>) -> Self {
+        Self { concerns, operator, identity, write_lock: Mutex::default() }
     }
 
     /// Proposes `command` on `node`, if it is the leader and the client has permission. Cancel-safe like
@@ -93,22 +93,22 @@ impl Owners {
         &self,
         node: &Node,
         command: Command,
-        who: Writing<'_>,
+        writer: WriteClient<'_>,
     ) -> StoreReply<Outcome> {
-        let guards = self.own.is_some() || self.operator.is_some();
-        if !guards || !self.may_touch(&command.request) {
+        let is_enforced = self.identity.is_some() || self.operator.is_some();
+        if !is_enforced || !self.may_touch(&command.request) {
             return node.propose(command).await;
         }
         // Also for operators: their writes must not run between the check and the write of another client.
-        let _turn = self.turn.lock().await;
+        let _guard = self.write_lock.lock().await;
         // The state may lack entries committed by an earlier leader, and writes whose clients did not wait for them.
-        for ready in [node.certain(LeadershipCheck::Asked).await, node.caught_up().await] {
-            if let Err(not) = ready {
-                return not;
+        for ready in [node.read_barrier(LeadershipCheck::ReadIndex).await, node.wait_until_applied().await] {
+            if let Err(reply) = ready {
+                return reply;
             }
         }
-        let refusal = || node.state().read(|kv| self.refusal(kv, &command.request, who));
-        if let Some(why) = (!who.is_operator).then(refusal).flatten() {
+        let refusal = || node.state().read(|kv| self.refusal(kv, &command.request, writer));
+        if let Some(why) = (!writer.is_operator).then(refusal).flatten() {
             tracing::warn!(author = %command.author, why, "store write rejected");
             return StoreReply::Denied(why);
         }
@@ -118,14 +118,14 @@ impl Owners {
     /// Returns whether `call` is signed with the operator token. Pass the call as received.
     pub(super) fn is_signed_by_operator(&self, call: &Call) -> bool {
         self.operator
-            .zip(call.vouched.as_ref())
-            .is_some_and(|(key, vouched)| vouched.is_by(&key, clock::wall_ms()))
+            .zip(call.operator_signature.as_ref())
+            .is_some_and(|(key, signature)| signature.is_signed_by(&key, clock::wall_ms()))
     }
 
     /// Returns why the members of the store may not be changed; `None` if they may.
     pub(super) fn refuse_membership_change(&self, is_operator: bool) -> Option<String> {
         (self.operator.is_some() && !is_operator)
-            .then(|| format!("changing the servers of the store requires {OPERATOR}"))
+            .then(|| format!("changing the servers of the store requires {OPERATOR_TOKEN_HINT}"))
     }
 
     /// Returns whether `token` is the operator token.
@@ -145,9 +145,9 @@ impl Owners {
                 then.iter().chain(otherwise).any(|operation| match operation {
                     Operation::Get(_) => false,
                     Operation::Put { key, .. } | Operation::Delete(key) => self.concerns(key.as_str()),
-                    Operation::DeletePrefix(gone) => {
+                    Operation::DeletePrefix(deleted) => {
                         let mut prefixes = self.concerns.prefixes.iter();
-                        prefixes.any(|one| one.starts_with(&**gone) || gone.starts_with(one))
+                        prefixes.any(|one| one.starts_with(&**deleted) || deleted.starts_with(one))
                     }
                 })
             }
@@ -157,19 +157,19 @@ impl Owners {
         }
     }
 
-    fn refusal(&self, kv: &Kv, request: &Request, who: Writing<'_>) -> Option<String> {
-        let service = who.caller.and_then(SpiffeId::service);
-        self.touched(kv, request).into_iter().find_map(|(key, Concern { whom, is_access })| {
+    fn refusal(&self, kv: &Kv, request: &Request, writer: WriteClient<'_>) -> Option<String> {
+        let service = writer.caller.and_then(SpiffeId::service);
+        self.touched(kv, request).into_iter().find_map(|(key, Concern { subject, is_access })| {
             if !is_access && self.operator.is_none() {
                 return None;
             }
-            match whom {
-                Whom::Service(name) if service == Some(&*name) => None,
-                Whom::Service(name) => Some(format!(
-                    "{key} concerns `{name}`: only sidecars of `{name}` may write it, or clients with {OPERATOR}"
+            match subject {
+                Subject::Service(name) if service == Some(&*name) => None,
+                Subject::Service(name) => Some(format!(
+                    "{key} concerns `{name}`: only sidecars of `{name}` may write it, or clients with {OPERATOR_TOKEN_HINT}"
                 )),
-                Whom::Several => {
-                    Some(format!("{key} concerns several services: writing it requires {OPERATOR}"))
+                Subject::Several => {
+                    Some(format!("{key} concerns several services: writing it requires {OPERATOR_TOKEN_HINT}"))
                 }
             }
         })
@@ -179,46 +179,46 @@ impl Owners {
     /// values.
     fn touched(&self, kv: &Kv, request: &Request) -> Vec<(String, Concern)> {
         let mut touched = Vec::new();
-        let mut note = |key: &str, value: &[u8]| {
+        let mut visit = |key: &str, value: &[u8]| {
             if !self.concerns(key) {
                 return;
             }
-            let Some(within) = (self.concerns.within)(key, value) else {
-                touched.push((key.to_owned(), (self.concerns.of)(key, value)));
+            let Some(nested_writes) = (self.concerns.nested_writes)(key, value) else {
+                touched.push((key.to_owned(), (self.concerns.classify)(key, value)));
                 return;
             };
-            for (key, value) in within.into_iter().filter(|(key, _)| self.concerns(key)) {
+            for (key, value) in nested_writes.into_iter().filter(|(key, _)| self.concerns(key)) {
                 let before = Key::new(&key).ok().and_then(|key| Some(kv.get(&key)?.value.to_vec()));
                 let values = [before, value].into_iter().flatten();
-                touched.extend(values.map(|value| (key.clone(), (self.concerns.of)(&key, &value))));
+                touched.extend(values.map(|value| (key.clone(), (self.concerns.classify)(&key, &value))));
             }
         };
         match request {
             Request::Transact(Transaction { then, otherwise, .. }) => {
                 for operation in then.iter().chain(otherwise) {
                     if let Operation::Put { key, value, .. } = operation {
-                        note(key.as_str(), value);
+                        visit(key.as_str(), value);
                     }
                     match operation {
                         Operation::Get(_) => {}
                         Operation::Put { key, .. } | Operation::Delete(key) => {
                             if let Some(before) = kv.get(key) {
-                                note(key.as_str(), &before.value);
+                                visit(key.as_str(), &before.value);
                             }
                         }
-                        Operation::DeletePrefix(gone) => {
-                            self.each(kv, |key, before| {
-                                if key.starts_with(&**gone) {
-                                    note(key, &before.value);
+                        Operation::DeletePrefix(deleted) => {
+                            self.for_each_entry(kv, |key, before| {
+                                if key.starts_with(&**deleted) {
+                                    visit(key, &before.value);
                                 }
                             });
                         }
                     }
                 }
             }
-            Request::Revoke(lease) => self.each(kv, |key, before| {
+            Request::Revoke(lease) => self.for_each_entry(kv, |key, before| {
                 if before.lease == Some(*lease) {
-                    note(key, &before.value);
+                    visit(key, &before.value);
                 }
             }),
             Request::Grant { .. } | Request::KeepAlive(_) | Request::Expire => {}
@@ -226,13 +226,13 @@ impl Owners {
         touched
     }
 
-    /// Calls `look` for all entries that concern others.
-    fn each(&self, kv: &Kv, mut look: impl FnMut(&str, &Versioned)) {
+    /// Calls `visit` for all entries that concern others.
+    fn for_each_entry(&self, kv: &Kv, mut visit: impl FnMut(&str, &Versioned)) {
         for prefix in self.concerns.prefixes {
-            let mut scan = Scan { prefix: (*prefix).to_owned(), after: None, limit: PAGE };
+            let mut scan = Scan { prefix: (*prefix).to_owned(), after: None, limit: PAGE_SIZE };
             loop {
                 let page = kv.scan(&scan);
-                page.entries.iter().for_each(|(key, before)| look(key.as_str(), before));
+                page.entries.iter().for_each(|(key, before)| visit(key.as_str(), before));
                 match page.next {
                     Some(next) => scan.after = Some(next),
                     None => break,
@@ -242,9 +242,10 @@ impl Owners {
     }
 }
 
-const PAGE: usize = 1000;
+const PAGE_SIZE: usize = 1000;
 /// Description of the operator token in errors.
-const OPERATOR: &str = "the operator token (`admin.operator_token`; create one with `outrigger token new`)";
+const OPERATOR_TOKEN_HINT: &str =
+    "the operator token (`admin.operator_token`; create one with `outrigger token new`)";
 
 #[cfg(test)]
 mod tests {
@@ -252,7 +253,7 @@ mod tests {
 
     use super::*;
     use crate::store::core::{
-        command::Stay,
+        command::Lifetime,
         key::{Key, LeaseId, OpId},
     };
 
@@ -260,15 +261,15 @@ mod tests {
     /// and its later value.
     const CONCERNS: Concerns = Concerns {
         prefixes: &["rule/", "way/", "later/"],
-        remembered: &[],
-        of: |key, value| Concern {
-            whom: match value {
-                b"*" => Whom::Several,
-                name => Whom::Service(String::from_utf8_lossy(name).into_owned()),
+        history_prefixes: &[],
+        classify: |key, value| Concern {
+            subject: match value {
+                b"*" => Subject::Several,
+                name => Subject::Service(String::from_utf8_lossy(name).into_owned()),
             },
             is_access: key.starts_with("rule/"),
         },
-        within: |key, value| {
+        nested_writes: |key, value| {
             key.strip_prefix("later/")?;
             let text = String::from_utf8_lossy(value).into_owned();
             let (key, value) = text.split_once('=')?;
@@ -278,7 +279,7 @@ mod tests {
 
     fn put(key: &str, value: &str) -> Operation {
         let value = Bytes::copy_from_slice(value.as_bytes());
-        Operation::Put { key: Key::new(key).unwrap(), value, stay: Stay::Forever }
+        Operation::Put { key: Key::new(key).unwrap(), value, stay: Lifetime::Forever }
     }
 
     fn one(operation: Operation) -> Request {
@@ -325,12 +326,12 @@ mod tests {
             let (token, request) = (Secret::new(&"0".repeat(64)), one(operation));
             let may = |operator: Option<OperatorKey>, token: Option<&Secret>| {
                 let owners = Owners::new(CONCERNS, operator, Some(web.clone()));
-                let who = Writing { caller: Some(&web), is_operator: owners.is_operator(token) };
-                let refusal = owners.refusal(&kv, &request, who);
+                let writer = WriteClient { caller: Some(&web), is_operator: owners.is_operator(token) };
+                let refusal = owners.refusal(&kv, &request, writer);
                 assert!(refusal.is_none() || owners.may_touch(&request), "{request:?}");
-                who.is_operator || refusal.is_none()
+                writer.is_operator || refusal.is_none()
             };
-            let key = OperatorKey::of(token.expose());
+            let key = OperatorKey::from_token(token.expose());
             let wrong = Secret::new(&"1".repeat(64));
             assert_eq!(
                 [may(None, Some(&token)), may(key, Some(&wrong)), may(key, Some(&token))],
@@ -341,9 +342,9 @@ mod tests {
             let Request::Transact(Transaction { then, .. }) = &request else { continue };
             let otherwise =
                 Request::Transact(Transaction { otherwise: then.clone(), ..Transaction::default() });
-            let who = Writing { caller: Some(&web), is_operator: false };
+            let writer = WriteClient { caller: Some(&web), is_operator: false };
             let owners = Owners::new(CONCERNS, None, Some(web.clone()));
-            assert_eq!(owners.refusal(&kv, &otherwise, who).is_none(), expected[0]);
+            assert_eq!(owners.refusal(&kv, &otherwise, writer).is_none(), expected[0]);
         }
     }
 
@@ -362,12 +363,12 @@ mod tests {
         let bound = Operation::Put {
             key: Key::new("rule/a").unwrap(),
             value: "shop".into(),
-            stay: Stay::Lease(lease),
+            stay: Lifetime::Lease(lease),
         };
         kv.apply(&command(2, one(bound)));
         let owners = Owners::new(CONCERNS, None, Some(web.clone()));
-        let who = Writing { caller: Some(&web), is_operator: false };
-        assert!(owners.refusal(&kv, &Request::Revoke(lease), who).is_some());
-        assert!(owners.refusal(&kv, &Request::Revoke(LeaseId(99)), who).is_none());
+        let writer = WriteClient { caller: Some(&web), is_operator: false };
+        assert!(owners.refusal(&kv, &Request::Revoke(lease), writer).is_some());
+        assert!(owners.refusal(&kv, &Request::Revoke(LeaseId(99)), writer).is_none());
     }
 }

@@ -2,7 +2,7 @@
 
 use std::{net::SocketAddr, path::PathBuf, sync::Arc, time::Duration};
 
-use super::{Keyspaces, Writer, core::autopilot::Patience};
+use super::{Keyspaces, Writer, core::autopilot::Thresholds};
 use crate::types::Secret;
 
 /// Configuration of a node's part in the store.
@@ -24,7 +24,7 @@ pub struct Params {
     /// Timeouts between voters.
     pub timing: Timing,
     /// Waiting times before the leader changes the voters.
-    pub patience: Patience,
+    pub thresholds: Thresholds,
     /// Encryption keys for the files.
     pub keys: StoreKeys,
     /// Clients that may write, in addition to the servers; empty: all members of the mesh.
@@ -136,7 +136,7 @@ pub struct EtcdTls {
     /// Root certificates for verifying etcd, in PEM.
     pub ca: PathBuf,
     /// The client certificate and its key, in PEM.
-    pub own: Option<EtcdCertificate>,
+    pub client: Option<EtcdCertificate>,
     /// The expected name in the certificate of etcd; `None` for the host name of the endpoint.
     pub server_name: Option<Arc<str>>,
 }

@@ -20,9 +20,9 @@ pub struct Peer {
     /// Whether it is one of the configured addresses for joining the mesh.
     pub is_seed: bool,
     /// Id of the store that it belongs to.
-    pub founded: Option<u64>,
+    pub store: Option<u64>,
     /// Its state in the mesh.
-    pub standing: PeerState,
+    pub state: PeerState,
     /// Time of the last change of that state.
     pub since: Mono,
     /// Its zone; voters are spread over zones. Empty if none is configured.

@@ -14,7 +14,7 @@ text_enum! {
     pub enum Bug {
         /// A replica treats its own state as current, without asking other nodes.
         StaleRead = "stale-read",
-        /// A write is acknowledged [`HELD`] before it is on disk.
+        /// A write is acknowledged [`ACK_LEAD`] before it is on disk.
         EarlyAck = "early-ack",
         /// A restarted leader continues in its term without knowing what it has acknowledged.
         LeaderRestore = "leader-restore",
@@ -29,7 +29,7 @@ static PLANTED: OnceLock<Bug> = OnceLock::new();
 const VARIABLE: &str = "OUTRIGGER_PLANTED_BUG";
 
 /// How long acknowledged data is only in memory.
-pub(super) const HELD: Duration = Duration::from_millis(100);
+pub(super) const ACK_LEAD: Duration = Duration::from_millis(100);
 
 /// Activates the bug selected by the environment, and returns a warning. The process must not start without one.
 ///
@@ -51,6 +51,6 @@ pub fn plant() -> Result<String, String> {
 }
 
 /// Returns whether `bug` is active.
-pub(super) fn has(bug: Bug) -> bool {
+pub(super) fn is_active(bug: Bug) -> bool {
     PLANTED.get() == Some(&bug)
 }

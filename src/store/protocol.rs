@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
 use super::{
     Change, CommandOutcome, Key, LeaseId, Page, Revision, Scan, StoreError, StoreMember, Versioned,
-    core::operator_command::OperatorCommand, shown,
+    core::operator_command::OperatorCommand, format_id,
 };
 use crate::peer::rpc::{Call, Refusal};
 
@@ -54,14 +54,14 @@ impl ReplicaPosition {
 
     /// Returns whether this is a replica of `store`, including the epoch, as shown in
     /// [`StoreStatus`](super::StoreStatus). Always true for `None`, from versions that do not report their store.
-    pub fn is_of(&self, store: Option<&str>) -> bool {
-        store.is_none_or(|store| self.store.is_some_and(|own| shown(own) == store))
+    pub fn is_replica_of(&self, store: Option<&str>) -> bool {
+        store.is_none_or(|store| self.store.is_some_and(|own| format_id(own) == store))
     }
 }
 
 /// A request of an operator to the leader, an [`OperatorRequest`], with the response
 /// `StoreReply<Result<OperatorResponse, MembershipError>>`.
-pub(super) const ORDER: &str = "store/order";
+pub(super) const OPERATOR_REQUEST: &str = "store/order";
 
 /// A request of an operator to the leader.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -146,8 +146,8 @@ impl<T> StoreReply<T> {
             Self::NoLease(lease) => StoreError::NoLease(lease),
             Self::Full => StoreError::Full,
             Self::Compacted(oldest) => StoreError::Compacted { oldest },
-            Self::Refused(why) | Self::Failed(why) => StoreError::Failed(why),
-            Self::Denied(why) => StoreError::Denied(why),
+            Self::Refused(reason) | Self::Failed(reason) => StoreError::Failed(reason),
+            Self::Denied(reason) => StoreError::Denied(reason),
         })
     }
 }
@@ -163,13 +163,13 @@ impl From<&Scan> for Query {
 }
 
 /// Serializes a message. This does not fail for messages created by this process.
-pub(super) fn write<T: Serialize>(what: &T) -> bytes::Bytes {
-    postcard::to_allocvec(what).unwrap_or_default().into()
+pub(super) fn write<T: Serialize>(value: &T) -> bytes::Bytes {
+    postcard::to_allocvec(value).unwrap_or_default().into()
 }
 
 /// Serializes a record on disk, after a byte for the version of its format.
-pub(super) fn write_record(format: u8, what: &impl Serialize) -> io::Result<Vec<u8>> {
-    postcard::to_extend(what, vec![format]).map_err(io::Error::other)
+pub(super) fn write_record(format: u8, value: &impl Serialize) -> io::Result<Vec<u8>> {
+    postcard::to_extend(value, vec![format]).map_err(io::Error::other)
 }
 
 /// Parses a record on disk; `None` if it is not valid or has another format.
@@ -179,9 +179,9 @@ pub(super) fn read_record<T: DeserializeOwned>(format: u8, record: &[u8]) -> Opt
 }
 
 /// Parses the body of a request.
-pub(super) fn asked<T: DeserializeOwned>(call: &Call) -> Result<T, Refusal> {
-    let unread = || Refusal::new(StatusCode::BAD_REQUEST, "this version cannot parse the request");
-    read(&call.body).ok_or_else(unread)
+pub(super) fn parse_request<T: DeserializeOwned>(call: &Call) -> Result<T, Refusal> {
+    let parse_error = || Refusal::new(StatusCode::BAD_REQUEST, "this version cannot parse the request");
+    read(&call.body).ok_or_else(parse_error)
 }
 
 /// Parses a message; `None` if it is not valid. Ignores additional data of later releases at the end.

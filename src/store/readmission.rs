@@ -10,22 +10,22 @@ use super::{
     EmbeddedStore, Key, Level, NodeCallError, POSITION, Readable as _, ReplicaPosition, Role, StoreId,
     StoreMember,
     files::ReadmittedState,
+    format_id,
     protocol::{self, StoreReply},
     raft::{LeadershipCheck, Node, Status},
-    shown,
     voters::{self, RemovalReason},
 };
 use crate::peer::rpc::{Call, Refusal};
 
 /// Method for the request to the leader to readmit a server, a [`ReadmissionRequest`], with the response
 /// `StoreReply<ReadmittedState>`.
-pub(super) const RENEW: &str = "store/renew";
+pub(super) const READMIT: &str = "store/renew";
 /// Timeout for the response: the leader may have to change the voters.
-const LIMIT: Duration = Duration::from_secs(8);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(8);
 /// Twelve heartbeats. A server that responded within this time is active.
-const FRESH: Duration = Duration::from_millis(600);
+const MAX_ACK_AGE: Duration = Duration::from_millis(600);
 /// Timeout for one step of the leader.
-const STEP: Duration = Duration::from_secs(3);
+const STEP_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The request of a server.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -40,39 +40,44 @@ pub(super) enum ReadmissionRequest {
 ///
 /// # Errors
 /// Why the leader does not readmit it, as text.
-pub(super) async fn ask(store: &EmbeddedStore, asked: ReadmissionRequest) -> Result<ReadmittedState, String> {
+pub(super) async fn request_readmission(
+    store: &EmbeddedStore,
+    request: ReadmissionRequest,
+) -> Result<ReadmittedState, String> {
     let members = store.members().await.map_err(|error| error.to_string())?;
     let leader = members.iter().find(|member| member.role == "leader");
     let leader = leader.and_then(|leader| u64::from_str_radix(&leader.id, 16).ok());
     let leader = leader.ok_or("no leader")?;
-    let body = store.parts.fence.encode_as_client(&asked);
-    match store.ask_node(leader, RENEW, body, LIMIT).await {
-        Ok(answer) => match protocol::read(&answer) {
+    let body = store.inner.fence.encode_as_client(&request);
+    match store.call_node(leader, READMIT, body, REQUEST_TIMEOUT).await {
+        Ok(response) => match protocol::read(&response) {
             Some(StoreReply::Done(state)) => Ok(ReadmittedState { servers: servers(store), ..state }),
-            Some(StoreReply::Refused(why) | StoreReply::Failed(why) | StoreReply::Denied(why)) => Err(why),
+            Some(StoreReply::Refused(reason) | StoreReply::Failed(reason) | StoreReply::Denied(reason)) => {
+                Err(reason)
+            }
             Some(_) | None => Err("the leader has changed".to_owned()),
         },
-        Err(NodeCallError::Unknown) if asked == ReadmissionRequest::TakeOut => {
-            ask_older(store, &members, leader).await
+        Err(NodeCallError::Unknown) if request == ReadmissionRequest::TakeOut => {
+            request_from_older_leader(store, &members, leader).await
         }
         Err(error) => Err(error.to_string()),
     }
 }
 
 /// Does the same with a leader that does not support the request: only if it reports that this server is not a member.
-async fn ask_older(
+async fn request_from_older_leader(
     store: &EmbeddedStore,
     members: &[StoreMember],
     leader: u64,
 ) -> Result<ReadmittedState, String> {
-    let own = shown(store.parts.own);
-    let seat = members.iter().find(|member| member.id == own);
-    let was_known = match seat.map_or("server", |seat| seat.role.as_str()) {
+    let own = format_id(store.inner.own_id);
+    let member = members.iter().find(|member| member.id == own);
+    let was_known = match member.map_or("server", |member| member.role.as_str()) {
         "server" | "client" => false,
         // It was just added and has never responded.
-        "standby" if seat.is_some_and(|seat| seat.heard_ms.is_none()) => false,
+        "standby" if member.is_some_and(|member| member.heard_ms.is_none()) => false,
         "removed" => {
-            voters::remove_tombstone(store, store.parts.own).await?;
+            voters::remove_tombstone(store, store.inner.own_id).await?;
             true
         }
         _ => {
@@ -84,12 +89,12 @@ async fn ask_older(
     // A leader that was replaced without noticing cannot serve this read.
     let key = Key::new("outrigger/nothing").map_err(|error| error.to_string())?;
     store.get(&key, Level::Strong).await.map_err(|error| error.to_string())?;
-    let told = store.ask_node(leader, POSITION, bytes::Bytes::new(), STEP).await;
-    let told = told.map_err(|error| error.to_string())?;
-    match ReplicaPosition::read(&told) {
-        Some(ReplicaPosition { store: Some(renewed), term, .. }) => {
+    let position = store.call_node(leader, POSITION, bytes::Bytes::new(), STEP_TIMEOUT).await;
+    let position = position.map_err(|error| error.to_string())?;
+    match ReplicaPosition::read(&position) {
+        Some(ReplicaPosition { store: Some(id), term, .. }) => {
             let servers = servers(store);
-            Ok(ReadmittedState { store: StoreId(renewed), term, leader, was_known, servers })
+            Ok(ReadmittedState { store: StoreId(id), term, leader, was_known, servers })
         }
         Some(_) | None => Err("unexpected response from the leader".to_owned()),
     }
@@ -97,35 +102,37 @@ async fn ask_older(
 
 /// Returns the servers of the mesh, including this one.
 pub(super) fn servers(store: &EmbeddedStore) -> Vec<u64> {
-    let peers = store.parts.peers.borrow();
+    let peers = store.inner.peers.borrow();
     let others = peers.iter().filter(|peer| peer.is_server).map(|peer| peer.id);
-    let mut servers: Vec<u64> = others.chain([store.parts.own]).collect();
+    let mut servers: Vec<u64> = others.chain([store.inner.own_id]).collect();
     servers.sort_unstable();
     servers.dedup();
     servers
 }
 
 /// Handles a request if this node is the leader.
-pub(super) async fn answer(store: &EmbeddedStore, call: &Call) -> Result<bytes::Bytes, Refusal> {
-    let asked = protocol::asked(call)?;
-    let answer = match store.leads() {
-        Some(node) => renew(store, node, call.from, asked).await.map_or_else(|not| not, StoreReply::Done),
-        None => StoreReply::Elsewhere(store.parts.node.as_ref().and_then(Node::leader)),
+pub(super) async fn handle(store: &EmbeddedStore, call: &Call) -> Result<bytes::Bytes, Refusal> {
+    let request = protocol::parse_request(call)?;
+    let response = match store.as_leader() {
+        Some(node) => {
+            readmit(store, node, call.from, request).await.map_or_else(|reply| reply, StoreReply::Done)
+        }
+        None => StoreReply::Elsewhere(store.inner.node.as_ref().and_then(Node::leader)),
     };
-    Ok(protocol::write(&answer))
+    Ok(protocol::write(&response))
 }
 
-async fn renew(
+async fn readmit(
     store: &EmbeddedStore,
     node: &Node,
     id: u64,
-    asked: ReadmissionRequest,
+    request: ReadmissionRequest,
 ) -> Result<ReadmittedState, StoreReply<ReadmittedState>> {
     // After this check, the state has all committed entries, including membership changes.
-    node.certain(LeadershipCheck::Asked).await?;
-    let (status, buried) = (node.status(), voters::removal_reason(node, id));
+    node.read_barrier(LeadershipCheck::ReadIndex).await?;
+    let (status, removal) = (node.status(), voters::removal_reason(node, id));
     let is_known = status.members().any(|(member, _)| *member == id);
-    match (asked, buried) {
+    match (request, removal) {
         (_, Some(RemovalReason::ByOperator)) => {
             return Err(StoreReply::Refused(
                 "this server was permanently removed by an operator (outrigger raft remove): empty `mesh.data_dir` as well to add it as a new one"
@@ -138,46 +145,48 @@ async fn renew(
         (ReadmissionRequest::Whether, Some(RemovalReason::DeclaredDead)) => {}
         (ReadmissionRequest::TakeOut, _) => {
             if is_known {
-                take_out(node, &status, id).await.map_err(StoreReply::Failed)?;
+                remove_member(node, &status, id).await.map_err(StoreReply::Failed)?;
             }
-            if buried.is_some() {
+            if removal.is_some() {
                 voters::remove_tombstone(store, id).await.map_err(StoreReply::Failed)?;
             }
         }
     }
-    node.certain(LeadershipCheck::Asked).await?;
-    let (status, store) = (node.status(), store.parts.fence.replica());
+    node.read_barrier(LeadershipCheck::ReadIndex).await?;
+    let (status, store) = (node.status(), store.inner.fence.replica());
     let store = store.filter(|_| status.role == Role::Leader).ok_or(StoreReply::NoQuorum)?;
-    let was_known = is_known || buried.is_some();
+    let was_known = is_known || removal.is_some();
     Ok(ReadmittedState { store, term: status.term, leader: status.id, was_known, servers: Vec::new() })
 }
 
 /// Removes `id` from the members. Only the other voters decide this, because the server does not respond to Raft
 /// messages.
-async fn take_out(node: &Node, status: &Status, id: u64) -> Result<(), String> {
-    let heard = |id: u64| status.follower(id).0.heard;
-    let is_heard = |id: u64| heard(id).is_some_and(|ago| ago < FRESH);
-    if id == status.id || is_heard(id) {
+async fn remove_member(node: &Node, status: &Status, id: u64) -> Result<(), String> {
+    let since_ack = |id: u64| status.follower(id).0.since_ack;
+    let is_active = |id: u64| since_ack(id).is_some_and(|ago| ago < MAX_ACK_AGE);
+    if id == status.id || is_active(id) {
         return Err("a replica with this id is still active".to_owned());
     }
     let (voters, others) = (status.voters.len(), status.voter_ids().filter(|voter| *voter != id));
     let others: Vec<u64> = others.collect();
     if others.len() < voters {
-        let left = others.iter().filter(|voter| **voter == status.id || is_heard(**voter)).count();
+        let responding = others.iter().filter(|voter| **voter == status.id || is_active(**voter)).count();
         // A majority of the previous voters must commit the change without this one.
-        if 2 * left <= voters {
-            return Err(format!("no quorum without this server: only {left} of {voters} voters respond"));
+        if 2 * responding <= voters {
+            return Err(format!(
+                "no quorum without this server: only {responding} of {voters} voters respond"
+            ));
         }
-        limited(node.set_voters(others)).await?;
-    } else if heard(id).is_none() {
+        with_step_timeout(node.set_voters(others)).await?;
+    } else if since_ack(id).is_none() {
         // It was just added and has never received any entry.
         return Ok(());
     }
-    tracing::warn!(node = %shown(id), "server lost its log; removing it from the store until it rejoins");
-    limited(node.remove_learner(id)).await
+    tracing::warn!(node = %format_id(id), "server lost its log; removing it from the store until it rejoins");
+    with_step_timeout(node.remove_learner(id)).await
 }
 
-async fn limited(step: impl Future<Output = Result<(), String>>) -> Result<(), String> {
-    let done = tokio::time::timeout(STEP, Box::pin(step)).await;
+async fn with_step_timeout(step: impl Future<Output = Result<(), String>>) -> Result<(), String> {
+    let done = tokio::time::timeout(STEP_TIMEOUT, Box::pin(step)).await;
     done.unwrap_or_else(|_| Err("the membership change timed out".to_owned()))
 }

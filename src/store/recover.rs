@@ -13,10 +13,9 @@ use serde::Serialize;
 use super::{
     Kv, Revision, StoreId, StoreKeys,
     backend::digest,
-    bootstrap_runner::Memory,
-    files,
-    raft::{self, Label, OfflineReplica, Place, Voter},
-    shown,
+    bootstrap_runner::BootstrapFile,
+    files, format_id,
+    raft::{self, Label, LogPosition, OfflineReplica, Voter},
 };
 
 /// Position of a replica on disk.
@@ -52,14 +51,14 @@ pub struct Position {
     /// SHA-256 digest of the state: equal for two replicas with the same last entry.
     pub digest: String,
     /// The voters, as last known to it.
-    pub voters: Vec<Seat>,
+    pub voters: Vec<RecordedMember>,
     /// The learners, as last known to it.
-    pub standbys: Vec<Seat>,
+    pub standbys: Vec<RecordedMember>,
 }
 
 /// A member of the store, as recorded by a replica.
 #[derive(Clone, Debug, Serialize)]
-pub struct Seat {
+pub struct RecordedMember {
     /// Id of the node.
     pub id: String,
     /// Its name.
@@ -73,7 +72,7 @@ pub struct Seat {
 
 /// The expected owner of a disk.
 #[derive(Clone, Copy, Debug)]
-pub struct Whose<'a> {
+pub struct DiskOwner<'a> {
     /// Name of the mesh.
     pub cluster: &'a str,
     /// Id of the node.
@@ -84,7 +83,7 @@ pub struct Whose<'a> {
 
 /// Initial state of the new epoch.
 #[derive(Clone, Debug, Serialize)]
-pub struct Renewed {
+pub struct NewEpoch {
     /// Id of the store, and its epoch.
     pub store: String,
     /// See `store`.
@@ -105,31 +104,31 @@ pub struct Renewed {
 /// - [`io::ErrorKind::InvalidData`] if it is damaged, [`io::ErrorKind::Unsupported`] if it has the format of another
 ///   release, [`io::ErrorKind::InvalidInput`] if it is encrypted with a key that is not among `keys`.
 pub fn inspect(directory: &Path, keys: &StoreKeys) -> io::Result<Position> {
-    let (label, salvage) = read_replica(directory, keys)?;
+    let (label, replica) = read_replica(directory, keys)?;
     let store = label.as_ref().and_then(|label| label.store);
-    let seat = |(id, voter): &(u64, Voter)| Seat {
-        id: shown(*id),
+    let member = |(id, voter): &(u64, Voter)| RecordedMember {
+        id: format_id(*id),
         node: voter.name.clone(),
         address: voter.address,
         number: *id,
     };
     Ok(Position {
         cluster: label.as_ref().map(|label| label.cluster.clone()),
-        id: label.as_ref().map(|label| shown(label.node)),
-        store: store.map(|store| shown(store.0)),
+        id: label.as_ref().map(|label| format_id(label.node)),
+        store: store.map(|store| format_id(store.0)),
         epoch: store.map(StoreId::epoch),
-        vote_term: salvage.vote.map_or(0, |(term, _)| term),
-        voted_for: salvage.vote.map(|(_, node)| shown(node)),
-        last_term: salvage.last.map_or(0, Place::term),
-        last_index: salvage.last.map_or(0, Place::index),
-        committed: salvage.committed,
-        snapshot: salvage.snapshot,
-        revision: salvage.kv.revision(),
-        keys: salvage.kv.len(),
-        bytes: salvage.kv.bytes(),
-        digest: digest(&salvage.kv.to_bytes()),
-        voters: salvage.voters.iter().map(seat).collect(),
-        standbys: salvage.learners.iter().map(seat).collect(),
+        vote_term: replica.vote.map_or(0, |(term, _)| term),
+        voted_for: replica.vote.map(|(_, node)| format_id(node)),
+        last_term: replica.last.map_or(0, LogPosition::term),
+        last_index: replica.last.map_or(0, LogPosition::index),
+        committed: replica.committed,
+        snapshot: replica.snapshot,
+        revision: replica.kv.revision(),
+        keys: replica.kv.len(),
+        bytes: replica.kv.bytes(),
+        digest: digest(&replica.kv.to_bytes()),
+        voters: replica.voters.iter().map(member).collect(),
+        standbys: replica.learners.iter().map(member).collect(),
     })
 }
 
@@ -138,69 +137,78 @@ pub fn inspect(directory: &Path, keys: &StoreKeys) -> io::Result<Position> {
 /// # Errors
 /// As for [`inspect`]; and [`io::ErrorKind::InvalidInput`] if the disk has another owner or is not part of a store. The
 /// old log still exists then, and remains in use unless the error occurred after it was replaced.
-pub fn recover(directory: &Path, keys: &StoreKeys, whose: Whose<'_>) -> io::Result<Renewed> {
-    let (label, salvage) = read_replica(directory, keys)?;
+pub fn recover(directory: &Path, keys: &StoreKeys, owner: DiskOwner<'_>) -> io::Result<NewEpoch> {
+    let (label, replica) = read_replica(directory, keys)?;
     if let Some(label) = &label {
-        files::belongs(label, whose.cluster, whose.id)?;
+        files::check_owner(label, owner.cluster, owner.id)?;
     }
     let own = label.and_then(|label| label.store);
-    let known = Memory::open(Some(directory), whose.id)?.store();
+    let known = BootstrapFile::open(Some(directory), owner.id)?.store();
     if let (Some(own), Some(known)) = (own, known)
         && own.is_before(known)
     {
-        return Err(refused(&format!(
+        return Err(invalid_data(&format!(
             "the store is already in epoch {}, but this log is of epoch {}: it is obsolete. Start the sidecar to rejoin the store",
             known.epoch(),
             own.epoch()
         )));
     }
-    let (Some(store), Some(last)) = (own.or(known), salvage.last) else {
-        return Err(refused("nothing to recover: this server was never part of a store"));
+    let (Some(store), Some(last)) = (own.or(known), replica.last) else {
+        return Err(invalid_data("nothing to recover: this server was never part of a store"));
     };
-    renew(directory, keys, whose, store, (&salvage.kv, last), Some(&salvage))
+    start_next_epoch(directory, keys, owner, store, (&replica.kv, last), Some(&replica))
 }
 
 pub(super) fn read_replica(
     directory: &Path,
     keys: &StoreKeys,
 ) -> io::Result<(Option<Label>, OfflineReplica)> {
-    let path = files::log(directory);
+    let path = files::log_path(directory);
     if !path.try_exists()? {
-        let why = format!("{} not found: there is no log of a server in this directory", path.display());
-        return Err(io::Error::new(io::ErrorKind::NotFound, why));
+        let message = format!("{} not found: there is no log of a server in this directory", path.display());
+        return Err(io::Error::new(io::ErrorKind::NotFound, message));
     }
     let backend = files::open_log(&path, files::keys(keys))?;
     Ok((Label::read(&backend)?, raft::read(&backend)?))
 }
 
-/// Starts the next epoch of `store` with this state, whose last entry is `last`, and the node `whose` as the only voter.
+/// Starts the next epoch of `store` with this state, whose last entry is `last`, and the node `owner` as the only voter.
 /// All revisions of the new epoch are later than those of the state and of the `replaced` log.
-pub(super) fn renew(
+pub(super) fn start_next_epoch(
     directory: &Path,
     keys: &StoreKeys,
-    whose: Whose<'_>,
+    owner: DiskOwner<'_>,
     store: StoreId,
-    (kv, last): (&Kv, Place),
+    (kv, last): (&Kv, LogPosition),
     replaced: Option<&OfflineReplica>,
-) -> io::Result<Renewed> {
-    let next = store.next_epoch().ok_or_else(|| refused("the store has reached its last epoch"))?;
-    let told = replaced.map_or(kv.revision(), |log| log.kv.revision().max(kv.revision()));
-    let kv = kv.clone().renewed(told).ok_or_else(|| refused("the store has reached its last revision"))?;
-    let mut seats = replaced.into_iter().flat_map(|log| log.voters.iter().chain(&log.learners));
-    let own = seats.find(|(id, _)| *id == whose.id).map(|(_, voter)| voter.clone());
-    let own = Voter { name: whose.node.to_owned(), ..own.unwrap_or_default() };
-    let label = Label { cluster: whose.cluster.to_owned(), node: whose.id, store: Some(next) };
+) -> io::Result<NewEpoch> {
+    let next = store.next_epoch().ok_or_else(|| invalid_data("the store has reached its last epoch"))?;
+    let published = replaced.map_or(kv.revision(), |log| log.kv.revision().max(kv.revision()));
+    let kv = kv
+        .clone()
+        .into_next_epoch(published)
+        .ok_or_else(|| invalid_data("the store has reached its last revision"))?;
+    let mut members = replaced.into_iter().flat_map(|log| log.voters.iter().chain(&log.learners));
+    let own = members.find(|(id, _)| *id == owner.id).map(|(_, voter)| voter.clone());
+    let own = Voter { name: owner.node.to_owned(), ..own.unwrap_or_default() };
+    let label = Label { cluster: owner.cluster.to_owned(), node: owner.id, store: Some(next) };
     let kept = files::replace(directory, &files::keys(keys), |fresh| {
-        raft::begin(fresh, &kv, last, (whose.id, own))?;
+        raft::init_single_voter(fresh, &kv, last, (owner.id, own))?;
         label.write(fresh)
     })?;
     // If this write fails, the next start repeats it: the log takes precedence.
-    Memory::open(Some(directory), whose.id)?.remember(next)?;
-    Ok(Renewed { store: shown(next.0), epoch: next.epoch(), revision: kv.revision(), keys: kv.len(), kept })
+    BootstrapFile::open(Some(directory), owner.id)?.set_store(next)?;
+    Ok(NewEpoch {
+        store: format_id(next.0),
+        epoch: next.epoch(),
+        revision: kv.revision(),
+        keys: kv.len(),
+        kept,
+    })
 }
 
-fn refused(why: &str) -> io::Error {
-    io::Error::new(io::ErrorKind::InvalidData, why)
+fn invalid_data(message: &str) -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidData, message)
 }
 
 #[cfg(test)]

@@ -7,22 +7,22 @@ use tokio::time::sleep;
 
 use super::{
     backend::{Batch, Durability, Resealed, Sealed, StorageBackend, Table},
-    metrics::{Meters, OlderKeys},
+    metrics::{OlderKeys, StoreMeters},
 };
 
 /// Number of records examined in one step, and the pause after it.
-const RECORDS: usize = 256;
-const PAUSE: Duration = Duration::from_millis(20);
+const BATCH_RECORDS: usize = 256;
+const BATCH_DELAY: Duration = Duration::from_millis(20);
 /// Maximum write rate in bytes per second.
-const RATE: f64 = 4.0 * 1024.0 * 1024.0;
+const MAX_BYTES_PER_SECOND: f64 = 4.0 * 1024.0 * 1024.0;
 /// Record for a final durable write, which makes all earlier writes durable.
-const DONE: &[u8] = b"resealed";
+const DONE_KEY: &[u8] = b"resealed";
 
 /// Processes all tables of these files once, and logs when no record needs an older key any more. Stops at a record
 /// that cannot be read, which the next start reports anyway.
 pub(super) async fn run<Inner: StorageBackend>(
     backends: impl IntoIterator<Item = Arc<Sealed<Inner>>>,
-    meters: Arc<Meters>,
+    meters: Arc<StoreMeters>,
 ) {
     let backends: Vec<_> = backends.into_iter().filter(|backend| backend.may_have_older()).collect();
     if backends.is_empty() {
@@ -32,7 +32,7 @@ pub(super) async fn run<Inner: StorageBackend>(
     let resealing = async {
         let mut records = 0;
         for backend in &backends {
-            records += all(backend).await?;
+            records += reseal_all(backend).await?;
         }
         Ok::<u64, io::Error>(records)
     };
@@ -50,22 +50,22 @@ pub(super) async fn run<Inner: StorageBackend>(
     }
 }
 
-async fn all<Inner: StorageBackend>(backend: &Arc<Sealed<Inner>>) -> io::Result<u64> {
+async fn reseal_all<Inner: StorageBackend>(backend: &Arc<Sealed<Inner>>) -> io::Result<u64> {
     let mut records = 0;
     for table in Table::ALL {
         let mut next = Some(Vec::new());
         while let Some(from) = next {
             let sealing = Arc::clone(backend);
-            let done: Resealed = blocking(move || sealing.reseal(table, &from, RECORDS)).await?;
+            let done: Resealed = blocking(move || sealing.reseal(table, &from, BATCH_RECORDS)).await?;
             records += done.records;
-            sleep(PAUSE.max(Duration::from_secs_f64(done.bytes as f64 / RATE))).await;
+            sleep(BATCH_DELAY.max(Duration::from_secs_f64(done.bytes as f64 / MAX_BYTES_PER_SECOND))).await;
             next = done.next;
         }
     }
     let sealing = Arc::clone(backend);
     blocking(move || {
         let mut batch = Batch::default();
-        batch.put(Table::Meta, DONE, Vec::new());
+        batch.put(Table::Meta, DONE_KEY, Vec::new());
         sealing.apply(batch, Durability::Durable)
     })
     .await?;
@@ -114,7 +114,7 @@ mod tests {
         gone.delete(Table::Log, *b"q001");
         second.apply(gone, Durability::Durable).unwrap();
 
-        let meters = Arc::new(Meters::default());
+        let meters = Arc::new(StoreMeters::default());
         assert_eq!(meters.older_keys(), None);
         run([Arc::clone(&second)], Arc::clone(&meters)).await;
         assert_eq!(meters.older_keys(), Some(OlderKeys::Done));
@@ -139,7 +139,7 @@ mod tests {
         batch.put(Table::Log, *b"a", *b"\x01 nobody has sealed this with any key");
         file.apply(batch, Durability::Durable).unwrap();
         let keys = Keys::Some { newest: key(2), older: vec![key(1)], plain: Plain::Refused };
-        let meters = Arc::new(Meters::default());
+        let meters = Arc::new(StoreMeters::default());
         run([Arc::new(Sealed::new(file, keys))], Arc::clone(&meters)).await;
         assert_eq!(meters.older_keys(), Some(OlderKeys::Needed));
     }

@@ -18,19 +18,20 @@ use tokio::{
 };
 
 use self::{
-    disk::{DiskManager, Opened},
+    disk::{DiskManager, OpenedDisk},
     rpc_handler::RpcHandler,
 };
 use super::{
-    Away, Concerns, EmbeddedStore, Kv, OpId, Params, Peers, Quorum, Request, Role, Store, StoreMode,
+    Concerns, DiskUnavailable, EmbeddedStore, Kv, OpId, Params, Peers, Quorum, Request, Role, Store,
+    StoreMode,
     bootstrap_runner::InboundMessage,
     commit_freshness,
     core::{autopilot::VoterTarget, bootstrap::SeedList},
-    embedded::{Learned, Parts},
+    embedded::{ServerHints, StoreInner},
     fence::Fence,
     files::{self, FileLocation},
-    long_history::KeptHistory,
-    metrics::{self, Meters},
+    long_history::HistoryStore,
+    metrics::{self, StoreMeters},
     owners::Owners,
     raft::{CompactionProgress, Node},
     voters::{self, Voters},
@@ -39,16 +40,16 @@ use super::{
 use crate::{
     identity::MeshTls,
     net::BindError,
-    peer::rpc::{Caller, Own, Rpc, VerifiedNodes},
+    peer::rpc::{Caller, LocalNode, RpcServer, VerifiedNodes},
     rt::{DrainWatch, Phase, Tasks},
     telemetry::metrics::Registry,
     types::{Live, OperatorKey},
 };
 
 /// Interval for checking leases and the size of the log.
-const TICK: Duration = Duration::from_millis(250);
+const TICK_INTERVAL: Duration = Duration::from_millis(250);
 /// Timeout for stopping a replica.
-const LAST_WORDS: Duration = Duration::from_secs(1);
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Why the store of this node cannot start.
 #[derive(Debug, thiserror::Error)]
@@ -80,7 +81,7 @@ pub struct ServiceParams {
     pub peers: Peers,
     /// Directory for the bootstrap promises of a node without `store.data_dir`, because clients may take part in the
     /// bootstrap. `None` stores nothing.
-    pub promises: Option<PathBuf>,
+    pub promise_dir: Option<PathBuf>,
     /// Configuration of the store.
     pub store: Params,
     /// Rules for entries that concern other services.
@@ -94,14 +95,14 @@ type Inbox = Arc<Live<Option<mpsc::Sender<InboundMessage>>>>;
 
 /// The store on this node, before it runs.
 pub struct StoreService {
-    rpc: Rpc,
-    known: Arc<VerifiedNodes>,
-    desk: RpcHandler,
+    rpc: RpcServer,
+    verified_nodes: Arc<VerifiedNodes>,
+    handler: RpcHandler,
     /// Manages the voters; `None` on a node without a replica.
     voters: Option<Voters>,
-    keeper: DiskManager,
+    disk_manager: DiskManager,
     /// The opened disk, or why it cannot be used.
-    opened: Result<Opened, Away>,
+    opened: Result<OpenedDisk, DiskUnavailable>,
 }
 
 impl StoreService {
@@ -111,38 +112,39 @@ impl StoreService {
     /// # Errors
     /// See [`StartError`]. Nothing stays open.
     pub async fn open(params: ServiceParams) -> Result<Self, StartError> {
-        let ServiceParams { id, node: name, cluster, seeds, is_seed, mesh, peers, promises, .. } = params;
+        let ServiceParams { id, node: name, cluster, seeds, is_seed, mesh, peers, promise_dir, .. } = params;
         let ServiceParams { store: params, concerns, operator, .. } = params;
         let owners = Owners::new(concerns, operator, mesh.as_ref().map(|mesh| mesh.own().clone()));
-        let anyone = mesh.as_ref().map(|mesh| mesh.anyone()).transpose().map_err(|_| StartError::Tls)?;
-        let (own, known) = (Own { cluster, node: id }, Arc::new(VerifiedNodes::default()));
-        let rpc = Rpc::bind(params.bind, mesh, own.clone())?
-            .with_verified_nodes(Arc::clone(&known))
+        let anyone = mesh.as_ref().map(|mesh| mesh.any_member()).transpose().map_err(|_| StartError::Tls)?;
+        let (own, verified_nodes) = (LocalNode { cluster, node: id }, Arc::new(VerifiedNodes::default()));
+        let rpc = RpcServer::bind(params.bind, mesh, own.clone())?
+            .with_verified_nodes(Arc::clone(&verified_nodes))
             .until_stopped();
-        let caller = Caller::with_verified_nodes(&own, anyone, Arc::clone(&known));
-        let keepers = ServerPermissions::new(&params.servers, owners.own.clone(), Arc::clone(&known));
-        let (meters, fence) = (Arc::<Meters>::default(), Fence::new(None, None));
+        let caller = Caller::with_verified_nodes(&own, anyone, Arc::clone(&verified_nodes));
+        let permissions =
+            ServerPermissions::new(&params.servers, owners.identity.clone(), Arc::clone(&verified_nodes));
+        let (meters, fence) = (Arc::<StoreMeters>::default(), Fence::new(None, None));
         let is_server = params.mode == StoreMode::Server;
         let node = is_server.then(|| Node::new(id, Arc::clone(&meters)));
-        let (founded, store_known) = watch::channel(None);
-        let store = EmbeddedStore::new(Parts {
+        let (founded, store_id) = watch::channel(None);
+        let store = EmbeddedStore::new(StoreInner {
             author: format!("node/{name}").into(),
-            own: id,
+            own_id: id,
             cluster: Arc::clone(&own.cluster),
             node: node.clone(),
             quorum: Quorum::new(id, params.keyspaces.clone(), caller.clone(), peers.clone(), fence.clone()),
             caller,
             peers,
-            founded: store_known,
+            founded: store_id,
             fence,
             meters,
             owners,
-            history: is_server.then(|| Arc::new(KeptHistory::new(concerns.remembered))),
-            others: OnceLock::new(),
-            learned: Learned::default(),
+            history: is_server.then(|| Arc::new(HistoryStore::new(concerns.history_prefixes))),
+            other_handler: OnceLock::new(),
+            hints: ServerHints::default(),
         });
-        let place = FileLocation {
-            promises: params.data_dir.clone().or(promises),
+        let location = FileLocation {
+            promise_dir: params.data_dir.clone().or(promise_dir),
             directory: params.data_dir,
             node: id,
             cluster: own.cluster,
@@ -150,10 +152,10 @@ impl StoreService {
             mode: params.mode,
         };
         let inbox = Inbox::new(Live::new(None.into()));
-        let keeper = DiskManager {
-            place,
+        let disk_manager = DiskManager {
+            location,
             timing: params.timing,
-            spaces: params.keyspaces,
+            keyspaces: params.keyspaces,
             seeds: seed_list(seeds),
             is_seed,
             expect: params.bootstrap_expect,
@@ -161,30 +163,30 @@ impl StoreService {
             inbox: Arc::clone(&inbox),
             store: store.clone(),
         };
-        let opened = Box::pin(keeper.open(None)).await;
+        let opened = Box::pin(disk_manager.open(None)).await;
         let voters = node.map(|node| Voters {
             node,
             store: store.clone(),
-            keepers: keepers.clone(),
+            permissions: permissions.clone(),
             target: if params.bootstrap_expect == 5 { VoterTarget::Five } else { VoterTarget::Auto },
-            patience: params.patience,
-            led_since: None,
-            stable: BTreeMap::new(),
-            added: BTreeMap::new(),
+            thresholds: params.thresholds,
+            leader_since: None,
+            stable_since: BTreeMap::new(),
+            added_at: BTreeMap::new(),
         });
-        let desk = RpcHandler { messages: inbox, writers: Writers::new(params.allow), keepers, store };
-        Ok(Self { rpc, known, desk, voters, keeper, opened })
+        let handler = RpcHandler { messages: inbox, writers: Writers::new(params.allow), permissions, store };
+        Ok(Self { rpc, verified_nodes, handler, voters, disk_manager, opened })
     }
 
     /// Registers the metrics.
-    pub fn count_into(&self, registry: &Arc<Registry>) {
-        self.desk.store.parts.meters.count_into(registry, self.voters.is_some());
+    pub fn register_metrics(&self, registry: &Arc<Registry>) {
+        self.handler.store.inner.meters.register(registry, self.voters.is_some());
     }
 
     /// Returns the record of verified identities, which the caller must fill. With mTLS, calls of nodes that are missing
     /// there are rejected.
-    pub fn known(&self) -> Arc<VerifiedNodes> {
-        Arc::clone(&self.known)
+    pub fn verified_nodes(&self) -> Arc<VerifiedNodes> {
+        Arc::clone(&self.verified_nodes)
     }
 
     /// Returns the listen address.
@@ -194,29 +196,29 @@ impl StoreService {
 
     /// Returns the store, accessed through this node.
     pub fn store(&self) -> Store {
-        Store::Embedded(self.desk.store.clone())
+        Store::Embedded(self.handler.store.clone())
     }
 
     /// Returns the id of the store that this node belongs to, once it does.
     pub fn store_id(&self) -> watch::Receiver<Option<u64>> {
-        self.desk.store.parts.founded.clone()
+        self.handler.store.inner.founded.clone()
     }
 
     /// Runs until the process stops.
     pub async fn run(self, mut drain: DrainWatch) {
-        let Self { rpc, desk, voters, keeper, opened, .. } = self;
-        let (mut tasks, store) = (Tasks::default(), desk.store.clone());
-        tasks.spawn("calls of the store", rpc.run(Arc::new(desk), drain.clone()));
-        tasks.spawn("pulse of the store", commit_freshness::keep(store.clone()));
+        let Self { rpc, handler, voters, disk_manager, opened, .. } = self;
+        let (mut tasks, store) = (Tasks::default(), handler.store.clone());
+        tasks.spawn("calls of the store", rpc.run(Arc::new(handler), drain.clone()));
+        tasks.spawn("pulse of the store", commit_freshness::run(store.clone()));
         let node = voters.as_ref().map(|voters| voters.node.clone());
         if let (Some(node), Some(voters)) = (&node, voters) {
-            let file = keeper.place.directory.as_deref().map(files::log);
+            let file = disk_manager.location.directory.as_deref().map(files::log_path);
             tasks.spawn("metrics of the store", metrics::sample_replica(node.clone(), file));
-            tasks.spawn("size of the store's log", shorten(node.clone()));
-            tasks.spawn("leases of the store", expire(node.clone(), store));
+            tasks.spawn("size of the store's log", compact_log(node.clone()));
+            tasks.spawn("leases of the store", expire_leases(node.clone(), store));
             tasks.spawn("voters of the store", voters.run_autopilot());
         }
-        let leaving = async {
+        let shutdown = async {
             drain.reached(Phase::Draining).await;
             // The node is no longer the leader then, but votes until the process stops, because the next leader may
             // need its vote.
@@ -226,14 +228,14 @@ impl StoreService {
             drain.reached(Phase::Stopped).await;
         };
         // Not cancelled by `select!`: its tasks must run until the replica has stopped.
-        let mut keeping = Box::pin(keeper.keep(opened));
+        let mut disk_task = Box::pin(disk_manager.supervise(opened));
         tokio::select! {
-            () = leaving => {}
-            () = &mut keeping => {}
+            () = shutdown => {}
+            () = &mut disk_task => {}
         }
         if let Some(node) = &node {
             // Data on disk is safe even if the replica does not stop in time.
-            let _ = tokio::time::timeout(LAST_WORDS, node.shut_down()).await;
+            let _ = tokio::time::timeout(SHUTDOWN_TIMEOUT, node.shut_down()).await;
         }
         // Stops the remaining tasks.
         drop(tasks);
@@ -252,19 +254,19 @@ fn seed_list(mut seeds: Vec<SocketAddr>) -> SeedList {
 }
 
 /// Limits the size of the log in bytes.
-async fn shorten(node: Node) {
-    let mut ticks = interval(TICK);
+async fn compact_log(node: Node) {
+    let mut ticks = interval(TICK_INTERVAL);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    let mut asked = CompactionProgress::default();
+    let mut requested = CompactionProgress::default();
     loop {
         ticks.tick().await;
-        node.shorten(&mut asked).await;
+        node.compact(&mut requested).await;
     }
 }
 
 /// Ends expired leases while this node is the leader.
-async fn expire(node: Node, store: EmbeddedStore) {
-    let mut ticks = interval(TICK);
+async fn expire_leases(node: Node, store: EmbeddedStore) {
+    let mut ticks = interval(TICK_INTERVAL);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         ticks.tick().await;

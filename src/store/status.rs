@@ -5,8 +5,8 @@ use std::net::SocketAddr;
 use serde::Serialize;
 
 use super::{
-    Away, Revision, Role, StoreId,
-    embedded::Parts,
+    DiskUnavailable, Revision, Role, StoreId,
+    embedded::StoreInner,
     metrics::OlderKeys,
     millis,
     raft::{Status, Voter},
@@ -59,7 +59,7 @@ pub struct StoreStatus {
     /// Error that has permanently stopped its replica; a restart may help.
     pub failure: Option<String>,
     /// Why its disk and its replica are unavailable at the moment; the node retries by itself.
-    pub away: Option<Away>,
+    pub away: Option<DiskUnavailable>,
 }
 
 /// A member of the store.
@@ -80,28 +80,28 @@ pub struct Replica {
 }
 
 /// Returns the id of a node in the form shown to operators, as for members of the mesh.
-pub(super) fn shown(id: u64) -> String {
+pub(super) fn format_id(id: u64) -> String {
     format!("{id:016x}")
 }
 
 impl StoreStatus {
     /// Returns the status of the node with these parts.
-    pub(super) fn of(parts: &Parts) -> Self {
-        let Parts { own, node, founded, fence, meters, .. } = parts;
-        let (store, away) = (*founded.borrow(), meters.away());
-        let mut told = Self {
-            id: shown(*own),
+    pub(super) fn of(parts: &StoreInner) -> Self {
+        let StoreInner { own_id: own, node, founded, fence, meters, .. } = parts;
+        let (store, away) = (*founded.borrow(), meters.disk_problem());
+        let mut result = Self {
+            id: format_id(*own),
             role: if node.is_some() { Role::Searching } else { Role::Watcher },
-            store: store.map(shown),
+            store: store.map(format_id),
             epoch: store.map(|store| StoreId(store).epoch()),
             ..Self::default()
         };
         if let Some(node) = node {
             let status = node.status();
             let (revision, keys, bytes) = node.state().read(|kv| (kv.revision(), kv.len(), kv.bytes()));
-            told = Self {
+            result = Self {
                 role: status.role,
-                leader: status.leader.map(shown),
+                leader: status.leader.map(format_id),
                 term: status.term,
                 last_log: status.last_log,
                 committed: status.committed,
@@ -111,7 +111,7 @@ impl StoreStatus {
                 keys,
                 bytes,
                 has_quorum: node.has_quorum(),
-                quorum_heard_ms: status.quorum_heard.map(millis),
+                quorum_heard_ms: status.since_quorum_ack.map(millis),
                 age_ms: node.age().map(millis),
                 needs_older_keys: meters.older_keys().map(|keys| keys == OlderKeys::Needed),
                 is_changing: status.is_changing,
@@ -119,29 +119,29 @@ impl StoreStatus {
                 standbys: status.learners.iter().map(|one| replica(&status, one)).collect(),
                 // A replica that stopped with its disk will start again.
                 failure: node.failure().filter(|_| away.is_none()),
-                ..told
+                ..result
             };
         }
         if let Some((own, latest)) = fence.superseded() {
-            told.failure = Some(format!(
+            result.failure = Some(format!(
                 "the store was recovered in epoch {} without the log of this server, which is of epoch {}: restart the server to \
                  rejoin with a new log",
                 latest.epoch(),
                 own.epoch()
             ));
         }
-        Self { away, ..told }
+        Self { away, ..result }
     }
 }
 
 fn replica(status: &Status, (id, voter): &(u64, Voter)) -> Replica {
     let (follower, lag) = status.follower(*id);
     Replica {
-        id: shown(*id),
+        id: format_id(*id),
         node: voter.name.clone(),
         address: voter.address,
         zone: (!voter.zone.is_empty()).then(|| voter.zone.clone()),
         lag: (status.role == Role::Leader).then_some(lag),
-        heard_ms: follower.heard.map(millis),
+        heard_ms: follower.since_ack.map(millis),
     }
 }

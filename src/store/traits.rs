@@ -5,8 +5,8 @@ use std::time::Duration;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use super::{
-    Change, CommandResult, Key, LeaseId, OpId, OperationResult, Outcome, Page, Revision, Stay, StoreError,
-    Transaction, Versioned, millis,
+    Change, CommandResult, Key, LeaseId, Lifetime, OpId, OperationResult, Outcome, Page, Revision,
+    StoreError, Transaction, Versioned, millis,
 };
 
 /// Consistency level of a read. Also sent to other nodes.
@@ -28,12 +28,12 @@ pub enum Level {
     Within(#[serde(serialize_with = "write_ms", deserialize_with = "read_ms")] Duration),
 }
 
-fn write_ms<S: Serializer>(age: &Duration, to: S) -> Result<S::Ok, S::Error> {
-    to.serialize_u64(millis(*age))
+fn write_ms<S: Serializer>(age: &Duration, serializer: S) -> Result<S::Ok, S::Error> {
+    serializer.serialize_u64(millis(*age))
 }
 
-fn read_ms<'de, D: Deserializer<'de>>(from: D) -> Result<Duration, D::Error> {
-    u64::deserialize(from).map(Duration::from_millis)
+fn read_ms<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Duration, D::Error> {
+    u64::deserialize(deserializer).map(Duration::from_millis)
 }
 
 /// Selects the keys to read.
@@ -64,8 +64,8 @@ pub trait Readable: Send + Sync {
 /// Writes single keys. A cancelled write may still be applied.
 pub trait Writable: Transactional {
     /// Sets `key`. Returns the revision of the change.
-    fn put(&self, op: OpId, key: Key, value: bytes::Bytes, stay: Stay) -> impl Reply<Revision> {
-        async move { Ok(self.transact(op, Transaction::put(key, value, stay)).await?.revision) }
+    fn put(&self, op: OpId, key: Key, value: bytes::Bytes, lifetime: Lifetime) -> impl Reply<Revision> {
+        async move { Ok(self.transact(op, Transaction::put(key, value, lifetime)).await?.revision) }
     }
 
     /// Removes `key`. Returns whether it existed.
@@ -125,16 +125,16 @@ pub trait Watch: Send {
     /// changes. Cancel-safe.
     ///
     /// For a store that does not report the position of a watch, waits a moment for pending changes.
-    fn reach(&mut self, revision: Revision) -> impl Reply<Vec<Change>> {
+    fn catch_up(&mut self, revision: Revision) -> impl Reply<Vec<Change>> {
         async move {
-            let mut came = Vec::new();
+            let mut pending = Vec::new();
             while self.seen() < revision {
-                match tokio::time::timeout(MOMENT, self.next()).await {
-                    Ok(changes) => came.extend(changes?),
+                match tokio::time::timeout(CATCH_UP_WAIT, self.next()).await {
+                    Ok(changes) => pending.extend(changes?),
                     Err(_) => break,
                 }
             }
-            Ok(came)
+            Ok(pending)
         }
     }
 
@@ -146,7 +146,7 @@ pub trait Watch: Send {
 }
 
 /// All watches report the changes of one transaction within this time, unless the machine is very busy.
-const MOMENT: Duration = Duration::from_millis(5);
+const CATCH_UP_WAIT: Duration = Duration::from_millis(5);
 
 /// Grants leases. Keys bound to a lease are removed when its holder stops renewing it.
 pub trait Leasable: Send + Sync {
@@ -194,5 +194,5 @@ pub struct Progress {
     /// Revision of its state.
     pub revision: Revision,
     /// Time since its last contact to a leader with a quorum; `None` if never.
-    pub heard: Option<Duration>,
+    pub since_contact: Option<Duration>,
 }

@@ -19,7 +19,7 @@ use crate::{
 };
 
 /// Minimum interval between log lines, because rejected clients may retry at once.
-const QUIET: Duration = Duration::from_secs(10);
+const LOG_INTERVAL: Duration = Duration::from_secs(10);
 
 /// A client with permission to write.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -33,7 +33,7 @@ pub enum Writer {
 }
 
 impl Writer {
-    fn is(&self, caller: &SpiffeId) -> bool {
+    fn matches(&self, caller: &SpiffeId) -> bool {
         caller.service().is_some_and(|name| self.is_service(name))
             || matches!(self, Self::Id(id) if caller == id)
     }
@@ -53,21 +53,21 @@ impl Writer {
 pub(super) struct Writers {
     /// `None` if there are no identities, or all clients have permission.
     allow: Option<Vec<Writer>>,
-    told: AtomicU64,
+    last_logged: AtomicU64,
 }
 
 impl Writers {
     /// Creates the list of permitted clients; an empty list permits all.
     pub(super) fn new(allow: Vec<Writer>) -> Self {
-        Self { allow: Some(allow).filter(|allow| !allow.is_empty()), told: AtomicU64::new(0) }
+        Self { allow: Some(allow).filter(|allow| !allow.is_empty()), last_logged: AtomicU64::new(0) }
     }
 
     /// Returns why the sender of `call` may not write; `None` if it may. Replicas always may: each of them can become
     /// the leader, and has all data on its disk.
-    pub(super) fn refuse(&self, call: &Call, node: &Node) -> Option<String> {
+    pub(super) fn denial_reason(&self, call: &Call, node: &Node) -> Option<String> {
         let allow = self.allow.as_ref()?;
         let caller = call.caller.as_ref();
-        if caller.is_some_and(|caller| allow.iter().any(|one| one.is(caller)))
+        if caller.is_some_and(|caller| allow.iter().any(|one| one.matches(caller)))
             || (caller.is_some() && node.has_replica(call.from))
         {
             return None;
@@ -79,9 +79,9 @@ impl Writers {
     }
 
     fn log_rejection(&self, from: u64, why: &str) {
-        let (now, last) = (clock::now(), self.told.load(Relaxed));
-        let is_quiet = last != 0 && now.since(Mono::from_nanos(last)) < QUIET;
-        if !is_quiet && self.told.compare_exchange(last, now.as_nanos(), Relaxed, Relaxed).is_ok() {
+        let (now, last) = (clock::now(), self.last_logged.load(Relaxed));
+        let is_quiet = last != 0 && now.since(Mono::from_nanos(last)) < LOG_INTERVAL;
+        if !is_quiet && self.last_logged.compare_exchange(last, now.as_nanos(), Relaxed, Relaxed).is_ok() {
             tracing::warn!(node = %format_args!("{from:016x}"), why, "store write rejected");
         }
     }
@@ -93,35 +93,43 @@ pub(super) struct ServerPermissions {
     /// Permitted services, in addition to those that already keep a replica.
     servers: Arc<[Writer]>,
     /// The identity of this node. Without mTLS there are no identities, and all nodes are permitted.
-    own: Option<SpiffeId>,
-    known: Arc<VerifiedNodes>,
-    told: Arc<Mutex<BTreeSet<u64>>>,
+    identity: Option<SpiffeId>,
+    verified_nodes: Arc<VerifiedNodes>,
+    logged: Arc<Mutex<BTreeSet<u64>>>,
 }
 
 impl ServerPermissions {
-    pub(super) fn new(servers: &[Writer], own: Option<SpiffeId>, known: Arc<VerifiedNodes>) -> Self {
-        Self { servers: servers.into(), own, known, told: Arc::default() }
+    pub(super) fn new(
+        servers: &[Writer],
+        identity: Option<SpiffeId>,
+        verified_nodes: Arc<VerifiedNodes>,
+    ) -> Self {
+        Self { servers: servers.into(), identity, verified_nodes, logged: Arc::default() }
     }
 
     /// Returns whether `id` may keep a replica of the log of `node`.
-    pub(super) fn include(&self, id: u64, node: &Node) -> bool {
-        let Some(own) = self.own.as_ref().filter(|_| !node.has_replica(id)) else { return true };
+    pub(super) fn permits(&self, id: u64, node: &Node) -> bool {
+        let Some(identity) = self.identity.as_ref().filter(|_| !node.has_replica(id)) else { return true };
         let replicas = node.replicas();
         // No replica is known yet: accept the log from any node that has it.
         replicas.is_empty()
-            || self.known.service(id).is_some_and(|service| self.admit(&service, own, &replicas))
+            || self
+                .verified_nodes
+                .service(id)
+                .is_some_and(|service| self.permits_service(&service, identity, &replicas))
     }
 
-    fn admit(&self, service: &str, own: &SpiffeId, replicas: &[u64]) -> bool {
-        let keeps = |one: &u64| self.known.service(*one).is_some_and(|other| *other == *service);
-        own.service() == Some(service)
+    fn permits_service(&self, service: &str, identity: &SpiffeId, replicas: &[u64]) -> bool {
+        let has_service =
+            |one: &u64| self.verified_nodes.service(*one).is_some_and(|other| *other == *service);
+        identity.service() == Some(service)
             || self.servers.iter().any(|one| one.is_service(service))
-            || replicas.iter().any(keeps)
+            || replicas.iter().any(has_service)
     }
 
     /// Logs once that a server is not permitted.
     pub(super) fn log_rejection(&self, id: u64, name: &str) {
-        if self.told.lock().unwrap_or_else(PoisonError::into_inner).insert(id) {
+        if self.logged.lock().unwrap_or_else(PoisonError::into_inner).insert(id) {
             tracing::warn!(
                 node = name,
                 "server may not keep a replica of the store; to permit it, add its service to `store.servers` on all servers"
@@ -147,7 +155,7 @@ mod tests {
             (one.clone(), "/ns/ci/sa/deploy", true),
             (one, "/service/deploy", false),
         ] {
-            assert_eq!(writer.is(&id(path)), may, "{writer:?} {path}");
+            assert_eq!(writer.matches(&id(path)), may, "{writer:?} {path}");
         }
     }
 }

@@ -2,9 +2,9 @@
 
 const DIGITS: &[u8; 16] = b"0123456789abcdef";
 
-/// Value of each digit; other characters have a bit of [`NO_DIGIT`].
+/// Value of each digit; other characters have a bit of [`INVALID`].
 static VALUES: [u8; 256] = {
-    let mut values = [NO_DIGIT; 256];
+    let mut values = [INVALID; 256];
     let mut value = 0;
     while value < DIGITS.len() {
         values[DIGITS[value] as usize] = value as u8;
@@ -13,7 +13,7 @@ static VALUES: [u8; 256] = {
     values
 };
 
-const NO_DIGIT: u8 = 0x80;
+const INVALID: u8 = 0x80;
 
 /// Parses two lower-case digits per byte of `N`; `None` if the length or a digit is wrong.
 pub(super) fn parse<const N: usize>(text: &[u8]) -> Option<[u8; N]> {
@@ -29,7 +29,7 @@ pub(super) fn parse<const N: usize>(text: &[u8]) -> Option<[u8; N]> {
         seen |= high | low;
         *byte = high << 4 | low;
     }
-    (seen & NO_DIGIT == 0).then_some(bytes)
+    (seen & INVALID == 0).then_some(bytes)
 }
 
 /// The two digits of each byte.

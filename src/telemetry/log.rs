@@ -23,7 +23,7 @@ use crate::types::is_unsafe_char;
 pub const AUDIT: &str = "outrigger::audit";
 
 /// The crate that implements Raft.
-const CHATTY: &str = "openraft";
+const RAFT_TARGET: &str = "openraft";
 
 /// Why the log could not be configured.
 #[derive(Debug, thiserror::Error)]
@@ -38,7 +38,7 @@ pub enum LogError {
     AlreadySet(#[source] TryInitError),
     /// The log was shut down.
     #[error("the log is shut down")]
-    Gone,
+    ShutDown,
 }
 
 /// Changes the level of the running log.
@@ -87,20 +87,20 @@ pub fn validate(level: &str) -> Result<(), LogError> {
 }
 
 fn parse(level: &str) -> Result<EnvFilter, LogError> {
-    let wrong = || LogError::Level(level.to_owned());
+    let invalid = || LogError::Level(level.to_owned());
     // A word that is not a level would be parsed as a module name, and disable all other modules.
     for directive in level.split(',') {
         let last = directive.rsplit('=').next().unwrap_or(directive).trim();
         // The parser also accepts numbers, and an empty value as `error`.
-        let word = last.starts_with(|first: char| first.is_ascii_alphabetic());
-        if !word || last.parse::<LevelFilter>().is_err() {
-            return Err(wrong());
+        let is_word = last.starts_with(|first: char| first.is_ascii_alphabetic());
+        if !is_word || last.parse::<LevelFilter>().is_err() {
+            return Err(invalid());
         }
     }
     // This crate logs every message it receives at a high level. It has to be enabled by name.
-    let quiet = if level.contains(CHATTY) { String::new() } else { format!(",{CHATTY}=error") };
-    let audited = format!("{level},{AUDIT}=info{quiet}");
-    EnvFilter::builder().parse(audited).map_err(|_| wrong())
+    let quiet = if level.contains(RAFT_TARGET) { String::new() } else { format!(",{RAFT_TARGET}=error") };
+    let directives = format!("{level},{AUDIT}=info{quiet}");
+    EnvFilter::builder().parse(directives).map_err(|_| invalid())
 }
 
 impl LogHandle {
@@ -111,7 +111,7 @@ impl LogHandle {
     pub fn set(&self, level: &str) -> Result<(), LogError> {
         let filter = parse(level)?;
         let mut current = self.level.lock().unwrap_or_else(PoisonError::into_inner);
-        self.filter.reload(filter).map_err(|_| LogError::Gone)?;
+        self.filter.reload(filter).map_err(|_| LogError::ShutDown)?;
         level.clone_into(&mut current);
         Ok(())
     }

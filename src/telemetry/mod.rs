@@ -99,8 +99,8 @@ pub enum Propagation {
     B3,
 }
 
-/// The first bytes of `text`, at most `most`, cut at a character boundary.
-pub(crate) fn shortened(text: &str, most: usize) -> &str {
-    let end = (0..=most.min(text.len())).rev().find(|end| text.is_char_boundary(*end));
+/// The first bytes of `text`, at most `max_bytes`, cut at a character boundary.
+pub(crate) fn truncate_str(text: &str, max_bytes: usize) -> &str {
+    let end = (0..=max_bytes.min(text.len())).rev().find(|end| text.is_char_boundary(*end));
     &text[..end.unwrap_or_default()]
 }

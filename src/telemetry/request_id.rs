@@ -17,7 +17,7 @@ pub enum RequestId {
     /// From the request.
     Received(HeaderValue),
     /// Created here: a UUID as text.
-    Made([u8; 36]),
+    Generated([u8; 36]),
 }
 
 impl RequestId {
@@ -25,7 +25,7 @@ impl RequestId {
     pub fn as_bytes(&self) -> &[u8] {
         match self {
             Self::Received(value) => value.as_bytes(),
-            Self::Made(text) => text,
+            Self::Generated(text) => text,
         }
     }
 }
@@ -44,7 +44,7 @@ pub fn ensure(headers: &mut HeaderMap, now: SystemTime, rng: &mut fastrand::Rng)
         // Cannot fail: digits and dashes are visible ASCII.
         Err(_) => headers.remove(REQUEST_ID),
     };
-    RequestId::Made(text)
+    RequestId::Generated(text)
 }
 
 fn is_valid(id: &[u8]) -> bool {
@@ -99,7 +99,7 @@ mod tests {
             [&[], &[b""], &[&too_long], &[b"two words"], &[b"caf\xe9"], &[b"tab\t"], &[b"a", b"b"]];
         for came in cases {
             let (made, headers) = ensured(came);
-            assert!(matches!(made, RequestId::Made(_)), "{came:?}");
+            assert!(matches!(made, RequestId::Generated(_)), "{came:?}");
             assert_eq!(headers.get_all(REQUEST_ID).iter().count(), 1);
             assert_eq!(headers[REQUEST_ID].as_bytes(), made.as_bytes());
         }

@@ -6,7 +6,7 @@ use std::{fmt, net::SocketAddr, ops::RangeInclusive, path::PathBuf, str::FromStr
 /// application's. The firewall rules redirect what the sidecar dials on its own machine to its inbound listener, so
 /// that a service that calls itself is treated like any other client. These ports mark connections that have already
 /// passed the sidecar. By default, Linux chooses source ports below this range.
-pub const PASSED_ON_FROM: RangeInclusive<u16> = 61000..=65535;
+pub const BYPASS_SOURCE_PORTS: RangeInclusive<u16> = 61000..=65535;
 
 /// DNS port, UDP and TCP. Queries to name servers are not redirected.
 pub const DNS_PORT: u16 = 53;

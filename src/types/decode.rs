@@ -13,7 +13,7 @@ pub enum EncodingError {
     },
     /// Truncated UTF-16, or an unpaired surrogate.
     #[error("it is not valid UTF-16 text")]
-    DamagedUtf16,
+    InvalidUtf16,
 }
 
 /// Decodes `bytes` as UTF-8 or UTF-16, without the byte-order mark. UTF-16 is recognised by its mark, or by a zero byte
@@ -23,10 +23,10 @@ pub enum EncodingError {
 /// See [`EncodingError`].
 pub fn decode_text(bytes: &[u8]) -> Result<Cow<'_, str>, EncodingError> {
     let utf16 = |rest: &[u8], unit: fn([u8; 2]) -> u16| {
-        let (pairs, left) = rest.as_chunks::<2>();
+        let (pairs, remainder) = rest.as_chunks::<2>();
         let units: Vec<u16> = pairs.iter().map(|pair| unit(*pair)).collect();
-        let text = String::from_utf16(&units).ok().filter(|_| left.is_empty());
-        text.map(Cow::Owned).ok_or(EncodingError::DamagedUtf16)
+        let text = String::from_utf16(&units).ok().filter(|_| remainder.is_empty());
+        text.map(Cow::Owned).ok_or(EncodingError::InvalidUtf16)
     };
     match bytes {
         [0xFF, 0xFE, rest @ ..] => utf16(rest, u16::from_le_bytes),
@@ -34,11 +34,11 @@ pub fn decode_text(bytes: &[u8]) -> Result<Cow<'_, str>, EncodingError> {
         [first, 0, ..] if *first != 0 => utf16(bytes, u16::from_le_bytes),
         [0, second, ..] if *second != 0 => utf16(bytes, u16::from_be_bytes),
         _ => {
-            let rest = bytes.strip_prefix(UTF8_MARK).unwrap_or(bytes);
+            let rest = bytes.strip_prefix(UTF8_BOM).unwrap_or(bytes);
             let text = std::str::from_utf8(rest);
-            let mark = bytes.len() - rest.len();
+            let bom_len = bytes.len() - rest.len();
             text.map(Cow::Borrowed)
-                .map_err(|error| EncodingError::NotUtf8 { valid_up_to: mark + error.valid_up_to() })
+                .map_err(|error| EncodingError::NotUtf8 { valid_up_to: bom_len + error.valid_up_to() })
         }
     }
 }
@@ -55,7 +55,7 @@ pub fn secret_line(bytes: &[u8]) -> Cow<'_, [u8]> {
     };
     match text {
         Some(text) => Cow::Owned(without_line_end(text.as_bytes()).to_vec()),
-        None => Cow::Borrowed(without_line_end(bytes.strip_prefix(UTF8_MARK).unwrap_or(bytes))),
+        None => Cow::Borrowed(without_line_end(bytes.strip_prefix(UTF8_BOM).unwrap_or(bytes))),
     }
 }
 
@@ -64,7 +64,7 @@ fn without_line_end(line: &[u8]) -> &[u8] {
     line.strip_suffix(b"\r").unwrap_or(line)
 }
 
-const UTF8_MARK: &[u8] = b"\xEF\xBB\xBF";
+const UTF8_BOM: &[u8] = b"\xEF\xBB\xBF";
 
 #[cfg(test)]
 mod tests {
@@ -93,7 +93,7 @@ mod tests {
     #[test]
     fn what_is_no_text_is_an_error() {
         assert_eq!(decode_text(b"caf\xE9: 1"), Err(EncodingError::NotUtf8 { valid_up_to: 3 }));
-        assert_eq!(decode_text(b"\xFF\xFEa\0b"), Err(EncodingError::DamagedUtf16));
+        assert_eq!(decode_text(b"\xFF\xFEa\0b"), Err(EncodingError::InvalidUtf16));
     }
 
     #[test]

@@ -2,17 +2,17 @@
 //! and invisible characters. They are replaced in text from external sources before it is displayed.
 
 /// Whether a character affects how other text is displayed.
-pub fn is_unsafe_char(letter: char) -> bool {
-    letter.is_control()
+pub fn is_unsafe_char(character: char) -> bool {
+    character.is_control()
         || matches!(
-            letter,
+            character,
             '\u{61c}' | '\u{200b}' | '\u{200e}' | '\u{200f}' | '\u{2028}'..='\u{202e}' | '\u{2060}'..='\u{206f}' | '\u{feff}'
         )
 }
 
 /// Returns the character to display: itself, a space for a control character, U+FFFD for other misleading ones.
-pub fn harmless(letter: char) -> char {
-    match letter {
+pub fn sanitise_char(character: char) -> char {
+    match character {
         control if control.is_control() => ' ',
         other if is_unsafe_char(other) => char::REPLACEMENT_CHARACTER,
         other => other,
@@ -25,7 +25,7 @@ mod tests {
 
     #[test]
     fn what_turns_a_line_or_hides_in_it_is_shown_as_such() {
-        let shown = |text: &str| text.chars().map(harmless).collect::<String>();
+        let shown = |text: &str| text.chars().map(sanitise_char).collect::<String>();
         assert_eq!(shown("a\u{1b}[1m\u{202e}gpj\u{200b}.exe"), "a [1m\u{fffd}gpj\u{fffd}.exe");
         for text in ["Zoë 東京", "👩\u{200d}🚀", "می\u{200c}خواهم"] {
             assert_eq!(shown(text), text);

@@ -5,7 +5,7 @@ use http::{HeaderMap, HeaderName};
 /// Name of the header.
 pub const IDEMPOTENCY_KEY: HeaderName = HeaderName::from_static("idempotency-key");
 /// Maximum length of a key, in bytes.
-const LONGEST: usize = 256;
+const MAX_KEY_LEN: usize = 256;
 
 /// The header is present but has no valid key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -21,7 +21,7 @@ pub fn idempotency_key(headers: &HeaderMap) -> Result<Option<&str>, InvalidKey> 
     let Some(value) = all.next() else { return Ok(None) };
     let text = value.to_str().unwrap_or_default().trim();
     let text = text.strip_prefix('"').and_then(|rest| rest.strip_suffix('"')).unwrap_or(text);
-    let is_key = (1..=LONGEST).contains(&text.len())
+    let is_key = (1..=MAX_KEY_LEN).contains(&text.len())
         && text.bytes().all(|byte| byte.is_ascii_graphic() && byte != b'"');
     if is_key && all.next().is_none() { Ok(Some(text)) } else { Err(InvalidKey) }
 }

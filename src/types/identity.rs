@@ -67,12 +67,14 @@ impl TrustDomain {
 
     /// Returns `id` with the service that it names in this trust domain. Identities of other trust domains name no
     /// service.
-    pub fn read(&self, id: SpiffeId) -> SpiffeId {
+    pub fn resolve_service(&self, id: SpiffeId) -> SpiffeId {
         let path = id.path();
         let service = match &*self.paths {
-            _ if !id.is_of(self) => None,
-            [] => usual_service(path),
-            paths => paths.iter().find_map(|form| form.find(path)).filter(|found| found.len() <= MAX_SERVICE),
+            _ if !id.belongs_to(self) => None,
+            [] => default_service_range(path),
+            paths => {
+                paths.iter().find_map(|pattern| pattern.find(path)).filter(|found| found.len() <= MAX_SERVICE)
+            }
         };
         SpiffeId { service, ..id }
     }
@@ -81,14 +83,14 @@ impl TrustDomain {
     pub fn service_of(&self, id: &SpiffeId) -> Option<Box<str>> {
         let has_one_path = match &*self.paths {
             [] => true,
-            [path] => path.of("").is_some(),
+            [path] => path.path_for("").is_some(),
             _ => false,
         };
-        self.read(id.clone()).service().filter(|_| has_one_path).map(Box::from)
+        self.resolve_service(id.clone()).service().filter(|_| has_one_path).map(Box::from)
     }
 
     /// Returns the identity of a service in this trust domain. Where a service may have several identities, the result
-    /// represents all of them, see [`SpiffeId::is_proved_by`].
+    /// represents all of them, see [`SpiffeId::is_satisfied_by`].
     ///
     /// # Errors
     /// [`IdentityError::Path`] if `name` is not a valid service name: `[a-zA-Z0-9._-]{1,64}`, neither `.` nor `..`.
@@ -97,7 +99,7 @@ impl TrustDomain {
             return Err(IdentityError::Path);
         }
         let path = match &*self.paths {
-            [form] => form.of(name).and_then(|path| Some((form.find(&path)?, path))),
+            [pattern] => pattern.path_for(name).and_then(|path| Some((pattern.find(&path)?, path))),
             _ => None,
         };
         let (service, path) = path.unwrap_or_else(|| {
@@ -179,7 +181,7 @@ impl SpiffeId {
     }
 
     /// Whether the identity belongs to `domain`.
-    pub fn is_of(&self, domain: &TrustDomain) -> bool {
+    pub fn belongs_to(&self, domain: &TrustDomain) -> bool {
         self.trust_domain() == domain.as_str()
     }
 
@@ -194,19 +196,19 @@ impl SpiffeId {
     }
 
     /// Returns the same identity without its service name, so that it only matches itself.
-    pub fn alone(&self) -> Self {
+    pub fn without_service(&self) -> Self {
         Self { service: None, ..self.clone() }
     }
 
-    /// Whether the proved identity `shown` matches this one: the same identity, or the same service.
-    pub fn is_proved_by(&self, shown: &Self) -> bool {
-        let service = self.service().filter(|_| self.trust_domain() == shown.trust_domain());
-        self == shown || service.is_some_and(|name| shown.service() == Some(name))
+    /// Whether the proved identity `presented` matches this one: the same identity, or the same service.
+    pub fn is_satisfied_by(&self, presented: &Self) -> bool {
+        let service = self.service().filter(|_| self.trust_domain() == presented.trust_domain());
+        self == presented || service.is_some_and(|name| presented.service() == Some(name))
     }
 }
 
 /// Finds the service name in a path of Outrigger's own form.
-fn usual_service(path: &str) -> Option<Range<usize>> {
+fn default_service_range(path: &str) -> Option<Range<usize>> {
     let name = path.strip_prefix(SERVICE_PATH)?;
     (!name.contains('/') && name.len() <= MAX_SERVICE).then_some(SERVICE_PATH.len()..path.len())
 }
@@ -226,7 +228,7 @@ impl FromStr for SpiffeId {
             return Err(IdentityError::Path);
         }
         let path_at = SCHEME.len() + domain.len();
-        Ok(Self { uri: text.into(), path_at, service: usual_service(&text[path_at..]) })
+        Ok(Self { uri: text.into(), path_at, service: default_service_range(&text[path_at..]) })
     }
 }
 
@@ -284,7 +286,7 @@ impl ServicePath {
     }
 
     /// Returns the path of the service `name`; `None` if the pattern has wildcards, so that several paths match.
-    fn of(&self, name: &str) -> Option<String> {
+    fn path_for(&self, name: &str) -> Option<String> {
         self.0.iter().try_fold(String::new(), |mut path, segment| {
             path.push('/');
             path.push_str(match segment {
@@ -336,7 +338,7 @@ mod tests {
         assert_eq!(TrustDomain::default(), domain);
         assert_eq!(id.as_str().parse::<SpiffeId>().unwrap(), id);
         assert_eq!((id.trust_domain(), id.path(), id.service()), ("mesh.local", "/service/web", Some("web")));
-        assert!(id.is_of(&domain) && !id.is_of(&"mesh.loca".parse().unwrap()));
+        assert!(id.belongs_to(&domain) && !id.belongs_to(&"mesh.loca".parse().unwrap()));
     }
 
     #[test]
@@ -361,18 +363,21 @@ mod tests {
         );
         assert_eq!(exact.service_of(&prod).as_deref(), Some("web"));
         // A path that would name a service in Outrigger's own form names none here.
-        assert_eq!(exact.read(id("spiffe://mesh.local/service/web")).service(), None);
+        assert_eq!(exact.resolve_service(id("spiffe://mesh.local/service/web")).service(), None);
         let any = forms(&["/ns/*/sa/{service}", "/service/{service}"]);
         let web = any.service("web").unwrap();
-        for shown in ["/ns/prod/sa/web", "/ns/test/sa/web", "/service/web"] {
-            assert!(web.is_proved_by(&any.read(id(&format!("spiffe://mesh.local{shown}")))), "{shown}");
+        for presented in ["/ns/prod/sa/web", "/ns/test/sa/web", "/service/web"] {
+            assert!(
+                web.is_satisfied_by(&any.resolve_service(id(&format!("spiffe://mesh.local{presented}")))),
+                "{presented}"
+            );
         }
-        for shown in [
+        for presented in [
             "spiffe://mesh.local/ns/prod/sa/shop",
             "spiffe://other/ns/prod/sa/web",
             "spiffe://other/service/web",
         ] {
-            assert!(!web.is_proved_by(&any.read(id(shown))), "{shown}");
+            assert!(!web.is_satisfied_by(&any.resolve_service(id(presented))), "{presented}");
         }
         assert_eq!(any.service_of(&prod), None);
     }
@@ -424,9 +429,9 @@ mod tests {
         {
             assert_eq!(named(other), None, "{other}");
         }
-        assert_eq!((path.to_string(), path.of("web")), ("/ns/*/sa/{service}".to_owned(), None));
+        assert_eq!((path.to_string(), path.path_for("web")), ("/ns/*/sa/{service}".to_owned(), None));
         let path: ServicePath = "/{service}/prod".parse().unwrap();
-        assert_eq!(path.of("web").as_deref(), Some("/web/prod"));
+        assert_eq!(path.path_for("web").as_deref(), Some("/web/prod"));
         assert_eq!(path.find("/web/prod"), Some(1..4));
     }
 

@@ -21,31 +21,31 @@ pub struct OperatorKeyError;
 impl OperatorKey {
     /// Returns the public key of `token`; `None` if `token` is not a valid operator's token. Other tokens may be short
     /// enough to be guessed.
-    pub fn of(token: &str) -> Option<Self> {
-        pair(token)?.public_key().as_ref().try_into().map(Self).ok()
+    pub fn from_token(token: &str) -> Option<Self> {
+        key_pair(token)?.public_key().as_ref().try_into().map(Self).ok()
     }
 
     /// Whether `offered` is the token of this key.
     pub fn matches(&self, offered: &str) -> bool {
-        Self::of(offered) == Some(*self)
+        Self::from_token(offered) == Some(*self)
     }
 
     /// Whether `signature` is the token's signature of `message`.
-    pub fn has_signed(&self, message: &[u8], signature: &[u8]) -> bool {
+    pub fn verify(&self, message: &[u8], signature: &[u8]) -> bool {
         UnparsedPublicKey::new(&ED25519, &self.0).verify(message, signature).is_ok()
     }
 }
 
 /// Signs `message` with `token`; `None` if `token` is not a valid operator's token.
-pub fn signature(token: &str, message: &[u8]) -> Option<Vec<u8>> {
-    pair(token).map(|pair| pair.sign(message).as_ref().to_vec())
+pub fn sign(token: &str, message: &[u8]) -> Option<Vec<u8>> {
+    key_pair(token).map(|pair| pair.sign(message).as_ref().to_vec())
 }
 
-fn pair(token: &str) -> Option<Ed25519KeyPair> {
-    Ed25519KeyPair::from_seed_unchecked(&bytes(token)?).ok()
+fn key_pair(token: &str) -> Option<Ed25519KeyPair> {
+    Ed25519KeyPair::from_seed_unchecked(&decode_hex(token)?).ok()
 }
 
-fn bytes(digits: &str) -> Option<[u8; BYTES]> {
+fn decode_hex(digits: &str) -> Option<[u8; BYTES]> {
     HEXLOWER_PERMISSIVE.decode(digits.as_bytes()).ok()?.try_into().ok()
 }
 
@@ -59,7 +59,7 @@ impl FromStr for OperatorKey {
     type Err = OperatorKeyError;
 
     fn from_str(text: &str) -> Result<Self, OperatorKeyError> {
-        text.strip_prefix(PREFIX).and_then(bytes).map(Self).ok_or(OperatorKeyError)
+        text.strip_prefix(PREFIX).and_then(decode_hex).map(Self).ok_or(OperatorKeyError)
     }
 }
 
@@ -73,7 +73,7 @@ mod tests {
 
     #[test]
     fn a_key_is_written_as_it_is_read_and_fits_one_token() {
-        let key = OperatorKey::of(TOKEN).unwrap();
+        let key = OperatorKey::from_token(TOKEN).unwrap();
         assert_eq!((key.to_string().as_str(), KEY.parse()), (KEY, Ok(key)));
         assert!(key.matches(TOKEN) && !key.matches(&TOKEN.replace('9', "8")) && !key.matches("short"));
         for wrong in ["", TOKEN, "ed25519:", &KEY[8..], &KEY[..70], &KEY.replace('b', "g")] {
@@ -83,10 +83,10 @@ mod tests {
 
     #[test]
     fn a_signature_is_of_one_token_and_one_message() {
-        let (key, signed) = (OperatorKey::of(TOKEN).unwrap(), signature(TOKEN, b"an order").unwrap());
-        assert!(key.has_signed(b"an order", &signed) && !key.has_signed(b"another", &signed));
-        let other = signature(&TOKEN.replace('9', "8"), b"an order").unwrap();
-        assert!(!key.has_signed(b"an order", &other) && !key.has_signed(b"an order", b""));
-        assert_eq!(signature("a word that somebody thought of", b"an order"), None);
+        let (key, signed) = (OperatorKey::from_token(TOKEN).unwrap(), sign(TOKEN, b"an order").unwrap());
+        assert!(key.verify(b"an order", &signed) && !key.verify(b"another", &signed));
+        let other = sign(&TOKEN.replace('9', "8"), b"an order").unwrap();
+        assert!(!key.verify(b"an order", &other) && !key.verify(b"an order", b""));
+        assert_eq!(sign("a word that somebody thought of", b"an order"), None);
     }
 }

@@ -34,7 +34,7 @@ impl RecordKind {
     }
 
     /// Returns the kind and the name of the record with this key; `None` if the key is not for a record.
-    pub fn of_key(key: &str) -> Option<(Self, &str)> {
+    pub fn from_key(key: &str) -> Option<(Self, &str)> {
         Self::ALL.into_iter().find_map(|kind| Some((kind, key.strip_prefix(kind.prefix())?)))
     }
 }

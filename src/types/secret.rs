@@ -20,8 +20,8 @@ impl Secret {
     /// Whether `offered` is the secret. The time this takes depends only on the length of `offered`: digests of equal
     /// length are compared to their end.
     pub fn matches(&self, offered: &[u8]) -> bool {
-        let (own, offered) = (digest(&SHA256, self.0.as_bytes()), digest(&SHA256, offered));
-        verify_slices_are_equal(own.as_ref(), offered.as_ref()).is_ok()
+        let (expected, offered) = (digest(&SHA256, self.0.as_bytes()), digest(&SHA256, offered));
+        verify_slices_are_equal(expected.as_ref(), offered.as_ref()).is_ok()
     }
 
     /// Returns the secret itself, to send it or compare it. Never display it.

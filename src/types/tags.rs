@@ -10,7 +10,7 @@ pub struct Tags(Arc<[(Box<str>, Box<str>)]>);
 pub const ZONE: &str = "zone";
 
 /// Tag for a member's second address, of the other IP version.
-pub const ALSO_AT: &str = "outrigger.also_at";
+pub const ALT_ADDRESS: &str = "outrigger.also_at";
 
 impl Tags {
     /// Sorts the tags by name. Of several with the same name, the last is kept.
@@ -31,7 +31,7 @@ impl Tags {
 
     /// Returns the value of `name`.
     pub fn get(&self, name: &str) -> Option<&str> {
-        self.iter().find(|(own, _)| *own == name).map(|(_, value)| value)
+        self.iter().find(|(key, _)| *key == name).map(|(_, value)| value)
     }
 
     /// Returns the value of the tag [`ZONE`].
@@ -39,9 +39,9 @@ impl Tags {
         self.get(ZONE)
     }
 
-    /// Whether all of `wanted` are present; true if `wanted` is empty.
-    pub fn contain(&self, wanted: &Self) -> bool {
-        wanted.iter().all(|(name, value)| self.get(name) == Some(value))
+    /// Whether all of `required` are present; true if `required` is empty.
+    pub fn contains_all(&self, required: &Self) -> bool {
+        required.iter().all(|(name, value)| self.get(name) == Some(value))
     }
 }
 
@@ -55,16 +55,16 @@ mod tests {
 
     #[test]
     fn everything_wanted_must_be_there() {
-        let own = tags(&[("zone", "a"), ("version", "v2")]);
-        for (wanted, contained) in [
+        let key = tags(&[("zone", "a"), ("version", "v2")]);
+        for (required, contained) in [
             (tags(&[]), true),
             (tags(&[("version", "v2")]), true),
             (tags(&[("version", "v2"), ("zone", "a")]), true),
             (tags(&[("version", "v1")]), false),
             (tags(&[("version", "v2"), ("tier", "x")]), false),
         ] {
-            assert_eq!(own.contain(&wanted), contained, "{wanted:?}");
+            assert_eq!(key.contains_all(&required), contained, "{required:?}");
         }
-        assert_eq!(own.zone(), Some("a"));
+        assert_eq!(key.zone(), Some("a"));
     }
 }

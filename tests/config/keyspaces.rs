@@ -19,7 +19,7 @@ fn text(spaces: &str) -> String {
 
 fn space(text: &str, name: &str) -> Option<Keyspace> {
     let store = valid(text).store?;
-    store.keyspaces.of(&format!("{name}/key")).map(|(_, space)| space)
+    store.keyspaces.for_key(&format!("{name}/key")).map(|(_, space)| space)
 }
 
 #[test]
@@ -36,7 +36,7 @@ fn a_quorum_is_most_of_the_replicas_unless_the_file_says_otherwise() {
     assert_eq!((uneven.spec.reads, uneven.spec.writes), (3, 1));
     // The keyspace is the part in front of the first slash.
     let store = valid(&text("{ a: {} }")).store.expect("it is there");
-    assert!(store.keyspaces.of("a").is_none() && store.keyspaces.of("ab/c").is_none());
+    assert!(store.keyspaces.for_key("a").is_none() && store.keyspaces.for_key("ab/c").is_none());
 }
 
 #[test]

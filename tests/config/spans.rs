@@ -97,13 +97,13 @@ fn variables_count_as_the_sdks_of_opentelemetry_read_them() {
         collector.headers.iter().map(|(name, value)| (name.as_str(), value.as_bytes())).collect();
     assert_eq!(headers, [("authorization", &b"Bearer x"[..]), ("x-tenant", b"a")]);
     assert_eq!((collector.timeout, collector.ca_file), (Duration::from_millis(2500), Some("/ca.pem".into())));
-    assert_eq!((rules.share, rules.follows_parent), (0.25, true));
+    assert_eq!((rules.sample_rate, rules.follows_parent), (0.25, true));
     assert_eq!(resource, [("service.name".into(), "shop".into()), ("zone".into(), "b,c".into())]);
 
     let export = "{ sample: 5%, follow_parent: false, headers: { x-tenant: mine }, resource: { zone: d }, timeout: 1s }";
     let SpanParams { rules, collector, resource } = read(export, &variables).0.unwrap();
     assert_eq!(
-        (rules.share, rules.follows_parent, collector.headers.len()),
+        (rules.sample_rate, rules.follows_parent, collector.headers.len()),
         (0.05, false, 1),
         "the file wins"
     );

@@ -6,14 +6,15 @@ use std::{collections::BTreeSet, net::SocketAddr, time::Duration};
 
 use outrigger::{
     membership::{
-        Facts, GossipKey, Health, MemberId, Profile, Speaks,
+        AppProtocol, Facts, GossipKey, Health, MemberId, Profile,
         core::{
             encryption::{
-                Keyring, OVERHEAD, Opener, Refused, Sealer, StreamPosition, Way, open_message, seal_message,
+                Direction, DropReason, Keyring, OVERHEAD, Opener, Sealer, StreamPosition, open_message,
+                seal_message,
             },
             machine::{Machine, Output, Setup},
-            message::{self, Question, SyncReply},
-            packet::{self, Knowledge, MAX_MEMBERS, MemberDigest, SwimState},
+            message::{self, SyncReply, SyncRequest},
+            packet::{self, FullState, MAX_MEMBERS, MemberDigest, SwimState},
             tuning::{MAX_PACKET, Tuning},
         },
     },
@@ -34,7 +35,7 @@ fn facts(node: &str) -> Facts {
         node: node.into(),
         service: "api".into(),
         endpoint: Some(([10, 0, 0, 1], 15006).into()),
-        speaks: Speaks::Auto,
+        speaks: AppProtocol::Auto,
         secured: true,
         weight: 1,
         tags: Tags::default(),
@@ -56,9 +57,9 @@ fn member(number: u8, now: Mono) -> Machine {
         id: MemberId(number.into()),
         generation: 1,
         address: address(number),
-        tuning: Tuning::of(Profile::Lan),
+        tuning: Tuning::for_profile(Profile::Lan),
         facts: facts(&format!("n{number}")),
-        said_at: 1,
+        published_at: 1,
         needs_proof: true,
         rng: fastrand::Rng::with_seed(number.into()),
     };
@@ -71,34 +72,34 @@ fn one_of_three(now: Mono) -> Machine {
     for other in [2, 3] {
         let own = member(other, now);
         let seen = MemberDigest {
-            id: own.own().id,
+            id: own.own_record().id,
             generation: 1,
             address: address(other),
             incarnation: 0,
             standing: SwimState::Alive,
         };
-        machine.record_verified(&seen, own.own().clone(), now);
+        machine.record_verified(&seen, own.own_record().clone(), now);
     }
     machine
 }
 
 /// Checks that all knowledge about others fits into this many received bytes, and that the member keeps running.
 fn check(machine: &mut Machine, bytes: usize, now: Mono) {
-    for output in machine.outputs() {
+    for output in machine.take_outputs() {
         if let Output::Send { packet, .. } = output {
             assert!(packet.len() <= MAX_PACKET, "{} bytes", packet.len());
-            assert!(packet::read(&packet).is_ok(), "it sends what cannot be read: {packet:?}");
+            assert!(packet::decode(&packet).is_ok(), "it sends what cannot be read: {packet:?}");
         }
     }
     // The smallest entry has 16 bytes: ID, generation and address.
     let most = (3 + bytes / 16).min(MAX_MEMBERS);
-    let Knowledge { members, facts } = machine.knowledge();
+    let FullState { members, facts } = machine.local_state();
     assert!(members.len() <= most && facts.len() <= most, "{} and {} of {most}", members.len(), facts.len());
     let view = machine.view(now);
     assert!(view.members.len() <= most);
     let ids: BTreeSet<MemberId> = view.members.iter().map(|member| member.id).collect();
     assert_eq!(ids.len(), view.members.len(), "a member is there twice");
-    assert_eq!(view.own, Some(machine.own().id));
+    assert_eq!(view.own, Some(machine.own_record().id));
 }
 
 /// Passes packets of a member with the key, each with its length in front, to a member that knows two others: a
@@ -112,16 +113,16 @@ pub(crate) fn gossip_packet(input: &[u8]) {
         let length = usize::from(u16::from_be_bytes(*length)).min(behind.len()).min(MAX_PACKET);
         let (packet, behind) = behind.split_at(length);
         rest = behind;
-        if let Ok((swim, items)) = packet::read(packet) {
-            let mut again = packet::begin(swim);
+        if let Ok((swim, items)) = packet::decode(packet) {
+            let mut again = packet::with_swim(swim);
             items.iter().for_each(|item| again.extend(item.encode()));
-            assert_eq!(packet::read(&again), Ok((swim, items)), "what was read can be sent on");
+            assert_eq!(packet::decode(&again), Ok((swim, items)), "what was read can be sent on");
         }
         // A member with the key can claim any ID, which is the first part of a message.
         let sender = packet.get(2..10).and_then(|id| id.try_into().ok()).map_or(2, u64::from_be_bytes);
-        let before = machine.knowledge();
+        let before = machine.local_state();
         if machine.receive(MemberId(sender), packet, now).is_err() {
-            assert_eq!(machine.knowledge(), before, "a packet that is refused has changed something");
+            assert_eq!(machine.local_state(), before, "a packet that is refused has changed something");
         }
         for _ in 0..STEPS {
             let Some(due) = machine.next_deadline() else { break };
@@ -166,9 +167,9 @@ pub(crate) fn gossip_envelope(input: &[u8]) {
     }
     assert_eq!(opener.open(&second, &ring), Ok((MemberId(7), b"the second packet".to_vec())));
     for seen in [&first, &second] {
-        assert_eq!(opener.open(seen, &ring), Err(Refused::Replay));
+        assert_eq!(opener.open(seen, &ring), Err(DropReason::Replay));
     }
-    assert_eq!(Opener::new("other").open(&second, &ring), Err(Refused::Seal));
+    assert_eq!(Opener::new("other").open(&second, &ring), Err(DropReason::Seal));
 }
 
 /// Parses a message on a TCP connection: it is only accepted at the position for which it was encrypted; with the key,
@@ -176,7 +177,7 @@ pub(crate) fn gossip_envelope(input: &[u8]) {
 /// contains.
 pub(crate) fn gossip_message(input: &[u8]) {
     let ring = keyring();
-    let place = StreamPosition { chance: &[3; 32], way: Way::Question, number: 0, cluster: "mesh" };
+    let place = StreamPosition { salt: &[3; 32], direction: Direction::Request, number: 0, cluster: "mesh" };
     let real = seal_message(b"who are you?", place, &ring).expect("a short message");
     assert_eq!(open_message(&real, place, &ring), Ok(b"who are you?".to_vec()));
     // The fuzzer traces comparisons, so it can find the real message.
@@ -184,23 +185,23 @@ pub(crate) fn gossip_message(input: &[u8]) {
         assert!(forged == real || open_message(forged, place, &ring).is_err());
     }
 
-    let question = message::read::<Question>(input);
+    let question = message::decode::<SyncRequest>(input);
     if let Ok(question) = &question {
-        assert_eq!(message::read(&message::write(question)).as_ref(), Ok(question));
+        assert_eq!(message::decode(&message::encode(question)).as_ref(), Ok(question));
     }
-    let answer = message::read::<SyncReply>(input);
+    let answer = message::decode::<SyncReply>(input);
     if let Ok(answer) = &answer {
-        assert_eq!(message::read(&message::write(answer)).as_ref(), Ok(answer));
+        assert_eq!(message::decode(&message::encode(answer)).as_ref(), Ok(answer));
     }
     let mut now = Mono::ZERO.after(Duration::from_secs(1));
     let mut machine = one_of_three(now);
     let from = match question {
-        Ok(Question::Everything(card, knowledge)) if knowledge.is_plausible() => {
+        Ok(SyncRequest::Everything(card, knowledge)) if knowledge.is_within_limits() => {
             machine.merge(knowledge, card.seen.id, now);
             card
         }
-        Ok(Question::Hello(card) | Question::Compare { card, .. }) => card,
-        Ok(Question::Everything(..) | Question::Keyring(_)) | Err(_) => return,
+        Ok(SyncRequest::Hello(card) | SyncRequest::Compare { card, .. }) => card,
+        Ok(SyncRequest::Everything(..) | SyncRequest::Keyring(_)) | Err(_) => return,
     };
     machine.record_verified(&from.seen, from.record, now);
     for _ in 0..STEPS {

@@ -19,7 +19,7 @@ use outrigger::{
         affinity::{AffinityParams, SessionId},
         balance::{HashOn, hash_key},
         deadline, fault,
-        retry::{self, LONGEST_RETRY_AFTER},
+        retry::{self, MAX_RETRY_AFTER},
         route::RequestView,
     },
     proxy::{
@@ -32,7 +32,7 @@ use outrigger::{
         path,
         tcp::{
             client_hello::HelloReader,
-            first_line::{self, FirstLine, LONGEST},
+            first_line::{self, FirstLine, MAX_LINE_LEN},
         },
     },
     telemetry::{Propagation, request_id, trace},
@@ -198,8 +198,8 @@ fn scan_requests(stream: &[u8], piece: usize) -> (Vec<u8>, u64, Rest) {
         held.extend_from_slice(piece);
         loop {
             let scan = scanner.scan(&held, &LIMITS);
-            assert!(scan.pass <= held.len());
-            passed.extend(held.drain(..scan.pass));
+            assert!(scan.accepted <= held.len());
+            passed.extend(held.drain(..scan.accepted));
             heads += scan.heads;
             rest = scan.rest;
             let Rest::Rewrite(length) = rest else { break };
@@ -229,7 +229,7 @@ pub(crate) fn h2_frames(input: &[u8]) {
             for piece in stream.chunks(size) {
                 sent = sent.and(watch.sent(piece, Mono::ZERO));
             }
-            (received, sent, watch.farewell())
+            (received, sent, watch.goaway_frame())
         };
         assert_eq!(watch(stream.len().max(1)), watch(size), "{role:?}");
     }
@@ -281,10 +281,10 @@ pub(crate) fn proxy_protocol(bytes: &[u8]) {
 
 /// Parses the first line of a redirected connection: once there is a result, more bytes do not change it.
 pub(crate) fn first_line(bytes: &[u8]) {
-    let bytes = &bytes[..bytes.len().min(LONGEST)];
-    let is_open = |said: &FirstLine<'_>| matches!(said, FirstLine::Begins | FirstLine::Unclear);
-    let first = (0..=bytes.len()).map(|end| first_line::read(&bytes[..end])).find(|said| !is_open(said));
-    let whole = first_line::read(bytes);
+    let bytes = &bytes[..bytes.len().min(MAX_LINE_LEN)];
+    let is_open = |said: &FirstLine<'_>| matches!(said, FirstLine::MaybeHttp | FirstLine::MaybeOther);
+    let first = (0..=bytes.len()).map(|end| first_line::parse(&bytes[..end])).find(|said| !is_open(said));
+    let whole = first_line::parse(bytes);
     match first {
         Some(first) => assert_eq!(first, whole),
         None => assert!(is_open(&whole)),
@@ -295,18 +295,18 @@ pub(crate) fn first_line(bytes: &[u8]) {
 /// parsed again with the same result. The same applies to responses.
 pub(crate) fn onward(bytes: &[u8]) {
     if let Some(answer) = bytes.first_chunk() {
-        let answer = ForwardResponse::read(*answer);
-        assert_eq!(ForwardResponse::read(answer.write()), answer);
+        let answer = ForwardResponse::decode(*answer);
+        assert_eq!(ForwardResponse::decode(answer.encode()), answer);
     }
     let Some(Ok(length)) = bytes.first_chunk().map(ForwardRequest::length) else { return };
     assert!(length <= MAX_HEADER);
-    let Some(Ok(wish)) = bytes.get(..length).map(ForwardRequest::read) else { return };
-    let again = ForwardRequest::read(&wish.write()).expect("what we write can be read");
+    let Some(Ok(wish)) = bytes.get(..length).map(ForwardRequest::decode) else { return };
+    let again = ForwardRequest::decode(&wish.encode()).expect("what we write can be read");
     match (wish, again) {
-        (ForwardRequest::Ask, ForwardRequest::Ask) => {}
+        (ForwardRequest::Query, ForwardRequest::Query) => {}
         (
-            ForwardRequest::Go { addresses, is_http },
-            ForwardRequest::Go { addresses: again, is_http: is_still },
+            ForwardRequest::Connect { addresses, is_http },
+            ForwardRequest::Connect { addresses: again, is_http: is_still },
         ) => {
             assert_eq!(is_http, is_still);
             assert_eq!(addresses.destination.port(), again.destination.port());
@@ -408,9 +408,9 @@ pub(crate) fn fields(value: &[u8]) {
         assert!(again <= left, "a deadline never grows: {left:?} became {again:?}");
     }
     if let Some(wait) = retry::retry_after(value, &mut rng) {
-        assert!(wait <= LONGEST_RETRY_AFTER.mul_f64(1.5));
+        assert!(wait <= MAX_RETRY_AFTER.mul_f64(1.5));
     }
-    assert!(retry::pushback(value).is_none_or(|wait| wait <= LONGEST_RETRY_AFTER));
+    assert!(retry::pushback(value).is_none_or(|wait| wait <= MAX_RETRY_AFTER));
     assert!(fault::parse_delay(value).is_none_or(|delay| delay < Duration::from_secs(1_000_000_000)));
     assert!(
         fault::parse_abort(value).is_none_or(|status| status.is_client_error() || status.is_server_error())
@@ -426,10 +426,10 @@ pub(crate) fn fields(value: &[u8]) {
     let mut headers = HeaderMap::new();
     headers.insert("cookie", cookie);
     let affinity = AffinityParams { cookie: "sid".into(), ttl: None, path: "/".into() };
-    if let Some(session) = affinity.asked_for(&headers) {
+    if let Some(session) = affinity.requested_session(&headers) {
         let set = affinity.set_cookie(session).expect("hexadecimal digits");
         headers.insert("cookie", set);
-        assert_eq!(affinity.asked_for(&headers), Some(session));
+        assert_eq!(affinity.requested_session(&headers), Some(session));
     }
     assert_ne!(SessionId::of("a"), SessionId::of("b"));
     let query = std::str::from_utf8(value).ok();

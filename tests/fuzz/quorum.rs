@@ -8,10 +8,12 @@ use outrigger::{
         Token, bodies,
         core::key::Key,
         quorum_core::{
-            clock::MOST_AHEAD,
+            clock::MAX_AHEAD_MS,
             machine::Machine,
             record::Record,
-            rules::{DiskChange, Input, Level, Loaded, Now, Output, Reach, Rules, Specs, Want},
+            rules::{
+                DiskChange, Input, Level, Loaded, Now, Output, QuorumRequest, Reachability, Rules, Specs,
+            },
         },
     },
     types::Mono,
@@ -28,7 +30,7 @@ pub(crate) fn store_quorum(input: &[u8]) {
     let new = |loaded, now| Machine::new(1, 9, Rules::default(), Specs::new(), loaded, now);
     let mut machine = new(Loaded::default(), now);
     let mut disk = BTreeMap::new();
-    machine.handle(Input::Peers([1, 2, 3].map(|node| (node, Reach::There)).to_vec()), now);
+    machine.handle(Input::Peers([1, 2, 3].map(|node| (node, Reachability::Reachable)).to_vec()), now);
     settle(&mut machine, &mut disk, now);
     let key = Key::new("a/1").expect("a key");
     let mut rest = input;
@@ -40,7 +42,7 @@ pub(crate) fn store_quorum(input: &[u8]) {
         if let Some(packet) = bodies::packet(word) {
             machine.handle(Input::Received(u64::from(from % 3) + 2, packet), now);
         }
-        machine.handle(Input::Asked(1, Want::Get(key.clone()), Level::Eventual), now);
+        machine.handle(Input::Request(1, QuorumRequest::Get(key.clone()), Level::Eventual), now);
         settle(&mut machine, &mut disk, now);
         now.mono = now.mono.max(machine.next_deadline());
         machine.advance(now);
@@ -52,7 +54,7 @@ pub(crate) fn store_quorum(input: &[u8]) {
         all.map(|(key, kept)| (key.clone(), kept.record.clone())).collect()
     };
     let records = of(&machine);
-    assert!(records.iter().all(|(_, record)| record.stamp.ms <= now.wall_ms + MOST_AHEAD));
+    assert!(records.iter().all(|(_, record)| record.stamp.ms <= now.wall_ms + MAX_AHEAD_MS));
     assert_eq!(records.len(), machine.table().len());
     assert!(of(&again) == records, "its disk has something else");
 }
@@ -63,18 +65,18 @@ fn settle(machine: &mut Machine, disk: &mut BTreeMap<String, DiskChange>, now: N
     loop {
         while let Some(output) = machine.poll() {
             match output {
-                Output::Send(..) | Output::Answer(..) => said += 1,
+                Output::Send(..) | Output::Reply(..) => said += 1,
             }
             assert!(said <= MOST_SAID, "it does not come to an end");
         }
-        let Some((number, changes)) = machine.batch() else { return };
+        let Some((number, changes)) = machine.take_batch() else { return };
         for change in changes {
             let name = match &change {
                 DiskChange::Record(key, _) => format!("record {}", key.as_str()),
                 DiskChange::Hint(number, _) => format!("hint {number}"),
                 DiskChange::Op(op, _) => format!("op {op:?}"),
                 DiskChange::Ring(_) => "ring".to_owned(),
-                DiskChange::Together(_) => "together".to_owned(),
+                DiskChange::MajorityContact(_) => "together".to_owned(),
             };
             disk.insert(name, change);
         }

@@ -12,7 +12,7 @@ use outrigger::{
         bodies,
         core::{
             bootstrap::{
-                Bootstrap, Config, DiskState, Expect, Input, LivePeer, Me, Output, SeedList, StoreId,
+                Bootstrap, Config, DiskState, Expect, Input, LivePeer, LocalNode, Output, SeedList, StoreId,
             },
             command::{Command, Request},
             key::Revision,
@@ -108,20 +108,20 @@ pub(crate) fn store_bodies(input: &[u8]) {
 /// Passes messages of other nodes, each with its length in front, to a node that bootstraps a store: it keeps running,
 /// never changes to another store except for a later epoch of the same one, and sends only a few messages to each node.
 pub(crate) fn store_founding(input: &[u8]) {
-    let me = Me { node: 1, eligible: true, is_seed: true };
+    let me = LocalNode { node: 1, eligible: true, is_seed: true };
     let seeds = SeedList { count: 3, digest: 7 };
     let expect = Expect::from_count(3).expect("three are a number of voters");
-    let config = Config { expect, settle: Duration::from_millis(1), seeds };
+    let config = Config { expect, settle_time: Duration::from_millis(1), seeds };
     let mut now = Mono::ZERO.after(Duration::from_secs(1));
     let mut machine = Bootstrap::new(me, config, DiskState::default(), fastrand::Rng::with_seed(1), now);
     let other = |node| LivePeer { node, eligible: true, founded: None, since: Mono::ZERO, is_seed: true };
-    machine.handle(Input::Known([2, 3].map(other).to_vec()), now);
+    machine.handle(Input::Peers([2, 3].map(other).to_vec()), now);
     let mut store: Option<StoreId> = None;
     let mut rest = input;
     while let Some((&[from, length], behind)) = rest.split_first_chunk::<2>() {
         let (word, behind) = behind.split_at(usize::from(length).min(behind.len()));
         rest = behind;
-        if let Some(message) = bodies::founding(word) {
+        if let Some(message) = bodies::bootstrap_message(word) {
             machine.handle(Input::Received { from: u64::from(from % 4), message }, now);
         }
         let mut said = 0;
@@ -129,7 +129,7 @@ pub(crate) fn store_founding(input: &[u8]) {
             match output {
                 Output::Persist { number, .. } => machine.handle(Input::Persisted(number), now),
                 Output::Join(_)
-                | Output::Found(_)
+                | Output::Start(_)
                 | Output::Send { .. }
                 | Output::Conflict(_)
                 | Output::Superseded(_) => {}
@@ -165,13 +165,14 @@ pub(crate) fn rpc_head(input: &[u8]) {
         let mut values = headers.get_all(name).iter();
         values.next().filter(|_| values.next().is_none()).and_then(|value| value.to_str().ok())
     };
-    if let Ok((from, limit)) = rpc::read_head(&headers, "mesh", 7) {
+    if let Ok((from, limit)) = rpc::parse_call_headers(&headers, "mesh", 7) {
         assert!(
             once("outrigger-cluster") == Some("mesh")
                 && once("outrigger-to").is_some_and(|to| to.ends_with('7'))
         );
         assert!(
-            once("outrigger-from").and_then(|text| text.parse().ok()) == Some(from) && limit <= rpc::LONGEST
+            once("outrigger-from").and_then(|text| text.parse().ok()) == Some(from)
+                && limit <= rpc::MAX_CALL_DURATION
         );
     }
     if let Some((method, _)) = input.split_first().and_then(|(length, rest)| {

@@ -5,7 +5,7 @@ use std::{fs, os::unix::fs::PermissionsExt as _, sync::Arc, time::SystemTime};
 
 use outrigger::{
     identity::{Material, MeshTls, PemFiles, TlsVersion},
-    membership::{Facts, GossipKey, Health, Lookup, Membership, Params, Profile, Seed, Speaks},
+    membership::{AppProtocol, Facts, GossipKey, Health, Lookup, Membership, Params, Profile, Seed},
     rt::{Drain, Phase},
     telemetry::metrics::Registry,
     types::{Tags, TrustDomain},
@@ -189,7 +189,7 @@ fn facts(service: &str, app: &App) -> Facts {
         node: "liar".into(),
         service: service.into(),
         endpoint: Some(app.address),
-        speaks: Speaks::Http1,
+        speaks: AppProtocol::Http1,
         secured: true,
         weight: 1,
         tags: Tags::default(),
@@ -209,8 +209,8 @@ async fn member_of_batch(join: &str, authority: &Authority) -> Membership {
         chain: shown.chain.into_bytes(),
         key: shown.key.into_bytes(),
         roots: authority.root().into_bytes(),
-        lists: Vec::new(),
-        others: Vec::new(),
+        crls: Vec::new(),
+        federated: Vec::new(),
     };
     let domain = TrustDomain::default();
     let own = domain.service("batch").expect("a name");

@@ -12,14 +12,14 @@ use std::{
 
 use outrigger::{
     identity::{
-        AuthorityCall, Material, PemFiles,
+        AuthorityClientTls, Material, PemFiles,
         ca::{JoinToken, KeyRequest},
     },
     net::{
         self, Stream,
         tls::{self, TlsTarget},
     },
-    peer::{CertificateSource, Proof, Wanted},
+    peer::{CertificateRequest, CertificateSource, Credential},
     types::{EndpointAddress, SpiffeId, TrustDomain},
 };
 use serde_json::{Value, json};
@@ -108,14 +108,14 @@ impl Desk {
     }
 
     /// Opens a connection and verifies the identity of the authority.
-    async fn call(&self, call: &AuthorityCall) -> Option<Stream> {
+    async fn call(&self, call: &AuthorityClientTls) -> Option<Stream> {
         let stream = net::dial(&EndpointAddress::Tcp(self.address), LIMIT).await.ok()?;
         tls::connect(stream, TlsTarget::Authority(call), outrigger::identity::Alpn::Http1, LIMIT).await.ok()
     }
 
     /// Sends these bytes; returns status and body of the response.
     async fn raw(&self, token: &JoinToken, bytes: &[u8]) -> (u16, String) {
-        let call = AuthorityCall::joining(&TrustDomain::default(), token.pins()).unwrap();
+        let call = AuthorityClientTls::joining(&TrustDomain::default(), token.pins()).unwrap();
         let mut stream = self.call(&call).await.expect("the authority is there");
         // The authority may respond before it has read everything.
         let _ = stream.write_all(bytes).await;
@@ -146,8 +146,8 @@ fn request(service: &str, token: &str) -> String {
     json!({ "csr": csr, "node": "x", "token": token }).to_string()
 }
 
-fn wanted(service: &str) -> Wanted {
-    Wanted {
+fn wanted(service: &str) -> CertificateRequest {
+    CertificateRequest {
         domain: TrustDomain::default(),
         own: identity(service),
         node: Some("x".parse().unwrap()),
@@ -221,13 +221,13 @@ async fn whoever_is_not_the_pinned_authority_is_told_no_token() {
     let other = Desk::new();
     let _holder = Sidecar::start(desk.holder()).await;
     let foreign = other.token("api");
-    let call = AuthorityCall::joining(&TrustDomain::default(), foreign.pins()).unwrap();
+    let call = AuthorityClientTls::joining(&TrustDomain::default(), foreign.pins()).unwrap();
     assert!(desk.call(&call).await.is_none());
     // A service of the mesh is not accepted as the authority, although the same root signed its certificate.
     let own = desk.token("api");
     desk.write_token("web", &desk.token("web").reveal());
     let elsewhere = Sidecar::start(desk.member("web")).await;
-    let call = AuthorityCall::joining(&TrustDomain::default(), own.pins()).unwrap();
+    let call = AuthorityClientTls::joining(&TrustDomain::default(), own.pins()).unwrap();
     let stream = net::dial(&EndpointAddress::Tcp(elsewhere.inbound()), LIMIT).await.unwrap();
     let alpn = outrigger::identity::Alpn::Http1;
     assert!(tls::connect(stream, TlsTarget::Authority(&call), alpn, LIMIT).await.is_err());
@@ -239,16 +239,16 @@ async fn a_certificate_is_renewed_until_it_is_revoked() {
     let holder = Sidecar::start(desk.holder()).await;
     let source = CertificateSource::Remote(desk.servers());
     let token = desk.token("api");
-    let files = source.certificate(Proof::Token(&token), &wanted("api")).await.unwrap().files;
+    let files = source.certificate(Credential::Token(&token), &wanted("api")).await.unwrap().files;
     let first = material(&files, "api");
-    let files = source.certificate(Proof::Member(&first), &wanted("api")).await.unwrap().files;
-    assert_ne!(material(&files, "api").leaf.facts.serial, first.leaf.facts.serial);
+    let files = source.certificate(Credential::Member(&first), &wanted("api")).await.unwrap().files;
+    assert_ne!(material(&files, "api").leaf.info.serial, first.leaf.info.serial);
     let bundle = source.bundle(&first, &files.roots).await.unwrap();
     assert_eq!(bundle.bundle.as_bytes(), files.roots);
-    let stolen = source.certificate(Proof::Member(&first), &wanted("web")).await.unwrap_err();
+    let stolen = source.certificate(Credential::Member(&first), &wanted("web")).await.unwrap_err();
     assert!(stolen.is_refused(), "a request for another identity: {stolen}");
-    desk.ca(&["revoke", &first.leaf.facts.serial]);
-    let refused = source.certificate(Proof::Member(&first), &wanted("api")).await.unwrap_err();
+    desk.ca(&["revoke", &first.leaf.info.serial]);
+    let refused = source.certificate(Credential::Member(&first), &wanted("api")).await.unwrap_err();
     assert!(refused.is_refused(), "at once, whatever list is in force: {refused}");
     eventually("its bearer hears no more either", async || {
         let looked = source.bundle(&first, &files.roots).await;
@@ -290,7 +290,7 @@ async fn clients_that_stall_are_left_behind_while_others_are_served() {
     let holder = Sidecar::start(desk.holder()).await;
     let token = desk.token("api");
     let mut silent = tokio::net::TcpStream::connect(desk.address).await.unwrap();
-    let call = AuthorityCall::joining(&TrustDomain::default(), token.pins()).unwrap();
+    let call = AuthorityClientTls::joining(&TrustDomain::default(), token.pins()).unwrap();
     let mut slow = desk.call(&call).await.unwrap();
     slow.write_all(b"POST /v1/certificates HTTP/1.1\r\nhost: ca\r\ncontent-length: 9\r\n\r\n{")
         .await

@@ -6,9 +6,9 @@ use std::net::{Ipv6Addr, SocketAddr, TcpListener};
 use std::{net::IpAddr, time::Duration};
 
 use outrigger::{
-    net::{own_address, proxy_protocol::Addresses},
+    net::{proxy_protocol::Addresses, routable_address},
     proxy::onward::{ForwardRequest, ForwardResponse, ForwardResult},
-    snapshot::Said,
+    snapshot::AcceptedPorts,
 };
 use serde_json::{Value, json};
 
@@ -85,14 +85,14 @@ async fn go(
 ) -> (ForwardResponse, Client<Secure>) {
     let addresses = Addresses { source: "10.0.0.9:40000".parse().unwrap(), destination };
     let mut client = Client::over(dialer.connect(sidecar.inbound()).await.expect("a handshake"));
-    client.send(ForwardRequest::Go { addresses, is_http }.write()).await;
+    client.send(ForwardRequest::Connect { addresses, is_http }.encode()).await;
     let answer = client.bytes(4).await;
-    (ForwardResponse::read(answer.try_into().unwrap()), client)
+    (ForwardResponse::decode(answer.try_into().unwrap()), client)
 }
 
 /// Returns an external address of this machine, if it has one.
 fn own() -> Option<IpAddr> {
-    own_address(SocketAddr::from(([0, 0, 0, 0], 0)))
+    routable_address(SocketAddr::from(([0, 0, 0, 0], 0)))
 }
 
 #[tokio::test]
@@ -105,7 +105,10 @@ async fn a_connection_that_says_where_it_goes_reaches_the_application() {
     let application = Some(requests.address.port());
     assert_eq!(
         answer,
-        ForwardResponse { fate: ForwardResult::Taken, said: Said::Takes { application, others: true } }
+        ForwardResponse {
+            result: ForwardResult::Accepted,
+            accepted_ports: AcceptedPorts::Ports { application, other_ports: true }
+        }
     );
     client.send("GET /onward HTTP/1.1\r\nhost: api\r\n\r\n").await;
     assert_eq!(client.response().await.text(), "hello");
@@ -113,7 +116,7 @@ async fn a_connection_that_says_where_it_goes_reaches_the_application() {
 
     let (sidecar, dialer) = strict(&bytes, json!({})).await;
     let (answer, mut client) = go(&dialer, &sidecar, SocketAddr::new(own, bytes.address.port()), false).await;
-    assert_eq!(answer.fate, ForwardResult::Taken);
+    assert_eq!(answer.result, ForwardResult::Accepted);
     client.send(b"\x16\x03bytes").await;
     assert_eq!(client.bytes(7).await, b"\x16\x03bytes");
 }
@@ -124,13 +127,13 @@ async fn what_is_closed_to_others_stays_closed_to_those_who_say_where_they_go() 
     let (sidecar, dialer) = strict(&app, json!({})).await;
     // This application only listens on loopback, which other machines must not reach.
     let (answer, _) = go(&dialer, &sidecar, app.address, false).await;
-    assert_eq!(answer.fate, ForwardResult::Elsewhere);
+    assert_eq!(answer.result, ForwardResult::Bypass);
     let Some(own) = own() else { return };
     let rules = json!({ "intentions": { "rules": [{ "source": "shop", "action": "allow" }] } });
     let (sidecar, dialer) = strict(&app, rules).await;
     for port in [app.address.port(), 9] {
         let (answer, _) = go(&dialer, &sidecar, SocketAddr::new(own, port), false).await;
-        assert_eq!(answer.fate, ForwardResult::Denied);
+        assert_eq!(answer.result, ForwardResult::Denied);
     }
 }
 

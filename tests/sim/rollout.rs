@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use outrigger::{
     policy::rollout::{
-        Numbers, Ring, Rollout, RolloutChange, RolloutState,
+        RequestStats, Ring, Rollout, RolloutChange, RolloutState,
         ring::{Presence, RingMonitor, Sidecar, SidecarReport},
     },
     types::Mono,
@@ -31,7 +31,7 @@ struct Node {
     rate: u64,
     /// Seconds by which it lags behind the store.
     late: u64,
-    all: Numbers,
+    all: RequestStats,
     /// Second in which it started to use the change.
     since: Option<u64>,
 }
@@ -58,7 +58,7 @@ impl World {
             name: format!("web-{at}"),
             rate: 5 + rng.u64(..40),
             late: rng.u64(..3),
-            all: Numbers::default(),
+            all: RequestStats::default(),
             since: None,
         };
         let nodes: Vec<Node> = (0..3 + seed as usize % 60).map(node).collect();
@@ -76,7 +76,7 @@ impl World {
             max_error_percent: 1.0,
             max_p99_ms: None,
             min_requests: 50,
-            before: Numbers::default(),
+            before: RequestStats::default(),
             passed: Vec::new(),
             state: RolloutState::Running,
             reason: None,
@@ -97,12 +97,12 @@ impl World {
         for at in 0..self.nodes.len() {
             let (late, name) = (self.nodes[at].late, self.nodes[at].name.clone());
             let (_, known) = self.known(second, late);
-            let serves = known.state == RolloutState::Done || known.reaches(&name);
+            let serves = known.state == RolloutState::Done || known.applies_to(&name);
             let node = &mut self.nodes[at];
             node.since = if serves { node.since.or(Some(second)) } else { None };
             let share = if serves && self.effect == Effect::Errors { 0.3 } else { 0.002 };
             let errors = (0..node.rate).filter(|_| self.rng.f64() < share).count() as u64;
-            node.all.add(&Numbers {
+            node.all.add(&RequestStats {
                 requests: node.rate,
                 errors,
                 refused: 0,
@@ -115,7 +115,7 @@ impl World {
     fn lead(&mut self, at: usize, second: u64, late: u64) {
         let (revision, rollout) = self.known(second, late);
         let rollout = rollout.clone();
-        if !rollout.state.is_under_way() {
+        if !rollout.state.is_in_progress() {
             return;
         }
         let now = Mono::from_nanos(second * 1_000_000_000);
@@ -128,16 +128,16 @@ impl World {
             let is_dead = self.effect == Effect::Death && suffers(node, 5);
             let is_mute = *silent || is_dead || self.effect == Effect::Silence && suffers(node, 0);
             let revision = self.known(second, node.late).0 as u64;
-            let told = SidecarReport { all: &node.all, revision, left_out: &left_out };
+            let told = SidecarReport { totals: &node.all, revision, ignored: &left_out };
             Sidecar {
                 node: &node.name,
-                life: 1,
-                presence: if is_dead { Presence::Dead } else { Presence::Here },
-                told: (!is_mute).then_some(told),
+                incarnation: 1,
+                presence: if is_dead { Presence::Dead } else { Presence::Alive },
+                report: (!is_mute).then_some(told),
             }
         });
         let decision = watched.evaluate(&rollout, sidecars, now);
-        if let Some(next) = rollout.after(&decision, watched.figures())
+        if let Some(next) = rollout.apply(&decision, watched.figures())
             && revision + 1 == self.log.len()
         {
             self.log.push((second, next));
@@ -162,7 +162,7 @@ impl World {
                 self.lead(1 - leads, second, 2);
             }
             let (_, last) = &self.log[self.log.len() - 1];
-            if !last.state.is_under_way() {
+            if !last.state.is_in_progress() {
                 return (last.state, most, self.log.iter().map(|(_, state)| state.ring).collect());
             }
             most = most.max(self.nodes.iter().filter(|node| node.since.is_some()).count());

@@ -11,11 +11,11 @@ use std::{
 
 use outrigger::{
     membership::{
-        Facts, Health, MemberId, MemberState, MembershipView, Profile, Speaks,
+        AppProtocol, Facts, Health, MemberId, MemberState, MembershipView, Profile,
         core::{
             encryption::OVERHEAD,
             machine::{Event, Machine, Output, Setup},
-            packet::Knowledge,
+            packet::FullState,
             tuning::Tuning,
         },
     },
@@ -90,7 +90,7 @@ enum Happening {
     Block { node: usize },
     Unblock { node: usize },
     Compare { node: usize },
-    Knowledge { to: usize, from: usize, knowledge: Box<Knowledge>, answer: bool },
+    Knowledge { to: usize, from: usize, knowledge: Box<FullState>, answer: bool },
 }
 
 /// An event at a member.
@@ -141,7 +141,7 @@ fn facts(node: usize) -> Facts {
         node: format!("node-{node}").into(),
         service: "api".into(),
         endpoint: Some(([10, 0, (node >> 8) as u8, node as u8], 15006).into()),
-        speaks: Speaks::Auto,
+        speaks: AppProtocol::Auto,
         secured: true,
         weight: 1,
         tags: Tags::new([("zone".to_owned(), "a".to_owned()), ("version".to_owned(), "v1".to_owned())]),
@@ -181,9 +181,9 @@ impl Mesh {
     /// Creates members that all know each other and have no updates to send.
     pub(crate) fn formed(count: usize, layer: Layer, network: Network, seed: u64) -> Self {
         let mut mesh = Self::new(count, layer, network, seed);
-        let mut all = Knowledge::default();
+        let mut all = FullState::default();
         for node in &mesh.nodes {
-            let own = node.machine.knowledge();
+            let own = node.machine.local_state();
             all.members.extend(own.members);
             all.facts.extend(own.facts);
         }
@@ -209,9 +209,9 @@ impl Mesh {
             id: id(node),
             generation,
             address: address(node),
-            tuning: Tuning { lifeguard, ..Tuning::of(Profile::Lan) },
+            tuning: Tuning { lifeguard, ..Tuning::for_profile(Profile::Lan) },
             facts: facts(node),
-            said_at: 0,
+            published_at: 0,
             needs_proof: false,
             rng: self.rng.fork(),
         };
@@ -268,7 +268,7 @@ impl Mesh {
         for _ in 0..5 {
             self.run(Duration::from_millis(200));
             let now = self.now;
-            self.nodes[node].machine.leave_again(now);
+            self.nodes[node].machine.repeat_leave(now);
             self.after(node);
         }
         self.kill(node);
@@ -300,7 +300,7 @@ impl Mesh {
 
     /// Changes the facts that a member publishes about itself.
     pub(crate) fn say(&mut self, node: usize, weight: u16) {
-        let mut facts = self.nodes[node].machine.own().facts.clone();
+        let mut facts = self.nodes[node].machine.own_record().facts.clone();
         facts.weight = weight;
         self.nodes[node].machine.set_facts(facts, 0);
     }
@@ -335,7 +335,7 @@ impl Mesh {
         let up: Vec<usize> = self.up().collect();
         let agrees = |node: usize| {
             let machine = &self.nodes[node].machine;
-            machine.others() + 1 == up.len()
+            machine.num_peers() + 1 == up.len()
                 && up.iter().all(|other| {
                     let known = *other == node || machine.facts(id(*other)).is_some();
                     known && self.state(node, *other) == Some(MemberState::Alive)
@@ -475,13 +475,13 @@ impl Mesh {
                     return;
                 }
                 if !self.nodes[node].blocked
-                    && let Some((_, address)) = self.nodes[node].machine.companion()
+                    && let Some((_, address)) = self.nodes[node].machine.random_peer()
                     && let Some(other) = self.by_address.get(&address).copied()
                 {
                     self.compare(node, other);
                 }
-                let others = self.nodes[node].machine.others();
-                let interval = Tuning::of(Profile::Lan).push_pull(others + 1);
+                let others = self.nodes[node].machine.num_peers();
+                let interval = Tuning::for_profile(Profile::Lan).push_pull(others + 1);
                 self.happen(interval, Happening::Compare { node });
             }
             Happening::Knowledge { to, from, knowledge, answer } => {
@@ -510,7 +510,7 @@ impl Mesh {
     }
 
     fn tell(&mut self, from: usize, to: usize, answer: bool) {
-        let knowledge = Box::new(self.nodes[from].machine.knowledge());
+        let knowledge = Box::new(self.nodes[from].machine.local_state());
         self.nodes[from].sent += postcard::to_allocvec(&knowledge).unwrap().len() as u64;
         let delay = self.chance(self.network.delay.clone());
         self.happen(delay * 3, Happening::Knowledge { to, from, knowledge, answer });
@@ -527,7 +527,7 @@ impl Mesh {
 
     /// Executes the outputs of a member's state machine.
     fn after(&mut self, node: usize) {
-        for output in self.nodes[node].machine.outputs() {
+        for output in self.nodes[node].machine.take_outputs() {
             match output {
                 Output::Send { to, packet } => {
                     let state = &mut self.nodes[node];

@@ -15,9 +15,9 @@ use crate::{
 
 /// One key.
 pub(super) fn entry(key: &Key, found: &Versioned) -> Value {
-    let mut told = json!({ "apiVersion": API, "kind": "KeyValue" });
-    extend(&mut told, item(key, found));
-    told
+    let mut document = json!({ "apiVersion": API, "kind": "KeyValue" });
+    extend(&mut document, item(key, found));
+    document
 }
 
 /// A page of keys; `next` is the value of `after` for the next page.
@@ -34,24 +34,24 @@ pub(super) fn page(page: &Page) -> Value {
 /// Changes, and the revision to continue from: `seen` if all changes fit into the response, else that of the last one in
 /// it. Large changes are split over several responses.
 pub(super) fn changes(changes: &[outcome::Change], seen: Revision) -> Value {
-    let told = &changes[..fitting(changes)];
-    let revision = if told.len() == changes.len() { Some(seen) } else { None };
-    let last = told.last().map(|change| change.revision);
+    let included = &changes[..batch_len(changes)];
+    let revision = if included.len() == changes.len() { Some(seen) } else { None };
+    let last = included.last().map(|change| change.revision);
     json!({
         "apiVersion": API,
         "kind": "ChangeList",
         "revision": revision.max(last).unwrap_or_default(),
-        "items": told.iter().map(change).collect::<Vec<_>>(),
+        "items": included.iter().map(change).collect::<Vec<_>>(),
     })
 }
 
 /// Number of changes in one response: whole revisions, and at least the first one.
-fn fitting(changes: &[outcome::Change]) -> usize {
+fn batch_len(changes: &[outcome::Change]) -> usize {
     let (mut end, mut bytes) = (0, 0);
     for one_revision in changes.chunk_by(|one, next| one.revision == next.revision) {
         let values = one_revision.iter().filter_map(|change| change.after.as_ref());
         bytes += values.map(|after| after.value.len()).sum::<usize>();
-        if end > 0 && bytes > MOST_BYTES {
+        if end > 0 && bytes > MAX_BATCH_BYTES {
             break;
         }
         end += one_revision.len();
@@ -81,12 +81,12 @@ pub(super) fn transaction(
         "kind": "Transaction",
         "revision": revision,
         "held": held,
-        "results": operations.iter().zip(results).map(|(one, result)| done(one, result)).collect::<Vec<_>>(),
+        "results": operations.iter().zip(results).map(|(one, result)| operation_result(one, result)).collect::<Vec<_>>(),
     })
 }
 
-fn done(operation: &Operation, result: &OperationResult) -> Value {
-    let mut told = match operation {
+fn operation_result(operation: &Operation, result: &OperationResult) -> Value {
+    let mut document = match operation {
         Operation::Get(key) => json!({ "get": key }),
         Operation::Put { key, .. } => json!({ "put": key }),
         Operation::Delete(key) => json!({ "delete": key }),
@@ -94,16 +94,16 @@ fn done(operation: &Operation, result: &OperationResult) -> Value {
     };
     match result {
         OperationResult::Got(found) => {
-            told["found"] = found.as_ref().map_or(Value::Null, of_key);
+            document["found"] = found.as_ref().map_or(Value::Null, value_fields);
         }
         OperationResult::Put => {}
-        OperationResult::Deleted(keys) => told["deleted"] = (*keys).into(),
+        OperationResult::Deleted(keys) => document["deleted"] = (*keys).into(),
     }
-    told
+    document
 }
 
 fn change(change: &outcome::Change) -> Value {
-    let mut told = json!({
+    let mut document = json!({
         "change": if change.after.is_some() { "put" } else { "delete" },
         "key": change.key,
         "revision": change.revision,
@@ -112,9 +112,9 @@ fn change(change: &outcome::Change) -> Value {
         "previous": change.before.as_ref().map(|before| before.modified),
     });
     if let Some(after) = &change.after {
-        extend(&mut told, of_key(after));
+        extend(&mut document, value_fields(after));
     }
-    told
+    document
 }
 
 /// A time in the log.
@@ -126,12 +126,12 @@ pub(in crate::admin) fn time(at_ms: u64) -> Option<String> {
 }
 
 pub(in crate::admin) fn item(key: &Key, found: &Versioned) -> Value {
-    let mut told = json!({ "key": key });
-    extend(&mut told, of_key(found));
-    told
+    let mut document = json!({ "key": key });
+    extend(&mut document, value_fields(found));
+    document
 }
 
-pub(in crate::admin) fn of_key(found: &Versioned) -> Value {
+pub(in crate::admin) fn value_fields(found: &Versioned) -> Value {
     let (name, value) = value(&found.value);
     json!({
         name: value,
@@ -151,4 +151,4 @@ pub(super) fn value(bytes: &[u8]) -> (&'static str, String) {
 }
 
 /// Most bytes of values in one response to a watch, unless a single revision has more.
-const MOST_BYTES: usize = 4 << 20;
+const MAX_BATCH_BYTES: usize = 4 << 20;

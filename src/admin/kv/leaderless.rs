@@ -7,18 +7,19 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 
 use super::{
-    in_time_or, json,
-    parse::{key, named, no_key, value},
+    json,
+    parse::{display_key, key, key_not_found, value},
+    with_timeout_or,
 };
 use crate::{
     admin::{
         API, Problem,
         answer::{self, AdminResponse},
         body::parse,
-        query::{LARGEST_PAGE, Query},
+        query::{MAX_PAGE_SIZE, Query},
     },
     store::{
-        Consistency, Held, Quorum, Store, StoreError, Token,
+        Consistency, Quorum, StampedValue, Store, StoreError, Token,
         core::key::{Key, OpId},
         quorum::core::{clock::Stamp, rules::QuorumFailure},
     },
@@ -33,16 +34,16 @@ pub(super) fn of_query<'a>(store: &'a Store, query: &Query) -> Option<&'a Quorum
 /// The leaderless store, if it keeps the key in a body.
 pub(super) fn of_body<'a>(store: &'a Store, body: &[u8]) -> Option<&'a Quorum> {
     #[derive(Deserialize)]
-    struct About {
+    struct KeyOnly {
         key: String,
     }
     // Invalid bodies are reported when the whole body is parsed.
-    let about: About = serde_json::from_slice(body).ok()?;
-    store.quorum().filter(|quorum| quorum.keyspace(&about.key).is_some())
+    let parsed: KeyOnly = serde_json::from_slice(body).ok()?;
+    store.quorum().filter(|quorum| quorum.keyspace(&parsed.key).is_some())
 }
 
 /// Rejects other levels than `strong` for a write to the Raft store.
-pub(super) fn only_strong(query: &mut Query) -> Result<(), Problem> {
+pub(super) fn require_strong(query: &mut Query) -> Result<(), Problem> {
     match query.take("level").as_deref() {
         None | Some("strong") => Ok(()),
         Some(_) => {
@@ -56,24 +57,24 @@ pub(super) async fn read(quorum: &Quorum, mut query: Query) -> Result<AdminRespo
     let text = query.peek("key").or_else(|| query.peek("prefix")).unwrap_or_default().to_owned();
     let consistency = consistency(quorum, &text, &mut query)?;
     let Some(text) = query.take("key") else { return list(quorum, consistency, query).await };
-    query.end()?;
+    query.finish()?;
     let key = key(&text)?;
-    let got = in_time(quorum.get(&key, consistency)).await?;
+    let got = with_timeout(quorum.get(&key, consistency)).await?;
     let session = got.session.map(|session| Value::from(session.text()));
-    let Some(held) = got.found else {
-        let problem = no_key(&key);
+    let Some(held) = got.value else {
+        let problem = key_not_found(&key);
         return Err(match session {
             Some(session) => problem.with("session", session),
             None => problem,
         });
     };
-    let mut told = entry(&key, &held);
-    told["apiVersion"] = API.into();
-    told["kind"] = "KeyValue".into();
+    let mut document = entry(&key, &held);
+    document["apiVersion"] = API.into();
+    document["kind"] = "KeyValue".into();
     if let Some(session) = session {
-        told["session"] = session;
+        document["session"] = session;
     }
-    Ok(answer::ok(&told))
+    Ok(answer::ok(&document))
 }
 
 async fn list(
@@ -81,18 +82,18 @@ async fn list(
     consistency: Option<Consistency>,
     mut query: Query,
 ) -> Result<AdminResponse, Problem> {
-    let limit = query.take_limit()?.unwrap_or(LARGEST_PAGE);
+    let limit = query.take_limit()?.unwrap_or(MAX_PAGE_SIZE);
     let after = query.take("after").map(|after| key(&after)).transpose()?;
     let prefix = query.take("prefix").unwrap_or_default();
-    query.end()?;
-    let page = in_time(quorum.list(&prefix, after, limit, consistency)).await?;
-    let told = json!({
+    query.finish()?;
+    let page = with_timeout(quorum.list(&prefix, after, limit, consistency)).await?;
+    let document = json!({
         "apiVersion": API,
         "kind": "KeyValueList",
         "items": page.entries.iter().map(|(key, held)| entry(key, held)).collect::<Vec<_>>(),
         "next": page.next.as_ref().map(Key::as_str),
     });
-    Ok(answer::ok(&told))
+    Ok(answer::ok(&document))
 }
 
 #[derive(Deserialize)]
@@ -115,10 +116,10 @@ pub(super) async fn put(
     let expected = "{\"key\": ..., \"value\" or \"value_base64\": ...}";
     let Put { key: text, value: plain, value_base64, ttl, if_revision } = parse(body, expected)?;
     if ttl.is_some() || if_revision.is_some() {
-        return Err(refused(quorum, &text, "a write with `--cas` or a time to live").into());
+        return Err(unsupported(quorum, &text, "a write with `--cas` or a time to live").into());
     }
     let consistency = consistency(quorum, &text, &mut query)?;
-    query.end()?;
+    query.finish()?;
     let (key, value) = (key(&text)?, value(plain, value_base64.as_deref())?);
     write(quorum, op, (&key, Some(value)), consistency).await
 }
@@ -127,10 +128,10 @@ pub(super) async fn put(
 pub(super) async fn delete(quorum: &Quorum, mut query: Query, op: OpId) -> Result<AdminResponse, Problem> {
     let text = query.take("key").ok_or_else(|| Problem::bad_request("missing `?key=`"))?;
     if query.peek("if_revision").is_some() {
-        return Err(refused(quorum, &text, "a write with `--cas`").into());
+        return Err(unsupported(quorum, &text, "a write with `--cas`").into());
     }
     let consistency = consistency(quorum, &text, &mut query)?;
-    query.end()?;
+    query.finish()?;
     write(quorum, op, (&key(&text)?, None), consistency).await
 }
 
@@ -143,19 +144,19 @@ async fn write(
 ) -> Result<AdminResponse, Problem> {
     let verb = if value.is_some() { "put" } else { "delete" };
     let is_delete = value.is_none();
-    let written = in_time(quorum.put(op, key, value, consistency)).await;
-    let done = written.map(|written| {
-        let stamp = shown(written.found.stamp);
-        let mut told = json!({ "apiVersion": API, "kind": "Write", "stamp": stamp });
+    let written = with_timeout(quorum.put(op, key, value, consistency)).await;
+    let result = written.map(|written| {
+        let stamp = format_stamp(written.value.stamp);
+        let mut document = json!({ "apiVersion": API, "kind": "Write", "stamp": stamp });
         if is_delete {
-            told["deleted"] = written.found.existed.into();
+            document["deleted"] = written.value.existed.into();
         }
         if let Some(session) = written.session {
-            told["session"] = session.text().into();
+            document["session"] = session.text().into();
         }
-        (answer::ok(&told), stamp)
+        (answer::ok(&document), stamp)
     });
-    Ok(answer::outcome(&format!("{verb} {}", named(key)), done))
+    Ok(answer::with_outcome(&format!("{verb} {}", display_key(key)), result))
 }
 
 /// Parses `level` and `session`; `None` if both are missing. A session without a level implies the level `session`, and
@@ -175,19 +176,19 @@ fn consistency(quorum: &Quorum, text: &str, query: &mut Query) -> Result<Option<
                 || other.starts_with("at_least:")
                 || other.starts_with("within:") =>
         {
-            return Err(refused(quorum, text, "a read by `strong`, `lease`, age or revision").into());
+            return Err(unsupported(quorum, text, "a read by `strong`, `lease`, age or revision").into());
         }
         (Some(_), None) => return Err(Problem::bad_request("`level` must be quorum, session or eventual")),
     }))
 }
 
-fn refused(quorum: &Quorum, text: &str, what: &'static str) -> StoreError {
+fn unsupported(quorum: &Quorum, text: &str, what: &'static str) -> StoreError {
     let keyspace = quorum.keyspace(text).map_or(String::new(), |(name, _)| name.to_owned());
     StoreError::Keyspace { keyspace, what }
 }
 
-async fn in_time<T>(asking: impl Future<Output = Result<T, StoreError>>) -> Result<T, Problem> {
-    in_time_or(StoreError::Quorum(QuorumFailure::TimedOut), asking).await
+async fn with_timeout<T>(future: impl Future<Output = Result<T, StoreError>>) -> Result<T, Problem> {
+    with_timeout_or(StoreError::Quorum(QuorumFailure::TimedOut), future).await
 }
 
 /// HTTP status of a failed operation.
@@ -201,12 +202,12 @@ pub(super) fn status(failure: QuorumFailure) -> StatusCode {
     }
 }
 
-fn entry(key: &Key, held: &Held) -> Value {
+fn entry(key: &Key, held: &StampedValue) -> Value {
     let (name, value) = json::value(&held.value);
-    json!({ "key": key, name: value, "stamp": shown(held.stamp) })
+    json!({ "key": key, name: value, "stamp": format_stamp(held.stamp) })
 }
 
 /// Formats a stamp. Its numbers order the writes of one key by time.
-fn shown(Stamp { ms, count, writer }: Stamp) -> String {
+fn format_stamp(Stamp { ms, count, writer }: Stamp) -> String {
     format!("{ms}-{count}-{writer:016x}")
 }

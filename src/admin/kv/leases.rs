@@ -7,12 +7,12 @@ use hyper::body::Incoming;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use super::{in_time_or, parse::lifetime, repeat::Repeatable};
+use super::{parse::parse_ttl, repeat::IdempotencyKey, with_timeout_or};
 use crate::{
     admin::{
         API, Problem,
         answer::{self, AdminResponse},
-        body::{body, parse},
+        body::{parse, read_body},
         query::{Query, number},
     },
     store::{Leasable as _, Store, StoreError, core::key::LeaseId},
@@ -30,43 +30,43 @@ pub(in crate::admin) async fn grant(
     store: &Store,
     request: Request<Incoming>,
 ) -> Result<AdminResponse, Problem> {
-    Query::parse(request.uri().query())?.end()?;
-    let repeatable = Repeatable::of(request.headers())?;
-    let body = body(request).await?;
-    let written: Grant = parse(&body, "{\"ttl\": \"30s\"}")?;
-    let ttl = lifetime(&written.ttl)?;
-    let lease = in_time(store.grant(repeatable.op(&[b"grant", &body])?, ttl)).await?;
-    Ok(done(&lease_json(lease, ttl), format!("granted lease {}", lease.0)))
+    Query::parse(request.uri().query())?.finish()?;
+    let idempotency = IdempotencyKey::from_headers(request.headers())?;
+    let body = read_body(request).await?;
+    let parsed: Grant = parse(&body, "{\"ttl\": \"30s\"}")?;
+    let ttl = parse_ttl(&parsed.ttl)?;
+    let lease = with_timeout(store.grant(idempotency.op_id(&[b"grant", &body])?, ttl)).await?;
+    Ok(ok_with_detail(&lease_json(lease, ttl), format!("granted lease {}", lease.0)))
 }
 
 /// Keeps alive or revokes the lease whose ID is `name`.
-pub(in crate::admin) async fn one(
+pub(in crate::admin) async fn keep_alive_or_revoke(
     store: &Store,
     name: &str,
     request: Request<Incoming>,
 ) -> Result<AdminResponse, Problem> {
-    Query::parse(request.uri().query())?.end()?;
+    Query::parse(request.uri().query())?.finish()?;
     let lease = number(name).map(LeaseId);
     let lease = lease.ok_or_else(|| Problem::bad_request("the lease ID must be a number"))?;
-    let is_revoked = *request.method() == Method::DELETE;
-    body(request).await?;
-    if is_revoked {
-        let keys = in_time(store.revoke(Store::next_op()?, lease)).await?;
-        let told = json!({ "apiVersion": API, "kind": "Lease", "lease": lease, "keys": keys });
-        return Ok(done(&told, format!("revoked, {keys} keys deleted")));
+    let is_revoke = *request.method() == Method::DELETE;
+    read_body(request).await?;
+    if is_revoke {
+        let keys = with_timeout(store.revoke(Store::next_op()?, lease)).await?;
+        let document = json!({ "apiVersion": API, "kind": "Lease", "lease": lease, "keys": keys });
+        return Ok(ok_with_detail(&document, format!("revoked, {keys} keys deleted")));
     }
-    let ttl = in_time(store.keep_alive(lease)).await?;
-    Ok(done(&lease_json(lease, ttl), "kept alive".to_owned()))
+    let ttl = with_timeout(store.keep_alive(lease)).await?;
+    Ok(ok_with_detail(&lease_json(lease, ttl), "kept alive".to_owned()))
 }
 
 fn lease_json(lease: LeaseId, ttl: Duration) -> Value {
     json!({ "apiVersion": API, "kind": "Lease", "lease": lease, "ttl_seconds": ttl.as_secs_f64() })
 }
 
-fn done(told: &Value, came: String) -> AdminResponse {
-    answer::with_detail(answer::ok(told), came)
+fn ok_with_detail(document: &Value, detail: String) -> AdminResponse {
+    answer::with_detail(answer::ok(document), detail)
 }
 
-async fn in_time<T>(asking: impl Future<Output = Result<T, StoreError>>) -> Result<T, Problem> {
-    in_time_or(StoreError::TimedOut, asking).await
+async fn with_timeout<T>(future: impl Future<Output = Result<T, StoreError>>) -> Result<T, Problem> {
+    with_timeout_or(StoreError::TimedOut, future).await
 }

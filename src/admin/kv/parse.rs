@@ -9,12 +9,12 @@ use crate::{
     admin::{
         Problem, base64,
         body::parse,
-        query::{LARGEST_PAGE, Query, number},
+        query::{MAX_PAGE_SIZE, Query, number},
     },
     store::{
         Level, Scan,
         core::{
-            command::{Compare, Operand, Operation, Relation, Stay, Transaction},
+            command::{Compare, Lifetime, Operand, Operation, Relation, Transaction},
             key::{Key, LeaseId, Revision},
         },
     },
@@ -34,14 +34,14 @@ pub(super) enum KvRead {
 /// A write, with its description for the audit log.
 #[derive(Debug, PartialEq)]
 pub(super) struct KvWrite {
-    pub(super) ask: Ask,
+    pub(super) kind: WriteKind,
     pub(super) transaction: Transaction,
-    pub(super) named: String,
+    pub(super) description: String,
 }
 
 /// Form of the write, which determines the form of the response.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Ask {
+pub(super) enum WriteKind {
     Put,
     Delete,
     Transaction,
@@ -55,17 +55,17 @@ pub(super) fn read(mut query: Query) -> Result<KvRead, Problem> {
             let after = query.take_as("after", "a revision", number)?;
             let after = after
                 .ok_or_else(|| Problem::bad_request("a watch requires `after`, the last known revision"))?;
-            let wait = query.take_wait()?.unwrap_or(USUAL_WAIT);
+            let wait = query.take_wait()?.unwrap_or(DEFAULT_WAIT);
             KvRead::Watch { prefix, after: Revision(after), wait }
         }
         (None, None, prefix) => {
-            let limit = query.take_limit()?.unwrap_or(LARGEST_PAGE);
+            let limit = query.take_limit()?.unwrap_or(MAX_PAGE_SIZE);
             let after = query.take("after").map(|after| key(&after)).transpose()?;
             KvRead::Scan(Scan { prefix: prefix.unwrap_or_default(), after, limit }, level(&mut query)?)
         }
         _ => return Err(Problem::bad_request("use only one of `key`, `prefix` and `watch`")),
     };
-    query.end()?;
+    query.finish()?;
     Ok(read)
 }
 
@@ -74,10 +74,10 @@ pub(super) fn delete(mut query: Query) -> Result<KvWrite, Problem> {
     let key = query.take("key").ok_or_else(|| Problem::bad_request("missing `?key=`"))?;
     let key = self::key(&key)?;
     let if_revision = query.take_as("if_revision", "a revision", number)?;
-    query.end()?;
-    let named = format!("delete {}", named(&key));
+    query.finish()?;
+    let description = format!("delete {}", display_key(&key));
     let transaction = only_if(Transaction::delete(key.clone()), &key, if_revision);
-    Ok(KvWrite { ask: Ask::Delete, transaction, named })
+    Ok(KvWrite { kind: WriteKind::Delete, transaction, description })
 }
 
 /// Parses a body that sets one key.
@@ -89,19 +89,19 @@ pub(super) fn put(body: &[u8]) -> Result<KvWrite, Problem> {
     )?;
     let key = self::key(&key)?;
     let value = self::value(value, value_base64.as_deref())?;
-    let stay = stay(ttl.as_deref(), lease)?;
-    let named = format!("put {}", named(&key));
-    let transaction = only_if(Transaction::put(key.clone(), value, stay), &key, if_revision);
-    Ok(KvWrite { ask: Ask::Put, transaction, named })
+    let expiry = expiry(ttl.as_deref(), lease)?;
+    let description = format!("put {}", display_key(&key));
+    let transaction = only_if(Transaction::put(key.clone(), value, expiry), &key, if_revision);
+    Ok(KvWrite { kind: WriteKind::Put, transaction, description })
 }
 
 /// Sets one key without an expiry, or deletes it.
 pub(super) fn change(key: &Key, value: Option<Bytes>, if_revision: Option<u64>) -> KvWrite {
-    let (ask, transaction) = match value {
-        Some(value) => (Ask::Put, Transaction::put(key.clone(), value, Stay::Forever)),
-        None => (Ask::Delete, Transaction::delete(key.clone())),
+    let (kind, transaction) = match value {
+        Some(value) => (WriteKind::Put, Transaction::put(key.clone(), value, Lifetime::Forever)),
+        None => (WriteKind::Delete, Transaction::delete(key.clone())),
     };
-    KvWrite { ask, transaction: only_if(transaction, key, if_revision), named: named(key) }
+    KvWrite { kind, transaction: only_if(transaction, key, if_revision), description: display_key(key) }
 }
 
 /// Makes the transaction conditional on the revision, if there is one. It reads the key if the condition fails.
@@ -117,21 +117,21 @@ fn only_if(transaction: Transaction, key: &Key, revision: Option<u64>) -> Transa
 
 /// Parses a transaction: conditions, operations if all hold, and operations otherwise.
 pub(super) fn transaction(body: &[u8]) -> Result<KvWrite, Problem> {
-    let written: TransactionBody = parse(
+    let parsed: TransactionBody = parse(
         body,
         "{\"if\": [{\"key\": ..., \"revision\": 3}], \"then\": [{\"put\": {\"key\": ..., \"value\": ...}}], \"else\": \
          [{\"get\": ...}]}",
     )?;
-    let operations = |written: Vec<OperationBody>| {
-        written.into_iter().map(operation).collect::<Result<Vec<Operation>, Problem>>()
+    let operations = |parsed: Vec<OperationBody>| {
+        parsed.into_iter().map(operation).collect::<Result<Vec<Operation>, Problem>>()
     };
     let transaction = Transaction {
-        compare: written.compare.into_iter().map(compare).collect::<Result<_, _>>()?,
-        then: operations(written.then)?,
-        otherwise: operations(written.otherwise)?,
+        compare: parsed.compare.into_iter().map(compare).collect::<Result<_, _>>()?,
+        then: operations(parsed.then)?,
+        otherwise: operations(parsed.otherwise)?,
     };
-    let named = format!("transaction on {}", all_named(&transaction));
-    Ok(KvWrite { ask: Ask::Transaction, transaction, named })
+    let description = format!("transaction on {}", display_keys(&transaction));
+    Ok(KvWrite { kind: WriteKind::Transaction, transaction, description })
 }
 
 #[derive(Deserialize)]
@@ -160,7 +160,7 @@ struct TransactionBody {
 #[serde(deny_unknown_fields)]
 struct ComparisonBody {
     key: String,
-    #[serde(default = "equal", deserialize_with = "Relates::deserialize")]
+    #[serde(default = "equal", deserialize_with = "RelationDef::deserialize")]
     relation: Relation,
     revision: Option<u64>,
     created: Option<u64>,
@@ -176,7 +176,7 @@ const fn equal() -> Relation {
 /// JSON form of [`Relation`].
 #[derive(Deserialize)]
 #[serde(remote = "Relation", rename_all = "snake_case")]
-enum Relates {
+enum RelationDef {
     Equal,
     NotEqual,
     Less,
@@ -187,14 +187,14 @@ enum Relates {
 #[serde(rename_all = "snake_case")]
 enum OperationBody {
     Get(String),
-    Put(StepPut),
+    Put(PutOperationBody),
     Delete(String),
     DeletePrefix(String),
 }
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
-struct StepPut {
+struct PutOperationBody {
     key: String,
     value: Option<String>,
     value_base64: Option<String>,
@@ -202,28 +202,28 @@ struct StepPut {
     lease: Option<u64>,
 }
 
-fn compare(written: ComparisonBody) -> Result<Compare, Problem> {
-    let has_value = written.value.is_some() || written.value_base64.is_some();
-    let with = match (written.revision, written.created, written.version, has_value) {
+fn compare(parsed: ComparisonBody) -> Result<Compare, Problem> {
+    let has_value = parsed.value.is_some() || parsed.value_base64.is_some();
+    let with = match (parsed.revision, parsed.created, parsed.version, has_value) {
         (Some(revision), None, None, false) => Operand::Modified(Revision(revision)),
         (None, Some(created), None, false) => Operand::Created(Revision(created)),
         (None, None, Some(version), false) => Operand::Version(version),
-        (None, None, None, true) => Operand::Value(value(written.value, written.value_base64.as_deref())?),
+        (None, None, None, true) => Operand::Value(value(parsed.value, parsed.value_base64.as_deref())?),
         _ => {
             let detail = "a condition requires exactly one of `revision`, `created`, `version` and `value`";
             return Err(Problem::invalid(detail));
         }
     };
-    Ok(Compare { key: key(&written.key)?, relation: written.relation, with })
+    Ok(Compare { key: key(&parsed.key)?, relation: parsed.relation, with })
 }
 
-fn operation(written: OperationBody) -> Result<Operation, Problem> {
-    Ok(match written {
+fn operation(parsed: OperationBody) -> Result<Operation, Problem> {
+    Ok(match parsed {
         OperationBody::Get(text) => Operation::Get(key(&text)?),
         OperationBody::Put(put) => Operation::Put {
             key: key(&put.key)?,
             value: value(put.value, put.value_base64.as_deref())?,
-            stay: stay(put.ttl.as_deref(), put.lease)?,
+            stay: expiry(put.ttl.as_deref(), put.lease)?,
         },
         OperationBody::Delete(text) => Operation::Delete(key(&text)?),
         OperationBody::DeletePrefix(prefix) => Operation::DeletePrefix(prefix),
@@ -247,20 +247,20 @@ pub(super) fn value(text: Option<String>, base64: Option<&str>) -> Result<Bytes,
     }
 }
 
-fn stay(ttl: Option<&str>, lease: Option<u64>) -> Result<Stay, Problem> {
+fn expiry(ttl: Option<&str>, lease: Option<u64>) -> Result<Lifetime, Problem> {
     let ttl = match (ttl, lease) {
-        (None, None) => return Ok(Stay::Forever),
-        (None, Some(lease)) => return Ok(Stay::Lease(LeaseId(lease))),
+        (None, None) => return Ok(Lifetime::Forever),
+        (None, Some(lease)) => return Ok(Lifetime::Lease(LeaseId(lease))),
         (Some(ttl), None) => ttl,
         (Some(_), Some(_)) => return Err(Problem::invalid("`lease` and `ttl` cannot be combined")),
     };
-    let duration = lifetime(ttl)?;
+    let duration = parse_ttl(ttl)?;
     // The store checks the range.
-    Ok(Stay::Ttl(u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)))
+    Ok(Lifetime::Ttl(u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)))
 }
 
 /// Parses a time to live: `30s`, or `30` as in clients of other stores.
-pub(super) fn lifetime(text: &str) -> Result<Duration, Problem> {
+pub(super) fn parse_ttl(text: &str) -> Result<Duration, Problem> {
     if let Some(seconds) = number(text) {
         return Ok(Duration::from_secs(seconds));
     }
@@ -283,31 +283,31 @@ fn level(query: &mut Query) -> Result<Level, Problem> {
 }
 
 /// A key that was asked for does not exist.
-pub(super) fn no_key(key: &Key) -> Problem {
-    Problem::not_found(format!("there is no key `{}`", named(key)))
+pub(super) fn key_not_found(key: &Key) -> Problem {
+    Problem::not_found(format!("there is no key `{}`", display_key(key)))
 }
 
 /// A key for messages, shortened so that the text after it is not cut off.
-pub(super) fn named(key: &Key) -> String {
+pub(super) fn display_key(key: &Key) -> String {
     shortened(key.as_str())
 }
 
 fn shortened(text: &str) -> String {
-    match text.char_indices().nth(LONGEST_NAME) {
+    match text.char_indices().nth(MAX_KEY_CHARS) {
         Some((end, _)) => format!("{}…", &text[..end]),
         None => text.to_owned(),
     }
 }
 
 /// The keys of a transaction.
-fn all_named(transaction: &Transaction) -> String {
-    let compared = transaction.compare.iter().map(|compare| named(&compare.key));
-    let done = transaction.then.iter().chain(&transaction.otherwise).map(|operation| match operation {
-        Operation::Get(key) | Operation::Put { key, .. } | Operation::Delete(key) => named(key),
+fn display_keys(transaction: &Transaction) -> String {
+    let compared = transaction.compare.iter().map(|compare| display_key(&compare.key));
+    let operated = transaction.then.iter().chain(&transaction.otherwise).map(|operation| match operation {
+        Operation::Get(key) | Operation::Put { key, .. } | Operation::Delete(key) => display_key(key),
         Operation::DeletePrefix(prefix) => shortened(prefix) + "*",
     });
     let mut names: Vec<String> = Vec::new();
-    for name in compared.chain(done) {
+    for name in compared.chain(operated) {
         if !names.contains(&name) {
             names.push(name);
         }
@@ -316,6 +316,6 @@ fn all_named(transaction: &Transaction) -> String {
 }
 
 /// Default wait of a watch.
-const USUAL_WAIT: Duration = Duration::from_secs(30);
+const DEFAULT_WAIT: Duration = Duration::from_secs(30);
 /// Most characters of a key in messages; the audit log writes 256 bytes in all.
-const LONGEST_NAME: usize = 120;
+const MAX_KEY_CHARS: usize = 120;

@@ -11,21 +11,21 @@ use crate::{
 
 /// The `Idempotency-Key` of a request, if it has one.
 #[derive(Debug, PartialEq, Eq)]
-pub(in crate::admin) struct Repeatable(Option<String>);
+pub(in crate::admin) struct IdempotencyKey(Option<String>);
 
-impl Repeatable {
+impl IdempotencyKey {
     /// Reads the header.
-    pub(in crate::admin) fn of(headers: &HeaderMap) -> Result<Self, Problem> {
+    pub(in crate::admin) fn from_headers(headers: &HeaderMap) -> Result<Self, Problem> {
         let key = idempotency_key(headers).map_err(Problem::bad_request)?;
         Ok(Self(key.map(str::to_owned)))
     }
 
-    /// The operation ID for a write with the content `asked`; a new one without a key.
-    pub(in crate::admin) fn op(&self, asked: &[&[u8]]) -> Result<OpId, StoreError> {
+    /// The operation ID for a write with the content `content`; a new one without a key.
+    pub(in crate::admin) fn op_id(&self, content: &[&[u8]]) -> Result<OpId, StoreError> {
         let Some(key) = &self.0 else { return Store::next_op() };
         // Each part is hashed with its length, so that parts cannot be confused by moving their boundaries.
         let mut text = Vec::new();
-        for part in [key.as_bytes()].iter().chain(asked) {
+        for part in [key.as_bytes()].iter().chain(content) {
             text.extend_from_slice(&(part.len() as u64).to_be_bytes());
             text.extend_from_slice(part);
         }
@@ -42,28 +42,28 @@ mod tests {
     use super::*;
     use crate::types::IDEMPOTENCY_KEY;
 
-    fn read(values: &[&str]) -> Result<Repeatable, Problem> {
+    fn read(values: &[&str]) -> Result<IdempotencyKey, Problem> {
         let mut headers = HeaderMap::new();
         for value in values {
             headers.append(IDEMPOTENCY_KEY, HeaderValue::from_str(value).unwrap());
         }
-        Repeatable::of(&headers)
+        IdempotencyKey::from_headers(&headers)
     }
 
     #[test]
     fn a_write_is_recognised_by_its_key_and_by_what_it_asks_for() {
         let (plain, quoted) = (read(&["a-1"]).unwrap(), read(&["\"a-1\""]).unwrap());
         assert_eq!(plain, quoted);
-        let op = plain.op(&[b"PUT", b"{}"]).unwrap();
-        assert_eq!(quoted.op(&[b"PUT", b"{}"]).unwrap(), op);
+        let op_id = plain.op_id(&[b"PUT", b"{}"]).unwrap();
+        assert_eq!(quoted.op_id(&[b"PUT", b"{}"]).unwrap(), op_id);
         for other in [
-            plain.op(&[b"PUT{", b"}"]),
-            plain.op(&[b"PUT", b"{1}"]),
-            read(&["a-2"]).unwrap().op(&[b"PUT", b"{}"]),
+            plain.op_id(&[b"PUT{", b"}"]),
+            plain.op_id(&[b"PUT", b"{1}"]),
+            read(&["a-2"]).unwrap().op_id(&[b"PUT", b"{}"]),
         ] {
-            assert_ne!(other.unwrap(), op);
+            assert_ne!(other.unwrap(), op_id);
         }
         let none = read(&[]).unwrap();
-        assert_ne!(none.op(&[b"PUT"]).unwrap(), none.op(&[b"PUT"]).unwrap());
+        assert_ne!(none.op_id(&[b"PUT"]).unwrap(), none.op_id(&[b"PUT"]).unwrap());
     }
 }

@@ -4,7 +4,7 @@ use std::{sync::atomic::Ordering, time::Duration};
 
 use serde_json::{Value, json};
 
-use super::parse::{self, Ask, KvRead};
+use super::parse::{self, KvRead, WriteKind};
 use crate::{
     admin::{
         Scope, base64,
@@ -14,7 +14,7 @@ use crate::{
     store::{
         Level, Scan,
         core::{
-            command::{Compare, MAX_VALUE, Operand, Operation, Relation, Stay},
+            command::{Compare, Lifetime, MAX_VALUE, Operand, Operation, Relation},
             key::{Key, Revision},
         },
     },
@@ -300,10 +300,10 @@ fn queries_say_what_is_read() {
 fn a_change_is_named_by_its_keys_and_never_by_a_value() {
     let body = json!({ "key": "a", "value": "geheim", "ttl": "1m", "if_revision": 4 });
     let put = parse::put(body.to_string().as_bytes()).unwrap();
-    assert_eq!((put.ask, put.named.as_str()), (Ask::Put, "put a"));
+    assert_eq!((put.kind, put.description.as_str()), (WriteKind::Put, "put a"));
     assert_eq!(
         put.transaction.then,
-        [Operation::Put { key: key("a"), value: "geheim".into(), stay: Stay::Ttl(60_000) }]
+        [Operation::Put { key: key("a"), value: "geheim".into(), stay: Lifetime::Ttl(60_000) }]
     );
     assert_eq!(put.transaction.otherwise, [Operation::Get(key("a"))]);
     let body = json!({
@@ -312,11 +312,11 @@ fn a_change_is_named_by_its_keys_and_never_by_a_value() {
         "else": [{ "delete": "a" }],
     });
     let whole = parse::transaction(body.to_string().as_bytes()).unwrap();
-    assert_eq!(whole.named, "transaction on a, b/*, c");
+    assert_eq!(whole.description, "transaction on a, b/*, c");
     let with = Operand::Value("geheim".into());
     assert_eq!(whole.transaction.compare, [Compare { key: key("a"), relation: Relation::NotEqual, with }]);
     let long = parse::delete(Query::parse(Some(&format!("key={}", "k".repeat(4096)))).unwrap()).unwrap();
-    assert!(long.named.len() < 200, "{}", long.named);
+    assert!(long.description.len() < 200, "{}", long.description);
 }
 
 #[tokio::test]

@@ -54,95 +54,99 @@ struct ApplyRequest {
 }
 
 /// Handles the request.
-pub(super) async fn answer(
+pub(super) async fn handle(
     backend: &Arc<dyn Backend>,
     store: &Store,
     request: Request<Incoming>,
 ) -> Result<AdminResponse, Problem> {
-    let named = |order: &ApplyRequest| {
-        order.owner.as_ref().map_or_else(|| "files".to_owned(), |owner| format!("files of {owner}"))
+    let describe = |body: &ApplyRequest| {
+        body.owner.as_ref().map_or_else(|| "files".to_owned(), |owner| format!("files of {owner}"))
     };
-    proposal::answer(backend, store, request, EXPECTED, named, |order| propose(backend, store, order)).await
+    proposal::handle(backend, store, request, EXPECTED, describe, |body| propose(backend, store, body)).await
 }
 
 /// Determines the differences and conflicts.
 async fn propose(
     backend: &Arc<dyn Backend>,
     store: &Store,
-    order: ApplyRequest,
+    request: ApplyRequest,
 ) -> Result<Proposal, Problem> {
-    let wanted = wanted(&order)?;
+    let desired = desired_entries(&request)?;
     let revision = resolve(store, Moment::Now).await?;
-    let now = entries(store, revision).await?;
-    let mut then = Entries { revision, items: now.items.clone() };
+    let current = entries(store, revision).await?;
+    let mut target = Entries { revision, items: current.items.clone() };
     let mut changed = Vec::new();
-    for (key, value) in &wanted {
-        let has = now.items.get(key);
-        if has.is_none_or(|has| !backend.says_the_same(key.as_str(), &has.value, value)) {
+    for (key, value) in &desired {
+        let entry = current.items.get(key);
+        if entry.is_none_or(|entry| !backend.is_equivalent(key.as_str(), &entry.value, value)) {
             let new = Revision(0);
-            let has =
+            let entry =
                 Versioned { value: value.clone(), created: new, modified: new, version: 0, lease: None };
-            then.items.insert(key.clone(), has);
+            target.items.insert(key.clone(), entry);
             changed.push(key.clone());
         }
     }
-    let (mut dropped, mut conflicts, mut note) = (Vec::new(), Vec::new(), None);
-    if let Some(owner) = &order.owner {
-        let (applied, names) =
-            (EntryOwnership::read(store, owner).await?, wanted.keys().map(Key::as_str).collect());
-        dropped = applied.dropped(&names, &now);
-        dropped.iter().for_each(|key| drop(then.items.remove(key)));
-        conflicts = applied.conflicts(store, &now, (&dropped, &changed)).await;
-        note = applied.note(&names, &now, !(dropped.is_empty() && changed.is_empty()));
+    let (mut dropped, mut conflicts, mut extra) = (Vec::new(), Vec::new(), None);
+    if let Some(owner) = &request.owner {
+        let (ownership, names) =
+            (EntryOwnership::read(store, owner).await?, desired.keys().map(Key::as_str).collect());
+        dropped = ownership.dropped(&names, &current);
+        dropped.iter().for_each(|key| drop(target.items.remove(key)));
+        conflicts = ownership.conflicts(store, &current, (&dropped, &changed)).await;
+        extra = ownership.list_update(&names, &current, !(dropped.is_empty() && changed.is_empty()));
     }
     let mut keys = [dropped, changed].concat();
     keys.sort();
-    let mut plan = Plan { now, then, keys };
-    plan.check(note.as_ref(), "apply them in parts")?;
-    let (known, mut start, mut under_way) = (RolloutsByKey::read(store).await?, None, Value::Null);
-    let key = order.rollout.as_ref().map(|asked| asked.key(store, order.owner.as_deref())).transpose()?;
-    conflicts.extend(known.conflicts(&plan, key.as_ref()));
-    if let Some((asked, key)) = order.rollout.as_ref().zip(key).filter(|_| !plan.keys.is_empty()) {
-        match asked.plan((key, &known), (&plan, note.as_ref()), &mut conflicts)? {
+    let mut plan = Plan { current, target, keys };
+    plan.validate(extra.as_ref(), "apply them in parts")?;
+    let (rollouts, mut start, mut running) = (RolloutsByKey::read(store).await?, None, Value::Null);
+    let key = request
+        .rollout
+        .as_ref()
+        .map(|requested| requested.key(store, request.owner.as_deref()))
+        .transpose()?;
+    conflicts.extend(rollouts.conflicts(&plan, key.as_ref()));
+    if let Some((requested, key)) = request.rollout.as_ref().zip(key).filter(|_| !plan.keys.is_empty()) {
+        match requested.plan((key, &rollouts), (&plan, extra.as_ref()), &mut conflicts)? {
             RolloutDecision::Begin(begin) => start = Some(*begin),
-            RolloutDecision::UnderWay(told) => {
-                under_way = told;
+            RolloutDecision::Running(document) => {
+                running = document;
                 plan.keys.clear();
-                (note, conflicts) = (None, Vec::new());
+                (extra, conflicts) = (None, Vec::new());
             }
         }
     }
-    let mut told = plan.to_json("SharedChange");
-    if !under_way.is_null() {
-        told["rollout"] = under_way;
+    let mut document = plan.to_json("SharedChange");
+    if !running.is_null() {
+        document["rollout"] = running;
     }
-    let message = bundle::message(order.message.as_ref())?;
-    let bundle = Bundle { order: "apply".to_owned(), owner: order.owner, message, ..Bundle::default() };
-    let mode = ApplyMode::of(order.dry_run, order.force);
-    Ok(Proposal { plan, note, conflicts, bundle, told, start, mode })
+    let message = bundle::validate_message(request.message.as_ref())?;
+    let bundle = Bundle { order: "apply".to_owned(), owner: request.owner, message, ..Bundle::default() };
+    let mode = ApplyMode::from_flags(request.dry_run, request.force);
+    Ok(Proposal { plan, extra, conflicts, bundle, document, start, mode })
 }
 
 /// The entries by their keys.
-fn wanted(order: &ApplyRequest) -> Result<BTreeMap<Key, Bytes>, Problem> {
-    let mut wanted = BTreeMap::new();
-    for (name, text) in &order.entries {
+fn desired_entries(request: &ApplyRequest) -> Result<BTreeMap<Key, Bytes>, Problem> {
+    let mut desired = BTreeMap::new();
+    for (name, text) in &request.entries {
         // Canaries advance by themselves, so applying one again would set it back.
-        let is_shared = SharedKind::of_key(name)
+        let is_shared = SharedKind::from_key(name)
             .is_some_and(|(kind, name)| kind != SharedKind::Canary && !name.is_empty());
         let Some(key) = Key::new(name).ok().filter(|_| is_shared) else {
             let detail = format!("`{name}` is not a key of shared configuration, such as `routes/shop`");
             return Err(Problem::bad_request(detail));
         };
-        wanted.insert(key, Bytes::copy_from_slice(text.as_bytes()));
+        desired.insert(key, Bytes::copy_from_slice(text.as_bytes()));
     }
-    Ok(wanted)
+    Ok(desired)
 }
 
 /// Reads `rollout`. Without this, serde would take a list for the values of its keys.
 fn rollout_object<'de, D: serde::Deserializer<'de>>(
-    from: D,
+    deserializer: D,
 ) -> Result<Option<rollout::RolloutRequest>, D::Error> {
-    let keys = Option::<serde_json::Map<String, serde_json::Value>>::deserialize(from)?;
+    let keys = Option::<serde_json::Map<String, serde_json::Value>>::deserialize(deserializer)?;
     keys.map(|keys| serde_json::from_value(keys.into()).map_err(serde::de::Error::custom)).transpose()
 }
 

@@ -12,14 +12,14 @@ use crate::{
 };
 
 /// The key of the note.
-pub const BUNDLE: &str = "outrigger/bundle";
+pub const BUNDLE_KEY: &str = "outrigger/bundle";
 /// The key of the later note with the outcome of requests before and after a change. It has the same prefix as the note
 /// above, so that the history keeps both.
-pub const NUMBERS: &str = "outrigger/bundle/numbers";
+pub const NUMBERS_KEY: &str = "outrigger/bundle/numbers";
 /// Longest message, in bytes.
-const LONGEST_MESSAGE: usize = 500;
+const MAX_MESSAGE_LEN: usize = 500;
 /// Most names of objecting sidecars in a note; all are counted.
-const MOST_NAMED: usize = 20;
+const MAX_OBJECTOR_NAMES: usize = 20;
 
 /// The note. It must not contain texts of entries or reasons of votes, because it is kept for months.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -41,7 +41,7 @@ pub(super) struct Bundle {
     /// Progress of its rollout, if it has one: see `policy::rollout`.
     #[serde(skip_serializing_if = "Value::is_null")]
     pub(super) rollout: Value,
-    /// Outcome of requests `before` and `after`, if recorded: see `policy::rollout::Figures`.
+    /// Outcome of requests `before` and `after`, if recorded: see `policy::rollout::StatsSummary`.
     #[serde(skip_serializing_if = "Value::is_null")]
     pub(super) numbers: Value,
 }
@@ -61,16 +61,16 @@ pub(super) struct Votes {
 
 impl Bundle {
     /// Counts the votes of the sidecars.
-    pub(super) fn count(&mut self, votes: &Value) {
+    pub(super) fn count_votes(&mut self, votes: &Value) {
         for vote in votes.as_array().into_iter().flatten() {
-            let (counted, is_against) = match vote["vote"].as_str() {
+            let (counter, is_against) = match vote["vote"].as_str() {
                 Some("yes") => (&mut self.votes.yes, false),
                 Some("no") => (&mut self.votes.no, true),
                 Some("silent") => (&mut self.votes.silent, true),
                 _ => (&mut self.votes.untold, false),
             };
-            *counted += 1;
-            if is_against && self.votes.against.len() < MOST_NAMED {
+            *counter += 1;
+            if is_against && self.votes.against.len() < MAX_OBJECTOR_NAMES {
                 self.votes.against.extend(vote["node"].as_str().map(str::to_owned));
             }
         }
@@ -78,10 +78,10 @@ impl Bundle {
 }
 
 /// Checks the length of a message.
-pub(super) fn message(text: Option<&String>) -> Result<Option<String>, Problem> {
+pub(super) fn validate_message(text: Option<&String>) -> Result<Option<String>, Problem> {
     match text.map(|text| text.trim()) {
-        Some(text) if text.len() > LONGEST_MESSAGE => {
-            Err(Problem::bad_request(format!("`message` is longer than {LONGEST_MESSAGE} bytes")))
+        Some(text) if text.len() > MAX_MESSAGE_LEN => {
+            Err(Problem::bad_request(format!("`message` is longer than {MAX_MESSAGE_LEN} bytes")))
         }
         text => Ok(text.filter(|text| !text.is_empty()).map(str::to_owned)),
     }
@@ -89,25 +89,25 @@ pub(super) fn message(text: Option<&String>) -> Result<Option<String>, Problem> 
 
 /// The notes of changes after `after` and up to `to`, by revision. Notes that the history no longer has are missing.
 pub(super) async fn between(store: &Store, after: Revision, to: Revision) -> HashMap<Revision, Bundle> {
-    let (mut bundles, mut numbers, mut seen) = (HashMap::<_, Bundle>::new(), Vec::new(), after);
-    while seen < to {
-        let (changes, reached) = match store.changes(BUNDLE, seen).await {
+    let (mut bundles, mut numbers, mut cursor) = (HashMap::<_, Bundle>::new(), Vec::new(), after);
+    while cursor < to {
+        let (changes, reached) = match store.changes(BUNDLE_KEY, cursor).await {
             Ok(found) => found,
-            Err(StoreError::Compacted { oldest }) if oldest.0 > seen.0 + 1 => {
-                seen = Revision(oldest.0 - 1);
+            Err(StoreError::Compacted { oldest }) if oldest.0 > cursor.0 + 1 => {
+                cursor = Revision(oldest.0 - 1);
                 continue;
             }
             Err(_) => break,
         };
-        if reached <= seen {
+        if reached <= cursor {
             break;
         }
-        seen = reached;
+        cursor = reached;
         for change in changes {
-            let Some(value) = change.after.map(|has| has.value) else { continue };
+            let Some(value) = change.after.map(|entry| entry.value) else { continue };
             match change.key.as_str() {
-                BUNDLE => bundles.extend(Some(change.revision).zip(serde_json::from_slice(&value).ok())),
-                NUMBERS => numbers.extend(serde_json::from_slice::<Value>(&value)),
+                BUNDLE_KEY => bundles.extend(Some(change.revision).zip(serde_json::from_slice(&value).ok())),
+                NUMBERS_KEY => numbers.extend(serde_json::from_slice::<Value>(&value)),
                 _ => {}
             }
         }
@@ -135,7 +135,7 @@ mod tests {
             json!({ "node": "b", "vote": "no", "reason": "x: secret" }),
         ];
         let mut bundle = Bundle::default();
-        bundle.count(&votes.into_iter().chain(many).collect());
+        bundle.count_votes(&votes.into_iter().chain(many).collect());
         let told = serde_json::to_string(&bundle).unwrap();
         assert!(
             told.contains("\"yes\":1,\"no\":1,\"silent\":30,\"untold\":0,\"against\":[\"b\",\"n0\""),

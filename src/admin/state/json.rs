@@ -19,7 +19,7 @@ pub(super) fn state(entries: &Entries) -> Value {
         "apiVersion": API,
         "kind": "SharedState",
         "revision": entries.revision,
-        "items": entries.items.iter().map(|(key, has)| json::item(key, has)).collect::<Vec<_>>(),
+        "items": entries.items.iter().map(|(key, entry)| json::item(key, entry)).collect::<Vec<_>>(),
     })
 }
 
@@ -27,11 +27,11 @@ pub(super) fn state(entries: &Entries) -> Value {
 pub(super) fn diff(
     before: &Entries,
     after: &Entries,
-    steps: &[HistoryEntry],
+    events: &[HistoryEntry],
     bundles: &HashMap<Revision, Bundle>,
 ) -> Value {
     let mut by_key: BTreeMap<&Key, Vec<Value>> = BTreeMap::new();
-    for one in steps {
+    for one in events {
         by_key.entry(&one.key).or_default().push(step(one, bundles));
     }
     let items = by_key.into_iter().map(|(key, changes)| {
@@ -52,7 +52,7 @@ pub(super) fn diff(
 pub(super) fn log<'s>(
     now: Revision,
     oldest: Revision,
-    steps: impl Iterator<Item = &'s HistoryEntry>,
+    events: impl Iterator<Item = &'s HistoryEntry>,
     bundles: &HashMap<Revision, Bundle>,
 ) -> Value {
     let item = |one: &HistoryEntry| {
@@ -65,7 +65,7 @@ pub(super) fn log<'s>(
         "kind": "SharedLog",
         "revision": now,
         "oldest": oldest,
-        "items": steps.map(item).collect::<Vec<_>>(),
+        "items": events.map(item).collect::<Vec<_>>(),
     })
 }
 
@@ -79,7 +79,7 @@ pub(super) fn difference(key: &Key, before: Option<&Versioned>, after: Option<&V
         (Some(before), Some(after)) if before.value == after.value => "same",
         (Some(_), Some(_)) => "changed",
     };
-    json!({ "key": key, "what": what, "before": before.map(json::of_key), "after": after.map(json::of_key) })
+    json!({ "key": key, "what": what, "before": before.map(json::value_fields), "after": after.map(json::value_fields) })
 }
 
 fn step(step: &HistoryEntry, bundles: &HashMap<Revision, Bundle>) -> Value {

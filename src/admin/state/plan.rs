@@ -9,17 +9,17 @@ use serde_json::{Value, json};
 
 use super::{
     Entries,
-    bundle::{BUNDLE, Bundle},
+    bundle::{BUNDLE_KEY, Bundle},
     json::difference,
 };
 use crate::{
-    admin::{API, Backend, Problem, await_applied, kv::in_time_or},
+    admin::{API, Backend, Problem, await_applied, kv::with_timeout_or},
     rt::clock,
     store::{
         Store, StoreError, Transactional as _,
         core::{
             command::{
-                Compare, MAX_OPERATIONS, MAX_TRANSACTION, Operand, Operation, Relation, Stay, Transaction,
+                Compare, Lifetime, MAX_OPERATIONS, MAX_TRANSACTION, Operand, Operation, Relation, Transaction,
             },
             key::{Key, Revision},
             outcome::CommandResult,
@@ -29,55 +29,55 @@ use crate::{
 
 /// Current entries, wanted entries, and the keys that differ.
 pub(super) struct Plan {
-    pub(super) now: Entries,
-    pub(super) then: Entries,
+    pub(super) current: Entries,
+    pub(super) target: Entries,
     pub(super) keys: Vec<Key>,
 }
 
 /// An additional key of the transaction.
-pub(super) struct Note {
+pub(super) struct ExtraWrite {
     pub(super) key: Key,
     pub(super) value: Bytes,
     /// Revision of the value that it replaces; 0 if there is none.
-    pub(super) seen: Revision,
+    pub(super) prev_revision: Revision,
 }
 
 impl Plan {
-    /// Checks that one transaction can make the change and write `note`. `less` explains in errors how to make a
+    /// Checks that one transaction can make the change and write `extra`. `hint` explains in errors how to make a
     /// smaller change.
-    pub(super) fn check(&self, note: Option<&Note>, less: &str) -> Result<(), Problem> {
-        let most = MAX_OPERATIONS - usize::from(note.is_some());
-        if self.keys.len() > most {
+    pub(super) fn validate(&self, extra: Option<&ExtraWrite>, hint: &str) -> Result<(), Problem> {
+        let max = MAX_OPERATIONS - usize::from(extra.is_some());
+        if self.keys.len() > max {
             let detail = format!(
-                "{} entries differ, but one transaction changes at most {most}; select fewer ({less})",
+                "{} entries differ, but one transaction changes at most {max}; select fewer ({hint})",
                 self.keys.len()
             );
             return Err(Problem::new(StatusCode::PAYLOAD_TOO_LARGE, detail));
         }
-        let leased = |key: &&Key| self.then.items.get(*key).is_some_and(|had| had.lease.is_some());
+        let leased = |key: &&Key| self.target.items.get(*key).is_some_and(|entry| entry.lease.is_some());
         match self.keys.iter().find(leased) {
             Some(key) => Err(Problem::conflict(format!(
-                "`{key}` had a lease, which cannot be restored; select other entries ({less})"
+                "`{key}` had a lease, which cannot be restored; select other entries ({hint})"
             ))),
             None => Ok(()),
         }
     }
 
     /// All entries after the change, and the keys that change.
-    pub(super) fn outcome(&self) -> (Vec<(String, Bytes)>, HashSet<String>) {
-        let mut items = self.now.items.clone();
+    pub(super) fn result_entries(&self) -> (Vec<(String, Bytes)>, HashSet<String>) {
+        let mut items = self.current.items.clone();
         for key in &self.keys {
-            match self.then.items.get(key) {
-                Some(had) => items.insert(key.clone(), had.clone()),
+            match self.target.items.get(key) {
+                Some(entry) => items.insert(key.clone(), entry.clone()),
                 None => items.remove(key),
             };
         }
-        let entries = items.into_iter().map(|(key, has)| (key.into(), has.value)).collect();
+        let entries = items.into_iter().map(|(key, entry)| (key.into(), entry.value)).collect();
         (entries, self.keys.iter().map(|key| key.as_str().to_owned()).collect())
     }
 
-    /// Makes the change in one transaction, together with `note`, and with `bundle` if there is room. Adds the result
-    /// to `told` and returns the revision.
+    /// Makes the change in one transaction, together with `extra`, and with `bundle` if there is room. Adds the result
+    /// to `document` and returns the revision.
     ///
     /// # Errors
     /// Nothing has changed, except perhaps after a timeout.
@@ -85,37 +85,38 @@ impl Plan {
         &self,
         backend: &Arc<dyn Backend>,
         store: &Store,
-        told: &mut Value,
-        (note, bundle): (Option<Note>, &Bundle),
+        document: &mut Value,
+        (extra, bundle): (Option<ExtraWrite>, &Bundle),
     ) -> Result<Revision, Problem> {
-        let began = clock::now();
-        let revision = transact(store, self.transaction(note, bundle)).await?;
-        told["applied"] = true.into();
-        told["written"] = revision.0.into();
-        await_applied::wait(backend, revision, began, told).await;
+        let started = clock::now();
+        let revision = transact(store, self.transaction(extra, bundle)).await?;
+        document["applied"] = true.into();
+        document["written"] = revision.0.into();
+        await_applied::wait(backend, revision, started, document).await;
         Ok(revision)
     }
 
-    fn transaction(&self, note: Option<Note>, bundle: &Bundle) -> Transaction {
-        let seen = |key: &Key| self.now.items.get(key).map_or(Revision(0), |has| has.modified);
-        let operation = |key: &Key| match self.then.items.get(key) {
-            Some(had) => put(key, had.value.clone()),
+    fn transaction(&self, extra: Option<ExtraWrite>, bundle: &Bundle) -> Transaction {
+        let prev_revision =
+            |key: &Key| self.current.items.get(key).map_or(Revision(0), |entry| entry.modified);
+        let operation = |key: &Key| match self.target.items.get(key) {
+            Some(entry) => put(key, entry.value.clone()),
             None => Operation::Delete(key.clone()),
         };
         let mut transaction = Transaction {
-            compare: self.keys.iter().map(|key| compare(key, seen(key))).collect(),
+            compare: self.keys.iter().map(|key| compare(key, prev_revision(key))).collect(),
             then: self.keys.iter().map(operation).collect(),
             otherwise: Vec::new(),
         };
-        if let Some(Note { key, value, seen }) = note {
-            transaction.compare.push(compare(&key, seen));
+        if let Some(ExtraWrite { key, value, prev_revision }) = extra {
+            transaction.compare.push(compare(&key, prev_revision));
             transaction.then.push(put(&key, value));
         }
         // The note is optional, so it must not make a transaction too large.
-        if let (Ok(key), Ok(value)) = (Key::new(BUNDLE), serde_json::to_vec(bundle))
+        if let (Ok(key), Ok(value)) = (Key::new(BUNDLE_KEY), serde_json::to_vec(bundle))
             && !self.keys.is_empty()
             && transaction.then.len() < MAX_OPERATIONS
-            && transaction.size() + BUNDLE.len() + value.len() <= MAX_TRANSACTION
+            && transaction.size() + BUNDLE_KEY.len() + value.len() <= MAX_TRANSACTION
         {
             transaction.then.push(put(&key, value.into()));
         }
@@ -123,11 +124,11 @@ impl Plan {
     }
 
     pub(super) fn to_json(&self, kind: &str) -> Value {
-        let item = |key: &Key| difference(key, self.now.items.get(key), self.then.items.get(key));
+        let item = |key: &Key| difference(key, self.current.items.get(key), self.target.items.get(key));
         json!({
             "apiVersion": API,
             "kind": kind,
-            "revision": self.now.revision,
+            "revision": self.current.revision,
             "applied": false,
             "items": self.keys.iter().map(item).collect::<Vec<_>>(),
         })
@@ -137,7 +138,7 @@ impl Plan {
 /// Carries out a transaction, and fails if its conditions do not hold.
 pub(super) async fn transact(store: &Store, transaction: Transaction) -> Result<Revision, Problem> {
     let written = store.transact(Store::next_op()?, transaction);
-    let outcome = in_time_or(StoreError::TimedOut, written).await?;
+    let outcome = with_timeout_or(StoreError::TimedOut, written).await?;
     match outcome.result {
         CommandResult::Transacted { held: true, .. } => Ok(outcome.revision),
         _ => Err(Problem::conflict("some entries were changed meanwhile; nothing was written. Try again")),
@@ -150,5 +151,5 @@ pub(super) fn compare(key: &Key, revision: Revision) -> Compare {
 }
 
 pub(super) fn put(key: &Key, value: Bytes) -> Operation {
-    Operation::Put { key: key.clone(), value, stay: Stay::Forever }
+    Operation::Put { key: key.clone(), value, stay: Lifetime::Forever }
 }

@@ -11,15 +11,15 @@ use serde_json::Value;
 use super::{
     applied::Conflict,
     bundle::Bundle,
-    in_time,
-    plan::{Note, Plan},
-    rollout::Start,
+    plan::{ExtraWrite, Plan},
+    rollout::PreparedRollout,
+    with_timeout,
 };
 use crate::{
     admin::{
         Backend, Problem,
         answer::{self, AdminResponse},
-        body::{escaped_body, parse},
+        body::{parse, read_escaped_body},
     },
     store::{Store, core::key::Key},
 };
@@ -27,40 +27,40 @@ use crate::{
 /// A response, and the result for the audit log: keys and nodes, but no text of an entry.
 type AuditedResponse = (AdminResponse, String);
 
-/// Parses a command, carries out what `propose` makes of it, and describes it with `named` for the audit log.
+/// Parses a command, carries out what `propose` makes of it, and describes it with `describe` for the audit log.
 /// `expected` describes the body in errors.
-pub(super) async fn answer<O: DeserializeOwned, F: Future<Output = Result<Proposal, Problem>>>(
+pub(super) async fn handle<O: DeserializeOwned, F: Future<Output = Result<Proposal, Problem>>>(
     backend: &Arc<dyn Backend>,
     store: &Store,
     request: Request<Incoming>,
     expected: &str,
-    named: fn(&O) -> String,
+    describe: fn(&O) -> String,
     propose: impl FnOnce(O) -> F,
 ) -> Result<AdminResponse, Problem> {
     if request.uri().query().is_some_and(|query| !query.is_empty()) {
         return Err(Problem::bad_request("this path takes no query; use the body"));
     }
-    let order: O = parse(&escaped_body(request).await?, expected)?;
-    let named = named(&order);
-    let done = match in_time(propose(order)).await {
+    let command: O = parse(&read_escaped_body(request).await?, expected)?;
+    let description = describe(&command);
+    let result = match with_timeout(propose(command)).await {
         Ok(proposal) => proposal.execute(backend, store).await,
         Err(problem) => Err(problem),
     };
-    Ok(answer::outcome(&named, done))
+    Ok(answer::with_outcome(&description, result))
 }
 
 /// A proposed change.
 pub(super) struct Proposal {
     pub(super) plan: Plan,
     /// An additional key of the transaction.
-    pub(super) note: Option<Note>,
+    pub(super) extra: Option<ExtraWrite>,
     pub(super) conflicts: Vec<Conflict>,
     /// Note for the history.
     pub(super) bundle: Bundle,
     /// The response.
-    pub(super) told: Value,
+    pub(super) document: Value,
     /// The rollout that brings the change to the sidecars in rings; `None` changes all at once.
-    pub(super) start: Option<Start>,
+    pub(super) start: Option<PreparedRollout>,
     pub(super) mode: ApplyMode,
 }
 
@@ -68,7 +68,7 @@ pub(super) struct Proposal {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum ApplyMode {
     /// Only report the effect.
-    Try,
+    DryRun,
     /// Write it if no sidecar objects.
     IfAgreed,
     /// Write it despite objections.
@@ -76,9 +76,9 @@ pub(super) enum ApplyMode {
 }
 
 impl ApplyMode {
-    pub(super) fn of(dry_run: bool, force: bool) -> Self {
+    pub(super) fn from_flags(dry_run: bool, force: bool) -> Self {
         match (dry_run, force) {
-            (true, _) => Self::Try,
+            (true, _) => Self::DryRun,
             (false, false) => Self::IfAgreed,
             (false, true) => Self::Force,
         }
@@ -87,54 +87,58 @@ impl ApplyMode {
 
 impl Proposal {
     async fn execute(self, backend: &Arc<dyn Backend>, store: &Store) -> Result<AuditedResponse, Problem> {
-        let Self { plan, note, conflicts, mut bundle, mut told, start, mode } = self;
-        let (entries, changed) = plan.outcome();
+        let Self { plan, extra, conflicts, mut bundle, mut document, start, mode } = self;
+        let (entries, changed) = plan.result_entries();
         // The error quotes entries, but the audit log contains only keys.
         let checked = match Arc::clone(backend).check_all_shared(entries.clone(), changed.clone()).await {
             Ok(checked) => checked,
-            Err(problem) => return Ok((problem.answer(), "rejected by this sidecar".to_owned())),
+            Err(problem) => return Ok((problem.to_response(), "rejected by this sidecar".to_owned())),
         };
         if !checked["warnings"].is_null() {
-            told["warnings"] = checked["warnings"].clone();
+            document["warnings"] = checked["warnings"].clone();
         }
-        if plan.keys.is_empty() && note.is_none() {
-            return Ok((answer::ok(&told), "no changes".to_owned()));
+        if plan.keys.is_empty() && extra.is_none() {
+            return Ok((answer::ok(&document), "no changes".to_owned()));
         }
         if !conflicts.is_empty() {
             if mode == ApplyMode::IfAgreed {
-                return Err(disputed(&conflicts));
+                return Err(conflict_problem(&conflicts));
             }
-            told["conflicts"] = conflicts.iter().map(Conflict::to_json).collect();
+            document["conflicts"] = conflicts.iter().map(Conflict::to_json).collect();
         }
-        let mut own = Value::Null;
+        let mut own_vote = Value::Null;
         if !plan.keys.is_empty() {
-            let mut said = Arc::clone(backend).vote(entries, changed).await?;
-            own = said["own"].take();
-            ["votes", "not_asked", "effect"].into_iter().for_each(|key| told[key] = said[key].take());
+            let mut poll = Arc::clone(backend).vote(entries, changed).await?;
+            own_vote = poll["own"].take();
+            ["votes", "not_asked", "effect"].into_iter().for_each(|key| document[key] = poll[key].take());
         }
-        let against = against(&told["votes"]);
+        let objections = collect_objections(&document["votes"]);
         match mode {
-            ApplyMode::Try => return Ok((answer::ok(&told), "tried".to_owned())),
-            ApplyMode::IfAgreed if !against.is_empty() => return Ok(refusal(&against, told["votes"].take())),
+            ApplyMode::DryRun => return Ok((answer::ok(&document), "tried".to_owned())),
+            ApplyMode::IfAgreed if !objections.is_empty() => {
+                return Ok(rejection(&objections, document["votes"].take()));
+            }
             ApplyMode::IfAgreed | ApplyMode::Force => {}
         }
-        bundle.count(&told["votes"]);
+        bundle.count_votes(&document["votes"]);
         (bundle.entries, bundle.forced) = (plan.keys.len(), mode == ApplyMode::Force);
-        let (revision, how) = match start {
-            Some(start) => (start.begin(backend, store, (&mut told, &own), &bundle).await?, "rollout from "),
-            None => (plan.commit(backend, store, &mut told, (note, &bundle)).await?, ""),
+        let (revision, prefix) = match start {
+            Some(start) => {
+                (start.begin(backend, store, (&mut document, &own_vote), &bundle).await?, "rollout from ")
+            }
+            None => (plan.commit(backend, store, &mut document, (extra, &bundle)).await?, ""),
         };
         let keys: Vec<&str> = plan.keys.iter().map(Key::as_str).collect();
-        Ok((answer::ok(&told), format!("{how}revision {revision}: {}", keys.join(", "))))
+        Ok((answer::ok(&document), format!("{prefix}revision {revision}: {}", keys.join(", "))))
     }
 }
 
-fn disputed(conflicts: &[Conflict]) -> Problem {
-    let lines: Vec<String> = conflicts.iter().map(Conflict::line).collect();
+fn conflict_problem(conflicts: &[Conflict]) -> Problem {
+    let lines: Vec<String> = conflicts.iter().map(Conflict::describe).collect();
     let detail =
         format!("nothing was changed because of conflicts (use `force` to override): {}", lines.join("; "));
-    let told: Value = conflicts.iter().map(Conflict::to_json).collect();
-    Problem::conflict(detail).with("conflicts", told)
+    let document: Value = conflicts.iter().map(Conflict::to_json).collect();
+    Problem::conflict(detail).with("conflicts", document)
 }
 
 /// A sidecar that objects to the change, with its reason.
@@ -143,20 +147,20 @@ struct Objection {
     reason: String,
 }
 
-fn against(votes: &Value) -> Vec<Objection> {
+fn collect_objections(votes: &Value) -> Vec<Objection> {
     let items = votes.as_array().into_iter().flatten();
-    let against = items.filter(|vote| matches!(vote["vote"].as_str(), Some("no" | "silent")));
-    let word = |value: &Value| value.as_str().unwrap_or("no reason given").trim().to_owned();
-    against.map(|vote| Objection { node: word(&vote["node"]), reason: word(&vote["reason"]) }).collect()
+    let negative = items.filter(|vote| matches!(vote["vote"].as_str(), Some("no" | "silent")));
+    let text = |value: &Value| value.as_str().unwrap_or("no reason given").trim().to_owned();
+    negative.map(|vote| Objection { node: text(&vote["node"]), reason: text(&vote["reason"]) }).collect()
 }
 
 /// Rejects the change. The reasons quote entries, so they are in the response but not in the audit log.
-fn refusal(against: &[Objection], votes: Value) -> AuditedResponse {
-    let what = "nothing was changed, because some sidecars reject it";
-    let reasons: Vec<String> = against.iter().map(|one| format!("{}: {}", one.node, one.reason)).collect();
-    let nodes: Vec<&str> = against.iter().map(|one| &*one.node).collect();
-    let problem = Problem::conflict(format!("{what}: {}", reasons.join("; ")));
-    (problem.with("votes", votes).answer(), format!("{what}: {}", nodes.join(", ")))
+fn rejection(objections: &[Objection], votes: Value) -> AuditedResponse {
+    let summary = "nothing was changed, because some sidecars reject it";
+    let reasons: Vec<String> = objections.iter().map(|one| format!("{}: {}", one.node, one.reason)).collect();
+    let nodes: Vec<&str> = objections.iter().map(|one| &*one.node).collect();
+    let problem = Problem::conflict(format!("{summary}: {}", reasons.join("; ")));
+    (problem.with("votes", votes).to_response(), format!("{summary}: {}", nodes.join(", ")))
 }
 
 #[cfg(test)]
@@ -175,12 +179,12 @@ mod tests {
             { "node": "c", "vote": "silent", "reason": "no answer in time" },
             { "node": "d", "vote": "untold" },
         ]);
-        let against = against(&votes);
+        let against = collect_objections(&votes);
         assert_eq!(against.iter().map(|one| &*one.node).collect::<Vec<_>>(), ["b", "c"]);
-        let (answer, logged) = refusal(&against, votes);
-        assert_eq!(answer.status(), StatusCode::CONFLICT);
-        let told = &answer.extensions().get::<Detail>().unwrap().0;
-        assert!(told.ends_with("reject it: b: OR201: no `x`; c: no answer in time"), "{told}");
+        let (handle, logged) = rejection(&against, votes);
+        assert_eq!(handle.status(), StatusCode::CONFLICT);
+        let document = &handle.extensions().get::<Detail>().unwrap().0;
+        assert!(document.ends_with("reject it: b: OR201: no `x`; c: no answer in time"), "{document}");
         assert!(logged.ends_with("reject it: b, c"), "{logged}");
     }
 }

@@ -10,10 +10,10 @@ use serde::Deserialize;
 use super::{
     Entries, Moment,
     bundle::{self, Bundle},
-    entries,
+    entries, history,
     plan::Plan,
     proposal::{self, ApplyMode, Proposal},
-    resolve, steps,
+    resolve,
 };
 use crate::{
     admin::{Backend, Problem, SharedKind, answer::AdminResponse},
@@ -48,64 +48,65 @@ struct RevertRequest {
 }
 
 /// Handles the request.
-pub(super) async fn answer(
+pub(super) async fn handle(
     backend: &Arc<dyn Backend>,
     store: &Store,
     request: Request<Incoming>,
 ) -> Result<AdminResponse, Problem> {
-    let named = |order: &RevertRequest| format!("to revision {}", order.revision);
-    proposal::answer(backend, store, request, EXPECTED, named, |order| propose(store, order)).await
+    let describe = |body: &RevertRequest| format!("to revision {}", body.revision);
+    proposal::handle(backend, store, request, EXPECTED, describe, |body| propose(store, body)).await
 }
 
-async fn propose(store: &Store, order: RevertRequest) -> Result<Proposal, Problem> {
-    let message = bundle::message(order.message.as_ref())?;
-    let plan = plan(store, &order).await?;
-    let mut told = plan.to_json("SharedRevert");
-    told["to"] = plan.then.revision.0.into();
-    let to = Some(plan.then.revision);
+async fn propose(store: &Store, request: RevertRequest) -> Result<Proposal, Problem> {
+    let message = bundle::validate_message(request.message.as_ref())?;
+    let plan = plan(store, &request).await?;
+    let mut document = plan.to_json("SharedRevert");
+    document["to"] = plan.target.revision.0.into();
+    let to = Some(plan.target.revision);
     let bundle = Bundle { order: "revert".to_owned(), message, to, ..Bundle::default() };
-    let mode = ApplyMode::of(order.dry_run, order.force);
-    Ok(Proposal { plan, note: None, conflicts: Vec::new(), bundle, told, start: None, mode })
+    let mode = ApplyMode::from_flags(request.dry_run, request.force);
+    Ok(Proposal { plan, extra: None, conflicts: Vec::new(), bundle, document, start: None, mode })
 }
 
 /// Determines the differences, and checks that they can be reverted.
-async fn plan(store: &Store, order: &RevertRequest) -> Result<Plan, Problem> {
-    let revision = resolve(store, Moment::At(Revision(order.revision))).await?;
-    let now = resolve(store, Moment::Now).await?;
-    let (now, then) = (entries(store, now).await?, entries(store, revision).await?);
-    let all: HashSet<&Key> = now.items.keys().chain(then.items.keys()).collect();
-    for only in &order.only {
-        if !all.iter().any(|key| is_of(key, only)) {
+async fn plan(store: &Store, request: &RevertRequest) -> Result<Plan, Problem> {
+    let revision = resolve(store, Moment::At(Revision(request.revision))).await?;
+    let current = resolve(store, Moment::Now).await?;
+    let (current, target) = (entries(store, current).await?, entries(store, revision).await?);
+    let all: HashSet<&Key> = current.items.keys().chain(target.items.keys()).collect();
+    for only in &request.only {
+        if !all.iter().any(|key| matches_selector(key, only)) {
             let detail = format!("`{only}` exists neither at revision {revision} nor now");
             return Err(Problem::not_found(detail));
         }
     }
     // Canaries have advanced since. Reverting one with a route could send requests to an old version that no longer
     // runs.
-    let is_usual = |key: &Key| !key.as_str().starts_with(SharedKind::Canary.prefix());
-    let is_asked = |key: &Key| match order.only.is_empty() {
-        true => is_usual(key),
-        false => order.only.iter().any(|only| is_of(key, only)),
+    let is_default_key = |key: &Key| !key.as_str().starts_with(SharedKind::Canary.prefix());
+    let is_selected = |key: &Key| match request.only.is_empty() {
+        true => is_default_key(key),
+        false => request.only.iter().any(|only| matches_selector(key, only)),
     };
-    let value = |entries: &Entries, key: &Key| entries.items.get(key).map(|has| has.value.clone());
-    let differs = |key: &Key| value(&now, key) != value(&then, key);
-    let mut keys: Vec<Key> = all.into_iter().filter(|key| is_asked(key) && differs(key)).cloned().collect();
+    let value = |entries: &Entries, key: &Key| entries.items.get(key).map(|entry| entry.value.clone());
+    let differs = |key: &Key| value(&current, key) != value(&target, key);
+    let mut keys: Vec<Key> =
+        all.into_iter().filter(|key| is_selected(key) && differs(key)).cloned().collect();
     keys.sort();
-    let plan = Plan { now, then, keys };
-    plan.check(None, "`only`")?;
-    if let Some(seen) = order.if_revision {
-        let steps = steps(store, Revision(seen), plan.now.revision).await?;
-        if let Some(step) = steps.iter().rev().find(|step| plan.keys.contains(&step.key)) {
+    let plan = Plan { current, target, keys };
+    plan.validate(None, "`only`")?;
+    if let Some(seen) = request.if_revision {
+        let events = history(store, Revision(seen), plan.current.revision).await?;
+        if let Some(event) = events.iter().rev().find(|event| plan.keys.contains(&event.key)) {
             let detail = format!(
                 "`{}` was changed at revision {} by {}, after revision {seen}",
-                step.key, step.revision, step.author
+                event.key, event.revision, event.author
             );
-            return Err(Problem::conflict(detail).with("revision", step.revision.0.into()));
+            return Err(Problem::conflict(detail).with("revision", event.revision.0.into()));
         }
     }
     Ok(plan)
 }
 
-fn is_of(key: &Key, only: &str) -> bool {
+fn matches_selector(key: &Key, only: &str) -> bool {
     key.as_str() == only || (only.ends_with('/') && key.as_str().starts_with(only))
 }

@@ -10,16 +10,16 @@ use xxhash_rust::xxh64::xxh64;
 
 use super::{
     applied::Conflict,
-    bundle::{BUNDLE, Bundle},
-    plan::{Note, Plan, compare, put, transact},
+    bundle::{BUNDLE_KEY, Bundle},
+    plan::{ExtraWrite, Plan, compare, put, transact},
 };
 use crate::{
     admin::{
         Backend, Problem,
-        canary::{ROLLOUTS, milliseconds},
-        query::LARGEST_PAGE,
+        canary::{ROLLOUTS, parse_millis},
+        query::MAX_PAGE_SIZE,
     },
-    policy::rollout::{Numbers, Ring, Rollout, RolloutChange, RolloutState},
+    policy::rollout::{RequestStats, Ring, Rollout, RolloutChange, RolloutState},
     store::{
         Level, Readable as _, Scan, Store,
         core::{
@@ -61,18 +61,18 @@ impl Default for RolloutRequest {
 }
 
 /// A rollout that is ready to start.
-pub(super) struct Start {
+pub(super) struct PreparedRollout {
     key: Key,
     /// Revision of an older rollout with the same name; 0 if there is none.
-    seen: Revision,
+    prev_revision: Revision,
     rollout: Rollout,
 }
 
 /// What to do for a requested rollout.
 pub(super) enum RolloutDecision {
-    Begin(Box<Start>),
+    Begin(Box<PreparedRollout>),
     /// The same rollout is already running.
-    UnderWay(Value),
+    Running(Value),
 }
 
 /// Rollouts in the store, by key.
@@ -80,21 +80,21 @@ pub(super) struct RolloutsByKey(BTreeMap<Key, (Revision, Rollout)>);
 
 impl RolloutsByKey {
     pub(super) async fn read(store: &Store) -> Result<Self, Problem> {
-        let scan = Scan { prefix: ROLLOUTS.to_owned(), after: None, limit: LARGEST_PAGE };
+        let scan = Scan { prefix: ROLLOUTS.to_owned(), after: None, limit: MAX_PAGE_SIZE };
         let page = store.scan(&scan, Level::Strong).await?;
-        let read = |(key, has): (Key, Versioned)| {
-            Some((key, (has.modified, serde_json::from_slice(&has.value).ok()?)))
+        let read = |(key, entry): (Key, Versioned)| {
+            Some((key, (entry.modified, serde_json::from_slice(&entry.value).ok()?)))
         };
         Ok(Self(page.entries.into_iter().filter_map(read).collect()))
     }
 
     /// Conflicts between `plan` and running rollouts other than `own`.
     pub(super) fn conflicts(&self, plan: &Plan, own: Option<&Key>) -> Vec<Conflict> {
-        let others = self.0.iter().filter(|(key, (_, one))| Some(*key) != own && one.state.is_under_way());
+        let others = self.0.iter().filter(|(key, (_, one))| Some(*key) != own && one.state.is_in_progress());
         let conflict = |(name, (_, rollout)): (&Key, &(Revision, Rollout))| {
             let touched = plan.keys.iter().filter(|key| rollout.changes.contains_key(key.as_str()));
-            let why = format!("`{name}` is running and changes it, too");
-            touched.map(|key| Conflict::new(key.clone(), why.clone())).collect::<Vec<_>>()
+            let reason = format!("`{name}` is running and changes it, too");
+            touched.map(|key| Conflict::new(key.clone(), reason.clone())).collect::<Vec<_>>()
         };
         others.flat_map(conflict).collect()
     }
@@ -115,29 +115,28 @@ impl RolloutRequest {
         Key::new(&format!("{ROLLOUTS}{name}")).map_err(Problem::bad_request)
     }
 
-    /// Decides what to do, given the `known` rollouts. Adds a conflict if the same change was withdrawn under this name
+    /// Decides what to do, given the `rollouts` rollouts. Adds a conflict if the same change was withdrawn under this name
     /// before.
     pub(super) fn plan(
         &self,
-        (key, known): (Key, &RolloutsByKey),
-        (plan, note): (&Plan, Option<&Note>),
+        (key, rollouts): (Key, &RolloutsByKey),
+        (plan, extra): (&Plan, Option<&ExtraWrite>),
         conflicts: &mut Vec<Conflict>,
     ) -> Result<RolloutDecision, Problem> {
-        let changes = changes(plan, note)?;
-        if changes.len() > MOST_CHANGES {
-            let detail =
-                format!("{} entries differ, but a rollout has at most {MOST_CHANGES}", changes.len());
+        let changes = changes(plan, extra)?;
+        if changes.len() > MAX_CHANGES {
+            let detail = format!("{} entries differ, but a rollout has at most {MAX_CHANGES}", changes.len());
             return Err(Problem::new(StatusCode::PAYLOAD_TOO_LARGE, detail));
         }
-        let said: Vec<(&String, &Option<String>)> =
-            changes.iter().map(|(key, has)| (key, &has.text)).collect();
-        let mark = format!("{:016x}", xxh64(json!(said).to_string().as_bytes(), 0));
-        let before = known.0.get(&key);
-        if let Some((_, same)) = before.filter(|(_, before)| before.mark == mark) {
+        let texts: Vec<(&String, &Option<String>)> =
+            changes.iter().map(|(key, change)| (key, &change.text)).collect();
+        let mark = format!("{:016x}", xxh64(json!(texts).to_string().as_bytes(), 0));
+        let previous = rollouts.0.get(&key);
+        if let Some((_, same)) = previous.filter(|(_, previous)| previous.mark == mark) {
             let reason = same.reason.as_deref().unwrap_or("it failed");
             match same.state {
                 RolloutState::Running | RolloutState::Paused => {
-                    return Ok(RolloutDecision::UnderWay(rollout_json(&key, same)));
+                    return Ok(RolloutDecision::Running(rollout_json(&key, same)));
                 }
                 RolloutState::Withdrawn => conflicts.push(Conflict::new(
                     key.clone(),
@@ -147,15 +146,15 @@ impl RolloutRequest {
             }
         }
         let rollout = self.rollout(changes, mark)?;
-        rollout.check().map_err(Problem::bad_request)?;
-        let seen = before.map_or(Revision(0), |(revision, _)| *revision);
-        Ok(RolloutDecision::Begin(Box::new(Start { key, seen, rollout })))
+        rollout.validate().map_err(Problem::bad_request)?;
+        let prev_revision = previous.map_or(Revision(0), |(revision, _)| *revision);
+        Ok(RolloutDecision::Begin(Box::new(PreparedRollout { key, prev_revision, rollout })))
     }
 
     fn rollout(&self, changes: BTreeMap<String, RolloutChange>, mark: String) -> Result<Rollout, Problem> {
-        let plain = |value: &Value| value.as_str().map_or_else(|| value.to_string(), str::to_owned);
-        let rings = self.rings.iter().map(|ring| plain(ring).parse::<Ring>().map_err(Problem::bad_request));
-        let rate = plain(&self.max_error_rate);
+        let as_text = |value: &Value| value.as_str().map_or_else(|| value.to_string(), str::to_owned);
+        let rings = self.rings.iter().map(|ring| as_text(ring).parse::<Ring>().map_err(Problem::bad_request));
+        let rate = as_text(&self.max_error_rate);
         let rate = rate.trim().trim_end_matches('%').trim_end().parse();
         Ok(Rollout {
             changes,
@@ -163,12 +162,12 @@ impl RolloutRequest {
             rings: rings.collect::<Result<_, _>>()?,
             ring: 0,
             sidecars: Vec::new(),
-            every_ms: milliseconds("every", &self.every)?,
+            every_ms: parse_millis("every", &self.every)?,
             max_error_percent: rate
                 .map_err(|_| Problem::bad_request("`max_error_rate` must be a percentage, such as `1%`"))?,
-            max_p99_ms: self.max_p99.as_deref().map(|text| milliseconds("max_p99", text)).transpose()?,
+            max_p99_ms: self.max_p99.as_deref().map(|text| parse_millis("max_p99", text)).transpose()?,
             min_requests: self.min_requests,
-            before: Numbers::default(),
+            before: RequestStats::default(),
             passed: Vec::new(),
             state: RolloutState::Running,
             reason: None,
@@ -178,9 +177,9 @@ impl RolloutRequest {
     }
 }
 
-impl Start {
-    /// Starts the rollout. The first sidecars apply the change as soon as they see it. `told_all` has the votes of the
-    /// other sidecars, and `own` is that of this one. Adds the result to `told_all` and returns the revision.
+impl PreparedRollout {
+    /// Starts the rollout. The first sidecars apply the change as soon as they see it. `document` has the votes of the
+    /// other sidecars, and `own_vote` is that of this one. Adds the result to `document` and returns the revision.
     ///
     /// # Errors
     /// Nothing has started, except perhaps after a timeout.
@@ -188,57 +187,57 @@ impl Start {
         self,
         backend: &Arc<dyn Backend>,
         store: &Store,
-        (told_all, own): (&mut Value, &Value),
+        (document, own_vote): (&mut Value, &Value),
         bundle: &Bundle,
     ) -> Result<Revision, Problem> {
-        let Self { key, seen, mut rollout } = self;
-        let healths = Arc::clone(backend).health().await?;
-        let minutes: BTreeMap<String, Numbers> = healths
+        let Self { key, prev_revision, mut rollout } = self;
+        let stats = Arc::clone(backend).request_stats().await?;
+        let minutes: BTreeMap<String, RequestStats> = stats
             .as_object()
             .into_iter()
             .flatten()
-            .filter_map(|(node, health)| {
-                Some((node.clone(), serde_json::from_value(health["minute"].clone()).ok()?))
+            .filter_map(|(node, node_stats)| {
+                Some((node.clone(), serde_json::from_value(node_stats["minute"].clone()).ok()?))
             })
             .collect();
-        let votes = told_all["votes"].as_array().into_iter().flatten().chain([own]);
-        rollout.sidecars = order(votes, &minutes, &rollout.mark);
-        rollout.note_before(minutes.iter().map(|(node, minute)| (&**node, minute)));
+        let votes = document["votes"].as_array().into_iter().flatten().chain([own_vote]);
+        rollout.sidecars = rollout_order(votes, &minutes, &rollout.mark);
+        rollout.record_baseline(minutes.iter().map(|(node, minute)| (&**node, minute)));
         store.author().clone_into(&mut rollout.author);
         rollout.note = json!(bundle);
         let value = serde_json::to_vec(&rollout).map_err(Problem::bad_request)?;
-        let note = rollout.noted(name(&key)).to_string().into_bytes();
+        let note = rollout.history_entry(name(&key)).to_string().into_bytes();
         let entries =
             rollout.changes.iter().filter_map(|(key, change)| Some((Key::new(key).ok()?, change.seen)));
         let transaction = Transaction {
             compare: entries
-                .map(|(key, seen)| compare(&key, Revision(seen)))
-                .chain([compare(&key, seen)])
+                .map(|(key, prev_revision)| compare(&key, Revision(prev_revision)))
+                .chain([compare(&key, prev_revision)])
                 .collect(),
             then: vec![
                 put(&key, value.into()),
-                put(&Key::new(BUNDLE).map_err(Problem::bad_request)?, note.into()),
+                put(&Key::new(BUNDLE_KEY).map_err(Problem::bad_request)?, note.into()),
             ],
             otherwise: Vec::new(),
         };
         let revision = transact(store, transaction).await?;
-        told_all["rollout"] = rollout_json(&key, &rollout);
-        told_all["rollout"]["revision"] = revision.0.into();
+        document["rollout"] = rollout_json(&key, &rollout);
+        document["rollout"]["revision"] = revision.0.into();
         Ok(revision)
     }
 }
 
 /// Order in which sidecars get the change: only those that it affects, and first those with traffic, which show its
 /// effect.
-fn order<'v>(
+fn rollout_order<'v>(
     votes: impl Iterator<Item = &'v Value>,
-    minutes: &BTreeMap<String, Numbers>,
+    minutes: &BTreeMap<String, RequestStats>,
     mark: &str,
 ) -> Vec<String> {
-    let (concerned, others): (Vec<&Value>, Vec<&Value>) = votes.partition(|vote| vote["concerned"] != false);
-    let asked = if concerned.is_empty() { others } else { concerned };
+    let (affected, others): (Vec<&Value>, Vec<&Value>) = votes.partition(|vote| vote["concerned"] != false);
+    let candidates = if affected.is_empty() { others } else { affected };
     let mut nodes: Vec<String> =
-        asked.iter().filter_map(|vote| vote["node"].as_str().map(str::to_owned)).collect();
+        candidates.iter().filter_map(|vote| vote["node"].as_str().map(str::to_owned)).collect();
     nodes.sort_by_cached_key(|node| {
         let is_idle = minutes.get(node).is_none_or(|minute| minute.requests == 0);
         // Varies by change, so that not always the same sidecar comes first.
@@ -248,24 +247,27 @@ fn order<'v>(
 }
 
 /// The changes: the entries, and the list of the owner.
-fn changes(plan: &Plan, note: Option<&Note>) -> Result<BTreeMap<String, RolloutChange>, Problem> {
+fn changes(plan: &Plan, extra: Option<&ExtraWrite>) -> Result<BTreeMap<String, RolloutChange>, Problem> {
     let text = |value: &[u8]| {
         String::from_utf8(value.to_vec()).map_err(|_| Problem::bad_request("an entry is not valid UTF-8"))
     };
     let mut changes = BTreeMap::new();
     for key in &plan.keys {
-        let text = plan.then.items.get(key).map(|has| text(&has.value)).transpose()?;
-        let seen = plan.now.items.get(key).map_or(0, |has| has.modified.0);
+        let text = plan.target.items.get(key).map(|entry| text(&entry.value)).transpose()?;
+        let seen = plan.current.items.get(key).map_or(0, |entry| entry.modified.0);
         changes.insert(key.as_str().to_owned(), RolloutChange { text, seen });
     }
-    if let Some(Note { key, value, seen }) = note {
-        changes.insert(key.as_str().to_owned(), RolloutChange { text: Some(text(value)?), seen: seen.0 });
+    if let Some(ExtraWrite { key, value, prev_revision }) = extra {
+        changes.insert(
+            key.as_str().to_owned(),
+            RolloutChange { text: Some(text(value)?), seen: prev_revision.0 },
+        );
     }
     Ok(changes)
 }
 
 fn rollout_json(key: &Key, rollout: &Rollout) -> Value {
-    json!({ "name": name(key), "state": rollout.state, "sidecars": rollout.reached() })
+    json!({ "name": name(key), "state": rollout.state, "sidecars": rollout.updated_sidecars() })
 }
 
 fn name(key: &Key) -> &str {
@@ -273,7 +275,7 @@ fn name(key: &Key) -> &str {
 }
 
 /// At the end of a rollout, one transaction has its changes, the rollout itself and its note.
-const MOST_CHANGES: usize = MAX_OPERATIONS - 2;
+const MAX_CHANGES: usize = MAX_OPERATIONS - 2;
 
 #[cfg(test)]
 mod tests {
@@ -281,7 +283,7 @@ mod tests {
 
     #[test]
     fn who_is_concerned_and_has_requests_comes_first() {
-        let minute = |requests| Numbers { requests, ..Numbers::default() };
+        let minute = |requests| RequestStats { requests, ..RequestStats::default() };
         let minutes = [("busy", 9), ("idle", 0), ("far", 99)]
             .map(|(node, requests)| (node.to_owned(), minute(requests)));
         let votes = [
@@ -291,16 +293,17 @@ mod tests {
             json!({ "node": "busy", "concerned": true }),
         ];
         let minutes = minutes.into();
-        let nodes = order(votes.iter(), &minutes, "m");
+        let nodes = rollout_order(votes.iter(), &minutes, "m");
         assert_eq!((&*nodes[0], nodes.len()), ("busy", 3));
-        assert_eq!(order(votes[..1].iter(), &minutes, "m"), ["far"], "somebody has to be first");
+        assert_eq!(rollout_order(votes[..1].iter(), &minutes, "m"), ["far"], "somebody has to be first");
     }
 
     #[test]
     fn what_is_asked_for_is_read_as_people_write_it() {
         let read = |value: Value| -> Result<Rollout, String> {
-            let asked: RolloutRequest = serde_json::from_value(value).map_err(|error| error.to_string())?;
-            asked.rollout(BTreeMap::new(), String::new()).map_err(|problem| problem.detail().to_owned())
+            let candidates: RolloutRequest =
+                serde_json::from_value(value).map_err(|error| error.to_string())?;
+            candidates.rollout(BTreeMap::new(), String::new()).map_err(|problem| problem.detail().to_owned())
         };
         let usual = read(json!({})).unwrap();
         assert_eq!((usual.every_ms, usual.max_error_percent, usual.rings.len()), (60_000, 1.0, 4));

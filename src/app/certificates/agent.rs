@@ -3,7 +3,7 @@
 
 use std::{sync::Arc, time::Duration};
 
-use super::{MaintenanceRequest, NoCertificate, Renewed, Requests, Shown};
+use super::{CertificateReporter, MaintenanceRequest, NoCertificate, Renewed, Requests};
 use crate::{
     identity::{IdentityParams, Material, MaterialError, MeshTls, PemFiles},
     peer::{AgentError, Updates, backoff, renew_at},
@@ -12,85 +12,88 @@ use crate::{
 };
 
 /// Interval of the checks.
-const TICK: Duration = Duration::from_secs(1);
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Timeout for the first update. An agent sends its current state immediately.
-const FIRST: Duration = Duration::from_secs(10);
+const FIRST_UPDATE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Delay before an agent without new certificates is queried again.
-const PAUSE: Duration = Duration::from_secs(60);
+const REQUERY_DELAY: Duration = Duration::from_secs(60);
 
 /// The task that receives certificates from the agent.
-pub(super) struct Follower {
+pub(super) struct AgentWatcher {
     params: IdentityParams,
     agent: EndpointAddress,
     /// `None` while the agent is unavailable.
     updates: Option<Updates>,
     pub(super) mesh: Arc<MeshTls>,
-    used: PemFiles,
-    shown: Shown,
-    chance: fastrand::Rng,
+    current: PemFiles,
+    reporter: CertificateReporter,
+    rng: fastrand::Rng,
     failures: u32,
-    next_try: Mono,
+    next_retry: Mono,
 }
 
 /// Connects to the agent at `address` and returns its first update.
-async fn obtain(
+async fn connect(
     params: &IdentityParams,
     address: &EndpointAddress,
 ) -> Result<(Updates, PemFiles), AgentError> {
     let mut updates = Updates::open(address).await?;
-    let first = tokio::time::timeout(FIRST, updates.next()).await;
-    let first = first.map_err(|_| AgentError::Unreachable(format!("no certificate within {FIRST:?}")))??;
-    let files = first.of(&params.own, &params.domain)?;
+    let first = tokio::time::timeout(FIRST_UPDATE_TIMEOUT, updates.next()).await;
+    let first = first
+        .map_err(|_| AgentError::Unreachable(format!("no certificate within {FIRST_UPDATE_TIMEOUT:?}")))??;
+    let files = first.files_for(&params.own, &params.domain)?;
     Ok((updates, files))
 }
 
 /// Parses `files`. Invalid roots of other trust domains are removed, because they must not stop this sidecar.
-fn read(params: &IdentityParams, files: &PemFiles) -> Result<Material, String> {
+fn parse_material(params: &IdentityParams, files: &PemFiles) -> Result<Material, String> {
     let mut files = files.clone();
     loop {
         match Material::read(&files, &params.domain, &params.own, clock::wall()) {
-            Err(MaterialError::Other { domain, reason }) => {
+            Err(MaterialError::FederatedRoots { domain, reason }) => {
                 tracing::warn!(%domain, reason, "invalid roots of another trust domain; its members are not trusted");
-                files.others.retain(|(other, _)| *other != domain);
+                files.federated.retain(|(other, _)| *other != domain);
             }
-            read => return read.map_err(|error| error.to_string()),
+            result => return result.map_err(|error| error.to_string()),
         }
     }
 }
 
-impl Follower {
+impl AgentWatcher {
     /// Waits for the first certificate, without a time limit.
-    pub(super) async fn first(
+    pub(super) async fn start(
         params: IdentityParams,
         agent: EndpointAddress,
-        shown: Shown,
+        reporter: CertificateReporter,
         waiting: &Live<String>,
     ) -> Result<Self, NoCertificate> {
-        let mut chance = random::seeded(u64::MAX - 7);
+        let mut rng = random::seeded(u64::MAX - 7);
         let mut failures = 0;
         loop {
-            let obtained = obtain(&params, &agent).await.map_err(|error| error.to_string());
-            let why = match obtained.and_then(|(updates, used)| Ok((updates, read(&params, &used)?, used))) {
-                Ok((updates, material, used)) => {
+            let obtained = connect(&params, &agent).await.map_err(|error| error.to_string());
+            let reason = match obtained
+                .and_then(|(updates, current)| Ok((updates, parse_material(&params, &current)?, current)))
+            {
+                Ok((updates, material, current)) => {
                     let mesh = MeshTls::new(material, params.version);
                     let mesh = Arc::new(mesh.map_err(|error| NoCertificate(error.to_string()))?);
-                    shown.show(&mesh);
+                    reporter.record_validity(&mesh);
                     return Ok(Self {
                         params,
                         agent,
                         updates: Some(updates),
                         mesh,
-                        used,
-                        shown,
-                        chance,
+                        current,
+                        reporter,
+                        rng,
                         failures: 0,
-                        next_try: Mono::ZERO,
+                        next_retry: Mono::ZERO,
                     });
                 }
-                Err(why) => why,
+                Err(reason) => reason,
             };
             failures += 1;
-            shown.wait_for_first(why, waiting, failures, chance.f64()).await;
+            reporter.back_off(reason, waiting, failures, rng.f64()).await;
         }
     }
 
@@ -99,68 +102,68 @@ impl Follower {
         loop {
             tokio::select! {
                 () = drain.reached(Phase::Stopped) => return,
-                Some(asked) = requests.recv() => {
+                Some(request) = requests.recv() => {
                     // Another sidecar's change of trust is no reason to query our agent.
-                    if let MaintenanceRequest::Renew(answer) = asked {
-                        let renewed = self.ask_again().await;
+                    if let MaintenanceRequest::Renew(reply) = request {
+                        let renewed = self.reconnect().await;
                         // The caller may have gone.
-                        let _ = answer.send(renewed.map(|changed| Renewed::of(&self.mesh, changed)));
+                        let _ = reply.send(renewed.map(|changed| Renewed::of(&self.mesh, changed)));
                     }
                 }
                 Some(update) = async { Some(self.updates.as_mut()?.next().await) } => {
-                    let taken = update.and_then(|update| update.of(&self.params.own, &self.params.domain));
-                    if let Err(problem) = taken.map_err(|error| error.to_string()).and_then(|files| self.take(files)) {
-                        self.fail(&problem);
+                    let result = update.and_then(|update| update.files_for(&self.params.own, &self.params.domain));
+                    if let Err(problem) = result.map_err(|error| error.to_string()).and_then(|files| self.apply(files)) {
+                        self.record_failure(&problem);
                     }
                 }
-                () = tokio::time::sleep(TICK) => {}
+                () = tokio::time::sleep(CHECK_INTERVAL) => {}
             }
-            self.shown.worry(&self.mesh, clock::wall());
+            self.reporter.warn_if_expiring(&self.mesh, clock::wall());
             // An agent that is connected but late with the renewal may have lost our subscription.
-            let is_late = clock::wall() >= renew_at(&self.mesh.material().leaf.facts, 1.0);
-            if (self.updates.is_none() || is_late) && clock::now() >= self.next_try {
+            let is_late = clock::wall() >= renew_at(&self.mesh.material().leaf.info, 1.0);
+            if (self.updates.is_none() || is_late) && clock::now() >= self.next_retry {
                 // Errors are logged and retried.
-                let _ = self.ask_again().await;
+                let _ = self.reconnect().await;
             }
         }
     }
 
     /// Reconnects to the agent, which then sends its current state. Returns whether that has changed.
-    async fn ask_again(&mut self) -> Result<bool, String> {
+    async fn reconnect(&mut self) -> Result<bool, String> {
         self.updates = None;
-        let obtained = obtain(&self.params, &self.agent).await.map_err(|error| error.to_string());
-        let taken = obtained.and_then(|(updates, files)| {
+        let obtained = connect(&self.params, &self.agent).await.map_err(|error| error.to_string());
+        let result = obtained.and_then(|(updates, files)| {
             self.updates = Some(updates);
-            self.take(files)
+            self.apply(files)
         });
-        match &taken {
+        match &result {
             Ok(_) => {
                 self.failures = 0;
-                self.shown.problem.clear();
-                self.next_try = clock::now().after(PAUSE);
+                self.reporter.problem.clear();
+                self.next_retry = clock::now().after(REQUERY_DELAY);
             }
-            Err(problem) => self.fail(problem),
+            Err(problem) => self.record_failure(problem),
         }
-        taken
+        result
     }
 
-    fn take(&mut self, files: PemFiles) -> Result<bool, String> {
-        if files == self.used {
+    fn apply(&mut self, files: PemFiles) -> Result<bool, String> {
+        if files == self.current {
             return Ok(false);
         }
-        let material = read(&self.params, &files)?;
-        self.shown.apply(material, &self.mesh);
-        self.used = files;
+        let material = parse_material(&self.params, &files)?;
+        self.reporter.apply(material, &self.mesh);
+        self.current = files;
         Ok(true)
     }
 
     /// Logs a new problem once, keeps the current certificate, and schedules a retry.
-    fn fail(&mut self, problem: &str) {
+    fn record_failure(&mut self, problem: &str) {
         self.updates = None;
         self.failures = self.failures.saturating_add(1);
-        self.next_try = clock::now().after(backoff(self.failures, self.chance.f64()).max(TICK));
-        self.shown.metrics.renewed(false);
-        if self.shown.problem.note(problem, clock::wall()) {
+        self.next_retry = clock::now().after(backoff(self.failures, self.rng.f64()).max(CHECK_INTERVAL));
+        self.reporter.metrics.record_renewal(false);
+        if self.reporter.problem.record(problem, clock::wall()) {
             tracing::warn!(problem, "no certificates from the SPIFFE agent; keeping the current ones");
         }
     }

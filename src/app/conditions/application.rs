@@ -4,30 +4,30 @@
 use std::{error::Error, time::Duration};
 
 use crate::{
-    net::{self, Owners},
+    net::{self, SockDiag},
     snapshot::{Endpoint, InboundApp},
     types::EndpointAddress,
 };
 
 /// Timeout of the test connection.
-const LIMIT: Duration = Duration::from_secs(1);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Returns why the application refuses connections; `None` if nothing indicates that. `kernel` knows who listens, if it
 /// can be asked.
-pub(super) async fn refusal_reason(kernel: Option<&Owners>, inbound: &InboundApp) -> Option<String> {
+pub(super) async fn refusal_reason(kernel: Option<&SockDiag>, inbound: &InboundApp) -> Option<String> {
     let endpoint = inbound.cluster.endpoints.first()?;
-    if !is_doubtful(kernel, endpoint) {
+    if !needs_probe(kernel, endpoint) {
         return None;
     }
-    let refused = net::dial(&endpoint.address, LIMIT).await.err()?;
-    let cause = refused.source().map(ToString::to_string);
-    Some(cause.unwrap_or_else(|| refused.to_string()))
+    let error = net::dial(&endpoint.address, CONNECT_TIMEOUT).await.err()?;
+    let cause = error.source().map(ToString::to_string);
+    Some(cause.unwrap_or_else(|| error.to_string()))
 }
 
-fn is_doubtful(kernel: Option<&Owners>, endpoint: &Endpoint) -> bool {
+fn needs_probe(kernel: Option<&SockDiag>, endpoint: &Endpoint) -> bool {
     let listens = match &endpoint.address {
-        EndpointAddress::Tcp(address) if address.ip().is_loopback() || net::is_own(address.ip()) => {
-            kernel.and_then(|kernel| kernel.is_listened_at(*address))
+        EndpointAddress::Tcp(address) if address.ip().is_loopback() || net::is_local_ip(address.ip()) => {
+            kernel.and_then(|kernel| kernel.has_listener(*address))
         }
         EndpointAddress::Tcp(_) => None,
         EndpointAddress::Unix(path) => Some(path.exists()),

@@ -7,13 +7,13 @@ mod shared;
 
 use std::time::Duration;
 
-use self::shared::{FULL, LOW, filled, without_disk};
+use self::shared::{FULL_PERCENT, LOW_PERCENT, keyspace_usage, without_disk};
 use super::{
     Concern::{self, Inbound, Outbound, Shared},
-    Find::{self, Each, Once, Service},
+    Detector::{self, Each, Once, Service},
     Finding, Kind,
     Severity::{self, Error, Note, Warning},
-    disk::Space,
+    disk::DiskSpace,
 };
 use crate::store::DiskProblem::{self, Full, InUse, OtherRelease, Unusable};
 
@@ -23,109 +23,134 @@ const LOG_LOST: [DiskProblem; 4] =
 
 /// In the order of the output, within one severity.
 pub(super) static ALL: [Kind; 36] = [
-    kind("application-unreachable", Error, &[Inbound], Once(application::unreachable))
+    condition("application-unreachable", Error, &[Inbound], Once(application::unreachable))
         .remedy("start the application, or correct `service.address`"),
-    kind("application-unhealthy", Error, &[Inbound], Once(application::unhealthy))
+    condition("application-unhealthy", Error, &[Inbound], Once(application::unhealthy))
         .remedy("check the application's log; `service.health_check` defines the check"),
-    kind("application-failing", Warning, &[Inbound], Once(application::failing))
+    condition("application-failing", Warning, &[Inbound], Once(application::failing))
         .remedy("check the application's log"),
-    kind("application-slow", Warning, &[Inbound], Once(application::slow))
+    condition("application-slow", Warning, &[Inbound], Once(application::slow))
         .remedy("check what the application waits for: its database, other services, the CPU"),
-    kind("application-hanging", Error, &[Inbound], Once(application::hanging))
+    condition("application-hanging", Error, &[Inbound], Once(application::hanging))
         .remedy("check what the application waits for, or increase the timeouts of its clients"),
-    logged("overloaded", Error, &[Inbound, Outbound], Once(process::overloaded))
+    self_logged("overloaded", Error, &[Inbound, Outbound], Once(process::overloaded))
         .remedy("give the sidecar more memory or CPU, or reduce its load; `overload` has the limits"),
-    logged("rules-awaited", Error, &[Inbound], Once(application::rules_awaited))
+    self_logged("rules-awaited", Error, &[Inbound], Once(application::rules_awaited))
         .remedy("restore the store; clients are accepted once its rules are read"),
-    logged("certificate-invalid", Error, &[Inbound, Outbound, Shared], Once(process::certificate_invalid))
-        .remedy(
-            "renew the certificate with `outrigger cert renew`, or write new files; if it should be \
+    self_logged(
+        "certificate-invalid",
+        Error,
+        &[Inbound, Outbound, Shared],
+        Once(process::certificate_invalid),
+    )
+    .remedy(
+        "renew the certificate with `outrigger cert renew`, or write new files; if it should be \
          valid, correct the clock",
-        ),
-    kind("certificate-revoked", Error, &[Inbound, Outbound, Shared], Once(process::certificate_revoked))
+    ),
+    condition("certificate-revoked", Error, &[Inbound, Outbound, Shared], Once(process::certificate_revoked))
         .remedy(
             "if this is a mistake, issue a new certificate; with the built-in authority, a new join \
          token",
         ),
-    logged("certificate-expiring", Warning, &[], Once(process::certificate_expiring))
+    self_logged("certificate-expiring", Warning, &[], Once(process::certificate_expiring))
         .remedy("renew it with `outrigger cert renew`, or write new files"),
-    logged("certificate-renewal-failed", Warning, &[], Once(process::certificate_renewal_failed))
+    self_logged("certificate-renewal-failed", Warning, &[], Once(process::certificate_renewal_failed))
         .remedy("fix the reported cause; the current certificate is used until it expires"),
-    kind("certificate-untrusted", Note, &[], Once(process::certificate_untrusted))
+    condition("certificate-untrusted", Note, &[], Once(process::certificate_untrusted))
         .remedy("add its root to the trust bundle; members with the same roots reject it"),
-    logged("token-keys-missing", Error, &[Inbound], Each(application::token_keys_missing))
+    self_logged("token-keys-missing", Error, &[Inbound], Each(application::token_keys_missing))
         .remedy("correct the file or URL of the keys; until then all JWTs of this issuer are rejected"),
-    logged("token-keys-stale", Warning, &[], Each(application::token_keys_stale))
+    self_logged("token-keys-stale", Warning, &[], Each(application::token_keys_stale))
         .remedy("correct the file or URL of the keys; until then the last known keys are used"),
-    kind("service-unknown", Error, &[Outbound], Service(service::unknown))
+    condition("service-unknown", Error, &[Outbound], Service(service::unknown))
         .remedy("start the service, or correct its name; `outrigger members` lists the members"),
-    kind("service-down", Error, &[Outbound], Service(service::down))
+    condition("service-down", Error, &[Outbound], Service(service::down))
         .remedy("check the sidecars and applications at these addresses"),
-    kind("endpoints-out", Warning, &[Outbound], Service(service::endpoints_out)).remedy(
+    condition("endpoints-out", Warning, &[Outbound], Service(service::endpoints_out)).remedy(
         "check the sidecars and applications at these addresses; the other endpoints get their \
          requests",
     ),
-    kind("service-failing", Warning, &[Outbound], Service(service::failing))
+    condition("service-failing", Warning, &[Outbound], Service(service::failing))
         .remedy("run `outrigger status` on the sidecars of the service, and check their logs"),
-    kind("service-slow", Warning, &[Outbound], Service(service::slow))
+    condition("service-slow", Warning, &[Outbound], Service(service::slow))
         .remedy("run `outrigger status` on the sidecars of the service"),
-    logged("name-unresolved", Warning, &[Outbound], Service(service::name_unresolved))
+    self_logged("name-unresolved", Warning, &[Outbound], Service(service::name_unresolved))
         .remedy("correct the name or the DNS server; until then the last known addresses are used"),
-    logged("mesh-not-joined", Error, &[Outbound, Shared], Once(shared::mesh_not_joined))
+    self_logged("mesh-not-joined", Error, &[Outbound, Shared], Once(shared::mesh_not_joined))
         .remedy("compare `join`, `cluster` and the gossip key in `mesh` with a sidecar that has joined"),
-    logged("mesh-cut-off", Error, &[Outbound, Shared], Once(shared::mesh_cut_off))
+    self_logged("mesh-cut-off", Error, &[Outbound, Shared], Once(shared::mesh_cut_off))
         .remedy("check this machine's network and firewall (UDP and TCP on the port of `mesh.bind`)"),
-    logged("store-no-quorum", Error, &[Shared], Once(shared::store_no_quorum)).remedy(
+    self_logged("store-no-quorum", Error, &[Shared], Once(shared::store_no_quorum)).remedy(
         "restart the other servers; if most are lost permanently, recover from one disk with \
          `outrigger raft recover`",
     ),
-    logged("store-stopped", Error, &[Shared], Once(shared::store_stopped))
+    self_logged("store-stopped", Error, &[Shared], Once(shared::store_stopped))
         .remedy("fix the reported cause, then restart this sidecar"),
-    logged("store-disk-full", Error, &[Shared], Once(|input| without_disk(input, &[Full])))
+    self_logged("store-disk-full", Error, &[Shared], Once(|input| without_disk(input, &[Full])))
         .remedy("free space in `store.data_dir`; this server then rejoins by itself"),
-    logged("store-other-release", Error, &[Shared], Once(|input| without_disk(input, &[OtherRelease])))
+    self_logged("store-other-release", Error, &[Shared], Once(|input| without_disk(input, &[OtherRelease])))
         .remedy(
             "start the version that wrote the file, or move the file away to get a new replica from the \
          other servers",
         ),
-    logged("store-log-lost", Error, &[Shared], Once(|input| without_disk(input, &LOG_LOST))).remedy(
+    self_logged("store-log-lost", Error, &[Shared], Once(|input| without_disk(input, &LOG_LOST))).remedy(
         "keep most other servers running, so that this one can rejoin; without them, restore the \
          file from a backup",
     ),
-    logged("store-disk-unusable", Error, &[Shared], Once(|input| without_disk(input, &[InUse, Unusable])))
-        .remedy("fix the reported cause; the disk is retried without a restart"),
-    logged("store-unreachable", Error, &[Shared], Once(shared::store_unreachable)).remedy(
+    self_logged(
+        "store-disk-unusable",
+        Error,
+        &[Shared],
+        Once(|input| without_disk(input, &[InUse, Unusable])),
+    )
+    .remedy("fix the reported cause; the disk is retried without a restart"),
+    self_logged("store-unreachable", Error, &[Shared], Once(shared::store_unreachable)).remedy(
         "run `outrigger raft status` on a server of the store; until then the last known \
          configuration is used",
     ),
-    kind("keyspaces-full", Error, &[Shared], Once(|input| filled(input, FULL..usize::MAX)))
-        .remedy("delete unneeded keys, which frees their space after a day, or add servers"),
-    kind("keyspaces-low", Warning, &[], Once(|input| filled(input, LOW..FULL)))
+    condition(
+        "keyspaces-full",
+        Error,
+        &[Shared],
+        Once(|input| keyspace_usage(input, FULL_PERCENT..usize::MAX)),
+    )
+    .remedy("delete unneeded keys, which frees their space after a day, or add servers"),
+    condition("keyspaces-low", Warning, &[], Once(|input| keyspace_usage(input, LOW_PERCENT..FULL_PERCENT)))
         .remedy("delete unneeded keys, write fewer short-lived ones, or add servers"),
-    logged("shared-left-out", Warning, &[Shared], Each(shared::shared_left_out))
+    self_logged("shared-left-out", Warning, &[Shared], Each(shared::shared_left_out))
         .remedy("correct the entry, or the local configuration that it requires"),
-    kind("disk-full", Error, &[Shared], Each(|input| process::disks(input, Space::is_full))).remedy(
+    condition("disk-full", Error, &[Shared], Each(|input| process::disks(input, DiskSpace::is_full))).remedy(
         "free disk space; data that cannot be written is lost at the next restart, and a server of \
          the store is inactive until there is space",
     ),
-    kind("disk-low", Warning, &[], Each(|input| process::disks(input, Space::is_low)))
+    condition("disk-low", Warning, &[], Each(|input| process::disks(input, DiskSpace::is_low)))
         .remedy("free disk space"),
-    logged("configuration-refused", Warning, &[], Once(process::configuration_refused)).remedy(
+    self_logged("configuration-refused", Warning, &[], Once(process::configuration_refused)).remedy(
         "correct the file (`outrigger check` shows the errors); until then the previous \
          configuration is used",
     ),
-    logged("restart-awaited", Note, &[], Once(process::restart_awaited))
+    self_logged("restart-awaited", Note, &[], Once(process::restart_awaited))
         .remedy("restart the sidecar at a convenient time"),
 ];
 
 /// Declares a condition that is logged here.
-const fn kind(name: &'static str, severity: Severity, concerns: &'static [Concern], find: Find) -> Kind {
-    Kind { name, severity, concerns, remedy: "", is_logged_there: false, find }
+const fn condition(
+    name: &'static str,
+    severity: Severity,
+    concerns: &'static [Concern],
+    find: Detector,
+) -> Kind {
+    Kind { name, severity, concerns, remedy: "", is_self_logged: false, detector: find }
 }
 
 /// Declares a condition whose log line is written by the code that detects it, with more details.
-const fn logged(name: &'static str, severity: Severity, concerns: &'static [Concern], find: Find) -> Kind {
-    Kind { is_logged_there: true, ..kind(name, severity, concerns, find) }
+const fn self_logged(
+    name: &'static str,
+    severity: Severity,
+    concerns: &'static [Concern],
+    find: Detector,
+) -> Kind {
+    Kind { is_self_logged: true, ..condition(name, severity, concerns, find) }
 }
 
 impl Kind {
@@ -136,11 +161,11 @@ impl Kind {
 }
 
 /// A finding of a condition that can only hold once.
-fn one(text: impl Into<String>) -> Finding {
-    of("", text.into())
+fn finding(text: impl Into<String>) -> Finding {
+    finding_for("", text.into())
 }
 
-fn of(subject: &str, text: String) -> Finding {
+fn finding_for(subject: &str, text: String) -> Finding {
     Finding { subject: subject.to_owned(), text, since: None }
 }
 

@@ -7,59 +7,59 @@ use tokio::task::JoinHandle;
 use crate::{config::Bundle, identity::IdentitySource};
 
 /// The disks are measured once per this many checks.
-const EVERY: u32 = 5;
+const CHECKS_PER_MEASUREMENT: u32 = 5;
 /// Free space is low below this fraction of the disk (one in 20), or below this many bytes if that is less.
-const LITTLE_SHARE: u64 = 20;
-const LITTLE: u64 = 1 << 30;
+const LOW_DIVISOR: u64 = 20;
+const LOW_BYTES: u64 = 1 << 30;
 /// The disk counts as full below this fraction (one in 100), or below this many bytes if that is less.
-const NONE_SHARE: u64 = 100;
-const NONE: u64 = 16 << 20;
+const FULL_DIVISOR: u64 = 100;
+const FULL_BYTES: u64 = 16 << 20;
 
 /// Free space of a directory.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Space {
+pub(super) struct DiskSpace {
     pub(super) directory: PathBuf,
     pub(super) free: u64,
     pub(super) size: u64,
 }
 
-impl Space {
+impl DiskSpace {
     /// Whether the next write may fail.
     pub(super) fn is_full(&self) -> bool {
-        self.free < (self.size / NONE_SHARE).min(NONE)
+        self.free < (self.size / FULL_DIVISOR).min(FULL_BYTES)
     }
 
     /// Whether the disk will be full soon.
     pub(super) fn is_low(&self) -> bool {
-        !self.is_full() && self.free < (self.size / LITTLE_SHARE).min(LITTLE)
+        !self.is_full() && self.free < (self.size / LOW_DIVISOR).min(LOW_BYTES)
     }
 
-    fn of(directory: &Path) -> Option<Self> {
-        let about = rustix::fs::statvfs(directory).ok()?;
-        let (free, size) = (about.f_bavail * about.f_frsize, about.f_blocks * about.f_frsize);
+    fn measure(directory: &Path) -> Option<Self> {
+        let stats = rustix::fs::statvfs(directory).ok()?;
+        let (free, size) = (stats.f_bavail * stats.f_frsize, stats.f_blocks * stats.f_frsize);
         (size > 0).then(|| Self { directory: directory.to_owned(), free, size })
     }
 }
 
 /// Measures periodically, one measurement at a time: a disk that does not respond must not block more than one thread.
 #[derive(Debug, Default)]
-pub(super) struct Watch {
-    looks: u32,
-    measuring: Option<JoinHandle<Vec<Space>>>,
+pub(super) struct DiskMonitor {
+    checks: u32,
+    measuring: Option<JoinHandle<Vec<DiskSpace>>>,
 }
 
-impl Watch {
+impl DiskMonitor {
     /// Returns the result of the last measurement, once it has finished.
-    pub(super) async fn poll_measurement(&mut self, bundle: &Bundle) -> Option<Vec<Space>> {
+    pub(super) async fn poll_measurement(&mut self, bundle: &Bundle) -> Option<Vec<DiskSpace>> {
         if let Some(measuring) = self.measuring.take_if(|measuring| measuring.is_finished()) {
             return measuring.await.ok();
         }
-        if self.measuring.is_none() && self.looks.is_multiple_of(EVERY) {
+        if self.measuring.is_none() && self.checks.is_multiple_of(CHECKS_PER_MEASUREMENT) {
             let directories = directories(bundle);
-            let measure = move || directories.iter().filter_map(|one| Space::of(one)).collect();
+            let measure = move || directories.iter().filter_map(|one| DiskSpace::measure(one)).collect();
             self.measuring = Some(tokio::task::spawn_blocking(measure));
         }
-        self.looks = self.looks.wrapping_add(1);
+        self.checks = self.checks.wrapping_add(1);
         None
     }
 }
@@ -81,7 +81,7 @@ mod tests {
 
     #[test]
     fn what_is_little_depends_on_the_size_up_to_a_point() {
-        let space = |free, size| Space { directory: PathBuf::new(), free, size };
+        let space = |free, size| DiskSpace { directory: PathBuf::new(), free, size };
         let says = |free: u64, size: u64| (space(free, size).is_low(), space(free, size).is_full());
         assert_eq!(says(10 << 20, 64 << 20), (false, false));
         assert_eq!(says(2 << 20, 64 << 20), (true, false));

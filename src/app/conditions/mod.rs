@@ -17,7 +17,7 @@ use serde_json::{Value, json};
 
 use self::{
     catalogue::ALL,
-    disk::Space,
+    disk::DiskSpace,
     trend::{Trend, Trends},
 };
 use super::{
@@ -28,8 +28,8 @@ use super::{
 use crate::{
     directory::{FailedLookup, FailedLookups},
     membership,
-    net::Owners,
-    rt::{Phase, clock, long_work},
+    net::SockDiag,
+    rt::{Phase, clock, run_blocking},
     snapshot::{Cluster, MeshSnapshot, SnapshotCell},
     store::{Store, StoreStatus},
     telemetry::metrics::ConditionMetrics,
@@ -37,14 +37,14 @@ use crate::{
 };
 
 /// Interval of the checks.
-const LOOK: Duration = Duration::from_secs(1);
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Consecutive checks that must find a condition before it is logged and counted in the metric. Many problems last only
 /// for a moment, especially at the start.
-const PATIENCE: u32 = 3;
+const DEBOUNCE_CHECKS: u32 = 3;
 /// Most findings per condition that are listed. The rest is counted.
-const MOST_TOLD: usize = 20;
+const MAX_FINDINGS: usize = 20;
 /// Most services in the status.
-const MOST_CALLS: usize = 20;
+const MAX_UPSTREAMS: usize = 20;
 
 text_enum! {
     /// Severity of a condition.
@@ -81,13 +81,13 @@ pub(super) struct Kind {
     /// How to fix it.
     remedy: &'static str,
     /// Whether the code that detects it writes the log line, with more details.
-    is_logged_there: bool,
-    find: Find,
+    is_self_logged: bool,
+    detector: Detector,
 }
 
 /// Returns the current findings of a condition.
 #[derive(Debug)]
-enum Find {
+enum Detector {
     /// It can only hold once.
     Once(fn(&ConditionInput<'_>) -> Option<Finding>),
     /// It holds for each affected object.
@@ -99,7 +99,7 @@ enum Find {
 /// Everything that conditions are derived from, at one moment.
 struct ConditionInput<'a> {
     parts: &'a Parts,
-    seen: &'a ConditionHistory,
+    history: &'a ConditionHistory,
     running: &'a Running,
     snapshot: &'a MeshSnapshot,
     now: Mono,
@@ -107,7 +107,7 @@ struct ConditionInput<'a> {
     /// `None` if there is no store, or if it provides no status.
     store_status: Option<StoreStatus>,
     /// Names that cannot be resolved, by service.
-    failed_look_ups: BTreeMap<Arc<str>, FailedLookup>,
+    failed_lookups: BTreeMap<Arc<str>, FailedLookup>,
 }
 
 /// An object affected by a condition.
@@ -128,12 +128,12 @@ pub(super) struct ActiveCondition {
     finding: Finding,
     since: SystemTime,
     /// Number of consecutive checks that found it.
-    looks: u32,
+    checks: u32,
 }
 
 /// All conditions that hold, as JSON.
 pub(super) fn to_json(conditions: &[ActiveCondition]) -> Value {
-    let told = conditions.iter().map(
+    let items = conditions.iter().map(
         |ActiveCondition { kind, finding: Finding { subject, text, .. }, since, .. }| {
             json!({
                 "name": kind.name,
@@ -146,7 +146,7 @@ pub(super) fn to_json(conditions: &[ActiveCondition]) -> Value {
             })
         },
     );
-    told.collect()
+    items.collect()
 }
 
 /// Names of the conditions, for clients without a token.
@@ -158,8 +158,8 @@ pub(super) fn names(conditions: &[ActiveCondition]) -> Value {
 /// Answers each [`Concern`] with `yes`, `partly` or `no`. `shared` is null without a store.
 pub(super) fn answers(conditions: &[ActiveCondition], has_store: bool) -> Value {
     let answer = |concern: Concern| {
-        let touching = conditions.iter().filter(|one| one.kind.concerns.contains(&concern));
-        match touching.map(|one| one.kind.severity).min() {
+        let relevant = conditions.iter().filter(|one| one.kind.concerns.contains(&concern));
+        match relevant.map(|one| one.kind.severity).min() {
             _ if concern == Concern::Shared && !has_store => None,
             Some(Severity::Error) => Some("no"),
             Some(Severity::Warning) => Some("partly"),
@@ -177,105 +177,106 @@ pub(super) struct Parts {
     pub(super) identity: Option<Identity>,
     pub(super) membership: Option<membership::Handle>,
     pub(super) store: Option<Store>,
-    pub(super) failed_look_ups: FailedLookups,
+    pub(super) failed_lookups: FailedLookups,
 }
 
 /// Detects conditions.
 pub(super) struct Conditions {
     parts: Arc<Parts>,
     metrics: ConditionMetrics,
-    seen: Mutex<ConditionHistory>,
+    history: Mutex<ConditionHistory>,
 }
 
 /// Results of slow checks, and the history of conditions.
 #[derive(Default)]
 struct ConditionHistory {
     /// Why the application refuses connections; `None` if nothing indicates that.
-    application: Option<String>,
+    application_error: Option<String>,
     /// Free space on the disks that the sidecar writes to.
-    disks: Vec<Space>,
+    disks: Vec<DiskSpace>,
     /// Recent failures and latencies of services.
     trends: Trends,
     /// When each condition that holds began, and the number of consecutive checks that found it, by name and subject.
-    holding: BTreeMap<(&'static str, String), (SystemTime, u32)>,
+    active: BTreeMap<(&'static str, String), (SystemTime, u32)>,
 }
 
 impl Conditions {
     /// Starts the checks.
     pub(super) fn start(parts: Arc<Parts>, process: &mut Process) -> Arc<Self> {
         let metrics = ConditionMetrics::resolve(&process.registry);
-        let conditions = Arc::new(Self { parts, metrics, seen: Mutex::default() });
+        let conditions = Arc::new(Self { parts, metrics, history: Mutex::default() });
         process.spawn_until(Phase::Draining, "conditions", Arc::clone(&conditions).run());
         conditions
     }
 
     /// Checks once a second.
     async fn run(self: Arc<Self>) {
-        let (kernel, mut disks) = (Owners::new().ok(), disk::Watch::default());
+        let (kernel, mut disks) = (SockDiag::new().ok(), disk::DiskMonitor::default());
         loop {
             let snapshot = self.parts.cell.load();
             // Without an inbound listener, the application is not used.
-            let refused = match self.parts.state.running().inbound {
+            let application_error = match self.parts.state.running().inbound {
                 Some(_) => application::refusal_reason(kernel.as_ref(), &snapshot.inbound).await,
                 None => None,
             };
             drop(snapshot);
             let spaces = disks.poll_measurement(&self.parts.state.running().bundle).await;
             {
-                let mut seen = self.lock();
-                seen.application = refused;
+                let mut history = self.lock();
+                history.application_error = application_error;
                 if let Some(spaces) = spaces {
-                    seen.disks = spaces;
+                    history.disks = spaces;
                 }
             }
-            long_work(|| self.report_changes());
-            tokio::time::sleep(LOOK).await;
+            run_blocking(|| self.report_changes());
+            tokio::time::sleep(CHECK_INTERVAL).await;
         }
     }
 
     /// All conditions that hold now, sorted by severity.
-    pub(super) fn now(&self) -> Vec<ActiveCondition> {
-        self.find(&mut self.lock(), false)
+    pub(super) fn current(&self) -> Vec<ActiveCondition> {
+        self.evaluate(&mut self.lock(), false)
     }
 
     /// State of the upstream services as seen by this sidecar; those with problems come first.
     pub(super) fn calls(&self) -> Value {
-        let (snapshot, now, seen) = (self.parts.cell.load(), clock::now(), self.lock());
+        let (snapshot, now, history) = (self.parts.cell.load(), clock::now(), self.lock());
         let call = |cluster: &Arc<Cluster>| {
-            let trend = seen.trends.outbound(&cluster.params.name);
-            let lately = trend.map(Trend::recent_counts).unwrap_or_default();
+            let trend = history.trends.outbound(&cluster.params.name);
+            let recent = trend.map(Trend::recent_counts).unwrap_or_default();
             let usable = cluster.endpoints.iter().filter(|one| one.state(now) == EndpointState::Healthy);
-            (Arc::clone(cluster), usable.count(), trend.and_then(Trend::median), lately)
+            (Arc::clone(cluster), usable.count(), trend.and_then(Trend::median), recent)
         };
         let mut calls: Vec<_> = snapshot.clusters.iter().map(call).collect();
-        calls.sort_by_key(|(cluster, usable, _, lately)| {
-            (*usable == cluster.endpoints.len(), lately.failures == 0)
+        calls.sort_by_key(|(cluster, usable, _, recent)| {
+            (*usable == cluster.endpoints.len(), recent.failures == 0)
         });
-        let told = calls.iter().take(MOST_CALLS).map(|(cluster, usable, median, lately)| {
+        let items = calls.iter().take(MAX_UPSTREAMS).map(|(cluster, usable, median, recent)| {
             json!({
                 "service": &*cluster.params.name,
                 "endpoints": cluster.endpoints.len(),
                 "usable": usable,
                 "median_ms": median.map(|median| median.as_secs_f64() * 1000.0),
-                "attempts": lately.attempts,
-                "failed": lately.failures,
+                "attempts": recent.attempts,
+                "failed": recent.failures,
             })
         });
-        told.collect()
+        items.collect()
     }
 
     /// Logs changes and updates the metrics.
     fn report_changes(&self) {
-        let mut seen = self.lock();
-        seen.trends.follow(&self.parts.cell.load(), clock::now());
-        let before = seen.holding.clone();
-        let conditions = self.find(&mut seen, true);
+        let mut history = self.lock();
+        history.trends.update(&self.parts.cell.load(), clock::now());
+        let before = history.active.clone();
+        let conditions = self.evaluate(&mut history, true);
         for kind in &ALL {
-            let holding = conditions.iter().filter(|one| one.kind.name == kind.name && one.looks >= PATIENCE);
-            self.metrics.holds(kind.name, kind.severity.as_str(), holding.count());
+            let confirmed =
+                conditions.iter().filter(|one| one.kind.name == kind.name && one.checks >= DEBOUNCE_CHECKS);
+            self.metrics.set_count(kind.name, kind.severity.as_str(), confirmed.count());
         }
-        for one in conditions.iter().filter(|one| !one.kind.is_logged_there) {
-            if one.looks == PATIENCE {
+        for one in conditions.iter().filter(|one| !one.kind.is_self_logged) {
+            if one.checks == DEBOUNCE_CHECKS {
                 let (condition, remedy, text) = (one.kind.name, one.kind.remedy, &one.finding.text);
                 match one.kind.severity {
                     Severity::Error => tracing::error!(condition, remedy, "{text}"),
@@ -284,56 +285,57 @@ impl Conditions {
                 }
             }
         }
-        for ((condition, subject), (_, looks)) in before {
-            let is_over = looks >= PATIENCE && !seen.holding.contains_key(&(condition, subject.clone()));
-            if is_over && ALL.iter().any(|kind| kind.name == condition && !kind.is_logged_there) {
+        for ((condition, subject), (_, checks)) in before {
+            let is_resolved =
+                checks >= DEBOUNCE_CHECKS && !history.active.contains_key(&(condition, subject.clone()));
+            if is_resolved && ALL.iter().any(|kind| kind.name == condition && !kind.is_self_logged) {
                 let subject = (!subject.is_empty()).then_some(subject);
                 tracing::info!(condition, subject, "status condition resolved");
             }
         }
     }
 
-    fn find(&self, seen: &mut ConditionHistory, is_look: bool) -> Vec<ActiveCondition> {
+    fn evaluate(&self, history: &mut ConditionHistory, is_check: bool) -> Vec<ActiveCondition> {
         let running = self.parts.state.running();
         let (snapshot, wall) = (self.parts.cell.load(), clock::wall());
         let input = ConditionInput {
             parts: &self.parts,
-            seen,
+            history,
             running: &running,
             snapshot: &snapshot,
             now: clock::now(),
             wall,
             store_status: self.parts.store.as_ref().and_then(Store::status),
-            failed_look_ups: self.parts.failed_look_ups.all(),
+            failed_lookups: self.parts.failed_lookups.all(),
         };
         let mut conditions = Vec::new();
-        let mut holding = BTreeMap::new();
+        let mut active = BTreeMap::new();
         for kind in &ALL {
-            let mut findings = match kind.find {
-                Find::Once(find) => find(&input).into_iter().collect(),
-                Find::Each(find) => find(&input),
-                Find::Service(find) => {
-                    snapshot.clusters.iter().filter_map(|cluster| find(&input, cluster)).collect()
+            let mut findings = match kind.detector {
+                Detector::Once(detect) => detect(&input).into_iter().collect(),
+                Detector::Each(detect) => detect(&input),
+                Detector::Service(detect) => {
+                    snapshot.clusters.iter().filter_map(|cluster| detect(&input, cluster)).collect()
                 }
             };
-            if findings.len() > MOST_TOLD {
-                let more = findings.len() - MOST_TOLD;
-                findings.truncate(MOST_TOLD);
+            if findings.len() > MAX_FINDINGS {
+                let more = findings.len() - MAX_FINDINGS;
+                findings.truncate(MAX_FINDINGS);
                 let text = format!("and {more} more");
                 findings.push(Finding { subject: "others".to_owned(), text, since: None });
             }
             for finding in findings {
                 let key = (kind.name, finding.subject.clone());
-                let (since, looks) = seen.holding.get(&key).copied().unwrap_or((wall, 0));
+                let (since, checks) = history.active.get(&key).copied().unwrap_or((wall, 0));
                 let since = finding.since.unwrap_or(since);
-                let looks = looks.saturating_add(u32::from(is_look));
-                holding.insert(key, (since, looks));
-                conditions.push(ActiveCondition { kind, finding, since, looks });
+                let checks = checks.saturating_add(u32::from(is_check));
+                active.insert(key, (since, checks));
+                conditions.push(ActiveCondition { kind, finding, since, checks });
             }
         }
         // A query changes nothing, so that the next check still detects the end of a condition.
-        if is_look {
-            seen.holding = holding;
+        if is_check {
+            history.active = active;
         }
         conditions.sort_by_key(|one| one.kind.severity);
         conditions
@@ -341,7 +343,7 @@ impl Conditions {
 
     fn lock(&self) -> MutexGuard<'_, ConditionHistory> {
         // Each field is replaced as a whole, so a panic elsewhere leaves a valid state.
-        self.seen.lock().unwrap_or_else(PoisonError::into_inner)
+        self.history.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

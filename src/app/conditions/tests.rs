@@ -6,7 +6,7 @@ const PAGE: &str = include_str!("../../../docs/operations/status.md");
 
 fn condition(kind: &'static Kind) -> ActiveCondition {
     let finding = Finding { subject: String::new(), text: "it is so".to_owned(), since: None };
-    ActiveCondition { kind, finding, since: SystemTime::UNIX_EPOCH, looks: 0 }
+    ActiveCondition { kind, finding, since: SystemTime::UNIX_EPOCH, checks: 0 }
 }
 
 fn kind(name: &str) -> &'static Kind {

@@ -15,16 +15,16 @@ use crate::{
 const WINDOW: Duration = Duration::from_secs(10);
 /// Number of checks after which the usual latency has moved 63 % towards the current one: upwards, downwards, and
 /// upwards while the service counts as slow.
-const UP: f64 = 300.0;
-const DOWN: f64 = 10.0;
-const UP_WHILE_SLOW: f64 = 1800.0;
+const RISE_CHECKS: f64 = 300.0;
+const FALL_CHECKS: f64 = 10.0;
+const SLOW_RISE_CHECKS: f64 = 1800.0;
 /// A service is slow if its median latency is this many times the usual one, and at least this many seconds longer. It
 /// recovers below half of both limits.
-const SLOWER: f64 = 5.0;
-const LONGER: f64 = 0.2;
+const SLOW_FACTOR: f64 = 5.0;
+const SLOW_MARGIN_SECS: f64 = 0.2;
 /// A service is failing from this share of failed requests, with at least this many.
 const FAILING_SHARE: f64 = 0.25;
-const FAILING: u64 = 5;
+const MIN_FAILURES: u64 = 5;
 
 /// Trends of all services, including the local application.
 #[derive(Debug, Default)]
@@ -37,10 +37,10 @@ pub(super) struct Trends {
 #[derive(Debug, Default)]
 pub(super) struct Trend {
     /// Attempts and failures: now, at the start of this window, and at the start of the last one.
-    counted: [Counts; 3],
+    counts: [Counts; 3],
     since: Option<Mono>,
     /// Usual median latency, in seconds.
-    usual: Option<f64>,
+    baseline: Option<f64>,
     latest: Option<f64>,
     is_slow: bool,
 }
@@ -71,16 +71,16 @@ impl Counts {
 
 impl Trends {
     /// Adds the changes since the last check.
-    pub(super) fn follow(&mut self, snapshot: &MeshSnapshot, now: Mono) {
-        self.inbound.follow_cluster(&snapshot.inbound.cluster, now);
+    pub(super) fn update(&mut self, snapshot: &MeshSnapshot, now: Mono) {
+        self.inbound.update_from_cluster(&snapshot.inbound.cluster, now);
         for cluster in &snapshot.clusters {
             let name = &cluster.params.name;
-            self.outbound.entry(Arc::clone(name)).or_default().follow_cluster(cluster, now);
+            self.outbound.entry(Arc::clone(name)).or_default().update_from_cluster(cluster, now);
         }
         if self.outbound.len() > snapshot.clusters.len() {
-            let is_there =
+            let exists =
                 |name: &str| snapshot.clusters.binary_search_by(|one| (*one.params.name).cmp(name)).is_ok();
-            self.outbound.retain(|name, _| is_there(name));
+            self.outbound.retain(|name, _| exists(name));
         }
     }
 
@@ -96,19 +96,19 @@ impl Trends {
 }
 
 impl Trend {
-    fn follow_cluster(&mut self, cluster: &Cluster, now: Mono) {
-        let median = cluster.live.latency(50, now).map(|half| half.as_secs_f64());
-        self.follow(Counts::of(cluster), median, now);
+    fn update_from_cluster(&mut self, cluster: &Cluster, now: Mono) {
+        let median = cluster.live.latency(50, now).map(|latency| latency.as_secs_f64());
+        self.update(Counts::of(cluster), median, now);
     }
 
-    fn follow(&mut self, counts: Counts, median: Option<f64>, now: Mono) {
+    fn update(&mut self, counts: Counts, median: Option<f64>, now: Mono) {
         let since = *self.since.get_or_insert(now);
         if now == since {
-            self.counted = [counts; 3];
+            self.counts = [counts; 3];
         }
-        self.counted[0] = counts;
+        self.counts[0] = counts;
         if now.since(since) >= WINDOW {
-            self.counted = [counts, counts, self.counted[1]];
+            self.counts = [counts, counts, self.counts[1]];
             self.since = Some(now);
         }
         self.latest = median;
@@ -116,20 +116,21 @@ impl Trend {
             self.is_slow = false;
             return;
         };
-        let usual = *self.usual.get_or_insert(median);
-        let needed = if self.is_slow { 0.5 } else { 1.0 };
-        self.is_slow = median > usual * SLOWER * needed && median > usual + LONGER * needed;
-        let looks = match (median < usual, self.is_slow) {
-            (true, _) => DOWN,
-            (false, false) => UP,
-            (false, true) => UP_WHILE_SLOW,
+        let baseline = *self.baseline.get_or_insert(median);
+        let hysteresis = if self.is_slow { 0.5 } else { 1.0 };
+        self.is_slow =
+            median > baseline * SLOW_FACTOR * hysteresis && median > baseline + SLOW_MARGIN_SECS * hysteresis;
+        let time_constant = match (median < baseline, self.is_slow) {
+            (true, _) => FALL_CHECKS,
+            (false, false) => RISE_CHECKS,
+            (false, true) => SLOW_RISE_CHECKS,
         };
-        self.usual = Some(usual + (median - usual) / looks);
+        self.baseline = Some(baseline + (median - baseline) / time_constant);
     }
 
     /// Attempts and failures of the last 10 to 20 seconds. Those of removed endpoints are missing.
     pub(super) fn recent_counts(&self) -> Counts {
-        let [now, _, before] = self.counted;
+        let [now, _, before] = self.counts;
         let attempts = now.attempts.saturating_sub(before.attempts);
         Counts {
             attempts,
@@ -145,23 +146,23 @@ impl Trend {
 
     /// Current and usual median latency, if the service is slow.
     pub(super) fn slowness(&self) -> Option<(Duration, Duration)> {
-        let (latest, usual) = (self.latest?, self.usual?);
-        self.is_slow.then(|| (Duration::from_secs_f64(latest), Duration::from_secs_f64(usual)))
+        let (latest, baseline) = (self.latest?, self.baseline?);
+        self.is_slow.then(|| (Duration::from_secs_f64(latest), Duration::from_secs_f64(baseline)))
     }
 
     /// Recent attempts and failures, if the service is failing.
     pub(super) fn failing(&self) -> Option<Counts> {
-        let lately = self.recent_counts();
-        let is_much =
-            lately.failures >= FAILING && lately.failures as f64 >= lately.attempts as f64 * FAILING_SHARE;
-        is_much.then_some(lately)
+        let recent = self.recent_counts();
+        let is_failing = recent.failures >= MIN_FAILURES
+            && recent.failures as f64 >= recent.attempts as f64 * FAILING_SHARE;
+        is_failing.then_some(recent)
     }
 
-    /// Recent attempts, if at least as many were cancelled by clients as completed, and at least [`FAILING`]. A few
+    /// Recent attempts, if at least as many were cancelled by clients as completed, and at least [`MIN_FAILURES`]. A few
     /// cancellations are normal: a client disconnects, or sends a hedged request.
     pub(super) fn hanging(&self) -> Option<Counts> {
-        let lately = self.recent_counts();
-        (lately.cancelled >= FAILING && lately.cancelled >= lately.attempts).then_some(lately)
+        let recent = self.recent_counts();
+        (recent.cancelled >= MIN_FAILURES && recent.cancelled >= recent.attempts).then_some(recent)
     }
 }
 
@@ -174,7 +175,7 @@ mod tests {
     }
 
     fn after(trend: &mut Trend, from: u64, seconds: u64, median: f64) {
-        (from..from + seconds).for_each(|second| trend.follow(Counts::default(), Some(median), at(second)));
+        (from..from + seconds).for_each(|second| trend.update(Counts::default(), Some(median), at(second)));
     }
 
     #[test]
@@ -185,8 +186,8 @@ mod tests {
         after(&mut trend, 61, 1, 0.100);
         assert_eq!(trend.slowness(), None, "ten times a little is a little");
         after(&mut trend, 62, 5, 1.0);
-        let (now, usual) = trend.slowness().unwrap();
-        assert!(now == Duration::from_secs(1) && usual < Duration::from_millis(20), "{usual:?}");
+        let (now, baseline) = trend.slowness().unwrap();
+        assert!(now == Duration::from_secs(1) && baseline < Duration::from_millis(20), "{baseline:?}");
         after(&mut trend, 67, 1, 0.010);
         assert_eq!(trend.slowness(), None);
     }
@@ -212,10 +213,10 @@ mod tests {
     fn whoever_answers_nobody_hangs() {
         let mut trend = Trend::default();
         let counts = |attempts, cancelled| Counts { attempts, failures: 0, cancelled };
-        trend.follow(counts(10, 0), None, at(1));
-        trend.follow(counts(30, 6), None, at(2));
+        trend.update(counts(10, 0), None, at(1));
+        trend.update(counts(30, 6), None, at(2));
         assert_eq!(trend.hanging(), None, "most are answered");
-        trend.follow(counts(30, 40), None, at(3));
+        trend.update(counts(30, 40), None, at(3));
         assert_eq!(trend.hanging(), Some(counts(20, 40)));
     }
 
@@ -223,13 +224,13 @@ mod tests {
     fn failures_count_for_a_while_and_only_if_they_are_many() {
         let mut trend = Trend::default();
         let counts = |attempts, failures| Counts { attempts, failures, cancelled: 0 };
-        trend.follow(counts(1000, 900), None, at(1));
+        trend.update(counts(1000, 900), None, at(1));
         assert_eq!(trend.failing(), None, "what was before is not known");
-        trend.follow(counts(1100, 904), None, at(2));
+        trend.update(counts(1100, 904), None, at(2));
         assert_eq!(trend.failing(), None);
-        trend.follow(counts(1100, 950), None, at(3));
+        trend.update(counts(1100, 950), None, at(3));
         assert_eq!(trend.failing(), Some(counts(100, 50)));
-        (4..40).for_each(|second| trend.follow(counts(1100 + second, 950), None, at(second)));
+        (4..40).for_each(|second| trend.update(counts(1100 + second, 950), None, at(second)));
         assert_eq!(trend.failing(), None);
     }
 }

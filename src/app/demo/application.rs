@@ -28,7 +28,7 @@ text_enum! {
     /// Behaviour of the application, set by a PUT to its path.
     pub(super) enum AppBehaviour {
         /// Responds immediately.
-        Well = "/mood/well",
+        Healthy = "/mood/well",
         /// Replies 503.
         Failing = "/mood/failing",
         /// Responds with a delay.
@@ -37,36 +37,36 @@ text_enum! {
 }
 
 /// Delay of slow responses: far above normal latencies, far below any timeout.
-pub(super) const LATE: Duration = Duration::from_millis(200);
+pub(super) const SLOW_DELAY: Duration = Duration::from_millis(200);
 
 /// State of a running application.
 #[derive(Debug)]
 struct Application {
     name: HeaderValue,
     /// Index in [`AppBehaviour::ALL`].
-    mood: AtomicU8,
+    behaviour: AtomicU8,
 }
 
 impl Application {
-    fn mood(&self) -> AppBehaviour {
-        AppBehaviour::ALL[usize::from(self.mood.load(Relaxed)) % AppBehaviour::ALL.len()]
+    fn behaviour(&self) -> AppBehaviour {
+        AppBehaviour::ALL[usize::from(self.behaviour.load(Relaxed)) % AppBehaviour::ALL.len()]
     }
 
-    async fn answer(&self, method: &Method, path: &str) -> Response<Full<Bytes>> {
+    async fn handle(&self, method: &Method, path: &str) -> Response<Full<Bytes>> {
         if method == Method::PUT
-            && let Some(mood) = AppBehaviour::parse(path)
+            && let Some(behaviour) = AppBehaviour::parse(path)
         {
-            self.mood.store(mood as u8, Relaxed);
+            self.behaviour.store(behaviour as u8, Relaxed);
         }
-        if path == "/" && self.mood() == AppBehaviour::Slow {
-            sleep(LATE).await;
+        if path == "/" && self.behaviour() == AppBehaviour::Slow {
+            sleep(SLOW_DELAY).await;
         }
-        answer(path, self.mood(), &self.name)
+        build_response(path, self.behaviour(), &self.name)
     }
 }
 
 /// Delay before accepting again when the process is out of file descriptors.
-const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
+const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(50);
 
 /// Parameters of the application.
 #[derive(Clone, Debug)]
@@ -87,8 +87,8 @@ pub fn application(params: ApplicationParams, out: &mut dyn Write) -> std::io::R
     let listener = runtime.block_on(TcpListener::bind(params.listen))?;
     writeln!(out, "{LISTENING}{}", listener.local_addr()?)?;
     out.flush()?;
-    let serving =
-        runtime.spawn(serve(listener, Arc::new(Application { name: params.name, mood: AtomicU8::new(0) })));
+    let serving = runtime
+        .spawn(serve(listener, Arc::new(Application { name: params.name, behaviour: AtomicU8::new(0) })));
     let mut ignored = [0; 64];
     while matches!(std::io::stdin().read(&mut ignored), Ok(1..)) {}
     serving.abort();
@@ -103,14 +103,14 @@ async fn serve(listener: TcpListener, application: Arc<Application>) {
             Some(_) = connections.join_next() => continue,
         };
         let Ok((stream, _)) = accepted else {
-            sleep(ACCEPT_PAUSE).await;
+            sleep(ACCEPT_RETRY_DELAY).await;
             continue;
         };
         let application = Arc::clone(&application);
         connections.spawn(async move {
             let application = &application;
             let service = service_fn(|request: Request<Incoming>| async move {
-                Ok::<_, Infallible>(application.answer(request.method(), request.uri().path()).await)
+                Ok::<_, Infallible>(application.handle(request.method(), request.uri().path()).await)
             });
             // Connection errors are caused by the client.
             let _ = http1::Builder::new().serve_connection(TokioIo::new(stream), service).await;
@@ -118,9 +118,9 @@ async fn serve(listener: TcpListener, application: Arc<Application>) {
     }
 }
 
-fn answer(path: &str, mood: AppBehaviour, name: &HeaderValue) -> Response<Full<Bytes>> {
+fn build_response(path: &str, behaviour: AppBehaviour, name: &HeaderValue) -> Response<Full<Bytes>> {
     let (status, text) = match path {
-        "/" if mood == AppBehaviour::Failing => {
+        "/" if behaviour == AppBehaviour::Failing => {
             (StatusCode::SERVICE_UNAVAILABLE, "A dependency of this application is unavailable.\n".to_owned())
         }
         "/" => {
@@ -131,7 +131,7 @@ fn answer(path: &str, mood: AppBehaviour, name: &HeaderValue) -> Response<Full<B
             )
         }
         "/healthz" => (StatusCode::OK, "healthy\n".to_owned()),
-        _ if path == mood.as_str() => (StatusCode::OK, "done\n".to_owned()),
+        _ if path == behaviour.as_str() => (StatusCode::OK, "done\n".to_owned()),
         _ => (StatusCode::NOT_FOUND, "Not found. Available paths: / and /healthz.\n".to_owned()),
     };
     let mut response = Response::new(Full::new(Bytes::from(text)));
@@ -149,15 +149,15 @@ mod tests {
     #[test]
     fn a_failing_application_says_that_it_is_healthy_all_the_same() {
         let name = HeaderValue::from_static("api-1");
-        assert_eq!(answer("/", AppBehaviour::Failing, &name).status(), 503);
-        assert_eq!(answer("/healthz", AppBehaviour::Failing, &name).status(), 200);
+        assert_eq!(build_response("/", AppBehaviour::Failing, &name).status(), 503);
+        assert_eq!(build_response("/healthz", AppBehaviour::Failing, &name).status(), 200);
     }
 
     #[test]
     fn every_answer_names_its_instance() {
         let name = HeaderValue::from_static("api-1");
         for (path, status) in [("/", 200), ("/healthz", 200), ("/else", 404)] {
-            let response = answer(path, AppBehaviour::Well, &name);
+            let response = build_response(path, AppBehaviour::Healthy, &name);
             assert_eq!((response.status().as_u16(), &response.headers()["x-instance"]), (status, &name));
         }
     }

@@ -38,7 +38,7 @@ pub(super) enum ClientError {
 
 /// A complete response.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) struct WholeResponse {
+pub(super) struct FullResponse {
     /// Status code.
     pub(super) status: u16,
     /// Value of `x-instance`, if present.
@@ -63,31 +63,31 @@ impl DemoConnection {
     /// Sends a GET for `path` and reads the whole response, whatever its status.
     ///
     /// Never retries. After an error, or if the future was dropped, the next call opens a new connection.
-    pub(super) async fn get(&mut self, path: &str, limit: Duration) -> Result<WholeResponse, ClientError> {
-        self.ask("GET", path, limit).await
+    pub(super) async fn get(&mut self, path: &str, limit: Duration) -> Result<FullResponse, ClientError> {
+        self.request("GET", path, limit).await
     }
 
     /// The JSON document at `path`; `None` without a valid response of status 200.
     pub(super) async fn json(&mut self, path: &str, limit: Duration) -> Option<Value> {
-        let answer = self.get(path, limit).await.ok().filter(|answer| answer.status == 200)?;
-        serde_json::from_slice(&answer.body).ok()
+        let response = self.get(path, limit).await.ok().filter(|response| response.status == 200)?;
+        serde_json::from_slice(&response.body).ok()
     }
 
     /// Like [`DemoConnection::get`], with another method.
-    pub(super) async fn ask(
+    pub(super) async fn request(
         &mut self,
         method: &str,
         path: &str,
         limit: Duration,
-    ) -> Result<WholeResponse, ClientError> {
+    ) -> Result<FullResponse, ClientError> {
         timeout(limit, self.exchange(method, path)).await.map_err(|_| ClientError::TimedOut(limit))?
     }
 
-    async fn exchange(&mut self, method: &str, path: &str) -> Result<WholeResponse, ClientError> {
-        let connecting = |error| ClientError::Connect(self.address, error);
+    async fn exchange(&mut self, method: &str, path: &str) -> Result<FullResponse, ClientError> {
+        let connect_error = |error| ClientError::Connect(self.address, error);
         let mut stream = match self.idle.take() {
             Some(stream) => stream,
-            None => TcpStream::connect(self.address).await.map_err(connecting)?,
+            None => TcpStream::connect(self.address).await.map_err(connect_error)?,
         };
         let request = format!("{method} {path} HTTP/1.1\r\nHost: {}\r\n\r\n", self.address);
         stream.write_all(request.as_bytes()).await?;
@@ -101,7 +101,7 @@ impl DemoConnection {
                 return Err(ClientError::Unexpected("the response head is too large"));
             }
         };
-        let end = head.length + head.body;
+        let end = head.head_len + head.body_len;
         while received.len() < end {
             read_more(&mut stream, &mut received).await?;
         }
@@ -111,8 +111,8 @@ impl DemoConnection {
         if !head.closes {
             self.idle = Some(stream);
         }
-        let body = received.split_off(head.length);
-        Ok(WholeResponse { status: head.status, instance: head.instance, body })
+        let body = received.split_off(head.head_len);
+        Ok(FullResponse { status: head.status, instance: head.instance, body })
     }
 }
 
@@ -129,9 +129,9 @@ struct ParsedHead {
     status: u16,
     instance: Option<String>,
     /// Length of the head in bytes.
-    length: usize,
+    head_len: usize,
     /// Length of the body in bytes.
-    body: usize,
+    body_len: usize,
     /// Whether the server closes the connection after this response.
     closes: bool,
 }
@@ -141,22 +141,22 @@ impl ParsedHead {
     fn parse(received: &[u8]) -> Result<Option<Self>, ClientError> {
         let mut fields = [httparse::EMPTY_HEADER; MAX_FIELDS];
         let mut response = httparse::Response::new(&mut fields);
-        let httparse::Status::Complete(length) = response.parse(received)? else { return Ok(None) };
+        let httparse::Status::Complete(head_len) = response.parse(received)? else { return Ok(None) };
         let field = |name: &str| {
             let found = response.headers.iter().find(|field| field.name.eq_ignore_ascii_case(name))?;
             std::str::from_utf8(found.value).ok()
         };
         // The application and the admin API always send a Content-Length, and a proxy has no reason to remove it.
-        let body = field("content-length").and_then(|value| value.parse().ok());
-        let body = body.ok_or(ClientError::Unexpected("the response has no Content-Length"))?;
-        if body > MAX_BODY {
+        let body_len = field("content-length").and_then(|value| value.parse().ok());
+        let body_len = body_len.ok_or(ClientError::Unexpected("the response has no Content-Length"))?;
+        if body_len > MAX_BODY {
             return Err(ClientError::Unexpected("the response body is too large"));
         }
         Ok(Some(Self {
             status: response.code.unwrap_or_default(),
             instance: field("x-instance").map(str::to_owned),
-            length,
-            body,
+            head_len,
+            body_len,
             closes: field("connection").is_some_and(|value| value.eq_ignore_ascii_case("close")),
         }))
     }
@@ -175,9 +175,9 @@ mod tests {
         let bytes =
             b"HTTP/1.1 200 OK\r\nX-Instance: api-1\r\nContent-Length: 5\r\nConnection: close\r\n\r\nhello";
         let head = ParsedHead::parse(bytes).unwrap().unwrap();
-        assert_eq!((head.status, head.body, head.closes), (200, 5, true));
+        assert_eq!((head.status, head.body_len, head.closes), (200, 5, true));
         assert_eq!(head.instance.as_deref(), Some("api-1"));
-        assert_eq!(&bytes[head.length..], b"hello");
+        assert_eq!(&bytes[head.head_len..], b"hello");
     }
 
     #[test]
@@ -190,12 +190,12 @@ mod tests {
     /// Sends `answers` for the requests of one connection, then closes it.
     async fn serve(listener: &TcpListener, answers: &[&str]) {
         let (mut stream, _) = listener.accept().await.unwrap();
-        for answer in answers {
+        for response in answers {
             let mut request = Vec::new();
             while !request.ends_with(b"\r\n\r\n") {
                 assert_ne!(stream.read_buf(&mut request).await.unwrap(), 0);
             }
-            stream.write_all(answer.as_bytes()).await.unwrap();
+            stream.write_all(response.as_bytes()).await.unwrap();
         }
     }
 

@@ -20,70 +20,72 @@ use tokio::{
 use super::{
     DemoError,
     client::DemoConnection,
-    sidecar::{FIRST, ROUTE, SECOND, SERVICE},
-    store::{ask, taken_over},
+    sidecar::{NEW_VERSION, OLD_VERSION, ROUTE, SERVICE},
+    store::{fetch_json, shared_route_revision},
     workspace::Workspace,
 };
 use crate::rt::clock;
 
 /// Timeout of one command.
-const LIMIT: Duration = Duration::from_secs(10);
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a command is retried. While a new leader is elected, the outcome of a write may be unknown.
-const REPEATED: Duration = Duration::from_secs(30);
+const RETRY_TIMEOUT: Duration = Duration::from_secs(30);
 /// Delay between two attempts.
-const PAUSE: Duration = Duration::from_millis(500);
+const RETRY_DELAY: Duration = Duration::from_millis(500);
 /// Share of the requests for the other version, in percent.
 pub(super) const PERCENT: u32 = 10;
 /// Timeout until the last sidecar applies the route.
-const SERVED: Duration = Duration::from_secs(10);
+const APPLY_TIMEOUT: Duration = Duration::from_secs(10);
 /// Interval at which a sidecar is queried.
-const LOOK: Duration = Duration::from_millis(2);
+const POLL_INTERVAL: Duration = Duration::from_millis(2);
 
-/// Runs `outrigger` with the arguments `words` against the admin API at `admin`, and retries until `read` finds the
+/// Runs `outrigger` with the arguments `args` against the admin API at `admin`, and retries until `parse` finds the
 /// expected result. The command must be safe to repeat. Returns the last error after a timeout.
 pub(super) async fn run<T>(
-    words: &[&OsStr],
+    args: &[&OsStr],
     admin: SocketAddr,
-    read: impl Fn(&Output) -> Option<T>,
+    parse: impl Fn(&Output) -> Option<T>,
 ) -> Result<T, String> {
-    let begun = clock::now();
+    let started = clock::now();
     loop {
-        let why = match once(words, admin).await {
-            Ok(done) => match read(&done) {
+        let error = match run_once(args, admin).await {
+            Ok(output) => match parse(&output) {
                 Some(found) => return Ok(found),
                 None => {
                     let code =
-                        done.status.code().map_or_else(|| "a signal".to_owned(), |code| code.to_string());
-                    format!("{} exited with {code}: {}", name(words), stderr_text(&done).trim_end())
+                        output.status.code().map_or_else(|| "a signal".to_owned(), |code| code.to_string());
+                    format!("{} exited with {code}: {}", command_name(args), stderr_text(&output).trim_end())
                 }
             },
-            Err(why) => why,
+            Err(error) => error,
         };
-        if clock::now().since(begun) > REPEATED {
-            return Err(why);
+        if clock::now().since(started) > RETRY_TIMEOUT {
+            return Err(error);
         }
-        sleep(PAUSE).await;
+        sleep(RETRY_DELAY).await;
     }
 }
 
-async fn once(words: &[&OsStr], admin: SocketAddr) -> Result<Output, String> {
-    let refused = |error: io::Error| format!("cannot run {}: {error}", name(words));
-    let mut command = Command::new(std::env::current_exe().map_err(refused)?);
-    command.args(words).arg("--admin").arg(format!("http://{admin}"));
+async fn run_once(args: &[&OsStr], admin: SocketAddr) -> Result<Output, String> {
+    let spawn_error = |error: io::Error| format!("cannot run {}: {error}", command_name(args));
+    let mut command = Command::new(std::env::current_exe().map_err(spawn_error)?);
+    command.args(args).arg("--admin").arg(format!("http://{admin}"));
     let running = command.stdin(Stdio::null()).kill_on_drop(true).output();
-    let output = timeout(LIMIT, running).await;
-    output.map_err(|_| format!("{} took longer than {LIMIT:?}", name(words)))?.map_err(refused)
+    let output = timeout(COMMAND_TIMEOUT, running).await;
+    output
+        .map_err(|_| format!("{} took longer than {COMMAND_TIMEOUT:?}", command_name(args)))?
+        .map_err(spawn_error)
 }
 
 /// The standard error of a command.
-pub(super) fn stderr_text(done: &Output) -> Cow<'_, str> {
-    String::from_utf8_lossy(&done.stderr)
+pub(super) fn stderr_text(output: &Output) -> Cow<'_, str> {
+    String::from_utf8_lossy(&output.stderr)
 }
 
 /// The command without its options.
-fn name(words: &[&OsStr]) -> String {
-    let words = words.iter().map(|word| word.to_string_lossy());
-    let verbs: Vec<_> = words.take_while(|word| !word.starts_with('-')).take(2).collect();
+fn command_name(args: &[&OsStr]) -> String {
+    let args = args.iter().map(|arg| arg.to_string_lossy());
+    let verbs: Vec<_> = args.take_while(|arg| !arg.starts_with('-')).take(2).collect();
     format!("`outrigger {}`", verbs.join(" "))
 }
 
@@ -108,8 +110,8 @@ fn route() -> String {
     format!(
         "name: {ROUTE} # instead of the route of that name in the files\n\
          split:\n\
-         - {{ service: {SERVICE}, subset: {{ version: {FIRST} }}, weight: {rest} }}\n\
-         - {{ service: {SERVICE}, subset: {{ version: {SECOND} }}, weight: {PERCENT} }}\n"
+         - {{ service: {SERVICE}, subset: {{ version: {OLD_VERSION} }}, weight: {rest} }}\n\
+         - {{ service: {SERVICE}, subset: {{ version: {NEW_VERSION} }}, weight: {PERCENT} }}\n"
     )
 }
 
@@ -120,11 +122,11 @@ pub(super) async fn shift(
     admin: SocketAddr,
     sidecars: Vec<(&'static str, SocketAddr)>,
 ) -> Result<Shifted, String> {
-    let words = ["routes", "put", "-o", "json", "--wait", "0s", "-f"].map(OsStr::new);
+    let args = ["routes", "put", "-o", "json", "--wait", "0s", "-f"].map(OsStr::new);
     // Safe to repeat.
-    let revision = run(&[&words[..], &[file.as_os_str()]].concat(), admin, |done| {
-        let written = serde_json::from_slice::<Value>(&done.stdout).ok()?;
-        written["revision"].as_u64().filter(|_| done.status.success())
+    let revision = run(&[&args[..], &[file.as_os_str()]].concat(), admin, |output| {
+        let written = serde_json::from_slice::<Value>(&output.stdout).ok()?;
+        written["revision"].as_u64().filter(|_| output.status.success())
     })
     .await?;
     let (written, count) = (clock::now(), sidecars.len());
@@ -133,8 +135,8 @@ pub(super) async fn shift(
     loop {
         let mut missing = Vec::with_capacity(waiting.len());
         for (name, mut admin) in waiting {
-            let told = ask(&mut admin, "/v1/routes").await;
-            if told.as_ref().and_then(taken_over).is_none_or(|has| has < revision) {
+            let routes = fetch_json(&mut admin, "/v1/routes").await;
+            if routes.as_ref().and_then(shared_route_revision).is_none_or(|applied| applied < revision) {
                 missing.push((name, admin));
             }
         }
@@ -142,12 +144,12 @@ pub(super) async fn shift(
         if missing.is_empty() {
             return Ok(Shifted { revision, sidecars: count, after });
         }
-        if after > SERVED {
+        if after > APPLY_TIMEOUT {
             let names: Vec<_> = missing.into_iter().map(|(name, _)| name).collect();
-            return Err(format!("after {SERVED:?}, the route is not applied by {}", names.join(", ")));
+            return Err(format!("after {APPLY_TIMEOUT:?}, the route is not applied by {}", names.join(", ")));
         }
         waiting = missing;
-        sleep(LOOK).await;
+        sleep(POLL_INTERVAL).await;
     }
 }
 
@@ -158,7 +160,7 @@ mod tests {
 
     #[test]
     fn a_command_is_called_by_its_verbs() {
-        let named = |words: &[&str]| name(&words.iter().map(OsStr::new).collect::<Vec<_>>());
+        let named = |args: &[&str]| command_name(&args.iter().map(OsStr::new).collect::<Vec<_>>());
         assert_eq!(named(&["routes", "put", "-f", "canary.yaml"]), "`outrigger routes put`");
         assert_eq!(named(&["apply", "-f", "change.yaml"]), "`outrigger apply`");
         assert_eq!(named(&["canary", "start", "api", "--to", "api-v2"]), "`outrigger canary start`");
@@ -166,6 +168,6 @@ mod tests {
 
     #[test]
     fn the_route_takes_the_place_of_the_one_in_the_files() {
-        assert_eq!(Record::name_in("", &route()).unwrap().as_deref(), Some(ROUTE));
+        assert_eq!(Record::parse_name("", &route()).unwrap().as_deref(), Some(ROUTE));
     }
 }

@@ -9,10 +9,10 @@ use super::{
     DemoError, Scenario,
     application::{AppBehaviour, LISTENING},
     client::DemoConnection,
-    process::{LOOK, Process, START_LIMIT},
-    rotation::Look,
+    process::{POLL_INTERVAL, Process, START_TIMEOUT},
+    rotation::MeshObservation,
     schedule::Schedule,
-    sidecar::{FIRST, Kit, NEXT, Ports, Role, SECOND, SERVICE, Sidecar},
+    sidecar::{NEW_SERVICE, NEW_VERSION, OLD_VERSION, Ports, Role, SERVICE, Sidecar, SidecarSettings},
     workspace::Workspace,
 };
 use crate::{rt::clock, types::Mono};
@@ -42,10 +42,10 @@ pub(super) const FAILING: usize = 0;
 pub(super) const SLOW: usize = 2;
 
 /// Index of the instance with a local rule that makes it reject a change.
-pub(super) const PICKY: usize = 2;
+pub(super) const REJECTING: usize = 2;
 
 /// Timeout for changing the behaviour of an application.
-const TOLD: Duration = Duration::from_secs(2);
+const BEHAVIOUR_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// All running processes. Dropping it kills them.
 pub(super) struct Fleet<'a> {
@@ -56,8 +56,8 @@ pub(super) struct Fleet<'a> {
     /// When the last sidecar was ready.
     pub(super) started: Mono,
     /// Time from then until all members knew each other.
-    pub(super) gathered: Duration,
-    pub(super) kit: Kit<'a>,
+    pub(super) converged_after: Duration,
+    pub(super) settings: SidecarSettings<'a>,
 }
 
 /// A process that exited unexpectedly.
@@ -74,12 +74,12 @@ pub(super) struct Instance {
     /// Addresses of its sidecar, also while that is not running.
     pub(super) ports: Ports,
     /// Its processes; `None` while it is dead.
-    pub(super) alive: Option<Alive>,
+    pub(super) running: Option<InstanceProcesses>,
 }
 
 /// The processes of an instance.
 #[derive(Debug)]
-pub(super) struct Alive {
+pub(super) struct InstanceProcesses {
     /// The application.
     pub(super) application: Process,
     /// Its address.
@@ -92,28 +92,28 @@ impl<'a> Fleet<'a> {
     /// Starts everything, and waits until all processes serve and all members of the mesh know each other.
     pub(super) async fn start(workspace: &'a Workspace, schedule: &Schedule) -> Result<Self, DemoError> {
         let scenario = schedule.scenario;
-        let mut kit = Kit::new(workspace, schedule.check_interval, scenario)?;
-        let first = Instance::start(0, None, &kit).await?;
-        kit.join = Some(first.ports.gossip);
+        let mut settings = SidecarSettings::new(workspace, schedule.check_interval, scenario)?;
+        let first = Instance::start(0, None, &settings).await?;
+        settings.join = Some(first.ports.gossip);
         // In the canary scenario each version is a service of its own, and clients call all instances of the old one.
-        let version = (scenario != Scenario::Canary).then_some(FIRST);
-        let client = |name| Sidecar::start(name, Role::Client { version }, None, &kit);
+        let version = (scenario != Scenario::Canary).then_some(OLD_VERSION);
+        let client = |name| Sidecar::start(name, Role::Client { version }, None, &settings);
         let (second, third, other, one, two, spare) = tokio::try_join!(
-            Instance::start(1, None, &kit),
-            Instance::start(2, None, &kit),
-            Instance::start(OTHER, None, &kit),
+            Instance::start(1, None, &settings),
+            Instance::start(2, None, &settings),
+            Instance::start(OTHER, None, &settings),
             client(CLIENTS[0]),
             client(CLIENTS[1]),
-            Instance::start(SPARE, None, &kit),
+            Instance::start(SPARE, None, &settings),
         )?;
         let (instances, clients) = (vec![first, second, third, other, spare], vec![one, two]);
         let started = clock::now();
         let all = instances[..SPARE].iter().map(|instance| (instance.ports.admin, false));
         let all = all.chain(clients.iter().map(|client| (client.ports.admin, true)));
         let callable = if scenario == Scenario::Canary { OTHER } else { SPARE };
-        gather(all.collect(), callable, &clients[0].process.log).await?;
-        let gathered = clock::now().since(started);
-        Ok(Self { instances, clients, started, gathered, kit })
+        wait_for_convergence(all.collect(), callable, &clients[0].process.log).await?;
+        let converged_after = clock::now().since(started);
+        Ok(Self { instances, clients, started, converged_after, settings })
     }
 
     /// Admin APIs of the store servers.
@@ -131,12 +131,13 @@ impl<'a> Fleet<'a> {
 
     /// The sidecar of an instance, if it is running.
     pub(super) fn sidecar(&self, instance: usize) -> Option<&Process> {
-        self.instances.get(instance)?.alive.as_ref()?.sidecar.as_ref()
+        self.instances.get(instance)?.running.as_ref()?.sidecar.as_ref()
     }
 
     /// Kills all processes of the victim, like a failure of its machine. Returns a description of them.
     pub(super) async fn kill(&mut self) -> Result<String, DemoError> {
-        let Some(Alive { application, sidecar, .. }) = self.instances[VICTIM].alive.take() else {
+        let Some(InstanceProcesses { application, sidecar, .. }) = self.instances[VICTIM].running.take()
+        else {
             return Ok("nothing: it is already dead".to_owned());
         };
         let mut killed = format!("application {}", application.pid);
@@ -152,8 +153,8 @@ impl<'a> Fleet<'a> {
 
     /// Kills only the sidecar of an instance. Returns its process ID; `None` if it was dead.
     pub(super) async fn kill_sidecar(&mut self, instance: usize) -> Result<Option<u32>, DemoError> {
-        let alive = self.instances.get_mut(instance).and_then(|instance| instance.alive.as_mut());
-        let Some(sidecar) = alive.and_then(|alive| alive.sidecar.take()) else { return Ok(None) };
+        let running = self.instances.get_mut(instance).and_then(|instance| instance.running.as_mut());
+        let Some(sidecar) = running.and_then(|running| running.sidecar.take()) else { return Ok(None) };
         let pid = sidecar.pid;
         sidecar.kill().await.map_err(DemoError::Kill)?;
         Ok(Some(pid))
@@ -163,26 +164,32 @@ impl<'a> Fleet<'a> {
     /// Returns whether its address has changed.
     pub(super) async fn restore(&mut self) -> Result<bool, DemoError> {
         let before = self.instances[VICTIM].ports;
-        let restored = Instance::start(VICTIM, Some(before), &self.kit).await?;
+        let restored = Instance::start(VICTIM, Some(before), &self.settings).await?;
         let moved = restored.ports.traffic != before.traffic;
         self.instances[VICTIM] = restored;
         Ok(moved)
     }
 
     /// Changes the behaviour of an instance's application. Does nothing if it is dead.
-    pub(super) async fn set_behaviour(&self, instance: usize, mood: AppBehaviour) -> Result<(), DemoError> {
-        let Some(alive) = self.instances.get(instance).and_then(|instance| instance.alive.as_ref()) else {
+    pub(super) async fn set_behaviour(
+        &self,
+        instance: usize,
+        behaviour: AppBehaviour,
+    ) -> Result<(), DemoError> {
+        let Some(running) = self.instances.get(instance).and_then(|instance| instance.running.as_ref())
+        else {
             return Ok(());
         };
         // Sent directly, without a sidecar, because this simulates an event inside the application.
-        let told = DemoConnection::new(alive.address).ask("PUT", mood.as_str(), TOLD).await;
-        let failed = |why: String| DemoError::Start {
+        let result =
+            DemoConnection::new(running.address).request("PUT", behaviour.as_str(), BEHAVIOUR_TIMEOUT).await;
+        let failed = |reason: String| DemoError::Start {
             what: format!("the change of behaviour of {}", NAMES[instance]),
-            source: std::io::Error::other(why),
+            source: std::io::Error::other(reason),
         };
-        match told {
-            Ok(answer) if answer.status == 200 => Ok(()),
-            Ok(answer) => Err(failed(format!("status {}", answer.status))),
+        match result {
+            Ok(response) if response.status == 200 => Ok(()),
+            Ok(response) => Err(failed(format!("status {}", response.status))),
             Err(error) => Err(failed(error.to_string())),
         }
     }
@@ -191,22 +198,23 @@ impl<'a> Fleet<'a> {
     pub(super) fn unexpected_exit(&mut self) -> Option<UnexpectedExit> {
         let Self { instances, clients, .. } = self;
         for (index, instance) in instances.iter_mut().enumerate() {
-            let Some(alive) = &mut instance.alive else { continue };
-            if alive.sidecar.as_mut().is_some_and(Process::was_ended) {
-                alive.sidecar = None;
+            let Some(running) = &mut instance.running else { continue };
+            if running.sidecar.as_mut().is_some_and(Process::was_stopped) {
+                running.sidecar = None;
                 return Some(UnexpectedExit::Killed(index));
             }
         }
-        let instances = instances.iter_mut().filter_map(|instance| instance.alive.as_mut());
-        let processes = instances.flat_map(|alive| [Some(&mut alive.application), alive.sidecar.as_mut()]);
+        let instances = instances.iter_mut().filter_map(|instance| instance.running.as_mut());
+        let processes =
+            instances.flat_map(|running| [Some(&mut running.application), running.sidecar.as_mut()]);
         let clients = clients.iter_mut().map(|client| Some(&mut client.process));
-        processes.chain(clients).flatten().find_map(Process::died).map(UnexpectedExit::Fault)
+        processes.chain(clients).flatten().find_map(Process::exit_error).map(UnexpectedExit::Fault)
     }
 
     /// Stops all processes and waits for them.
-    pub(super) async fn end(self) -> Result<(), DemoError> {
-        let instances = self.instances.into_iter().filter_map(|instance| instance.alive);
-        let processes = instances.flat_map(|alive| [alive.sidecar, Some(alive.application)]).flatten();
+    pub(super) async fn shutdown(self) -> Result<(), DemoError> {
+        let instances = self.instances.into_iter().filter_map(|instance| instance.running);
+        let processes = instances.flat_map(|running| [running.sidecar, Some(running.application)]).flatten();
         let clients = self.clients.into_iter().map(|client| client.process);
         let mut outcome = Ok(());
         for process in clients.chain(processes) {
@@ -219,50 +227,58 @@ impl<'a> Fleet<'a> {
 
 impl Instance {
     /// Starts the application and its sidecar. For [`SPARE`], only the configuration of the sidecar is written.
-    async fn start(index: usize, ports: Option<Ports>, kit: &Kit<'_>) -> Result<Self, DemoError> {
+    async fn start(
+        index: usize,
+        ports: Option<Ports>,
+        settings: &SidecarSettings<'_>,
+    ) -> Result<Self, DemoError> {
         let name = NAMES[index];
-        let (application, address) = start_application(name, kit.workspace).await?;
-        let role = role(index, address, kit.scenario);
+        let (application, address) = start_application(name, settings.workspace).await?;
+        let role = role(index, address, settings.scenario);
         let (ports, sidecar) = if index == SPARE {
             let ports = Ports::free();
-            kit.prepare(name, role, &ports)?;
+            settings.prepare(name, role, &ports)?;
             (ports, None)
         } else {
-            let sidecar = Sidecar::start(name, role, ports, kit).await?;
+            let sidecar = Sidecar::start(name, role, ports, settings).await?;
             (sidecar.ports, Some(sidecar.process))
         };
-        Ok(Self { ports, alive: Some(Alive { application, address, sidecar }) })
+        Ok(Self { ports, running: Some(InstanceProcesses { application, address, sidecar }) })
     }
 }
 
 /// Role of the sidecar of an instance, whose application listens at `application`.
 fn role(index: usize, application: SocketAddr, scenario: Scenario) -> Role {
     let (service, version) = match (index, scenario) {
-        (OTHER, Scenario::Canary) => (NEXT, SECOND),
-        (OTHER, Scenario::Failures | Scenario::Store) => (SERVICE, SECOND),
-        _ => (SERVICE, FIRST),
+        (OTHER, Scenario::Canary) => (NEW_SERVICE, NEW_VERSION),
+        (OTHER, Scenario::Failures | Scenario::Store) => (SERVICE, NEW_VERSION),
+        _ => (SERVICE, OLD_VERSION),
     };
-    let has_own_rule = index == PICKY && scenario == Scenario::Canary;
+    let has_own_rule = index == REJECTING && scenario == Scenario::Canary;
     Role::Instance { application, service, version, has_own_rule, is_server: index < SERVERS }
 }
 
 /// Waits until each of the sidecars with these admin APIs knows all of them, and those of the clients have `callable`
 /// healthy endpoints. `log` is the log of one of them.
-async fn gather(admins: Vec<(SocketAddr, bool)>, callable: usize, log: &Path) -> Result<(), DemoError> {
-    let (begun, members) = (clock::now(), admins.len());
+async fn wait_for_convergence(
+    admins: Vec<(SocketAddr, bool)>,
+    callable: usize,
+    log: &Path,
+) -> Result<(), DemoError> {
+    let (started, members) = (clock::now(), admins.len());
     let waiting = admins.into_iter().map(|(admin, is_client)| (DemoConnection::new(admin), is_client));
     let mut waiting: Vec<_> = waiting.collect();
     while let Some((admin, is_client)) = waiting.last_mut() {
-        let look = Look::take(admin).await.unwrap_or_default();
-        if look.alive() == members && (!*is_client || look.in_rotation() == callable) {
+        let observation = MeshObservation::fetch(admin).await.unwrap_or_default();
+        if observation.alive() == members && (!*is_client || observation.in_rotation() == callable) {
             waiting.pop();
             continue;
         }
-        if clock::now().since(begun) > START_LIMIT {
+        if clock::now().since(started) > START_TIMEOUT {
             let what = "the mesh".to_owned();
-            return Err(DemoError::NotReady { what, after: START_LIMIT, log: log.to_owned() });
+            return Err(DemoError::NotReady { what, after: START_TIMEOUT, log: log.to_owned() });
         }
-        sleep(LOOK).await;
+        sleep(POLL_INTERVAL).await;
     }
     Ok(())
 }
@@ -274,14 +290,15 @@ async fn start_application(name: &str, workspace: &Workspace) -> Result<(Process
     let what = format!("the application of {name}");
     let mut process = Process::start(what.clone(), &arguments, log)?;
     let log = process.log.clone();
-    let address =
-        process.until_ready(async || Ok(listening(&fs::read_to_string(&log).map_err(DemoError::Workspace)?)));
+    let address = process.wait_until_ready(async || {
+        Ok(parse_listen_address(&fs::read_to_string(&log).map_err(DemoError::Workspace)?))
+    });
     let address = address.await?;
     Ok((process, address))
 }
 
 /// The address in the log of an application, once its line is complete.
-fn listening(log: &str) -> Option<SocketAddr> {
+fn parse_listen_address(log: &str) -> Option<SocketAddr> {
     let (_, after) = log.split_once(LISTENING)?;
     after.split_once('\n')?.0.parse().ok()
 }
@@ -292,7 +309,7 @@ mod tests {
 
     #[test]
     fn half_a_line_is_no_address() {
-        assert_eq!(listening("listening 127.0.0.1:80"), None);
-        assert_eq!(listening("listening 127.0.0.1:8080\n"), Some(([127, 0, 0, 1], 8080).into()));
+        assert_eq!(parse_listen_address("listening 127.0.0.1:80"), None);
+        assert_eq!(parse_listen_address("listening 127.0.0.1:8080\n"), Some(([127, 0, 0, 1], 8080).into()));
     }
 }

@@ -5,16 +5,19 @@ use std::{io::Write, path::PathBuf};
 use super::{
     DemoError, Scenario,
     commands::{PERCENT, prepare_shift},
-    fleet::{Alive, CLIENTS, Fleet, NAMES, SERVERS, SPARE},
+    fleet::{CLIENTS, Fleet, InstanceProcesses, NAMES, SERVERS, SPARE},
     load::{CONNECTIONS, RATE},
-    sidecar::{Ports, ROUTE, SECOND},
+    sidecar::{NEW_VERSION, Ports, ROUTE},
 };
 
 /// Prints the processes and the commands.
 pub(super) fn write(fleet: &Fleet<'_>, out: &mut dyn Write) -> Result<(), DemoError> {
     writeln!(out)?;
     for (name, instance) in NAMES.iter().zip(&fleet.instances) {
-        let Some(Alive { application, address, sidecar: Some(sidecar) }) = &instance.alive else { continue };
+        let Some(InstanceProcesses { application, address, sidecar: Some(sidecar) }) = &instance.running
+        else {
+            continue;
+        };
         let Ports { traffic, admin, .. } = instance.ports;
         let (pid, sidecar) = (application.pid, sidecar.pid);
         write!(out, "  {name:<8} application at {address} (pid {pid}), sidecar at {traffic} ")?;
@@ -24,14 +27,14 @@ pub(super) fn write(fleet: &Fleet<'_>, out: &mut dyn Write) -> Result<(), DemoEr
         let (Ports { traffic, admin, .. }, pid) = (client.ports, client.process.pid);
         writeln!(out, "  {name:<8} sidecar at {traffic} (pid {pid}), its admin API at {admin}")?;
     }
-    if let Some(Alive { application, address, .. }) = &fleet.instances[SPARE].alive {
+    if let Some(InstanceProcesses { application, address, .. }) = &fleet.instances[SPARE].running {
         let (name, pid) = (NAMES[SPARE], application.pid);
         writeln!(
             out,
             "  {name:<8} application at {address} (pid {pid}), no sidecar: start it by hand, see below"
         )?;
     }
-    let (members, after) = (fleet.sidecars().len(), fleet.gathered.as_secs_f64());
+    let (members, after) = (fleet.sidecars().len(), fleet.converged_after.as_secs_f64());
     let (seed, servers) = (fleet.instances[0].ports.gossip, NAMES[..SERVERS].join(", "));
     write!(
         out,
@@ -40,7 +43,7 @@ pub(super) fn write(fleet: &Fleet<'_>, out: &mut dyn Write) -> Result<(), DemoEr
            by the seed {seed}\n  \
            store    the sidecars of {servers} become its servers; all others are clients\n\n"
     )?;
-    invite(fleet, out)?;
+    write_commands(fleet, out)?;
     write!(
         out,
         "load: {CONNECTIONS} connections, about {RATE} requests per second through the sidecars of both \
@@ -50,10 +53,10 @@ pub(super) fn write(fleet: &Fleet<'_>, out: &mut dyn Write) -> Result<(), DemoEr
 }
 
 /// Prints commands to try.
-fn invite(fleet: &Fleet<'_>, out: &mut dyn Write) -> Result<(), DemoError> {
+fn write_commands(fleet: &Fleet<'_>, out: &mut dyn Write) -> Result<(), DemoError> {
     let Ports { traffic, admin, .. } = fleet.clients[0].ports;
     let (name, added) = (NAMES[SPARE], fleet.instances[SPARE].ports.admin);
-    let (binary, workspace) = (binary()?, fleet.kit.workspace);
+    let (binary, workspace) = (binary()?, fleet.settings.workspace);
     let (binary, directory) = (binary.display(), workspace.path.display());
     write!(
         out,
@@ -63,14 +66,14 @@ fn invite(fleet: &Fleet<'_>, out: &mut dyn Write) -> Result<(), DemoError> {
            add      {binary} run --config {directory}/{name}.yaml\n           \
                     ({name}, whose admin API will be at {added}; Ctrl-C stops it)\n"
     )?;
-    if fleet.kit.scenario == Scenario::Canary {
+    if fleet.settings.scenario == Scenario::Canary {
         writeln!(out, "  canary   {binary} canary status --admin http://{admin}")?;
     } else {
         let canary = prepare_shift(workspace)?;
         write!(
             out,
             "  shift    {binary} routes put -f {} --admin http://{admin}\n           \
-                        ({PERCENT} % of the traffic to {SECOND}, on all sidecars; `routes rm {ROUTE}` \
+                        ({PERCENT} % of the traffic to {NEW_VERSION}, on all sidecars; `routes rm {ROUTE}` \
                         reverts it)\n",
             canary.display()
         )?;

@@ -34,7 +34,7 @@ use std::{io, io::Write, path::PathBuf, process::ExitStatus, time::Duration};
 use futures_util::future::select_all;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
-use self::{fleet::Fleet, runner::Show, schedule::Schedule, workspace::Workspace};
+use self::{fleet::Fleet, runner::DemoRunner, schedule::Schedule, workspace::Workspace};
 
 pub use self::application::{ApplicationParams, application};
 
@@ -70,7 +70,7 @@ pub enum DemoResult {
     /// Number of failed requests.
     Failed(u64),
     /// Another expectation was not met; the output describes it.
-    NotShown,
+    ExpectationFailed,
 }
 
 /// Why the demo was aborted. All its processes are stopped; their logs are kept.
@@ -131,25 +131,25 @@ impl DemoError {
 /// # Errors
 /// See [`DemoError`].
 pub fn demo(params: &DemoParams, out: &mut dyn Write) -> Result<DemoResult, DemoError> {
-    let refused = |source| DemoError::Start { what: "the demo".to_owned(), source };
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(refused)?;
+    let start_error = |source| DemoError::Start { what: "the demo".to_owned(), source };
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(start_error)?;
     runtime.block_on(async {
-        let mut ending = Ending::listen().map_err(refused)?;
+        let mut signals = StopSignals::listen().map_err(start_error)?;
         let mut workspace = Workspace::create().map_err(DemoError::Workspace)?;
-        let outcome = perform(params, &mut ending, &workspace, out).await;
+        let outcome = run_scenario(params, &mut signals, &workspace, out).await;
         if params.keep_logs || !matches!(outcome, Ok(DemoResult::Clean) | Err(DemoError::Output(_))) {
-            workspace.kept = true;
+            workspace.keep = true;
         }
-        if workspace.kept {
+        if workspace.keep {
             writeln!(out, "\nconfigurations and logs are kept in {}", workspace.path.display())?;
         }
         outcome
     })
 }
 
-async fn perform(
+async fn run_scenario(
     params: &DemoParams,
-    ending: &mut Ending,
+    signals: &mut StopSignals,
     workspace: &Workspace,
     out: &mut dyn Write,
 ) -> Result<DemoResult, DemoError> {
@@ -161,18 +161,18 @@ async fn perform(
     )?;
     let fleet = tokio::select! {
         fleet = Fleet::start(workspace, &schedule) => fleet?,
-        () = ending.come() => {
+        () = signals.recv() => {
             writeln!(out, "stopped before all processes had started")?;
             return Ok(DemoResult::Clean);
         }
     };
-    Show::new(fleet, &schedule, out).run(ending).await
+    DemoRunner::new(fleet, &schedule, out).run(signals).await
 }
 
 /// Signals that stop the demo.
-struct Ending(Vec<Signal>);
+struct StopSignals(Vec<Signal>);
 
-impl Ending {
+impl StopSignals {
     fn listen() -> io::Result<Self> {
         // The child processes have their own process groups, so signals from a closing terminal do not reach them.
         let kinds =
@@ -181,7 +181,7 @@ impl Ending {
     }
 
     /// Waits for the first signal. Cancel-safe.
-    async fn come(&mut self) {
+    async fn recv(&mut self) {
         select_all(self.0.iter_mut().map(|signal| Box::pin(signal.recv()))).await;
     }
 }

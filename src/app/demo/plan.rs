@@ -7,7 +7,7 @@ use super::{
     fleet::Fleet,
     release,
     rollout::Rollout,
-    sidecar::SECOND,
+    sidecar::NEW_VERSION,
     stages::NextAction,
     store::StoreState,
     store_scenario::StoreScenario,
@@ -38,8 +38,8 @@ impl Plan {
     /// Counts a request, handled by the instance with that index, or by none. Returns whether it failed as expected.
     pub(super) fn count(&mut self, sample: &Sample, instance: Option<usize>) -> bool {
         match self {
-            Self::Store(walk) => {
-                walk.count(sample, instance);
+            Self::Store(scenario) => {
+                scenario.count(sample, instance);
                 false
             }
             Self::Canary(rollout) => rollout.count(sample, instance),
@@ -49,7 +49,7 @@ impl Plan {
     /// The next action, given the state of the store.
     pub(super) fn next(&mut self, store: &StoreState, now: Mono) -> Option<NextAction> {
         match self {
-            Self::Store(walk) => walk.next(store, now),
+            Self::Store(scenario) => scenario.next(store, now),
             Self::Canary(rollout) => rollout.next(store, now),
         }
     }
@@ -57,29 +57,29 @@ impl Plan {
     /// Performs the next action with regular commands. Returns a description of the result, if any.
     pub(super) async fn act(&mut self, fleet: &Fleet<'_>) -> Result<Option<String>, DemoError> {
         match self {
-            Self::Store(walk) => {
-                let file = commands::prepare_shift(fleet.kit.workspace)?;
+            Self::Store(scenario) => {
+                let file = commands::prepare_shift(fleet.settings.workspace)?;
                 let outcome = commands::shift(&file, fleet.clients[0].ports.admin, fleet.sidecars()).await;
-                let told = match &outcome {
+                let message = match &outcome {
                     Ok(Shifted { revision, .. }) => {
                         format!(
-                            "`outrigger routes put` sent {PERCENT} % of the traffic to {SECOND}: revision {revision}"
+                            "`outrigger routes put` sent {PERCENT} % of the traffic to {NEW_VERSION}: revision {revision}"
                         )
                     }
-                    Err(why) => format!("cannot shift the traffic: {why}"),
+                    Err(error) => format!("cannot shift the traffic: {error}"),
                 };
-                walk.shifted(outcome, clock::now());
-                Ok(Some(told))
+                scenario.record_shift(outcome, clock::now());
+                Ok(Some(message))
             }
             Self::Canary(rollout) => {
-                let Some(order) = rollout.order() else { return Ok(None) };
-                let outcome = release::perform(order, fleet).await?;
-                let told = match &outcome {
-                    Ok(done) => done.clone(),
-                    Err(why) => format!("cannot continue: {why}"),
+                let Some(action) = rollout.current_action() else { return Ok(None) };
+                let outcome = release::perform(action, fleet).await?;
+                let message = match &outcome {
+                    Ok(description) => description.clone(),
+                    Err(error) => format!("cannot continue: {error}"),
                 };
-                rollout.done(outcome, clock::now());
-                Ok(Some(told))
+                rollout.record_result(outcome, clock::now());
+                Ok(Some(message))
             }
         }
     }
@@ -87,15 +87,15 @@ impl Plan {
     /// Records that the sidecar of this instance was killed at `at`.
     pub(super) fn killed(&mut self, instance: usize, pid: u32, at: Mono) {
         match self {
-            Self::Store(walk) => walk.killed(instance, pid, at),
-            Self::Canary(rollout) => rollout.killed(instance, pid, at),
+            Self::Store(scenario) => scenario.record_kill(instance, pid, at),
+            Self::Canary(rollout) => rollout.record_kill(instance, pid, at),
         }
     }
 
     /// Describes the results.
     pub(super) fn report(&self) -> String {
         match self {
-            Self::Store(walk) => format!("the store, step by step\n\n{}", walk.report()),
+            Self::Store(scenario) => format!("the store, step by step\n\n{}", scenario.report()),
             Self::Canary(rollout) => format!("the canaries, step by step\n\n{}", rollout.report()),
         }
     }
@@ -103,13 +103,13 @@ impl Plan {
     /// Failed expectations; empty if all were met.
     pub(super) fn faults(&self) -> Vec<String> {
         match self {
-            Self::Store(walk) => walk.faults(),
+            Self::Store(scenario) => scenario.faults(),
             Self::Canary(rollout) => rollout.faults(),
         }
     }
 
     /// Summary, if all expectations were met and no request failed.
-    pub(super) fn verdict(&self) -> &'static str {
+    pub(super) fn success_summary(&self) -> &'static str {
         match self {
             Self::Store(_) => {
                 "no request failed while the traffic was shifted and two store servers were killed"

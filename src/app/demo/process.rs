@@ -14,13 +14,13 @@ use super::DemoError;
 use crate::rt::clock;
 
 /// Timeout for the start of a child process.
-pub(super) const START_LIMIT: Duration = Duration::from_secs(15);
+pub(super) const START_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Interval at which a starting child process is checked.
-pub(super) const LOOK: Duration = Duration::from_millis(20);
+pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Lines of a log that are shown when its process exited unexpectedly.
-const TAIL: usize = 12;
+const TAIL_LINES: usize = 12;
 
 /// The signal of `kill -9`.
 const SIGKILL: i32 = 9;
@@ -28,20 +28,20 @@ const SIGKILL: i32 = 9;
 /// A running child process. Dropping it kills it.
 #[derive(Debug)]
 pub(super) struct Process {
-    what: String,
+    label: String,
     child: Child,
     pub(super) pid: u32,
     pub(super) log: PathBuf,
 }
 
 impl Process {
-    /// Starts this binary with `arguments`. `what` is the name of the child in messages.
+    /// Starts this binary with `arguments`. `label` is the name of the child in messages.
     pub(super) fn start(
-        what: String,
+        label: String,
         arguments: &[&OsStr],
         (log, output): (PathBuf, fs::File),
     ) -> Result<Self, DemoError> {
-        let failed = |source| DemoError::Start { what: what.clone(), source };
+        let failed = |source| DemoError::Start { what: label.clone(), source };
         let binary = std::env::current_exe().map_err(failed)?;
         let child = Command::new(binary)
             .args(arguments)
@@ -58,39 +58,39 @@ impl Process {
             .map_err(failed)?;
         // The ID is available until the child was waited for.
         let pid = child.id().unwrap_or_default();
-        Ok(Self { what, child, pid, log })
+        Ok(Self { label, child, pid, log })
     }
 
     /// Waits until `ready` returns something, as long as the process is running.
-    pub(super) async fn until_ready<T>(
+    pub(super) async fn wait_until_ready<T>(
         &mut self,
         mut ready: impl AsyncFnMut() -> Result<Option<T>, DemoError>,
     ) -> Result<T, DemoError> {
-        let begun = clock::now();
+        let started = clock::now();
         loop {
             if let Some(found) = ready().await? {
                 return Ok(found);
             }
-            if let Some(died) = self.died() {
-                return Err(died);
+            if let Some(error) = self.exit_error() {
+                return Err(error);
             }
-            if clock::now().since(begun) > START_LIMIT {
-                let (what, log) = (self.what.clone(), self.log.clone());
-                return Err(DemoError::NotReady { what, after: START_LIMIT, log });
+            if clock::now().since(started) > START_TIMEOUT {
+                let (label, log) = (self.label.clone(), self.log.clone());
+                return Err(DemoError::NotReady { what: label, after: START_TIMEOUT, log });
             }
-            sleep(LOOK).await;
+            sleep(POLL_INTERVAL).await;
         }
     }
 
     /// Its exit status, if it has exited unexpectedly.
-    pub(super) fn died(&mut self) -> Option<DemoError> {
+    pub(super) fn exit_error(&mut self) -> Option<DemoError> {
         match self.child.try_wait() {
             Ok(None) => None,
             Ok(Some(status)) => {
                 let tail = tail(&fs::read_to_string(&self.log).unwrap_or_default());
-                Some(DemoError::Died { what: self.what.clone(), status, log: self.log.clone(), tail })
+                Some(DemoError::Died { what: self.label.clone(), status, log: self.log.clone(), tail })
             }
-            Err(source) => Some(DemoError::Start { what: self.what.clone(), source }),
+            Err(source) => Some(DemoError::Start { what: self.label.clone(), source }),
         }
     }
 
@@ -100,7 +100,7 @@ impl Process {
     }
 
     /// Whether it was stopped from outside.
-    pub(super) fn was_ended(&mut self) -> bool {
+    pub(super) fn was_stopped(&mut self) -> bool {
         let status = self.child.try_wait().ok().flatten();
         // After SIGTERM it exits without an error.
         status.is_some_and(|status| status.success() || status.signal() == Some(SIGKILL))
@@ -110,7 +110,7 @@ impl Process {
 /// The last lines of `log`.
 fn tail(log: &str) -> String {
     let lines: Vec<_> = log.lines().collect();
-    lines[lines.len().saturating_sub(TAIL)..].join("\n")
+    lines[lines.len().saturating_sub(TAIL_LINES)..].join("\n")
 }
 
 #[cfg(test)]

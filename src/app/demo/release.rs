@@ -9,35 +9,38 @@ use super::{
     application::AppBehaviour,
     client::DemoConnection,
     commands::{self, stderr_text},
-    fleet::{Fleet, NAMES, OTHER, PICKY},
+    fleet::{Fleet, NAMES, OTHER, REJECTING},
     rollout::{ReleaseAction, STEPS},
-    sidecar::{NEXT, OWN_RULE, ROUTE, SERVICE},
-    store::{ask, taken_over},
+    sidecar::{NEW_SERVICE, OWN_RULE, ROUTE, SERVICE},
+    store::{fetch_json, shared_route_revision},
 };
 
 /// Performs the action. Returns a description of the result, or why it failed.
 pub(super) async fn perform(
-    order: ReleaseAction,
+    action: ReleaseAction,
     fleet: &Fleet<'_>,
 ) -> Result<Result<String, String>, DemoError> {
     let admin = fleet.clients[0].ports.admin;
-    Ok(match order {
+    Ok(match action {
         ReleaseAction::Change => {
-            let file = fleet.kit.workspace.write("change.yaml", &change()).map_err(DemoError::Workspace)?;
+            let file =
+                fleet.settings.workspace.write("change.yaml", &change()).map_err(DemoError::Workspace)?;
             // Only the sidecars of a service may change its authorization rules.
             let admin = fleet.instances[0].ports.admin;
-            match commands::run(&[OsStr::new("apply"), OsStr::new("-f"), file.as_os_str()], admin, refusal)
+            match commands::run(&[OsStr::new("apply"), OsStr::new("-f"), file.as_os_str()], admin, rejection)
                 .await
             {
-                Ok(why) => nobody_has_it(fleet).await.map(|()| why),
-                Err(why) => Err(why),
+                Ok(reason) => check_not_applied(fleet).await.map(|()| reason),
+                Err(reason) => Err(reason),
             }
         }
         ReleaseAction::Start => start(&STEPS.map(|step| format!("{step}%")).join(","), admin).await,
         ReleaseAction::Clear => clear(admin).await,
         ReleaseAction::StartBad => {
             fleet.set_behaviour(OTHER, AppBehaviour::Failing).await?;
-            start("5%,100%", admin).await.map(|done| format!("{} responds with errors; {done}", NAMES[OTHER]))
+            start("5%,100%", admin)
+                .await
+                .map(|description| format!("{} responds with errors; {description}", NAMES[OTHER]))
         }
     })
 }
@@ -47,34 +50,34 @@ pub(super) async fn perform(
 fn change() -> String {
     format!(
         "routes:\n  \
-           {ROUTE}: {{ service: {NEXT} }}\n\
+           {ROUTE}: {{ service: {NEW_SERVICE} }}\n\
          intentions:\n  \
            {OWN_RULE}: {{ source: client, action: allow, destination: {SERVICE} }}\n"
     )
 }
 
 /// The reason given by the expected sidecar. Timeouts of others are ignored.
-fn refusal(done: &Output) -> Option<String> {
-    let said = stderr_text(done);
-    let (_, why) = said.split_once(&format!("{}: ", NAMES[PICKY]))?;
+fn rejection(output: &Output) -> Option<String> {
+    let stderr = stderr_text(output);
+    let (_, reason) = stderr.split_once(&format!("{}: ", NAMES[REJECTING]))?;
     // Remove the place in the entry, which follows the reason.
-    let why = why.split("-->").next()?.trim();
+    let reason = reason.split("-->").next()?.trim();
     // Remove the error code, which precedes the reason.
-    let why = why.split_once("]: ").map_or(why, |(_, why)| why);
-    let is_expected = done.status.code() == Some(CONFLICT) && why.contains(OWN_RULE);
-    let who = NAMES[PICKY];
-    let told =
-        || format!("`outrigger apply` of two entries was rejected by {who} ({why}) and changed nothing");
-    is_expected.then(told)
+    let reason = reason.split_once("]: ").map_or(reason, |(_, reason)| reason);
+    let is_expected = output.status.code() == Some(CONFLICT) && reason.contains(OWN_RULE);
+    let node = NAMES[REJECTING];
+    let message =
+        || format!("`outrigger apply` of two entries was rejected by {node} ({reason}) and changed nothing");
+    is_expected.then(message)
 }
 
 /// Checks that all sidecars use the routes of their files.
-async fn nobody_has_it(fleet: &Fleet<'_>) -> Result<(), String> {
+async fn check_not_applied(fleet: &Fleet<'_>) -> Result<(), String> {
     for (name, admin) in fleet.sidecars() {
-        let Some(routes) = routes(admin).await else {
+        let Some(routes) = fetch_routes(admin).await else {
             return Err(format!("cannot read the routes of {name}"));
         };
-        if taken_over(&routes).is_some() {
+        if shared_route_revision(&routes).is_some() {
             return Err(format!("the change was rejected, but {name} applies a part of it"));
         }
     }
@@ -82,10 +85,10 @@ async fn nobody_has_it(fleet: &Fleet<'_>) -> Result<(), String> {
 }
 
 /// The routes of a sidecar. Retried, because it may be busy.
-async fn routes(admin: SocketAddr) -> Option<Value> {
+async fn fetch_routes(admin: SocketAddr) -> Option<Value> {
     let mut admin = DemoConnection::new(admin);
-    for _ in 0..TRIES {
-        if let Some(routes) = ask(&mut admin, "/v1/routes").await {
+    for _ in 0..MAX_ATTEMPTS {
+        if let Some(routes) = fetch_json(&mut admin, "/v1/routes").await {
             return Some(routes);
         }
     }
@@ -93,23 +96,34 @@ async fn routes(admin: SocketAddr) -> Option<Value> {
 }
 
 async fn start(steps: &str, admin: SocketAddr) -> Result<String, String> {
-    let words =
-        ["canary", "start", SERVICE, "--to", NEXT, "--steps", steps, "--every", "3s", "--min-requests", "50"];
+    let args = [
+        "canary",
+        "start",
+        SERVICE,
+        "--to",
+        NEW_SERVICE,
+        "--steps",
+        steps,
+        "--every",
+        "3s",
+        "--min-requests",
+        "50",
+    ];
     // A conflict means that an earlier attempt has started the canary, but its response was lost.
-    let is_started = |done: &Output| matches!(done.status.code(), Some(0 | CONFLICT)).then_some(());
-    commands::run(&words.map(OsStr::new), admin, is_started).await?;
-    Ok(format!("`outrigger canary start` sends the first requests to {NEXT}; the steps are {steps}"))
+    let is_started = |output: &Output| matches!(output.status.code(), Some(0 | CONFLICT)).then_some(());
+    commands::run(&args.map(OsStr::new), admin, is_started).await?;
+    Ok(format!("`outrigger canary start` sends the first requests to {NEW_SERVICE}; the steps are {steps}"))
 }
 
 async fn clear(admin: SocketAddr) -> Result<String, String> {
-    let is_done = |done: &Output| matches!(done.status.code(), Some(0 | NOT_FOUND)).then_some(());
+    let is_done = |output: &Output| matches!(output.status.code(), Some(0 | NOT_FOUND)).then_some(());
     commands::run(&["canary", "abort", SERVICE].map(OsStr::new), admin, is_done).await?;
     commands::run(&["canary", "rm", SERVICE].map(OsStr::new), admin, is_done).await?;
     Ok(format!("`outrigger canary abort` and `rm` returned all requests to {SERVICE}"))
 }
 
 /// Attempts to read the routes of one sidecar.
-const TRIES: usize = 20;
+const MAX_ATTEMPTS: usize = 20;
 
 /// Exit codes of the commands: not found, and conflict.
 const NOT_FOUND: i32 = 5;
@@ -123,29 +137,29 @@ mod tests {
     use super::*;
     use crate::config;
 
-    fn said(code: i32, said: &str) -> Output {
+    fn stderr(code: i32, stderr: &str) -> Output {
         // The exit code is in the second byte.
         let status = ExitStatus::from_raw(code << 8);
-        Output { status, stdout: Vec::new(), stderr: said.as_bytes().to_vec() }
+        Output { status, stdout: Vec::new(), stderr: stderr.as_bytes().to_vec() }
     }
 
     #[test]
     fn only_the_rule_of_its_own_is_the_refusal_that_is_shown() {
-        let why = "error: the sidecar rejected the request (409): not all would take it: api-3: error[OR250]: a rule is called `clients`, too  --> intentions/clients:1:1\n";
+        let reason = "error: the sidecar rejected the request (409): not all would take it: api-3: error[OR250]: a rule is called `clients`, too  --> intentions/clients:1:1\n";
         assert_eq!(
-            refusal(&said(CONFLICT, why)).as_deref(),
+            rejection(&stderr(CONFLICT, reason)).as_deref(),
             Some(
                 "`outrigger apply` of two entries was rejected by api-3 (a rule is called `clients`, too) and changed nothing"
             )
         );
         let late = "error: the sidecar rejected the request (409): not all would take it: api-3: no answer in time\n";
-        assert_eq!(refusal(&said(CONFLICT, late)), None);
-        assert_eq!(refusal(&said(0, "applied at revision 1")), None);
+        assert_eq!(rejection(&stderr(CONFLICT, late)), None);
+        assert_eq!(rejection(&stderr(0, "applied at revision 1")), None);
     }
 
     #[test]
     fn the_change_would_give_the_new_version_everything() {
-        let records = config::document_in("change.yaml", &change()).unwrap().records;
+        let records = config::parse_document("change.yaml", &change()).unwrap().records;
         let keys: Vec<_> = records.iter().map(config::Record::key).collect();
         assert_eq!(keys, ["intentions/clients", "routes/api"]);
     }

@@ -4,59 +4,59 @@ use std::{fmt::Write as _, time::Duration};
 
 use super::{
     fleet::{CLIENTS, NAMES, OTHER, SPARE},
-    rotation::Turn,
-    sidecar::{ROUTE, SECOND},
+    rotation::MemberEvent,
+    sidecar::{NEW_VERSION, ROUTE},
     store::{Canary, StoreEvent},
     tally::{Latencies, Tally},
 };
 
 /// An event, for the closing table.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Happening {
+pub(super) struct DemoEvent {
     /// Time since the start of the load.
     pub(super) at: Duration,
     /// Description.
-    pub(super) what: String,
+    pub(super) description: String,
 }
 
-impl Happening {
+impl DemoEvent {
     /// The line that is printed when it happens.
     pub(super) fn line(&self) -> String {
-        format!("{:>5.1}s  ** {}", self.at.as_secs_f64(), self.what)
+        format!("{:>5.1}s  ** {}", self.at.as_secs_f64(), self.description)
     }
 }
 
 /// Describes a change of the member `node`, as seen by a client's sidecar. `since_killed` is the time since it was
 /// killed, if it was.
-pub(super) fn turn(node: &str, turn: &Turn, since_killed: Option<Duration>) -> String {
+pub(super) fn turn(node: &str, turn: &MemberEvent, since_killed: Option<Duration>) -> String {
     match turn {
-        Turn::Joined => format!("{node} joined the mesh"),
-        Turn::Suspected(accusers) => {
+        MemberEvent::Joined => format!("{node} joined the mesh"),
+        MemberEvent::Suspected(accusers) => {
             format!("{node} is suspected: it does not respond to {}", accusers.join(", "))
         }
-        Turn::SpokeUp => format!("{node} refuted the suspicion"),
-        Turn::Died => {
+        MemberEvent::Refuted => format!("{node} refuted the suspicion"),
+        MemberEvent::Died => {
             let after = since_killed.map_or_else(String::new, |after| {
                 format!(", {:.1} s after it was killed", after.as_secs_f64())
             });
             format!("{node} was declared dead{after}")
         }
-        Turn::Left => format!("{node} left the mesh"),
-        Turn::OutOfRotation(reason) => format!("{node} is out of rotation: {reason}"),
-        Turn::InRotation => format!("{node} is back in rotation"),
+        MemberEvent::Left => format!("{node} left the mesh"),
+        MemberEvent::OutOfRotation(reason) => format!("{node} is out of rotation: {reason}"),
+        MemberEvent::InRotation => format!("{node} is back in rotation"),
     }
 }
 
 /// Describes a change of the store. `since_started` is the time since the last sidecar was ready, `pid` the process of
 /// the leader.
-pub(super) fn store_turn(turn: &StoreEvent, since_started: Duration, pid: Option<u32>) -> String {
-    match turn {
-        StoreEvent::Founded(voters) => format!(
+pub(super) fn store_event(event: &StoreEvent, since_started: Duration, pid: Option<u32>) -> String {
+    match event {
+        StoreEvent::Bootstrapped(voters) => format!(
             "the store was bootstrapped {:.1} s after the last sidecar had started; its servers are {}",
             since_started.as_secs_f64(),
             voters.join(", ")
         ),
-        StoreEvent::Leads(leader) => {
+        StoreEvent::LeaderElected(leader) => {
             let hint = pid.map_or_else(String::new, |pid| format!(" (kill -9 {pid} kills its sidecar)"));
             format!("{} leads the store, term {}{hint}", leader.node, leader.term)
         }
@@ -72,13 +72,13 @@ pub(super) fn store_turn(turn: &StoreEvent, since_started: Duration, pid: Option
         StoreEvent::Canary(Canary { percent, state, reason }) => {
             let because = reason.as_ref().map_or_else(String::new, |reason| format!(" ({reason})"));
             let state = state.replace('_', " ");
-            format!("the canary is {state}: {percent} % of the traffic to {SECOND}{because}")
+            format!("the canary is {state}: {percent} % of the traffic to {NEW_VERSION}{because}")
         }
     }
 }
 
 /// One line with the numbers of the last second, and the total of failures.
-pub(super) fn second(at: Duration, tally: &Tally, failures_so_far: u64, leader: Option<&str>) -> String {
+pub(super) fn second_line(at: Duration, tally: &Tally, failures_so_far: u64, leader: Option<&str>) -> String {
     let mut line = format!(
         "{:>5.0}s  {:>3} req/s  {failures_so_far} failed  p50 {}  p99 {}",
         at.as_secs_f64(),
@@ -86,11 +86,11 @@ pub(super) fn second(at: Duration, tally: &Tally, failures_so_far: u64, leader: 
         millis(&tally.latencies, 50),
         millis(&tally.latencies, 99),
     );
-    for (name, answers) in shown(tally) {
+    for (name, responses) in instance_responses(tally) {
         // Writing to a string cannot fail.
-        let _ = write!(line, "  {name} {answers:>3}");
+        let _ = write!(line, "  {name} {responses:>3}");
     }
-    let _ = write!(line, "  to {SECOND}:");
+    let _ = write!(line, "  to {NEW_VERSION}:");
     for (sender, client) in CLIENTS.iter().enumerate() {
         let percent = percent(tally.share(sender, OTHER).per_mille());
         let _ = write!(line, " {client} {percent:>2} %");
@@ -104,14 +104,14 @@ fn percent(per_mille: u64) -> u64 {
 }
 
 /// The instances with their responses. The one that is started by hand appears after its first response.
-fn shown(tally: &Tally) -> impl Iterator<Item = (&str, u64)> {
-    let all = NAMES.iter().enumerate().map(|(index, name)| (index, *name, tally.answers(index)));
-    all.filter(|(index, _, answers)| *index != SPARE || *answers > 0)
-        .map(|(_, name, answers)| (name, answers))
+fn instance_responses(tally: &Tally) -> impl Iterator<Item = (&str, u64)> {
+    let all = NAMES.iter().enumerate().map(|(index, name)| (index, *name, tally.responses(index)));
+    all.filter(|(index, _, responses)| *index != SPARE || *responses > 0)
+        .map(|(_, name, responses)| (name, responses))
 }
 
 /// The closing table.
-pub(super) fn table(length: Duration, total: &Tally, happenings: &[Happening]) -> String {
+pub(super) fn table(length: Duration, total: &Tally, events: &[DemoEvent]) -> String {
     let seconds = length.as_secs_f64();
     let mut text = format!("{seconds:.1} s, {} requests, {} failed", total.requests, total.failures);
     // Writing to a string cannot fail.
@@ -128,28 +128,28 @@ pub(super) fn table(length: Duration, total: &Tally, happenings: &[Happening]) -
     for (name, value) in rows {
         let _ = writeln!(text, "  {name:<10} {value:>10}");
     }
-    let answered = (total.requests - total.failures - total.errors).max(1);
-    for (name, answers) in shown(total) {
-        let percent = (answers * 100 + answered / 2) / answered;
-        let _ = writeln!(text, "  {name:<10} {answers:>10}  {percent:>3} %");
+    let succeeded = (total.requests - total.failures - total.errors).max(1);
+    for (name, responses) in instance_responses(total) {
+        let percent = (responses * 100 + succeeded / 2) / succeeded;
+        let _ = writeln!(text, "  {name:<10} {responses:>10}  {percent:>3} %");
     }
     for (sender, client) in CLIENTS.iter().enumerate() {
         let share = total.share(sender, OTHER);
         let percent = percent(share.per_mille());
-        let _ = writeln!(text, "  {client:<10} {:>10}  {percent:>3} % to {SECOND}", share.whole);
+        let _ = writeln!(text, "  {client:<10} {:>10}  {percent:>3} % to {NEW_VERSION}", share.whole);
     }
-    if !happenings.is_empty() {
+    if !events.is_empty() {
         text.push('\n');
     }
-    for happening in happenings {
-        let _ = writeln!(text, "{}", happening.line());
+    for event in events {
+        let _ = writeln!(text, "{}", event.line());
     }
     text
 }
 
 fn millis(latencies: &Latencies, percent: u8) -> String {
-    let shown = latencies.percentile(percent).map(|latency| format!("{:.1} ms", latency.as_secs_f64() * 1e3));
-    shown.unwrap_or_else(|| "-".to_owned())
+    let text = latencies.percentile(percent).map(|latency| format!("{:.1} ms", latency.as_secs_f64() * 1e3));
+    text.unwrap_or_else(|| "-".to_owned())
 }
 
 #[cfg(test)]
@@ -166,21 +166,23 @@ mod tests {
 
     #[test]
     fn a_second_is_one_line() {
-        let line = second(Duration::from_secs(12), &tally(), 0, Some("api-2"));
+        let line = second_line(Duration::from_secs(12), &tally(), 0, Some("api-2"));
         assert_eq!(
             line,
             "   12s    4 req/s  0 failed  p50 2.0 ms  p99 2.0 ms  api-1   2  api-2   1  api-3   0  api-v2   1  \
              to v2: client-1 33 % client-2  0 %  leader api-2"
         );
-        assert!(second(Duration::ZERO, &tally(), 0, None).ends_with("  leader -"));
+        assert!(second_line(Duration::ZERO, &tally(), 0, None).ends_with("  leader -"));
     }
 
     #[test]
     fn the_table_has_totals_shares_and_what_happened() {
         let mut total = tally();
         total.count(0, None, Duration::ZERO);
-        let left =
-            Happening { at: Duration::from_millis(7_420), what: "api-2 is out of rotation".to_owned() };
+        let left = DemoEvent {
+            at: Duration::from_millis(7_420),
+            description: "api-2 is out of rotation".to_owned(),
+        };
         let expected = "\
 20.0 s, 5 requests, 1 failed
 
@@ -202,13 +204,13 @@ mod tests {
 
     #[test]
     fn what_happens_to_the_store_is_told_with_how_to_make_more_happen() {
-        let told = |turn: &StoreEvent| store_turn(turn, Duration::from_millis(2_140), Some(42));
+        let told = |turn: &StoreEvent| store_event(turn, Duration::from_millis(2_140), Some(42));
         let voters = ["api-1", "api-2", "api-3"].map(str::to_owned).to_vec();
         assert_eq!(
-            told(&StoreEvent::Founded(voters)),
+            told(&StoreEvent::Bootstrapped(voters)),
             "the store was bootstrapped 2.1 s after the last sidecar had started; its servers are api-1, api-2, api-3"
         );
-        let leads = StoreEvent::Leads(Leader { node: "api-2".to_owned(), term: 3 });
+        let leads = StoreEvent::LeaderElected(Leader { node: "api-2".to_owned(), term: 3 });
         assert_eq!(told(&leads), "api-2 leads the store, term 3 (kill -9 42 kills its sidecar)");
         assert_eq!(
             told(&StoreEvent::Route(1, Some(4))),
@@ -219,9 +221,9 @@ mod tests {
     #[test]
     fn an_instance_that_somebody_adds_has_its_column_once_it_answers() {
         let mut tally = tally();
-        assert!(!second(Duration::ZERO, &tally, 0, None).contains("api-4"));
+        assert!(!second_line(Duration::ZERO, &tally, 0, None).contains("api-4"));
         tally.count(0, Some(SPARE), Duration::from_millis(2));
-        assert!(second(Duration::ZERO, &tally, 0, None).contains("  api-4   1"));
+        assert!(second_line(Duration::ZERO, &tally, 0, None).contains("  api-4   1"));
     }
 
     #[test]

@@ -6,8 +6,8 @@ use std::fmt::Write as _;
 
 use super::{
     fleet::{NAMES, OTHER, SERVERS},
-    stages::{Bounds, NextAction, STEP_LIMIT, Stages},
-    store::{Canary, Killed, StoreState},
+    stages::{Bounds, NextAction, STEP_TIMEOUT, Stages},
+    store::{Canary, KilledLeader, StoreState},
     tally::Sample,
 };
 use crate::types::Mono;
@@ -30,15 +30,15 @@ pub(super) enum ReleaseAction {
 enum RolloutStep {
     /// Waiting for the bootstrap of the store.
     #[default]
-    Founding,
+    Bootstrapping,
     /// Performing this action.
     Acting(ReleaseAction),
     /// Killing the leader.
     Killing,
     /// The change was rejected: the traffic stays the same.
-    Refused,
+    Rejected,
     /// The canary advances.
-    Rising,
+    Advancing,
     /// The canary was promoted.
     Promoted,
     /// Removing the canary.
@@ -46,7 +46,7 @@ enum RolloutStep {
     /// The bad version gets requests.
     Failing,
     /// The bad version was rolled back.
-    Back,
+    RolledBack,
     /// Complete.
     Done,
 }
@@ -57,32 +57,32 @@ pub(super) struct Rollout {
     step: RolloutStep,
     since: Mono,
     /// When the current canary was started.
-    began: Mono,
+    canary_started: Mono,
     /// Since when the new version fails on purpose.
-    spoilt: Option<Mono>,
+    failing_since: Option<Mono>,
     stages: Stages,
-    refusal: Option<String>,
+    rejection: Option<String>,
     /// Observed shares of the new version, in order.
     shares: Vec<u64>,
-    killed: Option<Killed>,
+    killed: Option<KilledLeader>,
     /// Seconds from the start of the good version until it was promoted.
     promoted: Option<f64>,
     /// Why the bad version was rolled back, and the seconds since its start.
-    back: Option<(String, f64)>,
+    rolled_back: Option<(String, f64)>,
     faults: Vec<String>,
 }
 
 impl Rollout {
     /// Creates the scenario.
     pub(super) fn new(now: Mono) -> Self {
-        Self { since: now, began: now, ..Self::default() }
+        Self { since: now, canary_started: now, ..Self::default() }
     }
 
     /// Counts a request, handled by the instance with that index, or by none. Returns whether it is an expected error
     /// of the bad version.
     pub(super) fn count(&mut self, sample: &Sample, instance: Option<usize>) -> bool {
-        let answered = sample.began.after(sample.latency);
-        let is_error = self.spoilt.is_some_and(|since| since <= answered)
+        let responded_at = sample.started.after(sample.latency);
+        let is_error = self.failing_since.is_some_and(|since| since <= responded_at)
             && sample
                 .outcome
                 .as_ref()
@@ -96,18 +96,18 @@ impl Rollout {
         if let Some(killed) = &mut self.killed {
             killed.observe(store, false, now);
         }
-        let (leader, has_enough) = (store.leading(), self.stages.has(ENOUGH));
-        let order = match self.step {
+        let (leader, has_enough) = (store.leader_index(), self.stages.has_responses(STAGE_REQUESTS));
+        let action = match self.step {
             RolloutStep::Acting(_) | RolloutStep::Killing | RolloutStep::Done => return None,
             // After a failed expectation, the following steps prove nothing.
             _ if !self.faults.is_empty() => return Some(NextAction::End),
-            RolloutStep::Founding => {
+            RolloutStep::Bootstrapping => {
                 (store.voters.len() == SERVERS && leader.is_some()).then_some(ReleaseAction::Change)
             }
-            RolloutStep::Refused => has_enough.then_some(ReleaseAction::Start),
-            RolloutStep::Rising => {
+            RolloutStep::Rejected => has_enough.then_some(ReleaseAction::Start),
+            RolloutStep::Advancing => {
                 if let Some(canary) = &store.canary {
-                    self.rise(canary, now);
+                    self.observe_good_canary(canary, now);
                     let is_time = canary.percent == KILLED_AT && self.killed.is_none();
                     if let Some(leader) = leader.filter(|_| is_time) {
                         self.step = RolloutStep::Killing;
@@ -120,55 +120,55 @@ impl Rollout {
             RolloutStep::Clearing => store.canary.is_none().then_some(ReleaseAction::StartBad),
             RolloutStep::Failing => {
                 if let Some(canary) = &store.canary {
-                    self.fall(canary, now);
+                    self.observe_bad_canary(canary, now);
                 }
                 None
             }
-            RolloutStep::Back if has_enough => {
+            RolloutStep::RolledBack if has_enough => {
                 self.enter(RolloutStep::Done, now);
                 return Some(NextAction::End);
             }
-            RolloutStep::Back => None,
+            RolloutStep::RolledBack => None,
         };
-        if let Some(order) = order {
-            return Some(self.act(order, now));
+        if let Some(action) = action {
+            return Some(self.act(action, now));
         }
-        if now.since(self.since) > STEP_LIMIT {
-            self.faults.push(format!("no progress for {STEP_LIMIT:?}"));
+        if now.since(self.since) > STEP_TIMEOUT {
+            self.faults.push(format!("no progress for {STEP_TIMEOUT:?}"));
         }
         None
     }
 
     /// The action to perform.
-    pub(super) fn order(&self) -> Option<ReleaseAction> {
-        let RolloutStep::Acting(order) = self.step else { return None };
-        Some(order)
+    pub(super) fn current_action(&self) -> Option<ReleaseAction> {
+        let RolloutStep::Acting(action) = self.step else { return None };
+        Some(action)
     }
 
     /// Records the result of the action: a description, or why it failed.
-    pub(super) fn done(&mut self, outcome: Result<String, String>, now: Mono) {
-        let Some(order) = self.order() else { return };
-        let next = match order {
-            ReleaseAction::Change => RolloutStep::Refused,
-            ReleaseAction::Start => RolloutStep::Rising,
+    pub(super) fn record_result(&mut self, outcome: Result<String, String>, now: Mono) {
+        let Some(action) = self.current_action() else { return };
+        let next = match action {
+            ReleaseAction::Change => RolloutStep::Rejected,
+            ReleaseAction::Start => RolloutStep::Advancing,
             ReleaseAction::Clear => RolloutStep::Clearing,
             ReleaseAction::StartBad => RolloutStep::Failing,
         };
         self.enter(next, now);
         match outcome {
-            Ok(refusal) if order == ReleaseAction::Change => {
-                self.refusal = Some(refusal);
-                self.stages.open("change rejected", FEW, now);
+            Ok(rejection) if action == ReleaseAction::Change => {
+                self.rejection = Some(rejection);
+                self.stages.open("change rejected", ALMOST_NONE, now);
             }
             Ok(_) => {}
-            Err(why) => self.faults.push(why),
+            Err(error) => self.faults.push(error),
         }
     }
 
     /// Records that the sidecar of this instance was killed at `at`.
-    pub(super) fn killed(&mut self, instance: usize, pid: u32, at: Mono) {
-        self.killed = Some(Killed::new(instance, pid, at));
-        self.enter(RolloutStep::Rising, at);
+    pub(super) fn record_kill(&mut self, instance: usize, pid: u32, at: Mono) {
+        self.killed = Some(KilledLeader::new(instance, pid, at));
+        self.enter(RolloutStep::Advancing, at);
     }
 
     /// Failed expectations; empty if all were met.
@@ -181,7 +181,7 @@ impl Rollout {
             faults
                 .push(format!("the canary had the steps {} instead of each one once", shares(&self.shares)));
         }
-        if self.promoted.is_some() && !self.killed.as_ref().is_some_and(Killed::is_settled) {
+        if self.promoted.is_some() && !self.killed.as_ref().is_some_and(KilledLeader::is_settled) {
             faults.push("the leader did not change during the canary".to_owned());
         }
         faults.extend(self.stages.faults());
@@ -192,25 +192,25 @@ impl Rollout {
     pub(super) fn report(&self) -> String {
         let (mut text, other) = (String::new(), NAMES[OTHER]);
         // Writing to a string cannot fail.
-        if let Some(refusal) = &self.refusal {
-            let _ = writeln!(text, "  change     {refusal}");
+        if let Some(rejection) = &self.rejection {
+            let _ = writeln!(text, "  change     {rejection}");
         }
         if let Some(killed) = &self.killed {
-            let went_on = if killed.is_settled() { " and continued the canary" } else { "" };
-            let _ = writeln!(text, "  killed     {killed}{went_on}");
+            let continued = if killed.is_settled() { " and continued the canary" } else { "" };
+            let _ = writeln!(text, "  killed     {killed}{continued}");
         }
         if let Some(after) = self.promoted {
             let shares = shares(&self.shares);
             let _ = writeln!(text, "  promoted   {other}, {after:.1} s after its start: {shares}");
         }
-        if let Some((reason, after)) = &self.back {
+        if let Some((reason, after)) = &self.rolled_back {
             let _ = writeln!(text, "  reverted   a bad {other}, {after:.1} s after its start: {reason}");
         }
         text + "\n" + &self.stages.table()
     }
 
     /// Records the progress of the good version.
-    fn rise(&mut self, canary: &Canary, now: Mono) {
+    fn observe_good_canary(&mut self, canary: &Canary, now: Mono) {
         if self.shares.last() != Some(&canary.percent) {
             self.shares.push(canary.percent);
             self.since = now;
@@ -218,9 +218,9 @@ impl Rollout {
         match &*canary.state {
             "running" => {}
             "promoted" => {
-                self.promoted = Some(now.since(self.began).as_secs_f64());
+                self.promoted = Some(now.since(self.canary_started).as_secs_f64());
                 self.enter(RolloutStep::Promoted, now);
-                self.stages.open("promoted", MOST, now);
+                self.stages.open("promoted", ALMOST_ALL, now);
             }
             state => {
                 let reason = canary.reason.as_deref().unwrap_or("no reason given");
@@ -230,25 +230,25 @@ impl Rollout {
     }
 
     /// Records whether the bad version was rolled back.
-    fn fall(&mut self, canary: &Canary, now: Mono) {
+    fn observe_bad_canary(&mut self, canary: &Canary, now: Mono) {
         match &*canary.state {
             "running" => {}
             "rolled_back" => {
                 let reason = canary.reason.clone().unwrap_or_default();
-                self.back = Some((reason, now.since(self.began).as_secs_f64()));
-                self.enter(RolloutStep::Back, now);
-                self.stages.open("rolled back", FEW, now);
+                self.rolled_back = Some((reason, now.since(self.canary_started).as_secs_f64()));
+                self.enter(RolloutStep::RolledBack, now);
+                self.stages.open("rolled back", ALMOST_NONE, now);
             }
             state => self.faults.push(format!("the bad version is {state}")),
         }
     }
 
-    fn act(&mut self, order: ReleaseAction, now: Mono) -> NextAction {
-        self.step = RolloutStep::Acting(order);
+    fn act(&mut self, action: ReleaseAction, now: Mono) -> NextAction {
+        self.step = RolloutStep::Acting(action);
         self.stages.close(now);
-        self.began = now;
-        if order == ReleaseAction::StartBad {
-            self.spoilt = Some(now);
+        self.canary_started = now;
+        if action == ReleaseAction::StartBad {
+            self.failing_since = Some(now);
         }
         NextAction::Act
     }
@@ -270,13 +270,13 @@ pub(super) const STEPS: [u64; 3] = [10, 50, 100];
 const KILLED_AT: u64 = STEPS[1];
 
 /// Requests through each sidecar that complete a step.
-const ENOUGH: u64 = 150;
+const STAGE_REQUESTS: u64 = 150;
 
 /// Almost none: a sidecar may still forward a few requests before it applies the last step.
-const FEW: Bounds = (0, 20);
+const ALMOST_NONE: Bounds = (0, 20);
 
 /// Almost all: the old version gets the requests that the only instance of the new one cannot take.
-const MOST: Bounds = (900, 1000);
+const ALMOST_ALL: Bounds = (900, 1000);
 
 #[cfg(test)]
 mod tests;

@@ -15,11 +15,11 @@ use super::client::DemoConnection;
 const INTERVAL: Duration = Duration::from_millis(200);
 
 /// Timeout of a query.
-const LIMIT: Duration = Duration::from_secs(2);
+const QUERY_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// State of the mesh as seen by a sidecar.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct Look {
+pub(super) struct MeshObservation {
     members: Vec<Member>,
     endpoints: Vec<ObservedEndpoint>,
 }
@@ -61,13 +61,13 @@ impl ObservedEndpoint {
 
 /// A change of a member.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Turn {
+pub(super) enum MemberEvent {
     /// It joined or rejoined.
     Joined,
     /// It does not respond to these members.
     Suspected(Vec<String>),
     /// It refuted the suspicion.
-    SpokeUp,
+    Refuted,
     /// It was declared dead.
     Died,
     /// It left gracefully.
@@ -78,16 +78,16 @@ pub(super) enum Turn {
     InRotation,
 }
 
-impl Look {
+impl MeshObservation {
     /// Queries the state; `None` if there is no valid response.
-    pub(super) async fn take(admin: &mut DemoConnection) -> Option<Self> {
-        let members = admin.json("/v1/members", LIMIT).await?;
-        let services = admin.json("/v1/services", LIMIT).await?;
-        Some(Self::read(&members, &services))
+    pub(super) async fn fetch(admin: &mut DemoConnection) -> Option<Self> {
+        let members = admin.json("/v1/members", QUERY_TIMEOUT).await?;
+        let services = admin.json("/v1/services", QUERY_TIMEOUT).await?;
+        Some(Self::parse(&members, &services))
     }
 
     /// Parses the members with a known name, and the endpoints of all services, including the sidecar's own application.
-    fn read(members: &Value, services: &Value) -> Self {
+    fn parse(members: &Value, services: &Value) -> Self {
         let services = services["items"].as_array().into_iter().flatten();
         let endpoints = services.flat_map(|service| items(&service["endpoints"])).collect();
         Self { members: items(&members["items"]).collect(), endpoints }
@@ -124,55 +124,56 @@ struct ObservedMember {
 
 impl Rotation {
     /// Returns the changes since the last query, with the names of the members. At first no member is known.
-    pub(super) fn observe(&mut self, look: &Look) -> Vec<(String, Turn)> {
-        let mut turns = Vec::new();
-        for member in &look.members {
-            let seen = self.0.get(&member.node);
-            turns.extend(turn(seen, member).map(|turn| (member.node.clone(), turn)));
+    pub(super) fn observe(&mut self, observation: &MeshObservation) -> Vec<(String, MemberEvent)> {
+        let mut events = Vec::new();
+        for member in &observation.members {
+            let previous = self.0.get(&member.node);
+            events.extend(member_event(previous, member).map(|event| (member.node.clone(), event)));
             // A member without an endpoint keeps its rotation state; its membership state explains the rest.
-            let endpoint = look.endpoint(member);
-            let was_in_rotation = seen.is_none_or(|seen| seen.is_in_rotation);
+            let endpoint = observation.endpoint(member);
+            let was_in_rotation = previous.is_none_or(|previous| previous.is_in_rotation);
             let is_in_rotation = endpoint.map_or(was_in_rotation, ObservedEndpoint::is_healthy);
             match (was_in_rotation, is_in_rotation) {
                 (true, false) => {
                     let reason = endpoint.and_then(|endpoint| endpoint.reason.clone()).unwrap_or_default();
-                    turns.push((member.node.clone(), Turn::OutOfRotation(reason)));
+                    events.push((member.node.clone(), MemberEvent::OutOfRotation(reason)));
                 }
-                (false, true) => turns.push((member.node.clone(), Turn::InRotation)),
+                (false, true) => events.push((member.node.clone(), MemberEvent::InRotation)),
                 (true, true) | (false, false) => {}
             }
             let Member { state, generation, .. } = *member;
             self.0.insert(member.node.clone(), ObservedMember { state, generation, is_in_rotation });
         }
-        turns
+        events
     }
 }
 
-fn turn(seen: Option<&ObservedMember>, now: &Member) -> Option<Turn> {
+fn member_event(previous: Option<&ObservedMember>, member: &Member) -> Option<MemberEvent> {
     // A restarted member, with a higher generation, counts as new.
-    let before = seen.filter(|seen| seen.generation == now.generation).map(|seen| seen.state);
-    if before == Some(now.state) {
+    let before =
+        previous.filter(|previous| previous.generation == member.generation).map(|previous| previous.state);
+    if before == Some(member.state) {
         return None;
     }
-    match (now.state, before) {
-        (ListedState::Alive, Some(ListedState::Suspect)) => Some(Turn::SpokeUp),
-        (ListedState::Alive, _) => Some(Turn::Joined),
-        (ListedState::Suspect, _) => Some(Turn::Suspected(now.accusers.clone())),
-        (ListedState::Dead, _) => Some(Turn::Died),
-        (ListedState::Left, _) => Some(Turn::Left),
+    match (member.state, before) {
+        (ListedState::Alive, Some(ListedState::Suspect)) => Some(MemberEvent::Refuted),
+        (ListedState::Alive, _) => Some(MemberEvent::Joined),
+        (ListedState::Suspect, _) => Some(MemberEvent::Suspected(member.accusers.clone())),
+        (ListedState::Dead, _) => Some(MemberEvent::Died),
+        (ListedState::Left, _) => Some(MemberEvent::Left),
     }
 }
 
 /// Queries the admin API regularly and sends the state, until the receiver is dropped. Failed queries are skipped, and
 /// the next one follows at once.
-pub(super) async fn watch(admin: SocketAddr, report: mpsc::Sender<Look>) {
+pub(super) async fn watch(admin: SocketAddr, report: mpsc::Sender<MeshObservation>) {
     let mut connection = DemoConnection::new(admin);
     let mut ticks = interval(INTERVAL);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         ticks.tick().await;
-        let Some(look) = Look::take(&mut connection).await else { continue };
-        if report.send(look).await.is_err() {
+        let Some(observation) = MeshObservation::fetch(&mut connection).await else { continue };
+        if report.send(observation).await.is_err() {
             return;
         }
     }
@@ -189,50 +190,63 @@ mod tests {
 
     use super::*;
 
-    fn look(state: &str, generation: u64, endpoints: &Value) -> Look {
+    fn observation(state: &str, generation: u64, endpoints: &Value) -> MeshObservation {
         let members = json!({ "items": [
             { "node": "api-2", "state": state, "endpoint": "127.0.0.1:2", "generation": generation, "accusers": ["client"] },
             { "node": null, "state": "alive", "endpoint": null, "generation": 1, "accusers": [] },
         ] });
         let services = json!({ "items": [{ "name": "api", "endpoints": endpoints }] });
-        Look::read(&members, &services)
+        MeshObservation::parse(&members, &services)
     }
 
-    fn observe(rotation: &mut Rotation, state: &str, generation: u64, endpoint: &str) -> Vec<Turn> {
+    fn observe(rotation: &mut Rotation, state: &str, generation: u64, endpoint: &str) -> Vec<MemberEvent> {
         let endpoints = json!([{ "address": "127.0.0.1:2", "state": endpoint, "reason": "why" }]);
-        rotation.observe(&look(state, generation, &endpoints)).into_iter().map(|(_, turn)| turn).collect()
+        rotation
+            .observe(&observation(state, generation, &endpoints))
+            .into_iter()
+            .map(|(_, turn)| turn)
+            .collect()
     }
 
     #[test]
     fn the_application_of_the_sidecar_itself_is_no_member_in_rotation() {
         let endpoint = |port: u16| json!({ "address": format!("127.0.0.1:{port}"), "state": "healthy" });
-        let look = |ports: [u16; 2]| look("alive", 1, &ports.map(endpoint).into());
-        assert_eq!((look([2, 9]).in_rotation(), look([8, 9]).in_rotation()), (1, 0));
-        assert_eq!(look([2, 9]).alive(), 1);
+        let observation = |ports: [u16; 2]| observation("alive", 1, &ports.map(endpoint).into());
+        assert_eq!((observation([2, 9]).in_rotation(), observation([8, 9]).in_rotation()), (1, 0));
+        assert_eq!(observation([2, 9]).alive(), 1);
     }
 
     #[test]
     fn each_change_is_told_once() {
         let mut rotation = Rotation::default();
-        assert_eq!(observe(&mut rotation, "alive", 1, "healthy"), [Turn::Joined]);
+        assert_eq!(observe(&mut rotation, "alive", 1, "healthy"), [MemberEvent::Joined]);
         assert_eq!(observe(&mut rotation, "alive", 1, "healthy"), []);
-        assert_eq!(observe(&mut rotation, "alive", 1, "open"), [Turn::OutOfRotation("why".to_owned())]);
+        assert_eq!(
+            observe(&mut rotation, "alive", 1, "open"),
+            [MemberEvent::OutOfRotation("why".to_owned())]
+        );
         assert_eq!(
             observe(&mut rotation, "suspect", 1, "open"),
-            [Turn::Suspected(vec!["client".to_owned()])]
+            [MemberEvent::Suspected(vec!["client".to_owned()])]
         );
-        assert_eq!(observe(&mut rotation, "alive", 1, "healthy"), [Turn::SpokeUp, Turn::InRotation]);
-        assert_eq!(observe(&mut rotation, "left", 1, "healthy"), [Turn::Left]);
+        assert_eq!(
+            observe(&mut rotation, "alive", 1, "healthy"),
+            [MemberEvent::Refuted, MemberEvent::InRotation]
+        );
+        assert_eq!(observe(&mut rotation, "left", 1, "healthy"), [MemberEvent::Left]);
     }
 
     #[test]
     fn one_that_dies_is_no_endpoint_and_comes_back_as_somebody_new() {
         let mut rotation = Rotation::default();
         observe(&mut rotation, "alive", 1, "open");
-        let gone = rotation.observe(&look("dead", 1, &json!([])));
-        assert_eq!(gone, [("api-2".to_owned(), Turn::Died)]);
-        assert_eq!(observe(&mut rotation, "alive", 2, "healthy"), [Turn::Joined, Turn::InRotation]);
+        let gone = rotation.observe(&observation("dead", 1, &json!([])));
+        assert_eq!(gone, [("api-2".to_owned(), MemberEvent::Died)]);
+        assert_eq!(
+            observe(&mut rotation, "alive", 2, "healthy"),
+            [MemberEvent::Joined, MemberEvent::InRotation]
+        );
         // Also if it was back before it was declared dead.
-        assert_eq!(observe(&mut rotation, "alive", 3, "healthy"), [Turn::Joined]);
+        assert_eq!(observe(&mut rotation, "alive", 3, "healthy"), [MemberEvent::Joined]);
     }
 }

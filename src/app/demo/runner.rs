@@ -8,15 +8,15 @@ use tokio::{
 };
 
 use super::{
-    DemoError, DemoResult, Ending,
-    application::{AppBehaviour, LATE},
+    DemoError, DemoResult, StopSignals,
+    application::{AppBehaviour, SLOW_DELAY},
     fleet::{CLIENTS, FAILING, Fleet, NAMES, SLOW, SPARE, UnexpectedExit, VICTIM},
     introduction::{self, binary},
     load::Load,
     plan::Plan,
-    report::{self, Happening},
-    rotation::{self, Look, Rotation, Turn},
-    schedule::{Act, Schedule},
+    report::{self, DemoEvent},
+    rotation::{self, MemberEvent, MeshObservation, Rotation},
+    schedule::{Schedule, ScheduledAction},
     stages::NextAction,
     store::{self, StoreState},
     tally::{Sample, Tally},
@@ -27,23 +27,23 @@ use crate::{
 };
 
 /// Interval at which the child processes are checked.
-const PULSE: Duration = Duration::from_millis(200);
+const PROCESS_CHECK_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Number of failures that are printed individually.
-const TOLD_FAILURES: u64 = 5;
+const MAX_PRINTED_FAILURES: u64 = 5;
 
 /// Length of the queues of admin API results.
-const LOOKS: usize = 16;
+const QUEUE_CAPACITY: usize = 16;
 
 /// Time limit for the tasks that query the admin API; nothing depends on them.
-const WATCH_LIMIT: Duration = Duration::from_millis(10);
+const WATCHER_STOP_TIMEOUT: Duration = Duration::from_millis(10);
 
 /// A running demo.
-pub(super) struct Show<'a> {
+pub(super) struct DemoRunner<'a> {
     fleet: Fleet<'a>,
-    acts: VecDeque<(Duration, Act)>,
+    scheduled: VecDeque<(Duration, ScheduledAction)>,
     out: &'a mut dyn Write,
-    began: Mono,
+    started: Mono,
     /// `None` until the first result, in which all members exist already.
     rotation: Option<Rotation>,
     /// When each instance was killed, if it is dead.
@@ -55,10 +55,10 @@ pub(super) struct Show<'a> {
     plan: Option<Plan>,
     total: Tally,
     second: Tally,
-    happenings: Vec<Happening>,
+    events: Vec<DemoEvent>,
 }
 
-impl<'a> Show<'a> {
+impl<'a> DemoRunner<'a> {
     /// Creates the demo; all processes of `fleet` are running.
     pub(super) fn new(fleet: Fleet<'a>, schedule: &Schedule, out: &'a mut dyn Write) -> Self {
         Self {
@@ -66,37 +66,38 @@ impl<'a> Show<'a> {
             killed: [None; NAMES.len()],
             servers: watch::Sender::new(fleet.servers()),
             store: StoreState::default(),
-            plan: Plan::of(fleet.kit.scenario, fleet.started, clock::now()),
+            plan: Plan::of(fleet.settings.scenario, fleet.started, clock::now()),
             fleet,
-            acts: schedule.acts().into(),
+            scheduled: schedule.actions().into(),
             out,
-            began: clock::now(),
+            started: clock::now(),
             total: Tally::new(CLIENTS.len(), NAMES.len()),
             second: Tally::new(CLIENTS.len(), NAMES.len()),
-            happenings: Vec::new(),
+            events: Vec::new(),
         }
     }
 
     /// Runs to the end, stops all processes and prints the table.
-    pub(super) async fn run(mut self, ending: &mut Ending) -> Result<DemoResult, DemoError> {
+    pub(super) async fn run(mut self, signals: &mut StopSignals) -> Result<DemoResult, DemoError> {
         introduction::write(&self.fleet, self.out)?;
         let clients: Vec<_> = self.fleet.clients.iter().map(|client| client.ports).collect();
         let admins: Vec<_> = clients.iter().map(|ports| ports.admin).collect();
         let targets: Vec<_> = clients.iter().map(|ports| ports.traffic).collect();
-        let (reports, mut looks) = mpsc::channel(LOOKS);
-        let (store_reports, mut stores) = mpsc::channel(LOOKS);
-        let mut watching = Tasks::default();
-        watching.spawn("rotation", rotation::watch(admins[0], reports));
-        watching.spawn(
+        let (reports, mut observations) = mpsc::channel(QUEUE_CAPACITY);
+        let (store_reports, mut store_states) = mpsc::channel(QUEUE_CAPACITY);
+        let mut watchers = Tasks::default();
+        watchers.spawn("rotation", rotation::watch(admins[0], reports));
+        watchers.spawn(
             "store",
-            store::follow(self.servers.subscribe(), admins, self.fleet.kit.scenario, store_reports),
+            store::poll_state(self.servers.subscribe(), admins, self.fleet.settings.scenario, store_reports),
         );
-        self.began = clock::now();
+        self.started = clock::now();
         let (load, mut samples) = Load::start(&targets);
 
-        if let Err(error) = self.until_the_end(ending, &mut samples, &mut looks, &mut stores).await {
+        if let Err(error) = self.event_loop(signals, &mut samples, &mut observations, &mut store_states).await
+        {
             // Return the first error, not one of the shutdown.
-            let _ = self.fleet.end().await;
+            let _ = self.fleet.shutdown().await;
             return Err(error);
         }
         let length = self.elapsed();
@@ -105,9 +106,9 @@ impl<'a> Show<'a> {
         for sample in rest {
             self.count(sample)?;
         }
-        watching.finish(WATCH_LIMIT).await;
-        self.fleet.end().await?;
-        write!(self.out, "\n{}", report::table(length, &self.total, &self.happenings))?;
+        watchers.join_all(WATCHER_STOP_TIMEOUT).await;
+        self.fleet.shutdown().await?;
+        write!(self.out, "\n{}", report::table(length, &self.total, &self.events))?;
         let faults = match &self.plan {
             Some(plan) => {
                 write!(self.out, "\n{}\n", plan.report())?;
@@ -119,56 +120,56 @@ impl<'a> Show<'a> {
             writeln!(self.out, "UNEXPECTED: {fault}")?;
         }
         if let Some(plan) = self.plan.as_ref().filter(|_| faults.is_empty() && self.total.failures == 0) {
-            writeln!(self.out, "passed: {}", plan.verdict())?;
+            writeln!(self.out, "passed: {}", plan.success_summary())?;
         }
         Ok(match self.total.failures {
             0 if faults.is_empty() => DemoResult::Clean,
-            0 => DemoResult::NotShown,
+            0 => DemoResult::ExpectationFailed,
             failures => DemoResult::Failed(failures),
         })
     }
 
-    async fn until_the_end(
+    async fn event_loop(
         &mut self,
-        ending: &mut Ending,
+        signals: &mut StopSignals,
         samples: &mut mpsc::Receiver<Sample>,
-        looks: &mut mpsc::Receiver<Look>,
-        stores: &mut mpsc::Receiver<StoreState>,
+        observations: &mut mpsc::Receiver<MeshObservation>,
+        store_states: &mut mpsc::Receiver<StoreState>,
     ) -> Result<(), DemoError> {
-        let began = clock::instant(self.began);
-        let mut seconds = ticks(began, Duration::from_secs(1));
-        let mut pulses = ticks(began, PULSE);
+        let started = clock::instant(self.started);
+        let mut seconds = ticks(started, Duration::from_secs(1));
+        let mut process_checks = ticks(started, PROCESS_CHECK_INTERVAL);
         loop {
-            let next = self.acts.front().copied();
+            let next = self.scheduled.front().copied();
             tokio::select! {
-                () = ending.come() => return Ok(()),
-                Some(act) = async {
-                    let (at, act) = next?;
-                    sleep_until(began + at).await;
-                    Some(act)
+                () = signals.recv() => return Ok(()),
+                Some(action) = async {
+                    let (at, action) = next?;
+                    sleep_until(started + at).await;
+                    Some(action)
                 } => {
-                    if act == Act::End {
+                    if action == ScheduledAction::End {
                         return Ok(());
                     }
-                    self.acts.pop_front();
+                    self.scheduled.pop_front();
                     tokio::select! {
-                        acted = self.act(act) => acted?,
-                        () = ending.come() => return Ok(()),
+                        result = self.act(action) => result?,
+                        () = signals.recv() => return Ok(()),
                     }
                 }
                 Some(sample) = samples.recv() => self.count(sample)?,
-                Some(look) = looks.recv() => self.look(&look)?,
-                Some(look) = stores.recv() => self.look_at_store(look)?,
+                Some(observation) = observations.recv() => self.update(&observation)?,
+                Some(state) = store_states.recv() => self.on_store_state(state)?,
                 _ = seconds.tick() => self.report_second()?,
-                _ = pulses.tick() => self.check_processes()?,
+                _ = process_checks.tick() => self.check_processes()?,
             }
-            let demand = self.plan.as_mut().and_then(|plan| plan.next(&self.store, clock::now()));
-            if let Some(demand) = demand {
-                let met = tokio::select! {
-                    met = self.perform(demand) => met?,
-                    () = ending.come() => true,
+            let action = self.plan.as_mut().and_then(|plan| plan.next(&self.store, clock::now()));
+            if let Some(action) = action {
+                let is_done = tokio::select! {
+                    is_done = self.perform(action) => is_done?,
+                    () = signals.recv() => true,
                 };
-                if met {
+                if is_done {
                     return Ok(());
                 }
             }
@@ -176,12 +177,12 @@ impl<'a> Show<'a> {
     }
 
     /// Performs the next action of the scenario. Returns whether that was the last one.
-    async fn perform(&mut self, demand: NextAction) -> Result<bool, DemoError> {
-        match demand {
+    async fn perform(&mut self, action: NextAction) -> Result<bool, DemoError> {
+        match action {
             NextAction::Act => {
                 let Some(plan) = &mut self.plan else { return Ok(true) };
-                if let Some(told) = plan.act(&self.fleet).await? {
-                    self.happen(told)?;
+                if let Some(message) = plan.act(&self.fleet).await? {
+                    self.record_event(message)?;
                 }
             }
             NextAction::Kill(instance) => {
@@ -192,7 +193,7 @@ impl<'a> Show<'a> {
                     plan.killed(instance, pid, at);
                 }
                 let name = NAMES[instance];
-                self.happen(format!(
+                self.record_event(format!(
                     "killed the sidecar of {name}, the leader of the store (kill -9 {pid})"
                 ))?;
             }
@@ -208,50 +209,61 @@ impl<'a> Show<'a> {
             Some(UnexpectedExit::Fault(error)) => Err(error),
             Some(UnexpectedExit::Killed(instance)) => {
                 // Scheduled failures would interfere with what the user is trying.
-                let is_away = self.killed[VICTIM].is_some();
-                self.acts.retain(|(_, act)| *act == Act::End || (is_away && *act == Act::Restore));
+                let is_victim_down = self.killed[VICTIM].is_some();
+                self.scheduled.retain(|(_, action)| {
+                    *action == ScheduledAction::End || (is_victim_down && *action == ScheduledAction::Restore)
+                });
                 self.killed[instance] = Some(clock::now());
                 let name = NAMES[instance];
-                let (binary, workspace) = (binary()?, &self.fleet.kit.workspace.path);
+                let (binary, workspace) = (binary()?, &self.fleet.settings.workspace.path);
                 let run = format!("{} run --config {}/{name}.yaml", binary.display(), workspace.display());
-                self.happen(format!("the sidecar of {name} was killed; {run} restarts it"))
+                self.record_event(format!("the sidecar of {name} was killed; {run} restarts it"))
             }
         }
     }
 
-    async fn act(&mut self, act: Act) -> Result<(), DemoError> {
+    async fn act(&mut self, act: ScheduledAction) -> Result<(), DemoError> {
         match act {
-            Act::Kill => {
+            ScheduledAction::Kill => {
                 self.killed[VICTIM] = Some(clock::now());
                 let killed = self.fleet.kill().await?;
-                self.happen(format!("killed {} (kill -9 of {killed})", NAMES[VICTIM]))
+                self.record_event(format!("killed {} (kill -9 of {killed})", NAMES[VICTIM]))
             }
-            Act::Restore => {
+            ScheduledAction::Restore => {
                 let moved = self.fleet.restore().await?;
                 let address = self.fleet.instances[VICTIM].ports.traffic;
                 self.killed[VICTIM] = None;
                 self.servers.send_replace(self.fleet.servers());
-                let place =
+                let suffix =
                     if moved { format!(", now at {address}: its port was taken") } else { String::new() };
-                self.happen(format!("restarted {}{place}", NAMES[VICTIM]))
+                self.record_event(format!("restarted {}{suffix}", NAMES[VICTIM]))
             }
-            Act::Fail => {
-                let what = "responds to every request with 503, but passes its health check";
-                self.change(FAILING, AppBehaviour::Failing, what).await
+            ScheduledAction::Fail => {
+                let description = "responds to every request with 503, but passes its health check";
+                self.change_behaviour(FAILING, AppBehaviour::Failing, description).await
             }
-            Act::Recover => self.change(FAILING, AppBehaviour::Well, "has recovered").await,
-            Act::Slow => {
-                let what = format!("delays every response by {} ms", LATE.as_millis());
-                self.change(SLOW, AppBehaviour::Slow, &what).await
+            ScheduledAction::Recover => {
+                self.change_behaviour(FAILING, AppBehaviour::Healthy, "has recovered").await
             }
-            Act::Quick => self.change(SLOW, AppBehaviour::Well, "responds quickly again").await,
-            Act::End => Ok(()),
+            ScheduledAction::Slow => {
+                let description = format!("delays every response by {} ms", SLOW_DELAY.as_millis());
+                self.change_behaviour(SLOW, AppBehaviour::Slow, &description).await
+            }
+            ScheduledAction::RecoverFromSlow => {
+                self.change_behaviour(SLOW, AppBehaviour::Healthy, "responds quickly again").await
+            }
+            ScheduledAction::End => Ok(()),
         }
     }
 
-    async fn change(&mut self, instance: usize, to: AppBehaviour, what: &str) -> Result<(), DemoError> {
+    async fn change_behaviour(
+        &mut self,
+        instance: usize,
+        to: AppBehaviour,
+        description: &str,
+    ) -> Result<(), DemoError> {
         self.fleet.set_behaviour(instance, to).await?;
-        self.happen(format!("{} {what}", NAMES[instance]))
+        self.record_event(format!("{} {description}", NAMES[instance]))
     }
 
     fn count(&mut self, sample: Sample) -> Result<(), DemoError> {
@@ -259,8 +271,8 @@ impl<'a> Show<'a> {
             Ok(name) => NAMES.iter().position(|known| known == name),
             Err(_) => None,
         };
-        if instance == Some(SPARE) && self.total.answers(SPARE) == 0 {
-            self.happen(format!("{} handled its first request", NAMES[SPARE]))?;
+        if instance == Some(SPARE) && self.total.responses(SPARE) == 0 {
+            self.record_event(format!("{} handled its first request", NAMES[SPARE]))?;
         }
         if self.plan.as_mut().is_some_and(|plan| plan.count(&sample, instance)) {
             self.total.count_error();
@@ -270,46 +282,46 @@ impl<'a> Show<'a> {
         let Sample { sender, latency, outcome, .. } = sample;
         self.total.count(sender, instance, latency);
         self.second.count(sender, instance, latency);
-        if instance.is_none() && self.total.failures <= TOLD_FAILURES {
-            let why = outcome.map_or_else(
-                |failure| failure.why,
+        if instance.is_none() && self.total.failures <= MAX_PRINTED_FAILURES {
+            let reason = outcome.map_or_else(
+                |failure| failure.reason,
                 |name| format!("response from an unknown instance: {name}"),
             );
-            self.happen(format!("FAILED: {why}"))?;
+            self.record_event(format!("FAILED: {reason}"))?;
         }
         Ok(())
     }
 
-    fn look(&mut self, look: &Look) -> Result<(), DemoError> {
+    fn update(&mut self, update: &MeshObservation) -> Result<(), DemoError> {
         let Some(rotation) = &mut self.rotation else {
-            self.rotation.insert(Rotation::default()).observe(look);
+            self.rotation.insert(Rotation::default()).observe(update);
             return Ok(());
         };
-        for (node, turn) in rotation.observe(look) {
+        for (node, event) in rotation.observe(update) {
             let instance = NAMES.iter().position(|name| *name == node);
-            if let Some(instance) = instance.filter(|_| turn == Turn::Joined) {
+            if let Some(instance) = instance.filter(|_| event == MemberEvent::Joined) {
                 self.killed[instance] = None;
             }
             let killed = instance.and_then(|instance| self.killed[instance]);
             let since_killed = killed.map(|at| clock::now().since(at));
-            self.happen(report::turn(&node, &turn, since_killed))?;
+            self.record_event(report::turn(&node, &event, since_killed))?;
         }
         Ok(())
     }
 
-    fn look_at_store(&mut self, look: StoreState) -> Result<(), DemoError> {
-        for turn in look.turns(&self.store) {
+    fn on_store_state(&mut self, state: StoreState) -> Result<(), DemoError> {
+        for event in state.events_since(&self.store) {
             let since_started = clock::now().since(self.fleet.started);
-            let leader = look.leading().and_then(|instance| self.fleet.sidecar(instance));
+            let leader = state.leader_index().and_then(|instance| self.fleet.sidecar(instance));
             let pid = leader.map(|sidecar| sidecar.pid);
-            self.happen(report::store_turn(&turn, since_started, pid))?;
+            self.record_event(report::store_event(&event, since_started, pid))?;
         }
-        self.store = look;
+        self.store = state;
         Ok(())
     }
 
     fn report_second(&mut self) -> Result<(), DemoError> {
-        let line = report::second(
+        let line = report::second_line(
             self.elapsed(),
             &self.second,
             self.total.failures,
@@ -319,20 +331,20 @@ impl<'a> Show<'a> {
         Ok(writeln!(self.out, "{line}")?)
     }
 
-    fn happen(&mut self, what: String) -> Result<(), DemoError> {
-        let happening = Happening { at: self.elapsed(), what };
-        writeln!(self.out, "{}", happening.line())?;
-        self.happenings.push(happening);
+    fn record_event(&mut self, description: String) -> Result<(), DemoError> {
+        let event = DemoEvent { at: self.elapsed(), description };
+        writeln!(self.out, "{}", event.line())?;
+        self.events.push(event);
         Ok(())
     }
 
     fn elapsed(&self) -> Duration {
-        clock::now().since(self.began)
+        clock::now().since(self.started)
     }
 }
 
-fn ticks(began: Instant, period: Duration) -> tokio::time::Interval {
-    let mut ticks = interval_at(began + period, period);
+fn ticks(started: Instant, period: Duration) -> tokio::time::Interval {
+    let mut ticks = interval_at(started + period, period);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
     ticks
 }

@@ -14,7 +14,7 @@ use data_encoding::HEXLOWER;
 use super::{
     DemoError, Scenario,
     client::DemoConnection,
-    process::{Process, START_LIMIT},
+    process::{Process, START_TIMEOUT},
     workspace::Workspace,
 };
 use crate::{
@@ -51,17 +51,19 @@ impl Ports {
     /// Returns free loopback addresses that no other sidecar of this demo was given: some start at the same time, and
     /// one is started by hand later.
     pub(super) fn free() -> Self {
-        static GIVEN: Mutex<Vec<SocketAddr>> = Mutex::new(Vec::new());
+        static ALLOCATED: Mutex<Vec<SocketAddr>> = Mutex::new(Vec::new());
         let mut rng = random::seeded(u64::from(std::process::id()));
-        let mut given = GIVEN.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut allocated = ALLOCATED.lock().unwrap_or_else(PoisonError::into_inner);
         let mut free = || {
             let candidates = std::iter::repeat_with(|| loopback(rng.u16(PORTS))).take(PORTS.len());
             let is_free = |address: &SocketAddr| {
-                !given.contains(address) && net::bind(*address, 1).is_ok() && UdpSocket::bind(address).is_ok()
+                !allocated.contains(address)
+                    && net::bind(*address, 1).is_ok()
+                    && UdpSocket::bind(address).is_ok()
             };
             // If no port is free, the sidecar's own error in its log is more precise.
             let found = candidates.into_iter().find(is_free).unwrap_or(loopback(PORTS.end));
-            given.push(found);
+            allocated.push(found);
             found
         };
         Self { traffic: free(), admin: free(), gossip: free(), store: free() }
@@ -79,12 +81,12 @@ pub(super) const SERVICE: &str = "api";
 pub(super) const ROUTE: &str = "api";
 
 /// Version that the file routes to, and the other one.
-pub(super) const FIRST: &str = "v1";
-/// See [`FIRST`].
-pub(super) const SECOND: &str = "v2";
+pub(super) const OLD_VERSION: &str = "v1";
+/// See [`OLD_VERSION`].
+pub(super) const NEW_VERSION: &str = "v2";
 
 /// Name of the other version, where it is a service of its own.
-pub(super) const NEXT: &str = "api-v2";
+pub(super) const NEW_SERVICE: &str = "api-v2";
 
 /// Name of a rule in the file of one instance. No shared rule of its service may have the same name.
 pub(super) const OWN_RULE: &str = "clients";
@@ -121,17 +123,17 @@ impl Role {
         }
     }
 
-    /// The `store` section for a sidecar with the data directory `home`.
-    fn store(self, bind: SocketAddr, home: &Path) -> String {
+    /// The `store` section for a sidecar with the data directory `data_dir`.
+    fn store(self, bind: SocketAddr, data_dir: &Path) -> String {
         match self {
             Self::Instance { is_server: true, .. } => {
-                let home = home.display();
+                let data_dir = data_dir.display();
                 // All processes share one machine, perhaps with others, so longer timeouts prevent false elections.
                 format!(
                     "store:\n  \
                        mode: server\n  \
                        bind: \"{bind}\"\n  \
-                       data_dir: {home}\n  \
+                       data_dir: {data_dir}\n  \
                        heartbeat: 250ms\n  \
                        election_timeout: 1s\n"
                 )
@@ -146,7 +148,7 @@ impl Role {
         let name = self.service();
         match self {
             Self::Instance { application, version, has_own_rule, .. } => {
-                let called = if has_own_rule { format!("name: {OWN_RULE}, ") } else { String::new() };
+                let rule_name = if has_own_rule { format!("name: {OWN_RULE}, ") } else { String::new() };
                 let (interval, timeout) = (check_interval.as_millis(), check_interval.as_millis() * 4 / 5);
                 format!(
                     "service:\n  \
@@ -155,7 +157,7 @@ impl Role {
                        protocol: http1\n  \
                        tags: {{ version: {version} }}\n  \
                        health_check: {{ path: /healthz, interval: {interval}ms, timeout: {timeout}ms, unhealthy_threshold: 2 }}\n\
-                     intentions: {{ rules: [{{ {called}source: client, action: allow }}] }}\n\
+                     intentions: {{ rules: [{{ {rule_name}source: client, action: allow }}] }}\n\
                      listeners:\n  \
                        inbound: {{ address: {traffic} }}\n  \
                        outbound: {{ enabled: false }}\n"
@@ -182,7 +184,7 @@ impl Role {
 }
 
 /// Settings that all sidecars share.
-pub(super) struct Kit<'a> {
+pub(super) struct SidecarSettings<'a> {
     /// Directory for their files.
     pub(super) workspace: &'a Workspace,
     /// The temporary certificate authority that issues their certificates.
@@ -200,7 +202,7 @@ pub(super) struct Kit<'a> {
 /// Lifetime of the certificates, which limits the length of a demo.
 const LIFETIME: Duration = Duration::from_secs(24 * 3600);
 
-impl<'a> Kit<'a> {
+impl<'a> SidecarSettings<'a> {
     /// Creates the authority and the gossip key in the workspace, which only this user can read.
     pub(super) fn new(
         workspace: &'a Workspace,
@@ -213,11 +215,11 @@ impl<'a> Kit<'a> {
             root_ttl: LIFETIME,
             crl_ttl: LIFETIME,
         };
-        let master = MasterKey::random().map_err(refused)?;
+        let master = MasterKey::random().map_err(setup_error)?;
         let authority = Authority::init(&workspace.path.join("ca"), &master, &params, clock::wall());
-        let authority = authority.map_err(refused)?;
-        let drawn: [u8; 32] = identity::random_bytes().map_err(refused)?;
-        let gossip_key = workspace.write_secret("gossip.key", &(HEXLOWER.encode(&drawn) + "\n"));
+        let authority = authority.map_err(setup_error)?;
+        let key_bytes: [u8; 32] = identity::random_bytes().map_err(setup_error)?;
+        let gossip_key = workspace.write_secret("gossip.key", &(HEXLOWER.encode(&key_bytes) + "\n"));
         let gossip_key = gossip_key.map_err(DemoError::Workspace)?;
         Ok(Self { workspace, authority, gossip_key, join: None, check_interval, scenario })
     }
@@ -225,16 +227,16 @@ impl<'a> Kit<'a> {
     /// Writes a certificate for the instance `node` of `service`, with its private key and trusted roots. Returns their
     /// directory.
     fn issue(&self, service: &str, node: &str) -> Result<PathBuf, DemoError> {
-        let order = CertificateSpec {
-            identity: TrustDomain::default().service(service).map_err(refused)?,
-            node: Some(node.parse::<NodeName>().map_err(refused)?),
+        let spec = CertificateSpec {
+            identity: TrustDomain::default().service(service).map_err(setup_error)?,
+            node: Some(node.parse::<NodeName>().map_err(setup_error)?),
             ttl: None,
         };
-        let issued = self.authority.issue(&order, clock::wall()).map_err(refused)?;
-        let all = self.workspace.path.join("certificates");
-        std::fs::create_dir_all(&all).map_err(DemoError::Workspace)?;
-        issued.write(&all.join(node)).map_err(refused)?;
-        Ok(all.join(node))
+        let issued = self.authority.issue(&spec, clock::wall()).map_err(setup_error)?;
+        let directory = self.workspace.path.join("certificates");
+        std::fs::create_dir_all(&directory).map_err(DemoError::Workspace)?;
+        issued.write(&directory.join(node)).map_err(setup_error)?;
+        Ok(directory.join(node))
     }
 
     /// Writes the files of the sidecar `name`, and returns the path of its configuration.
@@ -246,10 +248,11 @@ impl<'a> Kit<'a> {
 
     fn configuration(&self, name: &str, role: Role, ports: &Ports, certificates: &Path) -> String {
         let Ports { traffic, admin, gossip, store } = *ports;
-        let (own, home) = (role.sections(traffic, self.check_interval), self.workspace.path.join(name));
-        let store = role.store(store, &home.join("store"));
+        let (own, data_dir) = (role.sections(traffic, self.check_interval), self.workspace.path.join(name));
+        let store = role.store(store, &data_dir.join("store"));
         let join = self.join.map_or_else(String::new, |first| format!("  join: [\"{first}\"]\n"));
-        let (key, home, directory) = (self.gossip_key.display(), home.display(), certificates.display());
+        let (key, data_dir, directory) =
+            (self.gossip_key.display(), data_dir.display(), certificates.display());
         format!(
             "version: 1\n{own}\
              mesh:\n  \
@@ -258,7 +261,7 @@ impl<'a> Kit<'a> {
              {join}  \
                gossip_key: ${{file:{key}}}\n  \
                profile: local\n  \
-               data_dir: {home}\n\
+               data_dir: {data_dir}\n\
              {store}\
              mtls:\n  \
                ca:\n    \
@@ -276,7 +279,7 @@ impl<'a> Kit<'a> {
     }
 }
 
-fn refused(error: impl std::error::Error) -> DemoError {
+fn setup_error(error: impl std::error::Error) -> DemoError {
     DemoError::Workspace(io::Error::other(error.to_string()))
 }
 
@@ -296,37 +299,42 @@ impl Sidecar {
         name: &str,
         role: Role,
         preferred: Option<Ports>,
-        kit: &Kit<'_>,
+        settings: &SidecarSettings<'_>,
     ) -> Result<Self, DemoError> {
         let mut ports = preferred.unwrap_or_else(Ports::free);
         for _ in 1..ATTEMPTS {
-            match Self::start_at(name, role, ports, kit).await {
+            match Self::start_at(name, role, ports, settings).await {
                 Err(error) if error.is_port_clash() => ports = Ports::free(),
                 other => return other,
             }
         }
-        Self::start_at(name, role, ports, kit).await
+        Self::start_at(name, role, ports, settings).await
     }
 
-    async fn start_at(name: &str, role: Role, ports: Ports, kit: &Kit<'_>) -> Result<Self, DemoError> {
-        let file = kit.prepare(name, role, &ports)?;
-        let log = kit.workspace.log(&format!("{name}-sidecar")).map_err(DemoError::Workspace)?;
+    async fn start_at(
+        name: &str,
+        role: Role,
+        ports: Ports,
+        settings: &SidecarSettings<'_>,
+    ) -> Result<Self, DemoError> {
+        let file = settings.prepare(name, role, &ports)?;
+        let log = settings.workspace.log(&format!("{name}-sidecar")).map_err(DemoError::Workspace)?;
         let arguments = [OsStr::new("run"), OsStr::new("--config"), file.as_os_str()];
         let mut process = Process::start(format!("the sidecar of {name}"), &arguments, log)?;
         let mut admin = DemoConnection::new(ports.admin);
-        process.until_ready(async || Ok(serves(&mut admin, &ports).await.then_some(()))).await?;
+        process.wait_until_ready(async || Ok(is_ready(&mut admin, &ports).await.then_some(()))).await?;
         Ok(Self { process, ports })
     }
 }
 
 /// Whether the sidecar with these addresses is ready. Its reported addresses must match, because another process may
 /// have taken a port at the last moment.
-async fn serves(admin: &mut DemoConnection, ports: &Ports) -> bool {
-    let Some(status) = admin.json("/v1/status", START_LIMIT).await else { return false };
+async fn is_ready(admin: &mut DemoConnection, ports: &Ports) -> bool {
+    let Some(status) = admin.json("/v1/status", START_TIMEOUT).await else { return false };
     let traffic = ports.traffic.to_string();
     let listeners = &status["listeners"];
-    let is_ours = listeners["inbound"] == *traffic || listeners["outbound"] == *traffic;
-    is_ours && status["state"] == "ready"
+    let is_same_process = listeners["inbound"] == *traffic || listeners["outbound"] == *traffic;
+    is_same_process && status["state"] == "ready"
 }
 
 #[cfg(test)]
@@ -342,11 +350,12 @@ mod tests {
 
     fn load(role: Role, join: Option<SocketAddr>) -> Bundle {
         let workspace = Workspace::create().unwrap();
-        let kit = Kit::new(&workspace, Duration::from_millis(300), Scenario::Failures).unwrap();
-        let kit = Kit { join, ..kit };
+        let settings =
+            SidecarSettings::new(&workspace, Duration::from_millis(300), Scenario::Failures).unwrap();
+        let settings = SidecarSettings { join, ..settings };
         let [traffic, admin, gossip, store] = [20_001, 20_002, 20_003, 20_004].map(loopback);
         let ports = Ports { traffic, admin, gossip, store };
-        let text = std::fs::read(kit.prepare("api-1", role, &ports).unwrap()).unwrap();
+        let text = std::fs::read(settings.prepare("api-1", role, &ports).unwrap()).unwrap();
         let source = Text::read("demo.yaml", text.as_slice()).unwrap();
         let (bundle, findings) = config::load(&source, &ProcessEnvironment).unwrap();
         assert!(findings.is_empty(), "{}", findings.render_text(config::Style::Plain));
@@ -354,11 +363,11 @@ mod tests {
     }
 
     fn instance(is_server: bool) -> Role {
-        let (application, service, version) = (loopback(8080), SERVICE, FIRST);
+        let (application, service, version) = (loopback(8080), SERVICE, OLD_VERSION);
         Role::Instance { application, service, version, has_own_rule: is_server, is_server }
     }
 
-    const CLIENT: Role = Role::Client { version: Some(FIRST) };
+    const CLIENT: Role = Role::Client { version: Some(OLD_VERSION) };
 
     #[test]
     fn the_configuration_of_an_instance_is_without_findings() {
@@ -391,9 +400,10 @@ mod tests {
 
     #[test]
     fn nobody_is_given_the_ports_of_another_who_has_not_started_yet() {
-        let all = std::iter::repeat_with(Ports::free).take(200);
-        let all = all.flat_map(|Ports { traffic, admin, gossip, store }| [traffic, admin, gossip, store]);
-        let mut ports: Vec<u16> = all.map(|address| address.port()).collect();
+        let directory = std::iter::repeat_with(Ports::free).take(200);
+        let directory =
+            directory.flat_map(|Ports { traffic, admin, gossip, store }| [traffic, admin, gossip, store]);
+        let mut ports: Vec<u16> = directory.map(|address| address.port()).collect();
         ports.sort_unstable();
         assert!(ports.windows(2).all(|pair| pair[0] < pair[1]), "{ports:?}");
         assert!(ports.iter().all(|port| PORTS.contains(port)));

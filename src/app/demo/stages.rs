@@ -9,7 +9,7 @@ use super::{
 use crate::types::Mono;
 
 /// Timeout of a step; several times as long as one takes.
-pub(super) const STEP_LIMIT: Duration = Duration::from_secs(60);
+pub(super) const STEP_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The next action of the demo.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -31,9 +31,9 @@ pub(super) struct Stages(Vec<Stage>);
 
 impl Stages {
     /// Starts the next stage.
-    pub(super) fn open(&mut self, name: &'static str, bounds: Bounds, began: Mono) {
+    pub(super) fn open(&mut self, name: &'static str, bounds: Bounds, started: Mono) {
         let tally = Tally::new(CLIENTS.len(), NAMES.len());
-        self.0.push(Stage { name, began, ended: None, tally, bounds });
+        self.0.push(Stage { name, started, ended: None, tally, bounds });
     }
 
     /// Ends the current stage, if there is one.
@@ -46,7 +46,7 @@ impl Stages {
     /// Counts a request, handled by the instance with that index, or by none.
     pub(super) fn count(&mut self, sample: &Sample, instance: Option<usize>) {
         let is_in = |stage: &&mut Stage| {
-            stage.began <= sample.began && stage.ended.is_none_or(|ended| sample.began < ended)
+            stage.started <= sample.started && stage.ended.is_none_or(|ended| sample.started < ended)
         };
         if let Some(stage) = self.0.iter_mut().find(is_in) {
             stage.tally.count(sample.sender, instance, sample.latency);
@@ -54,9 +54,11 @@ impl Stages {
     }
 
     /// Whether each sidecar has received this many responses in the last stage.
-    pub(super) fn has(&self, answers: u64) -> bool {
+    pub(super) fn has_responses(&self, responses: u64) -> bool {
         let last = self.0.last().map(|stage| &stage.tally);
-        last.is_some_and(|tally| (0..CLIENTS.len()).all(|sender| tally.share(sender, OTHER).whole >= answers))
+        last.is_some_and(|tally| {
+            (0..CLIENTS.len()).all(|sender| tally.share(sender, OTHER).whole >= responses)
+        })
     }
 
     /// Shares of the other version outside of their bounds.
@@ -90,8 +92,8 @@ impl Stages {
             let _ = write!(text, "  {name:<18}");
             for sender in 0..CLIENTS.len() {
                 let share = tally.share(sender, OTHER);
-                let shown = format!("{} of {}", percent(share.per_mille()), share.whole);
-                let _ = write!(text, "  {shown:>16}");
+                let cell = format!("{} of {}", percent(share.per_mille()), share.whole);
+                let _ = write!(text, "  {cell:>16}");
             }
             let _ = writeln!(text, "  {:>8}  {:>6}", tally.requests, tally.failures);
         }
@@ -103,7 +105,7 @@ impl Stages {
 struct Stage {
     name: &'static str,
     /// Only requests that started from here ...
-    began: Mono,
+    started: Mono,
     /// ... to here are counted. In between, either route may apply.
     ended: Option<Mono>,
     tally: Tally,

@@ -22,11 +22,11 @@ use crate::types::Mono;
 const INTERVAL: Duration = Duration::from_millis(200);
 
 /// Timeout of a query.
-const LIMIT: Duration = Duration::from_secs(1);
+const QUERY_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A leader that has not heard from a majority for this many milliseconds no longer counts. Several times as long as an
 /// election.
-const UNHEARD: u64 = 4_000;
+const QUORUM_TIMEOUT_MS: u64 = 4_000;
 
 /// State of the store as reported by the sidecars.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -65,9 +65,9 @@ pub(super) struct Leader {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum StoreEvent {
     /// It was bootstrapped with these voters.
-    Founded(Vec<String>),
+    Bootstrapped(Vec<String>),
     /// A new leader was elected.
-    Leads(Leader),
+    LeaderElected(Leader),
     /// It has no leader.
     Leaderless,
     /// The client with this index uses the route of the store with this revision, or the one of its file.
@@ -78,69 +78,71 @@ pub(super) enum StoreEvent {
 
 /// A leader that was killed.
 #[derive(Debug)]
-pub(super) struct Killed {
+pub(super) struct KilledLeader {
     instance: usize,
     pid: u32,
     at: Mono,
     /// The next leader, or `None` if there is none, and the time until then.
-    next: Option<(Option<String>, Duration)>,
+    successor: Option<(Option<String>, Duration)>,
 }
 
 impl StoreState {
     /// Changes since `before`.
-    pub(super) fn turns(&self, before: &Self) -> Vec<StoreEvent> {
-        let mut turns = Vec::new();
+    pub(super) fn events_since(&self, before: &Self) -> Vec<StoreEvent> {
+        let mut events = Vec::new();
         if before.voters.is_empty() && !self.voters.is_empty() {
-            turns.push(StoreEvent::Founded(self.voters.clone()));
+            events.push(StoreEvent::Bootstrapped(self.voters.clone()));
         }
         match (&before.leader, &self.leader) {
             (before, now) if before == now => {}
-            (_, Some(leader)) => turns.push(StoreEvent::Leads(leader.clone())),
-            (_, None) => turns.push(StoreEvent::Leaderless),
+            (_, Some(leader)) => events.push(StoreEvent::LeaderElected(leader.clone())),
+            (_, None) => events.push(StoreEvent::Leaderless),
         }
         for (client, revision) in self.routes.iter().enumerate() {
             if before.routes.get(client).copied().flatten() != *revision {
-                turns.push(StoreEvent::Route(client, *revision));
+                events.push(StoreEvent::Route(client, *revision));
             }
         }
-        turns.extend(self.canary.clone().filter(|_| before.canary != self.canary).map(StoreEvent::Canary));
-        turns
+        events.extend(self.canary.clone().filter(|_| before.canary != self.canary).map(StoreEvent::Canary));
+        events
     }
 
     /// Index of the leading instance.
-    pub(super) fn leading(&self) -> Option<usize> {
+    pub(super) fn leader_index(&self) -> Option<usize> {
         let leader = self.leader.as_ref()?;
         NAMES[..SERVERS].iter().position(|name| *name == leader.node)
     }
 
-    /// Parses the responses of the servers in `said`. Unknown values stay as in `before`.
-    fn read(said: &[Value], routes: &[Option<Value>], canaries: Option<&Value>, before: &Self) -> Self {
-        let has_store = |said: &&Value| said["store"].is_string();
-        let newest = said.iter().filter(has_store).max_by_key(|said| said["term"].as_u64());
+    /// Parses the responses of the servers in `statuses`. Unknown values stay as in `before`.
+    fn parse(statuses: &[Value], routes: &[Option<Value>], canaries: Option<&Value>, before: &Self) -> Self {
+        let has_store = |status: &&Value| status["store"].is_string();
+        let newest = statuses.iter().filter(has_store).max_by_key(|status| status["term"].as_u64());
         let voters = newest.map(voters).filter(|voters| !voters.is_empty());
-        let leader = said.iter().filter_map(leader).max_by_key(|leader| leader.term);
+        let leader = statuses.iter().filter_map(leader).max_by_key(|leader| leader.term);
         let known = |client: usize| before.routes.get(client).copied().flatten();
-        let route = |(client, told): (usize, &Option<Value>)| told.as_ref().map_or(known(client), taken_over);
+        let route = |(client, json): (usize, &Option<Value>)| {
+            json.as_ref().map_or(known(client), shared_route_revision)
+        };
         Self {
             voters: voters.unwrap_or_else(|| before.voters.clone()),
             leader,
             routes: routes.iter().enumerate().map(route).collect(),
-            canary: canaries.map_or_else(|| before.canary.clone(), Canary::read),
+            canary: canaries.map_or_else(|| before.canary.clone(), Canary::parse),
         }
     }
 }
 
 impl Canary {
-    fn read(told: &Value) -> Option<Self> {
-        let item = told["items"].as_array()?.iter().find(|item| item["service"] == SERVICE)?;
+    fn parse(json: &Value) -> Option<Self> {
+        let item = json["items"].as_array()?.iter().find(|item| item["service"] == SERVICE)?;
         Self::deserialize(item).ok()
     }
 }
 
-impl Killed {
+impl KilledLeader {
     /// Records that the sidecar of this instance was killed at `at`.
     pub(super) fn new(instance: usize, pid: u32, at: Mono) -> Self {
-        Self { instance, pid, at, next: None }
+        Self { instance, pid, at, successor: None }
     }
 
     /// Records the next leader. After the loss of the majority (`is_last`) there is none.
@@ -151,87 +153,89 @@ impl Killed {
             // No leader is only final after the second server was killed; before, an election follows.
             None => is_last,
         };
-        if self.next.is_none() && is_next {
-            self.next = Some((leader, now.since(self.at)));
+        if self.successor.is_none() && is_next {
+            self.successor = Some((leader, now.since(self.at)));
         }
     }
 
     /// Whether the next leader is known.
     pub(super) fn is_settled(&self) -> bool {
-        self.next.is_some()
+        self.successor.is_some()
     }
 }
 
-impl fmt::Display for Killed {
+impl fmt::Display for KilledLeader {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "the sidecar of {}, the leader (pid {})", NAMES[self.instance], self.pid)?;
-        match &self.next {
-            Some((Some(next), after)) => write!(f, ": {next} was elected {:.1} s later", after.as_secs_f64()),
+        match &self.successor {
+            Some((Some(successor), after)) => {
+                write!(f, ": {successor} was elected {:.1} s later", after.as_secs_f64())
+            }
             Some((None, _)) => f.write_str(": no leader, since one of three is no majority"),
             None => Ok(()),
         }
     }
 }
 
-fn voters(said: &Value) -> Vec<String> {
-    let voters = said["voters"].as_array().into_iter().flatten();
+fn voters(status: &Value) -> Vec<String> {
+    let voters = status["voters"].as_array().into_iter().flatten();
     let mut names: Vec<_> = voters.filter_map(|voter| voter["node"].as_str()).map(str::to_owned).collect();
     names.sort_unstable();
     names
 }
 
 /// The leader, if this response is from it.
-fn leader(said: &Value) -> Option<Leader> {
-    let is_heard = said["quorum_heard_ms"].as_u64().is_some_and(|heard| heard < UNHEARD);
-    if said["role"] != "leader" || !is_heard {
+fn leader(status: &Value) -> Option<Leader> {
+    let has_quorum = status["quorum_heard_ms"].as_u64().is_some_and(|heard| heard < QUORUM_TIMEOUT_MS);
+    if status["role"] != "leader" || !has_quorum {
         return None;
     }
-    let own = said["voters"].as_array()?.iter().find(|voter| voter["id"] == said["id"])?;
-    Some(Leader { node: own["node"].as_str()?.to_owned(), term: said["term"].as_u64()? })
+    let own = status["voters"].as_array()?.iter().find(|voter| voter["id"] == status["id"])?;
+    Some(Leader { node: own["node"].as_str()?.to_owned(), term: status["term"].as_u64()? })
 }
 
 /// Revision of the route in a sidecar's list of routes, if it comes from the store.
-pub(super) fn taken_over(routes: &Value) -> Option<u64> {
+pub(super) fn shared_route_revision(routes: &Value) -> Option<u64> {
     let items = routes["items"].as_array()?;
     items.iter().find(|item| item["name"] == ROUTE && item["from"] == "store")?["revision"].as_u64()
 }
 
 /// The document at `path`; `None` without a valid response.
-pub(super) async fn ask(admin: &mut DemoConnection, path: &str) -> Option<Value> {
-    admin.json(path, LIMIT).await
+pub(super) async fn fetch_json(admin: &mut DemoConnection, path: &str) -> Option<Value> {
+    admin.json(path, QUERY_TIMEOUT).await
 }
 
 /// Queries `servers` and `clients` regularly and sends the state, until the receiver is dropped. Canaries are only
 /// queried in their scenario.
-pub(super) async fn follow(
+pub(super) async fn poll_state(
     mut servers: watch::Receiver<Vec<SocketAddr>>,
     clients: Vec<SocketAddr>,
     scenario: Scenario,
     report: mpsc::Sender<StoreState>,
 ) {
     let connect = |all: &[SocketAddr]| all.iter().copied().map(DemoConnection::new).collect::<Vec<_>>();
-    let (mut keepers, mut clients) = (connect(&servers.borrow_and_update()), connect(&clients));
+    let (mut server_connections, mut clients) = (connect(&servers.borrow_and_update()), connect(&clients));
     let mut ticks = interval(INTERVAL);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut last = StoreState::default();
     loop {
         ticks.tick().await;
         if servers.has_changed().unwrap_or(false) {
-            keepers = connect(&servers.borrow_and_update());
+            server_connections = connect(&servers.borrow_and_update());
         }
-        let mut said = Vec::with_capacity(keepers.len());
-        for server in &mut keepers {
-            said.extend(ask(server, "/v1/raft").await);
+        let mut statuses = Vec::with_capacity(server_connections.len());
+        for server in &mut server_connections {
+            statuses.extend(fetch_json(server, "/v1/raft").await);
         }
         let mut routes = Vec::with_capacity(clients.len());
         for client in &mut clients {
-            routes.push(ask(client, "/v1/routes").await);
+            routes.push(fetch_json(client, "/v1/routes").await);
         }
         let canaries = match clients.first_mut().filter(|_| scenario == Scenario::Canary) {
-            Some(client) => ask(client, "/v1/canaries").await,
+            Some(client) => fetch_json(client, "/v1/canaries").await,
             None => None,
         };
-        last = StoreState::read(&said, &routes, canaries.as_ref(), &last);
+        last = StoreState::parse(&statuses, &routes, canaries.as_ref(), &last);
         if report.send(last.clone()).await.is_err() {
             return;
         }
@@ -250,7 +254,7 @@ mod tests {
     }
 
     fn look(said: &[Value]) -> StoreState {
-        StoreState::read(said, &[], None, &StoreState::default())
+        StoreState::parse(said, &[], None, &StoreState::default())
     }
 
     #[test]
@@ -270,24 +274,27 @@ mod tests {
 
     #[test]
     fn who_hears_no_majority_leads_nobody() {
-        assert_eq!(look(&[said("a", "leader", 2, Some(UNHEARD))]).leader, None);
+        assert_eq!(look(&[said("a", "leader", 2, Some(QUORUM_TIMEOUT_MS))]).leader, None);
         assert_eq!(look(&[said("a", "leader", 2, None), said("b", "follower", 2, None)]).leader, None);
     }
 
     #[test]
     fn each_change_is_told_once_and_silence_is_no_change() {
         let route = json!({ "items": [{ "name": "api", "from": "store", "revision": 7 }] });
-        let first = StoreState::read(
+        let first = StoreState::parse(
             &[said("a", "leader", 1, Some(1))],
             &[Some(route), Some(json!({ "items": [{ "name": "api", "from": "file" }] }))],
             None,
             &StoreState::default(),
         );
-        let leads = StoreEvent::Leads(Leader { node: "api-a".to_owned(), term: 1 });
-        let founded = StoreEvent::Founded(vec!["api-a".to_owned(), "api-b".to_owned()]);
-        assert_eq!(first.turns(&StoreState::default()), [founded, leads, StoreEvent::Route(0, Some(7))]);
-        assert_eq!(first.turns(&first), []);
-        let silent = StoreState::read(&[], &[None, None], None, &first);
-        assert_eq!(silent.turns(&first), [StoreEvent::Leaderless]);
+        let leads = StoreEvent::LeaderElected(Leader { node: "api-a".to_owned(), term: 1 });
+        let founded = StoreEvent::Bootstrapped(vec!["api-a".to_owned(), "api-b".to_owned()]);
+        assert_eq!(
+            first.events_since(&StoreState::default()),
+            [founded, leads, StoreEvent::Route(0, Some(7))]
+        );
+        assert_eq!(first.events_since(&first), []);
+        let silent = StoreState::parse(&[], &[None, None], None, &first);
+        assert_eq!(silent.events_since(&first), [StoreEvent::Leaderless]);
     }
 }

@@ -6,24 +6,24 @@ use std::fmt::Write as _;
 use super::{
     commands::{PERCENT, Shifted},
     fleet::SERVERS,
-    stages::{Bounds, NextAction, STEP_LIMIT, Stages},
-    store::{Killed, StoreState},
+    stages::{Bounds, NextAction, STEP_TIMEOUT, Stages},
+    store::{KilledLeader, StoreState},
     tally::Sample,
 };
 use crate::types::Mono;
 
 /// Current step.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-enum WalkStep {
+enum StoreStep {
     /// Waiting for the bootstrap of the store.
     #[default]
-    Founding,
+    Bootstrapping,
     /// The traffic follows the routes of the files.
-    Before,
+    BeforeShift,
     /// Performing an action.
     Acting,
     /// A tenth of the traffic goes to the other version.
-    After,
+    AfterShift,
     /// The same, after the leader was killed.
     WithoutLeader,
     /// The same, after the next leader was killed.
@@ -35,15 +35,15 @@ enum WalkStep {
 /// Progress of the scenario.
 #[derive(Debug, Default)]
 pub(super) struct StoreScenario {
-    step: WalkStep,
+    step: StoreStep,
     since: Mono,
     /// When the last sidecar was ready.
     started: Mono,
     stages: Stages,
     /// The voters, and the seconds from when the last sidecar was ready until they had bootstrapped the store.
-    founded: Option<(Vec<String>, f64)>,
+    bootstrapped: Option<(Vec<String>, f64)>,
     shifted: Option<Shifted>,
-    killed: Vec<Killed>,
+    killed: Vec<KilledLeader>,
     faults: Vec<String>,
 }
 
@@ -64,62 +64,64 @@ impl StoreScenario {
         if let Some(killed) = self.killed.last_mut() {
             killed.observe(store, is_last, now);
         }
-        let leader = store.leading();
+        let leader = store.leader_index();
         match self.step {
-            WalkStep::Founding if store.voters.len() == SERVERS && leader.is_some() => {
-                self.founded = Some((store.voters.clone(), now.since(self.started).as_secs_f64()));
-                self.enter(WalkStep::Before, now);
-                self.stages.open("initial routes", NONE, now);
+            StoreStep::Bootstrapping if store.voters.len() == SERVERS && leader.is_some() => {
+                self.bootstrapped = Some((store.voters.clone(), now.since(self.started).as_secs_f64()));
+                self.enter(StoreStep::BeforeShift, now);
+                self.stages.open("initial routes", ALMOST_NONE, now);
                 None
             }
-            WalkStep::Before if self.stages.has(ENOUGH) => self.demand(NextAction::Act, now),
-            WalkStep::After if self.stages.has(MANY) => {
-                leader.and_then(|leader| self.demand(NextAction::Kill(leader), now))
+            StoreStep::BeforeShift if self.stages.has_responses(STAGE_REQUESTS) => {
+                self.request(NextAction::Act, now)
             }
-            WalkStep::WithoutLeader if self.stages.has(ENOUGH) && self.is_settled() => {
-                leader.and_then(|leader| self.demand(NextAction::Kill(leader), now))
+            StoreStep::AfterShift if self.stages.has_responses(SHIFTED_STAGE_REQUESTS) => {
+                leader.and_then(|leader| self.request(NextAction::Kill(leader), now))
             }
-            WalkStep::WithoutMajority if self.stages.has(ENOUGH) && self.is_settled() => {
-                self.enter(WalkStep::Done, now);
+            StoreStep::WithoutLeader if self.stages.has_responses(STAGE_REQUESTS) && self.is_settled() => {
+                leader.and_then(|leader| self.request(NextAction::Kill(leader), now))
+            }
+            StoreStep::WithoutMajority if self.stages.has_responses(STAGE_REQUESTS) && self.is_settled() => {
+                self.enter(StoreStep::Done, now);
                 Some(NextAction::End)
             }
-            WalkStep::Acting | WalkStep::Done => None,
-            WalkStep::Founding
-            | WalkStep::Before
-            | WalkStep::After
-            | WalkStep::WithoutLeader
-            | WalkStep::WithoutMajority => {
-                if now.since(self.since) <= STEP_LIMIT {
+            StoreStep::Acting | StoreStep::Done => None,
+            StoreStep::Bootstrapping
+            | StoreStep::BeforeShift
+            | StoreStep::AfterShift
+            | StoreStep::WithoutLeader
+            | StoreStep::WithoutMajority => {
+                if now.since(self.since) <= STEP_TIMEOUT {
                     return None;
                 }
-                self.faults.push(format!("no progress for {STEP_LIMIT:?}"));
+                self.faults.push(format!("no progress for {STEP_TIMEOUT:?}"));
                 Some(NextAction::End)
             }
         }
     }
 
     /// Records the result of the shift.
-    pub(super) fn shifted(&mut self, outcome: Result<Shifted, String>, now: Mono) {
+    pub(super) fn record_shift(&mut self, outcome: Result<Shifted, String>, now: Mono) {
         match outcome {
             Ok(shifted) => self.shifted = Some(shifted),
-            Err(why) => self.faults.push(why),
+            Err(error) => self.faults.push(error),
         }
-        self.enter(WalkStep::After, now);
+        self.enter(StoreStep::AfterShift, now);
         self.stages.open("shifted", SHIFTED, now);
     }
 
     /// Records that the sidecar of this instance was killed at `at`.
-    pub(super) fn killed(&mut self, instance: usize, pid: u32, at: Mono) {
+    pub(super) fn record_kill(&mut self, instance: usize, pid: u32, at: Mono) {
         let is_first = self.killed.is_empty();
-        self.killed.push(Killed::new(instance, pid, at));
-        self.enter(if is_first { WalkStep::WithoutLeader } else { WalkStep::WithoutMajority }, at);
+        self.killed.push(KilledLeader::new(instance, pid, at));
+        self.enter(if is_first { StoreStep::WithoutLeader } else { StoreStep::WithoutMajority }, at);
         self.stages.open(if is_first { "leader killed" } else { "two servers killed" }, SHIFTED, at);
     }
 
     /// Failed expectations; empty if all were met.
     pub(super) fn faults(&self) -> Vec<String> {
         let mut faults = self.faults.clone();
-        if self.step != WalkStep::Done {
+        if self.step != StoreStep::Done {
             faults.push("the scenario is incomplete".to_owned());
         }
         faults.extend(self.stages.faults());
@@ -130,7 +132,7 @@ impl StoreScenario {
     pub(super) fn report(&self) -> String {
         let mut text = String::new();
         // Writing to a string cannot fail.
-        if let Some((voters, after)) = &self.founded {
+        if let Some((voters, after)) = &self.bootstrapped {
             let voters = voters.join(", ");
             let _ = writeln!(text, "  created  by {voters}, {after:.1} s after the last sidecar had started");
         }
@@ -150,27 +152,27 @@ impl StoreScenario {
 
     /// Whether the leader after the last kill is known.
     fn is_settled(&self) -> bool {
-        self.killed.last().is_some_and(Killed::is_settled)
+        self.killed.last().is_some_and(KilledLeader::is_settled)
     }
 
-    fn demand(&mut self, demand: NextAction, now: Mono) -> Option<NextAction> {
-        self.step = WalkStep::Acting;
+    fn request(&mut self, request: NextAction, now: Mono) -> Option<NextAction> {
+        self.step = StoreStep::Acting;
         self.stages.close(now);
-        Some(demand)
+        Some(request)
     }
 
-    fn enter(&mut self, step: WalkStep, now: Mono) {
+    fn enter(&mut self, step: StoreStep, now: Mono) {
         (self.step, self.since) = (step, now);
     }
 }
 
 /// Requests through each sidecar that complete a step; the next constant applies after the shift.
-const ENOUGH: u64 = 800;
-/// See [`ENOUGH`].
-const MANY: u64 = 1000;
+const STAGE_REQUESTS: u64 = 800;
+/// See [`STAGE_REQUESTS`].
+const SHIFTED_STAGE_REQUESTS: u64 = 1000;
 
 /// Almost none: a few requests may start before the end of the stage and be forwarded after it.
-const NONE: Bounds = (0, 5);
+const ALMOST_NONE: Bounds = (0, 5);
 /// A tenth, with a margin of more than four standard deviations.
 const SHIFTED: Bounds = (50, 160);
 
@@ -204,7 +206,7 @@ mod tests {
             for sender in 0..CLIENTS.len() {
                 let is_other = nth.is_some_and(|nth| number % nth == 0);
                 let latency = Duration::from_millis(1);
-                let sample = Sample { sender, began, latency, outcome: Ok(String::new()) };
+                let sample = Sample { sender, started: began, latency, outcome: Ok(String::new()) };
                 walk.count(&sample, Some(if is_other { OTHER } else { 0 }));
             }
         }
@@ -215,26 +217,29 @@ mod tests {
         let mut walk = StoreScenario::new(at(0), at(100));
         assert_eq!(walk.next(&StoreState::default(), at(200)), None);
         assert_eq!(walk.next(&led_by(Some("api-2")), at(2_200)), None);
-        send(&mut walk, ENOUGH - 1, None, at(2_300));
+        send(&mut walk, STAGE_REQUESTS - 1, None, at(2_300));
         assert_eq!(walk.next(&led_by(Some("api-2")), at(2_400)), None);
         send(&mut walk, 1, None, at(2_300));
         assert_eq!(walk.next(&led_by(Some("api-2")), at(5_000)), Some(NextAction::Act));
         assert_eq!(walk.next(&led_by(Some("api-2")), at(5_001)), None);
-        walk.shifted(Ok(Shifted { revision: 4, sidecars: 6, after: Duration::from_millis(12) }), at(5_100));
-        send(&mut walk, MANY, nth, at(5_100));
+        walk.record_shift(
+            Ok(Shifted { revision: 4, sidecars: 6, after: Duration::from_millis(12) }),
+            at(5_100),
+        );
+        send(&mut walk, SHIFTED_STAGE_REQUESTS, nth, at(5_100));
         walk
     }
 
     fn to_the_end(mut walk: StoreScenario) -> StoreScenario {
         assert_eq!(walk.next(&led_by(Some("api-2")), at(9_000)), Some(NextAction::Kill(1)));
-        walk.killed(1, 42, at(9_000));
-        send(&mut walk, ENOUGH, Some(10), at(9_100));
+        walk.record_kill(1, 42, at(9_000));
+        send(&mut walk, STAGE_REQUESTS, Some(10), at(9_100));
         // The failure is not detected yet.
         assert_eq!(walk.next(&led_by(Some("api-2")), at(9_100)), None);
         assert_eq!(walk.next(&led_by(None), at(9_200)), None);
         assert_eq!(walk.next(&led_by(Some("api-1")), at(9_600)), Some(NextAction::Kill(0)));
-        walk.killed(0, 43, at(9_700));
-        send(&mut walk, ENOUGH, Some(10), at(9_700));
+        walk.record_kill(0, 43, at(9_700));
+        send(&mut walk, STAGE_REQUESTS, Some(10), at(9_700));
         assert_eq!(walk.next(&led_by(Some("api-1")), at(9_800)), None);
         assert_eq!(walk.next(&led_by(None), at(9_900)), Some(NextAction::End));
         walk
@@ -284,7 +289,7 @@ mod tests {
         assert_eq!(walk.next(&StoreState::default(), at(60_001)), Some(NextAction::End));
         assert_eq!(walk.faults(), ["no progress for 60s", "the scenario is incomplete"]);
         let mut walk = up_to_shift(Some(10));
-        walk.shifted(Err("no quorum".to_owned()), at(5_200));
+        walk.record_shift(Err("no quorum".to_owned()), at(5_200));
         assert!(walk.faults().contains(&"no quorum".to_owned()));
     }
 }

@@ -10,7 +10,7 @@ pub(super) struct Sample {
     /// Index of the sidecar that it was sent through.
     pub(super) sender: usize,
     /// When it was sent.
-    pub(super) began: Mono,
+    pub(super) started: Mono,
     /// Time from the first byte sent to the last byte received, or to the failure.
     pub(super) latency: Duration,
     /// The instance that responded, or why the request failed.
@@ -21,7 +21,7 @@ pub(super) struct Sample {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct LoadFailure {
     /// Description.
-    pub(super) why: String,
+    pub(super) reason: String,
     /// The instance that responded with an error, if one did.
     pub(super) instance: Option<String>,
 }
@@ -36,7 +36,7 @@ pub(super) struct Tally {
     /// Expected errors of the other version. They do not count as failures.
     pub(super) errors: u64,
     /// Responses by sidecar and by instance, in the order of their names.
-    answers: Vec<Vec<u64>>,
+    responses: Vec<Vec<u64>>,
     /// Latencies of successful requests.
     pub(super) latencies: Latencies,
 }
@@ -44,17 +44,17 @@ pub(super) struct Tally {
 impl Tally {
     /// Creates empty counts for this many sidecars and instances.
     pub(super) fn new(senders: usize, instances: usize) -> Self {
-        let answers = vec![vec![0; instances]; senders];
-        Self { requests: 0, failures: 0, errors: 0, answers, latencies: Latencies::default() }
+        let responses = vec![vec![0; instances]; senders];
+        Self { requests: 0, failures: 0, errors: 0, responses, latencies: Latencies::default() }
     }
 
     /// Counts a request through this sidecar, handled by the instance with that index, or by none.
     pub(super) fn count(&mut self, sender: usize, instance: Option<usize>, latency: Duration) {
         self.requests += 1;
-        let of_sender = self.answers.get_mut(sender);
+        let of_sender = self.responses.get_mut(sender);
         match instance.and_then(|index| of_sender?.get_mut(index)) {
-            Some(answers) => {
-                *answers += 1;
+            Some(responses) => {
+                *responses += 1;
                 self.latencies.record(latency);
             }
             None => self.failures += 1,
@@ -68,13 +68,13 @@ impl Tally {
     }
 
     /// Responses of one instance.
-    pub(super) fn answers(&self, instance: usize) -> u64 {
-        self.answers.iter().filter_map(|of_sender| of_sender.get(instance)).sum()
+    pub(super) fn responses(&self, instance: usize) -> u64 {
+        self.responses.iter().filter_map(|of_sender| of_sender.get(instance)).sum()
     }
 
     /// Share of one instance in the requests through one sidecar.
     pub(super) fn share(&self, sender: usize, instance: usize) -> Share {
-        let of_sender = self.answers.get(sender).map(Vec::as_slice).unwrap_or_default();
+        let of_sender = self.responses.get(sender).map(Vec::as_slice).unwrap_or_default();
         Share { part: of_sender.get(instance).copied().unwrap_or_default(), whole: of_sender.iter().sum() }
     }
 }
@@ -100,12 +100,12 @@ impl Share {
 pub(super) struct Latencies {
     buckets: Vec<u64>,
     count: u64,
-    longest: Duration,
+    max: Duration,
 }
 
 impl Default for Latencies {
     fn default() -> Self {
-        Self { buckets: vec![0; BUCKETS], count: 0, longest: Duration::ZERO }
+        Self { buckets: vec![0; BUCKETS], count: 0, max: Duration::ZERO }
     }
 }
 
@@ -113,7 +113,7 @@ impl Latencies {
     fn record(&mut self, latency: Duration) {
         self.buckets[bucket(latency)] += 1;
         self.count += 1;
-        self.longest = self.longest.max(latency);
+        self.max = self.max.max(latency);
     }
 
     /// The percentile `percent`, at most 4 % too high; `None` without latencies.
@@ -124,7 +124,7 @@ impl Latencies {
             seen += in_bucket;
             seen >= rank
         })?;
-        Some(upper_edge(found).min(self.longest))
+        Some(upper_edge(found).min(self.max))
     }
 }
 
@@ -186,7 +186,7 @@ mod tests {
         tally.count(0, None, Duration::from_millis(1));
         tally.count(0, Some(7), Duration::from_millis(1));
         assert_eq!((tally.requests, tally.failures), (3, 2));
-        assert_eq!([0, 1, 2].map(|instance| tally.answers(instance)), [0, 1, 0]);
+        assert_eq!([0, 1, 2].map(|instance| tally.responses(instance)), [0, 1, 0]);
     }
 
     #[test]
@@ -197,6 +197,6 @@ mod tests {
         }
         let thousandths = |sender| tally.share(sender, 1).per_mille();
         assert_eq!((thousandths(0), thousandths(1), thousandths(2)), (333, 1000, 0));
-        assert_eq!(tally.answers(1), 2);
+        assert_eq!(tally.responses(1), 2);
     }
 }

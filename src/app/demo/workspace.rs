@@ -12,7 +12,7 @@ use std::{
 pub(super) struct Workspace {
     pub(super) path: PathBuf,
     /// Whether it is kept at the end.
-    pub(super) kept: bool,
+    pub(super) keep: bool,
 }
 
 impl Workspace {
@@ -24,7 +24,7 @@ impl Workspace {
         for suffix in std::iter::once(String::new()).chain((2..).map(|number| format!("-{number}"))) {
             let path = base.join(format!("{name}{suffix}"));
             match DirBuilder::new().mode(0o700).create(&path) {
-                Ok(()) => return Ok(Self { path, kept: false }),
+                Ok(()) => return Ok(Self { path, keep: false }),
                 Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {}
                 Err(error) => {
                     return Err(io::Error::new(error.kind(), format!("{}: {error}", path.display())));
@@ -36,9 +36,9 @@ impl Workspace {
 
     /// Writes a configuration file. An existing file is replaced atomically.
     pub(super) fn write(&self, name: &str, text: &str) -> io::Result<PathBuf> {
-        let (path, draft) = (self.path.join(name), self.path.join(format!("{name}.new")));
-        fs::write(&draft, text)?;
-        fs::rename(&draft, &path)?;
+        let (path, temp_path) = (self.path.join(name), self.path.join(format!("{name}.new")));
+        fs::write(&temp_path, text)?;
+        fs::rename(&temp_path, &path)?;
         Ok(path)
     }
 
@@ -69,7 +69,7 @@ impl Workspace {
 
 impl Drop for Workspace {
     fn drop(&mut self) {
-        if !self.kept {
+        if !self.keep {
             // An error cannot be reported any more, and a remaining temporary directory does no harm.
             let _ = fs::remove_dir_all(&self.path);
         }
@@ -104,7 +104,7 @@ mod tests {
     #[test]
     fn what_is_kept_stays() {
         let mut workspace = Workspace::create().unwrap();
-        workspace.kept = true;
+        workspace.keep = true;
         let path = workspace.path.clone();
         drop(workspace);
         assert!(path.exists());

@@ -17,8 +17,8 @@ const PARAMS: IdempotencyParams = IdempotencyParams {
     without_store: WithoutStore::Refuse,
 };
 
-fn keeper() -> Keeper {
-    Keeper { store: Store::Memory(MemoryStore::new("tests")), members: None }
+fn keeper() -> ClaimManager {
+    ClaimManager { store: Store::Memory(MemoryStore::new("tests")), members: None }
 }
 
 fn request(key: &str, body: &'static str) -> IdempotentRequest {
@@ -32,14 +32,14 @@ fn request(key: &str, body: &'static str) -> IdempotentRequest {
     }
 }
 
-async fn claimed(keeper: &Keeper, request: IdempotentRequest) -> RunClaim {
+async fn claimed(keeper: &ClaimManager, request: IdempotentRequest) -> RunClaim {
     match keeper.decide(request).await {
         Decision::Run(claim) => claim,
         other => panic!("{other:?}"),
     }
 }
 
-async fn refused(keeper: &Keeper, request: IdempotentRequest) -> Refusal {
+async fn refused(keeper: &ClaimManager, request: IdempotentRequest) -> Refusal {
     match keeper.decide(request).await {
         Decision::Refuse(refusal) => refusal,
         other => panic!("{other:?}"),
@@ -58,11 +58,11 @@ async fn a_request_runs_once_and_its_response_is_given_again() {
     let keeper = keeper();
     let claim = claimed(&keeper, request("a", "1")).await;
     assert_eq!(refused(&keeper, request("a", "1")).await, Refusal::Running);
-    assert_eq!(refused(&keeper, request("a", "2")).await, Refusal::OtherRequest);
+    assert_eq!(refused(&keeper, request("a", "2")).await, Refusal::KeyReused);
     // A waiting request gets the response as soon as it is stored.
     let patient = IdempotencyParams { wait: Duration::from_secs(30), ..PARAMS };
     let waiting = keeper.decide(IdempotentRequest { params: patient, ..request("a", "1") });
-    let settling = keeper.settle(claim, Outcome::Answered(Box::new(response())));
+    let settling = keeper.settle(claim, Outcome::Responded(Box::new(response())));
     let (decision, ()) = tokio::join!(waiting, settling);
     assert!(matches!(decision, Decision::Replay(again) if *again == response()));
     claimed(&keeper, request("b", "1")).await;
@@ -79,7 +79,7 @@ async fn what_did_not_run_may_run_and_what_may_have_run_does_not() {
     let bold = IdempotencyParams { unknown: WhenUnknown::Run, ..PARAMS };
     let claim = claimed(&keeper, IdempotentRequest { params: bold, ..request("a", "1") }).await;
     keeper.settle(claim, Outcome::TooLarge).await;
-    assert_eq!(refused(&keeper, request("a", "1")).await, Refusal::NotKept);
+    assert_eq!(refused(&keeper, request("a", "1")).await, Refusal::NotStored);
 }
 
 #[tokio::test]
@@ -90,6 +90,6 @@ async fn a_claim_that_was_taken_over_is_not_settled_by_the_one_before() {
     let bold = IdempotencyParams { unknown: WhenUnknown::Run, ..PARAMS };
     let second = claimed(&keeper, IdempotentRequest { params: bold, ..request("a", "1") }).await;
     keeper.settle(first, Outcome::TooLarge).await;
-    keeper.settle(second, Outcome::Answered(Box::new(response()))).await;
+    keeper.settle(second, Outcome::Responded(Box::new(response()))).await;
     assert!(matches!(keeper.decide(request("a", "1")).await, Decision::Replay(_)));
 }

@@ -9,12 +9,12 @@ use serde_json::{Value, json};
 use crate::{
     config::{Bundle, RecordKind},
     policy::route::{RouteDestination, Routing},
-    proxy::Recent,
+    proxy::RecentRequests,
     types::Tags,
 };
 
 /// Most flows in the response of one sidecar; those with the most requests are kept.
-const MAX_WAYS: usize = 500;
+const MAX_FLOWS: usize = 500;
 
 /// Predicted effect at one sidecar.
 #[derive(Debug, Serialize, Deserialize)]
@@ -49,63 +49,64 @@ pub(super) fn reroutes<'k>(mut changed: impl Iterator<Item = &'k String>) -> boo
 }
 
 impl Effect {
-    /// Replays `recent` on the configurations `now` and `then`.
-    pub(super) fn new(now: &Bundle, then: &Bundle, recent: &Recent) -> Self {
-        let (now, then) = (Routing::new(&now.directory.routes), Routing::new(&then.directory.routes));
-        let flows = now.replay(&then, &recent.samples(now.criteria()));
+    /// Replays `recent` on the configurations `current` and `proposed`.
+    pub(super) fn new(current: &Bundle, proposed: &Bundle, recent: &RecentRequests) -> Self {
+        let (current, proposed) =
+            (Routing::new(&current.directory.routes), Routing::new(&proposed.directory.routes));
+        let flows = current.replay(&proposed, &recent.samples(current.criteria()));
         let mut ways: Vec<RequestFlow> = flows
             .into_iter()
             .map(|((from, to), requests)| RequestFlow { from: from.into(), to: to.into(), requests })
             .collect();
         ways.sort_by(|one, other| other.requests.total_cmp(&one.requests));
-        ways.truncate(MAX_WAYS);
-        Self { ways, unseen: then.criteria().beyond(now.criteria()) }
+        ways.truncate(MAX_FLOWS);
+        Self { ways, unseen: proposed.criteria().difference(current.criteria()) }
     }
 }
 
 impl From<RouteDestination> for RequestDestination {
-    fn from(place: RouteDestination) -> Self {
-        match place {
+    fn from(destination: RouteDestination) -> Self {
+        match destination {
             RouteDestination::Service(service, subset) if subset.is_empty() => {
                 Self::Service(service.to_string())
             }
             RouteDestination::Service(service, subset) => {
-                Self::Service(format!("{service} ({})", listed(&subset)))
+                Self::Service(format!("{service} ({})", format_tags(&subset)))
             }
-            RouteDestination::Answered => Self::Answered,
-            RouteDestination::Onward => Self::PassedOn,
-            RouteDestination::Nowhere => Self::NoRoute,
+            RouteDestination::LocalReply => Self::Answered,
+            RouteDestination::Passthrough => Self::PassedOn,
+            RouteDestination::NoRoute => Self::NoRoute,
         }
     }
 }
 
-fn listed(tags: &Tags) -> String {
+fn format_tags(tags: &Tags) -> String {
     tags.iter().map(|(name, value)| format!("{name}={value}")).collect::<Vec<_>>().join(" ")
 }
 
 /// Predicted effect at all sidecars.
 #[derive(Debug, Default)]
-pub(super) struct Total {
+pub(super) struct TotalEffect {
     sidecars: usize,
-    by_goal: BTreeMap<RequestDestination, BTreeMap<RequestDestination, f64>>,
+    by_destination: BTreeMap<RequestDestination, BTreeMap<RequestDestination, f64>>,
     unseen: BTreeSet<String>,
 }
 
-impl Total {
+impl TotalEffect {
     /// Adds the effect at one sidecar. Data that cannot be parsed is from a later version and is ignored.
-    pub(super) fn add(&mut self, told: Value) {
-        let Ok(Effect { ways, unseen }) = serde_json::from_value(told) else { return };
+    pub(super) fn add(&mut self, json: Value) {
+        let Ok(Effect { ways, unseen }) = serde_json::from_value(json) else { return };
         self.sidecars += 1;
         self.unseen.extend(unseen);
-        for RequestFlow { from, to, requests } in ways.into_iter().filter(|way| way.requests > 0.0) {
-            *self.by_goal.entry(from).or_default().entry(to).or_default() += requests;
+        for RequestFlow { from, to, requests } in ways.into_iter().filter(|flow| flow.requests > 0.0) {
+            *self.by_destination.entry(from).or_default().entry(to).or_default() += requests;
         }
     }
 
     /// The effect as JSON.
     pub(super) fn to_json(&self) -> Value {
-        let items: Vec<Value> = self.by_goal.iter().map(|(from, to)| item(from, to)).collect();
-        let requests = self.by_goal.values().flat_map(BTreeMap::values).sum();
+        let items: Vec<Value> = self.by_destination.iter().map(|(from, to)| item(from, to)).collect();
+        let requests = self.by_destination.values().flat_map(BTreeMap::values).sum();
         json!({
             "sidecars": self.sidecars,
             "requests": rounded(requests),
@@ -123,9 +124,10 @@ fn item(from: &RequestDestination, to: &BTreeMap<RequestDestination, f64>) -> Va
         RequestDestination::PassedOn => ("passed_on", None),
         RequestDestination::NoRoute => ("no_route", None),
     };
-    let of = |goal: &RequestDestination| rounded(to.get(goal).copied().unwrap_or_default());
-    let services = to.iter().filter_map(|(goal, requests)| {
-        let RequestDestination::Service(service) = goal else { return None };
+    let count_to =
+        |destination: &RequestDestination| rounded(to.get(destination).copied().unwrap_or_default());
+    let services = to.iter().filter_map(|(destination, requests)| {
+        let RequestDestination::Service(service) = destination else { return None };
         Some((service, rounded(*requests)))
     });
     json!({
@@ -133,9 +135,9 @@ fn item(from: &RequestDestination, to: &BTreeMap<RequestDestination, f64>) -> Va
         "service": service,
         "requests": rounded(to.values().sum()),
         "to": services.collect::<BTreeMap<_, _>>(),
-        "answered": of(&RequestDestination::Answered),
-        "passed_on": of(&RequestDestination::PassedOn),
-        "no_route": of(&RequestDestination::NoRoute),
+        "answered": count_to(&RequestDestination::Answered),
+        "passed_on": count_to(&RequestDestination::PassedOn),
+        "no_route": count_to(&RequestDestination::NoRoute),
     })
 }
 
@@ -151,16 +153,16 @@ mod tests {
 
     #[test]
     fn what_sidecars_say_is_added_up_by_service() {
-        let way =
+        let flow =
             |from: Value, to: Value, requests: f64| json!({ "from": from, "to": to, "requests": requests });
         let (shop, canary) = (json!({ "service": "shop" }), json!({ "service": "shop (version=v2)" }));
-        let mut total = Total::default();
+        let mut total = TotalEffect::default();
         assert_eq!(total.to_json()["requests"].to_string(), "0.0");
-        let ways = [way(shop.clone(), shop.clone(), 8.0), way(shop.clone(), canary.clone(), 1.25)];
+        let ways = [flow(shop.clone(), shop.clone(), 8.0), flow(shop.clone(), canary.clone(), 1.25)];
         total.add(json!({ "ways": ways, "unseen": ["x-canary"] }));
-        let ways = [way(shop, canary, 1.0), way(json!("no_route"), json!("answered"), 3.0)];
+        let ways = [flow(shop, canary, 1.0), flow(json!("no_route"), json!("answered"), 3.0)];
         total.add(json!({ "ways": ways, "unseen": ["x-canary"], "of_tomorrow": 1 }));
-        total.add(json!({ "ways": [way(json!("moon"), json!("no_route"), 1.0)], "unseen": [] }));
+        total.add(json!({ "ways": [flow(json!("moon"), json!("no_route"), 1.0)], "unseen": [] }));
         total.add(Value::Null);
         assert_eq!(
             total.to_json(),

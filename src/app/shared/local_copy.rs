@@ -11,7 +11,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
-use super::{SharedRecords, Stored};
+use super::{SharedRecords, StoredRecord};
 use crate::{
     config::{Bundle, MAX_RECORD_BYTES, MAX_RECORDS, Record},
     identity::ca::replace_private,
@@ -20,64 +20,64 @@ use crate::{
 };
 
 /// The latest applied records; `None` before there are any.
-pub(super) type Newest = watch::Receiver<Option<Arc<SharedRecords>>>;
+pub(super) type LatestRecords = watch::Receiver<Option<Arc<SharedRecords>>>;
 
 /// Version of the file format. Files with another version are ignored.
 const FORMAT: u32 = 1;
-const NAME: &str = "shared.json";
+const FILE_NAME: &str = "shared.json";
 /// Largest file that is read: each byte of the records may be escaped as six.
-const MAX_FILE: u64 = 8 * MAX_RECORD_BYTES as u64;
+const MAX_FILE_SIZE: u64 = 8 * MAX_RECORD_BYTES as u64;
 
 #[derive(Serialize, Deserialize)]
 struct LocalCopy {
     format: u32,
     revision: Revision,
-    records: Vec<KeptRecord>,
+    records: Vec<CopyRecord>,
 }
 
 #[derive(Serialize, Deserialize)]
-struct KeptRecord {
+struct CopyRecord {
     key: String,
     value: String,
     revision: Revision,
 }
 
 /// Path of the copy for this configuration; `None` without a store or a data directory.
-pub(super) fn place(bundle: &Bundle) -> Option<PathBuf> {
+pub(super) fn path(bundle: &Bundle) -> Option<PathBuf> {
     let store = bundle.store.as_ref()?;
     let mesh = bundle.mesh.as_ref().and_then(|mesh| mesh.data_dir.as_ref());
-    Some(mesh.or(store.data_dir.as_ref())?.join(NAME))
+    Some(mesh.or(store.data_dir.as_ref())?.join(FILE_NAME))
 }
 
 /// Reads the copy; `None` if there is none, or if it is invalid. Blocks.
-pub(super) fn read(place: &Path) -> Option<SharedRecords> {
-    let unreadable = |why: String| {
-        tracing::error!(file = %place.display(), error = %why, "cannot read the local copy of the shared configuration; using the configuration file only");
+pub(super) fn read(path: &Path) -> Option<SharedRecords> {
+    let unreadable = |error: String| {
+        tracing::error!(file = %path.display(), error = %error, "cannot read the local copy of the shared configuration; using the configuration file only");
         None
     };
     let mut text = String::new();
-    match File::open(place).and_then(|file| file.take(MAX_FILE).read_to_string(&mut text)) {
+    match File::open(path).and_then(|file| file.take(MAX_FILE_SIZE).read_to_string(&mut text)) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return None,
         Err(error) => return unreadable(error.to_string()),
         Ok(_) => {}
     }
     match serde_json::from_str::<LocalCopy>(&text) {
         Ok(LocalCopy { format: FORMAT, revision, records }) => {
-            let record = |KeptRecord { key, value, revision }| {
-                Some(Stored { record: Record::of_key(&key, Bytes::from(value))?, revision })
+            let record = |CopyRecord { key, value, revision }| {
+                Some(StoredRecord { record: Record::from_key(&key, Bytes::from(value))?, revision })
             };
             Some(SharedRecords { revision, items: records.into_iter().filter_map(record).collect() })
         }
-        Ok(kept) => unreadable(format!("unknown format {}; expected {FORMAT}", kept.format)),
+        Ok(copy) => unreadable(format!("unknown format {}; expected {FORMAT}", copy.format)),
         Err(error) => unreadable(error.to_string()),
     }
 }
 
 /// Content of the file. Records over the limits or that are not UTF-8 are omitted, because they would not be applied
 /// either. Deny rules are always included.
-fn written(records: &SharedRecords) -> serde_json::Result<Vec<u8>> {
+fn encode(records: &SharedRecords) -> serde_json::Result<Vec<u8>> {
     let (mut count, mut size) = (0, 0);
-    let kept = |Stored { record, revision }: &Stored| {
+    let to_copy_record = |StoredRecord { record, revision }: &StoredRecord| {
         let key = record.key();
         if !record.denies() {
             count += 1;
@@ -87,39 +87,40 @@ fn written(records: &SharedRecords) -> serde_json::Result<Vec<u8>> {
             }
         }
         let value = std::str::from_utf8(&record.text).ok()?;
-        Some(KeptRecord { key, value: value.to_owned(), revision: *revision })
+        Some(CopyRecord { key, value: value.to_owned(), revision: *revision })
     };
-    let records_kept = records.items.iter().filter_map(kept).collect();
-    serde_json::to_vec(&LocalCopy { format: FORMAT, revision: records.revision, records: records_kept })
+    let copy_records = records.items.iter().filter_map(to_copy_record).collect();
+    serde_json::to_vec(&LocalCopy { format: FORMAT, revision: records.revision, records: copy_records })
 }
 
 /// The limit counts names, while the file contains keys.
 const MAX_FILE_KEYS: usize = MAX_RECORDS * "ratelimits/".len();
 
 /// Writes the latest records whenever they change, until shutdown.
-pub(super) async fn run(place: PathBuf, mut newest: Newest, mut drain: DrainWatch) {
-    let mut is_told = false;
+pub(super) async fn run(path: PathBuf, mut latest: LatestRecords, mut drain: DrainWatch) {
+    let mut is_logged = false;
     loop {
         tokio::select! {
             () = drain.reached(Phase::Stopped) => return,
-            changed = newest.changed() => if changed.is_err() { return },
+            changed = latest.changed() => if changed.is_err() { return },
         }
-        let Some(records) = newest.borrow_and_update().clone() else { continue };
-        let target = place.clone();
+        let Some(records) = latest.borrow_and_update().clone() else { continue };
+        let target = path.clone();
         let write = move || {
-            written(&records).map_err(io::Error::from).and_then(|text| replace_private(&target, &text))
+            encode(&records).map_err(io::Error::from).and_then(|text| replace_private(&target, &text))
         };
-        let done = tokio::task::spawn_blocking(write).await.map_err(io::Error::other).and_then(|done| done);
-        match done {
-            Ok(()) => is_told = false,
+        let result =
+            tokio::task::spawn_blocking(write).await.map_err(io::Error::other).and_then(|result| result);
+        match result {
+            Ok(()) => is_logged = false,
             // The error is the same as for the last change and already logged.
-            Err(_) if is_told => {}
+            Err(_) if is_logged => {}
             Err(error) => {
                 tracing::error!(
-                    file = %place.display(), %error,
+                    file = %path.display(), %error,
                     "cannot write the local copy of the shared configuration; a start without a quorum would use an older one"
                 );
-                is_told = true;
+                is_logged = true;
             }
         }
     }

@@ -20,13 +20,13 @@ use tokio::sync::watch;
 
 use self::{client_admission::ClientAdmission, follow::Follower};
 pub(crate) use self::{
-    neighbours::neighbours,
-    sidecar_status::{STANDING, answer as answer_standing, ask_all as ask_sidecars},
+    neighbours::known_services,
+    sidecar_status::{STATUS_METHOD, handle_rpc as answer_standing, query_all as ask_sidecars},
     view::{
-        RecordState, SharedRecord, SharedView, intentions, list, mark, policies, rate_limits,
+        RecordState, SharedRecord, SharedView, add_source, intentions, list, policies, rate_limits,
         routes_elsewhere,
     },
-    vote::{VOTE, Voter},
+    vote::{VOTE_METHOD, Voter},
 };
 use super::{Members, reload::ReloadHandle, state::Process};
 use crate::{
@@ -38,7 +38,7 @@ use crate::{
 
 /// A record with the revision of its last change.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Stored {
+pub(crate) struct StoredRecord {
     pub(crate) record: Record,
     pub(crate) revision: Revision,
 }
@@ -47,7 +47,7 @@ pub(crate) struct Stored {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct SharedRecords {
     pub(crate) revision: Revision,
-    pub(crate) items: Vec<Stored>,
+    pub(crate) items: Vec<StoredRecord>,
 }
 
 impl SharedRecords {
@@ -58,9 +58,9 @@ impl SharedRecords {
 
     /// Reads the local copy of the shared configuration. Returns it, or an empty one, and whether there was a copy.
     /// Blocks.
-    pub(crate) fn before_start(bundle: &Bundle) -> (Arc<Self>, bool) {
-        let kept = local_copy::place(bundle).and_then(|place| local_copy::read(&place));
-        (Arc::new(kept.clone().unwrap_or_default()), kept.is_some())
+    pub(crate) fn load_local_copy(bundle: &Bundle) -> (Arc<Self>, bool) {
+        let copy = local_copy::path(bundle).and_then(|path| local_copy::read(&path));
+        (Arc::new(copy.clone().unwrap_or_default()), copy.is_some())
     }
 }
 
@@ -75,9 +75,9 @@ pub(super) fn start(
     process: &mut Process,
 ) {
     let bundle = process.state.running().bundle;
-    let (keep, newest) = watch::channel(None);
-    if let Some(place) = local_copy::place(&bundle) {
-        let copying = local_copy::run(place, newest, process.drain.watch());
+    let (persist_tx, latest) = watch::channel(None);
+    if let Some(path) = local_copy::path(&bundle) {
+        let copying = local_copy::run(path, latest, process.drain.watch());
         process.tasks.spawn("local copy of the shared configuration", copying);
     } else {
         tracing::warn!(
@@ -85,20 +85,20 @@ pub(super) fn start(
              configuration file only"
         );
     }
-    let age = follow::age(store.clone(), SharedMetrics::resolve(&process.registry));
+    let age = follow::report_staleness(store.clone(), SharedMetrics::resolve(&process.registry));
     process.spawn_until(Phase::Stopped, "age of the shared configuration", age);
-    let (is_read, read) = watch::channel(false);
+    let (applied_tx, rules_applied) = watch::channel(false);
     let checked = store.clone();
     let admission = ClientAdmission {
         opening: Arc::clone(&process.state.opening),
-        read,
+        rules_applied,
         members,
         has_copy,
         has_seeds: bundle.mesh.as_ref().is_some_and(|mesh| !mesh.join.is_empty()),
         is_without_disk: Box::new(move || checked.status().is_some_and(|status| status.away.is_some())),
     };
     process.spawn_until(Phase::Stopped, "client admission", admission.run());
-    let follower = Follower::new(store, reload, (Arc::clone(bundle.node()), first), keep, is_read);
+    let follower = Follower::new(store, reload, (Arc::clone(bundle.node()), first), persist_tx, applied_tx);
     // Requests are served during the drain, so updates continue until then.
     process.spawn_until(Phase::Stopped, "shared configuration", follower.run());
 }

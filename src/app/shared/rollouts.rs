@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, HashSet};
 
 use bytes::Bytes;
 
-use super::Stored;
+use super::StoredRecord;
 use crate::{
     admin::ROLLOUTS,
     config::{Record, RecordKind},
@@ -21,16 +21,16 @@ pub(super) const PREFIXES: [&str; RecordKind::ALL.len() + 1] = {
 
 /// Content of the store.
 #[derive(Debug, Default)]
-pub(super) struct StoredRollouts {
+pub(super) struct StoredConfig {
     /// By key.
-    entries: BTreeMap<String, Stored>,
+    entries: BTreeMap<String, StoredRecord>,
     /// By name.
     rollouts: BTreeMap<String, (Revision, Rollout)>,
 }
 
-impl StoredRollouts {
+impl StoredConfig {
     /// Updates a key; `value` is `None` if it was deleted. An invalid rollout counts as deleted.
-    pub(super) fn take(&mut self, key: &str, value: Option<(Bytes, Revision)>) {
+    pub(super) fn update(&mut self, key: &str, value: Option<(Bytes, Revision)>) {
         if let Some(name) = key.strip_prefix(ROLLOUTS) {
             let read = |(text, revision): (Bytes, _)| Some((revision, serde_json::from_slice(&text).ok()?));
             match value.and_then(read) {
@@ -47,17 +47,18 @@ impl StoredRollouts {
     }
 
     /// The shared configuration of all sidecars, by key.
-    pub(super) fn shared(&self) -> Vec<Stored> {
+    pub(super) fn shared(&self) -> Vec<StoredRecord> {
         self.entries.values().cloned().collect()
     }
 
     /// The shared configuration, with the changes of rollouts that include the sidecar `node`.
-    pub(super) fn served_by(&self, node: &str) -> Vec<Stored> {
-        let mut served = self.entries.clone();
+    pub(super) fn effective_for(&self, node: &str) -> Vec<StoredRecord> {
+        let mut effective = self.entries.clone();
         let mut touched: HashSet<&str> = HashSet::new();
-        for (revision, rollout) in self.rollouts.values().filter(|(_, rollout)| rollout.reaches(node)) {
-            let fits =
-                |(key, change): (&String, &RolloutChange)| !touched.contains(&**key) && self.has(key, change);
+        for (revision, rollout) in self.rollouts.values().filter(|(_, rollout)| rollout.applies_to(node)) {
+            let fits = |(key, change): (&String, &RolloutChange)| {
+                !touched.contains(&**key) && self.is_applicable(key, change)
+            };
             if !rollout.changes.iter().all(fits) {
                 continue;
             }
@@ -65,24 +66,24 @@ impl StoredRollouts {
                 touched.insert(key);
                 let text = change.text.as_ref().map(|text| Bytes::copy_from_slice(text.as_bytes()));
                 match text.and_then(|text| stored(key, text, *revision)) {
-                    Some(stored) => drop(served.insert(key.clone(), stored)),
-                    None => drop(served.remove(key)),
+                    Some(stored) => drop(effective.insert(key.clone(), stored)),
+                    None => drop(effective.remove(key)),
                 }
             }
         }
-        served.into_values().collect()
+        effective.into_values().collect()
     }
 
     /// Whether `change` still applies to the current entry. Keys that are not entries are checked at the end of the
     /// rollout.
-    fn has(&self, key: &str, change: &RolloutChange) -> bool {
-        let seen = self.entries.get(key).map_or(0, |has| has.revision.0);
-        Record::of_key(key, Bytes::new()).is_none() || seen == change.seen
+    fn is_applicable(&self, key: &str, change: &RolloutChange) -> bool {
+        let revision = self.entries.get(key).map_or(0, |entry| entry.revision.0);
+        Record::from_key(key, Bytes::new()).is_none() || revision == change.seen
     }
 }
 
-fn stored(key: &str, text: Bytes, revision: Revision) -> Option<Stored> {
-    Some(Stored { record: Record::of_key(key, text)?, revision })
+fn stored(key: &str, text: Bytes, revision: Revision) -> Option<StoredRecord> {
+    Some(StoredRecord { record: Record::from_key(key, text)?, revision })
 }
 
 #[cfg(test)]
@@ -92,14 +93,14 @@ mod tests {
     use super::*;
 
     /// Entries in the form `routes/a=text`.
-    fn served(found: &StoredRollouts, node: &str) -> Vec<String> {
-        let text = |stored: &Stored| String::from_utf8_lossy(&stored.record.text).into_owned();
-        let served = found.served_by(node);
-        served.iter().map(|stored| format!("{}={}", stored.record.key(), text(stored))).collect()
+    fn effective(found: &StoredConfig, node: &str) -> Vec<String> {
+        let text = |stored: &StoredRecord| String::from_utf8_lossy(&stored.record.text).into_owned();
+        let effective = found.effective_for(node);
+        effective.iter().map(|stored| format!("{}={}", stored.record.key(), text(stored))).collect()
     }
 
-    fn put(found: &mut StoredRollouts, key: &str, text: &str, revision: u64) {
-        found.take(key, Some((Bytes::copy_from_slice(text.as_bytes()), Revision(revision))));
+    fn put(found: &mut StoredConfig, key: &str, text: &str, revision: u64) {
+        found.update(key, Some((Bytes::copy_from_slice(text.as_bytes()), Revision(revision))));
     }
 
     fn rollout(changes: &serde_json::Value) -> String {
@@ -113,7 +114,7 @@ mod tests {
 
     #[test]
     fn who_is_in_the_ring_serves_all_changes_and_others_none() {
-        let mut found = StoredRollouts::default();
+        let mut found = StoredConfig::default();
         put(&mut found, "routes/a", "1", 1);
         put(&mut found, "routes/b", "1", 2);
         let changes = json!({
@@ -121,16 +122,16 @@ mod tests {
             "routes/c": { "text": "2", "seen": 0 }, "outrigger/applied/team": { "text": "[]", "seen": 9 },
         });
         put(&mut found, "rollouts/x", &rollout(&changes), 3);
-        assert_eq!(served(&found, "web-1"), ["routes/a=2", "routes/c=2"]);
-        assert_eq!(served(&found, "web-2"), ["routes/a=1", "routes/b=1"]);
+        assert_eq!(effective(&found, "web-1"), ["routes/a=2", "routes/c=2"]);
+        assert_eq!(effective(&found, "web-2"), ["routes/a=1", "routes/b=1"]);
         assert_eq!(found.shared().len(), 2, "others, and the copy on disk, know nothing of it");
-        found.take("rollouts/x", None);
-        assert_eq!(served(&found, "web-1"), ["routes/a=1", "routes/b=1"]);
+        found.update("rollouts/x", None);
+        assert_eq!(effective(&found, "web-1"), ["routes/a=1", "routes/b=1"]);
     }
 
     #[test]
     fn a_rollout_whose_entries_were_written_meanwhile_is_served_by_nobody() {
-        let mut found = StoredRollouts::default();
+        let mut found = StoredConfig::default();
         put(&mut found, "routes/a", "1", 1);
         let changes =
             json!({ "routes/a": { "text": "2", "seen": 1 }, "routes/b": { "text": "2", "seen": 0 } });
@@ -139,10 +140,10 @@ mod tests {
         let changes =
             json!({ "routes/b": { "text": "3", "seen": 0 }, "routes/c": { "text": "3", "seen": 0 } });
         put(&mut found, "rollouts/y", &rollout(&changes), 3);
-        assert_eq!(served(&found, "web-1"), ["routes/a=2", "routes/b=2"]);
+        assert_eq!(effective(&found, "web-1"), ["routes/a=2", "routes/b=2"]);
         put(&mut found, "routes/a", "5", 4);
-        assert_eq!(served(&found, "web-1"), ["routes/a=5", "routes/b=3", "routes/c=3"]);
+        assert_eq!(effective(&found, "web-1"), ["routes/a=5", "routes/b=3", "routes/c=3"]);
         put(&mut found, "rollouts/y", "torn", 5);
-        assert_eq!(served(&found, "web-1"), ["routes/a=5"]);
+        assert_eq!(effective(&found, "web-1"), ["routes/a=5"]);
     }
 }

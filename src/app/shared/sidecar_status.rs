@@ -8,14 +8,14 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use super::{
-    neighbours::others,
+    neighbours::other_sidecars,
     view::{RecordState, SharedRecord, SharedView},
 };
 use crate::{
-    admin::{API, SidecarsAsked},
+    admin::{API, SidecarsQuery},
     app::{
-        health::MAX_ASKED,
-        rpc_methods::{question, reply},
+        health::MAX_QUERIED,
+        rpc_methods::{parse_request, reply},
         state::ProcessState,
     },
     membership::{Facts, MembershipView},
@@ -24,14 +24,14 @@ use crate::{
 };
 
 /// RPC method: status of the shared configuration.
-pub(crate) const STANDING: &str = "shared/standing";
+pub(crate) const STATUS_METHOD: &str = "shared/standing";
 /// Most rejected entries in a response.
-const MAX_NAMED: usize = 50;
+const MAX_REJECTED: usize = 50;
 /// Reserve for the network, taken from the wait.
-const ON_THE_WAY: Duration = Duration::from_millis(200);
+const NETWORK_MARGIN: Duration = Duration::from_millis(200);
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
-struct Question {
+struct StatusRequest {
     /// The key of one entry; `None` for the whole shared configuration.
     key: Option<String>,
     /// Wait for this revision, for at most `wait_ms`.
@@ -46,117 +46,118 @@ struct SidecarStatus {
     revision: Revision,
     /// State of the requested entry, if it exists: `applied`, `elsewhere`, `quarantined`.
     state: Option<String>,
-    left_out: Vec<LeftOut>,
+    left_out: Vec<RejectedEntry>,
 }
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-struct LeftOut {
+struct RejectedEntry {
     key: String,
     revision: Revision,
     reason: String,
 }
 
 /// Responds to another sidecar.
-pub(crate) async fn answer(state: Arc<ProcessState>, call: Call) -> Result<Bytes, Refusal> {
-    reply(&of(&state, &question(&call)?).await)
+pub(crate) async fn handle_rpc(state: Arc<ProcessState>, call: Call) -> Result<Bytes, Refusal> {
+    reply(&wait_for_status(&state, &parse_request(&call)?).await)
 }
 
-async fn of(state: &ProcessState, question: &Question) -> SidecarStatus {
-    let wait = Duration::from_millis(question.wait_ms);
+async fn wait_for_status(state: &ProcessState, request: &StatusRequest) -> SidecarStatus {
+    let wait = Duration::from_millis(request.wait_ms);
     let mut served = state.served();
     // After a timeout, the response has a lower revision.
-    let _ = tokio::time::timeout(wait, served.wait_for(|served| *served >= question.revision)).await;
-    local_status(&state.running().shared, question.key.as_deref())
+    let _ = tokio::time::timeout(wait, served.wait_for(|served| *served >= request.revision)).await;
+    local_status(&state.running().shared, request.key.as_deref())
 }
 
-fn local_status(view: &SharedView, asked: Option<&str>) -> SidecarStatus {
-    let records =
-        || view.records.iter().filter(|record| asked.is_none_or(|asked| record.record.key() == asked));
+fn local_status(view: &SharedView, key: Option<&str>) -> SidecarStatus {
+    let records = || view.records.iter().filter(|record| key.is_none_or(|key| record.record.key() == key));
     let left_out = |record: &SharedRecord| match &record.state {
-        RecordState::Quarantined { reason, .. } => {
-            Some(LeftOut { key: record.record.key(), revision: record.revision, reason: reason.clone() })
-        }
+        RecordState::Quarantined { reason, .. } => Some(RejectedEntry {
+            key: record.record.key(),
+            revision: record.revision,
+            reason: reason.clone(),
+        }),
         RecordState::Applied | RecordState::Elsewhere => None,
     };
-    let found = asked.and_then(|_| records().next());
+    let found = key.and_then(|_| records().next());
     SidecarStatus {
         revision: view.revision,
         state: found.map(|record| record.state.as_str().to_owned()),
-        left_out: records().filter_map(left_out).take(MAX_NAMED).collect(),
+        left_out: records().filter_map(left_out).take(MAX_REJECTED).collect(),
     }
 }
 
 /// Queries all reachable sidecars. They are listed by name.
-pub(crate) async fn ask_all(
+pub(crate) async fn query_all(
     state: &ProcessState,
     view: Option<Arc<MembershipView>>,
     store: Option<&Store>,
-    asked: SidecarsAsked,
+    query: SidecarsQuery,
 ) -> Value {
-    let SidecarsAsked { key, revision, wait } = asked;
+    let SidecarsQuery { key, revision, wait } = query;
     let revision = revision.unwrap_or_else(|| *state.served().borrow());
-    let wait_ms = u64::try_from(wait.saturating_sub(ON_THE_WAY).as_millis()).unwrap_or(u64::MAX);
-    let question = Question { key: key.clone(), revision, wait_ms };
+    let wait_ms = u64::try_from(wait.saturating_sub(NETWORK_MARGIN).as_millis()).unwrap_or(u64::MAX);
+    let request = StatusRequest { key: key.clone(), revision, wait_ms };
     let (view, store) = (view.unwrap_or_default(), store.and_then(Store::embedded));
-    let others = others(&view);
-    let body = Bytes::from(serde_json::to_vec(&question).unwrap_or_default());
-    let ask = |(id, facts): &(u64, Arc<Facts>)| {
-        let (question, body, id, facts) = (&question, body.clone(), *id, Arc::clone(facts));
+    let others = other_sidecars(&view);
+    let body = Bytes::from(serde_json::to_vec(&request).unwrap_or_default());
+    let query_member = |(id, facts): &(u64, Arc<Facts>)| {
+        let (request, body, id, facts) = (&request, body.clone(), *id, Arc::clone(facts));
         async move {
-            let heard = match store.filter(|_| facts.store.is_some()) {
-                Some(store) => Some(ask(store, id, body, wait.max(ON_THE_WAY)).await),
+            let result = match store.filter(|_| facts.store.is_some()) {
+                Some(store) => Some(query_node(store, id, body, wait.max(NETWORK_MARGIN)).await),
                 None => None,
             };
-            item((&facts.node, &facts.service), question, heard.as_ref())
+            item((&facts.node, &facts.service), request, result.as_ref())
         }
     };
-    let asking: Vec<_> = others.iter().take(MAX_ASKED).map(ask).collect();
-    let (own, mut items) = tokio::join!(of(state, &question), join_all(asking));
+    let queries: Vec<_> = others.iter().take(MAX_QUERIED).map(query_member).collect();
+    let (own, mut items) = tokio::join!(wait_for_status(state, &request), join_all(queries));
     let bundle = state.running().bundle;
-    items.push(item((bundle.node(), &bundle.directory.local.name), &question, Some(&Ok(own))));
+    items.push(item((bundle.node(), &bundle.directory.local.name), &request, Some(&Ok(own))));
     items.sort_by_key(|item| item["node"].as_str().unwrap_or_default().to_owned());
     json!({
         "apiVersion": API,
         "kind": "SidecarList",
         "key": key,
         "revision": revision,
-        "not_asked": others.len().saturating_sub(MAX_ASKED),
+        "not_asked": others.len().saturating_sub(MAX_QUERIED),
         "items": items,
     })
 }
 
-async fn ask(
+async fn query_node(
     store: &EmbeddedStore,
     id: u64,
     body: Bytes,
-    limit: Duration,
+    timeout: Duration,
 ) -> Result<SidecarStatus, NodeCallError> {
-    let answer = store.ask_node(id, STANDING, body, limit).await?;
-    serde_json::from_slice(&answer).map_err(|error| NodeCallError::Failed(error.to_string()))
+    let response = store.call_node(id, STATUS_METHOD, body, timeout).await?;
+    serde_json::from_slice(&response).map_err(|error| NodeCallError::Failed(error.to_string()))
 }
 
-/// Status of one sidecar as JSON. `heard` is `None` if it does not use the store.
+/// Status of one sidecar as JSON. `result` is `None` if it does not use the store.
 fn item(
     (node, service): (&str, &str),
-    question: &Question,
-    heard: Option<&Result<SidecarStatus, NodeCallError>>,
+    request: &StatusRequest,
+    result: Option<&Result<SidecarStatus, NodeCallError>>,
 ) -> Value {
-    let mut told = json!({ "node": node, "service": service });
-    let state = match heard {
+    let mut json = json!({ "node": node, "service": service });
+    let state = match result {
         None => "no_store",
         Some(Err(NodeCallError::Unknown)) => "untold",
         Some(Err(error @ (NodeCallError::Unverified | NodeCallError::Failed(_)))) => {
-            told["reason"] = error.to_string().into();
+            json["reason"] = error.to_string().into();
             "silent"
         }
-        Some(Ok(standing)) => {
-            told["revision"] = standing.revision.0.into();
-            told["left_out"] = json!(standing.left_out);
-            match (&question.key, &standing.state) {
-                _ if standing.revision < question.revision => "behind",
+        Some(Ok(status)) => {
+            json["revision"] = status.revision.0.into();
+            json["left_out"] = json!(status.left_out);
+            match (&request.key, &status.state) {
+                _ if status.revision < request.revision => "behind",
                 (Some(_), Some(state)) => {
-                    if let Some(first) = standing.left_out.first() {
-                        told["reason"] = first.reason.as_str().into();
+                    if let Some(first) = status.left_out.first() {
+                        json["reason"] = first.reason.as_str().into();
                     }
                     state
                 }
@@ -165,15 +166,15 @@ fn item(
             }
         }
     };
-    told["state"] = state.into();
-    told
+    json["state"] = state.into();
+    json
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::{
-        app::shared::{SharedRecords, Stored},
+        app::shared::{SharedRecords, StoredRecord},
         config::{Base, ProcessEnvironment, Record, Text},
     };
 
@@ -193,20 +194,20 @@ services: { api: { endpoints: [127.0.0.1:9000] } }
             ("ratelimits/far", "{ rate: 1/s, destination: shop }"),
         ];
         let items = entries.iter().zip(1..).map(|((key, text), revision)| {
-            let record = Record::of_key(key, Bytes::from_static(text.as_bytes())).unwrap();
-            Stored { record, revision: Revision(revision) }
+            let record = Record::from_key(key, Bytes::from_static(text.as_bytes())).unwrap();
+            StoredRecord { record, revision: Revision(revision) }
         });
         let records = SharedRecords { revision: Revision(9), items: items.collect() };
-        SharedView::new(&records, &base.overlay(&records.records()).standings)
+        SharedView::new(&records, &base.overlay(&records.records()).statuses)
     }
 
     fn state(
         key: Option<&str>,
         revision: u64,
-        heard: Option<&Result<SidecarStatus, NodeCallError>>,
+        result: Option<&Result<SidecarStatus, NodeCallError>>,
     ) -> Value {
-        let question = Question { key: key.map(str::to_owned), revision: Revision(revision), wait_ms: 0 };
-        item(("web-1", "web"), &question, heard)
+        let request = StatusRequest { key: key.map(str::to_owned), revision: Revision(revision), wait_ms: 0 };
+        item(("web-1", "web"), &request, result)
     }
 
     #[test]

@@ -17,7 +17,7 @@ use crate::{
     store::{
         EtcdParams, EtcdStore, MemoryStore, Transactional as _, Writable as _,
         core::{
-            command::{Operation, Stay, Transaction},
+            command::{Lifetime, Operation, Transaction},
             key::Key,
         },
     },
@@ -26,9 +26,9 @@ use crate::{
 const SOON: Duration = Duration::from_secs(10);
 const PATIENCE: Duration = Duration::from_millis(200);
 
-fn record(key: &str, text: &str, revision: u64) -> Stored {
-    let record = Record::of_key(key, Bytes::copy_from_slice(text.as_bytes())).unwrap();
-    Stored { record, revision: Revision(revision) }
+fn record(key: &str, text: &str, revision: u64) -> StoredRecord {
+    let record = Record::from_key(key, Bytes::copy_from_slice(text.as_bytes())).unwrap();
+    StoredRecord { record, revision: Revision(revision) }
 }
 
 fn directory(name: &str) -> PathBuf {
@@ -40,7 +40,7 @@ fn directory(name: &str) -> PathBuf {
 /// A follower of `store` whose reloader is the test.
 struct Following {
     store: Store,
-    asked: crate::app::reload::Shares,
+    asked: crate::app::reload::SharedUpdates,
     kept: watch::Receiver<Option<Arc<SharedRecords>>>,
     read: watch::Receiver<bool>,
 }
@@ -50,11 +50,11 @@ fn follow(first: SharedRecords) -> Following {
 }
 
 fn follow_store(store: Store, first: SharedRecords) -> Following {
-    let (reload, asked) = ReloadHandle::of_test();
+    let (reload, asked) = ReloadHandle::for_test();
     let (keep, kept) = watch::channel(None);
     let (is_read, read) = watch::channel(false);
     let mut follower = Follower::new(store.clone(), reload, ("web-1".into(), Arc::new(first)), keep, is_read);
-    follower.catching_up = PATIENCE;
+    follower.catch_up_timeout = PATIENCE;
     tokio::spawn(follower.run());
     Following { store, asked, kept, read }
 }
@@ -66,7 +66,7 @@ impl Following {
 
     async fn put(&self, key: &str, text: &str) {
         let (op, key) = (Store::next_op().unwrap(), Key::new(key).unwrap());
-        self.store.put(op, key, Bytes::copy_from_slice(text.as_bytes()), Stay::Forever).await.unwrap();
+        self.store.put(op, key, Bytes::copy_from_slice(text.as_bytes()), Lifetime::Forever).await.unwrap();
     }
 }
 
@@ -100,7 +100,7 @@ async fn a_transaction_is_one_change() {
     let put = |n: usize| Operation::Put {
         key: Key::new(&format!("{}{n}", RecordKind::ALL[n % 4].prefix())).unwrap(),
         value: Bytes::from_static(b"service: x"),
-        stay: Stay::Forever,
+        stay: Lifetime::Forever,
     };
     let transaction = Transaction { then: (0..60).map(put).collect(), ..Transaction::default() };
     following.store.transact(Store::next_op().unwrap(), transaction).await.unwrap();
@@ -125,7 +125,7 @@ async fn a_replica_that_is_cut_off_and_lags_is_not_believed() {
     let etcd = GrpcTestServer::start(move |path, asked| {
         let answer = |revision| {
             // A header with the ID of the cluster and the revision.
-            ScriptedReply::All(
+            ScriptedReply::Complete(
                 vec![Bytes::copy_from_slice(&[0, 0, 0, 0, 6, 0x0a, 4, 8, 7, 0x18, revision])],
                 0,
             )
@@ -136,7 +136,7 @@ async fn a_replica_that_is_cut_off_and_lags_is_not_believed() {
             true if certain.fetch_add(1, Relaxed) < super::rollouts::PREFIXES.len() => answer(9),
             _ => {
                 refused.send_modify(|count| *count += usize::from(path.ends_with("/Range")));
-                ScriptedReply::All(Vec::new(), 14)
+                ScriptedReply::Complete(Vec::new(), 14)
             }
         }
     })
@@ -203,7 +203,7 @@ fn it_is_kept_beside_what_the_mesh_keeps_or_the_store() {
         );
         let (bundle, _) =
             parse("test", &text, &ProcessEnvironment).unwrap_or_else(|error| panic!("{error:?}"));
-        local_copy::place(&bundle)
+        local_copy::path(&bundle)
     };
     let mesh = "mesh: { node: a, gossip_key: '0123456789abcdef0123456789abcdef0123456789abcdef0123456789abcdef', data_dir: ";
     assert_eq!(with(&format!("{mesh}/var/mesh }}")), None);

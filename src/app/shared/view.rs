@@ -4,7 +4,7 @@ use std::collections::HashSet;
 
 use serde_json::{Map, Value, json};
 
-use super::{SharedRecords, Stored};
+use super::{SharedRecords, StoredRecord};
 use crate::{
     admin::API,
     config::{self, Bundle, Record, RecordKind, RecordStatus},
@@ -55,23 +55,23 @@ impl RecordState {
 }
 
 impl SharedView {
-    /// `standings` has the results of `records`, in the same order.
-    pub(crate) fn new(records: &SharedRecords, standings: &[RecordStatus]) -> Self {
-        let item = |(stored, standing): (&Stored, &RecordStatus)| SharedRecord {
+    /// `statuses` has the results of `records`, in the same order.
+    pub(crate) fn new(records: &SharedRecords, statuses: &[RecordStatus]) -> Self {
+        let item = |(stored, status): (&StoredRecord, &RecordStatus)| SharedRecord {
             record: stored.record.clone(),
             revision: stored.revision,
-            state: match standing {
+            state: match status {
                 RecordStatus::Applied(_) => RecordState::Applied,
-                RecordStatus::Elsewhere => RecordState::Elsewhere,
+                RecordStatus::NotApplicable => RecordState::Elsewhere,
                 RecordStatus::Quarantined(findings) | RecordStatus::Widened(findings) => {
                     RecordState::Quarantined {
-                        reason: standing.reason().unwrap_or_default(),
+                        reason: status.reason().unwrap_or_default(),
                         findings: findings.to_json(),
                     }
                 }
             },
         };
-        Self { revision: records.revision, records: records.items.iter().zip(standings).map(item).collect() }
+        Self { revision: records.revision, records: records.items.iter().zip(statuses).map(item).collect() }
     }
 
     /// The record with this name, if it is applied.
@@ -84,24 +84,28 @@ impl SharedView {
         self.records.iter().find(|one| one.record.kind == kind && *one.record.name == *name)
     }
 
-    /// Logs each rejected record once per revision, and updates the metrics. `told` has the records that are already
+    /// Logs each rejected record once per revision, and updates the metrics. `logged` has the records that are already
     /// logged.
-    pub(crate) fn report_rejections(&self, told: &mut HashSet<(String, Revision)>, metrics: &SharedMetrics) {
-        let mut now = HashSet::new();
+    pub(crate) fn report_rejections(
+        &self,
+        logged: &mut HashSet<(String, Revision)>,
+        metrics: &SharedMetrics,
+    ) {
+        let mut rejected = HashSet::new();
         for record in &self.records {
             let RecordState::Quarantined { reason, .. } = &record.state else { continue };
-            let mark = (record.record.key(), record.revision);
-            if !told.contains(&mark) {
+            let entry = (record.record.key(), record.revision);
+            if !logged.contains(&entry) {
                 tracing::error!(
-                    key = %mark.0, revision = mark.1.0, %reason,
+                    key = %entry.0, revision = entry.1.0, %reason,
                     "shared configuration entry rejected; the other entries are applied"
                 );
             }
-            now.insert(mark);
+            rejected.insert(entry);
         }
-        let (applied, quarantined) = (self.count(&RecordState::Applied), now.len());
-        metrics.records(applied, self.count(&RecordState::Elsewhere), quarantined);
-        *told = now;
+        let (applied, quarantined) = (self.count(&RecordState::Applied), rejected.len());
+        metrics.set_records(applied, self.count(&RecordState::Elsewhere), quarantined);
+        *logged = rejected;
     }
 
     fn count(&self, state: &RecordState) -> usize {
@@ -110,15 +114,15 @@ impl SharedView {
 }
 
 /// Adds the source of an applied item: the store or the file.
-pub(crate) fn mark(item: &mut Value, view: &SharedView, kind: RecordKind, name: &str) {
-    mark_with(item, view.applied(kind, name));
+pub(crate) fn add_source(item: &mut Value, view: &SharedView, kind: RecordKind, name: &str) {
+    add_source_of(item, view.applied(kind, name));
 }
 
-fn mark_with(item: &mut Value, record: Option<&SharedRecord>) {
+fn add_source_of(item: &mut Value, record: Option<&SharedRecord>) {
     item["from"] = if record.is_some() { "store" } else { "file" }.into();
     if let Some(record) = record {
         item["revision"] = record.revision.0.into();
-        aim(item, record);
+        add_restriction(item, record);
     }
 }
 
@@ -129,7 +133,7 @@ fn destination(record: Option<&SharedRecord>, bundle: &Bundle) -> String {
 }
 
 /// Adds the sidecars that an item is restricted to, if it is.
-fn aim(item: &mut Value, record: &SharedRecord) {
+fn add_restriction(item: &mut Value, record: &SharedRecord) {
     if let Some(only) = record.record.only() {
         item["only"] = only;
     }
@@ -175,16 +179,16 @@ pub(crate) fn intentions(bundle: &Bundle, view: &SharedView) -> Value {
         let widened = name.strip_prefix(RecordKind::Intention.prefix());
         let widened = widened.and_then(|name| view.find(RecordKind::Intention, name));
         let record = view.applied(RecordKind::Intention, &name).or(widened);
-        mark_with(item, record);
+        add_source_of(item, record);
         item["destination"] = destination(record, bundle).into();
         item["state"] = record.map_or(&RecordState::Applied, |record| &record.state).as_str().into();
     }
     items.extend(elsewhere(view, RecordKind::Intention, &["source", "action"]));
-    let mut told = list("IntentionList", RecordKind::Intention, &items, view);
-    told["service"] = (&*bundle.directory.local.name).into();
-    told["mode"] = section["mode"].take();
-    told["default_action"] = section["default_action"].take();
-    told
+    let mut json = list("IntentionList", RecordKind::Intention, &items, view);
+    json["service"] = (&*bundle.directory.local.name).into();
+    json["mode"] = section["mode"].take();
+    json["default_action"] = section["default_action"].take();
+    json
 }
 
 /// Policies of upstream services, key by key, then policies of services that are not used here.
@@ -199,7 +203,7 @@ pub(crate) fn policies(bundle: &Bundle, view: &SharedView) -> Value {
         };
         let mut item = json!({ "name": name, "policy": keys, "state": RecordState::Applied.as_str() });
         let record = view.applied(RecordKind::Policy, &name);
-        mark_with(&mut item, record);
+        add_source_of(&mut item, record);
         item["shared"] = record.map_or(Value::Null, |record| record.record.keys().into());
         item
     };
@@ -218,14 +222,14 @@ pub(crate) fn rate_limits(bundle: &Bundle, view: &SharedView) -> Value {
         item["name"] = (&*limit.name).into();
         item["state"] = RecordState::Applied.as_str().into();
         let record = view.applied(RecordKind::Limit, &limit.name);
-        mark_with(&mut item, record);
+        add_source_of(&mut item, record);
         item["destination"] = destination(record, bundle).into();
         items.push(item);
     }
     items.extend(elsewhere(view, RecordKind::Limit, &["rate"]));
-    let mut told = list("RateLimitList", RecordKind::Limit, &items, view);
-    told["service"] = (&*bundle.directory.local.name).into();
-    told
+    let mut json = list("RateLimitList", RecordKind::Limit, &items, view);
+    json["service"] = (&*bundle.directory.local.name).into();
+    json
 }
 
 /// Records of a kind that do not apply to this sidecar, with some of their keys.
@@ -234,16 +238,16 @@ fn elsewhere<'v>(
     kind: RecordKind,
     keys: &'v [&'v str],
 ) -> impl Iterator<Item = Value> + 'v {
-    let is_it =
+    let is_elsewhere =
         move |record: &&SharedRecord| record.record.kind == kind && record.state == RecordState::Elsewhere;
-    let everybody = match kind {
+    let wildcard = match kind {
         RecordKind::Intention | RecordKind::Limit => Some("*"),
         RecordKind::Route | RecordKind::Policy | RecordKind::Canary => None,
     };
-    view.records.iter().filter(is_it).map(move |record| {
+    view.records.iter().filter(is_elsewhere).map(move |record| {
         let mut item = json!({
             "name": &*record.record.name,
-            "destination": record.record.field("destination").or_else(|| everybody.map(str::to_owned)),
+            "destination": record.record.field("destination").or_else(|| wildcard.map(str::to_owned)),
             "from": "store",
             "revision": record.revision,
             "state": record.state.as_str(),
@@ -251,7 +255,7 @@ fn elsewhere<'v>(
         for key in keys {
             item[*key] = record.record.field(key).into();
         }
-        aim(&mut item, record);
+        add_restriction(&mut item, record);
         item
     })
 }
@@ -276,12 +280,12 @@ intentions: { rules: [{ name: own, source: shop, action: allow }] }
         let text = Text::read("outrigger.yaml", FILE.as_bytes()).unwrap();
         let base = Base::load(&text, &ProcessEnvironment).unwrap();
         let items = items.iter().zip(1..).map(|((key, text), revision)| {
-            let record = Record::of_key(key, Bytes::copy_from_slice(text.as_bytes())).unwrap();
-            Stored { record, revision: Revision(revision) }
+            let record = Record::from_key(key, Bytes::copy_from_slice(text.as_bytes())).unwrap();
+            StoredRecord { record, revision: Revision(revision) }
         });
         let records = SharedRecords { revision: Revision(9), items: items.collect() };
         let overlaid = base.overlay(&records.records());
-        (overlaid.bundle, SharedView::new(&records, &overlaid.standings))
+        (overlaid.bundle, SharedView::new(&records, &overlaid.statuses))
     }
 
     #[test]
@@ -368,10 +372,10 @@ intentions: { rules: [{ name: own, source: shop, action: allow }] }
         let (_, view) =
             laid(&[("routes/first", "{ service: api }"), ("routes/second", "{ service: nobody }")]);
         let mut item = json!({ "name": "first" });
-        mark(&mut item, &view, RecordKind::Route, "first");
+        add_source(&mut item, &view, RecordKind::Route, "first");
         assert_eq!(item, json!({ "name": "first", "from": "store", "revision": 1 }));
         let mut item = json!({ "name": "second" });
-        mark(&mut item, &view, RecordKind::Route, "second");
+        add_source(&mut item, &view, RecordKind::Route, "second");
         assert_eq!(item["from"], "file");
         assert_eq!(quarantined(&view, RecordKind::Route)[0]["name"], "second");
         let (_, view) = laid(&[("routes/far", "{ service: api, only: { nodes: [db-1] } }")]);

@@ -20,40 +20,40 @@ use xxhash_rust::xxh64::Xxh64;
 
 use super::{
     SharedRecords,
-    effect::{Effect, Total, reroutes},
-    neighbours::others,
+    effect::{Effect, TotalEffect, reroutes},
+    neighbours::other_sidecars,
     view::{RecordState, SharedRecord},
 };
 use crate::{
     app::{
-        health::MAX_ASKED,
+        health::MAX_QUERIED,
         reload::{ReloadError, ReloadHandle},
-        rpc_methods::{question, reply},
+        rpc_methods::{parse_request, reply},
         state::ProcessState,
     },
     config::{KnownServices, Record, RecordStatus},
     membership::{Facts, MembershipView},
     peer::rpc::{Call, Refusal},
-    rt::{clock, long_work},
+    rt::{clock, run_blocking},
     store::{EmbeddedStore, NodeCallError, Store},
     types::Feature,
 };
 
 /// RPC method: vote on a change.
-pub(crate) const VOTE: &str = "shared/vote";
+pub(crate) const VOTE_METHOD: &str = "shared/vote";
 /// Timeout for the response of one sidecar. With the steps before and after, it is shorter than the timeout of the
 /// client that requested the change.
-const LIMIT: Duration = Duration::from_secs(2);
+const RPC_TIMEOUT: Duration = Duration::from_secs(2);
 /// Interval for retries while the identity of a sidecar is not verified.
-const VERIFICATION: Duration = Duration::from_millis(100);
+const VERIFY_RETRY_DELAY: Duration = Duration::from_millis(100);
 /// Longest reason in characters: the first error and its place.
-const LONGEST_REASON: usize = 2000;
+const MAX_REASON_CHARS: usize = 2000;
 /// Most pending votes per node, so that a node with several changes does not block the others.
 const MAX_WAITING: usize = 4;
 
 /// The vote of a sidecar; `against` is `None` if it accepts the change.
 #[derive(Debug, Serialize, Deserialize)]
-struct Voted {
+struct VoteResponse {
     against: Option<String>,
     /// An [`Effect`]. Kept as JSON, so that data of a later version does not invalidate the vote.
     #[serde(default, skip_serializing_if = "Value::is_null")]
@@ -75,64 +75,72 @@ const fn usually() -> bool {
 pub(crate) struct Voter {
     state: Arc<ProcessState>,
     reload: ReloadHandle,
-    line: Arc<VoteQueue>,
+    queue: Arc<VoteQueue>,
 }
 
 impl Voter {
     pub(crate) fn new(state: Arc<ProcessState>, reload: ReloadHandle) -> Self {
-        Self { state, reload, line: Arc::default() }
+        Self { state, reload, queue: Arc::default() }
     }
 
     /// Responds to another sidecar.
-    pub(crate) async fn answer(self, call: Call) -> Result<Bytes, Refusal> {
-        let ballot: Ballot = question(&call)?;
-        let _turn = self.line.turn(call.from).await?;
-        let began = clock::now();
-        let in_force = self.reload.in_force().await;
+    pub(crate) async fn handle_rpc(self, call: Call) -> Result<Bytes, Refusal> {
+        let ballot: Ballot = parse_request(&call)?;
+        let _permit = self.queue.acquire(call.from).await?;
+        let started = clock::now();
+        let current = self.reload.current().await;
         let (_, own) =
-            in_force.map_err(|error| Refusal::new(StatusCode::SERVICE_UNAVAILABLE, error.to_string()))?;
+            current.map_err(|error| Refusal::new(StatusCode::SERVICE_UNAVAILABLE, error.to_string()))?;
         let (changed, reroutes) = (ballot.changed.clone(), ballot.effect);
         let Some(records) = ballot.records(&own) else {
-            return reply(&Voted { against: None, effect: Value::Null, lacks: true, concerned: true });
+            return reply(&VoteResponse { against: None, effect: Value::Null, lacks: true, concerned: true });
         };
         let checked = self.reload.check_all(records.clone(), changed.clone(), KnownServices::default()).await;
         let against = match checked {
             Ok(_) => None,
             Err(ReloadError::Invalid { rendered, .. }) => {
-                Some(rendered.chars().take(LONGEST_REASON).collect())
+                Some(rendered.chars().take(MAX_REASON_CHARS).collect())
             }
             Err(error) => Some(error.to_string()),
         };
         // The vote is more important, so predict the effect only if there is time for as much work again.
         let now = clock::now();
-        let has_time = call.deadline.since(now) > 2 * now.since(began);
-        let (effect, concerned) =
-            if has_time { self.trial(&records, &changed, reroutes).await } else { (Value::Null, true) };
-        reply(&Voted { against, effect, lacks: false, concerned })
+        let has_time = call.deadline.since(now) > 2 * now.since(started);
+        let (effect, concerned) = if has_time {
+            self.predict_effect(&records, &changed, reroutes).await
+        } else {
+            (Value::Null, true)
+        };
+        reply(&VoteResponse { against, effect, lacks: false, concerned })
     }
 
     /// Predicts the effect on this sidecar's recent requests if `records` were the whole shared configuration, provided
     /// that the change `reroutes`. Also returns whether any of the `changed` records applies to this sidecar.
-    async fn trial(&self, records: &[Record], changed: &HashSet<String>, reroutes: bool) -> (Value, bool) {
-        let Ok((base, _)) = self.reload.in_force().await else { return (Value::Null, true) };
+    async fn predict_effect(
+        &self,
+        records: &[Record],
+        changed: &HashSet<String>,
+        reroutes: bool,
+    ) -> (Value, bool) {
+        let Ok((base, _)) = self.reload.current().await else { return (Value::Null, true) };
         let running = self.state.running();
         let is_here = |one: &&SharedRecord| one.state != RecordState::Elsewhere;
         let keys = running.shared.records.iter().filter(is_here).map(|one| one.record.key());
         let concerned = keys.into_iter().any(|key| changed.contains(&key));
-        long_work(|| {
-            let then = base.overlay(records);
-            let is_here = |(record, standing): (&Record, &RecordStatus)| {
-                !matches!(standing, RecordStatus::Elsewhere) && changed.contains(&record.key())
+        run_blocking(|| {
+            let proposed = base.overlay(records);
+            let is_here = |(record, status): (&Record, &RecordStatus)| {
+                !matches!(status, RecordStatus::NotApplicable) && changed.contains(&record.key())
             };
-            let concerned = concerned || records.iter().zip(&then.standings).any(is_here);
-            let effect = reroutes.then(|| Effect::new(&running.bundle, &then.bundle, &self.state.recent));
+            let concerned = concerned || records.iter().zip(&proposed.statuses).any(is_here);
+            let effect = reroutes.then(|| Effect::new(&running.bundle, &proposed.bundle, &self.state.recent));
             (serde_json::to_value(effect).unwrap_or_default(), concerned)
         })
     }
 
     /// Lets all other reachable sidecars that use the store vote. Returns the `votes`, the number of sidecars that were
     /// `not_asked`, and for a change of routes the `effect` on requests, including those of this sidecar.
-    pub(crate) async fn ask_all(
+    pub(crate) async fn collect_votes(
         &self,
         view: Option<Arc<MembershipView>>,
         store: Option<&Store>,
@@ -141,13 +149,13 @@ impl Voter {
     ) -> Value {
         let reroutes = reroutes(changed.iter());
         let records: Vec<Record> =
-            entries.iter().filter_map(|(key, text)| Record::of_key(key, text.clone())).collect();
-        let own = self.trial(&records, &changed, reroutes);
-        let short = sent(&Ballot::short(&entries, &changed, reroutes));
-        let whole = sent(&Ballot::whole(&entries, &changed, reroutes));
+            entries.iter().filter_map(|(key, text)| Record::from_key(key, text.clone())).collect();
+        let own = self.predict_effect(&records, &changed, reroutes);
+        let short = encode(&Ballot::short(&entries, &changed, reroutes));
+        let full = encode(&Ballot::full(&entries, &changed, reroutes));
         let view = view.unwrap_or_default();
         let embedded = store.and_then(Store::embedded);
-        let mut others = if embedded.is_some() { others(&view) } else { Vec::new() };
+        let mut others = if embedded.is_some() { other_sidecars(&view) } else { Vec::new() };
         others.retain(|(_, facts)| facts.store.is_some());
         // Ask some instances of each service: what one instance rejects, the others usually reject, too.
         let mut seen: HashMap<Arc<str>, usize> = HashMap::new();
@@ -156,27 +164,27 @@ impl Voter {
             *count += 1;
             *count
         });
-        let not_asked = others.len().saturating_sub(MAX_ASKED);
-        others.truncate(MAX_ASKED);
-        let mut asking = JoinSet::new();
+        let not_asked = others.len().saturating_sub(MAX_QUERIED);
+        others.truncate(MAX_QUERIED);
+        let mut queries = JoinSet::new();
         for (id, facts) in others {
             let Some(store) = embedded.cloned() else { continue };
-            let (short, whole) = (short.clone(), whole.clone());
-            asking.spawn(async move {
-                let began = clock::now();
-                let (vote, reason, effect, concerned) = ask(&store, (id, &facts), (&short, &whole)).await;
-                let took = clock::now().since(began);
+            let (short, full) = (short.clone(), full.clone());
+            queries.spawn(async move {
+                let started = clock::now();
+                let (vote, reason, effect, concerned) = request_vote(&store, (id, &facts), (&short, &full)).await;
+                let took = clock::now().since(started);
                 tracing::debug!(node = &*facts.node, vote, ?took, "sidecar voted on a shared configuration change");
-                let told = json!({
+                let json = json!({
                     "node": &*facts.node, "service": &*facts.service, "vote": vote, "reason": reason, "concerned": concerned,
                 });
-                (told, effect)
+                (json, effect)
             });
         }
-        let ((own, concerned), answers) = tokio::join!(own, asking.join_all());
-        let (mut votes, effects): (Vec<Value>, Vec<Value>) = answers.into_iter().unzip();
+        let ((own, concerned), responses) = tokio::join!(own, queries.join_all());
+        let (mut votes, effects): (Vec<Value>, Vec<Value>) = responses.into_iter().unzip();
         votes.sort_by_key(|vote| vote["node"].as_str().unwrap_or_default().to_owned());
-        let mut total = Total::default();
+        let mut total = TotalEffect::default();
         effects.into_iter().chain([own]).for_each(|effect| total.add(effect));
         let effect = if reroutes { total.to_json() } else { Value::Null };
         let own = json!({ "node": &**self.state.running().bundle.node(), "concerned": concerned });
@@ -184,38 +192,39 @@ impl Voter {
     }
 }
 
-fn sent(ballot: &Ballot) -> Bytes {
+fn encode(ballot: &Ballot) -> Bytes {
     serde_json::to_vec(ballot).unwrap_or_default().into()
 }
 
-/// Asks one sidecar with the `short` ballot, or with the `whole` one if it does not have the other entries. Returns its
+/// Asks one sidecar with the `short` ballot, or with the `full` one if it does not have the other entries. Returns its
 /// vote, the reason, the effect at this sidecar, and whether the change affects it.
-async fn ask(
+async fn request_vote(
     store: &EmbeddedStore,
     (id, facts): (u64, &Facts),
-    (short, whole): (&Bytes, &Bytes),
+    (short, full): (&Bytes, &Bytes),
 ) -> (&'static str, Option<String>, Value, bool) {
-    let until = clock::now().after(LIMIT);
-    let ask = async |ballot: &Bytes| {
-        let answer = loop {
-            match store.ask_node(id, VOTE, ballot.clone(), until.since(clock::now())).await {
+    let deadline = clock::now().after(RPC_TIMEOUT);
+    let send = async |ballot: &Bytes| {
+        let response = loop {
+            match store.call_node(id, VOTE_METHOD, ballot.clone(), deadline.since(clock::now())).await {
                 // A sidecar that has just joined is usually verified within a second.
-                Err(NodeCallError::Unverified) if clock::now().after(VERIFICATION) < until => {
-                    tokio::time::sleep(VERIFICATION).await;
+                Err(NodeCallError::Unverified) if clock::now().after(VERIFY_RETRY_DELAY) < deadline => {
+                    tokio::time::sleep(VERIFY_RETRY_DELAY).await;
                 }
-                answer => break answer?,
+                response => break response?,
             }
         };
-        serde_json::from_slice::<Voted>(&answer).map_err(|error| NodeCallError::Failed(error.to_string()))
+        serde_json::from_slice::<VoteResponse>(&response)
+            .map_err(|error| NodeCallError::Failed(error.to_string()))
     };
     let takes_short = Feature::from_tags(&facts.tags).contains(&Feature::ShortBallots);
-    let mut heard = ask(if takes_short { short } else { whole }).await;
-    if takes_short && matches!(&heard, Ok(voted) if voted.lacks) {
-        heard = ask(whole).await;
+    let mut result = send(if takes_short { short } else { full }).await;
+    if takes_short && matches!(&result, Ok(response) if response.lacks) {
+        result = send(full).await;
     }
-    match heard {
-        Ok(Voted { against: None, effect, concerned, .. }) => ("yes", None, effect, concerned),
-        Ok(Voted { against, effect, concerned, .. }) => ("no", against, effect, concerned),
+    match result {
+        Ok(VoteResponse { against: None, effect, concerned, .. }) => ("yes", None, effect, concerned),
+        Ok(VoteResponse { against, effect, concerned, .. }) => ("no", against, effect, concerned),
         Err(NodeCallError::Unknown) => ("untold", None, Value::Null, false),
         // A member that this node has not verified may be verified by the servers, and would apply the change.
         Err(error @ (NodeCallError::Unverified | NodeCallError::Failed(_))) => {
@@ -241,28 +250,28 @@ struct Ballot {
 
 impl Ballot {
     /// Creates a ballot with all entries, for sidecars that do not know the others.
-    fn whole(entries: &[(String, Bytes)], changed: &HashSet<String>, effect: bool) -> Self {
+    fn full(entries: &[(String, Bytes)], changed: &HashSet<String>, effect: bool) -> Self {
         Self { entries: texts(entries.iter()), changed: changed.clone(), effect, others: None }
     }
 
     /// Creates a ballot with only the changes, for sidecars that have the rest.
     fn short(entries: &[(String, Bytes)], changed: &HashSet<String>, effect: bool) -> Self {
         let (new, others): (Vec<_>, Vec<_>) = entries.iter().partition(|(key, _)| changed.contains(key));
-        let others = mark(others.iter().map(|(key, text)| (key.clone(), text)).collect());
+        let others = hash_entries(others.iter().map(|(key, text)| (key.clone(), text)).collect());
         Self { entries: texts(new.into_iter()), changed: changed.clone(), effect, others: Some(others) }
     }
 
     /// The whole proposed configuration; `None` if the other entries differ from those in `own`.
     fn records(self, own: &SharedRecords) -> Option<Vec<Record>> {
         let mut records: Vec<Record> =
-            self.entries.into_iter().filter_map(|(key, text)| Record::of_key(&key, text.into())).collect();
+            self.entries.into_iter().filter_map(|(key, text)| Record::from_key(&key, text.into())).collect();
         if let Some(others) = self.others {
-            let stays = |record: &Record| !self.changed.contains(&record.key());
-            let kept: Vec<Record> = own.records().into_iter().filter(stays).collect();
-            if mark(kept.iter().map(|record| (record.key(), &record.text)).collect()) != others {
+            let is_unchanged = |record: &Record| !self.changed.contains(&record.key());
+            let unchanged: Vec<Record> = own.records().into_iter().filter(is_unchanged).collect();
+            if hash_entries(unchanged.iter().map(|record| (record.key(), &record.text)).collect()) != others {
                 return None;
             }
-            records.extend(kept);
+            records.extend(unchanged);
         }
         Some(records)
     }
@@ -273,7 +282,7 @@ fn texts<'e>(entries: impl Iterator<Item = &'e (String, Bytes)>) -> Vec<(String,
 }
 
 /// Hash of entries. It is not cryptographic: a node that forges one only misleads itself.
-fn mark(mut entries: Vec<(String, &Bytes)>) -> u64 {
+fn hash_entries(mut entries: Vec<(String, &Bytes)>) -> u64 {
     entries.sort_unstable_by(|one, other| one.0.cmp(&other.0));
     let mut hash = Xxh64::new(0);
     for part in entries.iter().flat_map(|(key, text)| [key.as_bytes(), text]) {
@@ -286,25 +295,25 @@ fn mark(mut entries: Vec<(String, &Bytes)>) -> u64 {
 /// Queue of votes.
 #[derive(Debug)]
 struct VoteQueue {
-    turn: Semaphore,
+    semaphore: Semaphore,
     /// Number of waiting and running calls of each node.
     waiting: Mutex<HashMap<u64, usize>>,
 }
 
 impl Default for VoteQueue {
     fn default() -> Self {
-        Self { turn: Semaphore::new(1), waiting: Mutex::default() }
+        Self { semaphore: Semaphore::new(1), waiting: Mutex::default() }
     }
 }
 
 /// The right to vote, until it is dropped.
-struct Turn<'l> {
-    _waiting: Waiting<'l>,
-    _turn: Option<SemaphorePermit<'l>>,
+struct VotePermit<'l> {
+    _slot: QueueSlot<'l>,
+    _permit: Option<SemaphorePermit<'l>>,
 }
 
-struct Waiting<'l> {
-    line: &'l VoteQueue,
+struct QueueSlot<'l> {
+    queue: &'l VoteQueue,
     node: u64,
 }
 
@@ -313,26 +322,26 @@ impl VoteQueue {
     ///
     /// # Errors
     /// If too many calls of the node are pending.
-    async fn turn(&self, node: u64) -> Result<Turn<'_>, Refusal> {
-        let waiting = self.wait(node)?;
-        Ok(Turn { _turn: self.turn.acquire().await.ok(), _waiting: waiting })
+    async fn acquire(&self, node: u64) -> Result<VotePermit<'_>, Refusal> {
+        let waiting = self.reserve(node)?;
+        Ok(VotePermit { _permit: self.semaphore.acquire().await.ok(), _slot: waiting })
     }
 
-    fn wait(&self, node: u64) -> Result<Waiting<'_>, Refusal> {
+    fn reserve(&self, node: u64) -> Result<QueueSlot<'_>, Refusal> {
         let mut waiting = self.waiting.lock().unwrap_or_else(PoisonError::into_inner);
         let count = waiting.entry(node).or_default();
         if *count >= MAX_WAITING {
-            let why = "it is asked about too many changes at once";
-            return Err(Refusal::new(StatusCode::TOO_MANY_REQUESTS, why));
+            let reason = "it is asked about too many changes at once";
+            return Err(Refusal::new(StatusCode::TOO_MANY_REQUESTS, reason));
         }
         *count += 1;
-        Ok(Waiting { line: self, node })
+        Ok(QueueSlot { queue: self, node })
     }
 }
 
-impl Drop for Waiting<'_> {
+impl Drop for QueueSlot<'_> {
     fn drop(&mut self) {
-        let mut waiting = self.line.waiting.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut waiting = self.queue.waiting.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(count) = waiting.get_mut(&self.node) {
             *count -= 1;
             if *count == 0 {
@@ -347,7 +356,7 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::{app::shared::Stored, store::core::key::Revision};
+    use crate::{app::shared::StoredRecord, store::core::key::Revision};
 
     fn entries(of: &[(&str, &str)]) -> Vec<(String, Bytes)> {
         of.iter().map(|(key, text)| ((*key).to_owned(), Bytes::copy_from_slice(text.as_bytes()))).collect()
@@ -355,35 +364,35 @@ mod tests {
 
     fn shared(of: &[(&str, &str)]) -> SharedRecords {
         let stored = |(key, text)| {
-            let record = Record::of_key(key, text).unwrap();
-            Stored { record, revision: Revision(1) }
+            let record = Record::from_key(key, text).unwrap();
+            StoredRecord { record, revision: Revision(1) }
         };
         let items = entries(of).iter().map(|(key, text)| stored((key.as_str(), text.clone()))).collect();
         SharedRecords { revision: Revision(1), items }
     }
 
     /// Keys and texts, as a sidecar with the shared configuration `own` reads the ballot.
-    fn heard(ballot: &Ballot, own: &SharedRecords) -> Option<Vec<String>> {
+    fn result(ballot: &Ballot, own: &SharedRecords) -> Option<Vec<String>> {
         let ballot: Ballot = serde_json::from_slice(&serde_json::to_vec(ballot).unwrap()).unwrap();
         let records = ballot.records(own)?;
         let text = |record: &Record| format!("{}={}", record.key(), String::from_utf8_lossy(&record.text));
-        let mut heard: Vec<String> = records.iter().map(text).collect();
-        heard.sort();
-        Some(heard)
+        let mut result: Vec<String> = records.iter().map(text).collect();
+        result.sort();
+        Some(result)
     }
 
     #[test]
     fn only_what_changes_is_sent_to_those_who_have_the_rest() {
         let own = [("routes/a", "1"), ("routes/gone", "2"), ("policies/p", "long long long")];
-        let then = entries(&[("policies/p", "long long long"), ("routes/a", "3"), ("routes/new", "4")]);
+        let proposed = entries(&[("policies/p", "long long long"), ("routes/a", "3"), ("routes/new", "4")]);
         let changed = ["routes/a", "routes/new", "routes/gone"].map(str::to_owned).into();
-        let short = Ballot::short(&then, &changed, false);
+        let short = Ballot::short(&proposed, &changed, false);
         assert!(!serde_json::to_string(&short).unwrap().contains("long"));
         let all = ["policies/p=long long long", "routes/a=3", "routes/new=4"];
-        assert_eq!(heard(&short, &shared(&own)).unwrap(), all);
+        assert_eq!(result(&short, &shared(&own)).unwrap(), all);
         // The shared configuration was changed meanwhile, or this sidecar is behind.
-        assert_eq!(heard(&short, &shared(&own[..2])), None);
-        assert_eq!(heard(&Ballot::whole(&then, &changed, false), &shared(&[])).unwrap(), all);
+        assert_eq!(result(&short, &shared(&own[..2])), None);
+        assert_eq!(result(&Ballot::full(&proposed, &changed, false), &shared(&[])).unwrap(), all);
     }
 
     #[test]
@@ -396,15 +405,15 @@ mod tests {
 
     #[tokio::test]
     async fn one_vote_is_made_at_a_time_and_nobody_takes_all_places() {
-        let line = VoteQueue::default();
-        let first = line.turn(1).await.ok().unwrap();
-        let more: Vec<_> = (1..MAX_WAITING).map(|_| line.wait(1).ok().unwrap()).collect();
-        assert!(line.turn(1).await.is_err_and(|refusal| refusal.status == StatusCode::TOO_MANY_REQUESTS));
-        let mut other = Box::pin(line.turn(2));
+        let queue = VoteQueue::default();
+        let first = queue.acquire(1).await.ok().unwrap();
+        let more: Vec<_> = (1..MAX_WAITING).map(|_| queue.reserve(1).ok().unwrap()).collect();
+        assert!(queue.acquire(1).await.is_err_and(|refusal| refusal.status == StatusCode::TOO_MANY_REQUESTS));
+        let mut other = Box::pin(queue.acquire(2));
         assert!(futures_util::poll!(&mut other).is_pending());
         drop(first);
-        assert!(other.await.is_ok() && line.wait(1).is_ok());
+        assert!(other.await.is_ok() && queue.reserve(1).is_ok());
         drop(more);
-        assert!(line.waiting.lock().unwrap().is_empty());
+        assert!(queue.waiting.lock().unwrap().is_empty());
     }
 }

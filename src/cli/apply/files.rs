@@ -10,12 +10,12 @@ use serde_json::{Map, Value};
 use super::ApplyArgs;
 use crate::{
     cli::{
-        admin::lines,
+        admin::printable_lines,
         exit,
         failure::{Failure, context},
         shared::read,
     },
-    config::{Document, document_in},
+    config::{Document, parse_document},
 };
 
 /// Entries and rollout settings of all files.
@@ -28,48 +28,49 @@ pub(super) struct DesiredState {
 }
 
 /// Reads all files.
-pub(super) fn wanted(args: &ApplyArgs) -> Result<DesiredState, Failure> {
-    let invalid = |why: String| Failure::new(exit::INVALID, lines(&why).trim_end());
-    let mut wanted = DesiredState::default();
-    for place in &args.file {
-        let files = if place == "-" { Ok(vec![place.into()]) } else { files(Path::new(place)) };
-        let files = files.map_err(context(format!("cannot read {place}")))?;
+pub(super) fn read_desired(args: &ApplyArgs) -> Result<DesiredState, Failure> {
+    let invalid = |reason: String| Failure::new(exit::INVALID, printable_lines(&reason).trim_end());
+    let mut desired = DesiredState::default();
+    for source in &args.file {
+        let files = if source == "-" { Ok(vec![source.into()]) } else { list_files(Path::new(source)) };
+        let files = files.map_err(context(format!("cannot read {source}")))?;
         if files.is_empty() && !args.allow_empty {
-            return Err(context(format!("cannot read {place}"))(
+            return Err(context(format!("cannot read {source}"))(
                 "the directory has no .yaml, .yml or .json file",
             ));
         }
         for file in files {
             let name = file.display().to_string();
             let text = read(&name)?;
-            let document = document_in(if name == "-" { "<stdin>" } else { &name }, &text);
+            let document = parse_document(if name == "-" { "<stdin>" } else { &name }, &text);
             let Document { records, rollout } = document.map_err(invalid)?;
-            if !rollout.is_null() && !std::mem::replace(&mut wanted.rollout, rollout).is_null() {
+            if !rollout.is_null() && !std::mem::replace(&mut desired.rollout, rollout).is_null() {
                 return Err(invalid(format!("{name}: duplicate `rollout`")));
             }
             for record in records {
                 let key = record.key();
                 let text = String::from_utf8_lossy(&record.text).into_owned();
-                if wanted.entries.insert(key.clone(), text.into()).is_some() {
+                if desired.entries.insert(key.clone(), text.into()).is_some() {
                     return Err(invalid(format!("{name}: duplicate entry `{key}`")));
                 }
             }
         }
     }
-    Ok(wanted)
+    Ok(desired)
 }
 
 /// Returns the file itself, or the documents in the directory.
-fn files(place: &Path) -> io::Result<Vec<PathBuf>> {
-    if !fs::metadata(place)?.is_dir() {
-        return Ok(vec![place.to_owned()]);
+fn list_files(source: &Path) -> io::Result<Vec<PathBuf>> {
+    if !fs::metadata(source)?.is_dir() {
+        return Ok(vec![source.to_owned()]);
     }
     let mut files = Vec::new();
-    for file in fs::read_dir(place)? {
+    for file in fs::read_dir(source)? {
         let path = file?.path();
         let is_hidden = path.file_name().is_some_and(|name| name.to_string_lossy().starts_with('.'));
-        let is_document =
-            path.extension().is_some_and(|end| ["yaml", "yml", "json"].iter().any(|one| end == *one));
+        let is_document = path
+            .extension()
+            .is_some_and(|extension| ["yaml", "yml", "json"].iter().any(|one| extension == *one));
         if is_document && !is_hidden && !path.is_dir() {
             files.push(path);
         }

@@ -10,9 +10,9 @@ use tokio::{
 };
 
 use super::{
-    ApplyArgs, ask,
-    files::{DesiredState, wanted},
-    print_result,
+    ApplyArgs,
+    files::{DesiredState, read_desired},
+    print_result, send_apply,
 };
 use crate::cli::{
     admin::AdminError,
@@ -23,9 +23,9 @@ use crate::cli::{
 };
 
 /// Files are used after two reads with the same content: a partly written document can be valid.
-const SETTLED: Duration = Duration::from_secs(1);
+const SETTLE_DELAY: Duration = Duration::from_secs(1);
 /// Maximum number of rounds to wait after a rejected change.
-const LONGEST_REST: u32 = 15;
+const MAX_BACKOFF_ROUNDS: u32 = 15;
 
 /// Content of the files, and the revision of each shared entry.
 type WatchedInputs = (DesiredState, Value);
@@ -34,15 +34,15 @@ type WatchedInputs = (DesiredState, Value);
 #[derive(Default)]
 struct WatchState {
     /// Result of the last read.
-    read: Option<Result<DesiredState, String>>,
+    last_read: Option<Result<DesiredState, String>>,
     /// State of the last round without an error. Nothing is done while it stays the same.
-    kept: Option<WatchedInputs>,
+    last_applied: Option<WatchedInputs>,
     /// Last state that was rejected, and the number of rejections.
-    refused: Option<(WatchedInputs, u32)>,
+    rejected: Option<(WatchedInputs, u32)>,
     /// Rounds until the next retry.
-    rest: u32,
+    backoff_rounds: u32,
     /// Last error that was printed.
-    told: Option<String>,
+    last_error: Option<String>,
 }
 
 /// Runs until a signal arrives.
@@ -50,27 +50,28 @@ pub(super) fn watch(args: &ApplyArgs) -> Result<(), Failure> {
     if args.file.iter().any(|file| file == "-") {
         return Err(Failure::new(exit::USAGE, "standard input cannot be watched"));
     }
-    let (runtime, [mut terminate, mut interrupt]) = listen().map_err(context("cannot listen for signals"))?;
-    let mut keeper = WatchState::default();
+    let (runtime, [mut terminate, mut interrupt]) =
+        listen_for_signals().map_err(context("cannot listen for signals"))?;
+    let mut state = WatchState::default();
     loop {
-        let pause = match keeper.read(read(args)) {
+        let pause = match state.read(read(args)) {
             Some(read) => {
-                let came = read.and_then(|wanted| keeper.keep(args, wanted));
-                if let Some(news) = keeper.news(came.err()) {
-                    note(news);
+                let result = read.and_then(|desired| state.reconcile(args, desired));
+                if let Some(message) = state.status_message(result.err()) {
+                    note(message);
                 }
                 args.every
             }
-            None => SETTLED.min(args.every),
+            None => SETTLE_DELAY.min(args.every),
         };
-        let is_over = runtime.block_on(async {
+        let is_signalled = runtime.block_on(async {
             tokio::select! {
                 _ = terminate.recv() => true,
                 _ = interrupt.recv() => true,
                 () = tokio::time::sleep(pause) => false,
             }
         });
-        if is_over {
+        if is_signalled {
             return Ok(());
         }
     }
@@ -78,45 +79,45 @@ pub(super) fn watch(args: &ApplyArgs) -> Result<(), Failure> {
 
 /// Reads the files; the error is the text for standard error.
 fn read(args: &ApplyArgs) -> Result<DesiredState, String> {
-    let wanted = wanted(args).map_err(|failure| failure.text)?;
-    if wanted.entries.is_empty() && !args.allow_empty {
+    let desired = read_desired(args).map_err(|failure| failure.text)?;
+    if desired.entries.is_empty() && !args.allow_empty {
         let error = "the files have no entries; to remove all applied entries, add --allow-empty";
         return Err(format!("error: {error}"));
     }
-    Ok(wanted)
+    Ok(desired)
 }
 
 impl WatchState {
     /// Returns the content of the files if it is the same as in the last read.
     fn read(&mut self, read: Result<DesiredState, String>) -> Option<Result<DesiredState, String>> {
-        let is_settled = self.read.as_ref() == Some(&read);
-        self.read = Some(read.clone());
+        let is_settled = self.last_read.as_ref() == Some(&read);
+        self.last_read = Some(read.clone());
         is_settled.then_some(read)
     }
 
-    /// Applies `wanted` if the files or the shared configuration have changed.
-    fn keep(&mut self, args: &ApplyArgs, wanted: DesiredState) -> Result<(), String> {
+    /// Applies `desired` if the files or the shared configuration have changed.
+    fn reconcile(&mut self, args: &ApplyArgs, desired: DesiredState) -> Result<(), String> {
         let shared = args.admin.get("/v1/state").map_err(|error| format!("error: {error}"))?;
         let items = elements(&shared["items"]).iter();
         let revisions = items.map(|item| Value::from(vec![item["key"].clone(), item["revision"].clone()]));
-        let seen = (wanted, revisions.collect());
-        if self.kept.as_ref() == Some(&seen) {
+        let inputs = (desired, revisions.collect());
+        if self.last_applied.as_ref() == Some(&inputs) {
             return Ok(());
         }
-        if self.rests(&seen) {
-            return self.told.clone().map_or(Ok(()), Err);
+        if self.is_backing_off(&inputs) {
+            return self.last_error.clone().map_or(Ok(()), Err);
         }
-        match ask(args, &seen.0) {
-            Ok(told) => {
-                if !elements(&told["items"]).is_empty() {
-                    print_result(args, told);
+        match send_apply(args, &inputs.0) {
+            Ok(response) => {
+                if !elements(&response["items"]).is_empty() {
+                    print_result(args, response);
                 }
-                (self.kept, self.refused) = (Some(seen), None);
+                (self.last_applied, self.rejected) = (Some(inputs), None);
                 Ok(())
             }
             Err(error) => {
-                if matches!(error, AdminError::Invalid(_) | AdminError::Refused(400..=499, _)) {
-                    self.refuse(seen);
+                if matches!(error, AdminError::Invalid(_) | AdminError::Rejected(400..=499, _)) {
+                    self.record_rejection(inputs);
                 }
                 Err(format!("error: {error}"))
             }
@@ -124,39 +125,40 @@ impl WatchState {
     }
 
     /// Returns whether to skip a state that was recently rejected: each attempt queries all sidecars.
-    fn rests(&mut self, seen: &WatchedInputs) -> bool {
-        let is_same = self.refused.as_ref().is_some_and(|(refused, _)| refused == seen);
-        let rests = is_same && self.rest > 0;
-        self.rest = self.rest.saturating_sub(1);
-        rests
+    fn is_backing_off(&mut self, inputs: &WatchedInputs) -> bool {
+        let is_same = self.rejected.as_ref().is_some_and(|(rejected, _)| rejected == inputs);
+        let is_backing_off = is_same && self.backoff_rounds > 0;
+        self.backoff_rounds = self.backoff_rounds.saturating_sub(1);
+        is_backing_off
     }
 
-    fn refuse(&mut self, seen: WatchedInputs) {
-        let times = self.refused.take().filter(|(refused, _)| *refused == seen).map_or(0, |(_, times)| times);
-        self.rest = ((1 << times.min(8)) - 1).min(LONGEST_REST);
-        self.refused = Some((seen, times + 1));
+    fn record_rejection(&mut self, inputs: WatchedInputs) {
+        let count =
+            self.rejected.take().filter(|(rejected, _)| *rejected == inputs).map_or(0, |(_, count)| count);
+        self.backoff_rounds = ((1 << count.min(8)) - 1).min(MAX_BACKOFF_ROUNDS);
+        self.rejected = Some((inputs, count + 1));
     }
 
     /// Returns the message to print after a round: each error once, and the recovery.
-    fn news(&mut self, wrong: Option<String>) -> Option<String> {
-        let news = match (&wrong, &self.told) {
-            (Some(why), told) if told.as_ref() != Some(why) => {
-                Some(format!("{why}\nnothing changed; retrying"))
+    fn status_message(&mut self, error: Option<String>) -> Option<String> {
+        let message = match (&error, &self.last_error) {
+            (Some(reason), last_error) if last_error.as_ref() != Some(reason) => {
+                Some(format!("{reason}\nnothing changed; retrying"))
             }
             (None, Some(_)) => Some("recovered: the shared configuration matches the files".to_owned()),
             (Some(_) | None, _) => None,
         };
-        self.told = wrong;
-        news
+        self.last_error = error;
+        message
     }
 }
 
 /// Listens for SIGTERM and SIGINT; the runtime receives them.
-fn listen() -> io::Result<(Runtime, [Signal; 2])> {
+fn listen_for_signals() -> io::Result<(Runtime, [Signal; 2])> {
     let runtime = Builder::new_current_thread().enable_all().build()?;
-    let within = runtime.enter();
+    let guard = runtime.enter();
     let signals = [signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?];
-    drop(within);
+    drop(guard);
     Ok((runtime, signals))
 }
 
@@ -173,8 +175,8 @@ mod tests {
 
     #[test]
     fn files_count_when_they_were_read_twice() {
-        let mut keeper = WatchState::default();
-        let mut counts = |read: Result<DesiredState, String>| keeper.read(read).is_some();
+        let mut state = WatchState::default();
+        let mut counts = |read: Result<DesiredState, String>| state.read(read).is_some();
         assert_eq!([counts(files("1")), counts(files("1")), counts(files("1"))], [false, true, true]);
         assert_eq!([counts(files("2")), counts(files("3")), counts(files("3"))], [false, false, true]);
         let torn = || Err("torn".to_owned());
@@ -186,19 +188,19 @@ mod tests {
 
     #[test]
     fn a_mistake_is_told_once_and_so_is_its_end() {
-        let mut keeper = WatchState::default();
-        let mut is_news = |wrong: Option<&str>| keeper.news(wrong.map(str::to_owned)).is_some();
+        let mut state = WatchState::default();
+        let mut is_news = |error: Option<&str>| state.status_message(error.map(str::to_owned)).is_some();
         let rounds = [None, Some("a"), Some("a"), Some("b"), Some("b"), None, None, Some("a")];
         assert_eq!(rounds.map(&mut is_news), [false, true, false, true, false, true, false, true]);
     }
 
     #[test]
     fn what_was_refused_rests_longer_each_time_until_it_is_another() {
-        let mut keeper = WatchState::default();
-        let seen = |revision: u64| (files("1").unwrap(), json!([["routes/a", revision]]));
+        let mut state = WatchState::default();
+        let inputs = |revision: u64| (files("1").unwrap(), json!([["routes/a", revision]]));
         let mut rounds = |revision: u64| {
-            let rested = (0..100).take_while(|_| keeper.rests(&seen(revision))).count();
-            keeper.refuse(seen(revision));
+            let rested = (0..100).take_while(|_| state.is_backing_off(&inputs(revision))).count();
+            state.record_rejection(inputs(revision));
             rested
         };
         assert_eq!([0; 8].map(|_| rounds(1)), [0, 0, 1, 3, 7, 15, 15, 15]);

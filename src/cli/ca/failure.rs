@@ -9,7 +9,7 @@ impl From<CaError> for Failure {
     fn from(error: CaError) -> Self {
         let (code, hint) = classify(&error);
         let details = match &error {
-            CaError::InTheWay(leaves) | CaError::Unaware(leaves) => listed(leaves),
+            CaError::OldRootInUse(leaves) | CaError::NewRootNotFetched(leaves) => format_leaves(leaves),
             _ => String::new(),
         };
         // The alternate form has the causes.
@@ -18,7 +18,7 @@ impl From<CaError> for Failure {
 }
 
 /// Describes the certificates, each on an indented line, up to [`MAX_LISTED`].
-pub(super) fn listed(leaves: &[Leaf]) -> String {
+pub(super) fn format_leaves(leaves: &[Leaf]) -> String {
     let line = |leaf: &Leaf| {
         let node = leaf.node.as_ref().map_or("-", NodeName::as_str);
         format!("\n  {} {node} {} until {}", leaf.identity, leaf.serial, leaf.not_after)
@@ -55,16 +55,18 @@ fn classify(error: &CaError) -> (u8, Option<&'static str>) {
         CaError::OtherAuthority(_) => {
             (exit::CONFLICT, "if the other CA is permanently lost, run `outrigger kv rm outrigger/authority`")
         }
-        CaError::InTheWay(_) => (
+        CaError::OldRootInUse(_) => (
             exit::CONFLICT,
             "reissue these certificates, wait until they expire, or use --force: they are then rejected",
         ),
-        CaError::Unaware(_) => (
+        CaError::NewRootNotFetched(_) => (
             exit::CONFLICT,
             "wait until the sidecars have fetched the bundle, reissue their certificates, or use --force if they \
              have the bundle from another source",
         ),
-        CaError::NotOurs { .. } => (exit::CONFLICT, "choose another directory with --out, or use --force"),
+        CaError::ForeignCertificate { .. } => {
+            (exit::CONFLICT, "choose another directory with --out, or use --force")
+        }
         CaError::Damaged { .. } => (exit::FAILED, "restore a backup of the whole directory"),
         CaError::OtherVersion { .. } => {
             (exit::FAILED, "use the version that wrote the directory, or a later one")
@@ -74,11 +76,11 @@ fn classify(error: &CaError) -> (u8, Option<&'static str>) {
         CaError::Exists(_) | CaError::NotEmpty(_) | CaError::Busy(_) => return (exit::CONFLICT, None),
         CaError::Lifetime { .. } => return (exit::USAGE, None),
         CaError::File { .. }
-        | CaError::KeyText { .. }
-        | CaError::Foreign { .. }
+        | CaError::InvalidKey { .. }
+        | CaError::ForeignIdentity { .. }
         | CaError::Request(_)
         | CaError::Full { .. }
-        | CaError::Make { .. }
+        | CaError::Generate { .. }
         | CaError::RandomError
         | CaError::Encrypt => return (exit::FAILED, None),
     };

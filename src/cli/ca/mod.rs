@@ -11,11 +11,11 @@ use std::{
     time::Duration,
 };
 
-pub(super) use self::status::left;
+pub(super) use self::status::format_remaining;
 use super::{
     exit,
     failure::{Failure, context},
-    input::file_or_stdin,
+    input::read_file_or_stdin,
     output::print_text,
 };
 use crate::{
@@ -100,7 +100,7 @@ pub(super) struct InitArgs {
 
 /// Subject and lifetime of a certificate.
 #[derive(clap::Args, Debug)]
-struct OrderArgs {
+struct CertificateArgs {
     /// Name of the service
     service: String,
     /// Instance of the service; a later certificate for the same instance replaces this one
@@ -116,7 +116,7 @@ pub(super) struct IssueArgs {
     #[command(flatten)]
     place: CaLocation,
     #[command(flatten)]
-    order: OrderArgs,
+    order: CertificateArgs,
     /// Output directory for tls.crt, tls.key, ca.crt and crl.pem
     #[arg(long, value_name = "DIR")]
     out: PathBuf,
@@ -130,7 +130,7 @@ pub(super) struct SignArgs {
     #[command(flatten)]
     place: CaLocation,
     #[command(flatten)]
-    order: OrderArgs,
+    order: CertificateArgs,
     /// Certificate signing request in PEM; `-` reads standard input
     #[arg(long, value_name = "FILE")]
     csr: PathBuf,
@@ -183,10 +183,10 @@ pub(super) fn ca(command: &CaCommand) -> Result<(), Failure> {
 }
 
 fn init(args: &InitArgs) -> Result<String, Failure> {
-    let place = &args.place;
+    let location = &args.place;
     // Checked first, so that no useless key is created.
-    if Authority::is_in(&place.dir) {
-        return Err(CaError::Exists(place.dir.clone()).into());
+    if Authority::exists_in(&location.dir) {
+        return Err(CaError::Exists(location.dir.clone()).into());
     }
     let params = Params {
         trust_domain: args.trust_domain.clone(),
@@ -194,28 +194,28 @@ fn init(args: &InitArgs) -> Result<String, Failure> {
         root_ttl: args.root_ttl,
         crl_ttl: args.crl_ttl,
     };
-    let (key, origin) = match place.key_file() {
+    let (key, origin) = match location.key_file() {
         Some(file) if !file.exists() => {
             let key = MasterKey::random()?;
             key.write(&file)?;
             (key, format!("new, in {}", file.display()))
         }
         Some(file) => (MasterKey::read(&file)?, format!("from {}", file.display())),
-        None => (place.key()?, format!("from {KEY_VARIABLE}")),
+        None => (location.key()?, format!("from {KEY_VARIABLE}")),
     };
     let now = rt::clock::wall();
-    let status = Authority::init(&place.dir, &key, &params, now)?.status(now)?;
+    let status = Authority::init(&location.dir, &key, &params, now)?.status(now)?;
     Ok(format!(
         "created a certificate authority for {} in {}\n{}key      {origin}\n\
          Back up the key separately from the directory: without it the certificate authority is lost.\n",
         args.trust_domain,
-        place.dir.display(),
-        roots(&status)
+        location.dir.display(),
+        format_roots(&status)
     ))
 }
 
 /// Describes the roots of a new or restored CA.
-fn roots(status: &Status) -> String {
+fn format_roots(status: &Status) -> String {
     let root = |root: &RootStatus| {
         let (generation, end, fingerprint) = (root.generation, root.not_after, root.fingerprint);
         format!("root {generation}   until {end}\n         sha256 {fingerprint}\n")
@@ -225,12 +225,12 @@ fn roots(status: &Status) -> String {
 
 fn issue(args: &IssueArgs) -> Result<String, Failure> {
     let authority = args.place.open()?;
-    let order = args.order.order(&authority)?;
+    let spec = args.order.to_spec(&authority)?;
     let now = rt::clock::wall();
     if !args.force {
-        check_output(&args.out, &order.identity, now)?;
+        check_output(&args.out, &spec.identity, now)?;
     }
-    let issued = authority.issue(&order, now)?;
+    let issued = authority.issue(&spec, now)?;
     issued.write(&args.out)?;
     let leaf = &issued.signed.leaf;
     Ok(format!(
@@ -242,7 +242,7 @@ fn issue(args: &IssueArgs) -> Result<String, Failure> {
         leaf.identity,
         leaf.not_after,
         args.out.display(),
-        left(leaf.not_after, now.into())
+        format_remaining(leaf.not_after, now.into())
     ))
 }
 
@@ -251,8 +251,8 @@ fn sign(args: &SignArgs) -> Result<String, Failure> {
     let request = decode_text(&request)
         .map_err(|_| Failure::failed(format!("{} is not in PEM format", args.csr.display())))?;
     let authority = args.place.open()?;
-    let order = args.order.order(&authority)?;
-    Ok(authority.sign(&request, &order, rt::clock::wall())?.certificate)
+    let spec = args.order.to_spec(&authority)?;
+    Ok(authority.sign(&request, &spec, rt::clock::wall())?.certificate)
 }
 
 fn revoke(args: &RevokeArgs) -> Result<String, Failure> {
@@ -297,9 +297,10 @@ fn serial_of(file: &Path) -> Result<Serial, Failure> {
     })
 }
 
-/// Reads a file or standard input, up to [`inspect::MAX_FILE`] bytes.
+/// Reads a file or standard input, up to [`inspect::MAX_FILE_BYTES`] bytes.
 fn read(file: &Path) -> Result<Vec<u8>, Failure> {
-    file_or_stdin(file, inspect::MAX_FILE).map_err(context(format!("cannot read {}", file.display())))
+    read_file_or_stdin(file, inspect::MAX_FILE_BYTES)
+        .map_err(context(format!("cannot read {}", file.display())))
 }
 
 impl PublicArgs {
@@ -343,8 +344,8 @@ impl CaLocation {
     }
 }
 
-impl OrderArgs {
-    fn order(&self, authority: &Authority) -> Result<CertificateSpec, Failure> {
+impl CertificateArgs {
+    fn to_spec(&self, authority: &Authority) -> Result<CertificateSpec, Failure> {
         let identity = identity(authority, &self.service)?;
         Ok(CertificateSpec { identity, node: self.node.clone(), ttl: self.ttl })
     }

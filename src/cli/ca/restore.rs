@@ -2,12 +2,12 @@
 
 use std::{fs::File, path::PathBuf};
 
-use super::{CaLocation, exit, roots};
+use super::{CaLocation, exit, format_roots};
 use crate::{
     cli::{
         admin::{AdminArgs, AdminError},
         failure::{Failure, context},
-        input::bounded,
+        input::read_bounded,
     },
     identity::ca::{Authority, COPY_KEY, CaError, Restored},
     rt,
@@ -35,19 +35,19 @@ pub(in crate::cli) struct RestoreArgs {
 }
 
 pub(super) fn restore(args: &RestoreArgs) -> Result<String, Failure> {
-    let place = &args.place;
-    if Authority::is_in(&place.dir) {
-        return Err(CaError::Exists(place.dir.clone()).into());
+    let location = &args.place;
+    if Authority::exists_in(&location.dir) {
+        return Err(CaError::Exists(location.dir.clone()).into());
     }
-    let key = place.key()?;
+    let key = location.key()?;
     let copy = match &args.copy {
         Some(file) => File::open(file)
-            .and_then(|open| bounded(open, MAX_COPY))
+            .and_then(|open| read_bounded(open, MAX_COPY))
             .map_err(context(format!("cannot read {}", file.display())))?,
-        None => ask(&args.admin)?,
+        None => fetch_copy(&args.admin)?,
     };
     let now = rt::clock::wall();
-    let Restored { authority, made_at } = Authority::restore(&place.dir, &key, &copy, now)?;
+    let Restored { authority, made_at } = Authority::restore(&location.dir, &key, &copy, now)?;
     let status = authority.status(now)?;
     Ok(format!(
         "restored the certificate authority for {} in {}\n{}\
@@ -55,15 +55,15 @@ pub(super) fn restore(args: &RestoreArgs) -> Result<String, Failure> {
          Set `mtls.ca.authority` to this directory on one sidecar with access to the store, and `mtls.ca.servers` to its\n\
          address on the others. Certificates issued or revoked after {made_at} are not in this copy.\n",
         status.trust_domain,
-        place.dir.display(),
-        roots(&status),
+        location.dir.display(),
+        format_roots(&status),
         status.leaves.len()
     ))
 }
 
-fn ask(admin: &AdminArgs) -> Result<Vec<u8>, Failure> {
+fn fetch_copy(admin: &AdminArgs) -> Result<Vec<u8>, Failure> {
     let found = admin.get(&format!("/v1/kv?key={COPY_KEY}&level=strong")).map_err(|error| match error {
-        AdminError::Refused(404, _) => Failure::new(
+        AdminError::Rejected(404, _) => Failure::new(
             exit::NOT_FOUND,
             format!("the store has no copy of a certificate authority ({COPY_KEY})"),
         ),

@@ -1,6 +1,6 @@
 //! `outrigger ca rotate`: shows the next step of a root rotation, and takes it with `--yes`.
 
-use super::{CaLocation, failure::listed};
+use super::{CaLocation, failure::format_leaves};
 use crate::{
     cli::failure::Failure,
     identity::ca::{Force, Leaf, Rotation, RotationStep},
@@ -24,12 +24,12 @@ pub(super) fn rotate(args: &RotateArgs) -> Result<String, Failure> {
     let force = if args.force { Force::Yes } else { Force::No };
     let now = rt::clock::wall();
     if !args.yes {
-        return Ok(plan(&authority.rotation(now)?, force));
+        return Ok(format_plan(&authority.rotation(now)?, force));
     }
-    Ok(done(&authority.rotate(force, now)?))
+    Ok(format_result(&authority.rotate(force, now)?))
 }
 
-fn plan(rotation: &Rotation, force: Force) -> String {
+fn format_plan(rotation: &Rotation, force: Force) -> String {
     let Rotation { old, new, .. } = rotation;
     let mut text = match rotation.step {
         RotationStep::Trust => format!(
@@ -47,16 +47,16 @@ fn plan(rotation: &Rotation, force: Force) -> String {
     };
     let mut list = |leaves: &[Leaf], what: String| {
         if !leaves.is_empty() {
-            text.push_str(&format!("{} {what}:{}\n", leaves.len(), listed(leaves)));
+            text.push_str(&format!("{} {what}:{}\n", leaves.len(), format_leaves(leaves)));
         }
     };
     list(
-        &rotation.unaware,
+        &rotation.without_new_root,
         format!("certificate(s) were issued without root {new} in the bundle; their owners may not trust it"),
     );
     if rotation.step == RotationStep::Drop {
         list(
-            &rotation.in_the_way,
+            &rotation.on_old_root,
             format!("certificate(s) of root {old} have not been reissued with root {new}"),
         );
     }
@@ -64,19 +64,19 @@ fn plan(rotation: &Rotation, force: Force) -> String {
         let tokens = rotation.stale_tokens;
         text.push_str(&format!("{tokens} join token(s) pin only root {old}: create new ones\n"));
     }
-    let is_in_the_way = match rotation.step {
+    let is_blocked = match rotation.step {
         RotationStep::Trust => false,
-        RotationStep::Reissue => !rotation.unaware.is_empty(),
-        RotationStep::Drop => !rotation.in_the_way.is_empty(),
+        RotationStep::Reissue => !rotation.without_new_root.is_empty(),
+        RotationStep::Drop => !rotation.on_old_root.is_empty(),
     };
-    text + if is_in_the_way && force == Force::No {
+    text + if is_blocked && force == Force::No {
         "This step is refused until the list is empty, unless --force is used.\n"
     } else {
         "Nothing was changed. Take the step with --yes.\n"
     }
 }
 
-fn done(rotation: &Rotation) -> String {
+fn format_result(rotation: &Rotation) -> String {
     let Rotation { old, new, .. } = rotation;
     match rotation.step {
         RotationStep::Trust => format!(

@@ -23,7 +23,7 @@ pub(in crate::cli) struct StatusArgs {
 pub(super) fn status(args: &StatusArgs) -> Result<String, Failure> {
     let now = rt::clock::wall();
     let status = args.place.open()?.status(now)?;
-    for path in &status.stale_copies {
+    for path in &status.stale_exports {
         let path = path.display();
         note(format!(
             "warning: {path} differs from the data of the certificate authority; the next change rewrites it"
@@ -58,7 +58,7 @@ fn to_json(status: &Status) -> Value {
         "usable_tokens": status.usable_tokens,
         "copy": status.copy.map(|copy| json!({
             "number": copy.last.to_string(),
-            "kept": copy.is_kept,
+            "kept": copy.is_stored,
             "current": copy.is_current,
             "superseded_by": copy.superseded_by.map(|by| by.to_string()),
         })),
@@ -89,7 +89,8 @@ fn text(status: &Status, now: Stamp) -> String {
     line("trust domain", status.trust_domain.to_string());
     line("rotation", status.phase.as_str().to_owned());
     for root in &status.roots {
-        let (role, left) = (if root.is_signing { "signs" } else { "trusted" }, left(root.not_after, now));
+        let (role, left) =
+            (if root.is_signing { "signs" } else { "trusted" }, format_remaining(root.not_after, now));
         let state = format!("{role}, {} live certificate(s), until {}", root.live_leaves, root.not_after);
         line(&format!("root {}", root.generation), format!("{state} ({left})"));
         line("", format!("sha256 {}", root.fingerprint));
@@ -105,7 +106,7 @@ fn text(status: &Status, now: Stamp) -> String {
         let node = leaf.node.as_ref().map_or("-", NodeName::as_str);
         let end = match leaf.revoked {
             Some(revocation) => format!("REVOKED at {} ({})", revocation.at, revocation.reason),
-            None => left(leaf.not_after, now),
+            None => format_remaining(leaf.not_after, now),
         };
         let _ = writeln!(text, "  {} {} {node} root {}, {end}", leaf.serial, leaf.identity, leaf.root);
     }
@@ -114,19 +115,19 @@ fn text(status: &Status, now: Stamp) -> String {
 
 fn describe_copy(copy: CopyStatus) -> String {
     let last = copy.last;
-    let kept = format!("{last} is in the store of the mesh");
-    match (copy.superseded_by, copy.is_kept, copy.is_current) {
+    let stored = format!("{last} is in the store of the mesh");
+    match (copy.superseded_by, copy.is_stored, copy.is_current) {
         (Some(by), ..) => {
             format!("SUPERSEDED by copy {by}: the CA runs from another directory; this one no longer signs")
         }
-        (None, true, true) => kept + " and up to date",
-        (None, true, false) => kept + ", but OUTDATED: the certificate authority has changed",
+        (None, true, true) => stored + " and up to date",
+        (None, true, false) => stored + ", but OUTDATED: the certificate authority has changed",
         (None, false, _) => format!("{last} is NOT CONFIRMED in the store of the mesh yet"),
     }
 }
 
 /// Formats the remaining time to the minute: `3h 20m left`.
-pub(in crate::cli) fn left(end: Stamp, now: Stamp) -> String {
+pub(in crate::cli) fn format_remaining(end: Stamp, now: Stamp) -> String {
     if end <= now {
         return "EXPIRED".to_owned();
     }

@@ -54,8 +54,10 @@ pub(super) fn token(command: &TokenCommand) -> Result<String, Failure> {
                 let _ = authority.remove_token(token.id, rt::clock::wall());
             })?;
             let Token { id, identity, expires_at, .. } = token;
-            let place = out.told();
-            note(format!("token {id} for one certificate of {identity}, valid until {expires_at}{place}"));
+            let destination = out.location_suffix();
+            note(format!(
+                "token {id} for one certificate of {identity}, valid until {expires_at}{destination}"
+            ));
             Ok(printed)
         }
         TokenCommand::Ls { place, output } => {

@@ -7,7 +7,7 @@ use super::{
     networks::Family,
     rules::RedirectRules,
     sockets::Sockets,
-    tools::{FirewallBackend, Flavor, Tool, ToolError, places},
+    tools::{FirewallBackend, Flavor, Tool, ToolError, backends},
 };
 
 /// IPv6 addresses of this machine; the file does not exist if the kernel has no IPv6.
@@ -30,15 +30,15 @@ pub(super) struct ChangeSummary {
     /// IP versions that are redirected now.
     pub(super) families: Vec<Family>,
     /// Whether the removed rules redirected connections.
-    pub(super) was_there: bool,
+    pub(super) was_redirecting: bool,
     /// Reason why IPv6 is not redirected although it was requested if possible.
-    pub(super) without_ipv6: Option<String>,
+    pub(super) ipv6_skip_reason: Option<String>,
     /// Other tools whose Outrigger rules were removed.
     pub(super) replaced: Vec<&'static str>,
     /// Whether IPv6 is still redirected because it was excluded from the change.
-    pub(super) spared: bool,
+    pub(super) ipv6_kept: bool,
     /// Open connections through the sidecar that still need a remaining rule.
-    pub(super) open: usize,
+    pub(super) open_connections: usize,
 }
 
 /// Reason why a change failed.
@@ -46,19 +46,19 @@ pub(super) struct ChangeSummary {
 pub(super) enum ChangeError {
     /// The current rules cannot be read; nothing was changed.
     #[error(transparent)]
-    Unread(#[from] ToolError),
+    ReadFailed(#[from] ToolError),
     /// IPv6 is required but not available.
     #[error("cannot redirect IPv6: the kernel does not support it")]
     NoIpv6,
     /// All changes were rolled back.
     #[error("{0}; the rules were not changed")]
-    Undone(ToolError),
+    RolledBack(ToolError),
     /// Only the cleanup failed.
     #[error("{0}; connections are no longer redirected, but unused chains remain")]
-    Left(ToolError),
+    CleanupFailed(ToolError),
     /// The rollback failed: some rules are new, some are old.
     #[error("{cause}; the new rules of {left} are active and could not be rolled back: {undo}")]
-    Half { cause: ToolError, left: String, undo: ToolError },
+    RollbackFailed { cause: ToolError, left: String, undo: ToolError },
 }
 
 impl ChangeError {
@@ -66,9 +66,10 @@ impl ChangeError {
     pub(super) fn hint(&self) -> &'static str {
         match self {
             Self::NoIpv6 => "remove --ipv6, or enable IPv6 in the kernel",
-            Self::Unread(cause) | Self::Undone(cause) | Self::Left(cause) | Self::Half { cause, .. } => {
-                cause.hint()
-            }
+            Self::ReadFailed(cause)
+            | Self::RolledBack(cause)
+            | Self::CleanupFailed(cause)
+            | Self::RollbackFailed { cause, .. } => cause.hint(),
         }
     }
 }
@@ -76,7 +77,7 @@ impl ChangeError {
 /// Change of the rules in one place.
 #[derive(Debug)]
 struct FirewallChange {
-    place: FirewallBackend,
+    backend: FirewallBackend,
     before: FirewallRules,
     after: FirewallRules,
     /// Whether the whole change may succeed if this step fails.
@@ -87,60 +88,60 @@ struct FirewallChange {
 ///
 /// # Errors
 /// If a tool fails; the error describes which rules are active.
-pub(super) fn apply(wanted: &RedirectRules, tool: Tool, ipv6: Ipv6) -> Result<ChangeSummary, ChangeError> {
-    let mut done = ChangeSummary::default();
-    let (first, before) = chosen(tool)?;
+pub(super) fn apply(desired: &RedirectRules, tool: Tool, ipv6: Ipv6) -> Result<ChangeSummary, ChangeError> {
+    let mut summary = ChangeSummary::default();
+    let (primary, before) = choose_backend(tool)?;
     let has_ipv6 = fs::metadata(IPV6_ADDRESSES).is_ok();
     match ipv6 {
         Ipv6::Required if !has_ipv6 => return Err(ChangeError::NoIpv6),
         Ipv6::IfPossible if !has_ipv6 => {
-            done.without_ipv6 = Some("the kernel does not support IPv6".to_owned());
+            summary.ipv6_skip_reason = Some("the kernel does not support IPv6".to_owned());
         }
         Ipv6::IfPossible | Ipv6::Required | Ipv6::Never => {}
     }
-    let with_ipv6 = ipv6 != Ipv6::Never && done.without_ipv6.is_none();
-    let (mut steps, mut resting) = (Vec::new(), Vec::new());
-    let after = match first {
-        FirewallBackend::Nft => FirewallRules::Table(wanted.nft(ipv6 != Ipv6::Never)),
-        FirewallBackend::Iptables(..) => FirewallRules::wanted(wanted, Family::V4),
+    let with_ipv6 = ipv6 != Ipv6::Never && summary.ipv6_skip_reason.is_none();
+    let (mut steps, mut leftovers) = (Vec::new(), Vec::new());
+    let after = match primary {
+        FirewallBackend::Nft => FirewallRules::Table(desired.nft(ipv6 != Ipv6::Never)),
+        FirewallBackend::Iptables(..) => FirewallRules::wanted(desired, Family::V4),
     };
-    steps.push(FirewallChange { place: first, before, after, is_optional: false });
-    if first != FirewallBackend::Nft {
-        let place = FirewallBackend::Iptables(Flavor::Usual, Family::V6);
-        match place.read() {
+    steps.push(FirewallChange { backend: primary, before, after, is_optional: false });
+    if primary != FirewallBackend::Nft {
+        let backend = FirewallBackend::Iptables(Flavor::Default, Family::V6);
+        match backend.read() {
             Ok(before) if with_ipv6 => {
-                let after = FirewallRules::wanted(wanted, Family::V6);
+                let after = FirewallRules::wanted(desired, Family::V6);
                 // If no other machine can reach this one over IPv6, a failure for IPv6 is harmless.
                 let is_optional = ipv6 == Ipv6::IfPossible && before.is_empty() && !is_ipv6_used();
-                steps.push(FirewallChange { place, before, after, is_optional });
+                steps.push(FirewallChange { backend, before, after, is_optional });
             }
-            Ok(before) => steps.extend(without_redirect(place, before, &mut resting)),
+            Ok(before) => steps.extend(without_redirect(backend, before, &mut leftovers)),
             Err(error) if ipv6 == Ipv6::Required => return Err(error.into()),
-            Err(error) if with_ipv6 => done.without_ipv6 = Some(error.to_string()),
+            Err(error) if with_ipv6 => summary.ipv6_skip_reason = Some(error.to_string()),
             // Where rules cannot be created, there are none to remove.
             Err(_) => {}
         }
     }
-    let used = if first == FirewallBackend::Nft { Tool::Nft } else { Tool::Any };
-    for place in places().into_iter().filter(|place| !place.is_of(used)) {
+    let used = if primary == FirewallBackend::Nft { Tool::Nft } else { Tool::Any };
+    for backend in backends().into_iter().filter(|backend| !backend.belongs_to(used)) {
         // Tools that cannot list their rules are skipped, because the new rules were made with another one.
-        let Ok(before) = place.read() else { continue };
-        if before.redirects() && !done.replaced.contains(&place.name()) {
-            done.replaced.push(place.name());
+        let Ok(before) = backend.read() else { continue };
+        if before.redirects() && !summary.replaced.contains(&backend.name()) {
+            summary.replaced.push(backend.name());
         }
         if !before.is_empty() {
-            let after = before.nothing();
-            steps.push(FirewallChange { place, before, after, is_optional: false });
+            let after = before.cleared();
+            steps.push(FirewallChange { backend, before, after, is_optional: false });
         }
     }
     let failed = commit(&steps, FirewallBackend::write)?;
-    done.open = settle(resting)?;
-    done.without_ipv6 = done.without_ipv6.or_else(|| failed.first().map(ToString::to_string));
-    done.families.push(Family::V4);
-    if ipv6 != Ipv6::Never && done.without_ipv6.is_none() {
-        done.families.push(Family::V6);
+    summary.open_connections = remove_leftovers(leftovers)?;
+    summary.ipv6_skip_reason = summary.ipv6_skip_reason.or_else(|| failed.first().map(ToString::to_string));
+    summary.families.push(Family::V4);
+    if ipv6 != Ipv6::Never && summary.ipv6_skip_reason.is_none() {
+        summary.families.push(Family::V6);
     }
-    Ok(done)
+    Ok(summary)
 }
 
 /// Removes all Outrigger rules, regardless of the tool that made them.
@@ -148,57 +149,61 @@ pub(super) fn apply(wanted: &RedirectRules, tool: Tool, ipv6: Ipv6) -> Result<Ch
 /// # Errors
 /// If a tool fails; the error describes which rules are active.
 pub(super) fn remove(tool: Tool, ipv6: Ipv6) -> Result<ChangeSummary, ChangeError> {
-    let mut done = ChangeSummary::default();
-    let (mut steps, mut resting) = (Vec::new(), Vec::new());
-    for (place, before) in survey(tool, ipv6)? {
-        if ipv6 == Ipv6::Never && place.families() == [Family::V6] {
-            done.spared |= before.redirects();
+    let mut summary = ChangeSummary::default();
+    let (mut steps, mut leftovers) = (Vec::new(), Vec::new());
+    for (backend, before) in find_installed(tool, ipv6)? {
+        if ipv6 == Ipv6::Never && backend.families() == [Family::V6] {
+            summary.ipv6_kept |= before.redirects();
         } else {
-            done.was_there |= before.redirects();
-            steps.extend(without_redirect(place, before, &mut resting));
+            summary.was_redirecting |= before.redirects();
+            steps.extend(without_redirect(backend, before, &mut leftovers));
         }
     }
     commit(&steps, FirewallBackend::write)?;
-    done.open = settle(resting)?;
-    Ok(done)
+    summary.open_connections = remove_leftovers(leftovers)?;
+    Ok(summary)
 }
 
 /// Finds all Outrigger rules on this machine.
 ///
 /// # Errors
 /// If the requested tool cannot list its rules, or if no tool can.
-pub(super) fn survey(tool: Tool, ipv6: Ipv6) -> Result<Vec<(FirewallBackend, FirewallRules)>, ToolError> {
+pub(super) fn find_installed(
+    tool: Tool,
+    ipv6: Ipv6,
+) -> Result<Vec<(FirewallBackend, FirewallRules)>, ToolError> {
     let mut found = Vec::new();
-    let mut unread: Option<ToolError> = None;
-    for place in places() {
-        let is_needed = place.is_of(tool) && (ipv6 != Ipv6::Never || place.families() != [Family::V6]);
-        match place.read() {
-            Ok(installed) => found.push((place, installed)),
-            Err(error) if is_needed && !error.means_none() => return Err(error),
+    let mut read_error: Option<ToolError> = None;
+    for backend in backends() {
+        let is_needed =
+            backend.belongs_to(tool) && (ipv6 != Ipv6::Never || backend.families() != [Family::V6]);
+        match backend.read() {
+            Ok(installed) => found.push((backend, installed)),
+            Err(error) if is_needed && !error.means_no_rules() => return Err(error),
             // A tool that does not work here has no rules here.
             Err(error) => {
-                if unread.as_ref().is_none_or(|first| first.means_none() && !error.means_none()) {
-                    unread = Some(error);
+                if read_error.as_ref().is_none_or(|first| first.means_no_rules() && !error.means_no_rules()) {
+                    read_error = Some(error);
                 }
             }
         }
     }
-    match unread {
+    match read_error {
         Some(error) if found.is_empty() => Err(error),
         _ => Ok(found),
     }
 }
 
 /// Returns the place for new rules, and its current rules.
-fn chosen(tool: Tool) -> Result<(FirewallBackend, FirewallRules), ToolError> {
-    let usual = FirewallBackend::Iptables(Flavor::Usual, Family::V4);
+fn choose_backend(tool: Tool) -> Result<(FirewallBackend, FirewallRules), ToolError> {
+    let iptables = FirewallBackend::Iptables(Flavor::Default, Family::V4);
     let nft = || FirewallBackend::Nft.read().map(|before| (FirewallBackend::Nft, before));
     if tool == Tool::Nft {
         return nft();
     }
-    match usual.read() {
-        Ok(before) => Ok((usual, before)),
-        Err(error) if error.means_none() => nft().map_err(|other| match other {
+    match iptables.read() {
+        Ok(before) => Ok((iptables, before)),
+        Err(error) if error.means_no_rules() => nft().map_err(|other| match other {
             ToolError::Missing(_) => error,
             other => other,
         }),
@@ -207,39 +212,39 @@ fn chosen(tool: Tool) -> Result<(FirewallBackend, FirewallRules), ToolError> {
 }
 
 /// Returns the step that stops redirection in a place, if it redirects now. Rules that open connections may still need
-/// are added to `resting`.
+/// are added to `leftovers`.
 fn without_redirect(
-    place: FirewallBackend,
+    backend: FirewallBackend,
     before: FirewallRules,
-    resting: &mut Vec<(FirewallBackend, FirewallRules)>,
+    leftovers: &mut Vec<(FirewallBackend, FirewallRules)>,
 ) -> Option<FirewallChange> {
     if before.is_empty() {
         return None;
     }
     let after = before.without_redirect();
-    resting.push((place, if before.redirects() { after.clone() } else { before.clone() }));
-    before.redirects().then_some(FirewallChange { place, before, after, is_optional: false })
+    leftovers.push((backend, if before.redirects() { after.clone() } else { before.clone() }));
+    before.redirects().then_some(FirewallChange { backend, before, after, is_optional: false })
 }
 
 /// Removes the rules that no open connection needs. Returns the number of open connections that still need the
 /// remaining rules.
-fn settle(resting: Vec<(FirewallBackend, FirewallRules)>) -> Result<usize, ChangeError> {
+fn remove_leftovers(leftovers: Vec<(FirewallBackend, FirewallRules)>) -> Result<usize, ChangeError> {
     let sockets = Sockets::read();
     // Rules in one place are enough for the kernel to keep all connections of an IP version working.
-    let mut kept: Vec<Family> = Vec::new();
-    let mut open = 0;
-    for (place, rest) in resting {
+    let mut covered: Vec<Family> = Vec::new();
+    let mut open_connections = 0;
+    for (backend, rest) in leftovers {
         let families: Vec<Family> =
-            place.families().iter().copied().filter(|family| !kept.contains(family)).collect();
-        let needing = sockets.open(&rest.listeners(), &families);
-        if needing == 0 {
-            place.write(&rest.script(&rest.nothing())).map_err(ChangeError::Left)?;
+            backend.families().iter().copied().filter(|family| !covered.contains(family)).collect();
+        let connections = sockets.count_open(&rest.listener_ports(), &families);
+        if connections == 0 {
+            backend.write(&rest.script(&rest.cleared())).map_err(ChangeError::CleanupFailed)?;
         } else {
-            kept.extend(families);
-            open += needing;
+            covered.extend(families);
+            open_connections += connections;
         }
     }
-    Ok(open)
+    Ok(open_connections)
 }
 
 /// Executes all steps, or rolls back on the first error. Returns the errors of optional steps.
@@ -248,21 +253,23 @@ fn commit(
     mut write: impl FnMut(FirewallBackend, &str) -> Result<(), ToolError>,
 ) -> Result<Vec<ToolError>, ChangeError> {
     let mut failed = Vec::new();
-    let mut taken: Vec<&FirewallChange> = Vec::new();
+    let mut applied: Vec<&FirewallChange> = Vec::new();
     for step in steps {
-        match write(step.place, &step.before.script(&step.after)) {
-            Ok(()) => taken.push(step),
+        match write(step.backend, &step.before.script(&step.after)) {
+            Ok(()) => applied.push(step),
             Err(error) if step.is_optional => failed.push(error),
             Err(cause) => {
                 let mut stuck: Option<(Vec<String>, ToolError)> = None;
-                for step in taken.into_iter().rev() {
-                    if let Err(undo) = write(step.place, &step.after.script(&step.before)) {
-                        stuck.get_or_insert_with(|| (Vec::new(), undo)).0.push(step.place.to_string());
+                for step in applied.into_iter().rev() {
+                    if let Err(undo) = write(step.backend, &step.after.script(&step.before)) {
+                        stuck.get_or_insert_with(|| (Vec::new(), undo)).0.push(step.backend.to_string());
                     }
                 }
                 return Err(match stuck {
-                    None => ChangeError::Undone(cause),
-                    Some((left, undo)) => ChangeError::Half { cause, left: left.join(" and "), undo },
+                    None => ChangeError::RolledBack(cause),
+                    Some((left, undo)) => {
+                        ChangeError::RollbackFailed { cause, left: left.join(" and "), undo }
+                    }
                 });
             }
         }
@@ -272,11 +279,11 @@ fn commit(
 
 /// Returns whether other machines can reach this one over IPv6: it has an address that is not link-local.
 pub(super) fn is_ipv6_used() -> bool {
-    fs::read_to_string(IPV6_ADDRESSES).is_ok_and(|addresses| addresses.lines().any(is_for_others))
+    fs::read_to_string(IPV6_ADDRESSES).is_ok_and(|addresses| addresses.lines().any(is_routable))
 }
 
 /// Parses a line of `/proc/net/if_inet6`: address, device number, prefix length, scope, flags, device name.
-fn is_for_others(line: &str) -> bool {
+fn is_routable(line: &str) -> bool {
     const GLOBAL: &str = "00";
     const SITE: &str = "40";
     line.split_whitespace().nth(3).is_some_and(|scope| scope == GLOBAL || scope == SITE)
@@ -286,35 +293,35 @@ fn is_for_others(line: &str) -> bool {
 mod tests {
     use super::*;
 
-    const V4: FirewallBackend = FirewallBackend::Iptables(Flavor::Usual, Family::V4);
-    const V6: FirewallBackend = FirewallBackend::Iptables(Flavor::Usual, Family::V6);
+    const V4: FirewallBackend = FirewallBackend::Iptables(Flavor::Default, Family::V4);
+    const V6: FirewallBackend = FirewallBackend::Iptables(Flavor::Default, Family::V6);
 
     /// Returns steps that install the first rules of each IP version.
     fn steps() -> [FirewallChange; 2] {
-        let wanted = |family| FirewallRules::wanted(&RedirectRules::everything(), family);
-        let step = |place, after: FirewallRules| FirewallChange {
-            place,
-            before: after.nothing(),
+        let desired = |family| FirewallRules::wanted(&RedirectRules::everything(), family);
+        let step = |backend, after: FirewallRules| FirewallChange {
+            backend,
+            before: after.cleared(),
             after,
             is_optional: false,
         };
-        [step(V4, wanted(Family::V4)), step(V6, wanted(Family::V6))]
+        [step(V4, desired(Family::V4)), step(V6, desired(Family::V6))]
     }
 
     fn failure() -> ToolError {
-        ToolError::Failed { tool: "ip6tables-restore", said: "no".to_owned() }
+        ToolError::Failed { tool: "ip6tables-restore", stderr: "no".to_owned() }
     }
 
     #[test]
     fn what_was_changed_is_put_back_if_the_rest_fails() {
         let mut written = Vec::new();
-        let write = |place, script: &str| {
-            written.push((place, script.to_owned()));
-            if place == V6 { Err(failure()) } else { Ok(()) }
+        let write = |backend, script: &str| {
+            written.push((backend, script.to_owned()));
+            if backend == V6 { Err(failure()) } else { Ok(()) }
         };
         let error = commit(&steps(), write).unwrap_err();
         assert_eq!(error.to_string(), "`ip6tables-restore` failed: no; the rules were not changed");
-        assert_eq!(written.iter().map(|(place, _)| *place).collect::<Vec<_>>(), [V4, V6, V4]);
+        assert_eq!(written.iter().map(|(backend, _)| *backend).collect::<Vec<_>>(), [V4, V6, V4]);
         assert!(written[2].1.ends_with("-X OUTRIGGER_INBOUND\n-X OUTRIGGER_OUTBOUND\nCOMMIT\n"));
     }
 
@@ -333,14 +340,14 @@ mod tests {
     fn an_ip_version_that_nobody_uses_may_fail() {
         let mut steps = steps();
         steps[1].is_optional = true;
-        let write = |place, _: &str| if place == V6 { Err(failure()) } else { Ok(()) };
+        let write = |backend, _: &str| if backend == V6 { Err(failure()) } else { Ok(()) };
         assert_eq!(commit(&steps, write).unwrap().len(), 1);
     }
 
     #[test]
     fn an_address_on_the_own_wire_alone_is_no_use_of_ipv6() {
-        assert!(!is_for_others("00000000000000000000000000000001 01 80 10 80       lo"));
-        assert!(!is_for_others("fe80000000000000bc3b1ffffe0a0b0c 02 40 20 80     eth0"));
-        assert!(is_for_others("fd770000000000000000000000000001 02 40 00 82     wire"));
+        assert!(!is_routable("00000000000000000000000000000001 01 80 10 80       lo"));
+        assert!(!is_routable("fe80000000000000bc3b1ffffe0a0b0c 02 40 20 80     eth0"));
+        assert!(is_routable("fd770000000000000000000000000001 02 40 00 82     wire"));
     }
 }

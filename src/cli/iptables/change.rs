@@ -10,7 +10,7 @@ use super::{
 
 /// Chain without incoming jumps. Its rules make the kernel continue to translate the addresses of open connections.
 /// Without any redirect rule the kernel would stop, and the connections would be reset.
-const OPEN: &str = "OUTRIGGER_OPEN";
+const OPEN_CHAIN: &str = "OUTRIGGER_OPEN";
 
 /// Outrigger rules in one place, installed or wanted.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -50,31 +50,31 @@ impl FirewallRules {
 
     /// Parses the output of `iptables-save -t nat`.
     pub(super) fn saved(saved: &str) -> Self {
-        let mut ours = Chains::default();
+        let mut owned = Chains::default();
         let mut numbers: BTreeMap<&str, usize> = BTreeMap::new();
         for line in saved.lines() {
             if let Some(chain) = line.strip_prefix(':').and_then(|rest| rest.split(' ').next())
-                && is_ours(chain)
+                && is_own_chain(chain)
             {
-                ours.chains.push((chain.to_owned(), Vec::new()));
+                owned.chains.push((chain.to_owned(), Vec::new()));
             }
             let mut words = line.split(' ');
             let (Some("-A"), Some(chain)) = (words.next(), words.next()) else { continue };
-            if let Some((_, rules)) = ours.chains.iter_mut().find(|(name, _)| name == chain) {
+            if let Some((_, rules)) = owned.chains.iter_mut().find(|(name, _)| name == chain) {
                 rules.push(line.to_owned());
                 continue;
             }
             let number = numbers.entry(chain).or_default();
             *number += 1;
-            if line.rsplit_once(" -j ").is_some_and(|(_, target)| is_ours(target)) {
-                ours.jumps.push(Jump { line: line.to_owned(), at: Some(*number) });
+            if line.rsplit_once(" -j ").is_some_and(|(_, target)| is_own_chain(target)) {
+                owned.jumps.push(Jump { line: line.to_owned(), at: Some(*number) });
             }
         }
-        Self::Chains(ours)
+        Self::Chains(owned)
     }
 
     /// Returns an empty rule set for the same place.
-    pub(super) fn nothing(&self) -> Self {
+    pub(super) fn cleared(&self) -> Self {
         match self {
             Self::Chains(_) => Self::Chains(Chains::default()),
             Self::Table(_) => Self::Table(String::new()),
@@ -83,13 +83,13 @@ impl FirewallRules {
 
     /// Returns whether there are no Outrigger rules.
     pub(super) fn is_empty(&self) -> bool {
-        *self == self.nothing()
+        *self == self.cleared()
     }
 
     /// Returns whether new connections are redirected to a sidecar.
     pub(super) fn redirects(&self) -> bool {
         match self {
-            Self::Chains(ours) => !ours.jumps.is_empty(),
+            Self::Chains(owned) => !owned.jumps.is_empty(),
             Self::Table(text) => text.contains(" jump "),
         }
     }
@@ -97,16 +97,16 @@ impl FirewallRules {
     /// Returns the jumps into the Outrigger chains and their rules, one per line.
     pub(super) fn lines(&self) -> Vec<&str> {
         match self {
-            Self::Chains(ours) => {
-                let rules = ours.chains.iter().flat_map(|(_, rules)| rules);
-                ours.jumps.iter().map(|jump| &jump.line).chain(rules).map(String::as_str).collect()
+            Self::Chains(owned) => {
+                let rules = owned.chains.iter().flat_map(|(_, rules)| rules);
+                owned.jumps.iter().map(|jump| &jump.line).chain(rules).map(String::as_str).collect()
             }
             Self::Table(text) => text.lines().map(str::trim).collect(),
         }
     }
 
     /// Returns the ports of the listeners that connections are redirected to.
-    pub(super) fn listeners(&self) -> Vec<u16> {
+    pub(super) fn listener_ports(&self) -> Vec<u16> {
         let port = |line: &str| {
             let (_, rest) = line.split_once("--to-ports ").or_else(|| line.split_once("redirect to :"))?;
             rest.split(' ').next()?.parse().ok()
@@ -119,11 +119,11 @@ impl FirewallRules {
 
     /// Returns rules that keep open connections working and redirect no new ones.
     pub(super) fn without_redirect(&self) -> Self {
-        let ports = self.listeners();
+        let ports = self.listener_ports();
         match self {
             Self::Chains(_) => {
-                let rule = |port| format!("-A {OPEN} -p tcp -j REDIRECT --to-ports {port}");
-                let chains = vec![(OPEN.to_owned(), ports.into_iter().map(rule).collect())];
+                let rule = |port| format!("-A {OPEN_CHAIN} -p tcp -j REDIRECT --to-ports {port}");
+                let chains = vec![(OPEN_CHAIN.to_owned(), ports.into_iter().map(rule).collect())];
                 Self::Chains(Chains { chains, jumps: Vec::new() })
             }
             Self::Table(_) => {
@@ -143,25 +143,26 @@ impl FirewallRules {
         }
     }
 
-    /// Returns the script that changes these rules to `then`, for `iptables-restore --noflush` or `nft -f`.
-    pub(super) fn script(&self, then: &Self) -> String {
-        match (self, then) {
-            (Self::Chains(now), Self::Chains(then)) => now.to_restore(then),
+    /// Returns the script that changes these rules to `target`, for `iptables-restore --noflush` or `nft -f`.
+    pub(super) fn script(&self, target: &Self) -> String {
+        match (self, target) {
+            (Self::Chains(current), Self::Chains(target)) => current.restore_script(target),
             // Creating the table first makes the removal succeed. The script is applied atomically.
             (_, Self::Table(text)) => format!("table inet {TABLE} {{}}\ndelete table inet {TABLE}\n{text}"),
-            (Self::Table(_), Self::Chains(then)) => Chains::default().to_restore(then),
+            (Self::Table(_), Self::Chains(target)) => Chains::default().restore_script(target),
         }
     }
 }
 
 impl Chains {
-    fn to_restore(&self, then: &Self) -> String {
-        let left: Vec<&str> = self.names().filter(|name| !then.names().any(|kept| kept == *name)).collect();
+    fn restore_script(&self, target: &Self) -> String {
+        let obsolete: Vec<&str> =
+            self.names().filter(|name| !target.names().any(|kept| kept == *name)).collect();
         let mut lines = vec!["*nat".to_owned()];
         // Declaring a chain creates it, or flushes it.
-        lines.extend(then.names().chain(left.iter().copied()).map(|name| format!(":{name} - [0:0]")));
+        lines.extend(target.names().chain(obsolete.iter().copied()).map(|name| format!(":{name} - [0:0]")));
 
-        let mut missing: Vec<&Jump> = then.jumps.iter().collect();
+        let mut missing: Vec<&Jump> = target.jumps.iter().collect();
         let mut replaced: Vec<&Jump> = Vec::new();
         for jump in &self.jumps {
             match missing.iter().position(|wanted| wanted.line == jump.line) {
@@ -173,7 +174,7 @@ impl Chains {
                 }
             }
         }
-        lines.extend(then.chains.iter().flat_map(|(_, rules)| rules).cloned());
+        lines.extend(target.chains.iter().flat_map(|(_, rules)| rules).cloned());
         // Jumps come last, so that no connection enters an incomplete chain. A new jump takes the position of the old
         // one, because the order relative to the rules of others may matter.
         for jump in missing {
@@ -184,7 +185,7 @@ impl Chains {
             });
             lines.push(inserted.unwrap_or_else(|| jump.line.clone()));
         }
-        lines.extend(left.iter().map(|name| format!("-X {name}")));
+        lines.extend(obsolete.iter().map(|name| format!("-X {name}")));
         lines.push("COMMIT".to_owned());
         lines.join("\n") + "\n"
     }
@@ -200,8 +201,8 @@ impl Jump {
     }
 }
 
-fn is_ours(chain: &str) -> bool {
-    chain == OPEN || Chain::ALL.iter().any(|ours| ours.name() == chain)
+fn is_own_chain(chain: &str) -> bool {
+    chain == OPEN_CHAIN || Chain::ALL.iter().any(|owned| owned.name() == chain)
 }
 
 #[cfg(test)]

@@ -10,7 +10,7 @@ use super::{
     apply::Ipv6,
     networks::Family,
     ports::{InboundPorts, Ports},
-    rules::{OWN_PORTS, RedirectRules, to_except},
+    rules::{OWN_PORTS, RedirectRules, non_loopback},
     sockets::Sockets,
     users::User,
 };
@@ -24,19 +24,19 @@ use crate::{
 };
 
 /// Default ports of the listeners.
-const INBOUND: u16 = 15006;
-const OUTBOUND: u16 = 15001;
+const DEFAULT_INBOUND_PORT: u16 = 15006;
+const DEFAULT_OUTBOUND_PORT: u16 = 15001;
 
 /// Combines the flags and the configuration; problems are added to `warnings`.
-pub(super) fn wanted(args: &RuleArgs, warnings: &mut Vec<String>) -> Result<RedirectRules, Failure> {
+pub(super) fn desired_rules(args: &RuleArgs, warnings: &mut Vec<String>) -> Result<RedirectRules, Failure> {
     let mut users = args.uid.clone();
     users.sort_unstable();
     users.dedup();
-    let mut wanted = RedirectRules {
-        inbound: Some((INBOUND, args.inbound_ports.clone().unwrap_or(InboundPorts::All))),
-        outbound: Some(OUTBOUND),
+    let mut desired = RedirectRules {
+        inbound: Some((DEFAULT_INBOUND_PORT, args.inbound_ports.clone().unwrap_or(InboundPorts::All))),
+        outbound: Some(DEFAULT_OUTBOUND_PORT),
         users,
-        own: Ports::new(OWN_PORTS),
+        own_ports: Ports::new(OWN_PORTS),
         skip_inbound: args.skip_inbound.clone().unwrap_or_default(),
         skip_outbound: args.skip_outbound.clone().unwrap_or_default(),
         skip_inbound_networks: args.skip_inbound_networks.clone(),
@@ -45,19 +45,19 @@ pub(super) fn wanted(args: &RuleArgs, warnings: &mut Vec<String>) -> Result<Redi
     };
     if let Some(file) = &args.config {
         let bundle = read(file)?;
-        adapt(&mut wanted, &bundle, warnings)?;
+        apply_config(&mut desired, &bundle, warnings)?;
         // Strict mTLS closes all local ports to clients without a certificate, except the open ones.
         let mtls = &bundle.listeners.mtls;
         let is_strict = mtls.is_strict();
-        wanted.skip_inbound = wanted.skip_inbound.and(mtls.open_ports.iter().map(|port| *port..=*port));
-        if let (None, Some((_, ports))) = (&args.inbound_ports, &mut wanted.inbound) {
+        desired.skip_inbound = desired.skip_inbound.with(mtls.open_ports.iter().map(|port| *port..=*port));
+        if let (None, Some((_, ports))) = (&args.inbound_ports, &mut desired.inbound) {
             *ports = ports_to_serve(&bundle, is_strict);
             if is_strict && has_open_dns(&bundle) {
-                wanted.skip_inbound = wanted.skip_inbound.and([DNS_PORT..=DNS_PORT]);
+                desired.skip_inbound = desired.skip_inbound.with([DNS_PORT..=DNS_PORT]);
             }
         }
     }
-    if let (Some(only), true) = (wanted.inbound_only, args.tool.ipv6() != Ipv6::Never) {
+    if let (Some(only), true) = (desired.inbound_only, args.tool.ipv6() != Ipv6::Never) {
         let (other, all) = match only {
             Family::V4 => (Family::V6, "\"0.0.0.0:15006\""),
             Family::V6 => (Family::V4, "\"[::]:15006\""),
@@ -73,26 +73,26 @@ pub(super) fn wanted(args: &RuleArgs, warnings: &mut Vec<String>) -> Result<Redi
         }
         warnings.push(error);
     }
-    if wanted.users.contains(&User(0)) {
+    if desired.users.contains(&User(0)) {
         warnings.push("--uid 0: connections of all root processes bypass the sidecar".to_owned());
     }
-    Ok(wanted)
+    Ok(desired)
 }
 
 /// Compares the rules with the processes that are listening now. Without listeners there is nothing to compare.
 ///
 /// # Errors
 /// If the sidecar runs as a user whose connections would be redirected: its own connections would loop.
-pub(super) fn compare(
-    wanted: &RedirectRules,
+pub(super) fn check_sockets(
+    desired: &RedirectRules,
     sockets: &Sockets,
     warnings: &mut Vec<String>,
 ) -> Result<(), Failure> {
-    let redirected = sidecar_users(wanted, sockets).find(|user| !wanted.users.contains(user));
-    if let (Some(user), Some(_)) = (redirected, wanted.outbound) {
+    let redirected = sidecar_users(desired, sockets).find(|user| !desired.users.contains(user));
+    if let (Some(user), Some(_)) = (redirected, desired.outbound) {
         let error = format!(
             "the sidecar runs as user {user}, but --uid is {}: its own connections would be redirected to it in a loop",
-            names(&wanted.users)
+            format_users(&desired.users)
         );
         let hint = match user {
             User(0) => "run the sidecar as a dedicated user, and set --uid to this user".to_owned(),
@@ -100,8 +100,9 @@ pub(super) fn compare(
         };
         return Err(Failure::new(exit::CONFLICT, error).with_hint(hint.as_str()));
     }
-    let application: Vec<u16> = wanted.served.into_iter().collect();
-    for user in sockets.listeners(&application).into_iter().filter(|user| wanted.users.contains(user)) {
+    let application: Vec<u16> = desired.app_port.into_iter().collect();
+    for user in sockets.listener_owners(&application).into_iter().filter(|user| desired.users.contains(user))
+    {
         warnings.push(format!(
             "the application runs as user {user}, which --uid excludes: its connections bypass the sidecar"
         ));
@@ -110,14 +111,17 @@ pub(super) fn compare(
 }
 
 /// Returns the users who own the listeners that connections are redirected to.
-pub(super) fn sidecar_users(wanted: &RedirectRules, sockets: &Sockets) -> impl Iterator<Item = User> + use<> {
-    let inbound = wanted.inbound.as_ref().map(|(port, _)| *port);
-    let ports: Vec<u16> = inbound.into_iter().chain(wanted.outbound).collect();
-    sockets.listeners(&ports).into_iter()
+pub(super) fn sidecar_users(
+    desired: &RedirectRules,
+    sockets: &Sockets,
+) -> impl Iterator<Item = User> + use<> {
+    let inbound = desired.inbound.as_ref().map(|(port, _)| *port);
+    let ports: Vec<u16> = inbound.into_iter().chain(desired.outbound).collect();
+    sockets.listener_owners(&ports).into_iter()
 }
 
 /// Formats users as a comma-separated list.
-pub(super) fn names(users: &[User]) -> String {
+pub(super) fn format_users(users: &[User]) -> String {
     let names: Vec<String> = users.iter().map(ToString::to_string).collect();
     names.join(", ")
 }
@@ -160,7 +164,11 @@ fn has_open_dns(bundle: &Bundle) -> bool {
 }
 
 /// Copies the relevant settings of the configuration.
-fn adapt(wanted: &mut RedirectRules, bundle: &Bundle, warnings: &mut Vec<String>) -> Result<(), Failure> {
+fn apply_config(
+    desired: &mut RedirectRules,
+    bundle: &Bundle,
+    warnings: &mut Vec<String>,
+) -> Result<(), Failure> {
     let listeners = &bundle.listeners;
     if !listeners.transparent {
         warnings.push(
@@ -172,24 +180,24 @@ fn adapt(wanted: &mut RedirectRules, bundle: &Bundle, warnings: &mut Vec<String>
     let outbound = listeners.outbound.as_ref().map(|listener| listener.address);
     let reached_inbound = |address: SocketAddr| !address.ip().is_loopback();
     // The kernel redirects to this loopback address only, not to `127.0.0.2`.
-    let is_first = |ip: IpAddr| ip == Ipv4Addr::LOCALHOST || ip == Ipv6Addr::LOCALHOST;
-    let reached_outbound = |address: SocketAddr| is_first(address.ip()) || address.ip().is_unspecified();
-    wanted.inbound_only = inbound.filter(|address| !address.ip().is_unspecified()).map(family);
+    let is_localhost = |ip: IpAddr| ip == Ipv4Addr::LOCALHOST || ip == Ipv6Addr::LOCALHOST;
+    let reached_outbound = |address: SocketAddr| is_localhost(address.ip()) || address.ip().is_unspecified();
+    desired.inbound_only = inbound.filter(|address| !address.ip().is_unspecified()).map(family);
     let inbound = port(inbound, "inbound", reached_inbound, "\"0.0.0.0:15006\"")?;
-    wanted.outbound = port(outbound, "outbound", reached_outbound, "127.0.0.1:15001")?;
-    wanted.inbound = inbound.and_then(|port| wanted.inbound.take().map(|(_, ports)| (port, ports)));
+    desired.outbound = port(outbound, "outbound", reached_outbound, "127.0.0.1:15001")?;
+    desired.inbound = inbound.and_then(|port| desired.inbound.take().map(|(_, ports)| (port, ports)));
     let admin = match &bundle.admin.address {
         EndpointAddress::Tcp(address) => Some(address.port()),
         EndpointAddress::Unix(_) => None,
     };
-    let more = [inbound, wanted.outbound, admin];
+    let own_ports = [inbound, desired.outbound, admin];
     let metrics = bundle.admin.metrics_address.map(|address| address.port());
     let tcp = listeners.tcp.iter().map(|listener| listener.address.port());
-    let more = more.into_iter().chain([metrics]).flatten().chain(tcp).filter(|port| *port != 0);
-    wanted.own = wanted.own.and(more.map(|port| port..=port));
+    let own_ports = own_ports.into_iter().chain([metrics]).flatten().chain(tcp).filter(|port| *port != 0);
+    desired.own_ports = desired.own_ports.with(own_ports.map(|port| port..=port));
     if let EndpointAddress::Tcp(address) = &bundle.directory.local.address {
-        wanted.served = Some(address.port());
-        wanted.application = to_except(*address);
+        desired.app_port = Some(address.port());
+        desired.application = non_loopback(*address);
     }
     Ok(())
 }

@@ -18,7 +18,7 @@ use std::path::PathBuf;
 use self::{
     apply::{ChangeError, ChangeSummary, Ipv6},
     change::{Chains, FirewallRules},
-    from_config::{compare, wanted},
+    from_config::{check_sockets, desired_rules},
     networks::{Family, Network},
     ports::{InboundPorts, Ports},
     rules::RedirectRules,
@@ -135,9 +135,9 @@ impl From<ChangeError> for Failure {
 /// Runs the command.
 pub(super) fn iptables(command: &IptablesCommand) -> Result<(), Failure> {
     let mut warnings = Vec::new();
-    let said = run(command, &mut warnings);
+    let result = run(command, &mut warnings);
     warnings.iter().for_each(|warning| note(format!("warning: {warning}")));
-    let (text, code) = said?;
+    let (text, code) = result?;
     print_text(&text);
     ensure(code == 0, code)
 }
@@ -146,27 +146,29 @@ pub(super) fn iptables(command: &IptablesCommand) -> Result<(), Failure> {
 fn run(command: &IptablesCommand, warnings: &mut Vec<String>) -> Result<(String, u8), Failure> {
     let text = match command {
         IptablesCommand::Print(args) => {
-            let wanted = wanted(args, warnings)?;
+            let desired = desired_rules(args, warnings)?;
             let ipv6 = args.tool.ipv6() != Ipv6::Never;
-            if args.tool.nft { printed_for_nft(&wanted, ipv6) } else { printed(&wanted, ipv6) }
+            if args.tool.nft { nft_script(&desired, ipv6) } else { iptables_script(&desired, ipv6) }
         }
         IptablesCommand::Apply(args) => {
-            let wanted = wanted(args, warnings)?;
-            compare(&wanted, &Sockets::read(), warnings)?;
-            let done = apply::apply(&wanted, args.tool.tool(), args.tool.ipv6())?;
-            warnings.extend(done.without_ipv6.iter().map(|why| format!("IPv6 is not redirected: {why}")));
+            let desired = desired_rules(args, warnings)?;
+            check_sockets(&desired, &Sockets::read(), warnings)?;
+            let summary = apply::apply(&desired, args.tool.tool(), args.tool.ipv6())?;
+            warnings.extend(
+                summary.ipv6_skip_reason.iter().map(|reason| format!("IPv6 is not redirected: {reason}")),
+            );
             let replaced = |tool| format!("removed additional rules that were made with {tool}");
-            warnings.extend(done.replaced.iter().map(replaced));
-            warnings.extend(left_open(&done));
-            describe_changes(&wanted, &done)
+            warnings.extend(summary.replaced.iter().map(replaced));
+            warnings.extend(open_connections_warning(&summary));
+            describe_changes(&desired, &summary)
         }
         IptablesCommand::Remove(tool) => {
-            let done = apply::remove(tool.tool(), tool.ipv6())?;
-            if done.spared {
+            let summary = apply::remove(tool.tool(), tool.ipv6())?;
+            if summary.ipv6_kept {
                 warnings.push("IPv6 is still redirected because of --no-ipv6".to_owned());
             }
-            warnings.extend(left_open(&done));
-            if done.was_there { "removed\n" } else { "nothing to remove\n" }.to_owned()
+            warnings.extend(open_connections_warning(&summary));
+            if summary.was_redirecting { "removed\n" } else { "nothing to remove\n" }.to_owned()
         }
         IptablesCommand::Status(args) => return status::status(args, warnings),
     };
@@ -174,28 +176,28 @@ fn run(command: &IptablesCommand, warnings: &mut Vec<String>) -> Result<(String,
 }
 
 /// Describes the rules that remain for open connections.
-fn left_open(done: &ChangeSummary) -> Option<String> {
-    (done.open > 0).then(|| {
+fn open_connections_warning(summary: &ChangeSummary) -> Option<String> {
+    (summary.open_connections > 0).then(|| {
         format!(
             "open connections through the sidecar: {}. A rule that redirects nothing keeps them open; the next `apply` or \
              `remove` after they have closed deletes it",
-            done.open
+            summary.open_connections
         )
     })
 }
 
-fn describe_changes(wanted: &RedirectRules, done: &ChangeSummary) -> String {
-    let families: Vec<&str> = done.families.iter().map(|family| family.as_str()).collect();
-    let inbound = wanted.inbound.as_ref().map(|(port, _)| format!(" inbound to port {port}"));
-    let outbound = wanted.outbound.map(|port| format!(" outbound to port {port}"));
+fn describe_changes(desired: &RedirectRules, summary: &ChangeSummary) -> String {
+    let families: Vec<&str> = summary.families.iter().map(|family| family.as_str()).collect();
+    let inbound = desired.inbound.as_ref().map(|(port, _)| format!(" inbound to port {port}"));
+    let outbound = desired.outbound.map(|port| format!(" outbound to port {port}"));
     let directions: Vec<String> = inbound.into_iter().chain(outbound).collect();
     format!("redirected over {}:{}\n", families.join(" and "), directions.join(","))
 }
 
 /// Formats the rules for iptables-restore, for a machine without Outrigger rules.
-fn printed(wanted: &RedirectRules, ipv6: bool) -> String {
+fn iptables_script(desired: &RedirectRules, ipv6: bool) -> String {
     let print = |(family, tool): (Family, &str)| {
-        let script = FirewallRules::Chains(Chains::default()).script(&FirewallRules::wanted(wanted, family));
+        let script = FirewallRules::Chains(Chains::default()).script(&FirewallRules::wanted(desired, family));
         format!("# {family}: {tool} --noflush\n{script}")
     };
     let tools = [(Family::V4, "iptables-restore"), (Family::V6, "ip6tables-restore")];
@@ -203,8 +205,8 @@ fn printed(wanted: &RedirectRules, ipv6: bool) -> String {
 }
 
 /// Formats the rules for `nft -f`, for a machine with or without Outrigger rules.
-fn printed_for_nft(wanted: &RedirectRules, ipv6: bool) -> String {
-    FirewallRules::Table(String::new()).script(&FirewallRules::Table(wanted.nft(ipv6)))
+fn nft_script(desired: &RedirectRules, ipv6: bool) -> String {
+    FirewallRules::Table(String::new()).script(&FirewallRules::Table(desired.nft(ipv6)))
 }
 
 #[cfg(test)]

@@ -14,7 +14,7 @@ pub(super) struct Network {
 
 impl Network {
     /// Returns a network with a single address.
-    pub(super) const fn only(address: IpAddr) -> Self {
+    pub(super) const fn host(address: IpAddr) -> Self {
         let bits = if address.is_ipv4() { 32 } else { 128 };
         Self { first: address, bits }
     }
@@ -34,23 +34,23 @@ impl FromStr for Network {
 
     fn from_str(text: &str) -> Result<Self, String> {
         let text = text.trim();
-        let wrong =
+        let invalid =
             || format!("invalid network `{text}`; expected a prefix such as `10.0.0.0/8` or `2001:db8::/32`");
         let (address, bits) = match text.split_once('/') {
             Some((address, bits)) => (address, Some(bits)),
             None => (text, None),
         };
-        let whole = Self::only(address.parse().map_err(|_| wrong())?);
+        let single = Self::host(address.parse().map_err(|_| invalid())?);
         let bits = match bits {
-            None => whole.bits,
+            None => single.bits,
             Some(bits) => {
-                bits.parse().ok().filter(|bits| (0..=whole.bits).contains(bits)).ok_or_else(wrong)?
+                bits.parse().ok().filter(|bits| (0..=single.bits).contains(bits)).ok_or_else(invalid)?
             }
         };
         if bits == 0 {
             return Err(format!("`{text}` matches every address: nothing would be redirected"));
         }
-        let first = match whole.first {
+        let first = match single.first {
             IpAddr::V4(ip) => IpAddr::V4((ip.to_bits() & (u32::MAX << (32 - bits))).into()),
             IpAddr::V6(ip) => IpAddr::V6((ip.to_bits() & (u128::MAX << (128 - bits))).into()),
         };

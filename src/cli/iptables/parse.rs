@@ -36,17 +36,17 @@ impl ParsedRules {
     pub(super) fn new(installed: &FirewallRules, family: Family) -> Self {
         let lines = installed.lines();
         Self(match installed {
-            FirewallRules::Chains(_) => lines.into_iter().filter_map(saved).collect(),
+            FirewallRules::Chains(_) => lines.into_iter().filter_map(parse_iptables_rule).collect(),
             FirewallRules::Table(_) => {
                 let mut chain = "";
-                let mut read = Vec::new();
+                let mut parsed = Vec::new();
                 for line in lines {
                     match line.strip_prefix("chain ").and_then(|rest| rest.strip_suffix(" {")) {
                         Some(name) => chain = name,
-                        None => read.extend(listed(chain, line, family)),
+                        None => parsed.extend(parse_nft_rule(chain, line, family)),
                     }
                 }
-                read
+                parsed
             }
         })
     }
@@ -63,8 +63,8 @@ impl ParsedRules {
     }
 
     /// Summarizes the rules under the same keys for all places.
-    pub(super) fn facts(&self) -> Vec<(&'static str, Value)> {
-        let users = self.alone(Chain::Outbound, USER);
+    pub(super) fn summary(&self) -> Vec<(&'static str, Value)> {
+        let users = self.exclusions(Chain::Outbound, USER);
         let users: BTreeSet<u32> =
             users.iter().flat_map(|users| users.split(',')).filter_map(|user| user.parse().ok()).collect();
         let [inbound_listener, inbound_ports, inbound_except_ports, inbound_except_networks] =
@@ -95,13 +95,13 @@ impl ParsedRules {
         [
             json!(first.verdict.parse::<u16>().ok()),
             json!(ports.map_or_else(|| "all".to_owned(), |ports| ports.join(", "))),
-            json!(self.alone(chain, PORTS).join(", ")),
-            json!(self.alone(chain, network)),
+            json!(self.exclusions(chain, PORTS).join(", ")),
+            json!(self.exclusions(chain, network)),
         ]
     }
 
     /// Returns the values of rules that exclude connections by this condition only.
-    fn alone(&self, chain: Chain, what: &'static str) -> Vec<&str> {
+    fn exclusions(&self, chain: Chain, what: &'static str) -> Vec<&str> {
         let lines = self.0.iter().filter(|line| {
             line.chain == chain.as_str() && line.verdict == RETURN && line.conditions.len() == 1
         });
@@ -110,63 +110,63 @@ impl ParsedRules {
 }
 
 /// Parses a line of `iptables-save`.
-fn saved(line: &str) -> Option<Line> {
+fn parse_iptables_rule(line: &str) -> Option<Line> {
     let nft_name = |name: &str| match Chain::ALL.into_iter().find(|chain| chain.name() == name) {
         Some(chain) => chain.to_string(),
         None => name.to_lowercase(),
     };
-    let mut read = Line::default();
+    let mut parsed = Line::default();
     let mut words = line.split(' ').peekable();
-    let mut is_not = false;
+    let mut is_negated = false;
     while let Some(word) = words.next() {
         if word == "!" {
-            is_not = true;
+            is_negated = true;
             continue;
         }
         let value = words.next_if(|next| !next.starts_with('-')).unwrap_or_default();
-        let mut hold = |what, value| _ = read.conditions.insert(what, value);
+        let mut add_condition = |what, value| _ = parsed.conditions.insert(what, value);
         match word {
-            "-A" => read.chain = nft_name(value),
+            "-A" => parsed.chain = nft_name(value),
             "-p" | "-m" => {}
-            "-o" => hold("device", value.to_owned()),
-            "--uid-owner" => hold(USER, value.to_owned()),
-            "--sport" => hold("from ports", ports(value)),
-            "--dport" | "--dports" => hold(PORTS, ports(value)),
-            "-s" => hold(FROM, network(value)),
-            "-d" if is_not => hold("not to", network(value)),
-            "-d" => hold(TO, network(value)),
-            "--tcp-flags" => hold("opening", words.next().unwrap_or_default().to_owned()),
-            "-j" => read.verdict = nft_name(value),
-            "--to-ports" => value.clone_into(&mut read.verdict),
-            _ => hold("other", format!("{word} {value}")),
+            "-o" => add_condition("device", value.to_owned()),
+            "--uid-owner" => add_condition(USER, value.to_owned()),
+            "--sport" => add_condition("from ports", normalize_ports(value)),
+            "--dport" | "--dports" => add_condition(PORTS, normalize_ports(value)),
+            "-s" => add_condition(FROM, network(value)),
+            "-d" if is_negated => add_condition("not to", network(value)),
+            "-d" => add_condition(TO, network(value)),
+            "--tcp-flags" => add_condition("opening", words.next().unwrap_or_default().to_owned()),
+            "-j" => parsed.verdict = nft_name(value),
+            "--to-ports" => value.clone_into(&mut parsed.verdict),
+            _ => add_condition("other", format!("{word} {value}")),
         }
-        is_not = false;
+        is_negated = false;
     }
-    (!read.chain.is_empty()).then_some(read)
+    (!parsed.chain.is_empty()).then_some(parsed)
 }
 
 /// Parses a rule of the nft table; `None` if it is not for this IP version.
-fn listed(chain: &str, line: &str, family: Family) -> Option<Line> {
+fn parse_nft_rule(chain: &str, line: &str, family: Family) -> Option<Line> {
     let (only, other) = match family {
         Family::V4 => ("ipv4", "ip6"),
         Family::V6 => ("ipv6", "ip"),
     };
-    let mut read = Line { chain: chain.to_owned(), ..Line::default() };
+    let mut parsed = Line { chain: chain.to_owned(), ..Line::default() };
     let rule = line.split(" comment \"").next().unwrap_or(line);
     let words = words(rule);
     let mut words = words.iter().map(String::as_str);
     while let Some(word) = words.next() {
         let (what, value) = match word {
             "return" => {
-                RETURN.clone_into(&mut read.verdict);
+                RETURN.clone_into(&mut parsed.verdict);
                 continue;
             }
             "jump" => {
-                words.next()?.clone_into(&mut read.verdict);
+                words.next()?.clone_into(&mut parsed.verdict);
                 continue;
             }
             "redirect" => {
-                words.nth(1)?.trim_start_matches(':').clone_into(&mut read.verdict);
+                words.nth(1)?.trim_start_matches(':').clone_into(&mut parsed.verdict);
                 continue;
             }
             "meta" => match (words.next()?, words.next()?) {
@@ -183,13 +183,13 @@ fn listed(chain: &str, line: &str, family: Family) -> Option<Line> {
                 (_, from) => (FROM, network(from)),
             },
             "tcp" => match (words.next()?, words.next()?) {
-                ("dport", value) => (PORTS, ports(value)),
-                ("sport", value) => ("from ports", ports(value)),
+                ("dport", value) => (PORTS, normalize_ports(value)),
+                ("sport", value) => ("from ports", normalize_ports(value)),
                 // The format depends on the version of nft: a few more words can follow before the verdict.
                 ("flags", _) => {
-                    read.conditions.insert("opening", "SYN".to_owned());
+                    parsed.conditions.insert("opening", "SYN".to_owned());
                     words.find(|word| *word == "jump")?;
-                    words.next()?.clone_into(&mut read.verdict);
+                    words.next()?.clone_into(&mut parsed.verdict);
                     continue;
                 }
                 (what, value) => ("other", format!("{what} {value}")),
@@ -198,9 +198,9 @@ fn listed(chain: &str, line: &str, family: Family) -> Option<Line> {
             "type" | "table" | "}" => return None,
             word => ("other", word.to_owned()),
         };
-        read.conditions.insert(what, value);
+        parsed.conditions.insert(what, value);
     }
-    (!read.verdict.is_empty()).then_some(read)
+    (!parsed.verdict.is_empty()).then_some(parsed)
 }
 
 /// Splits a nft rule into words; a set becomes one word: `{ 22, 53 }` is `22,53`.
@@ -221,7 +221,7 @@ fn words(rule: &str) -> Vec<String> {
 }
 
 /// Normalizes a port list; both tools have several notations.
-fn ports(text: &str) -> String {
+fn normalize_ports(text: &str) -> String {
     let plain = text.replace(':', "-");
     plain.parse::<Ports>().map_or(plain, |ports| ports.to_string())
 }
@@ -269,19 +269,19 @@ mod tests {
     #[test]
     fn what_nft_prints_is_read() {
         let installed = FirewallRules::Table(LISTED.to_owned());
-        let read = ParsedRules::new(&installed, Family::V4);
-        let facts = read.facts();
-        let fact = |key: &str| facts.iter().find(|(its, _)| *its == key).unwrap().1.clone();
+        let parsed = ParsedRules::new(&installed, Family::V4);
+        let summary = parsed.summary();
+        let fact = |key: &str| summary.iter().find(|(its, _)| *its == key).unwrap().1.clone();
         assert_eq!(fact("users"), json!([998]));
         assert_eq!((fact("inbound_listener"), fact("inbound_ports")), (json!(15006), json!("all")));
         assert_eq!(fact("outbound_except_ports"), json!("22, 53, 3306"));
         assert_eq!(fact("outbound_except_networks"), json!(["10.0.0.1/32"]));
-        assert!(read.redirects() && !ParsedRules::new(&installed, Family::V6).redirects());
+        assert!(parsed.redirects() && !ParsedRules::new(&installed, Family::V6).redirects());
     }
 
     #[test]
     fn rules_are_the_same_however_they_were_written() {
-        let saved = "\
+        let parse_iptables_rule = "\
 :OUTRIGGER_OUTBOUND - [0:0]
 -A OUTRIGGER_OUTBOUND ! -d 127.0.0.0/8 -o lo -p tcp -m owner --uid-owner 1337 -j OUTRIGGER_INBOUND
 -A OUTRIGGER_OUTBOUND -o lo -p tcp -m owner --uid-owner 1337 -m tcp --sport 61000:65535 -j RETURN
@@ -291,10 +291,10 @@ mod tests {
 -A OUTRIGGER_OUTBOUND -p tcp -m owner --uid-owner 1337 -o lo ! -d 127.0.0.0/8 -j OUTRIGGER_INBOUND
 -A OUTRIGGER_OUTBOUND -p tcp -m owner --uid-owner 1337 -o lo --sport 61000:65535 -j RETURN
 ";
-        let read = |text: &str| ParsedRules::new(&FirewallRules::saved(text), Family::V4);
-        assert_eq!(read(saved), read(written));
-        assert_ne!(read(saved), read(&saved.replace("! -d", "-d")));
-        assert_ne!(read(saved), read(&saved.replace("1337", "1338")));
+        let parsed = |text: &str| ParsedRules::new(&FirewallRules::saved(text), Family::V4);
+        assert_eq!(parsed(parse_iptables_rule), parsed(written));
+        assert_ne!(parsed(parse_iptables_rule), parsed(&parse_iptables_rule.replace("! -d", "-d")));
+        assert_ne!(parsed(parse_iptables_rule), parsed(&parse_iptables_rule.replace("1337", "1338")));
     }
 
     #[test]
@@ -303,7 +303,7 @@ mod tests {
         for family in Family::ALL {
             let chains = ParsedRules::new(&FirewallRules::wanted(&wanted, family), family);
             let table = ParsedRules::new(&FirewallRules::Table(wanted.nft(true)), family);
-            assert_eq!(chains.facts(), table.facts());
+            assert_eq!(chains.summary(), table.summary());
             assert!(chains.redirects() && table.redirects());
         }
     }

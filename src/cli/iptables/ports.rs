@@ -24,7 +24,7 @@ impl Ports {
     }
 
     /// Returns the union of both sets.
-    pub(super) fn and(&self, others: impl IntoIterator<Item = RangeInclusive<u16>>) -> Self {
+    pub(super) fn with(&self, others: impl IntoIterator<Item = RangeInclusive<u16>>) -> Self {
         Self::new(self.0.iter().cloned().chain(others))
     }
 }
@@ -72,11 +72,11 @@ impl FromStr for InboundPorts {
 /// Formats the ports for nft.
 impl fmt::Display for Ports {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let shown = |range: &RangeInclusive<u16>| match (range.start(), range.end()) {
+        let format_range = |range: &RangeInclusive<u16>| match (range.start(), range.end()) {
             (first, last) if first == last => first.to_string(),
             (first, last) => format!("{first}-{last}"),
         };
-        f.write_str(&self.0.iter().map(shown).collect::<Vec<_>>().join(", "))
+        f.write_str(&self.0.iter().map(format_range).collect::<Vec<_>>().join(", "))
     }
 }
 
@@ -84,21 +84,21 @@ impl fmt::Display for Ports {
 mod tests {
     use super::*;
 
-    fn shown(text: &str) -> String {
+    fn format_range(text: &str) -> String {
         text.parse::<Ports>().map_or_else(|error| error, |ports| ports.to_string())
     }
 
     #[test]
     fn ranges_that_overlap_or_touch_become_one() {
-        assert_eq!(shown("9000-9010,22,9005-9020,9021,80"), "22, 80, 9000-9021");
-        assert_eq!(shown("1-65535,65535"), "1-65535");
+        assert_eq!(format_range("9000-9010,22,9005-9020,9021,80"), "22, 80, 9000-9021");
+        assert_eq!(format_range("1-65535,65535"), "1-65535");
     }
 
     #[test]
     fn what_is_no_port_is_refused_with_the_way_to_write_it() {
         for text in ["", "0", "65536", "http", "1,,2", "-1"] {
-            assert!(shown(text).contains("invalid port"), "{text}: {}", shown(text));
+            assert!(format_range(text).contains("invalid port"), "{text}: {}", format_range(text));
         }
-        assert!(shown("9-8").contains("empty range"));
+        assert!(format_range("9-8").contains("empty range"));
     }
 }

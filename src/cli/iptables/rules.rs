@@ -7,7 +7,7 @@ use super::{
     ports::{InboundPorts, Ports},
     users::User,
 };
-use crate::types::{DNS_PORT, PASSED_ON_FROM, text_enum};
+use crate::types::{BYPASS_SOURCE_PORTS, DNS_PORT, text_enum};
 
 /// Ports of the sidecar that are never redirected: gossip; listeners, admin API, metrics.
 pub(super) const OWN_PORTS: [RangeInclusive<u16>; 2] = [7946..=7947, 15000..=15020];
@@ -19,9 +19,9 @@ pub(super) const TABLE: &str = "outrigger";
 /// Matches the first packet of a connection, for nft. Without this condition, the next packet of an already open
 /// connection would look like a new connection to a kernel that did not track it before, and would be redirected to a
 /// sidecar that does not know the connection.
-const OPENING: &str = "tcp flags & (fin | syn | rst | ack) == syn";
+const SYN_MATCH: &str = "tcp flags & (fin | syn | rst | ack) == syn";
 /// Maximum number of ports in one iptables rule; a range counts as two.
-const MULTIPORT: usize = 15;
+const MAX_MULTIPORT: usize = 15;
 
 /// Connections to redirect.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -35,7 +35,7 @@ pub(super) struct RedirectRules {
     /// Users whose connections are not redirected: the sidecar and others. Ascending, at least one.
     pub(super) users: Vec<User>,
     /// Ports of the sidecar, never redirected in either direction.
-    pub(super) own: Ports,
+    pub(super) own_ports: Ports,
     /// Excluded local ports.
     pub(super) skip_inbound: Ports,
     /// Excluded remote ports.
@@ -45,7 +45,7 @@ pub(super) struct RedirectRules {
     /// Excluded destination networks of outbound connections.
     pub(super) skip_networks: Vec<Network>,
     /// Port of the application, if known.
-    pub(super) served: Option<u16>,
+    pub(super) app_port: Option<u16>,
     /// Address of the application, if the sidecar reaches it by an address other than loopback.
     pub(super) application: Option<SocketAddr>,
 }
@@ -68,7 +68,7 @@ impl Chain {
     }
 
     /// The rule that jumps to this chain, in the format of `iptables-save`. Only for the first packet of a connection,
-    /// see [`OPENING`].
+    /// see [`SYN_MATCH`].
     pub(super) fn jump(self) -> String {
         let hook = self.hook().to_uppercase();
         format!("-A {hook} -p tcp -m tcp --tcp-flags FIN,SYN,RST,ACK SYN -j {}", self.name())
@@ -88,7 +88,7 @@ impl Chain {
 struct Rule {
     conditions: Vec<RuleMatch>,
     verdict: RuleAction,
-    why: &'static str,
+    comment: &'static str,
 }
 
 #[derive(Clone, Debug)]
@@ -106,7 +106,7 @@ enum RuleMatch {
 
 #[derive(Clone, Copy, Debug)]
 enum RuleAction {
-    LeaveAlone,
+    Return,
     Jump(Chain),
     Redirect(u16),
 }
@@ -131,29 +131,29 @@ impl RedirectRules {
     fn inbound_rules(&self) -> Vec<Rule> {
         let Some((to, ports)) = &self.inbound else { return Vec::new() };
         let mut rules = Vec::new();
-        let deaf =
+        let unserved =
             Family::ALL.into_iter().find(|family| self.inbound_only.is_some_and(|only| only != *family));
-        if let Some(family) = deaf {
-            let why = "the inbound listener has no address of this IP version";
-            rules.push(leave_alone(why, vec![RuleMatch::Version(family)]));
+        if let Some(family) = unserved {
+            let comment = "the inbound listener has no address of this IP version";
+            rules.push(return_rule(comment, vec![RuleMatch::Version(family)]));
         }
-        let skipped = self.skip_inbound.and(self.own.0.iter().cloned()).and([SSH..=SSH]);
-        rules.push(leave_alone("own ports, SSH, --skip-inbound", vec![RuleMatch::Ports(skipped)]));
+        let skipped = self.skip_inbound.with(self.own_ports.0.iter().cloned()).with([SSH..=SSH]);
+        rules.push(return_rule("own ports, SSH, --skip-inbound", vec![RuleMatch::Ports(skipped)]));
         for network in &self.skip_inbound_networks {
-            rules.push(leave_alone("excluded source networks", vec![RuleMatch::From(*network)]));
+            rules.push(return_rule("excluded source networks", vec![RuleMatch::From(*network)]));
         }
         let conditions = match ports {
             InboundPorts::All => Vec::new(),
             InboundPorts::Only(ports) => vec![RuleMatch::Ports(ports.clone())],
         };
-        let why = "redirect to the inbound listener";
-        rules.push(Rule { conditions, verdict: RuleAction::Redirect(*to), why });
+        let comment = "redirect to the inbound listener";
+        rules.push(Rule { conditions, verdict: RuleAction::Redirect(*to), comment });
         rules
     }
 
     fn outbound_rules(&self) -> Vec<Rule> {
         let Some(to) = self.outbound else { return Vec::new() };
-        let own = || RuleMatch::Users(self.users.clone());
+        let sidecar_users = || RuleMatch::Users(self.users.clone());
         let mut rules = Vec::new();
         if let Some((_, ports)) = &self.inbound {
             let application = self.application.map(|to| (to.ip(), Ports::new([to.port()..=to.port()])));
@@ -161,38 +161,42 @@ impl RedirectRules {
             // redirected.
             let only = application.as_ref().map(|(_, port)| InboundPorts::Only(port.clone()));
             if only.as_ref() != Some(ports) {
-                let conditions =
-                    vec![own(), RuleMatch::ToLoopbackDevice, RuleMatch::FromPorts(PASSED_ON_FROM)];
-                rules.push(leave_alone("already passed the inbound listener", conditions));
+                let conditions = vec![
+                    sidecar_users(),
+                    RuleMatch::ToLoopbackDevice,
+                    RuleMatch::FromPorts(BYPASS_SOURCE_PORTS),
+                ];
+                rules.push(return_rule("already passed the inbound listener", conditions));
             }
             if let Some((address, port)) = application {
-                let conditions = vec![own(), RuleMatch::To(Network::only(address)), RuleMatch::Ports(port)];
-                rules.push(leave_alone("from the sidecar to the application", conditions));
+                let conditions =
+                    vec![sidecar_users(), RuleMatch::To(Network::host(address)), RuleMatch::Ports(port)];
+                rules.push(return_rule("from the sidecar to the application", conditions));
             }
             for family in Family::ALL {
                 let elsewhere = RuleMatch::NotTo(family.loopback());
                 rules.push(Rule {
-                    conditions: vec![own(), RuleMatch::ToLoopbackDevice, elsewhere],
+                    conditions: vec![sidecar_users(), RuleMatch::ToLoopbackDevice, elsewhere],
                     verdict: RuleAction::Jump(Chain::Inbound),
-                    why: "calls of a service to itself pass the inbound listener",
+                    comment: "calls of a service to itself pass the inbound listener",
                 });
             }
         }
-        rules.push(leave_alone("local connections", vec![RuleMatch::ToLoopbackDevice]));
-        rules.push(leave_alone("connections from the sidecar", vec![own()]));
+        rules.push(return_rule("local connections", vec![RuleMatch::ToLoopbackDevice]));
+        rules.push(return_rule("connections from the sidecar", vec![sidecar_users()]));
         for network in Family::ALL.into_iter().flat_map(Family::local) {
-            let why = "loopback, link-local addresses, metadata services";
-            rules.push(leave_alone(why, vec![RuleMatch::To(network)]));
+            let comment = "loopback, link-local addresses, metadata services";
+            rules.push(return_rule(comment, vec![RuleMatch::To(network)]));
         }
         for network in &self.skip_networks {
-            rules.push(leave_alone("excluded destination networks", vec![RuleMatch::To(*network)]));
+            rules.push(return_rule("excluded destination networks", vec![RuleMatch::To(*network)]));
         }
         // DNS queries precede every other connection.
         let skipped =
-            self.skip_outbound.and(self.own.0.iter().cloned()).and([SSH..=SSH, DNS_PORT..=DNS_PORT]);
-        rules.push(leave_alone("own ports, SSH, DNS, --skip-outbound", vec![RuleMatch::Ports(skipped)]));
-        let why = "redirect to the outbound listener";
-        rules.push(Rule { conditions: Vec::new(), verdict: RuleAction::Redirect(to), why });
+            self.skip_outbound.with(self.own_ports.0.iter().cloned()).with([SSH..=SSH, DNS_PORT..=DNS_PORT]);
+        rules.push(return_rule("own ports, SSH, DNS, --skip-outbound", vec![RuleMatch::Ports(skipped)]));
+        let comment = "redirect to the outbound listener";
+        rules.push(Rule { conditions: Vec::new(), verdict: RuleAction::Redirect(to), comment });
         rules
     }
 
@@ -209,7 +213,7 @@ impl RedirectRules {
             let _ = writeln!(text, "  chain {} {{", chain.as_str());
             for rule in self.rules(chain) {
                 if ipv6 || rule.family() != Some(Family::V6) {
-                    let _ = writeln!(text, "    {} comment \"{}\"", rule.nft(), rule.why);
+                    let _ = writeln!(text, "    {} comment \"{}\"", rule.nft(), rule.comment);
                 }
             }
             text.push_str("  }\n");
@@ -222,7 +226,7 @@ impl RedirectRules {
             if !ipv6 {
                 text.push_str("    meta nfproto ipv6 return\n");
             }
-            let _ = writeln!(text, "    {OPENING} jump {}", chain.as_str());
+            let _ = writeln!(text, "    {SYN_MATCH} jump {}", chain.as_str());
             text.push_str("  }\n");
         }
         text.push_str("}\n");
@@ -230,8 +234,8 @@ impl RedirectRules {
     }
 }
 
-fn leave_alone(why: &'static str, conditions: Vec<RuleMatch>) -> Rule {
-    Rule { conditions, verdict: RuleAction::LeaveAlone, why }
+fn return_rule(comment: &'static str, conditions: Vec<RuleMatch>) -> Rule {
+    Rule { conditions, verdict: RuleAction::Return, comment }
 }
 
 impl Rule {
@@ -270,7 +274,7 @@ impl Rule {
             }
         }
         let end = match self.verdict {
-            RuleAction::LeaveAlone => "RETURN".to_owned(),
+            RuleAction::Return => "RETURN".to_owned(),
             RuleAction::Jump(to) => to.name().to_owned(),
             RuleAction::Redirect(port) => format!("REDIRECT --to-ports {port}"),
         };
@@ -282,7 +286,7 @@ impl Rule {
     fn nft(&self) -> String {
         let is_tcp = |one: &RuleMatch| matches!(one, RuleMatch::FromPorts(_) | RuleMatch::Ports(_));
         let verdict = match self.verdict {
-            RuleAction::LeaveAlone => "return".to_owned(),
+            RuleAction::Return => "return".to_owned(),
             RuleAction::Jump(to) => format!("jump {to}"),
             RuleAction::Redirect(port) if self.conditions.iter().any(is_tcp) => {
                 format!("redirect to :{port}")
@@ -319,30 +323,30 @@ impl RuleMatch {
 /// Splits the ports into lists that fit into one iptables rule.
 fn multiports(ports: &Ports) -> Vec<String> {
     let mut lists: Vec<String> = Vec::new();
-    let mut room = 0;
+    let mut slots_left = 0;
     for range in &ports.0 {
-        let (text, needs) = if range.start() == range.end() {
+        let (text, slots) = if range.start() == range.end() {
             (range.start().to_string(), 1)
         } else {
             (format!("{}:{}", range.start(), range.end()), 2)
         };
         match lists.last_mut() {
-            Some(list) if needs <= room => {
+            Some(list) if slots <= slots_left => {
                 list.push(',');
                 list.push_str(&text);
             }
             _ => {
-                room = MULTIPORT;
+                slots_left = MAX_MULTIPORT;
                 lists.push(text);
             }
         }
-        room -= needs;
+        slots_left -= slots;
     }
     lists
 }
 
 /// Returns the address of the application if it needs a rule of its own; loopback is never redirected.
-pub(super) fn to_except(application: SocketAddr) -> Option<SocketAddr> {
+pub(super) fn non_loopback(application: SocketAddr) -> Option<SocketAddr> {
     (!application.ip().is_loopback()).then_some(application)
 }
 
@@ -355,12 +359,12 @@ impl RedirectRules {
             outbound: Some(15001),
             inbound_only: None,
             users: vec![User(1337)],
-            own: Ports::new(OWN_PORTS),
+            own_ports: Ports::new(OWN_PORTS),
             skip_inbound: Ports::default(),
             skip_outbound: Ports::default(),
             skip_inbound_networks: Vec::new(),
             skip_networks: Vec::new(),
-            served: None,
+            app_port: None,
             application: None,
         }
     }

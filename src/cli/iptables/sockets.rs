@@ -4,7 +4,7 @@ use std::{collections::BTreeSet, fs};
 
 use super::{networks::Family, users::User};
 
-const LISTS: [&str; 2] = ["/proc/net/tcp", "/proc/net/tcp6"];
+const PROC_FILES: [&str; 2] = ["/proc/net/tcp", "/proc/net/tcp6"];
 
 /// TCP sockets at one point in time.
 #[derive(Debug, Default)]
@@ -23,27 +23,27 @@ enum SocketState {
     Listening,
     Open,
     /// The connection needs no address translation any more.
-    Over,
+    Closed,
 }
 
 impl Sockets {
     /// Reads the sockets; empty if the kernel does not provide the lists.
     pub(super) fn read() -> Self {
-        let texts = LISTS.iter().filter_map(|list| fs::read_to_string(list).ok());
+        let texts = PROC_FILES.iter().filter_map(|list| fs::read_to_string(list).ok());
         Self(texts.flat_map(|text| text.lines().filter_map(socket).collect::<Vec<_>>()).collect())
     }
 
     /// Returns the users who listen on one of these ports.
-    pub(super) fn listeners(&self, ports: &[u16]) -> BTreeSet<User> {
-        self.of(ports, SocketState::Listening).map(|socket| socket.owner).collect()
+    pub(super) fn listener_owners(&self, ports: &[u16]) -> BTreeSet<User> {
+        self.matching(ports, SocketState::Listening).map(|socket| socket.owner).collect()
     }
 
     /// Returns the number of open connections of these IP versions to one of these ports.
-    pub(super) fn open(&self, ports: &[u16], families: &[Family]) -> usize {
-        self.of(ports, SocketState::Open).filter(|socket| families.contains(&socket.family)).count()
+    pub(super) fn count_open(&self, ports: &[u16], families: &[Family]) -> usize {
+        self.matching(ports, SocketState::Open).filter(|socket| families.contains(&socket.family)).count()
     }
 
-    fn of(&self, ports: &[u16], state: SocketState) -> impl Iterator<Item = &Socket> {
+    fn matching(&self, ports: &[u16], state: SocketState) -> impl Iterator<Item = &Socket> {
         self.0.iter().filter(move |socket| socket.state == state && ports.contains(&socket.port))
     }
 }
@@ -61,7 +61,7 @@ fn socket(line: &str) -> Option<Socket> {
         state: match *words.get(3)? {
             "0A" => SocketState::Listening,
             // TIME_WAIT and CLOSE.
-            "06" | "07" => SocketState::Over,
+            "06" | "07" => SocketState::Closed,
             _ => SocketState::Open,
         },
     })
@@ -81,17 +81,17 @@ mod tests {
    2: 00000000000000000000000001000000:3A9E 00000000000000000000000001000000:D434 08 0:0 00:0 0   999        0 5 1
    0: 00000000000000000000000000000000:3A9E 00000000000000000000000000000000:0000 0A 0:0 00:0 0   999        0 3 1";
         let sockets = Sockets(text.lines().filter_map(socket).collect());
-        assert_eq!(sockets.listeners(&[15006]), [User(998), User(999)].into());
-        assert_eq!(sockets.listeners(&[15001]), [].into());
-        let open = |ports: &[u16], families: &[Family]| sockets.open(ports, families);
-        assert_eq!((open(&[15001, 15006], &Family::ALL), open(&[15006], &Family::ALL)), (3, 2));
-        assert_eq!((open(&[15001, 15006], &[Family::V4]), open(&[15006], &[Family::V6])), (2, 1));
+        assert_eq!(sockets.listener_owners(&[15006]), [User(998), User(999)].into());
+        assert_eq!(sockets.listener_owners(&[15001]), [].into());
+        let count_open = |ports: &[u16], families: &[Family]| sockets.count_open(ports, families);
+        assert_eq!((count_open(&[15001, 15006], &Family::ALL), count_open(&[15006], &Family::ALL)), (3, 2));
+        assert_eq!((count_open(&[15001, 15006], &[Family::V4]), count_open(&[15006], &[Family::V6])), (2, 1));
     }
 
     #[test]
     fn a_listener_of_this_process_is_found() {
         let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         let port = listener.local_addr().unwrap().port();
-        assert_eq!(Sockets::read().listeners(&[port]).len(), 1);
+        assert_eq!(Sockets::read().listener_owners(&[port]).len(), 1);
     }
 }

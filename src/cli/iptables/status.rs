@@ -4,9 +4,9 @@ use serde_json::{Value, json};
 
 use super::{
     StatusArgs,
-    apply::{ChangeError, Ipv6, is_ipv6_used, survey},
+    apply::{ChangeError, Ipv6, find_installed, is_ipv6_used},
     change::FirewallRules,
-    from_config::{names, sidecar_users, wanted},
+    from_config::{desired_rules, format_users, sidecar_users},
     networks::Family,
     parse::ParsedRules,
     rules::RedirectRules,
@@ -14,10 +14,10 @@ use super::{
     tools::{FirewallBackend, Tool},
     users::User,
 };
-use crate::cli::{columns::columns, exit, failure::Failure};
+use crate::cli::{columns::format_columns, exit, failure::Failure};
 
 /// Comparison for one IP version.
-struct Compared {
+struct Comparison {
     family: Family,
     /// Tools with active redirect rules.
     tools: Vec<&'static str>,
@@ -33,8 +33,8 @@ struct Compared {
 /// If the configuration or the firewall cannot be read.
 pub(super) fn status(args: &StatusArgs, warnings: &mut Vec<String>) -> Result<(String, u8), Failure> {
     let (wanted, tool, ipv6) =
-        (wanted(&args.rules, warnings)?, args.rules.tool.tool(), args.rules.tool.ipv6());
-    let installed = survey(tool, ipv6).map_err(ChangeError::from)?;
+        (desired_rules(&args.rules, warnings)?, args.rules.tool.tool(), args.rules.tool.ipv6());
+    let installed = find_installed(tool, ipv6).map_err(ChangeError::from)?;
     let with_ipv6 = match ipv6 {
         Ipv6::Never => false,
         Ipv6::Required => true,
@@ -43,62 +43,67 @@ pub(super) fn status(args: &StatusArgs, warnings: &mut Vec<String>) -> Result<(S
     };
     let versions = Family::ALL.map(|family| {
         let is_wanted = family == Family::V4 || with_ipv6;
-        compared(&installed, is_wanted.then_some(&wanted), tool, family)
+        compare(&installed, is_wanted.then_some(&wanted), tool, family)
     });
     let users: Vec<User> = sidecar_users(&wanted, &Sockets::read()).collect();
     let mut problems: Vec<String> = versions.iter().filter_map(|version| version.problem.clone()).collect();
-    let mut mend = "run `outrigger iptables apply` with the same flags".to_owned();
+    let mut fix = "run `outrigger iptables apply` with the same flags".to_owned();
     if let Some(user) = users.iter().find(|user| !wanted.users.contains(user)) {
-        problems.push(format!("the sidecar runs as user {user}, but --uid is {}", names(&wanted.users)));
-        mend.push_str(&format!(" and `--uid {}`", user.0));
+        problems
+            .push(format!("the sidecar runs as user {user}, but --uid is {}", format_users(&wanted.users)));
+        fix.push_str(&format!(" and `--uid {}`", user.0));
     }
-    let mut told = json!({
+    let mut document = json!({
         "equal": problems.is_empty(),
         "sidecar_users": users.iter().map(|user| user.0).collect::<Vec<_>>(),
         "problems": problems,
-        "mend": (!problems.is_empty()).then_some(&mend),
+        "mend": (!problems.is_empty()).then_some(&fix),
     });
     for version in &versions {
-        told[version.family.as_str().to_lowercase()] = version.json();
+        document[version.family.as_str().to_lowercase()] = version.json();
     }
-    let text = args.output.format(&told, |_| text(&versions, &users, &problems, &mend));
+    let text = args.output.format(&document, |_| text(&versions, &users, &problems, &fix));
     Ok((text, if problems.is_empty() { 0 } else { exit::UNHEALTHY }))
 }
 
-fn text(versions: &[Compared], users: &[User], problems: &[String], mend: &str) -> String {
-    let table = columns(["", "", "IN FORCE", "WANTED", ""], versions.iter().flat_map(Compared::rows));
-    let runs =
-        if users.is_empty() { "is not running".to_owned() } else { format!("runs as {}", names(users)) };
+fn text(versions: &[Comparison], users: &[User], problems: &[String], fix: &str) -> String {
+    let table =
+        format_columns(["", "", "IN FORCE", "WANTED", ""], versions.iter().flat_map(Comparison::rows));
+    let runs = if users.is_empty() {
+        "is not running".to_owned()
+    } else {
+        format!("runs as {}", format_users(users))
+    };
     let found = if problems.is_empty() {
         "The active rules are as expected.\n".to_owned()
     } else {
         let problems: String = problems.iter().map(|problem| format!("PROBLEM: {problem}\n")).collect();
-        format!("{problems}To fix it, {mend}.\n")
+        format!("{problems}To fix it, {fix}.\n")
     };
     format!("{table}\nThe sidecar {runs}.\n{found}")
 }
 
 fn is_redirected(installed: &[(FirewallBackend, FirewallRules)], family: Family) -> bool {
-    installed.iter().any(|(place, installed)| {
-        place.families().contains(&family) && ParsedRules::new(installed, family).redirects()
+    installed.iter().any(|(backend, installed)| {
+        backend.families().contains(&family) && ParsedRules::new(installed, family).redirects()
     })
 }
 
-fn compared(
+fn compare(
     installed: &[(FirewallBackend, FirewallRules)],
     wanted: Option<&RedirectRules>,
     tool: Tool,
     family: Family,
-) -> Compared {
+) -> Comparison {
     let readings: Vec<(FirewallBackend, ParsedRules)> = installed
         .iter()
-        .filter(|(place, _)| place.families().contains(&family))
-        .map(|(place, installed)| (*place, ParsedRules::new(installed, family)))
+        .filter(|(backend, _)| backend.families().contains(&family))
+        .map(|(backend, installed)| (*backend, ParsedRules::new(installed, family)))
         .filter(|(_, reading)| reading.redirects())
         .collect();
-    let tools: Vec<&str> = readings.iter().map(|(place, _)| place.name()).collect();
+    let tools: Vec<&str> = readings.iter().map(|(backend, _)| backend.name()).collect();
     // Compare in the format of the tool that made the rules, because each tool splits them differently.
-    let is_nft = readings.first().map_or(tool == Tool::Nft, |(place, _)| *place == FirewallBackend::Nft);
+    let is_nft = readings.first().map_or(tool == Tool::Nft, |(backend, _)| *backend == FirewallBackend::Nft);
     let wanted = wanted.map(|wanted| {
         let with_ipv6 = true;
         let rules = if is_nft {
@@ -113,27 +118,27 @@ fn compared(
         ([], _) => None,
         ([_, _, ..], _) => Some(format!("rules of {} are active at the same time", tools.join(" and "))),
         ([_], None) => Some("is redirected but should not be".to_owned()),
-        ([(_, reading)], Some(wanted)) if reading.facts() != wanted.facts() => {
+        ([(_, reading)], Some(wanted)) if reading.summary() != wanted.summary() => {
             Some("the active rules differ from the expected rules".to_owned())
         }
         ([(_, reading)], Some(wanted)) if reading != wanted => {
             Some("the rules were created by another version or changed by hand".to_owned())
         }
-        ([(place, _)], Some(_)) if tool == Tool::Nft && *place != FirewallBackend::Nft => {
-            Some(format!("the rules were made with {}, not with nft", place.name()))
+        ([(backend, _)], Some(_)) if tool == Tool::Nft && *backend != FirewallBackend::Nft => {
+            Some(format!("the rules were made with {}, not with nft", backend.name()))
         }
         ([_], Some(_)) => None,
     };
-    Compared {
+    Comparison {
         family,
-        in_force: readings.first().map(|(_, reading)| reading.facts()).unwrap_or_default(),
-        wanted: wanted.as_ref().map(ParsedRules::facts).unwrap_or_default(),
+        in_force: readings.first().map(|(_, reading)| reading.summary()).unwrap_or_default(),
+        wanted: wanted.as_ref().map(ParsedRules::summary).unwrap_or_default(),
         tools,
         problem: problem.map(|problem| format!("{}: {problem}", family.as_str())),
     }
 }
 
-impl Compared {
+impl Comparison {
     fn json(&self) -> Value {
         let object = |facts: &[(&str, Value)]| -> Option<Value> {
             (!facts.is_empty()).then(|| facts.iter().cloned().collect())
@@ -157,16 +162,16 @@ impl Compared {
         let wanted = if is_wanted { "yes" } else { "no" };
         let first = row("redirected", tools, wanted.to_owned(), is_redirected == is_wanted);
         let facts = self.in_force.iter().zip(&self.wanted).map(|((key, in_force), (_, wanted))| {
-            row(&key.replace('_', " "), shown(in_force), shown(wanted), in_force == wanted)
+            row(&key.replace('_', " "), format_value(in_force), format_value(wanted), in_force == wanted)
         });
         [first].into_iter().chain(facts).collect()
     }
 }
 
 /// Formats a value for the table.
-fn shown(value: &Value) -> String {
+fn format_value(value: &Value) -> String {
     let text = match value {
-        Value::Array(values) => values.iter().map(shown).collect::<Vec<_>>().join(", "),
+        Value::Array(values) => values.iter().map(format_value).collect::<Vec<_>>().join(", "),
         Value::String(text) => text.clone(),
         Value::Null => String::new(),
         other => other.to_string(),

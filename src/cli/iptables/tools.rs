@@ -9,7 +9,7 @@ use std::{
 use super::{change::FirewallRules, networks::Family, rules::TABLE};
 
 /// Time to wait for the lock of iptables, in seconds.
-const LOCK_SECONDS: &str = "5";
+const LOCK_WAIT_SECONDS: &str = "5";
 
 /// Place for firewall rules. Each place has its own rules, and the rules of all places are active.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -22,7 +22,7 @@ pub(super) enum FirewallBackend {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Flavor {
     /// The command `iptables`.
-    Usual,
+    Default,
     Legacy,
     /// The variant based on nf_tables.
     NfTables,
@@ -41,10 +41,10 @@ pub(super) enum Tool {
 pub(super) enum ToolError {
     #[error("`{0}` is not installed")]
     Missing(&'static str),
-    #[error("`{tool}` has no permission to change the firewall: {said}")]
-    Denied { tool: &'static str, said: String },
-    #[error("`{tool}` failed: {said}")]
-    Failed { tool: &'static str, said: String },
+    #[error("`{tool}` has no permission to change the firewall: {stderr}")]
+    Denied { tool: &'static str, stderr: String },
+    #[error("`{tool}` failed: {stderr}")]
+    Failed { tool: &'static str, stderr: String },
     #[error("`{tool}` could not be run: {source}")]
     Unusable { tool: &'static str, source: io::Error },
 }
@@ -71,10 +71,10 @@ impl ToolError {
     }
 
     /// Returns whether this place cannot have rules: the tool or the table in the kernel does not exist.
-    pub(super) fn means_none(&self) -> bool {
+    pub(super) fn means_no_rules(&self) -> bool {
         match self {
             Self::Missing(_) => true,
-            Self::Failed { said, .. } => said.contains("Table does not exist"),
+            Self::Failed { stderr, .. } => stderr.contains("Table does not exist"),
             Self::Denied { .. } | Self::Unusable { .. } => false,
         }
     }
@@ -91,9 +91,9 @@ impl fmt::Display for FirewallBackend {
 
 impl FirewallBackend {
     /// Returns whether the tool uses this place.
-    pub(super) fn is_of(self, tool: Tool) -> bool {
+    pub(super) fn belongs_to(self, tool: Tool) -> bool {
         match tool {
-            Tool::Any => matches!(self, Self::Iptables(Flavor::Usual, _)),
+            Tool::Any => matches!(self, Self::Iptables(Flavor::Default, _)),
             Tool::Nft => self == Self::Nft,
         }
     }
@@ -110,7 +110,7 @@ impl FirewallBackend {
     /// Returns the name of the tool.
     pub(super) const fn name(self) -> &'static str {
         match self {
-            Self::Iptables(Flavor::Usual, _) => "iptables",
+            Self::Iptables(Flavor::Default, _) => "iptables",
             Self::Iptables(Flavor::Legacy, _) => "iptables-legacy",
             Self::Iptables(Flavor::NfTables, _) => "iptables-nft",
             Self::Nft => "nft",
@@ -118,10 +118,10 @@ impl FirewallBackend {
     }
 
     /// Returns the commands that read and write the rules.
-    const fn tools(self) -> (&'static str, &'static str) {
+    const fn commands(self) -> (&'static str, &'static str) {
         match self {
-            Self::Iptables(Flavor::Usual, Family::V4) => ("iptables-save", "iptables-restore"),
-            Self::Iptables(Flavor::Usual, Family::V6) => ("ip6tables-save", "ip6tables-restore"),
+            Self::Iptables(Flavor::Default, Family::V4) => ("iptables-save", "iptables-restore"),
+            Self::Iptables(Flavor::Default, Family::V6) => ("ip6tables-save", "ip6tables-restore"),
             Self::Iptables(Flavor::Legacy, Family::V4) => ("iptables-legacy-save", "iptables-legacy-restore"),
             Self::Iptables(Flavor::Legacy, Family::V6) => {
                 ("ip6tables-legacy-save", "ip6tables-legacy-restore")
@@ -135,15 +135,15 @@ impl FirewallBackend {
     /// Reads the Outrigger rules in this place.
     ///
     /// # Errors
-    /// If the tool fails. [`ToolError::means_none`] returns whether the error means that there are no rules.
+    /// If the tool fails. [`ToolError::means_no_rules`] returns whether the error means that there are no rules.
     pub(super) fn read(self) -> Result<FirewallRules, ToolError> {
-        let (tool, _) = self.tools();
+        let (tool, _) = self.commands();
         if let Self::Iptables(..) = self {
             return Ok(FirewallRules::saved(&run(tool, &["-t", "nat"], "")?));
         }
-        let ours = format!("table inet {TABLE}");
-        let is_there = run(tool, &["list", "tables"], "")?.lines().any(|line| line == ours);
-        let listed = if is_there { run(tool, &["list", "table", "inet", TABLE], "")? } else { String::new() };
+        let own_table = format!("table inet {TABLE}");
+        let exists = run(tool, &["list", "tables"], "")?.lines().any(|line| line == own_table);
+        let listed = if exists { run(tool, &["list", "table", "inet", TABLE], "")? } else { String::new() };
         Ok(FirewallRules::Table(listed))
     }
 
@@ -153,27 +153,27 @@ impl FirewallBackend {
     /// If the tool rejects the script; the rules are then unchanged.
     pub(super) fn write(self, script: &str) -> Result<(), ToolError> {
         let arguments: &[&str] = match self {
-            Self::Iptables(..) => &["--noflush", "--wait", LOCK_SECONDS],
+            Self::Iptables(..) => &["--noflush", "--wait", LOCK_WAIT_SECONDS],
             Self::Nft => &["-f", "-"],
         };
-        run(self.tools().1, arguments, script).map(drop)
+        run(self.commands().1, arguments, script).map(drop)
     }
 }
 
 /// Returns all places that may have Outrigger rules on this machine, the default ones first.
-pub(super) fn places() -> Vec<FirewallBackend> {
+pub(super) fn backends() -> Vec<FirewallBackend> {
     let version = run("iptables-save", &["--version"], "").unwrap_or_default();
-    let is_usually_new = version.contains("nf_tables");
-    let mut places = Family::ALL.map(|family| FirewallBackend::Iptables(Flavor::Usual, family)).to_vec();
+    let defaults_to_nft = version.contains("nf_tables");
+    let mut backends = Family::ALL.map(|family| FirewallBackend::Iptables(Flavor::Default, family)).to_vec();
     for family in Family::ALL {
-        if !is_usually_new {
-            places.push(FirewallBackend::Iptables(Flavor::NfTables, family));
+        if !defaults_to_nft {
+            backends.push(FirewallBackend::Iptables(Flavor::NfTables, family));
         } else if has_legacy_table(family) {
-            places.push(FirewallBackend::Iptables(Flavor::Legacy, family));
+            backends.push(FirewallBackend::Iptables(Flavor::Legacy, family));
         }
     }
-    places.push(FirewallBackend::Nft);
-    places
+    backends.push(FirewallBackend::Nft);
+    backends
 }
 
 /// Listing the rules of iptables-legacy would create its table, which then processes every connection. So they are only
@@ -199,31 +199,31 @@ fn run(tool: &'static str, arguments: &[&str], input: &str) -> Result<String, To
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Err(ToolError::Missing(tool)),
         Err(error) => return Err(unusable(error)),
     };
-    let mut unheard = None;
+    let mut write_error = None;
     if let Some(mut stdin) = child.stdin.take() {
         // If the tool exits before it has read everything, its own error message explains why.
-        unheard = stdin.write_all(input.as_bytes()).err();
+        write_error = stdin.write_all(input.as_bytes()).err();
     }
     let output = child.wait_with_output().map_err(unusable)?;
-    if output.status.success() && unheard.is_none() {
+    if output.status.success() && write_error.is_none() {
         return Ok(String::from_utf8_lossy(&output.stdout).into_owned());
     }
-    let said = String::from_utf8_lossy(&output.stderr);
-    Err(classify_error(tool, said.trim()))
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    Err(classify_error(tool, stderr.trim()))
 }
 
 /// Classifies the error message of a tool.
-fn classify_error(tool: &'static str, said: &str) -> ToolError {
-    let said = if said.is_empty() {
+fn classify_error(tool: &'static str, stderr: &str) -> ToolError {
+    let stderr = if stderr.is_empty() {
         "no error message".to_owned()
     } else {
-        said.lines().collect::<Vec<_>>().join("; ")
+        stderr.lines().collect::<Vec<_>>().join("; ")
     };
-    let is_denied = ["Permission denied", "Operation not permitted", "you must be root"];
-    if is_denied.iter().any(|words| said.contains(words)) {
-        ToolError::Denied { tool, said }
+    let denied_markers = ["Permission denied", "Operation not permitted", "you must be root"];
+    if denied_markers.iter().any(|words| stderr.contains(words)) {
+        ToolError::Denied { tool, stderr }
     } else {
-        ToolError::Failed { tool, said }
+        ToolError::Failed { tool, stderr }
     }
 }
 
@@ -235,18 +235,18 @@ mod tests {
     fn a_missing_tool_is_named_with_the_package_that_has_it() {
         let error = run("outrigger-no-such-tool", &[], "").unwrap_err();
         assert!(matches!(error, ToolError::Missing(_)), "{error}");
-        assert!(error.means_none());
+        assert!(error.means_no_rules());
         assert!(ToolError::Missing("nft").hint().contains("nftables"));
         assert!(ToolError::Missing("iptables-save").hint().contains("--nft"));
     }
 
     #[test]
     fn a_lack_of_rights_is_told_from_other_failures() {
-        for said in [
+        for stderr in [
             "iptables-restore v1.8.9 (nf_tables): Could not fetch rule set generation id: Permission denied (you must be root)",
             "netlink: Error: cache initialization failed: Operation not permitted",
         ] {
-            let error = classify_error("iptables-restore", said);
+            let error = classify_error("iptables-restore", stderr);
             assert!(matches!(error, ToolError::Denied { .. }), "{error}");
             assert!(error.hint().contains("CAP_NET_ADMIN"));
         }

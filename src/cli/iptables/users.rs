@@ -2,7 +2,7 @@
 
 use std::{fmt, fs, process::Command, str::FromStr};
 
-const USERS: &str = "/etc/passwd";
+const PASSWD_PATH: &str = "/etc/passwd";
 
 /// User ID; the name is looked up for display.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -17,9 +17,9 @@ impl FromStr for User {
             // Reserved for "no user"; no process has this ID.
             return if uid == u32::MAX { Err(format!("`{text}` is not a user ID")) } else { Ok(Self(uid)) };
         }
-        let listed = fs::read_to_string(USERS).ok().and_then(|users| uid_of(&users, text));
+        let listed = fs::read_to_string(PASSWD_PATH).ok().and_then(|users| uid_of(&users, text));
         listed
-            .or_else(|| asked(text))
+            .or_else(|| lookup_uid(text))
             .map(Self)
             .ok_or_else(|| format!("unknown user `{text}`; create the user first, or use a numeric ID"))
     }
@@ -27,7 +27,7 @@ impl FromStr for User {
 
 impl fmt::Display for User {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match fs::read_to_string(USERS).ok().and_then(|users| name_of(&users, self.0)) {
+        match fs::read_to_string(PASSWD_PATH).ok().and_then(|users| name_of(&users, self.0)) {
             Some(name) => write!(f, "{} ({name})", self.0),
             None => write!(f, "{}", self.0),
         }
@@ -52,7 +52,7 @@ fn name_of(users: &str, uid: u32) -> Option<String> {
 }
 
 /// Looks up a user with `id`: users of a directory service or of systemd are not in /etc/passwd.
-fn asked(name: &str) -> Option<u32> {
+fn lookup_uid(name: &str) -> Option<u32> {
     let output = Command::new("id").args(["-u", "--", name]).output().ok()?;
     if !output.status.success() || name.is_empty() {
         return None;

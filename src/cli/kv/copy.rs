@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use serde_json::json;
 
-use super::{StoredValue, pages, path, set_value};
+use super::{StoredValue, for_each_key, path, set_value};
 use crate::cli::{
     admin::{AdminArgs, AdminError},
     failure::Failure,
@@ -14,13 +14,13 @@ use crate::cli::{
 
 /// Maximum number of comparisons: one if nothing differs, one more after each round of writes. More than two are only
 /// needed if other clients write at the same time.
-const ROUNDS: usize = 5;
+const MAX_ROUNDS: usize = 5;
 
 /// Handling of keys that the other store does not have.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum ExtraKeys {
-    Stays,
-    Goes,
+    Keep,
+    Delete,
 }
 
 /// Value of a key in one of the stores.
@@ -40,21 +40,29 @@ pub(super) enum CopyWrite<'k> {
     Remove(&'k str, u64),
 }
 
-/// Returns the writes that make `here` equal to `there`. Keys with a lease in either store are skipped, because their
+/// Returns the writes that make `target` equal to `source`. Keys with a lease in either store are skipped, because their
 /// lease does not exist in the other store.
-pub(super) fn steps<'k>(there: &'k Keys, here: &'k Keys, surplus: ExtraKeys) -> Vec<CopyWrite<'k>> {
-    let mut steps = Vec::new();
-    for (key, found) in there.iter().filter(|(_, found)| !found.is_leased) {
-        match here.get(key) {
-            Some(own) if own.is_leased || own.value == found.value => {}
-            own => steps.push(CopyWrite::Put(key, &found.value, own.map_or(0, |own| own.revision))),
+pub(super) fn plan_writes<'k>(
+    source: &'k Keys,
+    target: &'k Keys,
+    extra_keys: ExtraKeys,
+) -> Vec<CopyWrite<'k>> {
+    let mut writes = Vec::new();
+    for (key, found) in source.iter().filter(|(_, found)| !found.is_leased) {
+        match target.get(key) {
+            Some(existing) if existing.is_leased || existing.value == found.value => {}
+            existing => writes.push(CopyWrite::Put(
+                key,
+                &found.value,
+                existing.map_or(0, |existing| existing.revision),
+            )),
         }
     }
-    if surplus == ExtraKeys::Goes {
-        let own = here.iter().filter(|(key, own)| !own.is_leased && !there.contains_key(*key));
-        steps.extend(own.map(|(key, own)| CopyWrite::Remove(key, own.revision)));
+    if extra_keys == ExtraKeys::Delete {
+        let own = target.iter().filter(|(key, own)| !own.is_leased && !source.contains_key(*key));
+        writes.extend(own.map(|(key, existing)| CopyWrite::Remove(key, existing.revision)));
     }
-    steps
+    writes
 }
 
 /// Makes the keys of `to` with this `prefix` equal to those of `from`.
@@ -62,28 +70,28 @@ pub(super) fn copy(
     from: &AdminArgs,
     to: &AdminArgs,
     prefix: &str,
-    surplus: ExtraKeys,
+    extra_keys: ExtraKeys,
 ) -> Result<(), Failure> {
     let (mut put, mut removed) = (0_usize, 0_usize);
-    for _ in 0..ROUNDS {
-        let (there, here) = (keys(from, prefix)?, keys(to, prefix)?);
-        let steps = steps(&there, &here, surplus);
-        if steps.is_empty() {
-            let is_leased = |key: &String| here.get(key).is_some_and(|own| own.is_leased);
-            let leased = there.iter().filter(|(key, found)| found.is_leased || is_leased(key)).count();
-            let only = here.keys().filter(|key| !there.contains_key(*key)).count();
-            let same = there.len() - leased;
+    for _ in 0..MAX_ROUNDS {
+        let (source, target) = (read_keys(from, prefix)?, read_keys(to, prefix)?);
+        let writes = plan_writes(&source, &target, extra_keys);
+        if writes.is_empty() {
+            let is_leased = |key: &String| target.get(key).is_some_and(|existing| existing.is_leased);
+            let leased = source.iter().filter(|(key, found)| found.is_leased || is_leased(key)).count();
+            let target_only = target.keys().filter(|key| !source.contains_key(*key)).count();
+            let same = source.len() - leased;
             print_text(&format!("{same} keys are equal in both stores: {put} put, {removed} removed\n"));
             if leased > 0 {
                 print_text(&format!("{leased} keys with a lease skipped\n"));
             }
-            if only > 0 {
-                print_text(&format!("{only} more keys exist only in the target store\n"));
+            if target_only > 0 {
+                print_text(&format!("{target_only} more keys exist only in the target store\n"));
             }
             return Ok(());
         }
-        for step in steps {
-            let (done, count) = match step {
+        for step in writes {
+            let (result, count) = match step {
                 CopyWrite::Put(key, value, revision) => {
                     let mut body = json!({ "key": key, "if_revision": revision });
                     set_value(&mut body, value);
@@ -95,10 +103,10 @@ pub(super) fn copy(
                     (to.send("DELETE", &path, ""), &mut removed)
                 }
             };
-            match done {
+            match result {
                 Ok(_) => *count += 1,
                 // Another client has changed the key; the next round compares it again.
-                Err(AdminError::Refused(409, _)) => {}
+                Err(AdminError::Rejected(409, _)) => {}
                 Err(error) => return Err(error.into()),
             }
         }
@@ -109,11 +117,11 @@ pub(super) fn copy(
 }
 
 /// Reads all keys with this prefix.
-fn keys(admin: &AdminArgs, prefix: &str) -> Result<Keys, Failure> {
+fn read_keys(admin: &AdminArgs, prefix: &str) -> Result<Keys, Failure> {
     let mut keys = Keys::new();
-    pages(admin, prefix, &[], |item| {
+    for_each_key(admin, prefix, &[], |item| {
         let found = CopiedValue {
-            value: StoredValue::in_response(item)?.into_bytes(),
+            value: StoredValue::from_response(item)?.into_bytes(),
             revision: item["revision"].as_u64().unwrap_or_default(),
             is_leased: !item["lease"].is_null(),
         };

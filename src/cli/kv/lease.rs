@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 
-use super::{lifetime, watch::may_pass, write_stdout};
+use super::{parse_ttl, watch::is_retryable, write_stdout};
 use crate::{
     cli::{
         Output,
@@ -29,7 +29,7 @@ pub(in crate::cli) enum LeaseCommand {
         #[command(flatten)]
         asked: QueryArgs,
         /// TTL of the lease, from 1s to 24h; a plain number is in seconds
-        #[arg(value_parser = lifetime)]
+        #[arg(value_parser = parse_ttl)]
         ttl: Duration,
     },
     /// Keep a lease alive until interrupted; exits with code 5 if it has expired
@@ -66,35 +66,37 @@ pub(super) fn lease(command: &LeaseCommand) -> Result<(), Failure> {
     match command {
         LeaseCommand::Grant { asked, ttl } => {
             let ttl = humantime::format_duration(*ttl).to_string();
-            let granted = asked.admin.send("POST", PLACE, json!({ "ttl": ttl }))?;
-            line(asked.output, &granted, &granted["lease"].to_string())
+            let granted = asked.admin.send("POST", API_PATH, json!({ "ttl": ttl }))?;
+            print_line(asked.output, &granted, &granted["lease"].to_string())
         }
         LeaseCommand::KeepAlive(args) => keep_alive(args),
         LeaseCommand::Revoke { asked, lease } => {
-            let revoked = asked.admin.send("DELETE", &format!("{PLACE}/{lease}"), "")?;
-            line(asked.output, &revoked, &format!("{} keys removed", revoked["keys"]))
+            let revoked = asked.admin.send("DELETE", &format!("{API_PATH}/{lease}"), "")?;
+            print_line(asked.output, &revoked, &format!("{} keys removed", revoked["keys"]))
         }
     }
 }
 
 fn keep_alive(args: &KeepAliveArgs) -> Result<(), Failure> {
-    let mut end = None;
+    let mut expires_at = None;
     loop {
-        let asked = clock::now();
-        let pause = match args.admin.send("PUT", &format!("{PLACE}/{}", args.lease), "") {
-            Ok(kept) => {
-                let seconds = kept["ttl_seconds"].as_f64();
+        let sent_at = clock::now();
+        let pause = match args.admin.send("PUT", &format!("{API_PATH}/{}", args.lease), "") {
+            Ok(response) => {
+                let seconds = response["ttl_seconds"].as_f64();
                 let ttl = seconds.and_then(|seconds| Duration::try_from_secs_f64(seconds).ok());
                 let ttl = ttl.ok_or_else(|| Failure::failed("the response has no `ttl_seconds`"))?;
                 let text = format!("lease {} renewed for {}", args.lease, humantime::format_duration(ttl));
-                line(args.output, &kept, &text)?;
-                end = Some(asked.after(ttl));
+                print_line(args.output, &response, &text)?;
+                expires_at = Some(sent_at.after(ttl));
                 ttl / 3
             }
             // The lease may still be valid, so retry.
-            Err(error) if end.is_some_and(|end| clock::now() < end) && may_pass(&error) => {
+            Err(error)
+                if expires_at.is_some_and(|expires_at| clock::now() < expires_at) && is_retryable(&error) =>
+            {
                 Failure::from(error).report();
-                PAUSE
+                RETRY_DELAY
             }
             Err(error) => return Err(error.into()),
         };
@@ -106,13 +108,13 @@ fn keep_alive(args: &KeepAliveArgs) -> Result<(), Failure> {
 }
 
 /// Prints a result on one line in both formats.
-fn line(output: Output, document: &Value, text: &str) -> Result<(), Failure> {
+fn print_line(output: Output, document: &Value, text: &str) -> Result<(), Failure> {
     match output {
         Output::Json => write_stdout(format!("{document}\n").as_bytes()),
         Output::Text => write_stdout(format!("{text}\n").as_bytes()),
     }
 }
 
-const PLACE: &str = "/v1/kv/leases";
+const API_PATH: &str = "/v1/kv/leases";
 /// Pause before a retry.
-const PAUSE: Duration = Duration::from_millis(500);
+const RETRY_DELAY: Duration = Duration::from_millis(500);

@@ -19,12 +19,12 @@ use std::{
 use serde_json::Value;
 
 use super::{
-    admin::{AdminArgs, encoded},
+    admin::{AdminArgs, percent_encode},
     columns::elements,
     failure::Failure,
     output::note,
 };
-use crate::{admin::base64, types::harmless};
+use crate::{admin::base64, types::sanitise_char};
 
 /// Read and write the replicated store
 #[derive(clap::Subcommand, Debug)]
@@ -94,7 +94,7 @@ struct ConsistencyArgs {
     /// `strong`: latest value; `lease`: latest value if the clocks are accurate; `within:5s`: at most this old;
     /// `eventual`: value on the sidecar, possibly stale. For keyspaces in `store.keyspaces`: `quorum`, `session` or
     /// `eventual`. Default: `strong`, or the level of the keyspace
-    #[arg(long, value_name = "LEVEL", value_parser = level)]
+    #[arg(long, value_name = "LEVEL", value_parser = parse_level)]
     consistency: Option<String>,
 }
 
@@ -105,7 +105,7 @@ impl ConsistencyArgs {
 }
 
 /// Checks a consistency level, and writes its age as the admin API expects it: `within:1m30s`.
-fn level(text: &str) -> Result<String, String> {
+fn parse_level(text: &str) -> Result<String, String> {
     if ["strong", "lease", "quorum", "session", "eventual"].contains(&text) {
         return Ok(text.to_owned());
     }
@@ -133,7 +133,7 @@ impl SessionArgs {
 }
 
 /// Parses a TTL: `30s`, or `30` as in etcdctl and redis-cli.
-fn lifetime(text: &str) -> Result<Duration, humantime::DurationError> {
+fn parse_ttl(text: &str) -> Result<Duration, humantime::DurationError> {
     match text.parse() {
         Ok(seconds) => Ok(Duration::from_secs(seconds)),
         Err(_) => humantime::parse_duration(text),
@@ -141,8 +141,8 @@ fn lifetime(text: &str) -> Result<Duration, humantime::DurationError> {
 }
 
 /// Prints the session token to standard error, separate from the result.
-fn print_session(told: &Value) {
-    if let Some(session) = told["session"].as_str() {
+fn print_session(response: &Value) {
+    if let Some(session) = response["session"].as_str() {
         note(format!("session: {session}"));
     }
 }
@@ -150,22 +150,22 @@ fn print_session(told: &Value) {
 /// Returns the path of the store in the admin API with these query parameters.
 fn path(parameters: &[Parameter<'_>]) -> String {
     let query: Vec<String> =
-        parameters.iter().map(|(name, value)| format!("{name}={}", encoded(value))).collect();
+        parameters.iter().map(|(name, value)| format!("{name}={}", percent_encode(value))).collect();
     format!("/v1/kv?{}", query.join("&"))
 }
 
 /// Reads all keys with this prefix in pages and passes each of them to `each`. A key that changes meanwhile has the
 /// value of when its page was read.
-fn pages(
+fn for_each_key(
     admin: &AdminArgs,
     prefix: &str,
-    reading: &[Parameter<'_>],
+    read_params: &[Parameter<'_>],
     mut each: impl FnMut(&Value) -> Result<(), Failure>,
 ) -> Result<(), Failure> {
     let mut after: Option<String> = None;
     loop {
         let mut parameters = vec![("prefix", prefix)];
-        parameters.extend(reading);
+        parameters.extend(read_params);
         parameters.extend(after.as_deref().map(|after| ("after", after)));
         let page = admin.get(&path(&parameters))?;
         elements(&page["items"]).iter().try_for_each(&mut each)?;
@@ -177,9 +177,9 @@ fn pages(
 }
 
 /// Returns the key without control characters, so that it cannot send commands to the terminal.
-fn shown_key(item: &Value) -> String {
+fn printable_key(item: &Value) -> String {
     let text = item["key"].as_str().unwrap_or("-");
-    text.chars().map(harmless).collect()
+    text.chars().map(sanitise_char).collect()
 }
 
 /// Value of a key, as text or as bytes.
@@ -191,16 +191,16 @@ enum StoredValue {
 
 impl StoredValue {
     /// Reads the value of a key or a change; `None` if there is none.
-    fn of(item: &Value) -> Option<Self> {
+    fn from_item(item: &Value) -> Option<Self> {
         if let Some(text) = item["value"].as_str() {
             return Some(Self::Text(text.to_owned()));
         }
         item["value_base64"].as_str().and_then(base64::decode).map(Self::Bytes)
     }
 
-    /// Like [`StoredValue::of`], for a response that must have a value.
-    fn in_response(item: &Value) -> Result<Self, Failure> {
-        Self::of(item).ok_or_else(|| Failure::failed("the response has a key without a value"))
+    /// Like [`StoredValue::from_item`], for a response that must have a value.
+    fn from_response(item: &Value) -> Result<Self, Failure> {
+        Self::from_item(item).ok_or_else(|| Failure::failed("the response has a key without a value"))
     }
 
     fn into_bytes(self) -> Vec<u8> {
@@ -210,15 +210,15 @@ impl StoredValue {
         }
     }
 
-    /// Formats the value for a line or column, with at most `most` characters.
-    fn shown(&self, most: usize) -> String {
+    /// Formats the value for a line or column, with at most `max_chars` characters.
+    fn preview(&self, max_chars: usize) -> String {
         match self {
             Self::Text(text) => {
-                let mut shown: String = text.chars().take(most).map(harmless).collect();
-                if text.chars().nth(most).is_some() {
-                    shown.push('…');
+                let mut preview: String = text.chars().take(max_chars).map(sanitise_char).collect();
+                if text.chars().nth(max_chars).is_some() {
+                    preview.push('…');
                 }
-                shown
+                preview
             }
             Self::Bytes(bytes) => format!("({} bytes)", bytes.len()),
         }
@@ -230,10 +230,10 @@ impl StoredValue {
 fn set_value(body: &mut Value, bytes: &[u8]) {
     let base64 = base64::encode(bytes);
     match std::str::from_utf8(bytes).map(Value::from) {
-        Ok(text) if text.to_string().len() <= base64.len() + 2 + SHORT => body["value"] = text,
+        Ok(text) if text.to_string().len() <= base64.len() + 2 + TEXT_SLACK => body["value"] = text,
         Ok(_) | Err(_) => body["value_base64"] = base64.into(),
     }
 }
 
 /// Text may be this many bytes longer than its base64 form, because short values are easier to read as text.
-const SHORT: usize = 4 << 10;
+const TEXT_SLACK: usize = 4 << 10;

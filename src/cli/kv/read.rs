@@ -4,13 +4,13 @@ use std::io::{self, IsTerminal as _};
 
 use serde_json::{Value, json};
 
-use super::{SessionArgs, StoredValue, pages, path, print_session, shown_key, write_stdout};
+use super::{SessionArgs, StoredValue, for_each_key, path, print_session, printable_key, write_stdout};
 use crate::{
     admin::API,
     cli::{
         Output,
         admin::AdminArgs,
-        columns::{columns, number, or_dash},
+        columns::{format_columns, number_cell, or_dash},
         failure::Failure,
     },
     types::is_unsafe_char,
@@ -62,22 +62,22 @@ pub(super) fn get(args: &GetArgs) -> Result<(), Failure> {
     if args.raw || args.output == Output::Text {
         print_session(&found);
     }
-    let held = StoredValue::in_response(&found)?;
+    let value = StoredValue::from_response(&found)?;
     write_stdout(&match args.output {
-        _ if args.raw => held.into_bytes(),
+        _ if args.raw => value.into_bytes(),
         Output::Json => format!("{found:#}\n").into_bytes(),
-        Output::Text => text(held, io::stdout().is_terminal())?.into_bytes(),
+        Output::Text => text(value, io::stdout().is_terminal())?.into_bytes(),
     })
 }
 
 /// Formats a value with a newline. For a terminal, control characters are replaced.
-pub(super) fn text(held: StoredValue, for_terminal: bool) -> Result<String, Failure> {
+pub(super) fn text(value: StoredValue, for_terminal: bool) -> Result<String, Failure> {
     let harmless = |letter: char| match letter {
         '\n' | '\t' => letter,
         other if is_unsafe_char(other) => char::REPLACEMENT_CHARACTER,
         other => other,
     };
-    match held {
+    match value {
         StoredValue::Text(text) if for_terminal => Ok(text.chars().map(harmless).chain(['\n']).collect()),
         StoredValue::Text(text) => Ok(text + "\n"),
         StoredValue::Bytes(_) => {
@@ -90,44 +90,44 @@ pub(super) fn text(held: StoredValue, for_terminal: bool) -> Result<String, Fail
 /// Lists keys.
 pub(super) fn list(args: &ListArgs) -> Result<(), Failure> {
     let mut items = Vec::new();
-    pages(&args.admin, &args.prefix, &args.reading.parameters(), |item| {
+    for_each_key(&args.admin, &args.prefix, &args.reading.parameters(), |item| {
         if args.keys_only {
-            return write_stdout(format!("{}\n", shown_key(item)).as_bytes());
+            return write_stdout(format!("{}\n", printable_key(item)).as_bytes());
         }
-        items.push(if args.output == Output::Json { item.clone() } else { shown(item) });
+        items.push(if args.output == Output::Json { item.clone() } else { with_preview(item) });
         Ok(())
     })?;
-    let told = match args.output {
+    let output = match args.output {
         _ if args.keys_only => String::new(),
         Output::Json => {
             format!("{:#}\n", json!({ "apiVersion": API, "kind": "KeyValueList", "items": items }))
         }
-        Output::Text => listed(&items),
+        Output::Text => format_table(&items),
     };
-    write_stdout(told.as_bytes())
+    write_stdout(output.as_bytes())
 }
 
 /// Shortens the value for the table: the full values of all keys may not fit into memory.
-fn shown(item: &Value) -> Value {
-    let held = or_dash(StoredValue::of(item).map(|held| held.shown(WIDEST_VALUE)));
+fn with_preview(item: &Value) -> Value {
+    let value = or_dash(StoredValue::from_item(item).map(|value| value.preview(MAX_VALUE_WIDTH)));
     json!({
         "key": item["key"],
         "revision": item["revision"],
         "stamp": item["stamp"],
         "version": item["version"],
-        "shown": held,
+        "shown": value,
     })
 }
 
 /// Formats keys and the start of their values as a table.
-pub(super) fn listed(items: &[Value]) -> String {
+pub(super) fn format_table(items: &[Value]) -> String {
     let row = |item: &Value| {
         let shown = item["shown"].as_str().unwrap_or_default().to_owned();
-        let revision = item["stamp"].as_str().map_or_else(|| number(&item["revision"]), str::to_owned);
-        [shown_key(item), revision, number(&item["version"]), shown]
+        let revision = item["stamp"].as_str().map_or_else(|| number_cell(&item["revision"]), str::to_owned);
+        [printable_key(item), revision, number_cell(&item["version"]), shown]
     };
-    columns(["KEY", "REVISION", "VERSION", "VALUE"], items.iter().map(row))
+    format_columns(["KEY", "REVISION", "VERSION", "VALUE"], items.iter().map(row))
 }
 
 /// Maximum number of characters of a value in the table.
-const WIDEST_VALUE: usize = 60;
+const MAX_VALUE_WIDTH: usize = 60;

@@ -2,7 +2,7 @@
 
 use serde_json::{Value, json};
 
-use super::{Parameter, pages, path};
+use super::{Parameter, for_each_key, path};
 use crate::cli::{
     Output,
     admin::{AdminArgs, AdminError},
@@ -12,7 +12,7 @@ use crate::cli::{
 };
 
 /// Maximum number of keys that one transaction removes by name.
-const AT_ONCE: usize = 128;
+const BATCH_SIZE: usize = 128;
 
 /// Number of removed keys, and the revision of the last removal; `None` in a quorum keyspace.
 #[derive(Debug, Default, PartialEq, Eq)]
@@ -22,23 +22,23 @@ pub(super) struct Removed {
 }
 
 /// Removes all keys with this prefix.
-pub(super) fn all(
+pub(super) fn remove_prefix(
     admin: &AdminArgs,
     prefix: &str,
-    reading: &[Parameter<'_>],
+    read_params: &[Parameter<'_>],
     output: Output,
 ) -> Result<(), Failure> {
     if prefix.is_empty() {
         // With an unset script variable, this would delete everything in the store, including the shared configuration.
         return Err(Failure::new(exit::USAGE, "the prefix is empty; this would remove every key"));
     }
-    let by_prefix = json!({ "then": [{ "delete_prefix": prefix }] });
-    let Removed { keys, revision } = match admin.send("POST", PLACE, by_prefix) {
-        Ok(done) => Removed { keys: deleted(&done), revision: done["revision"].as_u64() },
+    let body = json!({ "then": [{ "delete_prefix": prefix }] });
+    let Removed { keys, revision } = match admin.send("POST", API_PATH, body) {
+        Ok(response) => Removed { keys: count_deleted(&response), revision: response["revision"].as_u64() },
         // Too many keys for one transaction.
-        Err(AdminError::Refused(413, _)) => in_parts(admin, prefix, reading)?,
+        Err(AdminError::Rejected(413, _)) => in_batches(admin, prefix, read_params)?,
         // A quorum keyspace, which has no transactions.
-        Err(AdminError::Refused(422, _)) => one_by_one(admin, prefix, reading)?,
+        Err(AdminError::Rejected(422, _)) => one_by_one(admin, prefix, read_params)?,
         Err(error) => return Err(error.into()),
     };
     output.print(&json!({ "deleted": keys, "revision": revision }), |_| {
@@ -48,38 +48,38 @@ pub(super) fn all(
     ensure(keys > 0, exit::NOT_FOUND)
 }
 
-fn in_parts(admin: &AdminArgs, prefix: &str, reading: &[Parameter<'_>]) -> Result<Removed, Failure> {
-    let (mut removed, mut waiting) = (Removed::default(), Vec::with_capacity(AT_ONCE));
-    let mut remove = |waiting: &mut Vec<Value>| -> Result<(), Failure> {
-        let done = admin.send("POST", PLACE, json!({ "then": std::mem::take(waiting) }))?;
-        removed.keys += deleted(&done);
-        removed.revision = done["revision"].as_u64();
+fn in_batches(admin: &AdminArgs, prefix: &str, read_params: &[Parameter<'_>]) -> Result<Removed, Failure> {
+    let (mut removed, mut batch) = (Removed::default(), Vec::with_capacity(BATCH_SIZE));
+    let mut remove = |batch: &mut Vec<Value>| -> Result<(), Failure> {
+        let response = admin.send("POST", API_PATH, json!({ "then": std::mem::take(batch) }))?;
+        removed.keys += count_deleted(&response);
+        removed.revision = response["revision"].as_u64();
         Ok(())
     };
-    pages(admin, prefix, reading, |item| {
-        waiting.push(json!({ "delete": item["key"] }));
-        if waiting.len() < AT_ONCE { Ok(()) } else { remove(&mut waiting) }
+    for_each_key(admin, prefix, read_params, |item| {
+        batch.push(json!({ "delete": item["key"] }));
+        if batch.len() < BATCH_SIZE { Ok(()) } else { remove(&mut batch) }
     })?;
-    if !waiting.is_empty() {
-        remove(&mut waiting)?;
+    if !batch.is_empty() {
+        remove(&mut batch)?;
     }
     Ok(removed)
 }
 
-fn one_by_one(admin: &AdminArgs, prefix: &str, reading: &[Parameter<'_>]) -> Result<Removed, Failure> {
+fn one_by_one(admin: &AdminArgs, prefix: &str, read_params: &[Parameter<'_>]) -> Result<Removed, Failure> {
     let mut removed = Removed::default();
-    pages(admin, prefix, reading, |item| {
+    for_each_key(admin, prefix, read_params, |item| {
         let key = ("key", item["key"].as_str().unwrap_or_default());
-        let gone = admin.send("DELETE", &path(&[&[key], reading].concat()), "")?;
-        removed.keys += u64::from(gone["deleted"] == true);
+        let response = admin.send("DELETE", &path(&[&[key], read_params].concat()), "")?;
+        removed.keys += u64::from(response["deleted"] == true);
         Ok(())
     })?;
     Ok(removed)
 }
 
 /// Returns the number of keys that a transaction has removed.
-fn deleted(done: &Value) -> u64 {
-    elements(&done["results"]).iter().filter_map(|result| result["deleted"].as_u64()).sum()
+fn count_deleted(response: &Value) -> u64 {
+    elements(&response["results"]).iter().filter_map(|result| result["deleted"].as_u64()).sum()
 }
 
-const PLACE: &str = "/v1/kv";
+const API_PATH: &str = "/v1/kv";

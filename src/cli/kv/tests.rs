@@ -7,17 +7,17 @@ use serde_json::{Value, json};
 
 use super::{
     StoredValue,
-    copy::{CopiedValue, CopyWrite, ExtraKeys, Keys, steps},
+    copy::{CopiedValue, CopyWrite, ExtraKeys, Keys, plan_writes},
     path,
-    read::{listed, text},
+    read::{format_table, text},
     set_value,
-    transfer::{Imported, exported, put_all},
-    watch::{line, may_pass},
-    write::{transacted, value},
+    transfer::{Imported, export_line, put_all},
+    watch::{format_change, is_retryable},
+    write::{format_transaction, read_value},
 };
 use crate::cli::{
     Cli, Output,
-    admin::{AdminError, encoded},
+    admin::{AdminError, percent_encode},
     exit,
 };
 
@@ -77,22 +77,22 @@ fn verbs_take_what_their_help_says() {
 
 #[test]
 fn keys_stand_in_a_query_as_they_are() {
-    assert_eq!(encoded("routes/web-1.2_~"), "routes/web-1.2_~");
-    assert_eq!(encoded("a b&c=d+%ü"), "a%20b%26c%3Dd%2B%25%C3%BC");
+    assert_eq!(percent_encode("routes/web-1.2_~"), "routes/web-1.2_~");
+    assert_eq!(percent_encode("a b&c=d+%ü"), "a%20b%26c%3Dd%2B%25%C3%BC");
     assert_eq!(path(&[("key", "a?"), ("level", "strong")]), "/v1/kv?key=a%3F&level=strong");
 }
 
 #[test]
 fn a_value_is_an_argument_or_a_file() {
-    assert_eq!(value("text").unwrap(), b"text");
-    assert_eq!(value("").unwrap(), b"");
+    assert_eq!(read_value("text").unwrap(), b"text");
+    assert_eq!(read_value("").unwrap(), b"");
     let file = std::env::temp_dir().join(format!("outrigger-kv-value-{}", std::process::id()));
     std::fs::write(&file, [0, 255, 10]).unwrap();
-    assert_eq!(value(&format!("@{}", file.display())).unwrap(), [0, 255, 10]);
+    assert_eq!(read_value(&format!("@{}", file.display())).unwrap(), [0, 255, 10]);
     std::fs::write(&file, vec![0; (8 << 20) + 1]).unwrap();
-    assert_eq!(value(&format!("@{}", file.display())).unwrap_err().code, exit::FAILED);
+    assert_eq!(read_value(&format!("@{}", file.display())).unwrap_err().code, exit::FAILED);
     std::fs::remove_file(&file).unwrap();
-    assert_eq!(value(&format!("@{}", file.display())).unwrap_err().code, exit::FAILED);
+    assert_eq!(read_value(&format!("@{}", file.display())).unwrap_err().code, exit::FAILED);
 }
 
 #[test]
@@ -109,7 +109,7 @@ fn a_value_travels_as_text_if_that_is_not_much_longer() {
     for byte in [0, 0xff, b'"', b'a'] {
         let body = body(&vec![byte; 512 * 1024]);
         assert!(body.to_string().len() < 900_000, "{byte}");
-        assert_eq!(StoredValue::of(&body).map(|held| held.shown(0).is_empty()), Some(false));
+        assert_eq!(StoredValue::from_item(&body).map(|held| held.preview(0).is_empty()), Some(false));
     }
 }
 
@@ -119,9 +119,9 @@ fn a_terminal_takes_no_commands_from_a_value() {
     assert_eq!(text(held(), true).unwrap(), "a\u{fffd}[2J\n\tb\n");
     assert_eq!(text(held(), false).unwrap(), "a\u{1b}[2J\n\tb\n");
     assert_eq!(text(StoredValue::Bytes(vec![255]), false).unwrap_err().code, exit::FAILED);
-    assert_eq!(held().shown(9), "a [2J  b");
-    assert_eq!(held().shown(2), "a …");
-    assert_eq!(StoredValue::Bytes(vec![1, 2]).shown(60), "(2 bytes)");
+    assert_eq!(held().preview(9), "a [2J  b");
+    assert_eq!(held().preview(2), "a …");
+    assert_eq!(StoredValue::Bytes(vec![1, 2]).preview(60), "(2 bytes)");
 }
 
 #[test]
@@ -135,29 +135,29 @@ KEY          REVISION  VERSION  VALUE
 a            7         1        x y
 routes/web   12        30       (3 bytes)
 ";
-    assert_eq!(listed(&items), expected);
+    assert_eq!(format_table(&items), expected);
 }
 
 #[test]
 fn a_change_is_a_line() {
     let put = json!({ "change": "put", "key": "a b", "revision": 7, "value": "x\ny" });
-    assert_eq!(line(&put, Output::Text), "7 put a b x y");
+    assert_eq!(format_change(&put, Output::Text), "7 put a b x y");
     let removed = json!({ "change": "delete", "key": "a", "revision": 8 });
-    assert_eq!(line(&removed, Output::Text), "8 delete a");
+    assert_eq!(format_change(&removed, Output::Text), "8 delete a");
     let mut by = removed.clone();
     by["author"] = "user/alice via\u{1b} node/web-1".into();
-    assert_eq!(line(&by, Output::Text), "8 delete a  by user/alice via  node/web-1");
-    assert_eq!(serde_json::from_str::<Value>(&line(&put, Output::Json)).unwrap(), put);
-    assert!(!line(&put, Output::Json).contains('\n'));
+    assert_eq!(format_change(&by, Output::Text), "8 delete a  by user/alice via  node/web-1");
+    assert_eq!(serde_json::from_str::<Value>(&format_change(&put, Output::Json)).unwrap(), put);
+    assert!(!format_change(&put, Output::Json).contains('\n'));
 }
 
 #[test]
 fn a_watch_waits_out_what_passes() {
     let unreachable = AdminError::Unreachable("h:1".to_owned(), io::ErrorKind::ConnectionRefused.into());
-    assert!(may_pass(&unreachable));
-    let refused = |status| AdminError::Refused(status, String::new());
-    assert!(may_pass(&refused(503)) && may_pass(&refused(504)));
-    assert!(!may_pass(&refused(410)) && !may_pass(&refused(401)) && !may_pass(&refused(404)));
+    assert!(is_retryable(&unreachable));
+    let refused = |status| AdminError::Rejected(status, String::new());
+    assert!(is_retryable(&refused(503)) && is_retryable(&refused(504)));
+    assert!(!is_retryable(&refused(410)) && !is_retryable(&refused(401)) && !is_retryable(&refused(404)));
 }
 
 #[test]
@@ -177,9 +177,9 @@ get b: not found
 delete c: 1 removed
 delete_prefix d/: 0 removed
 ";
-    assert_eq!(transacted(&done), expected);
+    assert_eq!(format_transaction(&done), expected);
     let other = json!({ "held": false, "revision": 9, "results": [] });
-    assert_eq!(transacted(&other), "comparisons failed: `else` was executed, revision 9\n");
+    assert_eq!(format_transaction(&other), "comparisons failed: `else` was executed, revision 9\n");
 }
 
 /// Imports `lines`. The write of the key `bad` fails.
@@ -188,7 +188,7 @@ fn imported(lines: &str) -> (Vec<Value>, Imported, Option<String>) {
     let mut came = Imported::default();
     let done = put_all(&mut lines.as_bytes(), &mut came, |body| {
         if body["key"] == "bad" {
-            return Err(AdminError::Refused(422, "no".to_owned()));
+            return Err(AdminError::Rejected(422, "no".to_owned()));
         }
         put.push(body.clone());
         Ok(())
@@ -204,7 +204,7 @@ fn what_was_exported_is_imported_but_for_leases() {
         json!({ "key": "b", "value_base64": "/w==", "revision": 5, "created": 5, "version": 1, "lease": null }),
         json!({ "key": "c", "value": "x", "revision": 6, "created": 6, "version": 1, "lease": 6 }),
     ];
-    let lines: String = items.iter().map(|item| exported(item).to_string() + "\n").collect();
+    let lines: String = items.iter().map(|item| export_line(item).to_string() + "\n").collect();
     assert_eq!(lines.lines().count(), 3);
     let (put, came, failure) = imported(&lines);
     assert_eq!(put, [json!({ "key": "a", "value": "1\n" }), json!({ "key": "b", "value_base64": "/w==" })]);
@@ -230,10 +230,13 @@ fn a_copy_puts_what_differs_and_leaves_leases_alone() {
         ("surplus", found("z", 7, false)),
     ]);
     let put = [CopyWrite::Put("changed", b"new", 4), CopyWrite::Put("new", b"1", 0)];
-    assert_eq!(steps(&there, &here, ExtraKeys::Stays), put);
+    assert_eq!(plan_writes(&there, &here, ExtraKeys::Keep), put);
     let [changed, new] = put;
-    assert_eq!(steps(&there, &here, ExtraKeys::Goes), [changed, new, CopyWrite::Remove("surplus", 7)]);
-    assert_eq!(steps(&there, &there, ExtraKeys::Goes), []);
+    assert_eq!(
+        plan_writes(&there, &here, ExtraKeys::Delete),
+        [changed, new, CopyWrite::Remove("surplus", 7)]
+    );
+    assert_eq!(plan_writes(&there, &there, ExtraKeys::Delete), []);
 }
 
 #[test]

@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 use super::{
     ConsistencyArgs, StoredValue,
     copy::{ExtraKeys, copy},
-    pages, set_value,
+    for_each_key, set_value,
 };
 use crate::{
     cli::{
@@ -72,15 +72,15 @@ pub(in crate::cli) struct ImportArgs {
 /// Exports all keys.
 pub(super) fn export(args: &ExportArgs) -> Result<(), Failure> {
     let mut stdout = BufWriter::new(io::stdout().lock());
-    let reading: Vec<_> = args.reading.parameter().into_iter().collect();
-    pages(&args.admin, &args.prefix, &reading, |item| {
-        writeln!(stdout, "{}", exported(item)).map_err(Failure::stdout_closed)
+    let read_params: Vec<_> = args.reading.parameter().into_iter().collect();
+    for_each_key(&args.admin, &args.prefix, &read_params, |item| {
+        writeln!(stdout, "{}", export_line(item)).map_err(Failure::stdout_closed)
     })?;
     stdout.flush().map_err(Failure::stdout_closed)
 }
 
 /// Returns the exported form of a key.
-pub(super) fn exported(item: &Value) -> Value {
+pub(super) fn export_line(item: &Value) -> Value {
     let mut line = json!({ "key": item["key"] });
     for name in ["value", "value_base64", "lease"] {
         if !item[name].is_null() {
@@ -93,17 +93,17 @@ pub(super) fn exported(item: &Value) -> Value {
 /// Imports keys from a file or from another store.
 pub(super) fn import(args: &ImportArgs) -> Result<(), Failure> {
     if let Some(from) = &args.from {
-        let surplus = if args.delete { ExtraKeys::Goes } else { ExtraKeys::Stays };
-        return copy(&args.admin.at(from), &args.admin, &args.prefix, surplus);
+        let extra_keys = if args.delete { ExtraKeys::Delete } else { ExtraKeys::Keep };
+        return copy(&args.admin.with_address(from), &args.admin, &args.prefix, extra_keys);
     }
     let mut source: Box<dyn BufRead> = match args.file.as_str() {
         "-" => Box::new(prompted_stdin("reading from standard input").lock()),
         file => Box::new(BufReader::new(File::open(file).map_err(context(format!("cannot read {file}")))?)),
     };
-    let mut came = Imported::default();
-    let done = put_all(&mut *source, &mut came, |body| args.admin.send("PUT", "/v1/kv", body).map(drop));
-    print_text(&format!("{}\n", came.summary()));
-    done
+    let mut counts = Imported::default();
+    let result = put_all(&mut *source, &mut counts, |body| args.admin.send("PUT", "/v1/kv", body).map(drop));
+    print_text(&format!("{}\n", counts.summary()));
+    result
 }
 
 /// Result of an import.
@@ -124,31 +124,32 @@ impl Imported {
     }
 }
 
-/// Passes each line to `put` until one fails, and counts them in `came`.
+/// Passes each line to `put` until one fails, and counts them in `counts`.
 pub(super) fn put_all(
     source: &mut dyn BufRead,
-    came: &mut Imported,
+    counts: &mut Imported,
     mut put: impl FnMut(&Value) -> Result<(), AdminError>,
 ) -> Result<(), Failure> {
     for number in 1_usize.. {
         let failed = |what: String| Failure::failed(format!("line {number}: {what}"));
-        let Some(text) = line(source).map_err(failed)? else { break };
+        let Some(text) = read_line(source).map_err(failed)? else { break };
         if text.iter().all(u8::is_ascii_whitespace) {
             continue;
         }
-        match body(&text).map_err(failed)? {
+        match parse_line(&text).map_err(failed)? {
             Some(body) => {
-                put(&body).map_err(|error| Failure::new(error.code(), format!("line {number}: {error}")))?;
-                came.put += 1;
+                put(&body)
+                    .map_err(|error| Failure::new(error.exit_code(), format!("line {number}: {error}")))?;
+                counts.put += 1;
             }
-            None => came.leased += 1,
+            None => counts.leased += 1,
         }
     }
     Ok(())
 }
 
 /// Reads the next line; `None` at the end of the file.
-fn line(source: &mut dyn BufRead) -> Result<Option<Vec<u8>>, String> {
+fn read_line(source: &mut dyn BufRead) -> Result<Option<Vec<u8>>, String> {
     let mut text = Vec::new();
     let read = source.take(MAX_LINE + 1).read_until(b'\n', &mut text);
     match read.map_err(|error| format!("cannot read the line: {error}"))? {
@@ -161,11 +162,11 @@ fn line(source: &mut dyn BufRead) -> Result<Option<Vec<u8>>, String> {
 }
 
 /// Parses a line; `None` if the key has a lease.
-fn body(line: &[u8]) -> Result<Option<Value>, String> {
+fn parse_line(line: &[u8]) -> Result<Option<Value>, String> {
     let expected = "expected {\"key\": ..., \"value\" or \"value_base64\": ...}";
     let text = decode_text(line).map_err(|_| format!("{expected}: not UTF-8 text"))?;
-    let written: Value = serde_json::from_str(&text).map_err(|error| format!("{expected}: {error}"))?;
-    let members = written.as_object().ok_or(expected)?;
+    let parsed: Value = serde_json::from_str(&text).map_err(|error| format!("{expected}: {error}"))?;
+    let members = parsed.as_object().ok_or(expected)?;
     if members.get("lease").is_some_and(|lease| !lease.is_null()) {
         return Ok(None);
     }
@@ -174,8 +175,8 @@ fn body(line: &[u8]) -> Result<Option<Value>, String> {
     if let Some(name) = members.keys().find(|name| !is_known(name)) {
         return Err(format!("{expected}, unexpected field `{}`", printable(name)));
     }
-    let mut body = json!({ "key": written["key"] });
-    set_value(&mut body, &StoredValue::of(&written).ok_or(expected)?.into_bytes());
+    let mut body = json!({ "key": parsed["key"] });
+    set_value(&mut body, &StoredValue::from_item(&parsed).ok_or(expected)?.into_bytes());
     Ok(Some(body))
 }
 

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use serde_json::Value;
 
-use super::{ConsistencyArgs, StoredValue, path, shown_key, write_stdout};
+use super::{ConsistencyArgs, StoredValue, path, printable_key, write_stdout};
 use crate::cli::{
     Output,
     admin::{AdminArgs, AdminError, printable},
@@ -47,25 +47,26 @@ pub(super) fn watch(args: &WatchArgs) -> Result<(), Failure> {
             revision(&args.admin.get(&path(&parameters))?)?
         }
     };
-    let patient = args.admin.waiting(WAIT);
+    let client = args.admin.with_extra_timeout(POLL_TIMEOUT);
     // Errors before the first successful response end the command: they are probably a mistake of the user.
-    let mut was_answered = args.after.is_none();
-    let mut is_lost = false;
+    let mut has_connected = args.after.is_none();
+    let mut is_disconnected = false;
     loop {
         let text = after.to_string();
-        match patient.get(&path(&[("watch", &args.prefix), ("after", &text), ("wait", WAIT_TEXT)])) {
-            Ok(told) => {
-                (was_answered, is_lost) = (true, false);
-                let lines = elements(&told["items"]).iter().map(|item| line(item, args.output) + "\n");
+        match client.get(&path(&[("watch", &args.prefix), ("after", &text), ("wait", POLL_TIMEOUT_TEXT)])) {
+            Ok(response) => {
+                (has_connected, is_disconnected) = (true, false);
+                let lines =
+                    elements(&response["items"]).iter().map(|item| format_change(item, args.output) + "\n");
                 write_stdout(lines.collect::<String>().as_bytes())?;
-                after = after.max(revision(&told)?);
+                after = after.max(revision(&response)?);
             }
-            Err(error) if was_answered && may_pass(&error) => {
-                if !is_lost {
+            Err(error) if has_connected && is_retryable(&error) => {
+                if !is_disconnected {
                     Failure::from(error).report();
                 }
-                is_lost = true;
-                std::thread::sleep(PAUSE);
+                is_disconnected = true;
+                std::thread::sleep(RETRY_DELAY);
             }
             Err(error) => return Err(error.into()),
         }
@@ -73,11 +74,11 @@ pub(super) fn watch(args: &WatchArgs) -> Result<(), Failure> {
 }
 
 /// Returns whether a retry may succeed.
-pub(super) fn may_pass(error: &AdminError) -> bool {
+pub(super) fn is_retryable(error: &AdminError) -> bool {
     match error {
         AdminError::Unreachable(..) | AdminError::NoSidecar(..) => true,
-        AdminError::Refused(status, _) => matches!(status, 503 | 504),
-        AdminError::Token(..) | AdminError::Closed(_) | AdminError::Invalid(_) => false,
+        AdminError::Rejected(status, _) => matches!(status, 503 | 504),
+        AdminError::Token(..) | AdminError::PermissionDenied(_) | AdminError::Invalid(_) => false,
     }
 }
 
@@ -88,21 +89,22 @@ fn revision(document: &Value) -> Result<u64, Failure> {
 }
 
 /// Formats a change.
-pub(super) fn line(item: &Value, output: Output) -> String {
+pub(super) fn format_change(item: &Value, output: Output) -> String {
     if output == Output::Json {
         return item.to_string();
     }
-    let (change, key) = (printable(item["change"].as_str().unwrap_or("-")), shown_key(item));
-    let value =
-        StoredValue::of(item).map(|held| format!(" {}", held.shown(LONGEST_VALUE))).unwrap_or_default();
+    let (change, key) = (printable(item["change"].as_str().unwrap_or("-")), printable_key(item));
+    let value = StoredValue::from_item(item)
+        .map(|stored| format!(" {}", stored.preview(MAX_VALUE_CHARS)))
+        .unwrap_or_default();
     let author = item["author"].as_str().map_or_else(String::new, |who| format!("  by {}", printable(who)));
     format!("{} {change} {key}{value}{author}", item["revision"])
 }
 
 /// Maximum duration of one long-polling request.
-const WAIT: Duration = Duration::from_secs(30);
-const WAIT_TEXT: &str = "30s";
+const POLL_TIMEOUT: Duration = Duration::from_secs(30);
+const POLL_TIMEOUT_TEXT: &str = "30s";
 /// Pause before a retry.
-const PAUSE: Duration = Duration::from_secs(1);
+const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// Maximum number of characters of a value in a line.
-const LONGEST_VALUE: usize = 1000;
+const MAX_VALUE_CHARS: usize = 1000;

@@ -4,7 +4,7 @@ use std::{fs::File, time::Duration};
 
 use serde_json::{Value, json};
 
-use super::{SessionArgs, StoredValue, lifetime, path, print_session, remove, set_value};
+use super::{SessionArgs, StoredValue, parse_ttl, path, print_session, remove, set_value};
 use crate::{
     cli::{
         Output,
@@ -12,8 +12,8 @@ use crate::{
         columns::elements,
         exit,
         failure::{Failure, context, ensure},
-        input::{bounded, prompted_stdin},
-        shared::warn,
+        input::{prompted_stdin, read_bounded},
+        shared::print_warnings,
     },
     types::decode_text,
 };
@@ -33,7 +33,7 @@ pub(in crate::cli) struct PutArgs {
     #[command(flatten)]
     reading: SessionArgs,
     /// TTL of the key, from 1s to 24h; a plain number is in seconds. Default: no expiry
-    #[arg(long, value_name = "DURATION", value_parser = lifetime)]
+    #[arg(long, value_name = "DURATION", value_parser = parse_ttl)]
     ttl: Option<Duration>,
     /// Remove the key when this lease expires (see `kv lease`)
     #[arg(long, value_name = "LEASE", conflicts_with = "ttl")]
@@ -111,11 +111,11 @@ pub(in crate::cli) struct TxnArgs {
 struct WriteIdArgs {
     /// Unique ID of this write. Within 15 minutes, the same command with the same ID is executed only once, through any
     /// sidecar. Use it to retry after exit code 8
-    #[arg(long, value_name = "ID", value_parser = write_id)]
+    #[arg(long, value_name = "ID", value_parser = parse_write_id)]
     id: Option<String>,
 }
 
-fn write_id(text: &str) -> Result<String, &'static str> {
+fn parse_write_id(text: &str) -> Result<String, &'static str> {
     let is_id =
         (1..=256).contains(&text.len()) && text.bytes().all(|byte| byte.is_ascii_graphic() && byte != b'"');
     let expected = "expected 1 to 256 visible ASCII characters without spaces and double quotes";
@@ -125,7 +125,7 @@ fn write_id(text: &str) -> Result<String, &'static str> {
 /// Sets a key.
 pub(super) fn put(args: &PutArgs) -> Result<(), Failure> {
     let mut body = json!({ "key": args.key });
-    set_value(&mut body, &value(&args.value)?);
+    set_value(&mut body, &read_value(&args.value)?);
     if let Some(ttl) = args.ttl {
         body["ttl"] = humantime::format_duration(ttl).to_string().into();
     }
@@ -136,26 +136,26 @@ pub(super) fn put(args: &PutArgs) -> Result<(), Failure> {
         body["if_revision"] = revision.into();
     }
     let path = path(&args.reading.parameters());
-    let written = args.admin.send_once("PUT", &path, body, args.once.id.as_deref())?;
-    print_result(&written, args.output, &at(&written))
+    let written = args.admin.send_idempotent("PUT", &path, body, args.once.id.as_deref())?;
+    print_result(&written, args.output, &format_revision(&written))
 }
 
 /// Removes a key.
 pub(super) fn remove(args: &RmArgs) -> Result<(), Failure> {
-    let reading = args.reading.parameters();
+    let read_params = args.reading.parameters();
     if args.prefix {
-        return remove::all(&args.admin, &args.key, &reading, args.output);
+        return remove::remove_prefix(&args.admin, &args.key, &read_params, args.output);
     }
     let revision = args.cas.map(|revision| revision.to_string());
     let mut parameters = vec![("key", args.key.as_str())];
     parameters.extend(revision.as_deref().map(|revision| ("if_revision", revision)));
-    parameters.extend(reading);
-    let removed = args.admin.send_once("DELETE", &path(&parameters), "", args.once.id.as_deref())?;
+    parameters.extend(read_params);
+    let removed = args.admin.send_idempotent("DELETE", &path(&parameters), "", args.once.id.as_deref())?;
     if removed["deleted"] == false {
         let error = format!("there is no key `{}`", printable(&args.key));
         return Err(Failure::new(exit::NOT_FOUND, error));
     }
-    print_result(&removed, args.output, &at(&removed))
+    print_result(&removed, args.output, &format_revision(&removed))
 }
 
 /// Runs a transaction.
@@ -163,27 +163,27 @@ pub(super) fn transact(args: &TxnArgs) -> Result<(), Failure> {
     let bytes = read(Some(args.file.as_str()).filter(|file| *file != "-"))?;
     let text = decode_text(&bytes).map_err(context("cannot decode the transaction"))?;
     let body: Value = serde_json::from_str(&text).map_err(context("the transaction is not valid JSON"))?;
-    let done = args.admin.send_once("POST", "/v1/kv", body, args.once.id.as_deref())?;
-    print_result(&done, args.output, &transacted(&done))?;
-    ensure(done["held"] == true, exit::CONFLICT)
+    let response = args.admin.send_idempotent("POST", "/v1/kv", body, args.once.id.as_deref())?;
+    print_result(&response, args.output, &format_transaction(&response))?;
+    ensure(response["held"] == true, exit::CONFLICT)
 }
 
 /// Formats the result of a transaction, one line per operation.
-pub(super) fn transacted(done: &Value) -> String {
-    let which = if done["held"] == true {
+pub(super) fn format_transaction(response: &Value) -> String {
+    let which = if response["held"] == true {
         "comparisons succeeded: `then` was executed"
     } else {
         "comparisons failed: `else` was executed"
     };
-    let mut text = format!("{which}, revision {}\n", done["revision"]);
-    for result in elements(&done["results"]) {
+    let mut text = format!("{which}, revision {}\n", response["revision"]);
+    for result in elements(&response["results"]) {
         let kinds = ["get", "put", "delete", "delete_prefix"];
         let kind = kinds.into_iter().find(|kind| result[kind].is_string()).unwrap_or("-");
         let key = printable(result[kind].as_str().unwrap_or_default());
         let what = match (&result["found"], result["deleted"].as_u64()) {
             (_, Some(keys)) => format!(": {keys} removed"),
-            (Value::Object(_), None) => StoredValue::of(&result["found"])
-                .map_or(String::new(), |held| format!(": {}", held.shown(1000))),
+            (Value::Object(_), None) => StoredValue::from_item(&result["found"])
+                .map_or(String::new(), |stored| format!(": {}", stored.preview(1000))),
             _ if kind == "get" => ": not found".to_owned(),
             _ => String::new(),
         };
@@ -193,7 +193,7 @@ pub(super) fn transacted(done: &Value) -> String {
 }
 
 /// Formats the revision or stamp of a write.
-fn at(written: &Value) -> String {
+fn format_revision(written: &Value) -> String {
     match written["stamp"].as_str() {
         Some(stamp) => format!("stamp {stamp}\n"),
         None => format!("revision {}\n", written["revision"]),
@@ -202,14 +202,14 @@ fn at(written: &Value) -> String {
 
 fn print_result(document: &Value, output: Output, text: &str) -> Result<(), Failure> {
     if output == Output::Text {
-        warn(document);
+        print_warnings(document);
         print_session(document);
     }
     super::write_stdout(output.format(document, |_| text.to_owned()).as_bytes())
 }
 
 /// Reads the value that an argument refers to.
-pub(super) fn value(argument: &str) -> Result<Vec<u8>, Failure> {
+pub(super) fn read_value(argument: &str) -> Result<Vec<u8>, Failure> {
     match argument.strip_prefix('@') {
         _ if argument == "-" => read(None),
         Some(file) => read(Some(file)),
@@ -219,15 +219,15 @@ pub(super) fn value(argument: &str) -> Result<Vec<u8>, Failure> {
 
 /// Reads a file; `None` reads standard input.
 fn read(file: Option<&str>) -> Result<Vec<u8>, Failure> {
-    let place = file.unwrap_or("standard input");
+    let source = file.unwrap_or("standard input");
     let read = match file {
-        Some(file) => File::open(file).and_then(|open| bounded(open, MAX_INPUT + 1)),
-        None => bounded(prompted_stdin("reading from standard input"), MAX_INPUT + 1),
+        Some(file) => File::open(file).and_then(|open| read_bounded(open, MAX_INPUT + 1)),
+        None => read_bounded(prompted_stdin("reading from standard input"), MAX_INPUT + 1),
     };
-    let bytes = read.map_err(context(format!("cannot read {place}")))?;
+    let bytes = read.map_err(context(format!("cannot read {source}")))?;
     if bytes.len() as u64 > MAX_INPUT {
-        let most = MAX_INPUT >> 20;
-        let error = format!("{place} is larger than {most} MiB, the maximum size of a request");
+        let max_mib = MAX_INPUT >> 20;
+        let error = format!("{source} is larger than {max_mib} MiB, the maximum size of a request");
         return Err(Failure::failed(error));
     }
     Ok(bytes)

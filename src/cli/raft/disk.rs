@@ -6,16 +6,16 @@ use std::{
 };
 
 use crate::{
-    app::recovery::{self, Disk, DiskError, Other, VoterProbe},
+    app::recovery::{self, Disk, DiskError, OtherVoter, VoterProbe},
     cli::{
         Output,
-        columns::{columns, or_dash},
+        columns::{format_columns, or_dash},
         exit,
         failure::{Failure, context},
         output::note_text,
         secrets,
     },
-    store::{Position, Renewed, StoreKey, StoreKeys},
+    store::{NewEpoch, Position, StoreKey, StoreKeys},
 };
 
 /// Show the state of a replica on disk
@@ -68,19 +68,19 @@ const MAX_KEY: u64 = 1024;
 
 pub(super) fn inspect(args: &InspectArgs) -> Result<(), Failure> {
     let position = match &args.data_dir {
-        Some(directory) => recovery::position(directory, &keys(&args.key_file)?)?,
-        None => Disk::of_config(&args.config)?.position()?,
+        Some(directory) => recovery::position(directory, &read_keys(&args.key_file)?)?,
+        None => Disk::from_config(&args.config)?.position()?,
     };
     args.output.print(&position, text);
     Ok(())
 }
 
 pub(super) fn recover(args: &RecoverArgs) -> Result<(), Failure> {
-    let disk = Disk::of_config(&args.config)?;
+    let disk = Disk::from_config(&args.config)?;
     let position = disk.position()?;
-    let others = disk.others(&position, &args.gone)?;
-    note_text(&format!("{}\n{}", text(&position), seats(&disk, &position, &others)));
-    check(&position, &others)?;
+    let others = disk.probe_voters(&position, &args.gone)?;
+    note_text(&format!("{}\n{}", text(&position), format_voters(&disk, &position, &others)));
+    check_recoverable(&position, &others)?;
     if !args.accept_data_loss {
         let error = "nothing was changed: entries that only the other servers have would be lost";
         return Err(Failure::new(exit::CONFLICT, error).with_hint(
@@ -88,58 +88,58 @@ pub(super) fn recover(args: &RecoverArgs) -> Result<(), Failure> {
              server with the most recent log",
         ));
     }
-    args.output.print(&disk.recover()?, done);
+    args.output.print(&disk.recover()?, format_recovered);
     Ok(())
 }
 
 /// Returns an error if recovery is not safe.
-fn check(position: &Position, others: &[Other]) -> Result<(), Failure> {
+fn check_recoverable(position: &Position, others: &[OtherVoter]) -> Result<(), Failure> {
     let refused = |error: String, hint| Err(Failure::new(exit::CONFLICT, error).with_hint(hint));
-    let is_left = |other: &&Other| match &other.found {
-        VoterProbe::There(there) => there.is_of(position.store.as_deref()),
-        VoterProbe::Somebody(_) => true,
-        VoterProbe::AnotherNode | VoterProbe::Nobody(_) | VoterProbe::Gone => false,
+    let may_be_alive = |other: &&OtherVoter| match &other.probe {
+        VoterProbe::Found(status) => status.is_replica_of(position.store.as_deref()),
+        VoterProbe::Unidentified(_) => true,
+        VoterProbe::AnotherNode | VoterProbe::Unreachable(_) | VoterProbe::DeclaredLost => false,
     };
-    let (left, all) = (others.iter().filter(is_left).count() + 1, position.voters.len());
-    let quorum = all / 2 + 1;
-    if all > 0 && left >= quorum {
+    let (alive, total) = (others.iter().filter(may_be_alive).count() + 1, position.voters.len());
+    let quorum = total / 2 + 1;
+    if total > 0 && alive >= quorum {
         return refused(
             format!(
-                "{left} of {all} voters may be alive, including this one; the quorum is {quorum}: start this sidecar"
+                "{alive} of {total} voters may be alive, including this one; the quorum is {quorum}: start this sidecar"
             ),
             "if the servers at these addresses are not the old voters, pass the lost voters with --gone",
         );
     }
-    let is_ahead = |other: &&Other| {
-        matches!(&other.found, VoterProbe::There(there) if there.is_of(position.store.as_deref())
-            && there.is_ahead_of(position.last_term, position.last_index))
+    let is_ahead = |other: &&OtherVoter| {
+        matches!(&other.probe, VoterProbe::Found(status) if status.is_replica_of(position.store.as_deref())
+            && status.is_ahead_of(position.last_term, position.last_index))
     };
     match others.iter().find(is_ahead) {
         Some(other) => refused(
-            format!("{} is alive and has newer log entries", other.seat.node),
+            format!("{} is alive and has newer log entries", other.voter.node),
             "stop that server and recover from its disk; if it is unusable, pass it with --gone",
         ),
         None => Ok(()),
     }
 }
 
-fn seats(disk: &Disk, position: &Position, others: &[Other]) -> String {
+fn format_voters(disk: &Disk, position: &Position, others: &[OtherVoter]) -> String {
     let own = disk.node().1;
-    let rows = position.voters.iter().map(|seat| {
-        let other = others.iter().find(|other| other.seat.number == seat.number);
-        let found = match other.map(|other| &other.found) {
-            _ if seat.number == own => "this disk".to_owned(),
-            Some(VoterProbe::There(there)) => {
-                format!("alive: last entry {}, revision {}", there.last_log, there.revision)
+    let rows = position.voters.iter().map(|voter| {
+        let other = others.iter().find(|other| other.voter.number == voter.number);
+        let found = match other.map(|other| &other.probe) {
+            _ if voter.number == own => "this disk".to_owned(),
+            Some(VoterProbe::Found(status)) => {
+                format!("alive: last entry {}, revision {}", status.last_log, status.revision)
             }
-            Some(VoterProbe::Somebody(what)) => what.clone(),
+            Some(VoterProbe::Unidentified(what)) => what.clone(),
             Some(VoterProbe::AnotherNode) => "gone: replaced by another node".to_owned(),
-            Some(VoterProbe::Nobody(why)) => format!("no response ({why})"),
-            Some(VoterProbe::Gone) | None => "gone (--gone)".to_owned(),
+            Some(VoterProbe::Unreachable(reason)) => format!("no response ({reason})"),
+            Some(VoterProbe::DeclaredLost) | None => "gone (--gone)".to_owned(),
         };
-        [seat.node.clone(), seat.address.to_string(), seat.id.clone(), found]
+        [voter.node.clone(), voter.address.to_string(), voter.id.clone(), found]
     });
-    columns(["VOTER", "ADDRESS", "ID", "FOUND"], rows)
+    format_columns(["VOTER", "ADDRESS", "ID", "FOUND"], rows)
 }
 
 fn text(position: &Position) -> String {
@@ -159,7 +159,7 @@ fn text(position: &Position) -> String {
     rows.iter().map(|(name, value)| format!("{name:<11} {value}\n")).collect()
 }
 
-pub(super) fn done(renewed: &Renewed) -> String {
+pub(super) fn format_recovered(renewed: &NewEpoch) -> String {
     let kept = or_dash(renewed.kept.as_deref().map(Path::display));
     format!(
         "store {} recovered in epoch {}, at revision {}, with {} keys\n\
@@ -170,13 +170,13 @@ pub(super) fn done(renewed: &Renewed) -> String {
     )
 }
 
-fn keys(files: &[PathBuf]) -> Result<StoreKeys, Failure> {
-    let keys = files.iter().map(|file| key(file)).collect::<Result<Vec<_>, _>>()?;
+fn read_keys(files: &[PathBuf]) -> Result<StoreKeys, Failure> {
+    let keys = files.iter().map(|file| read_key(file)).collect::<Result<Vec<_>, _>>()?;
     // Records from before encryption was enabled are readable, too; this command writes nothing.
     Ok(StoreKeys { keys, reads_plain: true })
 }
 
-fn key(file: &Path) -> Result<StoreKey, Failure> {
+fn read_key(file: &Path) -> Result<StoreKey, Failure> {
     let text = secrets::read(file, MAX_KEY).map_err(context(format!("cannot read {}", file.display())))?;
     StoreKey::parse(&text).ok_or_else(|| {
         Failure::failed(format!("{} does not contain a key of 64 hexadecimal digits", file.display()))
@@ -194,10 +194,10 @@ impl From<DiskError> for Failure {
             ),
             DiskError::Unreadable { .. }
             | DiskError::NoServer
-            | DiskError::Nobody(_)
-            | DiskError::Home(_)
+            | DiskError::NoNodeId(_)
+            | DiskError::DataDir(_)
             | DiskError::Log { .. }
-            | DiskError::Asking(_) => (exit::FAILED, None),
+            | DiskError::Runtime(_) => (exit::FAILED, None),
         };
         Self::new(code, error.to_string().trim_end()).with_hint(hint)
     }

@@ -5,7 +5,7 @@ use serde_json::{Value, json};
 
 use crate::cli::{
     admin::QueryArgs,
-    columns::{columns, elements, number, word},
+    columns::{elements, format_columns, number_cell, text_cell},
     exit,
     failure::Failure,
 };
@@ -49,25 +49,27 @@ pub(super) fn remove(args: &RemoveArgs) -> Result<(), Failure> {
         let error = format!("nothing was changed: `{}` would be removed permanently", args.node);
         return Err(Failure::new(exit::USAGE, error).with_hint("confirm with --yes"));
     }
-    order(&args.order, "remove", Some(&args.node))
+    send_command(&args.order, "remove", Some(&args.node))
 }
 
 /// Sends a command about `node` to the leader, and prints the steps that it took.
-pub(super) fn order(args: &QueryArgs, command: &str, node: Option<&str>) -> Result<(), Failure> {
-    let done = args.admin.send("POST", &format!("/v1/raft/{command}"), json!({ "node": node }))?;
-    args.output.print(&done, |done| elements(&done["steps"]).iter().map(|step| word(step) + "\n").collect());
+pub(super) fn send_command(args: &QueryArgs, command: &str, node: Option<&str>) -> Result<(), Failure> {
+    let response = args.admin.send("POST", &format!("/v1/raft/{command}"), json!({ "node": node }))?;
+    args.output.print(&response, |response| {
+        elements(&response["steps"]).iter().map(|step| text_cell(step) + "\n").collect()
+    });
     Ok(())
 }
 
 /// Formats the servers as a table.
-pub(super) fn text(told: &Value) -> String {
+pub(super) fn format_table(response: &Value) -> String {
     let row = |member: &Value| {
-        let words = ["node", "role", "state", "address", "zone", "id"].map(|key| word(&member[key]));
+        let words = ["node", "role", "state", "address", "zone", "id"].map(|key| text_cell(&member[key]));
         let [node, role, state, address, zone, id] = words;
-        [node, role, state, address, zone, number(&member["lag"]), number(&member["heard_ms"]), id]
+        [node, role, state, address, zone, number_cell(&member["lag"]), number_cell(&member["heard_ms"]), id]
     };
     let heading = ["NODE", "ROLE", "STATE", "ADDRESS", "ZONE", "LAG", "HEARD_MS", "ID"];
-    columns(heading, elements(&told["items"]).iter().map(row))
+    format_columns(heading, elements(&response["items"]).iter().map(row))
 }
 
 #[cfg(test)]
@@ -76,7 +78,7 @@ mod tests {
 
     #[test]
     fn all_who_have_the_log_are_listed_with_what_they_lack() {
-        let told = json!({ "items": [
+        let response = json!({ "items": [
             { "id": "01", "node": "a", "role": "leader", "state": "alive", "address": "10.0.0.1:1", "lag": 0 },
             { "id": "02", "node": "b", "role": "client", "state": "gone", "address": "10.0.0.2:1", "lag": null },
         ] });
@@ -85,6 +87,6 @@ NODE  ROLE    STATE  ADDRESS     ZONE  LAG  HEARD_MS  ID
 a     leader  alive  10.0.0.1:1  -     0    -         01
 b     client  gone   10.0.0.2:1  -     -    -         02
 ";
-        assert_eq!(text(&told), expected);
+        assert_eq!(format_table(&response), expected);
     }
 }

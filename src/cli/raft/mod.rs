@@ -8,7 +8,7 @@ use serde_json::Value;
 
 use super::{
     admin::QueryArgs,
-    columns::{columns, elements, number, word},
+    columns::{elements, format_columns, number_cell, text_cell},
     exit,
     failure::{Failure, ensure},
     status::format_age,
@@ -47,11 +47,11 @@ pub(super) enum RaftCommand {
 pub(super) fn raft(command: &RaftCommand) -> Result<(), Failure> {
     match command {
         RaftCommand::Status(args) => status(args),
-        RaftCommand::Members(args) => args.show("/v1/raft/members", membership::text),
-        RaftCommand::Add(args) => membership::order(&args.order, "add", Some(&args.node)),
+        RaftCommand::Members(args) => args.show("/v1/raft/members", membership::format_table),
+        RaftCommand::Add(args) => membership::send_command(&args.order, "add", Some(&args.node)),
         RaftCommand::Remove(args) => membership::remove(args),
         RaftCommand::TransferLeader(args) => {
-            membership::order(&args.order, "transfer-leader", args.node.as_deref())
+            membership::send_command(&args.order, "transfer-leader", args.node.as_deref())
         }
         RaftCommand::Snapshot(args) => snapshot::snapshot(args),
         RaftCommand::Inspect(args) => disk::inspect(args),
@@ -84,16 +84,16 @@ fn text(status: &Value) -> String {
         // Without a quorum, the last leader is not a leader any more.
         let is_leader = replica["id"] == status["leader"] && status["has_quorum"] != false;
         let role = if is_leader { "leader" } else { role }.to_owned();
-        let [node, address, zone, id] = ["node", "address", "zone", "id"].map(|key| word(&replica[key]));
-        [node, role, address, zone, number(&replica["lag"]), id]
+        let [node, address, zone, id] = ["node", "address", "zone", "id"].map(|key| text_cell(&replica[key]));
+        [node, role, address, zone, number_cell(&replica["lag"]), id]
     };
     let replicas = [("voters", "voter"), ("standbys", "standby")];
     let rows =
         replicas.iter().flat_map(|(kind, role)| elements(&status[kind]).iter().map(|one| row(one, role)));
     let rows: Vec<_> = rows.collect();
-    let (role, store) = (word(&status["role"]), word(&status["store"]));
+    let (role, store) = (text_cell(&status["role"]), text_cell(&status["store"]));
     let epoch = status["epoch"].as_u64().unwrap_or_default();
-    let mut told = if role == "watcher" {
+    let mut output = if role == "watcher" {
         format!(
             "this node is a client of store {store}, epoch {epoch}, and has no replica; query one of its servers\n"
         )
@@ -105,18 +105,18 @@ fn text(status: &Value) -> String {
         )
     };
     if let Some(problem) = lost_quorum(status) {
-        told.push_str(&format!("NO QUORUM  {problem}\n"));
+        output.push_str(&format!("NO QUORUM  {problem}\n"));
     }
-    if let Some(why) = status["away"]["why"].as_str() {
-        told.push_str(&format!("NO DISK  requests go to the other servers: {why}\n"));
+    if let Some(reason) = status["away"]["why"].as_str() {
+        output.push_str(&format!("NO DISK  requests go to the other servers: {reason}\n"));
     }
     if let Some(failure) = status["failure"].as_str() {
-        told.push_str(&format!("FAILED  {failure}\n"));
+        output.push_str(&format!("FAILED  {failure}\n"));
     }
     if !rows.is_empty() {
-        told.push_str(&columns(["NODE", "ROLE", "ADDRESS", "ZONE", "LAG", "ID"], rows));
+        output.push_str(&format_columns(["NODE", "ROLE", "ADDRESS", "ZONE", "LAG", "ID"], rows));
     }
-    told
+    output
 }
 
 #[cfg(test)]
@@ -132,22 +132,26 @@ mod tests {
             "role": "follower", "store": "00ff", "epoch": 0, "leader": "02", "term": 3, "revision": 7, "keys": 2,
             "has_quorum": false, "age_ms": 75_000, "voters": [voter], "standbys": [],
         });
-        let told = text(&status);
-        assert!(told.contains("\nNO QUORUM  no contact with most of its 1 voters for 1m: "), "{told}");
-        assert!(told.contains("b     voter  10.0.0.1:7947"), "{told}");
+        let output = text(&status);
+        assert!(output.contains("\nNO QUORUM  no contact with most of its 1 voters for 1m: "), "{output}");
+        assert!(output.contains("b     voter  10.0.0.1:7947"), "{output}");
     }
 
     #[test]
     fn a_server_without_its_disk_says_why() {
         let away = json!({ "trouble": "full", "why": "raft.redb: no room" });
-        let told = text(&json!({ "role": "searching", "store": "00ff", "away": away }));
-        assert!(told.contains("\nNO DISK  requests go to the other servers: raft.redb: no room\n"), "{told}");
+        let output = text(&json!({ "role": "searching", "store": "00ff", "away": away }));
+        assert!(
+            output.contains("\nNO DISK  requests go to the other servers: raft.redb: no room\n"),
+            "{output}"
+        );
     }
 
     #[test]
     fn a_node_without_a_replica_says_so() {
-        let told = text(&json!({ "role": "watcher", "store": "00ff", "epoch": 0, "revision": 0, "keys": 0 }));
-        assert!(told.contains("has no replica") && !told.contains("0 keys"), "{told}");
+        let output =
+            text(&json!({ "role": "watcher", "store": "00ff", "epoch": 0, "revision": 0, "keys": 0 }));
+        assert!(output.contains("has no replica") && !output.contains("0 keys"), "{output}");
     }
 
     #[test]

@@ -7,7 +7,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use super::disk::done;
+use super::disk::format_recovered;
 use crate::{
     app::recovery::Disk,
     cli::{
@@ -15,7 +15,7 @@ use crate::{
         admin::AdminArgs,
         exit,
         failure::{Failure, context},
-        input::bounded,
+        input::read_bounded,
         output::{note_text, print_text},
     },
     store::Archive,
@@ -91,7 +91,7 @@ fn save(args: &SaveArgs) -> Result<(), Failure> {
 
 fn restore(args: &RestoreArgs) -> Result<(), Failure> {
     let archive = read(&args.file)?;
-    let disk = Disk::of_config(&args.config)?;
+    let disk = Disk::from_config(&args.config)?;
     let has_log = disk.has_log()?;
     note_text(&text(&archive));
     if has_log && !args.accept_data_loss {
@@ -99,7 +99,7 @@ fn restore(args: &RestoreArgs) -> Result<(), Failure> {
         return Err(Failure::new(exit::CONFLICT, error)
             .with_hint("stop all clients that write, then repeat the command with --accept-data-loss"));
     }
-    args.output.print(&disk.restore(&archive)?, done);
+    args.output.print(&disk.restore(&archive)?, format_recovered);
     Ok(())
 }
 
@@ -117,7 +117,7 @@ fn text(archive: &Archive) -> String {
 fn read(file: &Path) -> Result<Archive, Failure> {
     let name = file.display();
     let bytes = File::open(file)
-        .and_then(|open| bounded(open, MAX_FILE + 1))
+        .and_then(|open| read_bounded(open, MAX_FILE + 1))
         .map_err(context(format!("cannot read {name}")))?;
     if bytes.len() as u64 > MAX_FILE {
         return Err(Failure::failed(format!("{name} is larger than the maximum size of a snapshot")));

@@ -4,27 +4,28 @@ use serde_json::Value;
 
 use crate::cli::{
     admin::printable,
-    columns::{columns, elements, word},
+    columns::{elements, format_columns, text_cell},
     votes::objections,
 };
 
 /// Formats the changes, entry by entry.
-pub(super) fn diff(told: &Value) -> String {
-    let changes = if elements(&told["items"]).is_empty() { "no changes\n".to_owned() } else { entries(told) };
-    format!("from revision {} to {}\n{changes}", told["from"], told["to"])
+pub(super) fn diff(response: &Value) -> String {
+    let changes =
+        if elements(&response["items"]).is_empty() { "no changes\n".to_owned() } else { entries(response) };
+    format!("from revision {} to {}\n{changes}", response["from"], response["to"])
 }
 
 /// Formats the history. For changes of one transaction, the first row has the reason and the votes of the sidecars.
-pub(super) fn log(told: &Value) -> String {
-    let items = elements(&told["items"]);
+pub(super) fn log(response: &Value) -> String {
+    let items = elements(&response["items"]);
     let row = |(index, item): (usize, &Value)| {
-        let [at, change, key, author] = ["at", "change", "key", "author"].map(|name| word(&item[name]));
+        let [at, change, key, author] = ["at", "change", "key", "author"].map(|name| text_cell(&item[name]));
         let is_same = index > 0 && items[index - 1]["revision"] == item["revision"];
         let bundle = if is_same { "\"".to_owned() } else { bundle(&item["bundle"]) };
         [item["revision"].to_string(), at, change, key, author, bundle]
     };
     let heading = ["REVISION", "AT", "CHANGE", "KEY", "AUTHOR", "BUNDLE"];
-    columns(heading, items.iter().enumerate().map(row))
+    format_columns(heading, items.iter().enumerate().map(row))
 }
 
 /// Formats the origin of a change: `apply for shop-team (new limits): 3 of 4 agreed, not web-2`.
@@ -32,7 +33,7 @@ fn bundle(bundle: &Value) -> String {
     if bundle.is_null() {
         return "-".to_owned();
     }
-    let mut text = word(&bundle["order"]);
+    let mut text = text_cell(&bundle["order"]);
     if let Some(owner) = bundle["owner"].as_str() {
         text.push_str(&format!(" for {}", printable(owner)));
     }
@@ -47,7 +48,7 @@ fn bundle(bundle: &Value) -> String {
     if all > 0 {
         text.push_str(&format!(": {} of {all} agreed", votes("yes")));
     }
-    let against: Vec<String> = elements(&bundle["votes"]["against"]).iter().map(word).collect();
+    let against: Vec<String> = elements(&bundle["votes"]["against"]).iter().map(text_cell).collect();
     if !against.is_empty() {
         text.push_str(&format!(", not {}", against.join(", ")));
     }
@@ -58,10 +59,10 @@ fn bundle(bundle: &Value) -> String {
 }
 
 /// Formats request statistics: `; before: 120 requests, 0 % failed, p99 5 ms`.
-fn figures(of: &str, figures: &Value) -> String {
+fn figures(label: &str, figures: &Value) -> String {
     let Some(requests) = figures["requests"].as_u64() else { return String::new() };
     let p99 = figures["p99_ms"].as_f64().map_or_else(String::new, |p99| format!(", p99 {p99} ms"));
-    format!("; {of}: {requests} requests, {} % failed{p99}", figures["error_percent"])
+    format!("; {label}: {requests} requests, {} % failed{p99}", figures["error_percent"])
 }
 
 /// Formats the result of a rollout: `; rollout done: before 120 requests, 0 % failed, p99 5 ms; ring 1: ...`.
@@ -69,48 +70,48 @@ fn rollout(rollout: &Value) -> String {
     if rollout.is_null() {
         return String::new();
     }
-    let mut text = format!("; rollout {}", word(&rollout["state"]));
+    let mut text = format!("; rollout {}", text_cell(&rollout["state"]));
     if let Some(reason) = rollout["reason"].as_str() {
         text.push_str(&format!(" ({})", printable(reason)));
     }
     text.push_str(&figures("before", &rollout["before"]));
     for passed in elements(&rollout["passed"]) {
-        text.push_str(&figures(&format!("ring {}", word(&passed["ring"])), &passed["figures"]));
+        text.push_str(&figures(&format!("ring {}", text_cell(&passed["ring"])), &passed["figures"]));
     }
     text
 }
 
 /// Formats the result of a revert, or of its dry run.
-pub(super) fn revert(told: &Value) -> String {
-    let to = &told["to"];
-    if elements(&told["items"]).is_empty() {
+pub(super) fn revert(response: &Value) -> String {
+    let to = &response["to"];
+    if elements(&response["items"]).is_empty() {
         return format!("nothing to do: the state equals revision {to}\n");
     }
-    let last = match told["written"].as_u64() {
+    let last = match response["written"].as_u64() {
         Some(written) => format!("\nreverted to revision {to}: revision {written}\n"),
-        None => format!("\nwould be reverted to revision {to}; current revision {}\n", told["revision"]),
+        None => format!("\nwould be reverted to revision {to}; current revision {}\n", response["revision"]),
     };
-    entries(told) + &last + &objections(told)
+    entries(response) + &last + &objections(response)
 }
 
 /// Formats the change of each entry.
-pub(in crate::cli) fn entries(told: &Value) -> String {
-    elements(&told["items"]).iter().map(entry).collect()
+pub(in crate::cli) fn entries(response: &Value) -> String {
+    elements(&response["items"]).iter().map(entry).collect()
 }
 
 /// Formats one entry: the change, its authors, and its lines.
 fn entry(item: &Value) -> String {
-    let mut text = format!("\n{} {}\n", word(&item["what"]), word(&item["key"]));
+    let mut text = format!("\n{} {}\n", text_cell(&item["what"]), text_cell(&item["key"]));
     for change in elements(&item["changes"]) {
-        let [at, author, what] = ["at", "author", "change"].map(|name| word(&change[name]));
+        let [at, author, what] = ["at", "author", "change"].map(|name| text_cell(&change[name]));
         text.push_str(&format!("  {what} at revision {}, {at}, by {author}\n", change["revision"]));
     }
     let side = |name: &str| item[name]["value"].as_str().unwrap_or_default().lines().collect::<Vec<_>>();
     let (before, after) = (side("before"), side("after"));
     let same = |pairs: &mut dyn Iterator<Item = (&&str, &&str)>| pairs.take_while(|(a, b)| a == b).count();
     let head = same(&mut before.iter().zip(&after));
-    let most = before.len().min(after.len()) - head;
-    let tail = same(&mut before.iter().rev().zip(after.iter().rev())).min(most);
+    let max_tail = before.len().min(after.len()) - head;
+    let tail = same(&mut before.iter().rev().zip(after.iter().rev())).min(max_tail);
     for (sign, lines) in [('-', &before), ('+', &after)] {
         for line in &lines[head..lines.len() - tail] {
             text.push_str(&format!("  {sign} {}\n", printable(line)));
@@ -127,7 +128,7 @@ mod tests {
 
     #[test]
     fn a_difference_names_who_and_shows_the_lines_that_differ() {
-        let told = json!({
+        let response = json!({
             "from": 3, "to": 9,
             "items": [
                 {
@@ -143,7 +144,7 @@ mod tests {
             ],
         });
         assert_eq!(
-            diff(&told),
+            diff(&response),
             "from revision 3 to 9\n\
              \nchanged routes/a\n  put at revision 7, 2026-01-31T14:02:00.000Z, by user/alice via node/web-1\n  \
              - service: api\n  + service: api-v2\n  + retry: {}\n\

@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use super::{RecordKind, compose::map_in, record::Candidate};
+use super::{RecordKind, compose::ensure_map, record::Candidate};
 use crate::{
     config::{
         codes, form,
@@ -19,7 +19,7 @@ const PERCENT: &str = "percent";
 
 /// Checks everything that does not depend on the file.
 pub(super) fn check(service: &str, node: &Node, report: &mut Report) {
-    match to(node) {
+    match target_service(node) {
         Some(to) if to == service => {
             let message = format!("`{service}` cannot be a new version of itself");
             error(codes::RECORD, node.span, message).add_to(report);
@@ -34,7 +34,7 @@ pub(super) fn check(service: &str, node: &Node, report: &mut Report) {
     }
 }
 
-fn to(node: &Node) -> Option<&str> {
+fn target_service(node: &Node) -> Option<&str> {
     let to = node.get(TO)?.scalar()?.text.as_str();
     form::is_name(to, "").then_some(to)
 }
@@ -50,14 +50,14 @@ impl Candidate {
     /// Returns the percentage and target if this is a canary.
     pub(super) fn canary(&self) -> Option<CanaryShare> {
         let node = (self.kind == RecordKind::Canary).then(|| self.node())?;
-        let (service, to) = (Arc::clone(&self.name), Arc::from(to(node)?));
+        let (service, to) = (Arc::clone(&self.name), Arc::from(target_service(node)?));
         Some(CanaryShare { service, to, percent: percent(node)? })
     }
 
     /// Adds the service of the new version to `services`, unless it is already there.
-    pub(super) fn name_its_service(&self, root: &mut Vec<Entry>) {
+    pub(super) fn declare_target_service(&self, root: &mut Vec<Entry>) {
         let Some(CanaryShare { to, .. }) = self.canary() else { return };
-        let Some(services) = map_in(root, "services") else { return };
+        let Some(services) = ensure_map(root, "services") else { return };
         if !services.iter().any(|service| service.key == *to) {
             let (key_span, value) =
                 (self.span(), Node { span: self.span(), content: Content::Map(Vec::new()) });

@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use super::{Base, Record, RecordKind, RecordStatus, only, record::destination};
+use super::{Base, Record, RecordKind, RecordStatus, only, record::matches_destination};
 use crate::{
     config::{Bundle, report::Report, sections::intentions, tree::Node, yaml},
     policy::authz::{Action, EnforcementMode, Intentions, IntentionsParams, RuleParams, RuleSource, Scope},
@@ -12,13 +12,13 @@ use crate::{
 impl Record {
     /// Returns whether this is a rule that denies, or a rule without a clear `allow`.
     pub fn denies(&self) -> bool {
-        let says_allow = |node: &Node| node.get("action").is_some_and(|action| action.is("allow"));
+        let allows = |node: &Node| node.get("action").is_some_and(|action| action.is("allow"));
         self.kind == RecordKind::Intention
-            && self.read_freely(|node| is_rule(node) && !says_allow(node)) == Some(true)
+            && self.read_lenient(|node| is_rule(node) && !allows(node)) == Some(true)
     }
 
     /// Applies `read` to the text if it is valid YAML, regardless of other errors.
-    fn read_freely<T>(&self, read: impl FnOnce(&Node) -> T) -> Option<T> {
+    fn read_lenient<T>(&self, read: impl FnOnce(&Node) -> T) -> Option<T> {
         if let Some(node) = self.node() {
             return Some(read(node));
         }
@@ -32,19 +32,19 @@ fn is_rule(node: &Node) -> bool {
 
 impl Base {
     /// For each rejected rule that denies, adds a rule that denies everything to its source.
-    pub(super) fn deny_widely(
+    pub(super) fn widen_deny_rules(
         &self,
         records: &[Record],
-        standings: &mut [RecordStatus],
+        statuses: &mut [RecordStatus],
         bundle: &mut Bundle,
     ) {
         let mut rules = Vec::new();
-        for (record, standing) in records.iter().zip(standings) {
-            let RecordStatus::Quarantined(findings) = standing else { continue };
+        for (record, status) in records.iter().zip(statuses) {
+            let RecordStatus::Quarantined(findings) = status else { continue };
             if !record.denies() {
                 continue;
             }
-            let source = record.read_freely(|node| is_here(node, bundle).then(|| source(node))).flatten();
+            let source = record.read_lenient(|node| may_apply(node, bundle).then(|| source(node))).flatten();
             let Some(source) = source else { continue };
             rules.push(RuleParams {
                 name: Arc::from(record.key()),
@@ -53,7 +53,7 @@ impl Base {
                 scope: Scope::Everything,
                 claims: Vec::new(),
             });
-            *standing = RecordStatus::Widened(findings.clone());
+            *status = RecordStatus::Widened(findings.clone());
         }
         if rules.is_empty() {
             return;
@@ -61,29 +61,30 @@ impl Base {
         rules.sort_by(|one, other| one.name.cmp(&other.name));
         let intentions = &mut bundle.directory.intentions;
         if let Intentions::Absent(default_action) = *intentions {
-            let given = IntentionsParams {
+            let params = IntentionsParams {
                 mode: EnforcementMode::Enforce,
                 default_action,
                 roles: Vec::new(),
                 rules: Vec::new(),
             };
-            *intentions = Intentions::Given(given);
+            *intentions = Intentions::Configured(params);
         }
-        if let Intentions::Given(given) = intentions {
-            given.rules.extend(rules);
+        if let Intentions::Configured(params) = intentions {
+            params.rules.extend(rules);
         }
     }
 }
 
 /// Returns whether the rule applies to this sidecar and its callers, or may apply.
-fn is_here(node: &Node, bundle: &Bundle) -> bool {
-    let (mut whose, mut whom) = (Report::default(), Report::default());
-    (destination(node, &bundle.directory.local.name, &mut whose) || whose.failed())
-        && (only::is_for(node, bundle, &mut whom) || whom.failed())
+fn may_apply(node: &Node, bundle: &Bundle) -> bool {
+    let (mut destination_report, mut only_report) = (Report::default(), Report::default());
+    (matches_destination(node, &bundle.directory.local.name, &mut destination_report)
+        || destination_report.failed())
+        && (only::applies_to(node, bundle, &mut only_report) || only_report.failed())
 }
 
 /// Returns the source of the rule; any source if it is invalid.
 fn source(node: &Node) -> RuleSource {
-    let named = node.get("source").and_then(|node| intentions::source(node, &mut Report::default()));
-    named.unwrap_or(RuleSource::Any)
+    let parsed = node.get("source").and_then(|node| intentions::source(node, &mut Report::default()));
+    parsed.unwrap_or(RuleSource::Any)
 }

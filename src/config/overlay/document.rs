@@ -12,7 +12,7 @@ use crate::config::{
 
 /// Formats records as YAML: kind, name, entry. Records that are not valid YAML are formatted as text.
 pub fn shared_yaml(records: &[Record]) -> String {
-    let kinds = RecordKind::WRITTEN.into_iter().filter_map(|kind| {
+    let kinds = RecordKind::IN_DOCUMENTS.into_iter().filter_map(|kind| {
         let of_kind = records.iter().filter(|record| record.kind == kind);
         let named: Map<String, Value> = of_kind.map(|one| (one.name.to_string(), entry(one))).collect();
         let kind = kind.prefix().trim_end_matches('/');
@@ -26,7 +26,7 @@ impl Record {
     ///
     /// # Errors
     /// The findings, if the text is not valid YAML.
-    pub fn name_in(file: &str, text: &str) -> Result<Option<String>, Findings> {
+    pub fn parse_name(file: &str, text: &str) -> Result<Option<String>, Findings> {
         let mut report = Report::default();
         match yaml::read(text, &mut report) {
             Some(node) => Ok(field_of(&node, record::NAME)),
@@ -49,7 +49,7 @@ pub struct Document {
 ///
 /// # Errors
 /// The findings, if the document is invalid. The entries themselves are not validated.
-pub fn document_in(file: &str, text: &str) -> Result<Document, String> {
+pub fn parse_document(file: &str, text: &str) -> Result<Document, String> {
     let mut report = Report::default();
     let node = match yaml::read(text, &mut report) {
         Some(node) if !report.failed() => node,
@@ -69,7 +69,7 @@ pub fn document_in(file: &str, text: &str) -> Result<Document, String> {
             continue;
         }
         let kind =
-            RecordKind::WRITTEN.into_iter().find(|kind| kind.prefix().trim_end_matches('/') == section);
+            RecordKind::IN_DOCUMENTS.into_iter().find(|kind| kind.prefix().trim_end_matches('/') == section);
         let Some(kind) = kind else {
             return Err(format!(
                 "{file}: unknown section `{section}`; expected routes, intentions, policies, ratelimits or rollout"
@@ -97,16 +97,16 @@ impl Record {
     /// Returns whether both records have the same meaning, regardless of their formatting. A record with errors, such
     /// as a duplicate key, only equals a record with the same text.
     pub fn has_same_content(&self, other: &Self) -> bool {
-        let said = |record: &Self| {
-            let mut said = json(record.node()?);
-            if let Value::Object(members) = &mut said
+        let normalized = |record: &Self| {
+            let mut value = json(record.node()?);
+            if let Value::Object(members) = &mut value
                 && members.get(record::NAME).and_then(Value::as_str) == Some(&*record.name)
             {
                 members.remove(record::NAME);
             }
-            Some(said)
+            Some(value)
         };
-        self.text == other.text || said(self).is_some_and(|one| said(other) == Some(one))
+        self.text == other.text || normalized(self).is_some_and(|one| normalized(other) == Some(one))
     }
 }
 
@@ -115,11 +115,11 @@ impl Record {
 ///
 /// # Errors
 /// If there are no rules, or if the text is not valid YAML.
-pub fn rules_in(text: &str) -> Result<Vec<Record>, String> {
+pub fn parse_rules(text: &str) -> Result<Vec<Record>, String> {
     let mut report = Report::default();
     let Some(node) = yaml::read(text, &mut report) else {
-        let found = Findings::new("", text, None, report);
-        let first = found.items().first();
+        let findings = Findings::new("", text, None, report);
+        let first = findings.items().first();
         return Err(first.map_or_else(
             || "not valid YAML".to_owned(),
             |item| format!("line {}, column {}: {}", item.line, item.column, item.message),
@@ -181,7 +181,7 @@ mod tests {
     #[test]
     fn rules_are_found_in_every_file_that_has_some() {
         let names = |text: &str| {
-            rules_in(text).map(|rules| rules.iter().map(|rule| rule.name.to_string()).collect::<Vec<_>>())
+            parse_rules(text).map(|rules| rules.iter().map(|rule| rule.name.to_string()).collect::<Vec<_>>())
         };
         let rule = "{ source: web, action: deny }";
         for text in [
@@ -201,14 +201,14 @@ mod tests {
     #[test]
     fn a_document_is_read_as_it_is_written() {
         let text = "routes:\n  a: { service: api }\n  b/c:\n    service: '7'\npolicies: { api: { slow_start: 1s } }\n";
-        let Document { records, rollout } = document_in("all.yaml", text).unwrap();
+        let Document { records, rollout } = parse_document("all.yaml", text).unwrap();
         assert!(rollout.is_null());
         let keys: Vec<String> = records.iter().map(Record::key).collect();
         assert_eq!(keys, ["policies/api", "routes/a", "routes/b/c"]);
-        let again = document_in("again", &shared_yaml(&records)).unwrap().records;
+        let again = parse_document("again", &shared_yaml(&records)).unwrap().records;
         assert_eq!(again.len(), records.len());
         assert!(records.iter().zip(&again).all(|(one, other)| one.has_same_content(other)), "{again:?}");
-        let rollout = |text: &str| document_in("all.yaml", text).unwrap().rollout;
+        let rollout = |text: &str| parse_document("all.yaml", text).unwrap().rollout;
         assert_eq!(rollout("rollout: { rings: [1, 5%] }"), json!({ "rings": [1, "5%"] }));
         assert_eq!(rollout("rollout:\nroutes: {}"), json!({}));
         for (wrong, why) in [
@@ -219,7 +219,7 @@ mod tests {
             ("routes: {", "all.yaml:1"),
             ("routes:\n  a: { service: api }\n  a: { service: shop }\n", "duplicate key `a`"),
         ] {
-            let error = document_in("all.yaml", wrong).unwrap_err();
+            let error = parse_document("all.yaml", wrong).unwrap_err();
             assert!(error.contains(why), "{error}");
         }
     }
@@ -227,7 +227,7 @@ mod tests {
     #[test]
     fn entries_say_the_same_whatever_their_form() {
         let of =
-            |text: &'static str| Record::of_key("routes/a", Bytes::from_static(text.as_bytes())).unwrap();
+            |text: &'static str| Record::from_key("routes/a", Bytes::from_static(text.as_bytes())).unwrap();
         assert!(of("# mine\nname: a\nservice: api\n").has_same_content(&of("{\"service\": \"api\"}")));
         assert!(of("{ priority: 1, service: api }").has_same_content(&of("{ service: api, priority: 1 }")));
         for (one, other) in [
@@ -254,7 +254,7 @@ mod tests {
             ("policies/api", "slow_start: 1s"),
             ("canaries/api", "{ to: api-v2, percent: 5 }"),
         ]
-        .map(|(key, text)| Record::of_key(key, Bytes::from_static(text.as_bytes())).unwrap());
+        .map(|(key, text)| Record::from_key(key, Bytes::from_static(text.as_bytes())).unwrap());
         assert_eq!(
             shared_yaml(&records),
             "routes:\n  a:\n    methods:\n    - GET\n    - no\n  b:\n    retry:\n      attempts: 2\n    service: '7'\n    \

@@ -8,7 +8,7 @@ use rustc_hash::{FxHashMap, FxHashSet};
 use super::{Base, RecordKind, record::Candidate};
 use crate::{
     config::tree::{Content, Entry, Node},
-    policy::route::{RouteParams, Shadows},
+    policy::route::{RouteParams, ShadowIndex},
 };
 
 /// Part of a file that is read again with the records.
@@ -34,7 +34,7 @@ pub(super) struct Index {
     pub(super) clusters: FxHashMap<Arc<str>, usize>,
     /// Number of references from routes to each service.
     uses: FxHashMap<Arc<str>, Uses>,
-    pub(super) shadows: Shadows,
+    pub(super) shadows: ShadowIndex,
 }
 
 /// Number of references from routes to a service.
@@ -43,35 +43,40 @@ pub(super) struct Uses {
     /// References for requests.
     pub(super) requests: usize,
     /// References from routes for CONNECT only, which lead to TCP services.
-    pub(super) bytes: usize,
+    pub(super) tunnels: usize,
 }
 
 impl Index {
     pub(super) fn of(base: &Base) -> Self {
         let directory = &base.bundle().directory;
         let mut uses = FxHashMap::default();
-        directory.routes.iter().for_each(|route| count(route, &mut uses));
+        directory.routes.iter().for_each(|route| count_uses(route, &mut uses));
         let (mut services, mut mentioned) = (FxHashMap::default(), FxHashSet::default());
         if let Content::Map(entries) = &base.root().content {
-            let named = entries.iter().find(|entry| entry.key == SERVICES).map(|entry| &entry.value.content);
-            if let Some(Content::Map(named)) = named {
-                services
-                    .extend(named.iter().enumerate().map(|(place, one)| (one.key.as_str().into(), place)));
+            let section =
+                entries.iter().find(|entry| entry.key == SERVICES).map(|entry| &entry.value.content);
+            if let Some(Content::Map(entries_by_name)) = section {
+                services.extend(
+                    entries_by_name
+                        .iter()
+                        .enumerate()
+                        .map(|(position, one)| (one.key.as_str().into(), position)),
+                );
             }
             for entry in entries.iter().filter(|entry| entry.key != SERVICES && entry.key != ROUTES) {
-                texts(&entry.value, &mut |text| mentioned.extend(services.get(text)));
+                visit_texts(&entry.value, &mut |text| mentioned.extend(services.get(text)));
             }
         }
-        let places = |names: &mut dyn Iterator<Item = &Arc<str>>| {
-            names.enumerate().map(|(place, name)| (Arc::clone(name), place)).collect()
+        let positions = |names: &mut dyn Iterator<Item = &Arc<str>>| {
+            names.enumerate().map(|(position, name)| (Arc::clone(name), position)).collect()
         };
         Self {
             services,
             mentioned,
-            routes: places(&mut directory.routes.iter().map(|route| &route.name)),
-            clusters: places(&mut directory.clusters.iter().map(|cluster| &cluster.name)),
+            routes: positions(&mut directory.routes.iter().map(|route| &route.name)),
+            clusters: positions(&mut directory.clusters.iter().map(|cluster| &cluster.name)),
             uses,
-            shadows: Shadows::new(directory.routes.iter().map(|route| &route.matcher)),
+            shadows: ShadowIndex::new(directory.routes.iter().map(|route| &route.matcher)),
         }
     }
 
@@ -82,37 +87,37 @@ impl Index {
 
     /// Returns the number of references to the service from routes of the file, without the routes in `replaced`.
     pub(super) fn uses(&self, service: &str, replaced: &FxHashMap<Arc<str>, Uses>) -> Uses {
-        let (all, gone) = (self.uses.get(service), replaced.get(service));
-        let (all, gone) = (all.copied().unwrap_or_default(), gone.copied().unwrap_or_default());
+        let (all, removed) = (self.uses.get(service), replaced.get(service));
+        let (all, removed) = (all.copied().unwrap_or_default(), removed.copied().unwrap_or_default());
         Uses {
-            requests: all.requests.saturating_sub(gone.requests),
-            bytes: all.bytes.saturating_sub(gone.bytes),
+            requests: all.requests.saturating_sub(removed.requests),
+            tunnels: all.tunnels.saturating_sub(removed.tunnels),
         }
     }
 
     /// Returns the entries of the file that must be read with `live`. Routes are not included: those of the file are
     /// valid, and no record changes their meaning.
-    pub(super) fn needed(&self, entries: &[Entry], live: &[Candidate]) -> Vec<Entry> {
+    pub(super) fn needed_entries(&self, entries: &[Entry], live: &[Candidate]) -> Vec<Entry> {
         let has_rules = live.iter().any(|candidate| candidate.kind == RecordKind::Intention);
         let needed = entries.iter().map(|entry| match (entry.key.as_str(), &entry.value.content) {
-            (ROUTES, _) => with(entry, Content::List(Vec::new())),
+            (ROUTES, _) => with_content(entry, Content::List(Vec::new())),
             (SERVICES, Content::Map(services)) => {
-                let mut places = self.mentioned.clone();
+                let mut positions = self.mentioned.clone();
                 for candidate in live {
-                    places.extend(self.services.get(&*candidate.name));
-                    texts(candidate.node(), &mut |text| places.extend(self.services.get(text)));
+                    positions.extend(self.services.get(&*candidate.name));
+                    visit_texts(candidate.node(), &mut |text| positions.extend(self.services.get(text)));
                 }
-                let mut places: Vec<usize> = places.into_iter().collect();
-                places.sort_unstable();
-                let services = places.into_iter().filter_map(|place| services.get(place).cloned());
-                with(entry, Content::Map(services.collect()))
+                let mut positions: Vec<usize> = positions.into_iter().collect();
+                positions.sort_unstable();
+                let services = positions.into_iter().filter_map(|position| services.get(position).cloned());
+                with_content(entry, Content::Map(services.collect()))
             }
             (INTENTIONS, Content::Map(fields)) if !has_rules => {
                 let fields = fields.iter().map(|field| match field.key.as_str() {
-                    "rules" => with(field, Content::List(Vec::new())),
+                    "rules" => with_content(field, Content::List(Vec::new())),
                     _ => field.clone(),
                 });
-                with(entry, Content::Map(fields.collect()))
+                with_content(entry, Content::Map(fields.collect()))
             }
             _ => entry.clone(),
         });
@@ -121,28 +126,28 @@ impl Index {
 }
 
 /// Adds the references to services in `route`.
-pub(super) fn count(route: &RouteParams, uses: &mut FxHashMap<Arc<str>, Uses>) {
-    let connects = route.matcher.methods == [Method::CONNECT];
+pub(super) fn count_uses(route: &RouteParams, uses: &mut FxHashMap<Arc<str>, Uses>) {
+    let is_connect = route.matcher.methods == [Method::CONNECT];
     for target in route.targets() {
         let uses = uses.entry(Arc::clone(&target.service)).or_default();
-        if connects { uses.bytes += 1 } else { uses.requests += 1 }
+        if is_connect { uses.tunnels += 1 } else { uses.requests += 1 }
     }
     if let Some(mirror) = &route.traffic.mirror {
         uses.entry(Arc::clone(&mirror.service)).or_default().requests += 1;
     }
 }
 
-fn with(entry: &Entry, content: Content) -> Entry {
+fn with_content(entry: &Entry, content: Content) -> Entry {
     let value = Node { span: entry.value.span, content };
     Entry { key: entry.key.clone(), key_span: entry.key_span, value }
 }
 
-/// Passes every text value in `node` to `take`. Any of them can be a reference to a service.
-fn texts<'n>(node: &'n Node, take: &mut impl FnMut(&'n str)) {
+/// Passes every text value in `node` to `visit`. Any of them can be a reference to a service.
+fn visit_texts<'n>(node: &'n Node, visit: &mut impl FnMut(&'n str)) {
     match &node.content {
-        Content::Scalar(scalar) => take(&scalar.text),
-        Content::List(items) => items.iter().for_each(|item| texts(item, take)),
-        Content::Map(entries) => entries.iter().for_each(|entry| texts(&entry.value, take)),
+        Content::Scalar(scalar) => visit(&scalar.text),
+        Content::List(items) => items.iter().for_each(|item| visit_texts(item, visit)),
+        Content::Map(entries) => entries.iter().for_each(|entry| visit_texts(&entry.value, visit)),
     }
 }
 

@@ -7,7 +7,7 @@ use rustc_hash::{FxHashMap, FxHashSet};
 
 use super::{
     Base, RecordKind,
-    index::{ParseScope, Uses, count},
+    index::{ParseScope, Uses, count_uses},
     record::Candidate,
 };
 use crate::{
@@ -19,22 +19,22 @@ use crate::{
 
 impl Base {
     /// Returns the effective configuration: the parts that records affect from `composed` (the file with `live`, read
-    /// to `extent`), and the rest from the file. `None` if `extent` was not sufficient.
-    pub(super) fn merge(&self, composed: Bundle, live: &[Candidate], extent: ParseScope) -> Option<Bundle> {
+    /// to `scope`), and the rest from the file. `None` if `scope` was not sufficient.
+    pub(super) fn merge(&self, composed: Bundle, live: &[Candidate], scope: ParseScope) -> Option<Bundle> {
         let base = self.bundle().clone();
-        let is_about = |kind: RecordKind| live.iter().any(|candidate| candidate.kind == kind);
+        let has_kind = |kind: RecordKind| live.iter().any(|candidate| candidate.kind == kind);
         let DirectoryParams { intentions, routes, clusters, local: with_limits, .. } = composed.directory;
         let mut local = base.directory.local;
-        let of_the_file = local.traffic.limits.len();
+        let file_limits = local.traffic.limits.len();
         local.traffic.limits = with_limits.traffic.limits;
         // The limits of the file are named by position. They must keep their names, or they would lose their counters.
-        let added = local.traffic.limits.iter_mut().skip(of_the_file);
+        let added = local.traffic.limits.iter_mut().skip(file_limits);
         for (limit, candidate) in added.zip(live.iter().filter(|one| one.kind == RecordKind::Limit)) {
             limit.name = Arc::clone(&candidate.name);
         }
         let directory = DirectoryParams {
-            intentions: if is_about(RecordKind::Intention) { intentions } else { base.directory.intentions },
-            clusters: self.merged_clusters(&clusters, live, extent)?,
+            intentions: if has_kind(RecordKind::Intention) { intentions } else { base.directory.intentions },
+            clusters: self.merged_clusters(&clusters, live, scope)?,
             routes: self.merged_routes(routes, live),
             local,
             canaries: live.iter().filter_map(Candidate::canary).collect(),
@@ -47,8 +47,8 @@ impl Base {
         let stored: FxHashSet<&str> = names(live, RecordKind::Route).collect();
         let mut routes = self.bundle().directory.routes.clone();
         for route in composed.into_iter().filter(|route| stored.contains(&*route.name)) {
-            match self.index().routes.get(&route.name).and_then(|place| routes.get_mut(*place)) {
-                Some(place) => *place = route,
+            match self.index().routes.get(&route.name).and_then(|position| routes.get_mut(*position)) {
+                Some(slot) => *slot = route,
                 None => routes.push(route),
             }
         }
@@ -61,15 +61,15 @@ impl Base {
         &self,
         composed: &[Arc<ClusterParams>],
         live: &[Candidate],
-        extent: ParseScope,
+        scope: ParseScope,
     ) -> Option<Vec<Arc<ClusterParams>>> {
-        let (index, known) = (self.index(), &self.bundle().directory.clusters);
+        let (index, file_clusters) = (self.index(), &self.bundle().directory.clusters);
         let policies: FxHashSet<&str> = names(live, RecordKind::Policy).collect();
-        let replaced = self.replaced(live);
+        let replaced = self.replaced_uses(live);
         let by_name: FxHashMap<&str, &Arc<ClusterParams>> =
             composed.iter().map(|cluster| (&*cluster.name, cluster)).collect();
-        let mut clusters = Vec::with_capacity(known.len() + live.len());
-        for cluster in known {
+        let mut clusters = Vec::with_capacity(file_clusters.len() + live.len());
+        for cluster in file_clusters {
             let new = by_name.get(&*cluster.name).copied();
             if policies.contains(&*cluster.name) {
                 clusters.extend(new.cloned());
@@ -79,16 +79,16 @@ impl Base {
                 clusters.push(Arc::clone(cluster));
                 continue;
             }
-            let Uses { requests, bytes } = match extent {
+            let Uses { requests, tunnels } = match scope {
                 ParseScope::Needed => index.uses(&cluster.name, &replaced),
                 // All references have been read.
                 ParseScope::Whole => Uses::default(),
             };
-            if new.is_none() && requests + bytes == 0 {
+            if new.is_none() && requests + tunnels == 0 {
                 continue;
             }
-            let takes_requests = requests > 0 || new.is_some_and(|new| new.protocol != Protocol::Tcp);
-            let fits = |one: &&Arc<ClusterParams>| (one.protocol != Protocol::Tcp) == takes_requests;
+            let is_http = requests > 0 || new.is_some_and(|new| new.protocol != Protocol::Tcp);
+            let fits = |one: &&Arc<ClusterParams>| (one.protocol != Protocol::Tcp) == is_http;
             clusters.push(Arc::clone([cluster].into_iter().chain(new).find(fits)?));
         }
         clusters.extend(composed.iter().filter(|one| !index.clusters.contains_key(&one.name)).cloned());
@@ -96,11 +96,11 @@ impl Base {
     }
 
     /// Returns the references from routes of the file that records replace.
-    fn replaced(&self, live: &[Candidate]) -> FxHashMap<Arc<str>, Uses> {
+    fn replaced_uses(&self, live: &[Candidate]) -> FxHashMap<Arc<str>, Uses> {
         let mut uses = FxHashMap::default();
         let routes = &self.bundle().directory.routes;
-        let places = names(live, RecordKind::Route).filter_map(|name| self.index().routes.get(name));
-        places.filter_map(|place| routes.get(*place)).for_each(|route| count(route, &mut uses));
+        let positions = names(live, RecordKind::Route).filter_map(|name| self.index().routes.get(name));
+        positions.filter_map(|position| routes.get(*position)).for_each(|route| count_uses(route, &mut uses));
         uses
     }
 }

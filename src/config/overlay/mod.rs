@@ -28,18 +28,18 @@ use bytes::Bytes;
 use self::{
     compose::ComposeResult,
     index::{Index, ParseScope},
-    quota::{MOST_LOOKED_AT, RecordQuota, beyond},
+    quota::{PARSE_QUOTA_FACTOR, RecordQuota, quota_exceeded},
     record::Candidate,
 };
 pub use self::{
-    document::{Document, document_in, rules_in, shared_yaml},
+    document::{Document, parse_document, parse_rules, shared_yaml},
     ownership::CONCERNS,
     policies::is_policy,
     references::KnownServices,
 };
 use super::{
     Bundle, Environment, Findings, Severity, Text, codes,
-    parse::{self, Read},
+    parse::{self, ParsedFile},
     report::{Report, error},
     sections::mesh,
     span::Span,
@@ -64,7 +64,7 @@ pub struct Record {
     /// The entry as in the file, in YAML or JSON.
     pub text: Bytes,
     /// The text as a tree; `None` inside if it has findings. Cached, because each change of a record reads all of them.
-    read: Arc<OnceLock<Option<Node>>>,
+    parsed: Arc<OnceLock<Option<Node>>>,
 }
 
 impl PartialEq for Record {
@@ -81,7 +81,7 @@ pub enum RecordStatus {
     /// The record is applied, possibly with warnings.
     Applied(Findings),
     /// The record is for other sidecars.
-    Elsewhere,
+    NotApplicable,
     /// The record is rejected because of these errors.
     Quarantined(Findings),
     /// The record is a rule that denies, and has these errors. Until they are fixed, everything is denied to its
@@ -94,7 +94,7 @@ pub enum RecordStatus {
 pub struct Base {
     name: String,
     text: Arc<str>,
-    read: Read,
+    parsed: ParsedFile,
     /// Content of the host name file when the configuration was read, so that adding records reads no files.
     host: Option<String>,
     /// Created when the first record is added.
@@ -107,13 +107,13 @@ pub struct CombinedConfig {
     /// The effective configuration.
     pub bundle: Bundle,
     /// The result for each record.
-    pub standings: Vec<RecordStatus>,
+    pub statuses: Vec<RecordStatus>,
 }
 
 impl RecordKind {
     /// Kinds that documents can contain. Canaries are excluded, because they change by themselves, and applying a
     /// document again would reset them.
-    const WRITTEN: [Self; 4] = [Self::Route, Self::Intention, Self::Policy, Self::Limit];
+    const IN_DOCUMENTS: [Self; 4] = [Self::Route, Self::Intention, Self::Policy, Self::Limit];
 
     /// Returns the name of one record of this kind.
     pub(super) const fn noun(self) -> &'static str {
@@ -127,7 +127,7 @@ impl RecordKind {
     }
 
     /// Returns the characters that names may contain in addition to letters, digits and `._-`.
-    const fn also_called(self) -> &'static str {
+    const fn extra_name_chars(self) -> &'static str {
         match self {
             Self::Route | Self::Intention | Self::Limit => "/",
             Self::Policy | Self::Canary => "",
@@ -138,7 +138,7 @@ impl RecordKind {
 impl Record {
     /// Creates a record.
     pub fn new(kind: RecordKind, name: Arc<str>, text: Bytes) -> Self {
-        Self { kind, name, text, read: Arc::default() }
+        Self { kind, name, text, parsed: Arc::default() }
     }
 
     /// Returns the text as a tree, if it has no findings.
@@ -148,12 +148,12 @@ impl Record {
             let node = yaml::read(std::str::from_utf8(&self.text).ok()?, &mut report);
             node.filter(|_| report.is_empty())
         };
-        self.read.get_or_init(read).as_ref()
+        self.parsed.get_or_init(read).as_ref()
     }
 
     /// Returns the record for a key of the store; `None` if the key is not for a record.
-    pub fn of_key(key: &str, text: Bytes) -> Option<Self> {
-        let (kind, name) = RecordKind::of_key(key)?;
+    pub fn from_key(key: &str, text: Bytes) -> Option<Self> {
+        let (kind, name) = RecordKind::from_key(key)?;
         Some(Self::new(kind, name.into(), text))
     }
 
@@ -194,7 +194,7 @@ impl RecordStatus {
             Self::Widened(findings) => {
                 (findings, "; until this is fixed, everything is denied to its source")
             }
-            Self::Applied(_) | Self::Elsewhere => return None,
+            Self::Applied(_) | Self::NotApplicable => return None,
         };
         let first = findings.items().iter().find(|item| item.severity == Severity::Error)?;
         let label = first.label.as_ref().map_or(String::new(), |label| format!(" ({label})"));
@@ -208,13 +208,13 @@ impl Base {
     /// # Errors
     /// All findings, sorted by position, if there are errors.
     pub fn load(text: &Text, environment: &dyn Environment) -> Result<Self, Findings> {
-        let content = parse::decoded(text)?;
-        let read = parse::read(text.name(), &content, environment)?;
-        let host = environment.public_file(Path::new(mesh::HOST_NAME)).ok();
+        let content = parse::decode(text)?;
+        let parsed = parse::read(text.name(), &content, environment)?;
+        let host = environment.public_file(Path::new(mesh::HOST_NAME_FILE)).ok();
         Ok(Self {
             name: text.name().to_owned(),
             text: content.as_ref().into(),
-            read,
+            parsed,
             host,
             index: OnceLock::new(),
         })
@@ -226,18 +226,18 @@ impl Base {
     /// All findings, sorted by position, if there are errors.
     pub fn reload(&self, text: &Text, environment: &dyn Environment) -> Result<Self, Findings> {
         let mut next = Self::load(text, environment)?;
-        next.read.bundle.reuse(self.bundle());
+        next.parsed.bundle.reuse(self.bundle());
         Ok(next)
     }
 
     /// Returns the configuration of the file without records.
     pub fn bundle(&self) -> &Bundle {
-        &self.read.bundle
+        &self.parsed.bundle
     }
 
     /// Returns the warnings about the file without records.
     pub fn findings(&self) -> &Findings {
-        &self.read.findings
+        &self.parsed.findings
     }
 
     /// Combines the file with `records`, whose order does not matter.
@@ -259,15 +259,15 @@ impl Base {
     pub fn check(&self, others: &[Record], record: &Record) -> Result<Findings, Findings> {
         let is_other = |other: &&Record| (other.kind, &other.name) != (record.kind, &record.name);
         let mut all: Vec<Record> = others.iter().filter(is_other).cloned().collect();
-        let mut room = RecordQuota::default();
-        if !all.iter().chain([record]).all(|one| room.takes(one, 1)) && !record.denies() {
-            return Err(beyond(record));
+        let mut quota = RecordQuota::default();
+        if !all.iter().chain([record]).all(|one| quota.admit(one, 1)) && !record.denies() {
+            return Err(quota_exceeded(record));
         }
         all.push(record.clone());
-        match self.apply_records(&all, &[record]).standings.pop() {
+        match self.apply_records(&all, &[record]).statuses.pop() {
             Some(RecordStatus::Applied(warnings)) => Ok(warnings),
             Some(RecordStatus::Quarantined(errors) | RecordStatus::Widened(errors)) => Err(errors),
-            Some(RecordStatus::Elsewhere) | None => {
+            Some(RecordStatus::NotApplicable) | None => {
                 Ok(Findings::new(&record.key(), "", None, Report::default()))
             }
         }
@@ -283,8 +283,8 @@ impl Base {
         is_changed: impl Fn(&Record) -> bool,
     ) -> Result<(), Vec<Findings>> {
         let checked: Vec<&Record> = records.iter().filter(|record| is_changed(record)).collect();
-        let standings = self.apply_records(records, &checked).standings;
-        let left_out = records.iter().zip(standings).filter_map(|(record, standing)| match standing {
+        let statuses = self.apply_records(records, &checked).statuses;
+        let rejected = records.iter().zip(statuses).filter_map(|(record, status)| match status {
             RecordStatus::Quarantined(findings) | RecordStatus::Widened(findings)
                 if checked.contains(&record) =>
             {
@@ -293,16 +293,16 @@ impl Base {
             RecordStatus::Quarantined(_)
             | RecordStatus::Widened(_)
             | RecordStatus::Applied(_)
-            | RecordStatus::Elsewhere => None,
+            | RecordStatus::NotApplicable => None,
         });
-        let errors: Vec<Findings> = left_out.collect();
+        let errors: Vec<Findings> = rejected.collect();
         if errors.is_empty() { Ok(()) } else { Err(errors) }
     }
 
     /// Like [`Base::overlay`], but also validates the records in `checked` that are for other sidecars, as far as
     /// possible.
     fn apply_records(&self, records: &[Record], checked: &[&Record]) -> CombinedConfig {
-        let mut standings: Vec<RecordStatus> = records.iter().map(|_| RecordStatus::Elsewhere).collect();
+        let mut statuses: Vec<RecordStatus> = records.iter().map(|_| RecordStatus::NotApplicable).collect();
         let mut order: Vec<usize> = (0..records.len()).collect();
         // If the limits are exceeded, records are accepted in this order: rules first.
         order.sort_by_key(|index| {
@@ -311,49 +311,49 @@ impl Base {
             Some((is_no_rule, record.kind as u8, Arc::clone(&record.name)))
         });
         let (mut live, mut offset) = (Vec::new(), self.text.len() + GAP);
-        let (mut room, mut looked) = (RecordQuota::default(), RecordQuota::default());
+        let (mut quota, mut parse_quota) = (RecordQuota::default(), RecordQuota::default());
         for index in order {
-            let (Some(record), Some(standing)) = (records.get(index), standings.get_mut(index)) else {
+            let (Some(record), Some(status)) = (records.get(index), statuses.get_mut(index)) else {
                 continue;
             };
-            if !looked.takes(record, MOST_LOOKED_AT) {
-                *standing = RecordStatus::Quarantined(beyond(record));
+            if !parse_quota.admit(record, PARSE_QUOTA_FACTOR) {
+                *status = RecordStatus::Quarantined(quota_exceeded(record));
                 continue;
             }
             match Candidate::read(record, index, offset, self) {
-                Ok(candidate) if self.is_about(&candidate, &live) || checked.contains(&record) => {
+                Ok(candidate) if self.affects(&candidate, &live) || checked.contains(&record) => {
                     // Records for others do not count towards the limits: they could displace a rule that allows
                     // callers of this service.
-                    if !room.takes(record, 1) {
-                        *standing = RecordStatus::Quarantined(beyond(record));
+                    if !quota.admit(record, 1) {
+                        *status = RecordStatus::Quarantined(quota_exceeded(record));
                         continue;
                     }
                     offset += record.text.len() + GAP;
                     live.push(candidate);
                 }
                 Ok(_) => {}
-                Err(findings) => *standing = RecordStatus::Quarantined(findings),
+                Err(findings) => *status = RecordStatus::Quarantined(findings),
             }
         }
-        let mut bundle = self.settle(live, &mut standings);
-        self.deny_widely(records, &mut standings, &mut bundle);
-        CombinedConfig { bundle, standings }
+        let mut bundle = self.compose_valid(live, &mut statuses);
+        self.widen_deny_rules(records, &mut statuses, &mut bundle);
+        CombinedConfig { bundle, statuses }
     }
 
     /// Returns whether `candidate` affects this sidecar; `live` has the records before it, routes first.
-    fn is_about(&self, candidate: &Candidate, live: &[Candidate]) -> bool {
+    fn affects(&self, candidate: &Candidate, live: &[Candidate]) -> bool {
         match candidate.kind {
             RecordKind::Policy | RecordKind::Canary => {
-                candidate.is_meant
-                    && (self.serves(&candidate.name)
+                candidate.is_selected
+                    && (self.knows_service(&candidate.name)
                         || live.iter().any(|other| other.sends_to(&candidate.name)))
             }
-            RecordKind::Route | RecordKind::Intention | RecordKind::Limit => candidate.is_here,
+            RecordKind::Route | RecordKind::Intention | RecordKind::Limit => candidate.applies_here,
         }
     }
 
     /// Combines `live` with the file, and rejects the records that make this impossible.
-    fn settle(&self, mut live: Vec<Candidate>, standings: &mut [RecordStatus]) -> Bundle {
+    fn compose_valid(&self, mut live: Vec<Candidate>, statuses: &mut [RecordStatus]) -> Bundle {
         loop {
             if live.is_empty() {
                 return self.bundle().clone();
@@ -362,32 +362,33 @@ impl Base {
             if composed.bundle.is_none() {
                 composed = self.compose(&live, ParseScope::Whole);
             }
-            let ComposeResult { bundle, own, .. } = composed;
+            let ComposeResult { bundle, record_reports, .. } = composed;
             if let Some(bundle) = bundle {
-                for (candidate, report) in live.iter().zip(own) {
-                    if let Some(standing) = standings.get_mut(candidate.index) {
-                        *standing = RecordStatus::Applied(candidate.warnings(report));
+                for (candidate, report) in live.iter().zip(record_reports) {
+                    if let Some(status) = statuses.get_mut(candidate.index) {
+                        *status = RecordStatus::Applied(candidate.warnings(report));
                     }
                 }
                 return bundle;
             }
-            let guilty: Vec<bool> = own.iter().map(Report::failed).collect();
-            if guilty.contains(&true) {
-                let (mut kept, mut reports) = (Vec::with_capacity(live.len()), own.into_iter());
+            let failed: Vec<bool> = record_reports.iter().map(Report::failed).collect();
+            if failed.contains(&true) {
+                let (mut remaining, mut reports) =
+                    (Vec::with_capacity(live.len()), record_reports.into_iter());
                 for candidate in live {
                     let report = reports.next().unwrap_or_default();
-                    match standings.get_mut(candidate.index) {
-                        Some(standing) if report.failed() => *standing = candidate.left_out(report),
-                        _ => kept.push(candidate),
+                    match statuses.get_mut(candidate.index) {
+                        Some(status) if report.failed() => *status = candidate.rejected_status(report),
+                        _ => remaining.push(candidate),
                     }
                 }
-                live = kept;
+                live = remaining;
             } else {
                 // A part of the file conflicts with one of the records.
-                let at = self.first_unfit(&live);
+                let at = self.first_conflict(&live);
                 let candidate = live.remove(at);
-                if let Some(standing) = standings.get_mut(candidate.index) {
-                    *standing = RecordStatus::Quarantined(self.clash(&live, at, &candidate));
+                if let Some(status) = statuses.get_mut(candidate.index) {
+                    *status = RecordStatus::Quarantined(self.conflict_findings(&live, at, &candidate));
                 }
             }
         }
@@ -395,23 +396,24 @@ impl Base {
 
     /// Returns the position of the first record that conflicts with the file and the records before it. Without records
     /// the file is valid, with all of them it is not.
-    fn first_unfit(&self, live: &[Candidate]) -> usize {
+    fn first_conflict(&self, live: &[Candidate]) -> usize {
         let (mut good, mut bad) = (0, live.len());
         while bad - good > 1 {
             let middle = good.midpoint(bad);
-            let fits =
-                live.get(..middle).is_some_and(|some| self.compose(some, ParseScope::Whole).bundle.is_some());
+            let fits = live
+                .get(..middle)
+                .is_some_and(|prefix| self.compose(prefix, ParseScope::Whole).bundle.is_some());
             if fits { good = middle } else { bad = middle }
         }
         good
     }
 
     /// Returns the conflict between the file and `candidate`, given the records in `live` before `at`.
-    fn clash(&self, live: &[Candidate], at: usize, candidate: &Candidate) -> Findings {
-        let mut with: Vec<Candidate> = live.get(..at).unwrap_or_default().to_vec();
-        with.push(candidate.clone());
-        let why = self.compose(&with, ParseScope::Whole).elsewhere;
-        let message = why.unwrap_or_else(|| "it conflicts with the file".to_owned());
+    fn conflict_findings(&self, live: &[Candidate], at: usize, candidate: &Candidate) -> Findings {
+        let mut candidates: Vec<Candidate> = live.get(..at).unwrap_or_default().to_vec();
+        candidates.push(candidate.clone());
+        let reason = self.compose(&candidates, ParseScope::Whole).file_error;
+        let message = reason.unwrap_or_else(|| "it conflicts with the file".to_owned());
         let mut report = Report::default();
         error(codes::RECORD, Span::new(0, candidate.text.len()), message)
             .label("caused by this entry")
@@ -419,16 +421,16 @@ impl Base {
         candidate.findings(report)
     }
 
-    fn rules(&self) -> impl Iterator<Item = &str> {
-        let given = match &self.bundle().directory.intentions {
+    fn rule_names(&self) -> impl Iterator<Item = &str> {
+        let params = match &self.bundle().directory.intentions {
             Intentions::Absent(_) => None,
-            Intentions::Given(given) => Some(given),
+            Intentions::Configured(params) => Some(params),
         };
-        given.into_iter().flat_map(|given| &given.rules).map(|rule| &*rule.name)
+        params.into_iter().flat_map(|params| &params.rules).map(|rule| &*rule.name)
     }
 
     fn root(&self) -> &Node {
-        &self.read.root
+        &self.parsed.root
     }
 
     fn index(&self) -> &Index {
@@ -444,9 +446,9 @@ fn field_of(node: &Node, key: &str) -> Option<String> {
 const GAP: usize = 2;
 
 /// Environment that only has the host name.
-struct Named<'a>(Option<&'a str>);
+struct HostNameEnvironment<'a>(Option<&'a str>);
 
-impl Environment for Named<'_> {
+impl Environment for HostNameEnvironment<'_> {
     fn variable(&self, _: &str) -> Option<String> {
         None
     }

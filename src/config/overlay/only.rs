@@ -17,18 +17,18 @@ use crate::{
 pub(super) const ONLY: &str = "only";
 
 /// Properties of this sidecar that `only` can match.
-struct Own<'b> {
+struct Sidecar<'b> {
     service: &'b str,
     node: &'b str,
     tags: &'b Tags,
 }
 
 /// Returns whether the entry applies to the sidecar with this configuration: all conditions of `only` must match.
-pub(super) fn is_for(node: &Node, bundle: &Bundle, report: &mut Report) -> bool {
+pub(super) fn applies_to(node: &Node, bundle: &Bundle, report: &mut Report) -> bool {
     let Some(only) = node.get(ONLY) else { return true };
     let local = &bundle.directory.local;
-    let own = Own { service: &local.name, node: bundle.node(), tags: &local.tags };
-    own.is_meant(only, report).unwrap_or(false)
+    let sidecar = Sidecar { service: &local.name, node: bundle.node(), tags: &local.tags };
+    sidecar.is_selected(only, report).unwrap_or(false)
 }
 
 keys! {
@@ -40,69 +40,70 @@ keys! {
     }
 }
 
-impl Own<'_> {
+impl Sidecar<'_> {
     /// Returns `None` if `only` is invalid.
-    fn is_meant(&self, only: &Node, report: &mut Report) -> Option<bool> {
+    fn is_selected(&self, only: &Node, report: &mut Report) -> Option<bool> {
         let fields = Fields::open(only, &ONLY_KEYS, report)?;
-        let mut is_meant = true;
-        for (key, own) in
+        let mut is_selected = true;
+        for (key, actual) in
             [("services", Some(self.service)), ("zones", self.tags.zone()), ("nodes", Some(self.node))]
         {
             if let Some(node) = fields.get(key) {
-                is_meant &= is_named(node, key, own, report)?;
+                is_selected &= matches_any(node, key, actual, report)?;
             }
         }
         if let Some(node) = fields.get("tags") {
-            let wanted = load_balancer::tags(node, report)?;
-            if wanted.is_empty() {
-                return empty(node, report);
+            let required_tags = load_balancer::tags(node, report)?;
+            if required_tags.is_empty() {
+                return reject_empty(node, report);
             }
-            is_meant &= self.tags.contain(&wanted);
+            is_selected &= self.tags.contains_all(&required_tags);
         }
         if only.entries().is_empty() {
-            return empty(only, report);
+            return reject_empty(only, report);
         }
-        Some(is_meant)
+        Some(is_selected)
     }
 }
 
-/// Returns whether one of the patterns matches `own`. Reads all of them, so that every error is reported.
-fn is_named(node: &Node, what: &str, own: Option<&str>, report: &mut Report) -> Option<bool> {
+/// Returns whether one of the patterns matches `actual`. Reads all of them, so that every error is reported.
+fn matches_any(node: &Node, what: &str, actual: Option<&str>, report: &mut Report) -> Option<bool> {
     let items = list(node, what, report)?;
     if items.is_empty() {
-        return empty(node, report);
+        return reject_empty(node, report);
     }
-    let mut held = Some(false);
+    let mut any_match = Some(false);
     for item in items {
-        let holds = value::text_scalar(item, "a name", "shop", report).and_then(|scalar| {
+        let is_match = value::text_scalar(item, "a name", "shop", report).and_then(|scalar| {
             // Zones are values of a tag, which may contain a slash.
-            pattern_holds(&scalar.text, own.unwrap_or_default(), "/").or_else(|| {
+            pattern_matches(&scalar.text, actual.unwrap_or_default(), "/").or_else(|| {
                 error(codes::RECORD, item.span, format!("{} is not a valid name", value::shown(scalar)))
                     .label(format!("invalid item of `{what}`"))
                     .help("for example `shop`, `batch-*` or `*`")
-                    .refuse(report)
+                    .fail(report)
             })
         });
-        held = held.zip(holds).map(|(held, holds)| held || (holds && own.is_some()));
+        any_match =
+            any_match.zip(is_match).map(|(any_match, is_match)| any_match || (is_match && actual.is_some()));
     }
-    held
+    any_match
 }
 
 /// Returns whether `pattern`, such as `shop`, `batch-*` or `*`, matches `name`; `None` if the pattern is invalid. Names
-/// may contain the characters of `also`.
-pub(super) fn pattern_holds(pattern: &str, name: &str, also: &str) -> Option<bool> {
+/// may contain the characters of `extra_chars`.
+pub(super) fn pattern_matches(pattern: &str, name: &str, extra_chars: &str) -> Option<bool> {
     match pattern.strip_suffix('*') {
         Some("") => Some(true),
-        Some(prefix) => form::is_name(prefix, also).then(|| name.starts_with(prefix)),
-        None => form::is_name(pattern, also).then(|| name == pattern),
+        Some(prefix) => form::is_name(prefix, extra_chars).then(|| name.starts_with(prefix)),
+        None => form::is_name(pattern, extra_chars).then(|| name == pattern),
     }
 }
 
-fn empty<T>(node: &Node, report: &mut Report) -> Option<T> {
+fn reject_empty<T>(node: &Node, report: &mut Report) -> Option<T> {
     error(codes::MISSING_KEY, node.span, "the condition is empty")
         .label("needs at least one")
         .help("remove the key if it does not matter")
-        .refuse(report)
+        .fail(report)
 }
 
 #[cfg(test)]
@@ -126,17 +127,17 @@ services: { api: {} }
 
     /// Status of an entry: `applied`, `elsewhere`, or the reason for its rejection.
     fn standing(key: &str, text: &str) -> String {
-        let record = Record::of_key(key, Bytes::copy_from_slice(text.as_bytes())).unwrap();
-        match base().overlay(&[record]).standings.remove(0) {
+        let record = Record::from_key(key, Bytes::copy_from_slice(text.as_bytes())).unwrap();
+        match base().overlay(&[record]).statuses.remove(0) {
             RecordStatus::Applied(_) => "applied".to_owned(),
-            RecordStatus::Elsewhere => "elsewhere".to_owned(),
+            RecordStatus::NotApplicable => "elsewhere".to_owned(),
             left => left.reason().unwrap(),
         }
     }
 
     #[test]
     fn an_entry_is_in_force_where_all_of_only_holds() {
-        for (only, is_meant) in [
+        for (only, is_selected) in [
             ("{ services: [web] }", true),
             ("{ services: [shop, 'we*'] }", true),
             ("{ services: [shop] }", false),
@@ -155,7 +156,7 @@ services: { api: {} }
                 ("policies/api", "slow_start: 1s"),
                 ("ratelimits/a", "rate: 5/s"),
             ] {
-                let expected = if is_meant { "applied" } else { "elsewhere" };
+                let expected = if is_selected { "applied" } else { "elsewhere" };
                 assert_eq!(standing(key, &format!("{text}\nonly: {only}\n")), expected, "{key} {only}");
             }
         }
@@ -172,13 +173,13 @@ services: { api: {} }
             ("[web]", (2, 7), "`only` is a mapping"),
         ] {
             let text = format!("service: api\nonly: {only}\n");
-            let record = Record::of_key("routes/a", Bytes::from(text)).unwrap();
+            let record = Record::from_key("routes/a", Bytes::from(text)).unwrap();
             let findings = base().check(&[], &record).unwrap_err();
             let first = &findings.items()[0];
             assert_eq!((first.line, first.column), place, "{only}: {}", first.message);
             assert!(first.message.contains(message), "{only}: {}", first.message);
         }
-        let suggested = Record::of_key("routes/a", "service: api\nonly: { zone: [eu-1] }".into()).unwrap();
+        let suggested = Record::from_key("routes/a", "service: api\nonly: { zone: [eu-1] }".into()).unwrap();
         let findings = base().check(&[], &suggested).unwrap_err();
         assert_eq!(findings.items()[0].help.as_deref(), Some("did you mean `zones`?"));
         let in_a_file = format!("{FILE}routes: [{{ service: api, only: {{ zones: [eu-1] }} }}]\n");
@@ -200,7 +201,7 @@ services: { api: {} }
     #[test]
     fn entries_for_several_kinds_of_sidecars_do_not_know_of_each_other() {
         let entry =
-            |name: &str, text: &str| Record::of_key(name, Bytes::copy_from_slice(text.as_bytes())).unwrap();
+            |name: &str, text: &str| Record::from_key(name, Bytes::copy_from_slice(text.as_bytes())).unwrap();
         let here = entry("routes/here", "{ service: api, only: { zones: [eu-1] } }");
         let there = entry("routes/there", "{ service: api, only: { zones: [us-1] } }");
         let warnings = base().check(std::slice::from_ref(&here), &there).unwrap();

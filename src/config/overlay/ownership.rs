@@ -2,45 +2,49 @@
 
 use super::{Record, RecordKind};
 use crate::{
-    admin::{BUNDLE, ROLLOUTS},
+    admin::{BUNDLE_KEY, ROLLOUTS},
     config::form,
     policy::rollout::Rollout,
-    store::{Concern, Concerns, Whom},
+    store::{Concern, Concerns, Subject},
 };
 
 /// Ownership rules for all shared entries.
-pub const CONCERNS: Concerns =
-    Concerns { prefixes: REMEMBERED.split_at(REMEMBERED.len() - 1).0, remembered: &REMEMBERED, of, within };
+pub const CONCERNS: Concerns = Concerns {
+    prefixes: HISTORY_PREFIXES.split_at(HISTORY_PREFIXES.len() - 1).0,
+    history_prefixes: &HISTORY_PREFIXES,
+    classify: concern_of,
+    nested_writes: rollout_changes,
+};
 
 /// Key prefixes of entries with a long history. The last one is for notes about changes, which every sidecar may write.
-const REMEMBERED: [&str; 7] = [
+const HISTORY_PREFIXES: [&str; 7] = [
     RecordKind::Intention.prefix(),
     RecordKind::Route.prefix(),
     RecordKind::Policy.prefix(),
     RecordKind::Limit.prefix(),
     RecordKind::Canary.prefix(),
     ROLLOUTS,
-    BUNDLE,
+    BUNDLE_KEY,
 ];
 
 /// Returns the entries that a rollout would change.
-fn within(key: &str, value: &[u8]) -> Option<Vec<(String, Option<Vec<u8>>)>> {
+fn rollout_changes(key: &str, value: &[u8]) -> Option<Vec<(String, Option<Vec<u8>>)>> {
     key.strip_prefix(ROLLOUTS)?;
     // An invalid rollout changes nothing.
     let changes = serde_json::from_slice::<Rollout>(value).map(|rollout| rollout.changes).unwrap_or_default();
     Some(changes.into_iter().map(|(key, change)| (key, change.text.map(String::into_bytes))).collect())
 }
 
-fn of(key: &str, value: &[u8]) -> Concern {
-    let record = Record::of_key(key, bytes::Bytes::copy_from_slice(value));
+fn concern_of(key: &str, value: &[u8]) -> Concern {
+    let record = Record::from_key(key, bytes::Bytes::copy_from_slice(value));
     let service = record.as_ref().and_then(|record| match record.kind {
         RecordKind::Policy | RecordKind::Canary => Some(record.name.to_string()),
         RecordKind::Intention | RecordKind::Limit => record.field("destination"),
         RecordKind::Route => None,
     });
     // Name prefixes and invalid entries may affect any service.
-    let whom = service.filter(|name| form::is_name(name, "")).map_or(Whom::Several, Whom::Service);
-    Concern { whom, is_access: record.is_some_and(|record| record.kind == RecordKind::Intention) }
+    let owner = service.filter(|name| form::is_name(name, "")).map_or(Subject::Several, Subject::Service);
+    Concern { subject: owner, is_access: record.is_some_and(|record| record.kind == RecordKind::Intention) }
 }
 
 #[cfg(test)]
@@ -53,7 +57,7 @@ mod tests {
             CONCERNS.prefixes,
             ["intentions/", "routes/", "policies/", "ratelimits/", "canaries/", "rollouts/"]
         );
-        assert!(CONCERNS.remembered.contains(&BUNDLE));
+        assert!(CONCERNS.history_prefixes.contains(&BUNDLE_KEY));
     }
 
     #[test]
@@ -68,9 +72,10 @@ mod tests {
             ("canaries/shop", "{ to: shop-v2, percent: 5 }", "shop"),
             ("routes/shop", "{ service: shop }", "-"),
         ] {
-            let Concern { whom, is_access } = of(key, text.as_bytes());
-            let expected = if service == "-" { Whom::Several } else { Whom::Service(service.to_owned()) };
-            assert_eq!((whom, is_access), (expected, key.starts_with("intentions/")), "{key}: {text}");
+            let Concern { subject: owner, is_access } = concern_of(key, text.as_bytes());
+            let expected =
+                if service == "-" { Subject::Several } else { Subject::Service(service.to_owned()) };
+            assert_eq!((owner, is_access), (expected, key.starts_with("intentions/")), "{key}: {text}");
         }
     }
 }

@@ -3,7 +3,7 @@
 
 use super::{
     Base,
-    compose::map_in,
+    compose::ensure_map,
     record::{Candidate, text_entry},
 };
 use crate::{
@@ -17,17 +17,18 @@ use crate::{
 };
 
 /// Keys of a service that shared policies cannot set: its address, its protocol and the identity for connections.
-const OF_THE_FILE: [&str; 6] = ["endpoints", "dns", "dns_refresh", "protocol", "tls", "send_proxy_protocol"];
+const FILE_ONLY_KEYS: [&str; 6] =
+    ["endpoints", "dns", "dns_refresh", "protocol", "tls", "send_proxy_protocol"];
 
 /// Returns whether shared policies can set this key of a service.
 pub fn is_policy(key: &str) -> bool {
-    !OF_THE_FILE.contains(&key)
+    !FILE_ONLY_KEYS.contains(&key)
 }
 
 /// Checks everything that does not depend on the file.
 pub(super) fn check(node: &Node, report: &mut Report) {
     let Content::Map(entries) = &node.content else {
-        error(codes::RECORD, node.span, format!("expected keys of a service, found {}", node.found()))
+        error(codes::RECORD, node.span, format!("expected keys of a service, found {}", node.type_name()))
             .help("for example `circuit_breaker: { consecutive_errors: 5 }`")
             .add_to(report);
         return;
@@ -41,26 +42,31 @@ pub(super) fn check(node: &Node, report: &mut Report) {
 }
 
 /// Returns whether the route sends requests to `service`.
-pub(super) fn names(route: &Node, service: &str) -> bool {
-    let is_it = |node: &Node| node.get("service").is_some_and(|named| named.is(service));
-    let split = route.get("split").is_some_and(|split| split.items().iter().any(is_it));
-    split || is_it(route) || route.get("mirror").is_some_and(is_it)
+pub(super) fn routes_to(route: &Node, service: &str) -> bool {
+    let is_target = |node: &Node| node.get("service").is_some_and(|name| name.is(service));
+    let split = route.get("split").is_some_and(|split| split.items().iter().any(is_target));
+    split || is_target(route) || route.get("mirror").is_some_and(is_target)
 }
 
 impl Base {
     /// Returns whether the file refers to `service`, or has settings for it.
-    pub(super) fn serves(&self, service: &str) -> bool {
+    pub(super) fn knows_service(&self, service: &str) -> bool {
         self.index().clusters.contains_key(service)
     }
 
     /// Adds a policy to the services of the tree. Removes the secrets of overridden values from `masked`.
-    pub(super) fn put_policy(&self, root: &mut Vec<Entry>, candidate: &Candidate, masked: &mut Vec<String>) {
+    pub(super) fn apply_policy(
+        &self,
+        root: &mut Vec<Entry>,
+        candidate: &Candidate,
+        masked: &mut Vec<String>,
+    ) {
         let Content::Map(keys) = candidate.entry().content else { return };
-        let Some(services) = map_in(root, "services") else { return };
+        let Some(services) = ensure_map(root, "services") else { return };
         let name = &*candidate.name;
         let at = services.iter().position(|service| service.key == name).unwrap_or_else(|| {
             let span = Span::new(candidate.offset, candidate.offset);
-            let content = Content::Map(self.implied(name).into_iter().collect());
+            let content = Content::Map(self.implied_protocol(name).into_iter().collect());
             services.push(Entry { key: name.to_owned(), key_span: span, value: Node { span, content } });
             services.len() - 1
         });
@@ -71,9 +77,9 @@ impl Base {
         }
         let Content::Map(fields) = &mut service.value.content else { return };
         for key in keys {
-            let place = format!("/services/{name}/{}", key.key);
+            let prefix = format!("/services/{name}/{}", key.key);
             masked.retain(|pointer| {
-                pointer.strip_prefix(&place).is_none_or(|rest| !rest.is_empty() && !rest.starts_with('/'))
+                pointer.strip_prefix(&prefix).is_none_or(|rest| !rest.is_empty() && !rest.starts_with('/'))
             });
             match fields.iter_mut().find(|field| field.key == key.key) {
                 Some(field) => *field = key,
@@ -83,7 +89,7 @@ impl Base {
     }
 
     /// Returns the implied protocol of a service that the file only refers to, so that the policy does not change it.
-    fn implied(&self, name: &str) -> Option<Entry> {
+    fn implied_protocol(&self, name: &str) -> Option<Entry> {
         let found = self.bundle().directory.clusters.get(*self.index().clusters.get(name)?)?;
         (found.protocol == Protocol::Tcp).then(|| text_entry("protocol", "tcp", Span::default()))
     }

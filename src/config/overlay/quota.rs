@@ -8,7 +8,7 @@ use crate::config::{
 };
 
 /// Entries are parsed up to this multiple of the limits, because most of them are for other services.
-pub(super) const MOST_LOOKED_AT: usize = 16;
+pub(super) const PARSE_QUOTA_FACTOR: usize = 16;
 
 /// Entries and bytes used so far. Rules that deny are always accepted: without them, forbidden callers would be
 /// allowed.
@@ -19,21 +19,21 @@ pub(super) struct RecordQuota {
 }
 
 impl RecordQuota {
-    /// Adds `record` and returns whether it is within `times` the limits.
-    pub(super) fn takes(&mut self, record: &Record, times: usize) -> bool {
+    /// Adds `record` and returns whether it is within `factor` the limits.
+    pub(super) fn admit(&mut self, record: &Record, factor: usize) -> bool {
         if record.denies() {
             return true;
         }
         self.records += 1;
         self.bytes += record.size();
-        self.records <= times * MAX_RECORDS && self.bytes <= times * MAX_RECORD_BYTES
+        self.records <= factor * MAX_RECORDS && self.bytes <= factor * MAX_RECORD_BYTES
     }
 }
 
 /// Returns the finding for a record that exceeds the limits.
-pub(super) fn beyond(record: &Record) -> Findings {
-    let most = MAX_RECORD_BYTES / 1024 / 1024;
-    let message = format!("more than {MAX_RECORDS} shared entries or {most} MiB");
+pub(super) fn quota_exceeded(record: &Record) -> Findings {
+    let max_mib = MAX_RECORD_BYTES / 1024 / 1024;
+    let message = format!("more than {MAX_RECORDS} shared entries or {max_mib} MiB");
     let mut report = Report::default();
     error(codes::RECORD, Span::default(), message).add_to(&mut report);
     Findings::new(&record.key(), "", None, report)

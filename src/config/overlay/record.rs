@@ -24,9 +24,9 @@ pub(super) struct Candidate {
     /// Start of the text, if it is placed after the text of the file.
     pub(super) offset: usize,
     /// Whether the record is for this sidecar, according to `only`.
-    pub(super) is_meant: bool,
+    pub(super) is_selected: bool,
     /// Whether the record is for this sidecar and affects it.
-    pub(super) is_here: bool,
+    pub(super) applies_here: bool,
 }
 
 impl Candidate {
@@ -36,41 +36,41 @@ impl Candidate {
     /// The findings, if the record is invalid by itself.
     pub(super) fn read(record: &Record, index: usize, offset: usize, base: &Base) -> Result<Self, Findings> {
         let key = record.key();
-        let refused =
+        let to_findings =
             |text: &str, node: Option<&Node>, report: Report| Findings::new(&key, text, node, report);
         let mut report = Report::default();
         let text = match str::from_utf8(&record.text) {
             Ok(text) if !text.trim().is_empty() => text,
             Ok(_) => {
                 error(codes::RECORD, Span::default(), "the entry is empty").add_to(&mut report);
-                return Err(refused("", None, report));
+                return Err(to_findings("", None, report));
             }
             Err(_) => {
                 error(codes::UNREADABLE, Span::default(), "the entry is not UTF-8 text").add_to(&mut report);
-                return Err(refused("", None, report));
+                return Err(to_findings("", None, report));
             }
         };
         let Some(mut node) = record.node().cloned().or_else(|| yaml::read(text, &mut report)) else {
-            return Err(refused(text, None, report));
+            return Err(to_findings(text, None, report));
         };
-        environment::refuse(&mut node, &mut report);
+        environment::reject_substitutions(&mut node, &mut report);
         check_name(record, &node, &mut report);
-        let is_meant = only::is_for(&node, base.bundle(), &mut report);
-        let is_about = match record.kind {
+        let is_selected = only::applies_to(&node, base.bundle(), &mut report);
+        let is_relevant = match record.kind {
             RecordKind::Intention | RecordKind::Limit => {
-                destination(&node, &base.bundle().directory.local.name, &mut report)
+                matches_destination(&node, &base.bundle().directory.local.name, &mut report)
             }
             RecordKind::Policy => {
                 policies::check(&node, &mut report);
-                base.serves(&record.name)
+                base.knows_service(&record.name)
             }
             RecordKind::Canary => {
                 canary::check(&record.name, &node, &mut report);
-                base.serves(&record.name)
+                base.knows_service(&record.name)
             }
             RecordKind::Route => true,
         };
-        if record.kind == RecordKind::Intention && base.rules().any(|name| name == &*record.name) {
+        if record.kind == RecordKind::Intention && base.rule_names().any(|name| name == &*record.name) {
             let message = format!("a rule in the file is also called `{}`", record.name);
             error(codes::RECORD, node.span, message)
                 .label("shared rules are added to the rules in the file")
@@ -78,15 +78,24 @@ impl Candidate {
                 .add_to(&mut report);
         }
         if report.failed() {
-            return Err(refused(text, Some(&node), report));
+            return Err(to_findings(text, Some(&node), report));
         }
         let (kind, name, text) = (record.kind, Arc::clone(&record.name), Arc::from(text));
-        Ok(Self { index, kind, name, text, node, offset, is_meant, is_here: is_meant && is_about })
+        Ok(Self {
+            index,
+            kind,
+            name,
+            text,
+            node,
+            offset,
+            is_selected,
+            applies_here: is_selected && is_relevant,
+        })
     }
 
     /// Returns the entry for the tree of the file: with its name, and without keys that files do not have.
     pub(super) fn entry(&self) -> Node {
-        let mut node = self.node.moved(self.offset);
+        let mut node = self.node.shifted(self.offset);
         let span = node.span;
         if let Content::Map(entries) = &mut node.content {
             entries.retain(|entry| entry.key != only::ONLY);
@@ -117,11 +126,11 @@ impl Candidate {
 
     /// Returns whether this is a route that sends requests to `service`.
     pub(super) fn sends_to(&self, service: &str) -> bool {
-        self.kind == RecordKind::Route && policies::names(&self.node, service)
+        self.kind == RecordKind::Route && policies::routes_to(&self.node, service)
     }
 
     /// Returns whether the position is in the text of this record.
-    pub(super) fn holds(&self, span: Span) -> bool {
+    pub(super) fn contains(&self, span: Span) -> bool {
         (self.offset..=self.offset + self.text.len()).contains(&span.start)
     }
 
@@ -134,27 +143,27 @@ impl Candidate {
     /// Converts the warnings about this record. Warnings about the order of entries are dropped if the record is for
     /// other sidecars.
     pub(super) fn warnings(&self, report: Report) -> Findings {
-        if self.is_here {
+        if self.applies_here {
             return self.findings(report);
         }
-        let mut kept = Report::default();
-        let among_others = [codes::SHADOWED, codes::NEVER_DECIDES];
+        let mut filtered = Report::default();
+        let order_codes = [codes::SHADOWED, codes::SHADOWED_RULE];
         let (findings, _) = report.finish();
-        findings.into_iter().filter(|found| !among_others.contains(&found.code)).for_each(|found| {
-            found.add_to(&mut kept);
+        findings.into_iter().filter(|finding| !order_codes.contains(&finding.code)).for_each(|finding| {
+            finding.add_to(&mut filtered);
         });
-        self.findings(kept)
+        self.findings(filtered)
     }
 
     /// Returns the result for a record with errors. If it is for another sidecar, references to its file cannot be
     /// checked here.
-    pub(super) fn left_out(&self, report: Report) -> RecordStatus {
+    pub(super) fn rejected_status(&self, report: Report) -> RecordStatus {
         let findings = self.findings(report);
         let is_error = |severity: Severity| severity == Severity::Error;
         let mut errors = findings.items().iter().filter(|item| is_error(item.severity));
-        let of_the_file = [codes::UNKNOWN_ROLE, codes::UNKNOWN_SERVICE];
-        if !self.is_here && errors.all(|item| of_the_file.contains(&item.code)) {
-            return RecordStatus::Elsewhere;
+        let file_codes = [codes::UNKNOWN_ROLE, codes::UNKNOWN_SERVICE];
+        if !self.applies_here && errors.all(|item| file_codes.contains(&item.code)) {
+            return RecordStatus::NotApplicable;
         }
         RecordStatus::Quarantined(findings)
     }
@@ -168,13 +177,13 @@ pub(super) fn text_entry(key: &str, text: &str, span: Span) -> Entry {
 }
 
 fn check_name(record: &Record, node: &Node, report: &mut Report) {
-    let (what, also) = (record.kind.noun(), record.kind.also_called());
-    if !form::is_name(&record.name, also) {
-        form::bad_name(Span::default(), what, also).add_to(report);
+    let (what, extra_chars) = (record.kind.noun(), record.kind.extra_name_chars());
+    if !form::is_name(&record.name, extra_chars) {
+        form::bad_name(Span::default(), what, extra_chars).add_to(report);
     }
-    let Some(given) = node.get(NAME) else { return };
-    if given.scalar().is_some_and(|scalar| scalar.text != *record.name) {
-        error(codes::RECORD, given.span, "`name` differs from the key")
+    let Some(name) = node.get(NAME) else { return };
+    if name.scalar().is_some_and(|scalar| scalar.text != *record.name) {
+        error(codes::RECORD, name.span, "`name` differs from the key")
             .label(format!("the name in the key is `{}`", value::shorten(&record.name)))
             .help("remove `name`, or write the entry under this name")
             .add_to(report);
@@ -182,10 +191,10 @@ fn check_name(record: &Record, node: &Node, report: &mut Report) {
 }
 
 /// Returns whether the rule is for callers of `local`.
-pub(super) fn destination(node: &Node, local: &str, report: &mut Report) -> bool {
+pub(super) fn matches_destination(node: &Node, local: &str, report: &mut Report) -> bool {
     let Some(node) = node.get(DESTINATION) else { return true };
     let Some(scalar) = value::text_scalar(node, "a destination", "shop", report) else { return false };
-    only::pattern_holds(&scalar.text, local, "").unwrap_or_else(|| {
+    only::pattern_matches(&scalar.text, local, "").unwrap_or_else(|| {
         error(codes::RECORD, node.span, format!("{} is not a destination", value::shown(scalar)))
             .label("not the name of a service")
             .help("for example `shop`, `batch-*` or `*`")

@@ -62,120 +62,130 @@ impl Base {
         &self,
         others: &[Record],
         record: &Record,
-        around: &KnownServices,
-        absent: Absent,
+        known_services: &KnownServices,
+        unknown_names: Absent,
     ) -> Findings {
         let (text, mut report) = (std::str::from_utf8(&record.text).unwrap_or_default(), Report::default());
         let node = yaml::read(text, &mut Report::default());
-        let services = node.iter().flat_map(|node| mentions(record, node));
-        let services =
-            services.filter_map(|mention| Some((mention.span, self.problem_with(others, &mention, around)?)));
+        let services = node.iter().flat_map(|node| references(record, node));
+        let services = services.filter_map(|reference| {
+            Some((reference.span, self.check_service(others, &reference, known_services)?))
+        });
         let weighted = node.iter().filter(|_| record.kind == RecordKind::Policy).flat_map(zones);
         let weighted = weighted.map(|zone| (zone.key.as_str(), zone.key_span));
-        let zones = weighted.chain(node.iter().flat_map(|node| names_in(node, "zones")));
-        let zones = zones.filter_map(|(zone, span)| Some((span, self.doubt_zone(zone, around)?)));
+        let zones = weighted.chain(node.iter().flat_map(|node| only_names(node, "zones")));
+        let zones = zones.filter_map(|(zone, span)| Some((span, self.check_zone(zone, known_services)?)));
         for (span, ReferenceProblem { message, label, is_mistake }) in services.chain(zones) {
-            if is_mistake && around.is_complete && absent == Absent::Refused {
-                error(codes::ABSENT, span, message).label(label).help(INSIST).add_to(&mut report);
+            if is_mistake && known_services.is_complete && unknown_names == Absent::Refused {
+                error(codes::NOT_IN_MESH, span, message).label(label).help(FORCE_HELP).add_to(&mut report);
             } else {
-                warning(codes::ABSENT, span, message).label(label).add_to(&mut report);
+                warning(codes::NOT_IN_MESH, span, message).label(label).add_to(&mut report);
             }
         }
         Findings::new(&record.key(), text, node.as_ref(), report)
     }
 
     /// Returns the problem with a reference; `None` if it is valid.
-    fn problem_with(
+    fn check_service(
         &self,
         others: &[Record],
-        mention: &ServiceReference<'_>,
-        around: &KnownServices,
+        reference: &ServiceReference<'_>,
+        known_services: &KnownServices,
     ) -> Option<ReferenceProblem> {
-        let name = mention.name;
-        if let Some(start) = name.strip_suffix('*') {
-            let is_there = around.present.keys().any(|service| service.starts_with(start));
-            let message = format!("no member has a service whose name starts with `{start}`");
-            return (!is_there && around.is_complete).then_some(ReferenceProblem {
+        let name = reference.name;
+        if let Some(prefix) = name.strip_suffix('*') {
+            let exists = known_services.present.keys().any(|service| service.starts_with(prefix));
+            let message = format!("no member has a service whose name starts with `{prefix}`");
+            return (!exists && known_services.is_complete).then_some(ReferenceProblem {
                 message,
-                label: NOBODY,
+                label: NOT_FOUND,
                 is_mistake: false,
             });
         }
-        if let Some(instances) = around.present.get(name) {
-            return self.missing_subset(others, mention, instances);
+        if let Some(instances) = known_services.present.get(name) {
+            return self.check_subset(others, reference, instances);
         }
         if self.has_endpoints(name) {
             return None;
         }
-        let known = around.present.keys().map(|known| &**known).chain(self.with_endpoints());
-        let near = closest(name, known.filter(|known| !is_another_version(name, known)), &[]);
-        if near.is_none() && !around.is_complete {
+        let known = known_services.present.keys().map(|known| &**known).chain(self.services_with_endpoints());
+        let suggestion = closest(name, known.filter(|known| !is_another_version(name, known)), &[]);
+        if suggestion.is_none() && !known_services.is_complete {
             return None;
         }
-        let meant = near.map_or(String::new(), |near| format!("; did you mean `{near}`?"));
-        let has_gone = around.gone.contains(name);
+        let hint = suggestion.map_or(String::new(), |suggestion| format!("; did you mean `{suggestion}`?"));
+        let has_gone = known_services.gone.contains(name);
         let is_known = has_gone
             || self.index().describes(name)
             || self.index().clusters.contains_key(name)
-            || others.iter().any(|other| other.names(name));
+            || others.iter().any(|other| other.refers_to(name));
         Some(ReferenceProblem {
-            message: format!("no member has the service `{name}`{meant}"),
-            label: if has_gone { "the last instance has gone" } else { NOBODY },
-            is_mistake: !is_known && (near.is_some() || mention.is_called),
+            message: format!("no member has the service `{name}`{hint}"),
+            label: if has_gone { "the last instance has gone" } else { NOT_FOUND },
+            is_mistake: !is_known && (suggestion.is_some() || reference.is_called),
         })
     }
 
     /// Returns the problem with the name of a zone. Without members, a zone has no effect.
-    fn doubt_zone(&self, zone: &str, around: &KnownServices) -> Option<ReferenceProblem> {
-        let members = around.present.values().flatten().filter_map(Tags::zone);
+    fn check_zone(&self, zone: &str, known_services: &KnownServices) -> Option<ReferenceProblem> {
+        let members = known_services.present.values().flatten().filter_map(Tags::zone);
         let in_files = self.bundle().directory.clusters.iter().flat_map(|cluster| match &cluster.source {
             EndpointSource::Static(endpoints) => endpoints.as_slice(),
             EndpointSource::Dns { .. } | EndpointSource::Mesh => &[],
         });
         let known: BTreeSet<&str> =
             members.chain(in_files.filter_map(|endpoint| endpoint.tags.zone())).collect();
-        let is_there = match zone.strip_suffix('*') {
-            Some(start) => known.iter().any(|known| known.starts_with(start)),
+        let exists = match zone.strip_suffix('*') {
+            Some(prefix) => known.iter().any(|known| known.starts_with(prefix)),
             None => known.contains(zone),
         };
-        if is_there || !around.is_complete {
+        if exists || !known_services.is_complete {
             return None;
         }
-        let near = closest(zone, known.into_iter().filter(|known| !is_another_version(zone, known)), &[]);
-        let meant = near.map_or(String::new(), |near| format!("; did you mean `{near}`?"));
-        let message = format!("no member is in the zone `{zone}`{meant}");
-        Some(ReferenceProblem { message, label: NOBODY, is_mistake: near.is_some() })
+        let suggestion =
+            closest(zone, known.into_iter().filter(|known| !is_another_version(zone, known)), &[]);
+        let hint = suggestion.map_or(String::new(), |suggestion| format!("; did you mean `{suggestion}`?"));
+        let message = format!("no member is in the zone `{zone}`{hint}");
+        Some(ReferenceProblem { message, label: NOT_FOUND, is_mistake: suggestion.is_some() })
     }
 
     /// Returns the problem with a subset that none of the `instances` matches.
-    fn missing_subset(
+    fn check_subset(
         &self,
         others: &[Record],
-        mention: &ServiceReference<'_>,
+        reference: &ServiceReference<'_>,
         instances: &[Tags],
     ) -> Option<ReferenceProblem> {
-        let wanted = mention.subset.and_then(tags)?;
-        if instances.iter().any(|own| own.contain(&wanted)) || self.has_endpoints(mention.name) {
+        let subset = reference.subset.and_then(tags)?;
+        if instances.iter().any(|instance| instance.contains_all(&subset))
+            || self.has_endpoints(reference.name)
+        {
             return None;
         }
         let list = |tags: &Tags| {
             tags.iter().map(|(name, value)| format!("{name}: {value}")).collect::<Vec<_>>().join(", ")
         };
-        let there: BTreeSet<String> = instances
+        let available: BTreeSet<String> = instances
             .iter()
-            .map(|own| {
-                let asked = own.iter().filter(|(name, _)| wanted.get(name).is_some());
-                list(&Tags::new(asked.map(|(name, value)| (name.to_owned(), value.to_owned()))))
+            .map(|instance| {
+                let relevant = instance.iter().filter(|(name, _)| subset.get(name).is_some());
+                list(&Tags::new(relevant.map(|(name, value)| (name.to_owned(), value.to_owned()))))
             })
             .filter(|tags| !tags.is_empty())
             .collect();
-        let there: Vec<String> = there.into_iter().take(MOST_NAMED).map(|tags| format!("`{tags}`")).collect();
-        let there = if there.is_empty() { String::new() } else { format!("; found {}", there.join(", ")) };
-        let is_known = others.iter().any(|other| other.asks_for(mention.name, &wanted));
+        let available: Vec<String> =
+            available.into_iter().take(MAX_LISTED_SUBSETS).map(|tags| format!("`{tags}`")).collect();
+        let available =
+            if available.is_empty() { String::new() } else { format!("; found {}", available.join(", ")) };
+        let is_known = others.iter().any(|other| other.uses_subset(reference.name, &subset));
         Some(ReferenceProblem {
-            message: format!("no instance of `{}` has the tags `{}`{there}", mention.name, list(&wanted)),
+            message: format!(
+                "no instance of `{}` has the tags `{}`{available}",
+                reference.name,
+                list(&subset)
+            ),
             label: "no instance has these tags",
-            is_mistake: mention.is_called && !is_known && !self.falls_back(others, mention.name),
+            is_mistake: reference.is_called && !is_known && !self.falls_back(others, reference.name),
         })
     }
 
@@ -198,7 +208,7 @@ impl Base {
             || self.cluster(service).is_some_and(|one| !matches!(one.source, EndpointSource::Mesh))
     }
 
-    fn with_endpoints(&self) -> impl Iterator<Item = &str> {
+    fn services_with_endpoints(&self) -> impl Iterator<Item = &str> {
         let clusters = self.bundle().directory.clusters.iter();
         clusters.filter(|one| !matches!(one.source, EndpointSource::Mesh)).map(|one| &*one.name)
     }
@@ -206,38 +216,40 @@ impl Base {
 
 impl Record {
     /// Returns whether the record refers to the service.
-    fn names(&self, service: &str) -> bool {
-        self.node().is_some_and(|node| mentions(self, node).iter().any(|mention| mention.name == service))
+    fn refers_to(&self, service: &str) -> bool {
+        self.node()
+            .is_some_and(|node| references(self, node).iter().any(|reference| reference.name == service))
     }
 
     /// Returns whether the record sends requests to this subset of the service.
-    fn asks_for(&self, service: &str, wanted: &Tags) -> bool {
-        let is_it = |mention: &ServiceReference<'_>| {
-            mention.name == service && mention.subset.and_then(tags).is_some_and(|tags| tags == *wanted)
+    fn uses_subset(&self, service: &str, subset: &Tags) -> bool {
+        let is_match = |reference: &ServiceReference<'_>| {
+            reference.name == service && reference.subset.and_then(tags).is_some_and(|tags| tags == *subset)
         };
-        self.node().is_some_and(|node| mentions(self, node).iter().any(is_it))
+        self.node().is_some_and(|node| references(self, node).iter().any(is_match))
     }
 }
 
 /// Returns all references to services in a record.
-fn mentions<'n>(record: &'n Record, node: &'n Node) -> Vec<ServiceReference<'n>> {
-    let whom = names_in(node, "services");
-    let whom = whom.map(|(name, span)| ServiceReference { name, span, subset: None, is_called: false });
-    let mut mentions: Vec<ServiceReference<'n>> = whom.collect();
-    mentions.extend(match record.kind {
+fn references<'n>(record: &'n Record, node: &'n Node) -> Vec<ServiceReference<'n>> {
+    let selected = only_names(node, "services");
+    let selected =
+        selected.map(|(name, span)| ServiceReference { name, span, subset: None, is_called: false });
+    let mut references: Vec<ServiceReference<'n>> = selected.collect();
+    references.extend(match record.kind {
         RecordKind::Route => {
-            let weighs = |share: &Node| {
+            let has_weight = |share: &Node| {
                 let weight = share.get("weight").and_then(Node::scalar);
                 weight.is_none_or(|weight| weight.kind != Kind::Unsigned(0))
             };
             let split = node.get("split").map_or(&[][..], Node::items);
-            let shares = split.iter().map(|share| (share, weighs(share)));
-            let copies = node.get("mirror").map(|mirror| (mirror, false));
-            let named = |(node, is_called): (&'n Node, bool)| {
-                let mention = text_at(node, "service")?;
-                Some(ServiceReference { subset: node.get("subset"), is_called, ..mention })
+            let shares = split.iter().map(|share| (share, has_weight(share)));
+            let mirrors = node.get("mirror").map(|mirror| (mirror, false));
+            let to_reference = |(node, is_called): (&'n Node, bool)| {
+                let reference = reference_at(node, "service")?;
+                Some(ServiceReference { subset: node.get("subset"), is_called, ..reference })
             };
-            [(node, true)].into_iter().chain(shares).chain(copies).filter_map(named).collect()
+            [(node, true)].into_iter().chain(shares).chain(mirrors).filter_map(to_reference).collect()
         }
         RecordKind::Policy => {
             vec![ServiceReference { name: &record.name, span: node.span, subset: None, is_called: false }]
@@ -245,22 +257,26 @@ fn mentions<'n>(record: &'n Record, node: &'n Node) -> Vec<ServiceReference<'n>>
         RecordKind::Canary => {
             let old =
                 ServiceReference { name: &record.name, span: node.span, subset: None, is_called: false };
-            let new = text_at(node, canary::TO).map(|new| ServiceReference { is_called: true, ..new });
+            let new = reference_at(node, canary::TO).map(|new| ServiceReference { is_called: true, ..new });
             std::iter::once(old).chain(new).collect()
         }
         RecordKind::Intention | RecordKind::Limit => {
-            let is_service = |mention: &ServiceReference<'_>| {
-                let start = mention.name.strip_suffix('*').unwrap_or(mention.name);
-                form::is_name(start, "") && mention.name != ANONYMOUS
+            let is_service = |reference: &ServiceReference<'_>| {
+                let prefix = reference.name.strip_suffix('*').unwrap_or(reference.name);
+                form::is_name(prefix, "") && reference.name != ANONYMOUS
             };
-            ["source", "destination"].iter().filter_map(|key| text_at(node, key)).filter(is_service).collect()
+            ["source", "destination"]
+                .iter()
+                .filter_map(|key| reference_at(node, key))
+                .filter(is_service)
+                .collect()
         }
     });
-    mentions
+    references
 }
 
 /// Returns the names in `only` at `key`, without validation.
-fn names_in<'n>(node: &'n Node, key: &str) -> impl Iterator<Item = (&'n str, Span)> {
+fn only_names<'n>(node: &'n Node, key: &str) -> impl Iterator<Item = (&'n str, Span)> {
     let names = node.get(only::ONLY).and_then(|only| only.get(key)).map_or(&[][..], Node::items);
     names.iter().filter_map(|item| Some((item.scalar()?.text.as_str(), item.span)))
 }
@@ -270,7 +286,7 @@ fn zones(node: &Node) -> &[Entry] {
     node.get("zones").and_then(|zones| zones.get("weights")).map_or(&[], Node::entries)
 }
 
-fn text_at<'n>(node: &'n Node, key: &str) -> Option<ServiceReference<'n>> {
+fn reference_at<'n>(node: &'n Node, key: &str) -> Option<ServiceReference<'n>> {
     let value = node.get(key)?;
     let name = &value.scalar()?.text;
     Some(ServiceReference { name, span: value.span, subset: None, is_called: false })
@@ -280,11 +296,11 @@ fn tags(node: &Node) -> Option<Tags> {
     load_balancer::tags(node, &mut Report::default()).filter(|tags| !tags.is_empty())
 }
 
-const NOBODY: &str = "not found in the mesh";
-const INSIST: &str = "use `--force` (`?force` in a request) if the target will be started later, or if \
+const NOT_FOUND: &str = "not found in the mesh";
+const FORCE_HELP: &str = "use `--force` (`?force` in a request) if the target will be started later, or if \
                       only the files of other sidecars define it";
 /// Maximum number of subsets in a message.
-const MOST_NAMED: usize = 5;
+const MAX_LISTED_SUBSETS: usize = 5;
 
 #[cfg(test)]
 mod tests {
@@ -308,10 +324,10 @@ routes: [{ name: old, service: named }]
     }
 
     fn record(key: &str, text: &str) -> Record {
-        Record::of_key(key, Bytes::copy_from_slice(text.as_bytes())).unwrap()
+        Record::from_key(key, Bytes::copy_from_slice(text.as_bytes())).unwrap()
     }
 
-    fn around() -> KnownServices {
+    fn known_services() -> KnownServices {
         let version = |version: &str| {
             Tags::new(
                 [("version", version), ("zone", "eu-west")]
@@ -327,8 +343,13 @@ routes: [{ name: old, service: named }]
     }
 
     /// Severity (`error`, `warning` or empty) and message of the finding.
-    fn found(others: &[Record], key: &str, text: &str, around: &KnownServices) -> (&'static str, String) {
-        let findings = base().check_names(others, &record(key, text), around, Absent::Refused);
+    fn found(
+        others: &[Record],
+        key: &str,
+        text: &str,
+        known_services: &KnownServices,
+    ) -> (&'static str, String) {
+        let findings = base().check_names(others, &record(key, text), known_services, Absent::Refused);
         match findings.items() {
             [] => ("", String::new()),
             [one] if one.severity == Severity::Error => ("error", one.message.clone()),
@@ -387,7 +408,7 @@ routes: [{ name: old, service: named }]
             ("intentions/a", "{ source: anonymous, action: deny }", "", ""),
             ("intentions/a", "{ source: \"spiffe://a.test/service/x\", action: deny }", "", ""),
         ] {
-            let (is, says) = found(&[], key, text, &around());
+            let (is, says) = found(&[], key, text, &known_services());
             assert!(is == severity && says.contains(message), "{key}: {text}: {is} {says}");
         }
     }
@@ -395,26 +416,33 @@ routes: [{ name: old, service: named }]
     #[test]
     fn instances_with_the_tags_have_to_be_there() {
         let v3 = "{ service: shop, subset: { version: v3 } }";
-        let (is, says) = found(&[], "routes/a", v3, &around());
+        let (is, says) = found(&[], "routes/a", v3, &known_services());
         assert_eq!(
             (is, says.as_str()),
             ("error", "no instance of `shop` has the tags `version: v3`; found `version: v1`, `version: v2`")
         );
-        assert_eq!(found(&[], "routes/a", "{ service: shop, subset: { version: v2 } }", &around()).0, "");
+        assert_eq!(
+            found(&[], "routes/a", "{ service: shop, subset: { version: v2 } }", &known_services()).0,
+            ""
+        );
         let falls_back = record("policies/shop", "subset_fallback: any");
         let before = record("routes/a", v3);
         for others in [falls_back, before] {
-            assert_eq!(found(&[others], "routes/a", v3, &around()).0, "warning");
+            assert_eq!(found(&[others], "routes/a", v3, &known_services()).0, "warning");
         }
     }
 
     #[test]
     fn where_not_all_are_known_nothing_is_refused() {
-        let part = KnownServices { is_complete: false, ..around() };
+        let part = KnownServices { is_complete: false, ..known_services() };
         assert_eq!(found(&[], "routes/a", "service: shpo", &part).0, "warning");
         assert_eq!(found(&[], "routes/a", "service: new", &part).0, "");
-        let insisted =
-            base().check_names(&[], &record("routes/a", "service: shpo"), &around(), Absent::Accepted);
+        let insisted = base().check_names(
+            &[],
+            &record("routes/a", "service: shpo"),
+            &known_services(),
+            Absent::Accepted,
+        );
         assert_eq!(insisted.count(Severity::Warning), 1);
         let place = insisted.items().first().map(|item| (item.line, item.column));
         assert_eq!(place, Some((1, 10)));

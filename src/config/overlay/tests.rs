@@ -36,16 +36,16 @@ fn base(text: &str) -> Base {
 }
 
 fn record(key: &str, text: &str) -> Record {
-    Record::of_key(key, Bytes::copy_from_slice(text.as_bytes())).unwrap()
+    Record::from_key(key, Bytes::copy_from_slice(text.as_bytes())).unwrap()
 }
 
 fn reasons(overlaid: &CombinedConfig) -> Vec<String> {
     let reason = |standing: &RecordStatus| match standing {
         RecordStatus::Applied(_) => "applied".to_owned(),
-        RecordStatus::Elsewhere => "elsewhere".to_owned(),
+        RecordStatus::NotApplicable => "elsewhere".to_owned(),
         RecordStatus::Quarantined(_) | RecordStatus::Widened(_) => standing.reason().unwrap_or_default(),
     };
-    overlaid.standings.iter().map(reason).collect()
+    overlaid.statuses.iter().map(reason).collect()
 }
 
 fn names(overlaid: &CombinedConfig) -> Vec<&str> {
@@ -55,7 +55,7 @@ fn names(overlaid: &CombinedConfig) -> Vec<&str> {
 fn rules(bundle: &Bundle) -> Vec<&str> {
     match &bundle.directory.intentions {
         Intentions::Absent(_) => Vec::new(),
-        Intentions::Given(given) => given.rules.iter().map(|rule| &*rule.name).collect(),
+        Intentions::Configured(given) => given.rules.iter().map(|rule| &*rule.name).collect(),
     }
 }
 
@@ -82,7 +82,7 @@ fn among_routes_that_are_equally_narrow_those_of_the_file_come_first() {
     // More specific than the route in the file, so it comes first, as in one file.
     assert!(rank(" 0 ") < rank("first"), "{order}");
     let overlaid = base(FILE).overlay(&[record("routes/0", "{ service: api, match: { path_prefix: /a } }")]);
-    let RecordStatus::Applied(warnings) = &overlaid.standings[0] else { panic!("{:?}", reasons(&overlaid)) };
+    let RecordStatus::Applied(warnings) = &overlaid.statuses[0] else { panic!("{:?}", reasons(&overlaid)) };
     assert_eq!(warnings.items()[0].code, codes::SHADOWED);
 }
 
@@ -143,7 +143,7 @@ fn a_denial_that_cannot_be_read_denies_its_source() {
             let overlaid = base(file).overlay(&[record("intentions/n", text)]);
             let found = match &overlaid.bundle.directory.intentions {
                 Intentions::Absent(_) => None,
-                Intentions::Given(given) => {
+                Intentions::Configured(given) => {
                     given.rules.iter().find(|rule| &*rule.name == "intentions/n").cloned()
                 }
             };
@@ -209,7 +209,7 @@ fn a_rule_about_others_is_checked_but_for_what_only_they_have() {
 fn a_stored_rule_changes_nothing_for_those_whom_it_is_not_about() {
     let text = FILE.split("intentions:").next().unwrap();
     let overlaid = base(text).overlay(&[record("intentions/x", "{ source: anonymous, action: deny }")]);
-    let Intentions::Given(given) = &overlaid.bundle.directory.intentions else { panic!("no rules") };
+    let Intentions::Configured(given) = &overlaid.bundle.directory.intentions else { panic!("no rules") };
     assert_eq!(given.default_action, crate::policy::authz::Action::Allow);
 }
 
@@ -223,7 +223,7 @@ fn a_record_that_the_file_does_not_go_with_is_found_among_many() {
     records.insert(7, record("routes/db", "service: db"));
     let overlaid = base.overlay(&records);
     let found: Vec<usize> =
-        (0..records.len()).filter(|at| overlaid.standings[*at].reason().is_some()).collect();
+        (0..records.len()).filter(|at| overlaid.statuses[*at].reason().is_some()).collect();
     assert_eq!(found, [7], "{:?}", reasons(&overlaid));
     assert!(reasons(&overlaid)[7].contains("outrigger.yaml:"), "{}", reasons(&overlaid)[7]);
 }
@@ -244,7 +244,7 @@ fn there_is_an_end_to_what_is_taken_over() {
         (0..=MAX_RECORDS).map(|n| record(&format!("routes/{n:04}"), "service: api")).collect();
     let base = base(FILE);
     let overlaid = base.overlay(&many);
-    let left: Vec<usize> = (0..many.len()).filter(|at| overlaid.standings[*at].reason().is_some()).collect();
+    let left: Vec<usize> = (0..many.len()).filter(|at| overlaid.statuses[*at].reason().is_some()).collect();
     assert_eq!(left, [MAX_RECORDS]);
     assert!(base.check(&many[..MAX_RECORDS], &many[MAX_RECORDS]).is_err());
     assert!(base.check(&many[..MAX_RECORDS], &many[0]).is_ok());
@@ -304,7 +304,7 @@ fn a_bad_policy_is_left_out_and_its_service_stays_as_it_was() {
         ("{ name: raw, slow_start: 5s }", "OR250"),
     ] {
         let overlaid = base.overlay(&[record("policies/api", text), record("routes/good", "service: api")]);
-        let reason = overlaid.standings[0].reason().unwrap_or_default();
+        let reason = overlaid.statuses[0].reason().unwrap_or_default();
         assert!(reason.starts_with(code), "{text}: {reason}");
         assert_eq!(names(&overlaid), ["first", "second", "good"]);
         let good = base.overlay(&[record("routes/good", "service: api")]);
@@ -379,7 +379,7 @@ fn a_stored_limit_is_added_to_those_of_the_file_and_keeps_its_name() {
     ] {
         let overlaid = base(&FILE.replace(service, &format!("{service}{more}"))).overlay(&records);
         let applied: Vec<bool> =
-            overlaid.standings.iter().map(|standing| matches!(standing, RecordStatus::Applied(_))).collect();
+            overlaid.statuses.iter().map(|standing| matches!(standing, RecordStatus::Applied(_))).collect();
         assert_eq!(applied, [true, true, false, false, false, false], "{:?}", reasons(&overlaid));
         assert_eq!(reasons(&overlaid)[2], "elsewhere");
         assert_eq!(limits(&overlaid), [of_the_file, &["a 1", "b 2"]].concat());
@@ -479,7 +479,7 @@ fn of_a_large_file_only_what_records_name_is_read_again() {
     assert_eq!((same, now.routes.len()), (before.routes.len() - 1, before.routes.len() + 1));
     assert!(before.clusters.iter().zip(&now.clusters).all(|(one, other)| Arc::ptr_eq(one, other)));
     // The warning about the route in the file for the same host is still reported.
-    let RecordStatus::Applied(warnings) = &overlaid.standings[1] else { panic!("{:?}", reasons(&overlaid)) };
+    let RecordStatus::Applied(warnings) = &overlaid.statuses[1] else { panic!("{:?}", reasons(&overlaid)) };
     assert_eq!(warnings.items()[0].code, codes::SHADOWED);
 }
 
@@ -562,9 +562,9 @@ proptest! {
         let base = base(FILE);
         let records: Vec<Record> = stored.iter().map(|(key, text)| record(key, text)).collect();
         let overlaid = base.overlay(&records);
-        prop_assert_eq!(overlaid.standings.len(), records.len());
+        prop_assert_eq!(overlaid.statuses.len(), records.len());
         let (mut routes, mut applied) = (vec!["first".to_owned(), "second".to_owned()], Vec::new());
-        for (record, standing) in records.iter().zip(&overlaid.standings) {
+        for (record, standing) in records.iter().zip(&overlaid.statuses) {
             match standing {
                 RecordStatus::Applied(_) if record.kind == RecordKind::Route => applied.push(record.name.to_string()),
                 RecordStatus::Applied(_) if record.kind == RecordKind::Intention => {
@@ -577,7 +577,7 @@ proptest! {
                 RecordStatus::Applied(_) => {
                     prop_assert!(overlaid.bundle.directory.clusters.iter().any(|one| one.name == record.name));
                 }
-                RecordStatus::Elsewhere => {}
+                RecordStatus::NotApplicable => {}
                 RecordStatus::Widened(_) => {
                     prop_assert!(rules(&overlaid.bundle).contains(&&*record.key()));
                 }
@@ -600,9 +600,9 @@ proptest! {
         }
         let (one, other) = (base.overlay(&records), base.overlay(&turned));
         prop_assert!(Diff::between(&one.bundle, &other.bundle).is_empty());
-        for (record, standing) in records.iter().zip(&one.standings) {
+        for (record, standing) in records.iter().zip(&one.statuses) {
             let at = turned.iter().position(|other| other == record).unwrap_or_default();
-            prop_assert_eq!(standing.reason(), other.standings[at].reason());
+            prop_assert_eq!(standing.reason(), other.statuses[at].reason());
         }
     }
 }

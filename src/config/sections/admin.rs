@@ -2,7 +2,7 @@
 
 use std::net::SocketAddr;
 
-use super::listeners::Bound;
+use super::listeners::BindAddress;
 use crate::{
     admin::{Access, AdminParams},
     config::{
@@ -20,13 +20,13 @@ use crate::{
 };
 
 /// 128 bits if random: not guessable at five attempts per second.
-const SHORTEST_TOKEN: usize = 16;
+const MIN_TOKEN_LEN: usize = 16;
 /// Fits into a header line.
-const LONGEST_TOKEN: usize = 1024;
+const MAX_TOKEN_LEN: usize = 1024;
 
 keys! {
     static ADMIN: AdminParams = "admin", "address: 127.0.0.1:15000" {
-        "address" => address: text(form::listen_place); aliases ["bind", "port", "socket"],
+        "address" => address: text(form::listen_endpoint); aliases ["bind", "port", "socket"],
         "token" in all.access.token: TOKEN; aliases ["password"],
         "operator_token" in all.access.operator: text(operator_key),
         "hosts" in all.access.hosts: OptionalList("host names", text(form::host)); aliases ["allowed_hosts"],
@@ -46,7 +46,11 @@ const METRICS_ADDRESS: Plain<Option<SocketAddr>> = Plain {
     show: |address| address.map_or_else(|| "none".to_owned(), |address| address.to_string()).into(),
 };
 
-pub(in crate::config) fn read(root: &Fields<'_>, bound: &mut Vec<Bound>, report: &mut Report) -> AdminParams {
+pub(in crate::config) fn read(
+    root: &Fields<'_>,
+    bound: &mut Vec<BindAddress>,
+    report: &mut Report,
+) -> AdminParams {
     let mut params = AdminParams {
         address: EndpointAddress::Tcp(defaults::ADMIN),
         access: Access::default(),
@@ -57,11 +61,11 @@ pub(in crate::config) fn read(root: &Fields<'_>, bound: &mut Vec<Bound>, report:
     let span = fields.span_of("address");
     check_exposure(&params.address, span, fields.get("token"), report);
     if let EndpointAddress::Tcp(address) = params.address {
-        bound.push(Bound { name: "admin.address", address, span });
+        bound.push(BindAddress { name: "admin.address", address, span });
     }
     if let Some(address) = params.metrics_address {
         let span = fields.span_of("metrics_address");
-        bound.push(Bound { name: "admin.metrics_address", address, span });
+        bound.push(BindAddress { name: "admin.metrics_address", address, span });
     }
     params
 }
@@ -101,17 +105,20 @@ fn check_exposure(address: &EndpointAddress, at: Span, token: Option<&Node>, rep
 fn token(node: &Node, report: &mut Report) -> Option<Secret> {
     let scalar = value::text_scalar(node, "a token", "${file:/etc/outrigger/admin.token}", report)?;
     let text = scalar.text.as_str();
-    let wrong = |message, label| {
+    let malformed = |message, label| {
         error(codes::MALFORMED, node.span, message).label(label).help(
             "create a token with `outrigger keyring generate --out /etc/outrigger/admin.token`, and use `${file:…}`",
         )
     };
     if !text.bytes().all(|byte| byte.is_ascii_graphic()) {
-        return wrong("`token` cannot be sent in a header", "only visible ASCII without spaces is allowed")
-            .refuse(report);
+        return malformed(
+            "`token` cannot be sent in a header",
+            "only visible ASCII without spaces is allowed",
+        )
+        .fail(report);
     }
-    if !(SHORTEST_TOKEN..=LONGEST_TOKEN).contains(&text.len()) {
-        return wrong("`token` has the wrong length", "expected 16 to 1024 bytes").refuse(report);
+    if !(MIN_TOKEN_LEN..=MAX_TOKEN_LEN).contains(&text.len()) {
+        return malformed("`token` has the wrong length", "expected 16 to 1024 bytes").fail(report);
     }
     Some(Secret::new(text))
 }
@@ -124,6 +131,6 @@ fn operator_key(node: &Node, report: &mut Report) -> Option<OperatorKey> {
         error(codes::MALFORMED, node.span, "`operator_token` is not the public half of a token")
             .label("expected `ed25519:` and 64 hexadecimal digits")
             .help("`outrigger token new` creates a token and prints this line")
-            .refuse(report)
+            .fail(report)
     })
 }

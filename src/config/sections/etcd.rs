@@ -14,7 +14,7 @@ use crate::{
         form,
         keys::keys,
         report::{Report, error},
-        show::present,
+        show::without_nulls,
         tree::Node,
         value::{self, shorten},
     },
@@ -24,7 +24,7 @@ use crate::{
 
 /// Maximum length of the prefix, which is part of every key.
 const MAX_PREFIX: usize = 256;
-const SHORTEST_TIMEOUT: Duration = Duration::from_millis(100);
+const MIN_TIMEOUT: Duration = Duration::from_millis(100);
 
 keys! {
     static ETCD = "store.etcd", "endpoints: [\"http://10.0.0.1:2379\"]" {
@@ -45,7 +45,7 @@ pub(super) fn read(node: &Node, cluster: &str, report: &mut Report) -> Option<Et
     let tls = tls(&fields, endpoints.as_deref(), report);
     Some(EtcdParams {
         prefix: fields.or("prefix", format!("outrigger/{cluster}/").into(), report, prefix),
-        timeout: fields.value("timeout", &at_least(SHORTEST_TIMEOUT), defaults::ETCD_TIMEOUT, report),
+        timeout: fields.value("timeout", &at_least(MIN_TIMEOUT), defaults::ETCD_TIMEOUT, report),
         // Last, so that all other keys are read.
         endpoints: endpoints?,
         login: login?,
@@ -56,15 +56,15 @@ pub(super) fn read(node: &Node, cluster: &str, report: &mut Report) -> Option<Et
 /// Formats the section as in the file, with the password; the caller must mask it before output.
 pub(super) fn show(EtcdParams { endpoints, prefix, login, tls, timeout }: &EtcdParams) -> Value {
     let endpoints: Vec<&str> = endpoints.iter().map(AsRef::as_ref).collect();
-    let tls = tls.as_ref().map(|EtcdTls { ca, own, server_name }| {
-        present(json!({
+    let tls = tls.as_ref().map(|EtcdTls { ca, client: client_cert, server_name }| {
+        without_nulls(json!({
             "ca": ca,
-            "cert": own.as_ref().map(|own| &own.cert),
-            "key": own.as_ref().map(|own| &own.key),
+            "cert": client_cert.as_ref().map(|client_cert| &client_cert.cert),
+            "key": client_cert.as_ref().map(|client_cert| &client_cert.key),
             "server_name": server_name.as_deref(),
         }))
     });
-    present(json!({
+    without_nulls(json!({
         "endpoints": endpoints,
         "prefix": &**prefix,
         "timeout": DURATION.show(timeout),
@@ -76,19 +76,19 @@ pub(super) fn show(EtcdParams { endpoints, prefix, login, tls, timeout }: &EtcdP
 
 fn endpoints(fields: &Fields<'_>, report: &mut Report) -> Option<Vec<Arc<str>>> {
     let node = fields.require("endpoints", "endpoints: [\"http://10.0.0.1:2379\"]", report)?;
-    let read = each(node, "addresses of etcd", report, endpoint)?;
+    let parsed = each(node, "addresses of etcd", report, endpoint)?;
     if node.items().is_empty() {
         return error(codes::MALFORMED, node.span, "`endpoints` is empty")
             .label("needs at least one member of the etcd cluster")
-            .refuse(report);
+            .fail(report);
     }
-    let is_tls = read.first()?.0;
-    if read.iter().any(|one| one.0 != is_tls) {
+    let is_tls = parsed.first()?.0;
+    if parsed.iter().any(|one| one.0 != is_tls) {
         return error(codes::MALFORMED, node.span, "the endpoints mix `http` and `https`")
             .label("use the same scheme for all of them")
-            .refuse(report);
+            .fail(report);
     }
-    Some(read.into_iter().map(|(_, endpoint)| endpoint).collect())
+    Some(parsed.into_iter().map(|(_, endpoint)| endpoint).collect())
 }
 
 /// Reads an endpoint; returns whether it uses TLS.
@@ -98,17 +98,17 @@ fn endpoint(node: &Node, report: &mut Report) -> Option<(bool, Arc<str>)> {
     let endpoint = uri.as_ref().and_then(|uri| {
         let scheme = uri.scheme_str().filter(|scheme| matches!(*scheme, "https" | "http"))?;
         let is_bare = uri.path() == "/" && uri.query().is_none() && !text.ends_with('/');
-        let is_named = uri.authority().is_some_and(|authority| !authority.as_str().contains('@'));
+        let has_plain_host = uri.authority().is_some_and(|authority| !authority.as_str().contains('@'));
         let port = uri.port_u16().filter(|port| *port != 0)?;
         let endpoint = format!("{scheme}://{}:{port}", uri.host().unwrap_or_default());
-        (is_bare && is_named).then(|| (scheme == "https", endpoint.into()))
+        (is_bare && has_plain_host).then(|| (scheme == "https", endpoint.into()))
     });
     endpoint.or_else(|| {
         let message = format!("`{}` is not the address of an etcd member", shorten(text));
         error(codes::MALFORMED, node.span, message)
             .label("expected http://HOST:PORT or https://HOST:PORT")
             .help("for example `http://10.0.0.1:2379`")
-            .refuse(report)
+            .fail(report)
     })
 }
 
@@ -118,7 +118,7 @@ fn prefix(node: &Node, report: &mut Report) -> Option<Arc<str>> {
     if !fits {
         return error(codes::MALFORMED, node.span, "invalid prefix for the keys of the store")
             .label(format!("expected 1 to {MAX_PREFIX} bytes without control characters"))
-            .refuse(report);
+            .fail(report);
     }
     Some(format!("{}/", text.trim_end_matches('/')).into())
 }
@@ -133,7 +133,7 @@ fn login(fields: &Fields<'_>, report: &mut Report) -> Option<Option<EtcdLogin>> 
             return error(codes::MISSING_KEY, given.span, "`username` and `password` must be set together")
                 .label("one of them is missing")
                 .help("add `password: ${file:/etc/outrigger/etcd.password}`")
-                .refuse(report);
+                .fail(report);
         }
     };
     let user = value::text(user, report)?.into();
@@ -143,7 +143,7 @@ fn login(fields: &Fields<'_>, report: &mut Report) -> Option<Option<EtcdLogin>> 
         return error(codes::MALFORMED, password.span, "invalid password")
             .label("expected text")
             .help("use a file, such as `${file:/etc/outrigger/etcd.password}`")
-            .refuse(report);
+            .fail(report);
     };
     let password = Secret::new(text.trim_end_matches(['\r', '\n']));
     Some(Some(EtcdLogin { user, password }))
@@ -166,7 +166,7 @@ fn tls(fields: &Fields<'_>, endpoints: Option<&[Arc<str>]>, report: &mut Report)
             return error(codes::MISSING_KEY, fields.span_of("endpoints"), "`https` needs `tls`")
                 .label("the trusted roots for etcd are missing")
                 .help("add `tls: { ca: /etc/outrigger/etcd-ca.pem }`")
-                .refuse(report);
+                .fail(report);
         }
         return Some(None);
     };
@@ -178,7 +178,7 @@ fn tls(fields: &Fields<'_>, endpoints: Option<&[Arc<str>]>, report: &mut Report)
     }
     let fields = Fields::open(node, &ETCD_TLS, report)?;
     let ca = fields.required("ca", "ca: /etc/outrigger/etcd-ca.pem", report, PATH.read);
-    let own = match (fields.get("cert"), fields.get("key")) {
+    let client_cert = match (fields.get("cert"), fields.get("key")) {
         (None, None) => None,
         (Some(cert), Some(key)) => {
             let (cert, key) = ((PATH.read)(cert, report), (PATH.read)(key, report));
@@ -187,10 +187,10 @@ fn tls(fields: &Fields<'_>, endpoints: Option<&[Arc<str>]>, report: &mut Report)
         (Some(given), None) | (None, Some(given)) => {
             return error(codes::MISSING_KEY, given.span, "`cert` and `key` must be set together")
                 .label("one of them is missing")
-                .refuse(report);
+                .fail(report);
         }
     };
     let server_name =
         fields.optional("server_name", report, |node, report| form::host(node, report).map(Arc::from));
-    Some(Some(EtcdTls { ca: ca?, own, server_name }))
+    Some(Some(EtcdTls { ca: ca?, client: client_cert, server_name }))
 }

@@ -7,7 +7,7 @@ use http::{HeaderName, header};
 use super::{
     health_check::STATUSES,
     http_edits,
-    services::{Named, Services},
+    services::{ServiceRef, Services},
 };
 use crate::{
     config::{
@@ -45,7 +45,7 @@ const PATH: Plain<Box<str>> = Plain {
 
 /// Returns the params and the position of the service name.
 pub(in crate::config) fn read(node: &Node, report: &mut Report) -> Option<(ExtAuthzParams, Span)> {
-    let usual = ExtAuthzParams {
+    let default = ExtAuthzParams {
         service: "".into(),
         path: "".into(),
         timeout: defaults::EXT_AUTHZ_TIMEOUT,
@@ -60,21 +60,21 @@ pub(in crate::config) fn read(node: &Node, report: &mut Report) -> Option<(ExtAu
             header::WWW_AUTHENTICATE,
         ],
     };
-    let params = EXT_AUTHZ.read(node, &usual, report)?;
+    let params = EXT_AUTHZ.read(node, &default, report)?;
     Some((params, node.get("service").unwrap_or(node).span))
 }
 
 /// Returns the reference to the authorization service.
-pub(in crate::config) fn named(params: &ExtAuthzParams, span: Span) -> Named {
-    Named { service: Arc::clone(&params.service), span, is_tcp: false }
+pub(in crate::config) fn service_ref(params: &ExtAuthzParams, span: Span) -> ServiceRef {
+    ServiceRef { service: Arc::clone(&params.service), span, is_tcp: false }
 }
 
 fn header_name(node: &Node, report: &mut Report) -> Option<HeaderName> {
     let name = form::header_name(node, report)?;
-    http_edits::allowed(&name, node.span, report)?;
+    http_edits::check_editable(&name, node.span, report)?;
     if name.as_str().starts_with("x-outrigger-") || name.as_str() == "x-forwarded-client-cert" {
         let message = format!("the header `{name}` is set by sidecars only");
-        return error(codes::FORBIDDEN_HEADER, node.span, message).label("not forwarded").refuse(report);
+        return error(codes::FORBIDDEN_HEADER, node.span, message).label("not forwarded").fail(report);
     }
     Some(name)
 }
@@ -86,8 +86,8 @@ pub(in crate::config) fn check(
     services: &Services,
     report: &mut Report,
 ) {
-    let unknown = "the authorization service does not exist";
-    if services.protocol_of(service, span, unknown, report) == Some(Protocol::Tcp) {
+    let message = "the authorization service does not exist";
+    if services.protocol_of(service, span, message, report) == Some(Protocol::Tcp) {
         error(codes::NOT_TCP, span, format!("`{service}` is a TCP service"))
             .label("cannot be used for authorization")
             .add_to(report);

@@ -9,7 +9,7 @@ use crate::{
     config::{
         codec::{Codec, Count, Plain, WAIT, at_least},
         codes, defaults,
-        fields::{AllowMissing, Fields, each, named},
+        fields::{AllowMissing, Fields, each, named_entries},
         form,
         keys::keys,
         report::{Report, error},
@@ -21,7 +21,7 @@ use crate::{
 };
 
 const MAX_THRESHOLD: u32 = 1000;
-const SHORTEST_INTERVAL: Duration = Duration::from_millis(10);
+const MIN_INTERVAL: Duration = Duration::from_millis(10);
 
 /// `health_check` of a service.
 pub(super) const CHECKS: Plain<HealthCheckParams> =
@@ -45,7 +45,7 @@ keys! {
         "host",
         "headers",
         "expected_statuses"; aliases ["status", "codes"],
-        "interval" => interval: at_least(SHORTEST_INTERVAL); aliases ["inter"],
+        "interval" => interval: at_least(MIN_INTERVAL); aliases ["inter"],
         "timeout" => timeout: WAIT,
         "healthy_threshold" => healthy_threshold: Count(1..=MAX_THRESHOLD); aliases ["rise"],
         "unhealthy_threshold" => unhealthy_threshold: Count(1..=MAX_THRESHOLD); aliases ["fall"],
@@ -70,7 +70,7 @@ fn kind(fields: &Fields<'_>, report: &mut Report) -> Option<HealthCheckKind> {
     if key != "path" {
         for http_only in ["host", "headers", "expected_statuses"] {
             let label = "only checks with `path` are HTTP requests";
-            fields.refuse(http_only, &format!("with `{key}`"), label, report);
+            fields.reject_key(http_only, &format!("with `{key}`"), label, report);
         }
     }
     match key {
@@ -95,20 +95,20 @@ fn grpc(node: &Node, report: &mut Report) -> Option<HealthCheckKind> {
 fn http(path: &Node, fields: &Fields<'_>, report: &mut Report) -> Option<HealthCheckKind> {
     let path = form::path_and_query(path, report)?;
     let host = fields.optional("host", report, form::authority);
-    let usual = vec![StatusRange { first: 200, last: 299 }];
+    let default = vec![StatusRange { first: 200, last: 299 }];
     Some(HealthCheckKind::Http {
         path,
         host: host.and_then(|host| host.to_str().ok().map(str::to_owned)),
         headers: fields.or("headers", Vec::new(), report, |node, report| {
-            let entries = named(node, "headers", report)?;
+            let entries = named_entries(node, "headers", report)?;
             let header = |entry: &Entry| {
                 let (name, value) = form::header(entry, report)?;
-                http_edits::allowed(&name, entry.key_span, report)?;
+                http_edits::check_editable(&name, entry.key_span, report)?;
                 Some((name, value))
             };
             Some(entries.iter().filter_map(header).collect())
         }),
-        expected: fields.value("expected_statuses", &STATUSES, usual, report),
+        expected: fields.value("expected_statuses", &STATUSES, default, report),
     })
 }
 
@@ -129,7 +129,7 @@ fn statuses(node: &Node, report: &mut Report) -> Option<Vec<StatusRange>> {
         return error(codes::CHOICE, node.span, "no status would count as healthy")
             .label("needs at least one")
             .help("for example `[\"200-299\"]`")
-            .refuse(report);
+            .fail(report);
     }
     Some(ranges)
 }
@@ -154,11 +154,11 @@ fn status_range(node: &Node, report: &mut Report) -> Option<StatusRange> {
     error(codes::MALFORMED, node.span, "not a status or a range of statuses")
         .label("expected 200 to 599")
         .help("for example `404` or `\"200-299\"`")
-        .refuse(report)
+        .fail(report)
 }
 
 fn show(check: &HealthCheckParams) -> Value {
-    let mut fields = HEALTH_CHECK.shown(check);
+    let mut fields = HEALTH_CHECK.to_map(check);
     match &check.kind {
         HealthCheckKind::Tcp => put(&mut fields, "tcp", true),
         HealthCheckKind::Grpc { service } => put(&mut fields, "grpc", json!({ "service": service })),

@@ -7,7 +7,7 @@ use crate::{
     config::{
         codec::{OptionalList, Plain, text},
         codes,
-        fields::named,
+        fields::named_entries,
         form,
         keys::keys,
         report::{Report, error},
@@ -28,34 +28,34 @@ keys! {
 
 keys! {
     static HEADER_EDITS: HeaderEdits = "header edits", "set: { x-env: prod }, remove: [x-debug]" {
-        "set" => set: WRITTEN; aliases ["replace"],
-        "add" => add: WRITTEN; aliases ["append"],
-        "remove" => remove: OptionalList("header names", text(removed)); aliases ["delete", "del"],
+        "set" => set: HEADER_VALUES; aliases ["replace"],
+        "add" => add: HEADER_VALUES; aliases ["append"],
+        "remove" => remove: OptionalList("header names", text(removed_header)); aliases ["delete", "del"],
     }
 }
 
-const WRITTEN: Plain<Vec<(HeaderName, HeaderValue)>> = Plain {
-    read: written,
-    show: |written| if written.is_empty() { Value::Null } else { headers(written).into() },
+const HEADER_VALUES: Plain<Vec<(HeaderName, HeaderValue)>> = Plain {
+    read: header_values,
+    show: |values| if values.is_empty() { Value::Null } else { headers(values).into() },
 };
 
-fn removed(node: &Node, report: &mut Report) -> Option<HeaderName> {
+fn removed_header(node: &Node, report: &mut Report) -> Option<HeaderName> {
     let name = form::header_name(node, report)?;
-    allowed(&name, node.span, report)?;
+    check_editable(&name, node.span, report)?;
     Some(name)
 }
 
 /// Reads a mapping of header names to values.
-pub(super) fn written(node: &Node, report: &mut Report) -> Option<Vec<(HeaderName, HeaderValue)>> {
+pub(super) fn header_values(node: &Node, report: &mut Report) -> Option<Vec<(HeaderName, HeaderValue)>> {
     let mut fields: Vec<(HeaderName, HeaderValue)> = Vec::new();
-    for entry in named(node, "header names to values", report)? {
+    for entry in named_entries(node, "header names to values", report)? {
         let Some((name, value)) = form::header(entry, report) else { continue };
         if fields.iter().any(|(other, _)| *other == name) {
             error(codes::DUPLICATE_KEY, entry.key_span, format!("duplicate header `{name}`"))
                 .label("header names are case-insensitive")
                 .add_to(report);
         }
-        if allowed(&name, entry.key_span, report).is_some() {
+        if check_editable(&name, entry.key_span, report).is_some() {
             fields.push((name, value));
         }
     }
@@ -63,13 +63,13 @@ pub(super) fn written(node: &Node, report: &mut Report) -> Option<Vec<(HeaderNam
 }
 
 /// Reports headers that only the proxy may set.
-pub(in crate::config) fn allowed(name: &HeaderName, span: Span, report: &mut Report) -> Option<()> {
+pub(in crate::config) fn check_editable(name: &HeaderName, span: Span, report: &mut Report) -> Option<()> {
     let finding = error(codes::FORBIDDEN_HEADER, span, format!("the header `{name}` cannot be edited"));
     if *name == header::HOST {
         return finding
             .label("selects the service")
             .help("use `host` of `rewrite` or `health_check`")
-            .refuse(report);
+            .fail(report);
     }
     let per_connection = [
         header::CONNECTION,
@@ -80,7 +80,7 @@ pub(in crate::config) fn allowed(name: &HeaderName, span: Span, report: &mut Rep
         header::UPGRADE,
     ];
     if per_connection.contains(name) || matches!(name.as_str(), "keep-alive" | "proxy-connection") {
-        return finding.label("defines the message framing or applies to one connection").refuse(report);
+        return finding.label("defines the message framing or applies to one connection").fail(report);
     }
     Some(())
 }

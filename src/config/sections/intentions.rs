@@ -15,7 +15,7 @@ use crate::{
     config::{
         codec::{Codec, FLAG, Plain, Words, text},
         codes,
-        fields::{AllowMissing, Fields, each, list, named},
+        fields::{AllowMissing, Fields, each, list, named_entries},
         form,
         keys::keys,
         report::{Report, error, warning},
@@ -40,7 +40,7 @@ const MODES: [(&str, EnforcementMode); 2] =
 pub(in crate::config) const ACTIONS: [(&str, Action); 2] = [("allow", Action::Allow), ("deny", Action::Deny)];
 
 /// Keys with rules about callers.
-const RULES: [&str; 4] = ["mode", "default_action", "roles", "rules"];
+const RULE_KEYS: [&str; 4] = ["mode", "default_action", "roles", "rules"];
 
 /// Source that matches callers without an identity.
 pub(in crate::config) const ANONYMOUS: &str = "anonymous";
@@ -73,19 +73,20 @@ pub(in crate::config) fn read(
     mtls: &Mtls,
     report: &mut Report,
 ) -> Intentions {
-    let absent = if mtls.has_identities() { Action::Deny } else { Action::Allow };
+    let default_action = if mtls.has_identities() { Action::Deny } else { Action::Allow };
     // A section with only `jwt` or `ext_authz` has no rules about callers.
-    let has = |fields: &Fields<'_>, keys: &[&str]| keys.iter().any(|key| fields.get(key).is_some());
-    let given = |fields: &&Fields<'_>| has(fields, &RULES) || !has(fields, &["jwt", "ext_authz"]);
-    let Some(fields) = fields.filter(given) else {
-        if absent == Action::Deny {
-            warning(codes::NOBODY, root.span, "`intentions` is missing, so no caller is allowed")
+    let has_any = |fields: &Fields<'_>, keys: &[&str]| keys.iter().any(|key| fields.get(key).is_some());
+    let has_rules =
+        |fields: &&Fields<'_>| has_any(fields, &RULE_KEYS) || !has_any(fields, &["jwt", "ext_authz"]);
+    let Some(fields) = fields.filter(has_rules) else {
+        if default_action == Action::Deny {
+            warning(codes::NO_INTENTIONS, root.span, "`intentions` is missing, so no caller is allowed")
                 .of_mapping()
                 .label("every caller would be rejected")
                 .help("for example `intentions: { rules: [{ source: \"*\", action: allow }] }`")
                 .add_to(report);
         }
-        return Intentions::Absent(absent);
+        return Intentions::Absent(default_action);
     };
     let mut params = IntentionsParams {
         mode: EnforcementMode::Enforce,
@@ -97,10 +98,10 @@ pub(in crate::config) fn read(
     let read = |node: &Node, report: &mut Report| rules(node, &params.roles, report);
     let rules = fields.or("rules", Vec::new(), report, read);
     check_names(&rules, report);
-    advise(fields, &params, report);
-    advise_rules(&rules, mtls, report);
+    warn_permissive(fields, &params, report);
+    warn_ineffective_rules(&rules, mtls, report);
     params.rules = rules.into_iter().map(|rule| rule.params).collect();
-    Intentions::Given(params)
+    Intentions::Configured(params)
 }
 
 /// Formats the section as in the file; `None` if it is missing, which differs from a section without rules.
@@ -112,8 +113,8 @@ pub(in crate::config) fn show(
     let mut fields = match rules {
         Intentions::Absent(_) if jwt.is_none() && ext_authz.is_none() => return None,
         Intentions::Absent(_) => Map::new(),
-        Intentions::Given(params) => {
-            let mut fields = INTENTIONS.shown(params);
+        Intentions::Configured(params) => {
+            let mut fields = INTENTIONS.to_map(params);
             put(&mut fields, "rules", json_list(params.rules.iter().map(show_rule)));
             fields
         }
@@ -124,7 +125,7 @@ pub(in crate::config) fn show(
 }
 
 fn show_rule(rule: &RuleParams) -> Value {
-    let mut fields = RULE.shown(rule);
+    let mut fields = RULE.to_map(rule);
     match &rule.scope {
         Scope::Everything => {}
         Scope::Permissions(granted) => put(&mut fields, "permissions", show_permissions(granted)),
@@ -153,7 +154,7 @@ const ROLES: Plain<Vec<Role>> = Plain {
 };
 
 fn roles(node: &Node, report: &mut Report) -> Option<Vec<Role>> {
-    let entries = named(node, "roles to permissions", report)?;
+    let entries = named_entries(node, "roles to permissions", report)?;
     let mut roles = Vec::with_capacity(entries.len());
     for entry in entries {
         if !form::is_name(&entry.key, "") {
@@ -168,11 +169,11 @@ fn roles(node: &Node, report: &mut Report) -> Option<Vec<Role>> {
 }
 
 fn rules(node: &Node, roles: &[Role], report: &mut Report) -> Option<Vec<ParsedRule>> {
-    let mut place = 0;
+    let mut position = 0;
     let known: FxHashMap<&str, &Role> = roles.iter().map(|role| (&*role.0, role)).collect();
     each(node, "rules", report, |node, report| {
-        place += 1;
-        rule(node, place, &known, report)
+        position += 1;
+        rule(node, position, &known, report)
     })
 }
 
@@ -190,13 +191,13 @@ keys! {
 
 fn rule(
     node: &Node,
-    place: usize,
+    position: usize,
     roles: &FxHashMap<&str, &Role>,
     report: &mut Report,
 ) -> Option<ParsedRule> {
     let fields = Fields::open(node, RULE.section, report)?;
     let mut params = RuleParams {
-        name: format!("rule-{place}").into(),
+        name: format!("rule-{position}").into(),
         source: RuleSource::Any,
         action: Action::Deny,
         scope: Scope::Everything,
@@ -243,17 +244,17 @@ pub(in crate::config) fn source(node: &Node, report: &mut Report) -> Option<Rule
     if text.contains("://") && !text.ends_with('*') {
         return match text.parse() {
             Ok(id) => Some(RuleSource::Id(id)),
-            Err(problem) => finding.label(problem.to_string()).refuse(report),
+            Err(error) => finding.label(error.to_string()).fail(report),
         };
     }
     finding
         .label("neither a service nor an identity")
         .help("for example `web`, `batch-*`, `*`, `anonymous`, or `spiffe://mesh.example/service/web`")
-        .refuse(report)
+        .fail(report)
 }
 
 /// Reads a list with at least one item: an empty list would look like a restriction, but would have no effect.
-fn some<'n, T>(
+fn non_empty_list<'n, T>(
     node: &'n Node,
     what: &str,
     report: &mut Report,
@@ -263,13 +264,13 @@ fn some<'n, T>(
         return error(codes::MISSING_KEY, node.span, format!("the list of {what} is empty"))
             .label("needs at least one")
             .help("remove the key if it does not matter")
-            .refuse(report);
+            .fail(report);
     }
     each(node, what, report, read)
 }
 
 fn permissions(node: &Node, report: &mut Report) -> Option<Arc<[Permission]>> {
-    some(node, "permissions", report, permission).map(Into::into)
+    non_empty_list(node, "permissions", report, permission).map(Into::into)
 }
 
 keys! {
@@ -285,10 +286,11 @@ keys! {
 
 fn permission(node: &Node, report: &mut Report) -> Option<Permission> {
     let fields = Fields::open(node, &PERMISSION, report)?;
-    let methods =
-        fields.optional("methods", report, |node, report| some(node, "methods", report, form::method));
-    let headers = fields
-        .optional("headers", report, |node, report| some(node, "conditions", report, route_match::header));
+    let methods = fields
+        .optional("methods", report, |node, report| non_empty_list(node, "methods", report, form::method));
+    let headers = fields.optional("headers", report, |node, report| {
+        non_empty_list(node, "conditions", report, route_match::header)
+    });
     let permission = Permission {
         methods: methods.unwrap_or_default(),
         path: route_match::path_pattern(&fields, report).unwrap_or_default(),
@@ -299,7 +301,7 @@ fn permission(node: &Node, report: &mut Report) -> Option<Permission> {
         return error(codes::CHOICE, node.span, "the permission has no condition")
             .label("it would match every request")
             .help("remove `permissions` to match every request")
-            .refuse(report);
+            .fail(report);
     }
     Some(permission)
 }
@@ -313,23 +315,23 @@ fn role(node: &Node, roles: &FxHashMap<&str, &Role>, report: &mut Report) -> Opt
     error(codes::UNKNOWN_ROLE, node.span, format!("unknown role {shown}"))
         .label("not defined under `intentions.roles`")
         .suggest(closest(&scalar.text, roles.keys().copied(), &[]))
-        .refuse(report)
+        .fail(report)
 }
 
 /// Reads claims with their accepted values; the token must have one of the values for each claim.
 fn claims(node: &Node, report: &mut Report) -> Option<Vec<ClaimMatch>> {
-    let entries = named(node, "claims to values", report)?;
+    let entries = named_entries(node, "claims to values", report)?;
     if entries.is_empty() {
         return error(codes::MISSING_KEY, node.span, "the mapping of claims is empty")
             .label("needs at least one")
             .help("remove the key if no token is required")
-            .refuse(report);
+            .fail(report);
     }
     let text = |node: &Node, report: &mut Report| value::text(node, report).map(Box::from);
     let claim = |entry: &Entry| {
         let values = match &entry.value.content {
             Content::Scalar(_) => vec![text(&entry.value, report)?],
-            Content::List(_) | Content::Map(_) => some(&entry.value, "values", report, text)?,
+            Content::List(_) | Content::Map(_) => non_empty_list(&entry.value, "values", report, text)?,
         };
         Some(ClaimMatch { name: entry.key.as_str().into(), values })
     };
@@ -350,7 +352,7 @@ fn check_names(rules: &[ParsedRule], report: &mut Report) {
 }
 
 /// Warns about settings that allow more than they seem to.
-fn advise(fields: &Fields<'_>, params: &IntentionsParams, report: &mut Report) {
+fn warn_permissive(fields: &Fields<'_>, params: &IntentionsParams, report: &mut Report) {
     if let Some(node) = fields.get("default_action").filter(|_| params.default_action == Action::Allow) {
         warning(codes::ALLOWS_BY_DEFAULT, node.span, "callers without a matching rule have full access")
             .label("all other callers are allowed")
@@ -366,18 +368,18 @@ fn advise(fields: &Fields<'_>, params: &IntentionsParams, report: &mut Report) {
 }
 
 /// Warns about rules without effect.
-fn advise_rules(rules: &[ParsedRule], mtls: &Mtls, report: &mut Report) {
+fn warn_ineffective_rules(rules: &[ParsedRule], mtls: &Mtls, report: &mut Report) {
     let params: Vec<RuleParams> = rules.iter().map(|rule| rule.params.clone()).collect();
-    for (rule, by) in shadowed_rules(&params, &mtls.domain) {
-        warning(codes::NEVER_DECIDES, rules[rule].span, "this rule never decides a request")
-            .label(format!("rule `{}` takes precedence", rules[by].params.name))
-            .also(rules[by].span, "this rule decides instead")
+    for (rule, winner) in shadowed_rules(&params, &mtls.domain) {
+        warning(codes::SHADOWED_RULE, rules[rule].span, "this rule never decides a request")
+            .label(format!("rule `{}` takes precedence", rules[winner].params.name))
+            .related(rules[winner].span, "this rule decides instead")
             .help("delete one of the two rules, or make it narrower")
             .add_to(report);
     }
     for rule in rules {
-        let is_about_everybody = rule.params.action == Action::Deny && rule.params.source == RuleSource::Any;
-        if !mtls.has_identities() && rule.params.source != RuleSource::Anonymous && !is_about_everybody {
+        let denies_all = rule.params.action == Action::Deny && rule.params.source == RuleSource::Any;
+        if !mtls.has_identities() && rule.params.source != RuleSource::Anonymous && !denies_all {
             warning(codes::NO_IDENTITIES, rule.source, "this rule never matches")
                 .label("without mTLS no caller has an identity")
                 .help("all callers are `anonymous` while `mtls.mode` is `disabled`")

@@ -9,9 +9,9 @@ use serde_json::Value;
 use super::http_edits;
 use crate::{
     config::{
-        codec::{Between, Codec, DURATION, FLAG, OptionalList, Plain, Size, at_least, text},
+        codec::{Codec, DURATION, DurationRange, FLAG, OptionalList, Plain, Size, at_least, text},
         codes, defaults,
-        fields::{AllowMissing, Fields, list, named},
+        fields::{AllowMissing, Fields, list, named_entries},
         form,
         keys::keys,
         report::{Report, error},
@@ -28,12 +28,12 @@ use crate::{
 };
 
 /// Shorter intervals would overload the issuer.
-const SHORTEST_REFRESH: Duration = Duration::from_secs(1);
+const MIN_REFRESH: Duration = Duration::from_secs(1);
 /// Maximum tolerated clock difference.
-const LONGEST_LEEWAY: Duration = Duration::from_secs(3600);
+const MAX_LEEWAY: Duration = Duration::from_secs(3600);
 const MAX_TOKEN: u32 = 1024 * 1024;
 /// Issuers are labels of metrics, so their length is limited.
-const LONGEST_ISSUER: usize = 256;
+const MAX_ISSUER_LEN: usize = 256;
 
 /// Reads the issuers; `None` if the list itself is invalid.
 pub(in crate::config) fn read(node: &Node, report: &mut Report) -> Option<JwtParams> {
@@ -59,7 +59,7 @@ keys! {
         "jwks_refresh"; aliases ["cache_duration"],
         "ca_file",
         "required" => required: FLAG,
-        "leeway" => leeway: Between(Duration::ZERO..=LONGEST_LEEWAY); aliases ["clock_skew"],
+        "leeway" => leeway: DurationRange(Duration::ZERO..=MAX_LEEWAY); aliases ["clock_skew"],
         "max_token_size" => max_token: Size(1..=MAX_TOKEN),
         "forward_claims" => forward_claims: CLAIMS; aliases ["claim_to_headers"],
         "forward_token" => forward_token: FLAG; aliases ["forward", "forward_original_token"],
@@ -87,7 +87,7 @@ fn issuer(node: &Node, report: &mut Report) -> Option<(IssuerParams, Span)> {
 /// Formats the issuers as in the file.
 pub(in crate::config) fn show(JwtParams { issuers }: &JwtParams) -> Value {
     let show = |issuer: &IssuerParams| {
-        let mut fields = JWT.shown(issuer);
+        let mut fields = JWT.to_map(issuer);
         match &issuer.source {
             KeySource::File(path) => put(&mut fields, "jwks_file", path.to_string_lossy()),
             KeySource::Secret(path) => put(&mut fields, "secret_file", path.to_string_lossy()),
@@ -110,28 +110,28 @@ fn audience(node: &Node, report: &mut Report) -> Option<Box<str>> {
 
 fn name(node: &Node, report: &mut Report) -> Option<Arc<str>> {
     let name = value::text(node, report)?;
-    if (1..=LONGEST_ISSUER).contains(&name.len()) && name.bytes().all(|byte| byte.is_ascii_graphic()) {
+    if (1..=MAX_ISSUER_LEN).contains(&name.len()) && name.bytes().all(|byte| byte.is_ascii_graphic()) {
         return Some(name.into());
     }
     error(codes::MALFORMED, node.span, "invalid issuer")
         .label("expected the `iss` claim of its tokens, 1 to 256 visible characters")
-        .refuse(report)
+        .fail(report)
 }
 
 fn source(fields: &Fields<'_>, report: &mut Report) -> Option<KeySource> {
     let (key, node) = fields.one_of(&["jwks_file", "jwks_url", "secret_file"], AllowMissing::No, report)?;
     if key != "jwks_url" {
-        for only in ["jwks_refresh", "ca_file"] {
-            fields.refuse(only, &format!("with `{key}`"), "only for `jwks_url`", report);
+        for url_key in ["jwks_refresh", "ca_file"] {
+            fields.reject_key(url_key, &format!("with `{key}`"), "only for `jwks_url`", report);
         }
         let path = form::file_path(node, report)?;
         return Some(if key == "jwks_file" { KeySource::File(path) } else { KeySource::Secret(path) });
     }
-    let refresh = fields.value("jwks_refresh", &at_least(SHORTEST_REFRESH), defaults::JWKS_REFRESH, report);
+    let refresh = fields.value("jwks_refresh", &at_least(MIN_REFRESH), defaults::JWKS_REFRESH, report);
     let ca = fields.optional("ca_file", report, form::file_path);
     let (https, host, port, target) = url(node, report)?;
     if !https {
-        fields.refuse("ca_file", "without TLS", "only for `https`", report);
+        fields.reject_key("ca_file", "without TLS", "only for `https`", report);
     }
     let tls = https.then(|| ExternalTlsParams {
         server_name: Some((*host).into()),
@@ -151,7 +151,7 @@ fn url(node: &Node, report: &mut Report) -> Option<(bool, Box<str>, u16, Box<str
     let Some((scheme, authority, uri)) = parts.filter(|(_, authority, _)| {
         !authority.as_str().contains('@') && form::is_host(authority.host()) && !scalar.text.contains('#')
     }) else {
-        return malformed().label("expected `https://host/path`").refuse(report);
+        return malformed().label("expected `https://host/path`").fail(report);
     };
     let host = authority.host().trim_start_matches('[').trim_end_matches(']');
     let https = *scheme == Scheme::HTTPS;
@@ -160,7 +160,7 @@ fn url(node: &Node, report: &mut Report) -> Option<(bool, Box<str>, u16, Box<str
         return malformed()
             .label("expected `https`; `http` is only allowed on this machine")
             .help("without TLS, an attacker on the network could replace the keys and forge tokens")
-            .refuse(report);
+            .fail(report);
     }
     let port = authority.port_u16().unwrap_or(if https { 443 } else { 80 });
     let target = uri.path_and_query().map_or("/", |target| target.as_str());
@@ -175,7 +175,7 @@ const CLAIMS: Plain<Vec<(Box<str>, HeaderName)>> = Plain {
 
 fn forward_claims(node: &Node, report: &mut Report) -> Option<Vec<(Box<str>, HeaderName)>> {
     let mut claims: Vec<(Box<str>, HeaderName)> = Vec::new();
-    for entry in named(node, "claims to names of headers", report)? {
+    for entry in named_entries(node, "claims to names of headers", report)? {
         let Some(header) = form::header_name(&entry.value, report) else { continue };
         let span = entry.value.span;
         if claims.iter().any(|(_, other)| *other == header) {
@@ -183,7 +183,7 @@ fn forward_claims(node: &Node, report: &mut Report) -> Option<Vec<(Box<str>, Hea
             error(codes::DUPLICATE_KEY, span, message).label("already used for another claim").add_to(report);
             continue;
         }
-        if allowed(&header, span, report).is_some() {
+        if check_claim_header(&header, span, report).is_some() {
             claims.push((entry.key.as_str().into(), header));
         }
     }
@@ -192,15 +192,15 @@ fn forward_claims(node: &Node, report: &mut Report) -> Option<Vec<(Box<str>, Hea
 
 /// Checks the header for a claim. The header is removed from every request, so requests must not need it, and sidecars
 /// must not set it.
-fn allowed(name: &HeaderName, span: Span, report: &mut Report) -> Option<()> {
-    http_edits::allowed(name, span, report)?;
+fn check_claim_header(name: &HeaderName, span: Span, report: &mut Report) -> Option<()> {
+    http_edits::check_editable(name, span, report)?;
     let needed = [header::AUTHORIZATION, header::COOKIE, header::CONTENT_TYPE, header::EXPECT];
-    let ours = name.as_str().starts_with("x-outrigger-") || name.as_str() == "x-forwarded-client-cert";
-    if needed.contains(name) || ours {
+    let is_reserved = name.as_str().starts_with("x-outrigger-") || name.as_str() == "x-forwarded-client-cert";
+    if needed.contains(name) || is_reserved {
         let message = format!("the header `{name}` cannot carry a claim");
         return error(codes::FORBIDDEN_HEADER, span, message)
             .label("reserved for another purpose")
-            .refuse(report);
+            .fail(report);
     }
     Some(())
 }

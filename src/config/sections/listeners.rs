@@ -7,7 +7,7 @@ use serde_json::Value;
 use super::{
     mtls::VERSIONS,
     route_match::HOST_PATTERN,
-    services::{Named, Services},
+    services::{ServiceRef, Services},
     traffic::CONNECTION_RATE,
 };
 use crate::{
@@ -37,12 +37,12 @@ use crate::{
 };
 
 /// The read buffer of hyper needs at least 8 KiB.
-const SMALLEST_HEAD: u32 = 8 * 1024;
-const LARGEST_HEAD: u32 = 1024 * 1024;
+const MIN_HEAD_BYTES: u32 = 8 * 1024;
+const MAX_HEAD_BYTES: u32 = 1024 * 1024;
 
 /// An address to bind, with its position in the file.
 #[derive(Clone, Copy, Debug)]
-pub(in crate::config) struct Bound {
+pub(in crate::config) struct BindAddress {
     pub(in crate::config) name: &'static str,
     pub(in crate::config) address: SocketAddr,
     pub(in crate::config) span: Span,
@@ -50,8 +50,8 @@ pub(in crate::config) struct Bound {
 
 pub(in crate::config) fn read(
     root: &Fields<'_>,
-    bound: &mut Vec<Bound>,
-    forwards: &mut Vec<Named>,
+    bound: &mut Vec<BindAddress>,
+    forwards: &mut Vec<ServiceRef>,
     report: &mut Report,
 ) -> ListenersParams {
     let fields = root.section("listeners", LISTENERS.section, root.span, report);
@@ -93,9 +93,9 @@ pub(in crate::config) fn read(
 /// Formats the section as in the file.
 pub(in crate::config) fn show(listeners: &ListenersParams) -> Value {
     let ListenersParams { inbound, outbound, tcp, transparent, .. } = listeners;
-    let mut fields = LISTENERS.shown(listeners);
+    let mut fields = LISTENERS.to_map(listeners);
     for (key, listener) in [("inbound", inbound), ("outbound", outbound)] {
-        let mut shown = listener.as_ref().map(|listener| LISTENER.shown(listener)).unwrap_or_default();
+        let mut shown = listener.as_ref().map(|listener| LISTENER.to_map(listener)).unwrap_or_default();
         put(&mut shown, "enabled", listener.is_some());
         put(&mut fields, key, shown);
     }
@@ -120,7 +120,7 @@ keys! {
         "request_timeout" => request_timeout: LIMIT,
         "stream_idle_timeout" => stream_idle_timeout: WAIT,
         "silence_timeout" => silence_timeout: WAIT,
-        "max_header_size" => max_header_bytes: Size(SMALLEST_HEAD..=LARGEST_HEAD);
+        "max_header_size" => max_header_bytes: Size(MIN_HEAD_BYTES..=MAX_HEAD_BYTES);
             aliases ["max_header_bytes"],
         "max_headers" => max_headers: Count(1..=1000),
         "header_case" => header_case: Words(&HEADER_CASES),
@@ -172,7 +172,7 @@ fn listener(
     listeners: &Fields<'_>,
     name: &'static str,
     (address, balance_connections): (SocketAddr, bool),
-    bound: &mut Vec<Bound>,
+    bound: &mut Vec<BindAddress>,
     report: &mut Report,
 ) -> Option<ListenerParams> {
     let mut params = ListenerParams {
@@ -195,13 +195,13 @@ fn listener(
             .add_to(report);
     }
     if key != "outbound" {
-        let why = "here: callers use the mutual TLS of the mesh (`mtls`)";
-        fields.refuse("tls", why, "only for `listeners.outbound`", report);
+        let reason = "here: callers use the mutual TLS of the mesh (`mtls`)";
+        fields.reject_key("tls", reason, "only for `listeners.outbound`", report);
     }
     if !fields.value("enabled", &FLAG, true, report) {
         return None;
     }
-    bound.push(Bound { name, address: params.address, span: fields.span_of("address") });
+    bound.push(BindAddress { name, address: params.address, span: fields.span_of("address") });
     Some(params)
 }
 
@@ -259,8 +259,8 @@ const DETECT: Plain<bool> =
 fn tcp_listeners(
     node: &Node,
     common: &ListenersParams,
-    bound: &mut Vec<Bound>,
-    forwards: &mut Vec<Named>,
+    bound: &mut Vec<BindAddress>,
+    forwards: &mut Vec<ServiceRef>,
     report: &mut Report,
 ) -> Vec<TcpListenerParams> {
     let mut names: HashMap<Arc<str>, Span> = HashMap::new();
@@ -296,8 +296,8 @@ keys! {
 fn tcp_listener(
     node: &Node,
     common: &ListenersParams,
-    bound: &mut Vec<Bound>,
-    forwards: &mut Vec<Named>,
+    bound: &mut Vec<BindAddress>,
+    forwards: &mut Vec<ServiceRef>,
     report: &mut Report,
 ) -> Option<(TcpListenerParams, Span)> {
     let fields = Fields::open(node, TCP_LISTENER.section, report)?;
@@ -316,9 +316,13 @@ fn tcp_listener(
     forwards.extend(in_routes.chain(fields.get("service")).filter_map(|node| {
         // Errors have already been reported.
         let service = form::service_name(node, &mut Report::default())?;
-        Some(Named { service, span: node.span, is_tcp: true })
+        Some(ServiceRef { service, span: node.span, is_tcp: true })
     }));
-    bound.push(Bound { name: "listeners.tcp", address: listener.address, span: fields.span_of("address") });
+    bound.push(BindAddress {
+        name: "listeners.tcp",
+        address: listener.address,
+        span: fields.span_of("address"),
+    });
     if !matches!(node.get("routes"), Some(Node { content: Content::List(_), .. })) {
         fields.require("service", "service: postgres", report)?;
     }
@@ -343,10 +347,10 @@ const SERVER_NAME: Plain<ServerNameRoute> = Plain {
 };
 
 /// Reports references to services that are unknown or do not use `protocol: tcp`.
-pub(in crate::config) fn check_forwards(forwards: &[Named], services: &Services, report: &mut Report) {
-    for Named { service, span, .. } in forwards {
-        let unknown = "the listener forwards to an unknown service";
-        let protocol = services.protocol_of(service, *span, unknown, report);
+pub(in crate::config) fn check_forwards(forwards: &[ServiceRef], services: &Services, report: &mut Report) {
+    for ServiceRef { service, span, .. } in forwards {
+        let message = "the listener forwards to an unknown service";
+        let protocol = services.protocol_of(service, *span, message, report);
         if protocol.is_some_and(|protocol| protocol != Protocol::Tcp) {
             error(codes::NOT_TCP, *span, format!("`{service}` is not a TCP service"))
                 .label("this listener forwards a byte stream")
@@ -357,7 +361,7 @@ pub(in crate::config) fn check_forwards(forwards: &[Named], services: &Services,
 }
 
 /// Reports addresses that cannot be bound at the same time.
-pub(in crate::config) fn check_clashes(bound: &[Bound], report: &mut Report) {
+pub(in crate::config) fn check_clashes(bound: &[BindAddress], report: &mut Report) {
     for (index, later) in bound.iter().enumerate() {
         let Some(earlier) = bound.iter().take(index).find(|earlier| clash(earlier.address, later.address))
         else {
@@ -372,7 +376,7 @@ pub(in crate::config) fn check_clashes(bound: &[Bound], report: &mut Report) {
         if other.span == at.span || other.span.is_empty() {
             finding
         } else {
-            finding.also(other.span, format!("`{}` is {}", other.name, other.address))
+            finding.related(other.span, format!("`{}` is {}", other.name, other.address))
         }
         .add_to(report);
     }

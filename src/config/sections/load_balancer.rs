@@ -6,11 +6,11 @@ use crate::{
     config::{
         codec::{Codec, Count, FLAG, LIMIT, Optional, Plain},
         codes, defaults,
-        fields::{AllowMissing, Fields, named},
+        fields::{AllowMissing, Fields, named_entries},
         form,
         keys::keys,
         report::{Report, error},
-        show::{json_mapping, present},
+        show::{json_mapping, without_nulls},
         tree::Node,
         value,
     },
@@ -57,12 +57,12 @@ fn read(node: &Node, report: &mut Report) -> Option<BalanceParams> {
     let policy = value::word(policy_node, &policies, &[], report)?;
     let full_scan = fields.value("full_scan", &FLAG, false, report);
     if policy != Policy::LeastRequest {
-        refuse_unused(&fields, "full_scan", "only for `least_request`", policy_node, report);
+        reject_unused(&fields, "full_scan", "only for `least_request`", policy_node, report);
     }
     if !matches!(policy, Policy::RingHash | Policy::Maglev | Policy::JumpHash) {
         let hashes = "only for `ring_hash`, `maglev` and `jump_hash`";
-        let unused = refuse_unused(&fields, "hash_on", hashes, policy_node, report)
-            | refuse_unused(&fields, "max_load", hashes, policy_node, report);
+        let unused = reject_unused(&fields, "hash_on", hashes, policy_node, report)
+            | reject_unused(&fields, "max_load", hashes, policy_node, report);
         if unused {
             return None;
         }
@@ -80,12 +80,12 @@ fn read(node: &Node, report: &mut Report) -> Option<BalanceParams> {
 }
 
 /// Reports the key if it is present; returns whether it is.
-fn refuse_unused(fields: &Fields<'_>, key: &str, why: &str, policy: &Node, report: &mut Report) -> bool {
+fn reject_unused(fields: &Fields<'_>, key: &str, label: &str, policy: &Node, report: &mut Report) -> bool {
     let Some(node) = fields.get(key) else { return false };
     let message = format!("`{key}` has no effect with this policy");
     error(codes::HASH_ON_UNUSED, node.span, message)
-        .label(why)
-        .also(policy.span, "not used by this policy")
+        .label(label)
+        .related(policy.span, "not used by this policy")
         .add_to(report);
     true
 }
@@ -96,9 +96,9 @@ fn hashing(fields: &Fields<'_>, policy: &Node, report: &mut Report) -> Option<Ha
         return error(codes::HASH_ON_MISSING, policy.span, "this policy needs `hash_on`")
             .label("needs a hash key")
             .help("for example `hash_on: { header: x-user-id }`")
-            .refuse(report);
+            .fail(report);
     };
-    Some(Hashing { hash_on: hashed(hash_on, report)?, max_load_percent })
+    Some(Hashing { hash_on: hash_key(hash_on, report)?, max_load_percent })
 }
 
 keys! {
@@ -112,9 +112,9 @@ keys! {
 }
 
 /// The part of a request that is hashed.
-pub(super) const HASHED: Plain<HashOn> = Plain {
-    read: hashed,
-    show: |hashed| match hashed {
+pub(super) const HASH_KEY: Plain<HashOn> = Plain {
+    read: hash_key,
+    show: |hash_key| match hash_key {
         HashOn::Header(name) => json!({ "header": name.as_str() }),
         HashOn::Cookie(name) => json!({ "cookie": name }),
         HashOn::Path => json!({ "path": true }),
@@ -123,23 +123,23 @@ pub(super) const HASHED: Plain<HashOn> = Plain {
     },
 };
 
-fn hashed(node: &Node, report: &mut Report) -> Option<HashOn> {
+fn hash_key(node: &Node, report: &mut Report) -> Option<HashOn> {
     let fields = Fields::open(node, &HASH_ON, report)?;
     let keys = ["header", "cookie", "query", "path", "source_address"];
     let (key, node) = fields.one_of(&keys, AllowMissing::No, report)?;
     match key {
         "header" => form::header_name(node, report).map(HashOn::Header),
-        "cookie" => text_of(node, report).map(HashOn::Cookie),
-        "query" => text_of(node, report).map(HashOn::Query),
+        "cookie" => non_empty_name(node, report).map(HashOn::Cookie),
+        "query" => non_empty_name(node, report).map(HashOn::Query),
         "path" => only_true(node, report).map(|()| HashOn::Path),
         _ => only_true(node, report).map(|()| HashOn::SourceAddress),
     }
 }
 
-fn text_of(node: &Node, report: &mut Report) -> Option<String> {
+fn non_empty_name(node: &Node, report: &mut Report) -> Option<String> {
     let name = value::text(node, report)?;
     if name.is_empty() {
-        return error(codes::MALFORMED, node.span, "the name is empty").label("needs a name").refuse(report);
+        return error(codes::MALFORMED, node.span, "the name is empty").label("needs a name").fail(report);
     }
     Some(name.to_owned())
 }
@@ -152,7 +152,7 @@ pub(in crate::config) fn only_true(node: &Node, report: &mut Report) -> Option<(
     error(codes::MALFORMED, node.span, "must be `true`")
         .label("remove the key instead")
         .help("remove the key to disable it")
-        .refuse(report)
+        .fail(report)
 }
 
 fn show(balance: &BalanceParams) -> Value {
@@ -169,9 +169,9 @@ fn show(balance: &BalanceParams) -> Value {
         BalanceParams::JumpHash(_) => Policy::JumpHash,
     };
     let hashing = balance.hashing();
-    present(json!({
+    without_nulls(json!({
         "policy": policy.as_str(),
-        "hash_on": hashing.map(|hashing| HASHED.show(&hashing.hash_on)),
+        "hash_on": hashing.map(|hashing| HASH_KEY.show(&hashing.hash_on)),
         "max_load": hashing.and_then(|hashing| hashing.max_load_percent),
     }))
 }
@@ -199,7 +199,7 @@ pub(in crate::config) const FALLBACKS: [(&str, SubsetFallback); 2] =
     [("none", SubsetFallback::None), ("any", SubsetFallback::Any)];
 
 /// `zones`; nothing is inherited if it is set.
-pub(in crate::config) const DIVISION: Plain<ZoneParams> = Plain { read: zones, show: show_zones };
+pub(in crate::config) const ZONE_ROUTING: Plain<ZoneParams> = Plain { read: zones, show: show_zones };
 /// `session_affinity`.
 pub(super) const AFFINITY: Plain<AffinityParams> = Plain {
     read: affinity,
@@ -212,7 +212,7 @@ pub(super) const SUBSET: Plain<Tags> = Plain { read: subset, show: TAGS.show };
 
 /// Reads a mapping of tag names to values.
 pub(in crate::config) fn tags(node: &Node, report: &mut Report) -> Option<Tags> {
-    let entries = named(node, "tags to values", report)?;
+    let entries = named_entries(node, "tags to values", report)?;
     let mut pairs = Vec::with_capacity(entries.len());
     for entry in entries {
         if !form::is_name(&entry.key, "/") {
@@ -230,12 +230,12 @@ pub(in crate::config) fn tags(node: &Node, report: &mut Report) -> Option<Tags> 
 }
 
 fn subset(node: &Node, report: &mut Report) -> Option<Tags> {
-    let entries = named(node, "tags to values", report)?;
+    let entries = named_entries(node, "tags to values", report)?;
     if entries.is_empty() {
         return error(codes::MISSING_KEY, node.span, "a subset needs at least one tag")
             .label("the mapping is empty")
             .help("write `{ version: v2 }`, or remove the key for all endpoints")
-            .refuse(report);
+            .fail(report);
     }
     tags(node, report)
 }
@@ -252,19 +252,19 @@ fn zones(node: &Node, report: &mut Report) -> Option<ZoneParams> {
     let fields = Fields::open(node, &ZONES, report)?;
     let mode_node = fields.require("mode", "mode: aware", report)?;
     let mode = value::word(mode_node, &MODES, &[], report)?;
-    for (key, its) in [("min_endpoints", ZoneMode::Aware), ("weights", ZoneMode::Weighted)] {
-        let Some(node) = fields.get(key).filter(|_| its != mode) else { continue };
+    for (key, key_mode) in [("min_endpoints", ZoneMode::Aware), ("weights", ZoneMode::Weighted)] {
+        let Some(node) = fields.get(key).filter(|_| key_mode != mode) else { continue };
         error(codes::CHOICE, node.span, format!("`{key}` has no effect with this mode"))
             .label("only for another mode")
-            .also(mode_node.span, "not used by this mode")
+            .related(mode_node.span, "not used by this mode")
             .add_to(report);
     }
     Some(match mode {
         ZoneMode::None => ZoneParams::None,
         ZoneMode::Aware => {
             let count = Count(0..=MAX_ENDPOINTS);
-            let usual = defaults::ZONES_MIN_ENDPOINTS;
-            ZoneParams::Aware { min_endpoints: fields.value("min_endpoints", &count, usual, report) }
+            let default = defaults::ZONES_MIN_ENDPOINTS;
+            ZoneParams::Aware { min_endpoints: fields.value("min_endpoints", &count, default, report) }
         }
         ZoneMode::Local => ZoneParams::Local,
         ZoneMode::Weighted => {
@@ -274,7 +274,7 @@ fn zones(node: &Node, report: &mut Report) -> Option<ZoneParams> {
 }
 
 fn weights(node: &Node, report: &mut Report) -> Option<Vec<(Box<str>, u32)>> {
-    let entries = named(node, "zones to weights", report)?;
+    let entries = named_entries(node, "zones to weights", report)?;
     let mut weights = Vec::with_capacity(entries.len());
     for entry in entries {
         let weight = value::number(&entry.value, 0..=MAX_WEIGHT, report);
@@ -297,13 +297,13 @@ fn affinity(node: &Node, report: &mut Report) -> Option<AffinityParams> {
     let name = value::text(cookie, report)?;
     // Names of headers and of cookies are both tokens (RFC 9110 §5.6.2).
     if !form::is_name(name, "!#$%&'*+^`|~") {
-        return form::bad_name(cookie.span, "cookie", "").refuse(report);
+        return form::bad_name(cookie.span, "cookie", "").fail(report);
     }
     let path = fields.or("path", "/".to_owned(), report, form::path);
     if path.contains(';') {
         return error(codes::MALFORMED, fields.span_of("path"), "the path of a cookie cannot contain `;`")
             .label("`;` ends the attribute")
-            .refuse(report);
+            .fail(report);
     }
     let ttl = fields.value("ttl", &LIMIT, None, report);
     Some(AffinityParams { cookie: name.into(), ttl, path: path.into() })

@@ -8,7 +8,7 @@ use std::{
 
 use serde_json::{Value, json};
 
-use super::{listeners::Bound, mtls::PATH, services::MAX_WEIGHT};
+use super::{listeners::BindAddress, mtls::PATH, services::MAX_WEIGHT};
 use crate::{
     config::{
         Environment,
@@ -18,7 +18,7 @@ use crate::{
         form,
         keys::keys,
         report::{Report, error, warning},
-        show::present,
+        show::without_nulls,
         tree::Node,
         value,
     },
@@ -26,7 +26,7 @@ use crate::{
 };
 
 /// File with the host name.
-pub(in crate::config) const HOST_NAME: &str = "/proc/sys/kernel/hostname";
+pub(in crate::config) const HOST_NAME_FILE: &str = "/proc/sys/kernel/hostname";
 
 const PROFILES: [(&str, Profile); 3] =
     [("local", Profile::Local), ("lan", Profile::Lan), ("wan", Profile::Wan)];
@@ -49,13 +49,13 @@ keys! {
     }
 }
 
-/// Reads the section; `None` if it is missing or invalid. `takes_requests` is whether others can reach the application
+/// Reads the section; `None` if it is missing or invalid. `has_inbound` is whether others can reach the application
 /// through this sidecar.
 pub(in crate::config) fn read(
     root: &Fields<'_>,
-    takes_requests: bool,
+    has_inbound: bool,
     environment: &dyn Environment,
-    bound: &mut Vec<Bound>,
+    bound: &mut Vec<BindAddress>,
     report: &mut Report,
 ) -> Option<Params> {
     let section = root.get("mesh")?;
@@ -65,10 +65,10 @@ pub(in crate::config) fn read(
         None => host_name(&fields, environment, report),
     };
     let bind = fields.or("bind", defaults::MESH_BIND, report, form::listen_address);
-    bound.push(Bound { name: "mesh.bind", address: bind, span: fields.span_of("bind") });
-    if !takes_requests {
-        let why = "without `listeners.inbound`";
-        fields.ignore("advertise_endpoint", why, "nothing listens on this address", report);
+    bound.push(BindAddress { name: "mesh.bind", address: bind, span: fields.span_of("bind") });
+    if !has_inbound {
+        let reason = "without `listeners.inbound`";
+        fields.warn_ignored("advertise_endpoint", reason, "nothing listens on this address", report);
     }
     let key = gossip_key(&fields, report);
     Some(Params {
@@ -76,8 +76,8 @@ pub(in crate::config) fn read(
             form::name(node, "mesh", "", report)
         }),
         bind,
-        advertise: fields.optional("advertise", report, reachable),
-        advertise_endpoint: fields.optional("advertise_endpoint", report, reachable),
+        advertise: fields.optional("advertise", report, advertised_address),
+        advertise_endpoint: fields.optional("advertise_endpoint", report, advertised_address),
         join: fields.value("join", &JOIN, Vec::new(), report),
         profile: fields.value("profile", &Words(&PROFILES), Profile::default(), report),
         data_dir: data_dir(&fields, report),
@@ -92,7 +92,7 @@ pub(in crate::config) fn read(
 pub(in crate::config) fn show(params: &Params) -> Value {
     let Params { node, cluster, bind, advertise, advertise_endpoint, join, key, profile, data_dir, weight } =
         params;
-    present(json!({
+    without_nulls(json!({
         "node": &**node,
         "cluster": &**cluster,
         "bind": bind.to_string(),
@@ -120,7 +120,7 @@ const JOIN: OptionalList<Seed> = OptionalList(
 
 /// Returns the host name, if it is valid as a node name.
 fn host_name(fields: &Fields<'_>, environment: &dyn Environment, report: &mut Report) -> Option<Arc<str>> {
-    let name = environment.public_file(Path::new(HOST_NAME)).unwrap_or_default();
+    let name = environment.public_file(Path::new(HOST_NAME_FILE)).unwrap_or_default();
     let name = name.trim();
     if form::is_name(name, "") {
         return Some(name.into());
@@ -129,11 +129,11 @@ fn host_name(fields: &Fields<'_>, environment: &dyn Environment, report: &mut Re
         .label("the host name is not a valid node name")
         .help("add `node: web-1`, with a name that is unique in the mesh")
         .of_mapping()
-        .refuse(report)
+        .fail(report)
 }
 
 /// Reads the `ip:port` at which others reach this sidecar; unspecified addresses and port 0 are invalid.
-pub(super) fn reachable(node: &Node, report: &mut Report) -> Option<SocketAddr> {
+pub(super) fn advertised_address(node: &Node, report: &mut Report) -> Option<SocketAddr> {
     let address = form::listen_address(node, report)?;
     let label = match address {
         _ if address.port() == 0 => "port 0 means any port",
@@ -143,7 +143,7 @@ pub(super) fn reachable(node: &Node, report: &mut Report) -> Option<SocketAddr> 
     error(codes::MALFORMED, node.span, format!("others cannot connect to `{address}`"))
         .label(label)
         .help("for example `10.0.0.9:7946`")
-        .refuse(report)
+        .fail(report)
 }
 
 /// Reads a seed: `ip:port`, `host:port` or `dns+srv:_service._proto.name`.
@@ -152,8 +152,8 @@ fn seed(node: &Node, report: &mut Report) -> Option<Seed> {
     let text = scalar.text.as_str();
     let parsed = match (text.parse::<SocketAddr>(), text.strip_prefix(SRV)) {
         (Ok(address), _) => {
-            let can_be = address.port() != 0 && !address.ip().is_unspecified();
-            can_be.then_some(Seed::Address(address))
+            let is_routable = address.port() != 0 && !address.ip().is_unspecified();
+            is_routable.then_some(Seed::Address(address))
         }
         (Err(_), Some(name)) => {
             let is_service = form::is_host(name) && name.starts_with('_') && name.contains("._");
@@ -169,7 +169,7 @@ fn seed(node: &Node, report: &mut Report) -> Option<Seed> {
         form::malformed(node, scalar, "the address of a member")
             .label("expected `ip:port`, `name:port`, or `dns+srv:` with an SRV name")
             .help("for example `10.0.0.1:7946`, `seed.internal:7946` or `dns+srv:_mesh._tcp.internal`")
-            .refuse(report)
+            .fail(report)
     })
 }
 
@@ -182,7 +182,7 @@ fn gossip_key(fields: &Fields<'_>, report: &mut Report) -> Option<GossipKey> {
             .label("required to encrypt gossip")
             .help(HELP)
             .of_mapping()
-            .refuse(report);
+            .fail(report);
     };
     // Reads the text, because YAML may read the digits as a number.
     let key = node.scalar().and_then(|scalar| GossipKey::parse(&scalar.text).ok());
@@ -190,18 +190,22 @@ fn gossip_key(fields: &Fields<'_>, report: &mut Report) -> Option<GossipKey> {
         error(codes::MALFORMED, node.span, "`gossip_key` is invalid")
             .label("expected 64 hexadecimal digits")
             .help(HELP)
-            .refuse(report)
+            .fail(report)
     })
 }
 
 /// Reads a directory; `none` means that nothing is stored, like a missing key, but without the warning.
 fn data_dir(fields: &Fields<'_>, report: &mut Report) -> Option<PathBuf> {
     let Some(node) = fields.get("data_dir") else {
-        warning(codes::FORGETFUL, fields.span, "`mesh` has no `data_dir`: each start joins as a new member")
-            .label("the identity and the keyring are lost at each restart")
-            .help("add `data_dir: /var/lib/outrigger/mesh`, or `data_dir: none` if this is intended")
-            .of_mapping()
-            .add_to(report);
+        warning(
+            codes::NO_DATA_DIR,
+            fields.span,
+            "`mesh` has no `data_dir`: each start joins as a new member",
+        )
+        .label("the identity and the keyring are lost at each restart")
+        .help("add `data_dir: /var/lib/outrigger/mesh`, or `data_dir: none` if this is intended")
+        .of_mapping()
+        .add_to(report);
         return None;
     };
     directory(node, report)

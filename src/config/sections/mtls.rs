@@ -8,17 +8,17 @@ use crate::{
     config::{
         codec::{ADDRESS, Codec, Count, FILE, List, OptionalList, PORT, Plain, WAIT, Words, at_least, text},
         codes, defaults,
-        fields::{AllowMissing, Fields, each, list, named},
+        fields::{AllowMissing, Fields, each, list, named_entries},
         form,
         keys::keys,
         report::{Finding, Report, error, warning},
-        show::{json_list, json_mapping, present, put},
+        show::{json_list, json_mapping, put, without_nulls},
         span::Span,
         tree::{Entry, Node},
         value,
     },
     identity::{
-        AuthorityPlace, Builtin, IdentityFiles, IdentityParams, IdentitySource, TlsVersion, ca::NodeName,
+        Builtin, HostedAuthority, IdentityFiles, IdentityParams, IdentitySource, TlsVersion, ca::NodeName,
     },
     proxy::{MtlsMode, MtlsParams},
     types::{ServicePath, TrustDomain},
@@ -43,7 +43,7 @@ pub(in crate::config) struct Mtls {
     pub(in crate::config) listener: MtlsParams,
     pub(in crate::config) domain: TrustDomain,
     /// Other trusted trust domains, with the files of their roots.
-    others: Vec<(TrustDomain, PathBuf)>,
+    federated: Vec<(TrustDomain, PathBuf)>,
     source: Option<(TlsVersion, IdentitySource)>,
 }
 
@@ -57,7 +57,7 @@ impl Mtls {
     /// are trusted.
     pub(in crate::config) fn trusts(&self, domain: &str) -> bool {
         domain == self.domain.as_str()
-            || self.others.iter().any(|(other, _)| other.as_str() == domain)
+            || self.federated.iter().any(|(other, _)| other.as_str() == domain)
             || self.source.as_ref().is_none_or(|(_, source)| matches!(source, IdentitySource::Agent(_)))
     }
 
@@ -66,7 +66,7 @@ impl Mtls {
         let (version, source) = self.source.clone()?;
         let domain = self.domain.clone();
         let own = domain.service(service).ok()?;
-        Some(IdentityParams { own, domain, version, source, others: self.others.clone() })
+        Some(IdentityParams { own, domain, version, source, federated: self.federated.clone() })
     }
 }
 
@@ -90,7 +90,7 @@ pub(in crate::config) fn read(root: &Fields<'_>, report: &mut Report) -> Mtls {
     let mut mtls = Mtls {
         listener: MtlsParams { mode: MtlsMode::Strict, ..defaults::MTLS },
         domain: TrustDomain::default(),
-        others: Vec::new(),
+        federated: Vec::new(),
         source: None,
     };
     let Some(node) = root.get("mtls") else {
@@ -103,13 +103,14 @@ pub(in crate::config) fn read(root: &Fields<'_>, report: &mut Report) -> Mtls {
         form::parsed(node, "is not a valid trust domain", "for example `mesh.local`", report)
     });
     let paths = fields.value("service_paths", &SERVICE_PATHS, Vec::new(), report);
-    mtls.others =
-        fields.or("federates_with", Vec::new(), report, |node, report| others(node, &mtls.domain, report));
+    mtls.federated = fields.or("federates_with", Vec::new(), report, |node, report| {
+        federated_domains(node, &mtls.domain, report)
+    });
     let version = fields.value("min_version", &Words(&VERSIONS), TlsVersion::V13, report);
     let source = fields.get("ca").and_then(|node| ca(node, report));
     match mtls.listener.mode {
         MtlsMode::Disabled => {
-            fields.ignore("ca", "with `mode: disabled`", "no certificates are used", report);
+            fields.warn_ignored("ca", "with `mode: disabled`", "no certificates are used", report);
             return mtls;
         }
         MtlsMode::Permissive => {
@@ -123,13 +124,13 @@ pub(in crate::config) fn read(root: &Fields<'_>, report: &mut Report) -> Mtls {
     if fields.get("ca").is_none() {
         no_certificates(node.span, "`ca` is missing in `mtls`").of_mapping().add_to(report);
     }
-    let why = "with this `ca.mode`";
+    let reason = "with this `ca.mode`";
     match &source {
         Some(IdentitySource::Builtin(_)) => {
-            fields.refuse("service_paths", why, "the built-in CA defines the paths", report);
+            fields.reject_key("service_paths", reason, "the built-in CA defines the paths", report);
         }
         Some(IdentitySource::Agent(_)) => {
-            fields.refuse("federates_with", why, "the agent provides the trusted domains", report);
+            fields.reject_key("federates_with", reason, "the agent provides the trusted domains", report);
         }
         Some(IdentitySource::Files(_)) | None => {}
     }
@@ -148,9 +149,9 @@ const SERVICE_PATHS: OptionalList<ServicePath> = OptionalList(
 
 /// Formats the section as in the file.
 pub(in crate::config) fn show(listener: &MtlsParams, identity: Option<&IdentityParams>) -> Value {
-    let mut fields = MTLS.shown(listener);
+    let mut fields = MTLS.to_map(listener);
     // The identity of the sidecar follows from the name of the service.
-    if let Some(IdentityParams { domain, own: _, version, source, others }) = identity {
+    if let Some(IdentityParams { domain, own: _, version, source, federated: others }) = identity {
         put(&mut fields, "trust_domain", domain.as_str());
         put(&mut fields, "service_paths", SERVICE_PATHS.show(&domain.paths().to_vec()));
         put(
@@ -166,7 +167,7 @@ pub(in crate::config) fn show(listener: &MtlsParams, identity: Option<&IdentityP
 
 fn show_source(source: &IdentitySource) -> Value {
     match source {
-        IdentitySource::Files(IdentityFiles { cert, key, ca, crl }) => present(json!({
+        IdentitySource::Files(IdentityFiles { cert, key, ca, crl }) => without_nulls(json!({
             "mode": "files",
             "cert_file": cert,
             "key_file": key,
@@ -174,10 +175,14 @@ fn show_source(source: &IdentitySource) -> Value {
             "crl_file": crl,
         })),
         IdentitySource::Builtin(builtin) => {
-            let mut fields = CA.shown(builtin);
+            let mut fields = CA.to_map(builtin);
             put(&mut fields, "mode", "builtin");
             put(&mut fields, "servers", json_list(builtin.servers.iter().map(ToString::to_string)));
-            put(&mut fields, "authority", builtin.authority.as_ref().map(|place| AUTHORITY.show(place)));
+            put(
+                &mut fields,
+                "authority",
+                builtin.authority.as_ref().map(|authority| AUTHORITY.show(authority)),
+            );
             Value::Object(fields)
         }
         IdentitySource::Agent(address) => json!({ "mode": "spiffe", "socket": address.to_string() }),
@@ -185,22 +190,26 @@ fn show_source(source: &IdentitySource) -> Value {
 }
 
 /// Reads trust domains with the files of their roots.
-fn others(node: &Node, own: &TrustDomain, report: &mut Report) -> Option<Vec<(TrustDomain, PathBuf)>> {
-    let entries = named(node, "trust domains to the files of their roots", report)?;
-    let other = |entry: &Entry, report: &mut Report| match entry.key.parse::<TrustDomain>() {
+fn federated_domains(
+    node: &Node,
+    own: &TrustDomain,
+    report: &mut Report,
+) -> Option<Vec<(TrustDomain, PathBuf)>> {
+    let entries = named_entries(node, "trust domains to the files of their roots", report)?;
+    let read_entry = |entry: &Entry, report: &mut Report| match entry.key.parse::<TrustDomain>() {
         Ok(domain) if domain.as_str() == own.as_str() => {
             error(codes::CHOICE, entry.key_span, format!("`{domain}` is the trust domain of this mesh"))
                 .label("its roots are set in `ca`")
-                .refuse(report)
+                .fail(report)
         }
         Ok(domain) => Some((domain, form::file_path(&entry.value, report)?)),
         Err(reason) => {
             error(codes::MALFORMED, entry.key_span, format!("{:?} is not a valid trust domain", entry.key))
                 .label(format!("{reason}"))
-                .refuse(report)
+                .fail(report)
         }
     };
-    Some(entries.iter().filter_map(|entry| other(entry, report)).collect())
+    Some(entries.iter().filter_map(|entry| read_entry(entry, report)).collect())
 }
 
 fn no_certificates(span: Span, message: &str) -> Finding {
@@ -225,7 +234,7 @@ keys! {
         "token_file" => token_file: PATH; aliases ["join_token", "token"],
         "dir" => dir: PATH; aliases ["directory"],
         "leaf_ttl" => leaf_ttl: at_least(Duration::from_secs(60)); aliases ["ttl"],
-        "node" => node: text(instance),
+        "node" => node: text(node_name),
         "socket"; aliases ["workload_api", "endpoint"],
     }
     rest { authority: _, servers: _ }
@@ -259,7 +268,7 @@ fn agent(fields: &Fields<'_>, report: &mut Report) -> Option<IdentitySource> {
 }
 
 fn builtin(fields: &Fields<'_>, report: &mut Report) -> Option<IdentitySource> {
-    let (holder, _) = fields.one_of(&["authority", "servers"], AllowMissing::No, report)?;
+    let (key, _) = fields.one_of(&["authority", "servers"], AllowMissing::No, report)?;
     let mut builtin = Builtin {
         dir: defaults::IDENTITY_DIR.into(),
         authority: None,
@@ -271,9 +280,9 @@ fn builtin(fields: &Fields<'_>, report: &mut Report) -> Option<IdentitySource> {
     CA.fill(&mut builtin, fields, report);
     let authority = fields.optional("authority", report, authority);
     let servers = fields.optional("servers", report, servers);
-    if holder == "authority" {
+    if key == "authority" {
         let label = "the sidecar that runs the CA needs no token";
-        fields.ignore("token_file", "with `authority`", label, report);
+        fields.warn_ignored("token_file", "with `authority`", label, report);
         builtin.token_file = None;
         builtin.authority = Some(authority?);
     } else {
@@ -287,43 +296,43 @@ fn servers(node: &Node, report: &mut Report) -> Option<Vec<SocketAddr>> {
         return error(codes::MISSING_KEY, node.span, "`servers` is empty")
             .label("needs at least one address")
             .help("for example `servers: [\"10.0.0.1:15012\"]`")
-            .refuse(report);
+            .fail(report);
     }
     each(node, "addresses", report, form::listen_address)
 }
 
-fn instance(node: &Node, report: &mut Report) -> Option<NodeName> {
+fn node_name(node: &Node, report: &mut Report) -> Option<NodeName> {
     match value::text(node, report)?.parse() {
         Ok(name) => Some(name),
         Err(reason) => error(codes::MALFORMED, node.span, "invalid instance name")
             .label(format!("{reason}"))
-            .refuse(report),
+            .fail(report),
     }
 }
 
 keys! {
-    static AUTHORITY: AuthorityPlace = "authority", "dir: /var/lib/outrigger/ca" {
+    static AUTHORITY: HostedAuthority = "authority", "dir: /var/lib/outrigger/ca" {
         "dir" => dir: PATH; aliases ["directory"],
         "key_file" => key_file: PATH; aliases ["key"],
         "address" => address: ADDRESS; aliases ["listen", "port"],
     }
-    check |place, fields, _| {
+    check |authority, fields, _| {
         if fields.get("key_file").is_none() {
             // Next to the directory, where `outrigger ca init` creates it.
-            let mut beside = place.dir.components().as_path().as_os_str().to_owned();
-            beside.push(".key");
-            place.key_file = beside.into();
+            let mut key_file = authority.dir.components().as_path().as_os_str().to_owned();
+            key_file.push(".key");
+            authority.key_file = key_file.into();
         }
     };
 }
 
-fn authority(node: &Node, report: &mut Report) -> Option<AuthorityPlace> {
-    let usual = AuthorityPlace {
+fn authority(node: &Node, report: &mut Report) -> Option<HostedAuthority> {
+    let default = HostedAuthority {
         dir: defaults::AUTHORITY_DIR.into(),
         key_file: PathBuf::new(),
         address: defaults::AUTHORITY,
     };
-    AUTHORITY.read(node, &usual, report)
+    AUTHORITY.read(node, &default, report)
 }
 
 /// A path, such as that of a directory.
@@ -334,7 +343,7 @@ fn path(node: &Node, report: &mut Report) -> Option<PathBuf> {
     if text.is_empty() || text.contains('\0') {
         return error(codes::MALFORMED, node.span, "a path cannot be empty")
             .label("expected a path")
-            .refuse(report);
+            .fail(report);
     }
     Some(PathBuf::from(text))
 }

@@ -16,10 +16,10 @@ use crate::{
 };
 
 /// Prefixes of OTLP variables. Those for traces take precedence.
-const FOR_SPANS: &str = "OTEL_EXPORTER_OTLP_TRACES_";
-const FOR_ALL: &str = "OTEL_EXPORTER_OTLP_";
+const TRACES_PREFIX: &str = "OTEL_EXPORTER_OTLP_TRACES_";
+const COMMON_PREFIX: &str = "OTEL_EXPORTER_OTLP_";
 /// Maximum number of queued spans, regardless of the variable: each uses up to four kilobytes.
-const MOST_WAITING: usize = 65_536;
+const MAX_QUEUE_SIZE: usize = 65_536;
 
 /// Access to the variables, and the position for warnings.
 pub(super) struct Variables<'e> {
@@ -48,57 +48,57 @@ impl<'e> Variables<'e> {
     }
 
     /// Returns the name and value of `OTEL_EXPORTER_OTLP_TRACES_X`, or else of `OTEL_EXPORTER_OTLP_X`.
-    fn of_exporter(&self, what: &str) -> Option<(String, String)> {
-        [FOR_SPANS, FOR_ALL].into_iter().find_map(|prefix| {
-            let name = format!("{prefix}{what}");
+    fn exporter_variable(&self, suffix: &str) -> Option<(String, String)> {
+        [TRACES_PREFIX, COMMON_PREFIX].into_iter().find_map(|prefix| {
+            let name = format!("{prefix}{suffix}");
             self.get(&name).map(|value| (name, value))
         })
     }
 
-    fn ignored<T>(&self, name: &str, expected: &str, report: &mut Report) -> Option<T> {
+    fn warn_invalid<T>(&self, name: &str, expected: &str, report: &mut Report) -> Option<T> {
         let message = format!("ignoring the environment variable `{name}`: it is not {expected}");
         warning(codes::MALFORMED, self.span, message)
             .label("combined with this section")
             .of_mapping()
-            .refuse(report)
+            .fail(report)
     }
 
     /// Returns the address of the collector; `None` if it is not set, or if export is disabled.
     pub(super) fn endpoint(&mut self, report: &mut Report) -> Option<CollectorUrl> {
         let is_off = self.get("OTEL_SDK_DISABLED").is_some_and(|text| text.eq_ignore_ascii_case("true"))
             || self.get("OTEL_TRACES_EXPORTER").is_some_and(|text| text == "none");
-        let (name, text) = self.of_exporter("ENDPOINT").filter(|_| !is_off)?;
+        let (name, text) = self.exporter_variable("ENDPOINT").filter(|_| !is_off)?;
         let Some(mut url) = CollectorUrl::parse(&text) else {
-            return self.ignored(&name, "an address such as `http://HOST:PORT`", report);
+            return self.warn_invalid(&name, "an address such as `http://HOST:PORT`", report);
         };
         // The endpoint for all signals is a base URL.
-        if !name.starts_with(FOR_SPANS) && !url.path.is_empty() {
+        if !name.starts_with(TRACES_PREFIX) && !url.path.is_empty() {
             url.path = format!("{}/v1/traces", url.path).into();
         }
         Some(url)
     }
 
     pub(super) fn protocol(&self, report: &mut Report) -> Option<OtlpProtocol> {
-        let (name, text) = self.of_exporter("PROTOCOL")?;
+        let (name, text) = self.exporter_variable("PROTOCOL")?;
         let known = PROTOCOLS.iter().find(|(word, _)| *word == text).map(|(_, protocol)| *protocol);
-        known.or_else(|| self.ignored(&name, "`grpc` or `http/protobuf`", report))
+        known.or_else(|| self.warn_invalid(&name, "`grpc` or `http/protobuf`", report))
     }
 
     /// Returns the timeout, which is set in milliseconds.
     pub(super) fn timeout(&self, report: &mut Report) -> Option<Duration> {
-        let (name, text) = self.of_exporter("TIMEOUT")?;
+        let (name, text) = self.exporter_variable("TIMEOUT")?;
         let limit = text.parse().ok().filter(|millis| *millis > 0).map(Duration::from_millis);
-        limit.or_else(|| self.ignored(&name, "a number of milliseconds", report))
+        limit.or_else(|| self.warn_invalid(&name, "a number of milliseconds", report))
     }
 
     pub(super) fn ca_file(&self) -> Option<PathBuf> {
-        self.of_exporter("CERTIFICATE").map(|(_, path)| path.into())
+        self.exporter_variable("CERTIFICATE").map(|(_, path)| path.into())
     }
 
     /// Parses headers in the format `name=value,…`, with percent-encoding.
     pub(super) fn headers(&self, report: &mut Report) -> Vec<(HeaderName, HeaderValue)> {
-        let Some((name, text)) = self.of_exporter("HEADERS") else { return Vec::new() };
-        let read = pairs(&text).and_then(|pairs| {
+        let Some((name, text)) = self.exporter_variable("HEADERS") else { return Vec::new() };
+        let parsed = pairs(&text).and_then(|pairs| {
             let header = |(name, value): (String, String)| {
                 let mut value = HeaderValue::try_from(value).ok()?;
                 value.set_sensitive(true);
@@ -106,23 +106,24 @@ impl<'e> Variables<'e> {
             };
             pairs.into_iter().map(header).collect::<Option<Vec<_>>>()
         });
-        read.or_else(|| self.ignored(&name, "a list such as `name=value,name=value`", report))
+        parsed
+            .or_else(|| self.warn_invalid(&name, "a list such as `name=value,name=value`", report))
             .unwrap_or_default()
     }
 
     /// Returns additional resource attributes of this process.
     pub(super) fn resource(&self, report: &mut Report) -> BTreeMap<String, String> {
         const ATTRIBUTES: &str = "OTEL_RESOURCE_ATTRIBUTES";
-        let mut known = BTreeMap::new();
+        let mut attributes = BTreeMap::new();
         if let Some(text) = self.get(ATTRIBUTES) {
-            let read = pairs(&text)
-                .or_else(|| self.ignored(ATTRIBUTES, "a list such as `name=value,name=value`", report));
-            known.extend(read.unwrap_or_default());
+            let parsed = pairs(&text)
+                .or_else(|| self.warn_invalid(ATTRIBUTES, "a list such as `name=value,name=value`", report));
+            attributes.extend(parsed.unwrap_or_default());
         }
         if let Some(name) = self.get("OTEL_SERVICE_NAME") {
-            known.insert("service.name".to_owned(), name);
+            attributes.insert("service.name".to_owned(), name);
         }
-        known
+        attributes
     }
 
     pub(super) fn sampler(&self, report: &mut Report) -> Option<Sampler> {
@@ -138,11 +139,11 @@ impl<'e> Variables<'e> {
             "traceidratio" => {
                 let share = self.get(ARGUMENT).map_or(Some(1.0), |text| {
                     let share = text.parse().ok().filter(|share| (0.0..=1.0).contains(share));
-                    share.or_else(|| self.ignored(ARGUMENT, "a number from 0 to 1", report))
+                    share.or_else(|| self.warn_invalid(ARGUMENT, "a number from 0 to 1", report))
                 });
                 share.unwrap_or(1.0)
             }
-            _ => return self.ignored("OTEL_TRACES_SAMPLER", "a supported sampler", report),
+            _ => return self.warn_invalid("OTEL_TRACES_SAMPLER", "a supported sampler", report),
         };
         Some(Sampler { share, follows_parent, is_off: name == "always_off" })
     }
@@ -155,12 +156,12 @@ fn pairs(text: &str) -> Option<Vec<(String, String)>> {
         .map(|member| {
             let (name, value) = member.split_once('=')?;
             let name = name.trim();
-            (!name.is_empty()).then(|| Some((unescaped(name)?, unescaped(value.trim())?)))?
+            (!name.is_empty()).then(|| Some((percent_decode(name)?, percent_decode(value.trim())?)))?
         })
         .collect()
 }
 
-fn unescaped(text: &str) -> Option<String> {
+fn percent_decode(text: &str) -> Option<String> {
     let mut bytes = Vec::with_capacity(text.len());
     let mut rest = text.as_bytes();
     while let [first, more @ ..] = rest {
@@ -178,21 +179,21 @@ fn unescaped(text: &str) -> Option<String> {
 
 /// Returns the batch settings of `OTEL_BSP_*`. They are only read at startup, when the queue is created.
 pub fn span_batches(environment: &dyn Environment) -> BatchParams {
-    let number = |name: &str, usual: usize, most: usize| {
+    let number = |name: &str, default: usize, max: usize| {
         let value = environment.variable(name).and_then(|text| text.trim().parse::<usize>().ok());
-        value.filter(|value| *value > 0).unwrap_or(usual).min(most)
+        value.filter(|value| *value > 0).unwrap_or(default).min(max)
     };
-    let millis = |name: &str, usual: Duration| {
+    let millis = |name: &str, default: Duration| {
         let value = environment.variable(name).and_then(|text| text.trim().parse().ok());
-        value.filter(|millis| *millis > 0).map_or(usual, Duration::from_millis)
+        value.filter(|millis| *millis > 0).map_or(default, Duration::from_millis)
     };
-    let usual = BatchParams::default();
-    let queue = number("OTEL_BSP_MAX_QUEUE_SIZE", usual.queue, MOST_WAITING);
+    let default = BatchParams::default();
+    let queue = number("OTEL_BSP_MAX_QUEUE_SIZE", default.queue, MAX_QUEUE_SIZE);
     BatchParams {
         queue,
-        size: number("OTEL_BSP_MAX_EXPORT_BATCH_SIZE", usual.size, queue),
-        delay: millis("OTEL_BSP_SCHEDULE_DELAY", usual.delay),
-        timeout: millis("OTEL_BSP_EXPORT_TIMEOUT", usual.timeout),
+        size: number("OTEL_BSP_MAX_EXPORT_BATCH_SIZE", default.size, queue),
+        delay: millis("OTEL_BSP_SCHEDULE_DELAY", default.delay),
+        timeout: millis("OTEL_BSP_EXPORT_TIMEOUT", default.timeout),
     }
 }
 

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use super::{
-    load_balancer::{BALANCER, DIVISION},
+    load_balancer::{BALANCER, ZONE_ROUTING},
     mtls::Mtls,
     resilience::{BREAKER, OUTLIERS},
     retry::{self, RETRY, RETRY_BUDGET},
@@ -32,7 +32,7 @@ pub(in crate::config) fn version(node: &Node, report: &mut Report) -> Option<u32
 
 /// Number of threads for requests.
 pub(in crate::config) const WORKERS: Optional<Count> = Optional(Count(1..=1024));
-const SHORTEST_POLL: Duration = Duration::from_millis(100);
+const MIN_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 pub(in crate::config) fn inherited(root: &Fields<'_>, mtls: &Mtls, report: &mut Report) -> Inherited {
     let mut inherited = Inherited::builtin();
@@ -46,14 +46,14 @@ keys! {
     static DEFAULTS: Inherited = "defaults", "timeout: 15s" {
         "timeout" => timeout: LIMIT; aliases ["request_timeout"],
         "connect_timeout" => connect_timeout: WAIT,
-        "idle_timeout" => idle_timeout: POOLED,
+        "idle_timeout" => idle_timeout: POOL_IDLE_TIMEOUT,
         "load_balancer" => balance: BALANCER; aliases ["lb", "balance"],
         "retry" => retry: RETRY,
         "retry_budget" => retry_budget: RETRY_BUDGET,
         "circuit_breaker" => circuit_breaker: BREAKER,
         "outlier_detection" => outlier_detection: OUTLIERS,
         "slow_start" => slow_start: DURATION,
-        "zones" => zones: DIVISION,
+        "zones" => zones: ZONE_ROUTING,
     }
     rest { tls: _ }
     check |params, fields, report| {
@@ -62,7 +62,8 @@ keys! {
 }
 
 /// `idle_timeout` of pooled connections.
-pub(in crate::config) const POOLED: Plain<Duration> = Plain { read: idle_timeout, show: DURATION.show };
+pub(in crate::config) const POOL_IDLE_TIMEOUT: Plain<Duration> =
+    Plain { read: idle_timeout, show: DURATION.show };
 
 /// Reads the idle timeout of pooled connections; warns if it is longer than that of common servers.
 fn idle_timeout(node: &Node, report: &mut Report) -> Option<Duration> {
@@ -79,7 +80,7 @@ fn idle_timeout(node: &Node, report: &mut Report) -> Option<Duration> {
 keys! {
     static RELOAD: ReloadParams = "reload", "watch: true, interval: 1s" {
         "watch" => watch: FLAG,
-        "interval" => interval: at_least(SHORTEST_POLL),
+        "interval" => interval: at_least(MIN_POLL_INTERVAL),
     }
     later ["strict"];
 }

@@ -49,7 +49,7 @@ keys! {
     }
     rest { error_rate: _, window: _, min_requests: _, probe_timeout: _ }
     check |params, fields, report| {
-        count_as_before(&mut params.errors, fields, &["consecutive_errors", "error_rate"]);
+        apply_legacy_default(&mut params.errors, fields, &["consecutive_errors", "error_rate"]);
         if params.max_open_time < params.open_time {
             error(codes::OUT_OF_RANGE, fields.span, "`max_open_time` is shorter than `open_time`")
                     .label("the first open period is `open_time`").add_to(report);
@@ -97,7 +97,7 @@ keys! {
     check |params, fields, _| {
         let comparisons = OUTLIER_DETECTION.section.known.iter().copied();
         let comparisons = comparisons.filter(|key| key.starts_with("success_") || key.starts_with("failure_"));
-        count_as_before(&mut params.errors, fields, &comparisons.collect::<Vec<_>>());
+        apply_legacy_default(&mut params.errors, fields, &comparisons.collect::<Vec<_>>());
         // As in Envoy, 0 disables a comparison.
         params.success_rate = params.success_rate.filter(|rate| rate.stdev_factor > 0);
         params.failure_percentage = params.failure_percentage.filter(|failures| failures.threshold > 0);
@@ -105,7 +105,7 @@ keys! {
 }
 
 /// Counts every 5xx if `errors` is not set but one of `thresholds` is, for compatibility with older files.
-fn count_as_before(errors: &mut CountedErrors, fields: &Fields<'_>, thresholds: &[&str]) {
+fn apply_legacy_default(errors: &mut CountedErrors, fields: &Fields<'_>, thresholds: &[&str]) {
     if fields.get("errors").is_none() && thresholds.iter().any(|key| fields.get(key).is_some()) {
         *errors = CountedErrors::ServerErrors;
     }
@@ -128,13 +128,13 @@ fn failure_percentage(params: &mut OutlierParams) -> &mut FailurePercentageParam
 struct RateOrNone;
 
 impl Codec<BreakerParams> for RateOrNone {
-    fn read(&self, node: &Node, usual: &BreakerParams, report: &mut Report) -> Option<BreakerParams> {
+    fn read(&self, node: &Node, default: &BreakerParams, report: &mut Report) -> Option<BreakerParams> {
         if is_off(node) {
-            return Some(BreakerParams { error_rate: None, ..*usual });
+            return Some(BreakerParams { error_rate: None, ..*default });
         }
-        let mut usual = *usual;
-        rate(&mut usual);
-        ERROR_RATE.read(node, &usual, report)
+        let mut default = *default;
+        rate(&mut default);
+        ERROR_RATE.read(node, &default, report)
     }
 
     fn show(&self, params: &BreakerParams) -> Value {

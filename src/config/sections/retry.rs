@@ -66,7 +66,7 @@ keys! {
     }
 }
 
-const CONDITIONS: Plain<RetryOn> = Plain { read: retry_on, show: |conditions| conditions.words().into() };
+const CONDITIONS: Plain<RetryOn> = Plain { read: retry_on, show: |conditions| conditions.names().into() };
 
 /// `true`, `false` or [`WITH_KEY`].
 const NON_IDEMPOTENT: Plain<NonIdempotent> = Plain {
@@ -99,7 +99,7 @@ fn non_idempotent(node: &Node, report: &mut Report) -> Option<NonIdempotent> {
         return Some(NonIdempotent::WithKey);
     }
     value::flag(node, report)
-        .map(|is_repeated| if is_repeated { NonIdempotent::Always } else { NonIdempotent::Never })
+        .map(|is_enabled| if is_enabled { NonIdempotent::Always } else { NonIdempotent::Never })
 }
 
 fn retry_on(node: &Node, report: &mut Report) -> Option<RetryOn> {

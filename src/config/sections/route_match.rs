@@ -20,7 +20,7 @@ use crate::{
 };
 
 /// Hop-by-hop headers, which the sidecar removes before matching.
-const OF_THE_CONNECTION: [&str; 7] = [
+const HOP_BY_HOP_HEADERS: [&str; 7] = [
     "connection",
     "http2-settings",
     "keep-alive",
@@ -49,7 +49,7 @@ keys! {
 pub(super) const MATCHER: Plain<RouteMatch> = Plain {
     read: |node, report| MATCH.read(node, &RouteMatch::default(), report),
     show: |matcher| {
-        let mut fields = MATCH.shown(matcher);
+        let mut fields = MATCH.to_map(matcher);
         put_path_pattern(&mut fields, &matcher.path);
         Value::Object(fields)
     },
@@ -98,7 +98,7 @@ fn show_condition(name: &str, value: &ValueMatch) -> Value {
 pub(super) fn path_pattern(fields: &Fields<'_>, report: &mut Report) -> Option<PathPattern> {
     let (key, node) = fields.one_of(&["path", "path_prefix", "path_regex"], AllowMissing::Yes, report)?;
     if key != "path_regex" {
-        wildcards::wildcard(node, report);
+        wildcards::warn_on_wildcard(node, report);
     }
     match key {
         "path" => form::path(node, report).map(PathPattern::Exact),
@@ -117,7 +117,7 @@ fn host_pattern(node: &Node, report: &mut Report) -> Option<HostPattern> {
         Some(_) => error(codes::MALFORMED, node.span, "not a host pattern")
             .label("`*` can only replace whole labels at the start")
             .help("for example `\"*.api.mesh\"`; remove `hosts` to match any host")
-            .refuse(report),
+            .fail(report),
     }
 }
 
@@ -136,9 +136,9 @@ pub(super) fn header(node: &Node, report: &mut Report) -> Option<HeaderMatch> {
     let fields = Fields::open(node, &VALUE_MATCH, report)?;
     let name = fields.required("name", "name: x-canary", report, form::header_name);
     let value = condition(&fields, report);
-    if let Some(name) = name.as_ref().filter(|name| OF_THE_CONNECTION.contains(&name.as_str())) {
+    if let Some(name) = name.as_ref().filter(|name| HOP_BY_HOP_HEADERS.contains(&name.as_str())) {
         let message = format!("`{name}` is a hop-by-hop header, so this condition never matches");
-        warning(codes::NEVER_HOLDS, node.span, message).label("matches no request").add_to(report);
+        warning(codes::NEVER_MATCHES, node.span, message).label("matches no request").add_to(report);
     }
     Some(HeaderMatch { name: name?, value: value? })
 }

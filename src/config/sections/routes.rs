@@ -12,11 +12,11 @@ use serde_json::{Map, Value, json};
 
 use super::{
     http_edits::HEADERS,
-    load_balancer::{HASHED, SUBSET},
+    load_balancer::{HASH_KEY, SUBSET},
     retry::{self, RETRY},
     route_match::MATCHER,
     services::{self, Service},
-    traffic::{self, FAULTS, MAX_REQUEST, ONCE, RATE_LIMITS},
+    traffic::{self, FAULTS, IDEMPOTENCY_SECTION, MAX_REQUEST, RATE_LIMITS},
 };
 use crate::{
     config::{
@@ -27,7 +27,7 @@ use crate::{
         form,
         keys::{all, keys},
         report::{Finding, Report, Severity, error, warning},
-        show::{header_text, present, put},
+        show::{header_text, put, without_nulls},
         span::Span,
         suggest::{closest, is_another_version},
         tree::Node,
@@ -66,14 +66,14 @@ struct Reference {
     span: Span,
     secret: bool,
     /// Whether the route only matches CONNECT.
-    connects: bool,
+    is_connect: bool,
 }
 
 impl Reference {
     fn read(node: &Node, report: &mut Report) -> Option<Self> {
         let service = form::service_name(node, report)?;
         let subset = Tags::default();
-        Some(Self { service, subset, span: node.span, secret: node.secret(), connects: false })
+        Some(Self { service, subset, span: node.span, secret: node.secret(), is_connect: false })
     }
 }
 
@@ -114,11 +114,11 @@ keys! {
         "rate_limit",
         "fault" in all.traffic.fault: FAULTS,
         "mirror",
-        "sticky" in all.traffic.sticky: HASHED,
+        "sticky" in all.traffic.sticky: HASH_KEY,
         "subset",
         "max_request_size" in all.traffic.max_request_bytes: MAX_REQUEST;
             aliases ["max_request_bytes", "client_max_body_size", "max_body_size"],
-        "idempotency" in all.traffic.idempotency: ONCE,
+        "idempotency" in all.traffic.idempotency: IDEMPOTENCY_SECTION,
     }
     rest { action: _, request_headers: _, response_headers: _, traffic: _ }
     check |route, fields, report| {
@@ -149,7 +149,7 @@ fn route(
     let first = references.len();
     let action = action(&fields, &route.matcher, references, report);
     for reference in &mut references[first..] {
-        reference.connects = route.matcher.methods == [Method::CONNECT];
+        reference.is_connect = route.matcher.methods == [Method::CONNECT];
     }
     check_unused(&fields, report);
     route.traffic.mirror = fields.optional("mirror", report, traffic::mirror).and_then(|(node, percent)| {
@@ -171,7 +171,7 @@ fn route(
 
 /// Formats the route as in the file.
 pub(in crate::config) fn show(route: &RouteParams) -> Value {
-    let mut fields = ROUTE.shown(route);
+    let mut fields = ROUTE.to_map(route);
     put(&mut fields, "rate_limit", RATE_LIMITS.show(&route.traffic.limits));
     if let Some(MirrorParams { service, percent }) = &route.traffic.mirror {
         put(&mut fields, "mirror", json!({ "service": &**service, "percent": percent }));
@@ -192,13 +192,13 @@ pub(in crate::config) fn show(route: &RouteParams) -> Value {
             return Value::Object(fields);
         }
         Action::Redirect(to) => {
-            let mut redirect = REDIRECT.shown(to);
+            let mut redirect = REDIRECT.to_map(to);
             put_path(&mut redirect, to.path.as_ref());
             put(&mut fields, "redirect", redirect);
         }
         Action::Direct(DirectResponse { status, body }) => {
-            let answer = json!({ "status": status.as_u16(), "body": String::from_utf8_lossy(body) });
-            put(&mut fields, "direct_response", answer);
+            let response = json!({ "status": status.as_u16(), "body": String::from_utf8_lossy(body) });
+            put(&mut fields, "direct_response", response);
         }
     }
     // Only forwarded requests are repeated.
@@ -207,7 +207,7 @@ pub(in crate::config) fn show(route: &RouteParams) -> Value {
 }
 
 fn show_target(Target { service, subset, weight }: &Target) -> Value {
-    present(json!({ "service": &**service, "weight": weight, "subset": SUBSET.show(subset) }))
+    without_nulls(json!({ "service": &**service, "weight": weight, "subset": SUBSET.show(subset) }))
 }
 
 fn put_path(fields: &mut Map<String, Value>, path: Option<&PathRewrite>) {
@@ -223,11 +223,11 @@ fn check_unused(fields: &Fields<'_>, report: &mut Report) {
     let (service, split) = (fields.get("service"), fields.get("split"));
     if service.is_none() && split.is_none() {
         for key in ["mirror", "sticky", "subset"] {
-            fields.refuse(key, "here", "the route does not forward to a service", report);
+            fields.reject_key(key, "here", "the route does not forward to a service", report);
         }
     }
     if service.is_some() {
-        fields.refuse("sticky", "with `service`", "only for `split`", report);
+        fields.reject_key("sticky", "with `service`", "only for `split`", report);
     }
     if let (Some(node), Some(_)) = (fields.get("subset"), split) {
         error(codes::CHOICE, node.span, "`subset` has no effect with `split`")
@@ -245,8 +245,8 @@ fn default_name(action: &Action, number: usize) -> Arc<str> {
         Action::Direct(_) => "direct",
     };
     let suffix = format!("-{number}");
-    let room = form::LONGEST_NAME - suffix.len();
-    format!("{}{suffix}", base.get(..room).unwrap_or(base)).into()
+    let max_len = form::MAX_NAME_LEN - suffix.len();
+    format!("{}{suffix}", base.get(..max_len).unwrap_or(base)).into()
 }
 
 fn action(
@@ -260,8 +260,8 @@ fn action(
         fields.one_of(&["service", "split", "redirect", "direct_response"], AllowMissing::No, report)?;
     let rewrite = fields.get("rewrite");
     if !matches!(key, "service" | "split") {
-        let why = format!("with `{key}`");
-        fields.refuse("rewrite", &why, "the route does not forward to a service", report);
+        let reason = format!("with `{key}`");
+        fields.reject_key("rewrite", &reason, "the route does not forward to a service", report);
     }
     match key {
         "service" => {
@@ -300,7 +300,7 @@ fn split(node: &Node, references: &mut Vec<Reference>, report: &mut Report) -> O
         return error(codes::NO_WEIGHT, node.span, "no service of the split would receive requests")
             .label("all weights are 0")
             .help("give at least one service a weight above 0")
-            .refuse(report);
+            .fail(report);
     }
     Some(targets)
 }
@@ -348,7 +348,7 @@ fn path_rewrite(fields: &Fields<'_>, has_prefix: bool, report: &mut Report) -> O
     error(codes::PREFIX_REWRITE, node.span, "no prefix to replace")
         .label("the route has no `match.path_prefix`")
         .help("match by `path_prefix`, or replace the whole path with `path`")
-        .refuse(report)
+        .fail(report)
 }
 
 keys! {
@@ -380,7 +380,7 @@ fn redirect(node: &Node, has_prefix: bool, report: &mut Report) -> Option<Redire
     if target.iter().all(|key| fields.get(key).is_none()) {
         return error(codes::CHOICE, node.span, "the redirect points to the original URL")
             .label(format!("needs one of {}", target.join(", ")))
-            .refuse(report);
+            .fail(report);
     }
     Some(redirect)
 }
@@ -401,28 +401,28 @@ fn direct(node: &Node, report: &mut Report) -> Option<DirectResponse> {
     if body.len() > MAX_BODY {
         return error(codes::OUT_OF_RANGE, node.span, "the body is larger than 64KiB")
             .label("too large")
-            .refuse(report);
+            .fail(report);
     }
     Some(DirectResponse { status: status?, body: Bytes::copy_from_slice(body.as_bytes()) })
 }
 
-fn status(node: &Node, allowed: fn(u16) -> bool, choice: &str, report: &mut Report) -> Option<StatusCode> {
+fn status(node: &Node, allowed: fn(u16) -> bool, expected: &str, report: &mut Report) -> Option<StatusCode> {
     let number = value::number(node, 100..=999, report)?;
     StatusCode::from_u16(number).ok().filter(|_| allowed(number)).or_else(|| {
         error(codes::BAD_STATUS, node.span, format!("{number} is not allowed here"))
-            .label(format!("expected {choice}"))
-            .refuse(report)
+            .label(format!("expected {expected}"))
+            .fail(report)
     })
 }
 
 impl Routes {
     /// Returns all references to services.
-    pub(in crate::config) fn named(&self) -> impl Iterator<Item = services::Named> {
+    pub(in crate::config) fn service_refs(&self) -> impl Iterator<Item = services::ServiceRef> {
         // Routes that only match CONNECT forward to TCP services.
-        self.references.iter().map(|Reference { service, span, connects, .. }| services::Named {
+        self.references.iter().map(|Reference { service, span, is_connect, .. }| services::ServiceRef {
             service: Arc::clone(service),
             span: *span,
-            is_tcp: *connects,
+            is_tcp: *is_connect,
         })
     }
 
@@ -437,20 +437,22 @@ impl Routes {
     }
 
     /// Warns about services that are discovered in the mesh, but whose name looks like a misspelling of a service in
-    /// the file. `described` has the services in the file with their positions.
-    pub(in crate::config) fn check_spelling(&self, described: &HashMap<Arc<str>, Span>, report: &mut Report) {
-        let looked_for =
-            self.references.iter().filter(|one| !one.secret && !described.contains_key(&one.service));
-        for Reference { service, span, .. } in looked_for {
-            let others = described.keys().map(|name| &**name).take(MOST_COMPARED);
-            let near = closest(service, others.filter(|name| !is_another_version(service, name)), &[]);
-            let Some((near, place)) = near.and_then(|near| Some((near, described.get(near)?))) else {
+    /// the file. `defined` has the services in the file with their positions.
+    pub(in crate::config) fn check_spelling(&self, defined: &HashMap<Arc<str>, Span>, report: &mut Report) {
+        let discovered =
+            self.references.iter().filter(|one| !one.secret && !defined.contains_key(&one.service));
+        for Reference { service, span, .. } in discovered {
+            let others = defined.keys().map(|name| &**name).take(MAX_COMPARED);
+            let similar = closest(service, others.filter(|name| !is_another_version(service, name)), &[]);
+            let Some((similar, defined_at)) =
+                similar.and_then(|similar| Some((similar, defined.get(similar)?)))
+            else {
                 continue;
             };
-            let message = format!("`{service}` is discovered in the mesh; did you mean `{near}`?");
-            warning(codes::ABSENT, *span, message)
+            let message = format!("`{service}` is discovered in the mesh; did you mean `{similar}`?");
+            warning(codes::NOT_IN_MESH, *span, message)
                 .label("not defined under `services`")
-                .also(*place, "a service with a similar name is defined here")
+                .related(*defined_at, "a service with a similar name is defined here")
                 .help(format!("if the name is correct, add it there: `{service}: {{}}`"))
                 .add_to(report);
         }
@@ -461,7 +463,7 @@ impl Routes {
         let is_tcp = |service: &&Service| service.params.protocol == Protocol::Tcp;
         let tcp: HashSet<&str> =
             services.iter().filter(is_tcp).map(|service| &*service.params.name).collect();
-        for Reference { service, span, .. } in self.references.iter().filter(|one| !one.connects) {
+        for Reference { service, span, .. } in self.references.iter().filter(|one| !one.is_connect) {
             if tcp.contains(&**service) {
                 error(codes::NOT_TCP, *span, format!("`{service}` is a TCP service"))
                     .label("requests cannot be routed to it")
@@ -480,16 +482,16 @@ impl Routes {
             self.references.iter().filter(|one| !one.subset.is_empty())
         {
             let Some(found) = services.iter().find(|found| found.params.name == *service) else { continue };
-            let (members, help) = match &found.params.source {
+            let (has_match, help) = match &found.params.source {
                 EndpointSource::Static(endpoints) => (
-                    endpoints.iter().any(|endpoint| endpoint.tags.contain(subset)),
+                    endpoints.iter().any(|endpoint| endpoint.tags.contains_all(subset)),
                     "add tags to the endpoints: `{ address: 10.0.0.1:80, tags: { version: v2 } }`",
                 ),
                 EndpointSource::Dns { .. } => (false, "endpoints discovered with DNS have no tags"),
                 // The tags of members are only known at run time.
                 EndpointSource::Mesh => continue,
             };
-            if !members {
+            if !has_match {
                 warning(codes::EMPTY_SUBSET, *span, format!("no endpoint of `{service}` matches the subset"))
                     .label("no endpoint has these tags")
                     .help(help)
@@ -502,14 +504,14 @@ impl Routes {
 impl Reference {
     /// Returns the finding for a reference to an unknown service.
     fn unknown(&self, names: &[&str], defined: &HashMap<Arc<str>, Span>) -> Finding {
-        let Self { service, subset: _, span, secret, connects: _ } = self;
+        let Self { service, subset: _, span, secret, is_connect: _ } = self;
         let label = if *secret { "no such service".to_owned() } else { format!("no `services.{service}`") };
         let finding = error(codes::UNKNOWN_SERVICE, *span, "the route sends requests to an unknown service")
             .label(label);
-        let similar = closest(service, names.iter().copied().take(MOST_COMPARED), &[]);
+        let similar = closest(service, names.iter().copied().take(MAX_COMPARED), &[]);
         match similar.and_then(|name| defined.get(name)) {
-            Some(place) => {
-                finding.also(*place, "a service with a similar name is defined here").suggest(similar)
+            Some(defined_at) => {
+                finding.related(*defined_at, "a service with a similar name is defined here").suggest(similar)
             }
             None if names.is_empty() => finding.note("no services are defined"),
             None => finding.note(format!("services: {}", shorten(names))),
@@ -518,7 +520,7 @@ impl Reference {
 }
 
 /// Maximum number of names to compare for suggestions; more would slow down reloads of large files.
-const MOST_COMPARED: usize = 1000;
+const MAX_COMPARED: usize = 1000;
 
 /// Formats up to ten names.
 fn shorten(names: &[&str]) -> String {

@@ -10,11 +10,11 @@ use serde_json::Value;
 
 use super::{
     health_check::{CHECKS, LOCAL_CHECKS},
-    load_balancer::{AFFINITY, BALANCER, DIVISION, FALLBACKS, TAGS},
-    process::POOLED,
+    load_balancer::{AFFINITY, BALANCER, FALLBACKS, TAGS, ZONE_ROUTING},
+    process::POOL_IDLE_TIMEOUT,
     resilience::{BREAKER, OUTLIERS},
     retry::RETRY_BUDGET,
-    traffic::{CONCURRENCY, MAX_REQUEST, ONCE, RATE_LIMITS},
+    traffic::{CONCURRENCY, IDEMPOTENCY_SECTION, MAX_REQUEST, RATE_LIMITS},
     upstream_tls::{self, UPSTREAM},
 };
 use crate::{
@@ -22,7 +22,7 @@ use crate::{
         codec::{Codec, Count, DURATION, LIMIT, OrZero, Plain, WAIT, Words, text},
         codes, defaults,
         defaults::Inherited,
-        fields::{AllowMissing, Fields, list, named},
+        fields::{AllowMissing, Fields, list, named_entries},
         form,
         keys::{all, keys},
         report::{Report, error},
@@ -50,12 +50,12 @@ const PROTOCOLS: [(&str, Protocol); 4] = [
     ("tcp", Protocol::Tcp),
 ];
 
-const SENT_HEADERS: [(&str, Option<ProxyVersion>); 3] =
+const PROXY_VERSIONS: [(&str, Option<ProxyVersion>); 3] =
     [("none", None), ("v1", Some(ProxyVersion::V1)), ("v2", Some(ProxyVersion::V2))];
 
-const SENT_HEADER: Plain<Option<ProxyVersion>> = Plain {
-    read: |node, report| value::word(node, &SENT_HEADERS, &[], report),
-    show: |version| version.map_or(Value::Null, |_| value::word_for(version, &SENT_HEADERS).into()),
+const PROXY_VERSION: Plain<Option<ProxyVersion>> = Plain {
+    read: |node, report| value::word(node, &PROXY_VERSIONS, &[], report),
+    show: |version| version.map_or(Value::Null, |_| value::word_for(version, &PROXY_VERSIONS).into()),
 };
 
 /// A service with the positions that later checks report.
@@ -68,7 +68,7 @@ pub(in crate::config) struct Service {
 /// All valid services, and the names of all services.
 #[derive(Debug, Default)]
 pub(in crate::config) struct Services {
-    pub(in crate::config) read: Vec<Service>,
+    pub(in crate::config) valid: Vec<Service>,
     /// Includes invalid services, so that routes to them are not reported as well.
     pub(in crate::config) names: HashMap<Arc<str>, Span>,
 }
@@ -84,7 +84,7 @@ pub(in crate::config) enum Discovery {
 
 /// Reference to a service that may be discovered in the mesh.
 #[derive(Clone, Debug)]
-pub(in crate::config) struct Named {
+pub(in crate::config) struct ServiceRef {
     pub(in crate::config) service: Arc<str>,
     pub(in crate::config) span: Span,
     /// Whether the reference forwards a byte stream.
@@ -98,16 +98,17 @@ pub(in crate::config) fn read(
     report: &mut Report,
 ) -> Services {
     let mut services = Services::default();
-    let entries =
-        root.optional("services", report, |node, report| named(node, "service names to services", report));
+    let entries = root.optional("services", report, |node, report| {
+        named_entries(node, "service names to services", report)
+    });
     for entry in entries.unwrap_or_default() {
         services.names.entry(entry.key.as_str().into()).or_insert(entry.key_span);
         if !form::is_name(&entry.key, "") {
             form::bad_name(entry.key_span, "service", "").add_to(report);
         }
         if let Some(fields) = Fields::open(&entry.value, CLUSTER.section, report) {
-            let service = described(&entry.key, &fields, Protocol::Auto, inherited, discovery, report);
-            services.read.extend(service);
+            let service = read_service(&entry.key, &fields, Protocol::Auto, inherited, discovery, report);
+            services.valid.extend(service);
         }
     }
     services
@@ -119,50 +120,57 @@ impl Services {
         &self,
         service: &Arc<str>,
         span: Span,
-        unknown: &str,
+        message: &str,
         report: &mut Report,
     ) -> Option<Protocol> {
         if !self.names.contains_key(service) {
             let mut names: Vec<&str> = self.names.keys().map(|name| &**name).collect();
             names.sort_unstable();
-            return error(codes::UNKNOWN_SERVICE, span, unknown)
+            return error(codes::UNKNOWN_SERVICE, span, message)
                 .label(format!("no `services.{service}`"))
                 .suggest(closest(service, names, &[]))
-                .refuse(report);
+                .fail(report);
         }
-        self.read.iter().find(|found| found.params.name == *service).map(|found| found.params.protocol)
+        self.valid.iter().find(|found| found.params.name == *service).map(|found| found.params.protocol)
     }
 
-    /// Adds each service of `named` that is not in the file, with default settings. Services that only receive byte
+    /// Adds each service of `references` that is not in the file, with default settings. Services that only receive byte
     /// streams get `protocol: tcp`.
     pub(in crate::config) fn discover(
         &mut self,
-        named: impl Iterator<Item = Named>,
+        references: impl Iterator<Item = ServiceRef>,
         inherited: &Inherited,
         report: &mut Report,
     ) {
-        let (mut unsaid, mut places) = (Vec::<Named>::new(), HashMap::new());
-        for one in named.filter(|one| !self.names.contains_key(&one.service)) {
-            let place = *places.entry(Arc::clone(&one.service)).or_insert(unsaid.len());
-            match unsaid.get_mut(place) {
-                Some(known) => known.is_tcp &= one.is_tcp,
-                None => unsaid.push(one),
+        let (mut undefined, mut indices) = (Vec::<ServiceRef>::new(), HashMap::new());
+        for reference in references.filter(|reference| !self.names.contains_key(&reference.service)) {
+            let index = *indices.entry(Arc::clone(&reference.service)).or_insert(undefined.len());
+            match undefined.get_mut(index) {
+                Some(known) => known.is_tcp &= reference.is_tcp,
+                None => undefined.push(reference),
             }
         }
-        for Named { service, span, is_tcp } in unsaid {
-            let usual = if is_tcp { Protocol::Tcp } else { Protocol::Auto };
+        for ServiceRef { service, span, is_tcp } in undefined {
+            let default_protocol = if is_tcp { Protocol::Tcp } else { Protocol::Auto };
             let fields = Fields::empty(CLUSTER.section, span);
-            self.read.extend(described(&service, &fields, usual, inherited, Discovery::Mesh, report));
+            self.valid.extend(read_service(
+                &service,
+                &fields,
+                default_protocol,
+                inherited,
+                Discovery::Mesh,
+                report,
+            ));
             self.names.insert(service, span);
         }
     }
 }
 
 /// Reads the service `name` from `fields`.
-fn described(
+fn read_service(
     name: &str,
     fields: &Fields<'_>,
-    usual: Protocol,
+    default_protocol: Protocol,
     inherited: &Inherited,
     discovery: Discovery,
     report: &mut Report,
@@ -172,7 +180,7 @@ fn described(
         name: name.into(),
         // Replaced at the end, where an invalid source ends this function.
         source: EndpointSource::Mesh,
-        protocol: usual,
+        protocol: default_protocol,
         tls: inherited.tls.clone(),
         send_proxy: None,
         balance: inherited.balance.clone(),
@@ -198,7 +206,7 @@ fn described(
             .help("it is configured in `mtls`")
             .add_to(report);
     }
-    params.tls = upstream_tls::with_name_of(&source, params.tls);
+    params.tls = upstream_tls::with_default_server_name(&source, params.tls);
     params.source = source;
     Some(Service { params, endpoints })
 }
@@ -210,10 +218,10 @@ keys! {
         "dns_refresh",
         "protocol" => protocol: Words(&PROTOCOLS),
         "tls" => tls: UPSTREAM,
-        "send_proxy_protocol" => send_proxy: SENT_HEADER,
+        "send_proxy_protocol" => send_proxy: PROXY_VERSION,
         "load_balancer" => balance: BALANCER; aliases ["lb_policy", "balance"],
         "connect_timeout" => connect_timeout: WAIT,
-        "idle_timeout" => idle_timeout: POOLED,
+        "idle_timeout" => idle_timeout: POOL_IDLE_TIMEOUT,
         "limits" => limits: LIMITS; aliases ["circuit_breakers"],
         "retry_budget" => retry_budget: RETRY_BUDGET,
         "health_check" => health_check: CHECKS; aliases ["health_checks"],
@@ -221,7 +229,7 @@ keys! {
         "outlier_detection" => outlier_detection: OUTLIERS,
         "slow_start" => slow_start: DURATION,
         "panic_threshold" => panic_threshold_percent: Count(0..=100); aliases ["healthy_panic_threshold"],
-        "zones" => zones: DIVISION; aliases ["locality"],
+        "zones" => zones: ZONE_ROUTING; aliases ["locality"],
         "subset_fallback" => subset_fallback: Words(&FALLBACKS),
         "session_affinity" => affinity: AFFINITY; aliases ["sticky", "stateful_session"],
     }
@@ -233,7 +241,12 @@ keys! {
 fn check_protocol(params: &mut ClusterParams, fields: &Fields<'_>, report: &mut Report) {
     if params.protocol != Protocol::Tcp {
         if params.send_proxy.is_some() {
-            fields.refuse("send_proxy_protocol", "on an HTTP service", "only for `protocol: tcp`", report);
+            fields.reject_key(
+                "send_proxy_protocol",
+                "on an HTTP service",
+                "only for `protocol: tcp`",
+                report,
+            );
         }
         return;
     }
@@ -241,12 +254,12 @@ fn check_protocol(params: &mut ClusterParams, fields: &Fields<'_>, report: &mut 
     if fields.get("load_balancer").is_none() {
         params.balance = BalanceParams::LeastRequest { full_scan: false };
     }
-    fields.refuse("session_affinity", "on a TCP service", "TCP connections have no cookies", report);
+    fields.reject_key("session_affinity", "on a TCP service", "TCP connections have no cookies", report);
 }
 
 /// Formats the service as in the file.
 pub(in crate::config) fn show(cluster: &ClusterParams) -> Value {
-    let mut fields = CLUSTER.shown(cluster);
+    let mut fields = CLUSTER.to_map(cluster);
     match &cluster.source {
         EndpointSource::Static(endpoints) => {
             put(&mut fields, "endpoints", endpoints.iter().map(show_endpoint).collect::<Value>());
@@ -267,19 +280,19 @@ fn source(
     report: &mut Report,
 ) -> Option<(EndpointSource, Vec<Span>)> {
     let min_refresh = fields.value("dns_refresh", &WAIT, defaults::DNS_REFRESH, report);
-    let may_lack = match discovery {
+    let allow_missing = match discovery {
         Discovery::None => AllowMissing::No,
         Discovery::Mesh => AllowMissing::Yes,
     };
-    let Some((key, node)) = fields.one_of(&["endpoints", "dns"], may_lack, report) else {
-        fields.refuse("dns_refresh", "without `dns`", "only for `dns`", report);
+    let Some((key, node)) = fields.one_of(&["endpoints", "dns"], allow_missing, report) else {
+        fields.reject_key("dns_refresh", "without `dns`", "only for `dns`", report);
         return (discovery == Discovery::Mesh).then(|| (EndpointSource::Mesh, Vec::new()));
     };
     if key == "dns" {
         let (name, port) = dns_name(node, report)?;
         return Some((EndpointSource::Dns { name, port, min_refresh }, Vec::new()));
     }
-    fields.refuse("dns_refresh", "with `endpoints`", "only for `dns`", report);
+    fields.reject_key("dns_refresh", "with `endpoints`", "only for `dns`", report);
     let (endpoints, spans) = endpoints(node, report)?;
     Some((EndpointSource::Static(endpoints), spans))
 }
@@ -287,7 +300,7 @@ fn source(
 /// Reads a DNS name: `name:port` for address records, `_service._proto.name` for SRV records.
 fn dns_name(node: &Node, report: &mut Report) -> Option<(Arc<str>, Option<u16>)> {
     let scalar = value::text_scalar(node, "a name with a port", "api.internal:80", report)?;
-    let address = form::without_url(&scalar.text);
+    let address = form::strip_url(&scalar.text);
     let parsed = match address.rsplit_once(':') {
         Some((name, port)) => port.parse().ok().filter(|port| *port != 0).map(|port| (name, Some(port))),
         None if address.starts_with('_') => Some((address, None)),
@@ -302,7 +315,7 @@ fn dns_name(node: &Node, report: &mut Report) -> Option<(Arc<str>, Option<u16>)>
             .help(
                 "for example `api.internal:80` or `_http._tcp.api.internal`; for IP addresses use `endpoints`",
             )
-            .refuse(report),
+            .fail(report),
     }
 }
 
@@ -312,7 +325,7 @@ fn endpoints(node: &Node, report: &mut Report) -> Option<(Vec<EndpointParams>, V
         return error(codes::MISSING_KEY, node.span, "a service needs at least one endpoint")
             .label("the list is empty")
             .help("add an address: `[10.0.0.1:8443]`")
-            .refuse(report);
+            .fail(report);
     }
     let mut seen: HashMap<EndpointAddress, Span> = HashMap::new();
     let (mut endpoints, mut spans) = (Vec::with_capacity(items.len()), Vec::with_capacity(items.len()));
@@ -385,7 +398,7 @@ keys! {
         "max_request_size" in all.traffic.max_request_bytes: MAX_REQUEST,
         "rate_limit" in all.traffic.limits: RATE_LIMITS,
         "concurrency" => concurrency: CONCURRENCY,
-        "idempotency" in all.traffic.idempotency: ONCE,
+        "idempotency" in all.traffic.idempotency: IDEMPOTENCY_SECTION,
     }
     rest { connect_timeout: _, idle_timeout: _, traffic: _ }
 }
@@ -397,7 +410,7 @@ pub(in crate::config) fn local(
     report: &mut Report,
 ) -> Option<(LocalServiceParams, Span)> {
     let node = root.require("service", "service: { name: web, address: 127.0.0.1:8080 }", report)?;
-    let usual = LocalServiceParams {
+    let default = LocalServiceParams {
         name: "".into(),
         address: NO_ADDRESS,
         tags: Tags::default(),
@@ -409,7 +422,7 @@ pub(in crate::config) fn local(
         traffic: TrafficParams::default(),
         concurrency: defaults::CONCURRENCY,
     };
-    let mut local = SERVICE.read(node, &usual, report)?;
+    let mut local = SERVICE.read(node, &default, report)?;
     for (number, limit) in (1..).zip(&mut local.traffic.limits) {
         limit.name = format!("inbound#{number}").into();
     }

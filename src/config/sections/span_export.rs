@@ -15,11 +15,11 @@ use crate::{
         codec::{Codec, LIMIT, Optional, SHARE, WAIT, Words},
         defaults,
         environment::Environment,
-        fields::{Fields, named},
+        fields::{Fields, named_entries},
         form,
         keys::keys,
         report::Report,
-        show::{headers as show_headers, present},
+        show::{headers as show_headers, without_nulls},
         span::Span,
         tree::Node,
         value,
@@ -28,7 +28,7 @@ use crate::{
 };
 
 /// Disables the export, regardless of environment variables.
-const NOBODY: &str = "none";
+const DISABLED: &str = "none";
 /// Path for spans over HTTP.
 const PATH: &str = "/v1/traces";
 /// Default port of collectors for gRPC.
@@ -66,7 +66,7 @@ pub(super) fn read(
     let follows = fields.optional("follow_parent", report, value::flag);
     let sampler = if sample.is_none() && endpoint.is_some() { variables.sampler(report) } else { None };
     let rules = SpanRules {
-        share: sample.or(sampler.map(|sampler| sampler.share)).unwrap_or(1.0),
+        sample_rate: sample.or(sampler.map(|sampler| sampler.share)).unwrap_or(1.0),
         follows_parent: follows.or(sampler.map(|sampler| sampler.follows_parent)).unwrap_or(true),
         slow: fields.value("slow", &LIMIT, Some(defaults::SLOW), report),
     };
@@ -107,11 +107,13 @@ pub(super) fn read(
 /// Formats the section as in the file.
 pub(super) fn show(spans: Option<&SpanParams>) -> Value {
     // Set explicitly, because the environment variables may differ where the output is used as configuration.
-    let Some(SpanParams { rules, collector, resource }) = spans else { return json!({ "endpoint": NOBODY }) };
-    let SpanRules { share, follows_parent, slow } = rules;
+    let Some(SpanParams { rules, collector, resource }) = spans else {
+        return json!({ "endpoint": DISABLED });
+    };
+    let SpanRules { sample_rate: share, follows_parent, slow } = rules;
     let CollectorParams { endpoint, protocol, headers, timeout, ca_file } = collector;
     let resource: BTreeMap<&str, &str> = resource.iter().map(|(name, value)| (&**name, &**value)).collect();
-    present(json!({
+    without_nulls(json!({
         "endpoint": endpoint.to_string(),
         "protocol": Words(&PROTOCOLS).show(protocol),
         "sample": SHARE.show(share),
@@ -127,26 +129,26 @@ pub(super) fn show(spans: Option<&SpanParams>) -> Value {
 /// Returns `None` if the export is disabled or the address is invalid.
 fn endpoint(node: &Node, report: &mut Report) -> Option<CollectorUrl> {
     let scalar = value::text_scalar(node, "a URL", "http://127.0.0.1:4317", report)?;
-    if scalar.text == NOBODY {
+    if scalar.text == DISABLED {
         return None;
     }
     CollectorUrl::parse(&scalar.text).or_else(|| {
         form::malformed(node, scalar, "the address of a collector")
             .label("expected http://HOST:PORT or https://HOST:PORT")
             .help("for example `http://127.0.0.1:4317`, or `none` to disable the export")
-            .refuse(report)
+            .fail(report)
     })
 }
 
 /// Reads the headers; all of them are treated as secrets.
 fn headers(node: &Node, report: &mut Report) -> Option<Vec<(HeaderName, HeaderValue)>> {
-    let mut headers = http_edits::written(node, report)?;
+    let mut headers = http_edits::header_values(node, report)?;
     headers.iter_mut().for_each(|(_, value)| value.set_sensitive(true));
     Some(headers)
 }
 
 fn attributes(node: &Node, report: &mut Report) -> Option<BTreeMap<String, String>> {
-    let entries = named(node, "attributes to texts", report)?;
+    let entries = named_entries(node, "attributes to texts", report)?;
     let read = entries.iter().filter_map(|entry| {
         let value = value::text(&entry.value, report)?;
         Some((entry.key.clone(), value.to_owned()))

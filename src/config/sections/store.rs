@@ -7,29 +7,29 @@ use serde_json::{Value, json};
 
 use super::{
     etcd,
-    listeners::Bound,
-    mesh::{NO_DIR, directory, reachable},
+    listeners::BindAddress,
+    mesh::{NO_DIR, advertised_address, directory},
     mtls::{Mtls, PATH},
 };
 use crate::{
     config::{
         codec::{
-            ADDRESS, Between, Codec, Count, DURATION, FLAG, Optional, OptionalList, Plain, Words, at_least,
-            text,
+            ADDRESS, Codec, Count, DURATION, DurationRange, FLAG, Optional, OptionalList, Plain, Words,
+            at_least, text,
         },
         codes, defaults,
-        fields::{Fields, each, named},
+        fields::{Fields, each, named_entries},
         form,
         keys::{all, keys},
         report::{Report, error},
-        show::{json_list, json_mapping, present, put},
+        show::{json_list, json_mapping, put, without_nulls},
         tree::{Content, Entry, Node},
         value,
     },
     membership,
     store::{
         Backend, Keyspace, KeyspaceLevel, Keyspaces, Params, Spec, StoreKey, StoreKeys, StoreMode, Timing,
-        Writer, core::autopilot::Patience,
+        Writer, core::autopilot::Thresholds,
     },
 };
 
@@ -48,7 +48,7 @@ const REPLICAS: Count = Count(1..=7);
 const TIMEOUTS: RangeInclusive<Duration> = Duration::from_millis(50)..=Duration::from_secs(3);
 
 /// Keys that only apply to the embedded store.
-const OF_SIDECARS: [&str; 9] = [
+const EMBEDDED_ONLY_KEYS: [&str; 9] = [
     "mode",
     "bind",
     "advertise",
@@ -65,16 +65,16 @@ keys! {
         "backend",
         "mode" => mode: Words(&MODES); aliases ["role", "server"],
         "bind" => bind: ADDRESS; aliases ["address", "listen", "bind_addr", "port"],
-        "advertise" => advertise: text(reachable); aliases ["advertise_addr", "advertise_address"],
+        "advertise" => advertise: text(advertised_address); aliases ["advertise_addr", "advertise_address"],
         "data_dir"; aliases ["dir", "path"],
         "bootstrap_expect" => bootstrap_expect: VOTERS; aliases ["expect"],
         "encryption_key"; aliases ["encryption", "key"],
         "older_encryption_keys"; aliases ["old_keys"],
         "heartbeat"; aliases ["heartbeat_interval"],
         "election_timeout"; aliases ["election"],
-        "dead_after" in all.patience.dead_after: Between(defaults::STORE_DEAD_AFTER);
+        "dead_after" in all.thresholds.dead_after: DurationRange(defaults::STORE_DEAD_AFTER);
             aliases ["replace_after", "last_contact_threshold"],
-        "stable_after" in all.patience.stable_after: Between(defaults::STORE_STABLE_AFTER);
+        "stable_after" in all.thresholds.stable_after: DurationRange(defaults::STORE_STABLE_AFTER);
             aliases ["server_stabilization_time"],
         "etcd",
         "allow" => allow: OptionalList("services", WRITER); aliases ["allowed", "writers", "allow_list"],
@@ -82,7 +82,7 @@ keys! {
         "keyspaces" => keyspaces: KEYSPACES,
         "wait_for_rules" => wait_for_rules: FLAG,
     }
-    rest { backend: _, data_dir: _, timing: _, patience: _, keys: _ }
+    rest { backend: _, data_dir: _, timing: _, thresholds: _, keys: _ }
     check |_, fields, report| {
         if let Some(Node { content: Content::List(items), span }) = fields.get("allow") && items.is_empty() {
             error(codes::MISSING_KEY, *span, "`allow` is empty")
@@ -97,7 +97,7 @@ keys! {
 pub(in crate::config) fn read(
     root: &Fields<'_>,
     mesh: Option<&membership::Params>,
-    bound: &mut Vec<Bound>,
+    bound: &mut Vec<BindAddress>,
     report: &mut Report,
 ) -> Option<Params> {
     let section = root.get("store")?;
@@ -113,7 +113,7 @@ pub(in crate::config) fn read(
             heartbeat: defaults::heartbeat(defaults::STORE_ELECTION_TIMEOUT),
             election_timeout: defaults::STORE_ELECTION_TIMEOUT,
         },
-        patience: Patience::USUAL,
+        thresholds: Thresholds::DEFAULT,
         keys: StoreKeys::default(),
         allow: Vec::new(),
         servers: Vec::new(),
@@ -121,7 +121,7 @@ pub(in crate::config) fn read(
         wait_for_rules: true,
     };
     if fields.value("backend", &Words(&[("embedded", false), ("etcd", true)]), false, report) {
-        return in_etcd(store, &fields, mesh, report);
+        return read_etcd(store, &fields, mesh, report);
     }
     if let Some(node) = fields.get("etcd") {
         error(codes::CHOICE, node.span, "`etcd` is only for `backend: etcd`")
@@ -137,7 +137,7 @@ pub(in crate::config) fn read(
             .add_to(report);
     }
     STORE.fill(&mut store, &fields, report);
-    bound.push(Bound { name: "store.bind", address: store.bind, span: fields.span_of("bind") });
+    bound.push(BindAddress { name: "store.bind", address: store.bind, span: fields.span_of("bind") });
     store.data_dir = data_dir(&fields, store.mode, report);
     store.timing = timing(&fields, report);
     store.keys = keys(&fields, report);
@@ -145,14 +145,14 @@ pub(in crate::config) fn read(
 }
 
 /// Reads a store in etcd. It needs no mesh, because its endpoints are configured.
-fn in_etcd(
-    usual: Params,
+fn read_etcd(
+    default: Params,
     fields: &Fields<'_>,
     mesh: Option<&membership::Params>,
     report: &mut Report,
 ) -> Option<Params> {
-    for key in OF_SIDECARS {
-        fields.ignore(key, "with `backend: etcd`", "the data is in etcd", report);
+    for key in EMBEDDED_ONLY_KEYS {
+        fields.warn_ignored(key, "with `backend: etcd`", "the data is in etcd", report);
     }
     let cluster = mesh.map_or(defaults::MESH_CLUSTER, |mesh| &mesh.cluster);
     let example = "etcd: { endpoints: [\"http://10.0.0.1:2379\"] }";
@@ -163,7 +163,7 @@ fn in_etcd(
         data_dir: fields.optional("data_dir", report, directory),
         wait_for_rules: fields.value("wait_for_rules", &FLAG, true, report),
         backend: Backend::Etcd(etcd?),
-        ..usual
+        ..default
     })
 }
 
@@ -171,14 +171,14 @@ fn in_etcd(
 pub(in crate::config) fn show(store: &Params) -> Value {
     let Params { backend, mode, data_dir, timing, keys, wait_for_rules, .. } = store;
     if let Backend::Etcd(etcd) = backend {
-        return present(json!({
+        return without_nulls(json!({
             "backend": "etcd",
             "etcd": etcd::show(etcd),
             "wait_for_rules": wait_for_rules,
             "data_dir": data_dir,
         }));
     }
-    let mut fields = STORE.shown(store);
+    let mut fields = STORE.to_map(store);
     put(&mut fields, "heartbeat", DURATION.show(&timing.heartbeat));
     put(&mut fields, "election_timeout", DURATION.show(&timing.election_timeout));
     put(&mut fields, "data_dir", (*mode == StoreMode::Server).then_some(NO_DIR));
@@ -200,10 +200,10 @@ pub(in crate::config) fn check(
 ) {
     let (Some(store), Some(section)) = (store, root.get("store")) else { return };
     // The votes of a server belong to its identity: it must not lose only one of them.
-    let forgets_half = mesh.is_some_and(|mesh| mesh.data_dir.is_some() != store.data_dir.is_some());
-    if store.mode == StoreMode::Server && forgets_half {
+    let is_half_persistent = mesh.is_some_and(|mesh| mesh.data_dir.is_some() != store.data_dir.is_some());
+    if store.mode == StoreMode::Server && is_half_persistent {
         let message = "`mesh.data_dir` and `store.data_dir` must both be set or both be `none`";
-        error(codes::FORGETS_HALF, section.span, message)
+        error(codes::PARTIAL_PERSISTENCE, section.span, message)
             .label("a server that keeps only its identity or only its log could vote twice")
             .help("set a directory for both, or `none` for both")
             .of_mapping()
@@ -229,20 +229,20 @@ pub(in crate::config) fn check(
 /// Reads the timing. By default the heartbeat is derived from the election timeout; a separate value reduces traffic or
 /// detects failures earlier.
 fn timing(fields: &Fields<'_>, report: &mut Report) -> Timing {
-    let shortest = defaults::STORE_SHORTEST_HEARTBEAT;
-    let heartbeat = fields.value("heartbeat", &Optional(at_least(shortest)), None, report);
-    let least = heartbeat.unwrap_or(shortest) * 3 / 2;
-    let default = defaults::STORE_ELECTION_TIMEOUT.max(least);
+    let min_heartbeat = defaults::STORE_SHORTEST_HEARTBEAT;
+    let heartbeat = fields.value("heartbeat", &Optional(at_least(min_heartbeat)), None, report);
+    let min_timeout = heartbeat.unwrap_or(min_heartbeat) * 3 / 2;
+    let default = defaults::STORE_ELECTION_TIMEOUT.max(min_timeout);
     let election_timeout = fields.or("election_timeout", default, report, |node, report| {
         let timeout = value::duration(node, report)?;
-        if timeout >= least {
+        if timeout >= min_timeout {
             return Some(timeout);
         }
-        let least = value::show_duration(least);
+        let min_timeout = value::show_duration(min_timeout);
         error(codes::MALFORMED, node.span, "`election_timeout` is shorter than one and a half heartbeats")
             .label("two late packets would cause an election")
-            .help(format!("use at least {least}, or a shorter `heartbeat`"))
-            .refuse(report)
+            .help(format!("use at least {min_timeout}, or a shorter `heartbeat`"))
+            .fail(report)
     });
     Timing { heartbeat: heartbeat.unwrap_or_else(|| defaults::heartbeat(election_timeout)), election_timeout }
 }
@@ -262,7 +262,7 @@ fn data_dir(fields: &Fields<'_>, mode: StoreMode, report: &mut Report) -> Option
         return None;
     };
     if mode == StoreMode::Client {
-        fields.ignore("data_dir", "for a client of the store", "only servers have a log", report);
+        fields.warn_ignored("data_dir", "for a client of the store", "only servers have a log", report);
     }
     directory(node, report)
 }
@@ -274,7 +274,12 @@ fn keys(fields: &Fields<'_>, report: &mut Report) -> StoreKeys {
         each(node, "keys", report, older_key)
     });
     if newest.is_none() {
-        fields.ignore("older_encryption_keys", "without `encryption_key`", "nothing is encrypted", report);
+        fields.warn_ignored(
+            "older_encryption_keys",
+            "without `encryption_key`",
+            "nothing is encrypted",
+            report,
+        );
         return StoreKeys::default();
     }
     let reads_plain = older.contains(&None);
@@ -306,7 +311,7 @@ const VOTERS: Plain<usize> = Plain {
         error(codes::MALFORMED, node.span, message)
             .label("expected 1, 3 or 5")
             .help("3 tolerate the failure of one, 5 of two; 1 is for development")
-            .refuse(report)
+            .fail(report)
     },
     show: |count| (*count).into(),
 };
@@ -326,7 +331,7 @@ fn server(node: &Node, report: &mut Report) -> Option<Writer> {
     match writer(node, report)? {
         Writer::Id(_) => error(codes::MALFORMED, node.span, "`servers` only accepts service names")
             .label("identities are not supported here")
-            .refuse(report),
+            .fail(report),
         service => Some(service),
     }
 }
@@ -346,7 +351,7 @@ fn writer(node: &Node, report: &mut Report) -> Option<Writer> {
     error(codes::MALFORMED, node.span, "invalid writer")
         .label("neither a service nor an identity")
         .help("for example `web`, `batch-*`, or `spiffe://mesh.example/service/web`")
-        .refuse(report)
+        .fail(report)
 }
 
 /// Reads a key from its text, because YAML may read the digits as a number.
@@ -358,7 +363,7 @@ fn key(node: &Node, report: &mut Report) -> Option<StoreKey> {
                 "create a key with `outrigger keyring generate --out /etc/outrigger/store.key`, and use \
                    `${file:/etc/outrigger/store.key}`",
             )
-            .refuse(report)
+            .fail(report)
     })
 }
 
@@ -369,7 +374,7 @@ const KEYSPACES: Plain<Keyspaces> = Plain {
 };
 
 fn keyspaces(node: &Node, report: &mut Report) -> Option<Keyspaces> {
-    let entries = named(node, "keyspaces to how they are kept", report)?;
+    let entries = named_entries(node, "keyspaces to how they are kept", report)?;
     let mut spaces = BTreeMap::new();
     for entry in entries {
         if let Some(space) = keyspace(entry, report) {
@@ -459,7 +464,7 @@ fn timeout(key: &str, node: &Node, report: &mut Report) -> Option<Duration> {
     error(codes::OUT_OF_RANGE, node.span, format!("`{key}` must be from 50ms to 3s"))
         .label("out of range")
         .help("this is the timeout between the servers of the mesh, not of clients")
-        .refuse(report)
+        .fail(report)
 }
 
 fn level(node: &Node, report: &mut Report) -> Option<KeyspaceLevel> {
@@ -467,7 +472,7 @@ fn level(node: &Node, report: &mut Report) -> Option<KeyspaceLevel> {
         return error(codes::UNKNOWN_WORD, node.span, "`strong` is not a level of a quorum keyspace")
             .label("quorums are not linearizable while servers join and leave")
             .help("remove the keyspace: keys outside of the listed keyspaces are `strong`")
-            .refuse(report);
+            .fail(report);
     }
     value::word(node, &LEVELS, &[], report)
 }

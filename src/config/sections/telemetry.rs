@@ -20,13 +20,13 @@ use crate::{
     },
     telemetry::{
         AccessLogFilter, AccessLogParams, AccessLogSink, LogFormat, LogParams, Propagation, TelemetryParams,
-        access_log::{Field, HeadersOf, LoggedField, LoggedHeader, SECRET_HEADERS, is_secret},
+        access_log::{Field, LoggedField, LoggedHeader, MessageKind, SECRET_HEADERS, is_secret},
     },
 };
 
 const LEVELS: [&str; 6] = ["error", "warn", "info", "debug", "trace", "off"];
 const FORMATS: [(&str, LogFormat); 2] = [("json", LogFormat::Json), ("text", LogFormat::Text)];
-const MOST_SERIES: u32 = 100_000;
+const MAX_SERIES_LIMIT: u32 = 100_000;
 const FILTERS: [(&str, AccessLogFilter); 3] =
     [("errors", AccessLogFilter::Errors), ("slow", AccessLogFilter::Slow), ("all", AccessLogFilter::All)];
 
@@ -41,7 +41,7 @@ fn builtin() -> TelemetryParams {
             sample: 1.0,
             only: AccessLogFilter::Errors,
             slow: defaults::SLOW,
-            fields: LoggedField::usual(),
+            fields: LoggedField::defaults(),
         },
         max_series_per_metric: defaults::MAX_SERIES,
         propagation: vec![Propagation::TraceContext, Propagation::B3],
@@ -103,7 +103,7 @@ keys! {
 
 keys! {
     static METRICS: TelemetryParams = "metrics", "max_series_per_metric: 2000" {
-        "max_series_per_metric" => max_series_per_metric: Count(1..=MOST_SERIES),
+        "max_series_per_metric" => max_series_per_metric: Count(1..=MAX_SERIES_LIMIT),
     }
     rest { .. }
     later ["buckets"];
@@ -139,7 +139,7 @@ fn level(node: &Node, report: &mut Report) -> Option<String> {
                     "one of: {}; or directives such as `info,outrigger::proxy=debug`",
                     LEVELS.join(", ")
                 ))
-                .refuse(report);
+                .fail(report);
         }
     }
     Some(text.to_owned())
@@ -155,7 +155,7 @@ fn sink(node: &Node, report: &mut Report) -> Option<AccessLogSink> {
         _ => error(codes::MALFORMED, node.span, "invalid path for the access log")
             .label("expected `stdout` or an absolute path")
             .help("for example `/var/log/outrigger/access.log`")
-            .refuse(report),
+            .fail(report),
     }
 }
 
@@ -207,12 +207,12 @@ fn logged_fields(section: &Fields<'_>, report: &mut Report) -> Vec<LoggedField> 
             return error(codes::MALFORMED, node.span, "the access log needs at least one field")
                 .label("the list is empty")
                 .help("use `[default]` for the default fields, or `enabled: false` to disable the access log")
-                .refuse(report);
+                .fail(report);
         }
         Some(chosen)
     });
     let mut fields = Vec::new();
-    for field in chosen.unwrap_or_else(|| vec![LoggedField::usual()]).into_iter().flatten() {
+    for field in chosen.unwrap_or_else(|| vec![LoggedField::defaults()]).into_iter().flatten() {
         if !fields.contains(&field) {
             fields.push(field);
         }
@@ -224,12 +224,12 @@ fn logged_fields(section: &Fields<'_>, report: &mut Report) -> Vec<LoggedField> 
 fn field(node: &Node, unmasked: &[HeaderName], report: &mut Report) -> Option<Vec<LoggedField>> {
     let text = value::text(node, report)?;
     if text == DEFAULT {
-        return Some(LoggedField::usual());
+        return Some(LoggedField::defaults());
     }
     if let Some(field) = Field::parse(text) {
-        return Some(vec![LoggedField::Own(field)]);
+        return Some(vec![LoggedField::Builtin(field)]);
     }
-    for message in [HeadersOf::Request, HeadersOf::Response] {
+    for message in [MessageKind::Request, MessageKind::Response] {
         if let Some(name) = text.strip_prefix(message.prefix()) {
             let name = header(node, name, report)?;
             let is_masked = is_secret(&name) && !unmasked.contains(&name);
@@ -237,15 +237,15 @@ fn field(node: &Node, unmasked: &[HeaderName], report: &mut Report) -> Option<Ve
         }
     }
     let names = Field::ALL.map(Field::as_str).into_iter().chain([DEFAULT]);
-    let likely = closest(text, names.clone().chain(ALIASES.map(|(_, ours)| ours)), &ALIASES);
+    let suggestion = closest(text, names.clone().chain(ALIASES.map(|(_, name)| name)), &ALIASES);
     error(codes::UNKNOWN_WORD, node.span, format!("`{text}` is not a field of the access log"))
         .label("unknown field")
-        .suggest(likely)
+        .suggest(suggestion)
         .note(format!(
             "one of: {}; or a header: `request.headers.user-agent`, `response.headers.content-type`",
             names.collect::<Vec<_>>().join(", ")
         ))
-        .refuse(report)
+        .fail(report)
 }
 
 /// Reads a header that is logged although its name looks like a secret.
@@ -255,7 +255,7 @@ fn unmasked(node: &Node, report: &mut Report) -> Option<HeaderName> {
         return error(codes::MALFORMED, node.span, format!("`{name}` is always masked"))
             .label("it carries secrets")
             .help("the log shows `***` if the header is present")
-            .refuse(report);
+            .fail(report);
     }
     Some(name)
 }
@@ -265,14 +265,14 @@ fn header(node: &Node, name: &str, report: &mut Report) -> Option<HeaderName> {
         error(codes::MALFORMED, node.span, "invalid header name")
             .label("expected letters, digits and `-`")
             .help("for example `request.headers.user-agent`")
-            .refuse(report)
+            .fail(report)
     })
 }
 
 /// Returns the names of the fields, with `default` for the default fields.
 fn field_names(fields: &[LoggedField]) -> Vec<String> {
-    let usual = LoggedField::usual();
-    let (first, rest) = match fields.strip_prefix(&usual[..]) {
+    let default_fields = LoggedField::defaults();
+    let (first, rest) = match fields.strip_prefix(&default_fields[..]) {
         Some(rest) => (Some(DEFAULT.to_owned()), rest),
         None => (None, fields),
     };

@@ -66,7 +66,7 @@ keys! {
 }
 
 fn rate_limit(node: &Node, report: &mut Report) -> Option<RateLimitParams> {
-    let usual = RateLimitParams {
+    let default = RateLimitParams {
         name: "".into(),
         rate: Rate { count: NonZeroU32::MIN, per: Period::Second },
         burst: NonZeroU32::MIN,
@@ -74,7 +74,7 @@ fn rate_limit(node: &Node, report: &mut Report) -> Option<RateLimitParams> {
         shadow: false,
         max_keys: defaults::MAX_RATE_LIMIT_KEYS,
     };
-    RATE_LIMIT.read(node, &usual, report)
+    RATE_LIMIT.read(node, &default, report)
 }
 
 const RATE: Plain<Rate> = Plain {
@@ -106,7 +106,7 @@ fn rate(node: &Node, report: &mut Report) -> Option<Rate> {
         error(codes::BAD_QUANTITY, node.span, format!("{} is not a rate", value::shown(scalar)))
             .label("expected a number, a slash and one of s, m, h")
             .help("for example `100/s` or `30/m`")
-            .refuse(report)
+            .fail(report)
     })
 }
 
@@ -129,9 +129,9 @@ fn key(node: &Node, report: &mut Report) -> Option<LimitKey> {
 /// `max_request_size`: the maximum size of a request body; zero means no limit.
 pub(super) const MAX_REQUEST: Plain<u64> = Plain {
     read: |node, report| value::size(node, 0..=u32::MAX, report).map(u64::from),
-    show: |most| match u32::try_from(*most).unwrap_or(u32::MAX) {
+    show: |max| match u32::try_from(*max).unwrap_or(u32::MAX) {
         0 => Value::Null,
-        most => value::show_size(most).into(),
+        max => value::show_size(max).into(),
     },
 };
 
@@ -174,7 +174,7 @@ pub(super) fn mirror<'n>(node: &'n Node, report: &mut Report) -> Option<(&'n Nod
 }
 
 /// `idempotency`; nothing is inherited.
-pub(in crate::config) const ONCE: OptionalMapping<IdempotencyParams> =
+pub(in crate::config) const IDEMPOTENCY_SECTION: OptionalMapping<IdempotencyParams> =
     OptionalMapping(&IDEMPOTENCY, |_| defaults::IDEMPOTENCY);
 
 keys! {

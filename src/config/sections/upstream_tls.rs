@@ -10,7 +10,7 @@ use crate::{
         form,
         keys::keys,
         report::{Report, error},
-        show::present,
+        show::without_nulls,
         tree::Node,
         value,
     },
@@ -39,7 +39,7 @@ const MODES: [(&str, UpstreamTlsMode); 4] = [
 ];
 
 /// Keys that only apply to external services.
-const OUTSIDE: [&str; 5] = ["server_name", "ca_file", "cert_file", "key_file", "min_version"];
+const EXTERNAL_ONLY_KEYS: [&str; 5] = ["server_name", "ca_file", "cert_file", "key_file", "min_version"];
 
 /// `tls` of a service; nothing is inherited if it is set.
 pub(in crate::config) const UPSTREAM: Plain<UpstreamTlsParams> = Plain { read, show };
@@ -69,11 +69,11 @@ fn read(node: &Node, report: &mut Report) -> Option<UpstreamTlsParams> {
         )
     });
     if mode != UpstreamTlsMode::Mesh {
-        fields.refuse("identity", "in this mode", "only for `mesh`", report);
+        fields.reject_key("identity", "in this mode", "only for `mesh`", report);
     }
     if matches!(mode, UpstreamTlsMode::Mesh | UpstreamTlsMode::Disabled) {
-        for key in OUTSIDE {
-            fields.refuse(key, "in this mode", "only for `simple` and `mutual`", report);
+        for key in EXTERNAL_ONLY_KEYS {
+            fields.reject_key(key, "in this mode", "only for `simple` and `mutual`", report);
         }
         return Some(match (mode, identity) {
             (UpstreamTlsMode::Mesh, Some(identity)) => UpstreamTlsParams::Workload(identity),
@@ -101,7 +101,10 @@ fn read(node: &Node, report: &mut Report) -> Option<UpstreamTlsParams> {
 }
 
 /// Sets the DNS name of a service as its expected server name, unless the file sets another one.
-pub(in crate::config) fn with_name_of(source: &EndpointSource, tls: UpstreamTlsParams) -> UpstreamTlsParams {
+pub(in crate::config) fn with_default_server_name(
+    source: &EndpointSource,
+    tls: UpstreamTlsParams,
+) -> UpstreamTlsParams {
     match (tls, source) {
         (UpstreamTlsParams::External(params), EndpointSource::Dns { name, port: Some(_), .. })
             if params.server_name.is_none() =>
@@ -124,7 +127,7 @@ fn show(tls: &UpstreamTlsParams) -> Value {
         Roots::File(path) => Some(path),
         _ => None,
     };
-    present(json!({
+    without_nulls(json!({
         "mode": if client.is_some() { "mutual" } else { "simple" },
         "min_version": Words(&TLS_VERSIONS).show(min_version),
         "server_name": server_name.as_deref(),

@@ -11,7 +11,7 @@ use crate::{directory::CanaryShare, policy::route::Target, types::Tags};
 pub(in crate::directory) struct Share {
     pub(in crate::directory) target: Target,
     /// Index of the fallback share if no endpoint of this one is available: the previous version.
-    pub(super) before: Option<usize>,
+    pub(super) fallback: Option<usize>,
 }
 
 /// The shares of `targets`. A target that selects instances by tags keeps them and gets no canary.
@@ -20,12 +20,12 @@ pub(in crate::directory) fn shares(targets: &[Target], canaries: &[CanaryShare])
         canaries.iter().find(|one| one.service == target.service && target.subset.is_empty())
     };
     if !targets.iter().any(|target| canary(target).is_some()) {
-        return targets.iter().map(|target| Share { target: target.clone(), before: None }).collect();
+        return targets.iter().map(|target| Share { target: target.clone(), fallback: None }).collect();
     }
     let scale = scale(targets);
     let mut shares: Vec<Share> = Vec::with_capacity(targets.len() + 1);
     for target in targets {
-        let mut share = Share { target: target.clone(), before: None };
+        let mut share = Share { target: target.clone(), fallback: None };
         share.target.weight = target.weight.saturating_mul(scale);
         // A new version may itself have a canary. `seen` stops at a cycle.
         let mut seen = vec![Arc::clone(&target.service)];
@@ -35,11 +35,13 @@ pub(in crate::directory) fn shares(targets: &[Target], canaries: &[CanaryShare])
             let weight = u64::from(share.target.weight) * u64::from(*percent) / 100;
             let weight = u32::try_from(weight).unwrap_or(u32::MAX);
             share.target.weight = share.target.weight.saturating_sub(weight);
-            let before = Some(shares.len());
+            let fallback = Some(shares.len());
             shares.push(share);
             seen.push(Arc::clone(to));
-            share =
-                Share { target: Target { service: Arc::clone(to), subset: Tags::default(), weight }, before };
+            share = Share {
+                target: Target { service: Arc::clone(to), subset: Tags::default(), weight },
+                fallback,
+            };
         }
         shares.push(share);
     }
@@ -54,20 +56,22 @@ fn scale(targets: &[Target]) -> u32 {
 }
 
 /// Services with other canaries than `before`, or with a new version that was rebuilt.
-pub(super) fn moved(
+pub(super) fn changed_services(
     before: &[CanaryShare],
-    now: &[CanaryShare],
-    made: &FxHashSet<Arc<str>>,
+    current: &[CanaryShare],
+    rebuilt: &FxHashSet<Arc<str>>,
 ) -> FxHashSet<Arc<str>> {
-    let changed =
-        now.iter().filter(|one| !before.contains(one)).chain(before.iter().filter(|one| !now.contains(one)));
-    let mut moved: FxHashSet<Arc<str>> = changed.map(|one| Arc::clone(&one.service)).collect();
+    let changed = current
+        .iter()
+        .filter(|one| !before.contains(one))
+        .chain(before.iter().filter(|one| !current.contains(one)));
+    let mut affected: FxHashSet<Arc<str>> = changed.map(|one| Arc::clone(&one.service)).collect();
     loop {
         let is_new = |one: &&CanaryShare| {
-            !moved.contains(&one.service) && (made.contains(&one.to) || moved.contains(&one.to))
+            !affected.contains(&one.service) && (rebuilt.contains(&one.to) || affected.contains(&one.to))
         };
-        let Some(next) = now.iter().find(is_new) else { return moved };
-        moved.insert(Arc::clone(&next.service));
+        let Some(next) = current.iter().find(is_new) else { return affected };
+        affected.insert(Arc::clone(&next.service));
     }
 }
 
@@ -87,7 +91,7 @@ mod tests {
         };
         let targets: Vec<Target> = targets.iter().map(target).collect();
         let shares = shares(&targets, canaries).into_iter();
-        shares.map(|one| (one.target.service.to_string(), one.target.weight, one.before)).collect()
+        shares.map(|one| (one.target.service.to_string(), one.target.weight, one.fallback)).collect()
     }
 
     #[test]
@@ -117,7 +121,7 @@ mod tests {
         let subset = Tags::new([("version".to_owned(), "v1".to_owned())]);
         let target = Target { service: "shop".into(), subset, weight: 1 };
         let shares = shares(std::slice::from_ref(&target), &[canary("shop", "shop-v2", 50)]);
-        assert_eq!(shares, [Share { target, before: None }]);
+        assert_eq!(shares, [Share { target, fallback: None }]);
     }
 
     #[test]
@@ -129,12 +133,12 @@ mod tests {
 
     #[test]
     fn only_routes_to_what_has_moved_are_made_anew() {
-        let (before, now) =
+        let (before, current) =
             ([canary("a", "b", 1), canary("x", "y", 1)], [canary("a", "b", 1), canary("x", "y", 2)]);
-        let names = |made: &[&str]| {
-            let made = made.iter().map(|name| Arc::from(*name)).collect();
+        let names = |rebuilt: &[&str]| {
+            let rebuilt = rebuilt.iter().map(|name| Arc::from(*name)).collect();
             let mut names: Vec<String> =
-                moved(&before, &now, &made).iter().map(ToString::to_string).collect();
+                changed_services(&before, &current, &rebuilt).iter().map(ToString::to_string).collect();
             names.sort();
             names
         };

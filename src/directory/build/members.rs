@@ -7,7 +7,7 @@ use rustc_hash::{FxHashMap, FxHashSet};
 use crate::{
     membership::{Facts, Health, Member, MemberId, MemberState, MembershipView, Routable},
     snapshot::{ClusterParams, EndpointParams, EndpointSource, ReportedHealth, UpstreamTlsParams},
-    types::{ALSO_AT, EndpointAddress},
+    types::{ALT_ADDRESS, EndpointAddress},
 };
 
 /// The instances of one service among the members of the mesh.
@@ -16,16 +16,16 @@ pub struct Instances {
     /// Sorted by address, each address once.
     pub endpoints: Vec<EndpointParams>,
     /// Reported health of each of `endpoints`, in the same order.
-    pub standings: Vec<ReportedHealth>,
+    pub reported_health: Vec<ReportedHealth>,
 }
 
 impl Instances {
     /// Reported health of the endpoint at `address`; the default if it is unknown.
-    pub fn standing(&self, address: &EndpointAddress) -> ReportedHealth {
-        self.place(address).and_then(|index| self.standings.get(index)).copied().unwrap_or_default()
+    pub fn health(&self, address: &EndpointAddress) -> ReportedHealth {
+        self.index_of(address).and_then(|index| self.reported_health.get(index)).copied().unwrap_or_default()
     }
 
-    fn place(&self, address: &EndpointAddress) -> Option<usize> {
+    fn index_of(&self, address: &EndpointAddress) -> Option<usize> {
         self.endpoints.binary_search_by(|endpoint| endpoint.address.cmp(address)).ok()
     }
 }
@@ -57,7 +57,10 @@ pub struct DiscoveredEndpoints {
 ///
 /// Members that are not routable or are draining are excluded. Members of last resort are used only if a service has no
 /// others.
-pub fn gather<C: Borrow<ClusterParams>>(clusters: &[C], view: &MembershipView) -> DiscoveredEndpoints {
+pub fn discover_endpoints<C: Borrow<ClusterParams>>(
+    clusters: &[C],
+    view: &MembershipView,
+) -> DiscoveredEndpoints {
     let mut candidates: FxHashMap<&str, Vec<Candidate<'_>>> = clusters
         .iter()
         .map(Borrow::borrow)
@@ -69,16 +72,16 @@ pub fn gather<C: Borrow<ClusterParams>>(clusters: &[C], view: &MembershipView) -
             of_service.push(candidate);
         }
     }
-    let mut gathered = DiscoveredEndpoints::default();
+    let mut discovered = DiscoveredEndpoints::default();
     for cluster in clusters.iter().map(Borrow::borrow) {
         let Some(mut found) = candidates.remove(&*cluster.name) else { continue };
         let wants_secured = matches!(cluster.tls, UpstreamTlsParams::Mesh | UpstreamTlsParams::Workload(_));
         found.retain(|candidate| {
-            let fits = candidate.facts.secured == wants_secured;
-            if !fits {
-                gathered.mismatches.push(candidate.mismatch());
+            let tls_matches = candidate.facts.secured == wants_secured;
+            if !tls_matches {
+                discovered.mismatches.push(candidate.mismatch());
             }
-            fits
+            tls_matches
         });
         if found.iter().any(|candidate| candidate.member.routable != Routable::LastResort) {
             found.retain(|candidate| candidate.member.routable != Routable::LastResort);
@@ -91,11 +94,11 @@ pub fn gather<C: Borrow<ClusterParams>>(clusters: &[C], view: &MembershipView) -
         found.dedup_by(|later, first| later.address == first.address);
         let instances = Instances {
             endpoints: found.iter().map(Candidate::endpoint).collect(),
-            standings: found.iter().map(Candidate::standing).collect(),
+            reported_health: found.iter().map(Candidate::health).collect(),
         };
-        gathered.instances.insert(Arc::clone(&cluster.name), instances);
+        discovered.instances.insert(Arc::clone(&cluster.name), instances);
     }
-    gathered
+    discovered
 }
 
 /// Inbound listeners of the sidecars that use mutual TLS, with the service in their certificate. Sorted.
@@ -103,13 +106,13 @@ pub(in crate::directory) fn sidecars(view: &MembershipView) -> Vec<(SocketAddr, 
     let secured = |member: &Arc<Member>| {
         let facts = member.facts.as_deref().filter(|facts| facts.secured)?;
         // Connections are still redirected to a sidecar that is draining.
-        let is_there = member.routable != Routable::No || (facts.is_draining && member.is_confirmed);
-        let is_there = is_there && member.state != MemberState::Left;
-        let endpoint = facts.endpoint.filter(|_| is_there)?;
-        let also = facts.tags.get(ALSO_AT).and_then(|address| address.parse().ok());
-        let also = also.map(|ip| SocketAddr::new(ip, endpoint.port()));
+        let is_reachable = member.routable != Routable::No || (facts.is_draining && member.is_confirmed);
+        let is_reachable = is_reachable && member.state != MemberState::Left;
+        let endpoint = facts.endpoint.filter(|_| is_reachable)?;
+        let alt_address = facts.tags.get(ALT_ADDRESS).and_then(|address| address.parse().ok());
+        let alt_address = alt_address.map(|ip| SocketAddr::new(ip, endpoint.port()));
         let service = Arc::clone(&facts.service);
-        Some([Some(endpoint), also].into_iter().flatten().map(move |at| (at, Arc::clone(&service))))
+        Some([Some(endpoint), alt_address].into_iter().flatten().map(move |at| (at, Arc::clone(&service))))
     };
     let mut found: Vec<_> = view.members.iter().filter_map(secured).flatten().collect();
     found.sort();
@@ -121,15 +124,15 @@ pub(in crate::directory) fn sidecars(view: &MembershipView) -> Vec<(SocketAddr, 
 pub(in crate::directory) type FailedInstances = FxHashMap<Arc<str>, FxHashSet<EndpointAddress>>;
 
 /// Addresses in `view` where an instance died and none has taken requests since. The next endpoint there counts as
-/// recovered, not as new. `instances` are those of `view`. `before` is the previous result: a restarted member stays in
+/// recovered, not as new. `instances` are those of `view`. `previous` is the previous result: a restarted member stays in
 /// it until it is authenticated and takes requests again.
 ///
 /// Dead members stay in the view for a day, so no other memory is needed, and this one is bounded by the view.
 /// Instances are identified by address, because without a data directory each start creates a new member.
-pub(in crate::directory) fn fallen(
+pub(in crate::directory) fn failed_instances(
     view: &MembershipView,
     instances: &FxHashMap<Arc<str>, Instances>,
-    before: &FailedInstances,
+    previous: &FailedInstances,
 ) -> FailedInstances {
     // Of several members at one address, the one with the latest change of state counts.
     let mut latest: FxHashMap<_, (&Member, &Facts)> = FxHashMap::default();
@@ -137,29 +140,29 @@ pub(in crate::directory) fn fallen(
         let member: &Member = member;
         let Some(facts) = member.facts.as_deref() else { continue };
         let Some(address) = facts.endpoint else { continue };
-        let life = latest.entry((&facts.service, address)).or_insert((member, facts));
-        if life.0.since < member.since {
-            *life = (member, facts);
+        let newest = latest.entry((&facts.service, address)).or_insert((member, facts));
+        if newest.0.since < member.since {
+            *newest = (member, facts);
         }
     }
-    let mut fallen = FailedInstances::default();
+    let mut failed = FailedInstances::default();
     for ((service, address), (member, facts)) in latest {
         let Some(known) = instances.get(service) else { continue };
         let address = EndpointAddress::Tcp(address);
-        let has_fallen = match member.state {
+        let has_failed = match member.state {
             // A draining member did not fail, even if it was killed before it could leave.
             MemberState::Dead => !facts.is_draining,
             MemberState::Left => false,
             MemberState::Alive | MemberState::Suspect => {
-                before.get(service).is_some_and(|before| before.contains(&address))
+                previous.get(service).is_some_and(|previous| previous.contains(&address))
             }
         };
         // Members of last resort take requests although they are dead.
-        if has_fallen && known.place(&address).is_none() {
-            fallen.entry(Arc::clone(service)).or_default().insert(address);
+        if has_failed && known.index_of(&address).is_none() {
+            failed.entry(Arc::clone(service)).or_default().insert(address);
         }
     }
-    fallen
+    failed
 }
 
 /// A member that takes requests.
@@ -186,10 +189,10 @@ impl<'a> Candidate<'a> {
         }
     }
 
-    fn standing(&self) -> ReportedHealth {
+    fn health(&self) -> ReportedHealth {
         ReportedHealth {
             is_unhealthy: self.facts.health == Health::Unhealthy,
-            is_suspected: self.member.routable == Routable::Thinned,
+            is_suspected: self.member.routable == Routable::Reduced,
         }
     }
 

@@ -25,9 +25,9 @@ impl SnapshotCache {
     /// The service of the last snapshot, if it was built from the same `params` in memory. `None` if it reads
     /// certificate files, because these may have changed.
     pub(super) fn cluster(&self, params: &Arc<ClusterParams>) -> Option<Arc<Cluster>> {
-        let (from, cluster) = self.clusters.get(&params.name)?;
+        let (cached_params, cluster) = self.clusters.get(&params.name)?;
         let reads_files = matches!(params.tls, UpstreamTlsParams::External(_));
-        (Arc::ptr_eq(from, params) && !reads_files).then(|| Arc::clone(cluster))
+        (Arc::ptr_eq(cached_params, params) && !reads_files).then(|| Arc::clone(cluster))
     }
 
     /// The route of the last snapshot, if it was built from the same `params` in memory and none of its services
@@ -37,28 +37,28 @@ impl SnapshotCache {
         params: &Arc<RouteParams>,
         is_new: impl Fn(&Arc<str>) -> bool,
     ) -> Option<Arc<Route>> {
-        let (from, route) = self.routes.get(&params.name)?;
-        (Arc::ptr_eq(from, params) && !services(params).any(is_new)).then(|| Arc::clone(route))
+        let (cached_params, route) = self.routes.get(&params.name)?;
+        (Arc::ptr_eq(cached_params, params) && !services(params).any(is_new)).then(|| Arc::clone(route))
     }
 
     /// The table of `routes`; that of the last snapshot if they are the same in memory.
     pub(super) fn table(&mut self, routes: &[Arc<RouteParams>]) -> Arc<RouteTable> {
-        if !self.table.is_of(routes) {
+        if !self.table.is_compiled_from(routes) {
             self.table = Arc::new(RouteTable::compile(routes));
         }
         Arc::clone(&self.table)
     }
 
     /// Replaces the remembered services and routes by those of the next snapshot, each with its params.
-    pub(super) fn remember(
+    pub(super) fn store(
         &mut self,
         clusters: impl Iterator<Item = (Arc<ClusterParams>, Arc<Cluster>)>,
         routes: impl Iterator<Item = (Arc<RouteParams>, Arc<Route>)>,
     ) {
         self.clusters.clear();
-        self.clusters.extend(clusters.map(|made| (Arc::clone(&made.0.name), made)));
+        self.clusters.extend(clusters.map(|entry| (Arc::clone(&entry.0.name), entry)));
         self.routes.clear();
-        self.routes.extend(routes.map(|made| (Arc::clone(&made.0.name), made)));
+        self.routes.extend(routes.map(|entry| (Arc::clone(&entry.0.name), entry)));
     }
 }
 
@@ -72,13 +72,13 @@ fn services(route: &RouteParams) -> impl Iterator<Item = &Arc<str>> {
 }
 
 /// Whether `cluster` has exactly the endpoints `found`, in the same order, and exactly the `subsets`.
-pub(super) fn is_still(cluster: &Cluster, found: Option<&[EndpointParams]>, subsets: &[Tags]) -> bool {
-    let has_found = found.is_none_or(|found| {
-        let is_same = |(known, now): (&Arc<crate::snapshot::Endpoint>, &EndpointParams)| {
+pub(super) fn is_unchanged(cluster: &Cluster, found: Option<&[EndpointParams]>, subsets: &[Tags]) -> bool {
+    let same_endpoints = found.is_none_or(|found| {
+        let is_same = |(known, current): (&Arc<crate::snapshot::Endpoint>, &EndpointParams)| {
             (&known.address, known.weight, known.priority, &known.tags)
-                == (&now.address, now.weight, now.priority, &now.tags)
+                == (&current.address, current.weight, current.priority, &current.tags)
         };
         cluster.endpoints.len() == found.len() && cluster.endpoints.iter().zip(found).all(is_same)
     });
-    has_found && cluster.selections.iter().skip(1).map(|selection| &selection.tags).eq(subsets)
+    same_endpoints && cluster.selections.iter().skip(1).map(|selection| &selection.tags).eq(subsets)
 }

@@ -41,8 +41,8 @@ impl Files {
             .copied()
             .collect();
         let with_server = |text: &[u8]| [text, LOCAL_SERVER].concat();
-        let forms = [text.to_vec(), with_server(text), no_search.clone(), with_server(&no_search)];
-        forms.into_iter().find_map(|text| parse_resolv_conf(text).ok()).unwrap_or_default()
+        let candidates = [text.to_vec(), with_server(text), no_search.clone(), with_server(&no_search)];
+        candidates.into_iter().find_map(|text| parse_resolv_conf(text).ok()).unwrap_or_default()
     }
 
     /// Names in the hosts file.
@@ -57,12 +57,12 @@ impl Files {
 
 /// Search list for relative names (resolv.conf(5), `search` and `ndots`).
 #[derive(Debug, Default)]
-pub(super) struct Search {
+pub(super) struct SearchList {
     domains: Vec<Name>,
     ndots: usize,
 }
 
-impl Search {
+impl SearchList {
     pub(super) fn new(config: &ResolverConfig, options: &ResolverOpts) -> Self {
         let domains = match config.search() {
             // Without a search list, the domain of this machine is used.
@@ -98,7 +98,7 @@ mod tests {
     fn names(resolv_conf: &str, hosts: &str, name: &str) -> String {
         let files = Files { resolv_conf: resolv_conf.into(), hosts: hosts.into() };
         let (config, options) = files.servers();
-        let names = Search::new(&config, &options).names(&Name::from_utf8(name).unwrap(), &files.hosts());
+        let names = SearchList::new(&config, &options).names(&Name::from_utf8(name).unwrap(), &files.hosts());
         names.iter().map(Name::to_string).collect::<Vec<_>>().join(" ")
     }
 

@@ -20,12 +20,12 @@ use hickory_resolver::{
 };
 
 use super::{
-    DEADLINE, DnsError, Resolution, Unresolved,
-    files::{Files, Search},
+    DnsError, LookupError, RESOLVE_TIMEOUT, Resolution,
+    files::{Files, SearchList},
 };
 use crate::{policy::locality::MAX_PRIORITY, snapshot::EndpointParams, types::EndpointAddress};
 
-/// Timeout for one response of one server. With the retries below, dead servers are detected before [`DEADLINE`], whose
+/// Timeout for one response of one server. With the retries below, dead servers are detected before [`RESOLVE_TIMEOUT`], whose
 /// error does not name them.
 const TRY_TIMEOUT: Duration = Duration::from_secs(2);
 const RETRIES: usize = 1;
@@ -49,7 +49,7 @@ struct Servers {
     resolver: TokioResolver,
     /// Addresses of the name servers, to display.
     addresses: Vec<String>,
-    search: Search,
+    search: SearchList,
     hosts: Arc<Hosts>,
     /// The files that this was read from; `None` if it is not the system's configuration.
     files: Option<Files>,
@@ -80,10 +80,10 @@ impl Resolver {
     ///
     /// [`DnsError::Configuration`], which is not known to happen: a missing or empty file is not an error.
     pub fn new() -> Result<Self, DnsError> {
-        Servers::of_system(Files::read()).map(Self::with)
+        Servers::from_system(Files::read()).map(Self::from_servers)
     }
 
-    fn with(servers: Servers) -> Self {
+    fn from_servers(servers: Servers) -> Self {
         Self(Arc::new(Mutex::new(Arc::new(servers))))
     }
 
@@ -93,8 +93,8 @@ impl Resolver {
         if let Some(before) = &servers.files {
             let files = Files::read();
             if files != *before {
-                match Servers::of_system(files) {
-                    Ok(others) => *servers = Arc::new(others),
+                match Servers::from_system(files) {
+                    Ok(reloaded) => *servers = Arc::new(reloaded),
                     Err(error) => tracing::warn!(%error, "invalid DNS configuration; not applied"),
                 }
             }
@@ -110,7 +110,7 @@ impl Resolver {
     ///
     /// If there is no endpoint; a response without records is an error.
     pub async fn resolve(&self, name: &str, port: Option<u16>) -> Result<Resolution, DnsError> {
-        self.look_up(name, port).await.map_err(|unresolved| unresolved.error)
+        self.lookup(name, port).await.map_err(|unresolved| unresolved.error)
     }
 
     /// Like [`Resolver::resolve`], with more details in the error.
@@ -118,43 +118,44 @@ impl Resolver {
     /// # Errors
     ///
     /// The name without endpoints, the cause, and the servers that were queried.
-    pub async fn look_up(&self, name: &str, port: Option<u16>) -> Result<Resolution, Unresolved> {
+    pub async fn lookup(&self, name: &str, port: Option<u16>) -> Result<Resolution, LookupError> {
         let servers = self.servers();
-        let unresolved =
-            |error| Unresolved { name: name.to_owned(), servers: servers.addresses.clone(), error };
-        let asked = Name::from_utf8(name).map_err(|error| unresolved(DnsError::Name(error.to_string())))?;
-        let found = tokio::time::timeout(DEADLINE, servers.find(&asked, port)).await;
-        found.unwrap_or_else(|_| Err(unresolved(DnsError::TimedOut)))
+        let lookup_error =
+            |error| LookupError { name: name.to_owned(), servers: servers.addresses.clone(), error };
+        let requested =
+            Name::from_utf8(name).map_err(|error| lookup_error(DnsError::Name(error.to_string())))?;
+        let found = tokio::time::timeout(RESOLVE_TIMEOUT, servers.find(&requested, port)).await;
+        found.unwrap_or_else(|_| Err(lookup_error(DnsError::TimedOut)))
     }
 }
 
 impl Servers {
-    fn of_system(files: Files) -> Result<Self, DnsError> {
+    fn from_system(files: Files) -> Result<Self, DnsError> {
         let (config, options) = files.servers();
-        let search = Search::new(&config, &options);
+        let search = SearchList::new(&config, &options);
         let hosts = Arc::new(files.hosts());
-        let addresses = addresses(&config);
+        let addresses = server_addresses(&config);
         let resolver = build(config, options, TRY_TIMEOUT, Arc::clone(&hosts))?;
         Ok(Self { resolver, addresses, search, hosts, files: Some(files) })
     }
 
-    fn unresolved(&self, name: &Name, error: DnsError) -> Unresolved {
-        Unresolved { name: name.to_utf8(), servers: self.addresses.clone(), error }
+    fn lookup_error(&self, name: &Name, error: DnsError) -> LookupError {
+        LookupError { name: name.to_utf8(), servers: self.addresses.clone(), error }
     }
 
     /// The endpoints of the first name in the search list that exists.
-    async fn find(&self, asked: &Name, port: Option<u16>) -> Result<Resolution, Unresolved> {
-        let mut failure: Option<Unresolved> = None;
-        for name in self.search.names(asked, &self.hosts) {
+    async fn find(&self, requested: &Name, port: Option<u16>) -> Result<Resolution, LookupError> {
+        let mut failure: Option<LookupError> = None;
+        for name in self.search.names(requested, &self.hosts) {
             let found = match port {
-                Some(port) => match self.addresses(name.clone()).await {
+                Some(port) => match self.lookup_addresses(name.clone()).await {
                     Ok(Addresses { addresses, ttl }) => {
                         let endpoints = addresses.into_iter().map(|ip| endpoint(ip, port, 1));
                         Ok(Resolution::new(endpoints.collect(), ttl))
                     }
-                    Err(error) => Err(self.unresolved(&name, error)),
+                    Err(error) => Err(self.lookup_error(&name, error)),
                 },
-                None => self.services(&name).await,
+                None => self.lookup_srv(&name).await,
             };
             match found {
                 // Try the next name. The most significant error is returned in the end.
@@ -167,11 +168,11 @@ impl Servers {
                 found => return found,
             }
         }
-        Err(failure.unwrap_or_else(|| self.unresolved(asked, DnsError::NoSuchName)))
+        Err(failure.unwrap_or_else(|| self.lookup_error(requested, DnsError::NoSuchName)))
     }
 
     /// Queries A and AAAA in parallel. One kind is enough: many servers fail on AAAA, and some hosts have only one.
-    async fn addresses(&self, name: Name) -> Result<Addresses, DnsError> {
+    async fn lookup_addresses(&self, name: Name) -> Result<Addresses, DnsError> {
         let (v4, v6) = tokio::join!(
             self.resolver.lookup(name.clone(), RecordType::A),
             self.resolver.lookup(name.clone(), RecordType::AAAA)
@@ -189,23 +190,23 @@ impl Servers {
         }
         // Prefer any other error to "no such records".
         let failures = [v4, v6].into_iter().filter_map(Result::err);
-        let failures: Vec<DnsError> = failures.map(|error| failure(&error, "A or AAAA")).collect();
-        let telling = failures.iter().find(|failure| !matches!(failure, DnsError::NoRecords(_)));
-        Err(telling.or(failures.first()).cloned().unwrap_or(DnsError::NoRecords("A or AAAA")))
+        let failures: Vec<DnsError> = failures.map(|error| to_dns_error(&error, "A or AAAA")).collect();
+        let significant = failures.iter().find(|failure| !matches!(failure, DnsError::NoRecords(_)));
+        Err(significant.or(failures.first()).cloned().unwrap_or(DnsError::NoRecords("A or AAAA")))
     }
 
     /// The endpoints in the SRV records of `name`.
-    async fn services(&self, name: &Name) -> Result<Resolution, Unresolved> {
-        let failed = |error| self.unresolved(name, error);
+    async fn lookup_srv(&self, name: &Name) -> Result<Resolution, LookupError> {
+        let failed = |error| self.lookup_error(name, error);
         let lookup = self.resolver.lookup(name.clone(), RecordType::SRV).await;
-        let lookup = lookup.map_err(|error| failed(failure(&error, "SRV")))?;
+        let lookup = lookup.map_err(|error| failed(to_dns_error(&error, "SRV")))?;
         let mut ttl = ttl(&lookup);
         let targets = targets(&lookup);
         if targets.is_empty() {
             return Err(failed(DnsError::NoRecords("SRV")));
         }
         let names: BTreeSet<Name> = targets.iter().map(|target| target.name.clone()).collect();
-        let lookups = stream::iter(names).map(async |name| (name.clone(), self.addresses(name).await));
+        let lookups = stream::iter(names).map(async |name| (name.clone(), self.lookup_addresses(name).await));
         let found: BTreeMap<Name, _> = lookups.buffer_unordered(MAX_LOOKUPS).collect().await;
         let mut endpoints = Vec::new();
         let mut first_failure = None;
@@ -217,7 +218,7 @@ impl Servers {
                     endpoints.extend(found.addresses.iter().map(params));
                 }
                 Err(error) => {
-                    first_failure = first_failure.or_else(|| Some(self.unresolved(&name, error.clone())));
+                    first_failure = first_failure.or_else(|| Some(self.lookup_error(&name, error.clone())));
                 }
             }
         }
@@ -229,7 +230,7 @@ impl Servers {
 }
 
 /// Addresses of the name servers, each with the port that is used first.
-fn addresses(config: &ResolverConfig) -> Vec<String> {
+fn server_addresses(config: &ResolverConfig) -> Vec<String> {
     let port =
         |server: &NameServerConfig| server.connections.first().map_or(53, |connection| connection.port);
     let servers = config.name_servers().iter();
@@ -278,11 +279,11 @@ fn targets(lookup: &Lookup) -> Vec<Target> {
     records.sort_by(|a, b| (a.priority, &a.target, a.port).cmp(&(b.priority, &b.target, b.port)));
     let levels = records.chunk_by(|one, other| one.priority == other.priority).enumerate();
     let level = |(rank, level): (usize, &[&SRV])| {
-        let heaviest = level.iter().map(|srv| u32::from(srv.weight)).max().unwrap_or(0).max(MAX_WEIGHT);
+        let max_weight = level.iter().map(|srv| u32::from(srv.weight)).max().unwrap_or(0).max(MAX_WEIGHT);
         let target = |srv: &&SRV| Target {
             name: srv.target.clone(),
             port: srv.port,
-            weight: (u32::from(srv.weight) * MAX_WEIGHT).div_ceil(heaviest).max(1),
+            weight: (u32::from(srv.weight) * MAX_WEIGHT).div_ceil(max_weight).max(1),
             priority: u8::try_from(rank).unwrap_or(MAX_PRIORITY).min(MAX_PRIORITY),
         };
         level.iter().map(target).collect::<Vec<_>>()
@@ -296,7 +297,7 @@ fn ttl(lookup: &Lookup) -> Duration {
     Duration::from_secs(u64::from(lowest.unwrap_or(0))).min(MAX_TTL)
 }
 
-fn failure(error: &NetError, records: &'static str) -> DnsError {
+fn to_dns_error(error: &NetError, records: &'static str) -> DnsError {
     match error {
         NetError::Dns(WireError::NoRecordsFound(NoRecords { response_code, .. })) => match *response_code {
             ResponseCode::NXDomain => DnsError::NoSuchName,

@@ -73,7 +73,7 @@ impl Mesh {
     /// Replaces the members and lets the directory process them.
     fn now_has(&mut self, members: Vec<Member>) {
         self.views.send_replace(Arc::new(view(members)));
-        self.directory.look_at_members();
+        self.directory.refresh_members();
     }
 
     fn cluster(&self) -> Arc<Cluster> {
@@ -182,10 +182,10 @@ async fn what_is_thought_of_an_endpoint_is_seen_without_a_snapshot() {
     mesh.now_has(vec![usual(1), sick(2), usual(3)]);
     let eligible = || cluster.endpoints.iter().map(|one| one.eligible(Mono::ZERO)).collect::<Vec<_>>();
     assert_eq!(eligible(), [true, false, true]);
-    let reason = cluster.endpoints[1].live.verdict().reason;
+    let reason = cluster.endpoints[1].live.health_result().reason;
     assert_eq!(reason.as_deref(), Some("reported unhealthy by its sidecar"));
 
-    mesh.now_has(vec![usual(1), usual(2), member(3, Routable::Thinned, facts("api", 3))]);
+    mesh.now_has(vec![usual(1), usual(2), member(3, Routable::Reduced, facts("api", 3))]);
     assert_eq!(eligible(), [true; 3]);
     let ramp = || cluster.endpoints[2].ramp(Mono::ZERO);
     assert_eq!(ramp(), 0.1);
@@ -207,13 +207,13 @@ async fn checks_of_both_sidecars_must_find_an_endpoint_well() {
     let mut mesh = Mesh::start(of_mesh("api"), vec![usual(1), usual(2), usual(3)]).await;
     let live = Arc::clone(&mesh.cluster().endpoints[0].live);
     mesh.now_has(vec![sick(1), usual(2), usual(3)]);
-    live.judge(true, None, clock::wall());
+    live.record_health_check(true, None, clock::wall());
     assert!(live.passes_checks() && !live.is_healthy());
-    live.judge(false, Some("status 500".to_owned()), clock::wall());
+    live.record_health_check(false, Some("status 500".to_owned()), clock::wall());
     mesh.now_has(vec![usual(1), usual(2), usual(3)]);
     assert!(!live.is_healthy());
-    assert_eq!(live.verdict().reason.as_deref(), Some("status 500"));
-    live.judge(true, None, clock::wall());
+    assert_eq!(live.health_result().reason.as_deref(), Some("status 500"));
+    live.record_health_check(true, None, clock::wall());
     assert!(live.is_healthy());
 }
 
@@ -288,16 +288,16 @@ async fn an_endpoint_that_passes_active_checks_again_or_is_checked_no_more_warms
     let mesh = Mesh::start(of_mesh("api"), (1..=5).map(usual).collect()).await;
     let cluster = mesh.cluster();
     let judge = |index: usize, healthy| {
-        cluster.endpoints[index].live.judge(healthy, None, clock::wall());
-        cluster.recount(clock::now());
+        cluster.endpoints[index].live.record_health_check(healthy, None, clock::wall());
+        cluster.refresh(clock::now());
     };
     judge(0, true);
     judge(1, false);
     judge(2, false);
     assert_eq!(mesh.ramps(), [1.0; 5]);
     judge(1, true);
-    cluster.endpoints[2].live.trust();
-    cluster.recount(clock::now());
+    cluster.endpoints[2].live.assume_healthy();
+    cluster.refresh(clock::now());
     assert_eq!(mesh.ramps(), [1.0, 0.1, 0.1, 1.0, 1.0]);
 }
 
@@ -317,8 +317,8 @@ async fn an_endpoint_warms_up_after_a_suspicion_that_lasted_and_not_after_a_shor
     let start = clock::now();
     let suspect = |is_suspected, seconds| {
         let standing = ReportedHealth { is_suspected, is_unhealthy: false };
-        let _ = cluster.endpoints[1].live.heed(standing, clock::wall());
-        cluster.recount(start.after(Duration::from_secs(seconds)));
+        let _ = cluster.endpoints[1].live.set_reported_health(standing, clock::wall());
+        cluster.refresh(start.after(Duration::from_secs(seconds)));
     };
     suspect(true, 1);
     suspect(false, 2);
@@ -373,12 +373,12 @@ async fn a_service_of_a_new_configuration_finds_its_members_and_keeps_them_when_
 
 #[test]
 fn a_name_that_cannot_be_resolved_is_news_only_when_something_has_changed() {
-    let failed = |name: &str, error| Unresolved { name: name.to_owned(), servers: Vec::new(), error };
+    let failed = |name: &str, error| LookupError { name: name.to_owned(), servers: Vec::new(), error };
     let unreachable = |text: &str| failed("db.test.", DnsError::Unreachable(text.to_owned()));
     let mut told = None;
-    let mut is_told = |unresolved: Unresolved| {
+    let mut is_told = |unresolved: LookupError| {
         let before = told.clone();
-        tell_unresolved("db", &unresolved, &mut told);
+        log_lookup_error("db", &unresolved, &mut told);
         told != before
     };
     assert!(is_told(unreachable("try 1")) && !is_told(unreachable("try 2")));

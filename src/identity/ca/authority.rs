@@ -25,7 +25,7 @@ use rcgen::{Issuer, KeyPair};
 use super::{
     Stamp, crl,
     error::CaError,
-    files::{self, Lock, Mode, failed},
+    files::{self, Lock, Mode, file_error},
     root,
     seal::{Keys, MasterKey},
     state::{CaState, Crl, Root},
@@ -55,7 +55,7 @@ pub struct Authority {
 
 impl Authority {
     /// Whether the directory contains an authority, whatever its condition.
-    pub fn is_in(directory: &Path) -> bool {
+    pub fn exists_in(directory: &Path) -> bool {
         directory.join(STATE).exists()
     }
 
@@ -80,7 +80,8 @@ impl Authority {
         check_lifetime("root", params.root_ttl, HOUR, 50 * YEAR)?;
         check_lifetime("certificate", params.leaf_ttl, MINUTE, params.root_ttl)?;
         check_lifetime("revocation list", params.crl_ttl, HOUR, YEAR)?;
-        let (_lock, authority) = Self::begin(directory, Keys::derive(master)?, &params.trust_domain)?;
+        let (_lock, authority) =
+            Self::prepare_directory(directory, Keys::derive(master)?, &params.trust_domain)?;
         let first = authority.make_root(1, params.root_ttl, now)?;
         let state = CaState {
             trust_domain: params.trust_domain.clone(),
@@ -98,23 +99,23 @@ impl Authority {
     }
 
     /// Prepares the directory of an authority that has no state yet.
-    pub(super) fn begin(
+    pub(super) fn prepare_directory(
         directory: &Path,
         keys: Keys,
         trust_domain: &TrustDomain,
     ) -> Result<(Lock, Self), CaError> {
         files::make_directory(directory)?;
-        if files::names(directory)?.iter().any(|name| !is_ours(name)) {
+        if files::names(directory)?.iter().any(|name| !is_ca_file(name)) {
             return Err(CaError::NotEmpty(directory.to_owned()));
         }
-        let lock = Lock::take(directory)?;
-        if Self::is_in(directory) {
+        let lock = Lock::acquire(directory)?;
+        if Self::exists_in(directory) {
             return Err(CaError::Exists(directory.to_owned()));
         }
         // May remain from an attempt to restore another authority.
         files::remove(&directory.join(files::NOTE))?;
         fs::set_permissions(directory, Permissions::from_mode(0o700))
-            .map_err(|source| failed("protect", directory, source))?;
+            .map_err(|source| file_error("protect", directory, source))?;
         Ok((lock, Self { directory: directory.to_owned(), keys, trust_domain: trust_domain.clone() }))
     }
 
@@ -149,18 +150,18 @@ impl Authority {
         load(&self.directory, &self.keys)
     }
 
-    /// Changes the state atomically. If `change` fails, nothing is written. Returns the result of `change` and the new
+    /// Changes the state atomically. If `mutate` fails, nothing is written. Returns the result of `mutate` and the new
     /// state.
-    pub(super) fn change<T>(
+    pub(super) fn update<T>(
         &self,
         now: Stamp,
-        change: impl FnOnce(&mut CaState) -> Result<T, CaError>,
+        mutate: impl FnOnce(&mut CaState) -> Result<T, CaError>,
     ) -> Result<(T, CaState), CaError> {
-        let _lock = Lock::take(&self.directory)?;
-        self.is_holder()?;
+        let _lock = Lock::acquire(&self.directory)?;
+        self.check_holder()?;
         let before = self.state()?;
         let mut state = before.clone();
-        let value = change(&mut state)?;
+        let value = mutate(&mut state)?;
         state.prune(now, before.latest());
         let state = self.commit(Some(&before), state, now)?;
         Ok((value, state))
@@ -168,7 +169,7 @@ impl Authority {
 
     /// Creates a root and writes its key. Until a state refers to it, the key file is unused and will be overwritten.
     pub(super) fn make_root(&self, generation: u32, ttl: Duration, now: Stamp) -> Result<Root, CaError> {
-        let (root, sealed) = root::make(&self.keys, &self.trust_domain, generation, ttl, now)?;
+        let (root, sealed) = root::generate(&self.keys, &self.trust_domain, generation, ttl, now)?;
         self.write_key(generation, &sealed)?;
         Ok(root)
     }
@@ -189,9 +190,9 @@ impl Authority {
     }
 
     /// Returns the exported copies that differ from the state.
-    pub(super) fn stale_copies(&self, state: &CaState) -> Vec<PathBuf> {
-        let copies = self.copies(state).into_iter();
-        copies.filter(|(path, content)| !is_content(path, content)).map(|(path, _)| path).collect()
+    pub(super) fn stale_exports(&self, state: &CaState) -> Vec<PathBuf> {
+        let exports = self.exports(state).into_iter();
+        exports.filter(|(path, content)| !has_content(path, content)).map(|(path, _)| path).collect()
     }
 
     /// Writes `state` if it differs from `before`, and the files that depend on it. The caller holds the lock.
@@ -201,35 +202,35 @@ impl Authority {
         mut state: CaState,
         now: Stamp,
     ) -> Result<CaState, CaError> {
-        if let Some(crl) = crl::due(&state, |root| self.issuer(root), now)? {
+        if let Some(crl) = crl::renew_if_due(&state, |root| self.issuer(root), now)? {
             state.crl = crl;
         }
         for (what, count) in [("certificates", state.leaves.len()), ("join tokens", state.tokens.len())] {
-            if count > MOST {
-                return Err(CaError::Full { what, most: MOST });
+            if count > MAX_RECORDS {
+                return Err(CaError::Full { what, max: MAX_RECORDS });
             }
         }
         if before != Some(&state) {
             let path = self.directory.join(STATE);
-            let body =
-                serde_json::to_vec_pretty(&state).map_err(|source| failed("write", &path, source.into()))?;
+            let body = serde_json::to_vec_pretty(&state)
+                .map_err(|source| file_error("write", &path, source.into()))?;
             files::write(&path, &self.keys.sign(STATE_MAGIC, &body), Mode::Private)?;
         }
-        for (path, content) in self.copies(&state) {
-            if !is_content(&path, &content) {
+        for (path, content) in self.exports(&state) {
+            if !has_content(&path, &content) {
                 files::write(&path, content.as_bytes(), Mode::Private)?;
             }
         }
         for name in files::names(&self.directory)? {
             let is_needed = |generation: u32| state.roots.iter().any(|root| root.generation == generation);
-            if root_of(&name).is_some_and(|generation| !is_needed(generation)) {
+            if root_generation(&name).is_some_and(|generation| !is_needed(generation)) {
                 files::remove(&self.directory.join(name))?;
             }
         }
         Ok(state)
     }
 
-    fn copies(&self, state: &CaState) -> Vec<(PathBuf, String)> {
+    fn exports(&self, state: &CaState) -> Vec<(PathBuf, String)> {
         let file = |name: &str| self.directory.join(name);
         let roots = state.roots.iter();
         let roots =
@@ -245,52 +246,52 @@ impl Authority {
 
 fn load(directory: &Path, keys: &Keys) -> Result<CaState, CaError> {
     let path = directory.join(STATE);
-    let file = files::read(&path, MAX_STATE)?;
+    let file = files::read(&path, MAX_STATE_BYTES)?;
     let body = keys.verify(STATE_MAGIC, &file, &path)?;
-    let damaged = |why: String| CaError::Damaged { path: path.clone(), why };
+    let damaged = |reason: String| CaError::Damaged { path: path.clone(), reason };
     let state: CaState = serde_json::from_slice(body)
         .map_err(|error| damaged(format!("it is of another version: {error}")))?;
-    state.check().map_err(|why| damaged(why.to_owned()))?;
+    state.check().map_err(|reason| damaged(reason.to_owned()))?;
     Ok(state)
 }
 
 pub(super) fn check_lifetime(
-    of: &'static str,
+    kind: &'static str,
     ttl: Duration,
-    least: Duration,
-    most: Duration,
+    min: Duration,
+    max: Duration,
 ) -> Result<(), CaError> {
-    if (least..=most).contains(&ttl) {
+    if (min..=max).contains(&ttl) {
         return Ok(());
     }
-    let [least, most] = [least, most].map(humantime::format_duration);
-    Err(CaError::Lifetime { of, least, most })
+    let [min, max] = [min, max].map(humantime::format_duration);
+    Err(CaError::Lifetime { kind, min, max })
 }
 
-fn is_content(path: &Path, content: &str) -> bool {
-    files::read(path, MAX_STATE).is_ok_and(|found| found == content.as_bytes())
+fn has_content(path: &Path, content: &str) -> bool {
+    files::read(path, MAX_STATE_BYTES).is_ok_and(|found| found == content.as_bytes())
 }
 
 /// Whether a file name belongs to an authority, or to an attempt to create one.
-fn is_ours(name: &str) -> bool {
+fn is_ca_file(name: &str) -> bool {
     let name = name.strip_prefix('.').and_then(|name| name.strip_suffix(".draft")).unwrap_or(name);
-    [STATE, files::NOTE, "lock", "bundle.pem", "crl.pem"].contains(&name) || root_of(name).is_some()
+    [STATE, files::NOTE, "lock", "bundle.pem", "crl.pem"].contains(&name) || root_generation(name).is_some()
 }
 
 /// The generation of the root that a file belongs to.
-fn root_of(name: &str) -> Option<u32> {
+fn root_generation(name: &str) -> Option<u32> {
     let stem = name.strip_prefix("root-")?;
     stem.strip_suffix(".key").or_else(|| stem.strip_suffix(".pem"))?.parse().ok()
 }
 
 pub(super) const STATE: &str = "ca.state";
 const STATE_MAGIC: &str = "outrigger-ca-state 1 hmac-sha256";
-/// Three times the size of a state with [`MOST`] certificates.
-const MAX_STATE: u64 = 128 * 1024 * 1024;
+/// Three times the size of a state with [`MAX_RECORDS`] certificates.
+const MAX_STATE_BYTES: u64 = 128 * 1024 * 1024;
 /// An encrypted P-256 key has 250 bytes.
 const MAX_KEY_FILE: u64 = 16 * 1024;
 /// Maximum number of unexpired certificates, and of tokens. The state is rewritten for each new one.
-const MOST: usize = 100_000;
+const MAX_RECORDS: usize = 100_000;
 
 pub(super) const MINUTE: Duration = Duration::from_secs(60);
 const HOUR: Duration = Duration::from_secs(3600);

@@ -21,7 +21,7 @@ use super::{
     Stamp,
     authority::Authority,
     error::CaError,
-    files::{self, Lock, Mode, NOTE, failed},
+    files::{self, Lock, Mode, NOTE, file_error},
     names::CopyNumber,
     root,
     seal::{Keys, MasterKey},
@@ -47,7 +47,7 @@ pub struct CopyStatus {
     /// Its number.
     pub last: CopyNumber,
     /// Whether it was found in the store.
-    pub is_kept: bool,
+    pub is_stored: bool,
     /// Whether it matches the current state.
     pub is_current: bool,
     /// The copy that showed that this directory no longer holds the authority.
@@ -63,7 +63,7 @@ pub struct Restored {
 }
 
 impl Authority {
-    /// Decides what should replace `found`, the currently stored copy. Stored data that is not a copy is replaced, and
+    /// Decides what should replace `stored`, the currently stored copy. Stored data that is not a copy is replaced, and
     /// so is an earlier copy of this authority that was put back.
     ///
     /// # Errors
@@ -71,43 +71,43 @@ impl Authority {
     /// then on, the directory rejects all changes, also after a restart. [`CaError::WrongKey`],
     /// [`CaError::OtherAuthority`] and [`CaError::OtherVersion`] if the stored copy must not be replaced. And as
     /// [`Authority::open`].
-    pub fn next_copy(&self, found: Option<&[u8]>, now: SystemTime) -> Result<NextCopy, CaError> {
-        let _lock = Lock::take(&self.directory)?;
-        self.is_holder()?;
-        let noted = self.note()?.unwrap_or_default();
+    pub fn next_copy(&self, stored: Option<&[u8]>, now: SystemTime) -> Result<NextCopy, CaError> {
+        let _lock = Lock::acquire(&self.directory)?;
+        self.check_holder()?;
+        let note = self.read_note()?.unwrap_or_default();
         let state = self.state()?;
         let digest = digest(&state)?;
-        let next = match self.found(found)? {
-            Some(copy) if !copy.is_of(&state) => return Err(CaError::OtherAuthority(copy.number)),
-            Some(copy) if copy.number == noted.number && copy.mark == noted.mark => {
-                let kept =
-                    Note { is_kept: true, restored_from: None, digest: copy.digest.clone(), ..noted.clone() };
-                if kept != noted {
-                    self.write_note(&kept)?;
+        let next = match self.found(stored)? {
+            Some(copy) if !copy.belongs_to(&state) => return Err(CaError::OtherAuthority(copy.number)),
+            Some(copy) if copy.number == note.number && copy.mark == note.mark => {
+                let confirmed =
+                    Note { is_kept: true, restored_from: None, digest: copy.digest.clone(), ..note.clone() };
+                if confirmed != note {
+                    self.write_note(&confirmed)?;
                 }
                 if copy.digest == digest {
                     return Ok(NextCopy::UpToDate);
                 }
-                kept.following(digest)?
+                confirmed.successor(digest)?
             }
-            Some(copy) if copy.number >= noted.number => {
-                self.write_note(&Note { superseded_by: Some(copy.number), ..noted })?;
+            Some(copy) if copy.number >= note.number => {
+                self.write_note(&Note { superseded_by: Some(copy.number), ..note })?;
                 return Err(self.superseded(copy.number));
             }
-            Some(copy) if noted.restored_from.is_some_and(|from| copy.number > from) => {
+            Some(copy) if note.restored_from.is_some_and(|from| copy.number > from) => {
                 tracing::warn!(
                     there = %copy.number,
                     "the store has a later copy of the certificate authority than the restored one; certificates issued and \
                      revoked in between are unknown"
                 );
-                Note { digest, ..noted }
+                Note { digest, ..note }
             }
             // Until the last copy was found in the store, a replacement keeps its number. With the next number, a copy
             // with the number of the last one that another directory has made would pass for an old copy of this one.
-            Some(_) | None if !noted.is_kept && noted.number.number > 0 => Note { digest, ..noted },
-            Some(_) | None => noted.following(digest)?,
+            Some(_) | None if !note.is_kept && note.number.number > 0 => Note { digest, ..note },
+            Some(_) | None => note.successor(digest)?,
         };
-        let copy = self.copy(&next, &state, now.into())?;
+        let copy = self.encode_copy(&next, &state, now.into())?;
         self.write_note(&next)?;
         Ok(NextCopy::Put(copy))
     }
@@ -126,7 +126,7 @@ impl Authority {
         now: SystemTime,
     ) -> Result<Restored, CaError> {
         let keys = Keys::derive(master)?;
-        let body = keys.verify(COPY_MAGIC, copy, &place())?;
+        let body = keys.verify(COPY_MAGIC, copy, &copy_path())?;
         let Content { label, mut state, keys: sealed } =
             serde_json::from_slice(body).map_err(other_version)?;
         state.check().map_err(other_version)?;
@@ -137,16 +137,16 @@ impl Authority {
         };
         let roots = state.roots.iter().map(|root| {
             let key = key_of(root.generation)?;
-            root::issuer(&keys, root, &key, &place())?;
+            root::issuer(&keys, root, &key, &copy_path())?;
             Ok((root.generation, key))
         });
         let roots = roots.collect::<Result<Vec<_>, CaError>>()?;
-        let (_lock, authority) = Self::begin(directory, keys, &state.trust_domain.clone())?;
+        let (_lock, authority) = Self::prepare_directory(directory, keys, &state.trust_domain.clone())?;
         for (generation, key) in roots {
             authority.write_key(generation, &key)?;
         }
         let number = CopyNumber { term: label.number.term + 1, number: label.number.number };
-        let first = Note { number, ..Note::default() }.following(String::new())?;
+        let first = Note { number, ..Note::default() }.successor(String::new())?;
         authority.write_note(&Note { restored_from: Some(label.number), ..first })?;
         // More revocation lists may have been made after the copy. New ones get greater numbers.
         state.crl = Crl { made_at: Stamp::from_unix(0), ..state.crl };
@@ -160,11 +160,11 @@ impl Authority {
     }
 
     /// Returns the last copy and how it compares to `state`; `None` if there was none.
-    pub(super) fn copied(&self, state: &CaState) -> Result<Option<CopyStatus>, CaError> {
-        let Some(note) = self.note()? else { return Ok(None) };
+    pub(super) fn copy_status(&self, state: &CaState) -> Result<Option<CopyStatus>, CaError> {
+        let Some(note) = self.read_note()? else { return Ok(None) };
         Ok(Some(CopyStatus {
             last: note.number,
-            is_kept: note.is_kept,
+            is_stored: note.is_kept,
             is_current: note.digest == digest(state)?,
             superseded_by: note.superseded_by,
         }))
@@ -175,8 +175,8 @@ impl Authority {
     ///
     /// # Errors
     /// [`CaError::Superseded`] if it does not; [`CaError::File`] and [`CaError::Damaged`] if that cannot be determined.
-    pub fn is_holder(&self) -> Result<(), CaError> {
-        match self.note()?.and_then(|note| note.superseded_by) {
+    pub fn check_holder(&self) -> Result<(), CaError> {
+        match self.read_note()?.and_then(|note| note.superseded_by) {
             Some(copy) => Err(self.superseded(copy)),
             None => Ok(()),
         }
@@ -185,12 +185,12 @@ impl Authority {
     /// Parses the label of the stored copy; `None` if the data is not a copy.
     fn found(&self, found: Option<&[u8]>) -> Result<Option<Label>, CaError> {
         let Some(copy) = found else { return Ok(None) };
-        match self.keys.verify(COPY_MAGIC, copy, &place()) {
+        match self.keys.verify(COPY_MAGIC, copy, &copy_path()) {
             Ok(body) => {
-                let labelled: Labelled = serde_json::from_slice(body).map_err(other_version)?;
+                let labelled: LabelOnly = serde_json::from_slice(body).map_err(other_version)?;
                 Ok(Some(labelled.label))
             }
-            Err(CaError::Damaged { why, .. }) => {
+            Err(CaError::Damaged { reason: why, .. }) => {
                 tracing::warn!(why, "stored copy of the certificate authority is invalid; replacing it");
                 Ok(None)
             }
@@ -198,7 +198,7 @@ impl Authority {
         }
     }
 
-    fn copy(&self, note: &Note, state: &CaState, now: Stamp) -> Result<Vec<u8>, CaError> {
+    fn encode_copy(&self, note: &Note, state: &CaState, now: Stamp) -> Result<Vec<u8>, CaError> {
         let keys = state.roots.iter().map(|root| {
             let sealed = self.sealed_key(root.generation)?;
             Ok(SealedKey { root: root.generation, sealed: HEXLOWER.encode(&sealed) })
@@ -210,8 +210,10 @@ impl Authority {
             roots: fingerprints(state).collect(),
             digest: note.digest.clone(),
         };
-        let content = Content { label, keys: keys.collect::<Result<_, CaError>>()?, state: slim(state, now) };
-        let body = serde_json::to_vec(&content).map_err(|source| failed("write", &place(), source.into()))?;
+        let content =
+            Content { label, keys: keys.collect::<Result<_, CaError>>()?, state: compact(state, now) };
+        let body = serde_json::to_vec(&content)
+            .map_err(|source| file_error("write", &copy_path(), source.into()))?;
         Ok(self.keys.sign(COPY_MAGIC, &body))
     }
 
@@ -219,7 +221,7 @@ impl Authority {
         CaError::Superseded { directory: self.directory.clone(), copy }
     }
 
-    fn note(&self) -> Result<Option<Note>, CaError> {
+    fn read_note(&self) -> Result<Option<Note>, CaError> {
         let path = self.directory.join(NOTE);
         let file = match files::read(&path, MAX_NOTE) {
             Err(CaError::File { source, .. }) if source.kind() == ErrorKind::NotFound => return Ok(None),
@@ -229,13 +231,13 @@ impl Authority {
         let note = serde_json::from_slice(body);
         note.map(Some).map_err(|error| CaError::OtherVersion {
             what: path.display().to_string(),
-            why: error.to_string(),
+            reason: error.to_string(),
         })
     }
 
     fn write_note(&self, note: &Note) -> Result<(), CaError> {
         let path = self.directory.join(NOTE);
-        let body = serde_json::to_vec(note).map_err(|source| failed("write", &path, source.into()))?;
+        let body = serde_json::to_vec(note).map_err(|source| file_error("write", &path, source.into()))?;
         files::write(&path, &self.keys.sign(NOTE_MAGIC, &body), Mode::Private)
     }
 }
@@ -261,7 +263,7 @@ struct Note {
 
 impl Note {
     /// Returns the record of the next copy.
-    fn following(&self, digest: String) -> Result<Self, CaError> {
+    fn successor(&self, digest: String) -> Result<Self, CaError> {
         let CopyNumber { term, number } = self.number;
         Ok(Self {
             number: CopyNumber { term, number: number.saturating_add(1) },
@@ -288,14 +290,14 @@ struct Label {
 impl Label {
     /// Whether this is a copy of the authority with this state. If all roots have changed since, it is not recognised,
     /// but then its roots are no longer trusted either.
-    fn is_of(&self, state: &CaState) -> bool {
+    fn belongs_to(&self, state: &CaState) -> bool {
         fingerprints(state).any(|root| self.roots.contains(&root))
     }
 }
 
 /// Parses only the label of a copy.
 #[derive(Debug, Deserialize)]
-struct Labelled {
+struct LabelOnly {
     label: Label,
 }
 
@@ -317,17 +319,18 @@ struct SealedKey {
 }
 
 /// Removes from a copy what has expired, and the revocation lists, which are created again.
-fn slim(state: &CaState, now: Stamp) -> CaState {
-    let mut slim = state.clone();
-    slim.leaves.retain(|leaf| leaf.not_after > now || leaf.revoked.is_some());
-    slim.tokens.retain(|token| token.is_usable(now));
-    slim.crl.pem.clear();
-    slim.crl.revoked.clear();
-    slim
+fn compact(state: &CaState, now: Stamp) -> CaState {
+    let mut compacted = state.clone();
+    compacted.leaves.retain(|leaf| leaf.not_after > now || leaf.revoked.is_some());
+    compacted.tokens.retain(|token| token.is_usable(now));
+    compacted.crl.pem.clear();
+    compacted.crl.revoked.clear();
+    compacted
 }
 
 fn digest(state: &CaState) -> Result<String, CaError> {
-    let body = serde_json::to_vec(state).map_err(|source| failed("write", &place(), source.into()))?;
+    let body =
+        serde_json::to_vec(state).map_err(|source| file_error("write", &copy_path(), source.into()))?;
     Ok(HEXLOWER.encode(&sha256(&body)))
 }
 
@@ -335,12 +338,12 @@ fn fingerprints(state: &CaState) -> impl Iterator<Item = String> {
     state.roots.iter().map(|root| root.fingerprint.to_string())
 }
 
-fn other_version(why: impl fmt::Display) -> CaError {
-    CaError::OtherVersion { what: place().display().to_string(), why: why.to_string() }
+fn other_version(reason: impl fmt::Display) -> CaError {
+    CaError::OtherVersion { what: copy_path().display().to_string(), reason: reason.to_string() }
 }
 
 /// Stands for the file path in errors.
-fn place() -> PathBuf {
+fn copy_path() -> PathBuf {
     PathBuf::from("the copy of the authority")
 }
 

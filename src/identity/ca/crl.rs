@@ -12,11 +12,11 @@ use super::{
     error::CaError,
     names::Serial,
     root::SKEW,
-    state::{CaState, Crl, LISTED_AFTER_END, Leaf, Reason, Revocation, Root},
+    state::{CRL_RETENTION, CaState, Crl, Leaf, Reason, Revocation, Root},
 };
 
 /// Creates new revocation lists if the current ones do not match `state`, or after half of their validity.
-pub(super) fn due(
+pub(super) fn renew_if_due(
     state: &CaState,
     issuer: impl Fn(&Root) -> Result<Issuer<'static, KeyPair>, CaError>,
     now: Stamp,
@@ -27,7 +27,7 @@ pub(super) fn due(
     let listed: Vec<&Leaf> = state
         .leaves
         .iter()
-        .filter(|leaf| leaf.revoked.is_some() && leaf.not_after.plus(LISTED_AFTER_END) > now)
+        .filter(|leaf| leaf.revoked.is_some() && leaf.not_after.plus(CRL_RETENTION) > now)
         .filter(|leaf| roots.contains(&leaf.root))
         .collect();
     let revoked: Vec<Serial> = listed.iter().map(|leaf| leaf.serial).collect();
@@ -53,7 +53,7 @@ pub(super) fn due(
             revoked_certs: of_root.filter_map(entry).collect(),
             key_identifier_method: KeyIdMethod::Sha256,
         };
-        let failed = |source| CaError::Make { what: "a revocation list", source };
+        let failed = |source| CaError::Generate { what: "a revocation list", source };
         let list = list.signed_by(&issuer(root)?).map_err(failed)?;
         pem.push_str(&list.pem().map_err(failed)?);
     }

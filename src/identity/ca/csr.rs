@@ -21,7 +21,7 @@ use x509_parser::{
 use super::error::{CaError, RequestError};
 use crate::{
     identity::{
-        certificate::{names_in, uri},
+        certificate::{extension_names, uri},
         encoded,
     },
     types::SpiffeId,
@@ -41,9 +41,9 @@ impl KeyRequest {
     /// rejects the request.
     ///
     /// # Errors
-    /// [`CaError::Make`], which does not depend on external input.
+    /// [`CaError::Generate`], which does not depend on external input.
     pub fn new(identity: &SpiffeId) -> Result<Self, CaError> {
-        let failed = |source| CaError::Make { what: "a request", source };
+        let failed = |source| CaError::Generate { what: "a request", source };
         let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).map_err(failed)?;
         let mut params = CertificateParams::default();
         params.distinguished_name = DistinguishedName::new();
@@ -74,7 +74,7 @@ pub(super) fn public_key(
     pem: &str,
     identity: Option<&SpiffeId>,
 ) -> Result<SubjectPublicKeyInfo, RequestError> {
-    if pem.len() > MAX_REQUEST {
+    if pem.len() > MAX_REQUEST_BYTES {
         return Err(RequestError::TooLong);
     }
     let requests = encoded::requests(pem.as_bytes()).unwrap_or_default();
@@ -92,7 +92,8 @@ pub(super) fn public_key(
     }
     request.verify_signature().map_err(|_| RequestError::Signature)?;
     let key = SubjectPublicKeyInfo::from_der(key.raw).map_err(|_| RequestError::Key)?;
-    let mut uris = request.requested_extensions().into_iter().flatten().flat_map(names_in).filter_map(uri);
+    let mut uris =
+        request.requested_extensions().into_iter().flatten().flat_map(extension_names).filter_map(uri);
     if identity.is_some_and(|identity| uris.any(|uri| uri != identity.as_str())) {
         return Err(RequestError::Identity);
     }
@@ -113,4 +114,4 @@ fn is_accepted(key: &x509::SubjectPublicKeyInfo<'_>) -> bool {
 }
 
 /// Many times the size of a request with an 8192-bit RSA key.
-const MAX_REQUEST: usize = 16 * 1024;
+const MAX_REQUEST_BYTES: usize = 16 * 1024;

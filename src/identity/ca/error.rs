@@ -34,12 +34,12 @@ pub enum CaError {
     #[error("another process is changing the certificate authority in {}", .0.display())]
     Busy(PathBuf),
     /// A file was truncated or changed, or has an unexpected format.
-    #[error("{} is damaged: {why}", path.display())]
+    #[error("{} is damaged: {reason}", path.display())]
     Damaged {
         /// The file.
         path: PathBuf,
         /// The reason.
-        why: String,
+        reason: String,
     },
     /// The file was written with another key.
     #[error("{} was written with the key {written_with}, but the given key is {given}", path.display())]
@@ -53,7 +53,7 @@ pub enum CaError {
     },
     /// The master key in this file or environment variable is invalid.
     #[error("{0} does not contain a key of 64 hexadecimal digits")]
-    KeyText(String),
+    InvalidKey(String),
     /// Other users can read the key.
     #[error("{} is readable by other users than its owner (mode {mode:04o})", path.display())]
     KeyExposed {
@@ -78,26 +78,26 @@ pub enum CaError {
     #[error("the store of the mesh contains copy {0} of another authority with the same key")]
     OtherAuthority(CopyNumber),
     /// The file is authentic, but its content cannot be parsed.
-    #[error("{what} was written by another version of Outrigger: {why}")]
+    #[error("{what} was written by another version of Outrigger: {reason}")]
     OtherVersion {
         /// The file.
         what: String,
         /// The parser's error.
-        why: String,
+        reason: String,
     },
     /// A lifetime is too short or too long.
-    #[error("the lifetime of a {of} must be at least {least} and at most {most}")]
+    #[error("the lifetime of a {kind} must be at least {min} and at most {max}")]
     Lifetime {
         /// The kind of object.
-        of: &'static str,
+        kind: &'static str,
         /// Minimum.
-        least: humantime::FormattedDuration,
+        min: humantime::FormattedDuration,
         /// Maximum.
-        most: humantime::FormattedDuration,
+        max: humantime::FormattedDuration,
     },
     /// The identity belongs to another trust domain.
     #[error("the identity {identity} does not belong to the trust domain {trust_domain}")]
-    Foreign {
+    ForeignIdentity {
         /// The requested identity.
         identity: String,
         /// The authority's trust domain.
@@ -119,10 +119,10 @@ pub enum CaError {
     UnknownSerial(Serial),
     /// The old root cannot be removed yet, because all peers would reject these certificates.
     #[error("the old root is still needed by {} certificate(s)", .0.len())]
-    InTheWay(Vec<Leaf>),
+    OldRootInUse(Vec<Leaf>),
     /// The new root cannot sign yet, because the holders of these certificates might reject what it signs.
     #[error("{} certificate(s) were issued without the new root, and their holders have not fetched it yet", .0.len())]
-    Unaware(Vec<Leaf>),
+    NewRootNotFetched(Vec<Leaf>),
     /// The certificate cannot be renewed.
     #[error("certificate renewal rejected")]
     Renewal(#[source] RenewalError),
@@ -130,16 +130,16 @@ pub enum CaError {
     #[error("join token rejected")]
     Token(#[source] TokenError),
     /// The authority has reached a size limit.
-    #[error("there are more than {most} {what}")]
+    #[error("there are more than {max} {what}")]
     Full {
         /// The kind of object.
         what: &'static str,
         /// The maximum number.
-        most: usize,
+        max: usize,
     },
     /// The existing file is not an earlier certificate of the same identity.
     #[error("{} is not an earlier certificate of {identity}", path.display())]
-    NotOurs {
+    ForeignCertificate {
         /// The existing file.
         path: PathBuf,
         /// The identity of the new certificate.
@@ -147,7 +147,7 @@ pub enum CaError {
     },
     /// A certificate or revocation list could not be created.
     #[error("cannot create {what}")]
-    Make {
+    Generate {
         /// The object.
         what: &'static str,
         /// The library's error.

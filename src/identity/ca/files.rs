@@ -25,39 +25,40 @@ pub(in crate::identity) enum Mode {
 /// Replaces a file atomically: readers see the old or the new content, also after a crash. On failure, the old file
 /// remains.
 pub(in crate::identity) fn write(path: &Path, content: &[u8], mode: Mode) -> Result<(), CaError> {
-    replace(path, content, mode).map_err(|source| failed("write", path, source))
+    replace(path, content, mode).map_err(|source| file_error("write", path, source))
 }
 
 fn replace(path: &Path, content: &[u8], mode: Mode) -> io::Result<()> {
-    place(path, content, mode, |draft| fs::rename(draft, path))
+    write_atomically(path, content, mode, |temp_path| fs::rename(temp_path, path))
 }
 
-/// Writes a temporary file beside `path`; `put` then gives it the final name.
-fn place(
+/// Writes a temporary file beside `path`; `commit` then gives it the final name.
+fn write_atomically(
     path: &Path,
     content: &[u8],
     mode: Mode,
-    put: impl FnOnce(&Path) -> io::Result<()>,
+    commit: impl FnOnce(&Path) -> io::Result<()>,
 ) -> io::Result<()> {
     let name = path.file_name().ok_or(ErrorKind::InvalidFilename)?;
     let parent = parent(path);
-    let draft = parent.join(format!(".{}.draft", name.to_string_lossy()));
+    let temp_path = parent.join(format!(".{}.draft", name.to_string_lossy()));
     // May remain after a crash. `create_new` below does not follow a link that was created in between.
-    remove_if_there(&draft)?;
-    let written = OpenOptions::new().write(true).create_new(true).mode(mode as u32).open(&draft).and_then(
-        |mut file| {
-            hand_over(&file, Some(path), parent);
-            file.write_all(content)?;
-            // The content must be durable before the name.
-            file.sync_all()
-        },
-    );
-    let named = written.and_then(|()| put(&draft));
-    if named.is_err() {
+    remove_if_exists(&temp_path)?;
+    let written =
+        OpenOptions::new().write(true).create_new(true).mode(mode as u32).open(&temp_path).and_then(
+            |mut file| {
+                inherit_owner(&file, Some(path), parent);
+                file.write_all(content)?;
+                // The content must be durable before the name.
+                file.sync_all()
+            },
+        );
+    let committed = written.and_then(|()| commit(&temp_path));
+    if committed.is_err() {
         // Report the first error.
-        let _ = fs::remove_file(&draft);
+        let _ = fs::remove_file(&temp_path);
     }
-    named?;
+    committed?;
     File::open(parent)?.sync_all()
 }
 
@@ -83,16 +84,16 @@ pub enum Existing {
 /// # Errors
 /// [`ErrorKind::AlreadyExists`] if an existing file must be kept, or the kernel's error. Nothing has changed then.
 pub fn write_secret(path: &Path, content: &[u8], existing: Existing) -> io::Result<()> {
-    check_place(path, existing)?;
+    check_destination(path, existing)?;
     if existing == Existing::Replace {
         return replace(path, content, Mode::Private);
     }
     // Unlike a rename, a hard link cannot replace a file that was created in between.
-    place(path, content, Mode::Private, |draft| match fs::hard_link(draft, path) {
-        Ok(()) => fs::remove_file(draft),
+    write_atomically(path, content, Mode::Private, |temp_path| match fs::hard_link(temp_path, path) {
+        Ok(()) => fs::remove_file(temp_path),
         Err(error) if error.kind() == ErrorKind::AlreadyExists => Err(error),
         // Some file systems do not support hard links.
-        Err(_) => check_place(path, existing).and_then(|()| fs::rename(draft, path)),
+        Err(_) => check_destination(path, existing).and_then(|()| fs::rename(temp_path, path)),
     })
 }
 
@@ -100,7 +101,7 @@ pub fn write_secret(path: &Path, content: &[u8], existing: Existing) -> io::Resu
 ///
 /// # Errors
 /// As [`write_secret`].
-pub fn check_place(path: &Path, existing: Existing) -> io::Result<()> {
+pub fn check_destination(path: &Path, existing: Existing) -> io::Result<()> {
     match path.symlink_metadata() {
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
         Err(error) => Err(error),
@@ -114,25 +115,25 @@ pub fn check_place(path: &Path, existing: Existing) -> io::Result<()> {
     }
 }
 
-/// Reads a file of at most `most` bytes.
-pub(super) fn read(path: &Path, most: u64) -> Result<Vec<u8>, CaError> {
+/// Reads a file of at most `max_bytes` bytes.
+pub(super) fn read(path: &Path, max_bytes: u64) -> Result<Vec<u8>, CaError> {
     let (file, _) = open(path)?;
-    read_open(file, path, most)
+    read_open(file, path, max_bytes)
 }
 
 /// Opens an existing file and returns its permission bits.
 pub(super) fn open(path: &Path) -> Result<(File, u32), CaError> {
-    bounded_file::open(path).map_err(|source| failed("read", path, source))
+    bounded_file::open(path).map_err(|source| file_error("read", path, source))
 }
 
-/// Reads an open file of at most `most` bytes. `path` is for errors.
-pub(super) fn read_open(file: File, path: &Path, most: u64) -> Result<Vec<u8>, CaError> {
+/// Reads an open file of at most `max_bytes` bytes. `path` is for errors.
+pub(super) fn read_open(file: File, path: &Path, max_bytes: u64) -> Result<Vec<u8>, CaError> {
     let mut content = Vec::new();
-    file.take(most + 1).read_to_end(&mut content).map_err(|source| failed("read", path, source))?;
-    if content.len() as u64 > most {
+    file.take(max_bytes + 1).read_to_end(&mut content).map_err(|source| file_error("read", path, source))?;
+    if content.len() as u64 > max_bytes {
         return Err(CaError::Damaged {
             path: path.to_owned(),
-            why: format!("it is longer than {most} bytes"),
+            reason: format!("it is longer than {max_bytes} bytes"),
         });
     }
     Ok(content)
@@ -140,7 +141,7 @@ pub(super) fn read_open(file: File, path: &Path, most: u64) -> Result<Vec<u8>, C
 
 /// Removes a file, if it exists.
 pub(super) fn remove(path: &Path) -> Result<(), CaError> {
-    remove_if_there(path).map_err(|source| failed("remove", path, source))
+    remove_if_exists(path).map_err(|source| file_error("remove", path, source))
 }
 
 /// The directory of a file.
@@ -149,7 +150,7 @@ pub(super) fn parent(path: &Path) -> &Path {
 }
 
 /// Removes a file, if it exists.
-pub(crate) fn remove_if_there(path: &Path) -> io::Result<()> {
+pub(crate) fn remove_if_exists(path: &Path) -> io::Result<()> {
     match fs::remove_file(path) {
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
         result => result,
@@ -159,37 +160,38 @@ pub(crate) fn remove_if_there(path: &Path) -> io::Result<()> {
 /// Gives the new `file` in `directory` to the owner of the file that it replaces, otherwise to the owner of the
 /// directory, who controls its content anyway. If the group could read the old file, it can read the new one. Does
 /// nothing unless the process runs as root.
-pub(crate) fn hand_over(file: &File, replaced: Option<&Path>, directory: &Path) {
-    if rt::user() != Some(0) {
+pub(crate) fn inherit_owner(file: &File, replaced: Option<&Path>, directory: &Path) {
+    if rt::uid() != Some(0) {
         return;
     }
     let (Ok(new), Ok(directory)) = (file.metadata(), fs::metadata(directory)) else { return };
     // In a directory that others can write, any user may have created the old file to get access to the new one.
     let is_trusted = |old: &Metadata| old.is_file() && directory.mode() & 0o022 == 0;
     let old = replaced.and_then(|path| path.symlink_metadata().ok()).filter(is_trusted);
-    let heir = old.as_ref().unwrap_or(&directory);
-    if (heir.uid(), heir.gid()) != (new.uid(), new.gid()) {
+    let owner = old.as_ref().unwrap_or(&directory);
+    if (owner.uid(), owner.gid()) != (new.uid(), new.gid()) {
         // File systems without owners are not an error.
-        let _ = fchown(file, Some(heir.uid()), Some(heir.gid()));
+        let _ = fchown(file, Some(owner.uid()), Some(owner.gid()));
     }
     // The operator gave the group read access, and nothing more.
-    if old.is_some_and(|old| old.mode() & 0o044 == GROUP_READS) {
-        let _ = file.set_permissions(Permissions::from_mode(new.mode() & 0o777 | GROUP_READS));
+    if old.is_some_and(|old| old.mode() & 0o044 == GROUP_READ) {
+        let _ = file.set_permissions(Permissions::from_mode(new.mode() & 0o777 | GROUP_READ));
     }
 }
 
 /// Creates a directory that only its owner can enter, with its missing parents.
 pub(crate) fn make_directory(path: &Path) -> Result<(), CaError> {
-    let missing: Vec<&Path> = path.ancestors().take_while(|above| !above.exists()).collect();
-    for directory in missing.into_iter().rev().filter(|above| !above.as_os_str().is_empty()) {
-        if let Ok(made) = DirBuilder::new().mode(0o700).create(directory).and_then(|()| File::open(directory))
+    let missing: Vec<&Path> = path.ancestors().take_while(|ancestor| !ancestor.exists()).collect();
+    for directory in missing.into_iter().rev().filter(|ancestor| !ancestor.as_os_str().is_empty()) {
+        if let Ok(created) =
+            DirBuilder::new().mode(0o700).create(directory).and_then(|()| File::open(directory))
         {
-            hand_over(&made, None, parent(directory));
+            inherit_owner(&created, None, parent(directory));
         }
     }
     // Reports the error, if there was one.
-    let made = DirBuilder::new().recursive(true).mode(0o700).create(path);
-    made.map_err(|source| failed("create", path, source))
+    let created = DirBuilder::new().recursive(true).mode(0o700).create(path);
+    created.map_err(|source| file_error("create", path, source))
 }
 
 /// Lists the names in a directory.
@@ -197,7 +199,7 @@ pub(in crate::identity) fn names(path: &Path) -> Result<Vec<String>, CaError> {
     let names = fs::read_dir(path).and_then(|entries| {
         entries.map(|entry| Ok(entry?.file_name().to_string_lossy().into_owned())).collect()
     });
-    names.map_err(|source| failed("read", path, source))
+    names.map_err(|source| file_error("read", path, source))
 }
 
 /// Held while a process changes the directory. Released when dropped, and by the kernel when the process ends.
@@ -206,8 +208,8 @@ pub(super) struct Lock {
 }
 
 impl Lock {
-    /// Waits for another process for at most [`TRIES`] times [`PAUSE`].
-    pub(super) fn take(directory: &Path) -> Result<Self, CaError> {
+    /// Waits for another process for at most [`LOCK_ATTEMPTS`] times [`LOCK_RETRY_DELAY`].
+    pub(super) fn acquire(directory: &Path) -> Result<Self, CaError> {
         let path = directory.join("lock");
         let file = OpenOptions::new()
             .write(true)
@@ -215,27 +217,27 @@ impl Lock {
             .truncate(false)
             .mode(0o600)
             .open(&path)
-            .map_err(|source| failed("open", &path, source))?;
-        hand_over(&file, None, directory);
-        for _ in 0..TRIES {
+            .map_err(|source| file_error("open", &path, source))?;
+        inherit_owner(&file, None, directory);
+        for _ in 0..LOCK_ATTEMPTS {
             match file.try_lock() {
                 Ok(()) => return Ok(Self { _file: file }),
-                Err(TryLockError::WouldBlock) => thread::sleep(PAUSE),
-                Err(TryLockError::Error(source)) => return Err(failed("lock", &path, source)),
+                Err(TryLockError::WouldBlock) => thread::sleep(LOCK_RETRY_DELAY),
+                Err(TryLockError::Error(source)) => return Err(file_error("lock", &path, source)),
             }
         }
         Err(CaError::Busy(directory.to_owned()))
     }
 }
 
-pub(in crate::identity) fn failed(action: &'static str, path: &Path, source: io::Error) -> CaError {
+pub(in crate::identity) fn file_error(action: &'static str, path: &Path, source: io::Error) -> CaError {
     CaError::File { action, path: PathBuf::from(path), source }
 }
 
 /// A change takes milliseconds; after ten seconds the other process is assumed to hang.
-const TRIES: u32 = 400;
-const PAUSE: Duration = Duration::from_millis(25);
-const GROUP_READS: u32 = 0o040;
+const LOCK_ATTEMPTS: u32 = 400;
+const LOCK_RETRY_DELAY: Duration = Duration::from_millis(25);
+const GROUP_READ: u32 = 0o040;
 
 /// The file with the note about the last copy; see `copy`.
 pub(super) const NOTE: &str = "copy.state";
@@ -265,7 +267,7 @@ mod tests {
 
     #[test]
     fn what_root_writes_for_a_sidecar_can_be_read_by_its_user() {
-        if rt::user() != Some(0) {
+        if rt::uid() != Some(0) {
             eprintln!("not tried: only root can give files away");
             return;
         }
@@ -282,7 +284,7 @@ mod tests {
 
     #[test]
     fn a_new_file_is_for_whom_the_old_one_was_for_unless_anybody_may_have_put_it_there() {
-        if rt::user() != Some(0) {
+        if rt::uid() != Some(0) {
             eprintln!("not tried: only root can give files away");
             return;
         }

@@ -20,10 +20,10 @@ use super::{
     names::{NodeName, Serial},
     root::SKEW,
     state::{CaState, Leaf},
-    token::{JoinToken, spend},
+    token::{JoinToken, redeem},
 };
 use crate::{
-    identity::{Facts, inspect},
+    identity::{CertificateInfo, inspect},
     types::SpiffeId,
 };
 
@@ -69,11 +69,11 @@ pub struct Presented {
 
 impl Presented {
     /// Wraps a verified certificate. `None` if its serial number is not from this authority.
-    pub fn of(facts: &Facts) -> Option<Self> {
-        Some(Self { serial: facts.serial.parse().ok()?, identity: facts.id.clone() })
+    pub fn of(info: &CertificateInfo) -> Option<Self> {
+        Some(Self { serial: info.serial.parse().ok()?, identity: info.id.clone() })
     }
 
-    fn is(&self, leaf: &Leaf) -> bool {
+    fn matches(&self, leaf: &Leaf) -> bool {
         leaf.serial == self.serial && leaf.identity == self.identity
     }
 }
@@ -82,12 +82,12 @@ impl Authority {
     /// Creates a key and signs a certificate for it.
     ///
     /// # Errors
-    /// [`CaError::Foreign`], [`CaError::Lifetime`], [`CaError::RootExpired`], [`CaError::Full`], and as
+    /// [`CaError::ForeignIdentity`], [`CaError::Lifetime`], [`CaError::RootExpired`], [`CaError::Full`], and as
     /// [`Authority::open`].
-    pub fn issue(&self, order: &CertificateSpec, now: SystemTime) -> Result<Issued, CaError> {
-        let failed = |source| CaError::Make { what: "a key", source };
+    pub fn issue(&self, spec: &CertificateSpec, now: SystemTime) -> Result<Issued, CaError> {
+        let failed = |source| CaError::Generate { what: "a key", source };
         let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).map_err(failed)?;
-        let signed = self.sign_key(&key, order, now)?;
+        let signed = self.sign_key(&key, spec, now)?;
         Ok(Issued { signed, key: PrivateKeyPem(key.serialize_pem()) })
     }
 
@@ -95,19 +95,19 @@ impl Authority {
     ///
     /// # Errors
     /// [`CaError::Request`], and as [`Self::issue`].
-    pub fn sign(&self, request: &str, order: &CertificateSpec, now: SystemTime) -> Result<Signed, CaError> {
+    pub fn sign(&self, request: &str, spec: &CertificateSpec, now: SystemTime) -> Result<Signed, CaError> {
         let key = csr::public_key(request, None).map_err(CaError::Request)?;
-        self.sign_key(&key, order, now)
+        self.sign_key(&key, spec, now)
     }
 
     fn sign_key(
         &self,
         key: &impl PublicKeyData,
-        order: &CertificateSpec,
+        spec: &CertificateSpec,
         now: SystemTime,
     ) -> Result<Signed, CaError> {
         let now = Stamp::from(now);
-        self.signed(now, |state| self.make_leaf(state, key, order, now))
+        self.sign_and_record(now, |state| self.make_leaf(state, key, spec, now))
     }
 
     /// Signs the key of `request` for the token's identity, and marks the token as used. A rejected request, such as
@@ -126,11 +126,11 @@ impl Authority {
         let now = Stamp::from(now);
         // Checked before the lock is taken, so that invalid requests do not delay others.
         csr::public_key(request, None).map_err(CaError::Request)?;
-        self.signed(now, |state| {
-            let identity = spend(state, token, now).map_err(CaError::Token)?;
+        self.sign_and_record(now, |state| {
+            let identity = redeem(state, token, now).map_err(CaError::Token)?;
             let key = csr::public_key(request, Some(&identity)).map_err(CaError::Request)?;
-            let order = CertificateSpec { identity, node, ttl };
-            let (leaf, certificate) = self.make_leaf(state, &key, &order, now)?;
+            let spec = CertificateSpec { identity, node, ttl };
+            let (leaf, certificate) = self.make_leaf(state, &key, &spec, now)?;
             // Not seen in use yet: the response may be lost.
             Ok((Leaf { unconfirmed: true, ..leaf }, certificate))
         })
@@ -149,8 +149,8 @@ impl Authority {
     ) -> Result<Signed, CaError> {
         let now = Stamp::from(now);
         let key = csr::public_key(request, Some(&presented.identity)).map_err(CaError::Request)?;
-        self.signed(now, |state| {
-            let leaf = state.leaves.iter().find(|leaf| presented.is(leaf));
+        self.sign_and_record(now, |state| {
+            let leaf = state.leaves.iter().find(|leaf| presented.matches(leaf));
             let leaf = leaf.ok_or(CaError::Renewal(RenewalError::Unknown))?;
             if leaf.revoked.is_some() {
                 return Err(CaError::Renewal(RenewalError::Revoked));
@@ -159,13 +159,13 @@ impl Authority {
                 return Err(CaError::Renewal(RenewalError::Expired));
             }
             let live = |other: &&Leaf| other.is_live(now) && other.instance() == leaf.instance();
-            if state.leaves.iter().filter(live).count() >= MOST_OF_ONE {
+            if state.leaves.iter().filter(live).count() >= MAX_LIVE_PER_INSTANCE {
                 return Err(CaError::Renewal(RenewalError::TooMany));
             }
             // Identity and instance come from the record. A renewal under another instance's name would hide that this
             // instance still needs the old root.
-            let order = CertificateSpec { identity: leaf.identity.clone(), node: leaf.node.clone(), ttl };
-            let (leaf, certificate) = self.make_leaf(state, &key, &order, now)?;
+            let spec = CertificateSpec { identity: leaf.identity.clone(), node: leaf.node.clone(), ttl };
+            let (leaf, certificate) = self.make_leaf(state, &key, &spec, now)?;
             // Not seen in use yet: the response may be lost.
             Ok((Leaf { unconfirmed: true, ..leaf }, certificate))
         })
@@ -176,17 +176,17 @@ impl Authority {
     /// # Errors
     /// As [`Authority::open`].
     pub fn acknowledge(&self, presented: &Presented, now: SystemTime) -> Result<(), CaError> {
-        let is_known = |state: &CaState| {
+        let is_acknowledged = |state: &CaState| {
             let newest = state.newest_root();
-            let is_known = |leaf: &Leaf| leaf.newest_root == newest && !leaf.unconfirmed;
-            state.leaves.iter().all(|leaf| !presented.is(leaf) || is_known(leaf))
+            let is_acknowledged = |leaf: &Leaf| leaf.newest_root == newest && !leaf.unconfirmed;
+            state.leaves.iter().all(|leaf| !presented.matches(leaf) || is_acknowledged(leaf))
         };
-        if is_known(&self.state()?) {
+        if is_acknowledged(&self.state()?) {
             return Ok(());
         }
-        let changed = self.change(Stamp::from(now), |state| {
+        let changed = self.update(Stamp::from(now), |state| {
             let newest = state.newest_root();
-            for leaf in state.leaves.iter_mut().filter(|leaf| presented.is(leaf)) {
+            for leaf in state.leaves.iter_mut().filter(|leaf| presented.matches(leaf)) {
                 leaf.newest_root = newest;
                 leaf.unconfirmed = false;
             }
@@ -196,12 +196,12 @@ impl Authority {
     }
 
     /// Records the certificate that `make` signs.
-    fn signed(
+    fn sign_and_record(
         &self,
         now: Stamp,
         make: impl FnOnce(&mut CaState) -> Result<(Leaf, String), CaError>,
     ) -> Result<Signed, CaError> {
-        let ((leaf, certificate), state) = self.change(now, |state| {
+        let ((leaf, certificate), state) = self.update(now, |state| {
             let (leaf, certificate) = make(state)?;
             state.leaves.push(leaf.clone());
             Ok((leaf, certificate))
@@ -214,14 +214,14 @@ impl Authority {
         &self,
         state: &CaState,
         key: &impl PublicKeyData,
-        order: &CertificateSpec,
+        spec: &CertificateSpec,
         now: Stamp,
     ) -> Result<(Leaf, String), CaError> {
-        if !order.identity.is_of(&state.trust_domain) {
-            let (identity, trust_domain) = (order.identity.to_string(), state.trust_domain.to_string());
-            return Err(CaError::Foreign { identity, trust_domain });
+        if !spec.identity.belongs_to(&state.trust_domain) {
+            let (identity, trust_domain) = (spec.identity.to_string(), state.trust_domain.to_string());
+            return Err(CaError::ForeignIdentity { identity, trust_domain });
         }
-        let ttl = order.ttl.unwrap_or(state.leaf_ttl());
+        let ttl = spec.ttl.unwrap_or(state.leaf_ttl());
         check_lifetime("certificate", ttl, MINUTE, Duration::from_secs(state.root_ttl_s))?;
         // `CaState::check` has verified that the root exists.
         let root = state.roots.iter().find(|root| root.generation == state.signing);
@@ -231,8 +231,8 @@ impl Authority {
         }
         let leaf = Leaf {
             serial: Serial::random()?,
-            identity: order.identity.clone(),
-            node: order.node.clone(),
+            identity: spec.identity.clone(),
+            node: spec.node.clone(),
             root: root.generation,
             newest_root: state.newest_root(),
             unconfirmed: false,
@@ -240,7 +240,7 @@ impl Authority {
             not_after: now.plus(ttl).min(root.not_after),
             revoked: None,
         };
-        let failed = |source| CaError::Make { what: "a certificate", source };
+        let failed = |source| CaError::Generate { what: "a certificate", source };
         let certificate = params(&leaf).map_err(failed)?;
         let certificate = certificate.signed_by(key, &self.issuer(root)?).map_err(failed)?.pem();
         Ok((leaf, certificate))
@@ -251,18 +251,18 @@ impl Authority {
 /// one of the same identity. Prevents overwriting the certificate of another service by mistake.
 ///
 /// # Errors
-/// [`CaError::NotOurs`], [`CaError::File`].
+/// [`CaError::ForeignCertificate`], [`CaError::File`].
 pub fn check_output(directory: &Path, identity: &SpiffeId, now: SystemTime) -> Result<(), CaError> {
     let certificate = directory.join(CERTIFICATE);
     if !certificate.exists() {
         return Ok(());
     }
-    let found = files::read(&certificate, inspect::MAX_FILE)?;
+    let found = files::read(&certificate, inspect::MAX_FILE_BYTES)?;
     let found = inspect::describe(&found, Stamp::from(now)).unwrap_or_default();
     if found.first().is_some_and(|found| found.identity.as_ref() == Some(identity)) {
         return Ok(());
     }
-    Err(CaError::NotOurs { path: certificate, identity: identity.to_string() })
+    Err(CaError::ForeignCertificate { path: certificate, identity: identity.to_string() })
 }
 
 impl Issued {
@@ -314,6 +314,6 @@ const MAX_COMMON_NAME: usize = 64;
 
 /// Maximum number of unexpired certificates of one instance. A healthy instance has two; one that renews in a loop must
 /// not use up the authority's capacity.
-const MOST_OF_ONE: usize = 32;
+const MAX_LIVE_PER_INSTANCE: usize = 32;
 
 const CERTIFICATE: &str = "tls.crt";

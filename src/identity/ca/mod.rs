@@ -23,7 +23,7 @@ pub use authority::{Authority, Params};
 pub use copy::{COPY_KEY, CopyStatus, NextCopy, Restored};
 pub use csr::{KeyRequest, PrivateKeyPem};
 pub use error::{CaError, RenewalError, RequestError, TokenError};
-pub use files::{Existing, check_place, write_secret};
+pub use files::{Existing, check_destination, write_secret};
 pub use issue::{CertificateSpec, Issued, Presented, Signed, check_output, write_public};
 pub use names::{CopyNumber, Fingerprint, KeyId, NameError, NodeName, Serial, TokenId};
 pub use root::SKEW;
@@ -34,8 +34,8 @@ pub use state::{Leaf, Phase, Reason, ReasonError, Revocation, Token};
 pub use status::{Published, RootStatus, Status, Version};
 pub use token::JoinToken;
 
-pub(in crate::identity) use files::{Mode, failed, names as names_in, write};
-pub(crate) use files::{hand_over, make_directory, remove_if_there, replace_private};
+pub(in crate::identity) use files::{Mode, file_error, names as names_in, write};
+pub(crate) use files::{inherit_owner, make_directory, remove_if_exists, replace_private};
 
 #[cfg(test)]
 mod tests;

@@ -37,17 +37,17 @@ impl FromStr for Serial {
     type Err = NameError;
 
     fn from_str(text: &str) -> Result<Self, NameError> {
-        let wrong = NameError("a serial number of 32 hexadecimal digits");
+        let invalid = NameError("a serial number of 32 hexadecimal digits");
         let digits = if text.contains(':') {
             let bytes: Vec<&str> = text.split(':').collect();
             if bytes.iter().any(|byte| byte.len() != 2) {
-                return Err(wrong);
+                return Err(invalid);
             }
             bytes.concat()
         } else {
             text.to_owned()
         };
-        from_hex(&digits).map(Self).ok_or(wrong)
+        from_hex(&digits).map(Self).ok_or(invalid)
     }
 }
 
@@ -182,16 +182,16 @@ mod tests {
         let colons = "4A:F0:00:00:00:00:00:00:00:00:00:00:00:00:00:0F";
         assert_eq!(colons.parse::<Serial>().unwrap(), serial);
         assert_eq!("4AF0000000000000000000000000000F".parse::<Serial>().unwrap(), serial);
-        for wrong in ["", "4af", ":4af0000000000000000000000000000f", &colons.replace("00:00", "0:000")] {
-            assert!(wrong.parse::<Serial>().is_err(), "{wrong:?}");
+        for invalid in ["", "4af", ":4af0000000000000000000000000000f", &colons.replace("00:00", "0:000")] {
+            assert!(invalid.parse::<Serial>().is_err(), "{invalid:?}");
         }
     }
 
     #[test]
     fn the_name_of_a_node_is_one_word() {
         assert!("api-1.example:2".parse::<NodeName>().is_ok());
-        for wrong in ["", "a b", "a/b", "a\n", "é", &"x".repeat(254)] {
-            assert!(wrong.parse::<NodeName>().is_err(), "{wrong:?}");
+        for invalid in ["", "a b", "a/b", "a\n", "é", &"x".repeat(254)] {
+            assert!(invalid.parse::<NodeName>().is_err(), "{invalid:?}");
         }
     }
 

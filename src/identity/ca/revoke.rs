@@ -18,7 +18,7 @@ impl Authority {
     /// [`CaError::UnknownSerial`], and as [`Authority::open`].
     pub fn revoke(&self, serial: Serial, reason: Reason, now: SystemTime) -> Result<Leaf, CaError> {
         let now = Stamp::from(now);
-        let (leaf, _) = self.change(now, |state| {
+        let (leaf, _) = self.update(now, |state| {
             let leaf = state.leaves.iter_mut().find(|leaf| leaf.serial == serial);
             let leaf = leaf.ok_or(CaError::UnknownSerial(serial))?;
             leaf.revoked.get_or_insert(Revocation { at: now, reason });
@@ -40,7 +40,7 @@ impl Authority {
         now: SystemTime,
     ) -> Result<(Leaf, usize), CaError> {
         let now = Stamp::from(now);
-        let (revoked, _) = self.change(now, |state| {
+        let (revoked, _) = self.update(now, |state| {
             let position = state.leaves.iter().position(|leaf| leaf.serial == serial);
             let position = position.ok_or(CaError::UnknownSerial(serial))?;
             let (earlier, rest) = state.leaves.split_at_mut(position);
@@ -63,7 +63,7 @@ impl Authority {
     /// # Errors
     /// As [`Authority::open`].
     pub fn crl(&self, now: SystemTime) -> Result<String, CaError> {
-        let ((), state) = self.change(Stamp::from(now), |_| Ok(()))?;
+        let ((), state) = self.update(Stamp::from(now), |_| Ok(()))?;
         Ok(state.crl.pem)
     }
 }

@@ -20,14 +20,14 @@ use crate::types::TrustDomain;
 
 /// Creates a root with its encrypted key: ECDSA P-256. It may sign leaf certificates and revocation lists, but no
 /// intermediates.
-pub(super) fn make(
+pub(super) fn generate(
     keys: &Keys,
     trust_domain: &TrustDomain,
     generation: u32,
     ttl: Duration,
     now: Stamp,
 ) -> Result<(Root, Vec<u8>), CaError> {
-    let failed = |source| CaError::Make { what: "a root", source };
+    let failed = |source| CaError::Generate { what: "a root", source };
     let (not_before, not_after) = (now.minus(SKEW), now.plus(ttl));
     let mut params = CertificateParams::default();
     params.not_before = not_before.system_time().into();
@@ -52,16 +52,16 @@ pub(super) fn issuer(
     sealed: &[u8],
     path: &Path,
 ) -> Result<Issuer<'static, KeyPair>, CaError> {
-    let damaged = |why: &str| CaError::Damaged { path: path.to_owned(), why: why.to_owned() };
-    let failed = |source| CaError::Make { what: "a signature", source };
+    let damaged = |reason: &str| CaError::Damaged { path: path.to_owned(), reason: reason.to_owned() };
+    let failed = |source| CaError::Generate { what: "a signature", source };
     let key = PrivatePkcs8KeyDer::from(keys.open(&key_purpose(root.generation), sealed, path)?);
     let key = KeyPair::from_pkcs8_der_and_sign_algo(&key, &PKCS_ECDSA_P256_SHA256)
         .map_err(|_| damaged("it does not contain an ECDSA P-256 private key"))?;
     let der = CertificateDer::from_pem_slice(root.certificate.as_bytes())
         .map_err(|_| damaged("its certificate in the state is invalid"))?;
     let parsed = X509Certificate::from_der(&der);
-    let is_of_key = parsed.is_ok_and(|(_, root)| root.public_key().raw == key.subject_public_key_info());
-    if !is_of_key {
+    let matches_key = parsed.is_ok_and(|(_, root)| root.public_key().raw == key.subject_public_key_info());
+    if !matches_key {
         return Err(damaged("the key does not match its certificate in the state"));
     }
     Issuer::from_ca_cert_der(&der, key).map_err(failed)

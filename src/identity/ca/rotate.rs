@@ -42,11 +42,11 @@ pub struct Rotation {
     pub new: u32,
     /// Live certificates of the old root whose instance has no live certificate of the new root, or has not used it
     /// yet. While there are any, the old root is not removed.
-    pub in_the_way: Vec<Leaf>,
+    pub on_old_root: Vec<Leaf>,
     /// Live certificates whose instance has not received the new root and may not trust it. While there are any, the
     /// new root does not sign. The authority cannot detect bundles that were copied by hand. Empty while there is no
     /// new root.
-    pub unaware: Vec<Leaf>,
+    pub without_new_root: Vec<Leaf>,
     /// Number of usable join tokens that only have the fingerprint of the old root.
     pub stale_tokens: usize,
 }
@@ -57,29 +57,29 @@ impl Authority {
     /// # Errors
     /// As [`Authority::open`].
     pub fn rotation(&self, now: SystemTime) -> Result<Rotation, CaError> {
-        Ok(next(&self.state()?, Stamp::from(now)))
+        Ok(next_rotation(&self.state()?, Stamp::from(now)))
     }
 
     /// Takes the next step and returns it. A failed step can be repeated.
     ///
     /// # Errors
-    /// Unless forced: [`CaError::Unaware`] if the new root is about to sign and some certificate holders do not have
-    /// it, [`CaError::InTheWay`] if the old root is still needed. And as [`Authority::open`].
+    /// Unless forced: [`CaError::NewRootNotFetched`] if the new root is about to sign and some certificate holders do not have
+    /// it, [`CaError::OldRootInUse`] if the old root is still needed. And as [`Authority::open`].
     pub fn rotate(&self, force: Force, now: SystemTime) -> Result<Rotation, CaError> {
         let now = Stamp::from(now);
-        let (taken, _) = self.change(now, |state| {
-            let rotation = next(state, now);
+        let (taken, _) = self.update(now, |state| {
+            let rotation = next_rotation(state, now);
             match rotation.step {
                 RotationStep::Trust => {
                     let ttl = Duration::from_secs(state.root_ttl_s);
                     state.roots.push(self.make_root(rotation.new, ttl, now)?);
                 }
-                RotationStep::Reissue if force == Force::No && !rotation.unaware.is_empty() => {
-                    return Err(CaError::Unaware(rotation.unaware));
+                RotationStep::Reissue if force == Force::No && !rotation.without_new_root.is_empty() => {
+                    return Err(CaError::NewRootNotFetched(rotation.without_new_root));
                 }
                 RotationStep::Reissue => state.signing = rotation.new,
-                RotationStep::Drop if force == Force::No && !rotation.in_the_way.is_empty() => {
-                    return Err(CaError::InTheWay(rotation.in_the_way));
+                RotationStep::Drop if force == Force::No && !rotation.on_old_root.is_empty() => {
+                    return Err(CaError::OldRootInUse(rotation.on_old_root));
                 }
                 RotationStep::Drop => state.roots.retain(|root| root.generation != rotation.old),
             }
@@ -89,7 +89,7 @@ impl Authority {
     }
 }
 
-fn next(state: &CaState, now: Stamp) -> Rotation {
+fn next_rotation(state: &CaState, now: Stamp) -> Rotation {
     let (step, old, new) = match state.phase() {
         Phase::Steady => (RotationStep::Trust, state.signing, state.signing.saturating_add(1)),
         Phase::Trust => (RotationStep::Reissue, state.signing, state.newest_root()),
@@ -99,16 +99,16 @@ fn next(state: &CaState, now: Stamp) -> Rotation {
             state.signing,
         ),
     };
-    let (unaware, stale_tokens) = match step {
+    let (without_new_root, stale_tokens) = match step {
         RotationStep::Trust => (Vec::new(), 0),
         RotationStep::Reissue | RotationStep::Drop => {
             let tokens = state.tokens.iter().filter(|token| token.is_usable(now) && token.newest_root < new);
             let newest = state.newest_root();
-            let unaware =
-                state.left_behind(now, |leaf| leaf.newest_root < newest, |leaf| leaf.newest_root == newest);
-            (unaware, tokens.count())
+            let without_new_root =
+                state.unmigrated(now, |leaf| leaf.newest_root < newest, |leaf| leaf.newest_root == newest);
+            (without_new_root, tokens.count())
         }
     };
-    let in_the_way = state.left_behind(now, |leaf| leaf.root <= old, |leaf| leaf.root > old);
-    Rotation { step, old, new, in_the_way, unaware, stale_tokens }
+    let on_old_root = state.unmigrated(now, |leaf| leaf.root <= old, |leaf| leaf.root > old);
+    Rotation { step, old, new, on_old_root, without_new_root, stale_tokens }
 }

@@ -39,12 +39,12 @@ impl MasterKey {
         Ok(Self(random_bytes()?))
     }
 
-    /// Parses a key of 64 hexadecimal digits, with optional white space around it. `place` is its source, for errors.
+    /// Parses a key of 64 hexadecimal digits, with optional white space around it. `source` is its source, for errors.
     ///
     /// # Errors
-    /// [`CaError::KeyText`].
-    pub fn from_hex(text: &str, place: &str) -> Result<Self, CaError> {
-        from_hex(text.trim()).map(Self).ok_or_else(|| CaError::KeyText(place.to_owned()))
+    /// [`CaError::InvalidKey`].
+    pub fn from_hex(text: &str, source: &str) -> Result<Self, CaError> {
+        from_hex(text.trim()).map(Self).ok_or_else(|| CaError::InvalidKey(source.to_owned()))
     }
 
     /// Reads a key from a file. If the file belongs to the user of this process, no other user may be able to read it,
@@ -52,16 +52,16 @@ impl MasterKey {
     /// then other users must not be able to write it.
     ///
     /// # Errors
-    /// [`CaError::KeyExposed`], [`CaError::KeyText`], [`CaError::File`].
+    /// [`CaError::KeyExposed`], [`CaError::InvalidKey`], [`CaError::File`].
     pub fn read(path: &Path) -> Result<Self, CaError> {
         let (file, mode) = files::open(path)?;
         let owner = file.metadata().map(|found| found.uid()).ok();
         let user = fs::metadata("/proc/self").map(|process| process.uid()).ok();
-        let may_be_used = match owner == user || user.is_none() {
+        let is_protected = match owner == user || user.is_none() {
             true => mode & 0o077 == 0,
             false => bounded_file::check_mode(path, mode, Readers::AnybodyWithWarning).is_ok(),
         };
-        if !may_be_used {
+        if !is_protected {
             return Err(CaError::KeyExposed { path: path.to_owned(), mode });
         }
         let bytes = files::read_open(file, path, MAX_KEY_FILE)?;
@@ -76,7 +76,7 @@ impl MasterKey {
     pub fn write(&self, path: &Path) -> Result<(), CaError> {
         files::make_directory(files::parent(path))?;
         files::write_secret(path, format!("{}\n", HEXLOWER.encode(&self.0)).as_bytes(), files::Existing::Keep)
-            .map_err(|source| files::failed("create", path, source))
+            .map_err(|source| files::file_error("create", path, source))
     }
 }
 
@@ -123,7 +123,7 @@ impl Keys {
 
     /// Decrypts a file from [`Self::seal`] with the same purpose. `path` is for errors.
     pub(super) fn open(&self, purpose: &str, file: &[u8], path: &Path) -> Result<Vec<u8>, CaError> {
-        let damaged = |why: &str| CaError::Damaged { path: path.to_owned(), why: why.to_owned() };
+        let damaged = |reason: &str| CaError::Damaged { path: path.to_owned(), reason: reason.to_owned() };
         let header = self.header(purpose)?;
         if file.len() < header.len() + NONCE_LEN {
             return Err(damaged("it is truncated"));
@@ -132,7 +132,7 @@ impl Keys {
         let Some((id, rest)) = file.strip_prefix(fixed).and_then(|rest| rest.split_first_chunk()) else {
             return Err(damaged(&format!("it does not start like an encrypted file for `{purpose}`")));
         };
-        self.is_named(*id, path)?;
+        self.check_key_id(*id, path)?;
         let (nonce, sealed) = rest.split_at(NONCE_LEN);
         let nonce = Nonce::try_assume_unique_for_key(nonce).map_err(|_| damaged("it is truncated"))?;
         let mut plain = sealed.to_vec();
@@ -147,14 +147,14 @@ impl Keys {
 
     /// Adds a first line to `body` that authenticates it.
     pub(super) fn sign(&self, magic: &str, body: &[u8]) -> Vec<u8> {
-        let tag = hmac::sign(&self.authentication, &self.signed(magic, body));
+        let tag = hmac::sign(&self.authentication, &self.signing_input(magic, body));
         let line = format!("{magic} {} {}\n", self.id, HEXLOWER.encode(tag.as_ref()));
         [line.as_bytes(), body].concat()
     }
 
     /// Verifies the result of [`Self::sign`] and returns its body. `path` is for errors.
     pub(super) fn verify<'a>(&self, magic: &str, file: &'a [u8], path: &Path) -> Result<&'a [u8], CaError> {
-        let damaged = |why: &str| CaError::Damaged { path: path.to_owned(), why: why.to_owned() };
+        let damaged = |reason: &str| CaError::Damaged { path: path.to_owned(), reason: reason.to_owned() };
         let end = file.iter().take(MAX_LINE).position(|byte| *byte == b'\n');
         let (line, body) = file.split_at(end.ok_or_else(|| damaged("its first line is incomplete"))?);
         let body = &body[1..];
@@ -167,13 +167,13 @@ impl Keys {
                 "its first line is not `{magic}` with a key ID and an authentication tag"
             )));
         };
-        self.is_named(id, path)?;
-        hmac::verify(&self.authentication, &self.signed(magic, body), &tag)
+        self.check_key_id(id, path)?;
+        hmac::verify(&self.authentication, &self.signing_input(magic, body), &tag)
             .map_err(|_| damaged("it was changed by another program, or truncated"))?;
         Ok(body)
     }
 
-    fn is_named(&self, id: [u8; 8], path: &Path) -> Result<(), CaError> {
+    fn check_key_id(&self, id: [u8; 8], path: &Path) -> Result<(), CaError> {
         let written_with = KeyId(id);
         if written_with == self.id {
             return Ok(());
@@ -181,7 +181,7 @@ impl Keys {
         Err(CaError::WrongKey { path: path.to_owned(), written_with, given: self.id })
     }
 
-    fn signed(&self, magic: &str, body: &[u8]) -> Vec<u8> {
+    fn signing_input(&self, magic: &str, body: &[u8]) -> Vec<u8> {
         [format!("{magic} {}\n", self.id).as_bytes(), body].concat()
     }
 
@@ -255,16 +255,16 @@ mod tests {
 
     #[test]
     fn a_signed_file_with_any_byte_changed_or_missing_is_refused() {
-        let signed = keys().sign("magic 1", b"{\"a\":1}");
-        assert_eq!(keys().verify("magic 1", &signed, here()).unwrap(), b"{\"a\":1}");
-        for at in 0..signed.len() {
-            let mut changed = signed.clone();
+        let signing_input = keys().sign("magic 1", b"{\"a\":1}");
+        assert_eq!(keys().verify("magic 1", &signing_input, here()).unwrap(), b"{\"a\":1}");
+        for at in 0..signing_input.len() {
+            let mut changed = signing_input.clone();
             changed[at] ^= 1;
             assert!(keys().verify("magic 1", &changed, here()).is_err(), "byte {at} changed");
-            assert!(keys().verify("magic 1", &signed[..at], here()).is_err(), "cut at {at}");
+            assert!(keys().verify("magic 1", &signing_input[..at], here()).is_err(), "cut at {at}");
         }
         let wrong = Keys::derive(&MasterKey([8; 32])).unwrap();
-        assert!(matches!(wrong.verify("magic 1", &signed, here()), Err(CaError::WrongKey { .. })));
+        assert!(matches!(wrong.verify("magic 1", &signing_input, here()), Err(CaError::WrongKey { .. })));
     }
 
     #[test]

@@ -207,16 +207,16 @@ impl CaState {
 
     /// Returns the live leaves that fulfil `is_old`, and whose instance has no confirmed live leaf that fulfils
     /// `is_new`.
-    pub(super) fn left_behind(
+    pub(super) fn unmigrated(
         &self,
         now: Stamp,
         is_old: impl Fn(&Leaf) -> bool,
         is_new: impl Fn(&Leaf) -> bool,
     ) -> Vec<Leaf> {
         let live = || self.leaves.iter().filter(|leaf| leaf.is_live(now));
-        let moved = live().filter(|leaf| is_new(leaf) && !leaf.unconfirmed);
-        let moved: HashSet<_> = moved.map(Leaf::instance).collect();
-        let behind = live().filter(|leaf| is_old(leaf) && !moved.contains(&leaf.instance()));
+        let migrated = live().filter(|leaf| is_new(leaf) && !leaf.unconfirmed);
+        let migrated: HashSet<_> = migrated.map(Leaf::instance).collect();
+        let behind = live().filter(|leaf| is_old(leaf) && !migrated.contains(&leaf.instance()));
         behind.cloned().collect()
     }
 
@@ -224,15 +224,15 @@ impl CaState {
     /// [`CaState::latest`] before this change: it limits the effect of a clock that is temporarily ahead.
     pub(super) fn prune(&mut self, now: Stamp, before: Stamp) {
         let now = now.min(before);
-        let kept_since = now.minus(KEPT_AFTER_END);
-        let revoked_since = now.minus(KEPT_REVOKED);
+        let kept_since = now.minus(EXPIRED_RETENTION);
+        let revoked_since = now.minus(REVOKED_RETENTION);
         let generations: Vec<u32> = self.roots.iter().map(|root| root.generation).collect();
         self.leaves.retain(|leaf| {
             let kept_since = if leaf.revoked.is_some() { revoked_since } else { kept_since };
             leaf.not_after > kept_since && generations.contains(&leaf.root)
         });
         self.tokens.retain(|token| token.expires_at > kept_since);
-        if self.leaves.len() > CROWDED {
+        if self.leaves.len() > PRUNE_THRESHOLD {
             self.leaves.retain(|leaf| leaf.not_after > now || leaf.revoked.is_some());
         }
     }
@@ -246,13 +246,13 @@ impl CaState {
 }
 
 /// Half of the maximum number. Above it, expired certificates are removed at once to make room.
-const CROWDED: usize = 50_000;
+const PRUNE_THRESHOLD: usize = 50_000;
 /// Expired records are kept for a day, for inspection.
-const KEPT_AFTER_END: Duration = Duration::from_secs(24 * 3600);
+const EXPIRED_RETENTION: Duration = Duration::from_secs(24 * 3600);
 /// Revoked certificates are kept much longer, so that they do not become valid again, whatever the clock does.
-const KEPT_REVOKED: Duration = Duration::from_secs(365 * 24 * 3600);
+const REVOKED_RETENTION: Duration = Duration::from_secs(365 * 24 * 3600);
 /// Revoked certificates remain in the lists for this time after they expire, for clocks that are slow.
-pub(super) const LISTED_AFTER_END: Duration = Duration::from_secs(30 * 24 * 3600);
+pub(super) const CRL_RETENTION: Duration = Duration::from_secs(30 * 24 * 3600);
 
 /// Serializes a value by its `Display` and `FromStr` text.
 mod text {

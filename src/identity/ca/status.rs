@@ -14,7 +14,7 @@ use super::{
     authority::{Authority, STATE},
     copy::CopyStatus,
     error::CaError,
-    files::failed,
+    files::file_error,
     names::Fingerprint,
     state::{Leaf, Phase},
 };
@@ -44,7 +44,7 @@ pub struct Status {
     /// The last copy made for the store of the mesh, if any.
     pub copy: Option<CopyStatus>,
     /// Exported copies in the directory that differ from the state. The next change corrects them.
-    pub stale_copies: Vec<PathBuf>,
+    pub stale_exports: Vec<PathBuf>,
 }
 
 /// A trusted root.
@@ -83,8 +83,8 @@ pub struct Published {
 /// Identifies a version of the state on disk. It changes with each write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Version {
-    file: u64,
-    changed: (i64, i64),
+    inode: u64,
+    ctime: (i64, i64),
 }
 
 impl Authority {
@@ -94,8 +94,8 @@ impl Authority {
     /// [`CaError::File`].
     pub fn version(&self) -> Result<Version, CaError> {
         let path = self.directory.join(STATE);
-        let metadata = fs::metadata(&path).map_err(|source| failed("read", &path, source))?;
-        Ok(Version { file: metadata.ino(), changed: (metadata.ctime(), metadata.ctime_nsec()) })
+        let metadata = fs::metadata(&path).map_err(|source| file_error("read", &path, source))?;
+        Ok(Version { inode: metadata.ino(), ctime: (metadata.ctime(), metadata.ctime_nsec()) })
     }
 
     /// Returns the public data. Renews the revocation lists after half of their validity.
@@ -103,7 +103,7 @@ impl Authority {
     /// # Errors
     /// As [`Authority::open`].
     pub fn published(&self, now: SystemTime) -> Result<Published, CaError> {
-        let ((), state) = self.change(Stamp::from(now), |_| Ok(()))?;
+        let ((), state) = self.update(Stamp::from(now), |_| Ok(()))?;
         let signing = state.roots.iter().find(|root| root.generation == state.signing);
         let signing = signing.ok_or_else(|| CaError::Absent(self.directory.clone()))?;
         Ok(Published {
@@ -144,8 +144,8 @@ impl Authority {
             crl_next_update: state.crl.next_update,
             crl_entries: state.crl.revoked.len(),
             usable_tokens: state.tokens.iter().filter(|token| token.is_usable(now)).count(),
-            copy: self.copied(&state)?,
-            stale_copies: self.stale_copies(&state),
+            copy: self.copy_status(&state)?,
+            stale_exports: self.stale_exports(&state),
             leaves: state.leaves.into_iter().filter(|leaf| leaf.not_after > now).collect(),
             trust_domain: state.trust_domain,
         })

@@ -221,7 +221,7 @@ fn identities_of_other_meshes_are_not_signed() {
     let foreign =
         CertificateSpec { identity: "spiffe://other/service/web".parse().unwrap(), node: None, ttl: None };
     let refused = place.init().issue(&foreign, start()).unwrap_err();
-    assert!(matches!(refused, CaError::Foreign { .. }), "{refused}");
+    assert!(matches!(refused, CaError::ForeignIdentity { .. }), "{refused}");
 }
 
 #[test]
@@ -343,7 +343,7 @@ fn a_key_file_of_ours_that_others_can_read_is_refused() {
     assert!(matches!(refused, CaError::KeyExposed { mode: 0o640, .. }), "{refused}");
     fs::set_permissions(&file, fs::Permissions::from_mode(0o600)).unwrap();
     fs::write(&file, "07").unwrap();
-    assert!(matches!(MasterKey::read(&file), Err(CaError::KeyText { .. })));
+    assert!(matches!(MasterKey::read(&file), Err(CaError::InvalidKey { .. })));
 }
 
 #[test]
@@ -381,10 +381,10 @@ fn copies_that_somebody_changed_are_noticed_and_put_right() {
     let place = CaDirectory::new();
     let authority = place.init();
     fs::write(place.file("bundle.pem"), "forged").unwrap();
-    assert_eq!(authority.status(start()).unwrap().stale_copies, [place.file("bundle.pem")]);
+    assert_eq!(authority.status(start()).unwrap().stale_exports, [place.file("bundle.pem")]);
     assert!(authority.bundle().unwrap().starts_with("-----BEGIN CERTIFICATE"));
     authority.issue(&order("web", "1"), start()).unwrap();
-    assert!(authority.status(start()).unwrap().stale_copies.is_empty());
+    assert!(authority.status(start()).unwrap().stale_exports.is_empty());
     assert_eq!(fs::read_to_string(place.file("bundle.pem")).unwrap(), authority.bundle().unwrap());
 }
 
@@ -487,17 +487,17 @@ fn roots_change_in_three_steps() {
     let next = authority.rotation(start() + HOUR).unwrap();
     assert_eq!(next.step, RotationStep::Reissue);
     assert_eq!(
-        next.unaware,
+        next.without_new_root,
         std::slice::from_ref(&old.leaf),
         "it was handed out before there was a new root"
     );
     match authority.rotate(Force::No, start() + HOUR) {
-        Err(CaError::Unaware(leaves)) => assert_eq!(leaves, [old.leaf]),
+        Err(CaError::NewRootNotFetched(leaves)) => assert_eq!(leaves, [old.leaf]),
         other => panic!("{other:?}"),
     }
     let aware = authority.issue(&order("web", "1"), start() + HOUR).unwrap().signed;
     assert_eq!(aware.leaf.root, 1, "the old root signs still");
-    assert!(authority.rotation(start() + HOUR).unwrap().unaware.is_empty());
+    assert!(authority.rotation(start() + HOUR).unwrap().without_new_root.is_empty());
 
     authority.rotate(Force::No, start() + 2 * HOUR).unwrap();
     assert_eq!(authority.status(start()).unwrap().phase, Phase::Reissue);
@@ -541,7 +541,7 @@ fn an_old_root_stays_while_somebody_presents_a_certificate_of_it() {
     // The same node name in another service is another instance.
     leaf("api", "1", start());
     let blockers = |at| match authority.rotate(Force::No, at) {
-        Err(CaError::InTheWay(leaves)) => leaves,
+        Err(CaError::OldRootInUse(leaves)) => leaves,
         other => panic!("{other:?}"),
     };
     assert_eq!(blockers(start()), [blocking.clone(), expiring, revoked.clone()]);
@@ -549,7 +549,7 @@ fn an_old_root_stays_while_somebody_presents_a_certificate_of_it() {
     assert_eq!(blockers(start() + HOUR), [blocking]);
     assert_eq!(authority.status(start()).unwrap().phase, Phase::Reissue, "a refused step changes nothing");
     let forced = authority.rotate(Force::Yes, start() + HOUR).unwrap();
-    assert_eq!((forced.step, forced.in_the_way.len()), (RotationStep::Drop, 1));
+    assert_eq!((forced.step, forced.on_old_root.len()), (RotationStep::Drop, 1));
     assert_eq!(authority.status(start()).unwrap().roots.len(), 1);
 }
 
@@ -562,7 +562,7 @@ fn a_successor_that_is_revoked_itself_is_none() {
     authority.rotate(Force::Yes, start()).unwrap();
     let successor = authority.issue(&order("web", "1"), start()).unwrap().signed.leaf;
     authority.revoke(successor.serial, Reason::KeyCompromise, start()).unwrap();
-    assert!(matches!(authority.rotate(Force::No, start()), Err(CaError::InTheWay(_))));
+    assert!(matches!(authority.rotate(Force::No, start()), Err(CaError::OldRootInUse(_))));
     authority.rotate(Force::No, start() + DAY).unwrap();
 }
 
@@ -675,7 +675,7 @@ fn a_request_for_another_identity_costs_no_token() {
 
 /// A certificate whose possession a client has proved.
 fn presented(leaf: &Leaf) -> Presented {
-    Presented::of(&crate::identity::Facts {
+    Presented::of(&crate::identity::CertificateInfo {
         id: leaf.identity.clone(),
         serial: leaf.serial.to_string(),
         not_before: start(),
@@ -725,15 +725,15 @@ fn a_rotation_waits_until_a_peer_has_shown_that_it_uses_what_it_was_sent() {
     authority.rotate(Force::No, start()).unwrap();
     let lost = authority.renew(&csr, &presented(&first), None, start()).unwrap().leaf;
     assert_eq!(lost.newest_root, 2);
-    let unaware = authority.rotation(start()).unwrap().unaware;
+    let unaware = authority.rotation(start()).unwrap().without_new_root;
     assert_eq!(unaware, std::slice::from_ref(&first), "the answer may be lost");
     authority.acknowledge(&presented(&first), start()).unwrap();
-    assert!(authority.rotation(start()).unwrap().unaware.is_empty());
+    assert!(authority.rotation(start()).unwrap().without_new_root.is_empty());
 
     authority.rotate(Force::No, start()).unwrap();
     let arrived = authority.renew(&csr, &presented(&first), None, start()).unwrap().leaf;
     assert_eq!(arrived.root, 2);
-    assert!(matches!(authority.rotate(Force::No, start()), Err(CaError::InTheWay(_))));
+    assert!(matches!(authority.rotate(Force::No, start()), Err(CaError::OldRootInUse(_))));
     authority.acknowledge(&presented(&arrived), start()).unwrap();
     authority.rotate(Force::No, start()).unwrap();
     assert_eq!(authority.published(start()).unwrap().phase, Phase::Steady);

@@ -78,7 +78,7 @@ impl Authority {
     /// Creates a join token for `identity`. Only a hash of its secret is stored.
     ///
     /// # Errors
-    /// [`CaError::Lifetime`] unless `ttl` is between a minute and thirty days, [`CaError::Foreign`], [`CaError::Full`],
+    /// [`CaError::Lifetime`] unless `ttl` is between a minute and thirty days, [`CaError::ForeignIdentity`], [`CaError::Full`],
     /// and as [`Authority::open`].
     pub fn create_token(
         &self,
@@ -88,10 +88,10 @@ impl Authority {
     ) -> Result<(JoinToken, Token), CaError> {
         let now = Stamp::from(now);
         check_lifetime("join token", ttl, MINUTE, MAX_TTL)?;
-        let (made, _) = self.change(now, |state| {
-            if !identity.is_of(&state.trust_domain) {
+        let (created, _) = self.update(now, |state| {
+            if !identity.belongs_to(&state.trust_domain) {
                 let (identity, trust_domain) = (identity.to_string(), state.trust_domain.to_string());
-                return Err(CaError::Foreign { identity, trust_domain });
+                return Err(CaError::ForeignIdentity { identity, trust_domain });
             }
             let pins = state.roots.iter().map(|root| root.fingerprint).collect();
             let bearer = JoinToken { id: TokenId::random()?, secret: random_bytes()?, pins };
@@ -107,7 +107,7 @@ impl Authority {
             state.tokens.push(token.clone());
             Ok((bearer, token))
         })?;
-        Ok(made)
+        Ok(created)
     }
 
     /// Returns the tokens, including those that expired within the last day.
@@ -123,17 +123,17 @@ impl Authority {
     /// # Errors
     /// As [`Authority::open`].
     pub fn remove_token(&self, id: TokenId, now: SystemTime) -> Result<bool, CaError> {
-        let (was_there, _) = self.change(Stamp::from(now), |state| {
+        let (existed, _) = self.update(Stamp::from(now), |state| {
             let count = state.tokens.len();
             state.tokens.retain(|token| token.id != id);
             Ok(state.tokens.len() < count)
         })?;
-        Ok(was_there)
+        Ok(existed)
     }
 }
 
 /// Marks a token as used and returns its identity.
-pub(super) fn spend(state: &mut CaState, bearer: &JoinToken, now: Stamp) -> Result<SpiffeId, TokenError> {
+pub(super) fn redeem(state: &mut CaState, bearer: &JoinToken, now: Stamp) -> Result<SpiffeId, TokenError> {
     let token = state.tokens.iter_mut().find(|token| token.id == bearer.id).ok_or(TokenError::Unknown)?;
     // Check the secret first, so that clients without it learn nothing about the token's state.
     let is_bearer = verify_slices_are_equal(&Fingerprint::of(&bearer.secret).0, &token.hash.0).is_ok();

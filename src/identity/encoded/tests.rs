@@ -156,11 +156,11 @@ fn a_chain_is_shown_from_its_leaf_on_whatever_order_it_had() {
     let key = private_key(&pki.read("leaf.key")).unwrap();
     let right = files(["leaf", "middle", "root"]);
     for names in [["leaf", "middle", "root"], ["root", "middle", "leaf"], ["middle", "root", "leaf"]] {
-        assert_eq!(in_order(files(names), &key), right, "{names:?}");
+        assert_eq!(sort_chain(files(names), &key), right, "{names:?}");
     }
     let Some(other) = Pki::new("order-other", EC) else { return };
     let other = private_key(&other.read("leaf.key")).unwrap();
-    assert_eq!(in_order(right.clone(), &other), right);
+    assert_eq!(sort_chain(right.clone(), &other), right);
 }
 
 #[test]

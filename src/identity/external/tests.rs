@@ -97,7 +97,7 @@ fn a_file_that_is_half_written_is_refused() {
 #[test]
 fn a_file_that_is_too_long_is_not_read_to_its_end() {
     let folder = Folder::new("long");
-    let long = "x".repeat(usize::try_from(bounded_file::MAX_FILE).unwrap() + 1);
+    let long = "x".repeat(usize::try_from(bounded_file::MAX_FILE_BYTES).unwrap() + 1);
     let roots = Roots::File(folder.write("long.pem", &long, 0o644));
     let text = refusal(&ExternalTlsParams { roots, ..params(&folder) });
     assert!(text.contains("longer than 1 MiB"), "{text}");

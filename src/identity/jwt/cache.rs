@@ -21,7 +21,7 @@ type Shard = FxHashMap<[u8; 32], CacheEntry>;
 struct CacheEntry {
     verified: Arc<Verified>,
     /// Version of the keys that it was verified with.
-    keys: u64,
+    keys_version: u64,
 }
 
 /// Verified tokens of all issuers.
@@ -40,7 +40,7 @@ impl Cache {
         let mut shard = self.shard(digest).lock().unwrap_or_else(PoisonError::into_inner);
         let Place::Occupied(entry) = shard.entry(*digest) else { return None };
         let known = entry.get();
-        if known.verified.is_good_at(now) && is_current(&known.verified, known.keys) {
+        if known.verified.is_valid_at(now) && is_current(&known.verified, known.keys_version) {
             return Some(Arc::clone(&known.verified));
         }
         entry.remove();
@@ -48,17 +48,17 @@ impl Cache {
     }
 
     /// Adds a token. If the shard is full, replaces an expired token, or else any.
-    pub(super) fn insert(&self, digest: [u8; 32], verified: &Arc<Verified>, keys: u64, now: u64) {
+    pub(super) fn insert(&self, digest: [u8; 32], verified: &Arc<Verified>, keys_version: u64, now: u64) {
         let mut shard = self.shard(&digest).lock().unwrap_or_else(PoisonError::into_inner);
         if shard.len() >= MAX_TOKENS {
-            shard.retain(|_, entry| entry.verified.is_good_at(now));
+            shard.retain(|_, entry| entry.verified.is_valid_at(now));
         }
         if shard.len() >= MAX_TOKENS
             && let Some(any) = shard.keys().next().copied()
         {
             shard.remove(&any);
         }
-        shard.insert(digest, CacheEntry { verified: Arc::clone(verified), keys });
+        shard.insert(digest, CacheEntry { verified: Arc::clone(verified), keys_version });
     }
 
     fn shard(&self, digest: &[u8; 32]) -> &Mutex<Shard> {

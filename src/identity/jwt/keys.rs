@@ -56,9 +56,9 @@ pub struct UrlSource {
 impl UrlSource {
     /// Returns host and port as in a URL: an IPv6 address in brackets, without the default port.
     pub fn authority(&self) -> String {
-        let usual = if self.tls.is_some() { 443 } else { 80 };
+        let default_port = if self.tls.is_some() { 443 } else { 80 };
         let host = if self.host.contains(':') { format!("[{}]", self.host) } else { self.host.to_string() };
-        if self.port == usual { host } else { format!("{host}:{}", self.port) }
+        if self.port == default_port { host } else { format!("{host}:{}", self.port) }
     }
 }
 
@@ -80,7 +80,7 @@ pub enum KeySetError {
     Malformed(&'static str),
     /// None of the keys can verify signatures.
     #[error("none of its {0} keys can be used")]
-    NothingUsable(usize),
+    NoUsableKeys(usize),
     /// HS256 requires a secret as long as its hash (RFC 7518 §3.2).
     #[error("the secret has {0} bytes, but needs at least 32")]
     ShortSecret(usize),
@@ -109,7 +109,7 @@ impl fmt::Debug for KeySet {
 pub(super) struct Key {
     id: KeyId,
     algorithms: Vec<Algorithm>,
-    pub(super) verifying: DecodingKey,
+    pub(super) decoding_key: DecodingKey,
 }
 
 #[derive(Debug, PartialEq, Eq)]
@@ -145,9 +145,9 @@ impl KeySet {
         if items.len() > MAX_KEYS {
             return Err(KeySetError::Malformed("it has too many keys"));
         }
-        let keys: Vec<Key> = items.iter().filter_map(|item| Key::of(item.as_object()?)).collect();
+        let keys: Vec<Key> = items.iter().filter_map(|item| Key::from_jwk(item.as_object()?)).collect();
         if keys.is_empty() {
-            return Err(KeySetError::NothingUsable(items.len()));
+            return Err(KeySetError::NoUsableKeys(items.len()));
         }
         Ok(Self::new(keys, Some(sha256(text))))
     }
@@ -161,9 +161,9 @@ impl KeySet {
         if secret.len() < MIN_SECRET {
             return Err(KeySetError::ShortSecret(secret.len()));
         }
-        let verifying =
+        let decoding_key =
             DecodingKey::from_secret(secret).map_err(|_| KeySetError::ShortSecret(secret.len()))?;
-        let key = Key { id: KeyId::Any, algorithms: vec![Algorithm::HS256], verifying };
+        let key = Key { id: KeyId::Any, algorithms: vec![Algorithm::HS256], decoding_key };
         Ok(Self::new(vec![key], Some(sha256(text))))
     }
 
@@ -183,44 +183,45 @@ impl KeySet {
     ///
     /// # Errors
     /// [`Refusal::UnknownKey`] if no key matches the ID, [`Refusal::Algorithm`] if none supports `algorithm`.
-    pub(super) fn fitting(&self, id: Option<&str>, algorithm: Algorithm) -> Result<Vec<&Key>, Refusal> {
-        let mut meant: Vec<&Key> = self.keys.iter().filter(|key| key.names(id) != Named::Otherwise).collect();
-        if meant.is_empty() {
+    pub(super) fn candidates(&self, id: Option<&str>, algorithm: Algorithm) -> Result<Vec<&Key>, Refusal> {
+        let mut keys: Vec<&Key> =
+            self.keys.iter().filter(|key| key.match_id(id) != IdMatch::Different).collect();
+        if keys.is_empty() {
             return Err(Refusal::UnknownKey);
         }
-        meant.retain(|key| key.algorithms.contains(&algorithm));
-        if meant.is_empty() {
+        keys.retain(|key| key.algorithms.contains(&algorithm));
+        if keys.is_empty() {
             return Err(Refusal::Algorithm);
         }
-        meant.sort_by_key(|key| key.names(id));
-        Ok(meant)
+        keys.sort_by_key(|key| key.match_id(id));
+        Ok(keys)
     }
 
     /// Whether a key has exactly this key ID.
-    pub(super) fn has(&self, id: Option<&str>) -> bool {
-        self.keys.iter().any(|key| key.names(id) == Named::So)
+    pub(super) fn contains_id(&self, id: Option<&str>) -> bool {
+        self.keys.iter().any(|key| key.match_id(id) == IdMatch::Exact)
     }
 }
 
 /// How a key's ID compares to the key ID in a token.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum Named {
-    So,
-    Not,
-    Otherwise,
+enum IdMatch {
+    Exact,
+    Unspecified,
+    Different,
 }
 
 impl Key {
-    fn names(&self, id: Option<&str>) -> Named {
+    fn match_id(&self, id: Option<&str>) -> IdMatch {
         match (&self.id, id) {
-            (KeyId::Any, _) => Named::So,
-            (KeyId::Unnamed, _) | (KeyId::Named(_), None) => Named::Not,
-            (KeyId::Named(name), Some(id)) if **name == *id => Named::So,
-            (KeyId::Named(_), Some(_)) => Named::Otherwise,
+            (KeyId::Any, _) => IdMatch::Exact,
+            (KeyId::Unnamed, _) | (KeyId::Named(_), None) => IdMatch::Unspecified,
+            (KeyId::Named(name), Some(id)) if **name == *id => IdMatch::Exact,
+            (KeyId::Named(_), Some(_)) => IdMatch::Different,
         }
     }
 
-    fn of(jwk: &Map<String, Value>) -> Option<Self> {
+    fn from_jwk(jwk: &Map<String, Value>) -> Option<Self> {
         let text = |name: &str| jwk.get(name).and_then(Value::as_str);
         if jwk.contains_key("d") || text("use").is_some_and(|purpose| purpose != "sig") {
             return None;
@@ -232,7 +233,7 @@ impl Key {
             }
         }
         let bytes = |name: &str| BASE64URL_NOPAD.decode(text(name)?.as_bytes()).ok();
-        let (kind, verifying): (&[Algorithm], DecodingKey) = match (text("kty")?, text("crv")) {
+        let (supported, decoding_key): (&[Algorithm], DecodingKey) = match (text("kty")?, text("crv")) {
             ("RSA", _) => {
                 let (modulus, exponent) = (bytes("n")?, bytes("e")?);
                 if !(MIN_RSA_BYTES..=MAX_RSA_BYTES).contains(&modulus.len()) || exponent.len() > 8 {
@@ -249,17 +250,17 @@ impl Key {
             _ => return None,
         };
         let algorithms = match jwk.get("alg") {
-            None => kind.to_vec(),
+            None => supported.to_vec(),
             Some(only) => {
                 let only = algorithm(only.as_str()?)?;
-                kind.contains(&only).then(|| vec![only])?
+                supported.contains(&only).then(|| vec![only])?
             }
         };
         let id = match jwk.get("kid") {
             None => KeyId::Unnamed,
             Some(id) => KeyId::Named(id.as_str()?.into()),
         };
-        Some(Self { id, algorithms, verifying })
+        Some(Self { id, algorithms, decoding_key })
     }
 }
 
@@ -288,14 +289,18 @@ pub enum Update {
 #[derive(Debug)]
 pub struct IssuerKeys {
     pub(super) set: Live<KeySet>,
-    wanted: Notify,
+    refresh_requests: Notify,
     /// Reason why the last load failed.
-    problem: Mutex<Option<String>>,
+    last_error: Mutex<Option<String>>,
 }
 
 impl Default for IssuerKeys {
     fn default() -> Self {
-        Self { set: Live::new(Arc::new(KeySet::empty())), wanted: Notify::new(), problem: Mutex::default() }
+        Self {
+            set: Live::new(Arc::new(KeySet::empty())),
+            refresh_requests: Notify::new(),
+            last_error: Mutex::default(),
+        }
     }
 }
 
@@ -315,23 +320,23 @@ impl IssuerKeys {
     }
 
     /// Records the result of the last load: an error, or `None` for success.
-    pub fn note(&self, problem: Option<String>) {
-        *self.problem.lock().unwrap_or_else(PoisonError::into_inner) = problem;
+    pub fn set_last_error(&self, error: Option<String>) {
+        *self.last_error.lock().unwrap_or_else(PoisonError::into_inner) = error;
     }
 
     /// Reason why the last load failed; `None` if it succeeded, or if there was none yet.
-    pub fn problem(&self) -> Option<String> {
-        self.problem.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    pub fn last_error(&self) -> Option<String> {
+        self.last_error.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
     /// Reports that a token needs an unknown key. The task that fetches keys decides whether to load them again.
-    pub(super) fn want(&self) {
-        self.wanted.notify_one();
+    pub(super) fn request_refresh(&self) {
+        self.refresh_requests.notify_one();
     }
 
     /// Waits until a token needs an unknown key. Cancel-safe.
-    pub async fn wanted(&self) {
-        self.wanted.notified().await;
+    pub async fn refresh_requested(&self) {
+        self.refresh_requests.notified().await;
     }
 }
 

@@ -200,7 +200,7 @@ fn a_public_key_of_rsa_is_never_the_secret_of_an_hmac() {
 fn a_symmetric_key_in_a_jwks_is_no_key() {
     let jwk = json!({ "kty": "oct", "kid": "one", "k": base64(SECRET), "alg": "HS256" });
     let read = KeySet::from_jwks(json!({ "keys": [jwk] }).to_string().as_bytes());
-    assert!(matches!(read, Err(KeySetError::NothingUsable(1))));
+    assert!(matches!(read, Err(KeySetError::NoUsableKeys(1))));
 }
 
 #[test]
@@ -231,7 +231,7 @@ fn what_a_key_says_of_its_use_is_honoured() {
     ] {
         let read =
             KeySet::from_jwks(json!({ "keys": [rsa_jwk(&pair, unfit.clone())] }).to_string().as_bytes());
-        assert!(matches!(read, Err(KeySetError::NothingUsable(1))), "{unfit}");
+        assert!(matches!(read, Err(KeySetError::NoUsableKeys(1))), "{unfit}");
     }
 }
 
@@ -323,7 +323,7 @@ fn an_unknown_key_is_refused_and_asked_for() {
     assert_eq!(refusal(&verifier, &token), Refusal::UnknownKey);
     let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
     // Returns at once, because a key was requested before.
-    runtime.block_on(verifier.issuers()[0].keys.wanted());
+    runtime.block_on(verifier.issuers()[0].keys.refresh_requested());
 }
 
 #[test]
@@ -356,7 +356,7 @@ fn keys_without_names_are_asked_for_again_when_none_of_them_has_signed() {
     });
     assert_eq!(refusal(&verifier, &token), Refusal::Signature);
     let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
-    runtime.block_on(verifier.issuers()[0].keys.wanted());
+    runtime.block_on(verifier.issuers()[0].keys.refresh_requested());
 }
 
 #[test]
@@ -505,10 +505,10 @@ fn a_good_token_is_remembered_until_it_expires() {
     let token = token(&claims().to_string());
     let first = accepted(&verifier, &token);
     assert!(std::sync::Arc::ptr_eq(&first, &accepted(&verifier, &token)));
-    assert_eq!(verifier.remembered(), 1);
+    assert_eq!(verifier.cache_len(), 1);
     let late = verifier.verify(Ok(Some(token.as_bytes())), at(NOW + 360));
     assert_eq!(late.unwrap_err(), Refusal::Expired);
-    assert_eq!(verifier.remembered(), 0);
+    assert_eq!(verifier.cache_len(), 0);
 }
 
 #[test]
@@ -529,7 +529,7 @@ fn however_many_tokens_come_few_are_remembered() {
     for number in 0..5000 {
         accepted(&verifier, &token(&with("sub", number.to_string().into())));
     }
-    assert!((1..=2048).contains(&verifier.remembered()), "{}", verifier.remembered());
+    assert!((1..=2048).contains(&verifier.cache_len()), "{}", verifier.cache_len());
 }
 
 #[test]
@@ -537,7 +537,7 @@ fn a_bad_token_is_never_remembered() {
     let verifier = by_secret();
     refusal(&verifier, &token(&with("exp", json!(1))));
     refusal(&verifier, "a.b.c");
-    assert_eq!(verifier.remembered(), 0);
+    assert_eq!(verifier.cache_len(), 0);
 }
 
 #[test]
@@ -548,7 +548,7 @@ fn garbage_is_no_key_set() {
         let read = KeySet::from_jwks(text.as_bytes());
         assert!(matches!(read, Err(KeySetError::Malformed(_))), "{}", &text[..text.len().min(40)]);
     }
-    assert!(matches!(KeySet::from_jwks(br#"{"keys":[{"kty":"X"},5]}"#), Err(KeySetError::NothingUsable(2))));
+    assert!(matches!(KeySet::from_jwks(br#"{"keys":[{"kty":"X"},5]}"#), Err(KeySetError::NoUsableKeys(2))));
 }
 
 #[test]

@@ -18,12 +18,12 @@ pub struct Verified {
     /// Index of its issuer.
     pub(super) issuer: usize,
     /// Validity in seconds since 1970, including the leeway.
-    pub(super) from: u64,
-    pub(super) until: u64,
+    pub(super) valid_from: u64,
+    pub(super) valid_until: u64,
 }
 
 impl Verified {
-    pub(super) fn is_good_at(&self, now: u64) -> bool {
-        (self.from..self.until).contains(&now)
+    pub(super) fn is_valid_at(&self, now: u64) -> bool {
+        (self.valid_from..self.valid_until).contains(&now)
     }
 }

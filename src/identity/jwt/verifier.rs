@@ -72,10 +72,10 @@ pub struct Verifier {
     required: bool,
     max_token: usize,
     /// Metrics for tokens without a known issuer.
-    unknown: Arc<JwtMetrics>,
+    unknown_issuer_metrics: Arc<JwtMetrics>,
     cache: Cache,
     /// Time of the last log line, in seconds.
-    told: AtomicU64,
+    last_logged: AtomicU64,
 }
 
 impl Verifier {
@@ -101,10 +101,10 @@ impl Verifier {
             reserved,
             required: params.issuers.iter().any(|issuer| issuer.required),
             max_token: params.issuers.iter().map(|issuer| issuer.max_token).max().unwrap_or_default(),
-            unknown: JwtMetrics::resolve(registry, None),
+            unknown_issuer_metrics: JwtMetrics::resolve(registry, None),
             issuers,
             cache: Cache::default(),
-            told: AtomicU64::new(0),
+            last_logged: AtomicU64::new(0),
         }
     }
 
@@ -149,12 +149,14 @@ impl Verifier {
         match found {
             Ok(verified) => {
                 if let Some(issuer) = self.issuers.get(verified.issuer) {
-                    issuer.metrics.verified(JwtResult::Accepted);
+                    issuer.metrics.record_verification(JwtResult::Accepted);
                 }
                 Ok(Some(verified))
             }
             Err((refusal, issuer)) => {
-                issuer.map_or(&self.unknown, |issuer| &issuer.metrics).verified(refusal.result());
+                issuer
+                    .map_or(&self.unknown_issuer_metrics, |issuer| &issuer.metrics)
+                    .record_verification(refusal.result());
                 self.log_rejection(refusal, issuer, now);
                 Err(refusal)
             }
@@ -163,9 +165,9 @@ impl Verifier {
 
     /// Returns the token from the cache, or verifies it. An error includes the issuer that it is counted for.
     fn cached_or_verified(&self, text: &[u8], now: u64) -> Result<Arc<Verified>, (Refusal, Option<&Issuer>)> {
-        let nobodys = |refusal: Refusal| (refusal, None::<&Issuer>);
+        let without_issuer = |refusal: Refusal| (refusal, None::<&Issuer>);
         if text.len() > self.max_token {
-            return Err(nobodys(Refusal::TooLarge));
+            return Err(without_issuer(Refusal::TooLarge));
         }
         let digest = sha256(text);
         let is_current = |verified: &Verified, keys| {
@@ -174,12 +176,13 @@ impl Verifier {
         if let Some(known) = self.cache.find(&digest, now, is_current) {
             return Ok(known);
         }
-        let token = Token::read(text).map_err(nobodys)?;
-        let named = token.issuer();
-        let found = self.issuers.iter().enumerate().find(|(_, issuer)| named == Some(&*issuer.params.issuer));
-        let (place, issuer) = found.ok_or(nobodys(Refusal::Issuer))?;
+        let token = Token::read(text).map_err(without_issuer)?;
+        let claimed = token.issuer();
+        let found =
+            self.issuers.iter().enumerate().find(|(_, issuer)| claimed == Some(&*issuer.params.issuer));
+        let (index, issuer) = found.ok_or(without_issuer(Refusal::Issuer))?;
         let (verified, keys) =
-            issuer.verify(&token, text.len(), place, now).map_err(|refusal| (refusal, Some(issuer)))?;
+            issuer.verify(&token, text.len(), index, now).map_err(|refusal| (refusal, Some(issuer)))?;
         let verified = Arc::new(verified);
         self.cache.insert(digest, &verified, keys, now);
         Ok(verified)
@@ -187,14 +190,14 @@ impl Verifier {
 
     /// Logs a rejection. Limited to one line a second, because clients can send any number of invalid tokens.
     fn log_rejection(&self, refusal: Refusal, issuer: Option<&Issuer>, now: u64) {
-        if self.told.swap(now, Relaxed) != now {
+        if self.last_logged.swap(now, Relaxed) != now {
             let issuer = issuer.map_or("none", |issuer| &*issuer.params.issuer);
             tracing::warn!(issuer, reason = %refusal, "request rejected: missing or invalid token");
         }
     }
 
     #[cfg(test)]
-    pub(super) fn remembered(&self) -> usize {
+    pub(super) fn cache_len(&self) -> usize {
         self.cache.len()
     }
 }
@@ -206,7 +209,7 @@ impl Issuer {
         &self,
         token: &Token<'_>,
         length: usize,
-        place: usize,
+        index: usize,
         now: u64,
     ) -> Result<(Verified, u64), Refusal> {
         let params = &self.params;
@@ -215,26 +218,26 @@ impl Issuer {
         }
         let keys = self.keys.load();
         let key_id = token.key_id.as_deref();
-        let fitting = keys.fitting(key_id, token.algorithm).inspect_err(|refusal| {
+        let candidates = keys.candidates(key_id, token.algorithm).inspect_err(|refusal| {
             if *refusal == Refusal::UnknownKey {
-                self.keys.want();
+                self.keys.request_refresh();
             }
         })?;
         let message = token.message.as_bytes();
-        let has_signed = |key: &&Key| {
+        let verifies = |key: &&Key| {
             let verified =
-                jsonwebtoken::crypto::verify(token.signature, message, &key.verifying, token.algorithm);
+                jsonwebtoken::crypto::verify(token.signature, message, &key.decoding_key, token.algorithm);
             // An error means that the key is unusable.
             verified.unwrap_or(false)
         };
-        if !fitting.iter().take(MOST_TRIED).any(has_signed) {
-            if !keys.has(key_id) {
+        if !candidates.iter().take(MAX_KEYS_TRIED).any(verifies) {
+            if !keys.contains_id(key_id) {
                 // The signing key may be new. Without key IDs, this is the only indication.
-                self.keys.want();
+                self.keys.request_refresh();
             }
             return Err(Refusal::Signature);
         }
-        if !params.audiences.is_empty() && !is_for(&token.payload, &params.audiences)? {
+        if !params.audiences.is_empty() && !has_audience(&token.payload, &params.audiences)? {
             return Err(Refusal::Audience);
         }
         let (from, until) = lifetime(&token.payload, params.leeway.as_secs(), now)?;
@@ -247,19 +250,26 @@ impl Issuer {
             }
         }
         let forward_token = params.forward_token;
-        let verified =
-            Verified { claims: Arc::new(claims), headers, forward_token, issuer: place, from, until };
+        let verified = Verified {
+            claims: Arc::new(claims),
+            headers,
+            forward_token,
+            issuer: index,
+            valid_from: from,
+            valid_until: until,
+        };
         Ok((verified, keys.version))
     }
 }
 
 /// `aud` is a string or a list of strings (RFC 7519 §4.1.3).
-fn is_for(payload: &Map<String, Value>, audiences: &[Box<str>]) -> Result<bool, Refusal> {
-    let is_ours = |value: &Value| value.as_str().is_some_and(|one| audiences.iter().any(|our| **our == *one));
+fn has_audience(payload: &Map<String, Value>, audiences: &[Box<str>]) -> Result<bool, Refusal> {
+    let is_accepted =
+        |value: &Value| value.as_str().is_some_and(|one| audiences.iter().any(|audience| **audience == *one));
     match payload.get("aud") {
         None => Ok(false),
-        Some(one @ Value::String(_)) => Ok(is_ours(one)),
-        Some(Value::Array(list)) => Ok(list.iter().any(is_ours)),
+        Some(one @ Value::String(_)) => Ok(is_accepted(one)),
+        Some(Value::Array(list)) => Ok(list.iter().any(is_accepted)),
         Some(_) => Err(Refusal::Malformed("its `aud` is not a string")),
     }
 }
@@ -296,17 +306,18 @@ fn seconds(payload: &Map<String, Value>, name: &str) -> Result<Option<u64>, Refu
 /// `{"a.b": 1, "a": {"b": 2}}` one claim could be mistaken for the other.
 fn flatten(payload: &Map<String, Value>) -> Result<Claims, Refusal> {
     let mut by_name: BTreeMap<String, Vec<Box<str>>> = BTreeMap::new();
-    let mut left: Vec<(String, &Value)> = payload.iter().map(|(name, value)| (name.clone(), value)).collect();
+    let mut pending: Vec<(String, &Value)> =
+        payload.iter().map(|(name, value)| (name.clone(), value)).collect();
     let mut bytes = 0_usize;
-    while let Some((name, value)) = left.pop() {
+    while let Some((name, value)) = pending.pop() {
         // Dotted names repeat their parents; limits the memory for a deep tree with long names.
         bytes += name.len();
-        if bytes > MAX_NAMES {
+        if bytes > MAX_NAME_BYTES {
             return Err(Refusal::Malformed("its claims have names that are too long"));
         }
         let values = match value {
             Value::Object(members) => {
-                left.extend(members.iter().map(|(member, value)| (format!("{name}.{member}"), value)));
+                pending.extend(members.iter().map(|(member, value)| (format!("{name}.{member}"), value)));
                 continue;
             }
             // Values in nested lists, and objects in lists, have no name.
@@ -319,11 +330,11 @@ fn flatten(payload: &Map<String, Value>) -> Result<Claims, Refusal> {
             return Err(Refusal::Malformed("two of its claims have the same name"));
         }
     }
-    let named = |(name, values): (String, Vec<Box<str>>)| {
+    let to_pairs = |(name, values): (String, Vec<Box<str>>)| {
         let name: Box<str> = name.into();
         values.into_iter().map(move |value| (name.clone(), value))
     };
-    Ok(by_name.into_iter().flat_map(named).collect())
+    Ok(by_name.into_iter().flat_map(to_pairs).collect())
 }
 
 fn scalar(value: &Value) -> Option<Box<str>> {
@@ -352,11 +363,11 @@ fn header_value(values: &[Box<str>], is_list: bool) -> Result<HeaderValue, Refus
     };
     let is_marked =
         |value: &str| value.get(..EXTENDED.len()).is_some_and(|start| start.eq_ignore_ascii_case(EXTENDED));
-    let written = |value: &str| {
+    let encode = |value: &str| {
         let is_plain = visible(value) && !is_marked(value) && !(is_list && value.contains(','));
         if is_plain { value.to_owned() } else { extended(value) }
     };
-    let values: Vec<String> = values.iter().map(|value| written(value)).collect();
+    let values: Vec<String> = values.iter().map(|value| encode(value)).collect();
     HeaderValue::try_from(values.join(","))
         .map_err(|_| Refusal::Malformed("one of its claims cannot be forwarded in a header"))
 }
@@ -376,7 +387,7 @@ fn extended(value: &str) -> String {
 const EXTENDED: &str = "UTF-8''";
 
 /// Maximum number of keys tried for one token, since each attempt costs as much as a handshake.
-const MOST_TRIED: usize = 16;
+const MAX_KEYS_TRIED: usize = 16;
 
 /// Maximum total length of the names, in bytes.
-const MAX_NAMES: usize = 64 * 1024;
+const MAX_NAME_BYTES: usize = 64 * 1024;

@@ -16,31 +16,31 @@ const MAX_ITEMS: usize = 2048;
 #[derive(Debug, Default)]
 pub struct Broadcasts {
     /// The member that owns the queue.
-    own: MemberId,
+    local_id: MemberId,
     queue: Vec<QueuedBroadcast>,
-    next: u64,
+    next_order: u64,
 }
 
 #[derive(Debug)]
 struct QueuedBroadcast {
-    sent: u8,
+    transmits: u8,
     /// Among equally often sent updates, later ones are sent first.
     order: u64,
     topic: Topic,
     /// For a suspicion: generation and incarnation of the suspected member.
-    life: (u64, u16),
+    version: (u64, u16),
     bytes: Vec<u8>,
 }
 
 impl Broadcasts {
-    /// Creates an empty queue for the member `own`.
-    pub fn new(own: MemberId) -> Self {
-        Self { own, queue: Vec::new(), next: 0 }
+    /// Creates an empty queue for the member `local_id`.
+    pub fn new(local_id: MemberId) -> Self {
+        Self { local_id, queue: Vec::new(), next_order: 0 }
     }
 
     /// Whether an update has been sent fewer than `limit` times, so that packets must be sent for it.
     pub fn has_pending(&self, limit: u8) -> bool {
-        self.queue.iter().any(|entry| entry.sent < limit)
+        self.queue.iter().any(|entry| entry.transmits < limit)
     }
 
     /// Adds `item` and removes older updates about the same topic.
@@ -48,54 +48,62 @@ impl Broadcasts {
         let topic = item.topic();
         self.queue.retain(|entry| entry.topic != topic);
         if self.queue.len() >= MAX_ITEMS
-            && let Some(most) = (0..self.queue.len()).max_by_key(|at| self.queue[*at].sent)
+            && let Some(most_sent) = (0..self.queue.len()).max_by_key(|at| self.queue[*at].transmits)
         {
-            self.queue.swap_remove(most);
+            self.queue.swap_remove(most_sent);
         }
-        self.next += 1;
-        let life = match item {
-            Item::SuspicionReport(accusation) => (accusation.generation, accusation.incarnation),
+        self.next_order += 1;
+        let version = match item {
+            Item::SuspicionReport(report) => (report.generation, report.incarnation),
             _ => (0, 0),
         };
-        self.queue.push(QueuedBroadcast { sent: 0, order: self.next, topic, life, bytes: item.encode() });
+        self.queue.push(QueuedBroadcast {
+            transmits: 0,
+            order: self.next_order,
+            topic,
+            version,
+            bytes: item.encode(),
+        });
     }
 
-    /// Removes suspicions of `target` from before `life` (generation and incarnation), since they are refuted.
-    pub fn clear_suspicions(&mut self, target: MemberId, life: (u64, u16)) {
+    /// Removes suspicions of `target` from before `version` (generation and incarnation), since they are refuted.
+    pub fn clear_suspicions(&mut self, target: MemberId, version: (u64, u16)) {
         self.queue.retain(|entry| {
             !matches!(entry.topic, Topic::SuspicionReport(_, accused) if accused == target)
-                || entry.life >= life
+                || entry.version >= version
         });
     }
 
     /// Removes this member's own suspicions.
     pub fn withdraw_suspicions(&mut self) {
-        let own = self.own;
-        self.queue
-            .retain(|entry| !matches!(entry.topic, Topic::SuspicionReport(accuser, _) if accuser == own));
+        let local_id = self.local_id;
+        self.queue.retain(
+            |entry| !matches!(entry.topic, Topic::SuspicionReport(accuser, _) if accuser == local_id),
+        );
     }
 
-    /// Appends as many updates to `out` as fit into `room` bytes, and counts them as sent. Then removes those that were
+    /// Appends as many updates to `out` as fit into `capacity` bytes, and counts them as sent. Then removes those that were
     /// sent `limit` times, except for this member's own suspicions, which stay until they are resolved.
-    pub fn fill(&mut self, out: &mut Vec<u8>, room: usize, limit: u8) {
+    pub fn fill(&mut self, out: &mut Vec<u8>, capacity: usize, limit: u8) {
         if self.queue.is_empty() {
             return;
         }
         self.queue.sort_unstable_by_key(|entry| {
-            let is_accusation = matches!(entry.topic, Topic::SuspicionReport(..));
-            (is_accusation, entry.sent, std::cmp::Reverse(entry.order))
+            let is_suspicion = matches!(entry.topic, Topic::SuspicionReport(..));
+            (is_suspicion, entry.transmits, std::cmp::Reverse(entry.order))
         });
-        let mut left = room;
+        let mut left = capacity;
         for entry in &mut self.queue {
             if entry.bytes.len() <= left {
                 out.extend_from_slice(&entry.bytes);
                 left -= entry.bytes.len();
-                entry.sent = entry.sent.saturating_add(1);
+                entry.transmits = entry.transmits.saturating_add(1);
             }
         }
-        let own = self.own;
+        let local_id = self.local_id;
         self.queue.retain(|entry| {
-            entry.sent < limit || matches!(entry.topic, Topic::SuspicionReport(accuser, _) if accuser == own)
+            entry.transmits < limit
+                || matches!(entry.topic, Topic::SuspicionReport(accuser, _) if accuser == local_id)
         });
     }
 }
@@ -114,9 +122,9 @@ mod tests {
         })
     }
 
-    fn sent(broadcasts: &mut Broadcasts, room: usize) -> usize {
+    fn transmits(broadcasts: &mut Broadcasts, capacity: usize) -> usize {
         let mut out = Vec::new();
-        broadcasts.fill(&mut out, room, 3);
+        broadcasts.fill(&mut out, capacity, 3);
         out.len()
     }
 
@@ -124,7 +132,7 @@ mod tests {
     fn each_piece_of_news_is_sent_a_bounded_number_of_times() {
         let mut broadcasts = Broadcasts::new(MemberId(0));
         broadcasts.add(&item(2, 0));
-        let sizes: Vec<usize> = (0..4).map(|_| sent(&mut broadcasts, 1000)).collect();
+        let sizes: Vec<usize> = (0..4).map(|_| transmits(&mut broadcasts, 1000)).collect();
         assert!(sizes[..3].iter().all(|size| *size > 0) && sizes[3] == 0, "{sizes:?}");
         assert!(broadcasts.queue.is_empty());
     }
@@ -133,22 +141,22 @@ mod tests {
     fn newer_news_take_the_place_of_older_about_the_same() {
         let mut broadcasts = Broadcasts::new(MemberId(0));
         broadcasts.add(&item(2, 0));
-        let one = sent(&mut broadcasts, 1000);
+        let one = transmits(&mut broadcasts, 1000);
         broadcasts.add(&item(2, 1));
-        assert_eq!(sent(&mut broadcasts, 1000), one);
+        assert_eq!(transmits(&mut broadcasts, 1000), one);
         broadcasts.add(&item(3, 0));
-        assert_eq!(sent(&mut broadcasts, 1000), 2 * one);
+        assert_eq!(transmits(&mut broadcasts, 1000), 2 * one);
     }
 
     #[test]
     fn the_least_sent_goes_first_when_room_is_short() {
         let mut broadcasts = Broadcasts::new(MemberId(0));
         broadcasts.add(&item(2, 0));
-        let one = sent(&mut broadcasts, 1000);
+        let one = transmits(&mut broadcasts, 1000);
         broadcasts.add(&item(3, 0));
         // Each is sent three times in total; one of them has already been sent once.
         let rounds =
-            std::iter::repeat_with(|| sent(&mut broadcasts, one)).take_while(|size| *size > 0).count();
+            std::iter::repeat_with(|| transmits(&mut broadcasts, one)).take_while(|size| *size > 0).count();
         assert_eq!(rounds, 5);
     }
 
@@ -170,13 +178,13 @@ mod tests {
         let mut broadcasts = Broadcasts::new(MemberId(1));
         broadcasts.add(&item(2, 0));
         assert!(broadcasts.has_pending(3));
-        assert!((0..300).all(|_| sent(&mut broadcasts, 1000) > 0));
+        assert!((0..300).all(|_| transmits(&mut broadcasts, 1000) > 0));
         assert!(!broadcasts.has_pending(3));
         broadcasts.clear_suspicions(MemberId(2), (1, 1));
-        assert_eq!(sent(&mut broadcasts, 1000), 0);
+        assert_eq!(transmits(&mut broadcasts, 1000), 0);
         broadcasts.add(&item(2, 1));
         broadcasts.withdraw_suspicions();
-        assert_eq!(sent(&mut broadcasts, 1000), 0);
+        assert_eq!(transmits(&mut broadcasts, 1000), 0);
     }
 
     #[test]

@@ -26,7 +26,7 @@ pub struct Facts {
     #[serde(deserialize_with = "endpoint")]
     pub endpoint: Option<SocketAddr>,
     /// Protocol of the application.
-    pub speaks: Speaks,
+    pub speaks: AppProtocol,
     /// Whether `endpoint` requires mutual TLS.
     pub secured: bool,
     /// Load balancing weight among the endpoints of the service, 1 to 1000.
@@ -68,7 +68,7 @@ pub struct StoreRole {
 
 /// Protocol of an application.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Speaks {
+pub enum AppProtocol {
     /// Both HTTP/1.1 and HTTP/2.
     #[default]
     Auto,
@@ -93,50 +93,53 @@ pub enum Health {
 }
 
 /// Deserializes a value that other members may have spoilt.
-fn valid<'de, D: Deserializer<'de>, T: Deserialize<'de>>(
-    from: D,
+fn deserialize_checked<'de, D: Deserializer<'de>, T: Deserialize<'de>>(
+    deserializer: D,
     is_valid: impl Fn(&T) -> bool,
 ) -> Result<T, D::Error> {
-    let value = T::deserialize(from)?;
+    let value = T::deserialize(deserializer)?;
     if is_valid(&value) { Ok(value) } else { Err(D::Error::custom("invalid facts of a member")) }
 }
 
-fn text<S: Serializer>(text: &str, to: S) -> Result<S::Ok, S::Error> {
-    to.serialize_str(text)
+fn text<S: Serializer>(text: &str, serializer: S) -> Result<S::Ok, S::Error> {
+    serializer.serialize_str(text)
 }
 
-fn name<'de, D: Deserializer<'de>>(from: D) -> Result<Arc<str>, D::Error> {
-    valid(from, |text: &String| is_name(text)).map(Into::into)
+fn name<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Arc<str>, D::Error> {
+    deserialize_checked(deserializer, |text: &String| is_name(text)).map(Into::into)
 }
 
-fn pairs<S: Serializer>(tags: &Tags, to: S) -> Result<S::Ok, S::Error> {
-    to.collect_seq(tags.iter())
+fn pairs<S: Serializer>(tags: &Tags, serializer: S) -> Result<S::Ok, S::Error> {
+    serializer.collect_seq(tags.iter())
 }
 
-fn tags<'de, D: Deserializer<'de>>(from: D) -> Result<Tags, D::Error> {
-    let is_printed = |text: &String| text.len() <= MAX_NAME && !text.chars().any(char::is_control);
-    let is_tag = |(name, value): &(String, String)| is_printed(name) && is_printed(value);
-    valid(from, |tags: &Vec<_>| tags.len() <= MAX_TAGS && tags.iter().all(is_tag)).map(Tags::new)
+fn tags<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Tags, D::Error> {
+    let is_printable = |text: &String| text.len() <= MAX_NAME && !text.chars().any(char::is_control);
+    let is_tag = |(name, value): &(String, String)| is_printable(name) && is_printable(value);
+    deserialize_checked(deserializer, |tags: &Vec<_>| tags.len() <= MAX_TAGS && tags.iter().all(is_tag))
+        .map(Tags::new)
 }
 
-fn endpoint<'de, D: Deserializer<'de>>(from: D) -> Result<Option<SocketAddr>, D::Error> {
-    valid(from, |endpoint: &Option<_>| endpoint.is_none_or(is_reachable))
+fn endpoint<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<SocketAddr>, D::Error> {
+    deserialize_checked(deserializer, |endpoint: &Option<_>| endpoint.is_none_or(is_reachable))
 }
 
-fn store<'de, D: Deserializer<'de>>(from: D) -> Result<Option<StoreRole>, D::Error> {
-    valid(from, |store: &Option<StoreRole>| store.is_none_or(|store| is_reachable(store.address)))
+fn store<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<StoreRole>, D::Error> {
+    deserialize_checked(deserializer, |store: &Option<StoreRole>| {
+        store.is_none_or(|store| is_reachable(store.address))
+    })
 }
 
 fn is_reachable(address: SocketAddr) -> bool {
     address.port() != 0 && !address.ip().is_unspecified()
 }
 
-fn keys<'de, D: Deserializer<'de>>(from: D) -> Result<Vec<u32>, D::Error> {
-    valid(from, |keys: &Vec<_>| keys.len() <= MAX_KEYS)
+fn keys<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<u32>, D::Error> {
+    deserialize_checked(deserializer, |keys: &Vec<_>| keys.len() <= MAX_KEYS)
 }
 
-fn weight<'de, D: Deserializer<'de>>(from: D) -> Result<u16, D::Error> {
-    u16::deserialize(from).map(|weight| weight.clamp(1, 1000))
+fn weight<'de, D: Deserializer<'de>>(deserializer: D) -> Result<u16, D::Error> {
+    u16::deserialize(deserializer).map(|weight| weight.clamp(1, 1000))
 }
 
 /// Whether `text` is a valid name of a node or a service.
@@ -146,7 +149,7 @@ fn is_name(text: &str) -> bool {
 }
 
 /// Encodes the number of requests in progress, as in [`Facts`].
-pub fn load(requests: u64) -> u8 {
+pub fn encode_load(requests: u64) -> u8 {
     (u64::BITS - requests.leading_zeros()) as u8
 }
 
@@ -159,7 +162,7 @@ pub(super) mod tests {
             node: node.into(),
             service: "api".into(),
             endpoint: Some(([10, 0, 0, 1], 15006).into()),
-            speaks: Speaks::Http1,
+            speaks: AppProtocol::Http1,
             secured: true,
             weight: 1,
             tags: Tags::new([("zone".to_owned(), "a".to_owned())]),
@@ -187,7 +190,7 @@ pub(super) mod tests {
 
     #[test]
     fn what_nobody_says_about_itself_is_refused() {
-        let spoilt: [fn(&mut Facts); 8] = [
+        let corruptions: [fn(&mut Facts); 8] = [
             |facts| facts.node = "".into(),
             |facts| facts.node = "a b".into(),
             |facts| facts.service = "x".repeat(65).into(),
@@ -197,9 +200,9 @@ pub(super) mod tests {
             |facts| facts.store.as_mut().unwrap().address = ([0, 0, 0, 0], 80).into(),
             |facts| facts.keys = vec![0; 9],
         ];
-        for (at, spoil) in spoilt.iter().enumerate() {
+        for (at, corrupt) in corruptions.iter().enumerate() {
             let mut facts = facts("web-1");
-            spoil(&mut facts);
+            corrupt(&mut facts);
             let bytes = postcard::to_allocvec(&facts).unwrap();
             assert!(postcard::from_bytes::<Facts>(&bytes).is_err(), "{at}");
         }
@@ -207,6 +210,6 @@ pub(super) mod tests {
 
     #[test]
     fn load_is_told_in_powers_of_two() {
-        assert_eq!([0, 1, 2, 3, 4, 1000].map(load), [0, 1, 2, 2, 3, 10]);
+        assert_eq!([0, 1, 2, 3, 4, 1000].map(encode_load), [0, 1, 2, 2, 3, 10]);
     }
 }

@@ -20,17 +20,17 @@ impl LocalHealth {
     }
 
     /// Improves the score by one.
-    pub fn better(&mut self) {
+    pub fn improve(&mut self) {
         self.score = self.score.saturating_sub(1);
     }
 
-    /// Worsens the score by `by`.
-    pub fn worse(&mut self, by: u8) {
-        self.score = self.score.saturating_add(by).min(self.max.saturating_sub(1));
+    /// Worsens the score by `delta`.
+    pub fn degrade(&mut self, delta: u8) {
+        self.score = self.score.saturating_add(delta).min(self.max.saturating_sub(1));
     }
 
     /// Scales a probe interval or timeout by the score.
-    pub fn stretched(self, time: Duration) -> Duration {
+    pub fn scale(self, time: Duration) -> Duration {
         time * (u32::from(self.score) + 1)
     }
 }
@@ -42,7 +42,7 @@ pub struct Suspicion {
     since: Mono,
     min: Duration,
     max: Duration,
-    enough: u8,
+    required: u8,
     /// Other members that share the suspicion.
     pub(super) accusers: BTreeSet<MemberId>,
     /// max − (max − min)·ln(C+1)/ln(K+1) after the start. Cached, because it is read much more often than it changes.
@@ -53,12 +53,12 @@ pub struct Suspicion {
 const MAX_ACCUSERS: usize = 16;
 
 impl Suspicion {
-    /// Starts a suspicion by this node at `now`, with earlier suspicions by others. After `enough` confirmations the
+    /// Starts a suspicion by this node at `now`, with earlier suspicions by others. After `required` confirmations the
     /// time is `min`, before that up to `max`.
-    pub fn new(now: Mono, min: Duration, max: Duration, enough: u8, accusers: BTreeSet<MemberId>) -> Self {
-        let max = if enough == 0 { min } else { max };
-        let mut suspicion = Self { since: now, min, max, enough, accusers, deadline: now };
-        suspicion.count();
+    pub fn new(now: Mono, min: Duration, max: Duration, required: u8, accusers: BTreeSet<MemberId>) -> Self {
+        let max = if required == 0 { min } else { max };
+        let mut suspicion = Self { since: now, min, max, required, accusers, deadline: now };
+        suspicion.update_deadline();
         suspicion
     }
 
@@ -66,7 +66,7 @@ impl Suspicion {
     pub fn confirm(&mut self, accuser: MemberId) {
         if self.accusers.len() < MAX_ACCUSERS {
             self.accusers.insert(accuser);
-            self.count();
+            self.update_deadline();
         }
     }
 
@@ -76,15 +76,15 @@ impl Suspicion {
         self.deadline = self.deadline.after(lag);
     }
 
-    fn count(&mut self) {
+    fn update_deadline(&mut self) {
         let confirmations = self.accusers.len() as f64;
-        let share = if self.enough == 0 {
+        let share = if self.required == 0 {
             1.0
         } else {
-            ((confirmations + 1.0).ln() / (f64::from(self.enough) + 1.0).ln()).min(1.0)
+            ((confirmations + 1.0).ln() / (f64::from(self.required) + 1.0).ln()).min(1.0)
         };
-        let spared = self.max.saturating_sub(self.min).mul_f64(share);
-        self.deadline = self.since.after(self.max.saturating_sub(spared));
+        let reduction = self.max.saturating_sub(self.min).mul_f64(share);
+        self.deadline = self.since.after(self.max.saturating_sub(reduction));
     }
 }
 
@@ -129,11 +129,11 @@ mod tests {
     #[test]
     fn distrust_of_oneself_has_bounds_and_stretches_time() {
         let mut health = LocalHealth::new(8);
-        health.better();
-        assert_eq!(health.stretched(MIN), MIN);
-        health.worse(20);
-        assert_eq!((health.score, health.stretched(MIN)), (7, MIN * 8));
-        health.better();
+        health.improve();
+        assert_eq!(health.scale(MIN), MIN);
+        health.degrade(20);
+        assert_eq!((health.score, health.scale(MIN)), (7, MIN * 8));
+        health.improve();
         assert_eq!(health.score, 6);
     }
 }

@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
-use super::packet::{FactRecord, Knowledge, MemberDigest, Unreadable};
+use super::packet::{FactRecord, FullState, MalformedPacket, MemberDigest};
 
 /// A member's description of itself.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -18,7 +18,7 @@ pub struct MemberInfo {
 
 /// A request.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Question {
+pub enum SyncRequest {
     /// Exchanges descriptions.
     Hello(MemberInfo),
     /// Compares the state of both members.
@@ -31,7 +31,7 @@ pub enum Question {
         is_joining: bool,
     },
     /// Exchanges the full state.
-    Everything(MemberInfo, Knowledge),
+    Everything(MemberInfo, FullState),
     /// Changes the keyring.
     Keyring(KeyChange),
 }
@@ -57,7 +57,7 @@ pub enum SyncReply {
     /// The states differ.
     Different(MemberInfo),
     /// The full state of the server.
-    Everything(MemberInfo, Knowledge),
+    Everything(MemberInfo, FullState),
     /// The request was processed.
     Done,
     /// Rejected: another live member has this name.
@@ -70,7 +70,7 @@ pub enum SyncReply {
 }
 
 /// Encodes a message.
-pub fn write<T: Serialize>(message: &T) -> Vec<u8> {
+pub fn encode<T: Serialize>(message: &T) -> Vec<u8> {
     // Cannot fail: the buffer is in memory, and all types are serializable.
     postcard::to_allocvec(message).unwrap_or_default()
 }
@@ -79,6 +79,6 @@ pub fn write<T: Serialize>(message: &T) -> Vec<u8> {
 ///
 /// # Errors
 /// The message is malformed, or contains invalid facts.
-pub fn read<T: DeserializeOwned>(message: &[u8]) -> Result<T, Unreadable> {
-    postcard::from_bytes(message).map_err(|_| Unreadable)
+pub fn decode<T: DeserializeOwned>(message: &[u8]) -> Result<T, MalformedPacket> {
+    postcard::from_bytes(message).map_err(|_| MalformedPacket)
 }

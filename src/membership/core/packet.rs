@@ -14,12 +14,12 @@ pub const MAX_MEMBERS: usize = 8192;
 /// Later values must be forged, and would leave no generation to replace them, so they are rejected in all input. The
 /// limit does not depend on the local clock: otherwise a member with a slow clock would reject whole packets of members
 /// that accepted a later generation. A forged last generation itself remains possible; `data_dir.rs` handles it.
-pub const MAX_LIFE: u64 = 1 << 60;
+pub const MAX_GENERATION: u64 = 1 << 60;
 
 /// The packet is malformed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("malformed packet")]
-pub struct Unreadable;
+pub struct MalformedPacket;
 
 /// The facts of a member with their version.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -108,9 +108,7 @@ impl Item {
     pub fn topic(&self) -> Topic {
         match self {
             Self::Fact(record) => Topic::Fact(record.id),
-            Self::SuspicionReport(accusation) => {
-                Topic::SuspicionReport(accusation.accuser, accusation.target)
-            }
+            Self::SuspicionReport(report) => Topic::SuspicionReport(report.accuser, report.target),
             Self::Suspected { .. } | Self::Nack { .. } | Self::Refuted { .. } => Topic::Private,
         }
     }
@@ -124,7 +122,7 @@ impl Item {
 
 /// Creates a packet with a SWIM message, which may be empty.
 #[must_use]
-pub fn begin(swim: &[u8]) -> Vec<u8> {
+pub fn with_swim(swim: &[u8]) -> Vec<u8> {
     let mut packet = Vec::with_capacity(super::tuning::MAX_PACKET);
     // SWIM messages are shorter than MAX_SWIM.
     packet.extend_from_slice(&(swim.len() as u16).to_be_bytes());
@@ -133,19 +131,20 @@ pub fn begin(swim: &[u8]) -> Vec<u8> {
 }
 
 /// Number of known variants of [`Item`]. Later releases send new variants after these.
-const KINDS: u8 = 5;
+const ITEM_KINDS: u8 = 5;
 
 /// Splits a packet into the SWIM message and its items. Stops at the first item of an unknown variant, which a later
 /// release has added.
 ///
 /// # Errors
 /// The packet is malformed.
-pub fn read(packet: &[u8]) -> Result<(&[u8], Vec<Item>), Unreadable> {
-    let (length, rest) = packet.split_first_chunk::<2>().ok_or(Unreadable)?;
-    let (swim, mut rest) = rest.split_at_checked(u16::from_be_bytes(*length).into()).ok_or(Unreadable)?;
+pub fn decode(packet: &[u8]) -> Result<(&[u8], Vec<Item>), MalformedPacket> {
+    let (length, rest) = packet.split_first_chunk::<2>().ok_or(MalformedPacket)?;
+    let (swim, mut rest) =
+        rest.split_at_checked(u16::from_be_bytes(*length).into()).ok_or(MalformedPacket)?;
     let mut items = Vec::new();
-    while rest.first().is_some_and(|kind| *kind < KINDS) {
-        let (item, left) = postcard::take_from_bytes(rest).map_err(|_| Unreadable)?;
+    while rest.first().is_some_and(|kind| *kind < ITEM_KINDS) {
+        let (item, left) = postcard::take_from_bytes(rest).map_err(|_| MalformedPacket)?;
         items.push(item);
         rest = left;
     }
@@ -181,16 +180,16 @@ pub enum SwimState {
 
 /// The full state of a member, for a state exchange (memberlist: push/pull).
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Knowledge {
+pub struct FullState {
     /// All members, including the sender.
     pub members: Vec<MemberDigest>,
     /// The facts of the members.
     pub facts: Vec<FactRecord>,
 }
 
-impl Knowledge {
+impl FullState {
     /// Whether the size is within the limits.
-    pub fn is_plausible(&self) -> bool {
+    pub fn is_within_limits(&self) -> bool {
         self.members.len() <= MAX_MEMBERS && self.facts.len() <= MAX_MEMBERS
     }
 }
@@ -198,10 +197,10 @@ impl Knowledge {
 /// Deserializes a generation.
 ///
 /// # Errors
-/// It is later than [`MAX_LIFE`].
-pub(super) fn life<'de, D: Deserializer<'de>>(from: D) -> Result<u64, D::Error> {
-    let life = u64::deserialize(from)?;
-    if life <= MAX_LIFE { Ok(life) } else { Err(D::Error::custom("invalid generation")) }
+/// It is later than [`MAX_GENERATION`].
+pub(super) fn life<'de, D: Deserializer<'de>>(deserializer: D) -> Result<u64, D::Error> {
+    let life = u64::deserialize(deserializer)?;
+    if life <= MAX_GENERATION { Ok(life) } else { Err(D::Error::custom("invalid generation")) }
 }
 
 #[cfg(test)]
@@ -209,7 +208,7 @@ mod tests {
     use super::*;
     use crate::membership::core::fact::tests::facts;
 
-    fn accusation() -> Item {
+    fn report() -> Item {
         Item::SuspicionReport(SuspicionReport {
             accuser: MemberId(1),
             target: MemberId(u64::MAX),
@@ -221,42 +220,43 @@ mod tests {
     #[test]
     fn packets_read_back_as_they_were_written() {
         let items = [
-            accusation(),
+            report(),
             Item::Nack { probe: 9 },
             Item::Suspected { generation: 2, incarnation: 1 },
             Item::Refuted { target: MemberId(5), generation: 2, incarnation: 1 },
         ];
-        let mut packet = begin(b"swim");
+        let mut packet = with_swim(b"swim");
         items.iter().for_each(|item| packet.extend(item.encode()));
-        assert_eq!(read(&packet), Ok((&b"swim"[..], items.to_vec())));
+        assert_eq!(decode(&packet), Ok((&b"swim"[..], items.to_vec())));
     }
 
     #[test]
     fn what_a_later_release_adds_at_the_end_is_left_out() {
-        let mut packet = begin(b"swim");
-        packet.extend(accusation().encode());
-        packet.extend([KINDS, 1, 2, 3]);
-        assert_eq!(read(&packet), Ok((&b"swim"[..], vec![accusation()])));
+        let mut packet = with_swim(b"swim");
+        packet.extend(report().encode());
+        packet.extend([ITEM_KINDS, 1, 2, 3]);
+        assert_eq!(decode(&packet), Ok((&b"swim"[..], vec![report()])));
         assert_eq!(
             Item::Refuted { target: MemberId(5), generation: 2, incarnation: 1 }.encode()[0],
-            KINDS - 1
+            ITEM_KINDS - 1
         );
     }
 
     #[test]
     fn what_is_cut_off_is_refused() {
-        let mut packet = begin(b"swim");
-        packet.extend(accusation().encode());
+        let mut packet = with_swim(b"swim");
+        packet.extend(report().encode());
         let whole = 6;
         for length in (0..packet.len()).filter(|length| *length != whole) {
-            assert_eq!(read(&packet[..length]), Err(Unreadable), "{length}");
+            assert_eq!(decode(&packet[..length]), Err(MalformedPacket), "{length}");
         }
     }
 
     #[test]
     fn a_life_that_no_clock_leads_to_is_refused_wherever_it_is_spoken_of() {
         let (id, incarnation) = (MemberId(5), 1);
-        for (generation, is_read) in [(MAX_LIFE, true), (MAX_LIFE + 1, false), (u64::MAX, false)] {
+        for (generation, is_read) in [(MAX_GENERATION, true), (MAX_GENERATION + 1, false), (u64::MAX, false)]
+        {
             let facts = facts("web-1");
             let record = FactRecord { id, generation, sequence: 1, has_left: false, said_at: 0, facts };
             let items = [
@@ -271,8 +271,8 @@ mod tests {
                 Item::Refuted { target: id, generation, incarnation },
             ];
             for item in items {
-                let packet = [begin(&[]), item.encode()].concat();
-                assert_eq!(read(&packet).is_ok(), is_read, "{item:?}");
+                let packet = [with_swim(&[]), item.encode()].concat();
+                assert_eq!(decode(&packet).is_ok(), is_read, "{item:?}");
             }
             let address = ([10, 0, 0, 1], 7946).into();
             let seen = MemberDigest { id, generation, address, incarnation, standing: SwimState::Alive };

@@ -16,14 +16,14 @@ use super::{
 use crate::types::Mono;
 
 /// Members that are lost within this time count as lost at once.
-const AT_ONCE: Duration = Duration::from_secs(20);
-/// Penalty for each return from the dead. A member with more than [`DAMPED`] gets fewer requests, like the damping of
+const MASS_LOSS_WINDOW: Duration = Duration::from_secs(20);
+/// Penalty for each return from the dead. A member with more than [`DAMPING_THRESHOLD`] gets fewer requests, like the damping of
 /// flapping routes (RFC 2439).
-const FLAP: f64 = 1000.0;
+const FLAP_PENALTY: f64 = 1000.0;
 /// Three returns within a minute.
-const DAMPED: f64 = 2500.0;
+const DAMPING_THRESHOLD: f64 = 2500.0;
 /// Half-life of a penalty.
-const FORGOTTEN: Duration = Duration::from_secs(60);
+const PENALTY_HALF_LIFE: Duration = Duration::from_secs(60);
 
 /// State of a member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -63,7 +63,7 @@ struct Penalty {
 
 impl Penalty {
     fn now(self, now: Mono) -> f64 {
-        self.cost * 0.5_f64.powf(now.since(self.at).as_secs_f64() / FORGOTTEN.as_secs_f64())
+        self.cost * 0.5_f64.powf(now.since(self.at).as_secs_f64() / PENALTY_HALF_LIFE.as_secs_f64())
     }
 }
 
@@ -72,18 +72,18 @@ impl Penalty {
 pub struct Roster {
     own: MemberId,
     needs_proof: bool,
-    sights: BTreeMap<MemberId, MemberStatus>,
+    statuses: BTreeMap<MemberId, MemberStatus>,
     records: BTreeMap<MemberId, FactRecord>,
     /// The facts in `records`, shared with each view.
-    told: BTreeMap<MemberId, Arc<Facts>>,
+    shared_facts: BTreeMap<MemberId, Arc<Facts>>,
     proofs: BTreeMap<MemberId, Proof>,
     penalties: BTreeMap<MemberId, Penalty>,
     /// Members that died recently, or since this node last received a packet.
-    recent: Vec<(MemberId, Mono)>,
+    recent_deaths: Vec<(MemberId, Mono)>,
     /// Time of the last received packet.
-    heard: Mono,
+    last_packet: Mono,
     /// Members whose death decision was withdrawn.
-    doubted: BTreeSet<MemberId>,
+    retracted: BTreeSet<MemberId>,
     /// Members that were lost when most members were lost at once.
     lost: Option<BTreeSet<MemberId>>,
 }
@@ -96,7 +96,7 @@ impl Roster {
 
     /// The state of a member.
     pub fn status_of(&self, id: MemberId) -> Option<&MemberStatus> {
-        self.sights.get(&id)
+        self.statuses.get(&id)
     }
 
     /// The facts of a member.
@@ -110,78 +110,78 @@ impl Roster {
     }
 
     /// Stores the facts of a member; returns whether they are new.
-    pub fn learn(&mut self, record: &FactRecord) -> bool {
-        let is_news = match self.records.get(&record.id) {
+    pub fn merge_facts(&mut self, record: &FactRecord) -> bool {
+        let is_new = match self.records.get(&record.id) {
             Some(known) => record.is_newer_than(known),
             None => self.records.len() < MAX_MEMBERS,
         };
-        if is_news {
+        if is_new {
             self.records.insert(record.id, record.clone());
-            self.told.insert(record.id, Arc::new(record.facts.clone()));
+            self.shared_facts.insert(record.id, Arc::new(record.facts.clone()));
         }
-        is_news
+        is_new
     }
 
     /// Removes the facts of members without a state.
     pub fn drop_orphans(&mut self) {
-        let sights = &self.sights;
-        self.records.retain(|id, _| sights.contains_key(id));
-        self.told.retain(|id, _| sights.contains_key(id));
+        let statuses = &self.statuses;
+        self.records.retain(|id, _| statuses.contains_key(id));
+        self.shared_facts.retain(|id, _| statuses.contains_key(id));
     }
 
     /// Marks members whose death decision was withdrawn. If they are declared dead again, this does not count as a new
     /// loss.
-    pub fn doubt(&mut self, ids: impl Iterator<Item = MemberId>) {
-        self.doubted.extend(ids);
+    pub fn mark_retracted(&mut self, ids: impl Iterator<Item = MemberId>) {
+        self.retracted.extend(ids);
     }
 
     /// Records the state of a member at the time `now`.
-    pub fn see(&mut self, id: MemberId, sight: MemberStatus, now: Mono) {
-        let before = self.sights.get(&id).copied();
-        let since = before.filter(|before| before.state == sight.state).map_or(now, |before| before.since);
-        if self.room() > 0 || before.is_some() {
-            self.sights.insert(id, MemberStatus { since, ..sight });
+    pub fn set_status(&mut self, id: MemberId, status: MemberStatus, now: Mono) {
+        let before = self.statuses.get(&id).copied();
+        let since = before.filter(|before| before.state == status.state).map_or(now, |before| before.since);
+        if self.free_slots() > 0 || before.is_some() {
+            self.statuses.insert(id, MemberStatus { since, ..status });
         }
-        let was = before.map(|before| before.state);
-        let is_loss = sight.state == MemberState::Dead && was.is_some_and(MemberState::is_live);
-        let was_doubted = sight.state != MemberState::Suspect && self.doubted.remove(&id);
-        if is_loss && !was_doubted {
-            self.recent.push((id, now));
+        let old_state = before.map(|before| before.state);
+        let is_loss = status.state == MemberState::Dead && old_state.is_some_and(MemberState::is_live);
+        let was_retracted = status.state != MemberState::Suspect && self.retracted.remove(&id);
+        if is_loss && !was_retracted {
+            self.recent_deaths.push((id, now));
         }
-        if was == Some(MemberState::Dead) && sight.state == MemberState::Alive {
-            let cost = self.penalties.get(&id).map_or(0.0, |penalty| penalty.now(now)) + FLAP;
+        if old_state == Some(MemberState::Dead) && status.state == MemberState::Alive {
+            let cost = self.penalties.get(&id).map_or(0.0, |penalty| penalty.now(now)) + FLAP_PENALTY;
             self.penalties.insert(id, Penalty { cost, at: now });
         }
         // A node that is cut off has a poor health score and declares members dead one by one, more slowly the more
         // there are.
-        let heard = self.heard;
-        self.recent.retain(|(_, at)| *at >= heard || now.since(*at) <= AT_ONCE);
+        let last_packet = self.last_packet;
+        self.recent_deaths.retain(|(_, at)| *at >= last_packet || now.since(*at) <= MASS_LOSS_WINDOW);
     }
 
     /// Records that a packet was received.
-    pub fn hear(&mut self, now: Mono) {
-        self.heard = now;
+    pub fn record_packet(&mut self, now: Mono) {
+        self.last_packet = now;
     }
 
     /// Members that are dead or have left, but are not removed yet.
     pub fn gone(&self) -> impl Iterator<Item = (MemberId, &MemberStatus)> {
-        self.sights.iter().filter(|(_, sight)| !sight.state.is_live()).map(|(id, sight)| (*id, sight))
+        self.statuses.iter().filter(|(_, status)| !status.state.is_live()).map(|(id, status)| (*id, status))
     }
 
     /// Number of further members that can be stored. Together with this node, all fit into one state exchange.
-    pub fn room(&self) -> usize {
-        (MAX_MEMBERS - 1).saturating_sub(self.sights.len())
+    pub fn free_slots(&self) -> usize {
+        (MAX_MEMBERS - 1).saturating_sub(self.statuses.len())
     }
 
     /// Removes a member, unless it has started another generation.
-    pub fn forget(&mut self, id: MemberId, generation: u64) {
-        if self.sights.get(&id).is_some_and(|sight| sight.generation == generation) {
-            self.sights.remove(&id);
+    pub fn remove(&mut self, id: MemberId, generation: u64) {
+        if self.statuses.get(&id).is_some_and(|status| status.generation == generation) {
+            self.statuses.remove(&id);
             self.records.remove(&id);
-            self.told.remove(&id);
+            self.shared_facts.remove(&id);
             self.proofs.remove(&id);
             self.penalties.remove(&id);
-            self.doubted.remove(&id);
+            self.retracted.remove(&id);
         }
     }
 
@@ -197,7 +197,7 @@ impl Roster {
     /// The proof and the facts of a member, if the proof is for its current address and service.
     fn proof(&self, id: MemberId) -> Option<(&Proof, &Facts)> {
         let (proof, facts) = (self.proofs.get(&id)?, &self.records.get(&id)?.facts);
-        (proof.address == self.sights.get(&id)?.address && proof.service == facts.service)
+        (proof.address == self.statuses.get(&id)?.address && proof.service == facts.service)
             .then_some((proof, facts))
     }
 
@@ -212,41 +212,41 @@ impl Roster {
 
     /// Live members that accept requests or store RPCs, but have not proved their identity.
     pub fn unconfirmed(&self) -> impl Iterator<Item = (MemberId, SocketAddr)> {
-        self.sights.iter().filter_map(|(id, sight)| {
+        self.statuses.iter().filter_map(|(id, status)| {
             let facts = &self.records.get(id)?.facts;
-            let is_wanted = sight.state.is_live()
+            let needs_check = status.state.is_live()
                 && (facts.endpoint.is_some() || facts.store.is_some())
                 && !self.is_confirmed(*id);
-            is_wanted.then_some((*id, sight.address))
+            needs_check.then_some((*id, status.address))
         })
     }
 
     /// Gossip addresses of dead members.
-    pub fn lost(&self) -> impl Iterator<Item = SocketAddr> + '_ {
-        self.sights.values().filter(|sight| sight.state == MemberState::Dead).map(|sight| sight.address)
+    pub fn dead_addresses(&self) -> impl Iterator<Item = SocketAddr> + '_ {
+        self.statuses.values().filter(|status| status.state == MemberState::Dead).map(|status| status.address)
     }
 
-    /// Returns another live member with this name, except for `but`.
-    pub fn named(&self, node: &str, but: MemberId) -> Option<(MemberId, SocketAddr)> {
+    /// Returns another live member with this name, except for `except`.
+    pub fn find_by_name(&self, node: &str, except: MemberId) -> Option<(MemberId, SocketAddr)> {
         self.records
             .iter()
-            .filter(|(id, record)| **id != but && &*record.facts.node == node)
-            .filter_map(|(id, _)| Some((*id, self.sights.get(id)?)))
-            .find(|(_, sight)| sight.state == MemberState::Alive)
-            .map(|(id, sight)| (id, sight.address))
+            .filter(|(id, record)| **id != except && &*record.facts.node == node)
+            .filter_map(|(id, _)| Some((*id, self.statuses.get(id)?)))
+            .find(|(_, status)| status.state == MemberState::Alive)
+            .map(|(id, status)| (id, status.address))
     }
 
     /// Checks whether this node is probably cut off, rather than most others being dead; `Some` when the result
     /// changes.
-    pub fn judge_isolation(&mut self) -> Option<bool> {
-        if self.recent.is_empty() && self.lost.is_none() {
+    pub fn update_isolation(&mut self) -> Option<bool> {
+        if self.recent_deaths.is_empty() && self.lost.is_none() {
             return None;
         }
-        let alive = self.sights.values().filter(|sight| sight.state.is_live()).count();
+        let alive = self.statuses.values().filter(|status| status.state.is_live()).count();
         let was_isolated = self.lost.is_some();
-        let died = self.recent.iter().map(|(id, _)| id).chain(self.lost.iter().flatten());
+        let died = self.recent_deaths.iter().map(|(id, _)| id).chain(self.lost.iter().flatten());
         let is_dead =
-            |id: &&MemberId| self.sights.get(id).is_some_and(|sight| sight.state == MemberState::Dead);
+            |id: &&MemberId| self.statuses.get(id).is_some_and(|status| status.state == MemberState::Dead);
         let lost: BTreeSet<MemberId> = died.filter(is_dead).copied().collect();
         let is_isolated = lost.len() > alive && (was_isolated || lost.len() > 1);
         self.lost = is_isolated.then_some(lost);
@@ -258,7 +258,7 @@ impl Roster {
         self.lost.is_some()
     }
 
-    fn routable(&self, id: MemberId, sight: &MemberStatus, now: Mono) -> Routable {
+    fn routable(&self, id: MemberId, status: &MemberStatus, now: Mono) -> Routable {
         let Some(record) = self.records.get(&id) else { return Routable::No };
         if record.facts.endpoint.is_none()
             || record.facts.is_draining
@@ -267,12 +267,13 @@ impl Roster {
         {
             return Routable::No;
         }
-        match sight.state {
+        match status.state {
             MemberState::Alive => {
-                let is_damped = self.penalties.get(&id).is_some_and(|penalty| penalty.now(now) > DAMPED);
-                if is_damped { Routable::Thinned } else { Routable::Yes }
+                let is_damped =
+                    self.penalties.get(&id).is_some_and(|penalty| penalty.now(now) > DAMPING_THRESHOLD);
+                if is_damped { Routable::Reduced } else { Routable::Yes }
             }
-            MemberState::Suspect => Routable::Thinned,
+            MemberState::Suspect => Routable::Reduced,
             MemberState::Dead if self.lost.as_ref().is_some_and(|lost| lost.contains(&id)) => {
                 Routable::LastResort
             }
@@ -291,15 +292,15 @@ impl Roster {
     ) -> MembershipView {
         let takes_requests = record.facts.endpoint.is_some() && !record.facts.is_draining;
         let own_routable = if takes_requests { Routable::Yes } else { Routable::No };
-        let member = |id: MemberId, sight: &MemberStatus, facts: Option<Arc<Facts>>, routable| {
+        let member = |id: MemberId, status: &MemberStatus, facts: Option<Arc<Facts>>, routable| {
             let accusers = accusers(id).into_iter().flatten().collect();
             Arc::new(Member {
                 id,
-                generation: sight.generation,
-                incarnation: sight.incarnation.into(),
-                address: sight.address,
-                state: sight.state,
-                since: sight.since,
+                generation: status.generation,
+                incarnation: status.incarnation.into(),
+                address: status.address,
+                state: status.state,
+                since: status.since,
                 is_identified: id == self.own || self.is_identified(id),
                 is_confirmed: id == self.own || self.is_confirmed(id),
                 routable,
@@ -308,9 +309,11 @@ impl Roster {
                 round_trip: round_trips.get(&id).copied(),
             })
         };
-        let others = self.sights.iter();
+        let others = self.statuses.iter();
         let mut members: Vec<Arc<Member>> = others
-            .map(|(id, sight)| member(*id, sight, self.told.get(id).cloned(), self.routable(*id, sight, now)))
+            .map(|(id, status)| {
+                member(*id, status, self.shared_facts.get(id).cloned(), self.routable(*id, status, now))
+            })
             .collect();
         members.push(member(self.own, own, Some(Arc::new(record.facts.clone())), own_routable));
         members.sort_unstable_by_key(|member| member.id);

@@ -18,11 +18,11 @@ pub struct Tuning {
     /// Number of these members.
     pub gossip_fanout: u8,
     /// Minimum time to refute a suspicion, in probe periods, for up to ten members (Lifeguard: α).
-    pub suspicion_factor: f64,
+    pub suspicion_mult: f64,
     /// Increase of this time for each tenfold number of members.
     pub suspicion_growth: f64,
     /// Maximum time to refute a suspicion, as a multiple of the minimum (Lifeguard: β).
-    pub suspicion_stretch: u32,
+    pub suspicion_max_mult: u32,
     /// Number of confirmations after which the minimum applies (Lifeguard: K).
     pub confirmations: u8,
     /// Upper limit of the local health score, which stays below it (Lifeguard: S).
@@ -54,9 +54,9 @@ impl Default for Tuning {
             gossip_fanout: 3,
             // A probe fails after one period at the earliest: a member that is paused for two seconds has 200 ms left
             // to refute the suspicion.
-            suspicion_factor: 3.4,
+            suspicion_mult: 3.4,
             suspicion_growth: 2.5,
-            suspicion_stretch: 6,
+            suspicion_max_mult: 6,
             confirmations: 3,
             max_health_score: 8,
             announce_down_interval: Duration::from_secs(5),
@@ -68,7 +68,7 @@ impl Default for Tuning {
 
 impl Tuning {
     /// Returns the settings for `profile`.
-    pub fn of(profile: Profile) -> Self {
+    pub fn for_profile(profile: Profile) -> Self {
         match profile {
             Profile::Lan => Self::default(),
             Profile::Local => Self {
@@ -84,7 +84,7 @@ impl Tuning {
                 probe_timeout: Duration::from_millis(1700),
                 gossip_interval: Duration::from_millis(500),
                 gossip_fanout: 4,
-                suspicion_factor: 4.0,
+                suspicion_mult: 4.0,
                 suspicion_growth: 4.0,
                 announce_down_interval: Duration::from_secs(15),
                 push_pull_interval: Duration::from_secs(60),
@@ -103,7 +103,7 @@ impl Tuning {
     /// Minimum time to refute a suspicion in a mesh of `members`.
     pub fn min_suspicion(&self, members: usize) -> Duration {
         let decades = (members.max(1) as f64).log10().max(1.0) - 1.0;
-        self.probe_period.mul_f64(self.suspicion_factor + self.suspicion_growth * decades)
+        self.probe_period.mul_f64(self.suspicion_mult + self.suspicion_growth * decades)
     }
 
     /// Number of confirmations after which the minimum applies, limited to what `members` allow.
@@ -131,21 +131,21 @@ mod tests {
 
     #[test]
     fn news_are_sent_more_often_in_a_larger_mesh() {
-        let tuning = Tuning::of(Profile::Lan);
+        let tuning = Tuning::for_profile(Profile::Lan);
         let times = |members| tuning.transmissions(members).get();
         assert_eq!((times(1), times(10), times(100), times(1000)), (10, 10, 12, 16));
     }
 
     #[test]
     fn suspicion_lasts_longer_in_a_larger_mesh() {
-        let tuning = Tuning::of(Profile::Lan);
+        let tuning = Tuning::for_profile(Profile::Lan);
         assert_eq!(tuning.min_suspicion(3), Duration::from_millis(1700));
         assert_eq!(tuning.min_suspicion(1000), Duration::from_millis(4200));
     }
 
     #[test]
     fn two_members_cannot_confirm_each_other_and_do_not_wait_for_it() {
-        let tuning = Tuning::of(Profile::Lan);
+        let tuning = Tuning::for_profile(Profile::Lan);
         assert_eq!([2, 3, 4, 5, 9].map(|members| tuning.confirmations(members)), [0, 1, 2, 3, 3]);
     }
 }

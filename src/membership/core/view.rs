@@ -15,12 +15,12 @@ pub struct MemberId(#[serde(with = "fixed")] pub u64);
 mod fixed {
     use serde::{Deserialize as _, Deserializer, Serialize as _, Serializer};
 
-    pub(super) fn serialize<S: Serializer>(number: &u64, to: S) -> Result<S::Ok, S::Error> {
-        number.to_be_bytes().serialize(to)
+    pub(super) fn serialize<S: Serializer>(number: &u64, serializer: S) -> Result<S::Ok, S::Error> {
+        number.to_be_bytes().serialize(serializer)
     }
 
-    pub(super) fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<u64, D::Error> {
-        <[u8; 8]>::deserialize(from).map(u64::from_be_bytes)
+    pub(super) fn deserialize<'de, D: Deserializer<'de>>(deserializer: D) -> Result<u64, D::Error> {
+        <[u8; 8]>::deserialize(deserializer).map(u64::from_be_bytes)
     }
 }
 
@@ -58,7 +58,7 @@ pub enum Routable {
     /// Without restrictions.
     Yes,
     /// Fewer than others: it is suspected, or often returns from the dead.
-    Thinned,
+    Reduced,
     /// Only if its service has no other endpoint: most members were lost at once, so this node is probably cut off.
     LastResort,
     /// None: it accepts none, is shutting down or gone, or has not proved its identity.

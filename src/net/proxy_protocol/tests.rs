@@ -108,8 +108,11 @@ fn malformed_binary_headers_are_refused() {
         let header = binary(command, family, &vec![0; length]);
         assert_eq!(parse(&header), Err(HeaderError::Malformed), "{command:#x} {family:#x} {length}");
     }
-    assert!(parse(&binary(0x21, 0x11, &[0; MAX_HEADER - FIXED])).is_ok());
-    assert_eq!(parse(&binary(0x21, 0x11, &[0; MAX_HEADER - FIXED + 1])[..FIXED]), Err(HeaderError::TooLong));
+    assert!(parse(&binary(0x21, 0x11, &[0; MAX_HEADER - V2_FIXED_LEN])).is_ok());
+    assert_eq!(
+        parse(&binary(0x21, 0x11, &[0; MAX_HEADER - V2_FIXED_LEN + 1])[..V2_FIXED_LEN]),
+        Err(HeaderError::TooLong)
+    );
 }
 
 #[test]

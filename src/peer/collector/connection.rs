@@ -23,7 +23,7 @@ use crate::{
     },
     peer::{
         grpc::{CallError, Channel},
-        shown,
+        sanitize,
     },
     rt::{Spawner, clock},
     telemetry::spans::{CollectorParams, OtlpProtocol},
@@ -31,17 +31,17 @@ use crate::{
 };
 
 /// Time limit for connecting to one address, and for a TLS handshake.
-const STEP_LIMIT: Duration = Duration::from_secs(5);
-const EXPORT: &str = "/opentelemetry.proto.collector.trace.v1.TraceService/Export";
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+const EXPORT_PATH: &str = "/opentelemetry.proto.collector.trace.v1.TraceService/Export";
 const USER_AGENT: &str = concat!("OTel-OTLP-Exporter-Outrigger/", env!("CARGO_PKG_VERSION"));
 /// Maximum size of a response; it contains little more than a confirmation.
-const MAX_ANSWER: usize = 64 * 1024;
+const MAX_RESPONSE: usize = 64 * 1024;
 /// Length of the prefix of a gRPC message: a flag and the message length.
-const PREFIX: usize = 5;
+const PREFIX_LEN: usize = 5;
 
 /// `ExportTraceServiceResponse`.
 #[derive(Clone, PartialEq, Message)]
-struct Exported {
+struct ExportResponse {
     #[prost(message, optional, tag = "1")]
     partial_success: Option<PartialSuccess>,
 }
@@ -53,7 +53,7 @@ struct PartialSuccess {
     rejected_spans: i64,
 }
 
-impl Exported {
+impl ExportResponse {
     fn rejected(&self) -> usize {
         let rejected = self.partial_success.as_ref().map_or(0, |partial| partial.rejected_spans);
         usize::try_from(rejected).unwrap_or_default()
@@ -64,7 +64,7 @@ impl Exported {
 #[derive(Debug, Default)]
 pub(super) struct ExportRejection {
     /// Description for the log.
-    pub(super) why: String,
+    pub(super) reason: String,
     /// A retry would fail as well.
     pub(super) is_final: bool,
     /// The connection was closed without another reason.
@@ -75,26 +75,26 @@ pub(super) struct ExportRejection {
 
 impl ExportRejection {
     /// A failure after which a retry may succeed.
-    pub(super) fn later(why: impl Into<String>) -> Self {
-        Self { why: why.into(), ..Self::default() }
+    pub(super) fn retryable(reason: impl Into<String>) -> Self {
+        Self { reason: reason.into(), ..Self::default() }
     }
 
     fn disconnected(error: &dyn std::error::Error) -> Self {
-        Self { is_disconnected: true, ..Self::later(with_causes(error)) }
+        Self { is_disconnected: true, ..Self::retryable(with_causes(error)) }
     }
 }
 
 /// A connection to a collector.
 #[derive(Debug)]
 pub(super) struct CollectorConnection {
-    to: Arc<ExportTarget>,
-    spoken: Spoken,
+    target: Arc<ExportTarget>,
+    transport: Transport,
 }
 
 #[derive(Debug)]
-enum Spoken {
+enum Transport {
     Grpc(Channel),
-    Http { sender: http1::SendRequest<Full<Bytes>>, _driven: JoinSet<()> },
+    Http { sender: http1::SendRequest<Full<Bytes>>, _driver: JoinSet<()> },
 }
 
 impl CollectorConnection {
@@ -103,66 +103,68 @@ impl CollectorConnection {
     pub(super) async fn open(target: &Arc<ExportTarget>) -> Result<Self, ExportRejection> {
         let CollectorParams { endpoint, protocol, .. } = &target.collector;
         let stream = connect(&target.collector).await?;
-        let spoken = match protocol {
+        let transport = match protocol {
             OtlpProtocol::Grpc => {
-                let channel = Channel::over(stream, &endpoint.authority()).await;
-                Spoken::Grpc(channel.map_err(|error| ExportRejection::disconnected(&error))?)
+                let channel = Channel::handshake(stream, &endpoint.authority()).await;
+                Transport::Grpc(channel.map_err(|error| ExportRejection::disconnected(&error))?)
             }
             OtlpProtocol::Http => {
-                let made = http1::handshake(TokioIo::new(stream)).await;
-                let (sender, connection) = made.map_err(|error| ExportRejection::disconnected(&error))?;
-                let mut driven = JoinSet::new();
-                Spawner::here().spawn(&mut driven, async move {
+                let handshake = http1::handshake(TokioIo::new(stream)).await;
+                let (sender, connection) =
+                    handshake.map_err(|error| ExportRejection::disconnected(&error))?;
+                let mut driver = JoinSet::new();
+                Spawner::current().spawn(&mut driver, async move {
                     // Requests on the connection report the error.
                     let _ = connection.await;
                 });
-                Spoken::Http { sender, _driven: driven }
+                Transport::Http { sender, _driver: driver }
             }
         };
-        Ok(Self { to: Arc::clone(target), spoken })
+        Ok(Self { target: Arc::clone(target), transport })
     }
 
     /// Whether the connection is for `target`.
-    pub(super) fn is_to(&self, target: &Arc<ExportTarget>) -> bool {
-        Arc::ptr_eq(&self.to, target)
+    pub(super) fn is_for(&self, target: &Arc<ExportTarget>) -> bool {
+        Arc::ptr_eq(&self.target, target)
     }
 
     /// Number of bytes to reserve at the start of a message.
-    pub(super) fn room(&self) -> usize {
-        match self.spoken {
-            Spoken::Grpc(_) => PREFIX,
-            Spoken::Http { .. } => 0,
+    pub(super) fn prefix_len(&self) -> usize {
+        match self.transport {
+            Transport::Grpc(_) => PREFIX_LEN,
+            Transport::Http { .. } => 0,
         }
     }
 
-    /// Sends a message, which has [`CollectorConnection::room`] bytes reserved at its start. Returns the number of spans that the
+    /// Sends a message, which has [`CollectorConnection::prefix_len`] bytes reserved at its start. Returns the number of spans that the
     /// collector rejected.
     pub(super) async fn send(&mut self, mut message: Vec<u8>) -> Result<usize, ExportRejection> {
-        let collector = &self.to.collector;
-        match &mut self.spoken {
-            Spoken::Grpc(channel) => {
-                let length = u32::try_from(message.len() - PREFIX).unwrap_or(u32::MAX);
-                message[1..PREFIX].copy_from_slice(&length.to_be_bytes());
+        let collector = &self.target.collector;
+        match &mut self.transport {
+            Transport::Grpc(channel) => {
+                let length = u32::try_from(message.len() - PREFIX_LEN).unwrap_or(u32::MAX);
+                message[1..PREFIX_LEN].copy_from_slice(&length.to_be_bytes());
                 let mut fields = collector.headers.clone();
                 fields.push((header::USER_AGENT, HeaderValue::from_static(USER_AGENT)));
-                let answer = channel.call::<Exported>(EXPORT, &fields, message.into(), MAX_ANSWER).await;
-                answer.map(|answer| answer.rejected()).map_err(of_call)
+                let response =
+                    channel.call::<ExportResponse>(EXPORT_PATH, &fields, message.into(), MAX_RESPONSE).await;
+                response.map(|response| response.rejected()).map_err(rejection_from_call)
             }
-            Spoken::Http { sender, .. } => {
+            Transport::Http { sender, .. } => {
                 sender.ready().await.map_err(|error| ExportRejection::disconnected(&error))?;
                 let request = post(collector, message.into())
-                    .map_err(|error| ExportRejection::later(error.to_string()))?;
+                    .map_err(|error| ExportRejection::retryable(error.to_string()))?;
                 let response = sender.send_request(request).await;
                 let (head, body) =
                     response.map_err(|error| ExportRejection::disconnected(&error))?.into_parts();
                 // Read in any case, so that the connection can be reused.
-                let body = Limited::new(body, MAX_ANSWER).collect().await;
+                let body = Limited::new(body, MAX_RESPONSE).collect().await;
                 if head.status.is_success() {
                     // The spans were accepted, even if the response is invalid.
-                    let answer = body.ok().and_then(|body| Exported::decode(body.to_bytes()).ok());
-                    return Ok(answer.unwrap_or_default().rejected());
+                    let response = body.ok().and_then(|body| ExportResponse::decode(body.to_bytes()).ok());
+                    return Ok(response.unwrap_or_default().rejected());
                 }
-                Err(of_status(head.status, &head.headers))
+                Err(rejection_from_status(head.status, &head.headers))
             }
         }
     }
@@ -179,14 +181,15 @@ fn post(collector: &CollectorParams, message: Bytes) -> Result<Request<Full<Byte
 }
 
 /// Maps an HTTP status to the result for a batch.
-fn of_status(status: StatusCode, headers: &HeaderMap) -> ExportRejection {
-    let may_be_taken = matches!(status.as_u16(), 429 | 502 | 503 | 504);
-    let asked = headers.get(header::RETRY_AFTER).and_then(|value| value.to_str().ok()).and_then(retry_after);
-    let retry_after = asked.filter(|_| may_be_taken);
+fn rejection_from_status(status: StatusCode, headers: &HeaderMap) -> ExportRejection {
+    let is_retryable = matches!(status.as_u16(), 429 | 502 | 503 | 504);
+    let requested =
+        headers.get(header::RETRY_AFTER).and_then(|value| value.to_str().ok()).and_then(retry_after);
+    let retry_after = requested.filter(|_| is_retryable);
     ExportRejection {
-        is_final: !may_be_taken,
+        is_final: !is_retryable,
         retry_after,
-        ..ExportRejection::later(format!("HTTP status {status}"))
+        ..ExportRejection::retryable(format!("HTTP status {status}"))
     }
 }
 
@@ -197,52 +200,53 @@ fn retry_after(text: &str) -> Option<Duration> {
 }
 
 /// Maps an error of a gRPC call to the result for a batch.
-fn of_call(error: CallError) -> ExportRejection {
+fn rejection_from_call(error: CallError) -> ExportRejection {
     match error {
         CallError::Refused(status) => {
             // Cancelled, deadline exceeded, aborted, out of range, unavailable, data loss. Resource exhausted is only
             // retryable if the server asks for a retry.
-            let may_be_taken = matches!(status.code, 1 | 4 | 10 | 11 | 14 | 15)
+            let is_retryable = matches!(status.code, 1 | 4 | 10 | 11 | 14 | 15)
                 || (status.code == 8 && status.retry_after.is_some());
-            let why = format!("gRPC status {}: {}", status.code, status.message);
+            let reason = format!("gRPC status {}: {}", status.code, status.message);
             ExportRejection {
-                is_final: !may_be_taken,
+                is_final: !is_retryable,
                 retry_after: status.retry_after,
-                ..ExportRejection::later(why)
+                ..ExportRejection::retryable(reason)
             }
         }
         CallError::Unsent(_) | CallError::Lost(_) => ExportRejection::disconnected(&error),
         // Probably not from the collector, but from a proxy in front of it.
-        CallError::TooLong(_) | CallError::Malformed(_) => ExportRejection::later(error.to_string()),
+        CallError::TooLong(_) | CallError::Malformed(_) => ExportRejection::retryable(error.to_string()),
     }
 }
 
 async fn connect(collector: &CollectorParams) -> Result<Stream, ExportRejection> {
     let url = &collector.endpoint;
-    let external = if url.is_secure { Some(trust(collector).await?) } else { None };
+    let external = if url.is_secure { Some(load_tls(collector).await?) } else { None };
     let found = tokio::net::lookup_host((&*url.host, url.port)).await;
     let found =
-        found.map_err(|error| ExportRejection::later(format!("cannot resolve {}: {error}", url.host)))?;
-    let mut last = ExportRejection::later(format!("{} has no address", url.host));
+        found.map_err(|error| ExportRejection::retryable(format!("cannot resolve {}: {error}", url.host)))?;
+    let mut last_error = ExportRejection::retryable(format!("{} has no address", url.host));
     for address in found {
-        match net::dial(&EndpointAddress::Tcp(address), STEP_LIMIT).await {
+        match net::dial(&EndpointAddress::Tcp(address), CONNECT_TIMEOUT).await {
             Ok(stream) => {
                 let Some(external) = external else { return Ok(stream) };
                 let alpn = match collector.protocol {
                     OtlpProtocol::Grpc => Alpn::Http2,
                     OtlpProtocol::Http => Alpn::Http1,
                 };
-                let secured = tls::connect(stream, TlsTarget::External(&external), alpn, STEP_LIMIT).await;
-                return secured.map_err(|error| ExportRejection::later(format!("TLS: {error}")));
+                let secured =
+                    tls::connect(stream, TlsTarget::External(&external), alpn, CONNECT_TIMEOUT).await;
+                return secured.map_err(|error| ExportRejection::retryable(format!("TLS: {error}")));
             }
-            Err(error) => last = ExportRejection::later(with_causes(&error)),
+            Err(error) => last_error = ExportRejection::retryable(with_causes(&error)),
         }
     }
-    Err(last)
+    Err(last_error)
 }
 
 /// Loads the trusted roots.
-async fn trust(collector: &CollectorParams) -> Result<ExternalTls, ExportRejection> {
+async fn load_tls(collector: &CollectorParams) -> Result<ExternalTls, ExportRejection> {
     let params = ExternalTlsParams {
         server_name: Some(Arc::clone(&collector.endpoint.host)),
         roots: collector.ca_file.clone().map_or(Roots::System, Roots::File),
@@ -251,13 +255,14 @@ async fn trust(collector: &CollectorParams) -> Result<ExternalTls, ExportRejecti
     };
     // Reads files.
     let read = tokio::task::spawn_blocking(move || ExternalTls::new(&params)).await;
-    let read = read.map_err(io::Error::other).map_err(|error| ExportRejection::later(error.to_string()))?;
-    read.map_err(|error| ExportRejection::later(with_causes(&error)))
+    let read =
+        read.map_err(io::Error::other).map_err(|error| ExportRejection::retryable(error.to_string()))?;
+    read.map_err(|error| ExportRejection::retryable(with_causes(&error)))
 }
 
 /// Formats an error with all its causes, safe for logs.
 fn with_causes(error: &dyn std::error::Error) -> String {
-    shown(&error_chain(error))
+    sanitize(&error_chain(error))
 }
 
 #[cfg(test)]
@@ -268,23 +273,24 @@ mod tests {
     #[test]
     fn only_some_refusals_are_worth_another_attempt() {
         let of_code = |code, retry_after| {
-            let refusal = of_call(CallError::Refused(Status { code, message: String::new(), retry_after }));
+            let refusal =
+                rejection_from_call(CallError::Refused(Status { code, message: String::new(), retry_after }));
             (!refusal.is_final, refusal.retry_after)
         };
         for code in 1..=16 {
             assert_eq!(of_code(code, None).0, [1, 4, 10, 11, 14, 15].contains(&code), "gRPC {code}");
         }
-        let asked = Some(Duration::from_secs(7));
-        assert_eq!(of_code(8, asked), (true, asked), "it says that it expects others");
+        let requested = Some(Duration::from_secs(7));
+        assert_eq!(of_code(8, requested), (true, requested), "it says that it expects others");
 
         let mut headers = HeaderMap::new();
         headers.insert(header::RETRY_AFTER, HeaderValue::from_static("7"));
         for status in [400, 401, 404, 413, 429, 500, 501, 502, 503, 504] {
-            let refusal = of_status(StatusCode::from_u16(status).unwrap(), &headers);
+            let refusal = rejection_from_status(StatusCode::from_u16(status).unwrap(), &headers);
             let is_worth_it = [429, 502, 503, 504].contains(&status);
             assert_eq!(
                 (refusal.is_final, refusal.retry_after),
-                (!is_worth_it, asked.filter(|_| is_worth_it)),
+                (!is_worth_it, requested.filter(|_| is_worth_it)),
                 "{status}"
             );
         }

@@ -18,7 +18,7 @@ use crate::{
     rt::{DrainWatch, Phase, clock},
     telemetry::{
         metrics::{SpanMetrics, SpanResult},
-        spans::{BatchParams, CollectorParams, Span, SpanSource, WaitingSpans, request},
+        spans::{BatchParams, CollectorParams, Span, SpanReceiver, SpanSource, encode_request},
     },
     types::Mono,
 };
@@ -27,7 +27,7 @@ use crate::{
 const BACKOFF: Duration = Duration::from_secs(1);
 const MAX_BACKOFF: Duration = Duration::from_secs(10);
 /// Time limit for the remaining spans after the workers have ended. The process waits a little longer for its tasks.
-const LAST_WORDS: Duration = Duration::from_millis(1500);
+const FLUSH_TIMEOUT: Duration = Duration::from_millis(1500);
 
 /// Destination and origin of the spans.
 #[derive(Debug)]
@@ -41,26 +41,26 @@ pub struct ExportTarget {
 /// The task that exports spans.
 #[derive(Debug)]
 pub struct Exporter {
-    waiting: WaitingSpans,
+    queue: SpanReceiver,
     batches: BatchParams,
     target: watch::Receiver<Option<Arc<ExportTarget>>>,
     metrics: SpanMetrics,
     rng: fastrand::Rng,
-    line: Option<CollectorConnection>,
+    connection: Option<CollectorConnection>,
     /// The last attempt failed. Avoids logging every failure.
     is_failing: bool,
 }
 
 impl Exporter {
-    /// Exports the spans in `waiting` to the current `target`; without a target, spans are dropped.
+    /// Exports the spans in `queue` to the current `target`; without a target, spans are dropped.
     pub fn new(
-        waiting: WaitingSpans,
+        queue: SpanReceiver,
         batches: BatchParams,
         target: watch::Receiver<Option<Arc<ExportTarget>>>,
         metrics: SpanMetrics,
         rng: fastrand::Rng,
     ) -> Self {
-        Self { waiting, batches, target, metrics, rng, line: None, is_failing: false }
+        Self { queue, batches, target, metrics, rng, connection: None, is_failing: false }
     }
 
     /// Runs until the workers have ended, and then for at most 1.5 seconds to send the remaining spans.
@@ -69,23 +69,23 @@ impl Exporter {
         while unsent.is_empty() {
             tokio::select! {
                 () = drain.reached(Phase::Stopped) => break,
-                () = self.waiting.enough() => {}
+                () = self.queue.batch_ready() => {}
                 () = sleep(self.batches.delay) => {}
             }
             loop {
-                let spans = self.waiting.take(self.batches.size);
+                let spans = self.queue.take(self.batches.size);
                 if spans.is_empty() {
                     break;
                 }
-                let end = clock::now().after(self.batches.timeout);
+                let deadline = clock::now().after(self.batches.timeout);
                 tokio::select! {
-                    () = self.deliver(&spans, end) => {}
+                    () = self.deliver(&spans, deadline) => {}
                     () = drain.reached(Phase::Stopped) => {
                         unsent = spans;
                         break;
                     }
                 }
-                if self.waiting.len() < self.batches.size {
+                if self.queue.len() < self.batches.size {
                     break;
                 }
             }
@@ -95,53 +95,54 @@ impl Exporter {
 
     /// Sends `unsent` and all remaining spans.
     async fn finish(mut self, mut unsent: Vec<Span>) {
-        let end = clock::now().after(LAST_WORDS);
+        let deadline = clock::now().after(FLUSH_TIMEOUT);
         loop {
             if unsent.is_empty() {
-                let last = timeout(end.since(clock::now()), self.waiting.last(self.batches.size)).await;
+                let last =
+                    timeout(deadline.since(clock::now()), self.queue.recv_batch(self.batches.size)).await;
                 unsent = last.unwrap_or_default();
             }
             if unsent.is_empty() {
                 break;
             }
-            self.deliver(&unsent, end).await;
+            self.deliver(&unsent, deadline).await;
             unsent.clear();
         }
-        let left = self.waiting.len();
+        let left = self.queue.len();
         self.count(SpanResult::Undelivered, left);
     }
 
-    /// Sends one batch, with retries until `end`. If the future is dropped, the collector may or may not have received
+    /// Sends one batch, with retries until `deadline`. If the future is dropped, the collector may or may not have received
     /// the batch.
-    async fn deliver(&mut self, spans: &[Span], end: Mono) {
+    async fn deliver(&mut self, spans: &[Span], deadline: Mono) {
         let mut backoff = BACKOFF;
         loop {
             let target = self.target.borrow_and_update().clone();
             let Some(target) = target else {
-                self.line = None;
+                self.connection = None;
                 return self.count(SpanResult::Undelivered, spans.len());
             };
-            let limit = target.collector.timeout.min(end.since(clock::now()));
-            let was_open = self.line.as_ref().is_some_and(|line| line.is_to(&target));
+            let limit = target.collector.timeout.min(deadline.since(clock::now()));
+            let was_open = self.connection.as_ref().is_some_and(|connection| connection.is_for(&target));
             let sent = timeout(limit, self.send(&target, spans)).await;
-            let refusal = match sent
-                .unwrap_or_else(|_| Err(ExportRejection::later(format!("no response within {limit:?}"))))
+            let rejection = match sent
+                .unwrap_or_else(|_| Err(ExportRejection::retryable(format!("no response within {limit:?}"))))
             {
-                Ok(rejected) => return self.delivered(&target, spans.len(), rejected),
-                Err(refusal) => refusal,
+                Ok(rejected) => return self.record_delivery(&target, spans.len(), rejected),
+                Err(rejection) => rejection,
             };
-            self.line = None;
-            if was_open && refusal.is_disconnected {
+            self.connection = None;
+            if was_open && rejection.is_disconnected {
                 // A collector closes idle connections, and may have been restarted.
                 continue;
             }
-            self.log_failure(&target, &refusal);
-            if refusal.is_final {
+            self.log_failure(&target, &rejection);
+            if rejection.is_final {
                 return self.count(SpanResult::Refused, spans.len());
             }
-            let spread = backoff.mul_f64(0.5 + self.rng.f64());
-            let wait = refusal.retry_after.unwrap_or_default().max(spread);
-            if clock::now().after(wait) >= end {
+            let jittered = backoff.mul_f64(0.5 + self.rng.f64());
+            let wait = rejection.retry_after.unwrap_or_default().max(jittered);
+            if clock::now().after(wait) >= deadline {
                 return self.count(SpanResult::Undelivered, spans.len());
             }
             tokio::select! {
@@ -155,15 +156,15 @@ impl Exporter {
 
     /// Makes one attempt. Returns the number of spans that the collector rejected.
     async fn send(&mut self, target: &Arc<ExportTarget>, spans: &[Span]) -> Result<usize, ExportRejection> {
-        let line = match self.line.take().filter(|line| line.is_to(target)) {
-            Some(line) => line,
+        let connection = match self.connection.take().filter(|connection| connection.is_for(target)) {
+            Some(connection) => connection,
             None => CollectorConnection::open(target).await?,
         };
-        let line = self.line.insert(line);
-        line.send(request(&target.source, spans, line.room())).await
+        let connection = self.connection.insert(connection);
+        connection.send(encode_request(&target.source, spans, connection.prefix_len())).await
     }
 
-    fn delivered(&mut self, target: &ExportTarget, count: usize, rejected: usize) {
+    fn record_delivery(&mut self, target: &ExportTarget, count: usize, rejected: usize) {
         let rejected = rejected.min(count);
         self.count(SpanResult::Sent, count - rejected);
         self.count(SpanResult::Refused, rejected);
@@ -173,15 +174,15 @@ impl Exporter {
         }
     }
 
-    fn log_failure(&mut self, target: &ExportTarget, refusal: &ExportRejection) {
+    fn log_failure(&mut self, target: &ExportTarget, rejection: &ExportRejection) {
         if !self.is_failing {
-            let (endpoint, reason) = (&target.collector.endpoint, &*refusal.why);
+            let (endpoint, reason) = (&target.collector.endpoint, &*rejection.reason);
             tracing::warn!(%endpoint, reason, "span export failed; spans that do not fit into the queue are dropped");
             self.is_failing = true;
         }
     }
 
     fn count(&self, result: SpanResult, spans: usize) {
-        self.metrics.of(result).increment(spans as u64);
+        self.metrics.counter(result).increment(spans as u64);
     }
 }

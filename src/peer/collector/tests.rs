@@ -32,7 +32,7 @@ impl Running {
         let registry = Registry::new(100, 1);
         let metrics = SpanMetrics::resolve(&registry);
         let batches = BatchParams { queue: 8, size: 2, delay: Duration::from_millis(5), timeout };
-        let (queue, waiting) = span_queue(&batches, metrics.of(SpanResult::QueueFull).clone());
+        let (queue, waiting) = span_queue(&batches, metrics.counter(SpanResult::QueueFull).clone());
         let collector = CollectorParams {
             endpoint: CollectorUrl::parse(&format!("http://127.0.0.1:{port}")).unwrap(),
             protocol: OtlpProtocol::Grpc,
@@ -44,7 +44,7 @@ impl Running {
         let (sender, receiver) = watch::channel(Some(Arc::new(target)));
         let exporter = Exporter::new(waiting, batches, receiver, metrics, fastrand::Rng::with_seed(1));
         let (drain, mut task) = (Drain::default(), JoinSet::new());
-        Spawner::here().spawn(&mut task, exporter.run(drain.watch()));
+        Spawner::current().spawn(&mut task, exporter.run(drain.watch()));
         Self { queue, registry, drain, task, _target: sender }
     }
 
@@ -66,7 +66,7 @@ impl Running {
 
 /// The response of a collector that has accepted everything: an empty message.
 fn taken() -> ScriptedReply {
-    ScriptedReply::All(vec![framed(&())], 0)
+    ScriptedReply::Complete(vec![framed(&())], 0)
 }
 
 #[tokio::test]
@@ -76,7 +76,7 @@ async fn a_batch_that_the_collector_cannot_take_now_is_sent_again() {
         let asked = Arc::clone(&asked);
         move |path, _| {
             assert_eq!(path, "/opentelemetry.proto.collector.trace.v1.TraceService/Export");
-            if asked.fetch_add(1, Relaxed) == 0 { ScriptedReply::All(Vec::new(), 14) } else { taken() }
+            if asked.fetch_add(1, Relaxed) == 0 { ScriptedReply::Complete(Vec::new(), 14) } else { taken() }
         }
     })
     .await;
@@ -88,7 +88,7 @@ async fn a_batch_that_the_collector_cannot_take_now_is_sent_again() {
 
 #[tokio::test]
 async fn a_batch_that_the_collector_does_not_want_is_not_sent_again() {
-    let collector = GrpcTestServer::start(|_, _| ScriptedReply::All(Vec::new(), 3)).await;
+    let collector = GrpcTestServer::start(|_, _| ScriptedReply::Complete(Vec::new(), 3)).await;
     let running = Running::start(collector.address.port(), Duration::from_secs(30));
     running.queue.put(b"one");
     running.until_counted("refused", 1).await;

@@ -7,15 +7,15 @@ use h2::server::{self, SendResponse};
 use http::{HeaderMap, HeaderValue, Request, Response};
 use tokio::{net::TcpListener, task::JoinSet};
 
-use super::{PREFIX, first};
+use super::{PREFIX_LEN, take_message};
 use crate::rt::Spawner;
 
 /// Response to a call.
 pub(crate) enum ScriptedReply {
     /// These messages, then this status.
-    All(Vec<Bytes>, u32),
+    Complete(Vec<Bytes>, u32),
     /// These messages, without an end.
-    Begun(Vec<Bytes>),
+    Open(Vec<Bytes>),
 }
 
 /// Serves until dropped.
@@ -27,21 +27,23 @@ pub(crate) struct GrpcTestServer {
 type Responder = dyn Fn(&str, Bytes) -> ScriptedReply + Send + Sync;
 
 impl GrpcTestServer {
-    /// `answer` gets the path and the message of each call.
-    pub(crate) async fn start(answer: impl Fn(&str, Bytes) -> ScriptedReply + Send + Sync + 'static) -> Self {
+    /// `responder` gets the path and the message of each call.
+    pub(crate) async fn start(
+        responder: impl Fn(&str, Bytes) -> ScriptedReply + Send + Sync + 'static,
+    ) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
-        let answer: Arc<Responder> = Arc::new(answer);
+        let responder: Arc<Responder> = Arc::new(responder);
         let mut serving = JoinSet::new();
-        Spawner::here().spawn(&mut serving, async move {
+        Spawner::current().spawn(&mut serving, async move {
             let mut connections = JoinSet::new();
             while let Ok((stream, _)) = listener.accept().await {
-                let answer = Arc::clone(&answer);
-                Spawner::here().spawn(&mut connections, async move {
+                let responder = Arc::clone(&responder);
+                Spawner::current().spawn(&mut connections, async move {
                     let mut connection = server::handshake(stream).await.unwrap();
                     let mut calls = JoinSet::new();
                     while let Some(Ok((request, respond))) = connection.accept().await {
-                        Spawner::here().spawn(&mut calls, serve(request, respond, Arc::clone(&answer)));
+                        Spawner::current().spawn(&mut calls, serve(request, respond, Arc::clone(&responder)));
                     }
                 });
             }
@@ -50,30 +52,34 @@ impl GrpcTestServer {
     }
 }
 
-async fn serve(request: Request<h2::RecvStream>, mut respond: SendResponse<Bytes>, answer: Arc<Responder>) {
+async fn serve(
+    request: Request<h2::RecvStream>,
+    mut respond: SendResponse<Bytes>,
+    responder: Arc<Responder>,
+) {
     let (head, mut body) = request.into_parts();
-    let mut arrived = BytesMut::new();
-    let asked = loop {
-        if let Some(message) = first(&mut arrived, usize::MAX - PREFIX).unwrap() {
+    let mut buffer = BytesMut::new();
+    let request_message = loop {
+        if let Some(message) = take_message(&mut buffer, usize::MAX - PREFIX_LEN).unwrap() {
             break message;
         }
-        arrived.extend_from_slice(&body.data().await.unwrap().unwrap());
+        buffer.extend_from_slice(&body.data().await.unwrap().unwrap());
     };
-    let mut ours = respond.send_response(Response::new(()), false).unwrap();
-    let (messages, status) = match answer(head.uri.path(), asked) {
-        ScriptedReply::All(messages, status) => (messages, Some(status)),
-        ScriptedReply::Begun(messages) => (messages, None),
+    let mut stream = respond.send_response(Response::new(()), false).unwrap();
+    let (messages, status) = match responder(head.uri.path(), request_message) {
+        ScriptedReply::Complete(messages, status) => (messages, Some(status)),
+        ScriptedReply::Open(messages) => (messages, None),
     };
     for message in messages {
-        ours.send_data(message, false).unwrap();
+        stream.send_data(message, false).unwrap();
     }
     match status {
         Some(status) => {
             let mut trailers = HeaderMap::new();
             trailers.insert("grpc-status", HeaderValue::from(status));
-            ours.send_trailers(trailers).unwrap();
+            stream.send_trailers(trailers).unwrap();
         }
         // Until the client ends the call.
-        None => drop(std::future::poll_fn(|cx| ours.poll_reset(cx)).await),
+        None => drop(std::future::poll_fn(|cx| stream.poll_reset(cx)).await),
     }
 }

@@ -7,7 +7,7 @@ use data_encoding::BASE64_NOPAD;
 use prost::Message;
 
 /// Header with the details: `google.rpc.Status` in Base64.
-pub(super) const FIELD: &str = "grpc-status-details-bin";
+pub(super) const DETAILS_HEADER: &str = "grpc-status-details-bin";
 /// End of the type URL.
 const RETRY_INFO: &str = "/google.rpc.RetryInfo";
 
@@ -43,7 +43,7 @@ struct Delay {
 }
 
 /// Returns the retry delay; `None` if the details have none or are invalid.
-pub(super) fn read(details: &[u8]) -> Option<Duration> {
+pub(super) fn parse(details: &[u8]) -> Option<Duration> {
     let status = Status::decode(&*from_base64(details)?).ok()?;
     let info = status.details.iter().find(|any| any.type_url.ends_with(RETRY_INFO))?;
     let Delay { seconds, nanos } = RetryInfo::decode(&*info.value).ok()?.retry_delay.unwrap_or_default();
@@ -86,8 +86,8 @@ mod tests {
                 group.iter().chain(&[0, 0]).take(3).fold(0_u32, |bits, byte| bits << 8 | u32::from(*byte));
             text.extend((0..=group.len()).map(|at| alphabet[(bits >> (18 - 6 * at) & 63) as usize]));
         }
-        assert_eq!(read(&text), Some(Duration::from_millis(1500)));
-        assert_eq!(read(b""), None);
-        assert_eq!(read(b"not base64!"), None);
+        assert_eq!(parse(&text), Some(Duration::from_millis(1500)));
+        assert_eq!(parse(b""), None);
+        assert_eq!(parse(b"not base64!"), None);
     }
 }

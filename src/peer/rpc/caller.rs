@@ -12,10 +12,10 @@ use http::{HeaderValue, StatusCode};
 use tokio::time::timeout_at;
 
 use super::{
-    Lane, Method, Own, RpcTarget, VerifiedNodes,
-    connection::{self, CallerIdentity, Link, Sent},
-    verified_nodes::is_unknown,
-    wire::{self, LARGEST, LONGEST, ReadError, Received},
+    Lane, LocalNode, Method, RpcTarget, VerifiedNodes,
+    connection::{self, CallerIdentity, Link, SendOutcome},
+    verified_nodes::is_unverified_text,
+    wire::{self, IncomingBody, MAX_BODY_SIZE, MAX_CALL_DURATION, ReadError},
 };
 use crate::{
     identity::AnyMemberTls,
@@ -56,9 +56,9 @@ pub enum RpcFailure {
     TimedOut(Duration),
     /// The connection or the call was aborted, for this reason. The call may have been processed, or may still be.
     #[error("the call was aborted: {0}")]
-    Broken(String),
-    /// A body is longer than [`LARGEST`].
-    #[error("the {0} is longer than {LARGEST} bytes")]
+    Aborted(String),
+    /// A body is longer than [`MAX_BODY_SIZE`].
+    #[error("the {0} is longer than {MAX_BODY_SIZE} bytes")]
     TooLong(Part),
 }
 
@@ -66,33 +66,33 @@ text_enum! {
     /// A part of a call.
     pub enum Part {
         /// The request. It was not sent.
-        Call = "call",
+        Request = "call",
         /// The response. The call was processed.
-        Answer = "answer",
+        Response = "answer",
     }
 }
 
 impl RpcFailure {
     /// Whether the peer certainly has not processed the call, and will not.
-    pub fn is_undone(&self) -> bool {
+    pub fn is_unprocessed(&self) -> bool {
         match self {
-            Self::Unreachable(_) | Self::Refused { .. } | Self::TooLong(Part::Call) => true,
-            Self::TimedOut(_) | Self::Broken(_) | Self::TooLong(Part::Answer) => false,
+            Self::Unreachable(_) | Self::Refused { .. } | Self::TooLong(Part::Request) => true,
+            Self::TimedOut(_) | Self::Aborted(_) | Self::TooLong(Part::Response) => false,
         }
     }
 
     /// Whether one side rejected the other's certificate. If the peer rejects ours, its alert arrives after the
     /// handshake.
-    pub fn is_distrust(&self) -> bool {
-        matches!(self, Self::Unreachable(why) if why.starts_with("TLS: ") || why.contains("received fatal alert"))
+    pub fn is_certificate_rejected(&self) -> bool {
+        matches!(self, Self::Unreachable(reason) if reason.starts_with("TLS: ") || reason.contains("received fatal alert"))
     }
 
     /// Whether the nodes have not yet proved their identities to each other, which takes up to a second.
-    pub fn is_unproved(&self) -> bool {
+    pub fn is_unverified(&self) -> bool {
         match self {
-            Self::Unreachable(why) => is_unknown(why),
-            Self::Refused { status, text } => *status == StatusCode::FORBIDDEN && is_unknown(text),
-            Self::TimedOut(_) | Self::Broken(_) | Self::TooLong(_) => false,
+            Self::Unreachable(reason) => is_unverified_text(reason),
+            Self::Refused { status, text } => *status == StatusCode::FORBIDDEN && is_unverified_text(text),
+            Self::TimedOut(_) | Self::Aborted(_) | Self::TooLong(_) => false,
         }
     }
 }
@@ -102,53 +102,57 @@ impl RpcFailure {
 pub struct Caller(Arc<Peers>);
 
 struct Peers {
-    ourselves: Arc<CallerIdentity>,
-    known: Mutex<HashMap<RpcTarget, Peer>>,
+    identity: Arc<CallerIdentity>,
+    peers: Mutex<HashMap<RpcTarget, Peer>>,
 }
 
 /// The connections to a peer, and the time of the last call.
 struct Peer {
     lanes: Arc<[Link; 3]>,
-    called: Mono,
+    last_used: Mono,
 }
 
 impl Caller {
-    /// Creates a caller for the node `own`. With `anyone`, calls only members of its trust domain; without, calls any
+    /// Creates a caller for the node `local`. With `tls`, calls only members of its trust domain; without, calls any
     /// node, in plaintext. Opens no connection yet.
-    pub fn new(own: &Own, anyone: Option<AnyMemberTls>) -> Self {
-        Self::made(own, anyone, None)
+    pub fn new(local: &LocalNode, tls: Option<AnyMemberTls>) -> Self {
+        Self::build(local, tls, None)
     }
 
     /// As [`Caller::new`], but with mTLS only calls nodes that have proved to belong to the service in their
     /// certificate.
-    pub fn with_verified_nodes(own: &Own, anyone: Option<AnyMemberTls>, known: Arc<VerifiedNodes>) -> Self {
-        Self::made(own, anyone, Some(known))
+    pub fn with_verified_nodes(
+        local: &LocalNode,
+        tls: Option<AnyMemberTls>,
+        verified: Arc<VerifiedNodes>,
+    ) -> Self {
+        Self::build(local, tls, Some(verified))
     }
 
     /// Has this node and `node` verify each other now, instead of at the next periodic attempt.
     pub fn request_verification(&self, node: u64) {
-        if let Some(known) = &self.0.ourselves.known {
-            known.request_proof(node);
+        if let Some(verified) = &self.0.identity.verified {
+            verified.request_proof(node);
         }
     }
 
-    fn made(own: &Own, anyone: Option<AnyMemberTls>, known: Option<Arc<VerifiedNodes>>) -> Self {
-        let ourselves = Arc::new(CallerIdentity {
-            cluster: wire::cluster_value(own),
-            node: HeaderValue::from(own.node),
-            anyone,
-            known,
-            place: Spawner::here(),
+    fn build(local: &LocalNode, tls: Option<AnyMemberTls>, verified: Option<Arc<VerifiedNodes>>) -> Self {
+        let identity = Arc::new(CallerIdentity {
+            cluster: wire::cluster_value(local),
+            node: HeaderValue::from(local.node),
+            tls,
+            verified,
+            spawner: Spawner::current(),
         });
-        Self(Arc::new(Peers { ourselves, known: Mutex::default() }))
+        Self(Arc::new(Peers { identity, peers: Mutex::default() }))
     }
 
-    /// Calls `method` of `to` and waits for the response for at most `limit`, capped at [`LONGEST`]. Each lane has at
+    /// Calls `method` of `to` and waits for the response for at most `limit`, capped at [`MAX_CALL_DURATION`]. Each lane has at
     /// most 256 calls in progress; others wait. Cancel-safe: dropping the future cancels the call, but the peer may
     /// still process it.
     ///
     /// # Errors
-    /// The reason for the failure; see [`RpcFailure::is_undone`].
+    /// The reason for the failure; see [`RpcFailure::is_unprocessed`].
     pub async fn call(
         &self,
         to: &RpcTarget,
@@ -157,7 +161,7 @@ impl Caller {
         body: Bytes,
         limit: Duration,
     ) -> Result<Bytes, RpcError> {
-        self.call_for(None, to, lane, method, body, limit).await
+        self.call_with_token(None, to, lane, method, body, limit).await
     }
 
     /// As [`Caller::call`], for a client that presented `token`: if it is an operator's token, the call is signed with
@@ -165,7 +169,7 @@ impl Caller {
     ///
     /// # Errors
     /// As [`Caller::call`].
-    pub async fn call_for(
+    pub async fn call_with_token(
         &self,
         token: Option<&Secret>,
         to: &RpcTarget,
@@ -175,9 +179,10 @@ impl Caller {
         limit: Duration,
     ) -> Result<Bytes, RpcError> {
         let peer = self.0.peer(*to);
-        let called = self.0.called(&peer[lane as usize], method, (body, token), limit.min(LONGEST)).await;
-        called.map_err(|failure| {
-            if failure.is_unproved() {
+        let result =
+            self.0.send_call(&peer[lane as usize], method, (body, token), limit.min(MAX_CALL_DURATION)).await;
+        result.map_err(|failure| {
+            if failure.is_unverified() {
                 self.request_verification(to.node);
             }
             RpcError { to: *to, failure }
@@ -188,31 +193,31 @@ impl Caller {
 impl Peers {
     fn peer(&self, to: RpcTarget) -> Arc<[Link; 3]> {
         let now = clock::now();
-        let mut known = self.known.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some(peer) = known.get_mut(&to) {
-            peer.called = now;
+        let mut peers = self.peers.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some(peer) = peers.get_mut(&to) {
+            peer.last_used = now;
             return Arc::clone(&peer.lanes);
         }
-        if known.len() >= MAX_PEERS
-            && let Some(oldest) = known.iter().min_by_key(|(_, peer)| peer.called).map(|(to, _)| *to)
+        if peers.len() >= MAX_PEERS
+            && let Some(oldest) = peers.iter().min_by_key(|(_, peer)| peer.last_used).map(|(to, _)| *to)
         {
             // Calls in progress keep their connection and continue.
-            known.remove(&oldest);
+            peers.remove(&oldest);
         }
-        let lanes = Arc::new([Lane::Beat, Lane::Log, Lane::Bulk].map(|lane| Link::new(to, lane)));
-        known.insert(to, Peer { lanes: Arc::clone(&lanes), called: now });
+        let lanes = Arc::new([Lane::Heartbeat, Lane::Log, Lane::Bulk].map(|lane| Link::new(to, lane)));
+        peers.insert(to, Peer { lanes: Arc::clone(&lanes), last_used: now });
         lanes
     }
 
-    async fn called(
+    async fn send_call(
         &self,
         link: &Link,
         method: &str,
         (body, token): (Bytes, Option<&Secret>),
         limit: Duration,
     ) -> Result<Bytes, RpcFailure> {
-        if body.len() > LARGEST {
-            return Err(RpcFailure::TooLong(Part::Call));
+        if body.len() > MAX_BODY_SIZE {
+            return Err(RpcFailure::TooLong(Part::Request));
         }
         if !Method::is_name(method) {
             // Same as the response of a peer.
@@ -222,27 +227,27 @@ impl Peers {
         let deadline = clock::now().after(limit);
         let until = clock::instant(deadline);
         let unsent = || RpcFailure::Unreachable(format!("connection timed out after {limit:?}"));
-        let Ok(Ok(_place)) = timeout_at(until, link.room.acquire()).await else {
+        let Ok(Ok(_permit)) = timeout_at(until, link.permits.acquire()).await else {
             return Err(RpcFailure::Unreachable(format!("too many calls in progress for {limit:?}")));
         };
         // The connection may just have been closed. A call that was not sent is retried once, on a new connection.
         for _ in 0..2 {
-            let line = timeout_at(until, link.line(&self.ourselves)).await;
-            let Some(line) = line.map_err(|_| unsent())?? else { continue };
+            let connection = timeout_at(until, link.connect(&self.identity)).await;
+            let Some(connection) = connection.map_err(|_| unsent())?? else { continue };
             let left = deadline.since(clock::now());
             if left == Duration::ZERO {
                 return Err(unsent());
             }
-            let _in_progress = line.activity().enter();
+            let _in_progress = connection.activity().enter();
             let exchange = async {
-                match line.send(method, (body.clone(), token), left).await {
-                    Sent::Answered(response) => Some(answered(response, &link.to, limit).await),
-                    Sent::Not => None,
-                    Sent::Perhaps(why) => Some(Err(RpcFailure::Broken(why))),
+                match connection.send(method, (body.clone(), token), left).await {
+                    SendOutcome::Responded(response) => Some(read_response(response, &link.to, limit).await),
+                    SendOutcome::NotSent => None,
+                    SendOutcome::MaybeSent(reason) => Some(Err(RpcFailure::Aborted(reason))),
                 }
             };
             match timeout_at(until, exchange).await {
-                Ok(Some(answer)) => return answer,
+                Ok(Some(result)) => return result,
                 Ok(None) => {}
                 Err(_) => return Err(RpcFailure::TimedOut(limit)),
             }
@@ -251,22 +256,22 @@ impl Peers {
     }
 }
 
-async fn answered(
-    response: http::Response<Received>,
+async fn read_response(
+    response: http::Response<IncomingBody>,
     to: &RpcTarget,
     limit: Duration,
 ) -> Result<Bytes, RpcFailure> {
     if !connection::is_from(&response, to) {
-        return Err(RpcFailure::Broken("another node responded".to_owned()));
+        return Err(RpcFailure::Aborted("another node responded".to_owned()));
     }
     match response.status() {
-        StatusCode::OK => match wire::read(response.into_body(), LARGEST, None).await {
+        StatusCode::OK => match wire::read_body(response.into_body(), MAX_BODY_SIZE, None).await {
             Ok((body, _)) => Ok(body),
-            Err(ReadError::TooLong(_)) => Err(RpcFailure::TooLong(Part::Answer)),
-            Err(error) => Err(RpcFailure::Broken(error.to_string())),
+            Err(ReadError::TooLong(_)) => Err(RpcFailure::TooLong(Part::Response)),
+            Err(error) => Err(RpcFailure::Aborted(error.to_string())),
         },
         // The peer's deadline expired just before ours.
         StatusCode::GATEWAY_TIMEOUT => Err(RpcFailure::TimedOut(limit)),
-        status => Err(connection::refused(status, response).await),
+        status => Err(connection::read_rejection(status, response).await),
     }
 }

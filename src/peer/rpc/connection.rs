@@ -29,8 +29,8 @@ use super::{
     caller::RpcFailure,
     operator_signature::sign_call,
     wire::{
-        self, Activity, CLUSTER, CountingStream, DEADLINE, FROM, HELLO, LONGEST_TEXT, OPERATOR, Received, TO,
-        Traffic,
+        self, Activity, CLUSTER, CountingStream, DEADLINE, FROM, HELLO, IncomingBody, MAX_REJECTION_TEXT,
+        OPERATOR, TO, Traffic,
     },
 };
 use crate::{
@@ -44,26 +44,26 @@ use crate::{
 /// Minimum interval between connection attempts, so that calls to a dead peer do not each open a connection.
 pub(super) const BACKOFF: Duration = Duration::from_millis(50);
 /// A connection without calls is closed after this time.
-const IDLE: Duration = Duration::from_secs(60);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Time limit for closing a connection without calls in progress.
-const FAREWELL: Duration = Duration::from_secs(1);
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// This node as a caller, with its credentials.
 pub(super) struct CallerIdentity {
     pub(super) cluster: HeaderValue,
     pub(super) node: HeaderValue,
-    pub(super) anyone: Option<AnyMemberTls>,
+    pub(super) tls: Option<AnyMemberTls>,
     /// Proved identities of nodes; `None` accepts all.
-    pub(super) known: Option<Arc<VerifiedNodes>>,
+    pub(super) verified: Option<Arc<VerifiedNodes>>,
     /// Runtime of all connections, whichever task needs one first: heartbeats must not wait for the thread of an admin
     /// call.
-    pub(super) place: Spawner,
+    pub(super) spawner: Spawner,
 }
 
 impl CallerIdentity {
     /// A number that changes when older connections must not be used any more.
     fn epoch(&self) -> u64 {
-        self.anyone.as_ref().map_or(0, AnyMemberTls::epoch)
+        self.tls.as_ref().map_or(0, AnyMemberTls::epoch)
     }
 }
 
@@ -77,26 +77,26 @@ pub(super) struct RpcConnection {
 
 /// State shared by the calls on a connection and the task that drives it.
 struct SharedConnection {
-    ourselves: Arc<CallerIdentity>,
+    identity: Arc<CallerIdentity>,
     to: RpcTarget,
     activity: Arc<Activity>,
     traffic: Arc<Traffic>,
     /// The peer rejected a call; the connection takes no further ones.
-    over: AtomicBool,
+    is_closed: AtomicBool,
     /// Reason why the connection was closed.
-    why: OnceLock<&'static str>,
+    close_reason: OnceLock<&'static str>,
 }
 
 impl SharedConnection {
     /// Builds the head of a call with the time limit `limit`.
     fn request(&self, method: &str, length: usize, limit: Duration) -> Result<Request<()>, http::Error> {
-        let Self { ourselves, to, .. } = self;
+        let Self { identity, to, .. } = self;
         // Rounded up, so that the server's deadline is not earlier than ours.
         let limit = u64::try_from(limit.as_micros().div_ceil(1000)).unwrap_or(u64::MAX);
-        Request::post(format!("http://{}{}{method}", to.address, wire::PREFIX))
+        Request::post(format!("http://{}{}{method}", to.address, wire::PATH_PREFIX))
             .version(Version::HTTP_2)
-            .header(CLUSTER, ourselves.cluster.clone())
-            .header(FROM, ourselves.node.clone())
+            .header(CLUSTER, identity.cluster.clone())
+            .header(FROM, identity.node.clone())
             .header(TO, HeaderValue::from(to.node))
             .header(DEADLINE, HeaderValue::from(limit))
             .header(CONTENT_LENGTH, HeaderValue::from(length))
@@ -106,16 +106,16 @@ impl SharedConnection {
 
 /// State of a connection.
 #[derive(Clone)]
-enum Stage {
+enum LinkState {
     Dialling,
     Up(RpcConnection),
     /// Not connected; no attempt before `next`.
     Down {
-        next: Mono,
-        why: RpcFailure,
+        retry_at: Mono,
+        failure: RpcFailure,
     },
     /// Closed for new calls.
-    Over,
+    Closed,
 }
 
 /// The connection to one peer in one lane. Dropping it closes the connection and aborts its calls.
@@ -124,65 +124,67 @@ pub(super) struct Link {
     lane: Lane,
     current: Mutex<Current>,
     /// Limits the calls in progress.
-    pub(super) room: Semaphore,
+    pub(super) permits: Semaphore,
 }
 
 #[derive(Default)]
 struct Current {
-    stage: Option<watch::Receiver<Stage>>,
+    state: Option<watch::Receiver<LinkState>>,
     /// The task of the current connection, and those of older ones that finish their calls.
     tasks: JoinSet<()>,
 }
 
 impl Link {
     pub(super) fn new(to: RpcTarget, lane: Lane) -> Self {
-        Self { to, lane, current: Mutex::default(), room: Semaphore::new(wire::STREAMS as usize) }
+        Self { to, lane, current: Mutex::default(), permits: Semaphore::new(wire::MAX_STREAMS as usize) }
     }
 
     /// Returns the connection, and opens it if needed. Concurrent callers share one attempt, which continues if they
     /// are dropped. `None` if the connection has already been closed. Cancel-safe.
-    pub(super) async fn line(
+    pub(super) async fn connect(
         &self,
-        ourselves: &Arc<CallerIdentity>,
+        identity: &Arc<CallerIdentity>,
     ) -> Result<Option<RpcConnection>, RpcFailure> {
-        let mut stage = self.stage(ourselves);
-        let reached = stage.wait_for(|stage| !matches!(stage, Stage::Dialling)).await;
-        match reached.map(|stage| stage.clone()) {
-            Ok(Stage::Up(line)) => Ok(Some(line)),
-            Ok(Stage::Down { why, .. }) => Err(why),
-            Ok(Stage::Dialling | Stage::Over) | Err(_) => Ok(None),
+        let mut state = self.state(identity);
+        let reached = state.wait_for(|state| !matches!(state, LinkState::Dialling)).await;
+        match reached.map(|state| state.clone()) {
+            Ok(LinkState::Up(conn)) => Ok(Some(conn)),
+            Ok(LinkState::Down { failure, .. }) => Err(failure),
+            Ok(LinkState::Dialling | LinkState::Closed) | Err(_) => Ok(None),
         }
     }
 
-    fn stage(&self, ourselves: &Arc<CallerIdentity>) -> watch::Receiver<Stage> {
+    fn state(&self, identity: &Arc<CallerIdentity>) -> watch::Receiver<LinkState> {
         let mut current = self.current.lock().unwrap_or_else(PoisonError::into_inner);
         while current.tasks.try_join_next().is_some() {}
-        if let Some(stage) = &current.stage {
-            let is_good = match &*stage.borrow() {
-                Stage::Dialling => stage.has_changed().is_ok(),
-                Stage::Up(line) => line.epoch == ourselves.epoch() && !line.shared.over.load(Relaxed),
-                Stage::Down { next, .. } => clock::now() < *next,
-                Stage::Over => false,
+        if let Some(state) = &current.state {
+            let is_usable = match &*state.borrow() {
+                LinkState::Dialling => state.has_changed().is_ok(),
+                LinkState::Up(conn) => conn.epoch == identity.epoch() && !conn.shared.is_closed.load(Relaxed),
+                LinkState::Down { retry_at, .. } => clock::now() < *retry_at,
+                LinkState::Closed => false,
             };
-            if is_good {
-                return stage.clone();
+            if is_usable {
+                return state.clone();
             }
         }
-        let (sender, receiver) = watch::channel(Stage::Dialling);
-        ourselves.place.spawn(&mut current.tasks, keep(Arc::clone(ourselves), self.to, self.lane, sender));
-        current.stage = Some(receiver.clone());
+        let (sender, receiver) = watch::channel(LinkState::Dialling);
+        identity
+            .spawner
+            .spawn(&mut current.tasks, run_connection(Arc::clone(identity), self.to, self.lane, sender));
+        current.state = Some(receiver.clone());
         receiver
     }
 }
 
 /// Result of sending a call.
-pub(super) enum Sent {
+pub(super) enum SendOutcome {
     /// The head of the response.
-    Answered(Response<Received>),
+    Responded(Response<IncomingBody>),
     /// The peer did not receive the call, and will not.
-    Not,
+    NotSent,
     /// The call may have been sent, but failed for this reason.
-    Perhaps(String),
+    MaybeSent(String),
 }
 
 impl RpcConnection {
@@ -192,22 +194,22 @@ impl RpcConnection {
         method: &str,
         (body, token): (Bytes, Option<&Secret>),
         limit: Duration,
-    ) -> Sent {
+    ) -> SendOutcome {
         let Self { mut sender, shared, .. } = self;
         // A valid address and method always form a valid request.
-        let Ok(mut request) = shared.request(method, body.len(), limit) else { return Sent::Not };
-        let vouched =
+        let Ok(mut request) = shared.request(method, body.len(), limit) else { return SendOutcome::NotSent };
+        let signature =
             token.and_then(|token| sign_call(token, shared.to.node, method, &body, clock::wall_ms()));
-        if let Some(vouched) = vouched {
-            request.headers_mut().insert(OPERATOR, vouched);
+        if let Some(signature) = signature {
+            request.headers_mut().insert(OPERATOR, signature);
         }
-        let written = shared.traffic.written();
+        let written = shared.traffic.writes();
         let is_empty = body.is_empty();
         // Head and body are queued before the connection is driven again, so that they leave in one write. A long body
         // waits in `h2` for the peer's window; it shares its memory with the caller and is released with the call.
         let Ok((response, mut stream)) = sender.send_request(request, is_empty) else {
-            shared.over.store(true, Relaxed);
-            return Sent::Not;
+            shared.is_closed.store(true, Relaxed);
+            return SendOutcome::NotSent;
         };
         if !is_empty {
             // If the connection was closed meanwhile, the response has the error.
@@ -216,22 +218,22 @@ impl RpcConnection {
         match response.await {
             Ok(response) => {
                 let (head, body) = response.into_parts();
-                let body = Received::new(&head.headers, body);
-                Sent::Answered(Response::from_parts(head, body))
+                let body = IncomingBody::new(&head.headers, body);
+                SendOutcome::Responded(Response::from_parts(head, body))
             }
             Err(error) if is_refused(&error) => {
-                shared.over.fetch_or(error.is_go_away(), Relaxed);
-                Sent::Not
+                shared.is_closed.fetch_or(error.is_go_away(), Relaxed);
+                SendOutcome::NotSent
             }
             // The connection was closed. Its driver reads before it writes, so a connection that the peer has already
             // closed is detected before a call is sent.
-            Err(error) if !error.is_reset() && shared.traffic.written() == written => {
-                shared.over.store(true, Relaxed);
-                Sent::Not
+            Err(error) if !error.is_reset() && shared.traffic.writes() == written => {
+                shared.is_closed.store(true, Relaxed);
+                SendOutcome::NotSent
             }
-            Err(error) => {
-                Sent::Perhaps(shared.why.get().map_or_else(|| with_causes(&error), |why| (*why).to_owned()))
-            }
+            Err(error) => SendOutcome::MaybeSent(
+                shared.close_reason.get().map_or_else(|| with_causes(&error), |reason| (*reason).to_owned()),
+            ),
         }
     }
 
@@ -243,10 +245,10 @@ impl RpcConnection {
 
 impl Lane {
     /// Time limit for opening a connection.
-    fn dial_limit(self) -> Duration {
+    fn connect_timeout(self) -> Duration {
         match self {
             // Three round trips, on any link that is fast enough for heartbeats.
-            Self::Beat => Duration::from_secs(2),
+            Self::Heartbeat => Duration::from_secs(2),
             Self::Log | Self::Bulk => Duration::from_secs(3),
         }
     }
@@ -255,91 +257,97 @@ impl Lane {
 type OutboundConnection = client::Connection<CountingStream, Bytes>;
 
 /// An open connection with its driver.
-struct Made {
-    line: RpcConnection,
+struct Established {
+    conn: RpcConnection,
     connection: Box<OutboundConnection>,
     pings: Option<PingPong>,
     /// Time until the peer's certificate expires or the connection reaches its maximum age.
-    life: Duration,
+    lifetime: Duration,
 }
 
 /// Reason why a connection takes no more calls.
-enum End {
+enum CloseReason {
     /// The connection is broken.
     Broken(String),
     /// The peer accepts no more calls, but responds to those in progress.
-    Refusing,
+    GoAway,
     /// This side replaces or closes the connection.
-    Done,
+    Retired,
 }
 
-/// Opens, drives and closes a connection, and publishes its state in `stage`.
-async fn keep(ourselves: Arc<CallerIdentity>, to: RpcTarget, lane: Lane, stage: watch::Sender<Stage>) {
-    let began = clock::now();
-    let limit = lane.dial_limit();
-    let dialled = timeout(limit, make(&ourselves, &to, limit)).await;
+/// Opens, drives and closes a connection, and publishes its state in `state`.
+async fn run_connection(
+    identity: Arc<CallerIdentity>,
+    to: RpcTarget,
+    lane: Lane,
+    state: watch::Sender<LinkState>,
+) {
+    let started = clock::now();
+    let limit = lane.connect_timeout();
+    let dialled = timeout(limit, establish(&identity, &to, limit)).await;
     let dialled = dialled
         .unwrap_or_else(|_| Err(RpcFailure::Unreachable(format!("connection timed out after {limit:?}"))));
-    let Made { line, mut connection, pings, life } = match dialled {
+    let Established { conn, mut connection, pings, lifetime } = match dialled {
         Ok(dialled) => dialled,
-        Err(why) => {
-            tracing::debug!(node = %format_args!("{:016x}", to.node), address = %to.address, ?lane, error = %why, "cannot open an RPC connection to another sidecar");
-            stage.send_replace(Stage::Down { next: clock::now().after(BACKOFF), why });
+        Err(failure) => {
+            tracing::debug!(node = %format_args!("{:016x}", to.node), address = %to.address, ?lane, error = %failure, "cannot open an RPC connection to another sidecar");
+            state.send_replace(LinkState::Down { retry_at: clock::now().after(BACKOFF), failure });
             return;
         }
     };
-    let (shared, mut sender) = (Arc::clone(&line.shared), line.sender.clone());
-    let mut silence = pin!(silence(&shared, pings));
-    stage.send_replace(Stage::Up(line));
+    let (shared, mut sender) = (Arc::clone(&conn.shared), conn.sender.clone());
+    let mut ping_timeout = pin!(wait_for_ping_timeout(&shared, pings));
+    state.send_replace(LinkState::Up(conn));
     let end = tokio::select! {
         end = drive(&mut connection, &mut sender) => end,
-        () = silence.as_mut() => End::Broken(SILENT.to_owned()),
+        () = ping_timeout.as_mut() => CloseReason::Broken(NO_PING_RESPONSE.to_owned()),
         // A newer connection has replaced this one.
-        () = stage.closed() => End::Done,
-        () = sleep(life) => End::Done,
-        () = shared.activity.quiet(IDLE, IDLE) => End::Done,
+        () = state.closed() => CloseReason::Retired,
+        () = sleep(lifetime) => CloseReason::Retired,
+        () = shared.activity.wait_for_idle(IDLE_TIMEOUT, IDLE_TIMEOUT) => CloseReason::Retired,
     };
     drop(sender);
-    let next = began.after(BACKOFF);
-    let is_early = clock::now() < next;
-    let down = |why: &str| Stage::Down { next, why: RpcFailure::Unreachable(why.to_owned()) };
-    stage.send_replace(match &end {
+    let retry_at = started.after(BACKOFF);
+    let is_early = clock::now() < retry_at;
+    let down =
+        |reason: &str| LinkState::Down { retry_at, failure: RpcFailure::Unreachable(reason.to_owned()) };
+    state.send_replace(match &end {
         // The next attempt follows at once, unless the connection broke immediately.
-        End::Broken(why) if is_early => down(why),
-        End::Refusing if is_early => down("connection closed by peer"),
-        End::Broken(_) | End::Refusing | End::Done => Stage::Over,
+        CloseReason::Broken(reason) if is_early => down(reason),
+        CloseReason::GoAway if is_early => down("connection closed by peer"),
+        CloseReason::Broken(_) | CloseReason::GoAway | CloseReason::Retired => LinkState::Closed,
     });
     match end {
         // Returns calls that are still queued on the connection.
-        End::Broken(_) => drop(connection),
-        End::Refusing | End::Done => {
+        CloseReason::Broken(_) => drop(connection),
+        CloseReason::GoAway | CloseReason::Retired => {
             let finishing = async {
                 tokio::select! {
-                    () = finish(&mut connection, &shared.activity) => {}
-                    () = silence => {}
+                    () = drain_connection(&mut connection, &shared.activity) => {}
+                    () = ping_timeout => {}
                 }
             };
-            let _ = timeout(wire::LONGEST, finishing).await;
+            let _ = timeout(wire::MAX_CALL_DURATION, finishing).await;
         }
     }
 }
 
-const SILENT: &str = "the peer does not respond to pings";
+const NO_PING_RESPONSE: &str = "the peer does not respond to pings";
 
 /// Completes when the peer stops responding.
-async fn silence(shared: &SharedConnection, pings: Option<PingPong>) {
-    shared.traffic.silence(pings).await;
-    let _ = shared.why.set(SILENT);
+async fn wait_for_ping_timeout(shared: &SharedConnection, pings: Option<PingPong>) {
+    shared.traffic.wait_for_ping_timeout(pings).await;
+    let _ = shared.close_reason.set(NO_PING_RESPONSE);
 }
 
 /// Drives a connection until it is closed or takes no more calls.
-async fn drive(connection: &mut OutboundConnection, sender: &mut SendRequest<Bytes>) -> End {
+async fn drive(connection: &mut OutboundConnection, sender: &mut SendRequest<Bytes>) -> CloseReason {
     poll_fn(|cx| match Pin::new(&mut *connection).poll(cx) {
-        Poll::Ready(Ok(())) => Poll::Ready(End::Broken("connection closed by peer".to_owned())),
-        Poll::Ready(Err(error)) => Poll::Ready(End::Broken(with_causes(&error))),
+        Poll::Ready(Ok(())) => Poll::Ready(CloseReason::Broken("connection closed by peer".to_owned())),
+        Poll::Ready(Err(error)) => Poll::Ready(CloseReason::Broken(with_causes(&error))),
         // The peer may have announced that it accepts no more calls.
         Poll::Pending => match sender.poll_ready(cx) {
-            Poll::Ready(Err(_)) => Poll::Ready(End::Refusing),
+            Poll::Ready(Err(_)) => Poll::Ready(CloseReason::GoAway),
             Poll::Ready(Ok(())) | Poll::Pending => Poll::Pending,
         },
     })
@@ -347,53 +355,58 @@ async fn drive(connection: &mut OutboundConnection, sender: &mut SendRequest<Byt
 }
 
 /// Drives a connection until all calls have finished, then closes it.
-async fn finish(connection: &mut OutboundConnection, activity: &Activity) {
+async fn drain_connection(connection: &mut OutboundConnection, activity: &Activity) {
     loop {
         tokio::select! {
             _ = &mut *connection => return,
             () = activity.finished() => {}
         }
         // `h2` closes the connection when nothing can be sent on it any more, but does not wake the task for that.
-        if timeout(FAREWELL, &mut *connection).await.is_ok() || activity.is_none() {
+        if timeout(CLOSE_TIMEOUT, &mut *connection).await.is_ok() || activity.is_idle() {
             return;
         }
     }
 }
 
 /// Connects to the peer, and checks that it is the expected node.
-async fn make(ourselves: &Arc<CallerIdentity>, to: &RpcTarget, limit: Duration) -> Result<Made, RpcFailure> {
-    let epoch = ourselves.epoch();
+async fn establish(
+    identity: &Arc<CallerIdentity>,
+    to: &RpcTarget,
+    limit: Duration,
+) -> Result<Established, RpcFailure> {
+    let epoch = identity.epoch();
     let dialled = net::dial(&EndpointAddress::Tcp(to.address), limit).await;
     let plain = dialled.map_err(|error| RpcFailure::Unreachable(with_causes(&error)))?;
-    let (stream, life) = match &ourselves.anyone {
-        None => (plain, wire::LIFE),
-        Some(anyone) => {
-            let connected = tls::connect_to_anyone(plain, anyone, Alpn::Http2, limit).await;
+    let (stream, lifetime) = match &identity.tls {
+        None => (plain, wire::MAX_CONNECTION_AGE),
+        Some(tls) => {
+            let connected = tls::connect_any_member(plain, tls, Alpn::Http2, limit).await;
             let (stream, facts) =
                 connected.map_err(|error| RpcFailure::Unreachable(format!("TLS: {error}")))?;
-            if let Some(known) = &ourselves.known
-                && let Err(error) = known.check_identity(to.node, &facts.id)
+            if let Some(verified) = &identity.verified
+                && let Err(error) = verified.check_identity(to.node, &facts.id)
             {
-                known.log_rejection("RPC call not sent: the peer has not proved its node identity", &error);
+                verified
+                    .log_rejection("RPC call not sent: the peer has not proved its node identity", &error);
                 return Err(RpcFailure::Unreachable(error.to_string()));
             }
             let left = facts.not_after.duration_since(clock::wall()).unwrap_or_default();
-            (stream, wire::LIFE.min(left))
+            (stream, wire::MAX_CONNECTION_AGE.min(left))
         }
     };
     let shared = Arc::new(SharedConnection {
-        ourselves: Arc::clone(ourselves),
+        identity: Arc::clone(identity),
         to: *to,
         activity: Arc::default(),
         traffic: Arc::default(),
-        over: AtomicBool::default(),
-        why: OnceLock::new(),
+        is_closed: AtomicBool::default(),
+        close_reason: OnceLock::new(),
     });
     let handshake = client::Builder::new()
         .initial_window_size(wire::STREAM_WINDOW)
         .initial_connection_window_size(wire::CONNECTION_WINDOW)
-        .max_header_list_size(wire::LARGEST_HEAD)
-        .max_concurrent_reset_streams(wire::STREAMS as usize)
+        .max_header_list_size(wire::MAX_HEADER_SIZE)
+        .max_concurrent_reset_streams(wire::MAX_STREAMS as usize)
         .max_send_buffer_size(wire::SEND_BUFFER)
         .enable_push(false)
         // For the greeting. The peer's settings, which arrive before its response, set the actual limit.
@@ -403,38 +416,39 @@ async fn make(ourselves: &Arc<CallerIdentity>, to: &RpcTarget, limit: Duration) 
     let (sender, connection) = handshake.map_err(|error| RpcFailure::Unreachable(with_causes(&error)))?;
     let mut connection = Box::new(connection);
     let pings = connection.ping_pong();
-    let line = RpcConnection { sender, shared, epoch };
-    let connection = greeted(&line, connection, limit).await?;
-    Ok(Made { line, connection, pings, life })
+    let conn = RpcConnection { sender, shared, epoch };
+    let connection = confirm_peer(&conn, connection, limit).await?;
+    Ok(Established { conn, connection, pings, lifetime })
 }
 
 /// Returns the connection if the peer is the expected node.
-async fn greeted(
-    line: &RpcConnection,
+async fn confirm_peer(
+    conn: &RpcConnection,
     mut connection: Box<OutboundConnection>,
     limit: Duration,
 ) -> Result<Box<OutboundConnection>, RpcFailure> {
-    let mut greeting = pin!(greet(line.clone(), limit));
+    let mut hello = pin!(send_hello(conn.clone(), limit));
     let ended = tokio::select! {
-        greeted = greeting.as_mut() => return greeted.map(|()| connection),
+        result = hello.as_mut() => return result.map(|()| connection),
         ended = connection.as_mut() => ended,
     };
     // The response may have arrived just before the end. Otherwise the greeting fails now.
     drop(connection);
-    let why = ended.err().map_or_else(|| "connection closed by peer".to_owned(), |error| with_causes(&error));
-    Err(match greeting.await {
+    let reason =
+        ended.err().map_or_else(|| "connection closed by peer".to_owned(), |error| with_causes(&error));
+    Err(match hello.await {
         Err(refused @ RpcFailure::Refused { .. }) => refused,
-        Ok(()) | Err(_) => RpcFailure::Unreachable(why),
+        Ok(()) | Err(_) => RpcFailure::Unreachable(reason),
     })
 }
 
 /// Asks the peer to confirm that it is the expected node, before confidential data is sent. In TLS 1.3, this also shows
 /// whether the peer accepted our certificate.
-async fn greet(line: RpcConnection, limit: Duration) -> Result<(), RpcFailure> {
-    let to = line.shared.to;
-    match line.send(HELLO, (Bytes::new(), None), limit).await {
-        Sent::Answered(response) => {
-            if wire::number(response.headers(), &FROM).is_none() {
+async fn send_hello(conn: RpcConnection, limit: Duration) -> Result<(), RpcFailure> {
+    let to = conn.shared.to;
+    match conn.send(HELLO, (Bytes::new(), None), limit).await {
+        SendOutcome::Responded(response) => {
+            if wire::header_number(response.headers(), &FROM).is_none() {
                 return Err(RpcFailure::Unreachable(
                     "the server at this address is not a node of a mesh".to_owned(),
                 ));
@@ -443,24 +457,24 @@ async fn greet(line: RpcConnection, limit: Duration) -> Result<(), RpcFailure> {
             if status == StatusCode::OK && is_from(&response, &to) {
                 return Ok(());
             }
-            Err(refused(status, response).await)
+            Err(read_rejection(status, response).await)
         }
-        Sent::Not => Err(RpcFailure::Unreachable("connection closed by peer".to_owned())),
-        Sent::Perhaps(why) => Err(RpcFailure::Unreachable(why)),
+        SendOutcome::NotSent => Err(RpcFailure::Unreachable("connection closed by peer".to_owned())),
+        SendOutcome::MaybeSent(reason) => Err(RpcFailure::Unreachable(reason)),
     }
 }
 
 /// Whether the response is from the called node.
-pub(super) fn is_from(response: &Response<Received>, to: &RpcTarget) -> bool {
-    wire::number(response.headers(), &FROM) == Some(to.node)
+pub(super) fn is_from(response: &Response<IncomingBody>, to: &RpcTarget) -> bool {
+    wire::header_number(response.headers(), &FROM) == Some(to.node)
 }
 
 /// Reads the reason of a rejection.
-pub(super) async fn refused(status: StatusCode, response: Response<Received>) -> RpcFailure {
-    let text = wire::read(response.into_body(), LONGEST_TEXT, None).await;
+pub(super) async fn read_rejection(status: StatusCode, response: Response<IncomingBody>) -> RpcFailure {
+    let text = wire::read_body(response.into_body(), MAX_REJECTION_TEXT, None).await;
     let text = text.map(|(text, _)| String::from_utf8_lossy(&text).into_owned()).unwrap_or_default();
     match status {
-        StatusCode::BAD_GATEWAY => RpcFailure::Broken(text),
+        StatusCode::BAD_GATEWAY => RpcFailure::Aborted(text),
         _ => RpcFailure::Refused { status, text },
     }
 }

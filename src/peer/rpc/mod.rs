@@ -2,7 +2,7 @@
 //! its own, with the mTLS of the mesh if it is enabled. Independent of the content of the bodies.
 //!
 //! Guarantees: only the called node responds; a call is processed at most once (nothing that may have arrived is sent
-//! again); and the caller knows whether the peer certainly did not process the call ([`RpcFailure::is_undone`]).
+//! again); and the caller knows whether the peer certainly did not process the call ([`RpcFailure::is_unprocessed`]).
 
 mod caller;
 mod connection;
@@ -21,28 +21,28 @@ use http::StatusCode;
 pub use self::{
     caller::{Caller, Part, RpcError, RpcFailure},
     operator_signature::OperatorSignature,
-    server::Rpc,
+    server::RpcServer,
     verified_nodes::{NodeIdentityError, VerifiedNodes},
-    wire::{LARGEST, LONGEST},
+    wire::{MAX_BODY_SIZE, MAX_CALL_DURATION},
 };
 use crate::types::{Mono, SpiffeId};
 
 /// Minimum throughput of a slow link with other traffic, in bytes per second.
-const LEAST_RATE: usize = 128 * 1024;
+const MIN_THROUGHPUT: usize = 128 * 1024;
 
 /// Maximum transfer time of so many bytes. Time limits must include it in addition to the processing time.
-pub fn time_for(bytes: usize) -> Duration {
-    Duration::from_millis(u64::try_from(bytes.saturating_mul(1000) / LEAST_RATE).unwrap_or(u64::MAX))
+pub fn transfer_time(bytes: usize) -> Duration {
+    Duration::from_millis(u64::try_from(bytes.saturating_mul(1000) / MIN_THROUGHPUT).unwrap_or(u64::MAX))
 }
 
 /// Maximum length of a method name.
-const LONGEST_METHOD: usize = 64;
+const MAX_METHOD_LEN: usize = 64;
 
 /// One of three connections to each peer, so that a snapshot never delays a heartbeat.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Lane {
     /// Heartbeats and votes: small, and late after a tenth of a second.
-    Beat,
+    Heartbeat,
     /// Log entries, reads and writes.
     Log,
     /// Snapshots and other large data.
@@ -60,7 +60,7 @@ pub struct RpcTarget {
 
 /// The identity of this node.
 #[derive(Clone, Debug)]
-pub struct Own {
+pub struct LocalNode {
     /// The cluster; both sides must belong to the same one.
     pub cluster: Arc<str>,
     /// Its number in the cluster.
@@ -72,10 +72,14 @@ pub struct Own {
 ///
 /// # Errors
 /// The call is for another node, or headers are missing.
-pub fn read_head(headers: &http::HeaderMap, cluster: &str, node: u64) -> Result<(u64, Duration), Refusal> {
-    let own = Own { cluster: cluster.into(), node };
+pub fn parse_call_headers(
+    headers: &http::HeaderMap,
+    cluster: &str,
+    node: u64,
+) -> Result<(u64, Duration), Refusal> {
+    let local = LocalNode { cluster: cluster.into(), node };
     let wire::CallHeaders { from, limit } =
-        wire::CallHeaders::read(headers, &wire::cluster_value(&own), node)?;
+        wire::CallHeaders::parse(headers, &wire::cluster_value(&local), node)?;
     Ok((from, limit))
 }
 
@@ -91,7 +95,7 @@ impl Method {
 
     fn is_name(name: &str) -> bool {
         let allowed = |byte: u8| byte.is_ascii_lowercase() || byte == b'_' || byte == b'/';
-        (1..=LONGEST_METHOD).contains(&name.len()) && name.bytes().all(allowed)
+        (1..=MAX_METHOD_LEN).contains(&name.len()) && name.bytes().all(allowed)
     }
 
     /// The name as text.
@@ -117,10 +121,10 @@ pub struct Call {
     /// The caller's proved identity, in the trust domain of the mesh; `None` without mTLS.
     pub caller: Option<SpiffeId>,
     /// An operator's signature, if the call has one. The handler must verify it with the operator's key.
-    pub vouched: Option<OperatorSignature>,
-    /// At most [`LARGEST`] bytes.
+    pub operator_signature: Option<OperatorSignature>,
+    /// At most [`MAX_BODY_SIZE`] bytes.
     pub body: Bytes,
-    /// The caller's deadline, at most [`LONGEST`] from now.
+    /// The caller's deadline, at most [`MAX_CALL_DURATION`] from now.
     pub deadline: Mono,
 }
 
@@ -141,8 +145,8 @@ impl Refusal {
 }
 
 /// Handles calls, any number of them concurrently.
-pub trait Answering: Send + Sync + 'static {
-    /// Returns the response to `call`, of at most [`LARGEST`] bytes. The future is dropped when the caller disconnects
+pub trait CallHandler: Send + Sync + 'static {
+    /// Returns the response to `call`, of at most [`MAX_BODY_SIZE`] bytes. The future is dropped when the caller disconnects
     /// or its deadline has expired; work that must not be interrupted belongs into a task.
-    fn answer(&self, call: Call) -> Pin<Box<dyn Future<Output = Result<Bytes, Refusal>> + Send>>;
+    fn handle(&self, call: Call) -> Pin<Box<dyn Future<Output = Result<Bytes, Refusal>> + Send>>;
 }

@@ -4,10 +4,10 @@ use bytes::Bytes;
 use data_encoding::{HEXLOWER, HEXLOWER_PERMISSIVE};
 use http::HeaderValue;
 
-use crate::types::{OperatorKey, Secret, signature};
+use crate::types::{OperatorKey, Secret, sign};
 
 /// Maximum difference between the time of a signature and the local clock.
-const WINDOW_MS: u64 = 5 * 60 * 1000;
+const MAX_CLOCK_SKEW_MS: u64 = 5 * 60 * 1000;
 
 /// An operator's signature of one call: its method, its body, the called node and the time.
 #[derive(Clone, Debug)]
@@ -19,12 +19,12 @@ pub struct OperatorSignature {
 
 impl OperatorSignature {
     /// Whether the signature is valid for the operator's `key`, and recent.
-    pub fn is_by(&self, key: &OperatorKey, now_ms: u64) -> bool {
-        now_ms.abs_diff(self.at_ms) <= WINDOW_MS && key.has_signed(&self.message, &self.signature)
+    pub fn is_signed_by(&self, key: &OperatorKey, now_ms: u64) -> bool {
+        now_ms.abs_diff(self.at_ms) <= MAX_CLOCK_SKEW_MS && key.verify(&self.message, &self.signature)
     }
 
     /// Parses the signature of a call to `node`.
-    pub(super) fn read(value: &HeaderValue, node: u64, method: &str, body: &Bytes) -> Option<Self> {
+    pub(super) fn parse(value: &HeaderValue, node: u64, method: &str, body: &Bytes) -> Option<Self> {
         let (at, digits) = value.to_str().ok()?.split_once('.')?;
         let at_ms = at.parse().ok()?;
         let signature = HEXLOWER_PERMISSIVE.decode(digits.as_bytes()).ok()?;
@@ -40,7 +40,7 @@ pub(super) fn sign_call(
     body: &Bytes,
     now_ms: u64,
 ) -> Option<HeaderValue> {
-    let signed = signature(token.expose(), &message(node, method, body, now_ms))?;
+    let signed = sign(token.expose(), &message(node, method, body, now_ms))?;
     HeaderValue::from_str(&format!("{now_ms}.{}", HEXLOWER.encode(&signed))).ok()
 }
 
@@ -55,21 +55,24 @@ mod tests {
     #[test]
     fn what_an_operator_vouches_for_is_one_call_to_one_node_for_a_while() {
         let token = Secret::new("9d61b19deffd5a60ba844af492ec2cc44449c5697b326919703bac031cae7f60");
-        let (key, body) = (OperatorKey::of(token.expose()).unwrap(), Bytes::from_static(b"body"));
+        let (key, body) = (OperatorKey::from_token(token.expose()).unwrap(), Bytes::from_static(b"body"));
         let value = sign_call(&token, 7, "store/command", &body, 1000).unwrap();
         assert!(!value.to_str().unwrap().contains(token.expose()));
-        let is_by = |node, method, body: &'static [u8], now| {
-            let read = OperatorSignature::read(&value, node, method, &Bytes::from_static(body));
-            read.is_some_and(|vouched| vouched.is_by(&key, now))
+        let is_signed_by = |node, method, body: &'static [u8], now| {
+            let parse = OperatorSignature::parse(&value, node, method, &Bytes::from_static(body));
+            parse.is_some_and(|vouched| vouched.is_signed_by(&key, now))
         };
-        assert!(is_by(7, "store/command", b"body", 1000 + WINDOW_MS));
-        assert!(!is_by(7, "store/command", b"body", 1001 + WINDOW_MS));
-        assert!(!is_by(8, "store/command", b"body", 1000) && !is_by(7, "store/order", b"body", 1000));
-        assert!(!is_by(7, "store/command", b"other", 1000));
+        assert!(is_signed_by(7, "store/command", b"body", 1000 + MAX_CLOCK_SKEW_MS));
+        assert!(!is_signed_by(7, "store/command", b"body", 1001 + MAX_CLOCK_SKEW_MS));
+        assert!(
+            !is_signed_by(8, "store/command", b"body", 1000)
+                && !is_signed_by(7, "store/order", b"body", 1000)
+        );
+        assert!(!is_signed_by(7, "store/command", b"other", 1000));
         assert!(sign_call(&Secret::new("word"), 7, "store/command", &body, 1000).is_none());
         for wrong in ["", "1", "x.00", "1.0g", "."] {
-            let read = OperatorSignature::read(&HeaderValue::from_static(wrong), 7, "store/command", &body);
-            assert!(read.is_none_or(|vouched| !vouched.is_by(&key, 1)), "{wrong}");
+            let parse = OperatorSignature::parse(&HeaderValue::from_static(wrong), 7, "store/command", &body);
+            assert!(parse.is_none_or(|vouched| !vouched.is_signed_by(&key, 1)), "{wrong}");
         }
     }
 }

@@ -40,7 +40,7 @@ async fn a_call_is_answered_in_plain_text() {
     let node = TestNode::start(7, None).await;
     let caller = caller(3, None);
     assert_eq!(echo(&caller, &node.target(), Lane::Log).await.unwrap(), "hello");
-    let who = caller.call(&node.target(), Lane::Beat, "who", Bytes::new(), LONG).await.unwrap();
+    let who = caller.call(&node.target(), Lane::Heartbeat, "who", Bytes::new(), LONG).await.unwrap();
     assert_eq!(who, "3 -");
 }
 
@@ -49,10 +49,10 @@ async fn a_call_within_mtls_is_answered_and_says_whose_identity_was_proved() {
     let world = Authorities::new();
     let node = TestNode::start(7, Some(world.ours("api"))).await;
     let caller = caller(3, Some(&world.ours("web")));
-    let body = Bytes::from(vec![7; LARGEST]);
+    let body = Bytes::from(vec![7; MAX_BODY_SIZE]);
     let answer = caller.call(&node.target(), Lane::Bulk, "echo", body.clone(), LONG).await.unwrap();
     assert!(answer == body, "the largest body comes back");
-    let who = caller.call(&node.target(), Lane::Beat, "who", Bytes::new(), LONG).await.unwrap();
+    let who = caller.call(&node.target(), Lane::Heartbeat, "who", Bytes::new(), LONG).await.unwrap();
     assert_eq!(who, "3 spiffe://mesh.local/service/web");
 }
 
@@ -68,11 +68,11 @@ async fn nobody_calls_in_the_name_of_a_node_of_another_service() {
     };
     let text = refused(echo(&web, &node.target(), Lane::Log).await.unwrap_err());
     assert!(text.contains("has not proved yet who it is"), "{text}");
-    known.learn([(3, Arc::from("web")), (4, Arc::from("db"))]);
+    known.extend([(3, Arc::from("web")), (4, Arc::from("db"))]);
     assert_eq!(echo(&web, &node.target(), Lane::Log).await.unwrap(), "hello");
     // The number of another node, with a certificate that is valid for the caller's own service.
     let error = echo(&caller(4, Some(&world.ours("web"))), &node.target(), Lane::Log).await.unwrap_err();
-    assert!(error.failure.is_undone());
+    assert!(error.failure.is_unprocessed());
     let text = refused(error);
     assert!(text.contains("to the service `db`") && text.contains("service/web"), "{text}");
     assert_eq!(node.answers.calls.load(Relaxed), 1, "neither came to be answered");
@@ -83,14 +83,17 @@ async fn a_node_that_is_not_known_yet_learns_to_whom_it_has_to_prove_itself() {
     let world = Authorities::new();
     let node = TestNode::start_knowing(7, world.ours("api"), Arc::default()).await;
     let known = Arc::new(VerifiedNodes::default());
-    let ours =
-        Caller::with_verified_nodes(&own(3), Some(world.ours("web").anyone().unwrap()), Arc::clone(&known));
+    let ours = Caller::with_verified_nodes(
+        &own(3),
+        Some(world.ours("web").any_member().unwrap()),
+        Arc::clone(&known),
+    );
     // First it does not know the other node, then the other node does not know it.
     for service in [None, Some("api")] {
-        known.learn(service.map(|service| (7, Arc::from(service))));
+        known.extend(service.map(|service| (7, Arc::from(service))));
         tokio::time::sleep(connection::BACKOFF).await;
         let error = echo(&ours, &node.target(), Lane::Log).await.unwrap_err();
-        assert!(error.failure.is_unproved() && error.failure.is_undone(), "{error}");
+        assert!(error.failure.is_unverified() && error.failure.is_unprocessed(), "{error}");
         assert_eq!(known.wait_for_unverified().await, [7].into(), "{service:?}");
     }
 }
@@ -100,10 +103,13 @@ async fn nobody_answers_in_the_place_of_a_node_of_another_service() {
     let world = Authorities::new();
     let node = TestNode::start(7, Some(world.ours("web"))).await;
     let known = Arc::new(VerifiedNodes::default());
-    let ours =
-        Caller::with_verified_nodes(&own(3), Some(world.ours("api").anyone().unwrap()), Arc::clone(&known));
+    let ours = Caller::with_verified_nodes(
+        &own(3),
+        Some(world.ours("api").any_member().unwrap()),
+        Arc::clone(&known),
+    );
     for (service, is_answered) in [(None, false), (Some("db"), false), (Some("web"), true)] {
-        known.learn(service.map(|service| (7, Arc::from(service))));
+        known.extend(service.map(|service| (7, Arc::from(service))));
         // A failed connection is not retried at once.
         tokio::time::sleep(connection::BACKOFF).await;
         let answer = echo(&ours, &node.target(), Lane::Log).await;
@@ -114,7 +120,7 @@ async fn nobody_answers_in_the_place_of_a_node_of_another_service() {
 
 #[tokio::test]
 async fn a_port_that_others_need_to_the_end_answers_until_the_process_stops() {
-    let rpc = Rpc::bind(([127, 0, 0, 1], 0).into(), None, own(7)).unwrap();
+    let rpc = RpcServer::bind(([127, 0, 0, 1], 0).into(), None, own(7)).unwrap();
     let node = TestNode::run(rpc.until_stopped(), 7);
     node.drain.advance(Phase::Draining);
     assert_eq!(echo(&caller(3, None), &node.target(), Lane::Log).await.unwrap(), "hello");
@@ -124,14 +130,14 @@ async fn a_port_that_others_need_to_the_end_answers_until_the_process_stops() {
 #[tokio::test]
 async fn another_cluster_and_another_node_refuse() {
     let node = TestNode::start(7, None).await;
-    let other = Own { cluster: "else where %".into(), node: 3 };
+    let other = LocalNode { cluster: "else where %".into(), node: 3 };
     let error = echo(&Caller::new(&other, None), &node.target(), Lane::Log).await.unwrap_err();
     assert!(matches!(error.failure, RpcFailure::Refused { status: StatusCode::FORBIDDEN, .. }), "{error}");
     let wrong = target(8, node.address);
     let error = echo(&caller(3, None), &wrong, Lane::Log).await.unwrap_err();
     let expected = format!("node 8 at {}: rejected the call (421): this is node 7, not node 8", node.address);
     assert_eq!(error.to_string(), expected);
-    assert!(error.failure.is_undone());
+    assert!(error.failure.is_unprocessed());
     assert_eq!(node.answers.calls.load(Relaxed), 0, "neither came to be answered");
 }
 
@@ -183,14 +189,15 @@ async fn a_call_that_is_given_up_is_dropped_over_there() {
 #[tokio::test]
 async fn a_body_that_is_too_long_is_refused_without_being_read() {
     let node = TestNode::start(7, None).await;
-    let long = Bytes::from(vec![0; LARGEST + 1]);
+    let long = Bytes::from(vec![0; MAX_BODY_SIZE + 1]);
     let error = caller(3, None).call(&node.target(), Lane::Log, "echo", long, LONG).await.unwrap_err();
-    assert_eq!(error.failure, RpcFailure::TooLong(Part::Call));
+    assert_eq!(error.failure, RpcFailure::TooLong(Part::Request));
     // A body that only announces a large length.
     let (body, pulled) = raw::endless();
-    let said = raw::request("echo", 7, 20_000).header("content-length", LARGEST + 1).body(body).unwrap();
+    let said =
+        raw::request("echo", 7, 20_000).header("content-length", MAX_BODY_SIZE + 1).body(body).unwrap();
     assert_eq!(raw::send(node.address, said).await.status(), StatusCode::PAYLOAD_TOO_LARGE);
-    assert!(pulled.load(Relaxed) < LARGEST, "{pulled:?}");
+    assert!(pulled.load(Relaxed) < MAX_BODY_SIZE, "{pulled:?}");
     // A large body without an announced length.
     let (body, _) = raw::endless();
     let silent = raw::request("echo", 7, 20_000).body(body).unwrap();
@@ -199,7 +206,7 @@ async fn a_body_that_is_too_long_is_refused_without_being_read() {
     // The call was processed, although the response is too long.
     let error =
         caller(3, None).call(&node.target(), Lane::Log, "much", Bytes::new(), LONG).await.unwrap_err();
-    assert!(!error.failure.is_undone(), "{error}");
+    assert!(!error.failure.is_unprocessed(), "{error}");
 }
 
 #[tokio::test]
@@ -236,17 +243,17 @@ async fn a_peer_that_is_gone_is_unreachable_at_once_and_works_again_when_it_is_b
     let node = TestNode::start(7, Some(mesh.clone())).await;
     let to = node.target();
     let caller = caller(3, Some(&world.ours("web")));
-    assert!(echo(&caller, &to, Lane::Beat).await.is_ok());
+    assert!(echo(&caller, &to, Lane::Heartbeat).await.is_ok());
     node.stop().await;
     let began = Instant::now();
     for _ in 0..100 {
-        let error = echo(&caller, &to, Lane::Beat).await.unwrap_err();
+        let error = echo(&caller, &to, Lane::Heartbeat).await.unwrap_err();
         assert!(matches!(error.failure, RpcFailure::Unreachable(_)), "{error}");
     }
     assert!(began.elapsed() < 5 * SECOND, "{:?}", began.elapsed());
     let _back = TestNode::start_at(to.address, 7, Some(mesh)).await;
     let again = tokio::time::timeout(LONG, async {
-        while echo(&caller, &to, Lane::Beat).await.is_err() {
+        while echo(&caller, &to, Lane::Heartbeat).await.is_err() {
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
     });
@@ -285,7 +292,7 @@ async fn a_call_that_met_the_end_of_its_connection_before_it_left_is_undone() {
     sender.send_to(b"go", starting_signal.local_addr().unwrap()).unwrap();
     starting_signal.recv(&mut [0; 2]).await.unwrap();
     if let Err(error) = echo(&caller, &to, Lane::Log).await {
-        assert!(error.failure.is_undone(), "{error}");
+        assert!(error.failure.is_unprocessed(), "{error}");
         assert_eq!(node.answers.calls.load(Relaxed), calls);
     }
 }
@@ -297,12 +304,12 @@ async fn lanes_are_connections_of_their_own() {
     let (caller, to) = (caller(3, None), target(7, relay.address));
     assert!(echo(&caller, &to, Lane::Bulk).await.is_ok());
     relay.freeze();
-    assert!(echo(&caller, &to, Lane::Beat).await.is_ok());
-    let big = caller.call(&to, Lane::Bulk, "echo", Bytes::from(vec![0; LARGEST]), 2 * SECOND);
+    assert!(echo(&caller, &to, Lane::Heartbeat).await.is_ok());
+    let big = caller.call(&to, Lane::Bulk, "echo", Bytes::from(vec![0; MAX_BODY_SIZE]), 2 * SECOND);
     let beats = async {
         let began = Instant::now();
         for _ in 0..50 {
-            assert!(echo(&caller, &to, Lane::Beat).await.is_ok());
+            assert!(echo(&caller, &to, Lane::Heartbeat).await.is_ok());
         }
         began.elapsed()
     };
@@ -318,13 +325,13 @@ async fn a_peer_that_falls_silent_is_noticed_by_pings() {
     let node = TestNode::start(7, None).await;
     let relay = Relay::to(node.address).await;
     let (caller, to) = (caller(3, None), target(7, relay.address));
-    assert!(echo(&caller, &to, Lane::Beat).await.is_ok());
+    assert!(echo(&caller, &to, Lane::Heartbeat).await.is_ok());
     relay.freeze();
     let began = Instant::now();
-    let error = echo(&caller, &to, Lane::Beat).await.unwrap_err();
-    assert!(matches!(error.failure, RpcFailure::Broken(_)), "{error}");
+    let error = echo(&caller, &to, Lane::Heartbeat).await.unwrap_err();
+    assert!(matches!(error.failure, RpcFailure::Aborted(_)), "{error}");
     assert!(began.elapsed() < 10 * SECOND, "{:?}", began.elapsed());
-    assert!(echo(&caller, &to, Lane::Beat).await.is_ok());
+    assert!(echo(&caller, &to, Lane::Heartbeat).await.is_ok());
 }
 
 #[tokio::test]
@@ -450,7 +457,7 @@ async fn calls_in_progress_are_answered_before_the_port_closes() {
     assert!(answer.is_ok(), "{answer:?}");
     node.ended().await;
     let error = echo(&caller, &to, Lane::Log).await.unwrap_err();
-    assert!(error.failure.is_undone(), "{error}");
+    assert!(error.failure.is_unprocessed(), "{error}");
 }
 
 #[tokio::test]
@@ -466,14 +473,14 @@ async fn what_hangs_is_dropped_when_the_process_stops() {
         assert_eq!(answers.dropped.load(Relaxed), 1);
     };
     let (hanging, ()) = tokio::join!(hanging, stopping);
-    assert!(!hanging.unwrap_err().failure.is_undone());
+    assert!(!hanging.unwrap_err().failure.is_unprocessed());
 }
 
 #[tokio::test]
 async fn a_call_that_is_turned_away_unread_is_sent_once_more_and_is_undone() {
     let (address, refused, _tasks) = raw::node_that_turns_calls_away(7).await;
     let error = echo(&caller(3, None), &target(7, address), Lane::Log).await.unwrap_err();
-    assert!(error.failure.is_undone(), "{error}");
+    assert!(error.failure.is_unprocessed(), "{error}");
     assert_eq!(refused.load(Relaxed), 2);
 }
 

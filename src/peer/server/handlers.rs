@@ -12,12 +12,14 @@ use serde::Serialize;
 use super::CaServerState;
 use crate::{
     identity::{
-        Facts,
+        CertificateInfo,
         ca::{CaError, Fingerprint, JoinToken, Presented, Signed},
     },
     peer::{
         MeshPhase,
-        protocol::{BUNDLE, CERTIFICATES, IN_USE, MAX_REQUEST, SigningAnswer, SigningRequest},
+        protocol::{
+            BUNDLE_PATH, CERTIFICATES_PATH, IN_USE_PARAM, MAX_REQUEST, SigningRequest, SigningResponse,
+        },
         with_cause,
     },
     rt::clock,
@@ -25,7 +27,7 @@ use crate::{
 };
 
 /// Minimum lifetime that an authority signs.
-const SHORTEST: Duration = Duration::from_secs(60);
+const MIN_TTL: Duration = Duration::from_secs(60);
 
 /// Reason why a request was rejected.
 struct CaRejection {
@@ -41,7 +43,7 @@ impl CaRejection {
     }
 
     /// Converts an error with its cause.
-    fn of(error: &CaError) -> Self {
+    fn from_error(error: &CaError) -> Self {
         let (status, result) = match error {
             CaError::Token(_) => (StatusCode::FORBIDDEN, CaResult::Token),
             CaError::Renewal(_) => (StatusCode::FORBIDDEN, CaResult::Certificate),
@@ -53,30 +55,30 @@ impl CaRejection {
 }
 
 /// Handles a request.
-pub(super) async fn answer(
+pub(super) async fn handle(
     shared: &Arc<CaServerState>,
-    caller: Option<&Facts>,
+    caller: Option<&CertificateInfo>,
     peer: SocketAddr,
     request: Request<Incoming>,
 ) -> Result<Response<Full<Bytes>>, Infallible> {
     let (method, path) = (request.method().clone(), request.uri().path().to_owned());
     let mut kind = CaRequest::Other;
     let outcome = match (&method, path.as_str()) {
-        (&Method::POST, CERTIFICATES) => certificate(shared, caller, request, &mut kind).await,
-        (&Method::GET, BUNDLE) => {
+        (&Method::POST, CERTIFICATES_PATH) => handle_certificate(shared, caller, request, &mut kind).await,
+        (&Method::GET, BUNDLE_PATH) => {
             kind = CaRequest::Bundle;
-            bundle(shared, caller, request.uri().query()).await
+            handle_bundle(shared, caller, request.uri().query()).await
         }
         _ => Err(CaRejection::new(StatusCode::NOT_FOUND, CaResult::Malformed, "unknown path")),
     };
     let caller = caller.map_or("-", |facts| facts.id.as_str());
     let response = match outcome {
         Ok(body) => {
-            shared.metrics.answered(kind, CaResult::Ok);
+            shared.metrics.record_request(kind, CaResult::Ok);
             respond(StatusCode::OK, body)
         }
         Err(CaRejection { status, result, reason }) => {
-            shared.metrics.answered(kind, result);
+            shared.metrics.record_request(kind, result);
             tracing::warn!(%peer, caller, result = result.as_str(), reason, "certificate authority rejected a request");
             respond(status, Bytes::from_static(b"{}"))
         }
@@ -110,32 +112,35 @@ enum CertificateAuthorization {
 }
 
 /// Signs a certificate, and sets the `kind` of the request as soon as it is known.
-async fn certificate(
+async fn handle_certificate(
     shared: &Arc<CaServerState>,
-    caller: Option<&Facts>,
+    caller: Option<&CertificateInfo>,
     request: Request<Incoming>,
     kind: &mut CaRequest,
 ) -> Result<Bytes, CaRejection> {
     // Before the body is read, a client with a certificate counts as a renewal for the rate limits.
     *kind = if caller.is_some() { CaRequest::Renew } else { CaRequest::Join };
-    let pace = if caller.is_some() { &shared.renewals } else { &shared.joins };
-    let is_in_time = pace.lock().unwrap_or_else(std::sync::PoisonError::into_inner).take(clock::now());
-    if !is_in_time {
+    let bucket = if caller.is_some() { &shared.renewals } else { &shared.joins };
+    let is_allowed = bucket.lock().unwrap_or_else(std::sync::PoisonError::into_inner).take(clock::now());
+    if !is_allowed {
         let reason = "too many requests per second";
         return Err(CaRejection::new(StatusCode::TOO_MANY_REQUESTS, CaResult::Overflow, reason));
     }
-    let asked = read(request).await?;
-    let title = title(&asked, caller)?;
-    *kind = match title {
+    let signing_request = read_request(request).await?;
+    let authorization = authorize(&signing_request, caller)?;
+    *kind = match authorization {
         CertificateAuthorization::Token(_) => CaRequest::Join,
         CertificateAuthorization::Certificate(_) => CaRequest::Renew,
     };
-    json(&SigningAnswer::from(sign(shared, asked, title).await?))
+    json(&SigningResponse::from(sign(shared, signing_request, authorization).await?))
 }
 
-fn title(asked: &SigningRequest, caller: Option<&Facts>) -> Result<CertificateAuthorization, CaRejection> {
+fn authorize(
+    signing_request: &SigningRequest,
+    caller: Option<&CertificateInfo>,
+) -> Result<CertificateAuthorization, CaRejection> {
     let refused = |result, reason: &str| CaRejection::new(StatusCode::FORBIDDEN, result, reason);
-    if let Some(token) = &asked.token {
+    if let Some(token) = &signing_request.token {
         let token =
             token.parse().map_err(|error| refused(CaResult::Token, &format!("invalid token: {error}")))?;
         return Ok(CertificateAuthorization::Token(token));
@@ -148,7 +153,7 @@ fn title(asked: &SigningRequest, caller: Option<&Facts>) -> Result<CertificateAu
         .ok_or_else(|| refused("the certificate's serial number is not from this authority"))
 }
 
-async fn read(request: Request<Incoming>) -> Result<SigningRequest, CaRejection> {
+async fn read_request(request: Request<Incoming>) -> Result<SigningRequest, CaRejection> {
     let malformed = |reason: String| CaRejection::new(StatusCode::BAD_REQUEST, CaResult::Malformed, reason);
     let body = Limited::new(request.into_body(), MAX_REQUEST).collect().await;
     let body = match body {
@@ -167,58 +172,60 @@ async fn read(request: Request<Incoming>) -> Result<SigningRequest, CaRejection>
 /// Signs a certificate when it is the request's turn. If the client disconnects, signing continues.
 async fn sign(
     shared: &Arc<CaServerState>,
-    asked: SigningRequest,
-    title: CertificateAuthorization,
+    signing_request: SigningRequest,
+    authorization: CertificateAuthorization,
 ) -> Result<Signed, CaRejection> {
-    let node = asked.node.as_deref().map(str::parse).transpose().map_err(|error| {
+    let node = signing_request.node.as_deref().map(str::parse).transpose().map_err(|error| {
         CaRejection::new(StatusCode::BAD_REQUEST, CaResult::Malformed, format!("invalid node: {error}"))
     })?;
     let busy = |_| CaRejection::new(StatusCode::SERVICE_UNAVAILABLE, CaResult::Overflow, "the queue is full");
-    let place = Arc::clone(&shared.queue).try_acquire_owned().map_err(busy)?;
-    let ended = || {
+    let queue_permit = Arc::clone(&shared.queue).try_acquire_owned().map_err(busy)?;
+    let shutting_down = || {
         CaRejection::new(StatusCode::SERVICE_UNAVAILABLE, CaResult::Failed, "the process is shutting down")
     };
-    let turn = Arc::clone(&shared.turn).acquire_owned().await.map_err(|_| ended())?;
-    let wished = asked.ttl_seconds.map_or(shared.leaf_ttl, Duration::from_secs);
-    let ttl = Some(wished.min(shared.leaf_ttl).max(SHORTEST));
+    let signer_permit = Arc::clone(&shared.signer).acquire_owned().await.map_err(|_| shutting_down())?;
+    let requested = signing_request.ttl_seconds.map_or(shared.leaf_ttl, Duration::from_secs);
+    let ttl = Some(requested.min(shared.leaf_ttl).max(MIN_TTL));
     let authority = Arc::clone(&shared.authority);
     let signing = tokio::task::spawn_blocking(move || {
-        let _kept = (place, turn);
-        match title {
+        let _permits = (queue_permit, signer_permit);
+        match authorization {
             CertificateAuthorization::Token(token) => {
-                authority.join(&asked.csr, &token, node, ttl, clock::wall())
+                authority.join(&signing_request.csr, &token, node, ttl, clock::wall())
             }
             CertificateAuthorization::Certificate(presented) => {
-                authority.renew(&asked.csr, &presented, ttl, clock::wall())
+                authority.renew(&signing_request.csr, &presented, ttl, clock::wall())
             }
         }
     });
-    let signed = signing.await.map_err(|_| ended())?.map_err(|error| CaRejection::of(&error))?;
+    let signed =
+        signing.await.map_err(|_| shutting_down())?.map_err(|error| CaRejection::from_error(&error))?;
     let leaf = &signed.leaf;
     let node = leaf.node.as_ref().map_or("-", |node| node.as_str());
     tracing::info!(identity = %leaf.identity, node, serial = %leaf.serial, until = %leaf.not_after, "certificate signed");
     Ok(signed)
 }
 
-async fn bundle(
+async fn handle_bundle(
     shared: &Arc<CaServerState>,
-    caller: Option<&Facts>,
+    caller: Option<&CertificateInfo>,
     query: Option<&str>,
 ) -> Result<Bytes, CaRejection> {
     let caller = caller.ok_or_else(|| {
         CaRejection::new(StatusCode::FORBIDDEN, CaResult::Certificate, "no certificate was presented")
     })?;
     let published = shared.published.load();
-    let in_use = query.and_then(|query| query.strip_prefix(IN_USE)).map(str::parse::<Fingerprint>);
+    let in_use = query.and_then(|query| query.strip_prefix(IN_USE_PARAM)).map(str::parse::<Fingerprint>);
     let newest = Fingerprint::of(published.bundle.as_bytes());
     if let (Some(Ok(in_use)), Some(presented)) = (in_use, Presented::of(caller))
         && in_use == newest
         && published.phase != MeshPhase::Steady
     {
         let authority = Arc::clone(&shared.authority);
-        let known = tokio::task::spawn_blocking(move || authority.acknowledge(&presented, clock::wall()));
+        let acknowledged =
+            tokio::task::spawn_blocking(move || authority.acknowledge(&presented, clock::wall()));
         // The client reports it again with its next fetch.
-        if let Ok(Err(error)) = known.await {
+        if let Ok(Err(error)) = acknowledged.await {
             tracing::warn!(%error, "certificate authority cannot record that a sidecar uses the new trust bundle");
         }
     }

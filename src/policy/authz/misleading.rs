@@ -16,28 +16,30 @@ pub fn shadowed_rules(rules: &[RuleParams], trust_domain: &TrustDomain) -> Vec<(
     let denials = denials.filter(|(_, rule)| rule.action == Action::Deny && is_unconditional(rule));
     let denied = BySource::new(denials.map(|(index, rule)| (&rule.source, index)), trust_domain);
     let mut first_unconditional = FxHashMap::default();
-    let mut first_alike = FxHashMap::default();
+    let mut first_identical = FxHashMap::default();
     let mut found = Vec::new();
     for (index, rule) in rules.iter().enumerate() {
         let source = (source_key(&rule.source, trust_domain), rule.action);
-        let before = first(&mut first_alike, (source.clone(), conditions(rule)), index)
+        let earlier = record_first(&mut first_identical, (source.clone(), conditions_key(rule)), index)
             .or_else(|| first_unconditional.get(&source).copied());
         if is_unconditional(rule) {
             first_unconditional.entry(source).or_insert(index);
         }
         let covering = || match &rule.source {
             _ if rule.action == Action::Deny => None,
-            RuleSource::Anonymous => denied.denying(None, trust_domain),
+            RuleSource::Anonymous => denied.find_denial(None, trust_domain),
             RuleSource::Any => denied.any.first(),
             RuleSource::ServicePrefix(prefix) => {
-                denied.of_prefix(prefix, &|_| true).or_else(|| denied.any.first())
+                denied.find_by_prefix(prefix, &|_| true).or_else(|| denied.any.first())
             }
             RuleSource::Service(name) => {
-                denied.denying(Some(&trust_domain.service(name).ok()?), trust_domain)
+                denied.find_denial(Some(&trust_domain.service(name).ok()?), trust_domain)
             }
-            RuleSource::Id(id) => denied.denying(Some(&trust_domain.read(id.clone())), trust_domain),
+            RuleSource::Id(id) => {
+                denied.find_denial(Some(&trust_domain.resolve_service(id.clone())), trust_domain)
+            }
         };
-        if let Some(by) = before.or_else(|| covering().copied()) {
+        if let Some(by) = earlier.or_else(|| covering().copied()) {
             found.push((index, by));
         }
     }
@@ -47,18 +49,18 @@ pub fn shadowed_rules(rules: &[RuleParams], trust_domain: &TrustDomain) -> Vec<(
 /// Returns the names of deny rules that match more than their literal text: a path in another case or with a trailing
 /// slash, one item of a header list, and, for `*`, callers without an identity.
 pub fn overbroad_denials(intentions: &Intentions) -> Vec<Arc<str>> {
-    let Intentions::Given(params) = intentions else { return Vec::new() };
-    let is_wide =
+    let Intentions::Configured(params) = intentions else { return Vec::new() };
+    let is_loose =
         |one: &Permission| (!one.exact && !matches!(one.path, PathPattern::Any)) || !one.headers.is_empty();
     let is_overbroad = |rule: &&RuleParams| {
         let permissions = rule.scope.permissions().unwrap_or_default();
-        rule.action == Action::Deny && (rule.source == RuleSource::Any || permissions.iter().any(is_wide))
+        rule.action == Action::Deny && (rule.source == RuleSource::Any || permissions.iter().any(is_loose))
     };
     params.rules.iter().filter(is_overbroad).map(|rule| Arc::clone(&rule.name)).collect()
 }
 
 /// Records `index` as the first with this key, or returns the earlier one.
-fn first<K: Eq + Hash>(known: &mut FxHashMap<K, usize>, key: K, index: usize) -> Option<usize> {
+fn record_first<K: Eq + Hash>(known: &mut FxHashMap<K, usize>, key: K, index: usize) -> Option<usize> {
     let first = *known.entry(key).or_insert(index);
     (first != index).then_some(first)
 }
@@ -78,6 +80,6 @@ fn source_key(source: &RuleSource, trust_domain: &TrustDomain) -> RuleSource {
 }
 
 /// Returns a text that is equal for equal conditions.
-fn conditions(rule: &RuleParams) -> String {
+fn conditions_key(rule: &RuleParams) -> String {
     format!("{:?} {:?}", rule.scope.permissions(), rule.claims)
 }

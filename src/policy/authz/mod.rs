@@ -10,7 +10,7 @@ mod table;
 
 pub use self::{
     misleading::{overbroad_denials, shadowed_rules},
-    normalise::reads_as,
+    normalise::is_header_alias,
     table::Policy,
 };
 
@@ -46,7 +46,7 @@ pub enum Intentions {
     /// No rules are configured: this action applies to every request.
     Absent(Action),
     /// The configured rules.
-    Given(IntentionsParams),
+    Configured(IntentionsParams),
 }
 
 /// Authorization rules and the default action.

@@ -5,37 +5,37 @@
 use std::{borrow::Cow, cell::OnceCell};
 
 /// Whether two lower-case field names are equal for a server that treats `_` as `-`, as CGI does.
-pub fn reads_as(one: &str, other: &str) -> bool {
+pub fn is_header_alias(one: &str, other: &str) -> bool {
     let dash = |byte: u8| if byte == b'_' { b'-' } else { byte };
     one.len() == other.len() && one.bytes().map(dash).eq(other.bytes().map(dash))
 }
 
 /// All interpretations of a path.
-pub(super) struct Readings<'a> {
-    pub(super) sent: &'a str,
+pub(super) struct PathVariants<'a> {
+    pub(super) raw: &'a str,
     /// Path parameters removed after decoding, and before decoding.
-    free: OnceCell<[Cow<'a, str>; 2]>,
+    normalised: OnceCell<[Cow<'a, str>; 2]>,
 }
 
-impl<'a> Readings<'a> {
-    pub(super) fn new(sent: &'a str) -> Self {
-        Self { sent, free: OnceCell::new() }
+impl<'a> PathVariants<'a> {
+    pub(super) fn new(raw: &'a str) -> Self {
+        Self { raw, normalised: OnceCell::new() }
     }
 
     /// The normalised paths: of a server that decodes before it removes parameters, and of one that removes them first,
     /// so that an escaped character after a `;` belongs to the parameter. Both equal the sent path if it needs no
     /// normalisation; checking that costs one pass over the bytes.
-    pub(super) fn free(&self) -> impl Iterator<Item = &str> {
-        self.both().iter().map(|reading| &**reading)
+    pub(super) fn normalised(&self) -> impl Iterator<Item = &str> {
+        self.variants().iter().map(|variant| &**variant)
     }
 
     /// Whether the path needs no normalisation.
-    pub(super) fn is_plain(&self) -> bool {
-        matches!(self.both()[0], Cow::Borrowed(_))
+    pub(super) fn is_normalised(&self) -> bool {
+        matches!(self.variants()[0], Cow::Borrowed(_))
     }
 
-    fn both(&self) -> &[Cow<'a, str>; 2] {
-        self.free.get_or_init(|| [normalise_path(self.sent), cut_first(self.sent)])
+    fn variants(&self) -> &[Cow<'a, str>; 2] {
+        self.normalised.get_or_init(|| [normalise_path(self.raw), normalise_params_first(self.raw)])
     }
 }
 
@@ -48,69 +48,69 @@ pub(super) fn normalise_path(path: &str) -> Cow<'_, str> {
     if !bytes.iter().enumerate().any(|(at, byte)| is_special(at, *byte)) {
         return Cow::Borrowed(path);
     }
-    Cow::Owned(resolved(&decoded(path)))
+    Cow::Owned(resolve_segments(&percent_decode(path)))
 }
 
 /// Normalises a path for a server that removes parameters before decoding; borrowed if the path does not change.
-fn cut_first(path: &str) -> Cow<'_, str> {
+fn normalise_params_first(path: &str) -> Cow<'_, str> {
     match normalise_path(path) {
         Cow::Owned(_) if path.contains(';') => {
-            let cut = path.split('/').map(|segment| segment.split(';').next().unwrap_or_default());
-            Cow::Owned(resolved(&decoded(&cut.collect::<Vec<_>>().join("/"))))
+            let stripped = path.split('/').map(|segment| segment.split(';').next().unwrap_or_default());
+            Cow::Owned(resolve_segments(&percent_decode(&stripped.collect::<Vec<_>>().join("/"))))
         }
         other => other,
     }
 }
 
 /// Decodes escapes of visible ASCII characters once; other escapes are converted to upper case.
-fn decoded(path: &str) -> String {
+fn percent_decode(path: &str) -> String {
     let slash = |byte: u8| if byte == b'\\' { '/' } else { char::from(byte) };
-    let mut clear = String::with_capacity(path.len());
+    let mut output = String::with_capacity(path.len());
     let mut rest = path;
     while let Some(at) = rest.find(['%', '\\']) {
-        clear.push_str(&rest[..at]);
+        output.push_str(&rest[..at]);
         let digits = rest[at..].strip_prefix('%').and_then(|rest| rest.get(..2));
         let digits = digits.filter(|digits| digits.bytes().all(|digit| digit.is_ascii_hexdigit()));
-        let taken = match digits.and_then(|digits| u8::from_str_radix(digits, 16).ok()) {
+        let consumed = match digits.and_then(|digits| u8::from_str_radix(digits, 16).ok()) {
             Some(byte) if byte.is_ascii_graphic() => {
-                clear.push(slash(byte));
+                output.push(slash(byte));
                 3
             }
             Some(_) => {
-                clear.push_str(&rest[at..at + 3].to_ascii_uppercase());
+                output.push_str(&rest[at..at + 3].to_ascii_uppercase());
                 3
             }
             None => {
-                clear.push(slash(rest.as_bytes()[at]));
+                output.push(slash(rest.as_bytes()[at]));
                 1
             }
         };
-        rest = &rest[at + taken..];
+        rest = &rest[at + consumed..];
     }
-    clear.push_str(rest);
-    clear
+    output.push_str(rest);
+    output
 }
 
 /// Removes path parameters and empty segments, and resolves the `.` and `..` that decoding revealed.
-fn resolved(path: &str) -> String {
-    let mut kept: Vec<&str> = Vec::new();
-    let mut open_ended = false;
+fn resolve_segments(path: &str) -> String {
+    let mut segments: Vec<&str> = Vec::new();
+    let mut trailing_slash = false;
     for segment in path.split('/') {
         let name = segment.split(';').next().unwrap_or_default();
-        open_ended = matches!(name, "" | "." | "..");
+        trailing_slash = matches!(name, "" | "." | "..");
         match name {
             "" | "." => {}
             ".." => {
-                kept.pop();
+                segments.pop();
             }
-            name => kept.push(name),
+            name => segments.push(name),
         }
     }
-    let mut whole: String = kept.iter().flat_map(|name| ["/", name]).collect();
-    if open_ended || kept.is_empty() {
-        whole.push('/');
+    let mut output: String = segments.iter().flat_map(|name| ["/", name]).collect();
+    if trailing_slash || segments.is_empty() {
+        output.push('/');
     }
-    whole
+    output
 }
 
 #[cfg(test)]
@@ -119,7 +119,7 @@ mod tests {
 
     #[test]
     fn a_free_server_decodes_drops_parameters_and_merges_slashes() {
-        for (sent, free) in [
+        for (raw, normalised) in [
             ("/%61dmin", "/admin"),
             ("//admin", "/admin"),
             ("/admin;x=1/b;y", "/admin/b"),
@@ -135,24 +135,24 @@ mod tests {
             ("/%zz%+1", "/%zz%+1"),
             ("/é%c3", "/é%C3"),
         ] {
-            assert_eq!(normalise_path(sent), free, "{sent}");
-            assert!(matches!(normalise_path(sent), Cow::Owned(_)), "{sent}");
+            assert_eq!(normalise_path(raw), normalised, "{raw}");
+            assert!(matches!(normalise_path(raw), Cow::Owned(_)), "{raw}");
         }
     }
 
     #[test]
     fn what_is_escaped_behind_a_parameter_belongs_to_it_for_some_and_not_for_others() {
-        let readings = Readings::new("/;%2fadmin/admin");
-        assert_eq!(readings.free().collect::<Vec<_>>(), ["/admin/admin", "/admin"]);
-        let readings = Readings::new("/x;%2f../admin");
-        assert_eq!(readings.free().collect::<Vec<_>>(), ["/admin", "/x/admin"]);
+        let readings = PathVariants::new("/;%2fadmin/admin");
+        assert_eq!(readings.normalised().collect::<Vec<_>>(), ["/admin/admin", "/admin"]);
+        let readings = PathVariants::new("/x;%2f../admin");
+        assert_eq!(readings.normalised().collect::<Vec<_>>(), ["/admin", "/x/admin"]);
     }
 
     #[test]
     fn a_plain_path_has_one_reading() {
         for path in ["/", "/a/b.c", "/ADMIN", "*", "", "/a/"] {
-            assert!(Readings::new(path).is_plain(), "{path}");
-            assert!(Readings::new(path).free().all(|reading| reading == path));
+            assert!(PathVariants::new(path).is_normalised(), "{path}");
+            assert!(PathVariants::new(path).normalised().all(|variant| variant == path));
         }
     }
 }

@@ -9,7 +9,7 @@ use xxhash_rust::xxh64::xxh64;
 use super::{
     Action, Decision, EnforcementMode, Intentions, Reason, Request, RuleSource,
     condition::{CompiledRule, View},
-    normalise::Readings,
+    normalise::PathVariants,
 };
 use crate::{
     policy::route::key_lengths,
@@ -25,8 +25,8 @@ pub struct Policy {
     trust_domain: TrustDomain,
     mode: EnforcementMode,
     default_action: Action,
-    given: bool,
-    mark: u64,
+    is_configured: bool,
+    fingerprint: u64,
     names: Vec<Arc<str>>,
     deny: BySource<CompiledRule>,
     allow: BySource<CompiledRule>,
@@ -37,7 +37,7 @@ impl Policy {
     pub fn compile(intentions: &Intentions, trust_domain: &TrustDomain) -> Self {
         let (mode, default_action, rules) = match intentions {
             Intentions::Absent(action) => (EnforcementMode::Enforce, *action, &[][..]),
-            Intentions::Given(params) => (params.mode, params.default_action, &*params.rules),
+            Intentions::Configured(params) => (params.mode, params.default_action, &*params.rules),
         };
         let table = |action| {
             let of_action = rules.iter().enumerate().filter(|(_, rule)| rule.action == action);
@@ -48,8 +48,8 @@ impl Policy {
             trust_domain: trust_domain.clone(),
             mode,
             default_action,
-            given: matches!(intentions, Intentions::Given(_)),
-            mark: xxh64(format!("{intentions:?} {trust_domain}").as_bytes(), 0),
+            is_configured: matches!(intentions, Intentions::Configured(_)),
+            fingerprint: xxh64(format!("{intentions:?} {trust_domain}").as_bytes(), 0),
             names: rules.iter().map(|rule| Arc::clone(&rule.name)).collect(),
             deny: table(Action::Deny),
             allow: table(Action::Allow),
@@ -57,13 +57,13 @@ impl Policy {
     }
 
     /// Whether every request is allowed because no rules are configured. Then nothing is checked or counted.
-    pub fn is_open(&self) -> bool {
-        !self.given && self.default_action == Action::Allow
+    pub fn allows_all(&self) -> bool {
+        !self.is_configured && self.default_action == Action::Allow
     }
 
     /// Fingerprint of everything that decisions depend on: policies with equal fingerprints decide the same.
-    pub fn mark(&self) -> u64 {
-        self.mark
+    pub fn fingerprint(&self) -> u64 {
+        self.fingerprint
     }
 
     /// Whether decisions are enforced.
@@ -78,31 +78,32 @@ impl Policy {
 
     /// Returns the caller's service name if it belongs to this trust domain.
     pub fn service<'a>(&self, caller: &'a SpiffeId) -> Option<&'a str> {
-        caller.service().filter(|_| caller.is_of(&self.trust_domain))
+        caller.service().filter(|_| caller.belongs_to(&self.trust_domain))
     }
 
     /// Checks a request. Allocates only for paths with escapes, parameters or repeated slashes, and for conditions on
     /// repeated fields.
     pub fn decide(&self, request: &Request<'_>) -> Decision {
-        self.decision(request.source, Some(&View { request, path: Readings::new(request.path) }))
+        self.evaluate(request.source, Some(&View { request, path: PathVariants::new(request.path) }))
     }
 
     /// Checks a connection whose bytes are forwarded unparsed. Conditions cannot be evaluated: an allow rule that has
     /// some never matches, a deny rule always does.
     pub fn decide_connection(&self, source: Option<&SpiffeId>) -> Decision {
-        self.decision(source, None)
+        self.evaluate(source, None)
     }
 
-    fn decision(&self, source: Option<&SpiffeId>, view: Option<&View<'_>>) -> Decision {
+    fn evaluate(&self, source: Option<&SpiffeId>, view: Option<&View<'_>>) -> Decision {
         for (action, table) in [(Action::Deny, &self.deny), (Action::Allow, &self.allow)] {
-            let holds = |condition: &CompiledRule| condition.holds(view);
-            if let Some(rule) = table.find(source, &self.trust_domain, action, holds) {
+            let predicate = |condition: &CompiledRule| condition.matches(view);
+            if let Some(rule) = table.find(source, &self.trust_domain, action, predicate) {
                 return Decision { action, reason: Reason::Rule(rule.index) };
             }
         }
         // Other trust domains are allowed only by rules that name their identities, not by the default action.
-        let is_ours = !self.given || source.is_none_or(|id| id.is_of(&self.trust_domain));
-        let action = if is_ours { self.default_action } else { Action::Deny };
+        let default_applies =
+            !self.is_configured || source.is_none_or(|id| id.belongs_to(&self.trust_domain));
+        let action = if default_applies { self.default_action } else { Action::Deny };
         Decision { action, reason: Reason::Default }
     }
 }
@@ -152,38 +153,38 @@ impl<T> BySource<T> {
         table
     }
 
-    /// Returns the first item that `holds`, most specific source first. `*` means any identity of this trust domain in
+    /// Returns the first item that `predicate`, most specific source first. `*` means any identity of this trust domain in
     /// an allow rule, and any caller at all in a deny rule.
     fn find(
         &self,
         source: Option<&SpiffeId>,
         trust_domain: &TrustDomain,
         action: Action,
-        holds: impl Fn(&T) -> bool,
+        predicate: impl Fn(&T) -> bool,
     ) -> Option<&T> {
-        let everybody = if action == Action::Deny { &*self.any } else { &[] };
+        let wildcard = if action == Action::Deny { &*self.any } else { &[] };
         let Some(id) = source else {
-            return self.anonymous.iter().chain(everybody).find(|item| holds(item));
+            return self.anonymous.iter().chain(wildcard).find(|item| predicate(item));
         };
-        let exact = self.exact.get(id.as_str()).into_iter().flatten().find(|item| holds(item));
-        if exact.is_some() || !id.is_of(trust_domain) {
-            return exact.or_else(|| everybody.iter().find(|item| holds(item)));
+        let exact = self.exact.get(id.as_str()).into_iter().flatten().find(|item| predicate(item));
+        if exact.is_some() || !id.belongs_to(trust_domain) {
+            return exact.or_else(|| wildcard.iter().find(|item| predicate(item)));
         }
         let of_service = |name: &str| {
-            let named = self.services.get(name).into_iter().flatten().find(|item| holds(item));
-            named.or_else(|| self.of_prefix(name, &holds))
+            let named = self.services.get(name).into_iter().flatten().find(|item| predicate(item));
+            named.or_else(|| self.find_by_prefix(name, &predicate))
         };
-        id.service().and_then(of_service).or_else(|| self.any.iter().find(|item| holds(item)))
+        id.service().and_then(of_service).or_else(|| self.any.iter().find(|item| predicate(item)))
     }
 
-    /// Returns the first item that `holds` among the prefixes of `name`, longest prefix first.
-    pub(super) fn of_prefix(&self, name: &str, holds: &impl Fn(&T) -> bool) -> Option<&T> {
+    /// Returns the first item that `predicate` among the prefixes of `name`, longest prefix first.
+    pub(super) fn find_by_prefix(&self, name: &str, predicate: &impl Fn(&T) -> bool) -> Option<&T> {
         let lists = self.prefix_lengths.iter().filter_map(|length| self.prefix.get(name.get(..*length)?));
-        lists.flatten().find(|item| holds(item))
+        lists.flatten().find(|item| predicate(item))
     }
 
     /// Returns the first item for this caller in a table of deny rules.
-    pub(super) fn denying(&self, caller: Option<&SpiffeId>, trust_domain: &TrustDomain) -> Option<&T> {
+    pub(super) fn find_denial(&self, caller: Option<&SpiffeId>, trust_domain: &TrustDomain) -> Option<&T> {
         self.find(caller, trust_domain, Action::Deny, |_| true)
     }
 }

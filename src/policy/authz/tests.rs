@@ -58,7 +58,7 @@ fn permission(methods: &[Method], path: PathPattern, headers: Vec<HeaderMatch>) 
 fn with(default_action: Action, rules: Vec<RuleParams>) -> Policy {
     let params =
         IntentionsParams { mode: EnforcementMode::Enforce, default_action, roles: Vec::new(), rules };
-    Policy::compile(&Intentions::Given(params), &domain())
+    Policy::compile(&Intentions::Configured(params), &domain())
 }
 
 fn policy(rules: Vec<RuleParams>) -> Policy {
@@ -321,8 +321,12 @@ fn a_field_that_some_read_as_the_one_of_the_rule_denies_and_does_not_allow() {
 
 #[test]
 fn underscores_read_as_dashes() {
-    assert!(reads_as("x_user", "x-user") && reads_as("x-user", "x_user") && reads_as("x-user", "x-user"));
-    assert!(!reads_as("x_users", "x-user") && !reads_as("x_use", "x-user"));
+    assert!(
+        is_header_alias("x_user", "x-user")
+            && is_header_alias("x-user", "x_user")
+            && is_header_alias("x-user", "x-user")
+    );
+    assert!(!is_header_alias("x_users", "x-user") && !is_header_alias("x_use", "x-user"));
 }
 
 #[test]
@@ -360,9 +364,9 @@ fn without_rules_everybody_meets_the_same() {
         for caller in ["web", "anonymous", "spiffe://other.mesh/x"] {
             assert_eq!(decide(&policy, caller, &get("/")), Decision { action, reason: Reason::Default });
         }
-        assert_eq!(policy.is_open(), open);
+        assert_eq!(policy.allows_all(), open);
         // A configured policy is checked and counted, even without rules.
-        assert!(!with(action, Vec::new()).is_open());
+        assert!(!with(action, Vec::new()).allows_all());
     }
 }
 
@@ -386,7 +390,7 @@ fn rules_that_deny_more_than_their_words_are_known() {
     let wide = |rule: RuleParams| {
         let (mode, default_action) = (EnforcementMode::Enforce, Action::Allow);
         let params = IntentionsParams { mode, default_action, roles: Vec::new(), rules: vec![rule] };
-        !overbroad_denials(&Intentions::Given(params)).is_empty()
+        !overbroad_denials(&Intentions::Configured(params)).is_empty()
     };
     assert!(wide(admin()) && wide(deny("*")));
     assert!(!wide(exact(admin())) && !wide(deny("web")) && !wide(allow("*")));

@@ -1,12 +1,15 @@
 //! Bounded loads: the load above which an endpoint's keys go to other endpoints.
 
-use super::{Candidate, Choice};
+use super::{Candidate, PickContext};
 
 /// Returns a check of whether an endpoint has reached its load limit: the average of all endpoints, including this
 /// request, times a factor. At least one endpoint is always below it, since the limit is at least the average.
-pub(super) fn is_full<C: Candidate>(choice: &Choice<'_, C>, max_load_percent: u32) -> impl Fn(usize) -> bool {
+pub(super) fn is_full<C: Candidate>(
+    choice: &PickContext<'_, C>,
+    max_load_percent: u32,
+) -> impl Fn(usize) -> bool {
     let (mut load, mut weights) = (1_u64, 0_u64);
-    for index in choice.all_open() {
+    for index in choice.pickable() {
         load += u64::from(choice.candidates[index].in_flight());
         weights += choice.weight(index);
     }

@@ -6,8 +6,8 @@
 const MAX_PROBES: u64 = 8;
 
 /// Returns the endpoint of the key among `count`. If it does not take requests, the key is hashed again.
-pub(super) fn pick(count: usize, key: u64, takes: impl Fn(&usize) -> bool) -> Option<usize> {
-    (0..MAX_PROBES).map(|step| bucket(key ^ step.wrapping_mul(0x9e37_79b9_7f4a_7c15), count)).find(takes)
+pub(super) fn pick(count: usize, key: u64, accepts: impl Fn(&usize) -> bool) -> Option<usize> {
+    (0..MAX_PROBES).map(|step| bucket(key ^ step.wrapping_mul(0x9e37_79b9_7f4a_7c15), count)).find(accepts)
 }
 
 /// Returns the bucket of the key among `buckets`; 0 if there is none.

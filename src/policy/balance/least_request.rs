@@ -1,9 +1,9 @@
 //! Least request: the less loaded of two random endpoints, or of all endpoints.
 
-use super::{Candidate, Choice, two_choices};
+use super::{Candidate, PickContext, two_choices};
 
 pub(super) fn pick<C: Candidate>(
-    choice: &Choice<'_, C>,
+    choice: &PickContext<'_, C>,
     full_scan: bool,
     rng: &mut fastrand::Rng,
 ) -> Option<usize> {
@@ -16,7 +16,7 @@ pub(super) fn pick<C: Candidate>(
 }
 
 /// Compares (in flight + 1) ÷ (weight × ramp); with the +1, weights also matter for idle endpoints.
-fn is_less_loaded<C: Candidate>(choice: &Choice<'_, C>, one: usize, other: usize) -> bool {
+fn is_less_loaded<C: Candidate>(choice: &PickContext<'_, C>, one: usize, other: usize) -> bool {
     let load = |index: usize| f64::from(choice.candidates[index].in_flight()) + 1.0;
     let share =
         |index: usize| choice.weight(index) as f64 * f64::from(choice.candidates[index].ramp(choice.now));

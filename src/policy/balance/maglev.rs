@@ -6,9 +6,9 @@ use xxhash_rust::xxh64::xxh64;
 use super::{Candidate, weight};
 
 /// Table size, as in Envoy: a prime well above a hundred times the number of endpoints of most services.
-const SLOTS: u64 = 65_537;
+const TABLE_SIZE: u64 = 65_537;
 /// Slots that are tried for an available endpoint.
-const PROBES: u64 = 64;
+const MAX_PROBES: u64 = 64;
 
 /// Index of the endpoint that owns each slot.
 #[derive(Debug)]
@@ -21,22 +21,22 @@ impl MaglevTable {
         if candidates.is_empty() {
             return Self(Box::default());
         }
-        let mut turns: Vec<Turn> = candidates.iter().enumerate().map(Turn::new).collect();
+        let mut entries: Vec<BuildEntry> = candidates.iter().enumerate().map(BuildEntry::new).collect();
         // Sorted, because processes may list the endpoints in a different order but must build the same table.
-        turns.sort_by_key(|turn| candidates[turn.index as usize].hash_identity().to_owned());
-        let heaviest = turns.iter().map(|turn| turn.weight).max().unwrap_or(1);
-        let mut slots = vec![u32::MAX; SLOTS as usize];
-        let mut left = SLOTS;
+        entries.sort_by_key(|entry| candidates[entry.index as usize].hash_identity().to_owned());
+        let max_weight = entries.iter().map(|entry| entry.weight).max().unwrap_or(1);
+        let mut slots = vec![u32::MAX; TABLE_SIZE as usize];
+        let mut remaining = TABLE_SIZE;
         let mut round = 1;
-        while left > 0 {
-            for turn in &mut turns {
-                if round * turn.weight < turn.target || left == 0 {
+        while remaining > 0 {
+            for entry in &mut entries {
+                if round * entry.weight < entry.target || remaining == 0 {
                     continue;
                 }
-                turn.target += heaviest;
-                let free = turn.next_free(&slots);
-                slots[free] = turn.index;
-                left -= 1;
+                entry.target += max_weight;
+                let free = entry.next_free(&slots);
+                slots[free] = entry.index;
+                remaining -= 1;
             }
             round += 1;
         }
@@ -45,15 +45,15 @@ impl MaglevTable {
 
     /// Returns the endpoint of the key. If it does not take requests, the key is hashed again for each further slot, so
     /// that the keys of one endpoint spread over all others.
-    pub(super) fn pick(&self, key: u64, takes: impl Fn(&usize) -> bool) -> Option<usize> {
+    pub(super) fn pick(&self, key: u64, accepts: impl Fn(&usize) -> bool) -> Option<usize> {
         let hash = |step: u64| if step == 0 { key } else { xxh64(&step.to_le_bytes(), key) };
-        let owners = (0..PROBES).filter_map(|step| self.0.get((hash(step) % SLOTS) as usize));
-        owners.map(|owner| *owner as usize).find(takes)
+        let owners = (0..MAX_PROBES).filter_map(|step| self.0.get((hash(step) % TABLE_SIZE) as usize));
+        owners.map(|owner| *owner as usize).find(accepts)
     }
 }
 
 /// The order in which one endpoint claims slots.
-struct Turn {
+struct BuildEntry {
     index: u32,
     weight: u64,
     target: u64,
@@ -61,15 +61,15 @@ struct Turn {
     skip: u64,
 }
 
-impl Turn {
+impl BuildEntry {
     fn new<C: Candidate>((index, candidate): (usize, &C)) -> Self {
         let name = candidate.hash_identity().as_bytes();
         Self {
             index: u32::try_from(index).unwrap_or(u32::MAX),
             weight: weight(candidate),
             target: 0,
-            next: xxh64(name, 0) % SLOTS,
-            skip: xxh64(name, 1) % (SLOTS - 1) + 1,
+            next: xxh64(name, 0) % TABLE_SIZE,
+            skip: xxh64(name, 1) % (TABLE_SIZE - 1) + 1,
         }
     }
 
@@ -77,7 +77,7 @@ impl Turn {
     fn next_free(&mut self, slots: &[u32]) -> usize {
         loop {
             let slot = self.next as usize;
-            self.next = (self.next + self.skip) % SLOTS;
+            self.next = (self.next + self.skip) % TABLE_SIZE;
             if slots[slot] == u32::MAX {
                 return slot;
             }
@@ -105,7 +105,7 @@ mod tests {
         let owned = owners(&MaglevTable::new(&endpoints(&[1; 7])), 7);
         assert!(owned.iter().max().unwrap() - owned.iter().min().unwrap() <= 1, "{owned:?}");
         let owned = owners(&MaglevTable::new(&endpoints(&[1, 2, 4])), 3);
-        let share = |index: usize| owned[index] as f64 / SLOTS as f64;
+        let share = |index: usize| owned[index] as f64 / TABLE_SIZE as f64;
         assert!((share(0) - 1.0 / 7.0).abs() < 0.01 && (share(2) - 4.0 / 7.0).abs() < 0.01, "{owned:?}");
         assert!(MaglevTable::new(&endpoints(&[])).0.is_empty());
     }
@@ -138,7 +138,7 @@ mod tests {
                 before.0.iter().zip(&after.0).filter(|(a, b)| {
                     **a as usize != gone && all[**a as usize].name != rest[**b as usize].name
                 });
-            let share = moved.count() as f64 / SLOTS as f64;
+            let share = moved.count() as f64 / TABLE_SIZE as f64;
             assert!(share < 2.0 / count as f64, "seed {seed}: {share} of the keys moved, {count} endpoints");
         }
     }

@@ -20,7 +20,7 @@ pub(in crate::policy) use hash::{cookie, hash_bytes};
 use http::HeaderName;
 
 use self::{
-    maglev::MaglevTable, random::Weights, ring::Ring, round_robin::Cursor, thinning::thinned,
+    maglev::MaglevTable, random::Weights, ring::Ring, round_robin::Cursor, thinning::with_slow_start,
     weighted::Schedule,
 };
 use crate::types::Mono;
@@ -122,12 +122,12 @@ enum Policy {
     Random(Weights),
     LeastRequest { full_scan: bool },
     PeakEwma,
-    Hashing { places: Places, max_load_percent: Option<u32>, keyless: Weights },
+    Hashing { lookup: HashLookup, max_load_percent: Option<u32>, fallback: Weights },
 }
 
 /// The hash structure.
 #[derive(Debug)]
-enum Places {
+enum HashLookup {
     Ring(Ring),
     Maglev(MaglevTable),
     Jump,
@@ -137,10 +137,10 @@ impl Balancer {
     /// Builds the policy for `candidates`. `seed` sets the starting point of round robin. It differs per process, so
     /// that sidecars that start together do not pick the same endpoints in step.
     pub fn new<C: Candidate>(params: &BalanceParams, candidates: &[C], seed: u64) -> Self {
-        let hashed = |hashing: &Hashing, places| Policy::Hashing {
-            places,
+        let hashed = |hashing: &Hashing, lookup| Policy::Hashing {
+            lookup,
             max_load_percent: hashing.max_load_percent,
-            keyless: Weights::new(candidates),
+            fallback: Weights::new(candidates),
         };
         Self(match params {
             BalanceParams::RoundRobin => Policy::RoundRobin(Cursor::new(seed, candidates.len())),
@@ -148,9 +148,11 @@ impl Balancer {
             BalanceParams::Random => Policy::Random(Weights::new(candidates)),
             BalanceParams::LeastRequest { full_scan } => Policy::LeastRequest { full_scan: *full_scan },
             BalanceParams::PeakEwma => Policy::PeakEwma,
-            BalanceParams::RingHash(hashing) => hashed(hashing, Places::Ring(Ring::new(candidates))),
-            BalanceParams::Maglev(hashing) => hashed(hashing, Places::Maglev(MaglevTable::new(candidates))),
-            BalanceParams::JumpHash(hashing) => hashed(hashing, Places::Jump),
+            BalanceParams::RingHash(hashing) => hashed(hashing, HashLookup::Ring(Ring::new(candidates))),
+            BalanceParams::Maglev(hashing) => {
+                hashed(hashing, HashLookup::Maglev(MaglevTable::new(candidates)))
+            }
+            BalanceParams::JumpHash(hashing) => hashed(hashing, HashLookup::Jump),
         })
     }
 
@@ -167,23 +169,27 @@ impl Balancer {
         now: Mono,
         rng: &mut fastrand::Rng,
     ) -> Option<usize> {
-        let choice = Choice { candidates, tried, now };
+        let choice = PickContext { candidates, tried, now };
         match &self.0 {
-            Policy::RoundRobin(cursor) => thinned(&choice, rng, |_| round_robin::pick(cursor, &choice)),
-            Policy::WeightedRoundRobin(schedule) => thinned(&choice, rng, |rng| schedule.pick(&choice, rng)),
-            Policy::Random(weights) => thinned(&choice, rng, |rng| weights.pick(&choice, rng)),
+            Policy::RoundRobin(cursor) => {
+                with_slow_start(&choice, rng, |_| round_robin::pick(cursor, &choice))
+            }
+            Policy::WeightedRoundRobin(schedule) => {
+                with_slow_start(&choice, rng, |rng| schedule.pick(&choice, rng))
+            }
+            Policy::Random(weights) => with_slow_start(&choice, rng, |rng| weights.pick(&choice, rng)),
             Policy::LeastRequest { full_scan } => least_request::pick(&choice, *full_scan, rng),
             Policy::PeakEwma => peak_ewma::pick(&choice, rng),
-            Policy::Hashing { places, max_load_percent, keyless } => {
-                let Some(key) = key else { return keyless.pick(&choice, rng) };
+            Policy::Hashing { lookup, max_load_percent, fallback } => {
+                let Some(key) = key else { return fallback.pick(&choice, rng) };
                 let is_full = max_load_percent.map(|percent| bounded::is_full(&choice, percent));
-                let takes = |&index: &usize| {
-                    choice.open(index) && !is_full.as_ref().is_some_and(|is_full| is_full(index))
+                let accepts = |&index: &usize| {
+                    choice.is_pickable(index) && !is_full.as_ref().is_some_and(|is_full| is_full(index))
                 };
-                let found = match places {
-                    Places::Ring(ring) => ring.pick(key, takes),
-                    Places::Maglev(table) => table.pick(key, takes),
-                    Places::Jump => jump_hash::pick(candidates.len(), key, takes),
+                let found = match lookup {
+                    HashLookup::Ring(ring) => ring.pick(key, accepts),
+                    HashLookup::Maglev(table) => table.pick(key, accepts),
+                    HashLookup::Jump => jump_hash::pick(candidates.len(), key, accepts),
                 };
                 // No hash of the key led to an endpoint that takes requests.
                 found.or_else(|| least_request::pick(&choice, false, rng))
@@ -193,19 +199,19 @@ impl Balancer {
 }
 
 /// The candidates of one pick.
-struct Choice<'a, C> {
+struct PickContext<'a, C> {
     candidates: &'a [C],
     tried: &'a [usize],
     now: Mono,
 }
 
-impl<C: Candidate> Choice<'_, C> {
+impl<C: Candidate> PickContext<'_, C> {
     fn len(&self) -> usize {
         self.candidates.len()
     }
 
     /// Whether `index` may be picked.
-    fn open(&self, index: usize) -> bool {
+    fn is_pickable(&self, index: usize) -> bool {
         self.candidates.get(index).is_some_and(|candidate| candidate.eligible(self.now))
             && !self.tried.contains(&index)
     }
@@ -216,8 +222,8 @@ impl<C: Candidate> Choice<'_, C> {
     }
 
     /// Returns every index that may be picked. Eligibility can change between two calls.
-    fn all_open(&self) -> impl Iterator<Item = usize> {
-        (0..self.len()).filter(|&index| self.open(index))
+    fn pickable(&self) -> impl Iterator<Item = usize> {
+        (0..self.len()).filter(|&index| self.is_pickable(index))
     }
 }
 

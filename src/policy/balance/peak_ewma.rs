@@ -5,9 +5,9 @@
 //! gets a fifth, ten times the cost gets a hundredth. Always taking the cheaper one would fail at low traffic: an
 //! endpoint that is a tenth of a millisecond slower would get no requests until its average decays.
 
-use super::{Candidate, Choice, two_choices};
+use super::{Candidate, PickContext, two_choices};
 
-pub(super) fn pick<C: Candidate>(choice: &Choice<'_, C>, rng: &mut fastrand::Rng) -> Option<usize> {
+pub(super) fn pick<C: Candidate>(choice: &PickContext<'_, C>, rng: &mut fastrand::Rng) -> Option<usize> {
     let cost = |index: usize| {
         let candidate = &choice.candidates[index];
         candidate.cost(choice.now) / (choice.weight(index) as f32 * candidate.ramp(choice.now))

@@ -1,9 +1,9 @@
 //! Random choice in proportion to the weights.
 
-use super::{Candidate, Choice, weight};
+use super::{Candidate, PickContext, weight};
 
 /// Draws before a scan replaces them. With half of the endpoints unavailable, one pick in 256 needs the scan.
-const DRAWS: usize = 8;
+const MAX_DRAWS: usize = 8;
 
 /// Cumulative weights, for a draw in logarithmic time.
 #[derive(Debug)]
@@ -24,7 +24,7 @@ impl Weights {
     /// Draws again if the endpoint is unavailable, which keeps the proportions of the others.
     pub(super) fn pick<C: Candidate>(
         &self,
-        choice: &Choice<'_, C>,
+        choice: &PickContext<'_, C>,
         rng: &mut fastrand::Rng,
     ) -> Option<usize> {
         let total = *self.sums.last()?;
@@ -32,21 +32,21 @@ impl Weights {
             let roll = rng.u64(0..total);
             self.sums.partition_point(|&sum| sum <= roll)
         };
-        let drawn = (0..DRAWS).map(|_| draw(rng)).find(|&index| choice.open(index));
+        let drawn = (0..MAX_DRAWS).map(|_| draw(rng)).find(|&index| choice.is_pickable(index));
         drawn.or_else(|| scan(choice, rng))
     }
 }
 
 /// Picks one available endpoint by weight in one pass (weighted reservoir sampling).
-pub(super) fn scan<C: Candidate>(choice: &Choice<'_, C>, rng: &mut fastrand::Rng) -> Option<usize> {
-    let mut lead = None;
+pub(super) fn scan<C: Candidate>(choice: &PickContext<'_, C>, rng: &mut fastrand::Rng) -> Option<usize> {
+    let mut chosen = None;
     let mut sum = 0;
-    for index in choice.all_open() {
+    for index in choice.pickable() {
         let weight = choice.weight(index);
         sum += weight;
         if rng.u64(0..sum) < weight {
-            lead = Some(index);
+            chosen = Some(index);
         }
     }
-    lead
+    chosen
 }

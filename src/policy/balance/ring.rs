@@ -43,10 +43,10 @@ impl Ring {
     }
 
     /// Returns the endpoint of `key`. If it does not take requests, the key is hashed again.
-    pub(super) fn pick(&self, key: u64, takes: impl Fn(&usize) -> bool) -> Option<usize> {
+    pub(super) fn pick(&self, key: u64, accepts: impl Fn(&usize) -> bool) -> Option<usize> {
         // A second hash per attempt, since stepping along the ring copies all its points on each call.
         let probed = (0..MAX_PROBES).filter_map(|attempt| self.0.get(&Probe { key, attempt }));
-        probed.map(|node| node.endpoint as usize).find(takes)
+        probed.map(|node| node.endpoint as usize).find(accepts)
     }
 
     #[cfg(test)]

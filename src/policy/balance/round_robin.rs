@@ -2,7 +2,7 @@
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use super::{Candidate, Choice};
+use super::{Candidate, PickContext};
 
 /// A counter that each call advances by one.
 #[derive(Debug)]
@@ -24,11 +24,11 @@ impl Cursor {
     }
 }
 
-pub(super) fn pick<C: Candidate>(cursor: &Cursor, choice: &Choice<'_, C>) -> Option<usize> {
+pub(super) fn pick<C: Candidate>(cursor: &Cursor, choice: &PickContext<'_, C>) -> Option<usize> {
     let slots = choice.len();
     // The turn of an unavailable endpoint goes to the next draw of the cursor, not to its neighbour, which would get a
     // double share.
-    let drawn = (0..slots).map(|_| cursor.next(slots)).find(|&index| choice.open(index));
+    let drawn = (0..slots).map(|_| cursor.next(slots)).find(|&index| choice.is_pickable(index));
     // Other threads may have drawn all available ones in between.
-    drawn.or_else(|| choice.all_open().next())
+    drawn.or_else(|| choice.pickable().next())
 }

@@ -1,17 +1,17 @@
 //! Slow start for policies that choose by turn or at random: endpoints that warm up skip some of their turns.
 
-use super::{Candidate, Choice};
+use super::{Candidate, PickContext};
 
 /// Turns that may be skipped before one is used as drawn. This matters if all endpoints are warming up.
-const PASSES: usize = 4;
+const MAX_SKIPS: usize = 4;
 
 /// Returns the endpoint that `draw` chooses. Draws again with the probability that its slow start factor leaves over.
-pub(super) fn thinned<C: Candidate>(
-    choice: &Choice<'_, C>,
+pub(super) fn with_slow_start<C: Candidate>(
+    choice: &PickContext<'_, C>,
     rng: &mut fastrand::Rng,
     mut draw: impl FnMut(&mut fastrand::Rng) -> Option<usize>,
 ) -> Option<usize> {
-    for _ in 0..PASSES {
+    for _ in 0..MAX_SKIPS {
         let index = draw(rng)?;
         let ramp = choice.candidates.get(index).map_or(1.0, |candidate| candidate.ramp(choice.now));
         if ramp >= 1.0 || rng.f32() < ramp {

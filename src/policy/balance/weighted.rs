@@ -1,6 +1,6 @@
 //! Smooth weighted round robin: the schedule is computed once, so that a pick is one step of a cursor.
 
-use super::{Candidate, Choice, random, round_robin::Cursor, weight};
+use super::{Candidate, PickContext, random, round_robin::Cursor, weight};
 
 /// Maximum slots of a schedule, unless there are more endpoints. Weights up to 1000 of a few endpoints fit exactly;
 /// others are scaled down, with an error below 1/4096 of the traffic per endpoint.
@@ -8,7 +8,7 @@ const MAX_SLOTS: u64 = 4096;
 
 /// Draws of unavailable endpoints before a random choice replaces them. A heavy endpoint that is down owns most slots,
 /// and skipping all of them would cost more than an even order is worth.
-const DRAWS: usize = 64;
+const MAX_DRAWS: usize = 64;
 
 /// Endpoint indices in the order of their turns.
 #[derive(Debug)]
@@ -27,15 +27,15 @@ impl Schedule {
     /// The turn of an unavailable endpoint goes to the next slot, which keeps the proportions of the others.
     pub(super) fn pick<C: Candidate>(
         &self,
-        choice: &Choice<'_, C>,
+        choice: &PickContext<'_, C>,
         rng: &mut fastrand::Rng,
     ) -> Option<usize> {
         if self.slots.is_empty() {
             return None;
         }
-        let drawn = (0..DRAWS.min(self.slots.len()))
+        let drawn = (0..MAX_DRAWS.min(self.slots.len()))
             .map(|_| self.slots[self.cursor.next(self.slots.len())] as usize)
-            .find(|&index| choice.open(index));
+            .find(|&index| choice.is_pickable(index));
         drawn.or_else(|| random::scan(choice, rng))
     }
 }
@@ -68,9 +68,9 @@ fn interleave(weights: &[u64]) -> Box<[u32]> {
             *credit += *weight as i64;
         }
         // The first of equals, in file order; `max_by_key` would choose the last.
-        let richest = (0..credit.len()).rev().max_by_key(|&index| credit[index]).unwrap_or(0);
-        credit[richest] -= total as i64;
-        u32::try_from(richest).unwrap_or(u32::MAX)
+        let best = (0..credit.len()).rev().max_by_key(|&index| credit[index]).unwrap_or(0);
+        credit[best] -= total as i64;
+        u32::try_from(best).unwrap_or(u32::MAX)
     };
     (0..total).map(serve).collect()
 }

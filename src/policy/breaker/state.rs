@@ -5,21 +5,21 @@ use std::time::Duration;
 use crate::types::{Circuit, Mono};
 
 /// Bits of the timestamp, in milliseconds: enough for eight years.
-const MILLIS: u32 = 38;
+const MILLIS_BITS: u32 = 38;
 /// Bits of the period number. It wraps after 4096 transitions. Each period lasts at least one open time, so only an
 /// attempt that takes more than an hour could be assigned to a wrong period.
-const PERIOD: u32 = 12;
+const PERIOD_BITS: u32 = 12;
 /// Bits of a probe count.
-const PROBES: u32 = 6;
+const PROBE_BITS: u32 = 6;
 
 /// A snapshot of the circuit state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Word {
+pub(super) struct BreakerState {
     pub(super) circuit: Circuit,
     /// Probes admitted in this half-open period, without cancelled ones.
-    pub(super) taken: u32,
+    pub(super) admitted: u32,
     /// Probes that succeeded.
-    pub(super) passed: u32,
+    pub(super) succeeded: u32,
     /// Period number; each transition starts a new period.
     pub(super) period: u16,
     /// Open: when the circuit may become half-open. Half-open: when an additional probe is admitted. Closed: since
@@ -27,10 +27,10 @@ pub(super) struct Word {
     pub(super) until: Mono,
 }
 
-impl Word {
+impl BreakerState {
     /// Returns the number of probes in flight.
     pub(super) fn outstanding(self) -> u32 {
-        self.taken.saturating_sub(self.passed)
+        self.admitted.saturating_sub(self.succeeded)
     }
 
     /// Opens the circuit until `until`, rounded up to a millisecond.
@@ -39,7 +39,7 @@ impl Word {
     }
 
     /// Opens the circuit so that the next attempt is a probe: the earlier probes had no result.
-    pub(super) fn waiting(self) -> Self {
+    pub(super) fn ready_to_probe(self) -> Self {
         self.next(Circuit::Open, 0, Mono::ZERO)
     }
 
@@ -49,24 +49,24 @@ impl Word {
     }
 
     /// Admits one more probe. Its timeout replaces the current one only if no probe is in flight.
-    pub(super) fn one_more(self, until: Mono) -> Self {
+    pub(super) fn add_probe(self, until: Mono) -> Self {
         let until = if self.outstanding() == 0 { round_up(until) } else { self.until };
-        Self { taken: self.taken + 1, until, ..self }
+        Self { admitted: self.admitted + 1, until, ..self }
     }
 
     /// Replaces a probe that timed out.
-    pub(super) fn another(self, until: Mono) -> Self {
+    pub(super) fn replace_probe(self, until: Mono) -> Self {
         Self { until: round_up(until), ..self }
     }
 
     /// Removes a cancelled probe.
-    pub(super) fn one_less(self) -> Self {
-        Self { taken: self.taken.saturating_sub(1), ..self }
+    pub(super) fn cancel_probe(self) -> Self {
+        Self { admitted: self.admitted.saturating_sub(1), ..self }
     }
 
     /// Counts a successful probe.
-    pub(super) fn one_passed(self) -> Self {
-        Self { passed: self.passed + 1, ..self }
+    pub(super) fn probe_succeeded(self) -> Self {
+        Self { succeeded: self.succeeded + 1, ..self }
     }
 
     /// Closes the circuit at `now`.
@@ -75,54 +75,54 @@ impl Word {
     }
 
     /// Starts the next period.
-    fn next(self, circuit: Circuit, taken: u32, until: Mono) -> Self {
-        let period = (self.period + 1) & ((1 << PERIOD) - 1);
-        Self { circuit, taken, passed: 0, period, until }
+    fn next(self, circuit: Circuit, admitted: u32, until: Mono) -> Self {
+        let period = (self.period + 1) & ((1 << PERIOD_BITS) - 1);
+        Self { circuit, admitted, succeeded: 0, period, until }
     }
 
     /// Whether the packed state is closed; does not unpack it.
     pub(super) const fn is_closed(bits: u64) -> bool {
-        bits >> (MILLIS + PERIOD + 2 * PROBES) == Circuit::Closed as u64
+        bits >> (MILLIS_BITS + PERIOD_BITS + 2 * PROBE_BITS) == Circuit::Closed as u64
     }
 
     pub(super) fn pack(self) -> u64 {
-        let probes = |count: u32| u64::from(count) & mask(PROBES);
+        let probes = |count: u32| u64::from(count) & mask(PROBE_BITS);
         let mut bits = self.circuit as u64;
-        bits = (bits << PROBES) | probes(self.taken);
-        bits = (bits << PROBES) | probes(self.passed);
-        bits = (bits << PERIOD) | (u64::from(self.period) & mask(PERIOD));
-        (bits << MILLIS) | ((self.until.as_nanos() / NANOS) & mask(MILLIS))
+        bits = (bits << PROBE_BITS) | probes(self.admitted);
+        bits = (bits << PROBE_BITS) | probes(self.succeeded);
+        bits = (bits << PERIOD_BITS) | (u64::from(self.period) & mask(PERIOD_BITS));
+        (bits << MILLIS_BITS) | ((self.until.as_nanos() / NANOS_PER_MILLI) & mask(MILLIS_BITS))
     }
 
     pub(super) fn unpack(bits: u64) -> Self {
-        let rest = bits >> MILLIS;
-        let probes = rest >> PERIOD;
+        let rest = bits >> MILLIS_BITS;
+        let probes = rest >> PERIOD_BITS;
         Self {
-            circuit: match probes >> (2 * PROBES) {
+            circuit: match probes >> (2 * PROBE_BITS) {
                 0 => Circuit::Closed,
                 1 => Circuit::Open,
                 _ => Circuit::HalfOpen,
             },
-            taken: ((probes >> PROBES) & mask(PROBES)) as u32,
-            passed: (probes & mask(PROBES)) as u32,
-            period: (rest & mask(PERIOD)) as u16,
-            until: Mono::from_nanos((bits & mask(MILLIS)) * NANOS),
+            admitted: ((probes >> PROBE_BITS) & mask(PROBE_BITS)) as u32,
+            succeeded: (probes & mask(PROBE_BITS)) as u32,
+            period: (rest & mask(PERIOD_BITS)) as u16,
+            until: Mono::from_nanos((bits & mask(MILLIS_BITS)) * NANOS_PER_MILLI),
         }
     }
 }
 
-const NANOS: u64 = 1_000_000;
+const NANOS_PER_MILLI: u64 = 1_000_000;
 
 const fn mask(bits: u32) -> u64 {
     (1 << bits) - 1
 }
 
 fn round_down(at: Mono) -> Mono {
-    Mono::from_nanos(at.as_nanos() / NANOS * NANOS)
+    Mono::from_nanos(at.as_nanos() / NANOS_PER_MILLI * NANOS_PER_MILLI)
 }
 
 fn round_up(at: Mono) -> Mono {
-    round_down(at.after(Duration::from_nanos(NANOS - 1)))
+    round_down(at.after(Duration::from_nanos(NANOS_PER_MILLI - 1)))
 }
 
 #[cfg(test)]
@@ -133,22 +133,25 @@ mod tests {
     fn every_state_survives_packing() {
         for seed in 0..200 {
             let mut rng = fastrand::Rng::with_seed(seed);
-            let word = Word {
+            let word = BreakerState {
                 circuit: Circuit::ALL[rng.usize(0..3)],
-                taken: rng.u32(0..=32),
-                passed: rng.u32(0..=32),
+                admitted: rng.u32(0..=32),
+                succeeded: rng.u32(0..=32),
                 period: rng.u16(0..4096),
-                until: Mono::from_nanos(rng.u64(0..1 << MILLIS) * NANOS),
+                until: Mono::from_nanos(rng.u64(0..1 << MILLIS_BITS) * NANOS_PER_MILLI),
             };
-            assert_eq!(Word::unpack(word.pack()), word, "seed {seed}");
-            assert_eq!(Word::is_closed(word.pack()), word.circuit == Circuit::Closed, "seed {seed}");
+            assert_eq!(BreakerState::unpack(word.pack()), word, "seed {seed}");
+            assert_eq!(BreakerState::is_closed(word.pack()), word.circuit == Circuit::Closed, "seed {seed}");
         }
     }
 
     #[test]
     fn periods_come_round_without_touching_what_stands_beside_them() {
-        let last = Word { period: 4095, ..Word::unpack(0) };
+        let last = BreakerState { period: 4095, ..BreakerState::unpack(0) };
         assert_eq!(last.open(Mono::from_nanos(5)).period, 0);
-        assert_eq!(Word::unpack(last.open(Mono::from_nanos(5)).pack()).until, Mono::from_nanos(NANOS));
+        assert_eq!(
+            BreakerState::unpack(last.open(Mono::from_nanos(5)).pack()).until,
+            Mono::from_nanos(NANOS_PER_MILLI)
+        );
     }
 }

@@ -32,7 +32,7 @@ const BAD: Outcome = Outcome::ServerError;
 fn attempt(breaker: &Breaker, params: &BreakerParams, outcome: Outcome, now: Mono) -> Option<Transition> {
     match breaker.admit(params, now) {
         Admit::Yes(ticket) | Admit::Probe { ticket, .. } => {
-            breaker.settle(ticket, &sample(outcome), params, now, || true)
+            breaker.record(ticket, &sample(outcome), params, now, || true)
         }
         Admit::No { .. } => panic!("not admitted at {now:?}"),
     }
@@ -113,7 +113,7 @@ fn slow_answers_open_it_only_where_that_is_configured() {
         let breaker = Breaker::new(1);
         (0..20)
             .filter_map(|_| match breaker.admit(params, at(1)) {
-                Admit::Yes(ticket) => breaker.settle(ticket, &slow, params, at(1), || true),
+                Admit::Yes(ticket) => breaker.record(ticket, &slow, params, at(1), || true),
                 _ => None,
             })
             .last()
@@ -134,7 +134,7 @@ fn it_stays_open_for_its_time_and_then_lets_one_probe_through() {
     let Admit::Probe { ticket, first: true } = breaker.admit(&params(), until) else { panic!("no probe") };
     assert!(matches!(breaker.admit(&params(), until), Admit::No { .. }));
     assert!(!breaker.may_admit(&params(), until));
-    assert_eq!(breaker.settle(ticket, &sample(OK), &params(), until, || true), Some(Transition::Closed));
+    assert_eq!(breaker.record(ticket, &sample(OK), &params(), until, || true), Some(Transition::Closed));
     assert!(matches!(breaker.admit(&params(), until), Admit::Yes(_)));
 }
 
@@ -185,7 +185,7 @@ fn the_endpoint_says_how_long_within_bounds() {
         let mut opened = None;
         while opened.is_none() {
             let Admit::Yes(ticket) = breaker.admit(&params(), at(0)) else { panic!("closed") };
-            opened = breaker.settle(ticket, &told, &params(), at(0), || true);
+            opened = breaker.record(ticket, &told, &params(), at(0), || true);
         }
         let Some(Transition::Opened { until, .. }) = opened else { panic!("opened") };
         let open = until.since(at(0));
@@ -214,15 +214,15 @@ fn a_probe_that_hangs_makes_room_for_another_and_its_late_answer_still_counts() 
     assert!(breaker.may_admit(&params(), late));
     let another = probe(&breaker, &params(), late);
     assert!(!breaker.may_admit(&params(), late), "one at a time");
-    assert_eq!(breaker.settle(hanging, &sample(OK), &params(), late, || true), Some(Transition::Closed));
-    assert_eq!(breaker.settle(another, &sample(BAD), &params(), late, || true), None);
+    assert_eq!(breaker.record(hanging, &sample(OK), &params(), late, || true), Some(Transition::Closed));
+    assert_eq!(breaker.record(another, &sample(BAD), &params(), late, || true), None);
 }
 
 #[test]
 fn it_does_not_open_while_the_service_cannot_do_without_the_endpoint() {
     let breaker = Breaker::new(1);
     let fail = |may_open: bool| match breaker.admit(&params(), at(1)) {
-        Admit::Yes(ticket) => breaker.settle(ticket, &sample(BAD), &params(), at(1), || may_open),
+        Admit::Yes(ticket) => breaker.record(ticket, &sample(BAD), &params(), at(1), || may_open),
         other => panic!("closed: {other:?}"),
     };
     assert!((0..100).all(|_| fail(false).is_none()));
@@ -252,7 +252,7 @@ fn an_attempt_that_is_made_for_want_of_others_closes_it_if_it_goes_well() {
     let (breaker, _) = tripped(&params(), at(0));
     let settle = |outcome| {
         let ticket = breaker.force_admit();
-        breaker.settle(ticket, &sample(outcome), &params(), at(1), || true)
+        breaker.record(ticket, &sample(outcome), &params(), at(1), || true)
     };
     assert_eq!(settle(BAD), None);
     assert_eq!(breaker.circuit(at(1)), Circuit::Open);
@@ -267,7 +267,7 @@ fn several_probes_must_all_go_well() {
     assert!(matches!(breaker.admit(&params, until), Admit::No { .. }));
     let last = tickets
         .into_iter()
-        .map(|ticket| breaker.settle(ticket, &sample(OK), &params, until, || true))
+        .map(|ticket| breaker.record(ticket, &sample(OK), &params, until, || true))
         .collect::<Vec<_>>();
     assert_eq!(last, [None, None, Some(Transition::Closed)]);
 }
@@ -289,7 +289,7 @@ fn an_attempt_from_before_the_circuit_opened_changes_nothing_any_more() {
         attempt(&breaker, &params(), BAD, at(0));
     }
     assert_eq!(breaker.circuit(at(1)), Circuit::Open);
-    assert_eq!(breaker.settle(old, &sample(OK), &params(), at(1), || true), None);
+    assert_eq!(breaker.record(old, &sample(OK), &params(), at(1), || true), None);
     assert_eq!(breaker.circuit(at(1)), Circuit::Open);
 }
 
@@ -335,7 +335,7 @@ fn a_dead_endpoint_gets_probes_only_and_a_recovered_one_is_found_within_two_open
                     breaker.cancel(done.ticket);
                     continue;
                 };
-                match breaker.settle(done.ticket, &sample(outcome), &params, at(now), || true) {
+                match breaker.record(done.ticket, &sample(outcome), &params, at(now), || true) {
                     Some(Transition::Opened { .. }) => opened_at = Some(now),
                     Some(Transition::Closed) if now > recovers => closed_again = Some(now),
                     Some(Transition::Closed) | None => {}

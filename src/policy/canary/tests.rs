@@ -1,7 +1,7 @@
 //! The state of a canary after each decision.
 
 use super::{
-    super::step::{StepMonitor, Versions},
+    super::step::{StepMonitor, VersionTallies},
     *,
 };
 use crate::types::Mono;
@@ -31,15 +31,15 @@ fn tally(requests: u64, errors: u64) -> Tally {
 #[test]
 fn a_good_canary_takes_each_step_once_and_is_promoted_after_the_last() {
     let (mut now, mut shares) = (canary(), vec![]);
-    while let Some(next) = now.after(&Decision::Advance) {
+    while let Some(next) = now.apply(&Decision::Advance) {
         shares.push(next.percent);
         now = next;
     }
     assert_eq!((shares, now.state), (vec![10, 100, 100], CanaryState::Promoted));
-    assert_eq!(now.after(&Decision::RollBack("late".to_owned())), None, "an operator has to decide");
+    assert_eq!(now.apply(&Decision::RollBack("late".to_owned())), None, "an operator has to decide");
     let short = Canary { percent: 50, steps: vec![5, 50], ..canary() };
     assert_eq!(
-        short.after(&Decision::Advance).map(|next| (next.percent, next.state)),
+        short.apply(&Decision::Advance).map(|next| (next.percent, next.state)),
         Some((50, CanaryState::Paused))
     );
 }
@@ -47,8 +47,8 @@ fn a_good_canary_takes_each_step_once_and_is_promoted_after_the_last() {
 #[test]
 fn a_paused_canary_stays_where_it_is_but_fails_like_any_other() {
     let paused = Canary { state: CanaryState::Paused, ..canary() };
-    assert_eq!(paused.after(&Decision::Advance), None);
-    let back = paused.after(&Decision::RollBack("it fails".to_owned())).unwrap();
+    assert_eq!(paused.apply(&Decision::Advance), None);
+    let back = paused.apply(&Decision::RollBack("it fails".to_owned())).unwrap();
     assert_eq!((back.percent, back.state), (0, CanaryState::RolledBack));
     assert_eq!(back.reason.as_deref(), Some("at 1 %: it fails"));
 }
@@ -65,9 +65,9 @@ fn steps_are_ascending_percentages() {
         (vec![50, 101], false),
         ((1..=51).collect(), false),
     ] {
-        assert_eq!(Canary { steps: steps.clone(), ..canary() }.check().is_ok(), fits, "{steps:?}");
+        assert_eq!(Canary { steps: steps.clone(), ..canary() }.validate().is_ok(), fits, "{steps:?}");
     }
-    assert!(Canary { max_error_percent: f64::NAN, ..canary() }.check().is_err());
+    assert!(Canary { max_error_percent: f64::NAN, ..canary() }.validate().is_err());
 }
 
 /// Services that are as good as required are almost never rolled back, and clearly worse ones always are.
@@ -86,13 +86,13 @@ fn good_versions_arrive_and_bad_ones_go_back_whatever_chance_does() {
                     tally(count, failed)
                 };
                 let new = requests(20);
-                step.count(Versions { old: tally(20, 0), new }, at(second));
+                step.record(VersionTallies { old: tally(20, 0), new }, at(second));
                 match step.evaluate(&now.conditions(), None, at(second)) {
                     Decision::Wait(_) => {}
                     decision => break decision,
                 }
             };
-            now = now.after(&decision).unwrap();
+            now = now.apply(&decision).unwrap();
         }
         now.state
     };

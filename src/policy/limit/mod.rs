@@ -111,7 +111,7 @@ impl RateLimitParams {
     /// is available.
     pub fn check(&self, full_at: &mut Option<FullAt>, now: Mono) -> LimitResult {
         let bucket = Bucket(Cell::new(*full_at));
-        let clock = SetClock(Cell::new(Nanos::new(0)));
+        let clock = FixedClock(Cell::new(Nanos::new(0)));
         let limiter = RateLimiter::<(), _, _, StateInformationMiddleware>::new(self.quota(), &bucket, &clock);
         let at = Nanos::new(now.as_nanos());
         clock.0.set(at);
@@ -157,9 +157,9 @@ impl StateStore for &Bucket {
 }
 
 /// Adapter for governor's clock: returns the time that was set. Starts at zero, the origin of [`Mono`].
-struct SetClock(Cell<Nanos>);
+struct FixedClock(Cell<Nanos>);
 
-impl Clock for &SetClock {
+impl Clock for &FixedClock {
     type Instant = Nanos;
 
     fn now(&self) -> Nanos {

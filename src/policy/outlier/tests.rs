@@ -35,7 +35,7 @@ impl TestCluster {
     fn of(count: u64) -> Self {
         Self(
             (0..count)
-                .map(|id| Observation { id, outcomes: [0; 5], accused: None, has_recovered: false })
+                .map(|id| Observation { id, outcomes: [0; 5], tripped: None, has_recovered: false })
                 .collect(),
         )
     }
@@ -56,10 +56,10 @@ impl TestCluster {
 /// Returns the decision of the first comparison, after an interval in which the first endpoint had this failure rate.
 fn judged(params: &OutlierParams, hosts: u64, bad: u64, outcome: Outcome) -> Vec<OutlierAction> {
     let (mut detector, mut service) = (OutlierDetector::default(), TestCluster::of(hosts));
-    assert_eq!(detector.look(params, &service.0, at(0), &mut rng()), []);
+    assert_eq!(detector.evaluate(params, &service.0, at(0), &mut rng()), []);
     service.interval(0, bad, outcome);
-    assert_eq!(detector.look(params, &service.0, at(9), &mut rng()), [], "before the interval is over");
-    detector.look(params, &service.0, at(10), &mut rng())
+    assert_eq!(detector.evaluate(params, &service.0, at(9), &mut rng()), [], "before the interval is over");
+    detector.evaluate(params, &service.0, at(10), &mut rng())
 }
 
 #[test]
@@ -102,16 +102,16 @@ fn a_500_makes_no_outlier_unless_it_is_told_to_count() {
 #[test]
 fn a_sign_that_it_is_well_ends_an_ejection_at_once() {
     let (mut detector, mut service) = (OutlierDetector::default(), TestCluster::of(5));
-    detector.look(&params(), &service.0, at(0), &mut rng());
+    detector.evaluate(&params(), &service.0, at(0), &mut rng());
     service.interval(0, 100, Outcome::GatewayError);
     assert!(matches!(
-        detector.look(&params(), &service.0, at(10), &mut rng())[..],
+        detector.evaluate(&params(), &service.0, at(10), &mut rng())[..],
         [OutlierAction::Eject { .. }]
     ));
-    assert_eq!(detector.look(&params(), &service.0, at(11), &mut rng()), []);
+    assert_eq!(detector.evaluate(&params(), &service.0, at(11), &mut rng()), []);
     service.0[0].has_recovered = true;
     assert_eq!(
-        detector.look(&params(), &service.0, at(11), &mut rng()),
+        detector.evaluate(&params(), &service.0, at(11), &mut rng()),
         [OutlierAction::Return { index: 0 }]
     );
 }
@@ -119,18 +119,19 @@ fn a_sign_that_it_is_well_ends_an_ejection_at_once() {
 #[test]
 fn an_endpoint_with_little_traffic_is_not_judged() {
     let (mut detector, mut service) = (OutlierDetector::default(), TestCluster::of(10));
-    detector.look(&params(), &service.0, at(0), &mut rng());
+    detector.evaluate(&params(), &service.0, at(0), &mut rng());
     (0..10).for_each(|index| service.add(index, Outcome::Success, 1000));
     service.0[0].outcomes = [0; 5];
     service.add(0, Outcome::ServerError, 49);
-    assert_eq!(detector.look(&params(), &service.0, at(10), &mut rng()), []);
+    assert_eq!(detector.evaluate(&params(), &service.0, at(10), &mut rng()), []);
 }
 
 #[test]
 fn who_is_put_out_again_at_once_stays_out_longer_and_good_intervals_make_up_for_it() {
     let (mut detector, mut service) = (OutlierDetector::default(), TestCluster::of(5));
     let mut out =
-        |service: &TestCluster, now: u64| match detector.look(&params(), &service.0, at(now), &mut rng())[..]
+        |service: &TestCluster, now: u64| match detector.evaluate(&params(), &service.0, at(now), &mut rng())
+            [..]
         {
             [OutlierAction::Eject { index: 0, until, .. }] => Some(until.since(at(now)).as_secs()),
             [OutlierAction::Return { index: 0 }] => Some(0),
@@ -165,17 +166,17 @@ fn no_ejection_is_longer_than_the_longest_and_the_jitter() {
     let (mut detector, mut service) = (OutlierDetector::default(), TestCluster::of(2));
     let (mut now, mut rng) = (0, rng());
     for round in 0..20 {
-        service.0[1].accused = Some(EjectionCause::Consecutive5xx);
-        let verdicts = detector.look(&params, &service.0, at(now), &mut rng);
+        service.0[1].tripped = Some(EjectionCause::Consecutive5xx);
+        let verdicts = detector.evaluate(&params, &service.0, at(now), &mut rng);
         let Some(OutlierAction::Eject { index: 1, until, .. }) = verdicts.first() else {
             panic!("{verdicts:?}")
         };
         let time = until.since(at(now)).as_secs_f64();
         let least = if round == 0 { 30.0 } else { 45.0 };
         assert!((least..least + 5.0).contains(&time), "{time} in round {round}");
-        service.0[1].accused = None;
+        service.0[1].tripped = None;
         now = until.as_nanos() / 1_000_000_000 + 1;
-        detector.look(&params, &service.0, at(now), &mut rng);
+        detector.evaluate(&params, &service.0, at(now), &mut rng);
     }
 }
 
@@ -202,14 +203,14 @@ fn the_cap_always_leaves_one_of_several_to_be_put_out_and_never_the_only_one() {
 fn whoever_leaves_the_service_makes_room_under_the_cap() {
     let (mut detector, mut service) = (OutlierDetector::default(), TestCluster::of(3));
     let accuse = |service: &mut TestCluster, index: usize| {
-        service.0[index].accused = Some(EjectionCause::ConsecutiveGatewayFailure);
+        service.0[index].tripped = Some(EjectionCause::ConsecutiveGatewayFailure);
     };
     accuse(&mut service, 0);
-    assert_eq!(detector.look(&params(), &service.0, at(0), &mut rng()).len(), 1);
+    assert_eq!(detector.evaluate(&params(), &service.0, at(0), &mut rng()).len(), 1);
     accuse(&mut service, 1);
-    assert_eq!(detector.look(&params(), &service.0, at(1), &mut rng()), []);
+    assert_eq!(detector.evaluate(&params(), &service.0, at(1), &mut rng()), []);
     service.0.remove(0);
-    assert_eq!(detector.look(&params(), &service.0, at(2), &mut rng()).len(), 1);
+    assert_eq!(detector.evaluate(&params(), &service.0, at(2), &mut rng()).len(), 1);
 }
 
 /// Endpoints that fail at random, are added and removed, and reach failure limits at random.
@@ -235,16 +236,16 @@ fn the_cap_holds_everybody_comes_back_and_repeated_ejections_are_longer() {
                     service.0[index].outcomes[outcome as usize] += failed;
                     service.0[index].outcomes[Outcome::Success as usize] += 20 - failed;
                 }
-                service.0[index].accused = (rng.u16(0..1000) == 0).then_some(EjectionCause::Consecutive5xx);
+                service.0[index].tripped = (rng.u16(0..1000) == 0).then_some(EjectionCause::Consecutive5xx);
             }
             if rng.u8(0..100) == 0 {
                 let index = rng.usize(0..service.0.len());
                 out.remove(&service.0[index].id);
                 service.0[index] =
-                    Observation { id: next_id, outcomes: [0; 5], accused: None, has_recovered: false };
+                    Observation { id: next_id, outcomes: [0; 5], tripped: None, has_recovered: false };
                 next_id += 1;
             }
-            for verdict in detector.look(&params, &service.0, at(second), &mut rng) {
+            for verdict in detector.evaluate(&params, &service.0, at(second), &mut rng) {
                 match verdict {
                     OutlierAction::Eject { index, until, .. } => {
                         let time = until.since(at(second)).as_secs_f64();

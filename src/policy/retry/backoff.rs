@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
-use crate::policy::deadline::{LONGEST, digits};
+use crate::policy::deadline::{MAX_DIGITS, parse_digits};
 
 /// Maximum `Retry-After` that is honoured (same as Envoy and linkerd2-proxy).
-pub const LONGEST_RETRY_AFTER: Duration = Duration::from_secs(300);
+pub const MAX_RETRY_AFTER: Duration = Duration::from_secs(300);
 
 /// Exponential back-off with full jitter ("Exponential Backoff And Jitter", AWS Architecture Blog, 2015), in
 /// Envoy's form: before retry N a uniform wait below `min(max, (2^N − 1) × base)`.
@@ -27,19 +27,20 @@ impl Backoff {
     }
 }
 
-/// Parses a `Retry-After` in seconds (RFC 9110 §10.2.3). The wait is at most [`LONGEST_RETRY_AFTER`], plus up to 50 %
+/// Parses a `Retry-After` in seconds (RFC 9110 §10.2.3). The wait is at most [`MAX_RETRY_AFTER`], plus up to 50 %
 /// jitter, so that clients do not retry at the same time. The date form is ignored, because it would compare the clocks
 /// of two machines.
 #[must_use]
 pub fn retry_after(value: &[u8], rng: &mut fastrand::Rng) -> Option<Duration> {
-    let asked = Duration::from_secs(digits(value.trim_ascii(), LONGEST)?).min(LONGEST_RETRY_AFTER);
-    Some(asked.mul_f64(1.0 + rng.f64() / 2.0))
+    let requested = Duration::from_secs(parse_digits(value.trim_ascii(), MAX_DIGITS)?).min(MAX_RETRY_AFTER);
+    Some(requested.mul_f64(1.0 + rng.f64() / 2.0))
 }
 
 /// Parses `grpc-retry-pushback-ms` (gRFC A6). Returns the wait, or `None` for "do not retry", which a negative or
 /// malformed value means.
 pub fn pushback(value: &[u8]) -> Option<Duration> {
-    digits(value.trim_ascii(), LONGEST).map(|millis| Duration::from_millis(millis).min(LONGEST_RETRY_AFTER))
+    parse_digits(value.trim_ascii(), MAX_DIGITS)
+        .map(|millis| Duration::from_millis(millis).min(MAX_RETRY_AFTER))
 }
 
 #[cfg(test)]
@@ -65,7 +66,7 @@ mod tests {
         for _ in 0..100 {
             let wait = retry_after(b"2", &mut rng).unwrap();
             assert!((Duration::from_secs(2)..Duration::from_secs(3)).contains(&wait), "{wait:?}");
-            assert!(retry_after(b"86400", &mut rng).unwrap() <= LONGEST_RETRY_AFTER.mul_f64(1.5));
+            assert!(retry_after(b"86400", &mut rng).unwrap() <= MAX_RETRY_AFTER.mul_f64(1.5));
         }
         for wrong in [&b""[..], b"-1", b"1.5", b"soon", b"99999999999", b"Fri, 31 Dec 1999 23:59:59 GMT"] {
             assert_eq!(retry_after(wrong, &mut rng), None);

@@ -47,7 +47,7 @@ impl RetryBudget {
         if self.retries.sum(tick) <= allowance {
             return true;
         }
-        self.retries.take_back(tick);
+        self.retries.undo(tick);
         false
     }
 

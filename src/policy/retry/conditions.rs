@@ -66,7 +66,7 @@ impl RetryCondition {
 /// A set of conditions and statuses.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RetryOn {
-    words: u16,
+    conditions: u16,
     statuses: Vec<StatusCode>,
 }
 
@@ -83,19 +83,19 @@ impl RetryOn {
     /// the caller's sidecar retries the rest.
     pub fn unprocessed() -> Self {
         let mut set = Self::default();
-        for word in [
+        for condition in [
             RetryCondition::ConnectFailure,
             RetryCondition::RefusedStream,
             RetryCondition::ResetBeforeRequest,
         ] {
-            set.add(word);
+            set.add(condition);
         }
         set
     }
 
     /// Adds a condition.
-    pub fn add(&mut self, word: RetryCondition) {
-        self.words |= 1 << word as u8;
+    pub fn add(&mut self, condition: RetryCondition) {
+        self.conditions |= 1 << condition as u8;
     }
 
     /// Adds a status.
@@ -106,41 +106,46 @@ impl RetryOn {
     }
 
     /// Returns the conditions as written in the configuration.
-    pub fn words(&self) -> Vec<String> {
-        let words = RetryCondition::WORDS
+    pub fn names(&self) -> Vec<String> {
+        let names = RetryCondition::WORDS
             .iter()
-            .filter(|(_, word)| self.has(*word))
+            .filter(|(_, condition)| self.contains(*condition))
             .map(|(name, _)| (*name).to_owned());
-        words.chain(self.statuses.iter().map(|status| status.as_u16().to_string())).collect()
+        names.chain(self.statuses.iter().map(|status| status.as_u16().to_string())).collect()
     }
 
-    const fn has(&self, word: RetryCondition) -> bool {
-        self.words & (1 << word as u8) != 0
+    const fn contains(&self, condition: RetryCondition) -> bool {
+        self.conditions & (1 << condition as u8) != 0
     }
 
     /// Whether the failure matches one of the conditions.
-    pub fn holds(&self, failure: Failure) -> bool {
-        let no_answer = self.has(RetryCondition::GatewayError) || self.has(RetryCondition::ServerError);
+    pub fn matches(&self, failure: Failure) -> bool {
+        let on_no_response =
+            self.contains(RetryCondition::GatewayError) || self.contains(RetryCondition::ServerError);
         match failure {
-            Failure::NotConnected => no_answer || self.has(RetryCondition::ConnectFailure),
+            Failure::NotConnected => on_no_response || self.contains(RetryCondition::ConnectFailure),
             Failure::NothingSent => {
-                no_answer || self.has(RetryCondition::ResetBeforeRequest) || self.has(RetryCondition::Reset)
+                on_no_response
+                    || self.contains(RetryCondition::ResetBeforeRequest)
+                    || self.contains(RetryCondition::Reset)
             }
-            Failure::Unprocessed => no_answer || self.has(RetryCondition::RefusedStream),
-            Failure::NoResponseByte | Failure::TryTimedOut => no_answer || self.has(RetryCondition::Reset),
-            Failure::Answered(status) => self.has_status(status),
-            Failure::AnsweredGrpc(code) => RetryCondition::WORDS
+            Failure::Unprocessed => on_no_response || self.contains(RetryCondition::RefusedStream),
+            Failure::NoResponseByte | Failure::TryTimedOut => {
+                on_no_response || self.contains(RetryCondition::Reset)
+            }
+            Failure::Status(status) => self.has_status(status),
+            Failure::GrpcStatus(code) => RetryCondition::WORDS
                 .iter()
-                .any(|(_, word)| word.grpc_code() == Some(code) && self.has(*word)),
+                .any(|(_, condition)| condition.grpc_code() == Some(code) && self.contains(*condition)),
             Failure::Final => false,
         }
     }
 
     fn has_status(&self, status: StatusCode) -> bool {
         match status.as_u16() {
-            502..=504 if self.has(RetryCondition::GatewayError) => true,
-            500..=599 if self.has(RetryCondition::ServerError) => true,
-            409 if self.has(RetryCondition::Retriable4xx) => true,
+            502..=504 if self.contains(RetryCondition::GatewayError) => true,
+            500..=599 if self.contains(RetryCondition::ServerError) => true,
+            409 if self.contains(RetryCondition::Retriable4xx) => true,
             _ => self.statuses.contains(&status),
         }
     }

@@ -5,7 +5,7 @@ mod backoff;
 mod budget;
 mod conditions;
 
-pub use backoff::{Backoff, LONGEST_RETRY_AFTER, pushback, retry_after};
+pub use backoff::{Backoff, MAX_RETRY_AFTER, pushback, retry_after};
 pub use budget::{BudgetParams, RetryBudget};
 pub use conditions::{RetryCondition, RetryOn};
 
@@ -72,9 +72,9 @@ pub enum Failure {
     /// The attempt timed out.
     TryTimedOut,
     /// The endpoint responded with this status, and nothing was sent to the client yet.
-    Answered(StatusCode),
+    Status(StatusCode),
     /// The endpoint responded to a gRPC call with this code (below 64) and no message.
-    AnsweredGrpc(u8),
+    GrpcStatus(u8),
     /// Not retriable: the response has begun, the timeout of the whole request expired, a limit of the proxy was
     /// reached, or the client disconnected.
     Final,
@@ -107,7 +107,7 @@ impl RetryParams {
     }
 
     /// Whether to retry an attempt that failed like this. `attempts` counts the attempts so far, including the failed
-    /// one. `whole` means that the complete body can still be sent: there is none, it is buffered, or nothing was read
+    /// one. `replayable` means that the complete body can still be sent: there is none, it is buffered, or nothing was read
     /// from the client yet.
     ///
     /// A request that was certainly not processed is retried whatever its method. One that may have been processed is
@@ -116,24 +116,24 @@ impl RetryParams {
     ///
     /// # Errors
     /// `None` if the route does not retry this kind of failure, else the reason why this request is not retried.
-    pub fn judge(
+    pub fn should_retry(
         &self,
         failure: Failure,
         method: &Method,
-        whole: bool,
+        replayable: bool,
         attempts: u32,
     ) -> Result<(), Option<Denied>> {
-        if self.attempts == 0 || !self.retry_on.holds(failure) {
+        if self.attempts == 0 || !self.retry_on.matches(failure) {
             return Err(None);
         }
         let safe = failure.is_unprocessed()
-            || matches!(failure, Failure::AnsweredGrpc(_))
+            || matches!(failure, Failure::GrpcStatus(_))
             || method.is_idempotent()
             || self.retry_non_idempotent == NonIdempotent::Always;
         if !safe {
             return Err(Some(Denied::NotIdempotent));
         }
-        if !whole {
+        if !replayable {
             return Err(Some(Denied::Body));
         }
         if attempts > self.attempts {

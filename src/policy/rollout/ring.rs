@@ -6,14 +6,14 @@ use std::{
     time::Duration,
 };
 
-use super::{Figures, Numbers, Rollout};
+use super::{RequestStats, Rollout, StatsSummary};
 use crate::{
-    policy::step::{Decision, StepMonitor, Versions},
+    policy::step::{Decision, StepMonitor, VersionTallies},
     types::Mono,
 };
 
 /// A sidecar that has not responded or not applied the change for this long counts as failed.
-const HANGS: Duration = Duration::from_secs(15);
+const REPORT_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// The state of a sidecar.
 #[derive(Clone, Copy, Debug)]
@@ -21,18 +21,18 @@ pub struct Sidecar<'s> {
     /// Node name.
     pub node: &'s str,
     /// Incarnation: changes with each start.
-    pub life: u64,
+    pub incarnation: u64,
     /// State in the mesh.
     pub presence: Presence,
     /// Its latest report; `None` if it has not responded.
-    pub told: Option<SidecarReport<'s>>,
+    pub report: Option<SidecarReport<'s>>,
 }
 
 /// State of a sidecar in the mesh.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Presence {
     /// Running, as far as known.
-    Here,
+    Alive,
     /// Shut down gracefully.
     Left,
     /// Failed.
@@ -43,11 +43,11 @@ pub enum Presence {
 #[derive(Clone, Copy, Debug)]
 pub struct SidecarReport<'s> {
     /// Request results since its start.
-    pub all: &'s Numbers,
+    pub totals: &'s RequestStats,
     /// Store revision up to which it applies the shared configuration.
     pub revision: u64,
     /// Entries that it does not apply, by key, with the error code.
-    pub left_out: &'s BTreeMap<String, String>,
+    pub ignored: &'s BTreeMap<String, String>,
 }
 
 /// Monitors the current ring of a rollout.
@@ -57,11 +57,11 @@ pub struct RingMonitor {
     pub revision: u64,
     step: StepMonitor,
     /// Latest counts of each sidecar, with its incarnation.
-    last: HashMap<String, (u64, Numbers)>,
+    last: HashMap<String, (u64, RequestStats)>,
     /// Since when each sidecar of the ring has not reported that it applies the change.
-    silent: HashMap<String, Mono>,
+    silent_since: HashMap<String, Mono>,
     /// Requests at sidecars of the ring since it started.
-    inside: Numbers,
+    ring_stats: RequestStats,
 }
 
 impl RingMonitor {
@@ -71,8 +71,8 @@ impl RingMonitor {
             revision,
             step: StepMonitor::new(rollout.baseline(), now),
             last: HashMap::new(),
-            silent: HashMap::new(),
-            inside: Numbers::default(),
+            silent_since: HashMap::new(),
+            ring_stats: RequestStats::default(),
         }
     }
 
@@ -83,70 +83,70 @@ impl RingMonitor {
         sidecars: impl Iterator<Item = Sidecar<'s>>,
         now: Mono,
     ) -> Decision {
-        let (mut came, mut broken, mut unheard) = (Versions::default(), None, None);
+        let (mut delta, mut failure, mut unreported) = (VersionTallies::default(), None, None);
         for sidecar in sidecars {
-            let Sidecar { node, life, presence, told } = sidecar;
+            let Sidecar { node, incarnation, presence, report } = sidecar;
             if presence == Presence::Left {
                 // A graceful shutdown is no failure, and the sidecar may come back.
                 self.last.remove(node);
-                self.silent.remove(node);
+                self.silent_since.remove(node);
                 continue;
             }
-            let is_inside = rollout.reaches(node);
+            let in_ring = rollout.applies_to(node);
             // A sidecar that joined after the start of the rollout may fail for other reasons.
-            if is_inside && rollout.sidecars.iter().any(|one| one == node) {
-                let wrong = self.wrong(&sidecar, rollout, now);
-                broken = broken.or(wrong);
-                if self.silent.contains_key(node) {
-                    unheard = Some(node);
+            if in_ring && rollout.sidecars.iter().any(|one| one == node) {
+                let problem = self.check_sidecar(&sidecar, rollout, now);
+                failure = failure.or(problem);
+                if self.silent_since.contains_key(node) {
+                    unreported = Some(node);
                 }
             }
-            let Some(told) = told else { continue };
-            let last = self.last.insert(node.to_owned(), (life, told.all.clone()));
+            let Some(report) = report else { continue };
+            let last = self.last.insert(node.to_owned(), (incarnation, report.totals.clone()));
             // Requests from before the first report belong to no ring.
-            let Some((_, last)) = last.filter(|(then, _)| *then == life) else { continue };
-            let new = told.all.since(&last);
-            if is_inside {
-                came.new = came.new.and(rollout.tally(&new));
-                self.inside.add(&new);
+            let Some((_, last)) = last.filter(|(previous, _)| *previous == incarnation) else { continue };
+            let new = report.totals.since(&last);
+            if in_ring {
+                delta.new = delta.new.plus(rollout.tally(&new));
+                self.ring_stats.add(&new);
             } else {
-                came.old = came.old.and(rollout.tally(&new));
+                delta.old = delta.old.plus(rollout.tally(&new));
             }
         }
-        self.step.count(came, now);
-        match broken {
-            Some(why) => Decision::RollBack(why),
-            None => self.step.evaluate(&rollout.conditions(), unheard, now),
+        self.step.record(delta, now);
+        match failure {
+            Some(reason) => Decision::RollBack(reason),
+            None => self.step.evaluate(&rollout.conditions(), unreported, now),
         }
     }
 
     /// Returns what is wrong with a sidecar that has the change, apart from its requests.
-    fn wrong(&mut self, sidecar: &Sidecar<'_>, rollout: &Rollout, now: Mono) -> Option<String> {
-        let Sidecar { node, life, presence, told } = *sidecar;
+    fn check_sidecar(&mut self, sidecar: &Sidecar<'_>, rollout: &Rollout, now: Mono) -> Option<String> {
+        let Sidecar { node, incarnation, presence, report } = *sidecar;
         if presence == Presence::Dead {
             return Some(format!("{node} failed after it got the change"));
         }
-        if self.last.get(node).is_some_and(|(last, _)| *last != life) {
+        if self.last.get(node).is_some_and(|(last, _)| *last != incarnation) {
             return Some(format!("{node} restarted after it got the change"));
         }
-        let Some(taken) = told.filter(|told| told.revision >= self.revision) else {
-            let since = *self.silent.entry(node.to_owned()).or_insert(now);
-            let does_what = if told.is_some() { "applied the change" } else { "responded" };
-            let hangs = now.since(since) > HANGS;
-            return hangs.then(|| format!("{node} has not {does_what} for {} s", HANGS.as_secs()));
+        let Some(applied) = report.filter(|report| report.revision >= self.revision) else {
+            let since = *self.silent_since.entry(node.to_owned()).or_insert(now);
+            let action = if report.is_some() { "applied the change" } else { "responded" };
+            let timed_out = now.since(since) > REPORT_TIMEOUT;
+            return timed_out.then(|| format!("{node} has not {action} for {} s", REPORT_TIMEOUT.as_secs()));
         };
-        self.silent.remove(node);
-        let left_out = |key: &String| Some(format!("{node} ignores {key} ({})", taken.left_out.get(key)?));
-        rollout.changes.keys().find_map(left_out)
+        self.silent_since.remove(node);
+        let ignored = |key: &String| Some(format!("{node} ignores {key} ({})", applied.ignored.get(key)?));
+        rollout.changes.keys().find_map(ignored)
     }
 
     /// Returns the request results since the ring started, at its sidecars and at the others.
-    pub const fn counted(&self) -> Versions {
-        self.step.counted()
+    pub const fn totals(&self) -> VersionTallies {
+        self.step.totals()
     }
 
     /// Returns the request results at its sidecars, for display.
-    pub fn figures(&self) -> Figures {
-        self.inside.figures()
+    pub fn figures(&self) -> StatsSummary {
+        self.ring_stats.figures()
     }
 }

@@ -14,7 +14,7 @@ fn rollout(sidecars: usize) -> Rollout {
         max_error_percent: 1.0,
         max_p99_ms: None,
         min_requests: 100,
-        before: Numbers::default(),
+        before: RequestStats::default(),
         passed: Vec::new(),
         state: RolloutState::Running,
         reason: None,
@@ -27,8 +27,8 @@ fn rollout(sidecars: usize) -> Rollout {
 fn sizes(mut now: Rollout) -> Vec<usize> {
     let mut sizes = Vec::new();
     while now.state == RolloutState::Running {
-        sizes.push(now.reached().map_or(0, <[String]>::len));
-        now = now.after(&Decision::Advance, Figures::default()).unwrap();
+        sizes.push(now.updated_sidecars().map_or(0, <[String]>::len));
+        now = now.apply(&Decision::Advance, StatsSummary::default()).unwrap();
     }
     assert_eq!((now.state, now.changes.len(), now.passed.len()), (RolloutState::Done, 0, sizes.len()));
     sizes
@@ -46,54 +46,57 @@ fn each_ring_has_more_sidecars_than_the_one_before() {
 #[test]
 fn who_comes_later_has_the_change_in_the_last_ring_only() {
     let first = rollout(10);
-    assert!(first.reaches("web-0") && !first.reaches("web-1") && !first.reaches("new"));
+    assert!(first.applies_to("web-0") && !first.applies_to("web-1") && !first.applies_to("new"));
     let last = Rollout { ring: 3, ..first.clone() };
-    assert!(last.reaches("new"));
-    assert!(!Rollout { state: RolloutState::Withdrawn, ..last }.reaches("web-0"));
+    assert!(last.applies_to("new"));
+    assert!(!Rollout { state: RolloutState::Withdrawn, ..last }.applies_to("web-0"));
 }
 
 #[test]
 fn a_rollout_that_fails_ends_and_says_where_and_why() {
     for state in [RolloutState::Running, RolloutState::Paused] {
         let now = Rollout { state, ..rollout(10) };
-        let end = now.after(&Decision::RollBack("it fails".to_owned()), Figures::default()).unwrap();
+        let end = now.apply(&Decision::RollBack("it fails".to_owned()), StatsSummary::default()).unwrap();
         assert_eq!((end.state, end.changes.len()), (RolloutState::Withdrawn, 0));
         assert_eq!((end.reason.as_deref(), &*end.mark), (Some("at ring 1: it fails"), "m"));
-        assert_eq!(end.after(&Decision::Advance, Figures::default()), None);
+        assert_eq!(end.apply(&Decision::Advance, StatsSummary::default()), None);
     }
     let paused = Rollout { state: RolloutState::Paused, ..rollout(10) };
-    assert_eq!(paused.after(&Decision::Advance, Figures::default()), None);
+    assert_eq!(paused.apply(&Decision::Advance, StatsSummary::default()), None);
 }
 
 #[test]
 fn who_promotes_a_rollout_need_not_wait_for_numbers() {
-    let now = Rollout { state: RolloutState::Paused, ..rollout(10) }.promoted("promoted by alice");
-    assert!(now.reaches("web-9"));
-    let end = now.after(&Decision::Wait("no requests".to_owned()), Figures::default()).unwrap();
+    let now = Rollout { state: RolloutState::Paused, ..rollout(10) }.promote("promoted by alice");
+    assert!(now.applies_to("web-9"));
+    let end = now.apply(&Decision::Wait("no requests".to_owned()), StatsSummary::default()).unwrap();
     assert_eq!((end.state, end.reason.as_deref()), (RolloutState::Done, Some("promoted by alice")));
 }
 
 #[test]
 fn numbers_are_compared_by_the_time_that_answers_surely_took() {
-    let numbers = |waits: &[(u64, u64)]| Numbers {
+    let numbers = |waits: &[(u64, u64)]| RequestStats {
         requests: waits.iter().map(|(_, count)| count).sum(),
         waits: waits.iter().copied().collect(),
-        ..Numbers::default()
+        ..RequestStats::default()
     };
     let some = numbers(&[(1_000, 90), (5_000, 8), (25_000, 1), (u64::MAX, 1)]);
     let slow = |millis| some.tally(Duration::from_millis(millis)).slow;
     assert_eq!([slow(1), slow(2), slow(5), slow(25), slow(26)], [10, 2, 2, 1, 0]);
     assert_eq!(some.figures().p99_ms, Some(25.0));
     assert_eq!(numbers(&[(1_000, 1), (u64::MAX, 1)]).figures().p99_ms, Some(1.0));
-    assert_eq!((Numbers::default().figures().p99_ms, some.since(&some).figures().p99_ms), (None, None));
+    assert_eq!((RequestStats::default().figures().p99_ms, some.since(&some).figures().p99_ms), (None, None));
     let mut more = some.clone();
     more.add(&numbers(&[(5_000, 2)]));
     let since = numbers(&[(1_000, 0), (5_000, 2), (25_000, 0), (u64::MAX, 0)]);
     assert_eq!(more.since(&some), since);
-    assert_eq!(some.since(&more), Numbers::default());
-    assert_eq!(Rollout { before: some, ..rollout(1) }.limit(), Some(Duration::from_millis(50)));
-    assert_eq!(Rollout { before: numbers(&[(1_000, 5)]), ..rollout(1) }.limit(), Some(LEAST_LIMIT));
-    assert_eq!(rollout(1).limit(), None, "without requests there is no limit");
+    assert_eq!(some.since(&more), RequestStats::default());
+    assert_eq!(Rollout { before: some, ..rollout(1) }.slow_threshold(), Some(Duration::from_millis(50)));
+    assert_eq!(
+        Rollout { before: numbers(&[(1_000, 5)]), ..rollout(1) }.slow_threshold(),
+        Some(MIN_SLOW_THRESHOLD)
+    );
+    assert_eq!(rollout(1).slow_threshold(), None, "without requests there is no limit");
 }
 
 #[test]
@@ -109,10 +112,10 @@ fn rings_are_numbers_or_shares() {
 
 #[test]
 fn responses_that_are_all_in_one_bucket_can_be_slow() {
-    let numbers = |count: u64| Numbers {
+    let numbers = |count: u64| RequestStats {
         requests: 10 + count,
         waits: [(5_000, 10), (1_000_000, 0), (2_500_000, count)].into(),
-        ..Numbers::default()
+        ..RequestStats::default()
     };
     let tally = numbers(7).since(&numbers(0)).tally(Duration::from_millis(300));
     assert_eq!((tally.requests, tally.slow), (7, 7));

@@ -7,7 +7,7 @@ use http::{HeaderMap, HeaderValue, uri::PathAndQuery};
 use super::{
     HeaderEdits, PathPattern, PathRewrite, Redirect, Rewrite, Target,
     host::host_without_port,
-    table::{behind_prefix, prefix_key},
+    table::{prefix_key, strip_path_prefix},
 };
 
 /// Why a rewritten target or a location is invalid.
@@ -48,7 +48,7 @@ pub fn rewrite_target(
     path_and_query: &str,
 ) -> Result<Option<PathAndQuery>, TargetError> {
     let Some(path) = rewrite.path.as_ref().filter(|_| path_and_query != "*") else { return Ok(None) };
-    let target = Bytes::from(rewritten(path, matched, path_and_query));
+    let target = Bytes::from(rewrite_path(path, matched, path_and_query));
     PathAndQuery::from_maybe_shared(target).map(Some).map_err(TargetError::Path)
 }
 
@@ -70,8 +70,8 @@ pub fn redirect_location(
     if host.is_empty() {
         return Err(TargetError::NoHost);
     }
-    let kept = || request.authority[request_host.len()..].strip_prefix(':')?.parse().ok();
-    let port = redirect.port.or_else(|| if scheme == request.scheme { kept() } else { None });
+    let request_port = || request.authority[request_host.len()..].strip_prefix(':')?.parse().ok();
+    let port = redirect.port.or_else(|| if scheme == request.scheme { request_port() } else { None });
     let port = match (scheme, port) {
         (_, None) | ("http", Some(80)) | ("https", Some(443)) => String::new(),
         (_, Some(port)) => format!(":{port}"),
@@ -79,7 +79,7 @@ pub fn redirect_location(
     let target = match &redirect.path {
         // A request for the whole server (`*`) has no path (RFC 9112 §3.2.4).
         _ if request.path_and_query == "*" => String::new(),
-        Some(path) => rewritten(path, matched, request.path_and_query),
+        Some(path) => rewrite_path(path, matched, request.path_and_query),
         None => request.path_and_query.to_owned(),
     };
     HeaderValue::try_from(format!("{scheme}://{host}{port}{target}")).map_err(TargetError::Location)
@@ -88,12 +88,12 @@ pub fn redirect_location(
 /// Returns the index of the target for `roll`, which must be uniform below the sum of the weights. A target of weight
 /// zero is never picked, unless all weights are zero, which validation rejects.
 pub fn pick_target(targets: &[Target], roll: u32) -> usize {
-    let mut left = roll;
+    let mut remaining = roll;
     for (index, target) in targets.iter().enumerate() {
-        if left < target.weight {
+        if remaining < target.weight {
             return index;
         }
-        left -= target.weight;
+        remaining -= target.weight;
     }
     targets.iter().rposition(|target| target.weight > 0).unwrap_or(0)
 }
@@ -115,11 +115,11 @@ impl HeaderEdits {
 }
 
 /// Replaces the path and keeps the query.
-fn rewritten(rewrite: &PathRewrite, matched: &PathPattern, path_and_query: &str) -> String {
+fn rewrite_path(rewrite: &PathRewrite, matched: &PathPattern, path_and_query: &str) -> String {
     let query_at = path_and_query.find('?').unwrap_or(path_and_query.len());
     let (path, query) = path_and_query.split_at(query_at);
     let (replacement, rest) = match (rewrite, matched) {
-        (PathRewrite::Prefix(new), PathPattern::Prefix(old)) => match behind_prefix(path, old) {
+        (PathRewrite::Prefix(new), PathPattern::Prefix(old)) => match strip_path_prefix(path, old) {
             Some(rest) => (prefix_key(new), rest),
             // The path does not match the pattern: leave it unchanged.
             None => (path, ""),

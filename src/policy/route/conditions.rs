@@ -7,34 +7,34 @@ use http::{HeaderMap, HeaderName, HeaderValue, header};
 
 use super::{
     HeaderMatch, PathPattern, QueryMatch, RequestView, RouteMatch, ValueMatch,
-    host::{host_without_port, normal_host},
-    table::behind_prefix,
+    host::{host_without_port, normalise_host},
+    table::strip_path_prefix,
 };
 
 /// Whether all conditions other than host and path match.
-pub(super) fn hold(matcher: &RouteMatch, request: &RequestView<'_>) -> bool {
+pub(super) fn all_match(matcher: &RouteMatch, request: &RequestView<'_>) -> bool {
     (matcher.methods.is_empty() || matcher.methods.contains(request.method))
-        && matcher.headers.iter().all(|condition| holds_for(condition, request))
+        && matcher.headers.iter().all(|condition| request_header_matches(condition, request))
         && matcher.query.iter().all(|QueryMatch { name, value }| {
             let parameter = request.query.and_then(|query| query_value(query, name));
-            optional_holds(value, parameter.map(str::as_bytes))
+            optional_matches(value, parameter.map(str::as_bytes))
         })
 }
 
 /// Whether a header condition matches. `Host` and `Upgrade` are not among the other fields: the host is normalised
 /// separately, and an upgrade belongs to the connection.
-fn holds_for(condition: &HeaderMatch, request: &RequestView<'_>) -> bool {
+fn request_header_matches(condition: &HeaderMatch, request: &RequestView<'_>) -> bool {
     if condition.name == header::HOST {
-        let host = normal_host(request.host);
+        let host = normalise_host(request.host);
         return match &condition.value {
-            ValueMatch::Exact(expected) => normal_host(host_without_port(expected)) == host,
-            other => value_holds(other, host.as_bytes()),
+            ValueMatch::Exact(expected) => normalise_host(host_without_port(expected)) == host,
+            other => value_matches(other, host.as_bytes()),
         };
     }
     if condition.name == header::UPGRADE {
-        return upgrade_holds(&condition.value, request.upgrade);
+        return upgrade_matches(&condition.value, request.upgrade);
     }
-    header_holds(condition, request.headers)
+    header_matches(condition, request.headers)
 }
 
 impl PathPattern {
@@ -43,7 +43,7 @@ impl PathPattern {
         match self {
             Self::Any => true,
             Self::Exact(expected) => expected == path,
-            Self::Prefix(prefix) => behind_prefix(path, prefix).is_some(),
+            Self::Prefix(prefix) => strip_path_prefix(path, prefix).is_some(),
             Self::Regex(regex) => regex.is_match(path),
         }
     }
@@ -58,44 +58,44 @@ pub(in crate::policy) fn query_value<'a>(query: &'a str, name: &str) -> Option<&
 }
 
 /// Whether the condition matches a field, with all its values joined.
-pub(in crate::policy) fn header_holds(condition: &HeaderMatch, headers: &HeaderMap) -> bool {
-    optional_holds(&condition.value, joined(headers, &condition.name).as_deref())
+pub(in crate::policy) fn header_matches(condition: &HeaderMatch, headers: &HeaderMap) -> bool {
+    optional_matches(&condition.value, join_values(headers, &condition.name).as_deref())
 }
 
 /// Whether the condition matches the protocol of an `Upgrade`, which has no case.
-pub(in crate::policy) fn upgrade_holds(condition: &ValueMatch, protocol: Option<&HeaderValue>) -> bool {
-    optional_holds(condition, protocol.map(|protocol| protocol.as_bytes().to_ascii_lowercase()).as_deref())
+pub(in crate::policy) fn upgrade_matches(condition: &ValueMatch, protocol: Option<&HeaderValue>) -> bool {
+    optional_matches(condition, protocol.map(|protocol| protocol.as_bytes().to_ascii_lowercase()).as_deref())
 }
 
 /// Whether the condition matches a value that may be absent.
-fn optional_holds(condition: &ValueMatch, value: Option<&[u8]>) -> bool {
-    value.map_or(matches!(condition, ValueMatch::Present(false)), |value| value_holds(condition, value))
+fn optional_matches(condition: &ValueMatch, value: Option<&[u8]>) -> bool {
+    value.map_or(matches!(condition, ValueMatch::Present(false)), |value| value_matches(condition, value))
 }
 
 /// Whether the condition matches a value that is present.
-pub(in crate::policy) fn value_holds(condition: &ValueMatch, value: &[u8]) -> bool {
+pub(in crate::policy) fn value_matches(condition: &ValueMatch, value: &[u8]) -> bool {
     match condition {
         ValueMatch::Exact(expected) => value == expected.as_bytes(),
         ValueMatch::Prefix(prefix) => value.starts_with(prefix.as_bytes()),
         // A value that is not UTF-8 matches no regex, since regexes are written for text.
         ValueMatch::Regex(regex) => std::str::from_utf8(value).is_ok_and(|text| regex.is_match(text)),
-        ValueMatch::Present(wanted) => *wanted,
+        ValueMatch::Present(expected) => *expected,
     }
 }
 
 /// Joins all values of a field. Allocates only for repeated fields.
-fn joined<'a>(headers: &'a HeaderMap, name: &HeaderName) -> Option<Cow<'a, [u8]>> {
+fn join_values<'a>(headers: &'a HeaderMap, name: &HeaderName) -> Option<Cow<'a, [u8]>> {
     let mut values = headers.get_all(name).iter();
     let first = values.next()?.as_bytes();
-    let mut whole = Cow::Borrowed(first);
+    let mut combined = Cow::Borrowed(first);
     // HTTP/2 clients may split Cookie into several fields, which are joined with `; ` (RFC 9113 §8.2.3).
     let separator: &[u8] = if name == header::COOKIE { b"; " } else { b", " };
     for value in values {
-        let whole = whole.to_mut();
-        whole.extend_from_slice(separator);
-        whole.extend_from_slice(value.as_bytes());
+        let combined = combined.to_mut();
+        combined.extend_from_slice(separator);
+        combined.extend_from_slice(value.as_bytes());
     }
-    Some(whole)
+    Some(combined)
 }
 
 #[cfg(test)]
@@ -121,7 +121,7 @@ mod tests {
         }
         let request =
             RequestView { host: "", path: "/", query, method: &Method::GET, headers: &map, upgrade: None };
-        hold(matcher, &request)
+        all_match(matcher, &request)
     }
 
     fn regex(text: &str) -> ValueMatch {
@@ -164,7 +164,7 @@ mod tests {
                 headers: &headers,
                 upgrade,
             };
-            hold(&header(name, value), &request)
+            all_match(&header(name, value), &request)
         };
         for expected in ["a.example", "A.EXAMPLE:8080"] {
             assert!(holds("host", ValueMatch::Exact(expected.into()), None), "{expected}");
@@ -199,7 +199,7 @@ mod tests {
                 headers: &headers,
                 upgrade: None,
             };
-            assert_eq!(hold(&matcher, &request), expected, "{method}");
+            assert_eq!(all_match(&matcher, &request), expected, "{method}");
         }
     }
 }

@@ -20,7 +20,7 @@ pub fn host_without_port(authority: &str) -> &str {
 }
 
 /// Converts to lower case and removes the trailing dot of an absolute name. Allocates only for hosts in mixed case.
-pub fn normal_host(host: &str) -> Cow<'_, str> {
+pub fn normalise_host(host: &str) -> Cow<'_, str> {
     lower_case(host.strip_suffix('.').unwrap_or(host))
 }
 
@@ -58,7 +58,7 @@ mod tests {
 
     #[test]
     fn only_a_host_in_mixed_case_is_copied() {
-        assert!(matches!(normal_host("example.com."), Cow::Borrowed("example.com")));
-        assert_eq!(normal_host("Example.COM"), "example.com");
+        assert!(matches!(normalise_host("example.com."), Cow::Borrowed("example.com")));
+        assert_eq!(normalise_host("Example.COM"), "example.com");
     }
 }

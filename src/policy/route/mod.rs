@@ -16,16 +16,16 @@ mod shadow;
 mod table;
 
 pub use action::{RequestOrigin, TargetError, pick_target, redirect_location, rewrite_target};
-pub use host::{host_without_port, normal_host};
+pub use host::{host_without_port, normalise_host};
 pub use pattern::Pattern;
 pub use precedence::PrecedenceRow;
 pub use replay::{Flows, RouteDestination, Routing};
-pub use sample::{Criteria, Sample};
-pub use shadow::{Shadows, shadowed};
+pub use sample::{MatchCriteria, Sample};
+pub use shadow::{ShadowIndex, shadowed};
 pub use table::{RequestView, RouteTable};
 
 pub(in crate::policy) use conditions::{
-    header_holds as field_holds, query_value, upgrade_holds, value_holds,
+    header_matches as field_holds, query_value, upgrade_matches, value_matches,
 };
 pub(in crate::policy) use host::lower_case;
 pub(in crate::policy) use key_lengths::key_lengths;

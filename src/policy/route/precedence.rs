@@ -3,7 +3,7 @@
 use std::{cmp::Reverse, sync::Arc};
 
 use super::{
-    HostPattern, PathPattern, RouteMatch, RouteParams, RouteTable, ValueMatch, host::normal_host,
+    HostPattern, PathPattern, RouteMatch, RouteParams, RouteTable, ValueMatch, host::normalise_host,
     table::prefix_key,
 };
 
@@ -37,11 +37,11 @@ pub(super) struct RankedRoute {
 /// readability.
 pub(super) fn order(routes: &[Arc<RouteParams>]) -> Vec<RankedRoute> {
     let mut order: Vec<RankedRoute> = Vec::with_capacity(routes.len());
-    for (route, named) in routes.iter().enumerate() {
-        if named.matcher.hosts.is_empty() {
+    for (route, params) in routes.iter().enumerate() {
+        if params.matcher.hosts.is_empty() {
             order.push(RankedRoute { route, host: None });
         }
-        order.extend((0..named.matcher.hosts.len()).map(|host| RankedRoute { route, host: Some(host) }));
+        order.extend((0..params.matcher.hosts.len()).map(|host| RankedRoute { route, host: Some(host) }));
     }
     order.sort_by_cached_key(|entry| {
         let matcher = &routes[entry.route].matcher;
@@ -53,10 +53,10 @@ pub(super) fn order(routes: &[Arc<RouteParams>]) -> Vec<RankedRoute> {
 impl RouteTable {
     /// Returns the routes in the order in which they are matched.
     pub fn precedence(&self) -> Vec<PrecedenceRow> {
-        let rows = self.order.iter().enumerate().map(|(place, entry)| {
+        let rows = self.order.iter().enumerate().map(|(index, entry)| {
             let RouteParams { name, matcher, .. } = &*self.routes[entry.route];
             PrecedenceRow {
-                rank: place + 1,
+                rank: index + 1,
                 route: entry.route,
                 name: name.clone(),
                 host: describe_host(entry.host.map(|host| &matcher.hosts[host])),
@@ -75,9 +75,9 @@ type RankBelowHost = (u8, Reverse<usize>, String, Reverse<usize>, Reverse<usize>
 
 fn host_rank(host: Option<&HostPattern>) -> HostRank {
     match host {
-        Some(HostPattern::Exact(name)) => (0, Reverse(0), normal_host(name).into_owned()),
+        Some(HostPattern::Exact(name)) => (0, Reverse(0), normalise_host(name).into_owned()),
         Some(HostPattern::Suffix(suffix)) => {
-            let suffix = normal_host(suffix).into_owned();
+            let suffix = normalise_host(suffix).into_owned();
             (1, Reverse(suffix.len()), suffix)
         }
         None => (2, Reverse(0), String::new()),

@@ -10,7 +10,7 @@ use super::key_lengths::key_lengths;
 #[derive(Debug, Default)]
 pub(super) struct RegexIndex {
     /// Positions in the order of precedence, and routes.
-    by_start: FxHashMap<Box<str>, Vec<(usize, usize)>>,
+    by_prefix: FxHashMap<Box<str>, Vec<(usize, usize)>>,
     /// Distinct key lengths of `by_start`.
     lengths: Vec<usize>,
     len: usize,
@@ -19,20 +19,20 @@ pub(super) struct RegexIndex {
 impl RegexIndex {
     /// Adds a route, whose precedence is below that of all others.
     pub(super) fn push(&mut self, regex: &Regex, route: usize) {
-        self.by_start.entry(start(regex.as_str()).into()).or_default().push((self.len, route));
+        self.by_prefix.entry(literal_prefix(regex.as_str()).into()).or_default().push((self.len, route));
         self.len += 1;
     }
 
     /// Must be called after the last [`Self::push`].
-    pub(super) fn complete(&mut self) {
-        self.lengths = key_lengths(&self.by_start);
+    pub(super) fn finish(&mut self) {
+        self.lengths = key_lengths(&self.by_prefix);
     }
 
     /// Returns the first route for which `matches` returns true, in order of precedence.
     pub(super) fn find(&self, path: &str, matches: impl Fn(usize) -> bool) -> Option<&usize> {
-        let starts = self.lengths.iter().filter_map(|length| self.by_start.get(path.get(..*length)?));
+        let buckets = self.lengths.iter().filter_map(|length| self.by_prefix.get(path.get(..*length)?));
         let mut best: Option<&(usize, usize)> = None;
-        for routes in starts {
+        for routes in buckets {
             let better =
                 routes.iter().take_while(|(position, _)| best.is_none_or(|(best, _)| position < best));
             best = better.into_iter().find(|(_, route)| matches(*route)).or(best);
@@ -42,9 +42,9 @@ impl RegexIndex {
 }
 
 /// Returns the text that each path begins with that `regex` matches.
-fn start(regex: &str) -> String {
-    if let Some(start) = plain_start(regex) {
-        return start.to_owned();
+fn literal_prefix(regex: &str) -> String {
+    if let Some(prefix) = simple_literal_prefix(regex) {
+        return prefix.to_owned();
     }
     let Ok(parsed) = regex_syntax::parse(regex) else { return String::new() };
     // Without an anchor, the text may stand anywhere.
@@ -57,9 +57,9 @@ fn start(regex: &str) -> String {
     valid.to_owned()
 }
 
-/// Like [`start`], but only for a sequence without groups, and without parsing it: the table is compiled whenever an
+/// Like [`literal_prefix`], but only for a sequence without groups, and without parsing it: the table is compiled whenever an
 /// endpoint changes.
-fn plain_start(regex: &str) -> Option<&str> {
+fn simple_literal_prefix(regex: &str) -> Option<&str> {
     let sequence = regex.strip_prefix("^(?:")?.strip_suffix(")$")?;
     if sequence.contains(['(', ')', '|']) {
         return None;
@@ -96,8 +96,12 @@ mod tests {
             ("^(?:^/a|/b)$", "/"),
             ("(?m)^/a$", ""),
         ] {
-            assert!(expected.starts_with(&start(regex)), "{regex}: {}", start(regex));
-            assert!(start(regex).len() + 1 >= expected.len(), "{regex}: {} is too short", start(regex));
+            assert!(expected.starts_with(&literal_prefix(regex)), "{regex}: {}", literal_prefix(regex));
+            assert!(
+                literal_prefix(regex).len() + 1 >= expected.len(),
+                "{regex}: {} is too short",
+                literal_prefix(regex)
+            );
         }
     }
 
@@ -107,7 +111,7 @@ mod tests {
         let regexes = patterns.map(|pattern| Regex::new(pattern).unwrap());
         let mut index = RegexIndex::default();
         regexes.iter().enumerate().for_each(|(route, regex)| index.push(regex, route));
-        index.complete();
+        index.finish();
         for path in ["/a/b/c", "/a/c", "/a/d", "/x/c", "/x/d", "/c", "/", "", "/\u{e9}"] {
             let expected = regexes.iter().position(|regex| regex.is_match(path));
             let found = index.find(path, |route| regexes[route].is_match(path));

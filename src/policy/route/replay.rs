@@ -3,7 +3,7 @@
 
 use std::{collections::BTreeMap, sync::Arc};
 
-use super::{Action, Criteria, RouteParams, RouteTable, Sample};
+use super::{Action, MatchCriteria, RouteParams, RouteTable, Sample};
 use crate::types::Tags;
 
 /// Destination of a request.
@@ -12,11 +12,11 @@ pub enum RouteDestination {
     /// A service, or its endpoints with these tags.
     Service(Arc<str>, Tags),
     /// The sidecar replies by itself.
-    Answered,
+    LocalReply,
     /// No route matches; the request is forwarded to the original destination of its connection.
-    Onward,
+    Passthrough,
     /// No route matches; the request fails.
-    Nowhere,
+    NoRoute,
 }
 
 /// Number of requests by old and new destination.
@@ -36,20 +36,20 @@ impl<'r> Routing<'r> {
         Self { table: RouteTable::compile(routes), routes }
     }
 
-    /// Returns how the sampled requests move from `self` to the routing `then`.
-    pub fn replay(&self, then: &Self, samples: &[Sample]) -> Flows {
+    /// Returns how the sampled requests move from `self` to the routing `after`.
+    pub fn replay(&self, after: &Self, samples: &[Sample]) -> Flows {
         let mut flows = Flows::new();
         for sample in samples {
             let requests = f64::from(sample.weight);
-            for (way, share) in moved(&self.shares(sample), &then.shares(sample)) {
-                *flows.entry(way).or_default() += share * requests;
+            for (flow, share) in redistribute(&self.shares(sample), &after.shares(sample)) {
+                *flows.entry(flow).or_default() += share * requests;
             }
         }
         flows
     }
 
     /// Returns the fields and parameters that the routes match on.
-    pub fn criteria(&self) -> &Criteria {
+    pub fn criteria(&self) -> &MatchCriteria {
         self.table.criteria()
     }
 
@@ -57,18 +57,25 @@ impl<'r> Routing<'r> {
     fn shares(&self, sample: &Sample) -> BTreeMap<RouteDestination, f64> {
         let found = self.table.find(&sample.view()).and_then(|index| self.routes.get(index));
         let Some(route) = found else {
-            return [(if sample.passes { RouteDestination::Onward } else { RouteDestination::Nowhere }, 1.0)]
-                .into();
+            return [(
+                if sample.allows_passthrough {
+                    RouteDestination::Passthrough
+                } else {
+                    RouteDestination::NoRoute
+                },
+                1.0,
+            )]
+            .into();
         };
         let targets = match &route.action {
             Action::Forward { targets, .. } => targets,
-            Action::Redirect(_) | Action::Direct(_) => return [(RouteDestination::Answered, 1.0)].into(),
+            Action::Redirect(_) | Action::Direct(_) => return [(RouteDestination::LocalReply, 1.0)].into(),
         };
         let total: u32 = targets.iter().map(|target| target.weight).sum();
         let mut shares = BTreeMap::new();
         for target in targets.iter().filter(|target| target.weight > 0) {
-            let place = RouteDestination::Service(Arc::clone(&target.service), target.subset.clone());
-            *shares.entry(place).or_default() += f64::from(target.weight) / f64::from(total);
+            let destination = RouteDestination::Service(Arc::clone(&target.service), target.subset.clone());
+            *shares.entry(destination).or_default() += f64::from(target.weight) / f64::from(total);
         }
         shares
     }
@@ -76,35 +83,35 @@ impl<'r> Routing<'r> {
 
 /// Returns how one distribution becomes another with as few moves as possible. What a destination loses is split
 /// between all that gain, in proportion to their gains.
-fn moved(
-    now: &BTreeMap<RouteDestination, f64>,
-    then: &BTreeMap<RouteDestination, f64>,
+fn redistribute(
+    before: &BTreeMap<RouteDestination, f64>,
+    after: &BTreeMap<RouteDestination, f64>,
 ) -> Vec<((RouteDestination, RouteDestination), f64)> {
-    let share = |of: &BTreeMap<RouteDestination, f64>, place: &RouteDestination| {
-        of.get(place).copied().unwrap_or_default()
+    let share = |of: &BTreeMap<RouteDestination, f64>, destination: &RouteDestination| {
+        of.get(destination).copied().unwrap_or_default()
     };
-    let gains: Vec<(&RouteDestination, f64)> = then
+    let gains: Vec<(&RouteDestination, f64)> = after
         .iter()
-        .map(|(place, then)| (place, then - share(now, place)))
-        .filter(|(_, gain)| *gain > NOTHING)
+        .map(|(destination, after)| (destination, after - share(before, destination)))
+        .filter(|(_, gain)| *gain > EPSILON)
         .collect();
     let gained: f64 = gains.iter().map(|(_, gain)| gain).sum();
-    let mut ways = Vec::new();
-    for (from, had) in now {
-        let stays = had.min(share(then, from));
+    let mut flows = Vec::new();
+    for (from, old_share) in before {
+        let stays = old_share.min(share(after, from));
         if stays > 0.0 {
-            ways.push(((from.clone(), from.clone()), stays));
+            flows.push(((from.clone(), from.clone()), stays));
         }
-        if had - stays > NOTHING {
-            let to = gains.iter().map(|(to, gain)| (*to, (had - stays) * gain / gained));
-            ways.extend(to.map(|(to, share)| ((from.clone(), to.clone()), share)));
+        if old_share - stays > EPSILON {
+            let to = gains.iter().map(|(to, gain)| (*to, (old_share - stays) * gain / gained));
+            flows.extend(to.map(|(to, share)| ((from.clone(), to.clone()), share)));
         }
     }
-    ways
+    flows
 }
 
 /// Rounding tolerance, below any share: weights are at most 1000, and routes have few targets.
-const NOTHING: f64 = 1e-9;
+const EPSILON: f64 = 1e-9;
 
 #[cfg(test)]
 mod tests {
@@ -145,14 +152,14 @@ mod tests {
         let (headers, method) = (HeaderMap::new(), Method::GET);
         let request =
             RequestView { host: "a", path, query: None, method: &method, headers: &headers, upgrade: None };
-        let mut sample = Sample::of(&request, &Criteria::default(), weight).unwrap();
-        sample.passes = passes;
+        let mut sample = Sample::of(&request, &MatchCriteria::default(), weight).unwrap();
+        sample.allows_passthrough = passes;
         sample
     }
 
     /// Returns `from>to` with the number of requests.
     fn told(flows: &Flows) -> Vec<String> {
-        let name = |place: &RouteDestination| match place {
+        let name = |destination: &RouteDestination| match destination {
             RouteDestination::Service(name, _) => name.to_string(),
             other => format!("{other:?}"),
         };
@@ -161,8 +168,8 @@ mod tests {
 
     #[test]
     fn requests_are_counted_by_where_they_go_and_would_go() {
-        let now = [route("/", &[("shop", 1)]), route("/old", &[("legacy", 1)])];
-        let then = [route("/shop", &[("shop", 88), ("shop-v2", 12)]), route("/ping", &[])];
+        let before = [route("/", &[("shop", 1)]), route("/old", &[("legacy", 1)])];
+        let after = [route("/shop", &[("shop", 88), ("shop-v2", 12)]), route("/ping", &[])];
         let samples = [
             sample("/shop/1", 75, false),
             sample("/shop/2", 25, false),
@@ -170,7 +177,7 @@ mod tests {
             sample("/other", 2, false),
             sample("/old", 3, true),
         ];
-        let flows = Routing::new(&now).replay(&Routing::new(&then), &samples);
+        let flows = Routing::new(&before).replay(&Routing::new(&after), &samples);
         assert_eq!(
             told(&flows),
             [
@@ -185,11 +192,11 @@ mod tests {
 
     #[test]
     fn of_a_split_as_little_as_possible_moves() {
-        let now = [route("/", &[("a", 90), ("b", 10)])];
-        let then = [route("/", &[("a", 50), ("b", 30), ("c", 20)])];
-        let flows = Routing::new(&now).replay(&Routing::new(&then), &[sample("/", 100, false)]);
+        let before = [route("/", &[("a", 90), ("b", 10)])];
+        let after = [route("/", &[("a", 50), ("b", 30), ("c", 20)])];
+        let flows = Routing::new(&before).replay(&Routing::new(&after), &[sample("/", 100, false)]);
         assert_eq!(told(&flows), ["a>a 50.0", "a>b 20.0", "a>c 20.0", "b>b 10.0"]);
-        let same = Routing::new(&now).replay(&Routing::new(&now), &[sample("/", 100, false)]);
+        let same = Routing::new(&before).replay(&Routing::new(&before), &[sample("/", 100, false)]);
         assert_eq!(told(&same), ["a>a 90.0", "b>b 10.0"]);
     }
 }

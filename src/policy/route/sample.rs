@@ -6,18 +6,18 @@ use http::{HeaderMap, HeaderName, HeaderValue, Method, header};
 use super::{RequestView, RouteMatch, conditions::query_value};
 
 /// Maximum size of a sample, in copied bytes.
-const LONGEST: usize = 2048;
+const MAX_SAMPLE_BYTES: usize = 2048;
 
 /// Header fields and query parameters that routes match on.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Criteria {
+pub struct MatchCriteria {
     /// Header fields, by name.
     fields: Vec<HeaderName>,
     /// Query parameters, by name.
     parameters: Vec<Box<str>>,
 }
 
-impl Criteria {
+impl MatchCriteria {
     pub(super) fn of<'m>(matchers: impl Iterator<Item = &'m RouteMatch>) -> Self {
         let mut criteria = Self::default();
         for matcher in matchers {
@@ -35,7 +35,7 @@ impl Criteria {
     }
 
     /// Returns the names that are not in `known`: header fields such as `x-canary`, query parameters such as `?page`.
-    pub fn beyond(&self, known: &Self) -> Vec<String> {
+    pub fn difference(&self, known: &Self) -> Vec<String> {
         let fields = self.fields.iter().filter(|name| !known.fields.contains(name));
         let parameters = self.parameters.iter().filter(|name| !known.parameters.contains(name));
         fields.map(ToString::to_string).chain(parameters.map(|name| format!("?{name}"))).collect()
@@ -54,19 +54,19 @@ pub struct Sample {
     /// Number of requests that the sample represents.
     pub weight: u32,
     /// Whether the request goes to the original destination of its connection if no route matches.
-    pub passes: bool,
+    pub allows_passthrough: bool,
 }
 
 impl Sample {
     /// Copies the parts that `criteria` name, without sharing memory with the request. Returns `None` if they are too
     /// large.
-    pub fn of(request: &RequestView<'_>, criteria: &Criteria, weight: u32) -> Option<Self> {
+    pub fn of(request: &RequestView<'_>, criteria: &MatchCriteria, weight: u32) -> Option<Self> {
         let mut size = request.host.len() + request.path.len();
         let mut headers = HeaderMap::new();
         for name in &criteria.fields {
             for value in request.headers.get_all(name) {
                 size += name.as_str().len() + value.len();
-                if size > LONGEST {
+                if size > MAX_SAMPLE_BYTES {
                     return None;
                 }
                 headers.append(name, HeaderValue::from_bytes(value.as_bytes()).ok()?);
@@ -78,7 +78,7 @@ impl Sample {
         });
         size += query.as_ref().map_or(0, String::len);
         let upgrade = request.upgrade.map(|upgrade| HeaderValue::from_bytes(upgrade.as_bytes()));
-        if size > LONGEST {
+        if size > MAX_SAMPLE_BYTES {
             return None;
         }
         Some(Self {
@@ -89,7 +89,7 @@ impl Sample {
             headers,
             upgrade: upgrade.transpose().ok()?,
             weight,
-            passes: false,
+            allows_passthrough: false,
         })
     }
 
@@ -128,7 +128,7 @@ mod tests {
 
     #[test]
     fn nothing_is_copied_but_what_routes_match_on() {
-        let criteria = Criteria::of([matcher("x-env", "v"), matcher("host", "v")].iter());
+        let criteria = MatchCriteria::of([matcher("x-env", "v"), matcher("host", "v")].iter());
         let mut headers = HeaderMap::new();
         for (name, value) in [("x-env", "a"), ("x-env", "b"), ("authorization", "secret"), ("cookie", "c")] {
             headers.append(name, HeaderValue::from_static(value));
@@ -141,8 +141,8 @@ mod tests {
 
     #[test]
     fn what_is_too_long_is_not_kept() {
-        let criteria = Criteria::of([matcher("x-env", "v")].iter());
-        let long = "x".repeat(LONGEST);
+        let criteria = MatchCriteria::of([matcher("x-env", "v")].iter());
+        let long = "x".repeat(MAX_SAMPLE_BYTES);
         let headers = HeaderMap::from_iter([("x-env".parse().unwrap(), long.parse().unwrap())]);
         assert!(Sample::of(&request("", &headers), &criteria, 1).is_none());
         assert!(Sample::of(&request(&format!("v={long}"), &HeaderMap::new()), &criteria, 1).is_none());
@@ -152,8 +152,9 @@ mod tests {
     #[test]
     fn it_is_told_what_other_routes_look_at_besides() {
         let (now, then) = (matcher("x-env", "v"), matcher("x-canary", "page"));
-        let (known, more) = (Criteria::of([&now].into_iter()), Criteria::of([&now, &then].into_iter()));
-        assert_eq!(more.beyond(&known), ["x-canary", "?page"]);
-        assert!(known.beyond(&more).is_empty());
+        let (known, more) =
+            (MatchCriteria::of([&now].into_iter()), MatchCriteria::of([&now, &then].into_iter()));
+        assert_eq!(more.difference(&known), ["x-canary", "?page"]);
+        assert!(known.difference(&more).is_empty());
     }
 }

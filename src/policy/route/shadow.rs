@@ -6,14 +6,14 @@ use std::{cmp::Reverse, collections::BTreeSet};
 use http::Method;
 use rustc_hash::FxHashMap;
 
-use super::{HostPattern, PathPattern, RouteMatch, ValueMatch, host::normal_host, table::prefix_key};
+use super::{HostPattern, PathPattern, RouteMatch, ValueMatch, host::normalise_host, table::prefix_key};
 
 /// Routes, indexed by what a route must share with another one to shadow it.
 #[derive(Debug, Default)]
-pub struct Shadows {
-    routes: Vec<Outline>,
+pub struct ShadowIndex {
+    routes: Vec<RouteSummary>,
     /// Indices in `routes`, ascending. A route with several hosts is listed under each.
-    alike: FxHashMap<RouteConditions, FxHashMap<Host, Vec<usize>>>,
+    by_conditions: FxHashMap<RouteConditions, FxHashMap<Host, Vec<usize>>>,
 }
 
 /// Conditions of a route other than host and method. A route can shadow another only if these are equal: with more
@@ -33,7 +33,7 @@ type Host = (u8, Box<str>);
 
 /// The remaining properties of a route that matter here.
 #[derive(Debug)]
-struct Outline {
+struct RouteSummary {
     rank: Rank,
     hosts: BTreeSet<Host>,
     methods: Vec<Method>,
@@ -42,56 +42,61 @@ struct Outline {
 /// Precedence among routes of the same path: most headers, most query parameters, methods given.
 type Rank = (Reverse<usize>, Reverse<usize>, bool);
 
-impl Shadows {
+impl ShadowIndex {
     /// Indexes `routes`, which must be in file order.
     pub fn new<'r>(routes: impl IntoIterator<Item = &'r RouteMatch>) -> Self {
         let mut shadows = Self::default();
-        for (place, route) in routes.into_iter().enumerate() {
-            let outline = Outline::of(route);
-            let by_host = shadows.alike.entry(RouteConditions::of(route)).or_default();
-            for host in &outline.hosts {
-                by_host.entry(host.clone()).or_default().push(place);
+        for (index, route) in routes.into_iter().enumerate() {
+            let summary = RouteSummary::of(route);
+            let by_host = shadows.by_conditions.entry(RouteConditions::of(route)).or_default();
+            for host in &summary.hosts {
+                by_host.entry(host.clone()).or_default().push(index);
             }
-            shadows.routes.push(outline);
+            shadows.routes.push(summary);
         }
         shadows
     }
 
-    /// Returns the first route that shadows `route`, which has the index `place`. Routes for which `is_there` returns
+    /// Returns the first route that shadows `route`, which has the index `index`. Routes for which `is_present` returns
     /// false are ignored.
     ///
     /// There are no false positives, but not every shadowed route is found: only routes of the same path are compared,
     /// and their hosts and conditions as text. Overlapping regexes are not detected, nor routes that are shadowed by
     /// several others together.
-    pub fn over(&self, route: &RouteMatch, place: usize, is_there: impl Fn(usize) -> bool) -> Option<usize> {
-        let outline = Outline::of(route);
-        let mut candidates = self.candidates(route, &outline).iter().copied();
+    pub fn shadowed_by(
+        &self,
+        route: &RouteMatch,
+        index: usize,
+        is_present: impl Fn(usize) -> bool,
+    ) -> Option<usize> {
+        let summary = RouteSummary::of(route);
+        let mut candidates = self.candidates(route, &summary).iter().copied();
         candidates.find(|&by| {
-            by != place
-                && is_there(by)
-                && self.routes.get(by).is_some_and(|wide| wide.takes(by, &outline, place))
+            by != index
+                && is_present(by)
+                && self.routes.get(by).is_some_and(|wide| wide.shadows(by, &summary, index))
         })
     }
 
     /// Returns the routes with the same conditions that share one host with `route`; for speed, the host with the
     /// fewest routes.
-    fn candidates(&self, route: &RouteMatch, outline: &Outline) -> &[usize] {
-        let Some(by_host) = self.alike.get(&RouteConditions::of(route)) else { return &[] };
+    fn candidates(&self, route: &RouteMatch, summary: &RouteSummary) -> &[usize] {
+        let Some(by_host) = self.by_conditions.get(&RouteConditions::of(route)) else { return &[] };
         // A route that lacks one of the hosts does not take all requests.
-        let of_hosts = outline.hosts.iter().map(|host| by_host.get(host).map_or(&[][..], Vec::as_slice));
-        of_hosts.min_by_key(|places| places.len()).unwrap_or_default()
+        let of_hosts = summary.hosts.iter().map(|host| by_host.get(host).map_or(&[][..], Vec::as_slice));
+        of_hosts.min_by_key(|indices| indices.len()).unwrap_or_default()
     }
 }
 
 /// Returns all shadowed routes, each with the first one that shadows it: `(shadowed, by)`, sorted. See
-/// [`Shadows::over`].
+/// [`Shadows::shadowed_by`].
 pub fn shadowed<'r>(routes: impl IntoIterator<Item = &'r RouteMatch> + Clone) -> Vec<(usize, usize)> {
-    let shadows = Shadows::new(routes.clone());
+    let shadows = ShadowIndex::new(routes.clone());
     let routes = routes.into_iter().enumerate();
-    routes.filter_map(|(place, route)| Some((place, shadows.over(route, place, |_| true)?))).collect()
+    routes.filter_map(|(index, route)| Some((index, shadows.shadowed_by(route, index, |_| true)?))).collect()
 }
 
-impl Outline {
+impl RouteSummary {
     fn of(route: &RouteMatch) -> Self {
         let rank = (Reverse(route.headers.len()), Reverse(route.query.len()), route.methods.is_empty());
         let mut hosts: BTreeSet<Host> = route.hosts.iter().map(host).collect();
@@ -102,13 +107,13 @@ impl Outline {
         Self { rank, hosts, methods: route.methods.clone() }
     }
 
-    /// Whether this route, at index `place`, has precedence over `narrow`, at index `other`, and matches all its
+    /// Whether this route, at index `index`, has precedence over `narrow`, at index `other`, and matches all its
     /// requests. Both must have the same conditions.
-    fn takes(&self, place: usize, narrow: &Self, other: usize) -> bool {
+    fn shadows(&self, index: usize, narrow: &Self, other: usize) -> bool {
         let methods_cover = self.methods.is_empty()
             || (!narrow.methods.is_empty()
                 && narrow.methods.iter().all(|method| self.methods.contains(method)));
-        (self.rank, place) < (narrow.rank, other) && methods_cover && narrow.hosts.is_subset(&self.hosts)
+        (self.rank, index) < (narrow.rank, other) && methods_cover && narrow.hosts.is_subset(&self.hosts)
     }
 }
 
@@ -130,8 +135,8 @@ impl RouteConditions {
 
 fn host(pattern: &HostPattern) -> Host {
     match pattern {
-        HostPattern::Exact(name) => (0, normal_host(name).into()),
-        HostPattern::Suffix(suffix) => (1, normal_host(suffix).into()),
+        HostPattern::Exact(name) => (0, normalise_host(name).into()),
+        HostPattern::Suffix(suffix) => (1, normalise_host(suffix).into()),
     }
 }
 
@@ -155,8 +160,8 @@ mod tests {
 
     /// Returns the maximum number of pairs that are compared to check all routes.
     fn compared(routes: &[RouteMatch]) -> usize {
-        let shadows = Shadows::new(routes);
-        routes.iter().map(|route| shadows.candidates(route, &Outline::of(route)).len()).sum()
+        let shadows = ShadowIndex::new(routes);
+        routes.iter().map(|route| shadows.candidates(route, &RouteSummary::of(route)).len()).sum()
     }
 
     fn on(host: &str) -> RouteMatch {
@@ -203,10 +208,10 @@ mod tests {
 
     #[test]
     fn a_route_that_is_left_out_shadows_nobody() {
-        let shadows = Shadows::new(&[on("a"), on("a"), on("b")]);
-        assert_eq!(shadows.over(&on("a"), 3, |_| true), Some(0));
-        assert_eq!(shadows.over(&on("a"), 3, |place| place != 0), Some(1));
-        assert_eq!(shadows.over(&on("a"), 0, |_| true), None);
-        assert_eq!(shadows.over(&on("c"), 3, |_| true), None);
+        let shadows = ShadowIndex::new(&[on("a"), on("a"), on("b")]);
+        assert_eq!(shadows.shadowed_by(&on("a"), 3, |_| true), Some(0));
+        assert_eq!(shadows.shadowed_by(&on("a"), 3, |index| index != 0), Some(1));
+        assert_eq!(shadows.shadowed_by(&on("a"), 0, |_| true), None);
+        assert_eq!(shadows.shadowed_by(&on("c"), 3, |_| true), None);
     }
 }

@@ -7,8 +7,8 @@ use http::{HeaderMap, HeaderValue, Method};
 use rustc_hash::FxHashMap;
 
 use super::{
-    Criteria, HostPattern, PathPattern, RouteParams, conditions, host::normal_host, key_lengths::key_lengths,
-    precedence, regex_index::RegexIndex,
+    HostPattern, MatchCriteria, PathPattern, RouteParams, conditions, host::normalise_host,
+    key_lengths::key_lengths, precedence, regex_index::RegexIndex,
 };
 
 /// The parts of a request that routes match on, borrowed.
@@ -50,7 +50,7 @@ pub struct RouteTable {
     /// Distinct key lengths of `suffix`, longest first.
     suffix_lengths: Vec<usize>,
     any: HostRoutes,
-    criteria: Criteria,
+    criteria: MatchCriteria,
 }
 
 /// Routes of one host pattern. The lists have route indices in order of precedence.
@@ -70,67 +70,68 @@ impl RouteTable {
     pub fn compile(routes: &[Arc<RouteParams>]) -> Self {
         let mut table = Self {
             order: precedence::order(routes),
-            criteria: Criteria::of(routes.iter().map(|route| &route.matcher)),
+            criteria: MatchCriteria::of(routes.iter().map(|route| &route.matcher)),
             routes: routes.to_vec(),
             ..Self::default()
         };
         // Inserting in order of precedence keeps every list in that order.
         for entry in &table.order {
             let matcher = &table.routes[entry.route].matcher;
-            let of_host = match entry.host.map(|host| &matcher.hosts[host]) {
+            let host_routes = match entry.host.map(|host| &matcher.hosts[host]) {
                 Some(HostPattern::Exact(host)) => {
-                    table.exact.entry(normal_host(host).into_owned().into_boxed_str()).or_default()
+                    table.exact.entry(normalise_host(host).into_owned().into_boxed_str()).or_default()
                 }
                 Some(HostPattern::Suffix(suffix)) => {
-                    table.suffix.entry(normal_host(suffix).into_owned().into_boxed_str()).or_default()
+                    table.suffix.entry(normalise_host(suffix).into_owned().into_boxed_str()).or_default()
                 }
                 None => &mut table.any,
             };
-            of_host.insert(&matcher.path, entry.route);
+            host_routes.insert(&matcher.path, entry.route);
         }
         table.suffix_lengths = key_lengths(&table.suffix);
-        let of_hosts = table.exact.values_mut().chain(table.suffix.values_mut());
-        for host in of_hosts.chain([&mut table.any]) {
+        let candidates = table.exact.values_mut().chain(table.suffix.values_mut());
+        for host in candidates.chain([&mut table.any]) {
             host.prefix_lengths = key_lengths(&host.prefix);
-            host.regex.complete();
+            host.regex.finish();
         }
         table
     }
 
     /// Whether the table was compiled from these same objects.
-    pub fn is_of(&self, routes: &[Arc<RouteParams>]) -> bool {
+    pub fn is_compiled_from(&self, routes: &[Arc<RouteParams>]) -> bool {
         self.routes.iter().map(Arc::as_ptr).eq(routes.iter().map(Arc::as_ptr))
     }
 
     /// Returns the header fields and query parameters that the routes match on.
-    pub fn criteria(&self) -> &Criteria {
+    pub fn criteria(&self) -> &MatchCriteria {
         &self.criteria
     }
 
     /// Returns the index of the matching route in the compiled slice. Allocates only for hosts in mixed case and for
     /// conditions on repeated fields.
     pub fn find(&self, request: &RequestView<'_>) -> Option<usize> {
-        let host = normal_host(request.host);
+        let host = normalise_host(request.host);
         // The host must be longer than the suffix, so that at least one label precedes it.
         let lengths = self.suffix_lengths.iter().filter(|length| **length < host.len());
         let ends = lengths.filter_map(|length| host.get(host.len() - length..));
         let suffixes = ends.filter(|end| end.starts_with('.')).filter_map(|end| self.suffix.get(end));
-        let mut of_hosts = self.exact.get(&*host).into_iter().chain(suffixes).chain([&self.any]);
-        of_hosts.find_map(|routes| self.find_of_host(routes, request))
+        let mut candidates = self.exact.get(&*host).into_iter().chain(suffixes).chain([&self.any]);
+        candidates.find_map(|routes| self.find_in_host(routes, request))
     }
 
-    fn find_of_host(&self, routes: &HostRoutes, request: &RequestView<'_>) -> Option<usize> {
+    fn find_in_host(&self, routes: &HostRoutes, request: &RequestView<'_>) -> Option<usize> {
         let path = request.path;
-        let holds = |route: &&usize| conditions::hold(&self.routes[**route].matcher, request);
-        let exact = routes.exact.get(path).into_iter().flatten().find(holds);
+        let conditions_match = |route: &&usize| conditions::all_match(&self.routes[**route].matcher, request);
+        let exact = routes.exact.get(path).into_iter().flatten().find(conditions_match);
         // The other conditions are cheaper than a regex.
         let regex = || {
-            let matches = |route: usize| holds(&&route) && self.routes[route].matcher.path.matches(path);
+            let matches =
+                |route: usize| conditions_match(&&route) && self.routes[route].matcher.path.matches(path);
             routes.regex.find(path, matches)
         };
-        let lengths = routes.prefix_lengths.iter().filter(|length| ends_an_element(path, **length));
+        let lengths = routes.prefix_lengths.iter().filter(|length| is_segment_boundary(path, **length));
         let prefixed = lengths.filter_map(|length| routes.prefix.get(&path[..*length])).flatten();
-        exact.or_else(regex).or_else(|| prefixed.chain(&routes.any).find(holds)).copied()
+        exact.or_else(regex).or_else(|| prefixed.chain(&routes.any).find(conditions_match)).copied()
     }
 }
 
@@ -153,14 +154,14 @@ pub(super) fn prefix_key(prefix: &str) -> &str {
 }
 
 /// Returns the path after the prefix: empty, or starting with a slash. `None` if the prefix does not match.
-pub(super) fn behind_prefix<'a>(path: &'a str, prefix: &str) -> Option<&'a str> {
+pub(super) fn strip_path_prefix<'a>(path: &'a str, prefix: &str) -> Option<&'a str> {
     let prefix = prefix_key(prefix);
-    path.strip_prefix(prefix).filter(|_| ends_an_element(path, prefix.len()))
+    path.strip_prefix(prefix).filter(|_| is_segment_boundary(path, prefix.len()))
 }
 
 /// Whether a path element of `path` ends at `length`: at the end of the path (if it is not empty) or before a slash.
 /// `*`, which stands for the whole server, matches only the prefix `/`.
-fn ends_an_element(path: &str, length: usize) -> bool {
+fn is_segment_boundary(path: &str, length: usize) -> bool {
     match path.as_bytes().get(length) {
         Some(byte) => *byte == b'/' || path == "*",
         None => length > 0 && path.len() == length,

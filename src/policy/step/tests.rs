@@ -4,14 +4,14 @@ use super::*;
 
 fn conditions() -> Conditions {
     Conditions {
-        every: Duration::from_secs(10),
+        min_duration: Duration::from_secs(10),
         max_error_percent: 1.0,
         max_p99: Some(Duration::from_millis(300)),
         min_requests: 100,
     }
 }
 
-const OLD: Baseline = Baseline { name: "old version", before: NONE };
+const OLD: Baseline = Baseline { name: "old version", before: ZERO_TALLY };
 
 fn at(seconds: u64) -> Mono {
     Mono::from_nanos(seconds * 1_000_000_000)
@@ -23,7 +23,7 @@ fn tally(requests: u64, errors: u64, slow: u64) -> Tally {
 
 fn judged(old: Tally, new: Tally, seconds: u64) -> Decision {
     let mut step = StepMonitor::new(OLD, at(0));
-    step.count(Versions { old, new }, at(seconds));
+    step.record(VersionTallies { old, new }, at(seconds));
     step.evaluate(&conditions(), None, at(seconds))
 }
 
@@ -37,19 +37,19 @@ fn goes_back(decision: &Decision) -> bool {
 
 #[test]
 fn a_step_is_good_after_its_time_with_enough_requests_that_were_answered() {
-    assert!(waits(&judged(NONE, tally(1000, 0, 0), 9)), "too early");
-    assert!(waits(&judged(NONE, tally(99, 0, 0), 10)), "too few");
-    assert!(waits(&judged(NONE, NONE, 3600)), "no requests prove nothing");
-    assert_eq!(judged(NONE, tally(1000, 10, 10), 10), Decision::Advance);
-    assert!(waits(&judged(NONE, tally(1000, 11, 0), 10)), "a little too many errors may be chance");
-    assert!(waits(&judged(NONE, tally(1000, 0, 11), 10)));
+    assert!(waits(&judged(ZERO_TALLY, tally(1000, 0, 0), 9)), "too early");
+    assert!(waits(&judged(ZERO_TALLY, tally(99, 0, 0), 10)), "too few");
+    assert!(waits(&judged(ZERO_TALLY, ZERO_TALLY, 3600)), "no requests prove nothing");
+    assert_eq!(judged(ZERO_TALLY, tally(1000, 10, 10), 10), Decision::Advance);
+    assert!(waits(&judged(ZERO_TALLY, tally(1000, 11, 0), 10)), "a little too many errors may be chance");
+    assert!(waits(&judged(ZERO_TALLY, tally(1000, 0, 11), 10)));
 }
 
 #[test]
 fn a_version_that_surely_fails_goes_back_at_once_and_says_how() {
-    assert!(goes_back(&judged(NONE, tally(3, 3, 0), 1)), "three of three");
-    assert!(waits(&judged(NONE, tally(2, 2, 0), 1)) && waits(&judged(NONE, tally(100, 4, 0), 1)));
-    let late = judged(NONE, tally(100, 0, 20), 1);
+    assert!(goes_back(&judged(ZERO_TALLY, tally(3, 3, 0), 1)), "three of three");
+    assert!(waits(&judged(ZERO_TALLY, tally(2, 2, 0), 1)) && waits(&judged(ZERO_TALLY, tally(100, 4, 0), 1)));
+    let late = judged(ZERO_TALLY, tally(100, 0, 20), 1);
     assert_eq!(late, Decision::RollBack("20 of 100 responses took more than 300 ms (limit 1 %)".to_owned()));
 }
 
@@ -75,23 +75,23 @@ fn a_version_that_refuses_what_the_old_one_answers_goes_back() {
         Decision::Advance,
         "every service rejects some requests"
     );
-    assert_eq!(judged(NONE, refusing(1000, 400), 10), Decision::Advance, "there is no baseline");
+    assert_eq!(judged(ZERO_TALLY, refusing(1000, 400), 10), Decision::Advance, "there is no baseline");
 }
 
 #[test]
 fn failures_of_now_are_not_hidden_by_a_good_past() {
     let mut step = StepMonitor::new(OLD, at(0));
-    step.count(Versions { old: NONE, new: tally(1_000_000, 0, 0) }, at(0));
-    step.count(Versions { old: NONE, new: tally(30, 30, 0) }, at(100));
+    step.record(VersionTallies { old: ZERO_TALLY, new: tally(1_000_000, 0, 0) }, at(0));
+    step.record(VersionTallies { old: ZERO_TALLY, new: tally(30, 30, 0) }, at(100));
     assert!(goes_back(&step.evaluate(&conditions(), None, at(100))));
 }
 
 #[test]
 fn nothing_is_called_good_while_somebody_does_not_tell() {
     let mut step = StepMonitor::new(OLD, at(0));
-    step.count(Versions { old: NONE, new: tally(1000, 0, 0) }, at(10));
+    step.record(VersionTallies { old: ZERO_TALLY, new: tally(1000, 0, 0) }, at(10));
     assert!(waits(&step.evaluate(&conditions(), Some("web-3"), at(10))));
-    step.count(Versions { old: NONE, new: tally(1000, 900, 0) }, at(10));
+    step.record(VersionTallies { old: ZERO_TALLY, new: tally(1000, 900, 0) }, at(10));
     assert!(goes_back(&step.evaluate(&conditions(), Some("web-3"), at(10))), "but it can still fail");
 }
 
@@ -106,14 +106,14 @@ fn what_was_so_before_is_not_the_changes_fault() {
     let refusing = |requests, refused| Tally { refused, ..tally(requests, 0, 0) };
     let judged = |before, old, new| {
         let mut step = StepMonitor::new(Baseline { name: "others", before }, at(0));
-        step.count(Versions { old, new }, at(10));
+        step.record(VersionTallies { old, new }, at(10));
         step.evaluate(&conditions(), None, at(10))
     };
     // This service always had more rejected or failed requests than others.
     assert_eq!(judged(refusing(1000, 400), refusing(1000, 1), refusing(1000, 410)), Decision::Advance);
     assert!(waits(&judged(tally(1000, 300, 0), tally(1000, 0, 0), tally(1000, 300, 0))));
     assert!(
-        goes_back(&judged(refusing(1000, 0), NONE, refusing(100, 100))),
+        goes_back(&judged(refusing(1000, 0), ZERO_TALLY, refusing(100, 100))),
         "compared only with its own past"
     );
     assert!(goes_back(&judged(refusing(1000, 10), refusing(1000, 20), refusing(100, 100))));

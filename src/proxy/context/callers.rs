@@ -33,28 +33,28 @@ const MAX_SOURCES: usize = 4096;
 /// Maximum length of a logged path in bytes.
 const MAX_LOGGED_PATH: usize = 256;
 /// Name of the default action, in place of a rule's name in logs.
-pub(crate) const DEFAULT: &str = "default_action";
+pub(crate) const DEFAULT_RULE: &str = "default_action";
 
 /// Authorization state of a worker.
 pub(crate) struct AuthzState {
     registry: Arc<Registry>,
     sources: RefCell<FxHashMap<Box<str>, Rc<AuthzMetrics>>>,
-    refusals: Arc<DenialLog>,
-    pub(crate) opening: Arc<Opening>,
+    denial_log: Arc<DenialLog>,
+    pub(crate) gate: Arc<StartupGate>,
 }
 
 impl AuthzState {
-    pub(crate) fn new(registry: Arc<Registry>, refusals: Arc<DenialLog>, opening: Arc<Opening>) -> Self {
-        Self { registry, sources: RefCell::default(), refusals, opening }
+    pub(crate) fn new(registry: Arc<Registry>, denial_log: Arc<DenialLog>, gate: Arc<StartupGate>) -> Self {
+        Self { registry, sources: RefCell::default(), denial_log, gate }
     }
 
     /// Whether callers must wait because the shared rules, which may deny them, are not known yet.
-    pub(crate) fn is_closed(&self, policy: &Policy) -> bool {
-        !self.opening.is_open() && policy.mode() == EnforcementMode::Enforce
+    pub(crate) fn is_awaiting_rules(&self, policy: &Policy) -> bool {
+        !self.gate.is_open() && policy.mode() == EnforcementMode::Enforce
     }
 
     /// Returns the counters for `caller`.
-    pub(crate) fn of(&self, caller: Option<&SpiffeId>, policy: &Policy) -> Rc<AuthzMetrics> {
+    pub(crate) fn metrics_for(&self, caller: Option<&SpiffeId>, policy: &Policy) -> Rc<AuthzMetrics> {
         let source = match caller {
             None => ANONYMOUS,
             // A service with this name could not be told apart from callers without an identity.
@@ -67,32 +67,32 @@ impl AuthzState {
         if sources.len() >= MAX_SOURCES {
             sources.clear();
         }
-        let made = Rc::new(AuthzMetrics::new(&self.registry, source));
-        sources.insert(source.into(), Rc::clone(&made));
-        made
+        let metrics = Rc::new(AuthzMetrics::new(&self.registry, source));
+        sources.insert(source.into(), Rc::clone(&metrics));
+        metrics
     }
 
     /// Whether a caller may open a connection that is forwarded as bytes.
     pub(crate) fn may_connect(&self, policy: &Policy, caller: Option<&SpiffeId>) -> bool {
-        if self.is_closed(policy) {
+        if self.is_awaiting_rules(policy) {
             return false;
         }
-        if policy.is_open() {
+        if policy.allows_all() {
             return true;
         }
-        let metrics = self.of(caller, policy);
+        let metrics = self.metrics_for(caller, policy);
         let decision = policy.decide_connection(caller);
-        self.passes(policy, decision, &metrics, caller.is_some(), AccessSubject::Connection)
+        self.enforce(policy, decision, &metrics, caller.is_some(), AccessSubject::Connection)
     }
 
     /// Counts a decision and logs a denial. Returns whether the request may continue.
-    pub(crate) fn passes(
+    pub(crate) fn enforce(
         &self,
         policy: &Policy,
         decision: Decision,
         metrics: &AuthzMetrics,
-        identified: bool,
-        asked: AccessSubject<'_>,
+        has_identity: bool,
+        subject: AccessSubject<'_>,
     ) -> bool {
         let action = match (decision.action, policy.mode()) {
             (Action::Allow, _) => AuthzAction::Allow,
@@ -101,23 +101,31 @@ impl AuthzState {
         };
         let reason = match decision.reason {
             authz::Reason::Rule(_) => AuthzReason::Intention,
-            authz::Reason::Default if !identified && action != AuthzAction::Allow => AuthzReason::NoIdentity,
+            authz::Reason::Default if !has_identity && action != AuthzAction::Allow => {
+                AuthzReason::NoIdentity
+            }
             authz::Reason::Default => AuthzReason::Default,
         };
-        metrics.decided(action, reason);
+        metrics.record_decision(action, reason);
         if action != AuthzAction::Allow {
-            let rule = rule(policy, decision).map_or(DEFAULT, |name| &**name);
-            self.tell(action, metrics.source(), rule, asked);
+            let rule = rule_name(policy, decision).map_or(DEFAULT_RULE, |name| &**name);
+            self.log_denial(action, metrics.source(), rule, subject);
         }
         action != AuthzAction::Deny
     }
 
     /// Logs a denial, unless there was a similar one recently.
-    pub(crate) fn tell(&self, action: AuthzAction, source: &str, rule: &str, asked: AccessSubject<'_>) {
-        let Some(left_out) = self.refusals.note(source, rule, clock::now()) else { return };
-        let (method, path) = match asked {
+    pub(crate) fn log_denial(
+        &self,
+        action: AuthzAction,
+        source: &str,
+        rule: &str,
+        subject: AccessSubject<'_>,
+    ) {
+        let Some(left_out) = self.denial_log.record(source, rule, clock::now()) else { return };
+        let (method, path) = match subject {
             AccessSubject::Request(head) => (head.method.as_str(), head.uri.path()),
-            AccessSubject::Begun { method, path } => (method.as_str(), path),
+            AccessSubject::InFlight { method, path } => (method.as_str(), path),
             AccessSubject::Tunnel => ("CONNECT", ""),
             AccessSubject::Connection => ("", ""),
         };
@@ -140,14 +148,14 @@ impl AuthzState {
 
 /// Counters for the caller of one connection; resolved on first use.
 #[derive(Default)]
-pub(crate) struct Decisions(pub(crate) OnceCell<Rc<AuthzMetrics>>);
+pub(crate) struct CachedAuthzMetrics(pub(crate) OnceCell<Rc<AuthzMetrics>>);
 
 /// The checked request or connection, for the log.
 #[derive(Clone, Copy)]
 pub(crate) enum AccessSubject<'a> {
     Request(&'a Parts),
     /// A request in progress that is checked again because the rules changed.
-    Begun {
+    InFlight {
         method: &'a Method,
         path: &'a str,
     },
@@ -156,7 +164,7 @@ pub(crate) enum AccessSubject<'a> {
 }
 
 /// Returns the name of the matching rule; `None` if none matched.
-pub(crate) fn rule(policy: &Policy, decision: Decision) -> Option<&Arc<str>> {
+pub(crate) fn rule_name(policy: &Policy, decision: Decision) -> Option<&Arc<str>> {
     match decision.reason {
         authz::Reason::Rule(index) => policy.name(index),
         authz::Reason::Default => None,
@@ -165,16 +173,16 @@ pub(crate) fn rule(policy: &Policy, decision: Decision) -> Option<&Arc<str>> {
 
 /// Closed at the start if there are rules to wait for; open from the moment they are applied.
 #[derive(Debug)]
-pub struct Opening {
+pub struct StartupGate {
     state: AtomicU8,
     /// Time until which callers wait instead of being rejected.
-    held: Mono,
+    hold_deadline: Mono,
 }
 
 /// After a start, connections wait this long for the rules instead of being rejected. The rules usually arrive within a
 /// second, and after five seconds a copy from before the start is used.
-const HOLD: Duration = Duration::from_secs(6);
-const LOOK: Duration = Duration::from_millis(20);
+const HOLD_TIMEOUT: Duration = Duration::from_secs(6);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 const OPEN: u8 = 0;
 /// No member has reported any rules so far.
@@ -182,10 +190,13 @@ const UNDECIDED: u8 = 1;
 /// There are rules, or it is still unknown whether there are.
 const AWAITED: u8 = 2;
 
-impl Opening {
+impl StartupGate {
     /// Creates it closed if `waits` is set.
     pub fn new(waits: bool) -> Self {
-        Self { state: AtomicU8::new(if waits { AWAITED } else { OPEN }), held: clock::now().after(HOLD) }
+        Self {
+            state: AtomicU8::new(if waits { AWAITED } else { OPEN }),
+            hold_deadline: clock::now().after(HOLD_TIMEOUT),
+        }
     }
 
     /// Admits callers from now on.
@@ -194,8 +205,8 @@ impl Opening {
     }
 
     /// Sets whether any rules are known to exist. Callers have to wait in both cases.
-    pub fn expect(&self, rules: bool) {
-        self.state.store(if rules { AWAITED } else { UNDECIDED }, Release);
+    pub fn set_rules_expected(&self, has_rules: bool) {
+        self.state.store(if has_rules { AWAITED } else { UNDECIDED }, Release);
     }
 
     /// Whether callers are admitted.
@@ -204,9 +215,9 @@ impl Opening {
     }
 
     /// Waits until callers are admitted, or until the maximum wait is over.
-    pub(crate) async fn hold(&self) {
-        while !self.is_open() && clock::now() < self.held {
-            tokio::time::sleep(LOOK).await;
+    pub(crate) async fn wait_until_open(&self) {
+        while !self.is_open() && clock::now() < self.hold_deadline {
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 

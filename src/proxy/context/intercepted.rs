@@ -11,25 +11,25 @@ use rustc_hash::FxHashSet;
 use crate::snapshot::{EndpointLive, MeshSnapshot, Route};
 
 /// Maximum number of destinations that each worker remembers.
-const MAX_GREETERS: usize = 4096;
+const MAX_SERVER_FIRST: usize = 4096;
 
 /// A redirected connection.
 pub(crate) struct Intercepted {
     pub(crate) destination: SocketAddr,
     pub(crate) client: SocketAddr,
     /// Whether the destination port belongs to a program other than the service itself.
-    is_beside: bool,
+    is_other_port: bool,
     route: OnceCell<(Arc<Route>, Arc<EndpointLive>)>,
 }
 
 impl Intercepted {
-    pub(crate) fn new(destination: SocketAddr, client: SocketAddr, is_beside: bool) -> Self {
-        Self { destination, client, is_beside, route: OnceCell::new() }
+    pub(crate) fn new(destination: SocketAddr, client: SocketAddr, is_other_port: bool) -> Self {
+        Self { destination, client, is_other_port, route: OnceCell::new() }
     }
 
     /// Whether requests are routed by their host.
     pub(crate) fn is_routed(&self) -> bool {
-        !self.is_beside
+        !self.is_other_port
     }
 
     /// Returns the fallback route to the original destination, for requests that no route matches; `None` if it is not
@@ -54,18 +54,18 @@ impl Drop for Intercepted {
 pub(crate) struct ServerFirstDestinations(RefCell<FxHashSet<SocketAddr>>);
 
 impl ServerFirstDestinations {
-    pub(crate) fn has(&self, destination: SocketAddr) -> bool {
+    pub(crate) fn contains(&self, destination: SocketAddr) -> bool {
         self.0.borrow().contains(&destination)
     }
 
     /// Records whether the server at `destination` sent data before the client did.
-    pub(crate) fn note(&self, destination: SocketAddr, has_greeted: bool) {
+    pub(crate) fn record(&self, destination: SocketAddr, is_server_first: bool) {
         let mut known = self.0.borrow_mut();
-        if !has_greeted {
+        if !is_server_first {
             known.remove(&destination);
             return;
         }
-        if known.len() >= MAX_GREETERS {
+        if known.len() >= MAX_SERVER_FIRST {
             known.clear();
         }
         known.insert(destination);

@@ -27,31 +27,31 @@ pub struct Pressure {
     actions: AtomicU8,
     /// Nanoseconds of [`Mono`]; zero until the worker's first tick.
     ticks: Vec<AtomicU64>,
-    doors: [Door; 2],
+    listeners: [ListenerLoad; 2],
     metrics: OverloadMetrics,
 }
 
 /// Counts per listener, over all workers.
 #[derive(Debug, Default)]
-struct Door {
+struct ListenerLoad {
     requests: AtomicU32,
     rate: Mutex<Option<FullAt>>,
 }
 
 /// A request in flight on a listener; dropping it ends the count.
-pub(crate) struct OnListener(Arc<Pressure>, Direction);
+pub(crate) struct ListenerPermit(Arc<Pressure>, Direction);
 
 /// What a request holds from its admission to its end.
 #[derive(Default)]
 pub(crate) struct Admitted {
     /// Its slot in the adaptive concurrency limit.
     pub(crate) slot: Option<ConcurrencySlot>,
-    pub(crate) _listener: Option<OnListener>,
+    pub(crate) _listener: Option<ListenerPermit>,
 }
 
-impl Drop for OnListener {
+impl Drop for ListenerPermit {
     fn drop(&mut self) {
-        self.0.door(self.1).requests.fetch_sub(1, Relaxed);
+        self.0.listener(self.1).requests.fetch_sub(1, Relaxed);
     }
 }
 
@@ -59,7 +59,7 @@ impl Pressure {
     /// Creates the state for this many workers, without active actions.
     pub fn new(workers: usize, metrics: OverloadMetrics) -> Arc<Self> {
         let ticks = (0..workers).map(|_| AtomicU64::new(0)).collect();
-        Arc::new(Self { actions: AtomicU8::new(0), ticks, doors: Default::default(), metrics })
+        Arc::new(Self { actions: AtomicU8::new(0), ticks, listeners: Default::default(), metrics })
     }
 
     /// Sets the active actions.
@@ -82,13 +82,13 @@ impl Pressure {
 
     /// Whether accepting connections is suspended.
     pub(crate) fn stops_accepting(&self) -> bool {
-        self.actions().has(Action::StopAccepting)
+        self.actions().contains(Action::StopAccepting)
     }
 
     /// Whether a new connection is within its listener's rate limit.
-    pub(crate) fn takes_connection(&self, side: Direction, limits: &ListenersParams, now: Mono) -> bool {
+    pub(crate) fn allows_connection(&self, side: Direction, limits: &ListenersParams, now: Mono) -> bool {
         let Some(rate) = &limits.connection_rate else { return true };
-        let mut state = self.door(side).rate.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut state = self.listener(side).rate.lock().unwrap_or_else(PoisonError::into_inner);
         matches!(rate.check(&mut state, now), LimitResult::Allowed { .. })
     }
 
@@ -96,8 +96,8 @@ impl Pressure {
         Actions::from_bits(self.actions.load(Relaxed))
     }
 
-    fn door(&self, side: Direction) -> &Door {
-        &self.doors[side as usize]
+    fn listener(&self, side: Direction) -> &ListenerLoad {
+        &self.listeners[side as usize]
     }
 
     /// Rejects requests according to the active actions, and returns the reason.
@@ -106,31 +106,31 @@ impl Pressure {
         if actions.is_empty() {
             return Ok(());
         }
-        if actions.has(Action::StopKeepAlive) {
+        if actions.contains(Action::StopKeepAlive) {
             connection.request_graceful();
         }
-        let shed = actions.has(Action::ShedLowPriority) && priority == Priority::Sheddable;
-        let action = match (actions.has(Action::RefuseRequests), shed) {
+        let shed = actions.contains(Action::ShedLowPriority) && priority == Priority::Sheddable;
+        let action = match (actions.contains(Action::RefuseRequests), shed) {
             (true, _) => Action::RefuseRequests,
             (false, true) => Action::ShedLowPriority,
             (false, false) => return Ok(()),
         };
-        self.metrics.shed(action as usize);
+        self.metrics.record_shed(action as usize);
         Err("overload")
     }
 
     /// Counts a request on its listener. Returns the reason if the limit is reached.
-    pub(crate) fn enter(
+    pub(crate) fn try_acquire(
         self: &Arc<Self>,
         side: Direction,
-        most: u32,
-    ) -> Result<Option<OnListener>, &'static str> {
-        if most == 0 {
+        max: u32,
+    ) -> Result<Option<ListenerPermit>, &'static str> {
+        if max == 0 {
             return Ok(None);
         }
         // Counted first, then checked: if two requests compete for the last slot, only one may get it.
-        let before = self.door(side).requests.fetch_add(1, Relaxed);
-        let counted = OnListener(Arc::clone(self), side);
-        if before < most { Ok(Some(counted)) } else { Err("max_requests") }
+        let before = self.listener(side).requests.fetch_add(1, Relaxed);
+        let permit = ListenerPermit(Arc::clone(self), side);
+        if before < max { Ok(Some(permit)) } else { Err("max_requests") }
     }
 }

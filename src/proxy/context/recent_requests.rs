@@ -9,42 +9,42 @@ use std::{
 };
 
 use crate::{
-    policy::route::{Criteria, RequestView, RouteTable, Sample},
+    policy::route::{MatchCriteria, RequestView, RouteTable, Sample},
     types::Mono,
 };
 
 /// Number of requests in each worker's sample.
-const KEPT: usize = 256;
+const MAX_SAMPLES: usize = 256;
 /// Maximum requests sampled per [`WINDOW`]; above it, the sampling rate is halved.
-const MOST: u32 = 32;
+const MAX_PER_WINDOW: u32 = 32;
 /// Minimum requests sampled per window; below it, the sampling rate is doubled.
-const LEAST: u32 = 8;
+const MIN_PER_WINDOW: u32 = 8;
 const WINDOW: Duration = Duration::from_secs(10);
 /// Lowest sampling rate: one in this many requests.
-const RAREST: u32 = 1 << 20;
+const MAX_STRIDE: u32 = 1 << 20;
 
 /// Samples of all workers.
 #[derive(Debug, Default)]
-pub struct Recent(Mutex<Vec<Arc<Mutex<WorkerSample>>>>);
+pub struct RecentRequests(Mutex<Vec<Arc<Mutex<WorkerSample>>>>);
 
 /// The sample of one worker.
 #[derive(Debug, Default)]
 struct WorkerSample {
     samples: VecDeque<Sample>,
     /// The parts that were copied of each request.
-    criteria: Criteria,
+    criteria: MatchCriteria,
 }
 
-impl Recent {
+impl RecentRequests {
     /// Returns the sampled requests with exactly the parts in `criteria`. Requests from before the routes matched on
     /// these parts are omitted.
-    pub fn samples(&self, criteria: &Criteria) -> Vec<Sample> {
+    pub fn samples(&self, criteria: &MatchCriteria) -> Vec<Sample> {
         let workers = self.0.lock().unwrap_or_else(PoisonError::into_inner).clone();
         let mut samples = Vec::new();
-        for kept in workers {
-            let kept = kept.lock().unwrap_or_else(PoisonError::into_inner);
-            if kept.criteria == *criteria {
-                samples.extend(kept.samples.iter().cloned());
+        for buffer in workers {
+            let buffer = buffer.lock().unwrap_or_else(PoisonError::into_inner);
+            if buffer.criteria == *criteria {
+                samples.extend(buffer.samples.iter().cloned());
             }
         }
         samples
@@ -52,71 +52,77 @@ impl Recent {
 
     /// Adds a worker.
     pub(crate) fn recorder(&self) -> Recorder {
-        let kept = Arc::<Mutex<WorkerSample>>::default();
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).push(Arc::clone(&kept));
-        let every = Cell::new(1);
-        Recorder { kept, every, left: Cell::default(), taken: Cell::default(), ends: Cell::new(Mono::ZERO) }
+        let buffer = Arc::<Mutex<WorkerSample>>::default();
+        self.0.lock().unwrap_or_else(PoisonError::into_inner).push(Arc::clone(&buffer));
+        let stride = Cell::new(1);
+        Recorder {
+            buffer,
+            stride,
+            countdown: Cell::default(),
+            sampled: Cell::default(),
+            window_end: Cell::new(Mono::ZERO),
+        }
     }
 }
 
 /// Selects the requests for the sample: all at first, then a share that depends on the request rate.
 #[derive(Debug)]
 pub(crate) struct Recorder {
-    kept: Arc<Mutex<WorkerSample>>,
+    buffer: Arc<Mutex<WorkerSample>>,
     /// Current rate: one in this many requests.
-    every: Cell<u32>,
+    stride: Cell<u32>,
     /// Requests until the next sampled one.
-    left: Cell<u32>,
+    countdown: Cell<u32>,
     /// Requests sampled since `every` was set, or since the window began.
-    taken: Cell<u32>,
+    sampled: Cell<u32>,
     /// End of the window.
-    ends: Cell<Mono>,
+    window_end: Cell<Mono>,
 }
 
 impl Recorder {
     /// Counts a request that arrived at `now`; returns whether to store it.
-    pub(crate) fn is_due(&self, now: Mono) -> bool {
-        if now >= self.ends.get() {
-            self.ends.set(now.after(WINDOW));
-            if self.taken.replace(0) < LEAST {
-                self.every.set((self.every.get() / 4).max(1));
-                self.left.set(self.left.get().min(self.every.get()));
+    pub(crate) fn should_sample(&self, now: Mono) -> bool {
+        if now >= self.window_end.get() {
+            self.window_end.set(now.after(WINDOW));
+            if self.sampled.replace(0) < MIN_PER_WINDOW {
+                self.stride.set((self.stride.get() / 4).max(1));
+                self.countdown.set(self.countdown.get().min(self.stride.get()));
             }
         }
-        let left = self.left.get();
-        self.left.set(left.saturating_sub(1));
-        left == 0
+        let countdown = self.countdown.get();
+        self.countdown.set(countdown.saturating_sub(1));
+        countdown == 0
     }
 
-    /// Stores a sampled request. `passes` means that it goes to its original destination if no route matches. Never
+    /// Stores a sampled request. `is_passthrough` means that it goes to its original destination if no route matches. Never
     /// blocks: a request that arrives while the sample is being read is not stored.
-    pub(crate) fn take(
+    pub(crate) fn record(
         &self,
         request: &RequestView<'_>,
-        passes: bool,
+        is_passthrough: bool,
         table: &RouteTable,
         rng: &mut fastrand::Rng,
     ) {
-        let every = self.every.get();
+        let stride = self.stride.get();
         // The distance varies, because with a fixed one a repeating pattern of requests would be sampled unevenly.
-        self.left.set(rng.u32(0..2 * every - 1));
-        self.taken.set(self.taken.get() + 1);
-        if self.taken.get() >= MOST && every < RAREST {
-            self.every.set(every * 2);
-            self.taken.set(0);
+        self.countdown.set(rng.u32(0..2 * stride - 1));
+        self.sampled.set(self.sampled.get() + 1);
+        if self.sampled.get() >= MAX_PER_WINDOW && stride < MAX_STRIDE {
+            self.stride.set(stride * 2);
+            self.sampled.set(0);
         }
-        let Ok(mut kept) = self.kept.try_lock() else { return };
-        if kept.criteria != *table.criteria() {
+        let Ok(mut buffer) = self.buffer.try_lock() else { return };
+        if buffer.criteria != *table.criteria() {
             // Too little was copied of the other requests.
-            kept.samples.clear();
-            kept.criteria = table.criteria().clone();
+            buffer.samples.clear();
+            buffer.criteria = table.criteria().clone();
         }
-        let Some(mut sample) = Sample::of(request, &kept.criteria, every) else { return };
-        if kept.samples.len() >= KEPT {
-            kept.samples.pop_front();
+        let Some(mut sample) = Sample::of(request, &buffer.criteria, stride) else { return };
+        if buffer.samples.len() >= MAX_SAMPLES {
+            buffer.samples.pop_front();
         }
-        sample.passes = passes;
-        kept.samples.push_back(sample);
+        sample.allows_passthrough = is_passthrough;
+        buffer.samples.push_back(sample);
     }
 }
 
@@ -130,11 +136,11 @@ mod tests {
     fn load(recorder: &Recorder, start: u64, seconds: u64, each: u64) -> usize {
         let (table, headers) = (RouteTable::compile(&[]), HeaderMap::new());
         let rng = &mut fastrand::Rng::with_seed(7);
-        let mut taken = 0;
+        let mut sampled = 0;
         for second in start..start + seconds {
             for request in 0..each {
                 let path = if request % 2 == 0 { "/even" } else { "/odd" };
-                if recorder.is_due(Mono::ZERO.after(Duration::from_secs(second))) {
+                if recorder.should_sample(Mono::ZERO.after(Duration::from_secs(second))) {
                     let view = RequestView {
                         host: "a",
                         path,
@@ -143,32 +149,37 @@ mod tests {
                         headers: &headers,
                         upgrade: None,
                     };
-                    recorder.take(&view, false, &table, rng);
-                    taken += 1;
+                    recorder.record(&view, false, &table, rng);
+                    sampled += 1;
                 }
             }
         }
-        taken
+        sampled
     }
 
-    fn samples(recent: &Recent) -> Vec<Sample> {
-        recent.samples(&Criteria::default())
+    fn samples(recent: &RecentRequests) -> Vec<Sample> {
+        recent.samples(&MatchCriteria::default())
     }
 
     #[test]
     fn of_few_requests_all_are_remembered_and_of_many_a_few() {
-        let recent = Recent::default();
+        let recent = RecentRequests::default();
         let recorder = recent.recorder();
         assert_eq!(load(&recorder, 0, 20, 1), 20);
         assert!(load(&recorder, 20, 10, 10_000) < 600);
-        let taken = load(&recorder, 30, 100, 10_000);
-        assert!((80..=640).contains(&taken), "{taken}");
-        let kept = samples(&recent);
-        assert_eq!(kept.len(), KEPT);
-        let of = |path: &str| kept.iter().filter(|one| one.view().path == path).count();
-        assert!(of("/even") > KEPT / 4 && of("/odd") > KEPT / 4, "{} {}", of("/even"), of("/odd"));
+        let sampled = load(&recorder, 30, 100, 10_000);
+        assert!((80..=640).contains(&sampled), "{sampled}");
+        let buffer = samples(&recent);
+        assert_eq!(buffer.len(), MAX_SAMPLES);
+        let of = |path: &str| buffer.iter().filter(|one| one.view().path == path).count();
+        assert!(
+            of("/even") > MAX_SAMPLES / 4 && of("/odd") > MAX_SAMPLES / 4,
+            "{} {}",
+            of("/even"),
+            of("/odd")
+        );
         // The weights add up to the real number of requests.
-        let requests: u64 = kept.iter().map(|one| u64::from(one.weight)).sum();
+        let requests: u64 = buffer.iter().map(|one| u64::from(one.weight)).sum();
         assert!((200_000..=2_000_000).contains(&requests), "{requests}");
         // When the traffic is low again, all requests are sampled.
         load(&recorder, 130, 200, 1);
@@ -177,9 +188,9 @@ mod tests {
 
     #[test]
     fn nobody_waits_for_who_reads_them() {
-        let recent = Recent::default();
+        let recent = RecentRequests::default();
         let recorder = recent.recorder();
-        let held = recorder.kept.lock().unwrap();
+        let held = recorder.buffer.lock().unwrap();
         assert_eq!(load(&recorder, 0, 1, 1), 1);
         drop(held);
         assert!(samples(&recent).is_empty());

@@ -10,7 +10,7 @@ use tokio::sync::{mpsc, oneshot};
 use crate::policy::idempotency::IdempotencyParams;
 
 /// Maximum number of queued messages. Above it, requests are handled as if the store were unavailable.
-const QUEUE: usize = 1024;
+const QUEUE_CAPACITY: usize = 1024;
 
 /// A request that must not run twice.
 #[derive(Clone, Debug)]
@@ -70,20 +70,20 @@ pub enum Refusal {
     /// The first request with this key is still running.
     Running,
     /// The key was used for a different request.
-    OtherRequest,
+    KeyReused,
     /// It is unknown whether the first request ran.
     Unknown,
     /// The first request has run, but its response was too large to be stored.
-    NotKept,
+    NotStored,
     /// The store is unavailable.
-    NoStore,
+    StoreUnavailable,
 }
 
 /// Result of a claimed request.
 #[derive(Clone, Debug)]
 pub enum Outcome {
     /// The application responded.
-    Answered(Box<StoredResponse>),
+    Responded(Box<StoredResponse>),
     /// The application responded, but the response is too large to be stored.
     TooLarge,
     /// The application certainly did not receive the request: the next one may run.
@@ -94,7 +94,7 @@ pub enum Outcome {
 
 /// A message from a worker.
 #[derive(Debug)]
-pub enum Question {
+pub enum ClaimMessage {
     /// Asks how to handle a request.
     Decide(Box<IdempotentRequest>, oneshot::Sender<Decision>),
     /// Stores the result of a claim; confirmed when done.
@@ -103,29 +103,29 @@ pub enum Question {
 
 /// Sends these messages; clones use the same queue.
 #[derive(Clone, Debug)]
-pub struct RunClaims(mpsc::Sender<Question>);
+pub struct RunClaims(mpsc::Sender<ClaimMessage>);
 
 impl RunClaims {
     /// Creates the sender and the receiver.
-    pub fn new() -> (Self, mpsc::Receiver<Question>) {
-        let (sender, questions) = mpsc::channel(QUEUE);
-        (Self(sender), questions)
+    pub fn new() -> (Self, mpsc::Receiver<ClaimMessage>) {
+        let (sender, receiver) = mpsc::channel(QUEUE_CAPACITY);
+        (Self(sender), receiver)
     }
 
     /// Returns how to handle `request`. Waits at most for the `wait` of its settings, plus the time of the store.
     pub(crate) async fn decide(&self, request: IdempotentRequest) -> Decision {
-        let (answer, answered) = oneshot::channel();
+        let (reply_tx, reply_rx) = oneshot::channel();
         // If the queue is full, this drops the message, and with it the sender of the answer.
-        let _ = self.0.try_send(Question::Decide(Box::new(request), answer));
-        answered.await.unwrap_or(Decision::Refuse(Refusal::NoStore))
+        let _ = self.0.try_send(ClaimMessage::Decide(Box::new(request), reply_tx));
+        reply_rx.await.unwrap_or(Decision::Refuse(Refusal::StoreUnavailable))
     }
 
     /// Stores the result of a claim.
     pub(crate) async fn settle(&self, claim: RunClaim, outcome: Outcome) {
-        let (answer, answered) = oneshot::channel();
+        let (reply_tx, reply_rx) = oneshot::channel();
         // If this fails, the result of the claim remains unknown.
-        if self.0.send(Question::Settle(claim, outcome, answer)).await.is_ok() {
-            let _ = answered.await;
+        if self.0.send(ClaimMessage::Settle(claim, outcome, reply_tx)).await.is_ok() {
+            let _ = reply_rx.await;
         }
     }
 }

@@ -24,15 +24,15 @@ use crate::{
 };
 
 /// Minimum time between two log lines with the same reason; those in between are counted.
-const COMPLAINT_INTERVAL: Duration = Duration::from_secs(1);
+const LOG_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum number of plaintext clients that are logged.
 const MAX_PLAINTEXT_CLIENTS: usize = 1024;
 /// Minimum timeout of a handshake: enough for a slow network.
-const LEAST_PATIENCE: Duration = Duration::from_millis(250);
+const MIN_HANDSHAKE_TIMEOUT: Duration = Duration::from_millis(250);
 /// Maximum number of certificates that are verified again in one tick; each takes a tenth of a millisecond.
-const JUDGED_PER_TICK: u32 = 50;
+const VERIFICATIONS_PER_TICK: u32 = 50;
 /// Maximum number of callers whose newest certificates are stored.
-const MAX_PROOFS: usize = 16_384;
+const MAX_CERTIFICATES: usize = 16_384;
 
 /// A caller with a verified identity, and the headers about it for the application.
 #[derive(Debug)]
@@ -40,17 +40,17 @@ pub(crate) struct Caller {
     /// Identity.
     pub(crate) id: SpiffeId,
     /// Identity in Envoy's format, for `x-forwarded-client-cert`.
-    pub(crate) forwarded: HeaderValue,
+    pub(crate) xfcc: HeaderValue,
     /// Name of its service; the SPIFFE ID if it has none.
     pub(crate) source: HeaderValue,
     /// The same name for metrics.
     pub(crate) label: CallerLabel,
     /// Its certificate, to verify it again when the trust settings change.
-    pub(crate) shown: Arc<PresentedCertificate>,
+    pub(crate) certificate: Arc<PresentedCertificate>,
     /// [`MeshTls::epoch`] at the handshake.
     pub(super) epoch: u64,
     /// The epoch in which the certificate was last verified.
-    judged: Cell<u64>,
+    verified_epoch: Cell<u64>,
 }
 
 impl Caller {
@@ -61,16 +61,16 @@ impl Caller {
 
     /// Whether its certificate is still valid: not expired, and neither revoked nor from a removed root. Costs two
     /// comparisons unless the trust settings have changed.
-    pub(crate) fn stands(&self, mesh: &MeshTls, wall: SystemTime) -> bool {
-        if wall > self.shown.until {
+    pub(crate) fn is_valid(&self, mesh: &MeshTls, wall: SystemTime) -> bool {
+        if wall > self.certificate.not_after {
             return false;
         }
         let epoch = mesh.epoch();
-        if epoch != self.judged.get() {
-            if !mesh.accepts_client(&self.shown.chain, wall) {
+        if epoch != self.verified_epoch.get() {
+            if !mesh.accepts_client(&self.certificate.chain, wall) {
                 return false;
             }
-            self.judged.set(epoch);
+            self.verified_epoch.set(epoch);
         }
         true
     }
@@ -86,16 +86,16 @@ impl Caller {
         // SPIFFE IDs contain no characters that need quotes.
         let hash = HEXLOWER.encode(&accepted.fingerprint);
         Some(Self {
-            forwarded: HeaderValue::try_from(format!("By={own};Hash={hash};URI={id}")).ok()?,
+            xfcc: HeaderValue::try_from(format!("By={own};Hash={hash};URI={id}")).ok()?,
             source: HeaderValue::from_str(name).ok()?,
             label: CallerLabel::resolve(registry, name),
-            shown: Arc::new(PresentedCertificate {
-                until: accepted.caller.not_after,
+            certificate: Arc::new(PresentedCertificate {
+                not_after: accepted.caller.not_after,
                 chain: accepted.chain.clone(),
                 fingerprint: accepted.fingerprint,
             }),
             epoch,
-            judged: Cell::new(epoch),
+            verified_epoch: Cell::new(epoch),
             id,
         })
     }
@@ -107,10 +107,10 @@ pub(crate) struct MeshTlsAcceptor {
     pub(crate) metrics: Arc<TlsMetrics>,
     pub(crate) registry: Arc<Registry>,
     pub(crate) handshakes: HandshakeSlots,
-    complaints: RefCell<[LogThrottle; TlsRefusal::ALL.len()]>,
-    plaintext: RefCell<FxHashSet<IpAddr>>,
-    pub(crate) verdicts: VerificationCache,
-    pub(crate) proofs: Arc<CertificateCache>,
+    log_throttles: RefCell<[LogThrottle; TlsRefusal::ALL.len()]>,
+    plaintext_clients: RefCell<FxHashSet<IpAddr>>,
+    pub(crate) verifications: VerificationCache,
+    pub(crate) certificates: Arc<CertificateCache>,
 }
 
 impl MeshTlsAcceptor {
@@ -118,17 +118,17 @@ impl MeshTlsAcceptor {
         mesh: Arc<MeshTls>,
         registry: Arc<Registry>,
         max_handshakes: u32,
-        proofs: Arc<CertificateCache>,
+        certificates: Arc<CertificateCache>,
     ) -> Self {
         Self {
             mesh,
             metrics: handshake_metrics(&registry, Direction::Inbound),
             registry,
             handshakes: HandshakeSlots::new(max_handshakes),
-            complaints: RefCell::default(),
-            plaintext: RefCell::default(),
-            verdicts: VerificationCache::default(),
-            proofs,
+            log_throttles: RefCell::default(),
+            plaintext_clients: RefCell::default(),
+            verifications: VerificationCache::default(),
+            certificates,
         }
     }
 
@@ -136,26 +136,26 @@ impl MeshTlsAcceptor {
     pub(crate) fn refuse(
         &self,
         reason: TlsRefusal,
-        took: Duration,
+        elapsed: Duration,
         peer: SocketAddr,
         detail: &dyn std::fmt::Display,
     ) {
-        self.metrics.handshake(reason.as_str(), took);
-        let complaint = &mut self.complaints.borrow_mut()[reason as usize];
-        if let Some(left_out) = complaint.pass(clock::now(), COMPLAINT_INTERVAL) {
+        self.metrics.record_handshake(reason.as_str(), elapsed);
+        let throttle = &mut self.log_throttles.borrow_mut()[reason as usize];
+        if let Some(left_out) = throttle.check(clock::now(), LOG_INTERVAL) {
             tracing::warn!(%peer, reason = reason.as_str(), %detail, left_out, "inbound TLS connection rejected");
         }
     }
 
     /// Counts and logs a plaintext connection that is rejected.
     pub(crate) fn refuse_plaintext(&self, peer: SocketAddr) {
-        self.metrics.plaintext_refused();
+        self.metrics.record_plaintext_refused();
         self.refuse(TlsRefusal::Plaintext, Duration::ZERO, peer, &"the listener requires mutual TLS");
     }
 
     /// Logs, once per address, clients that use plaintext on a listener that accepts both.
-    pub(crate) fn note_plaintext(&self, peer: SocketAddr) {
-        let mut known = self.plaintext.borrow_mut();
+    pub(crate) fn log_plaintext_client(&self, peer: SocketAddr) {
+        let mut known = self.plaintext_clients.borrow_mut();
         if known.len() < MAX_PLAINTEXT_CLIENTS && known.insert(peer.ip()) {
             tracing::info!(client = %peer.ip(), "plaintext client; `mtls.mode: strict` would reject it");
         }
@@ -180,21 +180,21 @@ impl Edge {
 /// Slots for concurrent handshakes.
 pub(crate) struct HandshakeSlots {
     pub(crate) free: Semaphore,
-    all: usize,
+    capacity: usize,
 }
 
 impl HandshakeSlots {
-    fn new(most: u32) -> Self {
-        let all = most.max(1) as usize;
-        Self { free: Semaphore::new(all), all }
+    fn new(max: u32) -> Self {
+        let capacity = max.max(1) as usize;
+        Self { free: Semaphore::new(capacity), capacity }
     }
 
     /// Returns the timeout of a new handshake. The fewer slots are free, the shorter it is, so that idle connections
     /// cannot block them: with 1024 slots and 5 s, it takes more than 4000 silent connections per second until a client
     /// has to wait.
-    pub(crate) fn patience(&self, limit: Duration) -> Duration {
-        let share = self.free.available_permits() as f64 / self.all as f64;
-        limit.mul_f64(share.clamp(0.0, 1.0)).max(LEAST_PATIENCE.min(limit))
+    pub(crate) fn timeout(&self, limit: Duration) -> Duration {
+        let share = self.free.available_permits() as f64 / self.capacity as f64;
+        limit.mul_f64(share.clamp(0.0, 1.0)).max(MIN_HANDSHAKE_TIMEOUT.min(limit))
     }
 }
 
@@ -202,7 +202,7 @@ impl HandshakeSlots {
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct PresentedCertificate {
     /// When it expires.
-    pub(super) until: SystemTime,
+    pub(super) not_after: SystemTime,
     /// The certificate and its chain.
     pub(super) chain: Vec<CertificateDer<'static>>,
     /// SHA-256 of the certificate.
@@ -213,36 +213,36 @@ pub(crate) struct PresentedCertificate {
 /// connections use it.
 #[derive(Default)]
 pub(crate) struct VerificationCache {
-    trust: Cell<u64>,
-    known: RefCell<FxHashMap<[u8; 32], CertificateStatus>>,
-    left: Cell<u32>,
+    trust_epoch: Cell<u64>,
+    statuses: RefCell<FxHashMap<[u8; 32], CertificateStatus>>,
+    budget: Cell<u32>,
 }
 
 impl VerificationCache {
     /// Permits some more verifications.
     pub(crate) fn tick(&self) {
-        self.left.set(JUDGED_PER_TICK);
+        self.budget.set(VERIFICATIONS_PER_TICK);
     }
 
-    pub(crate) fn of(
+    pub(crate) fn verify(
         &self,
-        shown: &PresentedCertificate,
+        certificate: &PresentedCertificate,
         mesh: &MeshTls,
-        trust: u64,
+        trust_epoch: u64,
         wall: SystemTime,
     ) -> Option<CertificateStatus> {
-        let mut known = self.known.borrow_mut();
-        if self.trust.replace(trust) != trust {
-            known.clear();
+        let mut statuses = self.statuses.borrow_mut();
+        if self.trust_epoch.replace(trust_epoch) != trust_epoch {
+            statuses.clear();
         }
-        if let Some(verdict) = known.get(&shown.fingerprint) {
-            return Some(*verdict);
+        if let Some(status) = statuses.get(&certificate.fingerprint) {
+            return Some(*status);
         }
-        self.left.set(self.left.get().checked_sub(1)?);
+        self.budget.set(self.budget.get().checked_sub(1)?);
         // Only revocation matters here: an expired certificate may have been renewed.
-        let verdict = mesh.verify_client(&shown.chain, wall.min(shown.until));
-        known.insert(shown.fingerprint, verdict);
-        Some(verdict)
+        let status = mesh.verify_client(&certificate.chain, wall.min(certificate.not_after));
+        statuses.insert(certificate.fingerprint, status);
+        Some(status)
     }
 }
 
@@ -253,30 +253,30 @@ pub(crate) struct CertificateCache(Mutex<FxHashMap<(SpiffeId, IpAddr), Arc<Prese
 
 impl CertificateCache {
     /// Stores the certificate of a verified caller.
-    pub(crate) fn note(
+    pub(crate) fn insert(
         &self,
         id: &SpiffeId,
         peer: IpAddr,
-        shown: &Arc<PresentedCertificate>,
+        certificate: &Arc<PresentedCertificate>,
         wall: SystemTime,
     ) {
         // Each entry is complete, even after a panic in another thread.
-        let mut known = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        if known.len() >= MAX_PROOFS {
-            known.retain(|_, shown| shown.until > wall);
-            if known.len() >= MAX_PROOFS {
-                known.clear();
+        let mut certificates = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        if certificates.len() >= MAX_CERTIFICATES {
+            certificates.retain(|_, certificate| certificate.not_after > wall);
+            if certificates.len() >= MAX_CERTIFICATES {
+                certificates.clear();
             }
         }
-        let newest = known.entry((id.clone(), peer)).or_insert_with(|| Arc::clone(shown));
-        if shown.until > newest.until {
-            newest.clone_from(shown);
+        let newest = certificates.entry((id.clone(), peer)).or_insert_with(|| Arc::clone(certificate));
+        if certificate.not_after > newest.not_after {
+            newest.clone_from(certificate);
         }
     }
 
     pub(crate) fn newest(&self, id: &SpiffeId, peer: IpAddr) -> Option<Arc<PresentedCertificate>> {
-        let known = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        known.get(&(id.clone(), peer)).cloned()
+        let certificates = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        certificates.get(&(id.clone(), peer)).cloned()
     }
 }
 
@@ -286,22 +286,22 @@ mod tests {
 
     #[test]
     fn the_newest_certificate_counts_and_is_that_of_its_address() {
-        let (proofs, wall) = (CertificateCache::default(), SystemTime::UNIX_EPOCH);
+        let (certificates, wall) = (CertificateCache::default(), SystemTime::UNIX_EPOCH);
         let at = |seconds| {
-            let until = wall + Duration::from_secs(seconds);
-            Arc::new(PresentedCertificate { until, chain: Vec::new(), fingerprint: [0; 32] })
+            let not_after = wall + Duration::from_secs(seconds);
+            Arc::new(PresentedCertificate { not_after, chain: Vec::new(), fingerprint: [0; 32] })
         };
         let id: SpiffeId = "spiffe://mesh.local/service/web".parse().unwrap();
         let (one, other) = ("10.0.0.1".parse().unwrap(), "10.0.0.2".parse().unwrap());
-        proofs.note(&id, one, &at(20), wall);
-        proofs.note(&id, one, &at(10), wall);
-        assert_eq!((proofs.newest(&id, one), proofs.newest(&id, other)), (Some(at(20)), None));
-        for number in 0..2 * MAX_PROOFS as u32 {
-            proofs.note(&id, IpAddr::from(number.to_be_bytes()), &at(1), at(5).until);
+        certificates.insert(&id, one, &at(20), wall);
+        certificates.insert(&id, one, &at(10), wall);
+        assert_eq!((certificates.newest(&id, one), certificates.newest(&id, other)), (Some(at(20)), None));
+        for number in 0..2 * MAX_CERTIFICATES as u32 {
+            certificates.insert(&id, IpAddr::from(number.to_be_bytes()), &at(1), at(5).not_after);
         }
-        assert!(proofs.0.lock().unwrap().len() <= MAX_PROOFS);
+        assert!(certificates.0.lock().unwrap().len() <= MAX_CERTIFICATES);
         assert_eq!(
-            proofs.newest(&id, one),
+            certificates.newest(&id, one),
             Some(at(20)),
             "valid certificates are kept longer than expired ones"
         );

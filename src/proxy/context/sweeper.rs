@@ -21,7 +21,7 @@ use crate::{
     proxy::{
         message::{
             framing::{ConnState, TimeLimits},
-            stall_watchdog::Flows,
+            stall_watchdog::StallWatchdog,
         },
         params::ListenersParams,
     },
@@ -34,7 +34,7 @@ pub(crate) const TICK: Duration = Duration::from_millis(100);
 /// Ticks between two sweeps of the connection pools.
 const POOL_TICKS: u32 = 10;
 /// Grace period for requests in progress.
-const GRACE: Duration = Duration::from_secs(3);
+const GRACE_PERIOD: Duration = Duration::from_secs(3);
 
 /// Sweeps the connections of `worker` in each tick, and its connection pools once a second. Runs until it is dropped
 /// with its worker, which has this index.
@@ -49,7 +49,7 @@ pub(crate) async fn run(worker: Rc<Worker>, index: usize) {
         worker.epoch.set(clock::epoch());
         worker.pressure.tick(index, now);
         worker.sweeper.sweep(&worker, now);
-        if worker.reviews.tick(worker.snapshot.peek().inbound.callers.mark(), now) {
+        if worker.policy_changes.tick(worker.snapshot.peek().inbound.authz.fingerprint(), now) {
             worker.sweeper.wake_all();
         }
         count = count.wrapping_add(1);
@@ -64,38 +64,38 @@ pub(crate) async fn run(worker: Rc<Worker>, index: usize) {
 pub(crate) struct Sweeper {
     connections: RefCell<Vec<Watched>>,
     /// Connections that are forwarded as bytes, with the signal that closes them.
-    unread: RefCell<Vec<(Weak<Notify>, ConnectionPermission)>>,
+    opaque: RefCell<Vec<(Weak<Notify>, ConnectionPermission)>>,
     /// Bodies that wait for HTTP/2 flow control.
-    pub(crate) flows: Rc<Flows>,
+    pub(crate) flows: Rc<StallWatchdog>,
 }
 
 struct Watched {
     state: Weak<ConnState>,
     limits: TimeLimits,
     side: Direction,
-    standing: Option<ConnectionPermission>,
+    permission: Option<ConnectionPermission>,
 }
 
 impl Sweeper {
-    /// Watches a connection until it closes. It is closed if `standing` is no longer valid.
+    /// Watches a connection until it closes. It is closed if `permission` is no longer valid.
     pub(crate) fn watch(
         &self,
         state: &Rc<ConnState>,
         limits: &ListenersParams,
         side: Direction,
-        standing: Option<ConnectionPermission>,
+        permission: Option<ConnectionPermission>,
     ) {
-        let watched = Watched { state: Rc::downgrade(state), limits: limits.time_limits(), side, standing };
+        let watched = Watched { state: Rc::downgrade(state), limits: limits.time_limits(), side, permission };
         self.connections.borrow_mut().push(watched);
     }
 
-    /// Watches a connection that is forwarded as bytes. `cut` is notified when it has to close.
-    pub(crate) fn watch_unread(&self, cut: &Rc<Notify>, standing: ConnectionPermission) {
-        self.unread.borrow_mut().push((Rc::downgrade(cut), standing));
+    /// Watches a connection that is forwarded as bytes. `abort` is notified when it has to close.
+    pub(crate) fn watch_opaque(&self, abort: &Rc<Notify>, permission: ConnectionPermission) {
+        self.opaque.borrow_mut().push((Rc::downgrade(abort), permission));
     }
 
     /// Closes every connection on `side` gracefully.
-    pub(crate) fn ask_to_leave(&self, side: Direction) {
+    pub(crate) fn drain(&self, side: Direction) {
         for watched in self.connections.borrow().iter().filter(|watched| watched.side == side) {
             if let Some(state) = watched.state.upgrade() {
                 state.request_graceful();
@@ -113,27 +113,28 @@ impl Sweeper {
 
     /// Closes connections that exceeded a timeout or lost their access.
     fn sweep(&self, worker: &Worker, now: Mono) {
-        let security = worker.security.as_deref();
-        if let Some(security) = security {
-            security.verdicts.tick();
+        let mesh_tls = worker.mesh_tls.as_deref();
+        if let Some(mesh_tls) = mesh_tls {
+            mesh_tls.verifications.tick();
         }
-        let takes_plaintext = !worker.limits.peek().mtls.is_strict();
+        let allows_plaintext = !worker.limits.peek().mtls.is_strict();
         let wall = worker.wall_at(now);
-        let look = |standing: &ConnectionPermission| standing.look(security, takes_plaintext, wall, now);
+        let check =
+            |permission: &ConnectionPermission| permission.check(mesh_tls, allows_plaintext, wall, now);
         self.flows.sweep(now);
-        self.unread.borrow_mut().retain(|(cut, standing)| {
-            let Some(cut) = cut.upgrade() else { return false };
-            if look(standing) == Next::Cut {
-                cut.notify_one();
+        self.opaque.borrow_mut().retain(|(abort, permission)| {
+            let Some(abort) = abort.upgrade() else { return false };
+            if check(permission) == Disposition::Abort {
+                abort.notify_one();
             }
             true
         });
         self.connections.borrow_mut().retain(|watched| {
             let Some(state) = watched.state.upgrade() else { return false };
-            match watched.standing.as_ref().map_or(Next::Stay, look) {
-                Next::Stay => {}
-                Next::Leave => state.request_graceful(),
-                Next::Cut => state.cut(),
+            match watched.permission.as_ref().map_or(Disposition::Keep, check) {
+                Disposition::Keep => {}
+                Disposition::Drain => state.request_graceful(),
+                Disposition::Abort => state.abort(),
             }
             if let Some(expired) = state.sweep(now, &watched.limits) {
                 tracing::debug!(limit = expired.as_str(), "client connection timed out");
@@ -145,13 +146,13 @@ impl Sweeper {
 
 /// What to do with a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Next {
+enum Disposition {
     /// Keep it open.
-    Stay,
+    Keep,
     /// Close it after the requests in progress.
-    Leave,
+    Drain,
     /// Close it immediately.
-    Cut,
+    Abort,
 }
 
 /// The permission of one inbound connection.
@@ -160,139 +161,141 @@ pub(crate) struct ConnectionPermission {
     caller: Option<Rc<Caller>>,
     peer: IpAddr,
     /// Expiry of the caller's newest certificate.
-    until: Cell<SystemTime>,
+    not_after: Cell<SystemTime>,
     /// Trust epoch in which the certificate was last verified.
-    trust: Cell<u64>,
-    was_told: Cell<bool>,
-    lapsed: Cell<Option<Mono>>,
+    trust_epoch: Cell<u64>,
+    must_reconnect: Cell<bool>,
+    invalid_since: Cell<Option<Mono>>,
 }
 
 impl ConnectionPermission {
     pub(crate) fn new(caller: Option<Rc<Caller>>, peer: IpAddr) -> Self {
-        let shown = caller.as_ref().map(|caller| (caller.shown.until, caller.epoch));
-        let (until, trust) = shown.unwrap_or((SystemTime::UNIX_EPOCH, 0));
+        let certificate = caller.as_ref().map(|caller| (caller.certificate.not_after, caller.epoch));
+        let (not_after, trust_epoch) = certificate.unwrap_or((SystemTime::UNIX_EPOCH, 0));
         Self {
             caller,
             peer,
-            until: Cell::new(until),
-            trust: Cell::new(trust),
-            was_told: Cell::default(),
-            lapsed: Cell::default(),
+            not_after: Cell::new(not_after),
+            trust_epoch: Cell::new(trust_epoch),
+            must_reconnect: Cell::default(),
+            invalid_since: Cell::default(),
         }
     }
 
     /// Checks the connection; called in each tick of the worker. Costs two comparisons unless something has changed.
-    fn look(
+    fn check(
         &self,
-        security: Option<&MeshTlsAcceptor>,
-        takes_plaintext: bool,
+        mesh_tls: Option<&MeshTlsAcceptor>,
+        allows_plaintext: bool,
         wall: SystemTime,
         now: Mono,
-    ) -> Next {
-        let stands = match &self.caller {
-            None => Some(takes_plaintext),
-            Some(caller) => security.and_then(|security| self.judge(caller, security, wall)),
+    ) -> Disposition {
+        let is_valid = match &self.caller {
+            None => Some(allows_plaintext),
+            Some(caller) => mesh_tls.and_then(|mesh_tls| self.verify(caller, mesh_tls, wall)),
         };
-        let lapsed = self.lapsed.get();
-        match (stands, lapsed) {
-            (Some(false) | None, Some(since)) if now.since(since) >= GRACE => Next::Cut,
-            (Some(false) | None, Some(_)) => Next::Leave,
+        let invalid_since = self.invalid_since.get();
+        match (is_valid, invalid_since) {
+            (Some(false) | None, Some(since)) if now.since(since) >= GRACE_PERIOD => Disposition::Abort,
+            (Some(false) | None, Some(_)) => Disposition::Drain,
             (Some(false), None) => {
-                self.lapsed.set(Some(now));
+                self.invalid_since.set(Some(now));
                 let source = self.caller.as_ref().map_or("anonymous", |caller| caller.name());
                 tracing::warn!(
-                    source, peer = %self.peer, grace = ?GRACE,
+                    source, peer = %self.peer, grace = ?GRACE_PERIOD,
                     "closing connection: the client's certificate or plaintext access is no longer valid"
                 );
-                Next::Leave
+                Disposition::Drain
             }
             (Some(true) | None, _) => {
                 // The caller has a new certificate, or the clock was corrected.
-                self.lapsed.set(None);
-                if self.was_told.get() { Next::Leave } else { Next::Stay }
+                self.invalid_since.set(None);
+                if self.must_reconnect.get() { Disposition::Drain } else { Disposition::Keep }
             }
         }
     }
 
     /// Verifies the caller's certificate; `None` if it has to wait for a later tick.
-    fn judge(&self, caller: &Caller, security: &MeshTlsAcceptor, wall: SystemTime) -> Option<bool> {
-        let trust = security.mesh.epoch();
-        let judged = |shown: &PresentedCertificate| security.verdicts.of(shown, &security.mesh, trust, wall);
-        if trust != self.trust.get() {
+    fn verify(&self, caller: &Caller, mesh_tls: &MeshTlsAcceptor, wall: SystemTime) -> Option<bool> {
+        let trust_epoch = mesh_tls.mesh.epoch();
+        let status_of = |certificate: &PresentedCertificate| {
+            mesh_tls.verifications.verify(certificate, &mesh_tls.mesh, trust_epoch, wall)
+        };
+        if trust_epoch != self.trust_epoch.get() {
             // Callers that are still trusted are asked to reconnect as well, after their current requests.
-            self.was_told.set(true);
-            let belief = match judged(&caller.shown)? {
+            self.must_reconnect.set(true);
+            let status = match status_of(&caller.certificate)? {
                 // The root was removed from the mesh. The caller may have presented a certificate of another root
                 // since.
-                CertificateStatus::Unfounded => match security.proofs.newest(&caller.id, self.peer) {
-                    Some(newest) => judged(&newest)?,
-                    None => CertificateStatus::Unfounded,
+                CertificateStatus::Untrusted => match mesh_tls.certificates.newest(&caller.id, self.peer) {
+                    Some(newest) => status_of(&newest)?,
+                    None => CertificateStatus::Untrusted,
                 },
-                belief => belief,
+                status => status,
             };
-            if belief != CertificateStatus::Good {
+            if status != CertificateStatus::Good {
                 return Some(false);
             }
-            self.trust.set(trust);
+            self.trust_epoch.set(trust_epoch);
         }
-        if wall > self.until.get() {
-            self.was_told.set(true);
+        if wall > self.not_after.get() {
+            self.must_reconnect.set(true);
             // With a newer certificate the connection stays open, unless that one was revoked.
-            if let Some(newest) = security.proofs.newest(&caller.id, self.peer)
-                && newest.until > self.until.get()
-                && judged(&newest)? == CertificateStatus::Good
+            if let Some(newest) = mesh_tls.certificates.newest(&caller.id, self.peer)
+                && newest.not_after > self.not_after.get()
+                && status_of(&newest)? == CertificateStatus::Good
             {
-                self.until.set(newest.until);
+                self.not_after.set(newest.not_after);
             }
         }
-        Some(wall <= self.until.get())
+        Some(wall <= self.not_after.get())
     }
 }
 
 /// Number of rule changes, as known by one worker.
 #[derive(Default)]
 pub(crate) struct PolicyChanges {
-    pub(crate) number: Cell<u32>,
+    pub(crate) generation: Cell<u32>,
     pub(crate) changed: Notify,
     /// Fingerprint of the current rules.
-    mark: Cell<u64>,
+    fingerprint: Cell<u64>,
     due: Cell<Option<Mono>>,
 }
 
 impl PolicyChanges {
     /// Starts with the current rules.
-    pub(crate) fn new(mark: u64) -> Self {
-        Self { mark: Cell::new(mark), ..Self::default() }
+    pub(crate) fn new(fingerprint: u64) -> Self {
+        Self { fingerprint: Cell::new(fingerprint), ..Self::default() }
     }
 
     /// Returns whether everything in progress must be checked. This happens with a delay after a rule change, so that
     /// short requests can end by themselves.
-    fn tick(&self, mark: u64, now: Mono) -> bool {
-        if self.mark.replace(mark) != mark && self.due.get().is_none() {
-            self.due.set(Some(now.after(GRACE)));
+    fn tick(&self, fingerprint: u64, now: Mono) -> bool {
+        if self.fingerprint.replace(fingerprint) != fingerprint && self.due.get().is_none() {
+            self.due.set(Some(now.after(GRACE_PERIOD)));
         }
         if self.due.get().is_none_or(|due| now < due) {
             return false;
         }
         self.due.set(None);
-        self.number.set(self.number.get().wrapping_add(1));
+        self.generation.set(self.generation.get().wrapping_add(1));
         self.changed.notify_waiters();
         true
     }
 
-    /// Completes when a connection that is forwarded as bytes is denied: by the rules, or because `cut` was notified.
+    /// Completes when a connection that is forwarded as bytes is denied: by the rules, or because `abort` was notified.
     /// `seen` is the number of reviews at the last check of the rules.
-    pub(crate) async fn connection_forbidden(
+    pub(crate) async fn wait_until_denied(
         &self,
         mut seen: u32,
-        may_stay: impl Fn() -> bool,
-        cut: &Notify,
+        is_allowed: impl Fn() -> bool,
+        abort: &Notify,
     ) {
         let by_rules = async {
             loop {
                 let changed = self.changed.notified();
-                let number = self.number.get();
-                if std::mem::replace(&mut seen, number) != number && !may_stay() {
+                let generation = self.generation.get();
+                if std::mem::replace(&mut seen, generation) != generation && !is_allowed() {
                     return;
                 }
                 changed.await;
@@ -300,7 +303,7 @@ impl PolicyChanges {
         };
         tokio::select! {
             () = by_rules => {}
-            () = cut.notified() => {}
+            () = abort.notified() => {}
         }
     }
 }
@@ -313,10 +316,12 @@ mod tests {
     fn what_is_under_way_is_judged_once_some_time_after_a_change() {
         let (reviews, start) = (PolicyChanges::new(1), Mono::from_nanos(1_000_000_000));
         assert!(!reviews.tick(1, start) && !reviews.tick(2, start));
-        assert!(!reviews.tick(3, start.after(GRACE / 2)), "another change does not delay it");
-        assert!(reviews.tick(3, start.after(GRACE)));
-        assert!(!reviews.tick(3, start.after(2 * GRACE)));
-        assert!(!reviews.tick(4, start.after(2 * GRACE)) && reviews.tick(4, start.after(3 * GRACE)));
-        assert_eq!(reviews.number.get(), 2);
+        assert!(!reviews.tick(3, start.after(GRACE_PERIOD / 2)), "another change does not delay it");
+        assert!(reviews.tick(3, start.after(GRACE_PERIOD)));
+        assert!(!reviews.tick(3, start.after(2 * GRACE_PERIOD)));
+        assert!(
+            !reviews.tick(4, start.after(2 * GRACE_PERIOD)) && reviews.tick(4, start.after(3 * GRACE_PERIOD))
+        );
+        assert_eq!(reviews.generation.get(), 2);
     }
 }

@@ -7,17 +7,17 @@ use tokio::{io::AsyncWriteExt, net::TcpStream};
 
 use super::{
     http2_server,
-    intercept::{self, Admitted},
+    intercept::{self, InterceptAction},
     proxy_header,
-    tcp::{InboundArrival, serve_inbound, takes_all},
-    tls::{self, Known},
+    tcp::{InboundArrival, is_opaque, serve_inbound},
+    tls::{self, Identified},
 };
 use crate::{
     identity::{Alpn, TlsRefusal},
     net::Stream,
     proxy::{
         context::{
-            Downstream, Origin, Worker, callers::Decisions, intercepted::Intercepted,
+            Downstream, Origin, Worker, callers::CachedAuthzMetrics, intercepted::Intercepted,
             sweeper::ConnectionPermission,
         },
         message::{
@@ -32,9 +32,9 @@ use crate::{
         },
         stream::{
             passthrough,
-            tcp::{self, Speaks},
+            tcp::{self, DetectedProtocol},
         },
-        upstream::gauge::Raised,
+        upstream::gauge::GaugeGuard,
     },
     rt::boxed,
     telemetry::metrics::{ConnectionProtocol, ListenerOutcome},
@@ -50,76 +50,77 @@ pub(crate) async fn serve(worker: Rc<Worker>, mut stream: TcpStream, peer: Socke
         match Box::pin(proxy_header::read(&mut stream, peer, limits.header_timeout)).await {
             Ok(found) => origin = found,
             Err(_) => {
-                metrics.opened(ConnectionProtocol::Unknown, ListenerOutcome::Refused);
-                return metrics.rejected("proxy_protocol");
+                metrics.record_connection(ConnectionProtocol::Unknown, ListenerOutcome::Refused);
+                return metrics.record_rejection("proxy_protocol");
             }
         }
     }
-    let (dialed_by, peer) = (peer, origin.source);
-    let mut only_bytes = takes_all(side, &worker.snapshot.peek());
+    let (socket_peer, peer) = (peer, origin.source);
+    let mut is_opaque = is_opaque(side, &worker.snapshot.peek());
     let mut intercepted = None;
-    let mut detects = limits.detects(side);
+    let mut detects_protocol = limits.detects_protocol(side);
     if limits.transparent {
         // Boxed, so that the future of every connection does not include its size.
-        match Box::pin(intercept::admit(&worker, &limits, &stream, dialed_by, side)).await {
-            Admitted::Http(destination) => intercepted = destination,
-            Admitted::Undeclared => detects = true,
-            Admitted::Raw(plan) => {
-                let late = Box::pin(passthrough::run(&worker, &limits, stream, &plan)).await;
-                let Some(late) = late else { return };
-                (stream, intercepted) = (late, Some(plan.intercepted));
+        match Box::pin(intercept::admit(&worker, &limits, &stream, socket_peer, side)).await {
+            InterceptAction::Http(destination) => intercepted = destination,
+            InterceptAction::Detect => detects_protocol = true,
+            InterceptAction::Raw(plan) => {
+                let http_stream = Box::pin(passthrough::run(&worker, &limits, stream, &plan)).await;
+                let Some(http_stream) = http_stream else { return };
+                (stream, intercepted) = (http_stream, Some(plan.intercepted));
             }
-            Admitted::Refused => {
+            InterceptAction::Refused => {
                 // Reset, as a closed port would do. If that fails, the connection is already gone.
                 let _ = Stream::Tcp(stream).reset_on_close();
                 return;
             }
         }
     }
-    if side == Direction::Inbound && worker.callers.is_closed(&worker.snapshot.peek().inbound.callers) {
+    if side == Direction::Inbound && worker.authz.is_awaiting_rules(&worker.snapshot.peek().inbound.authz) {
         // Boxed, as above.
-        Box::pin(worker.callers.opening.hold()).await;
+        Box::pin(worker.authz.gate.wait_until_open()).await;
     }
     // Boxed, as above.
-    let Some(mut known) = boxed(|| tls::identify(&worker, &limits, side, stream, peer)).await else {
-        return metrics.opened(ConnectionProtocol::Unknown, ListenerOutcome::Refused);
+    let Some(mut client) = boxed(|| tls::identify(&worker, &limits, side, stream, peer)).await else {
+        return metrics.record_connection(ConnectionProtocol::Unknown, ListenerOutcome::Refused);
     };
-    if known.only_probes {
+    if client.only_probes {
         // Never forwarded as bytes.
-        return serve_http(worker, limits, side, peer, known, intercepted).await;
+        return serve_http(worker, limits, side, peer, client, intercepted).await;
     }
-    if let (Some(Alpn::Onward), Some(caller)) = (known.alpn, &known.caller) {
+    if let (Some(Alpn::Onward), Some(caller)) = (client.alpn, &client.caller) {
         // Boxed, as above.
-        let requests = Box::pin(intercept::receive(&worker, &limits, known.stream, peer, caller)).await;
-        let Some(requests) = requests else { return };
-        (known.stream, known.alpn) = (requests, Some(Alpn::Http1));
+        let http_stream =
+            Box::pin(intercept::accept_forwarded(&worker, &limits, client.stream, peer, caller)).await;
+        let Some(http_stream) = http_stream else { return };
+        (client.stream, client.alpn) = (http_stream, Some(Alpn::Http1));
     }
     let mut is_silent = false;
-    match (known.alpn, &known.stream) {
-        (Some(Alpn::Bytes), _) if only_bytes || detects => only_bytes = true,
+    match (client.alpn, &client.stream) {
+        (Some(Alpn::Bytes), _) if is_opaque || detects_protocol => is_opaque = true,
         (Some(Alpn::Bytes), _) => {
             // An HTTP application must not be reachable without the checks for HTTP requests.
-            if let Some(security) = &worker.security {
+            if let Some(security) = &worker.mesh_tls {
                 security.refuse(TlsRefusal::Alpn, Duration::ZERO, peer, &"the application uses HTTP");
             }
             return;
         }
-        (None, Stream::Tcp(plain)) if !only_bytes && detects => {
-            let speaks = Box::pin(tcp::detect(plain, limits.detect_timeout, limits.header_timeout)).await;
-            is_silent = speaks == Speaks::Nothing;
-            only_bytes = speaks != Speaks::Http;
+        (None, Stream::Tcp(plain)) if !is_opaque && detects_protocol => {
+            let detected = Box::pin(tcp::detect(plain, limits.detect_timeout, limits.header_timeout)).await;
+            is_silent = detected == DetectedProtocol::Silent;
+            is_opaque = detected != DetectedProtocol::Http;
         }
         (Some(Alpn::Http1 | Alpn::Http2 | Alpn::Onward) | None, _) => {}
     }
-    if only_bytes {
-        let arrival = InboundArrival { origin, is_silent, arrived: None };
+    if is_opaque {
+        let arrival = InboundArrival { origin, is_silent, forwarded: None };
         // Boxed, so that the future of every HTTP connection does not include its size.
-        match Box::pin(serve_inbound(&worker, known.stream, known.caller.clone(), arrival)).await {
-            Some(late) => known.stream = late,
+        match Box::pin(serve_inbound(&worker, client.stream, client.caller.clone(), arrival)).await {
+            Some(http_stream) => client.stream = http_stream,
             None => return,
         }
     }
-    serve_http(worker, limits, side, peer, known, intercepted).await;
+    serve_http(worker, limits, side, peer, client, intercepted).await;
 }
 
 /// Serves an HTTP connection until it closes.
@@ -128,25 +129,25 @@ async fn serve_http(
     limits: Arc<ListenersParams>,
     side: Direction,
     peer: SocketAddr,
-    known: Known,
+    client: Identified,
     intercepted: Option<Intercepted>,
 ) {
-    let Known { stream, caller, only_probes, .. } = known;
+    let Identified { stream, caller, only_probes, .. } = client;
     // Without TCP_NODELAY the last small segment of a response waits for the client's delayed ACK.
     if let Some(Err(error)) = stream.tcp().map(|stream| stream.set_nodelay(true)) {
         tracing::debug!(%error, "client connection closed before the first request");
         return;
     }
     let state = ConnState::new(Rc::clone(&worker.clock));
-    if worker.asks_to_leave(side) {
+    if worker.is_draining(side) {
         state.request_graceful();
     }
-    let is_judged = side == Direction::Inbound && worker.security.is_some() && !only_probes;
-    let standing = is_judged.then(|| ConnectionPermission::new(caller.clone(), peer.ip()));
-    worker.sweeper.watch(&state, &limits, side, standing);
+    let needs_recheck = side == Direction::Inbound && worker.mesh_tls.is_some() && !only_probes;
+    let permission = needs_recheck.then(|| ConnectionPermission::new(caller.clone(), peer.ip()));
+    worker.sweeper.watch(&state, &limits, side, permission);
     let source = match &caller {
         Some(caller) => caller.label.clone(),
-        None => worker.unproven(side).clone(),
+        None => worker.anonymous_label(side).clone(),
     };
     let downstream = Rc::new(Downstream {
         worker: Rc::clone(&worker),
@@ -155,7 +156,7 @@ async fn serve_http(
         caller,
         source,
         only_probes,
-        decisions: Decisions::default(),
+        decisions: CachedAuthzMetrics::default(),
         state: Rc::clone(&state),
         limits: Arc::clone(&limits),
         timer: SpareTimer::default(),
@@ -167,11 +168,11 @@ async fn serve_http(
         Ok(Detected::Http1) => ConnectionProtocol::Http1,
         Ok(Detected::Http2) => ConnectionProtocol::Http2,
         Ok(Detected::Closed) | Err(_) => {
-            return metrics.opened(ConnectionProtocol::Unknown, ListenerOutcome::Error);
+            return metrics.record_connection(ConnectionProtocol::Unknown, ListenerOutcome::Error);
         }
     };
-    metrics.opened(protocol, ListenerOutcome::Accepted);
-    let _open = Raised::new(metrics.open(protocol));
+    metrics.record_connection(protocol, ListenerOutcome::Accepted);
+    let _open = GaugeGuard::new(metrics.open(protocol));
     if protocol == ConnectionProtocol::Http2 {
         // Boxed, so that an HTTP/1 connection does not include its size.
         Box::pin(http2_server::serve(downstream, io)).await;
@@ -192,11 +193,11 @@ async fn serve_http1(downstream: Rc<Downstream>, io: GuardedIo<Stream>) {
     match (served, plan) {
         (Ok(Served { mut io, received }), Some(plan)) => {
             let leftover = io.take_leftover();
-            let early =
+            let early_data =
                 if leftover.is_empty() { received } else { [&received[..], &leftover].concat().into() };
             io.start_tunnel();
             // Boxed: every connection would otherwise reserve memory for a tunnel.
-            Box::pin(tunnel::on_connection(&downstream, io, early, *plan)).await;
+            Box::pin(tunnel::on_connection(&downstream, io, early_data, *plan)).await;
         }
         (Ok(Served { mut io, .. }), None) => {
             // If that fails, the client is gone.

@@ -9,7 +9,7 @@ use tokio::sync::{mpsc, watch};
 pub use super::worker::PlaneParams;
 use super::{
     tcp::TcpListener,
-    worker::{self, Door, ListenerKind, Shared},
+    worker::{self, ListenerKind, ListenerSocket, Shared},
 };
 use crate::{
     net::{self, BindError},
@@ -19,7 +19,7 @@ use crate::{
 };
 
 /// Maximum number of queued changes per worker. A responsive worker handles each immediately.
-const QUEUE: usize = 16;
+const QUEUE_CAPACITY: usize = 16;
 
 /// Why the data plane could not start; nothing keeps running or stays bound.
 #[derive(Debug, thiserror::Error)]
@@ -57,11 +57,13 @@ impl DataPlane {
     pub fn start(mut params: PlaneParams) -> Result<(Self, TcpListeners), StartError> {
         params.workers = params.workers.max(1);
         let (listeners, registry) = (params.listeners.load(), Arc::clone(&params.registry));
-        let mut doors: Vec<Vec<Door>> = (0..params.workers).map(|_| Vec::new()).collect();
-        let inbound = open(&listeners, Direction::Inbound, &mut doors)?;
-        let outbound = open(&listeners, Direction::Outbound, &mut doors)?;
-        let (mut tcp, later) = TcpListeners::new(params.workers, &registry);
-        let first = tcp.prepare(&listeners.tcp).map_err(|source| StartError::Bind { side: "tcp", source })?;
+        let mut sockets_by_worker: Vec<Vec<ListenerSocket>> =
+            (0..params.workers).map(|_| Vec::new()).collect();
+        let inbound = bind_http(&listeners, Direction::Inbound, &mut sockets_by_worker)?;
+        let outbound = bind_http(&listeners, Direction::Outbound, &mut sockets_by_worker)?;
+        let (mut tcp, updates) = TcpListeners::new(params.workers, &registry);
+        let initial =
+            tcp.prepare(&listeners.tcp).map_err(|source| StartError::Bind { side: "tcp", source })?;
         let application = Arc::clone(&params.snapshot.peek().inbound.cluster.params.name);
         // Clients outside of the mesh have no identity.
         let is_edge = listeners.trusted_hops(Direction::Outbound).is_some();
@@ -71,15 +73,15 @@ impl DataPlane {
             params,
             listener_metrics: Direction::ALL.map(|side| ListenerMetrics::resolve(&registry, side)),
             inbound_tcp: TcpMetrics::resolve(&registry, Direction::Inbound, &application),
-            refusals: Arc::default(),
-            proofs: Arc::default(),
-            sources: [unknown, caller],
+            denial_log: Arc::default(),
+            certificates: Arc::default(),
+            anonymous_labels: [unknown, caller],
         };
-        let starts = doors.into_iter().zip(later).enumerate();
+        let starts = sockets_by_worker.into_iter().zip(updates).enumerate();
         let workers =
-            starts.map(|(index, (doors, later))| worker::start(index, shared.clone(), doors, later));
+            starts.map(|(index, (sockets, updates))| worker::start(index, shared.clone(), sockets, updates));
         let workers = workers.collect::<io::Result<_>>().map_err(StartError::Thread)?;
-        tcp.commit(first);
+        tcp.commit(initial);
         Ok((Self { inbound, outbound, workers }, tcp))
     }
 
@@ -95,23 +97,23 @@ impl DataPlane {
 
 /// Binds the HTTP listener on `side` for every worker, if there is one; returns its address. If connections are
 /// redirected, it also gets sockets of the other address family.
-fn open(
+fn bind_http(
     listeners: &ListenersParams,
     side: Direction,
-    doors: &mut [Vec<Door>],
+    sockets_by_worker: &mut [Vec<ListenerSocket>],
 ) -> Result<Option<SocketAddr>, StartError> {
     let Some(listener) = listeners.listener(side) else { return Ok(None) };
-    let failed = |source| StartError::Bind { side: side.as_str(), source };
-    let sockets = net::bind(listener.address, doors.len()).map_err(failed)?;
+    let bind_error = |source| StartError::Bind { side: side.as_str(), source };
+    let sockets = net::bind(listener.address, sockets_by_worker.len()).map_err(bind_error)?;
     let address = sockets.first().and_then(|socket| socket.local_addr().ok());
-    let is_permanent = watch::Sender::new(false);
-    let behind = ListenerKind::Http(side);
-    let mut new = Door::for_workers(sockets, &behind, listener.balance_connections, &is_permanent);
+    let never_removed = watch::Sender::new(false);
+    let kind = ListenerKind::Http(side);
+    let mut new = ListenerSocket::for_workers(sockets, &kind, listener.balance_connections, &never_removed);
     if let Some(address) = address.filter(|_| listeners.transparent) {
-        let twins = net::bind_twin(address, doors.len()).map_err(failed)?;
-        new.iter_mut().zip(twins).for_each(|(door, twin)| door.twin = Some(twin));
+        let twins = net::bind_other_family(address, sockets_by_worker.len()).map_err(bind_error)?;
+        new.iter_mut().zip(twins).for_each(|(socket, twin)| socket.other_family = Some(twin));
     }
-    doors.iter_mut().zip(new).for_each(|(doors, door)| doors.push(door));
+    sockets_by_worker.iter_mut().zip(new).for_each(|(sockets, socket)| sockets.push(socket));
     Ok(address)
 }
 
@@ -120,7 +122,7 @@ fn open(
 pub struct TcpListeners {
     registry: Arc<Registry>,
     /// Channels to the workers for new listeners.
-    workers: Vec<mpsc::Sender<Vec<Door>>>,
+    workers: Vec<mpsc::Sender<Vec<ListenerSocket>>>,
     open: Vec<Listener>,
 }
 
@@ -129,7 +131,7 @@ pub struct TcpListeners {
 struct Listener {
     /// The actual address; the configured one may have port 0.
     address: SocketAddr,
-    behind: Arc<Live<TcpListener>>,
+    handler: Arc<Live<TcpListener>>,
     removed: watch::Sender<bool>,
 }
 
@@ -140,108 +142,121 @@ enum Step {
     /// The listener with this index stays open, with new parameters.
     Keep(usize, Arc<TcpListener>),
     /// A new listener, with a socket for each worker.
-    Open(Listener, Vec<Door>),
+    Open(Listener, Vec<ListenerSocket>),
 }
 
 impl TcpListeners {
     /// Creates it without listeners. `workers` are the channels for new ones.
-    fn new(workers: usize, registry: &Arc<Registry>) -> (Self, Vec<mpsc::Receiver<Vec<Door>>>) {
-        let (workers, later) = (0..workers).map(|_| mpsc::channel(QUEUE)).unzip();
-        (Self { registry: Arc::clone(registry), workers, open: Vec::new() }, later)
+    fn new(workers: usize, registry: &Arc<Registry>) -> (Self, Vec<mpsc::Receiver<Vec<ListenerSocket>>>) {
+        let (workers, updates) = (0..workers).map(|_| mpsc::channel(QUEUE_CAPACITY)).unzip();
+        (Self { registry: Arc::clone(registry), workers, open: Vec::new() }, updates)
     }
 
     /// Returns the actual address of each listener by name.
     pub fn addresses(&self) -> Vec<(Arc<str>, SocketAddr)> {
-        self.open.iter().map(|one| (one.name(), one.address)).collect()
+        self.open.iter().map(|listener| (listener.name(), listener.address)).collect()
     }
 
     /// Checks whether [`Self::prepare`] would succeed. Opens nothing.
     ///
     /// # Errors
     /// The first address that is not available.
-    pub fn check(&self, wanted: &[TcpListenerParams]) -> Result<(), BindError> {
-        let new = wanted.iter().filter(|listener| self.place(listener).is_none());
-        new.filter(|listener| !self.makes_room(listener.address, wanted))
+    pub fn check(&self, desired: &[TcpListenerParams]) -> Result<(), BindError> {
+        let new = desired.iter().filter(|listener| self.position_of(listener).is_none());
+        new.filter(|listener| !self.overlaps_removed(listener.address, desired))
             .try_for_each(|listener| net::probe(listener.address))
     }
 
-    /// Binds those of `wanted` that are not open yet. Open listeners do not change before [`Self::commit`].
+    /// Binds those of `desired` that are not open yet. Open listeners do not change before [`Self::commit`].
     ///
     /// # Errors
     /// The first address that is not available; then nothing new is bound.
-    pub fn prepare(&self, wanted: &[TcpListenerParams]) -> Result<NewTcpListeners, BindError> {
-        wanted.iter().map(|params| self.step(params, wanted)).collect::<Result<_, _>>().map(NewTcpListeners)
+    pub fn prepare(&self, desired: &[TcpListenerParams]) -> Result<NewTcpListeners, BindError> {
+        desired
+            .iter()
+            .map(|params| self.plan_step(params, desired))
+            .collect::<Result<_, _>>()
+            .map(NewTcpListeners)
     }
 
     /// Replaces the listeners by `new`. The others stop accepting; their open connections continue.
     pub fn commit(&mut self, NewTcpListeners(steps): NewTcpListeners) {
-        let mut before: Vec<Option<Listener>> = self.open.drain(..).map(Some).collect();
-        let mut doors: Vec<Vec<Door>> = self.workers.iter().map(|_| Vec::new()).collect();
+        let mut previous: Vec<Option<Listener>> = self.open.drain(..).map(Some).collect();
+        let mut sockets_by_worker: Vec<Vec<ListenerSocket>> =
+            self.workers.iter().map(|_| Vec::new()).collect();
         for step in steps {
             match step {
-                Step::Keep(place, behind) => {
-                    let kept = before.get_mut(place).and_then(Option::take);
-                    self.open.extend(kept.inspect(|kept| drop(kept.behind.swap(behind))));
+                Step::Keep(index, handler) => {
+                    let kept = previous.get_mut(index).and_then(Option::take);
+                    self.open.extend(kept.inspect(|kept| drop(kept.handler.swap(handler))));
                 }
                 Step::Open(listener, new) => {
                     tracing::info!(listener = %listener.name(), address = %listener.address, "TCP listener opened");
-                    doors.iter_mut().zip(new).for_each(|(doors, door)| doors.push(door));
+                    sockets_by_worker.iter_mut().zip(new).for_each(|(sockets, socket)| sockets.push(socket));
                     self.open.push(listener);
                 }
             }
         }
-        for (worker, doors) in self.workers.iter().zip(doors).filter(|(_, doors)| !doors.is_empty()) {
+        for (worker, sockets) in
+            self.workers.iter().zip(sockets_by_worker).filter(|(_, sockets)| !sockets.is_empty())
+        {
             // This closes the worker's sockets, and the kernel gives their connections to the other workers.
-            if worker.try_send(doors).is_err() {
+            if worker.try_send(sockets).is_err() {
                 tracing::error!("worker is blocked; not using it for new TCP listeners");
             }
         }
-        for gone in before.into_iter().flatten() {
-            tracing::info!(listener = %gone.name(), address = %gone.address, "listener closed");
-            gone.removed.send_replace(true);
+        for listener in previous.into_iter().flatten() {
+            tracing::info!(listener = %listener.name(), address = %listener.address, "listener closed");
+            listener.removed.send_replace(true);
         }
     }
 
-    fn step(&self, params: &TcpListenerParams, wanted: &[TcpListenerParams]) -> Result<Step, BindError> {
-        let behind = Arc::new(TcpListener::new(params.clone(), &self.registry));
-        if let Some(place) = self.place(params) {
-            return Ok(Step::Keep(place, behind));
+    fn plan_step(
+        &self,
+        params: &TcpListenerParams,
+        desired: &[TcpListenerParams],
+    ) -> Result<Step, BindError> {
+        let handler = Arc::new(TcpListener::new(params.clone(), &self.registry));
+        if let Some(index) = self.position_of(params) {
+            return Ok(Step::Keep(index, handler));
         }
         let count = self.workers.len();
-        let sockets = match self.makes_room(params.address, wanted) {
-            true => net::bind_in_turn(params.address, count)?,
+        let sockets = match self.overlaps_removed(params.address, desired) {
+            true => net::bind_overlapping(params.address, count)?,
             false => net::bind(params.address, count)?,
         };
         let address = sockets.first().and_then(|socket| socket.local_addr().ok()).unwrap_or(params.address);
-        let behind = Arc::new(Live::new(behind));
+        let handler = Arc::new(Live::new(handler));
         let removed = watch::Sender::new(false);
         // These connections are few and long, so each goes to the worker with the fewest.
-        let doors = Door::for_workers(sockets, &ListenerKind::Tcp(Arc::clone(&behind)), true, &removed);
-        Ok(Step::Open(Listener { address, behind, removed }, doors))
+        let worker_sockets =
+            ListenerSocket::for_workers(sockets, &ListenerKind::Tcp(Arc::clone(&handler)), true, &removed);
+        Ok(Step::Open(Listener { address, handler, removed }, worker_sockets))
     }
 
-    /// Returns the open listener with the address of `wanted`. Port 0 means a separate port for each name.
-    fn place(&self, wanted: &TcpListenerParams) -> Option<usize> {
-        self.open.iter().position(|one| one.is_for(wanted))
+    /// Returns the open listener with the address of `desired`. Port 0 means a separate port for each name.
+    fn position_of(&self, desired: &TcpListenerParams) -> Option<usize> {
+        self.open.iter().position(|listener| listener.matches(desired))
     }
 
-    /// Whether an open listener that is not in `wanted` overlaps with `address`.
-    fn makes_room(&self, address: SocketAddr, wanted: &[TcpListenerParams]) -> bool {
-        let going = self.open.iter().filter(|one| !wanted.iter().any(|wanted| one.is_for(wanted)));
-        going.map(|one| one.address).any(|old| {
-            let is_all = old.ip().is_unspecified() || address.ip().is_unspecified();
-            old.port() == address.port() && (is_all || old.ip() == address.ip())
+    /// Whether an open listener that is not in `desired` overlaps with `address`.
+    fn overlaps_removed(&self, address: SocketAddr, desired: &[TcpListenerParams]) -> bool {
+        let removed =
+            self.open.iter().filter(|listener| !desired.iter().any(|desired| listener.matches(desired)));
+        removed.map(|listener| listener.address).any(|old| {
+            let is_wildcard = old.ip().is_unspecified() || address.ip().is_unspecified();
+            old.port() == address.port() && (is_wildcard || old.ip() == address.ip())
         })
     }
 }
 
 impl Listener {
     fn name(&self) -> Arc<str> {
-        Arc::clone(&self.behind.peek().params.name)
+        Arc::clone(&self.handler.peek().params.name)
     }
 
-    fn is_for(&self, wanted: &TcpListenerParams) -> bool {
-        let params = &self.behind.peek().params;
-        params.address == wanted.address && (wanted.address.port() != 0 || params.name == wanted.name)
+    fn matches(&self, desired: &TcpListenerParams) -> bool {
+        let params = &self.handler.peek().params;
+        params.address == desired.address && (desired.address.port() != 0 || params.name == desired.name)
     }
 }

@@ -23,8 +23,8 @@ use crate::{
             error::BoxError,
             framing::GuardedIo,
             http2::{
-                CONNECTION_WINDOW, ClientStream, MAX_STREAMS, MESH_FRAME, SEND_BUFFER, STREAM_WINDOW,
-                StreamBody, TunnelStream, keep_alive::KeepAlive, pipe::Pipe, prepare_fields,
+                CONNECTION_WINDOW, ClientStream, MAX_STREAMS, MESH_MAX_FRAME_SIZE, SEND_BUFFER,
+                STREAM_WINDOW, StreamBody, TunnelStream, keep_alive::KeepAlive, pipe::Pipe, prepare_fields,
             },
             incoming::Incoming,
         },
@@ -36,8 +36,8 @@ use crate::{
 
 /// Allowance for the fields that sidecars add to a request head, including HTTP/2's overhead per field (RFC 9113
 /// §6.5.2), so that a head accepted by one sidecar is not too large for the next.
-const HEAD_EXTRA: u32 = 4 * 1024;
-const FIELD_EXTRA: u32 = 32;
+const HEAD_ALLOWANCE: u32 = 4 * 1024;
+const FIELD_OVERHEAD: u32 = 32;
 /// Interval of PINGs to a client.
 const PING_INTERVAL: Duration = Duration::from_secs(30);
 
@@ -45,7 +45,7 @@ const PING_INTERVAL: Duration = Duration::from_secs(30);
 pub(crate) async fn serve(downstream: Rc<Downstream>, io: GuardedIo<Stream>) {
     let served = serve_requests(&downstream, io).await;
     if let Some(flood) = downstream.state.flood() {
-        downstream.worker.listener_metrics(downstream.side).rejected(flood.as_str());
+        downstream.worker.listener_metrics(downstream.side).record_rejection(flood.as_str());
     }
     if let Err(error) = served {
         tracing::debug!(%error, peer = %downstream.peer, "HTTP/2 client connection ended");
@@ -56,23 +56,23 @@ async fn serve_requests(downstream: &Rc<Downstream>, io: GuardedIo<Stream>) -> R
     let limits = &downstream.limits;
     let mut builder = h2::server::Builder::new();
     if downstream.caller.is_some() {
-        builder.max_frame_size(MESH_FRAME);
+        builder.max_frame_size(MESH_MAX_FRAME_SIZE);
     }
     let handshake = builder
         .max_concurrent_streams(MAX_STREAMS)
         .initial_window_size(STREAM_WINDOW)
         .initial_connection_window_size(CONNECTION_WINDOW)
-        .max_header_list_size(limits.max_header_bytes + limits.max_headers * FIELD_EXTRA + HEAD_EXTRA)
+        .max_header_list_size(limits.max_header_bytes + limits.max_headers * FIELD_OVERHEAD + HEAD_ALLOWANCE)
         .max_send_buffer_size(SEND_BUFFER)
         // Permits WebSockets (RFC 8441), as upgrades do on HTTP/1.1.
         .enable_connect_protocol()
         .handshake::<_, Bytes>(io);
     let mut connection = handshake.await?;
     let mut keep_alive = connection.ping_pong().map(|pings| KeepAlive::new(pings, PING_INTERVAL));
-    let mut leaving = false;
+    let mut is_draining = false;
     poll_fn(|cx| {
-        if !leaving && downstream.state.poll_graceful_wanted(cx).is_ready() {
-            leaving = true;
+        if !is_draining && downstream.state.poll_graceful_requested(cx).is_ready() {
+            is_draining = true;
             connection.graceful_shutdown();
         }
         if keep_alive.as_mut().is_some_and(|keep_alive| keep_alive.poll(cx, || true).is_ready()) {
@@ -83,8 +83,8 @@ async fn serve_requests(downstream: &Rc<Downstream>, io: GuardedIo<Stream>) -> R
             let (request, respond) = request?;
             let stream = Rc::new(ClientStream::new(downstream.limits.stream_idle_timeout));
             // Boxed, because starting a task copies it several times.
-            let answering = boxed(|| answer(Rc::clone(downstream), request, respond, Rc::clone(&stream)));
-            let task = tokio::task::spawn_local(answering).abort_handle();
+            let future = boxed(|| serve_stream(Rc::clone(downstream), request, respond, Rc::clone(&stream)));
+            let task = tokio::task::spawn_local(future).abort_handle();
             downstream.worker.sweeper.flows.watch(stream, task);
         }
         Poll::Ready(Ok(()))
@@ -93,7 +93,7 @@ async fn serve_requests(downstream: &Rc<Downstream>, io: GuardedIo<Stream>) -> R
 }
 
 /// Responds to one request. If the client resets the stream, the request is cancelled.
-async fn answer(
+async fn serve_stream(
     downstream: Rc<Downstream>,
     request: Request<RecvStream>,
     mut respond: SendResponse<Bytes>,
@@ -103,12 +103,12 @@ async fn answer(
     let (body, tunnel) = if head.method == Method::CONNECT {
         (Incoming::Empty, Some(receive))
     } else {
-        (Incoming::Http2(StreamBody::of_request(receive, &head.headers, Rc::clone(&stream))), None)
+        (Incoming::Http2(StreamBody::for_request(receive, &head.headers, Rc::clone(&stream))), None)
     };
     let request = Request::from_parts(head, body);
     let Some(response) = serve_request(&downstream, request, &mut respond, &stream).await else { return };
     let (mut head, body) = response.into_parts();
-    settle(&mut head.headers, &body, &downstream);
+    prepare_headers(&mut head.headers, &body, &downstream);
     match (body, tunnel) {
         (ResponseBody::Tunnel(mut plan), Some(receive)) => {
             match respond.send_response(Response::from_parts(head, ()), false) {
@@ -122,7 +122,7 @@ async fn answer(
         (body, tunnel) => {
             drop(tunnel);
             if let Err(error) =
-                send(Response::from_parts(head, ()), body, respond, &stream, &downstream).await
+                send_response(Response::from_parts(head, ()), body, respond, &stream, &downstream).await
             {
                 tracing::debug!(%error, peer = %downstream.peer, "HTTP/2 response not sent completely");
             }
@@ -140,7 +140,7 @@ async fn serve_request(
     // Boxed, so that a long response does not keep its memory.
     let mut serving = boxed(|| handle::serve(Rc::clone(downstream), request));
     poll_fn(|cx| {
-        stream.flow().note_task(cx);
+        stream.flow().register_task(cx);
         let served = serving.as_mut().poll(cx);
         for interim in stream.take_interims() {
             // A closed stream is reported below.
@@ -154,24 +154,24 @@ async fn serve_request(
     .await
 }
 
-async fn send(
+async fn send_response(
     head: Response<()>,
     body: ResponseBody,
     mut respond: SendResponse<Bytes>,
     stream: &Rc<ClientStream>,
     downstream: &Downstream,
 ) -> Result<(), BoxError> {
-    let is_whole = body.is_end_stream();
-    let sending = respond.send_response(head, is_whole)?;
-    if is_whole {
+    let end_of_stream = body.is_end_stream();
+    let send_stream = respond.send_response(head, end_of_stream)?;
+    if end_of_stream {
         return Ok(());
     }
     let body = WatchedBody { body, stream: Rc::clone(stream), clock: Rc::clone(&downstream.worker.clock) };
-    Pipe::new(body, sending).await
+    Pipe::new(body, send_stream).await
 }
 
 /// Prepares a response head for HTTP/2: adds required fields and removes invalid ones.
-fn settle(headers: &mut HeaderMap, body: &ResponseBody, downstream: &Downstream) {
+fn prepare_headers(headers: &mut HeaderMap, body: &ResponseBody, downstream: &Downstream) {
     prepare_fields(headers);
     date::add(headers, downstream.worker.wall_at(downstream.worker.clock.get()));
     if !body.is_end_stream()
@@ -196,12 +196,12 @@ impl Body for WatchedBody {
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, BoxError>>> {
-        self.stream.flow().asked();
+        self.stream.flow().on_poll();
         let polled = Pin::new(&mut self.body).poll_frame(cx);
         if let Poll::Ready(Some(Ok(frame))) = &polled
             && frame.is_data()
         {
-            self.stream.flow().handed_out(self.clock.get());
+            self.stream.flow().on_chunk(self.clock.get());
         }
         polled
     }

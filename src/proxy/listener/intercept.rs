@@ -19,33 +19,33 @@ use crate::{
     proxy::{
         context::{Origin, Worker, intercepted::Intercepted, security::Caller},
         params::ListenersParams,
-        stream::passthrough::{self, Opening, PassthroughPlan, USUAL_PORT},
+        stream::passthrough::{self, DEFAULT_HTTP_PORT, FirstBytes, PassthroughPlan},
         upstream::onward::{
             self, ForwardedConnection,
             wire::{self, ForwardRequest, ForwardResult},
         },
     },
     rt::{self, clock},
-    snapshot::{MeshSnapshot, Passthrough, PassthroughSide, Protocol, Said},
+    snapshot::{AcceptedPorts, MeshSnapshot, Passthrough, PassthroughSide, Protocol},
     telemetry::metrics::PassthroughResult,
-    types::{Direction, EndpointAddress, Mono, PASSED_ON_FROM},
+    types::{BYPASS_SOURCE_PORTS, Direction, EndpointAddress, Mono},
 };
 
 /// Never forwarded through a sidecar: SSH is needed when something is broken, and is not redirected either.
-const SSH: u16 = 22;
+const SSH_PORT: u16 = 22;
 /// Maximum wait after the start for the other members of the mesh; seeds respond within a second.
-const FIRST_NEWS: Duration = Duration::from_secs(3);
-const LOOK_FOR_NEWS: Duration = Duration::from_millis(20);
+const MEMBERS_TIMEOUT: Duration = Duration::from_secs(3);
+const MEMBERS_POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// Clients that speak first send data immediately. After this time, a destination without a sidecar is connected,
 /// although the client may still send HTTP.
-const EARLY: Duration = Duration::from_millis(10);
+const EARLY_CONNECT_DELAY: Duration = Duration::from_millis(10);
 
 /// How to handle an accepted connection.
-pub(crate) enum Admitted {
+pub(crate) enum InterceptAction {
     /// Serve it with the listener's protocol; `None` if it was not redirected, or is for the local application.
     Http(Option<Intercepted>),
     /// For the local application, whose protocol is not configured and has to be detected.
-    Undeclared,
+    Detect,
     /// Forward it as bytes to its original destination.
     Raw(PassthroughPlan),
     /// Close it: the original destination is not permitted.
@@ -60,45 +60,47 @@ pub(crate) async fn admit(
     stream: &TcpStream,
     peer: SocketAddr,
     side: Direction,
-) -> Admitted {
-    let Some(destination) = destination(limits, stream, peer, side) else { return Admitted::Http(None) };
+) -> InterceptAction {
+    let Some(destination) = original_destination(limits, stream, peer, side) else {
+        return InterceptAction::Http(None);
+    };
     if side == Direction::Outbound {
         wait_for_members(worker).await;
     }
     let snapshot = worker.snapshot.load();
-    let Some(passthrough) = &snapshot.passthrough else { return Admitted::Http(None) };
+    let Some(passthrough) = &snapshot.passthrough else { return InterceptAction::Http(None) };
     let client = net::canonical(peer);
-    let admitted = match side {
+    let action = match side {
         Direction::Inbound => admit_inbound(limits, &snapshot, passthrough, destination, client),
-        Direction::Outbound if worker.is_own(client, destination) => {
+        Direction::Outbound if worker.is_own_connection(client, destination) => {
             log_routing_loop(destination);
-            Admitted::Refused
+            InterceptAction::Refused
         }
         Direction::Outbound => admit_outbound(worker, limits, &snapshot, stream, destination, client).await,
     };
-    if let Admitted::Refused = admitted {
-        passthrough.of(side).metrics.decided(PassthroughResult::Forbidden);
+    if let InterceptAction::Refused = action {
+        passthrough.for_direction(side).metrics.record_result(PassthroughResult::Forbidden);
         tracing::debug!(%destination, %peer, "redirected connection rejected");
     }
-    admitted
+    action
 }
 
 /// Waits until the other members of the mesh are known, at most during the first seconds of the process. Otherwise
 /// connections to them would be sent in plaintext.
 async fn wait_for_members(worker: &Worker) {
     let are_awaited =
-        || worker.snapshot.peek().passthrough.as_ref().is_some_and(|known| known.sidecars.are_awaited);
-    while are_awaited() && clock::now().since(Mono::ZERO) < FIRST_NEWS {
-        tokio::time::sleep(LOOK_FOR_NEWS).await;
+        || worker.snapshot.peek().passthrough.as_ref().is_some_and(|known| known.sidecars.is_discovering);
+    while are_awaited() && clock::now().since(Mono::ZERO) < MEMBERS_TIMEOUT {
+        tokio::time::sleep(MEMBERS_POLL_INTERVAL).await;
     }
 }
 
 /// Logs a routing loop: the firewall redirected a connection of the sidecar back to it. Connecting again would repeat
 /// this endlessly.
 fn log_routing_loop(destination: SocketAddr) {
-    static TOLD: Once = Once::new();
-    TOLD.call_once(|| {
-        let user = rt::user().unwrap_or_default();
+    static LOGGED: Once = Once::new();
+    LOGGED.call_once(|| {
+        let user = rt::uid().unwrap_or_default();
         tracing::error!(
             %destination, user,
             "routing loop: the firewall redirects the sidecar's own connections to it; rejecting them. The rules are for \
@@ -113,26 +115,26 @@ fn admit_inbound(
     passthrough: &Passthrough,
     destination: SocketAddr,
     client: SocketAddr,
-) -> Admitted {
+) -> InterceptAction {
     // The sidecar itself opened the connection to forward it, and firewall rules of another version redirected it
     // again. Connecting again would cause a loop.
-    if client.ip() == destination.ip() && PASSED_ON_FROM.contains(&client.port()) {
+    if client.ip() == destination.ip() && BYPASS_SOURCE_PORTS.contains(&client.port()) {
         log_routing_loop(destination);
-        return Admitted::Refused;
+        return InterceptAction::Refused;
     }
     let application = &snapshot.inbound.cluster;
-    let Some(endpoint) = application.endpoints.first() else { return Admitted::Http(None) };
-    if is_for(&endpoint.address, destination) {
+    let Some(endpoint) = application.endpoints.first() else { return InterceptAction::Http(None) };
+    if is_application(&endpoint.address, destination) {
         // An application with a configured protocol must not be reachable without the checks of that protocol.
         let is_undeclared = application.params.protocol == Protocol::Auto;
-        return if is_undeclared { Admitted::Undeclared } else { Admitted::Http(None) };
+        return if is_undeclared { InterceptAction::Detect } else { InterceptAction::Http(None) };
     }
     // The client has no certificate. Programs on the same machine can reach the port anyway.
     let is_open = limits.mtls.is_open(destination.port()) || client.ip() == destination.ip();
     if !passthrough.inbound.allowed || !is_open {
-        return Admitted::Refused;
+        return InterceptAction::Refused;
     }
-    Admitted::Raw(PassthroughPlan::inbound(destination, client, &passthrough.inbound.metrics))
+    InterceptAction::Raw(PassthroughPlan::inbound(destination, client, &passthrough.inbound.metrics))
 }
 
 async fn admit_outbound(
@@ -142,27 +144,27 @@ async fn admit_outbound(
     stream: &TcpStream,
     destination: SocketAddr,
     client: SocketAddr,
-) -> Admitted {
-    let Some(passthrough) = &snapshot.passthrough else { return Admitted::Http(None) };
+) -> InterceptAction {
+    let Some(passthrough) = &snapshot.passthrough else { return InterceptAction::Http(None) };
     let PassthroughSide { allowed, metrics } = &passthrough.outbound;
     let sidecars = passthrough.sidecars.at(destination.ip());
-    let said = match sidecars {
+    let accepted_ports = match sidecars {
         [] => None,
-        _ if destination.port() == USUAL_PORT => None,
-        sidecars => onward::consult(worker.pools.handshakes(), sidecars).await,
+        _ if destination.port() == DEFAULT_HTTP_PORT => None,
+        sidecars => onward::query_accepted_ports(worker.pools.handshakes(), sidecars).await,
     };
-    let is_beside = match said {
-        Some(Said::Takes { application: Some(port), .. }) => port != destination.port(),
-        Some(Said::Takes { application: None, .. } | Said::Nothing) | None => {
-            passthrough.sidecars.is_beside(destination)
+    let is_other_port = match accepted_ports {
+        Some(AcceptedPorts::Ports { application: Some(port), .. }) => port != destination.port(),
+        Some(AcceptedPorts::Ports { application: None, .. } | AcceptedPorts::Nothing) | None => {
+            passthrough.sidecars.is_unknown_port(destination)
         }
     };
     let raw = |is_silent| {
         if !allowed {
-            return Admitted::Refused;
+            return InterceptAction::Refused;
         }
-        Admitted::Raw(PassthroughPlan {
-            intercepted: Intercepted::new(destination, client, is_beside),
+        InterceptAction::Raw(PassthroughPlan {
+            intercepted: Intercepted::new(destination, client, is_other_port),
             side: Direction::Outbound,
             metrics: Arc::clone(metrics),
             sidecars: sidecars.to_vec(),
@@ -170,26 +172,28 @@ async fn admit_outbound(
         })
     };
     // No route applies, whatever the protocol is, so there is no need to wait for data from the client.
-    if is_beside && *allowed && matches!(said, Some(Said::Takes { .. })) {
+    if is_other_port && *allowed && matches!(accepted_ports, Some(AcceptedPorts::Ports { .. })) {
         return raw(false);
     }
     // Connected immediately, because the client waits for the server's greeting.
-    if *allowed && worker.greeters.has(destination) {
+    if *allowed && worker.server_first.contains(destination) {
         return raw(true);
     }
     // Connecting early to a host without a sidecar costs almost nothing, and its greeting arrives sooner.
     let is_cheap = sidecars.is_empty() && *allowed;
-    let silence = limits.detect_timeout.map(|most| if is_cheap { most.min(EARLY) } else { most });
-    let opening = passthrough::listen(stream, snapshot, silence, limits.header_timeout).await;
+    let silence_timeout = limits
+        .detect_timeout
+        .map(|timeout| if is_cheap { timeout.min(EARLY_CONNECT_DELAY) } else { timeout });
+    let first_bytes = passthrough::sniff(stream, snapshot, silence_timeout, limits.header_timeout).await;
     // A sidecar that permits no passthrough replies with HTTP.
-    if opening == Opening::Http || (opening == Opening::ToProxy && !allowed) {
-        return Admitted::Http(Some(Intercepted::new(destination, client, is_beside)));
+    if first_bytes == FirstBytes::Http || (first_bytes == FirstBytes::ToProxy && !allowed) {
+        return InterceptAction::Http(Some(Intercepted::new(destination, client, is_other_port)));
     }
-    raw(opening == Opening::Silence)
+    raw(first_bytes == FirstBytes::Silence)
 }
 
 /// Returns the original destination of a redirected connection; `None` if the client connected to the listener itself.
-fn destination(
+fn original_destination(
     limits: &ListenersParams,
     stream: &TcpStream,
     peer: SocketAddr,
@@ -197,8 +201,8 @@ fn destination(
 ) -> Option<SocketAddr> {
     let original = net::original_destination(stream)?;
     let local = net::local_address(stream).ok()?;
-    let own = original.port() == local.port() || limits.is_own_port(original.port());
-    is_redirected(original, local, net::canonical(peer), side, own).then_some(original)
+    let is_own_port = original.port() == local.port() || limits.is_own_port(original.port());
+    is_redirected(original, local, net::canonical(peer), side, is_own_port).then_some(original)
 }
 
 /// Whether a connection had another destination. A connection to one of this sidecar's own listeners does not count as
@@ -211,19 +215,19 @@ fn is_redirected(
     side: Direction,
     own_port: bool,
 ) -> bool {
-    let here = match side {
+    let is_local = match side {
         Direction::Inbound => true,
         Direction::Outbound => {
             let ip = original.ip();
             ip.is_loopback() || ip.is_unspecified() || ip == local.ip() || ip == peer.ip()
         }
     };
-    original != local && original.port() != 0 && !(own_port && here)
+    original != local && original.port() != 0 && !(own_port && is_local)
 }
 
 /// Whether `destination` is the application. An application on a Unix socket has no port, so it gets all redirected
 /// connections.
-pub(crate) fn is_for(application: &EndpointAddress, destination: SocketAddr) -> bool {
+pub(crate) fn is_application(application: &EndpointAddress, destination: SocketAddr) -> bool {
     match application {
         EndpointAddress::Tcp(address) => address.port() == destination.port(),
         EndpointAddress::Unix(_) => true,
@@ -232,87 +236,89 @@ pub(crate) fn is_for(application: &EndpointAddress, destination: SocketAddr) -> 
 
 /// Receives a forwarded connection from `caller`. Returns it if it carries HTTP requests for the application; all
 /// others are served here until they close.
-pub(crate) async fn receive(
+pub(crate) async fn accept_forwarded(
     worker: &Rc<Worker>,
     limits: &ListenersParams,
     mut stream: Stream,
     peer: SocketAddr,
     caller: &Rc<Caller>,
 ) -> Option<Stream> {
-    let wish = match tokio::time::timeout(limits.header_timeout, read(&mut stream)).await {
-        Ok(Ok(wish)) => wish,
+    let request = match tokio::time::timeout(limits.header_timeout, read_forward_request(&mut stream)).await {
+        Ok(Ok(request)) => request,
         Ok(Err(error)) => {
             tracing::debug!(%peer, %error, "invalid header on a connection forwarded by another sidecar");
-            worker.listener_metrics(Direction::Inbound).rejected("onward");
+            worker.listener_metrics(Direction::Inbound).record_rejection("onward");
             return None;
         }
         Err(_) => return None,
     };
     let snapshot = worker.snapshot.load();
-    let arrived = ForwardedConnection { peer, said: said(limits, &snapshot) };
-    let ForwardRequest::Go { addresses, is_http } = wish else {
-        let _ = arrived.tell(&mut stream, ForwardResult::Elsewhere).await;
+    let forwarded = ForwardedConnection { peer, accepted_ports: own_accepted_ports(limits, &snapshot) };
+    let ForwardRequest::Connect { addresses, is_http } = request else {
+        let _ = forwarded.reply(&mut stream, ForwardResult::Bypass).await;
         return None;
     };
     let destination = net::canonical(addresses.destination);
     // Ports that only listen on loopback are closed to other machines.
-    let is_reserved = destination.port() == SSH || limits.is_own_port(destination.port());
-    let is_here = !is_reserved && net::is_own(destination.ip());
+    let is_reserved = destination.port() == SSH_PORT || limits.is_own_port(destination.port());
+    let is_local = !is_reserved && net::is_local_ip(destination.ip());
     let cluster = &snapshot.inbound.cluster;
-    let fate = match (snapshot.passthrough.as_ref().filter(|_| is_here), cluster.endpoints.first()) {
-        (Some(_), Some(application)) if is_for(&application.address, destination) => {
+    let result = match (snapshot.passthrough.as_ref().filter(|_| is_local), cluster.endpoints.first()) {
+        (Some(_), Some(application)) if is_application(&application.address, destination) => {
             let protocol = cluster.params.protocol;
             if is_http && protocol != Protocol::Tcp {
-                return arrived.tell(&mut stream, ForwardResult::Taken).await.ok().map(|()| stream);
+                return forwarded.reply(&mut stream, ForwardResult::Accepted).await.ok().map(|()| stream);
             }
             if !matches!(protocol, Protocol::Http1 | Protocol::Http2) {
                 drop(snapshot);
                 let origin = Origin { source: addresses.source, destination: Some(addresses.destination) };
-                let arrival = InboundArrival { origin, is_silent: false, arrived: Some(arrived) };
+                let arrival = InboundArrival { origin, is_silent: false, forwarded: Some(forwarded) };
                 tcp::serve_inbound(worker, stream, Some(Rc::clone(caller)), arrival).await;
                 return None;
             }
-            ForwardResult::OnlyHttp
+            ForwardResult::HttpOnly
         }
         (Some(passthrough), Some(_)) if !passthrough.inbound.allowed => {
-            passthrough.inbound.metrics.decided(PassthroughResult::Forbidden);
+            passthrough.inbound.metrics.record_result(PassthroughResult::Forbidden);
             ForwardResult::Denied
         }
-        (Some(passthrough), Some(_)) if takes_others(limits) => {
+        (Some(passthrough), Some(_)) if accepts_other_ports(limits) => {
             let plan = PassthroughPlan::inbound(destination, addresses.source, &passthrough.inbound.metrics);
             drop(snapshot);
-            passthrough::receive(worker, limits, stream, plan, caller, arrived).await;
+            passthrough::serve_forwarded(worker, limits, stream, plan, caller, forwarded).await;
             return None;
         }
-        _ => ForwardResult::Elsewhere,
+        _ => ForwardResult::Bypass,
     };
-    let _ = arrived.tell(&mut stream, fate).await;
+    let _ = forwarded.reply(&mut stream, result).await;
     None
 }
 
-async fn read(stream: &mut Stream) -> io::Result<ForwardRequest> {
-    let mut fixed = [0; wire::FIXED];
+async fn read_forward_request(stream: &mut Stream) -> io::Result<ForwardRequest> {
+    let mut fixed = [0; wire::FIXED_LEN];
     stream.read_exact(&mut fixed).await?;
     let mut header = fixed.to_vec();
     header.resize(ForwardRequest::length(&fixed).map_err(io::Error::other)?, 0);
-    stream.read_exact(&mut header[wire::FIXED..]).await?;
-    ForwardRequest::read(&header).map_err(io::Error::other)
+    stream.read_exact(&mut header[wire::FIXED_LEN..]).await?;
+    ForwardRequest::decode(&header).map_err(io::Error::other)
 }
 
 /// Returns what this sidecar accepts.
-fn said(limits: &ListenersParams, snapshot: &MeshSnapshot) -> Said {
+fn own_accepted_ports(limits: &ListenersParams, snapshot: &MeshSnapshot) -> AcceptedPorts {
     let endpoint = snapshot.inbound.cluster.endpoints.first();
-    let Some(endpoint) = endpoint.filter(|_| snapshot.passthrough.is_some()) else { return Said::Nothing };
+    let Some(endpoint) = endpoint.filter(|_| snapshot.passthrough.is_some()) else {
+        return AcceptedPorts::Nothing;
+    };
     let application = match &endpoint.address {
         EndpointAddress::Tcp(address) => Some(address.port()),
         EndpointAddress::Unix(_) => None,
     };
-    Said::Takes { application, others: takes_others(limits) }
+    AcceptedPorts::Ports { application, other_ports: accepts_other_ports(limits) }
 }
 
 /// Whether connections for other ports than the application's are accepted. Not if these ports are also open to clients
 /// without a certificate: their servers may identify callers by address, and must continue to see it.
-fn takes_others(limits: &ListenersParams) -> bool {
+fn accepts_other_ports(limits: &ListenersParams) -> bool {
     limits.mtls.is_strict()
 }
 

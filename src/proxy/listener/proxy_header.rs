@@ -18,7 +18,7 @@ enum OriginError {
     #[error("connection closed before the PROXY header")]
     Io(#[from] io::Error),
     #[error("timed out waiting for the PROXY header")]
-    Late,
+    Timeout,
 }
 
 /// Reads the header within `limit`. `peer` is the address that connected; it remains the client address if the header
@@ -31,33 +31,33 @@ pub(crate) async fn read(
     peer: SocketAddr,
     limit: Duration,
 ) -> Result<Origin, TcpResult> {
-    let read = tokio::time::timeout(limit, header(stream, peer)).await;
-    read.unwrap_or(Err(OriginError::Late)).map_err(|error| {
+    let read = tokio::time::timeout(limit, read_header(stream, peer)).await;
+    read.unwrap_or(Err(OriginError::Timeout)).map_err(|error| {
         tracing::debug!(%error, %peer, "client sent no valid PROXY header");
         match error {
-            OriginError::Late => TcpResult::DownstreamTimeout,
+            OriginError::Timeout => TcpResult::DownstreamTimeout,
             OriginError::Header(_) | OriginError::Io(_) => TcpResult::BadRequest,
         }
     })
 }
 
-async fn header(stream: &mut TcpStream, peer: SocketAddr) -> Result<Origin, OriginError> {
+async fn read_header(stream: &mut TcpStream, peer: SocketAddr) -> Result<Origin, OriginError> {
     let mut buffer = [0; MAX_HEADER];
-    let mut held = 0;
+    let mut consumed = 0;
     loop {
         // Peeked first, because data after the header must stay in the socket.
-        let seen = stream.peek(&mut buffer[held..]).await?;
-        if seen == 0 {
+        let peeked = stream.peek(&mut buffer[consumed..]).await?;
+        if peeked == 0 {
             return Err(io::Error::from(io::ErrorKind::UnexpectedEof).into());
         }
-        let parsed = proxy_protocol::parse(&buffer[..held + seen])?;
+        let parsed = proxy_protocol::parse(&buffer[..consumed + peeked])?;
         let end = match parsed {
             // The data so far belongs to the header. It is consumed, so that the next read waits for the rest.
-            Parsed::Incomplete => held + seen,
+            Parsed::Incomplete => consumed + peeked,
             Parsed::Complete { length, .. } => length,
         };
-        stream.read_exact(&mut buffer[held..end]).await?;
-        held = end;
+        stream.read_exact(&mut buffer[consumed..end]).await?;
+        consumed = end;
         if let Parsed::Complete { addresses, .. } = parsed {
             return Ok(Origin {
                 source: addresses.map_or(peer, |addresses| addresses.source),

@@ -22,7 +22,7 @@ use crate::{
     types::{Direction, Flag, Hop},
 };
 
-const OVERLOAD: &str = "HTTP/1.1 503 Service Unavailable\r\n\
+const OVERLOAD_RESPONSE: &str = "HTTP/1.1 503 Service Unavailable\r\n\
     proxy-status: outrigger; error=connection_limit_reached\r\n\
     x-outrigger-flag: overload\r\n\
     retry-after: 1\r\n\
@@ -33,45 +33,45 @@ const NO_TLS: &str = "this port requires mutual TLS; connect through a sidecar\n
 
 /// Maximum number of connections above the limit that get a response at the same time, per worker; further ones are
 /// closed without one.
-const MAX_SPEAKING: usize = 64;
+const MAX_REPLIES: usize = 64;
 /// Timeout for reading a request, and for sending a reply.
-const LIMIT: Duration = Duration::from_secs(1);
+const IO_TIMEOUT: Duration = Duration::from_secs(1);
 /// Maximum parsed bytes of the request.
 const MAX_HEAD: usize = 8 * 1024;
 
 thread_local! {
     /// Each connection that gets a response has a reference to it.
-    static SPEAKING: Rc<()> = Rc::new(());
+    static ACTIVE_REPLIES: Rc<()> = Rc::new(());
 }
 
 /// Rejects a connection above the limit.
 pub(super) fn refuse(worker: &Worker, mut stream: TcpStream, side: Direction) {
-    if tcp::takes_all(side, &worker.snapshot.peek()) {
+    if tcp::is_opaque(side, &worker.snapshot.peek()) {
         // TCP has no way to send a reason.
-        return worker.inbound_tcp.ended(TcpResult::Overload);
+        return worker.inbound_tcp.record_close(TcpResult::Overload);
     }
-    worker.listener_metrics(side).opened(ConnectionProtocol::Unknown, ListenerOutcome::Refused);
-    let speaks_tls = match side {
-        Direction::Inbound => worker.security_for(&worker.limits.peek(), side).is_some(),
+    worker.listener_metrics(side).record_connection(ConnectionProtocol::Unknown, ListenerOutcome::Refused);
+    let uses_tls = match side {
+        Direction::Inbound => worker.mesh_tls_for(&worker.limits.peek(), side).is_some(),
         Direction::Outbound => worker.edge.is_some(),
     };
-    if speaks_tls {
+    if uses_tls {
         // A plaintext response would look like a broken handshake.
         return;
     }
-    let speaking = SPEAKING.with(Rc::clone);
+    let active = ACTIVE_REPLIES.with(Rc::clone);
     // Two references are the thread's own and this one.
-    if Rc::strong_count(&speaking) - 2 < MAX_SPEAKING {
+    if Rc::strong_count(&active) - 2 < MAX_REPLIES {
         tokio::task::spawn_local(async move {
-            let _speaking = speaking;
-            reply(&mut stream, OVERLOAD).await;
+            let _active = active;
+            reply(&mut stream, OVERLOAD_RESPONSE).await;
         });
     }
 }
 
-/// Sends a response and closes the connection. A client that does not read within [`LIMIT`] does not get it.
+/// Sends a response and closes the connection. A client that does not read within [`IO_TIMEOUT`] does not get it.
 async fn reply(stream: &mut TcpStream, response: &str) {
-    let told = async {
+    let send = async {
         stream.write_all(response.as_bytes()).await?;
         stream.shutdown().await?;
         // Closing with unread data would send a reset, and the client would lose the response.
@@ -79,16 +79,16 @@ async fn reply(stream: &mut TcpStream, response: &str) {
         while stream.read(&mut rest).await? > 0 {}
         io::Result::Ok(())
     };
-    let _ = timeout(LIMIT, told).await;
+    let _ = timeout(IO_TIMEOUT, send).await;
 }
 
 /// Tells a plaintext HTTP client that the inbound listener requires mutual TLS, and logs its request.
-pub(super) async fn explain_tls(worker: &Worker, mut stream: TcpStream, peer: SocketAddr) {
-    let began = clock::now();
+pub(super) async fn reply_tls_required(worker: &Worker, mut stream: TcpStream, peer: SocketAddr) {
+    let started = clock::now();
     let mut bytes = Vec::new();
     // At the timeout, the response is based on the data received so far.
-    let _ = timeout(LIMIT, read_head(&mut stream, &mut bytes)).await;
-    let head = RejectedHead::read(&bytes);
+    let _ = timeout(IO_TIMEOUT, read_head(&mut stream, &mut bytes)).await;
+    let head = RejectedHead::parse(&bytes);
     let mut ids: HeaderMap = head.request_ids.iter().map(|id| (REQUEST_ID, id.clone())).collect();
     let wall = worker.wall_at(clock::now());
     let id = request_id::ensure(&mut ids, wall, &mut worker.rng.borrow_mut());
@@ -106,10 +106,10 @@ pub(super) async fn explain_tls(worker: &Worker, mut stream: TcpStream, peer: So
 
     let now = clock::now();
     let failure = Failure { hop: Hop::Client, reason: "plaintext" };
-    let (status, flag, duration, sent) = (400, Flag::BadRequest, now.since(began), NO_TLS.len() as u64);
-    let metrics = worker.snapshot.load().unrouted.of(Direction::Inbound).enter();
+    let (status, flag, duration, sent) = (400, Flag::BadRequest, now.since(started), NO_TLS.len() as u64);
+    let metrics = worker.snapshot.load().unrouted.for_direction(Direction::Inbound).begin_request();
     metrics.observe(&RequestOutcome {
-        source: worker.unproven(Direction::Inbound),
+        source: worker.anonymous_label(Direction::Inbound),
         method: &Method::from_bytes(head.method.as_bytes()).unwrap_or_default(),
         status,
         flag,
@@ -120,7 +120,7 @@ pub(super) async fn explain_tls(worker: &Worker, mut stream: TcpStream, peer: So
         trace: None,
         response_bytes: sent,
     });
-    metrics.failed(failure.hop, failure.reason);
+    metrics.record_failure(failure.hop, failure.reason);
     worker.access_log.borrow_mut().record(&AccessRecord {
         at: worker.wall_at(now),
         direction: Direction::Inbound,

@@ -31,7 +31,7 @@ const INBOUND: &str = "inbound";
 /// Service name in metrics if no service matches.
 const NO_SERVICE: &str = "none";
 /// Size of the first read of a ClientHello; most fit.
-const HELLO_READ: usize = 2048;
+const HELLO_READ_SIZE: usize = 2048;
 
 /// A listener whose connections go to TCP services.
 #[derive(Debug)]
@@ -57,65 +57,65 @@ impl TcpListener {
 
     /// Closes a connection above the limit. TCP has no way to send a reason.
     pub(crate) fn refuse(&self, stream: TcpStream) {
-        self.unrouted.ended(TcpResult::Overload);
+        self.unrouted.record_close(TcpResult::Overload);
         drop(stream);
     }
 
     /// Serves one accepted connection until it closes.
     pub(crate) async fn serve(&self, worker: Rc<Worker>, mut stream: TcpStream, peer: SocketAddr) {
         let started = clock::now();
-        let patience = worker.limits.peek().header_timeout;
+        let header_timeout = worker.limits.peek().header_timeout;
         let mut origin = Origin { source: peer, destination: None };
-        let mut early = Vec::new();
-        let named = async {
+        let mut early_data = Vec::new();
+        let sni = async {
             if self.params.requires_proxy_header {
-                origin = proxy_header::read(&mut stream, peer, patience).await?;
+                origin = proxy_header::read(&mut stream, peer, header_timeout).await?;
             }
             if self.params.routes.is_empty() {
                 return Ok(None);
             }
-            let hello = read_hello(&mut stream, &mut early);
-            tokio::time::timeout(patience, hello).await.unwrap_or(Err(TcpResult::DownstreamTimeout))
+            let hello = read_hello(&mut stream, &mut early_data);
+            tokio::time::timeout(header_timeout, hello).await.unwrap_or(Err(TcpResult::DownstreamTimeout))
         };
-        let named = named.await;
-        let server_name = named.as_ref().ok().and_then(Option::as_deref);
+        let sni = sni.await;
+        let server_name = sni.as_ref().ok().and_then(Option::as_deref);
         let arrival = Arrival {
-            cut: None,
+            abort: None,
             is_silent: false,
-            arrived: None,
+            forwarded: None,
             direction: Direction::Outbound,
             listener: &self.params.name,
             origin,
             caller: None,
             server_name: server_name.unwrap_or_default(),
             started,
-            early: &early,
+            early_data: &early_data,
             idle_timeout: self.params.idle_timeout,
             http_detector: None,
         };
-        if let Err(result) = named {
+        if let Err(result) = sni {
             return session::refuse(&worker, arrival, &self.unrouted, result);
         }
         let (service, metrics) = match server_name.and_then(|name| self.names.find(name)) {
             Some(route) => (Some(&self.params.routes[route].service), &self.routed[route]),
             None => (self.params.service.as_ref(), &self.unrouted),
         };
-        let cluster = service.and_then(|service| find(&worker.snapshot.load(), service));
+        let cluster = service.and_then(|service| find_service(&worker.snapshot.load(), service));
         session::serve(&worker, arrival, Stream::Tcp(stream), cluster, metrics).await;
     }
 }
 
-/// Reads into `early` until the server name is known.
-async fn read_hello(stream: &mut TcpStream, early: &mut Vec<u8>) -> Result<Option<String>, TcpResult> {
+/// Reads into `early_data` until the server name is known.
+async fn read_hello(stream: &mut TcpStream, early_data: &mut Vec<u8>) -> Result<Option<String>, TcpResult> {
     let mut reader = HelloReader::default();
-    early.reserve(HELLO_READ);
+    early_data.reserve(HELLO_READ_SIZE);
     loop {
-        let seen = early.len();
-        let read = stream.read_buf(early).await.map_err(|_| TcpResult::DownstreamReset)?;
+        let seen = early_data.len();
+        let read = stream.read_buf(early_data).await.map_err(|_| TcpResult::DownstreamReset)?;
         if read == 0 {
             return Err(if seen == 0 { TcpResult::Closed } else { TcpResult::BadRequest });
         }
-        match reader.push(&early[seen..]) {
+        match reader.push(&early_data[seen..]) {
             Ok(None) => {}
             Ok(Some(hello)) => return Ok(hello.server_name),
             Err(error) => {
@@ -127,7 +127,7 @@ async fn read_hello(stream: &mut TcpStream, early: &mut Vec<u8>) -> Result<Optio
 }
 
 /// Returns the service of this name if it is a TCP service: a reload changes services slightly before listeners.
-fn find(snapshot: &MeshSnapshot, name: &str) -> Option<Arc<Cluster>> {
+fn find_service(snapshot: &MeshSnapshot, name: &str) -> Option<Arc<Cluster>> {
     let index = snapshot.clusters.binary_search_by(|cluster| (*cluster.params.name).cmp(name)).ok()?;
     let cluster = &snapshot.clusters[index];
     (cluster.params.protocol == Protocol::Tcp).then(|| Arc::clone(cluster))
@@ -140,11 +140,11 @@ pub(crate) struct InboundArrival {
     /// As in [`Arrival`].
     pub(crate) is_silent: bool,
     /// As in [`Arrival`].
-    pub(crate) arrived: Option<ForwardedConnection>,
+    pub(crate) forwarded: Option<ForwardedConnection>,
 }
 
 /// Whether connections on `side` are forwarded to the application without parsing them.
-pub(crate) fn takes_all(side: Direction, snapshot: &MeshSnapshot) -> bool {
+pub(crate) fn is_opaque(side: Direction, snapshot: &MeshSnapshot) -> bool {
     side == Direction::Inbound && snapshot.inbound.cluster.params.protocol == Protocol::Tcp
 }
 
@@ -156,35 +156,35 @@ pub(crate) async fn serve_inbound(
     caller: Option<Rc<Caller>>,
     arrival: InboundArrival,
 ) -> Option<Stream> {
-    let InboundArrival { origin, is_silent, arrived } = arrival;
+    let InboundArrival { origin, is_silent, forwarded } = arrival;
     let snapshot = worker.snapshot.load();
     let application = &snapshot.inbound;
     // If the application's protocol is not configured, it may be HTTP, and requests must not bypass the HTTP
     // checks.
     let may_be_http = application.cluster.params.protocol != Protocol::Tcp;
-    let cut = Rc::<Notify>::default();
-    if worker.security.is_some() {
-        let peer = arrived.map_or(origin.source, |arrived| arrived.peer);
-        worker.sweeper.watch_unread(&cut, ConnectionPermission::new(caller.clone(), peer.ip()));
+    let abort = Rc::<Notify>::default();
+    if worker.mesh_tls.is_some() {
+        let peer = forwarded.map_or(origin.source, |forwarded| forwarded.peer);
+        worker.sweeper.watch_opaque(&abort, ConnectionPermission::new(caller.clone(), peer.ip()));
     }
     let arrival = Arrival {
-        cut: Some(&cut),
+        abort: Some(&abort),
         is_silent,
-        arrived,
+        forwarded,
         direction: Direction::Inbound,
         listener: INBOUND,
         origin,
         caller: caller.as_deref(),
         server_name: "",
         started: clock::now(),
-        early: b"",
+        early_data: b"",
         idle_timeout: worker.limits.peek().tcp_idle_timeout,
         http_detector: may_be_http.then(HttpDetector::new),
     };
     let caller_id = caller.as_deref().map(|caller| &caller.id);
-    if !application.takes_unread() || !worker.callers.may_connect(&application.callers, caller_id) {
-        if let Some(arrived) = arrived {
-            let _ = arrived.tell(&mut stream, ForwardResult::Denied).await;
+    if !application.allows_raw_tcp() || !worker.authz.may_connect(&application.authz, caller_id) {
+        if let Some(forwarded) = forwarded {
+            let _ = forwarded.reply(&mut stream, ForwardResult::Denied).await;
         }
         session::refuse(worker, arrival, &worker.inbound_tcp, TcpResult::Denied);
         return None;

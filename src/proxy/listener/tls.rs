@@ -21,10 +21,10 @@ use crate::{
 };
 
 /// Content type of a handshake record, the first byte of every TLS connection (RFC 8446 §5.1).
-const HANDSHAKE: u8 = 0x16;
+const HANDSHAKE_RECORD: u8 = 0x16;
 
 /// A connection with the identity of its client.
-pub(super) struct Known {
+pub(super) struct Identified {
     pub(super) stream: Stream,
     /// The verified caller.
     pub(super) caller: Option<Rc<Caller>>,
@@ -34,7 +34,7 @@ pub(super) struct Known {
     pub(super) only_probes: bool,
 }
 
-impl Known {
+impl Identified {
     fn anonymous(stream: Stream) -> Self {
         Self { stream, caller: None, alpn: None, only_probes: false }
     }
@@ -48,14 +48,14 @@ pub(super) async fn identify(
     side: Direction,
     stream: TcpStream,
     peer: SocketAddr,
-) -> Option<Known> {
+) -> Option<Identified> {
     // Boxed, so that the future of every connection does not include the size of a handshake.
     if let Some(edge) = worker.edge.as_ref().filter(|_| side == Direction::Outbound) {
-        return Box::pin(terminate(edge, limits, stream, peer)).await.map(Known::anonymous);
+        return Box::pin(terminate(edge, limits, stream, peer)).await.map(Identified::anonymous);
     }
-    match worker.security_for(limits, side) {
+    match worker.mesh_tls_for(limits, side) {
         Some(security) => Box::pin(authenticate(worker, security, limits, stream, peer)).await,
-        None => Some(Known::anonymous(Stream::Tcp(stream))),
+        None => Some(Identified::anonymous(Stream::Tcp(stream))),
     }
 }
 
@@ -77,71 +77,71 @@ async fn authenticate(
     limits: &ListenersParams,
     stream: TcpStream,
     peer: SocketAddr,
-) -> Option<Known> {
+) -> Option<Identified> {
     let first = match first_byte(&stream, limits.header_timeout).await {
-        Ok(HANDSHAKE) => return shake_hands(security, limits, stream, peer).await,
+        Ok(HANDSHAKE_RECORD) => return handshake(security, limits, stream, peer).await,
         Ok(first) => first,
         Err(reason) => {
-            let is_late = reason == TlsRefusal::Timeout;
-            let took = if is_late { limits.header_timeout } else { Duration::ZERO };
-            security.refuse(reason, took, peer, &"no data");
+            let is_timeout = reason == TlsRefusal::Timeout;
+            let elapsed = if is_timeout { limits.header_timeout } else { Duration::ZERO };
+            security.refuse(reason, elapsed, peer, &"no data");
             return None;
         }
     };
     if !limits.mtls.is_strict() {
-        security.metrics.plaintext_accepted();
-        security.note_plaintext(peer);
-        return Some(Known::anonymous(Stream::Tcp(stream)));
+        security.metrics.record_plaintext_accepted();
+        security.log_plaintext_client(peer);
+        return Some(Identified::anonymous(Stream::Tcp(stream)));
     }
     let is_http = first.is_ascii_uppercase();
     if is_http && !limits.mtls.probes.is_empty() {
-        return Some(Known { only_probes: true, ..Known::anonymous(Stream::Tcp(stream)) });
+        return Some(Identified { only_probes: true, ..Identified::anonymous(Stream::Tcp(stream)) });
     }
     security.refuse_plaintext(peer);
     if is_http {
         // Boxed, as above.
-        Box::pin(reject::explain_tls(worker, stream, peer)).await;
+        Box::pin(reject::reply_tls_required(worker, stream, peer)).await;
     }
     None
 }
 
 /// Performs a mutual TLS handshake.
-async fn shake_hands(
+async fn handshake(
     security: &MeshTlsAcceptor,
     limits: &ListenersParams,
     stream: TcpStream,
     peer: SocketAddr,
-) -> Option<Known> {
-    let refuse = |reason, took, detail: &dyn Display| {
-        security.refuse(reason, took, peer, detail);
+) -> Option<Identified> {
+    let refuse = |reason, elapsed, detail: &dyn Display| {
+        security.refuse(reason, elapsed, peer, detail);
         None
     };
-    let began = clock::now();
-    let limit = security.handshakes.patience(limits.mtls.handshake_timeout);
-    let Ok(place) = timeout(limit, security.handshakes.free.acquire()).await else {
+    let started = clock::now();
+    let limit = security.handshakes.timeout(limits.mtls.handshake_timeout);
+    let Ok(permit) = timeout(limit, security.handshakes.free.acquire()).await else {
         return refuse(TlsRefusal::Overflow, limit, &"too many concurrent handshakes");
     };
     // Read before the handshake, which may or may not notice a change that happens meanwhile.
     let epoch = security.mesh.epoch();
-    let left = limit.saturating_sub(clock::now().since(began));
+    let remaining = limit.saturating_sub(clock::now().since(started));
     // Without TCP_NODELAY the last message of a handshake waits for the other side's delayed ACK.
     if stream.set_nodelay(true).is_err() {
         return refuse(TlsRefusal::Closed, Duration::ZERO, &"connection closed");
     }
-    let accepted = tls::accept(Stream::Tcp(stream), security.mesh.inbound(), left).await;
-    drop(place);
-    let took = clock::now().since(began);
+    let accepted = tls::accept(Stream::Tcp(stream), security.mesh.inbound(), remaining).await;
+    drop(permit);
+    let elapsed = clock::now().since(started);
     let accepted = match accepted {
         Ok(accepted) => accepted,
-        Err(error) => return refuse(error.reason, took, &error.source),
+        Err(error) => return refuse(error.reason, elapsed, &error.source),
     };
     let Some(caller) = Caller::new(&accepted, security.mesh.own(), epoch, &security.registry) else {
-        return refuse(TlsRefusal::Identity, took, &"identity is not valid in a header field");
+        return refuse(TlsRefusal::Identity, elapsed, &"identity is not valid in a header field");
     };
-    security.metrics.handshake(if accepted.resumed { "resumed" } else { "ok" }, took);
-    security.proofs.note(&caller.id, peer.ip(), &caller.shown, clock::wall());
+    security.metrics.record_handshake(if accepted.resumed { "resumed" } else { "ok" }, elapsed);
+    security.certificates.insert(&caller.id, peer.ip(), &caller.certificate, clock::wall());
     let caller = Some(Rc::new(caller));
-    Some(Known { stream: accepted.stream, caller, alpn: accepted.alpn, only_probes: false })
+    Some(Identified { stream: accepted.stream, caller, alpn: accepted.alpn, only_probes: false })
 }
 
 /// Performs a TLS handshake with a client outside of the mesh, without a client certificate. Returns `None` if it
@@ -153,18 +153,18 @@ async fn terminate(
     peer: SocketAddr,
 ) -> Option<Stream> {
     if let Err(reason) = first_byte(&stream, limits.header_timeout).await {
-        edge.metrics.terminated(reason.as_str(), Duration::ZERO);
+        edge.metrics.record_edge_handshake(reason.as_str(), Duration::ZERO);
         return None;
     }
-    let began = clock::now();
-    let limit = edge.handshakes.patience(limits.mtls.handshake_timeout);
-    let shaking = async {
-        let _place = edge.handshakes.free.acquire().await;
+    let started = clock::now();
+    let limit = edge.handshakes.timeout(limits.mtls.handshake_timeout);
+    let handshake = async {
+        let _permit = edge.handshakes.free.acquire().await;
         tls::terminate(Stream::Tcp(stream), &edge.tls, limit).await
     };
-    let shaken = timeout(limit, shaking).await;
-    let took = clock::now().since(began);
-    let reason = match &shaken {
+    let result = timeout(limit, handshake).await;
+    let elapsed = clock::now().since(started);
+    let reason = match &result {
         Ok(Ok(_)) => "ok",
         Ok(Err(error)) => {
             tracing::debug!(%peer, %error, "TLS handshake with a client failed");
@@ -172,6 +172,6 @@ async fn terminate(
         }
         Err(_) => TlsRefusal::Timeout.as_str(),
     };
-    edge.metrics.terminated(reason, took);
-    shaken.ok()?.ok()
+    edge.metrics.record_edge_handshake(reason, elapsed);
+    result.ok()?.ok()
 }

@@ -26,15 +26,15 @@ use tokio::{
 use super::{connection, reject, tcp::TcpListener};
 use crate::{
     identity::{MeshTls, edge::EdgeTls},
-    net::{Owners, TcpAcceptor},
+    net::{SockDiag, TcpAcceptor},
     proxy::{
         context::{
             DRAIN_TICK, Worker,
-            callers::{AuthzState, Opening},
+            callers::{AuthzState, StartupGate},
             intercepted::ServerFirstDestinations,
             log_throttle::DenialLog,
             pressure::Pressure,
-            recent_requests::Recent,
+            recent_requests::RecentRequests,
             run_claims::RunClaims,
             security::{CertificateCache, Edge, MeshTlsAcceptor},
             sweeper::{self, PolicyChanges, Sweeper},
@@ -53,14 +53,14 @@ use crate::{
 };
 
 /// During a drain without inbound connections: the application may pause for this long between two outbound requests,
-const QUIET: Duration = Duration::from_secs(1);
+const DRAIN_IDLE_TIMEOUT: Duration = Duration::from_secs(1);
 /// and may start new ones for this long, so that the rest of the drain time is left for requests in progress.
-const LAST_CALLS: Duration = Duration::from_secs(5);
+const OUTBOUND_GRACE_PERIOD: Duration = Duration::from_secs(5);
 
 /// Maximum accepted sockets in the queue to another worker. If it is full, the connection stays with this worker.
 const HANDOVER_QUEUE: usize = 128;
 /// How often a worker with suspended accepting checks whether it may continue.
-const STOPPED_TICK: Duration = Duration::from_millis(50);
+const SUSPEND_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// What the data plane needs from the rest of the process.
 #[derive(Clone, Debug)]
@@ -89,9 +89,9 @@ pub struct PlaneParams {
     /// Certificate of the outbound listener for clients outside of the mesh; `None` for plaintext.
     pub edge: Option<Arc<EdgeTls>>,
     /// Whether callers are admitted.
-    pub opening: Arc<Opening>,
+    pub gate: Arc<StartupGate>,
     /// Recent requests of the application.
-    pub recent: Arc<Recent>,
+    pub recent: Arc<RecentRequests>,
 }
 
 /// Data that all workers share; cloned for each.
@@ -100,24 +100,24 @@ pub(super) struct Shared {
     pub(super) params: PlaneParams,
     pub(super) listener_metrics: [Arc<ListenerMetrics>; 2],
     pub(super) inbound_tcp: Arc<TcpMetrics>,
-    pub(super) refusals: Arc<DenialLog>,
-    pub(super) proofs: Arc<CertificateCache>,
-    pub(super) sources: [CallerLabel; 2],
+    pub(super) denial_log: Arc<DenialLog>,
+    pub(super) certificates: Arc<CertificateCache>,
+    pub(super) anonymous_labels: [CallerLabel; 2],
 }
 
-/// Starts the thread of worker `index`, which accepts on `doors` and on listeners that are added later.
+/// Starts the thread of worker `index`, which accepts on `sockets` and on listeners that are added later.
 ///
 /// # Errors
 /// If the thread or its runtime cannot be created.
 pub(super) fn start(
     index: usize,
     shared: Shared,
-    doors: Vec<Door>,
-    later: mpsc::Receiver<Vec<Door>>,
+    sockets: Vec<ListenerSocket>,
+    updates: mpsc::Receiver<Vec<ListenerSocket>>,
 ) -> io::Result<thread::JoinHandle<()>> {
     thread::Builder::new().name(format!("worker-{index}")).spawn(move || {
         match Builder::new_current_thread().enable_all().build_local(LocalOptions::default()) {
-            Ok(runtime) => runtime.block_on(run(index, shared, doors, later)),
+            Ok(runtime) => runtime.block_on(run(index, shared, sockets, updates)),
             Err(error) => tracing::error!(%error, worker = index, "cannot start worker"),
         }
     })
@@ -125,13 +125,13 @@ pub(super) fn start(
 
 /// Creates the state of worker `index`.
 fn build_worker(index: usize, shared: Shared) -> Worker {
-    let Shared { params, listener_metrics, inbound_tcp, refusals, proofs, sources } = shared;
+    let Shared { params, listener_metrics, inbound_tcp, denial_log, certificates, anonymous_labels } = shared;
     let PlaneParams { workers, listeners: limits, snapshot, registry, .. } = params;
     let sweeper = Rc::<Sweeper>::default();
     let max_handshakes = limits.peek().mtls.max_handshakes / u32::try_from(workers).unwrap_or(1);
-    let security = params
+    let mesh_tls = params
         .mesh
-        .map(|mesh| Rc::new(MeshTlsAcceptor::new(mesh, Arc::clone(&registry), max_handshakes, proofs)));
+        .map(|mesh| Rc::new(MeshTlsAcceptor::new(mesh, Arc::clone(&registry), max_handshakes, certificates)));
     Worker {
         pools: Rc::new(Pools::new(workers, Rc::clone(&sweeper.flows), &registry)),
         rng: RefCell::new(random::seeded(index as u64)),
@@ -145,50 +145,56 @@ fn build_worker(index: usize, shared: Shared) -> Worker {
         pressure: params.pressure,
         listener_metrics,
         inbound_tcp,
-        security,
+        mesh_tls,
         edge: params.edge.map(|edge| Rc::new(Edge::new(edge, &registry, max_handshakes))),
-        callers: AuthzState::new(registry, refusals, params.opening),
-        reviews: PolicyChanges::new(snapshot.peek().inbound.callers.mark()),
-        recent: params.recent.recorder(),
-        greeters: ServerFirstDestinations::default(),
-        is_leaving: Cell::default(),
-        sources,
-        owners: limits.peek().transparent.then(Owners::new).and_then(Result::ok),
+        authz: AuthzState::new(registry, denial_log, params.gate),
+        policy_changes: PolicyChanges::new(snapshot.peek().inbound.authz.fingerprint()),
+        recorder: params.recent.recorder(),
+        server_first: ServerFirstDestinations::default(),
+        is_outbound_draining: Cell::default(),
+        anonymous_labels,
+        socket_owners: limits.peek().transparent.then(SockDiag::new).and_then(Result::ok),
         snapshot,
         limits,
     }
 }
 
-async fn run(index: usize, shared: Shared, first: Vec<Door>, mut later: mpsc::Receiver<Vec<Door>>) {
+async fn run(
+    index: usize,
+    shared: Shared,
+    initial: Vec<ListenerSocket>,
+    mut updates: mpsc::Receiver<Vec<ListenerSocket>>,
+) {
     let worker = Rc::new(build_worker(index, shared));
-    let sweeping = tokio::task::spawn_local(sweeper::run(Rc::clone(&worker), index));
+    let sweeper_task = tokio::task::spawn_local(sweeper::run(Rc::clone(&worker), index));
     // Dropped when the application no longer needs to call other services.
-    let (serving, served) = watch::channel(());
-    let mut doors = WorkerListeners::new(&worker, index, served);
-    first.into_iter().for_each(|door| doors.open(door));
+    let (outbound_open, outbound_closed) = watch::channel(());
+    let mut listeners = WorkerListeners::new(&worker, index, outbound_closed);
+    initial.into_iter().for_each(|socket| listeners.open(socket));
     let mut drain = worker.drain.clone();
     loop {
         tokio::select! {
             () = drain.reached(Phase::Draining) => break,
-            Some(more) = later.recv() => more.into_iter().for_each(|door| doors.open(door)),
+            Some(added) = updates.recv() => added.into_iter().for_each(|socket| listeners.open(socket)),
         }
     }
-    doors.closed(Direction::Inbound).await;
-    worker.sweeper.ask_to_leave(Direction::Inbound);
-    if doors.is_edge() {
+    listeners.wait_closed(Direction::Inbound).await;
+    worker.sweeper.drain(Direction::Inbound);
+    if listeners.is_edge() {
         worker.close_outbound();
     }
-    drain_outbound(&worker, &doors.loads(Direction::Inbound), &doors.loads(Direction::Outbound)).await;
-    drop(serving);
-    doors.closed(Direction::Outbound).await;
-    while doors.connections() > 0 && drain.phase() < Phase::Stopped {
+    drain_outbound(&worker, &listeners.loads(Direction::Inbound), &listeners.loads(Direction::Outbound))
+        .await;
+    drop(outbound_open);
+    listeners.wait_closed(Direction::Outbound).await;
+    while listeners.connections() > 0 && drain.phase() < Phase::Stopped {
         let _ = tokio::time::timeout(DRAIN_TICK, drain.reached(Phase::Stopped)).await;
     }
-    let connections = doors.connections();
+    let connections = listeners.connections();
     if connections > 0 {
         tracing::warn!(worker = index, connections, "drain deadline reached; closing remaining connections");
     }
-    sweeping.abort();
+    sweeper_task.abort();
 }
 
 /// During a drain, lets the application call other services until all inbound traffic has ended. All workers use the
@@ -196,22 +202,23 @@ async fn run(index: usize, shared: Shared, first: Vec<Door>, mut later: mpsc::Re
 /// redirected connections cannot call anything once this sidecar has stopped, so it gets some additional time.
 async fn drain_outbound(worker: &Worker, inbound: &[Arc<Load>], outbound: &[Arc<Load>]) {
     let mut drain = worker.drain.clone();
-    let open = |loads: &[Arc<Load>]| loads.iter().any(|load| load.is_in_use());
+    let in_use = |loads: &[Arc<Load>]| loads.iter().any(|load| load.is_in_use());
     let is_transparent = worker.limits.peek().transparent;
-    let (mut received_at, mut called_at) = (clock::now(), clock::now());
+    let (mut last_inbound, mut last_activity) = (clock::now(), clock::now());
     while drain.phase() < Phase::Stopped {
         let now = clock::now();
-        if open(inbound) {
-            received_at = now;
+        if in_use(inbound) {
+            last_inbound = now;
         } else {
             worker.close_outbound();
-            let is_over = now.since(received_at) >= LAST_CALLS || now.since(called_at) >= QUIET;
+            let is_over = now.since(last_inbound) >= OUTBOUND_GRACE_PERIOD
+                || now.since(last_activity) >= DRAIN_IDLE_TIMEOUT;
             if is_over || !is_transparent {
                 return;
             }
         }
-        if open(inbound) || open(outbound) {
-            called_at = now;
+        if in_use(inbound) || in_use(outbound) {
+            last_activity = now;
         }
         let _ = tokio::time::timeout(DRAIN_TICK, drain.reached(Phase::Stopped)).await;
     }
@@ -221,7 +228,7 @@ async fn drain_outbound(worker: &Worker, inbound: &[Arc<Load>], outbound: &[Arc<
 /// limit.
 struct Load {
     per_worker: Vec<AtomicU32>,
-    all: AtomicU32,
+    total: AtomicU32,
     balance: bool,
     handovers: Vec<mpsc::Sender<Handover>>,
 }
@@ -231,21 +238,21 @@ type Handover = (std::net::TcpStream, SocketAddr);
 impl Load {
     /// Whether any connection is open.
     fn is_in_use(&self) -> bool {
-        self.all.load(Relaxed) > 0
+        self.total.load(Relaxed) > 0
     }
 
     /// Counts a connection of `worker` until the guard is dropped; `None` at the limit.
-    fn enter(self: &Arc<Self>, worker: usize, cap: u32) -> Option<Counted> {
-        if self.all.fetch_add(1, Relaxed) >= cap {
-            self.all.fetch_sub(1, Relaxed);
+    fn try_acquire(self: &Arc<Self>, worker: usize, max: u32) -> Option<ConnectionGuard> {
+        if self.total.fetch_add(1, Relaxed) >= max {
+            self.total.fetch_sub(1, Relaxed);
             return None;
         }
         self.per_worker[worker].fetch_add(1, Relaxed);
-        Some(Counted { load: Arc::clone(self), worker })
+        Some(ConnectionGuard { load: Arc::clone(self), worker })
     }
 
     /// Returns the worker that should get the next connection, if it is not `own`.
-    fn better(&self, own: usize) -> Option<usize> {
+    fn rebalance_target(&self, own: usize) -> Option<usize> {
         if !self.balance {
             return None;
         }
@@ -257,14 +264,14 @@ impl Load {
 }
 
 /// One open connection; dropping it ends the count.
-struct Counted {
+struct ConnectionGuard {
     load: Arc<Load>,
     worker: usize,
 }
 
-impl Drop for Counted {
+impl Drop for ConnectionGuard {
     fn drop(&mut self) {
-        self.load.all.fetch_sub(1, Relaxed);
+        self.load.total.fetch_sub(1, Relaxed);
         self.load.per_worker[self.worker].fetch_sub(1, Relaxed);
     }
 }
@@ -279,39 +286,40 @@ pub(super) enum ListenerKind {
 }
 
 /// Sockets of one worker for one listener.
-pub(super) struct Door {
-    behind: ListenerKind,
+pub(super) struct ListenerSocket {
+    kind: ListenerKind,
     load: Arc<Load>,
     listener: std::net::TcpListener,
     /// The same port in the other address family.
-    pub(super) twin: Option<std::net::TcpListener>,
-    handed: mpsc::Receiver<Handover>,
+    pub(super) other_family: Option<std::net::TcpListener>,
+    handover_rx: mpsc::Receiver<Handover>,
     removed: watch::Receiver<bool>,
 }
 
-impl Door {
+impl ListenerSocket {
     /// Creates the doors of one listener, whose sockets are for one worker each. `removed` is set to true when a reload
     /// removes the listener. If it is dropped, the listener is permanent.
     pub(super) fn for_workers(
         sockets: Vec<std::net::TcpListener>,
-        behind: &ListenerKind,
+        kind: &ListenerKind,
         balance: bool,
         removed: &watch::Sender<bool>,
     ) -> Vec<Self> {
         let workers = sockets.len();
-        let (handovers, handed): (_, Vec<_>) = (0..workers).map(|_| mpsc::channel(HANDOVER_QUEUE)).unzip();
+        let (handovers, handover_rx): (_, Vec<_>) =
+            (0..workers).map(|_| mpsc::channel(HANDOVER_QUEUE)).unzip();
         let per_worker = (0..workers).map(|_| AtomicU32::new(0)).collect();
         let balance = balance && workers > 1;
-        let load = Arc::new(Load { per_worker, all: AtomicU32::new(0), balance, handovers });
-        let door = |(listener, handed)| Self {
-            behind: behind.clone(),
+        let load = Arc::new(Load { per_worker, total: AtomicU32::new(0), balance, handovers });
+        let socket = |(listener, handover_rx)| Self {
+            kind: kind.clone(),
             load: Arc::clone(&load),
             listener,
-            twin: None,
-            handed,
+            other_family: None,
+            handover_rx,
             removed: removed.subscribe(),
         };
-        sockets.into_iter().zip(handed).map(door).collect()
+        sockets.into_iter().zip(handover_rx).map(socket).collect()
     }
 }
 
@@ -319,10 +327,10 @@ impl Door {
 /// direction after the other.
 struct WorkerListeners {
     /// Each open connection has a weak reference to it.
-    place: Rc<ListenerContext>,
+    context: Rc<ListenerContext>,
     /// The sender is dropped when the application no longer needs to call other services.
-    served: watch::Receiver<()>,
-    opened: Vec<Opened>,
+    outbound_closed: watch::Receiver<()>,
+    running: Vec<RunningListener>,
 }
 
 /// What the listeners of a worker share.
@@ -331,135 +339,143 @@ struct ListenerContext {
     index: usize,
 }
 
-struct Opened {
+struct RunningListener {
     side: Direction,
     load: Arc<Load>,
-    accepting: JoinHandle<()>,
+    task: JoinHandle<()>,
 }
 
 impl WorkerListeners {
-    fn new(worker: &Rc<Worker>, index: usize, served: watch::Receiver<()>) -> Self {
-        let place = Rc::new(ListenerContext { worker: Rc::clone(worker), index });
-        Self { place, served, opened: Vec::new() }
+    fn new(worker: &Rc<Worker>, index: usize, outbound_closed: watch::Receiver<()>) -> Self {
+        let context = Rc::new(ListenerContext { worker: Rc::clone(worker), index });
+        Self { context, outbound_closed, running: Vec::new() }
     }
 
     /// Whether the outbound listener is for clients outside of the mesh. Then the application does not use it.
     fn is_edge(&self) -> bool {
-        self.place.worker.limits.peek().trusted_hops(Direction::Outbound).is_some()
+        self.context.worker.limits.peek().trusted_hops(Direction::Outbound).is_some()
     }
 
-    /// Starts accepting connections on `door`.
-    fn open(&mut self, door: Door) {
+    /// Starts accepting connections on `socket`.
+    fn open(&mut self, socket: ListenerSocket) {
         // Finished tasks of closed listeners are removed here.
-        self.opened.retain(|one| !one.accepting.is_finished() || one.load.is_in_use());
-        let side = match door.behind {
+        self.running.retain(|listener| !listener.task.is_finished() || listener.load.is_in_use());
+        let side = match socket.kind {
             _ if self.is_edge() => Direction::Inbound,
             ListenerKind::Http(side) => side,
             ListenerKind::Tcp(_) => Direction::Outbound,
         };
-        let load = Arc::clone(&door.load);
-        let (mut drain, mut served) = (self.place.worker.drain.clone(), self.served.clone());
-        let mut removed = door.removed.clone();
-        let end = async move {
+        let load = Arc::clone(&socket.load);
+        let (mut drain, mut outbound_closed) =
+            (self.context.worker.drain.clone(), self.outbound_closed.clone());
+        let mut removed = socket.removed.clone();
+        let shutdown = async move {
             tokio::select! {
                 // If the sender is gone, the listener stays until the worker ends.
                 Ok(_) = removed.wait_for(|removed| *removed) => {}
                 () = drain.reached(Phase::Draining), if side == Direction::Inbound => {}
                 // Fails when the sender is dropped, which is the only signal.
-                _ = served.changed(), if side == Direction::Outbound => {}
+                _ = outbound_closed.changed(), if side == Direction::Outbound => {}
             }
         };
-        let place = Rc::clone(&self.place);
-        let entrance = Entrance { place, behind: door.behind.clone(), load: Arc::clone(&load) };
-        let accepting = tokio::task::spawn_local(entrance.accept(door, end));
-        self.opened.push(Opened { side, load, accepting });
+        let context = Rc::clone(&self.context);
+        let accept_loop = AcceptLoop { context, kind: socket.kind.clone(), load: Arc::clone(&load) };
+        let task = tokio::task::spawn_local(accept_loop.run(socket, shutdown));
+        self.running.push(RunningListener { side, load, task });
     }
 
     /// Returns the connection counters of all listeners on `side`.
     fn loads(&self, side: Direction) -> Vec<Arc<Load>> {
-        self.opened.iter().filter(|one| one.side == side).map(|one| Arc::clone(&one.load)).collect()
+        self.running
+            .iter()
+            .filter(|listener| listener.side == side)
+            .map(|listener| Arc::clone(&listener.load))
+            .collect()
     }
 
     /// Returns the number of open connections.
     fn connections(&self) -> usize {
-        Rc::weak_count(&self.place)
+        Rc::weak_count(&self.context)
     }
 
     /// Waits until no more connections are accepted on `side`.
-    async fn closed(&mut self, side: Direction) {
-        for one in self.opened.iter_mut().filter(|one| one.side == side) {
+    async fn wait_closed(&mut self, side: Direction) {
+        for listener in self.running.iter_mut().filter(|listener| listener.side == side) {
             // The tasks end by the same signal; the runtime has already reported a panic.
-            let _ = (&mut one.accepting).await;
+            let _ = (&mut listener.task).await;
         }
     }
 }
 
 /// One listener in one worker.
-struct Entrance {
-    place: Rc<ListenerContext>,
-    behind: ListenerKind,
+struct AcceptLoop {
+    context: Rc<ListenerContext>,
+    kind: ListenerKind,
     load: Arc<Load>,
 }
 
-impl Entrance {
-    /// Accepts connections until `end` completes.
-    async fn accept(self, mut door: Door, end: impl Future<Output = ()>) {
-        let accepting = TcpAcceptor::new(door.listener).and_then(|accepting| accepting.beside(door.twin));
-        let mut accepting = match accepting {
-            Ok(accepting) => accepting,
+impl AcceptLoop {
+    /// Accepts connections until `shutdown` completes.
+    async fn run(self, mut socket: ListenerSocket, shutdown: impl Future<Output = ()>) {
+        let acceptor = TcpAcceptor::new(socket.listener)
+            .and_then(|acceptor| acceptor.with_secondary(socket.other_family));
+        let mut acceptor = match acceptor {
+            Ok(acceptor) => acceptor,
             Err(error) => return tracing::error!(%error, "worker cannot accept on a listener"),
         };
-        let mut end = pin!(end);
+        let mut shutdown = pin!(shutdown);
         loop {
-            let stopped = self.place.worker.pressure.stops_accepting();
+            let is_suspended = self.context.worker.pressure.stops_accepting();
             tokio::select! {
-                () = &mut end => break,
-                () = tokio::time::sleep(STOPPED_TICK), if stopped => {}
-                (stream, peer) = accepting.accept(), if !stopped => self.assign(stream, peer),
-                Some((stream, peer)) = door.handed.recv() => self.keep_handed(stream, peer),
+                () = &mut shutdown => break,
+                () = tokio::time::sleep(SUSPEND_POLL_INTERVAL), if is_suspended => {}
+                (stream, peer) = acceptor.accept(), if !is_suspended => self.dispatch(stream, peer),
+                Some((stream, peer)) = socket.handover_rx.recv() => self.serve_handover(stream, peer),
             }
         }
         // Connections that the kernel has already completed would be reset when the socket closes.
-        for (stream, peer) in accepting.into_waiting() {
-            self.keep(stream, peer);
+        for (stream, peer) in acceptor.drain_backlog() {
+            self.serve(stream, peer);
         }
-        door.handed.close();
-        while let Ok((stream, peer)) = door.handed.try_recv() {
-            self.keep_handed(stream, peer);
+        socket.handover_rx.close();
+        while let Ok((stream, peer)) = socket.handover_rx.try_recv() {
+            self.serve_handover(stream, peer);
         }
     }
 
-    fn keep_handed(&self, stream: std::net::TcpStream, peer: SocketAddr) {
+    fn serve_handover(&self, stream: std::net::TcpStream, peer: SocketAddr) {
         match TcpStream::from_std(stream) {
-            Ok(stream) => self.keep(stream, peer),
+            Ok(stream) => self.serve(stream, peer),
             Err(error) => tracing::debug!(%error, "cannot take over a connection from another worker"),
         }
     }
 
     /// Keeps the connection, or hands it to the worker with the fewest.
-    fn assign(&self, stream: TcpStream, peer: SocketAddr) {
-        if let ListenerKind::Http(side) = self.behind
-            && !self.place.worker.pressure.takes_connection(
+    fn dispatch(&self, stream: TcpStream, peer: SocketAddr) {
+        if let ListenerKind::Http(side) = self.kind
+            && !self.context.worker.pressure.allows_connection(
                 side,
-                &self.place.worker.limits.peek(),
+                &self.context.worker.limits.peek(),
                 clock::now(),
             )
         {
-            return reject::refuse(&self.place.worker, stream, side);
+            return reject::refuse(&self.context.worker, stream, side);
         }
-        let Some(other) = self.load.better(self.place.index) else { return self.keep(stream, peer) };
-        let Ok(permit) = self.load.handovers[other].try_reserve() else { return self.keep(stream, peer) };
+        let Some(other) = self.load.rebalance_target(self.context.index) else {
+            return self.serve(stream, peer);
+        };
+        let Ok(permit) = self.load.handovers[other].try_reserve() else { return self.serve(stream, peer) };
         match stream.into_std() {
             Ok(stream) => permit.send((stream, peer)),
             Err(error) => tracing::debug!(%error, "cannot hand over a connection to another worker"),
         }
     }
 
-    fn keep(&self, stream: TcpStream, peer: SocketAddr) {
-        let worker = Rc::clone(&self.place.worker);
-        match &self.behind {
+    fn serve(&self, stream: TcpStream, peer: SocketAddr) {
+        let worker = Rc::clone(&self.context.worker);
+        match &self.kind {
             &ListenerKind::Http(side) => {
-                let Some(guards) = self.enter(worker.limits.peek().max_connections) else {
+                let Some(guards) = self.try_acquire(worker.limits.peek().max_connections) else {
                     return reject::refuse(&worker, stream, side);
                 };
                 tokio::task::spawn_local(async move {
@@ -469,7 +485,7 @@ impl Entrance {
             }
             ListenerKind::Tcp(listener) => {
                 let listener = listener.load();
-                let Some(guards) = self.enter(listener.params.max_connections) else {
+                let Some(guards) = self.try_acquire(listener.params.max_connections) else {
                     return listener.refuse(stream);
                 };
                 tokio::task::spawn_local(async move {
@@ -480,8 +496,8 @@ impl Entrance {
         }
     }
 
-    /// Counts a connection until the guards are dropped; `None` if the listener already has `cap`.
-    fn enter(&self, cap: u32) -> Option<(Counted, Weak<ListenerContext>)> {
-        Some((self.load.enter(self.place.index, cap)?, Rc::downgrade(&self.place)))
+    /// Counts a connection until the guards are dropped; `None` if the listener already has `max`.
+    fn try_acquire(&self, max: u32) -> Option<(ConnectionGuard, Weak<ListenerContext>)> {
+        Some((self.load.try_acquire(self.context.index, max)?, Rc::downgrade(&self.context)))
     }
 }

@@ -25,23 +25,23 @@ use super::{
 use crate::{rt::clock, types::Mono};
 
 /// Pieces of a kept body below this size are copied.
-const COPIED: usize = 4096;
+const COPY_THRESHOLD: usize = 4096;
 
 /// Progress of a request body. Shared by the body, which the connection owns, and the code that handles the request.
 #[derive(Default)]
 pub(crate) struct Upload {
     bytes: Cell<u64>,
     /// When data was last received; the idle timeout starts here.
-    pub(super) last: Cell<Mono>,
+    pub(super) last_data_at: Cell<Mono>,
     /// When the last byte was received, or the body failed.
-    pub(super) ended: Cell<Option<Mono>>,
+    pub(super) ended_at: Cell<Option<Mono>>,
     fault: Cell<Option<UploadFault>>,
     /// Maximum size in bytes; zero is unlimited.
-    most: Cell<u64>,
+    max_bytes: Cell<u64>,
     /// Whether the reader is waiting for bytes that the client has not sent.
     starved: Cell<bool>,
     /// The task to wake when the upload ends or fails.
-    pub(super) waiting: WakerSlot,
+    pub(super) waker: WakerSlot,
     /// Progress towards the endpoint.
     pub(super) flow: Flow,
     /// Fields that are removed from the trailers.
@@ -60,22 +60,22 @@ pub(crate) enum UploadFault {
 }
 
 impl UploadFault {
-    pub(crate) fn of(error: &BoxError) -> Self {
+    pub(crate) fn from_error(error: &BoxError) -> Self {
         let is_timeout = |error: &io::Error| error.kind() == io::ErrorKind::TimedOut;
-        let is_late = causes(&**error).filter_map(|error| error.downcast_ref()).any(is_timeout);
-        if is_late { Self::TimedOut } else { Self::Broken }
+        let timed_out = causes(&**error).filter_map(|error| error.downcast_ref()).any(is_timeout);
+        if timed_out { Self::TimedOut } else { Self::Broken }
     }
 }
 
 impl Upload {
-    /// Limits the size to `most` bytes; zero is unlimited.
-    pub(crate) fn limit_bytes(&self, most: u64) {
-        self.most.set(most);
+    /// Limits the size to `max_bytes` bytes; zero is unlimited.
+    pub(crate) fn limit_bytes(&self, max_bytes: u64) {
+        self.max_bytes.set(max_bytes);
     }
 
     /// Removes fields of these names from the trailers. The application could take them for headers that only the
     /// sidecar may set.
-    pub(crate) fn reserve(&self, names: &Arc<[HeaderName]>) {
+    pub(crate) fn reserve_trailers(&self, names: &Arc<[HeaderName]>) {
         if !names.is_empty() {
             let _ = self.reserved.set(Arc::clone(names));
         }
@@ -85,14 +85,14 @@ impl Upload {
     fn clean(&self, frame: Frame<Bytes>) -> Frame<Bytes> {
         let mut frame = headers::clean_trailers(frame);
         if let (Some(trailers), Some(reserved)) = (frame.trailers_mut(), self.reserved.get()) {
-            headers::remove_alike(trailers, reserved);
+            headers::remove_lookalikes(trailers, reserved);
         }
         frame
     }
 
     /// Marks the upload as timed out.
     pub(crate) fn time_out(&self) {
-        if self.ended.get().is_none() && self.fault.get().is_none() {
+        if self.ended_at.get().is_none() && self.fault.get().is_none() {
             self.fault.set(Some(UploadFault::TimedOut));
         }
     }
@@ -116,27 +116,27 @@ impl Upload {
     fn poll_client(&self, client: &mut ClientBody, cx: &mut Context<'_>) -> PolledFrame {
         let polled = Pin::new(&mut *client).poll_frame(cx);
         self.starved.set(polled.is_pending());
-        self.flow.asked();
+        self.flow.on_poll();
         let frame = ready!(polled);
         let now = clock::now();
-        self.last.set(now);
+        self.last_data_at.set(now);
         match &frame {
             Some(Ok(frame)) => {
                 if let Some(data) = frame.data_ref() {
                     self.bytes.set(self.bytes.get() + data.len() as u64);
-                    if self.most.get() > 0 && self.bytes.get() > self.most.get() {
+                    if self.max_bytes.get() > 0 && self.bytes.get() > self.max_bytes.get() {
                         self.fault.set(Some(UploadFault::TooLarge));
                     }
-                    self.flow.handed_out(now);
+                    self.flow.on_chunk(now);
                 }
             }
-            Some(Err(error)) => self.fault.set(Some(UploadFault::of(error))),
+            Some(Err(error)) => self.fault.set(Some(UploadFault::from_error(error))),
             None => {}
         }
         let has_ended = client.is_end_stream() || frame.is_none() || self.fault.get().is_some();
-        if has_ended && self.ended.get().is_none() {
-            self.ended.set(Some(now));
-            self.waiting.wake();
+        if has_ended && self.ended_at.get().is_none() {
+            self.ended_at.set(Some(now));
+            self.waker.wake();
         }
         if self.fault.get() == Some(UploadFault::TooLarge) {
             // Aborts the request at the endpoint, so that it does not take the received part for the whole.
@@ -157,23 +157,23 @@ pub(crate) enum RequestBody {
     /// No body.
     Empty,
     /// Streamed; can be sent once.
-    Once(ClientBody, Rc<Upload>),
+    Streaming(ClientBody, Rc<Upload>),
     /// Streamed and buffered, up to a limit, so that it can be sent again.
-    Again(Replay),
+    Replayable(Replay),
 }
 
 impl RequestBody {
-    /// Wraps the client's body, and returns its progress. With `again` it can be sent again if it has at most `limit`
+    /// Wraps the client's body, and returns its progress. With `replayable` it can be sent again if it has at most `limit`
     /// bytes.
-    pub(crate) fn of(body: ClientBody, again: bool, limit: u32) -> (Self, Option<Rc<Upload>>) {
+    pub(crate) fn new(body: ClientBody, replayable: bool, limit: u32) -> (Self, Option<Rc<Upload>>) {
         if body.is_end_stream() {
             return (Self::Empty, None);
         }
-        let upload = Rc::new(Upload { last: Cell::new(clock::now()), ..Upload::default() });
-        let body = if again {
-            Self::Again(Replay::new(body, Rc::clone(&upload), limit))
+        let upload = Rc::new(Upload { last_data_at: Cell::new(clock::now()), ..Upload::default() });
+        let body = if replayable {
+            Self::Replayable(Replay::new(body, Rc::clone(&upload), limit))
         } else {
-            Self::Once(body, Rc::clone(&upload))
+            Self::Streaming(body, Rc::clone(&upload))
         };
         (body, Some(upload))
     }
@@ -182,16 +182,16 @@ impl RequestBody {
     pub(crate) fn upload(&self) -> Option<Rc<Upload>> {
         match self {
             Self::Empty => None,
-            Self::Once(_, upload) | Self::Again(Replay { upload, .. }) => Some(Rc::clone(upload)),
+            Self::Streaming(_, upload) | Self::Replayable(Replay { upload, .. }) => Some(Rc::clone(upload)),
         }
     }
 
     /// Whether the complete body can still be sent.
-    pub(crate) fn is_whole(&self) -> bool {
+    pub(crate) fn is_replayable(&self) -> bool {
         match self {
             // A body that can be sent once is either still untouched, or was moved out.
-            Self::Empty | Self::Once(..) => true,
-            Self::Again(replay) => replay.is_whole(),
+            Self::Empty | Self::Streaming(..) => true,
+            Self::Replayable(replay) => replay.is_replayable(),
         }
     }
 }
@@ -203,24 +203,24 @@ impl Body for RequestBody {
     fn poll_frame(self: Pin<&mut Self>, cx: &mut Context<'_>) -> PolledFrame {
         match self.get_mut() {
             Self::Empty => Poll::Ready(None),
-            Self::Once(client, upload) => upload.poll_client(client, cx),
-            Self::Again(replay) => replay.poll_frame(cx),
+            Self::Streaming(client, upload) => upload.poll_client(client, cx),
+            Self::Replayable(replay) => replay.poll_frame(cx),
         }
     }
 
     fn is_end_stream(&self) -> bool {
         match self {
             Self::Empty => true,
-            Self::Once(incoming, _) => incoming.is_end_stream(),
-            Self::Again(replay) => replay.is_end_stream(),
+            Self::Streaming(incoming, _) => incoming.is_end_stream(),
+            Self::Replayable(replay) => replay.is_end_stream(),
         }
     }
 
     fn size_hint(&self) -> SizeHint {
         match self {
             Self::Empty => SizeHint::with_exact(0),
-            Self::Once(incoming, _) => incoming.size_hint(),
-            Self::Again(replay) => replay.size,
+            Self::Streaming(incoming, _) => incoming.size_hint(),
+            Self::Replayable(replay) => replay.size,
         }
     }
 }
@@ -238,9 +238,9 @@ pub(crate) struct Replay {
 
 struct Source {
     incoming: ClientBody,
-    kept: Vec<Bytes>,
+    buffered: Vec<Bytes>,
     /// Number of bytes that may still be added to `kept`.
-    room: usize,
+    remaining: usize,
     /// Whether the limit was exceeded or trailers were received, so that `kept` is incomplete.
     overflowed: bool,
     /// Number of the attempt that may read. A failed connection may hold its copy for a moment longer; data read by
@@ -252,13 +252,13 @@ impl Replay {
     /// Wraps `incoming`, which must be unread. It is buffered as long as it fits into `limit` bytes.
     pub(crate) fn new(incoming: ClientBody, upload: Rc<Upload>, limit: u32) -> Self {
         let size = incoming.size_hint();
-        let room = limit as usize;
-        let source = Source { incoming, kept: Vec::new(), room, overflowed: false, attempt: 0 };
+        let remaining = limit as usize;
+        let source = Source { incoming, buffered: Vec::new(), remaining, overflowed: false, attempt: 0 };
         Self { source: Rc::new(RefCell::new(source)), upload, size, next: 0, attempt: 0 }
     }
 
     /// Whether everything received from the client is buffered.
-    fn is_whole(&self) -> bool {
+    fn is_replayable(&self) -> bool {
         !self.source.borrow().overflowed && self.upload.fault().is_none()
     }
 
@@ -279,24 +279,24 @@ impl Replay {
         if source.attempt != self.attempt {
             return Poll::Ready(Some(Err("body is in use by another attempt".into())));
         }
-        if let Some(kept) = source.kept.get(self.next) {
+        if let Some(chunk) = source.buffered.get(self.next) {
             self.next += 1;
-            self.upload.flow.handed_out(clock::now());
-            return Poll::Ready(Some(Ok(Frame::data(kept.clone()))));
+            self.upload.flow.on_chunk(clock::now());
+            return Poll::Ready(Some(Ok(Frame::data(chunk.clone()))));
         }
         let frame = ready!(self.upload.poll_client(&mut source.incoming, cx));
         if let Some(Ok(frame)) = &frame {
             match frame.data_ref() {
-                Some(data) if !source.overflowed && data.len() <= source.room => {
-                    source.room -= data.len();
+                Some(data) if !source.overflowed && data.len() <= source.remaining => {
+                    source.remaining -= data.len();
                     // A small piece would keep the whole buffer that it was read into.
-                    let is_small = data.len() < COPIED;
-                    source.kept.push(if is_small { Bytes::copy_from_slice(data) } else { data.clone() });
+                    let is_small = data.len() < COPY_THRESHOLD;
+                    source.buffered.push(if is_small { Bytes::copy_from_slice(data) } else { data.clone() });
                     self.next += 1;
                 }
                 Some(_) | None => {
                     source.overflowed = true;
-                    source.kept = Vec::new();
+                    source.buffered = Vec::new();
                     self.next = 0;
                 }
             }
@@ -306,7 +306,7 @@ impl Replay {
 
     fn is_end_stream(&self) -> bool {
         let source = self.source.borrow();
-        self.next >= source.kept.len() && source.incoming.is_end_stream()
+        self.next >= source.buffered.len() && source.incoming.is_end_stream()
     }
 }
 
@@ -317,7 +317,7 @@ impl Tap {
     /// Returns the body from its beginning; `None` if it is incomplete or not fully buffered. Copies for attempts can
     /// no longer be read.
     pub(crate) fn replay(self) -> Option<Replay> {
-        self.0.upload.ended.get()?;
-        self.0.is_whole().then(|| self.0.for_attempt())
+        self.0.upload.ended_at.get()?;
+        self.0.is_replayable().then(|| self.0.for_attempt())
     }
 }

@@ -60,13 +60,13 @@ impl Drop for ClientBody {
 
 async fn discard(mut incoming: Incoming) {
     let reading = async {
-        let mut room = Linger::BRIEF.bytes;
-        while room > 0
+        let mut remaining = Linger::BRIEF.max_bytes;
+        while remaining > 0
             && let Some(Ok(frame)) = incoming.frame().await
         {
-            room = room.saturating_sub(frame.data_ref().map_or(0, Bytes::len));
+            remaining = remaining.saturating_sub(frame.data_ref().map_or(0, Bytes::len));
         }
     };
     // In any case the client has had enough time.
-    let _ = tokio::time::timeout(Linger::BRIEF.time, reading).await;
+    let _ = tokio::time::timeout(Linger::BRIEF.timeout, reading).await;
 }

@@ -8,25 +8,25 @@ use std::{
 use http::{HeaderMap, HeaderValue, header};
 
 thread_local! {
-    static LAST: RefCell<Option<(u64, HeaderValue)>> = const { RefCell::new(None) };
+    static CACHE: RefCell<Option<(u64, HeaderValue)>> = const { RefCell::new(None) };
 }
 
 /// Adds `Date` if it is missing.
 pub(crate) fn add(headers: &mut HeaderMap, now: SystemTime) {
     if !headers.contains_key(header::DATE)
-        && let Some(date) = LAST.with_borrow_mut(|last| at(last, now))
+        && let Some(date) = CACHE.with_borrow_mut(|cache| cached_date(cache, now))
     {
         headers.insert(header::DATE, date);
     }
 }
 
-fn at(last: &mut Option<(u64, HeaderValue)>, now: SystemTime) -> Option<HeaderValue> {
+fn cached_date(cache: &mut Option<(u64, HeaderValue)>, now: SystemTime) -> Option<HeaderValue> {
     let second = now.duration_since(SystemTime::UNIX_EPOCH).ok()?.as_secs();
-    if last.as_ref().is_none_or(|(known, _)| *known != second) {
+    if cache.as_ref().is_none_or(|(cached, _)| *cached != second) {
         let time = SystemTime::UNIX_EPOCH + Duration::from_secs(second);
-        *last = Some((second, HeaderValue::try_from(httpdate::fmt_http_date(time)).ok()?));
+        *cache = Some((second, HeaderValue::try_from(httpdate::fmt_http_date(time)).ok()?));
     }
-    last.as_ref().map(|(_, date)| date.clone())
+    cache.as_ref().map(|(_, date)| date.clone())
 }
 
 #[cfg(test)]

@@ -20,7 +20,7 @@ pub(crate) type SpareTimer = Rc<Cell<Option<Pin<Box<Sleep>>>>>;
 
 /// The timeouts of one request.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Limits {
+pub(crate) struct Timeouts {
     /// Timeout of the route: starts at the end of the request and includes retries.
     pub(crate) request: Option<Duration>,
     /// Deadline that the caller announced.
@@ -37,102 +37,107 @@ pub(crate) struct Limits {
 /// stream that the client keeps open, is not the endpoint's fault. The idle timeout (`idle`) starts at the last frame
 /// in either direction. The caller's deadline is absolute. The upload has a timeout of its own.
 pub(crate) struct Deadline {
-    limits: Limits,
-    began: Mono,
-    progress: Mono,
+    timeouts: Timeouts,
+    started: Mono,
+    last_progress: Mono,
     /// Timeout and start of the current attempt.
     attempt: Option<(Duration, Mono)>,
     upload: Option<Rc<Upload>>,
     clock: Rc<Cell<Mono>>,
-    spare: SpareTimer,
+    spare_timer: SpareTimer,
     timer: Option<Pin<Box<Sleep>>>,
     armed_for: Mono,
 }
 
 impl Deadline {
-    /// Creates the deadline of a request that started at `began`. `upload` is its body, if it has one. `clock` is the
+    /// Creates the deadline of a request that started at `started`. `upload` is its body, if it has one. `clock` is the
     /// worker's coarse clock, which is precise enough for the idle timeout.
     pub(crate) fn new(
-        limits: Limits,
-        began: Mono,
+        timeouts: Timeouts,
+        started: Mono,
         upload: Option<Rc<Upload>>,
         clock: Rc<Cell<Mono>>,
-        spare: SpareTimer,
+        spare_timer: SpareTimer,
     ) -> Self {
         if let Some(upload) = &upload {
-            upload.flow.limit.set(Some(limits.idle));
+            upload.flow.timeout.set(Some(timeouts.idle));
         }
         Self {
-            limits,
-            began,
-            progress: began,
+            timeouts,
+            started,
+            last_progress: started,
             attempt: None,
             upload,
             clock,
-            spare,
+            spare_timer,
             timer: None,
             armed_for: Mono::ZERO,
         }
     }
 
     /// Whether the caller announced a deadline.
-    pub(crate) fn is_callers(&self) -> bool {
-        self.limits.caller.is_some()
+    pub(crate) fn has_caller_deadline(&self) -> bool {
+        self.timeouts.caller.is_some()
     }
 
     /// Copies the deadline for a concurrent attempt.
-    pub(crate) fn twin(&self) -> Self {
-        let (upload, clock, spare) = (self.upload.clone(), Rc::clone(&self.clock), Rc::clone(&self.spare));
-        let mut twin = Self::new(self.limits, self.began, upload, clock, spare);
-        twin.attempt = self.attempt;
-        twin
+    pub(crate) fn fork(&self) -> Self {
+        let (upload, clock, spare_timer) =
+            (self.upload.clone(), Rc::clone(&self.clock), Rc::clone(&self.spare_timer));
+        let mut fork = Self::new(self.timeouts, self.started, upload, clock, spare_timer);
+        fork.attempt = self.attempt;
+        fork
     }
 
     /// Starts an attempt with this timeout.
-    pub(crate) fn begin_try(&mut self, limit: Option<Duration>) {
+    pub(crate) fn begin_attempt(&mut self, limit: Option<Duration>) {
         self.attempt = limit.map(|limit| (limit, clock::now()));
     }
 
     /// Ends the attempt.
-    pub(crate) fn end_try(&mut self) {
+    pub(crate) fn end_attempt(&mut self) {
         self.attempt = None;
     }
 
     /// Returns the remaining time; `None` if no timeout has started.
     pub(crate) fn remaining(&self, now: Mono) -> Option<Duration> {
-        Some(self.end()?.since(now))
+        Some(self.request_deadline()?.since(now))
     }
 
     /// Returns the timeout that has already expired, if any.
-    pub(crate) fn spent(&self, now: Mono) -> Option<Expired> {
-        self.end().is_some_and(|end| end <= now).then(|| self.expired(now))
+    pub(crate) fn check_expired(&self, now: Mono) -> Option<Expired> {
+        self.request_deadline().is_some_and(|end| end <= now).then(|| self.expiry_cause(now))
     }
 
     /// Returns the remaining time to announce to the next hop. It includes the attempt's timeout, because the response
     /// is not needed after that.
-    pub(crate) fn left_for_upstream(&self, now: Mono) -> Option<Duration> {
-        let end = [self.end(), self.end_of_try()].into_iter().flatten().min()?;
+    pub(crate) fn remaining_for_upstream(&self, now: Mono) -> Option<Duration> {
+        let end = [self.request_deadline(), self.attempt_deadline()].into_iter().flatten().min()?;
         Some(end.since(now))
     }
 
     /// Returns when the request was complete, if it is.
-    fn complete(&self) -> Option<Mono> {
-        self.upload.as_ref().map_or(Some(self.began), |upload| upload.ended.get())
+    fn completed_at(&self) -> Option<Mono> {
+        self.upload.as_ref().map_or(Some(self.started), |upload| upload.ended_at.get())
     }
 
-    fn end(&self) -> Option<Mono> {
-        let route = self.limits.request.zip(self.complete()).map(|(limit, complete)| complete.after(limit));
-        [route, self.limits.caller].into_iter().flatten().min()
+    fn request_deadline(&self) -> Option<Mono> {
+        let route = self
+            .timeouts
+            .request
+            .zip(self.completed_at())
+            .map(|(limit, completed_at)| completed_at.after(limit));
+        [route, self.timeouts.caller].into_iter().flatten().min()
     }
 
-    fn end_of_upload(&self) -> Option<Mono> {
-        let is_complete = self.complete().is_some();
-        self.limits.upload.filter(|_| !is_complete).map(|limit| self.began.after(limit))
+    fn upload_deadline(&self) -> Option<Mono> {
+        let is_complete = self.completed_at().is_some();
+        self.timeouts.upload.filter(|_| !is_complete).map(|limit| self.started.after(limit))
     }
 
-    fn end_of_try(&self) -> Option<Mono> {
-        let (limit, began) = self.attempt?;
-        Some(self.complete()?.max(began).after(limit))
+    fn attempt_deadline(&self) -> Option<Mono> {
+        let (limit, started) = self.attempt?;
+        Some(self.completed_at()?.max(started).after(limit))
     }
 
     /// Whether the request is delayed because the client has not sent the rest of its body.
@@ -146,31 +151,34 @@ impl Deadline {
     }
 
     /// Records data from the endpoint, which restarts the idle timeout.
-    pub(crate) fn progress(&mut self) {
-        self.progress = self.progress.max(self.clock.get());
+    pub(crate) fn record_progress(&mut self) {
+        self.last_progress = self.last_progress.max(self.clock.get());
         if let Some(upload) = &self.upload {
-            upload.flow.other_side_moved(self.progress);
+            upload.flow.on_reverse_progress(self.last_progress);
         }
     }
 
     /// Returns the earliest deadline, as currently known.
-    fn at(&self) -> Mono {
+    fn earliest(&self) -> Mono {
         // While the client is still sending, the guard of its connection also checks for idleness.
-        let heard = self.upload.as_ref().map_or(self.progress, |upload| upload.last.get().max(self.progress));
-        let ends = [self.end(), self.end_of_try(), self.end_of_upload()];
-        ends.into_iter().flatten().fold(heard.after(self.limits.idle), Mono::min)
+        let last_activity = self
+            .upload
+            .as_ref()
+            .map_or(self.last_progress, |upload| upload.last_data_at.get().max(self.last_progress));
+        let deadlines = [self.request_deadline(), self.attempt_deadline(), self.upload_deadline()];
+        deadlines.into_iter().flatten().fold(last_activity.after(self.timeouts.idle), Mono::min)
     }
 
     /// Returns the timeout that expired. If several did, those unrelated to the endpoint come first.
-    fn expired(&self, now: Mono) -> Expired {
-        let ends = [
-            (self.end_of_upload(), Expired::Upload),
-            (self.limits.caller, Expired::Caller),
-            (self.end(), Expired::Request),
-            (self.end_of_try(), Expired::Try),
+    fn expiry_cause(&self, now: Mono) -> Expired {
+        let deadlines = [
+            (self.upload_deadline(), Expired::Upload),
+            (self.timeouts.caller, Expired::Caller),
+            (self.request_deadline(), Expired::Request),
+            (self.attempt_deadline(), Expired::Try),
         ];
-        let over = ends.into_iter().find(|(end, _)| end.is_some_and(|end| end <= now));
-        let expired = over.map_or(Expired::Idle, |(_, expired)| expired);
+        let passed = deadlines.into_iter().find(|(end, _)| end.is_some_and(|end| end <= now));
+        let expired = passed.map_or(Expired::Idle, |(_, expired)| expired);
         if let (Expired::Upload, Some(upload)) = (expired, &self.upload) {
             upload.time_out();
         }
@@ -179,15 +187,15 @@ impl Deadline {
 
     /// Completes when a timeout expires. The timer is created at the first poll that has to wait.
     pub(crate) fn poll(&mut self, cx: &mut Context<'_>) -> Poll<Expired> {
-        if let Some(upload) = self.upload.as_ref().filter(|upload| upload.ended.get().is_none()) {
-            upload.waiting.register(cx);
+        if let Some(upload) = self.upload.as_ref().filter(|upload| upload.ended_at.get().is_none()) {
+            upload.waker.register(cx);
         }
         loop {
-            let at = self.at();
+            let at = self.earliest();
             if self.timer.is_none() || at < self.armed_for {
                 self.armed_for = at;
                 let instant = clock::instant(at);
-                self.timer = self.timer.take().or_else(|| self.spare.take());
+                self.timer = self.timer.take().or_else(|| self.spare_timer.take());
                 match &mut self.timer {
                     Some(timer) => timer.as_mut().reset(instant),
                     None => self.timer = Some(Box::pin(tokio::time::sleep_until(instant))),
@@ -197,8 +205,8 @@ impl Deadline {
             ready!(timer.as_mut().poll(cx));
             // The deadline may have moved since the timer was set, because of progress.
             let now = clock::now();
-            if now >= self.at() {
-                return Poll::Ready(self.expired(now));
+            if now >= self.earliest() {
+                return Poll::Ready(self.expiry_cause(now));
             }
             self.timer = None;
         }
@@ -208,7 +216,7 @@ impl Deadline {
 impl Drop for Deadline {
     fn drop(&mut self) {
         if let Some(timer) = self.timer.take() {
-            self.spare.set(Some(timer));
+            self.spare_timer.set(Some(timer));
         }
     }
 }

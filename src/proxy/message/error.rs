@@ -6,7 +6,7 @@ use http::StatusCode;
 
 use super::http1::ClientError;
 use crate::{
-    identity::{TlsRefusal, distrust_by_peer, refusal_by_peer},
+    identity::{TlsRefusal, certificate_refusal_by_peer, refusal_by_peer},
     net::{DialError, tls::TlsError},
     policy::{classify::Outcome, retry::Failure},
     telemetry::metrics::RetryReason,
@@ -20,9 +20,9 @@ const UPGRADE_FAILED: &str = "http_upgrade_failed";
 /// The connection or stream ended before the response.
 const TERMINATED: &str = "connection_terminated";
 /// The endpoint closes its connection gracefully.
-const LEAVING: &str = "endpoint_leaving";
+const ENDPOINT_LEAVING: &str = "endpoint_leaving";
 /// gRPC was sent to a server that only supports HTTP/1.1, or the service has `protocol: http2` by mistake.
-pub(crate) const LACKS_HTTP2: &str = "the endpoint does not speak HTTP/2";
+pub(crate) const HTTP2_UNSUPPORTED: &str = "the endpoint does not speak HTTP/2";
 
 /// Error type of message bodies.
 pub(crate) type BoxError = Box<dyn StdError + Send + Sync>;
@@ -36,7 +36,7 @@ pub(crate) struct Refused {
 }
 
 impl Refused {
-    pub(super) const fn bad(reason: &'static str) -> Self {
+    pub(super) const fn bad_request(reason: &'static str) -> Self {
         Self { status: StatusCode::BAD_REQUEST, reason }
     }
 }
@@ -75,7 +75,7 @@ pub(crate) struct ProxyError {
     pub(crate) flag: Flag,
     pub(crate) status: StatusCode,
     /// Error type of RFC 9209 §2.3.
-    pub(crate) token: &'static str,
+    pub(crate) error_type: &'static str,
     /// Detailed reason for the access log and the metrics.
     pub(crate) reason: &'static str,
     /// How far the attempt got, and so whether the request was certainly not processed.
@@ -90,9 +90,9 @@ pub(crate) struct ProxyError {
 }
 
 impl ProxyError {
-    fn new(reason: &'static str, flag: Flag, token: &'static str, failure: Failure) -> Self {
+    fn new(reason: &'static str, flag: Flag, error_type: &'static str, failure: Failure) -> Self {
         // As recommended by RFC 9209 for each error type.
-        let status = match token {
+        let status = match error_type {
             "connection_timeout" | "http_response_timeout" => StatusCode::GATEWAY_TIMEOUT,
             "connection_limit_reached" | "destination_unavailable" => StatusCode::SERVICE_UNAVAILABLE,
             "proxy_configuration_error" => StatusCode::INTERNAL_SERVER_ERROR,
@@ -101,7 +101,7 @@ impl ProxyError {
         Self {
             flag,
             status,
-            token,
+            error_type,
             reason,
             failure,
             was_stale: false,
@@ -111,27 +111,27 @@ impl ProxyError {
         }
     }
 
-    fn because(mut self, source: impl Into<BoxError>) -> Self {
+    fn with_source(mut self, source: impl Into<BoxError>) -> Self {
         self.source = Some(source.into());
         self
     }
 
-    fn not_connected(reason: &'static str, token: &'static str) -> Self {
-        Self::new(reason, Flag::UpstreamConnect, token, Failure::NotConnected)
+    fn not_connected(reason: &'static str, error_type: &'static str) -> Self {
+        Self::new(reason, Flag::UpstreamConnect, error_type, Failure::NotConnected)
     }
 
     /// Connecting to the endpoint failed; nothing was sent.
     pub(crate) fn dial(error: DialError) -> Self {
-        let token = match &error {
+        let error_type = match &error {
             DialError::Refused(_) => "connection_refused",
             DialError::TimedOut(_) => "connection_timeout",
         };
-        Self::not_connected(why_not_connected(&error), token).because(error)
+        Self::not_connected(connect_failure_reason(&error), error_type).with_source(error)
     }
 
     /// The TLS handshake failed because one side does not trust the other; nothing was sent.
     pub(crate) fn tls(error: TlsError) -> Self {
-        let token = match error.reason {
+        let error_type = match error.reason {
             TlsRefusal::Timeout => "connection_timeout",
             TlsRefusal::RefusedByPeer => "tls_alert_received",
             TlsRefusal::Protocol | TlsRefusal::Plaintext | TlsRefusal::Alpn | TlsRefusal::Closed => {
@@ -140,7 +140,7 @@ impl ProxyError {
             _ => "tls_certificate_error",
         };
         let reason = refusal_by_peer(&error.source).unwrap_or(tls_reason(error.reason));
-        Self::not_connected(reason, token).because(error)
+        Self::not_connected(reason, error_type).with_source(error)
     }
 
     /// The service cannot have an identity, so its endpoints cannot be verified; nothing was sent.
@@ -150,7 +150,7 @@ impl ProxyError {
 
     /// Connected, but HTTP could not be started on the connection; nothing was sent.
     pub(crate) fn handshake(error: h2::Error) -> Self {
-        Self::not_connected(why_broken(&error), TERMINATED).because(error)
+        Self::not_connected(disconnect_reason(&error), TERMINATED).with_source(error)
     }
 
     /// A connection attempt of another request, for which this one waited, failed.
@@ -170,26 +170,26 @@ impl ProxyError {
 
     /// The circuits of all available endpoints are open; the first one admits a probe after `wait`.
     pub(crate) fn circuit_open(wait: Duration) -> Self {
-        let made = Self::new("circuit_open", Flag::CircuitOpen, "destination_unavailable", FINAL);
-        Self { retry_after: Some(wait), ..made }
+        let base = Self::new("circuit_open", Flag::CircuitOpen, "destination_unavailable", FINAL);
+        Self { retry_after: Some(wait), ..base }
     }
 
     /// The request failed before the response head was received; `unsent` if nothing of it was sent.
     pub(crate) fn exchange(error: ClientError, unsent: bool, reused: bool) -> Self {
-        let (token, failure, reason) = if matches!(error, ClientError::Malformed(_)) {
+        let (error_type, failure, reason) = if matches!(error, ClientError::Malformed(_)) {
             // A malformed response is still a response: the request has been processed.
             ("http_protocol_error", FINAL, "bad_answer")
         } else {
             let failure = if unsent { Failure::NothingSent } else { Failure::NoResponseByte };
-            (TERMINATED, failure, why_broken(&error))
+            (TERMINATED, failure, disconnect_reason(&error))
         };
-        let made = Self::new(reason, Flag::UpstreamReset, token, failure).because(error);
-        Self { was_stale: reused && unsent, ..made }.or_refused(reused)
+        let base = Self::new(reason, Flag::UpstreamReset, error_type, failure).with_source(error);
+        Self { was_stale: reused && unsent, ..base }.or_tls_rejected(reused)
     }
 
     /// The HTTP/2 stream failed before the response head was received.
     pub(crate) fn stream(error: h2::Error, unsent: bool, reused: bool) -> Self {
-        let refusal = refusal(&error);
+        let refusal = unprocessed_reason(&error);
         let failure = match (unsent, refusal) {
             (true, _) => Failure::NothingSent,
             (false, Some(_)) => Failure::Unprocessed,
@@ -199,31 +199,35 @@ impl ProxyError {
             Some(reason) => reason,
             None if error.is_library() => "bad_answer",
             None if error.is_reset() => "stream_reset",
-            None => why_broken(&error),
+            None => disconnect_reason(&error),
         };
-        let mut made = Self::new(reason, Flag::UpstreamReset, TERMINATED, failure).because(error);
+        let mut failed = Self::new(reason, Flag::UpstreamReset, TERMINATED, failure).with_source(error);
         // An endpoint that closes its connection gracefully is healthy; it may have new trusted roots. Many requests
         // may be in flight on the connection, and their failures together must not open its circuit.
-        made.was_stale = reused && (unsent || refusal == Some(LEAVING));
-        made.or_refused(reused)
+        failed.was_stale = reused && (unsent || refusal == Some(ENDPOINT_LEAVING));
+        failed.or_tls_rejected(reused)
     }
 
     /// Like [`Self::exchange`], unless the endpoint closed a new connection because it does not trust our certificate:
     /// that is a failed handshake, and the request was not processed.
-    fn or_refused(mut self, reused: bool) -> Self {
-        let refusal = self.source.as_ref().filter(|_| !reused).and_then(|source| distrust_by_peer(&**source));
+    fn or_tls_rejected(mut self, reused: bool) -> Self {
+        let refusal = self
+            .source
+            .as_ref()
+            .filter(|_| !reused)
+            .and_then(|source| certificate_refusal_by_peer(&**source));
         if let Some(reason) = refusal {
             self.reason = reason;
             self.flag = Flag::UpstreamConnect;
-            self.token = "tls_alert_received";
+            self.error_type = "tls_alert_received";
             self.failure = Failure::NotConnected;
         }
         self
     }
 
     /// A response that the proxy itself needs broke off.
-    pub(crate) fn broken_answer(error: BoxError) -> Self {
-        Self::new("answer_broke_off", Flag::UpstreamReset, TERMINATED, FINAL).because(error)
+    pub(crate) fn broken_response(error: BoxError) -> Self {
+        Self::new("answer_broke_off", Flag::UpstreamReset, TERMINATED, FINAL).with_source(error)
     }
 
     /// A timeout expired.
@@ -237,7 +241,7 @@ impl ProxyError {
     }
 
     /// Whether the caller's deadline expired.
-    pub(crate) fn is_callers_deadline(&self) -> bool {
+    pub(crate) fn is_caller_deadline(&self) -> bool {
         self.flag == Flag::Deadline
     }
 
@@ -260,25 +264,25 @@ impl ProxyError {
 
     /// An HTTP/2 endpoint rejected an upgrade request in the form of HTTP/1.1, which was used because it supports no
     /// other. This is no failure of the endpoint.
-    pub(crate) fn of_upgrade(mut self) -> Self {
+    pub(crate) fn into_upgrade_failure(mut self) -> Self {
         if self.flag == Flag::UpstreamReset {
-            self.token = UPGRADE_FAILED;
+            self.error_type = UPGRADE_FAILED;
         }
         self
     }
 
     /// The endpoint uses another protocol: it did not understand the request, but is healthy.
-    pub(crate) fn of_other_protocol(mut self) -> Self {
-        self.token = "http_protocol_error";
+    pub(crate) fn into_protocol_mismatch(mut self) -> Self {
+        self.error_type = "http_protocol_error";
         self.reason = "http2_unsupported";
         self.failure = Failure::Unprocessed;
-        self.details = Some(LACKS_HTTP2);
+        self.details = Some(HTTP2_UNSUPPORTED);
         self
     }
 
     /// The rewritten target or host is invalid.
     pub(crate) fn bad_rewrite(error: impl Into<BoxError>) -> Self {
-        Self::new("rewrite", Flag::Internal, "proxy_configuration_error", FINAL).because(error)
+        Self::new("rewrite", Flag::Internal, "proxy_configuration_error", FINAL).with_source(error)
     }
 }
 
@@ -287,7 +291,12 @@ impl ProxyError {
     /// for example because a limit of the pool was reached.
     pub(crate) fn outcome(&self) -> Option<Outcome> {
         match self.flag {
-            _ if self.was_stale || self.token == UPGRADE_FAILED || self.details == Some(LACKS_HTTP2) => None,
+            _ if self.was_stale
+                || self.error_type == UPGRADE_FAILED
+                || self.details == Some(HTTP2_UNSUPPORTED) =>
+            {
+                None
+            }
             Flag::UpstreamConnect | Flag::UpstreamReset | Flag::UpstreamTimeout => Some(Outcome::LocalOrigin),
             _ => None,
         }
@@ -306,7 +315,7 @@ impl ProxyError {
 
 impl fmt::Display for ProxyError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(self.token)?;
+        f.write_str(self.error_type)?;
         self.source.iter().flat_map(|source| causes(&**source)).try_for_each(|error| write!(f, ": {error}"))
     }
 }
@@ -320,7 +329,7 @@ pub(in crate::proxy) fn causes<'a>(
 }
 
 /// Returns the failure reason of a connection attempt.
-pub(crate) fn why_not_connected(error: &DialError) -> &'static str {
+pub(crate) fn connect_failure_reason(error: &DialError) -> &'static str {
     let error = match error {
         DialError::TimedOut(_) => return "connect_timeout",
         DialError::Refused(error) => error,
@@ -336,7 +345,7 @@ pub(crate) fn why_not_connected(error: &DialError) -> &'static str {
 }
 
 /// Returns the failure reason of an open connection that ended.
-fn why_broken(error: &(dyn StdError + 'static)) -> &'static str {
+fn disconnect_reason(error: &(dyn StdError + 'static)) -> &'static str {
     let is_reset = |error: &(dyn StdError + 'static)| {
         let io = error.downcast_ref::<io::Error>();
         let io = io.or_else(|| error.downcast_ref::<h2::Error>().and_then(h2::Error::get_io));
@@ -353,13 +362,14 @@ fn tls_reason(refusal: TlsRefusal) -> &'static str {
 }
 
 /// Returns the failure reason if an endpoint signals that it did not process a request (RFC 9113 §8.7).
-fn refusal(error: &h2::Error) -> Option<&'static str> {
-    let is_leaving = error.is_go_away() && error.is_remote() && error.reason() == Some(h2::Reason::NO_ERROR);
+fn unprocessed_reason(error: &h2::Error) -> Option<&'static str> {
+    let is_graceful_goaway =
+        error.is_go_away() && error.is_remote() && error.reason() == Some(h2::Reason::NO_ERROR);
     match error.reason() {
         // It rejects this request, with RST_STREAM.
         Some(h2::Reason::REFUSED_STREAM) => Some("stream_refused"),
         // It closes the connection gracefully: GOAWAY without an error, with a lower stream ID.
-        _ => is_leaving.then_some(LEAVING),
+        _ => is_graceful_goaway.then_some(ENDPOINT_LEAVING),
     }
 }
 

@@ -21,7 +21,7 @@ use super::{
 };
 use crate::{
     policy::{
-        authz::reads_as,
+        authz::is_header_alias,
         fault::{Fault, parse_abort, parse_delay},
     },
     types::Priority,
@@ -29,7 +29,7 @@ use crate::{
 
 /// Findings of the cleaning.
 #[derive(Debug)]
-pub(crate) struct RequestFacts {
+pub(crate) struct RequestInfo {
     /// The authority of the request, as the client sent it.
     pub(crate) authority: HeaderValue,
     /// Protocol of the upgrade that the client asks for.
@@ -39,7 +39,7 @@ pub(crate) struct RequestFacts {
     /// Information from the caller's sidecar.
     pub(crate) hints: Hints,
     /// Fault that the caller asks for. The route determines whether it may.
-    pub(crate) asked_fault: Fault,
+    pub(crate) requested_fault: Fault,
     /// Priority class from the caller.
     pub(crate) priority: Priority,
 }
@@ -47,7 +47,7 @@ pub(crate) struct RequestFacts {
 /// Fields that need processing, found in one pass over the names. Most requests have none, and one pass is cheaper than
 /// a lookup for each.
 #[derive(Default)]
-struct Found {
+struct SpecialFields {
     connection: bool,
     keep_alive: bool,
     proxy_connection: bool,
@@ -73,8 +73,8 @@ const FAULT_ABORT: HeaderName = HeaderName::from_static("x-outrigger-fault-abort
 /// Headers that only sidecars may set.
 const RESERVED_PREFIX: &str = "x-outrigger-";
 
-fn look(headers: &HeaderMap) -> Found {
-    let mut found = Found::default();
+fn find_special_fields(headers: &HeaderMap) -> SpecialFields {
+    let mut found = SpecialFields::default();
     for name in headers.keys() {
         match name.as_str() {
             "connection" => found.connection = true,
@@ -99,8 +99,8 @@ fn look(headers: &HeaderMap) -> Found {
 /// Whether only sidecars may set a field of this name, or one that a reader may confuse with it (`_` for `-`).
 fn is_reserved(name: &str) -> bool {
     let start = name.get(..RESERVED_PREFIX.len());
-    start.is_some_and(|start| reads_as(start, RESERVED_PREFIX))
-        || reads_as(name, FORWARDED_CLIENT_CERT.as_str())
+    start.is_some_and(|start| is_header_alias(start, RESERVED_PREFIX))
+        || is_header_alias(name, FORWARDED_CLIENT_CERT.as_str())
 }
 
 /// Cleans a request head in place and determines its authority. Afterwards `uri` contains only path and query, and
@@ -111,16 +111,18 @@ fn is_reserved(name: &str) -> bool {
 /// forwarded. Its `Host` is still present, or restored, unless it caused the error.
 pub(crate) fn clean_request(
     parts: &mut request::Parts,
-    how: &Normalisation,
-) -> Result<RequestFacts, Refused> {
+    normalisation: &Normalisation,
+) -> Result<RequestInfo, Refused> {
     let authority = host::take_authority(parts)?;
-    let cleaned = clean_target(parts, how);
-    if let Err(refused) = cleaned.and_then(|()| clean_underscores(&mut parts.headers, how.underscores)) {
+    let cleaned = clean_target(parts, normalisation);
+    if let Err(refused) =
+        cleaned.and_then(|()| clean_underscores(&mut parts.headers, normalisation.underscores))
+    {
         parts.headers.insert(header::HOST, authority);
         return Err(refused);
     }
-    let found = look(&parts.headers);
-    let wants_trailers = found.te && lists(&parts.headers, &header::TE, "trailers");
+    let found = find_special_fields(&parts.headers);
+    let wants_trailers = found.te && has_token(&parts.headers, &header::TE, "trailers");
     let upgrade = (found.upgrade && found.connection && parts.version == Version::HTTP_11)
         .then(|| requested_upgrade(&parts.headers))
         .flatten();
@@ -129,23 +131,23 @@ pub(crate) fn clean_request(
         // The client gets a 100 as soon as the body is read; forwarding the expectation would cause a second one.
         parts.headers.remove(header::EXPECT);
     }
-    let (mut hints, mut asked_fault) = (Hints::default(), Fault::default());
+    let (mut hints, mut requested_fault) = (Hints::default(), Fault::default());
     let mut priority = Priority::default();
     if found.reserved {
         let headers = &mut parts.headers;
         hints = Hints::read(headers);
-        asked_fault.delay = headers.get(FAULT_DELAY).and_then(|value| parse_delay(value.as_bytes()));
-        asked_fault.abort = headers.get(FAULT_ABORT).and_then(|value| parse_abort(value.as_bytes()));
+        requested_fault.delay = headers.get(FAULT_DELAY).and_then(|value| parse_delay(value.as_bytes()));
+        requested_fault.abort = headers.get(FAULT_ABORT).and_then(|value| parse_abort(value.as_bytes()));
         priority = headers.get(PRIORITY).map_or(priority, |value| Priority::parse(value.as_bytes()));
         // Identities and sidecar headers are removed, whoever sent them; only the priority is forwarded.
         remove_all(headers, |name| is_reserved(name.as_str()) && **name != PRIORITY);
     }
-    Ok(RequestFacts { authority, upgrade, wants_trailers, hints, asked_fault, priority })
+    Ok(RequestInfo { authority, upgrade, wants_trailers, hints, requested_fault, priority })
 }
 
 /// Cleans a response head in place. `switching` keeps the fields that a 101 needs.
 pub(crate) fn clean_response(parts: &mut response::Parts, switching: bool) {
-    let found = look(&parts.headers);
+    let found = find_special_fields(&parts.headers);
     if found.transfer_encoding {
         // The body was parsed as chunked; an additional length is wrong or a smuggling attempt (RFC 9112 §6.3).
         parts.headers.remove(header::CONTENT_LENGTH);
@@ -178,30 +180,30 @@ pub(crate) fn clean_trailers(frame: Frame<Bytes>) -> Frame<Bytes> {
     }
 }
 
-fn clean_target(parts: &mut request::Parts, how: &Normalisation) -> Result<(), Refused> {
+fn clean_target(parts: &mut request::Parts, normalisation: &Normalisation) -> Result<(), Refused> {
     if parts.method == Method::CONNECT || parts.method == Method::TRACE {
         return Err(Refused { status: StatusCode::METHOD_NOT_ALLOWED, reason: "method" });
     }
     // A copy costs two reference counts, and the head is changed below.
-    let mut target = parts.uri.path_and_query().cloned().ok_or(Refused::bad("target"))?;
+    let mut target = parts.uri.path_and_query().cloned().ok_or(Refused::bad_request("target"))?;
     if target.as_str().starts_with('?') {
         // `http://host?query` has an empty path, which means `/` (RFC 9112 §3.2.1). For a request about the server
         // itself, the framing guard has set an empty query.
-        let asks_server = parts.method == Method::OPTIONS && target.as_str() == "?";
-        target = target_of(if asks_server { "*".to_owned() } else { format!("/{}", target.as_str()) })?;
+        let is_server_wide = parts.method == Method::OPTIONS && target.as_str() == "?";
+        target = parse_target(if is_server_wide { "*".to_owned() } else { format!("/{}", target.as_str()) })?;
         parts.uri = Uri::from(target.clone());
     }
     if target.as_str() == "*" {
         if parts.method != Method::OPTIONS {
-            return Err(Refused::bad("target"));
+            return Err(Refused::bad_request("target"));
         }
     } else {
-        if let Some(escaped) = path::check(target.as_str()).map_err(Refused::bad)? {
-            target = target_of(escaped)?;
+        if let Some(escaped) = path::check(target.as_str()).map_err(Refused::bad_request)? {
+            target = parse_target(escaped)?;
             parts.uri = Uri::from(target.clone());
         }
-        if let Some(normal) = path::normalise(target.as_str(), how).map_err(Refused::bad)? {
-            parts.uri = Uri::from(target_of(normal)?);
+        if let Some(normal) = path::normalise(target.as_str(), normalisation).map_err(Refused::bad_request)? {
+            parts.uri = Uri::from(parse_target(normal)?);
             return Ok(());
         }
     }
@@ -211,32 +213,32 @@ fn clean_target(parts: &mut request::Parts, how: &Normalisation) -> Result<(), R
     Ok(())
 }
 
-fn target_of(text: impl Into<Bytes>) -> Result<PathAndQuery, Refused> {
-    PathAndQuery::from_maybe_shared(text.into()).map_err(|_| Refused::bad("target"))
+fn parse_target(text: impl Into<Bytes>) -> Result<PathAndQuery, Refused> {
+    PathAndQuery::from_maybe_shared(text.into()).map_err(|_| Refused::bad_request("target"))
 }
 
-fn lists(headers: &HeaderMap, name: &HeaderName, word: &str) -> bool {
+fn has_token(headers: &HeaderMap, name: &HeaderName, token: &str) -> bool {
     let values = headers.get_all(name).iter().filter_map(|value| value.to_str().ok());
     values.flat_map(|value| value.split(',')).any(|item| {
         let item = item.split(';').next().unwrap_or_default();
-        item.trim().eq_ignore_ascii_case(word)
+        item.trim().eq_ignore_ascii_case(token)
     })
 }
 
 /// Returns the protocol of a valid upgrade request. `h2c` is not forwarded: RFC 9113 §3.1 has removed this upgrade, and
 /// clients use HTTP/2 from the first byte.
 fn requested_upgrade(headers: &HeaderMap) -> Option<Box<Upgrade>> {
-    if !lists(headers, &header::CONNECTION, "upgrade") {
+    if !has_token(headers, &header::CONNECTION, "upgrade") {
         return None;
     }
     let mut protocols = headers.get_all(header::UPGRADE).iter();
     let protocol = protocols.next()?;
     let single = protocols.next().is_none() && !protocol.as_bytes().contains(&b',');
     (single && !protocol.as_bytes().eq_ignore_ascii_case(b"h2c"))
-        .then(|| Upgrade::of_connection(protocol.clone(), headers))
+        .then(|| Upgrade::from_http1(protocol.clone(), headers))
 }
 
-fn drop_hop_by_hop(headers: &mut HeaderMap, found: &Found) {
+fn drop_hop_by_hop(headers: &mut HeaderMap, found: &SpecialFields) {
     if found.connection {
         drop_connection(headers);
     }
@@ -261,10 +263,10 @@ fn drop_connection(headers: &mut HeaderMap) {
     let (_, values) = entry.remove_entry_mult();
     let values: Vec<HeaderValue> = values.collect();
     let texts = values.iter().filter_map(|value| value.to_str().ok());
-    for word in texts.flat_map(|text| text.split(',')).map(str::trim) {
-        let is_option = word.eq_ignore_ascii_case("close") || word.eq_ignore_ascii_case("keep-alive");
+    for token in texts.flat_map(|text| text.split(',')).map(str::trim) {
+        let is_option = token.eq_ignore_ascii_case("close") || token.eq_ignore_ascii_case("keep-alive");
         if !is_option
-            && let Ok(name) = HeaderName::try_from(word)
+            && let Ok(name) = HeaderName::try_from(token)
             && !is_end_to_end(&name)
         {
             headers.remove(name);
@@ -281,24 +283,24 @@ fn is_end_to_end(name: &HeaderName) -> bool {
 }
 
 /// Removes headers that only the sidecar may set, including names that some readers confuse with one of `names`.
-pub(crate) fn remove_alike(headers: &mut HeaderMap, names: &[HeaderName]) {
-    remove_all(headers, |name| names.iter().any(|one| reads_as(name.as_str(), one.as_str())));
+pub(crate) fn remove_lookalikes(headers: &mut HeaderMap, names: &[HeaderName]) {
+    remove_all(headers, |name| names.iter().any(|one| is_header_alias(name.as_str(), one.as_str())));
 }
 
-pub(crate) fn remove_all(headers: &mut HeaderMap, which: impl FnMut(&&HeaderName) -> bool) {
-    let names: Vec<HeaderName> = headers.keys().filter(which).cloned().collect();
+pub(crate) fn remove_all(headers: &mut HeaderMap, predicate: impl FnMut(&&HeaderName) -> bool) {
+    let names: Vec<HeaderName> = headers.keys().filter(predicate).cloned().collect();
     for name in names {
         headers.remove(name);
     }
 }
 
 /// Applies the configured handling of field names with `_`.
-fn clean_underscores(headers: &mut HeaderMap, what: Underscores) -> Result<(), Refused> {
-    let has_one = |name: &&HeaderName| memchr::memchr(b'_', name.as_str().as_bytes()).is_some();
-    match what {
-        Underscores::Drop => remove_all(headers, has_one),
-        Underscores::Reject if headers.keys().any(|name| has_one(&name)) => {
-            return Err(Refused::bad("underscore"));
+fn clean_underscores(headers: &mut HeaderMap, policy: Underscores) -> Result<(), Refused> {
+    let has_underscore = |name: &&HeaderName| memchr::memchr(b'_', name.as_str().as_bytes()).is_some();
+    match policy {
+        Underscores::Drop => remove_all(headers, has_underscore),
+        Underscores::Reject if headers.keys().any(|name| has_underscore(&name)) => {
+            return Err(Refused::bad_request("underscore"));
         }
         Underscores::Allow | Underscores::Reject => {}
     }
@@ -350,7 +352,7 @@ pub(crate) fn authenticates_connection(value: &HeaderValue) -> bool {
 
 /// Announces to an HTTP/1 client that the connection closes after this response. Not on a 101, which ends HTTP on the
 /// connection.
-pub(crate) fn announce_close<B>(response: &mut http::Response<B>) {
+pub(crate) fn set_connection_close<B>(response: &mut http::Response<B>) {
     if response.status() != StatusCode::SWITCHING_PROTOCOLS {
         response.headers_mut().insert(header::CONNECTION, HeaderValue::from_static("close"));
     }
@@ -360,7 +362,7 @@ pub(crate) fn announce_close<B>(response: &mut http::Response<B>) {
 ///
 /// # Errors
 /// If `authority` is not valid in a URI.
-pub(crate) fn address_http2(
+pub(crate) fn set_http2_target(
     parts: &mut request::Parts,
     scheme: Scheme,
     authority: &HeaderValue,

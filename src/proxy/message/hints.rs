@@ -41,37 +41,37 @@ impl Hints {
         let attempt = headers.get(ATTEMPT).and_then(|value| value.to_str().ok()?.parse().ok());
         Self {
             attempt: attempt.unwrap_or(1),
-            is_http1: headers.get(CARRIED).is_some_and(|what| *what == CARRIED_HTTP1),
+            is_http1: headers.get(CARRIED).is_some_and(|value| *value == CARRIED_HTTP1),
             is_first: headers.contains_key(FIRST),
         }
     }
 }
 
 /// Adds the number of the attempt, so that the next hop does not retry the request as well.
-pub(crate) fn announce_attempt(headers: &mut HeaderMap, attempt: u32) {
+pub(crate) fn set_attempt(headers: &mut HeaderMap, attempt: u32) {
     let _ = headers.try_insert(ATTEMPT, HeaderValue::from(attempt));
 }
 
 /// Marks a request of an HTTP/1.1 client.
-pub(crate) fn announce_http1(headers: &mut HeaderMap) {
+pub(crate) fn mark_http1(headers: &mut HeaderMap) {
     let _ = headers.try_insert(CARRIED, CARRIED_HTTP1);
 }
 
 /// Marks a request that needs a connection which the application cannot be closing.
-pub(crate) fn announce_first(headers: &mut HeaderMap) {
+pub(crate) fn mark_first(headers: &mut HeaderMap) {
     let _ = headers.try_insert(FIRST, HeaderValue::from_static("1"));
 }
 
 /// Adds the identity of the caller for the application: in Envoy's format, and the name of the service. Identity
 /// headers from outside must have been removed before.
-pub(crate) fn announce_caller(headers: &mut HeaderMap, forwarded: &HeaderValue, source: &HeaderValue) {
-    let _ = headers.try_insert(FORWARDED_CLIENT_CERT, forwarded.clone());
+pub(crate) fn set_caller(headers: &mut HeaderMap, xfcc: &HeaderValue, source: &HeaderValue) {
+    let _ = headers.try_insert(FORWARDED_CLIENT_CERT, xfcc.clone());
     let _ = headers.try_insert(SOURCE, source.clone());
 }
 
 /// Adds the remaining time for the next hop and the application. Rounded down.
-pub(crate) fn announce_deadline(headers: &mut HeaderMap, left: Duration, grpc: bool) {
-    let millis = u64::try_from(left.as_millis()).unwrap_or(u64::MAX);
+pub(crate) fn set_deadline(headers: &mut HeaderMap, remaining: Duration, grpc: bool) {
+    let millis = u64::try_from(remaining.as_millis()).unwrap_or(u64::MAX);
     if grpc {
         if let Ok(value) = HeaderValue::try_from(deadline::grpc_timeout(millis)) {
             let _ = headers.try_insert(deadline::GRPC_TIMEOUT, value);
@@ -92,7 +92,7 @@ pub(crate) fn announce_deadline(headers: &mut HeaderMap, left: Duration, grpc: b
 }
 
 /// Returns the remaining time that the caller announced.
-pub(crate) fn callers_deadline(headers: &HeaderMap, grpc: bool) -> Option<Duration> {
+pub(crate) fn caller_timeout(headers: &HeaderMap, grpc: bool) -> Option<Duration> {
     if grpc {
         let value = headers.get(deadline::GRPC_TIMEOUT)?;
         return deadline::parse_grpc_timeout(value.as_bytes());

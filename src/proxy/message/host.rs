@@ -12,7 +12,7 @@ use super::{error::Refused, framing};
 /// be equal.
 pub(super) fn take_authority(parts: &mut request::Parts) -> Result<HeaderValue, Refused> {
     let host = match parts.headers.entry(header::HOST) {
-        Entry::Occupied(entry) if entry.iter().count() > 1 => return Err(Refused::bad("host")),
+        Entry::Occupied(entry) if entry.iter().count() > 1 => return Err(Refused::bad_request("host")),
         Entry::Occupied(entry) => Some(entry.remove()),
         Entry::Vacant(_) => None,
     };
@@ -29,5 +29,5 @@ pub(super) fn take_authority(parts: &mut request::Parts) -> Result<HeaderValue, 
         }
         (Some(target), _) => HeaderValue::from_str(target.as_str()).ok(),
     };
-    authority.filter(|host| framing::valid_authority(host.as_bytes())).ok_or(Refused::bad("host"))
+    authority.filter(|host| framing::valid_authority(host.as_bytes())).ok_or(Refused::bad_request("host"))
 }

@@ -20,7 +20,7 @@ pub(crate) enum Incoming {
     /// From an HTTP/2 stream.
     Http2(StreamBody),
     /// Already read completely.
-    Whole(Option<Bytes>),
+    Buffered(Option<Bytes>),
     /// No body.
     Empty,
 }
@@ -33,7 +33,7 @@ impl Body for Incoming {
         match self.get_mut() {
             Self::Http1(body) => Pin::new(body).poll_frame(cx).map_err(Into::into),
             Self::Http2(body) => Pin::new(body).poll_frame(cx).map_err(Into::into),
-            Self::Whole(bytes) => Poll::Ready(bytes.take().map(|bytes| Ok(Frame::data(bytes)))),
+            Self::Buffered(bytes) => Poll::Ready(bytes.take().map(|bytes| Ok(Frame::data(bytes)))),
             Self::Empty => Poll::Ready(None),
         }
     }
@@ -42,7 +42,7 @@ impl Body for Incoming {
         match self {
             Self::Http1(body) => body.is_end_stream(),
             Self::Http2(body) => body.is_end_stream(),
-            Self::Whole(bytes) => bytes.as_ref().is_none_or(Bytes::is_empty),
+            Self::Buffered(bytes) => bytes.as_ref().is_none_or(Bytes::is_empty),
             Self::Empty => true,
         }
     }
@@ -51,7 +51,9 @@ impl Body for Incoming {
         match self {
             Self::Http1(body) => body.size_hint(),
             Self::Http2(body) => body.size_hint(),
-            Self::Whole(bytes) => SizeHint::with_exact(bytes.as_ref().map_or(0, |bytes| bytes.len() as u64)),
+            Self::Buffered(bytes) => {
+                SizeHint::with_exact(bytes.as_ref().map_or(0, |bytes| bytes.len() as u64))
+            }
             Self::Empty => SizeHint::with_exact(0),
         }
     }

@@ -7,23 +7,23 @@ use std::rc::Rc;
 use http::{Response, StatusCode, Version};
 
 use super::{
-    framing::ConnState, http1::Spelling, http2::ClientStream, incoming::Incoming, params::HeaderCase,
+    framing::ConnState, http1::HeaderWriter, http2::ClientStream, incoming::Incoming, params::HeaderCase,
 };
 
 /// Destination of a request's interim responses.
 #[derive(Clone)]
-pub(crate) enum Interims {
+pub(crate) enum InterimSink {
     /// Dropped: HTTP/1.0 does not support them.
-    Nobody,
+    Discard,
     /// An HTTP/1.1 connection, before the response.
     Http1(Rc<ConnState>, HeaderCase),
     /// An HTTP/2 stream.
     Http2(Rc<ClientStream>),
 }
 
-impl Interims {
+impl InterimSink {
     /// Returns the destination for the request with this body.
-    pub(crate) fn of(
+    pub(crate) fn new(
         client: &Rc<ConnState>,
         header_case: HeaderCase,
         version: Version,
@@ -31,15 +31,15 @@ impl Interims {
     ) -> Self {
         match body {
             Incoming::Http2(body) => {
-                body.client().map_or(Self::Nobody, |client| Self::Http2(Rc::clone(client)))
+                body.client().map_or(Self::Discard, |client| Self::Http2(Rc::clone(client)))
             }
             Incoming::Http1(_) if version == Version::HTTP_11 => Self::Http1(Rc::clone(client), header_case),
-            Incoming::Http1(_) | Incoming::Whole(_) | Incoming::Empty => Self::Nobody,
+            Incoming::Http1(_) | Incoming::Buffered(_) | Incoming::Empty => Self::Discard,
         }
     }
 
     /// Forwards an interim response.
-    pub(crate) fn pass(&self, mut head: Response<()>) {
+    pub(crate) fn forward(&self, mut head: Response<()>) {
         if matches!(head.status(), StatusCode::CONTINUE | StatusCode::SWITCHING_PROTOCOLS) {
             return;
         }
@@ -48,17 +48,17 @@ impl Interims {
             head.headers_mut().remove(name);
         }
         match self {
-            Self::Nobody => {}
-            Self::Http1(client, header_case) => client.send_interim(&written(&head, *header_case)),
+            Self::Discard => {}
+            Self::Http1(client, header_case) => client.send_interim(&encode(&head, *header_case)),
             Self::Http2(client) => client.send_interim(head),
         }
     }
 }
 
 /// Formats the head for HTTP/1.1.
-fn written(head: &Response<()>, header_case: HeaderCase) -> Vec<u8> {
+fn encode(head: &Response<()>, header_case: HeaderCase) -> Vec<u8> {
     let mut bytes = format!("HTTP/1.1 {}\r\n", head.status()).into_bytes();
-    Spelling::of(header_case, head.extensions()).write_all(&mut bytes, head.headers(), |_| true);
+    HeaderWriter::new(header_case, head.extensions()).write_all(&mut bytes, head.headers(), |_| true);
     bytes.extend_from_slice(b"\r\n");
     bytes
 }
@@ -73,9 +73,9 @@ mod tests {
             Response::builder().status(103).header("link", "</a.css>; rel=preload").header("x-two", "2");
         let head = head.body(()).expect("a valid head");
         let expected = "HTTP/1.1 103 Early Hints\r\nLink: </a.css>; rel=preload\r\nX-Two: 2\r\n\r\n";
-        assert_eq!(String::from_utf8(written(&head, HeaderCase::Title)).expect("text"), expected);
+        assert_eq!(String::from_utf8(encode(&head, HeaderCase::Title)).expect("text"), expected);
         assert_eq!(
-            String::from_utf8(written(&head, HeaderCase::Lower)).expect("text"),
+            String::from_utf8(encode(&head, HeaderCase::Lower)).expect("text"),
             expected.replace("Link", "link").replace("X-Two", "x-two")
         );
     }

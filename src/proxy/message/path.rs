@@ -4,7 +4,7 @@
 use bytes::Bytes;
 
 use super::{
-    framing::{self, Spelling},
+    framing::{self, Escaping},
     params::{EscapedSlashes, Normalisation},
 };
 
@@ -16,27 +16,30 @@ use super::{
 pub fn check(target: &str) -> Result<Option<Bytes>, &'static str> {
     let is_rooted = target.starts_with('/');
     match framing::check_path_and_query(target.as_bytes()).filter(|_| is_rooted).ok_or("target")? {
-        Spelling::Plain => Ok(None),
-        Spelling::NeedsEscapes => Ok(Some(Bytes::from(framing::escape(target.as_bytes())))),
+        Escaping::NotNeeded => Ok(None),
+        Escaping::Needed => Ok(Some(Bytes::from(framing::escape(target.as_bytes())))),
     }
 }
 
 /// Resolves `.` and `..` segments (RFC 3986 §5.2.4), even if their dots are percent-encoded, and handles slashes as
-/// `how` says. Returns `None` if nothing changes, which is the usual case and costs one scan. Idempotent.
+/// `normalisation` says. Returns `None` if nothing changes, which is the usual case and costs one scan. Idempotent.
 ///
 /// # Errors
 /// If a `..` would leave the root, or is hidden behind a path parameter (`..;x`, `..%3bx`) or an escaped slash
 /// (`%2f..`), which only some servers resolve. Also if escaped slashes are not permitted.
-pub fn normalise(target: &str, how: &Normalisation) -> Result<Option<Bytes>, &'static str> {
+pub fn normalise(target: &str, normalisation: &Normalisation) -> Result<Option<Bytes>, &'static str> {
     let (path, query) = target.split_once('?').map_or((target, None), |(path, query)| (path, Some(query)));
-    let unescaped = match escaped_slash(path) {
+    let unescaped = match find_escaped_slash(path) {
         None => None,
-        Some(first) => match how.escaped_slashes {
+        Some(first) => match normalisation.escaped_slashes {
             EscapedSlashes::Reject => return Err("target"),
             EscapedSlashes::Unescape => Some(unescape(path, first)),
             EscapedSlashes::Keep => {
                 // Servers that decode them to slashes would resolve these segments.
-                if unescape(path, first).split('/').any(|segment| !matches!(dots(segment), Dots::No)) {
+                if unescape(path, first)
+                    .split('/')
+                    .any(|segment| !matches!(dot_segment(segment), DotSegment::No))
+                {
                     return Err("target");
                 }
                 None
@@ -44,7 +47,7 @@ pub fn normalise(target: &str, how: &Normalisation) -> Result<Option<Bytes>, &'s
         },
     };
     let path = unescaped.as_deref().unwrap_or(path);
-    let merges = how.merge_slashes && path.contains("//");
+    let merges = normalisation.merge_slashes && path.contains("//");
     let normal = if merges || path.split('/').any(may_be_dots) { resolve(path, merges)? } else { None };
     let Some(normal) = normal.or(unescaped) else { return Ok(None) };
     Ok(Some(Bytes::from(match query {
@@ -56,27 +59,27 @@ pub fn normalise(target: &str, how: &Normalisation) -> Result<Option<Bytes>, &'s
 /// Returns the path without `.` and `..`, and, if it `merges`, without empty segments except the last; `None` if
 /// nothing changes.
 fn resolve(path: &str, merges: bool) -> Result<Option<String>, &'static str> {
-    let mut kept: Vec<&str> = Vec::new();
+    let mut segments: Vec<&str> = Vec::new();
     let mut changed = false;
     let mut open_ended = false;
     for segment in path.split('/').skip(1) {
-        let dots = dots(segment);
-        open_ended = !matches!(dots, Dots::No) || (merges && segment.is_empty());
+        let dots = dot_segment(segment);
+        open_ended = !matches!(dots, DotSegment::No) || (merges && segment.is_empty());
         changed |= open_ended;
         match dots {
-            Dots::No if !open_ended => kept.push(segment),
-            Dots::No | Dots::Current => {}
-            Dots::Parent => {
-                kept.pop().ok_or("target")?;
+            DotSegment::No if !open_ended => segments.push(segment),
+            DotSegment::No | DotSegment::Current => {}
+            DotSegment::Parent => {
+                segments.pop().ok_or("target")?;
             }
-            Dots::Hidden => return Err("target"),
+            DotSegment::Hidden => return Err("target"),
         }
     }
     if !changed {
         return Ok(None);
     }
     let mut normal = String::with_capacity(path.len());
-    for segment in &kept {
+    for segment in &segments {
         normal.push('/');
         normal.push_str(segment);
     }
@@ -87,24 +90,24 @@ fn resolve(path: &str, merges: bool) -> Result<Option<String>, &'static str> {
 }
 
 /// Returns the position of the first `%2f` or `%5c`.
-fn escaped_slash(path: &str) -> Option<usize> {
+fn find_escaped_slash(path: &str) -> Option<usize> {
     memchr::memchr_iter(b'%', path.as_bytes())
         .find(|&at| matches!(path.as_bytes()[at + 1..], [b'2', b'f' | b'F', ..] | [b'5', b'c' | b'C', ..]))
 }
 
 /// Returns `path` with `/` for every escaped slash from `first` on.
 fn unescape(path: &str, first: usize) -> String {
-    let (mut clear, mut rest) = (path[..first].to_owned(), &path[first..]);
-    while let Some(at) = escaped_slash(rest) {
-        clear.push_str(&rest[..at]);
-        clear.push('/');
+    let (mut unescaped, mut rest) = (path[..first].to_owned(), &path[first..]);
+    while let Some(at) = find_escaped_slash(rest) {
+        unescaped.push_str(&rest[..at]);
+        unescaped.push('/');
         rest = &rest[at + 3..];
     }
-    clear.push_str(rest);
-    clear
+    unescaped.push_str(rest);
+    unescaped
 }
 
-enum Dots {
+enum DotSegment {
     No,
     Current,
     Parent,
@@ -116,7 +119,7 @@ fn may_be_dots(segment: &str) -> bool {
         || (segment.starts_with("%2") && matches!(segment.as_bytes().get(2), Some(b'e' | b'E')))
 }
 
-fn dots(segment: &str) -> Dots {
+fn dot_segment(segment: &str) -> DotSegment {
     let mut rest = segment;
     let mut count = 0;
     while let Some(after) = [".", "%2e", "%2E"].iter().find_map(|dot| rest.strip_prefix(dot)) {
@@ -124,10 +127,10 @@ fn dots(segment: &str) -> Dots {
         count += 1;
     }
     match (count, rest.as_bytes()) {
-        (1, []) => Dots::Current,
-        (2, []) => Dots::Parent,
-        (1 | 2, [b';', ..] | [b'%', b'3', b'b' | b'B', ..]) => Dots::Hidden,
-        _ => Dots::No,
+        (1, []) => DotSegment::Current,
+        (2, []) => DotSegment::Parent,
+        (1 | 2, [b';', ..] | [b'%', b'3', b'b' | b'B', ..]) => DotSegment::Hidden,
+        _ => DotSegment::No,
     }
 }
 
@@ -144,10 +147,11 @@ mod tests {
         escaped_slashes: EscapedSlashes,
         merge_slashes: bool,
     ) -> Result<Option<String>, &'static str> {
-        let how = Normalisation { escaped_slashes, merge_slashes, ..Normalisation::default() };
-        let normal = normalise(target, &how)?.map(|target| String::from_utf8(target.to_vec()).unwrap());
+        let normalisation = Normalisation { escaped_slashes, merge_slashes, ..Normalisation::default() };
+        let normal =
+            normalise(target, &normalisation)?.map(|target| String::from_utf8(target.to_vec()).unwrap());
         if let Some(normal) = &normal {
-            assert_eq!(normalise(normal, &how), Ok(None), "{target} -> {normal}: once is enough");
+            assert_eq!(normalise(normal, &normalisation), Ok(None), "{target} -> {normal}: once is enough");
         }
         Ok(normal)
     }
@@ -187,7 +191,7 @@ mod tests {
     #[test]
     fn escaped_slashes_are_kept_cleared_or_refused_but_never_hide_a_parent() {
         use EscapedSlashes::{Keep, Reject, Unescape};
-        for (target, keep, clear) in [
+        for (target, keep, unescaped) in [
             ("/a%2Fb", Ok(None), Ok(Some("/a/b"))),
             ("/a%5cb?c%2f", Ok(None), Ok(Some("/a/b?c%2f"))),
             ("/a/%2f..", Err("target"), Ok(Some("/a/"))),
@@ -205,9 +209,9 @@ mod tests {
             );
             assert_eq!(
                 normal_by(target, Unescape, false),
-                clear.map(|path: Option<&str>| path.map(str::to_owned))
+                unescaped.map(|path: Option<&str>| path.map(str::to_owned))
             );
-            let plain = escaped_slash(target.split('?').next().unwrap()).is_none();
+            let plain = find_escaped_slash(target.split('?').next().unwrap()).is_none();
             assert_eq!(
                 normal_by(target, Reject, false),
                 if plain { Ok(None) } else { Err("target") },

@@ -17,22 +17,22 @@ use crate::types::Mono;
 #[derive(Debug, Default)]
 pub(crate) struct Flow {
     /// Since when the last piece has been waiting; `None` while the sender polls the body for more.
-    waits: Cell<Option<Mono>>,
+    blocked_since: Cell<Option<Mono>>,
     /// Maximum wait; without a limit the body is not watched.
-    pub(super) limit: Cell<Option<Duration>>,
+    pub(super) timeout: Cell<Option<Duration>>,
     stalled: Cell<bool>,
     /// The task that serves the stream.
     task: RefCell<Option<Waker>>,
 }
 
 impl Flow {
-    /// Creates a flow that may stall for at most `limit`.
-    pub(crate) fn limited(limit: Duration) -> Self {
-        Self { limit: Cell::new(Some(limit)), ..Self::default() }
+    /// Creates a flow that may stall for at most `timeout`.
+    pub(crate) fn with_timeout(timeout: Duration) -> Self {
+        Self { timeout: Cell::new(Some(timeout)), ..Self::default() }
     }
 
     /// Records that the flow belongs to the task that is being polled.
-    pub(crate) fn note_task(&self, cx: &Context<'_>) {
+    pub(crate) fn register_task(&self, cx: &Context<'_>) {
         self.task.borrow_mut().get_or_insert_with(|| cx.waker().clone());
     }
 
@@ -44,19 +44,19 @@ impl Flow {
     }
 
     /// The sender polled for more, so the previous piece has been sent.
-    pub(crate) fn asked(&self) {
-        self.waits.set(None);
+    pub(crate) fn on_poll(&self) {
+        self.blocked_since.set(None);
     }
 
     /// A piece was passed to the sender.
-    pub(crate) fn handed_out(&self, now: Mono) {
-        self.waits.set(Some(now));
+    pub(crate) fn on_chunk(&self, now: Mono) {
+        self.blocked_since.set(Some(now));
     }
 
     /// There was progress in the other direction of the request.
-    pub(crate) fn other_side_moved(&self, now: Mono) {
-        if self.waits.get().is_some() {
-            self.waits.set(Some(now));
+    pub(crate) fn on_reverse_progress(&self, now: Mono) {
+        if self.blocked_since.get().is_some() {
+            self.blocked_since.set(Some(now));
         }
     }
 
@@ -65,37 +65,37 @@ impl Flow {
         self.stalled.get()
     }
 
-    fn is_late(&self, now: Mono) -> bool {
-        matches!((self.waits.get(), self.limit.get()), (Some(since), Some(limit)) if now.since(since) > limit)
+    fn is_timed_out(&self, now: Mono) -> bool {
+        matches!((self.blocked_since.get(), self.timeout.get()), (Some(since), Some(timeout)) if now.since(since) > timeout)
     }
 }
 
 /// All flows of one worker that belong to a task.
 #[derive(Default)]
-pub(crate) struct Flows(RefCell<Vec<Held>>);
+pub(crate) struct StallWatchdog(RefCell<Vec<WatchedFlow>>);
 
-struct Held {
+struct WatchedFlow {
     flow: Rc<dyn AsRef<Flow>>,
     task: AbortHandle,
 }
 
-impl Flows {
+impl StallWatchdog {
     /// Watches `flow` as long as `task` runs.
     pub(crate) fn watch(&self, flow: Rc<dyn AsRef<Flow>>, task: AbortHandle) {
-        let mut all = self.0.borrow_mut();
+        let mut flows = self.0.borrow_mut();
         // Most tasks end within milliseconds. Their memory should be used again while it is in the CPU's cache.
-        if all.len() == all.capacity() {
-            all.retain(|held| !held.task.is_finished());
-            let running = all.len();
-            all.reserve(running);
+        if flows.len() == flows.capacity() {
+            flows.retain(|watched| !watched.task.is_finished());
+            let running = flows.len();
+            flows.reserve(running);
         }
-        all.push(Held { flow, task });
+        flows.push(WatchedFlow { flow, task });
     }
 
     /// Wakes all tasks that serve streams.
     pub(crate) fn wake_all(&self) {
-        for held in self.0.borrow().iter() {
-            let flow: &Flow = (*held.flow).as_ref();
+        for watched in self.0.borrow().iter() {
+            let flow: &Flow = (*watched.flow).as_ref();
             flow.wake();
         }
     }
@@ -103,17 +103,17 @@ impl Flows {
     /// Aborts the tasks whose flows stalled for too long. h2 then resets the stream, and dropping the body releases the
     /// other side.
     pub(crate) fn sweep(&self, now: Mono) {
-        self.0.borrow_mut().retain(|held| {
-            if held.task.is_finished() {
+        self.0.borrow_mut().retain(|watched| {
+            if watched.task.is_finished() {
                 return false;
             }
-            let flow: &Flow = (*held.flow).as_ref();
-            if !flow.is_late(now) {
+            let flow: &Flow = (*watched.flow).as_ref();
+            if !flow.is_timed_out(now) {
                 return true;
             }
             tracing::debug!("HTTP/2 stream stalled: the flow-control window stayed closed");
             flow.stalled.set(true);
-            held.task.abort();
+            watched.task.abort();
             false
         });
     }
@@ -137,25 +137,25 @@ mod tests {
 
     #[test]
     fn only_a_piece_that_nobody_takes_makes_a_flow_late() {
-        let flow = Flow::limited(LIMIT);
-        assert!(!flow.is_late(at(1000)), "nothing was passed on");
-        flow.handed_out(at(1000));
-        assert!(!flow.is_late(at(1010)));
-        assert!(flow.is_late(at(1011)));
-        flow.other_side_moved(at(1005));
-        assert!(!flow.is_late(at(1015)));
-        flow.asked();
-        assert!(!flow.is_late(at(5000)), "the next poll confirms it");
-        flow.other_side_moved(at(5000));
-        assert!(!flow.is_late(at(9000)));
+        let flow = Flow::with_timeout(LIMIT);
+        assert!(!flow.is_timed_out(at(1000)), "nothing was passed on");
+        flow.on_chunk(at(1000));
+        assert!(!flow.is_timed_out(at(1010)));
+        assert!(flow.is_timed_out(at(1011)));
+        flow.on_reverse_progress(at(1005));
+        assert!(!flow.is_timed_out(at(1015)));
+        flow.on_poll();
+        assert!(!flow.is_timed_out(at(5000)), "the next poll confirms it");
+        flow.on_reverse_progress(at(5000));
+        assert!(!flow.is_timed_out(at(9000)));
     }
 
     #[tokio::test]
     async fn a_late_flow_loses_its_task_and_others_keep_theirs() {
-        let flows = Flows::default();
-        let (late, fresh) = (Rc::new(Flow::limited(LIMIT)), Rc::new(Flow::limited(LIMIT)));
-        late.handed_out(at(0));
-        fresh.handed_out(at(9));
+        let flows = StallWatchdog::default();
+        let (late, fresh) = (Rc::new(Flow::with_timeout(LIMIT)), Rc::new(Flow::with_timeout(LIMIT)));
+        late.on_chunk(at(0));
+        fresh.on_chunk(at(9));
         let tasks = [tokio::spawn(std::future::pending::<()>()), tokio::spawn(std::future::pending::<()>())];
         flows.watch(Rc::clone(&late) as Rc<dyn AsRef<Flow>>, tasks[0].abort_handle());
         flows.watch(Rc::clone(&fresh) as Rc<dyn AsRef<Flow>>, tasks[1].abort_handle());

@@ -27,7 +27,7 @@ pub(crate) struct Upgrade {
 
 impl Upgrade {
     /// Creates the upgrade of an HTTP/1.1 client to `protocol`.
-    pub(crate) fn of_connection(protocol: HeaderValue, headers: &HeaderMap) -> Box<Self> {
+    pub(crate) fn from_http1(protocol: HeaderValue, headers: &HeaderMap) -> Box<Self> {
         let is_websocket = protocol.as_bytes().eq_ignore_ascii_case(WEBSOCKET.as_bytes());
         let key = if is_websocket { headers.get(SEC_WEBSOCKET_KEY).cloned() } else { None };
         Box::new(Self { protocol, key, is_on_stream: false })
@@ -35,9 +35,12 @@ impl Upgrade {
 
     /// Converts a client's extended CONNECT for a WebSocket, so that `head` is an HTTP/1.1 handshake; returns `None`
     /// for other requests.
-    pub(crate) fn of_stream(rng: &mut fastrand::Rng, head: &mut request::Parts) -> Option<Box<Self>> {
-        let asked = head.extensions.get::<Protocol>()?;
-        if !asked.as_str().eq_ignore_ascii_case(WEBSOCKET) {
+    pub(crate) fn from_extended_connect(
+        rng: &mut fastrand::Rng,
+        head: &mut request::Parts,
+    ) -> Option<Box<Self>> {
+        let requested = head.extensions.get::<Protocol>()?;
+        if !requested.as_str().eq_ignore_ascii_case(WEBSOCKET) {
             return None;
         }
         let key = handshake::key(rng);

@@ -7,7 +7,7 @@ use http::{HeaderValue, StatusCode, header};
 use crate::{
     policy::{
         classify::GRPC_STATUS,
-        retry::{Failure, LONGEST_RETRY_AFTER},
+        retry::{Failure, MAX_RETRY_AFTER},
     },
     proxy::{
         message::{error::ProxyError, headers::FLAG_HEADER},
@@ -18,23 +18,23 @@ use crate::{
 };
 
 /// Returns the response as a failure, if a route may want to retry it.
-pub(super) fn judged(answer: &UpstreamResponse, grpc: bool) -> Option<Failure> {
-    let status = answer.response.status();
-    if let Some(failure) = flag_of(answer, grpc).and_then(reported_failure) {
+pub(super) fn classify(upstream: &UpstreamResponse, grpc: bool) -> Option<Failure> {
+    let status = upstream.response.status();
+    if let Some(failure) = sidecar_flag(upstream, grpc).and_then(reported_failure) {
         return Some(failure);
     }
     if grpc && status == StatusCode::OK {
         // Only a response without messages has its status here; others cannot be retried, because they have already
         // begun.
-        let code = answer.response.headers().get(GRPC_STATUS)?.to_str().ok()?.parse().ok()?;
-        return (code != 0_u8).then_some(Failure::AnsweredGrpc(code));
+        let code = upstream.response.headers().get(GRPC_STATUS)?.to_str().ok()?.parse().ok()?;
+        return (code != 0_u8).then_some(Failure::GrpcStatus(code));
     }
-    (status.is_client_error() || status.is_server_error()).then_some(Failure::Answered(status))
+    (status.is_client_error() || status.is_server_error()).then_some(Failure::Status(status))
 }
 
 /// Whether the result of a gRPC call is only known at the end of its response.
-pub(super) fn tells_at_end(answer: &UpstreamResponse) -> bool {
-    answer.response.status() == StatusCode::OK && !answer.response.headers().contains_key(GRPC_STATUS)
+pub(super) fn has_status_in_trailers(upstream: &UpstreamResponse) -> bool {
+    upstream.response.status() == StatusCode::OK && !upstream.response.headers().contains_key(GRPC_STATUS)
 }
 
 /// Returns the retry reason for the metric.
@@ -59,31 +59,31 @@ fn reported_failure(flag: &HeaderValue) -> Option<Failure> {
     } else if is_one_of(flag, &[Flag::Overload, Flag::UpstreamOverflow]) {
         Some(Failure::Unprocessed)
     } else {
-        is(flag, Flag::UpstreamReset).then_some(Failure::NoResponseByte)
+        is_flag(flag, Flag::UpstreamReset).then_some(Failure::NoResponseByte)
     }
 }
 
 /// Returns the flag if the response comes from the endpoint's sidecar.
-pub(super) fn flag_of(answer: &UpstreamResponse, grpc: bool) -> Option<&HeaderValue> {
+pub(super) fn sidecar_flag(upstream: &UpstreamResponse, grpc: bool) -> Option<&HeaderValue> {
     // Most responses are successful and need no lookup.
-    let may_be_its_own = grpc || !answer.response.status().is_success();
-    if may_be_its_own { answer.response.headers().get(FLAG_HEADER) } else { None }
+    let may_be_local_reply = grpc || !upstream.response.status().is_success();
+    if may_be_local_reply { upstream.response.headers().get(FLAG_HEADER) } else { None }
 }
 
-pub(super) fn is(said: &HeaderValue, flag: Flag) -> bool {
-    said.as_bytes() == flag.as_str().as_bytes()
+pub(super) fn is_flag(value: &HeaderValue, flag: Flag) -> bool {
+    value.as_bytes() == flag.as_str().as_bytes()
 }
 
-pub(super) fn is_one_of(said: &HeaderValue, flags: &[Flag]) -> bool {
-    flags.iter().any(|flag| is(said, *flag))
+pub(super) fn is_one_of(value: &HeaderValue, flags: &[Flag]) -> bool {
+    flags.iter().any(|flag| is_flag(value, *flag))
 }
 
 /// Returns the delay that the endpoint asks for, for its circuit breaker and its latency average.
-pub(super) fn asked_to_wait(answer: &UpstreamResponse) -> Option<Duration> {
-    let status = answer.response.status();
+pub(super) fn retry_after(upstream: &UpstreamResponse) -> Option<Duration> {
+    let status = upstream.response.status();
     if !matches!(status, StatusCode::TOO_MANY_REQUESTS | StatusCode::SERVICE_UNAVAILABLE) {
         return None;
     }
-    let seconds = answer.response.headers().get(header::RETRY_AFTER)?.to_str().ok()?.parse().ok()?;
-    Some(Duration::from_secs(seconds).min(LONGEST_RETRY_AFTER))
+    let seconds = upstream.response.headers().get(header::RETRY_AFTER)?.to_str().ok()?.parse().ok()?;
+    Some(Duration::from_secs(seconds).min(MAX_RETRY_AFTER))
 }

@@ -11,7 +11,7 @@ use super::{
 };
 use crate::{
     policy::authz::{Action, Decision, EnforcementMode, Policy, Request},
-    proxy::context::callers::{AccessSubject, DEFAULT, rule},
+    proxy::context::callers::{AccessSubject, DEFAULT_RULE, rule_name},
     snapshot::MeshSnapshot,
     telemetry::metrics::{AuthzAction, AuthzReason},
     types::Direction,
@@ -23,17 +23,17 @@ use crate::{
 /// # Errors
 /// The reason for the reply; the rule is stored in the record.
 pub(super) fn check(snapshot: &MeshSnapshot, request: &mut ClientRequest) -> Result<(), Reason> {
-    let ClientRequest { head, facts, record, .. } = request;
-    let (policy, downstream) = (&snapshot.inbound.callers, &record.downstream);
+    let ClientRequest { head, info, record, .. } = request;
+    let (policy, downstream) = (&snapshot.inbound.authz, &record.downstream);
     if downstream.side == Direction::Outbound {
         return Ok(());
     }
-    if downstream.worker.callers.is_closed(policy) {
-        return Err(Reason::rules_unread());
+    if downstream.worker.authz.is_awaiting_rules(policy) {
+        return Err(Reason::rules_pending());
     }
     // Stored for another check if the rules change before the request ends.
-    record.permit = Some(AuthorizedRequest::new(downstream, head, facts, record.verified.clone()));
-    if policy.is_open() {
+    record.permit = Some(AuthorizedRequest::new(downstream, head, info, record.verified.clone()));
+    if policy.allows_all() {
         return Ok(());
     }
     let request = Request {
@@ -41,8 +41,8 @@ pub(super) fn check(snapshot: &MeshSnapshot, request: &mut ClientRequest) -> Res
         method: &head.method,
         path: head.uri.path(),
         headers: Some(&head.headers),
-        host: &facts.authority,
-        upgrade: facts.upgrade.as_ref().map(|upgrade| &upgrade.protocol),
+        host: &info.authority,
+        upgrade: info.upgrade.as_ref().map(|upgrade| &upgrade.protocol),
         claims: record.claims(),
     };
     enforce(policy, policy.decide(&request), AccessSubject::Request(head), record)
@@ -53,14 +53,14 @@ pub(super) fn check(snapshot: &MeshSnapshot, request: &mut ClientRequest) -> Res
 /// # Errors
 /// The reason for the reply; the rule is stored in `record`.
 pub(super) fn check_tunnel(snapshot: &MeshSnapshot, record: &mut RequestRecord) -> Result<(), Reason> {
-    let (policy, downstream) = (&snapshot.inbound.callers, &record.downstream);
+    let (policy, downstream) = (&snapshot.inbound.authz, &record.downstream);
     if downstream.side == Direction::Outbound {
         return Ok(());
     }
-    if downstream.worker.callers.is_closed(policy) {
-        return Err(Reason::rules_unread());
+    if downstream.worker.authz.is_awaiting_rules(policy) {
+        return Err(Reason::rules_pending());
     }
-    if policy.is_open() {
+    if policy.allows_all() {
         return Ok(());
     }
     enforce(policy, policy.decide_connection(downstream.caller_id()), AccessSubject::Tunnel, record)
@@ -69,39 +69,35 @@ pub(super) fn check_tunnel(snapshot: &MeshSnapshot, record: &mut RequestRecord) 
 fn enforce(
     policy: &Policy,
     decision: Decision,
-    asked: AccessSubject<'_>,
+    subject: AccessSubject<'_>,
     record: &mut RequestRecord,
 ) -> Result<(), Reason> {
-    let passes = permit::passes(&record.downstream, policy, decision, asked);
+    let is_allowed = permit::enforce(&record.downstream, policy, decision, subject);
     if decision.action == Action::Deny {
-        record.rule = Some(rule(policy, decision).map_or_else(|| DEFAULT.into(), Arc::clone));
-        record.is_audited |= passes;
+        record.rule = Some(rule_name(policy, decision).map_or_else(|| DEFAULT_RULE.into(), Arc::clone));
+        record.is_audited |= is_allowed;
     }
     // The rule's name is only for the operator.
-    if passes { Ok(()) } else { Err(Reason::denied("intentions")) }
+    if is_allowed { Ok(()) } else { Err(Reason::denied("intentions")) }
 }
 
 /// Whether a request continues although it is denied for a reason other than a rule, because of `mode: audit`. Counts,
 /// logs and marks it.
-pub(super) fn is_only_audited(
-    snapshot: &MeshSnapshot,
-    why: AuthzReason,
-    request: &mut ClientRequest,
-) -> bool {
+pub(super) fn audit_only(snapshot: &MeshSnapshot, reason: AuthzReason, request: &mut ClientRequest) -> bool {
     let ClientRequest { head, record, .. } = request;
-    let (policy, downstream) = (&snapshot.inbound.callers, &record.downstream);
+    let (policy, downstream) = (&snapshot.inbound.authz, &record.downstream);
     if downstream.side == Direction::Outbound || policy.mode() == EnforcementMode::Enforce {
         return false;
     }
     let metrics = permit::metrics(downstream, policy);
-    metrics.decided(AuthzAction::AuditDeny, why);
-    downstream.worker.callers.tell(
+    metrics.record_decision(AuthzAction::AuditDeny, reason);
+    downstream.worker.authz.log_denial(
         AuthzAction::AuditDeny,
         metrics.source(),
-        why.as_str(),
+        reason.as_str(),
         AccessSubject::Request(head),
     );
-    record.rule = Some(why.as_str().into());
+    record.rule = Some(reason.as_str().into());
     record.is_audited = true;
     true
 }
@@ -137,7 +133,7 @@ mod tests {
                 claims: Vec::new(),
             }],
         };
-        Policy::compile(&Intentions::Given(params), &TrustDomain::default())
+        Policy::compile(&Intentions::Configured(params), &TrustDomain::default())
     }
 
     /// Whether a server that decodes escapes, and removes path parameters before or after that, serves a path under
@@ -205,8 +201,8 @@ mod tests {
             let headers = Some(&head.headers);
             let host = &http::HeaderValue::from_static("web");
             let method = &Method::GET;
-            let asked = Request { source: None, method, path, headers, host, upgrade: None, claims: None };
-            let decide = |policy: Policy| policy.decide(&asked).action;
+            let subject = Request { source: None, method, path, headers, host, upgrade: None, claims: None };
+            let decide = |policy: Policy| policy.decide(&subject).action;
             if is_admin(path) {
                 prop_assert_eq!(decide(under_admin(Action::Deny, Action::Allow)), Action::Deny, "{} sent", path);
             } else {

@@ -3,12 +3,12 @@
 use http::request::Parts;
 
 use super::record::RequestRecord;
-use crate::proxy::message::{client_body::ClientBody, headers::RequestFacts};
+use crate::proxy::message::{client_body::ClientBody, headers::RequestInfo};
 
 /// A request whose head was cleaned, before it is sent to an endpoint. Its record knows the client's connection.
 pub(super) struct ClientRequest {
     pub(super) head: Parts,
-    pub(super) facts: RequestFacts,
+    pub(super) info: RequestInfo,
     pub(super) body: ClientBody,
     pub(super) record: Box<RequestRecord>,
 }

@@ -26,7 +26,7 @@ use crate::{
             framing,
         },
         stream::{
-            tcp::{self, Unconnected},
+            tcp::{self, ConnectFailure},
             tunnel::TunnelUpstream,
         },
     },
@@ -45,43 +45,46 @@ pub(crate) async fn serve(
     let downstream = Rc::clone(&record.downstream);
     rejection::identify(snapshot, &mut head.headers.clone(), &mut record);
     if let Err(reason) = authorize::check_tunnel(snapshot, &mut record) {
-        return Rejection::of(&snapshot.inbound.route, closing(reason)).answer(record);
+        return Rejection::for_route(&snapshot.inbound.route, with_close(reason)).into_response(record);
     }
-    let found = check(head).and_then(|()| find(&downstream, head, snapshot).ok_or(NO_ROUTE));
+    let found = validate(head).and_then(|()| find_destination(&downstream, head, snapshot).ok_or(NO_ROUTE));
     let (route, Destination { cluster, metrics, .. }) = match found {
         Ok(found) => found,
         Err(refused) => {
-            record.count_in(snapshot.unrouted.of(downstream.side));
-            downstream.worker.listener_metrics(downstream.side).rejected(refused.reason);
-            return reply::answer(&closing(Reason::refused(refused)), record);
+            record.set_metrics(snapshot.unrouted.for_direction(downstream.side));
+            downstream.worker.listener_metrics(downstream.side).record_rejection(refused.reason);
+            return reply::error_response(&with_close(Reason::refused(refused)), record);
         }
     };
-    route.hit();
-    record.routed(route, Some(&cluster.params.name));
-    record.count_in(metrics);
-    let attempted = &mut |endpoint: &_| {
+    route.record_hit();
+    record.set_route(route, Some(&cluster.params.name));
+    record.set_metrics(metrics);
+    let on_attempt = &mut |endpoint: &_| {
         // Nothing may be inserted into the bytes of a tunnel.
-        record.attempt(endpoint, clock::now());
+        record.begin_attempt(endpoint, clock::now());
     };
     // The endpoint does not know the listener's address: the client means the service.
     let client = Addresses { source: downstream.peer, destination: downstream.peer };
-    let (stream, admission) = match tcp::connect(&downstream.worker, cluster, client, attempted).await {
+    let (stream, admission) = match tcp::connect(&downstream.worker, cluster, client, on_attempt).await {
         Ok(connected) => connected,
-        Err(failed) => return reply::answer(&closing(failure(failed)), record),
+        Err(failed) => return reply::error_response(&with_close(failure_reason(failed)), record),
     };
     if head.version != Version::HTTP_2 {
         // Data sent before the tunnel is open is a smuggling risk, since two readers could interpret it differently.
         // Not on HTTP/2, where all data on the stream belongs to the tunnel.
         if record.active.has_early_data() {
-            downstream.worker.listener_metrics(downstream.side).rejected("early_data");
-            return reply::answer(&Reason::rejected(StatusCode::BAD_REQUEST.as_u16(), "early_data"), record);
+            downstream.worker.listener_metrics(downstream.side).record_rejection("early_data");
+            return reply::error_response(
+                &Reason::rejected(StatusCode::BAD_REQUEST.as_u16(), "early_data"),
+                record,
+            );
         }
         if !record.active.grant_upgrade() {
-            return reply::answer(&closing(Reason::from(&ProxyError::bad_upgrade())), record);
+            return reply::error_response(&with_close(Reason::from(&ProxyError::bad_upgrade())), record);
         }
     }
     record.status = StatusCode::OK.as_u16();
-    record.head_sent = Some(clock::now());
+    record.head_sent_at = Some(clock::now());
     let upstream = TunnelUpstream::Dialed(stream);
     let plan = TunnelPlan { upstream, admission: Some(admission), record, is_websocket: false };
     Response::new(ResponseBody::Tunnel(Box::new(plan)))
@@ -91,7 +94,7 @@ pub(crate) async fn serve(
 const NO_ROUTE: Refused = Refused { status: StatusCode::METHOD_NOT_ALLOWED, reason: "method" };
 
 /// Checks an HTTP/2 head as strictly as the guard checks HTTP/1.1: one authority, with a port.
-fn check(head: &Parts) -> Result<(), Refused> {
+fn validate(head: &Parts) -> Result<(), Refused> {
     let bad = |reason| Err(Refused { status: StatusCode::BAD_REQUEST, reason });
     if head.extensions.get::<ext::Protocol>().is_some() {
         return Err(Refused { status: StatusCode::NOT_IMPLEMENTED, reason: "protocol" });
@@ -111,13 +114,13 @@ fn check(head: &Parts) -> Result<(), Refused> {
 }
 
 /// Returns the reply; on HTTP/1 it also closes the connection.
-fn closing(mut reason: Reason) -> Reason {
+fn with_close(mut reason: Reason) -> Reason {
     reason.close = true;
     reason
 }
 
 /// Returns the route for the requested host and its destination, if that is a TCP service.
-fn find<'s>(
+fn find_destination<'s>(
     downstream: &Downstream,
     head: &Parts,
     snapshot: &'s MeshSnapshot,
@@ -141,7 +144,7 @@ fn find<'s>(
     (destination.cluster.params.protocol == Protocol::Tcp).then_some((route, destination))
 }
 
-fn failure(Unconnected { result, reason }: Unconnected) -> Reason {
+fn failure_reason(ConnectFailure { result, reason }: ConnectFailure) -> Reason {
     match result {
         TcpResult::UpstreamConnect => Reason { cause: reason, ..Reason::from(&ProxyError::shared_dial()) },
         TcpResult::UpstreamOverflow => Reason::from(&ProxyError::overflow()),

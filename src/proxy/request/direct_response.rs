@@ -19,29 +19,29 @@ use crate::{
 };
 
 /// Answers with the response of a route without a service.
-pub(super) fn answer(route: &Arc<Route>, request: ClientRequest) -> Response<ResponseBody> {
-    let ClientRequest { head, facts, mut record, .. } = request;
-    rejection::count(route, &mut record);
+pub(super) fn respond(route: &Arc<Route>, request: ClientRequest) -> Response<ResponseBody> {
+    let ClientRequest { head, info, mut record, .. } = request;
+    rejection::attribute(route, &mut record);
     let mut response = match &route.action {
         RouteAction::Direct(direct, _) => {
-            if facts.upgrade.is_some_and(|upgrade| upgrade.looks_like_tunnel(direct.status)) {
-                return reply::answer(&upgrade::failed("status"), record);
+            if info.upgrade.is_some_and(|upgrade| upgrade.looks_like_tunnel(direct.status)) {
+                return reply::error_response(&upgrade::failure_reason("status"), record);
             }
-            reply::configured(direct.status, None, direct.body.clone(), record)
+            reply::direct_response(direct.status, None, direct.body.clone(), record)
         }
-        RouteAction::Redirect(to, _) => {
-            let host = String::from_utf8_lossy(facts.authority.as_bytes());
+        RouteAction::Redirect(redirect, _) => {
+            let host = String::from_utf8_lossy(info.authority.as_bytes());
             let target = head.uri.path_and_query().map_or("/", |target| target.as_str());
             let scheme = record.downstream.scheme();
             let origin = RequestOrigin { scheme, authority: &host, path_and_query: target };
-            let Ok(location) = route::redirect_location(to, &route.path, &origin) else {
+            let Ok(location) = route::redirect_location(redirect, &route.path, &origin) else {
                 let refused = Refused { status: StatusCode::BAD_REQUEST, reason: "host" };
-                return reply::answer(&Reason::refused(refused), record);
+                return reply::error_response(&Reason::refused(refused), record);
             };
-            reply::configured(to.status, Some(location), Bytes::new(), record)
+            reply::direct_response(redirect.status, Some(location), Bytes::new(), record)
         }
         // A forwarding route has no response of its own.
-        RouteAction::Forward(_) => return reply::answer(&Reason::no_route(), record),
+        RouteAction::Forward(_) => return reply::error_response(&Reason::no_route(), record),
     };
     route.response_headers.apply(response.headers_mut());
     response

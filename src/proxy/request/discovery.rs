@@ -10,22 +10,23 @@ use crate::{
 };
 
 /// A service that has had no endpoints for longer than this counts as empty.
-const LIMIT: Duration = Duration::from_secs(5);
+const DISCOVERY_TIMEOUT: Duration = Duration::from_secs(5);
 /// Polling interval for endpoints.
-const INTERVAL: Duration = Duration::from_millis(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Whether a request on `route` should wait for endpoints.
 fn is_pending(route: &Route) -> bool {
     let is_pending = |cluster: &Cluster| {
         cluster.endpoints.is_empty()
             && !matches!(cluster.params.source, EndpointSource::Static(_))
-            && clock::now().since(cluster.live.known_since()) < LIMIT
+            && clock::now().since(cluster.live.known_since()) < DISCOVERY_TIMEOUT
     };
     match &route.action {
         // Requests do not wait for a new version, because the previous one can serve them.
-        RouteAction::Forward(forward) => {
-            forward.destinations.iter().any(|one| one.before.is_none() && is_pending(&one.cluster))
-        }
+        RouteAction::Forward(forward) => forward
+            .destinations
+            .iter()
+            .any(|destination| destination.fallback.is_none() && is_pending(&destination.cluster)),
         RouteAction::Direct(..) | RouteAction::Redirect(..) => false,
     }
 }
@@ -39,7 +40,7 @@ pub(super) async fn wait(
     find: impl Fn(&MeshSnapshot) -> Option<Arc<Route>>,
 ) -> (Arc<MeshSnapshot>, Arc<Route>) {
     while is_pending(&route) {
-        tokio::time::sleep(INTERVAL).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
         snapshot = downstream.worker.snapshot.load();
         if let Some(found) = find(&snapshot) {
             route = found;

@@ -20,12 +20,12 @@ use crate::{
     proxy::{
         message::{
             body::RequestBody,
-            deadline::{Deadline, Limits, SpareTimer},
+            deadline::{Deadline, SpareTimer, Timeouts},
             error::ProxyError,
             headers,
             hints::FORWARDED_CLIENT_CERT,
             incoming::Incoming,
-            interim::Interims,
+            interim::InterimSink,
             params::HeaderCase,
         },
         upstream::{
@@ -61,37 +61,41 @@ pub(super) async fn check(
 ) -> Result<(), Box<Rejection>> {
     let is_inbound = request.record.downstream.side == Direction::Inbound;
     let Some(authz) = snapshot.inbound.ext_authz.as_ref().filter(|_| is_inbound) else { return Ok(()) };
-    let answered = ask(authz, request).await;
+    let result = call_service(authz, request).await;
     // Also if the service sends none of them: values from the client must not pass for its own.
-    headers::remove_alike(&mut request.head.headers, &authz.params.upstream_headers);
-    let denial = match answered {
-        Ok(ExtAuthzDecision::Allow(said)) => {
-            authz.metrics.checked(ExtAuthzResult::Allow);
-            copy_fields(&said, &authz.params.upstream_headers, &mut request.head.headers);
+    headers::remove_lookalikes(&mut request.head.headers, &authz.params.upstream_headers);
+    let denial = match result {
+        Ok(ExtAuthzDecision::Allow(authz_headers)) => {
+            authz.metrics.record_check(ExtAuthzResult::Allow);
+            copy_fields(&authz_headers, &authz.params.upstream_headers, &mut request.head.headers);
             return Ok(());
         }
-        Ok(ExtAuthzDecision::Deny(answer, body)) => {
-            authz.metrics.checked(ExtAuthzResult::Deny);
-            Some((answer, body))
+        Ok(ExtAuthzDecision::Deny(response, body)) => {
+            authz.metrics.record_check(ExtAuthzResult::Deny);
+            Some((response, body))
         }
         Err(error) if authz.params.fail_open => {
-            authz.metrics.checked(ExtAuthzResult::FailedOpen);
+            authz.metrics.record_check(ExtAuthzResult::FailedOpen);
             tracing::debug!(service = %authz.params.service, %error, "external authorization failed; request allowed");
             return Ok(());
         }
         Err(error) => {
             let timed_out = error.is_timeout();
-            authz.metrics.checked(if timed_out { ExtAuthzResult::Timeout } else { ExtAuthzResult::Error });
+            authz.metrics.record_check(if timed_out {
+                ExtAuthzResult::Timeout
+            } else {
+                ExtAuthzResult::Error
+            });
             tracing::debug!(service = %authz.params.service, %error, "external authorization failed; request rejected");
             None
         }
     };
-    if authorize::is_only_audited(snapshot, AuthzReason::ExtAuthz, request) {
+    if authorize::audit_only(snapshot, AuthzReason::ExtAuthz, request) {
         return Ok(());
     }
     Err(match denial {
-        Some((answer, body)) => refuse(authz, route, &answer, body, request.record.grpc),
-        None => Rejection::of(route, denied(StatusCode::FORBIDDEN)),
+        Some((response, body)) => build_rejection(authz, route, &response, body, request.record.grpc),
+        None => Rejection::for_route(route, denied(StatusCode::FORBIDDEN)),
     })
 }
 
@@ -108,37 +112,38 @@ fn copy_fields(from: &HeaderMap, names: &[HeaderName], to: &mut HeaderMap) {
     }
 }
 
-async fn ask(authz: &ExtAuthz, request: &ClientRequest) -> Result<ExtAuthzDecision, ProxyError> {
+async fn call_service(authz: &ExtAuthz, request: &ClientRequest) -> Result<ExtAuthzDecision, ProxyError> {
     let cluster = &authz.cluster;
     let worker = &request.record.downstream.worker;
-    let began = clock::now();
-    let Some(_active) = cluster.enter() else { return Err(ProxyError::overflow()) };
+    let started = clock::now();
+    let Some(_active) = cluster.try_begin_request() else { return Err(ProxyError::overflow()) };
     let chosen = {
         let rng = &mut *worker.rng.borrow_mut();
-        let admitted = cluster.admit(SelectionId::ALL, &[], None, began, rng);
+        let admitted = cluster.admit(SelectionId::ALL, &[], None, started, rng);
         // Only a request can show whether the service has recovered.
-        admitted.or_else(|| cluster.admit_any(SelectionId::ALL, &[], began, rng))
+        admitted.or_else(|| cluster.admit_any(SelectionId::ALL, &[], started, rng))
     };
     let Some((index, mut admission)) = chosen else { return Err(ProxyError::no_endpoint()) };
-    let pool = worker.pools.of(&cluster.endpoints[index], cluster);
-    let limit = authz.params.timeout;
-    let limits = Limits { request: Some(limit), caller: None, idle: limit, upload: None };
-    let mut deadline = Deadline::new(limits, began, None, Rc::clone(&worker.clock), SpareTimer::default());
-    let mut outgoing = question(authz, request)?;
-    let mut result = attempt::run(&pool, cluster, &mut outgoing, &mut deadline, began).await;
+    let pool = worker.pools.for_endpoint(&cluster.endpoints[index], cluster);
+    let timeout = authz.params.timeout;
+    let timeouts = Timeouts { request: Some(timeout), caller: None, idle: timeout, upload: None };
+    let mut deadline =
+        Deadline::new(timeouts, started, None, Rc::clone(&worker.clock), SpareTimer::default());
+    let mut outgoing = build_request(authz, request)?;
+    let mut result = attempt::run(&pool, cluster, &mut outgoing, &mut deadline, started).await;
     if result.as_ref().is_err_and(|error| error.was_stale) {
         // The pooled connection was already closed: nothing was sent.
         result = attempt::run(&pool, cluster, &mut outgoing, &mut deadline, clock::now()).await;
     }
     match result {
-        Ok(answer) => {
-            let outcome = Outcome::of_response(answer.response.status(), answer.response.headers());
-            admission.settle(outcome, None, answer.head_came);
-            understand(authz, *answer, &mut deadline).await
+        Ok(upstream) => {
+            let outcome = Outcome::of_response(upstream.response.status(), upstream.response.headers());
+            admission.record_outcome(outcome, None, upstream.head_received_at);
+            read_decision(authz, *upstream, &mut deadline).await
         }
         Err(error) => {
             if let Some(outcome) = error.outcome() {
-                admission.settle(outcome, None, clock::now());
+                admission.record_outcome(outcome, None, clock::now());
             }
             Err(error)
         }
@@ -147,8 +152,8 @@ async fn ask(authz: &ExtAuthz, request: &ClientRequest) -> Result<ExtAuthzDecisi
 
 /// Builds the authorization request: the same method, path and host, the configured headers, no body, and what is known
 /// about the caller.
-fn question(authz: &ExtAuthz, original: &ClientRequest) -> Result<UpstreamRequest, ProxyError> {
-    let ClientRequest { head, facts, record, .. } = original;
+fn build_request(authz: &ExtAuthz, original: &ClientRequest) -> Result<UpstreamRequest, ProxyError> {
+    let ClientRequest { head, info, record, .. } = original;
     let target = head.uri.path_and_query().map_or("/", |target| target.as_str());
     let target = if target == "*" { "/" } else { target };
     // An upgrade request is checked as if it asked for no upgrade.
@@ -167,7 +172,7 @@ fn question(authz: &ExtAuthz, original: &ClientRequest) -> Result<UpstreamReques
     // Reserved for the sidecar, even if `request_headers` lists them.
     let text = |text: &str| HeaderValue::from_str(text).map_err(ProxyError::bad_rewrite);
     fields.insert(FORWARDED_FOR, text(&record.downstream.peer.ip().to_string())?);
-    fields.insert(FORWARDED_HOST, facts.authority.clone());
+    fields.insert(FORWARDED_HOST, info.authority.clone());
     fields.insert(FORWARDED_METHOD, text(method.as_str())?);
     fields.insert(FORWARDED_URI, text(target)?);
     let (head, ()) = request.into_parts();
@@ -175,12 +180,12 @@ fn question(authz: &ExtAuthz, original: &ClientRequest) -> Result<UpstreamReques
         head,
         method,
         body: Some(RequestBody::Empty),
-        authority: facts.authority.clone(),
+        authority: info.authority.clone(),
         upgrade: None,
         wants_trailers: false,
         // Independent of the client's protocol: HTTP/1.1, unless the service is configured for HTTP/2.
         from_http2: false,
-        keep: false,
+        may_retry: false,
         client: None,
         is_first: false,
         grpc: false,
@@ -190,22 +195,22 @@ fn question(authz: &ExtAuthz, original: &ClientRequest) -> Result<UpstreamReques
             max_idle: ConnectionOptions::SAFE_IDLE,
             ..ConnectionOptions::any(&authz.cluster, HeaderCase::default())
         },
-        interims: Interims::Nobody,
+        interims: InterimSink::Discard,
         trace: record.next_hop(),
     })
 }
 
 /// An expected status allows the request, 5xx means that the service failed, any other status denies it.
-async fn understand(
+async fn read_decision(
     authz: &ExtAuthz,
-    answer: UpstreamResponse,
+    upstream: UpstreamResponse,
     deadline: &mut Deadline,
 ) -> Result<ExtAuthzDecision, ProxyError> {
-    let UpstreamResponse { response, lease, .. } = answer;
+    let UpstreamResponse { response, lease, .. } = upstream;
     let (mut head, mut incoming) = response.into_parts();
     headers::clean_response(&mut head, false);
-    let (body, whole) = collect(&mut incoming, deadline).await?;
-    if let (true, Lease::Http1(lease)) = (whole, lease) {
+    let (body, is_complete) = collect(&mut incoming, deadline).await?;
+    if let (true, Lease::Http1(lease)) = (is_complete, lease) {
         lease.release(clock::now());
     }
     match head.status {
@@ -213,8 +218,8 @@ async fn understand(
             Ok(ExtAuthzDecision::Allow(head.headers))
         }
         status if status.is_success() => {
-            static TOLD: Once = Once::new();
-            TOLD.call_once(|| {
+            static LOGGED: Once = Once::new();
+            LOGGED.call_once(|| {
                 let status = status.as_u16();
                 tracing::warn!(
                     status,
@@ -237,14 +242,14 @@ async fn collect(incoming: &mut Incoming, deadline: &mut Deadline) -> Result<(By
     loop {
         let polled = poll_fn(|cx| match Pin::new(&mut *incoming).poll_frame(cx) {
             Poll::Pending => deadline.poll(cx).map(|expired| Some(Err(ProxyError::timeout(expired)))),
-            ready => ready.map_err(ProxyError::broken_answer),
+            ready => ready.map_err(ProxyError::broken_response),
         });
         let Some(frame) = polled.await.transpose()? else { return Ok((body.freeze(), true)) };
-        deadline.progress();
+        deadline.record_progress();
         if let Ok(data) = frame.into_data() {
-            let room = MAX_BODY - body.len();
-            body.extend_from_slice(&data[..data.len().min(room)]);
-            if data.len() > room {
+            let remaining = MAX_BODY - body.len();
+            body.extend_from_slice(&data[..data.len().min(remaining)]);
+            if data.len() > remaining {
                 return Ok((body.freeze(), false));
             }
         }
@@ -252,15 +257,15 @@ async fn collect(incoming: &mut Incoming, deadline: &mut Deadline) -> Result<(By
 }
 
 /// Returns the denial as sent by the service. gRPC clients only get its status.
-fn refuse(
+fn build_rejection(
     authz: &ExtAuthz,
     route: &Arc<Route>,
-    answer: &response::Parts,
+    response: &response::Parts,
     body: Bytes,
     is_grpc: bool,
 ) -> Box<Rejection> {
-    let mut rejection = Rejection::of(route, denied(answer.status));
-    for (name, value) in &answer.headers {
+    let mut rejection = Rejection::for_route(route, denied(response.status));
+    for (name, value) in &response.headers {
         let is_forwarded = authz.params.client_headers.contains(name);
         if is_forwarded && (!is_grpc || *name != http::header::CONTENT_TYPE) {
             rejection = rejection.with_field(name.clone(), value.clone());

@@ -6,7 +6,7 @@ use std::net::IpAddr;
 use http::{HeaderMap, HeaderName, HeaderValue};
 
 use crate::{
-    policy::authz::reads_as,
+    policy::authz::is_header_alias,
     proxy::{context::Downstream, message::headers::remove_all},
     types::Direction,
 };
@@ -15,7 +15,7 @@ const FOR: HeaderName = HeaderName::from_static("x-forwarded-for");
 const PROTO: HeaderName = HeaderName::from_static("x-forwarded-proto");
 const HOST: HeaderName = HeaderName::from_static("x-forwarded-host");
 /// Headers of common proxies that name the client or its connection.
-const CLAIMS: [&str; 8] = [
+const FORWARDING_HEADERS: [&str; 8] = [
     "forwarded",
     "x-forwarded-for",
     "x-forwarded-proto",
@@ -27,16 +27,16 @@ const CLAIMS: [&str; 8] = [
 ];
 
 /// Adds the headers to a request for `host` if it came through a listener for clients outside of the mesh.
-pub(crate) fn announce_client(downstream: &Downstream, headers: &mut HeaderMap, host: &HeaderValue) {
+pub(crate) fn set_for_edge(downstream: &Downstream, headers: &mut HeaderMap, host: &HeaderValue) {
     let Some(trusted_hops) = downstream.limits.trusted_hops(downstream.side) else { return };
     // The proxy that terminates TLS knows the scheme. With a PROXY header, that is another one.
     let scheme = Some(downstream.scheme()).filter(|scheme| *scheme == "https");
-    announce(headers, downstream.peer.ip().to_canonical(), scheme, host, trusted_hops);
+    set_headers(headers, downstream.peer.ip().to_canonical(), scheme, host, trusted_hops);
 }
 
 /// For redirected connections: adds the address that the application would see without the redirection. Existing
 /// entries are kept and this one is added last, unless a caller of the mesh has already set the header.
-pub(crate) fn name_client(downstream: &Downstream, headers: &mut HeaderMap) {
+pub(crate) fn set_for_redirected(downstream: &Downstream, headers: &mut HeaderMap) {
     let is_edge = downstream.limits.trusted_hops(downstream.side).is_some();
     if downstream.side == Direction::Outbound || !downstream.limits.transparent || is_edge {
         return;
@@ -45,24 +45,26 @@ pub(crate) fn name_client(downstream: &Downstream, headers: &mut HeaderMap) {
     if downstream.caller.is_some() && headers.contains_key(&FOR) {
         return;
     }
-    let chain = chain(headers, downstream.peer.ip().to_canonical(), usize::MAX);
+    let chain = forwarded_for(headers, downstream.peer.ip().to_canonical(), usize::MAX);
     if let Ok(chain) = HeaderValue::try_from(chain) {
         let _ = headers.try_insert(FOR, chain);
     }
 }
 
-fn announce(
+fn set_headers(
     headers: &mut HeaderMap,
     client: IpAddr,
     scheme: Option<&'static str>,
     host: &HeaderValue,
-    trusted: usize,
+    trusted_hops: usize,
 ) {
-    let chain = chain(headers, client, trusted);
+    let chain = forwarded_for(headers, client, trusted_hops);
     // Proxies never add `x_forwarded_for` and other names that some applications read as the same.
     remove_all(headers, |name| {
         let name = name.as_str();
-        CLAIMS.iter().any(|claim| reads_as(name, claim) && (trusted == 0 || name != *claim))
+        FORWARDING_HEADERS
+            .iter()
+            .any(|header| is_header_alias(name, header) && (trusted_hops == 0 || name != *header))
     });
     if let Ok(chain) = HeaderValue::try_from(chain) {
         let _ = headers.try_insert(FOR, chain);
@@ -74,12 +76,12 @@ fn announce(
     }
 }
 
-/// Returns the addresses that `trusted` proxies have recorded, and the client of this proxy.
-fn chain(headers: &HeaderMap, client: IpAddr, trusted: usize) -> String {
+/// Returns the addresses that `trusted_hops` proxies have recorded, and the client of this proxy.
+fn forwarded_for(headers: &HeaderMap, client: IpAddr, trusted_hops: usize) -> String {
     let lines = headers.get_all(FOR).into_iter().filter_map(|value| value.to_str().ok());
     let entries: Vec<&str> =
         lines.flat_map(|line| line.split(',')).map(str::trim).filter(|entry| !entry.is_empty()).collect();
-    let mut chain = entries[entries.len().saturating_sub(trusted)..].join(", ");
+    let mut chain = entries[entries.len().saturating_sub(trusted_hops)..].join(", ");
     if !chain.is_empty() {
         chain.push_str(", ");
     }
@@ -91,13 +93,13 @@ mod tests {
     use super::*;
 
     /// Returns the resulting fields, sorted by name.
-    fn announced(before: &[(&'static str, &str)], trusted: usize) -> String {
+    fn announced(before: &[(&'static str, &str)], trusted_hops: usize) -> String {
         let mut headers = HeaderMap::new();
         for (name, value) in before {
             headers.append(HeaderName::from_static(name), HeaderValue::try_from(*value).unwrap());
         }
         let host = HeaderValue::from_static("shop.example");
-        announce(&mut headers, "10.0.0.9".parse().unwrap(), Some("https"), &host, trusted);
+        set_headers(&mut headers, "10.0.0.9".parse().unwrap(), Some("https"), &host, trusted_hops);
         let mut fields: Vec<String> =
             headers.iter().map(|(name, value)| format!("{name}={}", value.to_str().unwrap())).collect();
         fields.sort();

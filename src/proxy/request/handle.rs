@@ -15,7 +15,7 @@ use super::{
     record::RequestRecord,
     rejection::{self, Rejection},
     reply::{self, Reason},
-    response_body::{ResponseBody, UpstreamBody, keep_tunnel},
+    response_body::{ResponseBody, UpstreamBody, take_tunnel},
     retry::{RequestInProgress, RetryLoop},
     tunnel::TunnelPlan,
     upgrade,
@@ -33,14 +33,14 @@ use crate::{
             body::{RequestBody, Upload, UploadFault},
             client_body::ClientBody,
             date,
-            deadline::{Deadline, Limits},
+            deadline::{Deadline, Timeouts},
             error::ProxyError,
             framing::REJECT_METHOD,
-            headers::{self, RequestFacts},
+            headers::{self, RequestInfo},
             hints::{self, Hints},
             http1::IncomingBody,
             incoming::Incoming,
-            interim::Interims,
+            interim::InterimSink,
             params::HeaderCase,
             upgrade::Upgrade,
         },
@@ -56,19 +56,19 @@ use crate::{
 };
 
 /// [`serve`] for HTTP/1, where only a response head can announce that the connection closes. A request that turns the connection
-/// into a tunnel leaves the tunnel in `granted`.
+/// into a tunnel leaves the tunnel in `tunnel_slot`.
 pub(crate) async fn serve_http1(
     downstream: Rc<Downstream>,
     request: Request<IncomingBody>,
-    granted: &Cell<Option<Box<TunnelPlan>>>,
+    tunnel_slot: &Cell<Option<Box<TunnelPlan>>>,
 ) -> Response<ResponseBody> {
     let connection = Rc::clone(&downstream);
     let mut response = serve(downstream, request.map(Incoming::Http1)).await;
     if connection.state.wants_graceful() {
-        headers::announce_close(&mut response);
+        headers::set_connection_close(&mut response);
     }
     date::add(response.headers_mut(), connection.worker.wall_at(connection.worker.clock.get()));
-    keep_tunnel(&mut response, granted);
+    take_tunnel(&mut response, tunnel_slot);
     response
 }
 
@@ -81,10 +81,10 @@ pub(crate) async fn serve(downstream: Rc<Downstream>, request: Request<Incoming>
         let (mut head, body) = request.into_parts();
         let body = ClientBody::new(body, head.version);
         let mut record = RequestRecord::begin(downstream, &head, clock::now());
-        match receive(&snapshot, &mut head, &mut record) {
-            Ok(Some(facts)) => ClientRequest { head, facts, body, record },
+        match prepare(&snapshot, &mut head, &mut record) {
+            Ok(Some(info)) => ClientRequest { head, info, body, record },
             Ok(None) => return Box::pin(connect::serve(&mut head, &snapshot, record)).await,
-            Err(rejection) => return rejection.answer(record),
+            Err(rejection) => return rejection.into_response(record),
         }
     };
     if request.record.downstream.only_probes {
@@ -92,41 +92,41 @@ pub(crate) async fn serve(downstream: Rc<Downstream>, request: Request<Incoming>
     }
     let route = match admit(snapshot, &mut request).await {
         Ok(route) => route,
-        Err(rejection) => return rejection.answer(request.record),
+        Err(rejection) => return rejection.into_response(request.record),
     };
-    match idempotency::applying(&route, &request) {
+    match idempotency::params_for(&route, &request) {
         None => forward(&route, request).await,
         Some(params) => Box::pin(idempotency::serve(route, request, params)).await,
     }
 }
 
 /// Cleans the head and identifies the request. Returns `None` for a CONNECT, which opens a tunnel.
-fn receive(
+fn prepare(
     snapshot: &MeshSnapshot,
     head: &mut Parts,
     record: &mut RequestRecord,
-) -> Result<Option<RequestFacts>, Box<Rejection>> {
+) -> Result<Option<RequestInfo>, Box<Rejection>> {
     if head.method.as_str() == REJECT_METHOD {
-        return Err(rejection::reject(snapshot, record));
+        return Err(rejection::from_guard(snapshot, record));
     }
-    if let Some(reason) = rejection::lapse(&record.downstream, record.started) {
+    if let Some(reason) = rejection::check_permission(&record.downstream, record.started) {
         return Err(rejection::refuse(snapshot, reason, &mut head.headers, record));
     }
     let mut websocket = None;
     if head.method == Method::CONNECT {
-        websocket = Upgrade::of_stream(&mut record.downstream.worker.rng.borrow_mut(), head);
+        websocket = Upgrade::from_extended_connect(&mut record.downstream.worker.rng.borrow_mut(), head);
         if websocket.is_none() {
             return Ok(None);
         }
     }
     let normalisation = &record.downstream.limits.normalisation;
-    let mut facts = headers::clean_request(head, normalisation).map_err(|refused| {
-        record.downstream.worker.listener_metrics(record.downstream.side).rejected(refused.reason);
+    let mut info = headers::clean_request(head, normalisation).map_err(|refused| {
+        record.downstream.worker.listener_metrics(record.downstream.side).record_rejection(refused.reason);
         rejection::refuse(snapshot, Reason::refused(refused), &mut head.headers, record)
     })?;
-    facts.upgrade = websocket.or(facts.upgrade);
-    identify(snapshot, head, &facts, record);
-    Ok(Some(facts))
+    info.upgrade = websocket.or(info.upgrade);
+    identify(snapshot, head, &info, record);
+    Ok(Some(info))
 }
 
 /// Authenticates, routes, authorizes and limits a request, in this order.
@@ -135,23 +135,23 @@ async fn admit(
     request: &mut ClientRequest,
 ) -> Result<Arc<Route>, Box<Rejection>> {
     if let Err(refusal) = jwt::authenticate(&snapshot, request)
-        && !authorize::is_only_audited(&snapshot, AuthzReason::Token, request)
+        && !authorize::audit_only(&snapshot, AuthzReason::Token, request)
     {
         return Err(jwt::reject(&snapshot, refusal));
     }
-    note_request(&snapshot, request);
+    sample_request(&snapshot, request);
     let Some(route) = find_route(&snapshot, request) else {
-        request.record.count_in(snapshot.unrouted.of(request.record.downstream.side));
+        request.record.set_metrics(snapshot.unrouted.for_direction(request.record.downstream.side));
         return Err(Rejection::unrouted(Reason::no_route()));
     };
     let find = |snapshot: &MeshSnapshot| find_route(snapshot, request);
     let (snapshot, route) = discovery::wait(&request.record.downstream, snapshot, route, find).await;
-    route.hit();
-    let rejected = |reason| Rejection::of(&route, reason);
+    route.record_hit();
+    let rejected = |reason| Rejection::for_route(&route, reason);
     authorize::check(&snapshot, request).map_err(rejected)?;
     request.record.admitted = limits::admit(&snapshot, request).map_err(rejected)?;
     // Boxed, so that the future of every request does not include the size of rare checks.
-    if route.traffic.guards() {
+    if route.traffic.has_admission_checks() {
         Box::pin(limits::check(&route, request)).await?;
     }
     // Last, so that requests over the limit cause no external authorization request.
@@ -162,15 +162,15 @@ async fn admit(
 }
 
 /// Adds the caller's identity to the request, for the application, and to the record.
-fn identify(snapshot: &MeshSnapshot, head: &mut Parts, facts: &RequestFacts, record: &mut RequestRecord) {
+fn identify(snapshot: &MeshSnapshot, head: &mut Parts, info: &RequestInfo, record: &mut RequestRecord) {
     let downstream = &record.downstream;
     match &downstream.caller {
-        Some(caller) => hints::announce_caller(&mut head.headers, &caller.forwarded, &caller.source),
-        None => forwarded::announce_client(downstream, &mut head.headers, &facts.authority),
+        Some(caller) => hints::set_caller(&mut head.headers, &caller.xfcc, &caller.source),
+        None => forwarded::set_for_edge(downstream, &mut head.headers, &info.authority),
     }
-    forwarded::name_client(downstream, &mut head.headers);
+    forwarded::set_for_redirected(downstream, &mut head.headers);
     record.identify(&mut head.headers, &snapshot.tracing);
-    record.authority = Some(facts.authority.clone());
+    record.authority = Some(info.authority.clone());
 }
 
 fn find_route(snapshot: &MeshSnapshot, request: &ClientRequest) -> Option<Arc<Route>> {
@@ -179,78 +179,81 @@ fn find_route(snapshot: &MeshSnapshot, request: &ClientRequest) -> Option<Arc<Ro
         return Some(Arc::clone(&snapshot.inbound.route));
     }
     let is_routed = downstream.intercepted.as_ref().is_none_or(Intercepted::is_routed);
-    let found = is_routed.then(|| snapshot.table.find(&view(&request.head, &request.facts))).flatten();
+    let found = is_routed.then(|| snapshot.table.find(&view(&request.head, &request.info))).flatten();
     let found = found.and_then(|index| snapshot.routes.get(index)).map(Arc::clone);
     found.or_else(|| downstream.intercepted.as_ref()?.route(snapshot))
 }
 
 /// Counts a request that is about to be routed with `snapshot`, and stores it if it is sampled.
-fn note_request(snapshot: &MeshSnapshot, request: &ClientRequest) {
+fn sample_request(snapshot: &MeshSnapshot, request: &ClientRequest) {
     let Downstream { worker, intercepted, side, .. } = &*request.record.downstream;
     // Other requests go to their original destination, whatever the routes are.
     let is_routed = *side == Direction::Outbound && intercepted.as_ref().is_none_or(Intercepted::is_routed);
-    if is_routed && worker.recent.is_due(request.record.started) {
-        let passes =
-            intercepted.is_some() && snapshot.passthrough.as_ref().is_some_and(|one| one.outbound.allowed);
-        let view = view(&request.head, &request.facts);
-        worker.recent.take(&view, passes, &snapshot.table, &mut worker.rng.borrow_mut());
+    if is_routed && worker.recorder.should_sample(request.record.started) {
+        let is_passthrough = intercepted.is_some()
+            && snapshot.passthrough.as_ref().is_some_and(|passthrough| passthrough.outbound.allowed);
+        let view = view(&request.head, &request.info);
+        worker.recorder.record(&view, is_passthrough, &snapshot.table, &mut worker.rng.borrow_mut());
     }
 }
 
-fn view<'a>(head: &'a Parts, facts: &'a RequestFacts) -> RequestView<'a> {
+fn view<'a>(head: &'a Parts, info: &'a RequestInfo) -> RequestView<'a> {
     RequestView {
-        host: route::host_without_port(facts.authority.to_str().unwrap_or_default()),
+        host: route::host_without_port(info.authority.to_str().unwrap_or_default()),
         path: head.uri.path(),
         query: head.uri.query(),
         method: &head.method,
         headers: &head.headers,
-        upgrade: facts.upgrade.as_ref().map(|upgrade| &upgrade.protocol),
+        upgrade: info.upgrade.as_ref().map(|upgrade| &upgrade.protocol),
     }
 }
 
 /// Sends a request to the service of its route, or answers it as the route is configured.
 pub(super) async fn forward(route: &Arc<Route>, request: ClientRequest) -> Response<ResponseBody> {
-    let RouteAction::Forward(forward) = &route.action else { return direct_response::answer(route, request) };
-    let ClientRequest { mut head, facts, body, mut record } = request;
+    let RouteAction::Forward(forward) = &route.action else {
+        return direct_response::respond(route, request);
+    };
+    let ClientRequest { mut head, info, body, mut record } = request;
     let downstream = Rc::clone(&record.downstream);
-    let hash = |hash_on: &HashOn| hash_key(hash_on, &view(&head, &facts), downstream.peer.ip());
-    let chosen = canary::present(forward, share(&downstream, route, forward, hash));
+    let hash = |hash_on: &HashOn| hash_key(hash_on, &view(&head, &info), downstream.peer.ip());
+    let chosen = canary::available_or_previous(forward, pick_destination(&downstream, route, forward, hash));
     let Destination { cluster, selection, metrics, .. } = &forward.destinations[chosen];
-    record.routed(route, Some(&cluster.params.name));
-    record.count_in(metrics);
-    record.place = cluster.enter();
-    if record.place.is_none() {
-        cluster.metrics.limit_reached(LimitKind::Requests);
-        return not_run(reply::answer(&Reason::from(&ProxyError::overflow()), record));
+    record.set_route(route, Some(&cluster.params.name));
+    record.set_metrics(metrics);
+    record.service_permit = cluster.try_begin_request();
+    if record.service_permit.is_none() {
+        cluster.metrics.record_rejection(LimitKind::Requests);
+        return mark_not_run(reply::error_response(&Reason::from(&ProxyError::overflow()), record));
     }
 
     let key = cluster.params.balance.hashing().and_then(|hashing| hash(&hashing.hash_on));
-    let mut authority = facts.authority;
+    let mut authority = info.authority;
     if let Err(error) = rewrite(forward, route, &mut head, &mut authority) {
-        return reply::answer(&Reason::from(&error), record);
+        return reply::error_response(&Reason::from(&error), record);
     }
     route.request_headers.apply(&mut head.headers);
 
     let header_case = downstream.limits.header_case;
-    let interims = Interims::of(&downstream.state, header_case, head.version, body.incoming());
+    let interims = InterimSink::new(&downstream.state, header_case, head.version, body.incoming());
     // An HTTP/2 endpoint, or the sidecar of an endpoint, can signal that it did not process a request that it has
     // received. Then it can be retried whatever its method.
-    let again = route.retry.attempts > 0;
-    let mirrored = facts.upgrade.is_none() && mirror::wanted(&downstream, route);
-    let most = if mirrored { route.retry.max_body.max(mirror::MAX_BODY) } else { route.retry.max_body };
-    let (body, upload) = RequestBody::of(body, again || mirrored, most);
+    let may_retry = route.retry.attempts > 0;
+    let mirrored = info.upgrade.is_none() && mirror::should_mirror(&downstream, route);
+    let max_buffered =
+        if mirrored { route.retry.max_body.max(mirror::MAX_BODY) } else { route.retry.max_body };
+    let (body, upload) = RequestBody::new(body, may_retry || mirrored, max_buffered);
     record.upload = upload.inspect(|upload| {
         upload.limit_bytes(route.traffic.max_request_bytes);
-        upload.reserve(&route.reserved);
+        upload.reserve_trailers(&route.reserved_headers);
     });
-    forget_connection(&mut head.extensions, header_case);
+    strip_extensions(&mut head.extensions, header_case);
     let mut outgoing = UpstreamRequest {
         client: downstream.single_client(head.version),
-        is_first: facts.hints.is_first || downstream.state.requests() <= 1,
-        keep: again && matches!(body, RequestBody::Empty | RequestBody::Again(_)),
-        from_http2: speaks_http2(&downstream, head.version, &facts.hints),
-        upgrade: facts.upgrade,
-        wants_trailers: facts.wants_trailers,
+        is_first: info.hints.is_first || downstream.state.requests() <= 1,
+        may_retry: may_retry && matches!(body, RequestBody::Empty | RequestBody::Replayable(_)),
+        from_http2: client_uses_http2(&downstream, head.version, &info.hints),
+        upgrade: info.upgrade,
+        wants_trailers: info.wants_trailers,
         method: head.method.clone(),
         grpc: record.grpc,
         attempt: 1,
@@ -261,50 +264,51 @@ pub(super) async fn forward(route: &Arc<Route>, request: ClientRequest) -> Respo
         authority,
         head,
     };
-    let copy = mirrored.then(|| mirror::begin(route, &outgoing, &record)).flatten();
-    let mut deadline = deadline(route, &outgoing, &record);
+    let mirror_request = mirrored.then(|| mirror::begin(route, &outgoing, &record)).flatten();
+    let mut deadline = build_deadline(route, &outgoing, &record);
     cluster.live.budget().deposit(record.started);
     let affinity = cluster.params.affinity.as_ref();
-    let asked_for = affinity.and_then(|affinity| affinity.asked_for(&outgoing.head.headers));
-    let mut tries = RetryLoop {
+    let requested_session = affinity.and_then(|affinity| affinity.requested_session(&outgoing.head.headers));
+    let mut retries = RetryLoop {
         downstream: &downstream,
         cluster,
         selection: *selection,
-        preferred: asked_for.and_then(|session| cluster.find(*selection, session, record.started)),
+        preferred: requested_session
+            .and_then(|session| cluster.find_session(*selection, session, record.started)),
         policy: &route.retry,
         key,
         grpc: outgoing.grpc,
-        is_repetition: facts.hints.attempt > 1,
+        is_downstream_retry: info.hints.attempt > 1,
     };
-    let mut going =
+    let mut in_progress =
         RequestInProgress { outgoing: &mut outgoing, deadline: &mut deadline, record: &mut record };
-    let answered = canary::run(&mut tries, (route, forward, chosen), &mut going).await;
-    let Some(answered) = answered else { return reply::answer(&Reason::denied("intentions"), record) };
-    copy.into_iter().for_each(mirror::Copy::send);
-    match answered {
-        Ok(mut answer) => {
+    let result = canary::run(&mut retries, (route, forward, chosen), &mut in_progress).await;
+    let Some(result) = result else { return reply::error_response(&Reason::denied("intentions"), record) };
+    mirror_request.into_iter().for_each(mirror::MirrorRequest::send);
+    match result {
+        Ok(mut upstream) => {
             if affinity.is_some() {
-                remember(tries.cluster, asked_for, &mut answer);
+                set_affinity_cookie(retries.cluster, requested_session, &mut upstream);
             }
-            deliver(route, *answer, &outgoing, deadline, record)
+            into_response(route, *upstream, &outgoing, deadline, record)
         }
-        Err(error) => answer_failure(route, &error, record),
+        Err(error) => failure_response(route, &error, record),
     }
 }
 
 /// Marks a reply of the proxy: the application did not receive the request.
-fn not_run(mut response: Response<ResponseBody>) -> Response<ResponseBody> {
+fn mark_not_run(mut response: Response<ResponseBody>) -> Response<ResponseBody> {
     response.extensions_mut().insert(NotRun);
     response
 }
 
 /// Whether the client uses HTTP/2. An HTTP/1.1 request that another sidecar sent over HTTP/2 still counts as HTTP/1.1.
-fn speaks_http2(downstream: &Downstream, version: Version, hints: &Hints) -> bool {
+fn client_uses_http2(downstream: &Downstream, version: Version, hints: &Hints) -> bool {
     version == Version::HTTP_2 && !(hints.is_http1 && downstream.caller.is_some())
 }
 
 /// Removes what the codec of the client's connection added to a request.
-fn forget_connection(extensions: &mut Extensions, header_case: HeaderCase) {
+fn strip_extensions(extensions: &mut Extensions, header_case: HeaderCase) {
     if header_case == HeaderCase::Preserve {
         // What remains is the original spelling of the field names.
         extensions.remove::<h2::ext::Protocol>();
@@ -314,18 +318,22 @@ fn forget_connection(extensions: &mut Extensions, header_case: HeaderCase) {
 }
 
 /// Sets the affinity cookie if the client does not have it yet.
-fn remember(cluster: &Cluster, asked_for: Option<SessionId>, answer: &mut UpstreamResponse) {
-    let Some(session) = answer.admission.as_ref().map(|admission| admission.endpoint().session) else {
+fn set_affinity_cookie(
+    cluster: &Cluster,
+    requested_session: Option<SessionId>,
+    upstream: &mut UpstreamResponse,
+) {
+    let Some(session) = upstream.admission.as_ref().map(|admission| admission.endpoint().session) else {
         return;
     };
-    let affinity = cluster.params.affinity.as_ref().filter(|_| asked_for != Some(session));
+    let affinity = cluster.params.affinity.as_ref().filter(|_| requested_session != Some(session));
     if let Some(field) = affinity.and_then(|affinity| affinity.set_cookie(session)) {
-        answer.response.headers_mut().append(header::SET_COOKIE, field);
+        upstream.response.headers_mut().append(header::SET_COOKIE, field);
     }
 }
 
 /// Returns the target of a weighted split: at random, or by the sticky key, which `hash` turns into a number.
-fn share(
+fn pick_destination(
     downstream: &Downstream,
     route: &Route,
     forward: &Forward,
@@ -344,9 +352,9 @@ fn share(
 
 /// Returns the failure as a reply: the fault of an endpoint, of the proxy, or of the client if its body broke off or was
 /// malformed before the endpoint responded.
-fn answer_failure(route: &Route, error: &ProxyError, record: Box<RequestRecord>) -> Response<ResponseBody> {
+fn failure_response(route: &Route, error: &ProxyError, record: Box<RequestRecord>) -> Response<ResponseBody> {
     let service = record.service.as_deref().unwrap_or_default();
-    tracing::debug!(request_id = record.id_text(), service, %error, "request failed");
+    tracing::debug!(request_id = record.request_id_str(), service, %error, "request failed");
     let stalled =
         |upload: &Upload| (error.is_timeout() && upload.is_starved()).then_some(UploadFault::TimedOut);
     let fault = record.upload.as_ref().and_then(|upload| upload.fault().or_else(|| stalled(upload)));
@@ -355,14 +363,14 @@ fn answer_failure(route: &Route, error: &ProxyError, record: Box<RequestRecord>)
         (Some(fault), None) => Reason::bad_body(fault),
         (Some(_), Some(reject)) => {
             let Downstream { worker, side, .. } = &*record.downstream;
-            worker.listener_metrics(*side).rejected(reject.reason.as_str());
+            worker.listener_metrics(*side).record_rejection(reject.reason.as_str());
             Reason::rejected(reject.status, reject.reason.as_str())
         }
     };
-    let response = reply::answer(&reason, record);
+    let response = reply::error_response(&reason, record);
     // Earlier attempts were only retried if the request had not been processed, unless the route permits more.
     let is_unprocessed = error.is_unprocessed() && route.retry.retry_non_idempotent == NonIdempotent::Never;
-    if fault.is_none() && is_unprocessed { not_run(response) } else { response }
+    if fault.is_none() && is_unprocessed { mark_not_run(response) } else { response }
 }
 
 fn rewrite(
@@ -383,41 +391,42 @@ fn rewrite(
     Ok(())
 }
 
-fn deadline(route: &Route, outgoing: &UpstreamRequest, record: &RequestRecord) -> Deadline {
-    let (downstream, began) = (&record.downstream, record.started);
-    let caller = hints::callers_deadline(&outgoing.head.headers, outgoing.grpc).map(|left| began.after(left));
-    let limits = Limits {
+fn build_deadline(route: &Route, outgoing: &UpstreamRequest, record: &RequestRecord) -> Deadline {
+    let (downstream, started) = (&record.downstream, record.started);
+    let caller = hints::caller_timeout(&outgoing.head.headers, outgoing.grpc)
+        .map(|remaining| started.after(remaining));
+    let timeouts = Timeouts {
         request: route.timeout,
         caller,
         idle: downstream.limits.silence_timeout,
         upload: downstream.limits.request_timeout,
     };
     let clock = Rc::clone(&downstream.worker.clock);
-    Deadline::new(limits, began, record.upload.clone(), clock, Rc::clone(&downstream.timer))
+    Deadline::new(timeouts, started, record.upload.clone(), clock, Rc::clone(&downstream.timer))
 }
 
 /// Converts the endpoint's response into the one for the client.
-fn deliver(
+fn into_response(
     route: &Route,
-    answer: UpstreamResponse,
+    upstream: UpstreamResponse,
     outgoing: &UpstreamRequest,
     deadline: Deadline,
     mut record: Box<RequestRecord>,
 ) -> Response<ResponseBody> {
-    let UpstreamResponse { response, lease, tunnel, admission, .. } = answer;
+    let UpstreamResponse { response, lease, tunnel, admission, .. } = upstream;
     let (mut head, incoming) = response.into_parts();
     let switching = head.status == StatusCode::SWITCHING_PROTOCOLS;
     headers::clean_response(&mut head, switching);
     route.response_headers.apply(&mut head.headers);
-    record.answers_with(&head.headers);
-    record.head_sent = Some(clock::now());
+    record.capture_response_headers(&head.headers);
+    record.head_sent_at = Some(clock::now());
     let upgrade = outgoing.upgrade.as_deref();
     if switching {
         return upgrade::grant(upgrade, head, (tunnel, lease), admission, record);
     }
     if let Some(upgrade) = upgrade {
         if upgrade.looks_like_tunnel(head.status) {
-            return reply::answer(&upgrade::failed("status"), record);
+            return reply::error_response(&upgrade::failure_reason("status"), record);
         }
         record.active.refuse_upgrade();
     }

@@ -15,7 +15,7 @@ use super::{
     record::RequestRecord,
     rejection::Rejection,
     reply::{self, Reason},
-    response_body::{Ahead, ResponseBody},
+    response_body::{PrefetchedFrames, ResponseBody},
 };
 use crate::{
     policy::idempotency::{IdempotencyParams, WithoutStore},
@@ -32,7 +32,7 @@ const REPLAYED: HeaderName = HeaderName::from_static("idempotent-replayed");
 /// Maximum body size of a request with a key, since the whole body is compared.
 const MAX_BODY: usize = 1024 * 1024;
 /// Timeout for the next bytes of a body.
-const SILENCE: Duration = Duration::from_secs(30);
+const BODY_IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Marks a reply of the proxy to a request that the application did not receive.
 #[derive(Clone, Copy, Debug)]
@@ -40,14 +40,14 @@ pub(super) struct NotRun;
 
 /// Returns the settings of a route to a service if they apply to this request. They do not apply to methods that can be
 /// repeated anyway, nor to requests whose response cannot be stored (upgrades, gRPC).
-pub(super) fn applying(route: &Route, request: &ClientRequest) -> Option<IdempotencyParams> {
+pub(super) fn params_for(route: &Route, request: &ClientRequest) -> Option<IdempotencyParams> {
     let params = route.traffic.idempotency?;
     let applies = matches!(route.action, RouteAction::Forward(_))
         && !matches!(
             request.head.method,
             Method::GET | Method::HEAD | Method::OPTIONS | Method::TRACE | Method::CONNECT
         )
-        && request.facts.upgrade.is_none()
+        && request.info.upgrade.is_none()
         && !request.record.grpc;
     applies.then_some(params)
 }
@@ -58,19 +58,19 @@ pub(super) async fn serve(
     mut request: ClientRequest,
     params: IdempotencyParams,
 ) -> Response<ResponseBody> {
-    let is_expected = params.required && matches!(request.head.method, Method::POST | Method::PATCH);
+    let requires_key = params.required && matches!(request.head.method, Method::POST | Method::PATCH);
     let key = match idempotency_key(&request.head.headers) {
         Ok(Some(key)) => key.to_owned(),
-        Ok(None) if !is_expected => return handle::forward(&route, request).await,
+        Ok(None) if !requires_key => return handle::forward(&route, request).await,
         Ok(None) => return refuse(&route, request, StatusCode::BAD_REQUEST, "idempotency_key_missing"),
         Err(_) => return refuse(&route, request, StatusCode::BAD_REQUEST, "idempotency_key"),
     };
     let body = match collect(&mut request.body).await {
         Ok(body) => body,
-        Err(reason) => return Rejection::of(&route, reason).answer(request.record),
+        Err(reason) => return Rejection::for_route(&route, reason).into_response(request.record),
     };
-    request.body = ClientBody::new(Incoming::Whole(Some(body.clone())), http::Version::HTTP_11);
-    let asked = IdempotentRequest {
+    request.body = ClientBody::new(Incoming::Buffered(Some(body.clone())), http::Version::HTTP_11);
+    let keyed_request = IdempotentRequest {
         key,
         scope: scope(&route, &request),
         method: request.head.method.clone(),
@@ -79,12 +79,12 @@ pub(super) async fn serve(
         params,
     };
     // Continues if the client disconnects: otherwise the claim would stay open, and a repetition needs the response.
-    let (answer, answered) = oneshot::channel();
+    let (response_tx, response_rx) = oneshot::channel();
     tokio::task::spawn_local(async move {
         // The client may have disconnected.
-        let _ = answer.send(run_once(&route, request, asked).await);
+        let _ = response_tx.send(run_once(&route, request, keyed_request).await);
     });
-    answered.await.unwrap_or_else(|_| {
+    response_rx.await.unwrap_or_else(|_| {
         let mut response = Response::new(ResponseBody::Local(None, None));
         *response.status_mut() = StatusCode::INTERNAL_SERVER_ERROR;
         response
@@ -95,12 +95,12 @@ pub(super) async fn serve(
 fn scope(route: &Route, request: &ClientRequest) -> String {
     match (request.record.downstream.side, &route.action) {
         (Direction::Inbound, RouteAction::Forward(forward)) => {
-            let service = forward.destinations.first().map(|one| &one.cluster.params.name);
+            let service = forward.destinations.first().map(|destination| &destination.cluster.params.name);
             format!("service/{}", service.map_or("", |name| name))
         }
         (Direction::Inbound, RouteAction::Direct(..) | RouteAction::Redirect(..)) => String::new(),
         (Direction::Outbound, _) => {
-            format!("host/{}", String::from_utf8_lossy(request.facts.authority.as_bytes()).to_lowercase())
+            format!("host/{}", String::from_utf8_lossy(request.info.authority.as_bytes()).to_lowercase())
         }
     }
 }
@@ -109,27 +109,28 @@ fn scope(route: &Route, request: &ClientRequest) -> String {
 async fn run_once(
     route: &Arc<Route>,
     request: ClientRequest,
-    asked: IdempotentRequest,
+    keyed_request: IdempotentRequest,
 ) -> Response<ResponseBody> {
     let claims = request.record.downstream.worker.claims.clone();
-    let params = asked.params;
-    let (status, details) = match claims.decide(asked).await {
+    let params = keyed_request.params;
+    let (status, details) = match claims.decide(keyed_request).await {
         Decision::Run(claim) => {
-            let (response, outcome) = keep(handle::forward(route, request).await, params.max_response).await;
+            let (response, outcome) =
+                buffer_response(handle::forward(route, request).await, params.max_response).await;
             claims.settle(claim, outcome).await;
             return response;
         }
         Decision::Replay(response) => return replay(*response, request.record),
-        Decision::Refuse(Refusal::NoStore) if params.without_store == WithoutStore::Run => {
+        Decision::Refuse(Refusal::StoreUnavailable) if params.without_store == WithoutStore::Run => {
             return handle::forward(route, request).await;
         }
         Decision::Refuse(Refusal::Running) => (StatusCode::CONFLICT, "idempotency_running"),
-        Decision::Refuse(Refusal::OtherRequest) => {
-            (StatusCode::UNPROCESSABLE_ENTITY, "idempotency_key_reused")
-        }
+        Decision::Refuse(Refusal::KeyReused) => (StatusCode::UNPROCESSABLE_ENTITY, "idempotency_key_reused"),
         Decision::Refuse(Refusal::Unknown) => (StatusCode::CONFLICT, "idempotency_outcome_unknown"),
-        Decision::Refuse(Refusal::NotKept) => (StatusCode::CONFLICT, "idempotency_response_not_kept"),
-        Decision::Refuse(Refusal::NoStore) => (StatusCode::SERVICE_UNAVAILABLE, "idempotency_no_store"),
+        Decision::Refuse(Refusal::NotStored) => (StatusCode::CONFLICT, "idempotency_response_not_kept"),
+        Decision::Refuse(Refusal::StoreUnavailable) => {
+            (StatusCode::SERVICE_UNAVAILABLE, "idempotency_no_store")
+        }
     };
     refuse(route, request, status, details)
 }
@@ -140,81 +141,84 @@ fn refuse(
     status: StatusCode,
     details: &'static str,
 ) -> Response<ResponseBody> {
-    let (flag, token) = match status {
+    let (flag, error_type) = match status {
         StatusCode::SERVICE_UNAVAILABLE => (Flag::Overload, "destination_unavailable"),
         _ => (Flag::BadRequest, "http_request_error"),
     };
-    Rejection::of(route, Reason::new(status, flag, token, details)).answer(request.record)
+    Rejection::for_route(route, Reason::new(status, flag, error_type, details)).into_response(request.record)
 }
 
 /// Reads the complete body of a request.
 async fn collect(body: &mut ClientBody) -> Result<Bytes, Reason> {
-    let mut all = BytesMut::new();
+    let mut buffer = BytesMut::new();
     loop {
-        let frame = match tokio::time::timeout(SILENCE, body.frame()).await {
+        let frame = match tokio::time::timeout(BODY_IDLE_TIMEOUT, body.frame()).await {
             Ok(Some(Ok(frame))) => frame,
-            Ok(None) => return Ok(all.freeze()),
-            Ok(Some(Err(error))) => return Err(Reason::bad_body(UploadFault::of(&error))),
+            Ok(None) => return Ok(buffer.freeze()),
+            Ok(Some(Err(error))) => return Err(Reason::bad_body(UploadFault::from_error(&error))),
             Err(_) => return Err(Reason::bad_body(UploadFault::TimedOut)),
         };
         // Trailers are neither compared nor forwarded.
         if let Some(data) = frame.data_ref() {
-            if all.len() + data.len() > MAX_BODY {
+            if buffer.len() + data.len() > MAX_BODY {
                 return Err(Reason::bad_body(UploadFault::TooLarge));
             }
-            all.extend_from_slice(data);
+            buffer.extend_from_slice(data);
         }
     }
 }
 
 /// Reads a response up to the storage limit, and returns the result for the claim. The client gets the response
 /// unchanged.
-async fn keep(response: Response<ResponseBody>, most: usize) -> (Response<ResponseBody>, Outcome) {
+async fn buffer_response(
+    response: Response<ResponseBody>,
+    max_bytes: usize,
+) -> (Response<ResponseBody>, Outcome) {
     if !matches!(response.body(), ResponseBody::Upstream(_)) {
         let outcome =
             if response.extensions().get::<NotRun>().is_some() { Outcome::NotRun } else { Outcome::Unknown };
         return (response, outcome);
     }
-    if let Some(outcome) = unfinished(response.status(), response.headers()) {
+    if let Some(outcome) = non_final_outcome(response.status(), response.headers()) {
         return (response, outcome);
     }
     let (head, mut body) = response.into_parts();
-    let (mut ahead, mut all) = (Ahead::default(), BytesMut::new());
+    let (mut prefetched, mut buffer) = (PrefetchedFrames::default(), BytesMut::new());
     let outcome = loop {
         match std::future::poll_fn(|cx| Pin::new(&mut body).poll_frame(cx)).await {
             None => {
                 let mut headers = head.headers.clone();
                 headers.remove(header::CONTENT_LENGTH);
-                let body = all.freeze();
-                break Outcome::Answered(Box::new(StoredResponse { status: head.status, headers, body }));
+                let body = buffer.freeze();
+                break Outcome::Responded(Box::new(StoredResponse { status: head.status, headers, body }));
             }
             Some(Ok(frame)) => {
                 if let Some(data) = frame.data_ref() {
-                    all.extend_from_slice(data);
+                    buffer.extend_from_slice(data);
                 }
-                ahead.push_back(Ok(frame));
-                if all.len() > most {
+                prefetched.push_back(Ok(frame));
+                if buffer.len() > max_bytes {
                     break Outcome::TooLarge;
                 }
             }
             Some(Err(error)) => {
-                ahead.push_back(Err(error));
+                prefetched.push_back(Err(error));
                 break Outcome::Unknown;
             }
         }
     };
-    (Response::from_parts(head, ResponseBody::Read(ahead, Box::new(body))), outcome)
+    (Response::from_parts(head, ResponseBody::Prefetched(prefetched, Box::new(body))), outcome)
 }
 
 /// Returns the result for a response that is not final; `None` if it is final. After a 503 the client retries, and must
 /// not get the stored 503 again.
-fn unfinished(status: StatusCode, headers: &HeaderMap) -> Option<Outcome> {
+fn non_final_outcome(status: StatusCode, headers: &HeaderMap) -> Option<Outcome> {
     let flag = headers.get(reply::FLAG_HEADER).map(HeaderValue::as_bytes);
     let may_have_run = [Flag::UpstreamReset, Flag::UpstreamTimeout, Flag::Deadline, Flag::Internal];
     match status {
         // The response comes from another sidecar on the way.
         _ if flag.is_some() => {
-            let is_unknown = may_have_run.iter().any(|one| flag == Some(one.as_str().as_bytes()));
+            let is_unknown = may_have_run.iter().any(|candidate| flag == Some(candidate.as_str().as_bytes()));
             Some(if is_unknown { Outcome::Unknown } else { Outcome::NotRun })
         }
         StatusCode::TOO_MANY_REQUESTS | StatusCode::SERVICE_UNAVAILABLE => Some(Outcome::NotRun),
@@ -226,14 +230,14 @@ fn unfinished(status: StatusCode, headers: &HeaderMap) -> Option<Outcome> {
 /// Returns the stored response.
 fn replay(stored: StoredResponse, record: Box<RequestRecord>) -> Response<ResponseBody> {
     let StoredResponse { status, headers, body } = stored;
-    let mut response = reply::configured(status, None, body, record);
-    let own = response.headers_mut();
-    own.remove(header::CONTENT_TYPE);
+    let mut response = reply::direct_response(status, None, body, record);
+    let reply_headers = response.headers_mut();
+    reply_headers.remove(header::CONTENT_TYPE);
     for name in headers.keys() {
-        own.remove(name);
+        reply_headers.remove(name);
     }
-    own.extend(headers);
-    own.insert(REPLAYED, HeaderValue::from_static("true"));
+    reply_headers.extend(headers);
+    reply_headers.insert(REPLAYED, HeaderValue::from_static("true"));
     response
 }
 
@@ -246,7 +250,7 @@ mod tests {
         let outcome = |status: u16, flag: Option<Flag>| {
             let mut headers = HeaderMap::new();
             headers.extend(flag.map(|flag| (reply::FLAG_HEADER, HeaderValue::from_static(flag.as_str()))));
-            unfinished(StatusCode::from_u16(status).unwrap(), &headers)
+            non_final_outcome(StatusCode::from_u16(status).unwrap(), &headers)
         };
         for status in [200, 302, 400, 409, 500] {
             assert!(outcome(status, None).is_none(), "{status}");

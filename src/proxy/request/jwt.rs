@@ -21,9 +21,9 @@ pub(super) fn authenticate(snapshot: &MeshSnapshot, request: &mut ClientRequest)
     let downstream = &record.downstream;
     let verifier = snapshot.inbound.jwt.as_ref().filter(|_| downstream.side == Direction::Inbound);
     let Some(verifier) = verifier else { return Ok(()) };
-    headers::remove_alike(&mut head.headers, verifier.reserved());
+    headers::remove_lookalikes(&mut head.headers, verifier.reserved());
     let now = downstream.worker.wall_at(record.started);
-    record.verified = verifier.verify(bearer(&head.headers), now).inspect_err(|_| {
+    record.verified = verifier.verify(bearer_token(&head.headers), now).inspect_err(|_| {
         // In audit mode the application must not get an invalid token that it would otherwise never receive.
         if !verifier.forwards_tokens() {
             head.headers.remove(header::AUTHORIZATION);
@@ -42,11 +42,11 @@ pub(super) fn authenticate(snapshot: &MeshSnapshot, request: &mut ClientRequest)
 
 /// Rejects a request with an invalid token. The details are only logged, because they would help an attacker.
 pub(super) fn reject(snapshot: &MeshSnapshot, refusal: Refusal) -> Box<Rejection> {
-    let (flag, token) = (Flag::Unauthenticated, "http_request_denied");
-    let reason = Reason::undisclosed(StatusCode::UNAUTHORIZED, flag, token, cause(refusal));
+    let (flag, error_type) = (Flag::Unauthenticated, "http_request_denied");
+    let reason = Reason::undisclosed(StatusCode::UNAUTHORIZED, flag, error_type, cause(refusal));
     // RFC 6750 §3.1: no error code if there is no token.
     let challenge = if refusal == Refusal::Missing { "Bearer" } else { "Bearer error=\"invalid_token\"" };
-    Rejection::of(&snapshot.inbound.route, reason)
+    Rejection::for_route(&snapshot.inbound.route, reason)
         .with_field(header::WWW_AUTHENTICATE, HeaderValue::from_static(challenge))
 }
 
@@ -64,7 +64,7 @@ const fn cause(refusal: Refusal) -> &'static str {
 }
 
 /// Returns the token from the `Authorization` header. Schemes other than `Bearer` are ignored.
-fn bearer(headers: &HeaderMap) -> Result<Option<&[u8]>, Refusal> {
+fn bearer_token(headers: &HeaderMap) -> Result<Option<&[u8]>, Refusal> {
     let mut fields = headers.get_all(header::AUTHORIZATION).iter();
     let Some(field) = fields.next() else { return Ok(None) };
     if fields.next().is_some() {
@@ -101,24 +101,24 @@ mod tests {
     fn the_token_is_what_stands_behind_the_scheme_in_any_case() {
         for value in ["Bearer a.b.c", "bearer a.b.c", "BEARER  a.b.c"] {
             let fields = headers(&[("authorization", value)]);
-            assert_eq!(bearer(&fields), Ok(Some(&b"a.b.c"[..])), "{value}");
+            assert_eq!(bearer_token(&fields), Ok(Some(&b"a.b.c"[..])), "{value}");
         }
     }
 
     #[test]
     fn other_schemes_carry_no_token() {
         for value in ["", "Basic YTpi", "Bear", "BearerX a.b.c", "Digest username=\"a\""] {
-            assert_eq!(bearer(&headers(&[("authorization", value)])), Ok(None), "{value}");
+            assert_eq!(bearer_token(&headers(&[("authorization", value)])), Ok(None), "{value}");
         }
-        assert_eq!(bearer(&HeaderMap::new()), Ok(None));
+        assert_eq!(bearer_token(&HeaderMap::new()), Ok(None));
     }
 
     #[test]
     fn two_authorization_headers_are_refused_whatever_they_are() {
         for second in ["Bearer a.b.c", "Basic YTpi", ""] {
             let fields = headers(&[("authorization", "Bearer a.b.c"), ("authorization", second)]);
-            assert!(matches!(bearer(&fields), Err(Refusal::Malformed(_))), "{second}");
+            assert!(matches!(bearer_token(&fields), Err(Refusal::Malformed(_))), "{second}");
         }
-        assert!(matches!(bearer(&headers(&[("authorization", "Bearer")])), Err(Refusal::Malformed(_))));
+        assert!(matches!(bearer_token(&headers(&[("authorization", "Bearer")])), Err(Refusal::Malformed(_))));
     }
 }

@@ -29,12 +29,13 @@ pub(super) fn admit(snapshot: &MeshSnapshot, request: &ClientRequest) -> Result<
         let status = StatusCode::SERVICE_UNAVAILABLE;
         Reason::new(status, Flag::Overload, "http_request_denied", details)
     };
-    let (downstream, priority) = (&request.record.downstream, request.facts.priority);
+    let (downstream, priority) = (&request.record.downstream, request.info.priority);
     let pressure = &downstream.worker.pressure;
     pressure.check(&downstream.state, priority).map_err(overloaded)?;
-    let _listener = pressure.enter(downstream.side, downstream.limits.max_requests).map_err(overloaded)?;
+    let _listener =
+        pressure.try_acquire(downstream.side, downstream.limits.max_requests).map_err(overloaded)?;
     let limiter = snapshot.inbound.concurrency.as_ref().filter(|_| downstream.side == Direction::Inbound);
-    let slot = limiter.map(|limiter| limiter.enter(priority).ok_or_else(|| overloaded("concurrency")));
+    let slot = limiter.map(|limiter| limiter.try_acquire(priority).ok_or_else(|| overloaded("concurrency")));
     Ok(Admitted { slot: slot.transpose()?, _listener })
 }
 
@@ -42,36 +43,36 @@ pub(super) fn admit(snapshot: &MeshSnapshot, request: &ClientRequest) -> Result<
 /// disconnected, ends the delay.
 pub(super) async fn check(route: &Arc<Route>, request: &ClientRequest) -> Result<(), Box<Rejection>> {
     let headers = &request.head.headers;
-    if announces_more(headers, route.traffic.max_request_bytes) {
-        return Err(Rejection::of(route, Reason::bad_body(UploadFault::TooLarge)));
+    if exceeds_content_length(headers, route.traffic.max_request_bytes) {
+        return Err(Rejection::for_route(route, Reason::bad_body(UploadFault::TooLarge)));
     }
     let now = clock::now();
     for limit in &route.traffic.limits {
         if let Err(limited) = limit.check(headers, request.record.downstream.peer.ip(), now) {
-            return Err(refuse(route, &limit.params, limited));
+            return Err(rate_limited(route, &limit.params, limited));
         }
     }
     let Some(fault) = &route.traffic.fault else { return Ok(()) };
-    inject(route, fault, request).await.map_err(|reason| Rejection::of(route, reason))
+    inject(route, fault, request).await.map_err(|reason| Rejection::for_route(route, reason))
 }
 
-/// Whether the announced body is larger than `most`; zero is unlimited. A body of unknown length is counted while it is
+/// Whether the announced body is larger than `max_bytes`; zero is unlimited. A body of unknown length is counted while it is
 /// received.
-fn announces_more(headers: &HeaderMap, most: u64) -> bool {
+fn exceeds_content_length(headers: &HeaderMap, max_bytes: u64) -> bool {
     let length = || headers.get(header::CONTENT_LENGTH)?.to_str().ok()?.parse::<u64>().ok();
-    most > 0 && length().is_some_and(|length| length > most)
+    max_bytes > 0 && length().is_some_and(|length| length > max_bytes)
 }
 
-fn refuse(route: &Arc<Route>, limit: &RateLimitParams, limited: Limited) -> Box<Rejection> {
+fn rate_limited(route: &Arc<Route>, limit: &RateLimitParams, limited: Limited) -> Box<Rejection> {
     let status = StatusCode::TOO_MANY_REQUESTS;
     let reason = Reason::new(status, Flag::RateLimited, "http_request_denied", "rate_limit");
     let seconds = whole_seconds(limited.wait);
     let mut rejection =
-        Rejection::of(route, reason).with_field(header::RETRY_AFTER, HeaderValue::from(seconds));
+        Rejection::for_route(route, reason).with_field(header::RETRY_AFTER, HeaderValue::from(seconds));
     // draft-ietf-httpapi-ratelimit-headers: quota and window, then the remaining requests and the time until the reset.
     let policy = format!("\"{}\";q={};w={}", limit.name, limit.burst, whole_seconds(limit.window()));
-    let left = format!("\"{}\";r=0;t={seconds}", limit.name);
-    for (name, value) in [(RATE_LIMIT_POLICY, policy), (RATE_LIMIT, left)] {
+    let state = format!("\"{}\";r=0;t={seconds}", limit.name);
+    for (name, value) in [(RATE_LIMIT_POLICY, policy), (RATE_LIMIT, state)] {
         if let Ok(value) = HeaderValue::try_from(value) {
             rejection = rejection.with_field(name, value);
         }
@@ -88,20 +89,20 @@ fn whole_seconds(time: Duration) -> u64 {
 /// request, then lets it continue or returns the error to reply with.
 async fn inject(route: &Route, fault: &Fault, request: &ClientRequest) -> Result<(), Reason> {
     let roll = request.record.downstream.worker.rng.borrow_mut().u8(0..100);
-    let decided = fault.params.decide(request.facts.asked_fault, roll);
-    if let Some(delay) = decided.delay {
-        fault.metrics.delayed();
-        tokio::time::sleep(delay.min(left(route, request))).await;
+    let decision = fault.params.decide(request.info.requested_fault, roll);
+    if let Some(delay) = decision.delay {
+        fault.metrics.record_delay();
+        tokio::time::sleep(delay.min(remaining_time(route, request))).await;
     }
-    let Some(status) = decided.abort else { return Ok(()) };
-    fault.metrics.aborted();
+    let Some(status) = decision.abort else { return Ok(()) };
+    fault.metrics.record_abort();
     Err(Reason::new(status, Flag::Fault, "proxy_internal_response", "fault_injected"))
 }
 
 /// Returns the remaining time of the request, which limits the delay. At its end, the retry loop replies with a
 /// timeout, because it checks the deadline before the first attempt.
-fn left(route: &Route, request: &ClientRequest) -> Duration {
-    let caller = hints::callers_deadline(&request.head.headers, request.record.grpc);
+fn remaining_time(route: &Route, request: &ClientRequest) -> Duration {
+    let caller = hints::caller_timeout(&request.head.headers, request.record.grpc);
     let limit = [route.timeout, caller].into_iter().flatten().min().unwrap_or(Duration::MAX);
     limit.saturating_sub(clock::now().since(request.record.started))
 }

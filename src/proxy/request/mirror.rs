@@ -14,7 +14,7 @@ use crate::{
         context::{Downstream, Worker},
         message::{
             body::{RequestBody, Tap},
-            deadline::{Deadline, Limits, SpareTimer},
+            deadline::{Deadline, SpareTimer, Timeouts},
             incoming::Incoming,
         },
         upstream::{
@@ -30,9 +30,9 @@ use crate::{
 /// Maximum body size of a mirrored request.
 pub(super) const MAX_BODY: u32 = 64 * 1024;
 /// Maximum number of mirrored requests in flight per worker; further ones are dropped.
-const MAX_COPIES: usize = 128;
+const MAX_IN_FLIGHT: usize = 128;
 /// Maximum duration of a mirrored request, whatever the route permits.
-const LIMIT: Duration = Duration::from_secs(15);
+const MAX_TIMEOUT: Duration = Duration::from_secs(15);
 
 thread_local! {
     /// Each mirrored request in flight on this worker has a clone.
@@ -40,13 +40,13 @@ thread_local! {
 }
 
 /// Whether this request is selected for mirroring. Upgrade requests cannot be mirrored.
-pub(super) fn wanted(downstream: &Downstream, route: &Route) -> bool {
+pub(super) fn should_mirror(downstream: &Downstream, route: &Route) -> bool {
     let Some(mirror) = &route.traffic.mirror else { return false };
     downstream.worker.rng.borrow_mut().u8(0..100) < mirror.percent
 }
 
 /// A mirrored request that waits for the original's body.
-pub(super) struct Copy {
+pub(super) struct MirrorRequest {
     route: Arc<Route>,
     worker: Rc<Worker>,
     outgoing: UpstreamRequest,
@@ -59,21 +59,21 @@ pub(super) fn begin(
     route: &Arc<Route>,
     original: &UpstreamRequest,
     record: &RequestRecord,
-) -> Option<Box<Copy>> {
+) -> Option<Box<MirrorRequest>> {
     let tap = match &original.body {
-        Some(RequestBody::Again(replay)) => Some(replay.tap()),
+        Some(RequestBody::Replayable(replay)) => Some(replay.tap()),
         Some(RequestBody::Empty) => None,
         // The body is not buffered, so it cannot be copied.
-        Some(RequestBody::Once(..)) | None => return None,
+        Some(RequestBody::Streaming(..)) | None => return None,
     };
-    let mut outgoing = original.twin();
-    outgoing.keep = false;
+    let mut outgoing = original.fork();
+    outgoing.may_retry = false;
     outgoing.connection.max_idle = ConnectionOptions::SAFE_IDLE;
     outgoing.attempt = 1;
     outgoing.authority = shadow_host(&original.authority);
     outgoing.trace = record.next_hop();
     let worker = Rc::clone(&record.downstream.worker);
-    let copy = Box::new(Copy { route: Arc::clone(route), worker, outgoing, tap });
+    let copy = Box::new(MirrorRequest { route: Arc::clone(route), worker, outgoing, tap });
     if copy.tap.is_some() {
         return Some(copy);
     }
@@ -81,55 +81,55 @@ pub(super) fn begin(
     None
 }
 
-impl Copy {
+impl MirrorRequest {
     /// Sends the copy if the complete body was received and buffered.
     pub(super) fn send(mut self: Box<Self>) {
         let Some(mirror) = &self.route.traffic.mirror else { return };
         if let Some(tap) = self.tap.take() {
             match tap.replay() {
-                Some(replay) => self.outgoing.body = Some(RequestBody::Again(replay)),
-                None => return mirror.metrics.mirrored(MirrorOutcome::Body),
+                Some(replay) => self.outgoing.body = Some(RequestBody::Replayable(replay)),
+                None => return mirror.metrics.record_outcome(MirrorOutcome::Body),
             }
         }
-        let place = IN_FLIGHT.with(Rc::clone);
+        let permit = IN_FLIGHT.with(Rc::clone);
         // One more is the worker's own.
-        if Rc::strong_count(&place) > MAX_COPIES + 1 {
-            return mirror.metrics.mirrored(MirrorOutcome::Overflow);
+        if Rc::strong_count(&permit) > MAX_IN_FLIGHT + 1 {
+            return mirror.metrics.record_outcome(MirrorOutcome::Overflow);
         }
         tokio::task::spawn_local(async move {
-            let _place = place;
+            let _permit = permit;
             let route = Arc::clone(&self.route);
             if let Some(mirror) = &route.traffic.mirror {
-                mirror.metrics.mirrored(self.run(mirror).await);
+                mirror.metrics.record_outcome(self.run(mirror).await);
             }
         });
     }
 
     async fn run(mut self: Box<Self>, mirror: &Mirror) -> MirrorOutcome {
         let cluster = &mirror.cluster;
-        let began = clock::now();
-        let Some(_active) = cluster.enter() else { return MirrorOutcome::Overflow };
+        let started = clock::now();
+        let Some(_active) = cluster.try_begin_request() else { return MirrorOutcome::Overflow };
         let picked = {
             let rng = &mut *self.worker.rng.borrow_mut();
-            cluster.pick(SelectionId::ALL, &[], None, began, rng)
+            cluster.pick(SelectionId::ALL, &[], None, started, rng)
         };
-        let chosen = picked.and_then(|index| Some((index, cluster.endpoints[index].admit(began)?)));
+        let chosen = picked.and_then(|index| Some((index, cluster.endpoints[index].admit(started)?)));
         let Some((index, mut admission)) = chosen else { return MirrorOutcome::Failed };
-        let pool = self.worker.pools.of(&cluster.endpoints[index], cluster);
-        let limit = self.route.timeout.map_or(LIMIT, |limit| limit.min(LIMIT));
-        let limits = Limits { request: Some(limit), caller: None, idle: limit, upload: None };
+        let pool = self.worker.pools.for_endpoint(&cluster.endpoints[index], cluster);
+        let timeout = self.route.timeout.map_or(MAX_TIMEOUT, |timeout| timeout.min(MAX_TIMEOUT));
+        let timeouts = Timeouts { request: Some(timeout), caller: None, idle: timeout, upload: None };
         let mut deadline =
-            Deadline::new(limits, began, None, Rc::clone(&self.worker.clock), SpareTimer::default());
-        match attempt::run(&pool, cluster, &mut self.outgoing, &mut deadline, began).await {
-            Ok(answer) => {
-                let head = &answer.response;
+            Deadline::new(timeouts, started, None, Rc::clone(&self.worker.clock), SpareTimer::default());
+        match attempt::run(&pool, cluster, &mut self.outgoing, &mut deadline, started).await {
+            Ok(upstream) => {
+                let head = &upstream.response;
                 let outcome = Outcome::of_response(head.status(), head.headers());
-                admission.settle(outcome, None, answer.head_came);
-                discard(answer.response.into_body(), answer.lease, &mut deadline).await
+                admission.record_outcome(outcome, None, upstream.head_received_at);
+                discard(upstream.response.into_body(), upstream.lease, &mut deadline).await
             }
             Err(error) => {
                 if let Some(outcome) = error.outcome() {
-                    admission.settle(outcome, None, clock::now());
+                    admission.record_outcome(outcome, None, clock::now());
                 }
                 tracing::debug!(service = %cluster.params.name, %error, "mirrored request failed");
                 MirrorOutcome::Failed
@@ -140,10 +140,10 @@ impl Copy {
 
 /// Reads the response to its end, so that the connection can be reused.
 async fn discard(mut incoming: Incoming, lease: Lease, deadline: &mut Deadline) -> MirrorOutcome {
-    let whole = poll_fn(|cx| {
+    let is_complete = poll_fn(|cx| {
         while let Poll::Ready(frame) = Pin::new(&mut incoming).poll_frame(cx) {
             match frame {
-                Some(Ok(_)) => deadline.progress(),
+                Some(Ok(_)) => deadline.record_progress(),
                 Some(Err(_)) => return Poll::Ready(false),
                 None => return Poll::Ready(true),
             }
@@ -151,7 +151,7 @@ async fn discard(mut incoming: Incoming, lease: Lease, deadline: &mut Deadline) 
         deadline.poll(cx).map(|_| false)
     })
     .await;
-    match (whole, lease) {
+    match (is_complete, lease) {
         (true, Lease::Http1(lease)) => lease.release(clock::now()),
         (true, Lease::Http2(_)) => {}
         (false, _) => return MirrorOutcome::Failed,

@@ -10,14 +10,14 @@ use crate::{
     policy::authz::{Decision, Policy, Request},
     proxy::{
         context::{Downstream, callers::AccessSubject},
-        message::headers::RequestFacts,
+        message::headers::RequestInfo,
     },
     telemetry::metrics::AuthzMetrics,
 };
 
 /// What an inbound request was authorized with.
 pub(crate) struct AuthorizedRequest {
-    seen: Cell<u32>,
+    generation: Cell<u32>,
     method: Method,
     target: Uri,
     host: HeaderValue,
@@ -31,30 +31,30 @@ impl AuthorizedRequest {
     pub(super) fn new(
         downstream: &Downstream,
         head: &Parts,
-        facts: &RequestFacts,
+        info: &RequestInfo,
         verified: Option<Arc<Verified>>,
     ) -> Self {
         Self {
-            seen: Cell::new(downstream.worker.reviews.number.get()),
+            generation: Cell::new(downstream.worker.policy_changes.generation.get()),
             method: head.method.clone(),
             target: head.uri.clone(),
-            host: facts.authority.clone(),
-            upgrade: facts.upgrade.as_ref().map(|upgrade| upgrade.protocol.clone()),
-            headers: facts.upgrade.is_some().then(|| Box::new(head.headers.clone())),
+            host: info.authority.clone(),
+            upgrade: info.upgrade.as_ref().map(|upgrade| upgrade.protocol.clone()),
+            headers: info.upgrade.is_some().then(|| Box::new(head.headers.clone())),
             verified,
         }
     }
 
     /// Whether the request is denied by the current rules. Costs one comparison unless the rules have changed.
     pub(super) fn is_forbidden(&self, downstream: &Downstream) -> bool {
-        let number = downstream.worker.reviews.number.get();
-        self.seen.replace(number) != number && !self.stands(downstream)
+        let current = downstream.worker.policy_changes.generation.get();
+        self.generation.replace(current) != current && !self.is_allowed(downstream)
     }
 
-    fn stands(&self, downstream: &Downstream) -> bool {
+    fn is_allowed(&self, downstream: &Downstream) -> bool {
         let snapshot = downstream.worker.snapshot.load();
-        let policy = &snapshot.inbound.callers;
-        if policy.is_open() {
+        let policy = &snapshot.inbound.authz;
+        if policy.allows_all() {
             return true;
         }
         let request = Request {
@@ -66,16 +66,16 @@ impl AuthorizedRequest {
             upgrade: self.upgrade.as_ref(),
             claims: self.verified.as_deref().map(|verified| &*verified.claims),
         };
-        let asked = AccessSubject::Begun { method: request.method, path: request.path };
-        passes(downstream, policy, policy.decide(&request), asked)
+        let subject = AccessSubject::InFlight { method: request.method, path: request.path };
+        enforce(downstream, policy, policy.decide(&request), subject)
     }
 }
 
 /// Completes when the tunnel that `permit` was given for is denied.
-pub(super) async fn forbidden(downstream: &Downstream, permit: Option<&AuthorizedRequest>) {
+pub(super) async fn wait_until_denied(downstream: &Downstream, permit: Option<&AuthorizedRequest>) {
     let Some(permit) = permit else { return std::future::pending().await };
     loop {
-        let changed = downstream.worker.reviews.changed.notified();
+        let changed = downstream.worker.policy_changes.changed.notified();
         if permit.is_forbidden(downstream) {
             return;
         }
@@ -84,17 +84,17 @@ pub(super) async fn forbidden(downstream: &Downstream, permit: Option<&Authorize
 }
 
 /// Counts and logs a decision. Returns whether the request may continue, which it also does in audit mode.
-pub(super) fn passes(
+pub(super) fn enforce(
     downstream: &Downstream,
     policy: &Policy,
     decision: Decision,
-    asked: AccessSubject<'_>,
+    subject: AccessSubject<'_>,
 ) -> bool {
-    let (metrics, identified) = (metrics(downstream, policy), downstream.caller.is_some());
-    downstream.worker.callers.passes(policy, decision, metrics, identified, asked)
+    let (metrics, has_identity) = (metrics(downstream, policy), downstream.caller.is_some());
+    downstream.worker.authz.enforce(policy, decision, metrics, has_identity, subject)
 }
 
 /// Returns the counters for the caller on this connection.
 pub(super) fn metrics<'d>(downstream: &'d Downstream, policy: &Policy) -> &'d Rc<AuthzMetrics> {
-    downstream.decisions.0.get_or_init(|| downstream.worker.callers.of(downstream.caller_id(), policy))
+    downstream.decisions.0.get_or_init(|| downstream.worker.authz.metrics_for(downstream.caller_id(), policy))
 }

@@ -18,27 +18,27 @@ use crate::{
 /// Serves a request on a connection that is only open to probes.
 pub(super) async fn serve(snapshot: &MeshSnapshot, mut request: ClientRequest) -> Response<ResponseBody> {
     let route = &snapshot.inbound.route;
-    let ClientRequest { head, facts, record, .. } = &mut request;
+    let ClientRequest { head, info, record, .. } = &mut request;
     let downstream = &record.downstream;
     let is_forwarded = matches!(route.action, RouteAction::Forward(_));
-    if is_forwarded && facts.upgrade.is_none() && is_probe(head, &downstream.limits.mtls.probes) {
+    if is_forwarded && info.upgrade.is_none() && is_probe(head, &downstream.limits.mtls.probes) {
         // Headers that only sidecars may set, from a client without a verified identity.
-        headers::remove_alike(&mut head.headers, &route.reserved);
+        headers::remove_lookalikes(&mut head.headers, &route.reserved_headers);
         return handle::forward(route, request).await;
     }
-    if let Some(security) = downstream.worker.security_for(&downstream.limits, downstream.side) {
-        security.refuse_plaintext(downstream.peer);
+    if let Some(mesh_tls) = downstream.worker.mesh_tls_for(&downstream.limits, downstream.side) {
+        mesh_tls.refuse_plaintext(downstream.peer);
     }
-    record.count_in(snapshot.unrouted.of(record.downstream.side));
+    record.set_metrics(snapshot.unrouted.for_direction(record.downstream.side));
     let reason = Reason::new(StatusCode::BAD_REQUEST, Flag::BadRequest, "tls_certificate_error", "plaintext");
-    reply::answer(&Reason { close: true, ..reason }, request.record)
+    reply::error_response(&Reason { close: true, ..reason }, request.record)
 }
 
 /// Probes are GET and HEAD requests, or gRPC health checks, which are HTTP/2 POST requests.
 fn is_probe(head: &Parts, probes: &[String]) -> bool {
-    let reads = matches!(head.method, Method::GET | Method::HEAD)
+    let is_probe_method = matches!(head.method, Method::GET | Method::HEAD)
         || (head.method == Method::POST && head.version == Version::HTTP_2 && head.uri.path() == GRPC_CHECK);
-    reads && probes.iter().any(|path| path == head.uri.path())
+    is_probe_method && probes.iter().any(|path| path == head.uri.path())
 }
 
 #[cfg(test)]

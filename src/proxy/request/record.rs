@@ -26,7 +26,7 @@ use crate::{
     rt::clock,
     snapshot::{ActiveRequest as ActiveRequestOf, Endpoint, Route},
     telemetry::{
-        access_log::{AccessRecord, Failure, HeadersOf, KeptHeaders},
+        access_log::{AccessRecord, CapturedHeaders, Failure, MessageKind},
         metrics::{HttpMetrics, InFlight, RequestOutcome, RetryReason},
         request_id::{self, RequestId},
         trace::{NextHop, TraceId, TraceParams},
@@ -55,7 +55,7 @@ pub(crate) struct RequestRecord {
     endpoint: Option<Arc<Endpoint>>,
     metrics: Option<InFlight>,
     /// Its slot in the service's request limit, which it keeps until it ends.
-    pub(super) place: Option<ActiveRequestOf>,
+    pub(super) service_permit: Option<ActiveRequestOf>,
     pub(super) admitted: Admitted,
     /// The verified token that it was sent with.
     pub(super) verified: Option<Arc<Verified>>,
@@ -66,9 +66,9 @@ pub(crate) struct RequestRecord {
     /// Whether it continues only because of audit mode.
     pub(super) is_audited: bool,
     /// Readable parts of a request that was rejected as malformed.
-    refused: Option<Box<RejectedHead>>,
+    rejected_head: Option<Box<RejectedHead>>,
     /// Request and response headers for the access log.
-    headers: Option<Box<KeptHeaders>>,
+    headers: Option<Box<CapturedHeaders>>,
     /// Progress of its body, if it has one.
     pub(super) upload: Option<Rc<Upload>>,
     /// Status that the client gets.
@@ -86,19 +86,23 @@ pub(crate) struct RequestRecord {
     /// Bytes from the client in the tunnel that the request became.
     tunnelled_bytes: u64,
     /// When the request was passed to the endpoint's connection.
-    sent_up: Option<Mono>,
+    request_sent_at: Option<Mono>,
     /// When the response head was received.
-    head_came: Option<Mono>,
+    head_received_at: Option<Mono>,
     /// When the response head was passed to the client's connection.
-    pub(super) head_sent: Option<Mono>,
+    pub(super) head_sent_at: Option<Mono>,
 }
 
 impl RequestRecord {
     /// Starts the record of the request with this head, and counts it as active on its connection.
     pub(crate) fn begin(downstream: Rc<Downstream>, head: &request::Parts, started: Mono) -> Box<Self> {
-        let mut headers = downstream.worker.access_log.borrow().room_for_headers();
-        if let Some(kept) = &mut headers {
-            downstream.worker.access_log.borrow().keep_headers(kept, HeadersOf::Request, &head.headers);
+        let mut headers = downstream.worker.access_log.borrow().header_storage();
+        if let Some(captured) = &mut headers {
+            downstream.worker.access_log.borrow().capture_headers(
+                captured,
+                MessageKind::Request,
+                &head.headers,
+            );
         }
         Box::new(Self {
             active: downstream.state.begin_request(),
@@ -117,13 +121,13 @@ impl RequestRecord {
             service: None,
             endpoint: None,
             metrics: None,
-            place: None,
+            service_permit: None,
             admitted: Admitted::default(),
             verified: None,
             permit: None,
             rule: None,
             is_audited: false,
-            refused: None,
+            rejected_head: None,
             headers,
             upload: None,
             status: 0,
@@ -135,9 +139,9 @@ impl RequestRecord {
             attempts: 0,
             sent_bytes: 0,
             tunnelled_bytes: 0,
-            sent_up: None,
-            head_came: None,
-            head_sent: None,
+            request_sent_at: None,
+            head_received_at: None,
+            head_sent_at: None,
         })
     }
 
@@ -150,7 +154,7 @@ impl RequestRecord {
     }
 
     /// Returns the request ID for the log.
-    pub(crate) fn id_text(&self) -> &str {
+    pub(crate) fn request_id_str(&self) -> &str {
         self.request_id().and_then(|id| std::str::from_utf8(id).ok()).unwrap_or_default()
     }
 
@@ -163,80 +167,84 @@ impl RequestRecord {
         let worker = &self.downstream.worker;
         let rng = &mut *worker.rng.borrow_mut();
         self.request_id = Some(request_id::ensure(headers, worker.wall_at(self.started), rng));
-        (self.trace, self.spans) = spans::join(headers, tracing, rng);
+        (self.trace, self.spans) = spans::join_trace(headers, tracing, rng);
     }
 
     /// Records a request that was rejected before it was parsed completely.
-    pub(crate) fn refused_as(&mut self, head: Box<RejectedHead>) {
+    pub(crate) fn set_rejected_head(&mut self, head: Box<RejectedHead>) {
         if let Ok(method) = Method::from_bytes(head.method.as_bytes()) {
             self.method = method;
         }
-        self.refused = Some(head);
+        self.rejected_head = Some(head);
         // These headers belong to the placeholder request, not to the client.
         self.headers = None;
     }
 
     /// Copies the response headers for the access log.
-    pub(crate) fn answers_with(&mut self, headers: &HeaderMap) {
-        if let Some(kept) = &mut self.headers {
-            self.downstream.worker.access_log.borrow().keep_headers(kept, HeadersOf::Response, headers);
+    pub(crate) fn capture_response_headers(&mut self, headers: &HeaderMap) {
+        if let Some(captured) = &mut self.headers {
+            self.downstream.worker.access_log.borrow().capture_headers(
+                captured,
+                MessageKind::Response,
+                headers,
+            );
         }
     }
 
-    pub(crate) fn retried(&mut self, reason: RetryReason) {
+    pub(crate) fn on_retry(&mut self, reason: RetryReason) {
         if let Some(metrics) = &self.metrics {
-            metrics.retried(reason);
+            metrics.record_retry(reason);
         }
         if let Some(spans) = &mut self.spans {
-            spans.retried(reason);
+            spans.on_retry(reason);
         }
     }
 
     /// Assigns the request to these metrics.
-    pub(crate) fn count_in(&mut self, metrics: &Arc<HttpMetrics>) {
-        self.metrics = Some(metrics.enter());
+    pub(crate) fn set_metrics(&mut self, metrics: &Arc<HttpMetrics>) {
+        self.metrics = Some(metrics.begin_request());
     }
 
-    pub(crate) fn routed(&mut self, route: &Arc<Route>, service: Option<&Arc<str>>) {
+    pub(crate) fn set_route(&mut self, route: &Arc<Route>, service: Option<&Arc<str>>) {
         self.route = Some(Arc::clone(route));
         self.service = service.cloned();
-        decision_log::routed(self, self.service.as_deref().unwrap_or_default());
+        decision_log::route_chosen(self, self.service.as_deref().unwrap_or_default());
     }
 
     /// Records that an attempt at `endpoint` starts `now`. Returns the trace context for it.
-    pub(crate) fn attempt(&mut self, endpoint: &Arc<Endpoint>, now: Mono) -> Option<NextHop> {
+    pub(crate) fn begin_attempt(&mut self, endpoint: &Arc<Endpoint>, now: Mono) -> Option<NextHop> {
         self.attempts += 1;
-        let before = self.endpoint.replace(Arc::clone(endpoint));
+        let previous = self.endpoint.replace(Arc::clone(endpoint));
         let spans = self.spans.as_mut()?;
-        Some(spans.begin(before, now, &mut self.downstream.worker.rng.borrow_mut()))
+        Some(spans.begin(previous, now, &mut self.downstream.worker.rng.borrow_mut()))
     }
 
     /// Records the response to an attempt at `endpoint`.
-    pub(crate) fn answered_by(&mut self, endpoint: &Arc<Endpoint>, answer: &UpstreamResponse) {
+    pub(crate) fn on_response(&mut self, endpoint: &Arc<Endpoint>, upstream: &UpstreamResponse) {
         if !self.endpoint.as_ref().is_some_and(|known| Arc::ptr_eq(known, endpoint)) {
             let later = self.endpoint.replace(Arc::clone(endpoint));
             if let Some(spans) = &mut self.spans {
-                spans.answered_by_earlier(later);
+                spans.select_earlier_attempt(later);
             }
         }
-        self.sent_up = Some(answer.sent_up);
-        self.head_came = Some(answer.head_came);
-        self.status = answer.response.status().as_u16();
+        self.request_sent_at = Some(upstream.request_sent_at);
+        self.head_received_at = Some(upstream.head_received_at);
+        self.status = upstream.response.status().as_u16();
         self.reported = None;
-        if self.grpc || !answer.response.status().is_success() {
-            self.heed(answer);
+        if self.grpc || !upstream.response.status().is_success() {
+            self.note_reported_failure(upstream);
         }
     }
 
     /// Records failures that a response reports: the status of a gRPC call, and the reason from the endpoint's sidecar.
-    fn heed(&mut self, answer: &UpstreamResponse) {
-        let headers = answer.response.headers();
+    fn note_reported_failure(&mut self, upstream: &UpstreamResponse) {
+        let headers = upstream.response.headers();
         self.grpc_status =
             headers.get(GRPC_STATUS).filter(|_| self.grpc).map(|code| GrpcStatus::parse(code.as_bytes()));
         let may_be_reported = self.grpc_status.is_some() || !self.grpc;
-        let said = if may_be_reported { attempt_outcome::flag_of(answer, self.grpc) } else { None };
-        let flag = |said| Flag::ALL.into_iter().find(|flag| attempt_outcome::is(said, *flag));
-        self.reported = said.and_then(flag).filter(|flag| !matches!(flag, Flag::None | Flag::Direct));
+        let value = if may_be_reported { attempt_outcome::sidecar_flag(upstream, self.grpc) } else { None };
+        let flag = |value| Flag::ALL.into_iter().find(|flag| attempt_outcome::is_flag(value, *flag));
+        self.reported = value.and_then(flag).filter(|flag| !matches!(flag, Flag::None | Flag::Direct));
     }
 
     /// Whether the request is denied by the current rules after a change.
@@ -250,14 +258,14 @@ impl RequestRecord {
     }
 
     /// Records a reply by the proxy itself; from now on only the client can fail.
-    pub(crate) fn answered(&mut self, status: StatusCode, flag: Flag, reason: &'static str) {
+    pub(crate) fn on_local_reply(&mut self, status: StatusCode, flag: Flag, reason: &'static str) {
         self.status = status.as_u16();
         self.flag = flag;
         self.reason = reason;
         self.finished = true;
     }
 
-    pub(crate) fn passed(&mut self, frame: &Frame<Bytes>) {
+    pub(crate) fn on_frame(&mut self, frame: &Frame<Bytes>) {
         if let Some(data) = frame.data_ref() {
             self.sent_bytes += data.len() as u64;
         } else if self.grpc
@@ -268,7 +276,7 @@ impl RequestRecord {
     }
 
     /// Records the end of the tunnel.
-    pub(crate) fn tunnelled(&mut self, up: u64, down: u64) {
+    pub(crate) fn on_tunnel_end(&mut self, up: u64, down: u64) {
         self.sent_bytes = down;
         self.tunnelled_bytes = up;
         self.finished = true;
@@ -276,11 +284,11 @@ impl RequestRecord {
 
     /// Records that the response broke off.
     pub(crate) fn fail(&mut self, flag: Flag) {
-        self.fail_because(flag, "");
+        self.fail_with_reason(flag, "");
     }
 
     /// Like [`Self::fail`], with a more detailed reason than `flag`.
-    pub(super) fn fail_because(&mut self, flag: Flag, reason: &'static str) {
+    pub(super) fn fail_with_reason(&mut self, flag: Flag, reason: &'static str) {
         self.flag = flag;
         self.reason = reason;
         self.finished = true;
@@ -307,7 +315,7 @@ impl RequestRecord {
 
     /// Returns the host or authority as received, if it is known.
     fn host(&self) -> &[u8] {
-        match (&self.authority, &self.refused) {
+        match (&self.authority, &self.rejected_head) {
             (_, Some(head)) => head.host.as_bytes(),
             (Some(authority), None) => authority.as_bytes(),
             (None, None) => self.target.authority().map_or(b"", |authority| authority.as_str().as_bytes()),
@@ -315,8 +323,9 @@ impl RequestRecord {
     }
 
     fn overhead(&self) -> Option<Duration> {
-        let (up, came, sent) = (self.sent_up?, self.head_came?, self.head_sent?);
-        Some(up.since(self.started) + sent.since(came))
+        let (request_sent, head_received, head_sent) =
+            (self.request_sent_at?, self.head_received_at?, self.head_sent_at?);
+        Some(request_sent.since(self.started) + head_sent.since(head_received))
     }
 }
 
@@ -328,13 +337,13 @@ impl Drop for RequestRecord {
         let now = clock::now();
         let duration = now.since(self.started);
         let received_bytes = self.upload.as_ref().map_or(0, |upload| upload.bytes()) + self.tunnelled_bytes;
-        if let (Some(slot), Some(came)) = (&self.admitted.slot, self.head_came) {
-            slot.observe(came.since(self.started), now);
+        if let (Some(slot), Some(head_received)) = (&self.admitted.slot, self.head_received_at) {
+            slot.observe(head_received.since(self.started), now);
         }
         let worker = &self.downstream.worker;
         let failure = self.failure();
-        decision_log::ended(self, failure.as_ref(), duration);
-        let ttfb = self.head_sent.map(|at| at.since(self.started));
+        decision_log::request_ended(self, failure.as_ref(), duration);
+        let ttfb = self.head_sent_at.map(|at| at.since(self.started));
         if let Some(metrics) = &self.metrics {
             metrics.observe(&RequestOutcome {
                 source: &self.downstream.source,
@@ -346,27 +355,30 @@ impl Drop for RequestRecord {
                 overhead: self.overhead(),
                 request_bytes: received_bytes,
                 response_bytes: self.sent_bytes,
-                trace: self.spans.as_ref().and_then(|spans| Some((spans.recorded()?, worker.wall_at(now)))),
+                trace: self
+                    .spans
+                    .as_ref()
+                    .and_then(|spans| Some((spans.sampled_trace_id()?, worker.wall_at(now)))),
             });
             if self.grpc {
-                metrics.grpc_ended(self.grpc_status);
+                metrics.record_grpc_call(self.grpc_status);
             }
             if let Some(Failure { hop, reason }) = failure {
-                metrics.failed(hop, reason);
+                metrics.record_failure(hop, reason);
             }
         }
         if let Some(spans) = &self.spans {
             spans.report(self, now, failure);
         }
-        let refused = self.refused.as_deref();
+        let rejected_head = self.rejected_head.as_deref();
         worker.access_log.borrow_mut().record(&AccessRecord {
             at: worker.wall_at(now),
             direction: self.downstream.side,
             client: Some(self.downstream.peer.ip()),
-            method: refused.map_or(self.method.as_str(), |head| &head.method),
+            method: rejected_head.map_or(self.method.as_str(), |head| &head.method),
             host: self.host(),
-            path: refused.map_or(self.target.path(), |head| &head.path),
-            request_line: refused.map_or("", |head| &head.line),
+            path: rejected_head.map_or(self.target.path(), |head| &head.path),
+            request_line: rejected_head.map_or("", |head| &head.line),
             route: self.route_name(),
             service: self.service.as_deref().unwrap_or(""),
             endpoint: self.endpoint.as_ref().map(|endpoint| &endpoint.address),
@@ -378,7 +390,10 @@ impl Drop for RequestRecord {
             bytes_out: self.sent_bytes,
             duration,
             time_to_first_byte: ttfb,
-            upstream: self.sent_up.zip(self.head_came).map(|(up, came)| came.since(up)),
+            upstream: self
+                .request_sent_at
+                .zip(self.head_received_at)
+                .map(|(request_sent, head_received)| head_received.since(request_sent)),
             overhead: self.overhead(),
             attempts: self.attempts,
             protocol: self.version,

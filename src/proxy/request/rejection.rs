@@ -36,7 +36,7 @@ impl Rejection {
     }
 
     /// Rejects a request of `route`. It counts for the route's first service.
-    pub(super) fn of(route: &Arc<Route>, reason: Reason) -> Box<Self> {
+    pub(super) fn for_route(route: &Arc<Route>, reason: Reason) -> Box<Self> {
         Box::new(Self { route: Some(Arc::clone(route)), ..*Self::unrouted(reason) })
     }
 
@@ -51,11 +51,11 @@ impl Rejection {
     }
 
     /// Returns the reply.
-    pub(super) fn answer(self, mut record: Box<RequestRecord>) -> Response<ResponseBody> {
+    pub(super) fn into_response(self, mut record: Box<RequestRecord>) -> Response<ResponseBody> {
         if let Some(route) = &self.route {
-            count(route, &mut record);
+            attribute(route, &mut record);
         }
-        let mut response = reply::answer(&self.reason, record);
+        let mut response = reply::error_response(&self.reason, record);
         response.headers_mut().extend(self.fields);
         match self.body {
             Some(body) => reply::with_body(response, body),
@@ -65,18 +65,18 @@ impl Rejection {
 }
 
 /// Assigns a request to `route`, and to the metrics of its first service.
-pub(super) fn count(route: &Arc<Route>, record: &mut RequestRecord) {
+pub(super) fn attribute(route: &Arc<Route>, record: &mut RequestRecord) {
     match &route.action {
         RouteAction::Forward(forward) => {
             let first = forward.destinations.first();
-            record.routed(route, first.map(|first| &first.cluster.params.name));
+            record.set_route(route, first.map(|first| &first.cluster.params.name));
             if let Some(first) = first {
-                record.count_in(&first.metrics);
+                record.set_metrics(&first.metrics);
             }
         }
         RouteAction::Direct(_, metrics) | RouteAction::Redirect(_, metrics) => {
-            record.routed(route, None);
-            record.count_in(metrics);
+            record.set_route(route, None);
+            record.set_metrics(metrics);
         }
     }
 }
@@ -89,16 +89,16 @@ pub(super) fn identify(snapshot: &MeshSnapshot, headers: &mut HeaderMap, record:
 
 /// Returns why a request on this connection is rejected immediately: the caller's certificate or permission is no
 /// longer valid. `None` if it is.
-pub(crate) fn lapse(downstream: &Downstream, now: Mono) -> Option<Reason> {
+pub(crate) fn check_permission(downstream: &Downstream, now: Mono) -> Option<Reason> {
     let worker = &downstream.worker;
-    let security = worker.security.as_ref().filter(|_| downstream.side == Direction::Inbound)?;
-    let stands = match &downstream.caller {
-        Some(caller) => caller.stands(&security.mesh, worker.wall_at(now)),
+    let mesh_tls = worker.mesh_tls.as_ref().filter(|_| downstream.side == Direction::Inbound)?;
+    let is_valid = match &downstream.caller {
+        Some(caller) => caller.is_valid(&mesh_tls.mesh, worker.wall_at(now)),
         None if downstream.only_probes => true,
         // Accepted while plaintext was permitted.
         None => worker.limits.peek().mtls.mode != MtlsMode::Strict,
     };
-    if stands {
+    if is_valid {
         return None;
     }
     downstream.state.request_graceful();
@@ -115,19 +115,19 @@ pub(super) fn refuse(
     record: &mut RequestRecord,
 ) -> Box<Rejection> {
     identify(snapshot, headers, record);
-    record.count_in(snapshot.unrouted.of(record.downstream.side));
+    record.set_metrics(snapshot.unrouted.for_direction(record.downstream.side));
     Rejection::unrouted(reason)
 }
 
 /// Rejects a request that the guard has replaced by the placeholder.
-pub(super) fn reject(snapshot: &MeshSnapshot, record: &mut RequestRecord) -> Box<Rejection> {
+pub(super) fn from_guard(snapshot: &MeshSnapshot, record: &mut RequestRecord) -> Box<Rejection> {
     let reject = record.active.reject();
     let mut headers = HeaderMap::new();
     if let Some(head) = record.active.refused_head() {
         headers.extend(head.request_ids.iter().map(|id: &HeaderValue| (reply::REQUEST_ID, id.clone())));
-        record.refused_as(head);
+        record.set_rejected_head(head);
     }
     let (status, reason) = reject.map_or((400, "unknown"), |reject| (reject.status, reject.reason.as_str()));
-    record.downstream.worker.listener_metrics(record.downstream.side).rejected(reason);
+    record.downstream.worker.listener_metrics(record.downstream.side).record_rejection(reason);
     refuse(snapshot, Reason::rejected(status, reason), &mut headers, record)
 }

@@ -13,7 +13,7 @@ use crate::{
     policy::classify::GRPC_STATUS,
     proxy::message::{
         body::UploadFault,
-        error::{LACKS_HTTP2, ProxyError, Refused},
+        error::{HTTP2_UNSUPPORTED, ProxyError, Refused},
         headers::GRPC_MESSAGE,
     },
     types::{Flag, GrpcStatus},
@@ -28,7 +28,7 @@ pub(crate) struct Reason {
     pub(crate) status: StatusCode,
     pub(crate) flag: Flag,
     /// Error type of RFC 9209 §2.3.
-    pub(crate) token: &'static str,
+    pub(crate) error_type: &'static str,
     /// Detail from a fixed set of words; safe to show to clients.
     pub(crate) details: Option<&'static str>,
     /// Reason for the access log and the metrics; may be more detailed than the client's.
@@ -41,18 +41,18 @@ pub(crate) struct Reason {
 
 impl Reason {
     /// A reason whose `cause` the client also gets, as the details.
-    pub(crate) fn new(status: StatusCode, flag: Flag, token: &'static str, cause: &'static str) -> Self {
-        Self { details: Some(cause), ..Self::undisclosed(status, flag, token, cause) }
+    pub(crate) fn new(status: StatusCode, flag: Flag, error_type: &'static str, cause: &'static str) -> Self {
+        Self { details: Some(cause), ..Self::undisclosed(status, flag, error_type, cause) }
     }
 
     /// A reason whose `cause` the client does not get.
     pub(crate) fn undisclosed(
         status: StatusCode,
         flag: Flag,
-        token: &'static str,
+        error_type: &'static str,
         cause: &'static str,
     ) -> Self {
-        Self { status, flag, token, details: None, cause, close: false, retry_after: None }
+        Self { status, flag, error_type, details: None, cause, close: false, retry_after: None }
     }
 
     /// Rejects an unacceptable request.
@@ -63,11 +63,11 @@ impl Reason {
     /// Rejects a message for the guard. The data after it can no longer be parsed.
     pub(crate) fn rejected(status: u16, reason: &'static str) -> Self {
         let status = StatusCode::from_u16(status).unwrap_or(StatusCode::BAD_REQUEST);
-        let (flag, token) = match status {
+        let (flag, error_type) = match status {
             StatusCode::REQUEST_TIMEOUT => (Flag::DownstreamTimeout, "connection_read_timeout"),
             _ => (Flag::BadRequest, "http_request_error"),
         };
-        Self { close: true, ..Self::new(status, flag, token, reason) }
+        Self { close: true, ..Self::new(status, flag, error_type, reason) }
     }
 
     /// Denies a request of an unauthorised caller; `details` names the kind of authorization.
@@ -77,7 +77,7 @@ impl Reason {
 
     /// Rejects a request because the shared authorization rules are not known yet. It was not processed, and another
     /// instance may know them.
-    pub(crate) fn rules_unread() -> Self {
+    pub(crate) fn rules_pending() -> Self {
         let status = StatusCode::SERVICE_UNAVAILABLE;
         Self::new(status, Flag::Draining, "destination_unavailable", "rules_unread")
     }
@@ -104,7 +104,7 @@ impl From<&ProxyError> for Reason {
         Self {
             status: error.status,
             flag: error.flag,
-            token: error.token,
+            error_type: error.error_type,
             details: error.details,
             cause: error.reason,
             close: false,
@@ -114,17 +114,17 @@ impl From<&ProxyError> for Reason {
 }
 
 /// Builds the reply and attaches `record` to its body, so that it is written when the body ends.
-pub(crate) fn answer(reason: &Reason, mut record: Box<RequestRecord>) -> Response<ResponseBody> {
-    record.answered(reason.status, reason.flag, reason.cause);
+pub(crate) fn error_response(reason: &Reason, mut record: Box<RequestRecord>) -> Response<ResponseBody> {
+    record.on_local_reply(reason.status, reason.flag, reason.cause);
     let grpc = record.grpc;
     if grpc {
         record.grpc_status = Some(GrpcStatus::parse(grpc_status(reason.status).as_bytes()));
     }
-    let mut response = if grpc { grpc_answer(reason) } else { http_answer(reason, &record) };
+    let mut response = if grpc { grpc_error(reason) } else { http_error(reason, &record) };
     let headers = response.headers_mut();
     let status = match reason.details {
-        None => format!("outrigger; error={}", reason.token),
-        Some(details) => format!("outrigger; error={}; details=\"{details}\"", reason.token),
+        None => format!("outrigger; error={}", reason.error_type),
+        Some(details) => format!("outrigger; error={}; details=\"{details}\"", reason.error_type),
     };
     if let Ok(status) = HeaderValue::try_from(status) {
         headers.insert(PROXY_STATUS, status);
@@ -136,14 +136,17 @@ pub(crate) fn answer(reason: &Reason, mut record: Box<RequestRecord>) -> Respons
     if reason.close && record.is_http1() {
         headers.insert(header::CONNECTION, HeaderValue::from_static("close"));
     }
-    local(response, record)
+    local_response(response, record)
 }
 
 /// Builds a reply. For HEAD it has the length of the body but no body (RFC 9110 §9.3.2), which nothing else handles on
 /// HTTP/2.
-fn local(response: Response<Option<Bytes>>, mut record: Box<RequestRecord>) -> Response<ResponseBody> {
+fn local_response(
+    response: Response<Option<Bytes>>,
+    mut record: Box<RequestRecord>,
+) -> Response<ResponseBody> {
     let (mut head, mut body) = response.into_parts();
-    record.answers_with(&head.headers);
+    record.capture_response_headers(&head.headers);
     if record.method == Method::HEAD
         && let Some(body) = body.take()
     {
@@ -153,25 +156,25 @@ fn local(response: Response<Option<Bytes>>, mut record: Box<RequestRecord>) -> R
 }
 
 /// Replaces the body of a reply.
-pub(crate) fn with_body(answer: Response<ResponseBody>, body: Bytes) -> Response<ResponseBody> {
-    let (mut head, old) = answer.into_parts();
+pub(crate) fn with_body(reply: Response<ResponseBody>, body: Bytes) -> Response<ResponseBody> {
+    let (mut head, old) = reply.into_parts();
     match old {
         ResponseBody::Local(_, Some(record)) => {
             head.headers.remove(header::CONTENT_LENGTH);
-            local(Response::from_parts(head, (!body.is_empty()).then_some(body)), record)
+            local_response(Response::from_parts(head, (!body.is_empty()).then_some(body)), record)
         }
         other => Response::from_parts(head, other),
     }
 }
 
 /// Builds a redirect or direct response. It is configured, so it has no `Proxy-Status` error.
-pub(crate) fn configured(
+pub(crate) fn direct_response(
     status: StatusCode,
     location: Option<HeaderValue>,
     body: Bytes,
     mut record: Box<RequestRecord>,
 ) -> Response<ResponseBody> {
-    record.answered(status, Flag::Direct, "");
+    record.on_local_reply(status, Flag::Direct, "");
     let mut response = Response::new(());
     *response.status_mut() = status;
     let headers = response.headers_mut();
@@ -183,10 +186,10 @@ pub(crate) fn configured(
     if !body.is_empty() {
         headers.insert(header::CONTENT_TYPE, HeaderValue::from_static("text/plain; charset=utf-8"));
     }
-    local(response.map(|()| (!body.is_empty()).then_some(body)), record)
+    local_response(response.map(|()| (!body.is_empty()).then_some(body)), record)
 }
 
-fn http_answer(reason: &Reason, record: &RequestRecord) -> Response<Option<Bytes>> {
+fn http_error(reason: &Reason, record: &RequestRecord) -> Response<Option<Bytes>> {
     let mut text = format!(
         "{} {}: {}\n",
         reason.status.as_u16(),
@@ -216,13 +219,13 @@ fn http_answer(reason: &Reason, record: &RequestRecord) -> Response<Option<Bytes
 }
 
 /// Converts to a gRPC "trailers-only" response, since gRPC clients read the status of the call, not that of HTTP.
-fn grpc_answer(reason: &Reason) -> Response<Option<Bytes>> {
+fn grpc_error(reason: &Reason) -> Response<Option<Bytes>> {
     let mut response = Response::new(None);
     let headers = response.headers_mut();
     headers.insert(header::CONTENT_TYPE, HeaderValue::from_static("application/grpc"));
     headers.insert(GRPC_STATUS, HeaderValue::from_static(grpc_status(reason.status)));
     let message = match reason.details {
-        Some(LACKS_HTTP2) => LACKS_HTTP2,
+        Some(HTTP2_UNSUPPORTED) => HTTP2_UNSUPPORTED,
         _ => reason.flag.as_str(),
     };
     headers.insert(GRPC_MESSAGE, HeaderValue::from_static(message));

@@ -39,31 +39,31 @@ pub(crate) enum ResponseBody {
     /// None: this response turns its connection or HTTP/2 stream into a tunnel.
     Tunnel(Box<TunnelPlan>),
     /// Partly read in advance; the rest follows.
-    Read(Ahead, Box<ResponseBody>),
+    Prefetched(PrefetchedFrames, Box<ResponseBody>),
 }
 
 /// A part of a body, or the reason why it breaks off.
-type Part = Result<Frame<Bytes>, BoxError>;
+type FrameResult = Result<Frame<Bytes>, BoxError>;
 
 /// Data that was read in advance. Nothing follows an error.
-pub(crate) type Ahead = VecDeque<Part>;
+pub(crate) type PrefetchedFrames = VecDeque<FrameResult>;
 
 /// The end of an aborted response, with a short delay for data that was already received: unwritten data is discarded as
 /// soon as a body returns an error. A gRPC client gets a status instead of the error.
-type LastPart = Pin<Box<dyn Future<Output = Part>>>;
+type FinalFrame = Pin<Box<dyn Future<Output = FrameResult>>>;
 
 /// A response body that performs the necessary steps when it ends in any way.
 pub(crate) struct UpstreamBody {
     incoming: Incoming,
     /// Remaining bytes of the announced length.
-    expected: Option<u64>,
+    expected_bytes: Option<u64>,
     lease: Option<Lease>,
     record: Box<RequestRecord>,
     deadline: Deadline,
     admission: Option<Admission>,
     /// Whether the response was aborted. Only `last` follows then.
     is_aborted: bool,
-    last: Option<LastPart>,
+    final_frame: Option<FinalFrame>,
 }
 
 impl UpstreamBody {
@@ -75,28 +75,28 @@ impl UpstreamBody {
         deadline: Deadline,
         admission: Option<Admission>,
     ) -> Self {
-        let expected = incoming.size_hint().exact();
+        let expected_bytes = incoming.size_hint().exact();
         Self {
             incoming,
-            expected,
+            expected_bytes,
             lease: Some(lease),
             record,
             deadline,
             admission,
             is_aborted: false,
-            last: None,
+            final_frame: None,
         }
     }
 
     /// Aborts the response for `reason`, after the data that was already received.
-    fn break_off(
+    fn abort(
         &mut self,
         (flag, reason): (Flag, &'static str),
         error: BoxError,
         cx: &mut Context<'_>,
-    ) -> Poll<Option<Part>> {
+    ) -> Poll<Option<FrameResult>> {
         self.fail(flag, reason);
-        let last = if self.record.grpc && !self.record.is_http1() {
+        let final_frame = if self.record.grpc && !self.record.is_http1() {
             let status = match flag {
                 Flag::Deadline | Flag::UpstreamTimeout => GrpcStatus::DEADLINE_EXCEEDED,
                 Flag::Denied => GrpcStatus::PERMISSION_DENIED,
@@ -111,35 +111,36 @@ impl UpstreamBody {
             Err(error)
         };
         self.is_aborted = true;
-        self.last = Some(Box::pin(async move {
-            tokio::time::sleep(FLUSH_TIME).await;
-            last
+        self.final_frame = Some(Box::pin(async move {
+            tokio::time::sleep(FLUSH_DELAY).await;
+            final_frame
         }));
-        self.poll_last(cx)
+        self.poll_final_frame(cx)
     }
 
     /// Returns the last part of an aborted response, then its end.
-    fn poll_last(&mut self, cx: &mut Context<'_>) -> Poll<Option<Part>> {
-        let Some(last) = &mut self.last else { return Poll::Ready(None) };
-        let part = ready!(last.as_mut().poll(cx));
-        self.last = None;
-        Poll::Ready(Some(part))
+    fn poll_final_frame(&mut self, cx: &mut Context<'_>) -> Poll<Option<FrameResult>> {
+        let Some(final_frame) = &mut self.final_frame else { return Poll::Ready(None) };
+        let frame = ready!(final_frame.as_mut().poll(cx));
+        self.final_frame = None;
+        Poll::Ready(Some(frame))
     }
 
     /// Records the status at the end of a gRPC call. If the caller's deadline was too short, that does not count
     /// against the endpoint.
-    fn judge(&mut self) {
+    fn settle_grpc(&mut self) {
         let status = self.record.grpc_status.unwrap_or(GrpcStatus::UNKNOWN);
-        let is_callers = status == GrpcStatus::DEADLINE_EXCEEDED && self.deadline.is_callers();
-        if let Some(admission) = self.admission.as_mut().filter(|_| !is_callers) {
-            admission.settle(Outcome::of_grpc(status), None, clock::now());
+        let is_caller_deadline =
+            status == GrpcStatus::DEADLINE_EXCEEDED && self.deadline.has_caller_deadline();
+        if let Some(admission) = self.admission.as_mut().filter(|_| !is_caller_deadline) {
+            admission.record_outcome(Outcome::of_grpc(status), None, clock::now());
         }
     }
 
     /// Completes the response and releases its connection.
     fn complete(&mut self) {
         self.record.finished = true;
-        self.let_go();
+        self.release_admission();
         match self.lease.take() {
             Some(Lease::Http1(lease)) => lease.release(self.deadline.coarse_now()),
             Some(Lease::Http2(_)) | None => {}
@@ -147,25 +148,25 @@ impl UpstreamBody {
     }
 
     fn fail(&mut self, flag: Flag, reason: &'static str) {
-        self.record.fail_because(flag, reason);
+        self.record.fail_with_reason(flag, reason);
         // Both keep the connection open.
         (self.lease, self.incoming) = (None, Incoming::Empty);
-        self.let_go();
+        self.release_admission();
     }
 
     /// Settles the attempt when nothing is in progress at the endpoint any more. A gRPC call without a status counts as
     /// successful so far.
-    fn let_go(&mut self) {
+    fn release_admission(&mut self) {
         if let Some(mut admission) = self.admission.take()
             && self.record.grpc
         {
-            admission.settle(Outcome::Success, None, clock::now());
+            admission.record_outcome(Outcome::Success, None, clock::now());
         }
     }
 }
 
 /// Delay for writing buffered data. A writable socket needs microseconds.
-const FLUSH_TIME: Duration = Duration::from_millis(10);
+const FLUSH_DELAY: Duration = Duration::from_millis(10);
 
 impl ResponseBody {
     /// Records that the response was aborted because of `flag`, and not by the client.
@@ -179,12 +180,15 @@ impl ResponseBody {
 }
 
 /// Takes the tunnel out of a response that grants one: it starts when the head is written.
-pub(super) fn keep_tunnel(response: &mut Response<ResponseBody>, granted: &Cell<Option<Box<TunnelPlan>>>) {
+pub(super) fn take_tunnel(
+    response: &mut Response<ResponseBody>,
+    tunnel_slot: &Cell<Option<Box<TunnelPlan>>>,
+) {
     if matches!(response.body(), ResponseBody::Tunnel(_))
         && let ResponseBody::Tunnel(plan) =
             std::mem::replace(response.body_mut(), ResponseBody::Local(None, None))
     {
-        granted.set(Some(plan));
+        tunnel_slot.set(Some(plan));
     }
 }
 
@@ -192,8 +196,9 @@ impl Drop for UpstreamBody {
     fn drop(&mut self) {
         if self.lease.is_some() {
             // The client's connection stops polling once it has written the announced number of bytes.
-            let whole = self.expected.is_some_and(|expected| self.record.sent_bytes >= expected);
-            if whole || self.incoming.is_end_stream() {
+            let is_complete =
+                self.expected_bytes.is_some_and(|expected_bytes| self.record.sent_bytes >= expected_bytes);
+            if is_complete || self.incoming.is_end_stream() {
                 self.complete();
             } else {
                 self.fail(Flag::DownstreamClosed, "");
@@ -206,24 +211,24 @@ impl Body for ResponseBody {
     type Data = Bytes;
     type Error = BoxError;
 
-    fn poll_frame(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Part>> {
+    fn poll_frame(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<FrameResult>> {
         match self.get_mut() {
             Self::Local(bytes, _) => Poll::Ready(bytes.take().map(|bytes| Ok(Frame::data(bytes)))),
             Self::Tunnel(_) => Poll::Ready(None),
-            Self::Read(ahead, rest) => match ahead.pop_front() {
-                Some(read) => Poll::Ready(Some(read)),
+            Self::Prefetched(frames, rest) => match frames.pop_front() {
+                Some(frame) => Poll::Ready(Some(frame)),
                 None => Pin::new(&mut **rest).poll_frame(cx),
             },
-            Self::Upstream(body) if body.is_aborted => body.poll_last(cx),
+            Self::Upstream(body) if body.is_aborted => body.poll_final_frame(cx),
             Self::Upstream(body) if body.record.is_forbidden() => {
-                body.break_off((Flag::Denied, "intentions"), "access was revoked".into(), cx)
+                body.abort((Flag::Denied, "intentions"), "access was revoked".into(), cx)
             }
             Self::Upstream(body) => match Pin::new(&mut body.incoming).poll_frame(cx) {
                 Poll::Ready(Some(Ok(frame))) => {
-                    body.record.passed(&frame);
-                    body.deadline.progress();
+                    body.record.on_frame(&frame);
+                    body.deadline.record_progress();
                     if frame.is_trailers() && body.record.grpc {
-                        body.judge();
+                        body.settle_grpc();
                     }
                     if frame.is_trailers() || body.incoming.is_end_stream() {
                         // Nothing can follow, so the body may not be polled again.
@@ -232,7 +237,7 @@ impl Body for ResponseBody {
                     Poll::Ready(Some(Ok(headers::clean_trailers(frame))))
                 }
                 Poll::Ready(Some(Err(error))) => {
-                    body.break_off((Flag::UpstreamReset, "answer_broke_off"), error, cx)
+                    body.abort((Flag::UpstreamReset, "answer_broke_off"), error, cx)
                 }
                 Poll::Ready(None) => {
                     body.complete();
@@ -240,9 +245,9 @@ impl Body for ResponseBody {
                 }
                 Poll::Pending => {
                     let expired = ready!(body.deadline.poll(cx));
-                    let callers = expired == Expired::Caller;
-                    let flag = if callers { Flag::Deadline } else { Flag::UpstreamTimeout };
-                    body.break_off((flag, expired.reason()), "request timed out".into(), cx)
+                    let is_caller_deadline = expired == Expired::Caller;
+                    let flag = if is_caller_deadline { Flag::Deadline } else { Flag::UpstreamTimeout };
+                    body.abort((flag, expired.reason()), "request timed out".into(), cx)
                 }
             },
         }
@@ -252,7 +257,7 @@ impl Body for ResponseBody {
         match self {
             Self::Local(bytes, _) => bytes.is_none(),
             Self::Tunnel(_) => true,
-            Self::Read(ahead, rest) => ahead.is_empty() && rest.is_end_stream(),
+            Self::Prefetched(frames, rest) => frames.is_empty() && rest.is_end_stream(),
             Self::Upstream(body) => !body.is_aborted && body.incoming.is_end_stream(),
         }
     }
@@ -263,11 +268,11 @@ impl Body for ResponseBody {
                 SizeHint::with_exact(bytes.as_ref().map_or(0, |bytes| bytes.len() as u64))
             }
             Self::Tunnel(_) => SizeHint::with_exact(0),
-            Self::Read(ahead, rest) if rest.is_end_stream() => {
-                let data = ahead.iter().filter_map(|read| read.as_ref().ok()?.data_ref());
+            Self::Prefetched(frames, rest) if rest.is_end_stream() => {
+                let data = frames.iter().filter_map(|frame| frame.as_ref().ok()?.data_ref());
                 SizeHint::with_exact(data.map(|data| data.len() as u64).sum())
             }
-            Self::Read(..) => SizeHint::default(),
+            Self::Prefetched(..) => SizeHint::default(),
             Self::Upstream(body) => body.incoming.size_hint(),
         }
     }

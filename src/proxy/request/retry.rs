@@ -13,7 +13,7 @@ use std::{
 use http::{Method, StatusCode, header};
 
 use super::{
-    attempt_outcome::{self, asked_to_wait, flag_of, is, is_one_of, judged},
+    attempt_outcome::{self, classify, is_flag, is_one_of, retry_after, sidecar_flag},
     record::{Choice, RequestRecord, decision_log},
     reply::GRPC_PUSHBACK,
 };
@@ -31,13 +31,13 @@ use crate::{
         },
     },
     rt::clock,
-    snapshot::{Admission, Cluster, Endpoint, Retrying, SelectionId},
+    snapshot::{ActiveRetry, Admission, Cluster, Endpoint, SelectionId},
     telemetry::metrics::{HedgeOutcome, LimitKind},
     types::{Flag, Mono, RetryDenied as Denied, idempotency_key},
 };
 
 /// Result of an attempt, or of all of them.
-pub(super) type Attempted = Result<Box<UpstreamResponse>, ProxyError>;
+pub(super) type AttemptResult = Result<Box<UpstreamResponse>, ProxyError>;
 
 /// A request to one service.
 pub(super) struct RetryLoop<'a> {
@@ -52,7 +52,7 @@ pub(super) struct RetryLoop<'a> {
     pub(super) key: Option<u64>,
     pub(super) grpc: bool,
     /// Whether the previous hop is retrying this request already: only one hop retries.
-    pub(super) is_repetition: bool,
+    pub(super) is_downstream_retry: bool,
 }
 
 /// A request in progress.
@@ -74,7 +74,7 @@ struct AttemptHistory {
     /// Whether a pooled connection was already found closed by its endpoint.
     stale: bool,
     /// Counts the request among those that are retried; `None` before the first retry.
-    retrying: Option<Retrying>,
+    retrying: Option<ActiveRetry>,
 }
 
 impl AttemptHistory {
@@ -85,24 +85,27 @@ impl AttemptHistory {
 
 /// Maximum wait before a retry of a request without a timeout. If a longer one is needed, the client gets the current
 /// response with its `Retry-After`.
-const MAX_WAIT: Duration = Duration::from_secs(10);
+const MAX_RETRY_DELAY: Duration = Duration::from_secs(10);
 /// Latency that counts as long while there are too few measurements of a service.
-const LONG_ANSWER: Duration = Duration::from_secs(1);
+const DEFAULT_SLOW_LATENCY: Duration = Duration::from_secs(1);
 /// Number of unreachable endpoints that one request may skip without using retries: half of a service can fail at once,
 /// and a refused connection costs the others nothing.
 const MAX_UNSENT: usize = 5;
 /// While there are untried endpoints, the connect timeout is divided by this,
-const CONNECT_FRACTION: u32 = 5;
+const CONNECT_TIMEOUT_DIVISOR: u32 = 5;
 /// but it is at least long enough for the kernel to send a lost SYN again.
 const MIN_CONNECT_TIMEOUT: Duration = Duration::from_millis(1050);
 
 impl RetryLoop<'_> {
     /// Like [`Self::run`], but returns `None` if the request is denied while it waits for a response, because the
     /// authorization rules have changed.
-    pub(super) async fn run_while_allowed(&self, going: &mut RequestInProgress<'_>) -> Option<Attempted> {
-        let permit = going.record.permit.take();
-        let answered = {
-            let mut work = pin!(self.run(going));
+    pub(super) async fn run_while_allowed(
+        &self,
+        in_progress: &mut RequestInProgress<'_>,
+    ) -> Option<AttemptResult> {
+        let permit = in_progress.record.permit.take();
+        let result = {
+            let mut work = pin!(self.run(in_progress));
             poll_fn(|cx| {
                 if permit.as_ref().is_some_and(|permit| permit.is_forbidden(self.downstream)) {
                     return Poll::Ready(None);
@@ -111,96 +114,102 @@ impl RetryLoop<'_> {
             })
             .await
         };
-        going.record.permit = permit;
-        answered
+        in_progress.record.permit = permit;
+        result
     }
 
     /// Sends the request to endpoints until one responds, or a retry is not permitted or not useful. Dropping the
     /// future cancels the current attempt.
-    async fn run(&self, going: &mut RequestInProgress<'_>) -> Attempted {
-        let mut past = AttemptHistory::default();
-        let mut last = None;
+    async fn run(&self, in_progress: &mut RequestInProgress<'_>) -> AttemptResult {
+        let mut history = AttemptHistory::default();
+        let mut last_error = None;
         loop {
             // The request has timed out: nothing more is sent.
             let now = clock::now();
-            if let Some(expired) = going.deadline.spent(now) {
+            if let Some(expired) = in_progress.deadline.check_expired(now) {
                 return Err(ProxyError::timeout(expired));
             }
-            let Some(((index, admission), why)) = self.choose(&past, now) else {
-                return Err(last.unwrap_or_else(|| self.nobody(now)));
+            let Some(((index, admission), choice)) = self.choose(&history, now) else {
+                return Err(last_error.unwrap_or_else(|| self.no_endpoint_error(now)));
             };
             let endpoint = &self.cluster.endpoints[index];
-            decision_log::chosen(going.record, endpoint, why);
-            going.outgoing.connection = self.connection_options(going.outgoing, &past);
-            going.deadline.begin_try(self.policy.per_try_timeout);
-            going.outgoing.trace = going.record.attempt(endpoint, now);
-            let hedge = self.policy.hedge.filter(|_| past.attempts == 0 && can_hedge(going.outgoing));
-            let (answering, result) = match hedge {
-                None => (index, self.once((index, admission), going.outgoing, going.deadline, now).await),
+            decision_log::endpoint_chosen(in_progress.record, endpoint, choice);
+            in_progress.outgoing.connection = self.connection_options(in_progress.outgoing, &history);
+            in_progress.deadline.begin_attempt(self.policy.per_try_timeout);
+            in_progress.outgoing.trace = in_progress.record.begin_attempt(endpoint, now);
+            let hedge =
+                self.policy.hedge.filter(|_| history.attempts == 0 && can_hedge(in_progress.outgoing));
+            let (responder, result) = match hedge {
+                None => (
+                    index,
+                    self.try_endpoint((index, admission), in_progress.outgoing, in_progress.deadline, now)
+                        .await,
+                ),
                 // Boxed, so that the future of every request does not include the size of two attempts.
-                Some(hedge) => Box::pin(self.hedged(hedge, (index, admission), going, now)).await,
+                Some(hedge) => Box::pin(self.hedged(hedge, (index, admission), in_progress, now)).await,
             };
-            if let Ok(answer) = &result {
-                going.record.answered_by(&self.cluster.endpoints[answering], answer);
+            if let Ok(upstream) = &result {
+                in_progress.record.on_response(&self.cluster.endpoints[responder], upstream);
             }
-            going.deadline.end_try();
-            decision_log::tried(going.record, &result);
+            in_progress.deadline.end_attempt();
+            decision_log::attempt_ended(in_progress.record, &result);
             let failure = match &result {
                 // The endpoint closed the pooled connection while the request was sent. One attempt on a new connection
                 // does not count as a retry.
                 Err(error)
                     if error.was_stale
-                        && !past.stale
-                        && (error.failure.is_unprocessed() || going.outgoing.is_repeatable()) =>
+                        && !history.stale
+                        && (error.failure.is_unprocessed() || in_progress.outgoing.is_repeatable()) =>
                 {
-                    past.stale = true;
-                    going.record.retried(error.retry_reason());
-                    last = result.err();
+                    history.stale = true;
+                    in_progress.record.on_retry(error.retry_reason());
+                    last_error = result.err();
                     continue;
                 }
                 Err(error) => error.failure,
-                Ok(answer) => match judged(answer, self.grpc) {
+                Ok(upstream) => match classify(upstream, self.grpc) {
                     Some(failure) => failure,
                     None => return result,
                 },
             };
-            past.endpoints[past.attempts] = index;
-            past.attempts += 1;
-            past.last_unsent = failure.is_unsent();
-            let wait = match self.again(failure, &result, going, &mut past) {
-                Ok(wait) => wait,
+            history.endpoints[history.attempts] = index;
+            history.attempts += 1;
+            history.last_unsent = failure.is_unsent();
+            let delay = match self.decide_retry(failure, &result, in_progress, &mut history) {
+                Ok(delay) => delay,
                 Err(denied) => {
                     if let Some(denied) = denied {
-                        self.cluster.metrics.retry_denied(denied);
-                        decision_log::given_up(going.record, self.cluster, denied);
+                        self.cluster.metrics.record_retry_denied(denied);
+                        decision_log::retry_denied(in_progress.record, self.cluster, denied);
                     }
                     return result;
                 }
             };
             let reason = attempt_outcome::retry_reason(&result, failure);
-            going.record.retried(reason);
-            decision_log::again(going.record, reason, wait);
-            past.retrying.get_or_insert_with(|| self.cluster.live.begin_retrying());
-            going.outgoing.attempt = u32::try_from(past.attempts).unwrap_or(u32::MAX) + 1;
+            in_progress.record.on_retry(reason);
+            decision_log::retrying(in_progress.record, reason, delay);
+            history.retrying.get_or_insert_with(|| self.cluster.live.begin_retry());
+            in_progress.outgoing.attempt = u32::try_from(history.attempts).unwrap_or(u32::MAX) + 1;
             // Drops the unwanted response together with its connection.
-            last = result.err();
-            if !wait.is_zero() {
+            last_error = result.err();
+            if !delay.is_zero() {
                 // `again` has checked that the wait fits into the remaining time.
-                tokio::time::sleep(wait).await;
+                tokio::time::sleep(delay).await;
             }
         }
     }
 
     /// Chooses an endpoint, in this order: an available one that was not tried; an available one that was tried, if it
     /// was reachable; any endpoint, even an ejected or unhealthy one, since failing without an attempt would be worse.
-    fn choose(&self, past: &AttemptHistory, now: Mono) -> Option<((usize, Admission), Choice)> {
-        let tried = past.endpoints();
-        if let Some(chosen) = self.choose_new(tried, now) {
+    fn choose(&self, history: &AttemptHistory, now: Mono) -> Option<((usize, Admission), Choice)> {
+        let tried = history.endpoints();
+        if let Some(chosen) = self.choose_available(tried, now) {
             let is_preferred = tried.is_empty() && self.preferred == Some(chosen.0);
             return Some((chosen, if is_preferred { Choice::Affinity } else { Choice::Balanced }));
         }
-        let again = if tried.is_empty() || past.last_unsent { None } else { self.choose_new(&[], now) };
-        if let Some(chosen) = again {
+        let repeat =
+            if tried.is_empty() || history.last_unsent { None } else { self.choose_available(&[], now) };
+        if let Some(chosen) = repeat {
             return Some((chosen, Choice::Again));
         }
         let any = self.choose_any(tried, now);
@@ -213,7 +222,7 @@ impl RetryLoop<'_> {
         self.cluster.admit_any(self.selection, tried, now, rng)
     }
 
-    fn choose_new(&self, tried: &[usize], now: Mono) -> Option<(usize, Admission)> {
+    fn choose_available(&self, tried: &[usize], now: Mono) -> Option<(usize, Admission)> {
         if let Some(index) = self.preferred.filter(|_| tried.is_empty())
             && let Some(admission) = self.cluster.endpoints[index].admit(now)
         {
@@ -224,76 +233,77 @@ impl RetryLoop<'_> {
     }
 
     /// Whether there are untried endpoints, after `more` further attempts.
-    fn others_left(&self, past: &AttemptHistory, more: usize) -> bool {
-        past.attempts + more < self.cluster.selection(self.selection).len()
+    fn has_untried(&self, history: &AttemptHistory, more: usize) -> bool {
+        history.attempts + more < self.cluster.selection(self.selection).len()
     }
 
     /// Returns the requirements of the next attempt for its connection.
-    fn connection_options(&self, outgoing: &UpstreamRequest, past: &AttemptHistory) -> ConnectionOptions {
-        let any = ConnectionOptions::any(self.cluster, outgoing.connection.header_case);
-        let max_idle = if past.stale {
+    fn connection_options(&self, outgoing: &UpstreamRequest, history: &AttemptHistory) -> ConnectionOptions {
+        let defaults = ConnectionOptions::any(self.cluster, outgoing.connection.header_case);
+        let max_idle = if history.stale {
             Duration::ZERO
         } else if outgoing.is_repeatable() {
-            any.max_idle
+            defaults.max_idle
         } else if outgoing.is_first {
             Duration::ZERO
         } else {
             ConnectionOptions::SAFE_IDLE
         };
-        let limit = any.connect_timeout;
-        let connect_timeout = if self.others_left(past, 1) {
-            (limit / CONNECT_FRACTION).max(MIN_CONNECT_TIMEOUT).min(limit)
+        let limit = defaults.connect_timeout;
+        let connect_timeout = if self.has_untried(history, 1) {
+            (limit / CONNECT_TIMEOUT_DIVISOR).max(MIN_CONNECT_TIMEOUT).min(limit)
         } else {
             limit
         };
-        ConnectionOptions { max_idle, connect_timeout, ..any }
+        ConnectionOptions { max_idle, connect_timeout, ..defaults }
     }
 
     /// Returns the error if no endpoint can be chosen.
-    fn nobody(&self, now: Mono) -> ProxyError {
+    fn no_endpoint_error(&self, now: Mono) -> ProxyError {
         let probe = self.cluster.earliest_probe(self.selection, now);
         probe.map_or_else(ProxyError::no_endpoint, |at| ProxyError::circuit_open(at.since(now)))
     }
 
     /// Makes one attempt and records its result for the endpoint.
-    async fn once(
+    async fn try_endpoint(
         &self,
         (index, mut admission): (usize, Admission),
         outgoing: &mut UpstreamRequest,
         deadline: &mut Deadline,
-        began: Mono,
-    ) -> Attempted {
+        started: Mono,
+    ) -> AttemptResult {
         let endpoint = &self.cluster.endpoints[index];
-        let pool = self.downstream.worker.pools.of(endpoint, self.cluster);
-        let cancelled = Cancelled { endpoint, began };
-        let answered = attempt::run(&pool, self.cluster, outgoing, deadline, began).await;
-        std::mem::forget(cancelled);
-        match answered {
-            Ok(mut answer) => {
-                let now = answer.head_came;
-                if let Some(outcome) = self.outcome_of(&answer) {
+        let pool = self.downstream.worker.pools.for_endpoint(endpoint, self.cluster);
+        let cancel_guard = CancelGuard { endpoint, started };
+        let result = attempt::run(&pool, self.cluster, outgoing, deadline, started).await;
+        std::mem::forget(cancel_guard);
+        match result {
+            Ok(mut upstream) => {
+                let now = upstream.head_received_at;
+                if let Some(outcome) = self.outcome_of(&upstream) {
                     if !outcome.is_failure() {
-                        self.cluster.live.observe_latency(now.since(answer.began), now);
+                        self.cluster.live.observe_latency(now.since(upstream.started), now);
                     }
-                    if self.grpc && attempt_outcome::tells_at_end(&answer) {
-                        admission.answered(now);
+                    if self.grpc && attempt_outcome::has_status_in_trailers(&upstream) {
+                        admission.on_response_head(now);
                     } else {
-                        admission.settle(outcome, asked_to_wait(&answer), now);
+                        admission.record_outcome(outcome, retry_after(&upstream), now);
                     }
                 }
-                answer.admission = Some(admission);
-                Ok(answer)
+                upstream.admission = Some(admission);
+                Ok(upstream)
             }
             Err(error) => {
                 let now = clock::now();
-                let late = error.is_callers_deadline();
-                let outlasted = || if late { self.outlasted(now.since(began)) } else { None };
+                let is_caller_deadline = error.is_caller_deadline();
+                let deadline_outcome =
+                    || if is_caller_deadline { self.deadline_outcome(now.since(started)) } else { None };
                 // A client that does not send its complete body is not the endpoint's fault; otherwise a few such
                 // clients could open its circuit for everyone.
                 if !deadline.waits_for_client()
-                    && let Some(outcome) = error.outcome().or_else(outlasted)
+                    && let Some(outcome) = error.outcome().or_else(deadline_outcome)
                 {
-                    admission.settle(outcome, None, now);
+                    admission.record_outcome(outcome, None, now);
                 }
                 Err(error)
             }
@@ -302,17 +312,19 @@ impl RetryLoop<'_> {
 
     /// Returns the result of an attempt that hit the caller's deadline. If the deadline was too short for any endpoint,
     /// it does not count. It only counts as a failure if nearly all responses take less time than this attempt waited.
-    fn outlasted(&self, waited: Duration) -> Option<Outcome> {
-        let usual = self.cluster.live.latency(99, clock::now()).unwrap_or(LONG_ANSWER);
-        (waited > usual).then_some(Outcome::LocalOrigin)
+    fn deadline_outcome(&self, waited: Duration) -> Option<Outcome> {
+        let p99 = self.cluster.live.latency(99, clock::now()).unwrap_or(DEFAULT_SLOW_LATENCY);
+        (waited > p99).then_some(Outcome::LocalOrigin)
     }
 
     /// Returns the result of an attempt for its endpoint. A sidecar that sheds load has not failed, and a deadline that
     /// it reports is the one that we sent.
-    fn outcome_of(&self, answer: &UpstreamResponse) -> Option<Outcome> {
-        let head = &answer.response;
-        match flag_of(answer, self.grpc) {
-            Some(flag) if is(flag, Flag::Deadline) => self.outlasted(answer.head_came.since(answer.began)),
+    fn outcome_of(&self, upstream: &UpstreamResponse) -> Option<Outcome> {
+        let head = &upstream.response;
+        match sidecar_flag(upstream, self.grpc) {
+            Some(flag) if is_flag(flag, Flag::Deadline) => {
+                self.deadline_outcome(upstream.head_received_at.since(upstream.started))
+            }
             Some(flag) if is_one_of(flag, &[Flag::Overload, Flag::Draining, Flag::UpstreamOverflow]) => {
                 Some(Outcome::Throttled)
             }
@@ -321,82 +333,83 @@ impl RetryLoop<'_> {
     }
 
     /// Decides whether to retry, and after which wait.
-    fn again(
+    fn decide_retry(
         &self,
         failure: Failure,
-        result: &Attempted,
-        going: &RequestInProgress<'_>,
-        past: &mut AttemptHistory,
+        result: &AttemptResult,
+        in_progress: &RequestInProgress<'_>,
+        history: &mut AttemptHistory,
     ) -> Result<Duration, Option<Denied>> {
-        let outgoing = &*going.outgoing;
+        let outgoing = &*in_progress.outgoing;
         // Evaluated now, because only after the attempt is it known how much of the body was read from the client.
-        let whole = outgoing.body.as_ref().is_some_and(RequestBody::is_whole);
-        if failure == Failure::Unprocessed && result.is_ok() && !self.others_left(past, 0) {
+        let is_replayable = outgoing.body.as_ref().is_some_and(RequestBody::is_replayable);
+        if failure == Failure::Unprocessed && result.is_ok() && !self.has_untried(history, 0) {
             // A retry would only add load to the single endpoint that just rejected the request.
             return Err(None);
         }
         // Where each key runs once, a request with one is as idempotent as a PUT.
         let has_key = || matches!(idempotency_key(&outgoing.head.headers), Ok(Some(_)));
-        let is_once = self.policy.retry_non_idempotent == NonIdempotent::WithKey && has_key();
-        let method = if is_once { &Method::PUT } else { &outgoing.method };
-        let move_on = failure.is_unsent()
-            && past.unsent < MAX_UNSENT
-            && past.attempts + (self.policy.attempts as usize) < MAX_ATTEMPTS
-            && self.others_left(past, 0);
-        if move_on {
-            self.policy.judge(failure, method, whole, 1)?;
-            past.unsent += 1;
+        let is_deduplicated = self.policy.retry_non_idempotent == NonIdempotent::WithKey && has_key();
+        let method = if is_deduplicated { &Method::PUT } else { &outgoing.method };
+        let skips_endpoint = failure.is_unsent()
+            && history.unsent < MAX_UNSENT
+            && history.attempts + (self.policy.attempts as usize) < MAX_ATTEMPTS
+            && self.has_untried(history, 0);
+        if skips_endpoint {
+            self.policy.should_retry(failure, method, is_replayable, 1)?;
+            history.unsent += 1;
             return Ok(Duration::ZERO);
         }
-        let attempts = u32::try_from(past.attempts - past.unsent).unwrap_or(u32::MAX);
-        self.policy.judge(failure, method, whole, attempts)?;
-        if self.is_repetition {
+        let attempts = u32::try_from(history.attempts - history.unsent).unwrap_or(u32::MAX);
+        self.policy.should_retry(failure, method, is_replayable, attempts)?;
+        if self.is_downstream_retry {
             return Err(Some(Denied::Attempts));
         }
         let now = clock::now();
-        let wait = self.wait(failure, result, past)?;
-        let needed = self.cluster.live.latency(50, now).unwrap_or_default();
-        if going.deadline.remaining(now).unwrap_or(MAX_WAIT) <= wait + needed {
+        let delay = self.retry_delay(failure, result, history)?;
+        let median_latency = self.cluster.live.latency(50, now).unwrap_or_default();
+        if in_progress.deadline.remaining(now).unwrap_or(MAX_RETRY_DELAY) <= delay + median_latency {
             return Err(Some(Denied::Deadline));
         }
-        if past.retrying.is_none() && self.cluster.live.retries() >= self.cluster.params.limits.max_retries {
-            self.cluster.metrics.limit_reached(LimitKind::Retries);
+        if history.retrying.is_none() && self.cluster.live.retries() >= self.cluster.params.limits.max_retries
+        {
+            self.cluster.metrics.record_rejection(LimitKind::Retries);
             return Err(Some(Denied::Overflow));
         }
         // Charged last, and before the wait.
         if self.cluster.live.budget().withdraw(self.cluster.params.retry_budget, now) {
-            Ok(wait)
+            Ok(delay)
         } else {
             Err(Some(Denied::Budget))
         }
     }
 
     /// Returns the wait before the next attempt.
-    fn wait(
+    fn retry_delay(
         &self,
         failure: Failure,
-        result: &Attempted,
-        past: &AttemptHistory,
+        result: &AttemptResult,
+        history: &AttemptHistory,
     ) -> Result<Duration, Option<Denied>> {
-        let others_left = self.others_left(past, 0);
+        let has_untried = self.has_untried(history, 0);
         let rng = &mut *self.downstream.worker.rng.borrow_mut();
-        if let Ok(answer) = result {
-            let headers = answer.response.headers();
-            if let Some(asked) = headers.get(GRPC_PUSHBACK).filter(|_| self.grpc) {
-                return retry::pushback(asked.as_bytes()).ok_or(None);
+        if let Ok(upstream) = result {
+            let headers = upstream.response.headers();
+            if let Some(value) = headers.get(GRPC_PUSHBACK).filter(|_| self.grpc) {
+                return retry::pushback(value.as_bytes()).ok_or(None);
             }
             // The `Retry-After` of one endpoint does not apply to the others, unless it is about the caller's rate.
-            let binds = answer.response.status() == StatusCode::TOO_MANY_REQUESTS || !others_left;
-            let asked = headers.get(header::RETRY_AFTER).filter(|_| binds);
-            if let Some(wait) = asked.and_then(|asked| retry::retry_after(asked.as_bytes(), rng)) {
-                return Ok(wait);
+            let is_binding = upstream.response.status() == StatusCode::TOO_MANY_REQUESTS || !has_untried;
+            let value = headers.get(header::RETRY_AFTER).filter(|_| is_binding);
+            if let Some(delay) = value.and_then(|value| retry::retry_after(value.as_bytes(), rng)) {
+                return Ok(delay);
             }
         }
-        if failure.is_unprocessed() && others_left {
+        if failure.is_unprocessed() && has_untried {
             // The request caused no load: it is sent to another endpoint immediately, like Finagle's requeues.
             return Ok(Duration::ZERO);
         }
-        let retry = u32::try_from(past.attempts).unwrap_or(u32::MAX);
+        let retry = u32::try_from(history.attempts).unwrap_or(u32::MAX);
         Ok(self.policy.backoff.delay(retry, rng))
     }
 
@@ -406,30 +419,32 @@ impl RetryLoop<'_> {
         &self,
         hedge: HedgeParams,
         (index, admission): (usize, Admission),
-        going: &mut RequestInProgress<'_>,
-        began: Mono,
-    ) -> (usize, Attempted) {
+        in_progress: &mut RequestInProgress<'_>,
+        started: Mono,
+    ) -> (usize, AttemptResult) {
         let Cluster { live, metrics, params, endpoints, .. } = &**self.cluster;
-        let (mut twin, mut twins_deadline) = (going.outgoing.twin(), going.deadline.twin());
-        let slow = live.latency(hedge.percentile, began);
-        let delay = slow.unwrap_or_default().max(hedge.min_delay);
-        let mut first = pin!(self.once((index, admission), going.outgoing, going.deadline, began));
+        let (mut hedge_request, mut hedge_deadline) =
+            (in_progress.outgoing.fork(), in_progress.deadline.fork());
+        let threshold = live.latency(hedge.percentile, started);
+        let delay = threshold.unwrap_or_default().max(hedge.min_delay);
+        let mut first =
+            pin!(self.try_endpoint((index, admission), in_progress.outgoing, in_progress.deadline, started));
         if let Ok(result) = tokio::time::timeout(delay, first.as_mut()).await {
             return (index, result);
         }
-        let free = live.retries() < params.limits.max_retries;
-        let chosen = if free { self.choose_new(&[index], clock::now()) } else { None };
+        let has_capacity = live.retries() < params.limits.max_retries;
+        let chosen = if has_capacity { self.choose_available(&[index], clock::now()) } else { None };
         let chosen = chosen.filter(|_| live.budget().withdraw(params.retry_budget, clock::now()));
         let Some((other, admission)) = chosen else {
-            metrics.hedged(HedgeOutcome::Denied);
+            metrics.record_hedge(HedgeOutcome::Denied);
             return (index, first.await);
         };
-        let _retrying = live.begin_retrying();
-        let began = clock::now();
-        twin.trace = going.record.attempt(&endpoints[other], began);
-        let mut second = pin!(self.once((other, admission), &mut twin, &mut twins_deadline, began));
-        let is_good =
-            |result: &Attempted| matches!(result, Ok(answer) if judged(answer, self.grpc).is_none());
+        let _retrying = live.begin_retry();
+        let started = clock::now();
+        hedge_request.trace = in_progress.record.begin_attempt(&endpoints[other], started);
+        let mut second =
+            pin!(self.try_endpoint((other, admission), &mut hedge_request, &mut hedge_deadline, started));
+        let is_good = |result: &AttemptResult| matches!(result, Ok(upstream) if classify(upstream, self.grpc).is_none());
         let (winner, result) = tokio::select! {
             biased;
             result = first.as_mut() => if is_good(&result) {
@@ -446,26 +461,26 @@ impl RetryLoop<'_> {
                 (index, first.await)
             },
         };
-        metrics.hedged(if winner == other { HedgeOutcome::Won } else { HedgeOutcome::Lost });
+        metrics.record_hedge(if winner == other { HedgeOutcome::Won } else { HedgeOutcome::Lost });
         (winner, result)
     }
 }
 
 /// Whether the request can be sent twice at the same time: it has no body.
 fn can_hedge(outgoing: &UpstreamRequest) -> bool {
-    outgoing.keep && outgoing.upgrade.is_none() && matches!(outgoing.body, Some(RequestBody::Empty))
+    outgoing.may_retry && outgoing.upgrade.is_none() && matches!(outgoing.body, Some(RequestBody::Empty))
 }
 
 /// Records the latency of a cancelled attempt, whose client disconnected or for which another attempt was faster: the
 /// endpoint took at least this long. Otherwise an endpoint that never responds would look fast.
-struct Cancelled<'a> {
+struct CancelGuard<'a> {
     endpoint: &'a Endpoint,
-    began: Mono,
+    started: Mono,
 }
 
-impl Drop for Cancelled<'_> {
+impl Drop for CancelGuard<'_> {
     fn drop(&mut self) {
         let now = clock::now();
-        self.endpoint.live.latency().abandoned(now.since(self.began), now);
+        self.endpoint.live.latency().observe_abandoned(now.since(self.started), now);
     }
 }

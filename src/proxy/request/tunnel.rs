@@ -14,7 +14,7 @@ use crate::{
         context::Downstream,
         message::{framing::GuardedIo, http2::TunnelStream},
         stream::{
-            tunnel::{Ended, Side, Tunnel, TunnelUpstream},
+            tunnel::{Tunnel, TunnelEnd, TunnelIo, TunnelUpstream},
             websocket::Client,
         },
     },
@@ -31,16 +31,16 @@ pub(crate) struct TunnelPlan {
     pub(crate) is_websocket: bool,
 }
 
-/// Runs the tunnel on the client's connection until it closes, and records it. `early` is data that the client sent
+/// Runs the tunnel on the client's connection until it closes, and records it. `early_data` is data that the client sent
 /// right after its request.
 pub(crate) async fn on_connection(
     downstream: &Rc<Downstream>,
     client: GuardedIo<Stream>,
-    early: Bytes,
+    early_data: Bytes,
     plan: TunnelPlan,
 ) {
     let expired = poll_fn(|cx| downstream.state.poll_expired(cx));
-    run(downstream, client, early, plan, expired).await;
+    run(downstream, client, early_data, plan, expired).await;
 }
 
 /// Like [`on_connection`], on a stream of the client's HTTP/2 connection. The tunnel ends with the connection, or at
@@ -49,31 +49,32 @@ pub(crate) async fn on_stream(downstream: &Rc<Downstream>, client: TunnelStream,
     run(downstream, client, Bytes::new(), plan, pending()).await;
 }
 
-async fn run<C: Side>(
+async fn run<C: TunnelIo>(
     downstream: &Rc<Downstream>,
     client: C,
-    early: Bytes,
+    early_data: Bytes,
     plan: TunnelPlan,
     expired: impl Future<Output = ()>,
 ) {
     let TunnelPlan { upstream, admission, mut record, is_websocket } = plan;
     let permit = record.permit.take();
-    let forbidden = permit::forbidden(downstream, permit.as_ref());
-    let tunnel = Tunnel { downstream, client: Client::new(client, is_websocket), early, expired, forbidden };
-    tunnel.run(upstream, |ended, up, down| note(&mut record, ended, up, down)).await;
+    let forbidden = permit::wait_until_denied(downstream, permit.as_ref());
+    let tunnel =
+        Tunnel { downstream, client: Client::new(client, is_websocket), early_data, expired, forbidden };
+    tunnel.run(upstream, |ended, up, down| record_end(&mut record, ended, up, down)).await;
     drop(admission);
 }
 
-fn note(record: &mut RequestRecord, ended: Ended, up: u64, down: u64) {
-    if !matches!(ended, Ended::Missing) {
-        record.tunnelled(up, down);
+fn record_end(record: &mut RequestRecord, ended: TunnelEnd, up: u64, down: u64) {
+    if !matches!(ended, TunnelEnd::NoUpstream) {
+        record.on_tunnel_end(up, down);
     }
     match ended {
-        Ended::Finished => {}
-        Ended::Client => record.fail(Flag::DownstreamClosed),
-        Ended::Endpoint => record.fail_because(Flag::UpstreamReset, "tunnel_broke_off"),
-        Ended::Draining => record.fail(Flag::Draining),
-        Ended::Forbidden => record.fail_because(Flag::Denied, "intentions"),
-        Ended::Missing => record.fail_because(Flag::UpstreamReset, "upgrade_failed"),
+        TunnelEnd::Finished => {}
+        TunnelEnd::ClientReset => record.fail(Flag::DownstreamClosed),
+        TunnelEnd::EndpointReset => record.fail_with_reason(Flag::UpstreamReset, "tunnel_broke_off"),
+        TunnelEnd::Draining => record.fail(Flag::Draining),
+        TunnelEnd::Forbidden => record.fail_with_reason(Flag::Denied, "intentions"),
+        TunnelEnd::NoUpstream => record.fail_with_reason(Flag::UpstreamReset, "upgrade_failed"),
     }
 }

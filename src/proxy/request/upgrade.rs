@@ -16,13 +16,13 @@ use crate::{
     proxy::{
         message::{error::ProxyError, upgrade::Upgrade},
         stream::tunnel::TunnelUpstream,
-        upstream::attempt::{Lease, Opening},
+        upstream::attempt::{Lease, TunnelTransport},
     },
     snapshot::Admission,
 };
 
 /// Returns the error for a tunnel that failed for other reasons than the endpoint's refusal.
-pub(crate) fn failed(details: &'static str) -> Reason {
+pub(crate) fn failure_reason(details: &'static str) -> Reason {
     Reason { details: Some(details), ..Reason::from(&ProxyError::bad_upgrade()) }
 }
 
@@ -30,15 +30,15 @@ pub(crate) fn failed(details: &'static str) -> Reason {
 pub(crate) fn grant(
     upgrade: Option<&Upgrade>,
     mut head: response::Parts,
-    (opening, lease): (Option<Opening>, Lease),
+    (pending, lease): (Option<TunnelTransport>, Lease),
     admission: Option<Admission>,
     mut record: Box<RequestRecord>,
 ) -> Response<ResponseBody> {
-    let (Some(upgrade), Some(opening)) = (upgrade, opening) else {
-        return reply::answer(&failed("unasked"), record);
+    let (Some(upgrade), Some(pending)) = (upgrade, pending) else {
+        return reply::error_response(&failure_reason("unasked"), record);
     };
     if !upgrade.is_granted_by(&head.headers) {
-        return reply::answer(&failed("handshake"), record);
+        return reply::error_response(&failure_reason("handshake"), record);
     }
     if upgrade.is_on_stream {
         head.status = StatusCode::OK;
@@ -47,9 +47,9 @@ pub(crate) fn grant(
         }
         record.status = StatusCode::OK.as_u16();
     } else if !record.active.grant_upgrade() {
-        return reply::answer(&failed("unasked"), record);
+        return reply::error_response(&failure_reason("unasked"), record);
     }
-    let upstream = TunnelUpstream::Switched(opening, lease);
+    let upstream = TunnelUpstream::Switched(pending, lease);
     let plan = TunnelPlan { upstream, admission, record, is_websocket: upgrade.key.is_some() };
     Response::from_parts(head, ResponseBody::Tunnel(Box::new(plan)))
 }

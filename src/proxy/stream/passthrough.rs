@@ -8,9 +8,9 @@ use http::{HeaderMap, Method};
 use tokio::{net::TcpStream, sync::Notify};
 
 use super::tcp::{
-    Broken, First, Flow, expect_more,
+    FirstSender, Flow, RelayError, clear_readiness,
     first_line::{self, FirstLine},
-    first_to_speak, relay,
+    first_sender, relay,
 };
 use crate::{
     net::{self, DialError, Stream},
@@ -20,8 +20,8 @@ use crate::{
         message::error,
         params::ListenersParams,
         upstream::{
-            gauge::Raised,
-            onward::{self, ForwardError, ForwardResult, ForwardedConnection, Reached},
+            gauge::GaugeGuard,
+            onward::{self, ForwardError, ForwardOutcome, ForwardResult, ForwardedConnection},
         },
     },
     rt::{Phase, clock},
@@ -30,16 +30,16 @@ use crate::{
         access_log::TcpRecord,
         metrics::{PassthroughMetrics, PassthroughResult, TcpResult},
     },
-    types::{Direction, EndpointAddress, Mono, PASSED_ON_FROM},
+    types::{BYPASS_SOURCE_PORTS, Direction, EndpointAddress, Mono},
 };
 
 /// Connect timeout: at least as long as programs usually wait. A lost SYN is sent again after 1, 3 and 7 s.
-const CONNECT_LIMIT: Duration = Duration::from_secs(10);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Service name of these connections in the access log.
 const SERVICE: &str = "passthrough";
 
 /// The default port of URLs. Clients use it for service names, whatever port the service listens on.
-pub(crate) const USUAL_PORT: u16 = 80;
+pub(crate) const DEFAULT_HTTP_PORT: u16 = 80;
 
 /// A connection to forward as bytes.
 pub(crate) struct PassthroughPlan {
@@ -54,8 +54,12 @@ pub(crate) struct PassthroughPlan {
 
 impl PassthroughPlan {
     /// Creates the plan for a port of this machine.
-    pub(crate) fn inbound(to: SocketAddr, client: SocketAddr, metrics: &Arc<PassthroughMetrics>) -> Self {
-        let (intercepted, metrics) = (Intercepted::new(to, client, true), Arc::clone(metrics));
+    pub(crate) fn inbound(
+        destination: SocketAddr,
+        client: SocketAddr,
+        metrics: &Arc<PassthroughMetrics>,
+    ) -> Self {
+        let (intercepted, metrics) = (Intercepted::new(destination, client, true), Arc::clone(metrics));
         Self { intercepted, side: Direction::Inbound, metrics, sidecars: Vec::new(), is_silent: false }
     }
 }
@@ -73,7 +77,7 @@ struct Record<'a> {
     result: Option<TcpResult>,
     /// Why forwarding failed.
     reason: &'static str,
-    open: Option<Raised>,
+    open: Option<GaugeGuard>,
 }
 
 impl<'a> Record<'a> {
@@ -92,18 +96,18 @@ impl<'a> Record<'a> {
         }
     }
 
-    fn connected(&mut self) {
-        self.plan.metrics.decided(PassthroughResult::Ok);
-        self.open = Some(Raised::new(self.plan.metrics.open()));
+    fn on_connected(&mut self) {
+        self.plan.metrics.record_result(PassthroughResult::Ok);
+        self.open = Some(GaugeGuard::new(self.plan.metrics.open()));
     }
 
-    fn failed(&mut self, error: &DialError) {
-        self.plan.metrics.decided(match error {
+    fn on_connect_error(&mut self, error: &DialError) {
+        self.plan.metrics.record_result(match error {
             DialError::Refused(_) => PassthroughResult::Refused,
             DialError::TimedOut(_) => PassthroughResult::Timeout,
         });
         self.result = Some(TcpResult::UpstreamConnect);
-        self.reason = error::why_not_connected(error);
+        self.reason = error::connect_failure_reason(error);
         let destination = self.plan.intercepted.destination;
         tracing::debug!(%destination, %error, "cannot forward redirected connection");
     }
@@ -145,13 +149,13 @@ pub(crate) async fn run(
     plan: &PassthroughPlan,
 ) -> Option<TcpStream> {
     let mut record = Record::new(worker, plan, "");
-    let (destination, idle) = (plan.intercepted.destination, limits.tcp_idle_timeout);
+    let (destination, idle_timeout) = (plan.intercepted.destination, limits.tcp_idle_timeout);
     let mut dialing = pin!(dial(worker, plan));
     let dialed = tokio::select! {
         biased;
         dialed = &mut dialing => dialed,
-        () = has_spoken(&client), if plan.is_silent => {
-            if speaks_http(worker, &client, limits.header_timeout).await {
+        () = wait_readable(&client), if plan.is_silent => {
+            if is_http(worker, &client, limits.header_timeout).await {
                 record.result = None;
                 return Some(client);
             }
@@ -160,95 +164,97 @@ pub(crate) async fn run(
     };
     let mut upstream = match dialed {
         Ok(upstream) => upstream,
-        Err(lost) => {
-            let may_be_http = destination.port() == USUAL_PORT
-                || matches!(lost, ForwardError::Refused(ForwardResult::OnlyHttp));
+        Err(error) => {
+            let may_be_http = destination.port() == DEFAULT_HTTP_PORT
+                || matches!(error, ForwardError::Refused(ForwardResult::HttpOnly));
             // The destination may not exist if service names resolve to it: the requests are routed elsewhere.
             if plan.is_silent && may_be_http {
-                let spoken = while_idle(worker, idle, has_spoken(&client)).await;
-                if spoken.is_some() && speaks_http(worker, &client, limits.header_timeout).await {
+                let readable = wait_for_data(worker, idle_timeout, wait_readable(&client)).await;
+                if readable.is_some() && is_http(worker, &client, limits.header_timeout).await {
                     record.result = None;
                     return Some(client);
                 }
             }
-            record.failed(&lost.into_dial());
+            record.on_connect_error(&error.into_dial());
             // If the reset fails, the connection is already gone.
             let _ = Stream::Tcp(client).reset_on_close();
             return None;
         }
     };
-    record.connected();
+    record.on_connected();
     if plan.is_silent {
-        match while_idle(worker, idle, first_to_speak(&client, &mut upstream)).await {
-            Some(First::Client) if speaks_http(worker, &client, limits.header_timeout).await => {
+        match wait_for_data(worker, idle_timeout, first_sender(&client, &mut upstream)).await {
+            Some(FirstSender::Client) if is_http(worker, &client, limits.header_timeout).await => {
                 record.result = None;
                 return Some(client);
             }
-            Some(First::Endpoint(bytes)) => {
-                worker.greeters.note(destination, !bytes.is_empty());
-                record.down.begin_with(&bytes);
+            Some(FirstSender::Endpoint(bytes)) => {
+                worker.server_first.record(destination, !bytes.is_empty());
+                record.down.prepend(&bytes);
             }
-            Some(First::Broken(error)) => {
+            Some(FirstSender::Reset(error)) => {
                 tracing::debug!(%destination, %error, "redirected connection failed");
                 record.result = Some(TcpResult::UpstreamReset);
                 let _ = Stream::Tcp(client).reset_on_close();
                 return None;
             }
-            Some(First::Client) => {}
+            Some(FirstSender::Client) => {}
             None => {
                 record.result = Some(TcpResult::Idle);
                 return None;
             }
         }
     }
-    let cut = onward::keep_presenting(&plan.sidecars, worker.pools.handshakes());
-    carry(limits, (Stream::Tcp(client), upstream), &mut record, cut).await;
+    let abort = onward::present_certificate_loop(&plan.sidecars, worker.pools.handshakes());
+    relay_until(limits, (Stream::Tcp(client), upstream), &mut record, abort).await;
     None
 }
 
 /// Forwards a connection of `caller` to a port of this machine if the rules allow it, and sends the result to the
 /// caller's sidecar.
-pub(crate) async fn receive(
+pub(crate) async fn serve_forwarded(
     worker: &Rc<Worker>,
     limits: &ListenersParams,
     mut client: Stream,
     plan: PassthroughPlan,
     caller: &Rc<Caller>,
-    arrived: ForwardedConnection,
+    forwarded: ForwardedConnection,
 ) {
-    let seen = worker.reviews.number.get();
+    let generation = worker.policy_changes.generation.get();
     let mut record = Record::new(worker, &plan, caller.name());
-    let may_stay = || worker.callers.may_connect(&worker.snapshot.load().inbound.callers, Some(&caller.id));
-    if !may_stay() {
+    let is_allowed = || worker.authz.may_connect(&worker.snapshot.load().inbound.authz, Some(&caller.id));
+    if !is_allowed() {
         record.result = Some(TcpResult::Denied);
-        plan.metrics.decided(PassthroughResult::Forbidden);
-        let _ = arrived.tell(&mut client, ForwardResult::Denied).await;
+        plan.metrics.record_result(PassthroughResult::Forbidden);
+        let _ = forwarded.reply(&mut client, ForwardResult::Denied).await;
         return;
     }
-    let (upstream, fate) = match dial(worker, &plan).await {
-        Ok(upstream) => (Some(upstream), ForwardResult::Taken),
-        Err(lost) => {
-            let error = lost.into_dial();
-            record.failed(&error);
-            let is_late = matches!(error, DialError::TimedOut(_));
-            (None, if is_late { ForwardResult::Late } else { ForwardResult::Refused })
+    let (upstream, result) = match dial(worker, &plan).await {
+        Ok(upstream) => (Some(upstream), ForwardResult::Accepted),
+        Err(error) => {
+            let error = error.into_dial();
+            record.on_connect_error(&error);
+            let is_timeout = matches!(error, DialError::TimedOut(_));
+            (None, if is_timeout { ForwardResult::TimedOut } else { ForwardResult::Refused })
         }
     };
-    let told = arrived.tell(&mut client, fate).await;
-    let Some(upstream) = upstream.filter(|_| told.is_ok()) else { return };
-    record.connected();
-    let cut = Rc::<Notify>::default();
-    worker.sweeper.watch_unread(&cut, ConnectionPermission::new(Some(Rc::clone(caller)), arrived.peer.ip()));
-    let forbidden = worker.reviews.connection_forbidden(seen, may_stay, &cut);
-    carry(limits, (client, upstream), &mut record, forbidden).await;
+    let replied = forwarded.reply(&mut client, result).await;
+    let Some(upstream) = upstream.filter(|_| replied.is_ok()) else { return };
+    record.on_connected();
+    let abort = Rc::<Notify>::default();
+    worker
+        .sweeper
+        .watch_opaque(&abort, ConnectionPermission::new(Some(Rc::clone(caller)), forwarded.peer.ip()));
+    let forbidden = worker.policy_changes.wait_until_denied(generation, is_allowed, &abort);
+    relay_until(limits, (client, upstream), &mut record, forbidden).await;
 }
 
-/// Copies until the connection closes, the drain deadline is reached, or `cut` is notified.
-async fn carry(
+/// Copies until the connection closes, the drain deadline is reached, or `abort` is notified.
+async fn relay_until(
     limits: &ListenersParams,
     (mut client, mut upstream): (Stream, Stream),
     record: &mut Record<'_>,
-    cut: impl Future<Output = ()>,
+    abort: impl Future<Output = ()>,
 ) {
     let mut drain = record.worker.drain.clone();
     let clock = &record.worker.clock;
@@ -256,19 +262,19 @@ async fn carry(
     let copied = tokio::select! {
         copied = relay(&mut client, &mut upstream, flows, limits.tcp_idle_timeout, clock) => Some(copied),
         () = drain.reached(Phase::Stopped) => None,
-        () = cut => {
+        () = abort => {
             record.result = Some(TcpResult::Denied);
             None
         }
     };
     match &copied {
         Some(Ok(())) => record.result = Some(TcpResult::Closed),
-        Some(Err(Broken::Idle)) => record.result = Some(TcpResult::Idle),
-        Some(Err(Broken::Client(_))) => record.result = Some(TcpResult::DownstreamReset),
-        Some(Err(Broken::Endpoint(_))) => record.result = Some(TcpResult::UpstreamReset),
+        Some(Err(RelayError::Idle)) => record.result = Some(TcpResult::Idle),
+        Some(Err(RelayError::Client(_))) => record.result = Some(TcpResult::DownstreamReset),
+        Some(Err(RelayError::Endpoint(_))) => record.result = Some(TcpResult::UpstreamReset),
         None => {}
     }
-    if !matches!(copied, Some(Ok(()) | Err(Broken::Idle))) {
+    if !matches!(copied, Some(Ok(()) | Err(RelayError::Idle))) {
         let destination = record.plan.intercepted.destination;
         tracing::debug!(%destination, outcome = ?copied, "redirected connection failed");
         let _ = (client.reset_on_close(), upstream.reset_on_close());
@@ -278,35 +284,39 @@ async fn carry(
 async fn dial(worker: &Worker, plan: &PassthroughPlan) -> Result<Stream, ForwardError> {
     let &Intercepted { destination, client, .. } = &plan.intercepted;
     if plan.side == Direction::Inbound {
-        return Ok(net::dial_from_ports(destination, PASSED_ON_FROM, CONNECT_LIMIT).await?);
+        return Ok(net::dial_from_ports(destination, BYPASS_SOURCE_PORTS, CONNECT_TIMEOUT).await?);
     }
     if !plan.sidecars.is_empty() {
         let onward = Onward { sidecars: plan.sidecars.clone(), client, destination };
-        let reached = onward::reach(&onward, false, worker.pools.handshakes(), CONNECT_LIMIT).await?;
-        if let Reached::There(stream) = reached {
+        let reached = onward::connect(&onward, false, worker.pools.handshakes(), CONNECT_TIMEOUT).await?;
+        if let ForwardOutcome::Connected(stream) = reached {
             return Ok(stream);
         }
     }
-    Ok(net::dial(&EndpointAddress::Tcp(destination), CONNECT_LIMIT).await?)
+    Ok(net::dial(&EndpointAddress::Tcp(destination), CONNECT_TIMEOUT).await?)
 }
 
 /// Result of waiting for the first data; `None` if there is none within the idle timeout, or before clients are asked
 /// to close.
-async fn while_idle<T>(worker: &Worker, idle: Duration, waiting: impl Future<Output = T>) -> Option<T> {
+async fn wait_for_data<T>(
+    worker: &Worker,
+    idle_timeout: Duration,
+    waiting: impl Future<Output = T>,
+) -> Option<T> {
     tokio::select! {
-        waited = tokio::time::timeout(idle, waiting) => waited.ok(),
-        () = worker.dismisses(Direction::Outbound) => None,
+        waited = tokio::time::timeout(idle_timeout, waiting) => waited.ok(),
+        () = worker.wait_for_drain(Direction::Outbound) => None,
     }
 }
 
 /// Waits until the client has sent data or closed the connection.
-async fn has_spoken(client: &TcpStream) {
+async fn wait_readable(client: &TcpStream) {
     let _: io::Result<usize> = client.peek(&mut [0]).await;
 }
 
 /// What a redirected connection starts with.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Opening {
+pub(crate) enum FirstBytes {
     /// HTTP.
     Http,
     /// HTTP to a forward proxy, for a host without a route.
@@ -317,54 +327,54 @@ pub(crate) enum Opening {
     Silence,
 }
 
-/// Reads the client's first line without consuming it. Waits for the first byte for `silence` (`None`: without a
-/// limit), and for the rest of a line that starts like HTTP for `patience`. Cancel-safe.
-pub(crate) async fn listen(
+/// Reads the client's first line without consuming it. Waits for the first byte for `silence_timeout` (`None`: without a
+/// limit), and for the rest of a line that starts like HTTP for `header_timeout`. Cancel-safe.
+pub(crate) async fn sniff(
     stream: &TcpStream,
     snapshot: &MeshSnapshot,
-    silence: Option<Duration>,
-    patience: Duration,
-) -> Opening {
+    silence_timeout: Option<Duration>,
+    header_timeout: Duration,
+) -> FirstBytes {
     let mut buffer = vec![0; 512];
-    let mut seen = 0;
-    let mut limit = silence;
-    let mut begins = false;
+    let mut peeked = 0;
+    let mut limit = silence_timeout;
+    let mut is_http_prefix = false;
     loop {
-        let looking = stream.peek(&mut buffer);
+        let peek = stream.peek(&mut buffer);
         let count = match limit {
-            Some(limit) => tokio::time::timeout(limit, looking).await,
-            None => Ok(looking.await),
+            Some(limit) => tokio::time::timeout(limit, peek).await,
+            None => Ok(peek.await),
         };
         let count = match count {
             Ok(count) => count,
-            Err(_) if seen == 0 => return Opening::Silence,
+            Err(_) if peeked == 0 => return FirstBytes::Silence,
             // An incomplete HTTP request gets a proper reply from the HTTP server.
-            Err(_) => return if begins { Opening::Http } else { Opening::Other },
+            Err(_) => return if is_http_prefix { FirstBytes::Http } else { FirstBytes::Other },
         };
         // A connection that closes meanwhile is forwarded, so that the other side sees the close.
-        let Some(count) = count.ok().filter(|count| *count > seen) else { return Opening::Other };
-        begins = match first_line::read(&buffer[..count]) {
-            FirstLine::Http => return Opening::Http,
-            FirstLine::Other => return Opening::Other,
+        let Some(count) = count.ok().filter(|count| *count > peeked) else { return FirstBytes::Other };
+        is_http_prefix = match first_line::parse(&buffer[..count]) {
+            FirstLine::Http => return FirstBytes::Http,
+            FirstLine::Other => return FirstBytes::Other,
             FirstLine::ToProxy { authority, is_connect } => {
                 let is_known = is_routed(snapshot, authority, is_connect);
-                return if is_known { Opening::Http } else { Opening::ToProxy };
+                return if is_known { FirstBytes::Http } else { FirstBytes::ToProxy };
             }
-            FirstLine::Begins => true,
-            FirstLine::Unclear => false,
+            FirstLine::MaybeHttp => true,
+            FirstLine::MaybeOther => false,
         };
-        seen = count;
+        peeked = count;
         if count == buffer.len() {
-            buffer.resize((2 * count).min(2 * first_line::LONGEST), 0);
+            buffer.resize((2 * count).min(2 * first_line::MAX_LINE_LEN), 0);
         }
-        limit = Some(if begins { patience } else { silence.unwrap_or(patience) });
-        expect_more(stream);
+        limit = Some(if is_http_prefix { header_timeout } else { silence_timeout.unwrap_or(header_timeout) });
+        clear_readiness(stream);
     }
 }
 
 /// Waits for data from `client`; returns whether it is HTTP that a route may match.
-async fn speaks_http(worker: &Worker, client: &TcpStream, patience: Duration) -> bool {
-    listen(client, &worker.snapshot.load(), None, patience).await == Opening::Http
+async fn is_http(worker: &Worker, client: &TcpStream, header_timeout: Duration) -> bool {
+    sniff(client, &worker.snapshot.load(), None, header_timeout).await == FirstBytes::Http
 }
 
 /// Whether a route may match requests for this host.

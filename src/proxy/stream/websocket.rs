@@ -14,58 +14,58 @@ use tokio::{
 };
 
 /// `Close` with code 1008: policy violation (RFC 6455 §7.4.1).
-const FORBIDDEN: [u8; 4] = [0x88, 2, 0x03, 0xF0];
+const CLOSE_POLICY_VIOLATION: [u8; 4] = [0x88, 2, 0x03, 0xF0];
 /// Timeout for sending it.
-const LAST_WORDS: Duration = Duration::from_secs(1);
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Maximum length of a frame header: two bytes, an extended length, and a key.
-const LONGEST_HEAD: usize = 14;
+const MAX_HEADER_LEN: usize = 14;
 
 /// Position in a sequence of frames.
 #[derive(Debug, Default)]
-struct Frames {
-    head: [u8; LONGEST_HEAD],
+struct FrameTracker {
+    header: [u8; MAX_HEADER_LEN],
     /// Bytes of the header received so far.
-    have: usize,
+    header_len: usize,
     /// Missing bytes of the payload.
-    left: u64,
+    remaining: u64,
 }
 
-impl Frames {
-    fn pass(&mut self, mut bytes: &[u8]) {
+impl FrameTracker {
+    fn advance(&mut self, mut bytes: &[u8]) {
         while !bytes.is_empty() {
-            if self.left > 0 {
-                let skipped = usize::try_from(self.left).unwrap_or(usize::MAX).min(bytes.len());
-                self.left -= skipped as u64;
+            if self.remaining > 0 {
+                let skipped = usize::try_from(self.remaining).unwrap_or(usize::MAX).min(bytes.len());
+                self.remaining -= skipped as u64;
                 bytes = &bytes[skipped..];
                 continue;
             }
-            self.head[self.have] = bytes[0];
-            self.have += 1;
+            self.header[self.header_len] = bytes[0];
+            self.header_len += 1;
             bytes = &bytes[1..];
-            if let Some(length) = self.payload() {
-                (self.left, self.have) = (length, 0);
+            if let Some(length) = self.payload_len() {
+                (self.remaining, self.header_len) = (length, 0);
             }
         }
     }
 
     /// Returns the length of the payload, once the header is complete (RFC 6455 §5.2).
-    fn payload(&self) -> Option<u64> {
-        let second = self.head[1];
+    fn payload_len(&self) -> Option<u64> {
+        let second = self.header[1];
         let extended = match second & 0x7F {
             126 => 2,
             127 => 8,
             _ => 0,
         };
         let key = if second & 0x80 == 0 { 0 } else { 4 };
-        if self.have < 2 || self.have < 2 + extended + key {
+        if self.header_len < 2 || self.header_len < 2 + extended + key {
             return None;
         }
-        let long = self.head[2..2 + extended].iter().fold(0, |length, byte| length << 8 | u64::from(*byte));
+        let long = self.header[2..2 + extended].iter().fold(0, |length, byte| length << 8 | u64::from(*byte));
         Some(if extended == 0 { u64::from(second & 0x7F) } else { long })
     }
 
-    fn is_between(&self) -> bool {
-        self.have == 0 && self.left == 0
+    fn is_at_boundary(&self) -> bool {
+        self.header_len == 0 && self.remaining == 0
     }
 }
 
@@ -73,24 +73,24 @@ impl Frames {
 pub(crate) struct Client<C> {
     pub(super) io: C,
     /// Frame position; `None` if the tunnel is not a WebSocket.
-    frames: Option<Frames>,
+    frames: Option<FrameTracker>,
 }
 
 impl<C: AsyncRead + AsyncWrite + Unpin> Client<C> {
     pub(crate) fn new(io: C, is_websocket: bool) -> Self {
-        Self { io, frames: is_websocket.then(Frames::default) }
+        Self { io, frames: is_websocket.then(FrameTracker::default) }
     }
 
     /// Sends a close frame. Returns false if that is not possible, so that the connection must be reset.
     pub(super) async fn close(&mut self) -> bool {
-        if !self.frames.as_ref().is_some_and(Frames::is_between) {
+        if !self.frames.as_ref().is_some_and(FrameTracker::is_at_boundary) {
             return false;
         }
-        let telling = async {
-            self.io.write_all(&FORBIDDEN).await?;
+        let send = async {
+            self.io.write_all(&CLOSE_POLICY_VIOLATION).await?;
             self.io.shutdown().await
         };
-        matches!(timeout(LAST_WORDS, telling).await, Ok(Ok(())))
+        matches!(timeout(CLOSE_TIMEOUT, send).await, Ok(Ok(())))
     }
 }
 
@@ -108,7 +108,7 @@ impl<C: AsyncWrite + Unpin> AsyncWrite for Client<C> {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
         let written = Pin::new(&mut self.io).poll_write(cx, bytes);
         if let (Some(frames), Poll::Ready(Ok(count))) = (&mut self.frames, &written) {
-            frames.pass(&bytes[..*count]);
+            frames.advance(&bytes[..*count]);
         }
         written
     }
@@ -158,14 +158,14 @@ mod tests {
             let mut ends = vec![0];
             whole.iter().for_each(|one| ends.push(ends[ends.len() - 1] + one.len()));
             let bytes = whole.concat();
-            let (mut frames, mut at) = (Frames::default(), 0);
+            let (mut frames, mut at) = (FrameTracker::default(), 0);
             for piece in pieces.iter().cycle() {
-                prop_assert_eq!(frames.is_between(), ends.contains(&at), "at {}", at);
+                prop_assert_eq!(frames.is_at_boundary(), ends.contains(&at), "at {}", at);
                 if at == bytes.len() {
                     break;
                 }
                 let end = (at + piece).min(bytes.len());
-                frames.pass(&bytes[at..end]);
+                frames.advance(&bytes[at..end]);
                 at = end;
             }
         }

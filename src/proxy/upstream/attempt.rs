@@ -14,13 +14,13 @@ use http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode, Versio
 use http_body::Body;
 
 use super::{
-    http2_client::Failed,
+    http2_client::SendError,
     pool::{ConnectionOptions, EndpointPool, H1Lease, H2Lease},
 };
 use crate::{
     proxy::message::{
         body::RequestBody, deadline::Deadline, error::ProxyError, framing::ConnState, headers, hints,
-        http2::TunnelStream, incoming::Incoming, interim::Interims, upgrade::Upgrade,
+        http2::TunnelStream, incoming::Incoming, interim::InterimSink, upgrade::Upgrade,
     },
     rt::{boxed, clock},
     snapshot::{Admission, Cluster, Protocol, UpstreamTls},
@@ -41,7 +41,7 @@ pub(crate) struct UpstreamRequest {
     /// Whether the client uses HTTP/2.
     pub(crate) from_http2: bool,
     /// Whether another attempt may follow after bytes were sent, so that the head must be kept.
-    pub(crate) keep: bool,
+    pub(crate) may_retry: bool,
     /// The client's connection if only one client uses it, for applications that authenticate connections.
     pub(crate) client: Option<Rc<ConnState>>,
     /// Whether this is the first request on the client's connection. Without a sidecar, the application could not be
@@ -54,7 +54,7 @@ pub(crate) struct UpstreamRequest {
     /// Requirements for the connection of the next attempt.
     pub(crate) connection: ConnectionOptions,
     /// Destination of interim responses.
-    pub(crate) interims: Interims,
+    pub(crate) interims: InterimSink,
     /// Trace context for the endpoint; `None` forwards the client's headers unchanged.
     pub(crate) trace: Option<NextHop>,
 }
@@ -64,14 +64,14 @@ pub(crate) struct UpstreamResponse {
     pub(crate) response: Response<Incoming>,
     pub(crate) lease: Lease,
     /// Set if the request asked for an upgrade.
-    pub(crate) tunnel: Option<Opening>,
+    pub(crate) tunnel: Option<TunnelTransport>,
     pub(crate) admission: Option<Admission>,
     /// Start of the attempt.
-    pub(crate) began: Mono,
+    pub(crate) started: Mono,
     /// When the request was passed to the connection.
-    pub(crate) sent_up: Mono,
+    pub(crate) request_sent_at: Mono,
     /// When the response head was received.
-    pub(crate) head_came: Mono,
+    pub(crate) head_received_at: Mono,
 }
 
 /// The connection that a response is received on.
@@ -83,7 +83,7 @@ pub(crate) enum Lease {
 }
 
 /// How an endpoint accepted the tunnel.
-pub(crate) enum Opening {
+pub(crate) enum TunnelTransport {
     /// With a 101 on the connection of the lease.
     Connection,
     /// With a 200 to an extended CONNECT.
@@ -92,7 +92,7 @@ pub(crate) enum Opening {
 
 impl UpstreamRequest {
     /// Copies the request for a second, concurrent attempt (hedging). It must have no body.
-    pub(crate) fn twin(&self) -> Self {
+    pub(crate) fn fork(&self) -> Self {
         Self {
             head: self.head.clone(),
             method: self.method.clone(),
@@ -101,14 +101,14 @@ impl UpstreamRequest {
             upgrade: self.upgrade.clone(),
             wants_trailers: self.wants_trailers,
             from_http2: self.from_http2,
-            keep: self.keep,
+            may_retry: self.may_retry,
             client: self.client.clone(),
             is_first: self.is_first,
             grpc: self.grpc,
             attempt: self.attempt + 1,
             connection: self.connection,
             // Otherwise the interim responses of two endpoints would mix.
-            interims: Interims::Nobody,
+            interims: InterimSink::Discard,
             trace: self.trace,
         }
     }
@@ -116,36 +116,38 @@ impl UpstreamRequest {
     /// Whether the request can be retried even if the endpoint may have processed it: the method is idempotent, and
     /// head and body are still complete.
     pub(crate) fn is_repeatable(&self) -> bool {
-        self.keep && self.method.is_idempotent() && self.body.as_ref().is_some_and(RequestBody::is_whole)
+        self.may_retry
+            && self.method.is_idempotent()
+            && self.body.as_ref().is_some_and(RequestBody::is_replayable)
     }
 }
 
-/// Makes one attempt, which `began` just now. Dropping the future cancels the request at the endpoint.
+/// Makes one attempt, which `started` just now. Dropping the future cancels the request at the endpoint.
 pub(crate) async fn run(
     pool: &Rc<EndpointPool>,
     cluster: &Arc<Cluster>,
     outgoing: &mut UpstreamRequest,
     deadline: &mut Deadline,
-    began: Mono,
+    started: Mono,
 ) -> Result<Box<UpstreamResponse>, ProxyError> {
-    match protocol(cluster, outgoing.upgrade.is_some(), outgoing.grpc) {
+    match http_version(cluster, outgoing.upgrade.is_some(), outgoing.grpc) {
         // Boxed, so that the future of every request does not include its size.
-        Version::HTTP_2 => boxed(|| run_http2(pool, cluster, outgoing, deadline, began)).await,
+        Version::HTTP_2 => boxed(|| run_http2(pool, cluster, outgoing, deadline, started)).await,
         _ if !pool.lacks_http2() && extended_connect::prefers_http2(cluster, outgoing) => {
-            Box::pin(extended_connect::run(pool, cluster, outgoing, deadline, began)).await
+            Box::pin(extended_connect::run(pool, cluster, outgoing, deadline, started)).await
         }
-        _ => run_http1(pool, cluster, outgoing, deadline, began).await,
+        _ => run_http1(pool, cluster, outgoing, deadline, started).await,
     }
 }
 
 /// Returns the HTTP version of an attempt. `auto` means HTTP/1.1, which every server supports, whatever the client
 /// uses. gRPC needs HTTP/2. Sidecars of the mesh use HTTP/2 between themselves, so that many requests share one TLS
 /// connection ([ADR 0022](../../docs/adr/0022-http1-travels-over-http2.md)).
-pub(crate) fn protocol(cluster: &Cluster, upgrades: bool, grpc: bool) -> Version {
+pub(crate) fn http_version(cluster: &Cluster, upgrades: bool, grpc: bool) -> Version {
     match cluster.params.protocol {
         // Upgrades exist only in HTTP/1.1, except WebSockets over HTTP/2 (proxy/message/upgrade.rs).
         _ if upgrades => Version::HTTP_11,
-        Protocol::Auto if grpc || carries_http1(cluster) => Version::HTTP_2,
+        Protocol::Auto if grpc || sends_http1_over_http2(cluster) => Version::HTTP_2,
         Protocol::Http2 => Version::HTTP_2,
         // Validation rejects routes from HTTP to services that do not use HTTP.
         Protocol::Auto | Protocol::Http1 | Protocol::Tcp => Version::HTTP_11,
@@ -153,7 +155,7 @@ pub(crate) fn protocol(cluster: &Cluster, upgrades: bool, grpc: bool) -> Version
 }
 
 /// Whether HTTP/1.1 requests to this service are sent over HTTP/2.
-fn carries_http1(cluster: &Cluster) -> bool {
+fn sends_http1_over_http2(cluster: &Cluster) -> bool {
     cluster.params.protocol == Protocol::Auto && matches!(cluster.tls, UpstreamTls::Mesh(_))
 }
 
@@ -162,25 +164,25 @@ pub(crate) async fn run_http1(
     cluster: &Arc<Cluster>,
     outgoing: &mut UpstreamRequest,
     deadline: &mut Deadline,
-    began: Mono,
+    started: Mono,
 ) -> Result<Box<UpstreamResponse>, ProxyError> {
     let client = outgoing.client.as_ref();
     let mut lease =
-        within(deadline, pin!(H1Lease::checkout(pool, cluster, outgoing.connection, client, began)))
+        with_deadline(deadline, pin!(H1Lease::checkout(pool, cluster, outgoing.connection, client, started)))
             .await??;
     if outgoing.head.headers.get(header::AUTHORIZATION).is_some_and(headers::authenticates_connection) {
-        lease.keep_for(outgoing.client.as_ref());
+        lease.pin_to(outgoing.client.as_ref());
     }
     if outgoing.head.version == Version::HTTP_2 {
         headers::join_cookies(&mut outgoing.head.headers);
     }
-    let sent_up = clock::now();
+    let request_sent_at = clock::now();
     let mut fields = std::mem::take(&mut outgoing.head.headers);
-    stamp(&mut fields, outgoing, deadline, sent_up);
+    add_hop_headers(&mut fields, outgoing, deadline, request_sent_at);
     let body = take_body(outgoing);
     let is_chunked = !body.is_end_stream() && !fields.contains_key(header::CONTENT_LENGTH);
     outgoing.head.headers = fields;
-    let own = headers::connection_fields(
+    let own_fields = headers::connection_fields(
         &outgoing.authority,
         &cluster.params.name,
         outgoing.upgrade.as_deref(),
@@ -188,32 +190,32 @@ pub(crate) async fn run_http1(
         is_chunked,
     );
     let connection = lease.connection();
-    connection.begin(&outgoing.head, &own, body);
-    let interim = |head| outgoing.interims.pass(head);
-    let answered = within(deadline, poll_fn(|cx| connection.poll_response(interim, cx))).await?;
-    let response = match answered {
+    connection.begin(&outgoing.head, &own_fields, body);
+    let on_interim = |head| outgoing.interims.forward(head);
+    let result = with_deadline(deadline, poll_fn(|cx| connection.poll_response(on_interim, cx))).await?;
+    let response = match result {
         Ok(response) => response.map(Incoming::Http1),
         Err(error) => {
             let unsent = connection.has_sent_nothing() && outgoing.body.is_some();
             return Err(ProxyError::exchange(error, unsent, lease.is_reused()));
         }
     };
-    lease.keep_sending();
+    lease.continue_upload();
     lease.count_request(&cluster.params.limits);
-    let tunnel = outgoing.upgrade.is_some().then_some(Opening::Connection);
+    let tunnel = outgoing.upgrade.is_some().then_some(TunnelTransport::Connection);
     if response.status() == StatusCode::UNAUTHORIZED
         && response.headers().get_all(header::WWW_AUTHENTICATE).iter().any(headers::authenticates_connection)
     {
-        lease.keep_for(outgoing.client.as_ref());
+        lease.pin_to(outgoing.client.as_ref());
     }
     Ok(Box::new(UpstreamResponse {
         response,
         lease: Lease::Http1(lease),
         tunnel,
         admission: None,
-        began,
-        sent_up,
-        head_came: clock::now(),
+        started,
+        request_sent_at,
+        head_received_at: clock::now(),
     }))
 }
 
@@ -222,13 +224,13 @@ async fn run_http2(
     cluster: &Arc<Cluster>,
     outgoing: &mut UpstreamRequest,
     deadline: &mut Deadline,
-    began: Mono,
+    started: Mono,
 ) -> Result<Box<UpstreamResponse>, ProxyError> {
-    let lease =
-        within(deadline, pin!(H2Lease::checkout(pool, cluster, outgoing.connection, began))).await??;
-    let (mut head, body) = take(outgoing).into_parts();
+    let lease = with_deadline(deadline, pin!(H2Lease::checkout(pool, cluster, outgoing.connection, started)))
+        .await??;
+    let (mut head, body) = take_request(outgoing).into_parts();
     let service = &cluster.params.name;
-    headers::address_http2(
+    headers::set_http2_target(
         &mut head,
         cluster.tls.scheme(),
         &outgoing.authority,
@@ -236,45 +238,50 @@ async fn run_http2(
         outgoing.wants_trailers,
     )
     .map_err(ProxyError::bad_rewrite)?;
-    if !outgoing.from_http2 && carries_http1(cluster) {
-        hints::announce_http1(&mut head.headers);
+    if !outgoing.from_http2 && sends_http1_over_http2(cluster) {
+        hints::mark_http1(&mut head.headers);
         if outgoing.is_first && !outgoing.method.is_idempotent() {
-            hints::announce_first(&mut head.headers);
+            hints::mark_first(&mut head.headers);
         }
     }
-    let sent_up = clock::now();
-    stamp(&mut head.headers, outgoing, deadline, sent_up);
+    let request_sent_at = clock::now();
+    add_hop_headers(&mut head.headers, outgoing, deadline, request_sent_at);
     let request = Request::from_parts(head, body);
-    let answered = within(deadline, pin!(lease.sender().send(request, &outgoing.interims))).await?;
-    let response = match answered {
+    let result = with_deadline(deadline, pin!(lease.sender().send(request, &outgoing.interims))).await?;
+    let response = match result {
         Ok(response) => response,
         Err(failed) => {
-            let Failed { error, unsent } = *failed;
-            let untouched = take_back(unsent, outgoing);
-            let speaks_other = lease.speaks_other(&error);
-            let error = ProxyError::stream(error, untouched, lease.is_reused());
-            return Err(if speaks_other { error.of_other_protocol() } else { error });
+            let SendError { error, unsent } = *failed;
+            let is_unsent = restore_unsent(unsent, outgoing);
+            let is_protocol_mismatch = lease.is_protocol_mismatch(&error);
+            let error = ProxyError::stream(error, is_unsent, lease.is_reused());
+            return Err(if is_protocol_mismatch { error.into_protocol_mismatch() } else { error });
         }
     };
-    lease.answered();
+    lease.on_response();
     Ok(Box::new(UpstreamResponse {
         response,
         lease: Lease::Http2(lease),
         tunnel: None,
         admission: None,
-        began,
-        sent_up,
-        head_came: clock::now(),
+        started,
+        request_sent_at,
+        head_received_at: clock::now(),
     }))
 }
 
 /// Adds headers for the next hop: remaining time, number of the attempt, trace context.
-pub(crate) fn stamp(fields: &mut HeaderMap, outgoing: &UpstreamRequest, deadline: &Deadline, now: Mono) {
-    if let Some(left) = deadline.left_for_upstream(now) {
-        hints::announce_deadline(fields, left, outgoing.grpc);
+pub(crate) fn add_hop_headers(
+    fields: &mut HeaderMap,
+    outgoing: &UpstreamRequest,
+    deadline: &Deadline,
+    now: Mono,
+) {
+    if let Some(remaining) = deadline.remaining_for_upstream(now) {
+        hints::set_deadline(fields, remaining, outgoing.grpc);
     }
     if outgoing.attempt > 1 {
-        hints::announce_attempt(fields, outgoing.attempt);
+        hints::set_attempt(fields, outgoing.attempt);
     }
     if let Some(trace) = &outgoing.trace {
         trace.write(fields);
@@ -282,9 +289,9 @@ pub(crate) fn stamp(fields: &mut HeaderMap, outgoing: &UpstreamRequest, deadline
 }
 
 /// Returns the request for one attempt over HTTP/2, which changes its head.
-fn take(outgoing: &mut UpstreamRequest) -> Request<RequestBody> {
+fn take_request(outgoing: &mut UpstreamRequest) -> Request<RequestBody> {
     let body = take_body(outgoing);
-    let head = if outgoing.keep {
+    let head = if outgoing.may_retry {
         outgoing.head.clone()
     } else {
         std::mem::replace(&mut outgoing.head, empty_head())
@@ -295,19 +302,19 @@ fn take(outgoing: &mut UpstreamRequest) -> Request<RequestBody> {
 /// Returns the body for one attempt, and keeps it for another one if that is possible.
 fn take_body(outgoing: &mut UpstreamRequest) -> RequestBody {
     let body = outgoing.body.take().unwrap_or(RequestBody::Empty);
-    if !outgoing.keep {
+    if !outgoing.may_retry {
         return body;
     }
     let sent = match &body {
-        RequestBody::Again(replay) => RequestBody::Again(replay.for_attempt()),
-        RequestBody::Empty | RequestBody::Once(..) => RequestBody::Empty,
+        RequestBody::Replayable(replay) => RequestBody::Replayable(replay.for_attempt()),
+        RequestBody::Empty | RequestBody::Streaming(..) => RequestBody::Empty,
     };
     outgoing.body = Some(body);
     sent
 }
 
 /// Restores a request of which nothing was sent; returns false if there is none.
-fn take_back(unsent: Option<Request<RequestBody>>, outgoing: &mut UpstreamRequest) -> bool {
+fn restore_unsent(unsent: Option<Request<RequestBody>>, outgoing: &mut UpstreamRequest) -> bool {
     let Some(request) = unsent else { return false };
     let (head, body) = request.into_parts();
     outgoing.head = head;
@@ -320,7 +327,7 @@ fn empty_head() -> Parts {
 }
 
 /// Runs `work` until the request's deadline.
-pub(crate) fn within<T>(
+pub(crate) fn with_deadline<T>(
     deadline: &mut Deadline,
     mut work: impl Future<Output = T> + Unpin,
 ) -> impl Future<Output = Result<T, ProxyError>> {

@@ -6,16 +6,16 @@ use crate::telemetry::metrics::{ClusterMetrics, ConnectionProtocol, ConnectionSt
 
 /// Increments a gauge until it is dropped.
 #[derive(Debug)]
-pub(crate) struct Raised(Arc<HotGauge>);
+pub(crate) struct GaugeGuard(Arc<HotGauge>);
 
-impl Raised {
+impl GaugeGuard {
     pub(crate) fn new(gauge: &Arc<HotGauge>) -> Self {
         gauge.increment();
         Self(Arc::clone(gauge))
     }
 }
 
-impl Drop for Raised {
+impl Drop for GaugeGuard {
     fn drop(&mut self) {
         self.0.decrement();
     }

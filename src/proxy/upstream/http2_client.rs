@@ -23,19 +23,19 @@ use crate::{
     proxy::message::{
         body::RequestBody,
         http2::{
-            CONNECTION_WINDOW, MESH_FRAME, SEND_BUFFER, STREAM_WINDOW, StreamBody, TunnelStream,
+            CONNECTION_WINDOW, MESH_MAX_FRAME_SIZE, SEND_BUFFER, STREAM_WINDOW, StreamBody, TunnelStream,
             keep_alive::KeepAlive, pipe::Pipe, prepare_fields,
         },
         incoming::Incoming,
-        interim::Interims,
-        stall_watchdog::Flows,
+        interim::InterimSink,
+        stall_watchdog::StallWatchdog,
     },
 };
 
 /// Maximum number of streams before the endpoint's SETTINGS were received: a number that no endpoint can send.
-pub(crate) const UNTOLD: usize = usize::MAX - 1;
+pub(crate) const STREAM_LIMIT_UNKNOWN: usize = usize::MAX - 1;
 /// Maximum size of a response head: the same as for HTTP/1.
-const ANSWER_HEAD: u32 = 400 * 1024;
+const MAX_RESPONSE_HEAD: u32 = 400 * 1024;
 /// Interval of PINGs to an endpoint with open requests. gRPC servers close connections with more than one PING in five
 /// minutes without data (gRFC A8).
 const PING_INTERVAL: Duration = Duration::from_secs(330);
@@ -44,7 +44,7 @@ const PING_INTERVAL: Duration = Duration::from_secs(330);
 const MESH_PING_INTERVAL: Duration = Duration::from_secs(10);
 
 /// A failed request.
-pub(crate) struct Failed {
+pub(crate) struct SendError {
     pub(crate) error: h2::Error,
     /// The request, if certainly nothing of it was sent.
     pub(crate) unsent: Option<Request<RequestBody>>,
@@ -54,7 +54,7 @@ pub(crate) struct Failed {
 #[derive(Clone)]
 pub(crate) struct Sender {
     requests: SendRequest<Bytes>,
-    flows: Rc<Flows>,
+    flows: Rc<StallWatchdog>,
 }
 
 impl Sender {
@@ -62,27 +62,27 @@ impl Sender {
     /// resets the stream.
     ///
     /// # Errors
-    /// [`Failed`], with the request if it can be sent elsewhere.
+    /// [`SendError`], with the request if it can be sent elsewhere.
     pub(crate) async fn send(
         mut self,
         request: Request<RequestBody>,
-        interims: &Interims,
-    ) -> Result<Response<Incoming>, Box<Failed>> {
+        interims: &InterimSink,
+    ) -> Result<Response<Incoming>, Box<SendError>> {
         if let Err(error) = poll_fn(|cx| self.requests.poll_ready(cx)).await {
-            return Err(Box::new(Failed { error, unsent: Some(request) }));
+            return Err(Box::new(SendError { error, unsent: Some(request) }));
         }
-        let failed = |error| Box::new(Failed { error, unsent: None });
+        let failed = |error| Box::new(SendError { error, unsent: None });
         let (mut head, body) = request.into_parts();
         prepare_fields(&mut head.headers);
-        announce_length(&mut head.headers, &head.method, &body);
-        let is_whole = body.is_end_stream();
-        let sent = self.requests.send_request(Request::from_parts(head, ()), is_whole);
-        let (answer, stream) = sent.map_err(failed)?;
-        let mut uploading = if is_whole { Uploading(None) } else { self.upload(body, stream).await };
-        let answer = head_of(answer, interims).await.map_err(failed)?;
+        set_content_length(&mut head.headers, &head.method, &body);
+        let end_of_stream = body.is_end_stream();
+        let sent = self.requests.send_request(Request::from_parts(head, ()), end_of_stream);
+        let (response, stream) = sent.map_err(failed)?;
+        let mut uploading = if end_of_stream { UploadTask(None) } else { self.upload(body, stream).await };
+        let response = receive_head(response, interims).await.map_err(failed)?;
         // The task may continue: the endpoint resets the stream if it does not need the rest.
         uploading.0 = None;
-        Ok(answer)
+        Ok(response)
     }
 
     /// Asks for a tunnel with CONNECT. If the response is 200, the stream becomes the tunnel.
@@ -94,8 +94,8 @@ impl Sender {
         request: Request<()>,
     ) -> Result<(Response<Incoming>, Option<TunnelStream>), h2::Error> {
         poll_fn(|cx| self.requests.poll_ready(cx)).await?;
-        let (answer, send) = self.requests.send_request(request, false)?;
-        let (head, receive) = answer.await?.into_parts();
+        let (response, send) = self.requests.send_request(request, false)?;
+        let (head, receive) = response.await?.into_parts();
         if head.status == StatusCode::OK {
             return Ok((Response::from_parts(head, Incoming::Empty), Some(TunnelStream::new(send, receive))));
         }
@@ -104,18 +104,18 @@ impl Sender {
     }
 
     /// Whether the endpoint supports extended CONNECT (RFC 8441), according to its SETTINGS.
-    pub(crate) fn takes_extended_connect(&self) -> bool {
+    pub(crate) fn supports_extended_connect(&self) -> bool {
         self.requests.is_extended_connect_protocol_enabled()
     }
 
     /// Sends the available part of a body, and leaves the rest to a task.
-    async fn upload(&self, body: RequestBody, stream: h2::SendStream<Bytes>) -> Uploading {
+    async fn upload(&self, body: RequestBody, stream: h2::SendStream<Bytes>) -> UploadTask {
         let upload = body.upload();
         let mut pipe = Pipe::new(body, stream);
         let polled = poll_fn(|cx| Poll::Ready(Pin::new(&mut pipe).poll(cx))).await;
         if polled.is_ready() {
             // An error belongs to the stream or the body; both report it themselves.
-            return Uploading(None);
+            return UploadTask(None);
         }
         let task = tokio::task::spawn_local(async move {
             if let Err(error) = pipe.await {
@@ -125,14 +125,14 @@ impl Sender {
         if let Some(upload) = upload {
             self.flows.watch(upload, task.abort_handle());
         }
-        Uploading(Some(task.abort_handle()))
+        UploadTask(Some(task.abort_handle()))
     }
 }
 
 /// The task that sends a body. It is aborted on drop, unless the response has begun.
-struct Uploading(Option<AbortHandle>);
+struct UploadTask(Option<AbortHandle>);
 
-impl Drop for Uploading {
+impl Drop for UploadTask {
     fn drop(&mut self) {
         if let Some(task) = &self.0 {
             task.abort();
@@ -140,20 +140,23 @@ impl Drop for Uploading {
     }
 }
 
-async fn head_of(mut answer: ResponseFuture, interims: &Interims) -> Result<Response<Incoming>, h2::Error> {
-    let answer = poll_fn(|cx| {
-        while let Poll::Ready(Some(Ok(interim))) = answer.poll_informational(cx) {
-            interims.pass(interim);
+async fn receive_head(
+    mut response: ResponseFuture,
+    interims: &InterimSink,
+) -> Result<Response<Incoming>, h2::Error> {
+    let response = poll_fn(|cx| {
+        while let Poll::Ready(Some(Ok(interim))) = response.poll_informational(cx) {
+            interims.forward(interim);
         }
-        Pin::new(&mut answer).poll(cx)
+        Pin::new(&mut response).poll(cx)
     });
-    let (head, receive) = answer.await?.into_parts();
+    let (head, receive) = response.await?.into_parts();
     let body = Incoming::Http2(StreamBody::new(receive, &head.headers));
     Ok(Response::from_parts(head, body))
 }
 
 /// Sets `Content-Length` if it is known. For methods that usually have no body, a zero length is omitted.
-fn announce_length(headers: &mut HeaderMap, method: &Method, body: &RequestBody) {
+fn set_content_length(headers: &mut HeaderMap, method: &Method, body: &RequestBody) {
     let Some(length) = body.size_hint().exact() else { return };
     let expects_body = !matches!(*method, Method::GET | Method::HEAD | Method::DELETE | Method::CONNECT);
     if length > 0 || expects_body {
@@ -191,18 +194,18 @@ impl Driver {
 /// If the connection closes meanwhile.
 pub(crate) async fn connect(
     stream: Stream,
-    flows: Rc<Flows>,
+    flows: Rc<StallWatchdog>,
     to_sidecar: bool,
 ) -> Result<(Sender, Driver), h2::Error> {
     let mut builder = h2::client::Builder::new();
     if to_sidecar {
-        builder.max_frame_size(MESH_FRAME);
+        builder.max_frame_size(MESH_MAX_FRAME_SIZE);
     }
     let (requests, mut connection) = builder
-        .initial_max_send_streams(UNTOLD)
+        .initial_max_send_streams(STREAM_LIMIT_UNKNOWN)
         .initial_window_size(STREAM_WINDOW)
         .initial_connection_window_size(CONNECTION_WINDOW)
-        .max_header_list_size(ANSWER_HEAD)
+        .max_header_list_size(MAX_RESPONSE_HEAD)
         .max_send_buffer_size(SEND_BUFFER)
         .enable_push(false)
         .handshake(EarlyResponse::new(stream))
@@ -221,21 +224,21 @@ pub(crate) async fn connect(
 /// closes a connection at the first error, so write errors are hidden from it until the first byte is received.
 struct EarlyResponse {
     io: Stream,
-    refuses: bool,
+    write_failed: bool,
     /// Whether something was received, so that write errors are reported.
-    is_frank: bool,
+    has_received: bool,
 }
 
 impl EarlyResponse {
     fn new(io: Stream) -> Self {
-        Self { io, refuses: false, is_frank: false }
+        Self { io, write_failed: false, has_received: false }
     }
 
     /// Returns `dropped` as the number of written bytes after a write error.
-    fn outcome<T>(&mut self, written: Poll<io::Result<T>>, dropped: T) -> Poll<io::Result<T>> {
+    fn mask_write_error<T>(&mut self, written: Poll<io::Result<T>>, dropped: T) -> Poll<io::Result<T>> {
         match written {
-            Poll::Ready(Err(_)) if !self.is_frank => {
-                self.refuses = true;
+            Poll::Ready(Err(_)) if !self.has_received => {
+                self.write_failed = true;
                 Poll::Ready(Ok(dropped))
             }
             written => written,
@@ -248,7 +251,7 @@ impl AsyncRead for EarlyResponse {
         let this = self.get_mut();
         let before = buf.filled().len();
         let read = Pin::new(&mut this.io).poll_read(cx, buf);
-        this.is_frank |= buf.filled().len() > before;
+        this.has_received |= buf.filled().len() > before;
         read
     }
 }
@@ -256,11 +259,11 @@ impl AsyncRead for EarlyResponse {
 impl AsyncWrite for EarlyResponse {
     fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
         let this = self.get_mut();
-        if this.refuses {
+        if this.write_failed {
             return Poll::Ready(Ok(bytes.len()));
         }
         let written = Pin::new(&mut this.io).poll_write(cx, bytes);
-        this.outcome(written, bytes.len())
+        this.mask_write_error(written, bytes.len())
     }
 
     fn poll_write_vectored(
@@ -269,12 +272,12 @@ impl AsyncWrite for EarlyResponse {
         slices: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
         let this = self.get_mut();
-        let whole = slices.iter().map(|slice| slice.len()).sum();
-        if this.refuses {
-            return Poll::Ready(Ok(whole));
+        let total = slices.iter().map(|slice| slice.len()).sum();
+        if this.write_failed {
+            return Poll::Ready(Ok(total));
         }
         let written = Pin::new(&mut this.io).poll_write_vectored(cx, slices);
-        this.outcome(written, whole)
+        this.mask_write_error(written, total)
     }
 
     fn is_write_vectored(&self) -> bool {
@@ -283,11 +286,11 @@ impl AsyncWrite for EarlyResponse {
 
     fn poll_flush(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         let this = self.get_mut();
-        if this.refuses {
+        if this.write_failed {
             return Poll::Ready(Ok(()));
         }
         let flushed = Pin::new(&mut this.io).poll_flush(cx);
-        this.outcome(flushed, ())
+        this.mask_write_error(flushed, ())
     }
 
     fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {

@@ -24,7 +24,7 @@ use crate::{
 /// Interval for checking a file.
 const FILE_INTERVAL: Duration = Duration::from_secs(1);
 /// Delay after the first failure; doubled each time up to the regular interval, at most [`MAX_BACKOFF`].
-const BACKOFF: Duration = Duration::from_secs(1);
+const INITIAL_BACKOFF: Duration = Duration::from_secs(1);
 const MAX_BACKOFF: Duration = Duration::from_secs(60);
 /// Minimum time between two fetches of a URL, whatever keys tokens name: anyone can invent such a token.
 const MIN_INTERVAL: Duration = Duration::from_secs(5);
@@ -37,11 +37,11 @@ pub async fn run(
     mut published: watch::Receiver<u64>,
     mut rng: fastrand::Rng,
 ) {
-    let mut keepers = FxHashMap::default();
+    let mut tasks = FxHashMap::default();
     loop {
         let snapshot = cell.load();
         let issuers = snapshot.inbound.jwt.as_deref().map(Verifier::issuers).unwrap_or_default();
-        follow(&mut keepers, issuers, &registry, &mut rng);
+        reconcile(&mut tasks, issuers, &registry, &mut rng);
         drop(snapshot);
         if published.changed().await.is_err() {
             return;
@@ -56,45 +56,44 @@ pub fn read_files(snapshot: &MeshSnapshot) {
         match read_keys(&issuer.params.source) {
             Some(Ok(set)) => {
                 issuer.keys.update(set);
-                issuer.keys.note(None);
+                issuer.keys.set_last_error(None);
             }
-            Some(Err(error)) => issuer.keys.note(Some(with_causes(&error))),
+            Some(Err(error)) => issuer.keys.set_last_error(Some(with_causes(&error))),
             None => {}
         }
     }
 }
 
 /// The refresh task of one issuer; dropping it ends the task.
-struct Keeper {
+struct RefreshTask {
     source: KeySource,
     keys: Arc<IssuerKeys>,
     task: AbortHandle,
 }
 
-impl Drop for Keeper {
+impl Drop for RefreshTask {
     fn drop(&mut self) {
         self.task.abort();
     }
 }
 
-fn follow(
-    keepers: &mut FxHashMap<Arc<str>, Keeper>,
+fn reconcile(
+    tasks: &mut FxHashMap<Arc<str>, RefreshTask>,
     issuers: &[Issuer],
     registry: &Registry,
     rng: &mut fastrand::Rng,
 ) {
-    let mut kept = FxHashMap::default();
+    let mut updated = FxHashMap::default();
     for issuer in issuers {
         let name = &issuer.params.issuer;
-        let known = keepers.remove(name);
+        let existing = tasks.remove(name);
         // Existing keys were read from this source at the start, unless the source has changed.
-        let succeeded = known.is_none() && !issuer.keys.load().is_empty();
-        let is_same = |keeper: &Keeper| {
-            keeper.source == issuer.params.source && Arc::ptr_eq(&keeper.keys, &issuer.keys)
-        };
-        let keeper = known.filter(is_same).unwrap_or_else(|| {
+        let succeeded = existing.is_none() && !issuer.keys.load().is_empty();
+        let is_same =
+            |task: &RefreshTask| task.source == issuer.params.source && Arc::ptr_eq(&task.keys, &issuer.keys);
+        let task = existing.filter(is_same).unwrap_or_else(|| {
             let (source, keys) = (issuer.params.source.clone(), Arc::clone(&issuer.keys));
-            let look = Look {
+            let refresher = Refresher {
                 issuer: Arc::clone(name),
                 source: source.clone(),
                 keys: Arc::clone(&keys),
@@ -103,17 +102,17 @@ fn follow(
                 succeeded,
                 rng: rng.fork(),
             };
-            Keeper { source, keys, task: tokio::spawn(look.for_ever()).abort_handle() }
+            RefreshTask { source, keys, task: tokio::spawn(refresher.run()).abort_handle() }
         });
-        kept.insert(Arc::clone(name), keeper);
+        updated.insert(Arc::clone(name), task);
     }
     // The remaining tasks belong to removed issuers.
-    *keepers = kept;
+    *tasks = updated;
 }
 
 /// Why a refresh failed.
 #[derive(Debug, thiserror::Error)]
-enum LookError {
+enum RefreshError {
     #[error(transparent)]
     Content(#[from] KeySetError),
     #[error("fetching failed")]
@@ -123,7 +122,7 @@ enum LookError {
 }
 
 /// The refresh task of one source.
-struct Look {
+struct Refresher {
     issuer: Arc<str>,
     source: KeySource,
     keys: Arc<IssuerKeys>,
@@ -135,19 +134,19 @@ struct Look {
     rng: fastrand::Rng,
 }
 
-impl Look {
-    async fn for_ever(mut self) {
+impl Refresher {
+    async fn run(mut self) {
         loop {
-            let began = clock::now();
-            match self.look().await {
-                Ok(set) => self.take(set),
-                Err(error) => self.fail(&error),
+            let started = clock::now();
+            match self.load().await {
+                Ok(set) => self.on_success(set),
+                Err(error) => self.on_failure(&error),
             }
-            self.wait(began).await;
+            self.wait(started).await;
         }
     }
 
-    async fn look(&self) -> Result<KeySet, LookError> {
+    async fn load(&self) -> Result<KeySet, RefreshError> {
         if let KeySource::Url(url) = &self.source {
             let body = fetch::get(url).await?;
             return Ok(KeySet::from_jwks(&body)?);
@@ -158,7 +157,7 @@ impl Look {
         Ok(read.unwrap_or_else(|| Ok(KeySet::empty()))?)
     }
 
-    fn take(&mut self, set: KeySet) {
+    fn on_success(&mut self, set: KeySet) {
         let found = set.len();
         let has_changed = self.keys.update(set) == Update::Changed;
         if has_changed || self.failures > 0 {
@@ -166,58 +165,58 @@ impl Look {
         }
         self.failures = 0;
         self.succeeded = true;
-        self.keys.note(None);
+        self.keys.set_last_error(None);
         let outcome = if has_changed { RefreshOutcome::Changed } else { RefreshOutcome::Unchanged };
-        self.metrics.refreshed(outcome, found);
+        self.metrics.record_refresh(outcome, found);
     }
 
-    fn fail(&mut self, error: &LookError) {
+    fn on_failure(&mut self, error: &RefreshError) {
         if !self.succeeded && self.failures == 0 {
             // The old keys come from another source, which is no longer configured.
             self.keys.update(KeySet::empty());
         }
         self.failures = self.failures.saturating_add(1);
-        let kept = self.keys.load().len();
+        let key_count = self.keys.load().len();
         let reason = with_causes(error);
-        self.keys.note(Some(reason.clone()));
-        self.metrics.refreshed(RefreshOutcome::Failure, kept);
+        self.keys.set_last_error(Some(reason.clone()));
+        self.metrics.record_refresh(RefreshOutcome::Failure, key_count);
         // Logged once per series of failures; the metric counts all of them.
         if self.failures == 1 {
             tracing::error!(
                 issuer = &*self.issuer,
                 reason,
-                keys = kept,
+                keys = key_count,
                 "cannot refresh JWT issuer keys; earlier keys from this source stay in use"
             );
         }
     }
 
     /// Waits until the next refresh is due.
-    async fn wait(&mut self, began: Mono) {
-        let (usual, least) = match &self.source {
+    async fn wait(&mut self, started: Mono) {
+        let (regular, min_interval) = match &self.source {
             KeySource::File(_) | KeySource::Secret(_) => (FILE_INTERVAL, FILE_INTERVAL),
             KeySource::Url(url) => (url.refresh, MIN_INTERVAL.min(url.refresh)),
         };
-        let interval = interval(usual, self.failures);
+        let interval = interval(regular, self.failures);
         // Jitter, so that sidecars that started together do not fetch at the same time.
-        let due = clock::instant(began.after(interval.mul_f64(0.9 + self.rng.f64() * 0.2)));
-        let soonest = clock::instant(began.after(least));
-        let asked = async {
-            self.keys.wanted().await;
+        let due = clock::instant(started.after(interval.mul_f64(0.9 + self.rng.f64() * 0.2)));
+        let soonest = clock::instant(started.after(min_interval));
+        let requested = async {
+            self.keys.refresh_requested().await;
             tokio::time::sleep_until(soonest).await;
         };
         tokio::select! {
             () = tokio::time::sleep_until(due) => {}
-            () = asked => {}
+            () = requested => {}
         }
     }
 }
 
 /// Returns the time from the start of one refresh to that of the next.
-fn interval(usual: Duration, failures: u32) -> Duration {
-    let Some(doublings) = failures.checked_sub(1) else { return usual };
-    let backoff = BACKOFF.saturating_mul(2_u32.saturating_pow(doublings.min(10)));
-    backoff.min(MAX_BACKOFF).min(usual)
+fn interval(regular: Duration, failures: u32) -> Duration {
+    let Some(doublings) = failures.checked_sub(1) else { return regular };
+    let backoff = INITIAL_BACKOFF.saturating_mul(2_u32.saturating_pow(doublings.min(10)));
+    backoff.min(MAX_BACKOFF).min(regular)
 }
 
 fn with_causes(error: &(dyn std::error::Error + 'static)) -> String {
@@ -230,9 +229,9 @@ mod tests {
 
     #[test]
     fn failures_bring_the_next_look_nearer_and_then_further_away_again() {
-        let usual = Duration::from_secs(300);
+        let regular = Duration::from_secs(300);
         let seconds: Vec<u64> =
-            [0, 1, 2, 3, 7, 8, 50].map(|failures| interval(usual, failures).as_secs()).to_vec();
+            [0, 1, 2, 3, 7, 8, 50].map(|failures| interval(regular, failures).as_secs()).to_vec();
         assert_eq!(seconds, [300, 1, 2, 4, 60, 60, 60]);
         assert_eq!(interval(Duration::from_secs(1), 9), Duration::from_secs(1));
     }

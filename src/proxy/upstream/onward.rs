@@ -15,7 +15,7 @@ use crate::{
         tls::{self, TlsError},
     },
     rt::clock,
-    snapshot::{Onward, Said, Sidecar},
+    snapshot::{AcceptedPorts, Onward, Sidecar},
     telemetry::metrics::TlsMetrics,
     types::EndpointAddress,
 };
@@ -23,20 +23,20 @@ use crate::{
 pub use self::wire::{ForwardRequest, ForwardResponse, ForwardResult};
 
 /// Timeout for sending a refusal.
-const TELLING: Duration = Duration::from_secs(1);
+const REPLY_TIMEOUT: Duration = Duration::from_secs(1);
 /// Interval for checking for a new certificate; short compared with the time before the old one expires.
-const PROOF_PAUSE: Duration = Duration::from_secs(20);
-const PROOF_LIMIT: Duration = Duration::from_secs(5);
+const PRESENT_INTERVAL: Duration = Duration::from_secs(20);
+const PRESENT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Timeout of a query: longer than three round trips around the world. Kept short, because a routed request may be
 /// waiting for it.
-const ASKING_LIMIT: Duration = Duration::from_secs(1);
+const QUERY_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Result of forwarding through a sidecar.
-pub(crate) enum Reached {
+pub(crate) enum ForwardOutcome {
     /// Connected to the destination.
-    There(Stream),
+    Connected(Stream),
     /// No sidecar accepts the connection: connect directly.
-    Past,
+    Bypass,
 }
 
 /// Forwarding failed. No data of the client was sent.
@@ -60,12 +60,12 @@ impl ForwardError {
             Self::Dial(error) => return error,
             Self::Tls(error) => return DialError::Refused(error.source),
             Self::Refused(ForwardResult::Denied) => io::ErrorKind::PermissionDenied,
-            Self::Refused(ForwardResult::Late) => io::ErrorKind::TimedOut,
+            Self::Refused(ForwardResult::TimedOut) => io::ErrorKind::TimedOut,
             Self::Refused(
                 ForwardResult::Refused
-                | ForwardResult::OnlyHttp
-                | ForwardResult::Taken
-                | ForwardResult::Elsewhere,
+                | ForwardResult::HttpOnly
+                | ForwardResult::Accepted
+                | ForwardResult::Bypass,
             ) => io::ErrorKind::ConnectionRefused,
         };
         DialError::Refused(kind.into())
@@ -78,46 +78,52 @@ impl ForwardError {
 ///
 /// # Errors
 /// See [`ForwardError`].
-pub(crate) async fn reach(
+pub(crate) async fn connect(
     onward: &Onward,
     is_http: bool,
     handshakes: &TlsMetrics,
     limit: Duration,
-) -> Result<Reached, ForwardError> {
+) -> Result<ForwardOutcome, ForwardError> {
     let addresses = Addresses { source: onward.client, destination: onward.destination };
-    let trying = async {
-        let mut lost = None;
+    let attempts = async {
+        let mut last_error = None;
         for sidecar in &onward.sidecars {
-            let known = sidecar.live.said(clock::now());
-            if known.is_some_and(|said| !said.takes(onward.destination.port())) {
+            let known = sidecar.live.accepted_ports(clock::now());
+            if known.is_some_and(|accepted_ports| !accepted_ports.accepts(onward.destination.port())) {
                 continue;
             }
-            let wish = ForwardRequest::Go { addresses, is_http };
-            match ask(sidecar, wish, handshakes, limit).await {
-                Ok(Some((stream, ForwardResponse { fate: ForwardResult::Taken, .. }))) => {
-                    return Ok(Reached::There(stream));
+            let request = ForwardRequest::Connect { addresses, is_http };
+            match send_request(sidecar, request, handshakes, limit).await {
+                Ok(Some((stream, ForwardResponse { result: ForwardResult::Accepted, .. }))) => {
+                    return Ok(ForwardOutcome::Connected(stream));
                 }
-                Ok(None | Some((_, ForwardResponse { fate: ForwardResult::Elsewhere, .. }))) => {}
-                Ok(Some((_, refused))) => return Err(ForwardError::Refused(refused.fate)),
+                Ok(None | Some((_, ForwardResponse { result: ForwardResult::Bypass, .. }))) => {}
+                Ok(Some((_, refused))) => return Err(ForwardError::Refused(refused.result)),
                 // Another sidecar may be reachable.
-                Err(error) => lost = Some(error),
+                Err(error) => last_error = Some(error),
             }
         }
-        lost.map_or(Ok(Reached::Past), Err)
+        last_error.map_or(Ok(ForwardOutcome::Bypass), Err)
     };
-    tokio::time::timeout(limit, trying).await.map_err(|_| DialError::TimedOut(limit))?
+    tokio::time::timeout(limit, attempts).await.map_err(|_| DialError::TimedOut(limit))?
 }
 
 /// Returns what the sidecars of a machine accept: the answer of the first that accepts anything. `None` if it is
 /// unknown. Takes at most a second for each, and no time if they were queried recently. Cancel-safe.
-pub(crate) async fn consult(handshakes: &TlsMetrics, sidecars: &[Arc<Sidecar>]) -> Option<Said> {
+pub(crate) async fn query_accepted_ports(
+    handshakes: &TlsMetrics,
+    sidecars: &[Arc<Sidecar>],
+) -> Option<AcceptedPorts> {
     let mut last = None;
     for sidecar in sidecars {
-        let mut said = sidecar.live.said(clock::now());
-        if said.is_none() && sidecar.live.may_be_asked(clock::now()) {
-            let asked = ask(sidecar, ForwardRequest::Ask, handshakes, ASKING_LIMIT);
-            match tokio::time::timeout(ASKING_LIMIT, asked).await {
-                Ok(Ok(answered)) => said = Some(answered.map_or(Said::Nothing, |(_, answer)| answer.said)),
+        let mut accepted_ports = sidecar.live.accepted_ports(clock::now());
+        if accepted_ports.is_none() && sidecar.live.may_query(clock::now()) {
+            let query = send_request(sidecar, ForwardRequest::Query, handshakes, QUERY_TIMEOUT);
+            match tokio::time::timeout(QUERY_TIMEOUT, query).await {
+                Ok(Ok(reply)) => {
+                    accepted_ports =
+                        Some(reply.map_or(AcceptedPorts::Nothing, |(_, response)| response.accepted_ports))
+                }
                 Ok(Err(error)) => {
                     tracing::debug!(sidecar = %sidecar.address, %error, "capability query to a remote sidecar failed");
                 }
@@ -125,80 +131,83 @@ pub(crate) async fn consult(handshakes: &TlsMetrics, sidecars: &[Arc<Sidecar>]) 
                     tracing::debug!(sidecar = %sidecar.address, "capability query to a remote sidecar timed out");
                 }
             }
-            if said.is_none() {
-                sidecar.live.note_silence(clock::now());
+            if accepted_ports.is_none() {
+                sidecar.live.record_failure(clock::now());
             }
         }
-        if let Some(Said::Takes { .. }) = said {
-            return said;
+        if let Some(AcceptedPorts::Ports { .. }) = accepted_ports {
+            return accepted_ports;
         }
-        last = last.or(said);
+        last = last.or(accepted_ports);
     }
     last
 }
 
 /// Presents each new certificate of this sidecar to the sidecars of a machine: otherwise they would close open
 /// connections when the old certificate expires. Never returns.
-pub(crate) async fn keep_presenting(sidecars: &[Arc<Sidecar>], handshakes: &TlsMetrics) {
+pub(crate) async fn present_certificate_loop(sidecars: &[Arc<Sidecar>], handshakes: &TlsMetrics) {
     if sidecars.is_empty() {
         return std::future::pending().await;
     }
     loop {
-        tokio::time::sleep(PROOF_PAUSE).await;
-        prove(sidecars, handshakes).await;
+        tokio::time::sleep(PRESENT_INTERVAL).await;
+        present_certificate(sidecars, handshakes).await;
     }
 }
 
 /// Presents the current certificate to the sidecars of a machine, unless they have seen it. Takes at most a few seconds
 /// for each.
-pub(crate) async fn prove(sidecars: &[Arc<Sidecar>], handshakes: &TlsMetrics) {
-    for sidecar in sidecars.iter().filter(|one| one.live.claim_proof(one.tls.epoch())) {
-        let asked =
-            tokio::time::timeout(PROOF_LIMIT, ask(sidecar, ForwardRequest::Ask, handshakes, PROOF_LIMIT));
-        if !matches!(asked.await, Ok(Ok(_))) {
-            sidecar.live.give_up_proof();
+pub(crate) async fn present_certificate(sidecars: &[Arc<Sidecar>], handshakes: &TlsMetrics) {
+    for sidecar in sidecars.iter().filter(|sidecar| sidecar.live.claim_proof(sidecar.tls.epoch())) {
+        let query = tokio::time::timeout(
+            PRESENT_TIMEOUT,
+            send_request(sidecar, ForwardRequest::Query, handshakes, PRESENT_TIMEOUT),
+        );
+        if !matches!(query.await, Ok(Ok(_))) {
+            sidecar.live.release_proof();
         }
     }
 }
 
 /// Sends a request to a sidecar and returns its response; `None` if it does not support this protocol. Stores what the
 /// sidecar accepts.
-async fn ask(
+async fn send_request(
     sidecar: &Sidecar,
-    wish: ForwardRequest,
+    request: ForwardRequest,
     handshakes: &TlsMetrics,
     limit: Duration,
 ) -> Result<Option<(Stream, ForwardResponse)>, ForwardError> {
     let stream = net::dial(&EndpointAddress::Tcp(sidecar.address), limit).await?;
-    let began = clock::now();
+    let started = clock::now();
     let secured = tls::connect_onward(stream, &sidecar.tls, limit).await;
-    let word = secured.as_ref().map_or_else(|error| error.reason.as_str(), |_| "ok");
-    handshakes.handshake(word, clock::now().since(began));
-    let answered = match secured? {
+    let result = secured.as_ref().map_or_else(|error| error.reason.as_str(), |_| "ok");
+    handshakes.record_handshake(result, clock::now().since(started));
+    let reply = match secured? {
         None => None,
         Some(mut stream) => {
-            let answer = exchange(&mut stream, wish).await.map_err(DialError::Refused)?;
-            Some((stream, answer))
+            let response = exchange(&mut stream, request).await.map_err(DialError::Refused)?;
+            Some((stream, response))
         }
     };
-    let said = answered.as_ref().map_or(Said::Nothing, |(_, answer)| answer.said);
-    if said == Said::Nothing && sidecar.live.is_news(said) {
+    let accepted_ports =
+        reply.as_ref().map_or(AcceptedPorts::Nothing, |(_, response)| response.accepted_ports);
+    if accepted_ports == AcceptedPorts::Nothing && sidecar.live.is_change(accepted_ports) {
         tracing::info!(
             sidecar = %sidecar.address, service = %sidecar.service,
             "forwarding redirected connections to this machine without TLS: its sidecar does not accept them, because \
              no connections are redirected there or its release does not support it"
         );
     }
-    sidecar.live.note(said, clock::now());
-    Ok(answered)
+    sidecar.live.record_response(accepted_ports, clock::now());
+    Ok(reply)
 }
 
-async fn exchange(stream: &mut Stream, wish: ForwardRequest) -> io::Result<ForwardResponse> {
-    stream.write_all(&wish.write()).await?;
+async fn exchange(stream: &mut Stream, request: ForwardRequest) -> io::Result<ForwardResponse> {
+    stream.write_all(&request.encode()).await?;
     stream.flush().await?;
-    let mut answer = [0; wire::ANSWER];
-    stream.read_exact(&mut answer).await?;
-    Ok(ForwardResponse::read(answer))
+    let mut buffer = [0; wire::RESPONSE_LEN];
+    stream.read_exact(&mut buffer).await?;
+    Ok(ForwardResponse::decode(buffer))
 }
 
 /// The start of a connection that another sidecar forwarded.
@@ -207,7 +216,7 @@ pub(crate) struct ForwardedConnection {
     /// Address of the forwarding sidecar; the client may have another one.
     pub(crate) peer: SocketAddr,
     /// What this sidecar accepts; part of each response.
-    pub(crate) said: Said,
+    pub(crate) accepted_ports: AcceptedPorts,
 }
 
 impl ForwardedConnection {
@@ -215,12 +224,16 @@ impl ForwardedConnection {
     ///
     /// # Errors
     /// If the connection is closed.
-    pub(crate) async fn tell(&self, stream: &mut Stream, fate: ForwardResult) -> io::Result<()> {
-        let telling = async {
-            stream.write_all(&ForwardResponse { fate, said: self.said }.write()).await?;
+    pub(crate) async fn reply(&self, stream: &mut Stream, result: ForwardResult) -> io::Result<()> {
+        let send = async {
+            stream
+                .write_all(&ForwardResponse { result, accepted_ports: self.accepted_ports }.encode())
+                .await?;
             stream.flush().await?;
-            if fate == ForwardResult::Taken { Ok(()) } else { stream.shutdown().await }
+            if result == ForwardResult::Accepted { Ok(()) } else { stream.shutdown().await }
         };
-        tokio::time::timeout(TELLING, telling).await.map_err(|_| io::Error::from(io::ErrorKind::TimedOut))?
+        tokio::time::timeout(REPLY_TIMEOUT, send)
+            .await
+            .map_err(|_| io::Error::from(io::ErrorKind::TimedOut))?
     }
 }

@@ -19,7 +19,7 @@ async fn a_store_goes_on_with_what_was_in_the_file_and_not_with_what_came_after(
     server.end().await;
     inspected(&folder, &keys).await;
 
-    let other = restore(&folder.0, &keys, Whose { cluster: "other", ..WHOSE }, &archive).unwrap_err();
+    let other = restore(&folder.0, &keys, DiskOwner { cluster: "other", ..WHOSE }, &archive).unwrap_err();
     assert!(other.to_string().contains("mesh `tests`"), "{other}");
     let renewed = restore(&folder.0, &keys, WHOSE, &archive).unwrap();
     assert_eq!((renewed.epoch, renewed.keys), (1, 2));
@@ -51,7 +51,7 @@ fn what_is_no_whole_copy_is_refused() {
         last: last.unwrap(),
         taken_ms: 1,
     };
-    let bytes = written(&head, &Kv::default());
+    let bytes = encode(&head, &Kv::default());
     let archive = Archive::read(&bytes).unwrap();
     assert_eq!((archive.last_term, archive.last_index, archive.keys), (3, 7, 0));
     for length in 0..bytes.len() {
@@ -62,11 +62,11 @@ fn what_is_no_whole_copy_is_refused() {
         flipped[at] ^= 1;
         assert!(Archive::read(&flipped).is_err(), "byte {at}");
     }
-    assert_eq!(Archive::read(b"PK\x03\x04").unwrap_err(), ArchiveError::Foreign);
+    assert_eq!(Archive::read(b"PK\x03\x04").unwrap_err(), ArchiveError::UnknownFormat);
     // The digest matches, but the content is not valid.
     let mut odd = MAGIC.to_vec();
     odd.extend_from_slice(&[0xff; 40]);
     let end = digest(&odd);
     odd.extend_from_slice(end.as_bytes());
-    assert!(matches!(Archive::read(&odd), Err(ArchiveError::Contradiction(_))));
+    assert!(matches!(Archive::read(&odd), Err(ArchiveError::Malformed(_))));
 }

@@ -10,8 +10,10 @@ use std::{
 
 use redb::{Builder, Database, ReadableDatabase, StorageError, TableDefinition, backends::FileBackend};
 
-use super::{Batch, BatchChange, Durability, Records, Span, StorageBackend, Table, memory::bounds, named};
-use crate::identity::ca::hand_over;
+use super::{
+    Batch, BatchChange, Durability, Records, Span, StorageBackend, Table, memory::bounds, with_path,
+};
+use crate::identity::ca::inherit_owner;
 
 /// Tables in one file, which is locked against other processes.
 #[derive(Debug)]
@@ -30,22 +32,23 @@ impl Disk {
     /// - [`io::ErrorKind::Unsupported`] if it has the format of another release.
     /// - Otherwise the error of the system. All errors name the file.
     pub fn open(path: &Path) -> io::Result<Self> {
-        let named = |error| named(path, &error);
+        let with_path = |error| with_path(path, &error);
         let mut options = OpenOptions::new();
         options.read(true).write(true).create(true).truncate(false).mode(OWNER_ONLY);
-        let file = options.open(path).map_err(named)?;
-        file.set_permissions(Permissions::from_mode(OWNER_ONLY)).map_err(named)?;
-        let is_new = file.metadata().map_err(named)?.len() == 0;
-        let folder = path.parent().filter(|folder| !folder.as_os_str().is_empty()).unwrap_or(Path::new("."));
+        let file = options.open(path).map_err(with_path)?;
+        file.set_permissions(Permissions::from_mode(OWNER_ONLY)).map_err(with_path)?;
+        let is_new = file.metadata().map_err(with_path)?.len() == 0;
+        let directory =
+            path.parent().filter(|directory| !directory.as_os_str().is_empty()).unwrap_or(Path::new("."));
         if is_new {
             // Root may restore files for the sidecar's user.
-            hand_over(&file, None, folder);
+            inherit_owner(&file, None, directory);
         }
-        let backend = FileBackend::new(file).map_err(|error| named(plain(error.into())))?;
+        let backend = FileBackend::new(file).map_err(|error| with_path(to_io_error(error.into())))?;
         let disk = Self::with_backend(path, backend)?;
         if is_new {
             // After a power failure, a new file exists only if its directory was synced too.
-            File::open(folder).and_then(|folder| folder.sync_all()).map_err(named)?;
+            File::open(directory).and_then(|directory| directory.sync_all()).map_err(with_path)?;
         }
         Ok(disk)
     }
@@ -53,11 +56,11 @@ impl Disk {
     /// Like [`Self::open`], but on `backend`; `path` is only used in errors.
     pub(super) fn with_backend(path: &Path, backend: impl redb::StorageBackend) -> io::Result<Self> {
         let mut builder = Builder::new();
-        builder.set_cache_size(CACHE).set_check_integrity_on_open(true);
+        builder.set_cache_size(CACHE_SIZE).set_check_integrity_on_open(true);
         let database = builder.create_with_backend(backend);
-        let database = database.map_err(|error| named(path, &plain(error.into())))?;
+        let database = database.map_err(|error| with_path(path, &to_io_error(error.into())))?;
         let disk = Self { database, path: path.to_owned() };
-        disk.create_tables().map_err(|error| disk.named(error))?;
+        disk.create_tables().map_err(|error| disk.with_path(error))?;
         Ok(disk)
     }
 
@@ -122,11 +125,11 @@ impl Disk {
             Ok(self.database.begin_read()?.open_table(definition(table))?)
         };
         let result = table().and_then(|table| Ok(read(&table)?));
-        result.map_err(|error| self.named(error))
+        result.map_err(|error| self.with_path(error))
     }
 
-    fn named(&self, error: redb::Error) -> io::Error {
-        named(&self.path, &plain(error))
+    fn with_path(&self, error: redb::Error) -> io::Error {
+        with_path(&self.path, &to_io_error(error))
     }
 }
 
@@ -150,7 +153,7 @@ impl StorageBackend for Disk {
     }
 
     fn apply(&self, batch: Batch, durability: Durability) -> io::Result<()> {
-        self.write(batch, durability).map_err(|error| self.named(error))
+        self.write(batch, durability).map_err(|error| self.with_path(error))
     }
 }
 
@@ -159,7 +162,7 @@ const fn definition(table: Table) -> TableDefinition<'static, &'static [u8], &'s
 }
 
 /// Converts errors of redb to kinds and texts that help an operator.
-fn plain(error: redb::Error) -> io::Error {
+fn to_io_error(error: redb::Error) -> io::Error {
     match error {
         redb::Error::Io(error) if error.kind() == io::ErrorKind::UnexpectedEof => {
             io::Error::new(io::ErrorKind::InvalidData, "the file of the store is truncated")
@@ -169,13 +172,13 @@ fn plain(error: redb::Error) -> io::Error {
             io::Error::new(io::ErrorKind::ResourceBusy, "the store is in use by another process")
         }
         // redb has no separate error for this.
-        redb::Error::Corrupted(what) if what.contains("file format version") => io::Error::new(
+        redb::Error::Corrupted(detail) if detail.contains("file format version") => io::Error::new(
             io::ErrorKind::Unsupported,
-            format!("the file has the format of another release: {what}"),
+            format!("the file has the format of another release: {detail}"),
         ),
         error @ redb::Error::UpgradeRequired(_) => io::Error::new(io::ErrorKind::Unsupported, error),
-        redb::Error::Corrupted(what) => {
-            io::Error::new(io::ErrorKind::InvalidData, format!("the file of the store is damaged: {what}"))
+        redb::Error::Corrupted(detail) => {
+            io::Error::new(io::ErrorKind::InvalidData, format!("the file of the store is damaged: {detail}"))
         }
         redb::Error::PreviousIo => io::Error::other("an earlier write failed; the store must be reopened"),
         other => io::Error::other(other),
@@ -183,6 +186,6 @@ fn plain(error: redb::Error) -> io::Error {
 }
 
 /// Size of the page cache in bytes: enough for the end of the log and the inner pages of the tree.
-const CACHE: usize = 16 * 1024 * 1024;
+const CACHE_SIZE: usize = 16 * 1024 * 1024;
 
 const OWNER_ONLY: u32 = 0o600;

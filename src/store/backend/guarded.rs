@@ -20,7 +20,7 @@ impl Alarm {
     pub async fn raised(&self) -> io::Error {
         let mut first = self.0.subscribe();
         match first.wait_for(Option::is_some).await.as_deref() {
-            Ok(Some((kind, why))) => io::Error::new(*kind, why.clone()),
+            Ok(Some((kind, message))) => io::Error::new(*kind, message.clone()),
             // `self` is a sender too, so the channel is never closed.
             Ok(None) | Err(_) => io::Error::other("unknown error"),
         }
@@ -77,15 +77,15 @@ impl<Inner: StorageBackend> StorageBackend for Guarded<Inner> {
     }
 
     fn apply(&self, batch: Batch, durability: Durability) -> io::Result<()> {
-        let began = clock::now();
-        let written = self.with(|inner| inner.apply(batch, durability));
-        match (&written, self.metrics.get()) {
+        let started = clock::now();
+        let result = self.with(|inner| inner.apply(batch, durability));
+        match (&result, self.metrics.get()) {
             (Ok(()), Some(metrics)) if durability == Durability::Durable => {
-                metrics.written(clock::now().since(began));
+                metrics.record_fsync(clock::now().since(started));
             }
             (Err(error), _) if error.kind() != io::ErrorKind::NotConnected => self.alarm.raise(error),
             (Ok(()) | Err(_), _) => {}
         }
-        written
+        result
     }
 }

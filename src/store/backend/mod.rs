@@ -194,6 +194,6 @@ impl<Inner: StorageBackend + ?Sized> StorageBackend for Arc<Inner> {
 }
 
 /// Returns the same error with the path of the affected file.
-pub(super) fn named(path: &Path, error: &io::Error) -> io::Error {
+pub(super) fn with_path(path: &Path, error: &io::Error) -> io::Error {
     io::Error::new(error.kind(), format!("{}: {error}", path.display()))
 }

@@ -83,9 +83,9 @@ pub enum Plain {
 pub struct Sealed<Inner> {
     inner: Inner,
     keys: Keys,
-    wear: KeyUsageCounter,
+    usage: KeyUsageCounter,
     /// Held during writes: a record that is being sealed again must not reappear after its removal.
-    order: Mutex<()>,
+    write_lock: Mutex<()>,
 }
 
 /// Result of sealing a part of a table again.
@@ -106,18 +106,19 @@ impl<Inner: StorageBackend> Sealed<Inner> {
             Keys::None => PLAIN,
             Keys::Some { newest, .. } => newest.id,
         };
-        let mut sealed = Self { inner, keys, wear: KeyUsageCounter::new(id, None), order: Mutex::default() };
+        let mut sealed =
+            Self { inner, keys, usage: KeyUsageCounter::new(id, None), write_lock: Mutex::default() };
         // Treat a note that cannot be read like one of another key: reading the records returns the actual error.
-        if let Ok(Some(note)) = sealed.get(Table::Meta, WEAR) {
-            sealed.wear = KeyUsageCounter::new(id, Some(&note));
+        if let Ok(Some(record)) = sealed.get(Table::Meta, USAGE_KEY) {
+            sealed.usage = KeyUsageCounter::new(id, Some(&record));
         }
         sealed
     }
 
     /// Simulates that the newest key has sealed this many records.
     #[cfg(test)]
-    pub(super) fn age(&self, sealed: u64) {
-        self.wear.age(sealed);
+    pub(super) fn set_count(&self, sealed: u64) {
+        self.usage.set_count(sealed);
     }
 
     /// Returns whether there may be records that need an older key or are not encrypted.
@@ -137,17 +138,17 @@ impl<Inner: StorageBackend> Sealed<Inner> {
         let Keys::Some { newest, .. } = &self.keys else { return Ok(Resealed::default()) };
         let mut done = Resealed::default();
         // The lock guards no data, so a panic cannot have left anything inconsistent.
-        let _order = self.order.lock().unwrap_or_else(PoisonError::into_inner);
-        let (mut batch, mut looked) = (Batch::default(), 0);
+        let _guard = self.write_lock.lock().unwrap_or_else(PoisonError::into_inner);
+        let (mut batch, mut examined) = (Batch::default(), 0);
         let mut next = Some(from.to_vec());
-        while looked < limit
-            && batch.bytes < MAX_RESEALED
+        while examined < limit
+            && batch.bytes < MAX_RESEAL_BYTES
             && let Some(at) = next.take()
         {
             // One at a time: several of the largest records would need too much memory.
             let found = self.inner.range(table, Span { from: &at, before: None }, 1)?.pop();
             let Some((key, sealed)) = found else { break };
-            looked += 1;
+            examined += 1;
             if sealed.first() != Some(&newest.id) {
                 let value = self.seal(table, &key, self.open(table, &key, &sealed)?)?;
                 batch.put(table, key.clone(), value);
@@ -171,13 +172,13 @@ impl<Inner: StorageBackend> Sealed<Inner> {
                 let failed = |_| io::Error::other("cannot seal a record");
                 let mut nonce = [0; NONCE_LEN];
                 rand::fill(&mut nonce).map_err(failed)?;
-                let associated = Aad::from(place(table, key, newest.id));
+                let associated = Aad::from(associated_data(table, key, newest.id));
                 let nonce_used = Nonce::assume_unique_for_key(nonce);
-                let derived = self.wear.next(newest)?;
+                let derived = self.usage.next_key(newest)?;
                 let key = derived.as_ref().map_or(&newest.key, |(_, key)| key);
                 key.seal_in_place_append_tag(nonce_used, associated, &mut value).map_err(failed)?;
                 Ok(match &derived {
-                    Some((salt, _)) => [&[newest.id][..], DERIVED, salt, &nonce, &value].concat(),
+                    Some((salt, _)) => [&[newest.id][..], DERIVED_MARKER, salt, &nonce, &value].concat(),
                     None => [&[newest.id][..], &nonce, &value].concat(),
                 })
             }
@@ -185,46 +186,49 @@ impl<Inner: StorageBackend> Sealed<Inner> {
     }
 
     fn open(&self, table: Table, key: &[u8], sealed: &[u8]) -> io::Result<Vec<u8>> {
-        self.try_open(table, key, sealed).map_err(|why| {
-            let message = format!("record {} of table {table}: {why}", key.escape_ascii());
-            let kind = match why {
-                Refused::Short | Refused::Checksum | Refused::Seal => io::ErrorKind::InvalidData,
+        self.try_open(table, key, sealed).map_err(|reason| {
+            let message = format!("record {} of table {table}: {reason}", key.escape_ascii());
+            let kind = match reason {
+                OpenError::Truncated | OpenError::Checksum | OpenError::Seal => io::ErrorKind::InvalidData,
                 // The record is intact, but was written with another configuration.
-                Refused::Key(_) | Refused::Plain => io::ErrorKind::InvalidInput,
+                OpenError::Key(_) | OpenError::Plain => io::ErrorKind::InvalidInput,
             };
             io::Error::new(kind, message)
         })
     }
 
-    fn try_open(&self, table: Table, key: &[u8], sealed: &[u8]) -> Result<Vec<u8>, Refused> {
-        let (id, rest) = sealed.split_first().ok_or(Refused::Short)?;
+    fn try_open(&self, table: Table, key: &[u8], sealed: &[u8]) -> Result<Vec<u8>, OpenError> {
+        let (id, rest) = sealed.split_first().ok_or(OpenError::Truncated)?;
         match (&self.keys, *id) {
             (Keys::None | Keys::Some { plain: Plain::Accepted, .. }, PLAIN) => {
-                let (value, found) = rest.split_last_chunk::<CHECKSUM>().ok_or(Refused::Short)?;
+                let (value, found) =
+                    rest.split_last_chunk::<CHECKSUM_LENGTH>().ok_or(OpenError::Truncated)?;
                 if *found == checksum(table, key, value) {
                     Ok(value.to_vec())
                 } else {
-                    Err(Refused::Checksum)
+                    Err(OpenError::Checksum)
                 }
             }
-            (Keys::Some { plain: Plain::Refused, .. }, PLAIN) => Err(Refused::Plain),
-            (Keys::None, id) => Err(Refused::Key(id)),
+            (Keys::Some { plain: Plain::Refused, .. }, PLAIN) => Err(OpenError::Plain),
+            (Keys::None, id) => Err(OpenError::Key(id)),
             (Keys::Some { newest, older, .. }, id) => {
                 let known = std::iter::once(newest).chain(older).find(|known| known.id == id);
-                let known = known.ok_or(Refused::Key(id))?;
-                let open = |with: &LessSafeKey, rest: &[u8]| {
-                    let (nonce, value) = rest.split_first_chunk::<NONCE_LEN>().ok_or(Refused::Short)?;
+                let known = known.ok_or(OpenError::Key(id))?;
+                let open = |cipher: &LessSafeKey, rest: &[u8]| {
+                    let (nonce, value) = rest.split_first_chunk::<NONCE_LEN>().ok_or(OpenError::Truncated)?;
                     let mut value = value.to_vec();
-                    let associated = Aad::from(place(table, key, id));
+                    let associated = Aad::from(associated_data(table, key, id));
                     let nonce = Nonce::assume_unique_for_key(*nonce);
-                    let opened = with.open_in_place(nonce, associated, &mut value);
-                    let length = opened.map_err(|_| Refused::Seal)?.len();
+                    let opened = cipher.open_in_place(nonce, associated, &mut value);
+                    let length = opened.map_err(|_| OpenError::Seal)?.len();
                     value.truncate(length);
                     Ok(value)
                 };
-                let salted = rest.strip_prefix(DERIVED).and_then(|rest| rest.split_first_chunk::<SALT>());
+                let salted = rest
+                    .strip_prefix(DERIVED_MARKER)
+                    .and_then(|rest| rest.split_first_chunk::<SALT_LENGTH>());
                 if let Some((salt, rest)) = salted
-                    && let Ok(derived) = self.wear.derived(known, salt)
+                    && let Ok(derived) = self.usage.derived(known, salt)
                     && let Ok(value) = open(&derived, rest)
                 {
                     return Ok(value);
@@ -251,19 +255,19 @@ impl<Inner: StorageBackend> StorageBackend for Sealed<Inner> {
 
     fn apply(&self, batch: Batch, durability: Durability) -> io::Result<()> {
         let mut sealed = batch.try_map(|table, key, value| self.seal(table, key, value))?;
-        if let Some(note) = self.wear.note() {
-            sealed.put(Table::Meta, WEAR, self.seal(Table::Meta, WEAR, note)?);
+        if let Some(record) = self.usage.due_record() {
+            sealed.put(Table::Meta, USAGE_KEY, self.seal(Table::Meta, USAGE_KEY, record)?);
         }
-        let _order = self.order.lock().unwrap_or_else(PoisonError::into_inner);
+        let _guard = self.write_lock.lock().unwrap_or_else(PoisonError::into_inner);
         self.inner.apply(sealed, durability)
     }
 }
 
 /// Why a record is rejected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-enum Refused {
+enum OpenError {
     #[error("truncated")]
-    Short,
+    Truncated,
     #[error("checksum does not match")]
     Checksum,
     #[error("modified, or sealed with another key of the same id")]
@@ -275,13 +279,13 @@ enum Refused {
 }
 
 /// Returns the data that a record is bound to. The id of the table has a fixed length, so it is unambiguous.
-fn place(table: Table, key: &[u8], id: u8) -> Vec<u8> {
-    [&[id, number(table)][..], key].concat()
+fn associated_data(table: Table, key: &[u8], id: u8) -> Vec<u8> {
+    [&[id, table_id(table)][..], key].concat()
 }
 
-fn checksum(table: Table, key: &[u8], value: &[u8]) -> [u8; CHECKSUM] {
+fn checksum(table: Table, key: &[u8], value: &[u8]) -> [u8; CHECKSUM_LENGTH] {
     let mut hash = Xxh64::new(0);
-    hash.update(&place(table, key, PLAIN));
+    hash.update(&associated_data(table, key, PLAIN));
     // The length of the key separates it from the value.
     hash.update(&(key.len() as u64).to_le_bytes());
     hash.update(value);
@@ -289,7 +293,7 @@ fn checksum(table: Table, key: &[u8], value: &[u8]) -> [u8; CHECKSUM] {
 }
 
 /// Part of the format on disk.
-const fn number(table: Table) -> u8 {
+const fn table_id(table: Table) -> u8 {
     match table {
         Table::Log => 1,
         Table::Meta => 2,
@@ -300,28 +304,28 @@ const fn number(table: Table) -> u8 {
 /// Id of records that are not encrypted.
 const PLAIN: u8 = 0;
 
-const CHECKSUM: usize = 8;
+const CHECKSUM_LENGTH: usize = 8;
 /// Marker after the id of the key for records that are sealed with a derived key. The salt follows.
-const DERIVED: &[u8; 4] = b"\xffkdf";
-const SALT: usize = size_of::<Salt>();
+const DERIVED_MARKER: &[u8; 4] = b"\xffkdf";
+const SALT_LENGTH: usize = size_of::<Salt>();
 /// Name of the record with the number of records that the newest key has sealed.
-const WEAR: &[u8] = b"sealed";
+const USAGE_KEY: &[u8] = b"sealed";
 
 /// Maximum number of bytes sealed again at once: writes of the log wait for this long.
-const MAX_RESEALED: usize = 1024 * 1024;
+const MAX_RESEAL_BYTES: usize = 1024 * 1024;
 
 /// Identifies a derived key; stored in each record that is sealed with it.
 type Salt = [u8; 16];
 
 /// Number of records after which a key is replaced by derived ones: 37 hours at 500 writes per second. Releases before
 /// 0.2 cannot read records of derived keys, so an upgraded server can be downgraded for that long.
-const WORN: u64 = 1 << 26;
+const DERIVE_AFTER: u64 = 1 << 26;
 /// Number of records sealed with one derived key.
-const PERIOD: u64 = 1 << 31;
+const MAX_DERIVED_USES: u64 = 1 << 31;
 /// The counter is written to disk each time it has increased by this number.
-const NOTED_EVERY: u64 = 1 << 16;
+const PERSIST_EVERY: u64 = 1 << 16;
 /// Maximum number of cached derived keys. Each start of a server begins with a new one.
-const MOST_HELD: usize = 16;
+const MAX_CACHED_KEYS: usize = 16;
 
 /// Number of records that the newest key has sealed in one file, and its derived keys. AES-GCM with random nonces permits
 /// 2^32 records per key (NIST SP 800-38D, §8.3), which a busy server reaches within weeks. After many records, derived
@@ -331,43 +335,43 @@ struct KeyUsageCounter {
     /// Id of the key.
     id: u8,
     sealed: AtomicU64,
-    noted: AtomicU64,
+    persisted: AtomicU64,
     /// The current derived key, and the number of records that it has sealed.
-    period: Mutex<Option<(Salt, Arc<LessSafeKey>, u64)>>,
+    current: Mutex<Option<(Salt, Arc<LessSafeKey>, u64)>>,
     /// Cached derived keys that have opened records, by the id of their parent key and salt.
-    held: Mutex<BTreeMap<(u8, Salt), Arc<LessSafeKey>>>,
+    cache: Mutex<BTreeMap<(u8, Salt), Arc<LessSafeKey>>>,
 }
 
 impl KeyUsageCounter {
-    /// Returns the counter of the key `id`. `note` is the last stored value.
-    fn new(id: u8, note: Option<&[u8]>) -> Self {
-        let count = note.and_then(|note| match note.split_first() {
-            Some((of, count)) if *of == id => Some(u64::from_be_bytes(count.try_into().ok()?)),
+    /// Returns the counter of the key `id`. `record` is the last stored value.
+    fn new(id: u8, record: Option<&[u8]>) -> Self {
+        let count = record.and_then(|record| match record.split_first() {
+            Some((key_id, count)) if *key_id == id => Some(u64::from_be_bytes(count.try_into().ok()?)),
             Some(_) | None => None,
         });
         // The number of records after the last stored value is unknown: assume the maximum.
-        let sealed = count.map_or(0, |count| count.saturating_add(NOTED_EVERY));
+        let sealed = count.map_or(0, |count| count.saturating_add(PERSIST_EVERY));
         Self {
             id,
             sealed: AtomicU64::new(sealed),
-            noted: AtomicU64::new(sealed),
-            period: Mutex::default(),
-            held: Mutex::default(),
+            persisted: AtomicU64::new(sealed),
+            current: Mutex::default(),
+            cache: Mutex::default(),
         }
     }
 
     /// Returns the key for the next record: a derived key with its salt, or `None` for the key itself.
-    fn next(&self, key: &SealKey) -> io::Result<Option<(Salt, Arc<LessSafeKey>)>> {
-        if self.sealed.fetch_add(1, Relaxed) < WORN {
+    fn next_key(&self, key: &SealKey) -> io::Result<Option<(Salt, Arc<LessSafeKey>)>> {
+        if self.sealed.fetch_add(1, Relaxed) < DERIVE_AFTER {
             return Ok(None);
         }
-        let mut period = self.period.lock().unwrap_or_else(PoisonError::into_inner);
-        if period.as_ref().is_none_or(|(.., used)| *used >= PERIOD) {
+        let mut current = self.current.lock().unwrap_or_else(PoisonError::into_inner);
+        if current.as_ref().is_none_or(|(.., used)| *used >= MAX_DERIVED_USES) {
             let mut salt = Salt::default();
-            rand::fill(&mut salt).map_err(failed)?;
-            *period = Some((salt, derive(key, &salt)?, 0));
+            rand::fill(&mut salt).map_err(derive_error)?;
+            *current = Some((salt, derive(key, &salt)?, 0));
         }
-        Ok(period.as_mut().map(|(salt, derived, used)| {
+        Ok(current.as_mut().map(|(salt, derived, used)| {
             *used += 1;
             (*salt, Arc::clone(derived))
         }))
@@ -375,42 +379,42 @@ impl KeyUsageCounter {
 
     /// Returns the key derived from `key` with `salt`.
     fn derived(&self, key: &SealKey, salt: &Salt) -> io::Result<Arc<LessSafeKey>> {
-        let mut held = self.held.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some(derived) = held.get(&(key.id, *salt)) {
+        let mut cache = self.cache.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some(derived) = cache.get(&(key.id, *salt)) {
             return Ok(Arc::clone(derived));
         }
         let derived = derive(key, salt)?;
-        if held.len() >= MOST_HELD {
-            held.clear();
+        if cache.len() >= MAX_CACHED_KEYS {
+            cache.clear();
         }
-        held.insert((key.id, *salt), Arc::clone(&derived));
+        cache.insert((key.id, *salt), Arc::clone(&derived));
         Ok(derived)
     }
 
     /// Returns the counter if it has to be written to disk now.
-    fn note(&self) -> Option<Vec<u8>> {
+    fn due_record(&self) -> Option<Vec<u8>> {
         let sealed = self.sealed.load(Relaxed);
-        if sealed < self.noted.load(Relaxed).saturating_add(NOTED_EVERY) {
+        if sealed < self.persisted.load(Relaxed).saturating_add(PERSIST_EVERY) {
             return None;
         }
-        self.noted.store(sealed, Relaxed);
+        self.persisted.store(sealed, Relaxed);
         Some([&[self.id][..], &sealed.to_be_bytes()].concat())
     }
 
     /// Simulates that the key has sealed this many records.
     #[cfg(test)]
-    fn age(&self, sealed: u64) {
+    fn set_count(&self, sealed: u64) {
         self.sealed.store(sealed, Relaxed);
     }
 }
 
 fn derive(key: &SealKey, salt: &Salt) -> io::Result<Arc<LessSafeKey>> {
     let master = hkdf::Salt::new(hkdf::HKDF_SHA256, salt).extract(&*key.secret);
-    let derived = master.expand(&[b"outrigger store"], &AES_256_GCM).map_err(failed)?;
+    let derived = master.expand(&[b"outrigger store"], &AES_256_GCM).map_err(derive_error)?;
     Ok(Arc::new(LessSafeKey::new(derived.into())))
 }
 
-fn failed(_: aws_lc_rs::error::Unspecified) -> io::Error {
+fn derive_error(_: aws_lc_rs::error::Unspecified) -> io::Error {
     io::Error::other("cannot derive an encryption key")
 }
 
@@ -421,26 +425,27 @@ mod tests {
     #[test]
     fn a_key_that_has_sealed_many_goes_on_by_derived_ones() {
         let key = SealKey::new(7, &[1; KEY_LENGTH]).unwrap();
-        let wear = KeyUsageCounter::new(7, None);
-        assert!(wear.next(&key).unwrap().is_none());
-        wear.age(WORN);
-        let (first, second) = (wear.next(&key).unwrap().unwrap().0, wear.next(&key).unwrap().unwrap().0);
+        let usage = KeyUsageCounter::new(7, None);
+        assert!(usage.next_key(&key).unwrap().is_none());
+        usage.set_count(DERIVE_AFTER);
+        let (first, second) =
+            (usage.next_key(&key).unwrap().unwrap().0, usage.next_key(&key).unwrap().unwrap().0);
         assert_eq!(first, second);
-        if let Some((.., used)) = wear.period.lock().unwrap().as_mut() {
-            *used = PERIOD;
+        if let Some((.., used)) = usage.current.lock().unwrap().as_mut() {
+            *used = MAX_DERIVED_USES;
         }
-        assert_ne!(wear.next(&key).unwrap().unwrap().0, first);
+        assert_ne!(usage.next_key(&key).unwrap().unwrap().0, first);
     }
 
     #[test]
     fn the_number_outlives_a_restart_and_counts_for_its_key_alone() {
-        let wear = KeyUsageCounter::new(7, None);
-        assert_eq!(wear.note(), None);
-        wear.age(WORN);
-        let note = wear.note().unwrap();
-        assert_eq!(wear.note(), None);
+        let usage = KeyUsageCounter::new(7, None);
+        assert_eq!(usage.due_record(), None);
+        usage.set_count(DERIVE_AFTER);
+        let note = usage.due_record().unwrap();
+        assert_eq!(usage.due_record(), None);
         let key = SealKey::new(7, &[1; KEY_LENGTH]).unwrap();
-        assert!(KeyUsageCounter::new(7, Some(&note)).next(&key).unwrap().is_some());
-        assert!(KeyUsageCounter::new(8, Some(&note)).next(&key).unwrap().is_none());
+        assert!(KeyUsageCounter::new(7, Some(&note)).next_key(&key).unwrap().is_some());
+        assert!(KeyUsageCounter::new(8, Some(&note)).next_key(&key).unwrap().is_none());
     }
 }

@@ -402,7 +402,7 @@ fn records_are_read_whether_the_key_or_one_derived_from_it_has_sealed_them() {
     };
     let sealed = Sealed::new(Arc::clone(&inner), some_keys());
     put(&sealed, "young");
-    sealed.age(u64::MAX / 2);
+    sealed.set_count(u64::MAX / 2);
     put(&sealed, "old");
     let lengths =
         ["young", "old"].map(|key| inner.get(Table::Log, key.as_bytes()).unwrap().unwrap().len() - key.len());

@@ -9,7 +9,7 @@ mod situation;
 
 use std::collections::BTreeSet;
 
-pub use situation::{Liveness, MembershipChange, NodeState, Patience, Situation, VoterTarget};
+pub use situation::{ClusterState, Liveness, MembershipChange, NodeState, Thresholds, VoterTarget};
 use situation::{View, quorum};
 
 use crate::types::Mono;
@@ -41,26 +41,27 @@ pub enum MembershipStep {
 /// Returns the next step of the leader. Returns `None` if no change is needed, if a change is in flight, or if the
 /// leader cannot be sure that a change would be committed. Deterministic: the same situation at the same time gives the
 /// same step. If nothing else happens, the steps converge.
-pub fn decide(situation: &Situation, now: Mono) -> Option<MembershipStep> {
-    let view = View { situation, now };
+pub fn decide(cluster: &ClusterState, now: Mono) -> Option<MembershipStep> {
+    let view = View { cluster, now };
     let reachable = view.voters().filter(|voter| view.is_reachable(*voter)).count();
-    let may_change = situation.change == MembershipChange::None
-        && situation.voters.contains(&situation.leader)
-        && reachable >= quorum(situation.voters.len());
+    let may_change = cluster.change == MembershipChange::None
+        && cluster.voters.contains(&cluster.leader)
+        && reachable >= quorum(cluster.voters.len());
     if !may_change {
         return None;
     }
-    let rules = [hand_over, replace, shrink, grow, spread, dismiss_learner, add_learner];
+    let rules = [transfer_leadership, replace, shrink, grow, balance_zones, remove_learner, add_learner];
     rules.into_iter().find_map(|rule| rule(&view))
 }
 
 /// A leader that is leaving transfers leadership first.
-fn hand_over(view: &View<'_>) -> Option<MembershipStep> {
-    if !view.is_leaving(view.situation.leader) {
+fn transfer_leadership(view: &View<'_>) -> Option<MembershipStep> {
+    if !view.is_leaving(view.cluster.leader) {
         return None;
     }
-    let sound = view.voters().filter(|voter| *voter != view.situation.leader && view.is_sound(*voter));
-    sound.min_by_key(|voter| (view.lag(*voter), *voter)).map(MembershipStep::TransferLeadership)
+    let promotable =
+        view.voters().filter(|voter| *voter != view.cluster.leader && view.is_promotable(*voter));
+    promotable.min_by_key(|voter| (view.lag(*voter), *voter)).map(MembershipStep::TransferLeadership)
 }
 
 /// Replaces a voter that is dead or leaving. Without a replacement, dead voters are demoted first and replaced later,
@@ -70,12 +71,12 @@ fn replace(view: &View<'_>) -> Option<MembershipStep> {
     if count > view.target() || removable(count) == 0 {
         return None;
     }
-    let mut going: Vec<u64> =
+    let mut outgoing: Vec<u64> =
         view.followers().filter(|voter| view.is_dead(*voter) || view.is_leaving(*voter)).collect();
-    going.sort_by_key(|voter| (!view.is_dead(*voter), *voter));
-    let replaced = going.iter().find_map(|remove| promote(view, Some(*remove)));
+    outgoing.sort_by_key(|voter| (!view.is_dead(*voter), *voter));
+    let replaced = outgoing.iter().find_map(|remove| promote(view, Some(*remove)));
     let demoted = || {
-        going
+        outgoing
             .into_iter()
             .find(|voter| view.is_dead(*voter) && may_demote(view, *voter))
             .map(MembershipStep::Demote)
@@ -97,29 +98,29 @@ fn shrink(view: &View<'_>) -> Option<MembershipStep> {
 fn grow(view: &View<'_>) -> Option<MembershipStep> {
     let count = view.voters().count();
     let needed = if count.is_multiple_of(2) { 1 } else { 2 };
-    let ready = view.learners().filter(|learner| view.is_sound(*learner)).count();
+    let ready = view.learners().filter(|learner| view.is_promotable(*learner)).count();
     if count < view.target() && ready >= needed { promote(view, None) } else { None }
 }
 
 /// Moves a vote to another zone if the failure of the most crowded zone would then affect fewer voters.
-fn spread(view: &View<'_>) -> Option<MembershipStep> {
-    let swaps = view.learners().filter(|learner| view.is_sound(*learner)).filter_map(|add| {
+fn balance_zones(view: &View<'_>) -> Option<MembershipStep> {
+    let swaps = view.learners().filter(|learner| view.is_promotable(*learner)).filter_map(|add| {
         let remove = view.voter_replaceable_by(add)?;
-        let fits = holds(view, &view.voters_with(Some(add), Some(remove)));
-        fits.then_some((view.voters_in_zone(add), add, remove))
+        let is_safe = has_healthy_quorum(view, &view.voters_with(Some(add), Some(remove)));
+        is_safe.then_some((view.voters_in_zone(add), add, remove))
     });
     swaps.min().map(|(_, add, remove)| MembershipStep::Promote { add, remove: Some(remove) })
 }
 
 /// Removes a learner that is dead, leaving, or surplus.
-fn dismiss_learner(view: &View<'_>) -> Option<MembershipStep> {
+fn remove_learner(view: &View<'_>) -> Option<MembershipStep> {
     if let Some(dead) = view.learners().find(|learner| view.is_dead(*learner)) {
         return Some(MembershipStep::Tombstone(dead));
     }
     if let Some(leaving) = view.learners().find(|learner| view.is_leaving(*learner)) {
         return Some(MembershipStep::RemoveLearner(leaving));
     }
-    if view.learners().count() <= STANDBYS {
+    if view.learners().count() <= TARGET_LEARNERS {
         return None;
     }
     let priority = |node: &u64| (view.voter_replaceable_by(*node).is_none(), removal_priority(view, *node));
@@ -128,34 +129,34 @@ fn dismiss_learner(view: &View<'_>) -> Option<MembershipStep> {
 
 /// Adds a learner if one is missing, or if only a node that is not a learner yet can relieve a crowded zone.
 fn add_learner(view: &View<'_>) -> Option<MembershipStep> {
-    let is_missing = view.learners().count() < STANDBYS;
+    let is_missing = view.learners().count() < TARGET_LEARNERS;
     let relieves = |node: u64| view.voter_replaceable_by(node).is_some();
     if !is_missing && view.learners().any(relieves) {
         return None;
     }
-    let fitting = view.candidates().filter(|node| is_missing || relieves(*node));
-    let beside =
-        |node: u64| (view.voters_in_zone(node), view.members_in_zone(node, &view.situation.learners));
-    fitting.min_by_key(|node| (beside(*node), *node)).map(MembershipStep::AddLearner)
+    let suitable = view.candidates().filter(|node| is_missing || relieves(*node));
+    let zone_load =
+        |node: u64| (view.voters_in_zone(node), view.members_in_zone(node, &view.cluster.learners));
+    suitable.min_by_key(|node| (zone_load(*node), *node)).map(MembershipStep::AddLearner)
 }
 
 /// Promotes the best learner, in place of `remove` or in addition to the voters.
 fn promote(view: &View<'_>, remove: Option<u64>) -> Option<MembershipStep> {
-    let left = view.voters_with(None, remove);
-    let sound = view.learners().filter(|learner| view.is_sound(*learner));
-    let fitting = sound.filter(|add| holds(view, &view.voters_with(Some(*add), remove)));
-    let best = fitting.min_by_key(|add| (view.members_in_zone(*add, &left), view.lag(*add), *add));
+    let remaining = view.voters_with(None, remove);
+    let promotable = view.learners().filter(|learner| view.is_promotable(*learner));
+    let suitable = promotable.filter(|add| has_healthy_quorum(view, &view.voters_with(Some(*add), remove)));
+    let best = suitable.min_by_key(|add| (view.members_in_zone(*add, &remaining), view.lag(*add), *add));
     best.map(|add| MembershipStep::Promote { add, remove })
 }
 
 /// Returns whether `voter` may be demoted without a replacement.
 fn may_demote(view: &View<'_>, voter: u64) -> bool {
     let after = view.voters_with(None, Some(voter));
-    after.len() >= FEWEST_VOTERS && removable(after.len() + 1) > 0 && holds(view, &after)
+    after.len() >= MIN_VOTERS && removable(after.len() + 1) > 0 && has_healthy_quorum(view, &after)
 }
 
 /// Returns whether these voters have a quorum of healthy nodes.
-fn holds(view: &View<'_>, voters: &BTreeSet<u64>) -> bool {
+fn has_healthy_quorum(view: &View<'_>, voters: &BTreeSet<u64>) -> bool {
     voters.iter().filter(|voter| view.is_healthy(**voter)).count() >= quorum(voters.len())
 }
 
@@ -171,10 +172,10 @@ fn removal_priority(view: &View<'_>, node: u64) -> (bool, bool, bool, usize, u64
 }
 
 /// Number of learners: one for the next failure, and one for a failure during its replacement.
-const STANDBYS: usize = 2;
+const TARGET_LEARNERS: usize = 2;
 
 /// Never demote below this number: two voters tolerate no failure.
-const FEWEST_VOTERS: usize = 3;
+const MIN_VOTERS: usize = 3;
 
 #[cfg(test)]
 mod tests;

@@ -36,8 +36,8 @@ use std::{
 };
 
 use acceptor::Acceptor;
-use attempt::{Attempt, Promised, REPEAT};
-pub use exchange::{Config, DiskState, Expect, Input, LivePeer, Me, Output};
+use attempt::{Attempt, Promised, RESEND_INTERVAL};
+pub use exchange::{Config, DiskState, Expect, Input, LivePeer, LocalNode, Output};
 pub use message::{
     Accepted, Ballot, BallotRejection, Members, MembersError, Message, Promise, Proposal, SeedList, StoreId,
 };
@@ -47,54 +47,54 @@ use crate::types::Mono;
 /// The bootstrap state machine of one node.
 #[derive(Debug)]
 pub struct Bootstrap {
-    me: Me,
+    me: LocalNode,
     config: Config,
     rng: fastrand::Rng,
     /// Start time of this node. `now` is the latest time received from the caller.
     started: Mono,
     now: Mono,
-    known: Vec<LivePeer>,
+    peers: Vec<LivePeer>,
     /// Id of the store that this node belongs to.
     store: Option<StoreId>,
     has_conflict: bool,
     acceptor: Acceptor,
     /// The promise on disk, or being written.
-    written: Promise,
+    persisted: Promise,
     /// The response that waits for the last promise to be on disk, and its recipient.
-    writing: Option<(u64, Message)>,
+    pending_reply: Option<(u64, Message)>,
     /// Number of promises written so far.
-    writings: u64,
+    write_count: u64,
     attempt: Option<Attempt>,
     /// The highest round seen.
     round: u64,
-    quiet_until: Mono,
+    backoff_until: Mono,
     /// Messages of this node to itself.
-    inner: VecDeque<Message>,
+    loopback: VecDeque<Message>,
     outputs: VecDeque<Output>,
 }
 
 impl Bootstrap {
     /// Returns the state machine of node `me`, which starts at `now` with the state from its disk. `rng` draws store
     /// ids and pauses: two nodes, and two starts of one node, must use different seeds.
-    pub fn new(me: Me, config: Config, kept: DiskState, rng: fastrand::Rng, now: Mono) -> Self {
-        let round = kept.promise.ballot.round;
+    pub fn new(me: LocalNode, config: Config, disk_state: DiskState, rng: fastrand::Rng, now: Mono) -> Self {
+        let round = disk_state.promise.ballot.round;
         let mut bootstrap = Self {
             me,
             config,
             rng,
             started: now,
             now,
-            known: Vec::new(),
-            store: kept.store,
+            peers: Vec::new(),
+            store: disk_state.store,
             has_conflict: false,
-            written: kept.promise.clone(),
-            acceptor: Acceptor::new(kept.promise),
-            writing: None,
-            writings: 0,
+            persisted: disk_state.promise.clone(),
+            acceptor: Acceptor::new(disk_state.promise),
+            pending_reply: None,
+            write_count: 0,
             attempt: None,
             round,
-            quiet_until: now,
-            inner: VecDeque::new(),
+            backoff_until: now,
+            loopback: VecDeque::new(),
             outputs: VecDeque::new(),
         };
         bootstrap.advance(now);
@@ -110,12 +110,12 @@ impl Bootstrap {
     pub fn handle(&mut self, input: Input, now: Mono) {
         self.now = self.now.max(now);
         match input {
-            Input::Known(known) => self.learn(known),
+            Input::Peers(known) => self.update_peers(known),
             Input::Received { from, message } if from != self.me.node => self.receive(from, message),
             Input::Received { .. } => {}
             Input::Persisted(number) => {
-                if let Some((to, answer)) = self.writing.take_if(|_| number == self.writings) {
-                    self.send(to, answer);
+                if let Some((to, reply)) = self.pending_reply.take_if(|_| number == self.write_count) {
+                    self.send(to, reply);
                 }
             }
         }
@@ -126,15 +126,15 @@ impl Bootstrap {
     pub fn advance(&mut self, now: Mono) {
         self.now = self.now.max(now);
         match &mut self.attempt {
-            Some(attempt) if attempt.give_up_at <= self.now => self.abandon(),
-            Some(attempt) if attempt.repeat_at <= self.now => {
-                attempt.repeat_at = self.now.after(REPEAT);
-                self.speak();
+            Some(attempt) if attempt.deadline <= self.now => self.abandon(),
+            Some(attempt) if attempt.resend_at <= self.now => {
+                attempt.resend_at = self.now.after(RESEND_INTERVAL);
+                self.broadcast();
             }
             Some(_) => {}
-            None => self.begin(),
+            None => self.start_attempt(),
         }
-        while let Some(message) = self.inner.pop_front() {
+        while let Some(message) = self.loopback.pop_front() {
             self.receive(self.me.node, message);
         }
     }
@@ -145,10 +145,10 @@ impl Bootstrap {
             return None;
         }
         if let Some(attempt) = &self.attempt {
-            return Some(attempt.repeat_at.min(attempt.give_up_at));
+            return Some(attempt.resend_at.min(attempt.deadline));
         }
-        let settled = self.known.iter().map(|known| known.since).chain([self.started]);
-        let due = settled.map(|since| since.after(self.config.settle)).chain([self.quiet_until]);
+        let settled = self.peers.iter().map(|peer| peer.since).chain([self.started]);
+        let due = settled.map(|since| since.after(self.config.settle_time)).chain([self.backoff_until]);
         due.filter(|due| *due > self.now).min()
     }
 
@@ -157,10 +157,10 @@ impl Bootstrap {
         self.outputs.pop_front()
     }
 
-    fn learn(&mut self, mut known: Vec<LivePeer>) {
-        known.retain(|known| known.node != self.me.node);
-        self.known = known;
-        let mut stores: Vec<StoreId> = self.known.iter().filter_map(|known| known.founded).collect();
+    fn update_peers(&mut self, mut peers: Vec<LivePeer>) {
+        peers.retain(|peer| peer.node != self.me.node);
+        self.peers = peers;
+        let mut stores: Vec<StoreId> = self.peers.iter().filter_map(|peer| peer.founded).collect();
         stores.extend(self.store);
         stores.sort_unstable();
         // Only the latest epoch of a store counts; nodes with an earlier one have fallen behind.
@@ -182,71 +182,72 @@ impl Bootstrap {
         match message {
             Message::Propose { ballot, seeds, members } => {
                 let is_ineligible = members.contains(self.me.node) && !self.me.eligible;
-                let refusal = is_ineligible.then_some(BallotRejection::Ineligible);
-                if self.may_judge(from, ballot, seeds, refusal) {
-                    let bound = self.acceptor.promise.ballot.proposer;
-                    let is_living = bound == self.me.node || self.known.iter().any(|node| node.node == bound);
-                    let answer = self.acceptor.propose(ballot, is_living, self.now);
-                    self.respond(from, answer);
+                let rejection = is_ineligible.then_some(BallotRejection::Ineligible);
+                if self.admit_request(from, ballot, seeds, rejection) {
+                    let promised_to = self.acceptor.promise.ballot.proposer;
+                    let is_alive =
+                        promised_to == self.me.node || self.peers.iter().any(|node| node.node == promised_to);
+                    let reply = self.acceptor.propose(ballot, is_alive, self.now);
+                    self.respond(from, reply);
                 }
             }
             Message::Confirm { ballot, seeds, proposal } => {
-                if self.may_judge(from, ballot, seeds, None) {
-                    let answer = self.acceptor.confirm(ballot, proposal, self.now);
-                    self.respond(from, answer);
+                if self.admit_request(from, ballot, seeds, None) {
+                    let reply = self.acceptor.confirm(ballot, proposal, self.now);
+                    self.respond(from, reply);
                 }
             }
             Message::Abandon { ballot } if ballot.proposer == from => self.acceptor.abandon(ballot),
             Message::Abandon { .. } => {}
             Message::Promised { ballot, accepted } => {
                 let promised = Promised { is_seed: self.seeds().contains(&from), accepted };
-                let (is_mine, now) = (from == self.me.node, self.now);
+                let (is_local, now) = (from == self.me.node, self.now);
                 if let Some(attempt) = self.attempt_of(ballot)
-                    && (attempt.promised(from, promised, now) || is_mine)
+                    && (attempt.promised(from, promised, now) || is_local)
                 {
-                    self.speak();
+                    self.broadcast();
                 }
             }
-            Message::Confirmed { ballot } => self.count(from, ballot),
-            Message::Refused { ballot, why } => self.handle_rejection(from, ballot, why),
-            Message::Decided(proposal) => self.found(proposal),
+            Message::Confirmed { ballot } => self.record_vote(from, ballot),
+            Message::Refused { ballot, why: reason } => self.handle_rejection(from, ballot, reason),
+            Message::Decided(proposal) => self.handle_decision(proposal),
         }
     }
 
     /// Returns whether to decide on a request now. Otherwise it is refused, or ignored while a promise is being
     /// written: the response depends on that write, and the sender repeats its request.
-    fn may_judge(
+    fn admit_request(
         &mut self,
         from: u64,
         ballot: Ballot,
         seeds: SeedList,
-        refusal: Option<BallotRejection>,
+        rejection: Option<BallotRejection>,
     ) -> bool {
-        if ballot.proposer != from || ballot.round > LAST_ROUND || self.writing.is_some() {
+        if ballot.proposer != from || ballot.round > MAX_ROUND || self.pending_reply.is_some() {
             return false;
         }
-        let other = (seeds != self.config.seeds).then_some(BallotRejection::OtherSeeds);
-        let why = self.store.map(BallotRejection::Founded).or(other).or(refusal);
-        if let Some(why) = why {
-            self.send(from, Message::Refused { ballot, why });
+        let seed_mismatch = (seeds != self.config.seeds).then_some(BallotRejection::OtherSeeds);
+        let reason = self.store.map(BallotRejection::Founded).or(seed_mismatch).or(rejection);
+        if let Some(reason) = reason {
+            self.send(from, Message::Refused { ballot, why: reason });
         }
         self.round = self.round.max(ballot.round);
-        why.is_none()
+        reason.is_none()
     }
 
     /// Sends a response of the acceptor, once its promise is on disk.
-    fn respond(&mut self, to: u64, answer: Message) {
+    fn respond(&mut self, to: u64, reply: Message) {
         let promise = &self.acceptor.promise;
-        if *promise == self.written {
-            return self.send(to, answer);
+        if *promise == self.persisted {
+            return self.send(to, reply);
         }
-        self.written = promise.clone();
-        self.writings += 1;
-        self.writing = Some((to, answer));
-        self.outputs.push_back(Output::Persist { number: self.writings, promise: self.written.clone() });
+        self.persisted = promise.clone();
+        self.write_count += 1;
+        self.pending_reply = Some((to, reply));
+        self.outputs.push_back(Output::Persist { number: self.write_count, promise: self.persisted.clone() });
     }
 
-    fn count(&mut self, from: u64, ballot: Ballot) {
+    fn record_vote(&mut self, from: u64, ballot: Ballot) {
         let now = self.now;
         if !self.seeds().contains(&from) {
             return;
@@ -254,16 +255,16 @@ impl Bootstrap {
         let decided = self.attempt_of(ballot).and_then(|attempt| attempt.confirmed(from, now).cloned());
         if let Some(proposal) = decided {
             // Only a member starts the store; another proposer tells them.
-            self.found(proposal);
-            self.speak();
+            self.handle_decision(proposal);
+            self.broadcast();
         }
     }
 
-    fn handle_rejection(&mut self, from: u64, ballot: Ballot, why: BallotRejection) {
-        match why {
+    fn handle_rejection(&mut self, from: u64, ballot: Ballot, reason: BallotRejection) {
+        match reason {
             BallotRejection::Founded(store) => return self.join(store),
-            BallotRejection::Bound(bound) if bound.round <= LAST_ROUND => {
-                self.round = self.round.max(bound.round);
+            BallotRejection::Bound(promised) if promised.round <= MAX_ROUND => {
+                self.round = self.round.max(promised.round);
             }
             BallotRejection::Bound(_) | BallotRejection::OtherSeeds | BallotRejection::Ineligible => {}
         }
@@ -278,9 +279,9 @@ impl Bootstrap {
     }
 
     /// Starts an attempt if this node has to propose.
-    fn begin(&mut self) {
-        let is_quiet = self.now < self.quiet_until || self.writing.is_some();
-        if self.store.is_some() || self.has_conflict || is_quiet {
+    fn start_attempt(&mut self) {
+        let must_wait = self.now < self.backoff_until || self.pending_reply.is_some();
+        if self.store.is_some() || self.has_conflict || must_wait {
             return;
         }
         let Some(members) = self.members() else { return };
@@ -288,7 +289,7 @@ impl Bootstrap {
         self.round = self.round.max(self.acceptor.promise.ballot.round) + 1;
         let ballot = Ballot { round: self.round, proposer: self.me.node };
         self.attempt = Some(Attempt::new(ballot, proposal, self.config.seeds, self.now));
-        self.speak();
+        self.broadcast();
     }
 
     /// Returns the members to propose, if this node has to propose.
@@ -302,12 +303,12 @@ impl Bootstrap {
         // With more living seeds than configured ones, majorities need not overlap.
         let seeds = self.seeds().len();
         let limits = self.config.seeds.majority()..=self.config.seeds.count as usize;
-        let is_settled = |since: Mono| self.now >= since.after(self.config.settle);
+        let is_settled = |since: Mono| self.now >= since.after(self.config.settle_time);
         if !limits.contains(&seeds) || !is_settled(self.started) {
             return None;
         }
-        let settled = self.known.iter().filter(|known| known.eligible && is_settled(known.since));
-        let nodes: BTreeSet<u64> = settled.map(|known| known.node).chain([self.me.node]).collect();
+        let settled = self.peers.iter().filter(|peer| peer.eligible && is_settled(peer.since));
+        let nodes: BTreeSet<u64> = settled.map(|peer| peer.node).chain([self.me.node]).collect();
         let expect = self.config.expect.count();
         if nodes.first() != Some(&self.me.node) || nodes.len() < expect {
             return None;
@@ -324,12 +325,12 @@ impl Bootstrap {
     /// Returns the known seeds. Without configured seeds, this node is its own seed.
     fn seeds(&self) -> BTreeSet<u64> {
         let me = (self.me.is_seed || self.config.seeds.count == 0).then_some(self.me.node);
-        self.known.iter().filter(|known| known.is_seed).map(|known| known.node).chain(me).collect()
+        self.peers.iter().filter(|peer| peer.is_seed).map(|peer| peer.node).chain(me).collect()
     }
 
-    fn speak(&mut self) {
+    fn broadcast(&mut self) {
         let Some(attempt) = &self.attempt else { return };
-        let (message, to) = attempt.words(&self.seeds());
+        let (message, to) = attempt.next_message(&self.seeds());
         for node in to {
             self.send(node, message.clone());
         }
@@ -338,12 +339,12 @@ impl Bootstrap {
     /// Abandons the current attempt and releases its promises.
     fn abandon(&mut self) {
         let Some(attempt) = self.attempt.take() else { return };
-        for node in attempt.audience(&self.seeds()) {
+        for node in attempt.participants(&self.seeds()) {
             self.send(node, Message::Abandon { ballot: attempt.ballot });
         }
         // Random, so that two competing proposers do not collide again.
-        let pause = Duration::from_millis(self.rng.u64(PAUSE_MS));
-        self.quiet_until = self.now.after(pause);
+        let backoff = Duration::from_millis(self.rng.u64(BACKOFF_MS));
+        self.backoff_until = self.now.after(backoff);
     }
 
     fn join(&mut self, store: StoreId) {
@@ -361,18 +362,18 @@ impl Bootstrap {
         }
     }
 
-    fn found(&mut self, proposal: Proposal) {
+    fn handle_decision(&mut self, proposal: Proposal) {
         let is_free = self.store.is_none() && !self.has_conflict;
         if is_free && proposal.members.contains(self.me.node) {
             self.store = Some(proposal.store);
             self.attempt = None;
-            self.outputs.push_back(Output::Found(proposal));
+            self.outputs.push_back(Output::Start(proposal));
         }
     }
 
     fn send(&mut self, to: u64, message: Message) {
         if to == self.me.node {
-            self.inner.push_back(message);
+            self.loopback.push_back(message);
         } else {
             self.outputs.push_back(Output::Send { to, message });
         }
@@ -381,10 +382,10 @@ impl Bootstrap {
 
 /// Correct nodes never reach this round. Limits the damage of a faulty node, which could otherwise exhaust the round
 /// numbers.
-const LAST_ROUND: u64 = 1 << 40;
+const MAX_ROUND: u64 = 1 << 40;
 
 /// Pause between two attempts of one node: several times the duration of an attempt.
-const PAUSE_MS: std::ops::Range<u64> = 200..2_000;
+const BACKOFF_MS: std::ops::Range<u64> = 200..2_000;
 
 #[cfg(test)]
 mod tests;

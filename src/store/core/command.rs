@@ -119,7 +119,7 @@ pub enum Operation {
         /// The value, at most [`MAX_VALUE`] bytes.
         value: Bytes,
         /// How long the key is kept.
-        stay: Stay,
+        stay: Lifetime,
     },
     /// Removes a key if it exists.
     Delete(Key),
@@ -129,7 +129,7 @@ pub enum Operation {
 
 /// How long a key is kept.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Stay {
+pub enum Lifetime {
     /// Until it is removed.
     #[default]
     Forever,
@@ -172,7 +172,7 @@ pub enum RequestError {
 /// long.
 pub fn author(text: &str) -> Arc<str> {
     let name = text.replace(char::is_control, " ");
-    let ends = name.char_indices().map(|(at, letter)| at + letter.len_utf8());
+    let ends = name.char_indices().map(|(at, ch)| at + ch.len_utf8());
     let end = ends.take_while(|end| *end <= MAX_AUTHOR).last().unwrap_or(0);
     name[..end].into()
 }
@@ -196,7 +196,7 @@ impl Command {
 
 impl Transaction {
     /// Returns a transaction that sets one key unconditionally.
-    pub fn put(key: Key, value: Bytes, stay: Stay) -> Self {
+    pub fn put(key: Key, value: Bytes, stay: Lifetime) -> Self {
         Self { then: vec![Operation::Put { key, value, stay }], ..Self::default() }
     }
 
@@ -221,7 +221,7 @@ impl Transaction {
                 if value.len() > MAX_VALUE {
                     return Err(RequestError::Value { key: key.clone(), length: value.len() });
                 }
-                if let Stay::Ttl(ttl_ms) = stay {
+                if let Lifetime::Ttl(ttl_ms) = stay {
                     check_ttl(*ttl_ms)?;
                 }
             }
@@ -258,14 +258,14 @@ impl Operation {
 
 /// Reads a list of at most [`MAX_OPERATIONS`] items. The limit is checked before memory is allocated: items of a few
 /// bytes would take many times as much memory.
-fn few<'de, T: Deserialize<'de>, D: Deserializer<'de>>(from: D) -> Result<Vec<T>, D::Error> {
-    bounded::<T, D>(from, MAX_OPERATIONS)
+fn few<'de, T: Deserialize<'de>, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<T>, D::Error> {
+    bounded::<T, D>(deserializer, MAX_OPERATIONS)
 }
 
-/// Reads a list of at most `most` items. A longer list is rejected at the first surplus item, or earlier.
+/// Reads a list of at most `max` items. A longer list is rejected at the first surplus item, or earlier.
 pub(in crate::store) fn bounded<'de, T: Deserialize<'de>, D: Deserializer<'de>>(
-    from: D,
-    most: usize,
+    deserializer: D,
+    max: usize,
 ) -> Result<Vec<T>, D::Error> {
     struct Items<T>(usize, PhantomData<T>);
 
@@ -277,11 +277,11 @@ pub(in crate::store) fn bounded<'de, T: Deserialize<'de>, D: Deserializer<'de>>(
         }
 
         fn visit_seq<A: SeqAccess<'de>>(self, mut items: A) -> Result<Vec<T>, A::Error> {
-            let told = items.size_hint().unwrap_or(0);
-            if told > self.0 {
-                return Err(A::Error::invalid_length(told, &self));
+            let hint = items.size_hint().unwrap_or(0);
+            if hint > self.0 {
+                return Err(A::Error::invalid_length(hint, &self));
             }
-            let mut list = Vec::with_capacity(told);
+            let mut list = Vec::with_capacity(hint);
             while let Some(item) = items.next_element()? {
                 if list.len() >= self.0 {
                     return Err(A::Error::invalid_length(list.len() + 1, &self));
@@ -292,7 +292,7 @@ pub(in crate::store) fn bounded<'de, T: Deserialize<'de>, D: Deserializer<'de>>(
         }
     }
 
-    from.deserialize_seq(Items(most, PhantomData))
+    deserializer.deserialize_seq(Items(max, PhantomData))
 }
 
 fn check_ttl(ttl_ms: u64) -> Result<(), RequestError> {

@@ -23,8 +23,12 @@ impl Key {
     /// # Errors
     /// If `text` is not a valid key.
     pub fn new(text: &str) -> Result<Self, KeyError> {
-        let fits = (1..=MAX_KEY).contains(&text.len());
-        if fits && !text.chars().any(char::is_control) { Ok(Self(text.into())) } else { Err(KeyError) }
+        let has_valid_length = (1..=MAX_KEY).contains(&text.len());
+        if has_valid_length && !text.chars().any(char::is_control) {
+            Ok(Self(text.into()))
+        } else {
+            Err(KeyError)
+        }
     }
 
     /// Returns the key as text.

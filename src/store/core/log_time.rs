@@ -6,13 +6,13 @@ use std::{collections::BTreeMap, time::Duration};
 use crate::types::Mono;
 
 /// How far a leader may be ahead of the majority. Smaller differences between clocks are normal.
-pub const MARGIN: Duration = Duration::from_secs(10);
+pub const MAX_CLOCK_SKEW: Duration = Duration::from_secs(10);
 /// Readings older than this are ignored.
-const HEARD: Duration = Duration::from_secs(60);
+const MAX_READING_AGE: Duration = Duration::from_secs(60);
 /// Minimum number of clocks, including that of the leader, from which a wrong one can be identified.
-const ENOUGH: usize = 3;
+const MIN_CLOCKS: usize = 3;
 /// Maximum number of nodes whose clocks are kept: more than there are ever voters.
-const MOST: usize = 64;
+const MAX_CLOCKS: usize = 64;
 
 /// The clocks of the other nodes, as last reported.
 #[derive(Clone, Debug, Default)]
@@ -30,31 +30,32 @@ pub struct Stamp {
 impl Clocks {
     /// Records that the clock of `node` showed `wall_ms` just before `now`.
     pub fn record(&mut self, node: u64, wall_ms: u64, now: Mono) {
-        if self.0.len() >= MOST {
-            self.0.retain(|_, (_, heard)| now.since(*heard) <= HEARD);
+        if self.0.len() >= MAX_CLOCKS {
+            self.0.retain(|_, (_, received_at)| now.since(*received_at) <= MAX_READING_AGE);
         }
-        if self.0.len() < MOST || self.0.contains_key(&node) {
+        if self.0.len() < MAX_CLOCKS || self.0.contains_key(&node) {
             self.0.insert(node, (wall_ms, now));
         }
     }
 
     /// Returns the time for an entry, for a leader with clock `own_ms` and these voters.
-    pub fn stamp(&self, own: u64, own_ms: u64, voters: &[u64], now: Mono) -> Stamp {
-        let others = self.0.iter().filter(|(node, (_, heard))| {
-            **node != own && voters.contains(node) && now.since(*heard) <= HEARD
+    pub fn stamp(&self, own_id: u64, own_ms: u64, voters: &[u64], now: Mono) -> Stamp {
+        let others = self.0.iter().filter(|(node, (_, received_at))| {
+            **node != own_id && voters.contains(node) && now.since(*received_at) <= MAX_READING_AGE
         });
         // Advance the readings by the monotonic time since they were taken, which does not depend on changes of the
         // local wall clock.
-        let mut clocks: Vec<u64> =
-            others.map(|(_, (wall_ms, heard))| wall_ms.saturating_add(millis(now.since(*heard)))).collect();
+        let mut clocks: Vec<u64> = others
+            .map(|(_, (wall_ms, received_at))| wall_ms.saturating_add(millis(now.since(*received_at))))
+            .collect();
         clocks.push(own_ms);
         clocks.sort_unstable();
-        let middle = clocks[(clocks.len() - 1) / 2];
-        let most = middle.saturating_add(millis(MARGIN));
-        if clocks.len() < ENOUGH || own_ms <= most {
+        let median = clocks[(clocks.len() - 1) / 2];
+        let max_ms = median.saturating_add(millis(MAX_CLOCK_SKEW));
+        if clocks.len() < MIN_CLOCKS || own_ms <= max_ms {
             return Stamp { at_ms: own_ms, ahead: None };
         }
-        Stamp { at_ms: most, ahead: Some(Duration::from_millis(own_ms - middle)) }
+        Stamp { at_ms: max_ms, ahead: Some(Duration::from_millis(own_ms - median)) }
     }
 }
 
@@ -74,7 +75,7 @@ mod tests {
         Mono::ZERO.after(Duration::from_secs(seconds))
     }
 
-    fn heard(clocks: &[(u64, u64)]) -> Clocks {
+    fn received_at(clocks: &[(u64, u64)]) -> Clocks {
         let mut all = Clocks::default();
         clocks.iter().for_each(|(node, wall_ms)| all.record(*node, *wall_ms, at(100)));
         all
@@ -82,7 +83,7 @@ mod tests {
 
     #[test]
     fn a_leader_whose_clock_is_far_ahead_of_most_is_held_to_theirs() {
-        let clocks = heard(&[(2, HOUR), (3, HOUR + 50)]);
+        let clocks = received_at(&[(2, HOUR), (3, HOUR + 50)]);
         let stamp = clocks.stamp(1, 2 * HOUR, &VOTERS, at(100));
         assert_eq!(stamp.at_ms, HOUR + 50 + 10_000);
         assert_eq!(stamp.ahead, Some(Duration::from_millis(HOUR - 50)));
@@ -92,7 +93,7 @@ mod tests {
 
     #[test]
     fn a_clock_that_is_nearly_right_or_behind_is_taken_as_it_is() {
-        let clocks = heard(&[(2, HOUR), (3, HOUR)]);
+        let clocks = received_at(&[(2, HOUR), (3, HOUR)]);
         for own_ms in [0, HOUR - 20_000, HOUR, HOUR + 10_000] {
             let expected = Stamp { at_ms: own_ms, ahead: None };
             assert_eq!(clocks.stamp(1, own_ms, &VOTERS, at(100)), expected, "{own_ms}");
@@ -101,17 +102,17 @@ mod tests {
 
     #[test]
     fn one_wrong_clock_among_the_others_changes_nothing() {
-        let clocks = heard(&[(2, 5), (3, HOUR)]);
+        let clocks = received_at(&[(2, 5), (3, HOUR)]);
         assert_eq!(clocks.stamp(1, HOUR, &VOTERS, at(100)).ahead, None);
     }
 
     #[test]
     fn of_two_clocks_nobody_knows_which_is_wrong() {
-        for clocks in [heard(&[(2, HOUR)]), heard(&[(2, HOUR), (9, HOUR)]), Clocks::default()] {
+        for clocks in [received_at(&[(2, HOUR)]), received_at(&[(2, HOUR), (9, HOUR)]), Clocks::default()] {
             assert_eq!(clocks.stamp(1, 2 * HOUR, &VOTERS, at(100)).ahead, None);
         }
         // A clock without recent readings may belong to a stopped machine.
-        let clocks = heard(&[(2, HOUR), (3, HOUR)]);
+        let clocks = received_at(&[(2, HOUR), (3, HOUR)]);
         assert_eq!(clocks.stamp(1, 2 * HOUR, &VOTERS, at(161)).ahead, None);
     }
 }

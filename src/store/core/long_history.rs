@@ -18,7 +18,7 @@ pub const MAX_CHANGES: usize = 50_000;
 /// Changes, the oldest first, without gaps.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct LongHistory {
-    pub(in crate::store) kept: History,
+    pub(in crate::store) history: History,
     /// The history is complete up to this revision.
     pub(crate) seen: Revision,
 }
@@ -26,18 +26,18 @@ pub struct LongHistory {
 impl LongHistory {
     /// Returns an empty history that begins after `revision`.
     pub fn after(revision: Revision) -> Self {
-        Self { kept: History::starting_after(revision), seen: revision }
+        Self { history: History::starting_after(revision), seen: revision }
     }
 
     /// Restores a stored history; `None` if it is inconsistent.
     pub fn restore(forgotten: Revision, seen: Revision, changes: Vec<Change>) -> Option<Self> {
-        Some(Self { kept: History::restore(forgotten, seen, changes.into())?, seen })
+        Some(Self { history: History::restore(forgotten, seen, changes.into())?, seen })
     }
 
     /// Adds all changes after `seen` up to `to`, in order. Changes beyond the limits are dropped, whole
     /// revisions at a time.
-    pub fn take(&mut self, changes: Vec<Change>, to: Revision) {
-        self.kept.add(changes, MAX_CHANGES, MAX_BYTES, MAX_AGE_MS);
+    pub fn append(&mut self, changes: Vec<Change>, to: Revision) {
+        self.history.add(changes, MAX_CHANGES, MAX_BYTES, MAX_AGE_MS);
         self.seen = self.seen.max(to);
     }
 
@@ -47,7 +47,7 @@ impl LongHistory {
     /// # Errors
     /// If some of these changes are no longer in the history.
     pub fn changes(&self, revision: Revision, prefix: &str, limit: usize) -> Result<Changes, Compacted> {
-        self.kept.page(revision, &[prefix], limit, self.seen)
+        self.history.page(revision, &[prefix], limit, self.seen)
     }
 }
 
@@ -80,32 +80,32 @@ mod tests {
     #[test]
     fn what_is_months_older_than_the_last_change_goes() {
         let mut history = LongHistory::default();
-        history.take(vec![change(3, 1_000, "a"), change(5, 2_000, "b")], Revision(900));
-        assert_eq!(history.kept.revision_at(1_500), Ok(Revision(3)));
-        assert_eq!(history.kept.revision_at(500), Ok(Revision(0)));
-        history.take(vec![change(901, 1_500 + MAX_AGE_MS, "c")], Revision(950));
-        assert_eq!((history.kept.forgotten, history.seen), (Revision(3), Revision(950)));
-        assert_eq!(history.kept.revision_at(1_500), Err(Compacted { oldest: Revision(4) }));
-        assert_eq!(history.kept.revision_at(2_000), Ok(Revision(5)));
-        assert!(history.kept.after(Revision(2)).is_err());
-        assert_eq!(history.kept.after(Revision(3)).unwrap().count(), 2);
+        history.append(vec![change(3, 1_000, "a"), change(5, 2_000, "b")], Revision(900));
+        assert_eq!(history.history.revision_at(1_500), Ok(Revision(3)));
+        assert_eq!(history.history.revision_at(500), Ok(Revision(0)));
+        history.append(vec![change(901, 1_500 + MAX_AGE_MS, "c")], Revision(950));
+        assert_eq!((history.history.compacted, history.seen), (Revision(3), Revision(950)));
+        assert_eq!(history.history.revision_at(1_500), Err(Compacted { oldest: Revision(4) }));
+        assert_eq!(history.history.revision_at(2_000), Ok(Revision(5)));
+        assert!(history.history.after(Revision(2)).is_err());
+        assert_eq!(history.history.after(Revision(3)).unwrap().count(), 2);
     }
 
     #[test]
     fn its_size_is_bounded_and_revisions_go_whole() {
         let mut history = LongHistory::default();
         let large = "x".repeat(MAX_BYTES / 3);
-        history.take(vec![change(1, 0, &large), change(1, 0, &large)], Revision(1));
-        history.take(vec![change(2, 0, &large)], Revision(2));
-        assert_eq!(history.kept.forgotten, Revision(1));
+        history.append(vec![change(1, 0, &large), change(1, 0, &large)], Revision(1));
+        history.append(vec![change(2, 0, &large)], Revision(2));
+        assert_eq!(history.history.compacted, Revision(1));
         assert_eq!(history.changes(Revision(1), "routes/", 10).unwrap().0.len(), 1);
-        assert_eq!(history.kept.bytes, large.len() + "routes/a".len());
+        assert_eq!(history.history.bytes, large.len() + "routes/a".len());
     }
 
     #[test]
     fn changes_come_in_pages_of_whole_revisions() {
         let mut history = LongHistory::after(Revision(10));
-        history.take([11, 12, 12, 14].map(|revision| change(revision, 0, "a")).to_vec(), Revision(20));
+        history.append([11, 12, 12, 14].map(|revision| change(revision, 0, "a")).to_vec(), Revision(20));
         let page = |after: u64, limit| {
             let (changes, to) = history.changes(Revision(after), "routes/", limit).unwrap();
             (changes.len(), to.0)

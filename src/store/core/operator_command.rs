@@ -113,61 +113,63 @@ pub struct NodeEntry {
     /// Whether it is a server, and so may keep a replica.
     pub is_server: bool,
     /// Whether its log is of the current epoch, or empty.
-    pub is_fit: bool,
+    pub is_current_epoch: bool,
     /// Whether it is alive according to the mesh.
     pub is_alive: bool,
     /// Whether it has responded to the leader recently.
-    pub is_heard: bool,
+    pub is_reachable: bool,
     /// Index up to which its log matches that of the leader.
-    pub matching: u64,
+    pub match_index: u64,
 }
 
-/// Returns the steps that execute `order`.
+/// Returns the steps that execute `command`.
 ///
 /// # Errors
 /// If it cannot be executed; see [`MembershipError`].
 pub fn steps(
-    order: &OperatorCommand,
-    roll: &MembershipState,
+    command: &OperatorCommand,
+    membership: &MembershipState,
 ) -> Result<Vec<MembershipStep>, MembershipError> {
-    if roll.is_changing {
+    if membership.is_changing {
         return Err(MembershipError::Changing);
     }
-    match order {
-        OperatorCommand::Add(name) => add(roll, name),
-        OperatorCommand::Remove(name) => remove(roll, name),
-        OperatorCommand::Transfer(Some(name)) => transfer(roll, name),
-        OperatorCommand::Transfer(None) => hand_over(roll),
+    match command {
+        OperatorCommand::Add(name) => add(membership, name),
+        OperatorCommand::Remove(name) => remove(membership, name),
+        OperatorCommand::Transfer(Some(name)) => transfer(membership, name),
+        OperatorCommand::Transfer(None) => transfer_to_best(membership),
     }
 }
 
-fn add(roll: &MembershipState, name: &str) -> Result<Vec<MembershipStep>, MembershipError> {
-    let has_seat = |id: u64| roll.voters.contains(&id) || roll.learners.contains(&id);
-    let (id, entry) = roll.find(name, |id| !has_seat(id))?;
+fn add(membership: &MembershipState, name: &str) -> Result<Vec<MembershipStep>, MembershipError> {
+    let has_replica = |id: u64| membership.voters.contains(&id) || membership.learners.contains(&id);
+    let (id, entry) = membership.find(name, |id| !has_replica(id))?;
     let refusal = match entry {
-        _ if has_seat(id) => MembershipError::AlreadyThere,
-        _ if roll.tombstones.contains(&id) => MembershipError::Tombstoned,
+        _ if has_replica(id) => MembershipError::AlreadyThere,
+        _ if membership.tombstones.contains(&id) => MembershipError::Tombstoned,
         NodeEntry { is_server: false, .. } => MembershipError::Client,
-        NodeEntry { is_fit: false, .. } => MembershipError::OtherEpoch,
+        NodeEntry { is_current_epoch: false, .. } => MembershipError::OtherEpoch,
         NodeEntry { is_alive: false, .. } => MembershipError::Silent,
         NodeEntry { .. } => return Ok(vec![MembershipStep::AddLearner(id)]),
     };
     Err(refusal(name.to_owned()))
 }
 
-fn remove(roll: &MembershipState, name: &str) -> Result<Vec<MembershipStep>, MembershipError> {
-    let (id, _) = roll.find(name, |id| roll.voters.contains(&id) || roll.learners.contains(&id))?;
-    if id == roll.leader {
+fn remove(membership: &MembershipState, name: &str) -> Result<Vec<MembershipStep>, MembershipError> {
+    let (id, _) =
+        membership.find(name, |id| membership.voters.contains(&id) || membership.learners.contains(&id))?;
+    if id == membership.leader {
         return Err(MembershipError::Leads(name.to_owned()));
     }
-    if roll.learners.contains(&id) {
+    if membership.learners.contains(&id) {
         return Ok(vec![MembershipStep::Tombstone(id)]);
     }
-    if !roll.voters.contains(&id) {
+    if !membership.voters.contains(&id) {
         return Err(MembershipError::NotThere(name.to_owned()));
     }
-    let voters = roll.voters.len() - 1;
-    let left = roll.voters.iter().filter(|voter| **voter != id && roll.is_heard(**voter)).count();
+    let voters = membership.voters.len() - 1;
+    let left =
+        membership.voters.iter().filter(|voter| **voter != id && membership.is_reachable(**voter)).count();
     let quorum = voters / 2 + 1;
     if left < quorum {
         return Err(MembershipError::LosesQuorum { node: name.to_owned(), left, voters, quorum });
@@ -175,43 +177,48 @@ fn remove(roll: &MembershipState, name: &str) -> Result<Vec<MembershipStep>, Mem
     Ok(vec![MembershipStep::Demote(id), MembershipStep::Tombstone(id)])
 }
 
-fn transfer(roll: &MembershipState, name: &str) -> Result<Vec<MembershipStep>, MembershipError> {
-    let (id, _) = roll.find(name, |id| roll.voters.contains(&id))?;
+fn transfer(membership: &MembershipState, name: &str) -> Result<Vec<MembershipStep>, MembershipError> {
+    let (id, _) = membership.find(name, |id| membership.voters.contains(&id))?;
     let refusal = match id {
-        _ if id == roll.leader => MembershipError::LeadsAlready,
-        _ if !roll.voters.contains(&id) => MembershipError::NotAVoter,
-        _ if !roll.is_heard(id) => MembershipError::Silent,
+        _ if id == membership.leader => MembershipError::LeadsAlready,
+        _ if !membership.voters.contains(&id) => MembershipError::NotAVoter,
+        _ if !membership.is_reachable(id) => MembershipError::Silent,
         _ => return Ok(vec![MembershipStep::TransferLeadership(id)]),
     };
     Err(refusal(name.to_owned()))
 }
 
-fn hand_over(roll: &MembershipState) -> Result<Vec<MembershipStep>, MembershipError> {
-    let others = roll.voters.iter().filter(|id| **id != roll.leader && roll.is_heard(**id));
-    let matching = |id: &u64| roll.nodes.get(id).map_or(0, |entry| entry.matching);
-    let best = others.max_by_key(|id| (matching(id), std::cmp::Reverse(**id)));
+fn transfer_to_best(membership: &MembershipState) -> Result<Vec<MembershipStep>, MembershipError> {
+    let others =
+        membership.voters.iter().filter(|id| **id != membership.leader && membership.is_reachable(**id));
+    let match_index = |id: &u64| membership.nodes.get(id).map_or(0, |entry| entry.match_index);
+    let best = others.max_by_key(|id| (match_index(id), std::cmp::Reverse(**id)));
     best.map(|id| vec![MembershipStep::TransferLeadership(*id)]).ok_or(MembershipError::Alone)
 }
 
 impl MembershipState {
-    /// Returns the node with this id or name. If several have this name, returns the only one for which `is_meant` is
+    /// Returns the node with this id or name. If several have this name, returns the only one for which `is_preferred` is
     /// true: a name may have belonged to another node before.
-    fn find(&self, name: &str, is_meant: impl Fn(u64) -> bool) -> Result<(u64, &NodeEntry), MembershipError> {
+    fn find(
+        &self,
+        name: &str,
+        is_preferred: impl Fn(u64) -> bool,
+    ) -> Result<(u64, &NodeEntry), MembershipError> {
         let by_id = u64::from_str_radix(name, 16).ok().filter(|_| name.len() == 16);
         if let Some((id, entry)) = by_id.and_then(|id| self.nodes.get_key_value(&id)) {
             return Ok((*id, entry));
         }
         let named: Vec<_> = self.nodes.iter().filter(|(_, entry)| entry.name == name).collect();
-        let meant: Vec<_> = named.iter().filter(|(id, _)| is_meant(**id)).collect();
-        match (&named[..], &meant[..]) {
+        let preferred: Vec<_> = named.iter().filter(|(id, _)| is_preferred(**id)).collect();
+        match (&named[..], &preferred[..]) {
             ([], _) => Err(MembershipError::Unknown(name.to_owned())),
             ([(id, entry)], _) | (_, [(id, entry)]) => Ok((**id, *entry)),
             _ => Err(MembershipError::Ambiguous(name.to_owned())),
         }
     }
 
-    fn is_heard(&self, id: u64) -> bool {
-        id == self.leader || self.nodes.get(&id).is_some_and(|entry| entry.is_heard)
+    fn is_reachable(&self, id: u64) -> bool {
+        id == self.leader || self.nodes.get(&id).is_some_and(|entry| entry.is_reachable)
     }
 }
 
@@ -220,14 +227,14 @@ mod tests {
     use super::*;
 
     /// Voters 1 to 3 with the leader 1, the learner 4, the server 5 and the client 6.
-    fn roll() -> MembershipState {
+    fn membership() -> MembershipState {
         let entry = |id: u64| NodeEntry {
             name: format!("n{id}"),
             is_server: id != 6,
-            is_fit: true,
+            is_current_epoch: true,
             is_alive: true,
-            is_heard: true,
-            matching: 10 + id,
+            is_reachable: true,
+            match_index: 10 + id,
         };
         MembershipState {
             leader: 1,
@@ -239,7 +246,7 @@ mod tests {
         }
     }
 
-    fn order(verb: &str, node: &str) -> OperatorCommand {
+    fn command(verb: &str, node: &str) -> OperatorCommand {
         let node = node.to_owned();
         match verb {
             "add" => OperatorCommand::Add(node),
@@ -257,68 +264,68 @@ mod tests {
             ("remove", "n3", vec![MembershipStep::Demote(3), MembershipStep::Tombstone(3)]),
             ("transfer", "n2", vec![MembershipStep::TransferLeadership(2)]),
         ] {
-            assert_eq!(steps(&order(verb, node), &roll()), Ok(expected), "{verb} {node}");
+            assert_eq!(steps(&command(verb, node), &membership()), Ok(expected), "{verb} {node}");
         }
         assert_eq!(
-            steps(&OperatorCommand::Transfer(None), &roll()),
+            steps(&OperatorCommand::Transfer(None), &membership()),
             Ok(vec![MembershipStep::TransferLeadership(3)])
         );
     }
 
     #[test]
     fn what_makes_none_is_refused_with_the_reason() {
-        let mut odd = roll();
+        let mut odd = membership();
         odd.tombstones.insert(5);
-        for (verb, node, roll, expected) in [
-            ("add", "n9", roll(), MembershipError::Unknown("n9".into())),
-            ("add", "n6", roll(), MembershipError::Client("n6".into())),
-            ("add", "n4", roll(), MembershipError::AlreadyThere("n4".into())),
+        for (verb, node, membership, expected) in [
+            ("add", "n9", membership(), MembershipError::Unknown("n9".into())),
+            ("add", "n6", membership(), MembershipError::Client("n6".into())),
+            ("add", "n4", membership(), MembershipError::AlreadyThere("n4".into())),
             ("add", "n5", odd, MembershipError::Tombstoned("n5".into())),
-            ("remove", "n1", roll(), MembershipError::Leads("n1".into())),
-            ("remove", "n5", roll(), MembershipError::NotThere("n5".into())),
-            ("transfer", "n1", roll(), MembershipError::LeadsAlready("n1".into())),
-            ("transfer", "n4", roll(), MembershipError::NotAVoter("n4".into())),
+            ("remove", "n1", membership(), MembershipError::Leads("n1".into())),
+            ("remove", "n5", membership(), MembershipError::NotThere("n5".into())),
+            ("transfer", "n1", membership(), MembershipError::LeadsAlready("n1".into())),
+            ("transfer", "n4", membership(), MembershipError::NotAVoter("n4".into())),
         ] {
-            assert_eq!(steps(&order(verb, node), &roll), Err(expected), "{verb} {node}");
+            assert_eq!(steps(&command(verb, node), &membership), Err(expected), "{verb} {node}");
         }
-        let changing = MembershipState { is_changing: true, ..roll() };
-        assert_eq!(steps(&order("remove", "n4"), &changing), Err(MembershipError::Changing));
+        let changing = MembershipState { is_changing: true, ..membership() };
+        assert_eq!(steps(&command("remove", "n4"), &changing), Err(MembershipError::Changing));
     }
 
     #[test]
     fn no_voter_is_removed_if_those_that_are_left_could_not_decide() {
-        let mut roll = roll();
+        let mut membership = membership();
         let mut silent = |id: u64| {
-            roll.nodes.entry(id).and_modify(|entry| entry.is_heard = false);
+            membership.nodes.entry(id).and_modify(|entry| entry.is_reachable = false);
         };
         silent(3);
         // Both 1 and 2 would have to respond.
         let expected = MembershipError::LosesQuorum { node: "n2".into(), left: 1, voters: 2, quorum: 2 };
-        assert_eq!(steps(&order("remove", "n2"), &roll), Err(expected));
+        assert_eq!(steps(&command("remove", "n2"), &membership), Err(expected));
         // The voter that does not respond may be removed.
-        assert!(steps(&order("remove", "n3"), &roll).is_ok());
-        assert_eq!(steps(&order("transfer", "n3"), &roll), Err(MembershipError::Silent("n3".into())));
-        roll.voters = [1, 3].into();
-        assert_eq!(steps(&OperatorCommand::Transfer(None), &roll), Err(MembershipError::Alone));
+        assert!(steps(&command("remove", "n3"), &membership).is_ok());
+        assert_eq!(steps(&command("transfer", "n3"), &membership), Err(MembershipError::Silent("n3".into())));
+        membership.voters = [1, 3].into();
+        assert_eq!(steps(&OperatorCommand::Transfer(None), &membership), Err(MembershipError::Alone));
     }
 
     #[test]
     fn of_two_by_one_name_the_one_is_meant_that_the_order_can_be_about() {
-        let mut roll = roll();
+        let mut membership = membership();
         let twin = NodeEntry {
             name: "n3".into(),
             is_server: true,
-            is_fit: true,
+            is_current_epoch: true,
             is_alive: true,
             ..NodeEntry::default()
         };
-        roll.nodes.insert(7, twin);
+        membership.nodes.insert(7, twin);
         assert_eq!(
-            steps(&order("remove", "n3"), &roll),
+            steps(&command("remove", "n3"), &membership),
             Ok(vec![MembershipStep::Demote(3), MembershipStep::Tombstone(3)])
         );
-        assert_eq!(steps(&order("add", "n3"), &roll), Ok(vec![MembershipStep::AddLearner(7)]));
-        roll.nodes.insert(8, roll.nodes[&7].clone());
-        assert_eq!(steps(&order("add", "n3"), &roll), Err(MembershipError::Ambiguous("n3".into())));
+        assert_eq!(steps(&command("add", "n3"), &membership), Ok(vec![MembershipStep::AddLearner(7)]));
+        membership.nodes.insert(8, membership.nodes[&7].clone());
+        assert_eq!(steps(&command("add", "n3"), &membership), Err(MembershipError::Ambiguous("n3".into())));
     }
 }

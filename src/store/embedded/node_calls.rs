@@ -13,7 +13,7 @@ use crate::{
 };
 
 /// Handles calls of other nodes that do not concern the store. They use its port, because all nodes know it.
-pub type Others =
+pub type CallHandler =
     Box<dyn Fn(Call) -> Pin<Box<dyn Future<Output = Result<Bytes, Refusal>> + Send>> + Send + Sync>;
 
 /// Why a call to another node failed.
@@ -32,60 +32,60 @@ pub enum NodeCallError {
 
 impl EmbeddedStore {
     /// Sets the handler for calls that do not concern the store. Only the first call has an effect.
-    pub fn answer_others_by(&self, others: Others) {
+    pub fn set_other_handler(&self, handler: CallHandler) {
         // Set once, when the process starts.
-        let _ = self.parts.others.set(others);
+        let _ = self.inner.other_handler.set(handler);
     }
 
     /// Returns the handler for `call` if the call does not concern the store.
-    pub(in crate::store) fn others(&self, call: &Call) -> Option<&Others> {
+    pub(in crate::store) fn other_handler(&self, call: &Call) -> Option<&CallHandler> {
         let method = call.method.as_str();
-        let is_ours = ["store/", "raft/", "quorum/"].iter().any(|kind| method.starts_with(kind));
-        self.parts.others.get().filter(|_| !is_ours)
+        let is_store_call = ["store/", "raft/", "quorum/"].iter().any(|prefix| method.starts_with(prefix));
+        self.inner.other_handler.get().filter(|_| !is_store_call)
     }
 
     /// Calls the node with this id with a method that does not concern the store.
     ///
     /// # Errors
     /// See [`NodeCallError`].
-    pub async fn ask_node(
+    pub async fn call_node(
         &self,
         id: u64,
         method: &'static str,
         body: Bytes,
         limit: Duration,
     ) -> Result<Bytes, NodeCallError> {
-        let Some(address) = peers::address(&self.parts.peers, id) else {
-            self.parts.caller.request_verification(id);
+        let Some(address) = peers::address(&self.inner.peers, id) else {
+            self.inner.caller.request_verification(id);
             return Err(NodeCallError::Unverified);
         };
-        let answer = self.call(&RpcTarget { node: id, address }, method, body, limit).await;
-        answer.map_err(|error| match error.failure {
+        let response = self.call(&RpcTarget { node: id, address }, method, body, limit).await;
+        response.map_err(|error| match error.failure {
             RpcFailure::Refused { status: StatusCode::NOT_FOUND | StatusCode::BAD_REQUEST, .. } => {
                 NodeCallError::Unknown
             }
-            failure if failure.is_unproved() => NodeCallError::Unverified,
+            failure if failure.is_unverified() => NodeCallError::Unverified,
             failure => NodeCallError::Failed(failure.to_string()),
         })
     }
 
     /// Stores the error if a connection to a server failed because one side rejected the identity of the other.
-    pub(super) fn note_distrust(&self, error: Option<&RpcError>) {
-        let why = error.and_then(|error| {
-            if error.failure.is_distrust() {
+    pub(super) fn record_trust_error(&self, error: Option<&RpcError>) {
+        let reason = error.and_then(|error| {
+            if error.failure.is_certificate_rejected() {
                 Some(format!("certificate rejected between this sidecar and a server: {error}"))
-            } else if error.failure.is_unproved() {
+            } else if error.failure.is_unverified() {
                 Some(format!("identities of this sidecar and a server are not verified yet: {error}"))
             } else {
                 None
             }
         });
-        *self.parts.learned.distrust.lock().unwrap_or_else(PoisonError::into_inner) = why;
+        *self.inner.hints.trust_error.lock().unwrap_or_else(PoisonError::into_inner) = reason;
     }
 
     /// Returns the reason for a failed write: too few voters, or no connection to any of them.
-    pub(super) fn undecided(&self) -> StoreError {
-        let distrust = self.parts.learned.distrust.lock().unwrap_or_else(PoisonError::into_inner).clone();
-        distrust.map_or(StoreError::NoQuorum, StoreError::Unreachable)
+    pub(super) fn unavailable_error(&self) -> StoreError {
+        let trust_error = self.inner.hints.trust_error.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        trust_error.map_or(StoreError::NoQuorum, StoreError::Unreachable)
     }
 }

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use super::{EmbeddedStore, QUESTION, Whom};
+use super::{CALL_TIMEOUT, Destination, EmbeddedStore};
 use crate::store::{
     Change, Historical, Level, Page, Revision, Scan, StoreError,
     protocol::{self, QUERY, Query, QueryResult, StoreReply},
@@ -15,41 +15,44 @@ pub(in crate::store) enum HistoryGap {
     /// All servers have dropped the changes before this revision.
     Before(Revision),
     /// One of them did not respond.
-    Perhaps,
+    Unknown,
 }
 
 impl EmbeddedStore {
     /// Reads from this node, or from another server with a longer history.
-    async fn look_back(&self, query: Query, level: Level) -> Result<QueryResult, StoreError> {
+    async fn query_history(&self, query: Query, level: Level) -> Result<QueryResult, StoreError> {
         let found = self.query(query.clone(), level, Duration::ZERO).await;
         let Err(StoreError::Compacted { oldest }) = found else { return found };
         // The missing changes are those before `oldest`: a server whose state has reached them has seen them all.
-        match self.ask_others(&query, Level::AtLeast(Revision(oldest.0.saturating_sub(1)))).await {
+        match self.query_other_servers(&query, Level::AtLeast(Revision(oldest.0.saturating_sub(1)))).await {
             Ok(found) => Ok(found),
             Err(HistoryGap::Before(before)) => Err(StoreError::Compacted { oldest: oldest.min(before) }),
-            Err(HistoryGap::Perhaps) => Err(StoreError::Compacted { oldest }),
+            Err(HistoryGap::Unknown) => Err(StoreError::Compacted { oldest }),
         }
     }
 
     /// Asks the servers in order until one still has the changes.
-    pub(in crate::store) async fn ask_others(
+    pub(in crate::store) async fn query_other_servers(
         &self,
         query: &Query,
         level: Level,
     ) -> Result<QueryResult, HistoryGap> {
-        let body = self.parts.fence.encode_as_client(&(query, level));
-        let mut why = HistoryGap::Before(Revision(u64::MAX));
-        for target in self.servers(Whom::Any) {
-            let answer = self.call(&target, QUERY, body.clone(), QUESTION).await.ok();
-            why = match (answer.and_then(|answer| protocol::read::<StoreReply<QueryResult>>(&answer)), why) {
+        let body = self.inner.fence.encode_as_client(&(query, level));
+        let mut gap = HistoryGap::Before(Revision(u64::MAX));
+        for target in self.servers(Destination::Any) {
+            let response = self.call(&target, QUERY, body.clone(), CALL_TIMEOUT).await.ok();
+            gap = match (
+                response.and_then(|response| protocol::read::<StoreReply<QueryResult>>(&response)),
+                gap,
+            ) {
                 (Some(StoreReply::Done(found)), _) => return Ok(found),
-                (Some(StoreReply::Compacted(oldest)), HistoryGap::Before(least)) => {
-                    HistoryGap::Before(oldest.min(least))
+                (Some(StoreReply::Compacted(oldest)), HistoryGap::Before(earliest)) => {
+                    HistoryGap::Before(oldest.min(earliest))
                 }
-                _ => HistoryGap::Perhaps,
+                _ => HistoryGap::Unknown,
             };
         }
-        Err(why)
+        Err(gap)
     }
 }
 
@@ -61,13 +64,13 @@ impl Historical for EmbeddedStore {
             after: scan.after.clone(),
             limit: u32::try_from(scan.limit).unwrap_or(u32::MAX),
         };
-        let found = self.look_back(query, Level::AtLeast(revision)).await?;
+        let found = self.query_history(query, Level::AtLeast(revision)).await?;
         if let QueryResult::Page(page) = found { Ok(page) } else { Err(StoreError::unexpected()) }
     }
 
     async fn changes(&self, prefix: &str, after: Revision) -> Result<(Vec<Change>, Revision), StoreError> {
         let query = Query::Changes { prefix: prefix.to_owned(), after, wait_ms: 0 };
-        match self.look_back(query, Level::AtLeast(after)).await? {
+        match self.query_history(query, Level::AtLeast(after)).await? {
             QueryResult::Changes(changes, to) => Ok((changes, to)),
             QueryResult::Got(_) | QueryResult::Page(_) | QueryResult::Revision(_) => {
                 Err(StoreError::unexpected())
@@ -77,7 +80,7 @@ impl Historical for EmbeddedStore {
 
     async fn revision_at(&self, at_ms: u64) -> Result<Revision, StoreError> {
         // Strong, because everything acknowledged by then must count.
-        let found = self.look_back(Query::RevisionAt { at_ms }, Level::Strong).await?;
+        let found = self.query_history(Query::RevisionAt { at_ms }, Level::Strong).await?;
         if let QueryResult::Revision(revision) = found { Ok(revision) } else { Err(StoreError::unexpected()) }
     }
 }

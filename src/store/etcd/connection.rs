@@ -16,130 +16,138 @@ use crate::{
         self, Stream,
         tls::{self, TlsTarget},
     },
-    peer::grpc::{Answers, CallError, Channel, End, Status, framed},
+    peer::grpc::{CallError, Channel, RequestEnd, ResponseStream, Status, framed},
     store::{EtcdLogin, EtcdParams, EtcdTls},
     types::{EndpointAddress, error_chain},
 };
 
 /// Timeout for connecting to one member, including handshakes.
-const CONNECT: Duration = Duration::from_secs(2);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// Timeout for the login. Password hashing is slow by design, and etcd writes the token to most of its members.
-const LOGIN: Duration = Duration::from_secs(5);
+const LOGIN_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum size of a response. The largest ones needed for a page or a comparison contain several values of 512 KiB.
-pub(super) const MAX_ANSWER: usize = 16 * 1024 * 1024;
+pub(super) const MAX_RESPONSE_SIZE: usize = 16 * 1024 * 1024;
 /// Header field with the token that etcd issues for a user name and password.
-const TOKEN: HeaderName = HeaderName::from_static("token");
+const TOKEN_HEADER: HeaderName = HeaderName::from_static("token");
 /// Makes etcd close a watch if the member loses its leader.
-const NEEDS_LEADER: (HeaderName, HeaderValue) =
+const REQUIRE_LEADER: (HeaderName, HeaderValue) =
     (HeaderName::from_static("hasleader"), HeaderValue::from_static("true"));
 /// `FAILED_PRECONDITION` of gRPC.
-const PRECONDITION: u32 = 9;
+const FAILED_PRECONDITION: u32 = 9;
 
 /// A connection to one member. Clones share it.
 #[derive(Clone)]
-pub(super) struct Line {
+pub(super) struct Connection {
     channel: Channel,
     /// Token of the login.
     pub(super) token: Option<HeaderValue>,
 }
 
-impl Line {
-    /// Connects to the member `at`, using the token `known` if there is one. Reads the current certificate files.
+impl Connection {
+    /// Connects to the member `index`, using the token `cached_token` if there is one. Reads the current certificate files.
     pub(super) async fn open(
         params: Arc<EtcdParams>,
-        at: usize,
-        known: Option<HeaderValue>,
+        index: usize,
+        cached_token: Option<HeaderValue>,
     ) -> Result<Self, CallError> {
-        let connected = timeout(CONNECT, connect(&params.endpoints[at], params.tls.as_ref())).await;
-        let channel = connected
-            .unwrap_or_else(|_| Err(CallError::Unsent(format!("no connection within {CONNECT:?}"))))?;
+        let connected =
+            timeout(CONNECT_TIMEOUT, connect(&params.endpoints[index], params.tls.as_ref())).await;
+        let channel = connected.unwrap_or_else(|_| {
+            Err(CallError::Unsent(format!("no connection within {CONNECT_TIMEOUT:?}")))
+        })?;
         let token = match &params.login {
-            Some(login) if known.is_none() => {
-                let given = timeout(LOGIN, token(&channel, login)).await;
-                given.unwrap_or_else(|_| Err(CallError::Unsent(format!("no login within {LOGIN:?}"))))?
+            Some(login) if cached_token.is_none() => {
+                let response = timeout(LOGIN_TIMEOUT, authenticate(&channel, login)).await;
+                response.unwrap_or_else(|_| {
+                    Err(CallError::Unsent(format!("no login within {LOGIN_TIMEOUT:?}")))
+                })?
             }
-            Some(_) | None => known,
+            Some(_) | None => cached_token,
         };
         Ok(Self { channel, token })
     }
 
     /// Returns whether both are the same connection.
-    pub(super) fn is(&self, other: &Self) -> bool {
-        self.channel.is(&other.channel)
+    pub(super) fn is_same(&self, other: &Self) -> bool {
+        self.channel.is_same_connection(&other.channel)
     }
 
-    fn fields(&self) -> Vec<(HeaderName, HeaderValue)> {
-        self.token.iter().map(|token| (TOKEN, token.clone())).collect()
+    fn headers(&self) -> Vec<(HeaderName, HeaderValue)> {
+        self.token.iter().map(|token| (TOKEN_HEADER, token.clone())).collect()
     }
 
-    /// Sends `asked`, which [`framed`] created from a `C`, and returns the response.
-    pub(super) async fn call<C: Call>(&self, asked: bytes::Bytes) -> Result<C::Answer, CallError> {
-        self.channel.call(C::PATH, &self.fields(), asked, MAX_ANSWER).await
+    /// Sends `request`, which [`framed`] created from a `C`, and returns the response.
+    pub(super) async fn call<C: Call>(&self, request: bytes::Bytes) -> Result<C::Answer, CallError> {
+        self.channel.call(C::PATH, &self.headers(), request, MAX_RESPONSE_SIZE).await
     }
 
     /// Opens a watch. Returns the stream of messages, and its first message.
-    pub(super) async fn watch(&self, asked: bytes::Bytes) -> Result<(Answers<Watched>, Watched), CallError> {
-        let mut fields = self.fields();
-        fields.push(NEEDS_LEADER);
-        let opened = self.channel.stream(Watch::PATH, &fields, asked, (MAX_ANSWER, End::WithTheCall));
-        let mut answers = opened.await?;
-        let first: Option<Watched> = answers.next().await?;
+    pub(super) async fn watch(
+        &self,
+        request: bytes::Bytes,
+    ) -> Result<(ResponseStream<Watched>, Watched), CallError> {
+        let mut headers = self.headers();
+        headers.push(REQUIRE_LEADER);
+        let opened =
+            self.channel.stream(Watch::PATH, &headers, request, (MAX_RESPONSE_SIZE, RequestEnd::KeepOpen));
+        let mut responses = opened.await?;
+        let first: Option<Watched> = responses.next().await?;
         let first = first.ok_or_else(|| CallError::Lost("the connection was closed".to_owned()))?;
-        Ok((answers, first))
+        Ok((responses, first))
     }
 }
 
-async fn connect(endpoint: &str, secured: Option<&EtcdTls>) -> Result<Channel, CallError> {
+async fn connect(endpoint: &str, tls_params: Option<&EtcdTls>) -> Result<Channel, CallError> {
     let uri = endpoint.parse::<Uri>().map_err(|error| unsent(&error))?;
     let (host, port) = (uri.host().unwrap_or_default(), uri.port_u16().unwrap_or_default());
     let host = host.trim_start_matches('[').trim_end_matches(']');
-    let mut last = CallError::Unsent(format!("{host} has no address"));
+    let mut last_error = CallError::Unsent(format!("{host} has no address"));
     for address in tokio::net::lookup_host((host, port)).await.map_err(|error| unsent(&error))? {
-        match net::dial(&EndpointAddress::Tcp(address), CONNECT).await {
+        match net::dial(&EndpointAddress::Tcp(address), CONNECT_TIMEOUT).await {
             Ok(stream) => {
-                let stream = match secured {
+                let stream = match tls_params {
                     None => stream,
-                    Some(tls) => secure(stream, tls, host).await?,
+                    Some(tls) => tls_handshake(stream, tls, host).await?,
                 };
                 let authority = uri.authority().map_or(host, |authority| authority.as_str());
-                return Channel::over(stream, authority).await;
+                return Channel::handshake(stream, authority).await;
             }
-            Err(error) => last = unsent(&error),
+            Err(error) => last_error = unsent(&error),
         }
     }
-    Err(last)
+    Err(last_error)
 }
 
-async fn secure(stream: Stream, tls: &EtcdTls, host: &str) -> Result<Stream, CallError> {
+async fn tls_handshake(stream: Stream, tls: &EtcdTls, host: &str) -> Result<Stream, CallError> {
     let params = ExternalTlsParams {
         server_name: Some(tls.server_name.clone().unwrap_or_else(|| host.into())),
         roots: Roots::File(tls.ca.clone()),
         client: tls
-            .own
+            .client
             .as_ref()
             .map(|own| ClientFiles { certificate: own.cert.clone(), key: own.key.clone() }),
         min_version: TlsVersion::V12,
     };
     let read = tokio::task::spawn_blocking(move || ExternalTls::new(&params)).await;
     let external = read.map_err(|error| unsent(&error))?.map_err(|error| unsent(&error))?;
-    let secured = tls::connect(stream, TlsTarget::External(&external), Alpn::Http2, CONNECT).await;
+    let secured = tls::connect(stream, TlsTarget::External(&external), Alpn::Http2, CONNECT_TIMEOUT).await;
     secured.map_err(|error| CallError::Unsent(format!("TLS: {error}")))
 }
 
 /// Returns the token for `login`; `None` if etcd has authentication disabled.
-async fn token(channel: &Channel, login: &EtcdLogin) -> Result<Option<HeaderValue>, CallError> {
-    let asked = Authenticate { name: login.user.to_string(), password: login.password.expose().to_owned() };
-    let given = channel.call(Authenticate::PATH, &[], framed(&asked), MAX_ANSWER).await;
-    let given: <Authenticate as Call>::Answer = match given {
-        Ok(given) => given,
-        Err(CallError::Refused(Status { code: PRECONDITION, message, .. }))
+async fn authenticate(channel: &Channel, login: &EtcdLogin) -> Result<Option<HeaderValue>, CallError> {
+    let request = Authenticate { name: login.user.to_string(), password: login.password.expose().to_owned() };
+    let response = channel.call(Authenticate::PATH, &[], framed(&request), MAX_RESPONSE_SIZE).await;
+    let response: <Authenticate as Call>::Answer = match response {
+        Ok(response) => response,
+        Err(CallError::Refused(Status { code: FAILED_PRECONDITION, message, .. }))
             if message.contains("not enabled") =>
         {
             return Ok(None);
         }
         Err(error) => return Err(error),
     };
-    let mut token = HeaderValue::try_from(given.token)
+    let mut token = HeaderValue::try_from(response.token)
         .map_err(|_| CallError::Malformed("the token is not a valid header value".to_owned()))?;
     token.set_sensitive(true);
     Ok(Some(token))

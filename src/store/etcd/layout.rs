@@ -48,7 +48,7 @@ impl Layout {
     /// Returns the range of all keys of the store in etcd.
     pub(super) fn all(&self) -> (Vec<u8>, Vec<u8>) {
         let start = self.prefix.as_bytes().to_vec();
-        (start.clone(), behind(start))
+        (start.clone(), prefix_end(start))
     }
 
     /// Returns the etcd key for a key or prefix of the store.
@@ -58,11 +58,11 @@ impl Layout {
 
     /// Returns the end of the range of keys that begin with `text`: the first key that does not.
     pub(super) fn end(&self, text: &str) -> Vec<u8> {
-        behind(self.kv(text))
+        prefix_end(self.kv(text))
     }
 
     /// Returns the range of all notes.
-    pub(super) fn notes(&self) -> (Vec<u8>, Vec<u8>) {
+    pub(super) fn note_range(&self) -> (Vec<u8>, Vec<u8>) {
         (format!("{}op/", self.prefix).into_bytes(), format!("{}op0", self.prefix).into_bytes())
     }
 
@@ -72,17 +72,17 @@ impl Layout {
     }
 
     /// Returns the key of the note for a write.
-    pub(super) fn note(&self, op: OpId) -> Vec<u8> {
+    pub(super) fn note_key(&self, op: OpId) -> Vec<u8> {
         format!("{}op/{:016x}-{:x}", self.prefix, op.client, op.sequence).into_bytes()
     }
 
     /// Returns the key of the store for an etcd key; `None` for others, and for invalid ones of another client.
     pub(super) fn key(&self, key: &[u8]) -> Option<Key> {
-        let KeyKind::Kv(name) = self.place(key) else { return None };
+        let KeyKind::Kv(name) = self.classify(key) else { return None };
         Key::new(std::str::from_utf8(name).ok()?).ok()
     }
 
-    pub(super) fn place<'k>(&self, key: &'k [u8]) -> KeyKind<'k> {
+    pub(super) fn classify<'k>(&self, key: &'k [u8]) -> KeyKind<'k> {
         let Some(rest) = key.strip_prefix(self.prefix.as_bytes()) else { return KeyKind::Other };
         match (rest.strip_prefix(b"kv/"), rest.strip_prefix(b"op/")) {
             (Some(key), _) => KeyKind::Kv(key),
@@ -93,7 +93,7 @@ impl Layout {
 }
 
 /// Returns the first key that does not begin with `prefix`.
-fn behind(mut prefix: Vec<u8>) -> Vec<u8> {
+fn prefix_end(mut prefix: Vec<u8>) -> Vec<u8> {
     // The last byte is never 0xff: keys are UTF-8, and the prefix of the store ends with `/`.
     if let Some(last) = prefix.last_mut() {
         *last += 1;
@@ -130,12 +130,12 @@ impl Note {
 
     /// Returns the outcome of the write that created `revision`; `None` if the result is not stored.
     pub(super) fn outcome(self, revision: Revision) -> Option<Outcome> {
-        Some(settled(self.result?, revision))
+        Some(with_revision(self.result?, revision))
     }
 }
 
 /// Sets the revision in a result, once it is known.
-pub(super) fn settled(mut result: CommandResult, revision: Revision) -> Outcome {
+pub(super) fn with_revision(mut result: CommandResult, revision: Revision) -> Outcome {
     if let CommandResult::Transacted { results, .. } = &mut result {
         for one in results {
             if let OperationResult::Got(Some(found)) = one {
@@ -152,21 +152,21 @@ pub(super) fn settled(mut result: CommandResult, revision: Revision) -> Outcome 
 
 fn size(result: &CommandResult) -> usize {
     let CommandResult::Transacted { results, .. } = result else { return 0 };
-    let of = |one: &OperationResult| match one {
+    let size_of_result = |one: &OperationResult| match one {
         OperationResult::Got(Some(found)) => found.value.len() + 64,
         OperationResult::Got(None) | OperationResult::Put | OperationResult::Deleted(_) => 8,
     };
-    results.iter().map(of).sum()
+    results.iter().map(size_of_result).sum()
 }
 
 /// Converts a revision of etcd, which is never negative.
-pub(super) fn revision(of: i64) -> Revision {
-    Revision(u64::try_from(of).unwrap_or_default())
+pub(super) fn revision(value: i64) -> Revision {
+    Revision(u64::try_from(value).unwrap_or_default())
 }
 
 /// Converts a number for etcd. Numbers beyond its range become the maximum.
-pub(super) fn number(of: u64) -> i64 {
-    i64::try_from(of).unwrap_or(i64::MAX)
+pub(super) fn to_i64(value: u64) -> i64 {
+    i64::try_from(value).unwrap_or(i64::MAX)
 }
 
 /// Converts the state of a key.
@@ -192,11 +192,11 @@ mod tests {
     #[test]
     fn keys_notes_and_strangers_are_told_apart() {
         let (layout, op) = (layout(), OpId { client: 7, sequence: 255 });
-        assert_eq!(layout.place(&layout.kv("routes/web")), KeyKind::Kv(b"routes/web"));
-        assert_eq!(layout.place(&layout.note(op)), KeyKind::Note);
-        assert_eq!(layout.note(op), b"outrigger/shop/op/0000000000000007-ff");
-        assert_eq!(layout.place(b"outrigger/shop/leader"), KeyKind::Other);
-        assert_eq!(layout.place(b"outrigger/shops/kv/a"), KeyKind::Other);
+        assert_eq!(layout.classify(&layout.kv("routes/web")), KeyKind::Kv(b"routes/web"));
+        assert_eq!(layout.classify(&layout.note_key(op)), KeyKind::Note);
+        assert_eq!(layout.note_key(op), b"outrigger/shop/op/0000000000000007-ff");
+        assert_eq!(layout.classify(b"outrigger/shop/leader"), KeyKind::Other);
+        assert_eq!(layout.classify(b"outrigger/shops/kv/a"), KeyKind::Other);
     }
 
     #[test]
@@ -210,7 +210,7 @@ mod tests {
                 assert!(layout.kv(outside) >= layout.end(prefix), "{prefix}");
             }
         }
-        assert!(layout.note(OpId { client: u64::MAX, sequence: 1 }) >= layout.end(""));
+        assert!(layout.note_key(OpId { client: u64::MAX, sequence: 1 }) >= layout.end(""));
     }
 
     #[test]

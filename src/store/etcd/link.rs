@@ -16,12 +16,12 @@ use http::HeaderValue;
 use tokio::{sync::watch, task::JoinSet, time::timeout};
 
 use super::{
-    connection::{Line, MAX_ANSWER},
+    connection::{Connection, MAX_RESPONSE_SIZE},
     layout::revision,
     proto::{Call, Header, Watch, Watched},
 };
 use crate::{
-    peer::grpc::{Answers, CallError, Status, framed},
+    peer::grpc::{CallError, ResponseStream, Status, framed},
     rt::{Spawner, clock},
     store::{EtcdParams, Revision, StoreError},
     types::Mono,
@@ -29,36 +29,36 @@ use crate::{
 
 /// Number of rounds over all members before they count as unreachable, and the pause between rounds.
 const ROUNDS: usize = 2;
-const PAUSE: Duration = Duration::from_millis(100);
+const ROUND_DELAY: Duration = Duration::from_millis(100);
 
 /// Client for the members of etcd.
-pub(super) struct Link {
+pub(super) struct EtcdClient {
     pub(super) params: Arc<EtcdParams>,
     members: Vec<Member>,
     /// Runtime for the connections, whichever task opens them.
-    place: Spawner,
+    spawner: Spawner,
     /// Index of the current member.
-    at: AtomicUsize,
+    current: AtomicUsize,
     /// Cluster id of etcd; 0 before the first response.
     cluster: AtomicU64,
     /// The newest revision in any response.
     revision: AtomicU64,
     /// When a member last proved that there is a quorum, in nanoseconds; 0 if never.
-    heard: AtomicU64,
+    last_quorum: AtomicU64,
 }
 
 #[derive(Default)]
 struct Member {
     /// The connection, or the current attempt to connect.
-    made: Mutex<Option<Made>>,
+    connect_task: Mutex<Option<ConnectTask>>,
     /// Token of the last login. It outlives a connection, because a login is slow.
     token: Arc<Mutex<Option<HeaderValue>>>,
 }
 
 /// Result of an attempt to connect; `None` while it is in progress.
-type Attempt = Option<Result<Line, CallError>>;
+type Attempt = Option<Result<Connection, CallError>>;
 
-struct Made {
+struct ConnectTask {
     attempt: watch::Receiver<Attempt>,
     _task: JoinSet<()>,
 }
@@ -82,7 +82,7 @@ pub(super) enum EtcdFailure {
     /// The requested revision is compacted.
     Compacted,
     /// The member has not reached the requested revision yet.
-    Future,
+    FutureRevision,
     /// The response exceeds the maximum size.
     TooLong,
     /// Any other error.
@@ -96,26 +96,28 @@ impl From<EtcdFailure> for StoreError {
             EtcdFailure::NoLease => Self::Failed("lease not found in etcd".to_owned()),
             EtcdFailure::LeaseExists => Self::Failed("etcd already has a lease with this id".to_owned()),
             EtcdFailure::Compacted => Self::Failed("etcd has compacted the requested revision".to_owned()),
-            EtcdFailure::Future => Self::Failed("etcd has not reached the requested revision yet".to_owned()),
+            EtcdFailure::FutureRevision => {
+                Self::Failed("etcd has not reached the requested revision yet".to_owned())
+            }
             EtcdFailure::TooLong => {
-                Self::Failed(format!("the response of etcd is larger than {} MiB", MAX_ANSWER >> 20))
+                Self::Failed(format!("the response of etcd is larger than {} MiB", MAX_RESPONSE_SIZE >> 20))
             }
         }
     }
 }
 
-impl Link {
+impl EtcdClient {
     /// Returns a client whose connections use the runtime of the calling task.
     pub(super) fn new(params: EtcdParams) -> Self {
         let members = params.endpoints.iter().map(|_| Member::default()).collect();
         Self {
             params: Arc::new(params),
             members,
-            place: Spawner::here(),
-            at: AtomicUsize::new(0),
+            spawner: Spawner::current(),
+            current: AtomicUsize::new(0),
             cluster: AtomicU64::new(0),
             revision: AtomicU64::new(0),
-            heard: AtomicU64::new(0),
+            last_quorum: AtomicU64::new(0),
         }
     }
 
@@ -126,9 +128,9 @@ impl Link {
 
     /// Returns the time since a quorum was last proved.
     pub(super) fn since_quorum(&self) -> Option<Duration> {
-        match self.heard.load(Relaxed) {
+        match self.last_quorum.load(Relaxed) {
             0 => None,
-            at => Some(clock::now().since(Mono::from_nanos(at))),
+            nanos => Some(clock::now().since(Mono::from_nanos(nanos))),
         }
     }
 
@@ -138,18 +140,18 @@ impl Link {
     }
 
     /// Records the revision in the header of a response, and returns it.
-    pub(super) fn learn(&self, header: Option<&Header>) -> Revision {
+    pub(super) fn record_header(&self, header: Option<&Header>) -> Revision {
         let Some(header) = header else { return Revision::default() };
-        let at = revision(header.revision);
+        let latest = revision(header.revision);
         let known = self.cluster.swap(header.cluster_id, SeqCst);
         if known == header.cluster_id || known == 0 {
-            self.revision.fetch_max(at.0, SeqCst);
+            self.revision.fetch_max(latest.0, SeqCst);
         } else {
             // Revisions of another cluster are unrelated to the earlier ones.
             tracing::warn!("etcd cluster id changed");
-            self.revision.store(at.0, SeqCst);
+            self.revision.store(latest.0, SeqCst);
         }
-        at
+        latest
     }
 
     /// Sets the newest revision to an earlier one: etcd was restored from a backup.
@@ -158,175 +160,200 @@ impl Link {
     }
 
     /// Records a response that requires a quorum.
-    pub(super) fn proved(&self) {
-        self.heard.store(clock::now().as_nanos().max(1), Relaxed);
+    pub(super) fn record_quorum(&self) {
+        self.last_quorum.store(clock::now().as_nanos().max(1), Relaxed);
     }
 
     /// Sends a request to one of the members. It may be sent several times, so a write must be idempotent.
-    pub(super) async fn call<C: Call>(&self, purpose: Purpose, asked: &C) -> Result<C::Answer, EtcdFailure> {
-        self.call_in_doubt(purpose, &AtomicBool::new(false), asked).await
-    }
-
-    /// Like [`Link::call`]. Sets `doubt` if a member received the request and the result is unknown.
-    pub(super) async fn call_in_doubt<C: Call>(
+    pub(super) async fn call<C: Call>(
         &self,
         purpose: Purpose,
-        doubt: &AtomicBool,
-        asked: &C,
+        request: &C,
     ) -> Result<C::Answer, EtcdFailure> {
-        let asked = framed(asked);
-        self.in_turn(purpose, doubt, |line: Line| {
-            let asked = asked.clone();
-            async move { line.call::<C>(asked).await.map_err(|error| classify_error(&error)) }
+        self.call_tracked(purpose, &AtomicBool::new(false), request).await
+    }
+
+    /// Like [`Link::call`]. Sets `in_doubt` if a member received the request and the result is unknown.
+    pub(super) async fn call_tracked<C: Call>(
+        &self,
+        purpose: Purpose,
+        in_doubt: &AtomicBool,
+        request: &C,
+    ) -> Result<C::Answer, EtcdFailure> {
+        let request = framed(request);
+        self.with_failover(purpose, in_doubt, |connection: Connection| {
+            let request = request.clone();
+            async move { connection.call::<C>(request).await.map_err(|error| classify_error(&error)) }
         })
         .await
     }
 
     /// Opens a watch on one of the members. Returns the stream of messages, and its first message.
-    pub(super) async fn watch(&self, asked: &Watch) -> Result<(Answers<Watched>, Watched), EtcdFailure> {
-        let asked = framed(asked);
-        let is_known = self.params.login.is_some();
-        self.in_turn(Purpose::Read, &AtomicBool::new(false), |line: Line| {
-            let asked = asked.clone();
+    pub(super) async fn watch(
+        &self,
+        request: &Watch,
+    ) -> Result<(ResponseStream<Watched>, Watched), EtcdFailure> {
+        let request = framed(request);
+        let has_login = self.params.login.is_some();
+        self.with_failover(Purpose::Read, &AtomicBool::new(false), |connection: Connection| {
+            let request = request.clone();
             async move {
-                let (answers, first) = line.watch(asked).await.map_err(|error| classify_error(&error))?;
+                let (responses, first) =
+                    connection.watch(request).await.map_err(|error| classify_error(&error))?;
                 // etcd also cancels a watch like this if the token has expired.
-                if is_known && first.canceled && first.compact_revision == 0 {
-                    return Err(CallFailure::Stranger(DENIED.to_owned()));
+                if has_login && first.canceled && first.compact_revision == 0 {
+                    return Err(CallFailure::Unauthenticated(DENIED.to_owned()));
                 }
-                Ok((answers, first))
+                Ok((responses, first))
             }
         })
         .await
     }
 
-    async fn in_turn<T, F, W>(&self, purpose: Purpose, doubt: &AtomicBool, ask: F) -> Result<T, EtcdFailure>
+    async fn with_failover<T, F, W>(
+        &self,
+        purpose: Purpose,
+        in_doubt: &AtomicBool,
+        send: F,
+    ) -> Result<T, EtcdFailure>
     where
-        F: Fn(Line) -> W + Send + Sync,
+        F: Fn(Connection) -> W + Send + Sync,
         W: Future<Output = Result<T, CallFailure>> + Send,
         T: Send,
     {
-        let end = clock::now().after(self.params.timeout);
-        let mut unsettled = false;
+        let deadline = clock::now().after(self.params.timeout);
+        let mut is_unknown = false;
         let mut last = CallFailure::Leaderless;
         for round in 0..ROUNDS {
             if round > 0 {
-                tokio::time::sleep(PAUSE).await;
+                tokio::time::sleep(ROUND_DELAY).await;
             }
             for _ in 0..self.members.len() {
-                let at = self.at.load(Relaxed) % self.members.len();
-                let left = end.since(clock::now());
-                if left.is_zero() {
-                    return Err(EtcdFailure::Store(late(purpose, unsettled)));
+                let index = self.current.load(Relaxed) % self.members.len();
+                let remaining = deadline.since(clock::now());
+                if remaining.is_zero() {
+                    return Err(EtcdFailure::Store(timeout_error(purpose, is_unknown)));
                 }
                 // A member that does not respond must leave time for another one.
-                let share = if self.members.len() > 1 { (left / 2).max(PAUSE).min(left) } else { left };
+                let attempt_timeout = if self.members.len() > 1 {
+                    (remaining / 2).max(ROUND_DELAY).min(remaining)
+                } else {
+                    remaining
+                };
                 let used = OnceLock::new();
-                let judged = match timeout(share, self.ask(at, &used, &ask)).await {
-                    Ok(Ok(answer)) => return Ok(answer),
+                let failure = match timeout(attempt_timeout, self.send(index, &used, &send)).await {
+                    Ok(Ok(response)) => return Ok(response),
                     Ok(Err(CallFailure::Final(failure))) => return Err(failure),
-                    Ok(Err(CallFailure::Stranger(why))) => {
-                        return Err(EtcdFailure::Store(StoreError::Failed(why)));
+                    Ok(Err(CallFailure::Unauthenticated(reason))) => {
+                        return Err(EtcdFailure::Store(StoreError::Failed(reason)));
                     }
-                    Ok(Err(judged)) => judged,
+                    Ok(Err(failure)) => failure,
                     Err(_) => CallFailure::Unknown("no response in time".to_owned()),
                 };
-                if matches!(judged, CallFailure::Unknown(_)) {
-                    unsettled = true;
-                    doubt.store(true, Relaxed);
+                if matches!(failure, CallFailure::Unknown(_)) {
+                    is_unknown = true;
+                    in_doubt.store(true, Relaxed);
                 }
-                self.leave(at, used.get().filter(|_| !matches!(judged, CallFailure::Leaderless)));
-                last = judged;
+                self.fail_over(index, used.get().filter(|_| !matches!(failure, CallFailure::Leaderless)));
+                last = failure;
             }
         }
         Err(EtcdFailure::Store(match last {
-            _ if unsettled && purpose == Purpose::Write => StoreError::TimedOut,
+            _ if is_unknown && purpose == Purpose::Write => StoreError::TimedOut,
             CallFailure::Leaderless => StoreError::NoQuorum,
-            CallFailure::Away(why) | CallFailure::Unknown(why) => StoreError::Unreachable(why),
-            CallFailure::Stranger(why) => StoreError::Failed(why),
+            CallFailure::Unreachable(reason) | CallFailure::Unknown(reason) => {
+                StoreError::Unreachable(reason)
+            }
+            CallFailure::Unauthenticated(reason) => StoreError::Failed(reason),
             CallFailure::Final(failure) => failure.into(),
         }))
     }
 
     /// Sends a request to one member, and stores the connection in `used`.
-    async fn ask<T, F, W>(&self, at: usize, used: &OnceLock<Line>, ask: &F) -> Result<T, CallFailure>
+    async fn send<T, F, W>(
+        &self,
+        index: usize,
+        used: &OnceLock<Connection>,
+        send: &F,
+    ) -> Result<T, CallFailure>
     where
-        F: Fn(Line) -> W + Send + Sync,
+        F: Fn(Connection) -> W + Send + Sync,
         W: Future<Output = Result<T, CallFailure>> + Send,
     {
-        let line = self.line(at).await?;
-        let _ = used.set(line.clone());
-        match ask(line.clone()).await {
+        let connection = self.connection(index).await?;
+        let _ = used.set(connection.clone());
+        match send(connection.clone()).await {
             // A token expires after some minutes, and when the member restarts.
-            Err(CallFailure::Stranger(_)) if line.token.is_some() => {
-                let token = &self.members[at].token;
+            Err(CallFailure::Unauthenticated(_)) if connection.token.is_some() => {
+                let token = &self.members[index].token;
                 token
                     .lock()
                     .unwrap_or_else(PoisonError::into_inner)
-                    .take_if(|known| Some(&*known) == line.token.as_ref());
-                self.drop_line(at, &line);
-                ask(self.line(at).await?).await
+                    .take_if(|known| Some(&*known) == connection.token.as_ref());
+                self.drop_connection(index, &connection);
+                send(self.connection(index).await?).await
             }
-            answered => answered,
+            result => result,
         }
     }
 
-    /// Switches to the next member. Drops the connection `line`, so that this member gets a new one later, with the
+    /// Switches to the next member. Drops the connection `connection`, so that this member gets a new one later, with the
     /// current certificate files.
-    fn leave(&self, at: usize, line: Option<&Line>) {
-        let next = (at + 1) % self.members.len();
-        let _ = self.at.compare_exchange(at, next, Relaxed, Relaxed);
-        if let Some(line) = line {
-            self.drop_line(at, line);
+    fn fail_over(&self, index: usize, connection: Option<&Connection>) {
+        let next = (index + 1) % self.members.len();
+        let _ = self.current.compare_exchange(index, next, Relaxed, Relaxed);
+        if let Some(connection) = connection {
+            self.drop_connection(index, connection);
         }
     }
 
-    fn drop_line(&self, at: usize, line: &Line) {
-        let mut made = self.members[at].made.lock().unwrap_or_else(PoisonError::into_inner);
-        made.take_if(|made| matches!(&*made.attempt.borrow(), Some(Ok(current)) if current.is(line)));
+    fn drop_connection(&self, index: usize, connection: &Connection) {
+        let mut connect_task =
+            self.members[index].connect_task.lock().unwrap_or_else(PoisonError::into_inner);
+        connect_task.take_if(|connect_task| matches!(&*connect_task.attempt.borrow(), Some(Ok(current)) if current.is_same(connection)));
     }
 
     /// Returns the connection to a member, or opens one. All waiting tasks share one attempt, which continues if they
     /// are cancelled.
-    async fn line(&self, at: usize) -> Result<Line, CallFailure> {
-        let mut attempt = self.attempt(at);
+    async fn connection(&self, index: usize) -> Result<Connection, CallFailure> {
+        let mut attempt = self.attempt(index);
         match attempt.wait_for(Option::is_some).await.as_deref() {
-            Ok(Some(Ok(line))) => Ok(line.clone()),
-            Ok(Some(Err(error))) => Err(classify_error(error).before_asking()),
-            Ok(None) | Err(_) => Err(CallFailure::Away("the process is shutting down".to_owned())),
+            Ok(Some(Ok(connection))) => Ok(connection.clone()),
+            Ok(Some(Err(error))) => Err(classify_error(error).into_unsent()),
+            Ok(None) | Err(_) => Err(CallFailure::Unreachable("the process is shutting down".to_owned())),
         }
     }
 
-    fn attempt(&self, at: usize) -> watch::Receiver<Attempt> {
-        let Member { made, token } = &self.members[at];
-        let mut made = made.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some(Made { attempt, .. }) = &*made {
-            let is_good = match &*attempt.borrow() {
+    fn attempt(&self, index: usize) -> watch::Receiver<Attempt> {
+        let Member { connect_task, token } = &self.members[index];
+        let mut connect_task = connect_task.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some(ConnectTask { attempt, .. }) = &*connect_task {
+            let is_usable = match &*attempt.borrow() {
                 None => attempt.has_changed().is_ok(),
                 Some(opened) => opened.is_ok(),
             };
-            if is_good {
+            if is_usable {
                 return attempt.clone();
             }
         }
-        let (tell, attempt) = watch::channel(None);
+        let (sender, attempt) = watch::channel(None);
         let (params, token) = (Arc::clone(&self.params), Arc::clone(token));
         let mut task = JoinSet::new();
-        self.place.spawn(&mut task, async move {
+        self.spawner.spawn(&mut task, async move {
             let known = token.lock().unwrap_or_else(PoisonError::into_inner).clone();
-            let opened = Line::open(params, at, known).await;
-            if let Ok(line) = &opened {
-                *token.lock().unwrap_or_else(PoisonError::into_inner) = line.token.clone();
+            let opened = Connection::open(params, index, known).await;
+            if let Ok(connection) = &opened {
+                *token.lock().unwrap_or_else(PoisonError::into_inner) = connection.token.clone();
             }
-            tell.send_replace(Some(opened));
+            sender.send_replace(Some(opened));
         });
-        *made = Some(Made { attempt: attempt.clone(), _task: task });
+        *connect_task = Some(ConnectTask { attempt: attempt.clone(), _task: task });
         attempt
     }
 }
 
-fn late(purpose: Purpose, unsettled: bool) -> StoreError {
-    if unsettled || purpose == Purpose::Write {
+fn timeout_error(purpose: Purpose, is_unknown: bool) -> StoreError {
+    if is_unknown || purpose == Purpose::Write {
         StoreError::TimedOut
     } else {
         StoreError::Unreachable("no response from any etcd member in time".to_owned())
@@ -342,21 +369,21 @@ enum CallFailure {
     /// The result is final.
     Final(EtcdFailure),
     /// The member is unreachable; the request was not executed.
-    Away(String),
+    Unreachable(String),
     /// The result is unknown.
     Unknown(String),
     /// The member has no leader; the request was not executed.
     Leaderless,
     /// The login is not valid; the request was not executed.
-    Stranger(String),
+    Unauthenticated(String),
 }
 
 impl CallFailure {
     /// Converts an error that occurred before the request was sent: it was not executed.
-    fn before_asking(self) -> Self {
+    fn into_unsent(self) -> Self {
         match self {
-            Self::Unknown(why) => Self::Away(why),
-            judged => judged,
+            Self::Unknown(reason) => Self::Unreachable(reason),
+            failure => failure,
         }
     }
 }
@@ -377,34 +404,38 @@ mod code {
 fn classify_error(error: &CallError) -> CallFailure {
     let Status { code, message, .. } = match error {
         CallError::Refused(status) => status,
-        CallError::Unsent(why) => return CallFailure::Away(why.clone()),
+        CallError::Unsent(reason) => return CallFailure::Unreachable(reason.clone()),
         CallError::TooLong(_) => return CallFailure::Final(EtcdFailure::TooLong),
         CallError::Lost(_) | CallError::Malformed(_) => return CallFailure::Unknown(error.to_string()),
     };
-    let has = |part: &str| message.contains(part);
+    let contains = |part: &str| message.contains(part);
     match *code {
-        code::NOT_FOUND if has("lease") => CallFailure::Final(EtcdFailure::NoLease),
-        code::FAILED_PRECONDITION if has("lease already exists") => {
+        code::NOT_FOUND if contains("lease") => CallFailure::Final(EtcdFailure::NoLease),
+        code::FAILED_PRECONDITION if contains("lease already exists") => {
             CallFailure::Final(EtcdFailure::LeaseExists)
         }
-        code::OUT_OF_RANGE if has("compacted") => CallFailure::Final(EtcdFailure::Compacted),
-        code::OUT_OF_RANGE if has("future revision") => CallFailure::Final(EtcdFailure::Future),
-        code::RESOURCE_EXHAUSTED if has("space exceeded") => final_(StoreError::Full),
-        code::RESOURCE_EXHAUSTED if has("too many requests") => CallFailure::Away(message.clone()),
-        code::INVALID_ARGUMENT if has("too many operations") => failed(
+        code::OUT_OF_RANGE if contains("compacted") => CallFailure::Final(EtcdFailure::Compacted),
+        code::OUT_OF_RANGE if contains("future revision") => CallFailure::Final(EtcdFailure::FutureRevision),
+        code::RESOURCE_EXHAUSTED if contains("space exceeded") => final_error(StoreError::Full),
+        code::RESOURCE_EXHAUSTED if contains("too many requests") => {
+            CallFailure::Unreachable(message.clone())
+        }
+        code::INVALID_ARGUMENT if contains("too many operations") => failed(
             "the transaction has more operations than etcd allows: start etcd with a larger --max-txn-ops",
         ),
-        code::INVALID_ARGUMENT if has("authentication failed") => {
+        code::INVALID_ARGUMENT if contains("authentication failed") => {
             failed("etcd rejected store.etcd.username and password")
         }
         code::PERMISSION_DENIED => failed(DENIED),
-        code::UNAUTHENTICATED => CallFailure::Stranger(format!("etcd requires a valid login: {message}")),
+        code::UNAUTHENTICATED => {
+            CallFailure::Unauthenticated(format!("etcd requires a valid login: {message}"))
+        }
         // The permissions changed after the token was issued, or there is no token.
-        code::INVALID_ARGUMENT if has("auth store is old") || has("user name is empty") => {
-            CallFailure::Stranger(format!("etcd requires a valid login: {message}"))
+        code::INVALID_ARGUMENT if contains("auth store is old") || contains("user name is empty") => {
+            CallFailure::Unauthenticated(format!("etcd requires a valid login: {message}"))
         }
         code::UNAVAILABLE | code::FAILED_PRECONDITION
-            if has("no leader") || has("not leader") || has("leader changed") =>
+            if contains("no leader") || contains("not leader") || contains("leader changed") =>
         {
             CallFailure::Leaderless
         }
@@ -413,10 +444,10 @@ fn classify_error(error: &CallError) -> CallFailure {
     }
 }
 
-fn failed(why: &str) -> CallFailure {
-    final_(StoreError::Failed(why.to_owned()))
+fn failed(reason: &str) -> CallFailure {
+    final_error(StoreError::Failed(reason.to_owned()))
 }
 
-fn final_(error: StoreError) -> CallFailure {
+fn final_error(error: StoreError) -> CallFailure {
     CallFailure::Final(EtcdFailure::Store(error))
 }

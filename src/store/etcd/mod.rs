@@ -27,7 +27,7 @@ use xxhash_rust::xxh64::Xxh64;
 
 use self::{
     layout::{KeyKind, Layout},
-    link::{EtcdFailure, Link, Purpose},
+    link::{EtcdClient, EtcdFailure, Purpose},
     proto::{LeaseGrant, LeaseKeepAlive, LeaseRevoke, LeaseTimeToLive},
 };
 pub use self::{service::EtcdService, watch::EtcdWatch};
@@ -44,13 +44,13 @@ pub struct EtcdStore(Arc<Inner>, Arc<str>);
 
 struct Inner {
     layout: Layout,
-    link: Link,
+    client: EtcdClient,
     /// Author of changes if no other one is given.
     author: Arc<str>,
     /// The lease for new notes, and when it was requested. Many notes share one lease: they expire some time after no
     /// repetition of the write is expected any more.
-    notes: Mutex<Option<(i64, Mono)>>,
-    unsettled: UnknownResults,
+    note_lease: Mutex<Option<(i64, Mono)>>,
+    unknown_results: UnknownResults,
 }
 
 impl fmt::Debug for EtcdStore {
@@ -60,17 +60,17 @@ impl fmt::Debug for EtcdStore {
 }
 
 /// A request to etcd. Boxed, because the futures of nested calls contain each other.
-type Work<'w, T> = Pin<Box<dyn Future<Output = Result<T, StoreError>> + Send + 'w>>;
+type BoxedRequest<'w, T> = Pin<Box<dyn Future<Output = Result<T, StoreError>> + Send + 'w>>;
 
 /// Maximum number of remembered writes with an unknown result.
-const MAX_UNSETTLED: usize = 4096;
+const MAX_UNKNOWN_RESULTS: usize = 4096;
 
 /// Writes of this process with an unknown result.
 #[derive(Default)]
 struct UnknownResults(Mutex<(HashSet<OpId>, VecDeque<OpId>)>);
 
 impl UnknownResults {
-    fn has(&self, op: OpId) -> bool {
+    fn contains(&self, op: OpId) -> bool {
         self.0.lock().unwrap_or_else(PoisonError::into_inner).0.contains(&op)
     }
 
@@ -80,7 +80,7 @@ impl UnknownResults {
         if set.insert(op) {
             order.push_back(op);
         }
-        if order.len() > MAX_UNSETTLED
+        if order.len() > MAX_UNKNOWN_RESULTS
             && let Some(oldest) = order.pop_front()
         {
             set.remove(&oldest);
@@ -94,17 +94,17 @@ impl EtcdStore {
         let author: Arc<str> = author.into();
         let inner = Inner {
             layout: Layout::new(&params.prefix),
-            link: Link::new(params),
+            client: EtcdClient::new(params),
             author: Arc::clone(&author),
-            notes: Mutex::default(),
-            unsettled: UnknownResults::default(),
+            note_lease: Mutex::default(),
+            unknown_results: UnknownResults::default(),
         };
         Self(Arc::new(inner), author)
     }
 
-    /// Returns the same store with `who` as the author of changes, through this node.
-    pub(super) fn on_behalf_of(&self, who: &str) -> Self {
-        Self(Arc::clone(&self.0), author(&format!("{who} via {}", self.0.author)))
+    /// Returns the same store with `client` as the author of changes, through this node.
+    pub(super) fn on_behalf_of(&self, client: &str) -> Self {
+        Self(Arc::clone(&self.0), author(&format!("{client} via {}", self.0.author)))
     }
 
     /// Returns the author of changes.
@@ -119,53 +119,57 @@ impl EtcdStore {
     }
 
     /// Applies the configured timeout to `work`.
-    async fn in_time<T>(&self, late: StoreError, work: Work<'_, T>) -> Result<T, StoreError> {
-        timeout(self.0.link.params.timeout, work).await.unwrap_or(Err(late))
+    async fn with_timeout<T>(
+        &self,
+        timeout_error: StoreError,
+        work: BoxedRequest<'_, T>,
+    ) -> Result<T, StoreError> {
+        timeout(self.0.client.params.timeout, work).await.unwrap_or(Err(timeout_error))
     }
 
     /// Grants a lease with this time to live. Repeating the call with the same id returns the same lease.
-    async fn lease(&self, id: i64, ttl_ms: u64) -> Result<LeaseId, EtcdFailure> {
+    async fn grant_lease(&self, id: i64, ttl_ms: u64) -> Result<LeaseId, EtcdFailure> {
         // etcd counts in seconds. Round up, because a key must not expire too early.
-        let seconds = layout::number(ttl_ms.div_ceil(1000));
-        match self.0.link.call(Purpose::Write, &LeaseGrant { ttl: seconds, id }).await {
+        let seconds = layout::to_i64(ttl_ms.div_ceil(1000));
+        match self.0.client.call(Purpose::Write, &LeaseGrant { ttl: seconds, id }).await {
             Ok(_) | Err(EtcdFailure::LeaseExists) => Ok(LeaseId(id.cast_unsigned())),
             Err(failure) => Err(failure),
         }
     }
 
     /// Returns the id for a lease of `op`: always the same for one write, so that a repetition grants no second lease.
-    fn lease_number(&self, op: OpId, nth: usize) -> i64 {
+    fn lease_id_for(&self, op: OpId, nth: usize) -> i64 {
         let mut hash = Xxh64::new(0);
-        hash.update(&self.0.layout.note(op));
+        hash.update(&self.0.layout.note_key(op));
         hash.update(&nth.to_be_bytes());
         // Positive, because etcd uses 0 for no lease.
-        layout::number(hash.digest() >> 1).max(1)
+        layout::to_i64(hash.digest() >> 1).max(1)
     }
 
-    async fn ended(&self, op: OpId, lease: LeaseId) -> Result<u64, StoreError> {
+    async fn revoke_lease(&self, op: OpId, lease: LeaseId) -> Result<u64, StoreError> {
         let id = lease.0.cast_signed();
-        let keys = match self.noted(op).await? {
+        let keys = match self.prior_outcome(op).await? {
             Some(outcome) => match outcome.result {
                 CommandResult::Ended { keys } => keys,
                 _ => return Err(StoreError::mismatch()),
             },
             None => {
-                let found = self.0.link.call(Purpose::Read, &LeaseTimeToLive { id, keys: true }).await?;
+                let found = self.0.client.call(Purpose::Read, &LeaseTimeToLive { id, keys: true }).await?;
                 if found.ttl <= 0 {
                     return Err(StoreError::NoLease(lease));
                 }
                 let bound = found
                     .keys
                     .iter()
-                    .filter(|key| matches!(self.0.layout.place(key), KeyKind::Kv(_)))
+                    .filter(|key| matches!(self.0.layout.classify(key), KeyKind::Kv(_)))
                     .count();
                 let keys = u64::try_from(bound).unwrap_or(u64::MAX);
-                self.note_alone(op, &CommandResult::Ended { keys }).await?;
+                self.write_note(op, &CommandResult::Ended { keys }).await?;
                 keys
             }
         };
-        match self.0.link.call(Purpose::Write, &LeaseRevoke { id }).await {
-            Ok(ended) => drop(self.0.link.learn(ended.header.as_ref())),
+        match self.0.client.call(Purpose::Write, &LeaseRevoke { id }).await {
+            Ok(response) => drop(self.0.client.record_header(response.header.as_ref())),
             // The lease has ended meanwhile, or an earlier attempt has ended it.
             Err(EtcdFailure::NoLease) => {}
             Err(failure) => return Err(failure.into()),
@@ -176,11 +180,11 @@ impl EtcdStore {
 
 impl Readable for EtcdStore {
     async fn get(&self, key: &Key, level: Level) -> Result<Option<Versioned>, StoreError> {
-        self.in_time(late_read(level), Box::pin(self.read_key(key, level))).await
+        self.with_timeout(read_timeout_error(level), Box::pin(self.read_key(key, level))).await
     }
 
     async fn scan(&self, scan: &Scan, level: Level) -> Result<Page, StoreError> {
-        self.in_time(late_read(level), Box::pin(self.read_page(scan, level))).await
+        self.with_timeout(read_timeout_error(level), Box::pin(self.read_page(scan, level))).await
     }
 }
 
@@ -191,9 +195,9 @@ impl Transactional for EtcdStore {
         let Request::Transact(transaction) = self.check(op, Request::Transact(transaction))? else {
             return Err(StoreError::mismatch());
         };
-        let outcome = self.in_time(StoreError::TimedOut, Box::pin(self.execute(op, &transaction))).await;
+        let outcome = self.with_timeout(StoreError::TimedOut, Box::pin(self.execute(op, &transaction))).await;
         if matches!(outcome, Err(StoreError::TimedOut)) {
-            self.0.unsettled.add(op);
+            self.0.unknown_results.add(op);
         }
         match outcome? {
             outcome @ Outcome { result: CommandResult::Transacted { .. }, .. } => Ok(outcome),
@@ -207,28 +211,28 @@ impl Leasable for EtcdStore {
         let ttl_ms = millis(ttl);
         self.check(op, Request::Grant { ttl_ms })?;
         let work = async {
-            match self.noted(op).await? {
+            match self.prior_outcome(op).await? {
                 Some(_) => Err(StoreError::mismatch()),
-                None => Ok(self.lease(self.lease_number(op, 0), ttl_ms).await?),
+                None => Ok(self.grant_lease(self.lease_id_for(op, 0), ttl_ms).await?),
             }
         };
-        self.in_time(StoreError::TimedOut, Box::pin(work)).await
+        self.with_timeout(StoreError::TimedOut, Box::pin(work)).await
     }
 
     async fn keep_alive(&self, lease: LeaseId) -> Result<Duration, StoreError> {
-        let kept = LeaseKeepAlive { id: lease.0.cast_signed() };
+        let request = LeaseKeepAlive { id: lease.0.cast_signed() };
         let work = async {
-            match self.0.link.call(Purpose::Write, &kept).await {
-                Ok(kept) if kept.ttl > 0 => Ok(Duration::from_secs(kept.ttl.unsigned_abs())),
+            match self.0.client.call(Purpose::Write, &request).await {
+                Ok(response) if response.ttl > 0 => Ok(Duration::from_secs(response.ttl.unsigned_abs())),
                 Ok(_) | Err(EtcdFailure::NoLease) => Err(StoreError::NoLease(lease)),
                 Err(failure) => Err(failure.into()),
             }
         };
-        self.in_time(StoreError::TimedOut, Box::pin(work)).await
+        self.with_timeout(StoreError::TimedOut, Box::pin(work)).await
     }
 
     async fn revoke(&self, op: OpId, lease: LeaseId) -> Result<u64, StoreError> {
-        self.in_time(StoreError::TimedOut, Box::pin(self.ended(op, lease))).await
+        self.with_timeout(StoreError::TimedOut, Box::pin(self.revoke_lease(op, lease))).await
     }
 }
 
@@ -246,12 +250,12 @@ impl Replicated for EtcdStore {
     }
 
     fn progress(&self) -> Progress {
-        Progress { revision: self.0.link.revision(), heard: self.0.link.since_quorum() }
+        Progress { revision: self.0.client.revision(), since_contact: self.0.client.since_quorum() }
     }
 }
 
 /// Returns the error for a read that timed out: without a quorum, etcd does not respond to linearizable reads.
-fn late_read(level: Level) -> StoreError {
+fn read_timeout_error(level: Level) -> StoreError {
     match level {
         Level::Strong | Level::Lease | Level::Within(_) => StoreError::NoQuorum,
         Level::AtLeast(_) | Level::Eventual => StoreError::TimedOut,

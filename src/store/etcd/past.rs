@@ -2,11 +2,12 @@
 //! author and time.
 
 use super::{
-    EtcdStore, EtcdWatch, late_read,
-    layout::{Note, number, revision},
+    EtcdStore, EtcdWatch,
+    layout::{Note, revision, to_i64},
     link::{EtcdFailure, Purpose},
     proto::{BY_MOD_REVISION, DESCEND, Put, Range, Request, Txn},
-    write::REMEMBERED,
+    read_timeout_error,
+    write::NOTE_TTL,
 };
 use crate::{
     rt::clock,
@@ -14,7 +15,7 @@ use crate::{
 };
 
 /// Number of changes after which a read stops.
-const MANY: usize = 1000;
+const MAX_CHANGES: usize = 1000;
 
 impl Historical for EtcdStore {
     async fn scan_at(&self, at: Revision, scan: &Scan) -> Result<Page, StoreError> {
@@ -22,19 +23,20 @@ impl Historical for EtcdStore {
             // For etcd, 0 is the newest revision, and 1 is before the first change.
             match self.page(scan, Level::AtLeast(at), Some(at.max(Revision(1)))).await {
                 Ok(page) => Ok(Page { revision: at, ..page }),
-                Err(EtcdFailure::Compacted) => Err(self.forgotten().await),
+                Err(EtcdFailure::Compacted) => Err(self.compacted_error().await),
                 Err(failure) => Err(failure.into()),
             }
         };
-        self.in_time(late_read(Level::Strong), Box::pin(work)).await
+        self.with_timeout(read_timeout_error(Level::Strong), Box::pin(work)).await
     }
 
     async fn changes(&self, prefix: &str, after: Revision) -> Result<(Vec<Change>, Revision), StoreError> {
-        self.in_time(late_read(Level::Strong), Box::pin(self.changes_after(prefix, after))).await
+        self.with_timeout(read_timeout_error(Level::Strong), Box::pin(self.changes_after(prefix, after)))
+            .await
     }
 
     async fn revision_at(&self, at_ms: u64) -> Result<Revision, StoreError> {
-        self.in_time(late_read(Level::Strong), Box::pin(self.last_by(at_ms))).await
+        self.with_timeout(read_timeout_error(Level::Strong), Box::pin(self.last_revision_by(at_ms))).await
     }
 }
 
@@ -45,15 +47,15 @@ impl EtcdStore {
         prefix: &str,
         after: Revision,
     ) -> Result<(Vec<Change>, Revision), StoreError> {
-        let mark = self.mark().await?;
+        let mark = self.write_mark().await?;
         // The last revision that was not created by the mark.
         let now = Revision(mark.0.saturating_sub(1));
         if after >= now {
             return Ok((Vec::new(), after));
         }
-        let (mut watch, mut changes) = (EtcdWatch::of_the_past(self.clone(), prefix, after), Vec::new());
-        while watch.seen() < mark && changes.len() < MANY {
-            changes.extend(watch.some().await.map_err(as_state)?);
+        let (mut watch, mut changes) = (EtcdWatch::for_history(self.clone(), prefix, after), Vec::new());
+        while watch.seen() < mark && changes.len() < MAX_CHANGES {
+            changes.extend(watch.next_batch().await.map_err(to_state_error)?);
         }
         let to = watch.seen().min(now);
         changes.retain(|change| change.revision <= to);
@@ -62,7 +64,7 @@ impl EtcdStore {
 
     /// Returns the revision of the mark, a key without a meaning that is written after all earlier changes: a watch
     /// that has reached it is complete. The mark is only written if anything has changed since the last time.
-    async fn mark(&self) -> Result<Revision, StoreError> {
+    async fn write_mark(&self) -> Result<Revision, StoreError> {
         let key = self.0.layout.mark();
         let (found, now) = self.range(Range { key: key.clone(), ..Range::default() }, Level::Strong).await?;
         let last = found.kvs.first().map(|pair| revision(pair.mod_revision));
@@ -71,11 +73,11 @@ impl EtcdStore {
         }
         let put = Request::Put(Put { key, ..Put::default() });
         let txn = Txn { success: vec![put.into()], ..Txn::default() };
-        let written = self.0.link.call(Purpose::Write, &txn).await?;
-        Ok(self.0.link.learn(written.header.as_ref()))
+        let written = self.0.client.call(Purpose::Write, &txn).await?;
+        Ok(self.0.client.record_header(written.header.as_ref()))
     }
 
-    async fn last_by(&self, at_ms: u64) -> Result<Revision, StoreError> {
+    async fn last_revision_by(&self, at_ms: u64) -> Result<Revision, StoreError> {
         let (first, mut page) = match self.changes_after("", Revision(0)).await {
             Ok(page) => (None, page),
             Err(StoreError::Compacted { oldest }) => {
@@ -100,12 +102,12 @@ impl EtcdStore {
         }
         let (None, Some(first)) = (last, first) else { return Ok(last.unwrap_or_default()) };
         // The first revision that is not compacted counts if it was created by that time.
-        let (key, range_end) = self.0.layout.notes();
+        let (key, range_end) = self.0.layout.note_range();
         let newest = Range {
             key,
             range_end,
             limit: 1,
-            revision: number(first.0),
+            revision: to_i64(first.0),
             sort_order: DESCEND,
             sort_target: BY_MOD_REVISION,
             ..Range::default()
@@ -113,22 +115,26 @@ impl EtcdStore {
         let found = self.range(newest, Level::Strong).await?.0;
         let note = found.kvs.first().and_then(|pair| Note::read(&pair.value));
         // No note exists: the last write is older than the lifetime of a note.
-        let forgotten = || clock::wall_ms().saturating_sub(millis(REMEMBERED));
-        let made = note.map_or_else(forgotten, |note| note.at_ms);
-        if made <= at_ms { Ok(first) } else { Err(StoreError::Compacted { oldest: Revision(first.0 + 1) }) }
+        let expired_ms = || clock::wall_ms().saturating_sub(millis(NOTE_TTL));
+        let created_ms = note.map_or_else(expired_ms, |note| note.at_ms);
+        if created_ms <= at_ms {
+            Ok(first)
+        } else {
+            Err(StoreError::Compacted { oldest: Revision(first.0 + 1) })
+        }
     }
 
     /// Returns the error with the first available revision, which etcd reports only to watches.
-    async fn forgotten(&self) -> StoreError {
-        match EtcdWatch::of_the_past(self.clone(), "", Revision(0)).next().await {
-            Err(error) => as_state(error),
+    async fn compacted_error(&self) -> StoreError {
+        match EtcdWatch::for_history(self.clone(), "", Revision(0)).next().await {
+            Err(error) => to_state_error(error),
             Ok(_) => EtcdFailure::Compacted.into(),
         }
     }
 }
 
 /// A watch can begin at the first available revision, but the state before it is compacted.
-fn as_state(error: StoreError) -> StoreError {
+fn to_state_error(error: StoreError) -> StoreError {
     match error {
         StoreError::Compacted { oldest } => StoreError::Compacted { oldest: Revision(oldest.0 + 1) },
         error => error,

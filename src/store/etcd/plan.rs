@@ -8,57 +8,57 @@ use bytes::Bytes;
 
 use super::layout::PENDING;
 use crate::store::{
-    CommandResult, Key, LeaseId, Operation, OperationResult, Revision, Stay, Transaction, Versioned,
+    CommandResult, Key, LeaseId, Lifetime, Operation, OperationResult, Revision, Transaction, Versioned,
     core::command::{Operand, Relation},
 };
 
 /// Data to read before a transaction can be planned.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub(super) struct Wanted {
+pub(super) struct RequiredReads {
     /// The keys, and whether their values are needed.
-    pub(super) keys: BTreeMap<Key, Reading>,
+    pub(super) keys: BTreeMap<Key, ReadMode>,
     /// The prefixes whose keys must be counted.
     pub(super) prefixes: BTreeSet<String>,
 }
 
 /// Which parts of a key to read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Reading {
+pub(super) enum ReadMode {
     /// Only its revisions, not the value.
     Metadata,
     /// Revisions and value.
     Value,
 }
 
-impl Wanted {
-    pub(super) fn of(transaction: &Transaction) -> Self {
-        let mut wanted = Self::default();
+impl RequiredReads {
+    pub(super) fn count_of(transaction: &Transaction) -> Self {
+        let mut reads = Self::default();
         for compare in &transaction.compare {
-            let reading = match compare.with {
-                Operand::Value(_) => Reading::Value,
-                Operand::Modified(_) | Operand::Created(_) | Operand::Version(_) => Reading::Metadata,
+            let mode = match compare.with {
+                Operand::Value(_) => ReadMode::Value,
+                Operand::Modified(_) | Operand::Created(_) | Operand::Version(_) => ReadMode::Metadata,
             };
-            wanted.key(&compare.key, reading);
+            reads.key(&compare.key, mode);
         }
         for branch in [&transaction.then, &transaction.otherwise] {
             // The previous state of a written key is needed only if the transaction may read its own writes.
-            let looks = branch.iter().any(|one| !matches!(one, Operation::Put { .. }));
+            let has_reads = branch.iter().any(|one| !matches!(one, Operation::Put { .. }));
             for operation in branch {
                 match operation {
-                    Operation::Get(key) => wanted.key(key, Reading::Value),
-                    Operation::Delete(key) => wanted.key(key, Reading::Metadata),
-                    Operation::Put { key, .. } if looks => wanted.key(key, Reading::Metadata),
+                    Operation::Get(key) => reads.key(key, ReadMode::Value),
+                    Operation::Delete(key) => reads.key(key, ReadMode::Metadata),
+                    Operation::Put { key, .. } if has_reads => reads.key(key, ReadMode::Metadata),
                     Operation::Put { .. } => {}
-                    Operation::DeletePrefix(prefix) => drop(wanted.prefixes.insert(prefix.clone())),
+                    Operation::DeletePrefix(prefix) => drop(reads.prefixes.insert(prefix.clone())),
                 }
             }
         }
-        wanted
+        reads
     }
 
-    fn key(&mut self, key: &Key, reading: Reading) {
-        let known = self.keys.entry(key.clone()).or_insert(reading);
-        *known = reading.max(*known);
+    fn key(&mut self, key: &Key, mode: ReadMode) {
+        let known = self.keys.entry(key.clone()).or_insert(mode);
+        *known = mode.max(*known);
     }
 }
 
@@ -79,7 +79,7 @@ pub(super) struct Plan {
     pub(super) result: CommandResult,
     /// Required revision of the last change of each key; 0 for a key that must not exist.
     pub(super) unchanged: BTreeMap<Key, Revision>,
-    pub(super) puts: BTreeMap<Key, (Bytes, Stay)>,
+    pub(super) puts: BTreeMap<Key, (Bytes, Lifetime)>,
     pub(super) deletes: BTreeSet<Key>,
     /// Prefixes whose keys are removed, except for those in `puts`. None of them may have been written since the read.
     pub(super) clears: BTreeSet<String>,
@@ -88,29 +88,31 @@ pub(super) struct Plan {
 }
 
 impl Plan {
-    /// Returns the effect of `transaction` if nothing has changed since `seen`.
-    pub(super) fn new(transaction: &Transaction, seen: &ReadSet) -> Self {
-        let failed = transaction.compare.iter().find(|compare| !compare.holds(seen.keys.get(&compare.key)));
+    /// Returns the effect of `transaction` if nothing has changed since `read_set`.
+    pub(super) fn new(transaction: &Transaction, read_set: &ReadSet) -> Self {
+        let failed =
+            transaction.compare.iter().find(|compare| !compare.holds(read_set.keys.get(&compare.key)));
         let branch = if failed.is_none() { &transaction.then } else { &transaction.otherwise };
-        let mut run = Run { seen, written: BTreeMap::new(), cleared: Vec::new(), has_effect: false };
-        let results = branch.iter().map(|operation| run.execute(operation)).collect();
+        let mut planner =
+            Planner { read_set, written: BTreeMap::new(), cleared: Vec::new(), has_effect: false };
+        let results = branch.iter().map(|operation| planner.execute(operation)).collect();
         // One comparison that fails is sufficient.
         let compared = transaction.compare.iter().filter(|one| failed.is_none_or(|failed| *one == failed));
-        let looked_at = branch.iter().filter_map(|operation| match operation {
+        let read_keys = branch.iter().filter_map(|operation| match operation {
             Operation::Get(key) | Operation::Delete(key) => Some(key),
             Operation::Put { .. } | Operation::DeletePrefix(_) => None,
         });
-        let modified = |key: &Key| seen.keys.get(key).map_or(Revision(0), |found| found.modified);
-        let keys = compared.map(|compare| &compare.key).chain(looked_at);
+        let modified = |key: &Key| read_set.keys.get(key).map_or(Revision(0), |found| found.modified);
+        let keys = compared.map(|compare| &compare.key).chain(read_keys);
         let unchanged = keys.map(|key| (key.clone(), modified(key))).collect();
-        let Run { written, cleared, has_effect, .. } = run;
+        let Planner { written, cleared, has_effect, .. } = planner;
         let clears: BTreeSet<String> = cleared.iter().map(|one| (*one).to_owned()).collect();
         let (mut puts, mut deletes) = (BTreeMap::new(), BTreeSet::new());
         for (key, state) in written {
             match state {
                 PlannedWrite::Put { value, stay, .. } => drop(puts.insert(key, (value, stay))),
-                PlannedWrite::Gone if clears.iter().any(|prefix| key.as_str().starts_with(prefix)) => {}
-                PlannedWrite::Gone => drop(deletes.insert(key)),
+                PlannedWrite::Deleted if clears.iter().any(|prefix| key.as_str().starts_with(prefix)) => {}
+                PlannedWrite::Deleted => drop(deletes.insert(key)),
             }
         }
         let result = CommandResult::Transacted { held: failed.is_none(), results };
@@ -119,11 +121,11 @@ impl Plan {
 
     /// Returns the plan for a transaction that needs no reads: it assumes that all comparisons hold, and etcd checks
     /// them. Returns `None` if reads are needed.
-    pub(super) fn guessed(transaction: &Transaction) -> Option<Self> {
+    pub(super) fn without_reads(transaction: &Transaction) -> Option<Self> {
         // Otherwise a lease could be created for a key that is then not written.
-        let is_sure = transaction.compare.is_empty();
+        let is_unconditional = transaction.compare.is_empty();
         let is_put = |one: &Operation| match one {
-            Operation::Put { stay, .. } => is_sure || !matches!(stay, Stay::Ttl(_)),
+            Operation::Put { stay, .. } => is_unconditional || !matches!(stay, Lifetime::Ttl(_)),
             Operation::Get(_) | Operation::Delete(_) | Operation::DeletePrefix(_) => false,
         };
         if !transaction.then.iter().all(is_put) || transaction.then.is_empty() {
@@ -139,12 +141,12 @@ impl Plan {
                 return None;
             }
         }
-        let certain = Transaction { compare: Vec::new(), ..transaction.clone() };
-        Some(Self { unchanged, ..Self::new(&certain, &ReadSet::default()) })
+        let unconditional = Transaction { compare: Vec::new(), ..transaction.clone() };
+        Some(Self { unchanged, ..Self::new(&unconditional, &ReadSet::default()) })
     }
 
     /// Returns a plan that only writes a note with this result.
-    pub(super) fn alone(result: CommandResult) -> Self {
+    pub(super) fn note_only(result: CommandResult) -> Self {
         Self { result, ..Self::new(&Transaction::default(), &ReadSet::default()) }
     }
 
@@ -155,8 +157,8 @@ impl Plan {
 }
 
 /// State of a transaction being planned.
-struct Run<'t> {
-    seen: &'t ReadSet,
+struct Planner<'t> {
+    read_set: &'t ReadSet,
     written: BTreeMap<Key, PlannedWrite>,
     /// Prefixes of removed keys; none of them is a prefix of another.
     cleared: Vec<&'t str>,
@@ -165,11 +167,11 @@ struct Run<'t> {
 
 #[derive(Clone)]
 enum PlannedWrite {
-    Gone,
-    Put { value: Bytes, stay: Stay, created: Revision, version: u64 },
+    Deleted,
+    Put { value: Bytes, stay: Lifetime, created: Revision, version: u64 },
 }
 
-impl<'t> Run<'t> {
+impl<'t> Planner<'t> {
     fn execute(&mut self, operation: &'t Operation) -> OperationResult {
         match operation {
             Operation::Get(key) => OperationResult::Got(self.find(key)),
@@ -184,12 +186,12 @@ impl<'t> Run<'t> {
                 OperationResult::Put
             }
             Operation::Delete(key) => {
-                let was_there = self.find(key).is_some();
-                if was_there {
-                    self.written.insert(key.clone(), PlannedWrite::Gone);
+                let existed = self.find(key).is_some();
+                if existed {
+                    self.written.insert(key.clone(), PlannedWrite::Deleted);
                     self.has_effect = true;
                 }
-                OperationResult::Deleted(u64::from(was_there))
+                OperationResult::Deleted(u64::from(existed))
             }
             Operation::DeletePrefix(prefix) => OperationResult::Deleted(self.clear(prefix)),
         }
@@ -198,7 +200,7 @@ impl<'t> Run<'t> {
     /// Returns the state of `key` at this point of the transaction.
     fn find(&self, key: &Key) -> Option<Versioned> {
         match self.written.get(key) {
-            Some(PlannedWrite::Gone) => None,
+            Some(PlannedWrite::Deleted) => None,
             Some(PlannedWrite::Put { value, stay, created, version }) => Some(Versioned {
                 value: value.clone(),
                 created: *created,
@@ -207,27 +209,27 @@ impl<'t> Run<'t> {
                 lease: lease(*stay),
             }),
             None if self.cleared.iter().any(|prefix| key.as_str().starts_with(prefix)) => None,
-            None => self.seen.keys.get(key).cloned(),
+            None => self.read_set.keys.get(key).cloned(),
         }
     }
 
     /// Removes all keys with this prefix. Returns their number: those that existed before and were not removed since,
     /// and those that were added.
     fn clear(&mut self, prefix: &'t str) -> u64 {
-        let of = |prefix: &str| self.seen.counts.get(prefix).copied().unwrap_or_default();
+        let count_of = |prefix: &str| self.read_set.counts.get(prefix).copied().unwrap_or_default();
         let mut count = if self.cleared.iter().any(|outer| prefix.starts_with(outer)) {
             0
         } else {
             let inner = self.cleared.iter().filter(|inner| inner.starts_with(prefix));
-            of(prefix).saturating_sub(inner.map(|inner| of(inner)).sum())
+            count_of(prefix).saturating_sub(inner.map(|inner| count_of(inner)).sum())
         };
         let is_cleared = |key: &Key| self.cleared.iter().any(|outer| key.as_str().starts_with(outer));
         for (key, state) in self.written.iter().filter(|(key, _)| key.as_str().starts_with(prefix)) {
-            let was_counted = self.seen.keys.contains_key(key) && !is_cleared(key);
+            let was_counted = self.read_set.keys.contains_key(key) && !is_cleared(key);
             match state {
-                PlannedWrite::Gone if was_counted => count = count.saturating_sub(1),
+                PlannedWrite::Deleted if was_counted => count = count.saturating_sub(1),
                 PlannedWrite::Put { .. } if !was_counted => count += 1,
-                PlannedWrite::Gone | PlannedWrite::Put { .. } => {}
+                PlannedWrite::Deleted | PlannedWrite::Put { .. } => {}
             }
         }
         // Keys written under the prefix earlier in the transaction need no delete of their own: the prefix covers them.
@@ -241,8 +243,8 @@ impl<'t> Run<'t> {
     }
 }
 
-fn lease(stay: Stay) -> Option<LeaseId> {
-    if let Stay::Lease(lease) = stay { Some(lease) } else { None }
+fn lease(stay: Lifetime) -> Option<LeaseId> {
+    if let Lifetime::Lease(lease) = stay { Some(lease) } else { None }
 }
 
 /// Splits the keys with `prefix` into the ranges between the `kept` ones, because etcd rejects a transaction that

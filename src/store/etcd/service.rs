@@ -9,7 +9,7 @@ use crate::{
 };
 
 /// Interval of the check.
-const LOOK: Duration = Duration::from_secs(2);
+const PROBE_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Background service for a store in etcd.
 #[derive(Debug)]
@@ -32,32 +32,32 @@ impl EtcdService {
     pub async fn run(self, mut drain: DrainWatch) {
         tokio::select! {
             () = drain.reached(Phase::Stopped) => {}
-            () = self.look() => {}
+            () = self.probe() => {}
         }
     }
 
-    async fn look(&self) {
+    async fn probe(&self) {
         // The content does not matter, only that etcd responds: no key has this prefix.
         let scan = Scan { prefix: "\u{10ffff}".to_owned(), after: None, limit: 1 };
-        let endpoints = &self.store.0.link.params.endpoints;
-        let mut was_there = None;
+        let endpoints = &self.store.0.client.params.endpoints;
+        let mut was_available = None;
         loop {
-            let answered = self.store.scan(&scan, Level::Strong).await;
-            match &answered {
-                Ok(_) if was_there != Some(true) => {
+            let result = self.store.scan(&scan, Level::Strong).await;
+            match &result {
+                Ok(_) if was_available != Some(true) => {
                     tracing::info!(?endpoints, "connected to etcd");
                 }
                 // For example a certificate or password that is not valid: this needs an operator.
-                Err(error @ StoreError::Failed(_)) if was_there != Some(false) => {
+                Err(error @ StoreError::Failed(_)) if was_available != Some(false) => {
                     tracing::error!(%error, ?endpoints, "etcd rejected a request of this sidecar");
                 }
-                Err(error) if was_there != Some(false) => {
+                Err(error) if was_available != Some(false) => {
                     tracing::warn!(%error, ?endpoints, "etcd unavailable; using the last known shared configuration");
                 }
                 Ok(_) | Err(_) => {}
             }
-            was_there = Some(answered.is_ok());
-            tokio::time::sleep(LOOK).await;
+            was_available = Some(result.is_ok());
+            tokio::time::sleep(PROBE_INTERVAL).await;
         }
     }
 }

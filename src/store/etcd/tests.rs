@@ -28,7 +28,7 @@ use crate::{
         EtcdLogin, Historical as _, Leasable as _, Level, Readable as _, Scan, Store, StoreError,
         Transactional as _, Watch as _, Watchable as _, Writable as _,
         core::{
-            command::{Operation, Stay, Transaction},
+            command::{Lifetime, Operation, Transaction},
             key::{Key, OpId, Revision},
             outcome::{CommandResult, OperationResult},
         },
@@ -156,7 +156,7 @@ async fn a_watch_says_that_changes_are_forgotten() {
     let forgetful = store.clone();
     let compacting = async move {
         loop {
-            let last = forgetful.0.link.revision().0;
+            let last = forgetful.0.client.revision().0;
             if last > 20 {
                 // A second compaction at the same revision is rejected.
                 let _ = etcd.ask("/v3/kv/compaction", &json!({ "revision": last - 10 })).await;
@@ -180,7 +180,7 @@ fn op() -> OpId {
 }
 
 async fn put(store: &EtcdStore, text: &str, value: &str) -> Revision {
-    store.put(op(), key(text), value.to_owned().into(), Stay::Forever).await.unwrap()
+    store.put(op(), key(text), value.to_owned().into(), Lifetime::Forever).await.unwrap()
 }
 
 async fn value(store: &EtcdStore, text: &str) -> Option<String> {
@@ -267,7 +267,7 @@ async fn without_any_member_all_fails_with_its_address() {
     let store = EtcdStore::new("tests", params(&[&gone]));
     let read = store.get(&key("a"), Level::Eventual).await;
     assert!(matches!(&read, Err(StoreError::Unreachable(_))), "{read:?}");
-    let written = store.put(op(), key("a"), "1".into(), Stay::Forever).await;
+    let written = store.put(op(), key("a"), "1".into(), Lifetime::Forever).await;
     assert!(matches!(&written, Err(StoreError::Unreachable(_))), "{written:?}");
     let watched = store.watch("", Revision(0)).next().await;
     assert!(matches!(&watched, Err(StoreError::Unreachable(_))), "{watched:?}");
@@ -281,7 +281,7 @@ async fn a_beginning_is_replaced_at_one_moment() {
     }
     let mut then = vec![Operation::DeletePrefix("p/".to_owned())];
     for name in ["p/b", "p/d"] {
-        then.push(Operation::Put { key: key(name), value: "new".into(), stay: Stay::Forever });
+        then.push(Operation::Put { key: key(name), value: "new".into(), stay: Lifetime::Forever });
     }
     let outcome = store.transact(op(), Transaction { then, ..Transaction::default() }).await.unwrap();
     let CommandResult::Transacted { results, .. } = &outcome.result else { panic!("{outcome:?}") };
@@ -300,7 +300,7 @@ async fn writers_that_meet_lose_no_write() {
             loop {
                 let found = store.get(&key("n"), Level::Strong).await.unwrap().unwrap();
                 let number: u64 = std::str::from_utf8(&found.value).unwrap().parse().unwrap();
-                let next = Transaction::put(key("n"), (number + 1).to_string().into(), Stay::Forever);
+                let next = Transaction::put(key("n"), (number + 1).to_string().into(), Lifetime::Forever);
                 let swap = next.if_modified_at(key("n"), found.modified);
                 let outcome = store.transact(op(), swap).await.unwrap();
                 if matches!(outcome.result, CommandResult::Transacted { held: true, .. }) {
@@ -319,9 +319,9 @@ async fn a_write_of_which_nobody_knew_the_end_is_settled_by_asking_again() {
     put(&store, "a", "1").await;
     // The key would be written if it did not exist. The write changes nothing now, so only its note is written.
     let late = op();
-    store.0.unsettled.add(late);
+    store.0.unknown_results.add(late);
     let make =
-        || Transaction::put(key("a"), "late".into(), Stay::Forever).if_modified_at(key("a"), Revision(0));
+        || Transaction::put(key("a"), "late".into(), Lifetime::Forever).if_modified_at(key("a"), Revision(0));
     let first = store.transact(late, make()).await.unwrap();
     assert!(matches!(first.result, CommandResult::Transacted { held: false, .. }), "{first:?}");
     assert!(store.delete(op(), key("a")).await.unwrap());
@@ -336,7 +336,7 @@ async fn pages_of_large_values_are_whole() {
     let large = bytes::Bytes::from(vec![b'x'; 400 * 1024]);
     for at in 0..50 {
         let name = format!("p/{at:02}");
-        store.put(op(), key(&name), large.clone(), Stay::Forever).await.unwrap();
+        store.put(op(), key(&name), large.clone(), Lifetime::Forever).await.unwrap();
     }
     let mut scan = Scan { prefix: "p/".to_owned(), after: None, limit: 1000 };
     let mut found = Vec::new();
@@ -365,7 +365,7 @@ async fn watched_with_one_that_is_behind(cluster: u64, newest: i64) -> Result<Ve
     let header = |cluster_id, revision| Some(Header { cluster_id, revision });
     let member = GrpcTestServer::start(move |path, _| {
         if path.ends_with("/Range") {
-            return ScriptedReply::All(
+            return ScriptedReply::Complete(
                 vec![framed(&RangeResponse { header: header(cluster, newest), ..RangeResponse::default() })],
                 0,
             );
@@ -374,11 +374,11 @@ async fn watched_with_one_that_is_behind(cluster: u64, newest: i64) -> Result<Ve
         let pair = KeyValue { key: "outrigger/tests/kv/a".into(), mod_revision: 11, ..KeyValue::default() };
         let events = vec![WatchEvent { kv: Some(pair), ..WatchEvent::default() }];
         let changed = Watched { header: header(cluster, 11), events, ..Watched::default() };
-        ScriptedReply::Begun(vec![framed(&created), framed(&changed)])
+        ScriptedReply::Open(vec![framed(&created), framed(&changed)])
     })
     .await;
     let store = EtcdStore::new("tests", params(&[&format!("http://{}", member.address).into()]));
-    store.0.link.learn(header(7, 10).as_ref());
+    store.0.client.record_header(header(7, 10).as_ref());
     let told = store.watch("", Revision(10)).next().await?;
     Ok(told.iter().map(|change| change.revision).collect())
 }
@@ -418,7 +418,7 @@ async fn it_is_looked_back_as_far_as_etcd_remembers() {
         assert!(matches!(&forgotten, StoreError::Compacted { oldest } if *oldest == third), "{forgotten:?}");
     }
     // Without recent changes, the first available revision is valid for any later time.
-    etcd.tell("/v3/kv/compaction", json!({ "revision": store.0.link.revision().0 })).await;
+    etcd.tell("/v3/kv/compaction", json!({ "revision": store.0.client.revision().0 })).await;
     assert!(store.revision_at(u64::MAX).await.is_ok());
 }
 
@@ -450,11 +450,11 @@ async fn a_user_of_etcd_needs_the_right_to_the_prefix_alone() {
     assert_eq!(watch.next().await.unwrap()[0].key, key("a"));
     assert!(store.delete(op(), key("a")).await.unwrap());
     let lease = store.grant(op(), Duration::from_secs(60)).await.unwrap();
-    store.put(op(), key("b"), "1".into(), Stay::Lease(lease)).await.unwrap();
+    store.put(op(), key("b"), "1".into(), Lifetime::Lease(lease)).await.unwrap();
     assert_eq!(store.revoke(op(), lease).await.unwrap(), 1);
     let cases = [("wrong", prefix, "password"), ("secret", "elsewhere/", "store.etcd.prefix")];
     for (password, prefix, said) in cases {
-        let refused = as_user(password, prefix).put(op(), key("a"), "1".into(), Stay::Forever).await;
+        let refused = as_user(password, prefix).put(op(), key("a"), "1".into(), Lifetime::Forever).await;
         assert!(matches!(&refused, Err(StoreError::Failed(why)) if why.contains(said)), "{refused:?}");
     }
 }

@@ -5,21 +5,22 @@ use std::{collections::BTreeMap, fmt, pin::Pin, sync::Arc, time::Duration};
 
 use super::{
     EtcdStore,
-    layout::{KeyKind, Note, number, revision, versioned},
+    layout::{KeyKind, Note, revision, to_i64, versioned},
     proto::{self, Header, Range, WatchCreate, WatchEvent, Watched},
 };
 use crate::{
-    peer::grpc::Answers,
+    peer::grpc::ResponseStream,
     rt::clock,
     store::{Change, Level, Revision, StoreError, Watch},
 };
 
 /// Author of changes without a note: expired leases, and writes by other clients of etcd.
-const STRANGER: &str = "etcd";
+const EXTERNAL_AUTHOR: &str = "etcd";
 /// Pause before a watch is reopened that ended without any message.
-const PAUSE: Duration = Duration::from_millis(200);
+const REOPEN_DELAY: Duration = Duration::from_millis(200);
 
-type PendingWatch = Pin<Box<dyn Future<Output = Result<(Answers<Watched>, Watched), StoreError>> + Send>>;
+type PendingWatch =
+    Pin<Box<dyn Future<Output = Result<(ResponseStream<Watched>, Watched), StoreError>> + Send>>;
 
 /// Changes reported by etcd.
 pub struct EtcdWatch {
@@ -30,18 +31,18 @@ pub struct EtcdWatch {
     cluster: u64,
     stream: Stream,
     /// Whether the last stream delivered any message. If not, there is a pause before the next one.
-    is_fruitful: bool,
+    has_delivered: bool,
     /// Events of an incomplete revision.
-    begun: Vec<WatchEvent>,
+    partial: Vec<WatchEvent>,
     /// Time of the last change, if this watch reads the history.
-    past: Option<u64>,
+    history_ms: Option<u64>,
 }
 
 enum Stream {
     Closed,
     /// Stored here, so that a caller which stops waiting does not restart it.
     Opening(PendingWatch),
-    Open(Box<Answers<Watched>>),
+    Open(Box<ResponseStream<Watched>>),
 }
 
 impl fmt::Debug for EtcdWatch {
@@ -53,44 +54,44 @@ impl fmt::Debug for EtcdWatch {
 impl EtcdWatch {
     pub(super) fn new(store: EtcdStore, prefix: &str, after: Revision) -> Self {
         Self {
-            cluster: store.0.link.cluster(),
+            cluster: store.0.client.cluster(),
             store,
             prefix: prefix.to_owned(),
             after,
             stream: Stream::Closed,
-            is_fruitful: true,
-            begun: Vec::new(),
-            past: None,
+            has_delivered: true,
+            partial: Vec::new(),
+            history_ms: None,
         }
     }
 
     /// Returns a watch that reads the history. Changes without a note get the time of the change before them.
-    pub(super) fn of_the_past(store: EtcdStore, prefix: &str, after: Revision) -> Self {
-        Self { past: Some(clock::wall_ms()), ..Self::new(store, prefix, after) }
+    pub(super) fn for_history(store: EtcdStore, prefix: &str, after: Revision) -> Self {
+        Self { history_ms: Some(clock::wall_ms()), ..Self::new(store, prefix, after) }
     }
 
     /// Returns the changes in the next message, possibly none.
-    pub(super) async fn some(&mut self) -> Result<Vec<Change>, StoreError> {
+    pub(super) async fn next_batch(&mut self) -> Result<Vec<Change>, StoreError> {
         let message = self.message().await?;
-        self.take(message)
+        self.process(message)
     }
 
     fn open(&self) -> PendingWatch {
         let (store, after, cluster) = (self.store.clone(), self.after, self.cluster);
-        let pause = if self.is_fruitful { Duration::ZERO } else { PAUSE };
+        let delay = if self.has_delivered { Duration::ZERO } else { REOPEN_DELAY };
         Box::pin(async move {
-            tokio::time::sleep(pause).await;
+            tokio::time::sleep(delay).await;
             let (key, range_end) = store.0.layout.all();
             let create = WatchCreate {
                 key,
                 range_end,
-                start_revision: number(after.0.saturating_add(1)),
+                start_revision: to_i64(after.0.saturating_add(1)),
                 progress_notify: true,
                 prev_kv: true,
                 fragment: true,
             };
-            let opened = store.0.link.watch(&proto::Watch { create: Some(create) }).await?;
-            store.goes_on(opened.1.header.as_ref(), after, cluster).await?;
+            let opened = store.0.client.watch(&proto::Watch { create: Some(create) }).await?;
+            store.check_continuity(opened.1.header.as_ref(), after, cluster).await?;
             Ok(opened)
         })
     }
@@ -100,22 +101,22 @@ impl EtcdWatch {
         loop {
             match &mut self.stream {
                 Stream::Closed => {
-                    self.begun.clear();
+                    self.partial.clear();
                     self.stream = Stream::Opening(self.open());
-                    self.is_fruitful = false;
+                    self.has_delivered = false;
                 }
                 Stream::Opening(opening) => {
                     let opened = opening.as_mut().await;
                     // Close it in any case: a finished future must not be polled again.
                     self.stream = Stream::Closed;
-                    let (answers, first) = opened?;
-                    self.stream = Stream::Open(Box::new(answers));
+                    let (responses, first) = opened?;
+                    self.stream = Stream::Open(Box::new(responses));
                     self.cluster = first.header.map_or(0, |header| header.cluster_id);
                     return Ok(first);
                 }
                 Stream::Open(stream) => match stream.next().await {
                     Ok(Some(message)) => {
-                        self.is_fruitful = true;
+                        self.has_delivered = true;
                         return Ok(message);
                     }
                     Ok(None) => self.stream = Stream::Closed,
@@ -129,7 +130,7 @@ impl EtcdWatch {
     }
 
     /// Returns the changes of the watched keys in `message`.
-    fn take(&mut self, message: Watched) -> Result<Vec<Change>, StoreError> {
+    fn process(&mut self, message: Watched) -> Result<Vec<Change>, StoreError> {
         let now = revision(message.header.as_ref().map_or(0, |header| header.revision));
         if message.canceled {
             self.stream = Stream::Closed;
@@ -147,13 +148,13 @@ impl EtcdWatch {
             self.after = self.after.max(now);
             return Ok(Vec::new());
         }
-        self.begun.extend(message.events);
-        let newest = self.begun.iter().map(modified).max().unwrap_or_default();
+        self.partial.extend(message.events);
+        let newest = self.partial.iter().map(modified).max().unwrap_or_default();
         // More events of the newest revision may follow a fragment.
-        let is_begun = |event: &WatchEvent| message.fragment && modified(event) == newest;
-        let (begun, whole) = std::mem::take(&mut self.begun).into_iter().partition(is_begun);
-        self.begun = begun;
-        Ok(self.convert_events(whole))
+        let is_partial = |event: &WatchEvent| message.fragment && modified(event) == newest;
+        let (partial, complete) = std::mem::take(&mut self.partial).into_iter().partition(is_partial);
+        self.partial = partial;
+        Ok(self.convert_events(complete))
     }
 
     /// Converts the events of whole revisions.
@@ -162,7 +163,7 @@ impl EtcdWatch {
         for event in events {
             let (note, changed) = revisions.entry(modified(&event)).or_default();
             let Some(pair) = &event.kv else { continue };
-            match self.store.0.layout.place(&pair.key) {
+            match self.store.0.layout.classify(&pair.key) {
                 KeyKind::Note if is_put(&event) => *note = Note::read(&pair.value),
                 KeyKind::Kv(name) if name.starts_with(self.prefix.as_bytes()) => changed.push(event),
                 KeyKind::Kv(_) | KeyKind::Note | KeyKind::Other => {}
@@ -173,9 +174,9 @@ impl EtcdWatch {
             self.after = self.after.max(at);
             let (author, at_ms) = match note {
                 Some(note) => (note.author, note.at_ms),
-                None => (Arc::from(STRANGER), self.past.unwrap_or_else(clock::wall_ms)),
+                None => (Arc::from(EXTERNAL_AUTHOR), self.history_ms.unwrap_or_else(clock::wall_ms)),
             };
-            self.past = self.past.map(|_| at_ms);
+            self.history_ms = self.history_ms.map(|_| at_ms);
             for event in events {
                 let is_put = is_put(&event);
                 let WatchEvent { kv: Some(pair), prev_kv, .. } = event else { continue };
@@ -197,13 +198,13 @@ impl EtcdWatch {
 impl EtcdStore {
     /// Checks that a watch after `after`, a revision of the etcd `cluster`, misses no changes on the member that sent
     /// `header`.
-    async fn goes_on(
+    async fn check_continuity(
         &self,
         header: Option<&Header>,
         after: Revision,
         cluster: u64,
     ) -> Result<(), StoreError> {
-        let now = self.0.link.learn(header);
+        let now = self.0.client.record_header(header);
         if cluster != 0 && header.is_some_and(|header| header.cluster_id != cluster) {
             return Err(StoreError::Compacted { oldest: Revision(now.0 + 1) });
         }
@@ -217,7 +218,7 @@ impl EtcdStore {
         if newest >= after {
             return Ok(());
         }
-        self.0.link.reset_revision(newest);
+        self.0.client.reset_revision(newest);
         Err(StoreError::Compacted { oldest: Revision(newest.0 + 1) })
     }
 }
@@ -225,7 +226,7 @@ impl EtcdStore {
 impl Watch for EtcdWatch {
     async fn next(&mut self) -> Result<Vec<Change>, StoreError> {
         loop {
-            let changes = self.some().await?;
+            let changes = self.next_batch().await?;
             if !changes.is_empty() {
                 return Ok(changes);
             }

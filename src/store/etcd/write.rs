@@ -12,82 +12,82 @@ use std::{
 
 use super::{
     EtcdStore,
-    layout::{Note, number, settled},
+    layout::{Note, to_i64, with_revision},
     link::{EtcdFailure, Purpose},
-    plan::{Plan, Wanted, gaps},
+    plan::{Plan, RequiredReads, gaps},
     proto::{Compare, DeleteRange, LeaseGrant, Operation, Put, Range, Request, Txn},
-    read::{PriorWrite, note_of, ranges},
+    read::{PriorWrite, outcome_from_note, ranges},
 };
 use crate::{
     rt::{clock, random},
-    store::{CommandResult, LeaseId, OpId, Outcome, Revision, Stay, StoreError, Transaction},
+    store::{CommandResult, LeaseId, Lifetime, OpId, Outcome, Revision, StoreError, Transaction},
 };
 
 /// Maximum and initial pause before a transaction is planned again after a conflict. The actual pause is a random part
 /// of it.
-const PAUSE: Duration = Duration::from_millis(40);
-const FIRST_PAUSE: Duration = Duration::from_millis(2);
+const MAX_BACKOFF: Duration = Duration::from_millis(40);
+const INITIAL_BACKOFF: Duration = Duration::from_millis(2);
 
 /// Minimum lifetime of a note: as long as a replica of the embedded store remembers a write.
-pub(super) const REMEMBERED: Duration = Duration::from_secs(15 * 60);
+pub(super) const NOTE_TTL: Duration = Duration::from_secs(15 * 60);
 /// How long one lease is used for new notes.
-const USED: Duration = Duration::from_secs(15 * 60);
+const NOTE_LEASE_REUSE: Duration = Duration::from_secs(15 * 60);
 
 impl EtcdStore {
     pub(super) async fn execute(&self, op: OpId, transaction: &Transaction) -> Result<Outcome, StoreError> {
         // A write with an unknown result may still be in progress. If it would change nothing now, write its note
         // nevertheless, so that it changes nothing later either.
-        let doubt = AtomicBool::new(self.0.unsettled.has(op));
-        if let Some(plan) = Plan::guessed(transaction)
-            && let Some(outcome) = self.attempt(op, &plan, Revision(0), &doubt).await?
+        let in_doubt = AtomicBool::new(self.0.unknown_results.contains(op));
+        if let Some(plan) = Plan::without_reads(transaction)
+            && let Some(outcome) = self.attempt(op, &plan, Revision(0), &in_doubt).await?
         {
             return Ok(outcome);
         }
-        let wanted = Wanted::of(transaction);
-        let (mut chance, mut pause) = (random::seeded(op.client ^ op.sequence), FIRST_PAUSE);
+        let required = RequiredReads::count_of(transaction);
+        let (mut rng, mut backoff) = (random::seeded(op.client ^ op.sequence), INITIAL_BACKOFF);
         loop {
-            let seen = match self.known(op, &wanted).await? {
-                PriorWrite::Done(outcome) => return Ok(outcome),
-                PriorWrite::Not(seen) => seen,
+            let read_set = match self.read_for_write(op, &required).await? {
+                PriorWrite::Applied(outcome) => return Ok(outcome),
+                PriorWrite::NotApplied(read_set) => read_set,
             };
-            let plan = Plan::new(transaction, &seen);
-            if !plan.has_effect && !doubt.load(Relaxed) {
-                return Ok(Outcome { revision: seen.revision, result: plan.result });
+            let plan = Plan::new(transaction, &read_set);
+            if !plan.has_effect && !in_doubt.load(Relaxed) {
+                return Ok(Outcome { revision: read_set.revision, result: plan.result });
             }
-            if let Some(outcome) = self.attempt(op, &plan, seen.revision, &doubt).await? {
+            if let Some(outcome) = self.attempt(op, &plan, read_set.revision, &in_doubt).await? {
                 return Ok(outcome);
             }
-            tokio::time::sleep(pause.mul_f64(chance.f64())).await;
-            pause = (pause * 2).min(PAUSE);
+            tokio::time::sleep(backoff.mul_f64(rng.f64())).await;
+            backoff = (backoff * 2).min(MAX_BACKOFF);
         }
     }
 
     /// Writes only a note that `op` was completed with this result.
-    pub(super) async fn note_alone(&self, op: OpId, result: &CommandResult) -> Result<(), StoreError> {
-        let plan = Plan::alone(result.clone());
+    pub(super) async fn write_note(&self, op: OpId, result: &CommandResult) -> Result<(), StoreError> {
+        let plan = Plan::note_only(result.clone());
         match self.attempt(op, &plan, Revision(0), &AtomicBool::new(false)).await? {
             Some(outcome) if outcome.result == *result => Ok(()),
             _ => Err(StoreError::mismatch()),
         }
     }
 
-    /// Executes `plan` if nothing has changed since `seen`; returns `None` if something has.
+    /// Executes `plan` if nothing has changed since `read_revision`; returns `None` if something has.
     async fn attempt(
         &self,
         op: OpId,
         plan: &Plan,
-        seen: Revision,
-        doubt: &AtomicBool,
+        read_revision: Revision,
+        in_doubt: &AtomicBool,
     ) -> Result<Option<Outcome>, StoreError> {
-        let tried = self.write(op, plan, seen, doubt).await;
-        if !matches!(tried, Err(EtcdFailure::NoLease)) {
-            return Ok(tried?);
+        let result = self.write(op, plan, read_revision, in_doubt).await;
+        if !matches!(result, Err(EtcdFailure::NoLease)) {
+            return Ok(result?);
         }
         // Either the lease of the notes was revoked early, or the lease of a key does not exist.
-        *self.0.notes.lock().unwrap_or_else(PoisonError::into_inner) = None;
-        match (self.write(op, plan, seen, doubt).await, plan.lease()) {
+        *self.0.note_lease.lock().unwrap_or_else(PoisonError::into_inner) = None;
+        match (self.write(op, plan, read_revision, in_doubt).await, plan.lease()) {
             (Err(EtcdFailure::NoLease), Some(lease)) => Err(StoreError::NoLease(lease)),
-            (tried, _) => Ok(tried?),
+            (result, _) => Ok(result?),
         }
     }
 
@@ -95,20 +95,22 @@ impl EtcdStore {
         &self,
         op: OpId,
         plan: &Plan,
-        seen: Revision,
-        doubt: &AtomicBool,
+        read_revision: Revision,
+        in_doubt: &AtomicBool,
     ) -> Result<Option<Outcome>, EtcdFailure> {
-        let note_key = self.0.layout.note(op);
+        let note_key = self.0.layout.note_key(op);
         let mut operations = Vec::with_capacity(plan.puts.len() + plan.deletes.len() + 1);
         for (nth, (key, (value, stay))) in plan.puts.iter().enumerate() {
             let lease = match stay {
-                Stay::Forever => 0,
+                Lifetime::Forever => 0,
                 // For etcd, 0 means no lease; for the store, it is a lease that does not exist.
-                Stay::Lease(LeaseId(0)) => return Err(EtcdFailure::Store(StoreError::NoLease(LeaseId(0)))),
-                Stay::Lease(lease) => lease.0.cast_signed(),
-                Stay::Ttl(ttl_ms) => {
+                Lifetime::Lease(LeaseId(0)) => {
+                    return Err(EtcdFailure::Store(StoreError::NoLease(LeaseId(0))));
+                }
+                Lifetime::Lease(lease) => lease.0.cast_signed(),
+                Lifetime::Ttl(ttl_ms) => {
                     // Number 0 is for a lease that is granted by itself.
-                    self.lease(self.lease_number(op, nth + 1), *ttl_ms).await?.0.cast_signed()
+                    self.grant_lease(self.lease_id_for(op, nth + 1), *ttl_ms).await?.0.cast_signed()
                 }
             };
             let put = Put { key: self.0.layout.kv(key.as_str()), value: value.clone(), lease };
@@ -119,44 +121,48 @@ impl EtcdStore {
             Operation::from(Request::DeleteRange(DeleteRange { key, range_end: Vec::new() }))
         }));
         for prefix in &plan.clears {
-            operations.extend(self.cleared(prefix, plan));
+            operations.extend(self.delete_ranges(prefix, plan));
         }
         let note = Note::new(clock::wall_ms(), &self.1, &plan.result);
         let lease = self.note_lease().await?;
-        let noted = Put { key: note_key.clone(), value: note.write().into(), lease };
-        operations.push(Request::Put(noted).into());
+        let put_note = Put { key: note_key.clone(), value: note.write().into(), lease };
+        operations.push(Request::Put(put_note).into());
 
         let txn = Txn {
-            compare: self.guards(&note_key, plan, seen),
+            compare: self.guards(&note_key, plan, read_revision),
             success: operations,
             failure: vec![Request::Range(Range { key: note_key, ..Range::default() }).into()],
         };
-        let answer = self.0.link.call_in_doubt(Purpose::Write, doubt, &txn).await?;
-        let at = self.0.link.learn(answer.header.as_ref());
-        self.0.link.proved();
-        if answer.succeeded {
-            return Ok(Some(settled(plan.result.clone(), at)));
+        let response = self.0.client.call_tracked(Purpose::Write, in_doubt, &txn).await?;
+        let at = self.0.client.record_header(response.header.as_ref());
+        self.0.client.record_quorum();
+        if response.succeeded {
+            return Ok(Some(with_revision(plan.result.clone(), at)));
         }
-        let note = ranges(answer).next().and_then(|mut found| found.kvs.pop());
-        note.as_ref().map(note_of).transpose()
+        let note = ranges(response).next().and_then(|mut found| found.kvs.pop());
+        note.as_ref().map(outcome_from_note).transpose()
     }
 
     /// Returns the conditions for the write: it was not executed before, and the data is unchanged.
-    fn guards(&self, note: &[u8], plan: &Plan, seen: Revision) -> Vec<Compare> {
+    fn guards(&self, note: &[u8], plan: &Plan, read_revision: Revision) -> Vec<Compare> {
         let layout = &self.0.layout;
         let mut guards = vec![Compare::created(note.to_vec(), 0)];
         let unchanged = plan.unchanged.iter();
-        guards.extend(unchanged.map(|(key, at)| Compare::modified(layout.kv(key.as_str()), number(at.0))));
+        guards.extend(unchanged.map(|(key, at)| Compare::modified(layout.kv(key.as_str()), to_i64(at.0))));
         // Deletions cannot be detected for a whole range: the number of removed keys may include one that another
         // client removed at the same moment.
         guards.extend(plan.clears.iter().map(|prefix| {
-            Compare::all_before(layout.kv(prefix), layout.end(prefix), number(seen.0.saturating_add(1)))
+            Compare::all_before(
+                layout.kv(prefix),
+                layout.end(prefix),
+                to_i64(read_revision.0.saturating_add(1)),
+            )
         }));
         guards
     }
 
     /// Returns the operations that remove all keys with `prefix`, except for those being written.
-    fn cleared(&self, prefix: &str, plan: &Plan) -> Vec<Operation> {
+    fn delete_ranges(&self, prefix: &str, plan: &Plan) -> Vec<Operation> {
         let layout = &self.0.layout;
         let gap = |(from, to): (String, Option<String>)| {
             let range_end = to.map_or_else(|| layout.end(prefix), |to| layout.kv(&to));
@@ -167,13 +173,13 @@ impl EtcdStore {
 
     /// Returns the lease for a new note. Concurrent calls may create two.
     async fn note_lease(&self) -> Result<i64, EtcdFailure> {
-        let (now, held) = (clock::now(), *self.0.notes.lock().unwrap_or_else(PoisonError::into_inner));
-        if let Some((id, _)) = held.filter(|(_, granted)| now.since(*granted) < USED) {
+        let (now, cached) = (clock::now(), *self.0.note_lease.lock().unwrap_or_else(PoisonError::into_inner));
+        if let Some((id, _)) = cached.filter(|(_, granted)| now.since(*granted) < NOTE_LEASE_REUSE) {
             return Ok(id);
         }
-        let seconds = number((REMEMBERED + USED).as_secs());
-        let id = self.0.link.call(Purpose::Write, &LeaseGrant { ttl: seconds, id: 0 }).await?.id;
-        *self.0.notes.lock().unwrap_or_else(PoisonError::into_inner) = Some((id, now));
+        let seconds = to_i64((NOTE_TTL + NOTE_LEASE_REUSE).as_secs());
+        let id = self.0.client.call(Purpose::Write, &LeaseGrant { ttl: seconds, id: 0 }).await?.id;
+        *self.0.note_lease.lock().unwrap_or_else(PoisonError::into_inner) = Some((id, now));
         Ok(id)
     }
 }

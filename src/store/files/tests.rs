@@ -19,7 +19,7 @@ const STORE: StoreId = StoreId(7 << 16);
 fn founded(name: &str) -> (Folder, StoreKeys) {
     let (folder, keys) = (Folder::new(name), StoreKeys::default());
     drop(open(&folder, &keys).unwrap());
-    Memory::open(Some(&folder.0), 1).unwrap().remember(STORE).unwrap();
+    BootstrapFile::open(Some(&folder.0), 1).unwrap().set_store(STORE).unwrap();
     drop(open(&folder, &keys).unwrap());
     (folder, keys)
 }
@@ -27,7 +27,7 @@ fn founded(name: &str) -> (Folder, StoreKeys) {
 fn begun(folder: &Folder, keys: &StoreKeys) -> (OpenFiles, Files) {
     let place = FileLocation {
         directory: Some(folder.0.clone()),
-        promises: Some(folder.0.clone()),
+        promise_dir: Some(folder.0.clone()),
         node: 1,
         cluster: "tests".into(),
         keys: super::keys(keys),
@@ -43,7 +43,7 @@ fn begun(folder: &Folder, keys: &StoreKeys) -> (OpenFiles, Files) {
 #[test]
 fn no_empty_log_takes_the_place_of_one_that_is_gone_or_damaged() {
     let (folder, keys) = founded("log-gone");
-    let log = log(&folder.0);
+    let log = log_path(&folder.0);
     fs::write(&log, b"").unwrap();
     let away = open(&folder, &keys).err().unwrap();
     assert_eq!((away.trouble, away.remedy), (DiskProblem::Lost, RepairAction::NewLog(Some(STORE))));
@@ -57,9 +57,9 @@ fn no_empty_log_takes_the_place_of_one_that_is_gone_or_damaged() {
 #[test]
 fn a_node_that_begins_anew_keeps_the_old_file_and_votes_in_no_earlier_term() {
     let (folder, keys) = founded("anew");
-    fs::write(log(&folder.0), vec![b'x'; 10_000]).unwrap();
+    fs::write(log_path(&folder.0), vec![b'x'; 10_000]).unwrap();
     let (closing, files) = begun(&folder, &keys);
-    assert_eq!((files.label.store, files.is_blank), (Some(STORE), false));
+    assert_eq!((files.label.store, files.is_log_new), (Some(STORE), false));
     drop((closing, files));
     assert_eq!(fs::read(folder.0.join("raft.redb.damaged")).unwrap(), vec![b'x'; 10_000]);
     let position = inspect(&folder.0, &keys).unwrap();
@@ -83,7 +83,7 @@ fn what_was_kept_by_quorum_and_is_gone_is_taken_over_before_anything_is_answered
     assert_eq!((away.trouble, away.remedy), (DiskProblem::Damaged, RepairAction::NewRecords));
     let place = FileLocation {
         directory: Some(folder.0.clone()),
-        promises: None,
+        promise_dir: None,
         node: 1,
         cluster: "tests".into(),
         keys: super::keys(&keys),

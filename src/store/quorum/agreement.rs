@@ -16,7 +16,7 @@ pub struct Agreement {
 
 /// Keyspaces published by a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Says<'a> {
+pub struct PeerKeyspaces<'a> {
     /// Id of the node.
     pub id: u64,
     /// Its name.
@@ -32,10 +32,10 @@ impl Agreement {
     }
 
     /// Compares the digests of all living nodes, logs changes, and returns the number of nodes with other keyspaces.
-    pub fn compare<'a>(&mut self, others: impl IntoIterator<Item = Says<'a>>) -> usize {
+    pub fn compare<'a>(&mut self, others: impl IntoIterator<Item = PeerKeyspaces<'a>>) -> usize {
         let own = self.own.digest();
         let mut differing = BTreeMap::new();
-        for Says { id, name, digest } in others {
+        for PeerKeyspaces { id, name, digest } in others {
             let before = self.differing.get(&id);
             if digest == own {
                 if before.is_some() {

@@ -19,11 +19,11 @@ const RECORD: u8 = b'r';
 const HINT: u8 = b'h';
 const OP: u8 = b'o';
 const RING: u8 = b'm';
-const TOGETHER: u8 = b't';
+const MAJORITY_CONTACT: u8 = b't';
 /// Version of the value format.
 const FORMAT: u8 = 1;
 /// Number of records read at once.
-const PAGE: usize = 1000;
+const PAGE_SIZE: usize = 1000;
 /// `Meta` is reserved for data about the file itself.
 const TABLE: Table = Table::Log;
 
@@ -36,8 +36,8 @@ pub(super) fn load(backend: &dyn StorageBackend) -> io::Result<(Loaded, Vec<Stri
     let (mut changes, mut unknown) = (Vec::new(), Vec::new());
     let mut from = Vec::new();
     loop {
-        let page = backend.range(TABLE, Span { from: &from, before: None }, PAGE)?;
-        let is_last = page.len() < PAGE;
+        let page = backend.range(TABLE, Span { from: &from, before: None }, PAGE_SIZE)?;
+        let is_last = page.len() < PAGE_SIZE;
         for (name, value) in page {
             match parse(&name, &value) {
                 Some(change) => changes.push(change),
@@ -67,7 +67,7 @@ fn parse(name: &[u8], value: &[u8]) -> Option<DiskChange> {
             DiskChange::Op(op, Some(read_record(FORMAT, value)?))
         }
         RING if name.is_empty() => DiskChange::Ring(read_record(FORMAT, value)?),
-        TOGETHER if name.is_empty() => DiskChange::Together(read_record(FORMAT, value)?),
+        MAJORITY_CONTACT if name.is_empty() => DiskChange::MajorityContact(read_record(FORMAT, value)?),
         _ => return None,
     })
 }
@@ -79,7 +79,7 @@ fn parse(name: &[u8], value: &[u8]) -> Option<DiskChange> {
 pub(super) fn store(backend: &Arc<dyn StorageBackend>, changes: Vec<DiskChange>) -> io::Result<()> {
     let mut batch = Batch::default();
     for change in changes {
-        match written(&change)? {
+        match encode_change(&change)? {
             (name, Some(value)) => batch.put(TABLE, name, value),
             (name, None) => batch.delete(TABLE, name),
         };
@@ -89,36 +89,41 @@ pub(super) fn store(backend: &Arc<dyn StorageBackend>, changes: Vec<DiskChange>)
 
 /// Makes a server that lost its data start like one that was away for too long: it serves no requests until it has
 /// received all records from the others, which are `members`. Blocks.
-pub(in crate::store) fn begin_again(backend: &Arc<dyn StorageBackend>, members: Vec<u64>) -> io::Result<()> {
-    store(backend, vec![DiskChange::Ring(members), DiskChange::Together(1)])
+pub(in crate::store) fn init_as_returning(
+    backend: &Arc<dyn StorageBackend>,
+    members: Vec<u64>,
+) -> io::Result<()> {
+    store(backend, vec![DiskChange::Ring(members), DiskChange::MajorityContact(1)])
 }
 
 /// Returns the name and the value of a record; no value deletes it.
-fn written(change: &DiskChange) -> io::Result<(Vec<u8>, Option<Vec<u8>>)> {
+fn encode_change(change: &DiskChange) -> io::Result<(Vec<u8>, Option<Vec<u8>>)> {
     Ok(match change {
         DiskChange::Record(key, record) => {
-            (named(RECORD, key.as_str().as_bytes()), encoded(record.as_ref())?)
+            (record_key(RECORD, key.as_str().as_bytes()), encode_value(record.as_ref())?)
         }
-        DiskChange::Hint(number, hint) => (named(HINT, &number.to_be_bytes()), encoded(hint.as_ref())?),
+        DiskChange::Hint(number, hint) => {
+            (record_key(HINT, &number.to_be_bytes()), encode_value(hint.as_ref())?)
+        }
         DiskChange::Op(op, seen) => {
             let name = [op.client.to_be_bytes(), op.sequence.to_be_bytes()].concat();
-            (named(OP, &name), encoded(seen.as_ref())?)
+            (record_key(OP, &name), encode_value(seen.as_ref())?)
         }
-        DiskChange::Ring(members) => (named(RING, &[]), encoded(Some(members))?),
-        DiskChange::Together(ms) => (named(TOGETHER, &[]), encoded(Some(ms))?),
+        DiskChange::Ring(members) => (record_key(RING, &[]), encode_value(Some(members))?),
+        DiskChange::MajorityContact(ms) => (record_key(MAJORITY_CONTACT, &[]), encode_value(Some(ms))?),
     })
 }
 
 /// Parses a record and serializes it again; `None` if it is not valid. For tests with arbitrary bytes.
 pub(in crate::store) fn reread(name: &[u8], value: &[u8]) -> Option<(Vec<u8>, Vec<u8>)> {
-    let (name, value) = written(&parse(name, value)?).ok()?;
+    let (name, value) = encode_change(&parse(name, value)?).ok()?;
     Some((name, value?))
 }
 
-fn named(kind: u8, name: &[u8]) -> Vec<u8> {
+fn record_key(kind: u8, name: &[u8]) -> Vec<u8> {
     [&[kind], name].concat()
 }
 
-fn encoded(value: Option<&impl Serialize>) -> io::Result<Option<Vec<u8>>> {
+fn encode_value(value: Option<&impl Serialize>) -> io::Result<Option<Vec<u8>>> {
     value.map(|value| write_record(FORMAT, value)).transpose()
 }

@@ -14,7 +14,7 @@ use super::core::rules::Planted;
 use super::{
     core::{
         machine::Machine,
-        rules::{Input, Now, Output, QuorumReply, QuorumStatus, Reach, Rules},
+        rules::{Input, Now, Output, QuorumReply, QuorumStatus, Reachability, Rules},
     },
     disk,
     handle::Job,
@@ -22,7 +22,7 @@ use super::{
     links::Links,
 };
 #[cfg(feature = "planted-bugs")]
-use crate::store::planted::{Bug, has};
+use crate::store::planted::{Bug, is_active};
 use crate::{
     peer::rpc::Caller,
     rt::clock,
@@ -31,12 +31,12 @@ use crate::{
 };
 
 /// Maximum number of waiting requests and packets. Beyond that, requests are rejected and packets are dropped.
-const QUEUE: usize = 1024;
+const QUEUE_CAPACITY: usize = 1024;
 /// Maximum number of jobs handled before their outputs are sent.
-const TOGETHER: usize = 128;
+const MAX_JOB_BATCH: usize = 128;
 
 /// A server of this tier that is not running yet.
-pub(crate) struct Opened {
+pub(crate) struct OpenedServer {
     pub(crate) driver: QuorumDriver,
     pub(crate) jobs: mpsc::Sender<Job>,
     pub(crate) status: watch::Receiver<QuorumStatus>,
@@ -49,10 +49,10 @@ pub(crate) struct QuorumDriver {
     jobs: mpsc::Receiver<Job>,
     peers: Peers,
     links: Links,
-    asking: HashMap<u64, oneshot::Sender<Result<QuorumReply, StoreError>>>,
-    asked: u64,
+    pending: HashMap<u64, oneshot::Sender<Result<QuorumReply, StoreError>>>,
+    last_id: u64,
     status: watch::Sender<QuorumStatus>,
-    told: Mono,
+    reported: Mono,
 }
 
 impl QuorumDriver {
@@ -68,31 +68,40 @@ impl QuorumDriver {
         caller: Caller,
         peers: Peers,
         fence: Fence,
-    ) -> io::Result<Opened> {
+    ) -> io::Result<OpenedServer> {
         let (loaded, unknown) = disk::load(backend.as_ref())?;
         if let Some(first) = unknown.first() {
             let (records, file) = (unknown.len(), disk::FILE);
             tracing::warn!(records, first, file, "ignoring store records written by a later release");
         }
         let machine = Machine::new(own, writer, rules(), spaces.specs(), loaded, now());
-        let (jobs, queue) = mpsc::channel(QUEUE);
-        let (status, shown) = watch::channel(QuorumStatus::default());
+        let (jobs, queue) = mpsc::channel(QUEUE_CAPACITY);
+        let (status, status_rx) = watch::channel(QuorumStatus::default());
         let links = Links::new(caller, peers.clone(), fence);
-        let asking = HashMap::new();
-        let driver =
-            Self { machine, backend, jobs: queue, peers, links, asking, asked: 0, status, told: Mono::ZERO };
-        Ok(Opened { driver, jobs, status: shown })
+        let pending = HashMap::new();
+        let driver = Self {
+            machine,
+            backend,
+            jobs: queue,
+            peers,
+            links,
+            pending,
+            last_id: 0,
+            status,
+            reported: Mono::ZERO,
+        };
+        Ok(OpenedServer { driver, jobs, status: status_rx })
     }
 
     /// Runs until all clients are gone or the disk fails.
     pub(crate) async fn run(mut self) {
         let mut writing: Option<JoinHandle<io::Result<u64>>> = None;
-        let mut jobs = Vec::with_capacity(TOGETHER);
-        self.learn();
+        let mut jobs = Vec::with_capacity(MAX_JOB_BATCH);
+        self.update_peers();
         loop {
             self.execute_outputs();
             if writing.is_none()
-                && let Some((number, changes)) = self.machine.batch()
+                && let Some((number, changes)) = self.machine.take_batch()
             {
                 let backend = Arc::clone(&self.backend);
                 let write = move || disk::store(&backend, changes).map(|()| number);
@@ -101,9 +110,9 @@ impl QuorumDriver {
             let due = clock::instant(self.machine.next_deadline());
             tokio::select! {
                 // The outputs of jobs that wait together are sent together.
-                count = self.jobs.recv_many(&mut jobs, TOGETHER) => match count {
+                count = self.jobs.recv_many(&mut jobs, MAX_JOB_BATCH) => match count {
                     0 => return,
-                    _ => jobs.drain(..).for_each(|job| self.take(job)),
+                    _ => jobs.drain(..).for_each(|job| self.handle_job(job)),
                 },
                 written = async { match &mut writing {
                     Some(task) => task.await.unwrap_or_else(|error| Err(io::Error::other(error))),
@@ -115,9 +124,9 @@ impl QuorumDriver {
                         Err(error) => return self.fail(&error).await,
                     }
                 }
-                () = self.links.sent() => {}
+                () = self.links.next_completion() => {}
                 changed = self.peers.changed() => match changed {
-                    Ok(()) => self.learn(),
+                    Ok(()) => self.update_peers(),
                     Err(_) => return,
                 },
                 () = sleep_until(due) => self.machine.advance(now()),
@@ -125,19 +134,19 @@ impl QuorumDriver {
         }
     }
 
-    fn learn(&mut self) {
+    fn update_peers(&mut self) {
         let peers = Arc::clone(&self.peers.borrow_and_update());
         let servers = peers.iter().filter(|peer| peer.is_server).map(|peer| {
-            let reach = match peer.standing {
-                PeerState::Alive | PeerState::Suspect => Reach::There,
-                PeerState::Gone => Reach::Gone,
+            let reach = match peer.state {
+                PeerState::Alive | PeerState::Suspect => Reachability::Reachable,
+                PeerState::Gone => Reachability::Unreachable,
             };
             (peer.id, reach)
         });
         self.machine.handle(Input::Peers(servers.collect()), now());
     }
 
-    fn take(&mut self, job: Job) {
+    fn handle_job(&mut self, job: Job) {
         match job {
             Job::Received(from, packet) => {
                 // Ignore packets from nodes that are not servers.
@@ -145,10 +154,10 @@ impl QuorumDriver {
                     self.machine.handle(Input::Received(from, packet), now());
                 }
             }
-            Job::Asked(want, level, reply) => {
-                self.asked += 1;
-                self.asking.insert(self.asked, reply);
-                self.machine.handle(Input::Asked(self.asked, want, level), now());
+            Job::Request(request, level, reply) => {
+                self.last_id += 1;
+                self.pending.insert(self.last_id, reply);
+                self.machine.handle(Input::Request(self.last_id, request, level), now());
             }
         }
     }
@@ -157,17 +166,17 @@ impl QuorumDriver {
         while let Some(output) = self.machine.poll() {
             match output {
                 Output::Send(to, packet) => self.links.send(to, packet),
-                Output::Answer(request, answer) => {
-                    if let Some(reply) = self.asking.remove(&request) {
+                Output::Reply(request, response) => {
+                    if let Some(reply) = self.pending.remove(&request) {
                         // The client may be gone.
-                        let _ = reply.send(Ok(answer));
+                        let _ = reply.send(Ok(response));
                     }
                 }
             }
         }
         let now = clock::now();
-        if now.since(self.told) >= TELLING {
-            self.told = now;
+        if now.since(self.reported) >= STATUS_INTERVAL {
+            self.reported = now;
             self.status.send_replace(self.machine.status());
         }
     }
@@ -175,9 +184,9 @@ impl QuorumDriver {
     /// Rejects all requests after a disk failure: a write that cannot be stored must not be confirmed.
     async fn fail(mut self, error: &io::Error) {
         tracing::error!(%error, "cannot write to store.data_dir; leaderless keyspaces are unavailable on this node until the disk is reopened or the node restarted");
-        self.asking.clear();
+        self.pending.clear();
         while let Some(job) = self.jobs.recv().await {
-            if let Job::Asked(_, _, reply) = job {
+            if let Job::Request(_, _, reply) = job {
                 let _ = reply.send(Err(StoreError::Failed(format!("cannot write to disk: {error}"))));
             }
         }
@@ -187,7 +196,7 @@ impl QuorumDriver {
 fn rules() -> Rules {
     Rules {
         #[cfg(feature = "planted-bugs")]
-        planted: has(Bug::HintsAsWrites).then_some(Planted::HintsCount),
+        planted: is_active(Bug::HintsAsWrites).then_some(Planted::HintsCount),
         ..Rules::default()
     }
 }
@@ -198,4 +207,4 @@ fn now() -> Now {
 }
 
 /// Minimum interval between status updates.
-const TELLING: std::time::Duration = std::time::Duration::from_secs(1);
+const STATUS_INTERVAL: std::time::Duration = std::time::Duration::from_secs(1);

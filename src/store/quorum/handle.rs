@@ -16,7 +16,7 @@ use super::{
         clock::Stamp,
         message::Packet,
         record::Record,
-        rules::{Level, QuorumFailure, QuorumReply, QuorumStatus, Want},
+        rules::{Level, QuorumFailure, QuorumReply, QuorumRequest, QuorumStatus},
     },
     keyspaces::{Keyspace, Keyspaces},
     token::Token,
@@ -39,9 +39,9 @@ use crate::{
 /// Packets between servers; the response is empty.
 pub(crate) const PACKET: &str = "store/quorum";
 /// Requests of a node that is not a server: `(Want, Level)`, with the response [`QuorumReply`].
-pub(crate) const ASK: &str = "store/quorum_ask";
+pub(crate) const FORWARD: &str = "store/quorum_ask";
 /// Additional time for the round trip, beyond the timeout of the keyspace.
-const WAY: Duration = Duration::from_secs(1);
+const ROUND_TRIP_MARGIN: Duration = Duration::from_secs(1);
 
 /// A job for the driver.
 #[derive(Debug)]
@@ -49,12 +49,12 @@ pub(crate) enum Job {
     /// A packet of another server.
     Received(u64, Packet),
     /// A request of a client.
-    Asked(Want, Level, oneshot::Sender<Result<QuorumReply, StoreError>>),
+    Request(QuorumRequest, Level, oneshot::Sender<Result<QuorumReply, StoreError>>),
 }
 
 /// Value of a key.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Held {
+pub struct StampedValue {
     /// Its value.
     pub value: Bytes,
     /// Time of the write.
@@ -63,9 +63,9 @@ pub struct Held {
 
 /// Result of a call, and the updated session if the call had one.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Reached<T> {
+pub struct WithSession<T> {
     /// The result.
-    pub found: T,
+    pub value: T,
     /// The updated session.
     pub session: Option<Token>,
 }
@@ -81,9 +81,9 @@ pub struct QuorumWriteResult {
 
 /// A page of keys, in order.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Listed {
+pub struct QuorumPage {
     /// The keys and their values.
-    pub entries: Vec<(Key, Held)>,
+    pub entries: Vec<(Key, StampedValue)>,
     /// The next page begins after this key.
     pub next: Option<Key>,
 }
@@ -93,7 +93,7 @@ pub struct Listed {
 pub struct Quorum(Arc<Inner>);
 
 struct Inner {
-    own: u64,
+    own_id: u64,
     spaces: Keyspaces,
     caller: Caller,
     peers: Peers,
@@ -107,17 +107,17 @@ pub(in crate::store) type Server = (mpsc::Sender<Job>, watch::Receiver<QuorumSta
 
 impl Quorum {
     pub(in crate::store) fn new(
-        own: u64,
+        own_id: u64,
         spaces: Keyspaces,
         caller: Caller,
         peers: Peers,
         fence: Fence,
     ) -> Self {
-        Self(Arc::new(Inner { own, spaces, caller, peers, fence, server: Live::new(None.into()) }))
+        Self(Arc::new(Inner { own_id, spaces, caller, peers, fence, server: Live::new(None.into()) }))
     }
 
     /// Sends requests of this node to `server` from now on; `None` sends them to other nodes.
-    pub(in crate::store) fn serve_by(&self, server: Option<Server>) {
+    pub(in crate::store) fn set_server(&self, server: Option<Server>) {
         self.0.server.swap(server.into());
     }
 
@@ -128,7 +128,7 @@ impl Quorum {
 
     /// Returns the keyspace of a key or prefix, if it belongs to this tier.
     pub fn keyspace<'a>(&self, key: &'a str) -> Option<(&'a str, Keyspace)> {
-        self.0.spaces.of(key)
+        self.0.spaces.for_key(key)
     }
 
     /// Returns the status and its updates; only on a server.
@@ -144,13 +144,13 @@ impl Quorum {
         &self,
         key: &Key,
         consistency: Option<Consistency>,
-    ) -> Result<Reached<Option<Held>>, StoreError> {
-        let (space, consistency) = self.of(key.as_str(), consistency)?;
+    ) -> Result<WithSession<Option<StampedValue>>, StoreError> {
+        let (space, consistency) = self.resolve(key.as_str(), consistency)?;
         let level = consistency.level(Some(key));
-        let answer = self.ask(Want::Get(key.clone()), level, space.spec.read_timeout).await?;
-        let QuorumReply::Got(record) = answer else { return Err(unfit(&answer)) };
-        let session = seen(consistency, key, record.as_ref().map(|record| record.stamp));
-        Ok(Reached { found: record.and_then(held), session })
+        let response = self.execute(QuorumRequest::Get(key.clone()), level, space.spec.read_timeout).await?;
+        let QuorumReply::Got(record) = response else { return Err(unexpected_reply(&response)) };
+        let session = updated_session(consistency, key, record.as_ref().map(|record| record.stamp));
+        Ok(WithSession { value: record.and_then(into_value), session })
     }
 
     /// Sets or removes `key`. A cancelled write may still be applied. Repeating it with the same `op` applies it only
@@ -164,16 +164,16 @@ impl Quorum {
         key: &Key,
         value: Option<Bytes>,
         consistency: Option<Consistency>,
-    ) -> Result<Reached<QuorumWriteResult>, StoreError> {
-        let (space, consistency) = self.of(key.as_str(), consistency)?;
+    ) -> Result<WithSession<QuorumWriteResult>, StoreError> {
+        let (space, consistency) = self.resolve(key.as_str(), consistency)?;
         let level = consistency.level(Some(key));
-        let want = Want::Put(key.clone(), op, value);
-        check(&want)?;
-        let answer = self.ask(want, level, space.spec.write_timeout).await?;
-        let QuorumReply::Written(stamp, existed) = answer else { return Err(unfit(&answer)) };
+        let request = QuorumRequest::Put(key.clone(), op, value);
+        check(&request)?;
+        let response = self.execute(request, level, space.spec.write_timeout).await?;
+        let QuorumReply::Written(stamp, existed) = response else { return Err(unexpected_reply(&response)) };
         let existed = (level != Level::Eventual).then_some(existed);
-        let session = seen(consistency, key, Some(stamp));
-        Ok(Reached { found: QuorumWriteResult { stamp, existed }, session })
+        let session = updated_session(consistency, key, Some(stamp));
+        Ok(WithSession { value: QuorumWriteResult { stamp, existed }, session })
     }
 
     /// Lists keys by `prefix`, which contains the full name of a keyspace and a slash. Sessions do not apply here: such
@@ -187,24 +187,25 @@ impl Quorum {
         after: Option<Key>,
         limit: usize,
         consistency: Option<Consistency>,
-    ) -> Result<Listed, StoreError> {
-        let (space, consistency) = self.of(prefix, consistency)?;
-        let want = Want::List { prefix: prefix.to_owned(), after, limit };
-        let answer = self.ask(want, consistency.level(None), space.spec.read_timeout).await?;
-        let QuorumReply::Listed(entries, next) = answer else { return Err(unfit(&answer)) };
-        let entries = entries.into_iter().filter_map(|(key, record)| Some((key, held(record)?)));
-        Ok(Listed { entries: entries.collect(), next })
+    ) -> Result<QuorumPage, StoreError> {
+        let (space, consistency) = self.resolve(prefix, consistency)?;
+        let request = QuorumRequest::List { prefix: prefix.to_owned(), after, limit };
+        let response = self.execute(request, consistency.level(None), space.spec.read_timeout).await?;
+        let QuorumReply::Listed(entries, next) = response else { return Err(unexpected_reply(&response)) };
+        let entries = entries.into_iter().filter_map(|(key, record)| Some((key, into_value(record)?)));
+        Ok(QuorumPage { entries: entries.collect(), next })
     }
 
     /// Rejects requests to the strong tier for keys of this tier: it would find nothing, or write what no client reads.
     pub(in crate::store) fn refuse_request(&self, request: &Request) -> Result<(), StoreError> {
         let Request::Transact(transaction) = request else { return Ok(()) };
         let compared = transaction.compare.iter().map(|compare| compare.key.as_str());
-        let done = transaction.then.iter().chain(&transaction.otherwise).map(|operation| match operation {
-            Operation::Get(key) | Operation::Put { key, .. } | Operation::Delete(key) => key.as_str(),
-            Operation::DeletePrefix(prefix) => prefix,
-        });
-        self.refuse(compared.chain(done), "writes with `--cas`, a time to live, a lease or a transaction")
+        let accessed =
+            transaction.then.iter().chain(&transaction.otherwise).map(|operation| match operation {
+                Operation::Get(key) | Operation::Put { key, .. } | Operation::Delete(key) => key.as_str(),
+                Operation::DeletePrefix(prefix) => prefix,
+            });
+        self.refuse(compared.chain(accessed), "writes with `--cas`, a time to live, a lease or a transaction")
     }
 
     /// See [`Quorum::refuse_request`].
@@ -229,47 +230,66 @@ impl Quorum {
         }
     }
 
-    fn of(&self, key: &str, consistency: Option<Consistency>) -> Result<(Keyspace, Consistency), StoreError> {
+    fn resolve(
+        &self,
+        key: &str,
+        consistency: Option<Consistency>,
+    ) -> Result<(Keyspace, Consistency), StoreError> {
         let (_, space) = self.keyspace(key).ok_or(StoreError::Level(
             "`quorum` or `session` (the keyspace of the key is not in `store.keyspaces`)",
         ))?;
         Ok((space, consistency.unwrap_or_else(|| space.level.into())))
     }
 
-    async fn ask(&self, want: Want, level: Level, limit: Duration) -> Result<QuorumReply, StoreError> {
-        let answer = match self.jobs() {
-            Some(jobs) => here(&jobs, want, level, limit).await?,
-            None => self.ask_servers(&want, level, limit).await?,
+    async fn execute(
+        &self,
+        request: QuorumRequest,
+        level: Level,
+        limit: Duration,
+    ) -> Result<QuorumReply, StoreError> {
+        let response = match self.jobs() {
+            Some(jobs) => execute_locally(&jobs, request, level, limit).await?,
+            None => self.forward(&request, level, limit).await?,
         };
-        match answer {
+        match response {
             QuorumReply::Failed(failure) => Err(failure.into()),
-            answer => Ok(answer),
+            response => Ok(response),
         }
     }
 
     /// Forwards a request to a server. Tries another one only if the first has certainly changed nothing, or for reads.
-    async fn ask_servers(
+    async fn forward(
         &self,
-        want: &Want,
+        request: &QuorumRequest,
         level: Level,
         limit: Duration,
     ) -> Result<QuorumReply, StoreError> {
-        let (body, is_write) = (self.0.fence.encode_as_client(&(want, level)), matches!(want, Want::Put(..)));
-        let mut last = StoreError::Quorum(QuorumFailure::NoQuorum);
+        let (body, is_write) =
+            (self.0.fence.encode_as_client(&(request, level)), matches!(request, QuorumRequest::Put(..)));
+        let mut last_error = StoreError::Quorum(QuorumFailure::NoQuorum);
         for target in self.servers() {
-            match self.0.caller.call(&target, Lane::Log, ASK, body.clone(), limit + WAY).await {
-                Ok(answer) => match protocol::read(&answer) {
-                    Some(QuorumReply::Failed(failure)) if failure.is_undone() => last = failure.into(),
-                    Some(answer) => return Ok(answer),
+            match self
+                .0
+                .caller
+                .call(&target, Lane::Log, FORWARD, body.clone(), limit + ROUND_TRIP_MARGIN)
+                .await
+            {
+                Ok(response) => match protocol::read(&response) {
+                    Some(QuorumReply::Failed(failure)) if failure.is_retryable() => {
+                        last_error = failure.into()
+                    }
+                    Some(response) => return Ok(response),
                     // The response may report success in a format of a later release.
                     None if is_write => return Err(QuorumFailure::TimedOut.into()),
-                    None => last = StoreError::Failed("unexpected response from another node".to_owned()),
+                    None => {
+                        last_error = StoreError::Failed("unexpected response from another node".to_owned())
+                    }
                 },
                 Err(error) => match &error.failure {
                     // All servers have the same list of permitted writers. But a node whose identity is not verified
                     // yet will be soon.
                     rpc::RpcFailure::Refused { status: StatusCode::FORBIDDEN, text }
-                        if is_write && !error.failure.is_unproved() =>
+                        if is_write && !error.failure.is_unverified() =>
                     {
                         return Err(StoreError::Denied(text.clone()));
                     }
@@ -278,14 +298,18 @@ impl Quorum {
                         status: StatusCode::NOT_FOUND | StatusCode::BAD_REQUEST,
                         ..
                     }
-                    | rpc::RpcFailure::TooLong(Part::Call) => last = StoreError::Failed(error.to_string()),
-                    failure if failure.is_undone() => last = StoreError::Unreachable(error.to_string()),
+                    | rpc::RpcFailure::TooLong(Part::Request) => {
+                        last_error = StoreError::Failed(error.to_string())
+                    }
+                    failure if failure.is_unprocessed() => {
+                        last_error = StoreError::Unreachable(error.to_string())
+                    }
                     _ if is_write => return Err(QuorumFailure::TimedOut.into()),
-                    _ => last = QuorumFailure::NoQuorum.into(),
+                    _ => last_error = QuorumFailure::NoQuorum.into(),
                 },
             }
         }
-        Err(last)
+        Err(last_error)
     }
 
     /// Returns three servers to ask, the reachable ones first.
@@ -293,11 +317,11 @@ impl Quorum {
         let peers = self.0.peers.borrow();
         let mut servers: Vec<_> = peers
             .iter()
-            .filter(|peer| peer.is_server && peer.id != self.0.own && peer.standing != peers::PeerState::Gone)
+            .filter(|peer| peer.is_server && peer.id != self.0.own_id && peer.state != peers::PeerState::Gone)
             .collect();
         // Different nodes prefer different servers.
         servers.sort_by_key(|peer| {
-            (peer.standing == peers::PeerState::Suspect, peer.is_draining, peer.id ^ self.0.own)
+            (peer.state == peers::PeerState::Suspect, peer.is_draining, peer.id ^ self.0.own_id)
         });
         servers.iter().take(3).map(|peer| RpcTarget { node: peer.id, address: peer.address }).collect()
     }
@@ -305,13 +329,13 @@ impl Quorum {
 
 impl std::fmt::Debug for Quorum {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_tuple("Quorum").field(&self.0.own).finish()
+        f.debug_tuple("Quorum").field(&self.0.own_id).finish()
     }
 }
 
 impl QuorumFailure {
     /// Returns whether nothing has changed and another server may succeed.
-    fn is_undone(self) -> bool {
+    fn is_retryable(self) -> bool {
         match self {
             Self::NoQuorum | Self::Returning | Self::Busy | Self::Behind => true,
             Self::TimedOut | Self::Clock | Self::Full => false,
@@ -320,21 +344,21 @@ impl QuorumFailure {
 }
 
 /// Runs a request on the server of this node.
-async fn here(
+async fn execute_locally(
     jobs: &mpsc::Sender<Job>,
-    want: Want,
+    request: QuorumRequest,
     level: Level,
     limit: Duration,
 ) -> Result<QuorumReply, StoreError> {
-    let (reply, answer) = oneshot::channel();
-    match jobs.try_send(Job::Asked(want, level, reply)) {
+    let (reply, response) = oneshot::channel();
+    match jobs.try_send(Job::Request(request, level, reply)) {
         Ok(()) => {}
         Err(mpsc::error::TrySendError::Full(_)) => return Ok(QuorumReply::Failed(QuorumFailure::Busy)),
-        Err(mpsc::error::TrySendError::Closed(_)) => return Err(StoreError::Leaving),
+        Err(mpsc::error::TrySendError::Closed(_)) => return Err(StoreError::ShuttingDown),
     }
-    match timeout(limit + WAY, answer).await {
-        Ok(Ok(answer)) => answer,
-        Ok(Err(_)) => Err(StoreError::Leaving),
+    match timeout(limit + ROUND_TRIP_MARGIN, response).await {
+        Ok(Ok(response)) => response,
+        Ok(Err(_)) => Err(StoreError::ShuttingDown),
         Err(_) => Ok(QuorumReply::Failed(QuorumFailure::TimedOut)),
     }
 }
@@ -356,43 +380,47 @@ fn not_a_server() -> Refusal {
 }
 
 /// Runs the request of a node that is not a server.
-pub(crate) async fn answer(quorum: &Quorum, want: Want, level: Level) -> Result<Bytes, Refusal> {
+pub(crate) async fn handle_forwarded(
+    quorum: &Quorum,
+    request: QuorumRequest,
+    level: Level,
+) -> Result<Bytes, Refusal> {
     let jobs = quorum.jobs().ok_or_else(not_a_server)?;
-    check(&want).map_err(|error| Refusal::new(StatusCode::BAD_REQUEST, error.to_string()))?;
-    let (key, is_write) = match &want {
-        Want::Get(key) => (key.as_str(), false),
-        Want::Put(key, ..) => (key.as_str(), true),
-        Want::List { prefix, .. } => (prefix.as_str(), false),
+    check(&request).map_err(|error| Refusal::new(StatusCode::BAD_REQUEST, error.to_string()))?;
+    let (key, is_write) = match &request {
+        QuorumRequest::Get(key) => (key.as_str(), false),
+        QuorumRequest::Put(key, ..) => (key.as_str(), true),
+        QuorumRequest::List { prefix, .. } => (prefix.as_str(), false),
     };
     let Some((_, space)) = quorum.keyspace(key) else {
-        let why =
+        let reason =
             "the keyspace is missing in `store.keyspaces` of this node; it must be configured on all nodes";
-        return Err(Refusal::new(StatusCode::NOT_FOUND, why));
+        return Err(Refusal::new(StatusCode::NOT_FOUND, reason));
     };
     let limit = if is_write { space.spec.write_timeout } else { space.spec.read_timeout };
-    match here(&jobs, want, level, limit).await {
-        Ok(answer) => Ok(protocol::write(&answer)),
+    match execute_locally(&jobs, request, level, limit).await {
+        Ok(response) => Ok(protocol::write(&response)),
         Err(error) => Err(Refusal::new(StatusCode::SERVICE_UNAVAILABLE, error.to_string())),
     }
 }
 
-fn check(want: &Want) -> Result<(), RequestError> {
-    let Want::Put(key, _, Some(value)) = want else { return Ok(()) };
+fn check(request: &QuorumRequest) -> Result<(), RequestError> {
+    let QuorumRequest::Put(key, _, Some(value)) = request else { return Ok(()) };
     let length = value.len();
     if length > MAX_VALUE { Err(RequestError::Value { key: key.clone(), length }) } else { Ok(()) }
 }
 
-fn held(record: Record) -> Option<Held> {
-    record.value.map(|value| Held { value, stamp: record.stamp })
+fn into_value(record: Record) -> Option<StampedValue> {
+    record.value.map(|value| StampedValue { value, stamp: record.stamp })
 }
 
 /// Returns the session after `stamp` of `key` was seen.
-fn seen(consistency: Consistency, key: &Key, stamp: Option<Stamp>) -> Option<Token> {
+fn updated_session(consistency: Consistency, key: &Key, stamp: Option<Stamp>) -> Option<Token> {
     let Consistency::Session(mut token) = consistency else { return None };
     stamp.into_iter().for_each(|stamp| token.0.record(key, stamp));
     Some(token)
 }
 
-fn unfit(answer: &QuorumReply) -> StoreError {
-    StoreError::Failed(format!("unexpected response: {answer:?}"))
+fn unexpected_reply(response: &QuorumReply) -> StoreError {
+    StoreError::Failed(format!("unexpected response: {response:?}"))
 }

@@ -41,7 +41,7 @@ impl Keyspaces {
     }
 
     /// Returns the keyspace of a key or prefix: the part before the first slash, if such a keyspace is configured.
-    pub fn of<'a>(&self, key: &'a str) -> Option<(&'a str, Keyspace)> {
+    pub fn for_key<'a>(&self, key: &'a str) -> Option<(&'a str, Keyspace)> {
         let (name, _) = key.split_once('/')?;
         self.0.get(name).map(|space| (name, *space))
     }

@@ -15,15 +15,15 @@ use crate::{
 };
 
 /// Timeout for one packet.
-const LIMIT: Duration = Duration::from_secs(2);
+const SEND_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum number of packets in transit to one server.
-const MOST_SENT: usize = 4;
+const MAX_IN_FLIGHT: usize = 4;
 /// Maximum size of a packet, and of the messages waiting for one server, in bytes. A message has at most slightly more
 /// than 1 MiB.
-const LARGEST: usize = 2 << 20;
-const MOST_WAITING: usize = 8 << 20;
+const MAX_PACKET_BYTES: usize = 2 << 20;
+const MAX_QUEUED_BYTES: usize = 8 << 20;
 /// Size above which a packet uses another lane, so that it does not delay small ones.
-const SMALL: usize = 64 << 10;
+const BULK_THRESHOLD: usize = 64 << 10;
 
 /// Queues for all other servers.
 pub(super) struct Links {
@@ -36,7 +36,7 @@ pub(super) struct Links {
 
 #[derive(Default)]
 struct Link {
-    sent: usize,
+    in_flight: usize,
     waiting: Option<Packet>,
     bytes: usize,
 }
@@ -52,7 +52,7 @@ impl Links {
         let waiting = link.waiting.take().map(|waiting| waiting.messages).unwrap_or_default();
         for message in std::mem::replace(&mut packet.messages, waiting) {
             let size = message.size();
-            if link.bytes + size <= MOST_WAITING {
+            if link.bytes + size <= MAX_QUEUED_BYTES {
                 link.bytes += size;
                 packet.messages.push(message);
             }
@@ -64,13 +64,13 @@ impl Links {
     fn flush(&mut self, to: u64) {
         let Some(link) = self.links.get_mut(&to) else { return };
         let address = crate::store::peers::address(&self.peers, to);
-        while link.sent < MOST_SENT
+        while link.in_flight < MAX_IN_FLIGHT
             && let Some(waiting) = &mut link.waiting
         {
             let mut bytes = 0;
             let fitting = waiting.messages.iter().take_while(|message| {
                 bytes += message.size();
-                bytes <= LARGEST
+                bytes <= MAX_PACKET_BYTES
             });
             let count = fitting.count().max(1).min(waiting.messages.len());
             let rest: Vec<Message> = waiting.messages.split_off(count);
@@ -83,23 +83,24 @@ impl Links {
                 waiting.messages = rest;
             }
             let Some(address) = address else { continue };
-            let (caller, body) = (self.caller.clone(), self.fence.of_replica(&packet));
-            let lane = if size > SMALL { Lane::Bulk } else { Lane::Log };
-            link.sent += 1;
+            let (caller, body) = (self.caller.clone(), self.fence.encode_as_replica(&packet));
+            let lane = if size > BULK_THRESHOLD { Lane::Bulk } else { Lane::Log };
+            link.in_flight += 1;
             self.sending.spawn(async move {
-                let sent = caller.call(&RpcTarget { node: to, address }, lane, PACKET, body, LIMIT).await;
+                let sent =
+                    caller.call(&RpcTarget { node: to, address }, lane, PACKET, body, SEND_TIMEOUT).await;
                 (to, sent.is_ok())
             });
         }
     }
 
     /// Waits until a packet is delivered or lost. Cancel-safe. Never returns while nothing is in transit.
-    pub(super) async fn sent(&mut self) {
+    pub(super) async fn next_completion(&mut self) {
         let Some(Ok((to, is_sent))) = self.sending.join_next().await else {
             return std::future::pending().await;
         };
         if let Some(link) = self.links.get_mut(&to) {
-            link.sent -= 1;
+            link.in_flight -= 1;
             if !is_sent {
                 // When the server is reachable again, no client will be waiting for these responses.
                 (link.waiting, link.bytes) = (None, 0);

@@ -15,12 +15,12 @@ mod tests;
 mod token;
 
 pub use self::core::rules::QuorumStatus;
-pub use agreement::{Agreement, Says};
+pub use agreement::{Agreement, PeerKeyspaces};
 pub use consistency::Consistency;
-pub use handle::{Held, Listed, Quorum, QuorumWriteResult, Reached};
+pub use handle::{Quorum, QuorumPage, QuorumWriteResult, StampedValue, WithSession};
 pub use keyspaces::{Keyspace, KeyspaceLevel, Keyspaces};
 pub use token::{Token, TokenError};
 
-pub(super) use disk::{FILE, begin_again, reread};
-pub(super) use driver::{Opened, QuorumDriver};
-pub(super) use handle::{ASK, PACKET, answer, receive};
+pub(super) use disk::{FILE, init_as_returning, reread};
+pub(super) use driver::{OpenedServer, QuorumDriver};
+pub(super) use handle::{FORWARD, PACKET, handle_forwarded, receive};

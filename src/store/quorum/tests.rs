@@ -4,14 +4,14 @@
 use std::{sync::Arc, time::Duration};
 
 use super::{
-    Agreement, Keyspace, KeyspaceLevel, Keyspaces, Says, Token,
+    Agreement, Keyspace, KeyspaceLevel, Keyspaces, PeerKeyspaces, Token,
     core::{
         clock::Stamp,
         hints::Hint,
         message::Message,
         record::Record,
         rules::{DiskChange, Loaded, Spec},
-        session::MOST_KEYS,
+        session::MAX_SESSION_KEYS,
     },
     disk,
 };
@@ -40,7 +40,7 @@ fn what_is_written_is_loaded_and_what_is_removed_is_not() {
         DiskChange::Hint(5, Some(hint)),
         DiskChange::Op(op, Some((stamp, 6))),
         DiskChange::Ring(vec![1, 2, 3]),
-        DiskChange::Together(44),
+        DiskChange::MajorityContact(44),
     ]);
     disk::store(&backend, changes.clone()).unwrap();
     disk::store(&backend, vec![DiskChange::Record(key(0), None), DiskChange::Hint(5, None)]).unwrap();
@@ -103,7 +103,7 @@ fn what_the_fuzzer_begins_with_is_what_servers_say_and_write() {
 #[test]
 fn a_token_is_read_as_it_was_written_and_not_otherwise() {
     let mut token = Token::default();
-    for number in 0..2 * MOST_KEYS as u64 {
+    for number in 0..2 * MAX_SESSION_KEYS as u64 {
         let stamp = Stamp { ms: u64::MAX, count: u32::MAX, writer: u64::MAX - number };
         token.0.record(&Key::new(&format!("space/{number}")).unwrap(), stamp);
     }
@@ -146,7 +146,7 @@ fn who_has_other_keyspaces_counts_until_it_has_the_same_or_is_gone() {
     let own = Keyspaces::default();
     let (same, other) = (own.digest(), own.digest() ^ 1);
     let mut agreement = Agreement::new(own);
-    let says = |id, digest| Says { id, name: "node", digest };
+    let says = |id, digest| PeerKeyspaces { id, name: "node", digest };
     assert_eq!(agreement.compare([says(1, same), says(2, other), says(3, other)]), 2);
     assert_eq!(agreement.compare([says(1, same), says(2, same), says(3, other)]), 1);
     assert_eq!(agreement.compare([says(1, same)]), 0);

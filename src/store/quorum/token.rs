@@ -23,12 +23,12 @@ impl Token {
     /// # Errors
     /// If the text is anything else, or was changed or truncated.
     pub fn parse(text: &str) -> Result<Self, TokenError> {
-        if text.len() > LONGEST {
+        if text.len() > MAX_LENGTH {
             return Err(TokenError);
         }
         let bytes = HEXLOWER_PERMISSIVE.decode(text.as_bytes()).map_err(|_| TokenError)?;
         let valid = bytes.split_last_chunk().filter(|(session, sum)| checksum(session) == **sum);
-        let session = valid.and_then(|(session, _)| protocol::read(session)).filter(Session::is_sound);
+        let session = valid.and_then(|(session, _)| protocol::read(session)).filter(Session::is_valid);
         session.map(Self).ok_or(TokenError)
     }
 
@@ -46,4 +46,4 @@ fn checksum(session: &[u8]) -> [u8; 4] {
 }
 
 /// Maximum size: more than 64 keys with their stamps need.
-const LONGEST: usize = 8 * 1024;
+const MAX_LENGTH: usize = 8 * 1024;

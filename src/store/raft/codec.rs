@@ -40,24 +40,24 @@ pub(super) fn decode<T: DeserializeOwned>(table: Table, key: &[u8], bytes: &[u8]
             postcard::from_bytes(rest).map_err(|error| damaged(table, key, &error.to_string()))
         }
         Some((other, _)) => {
-            let why = format!("format {other} is not supported; this version supports {FORMAT}");
-            Err(io::Error::new(io::ErrorKind::Unsupported, damaged(table, key, &why).to_string()))
+            let reason = format!("format {other} is not supported; this version supports {FORMAT}");
+            Err(io::Error::new(io::ErrorKind::Unsupported, damaged(table, key, &reason).to_string()))
         }
         None => Err(damaged(table, key, "empty")),
     }
 }
 
 /// Returns the error for a damaged record.
-pub(super) fn damaged(table: Table, key: &[u8], why: &str) -> io::Error {
+pub(super) fn damaged(table: Table, key: &[u8], reason: &str) -> io::Error {
     let key = match <[u8; 8]>::try_from(key) {
         Ok(index) if table == Table::Log => u64::from_be_bytes(index).to_string(),
         Ok(_) | Err(_) => key.escape_ascii().to_string(),
     };
-    io::Error::new(io::ErrorKind::InvalidData, format!("record {key} of table {table}: {why}"))
+    io::Error::new(io::ErrorKind::InvalidData, format!("record {key} of table {table}: {reason}"))
 }
 
 /// Copies an error: [`io::Error`] cannot be cloned.
-pub(super) fn again(error: &io::Error) -> io::Error {
+pub(super) fn clone_error(error: &io::Error) -> io::Error {
     io::Error::new(error.kind(), error.to_string())
 }
 

@@ -9,9 +9,9 @@ use serde::{Serialize, de::DeserializeOwned};
 
 use super::{
     machine::StateMachine,
-    network::{APPEND, PRE_VOTE, Part, SNAPSHOT, TRANSFER, Taken, VOTE},
+    network::{APPEND, PRE_VOTE, PartResponse, SNAPSHOT, SnapshotPart, TRANSFER, VOTE},
     node::Node,
-    types::{Append, Ballot, Handover, LogId, Snapshot, TypeConfig, Vote},
+    types::{Append, Ballot, LogId, Snapshot, TransferRequest, TypeConfig, Vote},
 };
 use crate::{
     peer::rpc::{Call, Refusal},
@@ -31,44 +31,51 @@ pub(super) struct Incoming {
 /// Messages from other replicas.
 impl Node {
     /// Handles a Raft message; `None` for other messages.
-    pub(in crate::store) async fn answer(&self, call: &Call) -> Option<Result<Bytes, Refusal>> {
+    pub(in crate::store) async fn handle_rpc(&self, call: &Call) -> Option<Result<Bytes, Refusal>> {
         if !matches!(call.method.as_str(), APPEND | VOTE | PRE_VOTE | TRANSFER | SNAPSHOT) {
             return None;
         }
         let Some(raft) = self.raft() else {
-            let why = "the replica of this node is not running";
-            return Some(Err(Refusal::new(StatusCode::SERVICE_UNAVAILABLE, why)));
+            let reason = "the replica of this node is not running";
+            return Some(Err(Refusal::new(StatusCode::SERVICE_UNAVAILABLE, reason)));
         };
         let vote = async |ballot: Ballot| {
             // Taking part in this election must break no promise of this replica.
             if let Some(promise) = self.promise() {
-                promise.kept(&ballot).await;
+                promise.wait_for_expiry(&ballot).await;
             }
             if call.method.as_str() == VOTE { raft.vote(ballot).await } else { raft.pre_vote(ballot).await }
         };
         Some(match call.method.as_str() {
-            APPEND if !is_bounded(&call.body) => Err(nonsense()),
-            APPEND => answer(call, |said: &Append| &said.vote, |said| raft.append_entries(said)).await,
-            VOTE | PRE_VOTE => answer(call, |said: &Ballot| &said.vote, vote).await,
-            TRANSFER => answer(call, Handover::from_leader, |said| raft.handle_transfer_leader(said)).await,
-            SNAPSHOT => match protocol::read::<Part>(&call.body) {
-                Some(part) if is_own(&part.vote, call.from) => self.take(&raft, call.from, part).await,
-                Some(_) => Err(another()),
-                None => Err(nonsense()),
+            APPEND if !is_bounded(&call.body) => Err(parse_error()),
+            APPEND => {
+                dispatch(call, |request: &Append| &request.vote, |request| raft.append_entries(request)).await
+            }
+            VOTE | PRE_VOTE => dispatch(call, |request: &Ballot| &request.vote, vote).await,
+            TRANSFER => {
+                dispatch(call, TransferRequest::from_leader, |request| raft.handle_transfer_leader(request))
+                    .await
+            }
+            SNAPSHOT => match protocol::read::<SnapshotPart>(&call.body) {
+                Some(part) if is_senders_vote(&part.vote, call.from) => {
+                    self.receive_snapshot_part(&raft, call.from, part).await
+                }
+                Some(_) => Err(wrong_sender()),
+                None => Err(parse_error()),
             },
             _ => return None,
         })
     }
 
     /// Handles one part of a snapshot. Parts arrive in order; a new first part replaces the snapshot in progress.
-    async fn take(
+    async fn receive_snapshot_part(
         &self,
         raft: &Raft<TypeConfig, StateMachine>,
         from: u64,
-        part: Part,
+        part: SnapshotPart,
     ) -> Result<Bytes, Refusal> {
-        let more: Taken = None;
-        let Some(whole) = self.gather(from, &part)? else { return Ok(protocol::write(&more)) };
+        let more: PartResponse = None;
+        let Some(whole) = self.assemble_snapshot(from, &part)? else { return Ok(protocol::write(&more)) };
         let snapshot = Snapshot { meta: part.meta, snapshot: whole };
         match raft.install_full_snapshot(part.vote, snapshot).await {
             Ok(response) => Ok(protocol::write(&Some(response))),
@@ -76,7 +83,7 @@ impl Node {
         }
     }
 
-    fn gather(&self, from: u64, part: &Part) -> Result<Option<Vec<u8>>, Refusal> {
+    fn assemble_snapshot(&self, from: u64, part: &SnapshotPart) -> Result<Option<Vec<u8>>, Refusal> {
         let mut incoming = self.incoming.lock().unwrap_or_else(PoisonError::into_inner);
         if part.offset == 0 {
             *incoming = Some(Incoming { from, size: part.size, bytes: Vec::new() });
@@ -113,14 +120,14 @@ pub(in crate::store) fn read_append(body: &[u8]) -> Option<Append> {
 }
 
 /// Returns whether the vote belongs to the sender: no node is leader or candidate on behalf of another.
-fn is_own(vote: &Vote, from: u64) -> bool {
+fn is_senders_vote(vote: &Vote, from: u64) -> bool {
     vote.leader_id.node_id == from
 }
 
-async fn answer<Q, A, F, E>(
+async fn dispatch<Q, A, F, E>(
     call: &Call,
     vote: impl FnOnce(&Q) -> &Vote,
-    ask: impl FnOnce(Q) -> F,
+    handler: impl FnOnce(Q) -> F,
 ) -> Result<Bytes, Refusal>
 where
     Q: DeserializeOwned,
@@ -128,25 +135,25 @@ where
     F: Future<Output = Result<A, E>>,
     E: std::fmt::Display,
 {
-    let request = protocol::read(&call.body).ok_or_else(nonsense)?;
-    if !is_own(vote(&request), call.from) {
-        return Err(another());
+    let request = protocol::read(&call.body).ok_or_else(parse_error)?;
+    if !is_senders_vote(vote(&request), call.from) {
+        return Err(wrong_sender());
     }
-    match ask(request).await {
+    match handler(request).await {
         Ok(response) => Ok(protocol::write(&response)),
         Err(error) => Err(failed(error.to_string())),
     }
 }
 
-fn nonsense() -> Refusal {
+fn parse_error() -> Refusal {
     Refusal::new(StatusCode::BAD_REQUEST, "this version cannot parse the Raft message")
 }
 
-fn another() -> Refusal {
+fn wrong_sender() -> Refusal {
     Refusal::new(StatusCode::FORBIDDEN, "the vote belongs to another node")
 }
 
 /// Returns the error for a replica that cannot respond. The sender retries.
-fn failed(why: impl Into<String>) -> Refusal {
-    Refusal::new(StatusCode::INTERNAL_SERVER_ERROR, why)
+fn failed(reason: impl Into<String>) -> Refusal {
+    Refusal::new(StatusCode::INTERNAL_SERVER_ERROR, reason)
 }

@@ -20,8 +20,8 @@ use serde::de::DeserializeOwned;
 use tokio::sync::oneshot;
 
 use self::{
-    view::{Recent, View},
-    writer::{Operation, Queue, Then},
+    view::{RecentEntry, View},
+    writer::{Completion, Operation, Queue},
 };
 use super::{
     codec,
@@ -61,7 +61,7 @@ impl LogStore {
         let mut view = View::new(meta(backend, VOTE)?, meta(backend, COMMITTED)?, meta(backend, PURGED)?);
         loop {
             let records =
-                backend.range(Table::Log, Span { from: &log_key(view.next), before: None }, PAGE)?;
+                backend.range(Table::Log, Span { from: &log_key(view.next), before: None }, PAGE_SIZE)?;
             let Some(Entry { log_id, .. }) = entries(&records)?.pop() else { break };
             let (Some((first, _)), length) = (records.first(), records.len() as u64) else { break };
             let is_start = view.is_empty() && view.purged.is_none();
@@ -69,7 +69,7 @@ impl LogStore {
             if first[..] != log_key(expected) || log_id.index + 1 != expected + length {
                 return Err(codec::damaged(Table::Log, &log_key(expected), "missing"));
             }
-            view.found(expected, log_id, records.iter().map(|(_, record)| record.len()));
+            view.add_stored(expected, log_id, records.iter().map(|(_, record)| record.len()));
         }
         let shared = Arc::new(SharedLog { backend: Arc::clone(backend), view: Mutex::new(view) });
         let queue = Arc::new(Queue::default());
@@ -78,7 +78,7 @@ impl LogStore {
     }
 
     /// Returns the vote, the committed index and the last entry, for tools that take no part in the log.
-    pub(super) fn written(&self) -> (Option<Vote>, Option<LogId>, Option<LogId>) {
+    pub(super) fn log_state(&self) -> (Option<Vote>, Option<LogId>, Option<LogId>) {
         let view = self.reader.view();
         (view.vote, view.committed, view.last())
     }
@@ -90,7 +90,11 @@ impl LogStore {
 
     /// Writes an empty log that ends at `last`, because a snapshot has all entries; `own` votes for itself, in a later
     /// term. Blocks.
-    pub(super) fn begin(backend: &Arc<dyn StorageBackend>, last: LogId, own: u64) -> io::Result<()> {
+    pub(super) fn init_from_snapshot(
+        backend: &Arc<dyn StorageBackend>,
+        last: LogId,
+        own: u64,
+    ) -> io::Result<()> {
         let mut batch = Batch::default();
         let vote = Vote::new(last.leader_id.term + 1, own);
         batch.put(Table::Meta, VOTE, codec::encode(&Some(vote))?);
@@ -101,7 +105,7 @@ impl LogStore {
 
     /// Writes into an empty log that this node followed `leader` in `term`: it never votes in an earlier term, and for
     /// no other node in this one. Blocks.
-    pub(in crate::store) fn begin_after(
+    pub(in crate::store) fn init_with_vote(
         backend: &Arc<dyn StorageBackend>,
         term: u64,
         leader: u64,
@@ -116,13 +120,13 @@ impl LogStore {
     async fn submit(
         &mut self,
         batch: Batch,
-        then: Then,
+        completion: Completion,
         change: impl FnOnce(&mut View, u64) -> io::Result<()> + Send,
     ) -> io::Result<()> {
-        let room = self.queue.room().await?;
+        let permit = self.queue.reserve().await?;
         self.sequence += 1;
         change(&mut self.reader.view(), self.sequence)?;
-        self.queue.push(Operation { batch, then, sequence: self.sequence, _room: room });
+        self.queue.push(Operation { batch, completion, sequence: self.sequence, _permit: permit });
         Ok(())
     }
 
@@ -133,7 +137,7 @@ impl LogStore {
         change: impl FnOnce(&mut View, u64) -> io::Result<()> + Send,
     ) -> io::Result<()> {
         let (written, is_written) = oneshot::channel();
-        self.submit(batch, Then::Tell(written), change).await?;
+        self.submit(batch, Completion::Notify(written), change).await?;
         is_written.await.map_err(|_| io::Error::other("the log writer has stopped"))?
     }
 }
@@ -197,10 +201,11 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         for entry in entries {
             let record = codec::encode(&entry)?;
             let (key, bytes) = (log_key(entry.log_id.index), record.len());
-            recent.push(Recent { entry, bytes, sequence: 0 });
+            recent.push(RecentEntry { entry, bytes, sequence: 0 });
             batch.put(Table::Log, key, record);
         }
-        self.submit(batch, Then::Flushed(callback), |view, sequence| view.append(recent, sequence)).await
+        self.submit(batch, Completion::Flushed(callback), |view, sequence| view.append(recent, sequence))
+            .await
     }
 
     async fn truncate_after(&mut self, last: Option<LogId>) -> io::Result<()> {
@@ -224,7 +229,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
             view.purge(through);
             Ok(())
         };
-        self.submit(batch, Then::Nothing, change).await
+        self.submit(batch, Completion::Nothing, change).await
     }
 }
 
@@ -233,20 +238,20 @@ impl LogReader {
         self.0.view()
     }
 
-    /// Returns a consistent view of the entries from `from` up to, but not including, `before`. With `most`, it stops
+    /// Returns a consistent view of the entries from `from` up to, but not including, `before`. With `max_bytes`, it stops
     /// after that many bytes and one entry.
-    fn read(&self, from: u64, before: u64, most: Option<usize>) -> io::Result<Vec<Entry>> {
+    fn read(&self, from: u64, before: u64, max_bytes: Option<usize>) -> io::Result<Vec<Entry>> {
         loop {
-            let (written, recent, generation) = self.view().select(from, before, most);
+            let (written, recent, generation) = self.view().select(from, before, max_bytes);
             let mut found = Vec::new();
             let mut bytes = 0;
-            let is_enough = |bytes: usize| most.is_some_and(|most| bytes >= most);
+            let is_enough = |bytes: usize| max_bytes.is_some_and(|max_bytes| bytes >= max_bytes);
             let mut next = written.start;
             let mut broken = None;
             while next < written.end && !is_enough(bytes) {
                 let end = log_key(written.end);
                 let span = Span { from: &log_key(next), before: Some(&end) };
-                let records = self.0.backend.range(Table::Log, span, PAGE)?;
+                let records = self.0.backend.range(Table::Log, span, PAGE_SIZE)?;
                 let (first, length) = (next, records.len());
                 for (entry, (_, record)) in entries(&records)?.into_iter().zip(&records) {
                     if entry.log_id.index != next || is_enough(bytes) {
@@ -295,7 +300,7 @@ impl RaftLogReader<TypeConfig> for LogReader {
     }
 
     async fn limited_get_log_entries(&mut self, from: u64, before: u64) -> io::Result<Vec<Entry>> {
-        self.read(from, before, Some(MAX_READ))
+        self.read(from, before, Some(MAX_READ_BYTES))
     }
 
     async fn read_vote(&mut self) -> io::Result<Option<Vote>> {
@@ -330,7 +335,7 @@ const COMMITTED: &[u8] = b"committed";
 const PURGED: &[u8] = b"purged";
 
 /// Number of records read at once.
-const PAGE: usize = 64;
+const PAGE_SIZE: usize = 64;
 
 /// Maximum size of the entries returned at once where a partial result is enough, in bytes: one message to a follower.
-const MAX_READ: usize = 1024 * 1024;
+const MAX_READ_BYTES: usize = 1024 * 1024;

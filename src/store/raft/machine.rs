@@ -10,8 +10,8 @@ use openraft::{
 };
 
 use super::{
-    snapshots::{Snapshots, Which},
-    state::{Held, ReplicatedState},
+    snapshots::{ReplacePolicy, Snapshots},
+    state::{ReplicatedState, StateData},
     types::{LogId, Snapshot, SnapshotData, SnapshotMeta, StoredMembership, TypeConfig},
 };
 use crate::store::{Kv, backend::StorageBackend};
@@ -27,7 +27,7 @@ pub struct StateMachine {
 #[derive(Debug)]
 pub struct SnapshotBuilder {
     /// Taken by the first build; a second one returns the stored snapshot.
-    held: Option<Held>,
+    data: Option<StateData>,
     snapshots: Arc<Snapshots>,
 }
 
@@ -35,11 +35,11 @@ impl StateMachine {
     /// Loads the latest snapshot from `backend`; without one, the state is empty.
     pub(super) fn open(backend: &Arc<dyn StorageBackend>) -> io::Result<Self> {
         let snapshots = Snapshots::new(backend);
-        let held = match snapshots.load()? {
-            Some((meta, bytes)) => Held { kv: read(&bytes)?, meta },
-            None => Held::default(),
+        let data = match snapshots.load()? {
+            Some((meta, bytes)) => StateData { kv: read(&bytes)?, meta },
+            None => StateData::default(),
         };
-        Ok(Self { state: Arc::new(ReplicatedState::new(held)), snapshots: Arc::new(snapshots) })
+        Ok(Self { state: Arc::new(ReplicatedState::new(data)), snapshots: Arc::new(snapshots) })
     }
 }
 
@@ -67,19 +67,19 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     }
 
     async fn get_snapshot_builder(&mut self) -> SnapshotBuilder {
-        SnapshotBuilder { held: Some(self.state.copy()), snapshots: Arc::clone(&self.snapshots) }
+        SnapshotBuilder { data: Some(self.state.copy()), snapshots: Arc::clone(&self.snapshots) }
     }
 
     /// Replaces the snapshot on disk first, then the state in memory. A snapshot that is damaged or cannot be written
     /// changes nothing.
     async fn install_snapshot(&mut self, meta: &SnapshotMeta, bytes: SnapshotData) -> io::Result<()> {
         let (snapshots, meta) = (Arc::clone(&self.snapshots), meta.clone());
-        let held = blocking(move || {
+        let data = blocking(move || {
             let kv = read(&bytes)?;
-            snapshots.store(&meta, &bytes, Which::Always)?;
-            Ok(Held { kv, meta })
+            snapshots.store(&meta, &bytes, ReplacePolicy::Always)?;
+            Ok(StateData { kv, meta })
         });
-        self.state.replace(held.await?);
+        self.state.replace(data.await?);
         Ok(())
     }
 
@@ -94,13 +94,13 @@ impl RaftSnapshotBuilder<TypeConfig> for SnapshotBuilder {
     type SnapshotData = SnapshotData;
 
     async fn build_snapshot(&mut self) -> io::Result<Snapshot> {
-        let (held, snapshots) = (self.held.take(), Arc::clone(&self.snapshots));
-        let (meta, snapshot) = blocking(move || match held {
-            Some(Held { kv, meta }) => {
+        let (data, snapshots) = (self.data.take(), Arc::clone(&self.snapshots));
+        let (meta, snapshot) = blocking(move || match data {
+            Some(StateData { kv, meta }) => {
                 let bytes = kv.to_bytes();
                 // Check the bytes before they become the only copy: `to_bytes` omits what it cannot serialize.
                 read(&bytes)?;
-                snapshots.store(&meta, &bytes, Which::Newer)?;
+                snapshots.store(&meta, &bytes, ReplacePolicy::UnlessOlder)?;
                 Ok((meta, bytes))
             }
             None => snapshots.load()?.ok_or_else(|| io::Error::from(io::ErrorKind::NotFound)),

@@ -21,10 +21,10 @@ pub(in crate::store) use self::{
     codec::Label,
     inbox::read_append,
     machine::blocking,
-    network::{Network, Part},
+    network::{Network, SnapshotPart},
     node::{CompactionProgress, LeadershipCheck, Node, Status},
-    offline_replica::{OfflineReplica, Place, begin, read},
-    types::{Ballot, Handover},
+    offline_replica::{LogPosition, OfflineReplica, init_single_voter, read},
+    types::{Ballot, TransferRequest},
 };
 pub use self::{
     log::{LogReader, LogStore},

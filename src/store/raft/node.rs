@@ -20,9 +20,9 @@ use super::{
     log::LogReader,
     machine::{self, StateMachine},
     network::{Links, Network},
-    offline_replica::Place,
+    offline_replica::LogPosition,
     state::ReplicatedState,
-    timing::{self, HeartbeatPause, Promise},
+    timing::{self, HeartbeatPause, LeasePromise},
     types::{LogId, Proposal, TypeConfig, Voter, voters_and_learners},
 };
 #[cfg(feature = "planted-bugs")]
@@ -31,13 +31,13 @@ use crate::{
     rt::clock,
     store::{
         Command, Kv, Outcome, Revision, Role, Timing, backend::StorageBackend, commit_freshness::Freshness,
-        core::log_time::Clocks, metrics::Meters, protocol::StoreReply, shown,
+        core::log_time::Clocks, format_id, metrics::StoreMeters, protocol::StoreReply,
     },
     types::{Live, Mono},
 };
 
 /// Timeout for a write, and for a read that contacts the other voters. Longer than an election takes.
-const LIMIT: Duration = Duration::from_secs(5);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The replica of this node, whether it is running or not. Cheap to clone.
 #[derive(Clone)]
@@ -46,7 +46,7 @@ pub(in crate::store) struct Node {
     latest: Arc<Live<Option<Replica>>>,
     /// Age of the state.
     pub(in crate::store) freshness: Arc<Freshness>,
-    pub(in crate::store) meters: Arc<Meters>,
+    pub(in crate::store) meters: Arc<StoreMeters>,
     clocks: Arc<Mutex<PeerClocks>>,
     /// The snapshot being received, and its sender.
     pub(super) incoming: Arc<Mutex<Option<Incoming>>>,
@@ -57,19 +57,19 @@ struct Replica {
     raft: Raft<TypeConfig, StateMachine>,
     state: Arc<ReplicatedState>,
     log: LogReader,
-    promise: Promise,
+    promise: LeasePromise,
 }
 
 /// Interval for checking the applied index.
-const LOOK_AGAIN: Duration = Duration::from_millis(2);
+const POLL_INTERVAL: Duration = Duration::from_millis(2);
 
 /// How a leader verifies that it still leads.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(in crate::store) enum LeadershipCheck {
     /// It asks the other voters (ReadIndex).
-    Asked,
+    ReadIndex,
     /// It relies on its lease, which assumes that no clock runs much too fast.
-    Leased,
+    Lease,
 }
 
 /// Status of a replica, for operators and for the autopilot.
@@ -92,44 +92,44 @@ pub(in crate::store) struct Status {
     /// Whether a membership change is in progress.
     pub(in crate::store) is_changing: bool,
     /// Time since the last contact to a quorum; only on the leader.
-    pub(in crate::store) quorum_heard: Option<Duration>,
+    pub(in crate::store) since_quorum_ack: Option<Duration>,
 }
 
 /// State of a follower, as known to its leader.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(in crate::store) struct Follower {
-    pub(in crate::store) matching: Option<u64>,
-    pub(in crate::store) heard: Option<Duration>,
+    pub(in crate::store) match_index: Option<u64>,
+    pub(in crate::store) since_ack: Option<Duration>,
 }
 
 impl Status {
-    fn of(seen: &RaftMetrics<TypeConfig>) -> Self {
-        let membership = seen.membership_config.membership();
+    fn from_metrics(metrics: &RaftMetrics<TypeConfig>) -> Self {
+        let membership = metrics.membership_config.membership();
         let (voters, learners) = voters_and_learners(membership);
         let index = |id: &Option<LogId>| id.as_ref().map_or(0, |id| id.index);
         let mut followers: BTreeMap<u64, Follower> = BTreeMap::new();
-        for (id, at) in seen.replication.iter().flatten() {
-            followers.entry(*id).or_default().matching = at.as_ref().map(|at| at.index);
+        for (id, at) in metrics.replication.iter().flatten() {
+            followers.entry(*id).or_default().match_index = at.as_ref().map(|at| at.index);
         }
-        for (id, heard) in seen.heartbeat.iter().flatten() {
-            followers.entry(*id).or_default().heard = heard.as_ref().map(|heard| heard.elapsed());
+        for (id, acked) in metrics.heartbeat.iter().flatten() {
+            followers.entry(*id).or_default().since_ack = acked.as_ref().map(|acked| acked.elapsed());
         }
         Self {
-            id: seen.id,
-            role: role(seen.state, || membership.get_node(&seen.id).is_some()),
-            term: seen.current_term,
-            leader: seen.current_leader,
-            last_log: seen.last_log_index.unwrap_or(0),
-            committed: index(&seen.local_committed),
-            applied: index(&seen.last_applied),
-            snapshot: index(&seen.snapshot),
-            purged: index(&seen.purged),
+            id: metrics.id,
+            role: role(metrics.state, || membership.get_node(&metrics.id).is_some()),
+            term: metrics.current_term,
+            leader: metrics.current_leader,
+            last_log: metrics.last_log_index.unwrap_or(0),
+            committed: index(&metrics.local_committed),
+            applied: index(&metrics.last_applied),
+            snapshot: index(&metrics.snapshot),
+            purged: index(&metrics.purged),
             voters,
             learners,
             followers,
-            is_changing: seen.membership_config.log_id() != seen.committed_membership_config.log_id()
+            is_changing: metrics.membership_config.log_id() != metrics.committed_membership_config.log_id()
                 || membership.get_joint_config().len() > 1,
-            quorum_heard: seen.last_quorum_acked.map(|heard| heard.elapsed()),
+            since_quorum_ack: metrics.last_quorum_acked.map(|acked| acked.elapsed()),
         }
     }
 
@@ -145,13 +145,13 @@ impl Status {
     /// Returns what this leader knows about `id`, and how many entries it is behind.
     pub(in crate::store) fn follower(&self, id: u64) -> (Follower, u64) {
         let follower = self.followers.get(&id).copied().unwrap_or_default();
-        (follower, self.last_log.saturating_sub(follower.matching.unwrap_or(0)))
+        (follower, self.last_log.saturating_sub(follower.match_index.unwrap_or(0)))
     }
 }
 
 impl Node {
     /// Returns the replica `id`, which is not running yet.
-    pub(in crate::store) fn new(id: u64, meters: Arc<Meters>) -> Self {
+    pub(in crate::store) fn new(id: u64, meters: Arc<StoreMeters>) -> Self {
         Self {
             id,
             latest: Arc::new(Live::new(Arc::new(None))),
@@ -178,12 +178,12 @@ impl Node {
         let (log, machine, state) = opening.await.map_err(io::Error::other)??;
         let reader = log.reader.clone();
         let config = timing::config(timing).validate().map_err(io::Error::other)?;
-        let promise = Promise::of(timing, reader.clone().read_vote().await?.is_some(), clock::now());
-        let silence = HeartbeatPause::new(timing);
-        let links = Links { network, promise, silence: silence.clone() };
+        let promise = LeasePromise::new(timing, reader.clone().read_vote().await?.is_some(), clock::now());
+        let heartbeat_pause = HeartbeatPause::new(timing);
+        let links = Links { network, lease_promise: promise, heartbeat_pause: heartbeat_pause.clone() };
         let raft =
             Raft::new(self.id, Arc::new(config), links, log, machine).await.map_err(io::Error::other)?;
-        silence.follow(raft.metrics());
+        heartbeat_pause.set_metrics(raft.metrics());
         let replica = Replica { raft, state, log: reader, promise };
         self.latest.swap(Arc::new(Some(replica)));
         Ok(())
@@ -191,32 +191,32 @@ impl Node {
 
     /// Reads the metrics of the replica; `None` if there never was one.
     pub(super) fn with_metrics<T>(&self, read: impl FnOnce(&RaftMetrics<TypeConfig>) -> T) -> Option<T> {
-        self.last(|replica| read(&replica.raft.metrics().borrow_watched()))
+        self.with_replica(|replica| read(&replica.raft.metrics().borrow_watched()))
     }
 
     /// Reads the running replica, or the last one that ran; `None` if there never was one.
-    fn last<T>(&self, read: impl FnOnce(&Replica) -> T) -> Option<T> {
+    fn with_replica<T>(&self, read: impl FnOnce(&Replica) -> T) -> Option<T> {
         Option::as_ref(&self.latest.peek()).map(read)
     }
 
     /// Returns the replica if it is running.
     pub(super) fn raft(&self) -> Option<Raft<TypeConfig, StateMachine>> {
-        if self.runs() { self.last(|replica| replica.raft.clone()) } else { None }
+        if self.is_running() { self.with_replica(|replica| replica.raft.clone()) } else { None }
     }
 
     /// Returns the promise that the replica made before its restart; `None` if there never was a replica.
-    pub(super) fn promise(&self) -> Option<Promise> {
-        self.last(|replica| replica.promise)
+    pub(super) fn promise(&self) -> Option<LeasePromise> {
+        self.with_replica(|replica| replica.promise)
     }
 
     /// Returns whether it is running. It is stopped while its disk is unavailable.
-    pub(in crate::store) fn runs(&self) -> bool {
-        self.with_metrics(|seen| seen.running_state.is_ok()) == Some(true)
+    pub(in crate::store) fn is_running(&self) -> bool {
+        self.with_metrics(|metrics| metrics.running_state.is_ok()) == Some(true)
     }
 
     /// Returns an additional reader of the log.
     pub(super) fn log(&self) -> Option<LogReader> {
-        self.last(|replica| replica.log.clone())
+        self.with_replica(|replica| replica.log.clone())
     }
 
     /// Returns the term of the last entry; `None` without entries.
@@ -226,18 +226,18 @@ impl Node {
 
     /// Returns the state of the running or last replica; an empty state if there never was one.
     pub(in crate::store) fn state(&self) -> Arc<ReplicatedState> {
-        self.last(|replica| Arc::clone(&replica.state)).unwrap_or_default()
+        self.with_replica(|replica| Arc::clone(&replica.state)).unwrap_or_default()
     }
 
     /// Calls `read` with a copy of the state and its last entry, on a thread where it may take long. Returns `None`
     /// before the first entry.
-    pub(in crate::store) async fn archived<T: Send + 'static>(
+    pub(in crate::store) async fn with_state_copy<T: Send + 'static>(
         &self,
-        read: impl FnOnce(&Kv, Place) -> T + Send + 'static,
+        read: impl FnOnce(&Kv, LogPosition) -> T + Send + 'static,
     ) -> io::Result<Option<T>> {
-        let held = self.state().copy();
-        let Some(last) = held.meta.last_log_id else { return Ok(None) };
-        machine::blocking(move || Ok(read(&held.kv, Place(last)))).await.map(Some)
+        let data = self.state().copy();
+        let Some(last) = data.meta.last_log_id else { return Ok(None) };
+        machine::blocking(move || Ok(read(&data.kv, LogPosition(last)))).await.map(Some)
     }
 
     /// Proposes `command` and waits until it is committed. This leader sets its time. Cancel-safe, but the command may
@@ -247,18 +247,20 @@ impl Node {
         let command = Command { at_ms: self.log_time(), ..command };
         // Boxed, because these futures are large and callers nest them.
         let write = Box::pin(raft.client_write(Proposal(vec![command])));
-        let began = clock::now();
-        let Ok(written) = tokio::time::timeout(LIMIT, write).await else { return StoreReply::TimedOut };
+        let started = clock::now();
+        let Ok(written) = tokio::time::timeout(REQUEST_TIMEOUT, write).await else {
+            return StoreReply::TimedOut;
+        };
         if let (Ok(_), Some(metrics)) = (&written, self.meters.replica.get()) {
-            metrics.decided(clock::now().since(began));
+            metrics.record_commit(clock::now().since(started));
         }
         match written {
             Ok(written) => match written.data.0.into_iter().next() {
                 Some(outcome) => StoreReply::Done(outcome),
                 None => StoreReply::Failed("no outcome for the command".to_owned()),
             },
-            Err(RaftError::APIError(ClientWriteError::ForwardToLeader(elsewhere))) => {
-                StoreReply::Elsewhere(elsewhere.leader_id)
+            Err(RaftError::APIError(ClientWriteError::ForwardToLeader(forward))) => {
+                StoreReply::Elsewhere(forward.leader_id)
             }
             Err(RaftError::APIError(ClientWriteError::LogEntryDiscarded(_))) => StoreReply::TimedOut,
             Err(error) => StoreReply::Failed(error.to_string()),
@@ -266,7 +268,7 @@ impl Node {
     }
 
     /// Waits until the state has reached `revision`.
-    pub(in crate::store) async fn reached<T>(
+    pub(in crate::store) async fn wait_for_revision<T>(
         &self,
         revision: Revision,
         limit: Duration,
@@ -278,25 +280,28 @@ impl Node {
     }
 
     /// Waits until the state of this leader contains all earlier writes.
-    pub(in crate::store) async fn certain<T>(&self, by: LeadershipCheck) -> Result<(), StoreReply<T>> {
+    pub(in crate::store) async fn read_barrier<T>(
+        &self,
+        check: LeadershipCheck,
+    ) -> Result<(), StoreReply<T>> {
         #[cfg(feature = "planted-bugs")]
-        if planted::has(planted::Bug::StaleRead) {
+        if planted::is_active(planted::Bug::StaleRead) {
             return Ok(());
         }
-        let policy = match by {
-            LeadershipCheck::Asked => ReadPolicy::ReadIndex.into(),
+        let policy = match check {
+            LeadershipCheck::ReadIndex => ReadPolicy::ReadIndex.into(),
             // Asks the other voters when the lease is over.
-            LeadershipCheck::Leased => LinearizerOption::new(Some(timing::LEASE), true),
+            LeadershipCheck::Lease => LinearizerOption::new(Some(timing::LEASE), true),
         };
         let raft = self.raft().ok_or(StoreReply::Elsewhere(None))?;
-        let asking = async {
+        let barrier = async {
             let linearizer = raft.get_read_linearizer(policy).await?;
-            linearizer.try_await_ready(&raft, Some(LIMIT)).await.map_err(RaftError::Fatal)
+            linearizer.try_await_ready(&raft, Some(REQUEST_TIMEOUT)).await.map_err(RaftError::Fatal)
         };
-        Err(match tokio::time::timeout(LIMIT, Box::pin(asking)).await {
+        Err(match tokio::time::timeout(REQUEST_TIMEOUT, Box::pin(barrier)).await {
             Ok(Ok(Ok(_))) => return Ok(()),
-            Ok(Err(RaftError::APIError(LinearizableReadError::ForwardToLeader(elsewhere)))) => {
-                StoreReply::Elsewhere(elsewhere.leader_id)
+            Ok(Err(RaftError::APIError(LinearizableReadError::ForwardToLeader(forward)))) => {
+                StoreReply::Elsewhere(forward.leader_id)
             }
             Ok(Err(RaftError::Fatal(error))) => StoreReply::Failed(error.to_string()),
             Err(_) | Ok(Ok(Err(_)) | Err(RaftError::APIError(LinearizableReadError::QuorumNotEnough(_)))) => {
@@ -306,14 +311,14 @@ impl Node {
     }
 
     /// Waits until the state has all entries that are in the log now, committed or not.
-    pub(in crate::store) async fn caught_up<T>(&self) -> Result<(), StoreReply<T>> {
-        let wanted = self.status().last_log;
+    pub(in crate::store) async fn wait_until_applied<T>(&self) -> Result<(), StoreReply<T>> {
+        let last_log = self.status().last_log;
         let reached = async {
-            while self.status().applied < wanted {
-                tokio::time::sleep(LOOK_AGAIN).await;
+            while self.status().applied < last_log {
+                tokio::time::sleep(POLL_INTERVAL).await;
             }
         };
-        tokio::time::timeout(LIMIT, reached).await.map_err(|_| StoreReply::NoQuorum)
+        tokio::time::timeout(REQUEST_TIMEOUT, reached).await.map_err(|_| StoreReply::NoQuorum)
     }
 }
 
@@ -324,31 +329,31 @@ impl Node {
     /// # Errors
     /// The error of openraft; nothing has changed.
     pub(in crate::store) async fn initialize(&self, voters: BTreeMap<u64, Voter>) -> Result<(), String> {
-        stringify_error(self.raft().ok_or_else(away)?.initialize(voters).await)
+        stringify_error(self.raft().ok_or_else(not_running)?.initialize(voters).await)
     }
 
     pub(in crate::store) async fn add_learner(&self, id: u64, node: Voter) -> Result<(), String> {
-        stringify_error(self.raft().ok_or_else(away)?.add_learner(id, node, false).await)
+        stringify_error(self.raft().ok_or_else(not_running)?.add_learner(id, node, false).await)
     }
 
     /// Makes these nodes the voters; each must be a voter or a learner. Previous voters become learners.
     pub(in crate::store) async fn set_voters(&self, voters: Vec<u64>) -> Result<(), String> {
         let voters: std::collections::BTreeSet<u64> = voters.into_iter().collect();
-        stringify_error(self.raft().ok_or_else(away)?.change_membership(voters, true).await)
+        stringify_error(self.raft().ok_or_else(not_running)?.change_membership(voters, true).await)
     }
 
     pub(in crate::store) async fn remove_learner(&self, id: u64) -> Result<(), String> {
-        let gone = openraft::ChangeMembers::RemoveNodes([id].into());
-        stringify_error(self.raft().ok_or_else(away)?.change_membership(gone, false).await)
+        let change = openraft::ChangeMembers::RemoveNodes([id].into());
+        stringify_error(self.raft().ok_or_else(not_running)?.change_membership(change, false).await)
     }
 
     pub(in crate::store) async fn transfer(&self, to: u64) -> Result<(), String> {
-        stringify_error(self.raft().ok_or_else(away)?.trigger().transfer_leader(to).await)
+        stringify_error(self.raft().ok_or_else(not_running)?.trigger().transfer_leader(to).await)
     }
 
     /// Stops the replica. Its data stays on disk.
     pub(in crate::store) async fn shut_down(&self) {
-        let Some(raft) = self.last(|replica| replica.raft.clone()) else { return };
+        let Some(raft) = self.with_replica(|replica| replica.raft.clone()) else { return };
         if let Err(error) = raft.shutdown().await {
             tracing::error!(%error, "store replica did not stop cleanly");
         }
@@ -356,7 +361,8 @@ impl Node {
 
     /// Returns the current status without contacting other nodes.
     pub(in crate::store) fn status(&self) -> Status {
-        self.with_metrics(Status::of).unwrap_or_else(|| Status::of(&RaftMetrics::new_initial(self.id)))
+        self.with_metrics(Status::from_metrics)
+            .unwrap_or_else(|| Status::from_metrics(&RaftMetrics::new_initial(self.id)))
     }
 
     /// Returns whether it ever took part in the log.
@@ -367,37 +373,40 @@ impl Node {
 
     /// Returns all nodes with a replica of this log.
     pub(in crate::store) fn replicas(&self) -> Vec<u64> {
-        let ids = |seen: &RaftMetrics<TypeConfig>| {
-            seen.membership_config.membership().nodes().map(|(id, _)| *id).collect()
+        let ids = |metrics: &RaftMetrics<TypeConfig>| {
+            metrics.membership_config.membership().nodes().map(|(id, _)| *id).collect()
         };
         self.with_metrics(ids).unwrap_or_default()
     }
 
     /// Returns whether `id` has a replica of this log.
     pub(in crate::store) fn has_replica(&self, id: u64) -> bool {
-        self.with_metrics(|seen| seen.membership_config.membership().get_node(&id).is_some()).unwrap_or(false)
+        self.with_metrics(|metrics| metrics.membership_config.membership().get_node(&id).is_some())
+            .unwrap_or(false)
     }
 
     /// Returns its role. Called for each read and write, so it copies nothing.
     pub(in crate::store) fn role(&self) -> Role {
-        let is_member =
-            |seen: &RaftMetrics<TypeConfig>| seen.membership_config.membership().get_node(&seen.id).is_some();
-        self.with_metrics(|seen| role(seen.state, || is_member(seen))).unwrap_or(Role::Searching)
+        let is_member = |metrics: &RaftMetrics<TypeConfig>| {
+            metrics.membership_config.membership().get_node(&metrics.id).is_some()
+        };
+        self.with_metrics(|metrics| role(metrics.state, || is_member(metrics))).unwrap_or(Role::Searching)
     }
 
     /// Returns the leader, if known.
     pub(in crate::store) fn leader(&self) -> Option<u64> {
-        self.with_metrics(|seen| seen.current_leader.filter(|_| seen.running_state.is_ok())).flatten()
+        self.with_metrics(|metrics| metrics.current_leader.filter(|_| metrics.running_state.is_ok()))
+            .flatten()
     }
 
     /// Returns the error that has stopped it; `None` if it is running or never ran.
     pub(in crate::store) fn failure(&self) -> Option<String> {
-        self.with_metrics(|seen| seen.running_state.as_ref().err().map(ToString::to_string)).flatten()
+        self.with_metrics(|metrics| metrics.running_state.as_ref().err().map(ToString::to_string)).flatten()
     }
 }
 
 /// Returns the error for requests to a replica that is not running.
-fn away() -> String {
+fn not_running() -> String {
     "the replica of this node is not running".to_owned()
 }
 
@@ -416,16 +425,16 @@ fn stringify_error<T, E: std::fmt::Display>(result: Result<T, E>) -> Result<(), 
 }
 
 /// Interval for repeating the warning about a wrong clock.
-const TOLD_AGAIN: Duration = Duration::from_secs(60);
+const CLOCK_WARNING_INTERVAL: Duration = Duration::from_secs(60);
 
 /// A quorum counts as lost after this time without contact: several times the duration of an election.
-const LOST: Duration = Duration::from_secs(5);
+const QUORUM_LOSS_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Clocks of the other nodes, and the time of the last warning.
 #[derive(Default)]
 struct PeerClocks {
     clocks: Clocks,
-    at: Option<Mono>,
+    warned_at: Option<Mono>,
 }
 
 /// Log time.
@@ -435,24 +444,26 @@ impl Node {
         if !self.has_replica(node) {
             return;
         }
-        let mut told = self.clocks.lock().unwrap_or_else(PoisonError::into_inner);
-        told.clocks.record(node, wall_ms, clock::now());
+        let mut peer_clocks = self.clocks.lock().unwrap_or_else(PoisonError::into_inner);
+        peer_clocks.clocks.record(node, wall_ms, clock::now());
     }
 
     /// Returns the time that a leader writes into the log: see core/log_time.rs.
     pub(in crate::store) fn log_time(&self) -> u64 {
         let (id, voters): (u64, Vec<u64>) = self
-            .with_metrics(|seen| (seen.id, seen.membership_config.membership().voter_ids().collect()))
+            .with_metrics(|metrics| {
+                (metrics.id, metrics.membership_config.membership().voter_ids().collect())
+            })
             .unwrap_or_default();
         let now = clock::now();
-        let mut told = self.clocks.lock().unwrap_or_else(PoisonError::into_inner);
-        let stamp = told.clocks.stamp(id, clock::wall_ms(), &voters, now);
+        let mut peer_clocks = self.clocks.lock().unwrap_or_else(PoisonError::into_inner);
+        let stamp = peer_clocks.clocks.stamp(id, clock::wall_ms(), &voters, now);
         if let Some(ahead) = stamp.ahead
-            && told.at.is_none_or(|last| now.since(last) >= TOLD_AGAIN)
+            && peer_clocks.warned_at.is_none_or(|last| now.since(last) >= CLOCK_WARNING_INTERVAL)
         {
-            told.at = Some(now);
+            peer_clocks.warned_at = Some(now);
             tracing::warn!(
-                node = %shown(id),
+                node = %format_id(id),
                 ahead_s = ahead.as_secs(),
                 "clock of this node is far ahead of most voters; using their time for the store"
             );
@@ -466,7 +477,7 @@ impl Node {
     /// Returns how long ago the state contained all committed entries; `None` if unknown.
     pub(in crate::store) fn age(&self) -> Option<Duration> {
         let freshness = self.freshness.age(clock::now());
-        self.with_metrics(|seen| age(seen, freshness)).flatten()
+        self.with_metrics(|metrics| age(metrics, freshness)).flatten()
     }
 
     /// Returns whether most voters follow one leader, according to recent messages; `None` if it takes no part in the
@@ -476,37 +487,39 @@ impl Node {
         let is_member = matches!(role, Role::Leader | Role::Follower | Role::Candidate | Role::Standby);
         let now = clock::now();
         // After a start, the replica may not have received any message yet.
-        is_member.then(|| self.age().unwrap_or_else(|| now.since(Mono::ZERO)) <= LOST)
+        is_member.then(|| self.age().unwrap_or_else(|| now.since(Mono::ZERO)) <= QUORUM_LOSS_TIMEOUT)
     }
 
     /// Waits until the entry is applied. Returns whether that happened in time.
-    pub(in crate::store) async fn has_applied(&self, entry: u64, limit: Duration) -> bool {
+    pub(in crate::store) async fn wait_for_index(&self, entry: u64, limit: Duration) -> bool {
         let mut applied = self.state().watch();
         let reached = applied.wait_for(|applied| applied.log.map_or(0, |log| log.index) >= entry);
         matches!(tokio::time::timeout(limit, reached).await, Ok(Ok(_)))
     }
 }
 
-/// Returns the maximum age of the state; `heard` is the value for a replica that is not the leader.
-fn age(seen: &RaftMetrics<TypeConfig>, heard: Option<Duration>) -> Option<Duration> {
-    if seen.state != ServerState::Leader {
-        return heard;
+/// Returns the maximum age of the state; `freshness` is the value for a replica that is not the leader.
+fn age(metrics: &RaftMetrics<TypeConfig>, freshness: Option<Duration>) -> Option<Duration> {
+    if metrics.state != ServerState::Leader {
+        return freshness;
     }
     // Until an entry of its own term is committed, a leader does not know which entries of earlier leaders are
     // committed (Raft dissertation §6.4). Entries that are not applied are not in the state.
-    let of_term =
-        |id: &Option<LogId>| id.as_ref().is_some_and(|id| id.committed_leader_id().term == seen.current_term);
-    let is_current = of_term(&seen.local_committed) && seen.last_applied >= seen.local_committed;
-    if seen.membership_config.membership().voter_ids().eq([seen.id]) {
+    let is_current_term = |id: &Option<LogId>| {
+        id.as_ref().is_some_and(|id| id.committed_leader_id().term == metrics.current_term)
+    };
+    let is_current =
+        is_current_term(&metrics.local_committed) && metrics.last_applied >= metrics.local_committed;
+    if metrics.membership_config.membership().voter_ids().eq([metrics.id]) {
         return is_current.then_some(Duration::ZERO);
     }
-    seen.last_quorum_acked.filter(|_| is_current).map(|heard| heard.elapsed())
+    metrics.last_quorum_acked.filter(|_| is_current).map(|acked| acked.elapsed())
 }
 
 /// Size of the log after which a snapshot is created, and size kept before the snapshot for replicas that are behind.
 /// openraft limits only the number of entries, but one entry may be as large as a transaction.
 const SNAPSHOT_AFTER_BYTES: u64 = 32 * 1024 * 1024;
-const KEPT_BEHIND_BYTES: u64 = 16 * 1024 * 1024;
+const TRAILING_LOG_BYTES: u64 = 16 * 1024 * 1024;
 
 /// Positions up to which compaction was already requested.
 #[derive(Clone, Copy, Debug, Default)]
@@ -518,18 +531,18 @@ pub(in crate::store) struct CompactionProgress {
 impl Node {
     /// Requests a snapshot if the log after the last one is large, and a purge if the log before it is too large.
     /// openraft does the same by the number of entries. Requests each only once, and does not wait.
-    pub(in crate::store) async fn shorten(&self, asked: &mut CompactionProgress) {
+    pub(in crate::store) async fn compact(&self, requested: &mut CompactionProgress) {
         let (Some(raft), Some(log)) = (self.raft(), self.log()) else { return };
         let status = self.status();
-        let since = status.snapshot.max(asked.snapshot);
-        if status.applied > since && log.view().weight_after(since) >= SNAPSHOT_AFTER_BYTES {
-            asked.snapshot = status.applied;
+        let since = status.snapshot.max(requested.snapshot);
+        if status.applied > since && log.view().bytes_after(since) >= SNAPSHOT_AFTER_BYTES {
+            requested.snapshot = status.applied;
             // This fails if the replica has stopped.
             let _ = raft.trigger().snapshot().await;
         }
-        let surplus = log.view().surplus(status.snapshot, KEPT_BEHIND_BYTES);
-        if let Some(through) = surplus.filter(|through| *through > asked.purged) {
-            asked.purged = through;
+        let surplus = log.view().purge_point(status.snapshot, TRAILING_LOG_BYTES);
+        if let Some(through) = surplus.filter(|through| *through > requested.purged) {
+            requested.purged = through;
             let _ = raft.trigger().purge_log(through).await;
         }
     }

@@ -11,13 +11,13 @@ use serde::{Deserialize, Serialize};
 use super::{
     StateMachine,
     log::LogStore,
-    snapshots::{Snapshots, Which},
+    snapshots::{ReplacePolicy, Snapshots},
     types::{LogId, Membership, SnapshotMeta, StoredMembership, Voter, voters_and_learners},
 };
 use crate::store::{Kv, backend::StorageBackend};
 
 /// Number of entries applied at once.
-const PAGE: u64 = 256;
+const PAGE_SIZE: u64 = 256;
 
 /// Content of a disk.
 #[derive(Debug)]
@@ -28,7 +28,7 @@ pub(in crate::store) struct OfflineReplica {
     /// Term and candidate of its last vote.
     pub(in crate::store) vote: Option<(u64, u64)>,
     /// The last entry; `None` if the log was never used.
-    pub(in crate::store) last: Option<Place>,
+    pub(in crate::store) last: Option<LogPosition>,
     /// The last entry known to be committed, and the last one in the snapshot.
     pub(in crate::store) committed: u64,
     pub(in crate::store) snapshot: u64,
@@ -39,9 +39,9 @@ pub(in crate::store) struct OfflineReplica {
 /// Position in the log. Of two replicas, the one with the later position has more of the acknowledged entries.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(transparent)]
-pub(in crate::store) struct Place(pub(super) LogId);
+pub(in crate::store) struct LogPosition(pub(super) LogId);
 
-impl Place {
+impl LogPosition {
     pub(in crate::store) fn term(self) -> u64 {
         self.0.leader_id.term
     }
@@ -57,16 +57,16 @@ impl Place {
 /// If a record cannot be read, is damaged or missing; the error names it.
 pub(in crate::store) fn read(backend: &Arc<dyn StorageBackend>) -> io::Result<OfflineReplica> {
     let (state, log) = (StateMachine::open(backend)?.state, LogStore::open(backend)?);
-    let (vote, committed, last) = log.written();
+    let (vote, committed, last) = log.log_state();
     let snapshot = state.meta().last_log_id;
     let mut next = snapshot.map_or(0, |snapshot| snapshot.index + 1);
     let end = last.map_or(0, |last| last.index + 1);
     while next < end {
-        let page = log.entries(next, end.min(next + PAGE))?;
+        let page = log.entries(next, end.min(next + PAGE_SIZE))?;
         let first = page.first().map(|entry| entry.log_id.index);
         if first != Some(next) && (snapshot.is_some() || first.is_none()) {
-            let why = format!("entry {next} of the log is missing and not in a snapshot");
-            return Err(io::Error::new(io::ErrorKind::InvalidData, why));
+            let message = format!("entry {next} of the log is missing and not in a snapshot");
+            return Err(io::Error::new(io::ErrorKind::InvalidData, message));
         }
         for entry in page {
             next = entry.log_id.index + 1;
@@ -77,7 +77,7 @@ pub(in crate::store) fn read(backend: &Arc<dyn StorageBackend>) -> io::Result<Of
     Ok(OfflineReplica {
         kv: state.read(Kv::clone),
         vote: vote.map(|vote| (vote.leader_id.term, vote.leader_id.node_id)),
-        last: last.max(snapshot).map(Place),
+        last: last.max(snapshot).map(LogPosition),
         committed: committed.max(snapshot).map_or(0, |committed| committed.index),
         snapshot: snapshot.map_or(0, |snapshot| snapshot.index),
         voters,
@@ -89,13 +89,13 @@ pub(in crate::store) fn read(backend: &Arc<dyn StorageBackend>) -> io::Result<Of
 ///
 /// # Errors
 /// If it cannot be written. `backend` is not usable then.
-pub(in crate::store) fn begin(
+pub(in crate::store) fn init_single_voter(
     backend: &Arc<dyn StorageBackend>,
     kv: &Kv,
-    last: Place,
+    last: LogPosition,
     own: (u64, Voter),
 ) -> io::Result<()> {
-    let Place(last) = last;
+    let LogPosition(last) = last;
     let (id, voter) = own;
     let membership = Membership::new(vec![BTreeSet::from([id])], BTreeMap::from([(id, voter)]));
     let membership = membership.map_err(io::Error::other)?;
@@ -104,6 +104,6 @@ pub(in crate::store) fn begin(
     // Check the bytes before they become the only copy: `to_bytes` omits what it cannot serialize.
     Kv::from_bytes(&bytes).map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))?;
     let meta = SnapshotMeta { last_log_id: Some(last), last_membership };
-    Snapshots::new(backend).store(&meta, &bytes, Which::Always)?;
-    LogStore::begin(backend, last, id)
+    Snapshots::new(backend).store(&meta, &bytes, ReplacePolicy::Always)?;
+    LogStore::init_from_snapshot(backend, last, id)
 }

@@ -11,7 +11,7 @@ use crate::store::{Kv, Revision};
 /// State of the strong tier. Only the state machine of this node changes it.
 #[derive(Debug, Default)]
 pub struct ReplicatedState {
-    held: RwLock<Held>,
+    data: RwLock<StateData>,
     applied: watch::Sender<Applied>,
 }
 
@@ -26,25 +26,25 @@ pub struct Applied {
 
 /// The state and its metadata, which a snapshot must contain together.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Held {
+pub(super) struct StateData {
     pub(super) kv: Kv,
     pub(super) meta: SnapshotMeta,
 }
 
-impl Held {
+impl StateData {
     fn applied(&self) -> Applied {
         Applied { revision: self.kv.revision(), log: self.meta.last_log_id }
     }
 }
 
 impl ReplicatedState {
-    pub(super) fn new(held: Held) -> Self {
-        Self { applied: watch::Sender::new(held.applied()), held: RwLock::new(held) }
+    pub(super) fn new(data: StateData) -> Self {
+        Self { applied: watch::Sender::new(data.applied()), data: RwLock::new(data) }
     }
 
     /// Calls `read` with the state. Keep it short: no entries are applied meanwhile.
     pub fn read<T>(&self, read: impl FnOnce(&Kv) -> T) -> T {
-        read(&self.held.read().unwrap_or_else(PoisonError::into_inner).kv)
+        read(&self.data.read().unwrap_or_else(PoisonError::into_inner).kv)
     }
 
     /// Returns the current progress.
@@ -58,17 +58,17 @@ impl ReplicatedState {
         self.applied.subscribe()
     }
 
-    pub(super) fn copy(&self) -> Held {
-        self.held.read().unwrap_or_else(PoisonError::into_inner).clone()
+    pub(super) fn copy(&self) -> StateData {
+        self.data.read().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
     pub(super) fn meta(&self) -> SnapshotMeta {
-        self.held.read().unwrap_or_else(PoisonError::into_inner).meta.clone()
+        self.data.read().unwrap_or_else(PoisonError::into_inner).meta.clone()
     }
 
-    pub(super) fn replace(&self, held: Held) {
-        let applied = held.applied();
-        let before = std::mem::replace(&mut *self.held.write().unwrap_or_else(PoisonError::into_inner), held);
+    pub(super) fn replace(&self, data: StateData) {
+        let applied = data.applied();
+        let before = std::mem::replace(&mut *self.data.write().unwrap_or_else(PoisonError::into_inner), data);
         self.applied.send_replace(applied);
         // Freeing a large state takes a while; do it after releasing the lock.
         drop(before);
@@ -78,19 +78,19 @@ impl ReplicatedState {
     pub(super) fn apply_entry(&self, entry: &Entry) -> Outcomes {
         let log = Some(entry.log_id);
         let (outcomes, applied) = {
-            let mut held = self.held.write().unwrap_or_else(PoisonError::into_inner);
-            held.meta.last_log_id = log;
+            let mut data = self.data.write().unwrap_or_else(PoisonError::into_inner);
+            data.meta.last_log_id = log;
             let outcomes = match &entry.payload {
                 EntryPayload::Blank => Vec::new(),
                 EntryPayload::Normal(proposal) => {
-                    proposal.0.iter().map(|command| held.kv.apply(command)).collect()
+                    proposal.0.iter().map(|command| data.kv.apply(command)).collect()
                 }
                 EntryPayload::Membership(membership) => {
-                    held.meta.last_membership = StoredMembership::new(log, membership.clone());
+                    data.meta.last_membership = StoredMembership::new(log, membership.clone());
                     Vec::new()
                 }
             };
-            (Outcomes(outcomes), held.applied())
+            (Outcomes(outcomes), data.applied())
         };
         self.applied.send_replace(applied);
         outcomes

@@ -21,7 +21,7 @@ use proptest::{prelude::*, test_runner::TestRunner};
 
 use super::*;
 use crate::{
-    peer::rpc::{Call, Caller, Method, Own, Refusal},
+    peer::rpc::{Call, Caller, LocalNode, Method, Refusal},
     rt::clock,
     store::{
         Timing,
@@ -30,7 +30,7 @@ use crate::{
             tests::{Failing, Folder, Volatile, some_keys},
         },
         core::{
-            command::{Command, Request, Stay, Transaction},
+            command::{Command, Lifetime, Request, Transaction},
             key::{Key, OpId},
             kv::Kv,
         },
@@ -84,7 +84,7 @@ fn command(number: u64, key: &str, size: usize) -> Command {
         op: OpId { client: 7, sequence: number },
         at_ms: 1_000 + number,
         author: "someone".into(),
-        request: Request::Transact(Transaction::put(Key::new(key).unwrap(), value, Stay::Forever)),
+        request: Request::Transact(Transaction::put(Key::new(key).unwrap(), value, Lifetime::Forever)),
     }
 }
 
@@ -387,7 +387,7 @@ fn a_leader_that_was_killed_leads_again_in_a_later_term_only_and_with_all_that_i
         }
         left.apply(batch, Durability::Durable).unwrap();
         let second = lone_voter(&left).await;
-        while second.certain::<()>(LeadershipCheck::Asked).await.is_err() {}
+        while second.read_barrier::<()>(LeadershipCheck::ReadIndex).await.is_err() {}
         assert!(second.status().term > term);
         assert_eq!(second.state().read(Kv::revision), written);
     });
@@ -395,9 +395,10 @@ fn a_leader_that_was_killed_leads_again_in_a_later_term_only_and_with_all_that_i
 
 /// Starts a replica without others.
 async fn lone_voter(backend: &Arc<dyn StorageBackend>) -> Node {
-    let own = Own { cluster: "tests".into(), node: 1 };
+    let own = LocalNode { cluster: "tests".into(), node: 1 };
     let (_, peers) = tokio::sync::watch::channel(Arc::new(Vec::new()));
-    let network = Network { caller: Caller::new(&own, None), peers, own: 1, fence: Fence::new(None, None) };
+    let network =
+        Network { caller: Caller::new(&own, None), peers, own_id: 1, fence: Fence::new(None, None) };
     let timing =
         Timing { heartbeat: Duration::from_millis(50), election_timeout: Duration::from_millis(150) };
     let node = Node::new(1, Arc::default());
@@ -413,7 +414,7 @@ fn a_replica_that_was_started_again_elects_nobody_before_its_promise_to_the_lead
         method: Method::parse(method).unwrap(),
         from: 7,
         caller: None,
-        vouched: None,
+        operator_signature: None,
         body: ballot.clone(),
         deadline: clock::now().after(Duration::from_secs(20)),
     };
@@ -425,14 +426,14 @@ fn a_replica_that_was_started_again_elects_nobody_before_its_promise_to_the_lead
         let first = lone_voter(&backend).await;
         // The replica has made no promise yet.
         let before = clock::now();
-        assert!(is_granted(first.answer(&call("raft/vote")).await));
+        assert!(is_granted(first.handle_rpc(&call("raft/vote")).await));
         assert!(clock::now().since(before) < Duration::from_millis(300));
         first.shut_down().await;
         drop(first);
         for method in ["raft/pre_vote", "raft/vote"] {
             let started = clock::now();
             let again = lone_voter(&backend).await;
-            assert!(is_granted(again.answer(&call(method)).await));
+            assert!(is_granted(again.handle_rpc(&call(method)).await));
             assert!(clock::now().since(started) >= Duration::from_millis(300), "{method}");
             again.shut_down().await;
         }

@@ -25,8 +25,8 @@ use crate::{
 
 /// Number of log entries after which a snapshot is created, and number of entries kept before it for replicas that are
 /// behind.
-const SNAPSHOT_AFTER: u64 = 5000;
-const KEPT_BEHIND: u64 = 1000;
+const SNAPSHOT_THRESHOLD: u64 = 5000;
+const TRAILING_LOGS: u64 = 1000;
 
 /// How long a leader may assume, without asking, that there is no other leader. Each replica guarantees this for twice
 /// its own `election_timeout`. Servers of a release with a default of 150 ms may take part in this log, so the lease is
@@ -51,9 +51,9 @@ pub(super) fn config(timing: Timing) -> Config {
         #[cfg(not(feature = "planted-bugs"))]
         enable_leader_restore: Some(false),
         #[cfg(feature = "planted-bugs")]
-        enable_leader_restore: Some(planted::has(planted::Bug::LeaderRestore)),
-        snapshot_policy: SnapshotPolicy::LogsSinceLast(SNAPSHOT_AFTER),
-        max_in_snapshot_log_to_keep: KEPT_BEHIND,
+        enable_leader_restore: Some(planted::is_active(planted::Bug::LeaderRestore)),
+        snapshot_policy: SnapshotPolicy::LogsSinceLast(SNAPSHOT_THRESHOLD),
+        max_in_snapshot_log_to_keep: TRAILING_LOGS,
         install_snapshot_timeout: 60_000,
         ..Config::default()
     }
@@ -66,7 +66,7 @@ pub(super) fn config(timing: Timing) -> Config {
 pub(super) struct HeartbeatPause {
     metrics: Arc<OnceLock<Metrics>>,
     /// How long heartbeats continue after the contact to the quorum is lost.
-    patience: Duration,
+    grace: Duration,
     /// Length of each pause, and of each phase of heartbeats after it: longer than the promises to this leader, and
     /// long enough for a candidate to start an election.
     phase: Duration,
@@ -78,29 +78,29 @@ impl HeartbeatPause {
     pub(super) fn new(timing: Timing) -> Self {
         Self {
             metrics: Arc::default(),
-            patience: 8 * timing.election_timeout,
+            grace: 8 * timing.election_timeout,
             phase: 4 * timing.election_timeout + timing.heartbeat,
         }
     }
 
     /// Uses the metrics of a replica once it exists.
-    pub(super) fn follow(&self, metrics: Metrics) {
+    pub(super) fn set_metrics(&self, metrics: Metrics) {
         // Set only once for each replica.
         let _ = self.metrics.set(metrics);
     }
 
     /// Returns whether a leader since `since` must pause its heartbeats now.
     pub(super) fn is_due(&self, since: Mono) -> bool {
-        let leads = clock::now().since(since);
-        let heard = self.metrics.get().and_then(|metrics| {
-            let heard = metrics.borrow_watched().last_quorum_acked;
-            heard.map(|heard| heard.elapsed())
+        let leader_for = clock::now().since(since);
+        let acked = self.metrics.get().and_then(|metrics| {
+            let acked = metrics.borrow_watched().last_quorum_acked;
+            acked.map(|acked| acked.elapsed())
         });
-        self.is_silent_after(heard.map_or(leads, |heard| heard.min(leads)))
+        self.is_paused_after(acked.map_or(leader_for, |acked| acked.min(leader_for)))
     }
 
-    fn is_silent_after(&self, unheard: Duration) -> bool {
-        let over = unheard.saturating_sub(self.patience);
+    fn is_paused_after(&self, since_ack: Duration) -> bool {
+        let over = since_ack.saturating_sub(self.grace);
         over > Duration::ZERO && (over.as_nanos() / self.phase.as_nanos()).is_multiple_of(2)
     }
 }
@@ -108,18 +108,18 @@ impl HeartbeatPause {
 /// Promise of a replica to its leader before a restart, which it does not remember: not to elect another node for a
 /// while. The leader relies on this promise for lease reads.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Promise(Option<Mono>);
+pub(super) struct LeasePromise(Option<Mono>);
 
-impl Promise {
+impl LeasePromise {
     /// Returns the promise of a replica that starts `now`. A replica that never took part in the log has made none.
-    pub(super) fn of(timing: Timing, had_part: bool, now: Mono) -> Self {
+    pub(super) fn new(timing: Timing, has_voted: bool, now: Mono) -> Self {
         let longest = (2 * timing.election_timeout).max(LEASE);
-        Self(had_part.then(|| now.after(longest)))
+        Self(has_voted.then(|| now.after(longest)))
     }
 
     /// Waits until taking part in this election does not break the promise. A leadership transfer requested by the
     /// leader never breaks it.
-    pub(super) async fn kept(self, ballot: &Ballot) {
+    pub(super) async fn wait_for_expiry(self, ballot: &Ballot) {
         if let Some(end) = self.0.filter(|end| !ballot.leadership_transfer && clock::now() < *end) {
             tokio::time::sleep_until(clock::instant(end)).await;
         }
@@ -131,13 +131,13 @@ impl Node {
     /// Waits until a node other than `others` is known as the leader. It may be this node.
     pub(in crate::store) async fn wait_for_new_leader(&self, others: &[u64]) -> u64 {
         let Some(raft) = self.raft() else { return std::future::pending().await };
-        let mut seen = raft.server_metrics();
+        let mut metrics = raft.server_metrics();
         loop {
-            let leader = seen.borrow_and_update().current_leader;
+            let leader = metrics.borrow_and_update().current_leader;
             if let Some(leader) = leader.filter(|leader| !others.contains(leader)) {
                 return leader;
             }
-            if seen.changed().await.is_err() {
+            if metrics.changed().await.is_err() {
                 // The replica has stopped and receives no more updates.
                 return std::future::pending().await;
             }
@@ -154,7 +154,7 @@ mod tests {
         let ms = Duration::from_millis;
         let silence = HeartbeatPause::new(Timing { heartbeat: ms(200), election_timeout: ms(300) });
         let silent: Vec<u64> =
-            (0..80).map(|at| at * 100).filter(|at| silence.is_silent_after(ms(*at))).collect();
+            (0..80).map(|at| at * 100).filter(|at| silence.is_paused_after(ms(*at))).collect();
         assert_eq!(silent, (25..38).chain(52..66).map(|at| at * 100).collect::<Vec<_>>());
     }
 }

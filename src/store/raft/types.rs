@@ -28,8 +28,8 @@ pub struct Proposal(#[serde(deserialize_with = "commands")] pub Vec<Command>);
 /// Maximum number of commands in one entry.
 pub(super) const MAX_COMMANDS: usize = 4096;
 
-fn commands<'de, D: Deserializer<'de>>(from: D) -> Result<Vec<Command>, D::Error> {
-    bounded(from, MAX_COMMANDS)
+fn commands<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<Command>, D::Error> {
+    bounded(deserializer, MAX_COMMANDS)
 }
 
 impl fmt::Display for Proposal {
@@ -72,7 +72,7 @@ pub(super) type Append = AppendEntriesRequest<TypeConfig>;
 /// Request for a vote.
 pub(in crate::store) type Ballot = VoteRequest<TypeConfig>;
 /// Request to become the leader.
-pub(in crate::store) type Handover = TransferLeaderRequest<TypeConfig>;
+pub(in crate::store) type TransferRequest = TransferLeaderRequest<TypeConfig>;
 /// Voters and learners.
 pub type Membership = openraft::Membership<u64, Voter>;
 /// Voters and learners, and the log entry that set them.
@@ -85,10 +85,10 @@ pub type SnapshotData = Vec<u8>;
 pub(super) type Snapshot = alias::SnapshotOf<TypeConfig, SnapshotData>;
 
 /// Members with their ids.
-type Seats = Vec<(u64, Voter)>;
+type MemberList = Vec<(u64, Voter)>;
 
 /// Returns the voters and the learners, ordered by id.
-pub(super) fn voters_and_learners(membership: &Membership) -> (Seats, Seats) {
+pub(super) fn voters_and_learners(membership: &Membership) -> (MemberList, MemberList) {
     let voting: BTreeSet<u64> = membership.voter_ids().collect();
     let nodes = membership.nodes().map(|(id, node)| (*id, node.clone()));
     nodes.partition(|(id, _)| voting.contains(id))

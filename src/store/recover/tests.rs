@@ -8,17 +8,17 @@ use super::*;
 use crate::{
     rt::{Drain, Tasks},
     store::{
-        Away, Backend, Concerns, Keyspaces, Level, Params, Peer, PeerState, Readable as _, ServiceParams,
-        Store, StoreError, StoreKey, StoreMode, StoreService, Timing, Watch as _, Watchable as _,
-        Writable as _,
+        Backend, Concerns, DiskUnavailable, Keyspaces, Level, Params, Peer, PeerState, Readable as _,
+        ServiceParams, Store, StoreError, StoreKey, StoreMode, StoreService, Timing, Watch as _,
+        Watchable as _, Writable as _,
         backend::{Batch, Durability, Table},
-        core::{autopilot::Patience, command::Stay, key::Key},
+        core::{autopilot::Thresholds, command::Lifetime, key::Key},
         files::{Files, OpenFiles},
     },
     types::Mono,
 };
 
-pub(in crate::store) const WHOSE: Whose<'static> = Whose { cluster: "tests", id: 1, node: "one" };
+pub(in crate::store) const WHOSE: DiskOwner<'static> = DiskOwner { cluster: "tests", id: 1, node: "one" };
 
 /// A directory that is removed when the value is dropped.
 pub(in crate::store) struct Folder(pub(in crate::store) PathBuf);
@@ -60,7 +60,7 @@ impl Server {
             is_seed: true,
             mesh: None,
             peers: known,
-            promises: None,
+            promise_dir: None,
             store: Params {
                 backend: Backend::Embedded,
                 mode: StoreMode::Server,
@@ -72,7 +72,7 @@ impl Server {
                     heartbeat: Duration::from_millis(50),
                     election_timeout: Duration::from_millis(300),
                 },
-                patience: Patience::USUAL,
+                thresholds: Thresholds::DEFAULT,
                 keys: keys.clone(),
                 keyspaces: Keyspaces::default(),
                 allow: Vec::new(),
@@ -87,8 +87,8 @@ impl Server {
             address: service.local_address(),
             is_server: true,
             is_seed: true,
-            founded: None,
-            standing: PeerState::Alive,
+            store: None,
+            state: PeerState::Alive,
             since: Mono::ZERO,
             zone: "".into(),
             is_draining: false,
@@ -106,7 +106,7 @@ impl Server {
     pub(in crate::store) async fn put(&self, key: &str) -> Revision {
         let value = bytes::Bytes::from(key.to_owned());
         let op = Store::next_op().unwrap();
-        self.store.put(op, Key::new(key).unwrap(), value, Stay::Forever).await.unwrap()
+        self.store.put(op, Key::new(key).unwrap(), value, Lifetime::Forever).await.unwrap()
     }
 
     pub(in crate::store) async fn has(&self, key: &str) -> bool {
@@ -116,7 +116,7 @@ impl Server {
     /// Stops the server and closes its files.
     pub(in crate::store) async fn end(self) {
         self.drain.advance(crate::rt::Phase::Stopped);
-        self.tasks.finish(Duration::from_secs(10)).await;
+        self.tasks.join_all(Duration::from_secs(10)).await;
     }
 }
 
@@ -177,9 +177,10 @@ async fn the_disk_of_another_mesh_or_member_is_refused() {
     server.put("a").await;
     server.end().await;
     let before = inspected(&folder, &keys).await;
-    for (whose, why) in
-        [(Whose { cluster: "other", ..WHOSE }, "mesh `tests`"), (Whose { id: 2, ..WHOSE }, "another member")]
-    {
+    for (whose, why) in [
+        (DiskOwner { cluster: "other", ..WHOSE }, "mesh `tests`"),
+        (DiskOwner { id: 2, ..WHOSE }, "another member"),
+    ] {
         let error = recover(&folder.0, &keys, whose).unwrap_err();
         assert!(error.to_string().contains(why), "{error}");
     }
@@ -189,10 +190,13 @@ async fn the_disk_of_another_mesh_or_member_is_refused() {
 }
 
 /// Opens the files of server 1 of the mesh `tests`. They stay open while the first part of the result exists.
-pub(in crate::store) fn open(folder: &Folder, keys: &StoreKeys) -> Result<(OpenFiles, Files), Away> {
+pub(in crate::store) fn open(
+    folder: &Folder,
+    keys: &StoreKeys,
+) -> Result<(OpenFiles, Files), DiskUnavailable> {
     let place = files::FileLocation {
         directory: Some(folder.0.clone()),
-        promises: Some(folder.0.clone()),
+        promise_dir: Some(folder.0.clone()),
         node: 1,
         cluster: "tests".into(),
         keys: files::keys(keys),
@@ -227,7 +231,7 @@ async fn a_log_that_was_left_behind_is_put_aside_and_one_that_is_gone_is_missed(
     let open = || open(&folder, &keys);
     let store = open().unwrap().1.label.store.unwrap();
     let later = store.next_epoch().unwrap();
-    Memory::open(Some(&folder.0), 1).unwrap().remember(later).unwrap();
+    BootstrapFile::open(Some(&folder.0), 1).unwrap().set_store(later).unwrap();
     let error = recover(&folder.0, &keys, WHOSE).unwrap_err();
     assert!(error.to_string().contains("it is obsolete"), "{error}");
     assert_eq!(open().unwrap().1.label.store, Some(later));
@@ -247,7 +251,7 @@ fn what_is_kept_by_quorum_outlives_a_log_and_goes_to_no_other_store() {
     let folder = Folder::new("records");
     let keys = StoreKeys::default();
     let open = || open(&folder, &keys);
-    let remember = |store| Memory::open(Some(&folder.0), 1).unwrap().remember(store).unwrap();
+    let remember = |store| BootstrapFile::open(Some(&folder.0), 1).unwrap().set_store(store).unwrap();
     let first = StoreId(7 << 16);
     let (closing, files) = open().unwrap();
     let mut batch = Batch::default();
@@ -280,7 +284,7 @@ async fn a_log_is_made_shorter_by_its_bytes() {
     let value = bytes::Bytes::from(vec![7; 512 * 1024]);
     for _ in 0..72 {
         let op = Store::next_op().unwrap();
-        server.store.put(op, Key::new("a").unwrap(), value.clone(), Stay::Forever).await.unwrap();
+        server.store.put(op, Key::new("a").unwrap(), value.clone(), Lifetime::Forever).await.unwrap();
     }
     let shortened = async {
         while server.store.status().unwrap().snapshot == 0 {

@@ -9,19 +9,19 @@ use tokio::{
     time::{interval, sleep, timeout},
 };
 
-use super::{Inbox, LAST_WORDS};
+use super::{Inbox, SHUTDOWN_TIMEOUT};
 use crate::{
     rt::{Tasks, clock},
     store::{
-        Away, DiskProblem, EmbeddedStore, Keyspaces, Timing,
+        DiskProblem, DiskUnavailable, EmbeddedStore, Keyspaces, Timing,
         backend::StorageBackend,
-        bootstrap_runner::{self, BootstrapRunner, Ended, Memory},
+        bootstrap_runner::{self, BootstrapExit, BootstrapFile, BootstrapRunner},
         core::bootstrap::SeedList,
         disk_problem::RepairAction,
-        embedded::Parts,
+        embedded::StoreInner,
         files::{FileLocation, Files, OpenFiles, ReadmittedState, SealedDisk},
-        metrics::Meters,
-        quorum::{Opened as OpenedTier, QuorumDriver},
+        metrics::StoreMeters,
+        quorum::{OpenedServer as OpenedTier, QuorumDriver},
         raft::{Network, blocking},
         readmission::{self, ReadmissionRequest},
         resealing,
@@ -30,29 +30,29 @@ use crate::{
 };
 
 /// Initial and maximum pause before the disk is opened again.
-const FIRST_PAUSE: Duration = Duration::from_millis(250);
-const LONGEST_PAUSE: Duration = Duration::from_secs(10);
+const INITIAL_BACKOFF: Duration = Duration::from_millis(250);
+const MAX_BACKOFF: Duration = Duration::from_secs(10);
 /// After the disk has worked for this long, the pause is reset.
-const GOOD: Duration = Duration::from_secs(60);
+const BACKOFF_RESET_AFTER: Duration = Duration::from_secs(60);
 /// How often, and at which interval, to retry while a file is still open.
-const RELEASES: u32 = 5;
-const RELEASE: Duration = Duration::from_millis(100);
+const IN_USE_RETRIES: u32 = 5;
+const IN_USE_RETRY_DELAY: Duration = Duration::from_millis(100);
 /// Interval for checking whether the replica is running.
-const LOOK: Duration = Duration::from_millis(500);
+const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// Number of checks without a quorum after which a replica asks whether it was removed.
-const UNHEARD: u32 = 20;
+const MAX_CHECKS_WITHOUT_QUORUM: u32 = 20;
 /// A server that has not met another one after this time assumes that it is alone.
-const ALONE: Duration = Duration::from_secs(10);
+const DISCOVERY_TIMEOUT: Duration = Duration::from_secs(10);
 /// Timeout for one request to rejoin.
-const PATIENCE: Duration = Duration::from_secs(5);
+const READMISSION_TIMEOUT: Duration = Duration::from_secs(5);
 /// Number of attempts to join before a problem is reported: the leader may just have been elected.
-const QUIET_TRIES: u32 = 4;
+const QUIET_ATTEMPTS: u32 = 4;
 
 /// Opens the disk, and reopens it after a failure.
 pub(super) struct DiskManager {
-    pub(super) place: FileLocation,
+    pub(super) location: FileLocation,
     pub(super) timing: Timing,
-    pub(super) spaces: Keyspaces,
+    pub(super) keyspaces: Keyspaces,
     pub(super) seeds: SeedList,
     pub(super) is_seed: bool,
     pub(super) expect: usize,
@@ -62,200 +62,212 @@ pub(super) struct DiskManager {
 }
 
 /// The open parts, which run while the disk works.
-pub(super) struct Opened {
-    founding: BootstrapRunner,
+pub(super) struct OpenedDisk {
+    bootstrap: BootstrapRunner,
     driver: Option<QuorumDriver>,
     /// All storage on disk.
-    kept: Vec<Arc<SealedDisk>>,
+    disks: Vec<Arc<SealedDisk>>,
     /// Closes all files when dropped.
     files: Arc<OpenFiles>,
 }
 
 impl DiskManager {
-    /// Opens the disk and takes part in the store. With `beginning`, the log is empty.
+    /// Opens the disk and takes part in the store. With `readmitted`, the log is empty.
     ///
     /// # Errors
     /// Why the disk cannot be used. No file stays open.
-    pub(super) async fn open(&self, beginning: Option<ReadmittedState>) -> Result<Opened, Away> {
-        let mut opened = self.open_whole(beginning.clone()).await;
-        for _ in 0..RELEASES {
-            if !matches!(&opened, Err(away) if away.trouble == DiskProblem::InUse) {
+    pub(super) async fn open(
+        &self,
+        readmitted: Option<ReadmittedState>,
+    ) -> Result<OpenedDisk, DiskUnavailable> {
+        let mut opened = self.try_open(readmitted.clone()).await;
+        for _ in 0..IN_USE_RETRIES {
+            if !matches!(&opened, Err(problem) if problem.trouble == DiskProblem::InUse) {
                 break;
             }
             // Operations in progress may hold a file open for a moment after it was closed.
-            sleep(RELEASE).await;
-            opened = self.open_whole(beginning.clone()).await;
+            sleep(IN_USE_RETRY_DELAY).await;
+            opened = self.try_open(readmitted.clone()).await;
         }
         if opened.is_err() {
-            let Parts { quorum, fence, .. } = &*self.store.parts;
-            quorum.serve_by(None);
-            let (promises, node) = (self.place.promises.clone(), self.place.node);
-            let known = tokio::task::spawn_blocking(move || Memory::peek(promises.as_deref(), node)).await;
+            let StoreInner { quorum, fence, .. } = &*self.store.inner;
+            quorum.set_server(None);
+            let (promise_dir, node) = (self.location.promise_dir.clone(), self.location.node);
+            let known =
+                tokio::task::spawn_blocking(move || BootstrapFile::peek(promise_dir.as_deref(), node)).await;
             if let Ok(Some(store)) = known {
                 // Other nodes must neither bootstrap another store nor assume that there is none.
-                fence.learn(None, Some(store));
+                fence.set(None, Some(store));
                 self.founded.send_replace(Some(store.0));
             }
         }
         opened
     }
 
-    async fn open_whole(&self, beginning: Option<ReadmittedState>) -> Result<Opened, Away> {
-        let Parts { node, caller, peers, fence, meters, history, .. } = &*self.store.parts;
-        let (place, files) = (self.place.clone(), Arc::new(OpenFiles::default()));
+    async fn try_open(&self, readmitted: Option<ReadmittedState>) -> Result<OpenedDisk, DiskUnavailable> {
+        let StoreInner { node, caller, peers, fence, meters, history, .. } = &*self.store.inner;
+        let (location, files) = (self.location.clone(), Arc::new(OpenFiles::default()));
         let (metrics, history, open) = (Arc::clone(&meters.replica), history.clone(), Arc::clone(&files));
         let opening = tokio::task::spawn_blocking(move || {
-            let mut found = place.open(&open, &metrics, beginning.as_ref())?;
-            if let Some((held, at)) = history.zip(place.directory.as_deref()) {
-                found.kept.extend(held.load(at, &place.keys, &open));
+            let mut found = location.open(&open, &metrics, readmitted.as_ref())?;
+            if let Some((held, directory)) = history.zip(location.directory.as_deref()) {
+                found.disks.extend(held.load(directory, &location.keys, &open));
             }
-            Ok::<_, Away>(found)
+            Ok::<_, DiskUnavailable>(found)
         });
         let found = opening.await.map_err(io::Error::other)??;
-        let Files { memory, backend, records, kept, label, is_blank } = found;
-        let latest = memory.store();
-        fence.learn(label.store, latest);
+        let Files { state_file, backend, records, disks, label, is_log_new } = found;
+        let latest = state_file.store();
+        fence.set(label.store, latest);
         let driver = self.open_tier(records).await?;
         if let Some(node) = node {
             let (caller, peers, fence) = (caller.clone(), peers.clone(), fence.clone());
-            let network = Network { caller, peers, own: self.place.node, fence };
+            let network = Network { caller, peers, own_id: self.location.node, fence };
             let opened = node.open(self.timing, network, &backend).await;
-            opened.map_err(|error| Away::from_log(label.store, error))?;
+            opened.map_err(|error| DiskUnavailable::from_log(label.store, error))?;
         }
-        let (messages, told) = mpsc::channel(bootstrap_runner::QUEUE);
+        let (messages, receiver) = mpsc::channel(bootstrap_runner::QUEUE_CAPACITY);
         self.inbox.swap(Some(messages).into());
         self.founded.send_replace(latest.map(|store| store.0));
-        let founding = BootstrapRunner {
+        let bootstrap = BootstrapRunner {
             store: self.store.clone(),
             peers: peers.clone(),
-            messages: told,
+            messages: receiver,
             founded: self.founded.clone(),
-            memory,
+            state_file,
             seeds: self.seeds,
             is_seed: self.is_seed,
             expect: self.expect,
             agreed: None,
             backend,
             label,
-            is_blank,
-            anew: None,
+            is_log_new,
+            needs_readmission: None,
         };
-        Ok(Opened { founding, driver, kept, files })
+        Ok(OpenedDisk { bootstrap, driver, disks, files })
     }
 
     /// Opens the leaderless tier. All servers take part in it, whatever their configuration.
-    async fn open_tier(&self, records: Arc<dyn StorageBackend>) -> Result<Option<QuorumDriver>, Away> {
-        let Parts { own, node: Some(_), caller, peers, fence, quorum, .. } = &*self.store.parts else {
+    async fn open_tier(
+        &self,
+        records: Arc<dyn StorageBackend>,
+    ) -> Result<Option<QuorumDriver>, DiskUnavailable> {
+        let StoreInner { own_id: own, node: Some(_), caller, peers, fence, quorum, .. } = &*self.store.inner
+        else {
             return Ok(None);
         };
-        let (own, spaces) = (*own, self.spaces.clone());
+        let (own, keyspaces) = (*own, self.keyspaces.clone());
         let (caller, peers, fence) = (caller.clone(), peers.clone(), fence.clone());
         let writer = u64::from_be_bytes(crate::identity::random_bytes().map_err(io::Error::other)?);
         let opening =
-            blocking(move || QuorumDriver::open(own, writer, &spaces, records, caller, peers, fence));
-        let OpenedTier { driver, jobs, status } = opening.await.map_err(Away::from_records)?;
-        quorum.serve_by(Some((jobs, status)));
+            blocking(move || QuorumDriver::open(own, writer, &keyspaces, records, caller, peers, fence));
+        let OpenedTier { driver, jobs, status } = opening.await.map_err(DiskUnavailable::from_records)?;
+        quorum.set_server(Some((jobs, status)));
         Ok(Some(driver))
     }
 
     /// Runs `opened`, and reopens the disk after each failure. Never returns.
-    pub(super) async fn keep(self, opened: Result<Opened, Away>) {
-        let meters = &self.store.parts.meters;
-        let (mut next, mut pause, mut told) = (opened, FIRST_PAUSE, DiskLogState::default());
+    pub(super) async fn supervise(self, opened: Result<OpenedDisk, DiskUnavailable>) {
+        let meters = &self.store.inner.meters;
+        let (mut next, mut backoff, mut log_state) = (opened, INITIAL_BACKOFF, DiskLogState::default());
         loop {
-            let away = match next {
+            let problem = match next {
                 Ok(opened) => {
-                    told.report_status(meters, None);
-                    let began = clock::now();
-                    let away = self.run(opened).await;
-                    if clock::now().since(began) >= GOOD {
-                        pause = FIRST_PAUSE;
-                    } else if away.remedy == RepairAction::Wait {
-                        told.report_status(meters, Some(&away));
-                        pause = rest(pause).await;
+                    log_state.report_status(meters, None);
+                    let started = clock::now();
+                    let problem = self.run(opened).await;
+                    if clock::now().since(started) >= BACKOFF_RESET_AFTER {
+                        backoff = INITIAL_BACKOFF;
+                    } else if problem.remedy == RepairAction::Wait {
+                        log_state.report_status(meters, Some(&problem));
+                        backoff = back_off(backoff).await;
                     }
-                    away
+                    problem
                 }
-                Err(away) => away,
+                Err(problem) => problem,
             };
-            next = match self.mend(&away).await {
-                Ok(beginning) => self.open(beginning).await,
+            next = match self.repair(&problem).await {
+                Ok(readmitted) => self.open(readmitted).await,
                 // The missing or damaged file may have been restored.
-                Err(still) if matches!(still.trouble, DiskProblem::Damaged | DiskProblem::Lost) => {
-                    let tried = self.open(None).await;
-                    tried.map_err(|new| if new.remedy == still.remedy { still } else { new })
+                Err(unrepaired) if matches!(unrepaired.trouble, DiskProblem::Damaged | DiskProblem::Lost) => {
+                    let result = self.open(None).await;
+                    result.map_err(|new| if new.remedy == unrepaired.remedy { unrepaired } else { new })
                 }
-                Err(still) => Err(still),
+                Err(unrepaired) => Err(unrepaired),
             };
-            if let Err(away) = &next {
-                told.report_status(meters, Some(away));
-                pause = rest(pause).await;
+            if let Err(problem) = &next {
+                log_state.report_status(meters, Some(problem));
+                backoff = back_off(backoff).await;
             }
         }
     }
 
     /// Runs until the disk fails or the log becomes unusable. When it returns, everything is stopped and the files are
     /// closed.
-    async fn run(&self, opened: Opened) -> Away {
-        let Opened { founding, driver, kept, files } = opened;
-        let Parts { node, quorum, meters, history, .. } = &*self.store.parts;
+    async fn run(&self, opened: OpenedDisk) -> DiskUnavailable {
+        let OpenedDisk { bootstrap, driver, disks, files } = opened;
+        let StoreInner { node, quorum, meters, history, .. } = &*self.store.inner;
         let mut tasks = Tasks::default();
         if let Some(driver) = driver {
             tasks.spawn("quorum keyspaces", driver.run());
         }
         if let Some((node, history)) = node.as_ref().zip(history.as_ref()) {
-            tasks.spawn("re-encryption of the store", resealing::run(kept, Arc::clone(meters)));
+            tasks.spawn("re-encryption of the store", resealing::run(disks, Arc::clone(meters)));
             tasks.spawn("long history", Arc::clone(history).follow(node.clone(), self.store.clone()));
         }
-        let founded = async {
-            match founding.run().await {
-                Ended::Disk(error) => Away::from(error),
-                Ended::Anew(store) => Away::joining(store),
-                Ended::Over => std::future::pending().await,
+        let bootstrap_failure = async {
+            match bootstrap.run().await {
+                BootstrapExit::Disk(error) => DiskUnavailable::from(error),
+                BootstrapExit::NeedsReadmission(store) => DiskUnavailable::joining(store),
+                BootstrapExit::Stopped => std::future::pending().await,
             }
         };
-        let away = tokio::select! {
+        let problem = tokio::select! {
             // The first failed write is more specific than its consequences.
             biased;
-            error = files.alarm.raised() => Away::from(error),
-            away = founded => away,
-            away = self.ended() => away,
+            error = files.alarm.raised() => DiskUnavailable::from(error),
+            problem = bootstrap_failure => problem,
+            problem = self.wait_for_replica_failure() => problem,
         };
         // Report the failure before cleaning up.
-        meters.set_disk_problem(Some(away.clone()).filter(|away| away.trouble != DiskProblem::Joining));
-        quorum.serve_by(None);
+        meters.set_disk_problem(
+            Some(problem.clone()).filter(|problem| problem.trouble != DiskProblem::Joining),
+        );
+        quorum.set_server(None);
         self.inbox.swap(None.into());
         if let Some(node) = node {
             // Data on disk is safe even if the replica does not stop in time.
-            let _ = timeout(LAST_WORDS, node.shut_down()).await;
+            let _ = timeout(SHUTDOWN_TIMEOUT, node.shut_down()).await;
         }
         drop(tasks);
         let _ = tokio::task::spawn_blocking(move || drop(files)).await;
-        away
+        problem
     }
 
     /// Waits until the replica has stopped by itself, or was replaced by the others.
-    async fn ended(&self) -> Away {
-        let Parts { node: Some(node), fence, .. } = &*self.store.parts else {
+    async fn wait_for_replica_failure(&self) -> DiskUnavailable {
+        let StoreInner { node: Some(node), fence, .. } = &*self.store.inner else {
             return std::future::pending().await;
         };
-        let (mut ticks, mut unheard) = (interval(LOOK), 0);
+        let (mut ticks, mut checks_without_quorum) = (interval(CHECK_INTERVAL), 0);
         loop {
             ticks.tick().await;
             // A replica of an earlier epoch waits for a restart.
             if fence.superseded().is_some() {
                 continue;
             }
-            if let Some(why) = node.failure() {
-                let why = format!("the replica has stopped: {why}");
-                return Away::new(DiskProblem::Unusable, why, RepairAction::Wait);
+            if let Some(reason) = node.failure() {
+                let reason = format!("the replica has stopped: {reason}");
+                return DiskUnavailable::new(DiskProblem::Unusable, reason, RepairAction::Wait);
             }
-            unheard = if node.has_quorum() == Some(false) { unheard + 1 } else { 0 };
-            if unheard >= UNHEARD {
-                unheard = 0;
-                let asking = Box::pin(readmission::ask(&self.store, ReadmissionRequest::Whether));
-                if let Ok(Ok(ReadmittedState { store, .. })) = timeout(PATIENCE, asking).await {
-                    return Away::replaced(store);
+            checks_without_quorum =
+                if node.has_quorum() == Some(false) { checks_without_quorum + 1 } else { 0 };
+            if checks_without_quorum >= MAX_CHECKS_WITHOUT_QUORUM {
+                checks_without_quorum = 0;
+                let request =
+                    Box::pin(readmission::request_readmission(&self.store, ReadmissionRequest::Whether));
+                if let Ok(Ok(ReadmittedState { store, .. })) = timeout(READMISSION_TIMEOUT, request).await {
+                    return DiskUnavailable::replaced(store);
                 }
             }
         }
@@ -263,36 +275,38 @@ impl DiskManager {
 
     /// Repairs what this node can, so that the disk can be opened again. Returns the start of an empty log if the
     /// others have readmitted this node.
-    async fn mend(&self, away: &Away) -> Result<Option<ReadmittedState>, Away> {
-        match away.remedy {
-            RepairAction::Wait if away.trouble == DiskProblem::Full => {
-                let place = self.place.clone();
-                blocking(move || place.try_room()).await.map_err(|_| away.clone())?;
+    async fn repair(&self, problem: &DiskUnavailable) -> Result<Option<ReadmittedState>, DiskUnavailable> {
+        match problem.remedy {
+            RepairAction::Wait if problem.trouble == DiskProblem::Full => {
+                let location = self.location.clone();
+                blocking(move || location.check_free_space()).await.map_err(|_| problem.clone())?;
                 Ok(None)
             }
             RepairAction::Wait => Ok(None),
             RepairAction::NewRecords => {
-                let (place, servers) = (self.place.clone(), readmission::servers(&self.store));
+                let (location, servers) = (self.location.clone(), readmission::servers(&self.store));
                 // The other servers may not be known yet.
-                if servers.len() == 1 && clock::now().since(Mono::ZERO) < ALONE {
-                    return Err(away.clone());
+                if servers.len() == 1 && clock::now().since(Mono::ZERO) < DISCOVERY_TIMEOUT {
+                    return Err(problem.clone());
                 }
-                let aside = blocking(move || place.replace_quorum_file(servers)).await?;
+                let backup = blocking(move || location.replace_quorum_file(servers)).await?;
                 tracing::error!(
-                    error = %away, kept = %aside.unwrap_or_default().display(),
+                    error = %problem, kept = %backup.unwrap_or_default().display(),
                     "data of leaderless keyspaces lost; restoring it from the other servers"
                 );
                 Ok(None)
             }
             RepairAction::NewLog(store) => {
-                let asking =
-                    timeout(PATIENCE, Box::pin(readmission::ask(&self.store, ReadmissionRequest::TakeOut)));
-                match asking.await.unwrap_or_else(|_| Err("no response from the leader".to_owned())) {
-                    Ok(beginning) if store.is_none_or(|store| store.is_same_store(beginning.store)) => {
-                        Ok(Some(beginning))
+                let request = timeout(
+                    READMISSION_TIMEOUT,
+                    Box::pin(readmission::request_readmission(&self.store, ReadmissionRequest::TakeOut)),
+                );
+                match request.await.unwrap_or_else(|_| Err("no response from the leader".to_owned())) {
+                    Ok(readmitted) if store.is_none_or(|store| store.is_same_store(readmitted.store)) => {
+                        Ok(Some(readmitted))
                     }
-                    Ok(_) => Err(away.because("the other servers belong to another store")),
-                    Err(why) => Err(away.because(&why)),
+                    Ok(_) => Err(problem.with_rejoin_error("the other servers belong to another store")),
+                    Err(reason) => Err(problem.with_rejoin_error(&reason)),
                 }
             }
         }
@@ -300,35 +314,35 @@ impl DiskManager {
 }
 
 /// Waits before the next attempt. Returns the following pause.
-async fn rest(pause: Duration) -> Duration {
-    sleep(pause).await;
-    (pause * 2).min(LONGEST_PAUSE)
+async fn back_off(backoff: Duration) -> Duration {
+    sleep(backoff).await;
+    (backoff * 2).min(MAX_BACKOFF)
 }
 
 /// The last reported state of the disk, and the number of failed attempts to join.
 #[derive(Default)]
 struct DiskLogState {
-    last: Option<Away>,
-    joining: u32,
+    last: Option<DiskUnavailable>,
+    join_attempts: u32,
 }
 
 impl DiskLogState {
     /// Updates the status, and logs each change once.
-    fn report_status(&mut self, meters: &Meters, away: Option<&Away>) {
-        let is_joining = away.is_some_and(|away| away.trouble == DiskProblem::Joining);
-        self.joining = if is_joining { self.joining + 1 } else { 0 };
-        let away = away.filter(|_| !is_joining || self.joining > QUIET_TRIES);
-        meters.set_disk_problem(away.cloned());
-        if self.last.as_ref() == away {
+    fn report_status(&mut self, meters: &StoreMeters, problem: Option<&DiskUnavailable>) {
+        let is_joining = problem.is_some_and(|problem| problem.trouble == DiskProblem::Joining);
+        self.join_attempts = if is_joining { self.join_attempts + 1 } else { 0 };
+        let problem = problem.filter(|_| !is_joining || self.join_attempts > QUIET_ATTEMPTS);
+        meters.set_disk_problem(problem.cloned());
+        if self.last.as_ref() == problem {
             return;
         }
-        match away {
-            Some(away) => tracing::error!(
-                trouble = ?away.trouble, error = %away,
+        match problem {
+            Some(problem) => tracing::error!(
+                trouble = ?problem.trouble, error = %problem,
                 "disk of the store unavailable; forwarding requests to other servers and retrying"
             ),
             None => tracing::info!("disk of the store available again"),
         }
-        self.last = away.cloned();
+        self.last = problem.cloned();
     }
 }

@@ -13,8 +13,8 @@ use crate::{
         Writer,
         conformance::conforms,
         core::{
-            autopilot::Patience,
-            command::Stay,
+            autopilot::Thresholds,
+            command::Lifetime,
             key::{Key, Revision},
         },
     },
@@ -39,7 +39,7 @@ fn params(mode: StoreMode, expect: usize, allow: &[Writer]) -> Params {
         data_dir: None,
         bootstrap_expect: expect,
         timing: Timing { heartbeat: Duration::from_millis(50), election_timeout: Duration::from_millis(300) },
-        patience: Patience::USUAL,
+        thresholds: Thresholds::DEFAULT,
         keys: StoreKeys::default(),
         allow: allow.to_vec(),
         servers: Vec::new(),
@@ -55,8 +55,8 @@ fn peer(id: u64, mode: StoreMode, address: SocketAddr) -> Peer {
         address,
         is_server: mode == StoreMode::Server,
         is_seed: id == 1,
-        founded: None,
-        standing: PeerState::Alive,
+        store: None,
+        state: PeerState::Alive,
         since: Mono::ZERO,
         zone: "".into(),
         is_draining: false,
@@ -81,7 +81,7 @@ async fn started(expect: usize, allow: &[Writer]) -> ([Store; 2], Running) {
             is_seed: id == 1,
             mesh: None,
             peers: known.clone(),
-            promises: None,
+            promise_dir: None,
             store: params(mode, expect, allow),
         });
         let service = service.await.unwrap();
@@ -112,7 +112,7 @@ async fn a_change_is_told_to_be_of_whoever_asked_for_it() {
     let key = Key::new("a").unwrap();
     for store in [&server, &client.on_behalf_of("user/alice")] {
         let op = Store::next_op().unwrap();
-        store.put(op, key.clone(), "1".into(), Stay::Forever).await.unwrap();
+        store.put(op, key.clone(), "1".into(), Lifetime::Forever).await.unwrap();
     }
     let (changes, _) = client.changes("", Revision(0)).await.unwrap();
     let authors: Vec<&str> = changes.iter().map(|change| &*change.author).collect();
@@ -141,7 +141,7 @@ async fn whoever_may_not_write_does_not_write_by_quorum_either() {
     assert!(allowed.is_ok(), "{allowed:?}");
     assert!(matches!(denied, Err(StoreError::Denied(_))), "{denied:?}");
     let read = client.quorum().unwrap().get(&key, None).await.unwrap();
-    assert_eq!(read.found.map(|held| held.value), Some("1".into()));
+    assert_eq!(read.value.map(|held| held.value), Some("1".into()));
 }
 
 #[tokio::test]

@@ -77,14 +77,14 @@ text_enum! {
 
 /// The message that a header belongs to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum HeadersOf {
+pub enum MessageKind {
     /// The request from the client.
     Request,
     /// The response to the client.
     Response,
 }
 
-impl HeadersOf {
+impl MessageKind {
     /// Prefix of its header fields in the log.
     pub const fn prefix(self) -> &'static str {
         match self {
@@ -98,7 +98,7 @@ impl HeadersOf {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum LoggedField {
     /// A built-in field.
-    Own(Field),
+    Builtin(Field),
     /// A header.
     Header(LoggedHeader),
 }
@@ -107,7 +107,7 @@ pub enum LoggedField {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LoggedHeader {
     /// The message it belongs to.
-    pub message: HeadersOf,
+    pub message: MessageKind,
     /// Name of the header.
     pub name: HeaderName,
     /// Log only whether the header was present, not its value.
@@ -116,14 +116,14 @@ pub struct LoggedHeader {
 
 impl LoggedField {
     /// Returns the default fields.
-    pub fn usual() -> Vec<Self> {
-        Field::ALL.map(Self::Own).to_vec()
+    pub fn defaults() -> Vec<Self> {
+        Field::ALL.map(Self::Builtin).to_vec()
     }
 
     /// Returns the field's name in configuration and log lines.
     pub fn name(&self) -> String {
         match self {
-            Self::Own(field) => field.as_str().to_owned(),
+            Self::Builtin(field) => field.as_str().to_owned(),
             Self::Header(header) => format!("{}{}", header.message.prefix(), header.name),
         }
     }
@@ -161,7 +161,7 @@ mod tests {
     #[test]
     fn each_field_is_found_by_its_name() {
         for field in Field::ALL {
-            assert_eq!(Field::parse(&LoggedField::Own(field).name()), Some(field));
+            assert_eq!(Field::parse(&LoggedField::Builtin(field).name()), Some(field));
         }
     }
 }

@@ -23,20 +23,20 @@ const MAX_FIELD: usize = 2048;
 pub(super) struct Formatter {
     format: LogFormat,
     line: Vec<u8>,
-    clock: Clock,
+    clock: TimestampCache,
 }
 
 impl Formatter {
     pub(super) fn new(format: LogFormat) -> Self {
-        Self { format, line: Vec::with_capacity(1024), clock: Clock::default() }
+        Self { format, line: Vec::with_capacity(1024), clock: TimestampCache::default() }
     }
 
-    /// Formats a request with the fields `chosen`. The line ends with a newline and is valid until the next call.
-    pub(super) fn line(&mut self, record: &AccessRecord<'_>, chosen: &[LoggedField]) -> &[u8] {
-        self.write(record.at, chosen, |fields, field| match field {
-            LoggedField::Own(field) => write_field(fields, record, *field),
+    /// Formats a request with the fields `selected`. The line ends with a newline and is valid until the next call.
+    pub(super) fn line(&mut self, record: &AccessRecord<'_>, selected: &[LoggedField]) -> &[u8] {
+        self.write(record.at, selected, |fields, field| match field {
+            LoggedField::Builtin(field) => write_field(fields, record, *field),
             LoggedField::Header(header) => {
-                if let Some(value) = record.headers.and_then(|kept| kept.get(header)) {
+                if let Some(value) = record.headers.and_then(|captured| captured.get(header)) {
                     fields.text(&field.name(), value.as_bytes());
                 }
             }
@@ -44,9 +44,9 @@ impl Formatter {
     }
 
     /// Formats a TCP connection in the same way.
-    pub(super) fn tcp_line(&mut self, record: &TcpRecord<'_>, chosen: &[LoggedField]) -> &[u8] {
-        self.write(record.at, chosen, |fields, field| match field {
-            LoggedField::Own(field) => tcp::write_field(fields, record, *field),
+    pub(super) fn tcp_line(&mut self, record: &TcpRecord<'_>, selected: &[LoggedField]) -> &[u8] {
+        self.write(record.at, selected, |fields, field| match field {
+            LoggedField::Builtin(field) => tcp::write_field(fields, record, *field),
             LoggedField::Header(_) => {}
         })
     }
@@ -54,7 +54,7 @@ impl Formatter {
     fn write(
         &mut self,
         at: SystemTime,
-        chosen: &[LoggedField],
+        selected: &[LoggedField],
         write: impl Fn(&mut Fields<'_>, &LoggedField),
     ) -> &[u8] {
         self.line.clear();
@@ -63,8 +63,8 @@ impl Formatter {
         }
         let now = self.clock.rfc3339(at);
         let mut fields = Fields { line: &mut self.line, format: self.format };
-        for field in chosen {
-            if *field == LoggedField::Own(Field::Ts) {
+        for field in selected {
+            if *field == LoggedField::Builtin(Field::Ts) {
                 fields.token("ts", now);
             } else {
                 write(&mut fields, field);
@@ -82,7 +82,7 @@ fn write_field(fields: &mut Fields<'_>, record: &AccessRecord<'_>, field: Field)
         Field::Method => fields.token(name, record.method.as_bytes()),
         Field::Host => fields.text(name, record.host),
         Field::Path => fields.text(name, record.path.as_bytes()),
-        Field::RequestLine => fields.text_if_any(name, record.request_line),
+        Field::RequestLine => fields.optional_text(name, record.request_line),
         Field::Route => fields.text(name, record.route.as_bytes()),
         Field::Service => fields.text(name, record.service.as_bytes()),
         Field::Endpoint => fields.endpoint(name, record.endpoint),
@@ -90,8 +90,8 @@ fn write_field(fields: &mut Fields<'_>, record: &AccessRecord<'_>, field: Field)
         Field::GrpcStatus => fields.number(name, record.grpc_status.map(|status| status.code().into())),
         Field::Flag => fields.token(name, record.flag.as_str().as_bytes()),
         Field::Code => fields.token(name, record.flag.short_code().as_bytes()),
-        Field::Hop => fields.text_if_any(name, record.failure.map_or("", |failure| failure.hop.as_str())),
-        Field::Reason => fields.text_if_any(name, record.failure.map_or("", |failure| failure.reason)),
+        Field::Hop => fields.optional_text(name, record.failure.map_or("", |failure| failure.hop.as_str())),
+        Field::Reason => fields.optional_text(name, record.failure.map_or("", |failure| failure.reason)),
         Field::BytesIn => fields.number(name, Some(record.bytes_in)),
         Field::BytesOut => fields.number(name, Some(record.bytes_out)),
         Field::DurationMs => fields.millis(name, Some(record.duration)),
@@ -106,9 +106,9 @@ fn write_field(fields: &mut Fields<'_>, record: &AccessRecord<'_>, field: Field)
                 fields.token(name, &trace_id.hex());
             }
         }
-        Field::Source => fields.text_if_any(name, record.source),
-        Field::Rule => fields.text_if_any(name, record.rule),
-        Field::Audit => fields.text_if_any(name, if record.is_audited { "denied" } else { "" }),
+        Field::Source => fields.optional_text(name, record.source),
+        Field::Rule => fields.optional_text(name, record.rule),
+        Field::Audit => fields.optional_text(name, if record.is_audited { "denied" } else { "" }),
         Field::Client => fields.address(name, record.client),
         Field::Ts | Field::Listener | Field::ServerName | Field::Result => {}
     }
@@ -191,9 +191,9 @@ impl Fields<'_> {
         if quoted {
             self.line.push(b'"');
         }
-        let kept = &value[..value.len().min(MAX_FIELD)];
-        escape(self.line, kept);
-        if kept.len() < value.len() {
+        let truncated = &value[..value.len().min(MAX_FIELD)];
+        escape(self.line, truncated);
+        if truncated.len() < value.len() {
             self.line.extend_from_slice("…".as_bytes());
         }
         if quoted {
@@ -203,7 +203,7 @@ impl Fields<'_> {
     }
 
     /// Writes a value from outside; omits it if it is empty.
-    pub(super) fn text_if_any(&mut self, key: &str, value: &str) {
+    pub(super) fn optional_text(&mut self, key: &str, value: &str) {
         if !value.is_empty() {
             self.text(key, value.as_bytes());
         }
@@ -309,12 +309,12 @@ fn push_thousandths(line: &mut Vec<u8>, value: u64) {
 
 /// Formats timestamps; caches the last second, which most lines share.
 #[derive(Debug, Default)]
-struct Clock {
+struct TimestampCache {
     second: Option<u64>,
     text: Vec<u8>,
 }
 
-impl Clock {
+impl TimestampCache {
     /// Writes RFC 3339 in UTC with milliseconds. Times before 1970 are written as its first instant.
     fn rfc3339(&mut self, at: SystemTime) -> &[u8] {
         let unix = at.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
@@ -341,7 +341,7 @@ mod tests {
 
     fn rfc3339(unix_millis: u64) -> String {
         let at = SystemTime::UNIX_EPOCH + Duration::from_millis(unix_millis);
-        String::from_utf8(Clock::default().rfc3339(at).to_vec()).unwrap()
+        String::from_utf8(TimestampCache::default().rfc3339(at).to_vec()).unwrap()
     }
 
     #[test]
@@ -360,7 +360,7 @@ mod tests {
 
     #[test]
     fn a_second_that_was_cached_is_written_like_any_other() {
-        let mut clock = Clock::default();
+        let mut clock = TimestampCache::default();
         let second = SystemTime::UNIX_EPOCH + Duration::from_secs(1_000_000_000);
         clock.rfc3339(second);
         assert_eq!(clock.rfc3339(second + Duration::from_millis(7)), b"2001-09-09T01:46:40.007Z");

@@ -2,18 +2,18 @@
 
 use http::{HeaderMap, HeaderName, HeaderValue};
 
-use super::{AccessLogParams, LoggedField, LoggedHeader, field::HeadersOf};
+use super::{AccessLogParams, LoggedField, LoggedHeader, field::MessageKind};
 
 const MASKED: HeaderValue = HeaderValue::from_static("***");
 
 /// The logged headers of one request and its response.
 #[derive(Clone, Debug, Default)]
-pub struct KeptHeaders(Vec<(HeadersOf, HeaderName, HeaderValue)>);
+pub struct CapturedHeaders(Vec<(MessageKind, HeaderName, HeaderValue)>);
 
-impl KeptHeaders {
+impl CapturedHeaders {
     /// Copies the headers that `params` select. Replaces those of an earlier message of the same kind.
-    pub(super) fn keep(&mut self, params: &AccessLogParams, message: HeadersOf, headers: &HeaderMap) {
-        self.0.retain(|(of, ..)| *of != message);
+    pub(super) fn capture(&mut self, params: &AccessLogParams, message: MessageKind, headers: &HeaderMap) {
+        self.0.retain(|(kind, ..)| *kind != message);
         for field in &params.fields {
             if let LoggedField::Header(header) = field
                 && header.message == message

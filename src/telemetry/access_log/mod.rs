@@ -24,8 +24,8 @@ use std::{
 use http::HeaderMap;
 
 pub use self::{
-    field::{Field, HeadersOf, LoggedField, LoggedHeader, SECRET_HEADERS, is_secret},
-    headers::KeptHeaders,
+    field::{Field, LoggedField, LoggedHeader, MessageKind, SECRET_HEADERS, is_secret},
+    headers::CapturedHeaders,
     record::{AccessRecord, Failure},
     tcp::TcpRecord,
 };
@@ -63,7 +63,7 @@ struct Queue {
 pub struct AccessLog {
     params: Arc<Live<AccessLogParams>>,
     /// Whether any headers are logged.
-    shows_headers: Arc<AtomicBool>,
+    logs_headers: Arc<AtomicBool>,
     /// `None` if the log is disabled.
     queue: Option<Arc<Queue>>,
 }
@@ -102,15 +102,15 @@ impl AccessLog {
             }
         };
         let owner = AccessLogOwner { control, queue: queue.clone() };
-        let shows_headers = Arc::new(AtomicBool::new(shows_headers(&params)));
-        Ok((Self { params: Arc::new(Live::new(Arc::new(params))), shows_headers, queue }, owner))
+        let logs_headers = Arc::new(AtomicBool::new(logs_headers(&params)));
+        Ok((Self { params: Arc::new(Live::new(Arc::new(params))), logs_headers, queue }, owner))
     }
 
     /// Applies a new filter and new fields. Sink and format do not change, and a log that was disabled at the start
     /// stays disabled.
     pub fn configure(&self, params: &AccessLogParams) {
         drop(self.params.swap(Arc::new(params.clone())));
-        self.shows_headers.store(shows_headers(params), Ordering::Relaxed);
+        self.logs_headers.store(logs_headers(params), Ordering::Relaxed);
     }
 
     /// Returns a writer for one worker. `rng` is used for sampling.
@@ -127,29 +127,29 @@ impl AccessLogOwner {
         self.wake();
     }
 
-    /// Waits up to `limit` until all lines recorded so far are written. Returns whether they are.
-    pub fn flush(&self, limit: Duration) -> bool {
+    /// Waits up to `timeout` until all lines recorded so far are written. Returns whether they are.
+    pub fn flush(&self, timeout: Duration) -> bool {
         if self.queue.is_none() {
             return true;
         }
         let ticket = {
-            let mut orders = self.control.lock();
-            orders.flush_wanted += 1;
-            orders.flush_wanted
+            let mut state = self.control.lock();
+            state.flush_requested += 1;
+            state.flush_requested
         };
         self.wake();
-        self.control.wait(limit, |orders| orders.flush_done >= ticket || orders.stopped)
+        self.control.wait(timeout, |state| state.flush_done >= ticket || state.stopped)
     }
 
-    /// Writes the queued lines and ends the thread, within `limit`, so that a blocked sink does not keep the process
+    /// Writes the queued lines and ends the thread, within `timeout`, so that a blocked sink does not keep the process
     /// alive. Later lines are dropped. Returns whether the thread has ended.
-    pub fn stop(self, limit: Duration) -> bool {
+    pub fn stop(self, timeout: Duration) -> bool {
         if self.queue.is_none() {
             return true;
         }
         self.control.lock().stop = true;
         self.wake();
-        self.control.wait(limit, |orders| orders.stopped)
+        self.control.wait(timeout, |state| state.stopped)
     }
 
     fn wake(&self) {
@@ -174,26 +174,26 @@ impl AccessLogWriter {
     pub fn record(&mut self, record: &AccessRecord<'_>) {
         let Some(queue) = &self.log.queue else { return };
         let params = self.log.params.peek();
-        if wanted(&params, record, &mut self.rng) {
+        if should_log(&params, record, &mut self.rng) {
             queue.push(self.formatter.line(record, &params.fields));
         }
     }
 
     /// Returns storage for the headers of a request, if any headers are logged.
-    pub fn room_for_headers(&self) -> Option<Box<KeptHeaders>> {
-        (self.log.queue.is_some() && self.log.shows_headers.load(Ordering::Relaxed)).then(Box::default)
+    pub fn header_storage(&self) -> Option<Box<CapturedHeaders>> {
+        (self.log.queue.is_some() && self.log.logs_headers.load(Ordering::Relaxed)).then(Box::default)
     }
 
-    /// Copies the logged ones of `headers` to `kept`.
-    pub fn keep_headers(&self, kept: &mut KeptHeaders, of: HeadersOf, headers: &HeaderMap) {
-        kept.keep(&self.log.params.peek(), of, headers);
+    /// Copies the logged ones of `headers` to `captured`.
+    pub fn capture_headers(&self, captured: &mut CapturedHeaders, kind: MessageKind, headers: &HeaderMap) {
+        captured.capture(&self.log.params.peek(), kind, headers);
     }
 
     /// Logs a TCP connection like [`record`](Self::record). A long connection does not count as slow.
     pub fn record_tcp(&mut self, record: &TcpRecord<'_>) {
         let Some(queue) = &self.log.queue else { return };
         let params = self.log.params.peek();
-        if passes(&params, record.failed, Duration::ZERO, &mut self.rng) {
+        if passes_filter(&params, record.failed, Duration::ZERO, &mut self.rng) {
             queue.push(self.formatter.tcp_line(record, &params.fields));
         }
     }
@@ -217,13 +217,13 @@ impl Queue {
     }
 }
 
-fn shows_headers(params: &AccessLogParams) -> bool {
+fn logs_headers(params: &AccessLogParams) -> bool {
     params.fields.iter().any(|field| matches!(field, LoggedField::Header(_)))
 }
 
 /// Whether to log a request. Failed requests are always logged, others if they pass the filter and are sampled.
 /// Requests that only audit mode allowed pass every filter, because the audit is about them; they are only sampled.
-fn wanted(params: &AccessLogParams, record: &AccessRecord<'_>, rng: &mut fastrand::Rng) -> bool {
+fn should_log(params: &AccessLogParams, record: &AccessRecord<'_>, rng: &mut fastrand::Rng) -> bool {
     // A reply configured in a route is no failure.
     let failed = record.failure.is_some()
         || record.status >= 500
@@ -232,14 +232,19 @@ fn wanted(params: &AccessLogParams, record: &AccessRecord<'_>, rng: &mut fastran
     if record.is_audited && !failed {
         return params.sample >= 1.0 || rng.f64() < params.sample;
     }
-    passes(params, failed, record.duration, rng)
+    passes_filter(params, failed, record.duration, rng)
 }
 
-fn passes(params: &AccessLogParams, failed: bool, duration: Duration, rng: &mut fastrand::Rng) -> bool {
-    let passes = match params.only {
+fn passes_filter(
+    params: &AccessLogParams,
+    failed: bool,
+    duration: Duration,
+    rng: &mut fastrand::Rng,
+) -> bool {
+    let is_selected = match params.only {
         AccessLogFilter::All => true,
         AccessLogFilter::Errors => false,
         AccessLogFilter::Slow => duration > params.slow,
     };
-    failed || (passes && (params.sample >= 1.0 || rng.f64() < params.sample))
+    failed || (is_selected && (params.sample >= 1.0 || rng.f64() < params.sample))
 }

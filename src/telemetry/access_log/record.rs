@@ -7,7 +7,7 @@ use std::{
 
 use http::Version;
 
-use super::KeptHeaders;
+use super::CapturedHeaders;
 use crate::{
     telemetry::trace::TraceId,
     types::{Direction, EndpointAddress, Flag, GrpcStatus, Hop},
@@ -78,7 +78,7 @@ pub struct AccessRecord<'a> {
     /// Whether the request was allowed only because of audit mode.
     pub is_audited: bool,
     /// Headers to log.
-    pub headers: Option<&'a KeptHeaders>,
+    pub headers: Option<&'a CapturedHeaders>,
     /// Address of the client; `None` on a Unix socket.
     pub client: Option<IpAddr>,
 }

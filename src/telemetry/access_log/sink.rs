@@ -17,16 +17,16 @@ use std::{
 use super::{AccessLogSink, MAX_QUEUED_LINES, QueueItem};
 
 /// Size at which a batch is written. A smaller batch is written when the queue is empty.
-const BATCH: usize = 64 << 10;
+const BATCH_BYTES: usize = 64 << 10;
 
 /// Polling interval of the writer while there is traffic. Because it sleeps instead of blocking on the queue, workers
 /// need no system call to wake it.
-const PAUSE: Duration = Duration::from_millis(5);
+const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// Number of polls without a line after which the writer blocks on the queue, so that an idle process does not wake up.
-const IDLE_LOOKS: u32 = 40;
+const MAX_IDLE_POLLS: u32 = 40;
 
-/// Number of retries, every [`PAUSE`], if the sink would block; then the batch is dropped.
+/// Number of retries, every [`POLL_INTERVAL`], if the sink would block; then the batch is dropped.
 const MAX_WOULD_BLOCK: u32 = 200;
 
 /// Destination of the lines.
@@ -78,7 +78,7 @@ impl Sink {
                 Err(error) if error.kind() == ErrorKind::Interrupted => {}
                 Err(error) if error.kind() == ErrorKind::WouldBlock && would_block < MAX_WOULD_BLOCK => {
                     would_block += 1;
-                    thread::sleep(PAUSE);
+                    thread::sleep(POLL_INTERVAL);
                 }
                 Err(error) => return Err(error),
             }
@@ -94,42 +94,42 @@ fn open_file(path: &PathBuf) -> io::Result<File> {
 /// Requests from the owner and the progress of the writer.
 #[derive(Debug, Default)]
 pub(super) struct Control {
-    state: Mutex<Orders>,
+    state: Mutex<ControlState>,
     changed: Condvar,
 }
 
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Orders {
+pub(super) struct ControlState {
     pub(super) reopen: bool,
     pub(super) stop: bool,
     pub(super) stopped: bool,
     /// Number of requests to write all lines.
-    pub(super) flush_wanted: u64,
+    pub(super) flush_requested: u64,
     /// The last of them that is fulfilled.
     pub(super) flush_done: u64,
 }
 
 impl Control {
     /// Returns the current requests. Clears the reopen request, so that another one during the reopening is not lost.
-    fn take_orders(&self) -> Orders {
-        let mut orders = self.lock();
-        let taken = *orders;
-        orders.reopen = false;
-        taken
+    fn take_state(&self) -> ControlState {
+        let mut state = self.lock();
+        let snapshot = *state;
+        state.reopen = false;
+        snapshot
     }
 
-    /// Waits up to `limit` until `done`. Returns whether it is.
-    pub(super) fn wait(&self, limit: Duration, done: impl Fn(&Orders) -> bool) -> bool {
-        let waited = self.changed.wait_timeout_while(self.lock(), limit, |orders| !done(orders));
-        let (orders, _) = waited.unwrap_or_else(PoisonError::into_inner);
-        done(&orders)
+    /// Waits up to `timeout` until `done`. Returns whether it is.
+    pub(super) fn wait(&self, timeout: Duration, done: impl Fn(&ControlState) -> bool) -> bool {
+        let waited = self.changed.wait_timeout_while(self.lock(), timeout, |state| !done(state));
+        let (state, _) = waited.unwrap_or_else(PoisonError::into_inner);
+        done(&state)
     }
 
-    pub(super) fn lock(&self) -> MutexGuard<'_, Orders> {
+    pub(super) fn lock(&self) -> MutexGuard<'_, ControlState> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn update(&self, change: impl FnOnce(&mut Orders)) {
+    fn update(&self, change: impl FnOnce(&mut ControlState)) {
         change(&mut self.lock());
         self.changed.notify_all();
     }
@@ -149,9 +149,9 @@ pub(super) fn spawn(
         queued_bytes,
         control,
         dropped,
-        batch: Vec::with_capacity(BATCH),
+        batch: Vec::with_capacity(BATCH_BYTES),
         lines: 0,
-        broken: false,
+        is_failing: false,
     };
     // The handle is not joined, because a write that never returns would keep the process alive. The owner waits on
     // `control` with a timeout instead.
@@ -168,67 +168,67 @@ struct Writer {
     /// Number of lines in `batch`.
     lines: u64,
     /// Whether the last write failed; a series of failures is logged once.
-    broken: bool,
+    is_failing: bool,
 }
 
 /// Result of polling the queue.
 #[derive(PartialEq, Eq)]
 enum QueuePoll {
     Lines,
-    Nothing,
+    Empty,
     /// All senders are gone.
-    TheEnd,
+    Disconnected,
 }
 
 impl Writer {
     fn run(mut self) {
-        let mut idle_looks = 0;
+        let mut idle_polls = 0;
         loop {
             // Read before draining, so that all lines sent before a request are in the queue by now.
-            let orders = self.control.take_orders();
+            let state = self.control.take_state();
             let found = self.drain();
             self.write_batch();
-            self.obey(orders);
-            if orders.stop || found == QueuePoll::TheEnd {
+            self.handle_requests(state);
+            if state.stop || found == QueuePoll::Disconnected {
                 break;
             }
-            idle_looks = if found == QueuePoll::Lines { 0 } else { idle_looks + 1 };
-            if idle_looks < IDLE_LOOKS {
-                thread::sleep(PAUSE);
+            idle_polls = if found == QueuePoll::Lines { 0 } else { idle_polls + 1 };
+            if idle_polls < MAX_IDLE_POLLS {
+                thread::sleep(POLL_INTERVAL);
             } else if let Ok(message) = self.receiver.recv() {
-                self.take(message);
-                idle_looks = 0;
+                self.append(message);
+                idle_polls = 0;
             }
         }
         let control = Arc::clone(&self.control);
         // The queue must be closed before the stop is reported, so that later lines are counted as dropped.
         drop(self);
-        control.update(|orders| orders.stopped = true);
+        control.update(|state| state.stopped = true);
     }
 
     /// Takes lines from the queue and writes full batches. Stops after one queue length, so that requests of the owner
     /// are handled even if workers refill the queue as fast as it is emptied.
     fn drain(&mut self) -> QueuePoll {
-        let mut found = QueuePoll::Nothing;
+        let mut found = QueuePoll::Empty;
         for _ in 0..=MAX_QUEUED_LINES {
             match self.receiver.try_recv() {
                 Ok(message) => {
-                    self.take(message);
+                    self.append(message);
                     found = QueuePoll::Lines;
                 }
                 Err(TryRecvError::Empty) => return found,
-                Err(TryRecvError::Disconnected) => return QueuePoll::TheEnd,
+                Err(TryRecvError::Disconnected) => return QueuePoll::Disconnected,
             }
         }
         found
     }
 
-    fn take(&mut self, message: QueueItem) {
+    fn append(&mut self, message: QueueItem) {
         let QueueItem::Line(line) = message else { return };
         self.queued_bytes.fetch_sub(line.len(), Ordering::Relaxed);
         self.batch.extend_from_slice(&line);
         self.lines += 1;
-        if self.batch.len() >= BATCH {
+        if self.batch.len() >= BATCH_BYTES {
             self.write_batch();
         }
     }
@@ -239,16 +239,16 @@ impl Writer {
         }
         match self.sink.write(&self.batch) {
             Ok(()) => {
-                if self.broken {
+                if self.is_failing {
                     tracing::info!("access log writable again");
                 }
-                self.broken = false;
+                self.is_failing = false;
             }
             Err(error) => {
-                if !self.broken {
+                if !self.is_failing {
                     tracing::error!(%error, "cannot write access log; dropping lines");
                 }
-                self.broken = true;
+                self.is_failing = true;
                 self.dropped.increment(self.lines);
             }
         }
@@ -256,12 +256,12 @@ impl Writer {
         self.lines = 0;
     }
 
-    fn obey(&mut self, orders: Orders) {
-        if orders.reopen {
+    fn handle_requests(&mut self, state: ControlState) {
+        if state.reopen {
             self.sink.reopen();
         }
-        if orders.flush_done != orders.flush_wanted {
-            self.control.update(|now| now.flush_done = orders.flush_wanted);
+        if state.flush_done != state.flush_requested {
+            self.control.update(|current| current.flush_done = state.flush_requested);
         }
     }
 }

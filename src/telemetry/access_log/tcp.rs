@@ -52,13 +52,13 @@ pub(super) fn write_field(fields: &mut Fields<'_>, record: &TcpRecord<'_>, field
         Field::Service => fields.text(name, record.service.as_bytes()),
         Field::Endpoint => fields.endpoint(name, record.endpoint),
         Field::Result => fields.token(name, record.result.as_bytes()),
-        Field::Reason => fields.text_if_any(name, record.reason),
+        Field::Reason => fields.optional_text(name, record.reason),
         Field::BytesIn => fields.number(name, Some(record.bytes_in)),
         Field::BytesOut => fields.number(name, Some(record.bytes_out)),
         Field::DurationMs => fields.millis(name, Some(record.duration)),
         Field::Attempts => fields.number(name, Some(record.attempts.into())),
         Field::Protocol => fields.token(name, b"tcp"),
-        Field::Source => fields.text_if_any(name, record.source),
+        Field::Source => fields.optional_text(name, record.source),
         Field::Client => fields.address(name, Some(record.client)),
         Field::Ts
         | Field::Method

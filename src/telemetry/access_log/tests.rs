@@ -27,7 +27,7 @@ fn params(format: LogFormat) -> AccessLogParams {
         sample: 1.0,
         only: AccessLogFilter::All,
         slow: Duration::from_secs(1),
-        fields: LoggedField::usual(),
+        fields: LoggedField::defaults(),
     }
 }
 
@@ -65,7 +65,7 @@ fn record() -> AccessRecord<'static> {
 }
 
 fn line(format: LogFormat, record: &AccessRecord<'_>) -> String {
-    String::from_utf8(Formatter::new(format).line(record, &LoggedField::usual()).to_vec()).unwrap()
+    String::from_utf8(Formatter::new(format).line(record, &LoggedField::defaults()).to_vec()).unwrap()
 }
 
 /// A sink that stores its input.
@@ -227,7 +227,8 @@ fn filters_and_samples_let_failed_requests_pass() {
         (AccessLogFilter::Errors, 1.0, [false, false, true, true, false]),
     ] {
         let params = AccessLogParams { only, sample, ..params(LogFormat::Json) };
-        let got = [&good, &slow, &failed, &flagged, &direct].map(|record| wanted(&params, record, &mut rng));
+        let got =
+            [&good, &slow, &failed, &flagged, &direct].map(|record| should_log(&params, record, &mut rng));
         assert_eq!(got, expected, "{only:?} {sample}");
     }
 }
@@ -236,7 +237,7 @@ fn filters_and_samples_let_failed_requests_pass() {
 fn a_sample_takes_about_its_share() {
     let params = AccessLogParams { sample: 0.25, ..params(LogFormat::Json) };
     let mut rng = fastrand::Rng::with_seed(5);
-    let taken = (0..10_000).filter(|_| wanted(&params, &record(), &mut rng)).count();
+    let taken = (0..10_000).filter(|_| should_log(&params, &record(), &mut rng)).count();
     assert!((2_300..2_700).contains(&taken), "{taken}");
 }
 

@@ -17,7 +17,7 @@ use tracing_subscriber::{
 };
 
 /// Length of a timestamp with milliseconds, as in the access log: "2026-11-22T10:11:12.345".
-const MILLIS: usize = 23;
+const TIMESTAMP_LEN: usize = 23;
 
 /// Writes an event on one line. `ts` has the format of the access log; `timestamp` is the same time in microseconds.
 pub(super) struct JsonLine;
@@ -35,12 +35,12 @@ where
     ) -> fmt::Result {
         let mut now = String::new();
         SystemTime.format_time(&mut Writer::new(&mut now))?;
-        let ts = now.get(..MILLIS).unwrap_or(&now);
+        let ts = now.get(..TIMESTAMP_LEN).unwrap_or(&now);
         let meta = event.metadata();
         write!(out, "{{\"ts\":\"{ts}Z\",\"timestamp\":\"{now}\",\"level\":\"{}\"", meta.level())?;
-        let mut fields = Fields { out: &mut out, written: Ok(()) };
+        let mut fields = Fields { out: &mut out, result: Ok(()) };
         event.record(&mut fields);
-        fields.written?;
+        fields.result?;
         write!(out, ",\"target\":{}", Value::from(meta.target()))?;
         // Only libraries create spans.
         for (index, span) in ctx.event_scope().into_iter().flat_map(Scope::from_root).enumerate() {
@@ -57,14 +57,14 @@ where
 
 struct Fields<'a, 'w> {
     out: &'a mut Writer<'w>,
-    written: fmt::Result,
+    result: fmt::Result,
 }
 
 impl Fields<'_, '_> {
     fn write(&mut self, field: &Field, value: &Value) {
-        if self.written.is_ok() {
+        if self.result.is_ok() {
             let name = field.name().trim_start_matches("r#");
-            self.written = write!(self.out, ",{}:{value}", Value::from(name));
+            self.result = write!(self.out, ",{}:{value}", Value::from(name));
         }
     }
 }
@@ -92,23 +92,23 @@ impl Visit for Fields<'_, '_> {
 
     fn record_debug(&mut self, field: &Field, value: &dyn Debug) {
         let text = format!("{value:?}");
-        let value = list(value, &text).unwrap_or(Value::String(text));
+        let value = parse_list(value, &text).unwrap_or(Value::String(text));
         self.write(field, &value);
     }
 }
 
 /// Returns the items of a list that was logged with `?`, if `text` is one. A string that looks like a list is not taken
 /// for one: it is equal in both forms of `Debug`, a list is not.
-fn list(value: &dyn Debug, text: &str) -> Option<Value> {
+fn parse_list(value: &dyn Debug, text: &str) -> Option<Value> {
     let inside = text.strip_prefix('[')?.strip_suffix(']')?;
     if !inside.is_empty() && format!("{value:#?}") == text {
         return None;
     }
-    Some(Value::Array(items(inside).into_iter().map(item).collect()))
+    Some(Value::Array(split_items(inside).into_iter().map(parse_item).collect()))
 }
 
 /// Splits at commas outside of quotes and brackets.
-fn items(text: &str) -> Vec<&str> {
+fn split_items(text: &str) -> Vec<&str> {
     let (mut items, mut begin, mut depth, mut quoted, mut escaped) = (Vec::new(), 0, 0_usize, false, false);
     for (at, character) in text.char_indices() {
         match character {
@@ -131,15 +131,15 @@ fn items(text: &str) -> Vec<&str> {
 }
 
 /// Parses an item as written by `Debug`: a number, quoted text, or anything else as text.
-fn item(text: &str) -> Value {
+fn parse_item(text: &str) -> Value {
     if let Some(quoted) = text.strip_prefix('"').and_then(|text| text.strip_suffix('"')) {
-        return Value::String(unescaped(quoted));
+        return Value::String(unescape(quoted));
     }
     serde_json::from_str(text).unwrap_or_else(|_| Value::from(text))
 }
 
 /// Reverses `str::escape_debug`.
-fn unescaped(text: &str) -> String {
+fn unescape(text: &str) -> String {
     let mut plain = String::with_capacity(text.len());
     let mut rest = text.chars();
     while let Some(character) = rest.next() {
@@ -167,7 +167,7 @@ mod tests {
     use super::*;
 
     fn read(value: &dyn Debug) -> Option<Value> {
-        list(value, &format!("{value:?}"))
+        parse_list(value, &format!("{value:?}"))
     }
 
     #[test]

@@ -71,7 +71,7 @@ impl AuthzMetrics {
     }
 
     /// Counts a decision. The first of its kind locks the registry.
-    pub fn decided(&self, action: AuthzAction, reason: AuthzReason) {
+    pub fn record_decision(&self, action: AuthzAction, reason: AuthzReason) {
         let counter = self.decisions[action as usize][reason as usize].get_or_init(|| {
             let labels =
                 [("source", &*self.source), ("action", action.as_str()), ("reason", reason.as_str())];
@@ -113,7 +113,7 @@ impl ExtAuthzMetrics {
     }
 
     /// Counts an authorization request.
-    pub fn checked(&self, result: ExtAuthzResult) {
+    pub fn record_check(&self, result: ExtAuthzResult) {
         self.0[result as usize].increment(1);
     }
 }
@@ -162,7 +162,7 @@ impl JwtMetrics {
     }
 
     /// Counts a token.
-    pub fn verified(&self, result: JwtResult) {
+    pub fn record_verification(&self, result: JwtResult) {
         self.0[result as usize].add(1);
     }
 }
@@ -196,7 +196,7 @@ impl JwksMetrics {
     }
 
     /// Counts a refresh, after which there are `keys` keys.
-    pub fn refreshed(&self, outcome: RefreshOutcome, keys: usize) {
+    pub fn record_refresh(&self, outcome: RefreshOutcome, keys: usize) {
         self.outcomes[outcome as usize].increment(1);
         self.keys.set(keys as f64);
     }

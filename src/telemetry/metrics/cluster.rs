@@ -90,13 +90,13 @@ impl ClusterMetrics {
                 return Arc::clone(known);
             }
         }
-        let mut made = Arc::new(Self::new(registry, service));
+        let mut created = Arc::new(Self::new(registry, service));
         let mut state = registry.lock();
         // Each service has a series in each family, so from here on all handles lead to the same overflow series.
         if state.clusters.len() >= registry.max_series {
-            made = Arc::clone(state.other_clusters.get_or_insert(made));
+            created = Arc::clone(state.overflow_cluster.get_or_insert(created));
         }
-        Arc::clone(state.clusters.entry(name).or_insert(made))
+        Arc::clone(state.clusters.entry(name).or_insert(created))
     }
 
     fn new(registry: &Registry, service: &str) -> Self {
@@ -140,12 +140,12 @@ impl ClusterMetrics {
     }
 
     /// Counts an ejection by the outlier detection.
-    pub fn ejected(&self, cause: EjectionCause) {
+    pub fn record_ejection(&self, cause: EjectionCause) {
         self.ejections[cause as usize].increment(1);
     }
 
     /// Counts a state change of an endpoint's circuit breaker.
-    pub fn circuit_changed(&self, to: Circuit) {
+    pub fn record_circuit_change(&self, to: Circuit) {
         self.circuits[to as usize].increment(1);
     }
 
@@ -173,11 +173,11 @@ impl ClusterMetrics {
         &self.connections[state as usize][protocol]
     }
 
-    /// Counts a connection attempt; `took` is recorded for successful ones.
-    pub fn connected(&self, result: ConnectResult, took: Duration) {
+    /// Counts a connection attempt; `duration` is recorded for successful ones.
+    pub fn record_connect(&self, result: ConnectResult, duration: Duration) {
         self.connects[result as usize].increment(1);
         if result == ConnectResult::Ok {
-            self.connect_duration.observe(took);
+            self.connect_duration.observe(duration);
         }
     }
 
@@ -187,22 +187,22 @@ impl ClusterMetrics {
     }
 
     /// Counts a request that a limit rejected.
-    pub fn limit_reached(&self, kind: LimitKind) {
+    pub fn record_rejection(&self, kind: LimitKind) {
         self.rejections[kind as usize].increment(1);
     }
 
     /// Counts an attempt that was not retried although the route permits it.
-    pub fn retry_denied(&self, reason: RetryDenied) {
+    pub fn record_retry_denied(&self, reason: RetryDenied) {
         self.retries_denied[reason as usize].increment(1);
     }
 
     /// Counts a hedged request.
-    pub fn hedged(&self, outcome: HedgeOutcome) {
+    pub fn record_hedge(&self, outcome: HedgeOutcome) {
         self.hedges[outcome as usize].increment(1);
     }
 
     /// Counts an active health check.
-    pub fn health_checked(&self, succeeded: bool) {
+    pub fn record_health_check(&self, succeeded: bool) {
         self.checks[usize::from(!succeeded)].increment(1);
     }
 }

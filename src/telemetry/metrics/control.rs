@@ -86,10 +86,10 @@ impl ConfigMetrics {
     }
 
     /// Counts a configuration load that ended at `at`.
-    pub fn reloaded(&self, trigger: ReloadTrigger, outcome: ReloadOutcome, at: SystemTime) {
+    pub fn record_reload(&self, trigger: ReloadTrigger, outcome: ReloadOutcome, at: SystemTime) {
         self.count(trigger, outcome);
-        let good = outcome != ReloadOutcome::Failure;
-        self.registry.gauge(&family::RELOAD_SUCCESSFUL, &[]).set(f64::from(u8::from(good)));
+        let succeeded = outcome != ReloadOutcome::Failure;
+        self.registry.gauge(&family::RELOAD_SUCCESSFUL, &[]).set(f64::from(u8::from(succeeded)));
         if outcome == ReloadOutcome::Success {
             let unix = at.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
             self.registry.gauge(&family::RELOAD_TIMESTAMP, &[]).set(unix.as_secs_f64());
@@ -97,7 +97,7 @@ impl ConfigMetrics {
     }
 
     /// Counts an update of the shared configuration. The result of the last file load does not change.
-    pub fn shared(&self, outcome: ReloadOutcome) {
+    pub fn record_shared_update(&self, outcome: ReloadOutcome) {
         self.count(ReloadTrigger::Store, outcome);
     }
 
@@ -107,14 +107,14 @@ impl ConfigMetrics {
     }
 
     /// Sets the active configuration. `service` is the name of the local service.
-    pub fn running(&self, hash: &str, service: &str) {
+    pub fn set_active_config(&self, hash: &str, service: &str) {
         let config = RunningConfig { hash: Arc::from(hash), service: Arc::from(service) };
         self.registry.lock().config = Some(config);
     }
 
     /// Records the time from the detection of a change until the data plane uses it.
-    pub fn published(&self, took: Duration) {
-        self.publish.observe(took);
+    pub fn record_publish(&self, duration: Duration) {
+        self.publish.observe(duration);
     }
 }
 
@@ -129,12 +129,12 @@ impl SharedMetrics {
     }
 
     /// Sets the maximum age of this sidecar's copy.
-    pub fn staleness(&self, age: Duration) {
+    pub fn set_staleness(&self, age: Duration) {
         self.0.gauge(&STALENESS, &[]).set(age.as_secs_f64());
     }
 
     /// Sets the number of records that are applied, that concern other services, and that are invalid.
-    pub fn records(&self, applied: usize, elsewhere: usize, quarantined: usize) {
+    pub fn set_records(&self, applied: usize, elsewhere: usize, quarantined: usize) {
         for (state, count) in [("applied", applied), ("elsewhere", elsewhere), ("quarantined", quarantined)] {
             self.0.gauge(&SHARED_RECORDS, &[("state", state)]).set(count as f64);
         }
@@ -152,7 +152,7 @@ impl ConditionMetrics {
     }
 
     /// Sets the number of objects with `condition`, which has this severity; 0 if there are none.
-    pub fn holds(&self, condition: &'static str, severity: &'static str, count: usize) {
+    pub fn set_count(&self, condition: &'static str, severity: &'static str, count: usize) {
         self.0.gauge(&CONDITION, &[("condition", condition), ("severity", severity)]).set(count as f64);
     }
 }
@@ -189,7 +189,7 @@ impl DnsMetrics {
     }
 
     /// Counts a lookup.
-    pub fn looked_up(&self, result: DnsResult) {
+    pub fn record_lookup(&self, result: DnsResult) {
         self.0[result as usize].increment(1);
     }
 }
@@ -219,7 +219,7 @@ impl AdminMetrics {
     }
 
     /// Counts a request.
-    pub fn answered(&self, result: AdminResult) {
+    pub fn record_request(&self, result: AdminResult) {
         self.0[result as usize].increment(1);
     }
 }

@@ -42,20 +42,20 @@ pub(super) fn sample<'a>(
 }
 
 /// Writes all samples of one histogram.
-pub(super) fn histogram(out: &mut String, name: &str, labels: &[(&str, &str)], seen: &HistogramSnapshot) {
+pub(super) fn histogram(out: &mut String, name: &str, labels: &[(&str, &str)], snapshot: &HistogramSnapshot) {
     let bucket = format!("{name}_bucket");
-    for (at, (bound, count)) in seen.cumulative.iter().enumerate() {
+    for (at, (bound, count)) in snapshot.cumulative.iter().enumerate() {
         let le = bound.map_or_else(|| "+Inf".to_owned(), |nanos| (nanos as f64 / 1e9).to_string());
         sample(out, &bucket, labels.iter().copied().chain([("le", le.as_str())]), count);
-        if let Some(Some(exemplar)) = seen.exemplars.get(at) {
+        if let Some(Some(exemplar)) = snapshot.exemplars.get(at) {
             let Exemplar { trace, duration, at } = exemplar;
             let at = at.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_secs_f64();
             out.pop();
             let _ = writeln!(out, " # {{trace_id=\"{trace}\"}} {} {at:.3}", duration.as_secs_f64());
         }
     }
-    sample(out, &format!("{name}_sum"), labels.iter().copied(), seen.sum_seconds);
-    sample(out, &format!("{name}_count"), labels.iter().copied(), seen.count);
+    sample(out, &format!("{name}_sum"), labels.iter().copied(), snapshot.sum_seconds);
+    sample(out, &format!("{name}_count"), labels.iter().copied(), snapshot.count);
 }
 
 fn escape(out: &mut String, text: &str) {

@@ -22,12 +22,12 @@ families! {
 #[derive(Debug)]
 pub(super) struct LazyCounters<K> {
     known: Live<FxHashMap<K, metrics::Counter>>,
-    growing: Mutex<()>,
+    insert_lock: Mutex<()>,
 }
 
 impl<K: Copy + Eq + Hash> LazyCounters<K> {
     pub(super) fn new() -> Self {
-        Self { known: Live::new(Arc::default()), growing: Mutex::new(()) }
+        Self { known: Live::new(Arc::default()), insert_lock: Mutex::new(()) }
     }
 
     /// Increments the counter `key`, which `create` returns if it is not known yet.
@@ -40,14 +40,14 @@ impl<K: Copy + Eq + Hash> LazyCounters<K> {
         if let Some(counter) = self.known.peek().get(&key) {
             return counter.increment(1);
         }
-        let _growing = self.growing.lock().unwrap_or_else(PoisonError::into_inner);
+        let _guard = self.insert_lock.lock().unwrap_or_else(PoisonError::into_inner);
         let Some(registry) = registry.upgrade() else { return };
         // If several threads race here, the registry gives all of them the same counter.
         let counter = create(&registry);
-        let mut grown = FxHashMap::clone(&self.known.load());
+        let mut updated = FxHashMap::clone(&self.known.load());
         counter.increment(1);
-        grown.insert(key, counter);
-        self.known.swap(Arc::new(grown));
+        updated.insert(key, counter);
+        self.known.swap(Arc::new(updated));
     }
 }
 
@@ -65,8 +65,8 @@ impl GrpcCalls {
 
     /// Counts a call.
     pub(super) fn count(&self, registry: &Weak<Registry>, labels: &RouteLabels, status: Option<GrpcStatus>) {
-        let place = status.map_or(GrpcStatus::COUNT, |status| usize::from(status.code()));
-        let made = || {
+        let index = status.map_or(GrpcStatus::COUNT, |status| usize::from(status.code()));
+        let create = || {
             let status = status.map_or_else(|| "none".to_owned(), |status| status.code().to_string());
             let labels = [
                 ("direction", labels.direction.as_str()),
@@ -74,8 +74,8 @@ impl GrpcCalls {
                 ("route", &*labels.route),
                 ("grpc_status", &status),
             ];
-            Registry::hot_counter_of(registry, &GRPC_CALLS, &labels)
+            Registry::weak_hot_counter(registry, &GRPC_CALLS, &labels)
         };
-        self.0[place].get_or_init(made).add(1);
+        self.0[index].get_or_init(create).add(1);
     }
 }

@@ -149,7 +149,7 @@ pub struct GossipMetrics {
 impl GossipMetrics {
     /// Returns a handle. All handles share the same series, which exist from now on.
     pub fn resolve(registry: &Arc<Registry>) -> Self {
-        let by_way = |family: &'static Family| {
+        let by_kind_and_side = |family: &'static Family| {
             let sides = GossipSide::ALL.map(GossipSide::as_str);
             GossipKind::ALL.map(|kind| registry.counters(family, &[("kind", kind.as_str())], "side", sides))
         };
@@ -157,8 +157,8 @@ impl GossipMetrics {
         Self {
             members: ["alive", "suspect", "dead", "left"]
                 .map(|state| registry.gauge(&MEMBERS, &[("state", state)])),
-            messages: by_way(&MESSAGES),
-            bytes: by_way(&BYTES),
+            messages: by_kind_and_side(&MESSAGES),
+            bytes: by_kind_and_side(&BYTES),
             dropped: registry.counters(&DROPPED, &[], "reason", GossipDrop::ALL.map(GossipDrop::as_str)),
             probes: registry.histogram(&PROBES, &[]),
             suspicions: registry.counter(&SUSPICIONS, &[]),
@@ -181,28 +181,28 @@ impl GossipMetrics {
     }
 
     /// Counts a message of `bytes` bytes.
-    pub fn message(&self, kind: GossipKind, side: GossipSide, bytes: usize) {
+    pub fn record_message(&self, kind: GossipKind, side: GossipSide, bytes: usize) {
         self.messages[kind as usize][side as usize].increment(1);
         self.bytes[kind as usize][side as usize].increment(bytes as u64);
     }
 
     /// Counts a dropped message, which was already counted as received.
-    pub fn dropped(&self, why: GossipDrop) {
-        self.dropped[why as usize].increment(1);
+    pub fn record_drop(&self, reason: GossipDrop) {
+        self.dropped[reason as usize].increment(1);
     }
 
     /// Records the response time of a direct probe.
-    pub fn probed(&self, round_trip: Duration) {
+    pub fn record_probe(&self, round_trip: Duration) {
         self.probes.observe(round_trip);
     }
 
     /// Counts members that became suspected.
-    pub fn suspected(&self, members: u64) {
+    pub fn record_suspicions(&self, members: u64) {
         self.suspicions.increment(members);
     }
 
     /// Counts a refutation: this node was suspected and reported that it is alive.
-    pub fn refuted(&self) {
+    pub fn record_refutation(&self) {
         self.refutations.increment(1);
     }
 
@@ -212,12 +212,12 @@ impl GossipMetrics {
     }
 
     /// Records how long a change took to reach this node.
-    pub fn converged(&self, took: Duration) {
-        self.convergence.observe(took);
+    pub fn record_convergence(&self, duration: Duration) {
+        self.convergence.observe(duration);
     }
 
     /// Counts a state exchange that this node started.
-    pub fn push_pulled(&self, result: PushPullResult) {
+    pub fn record_push_pull(&self, result: PushPullResult) {
         self.push_pulls[result as usize].increment(1);
     }
 
@@ -227,12 +227,12 @@ impl GossipMetrics {
     }
 
     /// Counts an attempt to join.
-    pub fn joined(&self, result: JoinResult) {
+    pub fn record_join(&self, result: JoinResult) {
         self.joins[result as usize].increment(1);
     }
 
     /// Counts a name conflict between two members.
-    pub fn conflicted(&self) {
+    pub fn record_conflict(&self) {
         self.conflicts.increment(1);
     }
 }
@@ -293,19 +293,19 @@ mod tests {
     fn what_is_told_is_shown_under_its_labels() {
         let text = rendered(|metrics| {
             metrics.set_members(MemberCounts { alive: 5, suspect: 1, dead: 2, left: 3 });
-            metrics.message(GossipKind::PushPull, GossipSide::Received, 700);
-            metrics.message(GossipKind::Udp, GossipSide::Sent, 40);
-            metrics.message(GossipKind::Udp, GossipSide::Sent, 2);
-            metrics.dropped(GossipDrop::Limit);
-            metrics.push_pulled(PushPullResult::Malformed);
-            metrics.joined(JoinResult::Conflict);
-            metrics.suspected(2);
-            metrics.refuted();
-            metrics.conflicted();
+            metrics.record_message(GossipKind::PushPull, GossipSide::Received, 700);
+            metrics.record_message(GossipKind::Udp, GossipSide::Sent, 40);
+            metrics.record_message(GossipKind::Udp, GossipSide::Sent, 2);
+            metrics.record_drop(GossipDrop::Limit);
+            metrics.record_push_pull(PushPullResult::Malformed);
+            metrics.record_join(JoinResult::Conflict);
+            metrics.record_suspicions(2);
+            metrics.record_refutation();
+            metrics.record_conflict();
             metrics.set_health_score(7);
             metrics.set_isolated(true);
-            metrics.probed(Duration::from_millis(2));
-            metrics.converged(Duration::from_secs(20));
+            metrics.record_probe(Duration::from_millis(2));
+            metrics.record_convergence(Duration::from_secs(20));
         });
         assert_has(
             &text,

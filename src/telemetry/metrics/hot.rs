@@ -38,7 +38,7 @@ fn shards<T: Default>(writers: usize) -> Box<[T]> {
     (0..writers.clamp(1, MAX_SHARDS).next_power_of_two()).map(|_| T::default()).collect()
 }
 
-fn own<T>(shards: &[T]) -> &T {
+fn local_shard<T>(shards: &[T]) -> &T {
     &shards[thread_index() & (shards.len() - 1)]
 }
 
@@ -61,7 +61,7 @@ impl HotCounter {
 
     /// Adds `amount`.
     pub fn add(&self, amount: u64) {
-        own(&self.shards).0.fetch_add(amount, Ordering::Relaxed);
+        local_shard(&self.shards).0.fetch_add(amount, Ordering::Relaxed);
     }
 
     /// Returns the current total.
@@ -88,12 +88,12 @@ impl HotGauge {
 
     /// Adds one.
     pub fn increment(&self) {
-        own(&self.shards).0.fetch_add(1, Ordering::Relaxed);
+        local_shard(&self.shards).0.fetch_add(1, Ordering::Relaxed);
     }
 
     /// Subtracts one.
     pub fn decrement(&self) {
-        own(&self.shards).0.fetch_sub(1, Ordering::Relaxed);
+        local_shard(&self.shards).0.fetch_sub(1, Ordering::Relaxed);
     }
 
     /// Returns the current value. It may miss changes that happen at the same time.
@@ -170,7 +170,7 @@ impl HotHistogram {
     pub fn observe(&self, duration: Duration) {
         let nanos = u64::try_from(duration.as_nanos()).unwrap_or(u64::MAX);
         let bucket = self.bucket(nanos);
-        let shard = own(&self.shards);
+        let shard = local_shard(&self.shards);
         shard.counts[bucket].fetch_add(1, Ordering::Relaxed);
         shard.sum_nanos.fetch_add(nanos, Ordering::Relaxed);
     }

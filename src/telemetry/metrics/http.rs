@@ -26,11 +26,11 @@ use crate::{
 
 /// Maximum combinations of method, status and flag per route and caller. Real routes have a dozen; the limit protects
 /// against services that return arbitrary statuses.
-const MAX_COMBINATIONS: usize = 256;
+const MAX_COMBINATIONS_PER_CALLER: usize = 256;
 /// Maximum combinations per route for all callers together.
-const MAX_COMBINATIONS_OF_ALL: usize = 8192;
+const MAX_COMBINATIONS_PER_ROUTE: usize = 8192;
 /// Key of the combinations above the limit of a caller.
-const OTHERS: u32 = u32::MAX;
+const OVERFLOW_KEY: u32 = u32::MAX;
 
 /// Metrics of one route of one listener.
 #[derive(Debug)]
@@ -39,8 +39,8 @@ pub struct HttpMetrics {
     labels: RouteLabels,
     /// Counters by [`combination`]. The map is replaced when a new combination is added, under the lock `growing`.
     requests: Live<FxHashMap<u64, Arc<HotCounter>>>,
-    growing: Mutex<()>,
-    other_requests: OnceLock<Arc<HotCounter>>,
+    insert_lock: Mutex<()>,
+    overflow_requests: OnceLock<Arc<HotCounter>>,
     duration: Arc<HotHistogram>,
     time_to_first_byte: Arc<HotHistogram>,
     overhead: Arc<HotHistogram>,
@@ -53,17 +53,17 @@ pub struct HttpMetrics {
     failures: LazyCounters<(Hop, &'static str)>,
     /// Created at the first call.
     grpc: OnceLock<Box<GrpcCalls>>,
-    watched: Watched,
+    watched: CanaryCounters,
 }
 
 /// Additional counters that are active while a canary watches the service.
 #[derive(Debug, Default)]
-struct Watched {
+struct CanaryCounters {
     /// Responses that begin after this many nanoseconds are slow; [`UNWATCHED`] if inactive.
     slow_after: AtomicU64,
     requests: AtomicU64,
     errors: AtomicU64,
-    refused: AtomicU64,
+    rejected: AtomicU64,
     slow: AtomicU64,
 }
 
@@ -96,13 +96,13 @@ pub struct RequestOutcome<'a> {
 
 /// Request results of a watched service.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Ended {
+pub struct RequestCounts {
     /// All requests except those that the client aborted.
     pub requests: u64,
     /// Failed requests: 5xx, gRPC server errors, and requests for which no endpoint was reachable.
     pub errors: u64,
     /// Rejected requests: 4xx.
-    pub refused: u64,
+    pub rejected: u64,
     /// Responses slower than the current limit.
     pub slow: u64,
 }
@@ -115,10 +115,10 @@ pub struct Totals {
     /// Responses with 5xx, and gRPC server errors.
     pub errors: u64,
     /// Responses with 4xx.
-    pub refused: u64,
+    pub rejected: u64,
     /// Number of responses per histogram bucket, by its upper bound in nanoseconds. Empty buckets are
     /// included: the bound of each is the lower bound of the next one.
-    pub waits: BTreeMap<u64, u64>,
+    pub latency_buckets: BTreeMap<u64, u64>,
 }
 
 text_enum! {
@@ -149,8 +149,8 @@ impl HttpMetrics {
                 return Arc::clone(known);
             }
         }
-        let made = Arc::new(Self::new(registry, labels.clone()));
-        Arc::clone(registry.lock().http.entry(labels).or_insert(made))
+        let created = Arc::new(Self::new(registry, labels.clone()));
+        Arc::clone(registry.lock().http.entry(labels).or_insert(created))
     }
 
     fn new(registry: &Arc<Registry>, labels: RouteLabels) -> Self {
@@ -161,8 +161,8 @@ impl HttpMetrics {
         Self {
             registry: Arc::downgrade(registry),
             requests: Live::new(Arc::default()),
-            growing: Mutex::new(()),
-            other_requests: OnceLock::new(),
+            insert_lock: Mutex::new(()),
+            overflow_requests: OnceLock::new(),
             duration: registry.histogram(&family::REQUEST_DURATION, &per_route),
             time_to_first_byte: registry.histogram(&family::TIME_TO_FIRST_BYTE, &per_route),
             overhead: registry.histogram(&family::OVERHEAD_DURATION, &[direction]),
@@ -172,7 +172,7 @@ impl HttpMetrics {
             retries: LazyCounters::new(),
             failures: LazyCounters::new(),
             grpc: OnceLock::new(),
-            watched: Watched { slow_after: AtomicU64::new(UNWATCHED), ..Watched::default() },
+            watched: CanaryCounters { slow_after: AtomicU64::new(UNWATCHED), ..CanaryCounters::default() },
             labels,
         }
     }
@@ -202,7 +202,7 @@ impl HttpMetrics {
     }
 
     /// Counts a rejected or failed request by hop and reason, which is one of a fixed set of words.
-    pub fn failed(&self, hop: Hop, reason: &'static str) {
+    pub fn record_failure(&self, hop: Hop, reason: &'static str) {
         self.failures.count((hop, reason), &self.registry, |registry| {
             let labels = [
                 ("direction", self.labels.direction.as_str()),
@@ -215,7 +215,7 @@ impl HttpMetrics {
     }
 
     /// Counts a finished gRPC call, with its status if there was one.
-    pub fn grpc_ended(&self, status: Option<GrpcStatus>) {
+    pub fn record_grpc_call(&self, status: Option<GrpcStatus>) {
         self.grpc.get_or_init(Box::default).count(&self.registry, &self.labels, status);
         if status.is_some_and(GrpcStatus::is_server_fault)
             && self.watched.slow_after.load(Relaxed) != UNWATCHED
@@ -225,21 +225,21 @@ impl HttpMetrics {
     }
 
     /// Counts a request that went to another service because no endpoint of this one was reachable.
-    pub fn unreached(&self) {
+    pub fn record_unreachable(&self) {
         self.watched.requests.fetch_add(1, Relaxed);
         self.watched.errors.fetch_add(1, Relaxed);
     }
 
-    /// Adds the results of the watched requests to `ended`. From now on all requests are watched, and responses that
+    /// Adds the results of the watched requests to `counts`. From now on all requests are watched, and responses that
     /// begin after `slow_after` are slow.
-    pub(super) fn watch(&self, slow_after: Option<Duration>, ended: &mut Ended) {
+    pub(super) fn watch(&self, slow_after: Option<Duration>, counts: &mut RequestCounts) {
         let limit = slow_after.and_then(|limit| u64::try_from(limit.as_nanos()).ok());
         self.watched.slow_after.store(limit.unwrap_or(UNWATCHED).min(UNWATCHED - 1), Relaxed);
-        let Watched { requests, errors, refused, slow, slow_after: _ } = &self.watched;
-        ended.requests += requests.load(Relaxed);
-        ended.errors += errors.load(Relaxed);
-        ended.refused += refused.load(Relaxed);
-        ended.slow += slow.load(Relaxed);
+        let CanaryCounters { requests, errors, rejected, slow, slow_after: _ } = &self.watched;
+        counts.requests += requests.load(Relaxed);
+        counts.errors += errors.load(Relaxed);
+        counts.rejected += rejected.load(Relaxed);
+        counts.slow += slow.load(Relaxed);
     }
 
     /// Stops watching.
@@ -253,30 +253,30 @@ impl HttpMetrics {
             let count = counter.value();
             match combination & u64::from(u16::MAX) {
                 0 => continue,
-                400..=499 => totals.refused += count,
+                400..=499 => totals.rejected += count,
                 500..=599 => totals.errors += count,
                 _ => {}
             }
             totals.requests += count;
         }
         totals.errors += self.grpc.get().map_or(0, |calls| calls.server_faults());
-        let mut below = 0;
-        for (bound, within) in self.time_to_first_byte.snapshot().cumulative {
-            *totals.waits.entry(bound.unwrap_or(u64::MAX)).or_default() += within - below;
-            below = within;
+        let mut previous = 0;
+        for (bound, cumulative) in self.time_to_first_byte.snapshot().cumulative {
+            *totals.latency_buckets.entry(bound.unwrap_or(u64::MAX)).or_default() += cumulative - previous;
+            previous = cumulative;
         }
     }
 
     /// Counts the request as in flight until the guard is dropped. The guard dereferences to the metrics, so one
     /// reference serves for both.
     #[must_use]
-    pub fn enter(self: &Arc<Self>) -> InFlight {
+    pub fn begin_request(self: &Arc<Self>) -> InFlight {
         self.in_flight.increment();
         InFlight(Arc::clone(self))
     }
 
     /// Counts a retry.
-    pub fn retried(&self, reason: RetryReason) {
+    pub fn record_retry(&self, reason: RetryReason) {
         self.retries.count(reason.as_str(), &self.registry, |registry| {
             let RouteLabels { service, route, .. } = &self.labels;
             let labels = [("service", &**service), ("route", &**route), ("reason", reason.as_str())];
@@ -300,24 +300,28 @@ impl HttpMetrics {
         combination: u64,
         outcome: &RequestOutcome<'_>,
     ) {
-        match known.get(&(combination | u64::from(OTHERS))) {
+        match known.get(&(combination | u64::from(OVERFLOW_KEY))) {
             Some(others) => others.add(1),
-            None if known.len() >= MAX_COMBINATIONS_OF_ALL => self.other_requests().add(1),
+            None if known.len() >= MAX_COMBINATIONS_PER_ROUTE => self.overflow_requests().add(1),
             None => self.add_combination(combination, outcome).add(1),
         }
     }
 
     fn add_combination(&self, combination: u64, outcome: &RequestOutcome<'_>) -> Arc<HotCounter> {
-        let _growing = self.growing.lock().unwrap_or_else(PoisonError::into_inner);
+        let _guard = self.insert_lock.lock().unwrap_or_else(PoisonError::into_inner);
         let known = self.requests.load();
         if let Some(counter) = known.get(&combination) {
             return Arc::clone(counter);
         }
         let source = outcome.source.name();
-        let is_same = |other: &u64| other >> 32 == combination >> 32;
-        let is_full = known.keys().filter(|other| is_same(other)).count() >= MAX_COMBINATIONS;
+        let is_same_caller = |other: &u64| other >> 32 == combination >> 32;
+        let is_full =
+            known.keys().filter(|other| is_same_caller(other)).count() >= MAX_COMBINATIONS_PER_CALLER;
         let (combination, counter) = if is_full {
-            (combination | u64::from(OTHERS), self.request_counter(source, OVERFLOW, OVERFLOW, OVERFLOW))
+            (
+                combination | u64::from(OVERFLOW_KEY),
+                self.request_counter(source, OVERFLOW, OVERFLOW, OVERFLOW),
+            )
         } else {
             let status = match counted_status(outcome.status) {
                 OTHER_STATUS => "other".to_owned(),
@@ -326,15 +330,15 @@ impl HttpMetrics {
             let (method, flag) = (method_label(outcome.method), outcome.flag.as_str());
             (combination, self.request_counter(source, method, &status, flag))
         };
-        let mut grown = FxHashMap::clone(&known);
-        grown.insert(combination, Arc::clone(&counter));
-        self.requests.swap(Arc::new(grown));
+        let mut updated = FxHashMap::clone(&known);
+        updated.insert(combination, Arc::clone(&counter));
+        self.requests.swap(Arc::new(updated));
         counter
     }
 
     #[cold]
-    fn other_requests(&self) -> &HotCounter {
-        self.other_requests.get_or_init(|| self.request_counter(OVERFLOW, OVERFLOW, OVERFLOW, OVERFLOW))
+    fn overflow_requests(&self) -> &HotCounter {
+        self.overflow_requests.get_or_init(|| self.request_counter(OVERFLOW, OVERFLOW, OVERFLOW, OVERFLOW))
     }
 
     fn request_counter(&self, source: &str, method: &str, status: &str, flag: &str) -> Arc<HotCounter> {
@@ -347,11 +351,11 @@ impl HttpMetrics {
             ("status", status),
             ("flag", flag),
         ];
-        Registry::hot_counter_of(&self.registry, &family::REQUESTS, &labels)
+        Registry::weak_hot_counter(&self.registry, &family::REQUESTS, &labels)
     }
 }
 
-impl Watched {
+impl CanaryCounters {
     fn count(&self, outcome: &RequestOutcome<'_>) {
         if outcome.status == 0 {
             // The client disconnected: there is no response to evaluate.
@@ -359,7 +363,7 @@ impl Watched {
         }
         self.requests.fetch_add(1, Relaxed);
         match outcome.status {
-            400..=499 => drop(self.refused.fetch_add(1, Relaxed)),
+            400..=499 => drop(self.rejected.fetch_add(1, Relaxed)),
             500.. => drop(self.errors.fetch_add(1, Relaxed)),
             _ => {}
         }
@@ -401,10 +405,10 @@ const fn counted_status(status: u16) -> u16 {
 
 /// Packs caller, method, status and flag into one number; equal if and only if all four labels are.
 fn combination(outcome: &RequestOutcome<'_>) -> u64 {
-    let of_caller = u32::from(counted_status(outcome.status))
+    let low_bits = u32::from(counted_status(outcome.status))
         | u32::from(outcome.flag as u8) << 16
         | u32::from(method_number(outcome.method)) << 24;
-    u64::from(of_caller) | u64::from(outcome.source.number()) << 32
+    u64::from(low_bits) | u64::from(outcome.source.number()) << 32
 }
 
 /// Methods that have a label value of their own; clients may send any other.

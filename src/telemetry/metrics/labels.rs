@@ -10,14 +10,14 @@ use crate::types::{Direction, Mono};
 pub(super) const OVERFLOW: &str = "__overflow__";
 
 /// Series of a removed route or service are shown for this long, so that their final values are scraped.
-const SHOWN_AFTER_REMOVAL: Duration = Duration::from_secs(5 * 60);
+const RETENTION_PERIOD: Duration = Duration::from_secs(5 * 60);
 
 /// A full family may still create this many label sets from values that are fixed in the code, so that errors stay
 /// visible by status when services no longer are.
-const OVERFLOW_ROOM: usize = 256;
+const MAX_OVERFLOW_SERIES: usize = 256;
 
 /// Labels with values from the configuration; all other labels have values that are fixed in the code.
-const OPEN: [&str; 4] = ["source", "service", "route", "issuer"];
+const DYNAMIC_LABELS: [&str; 4] = ["source", "service", "route", "issuer"];
 
 /// A label set in output order.
 pub(super) type Labels = Vec<(&'static str, Arc<str>)>;
@@ -33,7 +33,7 @@ pub(super) struct FamilyGuard {
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Admitted {
     /// The label set can be used.
-    AsAsked(Labels),
+    Unchanged(Labels),
     /// The family is full: use this label set instead.
     Folded(Labels),
 }
@@ -42,29 +42,29 @@ impl FamilyGuard {
     /// Admits `labels` or replaces values with `__overflow__`: first those from the configuration, then all of them.
     pub(super) fn admit(&mut self, labels: Labels, cap: usize) -> Admitted {
         if self.known.contains(&labels) {
-            return Admitted::AsAsked(labels);
+            return Admitted::Unchanged(labels);
         }
         if self.known.len() - self.overflow < cap {
             self.known.insert(labels.clone());
-            return Admitted::AsAsked(labels);
+            return Admitted::Unchanged(labels);
         }
-        let open_folded = fold(&labels, |name| OPEN.contains(&name));
-        if self.known.contains(&open_folded) {
-            return Admitted::Folded(open_folded);
+        let partly_folded = fold(&labels, |name| DYNAMIC_LABELS.contains(&name));
+        if self.known.contains(&partly_folded) {
+            return Admitted::Folded(partly_folded);
         }
-        if self.overflow < OVERFLOW_ROOM {
+        if self.overflow < MAX_OVERFLOW_SERIES {
             self.overflow += 1;
-            self.known.insert(open_folded.clone());
-            return Admitted::Folded(open_folded);
+            self.known.insert(partly_folded.clone());
+            return Admitted::Folded(partly_folded);
         }
         Admitted::Folded(fold(&labels, |_| true))
     }
 }
 
-fn fold(labels: &Labels, which: impl Fn(&str) -> bool) -> Labels {
+fn fold(labels: &Labels, should_fold: impl Fn(&str) -> bool) -> Labels {
     labels
         .iter()
-        .map(|(name, value)| (*name, if which(name) { Arc::from(OVERFLOW) } else { Arc::clone(value) }))
+        .map(|(name, value)| (*name, if should_fold(name) { Arc::from(OVERFLOW) } else { Arc::clone(value) }))
         .collect()
 }
 
@@ -106,10 +106,10 @@ impl Retention {
 
     /// Returns the series that are no longer shown.
     pub(super) fn hidden(&self, now: Mono) -> Hidden {
-        let gone = |removed: &Option<Mono>| removed.is_some_and(|at| now.since(at) >= SHOWN_AFTER_REMOVAL);
+        let is_expired = |removed: &Option<Mono>| removed.is_some_and(|at| now.since(at) >= RETENTION_PERIOD);
         let mut hidden = Hidden::default();
         for (route, removed) in &self.routes {
-            if gone(removed) {
+            if is_expired(removed) {
                 hidden.routes.insert(route.clone());
             } else {
                 hidden.shown_pairs.insert((route.direction, Arc::clone(&route.service)));
@@ -118,7 +118,7 @@ impl Retention {
         hidden.services = self
             .services
             .iter()
-            .filter(|(_, removed)| gone(removed))
+            .filter(|(_, removed)| is_expired(removed))
             .map(|(name, _)| Arc::clone(name))
             .collect();
         hidden
@@ -164,8 +164,10 @@ impl Hidden {
                 self.routes.contains(&RouteLabels { direction, service, route })
             }
             (Some(direction), None) => {
-                let lost = |route: &RouteLabels| route.direction == direction && route.service == service;
-                !self.shown_pairs.contains(&(direction, Arc::clone(&service))) && self.routes.iter().any(lost)
+                let is_same_pair =
+                    |route: &RouteLabels| route.direction == direction && route.service == service;
+                !self.shown_pairs.contains(&(direction, Arc::clone(&service)))
+                    && self.routes.iter().any(is_same_pair)
             }
             (None, _) => self.services.contains(&service),
         }
@@ -183,10 +185,10 @@ mod tests {
     #[test]
     fn a_full_family_folds_configured_values_and_keeps_fixed_ones() {
         let mut guard = FamilyGuard::default();
-        assert_eq!(guard.admit(labels("a", "200"), 1), Admitted::AsAsked(labels("a", "200")));
+        assert_eq!(guard.admit(labels("a", "200"), 1), Admitted::Unchanged(labels("a", "200")));
         assert_eq!(guard.admit(labels("b", "500"), 1), Admitted::Folded(labels(OVERFLOW, "500")));
         assert_eq!(guard.admit(labels("c", "500"), 1), Admitted::Folded(labels(OVERFLOW, "500")));
-        assert_eq!(guard.admit(labels("a", "200"), 1), Admitted::AsAsked(labels("a", "200")));
+        assert_eq!(guard.admit(labels("a", "200"), 1), Admitted::Unchanged(labels("a", "200")));
     }
 
     #[test]
@@ -195,7 +197,7 @@ mod tests {
         for status in 0..10_000 {
             guard.admit(labels("a", &status.to_string()), 10);
         }
-        assert_eq!(guard.known.len(), 10 + OVERFLOW_ROOM);
+        assert_eq!(guard.known.len(), 10 + MAX_OVERFLOW_SERIES);
         assert_eq!(guard.admit(labels("a", "99999"), 10), Admitted::Folded(labels(OVERFLOW, OVERFLOW)));
     }
 }

@@ -46,8 +46,8 @@ impl ListenerMetrics {
         if let Some(known) = registry.lock().listeners.get(&direction) {
             return Arc::clone(known);
         }
-        let made = Arc::new(Self::new(registry, direction));
-        Arc::clone(registry.lock().listeners.entry(direction).or_insert(made))
+        let created = Arc::new(Self::new(registry, direction));
+        Arc::clone(registry.lock().listeners.entry(direction).or_insert(created))
     }
 
     fn new(registry: &Arc<Registry>, direction: Direction) -> Self {
@@ -76,12 +76,12 @@ impl ListenerMetrics {
     }
 
     /// Counts a connection by its result.
-    pub fn opened(&self, protocol: ConnectionProtocol, outcome: ListenerOutcome) {
+    pub fn record_connection(&self, protocol: ConnectionProtocol, outcome: ListenerOutcome) {
         self.opened[protocol as usize][outcome as usize].increment(1);
     }
 
     /// Counts a request that was rejected before routing. `reason` is one of a fixed set of words.
-    pub fn rejected(&self, reason: &'static str) {
+    pub fn record_rejection(&self, reason: &'static str) {
         self.rejected.count(reason, &self.registry, |registry| {
             let labels = [("direction", self.direction.as_str()), ("reason", reason)];
             registry.counter(&family::HTTP_REJECTED, &labels)

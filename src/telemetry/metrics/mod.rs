@@ -49,7 +49,7 @@ pub use self::{
     },
     gossip::{GossipDrop, GossipKind, GossipMetrics, GossipSide, JoinResult, MemberCounts, PushPullResult},
     hot::{Exemplar, HistogramSnapshot, HotCounter, HotGauge, HotHistogram},
-    http::{Ended, HttpMetrics, InFlight, RequestOutcome, RetryReason, Totals},
+    http::{HttpMetrics, InFlight, RequestCounts, RequestOutcome, RetryReason, Totals},
     labels::{LiveLabels, RouteLabels},
     listener::{ConnectionProtocol, ListenerMetrics, ListenerOutcome},
     openmetrics::MEDIA_TYPE as OPENMETRICS,
@@ -60,11 +60,10 @@ pub use self::{
     source::CallerLabel,
     spans::{SpanMetrics, SpanResult},
     store::{
-        QuorumMetrics, QuorumNumbers, ReplicaMetrics, ReplicaState, StoreMetrics, StoreOperation,
-        StoreOutcome,
+        QuorumMetrics, QuorumStats, ReplicaMetrics, ReplicaState, StoreMetrics, StoreOperation, StoreOutcome,
     },
     tcp::{PassthroughMetrics, PassthroughResult, TcpMetrics, TcpResult},
-    tls::{CaMetrics, CaRequest, CaResult, CertificateMetrics, CopyMetrics, TlsMetrics},
+    tls::{CaCopyMetrics, CaMetrics, CaRequest, CaResult, CertificateMetrics, TlsMetrics},
 };
 
 use self::{
@@ -80,7 +79,7 @@ static METADATA: Metadata<'static> = Metadata::new("outrigger", Level::INFO, Non
 /// The same labels always return the same handle, so values survive a reload.
 pub struct Registry {
     recorder: Arc<PrometheusRecorder>,
-    rendered: PrometheusHandle,
+    renderer: PrometheusHandle,
     max_series: usize,
     writers: usize,
     state: Mutex<RegistryState>,
@@ -102,7 +101,7 @@ struct RegistryState {
     http: FxHashMap<RouteLabels, Arc<HttpMetrics>>,
     clusters: FxHashMap<Arc<str>, Arc<ClusterMetrics>>,
     /// The handle of all services beyond the limit of series.
-    other_clusters: Option<Arc<ClusterMetrics>>,
+    overflow_cluster: Option<Arc<ClusterMetrics>>,
     listeners: FxHashMap<Direction, Arc<ListenerMetrics>>,
     sources: FxHashMap<Arc<str>, CallerLabel>,
     retention: Retention,
@@ -125,7 +124,7 @@ impl Registry {
             }
         }
         let registry = Arc::new(Self {
-            rendered: recorder.handle(),
+            renderer: recorder.handle(),
             recorder: Arc::new(recorder),
             max_series: max_series_per_metric,
             writers: workers,
@@ -167,7 +166,7 @@ impl Registry {
             let mut series = state.histograms.values().flat_map(|(_, series)| series.values());
             series.any(|histogram| histogram.has_exemplars())
         };
-        has_exemplars.then(|| openmetrics::of_text(&self.render_with(now, Exemplars::Shown)))
+        has_exemplars.then(|| openmetrics::from_prometheus(&self.render_with(now, Exemplars::Shown)))
     }
 
     fn render_with(&self, now: Mono, exemplars: Exemplars) -> String {
@@ -177,7 +176,7 @@ impl Registry {
             state.gauges.values().for_each(|gauge| gauge.publish());
             (state.retention.hidden(now), state.config.clone())
         };
-        let mut text = self.rendered.render();
+        let mut text = self.renderer.render();
         if !hidden.is_empty() {
             text = exposition::without_hidden(&text, &hidden);
         }
@@ -199,11 +198,11 @@ impl Registry {
                     |name: &str| labels.iter().find(|(n, _)| *n == name).map(|(_, value)| &**value);
                 if !hidden.covers(value_of) {
                     let labels: Vec<_> = labels.iter().map(|(name, value)| (*name, &**value)).collect();
-                    let mut seen = histogram.snapshot();
+                    let mut snapshot = histogram.snapshot();
                     if exemplars == Exemplars::Hidden {
-                        seen.exemplars.clear();
+                        snapshot.exemplars.clear();
                     }
-                    exposition::histogram(text, family.name, &labels, &seen);
+                    exposition::histogram(text, family.name, &labels, &snapshot);
                 }
             }
         }
@@ -212,7 +211,7 @@ impl Registry {
     /// Returns the results of the requests for `service` over all routes since the first call. From now on responses
     /// that begin after `slow_after` are slow.
     #[must_use]
-    pub fn watch(&self, service: &str, slow_after: Option<Duration>) -> Ended {
+    pub fn watch(&self, service: &str, slow_after: Option<Duration>) -> RequestCounts {
         let is_for =
             |labels: &RouteLabels| labels.direction == Direction::Outbound && *labels.service == *service;
         let routes: Vec<Arc<HttpMetrics>> = {
@@ -224,9 +223,9 @@ impl Registry {
                 .map(|(_, found)| Arc::clone(found))
                 .collect()
         };
-        let mut ended = Ended::default();
-        routes.iter().for_each(|route| route.watch(slow_after, &mut ended));
-        ended
+        let mut counts = RequestCounts::default();
+        routes.iter().for_each(|route| route.watch(slow_after, &mut counts));
+        counts
     }
 
     /// Returns the results of all requests in both directions.
@@ -271,12 +270,12 @@ impl Registry {
     fn hot_counter(&self, family: &'static Family, labels: &[(&'static str, &str)]) -> Arc<HotCounter> {
         let labels = self.admit(family, labels);
         let published = self.recorder.register_counter(&key(family, &labels), &METADATA);
-        let made = || Arc::new(HotCounter::new(self.writers, published));
-        Arc::clone(self.lock().counters.entry((family.name, labels)).or_insert_with(made))
+        let create = || Arc::new(HotCounter::new(self.writers, published));
+        Arc::clone(self.lock().counters.entry((family.name, labels)).or_insert_with(create))
     }
 
     /// Like [`Registry::hot_counter`]. If the registry was dropped, nobody can read the counter any more.
-    fn hot_counter_of(
+    fn weak_hot_counter(
         registry: &Weak<Self>,
         family: &'static Family,
         labels: &[(&'static str, &str)],
@@ -290,8 +289,8 @@ impl Registry {
     fn hot_gauge(&self, family: &'static Family, labels: &[(&'static str, &str)]) -> Arc<HotGauge> {
         let labels = self.admit(family, labels);
         let published = self.recorder.register_gauge(&key(family, &labels), &METADATA);
-        let made = || Arc::new(HotGauge::new(self.writers, published));
-        Arc::clone(self.lock().gauges.entry((family.name, labels)).or_insert_with(made))
+        let create = || Arc::new(HotGauge::new(self.writers, published));
+        Arc::clone(self.lock().gauges.entry((family.name, labels)).or_insert_with(create))
     }
 
     fn histogram(&self, family: &'static Family, labels: &[(&'static str, &str)]) -> Arc<HotHistogram> {
@@ -300,21 +299,21 @@ impl Registry {
             Kind::Histogram(bounds) => bounds,
             Kind::Counter | Kind::Gauge => &[],
         };
-        let made = || Arc::new(HotHistogram::new(self.writers, bounds));
+        let create = || Arc::new(HotHistogram::new(self.writers, bounds));
         let mut state = self.lock();
         let (_, series) = state.histograms.entry(family.name).or_insert_with(|| (family, BTreeMap::new()));
-        Arc::clone(series.entry(labels).or_insert_with(made))
+        Arc::clone(series.entry(labels).or_insert_with(create))
     }
 
     fn admit(&self, family: &'static Family, labels: &[(&'static str, &str)]) -> Labels {
         let labels: Labels = labels.iter().map(|(name, value)| (*name, Arc::from(*value))).collect();
         let admitted = self.lock().guards.entry(family.name).or_default().admit(labels, self.max_series);
         match admitted {
-            Admitted::AsAsked(labels) => labels,
+            Admitted::Unchanged(labels) => labels,
             Admitted::Folded(labels) => {
                 let overflow: Labels = vec![("metric", Arc::from(family.name))];
-                let counted = key(&family::SERIES_OVERFLOW, &overflow);
-                self.recorder.register_counter(&counted, &METADATA).increment(1);
+                let overflow_key = key(&family::SERIES_OVERFLOW, &overflow);
+                self.recorder.register_counter(&overflow_key, &METADATA).increment(1);
                 labels
             }
         }

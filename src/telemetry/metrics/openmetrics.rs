@@ -9,7 +9,7 @@ pub const MEDIA_TYPE: &str = "application/openmetrics-text; version=1.0.0; chars
 ///
 /// OpenMetrics omits `_total` from the family name of a counter. If a gauge already has that name, the counter keeps
 /// `_total` and has the type `unknown`. Sample names are the same in both formats.
-pub(super) fn of_text(text: &str) -> String {
+pub(super) fn from_prometheus(text: &str) -> String {
     let types = text.lines().filter_map(|line| line.strip_prefix("# TYPE ")?.split_once(' '));
     let others: FxHashSet<&str> =
         types.filter(|(_, kind)| *kind != "counter").map(|(name, _)| name).collect();
@@ -52,7 +52,7 @@ mod tests {
         let text = "# HELP a_total The \"a\".\n# TYPE a_total counter\na_total{x=\"1\"} 2\n\n# TYPE b gauge\nb 1\n\
                     # HELP b_total All.\n# TYPE b_total counter\nb_total 3\n";
         assert_eq!(
-            of_text(text),
+            from_prometheus(text),
             "# HELP a The \\\"a\\\".\n# TYPE a counter\na_total{x=\"1\"} 2\n# TYPE b gauge\nb 1\n\
              # HELP b_total All.\n# TYPE b_total unknown\nb_total 3\n# EOF\n"
         );

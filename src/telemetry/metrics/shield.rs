@@ -60,7 +60,7 @@ impl RateLimitMetrics {
     }
 
     /// Counts a request.
-    pub fn decided(&self, decision: LimitDecision) {
+    pub fn record_decision(&self, decision: LimitDecision) {
         self.decisions[decision as usize].add(1);
     }
 
@@ -85,12 +85,12 @@ impl FaultMetrics {
     }
 
     /// Counts a delayed request.
-    pub fn delayed(&self) {
+    pub fn record_delay(&self) {
         self.delays.increment(1);
     }
 
     /// Counts an aborted request.
-    pub fn aborted(&self) {
+    pub fn record_abort(&self) {
         self.aborts.increment(1);
     }
 }
@@ -121,7 +121,7 @@ impl MirrorMetrics {
     }
 
     /// Counts a mirrored request.
-    pub fn mirrored(&self, outcome: MirrorOutcome) {
+    pub fn record_outcome(&self, outcome: MirrorOutcome) {
         self.0[outcome as usize].increment(1);
     }
 }
@@ -132,20 +132,20 @@ pub struct ConcurrencyMetrics {
     limit: metrics::Gauge,
     in_flight: Arc<HotGauge>,
     /// Counters by priority, then by whether the request was rejected.
-    beyond: [[metrics::Counter; 2]; Priority::ALL.len()],
+    over_limit: [[metrics::Counter; 2]; Priority::ALL.len()],
 }
 
 impl ConcurrencyMetrics {
     /// Returns the shared handle.
     pub fn resolve(registry: &Registry) -> Arc<Self> {
-        let beyond = |priority: Priority| {
+        let over_limit = |priority: Priority| {
             let outcomes = ["would_reject", "rejected"];
             registry.counters(&CONCURRENCY_BEYOND, &[("priority", priority.as_str())], "outcome", outcomes)
         };
         Arc::new(Self {
             limit: registry.gauge(&CONCURRENCY_LIMIT, &[]),
             in_flight: registry.hot_gauge(&CONCURRENCY_IN_FLIGHT, &[]),
-            beyond: Priority::ALL.map(beyond),
+            over_limit: Priority::ALL.map(over_limit),
         })
     }
 
@@ -160,8 +160,8 @@ impl ConcurrencyMetrics {
     }
 
     /// Counts a request over the limit.
-    pub fn beyond(&self, priority: Priority, refused: bool) {
-        self.beyond[priority as usize][usize::from(refused)].increment(1);
+    pub fn record_over_limit(&self, priority: Priority, rejected: bool) {
+        self.over_limit[priority as usize][usize::from(rejected)].increment(1);
     }
 }
 
@@ -197,7 +197,7 @@ impl OverloadMetrics {
     }
 
     /// Counts a request that an action rejected.
-    pub fn shed(&self, action: usize) {
+    pub fn record_shed(&self, action: usize) {
         self.sheds[action].increment(1);
     }
 }

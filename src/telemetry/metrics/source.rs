@@ -24,8 +24,8 @@ impl CallerLabel {
         }
         let name = if known.len() < MAX_SOURCES { name } else { OVERFLOW };
         let number = u32::try_from(known.len()).unwrap_or(u32::MAX);
-        let made = || Self { number, name: Arc::from(name) };
-        known.entry(Arc::from(name)).or_insert_with(made).clone()
+        let create = || Self { number, name: Arc::from(name) };
+        known.entry(Arc::from(name)).or_insert_with(create).clone()
     }
 
     /// Returns the caller for connections without a verified identity.

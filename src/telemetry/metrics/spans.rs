@@ -38,7 +38,7 @@ impl SpanMetrics {
     }
 
     /// Returns the counter for this result.
-    pub fn of(&self, result: SpanResult) -> &metrics::Counter {
+    pub fn counter(&self, result: SpanResult) -> &metrics::Counter {
         &self.0[result as usize]
     }
 }

@@ -26,9 +26,9 @@ families! {
     LEADER_CHANGES: Counter = "outrigger_raft_leader_changes_total", "Leader changes seen by this replica.";
     ELECTIONS: Counter = "outrigger_raft_elections_total",
         "Elections seen by this replica: increases of the term.";
-    COMMITS: Histogram(DECISION) = "outrigger_raft_commit_duration_seconds",
+    COMMITS: Histogram(COMMIT_BOUNDS) = "outrigger_raft_commit_duration_seconds",
         "Time from the arrival of a command at the leader until it is committed and applied.";
-    FSYNCS: Histogram(DECISION) = "outrigger_raft_fsync_duration_seconds",
+    FSYNCS: Histogram(COMMIT_BOUNDS) = "outrigger_raft_fsync_duration_seconds",
         "Duration of durable writes of the log or the snapshot.";
     KEYS: Gauge = "outrigger_store_keys", "Keys in the state of this replica.";
     BYTES: Gauge = "outrigger_store_bytes", "Bytes of all keys and values in the state of this replica.";
@@ -56,9 +56,9 @@ families! {
          had continued";
     RECORDS: Gauge = "outrigger_store_quorum_records", "Records of this server: values and tombstones";
     RECORD_BYTES: Gauge = "outrigger_store_quorum_bytes", "Bytes of this server's records: values and tombstones";
-    RECORD_ROOM: Gauge = "outrigger_store_quorum_room_bytes",
+    RECORD_CAPACITY: Gauge = "outrigger_store_quorum_room_bytes",
         "Maximum bytes of this server's records; further records are rejected";
-    ROOM_REFUSALS: Counter = "outrigger_store_quorum_room_refusals_total",
+    CAPACITY_REJECTIONS: Counter = "outrigger_store_quorum_room_refusals_total",
         "Records rejected because the maximum was reached";
     HINTS: Gauge = "outrigger_store_quorum_hints", "Records stored for unreachable servers";
     DISAGREEING: Gauge = "outrigger_store_quorum_keyspaces_disagreeing",
@@ -66,7 +66,7 @@ families! {
 }
 
 /// From a tenth of a millisecond, less than any disk write takes, to a second, after which a new leader is elected.
-const DECISION: &[u64] = &micros([
+const COMMIT_BOUNDS: &[u64] = &micros([
     100, 250, 500, 1_000, 2_500, 5_000, 10_000, 25_000, 50_000, 100_000, 250_000, 500_000, 1_000_000,
 ]);
 
@@ -120,7 +120,7 @@ impl StoreMetrics {
     }
 
     /// Counts a request.
-    pub fn asked(&self, operation: StoreOperation, outcome: StoreOutcome) {
+    pub fn record_request(&self, operation: StoreOperation, outcome: StoreOutcome) {
         self.0[operation as usize][outcome as usize].increment(1);
     }
 }
@@ -205,7 +205,7 @@ impl ReplicaMetrics {
     }
 
     /// Publishes the state.
-    pub fn show(&self, state: &ReplicaState) {
+    pub fn publish(&self, state: &ReplicaState) {
         for (gauge, (_, value)) in self.gauges.iter().zip(GAUGES) {
             gauge.set(value(state));
         }
@@ -218,29 +218,29 @@ impl ReplicaMetrics {
     }
 
     /// Counts a change of the leader.
-    pub fn leader_changed(&self) {
+    pub fn record_leader_change(&self) {
         self.leader_changes.increment(1);
     }
 
     /// Counts increases of the term.
-    pub fn elected(&self, rises: u64) {
-        self.elections.increment(rises);
+    pub fn record_elections(&self, count: u64) {
+        self.elections.increment(count);
     }
 
     /// Records the time until a command was committed and applied.
-    pub fn decided(&self, took: Duration) {
-        self.commits.observe(took);
+    pub fn record_commit(&self, duration: Duration) {
+        self.commits.observe(duration);
     }
 
     /// Records the duration of a durable write.
-    pub fn written(&self, took: Duration) {
-        self.fsyncs.observe(took);
+    pub fn record_fsync(&self, duration: Duration) {
+        self.fsyncs.observe(duration);
     }
 }
 
 /// Metrics of the leaderless tier, as counted by its state machine.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct QuorumNumbers {
+pub struct QuorumStats {
     /// Records sent to outdated replicas that a read found.
     pub read_repairs: u64,
     /// Hints stored, delivered and dropped.
@@ -250,18 +250,18 @@ pub struct QuorumNumbers {
     /// Removed tombstones.
     pub collected: u64,
     /// Records rejected because of their timestamps.
-    pub clock_refusals: u64,
+    pub clock_rejections: u64,
     /// Records rejected because the storage limit was reached.
-    pub room_refusals: u64,
+    pub capacity_rejections: u64,
     /// Bytes of values, bytes of tombstones, and the limit.
     pub bytes: [usize; 3],
     /// How many times this server was away for too long while others continued.
     pub purges: u64,
     /// Number of values, tombstones and hints.
-    pub kept: [usize; 3],
+    pub stored: [usize; 3],
 }
 
-/// Publishes [`QuorumNumbers`].
+/// Publishes [`QuorumStats`].
 #[derive(Clone, Debug)]
 pub struct QuorumMetrics(Arc<Registry>);
 
@@ -272,33 +272,33 @@ impl QuorumMetrics {
     }
 
     /// Sets the number of nodes with other keyspaces than this one.
-    pub fn show_disagreeing(&self, nodes: usize) {
+    pub fn set_disagreeing(&self, nodes: usize) {
         self.0.gauge(&DISAGREEING, &[]).set(nodes as f64);
     }
 
     /// Publishes the current values. Counters must not decrease.
-    pub fn show(&self, numbers: &QuorumNumbers) {
-        let QuorumNumbers { hints, bytes, kept, .. } = *numbers;
+    pub fn publish(&self, stats: &QuorumStats) {
+        let QuorumStats { hints, bytes, stored, .. } = *stats;
         for (family, count) in [
-            (&READ_REPAIRS, numbers.read_repairs),
-            (&DIFFERENCES, numbers.differences),
-            (&COLLECTED, numbers.collected),
-            (&CLOCK_REFUSALS, numbers.clock_refusals),
-            (&ROOM_REFUSALS, numbers.room_refusals),
-            (&PURGES, numbers.purges),
+            (&READ_REPAIRS, stats.read_repairs),
+            (&DIFFERENCES, stats.differences),
+            (&COLLECTED, stats.collected),
+            (&CLOCK_REFUSALS, stats.clock_rejections),
+            (&CAPACITY_REJECTIONS, stats.capacity_rejections),
+            (&PURGES, stats.purges),
         ] {
             self.0.counter(family, &[]).absolute(count);
         }
         for (outcome, count) in ["queued", "replayed", "dropped"].into_iter().zip(hints) {
             self.0.counter(&HINTS_TOTAL, &[("outcome", outcome)]).absolute(count);
         }
-        for (kind, count) in ["value", "removal"].into_iter().zip(kept) {
+        for (kind, count) in ["value", "removal"].into_iter().zip(stored) {
             self.0.gauge(&RECORDS, &[("kind", kind)]).set(count as f64);
         }
         for (kind, bytes) in ["value", "removal"].into_iter().zip(bytes) {
             self.0.gauge(&RECORD_BYTES, &[("kind", kind)]).set(bytes as f64);
         }
-        self.0.gauge(&RECORD_ROOM, &[]).set(bytes[2] as f64);
-        self.0.gauge(&HINTS, &[]).set(kept[2] as f64);
+        self.0.gauge(&RECORD_CAPACITY, &[]).set(bytes[2] as f64);
+        self.0.gauge(&HINTS, &[]).set(stored[2] as f64);
     }
 }

@@ -13,7 +13,7 @@ pub struct TcpMetrics {
     received: Arc<HotCounter>,
     sent: Arc<HotCounter>,
     open: Arc<HotGauge>,
-    ended: [Counter; TcpResult::ALL.len()],
+    results: [Counter; TcpResult::ALL.len()],
 }
 
 text_enum! {
@@ -72,7 +72,7 @@ impl TcpMetrics {
             received: bytes("received"),
             sent: bytes("sent"),
             open: registry.hot_gauge(&family::TCP_CONNECTIONS, &labels),
-            ended: registry.counters(&family::TCP_CONNECTIONS_TOTAL, &labels, "result", results),
+            results: registry.counters(&family::TCP_CONNECTIONS_TOTAL, &labels, "result", results),
         })
     }
 
@@ -92,8 +92,8 @@ impl TcpMetrics {
     }
 
     /// Counts a finished connection.
-    pub fn ended(&self, result: TcpResult) {
-        self.ended[result as usize].increment(1);
+    pub fn record_close(&self, result: TcpResult) {
+        self.results[result as usize].increment(1);
     }
 }
 
@@ -115,7 +115,7 @@ text_enum! {
 #[derive(Debug)]
 pub struct PassthroughMetrics {
     open: Arc<HotGauge>,
-    ended: [Counter; PassthroughResult::ALL.len()],
+    results: [Counter; PassthroughResult::ALL.len()],
     sent: Arc<HotCounter>,
     received: Arc<HotCounter>,
 }
@@ -128,7 +128,7 @@ impl PassthroughMetrics {
         let results = PassthroughResult::ALL.map(PassthroughResult::as_str);
         Arc::new(Self {
             open: registry.hot_gauge(&family::PASSTHROUGH_CONNECTIONS, &[label]),
-            ended: registry.counters(&family::PASSTHROUGH_CONNECTIONS_TOTAL, &[label], "result", results),
+            results: registry.counters(&family::PASSTHROUGH_CONNECTIONS_TOTAL, &[label], "result", results),
             sent: bytes("sent"),
             received: bytes("received"),
         })
@@ -140,8 +140,8 @@ impl PassthroughMetrics {
     }
 
     /// Counts a connection by its result.
-    pub fn decided(&self, result: PassthroughResult) {
-        self.ended[result as usize].increment(1);
+    pub fn record_result(&self, result: PassthroughResult) {
+        self.results[result as usize].increment(1);
     }
 
     /// Returns the counter of bytes sent to clients.

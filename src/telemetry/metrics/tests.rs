@@ -56,33 +56,33 @@ fn assert_has(text: &str, line: &str) {
 fn full_registry() -> Arc<Registry> {
     let registry = Registry::new(2000, 2);
     let http = HttpMetrics::resolve(&registry, Direction::Outbound, "shop", "shop/all");
-    let guard = http.enter();
+    let guard = http.begin_request();
     guard.observe(&ok());
     http.observe(&RequestOutcome { status: 0, flag: Flag::DownstreamClosed, ..ok() });
     http.observe(&RequestOutcome { status: 799, time_to_first_byte: None, overhead: None, ..ok() });
-    http.retried(RetryReason::Refused);
+    http.record_retry(RetryReason::Refused);
     let cluster = ClusterMetrics::resolve(&registry, "shop");
     cluster.set_endpoints([1, 0, 0, 0, 2]);
     cluster.set_panic_mode(true);
     cluster.connections(ConnectionState::Idle, ConnectionProtocol::Http2).increment();
-    cluster.connected(ConnectResult::Ok, Duration::from_millis(1));
-    cluster.connected(ConnectResult::Refused, Duration::from_millis(1));
+    cluster.record_connect(ConnectResult::Ok, Duration::from_millis(1));
+    cluster.record_connect(ConnectResult::Refused, Duration::from_millis(1));
     cluster.pending().increment();
-    cluster.limit_reached(LimitKind::QueueTimeout);
-    cluster.health_checked(false);
+    cluster.record_rejection(LimitKind::QueueTimeout);
+    cluster.record_health_check(false);
     let listener = ListenerMetrics::resolve(&registry, Direction::Inbound);
     listener.open(ConnectionProtocol::Http1).increment();
-    listener.opened(ConnectionProtocol::Http1, ListenerOutcome::Accepted);
-    listener.rejected("cl_te");
-    listener.rejected("cl_te");
+    listener.record_connection(ConnectionProtocol::Http1, ListenerOutcome::Accepted);
+    listener.record_rejection("cl_te");
+    listener.record_rejection("cl_te");
     let config = ConfigMetrics::resolve(&registry);
-    config.running("aaaa", "shop");
-    config.running("bbbb", "shop");
+    config.set_active_config("aaaa", "shop");
+    config.set_active_config("bbbb", "shop");
     let noon = SystemTime::UNIX_EPOCH + Duration::from_secs(1_800_000_000);
-    config.reloaded(ReloadTrigger::Start, ReloadOutcome::Success, noon);
-    config.reloaded(ReloadTrigger::Signal, ReloadOutcome::Failure, noon + MINUTE);
-    config.published(Duration::from_millis(2));
-    GossipMetrics::resolve(&registry).probed(Duration::from_millis(2));
+    config.record_reload(ReloadTrigger::Start, ReloadOutcome::Success, noon);
+    config.record_reload(ReloadTrigger::Signal, ReloadOutcome::Failure, noon + MINUTE);
+    config.record_publish(Duration::from_millis(2));
+    GossipMetrics::resolve(&registry).record_probe(Duration::from_millis(2));
     registry
 }
 
@@ -177,7 +177,7 @@ fn the_same_labels_give_the_same_handle() {
 #[test]
 fn a_request_is_in_flight_until_its_guard_is_dropped() {
     let registry = Registry::new(2000, 1);
-    let guard = HttpMetrics::resolve(&registry, Direction::Inbound, "a", "r").enter();
+    let guard = HttpMetrics::resolve(&registry, Direction::Inbound, "a", "r").begin_request();
     let line =
         |n: u8| format!("outrigger_http_requests_in_flight{{direction=\"inbound\",service=\"a\"}} {n}");
     assert_has(&registry.render(Mono::ZERO), &line(1));
@@ -235,7 +235,7 @@ fn a_service_with_arbitrary_statuses_cannot_grow_the_table_of_its_route() {
 fn series_of_a_removed_route_disappear_after_five_minutes_and_come_back_with_their_values() {
     let registry = Registry::new(2000, 1);
     HttpMetrics::resolve(&registry, Direction::Outbound, "old", "gone").observe(&ok());
-    HttpMetrics::resolve(&registry, Direction::Outbound, "old", "gone").retried(RetryReason::Reset);
+    HttpMetrics::resolve(&registry, Direction::Outbound, "old", "gone").record_retry(RetryReason::Reset);
     HttpMetrics::resolve(&registry, Direction::Outbound, "kept", "stays").observe(&ok());
     let _clusters = ["old", "kept"].map(|service| ClusterMetrics::resolve(&registry, service));
 

@@ -56,7 +56,7 @@ impl TlsMetrics {
         let result =
             |result: &'static str| (result, registry.counter(&HANDSHAKES, &[label, ("result", result)]));
         let results = ["ok", "resumed"].into_iter().chain(reasons.iter().copied()).map(result).collect();
-        let plaintext = |what| registry.counter(&PLAINTEXT, &[label, ("result", what)]);
+        let plaintext = |result| registry.counter(&PLAINTEXT, &[label, ("result", result)]);
         Arc::new(Self {
             direction,
             results: Mutex::new(results),
@@ -67,8 +67,8 @@ impl TlsMetrics {
     }
 
     /// Counts a handshake with the result `ok`, `resumed`, or the reason of its failure.
-    pub fn handshake(&self, result: &'static str, took: Duration) {
-        self.duration.observe(took);
+    pub fn record_handshake(&self, result: &'static str, duration: Duration) {
+        self.duration.observe(duration);
         // A handshake costs a thousand times as much as this lock.
         let mut results = self.results.lock().unwrap_or_else(PoisonError::into_inner);
         let counter = results.entry(result).or_insert_with(|| {
@@ -79,19 +79,19 @@ impl TlsMetrics {
     }
 
     /// Counts a handshake with a client outside of the mesh.
-    pub fn terminated(&self, result: &'static str, took: Duration) {
-        self.duration.observe(took);
+    pub fn record_edge_handshake(&self, result: &'static str, duration: Duration) {
+        self.duration.observe(duration);
         // A handshake costs a thousand times as much as this lookup.
         self.registry.counter(&EDGE_HANDSHAKES, &[("result", result)]).increment(1);
     }
 
     /// Counts an accepted plaintext connection.
-    pub fn plaintext_accepted(&self) {
+    pub fn record_plaintext_accepted(&self) {
         self.plaintext[0].increment(1);
     }
 
     /// Counts a rejected plaintext connection.
-    pub fn plaintext_refused(&self) {
+    pub fn record_plaintext_refused(&self) {
         self.plaintext[1].increment(1);
     }
 }
@@ -110,7 +110,7 @@ impl CertificateMetrics {
     }
 
     /// Sets the validity period of the certificate of this `kind` (`leaf`, `ca`).
-    pub fn validity(&self, kind: &'static str, from: SystemTime, until: SystemTime) {
+    pub fn set_validity(&self, kind: &'static str, from: SystemTime, until: SystemTime) {
         let unix = until.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
         self.0.gauge(&EXPIRY, &[("kind", kind)]).set(unix.as_secs_f64());
         let lifetime = until.duration_since(from).unwrap_or_default();
@@ -118,7 +118,7 @@ impl CertificateMetrics {
     }
 
     /// Counts a certificate renewal by whether it succeeded.
-    pub fn renewed(&self, ok: bool) {
+    pub fn record_renewal(&self, ok: bool) {
         let result = if ok { "ok" } else { "failed" };
         self.0.counter(&RENEWALS, &[("result", result)]).increment(1);
     }
@@ -166,37 +166,37 @@ text_enum! {
 
 /// Metrics of the authority's copies in the store.
 #[derive(Clone, Debug)]
-pub struct CopyMetrics {
-    kept: Counter,
+pub struct CaCopyMetrics {
+    stored: Counter,
     failed: Counter,
-    behind: Gauge,
+    lag: Gauge,
     superseded: Gauge,
 }
 
-impl CopyMetrics {
+impl CaCopyMetrics {
     /// Returns a handle; all handles share the same series.
     pub fn resolve(registry: &Arc<Registry>) -> Self {
         Self {
-            kept: registry.counter(&CA_COPIES, &[("result", "ok")]),
+            stored: registry.counter(&CA_COPIES, &[("result", "ok")]),
             failed: registry.counter(&CA_COPIES, &[("result", "failed")]),
-            behind: registry.gauge(&CA_COPY_BEHIND, &[]),
+            lag: registry.gauge(&CA_COPY_BEHIND, &[]),
             superseded: registry.gauge(&CA_SUPERSEDED, &[]),
         }
     }
 
     /// Counts an attempt to store a copy.
-    pub fn copied(&self, is_kept: bool) {
-        if is_kept { self.kept.increment(1) } else { self.failed.increment(1) }
+    pub fn record_copy(&self, is_stored: bool) {
+        if is_stored { self.stored.increment(1) } else { self.failed.increment(1) }
     }
 
     /// Reports that another directory has taken over the authority.
-    pub fn superseded(&self) {
+    pub fn set_superseded(&self) {
         self.superseded.set(1.0);
     }
 
     /// Sets how long the copy has not been known to be up to date.
-    pub fn behind(&self, time: Duration) {
-        self.behind.set(time.as_secs_f64());
+    pub fn set_lag(&self, time: Duration) {
+        self.lag.set(time.as_secs_f64());
     }
 }
 
@@ -216,7 +216,7 @@ impl CaMetrics {
     }
 
     /// Counts a request.
-    pub fn answered(&self, request: CaRequest, result: CaResult) {
+    pub fn record_request(&self, request: CaRequest, result: CaResult) {
         let labels = [("request", request.as_str()), ("result", result.as_str())];
         self.0.counter(&CA_REQUESTS, &labels).increment(1);
     }

@@ -11,7 +11,7 @@ use crate::{
     telemetry::{
         access_log::Failure,
         metrics::RetryReason,
-        trace::{Position, SpanId},
+        trace::{SpanContext, SpanId},
     },
     types::{Direction, Flag, GrpcStatus, RetryDenied},
 };
@@ -23,9 +23,9 @@ const LOCAL_PARENT: u32 = 0x100;
 
 /// Common data of all spans of a request.
 #[derive(Clone, Copy, Debug)]
-pub struct Exchange<'a> {
+pub struct RequestInfo<'a> {
     /// Trace context.
-    pub position: &'a Position,
+    pub context: &'a SpanContext,
     /// Method as received.
     pub method: &'a str,
     /// Path without the query.
@@ -35,7 +35,7 @@ pub struct Exchange<'a> {
     /// Host or authority as received.
     pub host: &'a [u8],
     /// Whether the request is a gRPC call.
-    pub call: Call,
+    pub call: CallKind,
     /// Inbound or outbound.
     pub direction: Direction,
     /// The requested service; empty if unknown.
@@ -44,7 +44,7 @@ pub struct Exchange<'a> {
 
 /// Kind of a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Call {
+pub enum CallKind {
     /// Plain HTTP.
     Http,
     /// gRPC.
@@ -53,20 +53,20 @@ pub enum Call {
 
 /// Start and end as Unix time in nanoseconds.
 #[derive(Clone, Copy, Debug)]
-pub struct Times {
+pub struct SpanTimes {
     /// Start.
-    pub began: u64,
+    pub start: u64,
     /// End.
-    pub ended: u64,
+    pub end: u64,
 }
 
 /// Span of a request that the sidecar received.
 #[derive(Clone, Copy, Debug)]
-pub struct ServedSpan<'a> {
+pub struct ServerSpan<'a> {
     /// Data of the request.
-    pub exchange: Exchange<'a>,
+    pub request: RequestInfo<'a>,
     /// From the request head to the end of the response.
-    pub times: Times,
+    pub times: SpanTimes,
     /// Protocol version of the client.
     pub version: Version,
     /// Address of the client.
@@ -91,13 +91,13 @@ pub struct ServedSpan<'a> {
 #[derive(Clone, Copy, Debug)]
 pub struct AttemptSpan<'a> {
     /// Data of the request.
-    pub exchange: Exchange<'a>,
+    pub request: RequestInfo<'a>,
     /// The span of this attempt.
     pub span_id: SpanId,
     /// From the selection of the endpoint to the end of the response, or to the failure.
-    pub times: Times,
+    pub times: SpanTimes,
     /// Number of previous attempts.
-    pub resent: usize,
+    pub resend_count: usize,
     /// `IP:PORT`, or `unix:PATH`; empty if unknown.
     pub endpoint: &'a str,
     /// Status of the response; 0 if there was none.
@@ -112,7 +112,7 @@ pub struct AttemptSpan<'a> {
     pub denied: Option<RetryDenied>,
 }
 
-impl ServedSpan<'_> {
+impl ServerSpan<'_> {
     /// Whether the request is a server error according to the semantic conventions.
     pub fn has_failed(&self) -> bool {
         self.error().is_some()
@@ -121,40 +121,40 @@ impl ServedSpan<'_> {
     /// Returns the value of `error.type`: the status of the application, or the sidecar's reason. If the sidecar
     /// rejects a request with a status below 500, this is no server error.
     fn error(&self) -> Option<ErrorType<'_>> {
-        let broke_off = self.failure.filter(|_| !matches!(self.flag, Flag::None | Flag::Direct));
-        match (self.exchange.call, self.grpc_status) {
-            (Call::Grpc, Some(status)) if is_error_of_server(status) => {
-                Some(ErrorType::Word(grpc_word(status)))
+        let aborted = self.failure.filter(|_| !matches!(self.flag, Flag::None | Flag::Direct));
+        match (self.request.call, self.grpc_status) {
+            (CallKind::Grpc, Some(status)) if is_server_error(status) => {
+                Some(ErrorType::Name(grpc_status_name(status)))
             }
-            (Call::Grpc, Some(_)) => None,
-            _ if self.status >= 500 => Some(match broke_off {
-                Some(failure) => ErrorType::Word(failure.reason),
+            (CallKind::Grpc, Some(_)) => None,
+            _ if self.status >= 500 => Some(match aborted {
+                Some(failure) => ErrorType::Name(failure.reason),
                 None => ErrorType::Status(self.status),
             }),
             // Rejected by the sidecar.
             _ if self.status >= 400 => None,
-            _ => broke_off.map(|failure| ErrorType::Word(failure.reason)),
+            _ => aborted.map(|failure| ErrorType::Name(failure.reason)),
         }
     }
 
     pub(super) fn write(&self, message: &mut SpanMessage) {
-        let position = self.exchange.position;
-        let remote = if position.parent.is_some() { REMOTE_PARENT } else { LOCAL_PARENT };
+        let context = self.request.context;
+        let remote = if context.parent.is_some() { REMOTE_PARENT } else { LOCAL_PARENT };
         message.clear();
         message.span = Span {
-            trace_id: message.copy(position.trace_id.bytes()),
-            span_id: message.copy(position.span_id.bytes()),
-            parent_span_id: position.parent.map_or_else(Bytes::new, |parent| message.copy(parent.bytes())),
+            trace_id: message.copy(context.trace_id.bytes()),
+            span_id: message.copy(context.span_id.bytes()),
+            parent_span_id: context.parent.map_or_else(Bytes::new, |parent| message.copy(parent.bytes())),
             kind: SpanKind::Server.into(),
-            start_time_unix_nano: self.times.began,
-            end_time_unix_nano: self.times.ended,
-            flags: remote | u32::from(position.flags()),
+            start_time_unix_nano: self.times.start,
+            end_time_unix_nano: self.times.end,
+            flags: remote | u32::from(context.flags()),
             ..Span::default()
         };
-        self.exchange.write(message);
+        self.request.write(message);
         message.text("network.protocol.version", protocol_version(self.version));
         message.display("client.address", self.client.to_canonical());
-        write_status(message, self.exchange.call, self.status, self.grpc_status);
+        write_status(message, self.request.call, self.status, self.grpc_status);
         for (name, value) in [("outrigger.route", self.route), ("outrigger.source", self.source)] {
             if !value.is_empty() {
                 message.text(name, value);
@@ -181,42 +181,44 @@ impl AttemptSpan<'_> {
     }
 
     fn error_type(&self) -> Option<ErrorType<'_>> {
-        match (self.exchange.call, self.grpc_status) {
-            _ if !self.error.is_empty() => Some(ErrorType::Word(self.error)),
-            (Call::Grpc, Some(status)) => (status.code() != 0).then(|| ErrorType::Word(grpc_word(status))),
+        match (self.request.call, self.grpc_status) {
+            _ if !self.error.is_empty() => Some(ErrorType::Name(self.error)),
+            (CallKind::Grpc, Some(status)) => {
+                (status.code() != 0).then(|| ErrorType::Name(grpc_status_name(status)))
+            }
             _ => (self.status >= 400).then_some(ErrorType::Status(self.status)),
         }
     }
 
     pub(super) fn write(&self, message: &mut SpanMessage) {
-        let position = self.exchange.position;
+        let context = self.request.context;
         message.clear();
         message.span = Span {
-            trace_id: message.copy(position.trace_id.bytes()),
+            trace_id: message.copy(context.trace_id.bytes()),
             span_id: message.copy(self.span_id.bytes()),
-            parent_span_id: message.copy(position.span_id.bytes()),
+            parent_span_id: message.copy(context.span_id.bytes()),
             kind: SpanKind::Client.into(),
-            start_time_unix_nano: self.times.began,
-            end_time_unix_nano: self.times.ended,
-            flags: LOCAL_PARENT | u32::from(position.flags()),
+            start_time_unix_nano: self.times.start,
+            end_time_unix_nano: self.times.end,
+            flags: LOCAL_PARENT | u32::from(context.flags()),
             ..Span::default()
         };
-        self.exchange.write(message);
-        if self.exchange.call == Call::Http {
-            let Exchange { scheme, host, path, .. } = self.exchange;
+        self.request.write(message);
+        if self.request.call == CallKind::Http {
+            let RequestInfo { scheme, host, path, .. } = self.request;
             let host = std::str::from_utf8(host).unwrap_or_default();
-            message.text_of("url.full", &[scheme, "://", host, path]);
-            if self.resent > 0 {
-                message.count("http.request.resend_count", self.resent as u64);
+            message.text_parts("url.full", &[scheme, "://", host, path]);
+            if self.resend_count > 0 {
+                message.number("http.request.resend_count", self.resend_count as u64);
             }
         }
         if let Some(path) = self.endpoint.strip_prefix("unix:") {
             message.text("network.peer.address", path);
         } else if let Some((address, port)) = split_port(self.endpoint) {
             message.text("network.peer.address", address);
-            message.count("network.peer.port", port);
+            message.number("network.peer.port", port);
         }
-        write_status(message, self.exchange.call, self.status, self.grpc_status);
+        write_status(message, self.request.call, self.status, self.grpc_status);
         if let Some(reason) = self.retried {
             message.text("outrigger.retry.reason", reason.as_str());
         }
@@ -227,16 +229,16 @@ impl AttemptSpan<'_> {
     }
 }
 
-impl Exchange<'_> {
+impl RequestInfo<'_> {
     fn write(&self, message: &mut SpanMessage) {
         match self.call {
-            Call::Grpc => {
+            CallKind::Grpc => {
                 let method = self.path.strip_prefix('/').unwrap_or(self.path);
                 message.name(method);
                 message.text("rpc.system.name", "grpc");
                 message.text("rpc.method", method);
             }
-            Call::Http => {
+            CallKind::Http => {
                 let method = known_method(self.method);
                 // Without the path, because span names must have few different values.
                 message.name(method.unwrap_or("HTTP"));
@@ -249,11 +251,11 @@ impl Exchange<'_> {
             }
         }
         let host = std::str::from_utf8(self.host).unwrap_or_default();
-        let usual = if self.scheme == "https" { 443 } else { 80 };
-        let (address, port) = split_port(host).unwrap_or((host, usual));
+        let default_port = if self.scheme == "https" { 443 } else { 80 };
+        let (address, port) = split_port(host).unwrap_or((host, default_port));
         if !address.is_empty() {
             message.text("server.address", address);
-            message.count("server.port", port);
+            message.number("server.port", port);
         }
         message.text("outrigger.direction", self.direction.as_str());
         if !self.service.is_empty() {
@@ -266,23 +268,23 @@ impl Exchange<'_> {
 #[derive(Clone, Copy)]
 enum ErrorType<'a> {
     Status(u16),
-    Word(&'a str),
+    Name(&'a str),
 }
 
 fn write_error(message: &mut SpanMessage, error: Option<ErrorType<'_>>) {
     match error {
         None => return,
         Some(ErrorType::Status(status)) => message.display("error.type", status),
-        Some(ErrorType::Word(word)) => message.text("error.type", word),
+        Some(ErrorType::Name(name)) => message.text("error.type", name),
     }
-    message.failed();
+    message.set_error();
 }
 
-fn write_status(message: &mut SpanMessage, call: Call, status: u16, grpc_status: Option<GrpcStatus>) {
-    if let Some(status) = grpc_status.filter(|_| call == Call::Grpc) {
-        message.text("rpc.response.status_code", grpc_word(status));
+fn write_status(message: &mut SpanMessage, call: CallKind, status: u16, grpc_status: Option<GrpcStatus>) {
+    if let Some(status) = grpc_status.filter(|_| call == CallKind::Grpc) {
+        message.text("rpc.response.status_code", grpc_status_name(status));
     } else if status != 0 {
-        message.count("http.response.status_code", u64::from(status));
+        message.number("http.response.status_code", u64::from(status));
     }
 }
 
@@ -311,12 +313,12 @@ fn protocol_version(version: Version) -> &'static str {
 }
 
 /// Whether a gRPC status is a server error. For clients, all but OK are errors.
-fn is_error_of_server(status: GrpcStatus) -> bool {
+fn is_server_error(status: GrpcStatus) -> bool {
     const UNIMPLEMENTED: u8 = 12;
     status.is_server_fault() || status.code() == UNIMPLEMENTED
 }
 
-fn grpc_word(status: GrpcStatus) -> &'static str {
+fn grpc_status_name(status: GrpcStatus) -> &'static str {
     GrpcStatus::NAMES[usize::from(status.code())]
 }
 

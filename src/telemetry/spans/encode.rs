@@ -6,12 +6,12 @@ use std::fmt::{Display, Write as _};
 use bytes::{Bytes, BytesMut};
 use prost::{Enumeration, Message, Oneof};
 
-use crate::telemetry::shortened;
+use crate::telemetry::truncate_str;
 
 /// Maximum length of a text in bytes. Clients choose the length of a path, and the queue must not take all memory.
-const LONGEST_TEXT: usize = 1024;
+const MAX_TEXT_LEN: usize = 1024;
 /// Memory for the texts of one span. A span with more of them allocates it.
-const USUAL_TEXTS: usize = 2048;
+const TEXT_BUFFER_SIZE: usize = 2048;
 /// Schema of the conventions by which spans are described (`conventions`).
 const SCHEMA: &str = "https://opentelemetry.io/schemas/1.45.0";
 
@@ -140,7 +140,7 @@ pub(super) struct SpanMessage {
     /// `Span.attributes`, encoded: as nested messages they would take most of the time of a span.
     attributes: Vec<u8>,
     /// A text while it is put together.
-    joined: String,
+    scratch: String,
 }
 
 impl SpanMessage {
@@ -149,7 +149,7 @@ impl SpanMessage {
         self.span = Span::default();
         self.attributes.clear();
         // Takes back the memory of the old texts, which nothing refers to any more.
-        self.texts.reserve(USUAL_TEXTS);
+        self.texts.reserve(TEXT_BUFFER_SIZE);
     }
 
     /// Copies `bytes` for a field of the span.
@@ -160,7 +160,7 @@ impl SpanMessage {
 
     /// Sets the name of the span.
     pub(super) fn name(&mut self, name: &str) {
-        self.span.name = self.copy(shortened(name, LONGEST_TEXT).as_bytes());
+        self.span.name = self.copy(truncate_str(name, MAX_TEXT_LEN).as_bytes());
     }
 
     /// Adds an attribute with a text.
@@ -169,29 +169,29 @@ impl SpanMessage {
     }
 
     /// Adds an attribute with a text in pieces.
-    pub(super) fn text_of(&mut self, name: &'static str, pieces: &[&str]) {
-        self.joined.clear();
-        self.joined.extend(pieces.iter().copied());
-        write_text(&mut self.attributes, name, &self.joined);
+    pub(super) fn text_parts(&mut self, name: &'static str, pieces: &[&str]) {
+        self.scratch.clear();
+        self.scratch.extend(pieces.iter().copied());
+        write_text(&mut self.attributes, name, &self.scratch);
     }
 
     /// Adds an attribute with the text of `value`.
     pub(super) fn display(&mut self, name: &'static str, value: impl Display) {
-        self.joined.clear();
+        self.scratch.clear();
         // Writing into a buffer that grows cannot fail.
-        let _ = write!(self.joined, "{value}");
-        write_text(&mut self.attributes, name, &self.joined);
+        let _ = write!(self.scratch, "{value}");
+        write_text(&mut self.attributes, name, &self.scratch);
     }
 
     /// Adds an attribute with a number.
-    pub(super) fn count(&mut self, name: &'static str, value: u64) {
+    pub(super) fn number(&mut self, name: &'static str, value: u64) {
         let value = Value::Number(value as i64);
         begin_attribute(&mut self.attributes, name, value.encoded_len());
         value.encode(&mut self.attributes);
     }
 
     /// Marks the span as failed.
-    pub(super) fn failed(&mut self) {
+    pub(super) fn set_error(&mut self) {
         self.span.status = Some(Status { code: StatusCode::Error.into() });
     }
 
@@ -207,7 +207,7 @@ impl SpanMessage {
 
 fn write_text(out: &mut Vec<u8>, name: &str, text: &str) {
     const STRING_VALUE: u8 = 1;
-    let text = shortened(text, LONGEST_TEXT);
+    let text = truncate_str(text, MAX_TEXT_LEN);
     begin_attribute(out, name, field_size(text.len()));
     begin_field(out, STRING_VALUE, text.len());
     out.extend_from_slice(text.as_bytes());
@@ -255,14 +255,14 @@ impl SpanSource {
     pub fn new<'a>(attributes: impl IntoIterator<Item = (&'a str, &'a str)>) -> Self {
         let copy = |text: &str| Bytes::copy_from_slice(text.as_bytes());
         let attribute = |(name, value): (&str, &str)| {
-            KeyValue::new(copy(name), Value::Text(copy(shortened(value, LONGEST_TEXT))))
+            KeyValue::new(copy(name), Value::Text(copy(truncate_str(value, MAX_TEXT_LEN))))
         };
         Self(Resource { attributes: attributes.into_iter().map(attribute).collect() })
     }
 }
 
-/// Encodes the request that exports `spans`, after `room` bytes that are 0.
-pub fn request(source: &SpanSource, spans: &[super::Span], room: usize) -> Vec<u8> {
+/// Encodes the request that exports `spans`, after `prefix_len` bytes that are 0.
+pub fn encode_request(source: &SpanSource, spans: &[super::Span], prefix_len: usize) -> Vec<u8> {
     let scope =
         Scope { name: env!("CARGO_PKG_NAME").to_owned(), version: env!("CARGO_PKG_VERSION").to_owned() };
     let scope_spans = ScopeSpans {
@@ -272,9 +272,9 @@ pub fn request(source: &SpanSource, spans: &[super::Span], room: usize) -> Vec<u
     };
     let resource_spans = ResourceSpans { resource: Some(source.0.clone()), scope_spans: vec![scope_spans] };
     let request = ExportRequest { resource_spans: vec![resource_spans] };
-    let mut written = Vec::with_capacity(room + request.encoded_len());
-    written.resize(room, 0);
+    let mut out = Vec::with_capacity(prefix_len + request.encoded_len());
+    out.resize(prefix_len, 0);
     // Only fails if the buffer is full, and a vector grows.
-    let _ = request.encode(&mut written);
-    written
+    let _ = request.encode(&mut out);
+    out
 }

@@ -13,9 +13,9 @@ use std::time::Duration;
 
 pub use self::{
     collector::{CollectorParams, CollectorUrl, OtlpProtocol},
-    conventions::{AttemptSpan, Call, Exchange, ServedSpan, Times},
-    encode::{SpanSource, request},
-    queue::{Span, SpanQueue, SpanWriter, WaitingSpans, span_queue},
+    conventions::{AttemptSpan, CallKind, RequestInfo, ServerSpan, SpanTimes},
+    encode::{SpanSource, encode_request},
+    queue::{Span, SpanQueue, SpanReceiver, SpanWriter, span_queue},
 };
 use super::trace::TraceId;
 
@@ -34,7 +34,7 @@ pub struct SpanParams {
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct SpanRules {
     /// Sampling rate of traces that start here, or whose caller made no decision, 0.0 to 1.0.
-    pub share: f64,
+    pub sample_rate: f64,
     /// Whether the sampling decision of the trace's first hop applies. Otherwise `share` applies to all traces.
     pub follows_parent: bool,
     /// Requests that take longer are always exported; `None` disables this.
@@ -44,11 +44,11 @@ pub struct SpanRules {
 impl SpanRules {
     /// Whether the trace is sampled. All processes with the same rate decide alike, as the SDKs of OpenTelemetry do.
     #[must_use]
-    pub fn takes(&self, id: TraceId) -> bool {
+    pub fn should_sample(&self, id: TraceId) -> bool {
         let [.., a, b, c, d, e, f, g, h] = *id.bytes();
-        let place = u64::from_be_bytes([a, b, c, d, e, f, g, h]) >> 1;
+        let value = u64::from_be_bytes([a, b, c, d, e, f, g, h]) >> 1;
         // A rate of 1.0 is above the largest possible value.
-        (place as f64) < self.share * (1_u64 << 63) as f64
+        (value as f64) < self.sample_rate * (1_u64 << 63) as f64
     }
 }
 

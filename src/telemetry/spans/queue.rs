@@ -9,7 +9,7 @@ use std::sync::{
 use bytes::Bytes;
 use tokio::sync::{Notify, mpsc};
 
-use super::{AttemptSpan, BatchParams, ServedSpan, encode::SpanMessage};
+use super::{AttemptSpan, BatchParams, ServerSpan, encode::SpanMessage};
 
 /// A span in OTLP encoding.
 #[derive(Debug)]
@@ -20,31 +20,31 @@ pub struct Span(pub(super) Bytes);
 pub struct SpanQueue {
     sender: mpsc::Sender<Span>,
     batch: usize,
-    called: Arc<Called>,
+    signal: Arc<BatchSignal>,
     dropped: metrics::Counter,
 }
 
 /// Signals a complete batch to the exporter.
 #[derive(Debug, Default)]
-struct Called {
-    is_called: AtomicBool,
+struct BatchSignal {
+    is_signalled: AtomicBool,
     notify: Notify,
 }
 
 /// The receiving side of the queue.
 #[derive(Debug)]
-pub struct WaitingSpans {
+pub struct SpanReceiver {
     receiver: mpsc::Receiver<Span>,
-    called: Arc<Called>,
+    signal: Arc<BatchSignal>,
 }
 
 /// Creates a queue with the capacity in `params`. `dropped` counts spans that do not fit.
-pub fn span_queue(params: &BatchParams, dropped: metrics::Counter) -> (SpanQueue, WaitingSpans) {
+pub fn span_queue(params: &BatchParams, dropped: metrics::Counter) -> (SpanQueue, SpanReceiver) {
     let (sender, receiver) = mpsc::channel(params.queue);
-    let called = Arc::<Called>::default();
+    let signal = Arc::<BatchSignal>::default();
     let queue =
-        SpanQueue { sender, batch: params.size.min(params.queue), called: Arc::clone(&called), dropped };
-    (queue, WaitingSpans { receiver, called })
+        SpanQueue { sender, batch: params.size.min(params.queue), signal: Arc::clone(&signal), dropped };
+    (queue, SpanReceiver { receiver, signal })
 }
 
 impl SpanQueue {
@@ -64,20 +64,20 @@ impl SpanQueue {
             self.dropped.increment(1);
             return;
         }
-        let waiting = self.sender.max_capacity() - self.sender.capacity();
-        if waiting >= self.batch
-            && !self.called.is_called.load(Relaxed)
-            && !self.called.is_called.swap(true, Relaxed)
+        let queued = self.sender.max_capacity() - self.sender.capacity();
+        if queued >= self.batch
+            && !self.signal.is_signalled.load(Relaxed)
+            && !self.signal.is_signalled.swap(true, Relaxed)
         {
-            self.called.notify.notify_one();
+            self.signal.notify.notify_one();
         }
     }
 }
 
-impl WaitingSpans {
+impl SpanReceiver {
     /// Waits until a batch is complete. Cancel-safe.
-    pub async fn enough(&self) {
-        self.called.notify.notified().await;
+    pub async fn batch_ready(&self) {
+        self.signal.notify.notified().await;
     }
 
     /// Returns the number of queued spans.
@@ -86,24 +86,24 @@ impl WaitingSpans {
         self.receiver.len()
     }
 
-    /// Returns the queued spans, at most `most`.
-    pub fn take(&mut self, most: usize) -> Vec<Span> {
+    /// Returns the queued spans, at most `max`.
+    pub fn take(&mut self, max: usize) -> Vec<Span> {
         // Reset before reading the queue, so that later spans notify again.
-        self.called.is_called.store(false, Relaxed);
-        let mut taken = Vec::with_capacity(self.receiver.len().min(most));
-        while taken.len() < most
+        self.signal.is_signalled.store(false, Relaxed);
+        let mut spans = Vec::with_capacity(self.receiver.len().min(max));
+        while spans.len() < max
             && let Ok(span) = self.receiver.try_recv()
         {
-            taken.push(span);
+            spans.push(span);
         }
-        taken
+        spans
     }
 
-    /// Waits for spans and returns at most `most`; none if all workers have stopped. Cancel-safe.
-    pub async fn last(&mut self, most: usize) -> Vec<Span> {
-        let mut taken = Vec::new();
-        self.receiver.recv_many(&mut taken, most).await;
-        taken
+    /// Waits for spans and returns at most `max`; none if all workers have stopped. Cancel-safe.
+    pub async fn recv_batch(&mut self, max: usize) -> Vec<Span> {
+        let mut spans = Vec::new();
+        self.receiver.recv_many(&mut spans, max).await;
+        spans
     }
 }
 
@@ -116,13 +116,13 @@ pub struct SpanWriter {
 
 impl SpanWriter {
     /// Records a received request. Never blocks.
-    pub fn served(&mut self, span: &ServedSpan<'_>) {
+    pub fn record_request(&mut self, span: &ServerSpan<'_>) {
         span.write(&mut self.message);
         self.push();
     }
 
     /// Records an attempt to send a request to an endpoint. Never blocks.
-    pub fn attempted(&mut self, span: &AttemptSpan<'_>) {
+    pub fn record_attempt(&mut self, span: &AttemptSpan<'_>) {
         span.write(&mut self.message);
         self.push();
     }

@@ -14,37 +14,37 @@ use crate::{
         Propagation,
         access_log::Failure,
         metrics::RetryReason,
-        trace::{Position, SpanId},
+        trace::{SpanContext, SpanId},
     },
     types::{Direction, Flag, GrpcStatus, Hop, RetryDenied},
 };
 
-const RULES: SpanRules = SpanRules { share: 1.0, follows_parent: true, slow: None };
+const RULES: SpanRules = SpanRules { sample_rate: 1.0, follows_parent: true, slow: None };
 
-fn position() -> Position {
+fn position() -> SpanContext {
     let mut headers = HeaderMap::new();
     headers.insert("traceparent", "00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01".parse().unwrap());
     let mut rng = fastrand::Rng::with_seed(1);
-    Position::take(&mut headers, &[Propagation::TraceContext], &RULES, &mut rng)
+    SpanContext::extract_or_start(&mut headers, &[Propagation::TraceContext], &RULES, &mut rng)
 }
 
-fn exchange(position: &Position) -> Exchange<'_> {
-    Exchange {
-        position,
+fn exchange(position: &SpanContext) -> RequestInfo<'_> {
+    RequestInfo {
+        context: position,
         method: "GET",
         path: "/items/7",
         scheme: "http",
         host: b"api:8080",
-        call: Call::Http,
+        call: CallKind::Http,
         direction: Direction::Outbound,
         service: "api",
     }
 }
 
-fn served(exchange: Exchange<'_>) -> ServedSpan<'_> {
-    ServedSpan {
-        exchange,
-        times: Times { began: 1_000, ended: 5_000 },
+fn served(exchange: RequestInfo<'_>) -> ServerSpan<'_> {
+    ServerSpan {
+        request: exchange,
+        times: SpanTimes { start: 1_000, end: 5_000 },
         version: Version::HTTP_11,
         client: "::ffff:10.0.0.7".parse().unwrap(),
         source: "",
@@ -57,12 +57,12 @@ fn served(exchange: Exchange<'_>) -> ServedSpan<'_> {
     }
 }
 
-fn attempted(exchange: Exchange<'_>) -> AttemptSpan<'_> {
+fn attempted(exchange: RequestInfo<'_>) -> AttemptSpan<'_> {
     AttemptSpan {
-        exchange,
+        request: exchange,
         span_id: SpanId::random(&mut fastrand::Rng::with_seed(2)),
-        times: Times { began: 2_000, ended: 3_000 },
-        resent: 0,
+        times: SpanTimes { start: 2_000, end: 3_000 },
+        resend_count: 0,
         endpoint: "10.0.0.1:9000",
         status: 200,
         grpc_status: None,
@@ -72,7 +72,7 @@ fn attempted(exchange: Exchange<'_>) -> AttemptSpan<'_> {
     }
 }
 
-fn queue() -> (SpanQueue, WaitingSpans) {
+fn queue() -> (SpanQueue, SpanReceiver) {
     span_queue(&BatchParams::default(), metrics::Counter::noop())
 }
 
@@ -81,7 +81,7 @@ fn read(write: impl FnOnce(&mut SpanWriter)) -> (Vec<otlp::Span>, ExportTraceSer
     let (queue, mut waiting) = queue();
     write(&mut queue.writer());
     let source = SpanSource::new([("service.name", "web"), ("zone", "a")]);
-    let bytes = request(&source, &waiting.take(100), 5);
+    let bytes = encode_request(&source, &waiting.take(100), 5);
     assert_eq!(bytes[..5], [0; 5]);
     let message = ExportTraceServiceRequest::decode(&bytes[5..]).unwrap();
     let spans = message.resource_spans[0].scope_spans[0].spans.clone();
@@ -109,9 +109,9 @@ fn has(span: &otlp::Span, attribute: &str) -> bool {
 fn a_request_and_its_attempt_are_read_as_they_were_written() {
     let position = position();
     let (spans, message) = read(|writer| {
-        writer.served(&served(exchange(&position)));
-        writer.attempted(&AttemptSpan {
-            resent: 1,
+        writer.record_request(&served(exchange(&position)));
+        writer.record_attempt(&AttemptSpan {
+            resend_count: 1,
             status: 503,
             retried: Some(RetryReason::Status),
             denied: Some(RetryDenied::Budget),
@@ -165,15 +165,15 @@ fn a_request_and_its_attempt_are_read_as_they_were_written() {
 #[test]
 fn a_call_of_grpc_is_named_by_its_method_and_judged_by_its_status() {
     let position = position();
-    let call = Exchange { call: Call::Grpc, path: "/shop.Cart/Add", ..exchange(&position) };
+    let call = RequestInfo { call: CallKind::Grpc, path: "/shop.Cart/Add", ..exchange(&position) };
     // The status, whether it is a server error, and whether it is a client error.
     for (code, server_error, client_error) in
         [(0, false, false), (5, false, true), (12, true, true), (14, true, true)]
     {
         let grpc_status = Some(GrpcStatus::parse(format!("{code}").as_bytes()));
         let (spans, _) = read(|writer| {
-            writer.served(&ServedSpan { grpc_status, ..served(call) });
-            writer.attempted(&AttemptSpan { grpc_status, ..attempted(call) });
+            writer.record_request(&ServerSpan { grpc_status, ..served(call) });
+            writer.record_attempt(&AttemptSpan { grpc_status, ..attempted(call) });
         });
         assert!(spans.iter().all(|span| span.name == "shop.Cart/Add" && has(span, "rpc.system.name=grpc")));
         let failed =
@@ -195,7 +195,7 @@ fn errors_are_called_after_whose_they_are() {
         (200, Flag::Direct, None, None),
     ] {
         let (spans, _) = read(|writer| {
-            writer.served(&ServedSpan { status, flag, failure, ..served(exchange(&position)) });
+            writer.record_request(&ServerSpan { status, flag, failure, ..served(exchange(&position)) });
         });
         let error = attributes(&spans[0].attributes).into_iter().find(|one| one.starts_with("error.type="));
         let expected = expected.map(|word| format!("error.type={word}"));
@@ -214,10 +214,10 @@ fn errors_are_called_after_whose_they_are() {
 fn what_clients_choose_cannot_make_a_span_large() {
     let position = position();
     let path = format!("/{}", "é".repeat(40_000));
-    let long = Exchange { path: &path, method: "BREW", host: b"\xff", ..exchange(&position) };
+    let long = RequestInfo { path: &path, method: "BREW", host: b"\xff", ..exchange(&position) };
     let (spans, _) = read(|writer| {
-        writer.served(&ServedSpan { request_id: &[0xff; 9], ..served(long) });
-        writer.attempted(&AttemptSpan { endpoint: "unix:/run/app.sock", ..attempted(long) });
+        writer.record_request(&ServerSpan { request_id: &[0xff; 9], ..served(long) });
+        writer.record_attempt(&AttemptSpan { endpoint: "unix:/run/app.sock", ..attempted(long) });
     });
     let found =
         attributes(&spans[0].attributes).into_iter().find(|one| one.starts_with("url.path=")).unwrap();
@@ -234,8 +234,9 @@ fn what_clients_choose_cannot_make_a_span_large() {
 fn a_share_takes_as_many_traces_as_it_says() {
     let mut rng = fastrand::Rng::with_seed(3);
     let taken = |share: f64, rng: &mut fastrand::Rng| {
-        let rules = SpanRules { share, ..RULES };
-        let takes = |_: &usize| Position::take(&mut HeaderMap::new(), &[], &rules, rng).is_sampled();
+        let rules = SpanRules { sample_rate: share, ..RULES };
+        let takes =
+            |_: &usize| SpanContext::extract_or_start(&mut HeaderMap::new(), &[], &rules, rng).is_sampled();
         (0..10_000).filter(takes).count()
     };
     assert_eq!((taken(0.0, &mut rng), taken(1.0, &mut rng)), (0, 10_000));
@@ -248,10 +249,11 @@ async fn a_full_queue_drops_spans_and_a_full_batch_wakes_whoever_sends() {
     let params = BatchParams { queue: 5, size: 3, ..BatchParams::default() };
     let (queue, mut waiting) = span_queue(&params, metrics::Counter::noop());
     let (position, mut writer) = (position(), queue.writer());
-    let mut write = |count: usize| (0..count).for_each(|_| writer.served(&served(exchange(&position))));
+    let mut write =
+        |count: usize| (0..count).for_each(|_| writer.record_request(&served(exchange(&position))));
     write(2);
-    let woken = async |waiting: &WaitingSpans| {
-        tokio::time::timeout(Duration::from_millis(1), waiting.enough()).await.is_ok()
+    let woken = async |waiting: &SpanReceiver| {
+        tokio::time::timeout(Duration::from_millis(1), waiting.batch_ready()).await.is_ok()
     };
     assert!(!woken(&waiting).await);
     write(10);
@@ -259,7 +261,7 @@ async fn a_full_queue_drops_spans_and_a_full_batch_wakes_whoever_sends() {
     assert_eq!((waiting.take(3).len(), waiting.take(3).len(), waiting.take(3).len()), (3, 2, 0));
     write(3);
     assert!(woken(&waiting).await, "again for the next batch");
-    assert_eq!(waiting.last(9).await.len(), 3);
+    assert_eq!(waiting.recv_batch(9).await.len(), 3);
     drop((writer, queue));
-    assert!(waiting.last(9).await.is_empty(), "nobody is left who could write");
+    assert!(waiting.recv_batch(9).await.is_empty(), "nobody is left who could write");
 }

@@ -19,7 +19,7 @@ pub(super) enum Form {
     #[default]
     Single,
     /// Several `X-B3-*` headers.
-    Several,
+    Multi,
 }
 
 /// Content of the B3 headers of a request.
@@ -51,28 +51,28 @@ impl Extracted {
 
 /// Reads the `b3` header if there is one, otherwise the `X-B3-*` headers.
 pub(super) fn extract(headers: &HeaderMap) -> Extracted {
-    match only(headers, &SINGLE) {
+    match single_value(headers, &SINGLE) {
         Ok(Some(value)) => parse_single(value).unwrap_or(Extracted::Nothing),
         Ok(None) => parse_multi(headers).unwrap_or(Extracted::Nothing),
         Err(Repeated) => Extracted::Nothing,
     }
 }
 
-/// Removes the headers, except those that are overwritten for the next hop. `said` is the parsed content of the
+/// Removes the headers, except those that are overwritten for the next hop. `extracted` is the parsed content of the
 /// headers. Returns their form.
-pub(super) fn clean(headers: &mut HeaderMap, said: Extracted) -> Form {
-    let form = match said {
+pub(super) fn remove_stale(headers: &mut HeaderMap, extracted: Extracted) -> Form {
+    let form = match extracted {
         Extracted::Nothing => {
             remove(headers);
             return Form::default();
         }
         _ if headers.contains_key(SINGLE) => Form::Single,
-        _ => Form::Several,
+        _ => Form::Multi,
     };
     let stale = match form {
         Form::Single => &[TRACE_ID, SPAN_ID, PARENT_SPAN_ID, SAMPLED, FLAGS][..],
         // The parent span changes with each hop, so the received `X-B3-ParentSpanId` would be wrong.
-        Form::Several => &[PARENT_SPAN_ID, SAMPLED, FLAGS],
+        Form::Multi => &[PARENT_SPAN_ID, SAMPLED, FLAGS],
     };
     for name in stale {
         headers.remove(name);
@@ -94,7 +94,7 @@ pub(super) fn write(headers: &mut HeaderMap, context: &TraceContext) {
 }
 
 /// Adds the context as `X-B3-*` headers. There must be no other B3 headers.
-pub(super) fn insert_several(headers: &mut HeaderMap, context: &TraceContext) {
+pub(super) fn insert_multi(headers: &mut HeaderMap, context: &TraceContext) {
     let (mut trace, mut span) = ([0; 32], [0; 16]);
     hex::write(&context.trace_id.0, &mut trace);
     hex::write(&context.span_id.0, &mut span);
@@ -157,17 +157,17 @@ fn parse_single(value: &[u8]) -> Option<Extracted> {
 }
 
 fn parse_multi(headers: &HeaderMap) -> Option<Extracted> {
-    let sampling = match (only(headers, &FLAGS).ok()?, only(headers, &SAMPLED).ok()?) {
+    let sampling = match (single_value(headers, &FLAGS).ok()?, single_value(headers, &SAMPLED).ok()?) {
         (Some(b"1"), _) => Sampling::Debug,
         (_, Some(b"1" | b"true")) => Sampling::On,
         (_, Some(b"0" | b"false")) => Sampling::Off,
         (_, Some(_)) => return None,
         (_, None) => Sampling::Deferred,
     };
-    match (only(headers, &TRACE_ID).ok()?, only(headers, &SPAN_ID).ok()?) {
+    match (single_value(headers, &TRACE_ID).ok()?, single_value(headers, &SPAN_ID).ok()?) {
         (None, None) if sampling != Sampling::Deferred => Some(Extracted::Decision(sampling)),
         (Some(trace), Some(span)) => {
-            if let Some(parent) = only(headers, &PARENT_SPAN_ID).ok()? {
+            if let Some(parent) = single_value(headers, &PARENT_SPAN_ID).ok()? {
                 hex::parse::<8>(parent)?;
             }
             let context = TraceContext {
@@ -203,7 +203,7 @@ fn trace_id(text: &[u8]) -> Option<TraceId> {
 /// The header occurs more than once, so its value is ambiguous.
 struct Repeated;
 
-fn only<'a>(headers: &'a HeaderMap, name: &HeaderName) -> Result<Option<&'a [u8]>, Repeated> {
+fn single_value<'a>(headers: &'a HeaderMap, name: &HeaderName) -> Result<Option<&'a [u8]>, Repeated> {
     let mut all = headers.get_all(name).iter();
     let first = all.next().map(HeaderValue::as_bytes);
     if all.next().is_some() { Err(Repeated) } else { Ok(first) }

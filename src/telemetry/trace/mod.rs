@@ -1,7 +1,7 @@
 //! Trace context of requests: reads and writes `traceparent` (W3C) and B3.
 //!
 //! A sidecar that exports no spans forwards a valid context unchanged ([`propagate`]), so the caller remains the
-//! parent. A sidecar that exports spans becomes the parent of the next hop ([`Position`]).
+//! parent. A sidecar that exports spans becomes the parent of the next hop ([`SpanContext`]).
 
 mod b3;
 mod position;
@@ -14,7 +14,7 @@ use std::fmt;
 
 use http::HeaderMap;
 
-pub use self::position::{NextHop, Position};
+pub use self::position::{NextHop, SpanContext};
 use super::{Propagation, hex, spans::SpanRules};
 
 /// Trace settings for requests.
@@ -150,8 +150,8 @@ pub fn propagate(
     if !use_w3c && !use_b3 {
         return None;
     }
-    let came = w3c.or_else(|| b3.context());
-    let Some(context) = came.or_else(|| b3.sampling().map(|sampling| start(sampling, rng))) else {
+    let received = w3c.or_else(|| b3.context());
+    let Some(context) = received.or_else(|| b3.sampling().map(|sampling| start(sampling, rng))) else {
         if use_w3c {
             w3c::remove(headers);
         }

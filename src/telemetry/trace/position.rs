@@ -8,7 +8,7 @@ use crate::telemetry::{Propagation, spans::SpanRules};
 
 /// Trace context of a request in this sidecar.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Position {
+pub struct SpanContext {
     /// The trace.
     pub trace_id: TraceId,
     /// The span of the request in this sidecar.
@@ -19,7 +19,7 @@ pub struct Position {
     sampling: Sampling,
     /// Received flags that are forwarded unchanged.
     flags: u8,
-    writes: Formats,
+    output_formats: Formats,
 }
 
 /// Header formats for the next hop.
@@ -31,7 +31,7 @@ struct Formats {
 
 /// Received trace context of a request.
 #[derive(Clone, Copy, Default)]
-struct Came {
+struct Received {
     context: Option<TraceContext>,
     /// The sampling decision, which may come without a context.
     sampling: Option<Sampling>,
@@ -39,43 +39,45 @@ struct Came {
     b3: b3::Form,
 }
 
-impl Position {
+impl SpanContext {
     /// Reads the trace context from `headers` in one of `formats`, or starts a new trace. Removes invalid headers. The
     /// sampling decision of the trace's first hop takes precedence over `rules`, if they permit it.
-    pub fn take(
+    pub fn extract_or_start(
         headers: &mut HeaderMap,
         formats: &[Propagation],
         rules: &SpanRules,
         rng: &mut fastrand::Rng,
     ) -> Self {
-        let is_wanted = |format| formats.contains(&format);
-        let (w3c, b3) = (is_wanted(Propagation::TraceContext), is_wanted(Propagation::B3));
+        let is_enabled = |format| formats.contains(&format);
+        let (w3c, b3) = (is_enabled(Propagation::TraceContext), is_enabled(Propagation::B3));
         // Most requests have none of them, and one pass over the names is cheaper than a lookup of each header.
-        let came = if headers.keys().any(|name| is_trace_header(name.as_str())) {
+        let received = if headers.keys().any(|name| is_trace_header(name.as_str())) {
             read(headers, w3c, b3)
         } else {
-            Came::default()
+            Received::default()
         };
-        let trace_id = came.context.map_or_else(|| TraceId::random(rng), |context| context.trace_id);
-        let sampling = match came.sampling {
+        let trace_id = received.context.map_or_else(|| TraceId::random(rng), |context| context.trace_id);
+        let sampling = match received.sampling {
             Some(Sampling::Debug) => Sampling::Debug,
             Some(decided @ (Sampling::On | Sampling::Off)) if rules.follows_parent => decided,
-            _ if rules.takes(trace_id) => Sampling::On,
+            _ if rules.should_sample(trace_id) => Sampling::On,
             _ => Sampling::Off,
         };
         // Without a received context, only the preferred format is written.
-        let writes = match formats.first() {
-            Some(Propagation::TraceContext) if came.sampling.is_none() => Formats { w3c, b3: None },
-            Some(Propagation::B3) if came.sampling.is_none() => Formats { w3c: false, b3: Some(came.b3) },
-            _ => Formats { w3c, b3: b3.then_some(came.b3) },
+        let output_formats = match formats.first() {
+            Some(Propagation::TraceContext) if received.sampling.is_none() => Formats { w3c, b3: None },
+            Some(Propagation::B3) if received.sampling.is_none() => {
+                Formats { w3c: false, b3: Some(received.b3) }
+            }
+            _ => Formats { w3c, b3: b3.then_some(received.b3) },
         };
         Self {
             trace_id,
             span_id: SpanId::random(rng),
-            parent: came.context.map(|context| context.span_id),
+            parent: received.context.map(|context| context.span_id),
             sampling,
-            flags: came.flags,
-            writes,
+            flags: received.flags,
+            output_formats,
         }
     }
 
@@ -92,7 +94,7 @@ impl Position {
     /// Returns the trace context for requests sent by `parent`, a span of this sidecar.
     pub fn next_hop(&self, parent: SpanId) -> NextHop {
         let context = TraceContext { trace_id: self.trace_id, span_id: parent, sampling: self.sampling };
-        NextHop { context, flags: self.flags(), writes: self.writes }
+        NextHop { context, flags: self.flags(), output_formats: self.output_formats }
     }
 }
 
@@ -101,43 +103,44 @@ impl Position {
 pub struct NextHop {
     context: TraceContext,
     flags: u8,
-    writes: Formats,
+    output_formats: Formats,
 }
 
 impl NextHop {
     /// Writes the context to the headers. `tracestate` does not change.
     pub fn write(&self, headers: &mut HeaderMap) {
-        if self.writes.w3c {
+        if self.output_formats.w3c {
             w3c::replace(headers, &self.context, self.flags);
         }
-        match self.writes.b3 {
+        match self.output_formats.b3 {
             None => {}
             Some(b3::Form::Single) => b3::insert(headers, &self.context),
-            Some(b3::Form::Several) => b3::insert_several(headers, &self.context),
+            Some(b3::Form::Multi) => b3::insert_multi(headers, &self.context),
         }
     }
 }
 
 /// Reads the trace context, and removes headers that are invalid or would contradict those for the next hop.
-fn read(headers: &mut HeaderMap, use_w3c: bool, use_b3: bool) -> Came {
-    let mut came = Came::default();
+fn read(headers: &mut HeaderMap, use_w3c: bool, use_b3: bool) -> Received {
+    let mut received = Received::default();
     let w3c = if use_w3c { w3c::extract_with_flags(headers) } else { None };
     if let Some((context, flags)) = w3c {
-        came = Came { context: Some(context), sampling: Some(context.sampling), flags, b3: came.b3 };
+        received =
+            Received { context: Some(context), sampling: Some(context.sampling), flags, b3: received.b3 };
         w3c::drop_invalid_state(headers);
     } else if use_w3c {
         w3c::remove(headers);
     }
     if !use_b3 {
-        return came;
+        return received;
     }
     let b3 = b3::extract(headers);
-    came.b3 = b3::clean(headers, b3);
-    if came.context.is_none() {
-        came.context = b3.context();
-        came.sampling = b3.sampling().or_else(|| b3.context().map(|context| context.sampling));
+    received.b3 = b3::remove_stale(headers, b3);
+    if received.context.is_none() {
+        received.context = b3.context();
+        received.sampling = b3.sampling().or_else(|| b3.context().map(|context| context.sampling));
     }
-    came
+    received
 }
 
 #[cfg(test)]

@@ -3,9 +3,9 @@
 use http::{HeaderMap, HeaderName};
 
 /// Maximum number of list members (Trace Context §3.3.1.1).
-const MOST_MEMBERS: usize = 32;
+const MAX_MEMBERS: usize = 32;
 /// Maximum length of a key, and of a value.
-const LONGEST: usize = 256;
+const MAX_LEN: usize = 256;
 
 /// Whether all header lines `name` together are a valid list. An absent header is valid, too.
 pub(super) fn is_valid(headers: &HeaderMap, name: &HeaderName) -> bool {
@@ -15,7 +15,7 @@ pub(super) fn is_valid(headers: &HeaderMap, name: &HeaderName) -> bool {
         parts.all(|member| {
             // Empty members are allowed and do not count.
             members += usize::from(!member.is_empty());
-            members <= MOST_MEMBERS && (member.is_empty() || is_member(member))
+            members <= MAX_MEMBERS && (member.is_empty() || is_member(member))
         })
     })
 }
@@ -24,14 +24,14 @@ pub(super) fn is_valid(headers: &HeaderMap, name: &HeaderName) -> bool {
 fn is_member(member: &[u8]) -> bool {
     let Some(at) = member.iter().position(|byte| *byte == b'=') else { return false };
     let (key, value) = (&member[..at], &member[at + 1..]);
-    let starts = |byte: &u8| byte.is_ascii_lowercase() || byte.is_ascii_digit();
-    let continues = |byte: &u8| starts(byte) || b"_-*/@".contains(byte);
-    let may_stand = |byte: &u8| matches!(byte, b' '..=b'~') && *byte != b'=';
-    key.len() <= LONGEST
-        && key.first().is_some_and(starts)
-        && key.iter().all(continues)
-        && (1..=LONGEST).contains(&value.len())
-        && value.iter().all(may_stand)
+    let is_key_start = |byte: &u8| byte.is_ascii_lowercase() || byte.is_ascii_digit();
+    let is_key_char = |byte: &u8| is_key_start(byte) || b"_-*/@".contains(byte);
+    let is_value_char = |byte: &u8| matches!(byte, b' '..=b'~') && *byte != b'=';
+    key.len() <= MAX_LEN
+        && key.first().is_some_and(is_key_start)
+        && key.iter().all(is_key_char)
+        && (1..=MAX_LEN).contains(&value.len())
+        && value.iter().all(is_value_char)
 }
 
 #[cfg(test)]

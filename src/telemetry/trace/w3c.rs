@@ -37,17 +37,17 @@ pub(super) fn parse(value: &[u8]) -> Option<TraceContext> {
 
 /// Version 00 has exactly this form; a later version may go on after another dash. Version ff is forbidden.
 fn parse_with_flags(value: &[u8]) -> Option<(TraceContext, u8)> {
-    let (known, rest) = value.split_at_checked(LENGTH)?;
-    let [version] = hex::parse::<1>(&known[..2])?;
-    let longer_is_fine = version > 0 && rest.first() == Some(&b'-');
-    let dashes = [2, 35, 52].iter().all(|at| known[*at] == b'-');
-    if version == 0xff || !dashes || !(rest.is_empty() || longer_is_fine) {
+    let (head, rest) = value.split_at_checked(LENGTH)?;
+    let [version] = hex::parse::<1>(&head[..2])?;
+    let allows_suffix = version > 0 && rest.first() == Some(&b'-');
+    let dashes = [2, 35, 52].iter().all(|at| head[*at] == b'-');
+    if version == 0xff || !dashes || !(rest.is_empty() || allows_suffix) {
         return None;
     }
-    let [flags] = hex::parse::<1>(&known[53..])?;
+    let [flags] = hex::parse::<1>(&head[53..])?;
     let context = TraceContext {
-        trace_id: TraceId::new(hex::parse(&known[3..35])?)?,
-        span_id: SpanId::new(hex::parse(&known[36..52])?)?,
+        trace_id: TraceId::new(hex::parse(&head[3..35])?)?,
+        span_id: SpanId::new(hex::parse(&head[36..52])?)?,
         sampling: if flags & SAMPLED == 0 { Sampling::Off } else { Sampling::On },
     };
     Some((context, flags & RANDOM))

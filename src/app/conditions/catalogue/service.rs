@@ -1,9 +1,9 @@
 //! Problems with a service that the application calls.
 
-use super::{format_duration, of};
+use super::{finding_for, format_duration};
 use crate::{
     app::{
-        backend::why,
+        backend::state_reason,
         conditions::{ConditionInput, Finding},
     },
     snapshot::{Cluster, Endpoint, EndpointSource},
@@ -11,12 +11,12 @@ use crate::{
 };
 
 /// Most endpoints that one line names.
-const NAMED: usize = 3;
+const MAX_LISTED: usize = 3;
 
 pub(super) fn unknown(input: &ConditionInput<'_>, cluster: &Cluster) -> Option<Finding> {
     let name = &cluster.params.name;
-    let failed = input.failed_look_ups.get(name);
-    let why = match (&cluster.params.source, failed) {
+    let failed = input.failed_lookups.get(name);
+    let reason = match (&cluster.params.source, failed) {
         _ if !cluster.endpoints.is_empty() => return None,
         (EndpointSource::Static(_), _) => return None,
         (_, Some(failed)) => failed.error.as_str(),
@@ -24,11 +24,11 @@ pub(super) fn unknown(input: &ConditionInput<'_>, cluster: &Cluster) -> Option<F
         (_, None) => "its DNS name has no addresses",
     };
     let since = failed.map(|failed| failed.since);
-    Some(Finding { since, ..of(name, format!("`{name}` has no endpoints: {why}")) })
+    Some(Finding { since, ..finding_for(name, format!("`{name}` has no endpoints: {reason}")) })
 }
 
 /// Why an endpoint gets no requests at present; `None` if it does.
-fn why_out(endpoint: &Endpoint, input: &ConditionInput<'_>) -> Option<String> {
+fn unavailable_reason(endpoint: &Endpoint, input: &ConditionInput<'_>) -> Option<String> {
     let state = endpoint.state(input.now);
     let what = match state {
         EndpointState::Healthy => return None,
@@ -39,54 +39,61 @@ fn why_out(endpoint: &Endpoint, input: &ConditionInput<'_>) -> Option<String> {
         EndpointState::HalfOpen => return None,
         EndpointState::Open => "has an open circuit breaker",
     };
-    let reason = why(endpoint, state).0.map(|reason| format!(" ({})", reason.replace('_', " ")));
+    let reason = state_reason(endpoint, state).0.map(|reason| format!(" ({})", reason.replace('_', " ")));
     Some(format!("{} {what}{}", endpoint.label, reason.unwrap_or_default()))
 }
 
 /// The number of unavailable endpoints, and the first of them with the reasons; `None` if all are available.
-fn out(input: &ConditionInput<'_>, cluster: &Cluster) -> Option<(usize, String)> {
-    let out: Vec<String> = cluster.endpoints.iter().filter_map(|one| why_out(one, input)).collect();
-    let more = if out.len() > NAMED { format!(", and {} more", out.len() - NAMED) } else { String::new() };
-    let named = out[..out.len().min(NAMED)].join(", ");
-    (!out.is_empty()).then(|| (out.len(), named + &more))
+fn unavailable_summary(input: &ConditionInput<'_>, cluster: &Cluster) -> Option<(usize, String)> {
+    let reasons: Vec<String> =
+        cluster.endpoints.iter().filter_map(|one| unavailable_reason(one, input)).collect();
+    let more = if reasons.len() > MAX_LISTED {
+        format!(", and {} more", reasons.len() - MAX_LISTED)
+    } else {
+        String::new()
+    };
+    let listed = reasons[..reasons.len().min(MAX_LISTED)].join(", ");
+    (!reasons.is_empty()).then(|| (reasons.len(), listed + &more))
 }
 
 pub(super) fn down(input: &ConditionInput<'_>, cluster: &Cluster) -> Option<Finding> {
-    let (name, all) = (&cluster.params.name, cluster.endpoints.len());
-    let text = match out(input, cluster)? {
-        (1, out) if all == 1 => format!("the only endpoint of `{name}` is unavailable: {out}"),
-        (count, out) if count == all => format!("all {all} endpoints of `{name}` are unavailable: {out}"),
+    let (name, total) = (&cluster.params.name, cluster.endpoints.len());
+    let text = match unavailable_summary(input, cluster)? {
+        (1, summary) if total == 1 => format!("the only endpoint of `{name}` is unavailable: {summary}"),
+        (count, summary) if count == total => {
+            format!("all {total} endpoints of `{name}` are unavailable: {summary}")
+        }
         _ => return None,
     };
-    Some(of(name, text))
+    Some(finding_for(name, text))
 }
 
 pub(super) fn endpoints_out(input: &ConditionInput<'_>, cluster: &Cluster) -> Option<Finding> {
-    let (name, all) = (&cluster.params.name, cluster.endpoints.len());
-    let (count, out) = out(input, cluster).filter(|(count, _)| *count < all)?;
-    Some(of(name, format!("{count} of {all} endpoints of `{name}` are unavailable: {out}")))
+    let (name, total) = (&cluster.params.name, cluster.endpoints.len());
+    let (count, summary) = unavailable_summary(input, cluster).filter(|(count, _)| *count < total)?;
+    Some(finding_for(name, format!("{count} of {total} endpoints of `{name}` are unavailable: {summary}")))
 }
 
 pub(super) fn failing(input: &ConditionInput<'_>, cluster: &Cluster) -> Option<Finding> {
     let name = &cluster.params.name;
-    let counts = input.seen.trends.outbound(name)?.failing()?;
+    let counts = input.history.trends.outbound(name)?.failing()?;
     let text = format!(
         "`{name}` is failing: {} of the last {} attempts ended with a 5xx or without a response",
         counts.failures, counts.attempts
     );
-    Some(of(name, text))
+    Some(finding_for(name, text))
 }
 
 pub(super) fn slow(input: &ConditionInput<'_>, cluster: &Cluster) -> Option<Finding> {
     let name = &cluster.params.name;
-    let (now, usual) = input.seen.trends.outbound(name)?.slowness()?;
-    let (now, usual) = (format_duration(now), format_duration(usual));
-    Some(of(name, format!("`{name}` is slow: its median latency is {now}, usually {usual}")))
+    let (current, baseline) = input.history.trends.outbound(name)?.slowness()?;
+    let (current, baseline) = (format_duration(current), format_duration(baseline));
+    Some(finding_for(name, format!("`{name}` is slow: its median latency is {current}, usually {baseline}")))
 }
 
 pub(super) fn name_unresolved(input: &ConditionInput<'_>, cluster: &Cluster) -> Option<Finding> {
     let name = &cluster.params.name;
-    let failed = input.failed_look_ups.get(name).filter(|_| !cluster.endpoints.is_empty())?;
+    let failed = input.failed_lookups.get(name).filter(|_| !cluster.endpoints.is_empty())?;
     let text = format!("`{name}` uses its last known addresses: {}", failed.error);
-    Some(Finding { since: Some(failed.since), ..of(name, text) })
+    Some(Finding { since: Some(failed.since), ..finding_for(name, text) })
 }

@@ -30,15 +30,15 @@ fn look(leader: Option<&str>, canary: Option<(u64, &str)>) -> StoreState {
 fn send(rollout: &mut Rollout, instance: usize, began: Mono) {
     for sender in (0..CLIENTS.len()).cycle().take(CLIENTS.len() * 300) {
         let outcome = Ok(NAMES[instance].to_owned());
-        let sample = Sample { sender, began, latency: Duration::from_millis(1), outcome };
+        let sample = Sample { sender, started: began, latency: Duration::from_millis(1), outcome };
         assert!(!rollout.count(&sample, Some(instance)));
     }
 }
 
 fn error_of(instance: Option<usize>, began: Mono) -> Sample {
     let instance = instance.map(|instance| NAMES[instance].to_owned());
-    let outcome = Err(LoadFailure { why: "status 503".to_owned(), instance });
-    Sample { sender: 0, began, latency: Duration::from_millis(1), outcome }
+    let outcome = Err(LoadFailure { reason: "status 503".to_owned(), instance });
+    Sample { sender: 0, started: began, latency: Duration::from_millis(1), outcome }
 }
 
 /// Up to the first requests of the good version.
@@ -46,13 +46,13 @@ fn up_to_start() -> Rollout {
     let mut rollout = Rollout::new(at(0));
     assert_eq!(rollout.next(&StoreState::default(), at(100)), None);
     assert_eq!(rollout.next(&look(Some("api-2"), None), at(1_000)), Some(NextAction::Act));
-    assert_eq!(rollout.order(), Some(ReleaseAction::Change));
-    rollout.done(Ok("refused by api-3: it has that".to_owned()), at(1_100));
+    assert_eq!(rollout.current_action(), Some(ReleaseAction::Change));
+    rollout.record_result(Ok("refused by api-3: it has that".to_owned()), at(1_100));
     assert_eq!(rollout.next(&look(Some("api-2"), None), at(1_200)), None);
     send(&mut rollout, 0, at(1_200));
     assert_eq!(rollout.next(&look(Some("api-2"), None), at(3_000)), Some(NextAction::Act));
-    assert_eq!(rollout.order(), Some(ReleaseAction::Start));
-    rollout.done(Ok("started".to_owned()), at(3_100));
+    assert_eq!(rollout.current_action(), Some(ReleaseAction::Start));
+    rollout.record_result(Ok("started".to_owned()), at(3_100));
     rollout
 }
 
@@ -66,20 +66,20 @@ fn up_to_bad() -> Rollout {
         rollout.next(&look(Some("api-2"), Some((50, "running"))), at(6_200)),
         Some(NextAction::Kill(1))
     );
-    rollout.killed(1, 42, at(6_300));
+    rollout.record_kill(1, 42, at(6_300));
     assert_eq!(rollout.next(&look(Some("api-1"), Some((50, "running"))), at(8_300)), None);
     assert_eq!(rollout.next(&look(Some("api-1"), Some((100, "running"))), at(11_000)), None);
     assert_eq!(rollout.next(&look(Some("api-1"), Some((100, "promoted"))), at(14_000)), None);
     send(&mut rollout, OTHER, at(14_000));
     let promoted = look(Some("api-1"), Some((100, "promoted")));
     assert_eq!(rollout.next(&promoted, at(15_000)), Some(NextAction::Act));
-    assert_eq!(rollout.order(), Some(ReleaseAction::Clear));
-    rollout.done(Ok("gone".to_owned()), at(15_100));
+    assert_eq!(rollout.current_action(), Some(ReleaseAction::Clear));
+    rollout.record_result(Ok("gone".to_owned()), at(15_100));
     // The last observation is from before that.
     assert_eq!(rollout.next(&promoted, at(15_100)), None);
     assert_eq!(rollout.next(&look(Some("api-1"), None), at(15_300)), Some(NextAction::Act));
-    assert_eq!(rollout.order(), Some(ReleaseAction::StartBad));
-    rollout.done(Ok("started".to_owned()), at(15_500));
+    assert_eq!(rollout.current_action(), Some(ReleaseAction::StartBad));
+    rollout.record_result(Ok("started".to_owned()), at(15_500));
     rollout
 }
 
@@ -138,7 +138,7 @@ fn whatever_does_not_go_on_ends_the_show_with_a_fault() {
     assert_eq!(bad_arrives.next(&arrived, at(20_200)), Some(NextAction::End));
     let mut refused_by_nobody = Rollout::new(at(0));
     refused_by_nobody.next(&look(leads, None), at(0));
-    refused_by_nobody.done(Err("it was applied".to_owned()), at(100));
+    refused_by_nobody.record_result(Err("it was applied".to_owned()), at(100));
     assert_eq!(refused_by_nobody.next(&look(leads, None), at(200)), Some(NextAction::End));
     let mut silent = Rollout::new(at(0));
     assert_eq!(silent.next(&StoreState::default(), at(60_001)), None);

@@ -38,7 +38,7 @@ fn everything() -> FirewallRules {
 fn what_is_installed_is_told_from_what_others_installed() {
     assert_eq!(installed().lines().len(), 5, "{:?}", installed().lines());
     assert!(installed().redirects());
-    assert_eq!(installed().listeners(), [15001, 15006]);
+    assert_eq!(installed().listener_ports(), [15001, 15006]);
     assert!(FirewallRules::saved("*nat\n:OUTPUT ACCEPT [0:0]\nCOMMIT\n").is_empty());
 }
 
@@ -68,13 +68,13 @@ fn the_way_back_leads_to_what_was_there() {
     let text = everything().script(&FirewallRules::saved(JUMPS_BEFORE));
     assert!(text.contains("\n-I PREROUTING 1 -p tcp -j OUTRIGGER_INBOUND\n"), "{text}");
     assert!(text.contains("\n-I OUTPUT 1 -p tcp -j OUTRIGGER_OUTBOUND\n-I OUTPUT 2 -p tcp -j"), "{text}");
-    let first = everything().script(&installed().nothing());
+    let first = everything().script(&installed().cleared());
     assert!(first.ends_with("-X OUTRIGGER_INBOUND\n-X OUTRIGGER_OUTBOUND\nCOMMIT\n"), "{first}");
 }
 
 #[test]
 fn removing_takes_away_jumps_before_chains_and_nothing_else() {
-    let text = installed().script(&installed().nothing());
+    let text = installed().script(&installed().cleared());
     let expected = "\
 *nat
 :OUTRIGGER_INBOUND - [0:0]
@@ -104,7 +104,7 @@ fn at_rest_no_new_connection_is_redirected_and_the_listeners_are_remembered() {
     for active in [installed(), table] {
         let rest = active.without_redirect();
         assert!(active.redirects() && !rest.redirects() && !rest.is_empty());
-        assert_eq!(rest.listeners(), active.listeners());
+        assert_eq!(rest.listener_ports(), active.listener_ports());
         assert_eq!(rest.without_redirect(), rest);
     }
 }
@@ -114,5 +114,5 @@ fn a_script_of_nft_takes_the_place_of_the_table_that_is_there() {
     let now = FirewallRules::Table(String::new());
     let text = now.script(&FirewallRules::Table("table inet outrigger {\n}\n".to_owned()));
     assert_eq!(text, "table inet outrigger {}\ndelete table inet outrigger\ntable inet outrigger {\n}\n");
-    assert_eq!(now.script(&now.nothing()), "table inet outrigger {}\ndelete table inet outrigger\n");
+    assert_eq!(now.script(&now.cleared()), "table inet outrigger {}\ndelete table inet outrigger\n");
 }

@@ -129,12 +129,12 @@ fn a_direction_without_a_listener_gets_no_rules() {
 
 #[test]
 fn an_application_beside_loopback_is_reached_without_coming_in_again() {
-    let application = to_except("10.0.0.5:8080".parse().unwrap());
+    let application = non_loopback("10.0.0.5:8080".parse().unwrap());
     let text = lines(&RedirectRules { application, ..RedirectRules::everything() }, Family::V4);
     let past = "-m owner --uid-owner 1337 -d 10.0.0.5/32 -m multiport --dports 8080 -j RETURN";
     assert!(text.find(past) < text.find("! -d 127.0.0.0/8 -j OUTRIGGER_INBOUND"), "{text}");
     assert!(text.contains(past), "{text}");
-    let v6 = to_except("[fd00::5]:8080".parse().unwrap());
+    let v6 = non_loopback("[fd00::5]:8080".parse().unwrap());
     assert!(
         lines(&RedirectRules { application: v6, ..RedirectRules::everything() }, Family::V6)
             .contains("-d fd00::5/128")
@@ -143,7 +143,7 @@ fn an_application_beside_loopback_is_reached_without_coming_in_again() {
         !lines(&RedirectRules { application: v6, ..RedirectRules::everything() }, Family::V4)
             .contains("fd00")
     );
-    assert_eq!(to_except("127.0.0.1:8080".parse().unwrap()), None);
+    assert_eq!(non_loopback("127.0.0.1:8080".parse().unwrap()), None);
 }
 
 #[test]

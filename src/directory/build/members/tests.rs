@@ -8,7 +8,7 @@ use crate::{
         TlsVersion,
         external::{ExternalTlsParams, Roots},
     },
-    membership::Speaks,
+    membership::AppProtocol,
     policy::{balance::BalanceParams, locality::ZoneParams, retry::BudgetParams},
     snapshot::{Limits, Protocol, SubsetFallback},
     types::{Mono, Tags},
@@ -55,7 +55,7 @@ pub(in crate::directory) fn facts(service: &str, port: u16) -> Facts {
         node: format!("{service}-{port}").into(),
         service: service.into(),
         endpoint: Some(SocketAddr::from(([10, 0, 0, 1], port))),
-        speaks: Speaks::Auto,
+        speaks: AppProtocol::Auto,
         secured: false,
         weight: 1,
         tags: Tags::default(),
@@ -92,8 +92,8 @@ pub(in crate::directory) fn view(members: Vec<Member>) -> MembershipView {
 
 /// Ports of the endpoints of `api`, with a letter for the reported health of each: `u`nhealthy, `s`uspected.
 fn api(members: Vec<Member>) -> Vec<String> {
-    let gathered = gather(&[of_mesh("api")], &view(members));
-    let Instances { endpoints, standings } = &gathered.instances["api"];
+    let gathered = discover_endpoints(&[of_mesh("api")], &view(members));
+    let Instances { endpoints, reported_health: standings } = &gathered.instances["api"];
     let shown = |(endpoint, standing): (&EndpointParams, &ReportedHealth)| {
         let address = endpoint.address.to_string();
         let unhealthy = if standing.is_unhealthy { "u" } else { "" };
@@ -105,7 +105,7 @@ fn api(members: Vec<Member>) -> Vec<String> {
 
 #[test]
 fn an_endpoint_is_who_stands_beside_the_service_and_may_be_routed_to() {
-    use Routable::{LastResort, No, Thinned, Yes};
+    use Routable::{LastResort, No, Reduced, Yes};
     let one = |routable, change: &dyn Fn(&mut Facts)| {
         let mut facts = facts("api", 1);
         change(&mut facts);
@@ -113,16 +113,16 @@ fn an_endpoint_is_who_stands_beside_the_service_and_may_be_routed_to() {
     };
     let as_it_is = |_: &mut Facts| {};
     assert_eq!(one(Yes, &as_it_is), ["1"]);
-    assert_eq!(one(Thinned, &as_it_is), ["1s"]);
+    assert_eq!(one(Reduced, &as_it_is), ["1s"]);
     assert_eq!(one(LastResort, &as_it_is), ["1"]);
     assert_eq!(one(No, &as_it_is), [""; 0]);
-    for routable in [Yes, Thinned, LastResort] {
+    for routable in [Yes, Reduced, LastResort] {
         assert_eq!(one(routable, &|facts| facts.service = "web".into()), [""; 0]);
         assert_eq!(one(routable, &|facts| facts.endpoint = None), [""; 0]);
         assert_eq!(one(routable, &|facts| facts.is_draining = true), [""; 0]);
     }
     assert_eq!(one(Yes, &|facts| facts.health = Health::Unhealthy), ["1u"]);
-    assert_eq!(one(Thinned, &|facts| facts.health = Health::Unhealthy), ["1us"]);
+    assert_eq!(one(Reduced, &|facts| facts.health = Health::Unhealthy), ["1us"]);
     assert_eq!(one(Yes, &|facts| facts.health = Health::Healthy), ["1"]);
     let silent = Member { facts: None, ..member(1, Yes, facts("api", 1)) };
     assert_eq!(api(vec![silent]), [""; 0]);
@@ -137,7 +137,7 @@ fn a_node_is_an_endpoint_for_itself() {
 fn the_last_resort_counts_only_where_there_is_nobody_else() {
     let last = |port| member(u64::from(port), Routable::LastResort, facts("api", port));
     assert_eq!(api(vec![last(1), last(2)]), ["1", "2"]);
-    assert_eq!(api(vec![last(1), member(3, Routable::Thinned, facts("api", 3))]), ["3s"]);
+    assert_eq!(api(vec![last(1), member(3, Routable::Reduced, facts("api", 3))]), ["3s"]);
     // A member with a mutual TLS mismatch does not count.
     let secured = Facts { secured: true, ..facts("api", 3) };
     assert_eq!(api(vec![last(1), member(3, Routable::Yes, secured)]), ["1"]);
@@ -156,7 +156,7 @@ fn endpoints_are_in_the_order_of_their_addresses_whoever_tells_of_them_first() {
 fn of_several_lives_at_one_address_the_best_counts() {
     let unwell = || Facts { health: Health::Unhealthy, ..facts("api", 1) };
     let life = |id, generation, routable, facts| Member { generation, ..member(id, routable, facts) };
-    let suspected = life(1, 1, Routable::Thinned, facts("api", 1));
+    let suspected = life(1, 1, Routable::Reduced, facts("api", 1));
     let again = life(2, 1, Routable::Yes, unwell());
     assert_eq!(api(vec![suspected.clone(), again.clone()]), ["1u"]);
     assert_eq!(api(vec![again, suspected]), ["1u"]);
@@ -168,7 +168,7 @@ fn of_several_lives_at_one_address_the_best_counts() {
 #[test]
 fn weight_and_tags_are_those_that_the_member_says() {
     let tags = Tags::new([("zone".to_owned(), "eu-1".to_owned())]);
-    let gathered = gather(
+    let gathered = discover_endpoints(
         &[of_mesh("api")],
         &view(vec![
             member(1, Routable::Yes, Facts { weight: 7, tags: tags.clone(), ..facts("api", 1) }),
@@ -198,7 +198,7 @@ fn who_does_not_speak_what_the_service_speaks_is_left_out_and_told_of() {
     ] {
         let facts = Facts { secured, ..facts("api", 1) };
         let view = view(vec![member(1, Routable::Yes, facts)]);
-        let gathered = gather(&[cluster("api", EndpointSource::Mesh, tls.clone())], &view);
+        let gathered = discover_endpoints(&[cluster("api", EndpointSource::Mesh, tls.clone())], &view);
         assert_eq!(gathered.instances["api"].endpoints.len(), usize::from(fits), "{tls:?} {secured}");
         let told = gathered.mismatches.iter().map(|one| (one.member, one.is_secured)).collect::<Vec<_>>();
         assert_eq!(told, if fits { vec![] } else { vec![(MemberId(1), secured)] }, "{tls:?} {secured}");
@@ -209,7 +209,7 @@ fn who_does_not_speak_what_the_service_speaks_is_left_out_and_told_of() {
 fn only_services_that_are_discovered_in_the_mesh_are_looked_for() {
     let listed = cluster("listed", EndpointSource::Static(Vec::new()), UpstreamTlsParams::Disabled);
     let view = view(vec![member(1, Routable::Yes, facts("listed", 1))]);
-    let gathered = gather(&[listed, of_mesh("api")], &view);
+    let gathered = discover_endpoints(&[listed, of_mesh("api")], &view);
     assert_eq!(gathered.instances.keys().map(|name| &**name).collect::<Vec<_>>(), ["api"]);
     assert_eq!(gathered.instances["api"], Instances::default());
 }
@@ -221,7 +221,7 @@ fn dead(port: u16) -> Member {
 /// Addresses of failed instances of `api`, given the previous result `before` and these members.
 fn fell(members: Vec<Member>, before: &FailedInstances) -> FailedInstances {
     let view = view(members);
-    fallen(&view, &gather(&[of_mesh("api")], &view).instances, before)
+    failed_instances(&view, &discover_endpoints(&[of_mesh("api")], &view).instances, before)
 }
 
 /// The same as text, for `api`.
@@ -286,9 +286,9 @@ fn the_last_resort_has_not_fallen_as_long_as_it_is_used() {
 #[test]
 fn what_is_said_of_an_endpoint_is_found_by_its_address() {
     let unwell = Facts { health: Health::Unhealthy, ..facts("api", 2) };
-    let view = view(vec![member(1, Routable::Thinned, facts("api", 1)), member(2, Routable::Yes, unwell)]);
-    let instances = &gather(&[of_mesh("api")], &view).instances["api"];
-    let of = |text: &str| instances.standing(&text.parse().unwrap());
+    let view = view(vec![member(1, Routable::Reduced, facts("api", 1)), member(2, Routable::Yes, unwell)]);
+    let instances = &discover_endpoints(&[of_mesh("api")], &view).instances["api"];
+    let of = |text: &str| instances.health(&text.parse().unwrap());
     assert_eq!(of("10.0.0.1:1"), ReportedHealth { is_unhealthy: false, is_suspected: true });
     assert_eq!(of("10.0.0.1:2"), ReportedHealth { is_unhealthy: true, is_suspected: false });
     assert_eq!(of("10.0.0.1:3"), ReportedHealth::default());

@@ -102,20 +102,20 @@ fn entry_without_records() -> Entry {
 }
 
 async fn resolver(entries: Vec<Entry>) -> Resolver {
-    asking(serve(entries).await, TRY_TIMEOUT, Search::default())
+    asking(serve(entries).await, TRY_TIMEOUT, SearchList::default())
 }
 
 /// Uses one server only, over UDP, and over TCP after a truncated response.
-fn asking(server: SocketAddr, try_timeout: Duration, search: Search) -> Resolver {
+fn asking(server: SocketAddr, try_timeout: Duration, search: SearchList) -> Resolver {
     let connections = [ConnectionConfig::udp(), ConnectionConfig::tcp()].map(|mut connection| {
         connection.port = server.port();
         connection
     });
     let server = NameServerConfig::new(server.ip(), true, connections.into());
     let config = ResolverConfig::from_name_servers(vec![server]);
-    let addresses = addresses(&config);
+    let addresses = server_addresses(&config);
     let resolver = build(config, ResolverOpts::default(), try_timeout, Arc::default()).unwrap();
-    Resolver::with(Servers { resolver, addresses, search, hosts: Arc::default(), files: None })
+    Resolver::from_servers(Servers { resolver, addresses, search, hosts: Arc::default(), files: None })
 }
 
 /// Responds over UDP, and over TCP if the records do not fit into a packet.
@@ -259,7 +259,7 @@ async fn each_way_to_have_no_endpoints_has_its_name() {
         assert_eq!(resolver.resolve(name, port).await, Err(expected), "{name}");
     }
     // The missing name is the target of the SRV record.
-    let gone = resolver.look_up("_gone._tcp.test", None).await.unwrap_err();
+    let gone = resolver.lookup("_gone._tcp.test", None).await.unwrap_err();
     assert_eq!((gone.name.as_str(), gone.servers.len(), gone.error), ("gone.test.", 1, DnsError::NoSuchName));
     let refused = resolver.resolve("refused.test", Some(80)).await;
     assert!(matches!(refused, Err(DnsError::Server(_))), "{refused:?}");
@@ -269,14 +269,14 @@ async fn each_way_to_have_no_endpoints_has_its_name() {
 
 #[tokio::test]
 async fn a_server_that_does_not_answer_is_told_from_one_that_says_no() {
-    let resolver = asking(serve(Vec::new()).await, Duration::from_millis(50), Search::default());
+    let resolver = asking(serve(Vec::new()).await, Duration::from_millis(50), SearchList::default());
     assert_eq!(resolver.resolve("silent.test", Some(80)).await, Err(DnsError::TimedOut));
 }
 
 #[tokio::test]
 async fn no_server_at_all_is_an_error() {
     let closed = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap().local_addr().unwrap();
-    let resolver = asking(closed, Duration::from_millis(50), Search::default());
+    let resolver = asking(closed, Duration::from_millis(50), SearchList::default());
     let outcome = resolver.resolve("web.test", Some(80)).await;
     assert!(matches!(outcome, Err(DnsError::Unreachable(_) | DnsError::TimedOut)), "{outcome:?}");
 }
@@ -297,7 +297,7 @@ async fn a_short_name_is_found_in_the_search_domains_and_under_one_name_only() {
         entry("web", A, vec![a(30, [10, 0, 0, 3])]),
     ])
     .await;
-    let resolver = asking(server, TRY_TIMEOUT, Search::new(&config, &options));
+    let resolver = asking(server, TRY_TIMEOUT, SearchList::new(&config, &options));
     for (name, port, expected) in [
         ("payments", Some(80), "10.0.0.1:80"),
         ("payments.bank.test", Some(80), "10.0.0.1:80"),

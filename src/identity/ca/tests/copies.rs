@@ -53,7 +53,7 @@ fn an_authority_is_restored_from_its_copy_with_all_that_it_knows() {
     assert_eq!(status.roots.len(), 2);
     assert!(status.leaves.iter().any(|leaf| leaf.serial == api.serial && leaf.revoked.is_none()));
     assert!(status.leaves.iter().any(|leaf| leaf.serial == web.serial && leaf.revoked.is_some()));
-    assert_eq!(status.stale_copies, Vec::<PathBuf>::new());
+    assert_eq!(status.stale_exports, Vec::<PathBuf>::new());
     restored.issue(&order("web", "web-2"), start()).unwrap();
     found.open().unwrap().rotate(Force::Yes, start()).unwrap();
     for file in ["ca.state", "copy.state", "root-1.key", "root-2.key"] {
@@ -83,7 +83,7 @@ fn a_copy_is_made_of_each_change_and_of_nothing_else() {
     let mut elsewhere = Elsewhere::default();
     elsewhere.keep(&authority).unwrap();
     elsewhere.keep(&authority).unwrap();
-    let kept = CopyStatus { last: number(0, 1), is_kept: true, is_current: true, superseded_by: None };
+    let kept = CopyStatus { last: number(0, 1), is_stored: true, is_current: true, superseded_by: None };
     assert_eq!(copied(&authority), kept);
     authority.issue(&order("web", "web-1"), start()).unwrap();
     assert_eq!(copied(&authority), CopyStatus { is_current: false, ..kept });
@@ -162,7 +162,7 @@ fn a_copy_whose_fate_is_unknown_is_told_from_that_of_another() {
     let opened = place.open().unwrap();
     opened.issue(&order("web", "web-2"), start()).unwrap();
     elsewhere.keep(&opened).unwrap();
-    let kept = CopyStatus { last: number(0, 3), is_kept: true, is_current: true, superseded_by: None };
+    let kept = CopyStatus { last: number(0, 3), is_stored: true, is_current: true, superseded_by: None };
     assert_eq!(copied(&opened), kept);
 }
 

@@ -23,7 +23,7 @@ fn a_packet_is_opened_once() {
     assert_eq!(sealed.len(), 5 + OVERHEAD);
     assert!(!sealed.windows(5).any(|window| window == b"hello"));
     assert_eq!(opener.open(&sealed, &ring()), Ok((MemberId(7), b"hello".to_vec())));
-    assert_eq!(opener.open(&sealed, &ring()), Err(Refused::Replay));
+    assert_eq!(opener.open(&sealed, &ring()), Err(DropReason::Replay));
 }
 
 #[test]
@@ -33,9 +33,9 @@ fn packets_may_overtake_each_other_within_the_window() {
     let mut open = |at: usize| opener.open(&sealed[at], &ring()).map(|_| ());
     assert_eq!(open(70), Ok(()));
     assert_eq!(open(7), Ok(()));
-    assert_eq!(open(6), Err(Refused::Replay));
+    assert_eq!(open(6), Err(DropReason::Replay));
     assert_eq!(open(99), Ok(()));
-    assert_eq!((open(70), open(71)), (Err(Refused::Replay), Ok(())));
+    assert_eq!((open(70), open(71)), (Err(DropReason::Replay), Ok(())));
 }
 
 #[test]
@@ -49,14 +49,14 @@ fn packets_of_an_earlier_start_are_replays() {
         sealer.seal(b"1", &ring());
         sealer.seal(b"2", &ring())
     };
-    assert_eq!(opener.open(&unseen, &ring()), Err(Refused::Replay));
+    assert_eq!(opener.open(&unseen, &ring()), Err(DropReason::Replay));
 }
 
 #[test]
 fn another_mesh_or_key_opens_nothing() {
     let sealed = sealer("mesh").seal(b"x", &ring());
-    assert_eq!(Opener::new("other").open(&sealed, &ring()), Err(Refused::Seal));
-    assert_eq!(Opener::new("mesh").open(&sealed, &Keyring::new(key("b"))), Err(Refused::Key));
+    assert_eq!(Opener::new("other").open(&sealed, &ring()), Err(DropReason::Seal));
+    assert_eq!(Opener::new("mesh").open(&sealed, &Keyring::new(key("b"))), Err(DropReason::Key));
 }
 
 #[test]
@@ -71,7 +71,7 @@ fn a_sender_may_change_its_key_at_any_packet() {
     assert_eq!(opener.open(&first, &ring).unwrap().1, b"1");
     assert!(ring.remove(GossipKeyId::of(&key("a"))));
     assert_eq!(opener.open(&second, &ring).unwrap().1, b"2");
-    assert_eq!(opener.open(&second, &ring), Err(Refused::Replay));
+    assert_eq!(opener.open(&second, &ring), Err(DropReason::Replay));
 }
 
 #[test]
@@ -83,8 +83,8 @@ fn what_was_opened_is_not_opened_again_because_another_key_goes() {
     let second = sealer.seal(b"2", &ring);
     assert!(opener.open(&second, &ring).is_ok() && opener.open(&first, &ring).is_ok());
     assert!(ring.remove(GossipKeyId::of(&key("a"))));
-    assert_eq!(opener.open(&second, &ring), Err(Refused::Replay));
-    assert_eq!(opener.open(&first, &ring), Err(Refused::Key));
+    assert_eq!(opener.open(&second, &ring), Err(DropReason::Replay));
+    assert_eq!(opener.open(&first, &ring), Err(DropReason::Key));
 }
 
 #[test]
@@ -95,35 +95,35 @@ fn a_start_is_later_than_an_earlier_one_under_another_key_too() {
     assert!(ring.install(&key("b")) && ring.promote(GossipKeyId::of(&key("b"))));
     let new = Sealer::new("mesh", MemberId(7), 101, 0).seal(b"new", &ring);
     assert!(opener.open(&new, &ring).is_ok());
-    assert_eq!(opener.open(&old, &ring), Err(Refused::Replay));
+    assert_eq!(opener.open(&old, &ring), Err(DropReason::Replay));
 }
 
 #[test]
 fn a_start_that_no_clock_leads_to_is_refused_and_keeps_nobody_out() {
     let mut opener = Opener::new("mesh");
-    for started in [MAX_LIFE + 1, u64::MAX] {
+    for started in [MAX_GENERATION + 1, u64::MAX] {
         let forged = Sealer::new("mesh", MemberId(7), started, 1).seal(b"x", &ring());
-        assert_eq!(opener.open(&forged, &ring()), Err(Refused::Version), "{started}");
+        assert_eq!(opener.open(&forged, &ring()), Err(DropReason::Version), "{started}");
     }
     assert!(opener.open(&sealer("mesh").seal(b"x", &ring()), &ring()).is_ok());
 }
 
 #[test]
 fn whoever_had_a_key_keeps_nobody_out_once_it_is_removed() {
-    let late_start = Sealer::new("mesh", MemberId(7), MAX_LIFE, 2);
+    let late_start = Sealer::new("mesh", MemberId(7), MAX_GENERATION, 2);
     let mut late_packet = sealer("mesh");
-    late_packet.head.counter = u64::MAX - 1;
+    late_packet.header.counter = u64::MAX - 1;
     for mut forger in [late_start, late_packet] {
         let (mut sealer, mut opener) = (sealer("mesh"), Opener::new("mesh"));
         let mut ring = ring();
         assert!(opener.open(&sealer.seal(b"1", &ring), &ring).is_ok());
         assert!(opener.open(&forger.seal(b"x", &ring), &ring).is_ok());
-        assert_eq!(opener.open(&sealer.seal(b"2", &ring), &ring), Err(Refused::Replay));
+        assert_eq!(opener.open(&sealer.seal(b"2", &ring), &ring), Err(DropReason::Replay));
         assert!(ring.install(&key("b")) && ring.promote(GossipKeyId::of(&key("b"))));
         assert!(ring.remove(GossipKeyId::of(&key("a"))));
         let third = sealer.seal(b"3", &ring);
         assert_eq!(opener.open(&third, &ring), Ok((MemberId(7), b"3".to_vec())));
-        assert_eq!(opener.open(&third, &ring), Err(Refused::Replay));
+        assert_eq!(opener.open(&third, &ring), Err(DropReason::Replay));
     }
 }
 
@@ -155,19 +155,19 @@ fn the_key_that_is_sealed_with_stays_and_the_ring_is_bounded() {
 
 #[test]
 fn a_message_is_opened_only_in_its_place() {
-    let place = StreamPosition { chance: &[1; 32], way: Way::Question, number: 0, cluster: "mesh" };
+    let place = StreamPosition { salt: &[1; 32], direction: Direction::Request, number: 0, cluster: "mesh" };
     let sealed = seal_message(b"all", place, &ring()).unwrap();
     assert_eq!(open_message(&sealed, place, &ring()).unwrap(), b"all");
     for other in [
-        StreamPosition { way: Way::Answer, ..place },
-        StreamPosition { chance: &[2; 32], ..place },
+        StreamPosition { direction: Direction::Response, ..place },
+        StreamPosition { salt: &[2; 32], ..place },
         StreamPosition { number: 1, ..place },
         StreamPosition { cluster: "other", ..place },
     ] {
-        assert_eq!(open_message(&sealed, other, &ring()), Err(Refused::Seal), "{other:?}");
+        assert_eq!(open_message(&sealed, other, &ring()), Err(DropReason::Seal), "{other:?}");
     }
-    assert_eq!(open_message(&sealed[..3], place, &ring()), Err(Refused::Size));
-    assert_eq!(open_message(&sealed, place, &Keyring::new(key("b"))), Err(Refused::Key));
+    assert_eq!(open_message(&sealed[..3], place, &ring()), Err(DropReason::Size));
+    assert_eq!(open_message(&sealed, place, &Keyring::new(key("b"))), Err(DropReason::Key));
 }
 
 proptest! {

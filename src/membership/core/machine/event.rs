@@ -22,7 +22,7 @@ pub struct Setup {
     /// Its facts.
     pub facts: Facts,
     /// Time of the facts by its own clock, in microseconds since 1970.
-    pub said_at: u64,
+    pub published_at: u64,
     /// Whether members must prove their identity before they get requests.
     pub needs_proof: bool,
     /// Random number generator.
@@ -62,28 +62,28 @@ pub enum Event {
         /// The member.
         id: MemberId,
         /// When it published them, in microseconds since 1970.
-        said_at: u64,
+        published_at: u64,
     },
     /// A direct probe was answered after this time.
-    Answered(Duration),
+    ProbeAcked(Duration),
     /// A probe failed, both directly and through other members.
-    Unanswered(MemberId),
+    ProbeFailed(MemberId),
     /// This node was suspected and has refuted it.
-    SpokeUp {
+    Refuted {
         /// The new incarnation.
         incarnation: u16,
     },
     /// This node was declared dead and has rejoined with a new generation.
-    Returned {
+    Rejoined {
         /// The new generation.
         generation: u64,
     },
     /// This node was paused for this long; its timeouts were extended.
     Lagged(Duration),
     /// Another process uses the ID of this node: its data directory was copied.
-    Impostor(SocketAddr),
+    DuplicateId(SocketAddr),
     /// Another process published newer facts in the name of this node, which has started a new generation.
-    Misquoted,
+    ForgedFacts,
     /// Most members were lost at once, or enough of them are back.
     Isolated(bool),
 }

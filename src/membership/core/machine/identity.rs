@@ -5,7 +5,7 @@ use std::{convert::Infallible, net::SocketAddr};
 use serde::{Deserialize, Serialize};
 
 use crate::membership::core::{
-    packet::{self, MAX_LIFE},
+    packet::{self, MAX_GENERATION},
     roster::MemberStatus,
     view::{MemberId, MemberState},
 };
@@ -23,8 +23,8 @@ impl Identity {
     /// Returns an identity with a generation later than this one and than `generation`, or the last possible one. Two
     /// processes in the last generation look like one member to others, which still accept their packets; a later
     /// generation would be rejected.
-    pub(super) fn after(&self, generation: u64) -> Self {
-        let later = self.generation.max(generation).saturating_add(1).min(MAX_LIFE);
+    pub(super) fn next_generation(&self, generation: u64) -> Self {
+        let later = self.generation.max(generation).saturating_add(1).min(MAX_GENERATION);
         Self { generation: later, ..self.clone() }
     }
 }
@@ -34,7 +34,7 @@ impl foca::Identity for Identity {
 
     /// A member that was wrongly declared dead needs a new generation, since death is final. `None` after the last one.
     fn renew(&self) -> Option<Self> {
-        Some(self.after(self.generation)).filter(|next| next != self)
+        Some(self.next_generation(self.generation)).filter(|next| next != self)
     }
 
     fn addr(&self) -> MemberId {
@@ -48,7 +48,7 @@ impl foca::Identity for Identity {
 }
 
 /// The state of a member according to the engine. `has_left` distinguishes members that have left from dead ones.
-pub(super) fn state(member: &foca::Member<Identity>, has_left: bool) -> MemberState {
+pub(super) fn member_state(member: &foca::Member<Identity>, has_left: bool) -> MemberState {
     match member.state() {
         foca::State::Alive => MemberState::Alive,
         foca::State::Suspect => MemberState::Suspect,
@@ -57,12 +57,12 @@ pub(super) fn state(member: &foca::Member<Identity>, has_left: bool) -> MemberSt
     }
 }
 
-/// Whether `told` is already known: the same state, or the death of a generation that is known to be dead.
-pub(super) fn is_known(known: &MemberStatus, told: &foca::Member<Identity>) -> bool {
-    known.generation == told.id().generation
-        && known.address == told.id().address
+/// Whether `update` is already known: the same state, or the death of a generation that is known to be dead.
+pub(super) fn is_known(known: &MemberStatus, update: &foca::Member<Identity>) -> bool {
+    known.generation == update.id().generation
+        && known.address == update.id().address
         && (matches!(known.state, MemberState::Dead | MemberState::Left)
-            || (known.state, known.incarnation) == (state(told, false), told.incarnation()))
+            || (known.state, known.incarnation) == (member_state(update, false), update.incarnation()))
 }
 
 /// Adapts the random number generator for the engine.
@@ -99,9 +99,9 @@ mod tests {
     #[test]
     fn a_life_is_followed_by_a_later_one_until_the_last() {
         assert_eq!(identity(7).renew(), Some(identity(8)));
-        assert_eq!(identity(7).after(100), identity(101));
-        assert_eq!(identity(7).after(MAX_LIFE), identity(MAX_LIFE));
-        assert_eq!(identity(MAX_LIFE - 1).renew(), Some(identity(MAX_LIFE)));
-        assert_eq!(identity(MAX_LIFE).renew(), None);
+        assert_eq!(identity(7).next_generation(100), identity(101));
+        assert_eq!(identity(7).next_generation(MAX_GENERATION), identity(MAX_GENERATION));
+        assert_eq!(identity(MAX_GENERATION - 1).renew(), Some(identity(MAX_GENERATION)));
+        assert_eq!(identity(MAX_GENERATION).renew(), None);
     }
 }

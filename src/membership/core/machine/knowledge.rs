@@ -9,7 +9,7 @@ use crate::{
     membership::core::{
         fact::Facts,
         message::MemberInfo,
-        packet::{FactRecord, Knowledge, MemberDigest, SwimState},
+        packet::{FactRecord, FullState, MemberDigest, SwimState},
         roster::MemberStatus,
         view::{MemberId, MemberState, MembershipView},
     },
@@ -23,22 +23,22 @@ impl Machine {
     }
 
     /// Whether the facts of a live member are missing, because the packets with them were lost.
-    pub fn has_gaps(&self) -> bool {
+    pub fn has_missing_facts(&self) -> bool {
         self.swim.iter_members().any(|member| self.roster.record(member.id().id).is_none())
     }
 
     /// Members that are servers of the store, dead or alive.
     pub fn servers(&self) -> impl Iterator<Item = &MemberStatus> {
-        let keeps = |record: &&FactRecord| record.facts.store.is_some_and(|store| store.is_server);
-        self.roster.records().filter(keeps).filter_map(|record| self.roster.status_of(record.id))
+        let is_server = |record: &&FactRecord| record.facts.store.is_some_and(|store| store.is_server);
+        self.roster.records().filter(is_server).filter_map(|record| self.roster.status_of(record.id))
     }
 
     /// This node's description of itself.
     pub fn own_info(&self) -> MemberInfo {
-        MemberInfo { seen: self.seen(), record: self.own.clone() }
+        MemberInfo { seen: self.own_digest(), record: self.own_record.clone() }
     }
 
-    fn seen(&self) -> MemberDigest {
+    fn own_digest(&self) -> MemberDigest {
         let own = self.swim.identity();
         MemberDigest {
             id: own.id,
@@ -50,8 +50,8 @@ impl Machine {
     }
 
     /// The full state of this node, for exchange with another member.
-    pub fn knowledge(&self) -> Knowledge {
-        let others = self.swim.iter_membership_state().filter(|member| member.id().id != self.hooks.own);
+    pub fn local_state(&self) -> FullState {
+        let others = self.swim.iter_membership_state().filter(|member| member.id().id != self.hooks.local_id);
         let members = others.map(|member| MemberDigest {
             id: member.id().id,
             generation: member.id().generation,
@@ -63,8 +63,11 @@ impl Machine {
                 State::Down => SwimState::Down,
             },
         });
-        let facts = self.roster.records().chain([&self.own]).cloned();
-        Knowledge { members: [self.seen()].into_iter().chain(members).collect(), facts: facts.collect() }
+        let facts = self.roster.records().chain([&self.own_record]).cloned();
+        FullState {
+            members: [self.own_digest()].into_iter().chain(members).collect(),
+            facts: facts.collect(),
+        }
     }
 
     /// Hash of the persistent part of the state. Two members with the same hash need no state exchange.
@@ -75,77 +78,83 @@ impl Machine {
             (member.id().id.0, member.id().generation, sequence)
         });
         // Independent of the order: a sum of well-mixed hashes.
-        let mix = |what: (u64, u64, u32)| {
+        let mix = |entry: (u64, u64, u32)| {
             let mut hash = rustc_hash::FxHasher::default();
-            std::hash::Hash::hash(&what, &mut hash);
+            std::hash::Hash::hash(&entry, &mut hash);
             std::hash::Hasher::finish(&hash)
         };
-        alive.chain([(own.id.0, own.generation, self.own.sequence)]).map(mix).fold(0, u64::wrapping_add)
+        alive
+            .chain([(own.id.0, own.generation, self.own_record.sequence)])
+            .map(mix)
+            .fold(0, u64::wrapping_add)
     }
 
     /// Merges the state of the member `from`. Members that it considers dead, but this node does not, are only
     /// suspected, because the age of its decision is unknown, and it may have been cut off (memberlist does the same).
     /// A live member refutes the suspicion; a dead one fails a probe of this node, at the latest after a full round of
     /// probes.
-    pub fn merge(&mut self, knowledge: Knowledge, from: MemberId, now: Mono) {
+    pub fn merge(&mut self, remote: FullState, from: MemberId, now: Mono) {
         self.hooks.now = now;
-        self.roster.hear(now);
-        self.begin_again();
+        self.roster.record_packet(now);
+        self.reset_if_isolated();
         // While joining, this node receives what all others already know. Repeating it would cause a storm of packets.
-        let is_news = self.others() > 0;
-        let (own, generation) = (self.hooks.own, self.swim.identity().generation);
+        let broadcast = self.num_peers() > 0;
+        let (own, generation) = (self.hooks.local_id, self.swim.identity().generation);
         // Makes room first, and only for live members, so that removed members are not added again below.
-        let is_fresh = |seen: &&MemberDigest| {
-            seen.standing != SwimState::Down && seen.id != own && self.roster.status_of(seen.id).is_none()
+        let is_fresh = |digest: &&MemberDigest| {
+            digest.standing != SwimState::Down
+                && digest.id != own
+                && self.roster.status_of(digest.id).is_none()
         };
-        self.make_room(knowledge.members.iter().filter(is_fresh).count());
+        self.evict_dead(remote.members.iter().filter(is_fresh).count());
         // Dead members that are unknown here are ignored, since others may be about to remove them.
         let is_known = |id: MemberId| self.roster.status_of(id).is_some() || id == own;
-        let mut wanted = knowledge.members;
-        wanted.retain(|seen| seen.standing != SwimState::Down || is_known(seen.id));
-        let ids: BTreeSet<MemberId> = wanted.iter().map(|seen| seen.id).collect();
-        if self.roster.room() < ids.len() {
+        let mut members = remote.members;
+        members.retain(|digest| digest.standing != SwimState::Down || is_known(digest.id));
+        let ids: BTreeSet<MemberId> = members.iter().map(|digest| digest.id).collect();
+        if self.roster.free_slots() < ids.len() {
             self.roster.drop_orphans();
         }
-        for record in knowledge.facts.into_iter().filter(|record| ids.contains(&record.id)) {
-            self.learn(record, is_news);
+        for record in remote.facts.into_iter().filter(|record| ids.contains(&record.id)) {
+            self.merge_facts(record, broadcast);
         }
-        let updates: Vec<foca::Member<Identity>> = wanted
+        let updates: Vec<foca::Member<Identity>> = members
             .into_iter()
-            .filter(|seen| {
-                seen.id != own || seen.standing != SwimState::Alive || seen.generation > generation
+            .filter(|digest| {
+                digest.id != own || digest.standing != SwimState::Alive || digest.generation > generation
             })
-            .map(|seen| {
-                self.hooks.touched.insert(seen.id);
-                let state = match seen.standing {
+            .map(|digest| {
+                self.hooks.touched.insert(digest.id);
+                let state = match digest.standing {
                     SwimState::Alive => State::Alive,
                     SwimState::Suspect => State::Suspect,
-                    SwimState::Down if self.is_hearsay(&seen) => State::Suspect,
+                    SwimState::Down if self.is_unconfirmed_death(&digest) => State::Suspect,
                     SwimState::Down => State::Down,
                 };
-                let identity = Identity { id: seen.id, generation: seen.generation, address: seen.address };
-                foca::Member::new(identity, seen.incarnation, state)
+                let identity =
+                    Identity { id: digest.id, generation: digest.generation, address: digest.address };
+                foca::Member::new(identity, digest.incarnation, state)
             })
             .collect();
-        let _ = self.swim.apply_many(updates.into_iter(), is_news, &mut self.hooks);
-        self.settle(from);
+        let _ = self.swim.apply_many(updates.into_iter(), broadcast, &mut self.hooks);
+        self.sync_roster(from);
     }
 
     /// Whether another member considers a member dead that is live here, in the same generation and without a leave
     /// message.
-    fn is_hearsay(&self, seen: &MemberDigest) -> bool {
-        let known = self.roster.status_of(seen.id).filter(|sight| sight.generation == seen.generation);
-        let is_there = known.is_some_and(|sight| sight.state.is_live());
-        let has_left = |record: &FactRecord| record.has_left && record.generation == seen.generation;
-        is_there && !self.roster.record(seen.id).is_some_and(has_left)
+    fn is_unconfirmed_death(&self, digest: &MemberDigest) -> bool {
+        let known = self.roster.status_of(digest.id).filter(|status| status.generation == digest.generation);
+        let is_live = known.is_some_and(|status| status.state.is_live());
+        let has_left = |record: &FactRecord| record.has_left && record.generation == digest.generation;
+        is_live && !self.roster.record(digest.id).is_some_and(has_left)
     }
 
     /// Records a member after a direct connection on which it proved its identity: it is alive, and `record` has its
     /// own facts.
-    pub fn record_verified(&mut self, seen: &MemberDigest, record: FactRecord, now: Mono) {
-        self.roster.confirm(seen.address, &record, now);
-        let knowledge = Knowledge { members: vec![seen.clone()], facts: vec![record] };
-        self.merge(knowledge, seen.id, now);
+    pub fn record_verified(&mut self, digest: &MemberDigest, record: FactRecord, now: Mono) {
+        self.roster.confirm(digest.address, &record, now);
+        let remote = FullState { members: vec![digest.clone()], facts: vec![record] };
+        self.merge(remote, digest.id, now);
     }
 
     /// Declares a member dead after another member has taken its address.
@@ -157,7 +166,7 @@ impl Machine {
         let Some(down) = down else { return };
         self.hooks.touched.insert(id);
         let _ = self.swim.apply_many([down].into_iter(), true, &mut self.hooks);
-        self.settle(self.hooks.own);
+        self.sync_roster(self.hooks.local_id);
     }
 
     /// Returns the mesh as seen by this node.
@@ -174,14 +183,14 @@ impl Machine {
             let (generation, incarnation) = *self.hooks.suspected.get(&id)?;
             self.hooks.accusers.get(&(id, generation, incarnation)).cloned()
         };
-        let mut view = self.roster.view(&own, &self.own, &accusers, &self.hooks.round_trips, now);
+        let mut view = self.roster.view(&own, &self.own_record, &accusers, &self.hooks.round_trips, now);
         view.health_score = self.hooks.health.score;
         view
     }
 
     /// The state of a member.
     pub fn state(&self, id: MemberId) -> Option<MemberState> {
-        self.roster.status_of(id).map(|sight| sight.state)
+        self.roster.status_of(id).map(|status| status.state)
     }
 
     /// Whether this node is probably cut off, rather than most others being dead.
@@ -190,7 +199,7 @@ impl Machine {
     }
 
     /// Returns a random live member for a state exchange.
-    pub fn companion(&mut self) -> Option<(MemberId, SocketAddr)> {
+    pub fn random_peer(&mut self) -> Option<(MemberId, SocketAddr)> {
         let all: Vec<&Identity> = self.swim.iter_members().map(foca::Member::id).collect();
         let chosen = (!all.is_empty()).then(|| all[self.rng.usize(..all.len())])?;
         Some((chosen.id, chosen.address))
@@ -201,11 +210,11 @@ impl Machine {
         self.roster.record(id).map(|record| &record.facts)
     }
 
-    /// Returns another live member with this name, except for `but`.
-    pub fn named(&self, node: &str, but: MemberId) -> Option<(MemberId, SocketAddr)> {
-        if &*self.own.facts.node == node && self.own.id != but {
-            return Some((self.own.id, self.swim.identity().address));
+    /// Returns another live member with this name, except for `except`.
+    pub fn find_by_name(&self, node: &str, except: MemberId) -> Option<(MemberId, SocketAddr)> {
+        if &*self.own_record.facts.node == node && self.own_record.id != except {
+            return Some((self.own_record.id, self.swim.identity().address));
         }
-        self.roster.named(node, but)
+        self.roster.find_by_name(node, except)
     }
 }

@@ -14,12 +14,12 @@ use foca::{Config, Foca, NoCustomBroadcast, PeriodicParams, PostcardCodec, Timer
 
 pub use self::event::{Event, Output, Setup};
 use self::{
-    hooks::{Due, Hooks},
+    hooks::{Hooks, ScheduledAction},
     identity::{Identity, SwimRng},
 };
 use super::{
     fact::Facts,
-    packet::{self, FactRecord, Item, MAX_LIFE, Unreadable},
+    packet::{self, FactRecord, Item, MAX_GENERATION, MalformedPacket},
     roster::Roster,
     tuning::{MAX_SWIM, REAP_AFTER, Tuning},
     view::{MemberId, MemberState},
@@ -28,14 +28,14 @@ use crate::types::Mono;
 
 /// Death decisions older than this are final: a member that receives no packets is declared dead by all others much
 /// sooner.
-const LATELY: Duration = Duration::from_secs(300);
+const RETRACTION_WINDOW: Duration = Duration::from_secs(300);
 
 /// State machine of one member.
 pub struct Machine {
     swim: Foca<Identity, PostcardCodec, SwimRng, NoCustomBroadcast>,
     hooks: Hooks,
     pub(in crate::membership) roster: Roster,
-    own: FactRecord,
+    own_record: FactRecord,
     rng: fastrand::Rng,
     has_left: bool,
 }
@@ -43,16 +43,16 @@ pub struct Machine {
 impl Machine {
     /// Starts without other members.
     pub fn new(setup: Setup, now: Mono) -> Self {
-        let Setup { id, generation, address, tuning, facts, said_at, needs_proof, mut rng } = setup;
+        let Setup { id, generation, address, tuning, facts, published_at, needs_proof, mut rng } = setup;
         let identity = Identity { id, generation, address };
-        let chance = SwimRng(rng.fork());
-        let config = config(&tuning, 1);
-        let own = FactRecord { id, generation, sequence: 1, has_left: false, said_at, facts };
+        let swim_rng = SwimRng(rng.fork());
+        let config = swim_config(&tuning, 1);
+        let own = FactRecord { id, generation, sequence: 1, has_left: false, said_at: published_at, facts };
         Self {
-            swim: Foca::new(identity, config, chance, PostcardCodec),
+            swim: Foca::new(identity, config, swim_rng, PostcardCodec),
             hooks: Hooks::new(id, tuning, now),
             roster: Roster::new(id, needs_proof),
-            own,
+            own_record: own,
             rng,
             has_left: false,
         }
@@ -62,37 +62,37 @@ impl Machine {
     ///
     /// # Errors
     /// The packet is malformed, or claims another sender; it has no effect then.
-    pub fn receive(&mut self, sender: MemberId, bytes: &[u8], now: Mono) -> Result<(), Unreadable> {
+    pub fn receive(&mut self, sender: MemberId, bytes: &[u8], now: Mono) -> Result<(), MalformedPacket> {
         self.hooks.now = now;
-        let (swim, items) = packet::read(bytes)?;
+        let (swim, items) = packet::decode(bytes)?;
         if !swim.is_empty() {
-            self.expect(sender, swim)?;
+            self.validate_swim(sender, swim)?;
         }
-        self.roster.hear(now);
-        if self.roster.status_of(sender).is_some_and(|sight| sight.state == MemberState::Dead) {
-            self.begin_again();
+        self.roster.record_packet(now);
+        if self.roster.status_of(sender).is_some_and(|status| status.state == MemberState::Dead) {
+            self.reset_if_isolated();
         }
         for item in items {
-            self.take(sender, item);
+            self.handle_item(sender, item);
         }
         if !swim.is_empty() {
             // Other errors concern messages to another generation, or about this node itself, and need no action.
             if let Err(foca::Error::Decode(_) | foca::Error::MalformedPacket | foca::Error::DataTooBig) =
                 self.swim.handle_data(swim, &mut self.hooks)
             {
-                self.hooks.correct(None);
-                return Err(Unreadable);
+                self.hooks.flush_refutations(None);
+                return Err(MalformedPacket);
             }
         }
-        self.settle(sender);
-        self.correct(sender);
+        self.sync_roster(sender);
+        self.send_refutations(sender);
         Ok(())
     }
 
     /// Performs the actions that are due at `now`. Call it after all received packets were processed.
     pub fn advance(&mut self, now: Mono) {
         self.hooks.now = now;
-        let lag = self.hooks.next().map_or(Duration::ZERO, |due| now.since(due));
+        let lag = self.hooks.next_deadline().map_or(Duration::ZERO, |due| now.since(due));
         if self.hooks.tuning.lifeguard && lag > self.hooks.tuning.probe_timeout {
             self.hooks.postpone(lag);
             self.hooks.out.push(Output::Event(Event::Lagged(lag)));
@@ -102,35 +102,37 @@ impl Machine {
                 break;
             }
             match entry.remove() {
-                Due::Swim(timer) => self.fire(timer),
-                Due::Nack { to, probe, .. } => self.hooks.send(&to, &[], Some(&Item::Nack { probe })),
+                ScheduledAction::Swim(timer) => self.handle_timer(timer),
+                ScheduledAction::Nack { to, probe, .. } => {
+                    self.hooks.send(&to, &[], Some(&Item::Nack { probe }))
+                }
             }
         }
         self.expire_suspicions();
-        self.settle(self.hooks.own);
+        self.sync_roster(self.hooks.local_id);
     }
 
     /// The time at which [`Machine::advance`] has the next action.
     pub fn next_deadline(&self) -> Option<Mono> {
-        self.hooks.next()
+        self.hooks.next_deadline()
     }
 
     /// Takes the outputs since the last call.
-    pub fn outputs(&mut self) -> Vec<Output> {
+    pub fn take_outputs(&mut self) -> Vec<Output> {
         std::mem::take(&mut self.hooks.out)
     }
 
-    /// Publishes new facts of this node; `said_at` is the time by its clock.
-    pub fn set_facts(&mut self, facts: Facts, said_at: u64) {
-        if self.own.facts != facts {
-            self.own.facts = facts;
-            self.announce_facts(said_at);
+    /// Publishes new facts of this node; `published_at` is the time by its clock.
+    pub fn set_facts(&mut self, facts: Facts, published_at: u64) {
+        if self.own_record.facts != facts {
+            self.own_record.facts = facts;
+            self.announce_facts(published_at);
         }
     }
 
     /// The facts of this node.
-    pub fn own(&self) -> &FactRecord {
-        &self.own
+    pub fn own_record(&self) -> &FactRecord {
+        &self.own_record
     }
 
     /// The current generation of this node.
@@ -141,46 +143,46 @@ impl Machine {
     /// Whether this node can start another generation. If not, it is gone as soon as a member declares it dead, because
     /// the engine then stops participating (foca: defunct).
     pub fn has_next_generation(&self) -> bool {
-        self.generation() < MAX_LIFE
+        self.generation() < MAX_GENERATION
     }
 
     /// Leaves the mesh. All further packets announce it.
-    pub fn leave(&mut self, now: Mono, said_at: u64) {
+    pub fn leave(&mut self, now: Mono, published_at: u64) {
         self.hooks.now = now;
-        self.own.has_left = true;
-        self.own.facts.is_draining = true;
-        self.announce_facts(said_at);
+        self.own_record.has_left = true;
+        self.own_record.facts.is_draining = true;
+        self.announce_facts(published_at);
         self.has_left = true;
         // The engine notifies only some members and then stops; those members spread the message.
         let _ = self.swim.leave_cluster(&mut self.hooks);
-        self.whisper();
-        self.settle(self.hooks.own);
+        self.gossip_updates();
+        self.sync_roster(self.hooks.local_id);
     }
 
     /// Announces the leave again, to other members, because packets may be lost.
-    pub fn leave_again(&mut self, now: Mono) {
+    pub fn repeat_leave(&mut self, now: Mono) {
         self.hooks.now = now;
         // Queued again each time: a member that learns of the shutdown without the leave message would consider this
         // node dead.
-        self.hooks.broadcasts.add(&Item::Fact(self.own.clone()));
+        self.hooks.broadcasts.add(&Item::Fact(self.own_record.clone()));
         let _ = self.swim.gossip(&mut self.hooks);
-        self.whisper();
+        self.gossip_updates();
     }
 
     /// The number of other live members.
-    pub fn others(&self) -> usize {
+    pub fn num_peers(&self) -> usize {
         self.swim.num_members()
     }
 
-    fn fire(&mut self, timer: Timer<Identity>) {
+    fn handle_timer(&mut self, timer: Timer<Identity>) {
         if let Timer::RemoveDown(gone) = &timer {
             // A member that was considered dead may be alive: in the same generation, if the engine was recreated, or
             // in a later one that is not recorded yet.
-            let lives = |member: &foca::Member<Identity>| {
+            let is_alive = |member: &foca::Member<Identity>| {
                 member.id().id == gone.id && member.id().generation >= gone.generation
             };
-            if !self.swim.iter_members().any(lives) {
-                self.roster.forget(gone.id, gone.generation);
+            if !self.swim.iter_members().any(is_alive) {
+                self.roster.remove(gone.id, gone.generation);
             }
         }
         let is_gossip = matches!(timer, Timer::PeriodicGossip(_));
@@ -189,31 +191,31 @@ impl Machine {
         let _ = self.swim.handle_timer(timer, &mut self.hooks);
         if is_gossip && !self.hooks.sent_swim && self.hooks.broadcasts.has_pending(self.hooks.transmissions())
         {
-            self.whisper();
+            self.gossip_updates();
         }
     }
 
     /// If all other members were lost and one responds again, this node was probably cut off. It then discards its
     /// death decisions with a new engine; they are final for an engine, and all others would need new generations.
-    pub(super) fn begin_again(&mut self) {
-        if self.has_left || self.others() > 0 || self.roster.lost().next().is_none() {
+    pub(super) fn reset_if_isolated(&mut self) {
+        if self.has_left || self.num_peers() > 0 || self.roster.dead_addresses().next().is_none() {
             return;
         }
         let own = self.swim.identity();
-        let next = own.after(own.generation);
-        let config = config(&self.hooks.tuning, 1);
+        let next = own.next_generation(own.generation);
+        let config = swim_config(&self.hooks.tuning, 1);
         self.swim = Foca::new(next, config, SwimRng(self.rng.fork()), PostcardCodec);
-        self.hooks.begin_again();
+        self.hooks.reset();
         self.hooks.rejoined = true;
-        self.remind();
+        self.schedule_reaping();
     }
 
     /// Schedules the removal of dead members, which a new engine does not know about.
-    fn remind(&mut self) {
-        for (id, sight) in self.roster.gone() {
-            let identity = Identity { id, generation: sight.generation, address: sight.address };
-            let left = REAP_AFTER.saturating_sub(self.hooks.now.since(sight.since));
-            self.hooks.schedule(Due::Swim(Timer::RemoveDown(identity)), left);
+    fn schedule_reaping(&mut self) {
+        for (id, status) in self.roster.gone() {
+            let identity = Identity { id, generation: status.generation, address: status.address };
+            let remaining = REAP_AFTER.saturating_sub(self.hooks.now.since(status.since));
+            self.hooks.schedule(ScheduledAction::Swim(Timer::RemoveDown(identity)), remaining);
         }
     }
 
@@ -221,39 +223,41 @@ impl Machine {
     /// cut off. The members concerned become suspected, to be probed again. A new engine is needed, because the old one
     /// would spread the decisions. Packets after the first `sent` outputs are discarded for the same reason: the engine
     /// announces its new generation, and the decisions with it, at once.
-    pub(super) fn take_back(&mut self, sent: usize) {
-        let mut judged = std::mem::take(&mut self.hooks.judged);
+    pub(super) fn retract_deaths(&mut self, sent: usize) {
+        let mut declared_dead = std::mem::take(&mut self.hooks.declared_dead);
         let now = self.hooks.now;
-        judged.retain(|id, (_, at)| {
+        declared_dead.retain(|id, (_, at)| {
             let has_left = self.roster.record(*id).is_some_and(|record| record.has_left);
-            now.since(*at) <= LATELY && !has_left
+            now.since(*at) <= RETRACTION_WINDOW && !has_left
         });
-        if judged.is_empty() {
+        if declared_dead.is_empty() {
             return;
         }
-        let mut place = 0..;
+        let mut index = 0..;
         self.hooks.out.retain(|output| {
-            place.next().is_some_and(|place| place < sent) || !matches!(output, Output::Send { .. })
+            index.next().is_some_and(|index| index < sent) || !matches!(output, Output::Send { .. })
         });
-        self.roster.doubt(judged.keys().copied());
+        self.roster.mark_retracted(declared_dead.keys().copied());
         let own = self.swim.identity().clone();
-        let is_judged = |member: &foca::Member<Identity>| {
+        let is_declared_dead = |member: &foca::Member<Identity>| {
             member.state() == foca::State::Down
-                && judged.get(&member.id().id).is_some_and(|(life, _)| *life == member.id().generation)
+                && declared_dead
+                    .get(&member.id().id)
+                    .is_some_and(|(generation, _)| *generation == member.id().generation)
         };
         let others = self.swim.iter_membership_state().filter(|member| member.id().id != own.id);
         let others: Vec<foca::Member<Identity>> = others
             .map(|member| {
-                let state = if is_judged(member) { foca::State::Suspect } else { member.state() };
+                let state = if is_declared_dead(member) { foca::State::Suspect } else { member.state() };
                 foca::Member::new(member.id().clone(), member.incarnation(), state)
             })
             .collect();
         let (members, suspected) = (self.hooks.members, std::mem::take(&mut self.hooks.suspected));
-        let config = config(&self.hooks.tuning, members);
+        let config = swim_config(&self.hooks.tuning, members);
         self.swim = Foca::new(own, config, SwimRng(self.rng.fork()), PostcardCodec);
-        self.hooks.begin_again();
+        self.hooks.reset();
         (self.hooks.members, self.hooks.suspected) = (members, suspected);
-        self.remind();
+        self.schedule_reaping();
         self.hooks.touched.extend(others.iter().map(|member| member.id().id));
         // Notifies no one: other members know this already, or know better.
         let _ = self.swim.apply_many(others.into_iter(), false, &mut self.hooks);
@@ -262,22 +266,24 @@ impl Machine {
 
     /// Removes dead members, the longest dead first, until there is room for `newcomers`. In a mesh with a high
     /// turnover, dead members must not keep live ones out.
-    pub(super) fn make_room(&mut self, newcomers: usize) {
-        while self.roster.room() < newcomers {
-            let is_reaping = |due: &Due| matches!(due, Due::Swim(Timer::RemoveDown(_)));
+    pub(super) fn evict_dead(&mut self, newcomers: usize) {
+        while self.roster.free_slots() < newcomers {
+            let is_reaping =
+                |due: &ScheduledAction| matches!(due, ScheduledAction::Swim(Timer::RemoveDown(_)));
             let oldest = self.hooks.timers.iter().find(|(_, due)| is_reaping(due)).map(|(key, _)| *key);
-            let Some(Due::Swim(timer)) = oldest.and_then(|key| self.hooks.timers.remove(&key)) else {
+            let Some(ScheduledAction::Swim(timer)) = oldest.and_then(|key| self.hooks.timers.remove(&key))
+            else {
                 return;
             };
-            self.fire(timer);
+            self.handle_timer(timer);
         }
     }
 
     /// Sends updates without a SWIM message to random members.
-    fn whisper(&mut self) {
+    fn gossip_updates(&mut self) {
         let mut all: Vec<&Identity> = self.swim.iter_members().map(foca::Member::id).collect();
-        let wanted = usize::from(self.hooks.tuning.gossip_fanout).min(all.len());
-        for at in 0..wanted {
+        let fanout = usize::from(self.hooks.tuning.gossip_fanout).min(all.len());
+        for at in 0..fanout {
             let other = self.rng.usize(at..all.len());
             all.swap(at, other);
             self.hooks.send(all[at], &[], None);
@@ -287,24 +293,24 @@ impl Machine {
     /// Declares members dead whose time to refute a suspicion has expired.
     fn expire_suspicions(&mut self) {
         let now = self.hooks.now;
-        let over = self.hooks.pending.iter().filter(|(_, pending)| pending.suspicion.deadline <= now);
-        let over: Vec<MemberId> = over.map(|(id, _)| *id).collect();
-        for id in over {
-            let Some(pending) = self.hooks.pending.remove(&id) else { continue };
+        let expired = self.hooks.suspicions.iter().filter(|(_, pending)| pending.suspicion.deadline <= now);
+        let expired: Vec<MemberId> = expired.map(|(id, _)| *id).collect();
+        for id in expired {
+            let Some(pending) = self.hooks.suspicions.remove(&id) else { continue };
             self.hooks.touched.insert(id);
-            self.hooks.judged.retain(|_, (_, at)| now.since(*at) <= LATELY);
-            self.hooks.judged.insert(id, (pending.life.0, now));
+            self.hooks.declared_dead.retain(|_, (_, at)| now.since(*at) <= RETRACTION_WINDOW);
+            self.hooks.declared_dead.insert(id, (pending.version.0, now));
             let _ = self.swim.handle_timer(pending.timer, &mut self.hooks);
         }
     }
 }
 
-pub(super) fn config(tuning: &Tuning, members: usize) -> Config {
-    let some = |count: u8| NonZeroUsize::new(count.into()).unwrap_or(NonZeroUsize::MIN);
+pub(super) fn swim_config(tuning: &Tuning, members: usize) -> Config {
+    let non_zero = |count: u8| NonZeroUsize::new(count.into()).unwrap_or(NonZeroUsize::MIN);
     Config {
         probe_period: tuning.probe_period,
         probe_rtt: tuning.probe_timeout,
-        num_indirect_probes: some(tuning.indirect_probes),
+        num_indirect_probes: non_zero(tuning.indirect_probes),
         max_transmissions: tuning.transmissions(members),
         suspect_to_down_after: tuning.min_suspicion(members),
         remove_down_after: Some(REAP_AFTER),
@@ -313,11 +319,11 @@ pub(super) fn config(tuning: &Tuning, members: usize) -> Config {
         periodic_announce: None,
         periodic_announce_to_down_members: Some(PeriodicParams {
             frequency: tuning.announce_down(members),
-            num_members: some(2),
+            num_members: non_zero(2),
         }),
         periodic_gossip: Some(PeriodicParams {
             frequency: tuning.gossip_interval,
-            num_members: some(tuning.gossip_fanout),
+            num_members: non_zero(tuning.gossip_fanout),
         }),
     }
 }

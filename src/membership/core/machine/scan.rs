@@ -4,46 +4,46 @@
 use foca::{Header, Message};
 
 use super::identity::Identity;
-use crate::membership::core::{packet::Unreadable, tuning::MAX_SWIM};
+use crate::membership::core::{packet::MalformedPacket, tuning::MAX_SWIM};
 
 /// The content of a message.
 #[derive(Debug)]
-pub(super) struct Scanned {
+pub(super) struct ParsedMessage {
     pub(super) header: Header<Identity>,
     /// Members that the message has states of, except for its sender.
-    pub(super) about: Vec<foca::Member<Identity>>,
+    pub(super) updates: Vec<foca::Member<Identity>>,
 }
 
 /// Parses `swim` completely.
 ///
 /// # Errors
 /// The message is too long or malformed, or is followed by other data.
-pub(super) fn scan(swim: &[u8]) -> Result<Scanned, Unreadable> {
+pub(super) fn scan(swim: &[u8]) -> Result<ParsedMessage, MalformedPacket> {
     if swim.len() > MAX_SWIM {
-        return Err(Unreadable);
+        return Err(MalformedPacket);
     }
-    let (header, mut rest) = take::<Header<Identity>>(swim)?;
-    let mut about = Vec::new();
+    let (header, mut rest) = decode::<Header<Identity>>(swim)?;
+    let mut updates = Vec::new();
     let has_members = !matches!(header.message, Message::Broadcast | Message::Announce);
     if has_members && let Some((count, mut members)) = rest.split_first_chunk::<2>() {
         for _ in 0..u16::from_be_bytes(*count) {
-            let (member, left) = take::<foca::Member<Identity>>(members)?;
+            let (member, left) = decode::<foca::Member<Identity>>(members)?;
             members = left;
-            about.push(member);
+            updates.push(member);
         }
         rest = members;
     }
-    if rest.is_empty() { Ok(Scanned { header, about }) } else { Err(Unreadable) }
+    if rest.is_empty() { Ok(ParsedMessage { header, updates }) } else { Err(MalformedPacket) }
 }
 
-fn take<T: serde::de::DeserializeOwned>(from: &[u8]) -> Result<(T, &[u8]), Unreadable> {
-    postcard::take_from_bytes(from).map_err(|_| Unreadable)
+fn decode<T: serde::de::DeserializeOwned>(bytes: &[u8]) -> Result<(T, &[u8]), MalformedPacket> {
+    postcard::take_from_bytes(bytes).map_err(|_| MalformedPacket)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::membership::core::{packet::MAX_LIFE, view::MemberId};
+    use crate::membership::core::{packet::MAX_GENERATION, view::MemberId};
 
     fn identity(id: u64) -> Identity {
         Identity { id: MemberId(id), generation: 1, address: ([10, 0, 0, 1], 7946).into() }
@@ -59,10 +59,10 @@ mod tests {
     #[test]
     fn a_message_tells_who_sent_it_and_whom_it_is_about() {
         let (head, members) = message(Message::Ping(7));
-        let Scanned { header, about } = scan(&[&head[..], &members].concat()).unwrap();
+        let ParsedMessage { header, updates } = scan(&[&head[..], &members].concat()).unwrap();
         assert_eq!((header.src, header.message), (identity(1), Message::Ping(7)));
-        assert_eq!(about.iter().map(|told| told.id().id).collect::<Vec<_>>(), [MemberId(3), MemberId(4)]);
-        assert!(scan(&head).unwrap().about.is_empty());
+        assert_eq!(updates.iter().map(|told| told.id().id).collect::<Vec<_>>(), [MemberId(3), MemberId(4)]);
+        assert!(scan(&head).unwrap().updates.is_empty());
     }
 
     #[test]
@@ -80,12 +80,12 @@ mod tests {
     #[test]
     fn a_life_that_no_clock_leads_to_makes_the_whole_message_unreadable() {
         let late = |generation| Identity { generation, ..identity(3) };
-        let scanned = |src: Identity, dst, message, about: Identity| {
+        let scanned = |src: Identity, dst, message, updates: Identity| {
             let head = postcard::to_allocvec(&Header { src, src_incarnation: 0, dst, message }).unwrap();
-            let about = postcard::to_allocvec(&foca::Member::alive(about)).unwrap();
-            scan(&[&head[..], &[0, 1], &about].concat()).is_ok()
+            let updates = postcard::to_allocvec(&foca::Member::alive(updates)).unwrap();
+            scan(&[&head[..], &[0, 1], &updates].concat()).is_ok()
         };
-        for (generation, is_read) in [(MAX_LIFE, true), (MAX_LIFE + 1, false)] {
+        for (generation, is_read) in [(MAX_GENERATION, true), (MAX_GENERATION + 1, false)] {
             let (late, one) = (late(generation), identity(1));
             assert_eq!(scanned(late.clone(), one.clone(), Message::Gossip, one.clone()), is_read);
             assert_eq!(scanned(one.clone(), late.clone(), Message::Gossip, one.clone()), is_read);

@@ -7,7 +7,7 @@ use crate::membership::{
     Profile,
     core::{
         fact::tests::facts,
-        packet::{Knowledge, MemberDigest, SwimState},
+        packet::{FullState, MemberDigest, SwimState},
     },
 };
 
@@ -16,9 +16,9 @@ fn machine(number: u64) -> Machine {
         id: MemberId(number),
         generation: 1,
         address: ([10, 0, 0, number as u8], 7946).into(),
-        tuning: Tuning::of(Profile::Lan),
+        tuning: Tuning::for_profile(Profile::Lan),
         facts: facts(&format!("n{number}")),
-        said_at: 0,
+        published_at: 0,
         needs_proof: false,
         rng: fastrand::Rng::with_seed(number),
     };
@@ -28,13 +28,13 @@ fn machine(number: u64) -> Machine {
 #[test]
 fn a_member_that_has_said_nothing_is_a_gap_until_it_does() {
     let (mut one, two) = (machine(1), machine(2));
-    assert!(!one.has_gaps());
-    let known = two.knowledge();
-    let mute = Knowledge { members: known.members.clone(), facts: Vec::new() };
+    assert!(!one.has_missing_facts());
+    let known = two.local_state();
+    let mute = FullState { members: known.members.clone(), facts: Vec::new() };
     one.merge(mute, MemberId(2), Mono::ZERO);
-    assert!((one.others(), one.has_gaps()) == (1, true));
+    assert!((one.num_peers(), one.has_missing_facts()) == (1, true));
     one.merge(known, MemberId(2), Mono::ZERO);
-    assert!((one.others(), one.has_gaps()) == (1, false));
+    assert!((one.num_peers(), one.has_missing_facts()) == (1, false));
 }
 
 /// Members that know each other, and the packets between them. The test decides which packets are delivered.
@@ -49,7 +49,7 @@ struct TestMesh {
 impl TestMesh {
     fn of(count: u64) -> Self {
         let mut machines: Vec<Machine> = (0..count).map(machine).collect();
-        let all: Vec<Knowledge> = machines.iter().map(Machine::knowledge).collect();
+        let all: Vec<FullState> = machines.iter().map(Machine::local_state).collect();
         for machine in &mut machines {
             all.iter().for_each(|knowledge| machine.merge(knowledge.clone(), MemberId(0), Mono::ZERO));
         }
@@ -62,7 +62,7 @@ impl TestMesh {
 
     fn collect(&mut self) {
         for from in 0..self.machines.len() {
-            for output in self.machines[from].outputs() {
+            for output in self.machines[from].take_outputs() {
                 match output {
                     Output::Send { to, packet } => {
                         let to = self.machines.iter().position(|one| one.swim.identity().address == to);
@@ -81,7 +81,7 @@ impl TestMesh {
             self.collect();
             if let Some((from, to, packet)) = self.packets.pop_front() {
                 if passes(from, to) {
-                    let sender = self.machines[from].own.id;
+                    let sender = self.machines[from].own_record.id;
                     assert_eq!(self.machines[to].receive(sender, &packet, self.now), Ok(()));
                 }
                 continue;
@@ -123,7 +123,7 @@ fn helpers_who_hear_nothing_either_say_so_and_the_prober_trusts_itself() {
     // The last member receives nothing, which must not affect the health score of the others.
     table.run(4 * SECOND, |from, to| from != 4 && to != 4);
     let scores: Vec<u8> = (0..4).map(|node| table.score(node)).collect();
-    assert!(table.has(0, |event| matches!(event, Event::Unanswered(MemberId(4)))));
+    assert!(table.has(0, |event| matches!(event, Event::ProbeFailed(MemberId(4)))));
     assert_eq!(scores, [0; 4]);
 }
 
@@ -131,11 +131,11 @@ fn helpers_who_hear_nothing_either_say_so_and_the_prober_trusts_itself() {
 fn distrust_of_oneself_makes_probes_rarer() {
     let asks = |score: u8| {
         let mut table = TestMesh::of(2);
-        table.machines[0].hooks.health.worse(score);
+        table.machines[0].hooks.health.degrade(score);
         table.run(SECOND, |_, _| false);
         let timers = table.machines[0].hooks.timers.iter();
         let mut probes =
-            timers.filter(|(_, due)| matches!(due, Due::Swim(foca::Timer::ProbeRandomMember(_))));
+            timers.filter(|(_, due)| matches!(due, ScheduledAction::Swim(foca::Timer::ProbeRandomMember(_))));
         probes.next().map(|((at, _), _)| at.since(Mono::ZERO))
     };
     assert!(asks(4) > asks(0), "{:?} {:?}", asks(4), asks(0));
@@ -147,7 +147,7 @@ fn whoever_is_suspected_hears_of_it_with_the_next_packet_and_speaks_up() {
     // Packets of the last member to the first are lost, so that the first suspects it.
     table.run(2 * SECOND, |from, to| (from, to) != (2, 0) && (from, to) != (1, 0));
     assert_eq!(table.machines[0].state(MemberId(2)), Some(MemberState::Suspect));
-    assert!(table.has(2, |event| matches!(event, Event::SpokeUp { .. })));
+    assert!(table.has(2, |event| matches!(event, Event::Refuted { .. })));
     table.run(2 * SECOND, |_, _| true);
     assert_eq!(table.machines[0].state(MemberId(2)), Some(MemberState::Alive));
 }
@@ -159,7 +159,7 @@ fn whoever_spreads_an_accusation_that_is_refuted_is_told_so() {
     // updates are lost.
     let alone = |from, to| (from, to) != (3, 2) && (from, to) != (2, 3);
     let refuted = Item::Refuted { target: MemberId(3), generation: 1, incarnation: 1 };
-    let told = [packet::begin(&[]), refuted.encode()].concat();
+    let told = [packet::with_swim(&[]), refuted.encode()].concat();
     for node in [0, 1] {
         assert_eq!(table.machines[node].receive(MemberId(3), &told, Mono::ZERO), Ok(()));
     }
@@ -172,11 +172,11 @@ fn whoever_spreads_an_accusation_that_is_refuted_is_told_so() {
         generation: 1,
         incarnation: 0,
     });
-    let packet = [packet::begin(&[]), stale.encode()].concat();
+    let packet = [packet::with_swim(&[]), stale.encode()].concat();
     assert_eq!(table.machines[1].receive(MemberId(2), &packet, Mono::ZERO), Ok(()));
     table.collect();
     let answers: Vec<_> =
-        table.packets.iter().map(|(_, to, packet)| (*to, packet::read(packet).unwrap().1)).collect();
+        table.packets.iter().map(|(_, to, packet)| (*to, packet::decode(packet).unwrap().1)).collect();
     assert!(answers.len() == 1 && answers[0].0 == 2 && answers[0].1.contains(&refuted), "{answers:?}");
     table.run(Duration::ZERO, alone);
     assert_eq!(table.machines[2].roster.status_of(MemberId(3)).map(|sight| sight.incarnation), Some(1));
@@ -186,23 +186,23 @@ fn whoever_spreads_an_accusation_that_is_refuted_is_told_so() {
 fn nobody_is_made_to_speak_up_by_a_suspicion_of_another_life() {
     let mut table = TestMesh::of(2);
     for generation in [0, 2] {
-        table.machines[0].take(MemberId(1), Item::Suspected { generation, incarnation: 0 });
+        table.machines[0].handle_item(MemberId(1), Item::Suspected { generation, incarnation: 0 });
     }
     table.collect();
-    assert!(!table.has(0, |event| matches!(event, Event::SpokeUp { .. })));
-    table.machines[0].take(MemberId(1), Item::Suspected { generation: 1, incarnation: 0 });
+    assert!(!table.has(0, |event| matches!(event, Event::Refuted { .. })));
+    table.machines[0].handle_item(MemberId(1), Item::Suspected { generation: 1, incarnation: 0 });
     table.collect();
-    assert!(table.has(0, |event| matches!(event, Event::SpokeUp { .. })));
+    assert!(table.has(0, |event| matches!(event, Event::Refuted { .. })));
 }
 
 #[test]
 fn whoever_is_misquoted_has_the_last_word() {
     let mut table = TestMesh::of(3);
-    let forged = FactRecord { sequence: 1000, facts: facts("liar"), ..table.machines[1].own.clone() };
-    table.machines[0].learn(forged, true);
+    let forged = FactRecord { sequence: 1000, facts: facts("liar"), ..table.machines[1].own_record.clone() };
+    table.machines[0].merge_facts(forged, true);
     assert_eq!(&*table.machines[0].facts(MemberId(1)).unwrap().node, "liar");
     table.run(5 * SECOND, |_, _| true);
-    assert!(table.has(1, |event| *event == Event::Misquoted));
+    assert!(table.has(1, |event| *event == Event::ForgedFacts));
     for observer in [0, 2] {
         let machine = &table.machines[observer];
         assert_eq!(&*machine.facts(MemberId(1)).unwrap().node, "n1");
@@ -210,7 +210,7 @@ fn whoever_is_misquoted_has_the_last_word() {
     }
 }
 
-fn says(seen: &[(u64, u64, SwimState)], facts: Vec<FactRecord>) -> Knowledge {
+fn says(seen: &[(u64, u64, SwimState)], facts: Vec<FactRecord>) -> FullState {
     let seen = seen.iter().map(|(id, generation, standing)| MemberDigest {
         id: MemberId(*id),
         generation: *generation,
@@ -218,7 +218,7 @@ fn says(seen: &[(u64, u64, SwimState)], facts: Vec<FactRecord>) -> Knowledge {
         incarnation: 0,
         standing: *standing,
     });
-    Knowledge { members: seen.collect(), facts }
+    FullState { members: seen.collect(), facts }
 }
 
 #[test]
@@ -231,7 +231,7 @@ fn a_death_that_another_tells_of_on_a_connection_is_a_suspicion() {
     ];
     for (name, generation, has_left, expected) in cases {
         let mut table = TestMesh::of(3);
-        let goodbye = FactRecord { sequence: 9, has_left, ..table.machines[2].own.clone() };
+        let goodbye = FactRecord { sequence: 9, has_left, ..table.machines[2].own_record.clone() };
         let told =
             says(&[(2, generation, SwimState::Down)], if has_left { vec![goodbye] } else { Vec::new() });
         table.machines[0].merge(told, MemberId(1), Mono::ZERO);
@@ -243,18 +243,19 @@ fn a_death_that_another_tells_of_on_a_connection_is_a_suspicion() {
 fn ones_own_accusation_confirms_nothing_when_it_comes_back() {
     let mut table = TestMesh::of(6);
     table.run(3 * SECOND, |from, to| from != 5 && to != 5);
-    let accuser = (0..5).find(|node| table.machines[*node].hooks.pending.contains_key(&MemberId(5))).unwrap();
-    let alone = table.machines[accuser].hooks.pending[&MemberId(5)].suspicion.accusers.clone();
+    let accuser =
+        (0..5).find(|node| table.machines[*node].hooks.suspicions.contains_key(&MemberId(5))).unwrap();
+    let alone = table.machines[accuser].hooks.suspicions[&MemberId(5)].suspicion.accusers.clone();
     assert!(!alone.contains(&MemberId(accuser as u64)));
     for (by, more) in [(accuser, 0), (90, 1)] {
-        let before = table.machines[accuser].hooks.pending[&MemberId(5)].suspicion.clone();
+        let before = table.machines[accuser].hooks.suspicions[&MemberId(5)].suspicion.clone();
         table.machines[accuser].hooks.record_suspicion(&crate::membership::core::packet::SuspicionReport {
             accuser: MemberId(by as u64),
             target: MemberId(5),
             generation: 1,
             incarnation: 0,
         });
-        let after = &table.machines[accuser].hooks.pending[&MemberId(5)].suspicion;
+        let after = &table.machines[accuser].hooks.suspicions[&MemberId(5)].suspicion;
         assert_eq!(after.accusers.len() - before.accusers.len(), more);
     }
 }
@@ -270,7 +271,7 @@ fn a_newcomer_takes_the_place_of_whoever_is_gone_the_longest() {
     one.merge(says(&[(9000, 1, SwimState::Alive)], Vec::new()), MemberId(1), Mono::from_nanos(3));
     let states = [3, 7, 9000].map(|id| one.state(MemberId(id)));
     assert_eq!(states, [Some(MemberState::Dead), None, Some(MemberState::Alive)]);
-    assert!(one.knowledge().is_plausible(), "others would refuse what it tells");
+    assert!(one.local_state().is_within_limits(), "others would refuse what it tells");
     // Members that still know the removed ones do not add them again, and a state exchange without new members removes
     // none.
     let told =
@@ -291,9 +292,9 @@ fn whoever_begins_again_forgets_the_gone_and_not_those_who_were_never_gone() {
     assert_eq!(states(&one), [Some(MemberState::Dead), Some(MemberState::Alive)]);
     let mut reminders = 0;
     for due in std::mem::take(&mut one.hooks.timers).into_values() {
-        if let Due::Swim(timer @ Timer::RemoveDown(_)) = due {
+        if let ScheduledAction::Swim(timer @ Timer::RemoveDown(_)) = due {
             reminders += 1;
-            one.fire(timer);
+            one.handle_timer(timer);
         }
     }
     assert_eq!(reminders, 2);
@@ -307,10 +308,10 @@ fn whoever_lives_again_takes_back_what_it_judged_lately_and_nothing_older() {
         // The last two members are unreachable. One of the others declares them dead, and later learns that it was
         // declared dead itself.
         table.run(40 * SECOND, |from, to| from < 3 && to < 3);
-        let judge = (0..3).find(|node| !table.machines[*node].hooks.judged.is_empty()).unwrap();
+        let judge = (0..3).find(|node| !table.machines[*node].hooks.declared_dead.is_empty()).unwrap();
         table.run(after, |from, to| from < 3 && to < 3);
         let told = says(&[(judge as u64, 1, SwimState::Down)], Vec::new());
-        let judged: Vec<MemberId> = table.machines[judge].hooks.judged.keys().copied().collect();
+        let judged: Vec<MemberId> = table.machines[judge].hooks.declared_dead.keys().copied().collect();
         let other = MemberId((judge as u64 + 1) % 3);
         let now = table.now;
         table.machines[judge].merge(told, other, now);
@@ -322,20 +323,24 @@ fn whoever_lives_again_takes_back_what_it_judged_lately_and_nothing_older() {
         !lately.is_empty() && lately.iter().all(|state| *state == Some(MemberState::Suspect)),
         "{lately:?}"
     );
-    let old = verdict(LATELY);
+    let old = verdict(RETRACTION_WINDOW);
     assert!(!old.is_empty() && old.iter().all(|state| *state == Some(MemberState::Dead)), "{old:?}");
 }
 
 #[test]
 fn whoever_is_misquoted_in_the_last_life_lives_it_and_is_there() {
     let mut table = TestMesh::of(3);
-    let forged = FactRecord { generation: packet::MAX_LIFE, sequence: 1000, ..table.machines[1].own.clone() };
+    let forged = FactRecord {
+        generation: packet::MAX_GENERATION,
+        sequence: 1000,
+        ..table.machines[1].own_record.clone()
+    };
     assert!(table.machines[1].has_next_generation());
     for _ in 0..2 {
-        table.machines[1].learn(forged.clone(), true);
+        table.machines[1].merge_facts(forged.clone(), true);
         table.run(5 * SECOND, |_, _| true);
         let machine = &table.machines[1];
-        assert_eq!((machine.generation(), machine.has_next_generation()), (packet::MAX_LIFE, false));
+        assert_eq!((machine.generation(), machine.has_next_generation()), (packet::MAX_GENERATION, false));
         for observer in [0, 2] {
             assert_eq!(table.machines[observer].state(MemberId(1)), Some(MemberState::Alive));
         }
@@ -347,10 +352,10 @@ fn whoever_hears_a_later_goodbye_alone_hears_that_it_is_one() {
     let mut table = TestMesh::of(4);
     let now = table.now;
     table.machines[3].leave(now, 1);
-    table.machines[3].leave_again(now);
+    table.machines[3].repeat_leave(now);
     table.collect();
     table.packets.clear();
-    table.machines[3].leave_again(now);
+    table.machines[3].repeat_leave(now);
     table.run(Duration::ZERO, |from, _| from == 3);
     let states = [0, 1, 2].map(|node: usize| table.machines[node].state(MemberId(3)));
     assert_eq!(states, [Some(MemberState::Left); 3]);

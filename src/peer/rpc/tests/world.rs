@@ -14,7 +14,7 @@ use bytes::Bytes;
 use http::StatusCode;
 use tokio::sync::{Barrier, Semaphore};
 
-use super::super::{Answering, Call, Caller, Own, Refusal, Rpc, RpcTarget, VerifiedNodes};
+use super::super::{Call, CallHandler, Caller, LocalNode, Refusal, RpcServer, RpcTarget, VerifiedNodes};
 use crate::{
     identity::{
         Material, MeshTls, NewTrust, PemFiles, TlsVersion,
@@ -27,12 +27,12 @@ use crate::{
 const HOUR: Duration = Duration::from_secs(3600);
 const LONG: Duration = Duration::from_secs(20);
 
-pub(super) fn own(node: u64) -> Own {
-    Own { cluster: "default".into(), node }
+pub(super) fn own(node: u64) -> LocalNode {
+    LocalNode { cluster: "default".into(), node }
 }
 
 pub(super) fn caller(node: u64, mesh: Option<&Arc<MeshTls>>) -> Caller {
-    Caller::new(&own(node), mesh.map(|mesh| mesh.anyone().unwrap()))
+    Caller::new(&own(node), mesh.map(|mesh| mesh.any_member().unwrap()))
 }
 
 /// Waits until a condition is true.
@@ -73,8 +73,8 @@ impl TempAuthority {
             chain: issued.signed.certificate.into_bytes(),
             key: issued.key.reveal().as_bytes().to_vec(),
             roots: issued.signed.bundle.into_bytes(),
-            lists: issued.signed.crl.into_bytes(),
-            others: Vec::new(),
+            crls: issued.signed.crl.into_bytes(),
+            federated: Vec::new(),
         }
     }
 
@@ -153,8 +153,8 @@ impl Drop for Unfinished {
 #[derive(Clone)]
 struct ServiceState(Arc<Answers>);
 
-impl Answering for ServiceState {
-    fn answer(&self, call: Call) -> std::pin::Pin<Box<dyn Future<Output = Result<Bytes, Refusal>> + Send>> {
+impl CallHandler for ServiceState {
+    fn handle(&self, call: Call) -> std::pin::Pin<Box<dyn Future<Output = Result<Bytes, Refusal>> + Send>> {
         let answers = Arc::clone(&self.0);
         Box::pin(async move {
             answers.calls.fetch_add(1, Relaxed);
@@ -174,7 +174,7 @@ impl Answering for ServiceState {
                     Ok(Bytes::new())
                 }
                 "hang" => std::future::pending().await,
-                "much" => Ok(Bytes::from(vec![0; super::LARGEST + 1])),
+                "much" => Ok(Bytes::from(vec![0; super::MAX_BODY_SIZE + 1])),
                 _ => Err(Refusal::new(StatusCode::CONFLICT, "not today")),
             };
             unfinished.0 = None;
@@ -199,17 +199,17 @@ impl TestNode {
 
     #[expect(clippy::unused_async, reason = "a node is bound on a runtime")]
     pub(super) async fn start_at(address: SocketAddr, number: u64, mesh: Option<Arc<MeshTls>>) -> Self {
-        Self::run(Rpc::bind(address, mesh, own(number)).unwrap(), number)
+        Self::run(RpcServer::bind(address, mesh, own(number)).unwrap(), number)
     }
 
     /// Starts a node that checks the proved identities of callers.
     #[expect(clippy::unused_async, reason = "a node is bound on a runtime")]
     pub(super) async fn start_knowing(number: u64, mesh: Arc<MeshTls>, known: Arc<VerifiedNodes>) -> Self {
-        let rpc = Rpc::bind(([127, 0, 0, 1], 0).into(), Some(mesh), own(number)).unwrap();
+        let rpc = RpcServer::bind(([127, 0, 0, 1], 0).into(), Some(mesh), own(number)).unwrap();
         Self::run(rpc.with_verified_nodes(known), number)
     }
 
-    pub(super) fn run(rpc: Rpc, number: u64) -> Self {
+    pub(super) fn run(rpc: RpcServer, number: u64) -> Self {
         let address = rpc.local_address();
         let answers = Arc::new(Answers {
             calls: AtomicUsize::new(0),
@@ -230,7 +230,7 @@ impl TestNode {
     /// Waits until the node has ended by itself.
     pub(super) async fn ended(self) {
         let began = std::time::Instant::now();
-        self.tasks.finish(LONG).await;
+        self.tasks.join_all(LONG).await;
         assert!(began.elapsed() < LONG, "it did not end");
     }
 

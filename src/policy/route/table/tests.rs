@@ -229,7 +229,7 @@ fn find_by_definition(
                     || request.path.starts_with(&format!("{prefix}/"))
             }
         };
-        host_holds && path_holds && conditions::hold(matcher, request)
+        host_holds && path_holds && conditions::all_match(matcher, request)
     };
     rows.iter().find(|row| holds(&row.host, &routes[row.route].matcher)).map(|row| row.route)
 }

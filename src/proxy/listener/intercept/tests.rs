@@ -40,9 +40,9 @@ fn the_sidecar_of_another_machine_may_have_the_same_port() {
 #[test]
 fn the_port_tells_whether_the_application_was_meant() {
     let application: EndpointAddress = "127.0.0.1:8080".parse().unwrap();
-    assert!(is_for(&application, "10.0.0.5:8080".parse().unwrap()));
-    assert!(!is_for(&application, "10.0.0.5:9090".parse().unwrap()));
-    assert!(is_for(&"unix:/run/app.sock".parse().unwrap(), "10.0.0.5:9090".parse().unwrap()));
+    assert!(is_application(&application, "10.0.0.5:8080".parse().unwrap()));
+    assert!(!is_application(&application, "10.0.0.5:9090".parse().unwrap()));
+    assert!(is_application(&"unix:/run/app.sock".parse().unwrap(), "10.0.0.5:9090".parse().unwrap()));
 }
 
 #[test]

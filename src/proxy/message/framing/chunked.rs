@@ -37,18 +37,18 @@ pub struct Progress {
 /// Parser state between two pieces of one body.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct ChunkScanner {
-    at: At,
+    state: State,
     extension_bytes: usize,
     trailer_bytes: usize,
     trailers: usize,
 }
 
 #[derive(Clone, Copy, Debug)]
-enum At {
+enum State {
     Size { digits: u8, size: u64 },
     Extension { size: u64 },
     SizeLf { size: u64 },
-    Data { left: u64 },
+    Data { remaining: u64 },
     DataCr,
     DataLf,
     LineStart,
@@ -60,7 +60,7 @@ enum At {
     Failed(Reject),
 }
 
-impl Default for At {
+impl Default for State {
     fn default() -> Self {
         Self::Size { digits: 0, size: 0 }
     }
@@ -77,62 +77,64 @@ impl ChunkScanner {
     /// Parses the next piece. Bytes before an error in the same piece are reported as consumed first; the next call,
     /// which starts at the error, returns it. After `done` or an error the scanner must not be used again.
     pub fn scan(&mut self, bytes: &[u8]) -> Result<Progress, Reject> {
-        let mut at = 0;
-        while at < bytes.len() && !matches!(self.at, At::Done) {
-            match self.step(&bytes[at..]) {
-                Ok(taken) => at += taken,
+        let mut offset = 0;
+        while offset < bytes.len() && !matches!(self.state, State::Done) {
+            match self.step(&bytes[offset..]) {
+                Ok(consumed) => offset += consumed,
                 Err(reject) => {
-                    self.at = At::Failed(reject);
-                    if at == 0 {
+                    self.state = State::Failed(reject);
+                    if offset == 0 {
                         return Err(reject);
                     }
                     break;
                 }
             }
         }
-        Ok(Progress { consumed: at, done: matches!(self.at, At::Done) })
+        Ok(Progress { consumed: offset, done: matches!(self.state, State::Done) })
     }
 
     /// Consumes at least one byte of `bytes`, which must not be empty. Returns the number.
     fn step(&mut self, bytes: &[u8]) -> Result<usize, Reject> {
-        match self.at {
-            At::Data { left } => {
-                let take = usize::try_from(left).unwrap_or(usize::MAX).min(bytes.len());
-                let left = left - take as u64;
-                self.at = if left == 0 { At::DataCr } else { At::Data { left } };
-                return Ok(take);
+        match self.state {
+            State::Data { remaining } => {
+                let count = usize::try_from(remaining).unwrap_or(usize::MAX).min(bytes.len());
+                let remaining = remaining - count as u64;
+                self.state = if remaining == 0 { State::DataCr } else { State::Data { remaining } };
+                return Ok(count);
             }
-            At::Extension { size } => return self.extension(bytes, size),
-            At::Value => return self.value(bytes),
-            At::LineStart | At::Name(_) | At::ValueLf | At::EndLf => self.count_trailer_bytes(1)?,
-            At::Failed(reject) => return Err(reject),
-            At::Size { .. } | At::SizeLf { .. } | At::DataCr | At::DataLf | At::Done => {}
+            State::Extension { size } => return self.extension(bytes, size),
+            State::Value => return self.value(bytes),
+            State::LineStart | State::Name(_) | State::ValueLf | State::EndLf => {
+                self.count_trailer_bytes(1)?
+            }
+            State::Failed(reject) => return Err(reject),
+            State::Size { .. } | State::SizeLf { .. } | State::DataCr | State::DataLf | State::Done => {}
         }
-        self.at = match (self.at, bytes[0]) {
-            (At::Size { digits, size }, byte) => Self::size(digits, size, byte)?,
-            (At::SizeLf { size: 0 }, b'\n') => At::LineStart,
-            (At::SizeLf { size }, b'\n') => At::Data { left: size },
-            (At::DataCr, b'\r') => At::DataLf,
-            (At::DataLf, b'\n') => At::default(),
-            (At::LineStart, b'\r') => At::EndLf,
-            (At::LineStart, byte) => self.name(TrailerName { bytes: [0; _], len: 0 }, byte)?,
-            (At::Name(name), byte) => self.name(name, byte)?,
-            (At::ValueLf, b'\n') => At::LineStart,
-            (At::EndLf, b'\n') => At::Done,
-            (At::ValueLf | At::EndLf, _) => return Err(TRAILER),
+        self.state = match (self.state, bytes[0]) {
+            (State::Size { digits, size }, byte) => Self::size(digits, size, byte)?,
+            (State::SizeLf { size: 0 }, b'\n') => State::LineStart,
+            (State::SizeLf { size }, b'\n') => State::Data { remaining: size },
+            (State::DataCr, b'\r') => State::DataLf,
+            (State::DataLf, b'\n') => State::default(),
+            (State::LineStart, b'\r') => State::EndLf,
+            (State::LineStart, byte) => self.name(TrailerName { bytes: [0; _], len: 0 }, byte)?,
+            (State::Name(name), byte) => self.name(name, byte)?,
+            (State::ValueLf, b'\n') => State::LineStart,
+            (State::EndLf, b'\n') => State::Done,
+            (State::ValueLf | State::EndLf, _) => return Err(TRAILER),
             _ => return Err(CHUNK),
         };
         Ok(1)
     }
 
-    fn size(digits: u8, size: u64, byte: u8) -> Result<At, Reject> {
+    fn size(digits: u8, size: u64, byte: u8) -> Result<State, Reject> {
         match (char::from(byte).to_digit(16), byte) {
             // 16 digits fill 64 bits; a 17th would overflow, even after a leading zero.
             (Some(digit), _) if digits < 16 => {
-                Ok(At::Size { digits: digits + 1, size: (size << 4) | u64::from(digit) })
+                Ok(State::Size { digits: digits + 1, size: (size << 4) | u64::from(digit) })
             }
-            (None, b'\r') if digits > 0 => Ok(At::SizeLf { size }),
-            (None, b';') if digits > 0 => Ok(At::Extension { size }),
+            (None, b'\r') if digits > 0 => Ok(State::SizeLf { size }),
+            (None, b';') if digits > 0 => Ok(State::Extension { size }),
             _ => Err(CHUNK),
         }
     }
@@ -145,7 +147,7 @@ impl ChunkScanner {
             return Err(CHUNK);
         }
         if end.is_some() {
-            self.at = At::SizeLf { size };
+            self.state = State::SizeLf { size };
         }
         Ok(extension.len() + usize::from(end.is_some()))
     }
@@ -154,25 +156,25 @@ impl ChunkScanner {
         let end = memchr(b'\r', bytes);
         let value = &bytes[..end.unwrap_or(bytes.len())];
         // A control byte within the limit is reported as such, even if the same piece exceeds the limit.
-        let room = MAX_TRAILER_BYTES.saturating_sub(self.trailer_bytes + 1);
-        if has_control(&value[..value.len().min(room)]) {
+        let remaining = MAX_TRAILER_BYTES.saturating_sub(self.trailer_bytes + 1);
+        if has_control(&value[..value.len().min(remaining)]) {
             return Err(TRAILER);
         }
-        let taken = value.len() + usize::from(end.is_some());
-        self.count_trailer_bytes(taken)?;
+        let consumed = value.len() + usize::from(end.is_some());
+        self.count_trailer_bytes(consumed)?;
         if end.is_some() {
-            self.at = At::ValueLf;
+            self.state = State::ValueLf;
         }
-        Ok(taken)
+        Ok(consumed)
     }
 
-    fn name(&mut self, mut name: TrailerName, byte: u8) -> Result<At, Reject> {
+    fn name(&mut self, mut name: TrailerName, byte: u8) -> Result<State, Reject> {
         if TOKEN_BYTE[usize::from(byte)] {
             if let Some(slot) = name.bytes.get_mut(name.len) {
                 *slot = byte.to_ascii_lowercase();
             }
             name.len += 1;
-            return Ok(At::Name(name));
+            return Ok(State::Name(name));
         }
         let text = name.bytes.get(..name.len);
         if byte != b':' || name.len == 0 || text.is_some_and(|text| FORBIDDEN_TRAILERS.contains(&text)) {
@@ -182,7 +184,7 @@ impl ChunkScanner {
         if self.trailers > MAX_TRAILERS {
             return Err(TRAILER.with_status(431));
         }
-        Ok(At::Value)
+        Ok(State::Value)
     }
 
     fn count_trailer_bytes(&mut self, count: usize) -> Result<(), Reject> {

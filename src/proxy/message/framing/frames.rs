@@ -26,11 +26,11 @@ const RESETS_PER_SECOND: u32 = 20;
 const REQUESTS_PER_RESET: u32 = 2;
 
 /// Length of a frame header.
-const HEAD: usize = 9;
+const HEADER_LEN: usize = 9;
 /// Bytes of a payload that are read: an error code.
-const PEEK: usize = 4;
+const PEEK_LEN: usize = 4;
 /// Length of the client's connection preface.
-const PREFACE: u32 = 24;
+const PREFACE_LEN: u32 = 24;
 
 const DATA: u8 = 0;
 const HEADERS: u8 = 1;
@@ -93,12 +93,12 @@ impl FloodDetector {
     /// Creates the statistics of a new connection.
     pub fn new(role: Role, now: Mono) -> Self {
         let (received, sent) = match role {
-            Role::Server => (PREFACE, 0),
-            Role::Client => (0, PREFACE),
+            Role::Server => (PREFACE_LEN, 0),
+            Role::Client => (0, PREFACE_LEN),
         };
         Self {
-            received: Cursor::behind(received),
-            sent: Cursor::behind(sent),
+            received: Cursor::skipping(received),
+            sent: Cursor::skipping(sent),
             control: Budget::new(CONTROL_BURST, CONTROL_PER_SECOND, now),
             resets: Budget::new(RESET_BURST, RESETS_PER_SECOND, now),
             requests: 0,
@@ -111,11 +111,11 @@ impl FloodDetector {
     /// # Errors
     /// The first budget that was exceeded. The connection should be closed.
     pub fn received(&mut self, mut bytes: &[u8], now: Mono) -> Result<(), Flood> {
-        let mut watched = Ok(());
+        let mut result = Ok(());
         while let Some(frame) = self.received.next(&mut bytes) {
             self.last_stream = self.last_stream.max(frame.stream);
-            let paid = match frame.kind {
-                RST_STREAM => self.resets.pay(now, Flood::Resets),
+            let charged = match frame.kind {
+                RST_STREAM => self.resets.charge(now, Flood::Resets),
                 HEADERS if frame.length > 0 => {
                     self.control.earn(EARNED_BY_HEADERS);
                     self.requests = (self.requests + 1) % REQUESTS_PER_RESET;
@@ -128,11 +128,11 @@ impl FloodDetector {
                 }
                 DATA if frame.flags & FLAG_END_STREAM != 0 => Ok(()),
                 SETTINGS | PING if frame.flags & FLAG_ACK != 0 => Ok(()),
-                kind => self.control.pay(now, flood_of(kind)),
+                kind => self.control.charge(now, flood_kind(kind)),
             };
-            watched = watched.and(paid);
+            result = result.and(charged);
         }
-        watched
+        result
     }
 
     /// Checks bytes written to the peer.
@@ -141,22 +141,22 @@ impl FloodDetector {
     /// If the peer causes too many stream errors. Each costs as much as a reset by the peer, and a limit on those alone
     /// would not prevent them ("MadeYouReset").
     pub fn sent(&mut self, mut bytes: &[u8], now: Mono) -> Result<(), Flood> {
-        let mut watched = Ok(());
+        let mut result = Ok(());
         while let Some(frame) = self.sent.next(&mut bytes) {
             match frame.kind {
-                RST_STREAM if frame.is_error_of_the_peer() => {
-                    watched = watched.and(self.resets.pay(now, Flood::Resets));
+                RST_STREAM if frame.is_peer_error() => {
+                    result = result.and(self.resets.charge(now, Flood::Resets));
                 }
                 HEADERS => self.control.earn(EARNED_BY_HEADERS),
                 DATA => self.control.earn(EARNED_BY_DATA_SENT),
                 _ => {}
             }
         }
-        watched
+        result
     }
 
     /// Returns a GOAWAY with ENHANCE_YOUR_CALM, if it would not interrupt a partly written frame.
-    pub fn farewell(&self) -> Option<[u8; HEAD + 8]> {
+    pub fn goaway_frame(&self) -> Option<[u8; HEADER_LEN + 8]> {
         const ENHANCE_YOUR_CALM: u8 = 11;
         self.sent.is_between_frames().then(|| {
             let [a, b, c, d] = self.last_stream.to_be_bytes();
@@ -166,7 +166,7 @@ impl FloodDetector {
     }
 }
 
-const fn flood_of(kind: u8) -> Flood {
+const fn flood_kind(kind: u8) -> Flood {
     match kind {
         DATA | HEADERS => Flood::Empty,
         PRIORITY => Flood::Priorities,
@@ -180,16 +180,16 @@ const fn flood_of(kind: u8) -> Flood {
 
 /// The relevant parts of a frame.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct Seen {
+struct FrameHeader {
     length: u32,
     kind: u8,
     flags: u8,
     stream: u32,
     /// The first bytes of the payload.
-    peek: [u8; PEEK],
+    peek: [u8; PEEK_LEN],
 }
 
-impl Seen {
+impl FrameHeader {
     fn has_content(&self) -> bool {
         if self.flags & FLAG_PADDED == 0 {
             return self.length > 0;
@@ -198,7 +198,7 @@ impl Seen {
         self.length > 1 + u32::from(self.peek[0])
     }
 
-    fn is_error_of_the_peer(&self) -> bool {
+    fn is_peer_error(&self) -> bool {
         // PROTOCOL_ERROR, FLOW_CONTROL_ERROR, STREAM_CLOSED, FRAME_SIZE_ERROR.
         matches!(u32::from_be_bytes(self.peek), 1 | 3 | 5 | 6)
     }
@@ -208,56 +208,60 @@ impl Seen {
 #[derive(Debug)]
 struct Cursor {
     /// Header and first payload bytes of the current frame.
-    seen: [u8; HEAD + PEEK],
-    have: usize,
+    buffer: [u8; HEADER_LEN + PEEK_LEN],
+    filled: usize,
     /// Bytes to skip before the next frame.
     skip: u32,
 }
 
 impl Cursor {
-    const fn behind(skip: u32) -> Self {
-        Self { seen: [0; HEAD + PEEK], have: 0, skip }
+    const fn skipping(skip: u32) -> Self {
+        Self { buffer: [0; HEADER_LEN + PEEK_LEN], filled: 0, skip }
     }
 
     const fn is_between_frames(&self) -> bool {
-        self.have == 0 && self.skip == 0
+        self.filled == 0 && self.skip == 0
     }
 
     /// Parses `bytes` up to the next frame; returns `None` at their end.
-    fn next(&mut self, bytes: &mut &[u8]) -> Option<Seen> {
+    fn next(&mut self, bytes: &mut &[u8]) -> Option<FrameHeader> {
         let skipped = bytes.len().min(self.skip as usize);
         *bytes = &bytes[skipped..];
         self.skip -= u32::try_from(skipped).unwrap_or(self.skip);
         loop {
-            let wanted = if self.have < HEAD { HEAD } else { HEAD + PEEK.min(self.length() as usize) };
-            if self.have >= HEAD && self.have == wanted {
+            let needed = if self.filled < HEADER_LEN {
+                HEADER_LEN
+            } else {
+                HEADER_LEN + PEEK_LEN.min(self.length() as usize)
+            };
+            if self.filled >= HEADER_LEN && self.filled == needed {
                 return Some(self.take());
             }
-            let count = bytes.len().min(wanted - self.have);
+            let count = bytes.len().min(needed - self.filled);
             if count == 0 {
                 return None;
             }
-            self.seen[self.have..self.have + count].copy_from_slice(&bytes[..count]);
-            self.have += count;
+            self.buffer[self.filled..self.filled + count].copy_from_slice(&bytes[..count]);
+            self.filled += count;
             *bytes = &bytes[count..];
         }
     }
 
     fn length(&self) -> u32 {
-        u32::from_be_bytes([0, self.seen[0], self.seen[1], self.seen[2]])
+        u32::from_be_bytes([0, self.buffer[0], self.buffer[1], self.buffer[2]])
     }
 
-    fn take(&mut self) -> Seen {
-        let s = &self.seen;
+    fn take(&mut self) -> FrameHeader {
+        let s = &self.buffer;
         let length = self.length();
-        let frame = Seen {
+        let frame = FrameHeader {
             length,
             kind: s[3],
             flags: s[4],
             stream: u32::from_be_bytes([s[5] & 0x7f, s[6], s[7], s[8]]),
             peek: [s[9], s[10], s[11], s[12]],
         };
-        *self = Self::behind(length - length.min(PEEK as u32));
+        *self = Self::skipping(length - length.min(PEEK_LEN as u32));
         frame
     }
 }
@@ -265,33 +269,33 @@ impl Cursor {
 /// A token bucket. It is refilled over time and by earnings, up to its burst.
 #[derive(Debug)]
 struct Budget {
-    left: u32,
+    tokens: u32,
     burst: u32,
     per_second: u32,
-    filled: Mono,
+    refilled_at: Mono,
 }
 
 impl Budget {
     const fn new(burst: u32, per_second: u32, now: Mono) -> Self {
-        Self { left: burst, burst, per_second, filled: now }
+        Self { tokens: burst, burst, per_second, refilled_at: now }
     }
 
     fn earn(&mut self, count: u32) {
-        self.left = self.left.saturating_add(count).min(self.burst);
+        self.tokens = self.tokens.saturating_add(count).min(self.burst);
     }
 
     /// Takes one token. If there is none, the peer causes a `flood`.
-    fn pay(&mut self, now: Mono, flood: Flood) -> Result<(), Flood> {
-        if self.left == 0 {
-            let millis = u32::try_from(now.since(self.filled).as_millis()).unwrap_or(u32::MAX);
+    fn charge(&mut self, now: Mono, flood: Flood) -> Result<(), Flood> {
+        if self.tokens == 0 {
+            let millis = u32::try_from(now.since(self.refilled_at).as_millis()).unwrap_or(u32::MAX);
             let refill = millis.saturating_mul(self.per_second) / 1000;
             if refill == 0 {
                 return Err(flood);
             }
-            self.filled = now;
+            self.refilled_at = now;
             self.earn(refill);
         }
-        self.left -= 1;
+        self.tokens -= 1;
         Ok(())
     }
 }

@@ -21,18 +21,18 @@ use super::{
     linger::Linger,
     reject::Reject,
     scan::{RequestScanner, Rest, Scan},
-    state::{ConnState, Decision, Phase, ReadFate},
+    state::{ConnState, Phase, ReadState, UpgradeDecision},
     target::rewrite,
 };
-use crate::net::{JOINED, join_small};
+use crate::net::{MAX_COALESCED, coalesce};
 
 /// Placeholder request that the codec gets instead of a rejected head. The service recognises it by
 /// [`ActiveRequest::reject`](super::ActiveRequest::reject), never by its text.
-const REFUSED_HEAD: &[u8] = b"OUTRIGGER-REJECT / HTTP/1.1\r\nhost: reject\r\nconnection: close\r\n\r\n";
+const PLACEHOLDER_HEAD: &[u8] = b"OUTRIGGER-REJECT / HTTP/1.1\r\nhost: reject\r\nconnection: close\r\n\r\n";
 
 /// Size of the first read of a connection: large enough for a typical head, so that detection needs no extra system
 /// call.
-const DETECT_READ: usize = 2048;
+const DETECT_READ_SIZE: usize = 2048;
 
 /// Result of [`GuardedIo::detect`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -52,15 +52,15 @@ pub struct GuardedIo<S> {
     limits: Rc<HeadLimits>,
     scanner: RequestScanner,
     /// Received bytes that were not passed on: first `ready` validated ones, then those held back.
-    held: Vec<u8>,
-    ready: usize,
+    buffered: Vec<u8>,
+    validated: usize,
     /// Number of bytes at the start of `held` that were already passed on.
-    taken: usize,
+    delivered: usize,
     broken_body: Option<Reject>,
     /// Flood protection for HTTP/2.
-    frames: Option<Box<FloodDetector>>,
+    flood_detector: Option<Box<FloodDetector>>,
     /// Whether bytes after the last request were dropped: the client keeps sending data that is not read.
-    ignored: bool,
+    has_discarded: bool,
 }
 
 impl<S: AsyncRead + AsyncWrite + Unpin> GuardedIo<S> {
@@ -71,12 +71,12 @@ impl<S: AsyncRead + AsyncWrite + Unpin> GuardedIo<S> {
             state,
             limits,
             scanner: RequestScanner::default(),
-            held: Vec::new(),
-            ready: 0,
-            taken: 0,
+            buffered: Vec::new(),
+            validated: 0,
+            delivered: 0,
             broken_body: None,
-            frames: None,
-            ignored: false,
+            flood_detector: None,
+            has_discarded: false,
         }
     }
 
@@ -88,36 +88,36 @@ impl<S: AsyncRead + AsyncWrite + Unpin> GuardedIo<S> {
 
     fn poll_detect(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<Detected>> {
         loop {
-            if let Some(reject) = self.state.take_late_head() {
+            if let Some(reject) = self.state.take_head_timeout() {
                 self.refuse_head(reject);
                 return Poll::Ready(Ok(Detected::Http1));
             }
-            if self.state.read_fate.get() != ReadFate::Open {
+            if self.state.read_state.get() != ReadState::Open {
                 return Poll::Ready(Ok(Detected::Closed));
             }
-            let mut space = [0u8; DETECT_READ];
+            let mut space = [0u8; DETECT_READ_SIZE];
             let mut buffer = ReadBuf::new(&mut space);
             ready!(self.poll_socket(cx, &mut buffer))?;
             if buffer.filled().is_empty() {
-                if !self.held.is_empty() {
+                if !self.buffered.is_empty() {
                     self.state.truncated.set(true);
                 }
                 return Poll::Ready(Ok(Detected::Closed));
             }
-            self.state.note_read();
-            self.held.extend_from_slice(buffer.filled());
-            match sniff(&self.held) {
+            self.state.record_read();
+            self.buffered.extend_from_slice(buffer.filled());
+            match sniff(&self.buffered) {
                 Sniff::Undecided => {}
                 Sniff::Http1 => {
-                    self.scan_held();
+                    self.scan_buffered();
                     return Poll::Ready(Ok(Detected::Http1));
                 }
                 Sniff::Http2 => {
                     self.pass_raw(Phase::H2);
-                    let mut frames = Box::new(FloodDetector::new(Role::Server, self.state.clock.get()));
+                    let mut detector = Box::new(FloodDetector::new(Role::Server, self.state.clock.get()));
                     // The first read contains fewer frames than any budget permits.
-                    let _ = frames.received(&self.held, self.state.clock.get());
-                    self.frames = Some(frames);
+                    let _ = detector.received(&self.buffered, self.state.clock.get());
+                    self.flood_detector = Some(detector);
                     return Poll::Ready(Ok(Detected::Http2));
                 }
             }
@@ -132,24 +132,24 @@ impl<S: AsyncRead + AsyncWrite + Unpin> GuardedIo<S> {
 
     /// Returns the bytes that were received but not read yet.
     pub fn take_leftover(&mut self) -> Vec<u8> {
-        let mut leftover = std::mem::take(&mut self.held);
-        leftover.drain(..self.taken);
-        self.ready = 0;
-        self.taken = 0;
+        let mut leftover = std::mem::take(&mut self.buffered);
+        leftover.drain(..self.delivered);
+        self.validated = 0;
+        self.delivered = 0;
         leftover
     }
 
     /// Closes the connection after the codec has finished. If the client is still sending, it gets time to read its
     /// response ([`Linger`]); otherwise the connection closes immediately.
     pub async fn close(mut self) {
-        let linger = if self.ignored || self.state.rejected().is_some() {
+        let linger = if self.has_discarded || self.state.rejected().is_some() {
             Linger::BRIEF
         } else if self.state.phase.get() == Phase::Body {
             Linger::UPLOAD
         } else {
             return;
         };
-        if self.state.read_fate.get() == ReadFate::Open && !self.state.write_failed.get() {
+        if self.state.read_state.get() == ReadState::Open && !self.state.write_failed.get() {
             // Boxed, so that the future of every connection does not include its size.
             Box::pin(linger.close(&mut self.io)).await;
         }
@@ -161,16 +161,16 @@ impl<S: AsyncRead + AsyncWrite + Unpin> GuardedIo<S> {
     }
 
     fn pass_raw(&mut self, phase: Phase) {
-        self.ready = self.held.len();
-        self.state.enter(phase);
+        self.validated = self.buffered.len();
+        self.state.enter_phase(phase);
     }
 
     /// Scans the bytes held back.
-    fn scan_held(&mut self) {
+    fn scan_buffered(&mut self) {
         loop {
-            let scan = self.scanner.scan(&self.held[self.ready..], &self.limits);
-            self.ready += scan.pass;
-            self.hold_back(&scan, self.ready, self.held.len() - self.ready);
+            let scan = self.scanner.scan(&self.buffered[self.validated..], &self.limits);
+            self.validated += scan.accepted;
+            self.apply_scan(&scan, self.validated, self.buffered.len() - self.validated);
             let Rest::Rewrite(length) = scan.rest else { return };
             self.rewrite_head(length);
         }
@@ -178,62 +178,62 @@ impl<S: AsyncRead + AsyncWrite + Unpin> GuardedIo<S> {
 
     /// Rewrites the head of `length` bytes after the validated ones, and marks it as ready.
     fn rewrite_head(&mut self, length: usize) {
-        let head = self.ready..self.ready + length;
-        let rewritten = rewrite(&self.held[head.clone()]);
-        self.ready += rewritten.len();
-        self.held.splice(head, rewritten);
+        let head = self.validated..self.validated + length;
+        let rewritten = rewrite(&self.buffered[head.clone()]);
+        self.validated += rewritten.len();
+        self.buffered.splice(head, rewritten);
     }
 
-    /// Applies a scan result. `end` is the position in `held` of the bytes that were not passed on, `left` their
+    /// Applies a scan result. `end` is the position in `held` of the bytes that were not passed on, `remaining` their
     /// number.
-    fn hold_back(&mut self, scan: &Scan, end: usize, left: usize) {
+    fn apply_scan(&mut self, scan: &Scan, end: usize, remaining: usize) {
         if scan.heads > 0 {
-            self.state.note_heads(scan.heads, scan.upgrade);
+            self.state.record_heads(scan.heads, scan.upgrade);
         }
         match scan.rest {
-            Rest::Held if left > 0 => self.state.early_data.set(true),
+            Rest::Held if remaining > 0 => self.state.early_data.set(true),
             Rest::Held | Rest::Incomplete | Rest::Rewrite(_) => {}
             Rest::Ignored => {
-                self.ignored |= left > 0;
-                self.held.truncate(end);
+                self.has_discarded |= remaining > 0;
+                self.buffered.truncate(end);
             }
             Rest::RejectedHead(reject) => self.refuse_head(reject),
             Rest::BrokenBody(reject) => {
-                self.held.truncate(end);
+                self.buffered.truncate(end);
                 self.broken_body = Some(reject);
-                self.state.note_broken_body(reject);
+                self.state.record_broken_body(reject);
             }
         }
-        self.state.enter(self.scanner.phase());
+        self.state.enter_phase(self.scanner.phase());
     }
 
     /// Adds the placeholder request after all validated bytes. Only the first rejection counts.
     fn refuse_head(&mut self, reject: Reject) {
-        let refused = self.held.split_off(self.ready);
+        let refused = self.buffered.split_off(self.validated);
         if self.state.rejected().is_some() {
             return;
         }
         self.scanner.refuse_head(reject);
-        self.held.extend_from_slice(REFUSED_HEAD);
-        self.ready = self.held.len();
-        self.state.note_refused_head(reject, &refused);
-        self.state.enter(Phase::Closing);
+        self.buffered.extend_from_slice(PLACEHOLDER_HEAD);
+        self.validated = self.buffered.len();
+        self.state.record_refused_head(reject, &refused);
+        self.state.enter_phase(Phase::Closing);
     }
 
     /// Passes on validated bytes; returns whether there were any.
-    fn hand_out(&mut self, buf: &mut ReadBuf<'_>) -> bool {
-        if self.taken == self.ready {
+    fn deliver(&mut self, buf: &mut ReadBuf<'_>) -> bool {
+        if self.delivered == self.validated {
             return false;
         }
-        let count = buf.remaining().min(self.ready - self.taken);
-        buf.put_slice(&self.held[self.taken..self.taken + count]);
-        self.taken += count;
-        if self.taken == self.ready {
-            self.held.drain(..self.ready);
-            self.taken = 0;
-            self.ready = 0;
-            if self.held.is_empty() {
-                self.held = Vec::new();
+        let count = buf.remaining().min(self.validated - self.delivered);
+        buf.put_slice(&self.buffered[self.delivered..self.delivered + count]);
+        self.delivered += count;
+        if self.delivered == self.validated {
+            self.buffered.drain(..self.validated);
+            self.delivered = 0;
+            self.validated = 0;
+            if self.buffered.is_empty() {
+                self.buffered = Vec::new();
             }
         }
         true
@@ -241,34 +241,34 @@ impl<S: AsyncRead + AsyncWrite + Unpin> GuardedIo<S> {
 
     fn poll_read_http1(&mut self, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         loop {
-            if self.hand_out(buf) {
+            if self.deliver(buf) {
                 return Poll::Ready(Ok(()));
             }
             if let Some(reject) = self.broken_body {
                 return Poll::Ready(Err(reject.into()));
             }
-            if let Some(reject) = self.state.take_late_head()
+            if let Some(reject) = self.state.take_head_timeout()
                 && matches!(self.scanner.phase(), Phase::Idle | Phase::Head)
             {
                 self.refuse_head(reject);
                 continue;
             }
-            if self.state.read_fate.get() == ReadFate::Eof {
+            if self.state.read_state.get() == ReadState::Eof {
                 return Poll::Ready(Ok(()));
             }
             if self.scanner.phase() == Phase::Held {
                 match self.state.decision.get() {
-                    Decision::Refused => {
-                        self.state.forget_upgrade();
+                    UpgradeDecision::Refused => {
+                        self.state.clear_upgrade();
                         self.scanner.release();
-                        self.scan_held();
+                        self.scan_buffered();
                         continue;
                     }
                     // The codec must not see the end of a stream that already belongs to a tunnel, and one read before
                     // the decision is enough.
-                    Decision::Granted => return self.park(cx),
-                    Decision::Open if !self.held.is_empty() => return self.park(cx),
-                    Decision::Open => {}
+                    UpgradeDecision::Granted => return self.park(cx),
+                    UpgradeDecision::Pending if !self.buffered.is_empty() => return self.park(cx),
+                    UpgradeDecision::Pending => {}
                 }
             }
             if self.state.rejected().is_some() {
@@ -291,72 +291,75 @@ impl<S: AsyncRead + AsyncWrite + Unpin> GuardedIo<S> {
                 Phase::Head => self.state.truncated.set(true),
                 // The client may close its sending direction and wait for the response. The codec would treat that as a
                 // disconnect.
-                Phase::Closing | Phase::Idle if self.state.may_wait_for_answer() => return self.park(cx),
+                Phase::Closing | Phase::Idle if self.state.on_half_close() => return self.park(cx),
                 _ => {}
             }
             return Poll::Ready(Ok(true));
         }
-        self.state.note_read();
-        if !self.held.is_empty() {
-            self.held.extend_from_slice(received);
+        self.state.record_read();
+        if !self.buffered.is_empty() {
+            self.buffered.extend_from_slice(received);
             buf.set_filled(start);
-            self.scan_held();
+            self.scan_buffered();
             return Poll::Ready(Ok(false));
         }
         let scan = self.scanner.scan(received, &self.limits);
         let is_kept = !matches!(scan.rest, Rest::Ignored | Rest::BrokenBody(_));
-        if is_kept && scan.pass < received.len() {
-            self.held.extend_from_slice(&received[scan.pass..]);
+        if is_kept && scan.accepted < received.len() {
+            self.buffered.extend_from_slice(&received[scan.accepted..]);
         }
-        let left = received.len() - scan.pass;
-        buf.set_filled(start + scan.pass);
-        self.hold_back(&scan, 0, left);
+        let remaining = received.len() - scan.accepted;
+        buf.set_filled(start + scan.accepted);
+        self.apply_scan(&scan, 0, remaining);
         if let Rest::Rewrite(length) = scan.rest {
             self.rewrite_head(length);
-            self.scan_held();
+            self.scan_buffered();
         }
-        Poll::Ready(Ok(scan.pass > 0))
+        Poll::Ready(Ok(scan.accepted > 0))
     }
 
     fn poll_read_raw(&mut self, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
-        if self.hand_out(buf) || self.state.read_fate.get() == ReadFate::Eof {
+        if self.deliver(buf) || self.state.read_state.get() == ReadState::Eof {
             return Poll::Ready(Ok(()));
         }
         let start = buf.filled().len();
         ready!(self.poll_socket(cx, buf))?;
-        self.state.note_read();
+        self.state.record_read();
         let now = self.state.clock.get();
-        let watched = self.frames.as_mut().map_or(Ok(()), |f| f.received(&buf.filled()[start..], now));
-        Poll::Ready(watched.map_err(|flood| self.fail_flood(cx, flood)))
+        let checked =
+            self.flood_detector.as_mut().map_or(Ok(()), |f| f.received(&buf.filled()[start..], now));
+        Poll::Ready(checked.map_err(|flood| self.fail_flood(cx, flood)))
     }
 
     /// Handles a flood: sends GOAWAY if possible without waiting, and lets the codec see a broken connection.
     fn fail_flood(&mut self, cx: &mut Context<'_>, flood: Flood) -> io::Error {
         self.state.flood.set(Some(flood));
-        if let Some(farewell) = self.frames.as_ref().and_then(|frames| frames.farewell()) {
+        if let Some(goaway) = self.flood_detector.as_ref().and_then(|detector| detector.goaway_frame()) {
             // If the client does not read, there is no point in waiting to send the reason.
-            let _ = Pin::new(&mut self.io).poll_write(cx, &farewell);
+            let _ = Pin::new(&mut self.io).poll_write(cx, &goaway);
         }
         io::Error::new(io::ErrorKind::ConnectionAborted, flood.as_str())
     }
 
     /// Checks the first `count` bytes of `slices`, which were written.
-    fn watch_frames(
+    fn check_written_frames(
         &mut self,
         cx: &mut Context<'_>,
         slices: &[IoSlice<'_>],
         written: Poll<io::Result<usize>>,
     ) -> Poll<io::Result<usize>> {
-        let (Some(frames), Poll::Ready(Ok(count))) = (&mut self.frames, &written) else { return written };
+        let (Some(detector), Poll::Ready(Ok(count))) = (&mut self.flood_detector, &written) else {
+            return written;
+        };
         let now = self.state.clock.get();
-        let mut left = *count;
-        let mut watched = Ok(());
+        let mut remaining = *count;
+        let mut checked = Ok(());
         for slice in slices {
-            let count = slice.len().min(left);
-            left -= count;
-            watched = watched.and_then(|()| frames.sent(&slice[..count], now));
+            let count = slice.len().min(remaining);
+            remaining -= count;
+            checked = checked.and_then(|()| detector.sent(&slice[..count], now));
         }
-        match watched {
+        match checked {
             Ok(()) => written,
             Err(flood) => Poll::Ready(Err(self.fail_flood(cx, flood))),
         }
@@ -364,26 +367,26 @@ impl<S: AsyncRead + AsyncWrite + Unpin> GuardedIo<S> {
 
     /// Writes pending interim responses before further bytes of the codec.
     fn poll_interims(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        if self.state.is_cut.get() {
+        if self.state.is_aborted.get() {
             return Poll::Ready(Err(io::ErrorKind::ConnectionAborted.into()));
         }
         // Only if there are any, so that the write timeout of a client that does not read keeps running.
         if !self.state.interims.borrow().is_empty() {
             let written = self.write_interims(cx);
-            ready!(self.watch_write(cx, written))?;
+            ready!(self.track_write(cx, written))?;
         }
         self.state.is_writing.set(true);
         Poll::Ready(Ok(()))
     }
 
     fn write_interims(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        let mut waiting = self.state.interims.borrow_mut();
-        while !waiting.is_empty() {
-            let count = ready!(Pin::new(&mut self.io).poll_write(cx, &waiting))?;
+        let mut pending = self.state.interims.borrow_mut();
+        while !pending.is_empty() {
+            let count = ready!(Pin::new(&mut self.io).poll_write(cx, &pending))?;
             if count == 0 {
                 return Poll::Ready(Err(io::ErrorKind::WriteZero.into()));
             }
-            waiting.drain(..count);
+            pending.drain(..count);
         }
         Poll::Ready(Ok(()))
     }
@@ -392,10 +395,10 @@ impl<S: AsyncRead + AsyncWrite + Unpin> GuardedIo<S> {
     fn poll_socket(&mut self, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         let read = Pin::new(&mut self.io).poll_read(cx, buf);
         if read.is_pending() {
-            if self.state.read_fate.get() == ReadFate::TimedOut {
+            if self.state.read_state.get() == ReadState::TimedOut {
                 return Poll::Ready(Err(io::ErrorKind::TimedOut.into()));
             }
-            self.state.reader.note_waits(cx, self.state.clock.get());
+            self.state.reader.record_blocked(cx, self.state.clock.get());
         }
         read
     }
@@ -407,15 +410,15 @@ impl<S: AsyncRead + AsyncWrite + Unpin> GuardedIo<S> {
     }
 
     /// Records the result of a write.
-    fn watch_write<T>(&self, cx: &Context<'_>, written: Poll<io::Result<T>>) -> Poll<io::Result<T>> {
+    fn track_write<T>(&self, cx: &Context<'_>, written: Poll<io::Result<T>>) -> Poll<io::Result<T>> {
         if written.is_ready() {
-            self.state.note_written();
+            self.state.record_write();
             return written;
         }
         if self.state.write_failed.get() {
             return Poll::Ready(Err(io::ErrorKind::TimedOut.into()));
         }
-        self.state.writer.note_waits(cx, self.state.clock.get());
+        self.state.writer.record_blocked(cx, self.state.clock.get());
         Poll::Pending
     }
 }
@@ -426,7 +429,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncRead for GuardedIo<S> {
             return Poll::Ready(Ok(()));
         }
         let guard = self.get_mut();
-        if guard.state.is_cut.get() {
+        if guard.state.is_aborted.get() {
             return Poll::Ready(Err(io::ErrorKind::ConnectionAborted.into()));
         }
         if matches!(guard.state.phase.get(), Phase::H2 | Phase::Tunnel) {
@@ -442,8 +445,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for GuardedIo<S> {
         let guard = self.get_mut();
         ready!(guard.poll_interims(cx))?;
         let written = Pin::new(&mut guard.io).poll_write(cx, bytes);
-        let written = guard.watch_frames(cx, &[IoSlice::new(bytes)], written);
-        guard.watch_write(cx, written)
+        let written = guard.check_written_frames(cx, &[IoSlice::new(bytes)], written);
+        guard.track_write(cx, written)
     }
 
     fn poll_write_vectored(
@@ -453,13 +456,13 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for GuardedIo<S> {
     ) -> Poll<io::Result<usize>> {
         let guard = self.get_mut();
         ready!(guard.poll_interims(cx))?;
-        let mut room = [0; JOINED];
-        let written = match join_small(slices, &mut room) {
+        let mut scratch = [0; MAX_COALESCED];
+        let written = match coalesce(slices, &mut scratch) {
             Some(joined) => Pin::new(&mut guard.io).poll_write(cx, joined),
             None => Pin::new(&mut guard.io).poll_write_vectored(cx, slices),
         };
-        let written = guard.watch_frames(cx, slices, written);
-        guard.watch_write(cx, written)
+        let written = guard.check_written_frames(cx, slices, written);
+        guard.track_write(cx, written)
     }
 
     fn is_write_vectored(&self) -> bool {

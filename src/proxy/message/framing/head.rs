@@ -9,7 +9,7 @@ use memchr::memchr;
 use super::{
     reject::{Reject, RejectReason},
     target::{
-        Spelling, byte_table, check_target, check_tunnel_target, decimal, missing_path, rewrite,
+        Escaping, byte_table, check_target, check_tunnel_target, decimal, missing_path, rewrite,
         valid_authority,
     },
 };
@@ -75,22 +75,22 @@ pub fn validate_head(head: &[u8], limits: &HeadLimits) -> Result<Option<RequestF
 #[derive(Clone, Copy, Debug, Default)]
 pub struct HeadParser {
     /// Start of the first line that was not parsed.
-    line: usize,
+    line_start: usize,
     /// Number of bytes known to contain no further line end.
     searched: usize,
     leading_empty_lines: u8,
     has_request_line: bool,
     // What the lines parsed so far say.
-    count: usize,
+    field_count: usize,
     http11: bool,
     rewrite: bool,
-    host: bool,
+    has_host: bool,
     content_length: Option<u64>,
     chunked: bool,
     connection_close: bool,
     connection_keep_alive: bool,
     connection_upgrade: bool,
-    upgrade: bool,
+    has_upgrade: bool,
     connect: bool,
 }
 
@@ -103,43 +103,43 @@ impl HeadParser {
         while let Some(offset) = memchr(b'\n', &head[self.searched..]) {
             let end = self.searched + offset;
             if end >= limits.max_bytes {
-                return Err(self.overflow());
+                return Err(self.overflow_error());
             }
-            if end == self.line || head[end - 1] != b'\r' {
+            if end == self.line_start || head[end - 1] != b'\r' {
                 return Err(Reject::new(RejectReason::LineEnd));
             }
-            let line = &head[self.line..end - 1];
-            self.line = end + 1;
+            let line = &head[self.line_start..end - 1];
+            self.line_start = end + 1;
             self.searched = end + 1;
             if !self.has_request_line {
-                self.start(line)?;
+                self.parse_start_line(line)?;
             } else if line.is_empty() {
-                let framing = self.conclude()?;
+                let framing = self.finish()?;
                 // The codec has room for the longest head, and this head becomes longer when it is rewritten.
-                if framing.rewrite && rewrite(&head[..self.line]).len() > limits.max_bytes {
+                if framing.rewrite && rewrite(&head[..self.line_start]).len() > limits.max_bytes {
                     return Err(Reject::new(RejectReason::TargetTooLong));
                 }
                 return Ok(Some(framing));
             } else {
-                self.field(line, limits)?;
+                self.parse_field(line, limits)?;
             }
         }
         self.searched = head.len();
         // Without a line end so far, the line would end above the limit.
-        if head.len() >= limits.max_bytes { Err(self.overflow()) } else { Ok(None) }
+        if head.len() >= limits.max_bytes { Err(self.overflow_error()) } else { Ok(None) }
     }
 
     /// Whether a byte of the request line has been received; empty lines before it do not count.
     pub fn has_begun(&self, head: &[u8]) -> bool {
-        self.has_request_line || !matches!(head[self.line..], [] | [b'\r'])
+        self.has_request_line || !matches!(head[self.line_start..], [] | [b'\r'])
     }
 
-    fn overflow(&self) -> Reject {
+    fn overflow_error(&self) -> Reject {
         let reason = if self.has_request_line { RejectReason::TooLarge } else { RejectReason::TargetTooLong };
         Reject::new(reason)
     }
 
-    fn start(&mut self, line: &[u8]) -> Result<(), Reject> {
+    fn parse_start_line(&mut self, line: &[u8]) -> Result<(), Reject> {
         if line.is_empty() {
             self.leading_empty_lines += 1;
             if self.leading_empty_lines > MAX_LEADING_EMPTY_LINES {
@@ -148,7 +148,7 @@ impl HeadParser {
             return Ok(());
         }
         self.has_request_line = true;
-        self.request_line(line)
+        self.parse_request_line(line)
     }
 }
 
@@ -193,7 +193,7 @@ const fn may_have_control(bytes: [u8; 8]) -> u64 {
 
 /// Parses the lines.
 impl HeadParser {
-    fn request_line(&mut self, line: &[u8]) -> Result<(), Reject> {
+    fn parse_request_line(&mut self, line: &[u8]) -> Result<(), Reject> {
         const MALFORMED: Reject = Reject::new(RejectReason::RequestLine);
         let method_end = memchr(b' ', line).ok_or(MALFORMED)?;
         let method = &line[..method_end];
@@ -214,7 +214,7 @@ impl HeadParser {
             _ => return Err(MALFORMED),
         };
         self.http11 = http11;
-        let spelling = match method {
+        let escaping = match method {
             // The codec does not support tunnels on HTTP/1.0.
             b"CONNECT" => {
                 self.connect = true;
@@ -226,39 +226,39 @@ impl HeadParser {
             _ => check_target(method, rest)?,
         };
         // The target may be the server itself, which the codec would confuse with the path `/`.
-        let may_ask_server = method == b"OPTIONS" && missing_path(rest).is_some();
-        self.rewrite = !known_version || spelling == Spelling::NeedsEscapes || may_ask_server;
+        let is_server_wide = method == b"OPTIONS" && missing_path(rest).is_some();
+        self.rewrite = !known_version || escaping == Escaping::Needed || is_server_wide;
         Ok(())
     }
 
-    fn field(&mut self, line: &[u8], limits: &HeadLimits) -> Result<(), Reject> {
-        self.count += 1;
-        if self.count > limits.max_headers {
+    fn parse_field(&mut self, line: &[u8], limits: &HeadLimits) -> Result<(), Reject> {
+        self.field_count += 1;
+        if self.field_count > limits.max_headers {
             return Err(Reject::new(RejectReason::TooManyHeaders));
         }
         let (name, value) = split_field(line).ok_or(Reject::new(RejectReason::HeaderField))?;
         // The length is compared first: most fields are none of these and cost one comparison.
         match name.len() {
-            4 if name.eq_ignore_ascii_case(b"host") => self.host(value)?,
-            6 if name.eq_ignore_ascii_case(b"expect") => expect(value)?,
-            7 if name.eq_ignore_ascii_case(b"upgrade") => self.upgrade = true,
-            10 if name.eq_ignore_ascii_case(b"connection") => self.connection(value),
-            14 if name.eq_ignore_ascii_case(b"content-length") => self.content_length(value)?,
-            17 if name.eq_ignore_ascii_case(b"transfer-encoding") => self.transfer_encoding(value)?,
+            4 if name.eq_ignore_ascii_case(b"host") => self.parse_host(value)?,
+            6 if name.eq_ignore_ascii_case(b"expect") => check_expect(value)?,
+            7 if name.eq_ignore_ascii_case(b"upgrade") => self.has_upgrade = true,
+            10 if name.eq_ignore_ascii_case(b"connection") => self.parse_connection(value),
+            14 if name.eq_ignore_ascii_case(b"content-length") => self.parse_content_length(value)?,
+            17 if name.eq_ignore_ascii_case(b"transfer-encoding") => self.parse_transfer_encoding(value)?,
             _ => {}
         }
         Ok(())
     }
 
-    fn host(&mut self, value: &[u8]) -> Result<(), Reject> {
-        if self.host || !valid_authority(value) {
+    fn parse_host(&mut self, value: &[u8]) -> Result<(), Reject> {
+        if self.has_host || !valid_authority(value) {
             return Err(Reject::new(RejectReason::Host));
         }
-        self.host = true;
+        self.has_host = true;
         Ok(())
     }
 
-    fn content_length(&mut self, value: &[u8]) -> Result<(), Reject> {
+    fn parse_content_length(&mut self, value: &[u8]) -> Result<(), Reject> {
         let length = decimal(value).filter(|length| *length <= MAX_CONTENT_LENGTH);
         // Rejected even if both are equal, since some readers merge them and others do not.
         if length.is_none() || self.content_length.is_some() {
@@ -268,18 +268,18 @@ impl HeadParser {
         Ok(())
     }
 
-    fn transfer_encoding(&mut self, value: &[u8]) -> Result<(), Reject> {
+    fn parse_transfer_encoding(&mut self, value: &[u8]) -> Result<(), Reject> {
         if self.chunked || !self.http11 || !value.eq_ignore_ascii_case(b"chunked") {
             let reject = Reject::new(RejectReason::TransferEncoding);
             // RFC 9112 §6.1 defines a separate status for registered codings that are not supported.
-            let is_unsupported = self.http11 && !self.chunked && names_compression(value);
+            let is_unsupported = self.http11 && !self.chunked && is_compression(value);
             return Err(if is_unsupported { reject.with_status(501) } else { reject });
         }
         self.chunked = true;
         Ok(())
     }
 
-    fn connection(&mut self, value: &[u8]) {
+    fn parse_connection(&mut self, value: &[u8]) {
         for option in value.split(|byte| *byte == b',').map(<[u8]>::trim_ascii) {
             self.connection_close |= option.eq_ignore_ascii_case(b"close");
             self.connection_keep_alive |= option.eq_ignore_ascii_case(b"keep-alive");
@@ -287,8 +287,8 @@ impl HeadParser {
         }
     }
 
-    fn conclude(&self) -> Result<RequestFraming, Reject> {
-        if self.http11 && !self.host {
+    fn finish(&self) -> Result<RequestFraming, Reject> {
+        if self.http11 && !self.has_host {
             return Err(Reject::new(RejectReason::Host));
         }
         let body = match (self.chunked, self.content_length) {
@@ -304,16 +304,16 @@ impl HeadParser {
         Ok(RequestFraming {
             body,
             connect: self.connect,
-            upgrade: self.connect || (self.http11 && self.upgrade && self.connection_upgrade),
+            upgrade: self.connect || (self.http11 && self.has_upgrade && self.connection_upgrade),
             keep_alive: !self.connection_close && (self.http11 || self.connection_keep_alive),
-            head_len: self.line,
+            head_len: self.line_start,
             rewrite: self.rewrite,
         })
     }
 }
 
 /// Whether the value is a registered compression coding, alone or before `chunked`.
-fn names_compression(value: &[u8]) -> bool {
+fn is_compression(value: &[u8]) -> bool {
     const CODINGS: [&[u8]; 5] = [b"gzip", b"x-gzip", b"deflate", b"compress", b"x-compress"];
     let mut codings = value.split(|byte| *byte == b',').map(<[u8]>::trim_ascii);
     let is_known =
@@ -323,7 +323,7 @@ fn names_compression(value: &[u8]) -> bool {
         && codings.next().is_none()
 }
 
-fn expect(value: &[u8]) -> Result<(), Reject> {
+fn check_expect(value: &[u8]) -> Result<(), Reject> {
     if value.eq_ignore_ascii_case(b"100-continue") { Ok(()) } else { Err(Reject::new(RejectReason::Expect)) }
 }
 

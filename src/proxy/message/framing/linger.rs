@@ -8,27 +8,30 @@ use tokio::{
 };
 
 /// Size of one read.
-const READ: usize = 16 * 1024;
+const READ_SIZE: usize = 16 * 1024;
 
 /// How much of what a client still sends is received and discarded.
 #[derive(Clone, Copy, Debug)]
 pub struct Linger {
     /// Maximum number of bytes.
-    pub bytes: usize,
+    pub max_bytes: usize,
     /// Maximum duration.
-    pub time: Duration,
+    pub timeout: Duration,
     /// Maximum time without data.
-    pub pause: Duration,
+    pub idle_timeout: Duration,
 }
 
 impl Linger {
     /// For data that is on its way already.
     pub const BRIEF: Self =
-        Self { bytes: 64 * 1024, time: Duration::from_secs(1), pause: Duration::from_secs(1) };
+        Self { max_bytes: 64 * 1024, timeout: Duration::from_secs(1), idle_timeout: Duration::from_secs(1) };
     /// For the rest of a valid request: many clients read the response only after they have sent the whole body. The
     /// times are nginx's defaults of `lingering_time` and `lingering_timeout`.
-    pub const UPLOAD: Self =
-        Self { bytes: usize::MAX, time: Duration::from_secs(30), pause: Duration::from_secs(5) };
+    pub const UPLOAD: Self = Self {
+        max_bytes: usize::MAX,
+        timeout: Duration::from_secs(30),
+        idle_timeout: Duration::from_secs(5),
+    };
 
     /// Closes the sending direction, then reads and discards data until the client closes or a limit is reached.
     ///
@@ -40,15 +43,15 @@ impl Linger {
             if io.shutdown().await.is_err() {
                 return;
             }
-            let (mut room, mut buffer) = (self.bytes, vec![0; READ]);
-            while room > 0
-                && let Ok(Ok(count @ 1..)) = timeout(self.pause, io.read(&mut buffer)).await
+            let (mut remaining, mut buffer) = (self.max_bytes, vec![0; READ_SIZE]);
+            while remaining > 0
+                && let Ok(Ok(count @ 1..)) = timeout(self.idle_timeout, io.read(&mut buffer)).await
             {
-                room = room.saturating_sub(count);
+                remaining = remaining.saturating_sub(count);
             }
         };
         // A timeout is a normal result.
-        let _ = timeout(self.time, discard).await;
+        let _ = timeout(self.timeout, discard).await;
     }
 }
 
@@ -58,15 +61,15 @@ mod tests {
 
     const NEVER: Duration = Duration::from_secs(3600);
     const SOON: Duration = Duration::from_millis(5);
-    const UNLIMITED: Linger = Linger { bytes: usize::MAX, time: NEVER, pause: NEVER };
+    const UNLIMITED: Linger = Linger { max_bytes: usize::MAX, timeout: NEVER, idle_timeout: NEVER };
 
     #[tokio::test]
     async fn lingering_ends_with_the_client_the_bytes_or_the_time() {
         for (linger, sent, closes) in [
             (UNLIMITED, 0, true),
-            (Linger { bytes: 4096, ..UNLIMITED }, 4096, false),
-            (Linger { time: SOON, ..UNLIMITED }, 1, false),
-            (Linger { pause: SOON, ..UNLIMITED }, 1, false),
+            (Linger { max_bytes: 4096, ..UNLIMITED }, 4096, false),
+            (Linger { timeout: SOON, ..UNLIMITED }, 1, false),
+            (Linger { idle_timeout: SOON, ..UNLIMITED }, 1, false),
         ] {
             let (mut client, mut server) = tokio::io::duplex(4096);
             client.write_all(&vec![0; sent]).await.unwrap();

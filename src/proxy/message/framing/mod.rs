@@ -28,4 +28,4 @@ pub use reject::{Reject, RejectReason};
 pub use rejected_head::RejectedHead;
 pub use scan::{RequestScanner, Rest, Scan};
 pub use state::{ActiveRequest, CoarseClock, ConnState, Expired, Phase, TimeLimits};
-pub(crate) use target::{Spelling, check_path_and_query, decimal, escape, valid_authority};
+pub(crate) use target::{Escaping, check_path_and_query, decimal, escape, valid_authority};

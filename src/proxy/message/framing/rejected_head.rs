@@ -6,7 +6,7 @@ use std::fmt::Write;
 use http::HeaderValue;
 
 /// Maximum number of parsed bytes.
-const MAX_LOOK: usize = 8 * 1024;
+const MAX_PARSED: usize = 8 * 1024;
 /// Maximum logged length of the request line.
 const MAX_LINE: usize = 1024;
 /// Maximum logged length of a line that is not a request line: enough to recognise the protocol.
@@ -33,17 +33,17 @@ pub struct RejectedHead {
 
 impl RejectedHead {
     /// Parses `bytes`, which may end anywhere.
-    pub fn read(bytes: &[u8]) -> Box<Self> {
-        let bytes = &bytes[..bytes.len().min(MAX_LOOK)];
+    pub fn parse(bytes: &[u8]) -> Box<Self> {
+        let bytes = &bytes[..bytes.len().min(MAX_PARSED)];
         let mut lines =
             bytes.split(|byte| *byte == b'\n').map(|line| line.strip_suffix(b"\r").unwrap_or(line));
         // Empty lines before a request are permitted.
-        let mut head = Self::of_line(lines.find(|line| !line.is_empty()).unwrap_or_default());
+        let mut head = Self::from_request_line(lines.find(|line| !line.is_empty()).unwrap_or_default());
         for line in lines.take_while(|line| !line.is_empty()) {
             let Some(colon) = line.iter().position(|byte| *byte == b':') else { continue };
             let (name, value) = (line[..colon].trim_ascii(), line[colon + 1..].trim_ascii());
             if name.eq_ignore_ascii_case(b"host") && head.host.is_empty() {
-                head.host = visible(value);
+                head.host = to_printable(value);
             } else if name.eq_ignore_ascii_case(b"x-request-id") {
                 head.request_ids.extend(HeaderValue::from_bytes(value));
             }
@@ -51,20 +51,25 @@ impl RejectedHead {
         Box::new(head)
     }
 
-    fn of_line(line: &[u8]) -> Self {
+    fn from_request_line(line: &[u8]) -> Self {
         let Some(space) = method_length(line) else {
             // The data may be the rest of a body: after a name, a value may be a password.
             let unknown = &line[..line.len().min(MAX_UNKNOWN)];
             let name = unknown.split(|byte| matches!(byte, b'=' | b':')).next().unwrap_or_default();
-            return Self { line: visible(name), ..Self::default() };
+            return Self { line: to_printable(name), ..Self::default() };
         };
-        let (method, rest) = (visible(&line[..space]), &line[space + 1..]);
+        let (method, rest) = (to_printable(&line[..space]), &line[space + 1..]);
         let end = rest.windows(VERSION.len()).rposition(|part| part == VERSION).unwrap_or(rest.len());
         let (target, version) = rest.split_at(end);
         let query = target.iter().position(|byte| matches!(byte, b'?' | b'#'));
-        let path = visible(without_user(&target[..query.unwrap_or(target.len())]));
+        let path = to_printable(strip_userinfo(&target[..query.unwrap_or(target.len())]));
         let mark = if query.is_some() { "?…" } else { "" };
-        Self { line: format!("{method} {path}{mark}{}", visible(version)), method, path, ..Self::default() }
+        Self {
+            line: format!("{method} {path}{mark}{}", to_printable(version)),
+            method,
+            path,
+            ..Self::default()
+        }
     }
 }
 
@@ -76,7 +81,7 @@ fn method_length(line: &[u8]) -> Option<usize> {
 }
 
 /// Removes user name and password from a target.
-fn without_user(target: &[u8]) -> &[u8] {
+fn strip_userinfo(target: &[u8]) -> &[u8] {
     let Some(scheme) = target.windows(3).position(|part| part == b"://") else { return target };
     let authority = &target[scheme + 3..];
     let end = authority.iter().position(|byte| *byte == b'/').unwrap_or(authority.len());
@@ -85,7 +90,7 @@ fn without_user(target: &[u8]) -> &[u8] {
 }
 
 /// Returns at most [`MAX_LINE`] bytes as visible ASCII.
-fn visible(bytes: &[u8]) -> String {
+fn to_printable(bytes: &[u8]) -> String {
     let mut text = String::new();
     for byte in bytes.iter().take(MAX_LINE) {
         if matches!(byte, b' '..=b'~') {
@@ -125,14 +130,14 @@ mod tests {
             (b"{\"password\": \"a very long secret\"}", "{\"password\"", ""),
             (b"", "", ""),
         ] {
-            let head = RejectedHead::read(bytes);
+            let head = RejectedHead::parse(bytes);
             assert_eq!((head.line.as_str(), head.path.as_str()), (line, path), "{bytes:?}");
         }
     }
 
     #[test]
     fn host_and_id_are_found_beside_a_mistake() {
-        let head = RejectedHead::read(
+        let head = RejectedHead::parse(
             b"POST /x HTTP/1.1\r\nHOST:  shop \r\nContent-Length: 1\r\nContent-Length: 2\r\nX-Request-ID: a-1\r\n\r\nhost: x",
         );
         assert_eq!((head.method.as_str(), head.host.as_str()), ("POST", "shop"));
@@ -142,7 +147,7 @@ mod tests {
     proptest! {
         #[test]
         fn any_bytes_give_bounded_visible_text(bytes: Vec<u8>, times in 1..200_usize) {
-            let head = RejectedHead::read(&bytes.repeat(times));
+            let head = RejectedHead::parse(&bytes.repeat(times));
             prop_assert!(head.line.len() <= 3 * 4 * (MAX_LINE + MAX_METHOD));
             prop_assert!(!head.line.chars().any(char::is_control));
         }

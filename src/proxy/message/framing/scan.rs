@@ -14,7 +14,7 @@ use super::{
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Scan {
     /// Number of bytes to pass on; they must not be shown again.
-    pub pass: usize,
+    pub accepted: usize,
     /// Number of request heads that end within them.
     pub heads: u64,
     /// Whether the last of these heads is an upgrade request.
@@ -43,19 +43,19 @@ pub enum Rest {
 /// The scanner of one connection; starts before a head.
 #[derive(Debug, Default)]
 pub struct RequestScanner {
-    at: At,
+    state: State,
     /// Whether the last head is an upgrade request.
     upgrade: bool,
     /// Whether another head may follow the current message.
     keep_alive: bool,
     /// Whether the current head has started.
-    begun: bool,
+    head_started: bool,
     /// Whether the last head is a CONNECT: what follows is not a request, even if the tunnel is refused.
     connect: bool,
 }
 
 #[derive(Debug)]
-enum At {
+enum State {
     Head(HeadParser),
     Length(u64),
     Chunked(ChunkScanner),
@@ -63,7 +63,7 @@ enum At {
     End(Rest),
 }
 
-impl Default for At {
+impl Default for State {
     fn default() -> Self {
         Self::Head(HeadParser::default())
     }
@@ -72,11 +72,11 @@ impl Default for At {
 impl RequestScanner {
     /// Scans `bytes`, which must be everything received that was not passed on yet.
     pub fn scan(&mut self, bytes: &[u8], limits: &HeadLimits) -> Scan {
-        let mut scan = Scan { pass: 0, heads: 0, upgrade: false, rest: Rest::Incomplete };
+        let mut scan = Scan { accepted: 0, heads: 0, upgrade: false, rest: Rest::Incomplete };
         loop {
-            let rest = &bytes[scan.pass..];
-            match &mut self.at {
-                At::Head(parser) => match parser.advance(rest, limits) {
+            let rest = &bytes[scan.accepted..];
+            match &mut self.state {
+                State::Head(parser) => match parser.advance(rest, limits) {
                     Ok(Some(framing)) => {
                         scan.heads += 1;
                         scan.upgrade = framing.upgrade;
@@ -85,35 +85,35 @@ impl RequestScanner {
                             scan.rest = Rest::Rewrite(framing.head_len);
                             return scan;
                         }
-                        scan.pass += framing.head_len;
+                        scan.accepted += framing.head_len;
                     }
                     Ok(None) => {
-                        self.begun = parser.has_begun(rest);
+                        self.head_started = parser.has_begun(rest);
                         return scan;
                     }
-                    Err(reject) => self.at = At::End(Rest::RejectedHead(reject)),
+                    Err(reject) => self.state = State::End(Rest::RejectedHead(reject)),
                 },
-                At::Length(left) => {
-                    let taken = usize::try_from(*left).unwrap_or(usize::MAX).min(rest.len());
-                    scan.pass += taken;
-                    *left -= taken as u64;
-                    if *left > 0 {
+                State::Length(remaining) => {
+                    let consumed = usize::try_from(*remaining).unwrap_or(usize::MAX).min(rest.len());
+                    scan.accepted += consumed;
+                    *remaining -= consumed as u64;
+                    if *remaining > 0 {
                         return scan;
                     }
                     self.finish_message();
                 }
-                At::Chunked(_) if rest.is_empty() => return scan,
-                At::Chunked(scanner) => match scanner.scan(rest) {
+                State::Chunked(_) if rest.is_empty() => return scan,
+                State::Chunked(scanner) => match scanner.scan(rest) {
                     Ok(progress) => {
-                        scan.pass += progress.consumed;
+                        scan.accepted += progress.consumed;
                         if progress.done {
                             self.finish_message();
                         }
                     }
-                    Err(reject) => self.at = At::End(Rest::BrokenBody(reject)),
+                    Err(reject) => self.state = State::End(Rest::BrokenBody(reject)),
                 },
-                At::End(why) => {
-                    scan.rest = *why;
+                State::End(reason) => {
+                    scan.rest = *reason;
                     return scan;
                 }
             }
@@ -122,47 +122,47 @@ impl RequestScanner {
 
     /// Continues with HTTP/1 after an upgrade was refused: the bytes held back are parsed as the next request.
     pub fn release(&mut self) {
-        if matches!(self.at, At::End(Rest::Held)) {
-            self.at = if self.connect { At::End(Rest::Ignored) } else { At::default() };
-            self.begun = false;
+        if matches!(self.state, State::End(Rest::Held)) {
+            self.state = if self.connect { State::End(Rest::Ignored) } else { State::default() };
+            self.head_started = false;
         }
     }
 
     /// Ends the stream with a rejection if the connection is before or within a head.
     pub fn refuse_head(&mut self, reject: Reject) {
-        if matches!(self.at, At::Head(_)) {
-            self.at = At::End(Rest::RejectedHead(reject));
+        if matches!(self.state, State::Head(_)) {
+            self.state = State::End(Rest::RejectedHead(reject));
         }
     }
 
     /// Returns the phase that the connection is in.
     pub fn phase(&self) -> Phase {
-        match self.at {
-            At::Head(_) if self.begun => Phase::Head,
-            At::Head(_) => Phase::Idle,
-            At::Length(_) | At::Chunked(_) => Phase::Body,
-            At::End(Rest::Held) => Phase::Held,
-            At::End(_) => Phase::Closing,
+        match self.state {
+            State::Head(_) if self.head_started => Phase::Head,
+            State::Head(_) => Phase::Idle,
+            State::Length(_) | State::Chunked(_) => Phase::Body,
+            State::End(Rest::Held) => Phase::Held,
+            State::End(_) => Phase::Closing,
         }
     }
 
     fn enter_body(&mut self, framing: &RequestFraming) {
-        self.begun = false;
+        self.head_started = false;
         self.connect = framing.connect;
         self.upgrade = framing.upgrade;
         self.keep_alive = framing.keep_alive;
         match framing.body {
             BodyFraming::None => self.finish_message(),
-            BodyFraming::Length(length) => self.at = At::Length(length),
-            BodyFraming::Chunked => self.at = At::Chunked(ChunkScanner::default()),
+            BodyFraming::Length(length) => self.state = State::Length(length),
+            BodyFraming::Chunked => self.state = State::Chunked(ChunkScanner::default()),
         }
     }
 
     fn finish_message(&mut self) {
-        self.at = match (self.upgrade, self.keep_alive) {
-            (true, _) => At::End(Rest::Held),
-            (false, true) => At::default(),
-            (false, false) => At::End(Rest::Ignored),
+        self.state = match (self.upgrade, self.keep_alive) {
+            (true, _) => State::End(Rest::Held),
+            (false, true) => State::default(),
+            (false, false) => State::End(Rest::Ignored),
         };
     }
 }
@@ -183,7 +183,7 @@ mod tests {
         let bytes = [whole.as_slice(), b"GET / HT"].concat();
         let mut scanner = RequestScanner::default();
         let scan = scanner.scan(&bytes, &LIMITS);
-        assert_eq!(scan, Scan { pass: whole.len(), heads: 4, upgrade: false, rest: Rest::Incomplete });
+        assert_eq!(scan, Scan { accepted: whole.len(), heads: 4, upgrade: false, rest: Rest::Incomplete });
         assert_eq!(scanner.phase(), Phase::Head);
     }
 
@@ -193,15 +193,15 @@ mod tests {
         let mut scanner = RequestScanner::default();
         let refused = Rest::RejectedHead(Reject::new(RejectReason::RequestLine));
         let scan = scanner.scan(&bytes, &LIMITS);
-        assert_eq!((scan.pass, scan.rest), (GET.len(), refused));
-        assert_eq!(scanner.scan(GET, &LIMITS), Scan { pass: 0, heads: 0, upgrade: false, rest: refused });
+        assert_eq!((scan.accepted, scan.rest), (GET.len(), refused));
+        assert_eq!(scanner.scan(GET, &LIMITS), Scan { accepted: 0, heads: 0, upgrade: false, rest: refused });
     }
 
     #[test]
     fn bytes_after_the_last_request_of_a_connection_are_ignored() {
         let last = b"GET / HTTP/1.1\r\nHost: a\r\nConnection: close\r\n\r\n";
         let scan = RequestScanner::default().scan(&[last, GET].concat(), &LIMITS);
-        assert_eq!((scan.pass, scan.heads, scan.rest), (last.len(), 1, Rest::Ignored));
+        assert_eq!((scan.accepted, scan.heads, scan.rest), (last.len(), 1, Rest::Ignored));
     }
 
     #[test]
@@ -209,10 +209,10 @@ mod tests {
         let connect = b"CONNECT b:80 HTTP/1.1\r\nHost: b:80\r\n\r\n";
         let mut scanner = RequestScanner::default();
         let scan = scanner.scan(&[connect, GET].concat(), &LIMITS);
-        assert_eq!((scan.pass, scan.rest), (connect.len(), Rest::Held));
+        assert_eq!((scan.accepted, scan.rest), (connect.len(), Rest::Held));
         scanner.release();
         let scan = scanner.scan(GET, &LIMITS);
-        assert_eq!((scan.pass, scan.heads, scan.rest), (0, 0, Rest::Ignored));
+        assert_eq!((scan.accepted, scan.heads, scan.rest), (0, 0, Rest::Ignored));
     }
 
     #[test]
@@ -220,8 +220,8 @@ mod tests {
         let upgrade = b"GET / HTTP/1.1\r\nHost: a\r\nConnection: upgrade\r\nUpgrade: websocket\r\n\r\n";
         let mut scanner = RequestScanner::default();
         let scan = scanner.scan(&[upgrade, GET].concat(), &LIMITS);
-        assert_eq!((scan.pass, scan.upgrade, scan.rest), (upgrade.len(), true, Rest::Held));
+        assert_eq!((scan.accepted, scan.upgrade, scan.rest), (upgrade.len(), true, Rest::Held));
         scanner.release();
-        assert_eq!(scanner.scan(GET, &LIMITS).pass, GET.len());
+        assert_eq!(scanner.scan(GET, &LIMITS).accepted, GET.len());
     }
 }

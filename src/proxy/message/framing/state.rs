@@ -23,15 +23,15 @@ pub type CoarseClock = Rc<Cell<Mono>>;
 
 /// How long an idle HTTP/1 connection stays open after it should close. Closing it immediately would race with a
 /// request on its way; a request within this time gets a response with `Connection: close`.
-const LEAVE_WAIT: Duration = Duration::from_secs(1);
+const IDLE_CLOSE_DELAY: Duration = Duration::from_secs(1);
 
 /// Size of the interim responses that may wait for a client; others are dropped.
-const MAX_INTERIMS: usize = 64 * 1024;
+const MAX_INTERIM_BYTES: usize = 64 * 1024;
 
 /// How long a client that closed its sending direction is assumed to wait for the response to its last request. A
 /// client that disconnected looks the same, and its request must not run forever. Starts at the last bytes of a
 /// response.
-const FAREWELL_WAIT: Duration = Duration::from_secs(5);
+const HALF_CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Timeouts of a client connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -90,7 +90,7 @@ pub enum Phase {
 
 /// How reading continues after a timeout.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) enum ReadFate {
+pub(super) enum ReadState {
     /// Normally.
     #[default]
     Open,
@@ -102,38 +102,38 @@ pub(super) enum ReadFate {
 
 /// Result of an upgrade request.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) enum Decision {
+pub(super) enum UpgradeDecision {
     #[default]
-    Open,
+    Pending,
     Granted,
     Refused,
 }
 
 /// One direction of the connection.
 #[derive(Default)]
-pub(super) struct Side {
+pub(super) struct Half {
     /// The task that reads or writes.
     pub(super) task: WakerSlot,
     /// When bytes were last transferred.
-    moved: Cell<Mono>,
+    last_transfer: Cell<Mono>,
     /// Since when the task has been waiting for the client.
-    waits: Cell<Option<Mono>>,
+    blocked_since: Cell<Option<Mono>>,
 }
 
-impl Side {
+impl Half {
     fn new(now: Mono) -> Self {
-        Self { moved: Cell::new(now), ..Self::default() }
+        Self { last_transfer: Cell::new(now), ..Self::default() }
     }
 
-    fn note_moved(&self, now: Mono) {
-        self.moved.set(now);
-        self.waits.set(None);
+    fn record_transfer(&self, now: Mono) {
+        self.last_transfer.set(now);
+        self.blocked_since.set(None);
     }
 
     /// Records that the task waits for the client, which starts the timeout.
-    pub(super) fn note_waits(&self, cx: &Context<'_>, now: Mono) {
+    pub(super) fn record_blocked(&self, cx: &Context<'_>, now: Mono) {
         self.task.register(cx);
-        self.waits.set(self.waits.get().or(Some(now)));
+        self.blocked_since.set(self.blocked_since.get().or(Some(now)));
     }
 }
 
@@ -143,16 +143,16 @@ pub struct ConnState {
     pub(super) phase: Cell<Phase>,
     /// Start of the phase; for `Detect` that is the accept.
     phase_since: Cell<Mono>,
-    pub(super) reader: Side,
-    pub(super) writer: Side,
+    pub(super) reader: Half,
+    pub(super) writer: Half,
     driver: WakerSlot,
     received_any: Cell<bool>,
-    pub(super) read_fate: Cell<ReadFate>,
+    pub(super) read_state: Cell<ReadState>,
     pub(super) write_failed: Cell<bool>,
     /// Whether the connection was closed immediately.
-    pub(super) is_cut: Cell<bool>,
+    pub(super) is_aborted: Cell<bool>,
     /// Whether the sweeper rejected a head that took too long; the guard still has to insert the placeholder.
-    late_head: Cell<bool>,
+    head_timed_out: Cell<bool>,
     /// Whether the client closed the connection within a head.
     pub(super) truncated: Cell<bool>,
     /// The rejection, and the number of the request that it concerns.
@@ -163,18 +163,18 @@ pub struct ConnState {
     /// Number of heads passed to the codec; the first request has number 0.
     heads: Cell<u64>,
     /// Number of requests that reached the service.
-    begun: Cell<u64>,
+    started: Cell<u64>,
     /// Number of requests in progress.
     pub(super) active: Cell<u32>,
-    last_end: Cell<Mono>,
+    last_request_end: Cell<Mono>,
     /// Number of the upgrade request.
     upgrade: Cell<Option<u64>>,
-    pub(super) decision: Cell<Decision>,
+    pub(super) decision: Cell<UpgradeDecision>,
     /// Whether the client sent data after that request before it was decided.
     pub(super) early_data: Cell<bool>,
     graceful_since: Cell<Option<Mono>>,
     /// Since when the client has closed its sending direction while a response is pending.
-    farewell: Cell<Option<Mono>>,
+    half_closed_at: Cell<Option<Mono>>,
     /// Interim responses that are written before the next response of the codec, as bytes.
     pub(super) interims: RefCell<Vec<u8>>,
     /// Whether the codec is writing a message, which an interim response would interrupt.
@@ -189,27 +189,27 @@ impl ConnState {
             clock,
             phase: Cell::new(Phase::Detect),
             phase_since: Cell::new(now),
-            reader: Side::new(now),
-            writer: Side::new(now),
+            reader: Half::new(now),
+            writer: Half::new(now),
             driver: WakerSlot::default(),
             received_any: Cell::default(),
-            read_fate: Cell::default(),
+            read_state: Cell::default(),
             write_failed: Cell::default(),
-            is_cut: Cell::default(),
-            late_head: Cell::default(),
+            is_aborted: Cell::default(),
+            head_timed_out: Cell::default(),
             truncated: Cell::default(),
             reject: Cell::default(),
             refused_head: Cell::default(),
             flood: Cell::default(),
             heads: Cell::default(),
-            begun: Cell::default(),
+            started: Cell::default(),
             active: Cell::default(),
-            last_end: Cell::new(now),
+            last_request_end: Cell::new(now),
             upgrade: Cell::default(),
             decision: Cell::default(),
             early_data: Cell::default(),
             graceful_since: Cell::default(),
-            farewell: Cell::default(),
+            half_closed_at: Cell::default(),
             interims: RefCell::default(),
             is_writing: Cell::default(),
         })
@@ -217,7 +217,7 @@ impl ConnState {
 
     /// Returns the number of requests that reached the service so far.
     pub fn requests(&self) -> u64 {
-        self.begun.get()
+        self.started.get()
     }
 
     /// Returns the rejection that ended the connection's requests, if there was one.
@@ -234,7 +234,7 @@ impl ConnState {
     /// is polled. It is dropped if the client is still receiving the previous response.
     pub fn send_interim(&self, head: &[u8]) {
         let mut interims = self.interims.borrow_mut();
-        if !self.is_writing.get() && interims.len() + head.len() <= MAX_INTERIMS {
+        if !self.is_writing.get() && interims.len() + head.len() <= MAX_INTERIM_BYTES {
             interims.extend_from_slice(head);
         }
     }
@@ -242,8 +242,8 @@ impl ConnState {
     /// Registers a request. The service calls this first for every request, in the order in which the codec passes
     /// them.
     pub fn begin_request(self: &Rc<Self>) -> ActiveRequest {
-        let number = self.begun.get();
-        self.begun.set(number + 1);
+        let number = self.started.get();
+        self.started.set(number + 1);
         self.active.set(self.active.get() + 1);
         ActiveRequest { state: Rc::clone(self), number }
     }
@@ -251,46 +251,54 @@ impl ConnState {
     /// Applies the timeouts; the sweeper calls it about every 100 ms. Wakes the affected tasks before it returns, and
     /// reports each expired timeout once.
     pub fn sweep(&self, now: Mono, limits: &TimeLimits) -> Option<Expired> {
-        if self.writer.waits.get().is_some_and(|since| now.since(since) > limits.stream_idle) {
+        if self.writer.blocked_since.get().is_some_and(|since| now.since(since) > limits.stream_idle) {
             if self.write_failed.replace(true) {
                 return None;
             }
             self.writer.task.wake();
-            self.fail_reads(ReadFate::TimedOut);
+            self.fail_reads(ReadState::TimedOut);
             return Some(Expired::Write);
         }
-        if self.read_fate.get() != ReadFate::Open || self.late_head.get() {
+        if self.read_state.get() != ReadState::Open || self.head_timed_out.get() {
             return None;
         }
         // A client that announced its last request does wait for the response.
-        let farewell = self.farewell.get().filter(|_| self.phase.get() != Phase::Closing);
-        if farewell.is_some_and(|since| now.since(since.max(self.writer.moved.get())) > FAREWELL_WAIT) {
-            self.fail_reads(ReadFate::Eof);
+        let half_closed_at = self.half_closed_at.get().filter(|_| self.phase.get() != Phase::Closing);
+        if half_closed_at
+            .is_some_and(|since| now.since(since.max(self.writer.last_transfer.get())) > HALF_CLOSE_TIMEOUT)
+        {
+            self.fail_reads(ReadState::Eof);
             return None;
         }
-        let (late, fate, expired) = match self.phase.get() {
-            Phase::Detect | Phase::Idle if self.may_close_idle(now) => (true, ReadFate::Eof, Expired::Idle),
+        let (is_expired, read_state, expired) = match self.phase.get() {
+            Phase::Detect | Phase::Idle if self.may_close_idle(now) => (true, ReadState::Eof, Expired::Idle),
             Phase::Detect => return self.sweep_head(now.since(self.phase_since.get()), limits),
             Phase::Head => {
                 // A response may still be on its way to a client that pipelines.
-                let since = self.phase_since.get().max(self.last_end.get());
+                let since = self.phase_since.get().max(self.last_request_end.get());
                 return if self.active.get() > 0 { None } else { self.sweep_head(now.since(since), limits) };
             }
-            Phase::Idle => (self.idle_for(now) > limits.idle, ReadFate::Eof, Expired::Idle),
+            Phase::Idle => (self.idle_for(now) > limits.idle, ReadState::Eof, Expired::Idle),
             Phase::Body => {
-                let since = self.reader.waits.get().map(|since| since.max(self.reader.moved.get()));
+                let since =
+                    self.reader.blocked_since.get().map(|since| since.max(self.reader.last_transfer.get()));
                 let stalled = since.is_some_and(|since| now.since(since) > limits.stream_idle);
-                (stalled, ReadFate::TimedOut, Expired::Body)
+                (stalled, ReadState::TimedOut, Expired::Body)
             }
             Phase::Held => return None,
             Phase::Tunnel => {
-                let last = self.reader.moved.get().max(self.writer.moved.get()).max(self.phase_since.get());
-                (now.since(last) > limits.tunnel, ReadFate::TimedOut, Expired::Tunnel)
+                let last = self
+                    .reader
+                    .last_transfer
+                    .get()
+                    .max(self.writer.last_transfer.get())
+                    .max(self.phase_since.get());
+                (now.since(last) > limits.tunnel, ReadState::TimedOut, Expired::Tunnel)
             }
             Phase::H2 => return self.sweep_http2(now, limits),
-            Phase::Closing => (self.idle_for(now) > limits.header, ReadFate::Eof, Expired::Closing),
+            Phase::Closing => (self.idle_for(now) > limits.header, ReadState::Eof, Expired::Closing),
         };
-        self.expire_if(late, fate, expired)
+        self.expire_if(is_expired, read_state, expired)
     }
 
     /// Asks the driver to close the connection after the requests in progress.
@@ -307,10 +315,10 @@ impl ConnState {
     }
 
     /// Closes the connection immediately.
-    pub fn cut(&self) {
-        if !self.is_cut.replace(true) {
+    pub fn abort(&self) {
+        if !self.is_aborted.replace(true) {
             self.write_failed.set(true);
-            self.read_fate.set(ReadFate::TimedOut);
+            self.read_state.set(ReadState::TimedOut);
             self.wake();
         }
     }
@@ -325,7 +333,7 @@ impl ConnState {
     /// Completes as soon as a timeout has closed the connection. For tunnels, whose client side may have nothing left
     /// to read or write.
     pub fn poll_expired(&self, cx: &Context<'_>) -> Poll<()> {
-        if self.read_fate.get() != ReadFate::Open || self.write_failed.get() {
+        if self.read_state.get() != ReadState::Open || self.write_failed.get() {
             return Poll::Ready(());
         }
         self.driver.register(cx);
@@ -333,7 +341,7 @@ impl ConnState {
     }
 
     /// Completes as soon as the driver should close the connection gracefully.
-    pub fn poll_graceful_wanted(&self, cx: &Context<'_>) -> Poll<()> {
+    pub fn poll_graceful_requested(&self, cx: &Context<'_>) -> Poll<()> {
         if self.wants_graceful() {
             return Poll::Ready(());
         }
@@ -343,8 +351,9 @@ impl ConnState {
 
     /// Whether an idle connection that should close has stayed open long enough for a request on its way.
     fn may_close_idle(&self, now: Mono) -> bool {
-        let told = self.graceful_since.get().is_some_and(|since| now.since(since) > LEAVE_WAIT);
-        told && self.idle_for(now) > LEAVE_WAIT
+        let drain_elapsed =
+            self.graceful_since.get().is_some_and(|since| now.since(since) > IDLE_CLOSE_DELAY);
+        drain_elapsed && self.idle_for(now) > IDLE_CLOSE_DELAY
     }
 
     fn sweep_head(&self, waited: Duration, limits: &TimeLimits) -> Option<Expired> {
@@ -352,10 +361,10 @@ impl ConnState {
             return None;
         }
         if !self.received_any.get() {
-            self.fail_reads(ReadFate::Eof);
+            self.fail_reads(ReadState::Eof);
             return Some(Expired::Silent);
         }
-        self.late_head.set(true);
+        self.head_timed_out.set(true);
         self.reader.task.wake();
         Some(Expired::Header)
     }
@@ -364,13 +373,13 @@ impl ConnState {
         if self.active.get() > 0 {
             return None;
         }
-        let unused = now.since(self.last_end.get().max(self.phase_since.get()));
+        let idle_time = now.since(self.last_request_end.get().max(self.phase_since.get()));
         if let Some(since) = self.graceful_since.get() {
             // GOAWAY is only a request; if the client does not react, the connection is closed.
-            let told = now.since(since).min(unused);
-            return self.expire_if(told > limits.header, ReadFate::Eof, Expired::Closing);
+            let draining_for = now.since(since).min(idle_time);
+            return self.expire_if(draining_for > limits.header, ReadState::Eof, Expired::Closing);
         }
-        if unused <= limits.idle {
+        if idle_time <= limits.idle {
             return None;
         }
         self.graceful_since.set(Some(now));
@@ -383,19 +392,19 @@ impl ConnState {
         if self.active.get() > 0 {
             return Duration::ZERO;
         }
-        now.since(self.reader.moved.get().max(self.last_end.get()))
+        now.since(self.reader.last_transfer.get().max(self.last_request_end.get()))
     }
 
-    fn expire_if(&self, late: bool, fate: ReadFate, expired: Expired) -> Option<Expired> {
-        if !late {
+    fn expire_if(&self, is_expired: bool, read_state: ReadState, expired: Expired) -> Option<Expired> {
+        if !is_expired {
             return None;
         }
-        self.fail_reads(fate);
+        self.fail_reads(read_state);
         Some(expired)
     }
 
-    fn fail_reads(&self, fate: ReadFate) {
-        self.read_fate.set(fate);
+    fn fail_reads(&self, read_state: ReadState) {
+        self.read_state.set(read_state);
         self.reader.task.wake();
         self.driver.wake();
     }
@@ -403,74 +412,78 @@ impl ConnState {
 
 /// Methods that only the guard uses.
 impl ConnState {
-    pub(super) fn enter(&self, phase: Phase) {
+    pub(super) fn enter_phase(&self, phase: Phase) {
         if self.phase.get() != phase {
             self.phase.set(phase);
             self.phase_since.set(self.clock.get());
         }
     }
 
-    pub(super) fn note_read(&self) {
+    pub(super) fn record_read(&self) {
         self.received_any.set(true);
-        self.reader.note_moved(self.clock.get());
+        self.reader.record_transfer(self.clock.get());
     }
 
     /// Called when the client closed its sending direction after a request. Returns whether it may be waiting for a
     /// response, or for the rest of one.
-    pub(super) fn may_wait_for_answer(&self) -> bool {
+    pub(super) fn on_half_close(&self) -> bool {
         // A request may still be within the codec.
-        let owes_answer = self.active.get() > 0 || self.heads.get() > self.begun.get();
-        let waits = owes_answer || self.writer.waits.get().is_some();
-        self.farewell.set(if waits { self.farewell.get().or(Some(self.clock.get())) } else { None });
-        waits
+        let is_response_pending = self.active.get() > 0 || self.heads.get() > self.started.get();
+        let is_waiting = is_response_pending || self.writer.blocked_since.get().is_some();
+        self.half_closed_at.set(if is_waiting {
+            self.half_closed_at.get().or(Some(self.clock.get()))
+        } else {
+            None
+        });
+        is_waiting
     }
 
     /// Wakes the reader to check whether a client that closed its sending direction has received everything.
-    fn look_at_farewell(&self) {
-        if self.farewell.get().is_some() {
+    fn wake_if_half_closed(&self) {
+        if self.half_closed_at.get().is_some() {
             self.reader.task.wake();
         }
     }
 
-    pub(super) fn note_written(&self) {
-        self.writer.note_moved(self.clock.get());
-        self.look_at_farewell();
+    pub(super) fn record_write(&self) {
+        self.writer.record_transfer(self.clock.get());
+        self.wake_if_half_closed();
     }
 
     /// Records heads passed to the codec; `upgrade` means that the last of them is an upgrade request.
-    pub(super) fn note_heads(&self, count: u64, upgrade: bool) {
+    pub(super) fn record_heads(&self, count: u64, upgrade: bool) {
         let heads = self.heads.get() + count;
         self.heads.set(heads);
         if upgrade {
             self.upgrade.set(heads.checked_sub(1));
-            self.decision.set(Decision::Open);
+            self.decision.set(UpgradeDecision::Pending);
             self.early_data.set(false);
         }
     }
 
     /// Records a rejected head, which starts with `bytes`. Its placeholder takes the next request number.
-    pub(super) fn note_refused_head(&self, reject: Reject, bytes: &[u8]) {
-        self.refused_head.set(Some(RejectedHead::read(bytes)));
+    pub(super) fn record_refused_head(&self, reject: Reject, bytes: &[u8]) {
+        self.refused_head.set(Some(RejectedHead::parse(bytes)));
         self.reject.set(Some((self.heads.get(), reject)));
         self.heads.set(self.heads.get() + 1);
     }
 
     /// Records that the body of the last request is malformed.
-    pub(super) fn note_broken_body(&self, reject: Reject) {
+    pub(super) fn record_broken_body(&self, reject: Reject) {
         self.reject.set(Some((self.heads.get().saturating_sub(1), reject)));
     }
 
-    pub(super) fn take_late_head(&self) -> Option<Reject> {
-        self.late_head.take().then_some(Reject::new(RejectReason::HeaderTimeout))
+    pub(super) fn take_head_timeout(&self) -> Option<Reject> {
+        self.head_timed_out.take().then_some(Reject::new(RejectReason::HeaderTimeout))
     }
 
-    pub(super) fn forget_upgrade(&self) {
+    pub(super) fn clear_upgrade(&self) {
         self.upgrade.set(None);
-        self.decision.set(Decision::Open);
+        self.decision.set(UpgradeDecision::Pending);
     }
 
-    fn decide(&self, number: u64, decision: Decision) -> bool {
-        if self.upgrade.get() != Some(number) || self.decision.get() != Decision::Open {
+    fn decide(&self, number: u64, decision: UpgradeDecision) -> bool {
+        if self.upgrade.get() != Some(number) || self.decision.get() != UpgradeDecision::Pending {
             return false;
         }
         self.decision.set(decision);
@@ -504,7 +517,7 @@ impl ActiveRequest {
     /// it is already decided: then do not respond with 101.
     #[must_use]
     pub fn grant_upgrade(&self) -> bool {
-        self.state.decide(self.number, Decision::Granted)
+        self.state.decide(self.number, UpgradeDecision::Granted)
     }
 
     /// Whether the client sent data after this request before it was decided.
@@ -514,7 +527,7 @@ impl ActiveRequest {
 
     /// Refuses the upgrade: the bytes after the request are parsed as the next request.
     pub fn refuse_upgrade(&self) {
-        self.state.decide(self.number, Decision::Refused);
+        self.state.decide(self.number, UpgradeDecision::Refused);
     }
 }
 
@@ -522,8 +535,8 @@ impl Drop for ActiveRequest {
     fn drop(&mut self) {
         self.refuse_upgrade();
         self.state.active.set(self.state.active.get().saturating_sub(1));
-        self.state.last_end.set(self.state.clock.get());
-        self.state.look_at_farewell();
+        self.state.last_request_end.set(self.state.clock.get());
+        self.state.wake_if_half_closed();
     }
 }
 

@@ -16,11 +16,11 @@ const TARGET_BYTE: [bool; 256] = byte_table(b"!$&'()*+,-./:;=?@[]^_{|}~");
 
 /// What a path and query needs before it is forwarded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Spelling {
+pub(crate) enum Escaping {
     /// Nothing.
-    Plain,
+    NotNeeded,
     /// Percent-encoding by [`escape`].
-    NeedsEscapes,
+    Needed,
 }
 
 /// Valid bytes of a registered name. Without `,`, because some readers would split the name there.
@@ -43,20 +43,20 @@ pub(super) const fn byte_table(punctuation: &[u8]) -> [bool; 256] {
 }
 
 /// Validates the target of a request with `method`, which must be neither CONNECT nor TRACE.
-pub(super) fn check_target(method: &[u8], target: &[u8]) -> Result<Spelling, Reject> {
+pub(super) fn check_target(method: &[u8], target: &[u8]) -> Result<Escaping, Reject> {
     if target.len() > MAX_TARGET_BYTES {
         return Err(Reject::new(RejectReason::TargetTooLong));
     }
-    let spelling = match target {
+    let escaping = match target {
         [b'/', ..] => check_path_and_query(target),
-        b"*" => (method == b"OPTIONS").then_some(Spelling::Plain),
+        b"*" => (method == b"OPTIONS").then_some(Escaping::NotNeeded),
         _ => check_absolute_form(target),
     };
-    match spelling {
-        Some(Spelling::NeedsEscapes) if escape(target).len() > MAX_TARGET_BYTES => {
+    match escaping {
+        Some(Escaping::Needed) if escape(target).len() > MAX_TARGET_BYTES => {
             Err(Reject::new(RejectReason::TargetTooLong))
         }
-        spelling => spelling.ok_or(Reject::new(RejectReason::Target)),
+        escaping => escaping.ok_or(Reject::new(RejectReason::Target)),
     }
 }
 
@@ -70,7 +70,7 @@ pub(super) fn check_tunnel_target(target: &[u8]) -> Result<(), Reject> {
     if has_port && valid_authority(target) { Ok(()) } else { Err(Reject::new(RejectReason::Target)) }
 }
 
-fn check_absolute_form(target: &[u8]) -> Option<Spelling> {
+fn check_absolute_form(target: &[u8]) -> Option<Escaping> {
     let (authority, path) = split_absolute(target)?;
     if valid_authority(authority) { check_path_and_query(path) } else { None }
 }
@@ -93,11 +93,11 @@ fn strip_scheme<'a>(target: &'a [u8], scheme: &[u8]) -> Option<&'a [u8]> {
 }
 
 /// Returns `None` if the path and query must be rejected.
-pub(crate) fn check_path_and_query(bytes: &[u8]) -> Option<Spelling> {
+pub(crate) fn check_path_and_query(bytes: &[u8]) -> Option<Escaping> {
     let Some(first) = bytes.iter().position(|byte| !TARGET_BYTE[usize::from(*byte)]) else {
-        return Some(Spelling::Plain);
+        return Some(Escaping::NotNeeded);
     };
-    let mut spelling = Spelling::Plain;
+    let mut escaping = Escaping::NotNeeded;
     let query = memchr::memchr(b'?', bytes).unwrap_or(bytes.len());
     for (at, byte) in bytes.iter().enumerate().skip(first) {
         let is_path = at < query;
@@ -109,11 +109,11 @@ pub(crate) fn check_path_and_query(bytes: &[u8]) -> Option<Spelling> {
                 Some(hex) if !hex.iter().all(u8::is_ascii_hexdigit) => return None,
                 Some(_) => {}
             },
-            byte if must_escape(byte, is_path) => spelling = Spelling::NeedsEscapes,
+            byte if must_escape(byte, is_path) => escaping = Escaping::Needed,
             _ => {}
         }
     }
-    Some(spelling)
+    Some(escaping)
 }
 
 /// Whether `http::Uri` does not support the byte, or only as part of valid UTF-8.
@@ -150,7 +150,7 @@ pub(super) fn rewrite(head: &[u8]) -> Vec<u8> {
     let (Some(method), Some(version)) = (memchr::memchr(b' ', line), memchr::memrchr(b' ', line)) else {
         return head.to_vec();
     };
-    let is_old = line[version..].ends_with(b"1.0") && !line.starts_with(b"CONNECT ");
+    let is_http10 = line[version..].ends_with(b"1.0") && !line.starts_with(b"CONNECT ");
     let mut rewritten = Vec::with_capacity(head.len() + 32);
     let mut target = escape(&line[method + 1..version]);
     if let (b"OPTIONS", Some(at)) = (&line[..method], missing_path(&target)) {
@@ -158,7 +158,7 @@ pub(super) fn rewrite(head: &[u8]) -> Vec<u8> {
     }
     rewritten.extend_from_slice(&line[..=method]);
     rewritten.extend(target);
-    rewritten.extend_from_slice(if is_old { b" HTTP/1.0" } else { b" HTTP/1.1" });
+    rewritten.extend_from_slice(if is_http10 { b" HTTP/1.0" } else { b" HTTP/1.1" });
     rewritten.extend_from_slice(rest);
     rewritten
 }
@@ -203,11 +203,11 @@ mod tests {
             for prefix in ["/a", "/a?b"] {
                 let mut target = prefix.as_bytes().to_vec();
                 target.push(byte);
-                if let Ok(spelling) = check_target(b"GET", &target) {
-                    let passed = if spelling == Spelling::Plain { target } else { escape(&target) };
+                if let Ok(escaping) = check_target(b"GET", &target) {
+                    let passed = if escaping == Escaping::NotNeeded { target } else { escape(&target) };
                     let uri = http::Uri::try_from(passed.as_slice()).expect("a target that passed");
                     assert_eq!(uri.to_string().as_bytes(), passed, "byte {byte:#x}");
-                    assert_eq!(check_target(b"GET", &passed), Ok(Spelling::Plain), "byte {byte:#x}");
+                    assert_eq!(check_target(b"GET", &passed), Ok(Escaping::NotNeeded), "byte {byte:#x}");
                 }
             }
         }
@@ -226,9 +226,9 @@ mod tests {
             "%zz",
         ] {
             let target = format!("/search?{query}");
-            let spelling = check_target(b"GET", target.as_bytes()).expect(query);
+            let escaping = check_target(b"GET", target.as_bytes()).expect(query);
             let escaped = String::from_utf8(escape(target.as_bytes())).unwrap();
-            assert_eq!(spelling == Spelling::Plain, escaped == target, "{query}");
+            assert_eq!(escaping == Escaping::NotNeeded, escaped == target, "{query}");
         }
         assert_eq!(escape("/\u{e9}`?`<\"".as_bytes()), b"/%C3%A9%60?`%3C%22");
         let long = format!("/?{}", "\u{e9}".repeat(MAX_TARGET_BYTES / 4));

@@ -18,8 +18,8 @@ pub(super) trait BodySource {
     /// Returns the data that was received and not used; `None` if the connection is closed.
     fn received(&self) -> Option<RefMut<'_, BytesMut>>;
 
-    /// Receives more data, about `wanted` bytes. Zero means that the connection has ended.
-    fn poll_receive(&self, cx: &mut Context<'_>, wanted: usize) -> Poll<io::Result<usize>>;
+    /// Receives more data, about `read_size` bytes. Zero means that the connection has ended.
+    fn poll_receive(&self, cx: &mut Context<'_>, read_size: usize) -> Poll<io::Result<usize>>;
 
     /// The body is no longer read. If it is not `complete`, the connection cannot be used any more.
     fn body_ended(&self, complete: bool);
@@ -38,14 +38,14 @@ impl IncomingBody {
         Self { source: (!decoder.is_done()).then_some(source), decoder }
     }
 
-    fn end(&mut self, complete: bool) {
+    fn finish(&mut self, complete: bool) {
         if let Some(source) = self.source.take() {
             source.body_ended(complete);
         }
     }
 
     /// Takes the next frame from the received data; `None` if it is incomplete.
-    fn next(&mut self, source: &dyn BodySource) -> io::Result<Option<Decoded>> {
+    fn decode_next(&mut self, source: &dyn BodySource) -> io::Result<Option<Decoded>> {
         let Some(mut received) = source.received() else {
             return Err(io::ErrorKind::ConnectionAborted.into());
         };
@@ -56,10 +56,10 @@ impl IncomingBody {
     fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<Decoded>> {
         let Some(source) = self.source.clone() else { return Poll::Ready(Ok(Decoded::End)) };
         loop {
-            if let Some(decoded) = self.next(&*source)? {
+            if let Some(decoded) = self.decode_next(&*source)? {
                 return Poll::Ready(Ok(decoded));
             }
-            if ready!(source.poll_receive(cx, self.decoder.wanted()))? == 0 {
+            if ready!(source.poll_receive(cx, self.decoder.read_size()))? == 0 {
                 return Poll::Ready(match self.decoder {
                     Decoder::UntilClose => Ok(Decoded::End),
                     _ => Err(io::ErrorKind::UnexpectedEof.into()),
@@ -81,7 +81,7 @@ impl Body for IncomingBody {
         let frame = match ready!(this.poll_next(cx)) {
             Ok(Decoded::Data(data)) => {
                 if this.decoder.is_done() {
-                    this.end(true);
+                    this.finish(true);
                 }
                 return Poll::Ready(Some(Ok(Frame::data(data))));
             }
@@ -89,7 +89,7 @@ impl Body for IncomingBody {
             Ok(Decoded::End | Decoded::Incomplete) => None,
             Err(error) => Some(Err(error)),
         };
-        this.end(!matches!(frame, Some(Err(_))));
+        this.finish(!matches!(frame, Some(Err(_))));
         Poll::Ready(frame)
     }
 
@@ -100,7 +100,7 @@ impl Body for IncomingBody {
     fn size_hint(&self) -> SizeHint {
         match self.decoder {
             Decoder::Done => SizeHint::with_exact(0),
-            Decoder::Length(left) => SizeHint::with_exact(left),
+            Decoder::Length(remaining) => SizeHint::with_exact(remaining),
             Decoder::UntilClose | Decoder::Chunked(_) => SizeHint::default(),
         }
     }
@@ -110,7 +110,7 @@ impl Drop for IncomingBody {
     /// Skips what was already received: if that is the rest of the body, the connection can be used again.
     fn drop(&mut self) {
         if let Some(source) = self.source.take() {
-            while let Ok(Some(Decoded::Data(_))) = self.next(&*source) {}
+            while let Ok(Some(Decoded::Data(_))) = self.decode_next(&*source) {}
             source.body_ended(self.decoder.is_done());
         }
     }

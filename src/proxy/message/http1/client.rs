@@ -26,7 +26,7 @@ use super::{
     error::ClientError,
     request_head,
     response_head::ResponseHead,
-    wire::{SMALL, Wire},
+    wire::{SMALL_READ, Wire},
 };
 use crate::proxy::message::{params::HeaderCase, waker::WakerSlot};
 
@@ -40,20 +40,20 @@ struct State<S, B> {
     wire: Wire<S>,
     case: HeaderCase,
     /// The request body, until it is sent completely.
-    sending: Option<(B, Encoder)>,
+    request_body: Option<(B, Encoder)>,
     method: Method,
     /// Whether some bytes of the current request were written.
     has_written: bool,
     /// Whether writing failed, so that the rest of the request is discarded.
-    refuses: bool,
+    write_failed: bool,
     /// Whether another request can follow after the current one.
     keep_alive: bool,
     /// Whether the current response was read completely.
-    is_answered: bool,
+    is_response_complete: bool,
     /// Whether a task of its own sends the rest of the request.
-    has_sender: bool,
+    has_upload_task: bool,
     /// Why that task failed.
-    failure: Option<Box<dyn Error + Send + Sync>>,
+    upload_error: Option<Box<dyn Error + Send + Sync>>,
     /// The reader of the response, which gets the failure.
     reader: WakerSlot,
 }
@@ -67,14 +67,14 @@ where
         Rc::new(Self(RefCell::new(State {
             wire: Wire::new(io),
             case,
-            sending: None,
+            request_body: None,
             method: Method::GET,
             has_written: false,
-            refuses: false,
+            write_failed: false,
             keep_alive: true,
-            is_answered: true,
-            has_sender: false,
-            failure: None,
+            is_response_complete: true,
+            has_upload_task: false,
+            upload_error: None,
             reader: WakerSlot::default(),
         })))
     }
@@ -87,27 +87,27 @@ where
             return false;
         }
         // Unconstrained: tokio's budget for one task would make closed connections look open.
-        let received = tokio::task::unconstrained(poll_fn(|cx| state.wire.poll_receive(cx, SMALL)));
+        let received = tokio::task::unconstrained(poll_fn(|cx| state.wire.poll_receive(cx, SMALL_READ)));
         pin!(received).poll(&mut Context::from_waker(Waker::noop())).is_pending()
     }
 
     /// Whether the connection will be able to take another request when the current one is sent completely.
     pub(crate) fn may_be_reused(&self) -> bool {
         let state = self.0.borrow();
-        state.keep_alive && !state.refuses && state.is_answered
+        state.keep_alive && !state.write_failed && state.is_response_complete
     }
 
     /// Starts a request. It is sent while [`Self::poll_response`] is polled.
-    pub(crate) fn begin(&self, head: &Parts, own: &[OwnField<'_>], body: B) {
+    pub(crate) fn begin(&self, head: &Parts, own_fields: &[OwnField<'_>], body: B) {
         let state = &mut *self.0.borrow_mut();
         let length = head.headers.get(header::CONTENT_LENGTH);
         // An HTTP/2 client may send an empty value; the endpoint then expects no body.
         let length = length.map(|length| length.to_str().map_or(0, |text| text.trim().parse().unwrap_or(0)));
-        request_head::write(state.wire.outbox.head(), head, own, state.case);
-        state.sending =
+        request_head::write(state.wire.write_buffer.head(), head, own_fields, state.case);
+        state.request_body =
             (!body.is_end_stream()).then(|| (body, length.map_or(Encoder::Chunked, Encoder::Length)));
         state.method = head.method.clone();
-        (state.has_written, state.is_answered, state.has_sender) = (false, false, false);
+        (state.has_written, state.is_response_complete, state.has_upload_task) = (false, false, false);
     }
 
     /// Whether nothing of the current request was written, so that the endpoint cannot have seen it.
@@ -115,10 +115,10 @@ where
         !self.0.borrow().has_written
     }
 
-    /// Sends the request and waits for its response. `interim` gets the interim responses.
+    /// Sends the request and waits for its response. `on_interim` gets the interim responses.
     pub(crate) fn poll_response(
         self: &Rc<Self>,
-        interim: impl Fn(Response<()>),
+        on_interim: impl Fn(Response<()>),
         cx: &mut Context<'_>,
     ) -> Poll<Result<Response<IncomingBody>, ClientError>> {
         let state = &mut *self.0.borrow_mut();
@@ -137,11 +137,11 @@ where
             let head = ResponseHead::parse(head, &state.method, state.case)?;
             let status = head.parts.status;
             if status.is_informational() && status != StatusCode::SWITCHING_PROTOCOLS {
-                interim(Response::from_parts(head.parts, ()));
+                on_interim(Response::from_parts(head.parts, ()));
                 continue;
             }
             state.keep_alive = head.keep_alive;
-            state.is_answered = head.body.is_done();
+            state.is_response_complete = head.body.is_done();
             let source: Rc<dyn BodySource> = Rc::<Self>::clone(self);
             return Poll::Ready(Ok(Response::from_parts(head.parts, IncomingBody::new(source, head.body))));
         }
@@ -150,30 +150,30 @@ where
     /// Whether the current request was sent completely.
     pub(crate) fn is_sent(&self) -> bool {
         let state = self.0.borrow();
-        state.sending.is_none() && state.wire.is_flushed()
+        state.request_body.is_none() && state.wire.is_flushed()
     }
 
     /// Leaves the rest of the request to the task that polls [`Self::poll_upload`].
     pub(crate) fn begin_upload(&self) {
-        self.0.borrow_mut().has_sender = true;
+        self.0.borrow_mut().has_upload_task = true;
     }
 
     /// Sends the rest of the request while its response is read.
     pub(crate) fn poll_upload(&self, cx: &mut Context<'_>) -> Poll<()> {
         let state = &mut *self.0.borrow_mut();
         if let Err(error) = state.send(cx) {
-            state.failure = Some(error);
+            state.upload_error = Some(error);
             state.reader.wake();
             return Poll::Ready(());
         }
-        if state.sending.is_none() && state.wire.is_flushed() { Poll::Ready(()) } else { Poll::Pending }
+        if state.request_body.is_none() && state.wire.is_flushed() { Poll::Ready(()) } else { Poll::Pending }
     }
 
     /// Sends the rest of a request whose response is complete. Returns whether another one can follow.
     pub(crate) fn poll_sent(&self, cx: &mut Context<'_>) -> Poll<bool> {
         let state = &mut *self.0.borrow_mut();
-        let is_broken = state.send(cx).is_err() || state.refuses;
-        let is_sent = state.sending.is_none() && state.wire.is_flushed();
+        let is_broken = state.send(cx).is_err() || state.write_failed;
+        let is_sent = state.request_body.is_none() && state.wire.is_flushed();
         if is_broken || is_sent { Poll::Ready(!is_broken && state.is_reusable()) } else { Poll::Pending }
     }
 
@@ -192,9 +192,9 @@ where
 {
     fn is_reusable(&self) -> bool {
         self.keep_alive
-            && !self.refuses
-            && self.is_answered
-            && self.sending.is_none()
+            && !self.write_failed
+            && self.is_response_complete
+            && self.request_body.is_none()
             && self.wire.is_flushed()
             && self.wire.received.is_empty()
     }
@@ -206,12 +206,14 @@ where
     fn send(&mut self, cx: &mut Context<'_>) -> Result<(), Box<dyn Error + Send + Sync>> {
         loop {
             let mut is_waiting = false;
-            while let Some((body, encoder)) = self.sending.as_mut().filter(|_| !self.wire.outbox.is_full()) {
+            while let Some((body, encoder)) =
+                self.request_body.as_mut().filter(|_| !self.wire.write_buffer.is_full())
+            {
                 let Poll::Ready(frame) = Pin::new(&mut *body).poll_frame(cx) else {
                     is_waiting = true;
                     break;
                 };
-                let out = &mut self.wire.outbox;
+                let out = &mut self.wire.write_buffer;
                 let ended = match frame.transpose().map_err(Into::into)?.map(Frame::into_data) {
                     Some(Ok(data)) => {
                         encoder.data(data, out);
@@ -226,24 +228,24 @@ where
                     None => encoder.end(out),
                 };
                 ended.map_err(|_| "request body is shorter than its content-length")?;
-                self.sending = None;
+                self.request_body = None;
             }
-            if self.refuses {
+            if self.write_failed {
                 self.wire.discard();
             }
             if self.wire.is_flushed() {
-                if is_waiting || self.sending.is_none() {
+                if is_waiting || self.request_body.is_none() {
                     return Ok(());
                 }
                 continue;
             }
-            let waiting = self.wire.outbox.len();
+            let queued = self.wire.write_buffer.len();
             let flushed = self.wire.poll_flush(cx);
-            self.has_written |= self.wire.outbox.len() < waiting;
+            self.has_written |= self.wire.write_buffer.len() < queued;
             match flushed {
                 Poll::Pending => return Ok(()),
                 Poll::Ready(Ok(())) => {}
-                Poll::Ready(Err(_)) => self.refuses = true,
+                Poll::Ready(Err(_)) => self.write_failed = true,
             }
         }
     }
@@ -258,22 +260,22 @@ where
         Some(RefMut::map(self.0.borrow_mut(), |state| &mut state.wire.received))
     }
 
-    fn poll_receive(&self, cx: &mut Context<'_>, wanted: usize) -> Poll<io::Result<usize>> {
+    fn poll_receive(&self, cx: &mut Context<'_>, read_size: usize) -> Poll<io::Result<usize>> {
         let state = &mut *self.0.borrow_mut();
-        if !state.has_sender {
+        if !state.has_upload_task {
             state.send(cx).map_err(io::Error::other)?;
-        } else if let Some(failure) = state.failure.take() {
-            return Poll::Ready(Err(io::Error::other(failure)));
+        } else if let Some(upload_error) = state.upload_error.take() {
+            return Poll::Ready(Err(io::Error::other(upload_error)));
         } else {
             state.reader.register(cx);
         }
-        state.wire.poll_receive(cx, wanted)
+        state.wire.poll_receive(cx, read_size)
     }
 
     fn body_ended(&self, complete: bool) {
         let state = &mut *self.0.borrow_mut();
-        state.is_answered = complete;
-        state.wire.rest();
+        state.is_response_complete = complete;
+        state.wire.release_buffers();
     }
 }
 

@@ -9,9 +9,9 @@ use http::{HeaderMap, HeaderName, HeaderValue};
 const MAX_LINE: usize = 16 * 1024;
 const MAX_TRAILERS: usize = 100;
 /// Size of reads when it is not known how much data follows.
-const USUAL: usize = 16 * 1024;
+const DEFAULT_READ_SIZE: usize = 16 * 1024;
 /// The rest of a chunked body after its last data.
-const LAST: &[u8] = b"\r\n0\r\n\r\n";
+const CHUNKED_END: &[u8] = b"\r\n0\r\n\r\n";
 
 /// Where the next byte belongs to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -23,12 +23,12 @@ pub(super) enum Decoder {
     /// To a body that ends with the connection.
     UntilClose,
     /// To a chunked body.
-    Chunked(Part),
+    Chunked(ChunkState),
 }
 
 /// A part of a chunked body.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Part {
+pub(super) enum ChunkState {
     Size,
     Data(u64),
     LineEnd,
@@ -47,7 +47,7 @@ pub(super) enum Decoded {
 
 impl Decoder {
     /// Returns the decoder for a body of `length` bytes.
-    pub(super) fn of_length(length: u64) -> Self {
+    pub(super) fn with_length(length: u64) -> Self {
         if length == 0 { Self::Done } else { Self::Length(length) }
     }
 
@@ -56,12 +56,12 @@ impl Decoder {
     }
 
     /// Returns how many bytes should be read at once.
-    pub(super) fn wanted(self) -> usize {
+    pub(super) fn read_size(self) -> usize {
         match self {
-            Self::Length(left) | Self::Chunked(Part::Data(left)) => {
-                usize::try_from(left).unwrap_or(usize::MAX).saturating_add(LAST.len())
+            Self::Length(remaining) | Self::Chunked(ChunkState::Data(remaining)) => {
+                usize::try_from(remaining).unwrap_or(usize::MAX).saturating_add(CHUNKED_END.len())
             }
-            Self::Done | Self::UntilClose | Self::Chunked(_) => USUAL,
+            Self::Done | Self::UntilClose | Self::Chunked(_) => DEFAULT_READ_SIZE,
         }
     }
 
@@ -72,40 +72,44 @@ impl Decoder {
                 Self::Done => return Ok(Decoded::End),
                 _ if received.is_empty() => return Ok(Decoded::Incomplete),
                 Self::UntilClose => return Ok(Decoded::Data(received.split().freeze())),
-                Self::Length(left) => {
-                    let data = take(left, received);
-                    if *left == 0 {
+                Self::Length(remaining) => {
+                    let data = take_data(remaining, received);
+                    if *remaining == 0 {
                         *self = Self::Done;
                     }
                     return Ok(Decoded::Data(data));
                 }
                 // The parser reads a line without digits as size 0, so that a cut-off body would look complete.
-                Self::Chunked(Part::Size) if !received[0].is_ascii_hexdigit() => {
+                Self::Chunked(ChunkState::Size) if !received[0].is_ascii_hexdigit() => {
                     return Err(malformed("chunk without a size"));
                 }
-                Self::Chunked(Part::Size) => match httparse::parse_chunk_size(received) {
+                Self::Chunked(ChunkState::Size) => match httparse::parse_chunk_size(received) {
                     Ok(httparse::Status::Complete((length, size))) => {
                         received.advance(length);
-                        *self = Self::Chunked(if size == 0 { Part::Trailers } else { Part::Data(size) });
+                        *self = Self::Chunked(if size == 0 {
+                            ChunkState::Trailers
+                        } else {
+                            ChunkState::Data(size)
+                        });
                     }
                     Ok(httparse::Status::Partial) if received.len() <= MAX_LINE => {
                         return Ok(Decoded::Incomplete);
                     }
                     Ok(httparse::Status::Partial) | Err(_) => return Err(malformed("invalid chunk size")),
                 },
-                Self::Chunked(Part::Data(left)) => {
-                    let data = take(left, received);
-                    if *left == 0 {
-                        *self = Self::Chunked(Part::LineEnd);
+                Self::Chunked(ChunkState::Data(remaining)) => {
+                    let data = take_data(remaining, received);
+                    if *remaining == 0 {
+                        *self = Self::Chunked(ChunkState::LineEnd);
                         // Usually the end comes with the last data. Then it is known that nothing follows.
-                        if received.starts_with(LAST) {
-                            received.advance(LAST.len());
+                        if received.starts_with(CHUNKED_END) {
+                            received.advance(CHUNKED_END.len());
                             *self = Self::Done;
                         }
                     }
                     return Ok(Decoded::Data(data));
                 }
-                Self::Chunked(Part::LineEnd) => {
+                Self::Chunked(ChunkState::LineEnd) => {
                     if received.len() < 2 {
                         return Ok(Decoded::Incomplete);
                     }
@@ -113,10 +117,10 @@ impl Decoder {
                         return Err(malformed("chunk is longer than its size"));
                     }
                     received.advance(2);
-                    *self = Self::Chunked(Part::Size);
+                    *self = Self::Chunked(ChunkState::Size);
                 }
-                Self::Chunked(Part::Trailers) => {
-                    let Some(trailers) = trailers(received)? else { return Ok(Decoded::Incomplete) };
+                Self::Chunked(ChunkState::Trailers) => {
+                    let Some(trailers) = take_trailers(received)? else { return Ok(Decoded::Incomplete) };
                     *self = Self::Done;
                     return Ok(if trailers.is_empty() { Decoded::End } else { Decoded::Trailers(trailers) });
                 }
@@ -125,15 +129,15 @@ impl Decoder {
     }
 }
 
-/// Takes at most `left` bytes.
-fn take(left: &mut u64, received: &mut BytesMut) -> Bytes {
-    let count = usize::try_from(*left).unwrap_or(usize::MAX).min(received.len());
-    *left -= count as u64;
+/// Takes at most `remaining` bytes.
+fn take_data(remaining: &mut u64, received: &mut BytesMut) -> Bytes {
+    let count = usize::try_from(*remaining).unwrap_or(usize::MAX).min(received.len());
+    *remaining -= count as u64;
     received.split_to(count).freeze()
 }
 
 /// Takes the trailer section; `None` if it is incomplete.
-fn trailers(received: &mut BytesMut) -> io::Result<Option<HeaderMap>> {
+fn take_trailers(received: &mut BytesMut) -> io::Result<Option<HeaderMap>> {
     let mut fields = [httparse::EMPTY_HEADER; MAX_TRAILERS];
     let (length, trailers) = match httparse::parse_headers(received, &mut fields) {
         Ok(httparse::Status::Complete((length, fields))) => {
@@ -155,8 +159,8 @@ fn trailers(received: &mut BytesMut) -> io::Result<Option<HeaderMap>> {
     Ok(Some(trailers))
 }
 
-fn malformed(what: &'static str) -> io::Error {
-    io::Error::new(io::ErrorKind::InvalidData, what)
+fn malformed(message: &'static str) -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidData, message)
 }
 
 #[cfg(test)]
@@ -183,7 +187,7 @@ mod tests {
 
     #[test]
     fn a_body_ends_where_its_framing_says_however_it_arrives() {
-        let chunked = Decoder::Chunked(Part::Size);
+        let chunked = Decoder::Chunked(ChunkState::Size);
         for piece in 1..60 {
             let body = "4\r\nWiki\r\n5;x=\"y\"\r\npedia\r\n0\r\n\r\nnext";
             assert_eq!(
@@ -193,10 +197,10 @@ mod tests {
             );
             let body = "1 \r\nx\r\n0\r\nA: b\r\nC: d\r\n\r\nnext";
             assert_eq!(decoded(chunked, body, piece), Some(("x".into(), 2, "next".into())), "{piece}");
-            let length = Decoder::of_length(3);
+            let length = Decoder::with_length(3);
             assert_eq!(decoded(length, "abcnext", piece), Some(("abc".into(), 0, "next".into())), "{piece}");
         }
-        assert!(Decoder::of_length(0).is_done());
+        assert!(Decoder::with_length(0).is_done());
     }
 
     #[test]
@@ -213,7 +217,7 @@ mod tests {
             &long,
         ] {
             for piece in [7, 100_000] {
-                assert_eq!(decoded(Decoder::Chunked(Part::Size), body, piece), None, "{body:?}");
+                assert_eq!(decoded(Decoder::Chunked(ChunkState::Size), body, piece), None, "{body:?}");
             }
         }
     }

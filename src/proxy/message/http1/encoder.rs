@@ -5,7 +5,7 @@ use std::io::Write;
 use bytes::Bytes;
 use http::{Extensions, HeaderMap};
 
-use super::{names::Spelling, outbox::Outbox};
+use super::{names::HeaderWriter, outbox::WriteBuffer};
 use crate::proxy::message::params::HeaderCase;
 
 /// How the end of a body is marked.
@@ -21,7 +21,7 @@ pub(super) enum Encoder {
 
 /// The body has fewer bytes than announced.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct TooShort;
+pub(super) struct BodyTooShort;
 
 impl Encoder {
     /// Whether nothing may follow.
@@ -30,14 +30,14 @@ impl Encoder {
     }
 
     /// Writes data. What exceeds the announced length is cut off, because the next message follows there.
-    pub(super) fn data(&mut self, mut data: Bytes, out: &mut Outbox) {
+    pub(super) fn data(&mut self, mut data: Bytes, out: &mut WriteBuffer) {
         if data.is_empty() {
             return;
         }
         match self {
-            Self::Length(left) => {
-                data.truncate(usize::try_from(*left).unwrap_or(usize::MAX));
-                *left -= data.len() as u64;
+            Self::Length(remaining) => {
+                data.truncate(usize::try_from(*remaining).unwrap_or(usize::MAX));
+                *remaining -= data.len() as u64;
                 out.push(data);
             }
             Self::Chunked => {
@@ -45,8 +45,8 @@ impl Encoder {
                 let mut rest = &mut size[..];
                 // 16 digits and a line end always fit.
                 let _ = write!(rest, "{:x}\r\n", data.len());
-                let left = rest.len();
-                out.push(Bytes::copy_from_slice(&size[..size.len() - left]));
+                let remaining = rest.len();
+                out.push(Bytes::copy_from_slice(&size[..size.len() - remaining]));
                 out.push(data);
                 out.push(Bytes::from_static(b"\r\n"));
             }
@@ -55,10 +55,10 @@ impl Encoder {
     }
 
     /// Writes the end of the body.
-    pub(super) fn end(self, out: &mut Outbox) -> Result<(), TooShort> {
+    pub(super) fn end(self, out: &mut WriteBuffer) -> Result<(), BodyTooShort> {
         match self {
             Self::Length(0) | Self::UntilClose => Ok(()),
-            Self::Length(_) => Err(TooShort),
+            Self::Length(_) => Err(BodyTooShort),
             Self::Chunked => {
                 out.push(Bytes::from_static(b"0\r\n\r\n"));
                 Ok(())
@@ -71,13 +71,13 @@ impl Encoder {
         self,
         trailers: &HeaderMap,
         case: HeaderCase,
-        out: &mut Outbox,
-    ) -> Result<(), TooShort> {
+        out: &mut WriteBuffer,
+    ) -> Result<(), BodyTooShort> {
         if self != Self::Chunked {
             return self.end(out);
         }
         let mut text = b"0\r\n".to_vec();
-        Spelling::of(case, &Extensions::new()).write_all(&mut text, trailers, |_| true);
+        HeaderWriter::new(case, &Extensions::new()).write_all(&mut text, trailers, |_| true);
         text.extend_from_slice(b"\r\n");
         out.push(text.into());
         Ok(())

@@ -18,4 +18,4 @@ mod wire;
 
 pub(crate) use body::IncomingBody;
 pub(crate) use error::ClientError;
-pub(crate) use names::Spelling;
+pub(crate) use names::HeaderWriter;

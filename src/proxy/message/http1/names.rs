@@ -17,14 +17,14 @@ impl OriginalNames {
 
 /// How the names of one head are written.
 #[derive(Clone, Copy)]
-pub(crate) struct Spelling<'a> {
+pub(crate) struct HeaderWriter<'a> {
     is_lower: bool,
     original: Option<&'a OriginalNames>,
 }
 
-impl<'a> Spelling<'a> {
+impl<'a> HeaderWriter<'a> {
     /// Returns the spelling for a message whose original names, if known, are in `extensions`.
-    pub(crate) fn of(case: HeaderCase, extensions: &'a Extensions) -> Self {
+    pub(crate) fn new(case: HeaderCase, extensions: &'a Extensions) -> Self {
         let original = if case == HeaderCase::Preserve { extensions.get() } else { None };
         Self { is_lower: case == HeaderCase::Lower, original }
     }
@@ -84,12 +84,12 @@ fn write_title(out: &mut Vec<u8>, name: &str) {
     }
     let start = out.len();
     out.extend_from_slice(name.as_bytes());
-    let mut begins = true;
+    let mut is_word_start = true;
     for byte in &mut out[start..] {
-        if begins {
+        if is_word_start {
             byte.make_ascii_uppercase();
         }
-        begins = *byte == b'-';
+        is_word_start = *byte == b'-';
     }
 }
 
@@ -113,7 +113,7 @@ mod tests {
         extensions.insert(original);
         let written = |case| {
             let mut out = Vec::new();
-            Spelling::of(case, &extensions).write_all(&mut out, &headers, |name| name != "nothing");
+            HeaderWriter::new(case, &extensions).write_all(&mut out, &headers, |name| name != "nothing");
             String::from_utf8(out).unwrap()
         };
         assert_eq!(written(HeaderCase::Title), "X-Two-Words: 1\r\nX-Two-Words: 2\r\nEtag: 3\r\nX-New: 4\r\n");

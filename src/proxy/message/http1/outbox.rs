@@ -12,49 +12,49 @@ use bytes::{Buf, Bytes};
 use tokio::io::AsyncWrite;
 
 /// Pieces up to this size are copied.
-const COPIED: usize = 4 * 1024;
+const COPY_THRESHOLD: usize = 4 * 1024;
 /// No more data is accepted while this much is waiting.
-const FULL: usize = 64 * 1024;
+const HIGH_WATERMARK: usize = 64 * 1024;
 /// Maximum number of pieces in one write.
-const PIECES: usize = 16;
+const MAX_IO_SLICES: usize = 16;
 
 #[derive(Default)]
-pub(super) struct Outbox {
+pub(super) struct WriteBuffer {
     /// Written first, from `written` on.
-    joined: Vec<u8>,
+    coalesced: Vec<u8>,
     written: usize,
     /// Written after `joined`.
-    pieces: VecDeque<Bytes>,
+    chunks: VecDeque<Bytes>,
     /// Size of `pieces`.
-    size: usize,
+    chunk_bytes: usize,
 }
 
-impl Outbox {
+impl WriteBuffer {
     /// Returns the buffer for a head. Everything before it must have been written, or be in the same buffer.
     pub(super) fn head(&mut self) -> &mut Vec<u8> {
-        &mut self.joined
+        &mut self.coalesced
     }
 
-    pub(super) fn push(&mut self, piece: Bytes) {
-        if self.pieces.is_empty() && piece.len() <= COPIED {
-            self.joined.extend_from_slice(&piece);
+    pub(super) fn push(&mut self, chunk: Bytes) {
+        if self.chunks.is_empty() && chunk.len() <= COPY_THRESHOLD {
+            self.coalesced.extend_from_slice(&chunk);
         } else {
-            self.size += piece.len();
-            self.pieces.push_back(piece);
+            self.chunk_bytes += chunk.len();
+            self.chunks.push_back(chunk);
         }
     }
 
     pub(super) fn is_empty(&self) -> bool {
-        self.written == self.joined.len() && self.pieces.is_empty()
+        self.written == self.coalesced.len() && self.chunks.is_empty()
     }
 
     pub(super) fn len(&self) -> usize {
-        self.joined.len() - self.written + self.size
+        self.coalesced.len() - self.written + self.chunk_bytes
     }
 
     /// Whether some data must be written before more is added.
     pub(super) fn is_full(&self) -> bool {
-        self.len() >= FULL
+        self.len() >= HIGH_WATERMARK
     }
 
     /// Discards the data, and frees the memory.
@@ -69,15 +69,15 @@ impl Outbox {
         cx: &mut Context<'_>,
     ) -> Poll<io::Result<()>> {
         while !self.is_empty() {
-            let joined = &self.joined[self.written..];
-            let count = if self.pieces.is_empty() {
-                ready!(Pin::new(&mut *io).poll_write(cx, joined))?
+            let coalesced = &self.coalesced[self.written..];
+            let count = if self.chunks.is_empty() {
+                ready!(Pin::new(&mut *io).poll_write(cx, coalesced))?
             } else {
-                let mut slices = [IoSlice::new(&[]); PIECES];
-                let waiting = std::iter::once(joined).chain(self.pieces.iter().map(|piece| &piece[..]));
+                let mut slices = [IoSlice::new(&[]); MAX_IO_SLICES];
+                let pending = std::iter::once(coalesced).chain(self.chunks.iter().map(|chunk| &chunk[..]));
                 let mut count = 0;
-                for (slice, piece) in slices.iter_mut().zip(waiting.filter(|piece| !piece.is_empty())) {
-                    *slice = IoSlice::new(piece);
+                for (slice, chunk) in slices.iter_mut().zip(pending.filter(|chunk| !chunk.is_empty())) {
+                    *slice = IoSlice::new(chunk);
                     count += 1;
                 }
                 ready!(Pin::new(&mut *io).poll_write_vectored(cx, &slices[..count]))?
@@ -91,21 +91,21 @@ impl Outbox {
     }
 
     fn advance(&mut self, mut count: usize) {
-        let of_joined = count.min(self.joined.len() - self.written);
-        self.written += of_joined;
-        count -= of_joined;
-        if self.written == self.joined.len() {
-            self.joined.clear();
+        let from_coalesced = count.min(self.coalesced.len() - self.written);
+        self.written += from_coalesced;
+        count -= from_coalesced;
+        if self.written == self.coalesced.len() {
+            self.coalesced.clear();
             self.written = 0;
         }
-        self.size -= count;
-        while let Some(piece) = self.pieces.front_mut() {
-            if count < piece.len() {
-                piece.advance(count);
+        self.chunk_bytes -= count;
+        while let Some(chunk) = self.chunks.front_mut() {
+            if count < chunk.len() {
+                chunk.advance(count);
                 return;
             }
-            count -= piece.len();
-            self.pieces.pop_front();
+            count -= chunk.len();
+            self.chunks.pop_front();
         }
     }
 }
@@ -153,25 +153,28 @@ mod tests {
 
     #[test]
     fn all_bytes_are_written_in_order_whatever_the_socket_takes() {
-        let large = vec![b'l'; COPIED + 1];
+        let large = vec![b'l'; COPY_THRESHOLD + 1];
         let expected = [b"head".as_slice(), &large, b"small", &large, b"end"].concat();
         for most in [1, 3, 4, 5, 4100, 4101, 4106, 100_000] {
-            let mut outbox = Outbox::default();
+            let mut outbox = WriteBuffer::default();
             outbox.head().extend_from_slice(b"head");
-            for piece in [&large[..], b"small", b"", &large, b"end"] {
-                outbox.push(Bytes::copy_from_slice(piece));
+            for chunk in [&large[..], b"small", b"", &large, b"end"] {
+                outbox.push(Bytes::copy_from_slice(chunk));
             }
             let mut socket = Narrow { most, taken: Vec::new() };
             let done = outbox.poll_write(&mut socket, &mut Context::from_waker(Waker::noop()));
-            assert!(matches!(done, Poll::Ready(Ok(()))) && outbox.is_empty() && outbox.size == 0, "{most}");
+            assert!(
+                matches!(done, Poll::Ready(Ok(()))) && outbox.is_empty() && outbox.chunk_bytes == 0,
+                "{most}"
+            );
             assert!(socket.taken == expected, "{most}");
         }
     }
 
     #[test]
     fn it_is_full_until_enough_is_written() {
-        let mut outbox = Outbox::default();
-        outbox.push(Bytes::from(vec![0; FULL - 1]));
+        let mut outbox = WriteBuffer::default();
+        outbox.push(Bytes::from(vec![0; HIGH_WATERMARK - 1]));
         assert!(!outbox.is_full());
         outbox.push(Bytes::from_static(b"x"));
         assert!(outbox.is_full());

@@ -6,15 +6,15 @@ use bytes::{Bytes, BytesMut};
 use http::{HeaderMap, HeaderName, HeaderValue, Method, Request, Uri, Version, header, request::Parts};
 
 use super::{
-    decoder::{Decoder, Part},
-    names::{OriginalNames, Spelling},
+    decoder::{ChunkState, Decoder},
+    names::{HeaderWriter, OriginalNames},
 };
 use crate::proxy::message::params::HeaderCase;
 
 /// Size of most heads.
-const USUAL_HEAD: usize = 1024;
+const HEAD_CAPACITY: usize = 1024;
 /// Number of fields for which no memory is allocated.
-const USUAL_FIELDS: usize = 64;
+const INLINE_FIELDS: usize = 64;
 
 /// A request head from a client.
 #[derive(Debug)]
@@ -31,21 +31,21 @@ impl RequestHead {
     /// Parses a complete head. The framing guard has accepted it, so `None` only means that guard and parser disagree.
     pub(super) fn parse(head: BytesMut, max_headers: usize, case: HeaderCase) -> Option<Self> {
         let head = head.freeze();
-        let mut usual = [const { MaybeUninit::uninit() }; USUAL_FIELDS];
+        let mut inline_fields = [const { MaybeUninit::uninit() }; INLINE_FIELDS];
         let mut request = httparse::Request::new(&mut []);
-        match request.parse_with_uninit_headers(&head, &mut usual) {
-            Ok(httparse::Status::Complete(_)) => Self::of(&head, &request, case),
+        match request.parse_with_uninit_headers(&head, &mut inline_fields) {
+            Ok(httparse::Status::Complete(_)) => Self::from_parsed(&head, &request, case),
             Err(httparse::Error::TooManyHeaders) => {
-                let mut many = vec![MaybeUninit::uninit(); max_headers];
+                let mut heap_fields = vec![MaybeUninit::uninit(); max_headers];
                 let mut request = httparse::Request::new(&mut []);
-                let parsed = request.parse_with_uninit_headers(&head, &mut many).ok()?;
-                parsed.is_complete().then(|| Self::of(&head, &request, case))?
+                let parsed = request.parse_with_uninit_headers(&head, &mut heap_fields).ok()?;
+                parsed.is_complete().then(|| Self::from_parsed(&head, &request, case))?
             }
             Ok(httparse::Status::Partial) | Err(_) => None,
         }
     }
 
-    fn of(head: &Bytes, parsed: &httparse::Request<'_, '_>, case: HeaderCase) -> Option<Self> {
+    fn from_parsed(head: &Bytes, parsed: &httparse::Request<'_, '_>, case: HeaderCase) -> Option<Self> {
         let (mut parts, ()) = Request::new(()).into_parts();
         parts.method = Method::from_bytes(parsed.method?.as_bytes()).ok()?;
         parts.uri = Uri::from_maybe_shared(head.slice_ref(parsed.path?.as_bytes())).ok()?;
@@ -56,10 +56,10 @@ impl RequestHead {
         let names = read_fields(head, parsed.headers, case, &mut parts.headers, |name, value| {
             match *name {
                 header::CONTENT_LENGTH => {
-                    body = Decoder::of_length(std::str::from_utf8(value.as_bytes()).ok()?.parse().ok()?);
+                    body = Decoder::with_length(std::str::from_utf8(value.as_bytes()).ok()?.parse().ok()?);
                 }
                 // The guard accepts no other coding.
-                header::TRANSFER_ENCODING => body = Decoder::Chunked(Part::Size),
+                header::TRANSFER_ENCODING => body = Decoder::Chunked(ChunkState::Size),
                 header::CONNECTION => connection.read(value),
                 header::EXPECT => expects_continue = is_http11,
                 _ => {}
@@ -76,38 +76,38 @@ impl RequestHead {
 /// What `Connection` says about the end of the connection.
 #[derive(Default)]
 pub(super) struct ConnectionOptions {
-    closes: bool,
-    stays: bool,
+    has_close: bool,
+    has_keep_alive: bool,
 }
 
 impl ConnectionOptions {
     pub(super) fn read(&mut self, value: &HeaderValue) {
         for option in value.as_bytes().split(|byte| *byte == b',').map(<[u8]>::trim_ascii) {
-            self.closes |= option.eq_ignore_ascii_case(b"close");
-            self.stays |= option.eq_ignore_ascii_case(b"keep-alive");
+            self.has_close |= option.eq_ignore_ascii_case(b"close");
+            self.has_keep_alive |= option.eq_ignore_ascii_case(b"keep-alive");
         }
     }
 
     pub(super) fn keep_alive(&self, is_http11: bool) -> bool {
-        !self.closes && (is_http11 || self.stays)
+        !self.has_close && (is_http11 || self.has_keep_alive)
     }
 }
 
-/// Adds the fields of a head to `headers`. `look` gets each of them, and returns `None` if it is invalid. Returns the
+/// Adds the fields of a head to `headers`. `on_field` gets each of them, and returns `None` if it is invalid. Returns the
 /// original names if they are needed.
 pub(super) fn read_fields(
     head: &Bytes,
     fields: &[httparse::Header<'_>],
     case: HeaderCase,
     headers: &mut HeaderMap,
-    mut look: impl FnMut(&HeaderName, &HeaderValue) -> Option<()>,
+    mut on_field: impl FnMut(&HeaderName, &HeaderValue) -> Option<()>,
 ) -> Option<Option<OriginalNames>> {
     let mut names = (case == HeaderCase::Preserve).then(OriginalNames::default);
     headers.reserve(fields.len() + ADDED_FIELDS);
     for field in fields {
         let name = HeaderName::from_bytes(field.name.as_bytes()).ok()?;
         let value = HeaderValue::from_maybe_shared(head.slice_ref(field.value)).ok()?;
-        look(&name, &value)?;
+        on_field(&name, &value)?;
         if let Some(names) = &mut names {
             names.add(&name, head.slice_ref(field.name.as_bytes()));
         }
@@ -122,19 +122,19 @@ const ADDED_FIELDS: usize = 4;
 /// A field that belongs to the connection and not to the message.
 pub(crate) type OwnField<'a> = Option<(HeaderName, &'a [u8])>;
 
-/// Writes a head. The fields in `own` come first, and replace those of the same name.
-pub(super) fn write(out: &mut Vec<u8>, parts: &Parts, own: &[OwnField<'_>], case: HeaderCase) {
-    out.reserve(USUAL_HEAD);
+/// Writes a head. The fields in `own_fields` come first, and replace those of the same name.
+pub(super) fn write(out: &mut Vec<u8>, parts: &Parts, own_fields: &[OwnField<'_>], case: HeaderCase) {
+    out.reserve(HEAD_CAPACITY);
     out.extend_from_slice(parts.method.as_str().as_bytes());
     out.push(b' ');
     out.extend_from_slice(parts.uri.path_and_query().map_or("/", |target| target.as_str()).as_bytes());
     out.extend_from_slice(b" HTTP/1.1\r\n");
-    let spelling = Spelling::of(case, &parts.extensions);
-    for (name, value) in own.iter().flatten() {
-        spelling.write(out, name.as_str(), value);
+    let writer = HeaderWriter::new(case, &parts.extensions);
+    for (name, value) in own_fields.iter().flatten() {
+        writer.write(out, name.as_str(), value);
     }
-    let is_own = |name: &HeaderName| own.iter().flatten().any(|(own, _)| own == name);
-    spelling.write_all(out, &parts.headers, |name| !is_own(name));
+    let is_own = |name: &HeaderName| own_fields.iter().flatten().any(|(own_name, _)| own_name == name);
+    writer.write_all(out, &parts.headers, |name| !is_own(name));
     out.extend_from_slice(b"\r\n");
 }
 
@@ -164,15 +164,15 @@ mod tests {
             assert_eq!(parse(&format!("GET / {fields}\r\n")).unwrap().keep_alive, keep_alive, "{fields}");
         }
         let head = parse("POST / HTTP/1.1\r\nTransfer-Encoding: chunked\r\n\r\n").unwrap();
-        assert_eq!(head.body, Decoder::Chunked(Part::Size));
+        assert_eq!(head.body, Decoder::Chunked(ChunkState::Size));
         assert!(parse("POST / HTTP/1.1\r\nContent-Length: 1x\r\n\r\n").is_none());
     }
 
     #[test]
     fn a_head_may_have_as_many_fields_as_the_limit_permits() {
-        let of = |count: usize| format!("GET / HTTP/1.1\r\n{}\r\n", "A: b\r\n".repeat(count));
-        assert_eq!(parse(&of(1000)).unwrap().parts.headers.len(), 1000);
-        assert!(parse(&of(1001)).is_none());
+        let from_parsed = |count: usize| format!("GET / HTTP/1.1\r\n{}\r\n", "A: b\r\n".repeat(count));
+        assert_eq!(parse(&from_parsed(1000)).unwrap().parts.headers.len(), 1000);
+        assert!(parse(&from_parsed(1001)).is_none());
     }
 
     #[test]

@@ -7,16 +7,16 @@ use http::{HeaderMap, HeaderName, Method, Response, StatusCode, Version, header,
 use http_body::Body;
 
 use super::{
-    decoder::{Decoder, Part},
+    decoder::{ChunkState, Decoder},
     encoder::Encoder,
     error::ClientError,
-    names::Spelling,
+    names::HeaderWriter,
     request_head::{ConnectionOptions, read_fields},
 };
 use crate::proxy::message::{framing::decimal, params::HeaderCase};
 
 /// Size of most heads with a short body.
-const USUAL_HEAD: usize = 512;
+const HEAD_CAPACITY: usize = 512;
 /// Maximum number of fields of a response head.
 const MAX_FIELDS: usize = 100;
 
@@ -35,12 +35,17 @@ pub(super) struct ResponseHead {
 
 impl ResponseHead {
     /// Parses a complete head.
-    pub(super) fn parse(head: BytesMut, to: &Method, case: HeaderCase) -> Result<Self, ClientError> {
+    pub(super) fn parse(
+        head: BytesMut,
+        request_method: &Method,
+        case: HeaderCase,
+    ) -> Result<Self, ClientError> {
         let head = head.freeze();
-        Self::of(&head, to, case).or_else(|error| Self::of(&unfold(&head).ok_or(error)?, to, case))
+        Self::parse_strict(&head, request_method, case)
+            .or_else(|error| Self::parse_strict(&unfold(&head).ok_or(error)?, request_method, case))
     }
 
-    fn of(head: &Bytes, to: &Method, case: HeaderCase) -> Result<Self, ClientError> {
+    fn parse_strict(head: &Bytes, request_method: &Method, case: HeaderCase) -> Result<Self, ClientError> {
         let mut fields = [const { MaybeUninit::uninit() }; MAX_FIELDS];
         let mut parsed = httparse::Response::new(&mut []);
         // Some old applications send these; the sidecar writes its own head for the client.
@@ -69,7 +74,7 @@ impl ResponseHead {
         if let Some(names) = names.ok_or(ClientError::Malformed("invalid header"))? {
             parts.extensions.insert(names);
         }
-        let body = framing(&parts, to)?;
+        let body = framing(&parts, request_method)?;
         let keep_alive = connection.keep_alive(is_http11)
             && body != Decoder::UntilClose
             && parts.status != StatusCode::SWITCHING_PROTOCOLS;
@@ -78,9 +83,9 @@ impl ResponseHead {
 }
 
 /// Returns the framing of the body of a response to this method (RFC 9112 §6.3).
-fn framing(parts: &Parts, to: &Method) -> Result<Decoder, ClientError> {
+fn framing(parts: &Parts, request_method: &Method) -> Result<Decoder, ClientError> {
     let headers = &parts.headers;
-    if *to == Method::HEAD || has_no_body(parts.status) {
+    if *request_method == Method::HEAD || has_no_body(parts.status) {
         return Ok(Decoder::Done);
     }
     if let Some(last) = headers.get_all(header::TRANSFER_ENCODING).iter().next_back() {
@@ -89,12 +94,12 @@ fn framing(parts: &Parts, to: &Method) -> Result<Decoder, ClientError> {
         }
         let last = last.as_bytes().rsplit(|byte| *byte == b',').next().unwrap_or_default();
         let is_chunked = last.trim_ascii().eq_ignore_ascii_case(b"chunked");
-        return Ok(if is_chunked { Decoder::Chunked(Part::Size) } else { Decoder::UntilClose });
+        return Ok(if is_chunked { Decoder::Chunked(ChunkState::Size) } else { Decoder::UntilClose });
     }
     if !headers.contains_key(header::CONTENT_LENGTH) {
         return Ok(Decoder::UntilClose);
     }
-    content_length(headers).map(Decoder::of_length).ok_or(ClientError::Malformed("invalid content-length"))
+    content_length(headers).map(Decoder::with_length).ok_or(ClientError::Malformed("invalid content-length"))
 }
 
 fn has_no_body(status: StatusCode) -> bool {
@@ -140,7 +145,7 @@ pub(super) struct ResponseContext {
 
 /// How the rest of a response is written.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) struct Written {
+pub(super) struct ResponseFraming {
     pub(super) body: Encoder,
     pub(super) keep_alive: bool,
     /// Whether the connection is no longer used for HTTP.
@@ -152,30 +157,30 @@ pub(super) fn write(
     out: &mut Vec<u8>,
     parts: &Parts,
     body: &impl Body,
-    asked: &ResponseContext,
+    request: &ResponseContext,
     case: HeaderCase,
-) -> Written {
+) -> ResponseFraming {
     let (status, headers) = (parts.status, &parts.headers);
-    let is_tunnel =
-        status == StatusCode::SWITCHING_PROTOCOLS || (asked.method == Method::CONNECT && status.is_success());
-    let no_body = is_tunnel || asked.method == Method::HEAD || has_no_body(status);
-    let known = if body.is_end_stream() { Some(0) } else { body.size_hint().exact() };
-    let known = known.or_else(|| content_length(headers));
-    let encoder = match known {
+    let is_tunnel = status == StatusCode::SWITCHING_PROTOCOLS
+        || (request.method == Method::CONNECT && status.is_success());
+    let no_body = is_tunnel || request.method == Method::HEAD || has_no_body(status);
+    let known_length = if body.is_end_stream() { Some(0) } else { body.size_hint().exact() };
+    let known_length = known_length.or_else(|| content_length(headers));
+    let encoder = match known_length {
         _ if no_body => Encoder::Length(0),
         Some(length) => Encoder::Length(length),
-        None if asked.is_http11 => Encoder::Chunked,
+        None if request.is_http11 => Encoder::Chunked,
         None => Encoder::UntilClose,
     };
     let mut connection = ConnectionOptions::default();
     headers.get_all(header::CONNECTION).iter().for_each(|value| connection.read(value));
     let keep_alive =
-        asked.keep_alive && connection.keep_alive(true) && encoder != Encoder::UntilClose && !is_tunnel;
+        request.keep_alive && connection.keep_alive(true) && encoder != Encoder::UntilClose && !is_tunnel;
 
-    out.reserve(USUAL_HEAD);
-    write_status(out, parts, asked.is_http11);
+    out.reserve(HEAD_CAPACITY);
+    write_status(out, parts, request.is_http11);
     // The length of a response to HEAD or of a 304 is that of the body that was not sent.
-    let keeps_length = asked.method == Method::HEAD || status == StatusCode::NOT_MODIFIED;
+    let keeps_length = request.method == Method::HEAD || status == StatusCode::NOT_MODIFIED;
     let is_written = |name: &HeaderName| match *name {
         header::TRANSFER_ENCODING => false,
         header::CONTENT_LENGTH => keeps_length,
@@ -183,8 +188,8 @@ pub(super) fn write(
         header::TRAILER => encoder == Encoder::Chunked,
         _ => true,
     };
-    let spelling = Spelling::of(case, &parts.extensions);
-    spelling.write_all(out, headers, is_written);
+    let writer = HeaderWriter::new(case, &parts.extensions);
+    writer.write_all(out, headers, is_written);
     match encoder {
         Encoder::Length(length) if !no_body => {
             let mut digits = [0; 20];
@@ -192,21 +197,21 @@ pub(super) fn write(
             // 20 digits always fit.
             let _ = write!(rest, "{length}");
             let left = rest.len();
-            spelling.write(out, "content-length", &digits[..20 - left]);
+            writer.write(out, "content-length", &digits[..20 - left]);
         }
-        Encoder::Chunked => spelling.write(out, "transfer-encoding", b"chunked"),
+        Encoder::Chunked => writer.write(out, "transfer-encoding", b"chunked"),
         Encoder::Length(_) | Encoder::UntilClose => {}
     }
     if !is_tunnel && !headers.contains_key(header::CONNECTION) {
-        match (keep_alive, asked.is_http11) {
-            (true, false) => spelling.write(out, "connection", b"keep-alive"),
-            (false, true) => spelling.write(out, "connection", b"close"),
-            (false, false) if encoder == Encoder::UntilClose => spelling.write(out, "connection", b"close"),
+        match (keep_alive, request.is_http11) {
+            (true, false) => writer.write(out, "connection", b"keep-alive"),
+            (false, true) => writer.write(out, "connection", b"close"),
+            (false, false) if encoder == Encoder::UntilClose => writer.write(out, "connection", b"close"),
             _ => {}
         }
     }
     out.extend_from_slice(b"\r\n");
-    Written { body: encoder, keep_alive, is_tunnel }
+    ResponseFraming { body: encoder, keep_alive, is_tunnel }
 }
 
 fn write_status(out: &mut Vec<u8>, parts: &Parts, is_http11: bool) {
@@ -237,10 +242,10 @@ mod tests {
             ("200 OK\r\nContent-Length: 3, 3\r\nContent-Length: 3\r\n", Decoder::Length(3), true),
             (
                 "200 OK\r\nContent-Length: 3\r\nTransfer-Encoding: chunked\r\n",
-                Decoder::Chunked(Part::Size),
+                Decoder::Chunked(ChunkState::Size),
                 true,
             ),
-            ("200 OK\r\nTransfer-Encoding: gzip, Chunked\r\n", Decoder::Chunked(Part::Size), true),
+            ("200 OK\r\nTransfer-Encoding: gzip, Chunked\r\n", Decoder::Chunked(ChunkState::Size), true),
             ("200 OK\r\nTransfer-Encoding: gzip\r\n", Decoder::UntilClose, false),
             ("200 OK\r\n", Decoder::UntilClose, false),
             ("200 OK\r\nContent-Length: 0\r\nConnection: close\r\n", Decoder::Done, false),
@@ -279,24 +284,24 @@ mod tests {
     fn written(
         response: http::response::Builder,
         body: &'static str,
-        asked: &ResponseContext,
-    ) -> (String, Written) {
+        request: &ResponseContext,
+    ) -> (String, ResponseFraming) {
         let (parts, body) =
             response.body(Full::new(Bytes::from_static(body.as_bytes()))).unwrap().into_parts();
         let mut out = Vec::new();
-        let written = write(&mut out, &parts, &body, asked, HeaderCase::Title);
+        let written = write(&mut out, &parts, &body, request, HeaderCase::Title);
         (String::from_utf8(out).unwrap(), written)
     }
 
     #[test]
     fn a_response_says_how_long_it_is_and_whether_the_connection_stays() {
-        let asked = |method, is_http11, keep_alive| ResponseContext { method, is_http11, keep_alive };
+        let request = |method, is_http11, keep_alive| ResponseContext { method, is_http11, keep_alive };
         let ok = || Response::builder().header("content-length", "9");
-        let get = asked(Method::GET, true, true);
+        let get = request(Method::GET, true, true);
         let (text, how) = written(ok(), "four", &get);
         assert_eq!(text, "HTTP/1.1 200 OK\r\nContent-Length: 4\r\n\r\n", "the real length counts");
-        assert_eq!(how, Written { body: Encoder::Length(4), keep_alive: true, is_tunnel: false });
-        let (text, how) = written(ok(), "", &asked(Method::HEAD, true, false));
+        assert_eq!(how, ResponseFraming { body: Encoder::Length(4), keep_alive: true, is_tunnel: false });
+        let (text, how) = written(ok(), "", &request(Method::HEAD, true, false));
         assert_eq!(text, "HTTP/1.1 200 OK\r\nContent-Length: 9\r\nConnection: close\r\n\r\n");
         assert!(!how.keep_alive);
         let (text, _) = written(ok().status(204), "", &get);
@@ -306,10 +311,10 @@ mod tests {
             text.ends_with("Connection: close\r\nContent-Length: 4\r\n\r\n") && !how.keep_alive,
             "{text}"
         );
-        let (text, how) = written(ok(), "four", &asked(Method::GET, false, true));
+        let (text, how) = written(ok(), "four", &request(Method::GET, false, true));
         assert_eq!(text, "HTTP/1.0 200 OK\r\nContent-Length: 4\r\nConnection: keep-alive\r\n\r\n");
         assert!(how.keep_alive);
-        let (text, how) = written(Response::builder().status(299), "", &asked(Method::CONNECT, true, true));
+        let (text, how) = written(Response::builder().status(299), "", &request(Method::CONNECT, true, true));
         assert_eq!((text.as_str(), how.is_tunnel), ("HTTP/1.1 299 \r\n\r\n", true));
     }
 
@@ -324,14 +329,14 @@ mod tests {
             (false, "Connection: close\r\n\r\n", Encoder::UntilClose, false),
         ] {
             let mut out = Vec::new();
-            let asked = ResponseContext { method: Method::GET, is_http11, keep_alive: true };
-            let written = write(&mut out, &parts, &stream, &asked, HeaderCase::Title);
+            let request = ResponseContext { method: Method::GET, is_http11, keep_alive: true };
+            let written = write(&mut out, &parts, &stream, &request, HeaderCase::Title);
             assert!(out.ends_with(end.as_bytes()));
-            assert_eq!(written, Written { body, keep_alive, is_tunnel: false });
+            assert_eq!(written, ResponseFraming { body, keep_alive, is_tunnel: false });
         }
         let mut out = Vec::new();
-        let asked = ResponseContext { method: Method::GET, is_http11: true, keep_alive: true };
-        write(&mut out, &parts, &Empty::<Bytes>::new(), &asked, HeaderCase::Lower);
+        let request = ResponseContext { method: Method::GET, is_http11: true, keep_alive: true };
+        write(&mut out, &parts, &Empty::<Bytes>::new(), &request, HeaderCase::Lower);
         assert_eq!(out, b"HTTP/1.1 200 OK\r\ncontent-length: 0\r\n\r\n");
     }
 }

@@ -18,10 +18,10 @@ use tokio::io::{AsyncRead, AsyncWrite};
 
 use super::{
     body::{BodySource, IncomingBody},
-    encoder::{Encoder, TooShort},
+    encoder::{BodyTooShort, Encoder},
     request_head::RequestHead,
-    response_head::{self, ResponseContext, Written},
-    wire::{SMALL, Wire},
+    response_head::{self, ResponseContext, ResponseFraming},
+    wire::{SMALL_READ, Wire},
 };
 use crate::proxy::message::{params::HeaderCase, waker::WakerSlot};
 
@@ -51,8 +51,8 @@ pub(crate) enum ServeError {
     Aborted(#[source] Box<dyn Error + Send + Sync>),
 }
 
-impl From<TooShort> for ServeError {
-    fn from(_: TooShort) -> Self {
+impl From<BodyTooShort> for ServeError {
+    fn from(_: BodyTooShort) -> Self {
         Self::Aborted("response is shorter than its content-length".into())
     }
 }
@@ -74,10 +74,10 @@ where
 {
     let connection = Rc::new(Connection {
         wire: RefCell::new(Some(Wire::new(io))),
-        upload: Cell::new(Upload::Ended),
-        waiting: WakerSlot::default(),
+        upload: Cell::new(UploadState::Ended),
+        upload_waker: WakerSlot::default(),
         reader: WakerSlot::default(),
-        continues: Cell::new(false),
+        expects_continue: Cell::new(false),
     });
     let served = serve_requests(&connection, settings, service).await;
     // Another task may still read a request body, and must not keep the socket open.
@@ -99,20 +99,20 @@ where
     B: Body<Data = Bytes, Error: Into<Box<dyn Error + Send + Sync>>>,
 {
     while let Some(head) = poll_fn(|cx| connection.poll_head(cx)).await? {
-        let Some((asked, serving)) = begin(connection, head, settings, &service) else {
-            connection.refuse().await?;
+        let Some((context, future)) = dispatch(connection, head, settings, &service) else {
+            connection.reply_bad_request().await?;
             break;
         };
         let response = {
-            let mut serving = pin!(serving);
-            poll_fn(|cx| match serving.as_mut().poll(cx) {
+            let mut future = pin!(future);
+            poll_fn(|cx| match future.as_mut().poll(cx) {
                 Poll::Ready(response) => Poll::Ready(Ok(response)),
                 Poll::Pending => connection.poll_idle(cx).map(Err),
             })
             .await?
         };
-        let Written { keep_alive, is_tunnel, .. } =
-            connection.respond(response, asked, settings.header_case).await?;
+        let ResponseFraming { keep_alive, is_tunnel, .. } =
+            connection.respond(response, context, settings.header_case).await?;
         // The endpoint may need the rest of the request, also if it is the last one.
         if is_tunnel || !poll_fn(|cx| connection.poll_uploaded(cx)).await || !keep_alive {
             break;
@@ -123,7 +123,7 @@ where
 
 /// Passes the request with this head to `service`; `None` if it cannot be parsed. Not async, so that idle connections
 /// do not reserve memory for a request.
-fn begin<S: AsyncRead + AsyncWrite + Unpin + 'static, F>(
+fn dispatch<S: AsyncRead + AsyncWrite + Unpin + 'static, F>(
     connection: &Rc<Connection<S>>,
     head: BytesMut,
     settings: Settings,
@@ -132,18 +132,18 @@ fn begin<S: AsyncRead + AsyncWrite + Unpin + 'static, F>(
     let RequestHead { parts, body, keep_alive, expects_continue } =
         RequestHead::parse(head, settings.max_headers, settings.header_case)?;
     let is_http11 = parts.version == Version::HTTP_11;
-    let asked = ResponseContext { method: parts.method.clone(), is_http11, keep_alive };
+    let context = ResponseContext { method: parts.method.clone(), is_http11, keep_alive };
     if !body.is_done() {
-        connection.upload.set(Upload::Open);
-        connection.continues.set(expects_continue);
+        connection.upload.set(UploadState::Open);
+        connection.expects_continue.set(expects_continue);
     }
     let source: Rc<dyn BodySource> = Rc::<Connection<S>>::clone(connection);
-    Some((asked, service(Request::from_parts(parts, IncomingBody::new(source, body)))))
+    Some((context, service(Request::from_parts(parts, IncomingBody::new(source, body)))))
 }
 
 /// State of a request body.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Upload {
+enum UploadState {
     /// It is being read, or will be.
     Open,
     /// Nothing of it is left.
@@ -155,13 +155,13 @@ enum Upload {
 struct Connection<S> {
     /// `None` after the last response.
     wire: RefCell<Option<Wire<S>>>,
-    upload: Cell<Upload>,
+    upload: Cell<UploadState>,
     /// Wakes the task of the connection when the upload ends.
-    waiting: WakerSlot,
+    upload_waker: WakerSlot,
     /// Wakes the reader of the request body when the connection ends.
     reader: WakerSlot,
     /// Whether the client waits for a 100.
-    continues: Cell<bool>,
+    expects_continue: Cell<bool>,
 }
 
 impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
@@ -179,19 +179,19 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
             if let Some(head) = wire.take_head() {
                 return Poll::Ready(Ok(Some(head)));
             }
-            wire.rest();
+            wire.release_buffers();
             // The guard passes complete heads, so nothing is lost.
-            if ready!(wire.poll_receive(cx, SMALL))? == 0 {
+            if ready!(wire.poll_receive(cx, SMALL_READ))? == 0 {
                 return Poll::Ready(Ok(None));
             }
         }
     }
 
     /// Replies to a head that the guard accepted and the parser did not.
-    async fn refuse(&self) -> io::Result<()> {
+    async fn reply_bad_request(&self) -> io::Result<()> {
         const REPLY: &[u8] = b"HTTP/1.1 400 Bad Request\r\nConnection: close\r\nContent-Length: 0\r\n\r\n";
         if let Some(wire) = &mut *self.wire.borrow_mut() {
-            wire.outbox.head().extend_from_slice(REPLY);
+            wire.write_buffer.head().extend_from_slice(REPLY);
         }
         poll_fn(|cx| self.poll(|wire| wire.poll_flush(cx))).await
     }
@@ -199,11 +199,12 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
     /// Completes if the client disconnects while it waits for a response. What it sends meanwhile is kept for the next
     /// request; then a disconnection is not noticed.
     fn poll_disconnected(&self, cx: &mut Context<'_>) -> Poll<ServeError> {
-        if self.upload.get() == Upload::Open {
+        if self.upload.get() == UploadState::Open {
             return Poll::Pending;
         }
-        let received = self
-            .poll(|wire| if wire.received.is_empty() { wire.poll_receive(cx, SMALL) } else { Poll::Pending });
+        let received = self.poll(|wire| {
+            if wire.received.is_empty() { wire.poll_receive(cx, SMALL_READ) } else { Poll::Pending }
+        });
         match ready!(received) {
             Ok(0) => Poll::Ready(ServeError::Disconnected),
             Ok(_) => Poll::Pending,
@@ -221,36 +222,36 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
 
     /// Waits until the request body is no longer read. Returns whether another request can follow.
     fn poll_uploaded(&self, cx: &Context<'_>) -> Poll<bool> {
-        if self.upload.get() == Upload::Open {
-            self.waiting.register(cx);
+        if self.upload.get() == UploadState::Open {
+            self.upload_waker.register(cx);
             return Poll::Pending;
         }
-        Poll::Ready(self.upload.get() == Upload::Ended)
+        Poll::Ready(self.upload.get() == UploadState::Ended)
     }
 
     async fn respond<B>(
         &self,
         response: Response<B>,
-        mut asked: ResponseContext,
+        mut context: ResponseContext,
         case: HeaderCase,
-    ) -> Result<Written, ServeError>
+    ) -> Result<ResponseFraming, ServeError>
     where
         B: Body<Data = Bytes, Error: Into<Box<dyn Error + Send + Sync>>>,
     {
-        asked.keep_alive &= self.upload.get() != Upload::Abandoned;
-        self.continues.set(false);
+        context.keep_alive &= self.upload.get() != UploadState::Abandoned;
+        self.expects_continue.set(false);
         let (parts, body) = response.into_parts();
-        let mut written = match &mut *self.wire.borrow_mut() {
-            Some(wire) => response_head::write(wire.outbox.head(), &parts, &body, &asked, case),
+        let mut framing = match &mut *self.wire.borrow_mut() {
+            Some(wire) => response_head::write(wire.write_buffer.head(), &parts, &body, &context, case),
             None => return Err(ServeError::Disconnected),
         };
         drop(parts);
         {
             let mut body = pin!(body);
-            poll_fn(|cx| self.poll_body(body.as_mut(), &mut written.body, case, cx)).await?;
+            poll_fn(|cx| self.poll_body(body.as_mut(), &mut framing.body, case, cx)).await?;
         }
         poll_fn(|cx| self.poll(|wire| wire.poll_flush(cx))).await?;
-        Ok(written)
+        Ok(framing)
     }
 
     /// Writes the body, apart from what is left in the outbox.
@@ -268,7 +269,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
             if encoder.is_done() {
                 return Poll::Ready(Ok(()));
             }
-            if self.wire.borrow().as_ref().is_some_and(|wire| wire.outbox.is_full()) {
+            if self.wire.borrow().as_ref().is_some_and(|wire| wire.write_buffer.is_full()) {
                 ready!(self.poll(|wire| wire.poll_flush(cx)))?;
             }
             let frame = match body.as_mut().poll_frame(cx) {
@@ -280,7 +281,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
             let Some(wire) = &mut *self.wire.borrow_mut() else {
                 return Poll::Ready(Err(ServeError::Disconnected));
             };
-            let out = &mut wire.outbox;
+            let out = &mut wire.write_buffer;
             match frame.map(Frame::into_data) {
                 None => return Poll::Ready(Ok(encoder.end(out)?)),
                 Some(Ok(data)) => {
@@ -303,23 +304,23 @@ impl<S: AsyncRead + AsyncWrite + Unpin> BodySource for Connection<S> {
         RefMut::filter_map(self.wire.borrow_mut(), |wire| wire.as_mut().map(|wire| &mut wire.received)).ok()
     }
 
-    fn poll_receive(&self, cx: &mut Context<'_>, wanted: usize) -> Poll<io::Result<usize>> {
+    fn poll_receive(&self, cx: &mut Context<'_>, read_size: usize) -> Poll<io::Result<usize>> {
         self.reader.register(cx);
         self.poll(|wire| {
-            if self.continues.take() {
-                wire.outbox.head().extend_from_slice(b"HTTP/1.1 100 Continue\r\n\r\n");
+            if self.expects_continue.take() {
+                wire.write_buffer.head().extend_from_slice(b"HTTP/1.1 100 Continue\r\n\r\n");
                 // A socket without a response in progress has room for it; the rest would be written with the response.
                 if let Poll::Ready(Err(error)) = wire.poll_flush(cx) {
                     return Poll::Ready(Err(error));
                 }
             }
-            wire.poll_receive(cx, wanted)
+            wire.poll_receive(cx, read_size)
         })
     }
 
     fn body_ended(&self, complete: bool) {
-        self.upload.set(if complete { Upload::Ended } else { Upload::Abandoned });
-        self.waiting.wake();
+        self.upload.set(if complete { UploadState::Ended } else { UploadState::Abandoned });
+        self.upload_waker.wake();
     }
 }
 

@@ -13,23 +13,23 @@ use bytes::BytesMut;
 use memchr::memchr_iter;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, ReadBuf};
 
-use super::outbox::Outbox;
+use super::outbox::WriteBuffer;
 
 /// Reads up to this size go through the stack, so that no memory is reserved while nothing is received.
-pub(super) const SMALL: usize = 8 * 1024;
+pub(super) const SMALL_READ: usize = 8 * 1024;
 /// Maximum size of a read.
-const LARGE: usize = 64 * 1024;
+const MAX_READ: usize = 64 * 1024;
 
 pub(super) struct Wire<S> {
     pub(super) io: S,
     pub(super) received: BytesMut,
-    pub(super) outbox: Outbox,
+    pub(super) write_buffer: WriteBuffer,
     /// Number of received bytes that are known to contain no end of a head.
     searched: usize,
     /// Whether the stream may hold written data, as TLS does.
     is_unflushed: bool,
     /// The error of a read ahead, which is reported after the data before it.
-    failure: Option<io::Error>,
+    deferred_error: Option<io::Error>,
 }
 
 impl<S: AsyncRead + AsyncWrite + Unpin> Wire<S> {
@@ -37,36 +37,36 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Wire<S> {
         Self {
             io,
             received: BytesMut::new(),
-            outbox: Outbox::default(),
+            write_buffer: WriteBuffer::default(),
             searched: 0,
             is_unflushed: false,
-            failure: None,
+            deferred_error: None,
         }
     }
 
-    /// Receives some data, about `wanted` bytes; zero means that the connection has ended.
-    pub(super) fn poll_receive(&mut self, cx: &mut Context<'_>, wanted: usize) -> Poll<io::Result<usize>> {
-        if let Some(failure) = self.failure.take() {
+    /// Receives some data, about `read_size` bytes; zero means that the connection has ended.
+    pub(super) fn poll_receive(&mut self, cx: &mut Context<'_>, read_size: usize) -> Poll<io::Result<usize>> {
+        if let Some(failure) = self.deferred_error.take() {
             return Poll::Ready(Err(failure));
         }
-        if wanted <= SMALL {
-            let mut space = [const { MaybeUninit::uninit() }; SMALL];
+        if read_size <= SMALL_READ {
+            let mut space = [const { MaybeUninit::uninit() }; SMALL_READ];
             let mut buffer = ReadBuf::uninit(&mut space);
             ready!(Pin::new(&mut self.io).poll_read(cx, &mut buffer))?;
             self.received.extend_from_slice(buffer.filled());
             return Poll::Ready(Ok(buffer.filled().len()));
         }
-        self.received.reserve(wanted.min(LARGE));
+        self.received.reserve(read_size.min(MAX_READ));
         pin!(self.io.read_buf(&mut self.received)).poll(cx)
     }
 
     /// Receives the start of a message. Of a large one, more is read at once, so that it is passed on in one piece.
     pub(super) fn poll_receive_message(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<usize>> {
-        let count = ready!(self.poll_receive(cx, SMALL))?;
-        if count == SMALL
-            && let Poll::Ready(Err(failure)) = self.poll_receive(cx, LARGE)
+        let count = ready!(self.poll_receive(cx, SMALL_READ))?;
+        if count == SMALL_READ
+            && let Poll::Ready(Err(failure)) = self.poll_receive(cx, MAX_READ)
         {
-            self.failure = Some(failure);
+            self.deferred_error = Some(failure);
         }
         Poll::Ready(Ok(count))
     }
@@ -74,7 +74,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Wire<S> {
     /// Writes everything that waits.
     pub(super) fn poll_flush(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         self.is_unflushed = true;
-        ready!(self.outbox.poll_write(&mut self.io, cx))?;
+        ready!(self.write_buffer.poll_write(&mut self.io, cx))?;
         ready!(Pin::new(&mut self.io).poll_flush(cx))?;
         self.is_unflushed = false;
         Poll::Ready(Ok(()))
@@ -82,12 +82,12 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Wire<S> {
 
     /// Whether all data was written.
     pub(super) fn is_flushed(&self) -> bool {
-        self.outbox.is_empty() && !self.is_unflushed
+        self.write_buffer.is_empty() && !self.is_unflushed
     }
 
     /// Discards what waits to be written.
     pub(super) fn discard(&mut self) {
-        self.outbox.clear();
+        self.write_buffer.clear();
         self.is_unflushed = false;
     }
 
@@ -115,12 +115,12 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Wire<S> {
     }
 
     /// Frees the buffers. Nothing may be waiting in them.
-    pub(super) fn rest(&mut self) {
+    pub(super) fn release_buffers(&mut self) {
         if self.received.is_empty() {
             self.received = BytesMut::new();
         }
-        if self.outbox.is_empty() {
-            self.outbox.clear();
+        if self.write_buffer.is_empty() {
+            self.write_buffer.clear();
         }
     }
 }
@@ -159,13 +159,13 @@ mod tests {
         let mut wire =
             Wire::new(tokio::net::TcpStream::connect(listener.local_addr().unwrap()).await.unwrap());
         let mut endpoint = socket2::Socket::from(listener.accept().unwrap().0);
-        io::Write::write_all(&mut endpoint, &[b'x'; SMALL]).unwrap();
+        io::Write::write_all(&mut endpoint, &[b'x'; SMALL_READ]).unwrap();
         endpoint.set_linger(Some(std::time::Duration::ZERO)).unwrap();
         drop(endpoint);
-        while wire.received.len() < SMALL {
+        while wire.received.len() < SMALL_READ {
             assert_ne!(std::future::poll_fn(|cx| wire.poll_receive_message(cx)).await.unwrap(), 0);
         }
-        let next = std::future::poll_fn(|cx| wire.poll_receive(cx, SMALL)).await;
+        let next = std::future::poll_fn(|cx| wire.poll_receive(cx, SMALL_READ)).await;
         assert_eq!(next.unwrap_err().kind(), io::ErrorKind::ConnectionReset);
     }
 }

@@ -11,7 +11,7 @@ use std::time::Duration;
 use http::{HeaderMap, HeaderName};
 
 use super::headers::remove_all;
-use crate::net::BULK;
+use crate::net::BULK_IO_SIZE;
 
 pub(crate) use stream_body::{ClientStream, StreamBody};
 pub(crate) use tunnel_stream::TunnelStream;
@@ -29,12 +29,12 @@ pub(crate) const SEND_BUFFER: usize = 64 * 1024;
 const PING_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Maximum size of a frame from another sidecar. Each large frame costs a write, and the usual limit is 16 KiB.
-pub(crate) const MESH_FRAME: u32 = BULK as u32;
+pub(crate) const MESH_MAX_FRAME_SIZE: u32 = BULK_IO_SIZE as u32;
 
 /// Prepares fields for HTTP/2. Removes those that belong to an HTTP/1 connection (RFC 9113 §8.2.2). Keeps those that
 /// differ in each request out of HPACK's table, where they would displace the useful entries.
 pub(crate) fn prepare_fields(headers: &mut HeaderMap) {
-    let is_of_connection = |name: &HeaderName| {
+    let is_connection_specific = |name: &HeaderName| {
         matches!(
             name.as_str(),
             "connection" | "transfer-encoding" | "upgrade" | "keep-alive" | "proxy-connection"
@@ -42,12 +42,12 @@ pub(crate) fn prepare_fields(headers: &mut HeaderMap) {
     };
     let mut has_any = false;
     for (name, value) in headers.iter_mut() {
-        has_any |= is_of_connection(name);
+        has_any |= is_connection_specific(name);
         if matches!(name.as_str(), "x-request-id" | "traceparent" | "b3" | "x-b3-traceid" | "x-b3-spanid") {
             value.set_sensitive(true);
         }
     }
     if has_any {
-        remove_all(headers, |name| is_of_connection(name));
+        remove_all(headers, |name| is_connection_specific(name));
     }
 }

@@ -17,19 +17,19 @@ pub(crate) struct Pipe<B> {
     body: B,
     stream: SendStream<Bytes>,
     /// A piece that waits for flow-control capacity, and whether it is the last one.
-    piece: Option<(Bytes, bool)>,
+    pending: Option<(Bytes, bool)>,
     has_ended: bool,
 }
 
 impl<B> Pipe<B> {
     pub(crate) fn new(body: B, stream: SendStream<Bytes>) -> Self {
-        Self { body, stream, piece: None, has_ended: false }
+        Self { body, stream, pending: None, has_ended: false }
     }
 }
 
 impl<B: Body<Data = Bytes, Error = BoxError> + Unpin> Pipe<B> {
     /// Reads the next piece of the body, or handles its end.
-    fn poll_piece(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), BoxError>> {
+    fn poll_next_chunk(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), BoxError>> {
         let frame = match ready!(Pin::new(&mut self.body).poll_frame(cx)) {
             Some(Ok(frame)) => frame,
             Some(Err(error)) => {
@@ -48,7 +48,7 @@ impl<B: Body<Data = Bytes, Error = BoxError> + Unpin> Pipe<B> {
                 // Capacity for one byte is enough to pass on the whole piece. Reserving more before there is data would
                 // take capacity from other streams.
                 self.stream.reserve_capacity(usize::from(!data.is_empty()));
-                self.piece = Some((data, self.body.is_end_stream()));
+                self.pending = Some((data, self.body.is_end_stream()));
             }
             Err(other) => {
                 if let Ok(trailers) = other.into_trailers() {
@@ -62,15 +62,15 @@ impl<B: Body<Data = Bytes, Error = BoxError> + Unpin> Pipe<B> {
     }
 
     /// Sends the piece as soon as there is capacity.
-    fn poll_room(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), BoxError>> {
-        let Some((data, _)) = &self.piece else { return Poll::Ready(Ok(())) };
+    fn poll_send_chunk(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), BoxError>> {
+        let Some((data, _)) = &self.pending else { return Poll::Ready(Ok(())) };
         while !data.is_empty() && self.stream.capacity() == 0 {
             match ready!(self.stream.poll_capacity(cx)) {
-                Some(room) => drop(room?),
+                Some(capacity) => drop(capacity?),
                 None => return Poll::Ready(Err("the stream is closed".into())),
             }
         }
-        if let Some((data, is_last)) = self.piece.take() {
+        if let Some((data, is_last)) = self.pending.take() {
             self.has_ended = is_last;
             self.stream.send_data(data, is_last)?;
         }
@@ -89,10 +89,10 @@ impl<B: Body<Data = Bytes, Error = BoxError> + Unpin> Future for Pipe<B> {
                 this.has_ended = true;
                 return Poll::Ready(Err(h2::Error::from(reset?).into()));
             }
-            if this.piece.is_none() {
-                ready!(this.poll_piece(cx))?;
+            if this.pending.is_none() {
+                ready!(this.poll_next_chunk(cx))?;
             }
-            ready!(this.poll_room(cx))?;
+            ready!(this.poll_send_chunk(cx))?;
         }
         Poll::Ready(Ok(()))
     }

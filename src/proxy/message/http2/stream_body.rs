@@ -16,18 +16,18 @@ use http_body::{Body, Frame, SizeHint};
 use crate::proxy::message::stall_watchdog::Flow;
 
 /// Maximum number of queued interim responses; more than a few would be a flood.
-const MOST_INTERIMS: usize = 16;
+const MAX_INTERIMS: usize = 16;
 
 /// A received body. Flow control stops the peer while the body is not read.
 pub(crate) struct StreamBody {
     receive: RecvStream,
     /// Remaining bytes of the announced length.
-    left: Option<u64>,
+    remaining: Option<u64>,
     /// Whether only trailers can follow.
     data_ended: bool,
     client: Option<Rc<ClientStream>>,
     /// Set if the client waits for 100 before it sends the body (RFC 9110 §10.1.1).
-    waits: bool,
+    expects_continue: bool,
 }
 
 impl StreamBody {
@@ -35,16 +35,16 @@ impl StreamBody {
     pub(crate) fn new(receive: RecvStream, headers: &HeaderMap) -> Self {
         let announced =
             headers.get(header::CONTENT_LENGTH).and_then(|length| length.to_str().ok()?.parse().ok());
-        let left = if announced.is_none() && receive.is_end_stream() { Some(0) } else { announced };
-        Self { receive, left, data_ended: false, client: None, waits: false }
+        let remaining = if announced.is_none() && receive.is_end_stream() { Some(0) } else { announced };
+        Self { receive, remaining, data_ended: false, client: None, expects_continue: false }
     }
 
     /// Creates the body of a request from `client`.
-    pub(crate) fn of_request(receive: RecvStream, headers: &HeaderMap, client: Rc<ClientStream>) -> Self {
-        let waits = headers
+    pub(crate) fn for_request(receive: RecvStream, headers: &HeaderMap, client: Rc<ClientStream>) -> Self {
+        let expects_continue = headers
             .get(header::EXPECT)
-            .is_some_and(|what| what.as_bytes().eq_ignore_ascii_case(b"100-continue"));
-        Self { client: Some(client), waits, ..Self::new(receive, headers) }
+            .is_some_and(|value| value.as_bytes().eq_ignore_ascii_case(b"100-continue"));
+        Self { client: Some(client), expects_continue, ..Self::new(receive, headers) }
     }
 
     /// Returns the stream of the response; `None` for the body of a response.
@@ -52,13 +52,13 @@ impl StreamBody {
         self.client.as_ref()
     }
 
-    fn let_client_go_on(&mut self) {
-        if std::mem::take(&mut self.waits)
+    fn send_continue(&mut self) {
+        if std::mem::take(&mut self.expects_continue)
             && let Some(client) = &self.client
         {
-            let mut go_on = Response::new(());
-            *go_on.status_mut() = StatusCode::CONTINUE;
-            client.send_interim(go_on);
+            let mut response = Response::new(());
+            *response.status_mut() = StatusCode::CONTINUE;
+            client.send_interim(response);
         }
     }
 }
@@ -72,14 +72,15 @@ impl Body for StreamBody {
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, h2::Error>>> {
         let this = self.get_mut();
-        this.let_client_go_on();
+        this.send_continue();
         if !this.data_ended {
             match ready!(this.receive.poll_data(cx)) {
                 Some(Ok(data)) => {
                     // A poll means that the previous data was processed. An error means that the stream has closed,
                     // which the next poll reports.
                     let _ = this.receive.flow_control().release_capacity(data.len());
-                    this.left = this.left.map(|left| left.saturating_sub(data.len() as u64));
+                    this.remaining =
+                        this.remaining.map(|remaining| remaining.saturating_sub(data.len() as u64));
                     return Poll::Ready(Some(Ok(Frame::data(data))));
                 }
                 Some(Err(error)) => return Poll::Ready(Some(Err(error))),
@@ -95,7 +96,7 @@ impl Body for StreamBody {
     }
 
     fn size_hint(&self) -> SizeHint {
-        self.left.map_or_else(SizeHint::default, SizeHint::with_exact)
+        self.remaining.map_or_else(SizeHint::default, SizeHint::with_exact)
     }
 }
 
@@ -108,7 +109,7 @@ pub(crate) struct ClientStream {
 impl ClientStream {
     /// Creates the state of a stream whose response may stall for at most `limit`.
     pub(crate) fn new(limit: Duration) -> Self {
-        Self { flow: Flow::limited(limit), interims: RefCell::default() }
+        Self { flow: Flow::with_timeout(limit), interims: RefCell::default() }
     }
 
     /// Returns the progress of the response.
@@ -119,7 +120,7 @@ impl ClientStream {
     /// Sends an interim response, unless the final one has begun.
     pub(crate) fn send_interim(&self, head: Response<()>) {
         let mut interims = self.interims.borrow_mut();
-        if interims.len() < MOST_INTERIMS {
+        if interims.len() < MAX_INTERIMS {
             interims.push(head);
             self.flow.wake();
         }

@@ -12,7 +12,7 @@ use h2::{Reason, RecvStream, SendStream};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 /// Maximum bytes that are copied at once.
-const PIECE: usize = 16 * 1024;
+const MAX_WRITE: usize = 16 * 1024;
 
 /// A stream that became a tunnel. If it is dropped before both sides have finished, `h2` resets it after the written
 /// data.
@@ -20,19 +20,19 @@ pub(crate) struct TunnelStream {
     send: SendStream<Bytes>,
     receive: RecvStream,
     /// Received data that was not read yet.
-    rest: Bytes,
+    unread: Bytes,
     /// Whether the end of the data was sent.
     finished: bool,
 }
 
 impl TunnelStream {
     pub(crate) fn new(send: SendStream<Bytes>, receive: RecvStream) -> Self {
-        Self { send, receive, rest: Bytes::new(), finished: false }
+        Self { send, receive, unread: Bytes::new(), finished: false }
     }
 }
 
 /// Converts an error of the stream for readers and writers.
-fn broken(error: h2::Error) -> io::Error {
+fn to_io_error(error: h2::Error) -> io::Error {
     if error.is_io() {
         return error.into_io().unwrap_or_else(|| io::ErrorKind::ConnectionReset.into());
     }
@@ -42,17 +42,17 @@ fn broken(error: h2::Error) -> io::Error {
 impl AsyncRead for TunnelStream {
     fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         let this = self.get_mut();
-        while this.rest.is_empty() {
+        while this.unread.is_empty() {
             match ready!(this.receive.poll_data(cx)) {
-                Some(Ok(data)) => this.rest = data,
+                Some(Ok(data)) => this.unread = data,
                 // The peer has sent everything and does not need the rest of our data (RFC 9113 §8.1).
                 Some(Err(error)) if error.reason() == Some(Reason::NO_ERROR) => return Poll::Ready(Ok(())),
-                Some(Err(error)) => return Poll::Ready(Err(broken(error))),
+                Some(Err(error)) => return Poll::Ready(Err(to_io_error(error))),
                 None => return Poll::Ready(Ok(())),
             }
         }
-        let count = this.rest.len().min(buf.remaining());
-        let taken = this.rest.split_to(count);
+        let count = this.unread.len().min(buf.remaining());
+        let taken = this.unread.split_to(count);
         buf.put_slice(&taken);
         // An error means that the stream has closed, which the next read reports.
         let _ = this.receive.flow_control().release_capacity(count);
@@ -65,18 +65,18 @@ impl AsyncWrite for TunnelStream {
         if bytes.is_empty() {
             return Poll::Ready(Ok(0));
         }
-        let wanted = bytes.len().min(PIECE);
+        let wanted = bytes.len().min(MAX_WRITE);
         self.send.reserve_capacity(wanted);
         while self.send.capacity() == 0 {
             match ready!(self.send.poll_capacity(cx)) {
                 Some(Ok(_)) => {}
-                Some(Err(error)) => return Poll::Ready(Err(broken(error))),
+                Some(Err(error)) => return Poll::Ready(Err(to_io_error(error))),
                 None => return Poll::Ready(Err(self.reset_reason(cx))),
             }
         }
         let count = self.send.capacity().min(wanted);
         let sent = self.send.send_data(Bytes::copy_from_slice(&bytes[..count]), false);
-        Poll::Ready(sent.map(|()| count).map_err(broken))
+        Poll::Ready(sent.map(|()| count).map_err(to_io_error))
     }
 
     fn poll_flush(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
@@ -97,8 +97,8 @@ impl TunnelStream {
     /// Returns why nothing more can be written.
     fn reset_reason(&mut self, cx: &mut Context<'_>) -> io::Error {
         match self.send.poll_reset(cx) {
-            Poll::Ready(Ok(reason)) => broken(reason.into()),
-            Poll::Ready(Err(error)) => broken(error),
+            Poll::Ready(Ok(reason)) => to_io_error(reason.into()),
+            Poll::Ready(Err(error)) => to_io_error(error),
             Poll::Pending => io::ErrorKind::BrokenPipe.into(),
         }
     }

@@ -6,19 +6,19 @@ use data_encoding::BASE64;
 use http::HeaderValue;
 
 /// Constant that is appended to the key before hashing.
-const SALT: &[u8] = b"258EAFA5-E914-47DA-95CA-C5AB0DC85B11";
+const WEBSOCKET_GUID: &[u8] = b"258EAFA5-E914-47DA-95CA-C5AB0DC85B11";
 /// Length of a key before encoding.
-const KEY: usize = 16;
+const KEY_LEN: usize = 16;
 /// Creates a key for a handshake by the proxy.
 pub(super) fn key(rng: &mut fastrand::Rng) -> HeaderValue {
-    let mut random = [0; KEY];
+    let mut random = [0; KEY_LEN];
     rng.fill(&mut random);
     encoded(&random)
 }
 
 /// Returns the `Sec-WebSocket-Accept` value for this key.
 pub(crate) fn accept(key: &HeaderValue) -> HeaderValue {
-    encoded(digest(&SHA1_FOR_LEGACY_USE_ONLY, &[key.as_bytes(), SALT].concat()).as_ref())
+    encoded(digest(&SHA1_FOR_LEGACY_USE_ONLY, &[key.as_bytes(), WEBSOCKET_GUID].concat()).as_ref())
 }
 
 fn encoded(bytes: &[u8]) -> HeaderValue {

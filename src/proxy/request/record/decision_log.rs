@@ -34,56 +34,56 @@ fn millis(time: Duration) -> f64 {
 }
 
 #[inline]
-pub(super) fn routed(record: &RequestRecord, service: &str) {
-    tracing::debug!(target: TARGET, request_id = record.id_text(), route = record.route_name(), service, "route chosen");
+pub(super) fn route_chosen(record: &RequestRecord, service: &str) {
+    tracing::debug!(target: TARGET, request_id = record.request_id_str(), route = record.route_name(), service, "route chosen");
 }
 
 #[inline]
-pub(crate) fn chosen(record: &RequestRecord, endpoint: &Endpoint, why: Choice) {
+pub(crate) fn endpoint_chosen(record: &RequestRecord, endpoint: &Endpoint, choice: Choice) {
     tracing::debug!(
-        target: TARGET, request_id = record.id_text(), attempt = record.attempts + 1, endpoint = %endpoint.label,
-        why = why.as_str(), in_flight = endpoint.live.in_flight(), "endpoint chosen"
+        target: TARGET, request_id = record.request_id_str(), attempt = record.attempts + 1, endpoint = %endpoint.label,
+        why = choice.as_str(), in_flight = endpoint.live.in_flight(), "endpoint chosen"
     );
 }
 
 #[inline]
-pub(crate) fn tried(record: &mut RequestRecord, result: &Result<Box<UpstreamResponse>, ProxyError>) {
-    record.tried(result);
+pub(crate) fn attempt_ended(record: &mut RequestRecord, result: &Result<Box<UpstreamResponse>, ProxyError>) {
+    record.on_attempt_result(result);
     match result {
-        Ok(answer) => tracing::debug!(
-            target: TARGET, request_id = record.id_text(), attempt = record.attempts,
-            status = answer.response.status().as_u16(),
-            took_ms = millis(answer.head_came.since(answer.began)), "response received"
+        Ok(upstream) => tracing::debug!(
+            target: TARGET, request_id = record.request_id_str(), attempt = record.attempts,
+            status = upstream.response.status().as_u16(),
+            took_ms = millis(upstream.head_received_at.since(upstream.started)), "response received"
         ),
         Err(error) => tracing::debug!(
-            target: TARGET, request_id = record.id_text(), attempt = record.attempts, reason = error.reason, %error,
+            target: TARGET, request_id = record.request_id_str(), attempt = record.attempts, reason = error.reason, %error,
             "attempt failed"
         ),
     }
 }
 
 #[inline]
-pub(crate) fn again(record: &RequestRecord, reason: RetryReason, wait: Duration) {
+pub(crate) fn retrying(record: &RequestRecord, reason: RetryReason, delay: Duration) {
     tracing::debug!(
-        target: TARGET, request_id = record.id_text(), reason = reason.as_str(), wait_ms = millis(wait),
+        target: TARGET, request_id = record.request_id_str(), reason = reason.as_str(), wait_ms = millis(delay),
         "retrying"
     );
 }
 
 #[inline]
-pub(crate) fn given_up(record: &mut RequestRecord, cluster: &Cluster, denied: RetryDenied) {
-    record.given_up(denied);
+pub(crate) fn retry_denied(record: &mut RequestRecord, cluster: &Cluster, denied: RetryDenied) {
+    record.on_retry_denied(denied);
     tracing::debug!(
-        target: TARGET, request_id = record.id_text(), service = %cluster.params.name, reason = denied.as_str(),
+        target: TARGET, request_id = record.request_id_str(), service = %cluster.params.name, reason = denied.as_str(),
         "not retrying"
     );
 }
 
 #[inline]
-pub(super) fn ended(record: &RequestRecord, failure: Option<&Failure>, took: Duration) {
+pub(super) fn request_ended(record: &RequestRecord, failure: Option<&Failure>, elapsed: Duration) {
     tracing::debug!(
-        target: TARGET, request_id = record.id_text(), attempts = record.attempts, status = record.status,
+        target: TARGET, request_id = record.request_id_str(), attempts = record.attempts, status = record.status,
         hop = failure.map(|failure| failure.hop.as_str()), reason = failure.map(|failure| failure.reason),
-        took_ms = millis(took), "request ended"
+        took_ms = millis(elapsed), "request ended"
     );
 }

@@ -17,8 +17,8 @@ use crate::{
     telemetry::{
         access_log::Failure,
         metrics::RetryReason,
-        spans::{AttemptSpan, Call, Exchange, ServedSpan, Times},
-        trace::{self, NextHop, Position, SpanId, TraceId, TraceParams},
+        spans::{AttemptSpan, CallKind, RequestInfo, ServerSpan, SpanTimes},
+        trace::{self, NextHop, SpanContext, SpanId, TraceId, TraceParams},
     },
     types::{Flag, GrpcStatus, Hop, Mono, RetryDenied},
 };
@@ -26,7 +26,7 @@ use crate::{
 /// Reads the trace context from `headers`, or starts a trace, as configured in `params`. Returns the trace ID for the
 /// access log.
 #[inline]
-pub(super) fn join(
+pub(super) fn join_trace(
     headers: &mut HeaderMap,
     params: &TraceParams,
     rng: &mut fastrand::Rng,
@@ -34,9 +34,9 @@ pub(super) fn join(
     let Some(rules) = &params.spans else {
         return (trace::propagate(headers, &params.propagation, rng), None);
     };
-    let position = Position::take(headers, &params.propagation, rules, rng);
+    let position = SpanContext::extract_or_start(headers, &params.propagation, rules, rng);
     let id = position.trace_id;
-    let spans = Spans { position, slow: rules.slow, first: None, others: Vec::new(), at: 0 };
+    let spans = Spans { position, slow_threshold: rules.slow, first: None, others: Vec::new(), current: 0 };
     (Some(id), Some(Box::new(spans)))
 }
 
@@ -48,15 +48,15 @@ impl RequestRecord {
 
     /// Records the result of an attempt.
     #[inline]
-    pub(in crate::proxy) fn tried(&mut self, result: &Result<Box<UpstreamResponse>, ProxyError>) {
+    pub(in crate::proxy) fn on_attempt_result(&mut self, result: &Result<Box<UpstreamResponse>, ProxyError>) {
         if let Some(spans) = &mut self.spans {
-            spans.tried(result, if self.grpc { Call::Grpc } else { Call::Http });
+            spans.on_attempt_result(result, if self.grpc { CallKind::Grpc } else { CallKind::Http });
         }
     }
 
     /// Records why a request was not retried although the route permits it.
-    pub(in crate::proxy) fn given_up(&mut self, denied: RetryDenied) {
-        if let Some(attempt) = self.spans.as_mut().and_then(|spans| spans.present()) {
+    pub(in crate::proxy) fn on_retry_denied(&mut self, denied: RetryDenied) {
+        if let Some(attempt) = self.spans.as_mut().and_then(|spans| spans.current_attempt()) {
             attempt.denied = Some(denied);
         }
     }
@@ -64,13 +64,13 @@ impl RequestRecord {
 
 /// Data for the spans of a request.
 pub(crate) struct Spans {
-    position: Position,
-    slow: Option<Duration>,
+    position: SpanContext,
+    slow_threshold: Option<Duration>,
     /// The attempts. Most requests need one, which is stored without an allocation.
     first: Option<Attempt>,
     others: Vec<Attempt>,
     /// Index of the current attempt.
-    at: usize,
+    current: usize,
 }
 
 /// One attempt.
@@ -90,18 +90,18 @@ struct Attempt {
 
 impl Spans {
     /// Returns the trace ID if the trace is recorded.
-    pub(super) fn recorded(&self) -> Option<TraceId> {
+    pub(super) fn sampled_trace_id(&self) -> Option<TraceId> {
         self.position.is_sampled().then_some(self.position.trace_id)
     }
 
-    /// Starts another attempt; `before` is the endpoint of the last one. Returns the trace context for the new one.
+    /// Starts another attempt; `previous` is the endpoint of the last one. Returns the trace context for the new one.
     pub(super) fn begin(
         &mut self,
-        before: Option<Arc<Endpoint>>,
+        previous: Option<Arc<Endpoint>>,
         now: Mono,
         rng: &mut fastrand::Rng,
     ) -> NextHop {
-        self.leave(before);
+        self.set_endpoint(previous);
         let span_id = SpanId::random(rng);
         let attempt = Attempt {
             span_id,
@@ -118,20 +118,20 @@ impl Spans {
             self.first = Some(attempt);
         } else {
             self.others.push(attempt);
-            self.at = self.others.len();
+            self.current = self.others.len();
         }
         self.position.next_hop(span_id)
     }
 
     /// Selects the earlier of two concurrent attempts, because it has the response; `later` is the endpoint of the
     /// other.
-    pub(super) fn answered_by_earlier(&mut self, later: Option<Arc<Endpoint>>) {
-        self.leave(later);
-        self.at = self.at.saturating_sub(1);
+    pub(super) fn select_earlier_attempt(&mut self, later: Option<Arc<Endpoint>>) {
+        self.set_endpoint(later);
+        self.current = self.current.saturating_sub(1);
     }
 
-    fn leave(&mut self, endpoint: Option<Arc<Endpoint>>) {
-        if let Some(attempt) = self.present() {
+    fn set_endpoint(&mut self, endpoint: Option<Arc<Endpoint>>) {
+        if let Some(attempt) = self.current_attempt() {
             attempt.endpoint = endpoint;
         }
     }
@@ -140,24 +140,24 @@ impl Spans {
         self.first.iter().chain(&self.others)
     }
 
-    fn present(&mut self) -> Option<&mut Attempt> {
-        match self.at.checked_sub(1) {
+    fn current_attempt(&mut self) -> Option<&mut Attempt> {
+        match self.current.checked_sub(1) {
             None => self.first.as_mut(),
-            Some(at) => self.others.get_mut(at),
+            Some(index) => self.others.get_mut(index),
         }
     }
 
     /// Records the result of the current attempt.
-    fn tried(&mut self, result: &Result<Box<UpstreamResponse>, ProxyError>, call: Call) {
+    fn on_attempt_result(&mut self, result: &Result<Box<UpstreamResponse>, ProxyError>, call: CallKind) {
         if !self.others.is_empty() {
             self.cancel_others();
         }
-        let Some(attempt) = self.present() else { return };
+        let Some(attempt) = self.current_attempt() else { return };
         match result {
-            Ok(answer) => {
-                attempt.status = answer.response.status().as_u16();
-                if call == Call::Grpc {
-                    let status = answer.response.headers().get(GRPC_STATUS);
+            Ok(upstream) => {
+                attempt.status = upstream.response.status().as_u16();
+                if call == CallKind::Grpc {
+                    let status = upstream.response.headers().get(GRPC_STATUS);
                     attempt.grpc_status = status.map(|code| GrpcStatus::parse(code.as_bytes()));
                 }
             }
@@ -169,8 +169,8 @@ impl Spans {
     }
 
     /// Records that another attempt follows.
-    pub(super) fn retried(&mut self, reason: RetryReason) {
-        if let Some(attempt) = self.present() {
+    pub(super) fn on_retry(&mut self, reason: RetryReason) {
+        if let Some(attempt) = self.current_attempt() {
             attempt.retried = Some(reason);
             attempt.ended.get_or_insert_with(clock::now);
         }
@@ -178,43 +178,44 @@ impl Spans {
 
     /// Ends the other attempts when one of several concurrent ones has a response.
     fn cancel_others(&mut self) {
-        let (now, at) = (clock::now(), self.at);
+        let (now, current) = (clock::now(), self.current);
         let attempts = self.first.iter_mut().chain(&mut self.others).enumerate();
-        for (_, attempt) in attempts.filter(|(other, attempt)| *other != at && attempt.ended.is_none()) {
+        for (_, attempt) in attempts.filter(|(other, attempt)| *other != current && attempt.ended.is_none()) {
             attempt.ended = Some(now);
         }
     }
 
     /// Exports the spans of the request, which ended `now`, if it is sampled.
     pub(super) fn report(&self, record: &RequestRecord, now: Mono, failure: Option<Failure>) {
-        let is_slow = self.slow.is_some_and(|slow| now.since(record.started) > slow);
-        let is_wanted = self.position.is_sampled() || is_slow || !self.others.is_empty();
+        let is_slow =
+            self.slow_threshold.is_some_and(|slow_threshold| now.since(record.started) > slow_threshold);
+        let should_export = self.position.is_sampled() || is_slow || !self.others.is_empty();
         // The usual exit: most requests belong to traces that are not sampled.
-        let is_good = failure.is_none() && record.grpc_status.is_none_or(|status| status.code() == 0);
-        if !is_wanted && is_good {
+        let is_success = failure.is_none() && record.grpc_status.is_none_or(|status| status.code() == 0);
+        if !should_export && is_success {
             return;
         }
         let worker = &record.downstream.worker;
         let epoch = worker.epoch.get().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
         let epoch = u64::try_from(epoch.as_nanos()).unwrap_or_default();
         // One clock for all spans, so that none begins before its parent.
-        let times = |began: Mono, ended: Mono| Times {
-            began: epoch + began.as_nanos(),
-            ended: epoch + ended.as_nanos().max(began.as_nanos()),
+        let times = |began: Mono, ended: Mono| SpanTimes {
+            start: epoch + began.as_nanos(),
+            end: epoch + ended.as_nanos().max(began.as_nanos()),
         };
-        let refused = record.refused.as_deref();
-        let exchange = Exchange {
-            position: &self.position,
-            method: refused.map_or(record.method.as_str(), |head| &head.method),
-            path: refused.map_or(record.target.path(), |head| &head.path),
+        let rejected_head = record.rejected_head.as_deref();
+        let exchange = RequestInfo {
+            context: &self.position,
+            method: rejected_head.map_or(record.method.as_str(), |head| &head.method),
+            path: rejected_head.map_or(record.target.path(), |head| &head.path),
             scheme: record.downstream.scheme(),
             host: record.host(),
-            call: if record.grpc { Call::Grpc } else { Call::Http },
+            call: if record.grpc { CallKind::Grpc } else { CallKind::Http },
             direction: record.downstream.side,
             service: record.service.as_deref().unwrap_or_default(),
         };
-        let served = ServedSpan {
-            exchange,
+        let served = ServerSpan {
+            request: exchange,
             times: times(record.started, now),
             version: record.version,
             client: record.downstream.peer.ip(),
@@ -228,22 +229,23 @@ impl Spans {
         };
         // A client may end a stream by disconnecting, so that is no error.
         let has_failed = served.has_failed() && failure.is_none_or(|failure| failure.hop != Hop::Client);
-        if !is_wanted && !has_failed {
+        if !should_export && !has_failed {
             return;
         }
         let writer = &mut *worker.spans.borrow_mut();
-        writer.served(&served);
+        writer.record_request(&served);
         for (resent, attempt) in self.attempts().enumerate() {
-            let is_last = resent == self.at;
+            let is_last = resent == self.current;
             let endpoint = attempt.endpoint.as_ref().or(record.endpoint.as_ref());
             // A response may break off after its head.
-            let broke_off = failure.filter(|_| is_last && !matches!(record.flag, Flag::None | Flag::Direct));
-            let broke_off = broke_off.map_or("", |failure| failure.reason);
-            writer.attempted(&AttemptSpan {
-                exchange,
+            let abort_reason =
+                failure.filter(|_| is_last && !matches!(record.flag, Flag::None | Flag::Direct));
+            let abort_reason = abort_reason.map_or("", |failure| failure.reason);
+            writer.record_attempt(&AttemptSpan {
+                request: exchange,
                 span_id: attempt.span_id,
                 times: times(attempt.began, attempt.ended.unwrap_or(now)),
-                resent,
+                resend_count: resent,
                 endpoint: endpoint.map_or("", |endpoint| &endpoint.label),
                 status: attempt.status,
                 grpc_status: if is_last {
@@ -251,7 +253,7 @@ impl Spans {
                 } else {
                     attempt.grpc_status
                 },
-                error: if attempt.error.is_empty() { broke_off } else { attempt.error },
+                error: if attempt.error.is_empty() { abort_reason } else { attempt.error },
                 retried: attempt.retried,
                 denied: attempt.denied,
             });

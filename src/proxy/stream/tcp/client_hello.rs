@@ -45,9 +45,9 @@ pub struct HelloReader {
     /// Bytes consumed, including headers.
     consumed: usize,
     header: [u8; RECORD_HEADER],
-    header_held: usize,
+    header_len: usize,
     /// Missing bytes of the current record.
-    record_left: usize,
+    record_remaining: usize,
     /// The handshake message without record headers.
     message: Vec<u8>,
 }
@@ -60,11 +60,11 @@ impl HelloReader {
     pub fn push(&mut self, mut bytes: &[u8]) -> Result<Option<Hello>, HelloError> {
         while !bytes.is_empty() {
             let taken =
-                if self.record_left == 0 { self.take_header(bytes)? } else { self.take_payload(bytes)? };
+                if self.record_remaining == 0 { self.take_header(bytes)? } else { self.take_payload(bytes)? };
             bytes = &bytes[taken..];
             self.consumed += taken;
-            if let Some(body) = self.complete() {
-                return client_hello(body).map(Some);
+            if let Some(body) = self.complete_message() {
+                return parse_client_hello(body).map(Some);
             }
             if self.consumed >= MAX_HELLO {
                 return Err(HelloError::TooLong);
@@ -76,35 +76,36 @@ impl HelloReader {
     /// Parses one byte of a record header, which has five.
     fn take_header(&mut self, bytes: &[u8]) -> Result<usize, HelloError> {
         let byte = bytes[0];
-        let fits = match self.header_held {
+        let is_valid = match self.header_len {
             0 => byte == HANDSHAKE,
             // Versions 3.1 to 3.4 are in use; only the major version still has a meaning.
             1 => byte == 3,
             _ => true,
         };
-        if !fits {
+        if !is_valid {
             return Err(if self.message.is_empty() { HelloError::NotTls } else { HelloError::Malformed });
         }
-        self.header[self.header_held] = byte;
-        self.header_held += 1;
-        if self.header_held == RECORD_HEADER {
-            self.header_held = 0;
+        self.header[self.header_len] = byte;
+        self.header_len += 1;
+        if self.header_len == RECORD_HEADER {
+            self.header_len = 0;
             let length = usize::from(u16::from_be_bytes([self.header[3], self.header[4]]));
             // An empty handshake record is forbidden, because it could be repeated forever.
             if !(1..=MAX_RECORD).contains(&length) {
                 return Err(HelloError::Malformed);
             }
-            self.record_left = length;
+            self.record_remaining = length;
         }
         Ok(1)
     }
 
     fn take_payload(&mut self, bytes: &[u8]) -> Result<usize, HelloError> {
-        let wanted = self.message_length().map_or(MESSAGE_HEADER, |length| MESSAGE_HEADER + length);
-        let room = MAX_HELLO - self.consumed;
-        let taken = bytes.len().min(self.record_left).min(wanted - self.message.len()).min(room);
+        let message_size = self.message_length().map_or(MESSAGE_HEADER, |length| MESSAGE_HEADER + length);
+        let remaining = MAX_HELLO - self.consumed;
+        let taken =
+            bytes.len().min(self.record_remaining).min(message_size - self.message.len()).min(remaining);
         self.message.extend_from_slice(&bytes[..taken]);
-        self.record_left -= taken;
+        self.record_remaining -= taken;
         match (self.message.first(), self.message_length()) {
             (Some(&kind), _) if kind != CLIENT_HELLO => Err(HelloError::Malformed),
             (_, Some(length)) if length > MAX_HELLO => Err(HelloError::TooLong),
@@ -118,7 +119,7 @@ impl HelloReader {
         Some(u32::from_be_bytes([0, header[1], header[2], header[3]]) as usize)
     }
 
-    fn complete(&self) -> Option<&[u8]> {
+    fn complete_message(&self) -> Option<&[u8]> {
         let length = self.message_length()?;
         self.message.get(MESSAGE_HEADER..MESSAGE_HEADER + length)
     }
@@ -146,7 +147,7 @@ impl<'a> Cursor<'a> {
     }
 }
 
-fn client_hello(body: &[u8]) -> Result<Hello, HelloError> {
+fn parse_client_hello(body: &[u8]) -> Result<Hello, HelloError> {
     let mut hello = Cursor(body);
     // legacy_version and random.
     hello.take(2 + 32)?;
@@ -160,13 +161,13 @@ fn client_hello(body: &[u8]) -> Result<Hello, HelloError> {
     // Before TLS 1.2 there may be no extensions.
     if !hello.0.is_empty() {
         let mut extensions = hello.vector(2)?;
-        let mut named = false;
+        let mut has_server_name = false;
         while !extensions.0.is_empty() {
             let kind = extensions.number(2)?;
             let content = extensions.vector(2)?;
             if kind == usize::from(EXTENSION_SERVER_NAME) {
                 // Repeated extensions are forbidden: two readers could use different ones.
-                if std::mem::replace(&mut named, true) {
+                if std::mem::replace(&mut has_server_name, true) {
                     return Err(HelloError::Malformed);
                 }
                 server_name = host_name(content)?;
@@ -190,11 +191,11 @@ fn host_name(mut extension: Cursor<'_>) -> Result<Option<String>, HelloError> {
             return Err(HelloError::Malformed);
         }
     }
-    found.map(|name| normal(name).ok_or(HelloError::Malformed)).transpose()
+    found.map(|name| normalise_name(name).ok_or(HelloError::Malformed)).transpose()
 }
 
 /// Returns the name in lower case if it is valid, because it is compared with patterns and logged.
-fn normal(name: &[u8]) -> Option<String> {
+fn normalise_name(name: &[u8]) -> Option<String> {
     let name = std::str::from_utf8(name).ok()?;
     let label = |label: &str| {
         (1..=63).contains(&label.len())

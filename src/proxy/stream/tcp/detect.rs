@@ -1,6 +1,6 @@
 //! Distinguishes HTTP from other protocols by the first bytes of a connection. [`detect`] peeks at them on ports that
 //! accept both; [`HttpFilter`] checks bytes while they are forwarded to an application that must not get HTTP this way.
-//! [`first_to_speak`] determines which side sends them.
+//! [`first_sender`] determines which side sends them.
 
 use std::{
     cell::Cell,
@@ -18,28 +18,28 @@ use tokio::{
 use crate::net::Stream;
 
 /// Maximum number of peeked bytes: enough for every registered method, its space and the first byte of the target.
-const LOOK: usize = 32;
+const PEEK_LEN: usize = 32;
 /// Maximum length of a method: no registered one is longer, so peeking need not wait for its end.
-const LONGEST_METHOD: usize = 24;
+const MAX_METHOD_LEN: usize = 24;
 /// Methods whose requests always count as HTTP, so that malformed ones get an HTTP error.
-const KNOWN: [&[u8]; 10] =
+const KNOWN_METHODS: [&[u8]; 10] =
     [b"GET", b"HEAD", b"POST", b"PUT", b"DELETE", b"OPTIONS", b"PATCH", b"TRACE", b"CONNECT", b"QUERY"];
-/// Buffer size: the longest of [`KNOWN`], and one byte more for longer words.
-const ROOM: usize = 8;
+/// Buffer size: the longest of [`KNOWN_METHODS`], and one byte more for longer words.
+const METHOD_BUFFER_LEN: usize = 8;
 /// The text before the version number in a request line; a digit must follow.
 const VERSION: &[u8] = b"HTTP/";
 /// Buffer size for a server's greeting.
-const GREETING: usize = 2048;
+const GREETING_BUFFER_LEN: usize = 2048;
 
 /// Protocol of a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Speaks {
+pub(crate) enum DetectedProtocol {
     /// HTTP/1 or HTTP/2, well-formed or not.
     Http,
     /// Another protocol.
     Other,
     /// No data yet.
-    Nothing,
+    Silent,
 }
 
 /// Parser state for the start of a connection. It stores only a few bytes, however slowly the client sends.
@@ -49,17 +49,17 @@ pub(crate) enum Speaks {
 /// length (Go).
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct HttpDetector {
-    part: Part,
-    method: [u8; ROOM],
+    state: State,
+    method: [u8; METHOD_BUFFER_LEN],
     /// Length of the method, including the part that does not fit into the buffer.
     length: usize,
 }
 
 /// Position in the request line.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Part {
+enum State {
     /// Before it.
-    Before,
+    Start,
     /// In the method.
     Method,
     /// Between method and target.
@@ -71,110 +71,114 @@ enum Part {
 
 impl HttpDetector {
     pub(crate) fn new() -> Self {
-        Self { part: Part::Before, method: [0; ROOM], length: 0 }
+        Self { state: State::Start, method: [0; METHOD_BUFFER_LEN], length: 0 }
     }
 
     /// Continues with `bytes`; returns `None` if more are needed. Must not be called again after a result.
-    fn push(&mut self, bytes: &[u8]) -> Option<Speaks> {
-        bytes.iter().find_map(|byte| self.next(*byte))
+    fn push(&mut self, bytes: &[u8]) -> Option<DetectedProtocol> {
+        bytes.iter().find_map(|byte| self.push_byte(*byte))
     }
 
-    fn next(&mut self, byte: u8) -> Option<Speaks> {
-        match (self.part, byte) {
-            (Part::Before, _) if is_blank(byte) => None,
-            (Part::Before | Part::Method, _) if is_token(byte) => {
-                self.part = Part::Method;
-                if let Some(place) = self.method.get_mut(self.length) {
-                    *place = byte;
+    fn push_byte(&mut self, byte: u8) -> Option<DetectedProtocol> {
+        match (self.state, byte) {
+            (State::Start, _) if is_blank(byte) => None,
+            (State::Start | State::Method, _) if is_token(byte) => {
+                self.state = State::Method;
+                if let Some(slot) = self.method.get_mut(self.length) {
+                    *slot = byte;
                 }
                 self.length = self.length.saturating_add(1);
                 None
             }
             // The line has ended after one word, to which no server responds.
-            (Part::Method | Part::Gap | Part::Line(_), b'\n') => Some(Speaks::Other),
-            (Part::Method, b' ') if self.is_known() && !self.is_shared() => Some(Speaks::Http),
-            (Part::Method | Part::Gap, _) if is_blank(byte) => {
-                self.part = Part::Gap;
+            (State::Method | State::Gap | State::Line(_), b'\n') => Some(DetectedProtocol::Other),
+            (State::Method, b' ') if self.is_known() && !self.is_ambiguous() => Some(DetectedProtocol::Http),
+            (State::Method | State::Gap, _) if is_blank(byte) => {
+                self.state = State::Gap;
                 None
             }
             // This is also the preface of HTTP/2.
-            (Part::Gap, b'/' | b'*') => Some(Speaks::Http),
-            (Part::Gap, b'h' | b'H') if self.is_shared() => Some(Speaks::Http),
-            (Part::Gap, _) if self.is_known() && !self.is_shared() => Some(Speaks::Http),
-            (Part::Gap, _) => self.look_for_version(Some(0), byte),
-            (Part::Line(seen), _) => self.look_for_version(seen, byte),
-            (Part::Before | Part::Method, _) => Some(Speaks::Other),
+            (State::Gap, b'/' | b'*') => Some(DetectedProtocol::Http),
+            (State::Gap, b'h' | b'H') if self.is_ambiguous() => Some(DetectedProtocol::Http),
+            (State::Gap, _) if self.is_known() && !self.is_ambiguous() => Some(DetectedProtocol::Http),
+            (State::Gap, _) => self.match_version(Some(0), byte),
+            (State::Line(matched), _) => self.match_version(matched, byte),
+            (State::Start | State::Method, _) => Some(DetectedProtocol::Other),
         }
     }
 
     fn is_known(&self) -> bool {
-        self.method.get(..self.length).is_some_and(|method| KNOWN.contains(&method))
+        self.method.get(..self.length).is_some_and(|method| KNOWN_METHODS.contains(&method))
     }
 
     /// RTSP and SIP have this method, too, with their own URLs (`OPTIONS rtsp://camera RTSP/1.0`).
-    fn is_shared(&self) -> bool {
+    fn is_ambiguous(&self) -> bool {
         self.method.get(..self.length) == Some(b"OPTIONS")
     }
 
-    fn look_for_version(&mut self, seen: Option<usize>, byte: u8) -> Option<Speaks> {
-        let next = match seen {
+    fn match_version(&mut self, matched: Option<usize>, byte: u8) -> Option<DetectedProtocol> {
+        let next = match matched {
             _ if is_blank(byte) => Some(0),
-            Some(seen) => match VERSION.get(seen) {
-                Some(wanted) => wanted.eq_ignore_ascii_case(&byte).then_some(seen + 1),
-                None if byte.is_ascii_digit() => return Some(Speaks::Http),
+            Some(matched) => match VERSION.get(matched) {
+                Some(expected) => expected.eq_ignore_ascii_case(&byte).then_some(matched + 1),
+                None if byte.is_ascii_digit() => return Some(DetectedProtocol::Http),
                 None => None,
             },
             None => None,
         };
-        self.part = Part::Line(next);
+        self.state = State::Line(next);
         None
     }
 }
 
-/// Peeks at the first bytes. A client that sends nothing for `silence` may wait for the server to speak first, or have
+/// Peeks at the first bytes. A client that sends nothing for `silence_timeout` may wait for the server to speak first, or have
 /// opened the connection for later; `None` assumes that no client does. A client that starts like HTTP and does not
-/// continue within `patience` counts as HTTP, which has a reply for that.
-pub(crate) async fn detect(stream: &TcpStream, silence: Option<Duration>, patience: Duration) -> Speaks {
-    if let Some(silence) = silence
+/// continue within `header_timeout` counts as HTTP, which has a reply for that.
+pub(crate) async fn detect(
+    stream: &TcpStream,
+    silence_timeout: Option<Duration>,
+    header_timeout: Duration,
+) -> DetectedProtocol {
+    if let Some(silence_timeout) = silence_timeout
         // The runtime considers a new socket readable until the first read.
-        && tokio::time::timeout(silence, stream.peek(&mut [0])).await.is_err()
+        && tokio::time::timeout(silence_timeout, stream.peek(&mut [0])).await.is_err()
     {
-        return Speaks::Nothing;
+        return DetectedProtocol::Silent;
     }
-    let looked = tokio::time::timeout(patience, look(stream)).await;
-    looked.ok().and_then(Result::ok).unwrap_or(Speaks::Http)
+    let result = tokio::time::timeout(header_timeout, peek_protocol(stream)).await;
+    result.ok().and_then(Result::ok).unwrap_or(DetectedProtocol::Http)
 }
 
-async fn look(stream: &TcpStream) -> io::Result<Speaks> {
-    let mut buffer = [0; LOOK];
-    let mut seen = 0;
+async fn peek_protocol(stream: &TcpStream) -> io::Result<DetectedProtocol> {
+    let mut buffer = [0; PEEK_LEN];
+    let mut peeked = 0;
     loop {
         let count = stream.peek(&mut buffer).await?;
-        if let Some(speaks) = judge(&buffer[..count]) {
-            return Ok(speaks);
+        if let Some(protocol) = classify(&buffer[..count]) {
+            return Ok(protocol);
         }
-        if count == seen {
+        if count == peeked {
             return Err(io::ErrorKind::UnexpectedEof.into());
         }
-        seen = count;
-        expect_more(stream);
+        peeked = count;
+        clear_readiness(stream);
     }
 }
 
 /// Tells the runtime to wait for more data. Peeked data stays in the socket, which therefore remains readable.
-pub(crate) fn expect_more(stream: &TcpStream) {
+pub(crate) fn clear_readiness(stream: &TcpStream) {
     let _ = stream.try_io(Interest::READABLE, || io::Result::<()>::Err(io::ErrorKind::WouldBlock.into()));
 }
 
 /// Evaluates the bytes so far; `None` if more are needed. Data that is most likely another protocol is not delayed,
 /// because the client may send nothing else before it gets a response. The caller continues to check the forwarded
 /// data.
-fn judge(bytes: &[u8]) -> Option<Speaks> {
-    let mut beginning = HttpDetector::new();
-    beginning.push(bytes).or(match beginning.part {
-        Part::Method if beginning.length > LONGEST_METHOD => Some(Speaks::Other),
-        Part::Line(_) => Some(Speaks::Other),
-        Part::Before | Part::Method | Part::Gap => None,
+fn classify(bytes: &[u8]) -> Option<DetectedProtocol> {
+    let mut detector = HttpDetector::new();
+    detector.push(bytes).or(match detector.state {
+        State::Method if detector.length > MAX_METHOD_LEN => Some(DetectedProtocol::Other),
+        State::Line(_) => Some(DetectedProtocol::Other),
+        State::Start | State::Method | State::Gap => None,
     })
 }
 
@@ -189,30 +193,30 @@ fn is_token(byte: u8) -> bool {
 
 /// The side that spoke first.
 #[derive(Debug)]
-pub(crate) enum First {
+pub(crate) enum FirstSender {
     /// The client; its data stays in the socket.
     Client,
     /// The endpoint, with the start of its data; empty if it has closed the connection.
     Endpoint(Vec<u8>),
     /// The endpoint reset the connection. Reading again would look like a regular close.
-    Broken(io::Error),
+    Reset(io::Error),
 }
 
 /// Waits until either side sends data or closes. Has no timeout of its own. Cancel-safe.
-pub(crate) async fn first_to_speak(client: &TcpStream, endpoint: &mut Stream) -> First {
-    let mut greeting = vec![0; GREETING];
-    let mut word = [0];
+pub(crate) async fn first_sender(client: &TcpStream, endpoint: &mut Stream) -> FirstSender {
+    let mut greeting = vec![0; GREETING_BUFFER_LEN];
+    let mut byte = [0];
     let read = tokio::select! {
         biased;
-        _ = client.peek(&mut word) => return First::Client,
+        _ = client.peek(&mut byte) => return FirstSender::Client,
         read = endpoint.read(&mut greeting) => read,
     };
     match read {
         Ok(count) => {
             greeting.truncate(count);
-            First::Endpoint(greeting)
+            FirstSender::Endpoint(greeting)
         }
-        Err(error) => First::Broken(error),
+        Err(error) => FirstSender::Reset(error),
     }
 }
 
@@ -239,9 +243,10 @@ impl AsyncRead for HttpFilter<'_> {
         let before = buf.filled().len();
         ready!(Pin::new(&mut **stream).poll_read(cx, buf))?;
         is_used.set(true);
-        if let Some(speaks) = detector.as_mut().and_then(|detector| detector.push(&buf.filled()[before..])) {
+        if let Some(protocol) = detector.as_mut().and_then(|detector| detector.push(&buf.filled()[before..]))
+        {
             *detector = None;
-            *was_http = speaks == Speaks::Http;
+            *was_http = protocol == DetectedProtocol::Http;
         }
         if *was_http {
             buf.set_filled(before);
@@ -288,7 +293,7 @@ mod tests {
             b"OPTIONS * ",
             b"OPTIONS http://a/ ",
         ] {
-            assert_eq!(judge(bytes), Some(Speaks::Http), "{bytes:?}");
+            assert_eq!(classify(bytes), Some(DetectedProtocol::Http), "{bytes:?}");
         }
     }
 
@@ -308,15 +313,15 @@ mod tests {
             b"GET\n",
             b"\r\n\0\r\nQUIT\n",
         ] {
-            assert_eq!(judge(bytes), Some(Speaks::Other), "{bytes:?}");
+            assert_eq!(classify(bytes), Some(DetectedProtocol::Other), "{bytes:?}");
         }
     }
 
     #[test]
     fn more_bytes_do_not_change_the_verdict() {
         for bytes in [&b"\r\nDELETE /x"[..], b"PRI * HTTP", b"REPORT /a", b"EHLO mail", b"\x16\x03\x01"] {
-            let verdict = judge(bytes);
-            let first = (0..=bytes.len()).find_map(|end| judge(&bytes[..end]));
+            let verdict = classify(bytes);
+            let first = (0..=bytes.len()).find_map(|end| classify(&bytes[..end]));
             assert!(verdict.is_some() && first == verdict, "{bytes:?}");
         }
     }
@@ -333,19 +338,19 @@ mod tests {
             ("foo bar http/", "1.1"),
             ("FOO HTTP/x HHTTP/1 HTTP/", "2"),
         ] {
-            let mut beginning = HttpDetector::new();
-            assert_eq!(before.bytes().find_map(|byte| beginning.push(&[byte])), None, "{before}");
-            assert_eq!(beginning.push(then.as_bytes()), Some(Speaks::Http), "{before}");
+            let mut detector = HttpDetector::new();
+            assert_eq!(before.bytes().find_map(|byte| detector.push(&[byte])), None, "{before}");
+            assert_eq!(detector.push(then.as_bytes()), Some(DetectedProtocol::Http), "{before}");
         }
     }
 
     #[test]
     fn lines_of_other_protocols_are_none_at_their_end() {
         for text in ["EHLO mail.example\r\n", "get http/page\r\n", "get http://h/\n", "SSH-2.0-x y\r\n"] {
-            let mut beginning = HttpDetector::new();
+            let mut detector = HttpDetector::new();
             let (end, line) = text.as_bytes().split_last().unwrap();
-            assert_eq!(beginning.push(line), None, "{text}");
-            assert_eq!(beginning.push(&[*end]), Some(Speaks::Other), "{text}");
+            assert_eq!(detector.push(line), None, "{text}");
+            assert_eq!(detector.push(&[*end]), Some(DetectedProtocol::Other), "{text}");
         }
     }
 }

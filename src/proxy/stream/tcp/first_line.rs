@@ -3,10 +3,10 @@
 
 /// Maximum length of a line that is parsed completely. Longer ones are classified by their start: only HTTP has such
 /// long targets.
-pub const LONGEST: usize = 4096;
+pub const MAX_LINE_LEN: usize = 4096;
 /// Maximum length of a method; no registered one is longer.
-const LONGEST_METHOD: usize = 24;
-const KNOWN: [&[u8]; 9] =
+const MAX_METHOD_LEN: usize = 24;
+const KNOWN_METHODS: [&[u8]; 9] =
     [b"GET", b"HEAD", b"POST", b"PUT", b"DELETE", b"OPTIONS", b"PATCH", b"TRACE", b"CONNECT"];
 /// Preface of an HTTP/2 connection.
 const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n";
@@ -15,9 +15,9 @@ const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n";
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum FirstLine<'a> {
     /// Incomplete, and consistent with HTTP.
-    Begins,
+    MaybeHttp,
     /// Incomplete, and most likely another protocol.
-    Unclear,
+    MaybeOther,
     /// An HTTP/1 request, or HTTP/2.
     Http,
     /// A request to a forward proxy.
@@ -32,25 +32,25 @@ pub enum FirstLine<'a> {
 }
 
 /// Parses the first line of `bytes`. More bytes do not change a final result, unless the line is longer than
-/// [`LONGEST`].
-pub fn read(bytes: &[u8]) -> FirstLine<'_> {
+/// [`MAX_LINE_LEN`].
+pub fn parse(bytes: &[u8]) -> FirstLine<'_> {
     // Servers skip empty lines before a request (RFC 9112 §2.2).
     let bytes = match bytes {
         [b'\r', b'\n', rest @ ..] => rest,
-        [b'\r'] | [] => return FirstLine::Unclear,
+        [b'\r'] | [] => return FirstLine::MaybeOther,
         bytes => bytes,
     };
     if bytes.starts_with(PREFACE) {
         return FirstLine::Http;
     }
-    let method_end = bytes.iter().position(|byte| !is_of_method(*byte));
+    let method_end = bytes.iter().position(|byte| !is_method_byte(*byte));
     let method = &bytes[..method_end.unwrap_or(bytes.len())];
-    if method.len() > LONGEST_METHOD {
+    if method.len() > MAX_METHOD_LEN {
         return FirstLine::Other;
     }
     let Some(end) = method_end else {
-        let is_known = KNOWN.iter().chain([&PREFACE]).any(|known| known.starts_with(method));
-        return if is_known { FirstLine::Begins } else { FirstLine::Unclear };
+        let is_known = KNOWN_METHODS.iter().chain([&PREFACE]).any(|known| known.starts_with(method));
+        return if is_known { FirstLine::MaybeHttp } else { FirstLine::MaybeOther };
     };
     if end == 0 || bytes[end] != b' ' {
         return FirstLine::Other;
@@ -62,11 +62,11 @@ pub fn read(bytes: &[u8]) -> FirstLine<'_> {
         return FirstLine::Other;
     }
     let Some(line_end) = line_end else {
-        let is_likely = KNOWN.contains(&method) || PREFACE.starts_with(bytes);
-        return match (rest.len() >= LONGEST, is_likely) {
+        let is_likely = KNOWN_METHODS.contains(&method) || PREFACE.starts_with(bytes);
+        return match (rest.len() >= MAX_LINE_LEN, is_likely) {
             (true, _) => FirstLine::Http,
-            (false, true) => FirstLine::Begins,
-            (false, false) => FirstLine::Unclear,
+            (false, true) => FirstLine::MaybeHttp,
+            (false, false) => FirstLine::MaybeOther,
         };
     };
     let line = rest[..line_end].strip_suffix(b"\r").unwrap_or(&rest[..line_end]);
@@ -89,7 +89,7 @@ pub fn read(bytes: &[u8]) -> FirstLine<'_> {
 }
 
 /// Whether the word may be a method: capital letters, and in some a hyphen (`VERSION-CONTROL`).
-fn is_of_method(byte: u8) -> bool {
+fn is_method_byte(byte: u8) -> bool {
     byte.is_ascii_uppercase() || matches!(byte, b'-' | b'_')
 }
 
@@ -107,10 +107,10 @@ mod tests {
             "GET /?to=http://a/ HTTP/1.1\r\n",
             "PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n",
         ] {
-            assert_eq!(read(text.as_bytes()), FirstLine::Http, "{text}");
+            assert_eq!(parse(text.as_bytes()), FirstLine::Http, "{text}");
         }
-        let long = format!("GET /{}", "a".repeat(LONGEST));
-        assert_eq!(read(long.as_bytes()), FirstLine::Http);
+        let long = format!("GET /{}", "a".repeat(MAX_LINE_LEN));
+        assert_eq!(parse(long.as_bytes()), FirstLine::Http);
     }
 
     #[test]
@@ -128,29 +128,29 @@ mod tests {
             "GET \x01",
             "SSH-2.0-x\r\n",
         ] {
-            assert_eq!(read(text.as_bytes()), FirstLine::Other, "{text}");
+            assert_eq!(parse(text.as_bytes()), FirstLine::Other, "{text}");
         }
     }
 
     #[test]
     fn requests_to_a_forward_proxy_name_whom_they_are_for() {
         let to = |authority, is_connect| FirstLine::ToProxy { authority, is_connect };
-        assert_eq!(read(b"CONNECT a.example:443 HTTP/1.1\r\n"), to("a.example:443", true));
-        assert_eq!(read(b"GET http://a.example/x?y HTTP/1.1\r\n"), to("a.example", false));
-        assert_eq!(read(b"GET http://a.example:8080 HTTP/1.1\r\n"), to("a.example:8080", false));
+        assert_eq!(parse(b"CONNECT a.example:443 HTTP/1.1\r\n"), to("a.example:443", true));
+        assert_eq!(parse(b"GET http://a.example/x?y HTTP/1.1\r\n"), to("a.example", false));
+        assert_eq!(parse(b"GET http://a.example:8080 HTTP/1.1\r\n"), to("a.example:8080", false));
     }
 
     #[test]
     fn a_line_that_has_not_ended_says_how_likely_it_is() {
         for (text, said) in [
-            ("", FirstLine::Unclear),
-            ("GE", FirstLine::Begins),
-            ("GET /a", FirstLine::Begins),
-            ("PRI * HT", FirstLine::Begins),
-            ("PING", FirstLine::Unclear),
-            ("HELO a", FirstLine::Unclear),
+            ("", FirstLine::MaybeOther),
+            ("GE", FirstLine::MaybeHttp),
+            ("GET /a", FirstLine::MaybeHttp),
+            ("PRI * HT", FirstLine::MaybeHttp),
+            ("PING", FirstLine::MaybeOther),
+            ("HELO a", FirstLine::MaybeOther),
         ] {
-            assert_eq!(read(text.as_bytes()), said, "{text}");
+            assert_eq!(parse(text.as_bytes()), said, "{text}");
         }
     }
 }

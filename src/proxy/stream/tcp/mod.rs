@@ -9,6 +9,6 @@ mod detect;
 mod relay;
 pub(crate) mod session;
 
-pub(crate) use detect::{First, HttpDetector, Speaks, detect, expect_more, first_to_speak};
-pub(crate) use relay::{Broken, Flow, relay};
-pub(crate) use session::{Unconnected, connect};
+pub(crate) use detect::{DetectedProtocol, FirstSender, HttpDetector, clear_readiness, detect, first_sender};
+pub(crate) use relay::{Flow, RelayError, relay};
+pub(crate) use session::{ConnectFailure, connect};

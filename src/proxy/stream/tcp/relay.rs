@@ -17,17 +17,17 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use crate::{rt::clock, telemetry::metrics::HotCounter, types::Mono};
 
 /// Maximum bytes per read and write. Larger blocks would not stay in the second-level cache between the two.
-const BUFFER: usize = 64 * 1024;
+const BUFFER_SIZE: usize = 64 * 1024;
 /// Maximum delay of the coarse clock that marks progress; the idle timeout may expire this much later.
 const CLOCK_STEP: Duration = Duration::from_millis(100);
 
 thread_local! {
-    static BUFFER_OF_WORKER: RefCell<Box<[u8]>> = RefCell::new(vec![0; BUFFER].into_boxed_slice());
+    static WORKER_BUFFER: RefCell<Box<[u8]>> = RefCell::new(vec![0; BUFFER_SIZE].into_boxed_slice());
 }
 
 /// Why a relay ended early.
 #[derive(Debug)]
-pub(crate) enum Broken {
+pub(crate) enum RelayError {
     /// The client's side failed.
     Client(io::Error),
     /// The endpoint's side failed.
@@ -42,36 +42,36 @@ pub(crate) struct Flow {
     /// Data that was read, or added at the start, and not written yet.
     pending: Vec<u8>,
     /// Number of bytes of `pending` that were written.
-    taken: usize,
+    pending_written: usize,
     /// Whether the reading side has sent the end of its data.
-    ended: bool,
+    read_eof: bool,
     /// Whether that end was passed on to the writing side.
-    finished: bool,
-    written: Written,
+    is_shut_down: bool,
+    written: WriteState,
 }
 
 /// What was written in one direction.
 #[derive(Debug, Default)]
-struct Written {
+struct WriteState {
     /// Whether some of it may not have been sent yet: TLS buffers what the socket does not accept immediately.
     unflushed: bool,
     total: u64,
     counter: Option<Arc<HotCounter>>,
 }
 
-impl Broken {
+impl RelayError {
     /// Whether the endpoint reset the connection after one side had closed its direction and the endpoint had
     /// responded. Servers that close as soon as they read a final command reset the connection if more data follows it,
     /// which is always the case with TLS.
-    pub(crate) fn is_late(&self, up: &Flow, down: &Flow) -> bool {
+    pub(crate) fn is_reset_after_close(&self, up: &Flow, down: &Flow) -> bool {
         let Self::Endpoint(error) = self else { return false };
         let is_gone = matches!(error.kind(), io::ErrorKind::ConnectionReset | io::ErrorKind::BrokenPipe);
-        is_gone && (up.ended || down.ended) && down.total() > 0
+        is_gone && (up.read_eof || down.read_eof) && down.total() > 0
     }
 }
 
 /// A read or write error, which determines the side that failed.
-enum Side {
+enum CopyError {
     Read(io::Error),
     Write(io::Error),
 }
@@ -80,12 +80,12 @@ impl Flow {
     /// Creates a direction that also adds its bytes to `counter`.
     pub(crate) fn new(counter: &Arc<HotCounter>) -> Self {
         let counter = Some(Arc::clone(counter));
-        Self { written: Written { counter, ..Written::default() }, ..Self::default() }
+        Self { written: WriteState { counter, ..WriteState::default() }, ..Self::default() }
     }
 
     /// Adds data that was already read at the start.
-    pub(crate) fn begin_with(&mut self, early: &[u8]) {
-        self.pending = early.to_vec();
+    pub(crate) fn prepend(&mut self, early_data: &[u8]) {
+        self.pending = early_data.to_vec();
     }
 
     /// Returns the number of bytes forwarded so far.
@@ -100,39 +100,40 @@ impl Flow {
         from: &mut (impl AsyncRead + Unpin),
         to: &mut (impl AsyncWrite + Unpin),
         buffer: &mut [u8],
-    ) -> Poll<Result<(), Side>> {
+    ) -> Poll<Result<(), CopyError>> {
         loop {
-            while self.taken < self.pending.len() {
-                self.taken += ready!(self.written.poll_write(cx, to, &self.pending[self.taken..]))?;
+            while self.pending_written < self.pending.len() {
+                self.pending_written +=
+                    ready!(self.written.poll_write(cx, to, &self.pending[self.pending_written..]))?;
             }
-            if self.taken > 0 {
+            if self.pending_written > 0 {
                 // Freed, because most connections never need it again.
                 self.pending = Vec::new();
-                self.taken = 0;
+                self.pending_written = 0;
             }
-            if self.finished {
+            if self.is_shut_down {
                 return Poll::Ready(Ok(()));
             }
-            if self.ended {
+            if self.read_eof {
                 // A side that has closed completely needs no end of data.
                 let _ = ready!(Pin::new(&mut *to).poll_shutdown(cx));
-                self.finished = true;
+                self.is_shut_down = true;
                 continue;
             }
-            let mut room = ReadBuf::new(buffer);
-            match Pin::new(&mut *from).poll_read(cx, &mut room) {
-                Poll::Ready(read) => read.map_err(Side::Read)?,
+            let mut read_buf = ReadBuf::new(buffer);
+            match Pin::new(&mut *from).poll_read(cx, &mut read_buf) {
+                Poll::Ready(read) => read.map_err(CopyError::Read)?,
                 Poll::Pending => {
                     if self.written.unflushed {
-                        ready!(Pin::new(&mut *to).poll_flush(cx)).map_err(Side::Write)?;
+                        ready!(Pin::new(&mut *to).poll_flush(cx)).map_err(CopyError::Write)?;
                         self.written.unflushed = false;
                     }
                     return Poll::Pending;
                 }
             }
-            let read = room.filled();
+            let read = read_buf.filled();
             if read.is_empty() {
-                self.ended = true;
+                self.read_eof = true;
                 continue;
             }
             let count = match self.written.poll_write(cx, to, read) {
@@ -144,17 +145,17 @@ impl Flow {
     }
 }
 
-impl Written {
+impl WriteState {
     /// Writes some of `bytes`, at least one; returns their number.
     fn poll_write(
         &mut self,
         cx: &mut Context<'_>,
         to: &mut (impl AsyncWrite + Unpin),
         bytes: &[u8],
-    ) -> Poll<Result<usize, Side>> {
-        let count = ready!(Pin::new(to).poll_write(cx, bytes)).map_err(Side::Write)?;
+    ) -> Poll<Result<usize, CopyError>> {
+        let count = ready!(Pin::new(to).poll_write(cx, bytes)).map_err(CopyError::Write)?;
         if count == 0 {
-            return Poll::Ready(Err(Side::Write(io::ErrorKind::WriteZero.into())));
+            return Poll::Ready(Err(CopyError::Write(io::ErrorKind::WriteZero.into())));
         }
         self.unflushed = true;
         self.total += count as u64;
@@ -169,27 +170,29 @@ impl Written {
 /// worker's coarse clock. Cancel-safe: the state is in the flows.
 ///
 /// # Errors
-/// [`Broken`] says which side failed; the streams stay open, and the caller closes them.
+/// [`RelayError`] says which side failed; the streams stay open, and the caller closes them.
 pub(crate) async fn relay(
     client: &mut (impl AsyncRead + AsyncWrite + Unpin),
     endpoint: &mut (impl AsyncRead + AsyncWrite + Unpin),
     (up, down): (&mut Flow, &mut Flow),
-    idle: Duration,
+    idle_timeout: Duration,
     now: &Cell<Mono>,
-) -> Result<(), Broken> {
-    let mut last = clock::now();
-    let mut timer = pin!(tokio::time::sleep_until(clock::instant(last.after(idle))));
+) -> Result<(), RelayError> {
+    let mut last_progress = clock::now();
+    let mut timer = pin!(tokio::time::sleep_until(clock::instant(last_progress.after(idle_timeout))));
     poll_fn(|cx| {
         let before = up.total() + down.total();
-        let copied = BUFFER_OF_WORKER.with_borrow_mut(|buffer| {
+        let copied = WORKER_BUFFER.with_borrow_mut(|buffer| {
             let sent = up.poll(cx, client, endpoint, buffer);
-            let answered = down.poll(cx, endpoint, client, buffer);
-            match (sent, answered) {
-                (Poll::Ready(Err(Side::Read(error))), _) | (_, Poll::Ready(Err(Side::Write(error)))) => {
-                    Poll::Ready(Err(Broken::Client(error)))
+            let received = down.poll(cx, endpoint, client, buffer);
+            match (sent, received) {
+                (Poll::Ready(Err(CopyError::Read(error))), _)
+                | (_, Poll::Ready(Err(CopyError::Write(error)))) => {
+                    Poll::Ready(Err(RelayError::Client(error)))
                 }
-                (Poll::Ready(Err(Side::Write(error))), _) | (_, Poll::Ready(Err(Side::Read(error)))) => {
-                    Poll::Ready(Err(Broken::Endpoint(error)))
+                (Poll::Ready(Err(CopyError::Write(error))), _)
+                | (_, Poll::Ready(Err(CopyError::Read(error)))) => {
+                    Poll::Ready(Err(RelayError::Endpoint(error)))
                 }
                 (Poll::Ready(Ok(())), Poll::Ready(Ok(()))) => Poll::Ready(Ok(())),
                 _ => Poll::Pending,
@@ -199,12 +202,12 @@ pub(crate) async fn relay(
             return copied;
         }
         if up.total() + down.total() > before {
-            last = now.get();
+            last_progress = now.get();
         }
         while timer.as_mut().poll(cx).is_ready() {
-            let end = last.after(idle + CLOCK_STEP);
+            let end = last_progress.after(idle_timeout + CLOCK_STEP);
             if clock::now() >= end {
-                return Poll::Ready(Err(Broken::Idle));
+                return Poll::Ready(Err(RelayError::Idle));
             }
             timer.as_mut().reset(clock::instant(end));
         }

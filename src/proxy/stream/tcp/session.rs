@@ -6,8 +6,8 @@ use http::{HeaderMap, Method};
 use tokio::{net::TcpStream, sync::Notify};
 
 use super::{
-    detect::{First, HttpDetector, HttpFilter, Speaks, detect, first_to_speak},
-    relay::{Broken, Flow, relay},
+    detect::{DetectedProtocol, FirstSender, HttpDetector, HttpFilter, detect, first_sender},
+    relay::{Flow, RelayError, relay},
 };
 use crate::{
     identity::Alpn,
@@ -23,7 +23,7 @@ use crate::{
     proxy::{
         context::{Origin, Worker, security::Caller},
         upstream::{
-            gauge::Raised,
+            gauge::GaugeGuard,
             onward::{ForwardResult, ForwardedConnection},
         },
     },
@@ -38,7 +38,7 @@ use crate::{
 
 /// Maximum number of endpoints that are tried for one connection. Nothing is sent before one accepts, so more would be
 /// safe, but the client is waiting.
-const MAX_TRIES: usize = 3;
+const MAX_ATTEMPTS: usize = 3;
 
 /// Origin of a connection.
 #[derive(Clone, Copy, Debug)]
@@ -54,17 +54,17 @@ pub(crate) struct Arrival<'a> {
     /// When it was accepted.
     pub(crate) started: Mono,
     /// Data that was already read from the client to determine its service.
-    pub(crate) early: &'a [u8],
+    pub(crate) early_data: &'a [u8],
     /// Idle timeout.
     pub(crate) idle_timeout: Duration,
     /// Recognises HTTP if the client must not send it.
     pub(crate) http_detector: Option<HttpDetector>,
     /// Notified when the connection must close, if its caller can lose authorization.
-    pub(crate) cut: Option<&'a Notify>,
+    pub(crate) abort: Option<&'a Notify>,
     /// Whether the client has sent nothing yet, so that it may still send HTTP.
     pub(crate) is_silent: bool,
     /// Set if another sidecar forwarded the connection and waits for the result.
-    pub(crate) arrived: Option<ForwardedConnection>,
+    pub(crate) forwarded: Option<ForwardedConnection>,
 }
 
 /// Data for the log and the metrics, written exactly once, on drop.
@@ -81,7 +81,7 @@ struct Record<'a> {
     result: Option<TcpResult>,
     /// Why connecting to an endpoint failed.
     reason: &'static str,
-    _open: Raised,
+    _open: GaugeGuard,
 }
 
 impl<'a> Record<'a> {
@@ -97,7 +97,7 @@ impl<'a> Record<'a> {
             down: Flow::new(metrics.sent()),
             result: Some(result),
             reason: "",
-            _open: Raised::new(metrics.open()),
+            _open: GaugeGuard::new(metrics.open()),
         }
     }
 }
@@ -105,7 +105,7 @@ impl<'a> Record<'a> {
 impl Drop for Record<'_> {
     fn drop(&mut self) {
         let Some(result) = self.result else { return };
-        self.metrics.ended(result);
+        self.metrics.record_close(result);
         let now = clock::now();
         self.worker.access_log.borrow_mut().record_tcp(&TcpRecord {
             at: self.worker.wall_at(now),
@@ -145,8 +145,8 @@ pub(crate) async fn serve(
     // Default result if the connection is dropped.
     let mut record = Record::new(worker, arrival, metrics, TcpResult::Draining);
     record.service = cluster;
-    let mut client = Cut::new(&mut stream);
-    record.result = pass(&mut record, client.stream).await;
+    let mut client = ResetGuard::new(&mut stream);
+    record.result = forward(&mut record, client.stream).await;
     client.is_orderly = record.result.is_none_or(is_orderly);
     drop(client);
     let is_http = record.result.is_none();
@@ -170,38 +170,38 @@ fn is_orderly(result: TcpResult) -> bool {
 
 /// Connects to the service and copies. Returns how the connection ended; `None` if it was not served, because the
 /// client uses HTTP.
-async fn pass(record: &mut Record<'_>, client: &mut Stream) -> Option<TcpResult> {
+async fn forward(record: &mut Record<'_>, client: &mut Stream) -> Option<TcpResult> {
     let Record { worker, arrival, .. } = *record;
-    let seen = worker.reviews.number.get();
+    let generation = worker.policy_changes.generation.get();
     // Without TCP_NODELAY the last small segment waits for the other side's delayed ACK.
     if client.tcp().is_some_and(|stream| stream.set_nodelay(true).is_err()) {
         return Some(TcpResult::DownstreamReset);
     }
     let Some(cluster) = record.service.clone() else { return Some(TcpResult::NoRoute) };
-    let attempted = &mut |endpoint: &_| {
+    let on_attempt = &mut |endpoint: &_| {
         record.attempts += 1;
         record.endpoint = Some(Arc::clone(endpoint));
     };
-    let connected = connect(worker, &cluster, addresses(&arrival, client), attempted).await;
+    let connected = connect(worker, &cluster, addresses(&arrival, client), on_attempt).await;
     let (mut connected, _admission) = match connected {
         Ok(connected) => connected,
-        Err(Unconnected { result, reason }) => {
+        Err(ConnectFailure { result, reason }) => {
             (record.result, record.reason) = (Some(result), reason);
-            if let Some(arrived) = &arrival.arrived {
-                let _ = arrived.tell(client, ForwardResult::Refused).await;
+            if let Some(forwarded) = &arrival.forwarded {
+                let _ = forwarded.reply(client, ForwardResult::Refused).await;
             }
             return Some(result);
         }
     };
-    let mut endpoint = Cut::new(&mut connected);
-    if let Some(arrived) = &arrival.arrived
-        && arrived.tell(client, ForwardResult::Taken).await.is_err()
+    let mut endpoint = ResetGuard::new(&mut connected);
+    if let Some(forwarded) = &arrival.forwarded
+        && forwarded.reply(client, ForwardResult::Accepted).await.is_err()
     {
         return Some(TcpResult::DownstreamReset);
     }
     if let (true, Stream::Tcp(silent)) = (arrival.is_silent, &*client) {
-        match overhear(worker, &arrival, silent, endpoint.stream).await {
-            Ok(Some(greeting)) => record.down.begin_with(&greeting),
+        match wait_for_first_bytes(worker, &arrival, silent, endpoint.stream).await {
+            Ok(Some(greeting)) => record.down.prepend(&greeting),
             Ok(None) => return None,
             Err(error) => {
                 tracing::debug!(%error, service = %cluster.params.name, "upstream connection failed");
@@ -209,29 +209,29 @@ async fn pass(record: &mut Record<'_>, client: &mut Stream) -> Option<TcpResult>
             }
         }
     }
-    record.up.begin_with(arrival.early);
+    record.up.prepend(arrival.early_data);
     let flows = (&mut record.up, &mut record.down);
     let is_used = Cell::new(false);
     let detector = arrival.http_detector;
-    let mut screened = HttpFilter { stream: client, detector, was_http: false, is_used: &is_used };
+    let mut filtered = HttpFilter { stream: client, detector, was_http: false, is_used: &is_used };
     let copied = tokio::select! {
-        copied = relay(&mut screened, endpoint.stream, flows, arrival.idle_timeout, &worker.clock) => copied,
-        () = useless(worker, arrival.direction, &is_used) => Ok(()),
-        () = forbidden(worker, seen, &arrival) => return Some(TcpResult::Denied),
+        copied = relay(&mut filtered, endpoint.stream, flows, arrival.idle_timeout, &worker.clock) => copied,
+        () = drained_unused(worker, arrival.direction, &is_used) => Ok(()),
+        () = wait_until_denied(worker, generation, &arrival) => return Some(TcpResult::Denied),
     };
     let result = match copied {
         Ok(()) => TcpResult::Closed,
-        Err(Broken::Idle) => TcpResult::Idle,
-        Err(broken) if broken.is_late(&record.up, &record.down) => TcpResult::ResetAfterEnd,
-        Err(Broken::Client(_)) if screened.was_http => {
+        Err(RelayError::Idle) => TcpResult::Idle,
+        Err(error) if error.is_reset_after_close(&record.up, &record.down) => TcpResult::ResetAfterEnd,
+        Err(RelayError::Client(_)) if filtered.was_http => {
             tracing::debug!(peer = %arrival.origin.source, "connection rejected: HTTP must not be forwarded to this application as TCP bytes");
             TcpResult::Http
         }
-        Err(Broken::Client(error)) => {
+        Err(RelayError::Client(error)) => {
             tracing::debug!(%error, peer = %arrival.origin.source, "client connection failed");
             TcpResult::DownstreamReset
         }
-        Err(Broken::Endpoint(error)) => {
+        Err(RelayError::Endpoint(error)) => {
             tracing::debug!(%error, service = %cluster.params.name, "upstream connection failed");
             TcpResult::UpstreamReset
         }
@@ -241,19 +241,19 @@ async fn pass(record: &mut Record<'_>, client: &mut Stream) -> Option<TcpResult>
 }
 
 /// Waits for the first data. Returns what the endpoint has sent, or `None` if the client uses HTTP.
-async fn overhear(
+async fn wait_for_first_bytes(
     worker: &Worker,
     arrival: &Arrival<'_>,
     client: &TcpStream,
     endpoint: &mut Stream,
 ) -> io::Result<Option<Vec<u8>>> {
-    let first = first_to_speak(client, endpoint);
+    let first = first_sender(client, endpoint);
     match tokio::time::timeout(arrival.idle_timeout, first).await {
-        Ok(First::Endpoint(greeting)) => Ok(Some(greeting)),
-        Ok(First::Broken(error)) => Err(error),
-        Ok(First::Client) => {
-            let patience = worker.limits.peek().header_timeout;
-            Ok((detect(client, None, patience).await != Speaks::Http).then(Vec::new))
+        Ok(FirstSender::Endpoint(greeting)) => Ok(Some(greeting)),
+        Ok(FirstSender::Reset(error)) => Err(error),
+        Ok(FirstSender::Client) => {
+            let header_timeout = worker.limits.peek().header_timeout;
+            Ok((detect(client, None, header_timeout).await != DetectedProtocol::Http).then(Vec::new))
         }
         Err(_) => Ok(Some(Vec::new())),
     }
@@ -261,19 +261,19 @@ async fn overhear(
 
 /// Completes when clients are asked to close, if the connection was not used until then: some clients open connections
 /// for later.
-async fn useless(worker: &Worker, side: Direction, is_used: &Cell<bool>) {
-    worker.dismisses(side).await;
+async fn drained_unused(worker: &Worker, side: Direction, is_used: &Cell<bool>) {
+    worker.wait_for_drain(side).await;
     if is_used.get() {
         std::future::pending::<()>().await;
     }
 }
 
 /// Completes when the caller of an inbound connection is no longer authorized.
-async fn forbidden(worker: &Worker, seen: u32, arrival: &Arrival<'_>) {
-    let Some(cut) = arrival.cut else { return std::future::pending().await };
+async fn wait_until_denied(worker: &Worker, generation: u32, arrival: &Arrival<'_>) {
+    let Some(abort) = arrival.abort else { return std::future::pending().await };
     let caller = arrival.caller.map(|caller| &caller.id);
-    let may_stay = || worker.callers.may_connect(&worker.snapshot.load().inbound.callers, caller);
-    worker.reviews.connection_forbidden(seen, may_stay, cut).await;
+    let is_allowed = || worker.authz.may_connect(&worker.snapshot.load().inbound.authz, caller);
+    worker.policy_changes.wait_until_denied(generation, is_allowed, abort).await;
 }
 
 /// Returns both addresses of the client's connection.
@@ -286,18 +286,18 @@ fn addresses(arrival: &Arrival<'_>, client: &Stream) -> Addresses {
 }
 
 /// Resets a stream on drop, unless it was closed properly: data that ends early must not look complete.
-struct Cut<'a> {
+struct ResetGuard<'a> {
     stream: &'a mut Stream,
     is_orderly: bool,
 }
 
-impl<'a> Cut<'a> {
+impl<'a> ResetGuard<'a> {
     fn new(stream: &'a mut Stream) -> Self {
         Self { stream, is_orderly: false }
     }
 }
 
-impl Drop for Cut<'_> {
+impl Drop for ResetGuard<'_> {
     fn drop(&mut self) {
         if !self.is_orderly {
             // Only fails if the socket is already closed.
@@ -308,14 +308,14 @@ impl Drop for Cut<'_> {
 
 /// Connecting to the service failed.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Unconnected {
+pub(crate) struct ConnectFailure {
     pub(crate) result: TcpResult,
     /// Error of the last endpoint; empty if none was tried.
     pub(crate) reason: &'static str,
 }
 
 /// Connects to an endpoint of the service, and to another one if that fails. Endpoints with the PROXY protocol get the
-/// addresses in `client`. `attempted` is called for each endpoint that is tried.
+/// addresses in `client`. `on_attempt` is called for each endpoint that is tried.
 ///
 /// # Errors
 /// The error of the last endpoint, if any was tried.
@@ -323,14 +323,14 @@ pub(crate) async fn connect(
     worker: &Rc<Worker>,
     cluster: &Arc<Cluster>,
     client: Addresses,
-    attempted: &mut dyn FnMut(&Arc<Endpoint>),
-) -> Result<(Stream, Admission), Unconnected> {
-    let key = affinity(cluster, client.source);
+    on_attempt: &mut dyn FnMut(&Arc<Endpoint>),
+) -> Result<(Stream, Admission), ConnectFailure> {
+    let key = source_hash(cluster, client.source);
     let header = cluster.params.send_proxy.map(|version| proxy_protocol::write(version, client));
     let header = header.unwrap_or_default();
-    let mut tried = [usize::MAX; MAX_TRIES];
-    let mut last = Unconnected { result: TcpResult::NoHealthyEndpoint, reason: "" };
-    for attempt in 0..MAX_TRIES {
+    let mut tried = [usize::MAX; MAX_ATTEMPTS];
+    let mut last_failure = ConnectFailure { result: TcpResult::NoHealthyEndpoint, reason: "" };
+    for attempt in 0..MAX_ATTEMPTS {
         let now = clock::now();
         let chosen = {
             let rng = &mut *worker.rng.borrow_mut();
@@ -339,34 +339,39 @@ pub(crate) async fn connect(
                 .admit(SelectionId::ALL, tried, key, now, rng)
                 .or_else(|| cluster.admit_any(SelectionId::ALL, tried, now, rng))
         };
-        let Some((index, mut admission)) = chosen else { return Err(last) };
+        let Some((index, mut admission)) = chosen else { return Err(last_failure) };
         tried[attempt] = index;
         let endpoint = &cluster.endpoints[index];
         // Counts the new connection as well.
         if endpoint.live.in_flight() > cluster.params.limits.max_connections {
-            last = Unconnected { result: TcpResult::UpstreamOverflow, reason: "" };
+            last_failure = ConnectFailure { result: TcpResult::UpstreamOverflow, reason: "" };
             continue;
         }
-        attempted(endpoint);
-        let limit = cluster.params.connect_timeout;
-        match worker.pools.of(endpoint, cluster).dial_with(cluster, Alpn::Bytes, limit, &header).await {
+        on_attempt(endpoint);
+        let connect_timeout = cluster.params.connect_timeout;
+        match worker
+            .pools
+            .for_endpoint(endpoint, cluster)
+            .dial_with(cluster, Alpn::Bytes, connect_timeout, &header)
+            .await
+        {
             Ok(stream) => {
-                admission.settle(Outcome::Success, None, clock::now());
+                admission.record_outcome(Outcome::Success, None, clock::now());
                 return Ok((stream, admission));
             }
             Err(error) => {
                 tracing::debug!(service = %cluster.params.name, endpoint = %endpoint.label, %error, "cannot connect to endpoint");
-                admission.settle(Outcome::LocalOrigin, None, clock::now());
-                last = Unconnected { result: TcpResult::UpstreamConnect, reason: error.reason };
+                admission.record_outcome(Outcome::LocalOrigin, None, clock::now());
+                last_failure = ConnectFailure { result: TcpResult::UpstreamConnect, reason: error.reason };
             }
         }
     }
-    Err(last)
+    Err(last_failure)
 }
 
 /// Returns the key for hashing load balancers: only the client's address exists for TCP. Without a key the endpoint is
 /// chosen at random.
-fn affinity(cluster: &Cluster, peer: SocketAddr) -> Option<u64> {
+fn source_hash(cluster: &Cluster, peer: SocketAddr) -> Option<u64> {
     let Some(Hashing { hash_on: hash_on @ HashOn::SourceAddress, .. }) = cluster.params.balance.hashing()
     else {
         return None;

@@ -8,7 +8,9 @@ use http::{
     header::{CONTENT_LENGTH, SEC_WEBSOCKET_ACCEPT, SEC_WEBSOCKET_KEY, UPGRADE},
 };
 
-use super::{Lease, Opening, UpstreamRequest, UpstreamResponse, run_http1, stamp, within};
+use super::{
+    Lease, TunnelTransport, UpstreamRequest, UpstreamResponse, add_hop_headers, run_http1, with_deadline,
+};
 use crate::{
     proxy::{
         message::{
@@ -41,15 +43,15 @@ pub(crate) async fn run(
     cluster: &Arc<Cluster>,
     outgoing: &mut UpstreamRequest,
     deadline: &mut Deadline,
-    began: Mono,
+    started: Mono,
 ) -> Result<Box<UpstreamResponse>, ProxyError> {
-    let lease =
-        within(deadline, pin!(H2Lease::checkout(pool, cluster, outgoing.connection, began))).await??;
-    if !within(deadline, pin!(lease.takes_extended_connect())).await? {
-        lease.answered();
+    let lease = with_deadline(deadline, pin!(H2Lease::checkout(pool, cluster, outgoing.connection, started)))
+        .await??;
+    if !with_deadline(deadline, pin!(lease.supports_extended_connect())).await? {
+        lease.on_response();
         drop(lease);
-        let answered = run_http1(pool, cluster, outgoing, deadline, began).await;
-        return answered.map_err(ProxyError::of_upgrade);
+        let result = run_http1(pool, cluster, outgoing, deadline, started).await;
+        return result.map_err(ProxyError::into_upgrade_failure);
     }
     let Some(key) = outgoing.upgrade.as_ref().and_then(|upgrade| upgrade.key.clone()) else {
         return Err(ProxyError::bad_upgrade());
@@ -57,34 +59,40 @@ pub(crate) async fn run(
     let (mut head, ()) = Request::new(()).into_parts();
     head.uri = outgoing.head.uri.clone();
     head.headers = outgoing.head.headers.clone();
-    headers::address_http2(&mut head, cluster.tls.scheme(), &outgoing.authority, &cluster.params.name, false)
-        .map_err(ProxyError::bad_rewrite)?;
+    headers::set_http2_target(
+        &mut head,
+        cluster.tls.scheme(),
+        &outgoing.authority,
+        &cluster.params.name,
+        false,
+    )
+    .map_err(ProxyError::bad_rewrite)?;
     head.method = Method::CONNECT;
     for name in [SEC_WEBSOCKET_KEY, CONTENT_LENGTH] {
         head.headers.remove(name);
     }
     head.extensions.insert(Protocol::from_static(WEBSOCKET));
-    let sent_up = clock::now();
-    stamp(&mut head.headers, outgoing, deadline, sent_up);
+    let request_sent_at = clock::now();
+    add_hop_headers(&mut head.headers, outgoing, deadline, request_sent_at);
     let sent = lease.sender().open_tunnel(Request::from_parts(head, ()));
-    let answered = within(deadline, pin!(sent)).await?;
+    let result = with_deadline(deadline, pin!(sent)).await?;
     let (mut response, stream) =
-        answered.map_err(|error| ProxyError::stream(error, false, lease.is_reused()))?;
-    lease.answered();
+        result.map_err(|error| ProxyError::stream(error, false, lease.is_reused()))?;
+    lease.on_response();
     if stream.is_some() {
         // Converted to the HTTP/1.1 form of a successful upgrade.
         *response.status_mut() = StatusCode::SWITCHING_PROTOCOLS;
         response.headers_mut().insert(UPGRADE, HeaderValue::from_static(WEBSOCKET));
         response.headers_mut().insert(SEC_WEBSOCKET_ACCEPT, handshake::accept(&key));
     }
-    let tunnel = stream.map(|stream| Opening::Stream(Box::new(stream)));
+    let tunnel = stream.map(|stream| TunnelTransport::Stream(Box::new(stream)));
     Ok(Box::new(UpstreamResponse {
         response,
         lease: Lease::Http2(lease),
         tunnel,
         admission: None,
-        began,
-        sent_up,
-        head_came: clock::now(),
+        started,
+        request_sent_at,
+        head_received_at: clock::now(),
     }))
 }

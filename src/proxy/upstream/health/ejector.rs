@@ -39,7 +39,7 @@ pub async fn watch_outliers(cell: SnapshotCell, mut drain: DrainWatch, mut rng: 
         // Without attempts, nothing about a service changes with time.
         for cluster in snapshot.all_clusters().filter(|cluster| is_new || cluster.live.was_used()) {
             let new = || Service { detector: OutlierDetector::default(), epoch: cluster.tls.epoch() };
-            services.entry(key(cluster)).or_insert_with(new).look(cluster, now, &mut rng);
+            services.entry(key(cluster)).or_insert_with(new).evaluate(cluster, now, &mut rng);
         }
     }
 }
@@ -55,45 +55,46 @@ fn key(cluster: &Cluster) -> usize {
 }
 
 impl Service {
-    fn look(&mut self, cluster: &Cluster, now: Mono, rng: &mut fastrand::Rng) {
+    fn evaluate(&mut self, cluster: &Cluster, now: Mono, rng: &mut fastrand::Rng) {
         let epoch = cluster.tls.epoch();
         if std::mem::replace(&mut self.epoch, epoch) != epoch {
             // Endpoints that rejected the former certificate may accept the new one.
             cluster.endpoints.iter().for_each(|endpoint| endpoint.live.signal_recovery());
         }
         match &cluster.params.outlier_detection {
-            Some(params) => judge(&mut self.detector, cluster, params, now, rng),
+            Some(params) => apply_ejections(&mut self.detector, cluster, params, now, rng),
             // Disabled by a reload.
             None => {
                 self.detector = OutlierDetector::default();
-                cluster.endpoints.iter().for_each(|endpoint| endpoint.live.take_back(now));
+                cluster.endpoints.iter().for_each(|endpoint| endpoint.live.uneject(now));
             }
         }
-        cluster.recount(now);
+        cluster.refresh(now);
     }
 }
 
-fn judge(
+fn apply_ejections(
     detector: &mut OutlierDetector,
     cluster: &Cluster,
     params: &OutlierParams,
     now: Mono,
     rng: &mut fastrand::Rng,
 ) {
-    let seen: Vec<Observation> = cluster.endpoints.iter().map(|one| observation(&one.live)).collect();
-    for verdict in detector.look(params, &seen, now, rng) {
-        let (OutlierAction::Eject { index, .. } | OutlierAction::Return { index }) = verdict;
+    let observations: Vec<Observation> =
+        cluster.endpoints.iter().map(|endpoint| observation(&endpoint.live)).collect();
+    for action in detector.evaluate(params, &observations, now, rng) {
+        let (OutlierAction::Eject { index, .. } | OutlierAction::Return { index }) = action;
         let Some(endpoint) = cluster.endpoints.get(index) else { continue };
         let service = &cluster.params.name;
-        match verdict {
+        match action {
             OutlierAction::Eject { cause, until, .. } => {
                 endpoint.live.eject(cause, now);
-                cluster.metrics.ejected(cause);
+                cluster.metrics.record_ejection(cause);
                 let (reason, out_for) = (cause.as_str(), until.since(now));
                 tracing::warn!(%service, endpoint = %endpoint.label, reason, ?out_for, "endpoint is ejected");
             }
             OutlierAction::Return { .. } => {
-                endpoint.live.take_back(now);
+                endpoint.live.uneject(now);
                 tracing::info!(%service, endpoint = %endpoint.label, "endpoint is no longer ejected");
             }
         }
@@ -104,7 +105,7 @@ fn observation(live: &EndpointLive) -> Observation {
     Observation {
         id: live.id().0,
         outcomes: Outcome::ALL.map(|outcome| live.outcomes(outcome)),
-        accused: live.take_reached_threshold(),
+        tripped: live.take_reached_threshold(),
         has_recovered: live.take_recovery_signal(),
     }
 }

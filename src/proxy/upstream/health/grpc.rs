@@ -8,14 +8,14 @@ use prost::Message;
 
 use super::{
     CheckFailure,
-    http::{CheckResponse, Question, post_over_http2},
+    http::{CheckRequest, CheckResponse, post_over_http2},
 };
 use crate::{net::Stream, policy::classify::GRPC_STATUS};
 
 pub(crate) const PATH: &str = "/grpc.health.v1.Health/Check";
 
 /// Length of the prefix of each message: a compression flag and four bytes of length.
-const PREFIX: usize = 5;
+const PREFIX_LEN: usize = 5;
 
 /// `HealthCheckRequest`.
 #[derive(Clone, PartialEq, Message)]
@@ -65,9 +65,9 @@ pub(super) async fn check(service: &str, authority: &str, stream: Stream) -> Res
         (header::CONTENT_TYPE, HeaderValue::from_static("application/grpc")),
         (header::TE, HeaderValue::from_static("trailers")),
     ];
-    let question = Question { authority, path: PATH, headers: &headers };
-    let answer = post_over_http2(&question, request_message(service), stream).await?;
-    match serving_status(&answer)? {
+    let request = CheckRequest { authority, path: PATH, headers: &headers };
+    let response = post_over_http2(&request, request_message(service), stream).await?;
+    match serving_status(&response)? {
         ServingStatus::Serving => Ok(()),
         other => Err(CheckFailure::NotServing(other)),
     }
@@ -78,23 +78,24 @@ pub(super) fn status_name(code: u32) -> &'static str {
     crate::types::GrpcStatus::NAMES.get(code as usize).copied().unwrap_or("unknown code")
 }
 
-fn serving_status(answer: &CheckResponse) -> Result<ServingStatus, CheckFailure> {
-    if answer.head.status() != http::StatusCode::OK {
+fn serving_status(response: &CheckResponse) -> Result<ServingStatus, CheckFailure> {
+    if response.head.status() != http::StatusCode::OK {
         let only_ok = vec![crate::snapshot::StatusRange { first: 200, last: 200 }];
-        return Err(CheckFailure::Status { status: answer.head.status().as_u16(), expected: only_ok });
+        return Err(CheckFailure::Status { status: response.head.status().as_u16(), expected: only_ok });
     }
-    let content_type = answer.head.headers().get(header::CONTENT_TYPE);
+    let content_type = response.head.headers().get(header::CONTENT_TYPE);
     if !content_type.is_some_and(|value| value.as_bytes().starts_with(b"application/grpc")) {
-        return Err(CheckFailure::GrpcAnswer("content type is not application/grpc"));
+        return Err(CheckFailure::InvalidGrpcResponse("content type is not application/grpc"));
     }
     // A response without a message has its status in the head.
-    let trailers = answer.trailers.as_ref().unwrap_or(answer.head.headers());
+    let trailers = response.trailers.as_ref().unwrap_or(response.head.headers());
     match trailers.get(GRPC_STATUS).and_then(|code| code.to_str().ok()?.parse().ok()) {
         Some(0) => {}
         Some(code) => return Err(CheckFailure::GrpcStatus(code)),
-        None => return Err(CheckFailure::GrpcAnswer("no grpc-status")),
+        None => return Err(CheckFailure::InvalidGrpcResponse("no grpc-status")),
     }
-    decode_status(message(&answer.body)?).ok_or(CheckFailure::GrpcAnswer("message is not valid protobuf"))
+    decode_status(message(&response.body)?)
+        .ok_or(CheckFailure::InvalidGrpcResponse("message is not valid protobuf"))
 }
 
 /// Encodes a request with its prefix.
@@ -107,14 +108,14 @@ fn request_message(service: &str) -> Bytes {
 
 /// Returns the single message of a body.
 fn message(body: &[u8]) -> Result<&[u8], CheckFailure> {
-    let Some((&[compressed, a, b, c, d], message)) = body.split_first_chunk::<PREFIX>() else {
-        return Err(CheckFailure::GrpcAnswer("no message"));
+    let Some((&[compressed, a, b, c, d], message)) = body.split_first_chunk::<PREFIX_LEN>() else {
+        return Err(CheckFailure::InvalidGrpcResponse("no message"));
     };
     if compressed != 0 {
-        return Err(CheckFailure::GrpcAnswer("message is compressed, which was not offered"));
+        return Err(CheckFailure::InvalidGrpcResponse("message is compressed, which was not offered"));
     }
     if u32::from_be_bytes([a, b, c, d]) as usize != message.len() {
-        return Err(CheckFailure::GrpcAnswer("message length does not match its prefix"));
+        return Err(CheckFailure::InvalidGrpcResponse("message length does not match its prefix"));
     }
     Ok(message)
 }
@@ -168,7 +169,7 @@ mod tests {
     fn a_body_is_exactly_one_plain_message() {
         assert_eq!(message(&[0, 0, 0, 0, 2, 8, 1]).unwrap(), [8, 1]);
         for body in [&[][..], &[0, 0, 0, 0], &[1, 0, 0, 0, 0], &[0, 0, 0, 0, 2, 8], &[0, 0, 0, 0, 0, 8]] {
-            assert!(matches!(message(body), Err(CheckFailure::GrpcAnswer(_))), "{body:?}");
+            assert!(matches!(message(body), Err(CheckFailure::InvalidGrpcResponse(_))), "{body:?}");
         }
     }
 }

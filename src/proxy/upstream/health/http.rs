@@ -15,7 +15,7 @@ pub(super) const USER_AGENT: &str = concat!("outrigger-health/", env!("CARGO_PKG
 const MAX_HEADERS: usize = 100;
 
 /// The request of a check.
-pub(super) struct Question<'a> {
+pub(super) struct CheckRequest<'a> {
     /// `Host` or `:authority`.
     pub(super) authority: &'a str,
     /// Path and query.
@@ -32,9 +32,9 @@ pub(super) struct CheckResponse {
 }
 
 /// Returns the status of the response over HTTP/1.1. The body is not read.
-pub(super) async fn status_over_http1(question: &Question<'_>, stream: Stream) -> Result<u16, CheckFailure> {
-    let mut request = question.request(question.path.to_owned())?.map(|()| Empty::<Bytes>::new());
-    let host = HeaderValue::from_str(question.authority).map_err(|e| CheckFailure::Request(e.into()))?;
+pub(super) async fn status_over_http1(check: &CheckRequest<'_>, stream: Stream) -> Result<u16, CheckFailure> {
+    let mut request = check.build(check.path.to_owned())?.map(|()| Empty::<Bytes>::new());
+    let host = HeaderValue::from_str(check.authority).map_err(|e| CheckFailure::Request(e.into()))?;
     request.headers_mut().insert(header::HOST, host);
     request.headers_mut().insert(header::CONNECTION, HeaderValue::from_static("close"));
     let (mut sender, connection) = hyper::client::conn::http1::Builder::new()
@@ -42,61 +42,62 @@ pub(super) async fn status_over_http1(question: &Question<'_>, stream: Stream) -
         .max_headers(MAX_HEADERS)
         .handshake(TokioIo::new(stream))
         .await
-        .map_err(broken)?;
-    let exchange = async { Ok(sender.send_request(request).await.map_err(broken)?.status().as_u16()) };
-    beside(connection, exchange).await
+        .map_err(invalid_response)?;
+    let exchange =
+        async { Ok(sender.send_request(request).await.map_err(invalid_response)?.status().as_u16()) };
+    with_connection(connection, exchange).await
 }
 
 /// Returns the status of the response over HTTP/2. The body is not read.
-pub(super) async fn status_over_http2(question: &Question<'_>, stream: Stream) -> Result<u16, CheckFailure> {
-    let request = question.request(format!("http://{}{}", question.authority, question.path))?;
+pub(super) async fn status_over_http2(check: &CheckRequest<'_>, stream: Stream) -> Result<u16, CheckFailure> {
+    let request = check.build(format!("http://{}{}", check.authority, check.path))?;
     let (mut sender, connection) = handshake(stream).await?;
     let exchange = async {
-        let (answer, _body) = sender.send_request(request, true).map_err(broken)?;
-        Ok(answer.await.map_err(broken)?.status().as_u16())
+        let (response, _body) = sender.send_request(request, true).map_err(invalid_response)?;
+        Ok(response.await.map_err(invalid_response)?.status().as_u16())
     };
-    beside(connection, exchange).await
+    with_connection(connection, exchange).await
 }
 
 /// Posts `body` over HTTP/2 and reads the complete response, at most [`MAX_BODY`] of its body.
 pub(super) async fn post_over_http2(
-    question: &Question<'_>,
+    check: &CheckRequest<'_>,
     body: Bytes,
     stream: Stream,
 ) -> Result<CheckResponse, CheckFailure> {
-    let mut request = question.request(format!("http://{}{}", question.authority, question.path))?;
+    let mut request = check.build(format!("http://{}{}", check.authority, check.path))?;
     *request.method_mut() = http::Method::POST;
     let (mut sender, connection) = handshake(stream).await?;
     let exchange = async {
-        let (answer, mut sending) = sender.send_request(request, false).map_err(broken)?;
-        sending.send_data(body, true).map_err(broken)?;
-        let (head, mut receiving) = answer.await.map_err(broken)?.into_parts();
+        let (response, mut sending) = sender.send_request(request, false).map_err(invalid_response)?;
+        sending.send_data(body, true).map_err(invalid_response)?;
+        let (head, mut receiving) = response.await.map_err(invalid_response)?.into_parts();
         let mut body = BytesMut::new();
         while let Some(chunk) = receiving.data().await {
-            let chunk = chunk.map_err(broken)?;
+            let chunk = chunk.map_err(invalid_response)?;
             if body.len() + chunk.len() > MAX_BODY {
-                return Err(CheckFailure::Broken("body larger than 64 KiB".into()));
+                return Err(CheckFailure::InvalidResponse("body larger than 64 KiB".into()));
             }
             // Releases what was read: otherwise padding could make the peer's window too small for MAX_BODY.
             let _ = receiving.flow_control().release_capacity(chunk.len());
             body.extend_from_slice(&chunk);
         }
-        let trailers = receiving.trailers().await.map_err(broken)?;
+        let trailers = receiving.trailers().await.map_err(invalid_response)?;
         Ok(CheckResponse { head: Response::from_parts(head, ()), body: body.freeze(), trailers })
     };
-    beside(connection, exchange).await
+    with_connection(connection, exchange).await
 }
 
-impl Question<'_> {
-    fn request(&self, uri: String) -> Result<Request<()>, CheckFailure> {
+impl CheckRequest<'_> {
+    fn build(&self, uri: String) -> Result<Request<()>, CheckFailure> {
         let mut request = Request::get(uri).body(()).map_err(CheckFailure::Request)?;
         request.headers_mut().insert(header::USER_AGENT, HeaderValue::from_static(USER_AGENT));
         // The first field of a name replaces the default, further ones are added.
-        let mut given = HeaderMap::new();
+        let mut configured = HeaderMap::new();
         for (name, value) in self.headers {
-            given.append(name, value.clone());
+            configured.append(name, value.clone());
         }
-        request.headers_mut().extend(given);
+        request.headers_mut().extend(configured);
         Ok(request)
     }
 }
@@ -107,12 +108,12 @@ async fn handshake(
 ) -> Result<(h2::client::SendRequest<Bytes>, h2::client::Connection<Stream, Bytes>), CheckFailure> {
     let mut builder = h2::client::Builder::new();
     builder.enable_push(false).max_header_list_size(MAX_HEAD);
-    let (sender, connection) = builder.handshake(stream).await.map_err(broken)?;
-    Ok((sender.ready().await.map_err(broken)?, connection))
+    let (sender, connection) = builder.handshake(stream).await.map_err(invalid_response)?;
+    Ok((sender.ready().await.map_err(invalid_response)?, connection))
 }
 
 /// Runs the connection during the request.
-pub(in crate::proxy::upstream) async fn beside<T>(
+pub(in crate::proxy::upstream) async fn with_connection<T>(
     connection: impl Future,
     exchange: impl Future<Output = T>,
 ) -> T {
@@ -126,6 +127,6 @@ pub(in crate::proxy::upstream) async fn beside<T>(
     }
 }
 
-fn broken(error: impl std::error::Error + Send + Sync + 'static) -> CheckFailure {
-    CheckFailure::Broken(Box::new(error))
+fn invalid_response(error: impl std::error::Error + Send + Sync + 'static) -> CheckFailure {
+    CheckFailure::InvalidResponse(Box::new(error))
 }

@@ -10,7 +10,7 @@ mod schedule;
 pub use ejector::watch_outliers;
 pub(crate) use grpc::PATH as GRPC_CHECK;
 pub use grpc::ServingStatus;
-pub(super) use http::beside;
+pub(super) use http::with_connection;
 pub use runner::run;
 pub use schedule::Schedule;
 
@@ -50,7 +50,7 @@ pub enum CheckFailure {
     },
     /// The connection closed, or the response does not follow the protocol.
     #[error("invalid response: {0}")]
-    Broken(Box<dyn std::error::Error + Send + Sync>),
+    InvalidResponse(Box<dyn std::error::Error + Send + Sync>),
     /// The configured request is invalid.
     #[error("the configured request is invalid: {0}")]
     Request(::http::Error),
@@ -76,7 +76,7 @@ pub enum CheckFailure {
     NotServing(ServingStatus),
     /// The response to a gRPC check is not a health message.
     #[error("not a grpc health response: {0}")]
-    GrpcAnswer(&'static str),
+    InvalidGrpcResponse(&'static str),
 }
 
 text_enum! {
@@ -92,7 +92,7 @@ text_enum! {
 /// Checks one endpoint once, over a connection of its own, which closes when the check ends. Everything runs in this
 /// future: no task is spawned, so dropping it ends the check. Cancel-safe: yes.
 ///
-/// `secured` has the TLS settings that the endpoint is verified with. `service_name` is the host of the request if
+/// `upstream_tls` has the TLS settings that the endpoint is verified with. `service_name` is the host of the request if
 /// `kind` does not name one. The whole check, including connecting, takes at most `timeout`.
 ///
 /// # Errors
@@ -103,7 +103,7 @@ pub async fn check_once(
     protocol: Protocol,
     service_name: &str,
     address: &EndpointAddress,
-    secured: &UpstreamTls,
+    upstream_tls: &UpstreamTls,
     timeout: Duration,
 ) -> Result<(), CheckFailure> {
     let mut stage = Stage::Connecting;
@@ -119,28 +119,28 @@ pub async fn check_once(
                 Stream::Unix(UnixStream::connect(path).await.map_err(CheckFailure::Connect)?)
             }
         };
-        let to = match secured {
+        let target = match upstream_tls {
             UpstreamTls::None => None,
             UpstreamTls::Mesh(peer) => Some(TlsTarget::Peer(peer)),
             UpstreamTls::External(external) => Some(TlsTarget::External(external)),
             // `Onward` endpoints have no health checks.
-            UpstreamTls::Onward(_) | UpstreamTls::Impossible => return Err(CheckFailure::NoIdentity),
+            UpstreamTls::Onward(_) | UpstreamTls::Unusable => return Err(CheckFailure::NoIdentity),
         };
-        let stream = match to {
+        let stream = match target {
             None => stream,
-            Some(to) => {
-                tls::connect(stream, to, spoken(kind, protocol), timeout).await.map_err(CheckFailure::Tls)?
-            }
+            Some(target) => tls::connect(stream, target, alpn_for(kind, protocol), timeout)
+                .await
+                .map_err(CheckFailure::Tls)?,
         };
         stage = Stage::Waiting;
-        ask(kind, protocol, service_name, stream).await
+        send_check(kind, protocol, service_name, stream).await
     };
     let outcome = tokio::time::timeout(timeout, check).await;
     outcome.unwrap_or(Err(CheckFailure::TimedOut { stage, after: timeout }))
 }
 
 /// Returns the protocol of a check.
-fn spoken(kind: &HealthCheckKind, protocol: Protocol) -> Alpn {
+fn alpn_for(kind: &HealthCheckKind, protocol: Protocol) -> Alpn {
     match (kind, protocol) {
         (HealthCheckKind::Grpc { .. }, _) | (HealthCheckKind::Http { .. }, Protocol::Http2) => Alpn::Http2,
         (HealthCheckKind::Http { .. }, Protocol::Auto | Protocol::Http1 | Protocol::Tcp) => Alpn::Http1,
@@ -151,7 +151,7 @@ fn spoken(kind: &HealthCheckKind, protocol: Protocol) -> Alpn {
     }
 }
 
-async fn ask(
+async fn send_check(
     kind: &HealthCheckKind,
     protocol: Protocol,
     service_name: &str,
@@ -160,12 +160,12 @@ async fn ask(
     match kind {
         HealthCheckKind::Tcp => Ok(()),
         HealthCheckKind::Http { path, host, headers, expected } => {
-            let question =
-                http::Question { authority: host.as_deref().unwrap_or(service_name), path, headers };
+            let request =
+                http::CheckRequest { authority: host.as_deref().unwrap_or(service_name), path, headers };
             let status = match protocol {
-                Protocol::Http2 => http::status_over_http2(&question, stream).await?,
+                Protocol::Http2 => http::status_over_http2(&request, stream).await?,
                 Protocol::Auto | Protocol::Http1 | Protocol::Tcp => {
-                    http::status_over_http1(&question, stream).await?
+                    http::status_over_http1(&request, stream).await?
                 }
             };
             if expected.iter().any(|range| (range.first..=range.last).contains(&status)) {

@@ -18,7 +18,7 @@ pub async fn run(cell: SnapshotCell, mut published: watch::Receiver<u64>, mut rn
     let mut running = FxHashMap::default();
     loop {
         let snapshot = cell.load();
-        follow(&mut running, snapshot.all_clusters(), &mut rng);
+        reconcile(&mut running, snapshot.all_clusters(), &mut rng);
         drop(snapshot);
         if published.changed().await.is_err() {
             return;
@@ -29,7 +29,7 @@ pub async fn run(cell: SnapshotCell, mut published: watch::Receiver<u64>, mut rn
 /// The task of one endpoint; dropping it ends the checks.
 struct Check {
     /// Fingerprint of its configuration; a change starts a new task.
-    params: String,
+    fingerprint: String,
     cluster: watch::Sender<Arc<Cluster>>,
     task: AbortHandle,
 }
@@ -40,40 +40,39 @@ impl Drop for Check {
     }
 }
 
-fn follow<'a>(
+fn reconcile<'a>(
     running: &mut FxHashMap<EndpointId, Check>,
     clusters: impl Iterator<Item = &'a Arc<Cluster>>,
     rng: &mut fastrand::Rng,
 ) {
-    let mut kept = FxHashMap::default();
+    let mut updated = FxHashMap::default();
     for cluster in clusters {
         let fingerprint = format!("{:?} {:?}", cluster.params.health_check, cluster.params.protocol);
-        let of = cluster.endpoints.len();
-        for (place, endpoint) in cluster.endpoints.iter().enumerate() {
+        let count = cluster.endpoints.len();
+        for (index, endpoint) in cluster.endpoints.iter().enumerate() {
             let Some(params) = &cluster.params.health_check else {
-                endpoint.live.trust();
+                endpoint.live.assume_healthy();
                 continue;
             };
             let id = endpoint.live.id();
-            let known = running.remove(&id).filter(|check| check.params == fingerprint);
-            let check = known.unwrap_or_else(|| {
-                let schedule = Schedule::new(params.interval, place, of, clock::now(), rng);
+            let existing = running.remove(&id).filter(|check| check.fingerprint == fingerprint);
+            let check = existing.unwrap_or_else(|| {
+                let schedule = Schedule::new(params.interval, index, count, clock::now(), rng);
                 let (sender, receiver) = watch::channel(Arc::clone(cluster));
-                let work =
-                    check_for_ever(receiver, Arc::clone(endpoint), params.clone(), schedule, rng.fork());
+                let work = check_loop(receiver, Arc::clone(endpoint), params.clone(), schedule, rng.fork());
                 let task = tokio::spawn(work).abort_handle();
-                Check { params: fingerprint.clone(), cluster: sender, task }
+                Check { fingerprint: fingerprint.clone(), cluster: sender, task }
             });
             check.cluster.send_replace(Arc::clone(cluster));
-            kept.insert(id, check);
+            updated.insert(id, check);
         }
-        cluster.recount(clock::now());
+        cluster.refresh(clock::now());
     }
     // The remaining tasks belong to endpoints that were removed or are checked differently now.
-    *running = kept;
+    *running = updated;
 }
 
-async fn check_for_ever(
+async fn check_loop(
     cluster: watch::Receiver<Arc<Cluster>>,
     endpoint: Arc<Endpoint>,
     params: HealthCheckParams,
@@ -96,7 +95,7 @@ async fn check_for_ever(
         )
         .await;
         let passed = checked.is_ok();
-        current.metrics.health_checked(passed);
+        current.metrics.record_health_check(passed);
         if passed {
             endpoint.live.signal_recovery();
         }
@@ -105,17 +104,17 @@ async fn check_for_ever(
                 if !endpoint.live.passes_checks() {
                     tracing::info!(%service, endpoint = %endpoint.label, "endpoint is healthy again");
                 }
-                endpoint.live.judge(true, None, clock::wall());
-                current.recount(clock::now());
+                endpoint.live.record_health_check(true, None, clock::wall());
+                current.refresh(clock::now());
             }
             Some(Transition::BecameUnhealthy) => {
                 let reason = checked.err().map(|failure| failure.to_string()).unwrap_or_default();
                 tracing::warn!(%service, endpoint = %endpoint.label, reason, "endpoint is unhealthy");
-                endpoint.live.judge(false, Some(reason), clock::wall());
-                current.recount(clock::now());
+                endpoint.live.record_health_check(false, Some(reason), clock::wall());
+                current.refresh(clock::now());
             }
             None => {}
         }
-        schedule.checked(!passed || !endpoint.live.passes_checks(), clock::now(), &mut rng);
+        schedule.schedule_next(!passed || !endpoint.live.passes_checks(), clock::now(), &mut rng);
     }
 }

@@ -9,7 +9,7 @@ use crate::types::Mono;
 const JITTER: f64 = 0.1;
 
 /// Maximum wait between two checks while the state of an endpoint is uncertain, to detect recovery and failure quickly.
-const IN_DOUBT: Duration = Duration::from_secs(1);
+const UNCERTAIN_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Schedule of one endpoint.
 #[derive(Clone, Debug)]
@@ -19,12 +19,12 @@ pub struct Schedule {
 }
 
 impl Schedule {
-    /// Plans the first check of the endpoint with index `place` among `of` endpoints that start now. Each gets an equal
+    /// Plans the first check of the endpoint with index `index` among `count` endpoints that start now. Each gets an equal
     /// part of the first interval, and a random time within it.
     #[must_use]
-    pub fn new(interval: Duration, place: usize, of: usize, now: Mono, rng: &mut fastrand::Rng) -> Self {
-        let part = (place as f64 + rng.f64()) / (of.max(place + 1)) as f64;
-        Self { interval, due: now.after(interval.mul_f64(part)) }
+    pub fn new(interval: Duration, index: usize, count: usize, now: Mono, rng: &mut fastrand::Rng) -> Self {
+        let fraction = (index as f64 + rng.f64()) / (count.max(index + 1)) as f64;
+        Self { interval, due: now.after(interval.mul_f64(fraction)) }
     }
 
     /// Returns when the next check is due.
@@ -33,10 +33,10 @@ impl Schedule {
     }
 
     /// Plans the next check after one that ended at `now`: one interval later, with 10 % jitter, or within a second if
-    /// the endpoint `is_in_doubt`. Measured from the end, so that checks of one endpoint never overlap, however long
+    /// the endpoint `is_uncertain`. Measured from the end, so that checks of one endpoint never overlap, however long
     /// they take.
-    pub fn checked(&mut self, is_in_doubt: bool, now: Mono, rng: &mut fastrand::Rng) {
-        let interval = if is_in_doubt { self.interval.min(IN_DOUBT) } else { self.interval };
+    pub fn schedule_next(&mut self, is_uncertain: bool, now: Mono, rng: &mut fastrand::Rng) {
+        let interval = if is_uncertain { self.interval.min(UNCERTAIN_INTERVAL) } else { self.interval };
         let factor = 1.0 - JITTER + 2.0 * JITTER * rng.f64();
         self.due = now.after(interval.mul_f64(factor));
     }
@@ -62,10 +62,10 @@ mod tests {
     fn first_checks_share_the_first_interval_evenly() {
         for seed in 0..200 {
             let mut rng = fastrand::Rng::with_seed(seed);
-            for place in 0..5 {
-                let due = Schedule::new(INTERVAL, place, 5, at(100.0), &mut rng).due();
-                let from = 100.0 + 2.0 * place as f64;
-                assert!((at(from)..at(from + 2.0)).contains(&due), "seed {seed}, place {place}: {due:?}");
+            for index in 0..5 {
+                let due = Schedule::new(INTERVAL, index, 5, at(100.0), &mut rng).due();
+                let from = 100.0 + 2.0 * index as f64;
+                assert!((at(from)..at(from + 2.0)).contains(&due), "seed {seed}, place {index}: {due:?}");
             }
         }
     }
@@ -75,7 +75,7 @@ mod tests {
         let mut rng = fastrand::Rng::with_seed(1);
         let mut schedule = Schedule::new(INTERVAL, 0, 1, Mono::ZERO, &mut rng);
         let waits = (0..1000).map(|_| {
-            schedule.checked(false, at(50.0), &mut rng);
+            schedule.schedule_next(false, at(50.0), &mut rng);
             schedule.due().since(at(50.0)).as_secs_f64()
         });
         let waits: Vec<f64> = waits.collect();
@@ -88,7 +88,7 @@ mod tests {
         let mut rng = fastrand::Rng::with_seed(1);
         for (interval, longest) in [(INTERVAL, 1.1), (Duration::from_millis(200), 0.22)] {
             let mut schedule = Schedule::new(interval, 0, 1, Mono::ZERO, &mut rng);
-            schedule.checked(true, at(50.0), &mut rng);
+            schedule.schedule_next(true, at(50.0), &mut rng);
             assert!(schedule.due() <= at(50.0 + longest), "{interval:?}: {:?}", schedule.due());
         }
     }
@@ -97,7 +97,7 @@ mod tests {
     fn a_shorter_interval_takes_effect_at_once_and_a_longer_one_after_the_next_check() {
         let mut rng = fastrand::Rng::with_seed(1);
         let mut schedule = Schedule::new(INTERVAL, 0, 1, Mono::ZERO, &mut rng);
-        schedule.checked(false, at(0.0), &mut rng);
+        schedule.schedule_next(false, at(0.0), &mut rng);
         let planned = schedule.due();
         schedule.set_interval(INTERVAL * 10, at(1.0));
         assert_eq!(schedule.due(), planned);

@@ -180,7 +180,7 @@ async fn a_connection_that_ends_without_an_answer_fails() {
     for (kind, protocol) in [(get("/"), Protocol::Http1), (get("/"), Protocol::Http2), (grpc, Protocol::Auto)]
     {
         let outcome = check_once(&kind, protocol, "orders", &address, &UpstreamTls::None, AMPLE).await;
-        assert!(matches!(outcome, Err(CheckFailure::Broken(_))), "{protocol:?}: {outcome:?}");
+        assert!(matches!(outcome, Err(CheckFailure::InvalidResponse(_))), "{protocol:?}: {outcome:?}");
     }
 }
 
@@ -209,7 +209,7 @@ async fn what_is_not_http_fails() {
     let address = serve_raw(b"220 mail.example ESMTP\r\n").await;
     for protocol in [Protocol::Http1, Protocol::Http2] {
         let outcome = check_once(&get("/"), protocol, "orders", &address, &UpstreamTls::None, AMPLE).await;
-        assert!(matches!(outcome, Err(CheckFailure::Broken(_))), "{protocol:?}: {outcome:?}");
+        assert!(matches!(outcome, Err(CheckFailure::InvalidResponse(_))), "{protocol:?}: {outcome:?}");
     }
 }
 

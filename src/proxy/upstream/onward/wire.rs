@@ -3,31 +3,31 @@
 
 use crate::{
     net::proxy_protocol::{self, Addresses, HeaderError, MAX_HEADER, Parsed},
-    snapshot::Said,
+    snapshot::AcceptedPorts,
     types::ProxyVersion,
 };
 
 /// Length of signature, command, family and length field.
-pub const FIXED: usize = 16;
+pub const FIXED_LEN: usize = 16;
 /// Length of a response: result, accepted destinations, and the port of the application.
-pub const ANSWER: usize = 4;
+pub const RESPONSE_LEN: usize = 4;
 /// Length of the signature.
-const SIGNATURE: usize = 12;
+const SIGNATURE_LEN: usize = 12;
 /// The TLV with the protocol of the connection (PP2_TYPE_ALPN): type, length in two bytes, value.
-const HTTP: [u8; 7] = [0x01, 0, 4, b'h', b't', b't', b'p'];
+const HTTP_TLV: [u8; 7] = [0x01, 0, 4, b'h', b't', b't', b'p'];
 /// A header without addresses: only a query.
-const ASKING: [u8; FIXED] = *b"\r\n\r\n\0\r\nQUIT\n\x20\0\0\0";
+const QUERY_HEADER: [u8; FIXED_LEN] = *b"\r\n\r\n\0\r\nQUIT\n\x20\0\0\0";
 /// Flags: the sidecar accepts forwarded connections, and also for other ports than the application's.
-const TAKES: u8 = 1;
-const OTHERS: u8 = 2;
+const FLAG_ACCEPTS: u8 = 1;
+const FLAG_OTHER_PORTS: u8 = 2;
 
 /// What the caller asks for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ForwardRequest {
     /// A query of what the sidecar accepts, without a connection.
-    Ask,
+    Query,
     /// A connection to a destination.
-    Go {
+    Connect {
         /// Addresses of the client and the original destination.
         addresses: Addresses,
         /// Whether the connection carries HTTP requests; otherwise the protocol is unknown.
@@ -37,13 +37,13 @@ pub enum ForwardRequest {
 
 impl ForwardRequest {
     /// Encodes the request.
-    pub fn write(self) -> Vec<u8> {
-        let Self::Go { addresses, is_http } = self else { return ASKING.to_vec() };
+    pub fn encode(self) -> Vec<u8> {
+        let Self::Connect { addresses, is_http } = self else { return QUERY_HEADER.to_vec() };
         let mut header = proxy_protocol::write(ProxyVersion::V2, addresses);
         if is_http {
-            header.extend_from_slice(&HTTP);
-            let length = (header.len() - FIXED) as u16;
-            header[FIXED - 2..FIXED].copy_from_slice(&length.to_be_bytes());
+            header.extend_from_slice(&HTTP_TLV);
+            let length = (header.len() - FIXED_LEN) as u16;
+            header[FIXED_LEN - 2..FIXED_LEN].copy_from_slice(&length.to_be_bytes());
         }
         header
     }
@@ -52,13 +52,14 @@ impl ForwardRequest {
     ///
     /// # Errors
     /// If it is not a valid header, or longer than [`MAX_HEADER`].
-    pub fn length(fixed: &[u8; FIXED]) -> Result<usize, HeaderError> {
+    pub fn length(fixed: &[u8; FIXED_LEN]) -> Result<usize, HeaderError> {
         // Version 1 has no length field.
-        if fixed[..SIGNATURE] != ASKING[..SIGNATURE] {
+        if fixed[..SIGNATURE_LEN] != QUERY_HEADER[..SIGNATURE_LEN] {
             return Err(HeaderError::Absent);
         }
         proxy_protocol::parse(fixed)?;
-        let length = FIXED + usize::from(u16::from_be_bytes([fixed[FIXED - 2], fixed[FIXED - 1]]));
+        let length =
+            FIXED_LEN + usize::from(u16::from_be_bytes([fixed[FIXED_LEN - 2], fixed[FIXED_LEN - 1]]));
         if length > MAX_HEADER { Err(HeaderError::TooLong) } else { Ok(length) }
     }
 
@@ -66,22 +67,22 @@ impl ForwardRequest {
     ///
     /// # Errors
     /// If it is not of version 2, or has addresses other than TCP.
-    pub fn read(header: &[u8]) -> Result<Self, HeaderError> {
+    pub fn decode(header: &[u8]) -> Result<Self, HeaderError> {
         if header.get(12) == Some(&0x20) {
-            return Ok(Self::Ask);
+            return Ok(Self::Query);
         }
         let Parsed::Complete { length, addresses: Some(addresses) } = proxy_protocol::parse(header)? else {
             return Err(HeaderError::Malformed);
         };
         let block = if header.get(13) == Some(&0x11) { 12 } else { 36 };
-        let mut rest = header.get(FIXED + block..length).unwrap_or_default();
+        let mut rest = header.get(FIXED_LEN + block..length).unwrap_or_default();
         let mut is_http = false;
         while let [_, high, low, after @ ..] = rest {
             let end = usize::from(u16::from_be_bytes([*high, *low]));
-            is_http |= rest.get(..3 + end) == Some(&HTTP[..]);
+            is_http |= rest.get(..3 + end) == Some(&HTTP_TLV[..]);
             rest = after.get(end..).unwrap_or_default();
         }
-        Ok(Self::Go { addresses, is_http })
+        Ok(Self::Connect { addresses, is_http })
     }
 }
 
@@ -89,56 +90,59 @@ impl ForwardRequest {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ForwardResult {
     /// Connected: what follows comes from the destination.
-    Taken = 0,
+    Accepted = 0,
     /// The destination refused the connection.
     Refused = 1,
     /// Connecting to the destination timed out.
-    Late = 2,
+    TimedOut = 2,
     /// The caller is not authorised.
     Denied = 3,
     /// The application accepts only HTTP requests.
-    OnlyHttp = 4,
+    HttpOnly = 4,
     /// Not accepted: the caller should connect directly, as if there were no sidecar.
-    Elsewhere = 5,
+    Bypass = 5,
 }
 
 /// The response of the destination's sidecar.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ForwardResponse {
     /// Result for this connection.
-    pub fate: ForwardResult,
+    pub result: ForwardResult,
     /// What the sidecar accepts in general.
-    pub said: Said,
+    pub accepted_ports: AcceptedPorts,
 }
 
 impl ForwardResponse {
     /// Encodes the response.
-    pub fn write(self) -> [u8; ANSWER] {
-        let (what, port) = match self.said {
-            Said::Nothing => (0, 0),
-            Said::Takes { application, others } => {
-                (TAKES | if others { OTHERS } else { 0 }, application.unwrap_or_default())
+    pub fn encode(self) -> [u8; RESPONSE_LEN] {
+        let (flags, port) = match self.accepted_ports {
+            AcceptedPorts::Nothing => (0, 0),
+            AcceptedPorts::Ports { application, other_ports: others } => {
+                (FLAG_ACCEPTS | if others { FLAG_OTHER_PORTS } else { 0 }, application.unwrap_or_default())
             }
         };
         let [high, low] = port.to_be_bytes();
-        [self.fate as u8, what, high, low]
+        [self.result as u8, flags, high, low]
     }
 
     /// Decodes a response. An unknown result counts as a refusal.
-    pub fn read(bytes: [u8; ANSWER]) -> Self {
-        let [fate, what, high, low] = bytes;
-        let fate = match fate {
-            0 => ForwardResult::Taken,
-            2 => ForwardResult::Late,
+    pub fn decode(bytes: [u8; RESPONSE_LEN]) -> Self {
+        let [result, flags, high, low] = bytes;
+        let result = match result {
+            0 => ForwardResult::Accepted,
+            2 => ForwardResult::TimedOut,
             3 => ForwardResult::Denied,
-            4 => ForwardResult::OnlyHttp,
-            5 => ForwardResult::Elsewhere,
+            4 => ForwardResult::HttpOnly,
+            5 => ForwardResult::Bypass,
             _ => ForwardResult::Refused,
         };
         let port = u16::from_be_bytes([high, low]);
-        let takes = Said::Takes { application: (port != 0).then_some(port), others: what & OTHERS != 0 };
-        let said = if what & TAKES == 0 { Said::Nothing } else { takes };
-        Self { fate, said }
+        let accepts = AcceptedPorts::Ports {
+            application: (port != 0).then_some(port),
+            other_ports: flags & FLAG_OTHER_PORTS != 0,
+        };
+        let accepted_ports = if flags & FLAG_ACCEPTS == 0 { AcceptedPorts::Nothing } else { accepts };
+        Self { result, accepted_ports }
     }
 }
 
@@ -149,47 +153,50 @@ mod tests {
     fn go(source: &str, destination: &str, is_http: bool) -> ForwardRequest {
         let addresses =
             Addresses { source: source.parse().unwrap(), destination: destination.parse().unwrap() };
-        ForwardRequest::Go { addresses, is_http }
+        ForwardRequest::Connect { addresses, is_http }
     }
 
     #[test]
     fn a_wish_reads_back_as_it_was_written() {
         for wish in [
-            ForwardRequest::Ask,
+            ForwardRequest::Query,
             go("10.0.0.1:40000", "10.0.0.2:5432", false),
             go("10.0.0.1:40000", "10.0.0.2:8080", true),
             go("[fd00::1]:40000", "[fd00::2]:6379", false),
             go("[fd00::1]:40000", "[fd00::2]:80", true),
         ] {
-            let header = wish.write();
-            let fixed = header[..FIXED].try_into().unwrap();
+            let header = wish.encode();
+            let fixed = header[..FIXED_LEN].try_into().unwrap();
             assert_eq!(ForwardRequest::length(fixed), Ok(header.len()));
-            assert_eq!(ForwardRequest::read(&header), Ok(wish));
+            assert_eq!(ForwardRequest::decode(&header), Ok(wish));
         }
     }
 
     #[test]
     fn what_says_no_destination_is_refused() {
         assert_eq!(ForwardRequest::length(b"PROXY TCP4 1.1.1"), Err(HeaderError::Absent));
-        let mut header = ForwardRequest::Ask.write();
+        let mut header = ForwardRequest::Query.encode();
         header[12] = 0x21;
-        assert_eq!(ForwardRequest::read(&header), Err(HeaderError::Malformed));
+        assert_eq!(ForwardRequest::decode(&header), Err(HeaderError::Malformed));
         header[14] = 0xff;
-        assert_eq!(ForwardRequest::length(header[..FIXED].try_into().unwrap()), Err(HeaderError::TooLong));
+        assert_eq!(
+            ForwardRequest::length(header[..FIXED_LEN].try_into().unwrap()),
+            Err(HeaderError::TooLong)
+        );
     }
 
     #[test]
     fn an_answer_reads_back_as_it_was_written() {
-        let takes = |application, others| Said::Takes { application, others };
-        for (fate, said) in [
-            (ForwardResult::Taken, takes(Some(8080), true)),
-            (ForwardResult::Denied, takes(None, false)),
-            (ForwardResult::Elsewhere, takes(Some(8080), false)),
-            (ForwardResult::Elsewhere, Said::Nothing),
+        let accepts = |application, others| AcceptedPorts::Ports { application, other_ports: others };
+        for (result, accepted_ports) in [
+            (ForwardResult::Accepted, accepts(Some(8080), true)),
+            (ForwardResult::Denied, accepts(None, false)),
+            (ForwardResult::Bypass, accepts(Some(8080), false)),
+            (ForwardResult::Bypass, AcceptedPorts::Nothing),
         ] {
-            let answer = ForwardResponse { fate, said };
-            assert_eq!(ForwardResponse::read(answer.write()), answer);
+            let answer = ForwardResponse { result, accepted_ports };
+            assert_eq!(ForwardResponse::decode(answer.encode()), answer);
         }
-        assert_eq!(ForwardResponse::read([99, 0, 0, 0]).fate, ForwardResult::Refused);
+        assert_eq!(ForwardResponse::decode([99, 0, 0, 0]).result, ForwardResult::Refused);
     }
 }

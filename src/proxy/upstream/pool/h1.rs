@@ -21,7 +21,7 @@ use crate::{
     net::Stream,
     proxy::{
         message::{body::RequestBody, error::ProxyError, framing::ConnState, http1::client::Client},
-        upstream::gauge::{ConnectionGauge, Raised},
+        upstream::gauge::{ConnectionGauge, GaugeGuard},
     },
     rt::clock,
     snapshot::{Cluster, Limits, TlsEpoch},
@@ -30,13 +30,13 @@ use crate::{
 };
 
 /// Maximum time for sending the rest of a request after its response; then the connection is closed.
-const READY_LIMIT: Duration = Duration::from_secs(1);
+const UPLOAD_FINISH_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The parts of a connection after an upgrade.
 pub(crate) struct TunnelParts {
     pub(crate) stream: Stream,
     /// Data that was already read and belongs to the tunnel.
-    pub(crate) read: Bytes,
+    pub(crate) buffered: Bytes,
     /// Counts the connection as open until this is dropped.
     _open: (Slot, Rc<ConnectionGauge>),
 }
@@ -46,12 +46,12 @@ pub(super) struct H1Pool {
     /// Idle connections, most recently used last.
     idle: RefCell<Vec<Idle>>,
     /// Idle connections on which the endpoint has authenticated a client, with that client's connection.
-    private: RefCell<Vec<(Weak<ConnState>, Connection)>>,
+    pinned: RefCell<Vec<(Weak<ConnState>, Connection)>>,
     /// Number of connections that are open or being opened.
     open: Cell<u32>,
-    waiting: RefCell<VecDeque<oneshot::Sender<Grant>>>,
+    waiters: RefCell<VecDeque<oneshot::Sender<Grant>>>,
     /// Requests that are opening a connection and also accept a released one.
-    opening: RefCell<VecDeque<oneshot::Sender<Connection>>>,
+    connecting: RefCell<VecDeque<oneshot::Sender<Connection>>>,
 }
 
 struct Idle {
@@ -62,7 +62,7 @@ struct Idle {
 /// What a waiting request receives.
 enum Grant {
     /// A released connection.
-    Use(Connection),
+    Reuse(Connection),
     /// Permission to open a connection.
     Open(Slot),
 }
@@ -77,13 +77,13 @@ struct Connection {
     gauge: Rc<ConnectionGauge>,
     slot: Slot,
     /// Sends the rest of a request whose response has begun.
-    upload: Option<Upload>,
+    upload: Option<UploadTask>,
 }
 
 /// A task that sends the rest of a request. Aborted on drop.
-struct Upload(AbortHandle);
+struct UploadTask(AbortHandle);
 
-impl Drop for Upload {
+impl Drop for UploadTask {
     fn drop(&mut self) {
         self.0.abort();
     }
@@ -93,7 +93,7 @@ impl Drop for Upload {
 pub(crate) struct Slot(Rc<EndpointPool>);
 
 impl Slot {
-    fn take(pool: &Rc<EndpointPool>) -> Self {
+    fn acquire(pool: &Rc<EndpointPool>) -> Self {
         pool.h1.open.set(pool.h1.open.get() + 1);
         Self(Rc::clone(pool))
     }
@@ -103,12 +103,12 @@ impl Drop for Slot {
     fn drop(&mut self) {
         self.0.h1.open.set(self.0.h1.open.get() - 1);
         loop {
-            let Some(waiter) = self.0.h1.waiting.borrow_mut().pop_front() else { return };
+            let Some(waiter) = self.0.h1.waiters.borrow_mut().pop_front() else { return };
             if waiter.is_closed() {
                 continue;
             }
             // If the request was cancelled meanwhile, dropping the grant passes the slot on.
-            drop(waiter.send(Grant::Open(Slot::take(&self.0))));
+            drop(waiter.send(Grant::Open(Slot::acquire(&self.0))));
             return;
         }
     }
@@ -121,15 +121,15 @@ impl H1Pool {
 
     /// Closes connections that the endpoint has closed, or that were idle for `idle_timeout`.
     pub(super) fn sweep(&self, now: Mono, idle_timeout: Duration, epoch: TlsEpoch) {
-        self.sweep_private(idle_timeout.is_zero(), epoch);
+        self.sweep_pinned(idle_timeout.is_zero(), epoch);
         // Removed first, because dropping a connection runs code that accesses the pool again.
         let mut kept = self.idle.take();
         let mut dropped = Vec::new();
         let mut at = 0;
         while at < kept.len() {
             let connection = &kept[at].connection;
-            let used_up = !connection.http.is_idle() || connection.epoch != epoch;
-            if used_up || now.since(kept[at].since) >= idle_timeout {
+            let is_unusable = !connection.http.is_idle() || connection.epoch != epoch;
+            if is_unusable || now.since(kept[at].since) >= idle_timeout {
                 dropped.push(kept.remove(at));
             } else {
                 at += 1;
@@ -140,36 +140,36 @@ impl H1Pool {
     }
 
     /// Closes connections whose clients have disconnected, and all of them if the endpoint `is_retired`.
-    fn sweep_private(&self, is_retired: bool, epoch: TlsEpoch) {
-        if !self.private.borrow().is_empty() {
-            let (kept, dropped) = self.private.take().into_iter().partition(|(client, connection)| {
+    fn sweep_pinned(&self, is_retired: bool, epoch: TlsEpoch) {
+        if !self.pinned.borrow().is_empty() {
+            let (kept, dropped) = self.pinned.take().into_iter().partition(|(client, connection)| {
                 !is_retired
                     && client.strong_count() > 0
                     && connection.epoch == epoch
                     && connection.http.is_idle()
             });
-            self.private.replace(kept);
+            self.pinned.replace(kept);
             drop::<Vec<_>>(dropped);
         }
     }
 
-    fn take_private(&self, client: Option<&Rc<ConnState>>, epoch: TlsEpoch) -> Option<Connection> {
-        let mut private = self.private.borrow_mut();
-        if private.is_empty() {
+    fn take_pinned(&self, client: Option<&Rc<ConnState>>, epoch: TlsEpoch) -> Option<Connection> {
+        let mut pinned = self.pinned.borrow_mut();
+        if pinned.is_empty() {
             return None;
         }
         let client = Rc::as_ptr(client?);
-        let at = private.iter().position(|(owner, _)| std::ptr::eq(owner.as_ptr(), client))?;
-        let (_, connection) = private.swap_remove(at);
-        drop(private);
+        let at = pinned.iter().position(|(owner, _)| std::ptr::eq(owner.as_ptr(), client))?;
+        let (_, connection) = pinned.swap_remove(at);
+        drop(pinned);
         (connection.epoch == epoch && connection.http.is_idle()).then_some(connection)
     }
 
     /// Closes a connection reserved for a client, so that a waiting request gets its slot.
-    fn drop_private(&self) {
+    fn drop_pinned(&self) {
         let oldest = {
-            let mut private = self.private.borrow_mut();
-            (!private.is_empty()).then(|| private.remove(0))
+            let mut pinned = self.pinned.borrow_mut();
+            (!pinned.is_empty()).then(|| pinned.remove(0))
         };
         drop(oldest);
     }
@@ -221,10 +221,10 @@ impl H1Lease {
         now: Mono,
     ) -> Result<Self, ProxyError> {
         pool.idle_timeout.set(cluster.params.idle_timeout);
-        if let Some(connection) = pool.h1.take_private(client, cluster.tls.epoch()) {
+        if let Some(connection) = pool.h1.take_pinned(client, cluster.tls.epoch()) {
             connection.gauge.set_idle(false);
             let mut lease = Self::new(pool, connection, true);
-            lease.keep_for(client);
+            lease.pin_to(client);
             return Ok(lease);
         }
         let may_reuse = !options.max_idle.is_zero();
@@ -234,20 +234,20 @@ impl H1Lease {
         }
         // The new connection replaces an idle one that cannot be used: the endpoint may have one worker per connection.
         pool.h1.drop_oldest();
-        let most = pool.max_connections(cluster);
-        if pool.h1.open.get() >= most {
-            pool.h1.drop_private();
+        let max = pool.max_connections(cluster);
+        if pool.h1.open.get() >= max {
+            pool.h1.drop_pinned();
         }
-        let slot = if pool.h1.open.get() < most {
-            Slot::take(pool)
+        let slot = if pool.h1.open.get() < max {
+            Slot::acquire(pool)
         } else {
             // Boxed, as opening is: both are rare, and the future of every request would include their size.
             match Box::pin(wait_in_queue(pool, cluster)).await? {
-                Grant::Use(connection) if connection.epoch == cluster.tls.epoch() => {
+                Grant::Reuse(connection) if connection.epoch == cluster.tls.epoch() => {
                     return Ok(Self::new(pool, connection, true));
                 }
                 // Its TLS settings are outdated, but its slot can be used.
-                Grant::Use(_) => Slot::take(pool),
+                Grant::Reuse(_) => Slot::acquire(pool),
                 Grant::Open(slot) => slot,
             }
         };
@@ -265,7 +265,7 @@ impl H1Lease {
     }
 
     /// Sends the rest of the request, if there is any, while its response is read.
-    pub(crate) fn keep_sending(&mut self) {
+    pub(crate) fn continue_upload(&mut self) {
         let connection = &mut self.connection;
         if connection.http.is_sent() {
             return;
@@ -273,20 +273,20 @@ impl H1Lease {
         connection.http.begin_upload();
         let http = Rc::downgrade(&connection.http);
         let sending = poll_fn(move |cx| http.upgrade().map_or(Poll::Ready(()), |http| http.poll_upload(cx)));
-        connection.upload = Some(Upload(tokio::task::spawn_local(sending).abort_handle()));
+        connection.upload = Some(UploadTask(tokio::task::spawn_local(sending).abort_handle()));
     }
 
     /// Counts the request towards the connection's `limits`.
     pub(crate) fn count_request(&mut self, limits: &Limits) {
         let Connection { served, opened, .. } = &mut self.connection;
         *served = served.saturating_add(1);
-        let is_last = limits.max_requests_per_connection.is_some_and(|most| *served >= most);
+        let is_last = limits.max_requests_per_connection.is_some_and(|max| *served >= max);
         self.expires =
-            if is_last { Some(Mono::ZERO) } else { limits.max_connection_age.map(|most| opened.after(most)) };
+            if is_last { Some(Mono::ZERO) } else { limits.max_connection_age.map(|max| opened.after(max)) };
     }
 
     /// Reserves the connection for `client`.
-    pub(crate) fn keep_for(&mut self, client: Option<&Rc<ConnState>>) {
+    pub(crate) fn pin_to(&mut self, client: Option<&Rc<ConnState>>) {
         self.owner = Some(client.map(Rc::downgrade));
     }
 
@@ -298,60 +298,60 @@ impl H1Lease {
     /// Returns the stream after the endpoint has switched protocols; `None` if it has not.
     pub(crate) fn into_tunnel(self) -> Option<TunnelParts> {
         let Connection { http, gauge, slot, .. } = self.connection;
-        let (stream, read) = http.into_tunnel()?;
-        Some(TunnelParts { stream, read, _open: (slot, gauge) })
+        let (stream, buffered) = http.into_tunnel()?;
+        Some(TunnelParts { stream, buffered, _open: (slot, gauge) })
     }
 
     /// Returns the connection to the pool after a complete response. Closes it instead if it has reached its maximum
     /// age or number of requests, or if the endpoint has closed it.
     pub(crate) fn release(mut self, now: Mono) {
         self.connection.upload = None;
-        let used_up = self.expires.is_some_and(|expires| now >= expires)
+        let is_unusable = self.expires.is_some_and(|expires| now >= expires)
             || self.connection.epoch != self.pool.epoch()
             || self.pool.is_retired();
-        if used_up || !self.connection.http.may_be_reused() {
+        if is_unusable || !self.connection.http.may_be_reused() {
             return;
         }
         let Self { pool, connection, owner, .. } = self;
-        let give_back = move |pool: &Rc<EndpointPool>, connection: Connection, now| match owner {
-            None => give_back(pool, connection, now),
-            Some(Some(owner)) if pool.h1.waiting.borrow().is_empty() => {
+        let checkin = move |pool: &Rc<EndpointPool>, connection: Connection, now| match owner {
+            None => checkin(pool, connection, now),
+            Some(Some(owner)) if pool.h1.waiters.borrow().is_empty() => {
                 connection.gauge.set_idle(true);
-                pool.h1.private.borrow_mut().push((owner, connection));
+                pool.h1.pinned.borrow_mut().push((owner, connection));
             }
             Some(_) => {}
         };
         if connection.http.is_sent() {
-            give_back(&pool, connection, now);
+            checkin(&pool, connection, now);
         } else {
             tokio::task::spawn_local(async move {
                 let sent = poll_fn(|cx| connection.http.poll_sent(cx));
-                if tokio::time::timeout(READY_LIMIT, sent).await == Ok(true) {
-                    give_back(&pool, connection, clock::now());
+                if tokio::time::timeout(UPLOAD_FINISH_TIMEOUT, sent).await == Ok(true) {
+                    checkin(&pool, connection, clock::now());
                 }
             });
         }
     }
 }
 
-fn give_back(pool: &Rc<EndpointPool>, mut connection: Connection, now: Mono) {
+fn checkin(pool: &Rc<EndpointPool>, mut connection: Connection, now: Mono) {
     // What follows a complete response would be taken for the response to the next request.
     if !connection.http.is_idle() {
         return;
     }
     loop {
-        let Some(waiter) = pool.h1.waiting.borrow_mut().pop_front() else { break };
-        match waiter.send(Grant::Use(connection)) {
+        let Some(waiter) = pool.h1.waiters.borrow_mut().pop_front() else { break };
+        match waiter.send(Grant::Reuse(connection)) {
             Ok(()) => return,
-            Err(Grant::Use(back)) => connection = back,
+            Err(Grant::Reuse(returned)) => connection = returned,
             Err(Grant::Open(_)) => return,
         }
     }
     loop {
-        let Some(waiter) = pool.h1.opening.borrow_mut().pop_front() else { break };
+        let Some(waiter) = pool.h1.connecting.borrow_mut().pop_front() else { break };
         match waiter.send(connection) {
             Ok(()) => return,
-            Err(back) => connection = back,
+            Err(returned) => connection = returned,
         }
     }
     connection.gauge.set_idle(true);
@@ -361,21 +361,21 @@ fn give_back(pool: &Rc<EndpointPool>, mut connection: Connection, now: Mono) {
 async fn wait_in_queue(pool: &Rc<EndpointPool>, cluster: &Cluster) -> Result<Grant, ProxyError> {
     let limits = &cluster.params.limits;
     let grant = {
-        let mut waiting = pool.h1.waiting.borrow_mut();
-        waiting.retain(|waiter| !waiter.is_closed());
-        if waiting.len() >= limits.max_pending_requests as usize {
-            pool.metrics.limit_reached(LimitKind::PendingRequests);
+        let mut waiters = pool.h1.waiters.borrow_mut();
+        waiters.retain(|waiter| !waiter.is_closed());
+        if waiters.len() >= limits.max_pending_requests as usize {
+            pool.metrics.record_rejection(LimitKind::PendingRequests);
             return Err(ProxyError::overflow());
         }
-        let (give, take) = oneshot::channel();
-        waiting.push_back(give);
-        take
+        let (sender, receiver) = oneshot::channel();
+        waiters.push_back(sender);
+        receiver
     };
-    let _pending = Raised::new(pool.metrics.pending());
+    let _pending = GaugeGuard::new(pool.metrics.pending());
     match tokio::time::timeout(limits.queue_timeout, grant).await {
         Ok(Ok(grant)) => Ok(grant),
         Ok(Err(_)) | Err(_) => {
-            pool.metrics.limit_reached(LimitKind::QueueTimeout);
+            pool.metrics.record_rejection(LimitKind::QueueTimeout);
             Err(ProxyError::overflow())
         }
     }
@@ -389,24 +389,24 @@ async fn open_or_take(
     slot: Slot,
     options: ConnectionOptions,
 ) -> Result<(Connection, bool), ProxyError> {
-    let (give, mut freed) = oneshot::channel();
+    let (sender, mut freed) = oneshot::channel();
     {
-        let mut others = pool.h1.opening.borrow_mut();
+        let mut others = pool.h1.connecting.borrow_mut();
         // Finished entries are only removed when the buffer would grow.
         if others.len() == others.capacity() {
             others.retain(|other| !other.is_closed());
         }
-        others.push_back(give);
+        others.push_back(sender);
     }
-    let mut opening = pin!(open(pool, cluster, slot, options));
+    let mut connecting = pin!(open(pool, cluster, slot, options));
     let opened = tokio::select! {
         biased;
-        opened = &mut opening => opened,
+        opened = &mut connecting => opened,
         Ok(connection) = &mut freed => return Ok((connection, true)),
     };
     freed.close();
     if let Ok(connection) = freed.try_recv() {
-        give_back(pool, connection, clock::now());
+        checkin(pool, connection, clock::now());
     }
     opened.map(|connection| (connection, false))
 }

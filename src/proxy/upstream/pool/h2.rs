@@ -20,8 +20,8 @@ use crate::{
     proxy::{
         message::{error::ProxyError, waker::WakerSlot},
         upstream::{
-            gauge::{ConnectionGauge, Raised},
-            http2_client::{self, Sender, UNTOLD},
+            gauge::{ConnectionGauge, GaugeGuard},
+            http2_client::{self, STREAM_LIMIT_UNKNOWN, Sender},
         },
     },
     rt::clock,
@@ -39,18 +39,18 @@ const MAX_REQUESTS: u32 = 1 << 29;
 const _: () = assert!(2 * (MAX_REQUESTS as u64) < 1 << 31, "client stream IDs are the odd 31-bit numbers");
 /// How long to wait for the SETTINGS of a new connection, which include the maximum number of streams. Endpoints send
 /// them first; without them the connection is used as if it permitted a single stream.
-const SETTINGS_WAIT: Duration = Duration::from_secs(1);
+const SETTINGS_TIMEOUT: Duration = Duration::from_secs(1);
 /// If requests on a connection have waited this long without any response, its network path may be lost (a failed
 /// machine, an expired NAT entry). The kernel takes minutes to detect that; until then new requests use another
 /// connection.
-const SILENCE: Duration = Duration::from_secs(5);
+const UNRESPONSIVE_AFTER: Duration = Duration::from_secs(5);
 
 #[derive(Default)]
 pub(super) struct H2Pool {
     connections: RefCell<Vec<Rc<Connection>>>,
     /// Whether a request is opening a connection. Others wait for it instead of opening one each.
-    opening: Cell<bool>,
-    waiting: RefCell<VecDeque<oneshot::Sender<Grant>>>,
+    is_connecting: Cell<bool>,
+    waiters: RefCell<VecDeque<oneshot::Sender<Grant>>>,
     streams: Cell<u32>,
     /// The service's configuration as of the last request that had to wait, because code that frees a stream has no
     /// snapshot.
@@ -60,20 +60,20 @@ pub(super) struct H2Pool {
 /// What a waiting request receives.
 enum Grant {
     /// A stream on an open connection.
-    Enter(H2Lease),
+    Lease(H2Lease),
     /// Permission to open a connection.
-    Open(Opening),
+    Open(ConnectPermit),
     /// The connection that it waited for could not be opened, and there is no other.
     Failed,
 }
 
 /// State shared with the task that drives a connection.
 #[derive(Default)]
-struct Link {
-    /// Maximum number of streams from the endpoint's SETTINGS; [`UNTOLD`] until they are received.
-    capacity: Cell<usize>,
+struct SharedState {
+    /// Maximum number of streams from the endpoint's SETTINGS; [`STREAM_LIMIT_UNKNOWN`] until they are received.
+    max_streams: Cell<usize>,
     /// Notified when the SETTINGS were received, or the connection has closed.
-    settled: Notify,
+    settings_received: Notify,
     /// Whether it accepts no new requests.
     is_closed: Cell<bool>,
     /// Number of requests in progress.
@@ -85,7 +85,7 @@ struct Link {
 
 struct Connection {
     sender: Sender,
-    link: Rc<Link>,
+    shared: Rc<SharedState>,
     served: Cell<u32>,
     opened: Mono,
     /// TLS settings that it was opened with.
@@ -98,42 +98,42 @@ struct Connection {
 
 impl Drop for Connection {
     fn drop(&mut self) {
-        self.link.is_retired.set(true);
-        self.link.driver.wake();
+        self.shared.is_retired.set(true);
+        self.shared.driver.wake();
     }
 }
 
 impl Connection {
-    fn is_usable(&self) -> bool {
-        let capacity = match self.link.capacity.get() {
+    fn has_capacity(&self) -> bool {
+        let max_streams = match self.shared.max_streams.get() {
             // The request that opened the connection need not wait for the SETTINGS. All others do: if the endpoint
             // permits fewer streams than expected, a burst of requests would queue inside h2, where no other connection
             // can be used.
-            UNTOLD => 1,
+            STREAM_LIMIT_UNKNOWN => 1,
             // One stream is always allowed: with a temporary limit of 0, the request waits instead of failing.
-            told => told.clamp(1, MAX_STREAMS),
+            advertised => advertised.clamp(1, MAX_STREAMS),
         };
-        (self.link.streams.get() as usize) < capacity
+        (self.shared.streams.get() as usize) < max_streams
     }
 
     /// Whether there has been no response for a while although there were requests.
-    fn is_silent(&self, now: Mono) -> bool {
-        self.unanswered_since.get().is_some_and(|since| now.since(since) >= SILENCE)
+    fn is_unresponsive(&self, now: Mono) -> bool {
+        self.unanswered_since.get().is_some_and(|since| now.since(since) >= UNRESPONSIVE_AFTER)
     }
 
     /// Whether its SETTINGS are still expected.
-    fn is_settling(&self, now: Mono) -> bool {
-        self.link.capacity.get() == UNTOLD && now.since(self.opened) < SETTINGS_WAIT
+    fn awaits_settings(&self, now: Mono) -> bool {
+        self.shared.max_streams.get() == STREAM_LIMIT_UNKNOWN && now.since(self.opened) < SETTINGS_TIMEOUT
     }
 
     /// Whether it accepts no more requests. Stream IDs have 31 bits, and a client uses every second one.
-    fn is_spent(&self, cluster: &Cluster, now: Mono) -> bool {
+    fn is_exhausted(&self, cluster: &Cluster, now: Mono) -> bool {
         let limits = &cluster.params.limits;
-        self.link.is_closed.get()
+        self.shared.is_closed.get()
             || self.epoch != cluster.tls.epoch()
             || self.served.get()
                 >= limits.max_requests_per_connection.unwrap_or(MAX_REQUESTS).min(MAX_REQUESTS)
-            || limits.max_connection_age.is_some_and(|most| now.since(self.opened) >= most)
+            || limits.max_connection_age.is_some_and(|max| now.since(self.opened) >= max)
     }
 }
 
@@ -143,11 +143,11 @@ pub(super) fn sweep(pool: &Rc<EndpointPool>, now: Mono, idle_timeout: Duration) 
     let epoch = pool.epoch();
     let is_dropped = |connection: &mut Rc<Connection>| {
         let old = connection.epoch != epoch || now.since(connection.idle_since.get()) >= idle_timeout;
-        connection.link.is_closed.get() || (connection.link.streams.get() == 0 && old)
+        connection.shared.is_closed.get() || (connection.shared.streams.get() == 0 && old)
     };
     let dropped: Vec<_> = pool.h2.connections.borrow_mut().extract_if(.., is_dropped).collect();
     drop(dropped);
-    serve_waiting(pool);
+    serve_waiters(pool);
 }
 
 impl H2Pool {
@@ -156,42 +156,42 @@ impl H2Pool {
     }
 
     /// Returns a connection with a free stream. A silent one is used only if no other may be opened.
-    fn usable(&self, cluster: &Cluster, most: u32, now: Mono) -> Option<Rc<Connection>> {
+    fn find_available(&self, cluster: &Cluster, max: u32, now: Mono) -> Option<Rc<Connection>> {
         let mut connections = self.connections.borrow_mut();
         // Connections that accept no more requests are removed; their requests in progress keep them open.
-        connections.retain(|connection| !connection.is_spent(cluster, now));
-        let usable = || connections.iter().filter(|connection| connection.is_usable());
-        let last_resort = || usable().next().filter(|_| connections.len() >= most as usize);
-        usable().find(|connection| !connection.is_silent(now)).or_else(last_resort).map(Rc::clone)
+        connections.retain(|connection| !connection.is_exhausted(cluster, now));
+        let available = || connections.iter().filter(|connection| connection.has_capacity());
+        let last_resort = || available().next().filter(|_| connections.len() >= max as usize);
+        available().find(|connection| !connection.is_unresponsive(now)).or_else(last_resort).map(Rc::clone)
     }
 
     /// Whether another connection may be opened, and waiting for a new one to receive its SETTINGS would not be better.
-    fn may_open(&self, most: u32, now: Mono) -> bool {
+    fn may_open(&self, max: u32, now: Mono) -> bool {
         let connections = self.connections.borrow();
-        !self.opening.get()
-            && connections.len() < most as usize
-            && !connections.iter().any(|connection| connection.is_settling(now))
+        !self.is_connecting.get()
+            && connections.len() < max as usize
+            && !connections.iter().any(|connection| connection.awaits_settings(now))
     }
 }
 
 /// Serves waiting requests in order. Called whenever something may have become available.
-fn serve_waiting(pool: &Rc<EndpointPool>) {
-    if pool.h2.waiting.borrow().is_empty() {
+fn serve_waiters(pool: &Rc<EndpointPool>) {
+    if pool.h2.waiters.borrow().is_empty() {
         return;
     }
     let Some(cluster) = pool.h2.cluster.borrow().clone() else { return };
     let now = clock::now();
     loop {
-        let most = pool.max_connections(&cluster);
-        let connection = pool.h2.usable(&cluster, most, now);
-        if connection.is_none() && !pool.h2.may_open(most, now) {
+        let max = pool.max_connections(&cluster);
+        let connection = pool.h2.find_available(&cluster, max, now);
+        if connection.is_none() && !pool.h2.may_open(max, now) {
             return;
         }
-        let mut waiting = iter::from_fn(|| pool.h2.waiting.borrow_mut().pop_front());
-        let Some(waiter) = waiting.find(|waiter| !waiter.is_closed()) else { return };
+        let mut waiters = iter::from_fn(|| pool.h2.waiters.borrow_mut().pop_front());
+        let Some(waiter) = waiters.find(|waiter| !waiter.is_closed()) else { return };
         let grant = match connection {
-            Some(connection) => Grant::Enter(H2Lease::enter(pool, connection, true, now)),
-            None => Grant::Open(Opening::begin(pool)),
+            Some(connection) => Grant::Lease(H2Lease::new(pool, connection, true, now)),
+            None => Grant::Open(ConnectPermit::acquire(pool)),
         };
         // If the request was cancelled, dropping the grant passes it on.
         drop(waiter.send(grant));
@@ -215,27 +215,28 @@ impl H2Lease {
         now: Mono,
     ) -> Result<Self, ProxyError> {
         pool.idle_timeout.set(cluster.params.idle_timeout);
-        if pool.h2.waiting.borrow().is_empty() {
-            let most = pool.max_connections(cluster);
-            if let Some(connection) = pool.h2.usable(cluster, most, now) {
-                return Ok(Self::enter(pool, connection, true, now));
+        if pool.h2.waiters.borrow().is_empty() {
+            let max = pool.max_connections(cluster);
+            if let Some(connection) = pool.h2.find_available(cluster, max, now) {
+                return Ok(Self::new(pool, connection, true, now));
             }
-            if pool.h2.may_open(most, now) {
-                return Box::pin(open(pool, cluster, Opening::begin(pool), options.connect_timeout)).await;
+            if pool.h2.may_open(max, now) {
+                return Box::pin(open(pool, cluster, ConnectPermit::acquire(pool), options.connect_timeout))
+                    .await;
             }
         }
         // Boxed, as opening is: both are rare, and the future of every request would include their size.
         match Box::pin(wait_in_queue(pool, cluster, options.connect_timeout)).await? {
-            Grant::Enter(lease) => Ok(lease),
-            Grant::Open(opening) => Box::pin(open(pool, cluster, opening, options.connect_timeout)).await,
+            Grant::Lease(lease) => Ok(lease),
+            Grant::Open(permit) => Box::pin(open(pool, cluster, permit, options.connect_timeout)).await,
             // Not retried for each waiting request: they would all queue for the same failure.
             Grant::Failed => Err(ProxyError::shared_dial()),
         }
     }
 
-    fn enter(pool: &Rc<EndpointPool>, connection: Rc<Connection>, reused: bool, now: Mono) -> Self {
+    fn new(pool: &Rc<EndpointPool>, connection: Rc<Connection>, reused: bool, now: Mono) -> Self {
         connection.unanswered_since.set(connection.unanswered_since.get().or(Some(now)));
-        connection.link.streams.set(connection.link.streams.get() + 1);
+        connection.shared.streams.set(connection.shared.streams.get() + 1);
         connection.gauge.set_idle(false);
         connection.served.set(connection.served.get() + 1);
         pool.h2.streams.set(pool.h2.streams.get() + 1);
@@ -249,26 +250,26 @@ impl H2Lease {
 
     /// Whether the endpoint supports extended CONNECT. Waits a short time for its SETTINGS; an endpoint that sends none
     /// does not support it. Cancel-safe.
-    pub(crate) async fn takes_extended_connect(&self) -> bool {
-        let link = &self.connection.link;
-        if link.capacity.get() == UNTOLD && !self.pool.lacks_http2() {
-            let settled = link.settled.notified();
-            if !link.is_closed.get() {
+    pub(crate) async fn supports_extended_connect(&self) -> bool {
+        let shared = &self.connection.shared;
+        if shared.max_streams.get() == STREAM_LIMIT_UNKNOWN && !self.pool.lacks_http2() {
+            let settings_received = shared.settings_received.notified();
+            if !shared.is_closed.get() {
                 // Without SETTINGS the result is false.
-                let _ = tokio::time::timeout(SETTINGS_WAIT, settled).await;
+                let _ = tokio::time::timeout(SETTINGS_TIMEOUT, settings_received).await;
             }
-            self.pool.lacks_http2.set(link.capacity.get() == UNTOLD);
+            self.pool.lacks_http2.set(shared.max_streams.get() == STREAM_LIMIT_UNKNOWN);
         }
-        self.connection.sender.takes_extended_connect()
+        self.connection.sender.supports_extended_connect()
     }
 
     /// Whether a request failed with `error` because the endpoint uses another protocol.
-    pub(crate) fn speaks_other(&self, error: &h2::Error) -> bool {
-        self.connection.link.capacity.get() == UNTOLD && error.is_library()
+    pub(crate) fn is_protocol_mismatch(&self, error: &h2::Error) -> bool {
+        self.connection.shared.max_streams.get() == STREAM_LIMIT_UNKNOWN && error.is_library()
     }
 
     /// Called when a response began, which shows that the network path works.
-    pub(crate) fn answered(&self) {
+    pub(crate) fn on_response(&self) {
         self.connection.unanswered_since.set(None);
     }
 
@@ -280,96 +281,97 @@ impl H2Lease {
 
 impl Drop for H2Lease {
     fn drop(&mut self) {
-        self.connection.link.streams.set(self.connection.link.streams.get() - 1);
+        self.connection.shared.streams.set(self.connection.shared.streams.get() - 1);
         self.pool.h2.streams.set(self.pool.h2.streams.get() - 1);
-        if self.connection.link.streams.get() == 0 {
+        if self.connection.shared.streams.get() == 0 {
             self.connection.idle_since.set(clock::now());
             self.connection.gauge.set_idle(true);
         }
-        serve_waiting(&self.pool);
+        serve_waiters(&self.pool);
     }
 }
 
 /// Permission to open a connection. When it is dropped, waiting requests are served again.
-struct Opening {
+struct ConnectPermit {
     pool: Rc<EndpointPool>,
     failed: bool,
 }
 
-impl Opening {
-    fn begin(pool: &Rc<EndpointPool>) -> Self {
-        pool.h2.opening.set(true);
+impl ConnectPermit {
+    fn acquire(pool: &Rc<EndpointPool>) -> Self {
+        pool.h2.is_connecting.set(true);
         Self { pool: Rc::clone(pool), failed: false }
     }
 }
 
-impl Drop for Opening {
+impl Drop for ConnectPermit {
     fn drop(&mut self) {
-        self.pool.h2.opening.set(false);
+        self.pool.h2.is_connecting.set(false);
         // A cancelled request says nothing about the endpoint: then one of the others opens a connection.
         if self.failed && self.pool.h2.connections.borrow().is_empty() {
-            for waiter in self.pool.h2.waiting.take() {
+            for waiter in self.pool.h2.waiters.take() {
                 // Cancelled requests are ignored.
                 drop(waiter.send(Grant::Failed));
             }
         }
-        serve_waiting(&self.pool);
+        serve_waiters(&self.pool);
     }
 }
 
 async fn wait_in_queue(
     pool: &Rc<EndpointPool>,
     cluster: &Arc<Cluster>,
-    connect: Duration,
+    connect_timeout: Duration,
 ) -> Result<Grant, ProxyError> {
     let limits = &cluster.params.limits;
     pool.h2.cluster.replace(Some(Arc::clone(cluster)));
     let grant = {
-        let mut waiting = pool.h2.waiting.borrow_mut();
-        waiting.retain(|waiter| !waiter.is_closed());
-        if waiting.len() >= limits.max_pending_requests as usize {
-            pool.metrics.limit_reached(LimitKind::PendingRequests);
+        let mut waiters = pool.h2.waiters.borrow_mut();
+        waiters.retain(|waiter| !waiter.is_closed());
+        if waiters.len() >= limits.max_pending_requests as usize {
+            pool.metrics.record_rejection(LimitKind::PendingRequests);
             return Err(ProxyError::overflow());
         }
-        let (give, take) = oneshot::channel();
-        waiting.push_back(give);
-        take
+        let (sender, receiver) = oneshot::channel();
+        waiters.push_back(sender);
+        receiver
     };
     // If all earlier requests in the queue were cancelled, nothing else would serve this one.
-    serve_waiting(pool);
-    let _pending = Raised::new(pool.metrics.pending());
+    serve_waiters(pool);
+    let _pending = GaugeGuard::new(pool.metrics.pending());
     // Most requests here wait for a connection that another one is opening.
-    if let Ok(Ok(grant)) = tokio::time::timeout(limits.queue_timeout.max(connect), grant).await {
+    if let Ok(Ok(grant)) = tokio::time::timeout(limits.queue_timeout.max(connect_timeout), grant).await {
         return Ok(grant);
     }
-    pool.metrics.limit_reached(LimitKind::QueueTimeout);
+    pool.metrics.record_rejection(LimitKind::QueueTimeout);
     Err(ProxyError::overflow())
 }
 
 async fn open(
     pool: &Rc<EndpointPool>,
     cluster: &Arc<Cluster>,
-    mut opening: Opening,
-    limit: Duration,
+    mut permit: ConnectPermit,
+    connect_timeout: Duration,
 ) -> Result<H2Lease, ProxyError> {
     let epoch = cluster.tls.epoch();
     let to_sidecar = matches!(cluster.tls, UpstreamTls::Mesh(_));
-    let opened = match pool.dial(cluster, Alpn::Http2, limit).await {
+    let opened = match pool.dial(cluster, Alpn::Http2, connect_timeout).await {
         Ok(stream) => {
             let started = http2_client::connect(stream, Rc::clone(&pool.flows), to_sidecar).await;
             started.map_err(ProxyError::handshake)
         }
         Err(error) => Err(error),
     };
-    opening.failed = opened.is_err();
+    permit.failed = opened.is_err();
     let (sender, driver) = opened?;
     let gauge = Rc::new(ConnectionGauge::new(&pool.metrics, ConnectionProtocol::Http2));
-    let link = Rc::new(Link { capacity: Cell::new(UNTOLD), ..Link::default() });
-    tokio::task::spawn_local(drive(driver, Rc::clone(&link), Rc::downgrade(pool), Rc::clone(&gauge)));
+    let shared =
+        Rc::new(SharedState { max_streams: Cell::new(STREAM_LIMIT_UNKNOWN), ..SharedState::default() });
+    tokio::task::spawn_local(drive(driver, Rc::clone(&shared), Rc::downgrade(pool), Rc::clone(&gauge)));
     let now = clock::now();
     let connection = Rc::new(Connection {
         sender,
-        link,
+        shared,
         served: Cell::new(0),
         opened: now,
         epoch,
@@ -379,46 +381,46 @@ async fn open(
     });
     pool.h2.connections.borrow_mut().push(Rc::clone(&connection));
     // Before the others are served, because the first stream belongs to the request that opened the connection.
-    let lease = H2Lease::enter(pool, connection, false, now);
-    drop(opening);
+    let lease = H2Lease::new(pool, connection, false, now);
+    drop(permit);
     Ok(lease)
 }
 
 /// Drives a connection until it closes, and serves waiting requests whenever its state changes.
 async fn drive(
     mut driver: http2_client::Driver,
-    link: Rc<Link>,
+    shared: Rc<SharedState>,
     pool: Weak<EndpointPool>,
-    _shown: Rc<ConnectionGauge>,
+    _gauge: Rc<ConnectionGauge>,
 ) {
     let driven = poll_fn(|cx| {
-        link.driver.register(cx);
-        if link.is_retired.get() {
+        shared.driver.register(cx);
+        if shared.is_retired.get() {
             // The connection closes after the requests in progress.
             driver.requests = None;
         }
-        let polled = driver.poll(cx, || link.streams.get() > 0);
+        let polled = driver.poll(cx, || shared.streams.get() > 0);
         let Some(requests) = &mut driver.requests else { return polled };
-        let is_leaving = polled.is_ready() || matches!(requests.poll_ready(cx), Poll::Ready(Err(_)));
-        let has_left = is_leaving && !link.is_closed.replace(true);
-        let capacity = requests.current_max_send_streams();
-        if (link.capacity.replace(capacity) != capacity || has_left)
+        let is_closing = polled.is_ready() || matches!(requests.poll_ready(cx), Poll::Ready(Err(_)));
+        let just_closed = is_closing && !shared.is_closed.replace(true);
+        let max_streams = requests.current_max_send_streams();
+        if (shared.max_streams.replace(max_streams) != max_streams || just_closed)
             && let Some(pool) = pool.upgrade()
         {
-            if link.capacity.get() != UNTOLD {
+            if shared.max_streams.get() != STREAM_LIMIT_UNKNOWN {
                 pool.lacks_http2.set(false);
             }
-            link.settled.notify_waiters();
-            serve_waiting(&pool);
+            shared.settings_received.notify_waiters();
+            serve_waiters(&pool);
         }
         polled
     });
     if let Err(error) = driven.await {
         tracing::debug!(%error, "upstream connection closed");
     }
-    link.is_closed.set(true);
-    link.settled.notify_waiters();
+    shared.is_closed.set(true);
+    shared.settings_received.notify_waiters();
     if let Some(pool) = pool.upgrade() {
-        serve_waiting(&pool);
+        serve_waiters(&pool);
     }
 }

@@ -14,14 +14,14 @@ use std::{
 use rustc_hash::FxHashMap;
 use tokio::io::AsyncWriteExt;
 
-use super::onward::{self, Reached};
+use super::onward::{self, ForwardOutcome};
 use crate::{
     identity::{Alpn, TlsRefusal},
     net::{
-        DialError, Stream, dial, dial_as_remote, dial_either,
+        DialError, Stream, dial, dial_as_remote, dial_happy_eyeballs,
         tls::{self, TlsTarget},
     },
-    proxy::message::{error::ProxyError, params::HeaderCase, stall_watchdog::Flows},
+    proxy::message::{error::ProxyError, params::HeaderCase, stall_watchdog::StallWatchdog},
     rt::clock,
     snapshot::{Cluster, Endpoint, EndpointId, TlsEpoch, UpstreamTls},
     telemetry::metrics::{ClusterMetrics, ConnectResult, Registry, TlsMetrics},
@@ -54,23 +54,23 @@ impl ConnectionOptions {
 }
 
 /// Maximum number of endpoints that a new certificate is presented to in one sweep.
-const PROOFS_AT_ONCE: usize = 32;
-const PROOF_LIMIT: Duration = Duration::from_secs(5);
+const MAX_PRESENTS_PER_SWEEP: usize = 32;
+const PRESENT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Delay between two attempts to present it to one endpoint.
-const PROOF_PAUSE: Duration = Duration::from_secs(10);
+const PRESENT_RETRY_DELAY: Duration = Duration::from_secs(10);
 
 /// All upstream connections of one worker.
 pub(crate) struct Pools {
     endpoints: RefCell<FxHashMap<EndpointId, Rc<EndpointPool>>>,
     workers: u32,
-    flows: Rc<Flows>,
+    flows: Rc<StallWatchdog>,
     handshakes: Arc<TlsMetrics>,
 }
 
 impl Pools {
     /// Creates the pools without connections. Limits per process are divided by `workers`; `flows` watches uploads over
     /// HTTP/2.
-    pub(crate) fn new(workers: usize, flows: Rc<Flows>, registry: &Arc<Registry>) -> Self {
+    pub(crate) fn new(workers: usize, flows: Rc<StallWatchdog>, registry: &Arc<Registry>) -> Self {
         let workers = u32::try_from(workers).unwrap_or(u32::MAX).max(1);
         let handshakes = handshake_metrics(registry, Direction::Outbound);
         Self { endpoints: RefCell::default(), workers, flows, handshakes }
@@ -82,7 +82,7 @@ impl Pools {
     }
 
     /// Returns the pool of `endpoint`; creates it on first use.
-    pub(crate) fn of(&self, endpoint: &Arc<Endpoint>, cluster: &Cluster) -> Rc<EndpointPool> {
+    pub(crate) fn for_endpoint(&self, endpoint: &Arc<Endpoint>, cluster: &Cluster) -> Rc<EndpointPool> {
         let id = endpoint.live.id();
         if let Some(pool) = self.endpoints.borrow().get(&id) {
             // Updates the endpoint's configuration from this snapshot.
@@ -100,17 +100,17 @@ impl Pools {
     /// Closes connections that were idle for too long, and removes endpoints that left the configuration. Connections
     /// in use are not affected: they close when their requests end.
     pub(crate) fn sweep(&self, now: Mono) {
-        let mut proofs = 0;
+        let mut presents = 0;
         self.endpoints.borrow_mut().retain(|_, pool| {
-            let gone = pool.is_retired();
-            if proofs < PROOFS_AT_ONCE && pool.owes_proof(now) {
-                proofs += 1;
-                tokio::task::spawn_local(Rc::clone(pool).prove(now));
+            let is_retired = pool.is_retired();
+            if presents < MAX_PRESENTS_PER_SWEEP && pool.must_present_certificate(now) {
+                presents += 1;
+                tokio::task::spawn_local(Rc::clone(pool).present_certificate(now));
             }
-            let idle_timeout = if gone { Duration::ZERO } else { pool.idle_timeout.get() };
+            let idle_timeout = if is_retired { Duration::ZERO } else { pool.idle_timeout.get() };
             pool.h1.sweep(now, idle_timeout, pool.epoch());
             h2::sweep(pool, now, idle_timeout);
-            !(gone && pool.h1.is_empty() && pool.h2.is_empty() && !pool.has_under_way())
+            !(is_retired && pool.h1.is_empty() && pool.h2.is_empty() && !pool.has_mtls_in_flight())
         });
     }
 }
@@ -127,15 +127,15 @@ pub(crate) struct EndpointPool {
     workers: u32,
     /// Idle timeout as of the last request, because the sweeper has no snapshot.
     idle_timeout: Cell<Duration>,
-    flows: Rc<Flows>,
+    flows: Rc<StallWatchdog>,
     tls: RefCell<UpstreamTls>,
     handshakes: Arc<TlsMetrics>,
     /// The certificate that was last presented to the endpoint.
-    proved: Cell<TlsEpoch>,
+    presented_epoch: Cell<TlsEpoch>,
     /// Time before which it is not presented again.
-    next_proof: Cell<Mono>,
+    next_present_at: Cell<Mono>,
     /// Why the last handshake failed; `None` if it succeeded.
-    disbelief: Cell<Option<TlsRefusal>>,
+    tls_failure: Cell<Option<TlsRefusal>>,
     /// Whether the endpoint accepted an HTTP/2 connection but never sent SETTINGS.
     lacks_http2: Cell<bool>,
     h1: h1::H1Pool,
@@ -153,9 +153,9 @@ impl EndpointPool {
             flows: Rc::clone(&pools.flows),
             tls: RefCell::new(cluster.tls.clone()),
             handshakes: Arc::clone(&pools.handshakes),
-            proved: Cell::new(cluster.tls.epoch()),
-            next_proof: Cell::new(Mono::ZERO),
-            disbelief: Cell::default(),
+            presented_epoch: Cell::new(cluster.tls.epoch()),
+            next_present_at: Cell::new(Mono::ZERO),
+            tls_failure: Cell::default(),
             lacks_http2: Cell::default(),
             metrics: Arc::clone(&cluster.metrics),
         }
@@ -163,39 +163,42 @@ impl EndpointPool {
 
     /// Whether there are requests in progress that started with an earlier certificate. The endpoint would abort them
     /// when that one expires, unless the new one is presented.
-    fn owes_proof(&self, now: Mono) -> bool {
-        self.proved.get() != self.epoch() && now >= self.next_proof.get() && self.has_under_way()
+    fn must_present_certificate(&self, now: Mono) -> bool {
+        self.presented_epoch.get() != self.epoch()
+            && now >= self.next_present_at.get()
+            && self.has_mtls_in_flight()
     }
 
     /// Whether there are requests in progress at an endpoint that verifies our certificate.
-    fn has_under_way(&self) -> bool {
+    fn has_mtls_in_flight(&self) -> bool {
         matches!(&*self.tls.borrow(), UpstreamTls::Mesh(_) | UpstreamTls::Onward(_))
             && self.endpoint.borrow().live.in_flight() > 0
     }
 
     /// Presents the current certificate at each address of the endpoint, which stores it together with the address that
     /// the connection comes from.
-    async fn prove(self: Rc<Self>, now: Mono) {
-        self.next_proof.set(now.after(PROOF_PAUSE));
+    async fn present_certificate(self: Rc<Self>, now: Mono) {
+        self.next_present_at.set(now.after(PRESENT_RETRY_DELAY));
         let (epoch, tls) = (self.epoch(), self.tls.borrow().clone());
         let peer = match tls {
             UpstreamTls::Mesh(peer) => peer,
-            UpstreamTls::Onward(to) => {
-                onward::prove(&to.sidecars, &self.handshakes).await;
-                return self.proved.set(epoch);
+            UpstreamTls::Onward(onward) => {
+                onward::present_certificate(&onward.sidecars, &self.handshakes).await;
+                return self.presented_epoch.set(epoch);
             }
-            UpstreamTls::None | UpstreamTls::External(_) | UpstreamTls::Impossible => return,
+            UpstreamTls::None | UpstreamTls::External(_) | UpstreamTls::Unusable => return,
         };
         let endpoint = Arc::clone(&self.endpoint.borrow());
         let mut proven = false;
         for address in std::iter::once(&endpoint.address).chain(&endpoint.alternate) {
-            if let Ok(stream) = dial(address, PROOF_LIMIT).await {
-                let secured = tls::connect(stream, TlsTarget::Peer(&peer), Alpn::Http2, PROOF_LIMIT).await;
+            if let Ok(stream) = dial(address, PRESENT_TIMEOUT).await {
+                let secured =
+                    tls::connect(stream, TlsTarget::Peer(&peer), Alpn::Http2, PRESENT_TIMEOUT).await;
                 proven |= secured.is_ok();
             }
         }
         if proven {
-            self.proved.set(epoch);
+            self.presented_epoch.set(epoch);
         }
         tracing::debug!(endpoint = %endpoint.address, proven, "checked whether the endpoint accepts the new certificate");
     }
@@ -239,38 +242,39 @@ impl EndpointPool {
         limit: Duration,
         header: &[u8],
     ) -> Result<Stream, ProxyError> {
-        let to = match &cluster.tls {
+        let target = match &cluster.tls {
             UpstreamTls::None => None,
             UpstreamTls::Mesh(peer) => Some(TlsTarget::Peer(peer)),
             UpstreamTls::External(external) => Some(TlsTarget::External(external)),
-            UpstreamTls::Onward(to) => {
-                let reached = onward::reach(to, true, &self.handshakes, limit).await;
-                match reached.map_err(|lost| ProxyError::dial(lost.into_dial()))? {
-                    Reached::There(stream) => return Ok(stream),
-                    Reached::Past => None,
+            UpstreamTls::Onward(onward) => {
+                let reached = onward::connect(onward, true, &self.handshakes, limit).await;
+                match reached.map_err(|error| ProxyError::dial(error.into_dial()))? {
+                    ForwardOutcome::Connected(stream) => return Ok(stream),
+                    ForwardOutcome::Bypass => None,
                 }
             }
-            UpstreamTls::Impossible => return Err(ProxyError::no_identity()),
+            UpstreamTls::Unusable => return Err(ProxyError::no_identity()),
         };
         let started = clock::now();
         let endpoint = Arc::clone(&self.endpoint.borrow());
-        let is_within = matches!(cluster.tls, UpstreamTls::Mesh(_));
-        let (before, within): (&[u8], &[u8]) = if is_within { (b"", header) } else { (header, b"") };
+        let is_inside_tls = matches!(cluster.tls, UpstreamTls::Mesh(_));
+        let (before_tls, inside_tls): (&[u8], &[u8]) =
+            if is_inside_tls { (b"", header) } else { (header, b"") };
         let dialed = match &endpoint.alternate {
             None if endpoint.serves_external_clients => dial_as_remote(&endpoint.address, limit).await,
             None => dial(&endpoint.address, limit).await,
-            Some(alternate) => dial_either(&endpoint.address, alternate, limit).await,
+            Some(alternate) => dial_happy_eyeballs(&endpoint.address, alternate, limit).await,
         };
         let dialed = match dialed {
-            Ok(stream) => beginning_with(before, stream, limit).await,
+            Ok(stream) => send_header(before_tls, stream, limit).await,
             Err(error) => Err(error),
         };
-        let took = clock::now().since(started);
-        let note = |result: ConnectResult, took| {
-            self.metrics.connected(result, took);
+        let elapsed = clock::now().since(started);
+        let record = |result: ConnectResult, elapsed| {
+            self.metrics.record_connect(result, elapsed);
             match result {
-                ConnectResult::Ok => endpoint.live.connected(),
-                _ => endpoint.live.not_connected(),
+                ConnectResult::Ok => endpoint.live.on_connected(),
+                _ => endpoint.live.on_connect_failure(),
             }
         };
         let result = match &dialed {
@@ -278,26 +282,26 @@ impl EndpointPool {
             Err(DialError::Refused(_)) => ConnectResult::Refused,
             Err(DialError::TimedOut(_)) => ConnectResult::Timeout,
         };
-        let (stream, to) = match (dialed, to) {
-            (Ok(stream), Some(to)) => (stream, to),
+        let (stream, target) = match (dialed, target) {
+            (Ok(stream), Some(target)) => (stream, target),
             (dialed, _) => {
-                note(result, took);
+                record(result, elapsed);
                 return dialed.map_err(ProxyError::dial);
             }
         };
-        let secured = tls::connect(stream, to, alpn, limit.saturating_sub(took)).await;
+        let secured = tls::connect(stream, target, alpn, limit.saturating_sub(elapsed)).await;
         let now = clock::now();
-        note(if secured.is_ok() { ConnectResult::Ok } else { ConnectResult::Tls }, now.since(started));
-        let word = secured.as_ref().map_or_else(|error| error.reason.as_str(), |_| "ok");
-        self.handshakes.handshake(word, now.since(started).saturating_sub(took));
-        let disbelief = secured.as_ref().err().map(|error| error.reason);
-        let known = self.disbelief.replace(disbelief);
+        record(if secured.is_ok() { ConnectResult::Ok } else { ConnectResult::Tls }, now.since(started));
+        let outcome = secured.as_ref().map_or_else(|error| error.reason.as_str(), |_| "ok");
+        self.handshakes.record_handshake(outcome, now.since(started).saturating_sub(elapsed));
+        let tls_failure = secured.as_ref().err().map(|error| error.reason);
+        let previous = self.tls_failure.replace(tls_failure);
         if secured.is_ok() {
-            self.proved.set(cluster.tls.epoch());
+            self.presented_epoch.set(cluster.tls.epoch());
         }
         let stream = secured.map_err(|error| {
             // Logged at the first failure, not for every attempt.
-            if known != disbelief {
+            if previous != tls_failure {
                 tracing::warn!(
                     service = %cluster.params.name, endpoint = %endpoint.label, reason = error.reason.as_str(),
                     error = %error.source, "upstream TLS handshake failed"
@@ -305,12 +309,12 @@ impl EndpointPool {
             }
             ProxyError::tls(error)
         })?;
-        beginning_with(within, stream, limit).await.map_err(ProxyError::dial)
+        send_header(inside_tls, stream, limit).await.map_err(ProxyError::dial)
     }
 }
 
 /// Sends `header` as the first bytes of a connection.
-async fn beginning_with(header: &[u8], mut stream: Stream, limit: Duration) -> Result<Stream, DialError> {
+async fn send_header(header: &[u8], mut stream: Stream, limit: Duration) -> Result<Stream, DialError> {
     if header.is_empty() {
         return Ok(stream);
     }

@@ -10,11 +10,11 @@ use crate::types::Mono;
 
 /// State of the store and its nodes, as known to the leader.
 #[derive(Clone, Debug)]
-pub struct Situation {
+pub struct ClusterState {
     /// The leader, on which this code runs.
     pub leader: u64,
     /// When it became leader. Earlier acknowledgements are unknown to it.
-    pub led_since: Mono,
+    pub leader_since: Mono,
     /// The voters.
     pub voters: BTreeSet<u64>,
     /// The learners: nodes that receive the log and have no vote.
@@ -28,12 +28,12 @@ pub struct Situation {
     /// Target number of voters.
     pub target: VoterTarget,
     /// Waiting times before a node counts as dead or stable.
-    pub patience: Patience,
+    pub thresholds: Thresholds,
 }
 
 /// Waiting times before a node counts as dead or stable.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Patience {
+pub struct Thresholds {
     /// A node is dead if the membership has declared it dead and it has acknowledged nothing for this long. Longer than
     /// a process restart takes, and than the membership can be wrong.
     pub dead_after: Duration,
@@ -41,9 +41,9 @@ pub struct Patience {
     pub stable_after: Duration,
 }
 
-impl Patience {
+impl Thresholds {
     /// `stable_after` is the default of Consul's `ServerStabilizationTime`.
-    pub const USUAL: Self =
+    pub const DEFAULT: Self =
         Self { dead_after: Duration::from_secs(15), stable_after: Duration::from_secs(10) };
 }
 
@@ -98,10 +98,10 @@ pub enum VoterTarget {
     Five,
 }
 
-/// A [`Situation`] at one point in time.
+/// A [`ClusterState`] at one point in time.
 #[derive(Clone, Copy)]
 pub(super) struct View<'a> {
-    pub(super) situation: &'a Situation,
+    pub(super) cluster: &'a ClusterState,
     pub(super) now: Mono,
 }
 
@@ -112,25 +112,25 @@ pub(super) fn quorum(voters: usize) -> usize {
 
 impl<'a> View<'a> {
     pub(super) fn voters(&self) -> impl Iterator<Item = u64> + use<'a> {
-        self.situation.voters.iter().copied()
+        self.cluster.voters.iter().copied()
     }
 
     /// The voters that do not lead.
     pub(super) fn followers(&self) -> impl Iterator<Item = u64> + use<'a> {
-        let leader = self.situation.leader;
+        let leader = self.cluster.leader;
         self.voters().filter(move |voter| *voter != leader)
     }
 
     pub(super) fn learners(&self) -> impl Iterator<Item = u64> + use<'a> {
-        self.situation.learners.iter().copied()
+        self.cluster.learners.iter().copied()
     }
 
     /// Returns the nodes without a replica that can become learners.
     pub(super) fn candidates(&self) -> impl Iterator<Item = u64> + use<'a> {
         let view = *self;
-        let Situation { voters, learners, nodes, .. } = self.situation;
-        let watchers = nodes.iter().filter(|(id, _)| !voters.contains(id) && !learners.contains(id));
-        watchers
+        let ClusterState { voters, learners, nodes, .. } = self.cluster;
+        let others = nodes.iter().filter(|(id, _)| !voters.contains(id) && !learners.contains(id));
+        others
             .filter(move |(id, node)| {
                 node.liveness == Liveness::Alive && view.is_stable(node) && !view.is_leaving(**id)
             })
@@ -144,17 +144,21 @@ impl<'a> View<'a> {
 
     /// Returns the target number of voters: 3 or 5.
     pub(super) fn target(&self) -> usize {
-        let is_fit = |(id, node): &(&u64, &NodeState)| {
-            let is_there = node.liveness != Liveness::Dead || !self.is_silent(**id);
-            is_there && !self.is_leaving(**id)
+        let is_eligible = |(id, node): &(&u64, &NodeState)| {
+            let is_present = node.liveness != Liveness::Dead || !self.is_silent(**id);
+            is_present && !self.is_leaving(**id)
         };
-        match self.situation.target {
+        match self.cluster.target {
             VoterTarget::Three => 3,
             VoterTarget::Five => 5,
             VoterTarget::Auto => {
-                let fit = self.situation.nodes.iter().filter(is_fit).count();
-                let are_many = self.situation.voters.len() > 3;
-                if fit >= GROW_AT || (are_many && fit >= STAY_AT) { 5 } else { 3 }
+                let eligible = self.cluster.nodes.iter().filter(is_eligible).count();
+                let has_over_three = self.cluster.voters.len() > 3;
+                if eligible >= GROW_THRESHOLD || (has_over_three && eligible >= KEEP_THRESHOLD) {
+                    5
+                } else {
+                    3
+                }
             }
         }
     }
@@ -165,39 +169,39 @@ impl<'a> View<'a> {
 
     /// Returns whether it is alive, stable for long enough, reachable, and nearly caught up. The leader always is.
     pub(super) fn is_healthy(&self, id: u64) -> bool {
-        let is_in_order = |node: &NodeState| {
+        let is_ready = |node: &NodeState| {
             node.liveness == Liveness::Alive && node.lag <= MAX_LAG && self.is_stable(node)
         };
-        id == self.situation.leader || (self.is_reachable(id) && self.node(id).is_some_and(is_in_order))
+        id == self.cluster.leader || (self.is_reachable(id) && self.node(id).is_some_and(is_ready))
     }
 
     /// Returns whether it may become a voter or the leader.
-    pub(super) fn is_sound(&self, id: u64) -> bool {
+    pub(super) fn is_promotable(&self, id: u64) -> bool {
         self.is_healthy(id) && !self.is_leaving(id)
     }
 
     /// Returns whether it responds to the leader, no matter how far behind it is.
     pub(super) fn is_reachable(&self, id: u64) -> bool {
         let ack = self.node(id).and_then(|node| node.last_ack);
-        id == self.situation.leader || ack.is_some_and(|ack| self.now.since(ack) < FRESH_ACK)
+        id == self.cluster.leader || ack.is_some_and(|ack| self.now.since(ack) < MAX_ACK_AGE)
     }
 
     /// Returns whether the membership considers it dead and it has not acknowledged anything to the leader for
     /// `dead_after`.
     pub(super) fn is_dead(&self, id: u64) -> bool {
         let is_gone = self.node(id).is_none_or(|node| node.liveness == Liveness::Dead);
-        id != self.situation.leader && is_gone && self.is_silent(id)
+        id != self.cluster.leader && is_gone && self.is_silent(id)
     }
 
     /// Returns whether it should leave the store, dead or not.
     pub(super) fn is_leaving(&self, id: u64) -> bool {
         let is_leaving = self.node(id).is_some_and(|node| node.draining || !node.eligible);
-        is_leaving || self.situation.tombstones.contains(&id)
+        is_leaving || self.cluster.tombstones.contains(&id)
     }
 
     /// Returns the number of voters in the zone of `id`.
     pub(super) fn voters_in_zone(&self, id: u64) -> usize {
-        self.members_in_zone(id, &self.situation.voters)
+        self.members_in_zone(id, &self.cluster.voters)
     }
 
     /// Returns the number of `members` in the zone of `id`.
@@ -208,23 +212,23 @@ impl<'a> View<'a> {
     /// Returns the voter that `id` can replace to spread the voters more evenly over the zones. Each such swap reduces
     /// the sum of the squared voter counts per zone, so swapping terminates.
     pub(super) fn voter_replaceable_by(&self, id: u64) -> Option<u64> {
-        let crowd = self.voters_in_zone(id);
-        let crowded = self.followers().filter(|voter| self.voters_in_zone(*voter) >= crowd + 2);
-        let fewest = self.situation.voters.len() >= 3;
+        let zone_voters = self.voters_in_zone(id);
+        let crowded = self.followers().filter(|voter| self.voters_in_zone(*voter) >= zone_voters + 2);
+        let has_min_voters = self.cluster.voters.len() >= 3;
         crowded
             .max_by_key(|voter| (self.voters_in_zone(*voter), !self.is_healthy(*voter), *voter))
-            .filter(|_| fewest)
+            .filter(|_| has_min_voters)
     }
 
     /// Returns whether it has not acknowledged anything for `dead_after`, to a leader that has led for at least as
     /// long.
     fn is_silent(&self, id: u64) -> bool {
-        let last = self.node(id).and_then(|node| node.last_ack).unwrap_or(self.situation.led_since);
-        self.now.since(last.max(self.situation.led_since)) >= self.situation.patience.dead_after
+        let last = self.node(id).and_then(|node| node.last_ack).unwrap_or(self.cluster.leader_since);
+        self.now.since(last.max(self.cluster.leader_since)) >= self.cluster.thresholds.dead_after
     }
 
     fn is_stable(&self, node: &NodeState) -> bool {
-        node.stable_since.is_some_and(|since| self.now.since(since) >= self.situation.patience.stable_after)
+        node.stable_since.is_some_and(|since| self.now.since(since) >= self.cluster.thresholds.stable_after)
     }
 
     fn zone(&self, id: u64) -> Option<&'a str> {
@@ -232,15 +236,15 @@ impl<'a> View<'a> {
     }
 
     fn node(&self, id: u64) -> Option<&'a NodeState> {
-        self.situation.nodes.get(&id)
+        self.cluster.nodes.get(&id)
     }
 }
 
 /// With this many eligible nodes, the number of voters grows to five.
-const GROW_AT: usize = 7;
+const GROW_THRESHOLD: usize = 7;
 /// With at least this many eligible nodes, five voters remain five.
-const STAY_AT: usize = 5;
+const KEEP_THRESHOLD: usize = 5;
 /// Twelve heartbeats. A node that missed all of them counts as unreachable.
-const FRESH_ACK: Duration = Duration::from_millis(600);
+const MAX_ACK_AGE: Duration = Duration::from_millis(600);
 /// The default of Consul's `MaxTrailingLogs`.
 const MAX_LAG: u64 = 250;

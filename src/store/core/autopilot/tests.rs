@@ -38,27 +38,27 @@ fn zone(name: &str) -> NodeState {
 }
 
 /// A situation with the voters 1, 2, …, of which 1 is the leader, then learners, then other nodes, all healthy.
-fn mesh(voters: u64, learners: u64, watchers: u64) -> Situation {
-    Situation {
+fn mesh(voters: u64, learners: u64, watchers: u64) -> ClusterState {
+    ClusterState {
         leader: 1,
-        led_since: ago(600_000),
+        leader_since: ago(600_000),
         voters: (1..=voters).collect(),
         learners: (voters + 1..=voters + learners).collect(),
         nodes: (1..=voters + learners + watchers).map(|id| (id, sound())).collect(),
         tombstones: BTreeSet::new(),
         change: MembershipChange::None,
         target: VoterTarget::Auto,
-        patience: Patience::USUAL,
+        thresholds: Thresholds::DEFAULT,
     }
 }
 
-impl Situation {
+impl ClusterState {
     fn target_voters(&self, now: Mono) -> usize {
-        View { situation: self, now }.target()
+        View { cluster: self, now }.target()
     }
 
     fn is_healthy(&self, node: u64, now: Mono) -> bool {
-        View { situation: self, now }.is_healthy(node)
+        View { cluster: self, now }.is_healthy(node)
     }
 
     fn with(mut self, id: u64, node: NodeState) -> Self {
@@ -179,9 +179,9 @@ fn nobody_is_dead_who_acknowledged_lately_or_whom_this_leader_cannot_know() {
         assert_eq!(decide(&mesh(3, 2, 0).with(3, voter.clone()), NOW), None, "{voter:?}");
     }
     let mut new_leader = mesh(3, 2, 0).with(3, NodeState { last_ack: None, ..dead() });
-    new_leader.led_since = ago(14_999);
+    new_leader.leader_since = ago(14_999);
     assert_eq!(decide(&new_leader, NOW), None);
-    new_leader.led_since = ago(15_000);
+    new_leader.leader_since = ago(15_000);
     assert_eq!(decide(&new_leader, NOW), replacing(3, 4));
 }
 
@@ -372,7 +372,7 @@ fn nodes() -> impl Strategy<Value = NodeState> {
     )
 }
 
-fn situations() -> impl Strategy<Value = Situation> {
+fn situations() -> impl Strategy<Value = ClusterState> {
     let target = prop_oneof![Just(VoterTarget::Auto), Just(VoterTarget::Three), Just(VoterTarget::Five)];
     let led = prop_oneof![3 => Just(600_000), 1 => Just(5_000)];
     let tombstones = prop::collection::btree_set(0..16_u64, 0..3);
@@ -387,18 +387,28 @@ fn situations() -> impl Strategy<Value = Situation> {
             let voters_set: BTreeSet<u64> = (0..voters).collect();
             let learners = (voters..voters + learners).collect();
             let (leader, change) = (0, MembershipChange::None);
-            let (voters, patience) = (voters_set, Patience::USUAL);
-            Situation { leader, led_since, voters, learners, nodes, tombstones, change, target, patience }
+            let (voters, patience) = (voters_set, Thresholds::DEFAULT);
+            ClusterState {
+                leader,
+                leader_since: led_since,
+                voters,
+                learners,
+                nodes,
+                tombstones,
+                change,
+                target,
+                thresholds: patience,
+            }
         },
     )
 }
 
-fn healthy(situation: &Situation, voters: &BTreeSet<u64>) -> usize {
+fn healthy(situation: &ClusterState, voters: &BTreeSet<u64>) -> usize {
     voters.iter().filter(|voter| situation.is_healthy(**voter, NOW)).count()
 }
 
 /// Checks the properties of any step.
-fn check(before: &Situation, step: MembershipStep) {
+fn check(before: &ClusterState, step: MembershipStep) {
     let mut after = before.clone();
     after.carry_out(step);
     let had_quorum = healthy(before, &before.voters) >= quorum(before.voters.len());
@@ -496,7 +506,7 @@ proptest! {
 fn what_is_fresh_or_stable_does_not_depend_on_how_long_the_process_runs() {
     let young = Mono::ZERO.after(Duration::from_secs(1));
     let mut start = mesh(3, 0, 1);
-    start.led_since = Mono::ZERO;
+    start.leader_since = Mono::ZERO;
     start.nodes.values_mut().for_each(|node| {
         (node.last_ack, node.stable_since) = (Some(young), Some(Mono::ZERO));
     });

@@ -9,7 +9,7 @@ use crate::types::Mono;
 /// A promise blocks other proposers until this long after the last message of its proposer, so that two proposers do
 /// not preempt each other forever. Much longer than the interval in which a proposer repeats its messages. Its expiry
 /// is safe.
-const HOLD: Duration = Duration::from_secs(6);
+const HOLD_TIME: Duration = Duration::from_secs(6);
 
 #[derive(Debug)]
 pub(super) struct Acceptor {
@@ -22,15 +22,15 @@ impl Acceptor {
         Self { promise, held_until: Mono::ZERO }
     }
 
-    /// Handles a request for a promise. `is_bound_to_living` is true if the proposer of the current promise is believed
+    /// Handles a request for a promise. `is_holder_alive` is true if the proposer of the current promise is believed
     /// to be alive.
-    pub(super) fn propose(&mut self, ballot: Ballot, is_bound_to_living: bool, now: Mono) -> Message {
-        let bound = self.promise.ballot;
-        let is_held = is_bound_to_living && now < self.held_until && bound.proposer != ballot.proposer;
-        if ballot < bound || (ballot > bound && is_held) {
-            return Message::Refused { ballot, why: BallotRejection::Bound(bound) };
+    pub(super) fn propose(&mut self, ballot: Ballot, is_holder_alive: bool, now: Mono) -> Message {
+        let promised = self.promise.ballot;
+        let is_held = is_holder_alive && now < self.held_until && promised.proposer != ballot.proposer;
+        if ballot < promised || (ballot > promised && is_held) {
+            return Message::Refused { ballot, why: BallotRejection::Bound(promised) };
         }
-        self.held_until = now.after(HOLD);
+        self.held_until = now.after(HOLD_TIME);
         self.promise.ballot = ballot;
         Message::Promised { ballot, accepted: self.promise.accepted.clone() }
     }
@@ -41,7 +41,7 @@ impl Acceptor {
         if ballot < self.promise.ballot {
             return Message::Refused { ballot, why: BallotRejection::Bound(self.promise.ballot) };
         }
-        self.held_until = now.after(HOLD);
+        self.held_until = now.after(HOLD_TIME);
         if self.promise.accepted.as_ref().is_none_or(|accepted| accepted.ballot != ballot) {
             self.promise = Promise { ballot, accepted: Some(Accepted { ballot, proposal }) };
         }

@@ -22,14 +22,14 @@ pub struct Config {
     /// Number of members of a new store.
     pub expect: Expect,
     /// A node counts after it has been known for this long; 2 s is usual.
-    pub settle: Duration,
+    pub settle_time: Duration,
     /// The configured seeds. Without seeds, only [`Expect::One`] can bootstrap a store.
     pub seeds: SeedList,
 }
 
 /// This node.
 #[derive(Clone, Copy, Debug)]
-pub struct Me {
+pub struct LocalNode {
     /// Its id, which is never reused.
     pub node: u64,
     /// Whether it may be a member of a store.
@@ -66,7 +66,7 @@ pub struct DiskState {
 #[derive(Clone, Debug)]
 pub enum Input {
     /// All other living nodes, according to gossip. Sent on each change.
-    Known(Vec<LivePeer>),
+    Peers(Vec<LivePeer>),
     /// A message was received from an authenticated sender.
     Received {
         /// The sender.
@@ -96,11 +96,11 @@ pub enum Output {
         /// The message.
         message: Message,
     },
-    /// A store exists: join it. Emitted once; no [`Output::Found`] follows.
+    /// A store exists: join it. Emitted once; no [`Output::Start`] follows.
     Join(StoreId),
     /// Start the store with these members, which include this node, unless it is started already. Emitted once. Other
     /// members may receive the same output, but no node ever receives other members or another store.
-    Found(Proposal),
+    Start(Proposal),
     /// The store of this node continues in this later epoch: the log on this node is obsolete.
     Superseded(StoreId),
     /// The mesh has nodes of two stores. No automatic action follows. Emitted once.

@@ -10,18 +10,18 @@ pub struct StoreId(pub u64);
 
 impl StoreId {
     /// Returns the id of a new store in its first epoch, from a random number. The bits of the epoch are ignored.
-    pub fn fresh(chance: u64) -> Self {
-        Self(chance.max(1 << EPOCH_BITS) & !EPOCHS)
+    pub fn fresh(random: u64) -> Self {
+        Self(random.max(1 << EPOCH_BITS) & !EPOCH_MASK)
     }
 
     /// Returns the epoch: how often the store was recovered from one disk.
     pub fn epoch(self) -> u64 {
-        self.0 & EPOCHS
+        self.0 & EPOCH_MASK
     }
 
     /// Returns the id of this store in its next epoch; `None` after the last one.
     pub fn next_epoch(self) -> Option<Self> {
-        (self.epoch() < EPOCHS).then_some(Self(self.0 + 1))
+        (self.epoch() < EPOCH_MASK).then_some(Self(self.0 + 1))
     }
 
     /// Returns whether both are epochs of the same store.
@@ -36,7 +36,7 @@ impl StoreId {
 }
 
 const EPOCH_BITS: u32 = 16;
-const EPOCHS: u64 = (1 << EPOCH_BITS) - 1;
+const EPOCH_MASK: u64 = (1 << EPOCH_BITS) - 1;
 
 /// First voters of a store: 1, 3 or 5 different nodes, ordered by id.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
@@ -172,8 +172,8 @@ impl TryFrom<Vec<u64>> for Members {
     type Error = MembersError;
 
     fn try_from(nodes: Vec<u64>) -> Result<Self, MembersError> {
-        let fits = matches!(nodes.len(), 1 | 3 | 5) && nodes.is_sorted_by(|one, next| one < next);
-        if fits { Ok(Self(nodes)) } else { Err(MembersError) }
+        let is_valid = matches!(nodes.len(), 1 | 3 | 5) && nodes.is_sorted_by(|one, next| one < next);
+        if is_valid { Ok(Self(nodes)) } else { Err(MembersError) }
     }
 }
 

@@ -12,11 +12,11 @@ fn at(millis: u64) -> Mono {
 }
 
 fn config(expect: Expect, seeds: SeedList) -> Config {
-    Config { expect, settle: 2 * SECOND, seeds }
+    Config { expect, settle_time: 2 * SECOND, seeds }
 }
 
 fn node(node: u64, is_seed: bool, kept: DiskState) -> Bootstrap {
-    let me = Me { node, eligible: true, is_seed };
+    let me = LocalNode { node, eligible: true, is_seed };
     Bootstrap::new(me, config(Expect::Three, SEEDS), kept, fastrand::Rng::with_seed(node), Mono::ZERO)
 }
 
@@ -73,7 +73,7 @@ fn refusal(message: Option<Message>) -> BallotRejection {
 /// Node 1 of 1, 2 (the seed) and 3, after it has asked itself.
 fn proposer() -> (Bootstrap, Ballot) {
     let mut one = node(1, false, DiskState::default());
-    one.handle(Input::Known(vec![known(2), known(3)]), at(0));
+    one.handle(Input::Peers(vec![known(2), known(3)]), at(0));
     one.advance(at(2_000));
     assert!(matches!(outputs(&mut one)[..], [Output::Persist { number: 1, .. }]));
     one.handle(Input::Persisted(1), at(2_010));
@@ -94,7 +94,7 @@ fn promised(ballot: Ballot) -> Message {
 #[test]
 fn a_store_that_is_there_is_joined_and_none_founded() {
     let mut one = node(1, true, DiskState::default());
-    one.handle(Input::Known(vec![LivePeer { founded: Some(StoreId(9)), ..known(4) }, known(3)]), at(0));
+    one.handle(Input::Peers(vec![LivePeer { founded: Some(StoreId(9)), ..known(4) }, known(3)]), at(0));
     one.advance(at(60_000));
     assert_eq!(outputs(&mut one), [Output::Join(StoreId(9))]);
     let refused = answer(&mut one, 3, propose(4, 3), at(60_000));
@@ -104,7 +104,7 @@ fn a_store_that_is_there_is_joined_and_none_founded() {
 #[test]
 fn whoever_belongs_to_a_store_after_a_restart_founds_none() {
     let mut one = node(1, true, DiskState { store: Some(StoreId(9)), ..DiskState::default() });
-    one.handle(Input::Known(vec![known(5), known(3)]), at(0));
+    one.handle(Input::Peers(vec![known(5), known(3)]), at(0));
     one.advance(at(60_000));
     assert_eq!(outputs(&mut one), []);
     assert_eq!(one.next_deadline(), None);
@@ -115,8 +115,8 @@ fn two_stores_in_one_mesh_are_left_to_people() {
     let mut one = node(1, true, DiskState::default());
     let [first, second] = [4, 5].map(|number| StoreId(number << 16));
     let both = [first, second].map(|store| LivePeer { founded: Some(store), ..known(store.0) });
-    one.handle(Input::Known(both.to_vec()), at(0));
-    one.handle(Input::Known(both.to_vec()), at(10_000));
+    one.handle(Input::Peers(both.to_vec()), at(0));
+    one.handle(Input::Peers(both.to_vec()), at(10_000));
     assert_eq!(outputs(&mut one), [Output::Conflict(vec![first, second])]);
 }
 
@@ -125,15 +125,15 @@ fn of_a_store_the_latest_epoch_is_joined_and_an_earlier_one_left() {
     let (first, second) = (StoreId(7 << 16), StoreId(7 << 16 | 1));
     let both = [first, second].map(|store| LivePeer { founded: Some(store), ..known(4 + store.0) });
     let mut fresh = node(1, true, DiskState::default());
-    fresh.handle(Input::Known(both.to_vec()), at(0));
+    fresh.handle(Input::Peers(both.to_vec()), at(0));
     assert_eq!(outputs(&mut fresh), [Output::Join(second)]);
     let mut old = node(1, true, DiskState { store: Some(first), ..DiskState::default() });
-    old.handle(Input::Known(both.to_vec()), at(0));
-    old.handle(Input::Known(both.to_vec()), at(10));
+    old.handle(Input::Peers(both.to_vec()), at(0));
+    old.handle(Input::Peers(both.to_vec()), at(10));
     assert_eq!(outputs(&mut old), [Output::Superseded(second)]);
     // No node returns to the earlier epoch.
     let mut new = node(1, true, DiskState { store: Some(second), ..DiskState::default() });
-    new.handle(Input::Known(both.to_vec()), at(0));
+    new.handle(Input::Peers(both.to_vec()), at(0));
     assert_eq!(outputs(&mut new), []);
 }
 
@@ -152,7 +152,7 @@ fn epochs_are_of_one_store_and_end() {
 fn one_without_seeds_founds_at_once_when_it_is_all_that_is_expected() {
     for (count, is_seed) in [(0, false), (1, true)] {
         let seeds = SeedList { count, digest: 7 };
-        let me = Me { node: 8, eligible: true, is_seed };
+        let me = LocalNode { node: 8, eligible: true, is_seed };
         let rng = fastrand::Rng::with_seed(1);
         let mut alone = Bootstrap::new(me, config(Expect::One, seeds), DiskState::default(), rng, Mono::ZERO);
         for number in 1..=2 {
@@ -162,7 +162,7 @@ fn one_without_seeds_founds_at_once_when_it_is_all_that_is_expected() {
         }
         let said = outputs(&mut alone);
         assert!(
-            matches!(&said[..], [Output::Found(proposal)] if proposal.members.nodes() == [8]),
+            matches!(&said[..], [Output::Start(proposal)] if proposal.members.nodes() == [8]),
             "{said:?}"
         );
     }
@@ -170,11 +170,11 @@ fn one_without_seeds_founds_at_once_when_it_is_all_that_is_expected() {
 
 #[test]
 fn several_without_seeds_found_nothing() {
-    let me = Me { node: 1, eligible: true, is_seed: false };
+    let me = LocalNode { node: 1, eligible: true, is_seed: false };
     let none = SeedList { count: 0, digest: 0 };
     let rng = fastrand::Rng::with_seed(1);
     let mut one = Bootstrap::new(me, config(Expect::Three, none), DiskState::default(), rng, Mono::ZERO);
-    one.handle(Input::Known([3, 4].map(known).to_vec()), at(0));
+    one.handle(Input::Peers([3, 4].map(known).to_vec()), at(0));
     one.advance(at(60_000));
     assert_eq!(outputs(&mut one), []);
 }
@@ -195,13 +195,13 @@ fn only_the_lowest_of_enough_settled_eligible_nodes_proposes() {
         vec![known(2), two_seeds],
     ] {
         let mut one = node(1, false, DiskState::default());
-        one.handle(Input::Known(nodes.clone()), at(0));
+        one.handle(Input::Peers(nodes.clone()), at(0));
         one.advance(at(10_000));
         assert_eq!(outputs(&mut one), [], "{nodes:?}");
     }
     // Ephemeral nodes are skipped, whatever their ids.
     let mut one = node(1, false, DiskState::default());
-    one.handle(Input::Known(vec![LivePeer { node: 0, ..ephemeral }, known(2), known(3), known(4)]), at(0));
+    one.handle(Input::Peers(vec![LivePeer { node: 0, ..ephemeral }, known(2), known(3), known(4)]), at(0));
     assert_eq!(one.next_deadline(), Some(at(2_000)));
     one.advance(at(2_000));
     assert!(matches!(outputs(&mut one)[..], [Output::Persist { .. }]));
@@ -216,7 +216,7 @@ fn a_store_is_founded_with_all_promises_and_then_the_votes() {
     let said = receive(&mut one, 3, Message::Confirmed { ballot }, at(2_040));
     assert_eq!(said, [], "3 is no seed");
     let said = receive(&mut one, 2, Message::Confirmed { ballot }, at(2_050));
-    assert!(matches!(&said[..], [Output::Found(found)] if found.members == members(&[1, 2, 3])), "{said:?}");
+    assert!(matches!(&said[..], [Output::Start(found)] if found.members == members(&[1, 2, 3])), "{said:?}");
     assert_eq!(receive(&mut one, 2, Message::Confirmed { ballot }, at(2_060)), [], "once");
 }
 
@@ -232,7 +232,7 @@ fn what_was_voted_for_before_is_gone_on_with() {
     };
     assert_eq!(proposal, &earlier);
     let said = receive(&mut one, 2, Message::Confirmed { ballot: now }, at(2_020));
-    assert_eq!(said, [Output::Found(earlier)]);
+    assert_eq!(said, [Output::Start(earlier)]);
 }
 
 #[test]
@@ -246,7 +246,7 @@ fn members_are_told_when_one_that_is_none_of_them_learns_that_they_were_decided_
     let decided = Message::Decided(earlier.clone());
     assert_eq!(said, [7, 8, 9].map(|to| Output::Send { to, message: decided.clone() }));
     let mut seven = node(7, false, DiskState::default());
-    assert_eq!(receive(&mut seven, 1, decided.clone(), at(0)), [Output::Found(earlier)]);
+    assert_eq!(receive(&mut seven, 1, decided.clone(), at(0)), [Output::Start(earlier)]);
     assert_eq!(receive(&mut seven, 1, decided.clone(), at(0)), []);
     let mut six = node(6, false, DiskState::default());
     assert_eq!(receive(&mut six, 1, decided, at(0)), []);
@@ -272,7 +272,7 @@ fn a_promise_excludes_others_while_its_proposer_lives_and_is_heard() {
     let bound = |two: &mut Bootstrap, now| refusal(answer(two, 4, propose(9, 4), now));
     let bound_two = || {
         let mut two = node(2, true, DiskState::default());
-        two.handle(Input::Known(vec![known(1), known(4)]), at(0));
+        two.handle(Input::Peers(vec![known(1), known(4)]), at(0));
         assert_eq!(answer(&mut two, 1, propose(1, 1), at(0)), Some(promised(ballot(1, 1))));
         assert_eq!(bound(&mut two, at(5_000)), BallotRejection::Bound(ballot(1, 1)));
         two
@@ -289,7 +289,7 @@ fn a_promise_excludes_others_while_its_proposer_lives_and_is_heard() {
     assert_eq!(bound(&mut two, at(5_000)), BallotRejection::Bound(ballot(1, 1)));
     // The proposer is dead.
     let mut two = bound_two();
-    two.handle(Input::Known(vec![known(4)]), at(5_000));
+    two.handle(Input::Peers(vec![known(4)]), at(5_000));
     assert_eq!(answer(&mut two, 4, propose(9, 4), at(5_000)), promise_to_four);
     // The promise has expired.
     let mut two = bound_two();
@@ -323,7 +323,7 @@ fn a_restart_forgets_neither_promise_nor_vote_nor_ballot() {
 
     let promise = Promise { ballot: ballot(3, 1), accepted: None };
     let mut one = node(1, false, DiskState { promise, store: None });
-    one.handle(Input::Known(vec![known(2), known(3)]), at(0));
+    one.handle(Input::Peers(vec![known(2), known(3)]), at(0));
     one.advance(at(2_000));
     let said = outputs(&mut one);
     assert!(matches!(&said[..], [Output::Persist { promise, .. }] if promise.ballot == ballot(4, 1)));
@@ -375,7 +375,7 @@ fn whoever_has_other_seeds_or_lies_about_itself_gets_nothing() {
     assert_eq!(refusal(answer(&mut two, 1, message, at(0))), BallotRejection::OtherSeeds);
     assert_eq!(answer(&mut two, 3, propose(1, 1), at(0)), None, "the try of another");
     assert_eq!(answer(&mut two, 1, propose(u64::MAX, 1), at(0)), None, "no such round");
-    let me = Me { node: 2, eligible: false, is_seed: true };
+    let me = LocalNode { node: 2, eligible: false, is_seed: true };
     let rng = fastrand::Rng::with_seed(1);
     let mut ephemeral =
         Bootstrap::new(me, config(Expect::Three, SEEDS), DiskState::default(), rng, Mono::ZERO);

@@ -10,20 +10,20 @@ use super::super::{
 };
 
 /// How long a response is remembered, in milliseconds of log time.
-pub const REMEMBERED_MS: u64 = 15 * 60 * 1000;
+pub const RESPONSE_TTL_MS: u64 = 15 * 60 * 1000;
 /// Maximum number of remembered responses; the oldest are dropped first.
-pub(super) const MAX_ANSWERS: usize = 100_000;
+pub(super) const MAX_RESPONSES: usize = 100_000;
 /// Maximum size of a response that is remembered whole, in bytes. For a larger one, the results of reads are dropped:
 /// each `Got` becomes `None`. A client that repeats a transaction which writes and reads more than this has to read
 /// again afterwards.
-pub const MAX_ANSWER: usize = 4 * 1024;
+pub const MAX_RESPONSE_SIZE: usize = 4 * 1024;
 /// Maximum size of all responses together, in bytes: results of reads within write transactions must not fill the
 /// memory.
-pub(super) const MAX_ANSWERS_BYTES: usize = 64 * 1024 * 1024;
+pub(super) const MAX_CACHE_BYTES: usize = 64 * 1024 * 1024;
 
 /// The remembered responses.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct Answers {
+pub(super) struct ResponseCache {
     by_op: BTreeMap<OpId, StoredResult>,
     /// Time and id of each response, the oldest first.
     in_order: VecDeque<(u64, OpId)>,
@@ -38,35 +38,39 @@ pub(super) struct StoredResult {
     result: Box<[u8]>,
 }
 
-impl Answers {
+impl ResponseCache {
     /// Returns the remembered response, if any.
     pub(super) fn get(&self, op: OpId) -> Option<Outcome> {
-        let answer = self.by_op.get(&op)?;
-        let result = postcard::from_bytes(&answer.result).ok()?;
-        Some(Outcome { revision: answer.revision, result })
+        let stored = self.by_op.get(&op)?;
+        let result = postcard::from_bytes(&stored.result).ok()?;
+        Some(Outcome { revision: stored.revision, result })
     }
 
     /// Drops responses that are expired at `at_ms`.
-    pub(super) fn forget(&mut self, at_ms: u64) {
-        while self.in_order.front().is_some_and(|(then, _)| then.saturating_add(REMEMBERED_MS) < at_ms) {
-            self.forget_oldest();
+    pub(super) fn evict_expired(&mut self, at_ms: u64) {
+        while self
+            .in_order
+            .front()
+            .is_some_and(|(stored_ms, _)| stored_ms.saturating_add(RESPONSE_TTL_MS) < at_ms)
+        {
+            self.evict_oldest();
         }
     }
 
     /// Remembers the first response to a write.
-    pub(super) fn remember(&mut self, op: OpId, at_ms: u64, outcome: &Outcome) {
+    pub(super) fn insert(&mut self, op: OpId, at_ms: u64, outcome: &Outcome) {
         let result = encode(&outcome.result);
         self.restore(op, at_ms, StoredResult { revision: outcome.revision, result: result.into() });
-        while self.in_order.len() > MAX_ANSWERS || self.bytes > MAX_ANSWERS_BYTES {
-            self.forget_oldest();
+        while self.in_order.len() > MAX_RESPONSES || self.bytes > MAX_CACHE_BYTES {
+            self.evict_oldest();
         }
     }
 
     /// Restores an entry of [`Answers::iter`]. Returns whether it was new.
-    pub(super) fn restore(&mut self, op: OpId, at_ms: u64, answer: StoredResult) -> bool {
-        self.bytes += answer.result.len();
+    pub(super) fn restore(&mut self, op: OpId, at_ms: u64, stored: StoredResult) -> bool {
+        self.bytes += stored.result.len();
         self.in_order.push_back((at_ms, op));
-        self.by_op.insert(op, answer).is_none()
+        self.by_op.insert(op, stored).is_none()
     }
 
     /// Returns all responses, the oldest first.
@@ -74,9 +78,9 @@ impl Answers {
         self.in_order.iter().filter_map(|(at_ms, op)| Some((*at_ms, *op, self.by_op.get(op)?)))
     }
 
-    fn forget_oldest(&mut self) {
+    fn evict_oldest(&mut self) {
         let Some((_, op)) = self.in_order.pop_front() else { return };
-        self.bytes -= self.by_op.remove(&op).map_or(0, |answer| answer.result.len());
+        self.bytes -= self.by_op.remove(&op).map_or(0, |stored| stored.result.len());
     }
 }
 
@@ -89,11 +93,11 @@ impl StoredResult {
 
 fn encode(result: &CommandResult) -> Vec<u8> {
     // The size of the values is enough to decide this, without serializing them.
-    if read_bytes(result) <= MAX_ANSWER {
+    if read_bytes(result) <= MAX_RESPONSE_SIZE {
         // Writing to memory does not fail. If it did, empty bytes would be no valid response, and the write would be
         // applied again.
         let bytes = postcard::to_allocvec(result).unwrap_or_default();
-        if bytes.len() <= MAX_ANSWER {
+        if bytes.len() <= MAX_RESPONSE_SIZE {
             return bytes;
         }
     }
@@ -103,7 +107,7 @@ fn encode(result: &CommandResult) -> Vec<u8> {
 fn read_bytes(result: &CommandResult) -> usize {
     let CommandResult::Transacted { results, .. } = result else { return 0 };
     let value = |result: &OperationResult| match result {
-        OperationResult::Got(has) => has.as_ref().map_or(0, |has| has.value.len()),
+        OperationResult::Got(entry) => entry.as_ref().map_or(0, |entry| entry.value.len()),
         OperationResult::Put | OperationResult::Deleted(_) => 0,
     };
     results.iter().map(value).sum()

@@ -26,40 +26,46 @@ pub(crate) struct History {
     pub(super) changes: VecDeque<Change>,
     pub(crate) bytes: usize,
     /// The last dropped revision.
-    pub(crate) forgotten: Revision,
+    pub(crate) compacted: Revision,
 }
 
 impl History {
     /// Returns an empty history that begins after `revision`.
     pub(crate) fn starting_after(revision: Revision) -> Self {
-        Self { forgotten: revision, ..Self::default() }
+        Self { compacted: revision, ..Self::default() }
     }
 
     /// Restores the result of `changes`, with all revisions up to `last`; `None` if it is inconsistent.
-    pub(crate) fn restore(forgotten: Revision, last: Revision, changes: VecDeque<Change>) -> Option<Self> {
+    pub(crate) fn restore(compacted: Revision, last: Revision, changes: VecDeque<Change>) -> Option<Self> {
         let is_in_order = changes.iter().is_sorted_by_key(|change| change.revision)
-            && changes.front().is_none_or(|change| change.revision > forgotten)
+            && changes.front().is_none_or(|change| change.revision > compacted)
             && changes.back().is_none_or(|change| change.revision <= last);
-        let bytes = changes.iter().map(weight).sum();
-        (is_in_order && forgotten <= last).then_some(Self { changes, bytes, forgotten })
+        let bytes = changes.iter().map(change_size).sum();
+        (is_in_order && compacted <= last).then_some(Self { changes, bytes, compacted })
     }
 
     pub(super) fn oldest(&self) -> Revision {
-        Revision(self.forgotten.0 + 1)
+        Revision(self.compacted.0 + 1)
     }
 
-    /// Adds changes that are later than all before. Then drops the oldest revisions while there are more than `most`
-    /// changes or `most_bytes`, or some that are `max_age_ms` older than the latest one.
-    pub(crate) fn add(&mut self, changes: Vec<Change>, most: usize, most_bytes: usize, max_age_ms: u64) {
-        self.bytes += changes.iter().map(weight).sum::<usize>();
+    /// Adds changes that are later than all before. Then drops the oldest revisions while there are more than `max_changes`
+    /// changes or `max_bytes`, or some that are `max_age_ms` older than the latest one.
+    pub(crate) fn add(
+        &mut self,
+        changes: Vec<Change>,
+        max_changes: usize,
+        max_bytes: usize,
+        max_age_ms: u64,
+    ) {
+        self.bytes += changes.iter().map(change_size).sum::<usize>();
         self.changes.extend(changes);
         let oldest_ms = self.changes.back().map_or(0, |last| last.at_ms.saturating_sub(max_age_ms));
         while let Some(Change { revision, at_ms, .. }) = self.changes.front()
-            && (self.changes.len() > most || self.bytes > most_bytes || *at_ms < oldest_ms)
+            && (self.changes.len() > max_changes || self.bytes > max_bytes || *at_ms < oldest_ms)
         {
-            self.forgotten = *revision;
-            let length = self.position(self.forgotten);
-            self.bytes -= self.changes.drain(..length).map(|change| weight(&change)).sum::<usize>();
+            self.compacted = *revision;
+            let length = self.position(self.compacted);
+            self.bytes -= self.changes.drain(..length).map(|change| change_size(&change)).sum::<usize>();
         }
     }
 
@@ -72,19 +78,19 @@ impl History {
         limit: usize,
         end: Revision,
     ) -> Result<Changes, Compacted> {
-        let mut told: Vec<Change> = Vec::new();
+        let mut page: Vec<Change> = Vec::new();
         for change in self.after(revision)? {
-            if let Some(last) = told.last().map(|last| last.revision)
-                && told.len() >= limit
+            if let Some(last) = page.last().map(|last| last.revision)
+                && page.len() >= limit
                 && last != change.revision
             {
-                return Ok((told, last));
+                return Ok((page, last));
             }
             if prefixes.iter().any(|prefix| change.key.as_str().starts_with(prefix)) {
-                told.push(change.clone());
+                page.push(change.clone());
             }
         }
-        Ok((told, end))
+        Ok((page, end))
     }
 
     /// Returns the last revision created by `at_ms`; 0 is before the first.
@@ -93,7 +99,7 @@ impl History {
         let after = self.changes.partition_point(|change| change.at_ms <= at_ms);
         match after.checked_sub(1).and_then(|at| self.changes.get(at)) {
             Some(change) => Ok(change.revision),
-            None if self.forgotten == Revision::default() => Ok(self.forgotten),
+            None if self.compacted == Revision::default() => Ok(self.compacted),
             None => Err(Compacted { oldest: self.oldest() }),
         }
     }
@@ -103,7 +109,7 @@ impl History {
         &self,
         revision: Revision,
     ) -> Result<impl DoubleEndedIterator<Item = &Change>, Compacted> {
-        if revision < self.forgotten {
+        if revision < self.compacted {
             return Err(Compacted { oldest: self.oldest() });
         }
         Ok(self.since(revision))
@@ -119,7 +125,7 @@ impl History {
     }
 }
 
-fn weight(change: &Change) -> usize {
-    let value = |has: &Option<Versioned>| has.as_ref().map_or(0, |has| has.value.len());
+fn change_size(change: &Change) -> usize {
+    let value = |entry: &Option<Versioned>| entry.as_ref().map_or(0, |entry| entry.value.len());
     change.key.as_str().len() + value(&change.before) + value(&change.after)
 }

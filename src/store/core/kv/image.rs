@@ -12,19 +12,19 @@ use super::{
         outcome::{Change, Versioned},
     },
     Kv, Limits,
-    answers::{Answers, StoredResult},
+    answers::{ResponseCache, StoredResult},
     history::History,
-    leases::{Leases, Terms},
+    leases::{LeaseRecord, Leases},
     size,
     transact::REVISION_BITS,
 };
 
 /// Bytes are not a valid image of the state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum Damaged {
+pub enum ImageError {
     /// The image is truncated.
     #[error("the image of the store is truncated")]
-    Short,
+    Truncated,
     /// The image was written by another version of this program.
     #[error("the image of the store has format {0}; this version supports {FORMAT}")]
     Format(u8),
@@ -33,7 +33,7 @@ pub enum Damaged {
     Checksum,
     /// The checksum matches, but the content is inconsistent.
     #[error("the image of the store is inconsistent")]
-    Contradiction,
+    Inconsistent,
 }
 
 /// The serialized content, in this order. Derived data is not included. Writing borrows the state, reading returns an
@@ -51,7 +51,7 @@ struct Image<Keys, Leases, Answers, Changes> {
 
 type DecodedImage = Image<
     BTreeMap<Key, Versioned>,
-    BTreeMap<LeaseId, Terms>,
+    BTreeMap<LeaseId, LeaseRecord>,
     Vec<(u64, OpId, StoredResult)>,
     VecDeque<Change>,
 >;
@@ -63,9 +63,9 @@ impl Kv {
             revision: self.revision,
             at_ms: self.at_ms,
             keys: &self.keys,
-            leases: self.leases.terms(),
-            answers: self.answers.iter().collect::<Vec<_>>(),
-            forgotten: self.history.forgotten,
+            leases: self.leases.records(),
+            answers: self.responses.iter().collect::<Vec<_>>(),
+            forgotten: self.history.compacted,
             changes: &self.history.changes,
         };
         let mut bytes = vec![FORMAT];
@@ -81,41 +81,41 @@ impl Kv {
     /// # Errors
     /// If they are not an image made by [`Kv::to_bytes`]. Invalid bytes never cause a panic or an allocation much
     /// larger than themselves.
-    pub fn from_bytes(bytes: &[u8]) -> Result<Self, Damaged> {
-        let (whole, checksum) = bytes.split_last_chunk().ok_or(Damaged::Short)?;
-        let (format, body) = whole.split_first().ok_or(Damaged::Short)?;
+    pub fn from_bytes(bytes: &[u8]) -> Result<Self, ImageError> {
+        let (content, checksum) = bytes.split_last_chunk().ok_or(ImageError::Truncated)?;
+        let (format, body) = content.split_first().ok_or(ImageError::Truncated)?;
         if *format != FORMAT {
-            return Err(Damaged::Format(*format));
+            return Err(ImageError::Format(*format));
         }
-        if xxh64(whole, 0) != u64::from_le_bytes(*checksum) {
-            return Err(Damaged::Checksum);
+        if xxh64(content, 0) != u64::from_le_bytes(*checksum) {
+            return Err(ImageError::Checksum);
         }
         match postcard::take_from_bytes::<DecodedImage>(body) {
-            Ok((image, [])) => image.state().ok_or(Damaged::Contradiction),
-            Ok(_) | Err(_) => Err(Damaged::Contradiction),
+            Ok((image, [])) => image.into_kv().ok_or(ImageError::Inconsistent),
+            Ok(_) | Err(_) => Err(ImageError::Inconsistent),
         }
     }
 }
 
 impl DecodedImage {
     /// Returns the state with its derived data; `None` if it is inconsistent.
-    fn state(self) -> Option<Kv> {
+    fn into_kv(self) -> Option<Kv> {
         let revision = self.revision;
         let mut leases = Leases::default();
         for (lease, terms) in self.leases {
             leases.restore(lease, terms, BTreeSet::new());
         }
         let mut bytes = 0;
-        for (key, has) in &self.keys {
-            bytes += size(key, has);
-            let is_bound = has.lease.is_none_or(|lease| leases.bind(lease, key.clone()));
-            if !is_bound || has.created > has.modified || has.modified > revision {
+        for (key, entry) in &self.keys {
+            bytes += size(key, entry);
+            let is_bound = entry.lease.is_none_or(|lease| leases.bind(lease, key.clone()));
+            if !is_bound || entry.created > entry.modified || entry.modified > revision {
                 return None;
             }
         }
-        let mut answers = Answers::default();
-        for (at_ms, op, answer) in self.answers {
-            if !answer.is_readable() || at_ms > self.at_ms || !answers.restore(op, at_ms, answer) {
+        let mut responses = ResponseCache::default();
+        for (at_ms, op, stored) in self.answers {
+            if !stored.is_readable() || at_ms > self.at_ms || !responses.restore(op, at_ms, stored) {
                 return None;
             }
         }
@@ -125,7 +125,7 @@ impl DecodedImage {
         let history = History::restore(self.forgotten, revision, self.changes)?;
         let limits = Limits::default();
         let mut kv =
-            Kv { revision, at_ms: self.at_ms, keys: self.keys, bytes, limits, leases, answers, history };
+            Kv { revision, at_ms: self.at_ms, keys: self.keys, bytes, limits, leases, responses, history };
         kv.read_limits();
         Some(kv)
     }

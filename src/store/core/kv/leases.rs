@@ -24,12 +24,12 @@ pub struct LeaseState {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Leases {
     by_id: BTreeMap<LeaseId, Lease>,
-    pub(super) by_end: BTreeSet<(u64, LeaseId)>,
+    pub(super) by_expiry: BTreeSet<(u64, LeaseId)>,
 }
 
 /// The stored part of a lease. Its keys are not stored with it, because each key has the id of its lease.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Terms {
+pub(super) struct LeaseRecord {
     ttl_ms: u64,
     ends_ms: u64,
     stage: Stage,
@@ -47,7 +47,7 @@ pub(super) enum Stage {
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Lease {
-    terms: Terms,
+    record: LeaseRecord,
     keys: BTreeSet<Key>,
 }
 
@@ -58,12 +58,12 @@ impl Leases {
     }
 
     pub(super) fn contains(&self, lease: LeaseId) -> bool {
-        self.by_id.get(&lease).is_some_and(|lease| lease.terms.stage != Stage::Ended)
+        self.by_id.get(&lease).is_some_and(|lease| lease.record.stage != Stage::Ended)
     }
 
     pub(super) fn iter(&self) -> impl Iterator<Item = LeaseState> {
-        self.by_id.iter().filter(|(_, lease)| lease.terms.stage != Stage::Ended).map(|(id, lease)| {
-            let Terms { ttl_ms, ends_ms, .. } = lease.terms;
+        self.by_id.iter().filter(|(_, lease)| lease.record.stage != Stage::Ended).map(|(id, lease)| {
+            let LeaseRecord { ttl_ms, ends_ms, .. } = lease.record;
             LeaseState { lease: *id, ttl_ms, ends_ms, keys: lease.keys.len() as u64 }
         })
     }
@@ -71,28 +71,28 @@ impl Leases {
     /// Adds a lease if it does not exist yet.
     pub(super) fn add(&mut self, lease: LeaseId, ttl_ms: u64, at_ms: u64, stage: Stage) {
         if !self.by_id.contains_key(&lease) {
-            let terms = Terms { ttl_ms, ends_ms: at_ms.saturating_add(ttl_ms), stage };
-            self.restore(lease, terms, BTreeSet::new());
+            let record = LeaseRecord { ttl_ms, ends_ms: at_ms.saturating_add(ttl_ms), stage };
+            self.restore(lease, record, BTreeSet::new());
         }
     }
 
-    /// Restores an entry of [`Leases::terms`]. The caller may bind its keys again one by one.
-    pub(super) fn restore(&mut self, lease: LeaseId, terms: Terms, keys: BTreeSet<Key>) {
-        self.by_end.insert((terms.ends_ms, lease));
-        self.by_id.insert(lease, Lease { terms, keys });
+    /// Restores an entry of [`Leases::records`]. The caller may bind its keys again one by one.
+    pub(super) fn restore(&mut self, lease: LeaseId, record: LeaseRecord, keys: BTreeSet<Key>) {
+        self.by_expiry.insert((record.ends_ms, lease));
+        self.by_id.insert(lease, Lease { record, keys });
     }
 
-    pub(super) fn terms(&self) -> BTreeMap<LeaseId, &Terms> {
-        self.by_id.iter().map(|(id, lease)| (*id, &lease.terms)).collect()
+    pub(super) fn records(&self) -> BTreeMap<LeaseId, &LeaseRecord> {
+        self.by_id.iter().map(|(id, lease)| (*id, &lease.record)).collect()
     }
 
     /// Renews a lease. Returns its time to live, if it exists.
     pub(super) fn keep_alive(&mut self, id: LeaseId, at_ms: u64) -> Option<u64> {
-        let lease = self.by_id.get_mut(&id).filter(|lease| lease.terms.stage != Stage::Ended)?;
-        self.by_end.remove(&(lease.terms.ends_ms, id));
-        lease.terms.ends_ms = at_ms.saturating_add(lease.terms.ttl_ms);
-        self.by_end.insert((lease.terms.ends_ms, id));
-        Some(lease.terms.ttl_ms)
+        let lease = self.by_id.get_mut(&id).filter(|lease| lease.record.stage != Stage::Ended)?;
+        self.by_expiry.remove(&(lease.record.ends_ms, id));
+        lease.record.ends_ms = at_ms.saturating_add(lease.record.ttl_ms);
+        self.by_expiry.insert((lease.record.ends_ms, id));
+        Some(lease.record.ttl_ms)
     }
 
     /// Binds a key to a lease. Returns whether the lease exists.
@@ -109,7 +109,7 @@ impl Leases {
 
     /// Ends the lease if it has no keys left and no client holds it.
     pub(super) fn release(&mut self, id: LeaseId) {
-        let is_idle = |lease: &Lease| lease.keys.is_empty() && lease.terms.stage != Stage::Held;
+        let is_idle = |lease: &Lease| lease.keys.is_empty() && lease.record.stage != Stage::Held;
         if self.by_id.get(&id).is_some_and(is_idle) {
             self.remove(id);
         }
@@ -117,7 +117,7 @@ impl Leases {
 
     pub(super) fn remove(&mut self, id: LeaseId) -> Option<Lease> {
         let lease = self.by_id.remove(&id)?;
-        self.by_end.remove(&(lease.terms.ends_ms, id));
+        self.by_expiry.remove(&(lease.record.ends_ms, id));
         Some(lease)
     }
 
@@ -129,32 +129,32 @@ impl Leases {
 
     /// Like [`Leases::revoke`], also for a lease that has ended.
     fn end(&mut self, id: LeaseId, at_ms: u64, limit: usize) -> Option<(Vec<Key>, u64)> {
-        let Lease { terms, mut keys } = self.remove(id)?;
-        let gone = std::iter::from_fn(|| keys.pop_first()).take(limit).collect();
-        let left = keys.len() as u64;
-        if left > 0 {
-            let ends_ms = terms.ends_ms.min(at_ms);
-            self.restore(id, Terms { ends_ms, stage: Stage::Ended, ..terms }, keys);
+        let Lease { record, mut keys } = self.remove(id)?;
+        let removed = std::iter::from_fn(|| keys.pop_first()).take(limit).collect();
+        let remaining = keys.len() as u64;
+        if remaining > 0 {
+            let ends_ms = record.ends_ms.min(at_ms);
+            self.restore(id, LeaseRecord { ends_ms, stage: Stage::Ended, ..record }, keys);
         }
-        Some((gone, left))
+        Some((removed, remaining))
     }
 
     /// Ends at most `limit` leases that have expired by `at_ms`, the earliest first, and unbinds and returns at most
     /// `limit` of their keys. A lease with remaining keys has ended too: it can no longer be renewed. Returns `None` if
     /// no lease has expired.
     pub(super) fn expire(&mut self, at_ms: u64, limit: usize) -> Option<Vec<Key>> {
-        let (mut gone, mut ended) = (Vec::new(), 0);
-        while let Some((ends_ms, id)) = self.by_end.first().copied()
+        let (mut removed, mut ended) = (Vec::new(), 0);
+        while let Some((ends_ms, id)) = self.by_expiry.first().copied()
             && ends_ms <= at_ms
             && ended < limit
         {
             ended += 1;
-            let Some((keys, left)) = self.end(id, at_ms, limit - gone.len()) else { break };
-            gone.extend(keys);
-            if left > 0 {
+            let Some((keys, remaining)) = self.end(id, at_ms, limit - removed.len()) else { break };
+            removed.extend(keys);
+            if remaining > 0 {
                 break;
             }
         }
-        (ended > 0).then_some(gone)
+        (ended > 0).then_some(removed)
     }
 }

@@ -4,7 +4,7 @@
 use serde::{Deserialize, Serialize};
 
 /// Key of the limits. If it is missing or cannot be parsed, [`Limits::default`] applies.
-pub const LIMITS: &str = "outrigger/limits";
+pub const LIMITS_KEY: &str = "outrigger/limits";
 
 /// Maximum number of keys, and maximum size of keys and values together.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -24,18 +24,18 @@ impl Default for Limits {
 }
 
 impl Limits {
-    /// Parses the value of [`LIMITS`]: JSON such as `{"keys": 2000000, "bytes": 268435456}`.
+    /// Parses the value of [`LIMITS_KEY`]: JSON such as `{"keys": 2000000, "bytes": 268435456}`.
     ///
     /// # Errors
     /// If the value is not valid.
     pub fn read(value: &[u8]) -> Result<Self, String> {
         let limits: Self = serde_json::from_slice(value)
             .map_err(|error| format!("expected {{\"keys\": 2000000, \"bytes\": 268435456}}: {error}"))?;
-        if limits.keys > MOST.keys || !(MIB..=MOST.bytes).contains(&limits.bytes) {
+        if limits.keys > MAX_LIMITS.keys || !(MIB..=MAX_LIMITS.bytes).contains(&limits.bytes) {
             return Err(format!(
                 "the limits of the store must be at most {} keys and 1 to {} MiB",
-                MOST.keys,
-                MOST.bytes / MIB
+                MAX_LIMITS.keys,
+                MAX_LIMITS.bytes / MIB
             ));
         }
         Ok(limits)
@@ -44,7 +44,7 @@ impl Limits {
 
 const MIB: usize = 1024 * 1024;
 /// A replica that is behind receives the whole state at once, and needs twice the memory meanwhile.
-const MOST: Limits = Limits { keys: 4_000_000, bytes: 256 * MIB };
+const MAX_LIMITS: Limits = Limits { keys: 4_000_000, bytes: 256 * MIB };
 
 #[cfg(test)]
 mod tests {

@@ -14,7 +14,7 @@ mod transact;
 use std::collections::BTreeMap;
 
 use self::{
-    answers::Answers,
+    answers::ResponseCache,
     leases::{Leases, Stage},
 };
 use super::{
@@ -27,16 +27,16 @@ use crate::store::Scan;
 
 pub(super) use self::history::History;
 pub use self::{
-    answers::{MAX_ANSWER, REMEMBERED_MS},
+    answers::{MAX_RESPONSE_SIZE, RESPONSE_TTL_MS},
     history::Compacted,
-    image::Damaged,
+    image::ImageError,
     leases::LeaseState,
-    limits::{LIMITS, Limits},
+    limits::{LIMITS_KEY, Limits},
     past::Past,
 };
 
 /// Number of changes that a limit of 0 stands for.
-const DEFAULT_CHANGES: usize = 1000;
+const DEFAULT_CHANGE_LIMIT: usize = 1000;
 /// Maximum number of leases, including those of keys with their own time to live.
 pub const MAX_LEASES: usize = 1_000_000;
 /// Maximum number of keys that one [`Request::Expire`] or [`Request::Revoke`] removes, and of leases that it ends,
@@ -59,10 +59,10 @@ pub struct Kv {
     keys: BTreeMap<Key, Versioned>,
     /// Size of all keys and values.
     bytes: usize,
-    /// The limits stored in [`LIMITS`].
+    /// The limits stored in [`LIMITS_KEY`].
     limits: Limits,
     leases: Leases,
-    answers: Answers,
+    responses: ResponseCache,
     history: History,
 }
 
@@ -75,8 +75,8 @@ impl Kv {
     /// - The time is that of the command, or of an earlier one if that was later. It advances whatever the result of
     ///   the command is.
     /// - If the [`OpId`](super::key::OpId) of a transaction, grant or revocation was applied within the last
-    ///   [`REMEMBERED_MS`] of log time, the command changes nothing and returns its first response, without the results
-    ///   of reads if that response was larger than [`MAX_ANSWER`]. The last 100,000 responses are remembered, up to 64
+    ///   [`RESPONSE_TTL_MS`] of log time, the command changes nothing and returns its first response, without the results
+    ///   of reads if that response was larger than [`MAX_RESPONSE_SIZE`]. The last 100,000 responses are remembered, up to 64
     ///   MiB in total. [`Request::KeepAlive`] and [`Request::Expire`] may be repeated.
     /// - A command that [`Command::check`] rejects returns [`CommandResult::Full`], which is not remembered, because
     ///   the command is too large. Such a command does not advance the time.
@@ -85,12 +85,12 @@ impl Kv {
             return self.outcome(CommandResult::Full);
         }
         self.at_ms = self.at_ms.max(command.at_ms);
-        self.answers.forget(self.at_ms);
-        let is_once = match command.request {
+        self.responses.evict_expired(self.at_ms);
+        let needs_dedup = match command.request {
             Request::Transact(_) | Request::Grant { .. } | Request::Revoke(_) => true,
             Request::KeepAlive(_) | Request::Expire => false,
         };
-        if is_once && let Some(outcome) = self.answers.get(command.op) {
+        if needs_dedup && let Some(outcome) = self.responses.get(command.op) {
             return outcome;
         }
         let result = match &command.request {
@@ -101,18 +101,18 @@ impl Kv {
             Request::Expire => self.expire(command),
         };
         let outcome = self.outcome(result);
-        if is_once {
-            self.answers.remember(command.op, self.at_ms, &outcome);
+        if needs_dedup {
+            self.responses.insert(command.op, self.at_ms, &outcome);
         }
         outcome
     }
 
     /// Returns the initial state of a new epoch of the store: the same keys, leases and responses, no history, and a
-    /// revision that is [`EPOCH_REVISIONS`] later than both the current one and `told`. The previous epoch never
+    /// revision that is [`EPOCH_REVISIONS`] later than both the current one and `published`. The previous epoch never
     /// published a revision of the new one, so each watch detects the gap and reads the keys again. Returns `None` if
     /// there are no revisions left.
-    pub fn renewed(mut self, told: Revision) -> Option<Self> {
-        let revision = Revision(self.revision.max(told).0.checked_add(EPOCH_REVISIONS)?);
+    pub fn into_next_epoch(mut self, published: Revision) -> Option<Self> {
+        let revision = Revision(self.revision.max(published).0.checked_add(EPOCH_REVISIONS)?);
         if revision.0 >> transact::REVISION_BITS != 0 {
             return None;
         }
@@ -129,7 +129,7 @@ impl Kv {
     /// Returns a page of keys in order. It ends at the limit of `scan`, at 1000 keys, or with the entry that exceeds 1
     /// MiB of keys and values. A limit of 0 is 1000.
     pub fn scan(&self, scan: &Scan) -> Page {
-        pages::page(self.keys.range::<str, _>(pages::from(scan)), scan, self.revision)
+        pages::page(self.keys.range::<str, _>(pages::scan_range(scan)), scan, self.revision)
     }
 
     /// Returns the current revision.
@@ -160,7 +160,7 @@ impl Kv {
     /// Returns when the next lease expires, in milliseconds since 1970. After this time, the leader proposes
     /// [`Request::Expire`], repeatedly while the returned time is in the past. Returns `None` if there is no lease.
     pub fn next_expiry(&self) -> Option<u64> {
-        self.leases.by_end.first().map(|(ends_ms, _)| *ends_ms)
+        self.leases.by_expiry.first().map(|(ends_ms, _)| *ends_ms)
     }
 
     /// Returns the changes after a revision of keys with this prefix, and the revision from which to continue.
@@ -170,7 +170,7 @@ impl Kv {
     /// # Errors
     /// If some of these changes are no longer in the history.
     pub fn changes_after(&self, after: Revision, prefix: &str, limit: usize) -> Result<Changes, Compacted> {
-        let limit = if limit == 0 { DEFAULT_CHANGES } else { limit };
+        let limit = if limit == 0 { DEFAULT_CHANGE_LIMIT } else { limit };
         self.history.page(after, &[prefix], limit, self.revision.max(after))
     }
 
@@ -197,8 +197,12 @@ impl Kv {
     ///
     /// # Errors
     /// If some changes since then are in neither history.
-    pub fn at_within<'a>(&'a self, long: &'a LongHistory, revision: Revision) -> Result<Past<'a>, Compacted> {
-        let (newer, older) = (self.history.after(long.seen)?, long.kept.after(revision)?);
+    pub fn at_with_history<'a>(
+        &'a self,
+        long: &'a LongHistory,
+        revision: Revision,
+    ) -> Result<Past<'a>, Compacted> {
+        let (newer, older) = (self.history.after(long.seen)?, long.history.after(revision)?);
         Ok(Past::new(&self.keys, newer.rev().chain(older.rev()), revision.min(self.revision)))
     }
 
@@ -216,10 +220,10 @@ impl Kv {
         self.history.oldest()
     }
 
-    /// Applies the limits stored in [`LIMITS`].
+    /// Applies the limits stored in [`LIMITS_KEY`].
     fn read_limits(&mut self) {
-        let said = self.keys.get(LIMITS).and_then(|has| Limits::read(&has.value).ok());
-        self.limits = said.unwrap_or_default();
+        let stored = self.keys.get(LIMITS_KEY).and_then(|entry| Limits::read(&entry.value).ok());
+        self.limits = stored.unwrap_or_default();
     }
 
     fn outcome(&self, result: CommandResult) -> Outcome {
@@ -250,7 +254,9 @@ impl Kv {
     fn revoke(&mut self, lease: LeaseId, command: &Command) -> CommandResult {
         match self.leases.revoke(lease, self.at_ms, MAX_EXPIRED) {
             // The remaining keys are removed by later commands of the leader, like those of an expired lease.
-            Some((keys, left)) => CommandResult::Ended { keys: self.remove_ended(&keys, command) + left },
+            Some((keys, remaining)) => {
+                CommandResult::Ended { keys: self.remove_ended(&keys, command) + remaining }
+            }
             None => CommandResult::NoLease(lease),
         }
     }
@@ -270,8 +276,8 @@ impl Kv {
 }
 
 /// Returns the size of an entry that counts towards [`Limits::bytes`].
-fn size(key: &Key, has: &Versioned) -> usize {
-    key.as_str().len() + has.value.len()
+fn size(key: &Key, entry: &Versioned) -> usize {
+    key.as_str().len() + entry.value.len()
 }
 
 #[cfg(test)]

@@ -8,12 +8,12 @@ use proptest::{collection::vec, prelude::*, sample::select};
 
 use super::{
     super::{
-        command::{Command, Compare, Operand, Operation, Relation, Request, Stay, Transaction},
+        command::{Command, Compare, Lifetime, Operand, Operation, Relation, Request, Transaction},
         key::{Key, LeaseId, OpId, Revision},
         outcome::{CommandResult, OperationResult, Outcome, Versioned},
     },
     Kv,
-    answers::REMEMBERED_MS,
+    answers::RESPONSE_TTL_MS,
 };
 use crate::store::Scan;
 
@@ -34,7 +34,7 @@ impl Model {
     fn apply(&mut self, command: &Command) -> Outcome {
         self.now = self.now.max(command.at_ms);
         let now = self.now;
-        self.answers.retain(|(_, at, _)| now - at <= REMEMBERED_MS);
+        self.answers.retain(|(_, at, _)| now - at <= RESPONSE_TTL_MS);
         let is_once = !matches!(command.request, Request::KeepAlive(_) | Request::Expire);
         if let Some((_, _, outcome)) = self.answers.iter().find(|(op, ..)| is_once && *op == command.op) {
             return outcome.clone();
@@ -98,7 +98,9 @@ impl Model {
         let mut results = Vec::new();
         for operation in if held { &transaction.then } else { &transaction.otherwise } {
             match operation {
-                Operation::Put { stay: Stay::Lease(lease), .. } if !self.leases.contains_key(&lease.0) => {
+                Operation::Put { stay: Lifetime::Lease(lease), .. }
+                    if !self.leases.contains_key(&lease.0) =>
+                {
                     return CommandResult::NoLease(*lease);
                 }
                 _ => results.push(next.operate(operation, &mut lengths)),
@@ -117,9 +119,9 @@ impl Model {
             Operation::Get(key) => return OperationResult::Got(self.keys.get(key.as_str()).cloned()),
             Operation::Put { key, value, stay } => {
                 let lease = match stay {
-                    Stay::Forever => None,
-                    Stay::Lease(lease) => Some(*lease),
-                    Stay::Ttl(ttl_ms) => {
+                    Lifetime::Forever => None,
+                    Lifetime::Lease(lease) => Some(*lease),
+                    Lifetime::Ttl(ttl_ms) => {
                         let at = lengths.iter().position(|known| known == ttl_ms).unwrap_or(lengths.len());
                         lengths.resize(lengths.len().max(at + 1), *ttl_ms);
                         let id = revision + at as u64 * (1 << 56);
@@ -170,11 +172,11 @@ fn ttl() -> impl Strategy<Value = u64> {
     select(vec![1_000, 2_000, 30_000])
 }
 
-fn stay() -> impl Strategy<Value = Stay> {
+fn stay() -> impl Strategy<Value = Lifetime> {
     prop_oneof![
-        3 => Just(Stay::Forever),
-        1 => lease().prop_map(Stay::Lease),
-        3 => ttl().prop_map(Stay::Ttl),
+        3 => Just(Lifetime::Forever),
+        1 => lease().prop_map(Lifetime::Lease),
+        3 => ttl().prop_map(Lifetime::Ttl),
     ]
 }
 
@@ -213,7 +215,7 @@ fn request() -> impl Strategy<Value = Request> {
 /// Mostly new operations and some repeated ones. Time usually advances, sometimes goes back, and sometimes jumps beyond
 /// the time for which responses are remembered.
 fn commands() -> impl Strategy<Value = Vec<Command>> {
-    let step = prop_oneof![10 => -500_i64..1_500, 1 => Just(REMEMBERED_MS as i64)];
+    let step = prop_oneof![10 => -500_i64..1_500, 1 => Just(RESPONSE_TTL_MS as i64)];
     vec((request(), 0_u64..60, step), 0..40).prop_map(|drawn| {
         let mut at_ms = 1_000_000_i64;
         let mut commands = Vec::new();

@@ -17,20 +17,20 @@ pub(super) const MAX_PAGE: usize = 1000;
 pub(super) const MAX_PAGE_BYTES: usize = 1024 * 1024;
 
 /// Returns the range of all keys from `text` on.
-pub(super) fn starting(text: &str) -> (Bound<&str>, Bound<&str>) {
+pub(super) fn range_from(text: &str) -> (Bound<&str>, Bound<&str>) {
     (Bound::Included(text), Bound::Unbounded)
 }
 
 /// Returns the range in which `scan` begins. Its continuation key may be before, after or among the keys with its
 /// prefix.
-pub(super) fn from(scan: &Scan) -> (Bound<&str>, Bound<&str>) {
+pub(super) fn scan_range(scan: &Scan) -> (Bound<&str>, Bound<&str>) {
     match scan.after.as_ref().map(Key::as_str) {
         Some(after) if after >= scan.prefix.as_str() => (Bound::Excluded(after), Bound::Unbounded),
-        Some(_) | None => starting(&scan.prefix),
+        Some(_) | None => range_from(&scan.prefix),
     }
 }
 
-/// Returns the first page of `entries`, which start at [`from`] of the same `scan`.
+/// Returns the first page of `entries`, which start at [`scan_range`] of the same `scan`.
 pub(super) fn page<'a>(
     entries: impl Iterator<Item = (&'a Key, &'a Versioned)>,
     scan: &Scan,
@@ -39,13 +39,13 @@ pub(super) fn page<'a>(
     let limit = if scan.limit == 0 { MAX_PAGE } else { scan.limit.min(MAX_PAGE) };
     let mut page = Page { revision, entries: Vec::new(), next: None };
     let mut bytes = 0;
-    for (key, has) in entries.take_while(|(key, _)| key.as_str().starts_with(&scan.prefix)) {
+    for (key, entry) in entries.take_while(|(key, _)| key.as_str().starts_with(&scan.prefix)) {
         if page.entries.len() >= limit || bytes >= MAX_PAGE_BYTES {
             page.next = page.entries.last().map(|(key, _)| key.clone());
             break;
         }
-        bytes += size(key, has);
-        page.entries.push((key.clone(), has.clone()));
+        bytes += size(key, entry);
+        page.entries.push((key.clone(), entry.clone()));
     }
     page
 }

@@ -14,7 +14,7 @@ use crate::store::Scan;
 /// The keys as of an earlier revision. Copies no values.
 #[derive(Clone, Debug)]
 pub struct Past<'a> {
-    now: &'a BTreeMap<Key, Versioned>,
+    current: &'a BTreeMap<Key, Versioned>,
     /// Earlier state of the keys that have changed since.
     changed: BTreeMap<&'a str, (&'a Key, Option<&'a Versioned>)>,
     revision: Revision,
@@ -23,33 +23,34 @@ pub struct Past<'a> {
 impl<'a> Past<'a> {
     /// Returns the keys as of `revision`. `changes` are all later changes, the newest first.
     pub(super) fn new(
-        now: &'a BTreeMap<Key, Versioned>,
+        current: &'a BTreeMap<Key, Versioned>,
         changes: impl Iterator<Item = &'a Change>,
         revision: Revision,
     ) -> Self {
         // For each key the last item wins. It is the oldest change and has the state before all others.
         let changed = changes.map(|change| (change.key.as_str(), (&change.key, change.before.as_ref())));
         let changed = changed.collect();
-        Self { now, changed, revision }
+        Self { current, changed, revision }
     }
 
     /// Returns a page of keys in order, with the limits of [`Kv::scan`](super::Kv::scan).
     pub fn scan(&self, scan: &Scan) -> Page {
-        pages::page(self.range(pages::from(scan)), scan, self.revision)
+        pages::page(self.range(pages::scan_range(scan)), scan, self.revision)
     }
 
     fn range(&self, bounds: (Bound<&str>, Bound<&str>)) -> impl Iterator<Item = (&'a Key, &'a Versioned)> {
-        let mut now = self.now.range::<str, _>(bounds).map(|(key, has)| (key, Some(has))).peekable();
+        let mut current =
+            self.current.range::<str, _>(bounds).map(|(key, value)| (key, Some(value))).peekable();
         let mut changed = self.changed.range::<str, _>(bounds).map(|(_, entry)| *entry).peekable();
         // Merges both in order; for a key in both, the entry of `changed` wins.
         let merged = std::iter::from_fn(move || {
-            let Some((next, _)) = changed.peek().copied() else { return now.next() };
-            if let Some(before) = now.next_if(|(key, _)| *key < next) {
+            let Some((next, _)) = changed.peek().copied() else { return current.next() };
+            if let Some(before) = current.next_if(|(key, _)| *key < next) {
                 return Some(before);
             }
-            now.next_if(|(key, _)| *key == next);
+            current.next_if(|(key, _)| *key == next);
             changed.next()
         });
-        merged.filter_map(|(key, had)| Some((key, had?)))
+        merged.filter_map(|(key, value)| Some((key, value?)))
     }
 }

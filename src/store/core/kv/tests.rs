@@ -4,12 +4,13 @@ use bytes::Bytes;
 
 use super::{
     super::{
-        command::{Command, Compare, Operand, Operation, Relation, Request, Stay, Transaction},
+        command::{Command, Compare, Lifetime, Operand, Operation, Relation, Request, Transaction},
         key::{Key, LeaseId, OpId, Revision},
         outcome::{CommandResult, OperationResult, Outcome},
     },
-    Compacted, Damaged, Kv, LIMITS, Limits, MAX_ANSWER, MAX_EXPIRED, MAX_LEASES, MAX_REMOVED, REMEMBERED_MS,
-    answers::{MAX_ANSWERS, MAX_ANSWERS_BYTES},
+    Compacted, ImageError, Kv, LIMITS_KEY, Limits, MAX_EXPIRED, MAX_LEASES, MAX_REMOVED, MAX_RESPONSE_SIZE,
+    RESPONSE_TTL_MS,
+    answers::{MAX_CACHE_BYTES, MAX_RESPONSES},
     history::{MAX_CHANGES, MAX_CHANGES_BYTES},
     pages::{MAX_PAGE, MAX_PAGE_BYTES},
 };
@@ -45,7 +46,7 @@ impl Store {
     }
 
     fn put(&mut self, name: &str, value: &str) -> CommandResult {
-        self.then(vec![put(name, value, Stay::Forever)])
+        self.then(vec![put(name, value, Lifetime::Forever)])
     }
 
     fn grant(&mut self, ttl_ms: u64) -> LeaseId {
@@ -72,7 +73,7 @@ fn key(name: &str) -> Key {
     Key::new(name).unwrap()
 }
 
-fn put(name: &str, value: &str, stay: Stay) -> Operation {
+fn put(name: &str, value: &str, stay: Lifetime) -> Operation {
     Operation::Put { key: key(name), value: Bytes::copy_from_slice(value.as_bytes()), stay }
 }
 
@@ -161,13 +162,13 @@ fn a_transaction_compares_before_it_writes_and_its_reads_see_its_writes() {
     let mut store = Store::new();
     let transaction = Transaction {
         then: vec![
-            put("a", "1", Stay::Forever),
+            put("a", "1", Lifetime::Forever),
             Operation::Get(key("a")),
-            put("b", "1", Stay::Forever),
+            put("b", "1", Lifetime::Forever),
             Operation::DeletePrefix("a".to_owned()),
             Operation::Get(key("a")),
         ],
-        otherwise: vec![put("c", "1", Stay::Forever)],
+        otherwise: vec![put("c", "1", Lifetime::Forever)],
         ..Transaction::default()
     }
     .if_modified_at(key("a"), Revision(0));
@@ -190,13 +191,13 @@ fn a_transaction_compares_before_it_writes_and_its_reads_see_its_writes() {
 fn an_unknown_lease_undoes_the_whole_transaction() {
     let mut store = Store::new();
     let before = store.kv.revision();
-    let lease = Stay::Lease(LeaseId(9));
-    let result = store.then(vec![put("a", "1", Stay::Forever), put("b", "1", lease)]);
+    let lease = Lifetime::Lease(LeaseId(9));
+    let result = store.then(vec![put("a", "1", Lifetime::Forever), put("b", "1", lease)]);
     assert_eq!(result, CommandResult::NoLease(LeaseId(9)));
     assert!(store.kv.is_empty() && store.kv.revision() == before);
     // Operations of the branch that is not taken have no requirements.
     let transaction = Transaction {
-        then: vec![put("a", "1", Stay::Forever)],
+        then: vec![put("a", "1", Lifetime::Forever)],
         otherwise: vec![put("b", "1", lease)],
         ..Transaction::default()
     };
@@ -207,8 +208,8 @@ fn an_unknown_lease_undoes_the_whole_transaction() {
 fn keys_go_with_their_lease_and_only_when_asked_to_expire() {
     let mut store = Store::new();
     let lease = store.grant(5_000);
-    store.then(vec![put("a", "1", Stay::Lease(lease)), put("b", "1", Stay::Lease(lease))]);
-    store.then(vec![put("c", "1", Stay::Lease(lease)), put("d", "1", Stay::Ttl(9_000))]);
+    store.then(vec![put("a", "1", Lifetime::Lease(lease)), put("b", "1", Lifetime::Lease(lease))]);
+    store.then(vec![put("c", "1", Lifetime::Lease(lease)), put("d", "1", Lifetime::Ttl(9_000))]);
     store.put("b", "detached");
     let end = store.at_ms + 5_000;
     assert_eq!(store.kv.next_expiry(), Some(end));
@@ -247,7 +248,7 @@ fn a_lease_that_is_kept_alive_begins_anew() {
 fn a_revoked_lease_takes_its_keys_with_it() {
     let mut store = Store::new();
     let lease = store.grant(5_000);
-    store.then(vec![put("a", "1", Stay::Lease(lease)), put("b", "1", Stay::Forever)]);
+    store.then(vec![put("a", "1", Lifetime::Lease(lease)), put("b", "1", Lifetime::Forever)]);
     assert_eq!(store.ask(Request::Revoke(lease)).result, CommandResult::Ended { keys: 1 });
     assert_eq!((store.names(), store.kv.next_expiry()), (vec!["b".to_owned()], None));
 }
@@ -256,7 +257,7 @@ fn a_revoked_lease_takes_its_keys_with_it() {
 fn keys_with_a_time_to_live_share_a_lease_only_if_it_is_as_long() {
     let mut store = Store::new();
     store.put("x", "1");
-    let ttl = |ttl_ms| Stay::Ttl(ttl_ms);
+    let ttl = |ttl_ms| Lifetime::Ttl(ttl_ms);
     store.then(vec![put("a", "1", ttl(2_000)), put("b", "1", ttl(3_000)), put("c", "1", ttl(2_000))]);
     let lease = |name| store.kv.get(&key(name)).unwrap().lease.unwrap();
     assert_eq!(lease("a"), LeaseId(2), "named by the revision");
@@ -265,7 +266,7 @@ fn keys_with_a_time_to_live_share_a_lease_only_if_it_is_as_long() {
     assert_eq!(store.kv.leases().map(|lease| lease.keys).collect::<Vec<_>>(), [2, 1]);
     // Such a lease ends with its last key: repeated writes of one key leave no leases behind.
     store.then(vec![put("b", "2", ttl(3_000))]);
-    store.then(vec![put("b", "3", Stay::Forever), Operation::Delete(key("a"))]);
+    store.then(vec![put("b", "3", Lifetime::Forever), Operation::Delete(key("a"))]);
     assert_eq!(
         store.kv.leases().map(|lease| (lease.lease, lease.keys)).collect::<Vec<_>>(),
         [(LeaseId(2), 1)]
@@ -274,7 +275,7 @@ fn keys_with_a_time_to_live_share_a_lease_only_if_it_is_as_long() {
     assert_eq!(store.kv.leases().map(|lease| lease.keys).collect::<Vec<_>>(), [1]);
     // The lease does not end between two operations of one transaction.
     let own = store.kv.leases().next().unwrap().lease;
-    store.then(vec![Operation::Delete(key("c")), put("d", "1", Stay::Lease(own))]);
+    store.then(vec![Operation::Delete(key("c")), put("d", "1", Lifetime::Lease(own))]);
     assert_eq!(store.kv.leases().map(|lease| (lease.lease, lease.keys)).collect::<Vec<_>>(), [(own, 1)]);
 }
 
@@ -285,13 +286,13 @@ fn expiry_is_done_in_pieces_and_a_lease_once_begun_is_over() {
     let keys = MAX_EXPIRED + 50;
     for from in (0..keys).step_by(100) {
         let range = from..(from + 100).min(keys);
-        store.then(range.map(|n| put(&format!("{n:05}"), "", Stay::Lease(lease))).collect());
+        store.then(range.map(|n| put(&format!("{n:05}"), "", Lifetime::Lease(lease))).collect());
     }
     let empty = store.grant(1_500);
     store.at_ms += 2_000;
     assert_eq!(store.ask(Request::Expire).result, CommandResult::Ended { keys: MAX_EXPIRED as u64 });
     assert_eq!(store.ask(Request::KeepAlive(lease)).result, CommandResult::NoLease(lease));
-    let bind = vec![put("z", "", Stay::Lease(lease))];
+    let bind = vec![put("z", "", Lifetime::Lease(lease))];
     assert_eq!(store.then(bind), CommandResult::NoLease(lease));
     assert_eq!(store.kv.leases().map(|lease| lease.lease).collect::<Vec<_>>(), [empty]);
     let copy = Kv::from_bytes(&store.kv.to_bytes()).unwrap();
@@ -311,8 +312,10 @@ fn an_operation_is_done_once_within_fifteen_minutes() {
         author: "bob".into(),
         request,
     };
-    let set =
-        Request::Transact(Transaction { then: vec![put("a", "1", Stay::Forever)], ..Transaction::default() });
+    let set = Request::Transact(Transaction {
+        then: vec![put("a", "1", Lifetime::Forever)],
+        ..Transaction::default()
+    });
     let first = kv.apply(&command(1, 1_000, set.clone()));
     let grant = kv.apply(&command(2, 1_000, Request::Grant { ttl_ms: 90_000 }));
     let state = kv.clone();
@@ -320,8 +323,8 @@ fn an_operation_is_done_once_within_fifteen_minutes() {
     assert_eq!(kv.apply(&command(1, 1_000, set.clone())), first);
     assert_eq!(kv.apply(&command(2, 1_000, set.clone())), grant);
     assert_eq!(kv, state);
-    assert_eq!(kv.apply(&command(1, 1_000 + REMEMBERED_MS, set.clone())), first);
-    let again = kv.apply(&command(1, 1_001 + REMEMBERED_MS, set));
+    assert_eq!(kv.apply(&command(1, 1_000 + RESPONSE_TTL_MS, set.clone())), first);
+    let again = kv.apply(&command(1, 1_001 + RESPONSE_TTL_MS, set));
     assert_eq!((again.revision, kv.get(&key("a")).unwrap().version), (Revision(3), 2));
 }
 
@@ -350,7 +353,7 @@ fn the_oldest_answers_are_forgotten_when_they_are_too_many() {
     };
     store.kv.apply(&first);
     store.put("a", "1");
-    for _ in 2..MAX_ANSWERS {
+    for _ in 2..MAX_RESPONSES {
         store.transact(Transaction::default());
     }
     store.kv.apply(&first);
@@ -363,20 +366,20 @@ fn the_oldest_answers_are_forgotten_when_they_are_too_many() {
 #[test]
 fn the_oldest_answers_are_forgotten_when_they_are_too_large() {
     let mut store = Store::new();
-    store.put("a", &"v".repeat(MAX_ANSWER - 100));
+    store.put("a", &"v".repeat(MAX_RESPONSE_SIZE - 100));
     let read = Transaction { then: vec![Operation::Get(key("a"))], ..Transaction::default() };
     let first = Command {
         op: OpId { client: 9, sequence: 0 },
         at_ms: store.at_ms,
         author: "n".into(),
-        request: Request::Transact(Transaction::put(key("b"), Bytes::new(), Stay::Forever)),
+        request: Request::Transact(Transaction::put(key("b"), Bytes::new(), Lifetime::Forever)),
     };
     let done = store.kv.apply(&first).revision;
-    for _ in 0..MAX_ANSWERS_BYTES / MAX_ANSWER {
+    for _ in 0..MAX_CACHE_BYTES / MAX_RESPONSE_SIZE {
         store.transact(read.clone());
     }
     assert_eq!(store.kv.apply(&first).revision, done);
-    for _ in 0..MAX_ANSWERS_BYTES / MAX_ANSWER / 20 {
+    for _ in 0..MAX_CACHE_BYTES / MAX_RESPONSE_SIZE / 20 {
         store.transact(read.clone());
     }
     assert!(store.kv.apply(&first).revision > done);
@@ -384,7 +387,7 @@ fn the_oldest_answers_are_forgotten_when_they_are_too_large() {
 
 #[test]
 fn of_a_large_answer_the_reads_are_forgotten() {
-    for (length, is_whole) in [(MAX_ANSWER - 100, true), (MAX_ANSWER + 1, false)] {
+    for (length, is_whole) in [(MAX_RESPONSE_SIZE - 100, true), (MAX_RESPONSE_SIZE + 1, false)] {
         let mut store = Store::new();
         store.put("a", &"v".repeat(length));
         let then = vec![Operation::Get(key("a")), Operation::Delete(key("a"))];
@@ -409,8 +412,11 @@ fn what_no_replica_would_apply_changes_nothing() {
         Request::Grant { ttl_ms: 0 },
         Request::Grant { ttl_ms: u64::MAX },
         Request::Transact(Transaction { then: vec![get; 200], ..Transaction::default() }),
-        Request::Transact(Transaction { then: vec![put("a", "1", Stay::Ttl(1))], ..Transaction::default() }),
-        Request::Transact(Transaction::put(key("a"), vec![0; MAX_VALUE + 1].into(), Stay::Forever)),
+        Request::Transact(Transaction {
+            then: vec![put("a", "1", Lifetime::Ttl(1))],
+            ..Transaction::default()
+        }),
+        Request::Transact(Transaction::put(key("a"), vec![0; MAX_VALUE + 1].into(), Lifetime::Forever)),
     ];
     store.at_ms += 1;
     for request in requests {
@@ -428,13 +434,13 @@ fn what_no_replica_would_apply_changes_nothing() {
 fn a_full_store_takes_nothing_back_but_deletes() {
     let mut store = Store::new();
     let value = Bytes::from(vec![7; MAX_VALUE]);
-    let large = |name: &str| Operation::Put { key: key(name), value: value.clone(), stay: Stay::Forever };
+    let large = |name: &str| Operation::Put { key: key(name), value: value.clone(), stay: Lifetime::Forever };
     let room = usual().bytes / MAX_VALUE - 1;
     for n in 0..room {
         store.then(vec![large(&format!("{n:03}"))]);
     }
     let rest = usual().bytes - store.kv.bytes() - "end".len();
-    let then = vec![put("end", &"e".repeat(rest), Stay::Forever)];
+    let then = vec![put("end", &"e".repeat(rest), Lifetime::Forever)];
     assert_eq!(store.then(then), put_done());
     assert_eq!(store.kv.bytes(), usual().bytes);
 
@@ -443,9 +449,9 @@ fn a_full_store_takes_nothing_back_but_deletes() {
     let too_much = vec![
         Operation::Delete(key("000")),
         large("new"),
-        put("end", "", Stay::Ttl(1_000)),
+        put("end", "", Lifetime::Ttl(1_000)),
         large("end"),
-        put("y", "", Stay::Ttl(2_000)),
+        put("y", "", Lifetime::Ttl(2_000)),
     ];
     assert_eq!(store.then(too_much), CommandResult::Full);
     assert_eq!((store.kv.revision(), store.kv.bytes(), store.kv.len()), (revision, usual().bytes, room + 1));
@@ -469,7 +475,7 @@ fn no_more_keys_than_so_many_are_removed_by_their_beginning_at_once() {
     store.kv.bytes = (MAX_REMOVED + 1) * 7;
     let before = store.kv.clone();
     let prefix = |text: &str| Operation::DeletePrefix(text.to_owned());
-    for too_many in [vec![prefix("")], vec![put("z", "", Stay::Forever), prefix("k00"), prefix("k01")]] {
+    for too_many in [vec![prefix("")], vec![put("z", "", Lifetime::Forever), prefix("k00"), prefix("k01")]] {
         assert_eq!(store.then(too_many), CommandResult::TooMany);
         assert_eq!((&store.kv.keys, store.kv.bytes()), (&before.keys, before.bytes()));
         assert_eq!(store.kv.revision(), before.revision());
@@ -485,13 +491,13 @@ fn a_lease_with_many_keys_ends_at_once_and_its_keys_go_in_parts() {
     let lease = store.grant(5_000);
     let count = MAX_EXPIRED + 300;
     for number in 0..count {
-        store.then(vec![put(&format!("k{number:06}"), "", Stay::Lease(lease))]);
+        store.then(vec![put(&format!("k{number:06}"), "", Lifetime::Lease(lease))]);
     }
     let ended = store.ask(Request::Revoke(lease)).result;
     assert_eq!(ended, CommandResult::Ended { keys: count as u64 });
     assert_eq!((store.kv.len(), store.kv.leases().count()), (300, 0));
     assert_eq!(store.ask(Request::KeepAlive(lease)).result, CommandResult::NoLease(lease));
-    assert_eq!(store.then(vec![put("z", "", Stay::Lease(lease))]), CommandResult::NoLease(lease));
+    assert_eq!(store.then(vec![put("z", "", Lifetime::Lease(lease))]), CommandResult::NoLease(lease));
     assert_eq!(store.ask(Request::Revoke(lease)).result, CommandResult::NoLease(lease));
     // The leader sees at once that work is pending, and the intermediate state is valid.
     assert!(store.kv.next_expiry().is_some_and(|due| due <= store.kv.at_ms));
@@ -518,7 +524,7 @@ fn there_is_a_limit_of_keys() {
 fn the_limits_are_those_of_the_state_whatever_program_reads_it() {
     let mut store = Store::new();
     let few = r#"{"keys": 2, "bytes": 2097152}"#;
-    assert_eq!((store.put(LIMITS, few), store.put("a", "")), (put_done(), put_done()));
+    assert_eq!((store.put(LIMITS_KEY, few), store.put("a", "")), (put_done(), put_done()));
     assert_eq!(store.put("b", ""), CommandResult::Full);
     // Another replica starts from the image of the state, or of an earlier one.
     let mut other = Kv::from_bytes(&store.kv.to_bytes()).unwrap();
@@ -527,14 +533,14 @@ fn the_limits_are_those_of_the_state_whatever_program_reads_it() {
         op: OpId { client: 2, sequence: 1 },
         at_ms: store.at_ms,
         author: "bob".into(),
-        request: Request::Transact(Transaction::put(key("b"), Bytes::new(), Stay::Forever)),
+        request: Request::Transact(Transaction::put(key("b"), Bytes::new(), Lifetime::Forever)),
     };
     assert_eq!(other.apply(&add).result, CommandResult::Full);
     // Limits that cannot be parsed are ignored, and so is a removed entry.
-    store.put(LIMITS, "many");
+    store.put(LIMITS_KEY, "many");
     assert_eq!((store.kv.limits, store.put("b", "")), (usual(), put_done()));
-    store.put(LIMITS, few);
-    store.transact(Transaction::delete(key(LIMITS)));
+    store.put(LIMITS_KEY, few);
+    store.transact(Transaction::delete(key(LIMITS_KEY)));
     assert_eq!(store.kv.limits, usual());
 }
 
@@ -544,12 +550,12 @@ fn there_is_a_limit_of_leases() {
     for n in 1..MAX_LEASES as u64 {
         store.kv.leases.add(LeaseId(n << 20), 1_000, n, super::leases::Stage::Held);
     }
-    store.then(vec![put("a", "", Stay::Ttl(1_000))]);
+    store.then(vec![put("a", "", Lifetime::Ttl(1_000))]);
     assert_eq!(store.ask(Request::Grant { ttl_ms: 1_000 }).result, CommandResult::Full);
-    assert_eq!(store.then(vec![put("b", "", Stay::Ttl(1_000))]), CommandResult::Full);
+    assert_eq!(store.then(vec![put("b", "", Lifetime::Ttl(1_000))]), CommandResult::Full);
     assert_eq!(store.put("b", ""), put_done());
     assert!(matches!(store.then(vec![Operation::Delete(key("a"))]), CommandResult::Transacted { .. }));
-    assert_eq!(store.then(vec![put("b", "", Stay::Ttl(1_000))]), put_done());
+    assert_eq!(store.then(vec![put("b", "", Lifetime::Ttl(1_000))]), put_done());
     // One `Expire` ends at most as many leases as it may remove keys.
     store.at_ms += 2_000_000;
     store.ask(Request::Expire);
@@ -602,7 +608,7 @@ fn a_page_has_at_most_a_thousand_entries_and_a_mebibyte() {
 fn changes_are_told_by_whole_revisions_and_say_where_to_go_on() {
     let mut store = Store::new();
     store.put("a", "1");
-    store.then(vec![put("a", "2", Stay::Forever), put("b", "1", Stay::Forever)]);
+    store.then(vec![put("a", "2", Lifetime::Forever), put("b", "1", Lifetime::Forever)]);
     store.grant(1_000);
     store.put("b", "2");
     let told = |after, prefix: &str, limit| {
@@ -625,7 +631,7 @@ fn changes_are_told_by_whole_revisions_and_say_where_to_go_on() {
 #[test]
 fn the_past_is_forgotten_by_whole_revisions() {
     let mut store = Store::new();
-    store.then(vec![put("a", "1", Stay::Forever), put("b", "1", Stay::Forever)]);
+    store.then(vec![put("a", "1", Lifetime::Forever), put("b", "1", Lifetime::Forever)]);
     for n in 0..MAX_CHANGES - 1 {
         store.put("c", &n.to_string());
     }
@@ -685,7 +691,7 @@ fn a_time_names_the_last_revision_by_then() {
 fn bytes_that_are_no_image_are_refused() {
     let mut store = Store::new();
     let lease = store.grant(1_000);
-    store.then(vec![put("a", "value", Stay::Lease(lease)), Operation::Get(key("a"))]);
+    store.then(vec![put("a", "value", Lifetime::Lease(lease)), Operation::Get(key("a"))]);
     let bytes = store.kv.to_bytes();
     assert_eq!(Kv::from_bytes(&bytes).as_ref(), Ok(&store.kv));
     assert_eq!(Kv::from_bytes(&Kv::default().to_bytes()), Ok(Kv::default()));
@@ -699,15 +705,15 @@ fn bytes_that_are_no_image_are_refused() {
     }
     let mut other = bytes.clone();
     other[0] = 9;
-    assert_eq!(Kv::from_bytes(&other), Err(Damaged::Format(9)));
-    assert_eq!(Kv::from_bytes(&[]), Err(Damaged::Short));
+    assert_eq!(Kv::from_bytes(&other), Err(ImageError::Format(9)));
+    assert_eq!(Kv::from_bytes(&[]), Err(ImageError::Truncated));
 }
 
 #[test]
 fn an_image_with_the_right_checksum_is_not_trusted_for_it() {
     let mut store = Store::new();
     let lease = store.grant(1_000);
-    store.then(vec![put("a", "value", Stay::Lease(lease)), Operation::Get(key("a"))]);
+    store.then(vec![put("a", "value", Lifetime::Lease(lease)), Operation::Get(key("a"))]);
     let bytes = store.kv.to_bytes();
     let body = &bytes[..bytes.len() - 8];
     let sealed = |body: &[u8]| {
@@ -715,9 +721,9 @@ fn an_image_with_the_right_checksum_is_not_trusted_for_it() {
         [body, &checksum[..]].concat()
     };
     assert_eq!(Kv::from_bytes(&sealed(body)).as_ref(), Ok(&store.kv));
-    assert_eq!(Kv::from_bytes(&sealed(&[body, &[0]].concat())), Err(Damaged::Contradiction));
+    assert_eq!(Kv::from_bytes(&sealed(&[body, &[0]].concat())), Err(ImageError::Inconsistent));
     for length in 1..body.len() {
-        assert_eq!(Kv::from_bytes(&sealed(&body[..length])), Err(Damaged::Contradiction), "{length}");
+        assert_eq!(Kv::from_bytes(&sealed(&body[..length])), Err(ImageError::Inconsistent), "{length}");
     }
     // Each of these bytes gives a valid state or an error.
     for at in 8..body.len() * 8 {
@@ -734,5 +740,5 @@ fn an_image_with_the_right_checksum_is_not_trusted_for_it() {
     }
     let mut orphan = store.kv.clone();
     orphan.leases.remove(lease);
-    assert_eq!(Kv::from_bytes(&orphan.to_bytes()), Err(Damaged::Contradiction));
+    assert_eq!(Kv::from_bytes(&orphan.to_bytes()), Err(ImageError::Inconsistent));
 }

@@ -7,11 +7,11 @@ use bytes::Bytes;
 
 use super::{
     super::{
-        command::{Command, Compare, Operand, Operation, Relation, Stay, Transaction},
+        command::{Command, Compare, Lifetime, Operand, Operation, Relation, Transaction},
         key::{Key, LeaseId, Revision},
         outcome::{Change, CommandResult, OperationResult, Versioned},
     },
-    Kv, LIMITS, MAX_LEASES, MAX_REMOVED,
+    Kv, LIMITS_KEY, MAX_LEASES, MAX_REMOVED,
     history::{MAX_CHANGES, MAX_CHANGES_BYTES},
     leases::Stage,
     pages, size,
@@ -24,21 +24,21 @@ pub(super) struct Draft<'a> {
     author: &'a Arc<str>,
     changes: Vec<Change>,
     /// Number of keys that may still be removed by prefix; `None` if the limit is exceeded.
-    room: Option<usize>,
+    removals_left: Option<usize>,
     /// Leases created by this transaction, with their time to live.
-    own: Vec<(u64, LeaseId)>,
+    new_leases: Vec<(u64, LeaseId)>,
 }
 
 impl Draft<'_> {
     /// Returns the lease for all keys that this transaction sets with `ttl_ms`. The id of the first such lease is the
     /// revision, as for a granted lease. Leases with another time to live have their number, below 128, in the bits
     /// from 56 on. So the ids differ from each other and from all revisions, because no store reaches revision 2⁵⁶.
-    fn own_lease(&mut self, ttl_ms: u64) -> LeaseId {
-        if let Some((_, lease)) = self.own.iter().find(|(ttl, _)| *ttl == ttl_ms) {
+    fn lease_for_ttl(&mut self, ttl_ms: u64) -> LeaseId {
+        if let Some((_, lease)) = self.new_leases.iter().find(|(ttl, _)| *ttl == ttl_ms) {
             return *lease;
         }
-        let lease = LeaseId(self.revision.0 | ((self.own.len() as u64) << REVISION_BITS));
-        self.own.push((ttl_ms, lease));
+        let lease = LeaseId(self.revision.0 | ((self.new_leases.len() as u64) << REVISION_BITS));
+        self.new_leases.push((ttl_ms, lease));
         lease
     }
 
@@ -60,14 +60,16 @@ impl Kv {
         }
         let (bytes, length) = (self.bytes, self.keys.len());
         let mut draft = self.draft(command);
-        let results = operations.iter().map(|operation| self.operate(operation, &mut draft)).collect();
+        let results =
+            operations.iter().map(|operation| self.apply_operation(operation, &mut draft)).collect();
         let too_large =
             self.bytes > self.limits.bytes.max(bytes) || self.keys.len() > self.limits.keys.max(length);
         // Deletions create no leases, so they always work.
-        let too_many_leases = !draft.own.is_empty() && self.leases.len() + draft.own.len() > MAX_LEASES;
-        let removes_too_many = draft.room.is_none();
+        let too_many_leases =
+            !draft.new_leases.is_empty() && self.leases.len() + draft.new_leases.len() > MAX_LEASES;
+        let removes_too_many = draft.removals_left.is_none();
         if removes_too_many || too_large || too_many_leases {
-            self.take_back(draft.changes);
+            self.roll_back(draft.changes);
             debug_assert_eq!(self.bytes, bytes);
             return if removes_too_many { CommandResult::TooMany } else { CommandResult::Full };
         }
@@ -83,38 +85,39 @@ impl Kv {
             at_ms: self.at_ms,
             author: &command.author,
             changes: Vec::new(),
-            room: Some(MAX_REMOVED),
-            own: Vec::new(),
+            removals_left: Some(MAX_REMOVED),
+            new_leases: Vec::new(),
         }
     }
 
     fn unknown_lease(&self, operations: &[Operation]) -> Option<LeaseId> {
         operations.iter().find_map(|operation| {
-            let Operation::Put { stay: Stay::Lease(lease), .. } = operation else { return None };
+            let Operation::Put { stay: Lifetime::Lease(lease), .. } = operation else { return None };
             Some(*lease).filter(|lease| !self.leases.contains(*lease))
         })
     }
 
-    fn operate(&mut self, operation: &Operation, draft: &mut Draft<'_>) -> OperationResult {
+    fn apply_operation(&mut self, operation: &Operation, draft: &mut Draft<'_>) -> OperationResult {
         match operation {
             Operation::Get(key) => OperationResult::Got(self.keys.get(key).cloned()),
             Operation::Put { key, value, stay } => {
                 let lease = match stay {
-                    Stay::Forever => None,
-                    Stay::Lease(lease) => Some(*lease),
-                    Stay::Ttl(ttl_ms) => Some(draft.own_lease(*ttl_ms)),
+                    Lifetime::Forever => None,
+                    Lifetime::Lease(lease) => Some(*lease),
+                    Lifetime::Ttl(ttl_ms) => Some(draft.lease_for_ttl(*ttl_ms)),
                 };
                 self.put(key, value, lease, draft);
                 OperationResult::Put
             }
             Operation::Delete(key) => OperationResult::Deleted(u64::from(self.delete(key, draft))),
             Operation::DeletePrefix(prefix) => {
-                let keys = self.keys.range::<str, _>(pages::starting(prefix)).map(|(key, _)| key);
-                let begin_so = keys.take_while(|key| key.as_str().starts_with(prefix));
-                let room = draft.room.unwrap_or_default();
-                let keys: Vec<Key> = begin_so.take(room + 1).cloned().collect();
-                draft.room = draft.room.and_then(|room| room.checked_sub(keys.len()));
-                if draft.room.is_none() {
+                let keys = self.keys.range::<str, _>(pages::range_from(prefix)).map(|(key, _)| key);
+                let matching = keys.take_while(|key| key.as_str().starts_with(prefix));
+                let removals_left = draft.removals_left.unwrap_or_default();
+                let keys: Vec<Key> = matching.take(removals_left + 1).cloned().collect();
+                draft.removals_left =
+                    draft.removals_left.and_then(|removals_left| removals_left.checked_sub(keys.len()));
+                if draft.removals_left.is_none() {
                     // The caller rolls back the earlier operations.
                     return OperationResult::Deleted(0);
                 }
@@ -158,7 +161,7 @@ impl Kv {
         true
     }
 
-    fn take_back(&mut self, changes: Vec<Change>) {
+    fn roll_back(&mut self, changes: Vec<Change>) {
         for Change { key, before, after, .. } in changes.into_iter().rev() {
             self.bytes -= after.map_or(0, |after| size(&key, &after));
             self.bytes += before.as_ref().map_or(0, |before| size(&key, before));
@@ -171,16 +174,16 @@ impl Kv {
 
     pub(super) fn commit(&mut self, draft: Draft<'_>) {
         self.revision = draft.revision;
-        if draft.changes.iter().any(|change| change.key.as_str() == LIMITS) {
+        if draft.changes.iter().any(|change| change.key.as_str() == LIMITS_KEY) {
             self.read_limits();
         }
-        let lease_of = |has: &Option<Versioned>| has.as_ref().and_then(|has| has.lease);
+        let lease_of = |entry: &Option<Versioned>| entry.as_ref().and_then(|entry| entry.lease);
         for Change { key, before, after, .. } in &draft.changes {
             if let Some(lease) = lease_of(before) {
                 self.leases.unbind(lease, key);
             }
             if let Some(lease) = lease_of(after) {
-                if let Some((ttl_ms, _)) = draft.own.iter().find(|(_, own)| *own == lease) {
+                if let Some((ttl_ms, _)) = draft.new_leases.iter().find(|(_, id)| *id == lease) {
                     self.leases.add(lease, *ttl_ms, self.at_ms, Stage::Own);
                 }
                 self.leases.bind(lease, key.clone());
@@ -195,13 +198,13 @@ impl Kv {
 }
 
 impl Compare {
-    /// Whether `has`, the current value of the key, fulfils the condition.
-    pub(in crate::store) fn holds(&self, has: Option<&Versioned>) -> bool {
+    /// Whether `entry`, the current value of the key, fulfils the condition.
+    pub(in crate::store) fn holds(&self, entry: Option<&Versioned>) -> bool {
         let order = match &self.with {
-            Operand::Modified(with) => has.map_or(Revision(0), |has| has.modified).cmp(with),
-            Operand::Created(with) => has.map_or(Revision(0), |has| has.created).cmp(with),
-            Operand::Version(with) => has.map_or(0, |has| has.version).cmp(with),
-            Operand::Value(with) => has.map_or(&[][..], |has| &has.value[..]).cmp(&with[..]),
+            Operand::Modified(operand) => entry.map_or(Revision(0), |entry| entry.modified).cmp(operand),
+            Operand::Created(operand) => entry.map_or(Revision(0), |entry| entry.created).cmp(operand),
+            Operand::Version(operand) => entry.map_or(0, |entry| entry.version).cmp(operand),
+            Operand::Value(operand) => entry.map_or(&[][..], |entry| &entry.value[..]).cmp(&operand[..]),
         };
         match self.relation {
             Relation::Equal => order.is_eq(),

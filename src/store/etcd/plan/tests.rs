@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use proptest::{collection::vec, prelude::*, sample::select};
 
-use super::{super::layout::settled, *};
+use super::{super::layout::with_revision, *};
 use crate::store::core::{
     command::{Command, Compare, Request},
     key::OpId,
@@ -26,7 +26,7 @@ fn value() -> impl Strategy<Value = Bytes> {
 fn operation() -> impl Strategy<Value = Operation> {
     prop_oneof![
         key().prop_map(Operation::Get),
-        (key(), value()).prop_map(|(key, value)| Operation::Put { key, value, stay: Stay::Forever }),
+        (key(), value()).prop_map(|(key, value)| Operation::Put { key, value, stay: Lifetime::Forever }),
         key().prop_map(Operation::Delete),
         select(&PREFIXES[..]).prop_map(|prefix| Operation::DeletePrefix(prefix.to_owned())),
     ]
@@ -59,11 +59,11 @@ fn keys(kv: &Kv) -> BTreeMap<Key, Versioned> {
 }
 
 /// Reads the data for `wanted`, without the values that are not needed.
-fn read(kv: &Kv, wanted: &Wanted) -> ReadSet {
+fn read(kv: &Kv, wanted: &RequiredReads) -> ReadSet {
     let all = keys(kv);
-    let of = |(key, reading): (&Key, &Reading)| {
+    let of = |(key, reading): (&Key, &ReadMode)| {
         let mut found = all.get(key)?.clone();
-        if *reading == Reading::Metadata {
+        if *reading == ReadMode::Metadata {
             found.value = Bytes::from_static(b"not read");
         }
         Some((key.clone(), found))
@@ -108,12 +108,12 @@ proptest! {
     ) {
         let mut kv = Kv::default();
         for (at, (key, value)) in (1..).zip(before) {
-            apply(&mut kv, at, Transaction::put(key, value, Stay::Forever));
+            apply(&mut kv, at, Transaction::put(key, value, Lifetime::Forever));
         }
         let (state, revision) = (keys(&kv), kv.revision());
-        let plan = Plan::new(&transaction, &read(&kv, &Wanted::of(&transaction)));
+        let plan = Plan::new(&transaction, &read(&kv, &RequiredReads::count_of(&transaction)));
         let expected = apply(&mut kv, 100, transaction);
-        prop_assert_eq!(settled(plan.result.clone(), Revision(revision.0 + 1)).result, expected.result);
+        prop_assert_eq!(with_revision(plan.result.clone(), Revision(revision.0 + 1)).result, expected.result);
         let left: BTreeMap<String, Bytes> =
             keys(&kv).into_iter().map(|(key, found)| (key.into(), found.value)).collect();
         prop_assert_eq!(written(state, &plan), left);
@@ -129,15 +129,15 @@ fn named(text: &str) -> Key {
 
 #[test]
 fn what_is_put_blindly_needs_no_reading() {
-    let put = Transaction::put(named("a"), "1".into(), Stay::Forever);
-    assert_eq!(Wanted::of(&put), Wanted::default());
-    let plan = Plan::guessed(&put).unwrap();
+    let put = Transaction::put(named("a"), "1".into(), Lifetime::Forever);
+    assert_eq!(RequiredReads::count_of(&put), RequiredReads::default());
+    let plan = Plan::without_reads(&put).unwrap();
     assert!(plan.unchanged.is_empty() && plan.has_effect && plan.puts.len() == 1, "{plan:?}");
     let swap = put.if_modified_at(named("a"), Revision(7));
-    assert_eq!(Plan::guessed(&swap).unwrap().unchanged, BTreeMap::from([(named("a"), Revision(7))]));
+    assert_eq!(Plan::without_reads(&swap).unwrap().unchanged, BTreeMap::from([(named("a"), Revision(7))]));
     let twice = swap.if_modified_at(named("a"), Revision(8));
-    assert_eq!(Plan::guessed(&twice), None, "it cannot hold");
-    assert_eq!(Plan::guessed(&Transaction::delete(named("a"))), None);
+    assert_eq!(Plan::without_reads(&twice), None, "it cannot hold");
+    assert_eq!(Plan::without_reads(&Transaction::delete(named("a"))), None);
 }
 
 #[test]

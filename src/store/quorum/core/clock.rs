@@ -4,7 +4,7 @@
 use serde::{Deserialize, Serialize};
 
 /// Maximum time in milliseconds that a stamp may be ahead of the local clock.
-pub const MOST_AHEAD: u64 = 500;
+pub const MAX_AHEAD_MS: u64 = 500;
 
 /// Time of a write. Stamps are totally ordered, and each write has its own.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -19,7 +19,7 @@ pub struct Stamp {
 
 /// A stamp is too far ahead of the local clock.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("the stamp is {0} ms ahead of the local clock; at most {MOST_AHEAD} ms are accepted")]
+#[error("the stamp is {0} ms ahead of the local clock; at most {MAX_AHEAD_MS} ms are accepted")]
 pub(super) struct Ahead(pub u64);
 
 /// Creates stamps.
@@ -64,5 +64,5 @@ impl Clock {
 
 fn check(ms: u64, wall_ms: u64) -> Result<(), Ahead> {
     let ahead = ms.saturating_sub(wall_ms);
-    if ahead > MOST_AHEAD { Err(Ahead(ahead)) } else { Ok(()) }
+    if ahead > MAX_AHEAD_MS { Err(Ahead(ahead)) } else { Ok(()) }
 }

@@ -17,22 +17,22 @@ use crate::{
 
 /// Maximum number of bytes in transfer at once, and the minimum that each record counts as: this limits transfers to 64
 /// records.
-const MOST_MOVING: usize = 4 << 20;
-const LEAST_MOVED: usize = MOST_MOVING / 64;
+const MAX_BYTES_IN_FLIGHT: usize = 4 << 20;
+const MIN_RECORD_COST: usize = MAX_BYTES_IN_FLIGHT / 64;
 /// Maximum number of records examined or deleted in one tick.
-const MOST_SEEN: usize = 4096;
+const MAX_PER_TICK: usize = 4096;
 
 /// Records on this server that belong to other servers.
 #[derive(Debug, Default)]
 pub(super) struct HandoverQueue {
     /// Records to hand over.
-    strays: BTreeSet<Key>,
+    pending: BTreeSet<Key>,
     /// Records for which too few replicas are available now.
     postponed: BTreeSet<Key>,
     /// Records that the new replicas have. They can be read here while the previous ring counts.
     copied: BTreeSet<Key>,
     /// Bytes in transfer.
-    moving: usize,
+    bytes_in_flight: usize,
 }
 
 /// A record in transfer to its replicas.
@@ -42,7 +42,7 @@ pub(super) struct Move {
     stamp: Stamp,
     owners: Vec<u64>,
     /// Replicas that have not confirmed it yet.
-    left: BTreeSet<u64>,
+    unconfirmed: BTreeSet<u64>,
     bytes: usize,
 }
 
@@ -50,95 +50,98 @@ impl HandoverQueue {
     /// Adds a key whose current record its replicas do not have yet.
     pub(super) fn add(&mut self, key: Key) {
         self.copied.remove(&key);
-        self.strays.insert(key);
+        self.pending.insert(key);
     }
 
     /// Starts over after a change of the ring, with the records to hand over.
-    pub(super) fn begin(&mut self, strays: BTreeSet<Key>) {
+    pub(super) fn reset(&mut self, pending: BTreeSet<Key>) {
         self.postponed.clear();
         self.copied.clear();
-        self.strays = strays;
+        self.pending = pending;
     }
 
     fn is_done(&self) -> bool {
-        self.strays.is_empty() && self.postponed.is_empty() && self.moving == 0
+        self.pending.is_empty() && self.postponed.is_empty() && self.bytes_in_flight == 0
     }
 }
 
 impl Machine {
     /// Periodic work of the handover.
-    pub(super) fn hand_over(&mut self) {
-        self.end_old_rings();
-        if self.rings.before.is_empty() {
-            for _ in 0..MOST_SEEN {
-                let Some(key) = self.leaving.copied.pop_first() else { break };
+    pub(super) fn tick_handover(&mut self) {
+        self.expire_old_rings();
+        if self.rings.previous.is_empty() {
+            for _ in 0..MAX_PER_TICK {
+                let Some(key) = self.handover.copied.pop_first() else { break };
                 self.erase(&key);
             }
-            self.keep_ring();
+            self.persist_ring();
         }
-        if self.leaving.strays.is_empty() {
-            self.leaving.strays = std::mem::take(&mut self.leaving.postponed);
+        if self.handover.pending.is_empty() {
+            self.handover.pending = std::mem::take(&mut self.handover.postponed);
         }
-        self.hand_on();
+        self.send_handovers();
     }
 
     /// Writes the ring to disk once all records are where it places them. A server that starts earlier also uses the
     /// previous ring.
-    fn keep_ring(&mut self) {
+    fn persist_ring(&mut self) {
         let members = self.rings.current.members();
-        if *members != *self.ring_kept {
-            self.ring_kept = members.to_vec();
-            self.write(DiskChange::Ring(self.ring_kept.clone()));
+        if *members != *self.persisted_ring {
+            self.persisted_ring = members.to_vec();
+            self.write(DiskChange::Ring(self.persisted_ring.clone()));
         }
     }
 
     /// Drops an old ring once no node uses it any more and enough of its members have handed over their records: the
     /// remaining members are too few to hold the only copies of a write.
-    fn end_old_rings(&mut self) {
+    fn expire_old_rings(&mut self) {
         let settled = self.settled();
-        let spare = self.least(|spec| spec.writes).saturating_sub(1);
+        let spare = self.min_over_specs(|spec| spec.writes).saturating_sub(1);
         let epoch = self.rings.current.epoch();
-        let Self { rings, peers, own, .. } = self;
+        let Self { rings, peers, own_id: own, .. } = self;
         let current = rings.current.clone();
-        let lacks = |node: u64, until: Mono| match peers.get(&node) {
+        let is_unsettled = |node: u64, until: Mono| match peers.get(&node) {
             _ if node == *own => settled < Some(until),
             // The first release does not report this; there, only the time counts.
             Some(Peer { release: Some(1), .. }) => false,
             // Do not wait for a removed server.
-            Some(peer) if !current.has(node) && peer.gone_since.is_some() => false,
-            Some(peer) => peer.settled.filter(|(of, _)| *of == epoch).map(|(_, then)| then) < Some(until),
-            None => current.has(node),
+            Some(peer) if !current.contains(node) && peer.gone_since.is_some() => false,
+            Some(peer) => {
+                peer.settled.filter(|(peer_epoch, _)| *peer_epoch == epoch).map(|(_, settled_at)| settled_at)
+                    < Some(until)
+            }
+            None => current.contains(node),
         };
-        rings.advance(self.now.mono, |ring, until| {
-            ring.members().iter().filter(|node| lacks(**node, until)).count() <= spare
+        rings.expire(self.now.mono, |ring, until| {
+            ring.members().iter().filter(|node| is_unsettled(**node, until)).count() <= spare
         });
     }
 
-    fn least(&self, count: impl Fn(&Spec) -> usize) -> usize {
+    fn min_over_specs(&self, count: impl Fn(&Spec) -> usize) -> usize {
         self.specs.values().map(&count).min().unwrap_or_else(|| count(&Spec::default()))
     }
 
     /// Returns the latest time such that all records that were here by then are on so many of their replicas that every
     /// read reaches one.
     fn settled(&self) -> Option<Mono> {
-        if !self.leaving.is_done() {
+        if !self.handover.is_done() {
             return None;
         }
-        let others = self.rings.current.members().iter().filter(|node| **node != self.own);
-        let mut have: Vec<Option<Mono>> =
-            others.map(|node| self.peers.get(node).and_then(Peer::has_all_of)).collect();
-        have.sort_unstable();
-        let spare = self.least(|spec| spec.reads).saturating_sub(1);
-        have.get(spare).copied().unwrap_or(Some(self.now.mono))
+        let others = self.rings.current.members().iter().filter(|node| **node != self.own_id);
+        let mut synced: Vec<Option<Mono>> =
+            others.map(|node| self.peers.get(node).and_then(Peer::synced_until)).collect();
+        synced.sort_unstable();
+        let spare = self.min_over_specs(|spec| spec.reads).saturating_sub(1);
+        synced.get(spare).copied().unwrap_or(Some(self.now.mono))
     }
 
     /// Reports the progress of this server to `to`, if that server supports the message.
     pub(super) fn send_settled(&mut self, to: u64) {
         if self.peers.get(&to).is_some_and(|peer| peer.release >= Some(2))
-            && let Some(then) = self.settled()
+            && let Some(settled_at) = self.settled()
         {
             let epoch = self.rings.current.epoch();
-            self.send(to, Message::Settled { epoch, ago_ms: millis(self.now.mono.since(then)) });
+            self.send(to, Message::Settled { epoch, ago_ms: millis(self.now.mono.since(settled_at)) });
         }
     }
 
@@ -147,62 +150,64 @@ impl Machine {
         let ago = std::time::Duration::from_millis(ago_ms);
         // Subtract the maximum time that the message may have been in transit.
         let since_start = self.now.mono.since(Mono::ZERO);
-        let then = Mono::ZERO.after(since_start.saturating_sub(ago).saturating_sub(self.rules.again * 5));
+        let settled_at =
+            Mono::ZERO.after(since_start.saturating_sub(ago).saturating_sub(self.rules.retry_delay * 5));
         if let Some(peer) = self.peers.get_mut(&from) {
-            peer.settled = Some((epoch, then));
+            peer.settled = Some((epoch, settled_at));
         }
     }
 
     /// Hands over records that belong to other servers, a limited number at a time.
-    fn hand_on(&mut self) {
-        for _ in 0..MOST_SEEN {
-            if self.leaving.moving >= MOST_MOVING {
+    fn send_handovers(&mut self) {
+        for _ in 0..MAX_PER_TICK {
+            if self.handover.bytes_in_flight >= MAX_BYTES_IN_FLIGHT {
                 return;
             }
-            let Some(key) = self.leaving.strays.pop_first() else { return };
-            let Some(kept) = self.table.find(&key) else { continue };
-            let (record, owners, spec) = (kept.record.clone(), self.owners(&key), self.spec(key.as_str()));
-            let left: BTreeSet<u64> = owners.iter().copied().filter(|node| self.is_there(*node)).collect();
+            let Some(key) = self.handover.pending.pop_first() else { return };
+            let Some(stored) = self.table.find(&key) else { continue };
+            let (record, owners, spec) = (stored.record.clone(), self.owners(&key), self.spec(key.as_str()));
+            let unconfirmed: BTreeSet<u64> =
+                owners.iter().copied().filter(|node| self.is_reachable(*node)).collect();
             // Enough replicas for a quorum write, and so many that every read reaches one.
             let needed = spec.writes.max((owners.len() + 1).saturating_sub(spec.reads)).min(owners.len());
-            if left.len() < needed.max(1) {
-                self.leaving.postponed.insert(key);
+            if unconfirmed.len() < needed.max(1) {
+                self.handover.postponed.insert(key);
                 continue;
             }
-            let (id, bytes) = (self.new_id(), record.size().max(LEAST_MOVED));
-            self.leaving.moving += bytes;
-            for owner in &left {
+            let (id, bytes) = (self.new_id(), record.size().max(MIN_RECORD_COST));
+            self.handover.bytes_in_flight += bytes;
+            for owner in &unconfirmed {
                 self.send(*owner, Message::Store { id, key: key.clone(), record: record.clone() });
             }
-            let moved = Move { key, stamp: record.stamp, owners, left, bytes };
-            self.wait_for(id, PendingOperation::Move(moved), self.rules.again * 5);
+            let moved = Move { key, stamp: record.stamp, owners, unconfirmed, bytes };
+            self.wait_for(id, PendingOperation::Move(moved), self.rules.retry_delay * 5);
         }
     }
 
     /// Handles the response of a replica to a record. Returns whether to wait for more.
     pub(super) fn continue_move(&mut self, moved: &mut Move, from: u64, message: &Message) -> bool {
         if matches!(message, Message::Stored { .. }) {
-            moved.left.remove(&from);
+            moved.unconfirmed.remove(&from);
         }
-        if !moved.left.is_empty() {
+        if !moved.unconfirmed.is_empty() {
             return true;
         }
-        self.leaving.moving -= moved.bytes;
+        self.handover.bytes_in_flight -= moved.bytes;
         let owners = self.owners(&moved.key);
-        if !owners.contains(&self.own) {
-            if self.table.has(&moved.key, moved.stamp) && owners == moved.owners {
-                self.leaving.copied.insert(moved.key.clone());
+        if !owners.contains(&self.own_id) {
+            if self.table.has_stamp(&moved.key, moved.stamp) && owners == moved.owners {
+                self.handover.copied.insert(moved.key.clone());
             } else {
-                self.leaving.add(moved.key.clone());
+                self.handover.add(moved.key.clone());
             }
         }
-        self.hand_on();
+        self.send_handovers();
         false
     }
 
     /// Not all replicas confirmed the record in time: retry later.
     pub(super) fn end_move(&mut self, moved: &Move) {
-        self.leaving.moving -= moved.bytes;
-        self.leaving.postponed.insert(moved.key.clone());
+        self.handover.bytes_in_flight -= moved.bytes;
+        self.handover.postponed.insert(moved.key.clone());
     }
 }

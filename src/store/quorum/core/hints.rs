@@ -30,7 +30,7 @@ impl Hint {
 /// All hints of a node, ordered by number: the oldest first.
 #[derive(Debug, Default)]
 pub(super) struct Hints {
-    kept: BTreeMap<u64, Hint>,
+    by_number: BTreeMap<u64, Hint>,
     by_target: BTreeMap<u64, BTreeSet<u64>>,
     bytes: usize,
     next: u64,
@@ -42,7 +42,7 @@ impl Hints {
         self.next = self.next.max(number + 1);
         self.bytes += hint.size();
         self.by_target.entry(hint.to).or_default().insert(number);
-        self.kept.insert(number, hint);
+        self.by_number.insert(number, hint);
     }
 
     /// Adds a hint and returns its number.
@@ -54,7 +54,7 @@ impl Hints {
 
     /// Removes a hint that was delivered or dropped.
     pub(super) fn remove(&mut self, number: u64) -> Option<Hint> {
-        let hint = self.kept.remove(&number)?;
+        let hint = self.by_number.remove(&number)?;
         self.bytes -= hint.size();
         if let Some(numbers) = self.by_target.get_mut(&hint.to) {
             numbers.remove(&number);
@@ -66,16 +66,16 @@ impl Hints {
     }
 
     /// Returns the oldest hint if the hints exceed their time to live or maximum size.
-    pub(super) fn surplus(&self, wall_ms: u64, ttl_ms: u64, most: usize) -> Option<u64> {
-        let (number, hint) = self.kept.first_key_value()?;
-        let is_over = wall_ms.saturating_sub(hint.at_ms) > ttl_ms || self.bytes > most;
+    pub(super) fn next_to_evict(&self, wall_ms: u64, ttl_ms: u64, max_bytes: usize) -> Option<u64> {
+        let (number, hint) = self.by_number.first_key_value()?;
+        let is_over = wall_ms.saturating_sub(hint.at_ms) > ttl_ms || self.bytes > max_bytes;
         is_over.then_some(*number)
     }
 
     /// Returns the oldest hints for `target`.
-    pub(super) fn of(&self, target: u64, most: usize) -> impl Iterator<Item = (u64, &Hint)> {
-        let numbers = self.by_target.get(&target).into_iter().flatten().take(most);
-        numbers.filter_map(|number| self.kept.get(number).map(|hint| (*number, hint)))
+    pub(super) fn for_target(&self, target: u64, limit: usize) -> impl Iterator<Item = (u64, &Hint)> {
+        let numbers = self.by_target.get(&target).into_iter().flatten().take(limit);
+        numbers.filter_map(|number| self.by_number.get(number).map(|hint| (*number, hint)))
     }
 
     /// Returns the servers that have hints.
@@ -85,6 +85,6 @@ impl Hints {
 
     /// Returns the number of hints.
     pub(super) fn len(&self) -> usize {
-        self.kept.len()
+        self.by_number.len()
     }
 }

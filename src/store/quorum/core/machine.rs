@@ -15,24 +15,24 @@ use super::{
     peer::Peer,
     read::PendingRead,
     record::{Record, keyspace},
-    recovery::{Asking, StaleRecordCheck},
-    ring::{Before, MOST_BEFORE, Ring, Rings},
+    recovery::{RecoveryScan, StaleRecordCheck},
+    ring::{MAX_REPORTED_RINGS, PreviousRing, Ring, Rings},
     rules::{
-        Counts, DiskChange, Input, Level, Loaded, Now, Output, QuorumFailure, QuorumReply, QuorumStatus,
-        Reach, Rules, Spec, Specs, Want,
+        Counts, DiskChange, Input, Level, Loaded, Now, Output, QuorumFailure, QuorumReply, QuorumRequest,
+        QuorumStatus, Reachability, Rules, Spec, Specs,
     },
-    scan::Scanning,
+    scan::PendingScan,
     table::{RecordTable, TableRecord},
-    write::Write,
+    write::PendingWrite,
 };
 use crate::{store::core::key::Key, types::Mono};
 
 /// An operation in progress.
 #[derive(Debug)]
 pub(super) enum PendingOperation {
-    Write(Write),
+    Write(PendingWrite),
     Read(PendingRead),
-    Scan(Scanning),
+    Scan(PendingScan),
     /// Delivers a hint.
     Replay(u64),
     /// Hands a record over to its replicas.
@@ -48,7 +48,7 @@ pub(super) type Tombstones = BTreeMap<Key, (Stamp, BTreeSet<u64>)>;
 
 /// An action that waits for a disk write.
 #[derive(Debug)]
-pub(super) enum Due {
+pub(super) enum AfterSync {
     Send(u64, Message),
     /// A hint of this operation is written.
     Hinted(u64),
@@ -57,7 +57,7 @@ pub(super) enum Due {
 /// State machine of one server.
 #[derive(Debug)]
 pub struct Machine {
-    pub(super) own: u64,
+    pub(super) own_id: u64,
     pub(super) rules: Rules,
     pub(super) specs: Specs,
     pub(super) rings: Rings,
@@ -65,71 +65,71 @@ pub struct Machine {
     pub(super) hints: Hints,
     pub(super) clock: Clock,
     pub(super) peers: BTreeMap<u64, Peer>,
-    pub(super) standing: Reliability,
-    pub(super) together_ms: u64,
-    pub(super) together_written: u64,
-    pub(super) doing: BTreeMap<u64, (PendingOperation, Mono)>,
+    pub(super) reliability: Reliability,
+    pub(super) majority_contact_ms: u64,
+    pub(super) persisted_contact_ms: u64,
+    pub(super) pending: BTreeMap<u64, (PendingOperation, Mono)>,
     pub(super) replaying: BTreeSet<u64>,
-    pub(super) leaving: HandoverQueue,
+    pub(super) handover: HandoverQueue,
     /// When the return after the last long absence began.
     pub(super) returning_since: Mono,
     /// Progress of asking others about old records during a return.
-    pub(super) asking: Option<Asking>,
+    pub(super) recovery: Option<RecoveryScan>,
     /// The ring on disk.
-    pub(super) ring_kept: Vec<u64>,
+    pub(super) persisted_ring: Vec<u64>,
     /// Where the next search for expired tombstones begins; `None` for the oldest.
-    pub(super) removals_from: Option<(Stamp, Key)>,
+    pub(super) gc_cursor: Option<(Stamp, Key)>,
     pub(super) counts: Counts,
     next_id: u64,
     batch: u64,
     /// The last batch on disk.
     pub(super) synced: u64,
     changes: Vec<DiskChange>,
-    due: BTreeMap<u64, Vec<Due>>,
+    after_sync: BTreeMap<u64, Vec<AfterSync>>,
     /// Messages by recipient. This server handles its own before it returns to the caller.
     outbox: BTreeMap<u64, Vec<Message>>,
-    answers: VecDeque<(u64, QuorumReply)>,
+    replies: VecDeque<(u64, QuorumReply)>,
     next_tick: Mono,
     /// The latest time received from the caller.
     pub(super) now: Now,
 }
 
 /// Maximum number of concurrent operations; more are rejected.
-const MOST_DOING: usize = 4096;
+const MAX_PENDING: usize = 4096;
 /// Maximum number of reads that continue after their response.
-pub(super) const MOST_BACKGROUND: usize = 512;
+pub(super) const MAX_BACKGROUND_READS: usize = 512;
 
 impl Machine {
-    /// Returns the state machine of server `own` with the state from its disk. `writer` is a random number, drawn for
+    /// Returns the state machine of server `own_id` with the state from its disk. `writer` is a random number, drawn for
     /// this process.
-    pub fn new(own: u64, writer: u64, rules: Rules, specs: Specs, loaded: Loaded, now: Now) -> Self {
+    pub fn new(own_id: u64, writer: u64, rules: Rules, specs: Specs, loaded: Loaded, now: Now) -> Self {
         let mut machine = Self {
-            own,
+            own_id,
             specs,
             rings: Rings::new(Ring::default(), now.mono),
-            table: RecordTable::new(own),
+            table: RecordTable::new(own_id),
             hints: Hints::default(),
             clock: Clock::new(writer),
             peers: BTreeMap::new(),
-            standing: Reliability::Serving,
-            together_ms: now.wall_ms,
-            together_written: 0,
-            doing: BTreeMap::new(),
+            reliability: Reliability::Serving,
+            majority_contact_ms: now.wall_ms,
+            persisted_contact_ms: 0,
+            pending: BTreeMap::new(),
             replaying: BTreeSet::new(),
-            leaving: HandoverQueue::default(),
+            handover: HandoverQueue::default(),
             returning_since: now.mono,
-            asking: None,
-            ring_kept: Vec::new(),
-            removals_from: None,
+            recovery: None,
+            persisted_ring: Vec::new(),
+            gc_cursor: None,
             counts: Counts::default(),
             // Start at a random number, so that responses to requests of an earlier process match none of this one.
             next_id: writer,
             batch: 1,
             synced: 0,
             changes: Vec::new(),
-            due: BTreeMap::new(),
+            after_sync: BTreeMap::new(),
             outbox: BTreeMap::new(),
-            answers: VecDeque::new(),
+            replies: VecDeque::new(),
             next_tick: now.mono,
             now,
             rules,
@@ -148,13 +148,13 @@ impl Machine {
                 }
                 DiskChange::Hint(number, Some(hint)) => self.hints.load(number, hint),
                 DiskChange::Op(op, Some((stamp, at_ms))) => {
-                    self.table.remember(op, stamp, at_ms);
+                    self.table.record_op(op, stamp, at_ms);
                 }
                 DiskChange::Ring(members) => {
                     self.rings = Rings::new(Ring::new(members), self.now.mono);
-                    self.ring_kept = self.rings.current.members().to_vec();
+                    self.persisted_ring = self.rings.current.members().to_vec();
                 }
-                DiskChange::Together(ms) => self.together_ms = ms.min(self.now.wall_ms),
+                DiskChange::MajorityContact(ms) => self.majority_contact_ms = ms.min(self.now.wall_ms),
                 DiskChange::Record(_, None) | DiskChange::Hint(_, None) | DiskChange::Op(_, None) => {}
             }
         }
@@ -168,60 +168,64 @@ impl Machine {
         // A process that was suspended for a day detects this here first.
         self.check_absence();
         match input {
-            Input::Peers(peers) => self.learn_peers(&peers),
+            Input::Peers(peers) => self.update_peers(&peers),
             Input::Received(from, packet) => self.receive(from, packet),
-            Input::Asked(request, want, level) => self.begin(request, want, level),
+            Input::Request(request, operation, level) => self.begin_request(request, operation, level),
             Input::Synced(batch) => {
                 self.synced = self.synced.max(batch);
-                let later = self.due.split_off(&(self.synced + 1));
-                for due in std::mem::replace(&mut self.due, later).into_values().flatten() {
-                    match due {
-                        Due::Send(to, message) => self.send(to, message),
-                        Due::Hinted(id) => self.hinted(id),
+                let later = self.after_sync.split_off(&(self.synced + 1));
+                for action in std::mem::replace(&mut self.after_sync, later).into_values().flatten() {
+                    match action {
+                        AfterSync::Send(to, message) => self.send(to, message),
+                        AfterSync::Hinted(id) => self.on_hint_synced(id),
                     }
                 }
             }
         }
-        self.settle();
+        self.drain_loopback();
     }
 
     /// Does what is due.
     pub fn advance(&mut self, now: Now) {
         self.now = now;
         self.check_absence();
-        let over: Vec<u64> =
-            self.doing.iter().filter(|(_, (_, due))| *due <= self.now.mono).map(|(id, _)| *id).collect();
-        for id in over {
-            self.time_is_up(id);
+        let expired: Vec<u64> = self
+            .pending
+            .iter()
+            .filter(|(_, (_, deadline))| *deadline <= self.now.mono)
+            .map(|(id, _)| *id)
+            .collect();
+        for id in expired {
+            self.handle_timeout(id);
         }
         if self.next_tick <= self.now.mono {
             self.next_tick = self.now.mono.after(self.rules.tick);
             self.tick();
         }
-        self.settle();
+        self.drain_loopback();
     }
 
     /// Returns when to call [`Machine::advance`] next.
     pub fn next_deadline(&self) -> Mono {
-        self.doing.values().fold(self.next_tick, |next, (_, due)| next.min(*due))
+        self.pending.values().fold(self.next_tick, |next, (_, deadline)| next.min(*deadline))
     }
 
     /// Returns the next output.
     pub fn poll(&mut self) -> Option<Output> {
-        if let Some((request, answer)) = self.answers.pop_front() {
-            return Some(Output::Answer(request, answer));
+        if let Some((request, reply)) = self.replies.pop_front() {
+            return Some(Output::Reply(request, reply));
         }
         let (to, messages) = self.outbox.pop_first()?;
         let members = self.rings.current.members().to_vec();
         let mut before = self.rings.to_report(self.now.mono, self.rules.handover);
-        before.truncate(MOST_BEFORE - 1);
+        before.truncate(MAX_REPORTED_RINGS - 1);
         before.push((Vec::new(), RELEASE));
-        let standing = self.reliability_for(&messages);
-        Some(Output::Send(to, Packet { members, before, standing, messages }))
+        let reliability = self.reliability_for(&messages);
+        Some(Output::Send(to, Packet { members, before, standing: reliability, messages }))
     }
 
     /// Returns the next batch to write and its number. Call this only after the previous batch is on disk.
-    pub fn batch(&mut self) -> Option<(u64, Vec<DiskChange>)> {
+    pub fn take_batch(&mut self) -> Option<(u64, Vec<DiskChange>)> {
         if self.changes.is_empty() {
             return None;
         }
@@ -238,10 +242,10 @@ impl Machine {
             tombstones: self.table.tombstones.len(),
             bytes: self.table.bytes,
             removed_bytes: self.table.removed_bytes,
-            room: self.rules.room,
+            max_bytes: self.rules.max_bytes,
             hints: self.hints.len(),
             members: self.rings.current.members().to_vec(),
-            is_returning: self.standing == Reliability::Returning,
+            is_returning: self.reliability == Reliability::Returning,
         }
     }
 
@@ -251,19 +255,24 @@ impl Machine {
     }
 
     fn receive(&mut self, from: u64, packet: Packet) {
-        let peer = self.peers.entry(from).or_insert_with(|| Peer::new(Reach::There, self.now.mono));
-        (peer.heard, peer.says) = (Some(self.now.mono), Some(packet.standing));
-        (peer.release, peer.is_without) = (Some(packet.release()), packet.is_without(self.own));
-        let Packet { members, before, standing, messages } = packet;
-        if self.rings.current.has(from) {
+        let peer =
+            self.peers.entry(from).or_insert_with(|| Peer::new(Reachability::Reachable, self.now.mono));
+        (peer.last_heard, peer.reliability) = (Some(self.now.mono), Some(packet.standing));
+        (peer.release, peer.has_ring_without_us) =
+            (Some(packet.release()), packet.has_ring_without(self.own_id));
+        let Packet { members, before, standing: reliability, messages } = packet;
+        if self.rings.current.contains(from) {
             let (now, handover) = (self.now.mono, self.rules.handover);
-            let current = Before { ring: Ring::new(members), until: now.after(handover), is_seen: true };
-            let mut is_news = self.rings.learn(current, now);
-            for (members, left_ms) in before.into_iter().take(MOST_BEFORE) {
+            let current =
+                PreviousRing { ring: Ring::new(members), until: now.after(handover), is_first_hand: true };
+            let mut is_new = self.rings.learn(current, now);
+            for (members, left_ms) in before.into_iter().take(MAX_REPORTED_RINGS) {
                 let until = now.after(Duration::from_millis(left_ms.into()).min(handover));
-                is_news |= self.rings.learn(Before { ring: Ring::new(members), until, is_seen: false }, now);
+                is_new |= self
+                    .rings
+                    .learn(PreviousRing { ring: Ring::new(members), until, is_first_hand: false }, now);
             }
-            if is_news {
+            if is_new {
                 self.replan();
             }
         }
@@ -272,61 +281,63 @@ impl Machine {
                 Message::Ping => self.send(from, Message::Pong),
                 Message::Pong => {}
                 // A node that is returning from a long absence must not spread its records, and is asked nothing.
-                _ if Reliability::Returning == standing => {}
+                _ if Reliability::Returning == reliability => {}
                 // This server asks about its own records.
-                Message::Found { .. } => self.take(from, message),
-                _ if Reliability::Returning == self.standing => {}
-                message => self.take(from, message),
+                Message::Found { .. } => self.handle_message(from, message),
+                _ if Reliability::Returning == self.reliability => {}
+                message => self.handle_message(from, message),
             }
         }
     }
 
     /// Handles messages to itself until there are none.
-    fn settle(&mut self) {
-        while let Some(messages) = self.outbox.remove(&self.own) {
+    fn drain_loopback(&mut self) {
+        while let Some(messages) = self.outbox.remove(&self.own_id) {
             for message in messages {
-                self.take(self.own, message);
+                self.handle_message(self.own_id, message);
             }
         }
     }
 
-    fn take(&mut self, from: u64, message: Message) {
+    fn handle_message(&mut self, from: u64, message: Message) {
         match message {
             Message::Ask { id, key, op } => self.send_stamp(from, id, &key, op),
-            Message::Store { id, key, record } => match self.absorb(&key, record) {
+            Message::Store { id, key, record } => match self.store_record(&key, record) {
                 Ok(batch) => self.send_after(batch, from, Message::Stored { id }),
-                Err(why) => self.send(from, Message::Refused { id, why }),
+                Err(reason) => self.send(from, Message::Refused { id, why: reason }),
             },
             Message::Fetch { id, key, whole } => {
-                let kept = self.table.find(&key);
-                let batch = kept.map_or(0, |kept| kept.batch);
-                let record = kept.filter(|_| whole).map(|kept| kept.record.clone());
-                let stamp = kept.map(|kept| kept.record.stamp);
+                let stored = self.table.find(&key);
+                let batch = stored.map_or(0, |stored| stored.batch);
+                let record = stored.filter(|_| whole).map(|stored| stored.record.clone());
+                let stamp = stored.map(|stored| stored.record.stamp);
                 self.send_after(batch, from, Message::Found { id, stamp, record });
             }
-            Message::List { id, prefix, after, limit } => self.list(from, id, &prefix, after.as_ref(), limit),
+            Message::List { id, prefix, after, limit } => {
+                self.handle_list(from, id, &prefix, after.as_ref(), limit)
+            }
             Message::Told { id, .. }
             | Message::Stored { id }
             | Message::Refused { id, .. }
             | Message::Found { id, .. }
             | Message::Listed { id, .. }
-            | Message::Collected { id, .. } => self.answered(from, id, message),
-            Message::Compare { root, at } => self.compared(from, root, at),
-            Message::Same { at } => self.found_same(from, at),
-            Message::Leaves(leaves) => self.show_ranges(from, &leaves),
-            Message::Range(range, entries) => self.answer_range(from, &range, &entries),
+            | Message::Collected { id, .. } => self.handle_response(from, id, message),
+            Message::Compare { root, at } => self.handle_compare(from, root, at),
+            Message::Same { at } => self.handle_same(from, at),
+            Message::Leaves(leaves) => self.handle_leaves(from, &leaves),
+            Message::Range(range, entries) => self.handle_range(from, &range, &entries),
             Message::Want(keys) => self.send_records(from, &keys),
-            Message::Records(records) => self.take_records(from, records),
-            Message::Collect { id, epoch, tombstones } => self.collect(from, id, epoch, tombstones),
+            Message::Records(records) => self.handle_records(from, records),
+            Message::Collect { id, epoch, tombstones } => self.handle_collect(from, id, epoch, tombstones),
             Message::Settled { epoch, ago_ms } => self.receive_settled(from, epoch, ago_ms),
             Message::Ping | Message::Pong => {}
         }
     }
 
     /// Handles the response to a request of this server.
-    fn answered(&mut self, from: u64, id: u64, message: Message) {
-        let Some((mut doing, due)) = self.doing.remove(&id) else { return };
-        let goes_on = match &mut doing {
+    fn handle_response(&mut self, from: u64, id: u64, message: Message) {
+        let Some((mut operation, deadline)) = self.pending.remove(&id) else { return };
+        let is_pending = match &mut operation {
             PendingOperation::Write(write) => self.continue_write(write, from, &message),
             PendingOperation::Read(read) => self.continue_read(read, from, message),
             PendingOperation::Scan(scan) => self.continue_scan(scan, from, message),
@@ -335,17 +346,17 @@ impl Machine {
             PendingOperation::StaleRecordCheck(doubt) => self.continue_stale_check(doubt, from, &message),
             PendingOperation::Collect(tombstones) => self.continue_collect(tombstones, from, message),
         };
-        if goes_on {
-            self.doing.insert(id, (doing, due));
+        if is_pending {
+            self.pending.insert(id, (operation, deadline));
         }
     }
 
-    fn time_is_up(&mut self, id: u64) {
-        let Some((mut doing, _)) = self.doing.remove(&id) else { return };
-        match &mut doing {
+    fn handle_timeout(&mut self, id: u64) {
+        let Some((mut operation, _)) = self.pending.remove(&id) else { return };
+        match &mut operation {
             PendingOperation::Write(write) => {
                 if let Some(until) = self.end_write(write) {
-                    self.doing.insert(id, (doing, until));
+                    self.pending.insert(id, (operation, until));
                 }
             }
             PendingOperation::Read(read) => self.end_read(read),
@@ -361,8 +372,8 @@ impl Machine {
 
     /// Adapts operations in progress to a changed set of rings.
     pub(super) fn replan(&mut self) {
-        for (id, (mut doing, due)) in std::mem::take(&mut self.doing) {
-            match &mut doing {
+        for (id, (mut operation, deadline)) in std::mem::take(&mut self.pending) {
+            match &mut operation {
                 PendingOperation::Write(write) => self.replan_write(write),
                 PendingOperation::Read(read) => self.replan_read(read),
                 PendingOperation::Scan(scan) => self.replan_scan(scan),
@@ -371,26 +382,28 @@ impl Machine {
                 | PendingOperation::Collect(_)
                 | PendingOperation::StaleRecordCheck(_) => {}
             }
-            self.doing.insert(id, (doing, due));
+            self.pending.insert(id, (operation, deadline));
         }
     }
 
-    fn begin(&mut self, request: u64, want: Want, level: Level) {
-        if self.standing == Reliability::Returning {
+    fn begin_request(&mut self, request: u64, operation: QuorumRequest, level: Level) {
+        if self.reliability == Reliability::Returning {
             return self.fail(request, QuorumFailure::Returning);
         }
-        if self.doing.len() >= MOST_DOING {
+        if self.pending.len() >= MAX_PENDING {
             return self.fail(request, QuorumFailure::Busy);
         }
-        match want {
-            Want::Get(key) => self.begin_read(request, key, level),
-            Want::Put(key, op, value) => self.begin_write(request, key, op, value, level),
-            Want::List { prefix, after, limit } => self.begin_scan(request, prefix, after, limit, level),
+        match operation {
+            QuorumRequest::Get(key) => self.begin_read(request, key, level),
+            QuorumRequest::Put(key, op, value) => self.begin_write(request, key, op, value, level),
+            QuorumRequest::List { prefix, after, limit } => {
+                self.begin_scan(request, prefix, after, limit, level)
+            }
         }
     }
 
-    pub(super) fn is_there(&self, node: u64) -> bool {
-        node == self.own || self.peers.get(&node).is_some_and(|peer| peer.reach == Reach::There)
+    pub(super) fn is_reachable(&self, node: u64) -> bool {
+        node == self.own_id || self.peers.get(&node).is_some_and(|peer| peer.reach == Reachability::Reachable)
     }
 
     pub(super) fn send(&mut self, to: u64, message: Message) {
@@ -402,7 +415,7 @@ impl Machine {
         if batch <= self.synced {
             self.send(to, message);
         } else {
-            self.after_batch(batch, Due::Send(to, message));
+            self.after_batch(batch, AfterSync::Send(to, message));
         }
     }
 
@@ -412,8 +425,8 @@ impl Machine {
         self.batch
     }
 
-    pub(super) fn after_batch(&mut self, batch: u64, due: Due) {
-        self.due.entry(batch).or_default().push(due);
+    pub(super) fn after_batch(&mut self, batch: u64, action: AfterSync) {
+        self.after_sync.entry(batch).or_default().push(action);
     }
 
     /// Returns the last batch that is complete.
@@ -427,12 +440,12 @@ impl Machine {
     }
 
     /// Responds to a client, unless it already has its response.
-    pub(super) fn answer(&mut self, request: impl Into<Option<u64>>, answer: QuorumReply) {
-        self.answers.extend(request.into().map(|request| (request, answer)));
+    pub(super) fn reply(&mut self, request: impl Into<Option<u64>>, reply: QuorumReply) {
+        self.replies.extend(request.into().map(|request| (request, reply)));
     }
 
     pub(super) fn fail(&mut self, request: impl Into<Option<u64>>, failure: QuorumFailure) {
-        self.answer(request, QuorumReply::Failed(failure));
+        self.reply(request, QuorumReply::Failed(failure));
     }
 
     pub(super) fn new_id(&mut self) -> u64 {
@@ -441,35 +454,36 @@ impl Machine {
     }
 
     /// Waits at most `limit` for the responses to the messages with this number.
-    pub(super) fn wait_for(&mut self, id: u64, doing: PendingOperation, limit: Duration) {
-        self.doing.insert(id, (doing, self.now.mono.after(limit)));
+    pub(super) fn wait_for(&mut self, id: u64, operation: PendingOperation, limit: Duration) {
+        self.pending.insert(id, (operation, self.now.mono.after(limit)));
     }
 
     /// Stores a record unless the present one is later. Returns the batch that writes the resulting record to disk.
-    pub(super) fn absorb(&mut self, key: &Key, record: Record) -> Result<u64, WriteRejection> {
+    pub(super) fn store_record(&mut self, key: &Key, record: Record) -> Result<u64, WriteRejection> {
         if self.clock.observe(record.stamp, self.now.wall_ms).is_err() {
-            self.counts.clock_refusals += 1;
+            self.counts.clock_rejections += 1;
             return Err(WriteRejection::Clock);
         }
-        let kept = self.table.find(key);
-        if let Some(kept) = kept.filter(|kept| !record.is_after(&kept.record)) {
-            return Ok(kept.batch);
+        let stored = self.table.find(key);
+        if let Some(stored) = stored.filter(|stored| !record.is_after(&stored.record)) {
+            return Ok(stored.batch);
         }
         // A record that needs no more space than the present one always fits, so every existing key can be removed.
-        let (needed, freed) = (record.size(), kept.map_or(0, |kept| kept.record.size()));
-        let name = if kept.is_none() { key.as_str().len() } else { 0 };
-        if needed + name > freed && self.table.bytes + needed + name - freed > self.rules.room {
-            self.counts.room_refusals += 1;
+        let (needed, freed) = (record.size(), stored.map_or(0, |stored| stored.record.size()));
+        let key_bytes = if stored.is_none() { key.as_str().len() } else { 0 };
+        if needed + key_bytes > freed && self.table.bytes + needed + key_bytes - freed > self.rules.max_bytes
+        {
+            self.counts.full_rejections += 1;
             return Err(WriteRejection::Full);
         }
-        if self.table.remember(record.op, record.stamp, self.now.wall_ms) {
+        if self.table.record_op(record.op, record.stamp, self.now.wall_ms) {
             self.write(DiskChange::Op(record.op, Some((record.stamp, self.now.wall_ms))));
         }
         let batch = self.write(DiskChange::Record(key.clone(), Some(record.clone())));
         let owners = self.owners(key);
         self.table.put(key, TableRecord { record, batch }, &owners);
-        if !owners.contains(&self.own) {
-            self.leaving.add(key.clone());
+        if !owners.contains(&self.own_id) {
+            self.handover.add(key.clone());
         }
         Ok(batch)
     }
@@ -477,11 +491,11 @@ impl Machine {
     /// Deletes a record. Returns whether there was one.
     pub(super) fn erase(&mut self, key: &Key) -> bool {
         let owners = self.owners(key);
-        let was_there = self.table.remove(key, &owners).is_some();
-        if was_there {
+        let existed = self.table.remove(key, &owners).is_some();
+        if existed {
             self.write(DiskChange::Record(key.clone(), None));
         }
-        was_there
+        existed
     }
 
     /// Returns the replication of a key or prefix.
@@ -490,7 +504,7 @@ impl Machine {
     }
 
     /// Returns the replicas of `key` in each ring that counts.
-    pub(super) fn sets(&self, key: &Key) -> Vec<Vec<u64>> {
+    pub(super) fn replica_sets(&self, key: &Key) -> Vec<Vec<u64>> {
         let Spec { replicas, reads, writes, .. } = self.spec(key.as_str());
         self.rings.sets(key.as_str(), replicas, reads, writes)
     }

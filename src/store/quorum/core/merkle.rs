@@ -37,7 +37,7 @@ impl Tree {
     }
 
     /// Returns the parts that match the tree of another node. Its digests need not be valid.
-    pub(super) fn agreeing<'a>(&'a self, other: &'a [u64]) -> impl Iterator<Item = usize> + 'a {
+    pub(super) fn matching<'a>(&'a self, other: &'a [u64]) -> impl Iterator<Item = usize> + 'a {
         (0..LEAVES).filter(|at| other.get(*at) == self.0.get(*at))
     }
 

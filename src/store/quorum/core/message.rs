@@ -194,24 +194,24 @@ impl Packet {
         let (members, before, standing, count): (_, _, _, usize) = head;
         let mut messages = Vec::new();
         while messages.len() < count
-            && let Ok((message, behind)) = postcard::take_from_bytes(rest)
+            && let Ok((message, remaining)) = postcard::take_from_bytes(rest)
         {
             messages.push(message);
-            rest = behind;
+            rest = remaining;
         }
         Some(Self { members, before, standing, messages })
     }
 
     /// Returns whether one of the rings of the sender lacks `node`.
-    pub(super) fn is_without(&self, node: u64) -> bool {
+    pub(super) fn has_ring_without(&self, node: u64) -> bool {
         let mut rings = std::iter::once(&self.members).chain(self.before.iter().map(|(members, _)| members));
         rings.any(|ring| !ring.is_empty() && !ring.contains(&node))
     }
 
     /// Returns the [`RELEASE`] of the sender.
     pub fn release(&self) -> u32 {
-        let said = self.before.iter().find(|(members, _)| members.is_empty());
-        said.map_or(1, |(_, release)| *release)
+        let entry = self.before.iter().find(|(members, _)| members.is_empty());
+        entry.map_or(1, |(_, release)| *release)
     }
 }
 

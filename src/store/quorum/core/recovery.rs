@@ -5,7 +5,7 @@
 use std::{collections::BTreeSet, time::Duration};
 
 use super::{
-    clock::{MOST_AHEAD, Stamp},
+    clock::{MAX_AHEAD_MS, Stamp},
     machine::{Machine, PendingOperation},
     message::{Message, Reliability},
     record::Record,
@@ -17,22 +17,22 @@ use crate::{
 };
 
 /// Maximum number of keys that others are asked about at once, and of keys examined in one tick.
-const MOST_ASKED: usize = 1024;
-const MOST_SEEN: usize = 4096;
+const MAX_CHECKS_IN_FLIGHT: usize = 1024;
+const MAX_PER_TICK: usize = 4096;
 
 /// Progress of asking others about old records.
 #[derive(Debug, Default)]
-pub(super) struct Asking {
+pub(super) struct RecoveryScan {
     /// Only records older than this are checked.
     before_ms: u64,
     /// The last key asked about. `is_at_end` is true after the last one.
-    at: Option<Key>,
+    cursor: Option<Key>,
     is_at_end: bool,
     /// Keys that too few replicas could answer for.
-    open: BTreeSet<Key>,
-    under_way: usize,
+    unresolved: BTreeSet<Key>,
+    in_flight: usize,
     /// Time of the last result.
-    progress: Mono,
+    last_progress: Mono,
 }
 
 /// A key that may have been removed during the absence.
@@ -41,27 +41,27 @@ pub(super) struct StaleRecordCheck {
     key: Key,
     stamp: Stamp,
     /// Replicas that do not have the key, and how many of them are required to delete it.
-    without: BTreeSet<u64>,
+    missing_on: BTreeSet<u64>,
     needed: usize,
 }
 
 impl Machine {
     /// Checks whether this server was away for so long that it may have missed removals whose tombstones are deleted.
     pub(super) fn check_absence(&mut self) {
-        let away = Duration::from_millis(self.now.wall_ms.saturating_sub(self.together_ms));
-        if self.standing == Reliability::Serving && away > self.rules.tombstone_age {
-            self.standing = Reliability::Returning;
-            (self.returning_since, self.asking) = (self.now.mono, None);
-            self.peers.values_mut().for_each(|peer| (peer.says, peer.heard) = (None, None));
-            self.give_up();
+        let absence = Duration::from_millis(self.now.wall_ms.saturating_sub(self.majority_contact_ms));
+        if self.reliability == Reliability::Serving && absence > self.rules.tombstone_age {
+            self.reliability = Reliability::Returning;
+            (self.returning_since, self.recovery) = (self.now.mono, None);
+            self.peers.values_mut().for_each(|peer| (peer.reliability, peer.last_heard) = (None, None));
+            self.abort_pending();
         }
     }
 
     /// Aborts all operations that were started before the absence.
-    fn give_up(&mut self) {
+    fn abort_pending(&mut self) {
         self.replaying.clear();
-        for (doing, _) in std::mem::take(&mut self.doing).into_values() {
-            let (request, failure) = match doing {
+        for (operation, _) in std::mem::take(&mut self.pending).into_values() {
+            let (request, failure) = match operation {
                 PendingOperation::Write(write) if write.record.is_some() => {
                     (write.request, QuorumFailure::TimedOut)
                 }
@@ -82,163 +82,172 @@ impl Machine {
 
     /// Continues the return until this server may serve again.
     pub(super) fn continue_recovery(&mut self) {
-        let others = self.peers.keys().copied().filter(|node| *node != self.own);
-        let silent: Vec<u64> = others.filter(|node| !self.serves(*node)).collect();
+        let others = self.peers.keys().copied().filter(|node| *node != self.own_id);
+        let silent: Vec<u64> = others.filter(|node| !self.is_serving(*node)).collect();
         silent.into_iter().for_each(|node| self.send(node, Message::Ping));
-        if self.asking.is_none() {
-            match self.went_on() {
+        if self.recovery.is_none() {
+            match self.was_removed() {
                 None => return,
-                Some(false) => return self.serve_again(),
-                Some(true) => self.begin_to_ask(),
+                Some(false) => return self.resume_serving(),
+                Some(true) => self.start_stale_scan(),
             }
         }
-        self.ask_about_old();
+        self.check_old_records();
     }
 
     /// Returns whether this node was heard recently and was never absent.
-    fn serves(&self, node: u64) -> bool {
-        let says = self.peers.get(&node).and_then(|peer| peer.says);
-        says == Some(Reliability::Serving) && self.is_fresh(node)
+    fn is_serving(&self, node: u64) -> bool {
+        let reliability = self.peers.get(&node).and_then(|peer| peer.reliability);
+        reliability == Some(Reliability::Serving) && self.is_in_contact(node)
     }
 
     /// Returns whether others have continued without this server; `None` while this is unknown. Tombstones that a
     /// server lacks are never deleted while the others still count it as a member. So nothing is lost if all servers
     /// were off for a weekend.
-    fn went_on(&self) -> Option<bool> {
+    fn was_removed(&self) -> Option<bool> {
         let members = self.rings.current.members();
         let waited = self.now.mono.since(self.returning_since);
         // If all members that it knew are permanently gone, it trusts the nodes that are present instead.
-        let may_tell = |node: &u64| members.contains(node) || waited > self.rules.contact * 10;
-        let mut without = self.peers.iter().filter(|(_, peer)| peer.is_without).map(|(node, _)| node);
-        let is_without = without.any(|node| self.serves(*node) && may_tell(node));
-        if is_without {
+        let is_trusted = |node: &u64| members.contains(node) || waited > self.rules.contact_timeout * 10;
+        let mut excluding =
+            self.peers.iter().filter(|(_, peer)| peer.has_ring_without_us).map(|(node, _)| node);
+        let is_excluded = excluding.any(|node| self.is_serving(*node) && is_trusted(node));
+        if is_excluded {
             #[cfg(test)]
             return Some(self.rules.planted != Some(super::rules::Planted::KeepsOld));
             #[cfg(not(test))]
             return Some(true);
         }
-        let is_awaited = |node: &u64| *node != self.own && self.is_there(*node) && !self.is_fresh(*node);
-        let is_early = waited < self.rules.contact && members.iter().any(is_awaited);
-        (!is_early && self.is_with_most()).then_some(false)
+        let is_awaited =
+            |node: &u64| *node != self.own_id && self.is_reachable(*node) && !self.is_in_contact(*node);
+        let is_early = waited < self.rules.contact_timeout && members.iter().any(is_awaited);
+        (!is_early && self.has_majority()).then_some(false)
     }
 
-    fn begin_to_ask(&mut self) {
+    fn start_stale_scan(&mut self) {
         // A deleted tombstone is older than this, and so is the record that it removed.
-        let forgotten = (self.now.wall_ms + MOST_AHEAD).saturating_sub(millis(self.rules.tombstone_age));
+        let gc_horizon_ms =
+            (self.now.wall_ms + MAX_AHEAD_MS).saturating_sub(millis(self.rules.tombstone_age));
         // No other server has the records that were written here during the separation.
-        let apart = self.together_ms.saturating_add(millis(self.rules.contact));
-        let (before_ms, progress) = (forgotten.min(apart), self.now.mono);
-        self.asking = Some(Asking { before_ms, progress, ..Asking::default() });
+        let separated_ms = self.majority_contact_ms.saturating_add(millis(self.rules.contact_timeout));
+        let (before_ms, last_progress) = (gc_horizon_ms.min(separated_ms), self.now.mono);
+        self.recovery = Some(RecoveryScan { before_ms, last_progress, ..RecoveryScan::default() });
     }
 
-    fn ask_about_old(&mut self) {
-        let Some(mut asking) = self.asking.take() else { return };
-        let mut again = if asking.is_at_end { std::mem::take(&mut asking.open) } else { BTreeSet::new() };
-        for _ in 0..MOST_SEEN {
-            if asking.under_way >= MOST_ASKED {
+    fn check_old_records(&mut self) {
+        let Some(mut recovery) = self.recovery.take() else { return };
+        let mut retries =
+            if recovery.is_at_end { std::mem::take(&mut recovery.unresolved) } else { BTreeSet::new() };
+        for _ in 0..MAX_PER_TICK {
+            if recovery.in_flight >= MAX_CHECKS_IN_FLIGHT {
                 break;
             }
-            let next = if asking.is_at_end { again.pop_first() } else { self.next_old(&mut asking) };
-            let Some(key) = next else { if asking.is_at_end { break } else { continue } };
-            self.ask_about(key, &mut asking);
+            let next =
+                if recovery.is_at_end { retries.pop_first() } else { self.next_old_key(&mut recovery) };
+            let Some(key) = next else { if recovery.is_at_end { break } else { continue } };
+            self.begin_stale_check(key, &mut recovery);
         }
-        asking.open.append(&mut again);
+        recovery.unresolved.append(&mut retries);
         // No more replicas respond: keep the keys, because these may be the last copies.
-        let is_stuck = self.now.mono.since(asking.progress) > self.rules.contact;
-        let is_over = asking.is_at_end && asking.under_way == 0 && (asking.open.is_empty() || is_stuck);
-        self.asking = Some(asking);
-        if is_over {
+        let is_stuck = self.now.mono.since(recovery.last_progress) > self.rules.contact_timeout;
+        let is_done =
+            recovery.is_at_end && recovery.in_flight == 0 && (recovery.unresolved.is_empty() || is_stuck);
+        self.recovery = Some(recovery);
+        if is_done {
             self.counts.purges += 1;
-            self.serve_again();
+            self.resume_serving();
         }
     }
 
     /// Returns the next key whose value is old enough to check.
-    fn next_old(&self, asking: &mut Asking) -> Option<Key> {
-        let is_old = |record: &Record| record.value.is_some() && record.stamp.ms < asking.before_ms;
-        let next = self.table.with_prefix("", asking.at.as_ref()).find(|(_, kept)| is_old(&kept.record));
+    fn next_old_key(&self, recovery: &mut RecoveryScan) -> Option<Key> {
+        let is_old = |record: &Record| record.value.is_some() && record.stamp.ms < recovery.before_ms;
+        let next =
+            self.table.with_prefix("", recovery.cursor.as_ref()).find(|(_, stored)| is_old(&stored.record));
         let next = next.map(|(key, _)| key.clone());
-        asking.is_at_end = next.is_none();
-        asking.at.clone_from(&next);
+        recovery.is_at_end = next.is_none();
+        recovery.cursor.clone_from(&next);
         next
     }
 
-    fn ask_about(&mut self, key: Key, asking: &mut Asking) {
-        let Some(stamp) = self.table.find(&key).map(|kept| kept.record.stamp) else { return };
+    fn begin_stale_check(&mut self, key: Key, recovery: &mut RecoveryScan) {
+        let Some(stamp) = self.table.find(&key).map(|stored| stored.record.stamp) else { return };
         let mut others = self.owners(&key);
         // Any set of this many replicas includes one with each confirmed write.
         let needed = (others.len() + 1).saturating_sub(self.spec(key.as_str()).writes).max(1);
-        others.retain(|node| *node != self.own);
+        others.retain(|node| *node != self.own_id);
         if others.len() < needed {
             return;
         }
-        others.retain(|node| self.serves(*node));
+        others.retain(|node| self.is_serving(*node));
         if others.len() < needed {
-            asking.open.insert(key);
+            recovery.unresolved.insert(key);
             return;
         }
         let id = self.new_id();
         for node in others {
             self.send(node, Message::Fetch { id, key: key.clone(), whole: false });
         }
-        asking.under_way += 1;
-        let doubt = StaleRecordCheck { key, stamp, without: BTreeSet::new(), needed };
-        self.wait_for(id, PendingOperation::StaleRecordCheck(doubt), self.rules.again * 3);
+        recovery.in_flight += 1;
+        let check = StaleRecordCheck { key, stamp, missing_on: BTreeSet::new(), needed };
+        self.wait_for(id, PendingOperation::StaleRecordCheck(check), self.rules.retry_delay * 3);
     }
 
     /// Handles the response of another server about a key. Returns whether to wait for more.
     pub(super) fn continue_stale_check(
         &mut self,
-        doubt: &mut StaleRecordCheck,
+        check: &mut StaleRecordCheck,
         from: u64,
         message: &Message,
     ) -> bool {
         let Message::Found { stamp, .. } = message else { return true };
         if stamp.is_none() {
-            doubt.without.insert(from);
-            if doubt.without.len() < doubt.needed {
+            check.missing_on.insert(from);
+            if check.missing_on.len() < check.needed {
                 return true;
             }
-            if self.table.has(&doubt.key, doubt.stamp) {
-                self.erase(&doubt.key);
+            if self.table.has_stamp(&check.key, check.stamp) {
+                self.erase(&check.key);
             }
         }
-        if let Some(asking) = &mut self.asking {
-            asking.under_way -= 1;
-            asking.progress = self.now.mono;
-            if asking.under_way <= MOST_ASKED / 2 && !asking.is_at_end {
-                self.ask_about_old();
+        if let Some(recovery) = &mut self.recovery {
+            recovery.in_flight -= 1;
+            recovery.last_progress = self.now.mono;
+            if recovery.in_flight <= MAX_CHECKS_IN_FLIGHT / 2 && !recovery.is_at_end {
+                self.check_old_records();
             }
         }
         false
     }
 
     /// Too few servers responded about the key in time.
-    pub(super) fn end_stale_check(&mut self, doubt: &StaleRecordCheck) {
-        if let Some(asking) = &mut self.asking {
-            asking.under_way -= 1;
-            asking.open.insert(doubt.key.clone());
+    pub(super) fn end_stale_check(&mut self, check: &StaleRecordCheck) {
+        if let Some(recovery) = &mut self.recovery {
+            recovery.in_flight -= 1;
+            recovery.unresolved.insert(check.key.clone());
         }
     }
 
-    fn serve_again(&mut self) {
-        self.asking = None;
-        self.standing = Reliability::Serving;
-        self.was_together();
+    fn resume_serving(&mut self) {
+        self.recovery = None;
+        self.reliability = Reliability::Serving;
+        self.record_majority_contact();
     }
 
     /// Returns the standing to send with `messages`. A node that only asks spreads no records, and would get no
     /// response if it reported that it is returning.
     pub(super) fn reliability_for(&self, messages: &[Message]) -> Reliability {
-        let asks = messages.iter().any(|message| matches!(message, Message::Fetch { .. }));
-        if asks { Reliability::Serving } else { self.standing }
+        let has_fetch = messages.iter().any(|message| matches!(message, Message::Fetch { .. }));
+        if has_fetch { Reliability::Serving } else { self.reliability }
     }
 
-    pub(super) fn was_together(&mut self) {
-        self.together_ms = self.together_ms.max(self.now.wall_ms);
-        if self.together_ms.saturating_sub(self.together_written) > millis(self.rules.contact) {
-            self.together_written = self.together_ms;
-            self.write(DiskChange::Together(self.together_ms));
+    pub(super) fn record_majority_contact(&mut self) {
+        self.majority_contact_ms = self.majority_contact_ms.max(self.now.wall_ms);
+        if self.majority_contact_ms.saturating_sub(self.persisted_contact_ms)
+            > millis(self.rules.contact_timeout)
+        {
+            self.persisted_contact_ms = self.majority_contact_ms;
+            self.write(DiskChange::MajorityContact(self.majority_contact_ms));
         }
     }
 }

@@ -8,19 +8,19 @@ use xxhash_rust::xxh64::xxh64;
 use crate::types::Mono;
 
 /// Maximum number of servers that keep records. Other nodes ask them.
-pub(super) const MOST_MEMBERS: usize = 64;
+pub(super) const MAX_MEMBERS: usize = 64;
 
 /// The servers that keep records.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Ring(Vec<u64>);
 
 impl Ring {
-    /// Returns a ring of these members, in any order; at most [`MOST_MEMBERS`], those with the lowest ids.
+    /// Returns a ring of these members, in any order; at most [`MAX_MEMBERS`], those with the lowest ids.
     pub(super) fn new(members: impl IntoIterator<Item = u64>) -> Self {
         let mut members: Vec<u64> = members.into_iter().collect();
         members.sort_unstable();
         members.dedup();
-        members.truncate(MOST_MEMBERS);
+        members.truncate(MAX_MEMBERS);
         Self(members)
     }
 
@@ -30,7 +30,7 @@ impl Ring {
     }
 
     /// Returns whether `node` is a member.
-    pub(super) fn has(&self, node: u64) -> bool {
+    pub(super) fn contains(&self, node: u64) -> bool {
         self.0.binary_search(&node).is_ok()
     }
 
@@ -55,29 +55,29 @@ impl Ring {
 #[derive(Clone, Debug)]
 pub(super) struct Rings {
     pub(super) current: Ring,
-    pub(super) before: Vec<Before>,
+    pub(super) previous: Vec<PreviousRing>,
     changed: Mono,
 }
 
 /// A ring that other nodes may still use, or that may hold records found nowhere else.
 #[derive(Clone, Debug)]
-pub(super) struct Before {
+pub(super) struct PreviousRing {
     pub(super) ring: Ring,
     /// Other nodes may write by this ring until then.
     pub(super) until: Mono,
     /// Whether this node used it or received it from a node that uses it. Otherwise other nodes reported it.
-    pub(super) is_seen: bool,
+    pub(super) is_first_hand: bool,
 }
 
 /// Maximum number of rings reported at once.
-pub(super) const MOST_BEFORE: usize = 8;
+pub(super) const MAX_REPORTED_RINGS: usize = 8;
 /// Maximum number of previous rings. If the mesh changes faster, the oldest ring is dropped.
-const MOST_HEEDED: usize = 2 * MOST_BEFORE;
+const MAX_PREVIOUS_RINGS: usize = 2 * MAX_REPORTED_RINGS;
 
 impl Rings {
     /// Returns a ring without previous ones.
     pub(super) fn new(current: Ring, now: Mono) -> Self {
-        Self { current, before: Vec::new(), changed: now }
+        Self { current, previous: Vec::new(), changed: now }
     }
 
     /// Changes the ring of this node. Returns whether it is a different one.
@@ -86,31 +86,31 @@ impl Rings {
             return false;
         }
         let last = std::mem::replace(&mut self.current, next);
-        self.before.retain(|before| before.ring != self.current);
+        self.previous.retain(|previous| previous.ring != self.current);
         self.changed = now;
         if !last.members().is_empty() {
-            self.keep(Before { ring: last, until: now.after(handover), is_seen: true });
+            self.push_previous(PreviousRing { ring: last, until: now.after(handover), is_first_hand: true });
         }
         true
     }
 
     /// Records a ring that another node uses, or has reported as used. Returns whether it is new.
-    pub(super) fn learn(&mut self, theirs: Before, now: Mono) -> bool {
+    pub(super) fn learn(&mut self, theirs: PreviousRing, now: Mono) -> bool {
         if theirs.ring == self.current || theirs.ring.members().is_empty() {
             return false;
         }
-        let known = self.before.iter_mut().find(|before| before.ring == theirs.ring);
-        if theirs.is_seen || known.is_none() {
+        let known = self.previous.iter_mut().find(|previous| previous.ring == theirs.ring);
+        if theirs.is_first_hand || known.is_none() {
             self.changed = now;
         }
         match known {
-            Some(known) if theirs.is_seen => *known = theirs,
+            Some(known) if theirs.is_first_hand => *known = theirs,
             // Nodes that have seen this ring report it for as long as they use it. Extending it here would make them
             // extend it for each other forever.
-            Some(known) if known.is_seen => {}
+            Some(known) if known.is_first_hand => {}
             Some(known) => known.until = known.until.max(theirs.until),
             None => {
-                self.keep(theirs);
+                self.push_previous(theirs);
                 return true;
             }
         }
@@ -121,36 +121,36 @@ impl Rings {
     /// `handover` while it counts. Rings reported by others are not reported again, otherwise nodes would repeat them
     /// forever; nodes of the first release repeat those with more than that half remaining.
     pub(super) fn to_report(&self, now: Mono, handover: Duration) -> Vec<(Vec<u64>, u32)> {
-        let seen = self.before.iter().filter(|before| before.is_seen);
-        let left = |before: &Before| before.until.since(now).max(handover / 2);
+        let seen = self.previous.iter().filter(|previous| previous.is_first_hand);
+        let left = |previous: &PreviousRing| previous.until.since(now).max(handover / 2);
         let millis = |left: Duration| u32::try_from(left.as_millis()).unwrap_or(u32::MAX);
-        seen.map(|before| (before.ring.members().to_vec(), millis(left(before)))).collect()
+        seen.map(|previous| (previous.ring.members().to_vec(), millis(left(previous)))).collect()
     }
 
-    fn keep(&mut self, before: Before) {
-        if self.before.len() >= MOST_HEEDED {
+    fn push_previous(&mut self, previous: PreviousRing) {
+        if self.previous.len() >= MAX_PREVIOUS_RINGS {
             // A dropped ring is added again when it is reported again.
-            let at = self.before.iter().position(|before| !before.is_seen);
-            self.before.remove(at.unwrap_or(0));
+            let at = self.previous.iter().position(|previous| !previous.is_first_hand);
+            self.previous.remove(at.unwrap_or(0));
         }
-        self.before.push(before);
+        self.previous.push(previous);
     }
 
     /// Drops rings that no node uses any more, if `is_copied` confirms that all their records up to that time are in
     /// the current ring as well. Returns whether any ring was dropped.
-    pub(super) fn advance(&mut self, now: Mono, is_copied: impl Fn(&Ring, Mono) -> bool) -> bool {
-        let count = self.before.len();
-        self.before.retain(|before| before.until > now || !is_copied(&before.ring, before.until));
-        let is_news = self.before.len() != count;
-        if is_news {
+    pub(super) fn expire(&mut self, now: Mono, is_copied: impl Fn(&Ring, Mono) -> bool) -> bool {
+        let count = self.previous.len();
+        self.previous.retain(|previous| previous.until > now || !is_copied(&previous.ring, previous.until));
+        let has_dropped = self.previous.len() != count;
+        if has_dropped {
             self.changed = now;
         }
-        is_news
+        has_dropped
     }
 
     /// Returns for how long there has been only one ring; zero while there are several.
-    pub(super) fn unchanged(&self, now: Mono) -> Duration {
-        if self.before.is_empty() { now.since(self.changed) } else { Duration::ZERO }
+    pub(super) fn stable_for(&self, now: Mono) -> Duration {
+        if self.previous.is_empty() { now.since(self.changed) } else { Duration::ZERO }
     }
 
     /// Returns the replicas of `key` in each ring that counts: reads and writes need `reads` and `writes` of the
@@ -159,11 +159,11 @@ impl Rings {
     pub(super) fn sets(&self, key: &str, count: usize, reads: usize, writes: usize) -> Vec<Vec<u64>> {
         let current = self.current.replicas(key, count);
         let mut sets = vec![current.clone()];
-        for Before { ring, .. } in &self.before {
+        for PreviousRing { ring, .. } in &self.previous {
             let set = ring.replicas(key, count);
-            let meets = quorums_overlap(&set, &current, reads, writes)
+            let overlaps = quorums_overlap(&set, &current, reads, writes)
                 && quorums_overlap(&current, &set, reads, writes);
-            if set.len() >= writes && !meets && !sets.contains(&set) {
+            if set.len() >= writes && !overlaps && !sets.contains(&set) {
                 sets.push(set);
             }
         }
@@ -171,17 +171,17 @@ impl Rings {
     }
 
     /// Returns the members of all rings, without previous rings whose members are all in the current one.
-    pub(super) fn widest(&self) -> Vec<Vec<u64>> {
-        let is_new = |ring: &&Ring| ring.members().iter().any(|member| !self.current.has(*member));
-        let before = self.before.iter().map(|before| &before.ring).filter(is_new);
-        std::iter::once(&self.current).chain(before).map(|ring| ring.members().to_vec()).collect()
+    pub(super) fn member_sets(&self) -> Vec<Vec<u64>> {
+        let is_new = |ring: &&Ring| ring.members().iter().any(|member| !self.current.contains(*member));
+        let previous = self.previous.iter().map(|previous| &previous.ring).filter(is_new);
+        std::iter::once(&self.current).chain(previous).map(|ring| ring.members().to_vec()).collect()
     }
 }
 
 /// Returns whether any `reads` of `readers` and any `writes` of `writers` have a member in common.
 fn quorums_overlap(writers: &[u64], readers: &[u64], reads: usize, writes: usize) -> bool {
-    let apart = writers.iter().filter(|writer| !readers.contains(writer)).count();
-    writes.saturating_sub(apart) + reads > readers.len()
+    let disjoint = writers.iter().filter(|writer| !readers.contains(writer)).count();
+    writes.saturating_sub(disjoint) + reads > readers.len()
 }
 
 /// Returns the members of several sets, each once, in order of appearance.
@@ -196,12 +196,12 @@ pub(super) fn union(sets: &[Vec<u64>]) -> Vec<u64> {
 }
 
 /// Changes `sets` to `next`. Returns the members that were in none of them before.
-pub(super) fn replace(sets: &mut Vec<Vec<u64>>, next: Vec<Vec<u64>>) -> Vec<u64> {
+pub(super) fn replace_sets(sets: &mut Vec<Vec<u64>>, next: Vec<Vec<u64>>) -> Vec<u64> {
     let known = union(&std::mem::replace(sets, next));
     union(sets).into_iter().filter(|node| !known.contains(node)).collect()
 }
 
-/// Returns whether `has` holds for at least `count` members of each set.
-pub(super) fn reached(sets: &[Vec<u64>], count: usize, has: impl Fn(u64) -> bool) -> bool {
-    sets.iter().all(|set| set.iter().filter(|member| has(**member)).count() >= count)
+/// Returns whether `predicate` holds for at least `count` members of each set.
+pub(super) fn quorum_reached(sets: &[Vec<u64>], count: usize, predicate: impl Fn(u64) -> bool) -> bool {
+    sets.iter().all(|set| set.iter().filter(|member| predicate(**member)).count() >= count)
 }

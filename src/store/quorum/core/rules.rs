@@ -42,26 +42,26 @@ pub struct Rules {
     /// Interval of background work.
     pub tick: Duration,
     /// Interval for comparing records with each other server.
-    pub compare: Duration,
+    pub compare_interval: Duration,
     /// Delay before the next comparison after a difference was found, and before a hint is sent again.
-    pub again: Duration,
+    pub retry_delay: Duration,
     /// A server counts as reachable for this long after its last message.
-    pub contact: Duration,
+    pub contact_timeout: Duration,
     /// Minimum time for which differing rings count together: no node uses the old one for longer.
     pub handover: Duration,
     /// Time to live of a hint.
     pub hint_ttl: Duration,
     /// Maximum size of all hints, in bytes.
-    pub hint_room: usize,
+    pub max_hint_bytes: usize,
     /// Age from which a tombstone may be deleted. A server that was away for longer has to ask others about its
     /// records. A server that is unreachable for this long is removed from the ring.
     pub tombstone_age: Duration,
     /// The ring must have been unchanged for this long before tombstones are deleted.
     pub ring_stable: Duration,
     /// How long writes are remembered.
-    pub op_age: Duration,
+    pub op_ttl: Duration,
     /// Maximum size of all records, in bytes.
-    pub room: usize,
+    pub max_bytes: usize,
     /// A planted bug, for tests and trials that must find it.
     #[cfg(any(test, feature = "planted-bugs"))]
     pub planted: Option<Planted>,
@@ -86,16 +86,16 @@ impl Default for Rules {
         let (second, hour) = (Duration::from_secs(1), Duration::from_secs(3600));
         Self {
             tick: second,
-            compare: 10 * second,
-            again: second,
-            contact: 60 * second,
+            compare_interval: 10 * second,
+            retry_delay: second,
+            contact_timeout: 60 * second,
             handover: 60 * second,
             hint_ttl: 3 * hour,
-            hint_room: 64 << 20,
+            max_hint_bytes: 64 << 20,
             tombstone_age: 24 * hour,
             ring_stable: hour,
-            op_age: 600 * second,
-            room: 256 << 20,
+            op_ttl: 600 * second,
+            max_bytes: 256 << 20,
             #[cfg(any(test, feature = "planted-bugs"))]
             planted: None,
         }
@@ -124,7 +124,7 @@ pub enum Level {
 
 /// A request of a client.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub enum Want {
+pub enum QuorumRequest {
     /// Reads a key.
     Get(Key),
     /// Sets or removes a key.
@@ -188,23 +188,23 @@ pub enum QuorumFailure {
 #[derive(Clone, Debug)]
 pub enum Input {
     /// The servers known from gossip, including this one.
-    Peers(Vec<(u64, Reach)>),
+    Peers(Vec<(u64, Reachability)>),
     /// A packet from another server.
     Received(u64, Packet),
     /// A request of a client, with a number chosen by the caller.
-    Asked(u64, Want, Level),
+    Request(u64, QuorumRequest, Level),
     /// All batches up to this one are on disk.
     Synced(u64),
 }
 
 /// Reachability of a server according to gossip.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum Reach {
+pub enum Reachability {
     /// It is alive or suspect.
-    There,
+    Reachable,
     /// It is dead or has left.
     #[default]
-    Gone,
+    Unreachable,
 }
 
 /// An output of the state machine.
@@ -213,7 +213,7 @@ pub enum Output {
     /// A packet for another server.
     Send(u64, Packet),
     /// The response to a client request.
-    Answer(u64, QuorumReply),
+    Reply(u64, QuorumReply),
 }
 
 /// A change to write to disk.
@@ -228,7 +228,7 @@ pub enum DiskChange {
     /// The ring.
     Ring(Vec<u64>),
     /// When this server was last in contact with most others, in milliseconds since 1970.
-    Together(u64),
+    MajorityContact(u64),
 }
 
 /// Event counters.
@@ -247,9 +247,9 @@ pub struct Counts {
     /// Tombstones deleted.
     pub tombstones_collected: u64,
     /// Records rejected because of their stamps.
-    pub clock_refusals: u64,
+    pub clock_rejections: u64,
     /// Records rejected because the server was full.
-    pub room_refusals: u64,
+    pub full_rejections: u64,
     /// Completed checks of old records after a long absence.
     pub purges: u64,
 }
@@ -268,7 +268,7 @@ pub struct QuorumStatus {
     /// Size of all tombstones in bytes.
     pub removed_bytes: usize,
     /// Maximum size of all records in bytes; 0 until it is known.
-    pub room: usize,
+    pub max_bytes: usize,
     /// Number of hints.
     pub hints: usize,
     /// The servers that keep records.
@@ -279,8 +279,8 @@ pub struct QuorumStatus {
 
 impl QuorumStatus {
     /// Returns how full this server is, in percent.
-    pub fn filled(&self) -> usize {
-        (self.bytes * 100).checked_div(self.room).unwrap_or(0)
+    pub fn percent_full(&self) -> usize {
+        (self.bytes * 100).checked_div(self.max_bytes).unwrap_or(0)
     }
 }
 

@@ -7,28 +7,28 @@ use super::{
     machine::{Machine, PendingOperation},
     message::Message,
     record::Record,
-    ring::{replace, union},
+    ring::{replace_sets, union},
     rules::{Level, QuorumFailure, QuorumReply, Spec},
     table::page,
 };
 use crate::store::core::key::Key;
 
 /// Maximum number of keys in one response, and maximum size in bytes.
-const MOST_LISTED: usize = 1000;
-const MOST_BYTES: usize = 1 << 20;
+const MAX_PAGE_KEYS: usize = 1000;
+const MAX_PAGE_BYTES: usize = 1 << 20;
 
 /// A page being read.
 #[derive(Debug)]
-pub(super) struct Scanning {
+pub(super) struct PendingScan {
     pub(super) request: Option<u64>,
     /// The request to each server.
-    ask: Message,
+    message: Message,
     limit: usize,
     spec: Spec,
     is_eventual: bool,
     /// The members of each ring.
     rings: Vec<Vec<u64>>,
-    answers: BTreeMap<u64, (Vec<(Key, Record)>, bool)>,
+    responses: BTreeMap<u64, (Vec<(Key, Record)>, bool)>,
 }
 
 impl Machine {
@@ -40,89 +40,89 @@ impl Machine {
         limit: usize,
         level: Level,
     ) {
-        let (id, limit) = (self.new_id(), limit.clamp(1, MOST_LISTED));
+        let (id, limit) = (self.new_id(), limit.clamp(1, MAX_PAGE_KEYS));
         let spec = self.spec(&prefix);
-        let scan = Scanning {
+        let scan = PendingScan {
             request: Some(request),
-            ask: Message::List { id, prefix, after, limit: limit as u32 },
+            message: Message::List { id, prefix, after, limit: limit as u32 },
             limit,
             spec,
             is_eventual: level == Level::Eventual,
-            rings: self.rings.widest(),
-            answers: BTreeMap::new(),
+            rings: self.rings.member_sets(),
+            responses: BTreeMap::new(),
         };
-        if !scan.is_eventual && !scan.is_enough(|node| self.is_there(node)) {
+        if !scan.is_eventual && !scan.has_quorum(|node| self.is_reachable(node)) {
             return self.fail(request, QuorumFailure::NoQuorum);
         }
         for node in union(&scan.rings) {
-            self.send(node, scan.ask.clone());
+            self.send(node, scan.message.clone());
         }
         self.wait_for(id, PendingOperation::Scan(scan), spec.read_timeout);
     }
 
     /// Asks additional members after a change of the rings.
-    pub(super) fn replan_scan(&mut self, scan: &mut Scanning) {
-        for node in replace(&mut scan.rings, self.rings.widest()) {
-            self.send(node, scan.ask.clone());
+    pub(super) fn replan_scan(&mut self, scan: &mut PendingScan) {
+        for node in replace_sets(&mut scan.rings, self.rings.member_sets()) {
+            self.send(node, scan.message.clone());
         }
     }
 
     /// Sends the records of this server.
-    pub(super) fn list(&mut self, to: u64, id: u64, prefix: &str, after: Option<&Key>, limit: u32) {
-        let most = (limit as usize).min(MOST_LISTED);
-        let (entries, batch, more) = page(self.table.with_prefix(prefix, after), most, MOST_BYTES);
+    pub(super) fn handle_list(&mut self, to: u64, id: u64, prefix: &str, after: Option<&Key>, limit: u32) {
+        let max_keys = (limit as usize).min(MAX_PAGE_KEYS);
+        let (entries, batch, more) = page(self.table.with_prefix(prefix, after), max_keys, MAX_PAGE_BYTES);
         self.send_after(batch, to, Message::Listed { id, entries, more });
     }
 
     /// Handles the response of a server. Returns whether to wait for more.
-    pub(super) fn continue_scan(&mut self, scan: &mut Scanning, from: u64, message: Message) -> bool {
+    pub(super) fn continue_scan(&mut self, scan: &mut PendingScan, from: u64, message: Message) -> bool {
         if let Message::Listed { entries, more, .. } = message {
-            scan.answers.insert(from, (entries, more));
+            scan.responses.insert(from, (entries, more));
         }
-        let has = |node: u64| scan.answers.contains_key(&node);
+        let has_responded = |node: u64| scan.responses.contains_key(&node);
         let is_done = if scan.is_eventual {
-            union(&scan.rings).iter().all(|node| has(*node) || !self.is_there(*node))
+            union(&scan.rings).iter().all(|node| has_responded(*node) || !self.is_reachable(*node))
         } else {
-            scan.is_enough(has)
+            scan.has_quorum(has_responded)
         };
         if is_done {
-            self.answer_scan(scan);
+            self.finish_scan(scan);
         }
         scan.request.is_some()
     }
 
-    fn answer_scan(&mut self, scan: &mut Scanning) {
+    fn finish_scan(&mut self, scan: &mut PendingScan) {
         let (entries, next) = scan.merged();
-        self.answer(scan.request.take(), QuorumReply::Listed(entries, next));
+        self.reply(scan.request.take(), QuorumReply::Listed(entries, next));
     }
 
     /// Ends a scan that has timed out.
-    pub(super) fn end_scan(&mut self, scan: &mut Scanning) {
-        if scan.is_eventual && !scan.answers.is_empty() {
-            return self.answer_scan(scan);
+    pub(super) fn end_scan(&mut self, scan: &mut PendingScan) {
+        if scan.is_eventual && !scan.responses.is_empty() {
+            return self.finish_scan(scan);
         }
         self.fail(scan.request.take(), QuorumFailure::NoQuorum);
     }
 }
 
-impl Scanning {
+impl PendingScan {
     /// Returns whether these servers include, for every key, as many replicas as a quorum read needs.
-    fn is_enough(&self, has: impl Fn(u64) -> bool) -> bool {
+    fn has_quorum(&self, has_responded: impl Fn(u64) -> bool) -> bool {
         self.rings.iter().all(|ring| {
             let replicas = self.spec.replicas.min(ring.len());
-            let missing = ring.iter().filter(|node| !has(**node)).count();
+            let missing = ring.iter().filter(|node| !has_responded(**node)).count();
             replicas >= self.spec.reads && missing <= replicas - self.spec.reads
         })
     }
 
     /// Returns the page, and the key after which the next one begins.
     fn merged(&mut self) -> (Vec<(Key, Record)>, Option<Key>) {
-        let answers = std::mem::take(&mut self.answers);
+        let responses = std::mem::take(&mut self.responses);
         // If a server has more records, those after its last one may be missing here.
-        let ends = answers.values().filter(|(_, more)| *more).filter_map(|(entries, _)| entries.last());
+        let ends = responses.values().filter(|(_, more)| *more).filter_map(|(entries, _)| entries.last());
         let end = ends.map(|(key, _)| key.clone()).min();
         let mut merged: BTreeMap<Key, Record> = BTreeMap::new();
-        for (key, record) in answers.into_values().flat_map(|(entries, _)| entries) {
+        for (key, record) in responses.into_values().flat_map(|(entries, _)| entries) {
             if end.as_ref().is_none_or(|end| key <= *end) {
                 let latest = merged.remove(&key).into_iter().fold(record, Record::merge);
                 merged.insert(key, latest);
@@ -133,7 +133,7 @@ impl Scanning {
         let mut bytes = 0;
         let fitting = entries.iter().take(self.limit).take_while(|(key, record)| {
             bytes += key.as_str().len() + record.size();
-            bytes <= MOST_BYTES
+            bytes <= MAX_PAGE_BYTES
         });
         let fitting = fitting.count().max(1);
         if entries.len() > fitting {

@@ -9,7 +9,7 @@ use crate::store::core::key::Key;
 
 /// Maximum number of keys that a session tracks individually. Beyond that, all other keys are read by quorum: a later
 /// quorum read never returns anything older.
-pub const MOST_KEYS: usize = 64;
+pub const MAX_SESSION_KEYS: usize = 64;
 
 /// The latest stamp seen of each key, by a digest of its name.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -28,14 +28,14 @@ impl Session {
     /// Returns the requirements for a read of `key`.
     pub fn floor(&self, key: &Key) -> Floor {
         let least = self.find(key).map(|at| self.0[at].1);
-        Floor { least, by_quorum: least.is_none() && self.0.len() >= MOST_KEYS }
+        Floor { least, by_quorum: least.is_none() && self.0.len() >= MAX_SESSION_KEYS }
     }
 
     /// Records that `stamp` of `key` was read or written.
     pub fn record(&mut self, key: &Key, stamp: Stamp) {
         match self.find(key) {
             Some(at) => self.0[at].1 = self.0[at].1.max(stamp),
-            None if self.0.len() < MOST_KEYS => self.0.push((digest(key), stamp)),
+            None if self.0.len() < MAX_SESSION_KEYS => self.0.push((digest(key), stamp)),
             None => {}
         }
     }
@@ -46,8 +46,8 @@ impl Session {
     }
 
     /// Returns whether this could be a session created by this file: tokens of clients are not trusted.
-    pub fn is_sound(&self) -> bool {
-        self.0.len() <= MOST_KEYS
+    pub fn is_valid(&self) -> bool {
+        self.0.len() <= MAX_SESSION_KEYS
     }
 }
 

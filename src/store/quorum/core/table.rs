@@ -21,8 +21,8 @@ pub struct TableRecord {
 /// The records of one server.
 #[derive(Debug, Default)]
 pub struct RecordTable {
-    own: u64,
-    kept: BTreeMap<Key, TableRecord>,
+    own_id: u64,
+    records: BTreeMap<Key, TableRecord>,
     pub(super) tombstones: BTreeSet<(Stamp, Key)>,
     /// Keys of each part of the trees.
     parts: Vec<BTreeSet<Key>>,
@@ -36,41 +36,41 @@ pub struct RecordTable {
 }
 
 /// Maximum number of remembered writes.
-const MOST_OPS: usize = 65_536;
+const MAX_OPS: usize = 65_536;
 
 impl RecordTable {
-    /// Returns an empty table of server `own`.
-    pub(super) fn new(own: u64) -> Self {
-        Self { own, parts: vec![BTreeSet::new(); merkle::LEAVES], ..Self::default() }
+    /// Returns an empty table of server `own_id`.
+    pub(super) fn new(own_id: u64) -> Self {
+        Self { own_id, parts: vec![BTreeSet::new(); merkle::LEAVES], ..Self::default() }
     }
 
     /// Returns the record of `key`.
     pub(super) fn find(&self, key: &Key) -> Option<&TableRecord> {
-        self.kept.get(key)
+        self.records.get(key)
     }
 
     /// Returns whether the record of `key` is the one with this stamp.
-    pub(super) fn has(&self, key: &Key, stamp: Stamp) -> bool {
-        self.find(key).is_some_and(|kept| kept.record.stamp == stamp)
+    pub(super) fn has_stamp(&self, key: &Key, stamp: Stamp) -> bool {
+        self.find(key).is_some_and(|stored| stored.record.stamp == stamp)
     }
 
     /// Sets the record of `key`, whose replicas are `owners`.
-    pub(super) fn put(&mut self, key: &Key, kept: TableRecord, owners: &[u64]) {
+    pub(super) fn put(&mut self, key: &Key, stored: TableRecord, owners: &[u64]) {
         self.remove(key, owners);
-        let bytes = key.as_str().len() + kept.record.size();
+        let bytes = key.as_str().len() + stored.record.size();
         self.bytes += bytes;
-        self.toggle(key, kept.record.digest(key), owners);
-        if kept.record.value.is_none() {
+        self.toggle(key, stored.record.digest(key), owners);
+        if stored.record.value.is_none() {
             self.removed_bytes += bytes;
-            self.tombstones.insert((kept.record.stamp, key.clone()));
+            self.tombstones.insert((stored.record.stamp, key.clone()));
         }
         self.parts[merkle::leaf(key)].insert(key.clone());
-        self.kept.insert(key.clone(), kept);
+        self.records.insert(key.clone(), stored);
     }
 
     /// Deletes the record of `key`.
     pub(super) fn remove(&mut self, key: &Key, owners: &[u64]) -> Option<Record> {
-        let TableRecord { record, .. } = self.kept.remove(key)?;
+        let TableRecord { record, .. } = self.records.remove(key)?;
         let bytes = key.as_str().len() + record.size();
         self.bytes -= bytes;
         self.parts[merkle::leaf(key)].remove(key);
@@ -83,10 +83,10 @@ impl RecordTable {
     }
 
     fn toggle(&mut self, key: &Key, digest: u64, owners: &[u64]) {
-        if !owners.contains(&self.own) {
+        if !owners.contains(&self.own_id) {
             return;
         }
-        for owner in owners.iter().filter(|owner| **owner != self.own) {
+        for owner in owners.iter().filter(|owner| **owner != self.own_id) {
             self.trees.entry(*owner).or_default().toggle(key, digest);
         }
     }
@@ -95,16 +95,16 @@ impl RecordTable {
     pub(super) fn rebuild(&mut self, owners: impl Fn(&Key) -> Vec<u64>) -> BTreeSet<Key> {
         self.trees.clear();
         let digests: Vec<(Key, u64)> =
-            self.kept.iter().map(|(key, kept)| (key.clone(), kept.record.digest(key))).collect();
-        let mut strays = BTreeSet::new();
+            self.records.iter().map(|(key, stored)| (key.clone(), stored.record.digest(key))).collect();
+        let mut misplaced = BTreeSet::new();
         for (key, digest) in digests {
             let owners = owners(&key);
             self.toggle(&key, digest, &owners);
-            if !owners.contains(&self.own) {
-                strays.insert(key);
+            if !owners.contains(&self.own_id) {
+                misplaced.insert(key);
             }
         }
-        strays
+        misplaced
     }
 
     /// Returns the tree of the records that both this server and `other` keep.
@@ -113,7 +113,7 @@ impl RecordTable {
     }
 
     /// Returns the records of this range in order.
-    pub(super) fn part<'a>(
+    pub(super) fn in_range<'a>(
         &'a self,
         range: &'a KeyRange,
     ) -> impl Iterator<Item = (&'a Key, &'a TableRecord)> {
@@ -121,7 +121,7 @@ impl RecordTable {
         let part = self.parts.get(range.leaf as usize).into_iter();
         let keys = part.flat_map(move |keys| keys.range::<Key, _>((from, Bound::Unbounded)));
         let keys = keys.take_while(|key| range.last.as_ref().is_none_or(|last| *key <= last));
-        keys.filter_map(|key| self.kept.get_key_value(key.as_str()))
+        keys.filter_map(|key| self.records.get_key_value(key.as_str()))
     }
 
     /// Returns records with this prefix in order, after `after`.
@@ -134,7 +134,7 @@ impl RecordTable {
             Some(key) if key.as_str() >= prefix => Bound::Excluded(key.as_str()),
             _ => Bound::Included(prefix),
         };
-        let all = self.kept.range::<str, _>((from, Bound::Unbounded));
+        let all = self.records.range::<str, _>((from, Bound::Unbounded));
         all.take_while(move |(key, _)| key.as_str().starts_with(prefix))
     }
 
@@ -151,21 +151,21 @@ impl RecordTable {
 
     /// Returns the number of records, including tombstones.
     pub fn len(&self) -> usize {
-        self.kept.len()
+        self.records.len()
     }
 
     /// Returns whether there are no records.
     pub fn is_empty(&self) -> bool {
-        self.kept.is_empty()
+        self.records.is_empty()
     }
 
     /// Returns the stamp with which `op` was applied, if it was applied recently.
-    pub(super) fn known(&self, op: OpId) -> Option<Stamp> {
+    pub(super) fn op_stamp(&self, op: OpId) -> Option<Stamp> {
         self.ops.get(&op).copied()
     }
 
     /// Records that `op` was applied. Returns whether this is new.
-    pub(super) fn remember(&mut self, op: OpId, stamp: Stamp, wall_ms: u64) -> bool {
+    pub(super) fn record_op(&mut self, op: OpId, stamp: Stamp, wall_ms: u64) -> bool {
         if self.ops.insert(op, stamp).is_some() {
             return false;
         }
@@ -174,16 +174,16 @@ impl RecordTable {
     }
 
     /// Removes and returns writes that were applied before `before_ms`, and those beyond the maximum number.
-    pub(super) fn forget(&mut self, before_ms: u64) -> Vec<OpId> {
-        let mut forgotten = Vec::new();
-        while let Some((seen, op)) = self.ops_seen.front().copied()
-            && (seen < before_ms || self.ops_seen.len() > MOST_OPS)
+    pub(super) fn expire_ops(&mut self, before_ms: u64) -> Vec<OpId> {
+        let mut expired = Vec::new();
+        while let Some((applied_ms, op)) = self.ops_seen.front().copied()
+            && (applied_ms < before_ms || self.ops_seen.len() > MAX_OPS)
         {
             self.ops_seen.pop_front();
             self.ops.remove(&op);
-            forgotten.push(op);
+            expired.push(op);
         }
-        forgotten
+        expired
     }
 }
 
@@ -191,17 +191,17 @@ impl RecordTable {
 /// them to disk, and whether there are more.
 pub(super) fn page<'a>(
     records: impl Iterator<Item = (&'a Key, &'a TableRecord)>,
-    most: usize,
-    most_bytes: usize,
+    max_records: usize,
+    max_bytes: usize,
 ) -> (Vec<(Key, Record)>, u64, bool) {
     let (mut page, mut bytes, mut batch) = (Vec::new(), 0, 0);
-    for (key, kept) in records {
-        bytes += key.as_str().len() + kept.record.size();
-        if page.len() >= most || (bytes > most_bytes && !page.is_empty()) {
+    for (key, stored) in records {
+        bytes += key.as_str().len() + stored.record.size();
+        if page.len() >= max_records || (bytes > max_bytes && !page.is_empty()) {
             return (page, batch, true);
         }
-        batch = batch.max(kept.batch);
-        page.push((key.clone(), kept.record.clone()));
+        batch = batch.max(stored.batch);
+        page.push((key.clone(), stored.record.clone()));
     }
     (page, batch, false)
 }

@@ -11,12 +11,12 @@ use bytes::Bytes;
 use proptest::prelude::*;
 
 use super::{
-    clock::{Clock, MOST_AHEAD, Stamp},
+    clock::{Clock, MAX_AHEAD_MS, Stamp},
     hints::{Hint, Hints},
     merkle::Tree,
     record::{Record, keyspace},
-    ring::{Before, Ring, Rings, reached, union},
-    session::{MOST_KEYS, Session},
+    ring::{PreviousRing, Ring, Rings, quorum_reached, union},
+    session::{MAX_SESSION_KEYS, Session},
 };
 use crate::{
     store::core::key::{Key, OpId},
@@ -65,14 +65,14 @@ proptest! {
             if let Some(ms) = seen {
                 let stamp = Stamp { ms, count: 3, writer: 9 };
                 let taken = clock.observe(stamp, wall_ms).is_ok();
-                prop_assert_eq!(taken, ms <= wall_ms + MOST_AHEAD);
+                prop_assert_eq!(taken, ms <= wall_ms + MAX_AHEAD_MS);
                 if taken {
                     last = last.max(stamp);
                 }
             }
             if let Ok(stamp) = clock.next(wall_ms) {
                 prop_assert!((stamp.ms, stamp.count) > (last.ms, last.count), "{stamp:?} after {last:?}");
-                prop_assert!(stamp.ms >= wall_ms && stamp.ms <= wall_ms + MOST_AHEAD);
+                prop_assert!(stamp.ms >= wall_ms && stamp.ms <= wall_ms + MAX_AHEAD_MS);
                 last = stamp;
             }
         }
@@ -127,12 +127,12 @@ fn the_oldest_hints_go_for_age_and_for_room() {
     for at_ms in [100, 200] {
         hints.add(Hint { to: 9, key: key("k"), record: record.clone(), at_ms });
     }
-    assert_eq!(hints.surplus(1_100, 1_000, 10_000), None);
-    assert_eq!(hints.surplus(1_101, 1_000, 10_000), Some(0));
-    assert_eq!(hints.surplus(300, 1_000, 200), Some(0));
+    assert_eq!(hints.next_to_evict(1_100, 1_000, 10_000), None);
+    assert_eq!(hints.next_to_evict(1_101, 1_000, 10_000), Some(0));
+    assert_eq!(hints.next_to_evict(300, 1_000, 200), Some(0));
     assert!(hints.remove(0).is_some() && hints.remove(0).is_none());
-    assert_eq!(hints.of(9, 10).map(|(number, _)| number).collect::<Vec<_>>(), [1]);
-    assert_eq!(hints.surplus(300, 1_000, 200), None);
+    assert_eq!(hints.for_target(9, 10).map(|(number, _)| number).collect::<Vec<_>>(), [1]);
+    assert_eq!(hints.next_to_evict(300, 1_000, 200), None);
     hints.remove(1);
     assert!(hints.targets().is_empty() && hints.len() == 0);
 }
@@ -145,10 +145,10 @@ fn a_session_asks_for_what_it_has_seen_and_for_a_quorum_once_it_has_seen_much() 
     session.record(&key("a"), stamp(3));
     assert_eq!(session.floor(&key("a")).least, Some(stamp(5)));
     assert!(!session.floor(&key("b")).by_quorum);
-    for number in 0..2 * MOST_KEYS {
+    for number in 0..2 * MAX_SESSION_KEYS {
         session.record(&key(&format!("k{number}")), stamp(1));
     }
-    assert!(session.is_sound());
+    assert!(session.is_valid());
     assert!(session.floor(&key("new")).by_quorum);
     assert_eq!(session.floor(&key("a")).least, Some(stamp(5)));
 }
@@ -161,26 +161,26 @@ fn rings_that_differ_count_side_by_side_until_their_time_is_over() {
     assert!(rings.change(Ring::new([1, 2, 3]), at(0), minute));
     let sets = |rings: &Rings| rings.sets("k", 3, 2, 2);
     assert_eq!(sets(&rings).len(), 1, "nothing is handed over from no ring at all");
-    assert_eq!(rings.unchanged(at(50)), Duration::from_secs(50));
+    assert_eq!(rings.stable_for(at(50)), Duration::from_secs(50));
     let learn = |rings: &mut Rings, members: &[u64], seconds| {
         let (ring, until) = (Ring::new(members.iter().copied()), at(seconds).after(minute));
-        rings.learn(Before { ring, until, is_seen: true }, at(seconds))
+        rings.learn(PreviousRing { ring, until, is_first_hand: true }, at(seconds))
     };
     assert!(learn(&mut rings, &[3, 4, 5], 50));
     assert!(!learn(&mut rings, &[3, 4, 5], 60), "it is known");
     let both = sets(&rings);
     assert_eq!(both.len(), 2);
     assert_eq!(union(&both).len(), 5);
-    assert!(reached(&both, 2, |node| [1, 3, 4].contains(&node)));
+    assert!(quorum_reached(&both, 2, |node| [1, 3, 4].contains(&node)));
     assert!(
-        !reached(&both, 2, |node| [1, 2, 3].contains(&node)),
+        !quorum_reached(&both, 2, |node| [1, 2, 3].contains(&node)),
         "a quorum of one ring is none of the other"
     );
-    assert_eq!(rings.unchanged(at(100)), Duration::ZERO);
-    assert!(!rings.advance(at(119), |_, _| true), "somebody may use it still");
-    assert!(!rings.advance(at(300), |_, _| false), "what was written by it is nowhere else yet");
-    let is_copied = |ring: &Ring, then: Mono| ring.has(5) && then == at(120);
-    assert!(rings.advance(at(300), is_copied));
+    assert_eq!(rings.stable_for(at(100)), Duration::ZERO);
+    assert!(!rings.expire(at(119), |_, _| true), "somebody may use it still");
+    assert!(!rings.expire(at(300), |_, _| false), "what was written by it is nowhere else yet");
+    let is_copied = |ring: &Ring, then: Mono| ring.contains(5) && then == at(120);
+    assert!(rings.expire(at(300), is_copied));
     assert_eq!(sets(&rings).len(), 1);
     // The quorums of these rings overlap with the current one, or the ring is too small for a quorum.
     learn(&mut rings, &[1, 3], 310);

@@ -15,7 +15,7 @@ pub(in crate::store::raft) struct View {
     last: Option<LogId>,
     first: u64,
     pub(super) next: u64,
-    recent: VecDeque<Recent>,
+    recent: VecDeque<RecentEntry>,
     recent_bytes: usize,
     /// Size of each record from `first` up to `next`, in bytes.
     sizes: VecDeque<u32>,
@@ -25,7 +25,7 @@ pub(in crate::store::raft) struct View {
 
 /// An entry that may not be written yet.
 #[derive(Clone, Debug)]
-pub(super) struct Recent {
+pub(super) struct RecentEntry {
     pub(super) entry: Entry,
     /// Size of its record.
     pub(super) bytes: usize,
@@ -41,7 +41,7 @@ impl View {
     }
 
     /// Adds entries found in the backend: those from `first` to `last`, with these record sizes.
-    pub(super) fn found(&mut self, first: u64, last: LogId, sizes: impl Iterator<Item = usize>) {
+    pub(super) fn add_stored(&mut self, first: u64, last: LogId, sizes: impl Iterator<Item = usize>) {
         if self.is_empty() {
             self.first = first;
         }
@@ -50,29 +50,29 @@ impl View {
     }
 
     /// Returns the size of the records after `index`, in bytes.
-    pub(in crate::store::raft) fn weight_after(&self, index: u64) -> u64 {
+    pub(in crate::store::raft) fn bytes_after(&self, index: u64) -> u64 {
         let before = usize::try_from((index + 1).saturating_sub(self.first)).unwrap_or(usize::MAX);
         self.sizes.iter().skip(before).map(|size| u64::from(*size)).sum()
     }
 
-    /// Returns the last entry to purge so that those up to `index` have at most `most` bytes; `None` if no purge is
+    /// Returns the last entry to purge so that those up to `index` have at most `max_bytes` bytes; `None` if no purge is
     /// needed.
-    pub(in crate::store::raft) fn surplus(&self, index: u64, most: u64) -> Option<u64> {
+    pub(in crate::store::raft) fn purge_point(&self, index: u64, max_bytes: u64) -> Option<u64> {
         let count = usize::try_from((index + 1).saturating_sub(self.first)).unwrap_or(usize::MAX);
         let mut bytes = 0;
         let kept = self.sizes.iter().take(count).rev().take_while(|size| {
             bytes += u64::from(**size);
-            bytes <= most
+            bytes <= max_bytes
         });
-        let gone = count.min(self.sizes.len()) - kept.count();
-        (gone > 0).then(|| self.first + gone as u64 - 1)
+        let purge_count = count.min(self.sizes.len()) - kept.count();
+        (purge_count > 0).then(|| self.first + purge_count as u64 - 1)
     }
 
     /// Appends `entries`.
     ///
     /// # Errors
     /// [`io::ErrorKind::InvalidInput`] if there would be a gap or a duplicate index. Then nothing is added.
-    pub(super) fn append(&mut self, entries: Vec<Recent>, sequence: u64) -> io::Result<()> {
+    pub(super) fn append(&mut self, entries: Vec<RecentEntry>, sequence: u64) -> io::Result<()> {
         let Some(first) = entries.first().map(|recent| recent.entry.log_id.index) else { return Ok(()) };
         // openraft decides where a log begins.
         let start = if self.is_empty() && self.purged.is_none() { first } else { self.next };
@@ -101,7 +101,7 @@ impl View {
             return;
         }
         while self.recent.back().is_some_and(|recent| recent.entry.log_id.index >= next) {
-            self.forget(VecDeque::pop_back);
+            self.evict(VecDeque::pop_back);
         }
         self.next = next;
         self.sizes.truncate(usize::try_from(next - self.first).unwrap_or(usize::MAX));
@@ -115,11 +115,11 @@ impl View {
             return;
         }
         while self.recent.front().is_some_and(|recent| recent.entry.log_id.index <= through.index) {
-            self.forget(VecDeque::pop_front);
+            self.evict(VecDeque::pop_front);
         }
         self.purged = Some(through);
-        let gone = usize::try_from(through.index + 1 - self.first).unwrap_or(usize::MAX);
-        self.sizes.drain(..gone.min(self.sizes.len()));
+        let purge_count = usize::try_from(through.index + 1 - self.first).unwrap_or(usize::MAX);
+        self.sizes.drain(..purge_count.min(self.sizes.len()));
         self.first = through.index + 1;
         self.next = self.next.max(self.first);
         if self.is_empty() {
@@ -130,21 +130,21 @@ impl View {
 
     /// Marks all operations up to `sequence` as written. Drops the oldest written entries from memory above the size
     /// limit.
-    pub(super) fn written(&mut self, sequence: u64) {
-        while self.recent_bytes > MAX_RECENT
+    pub(super) fn mark_written(&mut self, sequence: u64) {
+        while self.recent_bytes > MAX_RECENT_BYTES
             && self.recent.front().is_some_and(|recent| recent.sequence <= sequence)
         {
-            self.forget(VecDeque::pop_front);
+            self.evict(VecDeque::pop_front);
         }
     }
 
     /// Selects the entries from `from` up to, but not including, `before`. Returns the indexes of those in the backend,
-    /// the entries in memory that follow them (up to `most` bytes and one entry), and the current generation.
+    /// the entries in memory that follow them (up to `max_bytes` bytes and one entry), and the current generation.
     pub(super) fn select(
         &self,
         from: u64,
         before: u64,
-        most: Option<usize>,
+        max_bytes: Option<usize>,
     ) -> (Range<u64>, Vec<Entry>, u64) {
         let (from, before) = (from.max(self.first), before.min(self.next));
         let recent_from = self.next - self.recent.len() as u64;
@@ -152,13 +152,14 @@ impl View {
         let mut bytes = 0;
         let recent = self.recent.iter().skip_while(|recent| recent.entry.log_id.index < from);
         let recent = recent.take_while(|recent| {
-            let fits = most.is_none_or(|most| bytes < most);
+            let fits = max_bytes.is_none_or(|max_bytes| bytes < max_bytes);
             bytes += recent.bytes;
             fits && recent.entry.log_id.index < before
         });
         // With a limit, one read returns entries from either the backend or memory, and the next read continues.
-        let is_both = most.is_some() && !written.is_empty();
-        let recent = if is_both { Vec::new() } else { recent.map(|recent| recent.entry.clone()).collect() };
+        let backend_only = max_bytes.is_some() && !written.is_empty();
+        let recent =
+            if backend_only { Vec::new() } else { recent.map(|recent| recent.entry.clone()).collect() };
         (written, recent, self.generation)
     }
 
@@ -171,8 +172,8 @@ impl View {
         self.last.or(self.purged)
     }
 
-    fn forget(&mut self, take: impl FnOnce(&mut VecDeque<Recent>) -> Option<Recent>) {
-        self.recent_bytes -= take(&mut self.recent).map_or(0, |recent| recent.bytes);
+    fn evict(&mut self, pop: impl FnOnce(&mut VecDeque<RecentEntry>) -> Option<RecentEntry>) {
+        self.recent_bytes -= pop(&mut self.recent).map_or(0, |recent| recent.bytes);
     }
 }
 
@@ -183,7 +184,7 @@ fn size(bytes: usize) -> u32 {
 
 /// Maximum size of written records kept in memory, in bytes: followers that keep up, and the state machine, need no
 /// reads from disk.
-const MAX_RECENT: usize = 4 * 1024 * 1024;
+const MAX_RECENT_BYTES: usize = 4 * 1024 * 1024;
 
 #[cfg(test)]
 mod tests {
@@ -199,19 +200,19 @@ mod tests {
     #[test]
     fn the_bytes_of_the_log_are_those_of_the_entries_that_are_there() {
         let mut view = View::new(None, None, Some(at(9)));
-        view.found(10, at(13), [100, 200, 300, 400].into_iter());
-        assert_eq!((view.weight_after(0), view.weight_after(11), view.weight_after(13)), (1000, 700, 0));
+        view.add_stored(10, at(13), [100, 200, 300, 400].into_iter());
+        assert_eq!((view.bytes_after(0), view.bytes_after(11), view.bytes_after(13)), (1000, 700, 0));
         // Entries up to 12 have 600 bytes; without entry 10 there are 500, without 11 there are 300.
-        assert_eq!((view.surplus(12, 600), view.surplus(12, 599)), (None, Some(10)));
+        assert_eq!((view.purge_point(12, 600), view.purge_point(12, 599)), (None, Some(10)));
         assert_eq!(
-            (view.surplus(12, 300), view.surplus(12, 0), view.surplus(9, 0)),
+            (view.purge_point(12, 300), view.purge_point(12, 0), view.purge_point(9, 0)),
             (Some(11), Some(12), None)
         );
         view.truncate(Some(at(12)));
-        assert_eq!(view.weight_after(0), 600);
+        assert_eq!(view.bytes_after(0), 600);
         view.purge(at(11));
-        assert_eq!((view.weight_after(0), view.surplus(12, 299)), (300, Some(12)));
+        assert_eq!((view.bytes_after(0), view.purge_point(12, 299)), (300, Some(12)));
         view.purge(at(20));
-        assert_eq!((view.weight_after(0), view.surplus(20, 0)), (0, None));
+        assert_eq!((view.bytes_after(0), view.purge_point(20, 0)), (0, None));
     }
 }

@@ -29,9 +29,9 @@ fn run(shared: &SharedLog, queue: &Queue) {
     while let Some(mut group) = queue.next() {
         let batch = group.take_batch();
         #[cfg(feature = "planted-bugs")]
-        if planted::has(planted::Bug::EarlyAck) {
+        if planted::is_active(planted::Bug::EarlyAck) {
             report_results(shared, queue, std::mem::take(&mut group), &Ok(()));
-            thread::sleep(planted::HELD);
+            thread::sleep(planted::ACK_LEAD);
         }
         // Turn a panic of the engine into an error, otherwise tasks would wait forever for this write.
         let written = catch_unwind(AssertUnwindSafe(|| shared.backend.apply(batch, Durability::Durable)))
@@ -46,30 +46,30 @@ fn run(shared: &SharedLog, queue: &Queue) {
 /// Report results in order, and only now: an acknowledged entry is on disk.
 fn report_results(shared: &SharedLog, queue: &Queue, group: Group, written: &io::Result<()>) {
     if let (Ok(()), Some(last)) = (written, group.operations.last()) {
-        shared.view().written(last.sequence);
+        shared.view().mark_written(last.sequence);
     }
     for operation in group.operations {
-        operation.then.done(written.as_ref().copied().map_err(codec::again));
+        operation.completion.complete(written.as_ref().copied().map_err(codec::clone_error));
     }
     if let Err(error) = written {
         queue.fail(error);
     }
 }
 
-/// Operations for the writer, in order. At most [`MAX_WAITING`] are queued; further ones wait for a slot.
+/// Operations for the writer, in order. At most [`MAX_QUEUED`] are queued; further ones wait for a slot.
 pub(super) struct Queue {
-    waiting: Mutex<Waiting>,
+    state: Mutex<QueueState>,
     wake: Condvar,
-    room: Arc<Semaphore>,
+    slots: Arc<Semaphore>,
 }
 
 #[derive(Default)]
-struct Waiting {
+struct QueueState {
     operations: VecDeque<Operation>,
     /// The latest record of the committed index. Writing it is not urgent.
     committed: Option<Vec<u8>>,
     /// Number of groups written without this record since it was last written.
-    without: u32,
+    groups_since_committed: u32,
     /// No operation has arrived for so long that the writer sleeps until it is woken.
     is_asleep: bool,
     is_closed: bool,
@@ -81,28 +81,28 @@ struct Waiting {
 /// A write operation.
 pub(super) struct Operation {
     pub(super) batch: Batch,
-    pub(super) then: Then,
+    pub(super) completion: Completion,
     pub(super) sequence: u64,
     /// Its slot in the queue, released when the operation is finished.
-    pub(super) _room: OwnedSemaphorePermit,
+    pub(super) _permit: OwnedSemaphorePermit,
 }
 
 /// Receiver of the result.
-pub(super) enum Then {
+pub(super) enum Completion {
     /// openraft, through its callback.
     Flushed(IOFlushed<TypeConfig>),
     /// A waiting task.
-    Tell(oneshot::Sender<io::Result<()>>),
+    Notify(oneshot::Sender<io::Result<()>>),
     /// None.
     Nothing,
 }
 
-impl Then {
-    fn done(self, result: io::Result<()>) {
+impl Completion {
+    fn complete(self, result: io::Result<()>) {
         match self {
             Self::Flushed(callback) => callback.io_completed(result),
             // The receiver may have stopped waiting.
-            Self::Tell(written) => drop(written.send(result)),
+            Self::Notify(written) => drop(written.send(result)),
             Self::Nothing => {}
         }
     }
@@ -131,39 +131,39 @@ impl Group {
 
 impl Default for Queue {
     fn default() -> Self {
-        Self { waiting: Mutex::default(), wake: Condvar::new(), room: Arc::new(Semaphore::new(MAX_WAITING)) }
+        Self { state: Mutex::default(), wake: Condvar::new(), slots: Arc::new(Semaphore::new(MAX_QUEUED)) }
     }
 }
 
 impl Queue {
     /// Waits for a slot in the queue. Cancel-safe.
-    pub(super) async fn room(&self) -> io::Result<OwnedSemaphorePermit> {
-        Arc::clone(&self.room).acquire_owned().await.map_err(io::Error::other)
+    pub(super) async fn reserve(&self) -> io::Result<OwnedSemaphorePermit> {
+        Arc::clone(&self.slots).acquire_owned().await.map_err(io::Error::other)
     }
 
     /// Appends `operation` to the queue. After a failed write, it fails at once.
     pub(super) fn push(&self, operation: Operation) {
-        let mut waiting = self.waiting();
-        let Some(failure) = waiting.failure.as_ref().map(codec::again) else {
-            waiting.operations.push_back(operation);
+        let mut state = self.state();
+        let Some(failure) = state.failure.as_ref().map(codec::clone_error) else {
+            state.operations.push_back(operation);
             self.wake.notify_one();
             return;
         };
         // Release the lock before the receiver runs.
-        drop(waiting);
-        operation.then.done(Err(failure));
+        drop(state);
+        operation.completion.complete(Err(failure));
     }
 
     /// Replaces the record of the committed index.
     pub(super) fn set_committed(&self, record: Vec<u8>) -> io::Result<()> {
-        let mut waiting = self.waiting();
-        if let Some(failure) = &waiting.failure {
-            return Err(codec::again(failure));
+        let mut state = self.state();
+        if let Some(failure) = &state.failure {
+            return Err(codec::clone_error(failure));
         }
-        waiting.committed = Some(record);
+        state.committed = Some(record);
         // Otherwise the next group includes the record, or the writer finds it when it becomes idle. Waking the writer
         // for each commit without other work would cost as much as a write.
-        if waiting.is_asleep {
+        if state.is_asleep {
             self.wake.notify_one();
         }
         Ok(())
@@ -171,52 +171,53 @@ impl Queue {
 
     /// Closes the queue: no more operations follow.
     pub(super) fn close(&self) {
-        self.waiting().is_closed = true;
+        self.state().is_closed = true;
         self.wake.notify_one();
     }
 
     /// Stops writing after a failure. All queued operations fail.
     fn fail(&self, failure: &io::Error) {
-        let left = {
-            let mut waiting = self.waiting();
-            waiting.failure = Some(codec::again(failure));
-            waiting.committed = None;
-            std::mem::take(&mut waiting.operations)
+        let abandoned = {
+            let mut state = self.state();
+            state.failure = Some(codec::clone_error(failure));
+            state.committed = None;
+            std::mem::take(&mut state.operations)
         };
-        for operation in left {
-            operation.then.done(Err(codec::again(failure)));
+        for operation in abandoned {
+            operation.completion.complete(Err(codec::clone_error(failure)));
         }
     }
 
-    /// Waits for operations and returns them up to [`MAX_GROUP`]; `None` when the queue is closed and empty.
+    /// Waits for operations and returns them up to [`MAX_GROUP_BYTES`]; `None` when the queue is closed and empty.
     fn next(&self) -> Option<Group> {
-        let mut waiting = self.waiting();
+        let mut state = self.state();
         let mut is_idle = false;
-        while waiting.operations.is_empty() {
-            if waiting.is_closed || is_idle {
-                let committed = waiting.committed.take();
-                if committed.is_some() || waiting.is_closed {
+        while state.operations.is_empty() {
+            if state.is_closed || is_idle {
+                let committed = state.committed.take();
+                if committed.is_some() || state.is_closed {
                     return committed.map(|record| Group { committed: Some(record), ..Group::default() });
                 }
             }
             if is_idle {
-                waiting.is_asleep = true;
-                waiting = self.wake.wait(waiting).unwrap_or_else(PoisonError::into_inner);
-                (waiting.is_asleep, is_idle) = (false, false);
+                state.is_asleep = true;
+                state = self.wake.wait(state).unwrap_or_else(PoisonError::into_inner);
+                (state.is_asleep, is_idle) = (false, false);
             } else {
-                let woken = self.wake.wait_timeout(waiting, IDLE).unwrap_or_else(PoisonError::into_inner);
+                let woken =
+                    self.wake.wait_timeout(state, IDLE_TIMEOUT).unwrap_or_else(PoisonError::into_inner);
                 is_idle = woken.1.timed_out();
-                waiting = woken.0;
+                state = woken.0;
             }
         }
-        waiting.without += 1;
+        state.groups_since_committed += 1;
         let mut group = Group::default();
-        if waiting.without >= WITHOUT && waiting.committed.is_some() {
-            (group.committed, waiting.without) = (waiting.committed.take(), 0);
+        if state.groups_since_committed >= COMMITTED_EVERY && state.committed.is_some() {
+            (group.committed, state.groups_since_committed) = (state.committed.take(), 0);
         }
         let mut bytes = 0;
-        while bytes < MAX_GROUP
-            && let Some(operation) = waiting.operations.pop_front()
+        while bytes < MAX_GROUP_BYTES
+            && let Some(operation) = state.operations.pop_front()
         {
             bytes += operation.batch.bytes;
             group.operations.push(operation);
@@ -224,21 +225,21 @@ impl Queue {
         Some(group)
     }
 
-    fn waiting(&self) -> MutexGuard<'_, Waiting> {
+    fn state(&self) -> MutexGuard<'_, QueueState> {
         // Each change is a single step, so the data is consistent even if the lock is poisoned.
-        self.waiting.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
 /// More than openraft has in flight by itself. If a disk falls this far behind, proposals slow down.
-const MAX_WAITING: usize = 256;
+const MAX_QUEUED: usize = 256;
 
 /// Size in bytes after which a group is complete: a few milliseconds of writing.
-const MAX_GROUP: usize = 4 * 1024 * 1024;
+const MAX_GROUP_BYTES: usize = 4 * 1024 * 1024;
 
 /// Number of groups after which the record of the committed index is included: it costs an additional page and tree
 /// path, and is never waited for.
-const WITHOUT: u32 = 64;
+const COMMITTED_EVERY: u32 = 64;
 
 /// How long the record of the committed index waits if no group is written.
-const IDLE: Duration = Duration::from_millis(50);
+const IDLE_TIMEOUT: Duration = Duration::from_millis(50);

@@ -97,7 +97,7 @@ async fn tell(founded: Vec<watch::Receiver<Option<u64>>>, peers: Vec<watch::Send
         for sender in &peers {
             sender.send_if_modified(|seen| {
                 let told =
-                    seen.iter().zip(&now).map(|(peer, founded)| Peer { founded: *founded, ..peer.clone() });
+                    seen.iter().zip(&now).map(|(peer, founded)| Peer { store: *founded, ..peer.clone() });
                 let told = Arc::new(told.collect());
                 let changed = *seen != told;
                 *seen = told;
@@ -130,7 +130,7 @@ impl Far {
                 is_seed: id == 0,
                 mesh: None,
                 peers: known,
-                promises: None,
+                promise_dir: None,
                 store: Params { timing, ..params(mode, SERVERS, &[]) },
             });
             let service = service.await.unwrap();
@@ -191,7 +191,7 @@ impl Far {
 
     async fn put(&self, at: usize, key: &str, value: Vec<u8>) -> Result<Revision, StoreError> {
         let op = Store::next_op().unwrap();
-        self.stores[at].put(op, Key::new(key).unwrap(), value.into(), Stay::Forever).await
+        self.stores[at].put(op, Key::new(key).unwrap(), value.into(), Lifetime::Forever).await
     }
 }
 

@@ -74,11 +74,11 @@ fn everything() -> Arc<Registry> {
         http.observe(&RequestOutcome { method: &method.parse().unwrap(), ..ok() });
     }
     for code in 0..20_u8 {
-        http.grpc_ended(Some(GrpcStatus::parse(code.to_string().as_bytes())));
+        http.record_grpc_call(Some(GrpcStatus::parse(code.to_string().as_bytes())));
     }
-    http.grpc_ended(None);
+    http.record_grpc_call(None);
     for hop in [Hop::Client, Hop::Sidecar, Hop::Upstream, Hop::RemoteSidecar, Hop::Application] {
-        http.failed(hop, "no_route");
+        http.record_failure(hop, "no_route");
     }
     for reason in [
         RetryReason::Connect,
@@ -87,9 +87,9 @@ fn everything() -> Arc<Registry> {
         RetryReason::Status,
         RetryReason::Refused,
     ] {
-        http.retried(reason);
+        http.record_retry(reason);
     }
-    ClusterMetrics::resolve(&registry, "shop").circuit_changed(Circuit::Open);
+    ClusterMetrics::resolve(&registry, "shop").record_circuit_change(Circuit::Open);
     let authz = AuthzMetrics::new(&registry, "web");
     for action in [AuthzAction::Allow, AuthzAction::Deny, AuthzAction::AuditDeny] {
         for reason in [
@@ -99,10 +99,10 @@ fn everything() -> Arc<Registry> {
             AuthzReason::Token,
             AuthzReason::ExtAuthz,
         ] {
-            authz.decided(action, reason);
+            authz.record_decision(action, reason);
         }
     }
-    ConcurrencyMetrics::resolve(&registry).beyond(Priority::Default, true);
+    ConcurrencyMetrics::resolve(&registry).record_over_limit(Priority::Default, true);
     let config = ConfigMetrics::resolve(&registry);
     for trigger in [
         ReloadTrigger::Start,
@@ -112,7 +112,7 @@ fn everything() -> Arc<Registry> {
         ReloadTrigger::Store,
     ] {
         for outcome in [ReloadOutcome::Success, ReloadOutcome::Unchanged, ReloadOutcome::Failure] {
-            config.reloaded(trigger, outcome, SystemTime::UNIX_EPOCH);
+            config.record_reload(trigger, outcome, SystemTime::UNIX_EPOCH);
         }
     }
     resolve_others(&registry);
@@ -125,9 +125,9 @@ fn resolve_others(registry: &Arc<Registry>) {
     drop(CaMetrics::resolve(registry));
     let certificates = CertificateMetrics::resolve(registry);
     for kind in ["leaf", "ca"] {
-        certificates.validity(kind, SystemTime::UNIX_EPOCH, SystemTime::UNIX_EPOCH);
+        certificates.set_validity(kind, SystemTime::UNIX_EPOCH, SystemTime::UNIX_EPOCH);
     }
-    drop(CopyMetrics::resolve(registry));
+    drop(CaCopyMetrics::resolve(registry));
     drop(DnsMetrics::resolve(registry, "shop"));
     drop(ExtAuthzMetrics::resolve(registry));
     drop(FaultMetrics::resolve(registry, "all"));
@@ -136,15 +136,16 @@ fn resolve_others(registry: &Arc<Registry>) {
     drop(MirrorMetrics::resolve(registry, "shop"));
     drop(OverloadMetrics::resolve(registry));
     drop(PassthroughMetrics::resolve(registry, Direction::Outbound));
-    QuorumMetrics::resolve(registry).show(&QuorumNumbers::default());
-    QuorumMetrics::resolve(registry).show_disagreeing(0);
+    QuorumMetrics::resolve(registry).publish(&QuorumStats::default());
+    QuorumMetrics::resolve(registry).set_disagreeing(0);
     drop(RateLimitMetrics::resolve(registry, "all"));
     drop(ReplicaMetrics::resolve(registry));
-    SharedMetrics::resolve(registry).records(1, 1, 1);
+    SharedMetrics::resolve(registry).set_records(1, 1, 1);
     drop(SpanMetrics::resolve(registry));
     drop(StoreMetrics::resolve(registry));
     drop(TcpMetrics::resolve(registry, Direction::Outbound, "db"));
-    TlsMetrics::resolve(registry, Direction::Inbound, &["expired"]).terminated("ok", Duration::ZERO);
+    TlsMetrics::resolve(registry, Direction::Inbound, &["expired"])
+        .record_edge_handshake("ok", Duration::ZERO);
 }
 
 #[test]

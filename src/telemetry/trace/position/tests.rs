@@ -8,20 +8,21 @@ const TRACE: &str = "4bf92f3577b34da6a3ce929d0e0e4736";
 const PARENT: &str = "00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01";
 const BOTH: &[Propagation] = &[Propagation::TraceContext, Propagation::B3];
 const W3C: &[Propagation] = &[Propagation::TraceContext];
-const ALL: SpanRules = SpanRules { share: 1.0, follows_parent: true, slow: None };
-const NONE: SpanRules = SpanRules { share: 0.0, ..ALL };
+const ALL: SpanRules = SpanRules { sample_rate: 1.0, follows_parent: true, slow: None };
+const NONE: SpanRules = SpanRules { sample_rate: 0.0, ..ALL };
 
 /// Returns the position, and the headers for the next hop sorted by name.
 fn handed_on(
     came: &[(&'static str, &str)],
     formats: &[Propagation],
     rules: SpanRules,
-) -> (Position, Vec<(String, String)>) {
+) -> (SpanContext, Vec<(String, String)>) {
     let mut headers = HeaderMap::new();
     for (name, value) in came {
         headers.append(HeaderName::from_static(name), HeaderValue::from_str(value).unwrap());
     }
-    let position = Position::take(&mut headers, formats, &rules, &mut fastrand::Rng::with_seed(5));
+    let position =
+        SpanContext::extract_or_start(&mut headers, formats, &rules, &mut fastrand::Rng::with_seed(5));
     position.next_hop(position.span_id).write(&mut headers);
     let text = |value: &HeaderValue| value.to_str().unwrap().to_owned();
     let mut fields: Vec<_> = headers.iter().map(|(name, value)| (name.to_string(), text(value))).collect();

@@ -131,8 +131,8 @@ fn frames_are_the_same_however_they_are_cut() {
     }
 }
 
-fn frames_of(stream: &[u8], cut: usize) -> Vec<Seen> {
-    let mut cursor = Cursor::behind(PREFACE);
+fn frames_of(stream: &[u8], cut: usize) -> Vec<FrameHeader> {
+    let mut cursor = Cursor::skipping(PREFACE_LEN);
     let mut frames = Vec::new();
     for mut piece in stream.chunks(cut) {
         while let Some(frame) = cursor.next(&mut piece) {
@@ -148,13 +148,13 @@ fn frames_of(stream: &[u8], cut: usize) -> Vec<Seen> {
 fn a_farewell_never_cuts_a_frame_in_two() {
     let mut watch = watch();
     assert_eq!(watch.received(&frame(HEADERS, 5, 7, &[0x82]), at(0)), Ok(()));
-    let farewell = watch.farewell().expect("nothing has been written");
+    let farewell = watch.goaway_frame().expect("nothing has been written");
     assert_eq!(farewell, [0, 0, 8, 7, 0, 0, 0, 0, 0, 0, 0, 0, 7, 0, 0, 0, 11]);
     let data = frame(DATA, 0, 1, &[0; 20]);
     for cut in 1..data.len() {
         assert_eq!(watch.sent(&data[..cut], at(0)), Ok(()));
-        assert_eq!(watch.farewell(), None, "{cut}");
+        assert_eq!(watch.goaway_frame(), None, "{cut}");
         assert_eq!(watch.sent(&data[cut..], at(0)), Ok(()));
-        assert!(watch.farewell().is_some());
+        assert!(watch.goaway_frame().is_some());
     }
 }

@@ -167,20 +167,20 @@ async fn whole_messages_are_passed_in_place_and_a_held_tail_is_freed() {
     client.write_all(message.as_bytes()).await.unwrap();
     assert_eq!(guarded.detect().await.unwrap(), Detected::Http1);
     assert_eq!(guarded.read(&mut buffer).await.unwrap(), message.len());
-    assert_eq!(guarded.held.capacity(), 0);
+    assert_eq!(guarded.buffered.capacity(), 0);
 
     client.write_all(message.as_bytes()).await.unwrap();
     assert_eq!(guarded.read(&mut buffer).await.unwrap(), message.len());
-    assert_eq!(guarded.held.capacity(), 0);
+    assert_eq!(guarded.buffered.capacity(), 0);
 
     let (first, second) = message.split_at(7);
     client.write_all((message.clone() + first).as_bytes()).await.unwrap();
     assert_eq!(guarded.read(&mut buffer).await.unwrap(), message.len());
-    assert_eq!(guarded.held, first.as_bytes());
+    assert_eq!(guarded.buffered, first.as_bytes());
     client.write_all(second.as_bytes()).await.unwrap();
     assert_eq!(guarded.read(&mut buffer).await.unwrap(), message.len());
     assert_eq!(&buffer[..message.len()], message.as_bytes());
-    assert_eq!(guarded.held.capacity(), 0);
+    assert_eq!(guarded.buffered.capacity(), 0);
 }
 
 #[tokio::test]

@@ -64,35 +64,35 @@ impl Bench {
 #[test]
 fn a_silent_connection_is_closed_without_a_word_once() {
     let bench = Bench::new();
-    bench.with_waker(|cx| bench.state.reader.note_waits(cx, bench.clock.get()));
+    bench.with_waker(|cx| bench.state.reader.record_blocked(cx, bench.clock.get()));
     assert_eq!(bench.sweep(10), None);
     assert_eq!(bench.sweep(11), Some(Expired::Silent));
     assert!(bench.woken());
-    assert_eq!(bench.state.read_fate.get(), ReadFate::Eof);
-    assert_eq!(bench.state.take_late_head(), None);
+    assert_eq!(bench.state.read_state.get(), ReadState::Eof);
+    assert_eq!(bench.state.take_head_timeout(), None);
     assert_eq!(bench.sweep(12), None);
 }
 
 #[test]
 fn a_slow_head_is_answered_however_often_a_byte_of_it_comes() {
     let bench = Bench::new();
-    bench.state.enter(Phase::Head);
+    bench.state.enter_phase(Phase::Head);
     for second in 1..=10 {
         assert_eq!(bench.sweep(second), None);
-        bench.state.note_read();
+        bench.state.record_read();
     }
-    bench.with_waker(|cx| bench.state.reader.note_waits(cx, bench.clock.get()));
+    bench.with_waker(|cx| bench.state.reader.record_blocked(cx, bench.clock.get()));
     assert_eq!(bench.sweep(11), Some(Expired::Header));
     assert!(bench.woken());
-    assert_eq!(bench.state.take_late_head().map(|reject| reject.status), Some(408));
+    assert_eq!(bench.state.take_head_timeout().map(|reject| reject.status), Some(408));
 }
 
 #[test]
 fn a_pipelined_head_has_its_time_from_the_end_of_the_response_before_it() {
     let bench = Bench::new();
-    bench.state.note_read();
+    bench.state.record_read();
     let request = bench.state.begin_request();
-    bench.state.enter(Phase::Head);
+    bench.state.enter_phase(Phase::Head);
     assert_eq!(bench.sweep(100), None);
     drop(request);
     assert_eq!(bench.sweep(110), None);
@@ -102,60 +102,60 @@ fn a_pipelined_head_has_its_time_from_the_end_of_the_response_before_it() {
 #[test]
 fn idleness_counts_from_the_last_byte_or_response() {
     let bench = Bench::new();
-    bench.state.enter(Phase::Idle);
+    bench.state.enter_phase(Phase::Idle);
     let request = bench.state.begin_request();
     assert_eq!(bench.sweep(1000), None);
     drop(request);
     assert_eq!(bench.sweep(1060), None);
     assert_eq!(bench.sweep(1061), Some(Expired::Idle));
-    assert_eq!(bench.state.read_fate.get(), ReadFate::Eof);
+    assert_eq!(bench.state.read_state.get(), ReadState::Eof);
 }
 
 #[test]
 fn a_client_that_sends_no_more_may_wait_a_while_for_its_answer() {
     let bench = Bench::new();
-    assert!(!bench.state.may_wait_for_answer());
+    assert!(!bench.state.on_half_close());
     let _request = bench.state.begin_request();
-    assert!(bench.state.may_wait_for_answer());
+    assert!(bench.state.on_half_close());
     assert_eq!(bench.sweep(5), None);
-    assert!(bench.state.may_wait_for_answer());
-    assert_eq!((bench.state.read_fate.get(), bench.sweep(6)), (ReadFate::Open, None));
-    assert_eq!(bench.state.read_fate.get(), ReadFate::Eof);
+    assert!(bench.state.on_half_close());
+    assert_eq!((bench.state.read_state.get(), bench.sweep(6)), (ReadState::Open, None));
+    assert_eq!(bench.state.read_state.get(), ReadState::Eof);
 }
 
 #[test]
 fn a_client_whose_request_was_the_last_by_its_own_words_may_wait_for_long() {
     let bench = Bench::new();
     let _request = bench.state.begin_request();
-    bench.state.enter(Phase::Closing);
-    assert!(bench.state.may_wait_for_answer());
-    assert_eq!((bench.sweep(1000), bench.state.read_fate.get()), (None, ReadFate::Open));
+    bench.state.enter_phase(Phase::Closing);
+    assert!(bench.state.on_half_close());
+    assert_eq!((bench.sweep(1000), bench.state.read_state.get()), (None, ReadState::Open));
 }
 
 #[test]
 fn a_body_expires_only_while_somebody_waits_for_it() {
     let bench = Bench::new();
-    bench.state.enter(Phase::Body);
+    bench.state.enter_phase(Phase::Body);
     let _request = bench.state.begin_request();
     assert_eq!(bench.sweep(1000), None);
-    bench.with_waker(|cx| bench.state.reader.note_waits(cx, bench.clock.get()));
+    bench.with_waker(|cx| bench.state.reader.record_blocked(cx, bench.clock.get()));
     assert_eq!(bench.sweep(1300), None);
-    bench.state.note_read();
-    bench.with_waker(|cx| bench.state.reader.note_waits(cx, bench.clock.get()));
+    bench.state.record_read();
+    bench.with_waker(|cx| bench.state.reader.record_blocked(cx, bench.clock.get()));
     assert_eq!(bench.sweep(1600), None);
     assert_eq!(bench.sweep(1601), Some(Expired::Body));
-    assert_eq!(bench.state.read_fate.get(), ReadFate::TimedOut);
+    assert_eq!(bench.state.read_state.get(), ReadState::TimedOut);
 }
 
 #[test]
 fn a_writer_that_waits_too_long_fails_and_progress_restarts_its_time() {
     let bench = Bench::new();
-    bench.state.enter(Phase::H2);
+    bench.state.enter_phase(Phase::H2);
     let _request = bench.state.begin_request();
-    bench.with_waker(|cx| bench.state.writer.note_waits(cx, bench.clock.get()));
+    bench.with_waker(|cx| bench.state.writer.record_blocked(cx, bench.clock.get()));
     assert_eq!(bench.sweep(300), None);
-    bench.state.note_written();
-    bench.with_waker(|cx| bench.state.writer.note_waits(cx, bench.clock.get()));
+    bench.state.record_write();
+    bench.with_waker(|cx| bench.state.writer.record_blocked(cx, bench.clock.get()));
     assert_eq!(bench.sweep(600), None);
     assert_eq!(bench.sweep(601), Some(Expired::Write));
     assert!(bench.woken() && bench.state.write_failed.get());
@@ -165,25 +165,25 @@ fn a_writer_that_waits_too_long_fails_and_progress_restarts_its_time() {
 #[test]
 fn http2_without_streams_is_told_to_go_and_then_cut() {
     let bench = Bench::new();
-    bench.state.enter(Phase::H2);
+    bench.state.enter_phase(Phase::H2);
     let request = bench.state.begin_request();
     assert_eq!(bench.sweep(100), None);
     drop(request);
-    bench.state.note_read(); // A PING is not a request.
+    bench.state.record_read(); // A PING is not a request.
     assert_eq!(bench.sweep(160), None);
     assert_eq!(bench.sweep(161), Some(Expired::Idle));
     assert!(bench.state.wants_graceful());
     assert_eq!(bench.sweep(171), None);
     assert_eq!(bench.sweep(172), Some(Expired::Closing));
-    assert_eq!(bench.state.read_fate.get(), ReadFate::Eof);
+    assert_eq!(bench.state.read_state.get(), ReadState::Eof);
 }
 
 #[test]
 fn a_tunnel_lives_as_long_as_a_byte_passes_either_way() {
     let bench = Bench::new();
-    bench.state.enter(Phase::Tunnel);
+    bench.state.enter_phase(Phase::Tunnel);
     assert_eq!(bench.sweep(300), None);
-    bench.state.note_written();
+    bench.state.record_write();
     assert_eq!(bench.sweep(600), None);
     assert_eq!(bench.sweep(601), Some(Expired::Tunnel));
 }
@@ -192,28 +192,28 @@ fn a_tunnel_lives_as_long_as_a_byte_passes_either_way() {
 fn only_the_request_that_asked_may_change_the_protocol_and_its_end_refuses() {
     let bench = Bench::new();
     let state = &bench.state;
-    state.note_heads(2, true);
+    state.record_heads(2, true);
     let first = state.begin_request();
     let second = state.begin_request();
     assert!(!first.grant_upgrade());
     drop(first);
-    assert_eq!(state.decision.get(), Decision::Open);
+    assert_eq!(state.decision.get(), UpgradeDecision::Pending);
     drop(second);
-    assert_eq!(state.decision.get(), Decision::Refused);
+    assert_eq!(state.decision.get(), UpgradeDecision::Refused);
 
-    state.note_heads(1, true);
+    state.record_heads(1, true);
     let third = state.begin_request();
     assert!(third.grant_upgrade());
     drop(third);
-    assert!(state.decision.get() == Decision::Granted);
+    assert!(state.decision.get() == UpgradeDecision::Granted);
 }
 
 #[test]
 fn a_refusal_belongs_to_the_request_it_stands_for() {
     let bench = Bench::new();
     let refusal = Reject::new(RejectReason::Host);
-    bench.state.note_heads(1, false);
-    bench.state.note_refused_head(refusal, b"");
+    bench.state.record_heads(1, false);
+    bench.state.record_refused_head(refusal, b"");
     let first = bench.state.begin_request();
     let second = bench.state.begin_request();
     assert_eq!((first.reject(), second.reject()), (None, Some(refusal)));
@@ -222,7 +222,7 @@ fn a_refusal_belongs_to_the_request_it_stands_for() {
 #[test]
 fn the_driver_is_woken_when_it_should_end_the_connection() {
     let bench = Bench::new();
-    let mut wanted = std::pin::pin!(std::future::poll_fn(|cx| bench.state.poll_graceful_wanted(cx)));
+    let mut wanted = std::pin::pin!(std::future::poll_fn(|cx| bench.state.poll_graceful_requested(cx)));
     let waker = Waker::from(Arc::clone(&bench.woken));
     let mut cx = Context::from_waker(&waker);
     assert!(wanted.as_mut().poll(&mut cx).is_pending());

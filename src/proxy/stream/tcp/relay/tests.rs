@@ -10,7 +10,7 @@ const IDLE: Duration = Duration::from_secs(60);
 struct Between {
     client: DuplexStream,
     endpoint: DuplexStream,
-    relay: tokio::task::JoinHandle<(Result<(), Broken>, u64, u64)>,
+    relay: tokio::task::JoinHandle<(Result<(), RelayError>, u64, u64)>,
 }
 
 /// Returns a relay between two pipes that hold `room` bytes each. `early` was read before it began.
@@ -20,7 +20,7 @@ fn between(room: usize, early: &'static [u8], idle: Duration) -> Between {
     let relay = tokio::task::spawn_local(async move {
         let metrics = TcpMetrics::resolve(&Registry::new(10, 1), crate::types::Direction::Outbound, "db");
         let (mut up, mut down) = (Flow::new(metrics.received()), Flow::new(metrics.sent()));
-        up.begin_with(early);
+        up.prepend(early);
         let now = Cell::new(clock::now());
         let ended = relay(&mut near, &mut far, (&mut up, &mut down), idle, &now).await;
         assert_eq!((metrics.received().value(), metrics.sent().value()), (up.total(), down.total()));
@@ -109,7 +109,7 @@ fn silence_ends_it() {
     on_a_worker(async {
         let Between { client: _client, endpoint: _endpoint, relay } =
             between(64, b"", Duration::from_millis(5));
-        assert!(matches!(relay.await.unwrap().0, Err(Broken::Idle)));
+        assert!(matches!(relay.await.unwrap().0, Err(RelayError::Idle)));
     });
 }
 
@@ -124,7 +124,7 @@ fn an_endpoint_that_takes_nothing_stops_the_reading() {
             sent += written.unwrap();
         }
         // The capacity of both pipes, and one read of the relay.
-        assert!(sent <= 1024 * 2 + BUFFER, "{sent} bytes were taken");
+        assert!(sent <= 1024 * 2 + BUFFER_SIZE, "{sent} bytes were taken");
         relay.abort();
     });
 }

@@ -37,7 +37,7 @@ struct Faults {
 }
 
 struct SimulatedNode {
-    me: Me,
+    me: LocalNode,
     /// `None` while the node is down.
     machine: Option<Bootstrap>,
     starts: u64,
@@ -65,7 +65,7 @@ impl Mesh {
         rng.shuffle(&mut ids);
         let mut nodes: Vec<SimulatedNode> = (0..count + spare)
             .map(|at| SimulatedNode {
-                me: Me { node: ids[at], eligible: at < count, is_seed: false },
+                me: LocalNode { node: ids[at], eligible: at < count, is_seed: false },
                 machine: None,
                 starts: 0,
                 disk: DiskState::default(),
@@ -77,7 +77,7 @@ impl Mesh {
         nodes.iter_mut().take(seeds).for_each(|node| node.me.is_seed = true);
         let config = Config {
             expect,
-            settle: Duration::from_secs(2),
+            settle_time: Duration::from_secs(2),
             seeds: SeedList { count: seeds as u32, digest: 7 },
         };
         let mut mesh = Self {
@@ -254,7 +254,7 @@ impl Mesh {
                 && self.part[at] == self.part[other]
                 && self.rng.u8(..5) == 0;
             if is_heard {
-                let Me { node, eligible, is_seed } = me;
+                let LocalNode { node, eligible, is_seed } = me;
                 let known = LivePeer { node, eligible, founded: store, since: self.now, is_seed };
                 let entry = self.nodes[at].view.entry(node).or_insert_with(|| {
                     has_changed = true;
@@ -269,7 +269,7 @@ impl Mesh {
         self.nodes[at].view.retain(|_, (_, heard)| now.since(*heard) < Duration::from_secs(5));
         if has_changed || count != self.nodes[at].view.len() {
             let known = self.nodes[at].view.values().map(|(known, _)| *known).collect();
-            self.tell(at, Input::Known(known));
+            self.tell(at, Input::Peers(known));
         }
     }
 
@@ -287,7 +287,7 @@ impl Mesh {
                     self.joined.push(store);
                     self.later(slow, SimulationEvent::Belongs { node: at, start, store });
                 }
-                Output::Found(proposal) => {
+                Output::Start(proposal) => {
                     let store = proposal.store;
                     self.check_found(at, &proposal);
                     self.founded.push(proposal);

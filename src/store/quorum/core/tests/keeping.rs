@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use super::super::{
     merkle::leaf,
-    rules::{Level, QuorumFailure, QuorumReply, Rules, Want},
+    rules::{Level, QuorumFailure, QuorumReply, QuorumRequest, Rules},
 };
 use super::{
     world::{BEGIN, STEP, World, rules},
@@ -22,7 +22,7 @@ fn pass(world: &mut World, time: u64) {
 }
 
 /// Sends a request to server `at` and waits for the response.
-fn ask(world: &mut World, at: usize, want: Want, level: Level) -> QuorumReply {
+fn ask(world: &mut World, at: usize, want: QuorumRequest, level: Level) -> QuorumReply {
     world.answers.clear();
     let request = world.rng.u64(..);
     world.ask(at, request, want, level);
@@ -37,7 +37,7 @@ fn ask(world: &mut World, at: usize, want: Want, level: Level) -> QuorumReply {
 
 fn put(world: &mut World, at: usize, name: &Key, value: Option<Bytes>) -> QuorumReply {
     let op = OpId { client: 1, sequence: world.rng.u64(..) };
-    ask(world, at, Want::Put(name.clone(), op, value), Level::Quorum)
+    ask(world, at, QuorumRequest::Put(name.clone(), op, value), Level::Quorum)
 }
 
 fn record(number: u64) -> Record {
@@ -49,7 +49,7 @@ fn record(number: u64) -> Record {
 fn a_part_with_more_keys_than_one_look_takes_is_compared_to_its_end() {
     let names = (0..).map(|number| key(&format!("shared/{number:08}"))).filter(|name| leaf(name) == 7);
     let names: Vec<Key> = names.take(9_000).collect();
-    let mut world = calm(3, 3, Rules { room: 8 << 20, ..rules() });
+    let mut world = calm(3, 3, Rules { max_bytes: 8 << 20, ..rules() });
     (0..3).for_each(|at| world.crash(at));
     for at in 0..3 {
         let records = names.iter().zip(0..).map(|(name, number)| (name.clone(), record(number)));
@@ -71,7 +71,7 @@ fn removals_are_forgotten_also_while_all_the_time_something_is_written() {
         for of_step in 0..4 {
             let name = key(&format!("shared/{}", (4 * number + of_step) % 50));
             let op = OpId { client: 2, sequence: 4 * number + of_step };
-            world.ask(of_step as usize % 3, 0, Want::Put(name, op, Some("v".into())), Level::Quorum);
+            world.ask(of_step as usize % 3, 0, QuorumRequest::Put(name, op, Some("v".into())), Level::Quorum);
         }
         world.step();
     }
@@ -81,7 +81,7 @@ fn removals_are_forgotten_also_while_all_the_time_something_is_written() {
 
 #[test]
 fn removals_fill_the_room_as_values_do_and_what_is_there_can_be_read_and_removed_still() {
-    let mut world = calm(1, 3, Rules { room: 20_000, ..rules() });
+    let mut world = calm(1, 3, Rules { max_bytes: 20_000, ..rules() });
     pass(&mut world, 500);
     let kept = key("shared/kept");
     assert!(matches!(put(&mut world, 0, &kept, Some("here".into())), QuorumReply::Written(..)));
@@ -95,9 +95,13 @@ fn removals_fill_the_room_as_values_do_and_what_is_there_can_be_read_and_removed
     }
     assert_eq!(refused, Some(QuorumReply::Failed(QuorumFailure::Full)));
     let status = world.servers[0].machine.as_ref().unwrap().status();
-    assert!(status.bytes <= status.room && status.removed_bytes > status.room * 9 / 10, "{status:?}");
-    assert!(world.counts().room_refusals > 0);
-    let QuorumReply::Got(Some(found)) = ask(&mut world, 1, Want::Get(kept.clone()), Level::Quorum) else {
+    assert!(
+        status.bytes <= status.max_bytes && status.removed_bytes > status.max_bytes * 9 / 10,
+        "{status:?}"
+    );
+    assert!(world.counts().full_rejections > 0);
+    let QuorumReply::Got(Some(found)) = ask(&mut world, 1, QuorumRequest::Get(kept.clone()), Level::Quorum)
+    else {
         panic!("it is there")
     };
     assert_eq!(found.value, Some("here".into()));
@@ -127,7 +131,7 @@ fn value_of(answer: &QuorumReply) -> Option<&[u8]> {
 #[test]
 fn what_was_confirmed_is_read_while_most_of_it_moves_to_new_servers_and_then_it_is_there() {
     for seed in 0..3 {
-        let mut world = World::growing(seed, 6, Rules { room: 8 << 20, ..rules() });
+        let mut world = World::growing(seed, 6, Rules { max_bytes: 8 << 20, ..rules() });
         world.slowest = 50;
         let names = (0..3_000).map(|number| (key(&format!("shared/{number}")), record(number)));
         let records: BTreeMap<Key, Record> = names.collect();
@@ -138,7 +142,7 @@ fn what_was_confirmed_is_read_while_most_of_it_moves_to_new_servers_and_then_it_
         while world.now < 30_000 {
             let (at, number) = (world.rng.usize(..6), world.rng.usize(..3_000));
             let name = records.keys().nth(number).unwrap().clone();
-            let answer = ask(&mut world, at, Want::Get(name.clone()), Level::Quorum);
+            let answer = ask(&mut world, at, QuorumRequest::Get(name.clone()), Level::Quorum);
             assert_eq!(
                 value_of(&answer),
                 Some(&b"v"[..]),
@@ -180,7 +184,7 @@ fn after_a_weekend_without_power_the_last_to_come_back_keep_what_only_they_have(
         pass(&mut world, 6_000);
         (3..5).for_each(|at| world.start(at));
         pass(&mut world, 6_000);
-        let answer = ask(&mut world, 0, Want::Get(name), Level::Quorum);
+        let answer = ask(&mut world, 0, QuorumRequest::Get(name), Level::Quorum);
         assert_eq!(value_of(&answer), Some(&b"v"[..]), "seed {seed}: {answer:?}");
     }
 }
@@ -199,7 +203,7 @@ fn who_comes_back_late_keeps_what_those_who_went_on_may_never_have_had() {
         world.start(3);
         pass(&mut world, 12_000);
         assert!(world.servers[other].disk.records.contains_key(&name), "seed {seed}: it is copied again");
-        let answer = ask(&mut world, 0, Want::Get(name), Level::Quorum);
+        let answer = ask(&mut world, 0, QuorumRequest::Get(name), Level::Quorum);
         assert_eq!(value_of(&answer), Some(&b"v"[..]), "seed {seed}: {answer:?}");
     }
 }

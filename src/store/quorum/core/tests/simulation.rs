@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::super::rules::{Level, Planted, QuorumFailure, QuorumReply, Rules, Want};
+use super::super::rules::{Level, Planted, QuorumFailure, QuorumReply, QuorumRequest, Rules};
 use super::{
     world::{STEP, World, rules},
     *,
@@ -44,7 +44,7 @@ struct Grave {
 struct PendingRequest {
     request: u64,
     began: u64,
-    want: Want,
+    want: QuorumRequest,
     level: Level,
 }
 
@@ -167,7 +167,7 @@ impl Story {
         self.clients[client].asked = Some(PendingRequest { request, began: now, want, level });
     }
 
-    fn choose(&mut self, client: usize) -> (Want, Level) {
+    fn choose(&mut self, client: usize) -> (QuorumRequest, Level) {
         let rng = &mut self.world.rng;
         let op = OpId { client: client as u64 + 1, sequence: self.requests + 1 };
         if rng.u8(..4) == 0 {
@@ -181,27 +181,27 @@ impl Story {
             _ => Level::Eventual,
         };
         let want = match rng.u8(..10) {
-            0..=5 => Want::Get(key),
-            6..=8 => Want::Put(key, op, Some(format!("{}", self.requests).into())),
-            _ => Want::Put(key, op, None),
+            0..=5 => QuorumRequest::Get(key),
+            6..=8 => QuorumRequest::Put(key, op, Some(format!("{}", self.requests).into())),
+            _ => QuorumRequest::Put(key, op, None),
         };
         (want, level)
     }
 
     /// Chooses an operation on the client's own keys: written, removed, read. An unconfirmed removal is repeated with
     /// the same id.
-    fn dig(&mut self, client: usize, op: OpId) -> (Want, Level) {
+    fn dig(&mut self, client: usize, op: OpId) -> (QuorumRequest, Level) {
         let grave = &mut self.clients[client].grave;
         let name = key(&format!("grave/{client}-{}", grave.number));
         if !grave.is_written {
             let level = if self.world.rng.bool() { Level::Quorum } else { Level::Eventual };
-            return (Want::Put(name, op, Some("alive".into())), level);
+            return (QuorumRequest::Put(name, op, Some("alive".into())), level);
         }
         if let Some(old) = self.graves.keys().next().cloned().filter(|_| self.world.rng.bool()) {
-            return (Want::Get(old), Level::Quorum);
+            return (QuorumRequest::Get(old), Level::Quorum);
         }
         let op = *grave.repeated.get_or_insert(op);
-        (Want::Put(name, op, None), Level::Quorum)
+        (QuorumRequest::Put(name, op, None), Level::Quorum)
     }
 
     fn hear(&mut self) {
@@ -217,10 +217,10 @@ impl Story {
                 self.answered += 1;
             }
             match (&asked.want, answer) {
-                (Want::Get(key), QuorumReply::Got(record)) => {
+                (QuorumRequest::Get(key), QuorumReply::Got(record)) => {
                     self.check_read(client, &asked, key, record.as_ref());
                 }
-                (Want::Put(key, _, value), QuorumReply::Written(stamp, _)) => {
+                (QuorumRequest::Put(key, _, value), QuorumReply::Written(stamp, _)) => {
                     self.check_write(client, &asked, key, value.is_some(), stamp);
                 }
                 (
@@ -437,7 +437,7 @@ fn absence(seed: u64, rules: Rules) -> (bool, u64) {
             loop {
                 request += 1;
                 let op = OpId { client: 5, sequence: request };
-                world.ask(by, request, Want::Put(key.clone(), op, value.clone()), Level::Quorum);
+                world.ask(by, request, QuorumRequest::Put(key.clone(), op, value.clone()), Level::Quorum);
                 let mut is_done = None;
                 while is_done.is_none() {
                     world.step();
@@ -498,14 +498,14 @@ fn if_all_were_away_nothing_is_forgotten() {
         (world.loss, world.slowest) = (0.0, 20);
         let name = key("shared/1");
         let op = OpId { client: 1, sequence: 1 };
-        world.ask(0, 1, Want::Put(name.clone(), op, Some("kept".into())), Level::Quorum);
+        world.ask(0, 1, QuorumRequest::Put(name.clone(), op, Some("kept".into())), Level::Quorum);
         (0..200).for_each(|_| world.step());
         (0..3).for_each(|at| world.crash(at));
         (0..30_000 / STEP).for_each(|_| world.step());
         (0..3).for_each(|at| world.start(at));
         (0..200).for_each(|_| world.step());
         world.answers.clear();
-        world.ask(1, 2, Want::Get(name), Level::Quorum);
+        world.ask(1, 2, QuorumRequest::Get(name), Level::Quorum);
         (0..50).for_each(|_| world.step());
         let value = world.answers.iter().find_map(|(_, answer)| match answer {
             QuorumReply::Got(Some(record)) => record.value.clone(),
@@ -522,29 +522,31 @@ fn a_repeated_write_is_done_once() {
     (world.loss, world.slowest) = (0.0, 20);
     let name = key("shared/1");
     let (first, second) = (OpId { client: 1, sequence: 1 }, OpId { client: 2, sequence: 1 });
-    let mut ask = |request: u64, want: Want| {
+    let mut ask = |request: u64, want: QuorumRequest| {
         world.ask(request as usize % 3, request, want, Level::Quorum);
         (0..50).for_each(|_| world.step());
         std::mem::take(&mut world.answers).pop().map(|(_, answer)| answer)
     };
-    let written = ask(1, Want::Put(name.clone(), first, Some("one".into())));
+    let written = ask(1, QuorumRequest::Put(name.clone(), first, Some("one".into())));
     assert!(matches!(written, Some(QuorumReply::Written(..))), "{written:?}");
-    ask(2, Want::Put(name.clone(), second, Some("two".into())));
+    ask(2, QuorumRequest::Put(name.clone(), second, Some("two".into())));
     // Repeat the first write through another server: it was applied, and does not overwrite the second one.
     let (Some(QuorumReply::Written(again, _)), Some(QuorumReply::Written(then, _))) =
-        (ask(4, Want::Put(name.clone(), first, Some("one".into()))), written)
+        (ask(4, QuorumRequest::Put(name.clone(), first, Some("one".into()))), written)
     else {
         panic!("it is confirmed again")
     };
     assert_eq!(again, then);
-    let Some(QuorumReply::Got(Some(record))) = ask(5, Want::Get(name)) else { panic!("it is there") };
+    let Some(QuorumReply::Got(Some(record))) = ask(5, QuorumRequest::Get(name)) else {
+        panic!("it is there")
+    };
     assert_eq!(record.value, Some("two".into()));
 }
 
 #[test]
 fn a_stamp_far_ahead_is_refused() {
     let mut clock = Clock::new(1);
-    let far = Stamp { ms: 10_000 + MOST_AHEAD + 1, count: 0, writer: 2 };
+    let far = Stamp { ms: 10_000 + MAX_AHEAD_MS + 1, count: 0, writer: 2 };
     assert!(clock.observe(far, 10_000).is_err());
     assert_eq!(clock.next(10_000).unwrap().ms, 10_000);
 }

@@ -7,7 +7,8 @@ use super::super::{
     machine::Machine,
     message::Packet,
     rules::{
-        Counts, DiskChange, Input, Level, Loaded, Now, Output, QuorumReply, Reach, Rules, Spec, Specs, Want,
+        Counts, DiskChange, Input, Level, Loaded, Now, Output, QuorumReply, QuorumRequest, Reachability,
+        Rules, Spec, Specs,
     },
 };
 use super::{released, *};
@@ -23,16 +24,16 @@ pub(super) fn rules() -> Rules {
     let ms = Duration::from_millis;
     Rules {
         tick: ms(200),
-        compare: ms(1_000),
-        again: ms(300),
-        contact: ms(3_000),
+        compare_interval: ms(1_000),
+        retry_delay: ms(300),
+        contact_timeout: ms(3_000),
         handover: ms(3_000),
         hint_ttl: ms(5_000),
-        hint_room: 100_000,
+        max_hint_bytes: 100_000,
         tombstone_age: ms(20_000),
         ring_stable: ms(2_000),
-        op_age: ms(10_000),
-        room: 1 << 20,
+        op_ttl: ms(10_000),
+        max_bytes: 1 << 20,
         planted: None,
     }
 }
@@ -75,7 +76,7 @@ impl Disk {
                 DiskChange::Hint(number, hint) => set(&mut self.hints, number, hint),
                 DiskChange::Op(op, seen) => set(&mut self.ops, op, seen),
                 DiskChange::Ring(members) => self.ring = members,
-                DiskChange::Together(ms) => self.together = Some(ms),
+                DiskChange::MajorityContact(ms) => self.together = Some(ms),
             }
         }
     }
@@ -86,7 +87,7 @@ impl Disk {
         let hints = self.hints.iter().map(|(number, hint)| DiskChange::Hint(*number, Some(hint.clone())));
         let ops = self.ops.iter().map(|(op, seen)| DiskChange::Op(*op, Some(*seen)));
         let ring = Some(DiskChange::Ring(self.ring.clone())).filter(|_| !self.ring.is_empty());
-        let rest = ring.into_iter().chain(self.together.map(DiskChange::Together));
+        let rest = ring.into_iter().chain(self.together.map(DiskChange::MajorityContact));
         Loaded(records.chain(hints).chain(ops).chain(rest).collect())
     }
 }
@@ -213,13 +214,15 @@ impl World {
                 self.servers[at].heard.insert(id, self.now);
             }
         }
-        let reach = |heard: u64| if self.now - heard > GOSSIP { Reach::Gone } else { Reach::There };
+        let reach = |heard: u64| {
+            if self.now - heard > GOSSIP { Reachability::Unreachable } else { Reachability::Reachable }
+        };
         let peers = self.servers[at].heard.iter().map(|(id, heard)| (*id, reach(*heard))).collect();
         self.put_in(at, Input::Peers(peers));
     }
 
-    pub(super) fn ask(&mut self, at: usize, request: u64, want: Want, level: Level) {
-        self.put_in(at, Input::Asked(request, want, level));
+    pub(super) fn ask(&mut self, at: usize, request: u64, want: QuorumRequest, level: Level) {
+        self.put_in(at, Input::Request(request, want, level));
     }
 
     fn put_in(&mut self, at: usize, input: Input) {
@@ -235,13 +238,13 @@ impl World {
             let server = &mut self.servers[at];
             let Some(output) = server.machine.as_mut().and_then(Machine::poll) else { break };
             match output {
-                Output::Answer(request, answer) => self.answers.push((request, answer)),
+                Output::Reply(request, answer) => self.answers.push((request, answer)),
                 Output::Send(to, packet) => self.send(at, to, &packet),
             }
         }
         let server = &mut self.servers[at];
         if server.writing.is_none()
-            && let Some((number, changes)) = server.machine.as_mut().and_then(Machine::batch)
+            && let Some((number, changes)) = server.machine.as_mut().and_then(Machine::take_batch)
         {
             server.writing = Some((number, changes));
             let life = server.life;
@@ -331,8 +334,8 @@ fn sum(one: Counts, other: Counts) -> Counts {
         hints_dropped: one.hints_dropped + other.hints_dropped,
         differences: one.differences + other.differences,
         tombstones_collected: one.tombstones_collected + other.tombstones_collected,
-        clock_refusals: one.clock_refusals + other.clock_refusals,
-        room_refusals: one.room_refusals + other.room_refusals,
+        clock_rejections: one.clock_rejections + other.clock_rejections,
+        full_rejections: one.full_rejections + other.full_rejections,
         purges: one.purges + other.purges,
     }
 }

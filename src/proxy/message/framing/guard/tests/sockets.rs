@@ -20,7 +20,7 @@ use tokio::{
 use super::scripted::{Events, LIMITS, answer};
 use crate::{
     proxy::message::framing::{
-        CoarseClock, ConnState, Detected, Expired, GuardedIo, Phase, TimeLimits, state::Decision,
+        CoarseClock, ConnState, Detected, Expired, GuardedIo, Phase, TimeLimits, state::UpgradeDecision,
     },
     types::Mono,
 };
@@ -182,7 +182,7 @@ async fn an_upgraded_connection_becomes_a_tunnel_that_loses_no_byte() {
         let mut connection = builder.serve_connection(TokioIo::new(guarded), service);
         (&mut connection).await.unwrap();
         let parts = connection.into_parts();
-        assert!(state.decision.get() == Decision::Granted && parts.read_buf.is_empty());
+        assert!(state.decision.get() == UpgradeDecision::Granted && parts.read_buf.is_empty());
         let mut tunnel = parts.io.into_inner();
         tunnel.start_tunnel();
         assert_eq!(state.phase.get(), Phase::Tunnel);
