@@ -4,9 +4,9 @@
 use http::{Method, Request};
 
 use super::{
-    answer::{AdminResponse, Author, Detail},
     caller::Caller,
     endpoints::{KEYRING, KV},
+    response::{AdminResponse, Author, Detail},
 };
 use crate::telemetry::{log::AUDIT, metrics::AdminResult, truncate_str};
 

@@ -5,7 +5,7 @@ use std::{sync::Arc, time::Duration};
 
 use serde_json::Value;
 
-use super::{Backend, SharedKind, timeouts::STORE_TIMEOUT};
+use super::{Backend, RecordKind, timeouts::STORE_TIMEOUT};
 use crate::{
     rt::clock,
     store::core::{command::Operation, key::Revision, outcome::OperationResult},
@@ -40,7 +40,7 @@ pub(super) async fn wait(
 
 /// Whether `operations` changed shared configuration.
 pub(super) fn changes_shared(operations: &[Operation], results: &[OperationResult]) -> bool {
-    let is_shared = |key: &str| SharedKind::from_key(key).is_some();
+    let is_shared = |key: &str| RecordKind::from_key(key).is_some();
     operations.iter().zip(results).any(|(operation, result)| match (operation, result) {
         (Operation::Put { key, .. }, _) => is_shared(key.as_str()),
         (Operation::Delete(key), OperationResult::Deleted(1..)) => is_shared(key.as_str()),

@@ -10,11 +10,11 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 
 use super::{
-    API, Backend, Problem, SharedKind, UnknownNames,
-    answer::{self, AdminResponse},
+    API, Backend, Problem, RecordKind, UnknownNames,
     body::{parse, read_body},
     kv,
     query::{MAX_PAGE_SIZE, Query, percent_decode},
+    response::{self, AdminResponse},
     shared,
 };
 use crate::{
@@ -69,7 +69,7 @@ enum Action {
 
 /// Lists all canaries with the progress of their steps.
 pub(super) async fn canaries(backend: &Arc<dyn Backend>) -> Result<AdminResponse, Problem> {
-    list_of(backend, SharedKind::Canary.prefix(), "CanaryList", canary).await
+    list_of(backend, RecordKind::Canary.prefix(), "CanaryList", canary).await
 }
 
 /// Lists all rollouts with the progress of their rings.
@@ -90,11 +90,11 @@ async fn list_of(
     let progress = Arc::clone(backend).canary_progress().await?;
     let items: Vec<Value> =
         page.entries.iter().filter_map(|(key, entry)| item(key, entry, &progress)).collect();
-    Ok(answer::ok(&json!({ "apiVersion": API, "kind": kind, "items": items })))
+    Ok(response::ok(&json!({ "apiVersion": API, "kind": kind, "items": items })))
 }
 
 fn canary(key: &Key, entry: &Versioned, progress: &Value) -> Option<Value> {
-    let service = key.as_str().strip_prefix(SharedKind::Canary.prefix())?;
+    let service = key.as_str().strip_prefix(RecordKind::Canary.prefix())?;
     let mut document =
         serde_json::from_slice(&entry.value).ok().filter(Value::is_object).unwrap_or_else(|| json!({}));
     document["service"] = service.into();
@@ -136,7 +136,7 @@ pub(super) async fn handle_canary(
         let detail = "canaries require the embedded store; this sidecar uses another one";
         return Err(Problem::conflict(detail));
     }
-    let (service, key) = name_and_key(SharedKind::Canary.prefix(), path, &request)?;
+    let (service, key) = name_and_key(RecordKind::Canary.prefix(), path, &request)?;
     let found = kv::with_timeout(store.get(&key, Level::Strong)).await?;
     let revision = found.as_ref().map_or(0, |entry| entry.modified.0);
     let current = found.and_then(|entry| serde_json::from_slice::<Canary>(&entry.value).ok());
@@ -163,7 +163,7 @@ pub(super) async fn handle_canary(
             let text = Bytes::from(serde_json::to_vec(next).map_err(Problem::bad_request)?);
             let unknown = if next.percent > 0 { UnknownNames::Refused } else { UnknownNames::Accepted };
             let checking =
-                Arc::clone(backend).check_shared(SharedKind::Canary, service.clone(), text.clone(), unknown);
+                Arc::clone(backend).check_shared(RecordKind::Canary, service.clone(), text.clone(), unknown);
             match checking.await {
                 Ok(mut checked) => warnings = checked["warnings"].take(),
                 Err(problem) => return Ok(shared::invalid_entry(&key, &problem)),

@@ -7,7 +7,7 @@ use tokio::sync::Semaphore;
 
 use super::{
     Backend, Problem, Scope,
-    answer::{AdminResponse, ok},
+    response::{AdminResponse, ok},
     token_auth::TokenAuthenticator,
 };
 use crate::{rt::run_blocking, telemetry::metrics::AdminMetrics};

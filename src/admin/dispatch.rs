@@ -9,7 +9,6 @@ use serde_json::{Value, json};
 
 use super::{
     Backend, Problem, ReloadMode, ReportFuture, Scope,
-    answer::{self, AdminResponse, Author, ok},
     audit::Audit,
     author,
     body::{parse, read_body},
@@ -19,7 +18,9 @@ use super::{
     endpoints::{ENDPOINTS, Handler, INTENTIONS, NAME},
     guard, keyring, kv,
     query::parse_flag,
-    raft, shared, state,
+    raft,
+    response::{self, AdminResponse, Author, ok},
+    shared, state,
 };
 use crate::{
     store::Store,
@@ -63,7 +64,7 @@ async fn route(
         return Err(Problem::not_found("path not found; GET / lists all paths"));
     };
     if !methods.split(", ").any(|method| method == request.method().as_str()) {
-        return Ok(answer::method_not_allowed(methods));
+        return Ok(response::method_not_allowed(methods));
     }
     if guard::is_change(request.method()) {
         guard::check_change(request.headers())?;
@@ -72,9 +73,9 @@ async fn route(
     let name = path_param(pattern, request.uri().path()).unwrap_or_default().to_owned();
     match handler {
         Handler::Index => Ok(ok(&index(context.scope))),
-        Handler::Live => Ok(answer::health(&backend.liveness(), is_verbose(&request)?)),
-        Handler::Ready => Ok(answer::readiness(&**backend, is_verbose(&request)?)),
-        Handler::Metrics => metrics(backend, answer::prefers_openmetrics(request.headers())).await,
+        Handler::Live => Ok(response::health(&backend.liveness(), is_verbose(&request)?)),
+        Handler::Ready => Ok(response::readiness(&**backend, is_verbose(&request)?)),
+        Handler::Metrics => metrics(backend, response::prefers_openmetrics(request.headers())).await,
         Handler::Document(build) => context.dump(|| build(&**backend)).await,
         Handler::Intentions if guard::is_change(request.method()) => evaluate_request(context, request).await,
         Handler::Intentions => context.dump(|| backend.intentions()).await,
@@ -177,8 +178,8 @@ async fn metrics(backend: &Arc<dyn Backend>, prefers_openmetrics: bool) -> Resul
     let render = move || {
         let openmetrics = if prefers_openmetrics { backend.openmetrics() } else { None };
         match openmetrics {
-            Some(text) => answer::content(OPENMETRICS, text),
-            None => answer::content("text/plain; version=0.0.4; charset=utf-8", backend.metrics()),
+            Some(text) => response::content(OPENMETRICS, text),
+            None => response::content("text/plain; version=0.0.4; charset=utf-8", backend.metrics()),
         }
     };
     tokio::task::spawn_blocking(render).await.map_err(|error| internal("metrics", &error))
@@ -189,7 +190,7 @@ async fn reload(backend: &Arc<dyn Backend>, request: Request<Incoming>) -> Resul
     let mode = if dry_run { ReloadMode::DryRun } else { ReloadMode::Apply };
     read_body(request).await?;
     let report = detached("reload", Arc::clone(backend).reload(mode)).await?;
-    Ok(answer::with_detail(ok(&report), format!("changed: {}", report["changed"])))
+    Ok(response::with_detail(ok(&report), format!("changed: {}", report["changed"])))
 }
 
 async fn renew(backend: &Arc<dyn Backend>, request: Request<Incoming>) -> Result<AdminResponse, Problem> {
@@ -210,7 +211,7 @@ async fn keyring_command(
     // A command must not stop half way.
     let task = tokio::spawn(Arc::clone(backend).keyring_command(command));
     let result = task.await.map_err(|error| internal("keyring command", &error))?;
-    Ok(answer::with_outcome(
+    Ok(response::with_outcome(
         &description,
         result.map(|report| (ok(&report), keyring::describe_report(&report))),
     ))
@@ -234,7 +235,7 @@ async fn set_log_level(
     let change: LogChange = parse(&read_body(request).await?, "a body like {\"level\": \"debug\"}")?;
     backend.set_log_level(&change.level).map_err(Problem::invalid)?;
     let level = backend.log_level();
-    Ok(answer::with_detail(ok(&json!({ "level": level })), format!("level: {level}")))
+    Ok(response::with_detail(ok(&json!({ "level": level })), format!("level: {level}")))
 }
 
 /// Parses a query that may only contain one switch: `name`, `name=true` or `name=false`. Anything else is rejected,

@@ -4,7 +4,7 @@ use serde_json::Value;
 
 use self::Handler::*;
 use super::{
-    Backend, Scope, SharedKind,
+    Backend, RecordKind, Scope,
     raft::Verb::{self, *},
     state::StateOperation::{self, *},
 };
@@ -19,7 +19,7 @@ pub(super) enum Handler {
     /// A document whose size grows with the configuration.
     Document(fn(&(dyn Backend + 'static)) -> Value),
     Intentions,
-    Shared(SharedKind),
+    Shared(RecordKind),
     Canaries,
     Canary,
     Rollouts,
@@ -60,7 +60,7 @@ pub(super) const ENDPOINTS: [(&str, Handler, &str, &str); 40] = [
     ("/v1/routes", Document(Backend::routes), READ, "routes in the order of evaluation"),
     (
         "/v1/routes/{name}",
-        Shared(SharedKind::Route),
+        Shared(RecordKind::Route),
         "PUT, DELETE",
         "a shared route: the body is an item of `routes`, in YAML or JSON; ?if_revision= or If-Match; ?force",
     ),
@@ -72,21 +72,21 @@ pub(super) const ENDPOINTS: [(&str, Handler, &str, &str); 40] = [
     ),
     (
         "/v1/intentions/{name}",
-        Shared(SharedKind::Intention),
+        Shared(RecordKind::Intention),
         "PUT, DELETE",
         "a shared authorization rule: the body is an item of `intentions.rules`, optionally with a `destination`",
     ),
     ("/v1/policies", Document(Backend::policies), READ, "policies of upstream services"),
     (
         "/v1/policies/{name}",
-        Shared(SharedKind::Policy),
+        Shared(RecordKind::Policy),
         "PUT, DELETE",
         "a shared policy of an upstream service: the body has keys of `services.NAME`",
     ),
     ("/v1/ratelimits", Document(Backend::rate_limits), READ, "rate limits of this service"),
     (
         "/v1/ratelimits/{name}",
-        Shared(SharedKind::Limit),
+        Shared(RecordKind::Limit),
         "PUT, DELETE",
         "a shared rate limit: the body is an item of `service.rate_limit`, optionally with a `destination`",
     ),

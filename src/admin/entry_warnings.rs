@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use super::{Backend, SharedKind, UnknownNames};
+use super::{Backend, RecordKind, UnknownNames};
 use crate::store::core::command::Operation;
 
 /// Warnings for entries of shared configuration among `operations`, and errors of entries that sidecars will ignore.
@@ -11,7 +11,7 @@ pub(super) async fn collect(backend: &Arc<dyn Backend>, operations: &[Operation]
     let mut warnings = Vec::new();
     for operation in operations {
         let Operation::Put { key, value, .. } = operation else { continue };
-        let Some((kind, name)) = SharedKind::from_key(key.as_str()) else { continue };
+        let Some((kind, name)) = RecordKind::from_key(key.as_str()) else { continue };
         let unknown = UnknownNames::Accepted;
         match Arc::clone(backend).check_shared(kind, name.to_owned(), value.clone(), unknown).await {
             Ok(checked) => warnings.extend(checked["warnings"].as_str().map(str::to_owned)),

@@ -1,11 +1,11 @@
 //! The replicated store over HTTP: reads, pages, long polls, writes and transactions. `parse` parses the requests,
 //! `json` formats the responses. Authentication happens before.
 
+mod idempotency;
 pub(super) mod json;
 mod leaderless;
 pub(super) mod leases;
 mod parse;
-mod repeat;
 
 #[cfg(test)]
 mod tests;
@@ -18,27 +18,28 @@ use hyper::body::Incoming;
 use serde_json::Value;
 
 use self::{
+    idempotency::IdempotencyKey,
     parse::{KvRead, KvWrite, WriteKind},
-    repeat::IdempotencyKey,
 };
 use super::{
-    API, Backend, Problem,
-    answer::{self, AdminResponse},
-    await_applied,
+    API, Backend, Problem, await_applied,
     body::{read_body, read_escaped_body},
     entry_warnings,
     query::Query,
+    response::{self, AdminResponse},
     timeouts::STORE_TIMEOUT,
 };
-use crate::rt::clock;
-use crate::store::{
-    Readable as _, Store, StoreError, Transactional as _, Watch as _, Watchable as _,
-    core::{
-        command::{RequestError, Transaction},
-        key::{Key, OpId, Revision},
-        outcome::{CommandResult, OperationResult, Outcome},
+use crate::{
+    rt::clock,
+    store::{
+        Readable as _, Store, StoreError, Transactional as _, Watch as _, Watchable as _,
+        core::{
+            command::{RequestError, Transaction},
+            key::{Key, OpId, Revision},
+            outcome::{CommandResult, OperationResult, Outcome},
+        },
+        transfer_time,
     },
-    transfer_time,
 };
 
 /// Status of the store.
@@ -124,7 +125,7 @@ async fn read(store: &Store, read: KvRead) -> Result<AdminResponse, Problem> {
         KvRead::Scan(scan, level) => json::page(&with_timeout(store.scan(&scan, level)).await?),
         KvRead::Watch { prefix, after, wait } => watch(store, &prefix, after, wait).await?,
     };
-    Ok(answer::ok(&document))
+    Ok(response::ok(&document))
 }
 
 /// Returns changes as soon as there are any, or none after `wait`.
@@ -167,7 +168,9 @@ async fn write(
     let change = match change {
         Ok(change) => change,
         // The error may quote the body.
-        Err(problem) => return Ok(answer::with_detail(problem.to_response(), "invalid request".to_owned())),
+        Err(problem) => {
+            return Ok(response::with_detail(problem.to_response(), "invalid request".to_owned()));
+        }
     };
     let warnings = entry_warnings::collect(backend, &change.transaction.then).await;
     let description = change.description.clone();
@@ -179,11 +182,11 @@ async fn write(
             if let Some(revision) = shared_revision {
                 await_applied::wait(backend, revision, started, &mut document).await;
             }
-            Ok((answer::ok(&document), detail))
+            Ok((response::ok(&document), detail))
         }
         Err(problem) => Err(problem),
     };
-    Ok(answer::with_outcome(&description, result))
+    Ok(response::with_outcome(&description, result))
 }
 
 /// A successful write.

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use serde_json::{Map, Value, json};
 
-use super::{API, answer::extend};
+use super::{API, response::extend};
 use crate::{
     membership::{Facts, Health, Member, MemberId, MemberState, MembershipView, Routable},
     types::Mono,

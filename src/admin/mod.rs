@@ -1,7 +1,6 @@
 //! HTTP API for people and tools: health, metrics, status, configuration, reload. Runs on the control runtime.
 //! [`Backend`] provides the data; this module implements HTTP and authentication.
 
-mod answer;
 mod audit;
 mod author;
 mod await_applied;
@@ -19,6 +18,7 @@ mod kv;
 mod members;
 mod query;
 mod raft;
+mod response;
 mod server;
 mod shared;
 mod state;
@@ -34,14 +34,14 @@ use serde_json::Value;
 use tokio::sync::watch;
 
 pub use self::{
-    answer::Problem,
     canary::ROLLOUTS,
     keyring::{command_mark, key_list, keyring_report},
     members::{member_list, member_summary},
+    response::Problem,
     server::{Listener, ServeParams, serve},
     state::{APPLIED_PREFIX, BUNDLE_KEY, NUMBERS_KEY},
 };
-pub use crate::types::{RecordKind as SharedKind, UnknownNames};
+pub use crate::types::{RecordKind, UnknownNames};
 use crate::{
     membership::KeyringCommand,
     store::{Store, core::key::Revision},
@@ -153,7 +153,7 @@ pub trait Backend: Send + Sync + 'static {
     /// Validates a shared entry on this sidecar. `warnings` of the result is text, or null.
     fn check_shared(
         self: Arc<Self>,
-        kind: SharedKind,
+        kind: RecordKind,
         name: String,
         text: Bytes,
         unknown: UnknownNames,

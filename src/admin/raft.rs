@@ -7,9 +7,9 @@ use serde_json::{Value, json};
 
 use super::{
     API, Problem,
-    answer::{self, AdminResponse},
     body::parse,
     kv::require_store,
+    response::{self, AdminResponse},
     timeouts::STORE_TIMEOUT,
 };
 use crate::store::{
@@ -57,16 +57,16 @@ pub(super) async fn execute(
     let outcome = embedded(&require_store(store)?)?.run_command(command).await?;
     let done = outcome.map_err(|error| to_problem(&error)).map(|done| {
         let document = json!({ "apiVersion": API, "kind": "StoreOrder", "steps": done.steps });
-        (answer::ok(&document), done.steps.join("; "))
+        (response::ok(&document), done.steps.join("; "))
     });
-    Ok(answer::with_outcome(&description, done))
+    Ok(response::with_outcome(&description, done))
 }
 
 /// A backup of the whole store; with `stale`, from the replica of this node.
 pub(super) async fn snapshot(store: Option<Store>, stale: bool) -> Result<AdminResponse, Problem> {
     let level = if stale { Level::Eventual } else { Level::Strong };
     let store = require_store(store)?;
-    Ok(answer::content("application/octet-stream", embedded(&store)?.archive(level).await?))
+    Ok(response::content("application/octet-stream", embedded(&store)?.archive(level).await?))
 }
 
 fn embedded(store: &Store) -> Result<&EmbeddedStore, Problem> {

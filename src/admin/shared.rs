@@ -9,12 +9,11 @@ use hyper::body::Incoming;
 use serde_json::{Value, json};
 
 use super::{
-    API, Backend, Problem, SharedKind, UnknownNames,
-    answer::{self, AdminResponse},
-    await_applied,
+    API, Backend, Problem, RecordKind, UnknownNames, await_applied,
     body::read_body,
     kv,
     query::{Query, number, parse_flag, percent_decode},
+    response::{self, AdminResponse},
 };
 use crate::{
     rt::clock,
@@ -29,7 +28,7 @@ use crate::{
 pub(super) async fn handle(
     backend: &Arc<dyn Backend>,
     store: &Store,
-    kind: SharedKind,
+    kind: RecordKind,
     path: &str,
     request: Request<Incoming>,
 ) -> Result<AdminResponse, Problem> {
@@ -70,7 +69,7 @@ pub(super) async fn handle(
 /// Responds that the entry is invalid.
 pub(super) fn invalid_entry(key: &Key, problem: &Problem) -> AdminResponse {
     // The error quotes the entry, but the audit log contains only keys.
-    answer::with_detail(problem.to_response(), format!("{key}: not written"))
+    response::with_detail(problem.to_response(), format!("{key}: not written"))
 }
 
 /// Converts a text to UTF-8 from the encoding it was saved in.
@@ -101,7 +100,7 @@ pub(super) async fn respond_when_applied(
     }
     let revision = Revision(result["revision"].as_u64().unwrap_or_default());
     await_applied::wait(backend, revision, started, &mut document).await;
-    answer::with_detail(answer::ok(&document), format!("{key}: {detail}"))
+    response::with_detail(response::ok(&document), format!("{key}: {detail}"))
 }
 
 /// The revision in `If-Match`, with or without quotes (RFC 9110 §13.1.1).

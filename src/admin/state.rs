@@ -1,10 +1,10 @@
 //! History of shared configuration: its state at a revision, the changes since with their authors, and reverts in one
 //! transaction. `json` formats the responses.
 
-mod applied;
 mod apply;
 mod bundle;
 mod json;
+mod ownership;
 mod plan;
 mod proposal;
 mod revert;
@@ -23,15 +23,15 @@ use hyper::body::Incoming;
 use serde_json::Value;
 
 pub use self::{
-    applied::APPLIED_PREFIX,
     bundle::{BUNDLE_KEY, NUMBERS_KEY},
+    ownership::APPLIED_PREFIX,
 };
 use super::{
-    Backend, Problem, SharedKind, SidecarsQuery,
-    answer::{self, AdminResponse},
+    Backend, Problem, RecordKind, SidecarsQuery,
     canary::ROLLOUTS,
     kv::with_timeout,
     query::Query,
+    response::{self, AdminResponse},
 };
 use crate::store::{
     Historical as _, Level, Readable as _, Scan, Store, StoreError,
@@ -124,7 +124,7 @@ pub(super) async fn handle(
             with_timeout(log(store, limit)).await?
         }
     };
-    Ok(answer::ok(&document))
+    Ok(response::ok(&document))
 }
 
 async fn state_at(store: &Store, at: Moment) -> Result<Value, Problem> {
@@ -151,7 +151,7 @@ async fn diff(store: &Store, from: Option<Moment>, to: Moment) -> Result<Value, 
 async fn log(store: &Store, limit: usize) -> Result<Value, Problem> {
     let now = resolve(store, Moment::Now).await?;
     let oldest = oldest(store).await?;
-    let [one, two, three, four, five] = SharedKind::ALL.map(SharedKind::prefix);
+    let [one, two, three, four, five] = RecordKind::ALL.map(RecordKind::prefix);
     let events = history_of(store, &[one, two, three, four, five, ROLLOUTS], oldest, now).await?;
     let latest = events.get(events.len().saturating_sub(limit)..).unwrap_or_default();
     let before = latest.first().map_or(now, |first| Revision(first.revision.0.saturating_sub(1)));
@@ -161,7 +161,7 @@ async fn log(store: &Store, limit: usize) -> Result<Value, Problem> {
 
 /// The first revision in the history.
 async fn oldest(store: &Store) -> Result<Revision, Problem> {
-    match store.changes(SharedKind::ALL[0].prefix(), Revision(0)).await {
+    match store.changes(RecordKind::ALL[0].prefix(), Revision(0)).await {
         Ok(_) => Ok(Revision(0)),
         Err(StoreError::Compacted { oldest }) => Ok(Revision(oldest.0.saturating_sub(1))),
         Err(error) => Err(error.into()),
@@ -185,7 +185,7 @@ async fn resolve(store: &Store, moment: Moment) -> Result<Revision, Problem> {
 async fn entries(store: &Store, revision: Revision) -> Result<Entries, Problem> {
     let mut entries = Entries { revision, items: BTreeMap::new() };
     let mut bytes = 0;
-    for kind in SharedKind::ALL {
+    for kind in RecordKind::ALL {
         let mut scan = Scan { prefix: kind.prefix().to_owned(), after: None, limit: PAGE_SIZE };
         loop {
             let page = store.scan_at(revision, &scan).await.map_err(history_error)?;
@@ -210,7 +210,7 @@ async fn entries(store: &Store, revision: Revision) -> Result<Entries, Problem> 
 
 /// Changes after `after`, up to and including `to`, oldest first.
 async fn history(store: &Store, after: Revision, to: Revision) -> Result<Vec<HistoryEntry>, Problem> {
-    history_of(store, &SharedKind::ALL.map(SharedKind::prefix), after, to).await
+    history_of(store, &RecordKind::ALL.map(RecordKind::prefix), after, to).await
 }
 
 /// Like [`history`], for keys with one of these prefixes.

@@ -131,7 +131,7 @@ impl Backend for Fake {
 
     fn check_shared(
         self: Arc<Self>,
-        kind: SharedKind,
+        kind: RecordKind,
         _: String,
         text: Bytes,
         unknown: UnknownNames,
@@ -150,7 +150,7 @@ impl Backend for Fake {
                 let problem = Problem::new(StatusCode::UNPROCESSABLE_ENTITY, "wrong");
                 return Err(problem.with("findings", json!({ "errors": 1 })));
             }
-            Ok(json!({ "warnings": (kind == SharedKind::Intention).then_some("beware") }))
+            Ok(json!({ "warnings": (kind == RecordKind::Intention).then_some("beware") }))
         })
     }
 

@@ -11,7 +11,7 @@ use http::{
     header::{AUTHORIZATION, WWW_AUTHENTICATE},
 };
 
-use super::{Problem, answer::AdminResponse, caller::Caller};
+use super::{Problem, caller::Caller, response::AdminResponse};
 use crate::{
     rt::clock,
     types::{Mono, OperatorKey, Secret, text_enum},

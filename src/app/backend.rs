@@ -21,9 +21,7 @@ use super::{
     store::keyspace_usage,
 };
 use crate::{
-    admin::{
-        self, API, Backend, Check, Problem, ReloadMode, ReportFuture, SharedKind, SidecarsQuery, UnknownNames,
-    },
+    admin::{self, API, Backend, Check, Problem, ReloadMode, ReportFuture, SidecarsQuery, UnknownNames},
     config::{self, Record, RecordKind, Style},
     identity::jwt::{Issuer, Verifier},
     membership::{self, KeyringCommand, MembershipView},
@@ -212,7 +210,7 @@ impl Backend for AppBackend {
 
     fn check_shared(
         self: Arc<Self>,
-        kind: SharedKind,
+        kind: RecordKind,
         name: String,
         text: Bytes,
         unknown: UnknownNames,
@@ -269,7 +267,7 @@ impl Backend for AppBackend {
 
     fn sidecars(self: Arc<Self>, query: SidecarsQuery) -> ReportFuture {
         Box::pin(async move {
-            Ok(shared::ask_sidecars(&self.parts.state, self.view(), self.parts.store.as_ref(), query).await)
+            Ok(shared::query_sidecars(&self.parts.state, self.view(), self.parts.store.as_ref(), query).await)
         })
     }
 

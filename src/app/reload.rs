@@ -14,8 +14,8 @@ use super::{
 };
 use crate::{
     config::{
-        self, Absent, Base, Bundle, CombinedConfig, Debounce, Diff, FileSource, Findings, Fingerprint,
-        KnownServices, ProcessEnvironment, Record, Severity, Style,
+        self, Base, Bundle, CombinedConfig, Debounce, Diff, FileSource, Findings, Fingerprint, KnownServices,
+        ProcessEnvironment, Record, Severity, Style, UnknownNames,
     },
     directory::Publisher,
     net::BindError,
@@ -142,9 +142,9 @@ impl ReloadHandle {
         &self,
         record: Record,
         services: KnownServices,
-        absent: Absent,
+        unknown_names: UnknownNames,
     ) -> Result<Findings, ReloadError> {
-        let checked = self.inspect(move |reloader| reloader.check(&record, &services, absent)).await?;
+        let checked = self.inspect(move |reloader| reloader.check(&record, &services, unknown_names)).await?;
         checked.map_err(|findings| invalid(&findings))
     }
 
@@ -286,10 +286,15 @@ impl Reloader {
         }
     }
 
-    fn check(&self, record: &Record, services: &KnownServices, absent: Absent) -> Result<Findings, Findings> {
+    fn check(
+        &self,
+        record: &Record,
+        services: &KnownServices,
+        unknown_names: UnknownNames,
+    ) -> Result<Findings, Findings> {
         let others = self.shared.records();
         let warnings = self.file.base.check(&others, record)?;
-        let findings = warnings.merge(self.file.base.check_names(&others, record, services, absent));
+        let findings = warnings.merge(self.file.base.check_names(&others, record, services, unknown_names));
         if findings.count(Severity::Error) == 0 { Ok(findings) } else { Err(findings) }
     }
 
@@ -301,7 +306,8 @@ impl Reloader {
     ) -> Result<Vec<Findings>, Vec<Findings>> {
         let is_changed = |record: &&Record| changed.contains(&record.key());
         self.file.base.check_all(records, |record| is_changed(&record))?;
-        let names = |record: &Record| self.file.base.check_names(&[], record, services, Absent::Accepted);
+        let names =
+            |record: &Record| self.file.base.check_names(&[], record, services, UnknownNames::Accepted);
         Ok(records.iter().filter(is_changed).map(names).filter(|found| !found.is_empty()).collect())
     }
 

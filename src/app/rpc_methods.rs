@@ -37,7 +37,7 @@ pub(super) fn register(store: &EmbeddedStore, leader: &Leader, reload: &ReloadHa
     let evaluator = RequestEvaluator { state: Arc::clone(&state), reload: reload.clone() };
     let voter = Voter::new(Arc::clone(&state), reload.clone());
     store.set_other_handler(Box::new(move |call| match call.method.as_str() {
-        shared::STATUS_METHOD => Box::pin(shared::answer_standing(Arc::clone(&state), call)),
+        shared::STATUS_METHOD => Box::pin(shared::handle_status_rpc(Arc::clone(&state), call)),
         shared::VOTE_METHOD => Box::pin(voter.clone().handle_rpc(call)),
         canary::COUNTS_METHOD => {
             state.canaries.record_query(clock::now());

@@ -10,7 +10,7 @@ use tokio::sync::watch;
 use super::state::ProcessState;
 use crate::{
     admin::{
-        API, Backend, Check, Problem, ReloadMode, ReportFuture, SharedKind, SidecarsQuery, UnknownNames,
+        API, Backend, Check, Problem, RecordKind, ReloadMode, ReportFuture, SidecarsQuery, UnknownNames,
     },
     config,
     membership::KeyringCommand,
@@ -109,7 +109,7 @@ impl Backend for WaitingBackend {
         Box::pin(async move { Err(self.unavailable()) })
     }
 
-    fn check_shared(self: Arc<Self>, _: SharedKind, _: String, _: Bytes, _: UnknownNames) -> ReportFuture {
+    fn check_shared(self: Arc<Self>, _: RecordKind, _: String, _: Bytes, _: UnknownNames) -> ReportFuture {
         Box::pin(async move { Err(self.unavailable()) })
     }
 

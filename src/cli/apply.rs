@@ -13,10 +13,10 @@ use super::{
     Output,
     admin::{AdminArgs, AdminError},
     columns::{elements, text_cell},
-    exit,
+    effect, exit,
     failure::{Failure, ensure},
     output::print_text,
-    propagation, rollout,
+    rollout,
     shared::confirm,
     state,
     votes::{VOTE_TIMEOUT, objections},
@@ -162,7 +162,7 @@ fn summary(response: &Value) -> String {
         (Some(written), _) => format!("applied at revision {written}{}\n", agreed("agreed")),
         (None, _) => format!("would be applied{}\n", agreed("agree")),
     };
-    objections(response) + &propagation::format_effect(response) + &last
+    objections(response) + &effect::format_effect(response) + &last
 }
 
 /// Describes the rollout that was started or is already running.

@@ -47,8 +47,8 @@ pub use diff::Diff;
 pub use effective::{effective_json, effective_yaml};
 pub use environment::{Environment, ProcessEnvironment};
 pub use overlay::{
-    Absent, Base, CONCERNS, CombinedConfig, Document, KnownServices, MAX_RECORD_BYTES, MAX_RECORDS, Record,
-    RecordKind, RecordStatus, is_policy, parse_document, parse_rules, shared_yaml,
+    Base, CONCERNS, CombinedConfig, Document, KnownServices, MAX_RECORD_BYTES, MAX_RECORDS, Record,
+    RecordKind, RecordStatus, UnknownNames, is_policy, parse_document, parse_rules, shared_yaml,
 };
 pub use parse::{load, parse};
 pub use precedence::{precedence, routes_in_order};

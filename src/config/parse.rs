@@ -4,8 +4,8 @@
 use std::{borrow::Cow, net::SocketAddr, sync::Arc};
 
 use super::{
-    Bundle, Environment, Findings, Text, codes, defaults,
-    defaults::Inherited,
+    Bundle, Environment, Findings, Text, codes,
+    defaults::{self, Inherited},
     environment,
     fields::Fields,
     keys::keys,

@@ -2,10 +2,10 @@
 
 mod build;
 mod discovery;
-mod driver;
 mod failed_lookups;
 mod live;
 mod params;
+mod publish;
 
 pub mod dns;
 
@@ -13,7 +13,7 @@ pub use build::{
     Inputs, build,
     members::{DiscoveredEndpoints, Instances, Mismatch, discover_endpoints},
 };
-pub use driver::{Directory, Publisher};
 pub use failed_lookups::{FailedLookup, FailedLookups};
 pub use live::LiveTable;
 pub use params::{CanaryShare, DirectoryParams, LocalServiceParams};
+pub use publish::{Directory, Publisher};

@@ -24,7 +24,7 @@ use super::{
         tuning::Tuning,
     },
     data_dir::{DataDir, NodeGeneration},
-    journal::EventLog,
+    event_log::EventLog,
     peer_sync::{Lookup, PeerSync, TaskResult},
     requests::{SessionOutcome, serve_session},
     sockets::{Sockets, advertise_address},
@@ -395,7 +395,7 @@ impl Driver {
     pub(super) fn publish(&mut self) {
         let mut view = self.machine.view(clock::now());
         view.join_problem = self.peer_sync.join_problem.clone();
-        let usage = super::rotation::key_usage(&self.keyring, &view);
+        let usage = super::key_rotation::key_usage(&self.keyring, &view);
         if **self.keys.borrow() != usage {
             self.keys.send_replace(Arc::new(usage));
         }

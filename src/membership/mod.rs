@@ -6,13 +6,13 @@ mod connection;
 pub mod core;
 mod data_dir;
 mod driver;
+mod event_log;
 mod handle;
-mod journal;
+mod key_rotation;
 mod keyring_command;
 mod params;
 mod peer_sync;
 mod requests;
-mod rotation;
 mod sockets;
 
 pub use self::{

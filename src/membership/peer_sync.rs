@@ -370,7 +370,7 @@ impl Driver {
         let before = self.peer_sync.verify_backoffs.get(&id).map(|backoff| backoff.delay);
         let delay = before.map_or(MIN_VERIFY_DELAY, |delay| (delay * 2).min(MAX_VERIFY_DELAY));
         if before.is_none() {
-            let node = super::journal::member_name(id, &self.machine);
+            let node = super::event_log::member_name(id, &self.machine);
             tracing::warn!(%node, reason = %reason, "member has not proved its identity; not sending requests to it");
         }
         self.peer_sync.verify_backoffs.retain(|id, _| self.machine.state(*id).is_some());

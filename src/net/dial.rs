@@ -13,8 +13,8 @@ use socket2::SockRef;
 use tokio::net::{TcpSocket, TcpStream, UnixStream};
 
 use super::{
-    Stream, liveness,
-    own::{is_local_ip, routable_address},
+    Stream, keepalive,
+    local_ip::{is_local_ip, routable_address},
 };
 use crate::types::{BYPASS_SOURCE_PORTS, EndpointAddress};
 
@@ -177,7 +177,7 @@ async fn connect(address: &EndpointAddress) -> io::Result<Stream> {
 
 fn configure_stream(stream: TcpStream) -> io::Result<Stream> {
     stream.set_nodelay(true)?;
-    liveness::enable_keepalive(&SockRef::from(&stream))?;
+    keepalive::enable_keepalive(&SockRef::from(&stream))?;
     // If nothing listens on a port of the ephemeral range, the kernel may choose it as the source port. TCP then
     // connects the socket to itself and would echo every request.
     if stream.local_addr()? == stream.peer_addr()? {

@@ -4,7 +4,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
 use socket2::{Domain, Protocol, Socket, Type};
 
-use super::liveness;
+use super::keepalive;
 
 /// Length of the accept queue; the kernel caps it at `net.core.somaxconn`.
 const BACKLOG: i32 = 4096;
@@ -122,7 +122,7 @@ fn bind_one(
     socket.set_nonblocking(true)?;
     socket.bind(&address.into())?;
     if reuse_port {
-        liveness::enable_keepalive(&socket)?;
+        keepalive::enable_keepalive(&socket)?;
         socket.listen(BACKLOG)?;
     }
     Ok(socket.into())

@@ -1,9 +1,9 @@
 //! A gRPC client on an open connection, for unary calls and streams of responses. Independent of the service: the
 //! caller chooses server, time limits and retries. Source: PROTOCOL-HTTP2.md of grpc.io.
 
-#[cfg(test)]
-pub(crate) mod double;
 mod retry_info;
+#[cfg(test)]
+pub(crate) mod test_server;
 
 use std::{
     marker::PhantomData,
@@ -334,7 +334,7 @@ async fn drive(mut connection: client::Connection<Stream, Bytes>, calls: Arc<Ato
 #[cfg(test)]
 mod tests {
     use super::{
-        double::{GrpcTestServer, ScriptedReply},
+        test_server::{GrpcTestServer, ScriptedReply},
         *,
     };
     use crate::{net, types::EndpointAddress};

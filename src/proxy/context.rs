@@ -1,6 +1,6 @@
 //! State of a worker thread ([`Worker`]) and of a client connection ([`Downstream`]), shared by listeners, requests and streams.
 
-pub(super) mod callers;
+pub(super) mod authz_state;
 pub(super) mod intercepted;
 pub(super) mod log_throttle;
 pub(super) mod pressure;
@@ -20,7 +20,7 @@ use std::{
 use http::Version;
 
 use self::{
-    callers::{AuthzState, CachedAuthzMetrics},
+    authz_state::{AuthzState, CachedAuthzMetrics},
     intercepted::{Intercepted, ServerFirstDestinations},
     pressure::Pressure,
     recent_requests::Recorder,

@@ -9,7 +9,7 @@ mod stream;
 mod upstream;
 
 pub use context::{
-    callers::StartupGate,
+    authz_state::StartupGate,
     pressure::Pressure,
     recent_requests::RecentRequests,
     run_claims::{

@@ -1,9 +1,9 @@
 //! The only code that reads the clock and seeds random generators; the drain signal, named tasks, reserved threads for
 //! the control plane, and long work that must not block a runtime.
 
+mod blocking;
 mod boxed;
 mod drain;
-mod long;
 mod process;
 mod reserved;
 mod tasks;
@@ -11,9 +11,9 @@ mod tasks;
 pub mod clock;
 pub mod random;
 
+pub use blocking::run_blocking;
 pub use boxed::boxed;
 pub use drain::{Drain, DrainWatch, Phase, ShutdownParams};
-pub use long::run_blocking;
 pub use process::{raise_descriptor_limit, uid};
 pub use reserved::{ReservedThread, Spawner};
 pub use tasks::Tasks;

@@ -28,7 +28,10 @@ use super::{
     raft::{Label, Voter},
 };
 use crate::{
-    identity::{bounded_file, bounded_file::Readers, ca::replace_private},
+    identity::{
+        bounded_file::{self, Readers},
+        ca::replace_private,
+    },
     peer::rpc::{Lane, RpcTarget},
     rt::{clock, random},
     types::Mono,

@@ -37,7 +37,7 @@ pub(crate) const KNOWN_CIRCLES: &[&str] = &[
     "src/membership/driver",
     "src/membership/peer_sync",
     "src/membership/requests",
-    "src/membership/rotation",
+    "src/membership/key_rotation",
     "src/peer/rpc/caller",
     "src/peer/rpc/connection",
     "src/policy/balance",

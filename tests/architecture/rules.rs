@@ -685,7 +685,7 @@ pub(crate) const SPAWNING_FILES: &[Exception] = &[
         reason: "a reload beside the signals, and waiting for the workers on the blocking pool",
     },
     Exception {
-        place: "src/directory/driver.rs",
+        place: "src/directory/publish.rs",
         reason: "one look-up task per name, aborted when the name leaves or the directory is dropped",
     },
     Exception {

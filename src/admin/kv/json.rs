@@ -5,7 +5,7 @@ use std::time::{Duration, UNIX_EPOCH};
 use serde_json::{Value, json};
 
 use crate::{
-    admin::{API, answer::extend, base64},
+    admin::{API, base64, response::extend},
     store::core::{
         command::Operation,
         key::{Key, Revision},

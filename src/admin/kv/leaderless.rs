@@ -14,9 +14,9 @@ use super::{
 use crate::{
     admin::{
         API, Problem,
-        answer::{self, AdminResponse},
         body::parse,
         query::{MAX_PAGE_SIZE, Query},
+        response::{self, AdminResponse},
     },
     store::{
         Consistency, Quorum, StampedValue, Store, StoreError, Token,
@@ -74,7 +74,7 @@ pub(super) async fn read(quorum: &Quorum, mut query: Query) -> Result<AdminRespo
     if let Some(session) = session {
         document["session"] = session;
     }
-    Ok(answer::ok(&document))
+    Ok(response::ok(&document))
 }
 
 async fn list(
@@ -93,7 +93,7 @@ async fn list(
         "items": page.entries.iter().map(|(key, held)| entry(key, held)).collect::<Vec<_>>(),
         "next": page.next.as_ref().map(Key::as_str),
     });
-    Ok(answer::ok(&document))
+    Ok(response::ok(&document))
 }
 
 #[derive(Deserialize)]
@@ -154,9 +154,9 @@ async fn write(
         if let Some(session) = written.session {
             document["session"] = session.text().into();
         }
-        (answer::ok(&document), stamp)
+        (response::ok(&document), stamp)
     });
-    Ok(answer::with_outcome(&format!("{verb} {}", display_key(key)), result))
+    Ok(response::with_outcome(&format!("{verb} {}", display_key(key)), result))
 }
 
 /// Parses `level` and `session`; `None` if both are missing. A session without a level implies the level `session`, and

@@ -7,13 +7,13 @@ use hyper::body::Incoming;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use super::{parse::parse_ttl, repeat::IdempotencyKey, with_timeout_or};
+use super::{idempotency::IdempotencyKey, parse::parse_ttl, with_timeout_or};
 use crate::{
     admin::{
         API, Problem,
-        answer::{self, AdminResponse},
         body::{parse, read_body},
         query::{Query, number},
+        response::{self, AdminResponse},
     },
     store::{Leasable as _, Store, StoreError, core::key::LeaseId},
 };
@@ -64,7 +64,7 @@ fn lease_json(lease: LeaseId, ttl: Duration) -> Value {
 }
 
 fn ok_with_detail(document: &Value, detail: String) -> AdminResponse {
-    answer::with_detail(answer::ok(document), detail)
+    response::with_detail(response::ok(document), detail)
 }
 
 async fn with_timeout<T>(future: impl Future<Output = Result<T, StoreError>>) -> Result<T, Problem> {

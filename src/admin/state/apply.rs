@@ -11,16 +11,16 @@ use serde_json::Value;
 
 use super::{
     Entries, Moment,
-    applied::EntryOwnership,
     bundle::{self, Bundle},
     entries,
+    ownership::EntryOwnership,
     plan::Plan,
     proposal::{self, ApplyMode, Proposal},
     resolve,
     rollout::{self, RolloutDecision, RolloutsByKey},
 };
 use crate::{
-    admin::{Backend, Problem, SharedKind, answer::AdminResponse},
+    admin::{Backend, Problem, RecordKind, response::AdminResponse},
     store::{
         Store,
         core::{
@@ -131,8 +131,8 @@ fn desired_entries(request: &ApplyRequest) -> Result<BTreeMap<Key, Bytes>, Probl
     let mut desired = BTreeMap::new();
     for (name, text) in &request.entries {
         // Canaries advance by themselves, so applying one again would set it back.
-        let is_shared = SharedKind::from_key(name)
-            .is_some_and(|(kind, name)| kind != SharedKind::Canary && !name.is_empty());
+        let is_shared = RecordKind::from_key(name)
+            .is_some_and(|(kind, name)| kind != RecordKind::Canary && !name.is_empty());
         let Some(key) = Key::new(name).ok().filter(|_| is_shared) else {
             let detail = format!("`{name}` is not a key of shared configuration, such as `routes/shop`");
             return Err(Problem::bad_request(detail));

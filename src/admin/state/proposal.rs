@@ -9,8 +9,8 @@ use serde::de::DeserializeOwned;
 use serde_json::Value;
 
 use super::{
-    applied::Conflict,
     bundle::Bundle,
+    ownership::Conflict,
     plan::{ExtraWrite, Plan},
     rollout::PreparedRollout,
     with_timeout,
@@ -18,8 +18,8 @@ use super::{
 use crate::{
     admin::{
         Backend, Problem,
-        answer::{self, AdminResponse},
         body::{parse, read_escaped_body},
+        response::{self, AdminResponse},
     },
     store::{Store, core::key::Key},
 };
@@ -46,7 +46,7 @@ pub(super) async fn handle<O: DeserializeOwned, F: Future<Output = Result<Propos
         Ok(proposal) => proposal.execute(backend, store).await,
         Err(problem) => Err(problem),
     };
-    Ok(answer::with_outcome(&description, result))
+    Ok(response::with_outcome(&description, result))
 }
 
 /// A proposed change.
@@ -98,7 +98,7 @@ impl Proposal {
             document["warnings"] = checked["warnings"].clone();
         }
         if plan.keys.is_empty() && extra.is_none() {
-            return Ok((answer::ok(&document), "no changes".to_owned()));
+            return Ok((response::ok(&document), "no changes".to_owned()));
         }
         if !conflicts.is_empty() {
             if mode == ApplyMode::IfAgreed {
@@ -114,7 +114,7 @@ impl Proposal {
         }
         let objections = collect_objections(&document["votes"]);
         match mode {
-            ApplyMode::DryRun => return Ok((answer::ok(&document), "tried".to_owned())),
+            ApplyMode::DryRun => return Ok((response::ok(&document), "tried".to_owned())),
             ApplyMode::IfAgreed if !objections.is_empty() => {
                 return Ok(rejection(&objections, document["votes"].take()));
             }
@@ -129,7 +129,7 @@ impl Proposal {
             None => (plan.commit(backend, store, &mut document, (extra, &bundle)).await?, ""),
         };
         let keys: Vec<&str> = plan.keys.iter().map(Key::as_str).collect();
-        Ok((answer::ok(&document), format!("{prefix}revision {revision}: {}", keys.join(", "))))
+        Ok((response::ok(&document), format!("{prefix}revision {revision}: {}", keys.join(", "))))
     }
 }
 
@@ -169,7 +169,7 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::admin::answer::Detail;
+    use crate::admin::response::Detail;
 
     #[test]
     fn who_refuses_or_is_silent_is_against_and_only_whoever_asked_hears_why() {

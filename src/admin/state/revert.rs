@@ -16,7 +16,7 @@ use super::{
     resolve,
 };
 use crate::{
-    admin::{Backend, Problem, SharedKind, answer::AdminResponse},
+    admin::{Backend, Problem, RecordKind, response::AdminResponse},
     store::{
         Store,
         core::key::{Key, Revision},
@@ -82,7 +82,7 @@ async fn plan(store: &Store, request: &RevertRequest) -> Result<Plan, Problem> {
     }
     // Canaries have advanced since. Reverting one with a route could send requests to an old version that no longer
     // runs.
-    let is_default_key = |key: &Key| !key.as_str().starts_with(SharedKind::Canary.prefix());
+    let is_default_key = |key: &Key| !key.as_str().starts_with(RecordKind::Canary.prefix());
     let is_selected = |key: &Key| match request.only.is_empty() {
         true => is_default_key(key),
         false => request.only.iter().any(|only| matches_selector(key, only)),

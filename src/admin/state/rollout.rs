@@ -9,8 +9,8 @@ use serde_json::{Value, json};
 use xxhash_rust::xxh64::xxh64;
 
 use super::{
-    applied::Conflict,
     bundle::{BUNDLE_KEY, Bundle},
+    ownership::Conflict,
     plan::{ExtraWrite, Plan, compare, put, transact},
 };
 use crate::{

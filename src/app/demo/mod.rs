@@ -29,7 +29,12 @@ mod store_scenario;
 mod tally;
 mod workspace;
 
-use std::{io, io::Write, path::PathBuf, process::ExitStatus, time::Duration};
+use std::{
+    io::{self, Write},
+    path::PathBuf,
+    process::ExitStatus,
+    time::Duration,
+};
 
 use futures_util::future::select_all;
 use tokio::signal::unix::{Signal, SignalKind, signal};

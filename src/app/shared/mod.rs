@@ -4,11 +4,11 @@
 
 mod client_admission;
 mod effect;
-mod follow;
 mod local_copy;
 mod neighbours;
 mod rollouts;
 mod sidecar_status;
+mod store_to_workers;
 #[cfg(test)]
 mod tests;
 mod view;
@@ -18,10 +18,10 @@ use std::sync::Arc;
 
 use tokio::sync::watch;
 
-use self::{client_admission::ClientAdmission, follow::Follower};
+use self::{client_admission::ClientAdmission, store_to_workers::Follower};
 pub(crate) use self::{
     neighbours::known_services,
-    sidecar_status::{STATUS_METHOD, handle_rpc as answer_standing, query_all as ask_sidecars},
+    sidecar_status::{STATUS_METHOD, handle_rpc as handle_status_rpc, query_all as query_sidecars},
     view::{
         RecordState, SharedRecord, SharedView, add_source, intentions, list, policies, rate_limits,
         routes_elsewhere,
@@ -85,7 +85,7 @@ pub(super) fn start(
              configuration file only"
         );
     }
-    let age = follow::report_staleness(store.clone(), SharedMetrics::resolve(&process.registry));
+    let age = store_to_workers::report_staleness(store.clone(), SharedMetrics::resolve(&process.registry));
     process.spawn_until(Phase::Stopped, "age of the shared configuration", age);
     let (applied_tx, rules_applied) = watch::channel(false);
     let checked = store.clone();

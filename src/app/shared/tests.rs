@@ -12,7 +12,7 @@ use tokio::sync::watch;
 use super::*;
 use crate::{
     config::{ProcessEnvironment, RecordKind, parse},
-    peer::grpc::double::{GrpcTestServer, ScriptedReply},
+    peer::grpc::test_server::{GrpcTestServer, ScriptedReply},
     rt::{Drain, clock},
     store::{
         EtcdParams, EtcdStore, MemoryStore, Transactional as _, Writable as _,

@@ -47,7 +47,7 @@ use super::{
     yaml,
 };
 use crate::policy::authz::Intentions;
-pub use crate::types::{RecordKind, UnknownNames as Absent};
+pub use crate::types::{RecordKind, UnknownNames};
 
 /// Maximum number of records, not counting rules that deny.
 pub const MAX_RECORDS: usize = 1000;

@@ -11,7 +11,7 @@ use std::{
     sync::Arc,
 };
 
-use super::{Absent, Base, Record, RecordKind, canary, only};
+use super::{Base, Record, RecordKind, UnknownNames, canary, only};
 use crate::{
     config::{
         Findings, codes, form,
@@ -63,7 +63,7 @@ impl Base {
         others: &[Record],
         record: &Record,
         known_services: &KnownServices,
-        unknown_names: Absent,
+        unknown_names: UnknownNames,
     ) -> Findings {
         let (text, mut report) = (std::str::from_utf8(&record.text).unwrap_or_default(), Report::default());
         let node = yaml::read(text, &mut Report::default());
@@ -76,7 +76,7 @@ impl Base {
         let zones = weighted.chain(node.iter().flat_map(|node| only_names(node, "zones")));
         let zones = zones.filter_map(|(zone, span)| Some((span, self.check_zone(zone, known_services)?)));
         for (span, ReferenceProblem { message, label, is_mistake }) in services.chain(zones) {
-            if is_mistake && known_services.is_complete && unknown_names == Absent::Refused {
+            if is_mistake && known_services.is_complete && unknown_names == UnknownNames::Refused {
                 error(codes::NOT_IN_MESH, span, message).label(label).help(FORCE_HELP).add_to(&mut report);
             } else {
                 warning(codes::NOT_IN_MESH, span, message).label(label).add_to(&mut report);
@@ -349,7 +349,7 @@ routes: [{ name: old, service: named }]
         text: &str,
         known_services: &KnownServices,
     ) -> (&'static str, String) {
-        let findings = base().check_names(others, &record(key, text), known_services, Absent::Refused);
+        let findings = base().check_names(others, &record(key, text), known_services, UnknownNames::Refused);
         match findings.items() {
             [] => ("", String::new()),
             [one] if one.severity == Severity::Error => ("error", one.message.clone()),
@@ -441,7 +441,7 @@ routes: [{ name: old, service: named }]
             &[],
             &record("routes/a", "service: shpo"),
             &known_services(),
-            Absent::Accepted,
+            UnknownNames::Accepted,
         );
         assert_eq!(insisted.count(Severity::Warning), 1);
         let place = insisted.items().first().map(|item| (item.line, item.column));

@@ -20,8 +20,8 @@ use super::{
 use crate::{
     config::{
         codec::{Codec, Count, DURATION, LIMIT, OrZero, Plain, WAIT, Words, text},
-        codes, defaults,
-        defaults::Inherited,
+        codes,
+        defaults::{self, Inherited},
         fields::{AllowMissing, Fields, list, named_entries},
         form,
         keys::{all, keys},

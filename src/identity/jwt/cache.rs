@@ -1,7 +1,7 @@
 //! A bounded cache of verified tokens, so that a token which comes with every request is verified once.
 
 use std::{
-    collections::hash_map::Entry as Place,
+    collections::hash_map::Entry as MapEntry,
     sync::{Arc, Mutex, PoisonError},
 };
 
@@ -38,7 +38,7 @@ impl Cache {
         is_current: impl FnOnce(&Verified, u64) -> bool,
     ) -> Option<Arc<Verified>> {
         let mut shard = self.shard(digest).lock().unwrap_or_else(PoisonError::into_inner);
-        let Place::Occupied(entry) = shard.entry(*digest) else { return None };
+        let MapEntry::Occupied(entry) = shard.entry(*digest) else { return None };
         let known = entry.get();
         if known.verified.is_valid_at(now) && is_current(&known.verified, known.keys_version) {
             return Some(Arc::clone(&known.verified));

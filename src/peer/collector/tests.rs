@@ -7,8 +7,8 @@ use tokio::task::JoinSet;
 use super::*;
 use crate::{
     peer::grpc::{
-        double::{GrpcTestServer, ScriptedReply},
         framed,
+        test_server::{GrpcTestServer, ScriptedReply},
     },
     rt::{Drain, Spawner},
     telemetry::{

@@ -9,7 +9,7 @@ use regex::RegexBuilder;
 use super::{Action, ClaimMatch, Permission, Request, RuleParams, normalise};
 use crate::{
     policy::route::{
-        HeaderMatch, PathPattern, ValueMatch, field_holds, host_without_port, lower_case, normalise_host,
+        self, HeaderMatch, PathPattern, ValueMatch, host_without_port, lower_case, normalise_host,
         upgrade_matches, value_matches,
     },
     types::Claims,
@@ -188,9 +188,9 @@ fn header_matches(header: &HeaderMatch, view: &View<'_>, action: Action) -> bool
         **name != header.name && normalise::is_header_alias(name.as_str(), header.name.as_str())
     });
     match action {
-        Action::Allow => field_holds(header, headers) && aliases.all(|(_, value)| is_match(value)),
+        Action::Allow => route::header_matches(header, headers) && aliases.all(|(_, value)| is_match(value)),
         Action::Deny => {
-            field_holds(header, headers)
+            route::header_matches(header, headers)
                 || headers.get_all(&header.name).iter().any(any_item_matches)
                 || aliases.any(|(_, value)| any_item_matches(value))
         }

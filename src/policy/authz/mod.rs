@@ -4,12 +4,12 @@
 //! `identity` verifies the caller; `proxy` rejects the request.
 
 mod condition;
-mod misleading;
+mod lint;
 mod normalise;
 mod table;
 
 pub use self::{
-    misleading::{overbroad_denials, shadowed_rules},
+    lint::{overbroad_denials, shadowed_rules},
     normalise::is_header_alias,
     table::Policy,
 };

@@ -10,7 +10,7 @@ mod peak_ewma;
 mod random;
 mod ring;
 mod round_robin;
-mod thinning;
+mod slow_start_filter;
 mod two_choices;
 mod weighted;
 
@@ -20,8 +20,8 @@ pub(in crate::policy) use hash::{cookie, hash_bytes};
 use http::HeaderName;
 
 use self::{
-    maglev::MaglevTable, random::Weights, ring::Ring, round_robin::Cursor, thinning::with_slow_start,
-    weighted::Schedule,
+    maglev::MaglevTable, random::Weights, ring::Ring, round_robin::Cursor,
+    slow_start_filter::with_slow_start, weighted::Schedule,
 };
 use crate::types::Mono;
 

@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use http::{Method, StatusCode};
 
-use crate::types::RetryDenied as Denied;
+use crate::types::RetryDenied;
 
 /// Maximum attempts of one request, including the first.
 pub const MAX_ATTEMPTS: usize = 11;
@@ -122,7 +122,7 @@ impl RetryParams {
         method: &Method,
         replayable: bool,
         attempts: u32,
-    ) -> Result<(), Option<Denied>> {
+    ) -> Result<(), Option<RetryDenied>> {
         if self.attempts == 0 || !self.retry_on.matches(failure) {
             return Err(None);
         }
@@ -131,13 +131,13 @@ impl RetryParams {
             || method.is_idempotent()
             || self.retry_non_idempotent == NonIdempotent::Always;
         if !safe {
-            return Err(Some(Denied::NotIdempotent));
+            return Err(Some(RetryDenied::NotIdempotent));
         }
         if !replayable {
-            return Err(Some(Denied::Body));
+            return Err(Some(RetryDenied::Body));
         }
         if attempts > self.attempts {
-            return Err(Some(Denied::Attempts));
+            return Err(Some(RetryDenied::Attempts));
         }
         Ok(())
     }

@@ -55,7 +55,7 @@ fn what_may_have_been_processed_is_repeated_only_if_that_is_harmless() {
             let method = method.parse().unwrap();
             assert_eq!(
                 builtin().should_retry(failure, &method, true, 1),
-                Err(Some(Denied::NotIdempotent)),
+                Err(Some(RetryDenied::NotIdempotent)),
                 "{method}"
             );
             let bold = RetryParams { retry_non_idempotent: NonIdempotent::Always, ..builtin() };
@@ -83,7 +83,7 @@ fn statuses_are_repeated_only_where_the_route_names_them() {
     }
     assert_eq!(
         params(&["5xx"]).should_retry(answered(500), &Method::POST, true, 1),
-        Err(Some(Denied::NotIdempotent)),
+        Err(Some(RetryDenied::NotIdempotent)),
         "an error may follow completed work"
     );
 }
@@ -112,8 +112,11 @@ fn naming_a_code_of_grpc_is_the_statement_that_a_call_may_be_repeated() {
 #[test]
 fn reasons_against_are_told_apart_and_what_is_not_configured_has_none() {
     let get = Method::GET;
-    assert_eq!(builtin().should_retry(Failure::NotConnected, &get, false, 1), Err(Some(Denied::Body)));
-    assert_eq!(builtin().should_retry(Failure::NotConnected, &get, true, 3), Err(Some(Denied::Attempts)));
+    assert_eq!(builtin().should_retry(Failure::NotConnected, &get, false, 1), Err(Some(RetryDenied::Body)));
+    assert_eq!(
+        builtin().should_retry(Failure::NotConnected, &get, true, 3),
+        Err(Some(RetryDenied::Attempts))
+    );
     assert_eq!(builtin().should_retry(Failure::NotConnected, &get, true, 2), Ok(()));
     assert_eq!(builtin().should_retry(Failure::Final, &get, true, 1), Err(None));
     let never = RetryParams { attempts: 0, ..builtin() };

@@ -24,9 +24,7 @@ pub use sample::{MatchCriteria, Sample};
 pub use shadow::{ShadowIndex, shadowed};
 pub use table::{RequestView, RouteTable};
 
-pub(in crate::policy) use conditions::{
-    header_matches as field_holds, query_value, upgrade_matches, value_matches,
-};
+pub(in crate::policy) use conditions::{header_matches, query_value, upgrade_matches, value_matches};
 pub(in crate::policy) use host::lower_case;
 pub(in crate::policy) use key_lengths::key_lengths;
 

@@ -17,7 +17,7 @@ use crate::{
     net::Stream,
     proxy::{
         context::{
-            Downstream, Origin, Worker, callers::CachedAuthzMetrics, intercepted::Intercepted,
+            Downstream, Origin, Worker, authz_state::CachedAuthzMetrics, intercepted::Intercepted,
             sweeper::ConnectionPermission,
         },
         message::{

@@ -30,7 +30,7 @@ use crate::{
     proxy::{
         context::{
             DRAIN_TICK, Worker,
-            callers::{AuthzState, StartupGate},
+            authz_state::{AuthzState, StartupGate},
             intercepted::ServerFirstDestinations,
             log_throttle::DenialLog,
             pressure::Pressure,

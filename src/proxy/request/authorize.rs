@@ -11,7 +11,7 @@ use super::{
 };
 use crate::{
     policy::authz::{Action, Decision, EnforcementMode, Policy, Request},
-    proxy::context::callers::{AccessSubject, DEFAULT_RULE, rule_name},
+    proxy::context::authz_state::{AccessSubject, DEFAULT_RULE, rule_name},
     snapshot::MeshSnapshot,
     telemetry::metrics::{AuthzAction, AuthzReason},
     types::Direction,

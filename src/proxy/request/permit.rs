@@ -9,7 +9,7 @@ use crate::{
     identity::jwt::Verified,
     policy::authz::{Decision, Policy, Request},
     proxy::{
-        context::{Downstream, callers::AccessSubject},
+        context::{Downstream, authz_state::AccessSubject},
         message::headers::RequestInfo,
     },
     telemetry::metrics::AuthzMetrics,

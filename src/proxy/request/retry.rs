@@ -33,7 +33,7 @@ use crate::{
     rt::clock,
     snapshot::{ActiveRetry, Admission, Cluster, Endpoint, SelectionId},
     telemetry::metrics::{HedgeOutcome, LimitKind},
-    types::{Flag, Mono, RetryDenied as Denied, idempotency_key},
+    types::{Flag, Mono, RetryDenied, idempotency_key},
 };
 
 /// Result of an attempt, or of all of them.
@@ -339,7 +339,7 @@ impl RetryLoop<'_> {
         result: &AttemptResult,
         in_progress: &RequestInProgress<'_>,
         history: &mut AttemptHistory,
-    ) -> Result<Duration, Option<Denied>> {
+    ) -> Result<Duration, Option<RetryDenied>> {
         let outgoing = &*in_progress.outgoing;
         // Evaluated now, because only after the attempt is it known how much of the body was read from the client.
         let is_replayable = outgoing.body.as_ref().is_some_and(RequestBody::is_replayable);
@@ -363,24 +363,24 @@ impl RetryLoop<'_> {
         let attempts = u32::try_from(history.attempts - history.unsent).unwrap_or(u32::MAX);
         self.policy.should_retry(failure, method, is_replayable, attempts)?;
         if self.is_downstream_retry {
-            return Err(Some(Denied::Attempts));
+            return Err(Some(RetryDenied::Attempts));
         }
         let now = clock::now();
         let delay = self.retry_delay(failure, result, history)?;
         let median_latency = self.cluster.live.latency(50, now).unwrap_or_default();
         if in_progress.deadline.remaining(now).unwrap_or(MAX_RETRY_DELAY) <= delay + median_latency {
-            return Err(Some(Denied::Deadline));
+            return Err(Some(RetryDenied::Deadline));
         }
         if history.retrying.is_none() && self.cluster.live.retries() >= self.cluster.params.limits.max_retries
         {
             self.cluster.metrics.record_rejection(LimitKind::Retries);
-            return Err(Some(Denied::Overflow));
+            return Err(Some(RetryDenied::Overflow));
         }
         // Charged last, and before the wait.
         if self.cluster.live.budget().withdraw(self.cluster.params.retry_budget, now) {
             Ok(delay)
         } else {
-            Err(Some(Denied::Budget))
+            Err(Some(RetryDenied::Budget))
         }
     }
 
@@ -390,7 +390,7 @@ impl RetryLoop<'_> {
         failure: Failure,
         result: &AttemptResult,
         history: &AttemptHistory,
-    ) -> Result<Duration, Option<Denied>> {
+    ) -> Result<Duration, Option<RetryDenied>> {
         let has_untried = self.has_untried(history, 0);
         let rng = &mut *self.downstream.worker.rng.borrow_mut();
         if let Ok(upstream) = result {

@@ -5,12 +5,12 @@
 //! replacement of a dead voter never reduces the number of the others, and no step leaves fewer healthy voters than a
 //! quorum.
 
-mod situation;
+mod cluster_state;
 
 use std::collections::BTreeSet;
 
-pub use situation::{ClusterState, Liveness, MembershipChange, NodeState, Thresholds, VoterTarget};
-use situation::{View, quorum};
+pub use cluster_state::{ClusterState, Liveness, MembershipChange, NodeState, Thresholds, VoterTarget};
+use cluster_state::{View, quorum};
 
 use crate::types::Mono;
 

@@ -1,9 +1,9 @@
 //! The store in an external etcd. No data is kept here: reads, writes, revisions and leases are those of etcd. ADR
 //! 0030.
 
+mod client;
 mod connection;
 mod layout;
-mod link;
 mod past;
 mod plan;
 mod proto;
@@ -26,8 +26,8 @@ use tokio::time::timeout;
 use xxhash_rust::xxh64::Xxh64;
 
 use self::{
+    client::{EtcdClient, EtcdFailure, Purpose},
     layout::{KeyKind, Layout},
-    link::{EtcdClient, EtcdFailure, Purpose},
     proto::{LeaseGrant, LeaseKeepAlive, LeaseRevoke, LeaseTimeToLive},
 };
 pub use self::{service::EtcdService, watch::EtcdWatch};

@@ -3,8 +3,8 @@
 
 use super::{
     EtcdStore, EtcdWatch,
+    client::{EtcdFailure, Purpose},
     layout::{Note, revision, to_i64},
-    link::{EtcdFailure, Purpose},
     proto::{BY_MOD_REVISION, DESCEND, Put, Range, Request, Txn},
     read_timeout_error,
     write::NOTE_TTL,

@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use super::{
     EtcdStore,
+    client::{EtcdFailure, Purpose},
     layout::{Note, revision, to_i64, versioned},
-    link::{EtcdFailure, Purpose},
     plan::{ReadMode, ReadSet, RequiredReads},
     proto::{KeyValue, Operation, Range, RangeResponse, Request, Txn, TxnDone},
 };

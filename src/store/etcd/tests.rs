@@ -21,8 +21,8 @@ use super::{
 };
 use crate::{
     peer::grpc::{
-        double::{GrpcTestServer, ScriptedReply},
         framed,
+        test_server::{GrpcTestServer, ScriptedReply},
     },
     store::{
         EtcdLogin, Historical as _, Leasable as _, Level, Readable as _, Scan, Store, StoreError,

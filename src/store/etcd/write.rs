@@ -12,8 +12,8 @@ use std::{
 
 use super::{
     EtcdStore,
+    client::{EtcdFailure, Purpose},
     layout::{Note, to_i64, with_revision},
-    link::{EtcdFailure, Purpose},
     plan::{Plan, RequiredReads, gaps},
     proto::{Compare, DeleteRange, LeaseGrant, Operation, Put, Range, Request, Txn},
     read::{PriorWrite, outcome_from_note, ranges},

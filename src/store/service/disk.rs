@@ -21,7 +21,7 @@ use crate::{
         embedded::StoreInner,
         files::{FileLocation, Files, OpenFiles, ReadmittedState, SealedDisk},
         metrics::StoreMeters,
-        quorum::{OpenedServer as OpenedTier, QuorumDriver},
+        quorum::{OpenedServer, QuorumDriver},
         raft::{Network, blocking},
         readmission::{self, ReadmissionRequest},
         resealing,
@@ -161,7 +161,7 @@ impl DiskManager {
         let writer = u64::from_be_bytes(crate::identity::random_bytes().map_err(io::Error::other)?);
         let opening =
             blocking(move || QuorumDriver::open(own, writer, &keyspaces, records, caller, peers, fence));
-        let OpenedTier { driver, jobs, status } = opening.await.map_err(DiskUnavailable::from_records)?;
+        let OpenedServer { driver, jobs, status } = opening.await.map_err(DiskUnavailable::from_records)?;
         quorum.set_server(Some((jobs, status)));
         Ok(Some(driver))
     }

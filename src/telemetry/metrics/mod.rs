@@ -18,7 +18,7 @@ mod labels;
 mod listener;
 mod openmetrics;
 mod process;
-mod shield;
+mod protection;
 mod source;
 mod spans;
 mod store;
@@ -53,7 +53,7 @@ pub use self::{
     labels::{LiveLabels, RouteLabels},
     listener::{ConnectionProtocol, ListenerMetrics, ListenerOutcome},
     openmetrics::MEDIA_TYPE as OPENMETRICS,
-    shield::{
+    protection::{
         ConcurrencyMetrics, FaultMetrics, LimitDecision, MirrorMetrics, MirrorOutcome, OverloadMetrics,
         RateLimitMetrics,
     },
@@ -328,7 +328,7 @@ impl std::fmt::Debug for Registry {
 
 /// Returns all families.
 fn all_families() -> impl Iterator<Item = &'static Family> {
-    let requests = family::FAMILIES.iter().chain(failures::FAMILIES).chain(shield::FAMILIES);
+    let requests = family::FAMILIES.iter().chain(failures::FAMILIES).chain(protection::FAMILIES);
     let access = access::FAMILIES.iter().chain(tls::FAMILIES);
     let mesh = gossip::FAMILIES.iter().chain(store::FAMILIES);
     requests.chain(access).chain(mesh).chain(control::FAMILIES).chain(spans::FAMILIES).copied()

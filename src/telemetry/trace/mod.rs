@@ -4,7 +4,7 @@
 //! parent. A sidecar that exports spans becomes the parent of the next hop ([`SpanContext`]).
 
 mod b3;
-mod position;
+mod span_context;
 mod state;
 #[cfg(test)]
 mod tests;
@@ -14,7 +14,7 @@ use std::fmt;
 
 use http::HeaderMap;
 
-pub use self::position::{NextHop, SpanContext};
+pub use self::span_context::{NextHop, SpanContext};
 use super::{Propagation, hex, spans::SpanRules};
 
 /// Trace settings for requests.

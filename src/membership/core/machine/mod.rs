@@ -1,12 +1,12 @@
 //! State machine of one member: packets and time go in, packets and events come out. foca is the SWIM engine;
 //! Lifeguard, updates and the state exchange over TCP are built around it. No other module uses foca.
 
+mod apply;
 mod event;
 mod hooks;
 mod identity;
-mod knowledge;
+mod push_pull;
 mod scan;
-mod settle;
 
 use std::{num::NonZeroUsize, time::Duration};
 

@@ -5,7 +5,7 @@ use std::io::Write;
 use bytes::Bytes;
 use http::{Extensions, HeaderMap};
 
-use super::{names::HeaderWriter, outbox::WriteBuffer};
+use super::{names::HeaderWriter, write_buffer::WriteBuffer};
 use crate::proxy::message::params::HeaderCase;
 
 /// How the end of a body is marked.

@@ -10,11 +10,11 @@ mod decoder;
 mod encoder;
 mod error;
 mod names;
-mod outbox;
 mod request_head;
 mod response_head;
 pub(crate) mod server;
 mod wire;
+mod write_buffer;
 
 pub(crate) use body::IncomingBody;
 pub(crate) use error::ClientError;

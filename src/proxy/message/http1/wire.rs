@@ -13,7 +13,7 @@ use bytes::BytesMut;
 use memchr::memchr_iter;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, ReadBuf};
 
-use super::outbox::WriteBuffer;
+use super::write_buffer::WriteBuffer;
 
 /// Reads up to this size go through the stack, so that no memory is reserved while nothing is received.
 pub(super) const SMALL_READ: usize = 8 * 1024;

@@ -12,9 +12,9 @@ use super::{
         outcome::{Change, Versioned},
     },
     Kv, Limits,
-    answers::{ResponseCache, StoredResult},
     history::History,
     leases::{LeaseRecord, Leases},
+    response_cache::{ResponseCache, StoredResult},
     size,
     transact::REVISION_BITS,
 };

@@ -2,20 +2,20 @@
 //! and so have the same state, down to the last byte of its image. Ordering and storing commands is not part of this
 //! module.
 
-mod answers;
 mod history;
 mod image;
 mod leases;
 mod limits;
 mod pages;
 mod past;
+mod response_cache;
 mod transact;
 
 use std::collections::BTreeMap;
 
 use self::{
-    answers::ResponseCache,
     leases::{Leases, Stage},
+    response_cache::ResponseCache,
 };
 use super::{
     command::{Command, Request},
@@ -27,12 +27,12 @@ use crate::store::Scan;
 
 pub(super) use self::history::History;
 pub use self::{
-    answers::{MAX_RESPONSE_SIZE, RESPONSE_TTL_MS},
     history::Compacted,
     image::ImageError,
     leases::LeaseState,
     limits::{LIMITS_KEY, Limits},
     past::Past,
+    response_cache::{MAX_RESPONSE_SIZE, RESPONSE_TTL_MS},
 };
 
 /// Number of changes that a limit of 0 stands for.

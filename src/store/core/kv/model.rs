@@ -13,7 +13,7 @@ use super::{
         outcome::{CommandResult, OperationResult, Outcome, Versioned},
     },
     Kv,
-    answers::RESPONSE_TTL_MS,
+    response_cache::RESPONSE_TTL_MS,
 };
 use crate::store::Scan;
 

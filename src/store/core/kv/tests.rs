@@ -10,9 +10,9 @@ use super::{
     },
     Compacted, ImageError, Kv, LIMITS_KEY, Limits, MAX_EXPIRED, MAX_LEASES, MAX_REMOVED, MAX_RESPONSE_SIZE,
     RESPONSE_TTL_MS,
-    answers::{MAX_CACHE_BYTES, MAX_RESPONSES},
     history::{MAX_CHANGES, MAX_CHANGES_BYTES},
     pages::{MAX_PAGE, MAX_PAGE_BYTES},
+    response_cache::{MAX_CACHE_BYTES, MAX_RESPONSES},
 };
 use crate::store::{
     Scan,

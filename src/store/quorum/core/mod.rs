@@ -11,7 +11,6 @@ mod peer;
 mod read;
 pub mod record;
 mod recovery;
-mod removals;
 mod repair;
 mod ring;
 pub mod rules;
@@ -20,4 +19,5 @@ pub mod session;
 mod table;
 #[cfg(test)]
 mod tests;
+mod tombstone_gc;
 mod write;

@@ -6,7 +6,12 @@ use std::{
     ops::Bound,
 };
 
-use super::{clock::Stamp, merkle, merkle::Tree, message::KeyRange, record::Record};
+use super::{
+    clock::Stamp,
+    merkle::{self, Tree},
+    message::KeyRange,
+    record::Record,
+};
 use crate::store::core::key::{Key, OpId};
 
 /// A record, and the batch that writes it to disk.
