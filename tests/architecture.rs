@@ -2,8 +2,6 @@
 //! it checks against, are in `architecture/rules.rs`. That each rule can fail is shown in
 //! `architecture/self_tests.rs`.
 
-#[path = "architecture/known_circles.rs"]
-mod known_circles;
 #[path = "architecture/rules.rs"]
 mod rules;
 #[cfg(test)]
@@ -14,7 +12,6 @@ mod source;
 
 use std::{fs, path::Path};
 
-use known_circles::KNOWN_CIRCLES;
 use source::SourceFile;
 
 #[test]
@@ -42,8 +39,8 @@ fn layers_of_the_proxy_import_only_those_below_them() {
 }
 
 #[test]
-fn no_new_files_import_each_other_in_circles() {
-    assert_clean(&rules::circles(&sources(), KNOWN_CIRCLES));
+fn no_files_import_each_other_in_circles() {
+    assert_clean(&rules::circles(&sources()));
 }
 
 #[test]

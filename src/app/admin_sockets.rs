@@ -8,7 +8,7 @@ use tokio::{
     sync::watch,
 };
 
-use super::{run::RunError, state::Process};
+use super::{startup::RunError, state::Process};
 use crate::{
     admin::{self, Access, Listener, Scope, ServeParams},
     config::Bundle,

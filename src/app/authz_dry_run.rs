@@ -10,7 +10,9 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use super::{
-    health::MAX_QUERIED, reload::ReloadHandle, rpc_methods::parse_request, shared::SharedView,
+    records::SharedView,
+    reload::ReloadHandle,
+    rpc::{MAX_QUERIED, parse_request},
     state::ProcessState,
 };
 use crate::{

@@ -3,7 +3,6 @@
 use std::{
     collections::{BTreeMap, HashSet},
     sync::{Arc, atomic::Ordering::Relaxed},
-    time::SystemTime,
 };
 
 use bytes::Bytes;
@@ -18,6 +17,7 @@ use super::{
     health, readiness,
     reload::{ReloadError, ReloadHandle},
     shared::{self, Voter},
+    status_text::{rfc3339, state_reason},
     store::keyspace_usage,
 };
 use crate::{
@@ -33,7 +33,7 @@ use crate::{
         log::LogHandle,
         metrics::{Registry, ReloadTrigger},
     },
-    types::{EndpointState, Mono, Secret, Tags},
+    types::{EndpointState, Secret, Tags},
 };
 
 /// Implements the admin API on the parts of the process.
@@ -367,10 +367,6 @@ impl From<ReloadError> for Problem {
     }
 }
 
-pub(super) fn rfc3339(at: SystemTime) -> String {
-    humantime::format_rfc3339_seconds(at).to_string()
-}
-
 fn cluster(cluster: &Arc<Cluster>, direction: &str) -> Value {
     let params = &cluster.params;
     json!({
@@ -399,7 +395,7 @@ fn groups(selection: &Selection) -> Value {
     selection.groups().iter().map(group).collect()
 }
 
-fn endpoint(endpoint: &Endpoint) -> Value {
+pub(super) fn endpoint(endpoint: &Endpoint) -> Value {
     let now = clock::now();
     let state = endpoint.state(now);
     let (reason, since) = state_reason(endpoint, state);
@@ -413,29 +409,6 @@ fn endpoint(endpoint: &Endpoint) -> Value {
         "since": since.map(rfc3339),
         "in_flight": endpoint.live.in_flight(),
     })
-}
-
-/// Why an endpoint is in `state`, and since when.
-pub(super) fn state_reason(
-    endpoint: &Endpoint,
-    state: EndpointState,
-) -> (Option<String>, Option<SystemTime>) {
-    let wall = |at: Mono| clock::epoch() + at.since(Mono::ZERO);
-    let with_wall_time = |(at, reason): (Mono, &str)| (Some(reason.to_owned()), Some(wall(at)));
-    match state {
-        EndpointState::Unhealthy | EndpointState::Healthy => {
-            let verdict = endpoint.live.health_result();
-            (verdict.reason, verdict.since)
-        }
-        EndpointState::Ejected => {
-            let ejection = endpoint.live.ejection().map(|(cause, at)| (at, cause.as_str()));
-            ejection.map(with_wall_time).unwrap_or_default()
-        }
-        EndpointState::Open | EndpointState::HalfOpen => {
-            let change = endpoint.live.breaker().last_change().map(|(at, cause)| (at, cause.as_str()));
-            change.map(with_wall_time).unwrap_or_default()
-        }
-    }
 }
 
 /// A target of a route; with `subset` if it selects instances by tags.

@@ -5,29 +5,25 @@
 
 use std::{
     collections::{BTreeMap, HashMap},
-    sync::{
-        Arc, Mutex, MutexGuard, PoisonError,
-        atomic::{AtomicU64, Ordering::Relaxed},
-    },
+    sync::Arc,
     time::Duration,
 };
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
-use serde_json::{Value, json};
 
 use super::{
-    Members, health,
-    rpc_methods::{parse_request, reply},
+    Members,
+    progress::Progress,
+    rpc::{self, parse_request, reply},
     state::ProcessState,
 };
 use crate::{
     config::RecordKind,
-    membership::MembershipView,
     peer::rpc::{Call, Refusal},
     policy::{
         canary::{self, Canary, CanaryState},
-        step::{Decision, StepMonitor, Tally, VersionTallies},
+        step::{StepMonitor, Tally, VersionTallies},
     },
     rt::clock,
     store::{
@@ -40,13 +36,8 @@ use crate::{
         },
     },
     telemetry::metrics::Registry,
-    types::Mono,
 };
 
-/// RPC method of servers of the store: progress of the steps that they observe.
-pub(crate) const PROGRESS_METHOD: &str = "canary/progress";
-/// Counting stops if no leader has asked for this long. Longer than a change of leader takes.
-const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Interval of the checks.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Most canaries that are advanced at the same time.
@@ -55,27 +46,6 @@ const MAX_CANARIES: usize = 100;
 pub(crate) const COUNTS_METHOD: &str = "canary/numbers";
 /// Most services in one response.
 const MAX_COUNTED_SERVICES: usize = 200;
-
-/// Progress of a step.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub(crate) struct Progress {
-    /// Requests to the old version since the step began.
-    pub(crate) old: Tally,
-    /// Requests to the new version since the step began.
-    pub(crate) new: Tally,
-    /// Why the step has not ended.
-    pub(crate) waits: Option<String>,
-}
-
-impl Progress {
-    pub(crate) fn new(VersionTallies { old, new }: VersionTallies, decision: Decision) -> Self {
-        let waits = match decision {
-            Decision::Wait(reason) => Some(reason),
-            Decision::Advance | Decision::RollBack(_) => None,
-        };
-        Self { old, new, waits }
-    }
-}
 
 /// What the leader of the store needs to advance canaries and rollouts.
 #[derive(Clone)]
@@ -122,60 +92,6 @@ impl Leader {
 /// Reports that an entry cannot be written.
 pub(crate) fn store_error(error: impl std::fmt::Display) -> StoreError {
     StoreError::Failed(error.to_string())
-}
-
-/// Progress of canaries and rollouts that this sidecar advances.
-#[derive(Debug, Default)]
-pub(crate) struct ProgressBoard {
-    /// Observed steps: canaries by service, rollouts by key. Empty unless this sidecar leads the store.
-    steps: Mutex<BTreeMap<String, Progress>>,
-    /// Last request for the counts of this sidecar, in nanoseconds; 0 if they are not collected.
-    last_query: AtomicU64,
-}
-
-impl ProgressBoard {
-    /// Replaces the progress of the entries that `selects` selects.
-    pub(crate) fn publish(&self, selects: fn(&str) -> bool, progress: BTreeMap<String, Progress>) {
-        let mut steps = self.steps();
-        steps.retain(|name, _| !selects(name));
-        steps.extend(progress);
-    }
-
-    /// Records that a leader asked for the counts.
-    pub(crate) fn record_query(&self, now: Mono) {
-        self.last_query.store(now.as_nanos().max(1), Relaxed);
-    }
-
-    /// Whether no leader has asked for a while. True once per pause.
-    fn take_idle(&self, now: Mono) -> bool {
-        let last = self.last_query.load(Relaxed);
-        last != 0
-            && now.since(Mono::from_nanos(last)) > IDLE_TIMEOUT
-            && self.last_query.compare_exchange(last, 0, Relaxed, Relaxed).is_ok()
-    }
-
-    /// The progress, for another sidecar.
-    pub(crate) fn steps(&self) -> MutexGuard<'_, BTreeMap<String, Progress>> {
-        self.steps.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    /// Progress of all canaries and rollouts, from this sidecar or from the leader of the store.
-    pub(crate) async fn fetch(&self, view: Option<Arc<MembershipView>>, store: Option<&Store>) -> Value {
-        let own = self.steps().clone();
-        let (Some(view), Some(store)) = (view, store) else { return json!({}) };
-        if !own.is_empty() {
-            return json!(own);
-        }
-        let servers = health::queryable_members(&view).filter(|member| {
-            let store_role = member.facts.as_ref().and_then(|facts| facts.store);
-            store_role.is_some_and(|store_role| store_role.is_server)
-        });
-        let responses = health::query_members(store, servers, PROGRESS_METHOD, Bytes::new()).await;
-        let progress =
-            responses.into_iter().filter_map(|(_, _, response)| serde_json::from_slice(&response.ok()?).ok());
-        let is_leader = |progress: &Value| progress.as_object().is_some_and(|progress| !progress.is_empty());
-        progress.into_iter().find(is_leader).unwrap_or(json!({}))
-    }
 }
 
 /// Member ID and name of a sidecar, and its counts for all requested services; `None` if it did not respond.
@@ -249,8 +165,8 @@ impl CanaryDriver {
         let request = Bytes::from(serde_json::to_vec(&services).unwrap_or_default());
         let view = Arc::clone(&members.borrow());
         let mut reports = vec![(0, Arc::from("this sidecar"), Some(local_counts(registry, &services)))];
-        let others = health::queryable_members(&view).take(health::MAX_QUERIED);
-        for (node, id, response) in health::query_members(store, others, COUNTS_METHOD, request).await {
+        let others = rpc::queryable_members(&view).take(rpc::MAX_QUERIED);
+        for (node, id, response) in rpc::query_members(store, others, COUNTS_METHOD, request).await {
             match response {
                 Ok(response) => reports.push((id, node, serde_json::from_slice(&response).ok())),
                 // An older version without canaries, which sends no requests to them.
@@ -362,19 +278,4 @@ fn local_counts(registry: &Arc<Registry>, services: &[CountedService]) -> Vec<Ta
         }
     };
     services.iter().take(MAX_COUNTED_SERVICES).map(tally).collect()
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn requests_are_counted_until_nobody_has_asked_for_a_while() {
-        let (work, index) =
-            (ProgressBoard::default(), |seconds: u64| Mono::from_nanos(seconds * 1_000_000_000));
-        assert!(!work.take_idle(index(1000)), "nobody has ever asked");
-        work.record_query(index(1000));
-        assert!(!work.take_idle(index(1060)));
-        assert!(work.take_idle(index(1061)) && !work.take_idle(index(1062)), "once");
-    }
 }

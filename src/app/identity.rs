@@ -8,7 +8,7 @@ use std::{
 
 use serde_json::{Value, json};
 
-use super::backend::rfc3339;
+use super::status_text::rfc3339;
 use crate::{
     admin::API,
     identity::{CertificateInfo, MeshTls, ca::Fingerprint, certificate_pem},

@@ -10,7 +10,7 @@ use tokio::{sync::watch, time::sleep};
 
 use super::{
     certificates::TRUST_TAG,
-    run::RunError,
+    startup::RunError,
     state::{Process, ProcessState},
     store::{self, OpenedStore, StoreFacts},
 };
@@ -19,7 +19,7 @@ use crate::{
     directory::dns::Resolver,
     identity::MeshTls,
     membership::{AppProtocol, Facts, Handle, Health, Lookup, Membership, Seed, core::fact},
-    net,
+    net::{self, advertised_address},
     rt::{Phase, clock},
     snapshot::{Protocol, SnapshotCell},
     types::{ALT_ADDRESS, EndpointAddress, FEATURES, Feature, Mono, Tags},
@@ -119,11 +119,6 @@ fn lookup(resolver: Arc<Resolver>) -> Lookup {
             Ok(addresses.collect())
         })
     })
-}
-
-/// The address at which others reach the socket `bound`, if they reach this sidecar at `own`.
-pub(super) fn advertised_address(bound: SocketAddr, own: SocketAddr) -> SocketAddr {
-    SocketAddr::new(if bound.ip().is_unspecified() { own.ip() } else { bound.ip() }, bound.port())
 }
 
 impl FactSources {

@@ -6,28 +6,36 @@ mod backend;
 mod canary;
 mod certificates;
 mod conditions;
+mod config_file;
 pub mod demo;
 mod edge;
 pub mod files;
 mod health;
 mod idempotency;
 mod identity;
+mod last_minute;
 mod mesh;
 mod overload;
+mod progress;
 mod readiness;
+mod records;
 pub mod recovery;
 mod reload;
 mod rollout;
+mod rpc;
 mod rpc_methods;
 mod run;
 mod shared;
 mod signals;
 mod spans;
+mod startup;
 mod state;
+mod status_text;
 mod store;
 mod waiting;
 
-pub use run::{RunError, RunParams, run};
+pub use run::run;
+pub use startup::{RunError, RunParams};
 
 /// The members of the mesh, with later changes.
 type Members = tokio::sync::watch::Receiver<std::sync::Arc<crate::membership::MembershipView>>;

@@ -119,11 +119,6 @@ impl Disk {
         Ok(Self { directory, keys: store.keys, cluster, node, id: id.0, is_plaintext })
     }
 
-    /// Its directory.
-    pub fn directory(&self) -> &Path {
-        &self.directory
-    }
-
     /// Name and ID of its node.
     pub fn node(&self) -> (&str, u64) {
         (&self.node, self.id)

@@ -12,8 +12,9 @@ use bytes::Bytes;
 use serde_json::Value;
 
 use super::{
-    canary::{Leader, Progress, StoredEntry, store_error},
+    canary::{Leader, StoredEntry, store_error},
     health::{self, Health},
+    progress::Progress,
 };
 use crate::{
     admin::{APPLIED_PREFIX, BUNDLE_KEY, NUMBERS_KEY, ROLLOUTS},

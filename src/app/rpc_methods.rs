@@ -2,34 +2,15 @@
 
 use std::{future::ready, sync::Arc};
 
-use bytes::Bytes;
-use http::StatusCode;
-use serde::{Serialize, de::DeserializeOwned};
-
 use super::{
     authz_dry_run::RequestEvaluator,
     canary::{self, Leader},
-    health,
+    health, progress,
     reload::ReloadHandle,
+    rpc::reply,
     shared::{self, Voter},
 };
-use crate::{
-    peer::rpc::{Call, Refusal},
-    rt::clock,
-    store::EmbeddedStore,
-};
-
-/// Parses the body of a call.
-pub(super) fn parse_request<T: DeserializeOwned>(call: &Call) -> Result<T, Refusal> {
-    serde_json::from_slice(&call.body)
-        .map_err(|error| Refusal::new(StatusCode::BAD_REQUEST, error.to_string()))
-}
-
-/// Creates the body of a response.
-pub(super) fn reply(body: &impl Serialize) -> Result<Bytes, Refusal> {
-    let body = serde_json::to_vec(body).map(Bytes::from);
-    body.map_err(|error| Refusal::new(StatusCode::INTERNAL_SERVER_ERROR, error.to_string()))
-}
+use crate::{rt::clock, store::EmbeddedStore};
 
 /// Registers the methods.
 pub(super) fn register(store: &EmbeddedStore, leader: &Leader, reload: &ReloadHandle) {
@@ -44,7 +25,7 @@ pub(super) fn register(store: &EmbeddedStore, leader: &Leader, reload: &ReloadHa
             Box::pin(ready(canary::handle_counts_rpc(&registry, &call)))
         }
         health::HEALTH_METHOD => Box::pin(ready(reply(&health::local(&state, &registry)))),
-        canary::PROGRESS_METHOD => Box::pin(ready(reply(&*state.canaries.steps()))),
+        progress::PROGRESS_METHOD => Box::pin(ready(reply(&*state.canaries.steps()))),
         _ => Box::pin(evaluator.clone().handle_rpc(call)),
     }));
 }

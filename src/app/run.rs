@@ -1,6 +1,6 @@
 //! `outrigger run`: starts the sidecar from its configuration, and shuts it down in a defined order.
 
-use std::{collections::HashSet, path::PathBuf, sync::Arc, time::Duration};
+use std::{collections::HashSet, sync::Arc, time::Duration};
 
 use tokio::sync::watch;
 
@@ -11,15 +11,17 @@ use super::{
     canary,
     certificates::{self, Started},
     conditions::{Conditions, Parts},
+    config_file::LoadedFile,
     edge,
     idempotency::ClaimManager,
     mesh::{self, FactSources},
     overload, readiness,
-    reload::{LoadedFile, ReloadHandle, Reloader},
-    rollout, rpc_methods,
-    shared::{self, SharedRecords},
+    records::SharedRecords,
+    reload::{ReloadHandle, Reloader},
+    rollout, rpc_methods, shared,
     signals::{Signals, notify, shut_down},
     spans,
+    startup::{RunError, RunParams},
     state::{Process, ProcessState},
     store::{self, OpenedStore},
     waiting::WaitingBackend,
@@ -44,49 +46,6 @@ use crate::{
 
 /// Time limit for the end of control tasks and of the access log.
 const TASK_STOP_TIMEOUT: Duration = Duration::from_secs(2);
-
-/// Values of the command line.
-#[derive(Clone, Debug)]
-pub struct RunParams {
-    /// The configuration file.
-    pub config: PathBuf,
-    /// Data-plane threads; overrides the file (`OUTRIGGER_WORKERS`).
-    pub workers: Option<usize>,
-    /// Log level; overrides the file.
-    pub log_level: Option<String>,
-}
-
-/// Why the sidecar did not start. No socket is left bound, and no task is left running.
-#[derive(Debug, thiserror::Error)]
-pub enum RunError {
-    /// The file cannot be read.
-    #[error("cannot read {path}: {source}")]
-    Unreadable {
-        /// The file.
-        path: PathBuf,
-        /// The cause.
-        source: std::io::Error,
-    },
-    /// The configuration is invalid; the text is what `outrigger check` prints.
-    #[error("{0}")]
-    Invalid(String),
-    /// An operation failed: a port is in use, or a log file cannot be opened.
-    #[error("{what}: {source}")]
-    Start {
-        /// The operation.
-        what: &'static str,
-        /// The cause.
-        source: Box<dyn std::error::Error + Send + Sync>,
-    },
-}
-
-impl RunError {
-    pub(super) fn start<E: Into<Box<dyn std::error::Error + Send + Sync>>>(
-        what: &'static str,
-    ) -> impl FnOnce(E) -> Self {
-        move |source| Self::Start { what, source: source.into() }
-    }
-}
 
 /// Runs the sidecar until a signal stops it.
 ///
@@ -124,7 +83,7 @@ pub fn run(params: &RunParams) -> Result<(), RunError> {
 async fn serve(file: LoadedFile, log: Arc<LogHandle>, mesh_thread: Spawner) -> Result<(), RunError> {
     // First, so that a signal during the start does not kill the process half-way.
     let mut signals = Signals::listen().map_err(RunError::start("cannot listen to signals"))?;
-    let (first, has_copy) = SharedRecords::load_local_copy(file.base.bundle());
+    let (first, has_copy) = shared::load_local_copy(file.base.bundle());
     let (bundle, view) = file.bundle(&first);
     let registry = Registry::new(bundle.telemetry.max_series_per_metric, workers(&bundle));
     registry.install_global();
@@ -157,7 +116,7 @@ async fn serve(file: LoadedFile, log: Arc<LogHandle>, mesh_thread: Spawner) -> R
 
 /// Starts everything that needs the certificates. `shared` has the last known shared configuration, and whether there
 /// is a local copy of it. The admin API ends when the returned sender is dropped.
-async fn start(
+pub(super) async fn start(
     file: LoadedFile,
     shared: (Arc<SharedRecords>, bool),
     log: Arc<LogHandle>,
@@ -366,7 +325,7 @@ async fn start_control(
 }
 
 /// Number of worker threads.
-fn workers(bundle: &Bundle) -> usize {
+pub(super) fn workers(bundle: &Bundle) -> usize {
     let cores = || std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
     bundle.workers.unwrap_or_else(cores)
 }

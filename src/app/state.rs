@@ -1,6 +1,7 @@
 //! The process: its tasks, and its state: readiness, the running configuration, the result of the last reload.
 
 use std::{
+    fmt::Display,
     net::SocketAddr,
     sync::{Arc, Mutex, MutexGuard, PoisonError},
     time::SystemTime,
@@ -8,7 +9,7 @@ use std::{
 
 use tokio::sync::watch;
 
-use super::{canary::ProgressBoard, health::LastMinute, reload::ReloadError, shared::SharedView};
+use super::{last_minute::LastMinute, progress::ProgressBoard, records::SharedView};
 use crate::{
     config::Bundle,
     proxy::{RecentRequests, StartupGate},
@@ -148,7 +149,7 @@ impl ProcessState {
     }
 
     /// Records whether the file can be read. It may be missing for a moment while it is replaced.
-    pub(crate) fn record_read_result(&self, error: Option<&ReloadError>) {
+    pub(crate) fn record_read_result(&self, error: Option<&impl Display>) {
         let mut running = self.lock();
         let since = running.unreadable.take().map(|(since, _)| since);
         running.unreadable = error.map(|error| (since.unwrap_or_else(clock::wall), error.to_string()));

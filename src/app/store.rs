@@ -7,14 +7,14 @@ use tokio::{sync::watch, time::sleep};
 
 use super::{
     Members,
-    mesh::advertised_address,
-    run::RunError,
+    startup::RunError,
     state::{Process, run_until},
 };
 use crate::{
     config::{self, Bundle},
     identity::MeshTls,
     membership::{Handle, Member, MemberId, MemberState, Membership, MembershipView, Seed, StoreRole},
+    net::advertised_address,
     peer::rpc::VerifiedNodes,
     rt::Phase,
     store::{

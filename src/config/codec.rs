@@ -114,7 +114,7 @@ pub(super) const SHARE: Plain<f64> = Plain { read: value::share, show: |share| s
 
 /// A duration with a minimum.
 pub(super) const fn at_least(min: Duration) -> DurationRange {
-    DurationRange(min..=value::MAX_CHARS)
+    DurationRange(min..=value::MAX_DURATION)
 }
 
 /// A duration within a range.

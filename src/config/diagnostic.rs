@@ -12,6 +12,7 @@ use super::{
     span::{Lines, Span},
     tree::Node,
 };
+use crate::types::sanitise_char;
 
 /// Maximum number of findings in the text output; the rest is only counted.
 const MAX_SHOWN: usize = 20;
@@ -247,4 +248,15 @@ fn clamp_to_chars(span: Span, text: &str) -> Range<usize> {
     let boundary = |at: usize| (at.min(text.len())..=text.len()).find(|at| text.is_char_boundary(*at));
     let start = boundary(span.start).unwrap_or(text.len());
     start..boundary(span.end).unwrap_or(text.len()).max(start)
+}
+
+/// Shortens text to one line.
+pub(super) fn shorten(text: &str) -> String {
+    const MAX_CHARS: usize = 60;
+    let text = text.trim();
+    let mut line: String = text.chars().take(MAX_CHARS).map(sanitise_char).collect();
+    if text.chars().nth(MAX_CHARS).is_some() {
+        line.push('…');
+    }
+    line
 }

@@ -2,12 +2,12 @@
 
 use super::{
     codes,
+    diagnostic::shorten,
     report::{Finding, Report, Severity, error, warning},
     schema::Section,
     span::Span,
     suggest::closest,
     tree::{Content, Entry, Node},
-    value::shorten,
 };
 
 /// Mapping whose keys have been checked against the schema.

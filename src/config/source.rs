@@ -23,11 +23,6 @@ impl FileSource {
         Self { path: path.into() }
     }
 
-    /// Returns the path of the file.
-    pub fn path(&self) -> &Path {
-        &self.path
-    }
-
     /// Reads the file, up to one byte more than the 4 MiB that [`load`](super::load) accepts. Blocks.
     ///
     /// # Errors

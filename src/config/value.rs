@@ -7,15 +7,15 @@ use bytesize::ByteSize;
 
 use super::{
     codes,
+    diagnostic::shorten,
     report::{Finding, Report, error},
     suggest::closest,
     tree::{Content, Kind, Node, Scalar},
     yaml,
 };
-use crate::types::sanitise_char;
 
 /// Maximum duration: a year. Longer values are mistakes.
-pub(super) const MAX_CHARS: Duration = Duration::from_secs(365 * 24 * 3600);
+pub(super) const MAX_DURATION: Duration = Duration::from_secs(365 * 24 * 3600);
 
 fn expected(node: &Node, what: &str, example: &str) -> Finding {
     error(codes::WRONG_TYPE, node.span, format!("expected {what}, found {}", node.type_name()))
@@ -26,17 +26,6 @@ fn expected(node: &Node, what: &str, example: &str) -> Finding {
 /// Formats a value for messages; substituted values are not shown.
 pub(super) fn shown(scalar: &Scalar) -> String {
     if scalar.secret { "the substituted value".to_owned() } else { format!("`{}`", shorten(&scalar.text)) }
-}
-
-/// Shortens text to one line.
-pub(super) fn shorten(text: &str) -> String {
-    const MAX_CHARS: usize = 60;
-    let text = text.trim();
-    let mut line: String = text.chars().take(MAX_CHARS).map(sanitise_char).collect();
-    if text.chars().nth(MAX_CHARS).is_some() {
-        line.push('…');
-    }
-    line
 }
 
 /// Returns a scalar that is not empty (null).
@@ -169,7 +158,7 @@ pub(super) fn duration(node: &Node, report: &mut Report) -> Option<Duration> {
         Kind::Text => {}
     }
     match parse_duration(&scalar.text) {
-        Some(value) if value <= MAX_CHARS => Some(value),
+        Some(value) if value <= MAX_DURATION => Some(value),
         Some(_) => error(codes::OUT_OF_RANGE, node.span, "longer than a year").label("too long").fail(report),
         None => error(codes::BAD_QUANTITY, node.span, format!("{} is not a duration", shown(scalar)))
             .label("expected numbers with the units h, m, s, ms")

@@ -8,11 +8,11 @@ use serde::de::{DeserializeSeed, Deserializer, Error, IgnoredAny, MapAccess, Seq
 
 use super::{
     codes,
+    diagnostic::shorten,
     report::{Finding, Report, error},
     span::Span,
     surrogates,
     tree::{Content, Entry, Kind, Node, Scalar},
-    value::shorten,
 };
 
 /// Maximum nesting; the same limit as in serde_yaml.

@@ -2,17 +2,15 @@
 
 pub(super) mod canary;
 pub(super) mod members;
-pub(super) mod reuse;
 
-use std::{net::SocketAddr, sync::Arc};
+use std::sync::Arc;
 
 use http::HeaderName;
 use rustc_hash::{FxHashMap, FxHashSet};
 
-use self::{canary::Share, members::Instances};
-use super::{DirectoryParams, LiveTable};
+use self::canary::Share;
+use super::{DirectoryParams, LiveTable, inputs::Inputs, params::PASSTHROUGH, reuse};
 use crate::{
-    identity::MeshTls,
     policy::{
         affinity::SessionId,
         authz::Policy,
@@ -27,12 +25,9 @@ use crate::{
         PassthroughParams, PassthroughSide, RateLimiter, Route, RouteAction, SelectionId, Selections,
         Traffic, Unrouted, UpstreamTls, UpstreamTlsParams,
     },
-    telemetry::{
-        metrics::{
-            ClusterMetrics, ConcurrencyMetrics, ExtAuthzMetrics, FaultMetrics, HttpMetrics, MirrorMetrics,
-            PassthroughMetrics, RateLimitMetrics, Registry,
-        },
-        trace::TraceParams,
+    telemetry::metrics::{
+        ClusterMetrics, ConcurrencyMetrics, ExtAuthzMetrics, FaultMetrics, HttpMetrics, MirrorMetrics,
+        PassthroughMetrics, RateLimitMetrics, Registry,
     },
     types::{Direction, EndpointAddress, Mono, Tags},
 };
@@ -40,33 +35,6 @@ use crate::{
 /// Route label of requests without a route. The next one is the label of the only inbound route.
 pub(super) const NO_ROUTE: &str = "none";
 pub(super) const INBOUND_ROUTE: &str = "inbound";
-/// Service and route label of requests that pass to their original destination.
-pub(super) const PASSTHROUGH: &str = "passthrough";
-
-/// Inputs of a snapshot.
-#[derive(Debug)]
-pub struct Inputs<'a> {
-    /// Routes and services.
-    pub params: &'a DirectoryParams,
-    /// Endpoints from DNS, by service.
-    pub resolved: &'a FxHashMap<Arc<str>, Vec<EndpointParams>>,
-    /// Endpoints from the mesh, by service.
-    pub members: &'a FxHashMap<Arc<str>, Instances>,
-    /// Inbound listeners of sidecars that use mutual TLS, with their services.
-    pub sidecars: &'a [(SocketAddr, Arc<str>)],
-    /// Whether gossip may still discover more members.
-    pub awaits_members: bool,
-    /// Tracing of requests.
-    pub tracing: &'a TraceParams,
-    /// TLS of the mesh; `None` if its traffic is plaintext.
-    pub mesh: Option<&'a MeshTls>,
-    /// Start of round robin. It differs between processes, so that they do not send to the same endpoint at the same
-    /// time.
-    pub seed: u64,
-    /// Discovery time of new endpoints, which start their warm-up then. `None` when the process starts, because
-    /// everything is new and a warm-up of all endpoints would have no effect.
-    pub discovered_at: Option<Mono>,
-}
 
 /// Builds snapshot number `generation`. `live` provides the live state, registers new endpoints, and has the services
 /// and routes of the last snapshot. Those whose params are the same in memory are reused.

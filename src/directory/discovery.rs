@@ -9,9 +9,9 @@ use tokio::sync::watch;
 use super::{
     DirectoryParams,
     build::members::{
-        DiscoveredEndpoints, FailedInstances, Instances, Mismatch, discover_endpoints, failed_instances,
-        sidecars,
+        DiscoveredEndpoints, FailedInstances, Mismatch, discover_endpoints, failed_instances, sidecars,
     },
+    inputs::Instances,
 };
 use crate::{
     membership::{Member, MemberState, MembershipView},

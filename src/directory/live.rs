@@ -7,7 +7,7 @@ use std::{
 
 use rustc_hash::FxHashMap;
 
-use super::{Inputs, build::reuse::SnapshotCache};
+use super::{Inputs, reuse::SnapshotCache};
 use crate::{
     identity::{
         MeshTls, PeerTls,
@@ -20,7 +20,7 @@ use crate::{
         Sidecars, UpstreamTls, UpstreamTlsParams,
     },
     telemetry::metrics::Registry,
-    types::{Direction, EndpointAddress, Mono, SpiffeId},
+    types::{Direction, EndpointAddress, Mono, SpiffeId, error_chain},
 };
 
 /// Whether it is the local application, and the name. The same service may also be called through the outbound
@@ -49,12 +49,6 @@ pub struct LiveTable {
     pub(super) last: SnapshotCache,
     /// Includes the cache of verified tokens.
     verifier: Option<(JwtParams, Arc<Verifier>)>,
-}
-
-/// Formats an error with its causes in one line.
-fn error_chain(error: &dyn std::error::Error) -> String {
-    let causes = std::iter::successors(error.source(), |cause| cause.source());
-    causes.fold(error.to_string(), |text, cause| format!("{text}: {cause}"))
 }
 
 impl LiveTable {

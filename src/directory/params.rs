@@ -2,7 +2,6 @@
 
 use std::{sync::Arc, time::Duration};
 
-use super::build::PASSTHROUGH;
 use crate::{
     identity::jwt::JwtParams,
     policy::{
@@ -144,3 +143,6 @@ impl LocalServiceParams {
         }
     }
 }
+
+/// Service and route label of requests that pass to their original destination.
+pub(super) const PASSTHROUGH: &str = "passthrough";

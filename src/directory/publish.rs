@@ -14,6 +14,7 @@ use super::{
     discovery::{Discovery, ViewChange},
     dns::{LookupError, Resolver},
     failed_lookups::FailedLookups,
+    params,
 };
 use crate::{
     identity::MeshTls,
@@ -440,7 +441,7 @@ fn labels(params: &DirectoryParams) -> LiveLabels {
     }
     services.insert(Arc::clone(&params.local.name));
     if params.passthrough.is_some() {
-        let passthrough: Arc<str> = build::PASSTHROUGH.into();
+        let passthrough: Arc<str> = params::PASSTHROUGH.into();
         add(Direction::Outbound, &passthrough, &passthrough);
         services.insert(passthrough);
     }

@@ -13,9 +13,11 @@ pub mod inspect;
 pub mod jwt;
 mod material;
 mod mesh;
+mod names;
 mod params;
 mod refusal;
 mod sessions;
+mod stamp;
 #[cfg(test)]
 mod test_authority;
 #[cfg(test)]

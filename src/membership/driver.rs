@@ -1,6 +1,10 @@
 //! Runs one member: handles its sockets and timers, and publishes its view of the mesh. `core` makes the decisions,
 //! `connection.rs` has the TCP connections, and `peer_sync.rs` decides when to connect to which member.
 
+mod key_rotation;
+mod peer_sync;
+mod requests;
+
 use std::{
     net::{IpAddr, SocketAddr},
     sync::Arc,
@@ -25,8 +29,6 @@ use super::{
     },
     data_dir::{DataDir, NodeGeneration},
     event_log::EventLog,
-    peer_sync::{Lookup, PeerSync, TaskResult},
-    requests::{SessionOutcome, serve_session},
     sockets::{Sockets, advertise_address},
 };
 use crate::{
@@ -36,6 +38,9 @@ use crate::{
     telemetry::metrics::{GossipDrop, GossipKind, GossipMetrics, GossipSide, Registry},
     types::Mono,
 };
+pub use peer_sync::Lookup;
+use peer_sync::{PeerSync, TaskResult};
+use requests::{SessionOutcome, serve_session};
 
 /// Maximum number of packets that are read in a row.
 const MAX_READ_BATCH: usize = 256;
@@ -76,10 +81,10 @@ pub enum StartError {
 }
 
 /// A request from a connection, with the service that the client has proved, and the channel for the response.
-pub(super) struct InboundRequest {
-    pub(super) request: SyncRequest,
-    pub(super) service: Option<Arc<str>>,
-    pub(super) reply: oneshot::Sender<super::connection::SyncReply>,
+struct InboundRequest {
+    request: SyncRequest,
+    service: Option<Arc<str>>,
+    reply: oneshot::Sender<super::connection::SyncReply>,
 }
 
 /// A member with open sockets that is not running yet.
@@ -237,16 +242,16 @@ impl Membership {
 }
 
 /// A running member.
-pub(super) struct Driver {
-    pub(super) machine: Machine,
+struct Driver {
+    machine: Machine,
     sealer: Sealer,
     opener: Opener,
-    pub(super) keyring: Keyring,
-    pub(super) data_dir: Arc<DataDir>,
+    keyring: Keyring,
+    data_dir: Arc<DataDir>,
     udp: UdpSocket,
-    pub(super) journal: EventLog,
-    pub(super) connector: MemberConnector,
-    pub(super) peer_sync: PeerSync,
+    journal: EventLog,
+    connector: MemberConnector,
+    peer_sync: PeerSync,
     sessions: JoinSet<SessionOutcome>,
     limiter: SessionLimiter,
     requests_tx: mpsc::Sender<InboundRequest>,
@@ -257,7 +262,7 @@ pub(super) struct Driver {
     view: watch::Sender<Arc<MembershipView>>,
     keys: watch::Sender<Arc<Vec<GossipKeyUsage>>>,
     /// The view may have changed.
-    pub(super) dirty: bool,
+    dirty: bool,
     ticks: u32,
     persisted_generation: u64,
     published_at: Mono,
@@ -392,10 +397,10 @@ impl Driver {
         has_changed
     }
 
-    pub(super) fn publish(&mut self) {
+    fn publish(&mut self) {
         let mut view = self.machine.view(clock::now());
         view.join_problem = self.peer_sync.join_problem.clone();
-        let usage = super::key_rotation::key_usage(&self.keyring, &view);
+        let usage = key_rotation::key_usage(&self.keyring, &view);
         if **self.keys.borrow() != usage {
             self.keys.send_replace(Arc::new(usage));
         }
@@ -408,7 +413,7 @@ impl Driver {
     }
 
     /// Publishes the current facts of this node.
-    pub(super) fn publish_facts(&mut self) {
+    fn publish_facts(&mut self) {
         let facts = self.local_facts.borrow_and_update().clone();
         let is_draining = facts.is_draining || self.draining;
         let facts = Facts { keys: key_ids(&self.keyring), is_draining, ..facts };
@@ -453,12 +458,12 @@ impl Driver {
 }
 
 /// IDs of the keys; the first one encrypts.
-pub(super) fn key_ids(keyring: &Keyring) -> Vec<u32> {
+fn key_ids(keyring: &Keyring) -> Vec<u32> {
     keyring.keys().map(|(id, _)| id.0).collect()
 }
 
 /// Converts to microseconds since 1970.
-pub(super) fn unix_micros(at: SystemTime) -> u64 {
+fn unix_micros(at: SystemTime) -> u64 {
     let since = at.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
     u64::try_from(since.as_micros()).unwrap_or(u64::MAX)
 }

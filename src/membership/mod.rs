@@ -8,11 +8,8 @@ mod data_dir;
 mod driver;
 mod event_log;
 mod handle;
-mod key_rotation;
 mod keyring_command;
 mod params;
-mod peer_sync;
-mod requests;
 mod sockets;
 
 pub use self::{
@@ -21,11 +18,10 @@ pub use self::{
         view::{Member, MemberId, MemberState, MembershipView, Routable},
     },
     data_dir::{DataDirError, stored_id},
-    driver::{Membership, StartError},
+    driver::{Lookup, Membership, StartError},
     handle::{Handle, KeyringRequest},
     keyring_command::{
         GossipKeyId, GossipKeyIdError, GossipKeyUsage, KeyringCommand, KeyringError, KeyringReport,
     },
     params::{GossipKey, GossipKeyError, Params, Profile, Seed},
-    peer_sync::Lookup,
 };

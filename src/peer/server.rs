@@ -1,5 +1,5 @@
 //! The certificate authority as a network service: accepts connections, renews its own certificate, and follows changes
-//! by the command line. `server/answer.rs` handles the requests.
+//! by the command line. `server/handlers.rs` handles the requests.
 
 mod handlers;
 

@@ -19,6 +19,7 @@ pub mod locality;
 pub mod outlier;
 pub mod overload;
 pub mod panic_threshold;
+mod request;
 pub mod retry;
 pub mod rollout;
 pub mod route;

@@ -5,7 +5,7 @@ use std::{sync::Arc, time::Duration};
 use super::Endpoint;
 use crate::{
     policy::{
-        breaker::Ticket,
+        breaker::{Admit, Ticket},
         classify::{Outcome, Sample},
     },
     types::{Circuit, Mono},
@@ -25,8 +25,36 @@ pub struct Admission {
     head_latency: Option<Duration>,
 }
 
+impl Endpoint {
+    /// Admits an attempt that began at `now`, and counts it as in flight until the admission is dropped. Returns `None`
+    /// if another thread took the last probe slot since the pick.
+    #[must_use]
+    pub fn admit(self: &Arc<Self>, now: Mono) -> Option<Admission> {
+        let Some(params) = &self.protection.breaker else {
+            return Some(Admission::new(Arc::clone(self), None, now));
+        };
+        match self.live.breaker().admit(params, now) {
+            Admit::Yes(ticket) => Some(Admission::new(Arc::clone(self), Some(ticket), now)),
+            Admit::Probe { ticket, first } => {
+                if first {
+                    self.metrics.record_circuit_change(Circuit::HalfOpen);
+                    tracing::info!(service = %self.service, endpoint = %self.label, "circuit breaker half-open; probing the endpoint");
+                }
+                Some(Admission::new(Arc::clone(self), Some(ticket), now))
+            }
+            Admit::No { .. } => None,
+        }
+    }
+
+    /// Admits an attempt although the endpoint is excluded, because no other one is left.
+    pub fn force_admit(self: &Arc<Self>, now: Mono) -> Admission {
+        let ticket = self.protection.breaker.map(|_| self.live.breaker().force_admit());
+        Admission::new(Arc::clone(self), ticket, now)
+    }
+}
+
 impl Admission {
-    pub(super) fn new(endpoint: Arc<Endpoint>, ticket: Option<Ticket>, now: Mono) -> Self {
+    fn new(endpoint: Arc<Endpoint>, ticket: Option<Ticket>, now: Mono) -> Self {
         endpoint.cluster.mark_used();
         endpoint.live.begin_request();
         Self { endpoint, ticket, started_at: now, is_recorded: false, head_latency: None }

@@ -1,18 +1,15 @@
-//! One service as the data plane sees it: its live numbers, the choice of an endpoint for an attempt, and the division
-//! of the traffic. Health checks, outlier detection and circuit breakers exclude endpoints, but a request never fails
+//! One service as the data plane sees it: the choice of an endpoint for an attempt, and the division of the traffic.
+//! Health checks, outlier detection and circuit breakers exclude endpoints, but a request never fails
 //! only because all endpoints are excluded.
 
-use std::{
-    sync::{
-        Arc, OnceLock,
-        atomic::{AtomicBool, AtomicU16, AtomicU32, AtomicU64, Ordering::Relaxed},
-    },
-    time::Duration,
-};
+use std::sync::{Arc, atomic::Ordering::Relaxed};
 
-use super::{Admission, ClusterParams, Endpoint, Selection, SelectionId, SubsetFallback, UpstreamTls};
+use super::{
+    Admission, ClusterParams, Endpoint, Selection, SelectionId, SubsetFallback, UpstreamTls,
+    cluster_live::{ActiveRequest, ClusterLive},
+};
 use crate::{
-    policy::{affinity::SessionId, balance::Candidate, latency::Latencies, retry::RetryBudget},
+    policy::{affinity::SessionId, balance::Candidate as _},
     telemetry::metrics::ClusterMetrics,
     types::{EndpointState, Mono, Tags},
 };
@@ -21,119 +18,6 @@ use crate::{
 const MAX_PROBE_RACES: usize = 4;
 /// Longest list of tried endpoints.
 const MAX_TRIED: usize = crate::policy::retry::MAX_ATTEMPTS;
-
-/// State of a service that outlives snapshots.
-#[derive(Debug, Default)]
-pub struct ClusterLive {
-    /// Priorities in panic mode, one bit each.
-    panic: AtomicU16,
-    failing_over: AtomicBool,
-    /// Circuits that may still open before the next count of the endpoints.
-    openable_circuits: AtomicU32,
-    /// Requests in flight from this process to the service, including those that wait for a retry.
-    requests: AtomicU32,
-    retries: AtomicU32,
-    /// Attempts that were cancelled before their outcome was known.
-    cancelled: AtomicU64,
-    budget: RetryBudget,
-    /// Created at the first attempt: in a large mesh, a sidecar calls few of the services.
-    latencies: OnceLock<Box<Latencies>>,
-    /// When the service was first configured or discovered.
-    known_since: Mono,
-}
-
-impl ClusterLive {
-    /// Creates the state of a service that is first seen at `now`.
-    pub fn new(now: Mono) -> Self {
-        Self { known_since: now, ..Self::default() }
-    }
-
-    /// When the service was first configured or discovered.
-    pub fn known_since(&self) -> Mono {
-        self.known_since
-    }
-
-    /// Whether any priority is in panic mode: too few of its endpoints are healthy, so all of them are used.
-    pub fn in_panic(&self) -> bool {
-        self.panic.load(Relaxed) != 0
-    }
-
-    /// Whether `priority` is in panic mode.
-    pub fn in_panic_at(&self, priority: u8) -> bool {
-        self.panic.load(Relaxed) & (1 << priority) != 0
-    }
-
-    /// Takes one of the circuits that may still open; false if none is left.
-    pub(super) fn may_open_circuit(&self) -> bool {
-        self.openable_circuits.fetch_update(Relaxed, Relaxed, |left| left.checked_sub(1)).is_ok()
-    }
-
-    /// Attempts that were cancelled before a response; a counter.
-    pub fn cancelled(&self) -> u64 {
-        self.cancelled.load(Relaxed)
-    }
-
-    pub(super) fn record_cancelled(&self) {
-        self.cancelled.fetch_add(1, Relaxed);
-    }
-
-    /// Retries in flight.
-    pub fn retries(&self) -> u32 {
-        self.retries.load(Relaxed)
-    }
-
-    /// Counts a retry as in flight until the guard is dropped.
-    #[must_use]
-    pub fn begin_retry(self: &Arc<Self>) -> ActiveRetry {
-        self.retries.fetch_add(1, Relaxed);
-        ActiveRetry(Arc::clone(self))
-    }
-
-    /// The retry budget.
-    pub fn budget(&self) -> &RetryBudget {
-        &self.budget
-    }
-
-    /// A percentile of the recent latencies of its endpoints; `None` while there are too few.
-    pub fn latency(&self, percent: u8, now: Mono) -> Option<Duration> {
-        self.latencies.get()?.percentile(percent, now)
-    }
-
-    /// Records the latency of a response.
-    pub fn observe_latency(&self, latency: Duration, now: Mono) {
-        self.latencies.get_or_init(Box::default).observe(latency, now);
-    }
-
-    /// Records that an attempt begins.
-    pub(super) fn mark_used(&self) {
-        self.latencies.get_or_init(Box::default);
-    }
-
-    /// Whether there has been any attempt at one of its endpoints.
-    pub fn was_used(&self) -> bool {
-        self.latencies.get().is_some()
-    }
-}
-
-/// A request in flight to a service. Dropping it ends the request.
-#[derive(Debug)]
-pub struct ActiveRequest(Arc<ClusterLive>);
-
-impl Drop for ActiveRequest {
-    fn drop(&mut self) {
-        self.0.requests.fetch_sub(1, Relaxed);
-    }
-}
-
-/// A retry in flight. Dropping it ends the retry.
-#[derive(Debug)]
-pub struct ActiveRetry(Arc<ClusterLive>);
-
-impl Drop for ActiveRetry {
-    fn drop(&mut self) {
-        self.0.retries.fetch_sub(1, Relaxed);
-    }
-}
 
 impl Cluster {
     /// Counts a request as in flight until the guard is dropped. Returns `None`, without counting, if the limit is

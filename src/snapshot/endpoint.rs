@@ -9,7 +9,7 @@ use std::{
 };
 
 use super::{
-    Admission, ClusterLive, FailureProtection,
+    ClusterLive, FailureProtection,
     consecutive_failures::ConsecutiveFailures,
     recovery::{EndpointRecovery, HealthView},
 };
@@ -17,7 +17,7 @@ use crate::{
     policy::{
         affinity::SessionId,
         balance::Candidate,
-        breaker::{Admit, Breaker, Transition},
+        breaker::{Breaker, Transition},
         classify::{Outcome, Sample},
         ewma::PeakEwma,
         outlier::ConsecutiveParams,
@@ -344,32 +344,6 @@ const SUSPECTED_SHARE: f32 = 0.1;
 const REPORTED_UNHEALTHY: &str = "reported unhealthy by its sidecar";
 
 impl Endpoint {
-    /// Admits an attempt that began at `now`, and counts it as in flight until the admission is dropped. Returns `None`
-    /// if another thread took the last probe slot since the pick.
-    #[must_use]
-    pub fn admit(self: &Arc<Self>, now: Mono) -> Option<Admission> {
-        let Some(params) = &self.protection.breaker else {
-            return Some(Admission::new(Arc::clone(self), None, now));
-        };
-        match self.live.breaker.admit(params, now) {
-            Admit::Yes(ticket) => Some(Admission::new(Arc::clone(self), Some(ticket), now)),
-            Admit::Probe { ticket, first } => {
-                if first {
-                    self.metrics.record_circuit_change(Circuit::HalfOpen);
-                    tracing::info!(service = %self.service, endpoint = %self.label, "circuit breaker half-open; probing the endpoint");
-                }
-                Some(Admission::new(Arc::clone(self), Some(ticket), now))
-            }
-            Admit::No { .. } => None,
-        }
-    }
-
-    /// Admits an attempt although the endpoint is excluded, because no other one is left.
-    pub fn force_admit(self: &Arc<Self>, now: Mono) -> Admission {
-        let ticket = self.protection.breaker.map(|_| self.live.breaker.force_admit());
-        Admission::new(Arc::clone(self), ticket, now)
-    }
-
     /// Whether active checks pass and the endpoint is not ejected.
     pub fn is_usable(&self) -> bool {
         self.live.is_healthy() && self.live.ejected.load(Relaxed) == 0

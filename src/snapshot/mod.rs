@@ -4,6 +4,7 @@
 mod adaptive;
 mod admission;
 mod cluster;
+mod cluster_live;
 mod consecutive_failures;
 mod endpoint;
 mod limiter;
@@ -11,24 +12,24 @@ mod mesh;
 mod params;
 mod passthrough;
 mod recovery;
+mod route;
 mod selection;
 mod sidecars;
 mod upstream_tls;
 
 pub use adaptive::{AdaptiveLimiter, AdaptiveLive, ConcurrencySlot};
 pub use admission::Admission;
-pub use cluster::{ActiveRequest, ActiveRetry, Cluster, ClusterLive, LoadChanges, Selections};
+pub use cluster::{Cluster, LoadChanges, Selections};
+pub use cluster_live::{ActiveRequest, ActiveRetry, ClusterLive};
 pub use endpoint::{Endpoint, EndpointId, EndpointLive, HealthResult, ReportedHealth};
 pub use limiter::{KeyStore, Limited, RateLimiter};
-pub use mesh::{
-    Destination, ExtAuthz, ExtAuthzParams, Fault, Forward, InboundApp, MeshSnapshot, Mirror, Route,
-    RouteAction, SnapshotCell, Traffic, Unrouted,
-};
+pub use mesh::{ExtAuthz, ExtAuthzParams, InboundApp, MeshSnapshot, SnapshotCell, Unrouted};
 pub use params::{
     ClusterParams, EndpointParams, EndpointSource, FailureProtection, HealthCheckKind, HealthCheckParams,
     Limits, Protocol, StatusRange, SubsetFallback, UpstreamTlsParams,
 };
 pub use passthrough::{Passthrough, PassthroughParams, PassthroughSide};
+pub use route::{Destination, Fault, Forward, Mirror, Route, RouteAction, Traffic};
 pub use selection::{Group, Selection, SelectionId};
 pub use sidecars::{AcceptedPorts, Sidecar, SidecarLive, Sidecars};
 pub use upstream_tls::{Onward, TlsEpoch, UpstreamTls};

@@ -9,7 +9,7 @@ use super::{
     DiskOwner, EmbeddedStore, Kv, Level, NewEpoch, Readable as _, Revision, Scan, StoreError, StoreId,
     StoreKeys,
     backend::digest,
-    bootstrap_runner::BootstrapFile,
+    bootstrap_file::BootstrapFile,
     embedded::StoreInner,
     files, format_id,
     protocol::StoreReply,

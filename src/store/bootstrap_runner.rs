@@ -1,15 +1,8 @@
 //! Runs the bootstrap protocol of core/bootstrap.rs: sends its messages, writes its promises to a file before they are
 //! sent, and starts the agreed store.
 
-use std::{
-    collections::BTreeMap,
-    io,
-    path::{Path, PathBuf},
-    sync::Arc,
-    time::Duration,
-};
+use std::{collections::BTreeMap, io, sync::Arc, time::Duration};
 
-use serde::{Deserialize, Serialize};
 use tokio::{
     sync::{mpsc, watch},
     task::JoinSet,
@@ -19,6 +12,7 @@ use tokio::{
 use super::{
     EmbeddedStore, Peer, PeerState, Peers, StoreId,
     backend::StorageBackend,
+    bootstrap_file::BootstrapFile,
     core::bootstrap::{
         Bootstrap, Config, DiskState, Expect, Input, LivePeer, LocalNode, Message, Output, Promise, Proposal,
         SeedList,
@@ -28,10 +22,6 @@ use super::{
     raft::{Label, Voter},
 };
 use crate::{
-    identity::{
-        bounded_file::{self, Readers},
-        ca::replace_private,
-    },
     peer::rpc::{Lane, RpcTarget},
     rt::{clock, random},
     types::Mono,
@@ -47,23 +37,9 @@ const CALL_TIMEOUT: Duration = Duration::from_secs(1);
 const MAX_IN_FLIGHT: usize = 64;
 /// A node counts after it has been known for this long.
 const SETTLE_TIME: Duration = Duration::from_secs(2);
-const FILE: &str = "founding";
-/// Error text for files of another node.
-pub(super) const ANOTHER_MEMBER: &str =
-    "store.data_dir is of another member: `mesh.data_dir` and `store.data_dir` belong together";
-/// Version of the file format; the first byte of the file.
-const FORMAT: u8 = 1;
 
 /// A message from another node, with the id of its sender.
 pub(super) type InboundMessage = (u64, Message);
-
-/// State that survives a restart.
-#[derive(Clone, Debug, Default, Serialize, Deserialize)]
-struct PersistedBootstrap {
-    node: u64,
-    promise: Promise,
-    store: Option<StoreId>,
-}
 
 /// Runs the bootstrap of the store on this node.
 pub(super) struct BootstrapRunner {
@@ -94,73 +70,6 @@ pub(super) enum BootstrapExit {
     NeedsReadmission(StoreId),
     /// The process is stopping, or no store is configured.
     Stopped,
-}
-
-/// Storage of this node's promises.
-#[derive(Clone, Debug)]
-pub(super) struct BootstrapFile {
-    file: Option<PathBuf>,
-    state: PersistedBootstrap,
-}
-
-impl BootstrapFile {
-    /// Reads the promises of node `id`. Blocks.
-    ///
-    /// # Errors
-    /// If the file cannot be read, is damaged, or belongs to another node.
-    pub(super) fn open(directory: Option<&Path>, id: u64) -> io::Result<Self> {
-        let fresh = PersistedBootstrap { node: id, ..PersistedBootstrap::default() };
-        let Some(directory) = directory else { return Ok(Self { file: None, state: fresh }) };
-        let file = directory.join(FILE);
-        let state = match bounded_file::read(&file, Readers::OwnerAndGroup) {
-            Ok(content) => protocol::read_record(FORMAT, &content).ok_or_else(|| {
-                io::Error::new(io::ErrorKind::InvalidData, format!("{} is damaged", file.display()))
-            })?,
-            Err(bounded_file::FileError::Unreadable { source, .. })
-                if source.kind() == io::ErrorKind::NotFound =>
-            {
-                fresh
-            }
-            Err(error) => return Err(io::Error::other(error)),
-        };
-        if state.node != id {
-            return Err(io::Error::new(io::ErrorKind::InvalidData, ANOTHER_MEMBER));
-        }
-        let state_file = Self { file: Some(file), state };
-        state_file.write()?;
-        Ok(state_file)
-    }
-
-    /// Returns the store of node `id` according to the file in `directory`, if it can be read. Blocks. Changes nothing.
-    pub(super) fn peek(directory: Option<&Path>, id: u64) -> Option<StoreId> {
-        let content = bounded_file::read(&directory?.join(FILE), Readers::OwnerAndGroup).ok()?;
-        protocol::read_record(FORMAT, &content).filter(|state: &PersistedBootstrap| state.node == id)?.store
-    }
-
-    /// Returns the store that this node belonged to before the restart.
-    pub(super) fn store(&self) -> Option<StoreId> {
-        self.state.store
-    }
-
-    /// Records that this node belongs to `store`. Blocks.
-    pub(super) fn set_store(&mut self, store: StoreId) -> io::Result<()> {
-        self.state.store = Some(store);
-        self.write()
-    }
-
-    fn write(&self) -> io::Result<()> {
-        let Some(file) = &self.file else { return Ok(()) };
-        replace_private(file, &protocol::write_record(FORMAT, &self.state)?)
-    }
-
-    /// Changes the state durably. Waits for the disk, because the bootstrap cannot continue without it.
-    async fn update(&mut self, update: impl FnOnce(&mut PersistedBootstrap)) -> io::Result<()> {
-        let mut next = self.clone();
-        update(&mut next.state);
-        let writing = tokio::task::spawn_blocking(move || next.write().map(|()| next));
-        *self = writing.await.map_err(io::Error::other)??;
-        Ok(())
-    }
 }
 
 impl BootstrapRunner {

@@ -2,10 +2,7 @@
 //! when it had all entries up to there. A read that permits this age then needs no request. Requests during a read are
 //! in embedded.rs.
 
-use std::{
-    sync::atomic::{AtomicU64, Ordering::Relaxed},
-    time::Duration,
-};
+use std::time::Duration;
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -15,7 +12,7 @@ use super::{
     EmbeddedStore, Role,
     embedded::{CALL_TIMEOUT, Destination},
     millis,
-    protocol::{self, StoreReply},
+    protocol::{self, FRESHNESS_METHOD, StoreReply},
     raft::Node,
 };
 use crate::{
@@ -24,8 +21,6 @@ use crate::{
     types::Mono,
 };
 
-/// Requests a [`CommitFreshness`], with the response `StoreReply<CommitFreshness>`.
-pub(super) const FRESHNESS_METHOD: &str = "store/pulse";
 /// Interval of requests from a replica, and from a node without one, because there are many of those.
 const REPLICA_INTERVAL: Duration = Duration::from_millis(500);
 const CLIENT_INTERVAL: Duration = Duration::from_secs(2);
@@ -39,24 +34,6 @@ pub(super) struct CommitFreshness {
     pub(super) committed: u64,
     /// Time since a quorum last confirmed the leader, at the time of the response.
     pub(super) age_ms: u64,
-}
-
-/// Time up to which the state of this node is complete.
-#[derive(Debug, Default)]
-pub(super) struct Freshness(AtomicU64);
-
-impl Freshness {
-    /// Records that everything committed before `at` is on this node. Earlier times than the recorded one have no
-    /// effect.
-    pub(super) fn confirm(&self, at: Mono) {
-        self.0.fetch_max(at.as_nanos(), Relaxed);
-    }
-
-    /// Returns the maximum age of the state; `None` if it was never known.
-    pub(super) fn age(&self, now: Mono) -> Option<Duration> {
-        let at = self.0.load(Relaxed);
-        (at != 0).then(|| now.since(Mono::from_nanos(at)))
-    }
 }
 
 /// Handles a request to this replica. The request contains the clock of the sender.
@@ -110,6 +87,7 @@ fn valid_at(sent_at: Mono, freshness: &CommitFreshness) -> Option<Mono> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::store::freshness::Freshness;
 
     fn at(seconds: u64) -> Mono {
         Mono::ZERO.after(Duration::from_secs(seconds))

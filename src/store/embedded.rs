@@ -1,10 +1,12 @@
 //! The store that the sidecars replicate themselves. A node with a replica of the log reads from it; all others forward
 //! requests to such a node. A replica that is not the leader forwards a write to the leader, once.
 
+mod long_history;
 mod node_calls;
 mod past;
 mod request_handler;
 mod server_selection;
+mod status;
 
 use std::{
     collections::HashMap,
@@ -19,15 +21,14 @@ use std::{
 use tokio::{sync::watch, time::timeout};
 
 pub use self::node_calls::{CallHandler, NodeCallError};
-pub(super) use self::{past::HistoryGap, server_selection::Destination};
+pub(super) use self::{long_history::HistoryStore, past::HistoryGap, server_selection::Destination};
 use super::{
     Change, Command, CommandResult, Key, Kv, Leasable, LeaseId, Level, OpId, OperationResult, Outcome, Page,
     Peers, Progress, Quorum, Readable, Replicated, Request, Revision, Role, Scan, StoreError, StoreStatus,
     Transaction, Transactional, Versioned, Watch, Watchable, Writable,
-    commit_freshness::Freshness,
     core::command::author,
     fence::Fence,
-    long_history::HistoryStore,
+    freshness::Freshness,
     metrics::StoreMeters,
     millis,
     owners::{Owners, WriteClient},

@@ -1,6 +1,6 @@
 //! Errors of the store.
 
-use super::{CommandResult, LeaseId, Outcome, RequestError, Revision};
+use super::{CommandResult, LeaseId, Outcome, RequestError, Revision, core::quorum_failure::QuorumFailure};
 
 /// Reason for a failed request to the store. Unless the variant says otherwise, nothing has changed.
 #[derive(Debug, thiserror::Error)]
@@ -48,7 +48,7 @@ pub enum StoreError {
     },
     /// Error of the leaderless tier.
     #[error(transparent)]
-    Quorum(#[from] super::quorum::core::rules::QuorumFailure),
+    Quorum(#[from] QuorumFailure),
     /// Any other error, of this or another node or of an external store.
     #[error("the store failed: {0}")]
     Failed(String),

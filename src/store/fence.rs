@@ -13,11 +13,8 @@ use http::StatusCode;
 use serde::Serialize;
 
 use super::{
-    StoreId,
-    commit_freshness::FRESHNESS_METHOD,
-    format_id,
-    protocol::{COMMAND, OPERATOR_REQUEST, QUERY},
-    readmission::READMIT,
+    StoreId, format_id,
+    protocol::{COMMAND, FRESHNESS_METHOD, OPERATOR_REQUEST, QUERY, READMIT},
 };
 use crate::peer::rpc::Refusal;
 

@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 use super::{
     DiskUnavailable, StoreId, StoreKeys, StoreMode,
     backend::{self, Alarm, Disk, Guarded, Keys, Plain, SealKey, Sealed, StorageBackend, WriteMetrics},
-    bootstrap_runner::{ANOTHER_MEMBER, BootstrapFile},
+    bootstrap_file::{ANOTHER_MEMBER, BootstrapFile},
     format_id, quorum,
     raft::{self, Label},
 };

@@ -4,6 +4,7 @@
 mod archive;
 pub mod backend;
 pub mod bodies;
+mod bootstrap_file;
 mod bootstrap_runner;
 mod commit_freshness;
 #[cfg(test)]
@@ -13,11 +14,12 @@ mod disk_problem;
 mod embedded;
 mod error;
 mod etcd;
+mod etcd_service;
 mod fence;
 mod files;
+mod freshness;
 mod handle;
 mod limits;
-mod long_history;
 #[cfg(test)]
 mod memory;
 mod metrics;
@@ -32,6 +34,7 @@ pub mod quorum;
 pub mod raft;
 mod readmission;
 mod recover;
+mod replica_metrics;
 mod resealing;
 mod service;
 mod status;
@@ -39,15 +42,20 @@ mod traits;
 mod voters;
 mod writers;
 
+pub use self::{
+    core::outcome::Scan,
+    etcd_service::EtcdService,
+    params::Writer,
+    protocol::{CommandOutcome, StoreMember},
+};
 pub use archive::{Archive, ArchiveError, has_log, restore};
 pub use disk_problem::{DiskProblem, DiskUnavailable};
 pub use embedded::{CallHandler, EmbeddedStore, EmbeddedWatch, NodeCallError};
 pub use error::StoreError;
-pub use etcd::{EtcdService, EtcdStore, EtcdWatch};
+pub use etcd::{EtcdStore, EtcdWatch};
 pub use handle::{Store, StoreWatch};
 #[cfg(test)]
 pub use memory::{MemoryStore, MemoryWatch};
-pub use operator_commands::{CommandOutcome, StoreMember};
 pub use owners::{Concern, Concerns, Subject};
 pub use params::{
     Backend, EtcdCertificate, EtcdLogin, EtcdParams, EtcdTls, Params, StoreKey, StoreKeys, StoreMode, Timing,
@@ -62,10 +70,9 @@ pub use recover::{DiskOwner, NewEpoch, Position, RecordedMember, inspect, recove
 pub use service::{ServiceParams, StartError, StoreService};
 pub use status::{Replica, StoreStatus};
 pub use traits::{
-    Historical, Leasable, Level, Progress, Readable, Replicated, Reply, Role, Scan, Transactional, Watch,
+    Historical, Leasable, Level, Progress, Readable, Replicated, Reply, Role, Transactional, Watch,
     Watchable, Writable,
 };
-pub use writers::Writer;
 
 // What most files below handle.
 use self::{
@@ -77,7 +84,7 @@ use self::{
         log_time::millis,
         outcome::{Change, CommandResult, OperationResult, Outcome, Page, Versioned},
     },
-    status::format_id,
+    protocol::format_id,
 };
 
 /// Returns the additional time that a timeout for a write needs for the transfer of its bytes.

@@ -3,7 +3,6 @@
 
 use std::time::Duration;
 
-use serde::{Deserialize, Serialize};
 use tokio::time::{sleep, timeout};
 
 use super::{
@@ -14,7 +13,9 @@ use super::{
     },
     embedded::Destination,
     format_id, millis,
-    protocol::{self, OPERATOR_REQUEST, OperatorRequest, OperatorResponse, StoreReply},
+    protocol::{
+        self, CommandOutcome, OPERATOR_REQUEST, OperatorRequest, OperatorResponse, StoreMember, StoreReply,
+    },
     raft::{Node, Status},
     voters::{self, RemovalReason},
 };
@@ -34,34 +35,6 @@ const MAX_ATTEMPTS: usize = 8;
 const STEP_RETRY_DELAY: Duration = Duration::from_millis(250);
 /// Timeout for a leadership transfer.
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(3);
-
-/// Result of a command.
-#[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct CommandOutcome {
-    /// Descriptions of the executed steps.
-    pub steps: Vec<String>,
-}
-
-/// A member of the store, or a node that may become one.
-#[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct StoreMember {
-    /// Id of the node.
-    pub id: String,
-    /// Its name.
-    pub node: String,
-    /// Address of its store.
-    pub address: String,
-    /// Its zone, if configured.
-    pub zone: Option<String>,
-    /// `leader`, `voter`, `standby`, `server` (may keep a replica, but has none), `removed` or `client`.
-    pub role: String,
-    /// Its state in the mesh: `alive`, `suspect`, `gone`.
-    pub state: String,
-    /// Number of log entries it is behind, if it has a replica.
-    pub lag: Option<u64>,
-    /// Time since its last response to the leader, in milliseconds.
-    pub heard_ms: Option<u64>,
-}
 
 impl EmbeddedStore {
     /// Lists the members of the store and the nodes that may become members, as known to the leader.

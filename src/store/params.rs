@@ -2,8 +2,8 @@
 
 use std::{net::SocketAddr, path::PathBuf, sync::Arc, time::Duration};
 
-use super::{Keyspaces, Writer, core::autopilot::Thresholds};
-use crate::types::Secret;
+use super::{Keyspaces, core::autopilot::Thresholds};
+use crate::types::{Secret, SpiffeId};
 
 /// Configuration of a node's part in the store.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -150,6 +150,33 @@ pub struct EtcdCertificate {
     pub key: PathBuf,
 }
 
+/// A client with permission to write.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Writer {
+    /// The sidecars of a service.
+    Service(Arc<str>),
+    /// The sidecars of all services whose names have this prefix.
+    ServicePrefix(Arc<str>),
+    /// The holder of an identity.
+    Id(SpiffeId),
+}
+
+impl Writer {
+    pub(super) fn matches(&self, caller: &SpiffeId) -> bool {
+        caller.service().is_some_and(|name| self.is_service(name))
+            || matches!(self, Self::Id(id) if caller == id)
+    }
+
+    /// Returns whether this includes the service `name`.
+    pub(super) fn is_service(&self, name: &str) -> bool {
+        match self {
+            Self::Service(service) => **service == *name,
+            Self::ServicePrefix(prefix) => name.starts_with(&**prefix),
+            Self::Id(_) => false,
+        }
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -162,6 +189,23 @@ mod tests {
         assert!(key.id() != 0 && !format!("{key:?}").contains("00ff"));
         for wrong in ["", &text[1..], &format!("{text}0"), &text.replace('f', "g")] {
             assert_eq!(StoreKey::parse(wrong), None);
+        }
+    }
+
+    #[test]
+    fn a_writer_is_a_service_the_beginning_of_names_or_one_identity() {
+        let id = |path: &str| format!("spiffe://mesh.local{path}").parse::<SpiffeId>().unwrap();
+        let one = Writer::Id(id("/ns/ci/sa/deploy"));
+        for (writer, path, may) in [
+            (Writer::Service("web".into()), "/service/web", true),
+            (Writer::Service("web".into()), "/service/web2", false),
+            (Writer::Service("web".into()), "/ns/web", false),
+            (Writer::ServicePrefix("batch-".into()), "/service/batch-7", true),
+            (Writer::ServicePrefix("batch-".into()), "/service/web", false),
+            (one.clone(), "/ns/ci/sa/deploy", true),
+            (one, "/service/deploy", false),
+        ] {
+            assert_eq!(writer.matches(&id(path)), may, "{writer:?} {path}");
         }
     }
 }

@@ -6,8 +6,8 @@ use http::StatusCode;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
 use super::{
-    Change, CommandOutcome, Key, LeaseId, Page, Revision, Scan, StoreError, StoreMember, Versioned,
-    core::operator_command::OperatorCommand, format_id,
+    Change, Key, LeaseId, Page, Revision, Scan, StoreError, Versioned,
+    core::operator_command::OperatorCommand,
 };
 use crate::peer::rpc::{Call, Refusal};
 
@@ -188,6 +188,46 @@ pub(super) fn parse_request<T: DeserializeOwned>(call: &Call) -> Result<T, Refus
 pub(super) fn read<T: DeserializeOwned>(body: &[u8]) -> Option<T> {
     postcard::from_bytes(body).ok()
 }
+
+/// Returns the id of a node in the form shown to operators, as for members of the mesh.
+pub(super) fn format_id(id: u64) -> String {
+    format!("{id:016x}")
+}
+
+/// Result of a command.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct CommandOutcome {
+    /// Descriptions of the executed steps.
+    pub steps: Vec<String>,
+}
+
+/// A member of the store, or a node that may become one.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct StoreMember {
+    /// Id of the node.
+    pub id: String,
+    /// Its name.
+    pub node: String,
+    /// Address of its store.
+    pub address: String,
+    /// Its zone, if configured.
+    pub zone: Option<String>,
+    /// `leader`, `voter`, `standby`, `server` (may keep a replica, but has none), `removed` or `client`.
+    pub role: String,
+    /// Its state in the mesh: `alive`, `suspect`, `gone`.
+    pub state: String,
+    /// Number of log entries it is behind, if it has a replica.
+    pub lag: Option<u64>,
+    /// Time since its last response to the leader, in milliseconds.
+    pub heard_ms: Option<u64>,
+}
+
+/// Requests a [`CommitFreshness`], with the response `StoreReply<CommitFreshness>`.
+pub(super) const FRESHNESS_METHOD: &str = "store/pulse";
+
+/// Method for the request to the leader to readmit a server, a [`ReadmissionRequest`], with the response
+/// `StoreReply<ReadmittedState>`.
+pub(super) const READMIT: &str = "store/renew";
 
 #[cfg(test)]
 mod tests {

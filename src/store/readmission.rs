@@ -11,15 +11,12 @@ use super::{
     StoreMember,
     files::ReadmittedState,
     format_id,
-    protocol::{self, StoreReply},
+    protocol::{self, READMIT, StoreReply},
     raft::{LeadershipCheck, Node, Status},
     voters::{self, RemovalReason},
 };
 use crate::peer::rpc::{Call, Refusal};
 
-/// Method for the request to the leader to readmit a server, a [`ReadmissionRequest`], with the response
-/// `StoreReply<ReadmittedState>`.
-pub(super) const READMIT: &str = "store/renew";
 /// Timeout for the response: the leader may have to change the voters.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(8);
 /// Twelve heartbeats. A server that responded within this time is active.

@@ -13,7 +13,7 @@ use serde::Serialize;
 use super::{
     Kv, Revision, StoreId, StoreKeys,
     backend::digest,
-    bootstrap_runner::BootstrapFile,
+    bootstrap_file::BootstrapFile,
     files, format_id,
     raft::{self, Label, LogPosition, OfflineReplica, Voter},
 };

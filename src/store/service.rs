@@ -27,13 +27,13 @@ use super::{
     bootstrap_runner::InboundMessage,
     commit_freshness,
     core::{autopilot::VoterTarget, bootstrap::SeedList},
-    embedded::{ServerHints, StoreInner},
+    embedded::{HistoryStore, ServerHints, StoreInner},
     fence::Fence,
     files::{self, FileLocation},
-    long_history::HistoryStore,
-    metrics::{self, StoreMeters},
+    metrics::StoreMeters,
     owners::Owners,
     raft::{CompactionProgress, Node},
+    replica_metrics,
     voters::{self, Voters},
     writers::{ServerPermissions, Writers},
 };
@@ -213,7 +213,7 @@ impl StoreService {
         let node = voters.as_ref().map(|voters| voters.node.clone());
         if let (Some(node), Some(voters)) = (&node, voters) {
             let file = disk_manager.location.directory.as_deref().map(files::log_path);
-            tasks.spawn("metrics of the store", metrics::sample_replica(node.clone(), file));
+            tasks.spawn("metrics of the store", replica_metrics::sample_replica(node.clone(), file));
             tasks.spawn("size of the store's log", compact_log(node.clone()));
             tasks.spawn("leases of the store", expire_leases(node.clone(), store));
             tasks.spawn("voters of the store", voters.run_autopilot());

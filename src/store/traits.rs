@@ -6,7 +6,7 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use super::{
     Change, CommandResult, Key, LeaseId, Lifetime, OpId, OperationResult, Outcome, Page, Revision,
-    StoreError, Transaction, Versioned, millis,
+    StoreError, Transaction, Versioned, core::outcome::Scan, millis,
 };
 
 /// Consistency level of a read. Also sent to other nodes.
@@ -34,17 +34,6 @@ fn write_ms<S: Serializer>(age: &Duration, serializer: S) -> Result<S::Ok, S::Er
 
 fn read_ms<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Duration, D::Error> {
     u64::deserialize(deserializer).map(Duration::from_millis)
-}
-
-/// Selects the keys to read.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Scan {
-    /// Prefix of the keys; empty for all.
-    pub prefix: String,
-    /// Only keys after this one: the `next` of the previous page.
-    pub after: Option<Key>,
-    /// Maximum number of keys. A page never has more than 1000 keys, nor more than 1 MiB and one entry.
-    pub limit: usize,
 }
 
 /// The result of an operation on a store, once it is awaited.

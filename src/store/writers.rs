@@ -11,7 +11,7 @@ use std::{
     time::Duration,
 };
 
-use super::raft::Node;
+use super::{params::Writer, raft::Node};
 use crate::{
     peer::rpc::{Call, VerifiedNodes},
     rt::clock,
@@ -20,33 +20,6 @@ use crate::{
 
 /// Minimum interval between log lines, because rejected clients may retry at once.
 const LOG_INTERVAL: Duration = Duration::from_secs(10);
-
-/// A client with permission to write.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Writer {
-    /// The sidecars of a service.
-    Service(Arc<str>),
-    /// The sidecars of all services whose names have this prefix.
-    ServicePrefix(Arc<str>),
-    /// The holder of an identity.
-    Id(SpiffeId),
-}
-
-impl Writer {
-    fn matches(&self, caller: &SpiffeId) -> bool {
-        caller.service().is_some_and(|name| self.is_service(name))
-            || matches!(self, Self::Id(id) if caller == id)
-    }
-
-    /// Returns whether this includes the service `name`.
-    pub(super) fn is_service(&self, name: &str) -> bool {
-        match self {
-            Self::Service(service) => **service == *name,
-            Self::ServicePrefix(prefix) => name.starts_with(&**prefix),
-            Self::Id(_) => false,
-        }
-    }
-}
 
 /// All clients with permission to write.
 #[derive(Debug)]
@@ -134,28 +107,6 @@ impl ServerPermissions {
                 node = name,
                 "server may not keep a replica of the store; to permit it, add its service to `store.servers` on all servers"
             );
-        }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_writer_is_a_service_the_beginning_of_names_or_one_identity() {
-        let id = |path: &str| format!("spiffe://mesh.local{path}").parse::<SpiffeId>().unwrap();
-        let one = Writer::Id(id("/ns/ci/sa/deploy"));
-        for (writer, path, may) in [
-            (Writer::Service("web".into()), "/service/web", true),
-            (Writer::Service("web".into()), "/service/web2", false),
-            (Writer::Service("web".into()), "/ns/web", false),
-            (Writer::ServicePrefix("batch-".into()), "/service/batch-7", true),
-            (Writer::ServicePrefix("batch-".into()), "/service/web", false),
-            (one.clone(), "/ns/ci/sa/deploy", true),
-            (one, "/service/deploy", false),
-        ] {
-            assert_eq!(writer.matches(&id(path)), may, "{writer:?} {path}");
         }
     }
 }

@@ -86,27 +86,17 @@ pub(crate) fn layers(files: &[SourceFile]) -> Vec<String> {
     violations
 }
 
-/// The files and folders that lie beside each other in any folder import each other in no circle, those in `known`
-/// excepted. What a folder takes from the files in it, and they from it, is its own business.
-pub(crate) fn circles(files: &[SourceFile], known: &[&str]) -> Vec<String> {
+/// Files and folders with the same parent do not import each other in a circle. A parent and its children may import
+/// each other.
+pub(crate) fn circles(files: &[SourceFile]) -> Vec<String> {
     let imports = sibling_imports(files);
-    let mut violations = Vec::new();
-    let mut circles = Vec::new();
-    for place in imports.keys() {
-        let Some(circle) = circle_of(place, &imports) else { continue };
-        circles.push(place.as_str());
-        if !known.contains(&place.as_str()) {
-            violations.push(format!(
-                "{place}: imports itself in a circle ({}); move what they share to a file of its own, or below both",
-                circle.join(" → ")
-            ));
-        }
-    }
-    let broken = known.iter().filter(|place| !circles.contains(place));
-    violations.extend(
-        broken.map(|place| format!("{place}: is in no circle any more; remove it from KNOWN_CIRCLES")),
-    );
-    violations
+    let violation = |place: &String| {
+        let circle = circle_of(place, &imports)?.join(" → ");
+        Some(format!(
+            "{place}: imports itself in a circle ({circle}); move what they share to a file of its own, or below both"
+        ))
+    };
+    imports.keys().filter_map(violation).collect()
 }
 
 /// Files and folders, as `src/proxy/request/retry`, with those beside them that they import.
@@ -526,6 +516,8 @@ const PURE: &[&str] = &[
     "src/store/etcd/plan",
     "src/directory/build.rs",
     "src/directory/build/",
+    "src/directory/inputs.rs",
+    "src/directory/reuse.rs",
     "src/config/diff.rs",
 ];
 
@@ -717,7 +709,7 @@ pub(crate) const SPAWNING_FILES: &[Exception] = &[
         reason: "reads certificates on the blocking pool and waits for it",
     },
     Exception {
-        place: "src/store/long_history.rs",
+        place: "src/store/embedded/long_history.rs",
         reason: "writes changes on the blocking pool and waits for it",
     },
     Exception {

@@ -126,15 +126,11 @@ fn files_that_import_each_other_in_a_circle_are_found() {
         .map(|(path, text)| SourceFile::parse(path, text))
         .into()
     };
-    assert_none(&rules::circles(&files("use crate::types::Mono;"), &[]));
+    assert_none(&rules::circles(&files("use crate::types::Mono;")));
     for back in ["use super::tls::Tls;", "use crate::net::{tls::Tls};", "use super::accept;"] {
-        let violations = rules::circles(&files(back), &[]);
+        let violations = rules::circles(&files(back));
         assert_eq!(violations.len(), 2, "{violations:#?}");
         assert!(violations[0].contains("src/net/bind → src/net/tls → src/net/bind"), "{violations:#?}");
-        let known = ["src/net/bind", "src/net/tls"];
-        assert_none(&rules::circles(&files(back), &known));
-        assert_one(&rules::circles(&files(back), &known[..1]), "src/net/tls: imports itself in a circle");
-        assert_eq!(rules::circles(&files(""), &known).len(), 2, "what is no longer needed is reported");
     }
 }
 

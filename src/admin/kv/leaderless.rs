@@ -20,8 +20,11 @@ use crate::{
     },
     store::{
         Consistency, Quorum, StampedValue, Store, StoreError, Token,
-        core::key::{Key, OpId},
-        quorum::core::{clock::Stamp, rules::QuorumFailure},
+        core::{
+            key::{Key, OpId},
+            quorum_failure::QuorumFailure,
+        },
+        quorum::core::clock::Stamp,
     },
 };
 

@@ -21,9 +21,9 @@ use self::{
     trend::{Trend, Trends},
 };
 use super::{
-    backend::rfc3339,
     identity::Identity,
     state::{Process, ProcessState, Running},
+    status_text::rfc3339,
 };
 use crate::{
     directory::{FailedLookup, FailedLookups},

@@ -11,8 +11,8 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
-use super::{SharedRecords, StoredRecord};
 use crate::{
+    app::records::{SharedRecords, StoredRecord},
     config::{Bundle, MAX_RECORD_BYTES, MAX_RECORDS, Record},
     identity::ca::replace_private,
     rt::{DrainWatch, Phase},

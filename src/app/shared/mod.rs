@@ -22,46 +22,16 @@ use self::{client_admission::ClientAdmission, store_to_workers::Follower};
 pub(crate) use self::{
     neighbours::known_services,
     sidecar_status::{STATUS_METHOD, handle_rpc as handle_status_rpc, query_all as query_sidecars},
-    view::{
-        RecordState, SharedRecord, SharedView, add_source, intentions, list, policies, rate_limits,
-        routes_elsewhere,
-    },
+    view::{add_source, intentions, list, policies, rate_limits, routes_elsewhere},
     vote::{VOTE_METHOD, Voter},
 };
-use super::{Members, reload::ReloadHandle, state::Process};
-use crate::{
-    config::{Bundle, Record},
-    rt::Phase,
-    store::{Store, core::key::Revision},
-    telemetry::metrics::SharedMetrics,
-};
+use super::{Members, records::SharedRecords, reload::ReloadHandle, state::Process};
+use crate::{config::Bundle, rt::Phase, store::Store, telemetry::metrics::SharedMetrics};
 
-/// A record with the revision of its last change.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct StoredRecord {
-    pub(crate) record: Record,
-    pub(crate) revision: Revision,
-}
-
-/// All records at one revision of the store, sorted by key.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct SharedRecords {
-    pub(crate) revision: Revision,
-    pub(crate) items: Vec<StoredRecord>,
-}
-
-impl SharedRecords {
-    /// The records without their revisions, in the same order.
-    pub(crate) fn records(&self) -> Vec<Record> {
-        self.items.iter().map(|stored| stored.record.clone()).collect()
-    }
-
-    /// Reads the local copy of the shared configuration. Returns it, or an empty one, and whether there was a copy.
-    /// Blocks.
-    pub(crate) fn load_local_copy(bundle: &Bundle) -> (Arc<Self>, bool) {
-        let copy = local_copy::path(bundle).and_then(|path| local_copy::read(&path));
-        (Arc::new(copy.clone().unwrap_or_default()), copy.is_some())
-    }
+/// Reads the local copy of the shared configuration. Returns it, or an empty one, and whether there was a copy. Blocks.
+pub(crate) fn load_local_copy(bundle: &Bundle) -> (Arc<SharedRecords>, bool) {
+    let copy = local_copy::path(bundle).and_then(|path| local_copy::read(&path));
+    (Arc::new(copy.clone().unwrap_or_default()), copy.is_some())
 }
 
 /// Starts the tasks that follow `store` and pass its records to the reloader, until shutdown. `first` has the records

@@ -5,9 +5,9 @@ use std::collections::{BTreeMap, HashSet};
 
 use bytes::Bytes;
 
-use super::StoredRecord;
 use crate::{
     admin::ROLLOUTS,
+    app::records::StoredRecord,
     config::{Record, RecordKind},
     policy::rollout::{Rollout, RolloutChange},
     store::core::key::Revision,

@@ -7,15 +7,12 @@ use futures_util::future::join_all;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
-use super::{
-    neighbours::other_sidecars,
-    view::{RecordState, SharedRecord, SharedView},
-};
+use super::neighbours::other_sidecars;
 use crate::{
     admin::{API, SidecarsQuery},
     app::{
-        health::MAX_QUERIED,
-        rpc_methods::{parse_request, reply},
+        records::{RecordState, SharedRecord, SharedView},
+        rpc::{MAX_QUERIED, parse_request, reply},
         state::ProcessState,
     },
     membership::{Facts, MembershipView},
@@ -174,7 +171,7 @@ fn item(
 mod tests {
     use super::*;
     use crate::{
-        app::shared::{SharedRecords, StoredRecord},
+        app::records::{SharedRecords, StoredRecord},
         config::{Base, ProcessEnvironment, Record, Text},
     };
 

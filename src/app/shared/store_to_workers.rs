@@ -5,12 +5,9 @@ use std::{convert::Infallible, sync::Arc, time::Duration};
 use futures_util::future::{select_all, try_join_all};
 use tokio::sync::watch;
 
-use super::{
-    SharedRecords,
-    rollouts::{PREFIXES, StoredConfig},
-};
+use super::rollouts::{PREFIXES, StoredConfig};
 use crate::{
-    app::reload::ReloadHandle,
+    app::{records::SharedRecords, reload::ReloadHandle},
     rt::clock,
     store::{
         Level, Readable as _, Replicated as _, Role, Scan, Store, StoreError, StoreWatch, Watch as _,

@@ -11,14 +11,15 @@ use tokio::sync::watch;
 
 use super::*;
 use crate::{
-    config::{ProcessEnvironment, RecordKind, parse},
+    app::records::StoredRecord,
+    config::{ProcessEnvironment, Record, RecordKind, parse},
     peer::grpc::test_server::{GrpcTestServer, ScriptedReply},
     rt::{Drain, clock},
     store::{
         EtcdParams, EtcdStore, MemoryStore, Transactional as _, Writable as _,
         core::{
             command::{Lifetime, Operation, Transaction},
-            key::Key,
+            key::{Key, Revision},
         },
     },
 };

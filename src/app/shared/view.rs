@@ -1,117 +1,12 @@
 //! Status of each shared record, for the metrics and as JSON for the admin API.
 
-use std::collections::HashSet;
-
 use serde_json::{Map, Value, json};
 
-use super::{SharedRecords, StoredRecord};
 use crate::{
     admin::API,
-    config::{self, Bundle, Record, RecordKind, RecordStatus},
-    store::core::key::Revision,
-    telemetry::metrics::SharedMetrics,
+    app::records::{RecordState, SharedRecord, SharedView},
+    config::{self, Bundle, RecordKind},
 };
-
-/// The shared configuration and its status on this sidecar.
-#[derive(Clone, Debug, Default)]
-pub(crate) struct SharedView {
-    /// Revision of the store.
-    pub(crate) revision: Revision,
-    /// Sorted by key.
-    pub(crate) records: Vec<SharedRecord>,
-}
-
-/// One record.
-#[derive(Clone, Debug)]
-pub(crate) struct SharedRecord {
-    pub(crate) record: Record,
-    pub(crate) revision: Revision,
-    pub(crate) state: RecordState,
-}
-
-/// Status of a record.
-#[derive(Clone, Debug, PartialEq)]
-pub(crate) enum RecordState {
-    Applied,
-    /// It applies to other sidecars.
-    Elsewhere,
-    Quarantined {
-        /// Reason in one line.
-        reason: String,
-        /// All findings, as in `outrigger check`.
-        findings: Value,
-    },
-}
-
-impl RecordState {
-    /// Value of the metric label `state`.
-    pub(crate) const fn as_str(&self) -> &'static str {
-        match self {
-            Self::Applied => "applied",
-            Self::Elsewhere => "elsewhere",
-            Self::Quarantined { .. } => "quarantined",
-        }
-    }
-}
-
-impl SharedView {
-    /// `statuses` has the results of `records`, in the same order.
-    pub(crate) fn new(records: &SharedRecords, statuses: &[RecordStatus]) -> Self {
-        let item = |(stored, status): (&StoredRecord, &RecordStatus)| SharedRecord {
-            record: stored.record.clone(),
-            revision: stored.revision,
-            state: match status {
-                RecordStatus::Applied(_) => RecordState::Applied,
-                RecordStatus::NotApplicable => RecordState::Elsewhere,
-                RecordStatus::Quarantined(findings) | RecordStatus::Widened(findings) => {
-                    RecordState::Quarantined {
-                        reason: status.reason().unwrap_or_default(),
-                        findings: findings.to_json(),
-                    }
-                }
-            },
-        };
-        Self { revision: records.revision, records: records.items.iter().zip(statuses).map(item).collect() }
-    }
-
-    /// The record with this name, if it is applied.
-    pub(crate) fn applied(&self, kind: RecordKind, name: &str) -> Option<&SharedRecord> {
-        self.find(kind, name).filter(|record| record.state == RecordState::Applied)
-    }
-
-    /// The record with this name.
-    pub(crate) fn find(&self, kind: RecordKind, name: &str) -> Option<&SharedRecord> {
-        self.records.iter().find(|one| one.record.kind == kind && *one.record.name == *name)
-    }
-
-    /// Logs each rejected record once per revision, and updates the metrics. `logged` has the records that are already
-    /// logged.
-    pub(crate) fn report_rejections(
-        &self,
-        logged: &mut HashSet<(String, Revision)>,
-        metrics: &SharedMetrics,
-    ) {
-        let mut rejected = HashSet::new();
-        for record in &self.records {
-            let RecordState::Quarantined { reason, .. } = &record.state else { continue };
-            let entry = (record.record.key(), record.revision);
-            if !logged.contains(&entry) {
-                tracing::error!(
-                    key = %entry.0, revision = entry.1.0, %reason,
-                    "shared configuration entry rejected; the other entries are applied"
-                );
-            }
-            rejected.insert(entry);
-        }
-        let (applied, quarantined) = (self.count(&RecordState::Applied), rejected.len());
-        metrics.set_records(applied, self.count(&RecordState::Elsewhere), quarantined);
-        *logged = rejected;
-    }
-
-    fn count(&self, state: &RecordState) -> usize {
-        self.records.iter().filter(|record| record.state == *state).count()
-    }
-}
 
 /// Adds the source of an applied item: the store or the file.
 pub(crate) fn add_source(item: &mut Value, view: &SharedView, kind: RecordKind, name: &str) {
@@ -265,7 +160,11 @@ mod tests {
     use bytes::Bytes;
 
     use super::*;
-    use crate::config::{Base, ProcessEnvironment, Text};
+    use crate::{
+        app::records::{SharedRecords, StoredRecord},
+        config::{Base, ProcessEnvironment, Record, Text},
+        store::core::key::Revision,
+    };
 
     const FILE: &str = "
 version: 1

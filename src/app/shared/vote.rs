@@ -19,16 +19,14 @@ use tokio::{
 use xxhash_rust::xxh64::Xxh64;
 
 use super::{
-    SharedRecords,
     effect::{Effect, TotalEffect, reroutes},
     neighbours::other_sidecars,
-    view::{RecordState, SharedRecord},
 };
 use crate::{
     app::{
-        health::MAX_QUERIED,
+        records::{RecordState, SharedRecord, SharedRecords},
         reload::{ReloadError, ReloadHandle},
-        rpc_methods::{parse_request, reply},
+        rpc::{MAX_QUERIED, parse_request, reply},
         state::ProcessState,
     },
     config::{KnownServices, Record, RecordStatus},
@@ -356,7 +354,7 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::{app::shared::StoredRecord, store::core::key::Revision};
+    use crate::{app::records::StoredRecord, store::core::key::Revision};
 
     fn entries(of: &[(&str, &str)]) -> Vec<(String, Bytes)> {
         of.iter().map(|(key, text)| ((*key).to_owned(), Bytes::copy_from_slice(text.as_bytes()))).collect()

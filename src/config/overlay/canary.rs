@@ -1,16 +1,10 @@
 //! Reads canaries: the percentage of requests to a service that goes to another service. The other fields of a canary
 //! are only used by the control loop that advances it.
 
-use std::sync::Arc;
-
-use super::{RecordKind, compose::ensure_map, record::Candidate};
-use crate::{
-    config::{
-        codes, form,
-        report::{Report, error},
-        tree::{Content, Entry, Kind, Node},
-    },
-    directory::CanaryShare,
+use crate::config::{
+    codes, form,
+    report::{Report, error},
+    tree::{Kind, Node},
 };
 
 /// Key with the service of the new version.
@@ -34,34 +28,14 @@ pub(super) fn check(service: &str, node: &Node, report: &mut Report) {
     }
 }
 
-fn target_service(node: &Node) -> Option<&str> {
+pub(super) fn target_service(node: &Node) -> Option<&str> {
     let to = node.get(TO)?.scalar()?.text.as_str();
     form::is_name(to, "").then_some(to)
 }
 
-fn percent(node: &Node) -> Option<u8> {
+pub(super) fn percent(node: &Node) -> Option<u8> {
     match node.get(PERCENT)?.scalar()?.kind {
         Kind::Unsigned(number) => u8::try_from(number).ok().filter(|percent| *percent <= 100),
         Kind::Null | Kind::Bool(_) | Kind::Number(_) | Kind::Text => None,
-    }
-}
-
-impl Candidate {
-    /// Returns the percentage and target if this is a canary.
-    pub(super) fn canary(&self) -> Option<CanaryShare> {
-        let node = (self.kind == RecordKind::Canary).then(|| self.node())?;
-        let (service, to) = (Arc::clone(&self.name), Arc::from(target_service(node)?));
-        Some(CanaryShare { service, to, percent: percent(node)? })
-    }
-
-    /// Adds the service of the new version to `services`, unless it is already there.
-    pub(super) fn declare_target_service(&self, root: &mut Vec<Entry>) {
-        let Some(CanaryShare { to, .. }) = self.canary() else { return };
-        let Some(services) = ensure_map(root, "services") else { return };
-        if !services.iter().any(|service| service.key == *to) {
-            let (key_span, value) =
-                (self.span(), Node { span: self.span(), content: Content::Map(Vec::new()) });
-            services.push(Entry { key: to.to_string(), key_span, value });
-        }
     }
 }

@@ -7,16 +7,16 @@ use rustc_hash::FxHashMap;
 use super::{
     Base, HostNameEnvironment, RecordKind,
     index::ParseScope,
-    record::{Candidate, text_entry},
+    record::Candidate,
+    tree_edit::{coerce_list, ensure_list, ensure_map, text_entry},
 };
 use crate::{
     config::{
-        Bundle, codes, lint, parse,
+        Bundle, codes, diagnostic, lint, parse,
         report::{Finding, Report, Severity},
         sections::intentions::ACTIONS,
         span::{Lines, Span},
-        tree::{Content, Entry, Node},
-        value,
+        tree::{Content, Node},
     },
     policy::authz::Intentions,
 };
@@ -182,7 +182,7 @@ impl Base {
 
     /// Formats a position in the file for messages.
     fn location(&self, span: Span) -> String {
-        format!("{}:{}", value::shorten(&self.name), Lines::of(&self.text).position(span.start).line)
+        format!("{}:{}", diagnostic::shorten(&self.name), Lines::of(&self.text).position(span.start).line)
     }
 }
 
@@ -190,46 +190,4 @@ impl Base {
 fn points_into_route(pointer: &str, position: usize) -> bool {
     let rest = pointer.strip_prefix("/routes/");
     rest.and_then(|rest| rest.split('/').next()).is_some_and(|index| index.parse() == Ok(position))
-}
-
-/// Returns the list at `key`; creates it if it is missing.
-fn ensure_list<'e>(entries: &'e mut Vec<Entry>, key: &str) -> Option<&'e mut Vec<Node>> {
-    match ensure_content(entries, key, Content::List(Vec::new()))? {
-        Content::List(items) => Some(items),
-        Content::Scalar(_) | Content::Map(_) => None,
-    }
-}
-
-/// Returns the list at `key`; wraps a single item into a list.
-fn coerce_list<'e>(entries: &'e mut Vec<Entry>, key: &str) -> Option<&'e mut Vec<Node>> {
-    if let Some(entry) = entries.iter_mut().find(|entry| entry.key == key)
-        && let Content::Map(_) = &entry.value.content
-    {
-        let span = entry.value.span;
-        let one = std::mem::replace(&mut entry.value, Node { span, content: Content::List(Vec::new()) });
-        entry.value.content = Content::List(vec![one]);
-    }
-    ensure_list(entries, key)
-}
-
-/// Returns the mapping at `key`; creates it if it is missing.
-pub(super) fn ensure_map<'e>(entries: &'e mut Vec<Entry>, key: &str) -> Option<&'e mut Vec<Entry>> {
-    match ensure_content(entries, key, Content::Map(Vec::new()))? {
-        Content::Map(entries) => Some(entries),
-        Content::Scalar(_) | Content::List(_) => None,
-    }
-}
-
-fn ensure_content<'e>(entries: &'e mut Vec<Entry>, key: &str, empty: Content) -> Option<&'e mut Content> {
-    let at = entries.iter().position(|entry| entry.key == key).unwrap_or_else(|| {
-        let value = Node { span: Span::default(), content: empty.clone() };
-        entries.push(Entry { key: key.to_owned(), key_span: Span::default(), value });
-        entries.len() - 1
-    });
-    let content = entries.get_mut(at).map(|entry| &mut entry.value.content)?;
-    if let Content::Scalar(_) = content {
-        // An empty `routes:` has the same meaning as `routes: []`.
-        *content = empty;
-    }
-    Some(content)
 }

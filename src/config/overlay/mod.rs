@@ -11,11 +11,13 @@ mod merge;
 mod only;
 mod ownership;
 mod policies;
+mod policy_keys;
 mod quota;
 mod record;
 mod references;
 #[cfg(test)]
 mod tests;
+mod tree_edit;
 
 use std::{
     io,
@@ -34,7 +36,7 @@ use self::{
 pub use self::{
     document::{Document, parse_document, parse_rules, shared_yaml},
     ownership::CONCERNS,
-    policies::is_policy,
+    policy_keys::is_policy,
     references::KnownServices,
 };
 use super::{

@@ -2,13 +2,21 @@
 
 use std::{str, sync::Arc};
 
-use super::{Base, Record, RecordKind, RecordStatus, canary, only, policies};
-use crate::config::{
-    Findings, Severity, codes, environment, form,
-    report::{Report, error},
-    span::Span,
-    tree::{Content, Entry, Kind, Node, Scalar},
-    value, yaml,
+use super::{
+    Base, Record, RecordKind, RecordStatus,
+    canary::{self, percent, target_service},
+    only, policy_keys,
+    tree_edit::{ensure_map, text_entry},
+};
+use crate::{
+    config::{
+        Findings, Severity, codes, diagnostic, environment, form,
+        report::{Report, error},
+        span::Span,
+        tree::{Content, Entry, Node},
+        value, yaml,
+    },
+    directory::CanaryShare,
 };
 
 /// A valid record that can be combined with the file.
@@ -61,7 +69,7 @@ impl Candidate {
                 matches_destination(&node, &base.bundle().directory.local.name, &mut report)
             }
             RecordKind::Policy => {
-                policies::check(&node, &mut report);
+                policy_keys::check(&node, &mut report);
                 base.knows_service(&record.name)
             }
             RecordKind::Canary => {
@@ -126,7 +134,7 @@ impl Candidate {
 
     /// Returns whether this is a route that sends requests to `service`.
     pub(super) fn sends_to(&self, service: &str) -> bool {
-        self.kind == RecordKind::Route && policies::routes_to(&self.node, service)
+        self.kind == RecordKind::Route && routes_to(&self.node, service)
     }
 
     /// Returns whether the position is in the text of this record.
@@ -169,13 +177,6 @@ impl Candidate {
     }
 }
 
-/// Creates an entry with a text value at `span`.
-pub(super) fn text_entry(key: &str, text: &str, span: Span) -> Entry {
-    let scalar = Scalar { text: text.to_owned(), kind: Kind::Text, plain: false, secret: false };
-    let value = Node { span, content: Content::Scalar(scalar) };
-    Entry { key: key.to_owned(), key_span: span, value }
-}
-
 fn check_name(record: &Record, node: &Node, report: &mut Report) {
     let (what, extra_chars) = (record.kind.noun(), record.kind.extra_name_chars());
     if !form::is_name(&record.name, extra_chars) {
@@ -184,7 +185,7 @@ fn check_name(record: &Record, node: &Node, report: &mut Report) {
     let Some(name) = node.get(NAME) else { return };
     if name.scalar().is_some_and(|scalar| scalar.text != *record.name) {
         error(codes::RECORD, name.span, "`name` differs from the key")
-            .label(format!("the name in the key is `{}`", value::shorten(&record.name)))
+            .label(format!("the name in the key is `{}`", diagnostic::shorten(&record.name)))
             .help("remove `name`, or write the entry under this name")
             .add_to(report);
     }
@@ -205,3 +206,30 @@ pub(super) fn matches_destination(node: &Node, local: &str, report: &mut Report)
 
 pub(super) const NAME: &str = "name";
 const DESTINATION: &str = "destination";
+
+/// Returns whether the route sends requests to `service`.
+pub(super) fn routes_to(route: &Node, service: &str) -> bool {
+    let is_target = |node: &Node| node.get("service").is_some_and(|name| name.is(service));
+    let split = route.get("split").is_some_and(|split| split.items().iter().any(is_target));
+    split || is_target(route) || route.get("mirror").is_some_and(is_target)
+}
+
+impl Candidate {
+    /// Returns the percentage and target if this is a canary.
+    pub(super) fn canary(&self) -> Option<CanaryShare> {
+        let node = (self.kind == RecordKind::Canary).then(|| self.node())?;
+        let (service, to) = (Arc::clone(&self.name), Arc::from(target_service(node)?));
+        Some(CanaryShare { service, to, percent: percent(node)? })
+    }
+
+    /// Adds the service of the new version to `services`, unless it is already there.
+    pub(super) fn declare_target_service(&self, root: &mut Vec<Entry>) {
+        let Some(CanaryShare { to, .. }) = self.canary() else { return };
+        let Some(services) = ensure_map(root, "services") else { return };
+        if !services.iter().any(|service| service.key == *to) {
+            let (key_span, value) =
+                (self.span(), Node { span: self.span(), content: Content::Map(Vec::new()) });
+            services.push(Entry { key: to.to_string(), key_span, value });
+        }
+    }
+}

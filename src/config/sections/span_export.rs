@@ -24,7 +24,10 @@ use crate::{
         tree::Node,
         value,
     },
-    telemetry::spans::{CollectorParams, CollectorUrl, OtlpProtocol, SpanParams, SpanRules},
+    telemetry::{
+        spans::{CollectorParams, CollectorUrl, OtlpProtocol, SpanParams},
+        trace::SpanRules,
+    },
 };
 
 /// Disables the export, regardless of environment variables.

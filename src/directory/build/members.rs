@@ -5,30 +5,11 @@ use std::{borrow::Borrow, cmp::Reverse, net::SocketAddr, sync::Arc};
 use rustc_hash::{FxHashMap, FxHashSet};
 
 use crate::{
+    directory::inputs::Instances,
     membership::{Facts, Health, Member, MemberId, MemberState, MembershipView, Routable},
     snapshot::{ClusterParams, EndpointParams, EndpointSource, ReportedHealth, UpstreamTlsParams},
     types::{ALT_ADDRESS, EndpointAddress},
 };
-
-/// The instances of one service among the members of the mesh.
-#[derive(Clone, Debug, Default, PartialEq)]
-pub struct Instances {
-    /// Sorted by address, each address once.
-    pub endpoints: Vec<EndpointParams>,
-    /// Reported health of each of `endpoints`, in the same order.
-    pub reported_health: Vec<ReportedHealth>,
-}
-
-impl Instances {
-    /// Reported health of the endpoint at `address`; the default if it is unknown.
-    pub fn health(&self, address: &EndpointAddress) -> ReportedHealth {
-        self.index_of(address).and_then(|index| self.reported_health.get(index)).copied().unwrap_or_default()
-    }
-
-    fn index_of(&self, address: &EndpointAddress) -> Option<usize> {
-        self.endpoints.binary_search_by(|endpoint| endpoint.address.cmp(address)).ok()
-    }
-}
 
 /// A member that is no endpoint of its service, because only one of the two uses mutual TLS.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]

@@ -22,12 +22,11 @@ use super::{
     authority::Authority,
     error::CaError,
     files::{self, Lock, Mode, NOTE, file_error},
-    names::CopyNumber,
     root,
     seal::{Keys, MasterKey},
     state::{CaState, Crl},
 };
-use crate::identity::{random_bytes, sha256};
+use crate::identity::{names::CopyNumber, random_bytes, sha256};
 
 /// Key of the copy in the store of a mesh.
 pub const COPY_KEY: &str = "outrigger/authority";

@@ -10,10 +10,10 @@ use rcgen::{
 use super::{
     Stamp,
     error::CaError,
-    names::Serial,
     root::SKEW,
     state::{CRL_RETENTION, CaState, Crl, Leaf, Reason, Revocation, Root},
 };
+use crate::identity::names::Serial;
 
 /// Creates new revocation lists if the current ones do not match `state`, or after half of their validity.
 pub(super) fn renew_if_due(

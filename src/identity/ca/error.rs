@@ -2,11 +2,11 @@
 
 use std::{io, path::PathBuf};
 
-use super::{
+use super::state::Leaf;
+use crate::identity::{
+    RandomError,
     names::{CopyNumber, KeyId, Serial},
-    state::Leaf,
 };
-use crate::identity::RandomError;
 
 /// An error of the certificate authority. Unless stated otherwise, nothing was changed.
 #[derive(Debug, thiserror::Error)]

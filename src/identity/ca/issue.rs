@@ -17,13 +17,15 @@ use super::{
     csr::{self, PrivateKeyPem},
     error::{CaError, RenewalError},
     files::{self, Mode},
-    names::{NodeName, Serial},
     root::SKEW,
     state::{CaState, Leaf},
     token::{JoinToken, redeem},
 };
 use crate::{
-    identity::{CertificateInfo, inspect},
+    identity::{
+        CertificateInfo, inspect,
+        names::{NodeName, Serial},
+    },
     types::SpiffeId,
 };
 

@@ -9,27 +9,27 @@ mod csr;
 mod error;
 mod files;
 mod issue;
-mod names;
 mod revoke;
 mod root;
 mod rotate;
 mod seal;
-mod stamp;
 mod state;
 mod status;
 mod token;
 
+pub use super::{
+    names::{CopyNumber, Fingerprint, KeyId, NameError, NodeName, Serial, TokenId},
+    stamp::Stamp,
+};
 pub use authority::{Authority, Params};
 pub use copy::{COPY_KEY, CopyStatus, NextCopy, Restored};
 pub use csr::{KeyRequest, PrivateKeyPem};
 pub use error::{CaError, RenewalError, RequestError, TokenError};
 pub use files::{Existing, check_destination, write_secret};
 pub use issue::{CertificateSpec, Issued, Presented, Signed, check_output, write_public};
-pub use names::{CopyNumber, Fingerprint, KeyId, NameError, NodeName, Serial, TokenId};
 pub use root::SKEW;
 pub use rotate::{Force, Rotation, RotationStep};
 pub use seal::MasterKey;
-pub use stamp::Stamp;
 pub use state::{Leaf, Phase, Reason, ReasonError, Revocation, Token};
 pub use status::{Published, RootStatus, Status, Version};
 pub use token::JoinToken;

@@ -6,9 +6,9 @@ use super::{
     Stamp,
     authority::Authority,
     error::CaError,
-    names::Serial,
     state::{Leaf, Reason, Revocation},
 };
+use crate::identity::names::Serial;
 
 impl Authority {
     /// Revokes a certificate and adds it to the revocation list of its root. A certificate that is already revoked

@@ -13,14 +13,11 @@ use aws_lc_rs::{
 };
 use data_encoding::HEXLOWER;
 
-use super::{
-    error::CaError,
-    files,
-    names::{KeyId, from_hex},
-};
+use super::{error::CaError, files};
 use crate::{
     identity::{
         bounded_file::{self, Readers},
+        names::{KeyId, from_hex},
         random_bytes,
     },
     types::decode_text,

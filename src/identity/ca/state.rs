@@ -5,11 +5,11 @@ use std::{collections::HashSet, str::FromStr, time::Duration};
 
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-use super::{
-    Stamp,
-    names::{Fingerprint, NodeName, Serial, TokenId},
+use super::Stamp;
+use crate::{
+    identity::names::{Fingerprint, NodeName, Serial, TokenId},
+    types::{SpiffeId, TrustDomain, text_enum},
 };
-use crate::types::{SpiffeId, TrustDomain, text_enum};
 
 /// The whole state, in one file, so that one rename is an atomic change.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]

@@ -15,10 +15,9 @@ use super::{
     copy::CopyStatus,
     error::CaError,
     files::file_error,
-    names::Fingerprint,
     state::{Leaf, Phase},
 };
-use crate::types::TrustDomain;
+use crate::{identity::names::Fingerprint, types::TrustDomain};
 
 /// Everything but the secrets.
 #[derive(Clone, Debug, PartialEq)]

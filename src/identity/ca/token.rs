@@ -15,10 +15,15 @@ use super::{
     Stamp,
     authority::{Authority, MINUTE, check_lifetime},
     error::{CaError, TokenError},
-    names::{Fingerprint, TokenId, from_hex},
     state::{CaState, Token},
 };
-use crate::{identity::random_bytes, types::SpiffeId};
+use crate::{
+    identity::{
+        names::{Fingerprint, TokenId, from_hex},
+        random_bytes,
+    },
+    types::SpiffeId,
+};
 
 /// The token as given to the client: `ort1.ID.SECRET.FINGERPRINT`, with one fingerprint per root, joined by `-`.
 #[derive(Clone, PartialEq, Eq)]

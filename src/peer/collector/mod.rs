@@ -18,7 +18,7 @@ use crate::{
     rt::{DrainWatch, Phase, clock},
     telemetry::{
         metrics::{SpanMetrics, SpanResult},
-        spans::{BatchParams, CollectorParams, Span, SpanReceiver, SpanSource, encode_request},
+        spans::{BatchParams, CollectorParams, EncodedSpan, SpanReceiver, SpanSource, encode_request},
     },
     types::Mono,
 };
@@ -94,7 +94,7 @@ impl Exporter {
     }
 
     /// Sends `unsent` and all remaining spans.
-    async fn finish(mut self, mut unsent: Vec<Span>) {
+    async fn finish(mut self, mut unsent: Vec<EncodedSpan>) {
         let deadline = clock::now().after(FLUSH_TIMEOUT);
         loop {
             if unsent.is_empty() {
@@ -114,7 +114,7 @@ impl Exporter {
 
     /// Sends one batch, with retries until `deadline`. If the future is dropped, the collector may or may not have received
     /// the batch.
-    async fn deliver(&mut self, spans: &[Span], deadline: Mono) {
+    async fn deliver(&mut self, spans: &[EncodedSpan], deadline: Mono) {
         let mut backoff = BACKOFF;
         loop {
             let target = self.target.borrow_and_update().clone();
@@ -155,7 +155,11 @@ impl Exporter {
     }
 
     /// Makes one attempt. Returns the number of spans that the collector rejected.
-    async fn send(&mut self, target: &Arc<ExportTarget>, spans: &[Span]) -> Result<usize, ExportRejection> {
+    async fn send(
+        &mut self,
+        target: &Arc<ExportTarget>,
+        spans: &[EncodedSpan],
+    ) -> Result<usize, ExportRejection> {
         let connection = match self.connection.take().filter(|connection| connection.is_for(target)) {
             Some(connection) => connection,
             None => CollectorConnection::open(target).await?,

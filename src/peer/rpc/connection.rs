@@ -26,7 +26,7 @@ use tokio::{
 
 use super::{
     Lane, RpcTarget, VerifiedNodes,
-    caller::RpcFailure,
+    error::RpcFailure,
     operator_signature::sign_call,
     wire::{
         self, Activity, CLUSTER, CountingStream, DEADLINE, FROM, HELLO, IncomingBody, MAX_REJECTION_TEXT,

@@ -6,6 +6,7 @@
 
 mod caller;
 mod connection;
+mod error;
 mod operator_signature;
 mod server;
 #[cfg(test)]
@@ -19,7 +20,8 @@ use bytes::Bytes;
 use http::StatusCode;
 
 pub use self::{
-    caller::{Caller, Part, RpcError, RpcFailure},
+    caller::Caller,
+    error::{Part, RpcError, RpcFailure},
     operator_signature::OperatorSignature,
     server::RpcServer,
     verified_nodes::{NodeIdentityError, VerifiedNodes},

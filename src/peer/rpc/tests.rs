@@ -21,7 +21,7 @@ use self::{
     relay::{Relay, Wire},
     world::{Authorities, TestNode, caller, eventually, own, raw},
 };
-use super::{caller::Part, *};
+use super::{error::Part, *};
 use crate::rt::Phase;
 
 const SECOND: Duration = Duration::from_secs(1);

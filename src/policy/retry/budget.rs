@@ -61,7 +61,7 @@ impl RetryBudget {
         allowance.saturating_sub(self.retries.sum(tick)) as f64 / allowance as f64
     }
 
-    /// Returns the budget in hundredths of a retry, so that only the last, incomplete retry is rounded off.
+    /// Returns the number of retries that the window allows, rounded down.
     fn allowance(&self, params: BudgetParams, tick: Tick) -> u64 {
         let share = self.requests.sum(tick) * u64::from(params.percent) / 100;
         share + u64::from(params.min_per_second) * WINDOW.as_secs()

@@ -7,7 +7,7 @@ use http::{HeaderMap, HeaderValue, uri::PathAndQuery};
 use super::{
     HeaderEdits, PathPattern, PathRewrite, Redirect, Rewrite, Target,
     host::host_without_port,
-    table::{prefix_key, strip_path_prefix},
+    prefix::{prefix_key, strip_path_prefix},
 };
 
 /// Why a rewritten target or a location is invalid.

@@ -8,8 +8,9 @@ use http::{HeaderMap, HeaderName, HeaderValue, header};
 use super::{
     HeaderMatch, PathPattern, QueryMatch, RequestView, RouteMatch, ValueMatch,
     host::{host_without_port, normalise_host},
-    table::strip_path_prefix,
+    prefix::strip_path_prefix,
 };
+use crate::policy::request::query_value;
 
 /// Whether all conditions other than host and path match.
 pub(super) fn all_match(matcher: &RouteMatch, request: &RequestView<'_>) -> bool {
@@ -47,14 +48,6 @@ impl PathPattern {
             Self::Regex(regex) => regex.is_match(path),
         }
     }
-}
-
-/// Returns the value of the first query parameter called `name`, without decoding; empty if it has no `=`.
-pub(in crate::policy) fn query_value<'a>(query: &'a str, name: &str) -> Option<&'a str> {
-    query
-        .split('&')
-        .map(|parameter| parameter.split_once('=').unwrap_or((parameter, "")))
-        .find_map(|(key, value)| (key == name).then_some(value))
 }
 
 /// Whether the condition matches a field, with all its values joined.

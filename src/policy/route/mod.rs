@@ -9,12 +9,14 @@ mod host;
 mod key_lengths;
 mod pattern;
 mod precedence;
+mod prefix;
 mod regex_index;
 mod replay;
 mod sample;
 mod shadow;
 mod table;
 
+pub use super::request::RequestView;
 pub use action::{RequestOrigin, TargetError, pick_target, redirect_location, rewrite_target};
 pub use host::{host_without_port, normalise_host};
 pub use pattern::Pattern;
@@ -22,9 +24,10 @@ pub use precedence::PrecedenceRow;
 pub use replay::{Flows, RouteDestination, Routing};
 pub use sample::{MatchCriteria, Sample};
 pub use shadow::{ShadowIndex, shadowed};
-pub use table::{RequestView, RouteTable};
+pub use table::RouteTable;
 
-pub(in crate::policy) use conditions::{header_matches, query_value, upgrade_matches, value_matches};
+pub(in crate::policy) use super::request::query_value;
+pub(in crate::policy) use conditions::{header_matches, upgrade_matches, value_matches};
 pub(in crate::policy) use host::lower_case;
 pub(in crate::policy) use key_lengths::key_lengths;
 

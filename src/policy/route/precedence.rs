@@ -3,8 +3,7 @@
 use std::{cmp::Reverse, sync::Arc};
 
 use super::{
-    HostPattern, PathPattern, RouteMatch, RouteParams, RouteTable, ValueMatch, host::normalise_host,
-    table::prefix_key,
+    HostPattern, PathPattern, RouteMatch, RouteParams, ValueMatch, host::normalise_host, prefix::prefix_key,
 };
 
 /// One row of the route list. A route with several hosts has a row for each.
@@ -50,22 +49,20 @@ pub(super) fn order(routes: &[Arc<RouteParams>]) -> Vec<RankedRoute> {
     order
 }
 
-impl RouteTable {
-    /// Returns the routes in the order in which they are matched.
-    pub fn precedence(&self) -> Vec<PrecedenceRow> {
-        let rows = self.order.iter().enumerate().map(|(index, entry)| {
-            let RouteParams { name, matcher, .. } = &*self.routes[entry.route];
-            PrecedenceRow {
-                rank: index + 1,
-                route: entry.route,
-                name: name.clone(),
-                host: describe_host(entry.host.map(|host| &matcher.hosts[host])),
-                path: describe_path(&matcher.path),
-                conditions: describe_conditions(matcher),
-            }
-        });
-        rows.collect()
-    }
+/// Describes `routes` in the given order.
+pub(super) fn rows(order: &[RankedRoute], routes: &[Arc<RouteParams>]) -> Vec<PrecedenceRow> {
+    let rows = order.iter().enumerate().map(|(index, entry)| {
+        let RouteParams { name, matcher, .. } = &*routes[entry.route];
+        PrecedenceRow {
+            rank: index + 1,
+            route: entry.route,
+            name: name.clone(),
+            host: describe_host(entry.host.map(|host| &matcher.hosts[host])),
+            path: describe_path(&matcher.path),
+            conditions: describe_conditions(matcher),
+        }
+    });
+    rows.collect()
 }
 
 /// Sort key of hosts: kind, longest suffix, name.

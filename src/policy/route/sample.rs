@@ -3,7 +3,8 @@
 
 use http::{HeaderMap, HeaderName, HeaderValue, Method, header};
 
-use super::{RequestView, RouteMatch, conditions::query_value};
+use super::{RequestView, RouteMatch};
+use crate::policy::request::query_value;
 
 /// Maximum size of a sample, in copied bytes.
 const MAX_SAMPLE_BYTES: usize = 2048;

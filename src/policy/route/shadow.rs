@@ -6,7 +6,7 @@ use std::{cmp::Reverse, collections::BTreeSet};
 use http::Method;
 use rustc_hash::FxHashMap;
 
-use super::{HostPattern, PathPattern, RouteMatch, ValueMatch, host::normalise_host, table::prefix_key};
+use super::{HostPattern, PathPattern, RouteMatch, ValueMatch, host::normalise_host, prefix::prefix_key};
 
 /// Routes, indexed by what a route must share with another one to shadow it.
 #[derive(Debug, Default)]

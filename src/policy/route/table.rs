@@ -3,30 +3,17 @@
 
 use std::sync::Arc;
 
-use http::{HeaderMap, HeaderValue, Method};
 use rustc_hash::FxHashMap;
 
 use super::{
-    HostPattern, MatchCriteria, PathPattern, RouteParams, conditions, host::normalise_host,
-    key_lengths::key_lengths, precedence, regex_index::RegexIndex,
+    HostPattern, MatchCriteria, PathPattern, RouteParams, conditions,
+    host::normalise_host,
+    key_lengths::key_lengths,
+    precedence,
+    prefix::{is_segment_boundary, prefix_key},
+    regex_index::RegexIndex,
 };
-
-/// The parts of a request that routes match on, borrowed.
-#[derive(Clone, Copy, Debug)]
-pub struct RequestView<'a> {
-    /// Host without its port, in any case; see [`super::host_without_port`].
-    pub host: &'a str,
-    /// Path without the query.
-    pub path: &'a str,
-    /// Query, without the `?`.
-    pub query: Option<&'a str>,
-    /// Method.
-    pub method: &'a Method,
-    /// Header fields other than `host` and `upgrade`.
-    pub headers: &'a HeaderMap,
-    /// Protocol of the `Upgrade` that the request asks for.
-    pub upgrade: Option<&'a HeaderValue>,
-}
+use crate::policy::request::RequestView;
 
 /// The compiled routes.
 ///
@@ -133,6 +120,11 @@ impl RouteTable {
         let prefixed = lengths.filter_map(|length| routes.prefix.get(&path[..*length])).flatten();
         exact.or_else(regex).or_else(|| prefixed.chain(&routes.any).find(conditions_match)).copied()
     }
+
+    /// Returns the routes in the order in which they are matched.
+    pub fn precedence(&self) -> Vec<precedence::PrecedenceRow> {
+        precedence::rows(&self.order, &self.routes)
+    }
 }
 
 impl HostRoutes {
@@ -145,26 +137,6 @@ impl HostRoutes {
             }
             PathPattern::Any => self.any.push(route),
         }
-    }
-}
-
-/// Returns the prefix without its trailing slash: `/` becomes the empty prefix of every path.
-pub(super) fn prefix_key(prefix: &str) -> &str {
-    prefix.strip_suffix('/').unwrap_or(prefix)
-}
-
-/// Returns the path after the prefix: empty, or starting with a slash. `None` if the prefix does not match.
-pub(super) fn strip_path_prefix<'a>(path: &'a str, prefix: &str) -> Option<&'a str> {
-    let prefix = prefix_key(prefix);
-    path.strip_prefix(prefix).filter(|_| is_segment_boundary(path, prefix.len()))
-}
-
-/// Whether a path element of `path` ends at `length`: at the end of the path (if it is not empty) or before a slash.
-/// `*`, which stands for the whole server, matches only the prefix `/`.
-fn is_segment_boundary(path: &str, length: usize) -> bool {
-    match path.as_bytes().get(length) {
-        Some(byte) => *byte == b'/' || path == "*",
-        None => length > 0 && path.len() == length,
     }
 }
 

@@ -49,8 +49,8 @@ struct Throttles {
     by_source: FxHashMap<Box<str>, FxHashMap<Box<str>, LogThrottle>>,
     count: usize,
     overflow: LogThrottle,
-    /// Time of the last cleanup that freed no entry.
-    full_at: Option<Mono>,
+    /// Time of the last cleanup.
+    evicted_at: Option<Mono>,
 }
 
 impl DenialLog {
@@ -77,10 +77,10 @@ impl Throttles {
     /// Removes expired entries, at most once per [`LOG_INTERVAL`], since a flood of new callers would trigger it with every
     /// request.
     fn evict_expired(&mut self, now: Mono) {
-        if self.full_at.is_some_and(|at| now.since(at) < LOG_INTERVAL) {
+        if self.evicted_at.is_some_and(|at| now.since(at) < LOG_INTERVAL) {
             return;
         }
-        self.full_at = Some(now);
+        self.evicted_at = Some(now);
         for rules in self.by_source.values_mut() {
             rules.retain(|_, throttle| throttle.is_throttled(now, LOG_INTERVAL));
         }

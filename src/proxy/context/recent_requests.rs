@@ -17,7 +17,7 @@ use crate::{
 const MAX_SAMPLES: usize = 256;
 /// Maximum requests sampled per [`WINDOW`]; above it, the sampling rate is halved.
 const MAX_PER_WINDOW: u32 = 32;
-/// Minimum requests sampled per window; below it, the sampling rate is doubled.
+/// Minimum requests sampled per window; below it, the sampling rate is quadrupled.
 const MIN_PER_WINDOW: u32 = 8;
 const WINDOW: Duration = Duration::from_secs(10);
 /// Lowest sampling rate: one in this many requests.
@@ -73,7 +73,7 @@ pub(crate) struct Recorder {
     stride: Cell<u32>,
     /// Requests until the next sampled one.
     countdown: Cell<u32>,
-    /// Requests sampled since `every` was set, or since the window began.
+    /// Requests sampled since `stride` was set, or since the window began.
     sampled: Cell<u32>,
     /// End of the window.
     window_end: Cell<Mono>,

@@ -3,7 +3,10 @@
 use http::request::Parts;
 
 use super::record::RequestRecord;
-use crate::proxy::message::{client_body::ClientBody, headers::RequestInfo};
+use crate::{
+    policy::route::{self, RequestView},
+    proxy::message::{client_body::ClientBody, headers::RequestInfo},
+};
 
 /// A request whose head was cleaned, before it is sent to an endpoint. Its record knows the client's connection.
 pub(super) struct ClientRequest {
@@ -11,4 +14,15 @@ pub(super) struct ClientRequest {
     pub(super) info: RequestInfo,
     pub(super) body: ClientBody,
     pub(super) record: Box<RequestRecord>,
+}
+
+pub(super) fn view<'a>(head: &'a Parts, info: &'a RequestInfo) -> RequestView<'a> {
+    RequestView {
+        host: route::host_without_port(info.authority.to_str().unwrap_or_default()),
+        path: head.uri.path(),
+        query: head.uri.query(),
+        method: &head.method,
+        headers: &head.headers,
+        upgrade: info.upgrade.as_ref().map(|upgrade| &upgrade.protocol),
+    }
 }

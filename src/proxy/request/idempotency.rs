@@ -11,10 +11,10 @@ use tokio::sync::oneshot;
 
 use super::{
     client_request::ClientRequest,
-    handle,
+    forward,
     record::RequestRecord,
     rejection::Rejection,
-    reply::{self, Reason},
+    reply::{self, NotRun, Reason},
     response_body::{PrefetchedFrames, ResponseBody},
 };
 use crate::{
@@ -33,10 +33,6 @@ const REPLAYED: HeaderName = HeaderName::from_static("idempotent-replayed");
 const MAX_BODY: usize = 1024 * 1024;
 /// Timeout for the next bytes of a body.
 const BODY_IDLE_TIMEOUT: Duration = Duration::from_secs(30);
-
-/// Marks a reply of the proxy to a request that the application did not receive.
-#[derive(Clone, Copy, Debug)]
-pub(super) struct NotRun;
 
 /// Returns the settings of a route to a service if they apply to this request. They do not apply to methods that can be
 /// repeated anyway, nor to requests whose response cannot be stored (upgrades, gRPC).
@@ -61,7 +57,7 @@ pub(super) async fn serve(
     let requires_key = params.required && matches!(request.head.method, Method::POST | Method::PATCH);
     let key = match idempotency_key(&request.head.headers) {
         Ok(Some(key)) => key.to_owned(),
-        Ok(None) if !requires_key => return handle::forward(&route, request).await,
+        Ok(None) if !requires_key => return forward::forward(&route, request).await,
         Ok(None) => return refuse(&route, request, StatusCode::BAD_REQUEST, "idempotency_key_missing"),
         Err(_) => return refuse(&route, request, StatusCode::BAD_REQUEST, "idempotency_key"),
     };
@@ -116,13 +112,13 @@ async fn run_once(
     let (status, details) = match claims.decide(keyed_request).await {
         Decision::Run(claim) => {
             let (response, outcome) =
-                buffer_response(handle::forward(route, request).await, params.max_response).await;
+                buffer_response(forward::forward(route, request).await, params.max_response).await;
             claims.settle(claim, outcome).await;
             return response;
         }
         Decision::Replay(response) => return replay(*response, request.record),
         Decision::Refuse(Refusal::StoreUnavailable) if params.without_store == WithoutStore::Run => {
-            return handle::forward(route, request).await;
+            return forward::forward(route, request).await;
         }
         Decision::Refuse(Refusal::Running) => (StatusCode::CONFLICT, "idempotency_running"),
         Decision::Refuse(Refusal::KeyReused) => (StatusCode::UNPROCESSABLE_ENTITY, "idempotency_key_reused"),

@@ -5,7 +5,7 @@ use http::{Method, Response, StatusCode, Version, request::Parts};
 
 use super::{
     client_request::ClientRequest,
-    handle,
+    forward,
     reply::{self, Reason},
     response_body::ResponseBody,
 };
@@ -24,7 +24,7 @@ pub(super) async fn serve(snapshot: &MeshSnapshot, mut request: ClientRequest) -
     if is_forwarded && info.upgrade.is_none() && is_probe(head, &downstream.limits.mtls.probes) {
         // Headers that only sidecars may set, from a client without a verified identity.
         headers::remove_lookalikes(&mut head.headers, &route.reserved_headers);
-        return handle::forward(route, request).await;
+        return forward::forward(route, request).await;
     }
     if let Some(mesh_tls) = downstream.worker.mesh_tls_for(&downstream.limits, downstream.side) {
         mesh_tls.refuse_plaintext(downstream.peer);

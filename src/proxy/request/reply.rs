@@ -250,3 +250,7 @@ fn grpc_status(status: StatusCode) -> &'static str {
         _ => "2",
     }
 }
+
+/// Marks a reply of the proxy to a request that the application did not receive.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct NotRun;

@@ -8,10 +8,7 @@ use serde::{
     de::{Error as _, SeqAccess, Visitor},
 };
 
-use super::{
-    key::{Key, LeaseId, OpId, Revision},
-    kv::MAX_REMOVED,
-};
+use super::key::{Key, LeaseId, OpId, Revision};
 
 /// Maximum size of a value, in bytes.
 pub const MAX_VALUE: usize = 512 * 1024;
@@ -298,3 +295,7 @@ pub(in crate::store) fn bounded<'de, T: Deserialize<'de>, D: Deserializer<'de>>(
 fn check_ttl(ttl_ms: u64) -> Result<(), RequestError> {
     if LEASE_LIMITS.contains(&ttl_ms) { Ok(()) } else { Err(RequestError::Ttl(ttl_ms)) }
 }
+
+/// Maximum number of keys that one transaction removes by prefix, because it delays the following commands on all
+/// replicas.
+pub const MAX_REMOVED: usize = 10_000;

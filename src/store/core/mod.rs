@@ -7,6 +7,6 @@ pub mod command;
 pub mod key;
 pub mod kv;
 pub mod log_time;
-pub mod long_history;
 pub mod operator_command;
 pub mod outcome;
+pub mod quorum_failure;

@@ -102,3 +102,14 @@ pub struct Page {
     /// The next page begins after this key; `None` for the last page.
     pub next: Option<Key>,
 }
+
+/// Selects the keys to read.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Scan {
+    /// Prefix of the keys; empty for all.
+    pub prefix: String,
+    /// Only keys after this one: the `next` of the previous page.
+    pub after: Option<Key>,
+    /// Maximum number of keys. A page never has more than 1000 keys, nor more than 1 MiB and one entry.
+    pub limit: usize,
+}

@@ -4,13 +4,12 @@ use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
 
-use super::{CALL_TIMEOUT, EmbeddedStore, MAX_CHANGES, WATCH_WAIT};
+use super::{CALL_TIMEOUT, EmbeddedStore, MAX_CHANGES, WATCH_WAIT, long_history::HistoryStore};
 use crate::{
     peer::rpc::{Call, Refusal},
     rt::clock,
     store::{
         Command, Compacted, Key, Level, Revision, Role, Scan,
-        long_history::HistoryStore,
         owners::WriteClient,
         protocol::{self, Query, QueryResult, StoreReply},
         raft::{LeadershipCheck, Node},

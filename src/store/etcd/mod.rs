@@ -8,7 +8,6 @@ mod past;
 mod plan;
 mod proto;
 mod read;
-mod service;
 #[cfg(test)]
 mod tests;
 mod watch;
@@ -25,12 +24,12 @@ use std::{
 use tokio::time::timeout;
 use xxhash_rust::xxh64::Xxh64;
 
+pub use self::watch::EtcdWatch;
 use self::{
     client::{EtcdClient, EtcdFailure, Purpose},
     layout::{KeyKind, Layout},
     proto::{LeaseGrant, LeaseKeepAlive, LeaseRevoke, LeaseTimeToLive},
 };
-pub use self::{service::EtcdService, watch::EtcdWatch};
 use super::{
     Command, CommandResult, EtcdParams, Key, Leasable, LeaseId, Level, OpId, Outcome, Page, Progress,
     Readable, Replicated, Request, Revision, Role, Scan, StoreError, Transaction, Transactional, Versioned,
@@ -89,6 +88,11 @@ impl UnknownResults {
 }
 
 impl EtcdStore {
+    /// The configuration of the connection.
+    pub(super) fn params(&self) -> &EtcdParams {
+        &self.0.client.params
+    }
+
     /// Returns the store at `params`, which need not be available yet. `author` is the author of its changes.
     pub fn new(author: &str, params: EtcdParams) -> Self {
         let author: Arc<str> = author.into();

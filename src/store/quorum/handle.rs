@@ -16,7 +16,7 @@ use super::{
         clock::Stamp,
         message::Packet,
         record::Record,
-        rules::{Level, QuorumFailure, QuorumReply, QuorumRequest, QuorumStatus},
+        rules::{Level, QuorumReply, QuorumRequest, QuorumStatus},
     },
     keyspaces::{Keyspace, Keyspaces},
     token::Token,
@@ -28,6 +28,7 @@ use crate::{
         core::{
             command::{MAX_VALUE, Operation, Request, RequestError},
             key::{Key, OpId},
+            quorum_failure::QuorumFailure,
         },
         fence::Fence,
         peers::{self, Peers},

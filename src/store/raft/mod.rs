@@ -2,7 +2,6 @@
 //! be replaced. The bootstrap and the choice of voters are in `core`.
 
 mod codec;
-mod inbox;
 mod log;
 mod machine;
 mod network;
@@ -19,10 +18,9 @@ use std::{io, sync::Arc};
 
 pub(in crate::store) use self::{
     codec::Label,
-    inbox::read_append,
     machine::blocking,
     network::{Network, SnapshotPart},
-    node::{CompactionProgress, LeadershipCheck, Node, Status},
+    node::{CompactionProgress, LeadershipCheck, Node, Status, inbox::read_append},
     offline_replica::{LogPosition, OfflineReplica, init_single_voter, read},
     types::{Ballot, TransferRequest},
 };

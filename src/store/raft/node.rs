@@ -1,6 +1,8 @@
 //! One replica of the log: proposes commands, performs linearizable reads, reports its status and the age of its state,
 //! and limits the size of its log. Messages of other replicas are handled in inbox.rs.
 
+pub(super) mod inbox;
+
 use std::{
     collections::BTreeMap,
     io,
@@ -16,7 +18,6 @@ use openraft::{
 };
 
 use super::{
-    inbox::Incoming,
     log::LogReader,
     machine::{self, StateMachine},
     network::{Links, Network},
@@ -30,11 +31,12 @@ use crate::store::planted;
 use crate::{
     rt::clock,
     store::{
-        Command, Kv, Outcome, Revision, Role, Timing, backend::StorageBackend, commit_freshness::Freshness,
-        core::log_time::Clocks, format_id, metrics::StoreMeters, protocol::StoreReply,
+        Command, Kv, Outcome, Revision, Role, Timing, backend::StorageBackend, core::log_time::Clocks,
+        format_id, freshness::Freshness, metrics::StoreMeters, protocol::StoreReply,
     },
     types::{Live, Mono},
 };
+use inbox::Incoming;
 
 /// Timeout for a write, and for a read that contacts the other voters. Longer than an election takes.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
@@ -544,6 +546,25 @@ impl Node {
         if let Some(through) = surplus.filter(|through| *through > requested.purged) {
             requested.purged = through;
             let _ = raft.trigger().purge_log(through).await;
+        }
+    }
+}
+
+/// Elections.
+impl Node {
+    /// Waits until a node other than `others` is known as the leader. It may be this node.
+    pub(in crate::store) async fn wait_for_new_leader(&self, others: &[u64]) -> u64 {
+        let Some(raft) = self.raft() else { return std::future::pending().await };
+        let mut metrics = raft.server_metrics();
+        loop {
+            let leader = metrics.borrow_and_update().current_leader;
+            if let Some(leader) = leader.filter(|leader| !others.contains(leader)) {
+                return leader;
+            }
+            if metrics.changed().await.is_err() {
+                // The replica has stopped and receives no more updates.
+                return std::future::pending().await;
+            }
         }
     }
 }

@@ -11,10 +11,7 @@ use openraft::{
     async_runtime::WatchReceiver as _,
 };
 
-use super::{
-    node::Node,
-    types::{Ballot, TypeConfig},
-};
+use super::types::{Ballot, TypeConfig};
 #[cfg(feature = "planted-bugs")]
 use crate::store::planted;
 use crate::{
@@ -122,25 +119,6 @@ impl LeasePromise {
     pub(super) async fn wait_for_expiry(self, ballot: &Ballot) {
         if let Some(end) = self.0.filter(|end| !ballot.leadership_transfer && clock::now() < *end) {
             tokio::time::sleep_until(clock::instant(end)).await;
-        }
-    }
-}
-
-/// Elections.
-impl Node {
-    /// Waits until a node other than `others` is known as the leader. It may be this node.
-    pub(in crate::store) async fn wait_for_new_leader(&self, others: &[u64]) -> u64 {
-        let Some(raft) = self.raft() else { return std::future::pending().await };
-        let mut metrics = raft.server_metrics();
-        loop {
-            let leader = metrics.borrow_and_update().current_leader;
-            if let Some(leader) = leader.filter(|leader| !others.contains(leader)) {
-                return leader;
-            }
-            if metrics.changed().await.is_err() {
-                // The replica has stopped and receives no more updates.
-                return std::future::pending().await;
-            }
         }
     }
 }

@@ -15,7 +15,8 @@ use crate::{
     store::{
         DiskProblem, DiskUnavailable, EmbeddedStore, Keyspaces, Timing,
         backend::StorageBackend,
-        bootstrap_runner::{self, BootstrapExit, BootstrapFile, BootstrapRunner},
+        bootstrap_file::BootstrapFile,
+        bootstrap_runner::{self, BootstrapExit, BootstrapRunner},
         core::bootstrap::SeedList,
         disk_problem::RepairAction,
         embedded::StoreInner,

@@ -11,16 +11,14 @@ use crate::{
     store::{
         EmbeddedStore, Kv, Outcome, POSITION, ReplicaPosition, WITH_LAST_TERM,
         bootstrap_runner::BOOTSTRAP_METHOD,
-        commit_freshness::{self, FRESHNESS_METHOD},
+        commit_freshness,
         fence::{self, SenderPolicy},
         operator_commands,
-        protocol::{self, COMMAND, OPERATOR_REQUEST, QUERY, StoreReply},
-        quorum::{
-            self,
-            core::rules::{Level, QuorumRequest},
-        },
+        protocol::{self, COMMAND, FRESHNESS_METHOD, OPERATOR_REQUEST, QUERY, READMIT, StoreReply},
+        quorum,
+        quorum::core::rules::{Level, QuorumRequest},
         raft::Node,
-        readmission::{self, READMIT},
+        readmission,
         writers::{ServerPermissions, Writers},
     },
 };

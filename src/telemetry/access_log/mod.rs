@@ -3,6 +3,7 @@
 //! counted.
 
 mod field;
+mod fields;
 mod format;
 mod headers;
 mod record;

@@ -5,7 +5,7 @@ use std::{
     time::{Duration, SystemTime},
 };
 
-use super::{field::Field, format::Fields};
+use super::{field::Field, fields::Fields};
 use crate::types::{Direction, EndpointAddress};
 
 /// One finished TCP connection.

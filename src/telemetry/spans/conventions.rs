@@ -175,11 +175,6 @@ impl ServerSpan<'_> {
 }
 
 impl AttemptSpan<'_> {
-    /// Whether the attempt is a client error according to the semantic conventions.
-    pub fn has_failed(&self) -> bool {
-        self.error_type().is_some()
-    }
-
     fn error_type(&self) -> Option<ErrorType<'_>> {
         match (self.request.call, self.grpc_status) {
             _ if !self.error.is_empty() => Some(ErrorType::Name(self.error)),

@@ -262,7 +262,7 @@ impl SpanSource {
 }
 
 /// Encodes the request that exports `spans`, after `prefix_len` bytes that are 0.
-pub fn encode_request(source: &SpanSource, spans: &[super::Span], prefix_len: usize) -> Vec<u8> {
+pub fn encode_request(source: &SpanSource, spans: &[EncodedSpan], prefix_len: usize) -> Vec<u8> {
     let scope =
         Scope { name: env!("CARGO_PKG_NAME").to_owned(), version: env!("CARGO_PKG_VERSION").to_owned() };
     let scope_spans = ScopeSpans {
@@ -278,3 +278,7 @@ pub fn encode_request(source: &SpanSource, spans: &[super::Span], prefix_len: us
     let _ = request.encode(&mut out);
     out
 }
+
+/// A span in OTLP encoding.
+#[derive(Debug)]
+pub struct EncodedSpan(pub(super) Bytes);

@@ -6,19 +6,17 @@ use std::sync::{
     atomic::{AtomicBool, Ordering::Relaxed},
 };
 
-use bytes::Bytes;
 use tokio::sync::{Notify, mpsc};
 
-use super::{AttemptSpan, BatchParams, ServerSpan, encode::SpanMessage};
-
-/// A span in OTLP encoding.
-#[derive(Debug)]
-pub struct Span(pub(super) Bytes);
+use super::{
+    AttemptSpan, BatchParams, ServerSpan,
+    encode::{EncodedSpan, SpanMessage},
+};
 
 /// The sending side of the queue; clones share the queue.
 #[derive(Clone, Debug)]
 pub struct SpanQueue {
-    sender: mpsc::Sender<Span>,
+    sender: mpsc::Sender<EncodedSpan>,
     batch: usize,
     signal: Arc<BatchSignal>,
     dropped: metrics::Counter,
@@ -34,7 +32,7 @@ struct BatchSignal {
 /// The receiving side of the queue.
 #[derive(Debug)]
 pub struct SpanReceiver {
-    receiver: mpsc::Receiver<Span>,
+    receiver: mpsc::Receiver<EncodedSpan>,
     signal: Arc<BatchSignal>,
 }
 
@@ -56,10 +54,10 @@ impl SpanQueue {
     /// Queues raw bytes, for tests of the exporter.
     #[cfg(test)]
     pub(crate) fn put(&self, bytes: &[u8]) {
-        self.push(Span(Bytes::copy_from_slice(bytes)));
+        self.push(EncodedSpan(bytes::Bytes::copy_from_slice(bytes)));
     }
 
-    fn push(&self, span: Span) {
+    fn push(&self, span: EncodedSpan) {
         if self.sender.try_send(span).is_err() {
             self.dropped.increment(1);
             return;
@@ -87,7 +85,7 @@ impl SpanReceiver {
     }
 
     /// Returns the queued spans, at most `max`.
-    pub fn take(&mut self, max: usize) -> Vec<Span> {
+    pub fn take(&mut self, max: usize) -> Vec<EncodedSpan> {
         // Reset before reading the queue, so that later spans notify again.
         self.signal.is_signalled.store(false, Relaxed);
         let mut spans = Vec::with_capacity(self.receiver.len().min(max));
@@ -100,7 +98,7 @@ impl SpanReceiver {
     }
 
     /// Waits for spans and returns at most `max`; none if all workers have stopped. Cancel-safe.
-    pub async fn recv_batch(&mut self, max: usize) -> Vec<Span> {
+    pub async fn recv_batch(&mut self, max: usize) -> Vec<EncodedSpan> {
         let mut spans = Vec::new();
         self.receiver.recv_many(&mut spans, max).await;
         spans
@@ -128,6 +126,6 @@ impl SpanWriter {
     }
 
     fn push(&self) {
-        self.queue.push(Span(self.message.encoded()));
+        self.queue.push(EncodedSpan(self.message.encoded()));
     }
 }

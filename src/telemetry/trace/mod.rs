@@ -5,6 +5,7 @@
 
 mod b3;
 mod span_context;
+mod span_rules;
 mod state;
 #[cfg(test)]
 mod tests;
@@ -14,8 +15,11 @@ use std::fmt;
 
 use http::HeaderMap;
 
-pub use self::span_context::{NextHop, SpanContext};
-use super::{Propagation, hex, spans::SpanRules};
+pub use self::{
+    span_context::{NextHop, SpanContext},
+    span_rules::SpanRules,
+};
+use super::{Propagation, hex};
 
 /// Trace settings for requests.
 #[derive(Clone, Debug, PartialEq)]

@@ -3,8 +3,8 @@
 
 use http::HeaderMap;
 
-use super::{Sampling, SpanId, TraceContext, TraceId, b3, is_trace_header, w3c};
-use crate::telemetry::{Propagation, spans::SpanRules};
+use super::{Sampling, SpanId, TraceContext, TraceId, b3, is_trace_header, span_rules::SpanRules, w3c};
+use crate::telemetry::Propagation;
 
 /// Trace context of a request in this sidecar.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -3,8 +3,8 @@
 use super::{finding, finding_for};
 use crate::{
     app::{
-        backend::rfc3339,
         conditions::{ConditionInput, Finding, disk::DiskSpace},
+        status_text::rfc3339,
     },
     identity::CertificateStatus,
     peer::validity_period,

@@ -3,8 +3,8 @@
 use super::{finding_for, format_duration};
 use crate::{
     app::{
-        backend::state_reason,
         conditions::{ConditionInput, Finding},
+        status_text::state_reason,
     },
     snapshot::{Cluster, Endpoint, EndpointSource},
     types::EndpointState,

@@ -9,7 +9,7 @@ use super::{finding, finding_for};
 use crate::{
     app::{
         conditions::{ConditionInput, Finding},
-        shared::{RecordState, SharedRecord},
+        records::{RecordState, SharedRecord},
     },
     membership::{Handle, MemberState},
     store::{DiskProblem, Quorum, QuorumStatus, Replicated as _, Store, StoreStatus},

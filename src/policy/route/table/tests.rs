@@ -3,15 +3,17 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use http::{HeaderName, HeaderValue, StatusCode};
+use http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode};
 use regex::Regex;
 
 use super::*;
-use crate::policy::route::{
-    Action, DirectResponse, HeaderEdits, HeaderMatch, PrecedenceRow, QueryMatch, RouteMatch, ValueMatch,
-    shadowed,
+use crate::policy::{
+    route::{
+        Action, DirectResponse, HeaderEdits, HeaderMatch, PrecedenceRow, QueryMatch, RouteMatch, ValueMatch,
+        shadowed,
+    },
+    traffic::TrafficParams,
 };
-use crate::policy::traffic::TrafficParams;
 
 fn route(matcher: RouteMatch) -> RouteParams {
     RouteParams {

@@ -6,6 +6,7 @@ mod history;
 mod image;
 mod leases;
 mod limits;
+pub mod long_history;
 mod pages;
 mod past;
 mod response_cache;
@@ -15,12 +16,12 @@ use std::collections::BTreeMap;
 
 use self::{
     leases::{Leases, Stage},
+    long_history::LongHistory,
     response_cache::ResponseCache,
 };
 use super::{
     command::{Command, Request},
     key::{Key, LeaseId, Revision},
-    long_history::LongHistory,
     outcome::{Changes, CommandResult, Outcome, Page, Versioned},
 };
 use crate::store::Scan;
@@ -46,9 +47,6 @@ pub const MAX_EXPIRED: usize = 1_000;
 /// Number of revisions that a new epoch of the store skips: more than were ever written but not yet copied to the disk
 /// from which the epoch starts.
 pub const EPOCH_REVISIONS: u64 = 1_000_000_000;
-/// Maximum number of keys that one transaction removes by prefix, because it delays the following commands on all
-/// replicas.
-pub const MAX_REMOVED: usize = 10_000;
 
 /// The keys, their leases, and the recent responses and changes. Empty by default.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

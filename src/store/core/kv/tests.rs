@@ -8,7 +8,7 @@ use super::{
         key::{Key, LeaseId, OpId, Revision},
         outcome::{CommandResult, OperationResult, Outcome},
     },
-    Compacted, ImageError, Kv, LIMITS_KEY, Limits, MAX_EXPIRED, MAX_LEASES, MAX_REMOVED, MAX_RESPONSE_SIZE,
+    Compacted, ImageError, Kv, LIMITS_KEY, Limits, MAX_EXPIRED, MAX_LEASES, MAX_RESPONSE_SIZE,
     RESPONSE_TTL_MS,
     history::{MAX_CHANGES, MAX_CHANGES_BYTES},
     pages::{MAX_PAGE, MAX_PAGE_BYTES},
@@ -16,7 +16,7 @@ use super::{
 };
 use crate::store::{
     Scan,
-    core::command::{MAX_AUTHOR, MAX_VALUE, author},
+    core::command::{MAX_AUTHOR, MAX_REMOVED, MAX_VALUE, author},
 };
 
 /// A state with the next operation id and the current time.

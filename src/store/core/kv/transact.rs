@@ -11,11 +11,12 @@ use super::{
         key::{Key, LeaseId, Revision},
         outcome::{Change, CommandResult, OperationResult, Versioned},
     },
-    Kv, LIMITS_KEY, MAX_LEASES, MAX_REMOVED,
+    Kv, LIMITS_KEY, MAX_LEASES,
     history::{MAX_CHANGES, MAX_CHANGES_BYTES},
     leases::Stage,
     pages, size,
 };
+use crate::store::core::command::MAX_REMOVED;
 
 /// The next revision, while its changes are made.
 pub(super) struct Draft<'a> {

@@ -2,6 +2,14 @@
 //! completed disk writes; outputs are messages, responses and records to write. Single operations are in write.rs,
 //! read.rs and scan.rs, background work is in repair.rs.
 
+mod handover;
+mod read;
+mod recovery;
+mod repair;
+mod scan;
+mod tombstone_gc;
+mod write;
+
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
     time::Duration,
@@ -9,27 +17,30 @@ use std::{
 
 use super::{
     clock::{Clock, Stamp},
-    handover::{HandoverQueue, Move},
     hints::Hints,
     message::{Message, Packet, RELEASE, Reliability, WriteRejection},
     peer::Peer,
-    read::PendingRead,
     record::{Record, keyspace},
-    recovery::{RecoveryScan, StaleRecordCheck},
     ring::{MAX_REPORTED_RINGS, PreviousRing, Ring, Rings},
     rules::{
-        Counts, DiskChange, Input, Level, Loaded, Now, Output, QuorumFailure, QuorumReply, QuorumRequest,
-        QuorumStatus, Reachability, Rules, Spec, Specs,
+        Counts, DiskChange, Input, Level, Loaded, Now, Output, QuorumReply, QuorumRequest, QuorumStatus,
+        Reachability, Rules, Spec, Specs,
     },
-    scan::PendingScan,
     table::{RecordTable, TableRecord},
-    write::PendingWrite,
 };
-use crate::{store::core::key::Key, types::Mono};
+use crate::{
+    store::core::{key::Key, quorum_failure::QuorumFailure},
+    types::Mono,
+};
+use handover::{HandoverQueue, Move};
+use read::PendingRead;
+use recovery::{RecoveryScan, StaleRecordCheck};
+use scan::PendingScan;
+use write::PendingWrite;
 
 /// An operation in progress.
 #[derive(Debug)]
-pub(super) enum PendingOperation {
+enum PendingOperation {
     Write(PendingWrite),
     Read(PendingRead),
     Scan(PendingScan),
@@ -44,11 +55,11 @@ pub(super) enum PendingOperation {
 }
 
 /// Tombstones that are being deleted, and the servers that have not confirmed this yet.
-pub(super) type Tombstones = BTreeMap<Key, (Stamp, BTreeSet<u64>)>;
+type Tombstones = BTreeMap<Key, (Stamp, BTreeSet<u64>)>;
 
 /// An action that waits for a disk write.
 #[derive(Debug)]
-pub(super) enum AfterSync {
+enum AfterSync {
     Send(u64, Message),
     /// A hint of this operation is written.
     Hinted(u64),
@@ -57,33 +68,33 @@ pub(super) enum AfterSync {
 /// State machine of one server.
 #[derive(Debug)]
 pub struct Machine {
-    pub(super) own_id: u64,
-    pub(super) rules: Rules,
-    pub(super) specs: Specs,
-    pub(super) rings: Rings,
-    pub(super) table: RecordTable,
-    pub(super) hints: Hints,
-    pub(super) clock: Clock,
-    pub(super) peers: BTreeMap<u64, Peer>,
-    pub(super) reliability: Reliability,
-    pub(super) majority_contact_ms: u64,
-    pub(super) persisted_contact_ms: u64,
-    pub(super) pending: BTreeMap<u64, (PendingOperation, Mono)>,
-    pub(super) replaying: BTreeSet<u64>,
-    pub(super) handover: HandoverQueue,
+    own_id: u64,
+    rules: Rules,
+    specs: Specs,
+    rings: Rings,
+    table: RecordTable,
+    hints: Hints,
+    clock: Clock,
+    peers: BTreeMap<u64, Peer>,
+    reliability: Reliability,
+    majority_contact_ms: u64,
+    persisted_contact_ms: u64,
+    pending: BTreeMap<u64, (PendingOperation, Mono)>,
+    replaying: BTreeSet<u64>,
+    handover: HandoverQueue,
     /// When the return after the last long absence began.
-    pub(super) returning_since: Mono,
+    returning_since: Mono,
     /// Progress of asking others about old records during a return.
-    pub(super) recovery: Option<RecoveryScan>,
+    recovery: Option<RecoveryScan>,
     /// The ring on disk.
-    pub(super) persisted_ring: Vec<u64>,
+    persisted_ring: Vec<u64>,
     /// Where the next search for expired tombstones begins; `None` for the oldest.
-    pub(super) gc_cursor: Option<(Stamp, Key)>,
-    pub(super) counts: Counts,
+    gc_cursor: Option<(Stamp, Key)>,
+    counts: Counts,
     next_id: u64,
     batch: u64,
     /// The last batch on disk.
-    pub(super) synced: u64,
+    synced: u64,
     changes: Vec<DiskChange>,
     after_sync: BTreeMap<u64, Vec<AfterSync>>,
     /// Messages by recipient. This server handles its own before it returns to the caller.
@@ -91,13 +102,13 @@ pub struct Machine {
     replies: VecDeque<(u64, QuorumReply)>,
     next_tick: Mono,
     /// The latest time received from the caller.
-    pub(super) now: Now,
+    now: Now,
 }
 
 /// Maximum number of concurrent operations; more are rejected.
 const MAX_PENDING: usize = 4096;
 /// Maximum number of reads that continue after their response.
-pub(super) const MAX_BACKGROUND_READS: usize = 512;
+const MAX_BACKGROUND_READS: usize = 512;
 
 impl Machine {
     /// Returns the state machine of server `own_id` with the state from its disk. `writer` is a random number, drawn for
@@ -371,7 +382,7 @@ impl Machine {
     }
 
     /// Adapts operations in progress to a changed set of rings.
-    pub(super) fn replan(&mut self) {
+    fn replan(&mut self) {
         for (id, (mut operation, deadline)) in std::mem::take(&mut self.pending) {
             match &mut operation {
                 PendingOperation::Write(write) => self.replan_write(write),
@@ -402,16 +413,16 @@ impl Machine {
         }
     }
 
-    pub(super) fn is_reachable(&self, node: u64) -> bool {
+    fn is_reachable(&self, node: u64) -> bool {
         node == self.own_id || self.peers.get(&node).is_some_and(|peer| peer.reach == Reachability::Reachable)
     }
 
-    pub(super) fn send(&mut self, to: u64, message: Message) {
+    fn send(&mut self, to: u64, message: Message) {
         self.outbox.entry(to).or_default().push(message);
     }
 
     /// Sends a message once `batch` is on disk.
-    pub(super) fn send_after(&mut self, batch: u64, to: u64, message: Message) {
+    fn send_after(&mut self, batch: u64, to: u64, message: Message) {
         if batch <= self.synced {
             self.send(to, message);
         } else {
@@ -420,46 +431,46 @@ impl Machine {
     }
 
     /// Adds a change to the next batch and returns its number.
-    pub(super) fn write(&mut self, change: DiskChange) -> u64 {
+    fn write(&mut self, change: DiskChange) -> u64 {
         self.changes.push(change);
         self.batch
     }
 
-    pub(super) fn after_batch(&mut self, batch: u64, action: AfterSync) {
+    fn after_batch(&mut self, batch: u64, action: AfterSync) {
         self.after_sync.entry(batch).or_default().push(action);
     }
 
     /// Returns the last batch that is complete.
-    pub(super) fn closed_batch(&self) -> u64 {
+    fn closed_batch(&self) -> u64 {
         self.batch - 1
     }
 
     /// Returns the last batch with changes, including the one being filled.
-    pub(super) fn last_change(&self) -> u64 {
+    fn last_change(&self) -> u64 {
         if self.changes.is_empty() { self.batch - 1 } else { self.batch }
     }
 
     /// Responds to a client, unless it already has its response.
-    pub(super) fn reply(&mut self, request: impl Into<Option<u64>>, reply: QuorumReply) {
+    fn reply(&mut self, request: impl Into<Option<u64>>, reply: QuorumReply) {
         self.replies.extend(request.into().map(|request| (request, reply)));
     }
 
-    pub(super) fn fail(&mut self, request: impl Into<Option<u64>>, failure: QuorumFailure) {
+    fn fail(&mut self, request: impl Into<Option<u64>>, failure: QuorumFailure) {
         self.reply(request, QuorumReply::Failed(failure));
     }
 
-    pub(super) fn new_id(&mut self) -> u64 {
+    fn new_id(&mut self) -> u64 {
         self.next_id = self.next_id.wrapping_add(1);
         self.next_id
     }
 
     /// Waits at most `limit` for the responses to the messages with this number.
-    pub(super) fn wait_for(&mut self, id: u64, operation: PendingOperation, limit: Duration) {
+    fn wait_for(&mut self, id: u64, operation: PendingOperation, limit: Duration) {
         self.pending.insert(id, (operation, self.now.mono.after(limit)));
     }
 
     /// Stores a record unless the present one is later. Returns the batch that writes the resulting record to disk.
-    pub(super) fn store_record(&mut self, key: &Key, record: Record) -> Result<u64, WriteRejection> {
+    fn store_record(&mut self, key: &Key, record: Record) -> Result<u64, WriteRejection> {
         if self.clock.observe(record.stamp, self.now.wall_ms).is_err() {
             self.counts.clock_rejections += 1;
             return Err(WriteRejection::Clock);
@@ -489,7 +500,7 @@ impl Machine {
     }
 
     /// Deletes a record. Returns whether there was one.
-    pub(super) fn erase(&mut self, key: &Key) -> bool {
+    fn erase(&mut self, key: &Key) -> bool {
         let owners = self.owners(key);
         let existed = self.table.remove(key, &owners).is_some();
         if existed {
@@ -499,18 +510,18 @@ impl Machine {
     }
 
     /// Returns the replication of a key or prefix.
-    pub(super) fn spec(&self, key: &str) -> Spec {
+    fn spec(&self, key: &str) -> Spec {
         self.specs.get(keyspace(key)).copied().unwrap_or_default()
     }
 
     /// Returns the replicas of `key` in each ring that counts.
-    pub(super) fn replica_sets(&self, key: &Key) -> Vec<Vec<u64>> {
+    fn replica_sets(&self, key: &Key) -> Vec<Vec<u64>> {
         let Spec { replicas, reads, writes, .. } = self.spec(key.as_str());
         self.rings.sets(key.as_str(), replicas, reads, writes)
     }
 
     /// Returns the replicas of `key` in the current ring.
-    pub(super) fn owners(&self, key: &Key) -> Vec<u64> {
+    fn owners(&self, key: &Key) -> Vec<u64> {
         self.rings.current.replicas(key.as_str(), self.spec(key.as_str()).replicas)
     }
 }

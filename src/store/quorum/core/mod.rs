@@ -2,22 +2,15 @@
 //! server that reads, writes and repairs them. Pure: time, random numbers, messages and the disk are arguments.
 
 pub mod clock;
-mod handover;
 pub mod hints;
 pub mod machine;
 mod merkle;
 pub mod message;
 mod peer;
-mod read;
 pub mod record;
-mod recovery;
-mod repair;
 mod ring;
 pub mod rules;
-mod scan;
 pub mod session;
 mod table;
 #[cfg(test)]
 mod tests;
-mod tombstone_gc;
-mod write;

@@ -2,14 +2,15 @@
 
 use std::collections::BTreeMap;
 
-use super::super::{
-    merkle::leaf,
-    rules::{Level, QuorumFailure, QuorumReply, QuorumRequest, Rules},
-};
 use super::{
+    super::{
+        merkle::leaf,
+        rules::{Level, QuorumReply, QuorumRequest, Rules},
+    },
     world::{BEGIN, STEP, World, rules},
     *,
 };
+use crate::store::core::quorum_failure::QuorumFailure;
 
 fn calm(seed: u64, count: usize, rules: Rules) -> World {
     let mut world = World::new(seed, count, rules);

@@ -3,11 +3,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::super::rules::{Level, Planted, QuorumFailure, QuorumReply, QuorumRequest, Rules};
 use super::{
+    super::rules::{Level, Planted, QuorumReply, QuorumRequest, Rules},
     world::{STEP, World, rules},
     *,
 };
+use crate::store::core::quorum_failure::QuorumFailure;
 
 /// Faults occur until this time.
 const CHAOS: u64 = 12_000;

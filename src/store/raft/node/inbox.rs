@@ -7,22 +7,24 @@ use http::StatusCode;
 use openraft::Raft;
 use serde::{Serialize, de::DeserializeOwned};
 
-use super::{
-    machine::StateMachine,
-    network::{APPEND, PRE_VOTE, PartResponse, SNAPSHOT, SnapshotPart, TRANSFER, VOTE},
-    node::Node,
-    types::{Append, Ballot, LogId, Snapshot, TransferRequest, TypeConfig, Vote},
-};
+use super::Node;
 use crate::{
     peer::rpc::{Call, Refusal},
-    store::protocol,
+    store::{
+        protocol,
+        raft::{
+            machine::StateMachine,
+            network::{APPEND, PRE_VOTE, PartResponse, SNAPSHOT, SnapshotPart, TRANSFER, VOTE},
+            types::{Append, Ballot, LogId, Snapshot, TransferRequest, TypeConfig, Vote},
+        },
+    },
 };
 
 /// Maximum size of a received snapshot: twice the largest store.
 const MAX_SNAPSHOT: u64 = 512 * 1024 * 1024;
 
 /// A snapshot being received, and its sender.
-pub(super) struct Incoming {
+pub(in crate::store::raft) struct Incoming {
     from: u64,
     size: u64,
     bytes: Vec<u8>,

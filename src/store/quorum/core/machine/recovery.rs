@@ -4,15 +4,17 @@
 
 use std::{collections::BTreeSet, time::Duration};
 
-use super::{
-    clock::{MAX_AHEAD_MS, Stamp},
-    machine::{Machine, PendingOperation},
-    message::{Message, Reliability},
-    record::Record,
-    rules::{DiskChange, QuorumFailure},
-};
+use super::{Machine, PendingOperation};
 use crate::{
-    store::core::{key::Key, log_time::millis},
+    store::{
+        core::{key::Key, log_time::millis, quorum_failure::QuorumFailure},
+        quorum::core::{
+            clock::{MAX_AHEAD_MS, Stamp},
+            message::{Message, Reliability},
+            record::Record,
+            rules::DiskChange,
+        },
+    },
     types::Mono,
 };
 
@@ -114,7 +116,7 @@ impl Machine {
         let is_excluded = excluding.any(|node| self.is_serving(*node) && is_trusted(node));
         if is_excluded {
             #[cfg(test)]
-            return Some(self.rules.planted != Some(super::rules::Planted::KeepsOld));
+            return Some(self.rules.planted != Some(crate::store::quorum::core::rules::Planted::KeepsOld));
             #[cfg(not(test))]
             return Some(true);
         }

@@ -13,13 +13,14 @@ use std::{
 
 use tokio::{sync::oneshot, task::JoinSet, time::timeout};
 
-use super::{
-    KeyringReport, MemberId, MemberState, Params, Seed,
-    connection::{CallError, MemberConnector, MemberInfo, SESSION_TIMEOUT, SyncReply, SyncRequest},
-    core::{encryption::Keyring, packet::FullState, tuning::Tuning},
-    driver::Driver,
-};
+use super::Driver;
 use crate::{
+    membership::{
+        KeyringError, KeyringReport, MemberId, MemberState, Params, Seed,
+        connection::{CallError, MemberConnector, MemberInfo, SESSION_TIMEOUT, SyncReply, SyncRequest},
+        core::{encryption::Keyring, packet::FullState, tuning::Tuning},
+        event_log,
+    },
     rt::{clock, random},
     telemetry::metrics::{GossipDrop, GossipKind, GossipSide, JoinResult, PushPullResult},
     types::Mono,
@@ -65,7 +66,7 @@ pub(super) enum TaskResult {
     KeyringChanged {
         report: KeyringReport,
         responses: Vec<PeerResponse>,
-        reply: oneshot::Sender<Result<KeyringReport, super::KeyringError>>,
+        reply: oneshot::Sender<Result<KeyringReport, KeyringError>>,
     },
     /// No result.
     Nothing,
@@ -370,7 +371,7 @@ impl Driver {
         let before = self.peer_sync.verify_backoffs.get(&id).map(|backoff| backoff.delay);
         let delay = before.map_or(MIN_VERIFY_DELAY, |delay| (delay * 2).min(MAX_VERIFY_DELAY));
         if before.is_none() {
-            let node = super::event_log::member_name(id, &self.machine);
+            let node = event_log::member_name(id, &self.machine);
             tracing::warn!(%node, reason = %reason, "member has not proved its identity; not sending requests to it");
         }
         self.peer_sync.verify_backoffs.retain(|id, _| self.machine.state(*id).is_some());

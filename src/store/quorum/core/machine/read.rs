@@ -3,15 +3,17 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::{
-    clock::Stamp,
-    machine::{MAX_BACKGROUND_READS, Machine, PendingOperation},
-    message::Message,
-    record::Record,
-    ring::{quorum_reached, replace_sets, union},
-    rules::{Level, QuorumFailure, QuorumReply, Spec},
+use super::{MAX_BACKGROUND_READS, Machine, PendingOperation};
+use crate::store::{
+    core::{key::Key, log_time::millis, quorum_failure::QuorumFailure},
+    quorum::core::{
+        clock::Stamp,
+        message::Message,
+        record::Record,
+        ring::{quorum_reached, replace_sets, union},
+        rules::{Level, QuorumReply, Spec},
+    },
 };
-use crate::store::core::{key::Key, log_time::millis};
 
 /// A read in progress.
 #[derive(Debug)]
@@ -40,8 +42,10 @@ impl Machine {
     pub(super) fn begin_read(&mut self, request: u64, key: Key, level: Level) {
         #[cfg(test)]
         let level = match level {
-            Level::Session(_) if self.rules.planted == Some(super::rules::Planted::IgnoresSession) => {
-                Level::Session(super::session::Floor::default())
+            Level::Session(_)
+                if self.rules.planted == Some(crate::store::quorum::core::rules::Planted::IgnoresSession) =>
+            {
+                Level::Session(Default::default())
             }
             other => other,
         };

@@ -6,17 +6,22 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 
-use super::{
-    clock::Stamp,
-    hints::Hint,
-    machine::{AfterSync, Machine, PendingOperation},
-    message::{Message, WriteRejection},
-    record::Record,
-    ring::{quorum_reached, replace_sets, union},
-    rules::{DiskChange, Level, QuorumFailure, QuorumReply, Spec},
-};
+use super::{AfterSync, Machine, PendingOperation};
 use crate::{
-    store::core::key::{Key, OpId},
+    store::{
+        core::{
+            key::{Key, OpId},
+            quorum_failure::QuorumFailure,
+        },
+        quorum::core::{
+            clock::Stamp,
+            hints::Hint,
+            message::{Message, WriteRejection},
+            record::Record,
+            ring::{quorum_reached, replace_sets, union},
+            rules::{DiskChange, Level, QuorumReply, Spec},
+        },
+    },
     types::Mono,
 };
 
@@ -89,7 +94,8 @@ impl Machine {
         let can_reach =
             quorum_reached(&write.sets, spec.writes.max(spec.reads), |node| self.is_reachable(node));
         #[cfg(any(test, feature = "planted-bugs"))]
-        let can_reach = can_reach || self.rules.planted == Some(super::rules::Planted::HintsCount);
+        let can_reach =
+            can_reach || self.rules.planted == Some(crate::store::quorum::core::rules::Planted::HintsCount);
         if !can_reach {
             return self.fail(request, QuorumFailure::NoQuorum);
         }
@@ -187,7 +193,7 @@ impl Machine {
             self.succeed(&mut write);
         }
         #[cfg(any(test, feature = "planted-bugs"))]
-        if self.rules.planted == Some(super::rules::Planted::HintsCount) {
+        if self.rules.planted == Some(crate::store::quorum::core::rules::Planted::HintsCount) {
             write.acks.append(&mut write.hinted.clone());
         }
         if self.try_finish_write(&mut write) {

@@ -3,18 +3,20 @@
 
 use std::collections::BTreeMap;
 
-use super::{
-    clock::Stamp,
-    machine::{Machine, PendingOperation},
-    merkle::LEAVES,
-    message::{KeyRange, Message, Reliability},
-    peer::{LeafSync, Peer},
-    record::Record,
-    ring::Ring,
-    rules::{DiskChange, Reachability},
-    table::{TableRecord, page},
+use super::{Machine, PendingOperation};
+use crate::store::{
+    core::{key::Key, log_time::millis},
+    quorum::core::{
+        clock::Stamp,
+        merkle::LEAVES,
+        message::{KeyRange, Message, Reliability},
+        peer::{LeafSync, Peer},
+        record::{self, Record},
+        ring::Ring,
+        rules::{DiskChange, Reachability},
+        table::{TableRecord, page},
+    },
 };
-use crate::store::core::{key::Key, log_time::millis};
 
 /// Maximum number of parts of a tree compared at once.
 const MAX_LEAVES: usize = 8;
@@ -76,7 +78,7 @@ impl Machine {
         // Both servers now share other records.
         self.peers.values_mut().for_each(|peer| peer.synced.fill(LeafSync::default()));
         let Self { table, rings, specs, .. } = self;
-        let spec = |key: &Key| specs.get(super::record::keyspace(key.as_str())).copied().unwrap_or_default();
+        let spec = |key: &Key| specs.get(record::keyspace(key.as_str())).copied().unwrap_or_default();
         let misplaced = table.rebuild(|key| rings.current.replicas(key.as_str(), spec(key).replicas));
         self.handover.reset(misplaced);
     }
@@ -114,7 +116,7 @@ impl Machine {
         self.replay_hints();
         self.tick_handover();
         #[cfg(test)]
-        if self.rules.planted == Some(super::rules::Planted::ForgetsAtOnce) {
+        if self.rules.planted == Some(crate::store::quorum::core::rules::Planted::ForgetsAtOnce) {
             let removed: Vec<Key> =
                 self.table.tombstones(u64::MAX, None).map(|(_, key)| key.clone()).collect();
             for key in &removed {

@@ -12,19 +12,21 @@ use std::{
     time::Duration,
 };
 
-use super::{
-    Change, Compacted, EmbeddedStore, Level, Page, Revision, Scan,
-    backend::{Batch, Durability, Keys, Span, StorageBackend, Table},
-    core::long_history::LongHistory,
-    embedded::HistoryGap,
-    files::{OpenFiles, SealedDisk},
-    protocol::{self, Query, QueryResult},
-    raft::Node,
+use super::HistoryGap;
+use crate::{
+    store::{
+        Change, Compacted, EmbeddedStore, Level, Page, Revision, Scan,
+        backend::{Batch, Durability, Keys, Span, StorageBackend, Table},
+        core::kv::long_history::LongHistory,
+        files::{OpenFiles, SealedDisk},
+        protocol::{self, Query, QueryResult},
+        raft::Node,
+    },
+    types::Live,
 };
-use crate::types::Live;
 
 /// Name of the file.
-pub(super) const FILE: &str = "history.redb";
+pub(in crate::store) const FILE: &str = "history.redb";
 /// Interval of reading new changes. The state keeps thousands of them.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// The position is written to disk after this many revisions even without relevant changes. So after a restart, the
@@ -37,7 +39,7 @@ const PAGE_SIZE: usize = 1_000;
 
 /// The history of keys with one of these `prefixes`.
 #[derive(Debug)]
-pub(super) struct HistoryStore {
+pub(in crate::store) struct HistoryStore {
     prefixes: &'static [&'static str],
     history: RwLock<LongHistory>,
     /// `None` keeps the history in memory only.
@@ -48,14 +50,19 @@ pub(super) struct HistoryStore {
 
 impl HistoryStore {
     /// Returns an empty history in memory.
-    pub(super) fn new(prefixes: &'static [&'static str]) -> Self {
+    pub(in crate::store) fn new(prefixes: &'static [&'static str]) -> Self {
         let disk = Live::new(None.into());
         Self { prefixes, history: RwLock::default(), disk, needs_rewrite: AtomicBool::default() }
     }
 
     /// Loads the history from `directory`, and returns its file. If the file cannot be read, logs an error and leaves
     /// it unchanged: the store does not need it, and the history is then kept in memory. Blocks.
-    pub(super) fn load(&self, directory: &Path, keys: &Keys, files: &OpenFiles) -> Option<Arc<SealedDisk>> {
+    pub(in crate::store) fn load(
+        &self,
+        directory: &Path,
+        keys: &Keys,
+        files: &OpenFiles,
+    ) -> Option<Arc<SealedDisk>> {
         let disk = files.open(&directory.join(FILE), keys, &Arc::default());
         let found = disk.and_then(|disk| Ok((read(&disk)?.unwrap_or_default(), disk)));
         let disk = match found {
@@ -85,7 +92,12 @@ impl HistoryStore {
     }
 
     /// Returns a page of keys as of a revision that the state of `node` no longer has.
-    pub(super) fn scan(&self, node: &Node, revision: Revision, scan: &Scan) -> Result<Page, Compacted> {
+    pub(in crate::store) fn scan(
+        &self,
+        node: &Node,
+        revision: Revision,
+        scan: &Scan,
+    ) -> Result<Page, Compacted> {
         let history = self.history();
         node.state().read(|kv| match self.covers(&scan.prefix) {
             true => kv.at_with_history(&history, revision).map(|past| past.scan(scan)),
@@ -94,7 +106,7 @@ impl HistoryStore {
     }
 
     /// Returns the changes after a revision that the state no longer has, according to `compacted`.
-    pub(super) fn changes(
+    pub(in crate::store) fn changes(
         &self,
         after: Revision,
         prefix: &str,
@@ -110,12 +122,16 @@ impl HistoryStore {
     }
 
     /// Returns the last revision of these keys by a time that the state no longer covers, according to `compacted`.
-    pub(super) fn revision_at(&self, at_ms: u64, compacted: Compacted) -> Result<Revision, Compacted> {
+    pub(in crate::store) fn revision_at(
+        &self,
+        at_ms: u64,
+        compacted: Compacted,
+    ) -> Result<Revision, Compacted> {
         if self.prefixes.is_empty() { Err(compacted) } else { self.history().history.revision_at(at_ms) }
     }
 
     /// Adds the changes of the state of `node` while it is running.
-    pub(super) async fn follow(self: Arc<Self>, node: Node, store: EmbeddedStore) {
+    pub(in crate::store) async fn follow(self: Arc<Self>, node: Node, store: EmbeddedStore) {
         let mut applied = node.state().watch();
         let (mut written, mut is_logged, mut attempts) = (self.history().seen, false, 0);
         loop {

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::EtcdStore;
+use super::etcd::EtcdStore;
 use crate::{
     rt::{DrainWatch, Phase},
     store::{EtcdParams, Level, Readable as _, Scan, Store, StoreError},
@@ -39,7 +39,7 @@ impl EtcdService {
     async fn probe(&self) {
         // The content does not matter, only that etcd responds: no key has this prefix.
         let scan = Scan { prefix: "\u{10ffff}".to_owned(), after: None, limit: 1 };
-        let endpoints = &self.store.0.client.params.endpoints;
+        let endpoints = &self.store.params().endpoints;
         let mut was_available = None;
         loop {
             let result = self.store.scan(&scan, Level::Strong).await;

@@ -6,14 +6,14 @@ use tokio::{
     time::timeout,
 };
 
-use super::{
-    connection::{
-        CallError, MAX_REQUESTS, MemberConnector, MemberInfo, SESSION_TIMEOUT, SyncReply, SyncRequest,
-    },
-    core::encryption::{DropReason, Keyring},
-    driver::{Driver, InboundRequest},
-};
+use super::{Driver, InboundRequest};
 use crate::{
+    membership::{
+        connection::{
+            CallError, MAX_REQUESTS, MemberConnector, MemberInfo, SESSION_TIMEOUT, SyncReply, SyncRequest,
+        },
+        core::encryption::{DropReason, Keyring},
+    },
     net::Stream,
     rt::clock,
     telemetry::metrics::{GossipKind, GossipSide},

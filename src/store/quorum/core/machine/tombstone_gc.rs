@@ -2,13 +2,11 @@
 
 use std::collections::BTreeMap;
 
-use super::{
-    clock::Stamp,
-    machine::{Machine, PendingOperation, Tombstones},
-    merkle::leaf,
-    message::Message,
+use super::{Machine, PendingOperation, Tombstones};
+use crate::store::{
+    core::{key::Key, log_time::millis},
+    quorum::core::{clock::Stamp, merkle::leaf, message::Message},
 };
-use crate::store::core::{key::Key, log_time::millis};
 
 /// Maximum number of tombstones deleted at once, and maximum size of their keys in bytes.
 const MAX_COLLECTED: usize = 2048;

@@ -2,9 +2,9 @@
 //! part of the replicated state, which must be the same on all replicas whatever their version: each server has its
 //! own.
 
-use super::{
+use super::{Compacted, History};
+use crate::store::core::{
     key::Revision,
-    kv::{Compacted, History},
     outcome::{Change, Changes},
 };
 

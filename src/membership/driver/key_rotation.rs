@@ -7,14 +7,18 @@ use futures_util::future::join_all;
 use tokio::sync::oneshot;
 
 use super::{
-    Facts, GossipKey, GossipKeyId, GossipKeyUsage, KeyringCommand, KeyringError, KeyringReport,
-    MembershipView,
-    connection::{KeyChange, SESSION_TIMEOUT, SyncRequest},
-    core::encryption::{Keyring, MAX_KEYS},
-    driver::Driver,
+    Driver,
     peer_sync::{TaskResult, call_member},
 };
-use crate::rt::clock;
+use crate::{
+    membership::{
+        Facts, GossipKey, GossipKeyId, GossipKeyUsage, KeyringCommand, KeyringError, KeyringReport,
+        MembershipView,
+        connection::{KeyChange, SESSION_TIMEOUT, SyncRequest},
+        core::encryption::{Keyring, MAX_KEYS},
+    },
+    rt::clock,
+};
 
 impl Driver {
     /// Executes a command on this node and sends it to all other members.

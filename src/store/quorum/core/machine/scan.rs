@@ -3,15 +3,17 @@
 
 use std::collections::BTreeMap;
 
-use super::{
-    machine::{Machine, PendingOperation},
-    message::Message,
-    record::Record,
-    ring::{replace_sets, union},
-    rules::{Level, QuorumFailure, QuorumReply, Spec},
-    table::page,
+use super::{Machine, PendingOperation};
+use crate::store::{
+    core::{key::Key, quorum_failure::QuorumFailure},
+    quorum::core::{
+        message::Message,
+        record::Record,
+        ring::{replace_sets, union},
+        rules::{Level, QuorumReply, Spec},
+        table::page,
+    },
 };
-use crate::store::core::key::Key;
 
 /// Maximum number of keys in one response, and maximum size in bytes.
 const MAX_PAGE_KEYS: usize = 1000;

@@ -3,15 +3,17 @@
 
 use std::collections::BTreeSet;
 
-use super::{
-    clock::Stamp,
-    machine::{Machine, PendingOperation},
-    message::Message,
-    peer::Peer,
-    rules::{DiskChange, Spec},
-};
+use super::{Machine, PendingOperation};
 use crate::{
-    store::core::{key::Key, log_time::millis},
+    store::{
+        core::{key::Key, log_time::millis},
+        quorum::core::{
+            clock::Stamp,
+            message::Message,
+            peer::Peer,
+            rules::{DiskChange, Spec},
+        },
+    },
     types::Mono,
 };
 

@@ -1,0 +1,36 @@
+//! Times and states of endpoints as text, for the admin API and the conditions.
+
+use std::time::SystemTime;
+
+use crate::{
+    rt::clock,
+    snapshot::Endpoint,
+    types::{EndpointState, Mono},
+};
+
+pub(super) fn rfc3339(at: SystemTime) -> String {
+    humantime::format_rfc3339_seconds(at).to_string()
+}
+
+/// Why an endpoint is in `state`, and since when.
+pub(super) fn state_reason(
+    endpoint: &Endpoint,
+    state: EndpointState,
+) -> (Option<String>, Option<SystemTime>) {
+    let wall = |at: Mono| clock::epoch() + at.since(Mono::ZERO);
+    let with_wall_time = |(at, reason): (Mono, &str)| (Some(reason.to_owned()), Some(wall(at)));
+    match state {
+        EndpointState::Unhealthy | EndpointState::Healthy => {
+            let verdict = endpoint.live.health_result();
+            (verdict.reason, verdict.since)
+        }
+        EndpointState::Ejected => {
+            let ejection = endpoint.live.ejection().map(|(cause, at)| (at, cause.as_str()));
+            ejection.map(with_wall_time).unwrap_or_default()
+        }
+        EndpointState::Open | EndpointState::HalfOpen => {
+            let change = endpoint.live.breaker().last_change().map(|(at, cause)| (at, cause.as_str()));
+            change.map(with_wall_time).unwrap_or_default()
+        }
+    }
+}

@@ -1,0 +1,32 @@
+//! The keys of a service that a shared policy may set. Address and protocol can only be set in the file.
+
+use crate::config::{
+    codes,
+    report::{Report, error},
+    tree::{Content, Node},
+};
+
+/// Keys of a service that shared policies cannot set: its address, its protocol and the identity for connections.
+const FILE_ONLY_KEYS: [&str; 6] =
+    ["endpoints", "dns", "dns_refresh", "protocol", "tls", "send_proxy_protocol"];
+
+/// Returns whether shared policies can set this key of a service.
+pub fn is_policy(key: &str) -> bool {
+    !FILE_ONLY_KEYS.contains(&key)
+}
+
+/// Checks everything that does not depend on the file.
+pub(super) fn check(node: &Node, report: &mut Report) {
+    let Content::Map(entries) = &node.content else {
+        error(codes::RECORD, node.span, format!("expected keys of a service, found {}", node.type_name()))
+            .help("for example `circuit_breaker: { consecutive_errors: 5 }`")
+            .add_to(report);
+        return;
+    };
+    for entry in entries.iter().filter(|entry| !is_policy(&entry.key)) {
+        error(codes::RECORD, entry.key_span, format!("`{}` cannot be set in a shared policy", entry.key))
+            .label("can only be set in files")
+            .help("a policy cannot change the address or the protocol of a service")
+            .add_to(report);
+    }
+}

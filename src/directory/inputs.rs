@@ -1,0 +1,58 @@
+//! Everything that a snapshot is built from.
+
+use std::{net::SocketAddr, sync::Arc};
+
+use rustc_hash::FxHashMap;
+
+use super::DirectoryParams;
+use crate::{
+    identity::MeshTls,
+    snapshot::{EndpointParams, ReportedHealth},
+    telemetry::trace::TraceParams,
+    types::{EndpointAddress, Mono},
+};
+
+/// Inputs of a snapshot.
+#[derive(Debug)]
+pub struct Inputs<'a> {
+    /// Routes and services.
+    pub params: &'a DirectoryParams,
+    /// Endpoints from DNS, by service.
+    pub resolved: &'a FxHashMap<Arc<str>, Vec<EndpointParams>>,
+    /// Endpoints from the mesh, by service.
+    pub members: &'a FxHashMap<Arc<str>, Instances>,
+    /// Inbound listeners of sidecars that use mutual TLS, with their services.
+    pub sidecars: &'a [(SocketAddr, Arc<str>)],
+    /// Whether gossip may still discover more members.
+    pub awaits_members: bool,
+    /// Tracing of requests.
+    pub tracing: &'a TraceParams,
+    /// TLS of the mesh; `None` if its traffic is plaintext.
+    pub mesh: Option<&'a MeshTls>,
+    /// Start of round robin. It differs between processes, so that they do not send to the same endpoint at the same
+    /// time.
+    pub seed: u64,
+    /// Discovery time of new endpoints, which start their warm-up then. `None` when the process starts, because
+    /// everything is new and a warm-up of all endpoints would have no effect.
+    pub discovered_at: Option<Mono>,
+}
+
+/// The instances of one service among the members of the mesh.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct Instances {
+    /// Sorted by address, each address once.
+    pub endpoints: Vec<EndpointParams>,
+    /// Reported health of each of `endpoints`, in the same order.
+    pub reported_health: Vec<ReportedHealth>,
+}
+
+impl Instances {
+    /// Reported health of the endpoint at `address`; the default if it is unknown.
+    pub fn health(&self, address: &EndpointAddress) -> ReportedHealth {
+        self.index_of(address).and_then(|index| self.reported_health.get(index)).copied().unwrap_or_default()
+    }
+
+    pub(super) fn index_of(&self, address: &EndpointAddress) -> Option<usize> {
+        self.endpoints.binary_search_by(|endpoint| endpoint.address.cmp(address)).ok()
+    }
+}

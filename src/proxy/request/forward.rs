@@ -1,0 +1,270 @@
+//! Forwards an admitted request: chooses the service of its route, rewrites the head, sends it with retries, and turns
+//! the result into the response for the client.
+
+use std::{rc::Rc, sync::Arc};
+
+use http::{Extensions, HeaderValue, Response, StatusCode, Version, header, request::Parts};
+
+use super::{
+    canary,
+    client_request::{ClientRequest, view},
+    direct_response, mirror,
+    record::RequestRecord,
+    reply::{self, NotRun, Reason},
+    response_body::{ResponseBody, UpstreamBody},
+    retry::{RequestInProgress, RetryLoop},
+    upgrade,
+};
+use crate::{
+    policy::{
+        affinity::SessionId,
+        balance::{HashOn, hash_key},
+        retry::NonIdempotent,
+        route::{self, pick_target},
+    },
+    proxy::{
+        context::Downstream,
+        message::{
+            body::{RequestBody, Upload, UploadFault},
+            deadline::{Deadline, Timeouts},
+            error::ProxyError,
+            headers,
+            hints::{self, Hints},
+            interim::InterimSink,
+            params::HeaderCase,
+        },
+        upstream::{
+            attempt::{UpstreamRequest, UpstreamResponse},
+            pool::ConnectionOptions,
+        },
+    },
+    rt::clock,
+    snapshot::{Cluster, Destination, Forward, Route, RouteAction},
+    telemetry::metrics::LimitKind,
+};
+
+/// Sends a request to the service of its route, or answers it as the route is configured.
+pub(super) async fn forward(route: &Arc<Route>, request: ClientRequest) -> Response<ResponseBody> {
+    let RouteAction::Forward(forward) = &route.action else {
+        return direct_response::respond(route, request);
+    };
+    let ClientRequest { mut head, info, body, mut record } = request;
+    let downstream = Rc::clone(&record.downstream);
+    let hash = |hash_on: &HashOn| hash_key(hash_on, &view(&head, &info), downstream.peer.ip());
+    let chosen = canary::available_or_previous(forward, pick_destination(&downstream, route, forward, hash));
+    let Destination { cluster, selection, metrics, .. } = &forward.destinations[chosen];
+    record.set_route(route, Some(&cluster.params.name));
+    record.set_metrics(metrics);
+    record.service_permit = cluster.try_begin_request();
+    if record.service_permit.is_none() {
+        cluster.metrics.record_rejection(LimitKind::Requests);
+        return mark_not_run(reply::error_response(&Reason::from(&ProxyError::overflow()), record));
+    }
+
+    let key = cluster.params.balance.hashing().and_then(|hashing| hash(&hashing.hash_on));
+    let mut authority = info.authority;
+    if let Err(error) = rewrite(forward, route, &mut head, &mut authority) {
+        return reply::error_response(&Reason::from(&error), record);
+    }
+    route.request_headers.apply(&mut head.headers);
+
+    let header_case = downstream.limits.header_case;
+    let interims = InterimSink::new(&downstream.state, header_case, head.version, body.incoming());
+    // An HTTP/2 endpoint, or the sidecar of an endpoint, can signal that it did not process a request that it has
+    // received. Then it can be retried whatever its method.
+    let may_retry = route.retry.attempts > 0;
+    let mirrored = info.upgrade.is_none() && mirror::should_mirror(&downstream, route);
+    let max_buffered =
+        if mirrored { route.retry.max_body.max(mirror::MAX_BODY) } else { route.retry.max_body };
+    let (body, upload) = RequestBody::new(body, may_retry || mirrored, max_buffered);
+    record.upload = upload.inspect(|upload| {
+        upload.limit_bytes(route.traffic.max_request_bytes);
+        upload.reserve_trailers(&route.reserved_headers);
+    });
+    strip_extensions(&mut head.extensions, header_case);
+    let mut outgoing = UpstreamRequest {
+        client: downstream.single_client(head.version),
+        is_first: info.hints.is_first || downstream.state.requests() <= 1,
+        may_retry: may_retry && matches!(body, RequestBody::Empty | RequestBody::Replayable(_)),
+        from_http2: client_uses_http2(&downstream, head.version, &info.hints),
+        upgrade: info.upgrade,
+        wants_trailers: info.wants_trailers,
+        method: head.method.clone(),
+        grpc: record.grpc,
+        attempt: 1,
+        connection: ConnectionOptions::any(cluster, header_case),
+        interims,
+        trace: None,
+        body: Some(body),
+        authority,
+        head,
+    };
+    let mirror_request = mirrored.then(|| mirror::begin(route, &outgoing, &record)).flatten();
+    let mut deadline = build_deadline(route, &outgoing, &record);
+    cluster.live.budget().deposit(record.started);
+    let affinity = cluster.params.affinity.as_ref();
+    let requested_session = affinity.and_then(|affinity| affinity.requested_session(&outgoing.head.headers));
+    let mut retries = RetryLoop {
+        downstream: &downstream,
+        cluster,
+        selection: *selection,
+        preferred: requested_session
+            .and_then(|session| cluster.find_session(*selection, session, record.started)),
+        policy: &route.retry,
+        key,
+        grpc: outgoing.grpc,
+        is_downstream_retry: info.hints.attempt > 1,
+    };
+    let mut in_progress =
+        RequestInProgress { outgoing: &mut outgoing, deadline: &mut deadline, record: &mut record };
+    let result = canary::run(&mut retries, (route, forward, chosen), &mut in_progress).await;
+    let Some(result) = result else { return reply::error_response(&Reason::denied("intentions"), record) };
+    mirror_request.into_iter().for_each(mirror::MirrorRequest::send);
+    match result {
+        Ok(mut upstream) => {
+            if affinity.is_some() {
+                set_affinity_cookie(retries.cluster, requested_session, &mut upstream);
+            }
+            into_response(route, *upstream, &outgoing, deadline, record)
+        }
+        Err(error) => failure_response(route, &error, record),
+    }
+}
+
+/// Marks a reply of the proxy: the application did not receive the request.
+fn mark_not_run(mut response: Response<ResponseBody>) -> Response<ResponseBody> {
+    response.extensions_mut().insert(NotRun);
+    response
+}
+
+/// Whether the client uses HTTP/2. An HTTP/1.1 request that another sidecar sent over HTTP/2 still counts as HTTP/1.1.
+fn client_uses_http2(downstream: &Downstream, version: Version, hints: &Hints) -> bool {
+    version == Version::HTTP_2 && !(hints.is_http1 && downstream.caller.is_some())
+}
+
+/// Removes what the codec of the client's connection added to a request.
+fn strip_extensions(extensions: &mut Extensions, header_case: HeaderCase) {
+    if header_case == HeaderCase::Preserve {
+        // What remains is the original spelling of the field names.
+        extensions.remove::<h2::ext::Protocol>();
+    } else {
+        extensions.clear();
+    }
+}
+
+/// Sets the affinity cookie if the client does not have it yet.
+fn set_affinity_cookie(
+    cluster: &Cluster,
+    requested_session: Option<SessionId>,
+    upstream: &mut UpstreamResponse,
+) {
+    let Some(session) = upstream.admission.as_ref().map(|admission| admission.endpoint().session) else {
+        return;
+    };
+    let affinity = cluster.params.affinity.as_ref().filter(|_| requested_session != Some(session));
+    if let Some(field) = affinity.and_then(|affinity| affinity.set_cookie(session)) {
+        upstream.response.headers_mut().append(header::SET_COOKIE, field);
+    }
+}
+
+/// Returns the target of a weighted split: at random, or by the sticky key, which `hash` turns into a number.
+fn pick_destination(
+    downstream: &Downstream,
+    route: &Route,
+    forward: &Forward,
+    hash: impl FnOnce(&HashOn) -> Option<u64>,
+) -> usize {
+    if forward.shares.len() == 1 {
+        return 0;
+    }
+    let total = forward.total_weight.max(1);
+    let roll = match route.traffic.sticky.as_ref().and_then(hash) {
+        Some(key) => u32::try_from(key % u64::from(total)).unwrap_or_default(),
+        None => downstream.worker.rng.borrow_mut().u32(0..total),
+    };
+    pick_target(&forward.shares, roll)
+}
+
+/// Returns the failure as a reply: the fault of an endpoint, of the proxy, or of the client if its body broke off or was
+/// malformed before the endpoint responded.
+fn failure_response(route: &Route, error: &ProxyError, record: Box<RequestRecord>) -> Response<ResponseBody> {
+    let service = record.service.as_deref().unwrap_or_default();
+    tracing::debug!(request_id = record.request_id_str(), service, %error, "request failed");
+    let stalled =
+        |upload: &Upload| (error.is_timeout() && upload.is_starved()).then_some(UploadFault::TimedOut);
+    let fault = record.upload.as_ref().and_then(|upload| upload.fault().or_else(|| stalled(upload)));
+    let reason = match (fault, fault.and_then(|_| record.active.reject())) {
+        (None, _) => Reason::from(error),
+        (Some(fault), None) => Reason::bad_body(fault),
+        (Some(_), Some(reject)) => {
+            let Downstream { worker, side, .. } = &*record.downstream;
+            worker.listener_metrics(*side).record_rejection(reject.reason.as_str());
+            Reason::rejected(reject.status, reject.reason.as_str())
+        }
+    };
+    let response = reply::error_response(&reason, record);
+    // Earlier attempts were only retried if the request had not been processed, unless the route permits more.
+    let is_unprocessed = error.is_unprocessed() && route.retry.retry_non_idempotent == NonIdempotent::Never;
+    if fault.is_none() && is_unprocessed { mark_not_run(response) } else { response }
+}
+
+fn rewrite(
+    forward: &Forward,
+    route: &Route,
+    head: &mut Parts,
+    authority: &mut HeaderValue,
+) -> Result<(), ProxyError> {
+    if let Some(host) = &forward.rewrite.host {
+        *authority = host.clone();
+    }
+    let target = head.uri.path_and_query().map_or("/", |target| target.as_str());
+    let rewritten =
+        route::rewrite_target(&forward.rewrite, &route.path, target).map_err(ProxyError::bad_rewrite)?;
+    if let Some(target) = rewritten {
+        head.uri = target.into();
+    }
+    Ok(())
+}
+
+fn build_deadline(route: &Route, outgoing: &UpstreamRequest, record: &RequestRecord) -> Deadline {
+    let (downstream, started) = (&record.downstream, record.started);
+    let caller = hints::caller_timeout(&outgoing.head.headers, outgoing.grpc)
+        .map(|remaining| started.after(remaining));
+    let timeouts = Timeouts {
+        request: route.timeout,
+        caller,
+        idle: downstream.limits.silence_timeout,
+        upload: downstream.limits.request_timeout,
+    };
+    let clock = Rc::clone(&downstream.worker.clock);
+    Deadline::new(timeouts, started, record.upload.clone(), clock, Rc::clone(&downstream.timer))
+}
+
+/// Converts the endpoint's response into the one for the client.
+fn into_response(
+    route: &Route,
+    upstream: UpstreamResponse,
+    outgoing: &UpstreamRequest,
+    deadline: Deadline,
+    mut record: Box<RequestRecord>,
+) -> Response<ResponseBody> {
+    let UpstreamResponse { response, lease, tunnel, admission, .. } = upstream;
+    let (mut head, incoming) = response.into_parts();
+    let switching = head.status == StatusCode::SWITCHING_PROTOCOLS;
+    headers::clean_response(&mut head, switching);
+    route.response_headers.apply(&mut head.headers);
+    record.capture_response_headers(&head.headers);
+    record.head_sent_at = Some(clock::now());
+    let upgrade = outgoing.upgrade.as_deref();
+    if switching {
+        return upgrade::grant(upgrade, head, (tunnel, lease), admission, record);
+    }
+    if let Some(upgrade) = upgrade {
+        if upgrade.looks_like_tunnel(head.status) {
+            return reply::error_response(&upgrade::failure_reason("status"), record);
+        }
+        record.active.refuse_upgrade();
+    }
+    let body = UpstreamBody::new(incoming, lease, record, deadline, admission);
+    Response::from_parts(head, ResponseBody::Upstream(Box::new(body)))
+}

@@ -1,0 +1,73 @@
+//! Collects the status of the store on this node.
+
+use super::StoreInner;
+use crate::store::{
+    Role, StoreId,
+    metrics::OlderKeys,
+    millis,
+    protocol::format_id,
+    raft::{Status, Voter},
+    status::{Replica, StoreStatus},
+};
+
+impl StoreStatus {
+    /// Returns the status of the node with these parts.
+    pub(super) fn of(parts: &StoreInner) -> Self {
+        let StoreInner { own_id: own, node, founded, fence, meters, .. } = parts;
+        let (store, away) = (*founded.borrow(), meters.disk_problem());
+        let mut result = Self {
+            id: format_id(*own),
+            role: if node.is_some() { Role::Searching } else { Role::Watcher },
+            store: store.map(format_id),
+            epoch: store.map(|store| StoreId(store).epoch()),
+            ..Self::default()
+        };
+        if let Some(node) = node {
+            let status = node.status();
+            let (revision, keys, bytes) = node.state().read(|kv| (kv.revision(), kv.len(), kv.bytes()));
+            result = Self {
+                role: status.role,
+                leader: status.leader.map(format_id),
+                term: status.term,
+                last_log: status.last_log,
+                committed: status.committed,
+                applied: status.applied,
+                snapshot: status.snapshot,
+                revision,
+                keys,
+                bytes,
+                has_quorum: node.has_quorum(),
+                quorum_heard_ms: status.since_quorum_ack.map(millis),
+                age_ms: node.age().map(millis),
+                needs_older_keys: meters.older_keys().map(|keys| keys == OlderKeys::Needed),
+                is_changing: status.is_changing,
+                voters: status.voters.iter().map(|one| replica(&status, one)).collect(),
+                standbys: status.learners.iter().map(|one| replica(&status, one)).collect(),
+                // A replica that stopped with its disk will start again.
+                failure: node.failure().filter(|_| away.is_none()),
+                ..result
+            };
+        }
+        if let Some((own, latest)) = fence.superseded() {
+            result.failure = Some(format!(
+                "the store was recovered in epoch {} without the log of this server, which is of epoch {}: restart the server to \
+                 rejoin with a new log",
+                latest.epoch(),
+                own.epoch()
+            ));
+        }
+        Self { away, ..result }
+    }
+}
+
+fn replica(status: &Status, (id, voter): &(u64, Voter)) -> Replica {
+    let (follower, lag) = status.follower(*id);
+    Replica {
+        id: format_id(*id),
+        node: voter.name.clone(),
+        address: voter.address,
+        zone: (!voter.zone.is_empty()).then(|| voter.zone.clone()),
+        lag: (status.role == Role::Leader).then_some(lag),
+        heard_ms: follower.since_ack.map(millis),
+    }
+}
