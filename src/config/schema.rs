@@ -90,7 +90,7 @@ mod tests {
             &intentions::PERMISSION,
             jwt::JWT.section,
             ext_authz::EXT_AUTHZ.section,
-            &mesh::MESH,
+            mesh::MESH.section,
             store::STORE.section,
             store::KEYSPACE.section,
         ]

@@ -6,19 +6,18 @@ use std::{
     sync::Arc,
 };
 
-use serde_json::{Value, json};
+use serde_json::Value;
 
 use super::{listeners::BindAddress, mtls::PATH, services::MAX_WEIGHT};
 use crate::{
     config::{
         Environment,
-        codec::{Codec, Count, OptionalList, Plain, Words},
+        codec::{ADDRESS, Count, OptionalList, Plain, Words, text},
         codes, defaults,
         fields::Fields,
         form,
         keys::keys,
         report::{Report, error, warning},
-        show::without_nulls,
         tree::Node,
         value,
     },
@@ -35,18 +34,19 @@ const PROFILES: [(&str, Profile); 3] =
 const SRV: &str = "dns+srv:";
 
 keys! {
-    static MESH = "mesh", "join: [\"10.0.0.1:7946\"], gossip_key: ${file:/etc/outrigger/gossip.key}" {
+    static MESH: Params = "mesh", "join: [\"10.0.0.1:7946\"], gossip_key: ${file:/etc/outrigger/gossip.key}" {
         "node"; aliases ["name", "node_name"],
-        "cluster"; aliases ["cluster_name", "datacenter"],
-        "bind"; aliases ["address", "listen", "bind_addr", "bind_address", "port"],
-        "advertise"; aliases ["advertise_addr", "advertise_address"],
-        "advertise_endpoint"; aliases ["endpoint"],
-        "join"; aliases ["retry_join", "start_join", "peers", "seeds"],
+        "cluster" => cluster: text(|node, report| form::name(node, "mesh", "", report)); aliases ["cluster_name", "datacenter"],
+        "bind" => bind: ADDRESS; aliases ["address", "listen", "bind_addr", "bind_address", "port"],
+        "advertise" => advertise: text(advertised_address); aliases ["advertise_addr", "advertise_address"],
+        "advertise_endpoint" => advertise_endpoint: text(advertised_address); aliases ["endpoint"],
+        "join" => join: JOIN; aliases ["retry_join", "start_join", "peers", "seeds"],
         "gossip_key"; aliases ["encrypt", "key", "secret", "secret_key"],
-        "profile"; aliases ["network"],
+        "profile" => profile: Words(&PROFILES); aliases ["network"],
         "data_dir"; aliases ["dir"],
-        "weight",
+        "weight" => weight: Count(1..=MAX_WEIGHT),
     }
+    rest { node: _, key: _, data_dir: _ }
 }
 
 /// Reads the section; `None` if it is missing or invalid. `has_inbound` is whether others can reach the application
@@ -59,51 +59,42 @@ pub(in crate::config) fn read(
     report: &mut Report,
 ) -> Option<Params> {
     let section = root.get("mesh")?;
-    let fields = Fields::open(section, &MESH, report)?;
+    let fields = Fields::open(section, MESH.section, report)?;
     let node = match fields.get("node") {
         Some(node) => form::name(node, "node", "", report),
         None => host_name(&fields, environment, report),
     };
-    let bind = fields.or("bind", defaults::MESH_BIND, report, form::listen_address);
-    bound.push(BindAddress { name: "mesh.bind", address: bind, span: fields.span_of("bind") });
+    let key = gossip_key(&fields, report);
+    let is_complete = node.is_some() && key.is_some();
+    // Placeholders for a missing name or key, so that the errors of all other keys are reported, too.
+    let mut params = Params {
+        node: node.unwrap_or_default(),
+        key: key.or_else(|| GossipKey::parse(&"0".repeat(64)).ok())?,
+        cluster: defaults::MESH_CLUSTER.into(),
+        bind: defaults::MESH_BIND,
+        advertise: None,
+        advertise_endpoint: None,
+        join: Vec::new(),
+        profile: Profile::default(),
+        data_dir: data_dir(&fields, report),
+        weight: defaults::MESH_WEIGHT,
+    };
+    MESH.fill(&mut params, &fields, report);
+    bound.push(BindAddress { name: "mesh.bind", address: params.bind, span: fields.span_of("bind") });
     if !has_inbound {
         let reason = "without `listeners.inbound`";
         fields.warn_ignored("advertise_endpoint", reason, "nothing listens on this address", report);
     }
-    let key = gossip_key(&fields, report);
-    Some(Params {
-        cluster: fields.or("cluster", defaults::MESH_CLUSTER.into(), report, |node, report| {
-            form::name(node, "mesh", "", report)
-        }),
-        bind,
-        advertise: fields.optional("advertise", report, advertised_address),
-        advertise_endpoint: fields.optional("advertise_endpoint", report, advertised_address),
-        join: fields.value("join", &JOIN, Vec::new(), report),
-        profile: fields.value("profile", &Words(&PROFILES), Profile::default(), report),
-        data_dir: data_dir(&fields, report),
-        weight: fields.value("weight", &Count(1..=MAX_WEIGHT), defaults::MESH_WEIGHT, report),
-        // Last, so that all other keys are read.
-        node: node?,
-        key: key?,
-    })
+    is_complete.then_some(params)
 }
 
 /// Returns the section with the gossip key; the caller must mask it before output.
 pub(in crate::config) fn show(params: &Params) -> Value {
-    let Params { node, cluster, bind, advertise, advertise_endpoint, join, key, profile, data_dir, weight } =
-        params;
-    without_nulls(json!({
-        "node": &**node,
-        "cluster": &**cluster,
-        "bind": bind.to_string(),
-        "gossip_key": key.expose(),
-        "profile": Words(&PROFILES).show(profile),
-        "data_dir": data_dir.as_ref().map_or_else(|| NO_DIR.into(), PATH.show),
-        "weight": weight,
-        "advertise": advertise.map(|address| address.to_string()),
-        "advertise_endpoint": advertise_endpoint.map(|address| address.to_string()),
-        "join": JOIN.show(join),
-    }))
+    let mut shown = MESH.to_map(params);
+    shown.insert("node".into(), (*params.node).into());
+    shown.insert("gossip_key".into(), params.key.expose().into());
+    shown.insert("data_dir".into(), params.data_dir.as_ref().map_or_else(|| NO_DIR.into(), PATH.show));
+    shown.into()
 }
 
 const JOIN: OptionalList<Seed> = OptionalList(
