@@ -122,6 +122,22 @@ fn every_test_that_the_hardening_table_names_exists() {
     assert_clean(&missing);
 }
 
+/// Sidecars of other versions call these methods by name.
+#[test]
+fn rpc_methods_of_released_versions_keep_their_names() {
+    const RELEASED: &str = "canary/numbers canary/progress health raft/append raft/pre_vote raft/snapshot raft/transfer \
+        raft/vote rules/try shared/standing shared/vote store/command store/founding store/order store/position \
+        store/pulse store/query store/quorum store/quorum_ask store/renew";
+    let files = sources();
+    let is_declared = |method: &str| {
+        let declaration = format!(": &str = \"{method}\";");
+        let declares = |file: &&SourceFile| !file.is_test && file.raw.contains(&declaration);
+        files.iter().filter(declares).any(|file| ["app", "store"].contains(&file.module()))
+    };
+    let lost: Vec<_> = RELEASED.split_whitespace().filter(|method| !is_declared(method)).collect();
+    assert!(lost.is_empty(), "no constant has these method names any more: {lost:?}");
+}
+
 fn root() -> &'static Path {
     Path::new(env!("CARGO_MANIFEST_DIR"))
 }
