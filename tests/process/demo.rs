@@ -35,6 +35,10 @@ impl Show {
         // A failed test has ended its demo as well.
         let turn = ONE_AT_A_TIME.lock().unwrap_or_else(PoisonError::into_inner);
         let mut command = Command::new(BINARY);
+        // Settings for the user's own mesh must not reach the processes of the demo.
+        command
+            .env("OUTRIGGER_TOKEN_FILE", "/nonexistent/token")
+            .env("OTEL_EXPORTER_OTLP_ENDPOINT", "no address");
         let mut child = command.arg("demo").args(arguments).stdout(Stdio::piped()).spawn().unwrap();
         let lines = BufReader::new(child.stdout.take().unwrap()).lines();
         Self { _turn: turn, child, lines, seen: String::new() }

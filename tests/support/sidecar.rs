@@ -8,6 +8,7 @@ use std::{
     sync::atomic::{AtomicU8, AtomicUsize, Ordering},
 };
 
+use outrigger::app::demo::isolate;
 use serde_json::{Value, json};
 
 use super::{Response, client, eventually};
@@ -282,7 +283,7 @@ pub(crate) fn run(args: &[&str]) -> std::process::Output {
 /// Returns a command for the binary, without standard input.
 pub(crate) fn binary() -> Command {
     let mut command = Command::new(env!("CARGO_BIN_EXE_outrigger"));
-    clean(&mut command).stdin(Stdio::null());
+    isolate(&mut command).stdin(Stdio::null());
     command
 }
 
@@ -349,7 +350,7 @@ fn write(path: &Path, config: &Value) {
 
 fn spawn(command: &mut Command, directory: &Directory) -> Child {
     let output = |name: &str| File::create(directory.0.join(name)).expect("the directory is ours");
-    clean(command)
+    isolate(command)
         .args(["run", "--config"])
         .arg(directory.config())
         .stdin(Stdio::null())
@@ -357,14 +358,6 @@ fn spawn(command: &mut Command, directory: &Directory) -> Child {
         .stderr(output("stderr"))
         .spawn()
         .expect("the binary can be run")
-}
-
-/// Removes environment variables that would affect the test.
-fn clean(command: &mut Command) -> &mut Command {
-    let named = ["OUTRIGGER_WORKERS", "OUTRIGGER_ADMIN", "OUTRIGGER_TOKEN_FILE", "NOTIFY_SOCKET"];
-    let of_tracing = std::env::vars_os().filter(|(name, _)| name.to_string_lossy().starts_with("OTEL_"));
-    let names = of_tracing.map(|(name, _)| name).chain(named.map(Into::into));
-    names.fold(command, |command, name| command.env_remove(name))
 }
 
 /// A temporary directory; removed when dropped.

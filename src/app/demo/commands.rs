@@ -12,14 +12,12 @@ use std::{
 };
 
 use serde_json::Value;
-use tokio::{
-    process::Command,
-    time::{sleep, timeout},
-};
+use tokio::time::{sleep, timeout};
 
 use super::{
     DemoError,
     client::DemoConnection,
+    process::own_command,
     sidecar::{NEW_VERSION, OLD_VERSION, ROUTE, SERVICE},
     store::{fetch_json, shared_route_revision},
     workspace::Workspace,
@@ -68,9 +66,9 @@ pub(super) async fn run<T>(
 
 async fn run_once(args: &[&OsStr], admin: SocketAddr) -> Result<Output, String> {
     let spawn_error = |error: io::Error| format!("cannot run {}: {error}", command_name(args));
-    let mut command = Command::new(std::env::current_exe().map_err(spawn_error)?);
+    let mut command = own_command().map_err(spawn_error)?;
     command.args(args).arg("--admin").arg(format!("http://{admin}"));
-    let running = command.stdin(Stdio::null()).kill_on_drop(true).output();
+    let running = command.stdin(Stdio::null()).output();
     let output = timeout(COMMAND_TIMEOUT, running).await;
     output
         .map_err(|_| format!("{} took longer than {COMMAND_TIMEOUT:?}", command_name(args)))?

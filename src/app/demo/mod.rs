@@ -41,7 +41,10 @@ use tokio::signal::unix::{Signal, SignalKind, signal};
 
 use self::{fleet::Fleet, runner::DemoRunner, schedule::Schedule, workspace::Workspace};
 
-pub use self::application::{ApplicationParams, application};
+pub use self::{
+    application::{ApplicationParams, application},
+    process::isolate,
+};
 
 /// Options of the command line.
 #[derive(Clone, Debug)]

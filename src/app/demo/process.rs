@@ -25,6 +25,23 @@ const TAIL_LINES: usize = 12;
 /// The signal of `kill -9`.
 const SIGKILL: i32 = 9;
 
+/// Removes the environment variables that configure a sidecar or a command. They are meant for the user's own mesh, not
+/// for the child processes of the demo and the tests.
+pub fn isolate(command: &mut std::process::Command) -> &mut std::process::Command {
+    let named = ["OUTRIGGER_WORKERS", "OUTRIGGER_ADMIN", "OUTRIGGER_TOKEN_FILE", "NOTIFY_SOCKET"];
+    let otel = std::env::vars_os()
+        .map(|(name, _)| name)
+        .filter(|name| name.as_encoded_bytes().starts_with(b"OTEL_"));
+    otel.chain(named.map(Into::into)).fold(command, |command, name| command.env_remove(name))
+}
+
+/// Returns an isolated command that runs this binary, and kills it when it is dropped.
+pub(super) fn own_command() -> io::Result<Command> {
+    let mut command = Command::new(std::env::current_exe()?);
+    isolate(command.kill_on_drop(true).as_std_mut());
+    Ok(command)
+}
+
 /// A running child process. Dropping it kills it.
 #[derive(Debug)]
 pub(super) struct Process {
@@ -42,18 +59,15 @@ impl Process {
         (log, output): (PathBuf, fs::File),
     ) -> Result<Self, DemoError> {
         let failed = |source| DemoError::Start { what: label.clone(), source };
-        let binary = std::env::current_exe().map_err(failed)?;
-        let child = Command::new(binary)
+        let child = own_command()
+            .map_err(failed)?
             .args(arguments)
             // Never written to. The pipe closes when this process ends, however that happens, which the child detects.
             .stdin(Stdio::piped())
             .stdout(output.try_clone().map_err(failed)?)
             .stderr(output)
-            .env_remove("OUTRIGGER_WORKERS")
-            .env_remove("NOTIFY_SOCKET")
             // In its own process group, so that Ctrl-C only reaches the demo, which then stops its children in order.
             .process_group(0)
-            .kill_on_drop(true)
             .spawn()
             .map_err(failed)?;
         // The ID is available until the child was waited for.
