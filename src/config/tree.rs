@@ -136,7 +136,7 @@ impl Node {
     }
 
     /// Returns the path of the deepest key or item at or before `offset`, such as `routes[0].timeout`. With
-    /// `Aim::Mapping`, a key that starts at `offset` means its mapping.
+    /// `Subject::Mapping`, a key that starts at `offset` means its mapping.
     pub(super) fn path_at(&self, offset: usize, subject: Subject) -> String {
         let mut path = String::new();
         let mut node = self;

@@ -1,4 +1,5 @@
-//! Owns the inputs of the snapshot: applies new configuration, resolves names, and publishes snapshots.
+//! Publishes snapshots to the workers. Owns their inputs: applies new configuration, resolves names, and follows the
+//! members.
 
 use std::{sync::Arc, time::Duration};
 

@@ -500,7 +500,7 @@ impl AuthorityClientTls {
     /// For a client with a certificate and the trust bundle of the mesh.
     ///
     /// # Errors
-    /// As [`AuthorityCall::joining`].
+    /// As [`AuthorityClientTls::joining`].
     pub fn member(material: &Arc<Material>) -> Result<Self, rustls::Error> {
         let expected = material.trust.domain.authority();
         let material = Arc::new(Live::new(Arc::clone(material)));

@@ -78,7 +78,7 @@ fn parse_if_inet6(list: &str) -> Option<IpAddr> {
     list.lines().filter_map(address).map(|bits| IpAddr::V6(bits.into())).find(is_routable)
 }
 
-/// The address at which others reach the socket `bound`, if they reach this sidecar at `own`.
+/// Returns the address at which others reach the socket `bound`, if they reach this sidecar at `own`.
 pub fn advertised_address(bound: SocketAddr, own: SocketAddr) -> SocketAddr {
     SocketAddr::new(if bound.ip().is_unspecified() { own.ip() } else { bound.ip() }, bound.port())
 }

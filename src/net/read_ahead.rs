@@ -18,7 +18,7 @@ const BULK_THRESHOLD: usize = 4 * 1024;
 #[derive(Debug)]
 pub struct ReadAhead<S> {
     pub(super) io: S,
-    /// Received data; the reader has it up to `taken`.
+    /// Received data; the reader has it up to `consumed`.
     buffer: Vec<u8>,
     consumed: usize,
     expects_bulk: bool,

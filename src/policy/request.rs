@@ -5,7 +5,7 @@ use http::{HeaderMap, HeaderValue, Method};
 /// The parts of a request that routes match on, borrowed.
 #[derive(Clone, Copy, Debug)]
 pub struct RequestView<'a> {
-    /// Host without its port, in any case; see [`super::host_without_port`].
+    /// Host without its port, in any case; see [`super::route::host_without_port`].
     pub host: &'a str,
     /// Path without the query.
     pub path: &'a str,

@@ -1,6 +1,6 @@
 //! One service as the data plane sees it: the choice of an endpoint for an attempt, and the division of the traffic.
-//! Health checks, outlier detection and circuit breakers exclude endpoints, but a request never fails
-//! only because all endpoints are excluded.
+//! Health checks, outlier detection and circuit breakers exclude endpoints, but a request never fails only because all
+//! endpoints are excluded.
 
 use std::sync::{Arc, atomic::Ordering::Relaxed};
 
@@ -154,7 +154,7 @@ impl Cluster {
         let openable = self.openable_circuits(counts[EndpointState::Healthy as usize]);
         self.live.openable_circuits.store(openable, Relaxed);
         let changes = self.update_shares(now);
-        // After `divide`, which decides which priorities are in panic mode.
+        // After `update_shares`, which decides which priorities are in panic mode.
         self.endpoints.iter().for_each(|endpoint| endpoint.check_recovery(now));
         let panic = self.live.in_panic();
         self.metrics.set_panic_mode(panic);

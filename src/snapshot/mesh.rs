@@ -61,7 +61,7 @@ impl Unrouted {
 /// The local application, with one route that matches everything.
 #[derive(Debug)]
 pub struct InboundApp {
-    /// Always [`RouteAction::Forward`] to the application.
+    /// Always [`super::RouteAction::Forward`] to the application.
     pub route: Arc<Route>,
     /// The application as a service with one endpoint.
     pub cluster: Arc<Cluster>,

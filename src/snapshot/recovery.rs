@@ -32,7 +32,7 @@ pub(super) struct HealthView {
 }
 
 impl EndpointRecovery {
-    /// Whether it never got its usual traffic, as far as [`has_recovered`](Self::ends) has seen.
+    /// Whether it never got its usual traffic, as far as [`Self::has_recovered`] has seen.
     pub(super) fn is_new(&self) -> bool {
         !self.was_used.load(Relaxed)
     }

@@ -169,7 +169,7 @@ pub fn has_log(directory: &Path) -> io::Result<bool> {
 /// the node `identity` as the only voter. Blocks. No process may have the log open.
 ///
 /// # Errors
-/// As for [`super::recover`]; and [`io::ErrorKind::InvalidData`] if the snapshot is of another mesh.
+/// As for [`super::recover()`]; and [`io::ErrorKind::InvalidData`] if the snapshot is of another mesh.
 pub fn restore(
     directory: &Path,
     keys: &StoreKeys,

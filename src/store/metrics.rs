@@ -1,4 +1,4 @@
-//! Metrics of the store: samples the replica once a second, and measures the latency of commits.
+//! Metrics of the store: outcomes and latency of operations, and the state of the disk.
 
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 
@@ -56,7 +56,7 @@ impl StoreMeters {
         *self.disk_problem.lock().unwrap_or_else(PoisonError::into_inner) = problem;
     }
 
-    /// See [`Meters::set_disk_problem`].
+    /// See [`StoreMeters::set_disk_problem`].
     pub(super) fn disk_problem(&self) -> Option<DiskUnavailable> {
         self.disk_problem.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }

@@ -222,10 +222,10 @@ pub struct StoreMember {
     pub heard_ms: Option<u64>,
 }
 
-/// Requests a [`CommitFreshness`], with the response `StoreReply<CommitFreshness>`.
+/// Requests a `CommitFreshness`, with the response `StoreReply<CommitFreshness>`.
 pub(super) const FRESHNESS_METHOD: &str = "store/pulse";
 
-/// Method for the request to the leader to readmit a server, a [`ReadmissionRequest`], with the response
+/// Method for the request to the leader to readmit a server, a `ReadmissionRequest`, with the response
 /// `StoreReply<ReadmittedState>`.
 pub(super) const READMIT: &str = "store/renew";
 

@@ -1,6 +1,7 @@
 //! Shared configuration: routes, authorization rules, policies of services and rate limits that are written into the
-//! store and applied by all sidecars, over their configuration file. `follow` reads the store, `local_copy` has the local
-//! copy, `view` shows the result. `config` merges the records with the file, and the reloader applies them.
+//! store and applied by all sidecars, over their configuration file. `store_to_workers` reads the store, `local_copy`
+//! has the local copy, `view` shows the result. `config` merges the records with the file, and the reloader applies
+//! them.
 
 mod client_admission;
 mod effect;

@@ -1,4 +1,6 @@
-//! Reads the shared configuration from the store, and then watches its changes.
+//! Brings shared routes, rules and policies from the store to the workers: reads them, watches their changes, and
+//! passes each change to the reloader. That merges them with the file, and `directory/publish.rs` swaps the snapshot
+//! that the workers read.
 
 use std::{convert::Infallible, sync::Arc, time::Duration};
 

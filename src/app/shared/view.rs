@@ -1,4 +1,4 @@
-//! Status of each shared record, for the metrics and as JSON for the admin API.
+//! The shared configuration with the status of each record, as JSON for the admin API.
 
 use serde_json::{Map, Value, json};
 

@@ -67,7 +67,7 @@ impl Base {
         ComposeResult { bundle, record_reports, file_error }
     }
 
-    /// Warns about routes in `live` that are shadowed by a route of the file, because `extent` may not include that
+    /// Warns about routes in `live` that are shadowed by a route of the file, because `scope` may not include that
     /// route.
     fn find_shadowed(&self, bundle: &Bundle, live: &[Candidate], report: &mut Report) {
         let (index, file_routes) = (self.index(), &self.bundle().directory.routes);

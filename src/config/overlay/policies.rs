@@ -1,5 +1,4 @@
-//! Shared policies: each key overrides the same key of the service in the file. The address and protocol of a service
-//! can only be set in the file.
+//! Shared policies: each key overrides the same key of the service in the file.
 
 use super::{
     Base,

@@ -336,7 +336,7 @@ pub enum Direction {
     Response,
 }
 
-/// Position of a message on a connection, which determines its key. Each side has chosen half of `chance`.
+/// Position of a message on a connection, which determines its key. Each side has chosen half of `salt`.
 #[derive(Clone, Copy, Debug)]
 pub struct StreamPosition<'a> {
     /// Random bytes from both sides.

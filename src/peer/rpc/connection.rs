@@ -109,7 +109,7 @@ impl SharedConnection {
 enum LinkState {
     Dialling,
     Up(RpcConnection),
-    /// Not connected; no attempt before `next`.
+    /// Not connected; no attempt before `retry_at`.
     Down {
         retry_at: Mono,
         failure: RpcFailure,

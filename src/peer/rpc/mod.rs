@@ -117,7 +117,7 @@ impl fmt::Display for Method {
 pub struct Call {
     /// The called method.
     pub method: Method,
-    /// The number that the calling node claims. With [`Rpc::with_verified_nodes`], the node belongs to the service of
+    /// The number that the calling node claims. With [`RpcServer::with_verified_nodes`], the node belongs to the service of
     /// `caller`; sidecars of one service share an identity and can claim each other's number.
     pub from: u64,
     /// The caller's proved identity, in the trust domain of the mesh; `None` without mTLS.

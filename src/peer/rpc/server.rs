@@ -110,7 +110,7 @@ impl RpcServer {
         self.local
     }
 
-    /// Serves calls with `answering`. At [`Phase::Draining`] (or as set by [`Rpc::until_stopped`]) the port closes, and
+    /// Serves calls with `answering`. At [`Phase::Draining`] (or as set by [`RpcServer::until_stopped`]) the port closes, and
     /// calls in progress have five seconds, or until [`Phase::Stopped`]; then they are aborted. When this future has
     /// returned or is dropped, no call is in progress.
     pub async fn run(self, answering: Arc<dyn CallHandler>, mut drain: DrainWatch) {

@@ -1,6 +1,6 @@
 //! Authorization rules (intentions): which caller identities may send which requests to this service. This file has the
 //! parameters and the request type. `table` finds the rule, `condition` matches one rule, `normalise` normalises paths,
-//! `misleading` finds rules that do something else than their text suggests.
+//! `lint` finds rules that do something else than their text suggests.
 //! `identity` verifies the caller; `proxy` rejects the request.
 
 mod condition;

@@ -11,7 +11,7 @@ use super::key_lengths::key_lengths;
 pub(super) struct RegexIndex {
     /// Positions in the order of precedence, and routes.
     by_prefix: FxHashMap<Box<str>, Vec<(usize, usize)>>,
-    /// Distinct key lengths of `by_start`.
+    /// Distinct key lengths of `by_prefix`.
     lengths: Vec<usize>,
     len: usize,
 }

@@ -89,7 +89,7 @@ impl ShadowIndex {
 }
 
 /// Returns all shadowed routes, each with the first one that shadows it: `(shadowed, by)`, sorted. See
-/// [`Shadows::shadowed_by`].
+/// [`ShadowIndex::shadowed_by`].
 pub fn shadowed<'r>(routes: impl IntoIterator<Item = &'r RouteMatch> + Clone) -> Vec<(usize, usize)> {
     let shadows = ShadowIndex::new(routes.clone());
     let routes = routes.into_iter().enumerate();

@@ -239,9 +239,9 @@ pub(crate) struct Replay {
 struct Source {
     incoming: ClientBody,
     buffered: Vec<Bytes>,
-    /// Number of bytes that may still be added to `kept`.
+    /// Number of bytes that may still be added to `buffered`.
     remaining: usize,
-    /// Whether the limit was exceeded or trailers were received, so that `kept` is incomplete.
+    /// Whether the limit was exceeded or trailers were received, so that `buffered` is incomplete.
     overflowed: bool,
     /// Number of the attempt that may read. A failed connection may hold its copy for a moment longer; data read by
     /// that copy would be missing in the next attempt.

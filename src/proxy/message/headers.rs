@@ -60,7 +60,7 @@ struct SpecialFields {
     reserved: bool,
 }
 
-/// Header with the [`Flag`] of a reply.
+/// Header with the [flag](crate::types::Flag) of a reply.
 pub(crate) const FLAG_HEADER: HeaderName = HeaderName::from_static("x-outrigger-flag");
 pub(crate) const GRPC_MESSAGE: HeaderName = HeaderName::from_static("grpc-message");
 static PROXY_CONNECTION: HeaderName = HeaderName::from_static("proxy-connection");

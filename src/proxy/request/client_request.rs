@@ -16,6 +16,7 @@ pub(super) struct ClientRequest {
     pub(super) record: Box<RequestRecord>,
 }
 
+/// The parts of the request that routes and hashes read.
 pub(super) fn view<'a>(head: &'a Parts, info: &'a RequestInfo) -> RequestView<'a> {
     RequestView {
         host: route::host_without_port(info.authority.to_str().unwrap_or_default()),

@@ -1,6 +1,5 @@
-//! Handles one request from its head to the head of its response: clean the head, authorize, route, choose an endpoint,
-//! send with retries, respond. proxy/request/response_body.rs streams the response body; proxy/request/record.rs writes
-//! metrics and logs when it ends.
+//! Handles one request, phase by phase: clean the head, authenticate, route, authorize, limit. Then `forward.rs` sends
+//! it with retries, `response_body.rs` streams the response body, and `record.rs` writes metrics and logs when it ends.
 
 use std::{cell::Cell, rc::Rc, sync::Arc};
 

@@ -61,7 +61,7 @@ pub(crate) struct UpstreamBody {
     record: Box<RequestRecord>,
     deadline: Deadline,
     admission: Option<Admission>,
-    /// Whether the response was aborted. Only `last` follows then.
+    /// Whether the response was aborted. Only `final_frame` follows then.
     is_aborted: bool,
     final_frame: Option<FinalFrame>,
 }

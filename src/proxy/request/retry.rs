@@ -193,7 +193,7 @@ impl RetryLoop<'_> {
             // Drops the unwanted response together with its connection.
             last_error = result.err();
             if !delay.is_zero() {
-                // `again` has checked that the wait fits into the remaining time.
+                // `decide_retry` has checked that the wait fits into the remaining time.
                 tokio::time::sleep(delay).await;
             }
         }

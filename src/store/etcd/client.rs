@@ -173,7 +173,7 @@ impl EtcdClient {
         self.call_tracked(purpose, &AtomicBool::new(false), request).await
     }
 
-    /// Like [`Link::call`]. Sets `in_doubt` if a member received the request and the result is unknown.
+    /// Like [`Self::call`]. Sets `in_doubt` if a member received the request and the result is unknown.
     pub(super) async fn call_tracked<C: Call>(
         &self,
         purpose: Purpose,

@@ -66,7 +66,7 @@ impl RequiredReads {
 #[derive(Debug, Default)]
 pub(super) struct ReadSet {
     pub(super) revision: Revision,
-    /// The existing keys. Those read with [`Reading::Metadata`] have no value.
+    /// The existing keys. Those read with [`ReadMode::Metadata`] have no value.
     pub(super) keys: BTreeMap<Key, Versioned>,
     /// Number of keys with each prefix.
     pub(super) counts: BTreeMap<String, u64>,

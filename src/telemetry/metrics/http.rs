@@ -37,7 +37,7 @@ const OVERFLOW_KEY: u32 = u32::MAX;
 pub struct HttpMetrics {
     registry: Weak<Registry>,
     labels: RouteLabels,
-    /// Counters by [`combination`]. The map is replaced when a new combination is added, under the lock `growing`.
+    /// Counters by [`combination`]. The map is replaced when a new combination is added, under the lock `insert_lock`.
     requests: Live<FxHashMap<u64, Arc<HotCounter>>>,
     insert_lock: Mutex<()>,
     overflow_requests: OnceLock<Arc<HotCounter>>,

@@ -9,7 +9,7 @@ use super::TraceId;
 pub struct SpanRules {
     /// Sampling rate of traces that start here, or whose caller made no decision, 0.0 to 1.0.
     pub sample_rate: f64,
-    /// Whether the sampling decision of the trace's first hop applies. Otherwise `share` applies to all traces.
+    /// Whether the sampling decision of the trace's first hop applies. Otherwise `sample_rate` applies to all traces.
     pub follows_parent: bool,
     /// Requests that take longer are always exported; `None` disables this.
     pub slow: Option<Duration>,

@@ -54,7 +54,7 @@ pub struct GuardedIo<S> {
     /// Received bytes that were not passed on: first `ready` validated ones, then those held back.
     buffered: Vec<u8>,
     validated: usize,
-    /// Number of bytes at the start of `held` that were already passed on.
+    /// Number of bytes at the start of `buffered` that were already passed on.
     delivered: usize,
     broken_body: Option<Reject>,
     /// Flood protection for HTTP/2.
@@ -184,7 +184,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> GuardedIo<S> {
         self.buffered.splice(head, rewritten);
     }
 
-    /// Applies a scan result. `end` is the position in `held` of the bytes that were not passed on, `remaining` their
+    /// Applies a scan result. `end` is the position in `buffered` of the bytes that were not passed on, `remaining` their
     /// number.
     fn apply_scan(&mut self, scan: &Scan, end: usize, remaining: usize) {
         if scan.heads > 0 {

@@ -19,7 +19,7 @@ pub struct Scan {
     pub heads: u64,
     /// Whether the last of these heads is an upgrade request.
     pub upgrade: bool,
-    /// What to do with the bytes after `pass`.
+    /// What to do with the bytes after `accepted`.
     pub rest: Rest,
 }
 

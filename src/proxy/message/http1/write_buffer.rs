@@ -23,9 +23,9 @@ pub(super) struct WriteBuffer {
     /// Written first, from `written` on.
     coalesced: Vec<u8>,
     written: usize,
-    /// Written after `joined`.
+    /// Written after `coalesced`.
     chunks: VecDeque<Bytes>,
-    /// Size of `pieces`.
+    /// Size of `chunks`.
     chunk_bytes: usize,
 }
 

@@ -66,7 +66,7 @@ impl ResponseCache {
         }
     }
 
-    /// Restores an entry of [`Answers::iter`]. Returns whether it was new.
+    /// Restores an entry of [`ResponseCache::iter`]. Returns whether it was new.
     pub(super) fn restore(&mut self, op: OpId, at_ms: u64, stored: StoredResult) -> bool {
         self.bytes += stored.result.len();
         self.in_order.push_back((at_ms, op));
