@@ -39,12 +39,12 @@ fn layers_of_the_proxy_import_only_those_below_them() {
 }
 
 #[test]
-fn no_files_import_each_other_in_circles() {
+fn there_are_no_import_cycles_between_files() {
     assert_clean(&rules::circles(&sources()));
 }
 
 #[test]
-fn pure_code_names_no_task_file_socket_lock_clock_or_chance() {
+fn pure_code_uses_no_tasks_files_sockets_locks_clocks_or_randomness() {
     assert_clean(&rules::purity(&sources()));
 }
 
@@ -59,7 +59,7 @@ fn every_task_and_thread_has_an_owner() {
 }
 
 #[test]
-fn foreign_crates_stay_where_they_belong() {
+fn external_crates_are_used_only_in_their_allowed_modules() {
     assert_clean(&rules::foreign_crates(&sources()));
 }
 
@@ -74,7 +74,7 @@ fn no_function_is_longer_than_its_cap() {
 }
 
 #[test]
-fn long_tests_stand_in_files_of_their_own() {
+fn long_test_modules_are_in_their_own_files() {
     assert_clean(&rules::inline_tests(&sources()));
 }
 
@@ -84,7 +84,7 @@ fn every_file_begins_with_a_header() {
 }
 
 #[test]
-fn every_file_name_says_something() {
+fn no_file_has_a_generic_name() {
     assert_clean(&rules::file_names(&all_rust()));
 }
 
@@ -105,7 +105,7 @@ fn every_path_named_in_the_documents_exists() {
 }
 
 #[test]
-fn planted_bugs_are_in_no_build_that_does_not_ask_for_them() {
+fn no_default_or_other_feature_enables_planted_bugs() {
     let text = fs::read_to_string(root().join("Cargo.toml")).expect("Cargo.toml");
     let default = text.lines().find(|line| line.starts_with("default = ")).expect("default features");
     assert!(!default.contains("planted-bugs"), "{default}");

@@ -54,7 +54,7 @@ fn minimal_yaml_parses_without_warnings() {
 }
 
 #[test]
-fn redirected_connections_live_as_long_as_they_would_alone_unless_the_file_says_otherwise() {
+fn redirected_connections_have_long_default_timeouts_that_can_be_overridden() {
     let limits = |more: &str| {
         let listeners = valid(&with(&format!("listeners: {{ transparent: true{more} }}"))).listeners;
         [listeners.idle_timeout, listeners.silence_timeout, listeners.tcp_idle_timeout]
@@ -83,7 +83,7 @@ fn the_examples_of_tracing_parse_without_warnings() {
 }
 
 #[test]
-fn every_file_may_be_named_from_where_the_sidecar_runs() {
+fn certificate_and_jwks_file_paths_may_be_relative() {
     let services = "services: { web: { dns: web.test:443, tls: { mode: mutual, ca_file: ca.pem, cert_file: tls/web.crt, key_file: tls/web.key } } }";
     let jwt = "intentions: { jwt: [{ issuer: desk, audiences: [web], jwks_file: keys.json }] }";
     valid(&with(&format!("{services}\n{jwt}")));
@@ -166,7 +166,7 @@ fn the_values_in_reference_yaml_are_the_defaults_of_the_code() {
 }
 
 #[test]
-fn the_effective_configuration_is_a_configuration_that_means_the_same() {
+fn the_effective_configuration_parses_back_to_the_same_configuration() {
     for text in [MINIMAL, REFERENCE] {
         let bundle = valid(text);
         let again = valid(&config::effective_yaml(&bundle));
@@ -251,7 +251,7 @@ fn json_findings_carry_positions_in_characters_and_key_paths() {
 }
 
 #[test]
-fn what_is_missing_is_missing_in_the_mapping_and_not_in_its_first_key() {
+fn a_missing_key_is_reported_at_its_mapping_and_not_at_the_first_key() {
     let path = |text: &str| parse(text).unwrap_err().items()[0].path.clone();
     assert_eq!(path("service: { name: web, address: 127.0.0.1:8080 }\nmtls: { mode: disabled }\n"), "");
     assert_eq!(path(&with("routes:\n  - name: a\n    service: b\n  - timeout: 1s\n")), "routes[0].service");
@@ -275,7 +275,7 @@ fn only_the_first_twenty_findings_are_shown() {
 }
 
 #[test]
-fn mtls_must_be_disabled_in_so_many_words() {
+fn mtls_must_be_disabled_explicitly() {
     let without = "version: 1\nservice: { name: web, address: 127.0.0.1:8080 }\nintentions: { rules: [{ source: a, action: allow }] }\n";
     assert_eq!(found(without), ["OR213 1:1"]);
     assert_eq!(found(&format!("{without}mtls: {{ mode: strict }}")), ["OR213 4:7"]);
@@ -304,7 +304,7 @@ fn mtls_is_strict_unless_the_file_says_otherwise_and_needs_all_three_files() {
 }
 
 #[test]
-fn the_built_in_authority_is_held_or_asked() {
+fn the_built_in_ca_is_configured_as_either_local_or_remote() {
     let with = |more: &str| {
         let service = "version: 1\nservice: { name: web, address: 127.0.0.1:8080 }\n";
         let anybody = "intentions: { rules: [{ source: '*', action: allow }] }";
@@ -344,7 +344,7 @@ fn the_built_in_authority_is_held_or_asked() {
 }
 
 #[test]
-fn keys_of_later_versions_are_not_taken_for_slips() {
+fn keys_of_later_versions_are_not_reported_as_typos() {
     assert_eq!(found(&with("rate_limits: {}")), ["OR105 4:1"]);
     assert_eq!(found(&with("mesch: {}")), ["OR104 4:1"]);
 }
@@ -389,7 +389,7 @@ fn every_shape_mistake_has_its_code_and_place() {
 }
 
 #[test]
-fn every_mistake_in_meaning_has_its_code_and_place() {
+fn every_semantic_error_has_its_code_and_position() {
     let cases = [
         ("routes: [{ name: a, service: api }, { name: a, service: api, match: { path: / } }]", "OR202 5:45"),
         ("routes: [{ split: [{ service: api, weight: 0 }] }]", "OR204 5:19"),
@@ -416,7 +416,7 @@ fn every_mistake_in_meaning_has_its_code_and_place() {
 }
 
 #[test]
-fn every_mistake_in_the_tools_of_a_route_has_its_code_and_place() {
+fn every_error_in_a_route_policy_has_its_code_and_position() {
     let cases = [
         ("routes: [{ service: api, rate_limit: { rate: 100 } }]", "OR107 5:46"),
         ("routes: [{ service: api, rate_limit: [{ rate: 100/d }] }]", "OR108 5:47"),
@@ -439,7 +439,7 @@ fn every_mistake_in_the_tools_of_a_route_has_its_code_and_place() {
 }
 
 #[test]
-fn mistakes_about_callers_are_found_at_their_place() {
+fn errors_in_intentions_are_reported_at_their_position() {
     // The section, its invalid part, and the code.
     let cases = [
         ("{ mode: dry }", "dry", "OR109"),
@@ -502,7 +502,7 @@ fn mistakes_about_callers_are_found_at_their_place() {
 }
 
 #[test]
-fn rules_about_callers_come_into_force_without_a_restart() {
+fn a_change_of_intentions_needs_no_restart() {
     let old = valid(&with("intentions: { rules: [{ source: anonymous, action: allow }] }\n"));
     let (new, _) = parse(&with("intentions: { rules: [{ source: anonymous, action: deny }] }\n")).unwrap();
     let diff = Diff::between(&old, &new);
@@ -512,7 +512,7 @@ fn rules_about_callers_come_into_force_without_a_restart() {
 }
 
 #[test]
-fn mistakes_in_what_guards_endpoints_are_found_at_their_place() {
+fn errors_in_endpoint_protection_settings_are_reported_at_their_position() {
     // The section of a service, its invalid part, and the code.
     let cases = [
         ("circuit_breaker: { consecutive_errors: -1 }", "-1", "OR111"),
@@ -784,7 +784,7 @@ fn keys_of_tls_that_would_have_no_effect_are_refused() {
 }
 
 #[test]
-fn an_issuer_of_tokens_must_be_one_that_can_be_verified() {
+fn a_jwt_issuer_needs_valid_verification_settings() {
     let issuer = |keys: &str| with(&format!("intentions: {{ jwt: [{{ issuer: a, {keys} }}] }}\n"));
     for good in [
         "jwks_file: /keys.json",
@@ -820,7 +820,7 @@ fn an_issuer_of_tokens_must_be_one_that_can_be_verified() {
 }
 
 #[test]
-fn what_is_demanded_of_requests_cannot_be_demanded_of_bytes() {
+fn http_authorization_settings_are_rejected_for_a_tcp_service() {
     let text = "\
 version: 1
 service: { name: db, address: 127.0.0.1:5432, protocol: tcp }
@@ -863,7 +863,7 @@ outrigger.yaml: 2 errors
 }
 
 #[test]
-fn a_service_that_is_asked_must_be_one_that_can_answer() {
+fn ext_authz_must_name_a_usable_http_service() {
     let services =
         "services: { db: { endpoints: [127.0.0.1:9], protocol: tcp }, api: { endpoints: [127.0.0.1:8] } }";
     let asked = |keys: &str| with(&format!("{services}\nintentions: {{ ext_authz: {{ {keys} }} }}\n"));

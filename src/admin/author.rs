@@ -65,7 +65,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn whoever_asks_over_the_network_is_known_by_token_or_address() {
+    async fn a_network_caller_is_identified_by_token_or_address() {
         let from = |peer: &str| Caller::Tcp {
             peer: peer.parse().unwrap(),
             local: "10.0.0.1:15000".parse().unwrap(),
@@ -78,7 +78,7 @@ mod tests {
     }
 
     #[test]
-    fn users_have_names() {
+    fn a_uid_resolves_to_its_name_in_the_passwd_file() {
         let folder = std::env::temp_dir().join(format!("outrigger-users-{}", std::process::id()));
         let text = "root:x:0:0:root:/root:/bin/sh\n\n:x:7::\nodd name:x:8:8:::\nalice:x:1000:1000:,,,:/home/alice:/bin/sh\n";
         std::fs::write(&folder, text).unwrap();

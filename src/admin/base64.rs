@@ -38,7 +38,7 @@ mod tests {
     }
 
     #[test]
-    fn what_has_a_second_spelling_is_refused() {
+    fn non_canonical_base64_is_rejected() {
         // Without padding, only padding, padding inside, the URL-safe alphabet, spaces, non-zero unused bits.
         for text in
             ["Zg", "Zm8", "====", "=", "Zg==Zg==", "Z===", "-_-_", "Zm9v\n", " Zm9", "Zh==", "Zm9=", "Zm9é"]

@@ -124,7 +124,7 @@ mod tests {
     }
 
     #[test]
-    fn only_names_of_this_machine_reach_the_full_api() {
+    fn the_full_api_accepts_only_local_and_configured_host_names() {
         for host in [
             "localhost",
             "LOCALHOST.",
@@ -158,7 +158,7 @@ mod tests {
     }
 
     #[test]
-    fn on_a_unix_socket_any_name_is_good_and_a_foreign_origin_is_not() {
+    fn a_unix_socket_accepts_any_host_but_rejects_a_foreign_origin() {
         let caller = Caller::Unix { uid: Some(0) };
         assert_eq!(status_of(Scope::Full, &request(&[("host", "any.name")]), &caller), None);
         let from = request(&[("host", "any.name"), ("origin", "http://evil.example")]);
@@ -181,14 +181,14 @@ mod tests {
     }
 
     #[test]
-    fn a_target_with_a_foreign_name_is_refused_whatever_host_says() {
+    fn an_absolute_uri_with_a_foreign_host_is_rejected_despite_the_host_header() {
         let mut absolute = request(&[("host", "localhost")]);
         *absolute.uri_mut() = "http://evil.example/v1/config".parse().unwrap();
         assert_eq!(status(Scope::Full, &absolute), Some(403));
     }
 
     #[test]
-    fn only_our_own_origin_may_ask() {
+    fn cross_origin_requests_are_rejected() {
         let from = |origin| request(&[("host", "localhost:15000"), ("origin", origin)]);
         assert_eq!(status(Scope::Full, &from("http://localhost:15000")), None);
         for origin in ["null", "http://localhost:3000", "https://localhost:15000", "http://evil.example", ""]
@@ -200,7 +200,7 @@ mod tests {
     }
 
     #[test]
-    fn a_change_must_not_look_like_a_form() {
+    fn a_mutating_request_needs_a_json_content_type_or_the_x_outrigger_header() {
         for (name, value, good) in [
             ("content-type", "application/json", true),
             ("content-type", "Application/JSON; charset=utf-8", true),

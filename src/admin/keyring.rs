@@ -111,7 +111,7 @@ mod tests {
     const KEY: &str = "00112233445566778899aabbccddeeff00112233445566778899aabbccddeeff";
 
     #[test]
-    fn an_order_is_one_word_with_a_key_or_a_mark() {
+    fn a_keyring_command_is_one_verb_with_a_key_or_a_key_id() {
         let key = GossipKey::parse(KEY).unwrap();
         for (body, expected) in [
             (json!({ "install": KEY }), KeyringCommand::Install(key.clone())),
@@ -128,7 +128,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_order_is_refused_and_never_repeated() {
+    fn an_invalid_keyring_command_is_rejected_without_echoing_the_key() {
         let both = json!({ "install": KEY, "use": "0a1b2c3d" }).to_string();
         let (twice, short) = (json!({ "use": KEY }).to_string(), json!({ "install": &KEY[1..] }).to_string());
         let (bare, describe_command) = (json!(KEY).to_string(), json!({ KEY: "install" }).to_string());
@@ -151,7 +151,7 @@ mod tests {
     }
 
     #[test]
-    fn a_report_names_those_who_have_not_done_it() {
+    fn a_keyring_report_names_the_nodes_that_failed() {
         let report = KeyringReport {
             done: vec!["a".into(), "b".into()],
             failed: vec![("c".into(), "no answer".to_owned())],
@@ -164,7 +164,7 @@ mod tests {
     }
 
     #[test]
-    fn keys_are_listed_by_their_marks() {
+    fn keys_are_listed_by_key_id() {
         let key = GossipKeyUsage {
             id: GossipKeyId(0xabc),
             is_primary: true,

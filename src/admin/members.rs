@@ -144,7 +144,7 @@ mod tests {
     }
 
     #[test]
-    fn a_member_is_told_with_all_that_is_known_of_it() {
+    fn the_member_list_includes_every_field_of_a_member() {
         let suspected = Member {
             state: MemberState::Suspect,
             routable: Routable::Reduced,
@@ -183,7 +183,7 @@ mod tests {
     }
 
     #[test]
-    fn members_come_by_name_and_those_without_one_last() {
+    fn members_are_sorted_by_name_with_unnamed_ones_last() {
         let document = member_list(&view(vec![unnamed(1), named(2, "b"), named(3, "a")]), Mono::ZERO);
         let ids: Vec<_> = (0..3).map(|at| document["items"][at]["id"].as_str().unwrap()).collect();
         assert_eq!(ids, ["0000000000000003", "0000000000000002", "0000000000000001"]);

@@ -134,7 +134,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_understood_is_refused() {
+    fn malformed_duplicate_and_unknown_parameters_are_rejected() {
         for query in ["a=%", "a=%2", "a=%zz", "a=%ff", "%ff=a", "a=1&a=2", "a&%61"] {
             assert!(Query::parse(Some(query)).is_err(), "{query}");
         }

@@ -99,7 +99,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_order_names_a_node_and_only_a_transfer_need_not() {
+    fn a_raft_command_requires_a_node_except_for_transfer() {
         let node = br#"{"node": "a"}"#;
         assert_eq!(parse_command(Verb::Add, node), Ok(OperatorCommand::Add("a".into())));
         assert_eq!(parse_command(Verb::Remove, node), Ok(OperatorCommand::Remove("a".into())));

@@ -135,7 +135,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn an_entry_is_written_under_its_name_as_it_was_given() {
+    async fn an_entry_is_stored_verbatim_under_its_name() {
         let api = start(Scope::Full).await;
         let written = put(&api, "/v1/routes/a%2Fcanary", "", "service: api # v2\n").await;
         assert_eq!(written.status, 200, "{}", written.body);
@@ -151,7 +151,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_does_not_fit_is_refused_before_it_is_written() {
+    async fn an_invalid_entry_is_rejected_before_it_is_written() {
         let api = start(Scope::Full).await;
         let refused = put(&api, "/v1/routes/a", "", "wrong").await;
         assert_eq!(refused.status, 422, "{}", refused.body);
@@ -160,7 +160,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn names_that_nobody_has_are_written_only_if_one_insists() {
+    async fn an_entry_with_unknown_names_is_written_only_with_force() {
         let api = start(Scope::Full).await;
         assert_eq!(put(&api, "/v1/routes/a", "", "nobody").await.status, 422);
         assert_eq!(put(&api, "/v1/routes/a?force=false", "", "nobody").await.status, 422);
@@ -173,7 +173,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_write_can_depend_on_the_last_one() {
+    async fn a_write_can_be_conditional_on_the_revision() {
         let api = start(Scope::Full).await;
         let first = put(&api, "/v1/routes/a?if_revision=0", "", "1").await;
         assert_eq!(first.status, 200, "{}", first.body);
@@ -208,7 +208,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_write_that_is_not_served_yet_is_told_as_pending() {
+    async fn a_write_that_is_not_applied_yet_is_reported_as_pending() {
         let api = start(Scope::Full).await;
         let kv = async |key: &str| {
             let text = format!("{{\"key\": \"{key}\", \"value\": \"1\"}}");
@@ -225,7 +225,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn without_a_store_nothing_is_shared() {
+    async fn without_a_store_writing_a_shared_entry_returns_404() {
         let api = start(Scope::Full).await;
         api.backend.alone.store(true, std::sync::atomic::Ordering::Relaxed);
         assert_eq!(put(&api, "/v1/routes/a", "", "1").await.status, 404);

@@ -361,7 +361,7 @@ async fn metrics_are_prometheus_text() {
 }
 
 #[tokio::test]
-async fn head_has_the_head_of_get_without_its_body() {
+async fn a_head_request_returns_200_without_a_body() {
     let api = start(Scope::Full).await;
     let reply = api.send("HEAD /v1/status", "", "").await;
     assert_eq!((reply.status, reply.body.as_str()), (200, ""));
@@ -381,7 +381,7 @@ async fn readiness_is_503_while_a_check_fails_and_names_it_when_asked() {
 }
 
 #[tokio::test]
-async fn the_metrics_listener_has_nothing_else() {
+async fn the_metrics_listener_returns_404_for_admin_paths() {
     let api = start(Scope::MetricsOnly).await;
     for path in ["/v1/status", "/v1/config", "/v1/log", "/metrics/", "/Metrics", "/x"] {
         let reply = api.get(path).await;
@@ -394,7 +394,7 @@ async fn the_metrics_listener_has_nothing_else() {
 }
 
 #[tokio::test]
-async fn a_wrong_method_is_told_the_right_ones() {
+async fn a_wrong_method_returns_405_with_an_allow_header() {
     let api = start(Scope::Full).await;
     let reply = api.send("POST /v1/status", "X-Outrigger: 1\r\n", "").await;
     assert!(reply.status == 405 && reply.has("allow: GET, HEAD"), "{}", reply.head);
@@ -403,7 +403,7 @@ async fn a_wrong_method_is_told_the_right_ones() {
 }
 
 #[tokio::test]
-async fn a_reload_reports_what_became_of_it() {
+async fn a_reload_reports_its_outcome() {
     let api = start(Scope::Full).await;
     let own = "X-Outrigger: 1\r\n";
     assert_eq!(api.send("POST /v1/reload", own, "").await.json(), json!({ "changed": true }));
@@ -426,7 +426,7 @@ async fn a_misspelt_dry_run_does_not_reload() {
 }
 
 #[tokio::test]
-async fn a_reload_goes_on_when_its_client_goes_away() {
+async fn a_reload_continues_after_its_client_disconnects() {
     let api = start(Scope::Full).await;
     api.backend.slow.store(true, Ordering::Relaxed);
     let head = format!("POST /v1/reload HTTP/1.1\r\nHost: {}\r\nX-Outrigger: 1\r\n\r\n", api.address);
@@ -459,7 +459,7 @@ async fn the_log_level_can_be_read_and_changed() {
 }
 
 #[tokio::test]
-async fn a_change_without_a_sign_that_it_was_meant_is_refused() {
+async fn a_mutating_request_without_json_or_the_x_outrigger_header_returns_415() {
     let api = start(Scope::Full).await;
     let form = "Content-Type: application/x-www-form-urlencoded\r\n";
     assert_eq!(api.send("POST /v1/reload", form, "a=b").await.status, 415);
@@ -476,7 +476,7 @@ async fn a_foreign_host_or_origin_is_refused() {
 }
 
 #[tokio::test]
-async fn with_a_token_everything_but_health_asks_for_it() {
+async fn a_configured_token_is_required_on_all_paths_but_health_checks() {
     let api = start_guarded(Scope::Full).await;
     for path in ["/livez", "/readyz?verbose"] {
         assert_eq!(api.get(path).await.status, 200, "{path}");
@@ -526,7 +526,7 @@ async fn the_metrics_listener_asks_for_no_token() {
 }
 
 #[tokio::test]
-async fn a_configured_name_reaches_the_api() {
+async fn a_configured_host_name_is_accepted() {
     let access = Access { token: None, hosts: vec!["admin.test".to_owned()], ..Access::default() };
     let api = start_for(access, Scope::Full, SOON).await;
     let ask = |host: &str| format!("GET /v1/status HTTP/1.1\r\nHost: {host}\r\nConnection: close\r\n\r\n");
@@ -535,7 +535,7 @@ async fn a_configured_name_reaches_the_api() {
 }
 
 #[tokio::test]
-async fn a_unix_socket_asks_for_no_token_and_goes_with_its_server() {
+async fn a_unix_socket_needs_no_token_and_is_removed_when_its_server_stops() {
     let folder = std::env::temp_dir().join(format!("outrigger-admin-{}", std::process::id()));
     std::fs::create_dir(&folder).unwrap();
     let path = folder.join("admin.sock");
@@ -572,7 +572,7 @@ async fn a_unix_socket_asks_for_no_token_and_goes_with_its_server() {
 }
 
 #[tokio::test]
-async fn without_a_mesh_there_are_neither_members_nor_keys() {
+async fn without_a_mesh_members_and_keyring_return_404() {
     let api = start(Scope::Full).await;
     api.backend.alone.store(true, Ordering::Relaxed);
     for path in ["/v1/members", "/v1/keyring"] {
@@ -590,7 +590,7 @@ async fn without_a_mesh_there_are_neither_members_nor_keys() {
 pub(super) const JSON: &str = "Content-Type: application/json\r\n";
 
 #[tokio::test]
-async fn an_order_to_the_keyring_is_given_and_told_of_by_its_mark() {
+async fn a_keyring_command_is_executed_and_reported_by_key_id() {
     let api = start(Scope::Full).await;
     let key = "0f".repeat(32);
     let body = json!({ "install": key }).to_string();
@@ -606,7 +606,7 @@ async fn an_order_to_the_keyring_is_given_and_told_of_by_its_mark() {
 }
 
 #[tokio::test]
-async fn what_is_no_order_to_the_keyring_is_none() {
+async fn an_invalid_keyring_command_is_rejected_and_not_executed() {
     let api = start(Scope::Full).await;
     for (body, status) in
         [("", 400), (r#"{"use":1}"#, 400), (r#"{"use":"x"}"#, 422), (r#"{"install":"ab"}"#, 422)]
@@ -620,7 +620,7 @@ async fn what_is_no_order_to_the_keyring_is_none() {
 }
 
 #[tokio::test]
-async fn the_keyring_is_guarded_like_everything_that_changes() {
+async fn the_keyring_has_the_same_access_checks_as_other_mutating_paths() {
     let api = start_guarded(Scope::Full).await;
     let bearer = format!("Authorization: Bearer {TOKEN}\r\n");
     let order = r#"{"use":"0a1b2c3d"}"#;
@@ -649,7 +649,7 @@ async fn a_body_that_is_too_long_is_refused() {
 }
 
 #[tokio::test]
-async fn connections_beyond_the_cap_are_refused_and_places_become_free_again() {
+async fn connections_beyond_the_cap_are_refused_until_slots_are_released() {
     let api = start(Scope::Full).await;
     let mut held = Vec::new();
     let (mut served, mut refused) = (0, 0);
@@ -693,7 +693,7 @@ async fn a_client_that_does_not_finish_its_head_is_cut_off() {
 }
 
 #[tokio::test]
-async fn draining_answers_what_is_in_flight_and_ends() {
+async fn draining_completes_in_flight_requests_and_closes_the_listener() {
     let api = start(Scope::Full).await;
     api.backend.slow.store(true, Ordering::Relaxed);
     let head = format!("POST /v1/reload HTTP/1.1\r\nHost: {}\r\nX-Outrigger: 1\r\n\r\n", api.address);

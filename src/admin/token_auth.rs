@@ -170,7 +170,7 @@ mod tests {
     }
 
     #[test]
-    fn only_the_one_token_opens() {
+    fn only_the_configured_bearer_token_is_accepted() {
         for right in ["Bearer 0123456789abcdef", "bearer 0123456789abcdef", "BEARER  0123456789abcdef "] {
             assert_eq!(offered(&[right]), Ok(()), "{right}");
         }
@@ -183,13 +183,13 @@ mod tests {
     }
 
     #[test]
-    fn two_tokens_are_none() {
+    fn two_authorization_headers_are_rejected() {
         let right = "Bearer 0123456789abcdef";
         assert_eq!(offered(&[right, right]), Err(Denied::Invalid));
     }
 
     #[test]
-    fn where_no_token_is_set_none_is_asked_for() {
+    fn no_token_is_required_if_none_is_configured() {
         assert_eq!(check(None, &HeaderMap::new()), Ok(()));
     }
 
@@ -204,7 +204,7 @@ mod tests {
     }
 
     #[test]
-    fn a_flood_of_failures_is_one_line_in_a_while_with_their_number() {
+    fn repeated_failures_are_logged_once_per_interval_with_a_count() {
         let mut failures = Failures::default();
         let now = Mono::from_nanos(7_000_000_000);
         assert_eq!(failures.record(now).log_suppressed, Some(0));

@@ -104,7 +104,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_problem_is_new_once_and_told_until_it_is_gone() {
+    fn a_problem_is_new_only_once_and_is_reported_until_cleared() {
         let (problem, at) = (LastProblem::default(), SystemTime::UNIX_EPOCH);
         let elsewhere = problem.clone();
         assert!(

@@ -51,7 +51,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_last_minute_is_counted_from_the_oldest_note() {
+    fn the_last_minute_is_counted_from_the_oldest_sample() {
         let minute = LastMinute::default();
         let numbers = |requests| RequestStats { requests, ..RequestStats::default() };
         assert_eq!(minute.delta_to(&numbers(5)), numbers(0), "nothing is known of a minute ago");

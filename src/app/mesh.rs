@@ -220,7 +220,7 @@ mod tests {
     }
 
     #[test]
-    fn no_more_tags_are_told_than_one_packet_holds() {
+    fn announced_tags_are_limited_to_what_fits_in_one_packet() {
         assert_eq!(announced_tags(&tags(16, 20), None), tags(16, 20));
         assert_eq!(announced_tags(&tags(17, 1), None), tags(16, 1));
         assert_eq!(announced_tags(&tags(16, 62), None), tags(8, 62));

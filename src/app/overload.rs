@@ -143,7 +143,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_kernel_tells_what_this_process_uses() {
+    fn resident_memory_and_descriptor_counts_are_read_from_the_kernel() {
         assert!(resident_memory().is_some_and(|bytes| bytes > 100_000));
         assert!(open_descriptors().zip(max_descriptors()).is_some_and(|(open, max)| 0 < open && open <= max));
     }

@@ -107,7 +107,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn requests_are_counted_until_nobody_has_asked_for_a_while() {
+    fn progress_tracking_goes_idle_once_after_a_minute_without_queries() {
         let (work, index) =
             (ProgressBoard::default(), |seconds: u64| Mono::from_nanos(seconds * 1_000_000_000));
         assert!(!work.take_idle(index(1000)), "nobody has ever asked");

@@ -305,7 +305,7 @@ mod tests {
     use crate::store::MemoryStore;
 
     #[tokio::test]
-    async fn numbers_of_before_and_after_are_noted_once_for_each_change() {
+    async fn request_stats_before_and_after_are_recorded_once_per_change() {
         let store = Store::Memory(MemoryStore::new("tests"));
         let put = async |key: &str, text: &'static str| {
             let key = Key::new(key).unwrap();

@@ -462,7 +462,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn places_are_written_in_several_ways() {
+    fn admin_addresses_are_parsed_in_several_forms() {
         for (text, shown) in [
             ("127.0.0.1:15000", "http://127.0.0.1:15000"),
             ("http://[::1]:9/", "http://[::1]:9"),
@@ -480,7 +480,7 @@ mod tests {
     }
 
     #[test]
-    fn answers_are_read_for_what_they_say() {
+    fn admin_responses_are_parsed_into_json_or_errors() {
         let addr = AdminAddress::Http("h:1".into());
         let read = |answer: &str| parse_response(answer.as_bytes(), &addr);
         assert_eq!(read("HTTP/1.0 200 OK\r\n\r\n{\"a\":1}").unwrap()["a"], 1);
@@ -497,7 +497,7 @@ mod tests {
     }
 
     #[test]
-    fn only_who_asked_by_an_unknown_name_is_told_how_to_add_one() {
+    fn the_admin_hosts_hint_is_given_only_for_a_rejected_host() {
         let hint = |detail: &str| AdminError::Rejected(403, detail.to_owned()).hint();
         assert!(hint("the Host of the request is no name").is_some_and(|hint| hint.contains("admin.hosts")));
         assert_eq!(hint("`batch` is not in `store.allow`"), None);

@@ -182,7 +182,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn who_does_not_agree_is_named_and_it_is_said_whether_anything_was_done() {
+    fn the_summary_names_dissenting_sidecars_and_whether_anything_was_applied() {
         let votes = json!([
             { "node": "a", "vote": "yes" }, { "node": "b", "vote": "untold" },
             { "node": "c", "vote": "no", "reason": "OR201: no `x`\n" },
@@ -198,7 +198,7 @@ mod tests {
     }
 
     #[test]
-    fn a_plan_exits_as_that_of_terraform() {
+    fn detailed_exit_codes_match_terraform_plan() {
         let response = |vote: &str| json!({ "items": [{}], "votes": [{ "vote": "yes" }, { "vote": vote }] });
         assert_eq!(detailed_exit_code(&json!({ "items": [], "votes": [{ "vote": "no" }] }), false), 0);
         assert_eq!(

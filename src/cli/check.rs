@@ -166,7 +166,7 @@ mod tests {
     }
 
     #[test]
-    fn a_valid_file_is_called_ok() {
+    fn a_valid_file_is_reported_as_ok() {
         let (code, out, err) = outcome("minimal.yaml", |_| {});
         assert!(out.ends_with("minimal.yaml: ok\n"), "{out}");
         assert_eq!((code, err.as_str()), (0, ""));
@@ -181,7 +181,7 @@ mod tests {
     }
 
     #[test]
-    fn files_that_a_start_would_open_are_opened() {
+    fn check_opens_the_files_needed_at_startup() {
         let (code, _, err) = outcome("reference.yaml", |_| {});
         assert!(code == exit::FAILED && err.contains("error: mtls.ca: "), "{err}");
         assert_eq!(outcome("reference.yaml", |args| args.skip_files = true).0, 0);
@@ -202,7 +202,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_printed_can_be_checked_again() {
+    fn the_printed_configuration_parses_again() {
         let (_, out, _) = outcome("reference.yaml", |args| args.print = true);
         assert!(config::parse("printed", &out, &ProcessEnvironment).is_ok());
     }

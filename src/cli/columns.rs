@@ -71,7 +71,7 @@ mod tests {
     }
 
     #[test]
-    fn a_terminal_takes_no_commands_from_an_answer() {
+    fn control_characters_in_a_response_are_not_printed() {
         assert_eq!(text_cell(&Value::from("a\u{1b}[2Jb")), "a [2Jb");
         assert_eq!((text_cell(&Value::Null), text_cell(&Value::from(""))), ("-".to_owned(), "-".to_owned()));
     }

@@ -95,7 +95,7 @@ mod tests {
     }
 
     #[test]
-    fn it_is_said_what_share_of_whose_requests_goes_where() {
+    fn an_effect_line_shows_the_share_of_requests_and_its_new_destination() {
         for (item, expected) in [
             (
                 item("service", Some("shop"), &json!({ "shop": 176.0, "shop-v2": 24.0 }), [0.0; 3]),
@@ -125,7 +125,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_is_said_where_nothing_was_asked() {
+    fn no_effect_is_printed_if_none_was_requested() {
         assert_eq!(format_effect(&json!({ "effect": null, "not_asked": 0 })), "");
         let nobody = json!({ "effect": { "items": [], "unseen": ["x-canary"] }, "not_asked": 3 });
         assert_eq!(

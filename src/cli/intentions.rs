@@ -107,14 +107,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_rule_is_called_after_both_of_its_sides() {
+    fn a_default_rule_name_joins_source_and_destination() {
         assert_eq!(default_name("web", "shop"), "web/shop");
         assert_eq!(default_name("batch-*", "*"), "batch-/any//any");
         assert_eq!(default_name("spiffe://a.test/service/web", "shop"), "spiffe/a.test/service/web/shop");
     }
 
     #[test]
-    fn rules_are_listed_with_where_they_are_from_and_for_whom() {
+    fn rules_are_listed_with_origin_and_destination() {
         let told = json!({
             "default_action": "deny",
             "items": [

@@ -133,7 +133,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_sidecar_says_what_it_would_do_and_why() {
+    fn each_sidecar_is_listed_with_its_decision_and_reason() {
         let response = json!({ "items": [
             { "node": "a", "service": "shop", "action": "allow", "rule": "web", "reason": "rule", "also_asked": ["jwt"],
               "with": { "action": "deny", "rule": "new-1", "reason": "rule", "mode": "audit" } },

@@ -177,7 +177,7 @@ mod tests {
     use crate::cli::Cli;
 
     #[test]
-    fn keys_are_listed_with_those_who_have_them() {
+    fn keys_are_listed_with_installed_and_primary_counts() {
         let keys = json!({ "items": [
             { "mark": "1a2b3c4d", "primary": true, "holders": 5, "sealers": 4, "members": 5 },
             { "mark": "5e6f7a8b", "primary": false, "holders": 12, "sealers": 1, "members": 12 },
@@ -191,7 +191,7 @@ MARK      LOCAL    INSTALLED  PRIMARY
     }
 
     #[test]
-    fn a_report_tells_who_has_done_it_and_who_has_not() {
+    fn a_report_lists_the_members_that_succeeded_and_failed() {
         let mut report = json!({
             "mark": "1a2b3c4d",
             "done": ["api-1", "web-1"],
@@ -210,7 +210,7 @@ MARK      LOCAL    INSTALLED  PRIMARY
     }
 
     #[test]
-    fn each_key_is_another_and_is_one() {
+    fn generated_keys_are_distinct_and_valid() {
         let (first, second) = (new_key().unwrap().0, new_key().unwrap().0);
         assert!(first != second && GossipKey::parse(&first).is_ok(), "{first}");
     }

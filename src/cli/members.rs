@@ -226,7 +226,7 @@ mod tests {
     }
 
     #[test]
-    fn members_are_a_table() {
+    fn members_are_printed_as_a_table() {
         let expected = "\
 NODE              SERVICE  ADDRESS         STATE    SINCE  ZONE  VERSION
 api-1             api      10.0.0.1:7946   alive    2h     a     0.1.0
@@ -237,7 +237,7 @@ web-10            web      [fd00::2]:7946  suspect  0s     -     0.1.0
     }
 
     #[test]
-    fn wide_tells_the_rest() {
+    fn wide_output_adds_the_remaining_columns() {
         let output = text(&list(), ListFormat::Wide);
         let ends: Vec<_> =
             output.lines().map(|line| line.split("  VERSION").last().unwrap_or_default()).collect();
@@ -260,7 +260,7 @@ web-10            web      [fd00::2]:7946  suspect  0s     -     0.1.0
     }
 
     #[test]
-    fn only_the_wanted_states_are_told() {
+    fn members_are_filtered_by_state() {
         let wanted = |states: &[&str]| {
             let (list, states) =
                 (list(), states.iter().map(|text| parse_filter(text).unwrap()).collect::<Vec<_>>());
@@ -277,7 +277,7 @@ web-10            web      [fd00::2]:7946  suspect  0s     -     0.1.0
     }
 
     #[test]
-    fn who_is_leaving_is_not_shown_as_any_other() {
+    fn a_draining_member_is_shown_as_draining_unless_it_is_dead() {
         let mut list = list();
         for at in [0, 2] {
             list["items"][at]["draining"] = true.into();
@@ -292,7 +292,7 @@ web-10            web      [fd00::2]:7946  suspect  0s     -     0.1.0
     }
 
     #[test]
-    fn a_sidecar_that_doubts_itself_is_told_of() {
+    fn isolation_and_a_degraded_health_score_print_a_warning() {
         let mut list = json!({ "items": [], "isolated": true, "health_score": 3 });
         let output = text(&list, ListFormat::Text);
         assert!(output.contains("WARNING  most members") && output.contains("sidecar (3 of 8)"), "{output}");

@@ -74,7 +74,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn limits_are_listed_with_whose_requests_they_count() {
+    fn limits_are_listed_with_their_key_and_destination() {
         let response = json!({
             "items": [
                 { "name": "inbound#1", "from": "file", "rate": "9/s", "key": "route", "destination": "web",

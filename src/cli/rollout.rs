@@ -116,7 +116,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn rollouts_are_listed_with_who_has_them_and_what_they_wait_for() {
+    fn rollouts_are_listed_with_their_sidecars_and_progress() {
         let response = json!({ "items": [
             { "name": "shop", "state": "running", "ring": "1", "sidecars": ["web-1"], "reason": null,
               "progress": { "new": { "requests": 40, "errors": 1 }, "waits": "40 of 100 requests have come" } },

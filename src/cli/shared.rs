@@ -245,7 +245,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_entry_is_written_where_its_name_says() {
+    fn the_request_path_has_the_encoded_entry_name_and_write_options() {
         let writing = WriteArgs { cas: Some(7), output: Output::Text, wait: Duration::ZERO };
         assert_eq!(writing.path("/v1/routes", "a/b ü", None), "/v1/routes/a/b%20%C3%BC?if_revision=7");
         let insisting = Some(ForceArgs { force: true });
@@ -255,7 +255,7 @@ mod tests {
     }
 
     #[test]
-    fn entries_for_some_sidecars_are_named_with_which() {
+    fn entries_limited_to_some_sidecars_are_listed_with_their_selectors() {
         let told = json!({
             "items": [
                 { "name": "all" },
@@ -273,7 +273,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_left_out_is_named_with_the_reason() {
+    fn rejected_entries_are_listed_with_the_reason() {
         assert_eq!(rejected_section(&json!({ "quarantined": [] })), "");
         let told = json!({ "quarantined": [{ "name": "a", "revision": 3, "reason": "OR201: no\u{1b}" }] });
         assert_eq!(

@@ -113,7 +113,7 @@ mod tests {
     }
 
     #[test]
-    fn a_line_names_who_has_not_taken_it_and_why() {
+    fn the_summary_names_sidecars_that_have_not_applied_an_entry_and_why() {
         assert_eq!(
             summary(&response()),
             "applied by 1 of 4; rejected by web-1: OR201: no `x`; pending on slow (at revision 3); unknown (older version): \
@@ -128,7 +128,7 @@ mod tests {
     }
 
     #[test]
-    fn a_table_has_all_of_them() {
+    fn the_table_lists_sidecars_and_their_rejected_entries() {
         let text = table(&response());
         assert!(text.contains("slow   api      behind       3         -\n"), "{text}");
         assert!(

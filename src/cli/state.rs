@@ -243,7 +243,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn moments_are_revisions_times_and_how_long_ago() {
+    fn a_moment_is_parsed_as_a_revision_a_timestamp_or_a_duration_ago() {
         for (text, asked) in [("17", "17"), ("2026-01-31T14:02:00Z", "2026-01-31T14%3A02%3A00Z")] {
             assert_eq!(text.parse::<Moment>().unwrap().parameter(), asked);
         }

@@ -232,7 +232,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_identity_is_told_with_what_is_left_of_it() {
+    fn an_identity_is_shown_with_its_remaining_lifetime() {
         let mut told = json!({ "spiffe_id": "spiffe://m/service/web", "remaining_seconds": 62_345 });
         assert_eq!(identity(&told), "spiffe://m/service/web (expires in 17h)");
         told["remaining_seconds"] = 0.into();
@@ -241,7 +241,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_wrong_comes_first_with_what_to_do() {
+    fn problems_are_printed_first_with_a_remedy() {
         let trouble = json!({
             "name": "store-no-quorum", "severity": "error", "concerns": ["shared"], "subject": null,
             "text": "the store has NO QUORUM\nand \u{1b}[31mcolours", "remedy": "start the others",
@@ -267,13 +267,13 @@ mod tests {
     }
 
     #[test]
-    fn a_note_is_no_trouble() {
+    fn a_note_does_not_count_as_a_problem() {
         assert!(!has_problems(&json!({ "conditions": [{ "severity": "note" }] })));
         assert!(!has_problems(&json!({ "state": "ready" })), "an older sidecar tells of none");
     }
 
     #[test]
-    fn services_are_told_as_they_are_seen_from_here() {
+    fn services_are_shown_with_usable_endpoints_latency_and_failures() {
         let call = json!({
             "service": "api", "endpoints": 3, "usable": 2, "median_ms": 11.6, "attempts": 100, "failed": 4,
         });
@@ -284,7 +284,7 @@ mod tests {
     }
 
     #[test]
-    fn a_sidecar_that_waits_says_what_for_and_nothing_that_it_does_not_know() {
+    fn a_waiting_sidecar_shows_the_reason_and_omits_unknown_fields() {
         let told = text(&json!({ "state": "waiting", "reason": "no token", "service": "web" }));
         assert!(
             told.starts_with("state        waiting\nreason       no token\nservice      web\n"),
@@ -302,7 +302,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_kept_by_quorum_is_counted_where_there_is_any() {
+    fn keyspace_usage_is_shown_only_when_keyspaces_have_data() {
         let mut kept =
             json!({ "values": 5, "removals": 900_000, "bytes": 150 << 20, "room_bytes": 256 << 20 });
         let told = text(&json!({ "keyspaces": kept }));
@@ -313,7 +313,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_left_is_told_in_one_unit() {
+    fn a_duration_is_shown_in_its_largest_unit() {
         for (seconds, told) in [(59, "59s"), (61, "1m"), (7_199, "1h"), (86_400, "1day"), (200_000, "2days")]
         {
             assert_eq!(format_age(seconds), told);

@@ -160,7 +160,7 @@ mtls: { mode: disabled }
     }
 
     #[test]
-    fn hot_keys_and_restart_keys_are_told_apart_and_the_latter_can_be_held_back() {
+    fn reloadable_and_restart_keys_are_distinguished_and_restart_keys_can_be_deferred() {
         let text = BASE
             .replace("9000", "9001")
             .replace("workers: 2", "workers: 3")
@@ -187,7 +187,7 @@ mtls: { mode: disabled }
     }
 
     #[test]
-    fn a_value_that_is_held_back_stays_as_secret_as_it_was() {
+    fn a_deferred_value_stays_masked() {
         let mut old = bundle(BASE);
         old.masked = vec!["/workers".to_owned(), "/routes/0/name".to_owned()];
         let mut new = bundle(BASE);
@@ -198,7 +198,7 @@ mtls: { mode: disabled }
     }
 
     #[test]
-    fn what_both_have_in_common_is_not_written_out() {
+    fn unchanged_routes_and_services_are_left_out_of_the_comparison() {
         let old = bundle(
             &BASE.replace("routes: [", "routes: [{ name: a, service: api }, { name: b, service: api }, "),
         );
@@ -215,7 +215,7 @@ mtls: { mode: disabled }
     }
 
     #[test]
-    fn a_changed_expression_is_a_change_of_the_routes() {
+    fn a_changed_regex_is_a_change_of_the_routes() {
         let diff = Diff::between(&bundle(BASE), &bundle(&BASE.replace("/a.*", "/b.*")));
         assert_eq!(diff, Diff { changed: vec!["routes".to_owned()], restart_required: Vec::new() });
     }

@@ -197,7 +197,7 @@ mod tests {
     }
 
     #[test]
-    fn variables_and_files_are_put_in_and_one_line_break_is_cut() {
+    fn variables_and_files_are_substituted_and_one_trailing_newline_is_trimmed() {
         assert_eq!(expand("127.0.0.1:${env:PORT}", &Fixed), Ok(("127.0.0.1:8080".into(), true)));
         assert_eq!(expand("Bearer ${file:/token}!", &Fixed), Ok(("Bearer s3cret\n!".into(), true)));
     }
@@ -208,7 +208,7 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_be_looked_up_is_an_error() {
+    fn an_unresolvable_or_malformed_substitution_is_an_error() {
         for text in ["${env:NONE}", "${file:/none}", "${PORT}", "${env:}", "${env:PORT"] {
             assert!(expand(text, &Fixed).is_err(), "{text}");
         }

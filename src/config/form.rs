@@ -293,7 +293,7 @@ mod tests {
     }
 
     #[test]
-    fn addresses_are_read_as_they_are_copied() {
+    fn pasted_urls_and_localhost_are_normalized_to_addresses() {
         for (text, address) in [
             ("http://127.0.0.1:8080/", "127.0.0.1:8080"),
             ("tcp://[::1]:80", "[::1]:80"),
@@ -307,7 +307,7 @@ mod tests {
     }
 
     #[test]
-    fn names_are_short_and_of_few_characters() {
+    fn names_have_a_length_limit_and_a_restricted_character_set() {
         assert!(is_name("api-v1.eu_west", ""));
         assert!(is_name("a/b", "/") && !is_name("a/b", ""));
         assert!(!is_name("", "") && !is_name(&"x".repeat(65), "") && !is_name("a b", ""));

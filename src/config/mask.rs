@@ -82,14 +82,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_cannot_be_found_masks_what_it_is_part_of() {
+    fn a_path_that_is_not_found_masks_its_nearest_parent() {
         let mut document = json!({ "services": { "api": { "endpoints": ["10.0.0.1:1", "10.0.0.2:1"] } } });
         value_at(&mut document, "/services/api/endpoints/0/address");
         assert_eq!(document, json!({ "services": { "api": { "endpoints": [MASK, "10.0.0.2:1"] } } }));
     }
 
     #[test]
-    fn what_defaults_say_is_masked_wherever_it_is_taken_over() {
+    fn a_masked_default_is_masked_wherever_it_is_inherited() {
         let mut document =
             json!({ "routes": [{ "timeout": "1s" }], "service": { "timeout": "1s", "name": "web" } });
         value_at(&mut document, "/defaults/timeout");

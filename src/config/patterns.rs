@@ -48,7 +48,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_expression_is_shared_while_it_is_in_use_and_freed_afterwards() {
+    fn a_regex_is_shared_while_in_use_and_freed_afterwards() {
         let (one, other) = (compile("/shared/[0-9]+").unwrap(), compile("/shared/[0-9]+").unwrap());
         assert!(Arc::ptr_eq(&one.0, &other.0));
         assert!(one != compile("/shared/[0-9]*").unwrap());

@@ -56,7 +56,7 @@ mod tests {
     use crate::config::{ProcessEnvironment, parse};
 
     #[test]
-    fn what_was_substituted_is_in_no_list() {
+    fn substituted_values_are_masked_in_the_route_list() {
         let text = "
 version: 1
 service: { name: web, address: 127.0.0.1:8080 }

@@ -118,7 +118,7 @@ mod tests {
     }
 
     #[test]
-    fn foreign_names_lead_to_keys_of_their_section_and_are_none_themselves() {
+    fn aliases_point_to_keys_of_their_section_and_are_not_keys_themselves() {
         for section in all() {
             for (foreign, ours) in section.aliases {
                 assert!(section.known.contains(ours) || section.later.contains(ours), "{ours}");

@@ -120,7 +120,7 @@ mod tests {
     }
 
     #[test]
-    fn a_change_is_reported_once_and_only_when_it_has_come_to_rest() {
+    fn a_change_is_reported_once_after_the_file_is_stable() {
         let mut debounce = Debounce::new(print("old"));
         let looks = ["old", "ne", "new", "new", "new", "old", "old"];
         let reported: Vec<bool> = looks.iter().map(|look| debounce.observe(print(look))).collect();
@@ -128,7 +128,7 @@ mod tests {
     }
 
     #[test]
-    fn a_change_that_is_taken_back_at_once_is_not_reported() {
+    fn a_change_that_is_reverted_immediately_is_not_reported() {
         let mut debounce = Debounce::new(print("old"));
         assert!(!["new", "old", "old"].iter().any(|look| debounce.observe(print(look))));
     }

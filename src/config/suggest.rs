@@ -47,14 +47,14 @@ mod tests {
     const KEYS: [&str; 4] = ["timeout", "idle_timeout", "service", "endpoints"];
 
     #[test]
-    fn slips_camel_case_and_foreign_names_are_recognised() {
+    fn typos_camel_case_and_aliases_get_a_suggestion() {
         assert_eq!(closest("timout", KEYS, &[]), Some("timeout"));
         assert_eq!(closest("idleTimeout", KEYS, &[]), Some("idle_timeout"));
         assert_eq!(closest("cluster", KEYS, &[("cluster", "service")]), Some("service"));
     }
 
     #[test]
-    fn another_number_is_another_version() {
+    fn names_that_differ_only_by_a_number_are_versions_of_each_other() {
         assert!(is_another_version("v1", "v2") && is_another_version("shop", "shop2"));
         assert!(!is_another_version("shpo2", "shop1") && !is_another_version("shop", "shop"));
     }

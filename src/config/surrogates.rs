@@ -113,7 +113,7 @@ mod tests {
     }
 
     #[test]
-    fn an_escaped_emoji_of_json_is_read_as_json_means_it() {
+    fn a_json_surrogate_pair_is_decoded_as_in_json() {
         for text in [
             r#"{"\ud83d\ude00 key": "a \uD83D\uDE00\ud83e\udd80 b \\ud83d\\ude00 \n \u00e4"}"#,
             r#"{"a": "\ud834\udd1e"}"#,
@@ -126,7 +126,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_json_or_no_character_stays_as_it_is() {
+    fn non_json_text_and_unpaired_surrogates_are_not_rewritten() {
         assert_eq!(value(r"a: '\ud83d\ude00'").as_deref(), Some(r"\ud83d\ude00"));
         assert_eq!(value(r#"{"a": "\ue001"}"#).as_deref(), Some("\u{e001}"));
         for text in [r#"{"a": "\ud83d"}"#, r#"{"a": "\ude00\ud83d"}"#, r#"{"a": "\ue001 \ud83d\ude00"}"#] {
@@ -135,7 +135,7 @@ mod tests {
     }
 
     #[test]
-    fn places_are_those_of_the_file() {
+    fn replacing_surrogate_pairs_preserves_the_text_length() {
         let text = r#"{"a": "\ud83d\ude00", "b": 1}"#;
         assert_eq!(replace_pairs(text).len(), text.len());
     }

@@ -48,7 +48,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn wildcards_of_other_programs_have_a_regular_expression() {
+    fn foreign_wildcard_syntax_is_converted_to_a_regex() {
         for (text, pattern) in [
             ("/id/{id}", "/id/[^/]+"),
             ("/a/*/b.c", r"/a/[^/]+/b\.c"),

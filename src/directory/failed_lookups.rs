@@ -52,7 +52,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_failure_keeps_its_beginning_and_has_the_last_reason() {
+    fn a_failed_lookup_keeps_its_first_time_and_its_latest_error() {
         let (failed, at, service) = (FailedLookups::default(), SystemTime::UNIX_EPOCH, Arc::from("db"));
         failed.record(&service, "timeout".to_owned(), at);
         failed.record(&service, "NXDOMAIN".to_owned(), at + Duration::from_secs(9));

@@ -92,7 +92,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_kept_changes_as_a_whole_and_leaves_no_old_key_behind() {
+    fn certificate_files_are_replaced_atomically_and_leave_no_old_key() {
         let place = std::env::temp_dir().join(format!("outrigger-kept-{}", std::process::id()));
         let kept = CertificateDir::new(&place.join("identity"));
         assert!(kept.read().unwrap().is_none());

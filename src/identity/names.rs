@@ -196,7 +196,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_encoded_is_decoded_and_anything_else_is_not() {
+    fn hex_round_trips_and_invalid_hex_is_rejected() {
         let bytes: [u8; 4] = [0, 0x7f, 0xa5, 0xff];
         assert_eq!(HEXLOWER.encode(&bytes), "007fa5ff");
         assert_eq!(from_hex("007FA5ff"), Some(bytes));

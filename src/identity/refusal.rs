@@ -169,7 +169,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_refusal_is_known_by_the_alert_of_the_other_side() {
+    fn a_refusal_by_the_peer_is_classified_by_its_tls_alert() {
         let told =
             |alert| refusal_by_peer(&io::Error::new(io::ErrorKind::InvalidData, Error::AlertReceived(alert)));
         assert_eq!(told(AlertDescription::CertificateExpired), Some("tls_own_certificate_expired"));
@@ -181,7 +181,7 @@ mod tests {
     }
 
     #[test]
-    fn only_an_alert_about_the_certificate_says_that_no_request_was_looked_at() {
+    fn only_a_certificate_alert_proves_that_no_request_was_processed() {
         let told = |alert| {
             certificate_refusal_by_peer(&io::Error::new(
                 io::ErrorKind::InvalidData,

@@ -72,14 +72,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_moment_is_written_as_it_is_read() {
+    fn a_timestamp_round_trips_through_text() {
         let stamp = Stamp::from_unix(1_800_000_000);
         assert_eq!(stamp.to_string(), "2027-01-15T08:00:00Z");
         assert_eq!(stamp.to_string().parse::<Stamp>().unwrap(), stamp);
     }
 
     #[test]
-    fn no_clock_and_no_duration_leads_beyond_what_can_be_written() {
+    fn timestamp_arithmetic_saturates_at_the_printable_range() {
         let late = Stamp::from_unix(u64::MAX).plus(Duration::MAX);
         assert_eq!(late.to_string(), "9999-12-31T23:59:59Z");
         let early = Stamp::from(UNIX_EPOCH - Duration::from_secs(9)).minus(Duration::MAX);

@@ -93,7 +93,7 @@ fn each_bad_certificate_is_refused_for_its_own_reason() {
 }
 
 #[test]
-fn a_certificate_for_clients_is_no_certificate_for_servers() {
+fn a_client_certificate_is_rejected_as_a_server_certificate() {
     let ours = Authority::new("ours");
     let client = ours.issue(&LeafParams { usages: vec![Usage::ClientAuth], ..LeafParams::good(SHOP) });
     assert_eq!(refusal(&ours, &client, b"", Purpose::Client), None);
@@ -114,7 +114,7 @@ fn a_revoked_certificate_is_refused_and_others_of_the_same_authority_are_not() {
 }
 
 #[test]
-fn good_files_make_a_material() {
+fn valid_files_load_as_tls_material() {
     let ours = Authority::new("ours");
     let material = read(&ours.issue(&LeafParams::good(WEB))).unwrap();
     assert_eq!(material.leaf.info.id, web());
@@ -123,7 +123,7 @@ fn good_files_make_a_material() {
 }
 
 #[test]
-fn files_that_do_not_fit_together_make_none_and_say_why() {
+fn mismatched_files_are_rejected_with_the_reason() {
     let ours = Authority::new("ours");
     let good = ours.issue(&LeafParams::good(WEB));
     let other = ours.issue(&LeafParams::good(WEB));
@@ -154,7 +154,7 @@ fn files_that_do_not_fit_together_make_none_and_say_why() {
 }
 
 #[test]
-fn a_secret_is_not_shown_by_what_holds_it() {
+fn the_private_key_is_not_in_debug_output() {
     let files = Authority::new("ours").issue(&LeafParams::good(WEB));
     let shown = format!("{files:?} {:?}", read(&files).unwrap());
     assert!(!shown.contains("PRIVATE"), "{shown}");
@@ -190,7 +190,7 @@ fn no_session_outlives_the_material_that_it_was_made_with() {
 }
 
 #[test]
-fn a_list_with_our_own_certificate_on_it_counts_for_the_others() {
+fn a_crl_that_revokes_the_own_certificate_still_applies_to_peers() {
     let ours = Authority::new("ours");
     let mesh = MeshTls::new(read(&ours.issue(&LeafParams::good(WEB))).unwrap(), TlsVersion::V13).unwrap();
     let other = ours.issue(&LeafParams::good(SHOP));
@@ -206,7 +206,7 @@ fn a_list_with_our_own_certificate_on_it_counts_for_the_others() {
 }
 
 #[test]
-fn a_service_is_asked_for_by_its_name_in_the_trust_domain() {
+fn the_server_name_is_the_service_name_in_the_trust_domain() {
     let ours = Authority::new("ours");
     let mesh = MeshTls::new(read(&ours.issue(&LeafParams::good(WEB))).unwrap(), TlsVersion::V13).unwrap();
     let name = |service: &str| mesh.peer(service).unwrap().server_name().to_str().into_owned();

@@ -307,7 +307,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn whoever_has_not_shown_the_key_sends_little() {
+    async fn an_unauthenticated_peer_cannot_send_a_large_message() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let mut stranger = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
         let (stream, _) = listener.accept().await.unwrap();
@@ -320,7 +320,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn after_a_small_question_a_large_one_is_heard() {
+    async fn a_large_request_is_accepted_only_after_a_small_one() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let (line, address) = (line(), listener.local_addr().unwrap());
         let called = async {
@@ -343,7 +343,7 @@ mod tests {
     }
 
     #[test]
-    fn one_address_leaves_seats_for_others() {
+    fn sessions_are_limited_per_source_address() {
         let limiter = SessionLimiter::default();
         let (one, peer_random) = (IpAddr::from([10, 0, 0, 1]), IpAddr::from([10, 0, 0, 2]));
         let mut counts: Vec<SessionPermit> =
@@ -355,7 +355,7 @@ mod tests {
     }
 
     #[test]
-    fn no_more_are_answered_at_a_time_than_there_are_seats() {
+    fn concurrent_sessions_are_limited_in_total() {
         let limiter = SessionLimiter::default();
         let from = |number: usize| IpAddr::from([10, 0, 0, number as u8]);
         let counts: Vec<SessionPermit> =
@@ -367,7 +367,7 @@ mod tests {
     }
 
     #[test]
-    fn addresses_that_one_machine_can_give_itself_count_as_one() {
+    fn an_ipv6_64_prefix_or_a_mapped_ipv4_address_counts_as_one_origin() {
         let of = |text: &str| origin(text.parse().unwrap());
         assert_eq!(of("2001:db8:0:1::1"), of("2001:db8:0:1:ffff::2"));
         assert_ne!(of("2001:db8:0:1::1"), of("2001:db8:0:2::1"));

@@ -236,7 +236,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_stays_who_it_is_and_each_start_is_later_even_if_the_clock_goes_back() {
+    fn a_node_keeps_its_id_and_its_generation_increases_even_if_the_clock_goes_back() {
         let directory = Directory::new("node");
         let first = directory.open().load_node(MemberId(1), 100).unwrap();
         let second = directory.open().load_node(MemberId(2), 50).unwrap();
@@ -246,7 +246,7 @@ mod tests {
     }
 
     #[test]
-    fn after_a_forged_last_life_a_node_begins_with_the_time_of_day_as_who_it_was() {
+    fn after_a_forged_maximum_generation_a_node_keeps_its_id_and_restarts_from_the_clock() {
         let directory = Directory::new("forged");
         let home = directory.open();
         for forged in [MAX_GENERATION - 1, MAX_GENERATION, u64::MAX] {
@@ -259,7 +259,7 @@ mod tests {
     }
 
     #[test]
-    fn of_two_lives_the_later_one_is_kept_whichever_is_written_last() {
+    fn the_higher_generation_is_persisted_regardless_of_write_order() {
         let directory = Directory::new("lives");
         let home = directory.open();
         let NodeGeneration { id, .. } = home.load_node(MemberId(1), 100).unwrap();
@@ -270,7 +270,7 @@ mod tests {
     }
 
     #[test]
-    fn without_a_directory_each_start_is_somebody_new() {
+    fn without_a_data_directory_each_start_uses_a_new_id() {
         let home = DataDir::open(None).unwrap();
         assert_eq!(
             home.load_node(MemberId(1), 5).unwrap(),
@@ -280,14 +280,14 @@ mod tests {
     }
 
     #[test]
-    fn one_directory_is_for_one_process() {
+    fn a_data_directory_is_locked_while_in_use() {
         let directory = Directory::new("lock");
         let _home = directory.open();
         assert!(matches!(DataDir::open(Some(&directory.0)), Err(DataDirError::InUse(_))));
     }
 
     #[test]
-    fn a_kept_keyring_wins_over_the_configured_key() {
+    fn a_persisted_keyring_overrides_the_configured_key() {
         let directory = Directory::new("keys");
         let home = directory.open();
         let mut keyring = home.load_keyring(&key("a")).unwrap();
@@ -300,7 +300,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_damaged_or_open_to_all_is_refused() {
+    fn damaged_or_exposed_files_are_rejected() {
         let directory = Directory::new("damaged");
         let home = directory.open();
         for text in ["", "zz 1", "12", "12 x"] {

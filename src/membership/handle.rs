@@ -80,7 +80,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_told_last_is_what_is_seen() {
+    fn the_handle_returns_the_latest_view_and_keys() {
         let (handle, driver) = driven();
         assert_eq!((handle.view().revision, handle.keys().len()), (0, 0));
         driver.view.send_replace(Arc::new(MembershipView { revision: 7, ..MembershipView::default() }));
@@ -91,7 +91,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn an_order_comes_back_with_its_outcome() {
+    async fn a_keyring_command_returns_its_outcome() {
         let (handle, mut driver) = driven();
         let asked = tokio::spawn(async move { handle.keyring(KeyringCommand::Use(GossipKeyId(5))).await });
         let (command, reply) = driver.commands.recv().await.unwrap();
@@ -101,7 +101,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_membership_that_has_ended_is_leaving() {
+    async fn keyring_commands_fail_with_shutting_down_after_the_driver_ends() {
         let (handle, mut driver) = driven();
         let waiting = handle.clone();
         let asked =

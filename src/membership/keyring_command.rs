@@ -103,7 +103,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_mark_is_read_as_it_is_shown() {
+    fn a_key_id_round_trips_through_text() {
         let id = GossipKeyId(0x0a1b_2c3d);
         assert_eq!((id.to_string().as_str(), id.to_string().parse()), ("0a1b2c3d", Ok(id)));
         for wrong in ["", "a1b2c3d", "0a1b2c3d4", "+a1b2c3d", "0a1b2c3g"] {

@@ -71,13 +71,13 @@ mod tests {
     }
 
     #[test]
-    fn a_single_address_is_where_others_reach_it() {
+    fn a_specific_bind_address_is_advertised_as_it_is() {
         let local = (Ipv4Addr::LOCALHOST, 7946).into();
         assert_eq!(advertise_address(local, None), Some(local));
     }
 
     #[test]
-    fn what_listens_to_one_kind_of_addresses_is_not_advertised_at_one_of_the_other() {
+    fn the_advertised_address_has_the_ip_version_of_the_listener() {
         let kinds: [(IpAddr, IpAddr); 2] = [
             (Ipv4Addr::UNSPECIFIED.into(), Ipv6Addr::LOCALHOST.into()),
             (Ipv6Addr::UNSPECIFIED.into(), Ipv4Addr::LOCALHOST.into()),
@@ -92,7 +92,7 @@ mod tests {
     }
 
     #[test]
-    fn on_all_addresses_it_is_the_one_that_leads_to_the_seed() {
+    fn a_wildcard_listener_advertises_the_address_that_routes_to_the_seed() {
         let towards = Some((Ipv4Addr::LOCALHOST, 1).into());
         let found = advertise_address((Ipv4Addr::UNSPECIFIED, 7946).into(), towards);
         assert_eq!(found, Some((Ipv4Addr::LOCALHOST, 7946).into()));

@@ -235,7 +235,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_program_on_loopback_does_not_take_a_stranger_for_one_of_its_machine() {
+    async fn dialing_loopback_as_remote_uses_a_non_loopback_source_if_one_exists() {
         for ip in ["127.0.0.1:0", "[::1]:0"] {
             let Ok(listener) = TcpListener::bind(ip).await else { continue };
             let address = listener.local_addr().unwrap();
@@ -248,7 +248,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_refusal_is_told_with_its_cause() {
+    async fn a_refused_connection_reports_its_cause() {
         let (gone, first) = listener("127.0.0.1:0").await;
         drop(gone);
         let Err(DialError::Refused(error)) = dial(&first, LIMIT).await else { panic!("it must refuse") };

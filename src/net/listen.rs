@@ -142,7 +142,7 @@ mod tests {
     }
 
     #[test]
-    fn loopback_and_all_addresses_have_a_twin_and_single_addresses_have_none() {
+    fn only_loopback_and_ipv4_wildcard_addresses_also_bind_the_other_family() {
         for (address, other) in [("127.0.0.1:0", "::1"), ("0.0.0.0:0", "::"), ("[::1]:0", "127.0.0.1")] {
             // A machine without IPv6 returns no sockets, and no error.
             for socket in bind_other_family(address.parse().unwrap(), 2).unwrap() {
@@ -154,7 +154,7 @@ mod tests {
     }
 
     #[test]
-    fn all_addresses_of_both_families_can_share_a_port() {
+    fn wildcard_addresses_of_both_families_can_share_a_port() {
         let sockets = bind("0.0.0.0:0".parse().unwrap(), 1).unwrap();
         let address = sockets[0].local_addr().unwrap();
         assert!(

@@ -88,7 +88,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_lists_of_the_kernel_are_understood() {
+    fn fib_trie_and_if_inet6_are_parsed() {
         let tree = "Main:\n  +-- 0.0.0.0/0 3 0 5\n     |-- 10.77.0.0\n        /24 link UNICAST\n\
                     Local:\n     |-- 10.77.0.0\n        /24 link UNICAST\n     |-- 127.0.0.1\n        /32 host LOCAL\n\
                     \u{20}    |-- 10.77.0.2\n        /32 host LOCAL\n     |-- 10.77.0.255\n        /32 link BROADCAST\n";

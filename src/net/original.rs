@@ -35,13 +35,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn mapped_addresses_become_what_they_stand_for() {
+    fn ipv4_mapped_addresses_become_ipv4() {
         assert_eq!(canonical("[::ffff:10.0.0.1]:80".parse().unwrap()), "10.0.0.1:80".parse().unwrap());
         assert_eq!(canonical("[fd00::1]:80".parse().unwrap()), "[fd00::1]:80".parse().unwrap());
     }
 
     #[tokio::test]
-    async fn a_connection_that_nobody_redirected_has_no_other_destination() {
+    async fn a_connection_that_is_not_redirected_has_no_other_original_destination() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
         let (_client, accepted) = tokio::join!(TcpStream::connect(address), listener.accept());

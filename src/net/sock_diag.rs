@@ -120,7 +120,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_kernel_knows_whose_a_connection_is() {
+    fn sock_diag_finds_the_uid_that_owns_a_connection() {
         let Ok(owners) = SockDiag::new() else { return };
         for ip in ["127.0.0.1:0", "[::1]:0"] {
             let Ok(listener) = TcpListener::bind(ip) else { continue };
@@ -137,7 +137,7 @@ mod tests {
     }
 
     #[test]
-    fn the_kernel_knows_whether_anybody_listens() {
+    fn sock_diag_finds_whether_an_address_has_a_listener() {
         let Ok(owners) = SockDiag::new() else { return };
         for place in ["127.0.0.1:0", "[::1]:0", "0.0.0.0:0", "[::]:0"] {
             let Ok(listener) = TcpListener::bind(place) else { continue };

@@ -154,7 +154,7 @@ mod tests {
     }
 
     #[test]
-    fn the_socket_is_its_owners_and_goes_with_its_place() {
+    fn the_socket_file_is_owner_only_and_removed_on_drop() {
         let folder = Folder::new();
         let (_listener, socket_file) = bind_unix(&folder.socket()).unwrap();
         let mode = fs::metadata(folder.socket()).unwrap().permissions().mode();
@@ -165,7 +165,7 @@ mod tests {
     }
 
     #[test]
-    fn a_socket_that_nobody_serves_is_replaced() {
+    fn a_stale_socket_file_is_replaced() {
         let folder = Folder::new();
         drop(UnixListener::bind(folder.socket()).unwrap());
         assert!(folder.socket().exists());
@@ -174,7 +174,7 @@ mod tests {
     }
 
     #[test]
-    fn a_socket_that_is_served_is_left_alone() {
+    fn a_socket_in_use_is_not_replaced() {
         let folder = Folder::new();
         let _served = UnixListener::bind(folder.socket()).unwrap();
         assert!(matches!(bind_unix(&folder.socket()), Err(UnixError::InUse(_))));
@@ -190,7 +190,7 @@ mod tests {
     }
 
     #[test]
-    fn a_directory_that_is_not_there_is_not_made() {
+    fn a_missing_directory_is_not_created() {
         let folder = Folder::new();
         let path = folder.0.join("run").join("admin.sock");
         assert!(matches!(bind_unix(&path), Err(UnixError::NoDirectory(_))));

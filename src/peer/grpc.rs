@@ -345,7 +345,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn an_answer_counts_only_with_the_status_that_all_went_well() {
+    async fn a_response_is_accepted_only_with_status_ok() {
         let server = GrpcTestServer::start(|path, asked| {
             assert_eq!(&asked[..], [8, 7]);
             match path {
@@ -390,7 +390,7 @@ mod tests {
     }
 
     #[test]
-    fn a_text_is_read_with_its_escapes_and_harmless() {
+    fn a_grpc_message_is_percent_decoded_sanitized_and_truncated() {
         assert_eq!(decode_message_text(b"50%25 of caf%C3%A9, 100% %zz"), "50% of café, 100% %zz");
         assert!(!decode_message_text(b"a%1B[2J%0Ab").contains(['\u{1b}', '\n']));
         assert_eq!(decode_message_text(&[b'x'; 1000]).len(), crate::peer::MAX_TEXT_CHARS);

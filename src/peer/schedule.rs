@@ -74,7 +74,7 @@ mod tests {
     }
 
     #[test]
-    fn a_certificate_is_renewed_when_seven_to_eight_tenths_of_its_life_are_over() {
+    fn a_certificate_is_renewed_at_70_to_80_percent_of_its_lifetime() {
         let day = facts(SKEW + Duration::from_secs(100_000));
         let signed = day.not_before + SKEW;
         assert_eq!(renew_at(&day, 0.0), signed + Duration::from_secs(70_000));
@@ -84,7 +84,7 @@ mod tests {
     }
 
     #[test]
-    fn a_certificate_is_due_when_it_is_old_and_when_it_is_of_a_time_that_has_not_come() {
+    fn a_certificate_is_due_for_renewal_when_old_or_not_yet_valid() {
         let CertificateInfo { not_before, not_after, .. } = facts(Duration::from_secs(100));
         let renew_at = not_before + Duration::from_secs(70);
         assert!(!is_due(not_before, renew_at, not_before));
@@ -95,7 +95,7 @@ mod tests {
     }
 
     #[test]
-    fn waits_double_from_a_second_to_a_minute_and_may_be_any_part_of_that() {
+    fn backoff_doubles_from_a_second_to_a_minute_with_full_jitter() {
         let ceilings: Vec<u64> =
             [1, 2, 3, 6, 7, 100].map(|failures| backoff(failures, 1.0).as_secs()).to_vec();
         assert_eq!(ceilings, [1, 2, 4, 32, 60, 60]);
@@ -104,7 +104,7 @@ mod tests {
     }
 
     #[test]
-    fn looks_come_every_minute_sooner_while_the_root_changes_and_for_short_lives() {
+    fn the_fetch_interval_is_a_minute_and_shorter_during_rotation_or_for_short_lifetimes() {
         let day = facts(SKEW + Duration::from_secs(86_400));
         assert_eq!(fetch_interval(MeshPhase::Steady, &day), Duration::from_secs(60));
         assert_eq!(fetch_interval(MeshPhase::Trust, &day), Duration::from_secs(10));

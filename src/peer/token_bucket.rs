@@ -36,7 +36,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_burst_is_taken_and_then_the_rate() {
+    fn the_bucket_allows_a_burst_and_then_limits_to_the_rate() {
         let at = |seconds: u64| Mono::from_nanos(seconds * 1_000_000_000);
         let mut pace = TokenBucket::new(2, 3, at(0));
         let taken = |pace: &mut TokenBucket, now| (0..10).filter(|_| pace.take(now)).count();

@@ -73,7 +73,7 @@ mod tests {
     }
 
     #[test]
-    fn other_values_name_nobody() {
+    fn an_invalid_cookie_value_selects_no_session() {
         for value in
             ["", "x", "+123456789abcdef", "0123456789abcdef0", "0123456789abcdeg", "0123 56789abcdef"]
         {

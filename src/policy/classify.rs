@@ -102,7 +102,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn statuses_are_judged_by_whose_fault_they_are() {
+    fn http_statuses_are_classified_into_outcomes() {
         let cases = [
             (200, Outcome::Success),
             (304, Outcome::Success),
@@ -129,7 +129,7 @@ mod tests {
     }
 
     #[test]
-    fn a_grpc_answer_without_messages_is_judged_by_its_own_status() {
+    fn a_trailers_only_grpc_response_is_classified_by_its_grpc_status() {
         let cases = [
             ("0", Outcome::Success),
             ("5", Outcome::Success),

@@ -132,7 +132,7 @@ mod tests {
     }
 
     #[test]
-    fn an_application_that_is_overrun_is_kept_near_what_it_can_do_for_200_seeds() {
+    fn the_limit_of_an_overloaded_application_stays_near_its_capacity_for_200_seeds() {
         for seed in 0..200 {
             let mut rng = fastrand::Rng::with_seed(seed);
             let application =
@@ -160,7 +160,7 @@ mod tests {
     }
 
     #[test]
-    fn the_limit_grows_while_answers_are_as_fast_as_ever_and_stays_within_its_bounds() {
+    fn the_limit_grows_while_latency_is_stable_and_stays_within_its_bounds() {
         let mut learned = Gradient2::new(&PARAMS);
         let fast = |in_flight| Window { latency: Duration::from_millis(10), in_flight };
         for _ in 0..2000 {
@@ -177,7 +177,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_used_is_not_judged() {
+    fn the_limit_does_not_change_while_it_is_mostly_unused() {
         let mut learned = Gradient2::new(&PARAMS);
         for latency in [10, 10, 10, 500] {
             let window = Window { latency: Duration::from_millis(latency), in_flight: 1 };

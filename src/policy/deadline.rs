@@ -53,7 +53,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn timeouts_are_read_in_every_unit_and_nothing_else_is() {
+    fn timeouts_parse_in_every_unit_and_malformed_ones_are_rejected() {
         let cases: [(&str, Option<Duration>); 12] = [
             ("1H", Some(Duration::from_secs(3600))),
             ("2M", Some(Duration::from_secs(120))),
@@ -79,7 +79,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_written_reads_back_and_never_as_more() {
+    fn a_grpc_timeout_round_trips_and_is_never_rounded_up() {
         for millis in [0, 1, 999, 99_999_999, 100_000_000, 12_345_678_901] {
             let read = parse_grpc_timeout(grpc_timeout(millis).as_bytes()).unwrap();
             let meant = Duration::from_millis(millis);

@@ -156,7 +156,7 @@ mod tests {
     }
 
     #[test]
-    fn a_peak_is_taken_at_once_and_forgotten_slowly() {
+    fn a_latency_peak_applies_immediately_and_decays_slowly() {
         let ewma = PeakEwma::default();
         ewma.observe(&sample(Outcome::Success, 10), at(0));
         ewma.observe(&sample(Outcome::Success, 100), at(5));
@@ -172,7 +172,7 @@ mod tests {
     }
 
     #[test]
-    fn an_attempt_that_was_given_up_can_only_make_it_slower() {
+    fn an_abandoned_attempt_can_only_raise_the_latency_estimate() {
         let ewma = PeakEwma::default();
         ewma.observe(&sample(Outcome::Success, 20), at(0));
         ewma.observe_abandoned(Duration::from_millis(5), at(1));
@@ -190,7 +190,7 @@ mod tests {
     }
 
     #[test]
-    fn a_fast_failure_is_no_bargain_and_one_success_wipes_it_out() {
+    fn a_fast_failure_is_penalized_and_one_success_clears_the_penalty() {
         for outcome in [Outcome::LocalOrigin, Outcome::GatewayError, Outcome::ServerError, Outcome::Throttled]
         {
             let ewma = PeakEwma::default();
@@ -207,7 +207,7 @@ mod tests {
     }
 
     #[test]
-    fn the_penalty_is_gone_within_seconds_so_that_the_endpoint_is_asked_again() {
+    fn the_failure_penalty_decays_within_seconds() {
         let ewma = PeakEwma::default();
         ewma.observe(&sample(Outcome::Success, 1), at(0));
         ewma.observe(&sample(Outcome::LocalOrigin, 0), at(10));
@@ -216,7 +216,7 @@ mod tests {
     }
 
     #[test]
-    fn what_the_endpoint_asks_for_counts_up_to_five_minutes() {
+    fn the_retry_after_penalty_is_capped_at_five_minutes() {
         let ewma = PeakEwma::default();
         let asking = Sample { retry_after: Some(Duration::from_secs(3600)), ..sample(Outcome::Throttled, 1) };
         ewma.observe(&asking, at(0));
@@ -224,7 +224,7 @@ mod tests {
     }
 
     #[test]
-    fn an_endpoint_nobody_has_heard_of_gets_one_request_first() {
+    fn an_endpoint_without_samples_costs_nothing_until_a_request_is_in_flight() {
         let ewma = PeakEwma::default();
         assert!(ewma.cost(0, at(0)) == 0.0);
         assert!(ewma.cost(1, at(0)) > 0.05);
@@ -232,7 +232,7 @@ mod tests {
     }
 
     #[test]
-    fn a_sample_from_another_thread_a_moment_ahead_is_no_age() {
+    fn a_sample_with_a_slightly_future_timestamp_does_not_decay() {
         let ewma = PeakEwma::default();
         ewma.observe(&sample(Outcome::Success, 100), at(1_000));
         assert!((millis(&ewma, at(990)) - 100.0).abs() < 0.1);

@@ -62,7 +62,7 @@ mod tests {
     const ABORT: Option<StatusCode> = Some(StatusCode::SERVICE_UNAVAILABLE);
 
     #[test]
-    fn the_percentage_of_the_draws_meets_the_configured_fault() {
+    fn the_fault_is_injected_for_the_configured_percentage_of_rolls() {
         let params = FaultParams { delay: DELAY, abort: ABORT, percent: 7, headers: false };
         let met = (0..100).filter(|roll| params.decide(Fault::default(), *roll).abort == ABORT).count();
         assert_eq!(met, 7);
@@ -70,7 +70,7 @@ mod tests {
     }
 
     #[test]
-    fn a_header_is_heard_only_where_it_is_allowed() {
+    fn a_fault_header_is_honored_only_if_enabled() {
         let requested = Fault { delay: None, abort: Some(StatusCode::BAD_GATEWAY) };
         let closed = FaultParams { delay: DELAY, abort: None, percent: 0, headers: false };
         assert_eq!(closed.decide(requested, 0), Fault::default());
@@ -79,7 +79,7 @@ mod tests {
     }
 
     #[test]
-    fn headers_of_faults_are_bounded_and_nonsense_is_ignored() {
+    fn fault_header_values_are_bounded_and_invalid_ones_ignored() {
         assert_eq!(parse_delay(b"250"), Some(Duration::from_millis(250)));
         assert_eq!(parse_delay(b"99999999"), Some(MAX_REQUESTED_DELAY));
         for nonsense in [&b""[..], b"-1", b"1s", b"\xff"] {

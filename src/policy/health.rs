@@ -101,13 +101,13 @@ mod tests {
     }
 
     #[test]
-    fn nothing_is_known_before_the_first_result() {
+    fn health_is_unknown_before_the_first_result() {
         let state = HealthState::new(Thresholds { healthy: 2, unhealthy: 3 });
         assert_eq!(state.state, None);
     }
 
     #[test]
-    fn new_thresholds_keep_what_is_known() {
+    fn changing_thresholds_keeps_the_health_state_and_failure_count() {
         let mut state = HealthState::new(Thresholds { healthy: 2, unhealthy: 5 });
         state.observe(CheckResult::Passed);
         state.observe(CheckResult::Failed);

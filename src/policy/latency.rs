@@ -117,7 +117,7 @@ mod tests {
     }
 
     #[test]
-    fn little_or_old_knowledge_is_none() {
+    fn too_few_or_stale_samples_give_no_percentile() {
         let latencies = Latencies::default();
         (0..19).for_each(|_| latencies.observe(Duration::from_millis(5), at(0)));
         assert_eq!(latencies.percentile(50, at(0)), None);
@@ -127,7 +127,7 @@ mod tests {
     }
 
     #[test]
-    fn old_answers_make_room_for_new_ones() {
+    fn new_latency_samples_displace_old_ones() {
         let latencies = Latencies::default();
         for second in 0..40 {
             let latency = Duration::from_millis(if second < 20 { 100 } else { 1 });

@@ -209,7 +209,7 @@ mod tests {
     }
 
     #[test]
-    fn the_next_priority_takes_what_the_one_before_it_cannot() {
+    fn load_spills_over_to_the_next_priority_as_health_drops() {
         // Figures from Envoy's documentation of priority levels.
         for (levels, shares) in [
             (&[(100, 100), (100, 100)][..], &[10_000, 0][..]),
@@ -226,7 +226,7 @@ mod tests {
     }
 
     #[test]
-    fn priorities_in_panic_keep_their_part() {
+    fn priorities_in_panic_mode_keep_their_share_of_the_load() {
         let division = priorities(&[(25, 100), (25, 100)]);
         assert_eq!(division, LoadSplit { shares: vec![5000, 5000], panic: 0b11 });
         assert_eq!(priorities(&[(0, 3), (0, 1)]), LoadSplit { shares: vec![7500, 2500], panic: 0b11 });
@@ -234,7 +234,7 @@ mod tests {
     }
 
     #[test]
-    fn open_circuits_send_traffic_on_without_panic() {
+    fn open_circuits_shift_traffic_to_the_next_priority_without_panic_mode() {
         let mut groups = [group(0, "", 4, 4), group(1, "", 4, 4)];
         groups[0].available = 0;
         let division = split_load(&groups, &ZoneParams::None, None, 50);
@@ -245,7 +245,7 @@ mod tests {
     }
 
     #[test]
-    fn traffic_stays_in_a_zone_with_its_part_of_the_endpoints() {
+    fn traffic_stays_in_the_local_zone_if_it_has_its_share_of_endpoints() {
         let aware = ZoneParams::Aware { min_endpoints: 6 };
         assert_eq!(zones(&aware, "a", &[("a", 3, 3), ("b", 3, 3)]), [10_000, 0]);
         assert_eq!(zones(&aware, "a", &[("a", 4, 4), ("b", 2, 2)]), [10_000, 0]);
@@ -256,7 +256,7 @@ mod tests {
     }
 
     #[test]
-    fn zones_do_not_matter_to_a_stranger_or_a_small_service() {
+    fn zones_are_ignored_for_a_caller_in_an_unknown_zone_or_a_small_service() {
         let aware = ZoneParams::Aware { min_endpoints: 6 };
         assert_eq!(zones(&aware, "x", &[("a", 3, 3), ("b", 3, 3)]), [5000, 5000]);
         assert_eq!(zones(&aware, "a", &[("a", 2, 2), ("b", 2, 2)]), [5000, 5000]);
@@ -264,7 +264,7 @@ mod tests {
     }
 
     #[test]
-    fn the_local_zone_keeps_what_it_can_take() {
+    fn the_local_zone_keeps_as_much_traffic_as_its_healthy_endpoints_allow() {
         let local = ZoneParams::Local;
         assert_eq!(zones(&local, "a", &[("a", 5, 7), ("b", 2, 2)]), [10_000, 0]);
         assert_eq!(zones(&local, "a", &[("a", 1, 2), ("b", 2, 2), ("c", 1, 1)]), [7000, 2000, 1000]);
@@ -273,7 +273,7 @@ mod tests {
     }
 
     #[test]
-    fn weights_of_zones_shrink_with_their_endpoints() {
+    fn zone_weights_shrink_as_endpoints_become_unhealthy() {
         let weighted = ZoneParams::Weighted(vec![("a".into(), 3), ("b".into(), 1)]);
         assert_eq!(zones(&weighted, "", &[("a", 2, 2), ("b", 8, 8)]), [7500, 2500]);
         assert_eq!(zones(&weighted, "", &[("a", 0, 2), ("b", 8, 8)]), [0, 10_000]);
@@ -281,7 +281,7 @@ mod tests {
     }
 
     #[test]
-    fn whatever_the_counts_everything_is_divided() {
+    fn shares_sum_to_the_total_for_any_endpoint_counts() {
         for seed in 0..200 {
             let mut rng = fastrand::Rng::with_seed(seed);
             let names = ["a", "b", "c"];

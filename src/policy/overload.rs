@@ -134,7 +134,7 @@ mod tests {
     }
 
     #[test]
-    fn each_resource_calls_for_what_helps_it() {
+    fn each_overloaded_resource_triggers_its_own_actions() {
         use Action::{RefuseRequests, ShedLowPriority, StopAccepting, StopKeepAlive};
         let all = vec![StopKeepAlive, ShedLowPriority, RefuseRequests, StopAccepting];
         for (used, expected) in [
@@ -149,7 +149,7 @@ mod tests {
     }
 
     #[test]
-    fn an_action_ends_only_well_below_the_point_where_it_began() {
+    fn an_action_ends_only_when_usage_is_clearly_below_its_threshold() {
         let mut overload = Overload::default();
         for (used, refusing) in [(0.97, false), (0.98, true), (0.96, true), (0.949, false), (0.97, false)] {
             assert_eq!(active(&mut overload, [used, 0.0, 0.0]).contains(&Action::RefuseRequests), refusing);
@@ -157,7 +157,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_known_calls_for_nothing_and_off_is_off() {
+    fn no_action_triggers_if_usage_is_unknown_or_the_feature_is_disabled() {
         assert!(Overload::default().update(&PARAMS, &[None; 3]).is_empty());
         let off = OverloadParams { enabled: false, ..PARAMS };
         assert!(Overload::default().update(&off, &[Some(9.0); 3]).is_empty());

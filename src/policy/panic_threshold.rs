@@ -64,7 +64,7 @@ mod tests {
     }
 
     #[test]
-    fn five_sevenths_are_enough_for_any_threshold() {
+    fn five_of_seven_healthy_endpoints_avoid_panic_mode_at_any_threshold() {
         assert!(!alone(5, 7, 100));
         assert!(alone(71, 100, 100));
         assert!(!alone(72, 100, 100));

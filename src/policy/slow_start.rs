@@ -20,7 +20,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_share_grows_in_proportion_to_the_time_from_a_tenth_to_all() {
+    fn the_share_grows_linearly_from_a_tenth_to_full() {
         let cases = [
             (0, 10, 0.1),
             (500, 10, 0.1),

@@ -91,7 +91,7 @@ mod tests {
     }
 
     #[test]
-    fn what_happened_counts_for_the_window_and_not_longer() {
+    fn events_expire_when_they_leave_the_window() {
         let window = Window::default();
         assert_eq!(window.sum(at(0)), 0);
         window.add(at(0));
@@ -113,7 +113,7 @@ mod tests {
     }
 
     #[test]
-    fn the_count_is_that_of_a_list_of_events() {
+    fn the_window_sum_matches_a_plain_list_of_events() {
         for seed in 0..200 {
             let mut rng = fastrand::Rng::with_seed(seed);
             let window = Window::default();

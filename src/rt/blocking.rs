@@ -21,7 +21,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn other_tasks_go_on_beside_long_work() {
+    fn other_tasks_keep_running_during_blocking_work() {
         let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).build().unwrap();
         let (sender, receiver) = mpsc::channel();
         let (begun, begins) = tokio::sync::oneshot::channel();
@@ -42,7 +42,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn work_is_done_where_there_is_one_thread_only() {
+    async fn blocking_work_runs_without_a_multi_threaded_runtime() {
         assert_eq!(run_blocking(|| 7), 7);
     }
 }

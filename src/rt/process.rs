@@ -24,7 +24,7 @@ mod tests {
     use rustix::process::{Resource, getrlimit};
 
     #[test]
-    fn the_process_may_open_as_many_files_as_its_hard_limit_says() {
+    fn the_descriptor_limit_is_raised_to_the_hard_limit() {
         super::raise_descriptor_limit();
         let limit = getrlimit(Resource::Nofile);
         assert_eq!(limit.current, limit.maximum);

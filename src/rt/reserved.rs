@@ -72,7 +72,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_started_from_elsewhere_runs_on_the_thread() {
+    fn tasks_spawned_from_another_runtime_run_on_the_reserved_thread() {
         let reserved = ReservedThread::start("reserved").unwrap();
         let spawner = reserved.spawner();
         let caller = tokio::runtime::Builder::new_current_thread().build().unwrap();

@@ -84,7 +84,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_kind_of_failure_has_a_row_of_its_own() {
+    fn each_failure_kind_has_its_own_consecutive_counter() {
         use EjectionCause as Cause;
         let all = ConsecutiveParams { any_5xx: 3, gateway_failure: 2, local_origin_failure: 2 };
         let only_5xx = ConsecutiveParams { gateway_failure: 0, ..all };

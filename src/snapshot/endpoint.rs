@@ -459,7 +459,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn whoever_answers_can_be_reached() {
+    fn an_error_response_marks_an_endpoint_reachable_again() {
         let live = EndpointLive::new(true, 0);
         let record_sample = |outcome| {
             let sample = Sample { outcome, latency: Duration::ZERO, retry_after: None };

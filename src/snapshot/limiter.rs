@@ -202,7 +202,7 @@ mod tests {
     }
 
     #[test]
-    fn ten_million_keys_stay_within_the_bound_and_live_ones_keep_their_own_bucket() {
+    fn the_key_count_stays_bounded_and_active_keys_keep_their_own_bucket() {
         // benches/policy/limit.rs tests 10 million keys with a limit of 100 000; the code is the same at every size.
         const MOST: u64 = 1_000;
         let limiter = limiter(&Arc::default(), 1, 1_000);
@@ -223,7 +223,7 @@ mod tests {
     }
 
     #[test]
-    fn room_is_made_of_keys_whose_bucket_is_full_again() {
+    fn keys_with_refilled_buckets_are_evicted_to_make_room() {
         let limiter = limiter(&Arc::default(), 1, 100);
         for number in 0..100 {
             assert!(limiter.check_key(key(number), Mono::ZERO).is_ok());
@@ -236,7 +236,7 @@ mod tests {
     }
 
     #[test]
-    fn a_new_limiter_on_the_same_store_goes_on_where_the_old_one_was() {
+    fn a_new_limiter_on_the_same_store_keeps_the_bucket_state() {
         let store = Arc::default();
         let old = limiter(&store, 1, 100);
         assert!(old.check_key(7, Mono::ZERO).is_ok());

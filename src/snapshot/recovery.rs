@@ -101,14 +101,14 @@ mod tests {
     }
 
     #[test]
-    fn who_was_well_and_is_well_again_is_back_once_each_time() {
+    fn each_recovery_of_an_endpoint_is_reported_once() {
         let absence = EndpointRecovery::default();
         let said = has_recovered(&absence, &[WELL, WELL, SICK, SICK, WELL, WELL, SICK, WELL]);
         assert_eq!(said, [false, false, false, false, true, false, false, true]);
     }
 
     #[test]
-    fn who_is_well_for_the_first_time_is_new_and_not_back() {
+    fn becoming_healthy_for_the_first_time_is_not_a_recovery() {
         let absence = EndpointRecovery::default();
         assert_eq!(has_recovered(&absence, &[SICK, SICK]), [false; 2]);
         assert!(absence.is_new());
@@ -117,14 +117,14 @@ mod tests {
     }
 
     #[test]
-    fn who_was_away_as_a_whole_is_back_when_it_is_well() {
+    fn an_excluded_endpoint_recovers_when_it_becomes_healthy() {
         let absence = EndpointRecovery::default();
         absence.mark_excluded();
         assert_eq!(has_recovered(&absence, &[SICK, SICK, WELL, WELL]), [false, false, true, false]);
     }
 
     #[test]
-    fn who_gets_traffic_in_panic_was_not_away_and_is_not_spared() {
+    fn an_endpoint_that_becomes_healthy_during_panic_mode_reports_no_recovery() {
         let absence = EndpointRecovery::default();
         let in_panic = |health| HealthView { in_panic: true, ..health };
         assert_eq!(has_recovered(&absence, &[WELL, in_panic(SICK), WELL]), [false; 3]);
@@ -135,7 +135,7 @@ mod tests {
     }
 
     #[test]
-    fn a_suspicion_has_to_last_as_long_as_a_warm_up_to_be_followed_by_one() {
+    fn a_suspected_endpoint_warms_up_only_if_suspected_for_a_whole_slow_start_window() {
         let absence = EndpointRecovery::default();
         let for_seconds = |seconds| [vec![WELL], vec![SUSPECTED; seconds], vec![WELL, WELL]].concat();
         assert_eq!(has_recovered(&absence, &for_seconds(1)), [false; 4]);

@@ -188,7 +188,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_a_sidecar_said_counts_for_a_while() {
+    fn the_accepted_ports_of_a_sidecar_expire_after_the_ttl() {
         let (live, now) = (SidecarLive::default(), Mono::from_nanos(5_000_000_000));
         assert_eq!(live.accepted_ports(now), None);
         for said in [
@@ -204,14 +204,14 @@ mod tests {
     }
 
     #[test]
-    fn without_other_ports_only_the_one_of_the_application_is_taken() {
+    fn without_other_ports_only_the_application_port_is_accepted() {
         let said = |other_ports| AcceptedPorts::Ports { application: Some(8080), other_ports };
         assert!(said(true).accepts(5432) && said(false).accepts(8080));
         assert!(!said(false).accepts(5432) && !AcceptedPorts::Nothing.accepts(8080));
     }
 
     #[test]
-    fn a_port_is_beside_services_where_some_are_known_and_none_is_at_it() {
+    fn a_port_is_unknown_if_its_host_has_known_services_but_none_on_that_port() {
         let mut known = Sidecars::default();
         known.add_plain("10.0.0.2:8080".parse().unwrap());
         let is_unknown_port = |address: &str| known.is_unknown_port(address.parse().unwrap());

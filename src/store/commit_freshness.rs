@@ -94,7 +94,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_certain_counts_from_before_it_was_asked() {
+    fn freshness_is_dated_from_the_request_time_minus_the_reported_age() {
         let pulse = |age_ms| CommitFreshness { committed: 7, age_ms };
         assert_eq!(valid_at(at(10), &pulse(2000)), Some(at(8)));
         assert_eq!(valid_at(at(1), &pulse(2000)), None);
@@ -102,7 +102,7 @@ mod tests {
     }
 
     #[test]
-    fn an_answer_that_comes_late_makes_nothing_older() {
+    fn a_late_confirmation_does_not_reduce_freshness() {
         let freshness = Freshness::default();
         assert_eq!(freshness.age(at(5)), None);
         freshness.confirm(at(8));

@@ -174,7 +174,7 @@ mod tests {
     }
 
     #[test]
-    fn only_who_is_of_the_same_epoch_is_heard() {
+    fn only_senders_of_the_same_epoch_are_admitted() {
         let heard = at(SECOND).admit(at(SECOND).encode_as_replica(&7_u8), SenderPolicy::SameEpoch).unwrap();
         assert_eq!(heard[..], [7]);
         for other in [at(FIRST), at(StoreId(9 << 16)), Fence::new(None, None)] {
@@ -185,7 +185,7 @@ mod tests {
     }
 
     #[test]
-    fn the_leaderless_tier_hears_all_epochs_of_one_store_and_no_other() {
+    fn the_leaderless_tier_admits_all_epochs_of_its_store_and_no_other_store() {
         let left = at(FIRST);
         left.supersede(SECOND);
         let unfounded = Fence::new(None, None);
@@ -199,7 +199,7 @@ mod tests {
     }
 
     #[test]
-    fn who_knows_no_store_yet_may_ask_and_has_no_say() {
+    fn a_node_without_a_store_is_admitted_only_as_a_client_and_serves_no_requests() {
         let asker = Fence::new(None, None);
         assert_eq!(status(&at(FIRST), asker.encode_as_client(&7_u8), SenderPolicy::AllowUnknown), None);
         assert_eq!(status(&at(FIRST), asker.encode_as_client(&7_u8), SenderPolicy::SameEpoch), Some(409));
@@ -208,7 +208,7 @@ mod tests {
     }
 
     #[test]
-    fn a_replica_that_was_left_behind_answers_nobody_and_asks_as_the_others_do() {
+    fn a_superseded_replica_rejects_all_requests_but_can_act_as_a_client() {
         let left = at(FIRST);
         assert_eq!(left.superseded(), None);
         left.supersede(SECOND);

@@ -213,7 +213,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_write_of_a_process_has_a_name_of_its_own() {
+    fn each_write_of_a_process_has_a_unique_operation_id() {
         let (first, second) = (Store::next_op().unwrap(), Store::next_op().unwrap());
         assert_eq!(first.client, second.client);
         assert!(second.sequence > first.sequence, "{first:?} {second:?}");

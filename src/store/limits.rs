@@ -86,7 +86,7 @@ mod tests {
     }
 
     #[test]
-    fn limits_change_once_all_who_keep_the_store_know_of_them() {
+    fn limits_can_change_only_when_all_store_members_support_the_feature() {
         let peers = [peer(1, &[Feature::StoreLimits]), peer(2, &[]), peer(3, &[Feature::StoreLimits])];
         assert_eq!(check_support(&[1, 3], &peers), None);
         assert!(check_support(&[1, 2, 3], &peers).unwrap().ends_with("just started: n2"));
@@ -95,7 +95,7 @@ mod tests {
     }
 
     #[test]
-    fn a_request_that_sets_them_is_noticed_wherever_it_says_so() {
+    fn a_write_to_the_limits_key_is_detected_in_either_transaction_branch() {
         let put = |key: &str| Transaction::put(Key::new(key).unwrap(), "{}".into(), Lifetime::Forever);
         assert_eq!(new_limits(&Request::Transact(put(LIMITS_KEY))), Some(&b"{}"[..]));
         let otherwise = Transaction { otherwise: put(LIMITS_KEY).then, ..Transaction::default() };

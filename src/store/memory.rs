@@ -248,7 +248,7 @@ mod tests {
     conforms!(open);
 
     #[tokio::test]
-    async fn a_change_is_told_to_be_of_whoever_asked_for_it() {
+    async fn a_change_records_the_requesting_user_as_its_author() {
         let (store, ()) = open().await;
         let op = |sequence| OpId { client: 1, sequence };
         let (key, alice) = (Key::new("a").unwrap(), store.on_behalf_of("user/alice"));
@@ -269,7 +269,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_name_that_was_given_to_another_write_is_no_panic() {
+    async fn a_reused_operation_id_returns_an_error_without_a_panic() {
         let (store, ()) = open().await;
         let op = OpId { client: 1, sequence: 1 };
         store.put(op, Key::new("a").unwrap(), "1".into(), Lifetime::Forever).await.unwrap();

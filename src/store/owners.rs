@@ -296,7 +296,7 @@ mod tests {
     }
 
     #[test]
-    fn what_concerns_a_service_is_for_its_sidecars_and_operators() {
+    fn keys_of_a_service_are_writable_only_by_its_sidecars_and_operators() {
         let web: SpiffeId = "spiffe://mesh.local/service/web".parse().unwrap();
         let kv = state(&[("rule/a", "shop"), ("rule/b", "web"), ("way/a", "shop"), ("free", "x")]);
         let delete = |key: &str| Operation::Delete(Key::new(key).unwrap());
@@ -349,7 +349,7 @@ mod tests {
     }
 
     #[test]
-    fn a_lease_does_not_end_what_is_not_ones_own() {
+    fn a_writer_cannot_revoke_a_lease_that_holds_keys_of_another_owner() {
         let web: SpiffeId = "spiffe://mesh.local/service/web".parse().unwrap();
         let mut kv = Kv::default();
         let command = |sequence, request| Command {

@@ -193,7 +193,7 @@ mod tests {
     }
 
     #[test]
-    fn a_writer_is_a_service_the_beginning_of_names_or_one_identity() {
+    fn a_writer_matches_a_service_a_name_prefix_or_one_identity() {
         let id = |path: &str| format!("spiffe://mesh.local{path}").parse::<SpiffeId>().unwrap();
         let one = Writer::Id(id("/ns/ci/sa/deploy"));
         for (writer, path, may) in [

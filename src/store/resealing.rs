@@ -87,7 +87,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn after_it_no_record_needs_an_older_key_and_none_is_lost_or_comes_back() {
+    async fn after_resealing_no_record_needs_an_older_key_or_is_lost_or_resurrected() {
         let file = Arc::new(Memory::default());
         let of = |newest, older: &[u8], plain| {
             let older = older.iter().map(|id| key(*id)).collect();

@@ -64,7 +64,7 @@ mod tests {
     }
 
     #[test]
-    fn only_lower_case_digits_are_digits() {
+    fn only_lower_case_hex_digits_parse() {
         for byte in 0..=255_u8 {
             let good = matches!(byte, b'0'..=b'9' | b'a'..=b'f');
             assert_eq!(parse::<1>(&[b'0', byte]).is_some(), good, "{byte}");

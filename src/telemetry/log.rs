@@ -223,7 +223,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_peer_sent_stays_on_its_line() {
+    fn peer_input_cannot_inject_log_lines_or_control_characters() {
         let hostile = "x\nINFO forged \u{1b}[31m\u{9b}31m";
         let text = logged(LogFormat::Text, |_| info!(peer = %hostile, "{hostile}"));
         assert_eq!(text.matches('\n').count(), 1);
@@ -241,14 +241,14 @@ mod tests {
     }
 
     #[test]
-    fn a_list_is_a_list_and_a_message_in_brackets_is_none() {
+    fn a_list_field_is_a_json_array_and_bracketed_text_stays_a_string() {
         let text = logged(LogFormat::Json, |_| info!(keys = ?["a", "b"], error = %"[c]", "changed"));
         let read: serde_json::Value = serde_json::from_str(&text).unwrap();
         assert_eq!((&read["keys"], &read["error"]), (&serde_json::json!(["a", "b"]), &"[c]".into()));
     }
 
     #[test]
-    fn words_that_are_no_level_are_refused() {
+    fn invalid_log_levels_are_rejected() {
         for good in ["info", "WARN", "off", "info,outrigger::proxy=debug", "outrigger=trace,hyper=warn"] {
             assert!(validate(good).is_ok(), "{good}");
         }

@@ -93,7 +93,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_valid_id_is_replaced_by_one_of_our_own() {
+    fn a_missing_or_invalid_id_is_replaced_by_a_generated_one() {
         let too_long = [b'x'; 129];
         let cases: [&[&[u8]]; 7] =
             [&[], &[b""], &[&too_long], &[b"two words"], &[b"caf\xe9"], &[b"tab\t"], &[b"a", b"b"]];
@@ -106,7 +106,7 @@ mod tests {
     }
 
     #[test]
-    fn a_made_id_is_a_uuid_of_version_7_with_the_time_in_front() {
+    fn a_generated_id_is_a_uuid_v7_that_starts_with_the_timestamp() {
         let (made, _) = ensured(&[]);
         let text = std::str::from_utf8(made.as_bytes()).unwrap();
         let parts: Vec<_> = text.split('-').collect();

@@ -75,7 +75,7 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_be_connected_to_is_refused() {
+    fn addresses_that_cannot_be_dialed_are_rejected() {
         assert_eq!("127.0.0.1:0".parse::<EndpointAddress>(), Err(AddressError::PortZero));
         assert_eq!("localhost:80".parse::<EndpointAddress>(), Err(AddressError::Socket));
         assert_eq!("unix:app.sock".parse::<EndpointAddress>(), Err(AddressError::UnixPath));

@@ -45,7 +45,7 @@ mod tests {
     }
 
     #[test]
-    fn a_scope_has_its_parts() {
+    fn the_scope_claim_matches_each_space_separated_value() {
         let pairs = [("scope", "read banned"), ("sub", "read banned")];
         let claims: Claims = pairs.map(|(name, value)| (name.into(), value.into())).into_iter().collect();
         assert!(

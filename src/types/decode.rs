@@ -91,13 +91,13 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_text_is_an_error() {
+    fn invalid_utf8_and_utf16_are_errors() {
         assert_eq!(decode_text(b"caf\xE9: 1"), Err(EncodingError::NotUtf8 { valid_up_to: 3 }));
         assert_eq!(decode_text(b"\xFF\xFEa\0b"), Err(EncodingError::InvalidUtf16));
     }
 
     #[test]
-    fn a_secret_has_neither_mark_nor_line_end() {
+    fn a_secret_is_stripped_of_its_bom_and_trailing_newline() {
         let marked = utf16("\u{feff}s3cret\r\n", u16::to_le_bytes);
         for bytes in [&b"s3cret"[..], b"s3cret\n", b"s3cret\r\n", b"\xEF\xBB\xBFs3cret\n", &marked] {
             assert_eq!(&*secret_line(bytes), b"s3cret", "{bytes:?}");

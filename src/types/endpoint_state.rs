@@ -75,7 +75,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_word_stands_at_the_index_of_its_discriminant() {
+    fn every_variant_is_listed_at_the_index_of_its_discriminant() {
         assert!(EndpointState::ALL.iter().enumerate().all(|(index, one)| *one as usize == index));
         assert!(Circuit::ALL.iter().enumerate().all(|(index, one)| *one as usize == index));
         assert!(TripCause::ALL.iter().enumerate().all(|(index, one)| *one as usize == index));

@@ -33,7 +33,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_a_later_release_tells_besides_is_left_out() {
+    fn unknown_features_of_a_later_release_are_ignored() {
         let told = |text: &str| Feature::from_tags(&Tags::new([(FEATURES.to_owned(), text.to_owned())]));
         assert_eq!(
             told(&format!("of-tomorrow {}", Feature::known())),

@@ -157,7 +157,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_flag_stands_at_its_own_index_with_its_own_word() {
+    fn every_flag_is_listed_at_its_own_index_and_has_a_unique_name() {
         for (index, flag) in Flag::ALL.iter().enumerate() {
             assert_eq!(*flag as usize, index);
         }

@@ -65,7 +65,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_no_known_code_is_unknown() {
+    fn an_invalid_grpc_status_parses_as_unknown() {
         let codes = [&b"0"[..], b"14", b"16", b"17", b"99999", b"", b"x", b"-1", b"\xff"];
         assert_eq!(codes.map(|text| GrpcStatus::parse(text).code()), [0, 14, 16, 2, 2, 2, 2, 2, 2]);
     }

@@ -33,7 +33,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_key_has_quotation_marks_or_none() {
+    fn a_key_may_be_quoted_or_unquoted() {
         let read = |values: &[&str]| {
             let mut headers = HeaderMap::new();
             for value in values {

@@ -342,7 +342,7 @@ mod tests {
     }
 
     #[test]
-    fn identities_of_others_are_read_but_name_no_service() {
+    fn foreign_spiffe_ids_parse_but_name_no_service() {
         let id: SpiffeId = "spiffe://mesh.local/ns/shop/sa/web".parse().unwrap();
         assert_eq!((id.path(), id.service()), ("/ns/shop/sa/web", None));
         let below: SpiffeId = "spiffe://mesh.local/service/web/1".parse().unwrap();
@@ -383,7 +383,7 @@ mod tests {
     }
 
     #[test]
-    fn what_could_be_read_in_two_ways_is_no_identity() {
+    fn ambiguous_or_malformed_spiffe_ids_are_rejected() {
         use IdentityError::{Path, Scheme, TooLong, TrustDomain as Domain};
         for (text, error) in [
             ("", Scheme),
@@ -421,7 +421,7 @@ mod tests {
     }
 
     #[test]
-    fn a_service_is_named_by_its_segment_of_a_path_of_this_form_only() {
+    fn a_service_name_is_extracted_only_from_paths_that_match_the_template() {
         let path: ServicePath = "/ns/*/sa/{service}".parse().unwrap();
         let named = |text: &'static str| path.find(text).map(|found| &text[found]);
         assert_eq!(named("/ns/shop/sa/web"), Some("web"));
@@ -436,7 +436,7 @@ mod tests {
     }
 
     #[test]
-    fn what_names_no_service_or_two_is_refused() {
+    fn a_path_template_that_is_malformed_or_lacks_exactly_one_service_is_rejected() {
         for text in
             ["", "/", "/service", "{service}", "/a/{service}/{service}", "/a//{service}", "/a*/{service}"]
         {

@@ -72,7 +72,7 @@ mod tests {
     const KEY: &str = "ed25519:d75a980182b10ab7d54bfed3c964073a0ee172f3daa62325af021a68f707511a";
 
     #[test]
-    fn a_key_is_written_as_it_is_read_and_fits_one_token() {
+    fn an_operator_key_round_trips_and_matches_only_its_token() {
         let key = OperatorKey::from_token(TOKEN).unwrap();
         assert_eq!((key.to_string().as_str(), KEY.parse()), (KEY, Ok(key)));
         assert!(key.matches(TOKEN) && !key.matches(&TOKEN.replace('9', "8")) && !key.matches("short"));
@@ -82,7 +82,7 @@ mod tests {
     }
 
     #[test]
-    fn a_signature_is_of_one_token_and_one_message() {
+    fn a_signature_verifies_only_for_its_token_and_message() {
         let (key, signed) = (OperatorKey::from_token(TOKEN).unwrap(), sign(TOKEN, b"an order").unwrap());
         assert!(key.verify(b"an order", &signed) && !key.verify(b"another", &signed));
         let other = sign(&TOKEN.replace('9', "8"), b"an order").unwrap();

@@ -24,7 +24,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_turns_a_line_or_hides_in_it_is_shown_as_such() {
+    fn bidi_overrides_and_invisible_characters_are_replaced() {
         let shown = |text: &str| text.chars().map(sanitise_char).collect::<String>();
         assert_eq!(shown("a\u{1b}[1m\u{202e}gpj\u{200b}.exe"), "a [1m\u{fffd}gpj\u{fffd}.exe");
         for text in ["Zoë 東京", "👩\u{200d}🚀", "می\u{200c}خواهم"] {

@@ -59,7 +59,7 @@ mod tests {
     }
 
     #[test]
-    fn it_is_not_in_what_programmers_print() {
+    fn a_secret_is_redacted_in_debug_output() {
         assert_eq!(format!("{:?}", Some(Secret::new("hunter2"))), "Some(***)");
     }
 }

@@ -54,7 +54,7 @@ mod tests {
     }
 
     #[test]
-    fn everything_wanted_must_be_there() {
+    fn contains_all_requires_every_given_tag() {
         let key = tags(&[("zone", "a"), ("version", "v2")]);
         for (required, contained) in [
             (tags(&[]), true),

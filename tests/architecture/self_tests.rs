@@ -26,7 +26,7 @@ fn assert_none(violations: &[String]) {
 }
 
 #[test]
-fn an_import_against_the_table_is_found_in_every_spelling() {
+fn a_forbidden_import_is_found_in_every_spelling() {
     for text in [
         "//! x\nuse crate::proxy::framing::Guard;",
         "//! x\nuse crate::{types::Mono, proxy::framing};",
@@ -44,7 +44,7 @@ fn an_import_against_the_table_is_found_in_every_spelling() {
 }
 
 #[test]
-fn an_import_of_the_next_line_is_reported_at_its_own_line() {
+fn an_import_in_a_multi_line_use_is_reported_at_its_own_line() {
     let text = "//! x\nuse crate::{\n    types::Mono,\n    proxy::framing,\n};";
     assert_one(&rules::imports(&file("src/policy/mod.rs", text)), "src/policy/mod.rs:4:");
 }
@@ -63,7 +63,7 @@ fn one_super_in_a_child_file_stays_in_the_module() {
 }
 
 #[test]
-fn the_crate_root_as_a_whole_is_no_import() {
+fn a_glob_import_of_the_crate_root_is_reported() {
     assert_one(&rules::imports(&file("src/net/mod.rs", "use crate::*;")), "src/net/mod.rs:1: `crate::*`");
     assert_one(&rules::imports(&file("src/net/mod.rs", "use super::*;")), "src/net/mod.rs:1: `super::*`");
 }
@@ -114,7 +114,7 @@ fn every_item_and_file_of_the_proxy_has_a_layer() {
 }
 
 #[test]
-fn files_that_import_each_other_in_a_circle_are_found() {
+fn import_cycles_between_files_are_found() {
     let files = |last: &str| -> Vec<SourceFile> {
         [
             ("src/net/mod.rs", "mod dial;\nmod tls;\nmod bind;\npub use tls::accept;"),
@@ -165,7 +165,7 @@ fn data_and_arguments_are_pure() {
 }
 
 #[test]
-fn clocks_and_chance_outside_rt_are_found() {
+fn clocks_and_randomness_outside_rt_are_found() {
     for text in [
         "fn f() { std::time::Instant::now(); }",
         "fn f() { tokio::time::Instant::now(); }",
@@ -197,7 +197,7 @@ fn tasks_and_threads_outside_rt_need_an_owner() {
 }
 
 #[test]
-fn a_foreign_crate_outside_its_home_is_found() {
+fn an_external_crate_outside_its_allowed_modules_is_found() {
     for (krate, home) in [
         ("arc_swap", "src/types/live.rs"),
         ("hyper", "src/proxy/codec.rs"),
@@ -278,7 +278,7 @@ fn a_missing_or_empty_header_is_reported() {
 }
 
 #[test]
-fn names_that_say_nothing_are_reported() {
+fn generic_file_names_are_reported() {
     for path in
         ["src/util.rs", "src/net/helpers/mod.rs", "tests/common/mod.rs", "src/pool_manager.rs", "src/misc.rs"]
     {

@@ -10,7 +10,7 @@ use outrigger::{
 use super::{Bundle, REFERENCE, found, valid, with};
 
 #[test]
-fn a_store_without_mesh_is_refused_unless_etcd_keeps_it() {
+fn a_store_without_a_mesh_is_rejected_unless_its_backend_is_etcd() {
     assert_eq!(found(&with("store: { backend: embedded, mode: client }")), ["OR106 4:8"]);
     assert_eq!(found(&with("store: { backend: consul }")), ["OR106 4:8", "OR109 4:19"]);
 }
@@ -23,7 +23,7 @@ fn etcd(bundle: &Bundle) -> &EtcdParams {
 }
 
 #[test]
-fn an_etcd_needs_endpoints_alone() {
+fn the_etcd_backend_requires_only_endpoints() {
     let bundle = valid(&with("store: { backend: etcd, etcd: { endpoints: [\"http://10.0.0.1:2379\"] } }"));
     let params = etcd(&bundle);
     assert_eq!(params.endpoints, ["http://10.0.0.1:2379".into()]);
@@ -38,7 +38,7 @@ fn an_etcd_needs_endpoints_alone() {
 }
 
 #[test]
-fn what_is_shown_of_an_etcd_means_the_same_and_no_password_is_in_it() {
+fn the_effective_etcd_config_round_trips_and_hides_the_password() {
     let section = "store:\n  backend: etcd\n  data_dir: /var/lib/outrigger\n  etcd:\n    endpoints: [\"https://[::1]:2379\", \"https://e:1\"]\n    prefix: a/b\n    username: me\n    password: secret-word\n    timeout: 500ms\n    tls: { ca: /ca.pem, cert: /own.pem, key: /own.key, server_name: etcd.local }\n";
     let bundle = valid(&with(section));
     assert_eq!(&*etcd(&bundle).prefix, "a/b/");
@@ -49,7 +49,7 @@ fn what_is_shown_of_an_etcd_means_the_same_and_no_password_is_in_it() {
 }
 
 #[test]
-fn the_etcd_of_reference_yaml_is_one() {
+fn the_etcd_section_of_reference_yaml_is_valid() {
     let is_of_it = |line: &&str| line.starts_with("#   # etcd:") || line.starts_with("#   #   ");
     let lines = REFERENCE.lines().skip_while(|line| !line.starts_with("#   # etcd:"));
     let section: String = lines.take_while(is_of_it).map(|line| format!("  {}\n", &line[6..])).collect();
@@ -62,7 +62,7 @@ fn the_etcd_of_reference_yaml_is_one() {
 }
 
 #[test]
-fn mistakes_about_etcd_are_found_at_their_place() {
+fn etcd_config_errors_are_reported_at_their_position() {
     let cases = [
         ("etcd: {}", "OR106 6:9"),
         ("etcd: { endpoints: [] }", "OR112 6:22"),

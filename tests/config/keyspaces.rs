@@ -23,7 +23,7 @@ fn space(text: &str, name: &str) -> Option<Keyspace> {
 }
 
 #[test]
-fn a_quorum_is_most_of_the_replicas_unless_the_file_says_otherwise() {
+fn the_quorum_defaults_to_a_majority_of_the_replicas() {
     let second = Duration::from_secs(1);
     let three = Spec { replicas: 3, reads: 2, writes: 2, read_timeout: second, write_timeout: second };
     let usual = Keyspace { level: KeyspaceLevel::Quorum, spec: three };
@@ -40,7 +40,7 @@ fn a_quorum_is_most_of_the_replicas_unless_the_file_says_otherwise() {
 }
 
 #[test]
-fn what_is_shown_is_read_as_the_same() {
+fn the_effective_keyspace_config_round_trips() {
     let text = text("{ a: { replicas: 5, quorum_writes: 4, write_timeout: 2s }, b: { level: eventual } }");
     let bundle = valid(&text);
     let shown = config::effective_yaml(&bundle);
@@ -50,7 +50,7 @@ fn what_is_shown_is_read_as_the_same() {
 }
 
 #[test]
-fn numbers_that_do_not_go_together_are_refused_where_they_stand() {
+fn inconsistent_replica_and_quorum_counts_are_rejected() {
     for (spaces, codes) in [
         ("{ a: { quorum_reads: 1 } }", &["OR112"][..]),
         ("{ a: { quorum_writes: 1 } }", &["OR112"]),

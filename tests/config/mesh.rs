@@ -29,7 +29,7 @@ fn again(bundle: &Bundle) -> Bundle {
 }
 
 #[test]
-fn the_mesh_of_reference_yaml_is_one_and_its_values_are_the_defaults_of_the_code() {
+fn the_mesh_section_of_reference_yaml_is_valid_and_matches_the_defaults() {
     let section: String = REFERENCE
         .lines()
         .skip_while(|line| !line.starts_with("# mesh:"))
@@ -72,7 +72,7 @@ fn mesh_yaml_needs_no_address_of_any_instance() {
 }
 
 #[test]
-fn a_node_is_called_like_its_machine_unless_that_is_no_name() {
+fn the_node_name_is_required_if_the_hostname_is_not_a_valid_name() {
     let text = with(&format!("mesh: {{ gossip_key: {}, data_dir: none }}", key()));
     let findings = config::parse("x", &text, &Machine("my laptop")).unwrap_err();
     assert_eq!(
@@ -82,7 +82,7 @@ fn a_node_is_called_like_its_machine_unless_that_is_no_name() {
 }
 
 #[test]
-fn members_to_join_are_addresses_names_and_service_records() {
+fn join_accepts_addresses_dns_names_and_srv_records() {
     let text = with_mesh("").replace(
         "data_dir: none",
         "data_dir: none, join: ['10.0.0.1:7946', '[::1]:7946', 'Seed.internal:7', 'dns+srv:_mesh._tcp.Example.com']",
@@ -102,7 +102,7 @@ fn members_to_join_are_addresses_names_and_service_records() {
 }
 
 #[test]
-fn mistakes_in_the_mesh_are_found_at_their_place() {
+fn mesh_config_errors_are_reported_at_their_position() {
     // Content of the section besides node, key and directory; the invalid part of it; and the code.
     let cases = [
         ("cluster: a b", "a b", "OR112"),
@@ -165,7 +165,7 @@ outrigger.yaml: 1 error
 }
 
 #[test]
-fn who_is_only_named_is_found_in_the_mesh() {
+fn a_service_that_is_only_referenced_is_discovered_through_the_mesh() {
     let bundle = valid(&with_mesh(
         "
 defaults: { connect_timeout: 2s }
@@ -208,7 +208,7 @@ services:
 }
 
 #[test]
-fn mistakes_about_services_of_the_mesh_are_found_at_their_place() {
+fn mesh_service_config_errors_are_reported_at_their_position() {
     let cases = [
         ("services: { api: { dns_refresh: 5s } }", "OR114 5:33"),
         ("services: { api: { tls: { mode: simple } } }", "OR114 5:25"),
@@ -232,7 +232,7 @@ fn mistakes_about_services_of_the_mesh_are_found_at_their_place() {
 }
 
 #[test]
-fn all_of_the_mesh_but_the_weight_needs_a_restart() {
+fn mesh_changes_other_than_the_weight_require_a_restart() {
     let old = valid(&with_mesh(""));
     let new = with_mesh("").replace("web-1", "web-2").replace("0123", "4567");
     let new = valid(&new.replace("data_dir: none", "data_dir: none, weight: 3"));
@@ -247,7 +247,7 @@ fn all_of_the_mesh_but_the_weight_needs_a_restart() {
 }
 
 #[test]
-fn the_key_is_shown_nowhere() {
+fn the_gossip_key_is_redacted_in_effective_config_and_debug_output() {
     let bundle = valid(&with_mesh(""));
     assert_eq!(config::effective_json(&bundle)["mesh"]["gossip_key"], "***");
     assert!(!format!("{bundle:?}").contains(&key()));
@@ -255,7 +255,7 @@ fn the_key_is_shown_nowhere() {
 }
 
 #[test]
-fn a_service_of_the_mesh_that_is_called_almost_as_one_of_the_file_is_asked_about() {
+fn a_mesh_service_name_that_looks_like_a_typo_of_a_configured_one_is_reported() {
     let text = |route: &str| {
         with_mesh(&format!(
             "services: {{ shop: {{}} }}\nroutes:\n- service: shop\n- service: {route}\n  match: {{ path: /a }}\n"

@@ -38,7 +38,7 @@ fn read(export: &str, variables: &[(&'static str, &'static str)]) -> (Option<Spa
 const ENDPOINT: (&str, &str) = ("OTEL_EXPORTER_OTLP_ENDPOINT", "http://c:4318");
 
 #[test]
-fn nothing_is_exported_unless_somebody_names_a_collector() {
+fn no_spans_are_exported_unless_a_collector_is_configured() {
     let others = [
         ("OTEL_TRACES_SAMPLER", "always_on"),
         ("OTEL_SERVICE_NAME", "x"),
@@ -76,7 +76,7 @@ fn the_protocol_follows_from_the_port_unless_it_is_given() {
 }
 
 #[test]
-fn variables_count_as_the_sdks_of_opentelemetry_read_them() {
+fn otel_environment_variables_are_read_as_the_sdks_read_them() {
     let variables = [
         ("OTEL_EXPORTER_OTLP_ENDPOINT", "http://c:4317/base"),
         ("OTEL_EXPORTER_OTLP_PROTOCOL", "grpc"),
@@ -111,7 +111,7 @@ fn variables_count_as_the_sdks_of_opentelemetry_read_them() {
 }
 
 #[test]
-fn a_variable_that_cannot_be_read_has_no_effect_and_is_told() {
+fn an_invalid_environment_variable_is_ignored_with_a_warning() {
     let broken = [
         ENDPOINT,
         ("OTEL_EXPORTER_OTLP_PROTOCOL", "http/json"),
@@ -126,7 +126,7 @@ fn a_variable_that_cannot_be_read_has_no_effect_and_is_told() {
 }
 
 #[test]
-fn mistakes_in_the_file_are_found_at_their_places() {
+fn export_config_errors_are_reported_at_their_position() {
     for (export, expected) in [
         ("{ endpoint: \"c:4317\" }", "OR112 4:45"),
         ("{ endpoint: \"http://me:pw@c:1\" }", "OR112 4:45"),
@@ -143,7 +143,7 @@ fn mistakes_in_the_file_are_found_at_their_places() {
 }
 
 #[test]
-fn what_is_shown_of_it_means_the_same_and_has_no_secret() {
+fn the_effective_export_config_round_trips_and_hides_secrets() {
     let export = "{ endpoint: \"http://c:4318\", headers: { x-tenant: hunter2 }, resource: { zone: a }, slow: 0s, ca_file: ca.pem }";
     let bundle = valid(&with(&format!("telemetry: {{ tracing: {{ export: {export} }} }}")));
     let shown = config::effective_yaml(&bundle);

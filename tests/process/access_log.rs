@@ -29,7 +29,7 @@ async fn line_of(sidecar: &Sidecar, id: &str) -> Value {
 }
 
 #[tokio::test]
-async fn a_request_that_cannot_be_read_is_logged_as_far_as_it_can_with_the_rule_and_the_clients_id() {
+async fn a_malformed_request_is_logged_with_its_parsed_parts_reason_and_request_id() {
     let sidecar = Sidecar::start(api(&[nobody()])).await;
     for (request, rule, line, path, host) in [
         ("GET /a b HTTP/1.1\r\nhost: shop\r\n\r\n", "target", "GET /a b HTTP/1.1", "/a b", "shop"),
@@ -113,7 +113,7 @@ async fn failures_of_the_endpoint_have_a_name_for_each_cause() {
 }
 
 #[tokio::test]
-async fn a_failure_behind_another_sidecar_is_that_sidecars_and_both_lines_have_one_id() {
+async fn a_failure_behind_a_remote_sidecar_is_attributed_to_it_under_one_request_id() {
     let pair =
         Pair::start_with(&App::saying("x").await, json!({}), json!({ "service": { "address": nobody() } }))
             .await;
@@ -130,7 +130,7 @@ async fn a_failure_behind_another_sidecar_is_that_sidecars_and_both_lines_have_o
 }
 
 #[tokio::test]
-async fn a_caller_whose_certificate_was_revoked_reads_that_it_is_its_own() {
+async fn a_revoked_caller_logs_that_its_own_certificate_is_revoked() {
     let app = App::saying("hello").await;
     let authority = Authority::new("mesh");
     let shown = authority.service("web");
@@ -145,7 +145,7 @@ async fn a_caller_whose_certificate_was_revoked_reads_that_it_is_its_own() {
 }
 
 #[tokio::test]
-async fn plaintext_to_a_port_for_mutual_tls_is_a_request_with_a_line_and_an_id() {
+async fn a_plaintext_request_to_an_mtls_port_is_logged_with_a_request_id() {
     let api_folder = Folder::of(&Authority::new("mesh"), "api");
     let api = Sidecar::start(serving(&App::saying("x").await, &api_folder, "strict")).await;
     let answer = get(api.inbound(), "shop", "/plain?key=hunter2").await;
@@ -182,7 +182,7 @@ async fn hasty() -> App {
 }
 
 #[tokio::test]
-async fn a_session_that_ends_with_a_goodbye_is_no_failure_of_the_endpoint() {
+async fn a_reset_after_the_end_of_a_tcp_session_is_not_an_endpoint_failure() {
     let app = hasty().await;
     let sidecar = Sidecar::start(postgres(&[app.endpoint()])).await;
     let mut client = Client::connect(address(&sidecar, "db").await).await;
@@ -263,7 +263,7 @@ async fn the_status_of_a_grpc_call_is_in_log_and_metrics_and_counts_for_the_brea
 }
 
 #[tokio::test]
-async fn a_request_that_only_an_audit_lets_pass_is_marked_and_written_whatever_else_is() {
+async fn a_request_allowed_only_by_audit_mode_is_marked_and_logged_despite_the_filter() {
     let app = App::saying("hello").await;
     let config = json!({
         "service": { "address": app.endpoint() },
@@ -329,7 +329,7 @@ async fn an_operator_chooses_the_fields_and_secrets_stay_secret() {
 }
 
 #[tokio::test]
-async fn the_way_of_one_request_is_told_by_its_id() {
+async fn the_steps_of_one_request_are_logged_with_its_id() {
     let failing = App::answering(|_| b"HTTP/1.1 503 No\r\ncontent-length: 0\r\n\r\n".to_vec()).await;
     let app = App::saying("hello").await;
     let config = with(

@@ -50,7 +50,7 @@ fn audited(sidecar: &Sidecar) -> Vec<Value> {
 }
 
 #[tokio::test]
-async fn a_socket_is_its_owners_and_goes_with_the_process() {
+async fn the_admin_socket_is_owner_only_and_is_removed_on_exit() {
     let folder = Directory::new();
     let socket = folder.0.join("admin.sock");
     let mut sidecar = behind(&socket).await;
@@ -95,7 +95,7 @@ async fn the_socket_of_a_process_that_was_killed_is_replaced_and_a_live_one_is_n
 }
 
 #[tokio::test]
-async fn a_change_through_a_socket_is_written_down_with_its_user() {
+async fn a_change_through_the_admin_socket_is_logged_with_its_uid() {
     let folder = Directory::new();
     let socket = folder.0.join("admin.sock");
     let sidecar = behind(&socket).await;
@@ -113,7 +113,7 @@ async fn a_change_through_a_socket_is_written_down_with_its_user() {
 }
 
 #[tokio::test]
-async fn with_a_token_the_command_line_is_let_in_with_it_alone() {
+async fn the_cli_is_authorized_only_with_the_configured_token() {
     let folder = Directory::new();
     let (right, wrong) = (folder.0.join("token"), folder.0.join("wrong"));
     fs::write(&right, format!("{TOKEN}\n")).expect("the directory is ours");
@@ -152,7 +152,7 @@ async fn with_a_token_the_command_line_is_let_in_with_it_alone() {
 }
 
 #[tokio::test]
-async fn a_change_without_the_token_is_refused_written_down_and_counted() {
+async fn a_change_without_the_token_is_rejected_logged_and_counted() {
     let sidecar = Sidecar::start(json!({ "admin": { "token": TOKEN } })).await;
     let bearer = format!("authorization: Bearer {TOKEN}\r\n");
     let guess = "authorization: Bearer aaaaaaaaaaaaaaaaaaaaaaaa\r\n";
@@ -258,7 +258,7 @@ fn naming(tls: &Path) -> Value {
 }
 
 #[tokio::test]
-async fn the_identity_is_told_with_its_certificates_and_never_with_its_key() {
+async fn the_identity_is_reported_with_its_certificates_and_never_with_its_key() {
     let folder = Directory::new();
     let sidecar = Sidecar::start(certified(&folder)).await;
     let place = sidecar.admin().to_string();
@@ -339,7 +339,7 @@ async fn a_sidecar_in_no_mesh_says_so() {
 }
 
 #[tokio::test]
-async fn a_key_of_the_gossip_is_never_written_down() {
+async fn a_gossip_key_is_never_logged() {
     let sidecar = Sidecar::start(json!({})).await;
     let (code, key) = told(&["keyring", "generate"]);
     let key = key.trim();

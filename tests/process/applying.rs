@@ -93,7 +93,7 @@ fn api() -> Value {
 }
 
 #[tokio::test]
-async fn what_is_shared_is_kept_equal_to_a_directory() {
+async fn shared_configuration_is_kept_in_sync_with_a_directory() {
     let pair = Pair::start(api()).await;
     pair.route("others", "api");
     let (folder, sidecar) = (&pair.folder.0, &pair.client);
@@ -135,7 +135,7 @@ async fn what_is_shared_is_kept_equal_to_a_directory() {
 }
 
 #[tokio::test]
-async fn the_log_says_what_a_change_was_for_and_who_was_against_it() {
+async fn the_change_log_records_the_message_and_the_votes_of_a_change() {
     let Pair { server, mut client, folder } = Pair::start(api()).await;
     let files = folder.0.join("shared.yaml").display().to_string();
     let rule = "intentions:\n  own: { source: x, action: deny }\n";

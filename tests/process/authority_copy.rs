@@ -67,7 +67,7 @@ fn status(world: &World, directory: &Path) -> Value {
 }
 
 #[tokio::test]
-async fn an_authority_whose_machine_is_lost_is_restored_from_the_store_and_the_lost_one_steps_back() {
+async fn a_lost_ca_is_restored_from_the_store_and_the_old_one_steps_down() {
     let world = World { desk: Desk::new(), gossip: free_address().to_string() };
     let (old, new) = (world.desk.path("ca"), world.desk.path("another-machine/ca"));
     let key = world.desk.path("ca.key").display().to_string();

@@ -71,7 +71,7 @@ async fn until_state(sidecar: &Sidecar, app: &App, state: &str) {
 }
 
 #[tokio::test]
-async fn a_service_that_always_fails_gets_probes_only_and_is_found_again_when_it_is_well() {
+async fn a_failing_service_gets_only_probes_and_its_circuit_closes_when_it_recovers() {
     let (app, status) = with_status(503).await;
     let config = with(
         api_with(
@@ -111,7 +111,7 @@ async fn a_service_that_always_fails_gets_probes_only_and_is_found_again_when_it
 }
 
 #[tokio::test]
-async fn an_open_circuit_is_told_to_clients_and_operators_with_its_reason() {
+async fn an_open_circuit_is_reported_to_clients_and_operators_with_its_reason() {
     let (app, _) = with_status(500).await;
     let config = api_with(&[&app], &strict("30s"));
     let sidecar = Sidecar::start(config).await;
@@ -189,7 +189,7 @@ async fn an_endpoint_that_fails_is_steered_around_and_throttling_is_no_failure()
 }
 
 #[tokio::test]
-async fn switched_off_it_keeps_nothing_away_and_a_reload_switches_it_on() {
+async fn a_disabled_breaker_rejects_nothing_and_a_reload_enables_it() {
     let (app, _) = with_status(500).await;
     let keys = json!({ "circuit_breaker": "none", "panic_threshold": 0 });
     let mut sidecar = Sidecar::start(api_with(&[&app], &keys)).await;
@@ -209,7 +209,7 @@ async fn switched_off_it_keeps_nothing_away_and_a_reload_switches_it_on() {
 }
 
 #[tokio::test]
-async fn the_own_application_is_judged_by_its_callers_only() {
+async fn inbound_requests_to_the_local_application_have_no_circuit_breaker() {
     let (app, _) = with_status(500).await;
     let config = with(api(&[app.endpoint()]), json!({ "service": { "address": app.endpoint() } }));
     let sidecar = Sidecar::start(config).await;
@@ -220,7 +220,7 @@ async fn the_own_application_is_judged_by_its_callers_only() {
 }
 
 #[tokio::test]
-async fn the_only_endpoint_is_asked_whatever_speaks_against_it() {
+async fn the_only_endpoint_gets_requests_even_when_it_is_unhealthy() {
     let (app, status) = with_status(503).await;
     let config = api_with(
         &[&app],
@@ -240,7 +240,7 @@ async fn the_only_endpoint_is_asked_whatever_speaks_against_it() {
 }
 
 #[tokio::test]
-async fn one_url_that_answers_500_costs_the_others_nothing() {
+async fn one_url_that_returns_500_does_not_open_the_circuit() {
     let answer = |request: &crate::support::app::Request| {
         if request.target() == "/broken" {
             b"HTTP/1.1 500 Broken\r\ncontent-length: 0\r\n\r\n".to_vec()
@@ -260,7 +260,7 @@ async fn one_url_that_answers_500_costs_the_others_nothing() {
 }
 
 #[tokio::test]
-async fn most_endpoints_are_never_out_at_once() {
+async fn a_majority_of_endpoints_is_never_excluded_at_once() {
     let mut apps = Vec::new();
     for _ in 0..4 {
         apps.push(with_status(503).await.0);

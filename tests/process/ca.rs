@@ -170,7 +170,7 @@ fn a_revoked_certificate_is_refused_by_openssl() {
 }
 
 #[test]
-fn the_root_changes_step_by_step_and_only_when_told() {
+fn root_rotation_advances_step_by_step_and_only_when_confirmed() {
     let desk = Desk::with_authority();
     desk.ca(&["issue", "web", "--node", "1", "--out", "tls"]);
     let first = desk.text("tls/ca.crt");
@@ -206,7 +206,7 @@ fn the_root_changes_step_by_step_and_only_when_told() {
 }
 
 #[test]
-fn a_request_of_openssl_is_signed_for_who_we_say_it_is() {
+fn an_openssl_csr_is_signed_for_the_identity_given_on_the_command_line() {
     let desk = Desk::with_authority();
     if !is_openssl_there() {
         return;
@@ -243,7 +243,7 @@ fn a_request_of_openssl_is_signed_for_who_we_say_it_is() {
 }
 
 #[test]
-fn a_wrong_key_an_exposed_key_and_a_damaged_file_are_told_apart() {
+fn a_wrong_key_an_exposed_key_and_a_damaged_file_give_different_errors() {
     let desk = Desk::with_authority();
     fs::write(desk.path("other.key"), "08".repeat(32)).unwrap();
     fs::set_permissions(desk.path("other.key"), fs::Permissions::from_mode(0o600)).unwrap();
@@ -285,7 +285,7 @@ fn the_key_may_come_from_the_environment() {
 }
 
 #[test]
-fn an_authority_is_made_where_there_was_not_even_a_directory() {
+fn ca_init_creates_missing_parent_directories() {
     let desk = Desk::new();
     let mut command = Command::new(BINARY);
     command.args(["ca", "init", "--trust-domain", "mesh.local", "--dir", "var/lib/ca/"]);
@@ -296,7 +296,7 @@ fn an_authority_is_made_where_there_was_not_even_a_directory() {
 }
 
 #[test]
-fn what_is_not_there_is_not_found_and_what_is_there_is_not_replaced() {
+fn a_missing_ca_is_reported_and_existing_files_are_not_overwritten() {
     let desk = Desk::new();
     let error = desk.refused(5, &["status"]);
     assert!(error.contains("no certificate authority in ca") && error.contains("ca init"), "{error}");
@@ -362,7 +362,7 @@ fn a_certificate_is_shown_with_what_a_sidecar_would_refuse() {
 }
 
 #[test]
-fn a_request_may_come_from_standard_input_and_must_be_one() {
+fn a_csr_is_read_from_stdin_and_other_input_is_rejected() {
     let desk = Desk::with_authority();
     let mut command = Command::new(BINARY);
     command.args(["ca", "sign", "--csr", "-", "web", "--dir", "ca"]).current_dir(&desk.0);
@@ -376,7 +376,7 @@ fn a_request_may_come_from_standard_input_and_must_be_one() {
 }
 
 #[test]
-fn a_reader_that_has_seen_enough_ends_the_command_quietly_and_a_full_disk_does_not() {
+fn a_broken_pipe_ends_the_command_quietly_and_a_full_disk_is_an_error() {
     let desk = Desk::with_authority();
     let status = |output: Stdio| {
         let mut command = Command::new(BINARY);

@@ -65,7 +65,7 @@ const QUICK: [&str; 8] =
 
 // Several threads, because the requests continue while a CLI command runs.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_good_version_gets_all_requests_and_one_command_takes_them_back() {
+async fn a_good_version_is_promoted_and_one_command_rolls_it_back() {
     let (old, new) = (App::saying("old").await, App::saying("new").await);
     let trio = trio(&old, &new.endpoint()).await;
     let loads = [0, 1, 2].map(|at| Load::on(trio.node(at).outbound()));
@@ -89,7 +89,7 @@ async fn a_good_version_gets_all_requests_and_one_command_takes_them_back() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_bad_version_goes_back_by_itself_and_says_why() {
+async fn a_bad_version_is_rolled_back_automatically_with_a_reason() {
     let old = App::saying("old").await;
     let broken = "HTTP/1.1 500 Internal Server Error\r\ncontent-length: 6\r\n\r\nbroken";
     let new = App::answering(|_| broken.into()).await;
@@ -114,7 +114,7 @@ async fn a_bad_version_goes_back_by_itself_and_says_why() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_version_that_is_not_there_costs_nobody_a_request() {
+async fn an_unreachable_canary_version_fails_no_request() {
     let old = App::saying("old").await;
     let trio = trio(&old, &free_address().to_string()).await;
     let load = Load::on(trio.node(0).outbound());
@@ -126,7 +126,7 @@ async fn a_version_that_is_not_there_costs_nobody_a_request() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn whoever_leads_next_goes_on_with_a_canary() {
+async fn a_new_leader_continues_a_canary() {
     let (old, new) = (App::saying("old").await, App::saying("new").await);
     let mut trio = trio(&old, &new.endpoint()).await;
     let leader = trio.leader().await;

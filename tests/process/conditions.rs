@@ -33,7 +33,7 @@ async fn counted(sidecar: &Sidecar, name: &str) -> f64 {
 }
 
 #[tokio::test]
-async fn a_dead_application_is_told_everywhere_until_it_is_back() {
+async fn an_unreachable_application_is_reported_everywhere_until_it_recovers() {
     let place = free_address();
     let sidecar = Sidecar::start(json!({ "service": { "address": place.to_string() } })).await;
     let name = "application-unreachable";
@@ -62,7 +62,7 @@ async fn a_dead_application_is_told_everywhere_until_it_is_back() {
 }
 
 #[tokio::test]
-async fn an_application_that_is_well_is_never_connected_to_for_its_status() {
+async fn a_healthy_application_gets_no_status_probe_connections() {
     let app = App::saying("well").await;
     let sidecar = Sidecar::start(json!({ "service": { "address": app.endpoint() } })).await;
     assert_eq!(get(sidecar.inbound(), "h", "/").await.text(), "well");
@@ -77,7 +77,7 @@ async fn an_application_that_is_well_is_never_connected_to_for_its_status() {
 }
 
 #[tokio::test]
-async fn a_file_that_disappears_is_told_of() {
+async fn a_missing_configuration_file_is_reported() {
     let sidecar = Sidecar::start(json!({ "reload": { "watch": true, "interval": "100ms" } })).await;
     let file = sidecar.directory().join("outrigger.yaml");
     let text = std::fs::read(&file).expect("it is there");
@@ -89,7 +89,7 @@ async fn a_file_that_disappears_is_told_of() {
 }
 
 #[tokio::test]
-async fn what_the_command_line_says_holds_after_a_reload_and_waits_for_no_restart() {
+async fn command_line_overrides_survive_a_reload_and_require_no_restart() {
     let app = App::saying("new").await;
     let mut sidecar =
         Sidecar::start_with_arguments(json!({ "workers": 1 }), "--workers 2 --log-level debug").await;

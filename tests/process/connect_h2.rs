@@ -49,7 +49,7 @@ async fn a_tunnel_carries_bytes_both_ways_until_both_sides_are_done() {
 }
 
 #[tokio::test]
-async fn either_side_may_finish_first_and_the_other_goes_on() {
+async fn either_side_may_half_close_while_the_other_keeps_sending() {
     let database = App::script(|mut connection| async move {
         let all = connection.wire.rest().await;
         connection.send([b"after the end: ", all.as_slice()].concat()).await;
@@ -94,7 +94,7 @@ async fn a_large_transfer_arrives_whole_although_windows_are_small() {
 }
 
 #[tokio::test]
-async fn a_reset_stream_is_a_reset_connection() {
+async fn a_stream_reset_resets_the_upstream_connection() {
     let resets = Arc::new(AtomicUsize::new(0));
     let count = Arc::clone(&resets);
     let database = App::script(move |mut connection| {
@@ -125,7 +125,7 @@ async fn a_reset_stream_is_a_reset_connection() {
 }
 
 #[tokio::test]
-async fn a_reset_connection_is_a_reset_stream_and_the_others_go_on() {
+async fn an_upstream_reset_resets_only_its_own_stream() {
     let database = App::script(|mut connection| async move {
         match connection.wire.some().await.as_slice() {
             b"break" => connection.reset(),
@@ -150,7 +150,7 @@ async fn a_reset_connection_is_a_reset_stream_and_the_others_go_on() {
 }
 
 #[tokio::test]
-async fn without_a_route_of_its_own_connect_is_405_and_what_follows_is_no_request() {
+async fn connect_without_a_route_gets_405_and_its_data_is_not_parsed_as_a_request() {
     let (database, web) = (echo().await, web().await);
     let sidecar = Sidecar::start(tunnelling(&database, &web)).await;
     for to in [sidecar.outbound(), sidecar.inbound()] {
@@ -200,7 +200,7 @@ async fn a_target_must_be_one_authority_with_its_port() {
 }
 
 #[tokio::test]
-async fn a_service_that_is_down_is_an_answer_and_not_a_tunnel() {
+async fn connect_to_a_service_that_is_down_gets_502() {
     let (database, web) = (echo().await, web().await);
     let mut config = tunnelling(&database, &web);
     config["services"]["db"]["endpoints"] = json!([sidecar::free_address().to_string()]);
@@ -216,7 +216,7 @@ async fn a_service_that_is_down_is_an_answer_and_not_a_tunnel() {
 }
 
 #[tokio::test]
-async fn a_tunnel_on_which_nothing_moves_ends_and_its_connection_does_not() {
+async fn an_idle_tunnel_is_reset_and_its_connection_stays_open() {
     let (database, web) = (echo().await, web().await);
     let mut config = tunnelling(&database, &web);
     config["listeners"] = json!({ "stream_idle_timeout": "300ms" });

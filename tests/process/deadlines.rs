@@ -39,7 +39,7 @@ async fn chain(app: &App, hops: usize) -> Vec<Sidecar> {
 }
 
 #[tokio::test]
-async fn the_application_is_told_what_is_left_of_the_routes_limit() {
+async fn the_application_receives_the_remaining_route_timeout() {
     let app = telling().await;
     let config = with(api(&[app.endpoint()]), json!({ "defaults": { "timeout": "4s" } }));
     let sidecar = Sidecar::start(config).await;
@@ -48,7 +48,7 @@ async fn the_application_is_told_what_is_left_of_the_routes_limit() {
 }
 
 #[tokio::test]
-async fn without_any_limit_nothing_is_told() {
+async fn without_a_timeout_no_deadline_header_is_sent() {
     let app = telling().await;
     let config = with(api(&[app.endpoint()]), json!({ "defaults": { "timeout": "0s" } }));
     let sidecar = Sidecar::start(config).await;
@@ -102,7 +102,7 @@ async fn each_hop_leaves_less_time_to_the_next() {
 }
 
 #[tokio::test]
-async fn the_first_of_three_sidecars_gives_up_for_all_of_them() {
+async fn an_expired_deadline_cancels_the_request_through_three_sidecars() {
     let app = App::script(|mut connection| async move {
         connection.request().await;
         connection.until_closed().await;

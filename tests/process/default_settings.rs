@@ -65,7 +65,7 @@ async fn a_large_response_head_passes_all_hops() {
 }
 
 #[tokio::test]
-async fn a_response_that_breaks_off_arrives_as_far_as_it_came() {
+async fn a_truncated_response_is_forwarded_up_to_the_truncation() {
     let app = App::script(|mut connection| async move {
         connection.request().await;
         connection.send("HTTP/1.1 200 OK\r\ncontent-length: 1000\r\n\r\nthe first part").await;
@@ -138,7 +138,7 @@ async fn a_grpc_stream_that_reaches_its_time_limit_says_so() {
 }
 
 #[tokio::test]
-async fn new_requests_leave_a_connection_that_has_lost_its_path() {
+async fn new_requests_avoid_a_blackholed_connection() {
     // The first connection serves one request and then hangs, without being closed.
     let app = App::script(|connection| async move {
         let (mut is_dead, is_first) = (false, connection.number == 0);

@@ -168,7 +168,7 @@ fn all_say(admins: &[String], dead: &[&str]) {
 }
 
 #[test]
-fn one_started_by_hand_gets_traffic_and_everybody_knows_who_is_there() {
+fn a_manually_started_instance_gets_traffic_and_all_members_discover_each_other() {
     // Enough time on a busy machine: no instance is killed before the new one is known, or restarted before all have
     // noticed.
     let mut show = Show::start(&["--seconds", "100"]);
@@ -231,7 +231,7 @@ fn an_instance_whose_port_was_taken_returns_elsewhere() {
 }
 
 #[test]
-fn an_interrupt_ends_the_show_with_its_table() {
+fn sigint_ends_the_demo_with_its_summary_table() {
     let mut show = Show::start(&[]);
     show.until("req/s");
     show.signal("-INT");
@@ -254,7 +254,7 @@ fn step(seen: &str, name: &str) -> ([f64; 2], u64, u64) {
 }
 
 #[test]
-fn a_tenth_is_shifted_on_all_sidecars_and_two_of_three_who_keep_the_store_die_without_a_failed_request() {
+fn a_traffic_shift_and_the_loss_of_two_of_three_store_servers_fail_no_request() {
     let mut show = Show::start(&["--scenario", "store", "--seconds", "240"]);
     show.until("the store was bootstrapped");
     let seen = show.ends_well();
@@ -275,7 +275,7 @@ fn a_tenth_is_shifted_on_all_sidecars_and_two_of_three_who_keep_the_store_die_wi
 }
 
 #[test]
-fn a_good_version_arrives_though_the_leader_dies_and_a_bad_one_goes_back_by_itself() {
+fn a_good_canary_is_promoted_despite_leader_loss_and_a_bad_one_is_rolled_back() {
     let seen = Show::start(&["--scenario", "canary", "--seconds", "240"]).ends_well();
     for told in [
         "  change     `outrigger apply` of two entries was rejected by api-3 ",
@@ -290,7 +290,7 @@ fn a_good_version_arrives_though_the_leader_dies_and_a_bad_one_goes_back_by_itse
 }
 
 #[test]
-fn the_same_is_done_by_hand_with_the_commands_that_are_shown() {
+fn the_commands_that_the_demo_prints_work_when_run_manually() {
     let mut show = Show::start(&["--seconds", "600"]);
     show.until("load:");
     let shown = |text: &str| {

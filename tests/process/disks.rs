@@ -7,7 +7,7 @@ use crate::{
 };
 
 #[tokio::test]
-async fn a_server_that_lost_its_disk_does_not_vote_away_what_was_acknowledged() {
+async fn a_server_that_lost_its_disk_does_not_elect_a_leader_that_lacks_acknowledged_writes() {
     let mut trio = Trio::start_with(hasty()).await;
     trio.kill(1);
     // Only the other two have this key.
@@ -43,7 +43,7 @@ async fn a_server_that_lost_its_disk_does_not_vote_away_what_was_acknowledged() 
 }
 
 #[tokio::test]
-async fn a_server_that_was_taken_for_dead_comes_back_by_itself() {
+async fn a_server_that_was_declared_dead_rejoins_automatically() {
     let mut trio = Trio::start_with(hasty()).await;
     let leader = trio.leader().await;
     // The learner joins through node 0, which must stay.
@@ -75,7 +75,7 @@ async fn a_server_that_was_taken_for_dead_comes_back_by_itself() {
 }
 
 #[tokio::test]
-async fn a_sidecar_serves_while_its_file_is_unreadable_and_takes_part_when_it_is_not() {
+async fn a_sidecar_serves_while_its_raft_file_is_unreadable_and_rejoins_once_it_is_readable() {
     let mut trio = Trio::start_with(hasty()).await;
     put(trio.node(0), "before", "1");
     trio.kill(2);

@@ -88,7 +88,7 @@ async fn get(mut stream: TlsStream<TcpStream>) -> String {
 }
 
 #[tokio::test]
-async fn each_client_is_shown_the_certificate_of_the_name_it_asks_for() {
+async fn the_certificate_is_selected_by_sni() {
     let (folder, app) = (Directory::new(), App::saying("hello").await);
     let shop = write(&folder.0, "shop", "shop.example");
     let api = write(&folder.0, "api", "*.api.example");
@@ -127,7 +127,7 @@ async fn new_certificates_are_shown_without_a_restart_and_bad_ones_never_are() {
 }
 
 #[tokio::test]
-async fn a_sidecar_without_the_certificates_that_it_is_to_show_does_not_start() {
+async fn a_sidecar_with_a_missing_listener_certificate_does_not_start() {
     let (folder, app) = (Directory::new(), App::saying("hello").await);
     let text = with(
         json!({

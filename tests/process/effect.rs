@@ -21,7 +21,7 @@ fn tried(sidecar: &Sidecar, document: &Value, more: &[&str]) -> String {
 }
 
 #[tokio::test]
-async fn whoever_changes_routes_hears_first_what_becomes_of_recent_requests() {
+async fn a_route_change_previews_its_effect_on_recent_requests() {
     let app = App::saying("hello").await;
     let trio = Trio::start_with(json!({
         "services": { "shop": { "endpoints": [app.endpoint()] }, "shop-v2": { "endpoints": [app.endpoint()] } },

@@ -174,7 +174,7 @@ async fn routes_in_etcd_are_served_by_every_sidecar_and_outlive_it() {
 }
 
 #[tokio::test]
-async fn an_etcd_with_tls_is_believed_by_its_roots_and_shown_a_certificate() {
+async fn etcd_over_tls_is_verified_against_its_roots_and_gets_a_client_certificate() {
     let (authority, stranger) = (Authority::new("of etcd"), Authority::new("of somebody else"));
     let server = authority.issue(&Asked::named("etcd.local"));
     let Some(etcd) = Etcd::start_with(Some(Folder::new(&server, &authority.root()))) else { return };
@@ -227,7 +227,7 @@ async fn a_copy_of_the_authority_is_kept_in_etcd_and_restored_from_it() {
 }
 
 #[tokio::test]
-async fn what_is_shared_in_etcd_is_looked_back_to_and_put_back() {
+async fn shared_configuration_in_etcd_has_a_history_and_can_be_rolled_back() {
     let Some(etcd) = Etcd::start() else { return };
     let apps = [App::saying("v1").await, App::saying("v2").await];
     let directory = Directory::new();

@@ -15,7 +15,7 @@ use crate::support::{
 };
 
 #[tokio::test]
-async fn an_expectation_is_met_and_the_body_follows() {
+async fn expect_100_continue_gets_a_100_and_the_body_is_forwarded() {
     let app = App::answering(|request| ok(&String::from_utf8_lossy(&request.body.data))).await;
     let sidecar = Sidecar::start(api(&[app.endpoint()])).await;
     let mut client = Client::connect(sidecar.outbound()).await;
@@ -60,7 +60,7 @@ async fn interim_answers_are_never_taken_for_the_final_one() {
 }
 
 #[tokio::test]
-async fn answers_without_a_body_leave_both_connections_in_step() {
+async fn responses_without_a_body_keep_both_connections_reusable() {
     let app = App::answering(|request| match request.target() {
         "/head" => b"HTTP/1.1 200 OK\r\ncontent-length: 5\r\n\r\n".to_vec(),
         "/204" => b"HTTP/1.1 204 No Content\r\n\r\n".to_vec(),
@@ -93,7 +93,7 @@ async fn errors_of_the_sidecar_answer_head_without_a_body() {
 }
 
 #[tokio::test]
-async fn an_answer_that_ends_with_its_connection_arrives_whole() {
+async fn a_close_delimited_response_arrives_complete() {
     let app = App::script(|mut connection| async move {
         connection.request().await;
         connection.send("HTTP/1.1 200 OK\r\n\r\nto the end").await;
@@ -162,7 +162,7 @@ async fn a_chunked_body_reaches_the_application_whole_whatever_the_method() {
 }
 
 #[tokio::test]
-async fn an_answer_with_chunks_and_a_length_is_read_by_its_chunks_and_loses_the_length() {
+async fn a_chunked_response_with_a_content_length_is_read_as_chunked_and_the_length_is_removed() {
     let app = App::answering(|_| {
         b"HTTP/1.1 200 OK\r\ncontent-length: 5\r\ntransfer-encoding: chunked\r\n\r\n\
           5\r\nhello\r\n6\r\n world\r\n0\r\n\r\n"
@@ -250,7 +250,7 @@ async fn a_client_that_reads_only_after_its_upload_gets_the_early_refusal() {
 }
 
 #[tokio::test]
-async fn an_upload_goes_on_while_its_response_waits_for_the_client() {
+async fn an_upload_continues_while_its_response_waits_for_the_client() {
     let app = App::script(|mut connection| async move {
         connection.head().await;
         let (mut reading, mut writing) = connection.wire.stream.split();
@@ -276,7 +276,7 @@ async fn a_response_that_breaks_off_during_the_upload_closes_the_connection() {
 }
 
 #[tokio::test]
-async fn what_follows_a_response_never_answers_a_request_that_waits_for_the_connection() {
+async fn extra_bytes_after_a_response_never_answer_a_queued_request() {
     let gate = Arc::new(Semaphore::new(0));
     let held = Arc::clone(&gate);
     let app = App::script(move |mut connection| {
@@ -415,7 +415,7 @@ async fn a_tunnel_carries_bytes_both_ways_also_those_sent_ahead() {
 }
 
 #[tokio::test]
-async fn a_client_that_resets_while_its_upgrade_is_granted_gives_back_the_endpoints_connection() {
+async fn a_client_reset_during_an_upgrade_releases_the_upstream_connection() {
     let granted = Arc::new(Semaphore::new(0));
     let gate = Arc::clone(&granted);
     let app = App::script(move |mut connection| {
@@ -493,7 +493,7 @@ async fn a_refused_upgrade_leaves_http_as_it_was() {
 }
 
 #[tokio::test]
-async fn a_101_that_nobody_asked_for_is_an_error() {
+async fn an_unsolicited_101_becomes_a_502() {
     let app = App::script(|mut connection| async move {
         connection.request().await;
         connection

@@ -45,7 +45,7 @@ fn saying(status: &str, fields: &str, body: &str) -> Vec<u8> {
 }
 
 #[tokio::test]
-async fn the_service_hears_the_head_and_the_application_what_the_service_said() {
+async fn the_authz_service_gets_the_request_head_and_the_application_gets_the_authz_headers() {
     let app = App::saying("hello").await;
     let authz = App::answering(|_: &Seen| saying("200 OK", "x-team: blue\r\nx-other: 1\r\n", "")).await;
     let sidecar = sidecar(&app, &authz, json!({})).await;
@@ -69,7 +69,7 @@ async fn the_service_hears_the_head_and_the_application_what_the_service_said() 
 }
 
 #[tokio::test]
-async fn what_the_service_does_not_say_the_client_cannot_say_either() {
+async fn a_client_cannot_spoof_a_header_that_the_authz_service_omits() {
     let app = App::saying("hello").await;
     let authz = App::answering(|_: &Seen| saying("200 OK", "", "")).await;
     let sidecar = sidecar(&app, &authz, json!({})).await;
@@ -80,7 +80,7 @@ async fn what_the_service_does_not_say_the_client_cannot_say_either() {
 }
 
 #[tokio::test]
-async fn a_refusal_is_told_as_the_service_worded_it_and_the_application_hears_nothing() {
+async fn a_denial_is_relayed_to_the_client_and_the_application_gets_no_request() {
     let app = App::saying("hello").await;
     let authz = App::answering(|request: &Seen| match request.field("cookie") {
         Some("go=login") => saying("302 Found", "location: https://login.test/\r\nx-inner: 1\r\n", ""),
@@ -125,7 +125,7 @@ async fn only_200_lets_a_request_in() {
 }
 
 #[tokio::test]
-async fn callers_of_grpc_are_refused_in_their_own_way() {
+async fn a_denied_grpc_call_gets_permission_denied() {
     let app = App::saying("hello").await;
     let authz = App::answering(|_: &Seen| saying("403 No", "content-type: text/html\r\n", "<b>no</b>")).await;
     let sidecar = sidecar(&app, &authz, json!({ "client_headers": ["content-type"] })).await;
@@ -166,7 +166,7 @@ async fn requests_pass_as_soon_as_the_service_is_back() {
 }
 
 #[tokio::test]
-async fn an_audit_refuses_nothing_that_the_service_would() {
+async fn audit_mode_allows_requests_that_the_authz_service_denies() {
     let app = App::saying("hello").await;
     let authz = App::answering(|_: &Seen| saying("403 No", "", "")).await;
     let sidecar = sidecar(&app, &authz, json!({})).await;
@@ -182,7 +182,7 @@ async fn an_audit_refuses_nothing_that_the_service_would() {
 }
 
 #[tokio::test]
-async fn a_service_that_is_too_slow_lets_nobody_in() {
+async fn an_authz_timeout_denies_the_request() {
     let app = App::saying("hello").await;
     let silent = App::script(|mut connection| async move { connection.until_closed().await }).await;
     let sidecar = sidecar(&app, &silent, json!({ "timeout": "100ms" })).await;
@@ -192,7 +192,7 @@ async fn a_service_that_is_too_slow_lets_nobody_in() {
 }
 
 #[tokio::test]
-async fn where_it_fails_open_requests_pass_without_an_answer_but_not_against_one() {
+async fn fail_open_allows_requests_on_an_authz_error_but_not_on_a_denial() {
     let app = App::saying("hello").await;
     let authz = App::answering(|request: &Seen| match request.field("cookie") {
         Some(_) => saying("403 No", "", ""),

@@ -172,7 +172,7 @@ async fn an_http2_stream_that_its_endpoint_resets_is_never_a_complete_answer() {
 }
 
 #[tokio::test]
-async fn an_answer_that_is_not_http_is_a_502_and_is_not_asked_for_again() {
+async fn a_response_that_is_not_http_becomes_a_502_and_is_not_retried() {
     for garbage in
         ["SSH-2.0-OpenSSH_9.9\r\n\r\n", "HTTP/1.1 2000 Huh\r\n\r\n", "HTTP/1.1 200 OK\r\nbad field\r\n\r\n"]
     {
@@ -203,7 +203,7 @@ async fn an_answer_with_two_lengths_is_not_passed_on() {
 }
 
 #[tokio::test]
-async fn bytes_behind_an_answer_are_never_taken_for_the_next_one() {
+async fn extra_bytes_after_a_response_are_never_read_as_the_next_response() {
     let app = App::script(|mut connection| async move {
         while connection.request().await.is_some() {
             let mut answer = ok("mine");
@@ -221,7 +221,7 @@ async fn bytes_behind_an_answer_are_never_taken_for_the_next_one() {
 }
 
 #[tokio::test]
-async fn a_client_that_goes_away_takes_its_request_with_it() {
+async fn a_client_disconnect_cancels_its_request() {
     let app = App::script(|mut connection| async move {
         connection.head().await;
         connection.until_closed().await;
@@ -247,7 +247,7 @@ async fn a_client_that_goes_away_takes_its_request_with_it() {
 }
 
 #[tokio::test]
-async fn an_http1_client_that_closes_its_sending_side_has_gone_away() {
+async fn an_http1_half_close_counts_as_a_client_disconnect() {
     // A close and a half-close look the same until data is sent, and the sidecar must not wait for that.
     let app = App::script(|mut connection| async move {
         while connection.request().await.is_some() {
@@ -302,7 +302,7 @@ async fn an_upload_that_its_client_breaks_off_is_broken_off_at_the_endpoint_too(
 }
 
 #[tokio::test]
-async fn a_grpc_client_is_told_in_its_own_terms() {
+async fn a_grpc_client_gets_sidecar_errors_as_a_grpc_status() {
     let sidecar = Sidecar::start(json!({
         "routes": [{ "match": { "hosts": ["down"] }, "service": "down" }],
         "services": { "down": { "endpoints": [free_address().to_string()] } },

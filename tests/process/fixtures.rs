@@ -107,7 +107,7 @@ fn exported(admin: &str, prefix: &str) -> Value {
 }
 
 #[tokio::test]
-async fn the_store_of_an_earlier_release_goes_on_with_all_that_it_had() {
+async fn the_store_of_an_earlier_release_opens_with_all_its_data() {
     for release in RELEASES {
         let left = Left::by(release);
         for store in ["plain", "sealed"] {
@@ -153,7 +153,7 @@ fn an_archive_of_an_earlier_release_is_restored() {
 }
 
 #[test]
-fn the_authority_of_an_earlier_release_goes_on() {
+fn the_ca_of_an_earlier_release_still_opens_and_issues_certificates() {
     for release in RELEASES {
         let left = Left::by(release);
         let (directory, key) = (left.path("ca"), left.key("authority"));

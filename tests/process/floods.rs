@@ -198,7 +198,7 @@ async fn errors_that_make_the_sidecar_reset_stream_after_stream_end_the_connecti
 }
 
 #[tokio::test]
-async fn a_small_head_that_unpacks_to_a_large_one_is_refused() {
+async fn an_hpack_bomb_is_rejected() {
     let (app, sidecar, before) = sidecar().await;
     let mut client = Frames::connect(sidecar.outbound(), &[]).await;
     // "HPACK bomb": a field of 4000 bytes is stored in the table, and then referenced a thousand times with one byte
@@ -215,7 +215,7 @@ async fn a_small_head_that_unpacks_to_a_large_one_is_refused() {
 }
 
 #[tokio::test]
-async fn streams_beyond_the_limit_are_refused_and_the_others_go_on() {
+async fn streams_beyond_the_limit_are_refused_and_the_connection_stays_usable() {
     let (app, sidecar, before) = sidecar().await;
     let mut client = Frames::connect(sidecar.outbound(), &[]).await;
     for number in 0..=100 {

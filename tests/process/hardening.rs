@@ -111,7 +111,7 @@ async fn with_underscores(sidecar: &Sidecar) -> (u16, String) {
 }
 
 #[tokio::test]
-async fn fields_with_underscores_never_pass_for_what_only_sidecars_say() {
+async fn headers_with_underscores_cannot_spoof_sidecar_headers() {
     let (_app, sidecar) = echo(json!({})).await;
     let (status, fields) = with_underscores(&sidecar).await;
     assert_eq!(status, 200);
@@ -129,7 +129,7 @@ async fn fields_with_underscores_never_pass_for_what_only_sidecars_say() {
 }
 
 #[tokio::test]
-async fn a_redirect_cannot_be_made_to_say_more_than_a_location() {
+async fn a_redirect_does_not_allow_header_injection() {
     let redirect = json!([{ "name": "moved", "redirect": { "host": "new.example" } }]);
     let sidecar = Sidecar::start(with(api(&["127.0.0.1:9".to_owned()]), json!({ "routes": redirect }))).await;
     let answer = get(sidecar.outbound(), "h", "/x%0d%0aset-cookie:%20a=b").await;
@@ -167,7 +167,7 @@ async fn a_body_that_is_larger_than_its_route_allows_is_answered_413_and_never_l
 }
 
 #[tokio::test]
-async fn an_upload_that_drips_is_ended_when_its_time_is_up() {
+async fn a_slow_upload_gets_408_at_the_request_timeout() {
     let (app, sidecar) = echo(json!({ "listeners": { "request_timeout": "600ms" } })).await;
     let mut slow = Client::connect(sidecar.outbound()).await;
     slow.send("POST /slow HTTP/1.1\r\nhost: h\r\ncontent-length: 1000\r\n\r\n").await;

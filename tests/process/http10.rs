@@ -28,7 +28,7 @@ async fn the_connection_ends_with_the_answer_unless_the_client_asks_otherwise() 
 }
 
 #[tokio::test]
-async fn a_client_that_asks_for_it_keeps_its_connection_and_is_told_so() {
+async fn a_keep_alive_request_keeps_its_connection_and_gets_a_keep_alive_header() {
     let app = App::saying("served").await;
     let sidecar = Sidecar::start(api(&[app.endpoint()])).await;
     let mut client = Client::connect(sidecar.outbound()).await;
@@ -46,7 +46,7 @@ async fn a_client_that_asks_for_it_keeps_its_connection_and_is_told_so() {
 }
 
 #[tokio::test]
-async fn an_answer_without_a_length_ends_with_the_connection_and_promises_no_other() {
+async fn a_response_without_a_length_is_close_delimited_and_has_connection_close() {
     let app = App::answering(|_| {
         b"HTTP/1.1 200 OK\r\ntransfer-encoding: chunked\r\ntrailer: x\r\n\r\n5\r\nhello\r\n0\r\nx: y\r\n\r\n"
             .to_vec()
@@ -64,7 +64,7 @@ async fn an_answer_without_a_length_ends_with_the_connection_and_promises_no_oth
 }
 
 #[tokio::test]
-async fn answers_without_a_body_leave_a_kept_connection_in_step() {
+async fn responses_without_a_body_keep_a_keep_alive_connection_reusable() {
     let app = App::answering(|request| match request.head.start.split(' ').next() {
         Some("HEAD") => b"HTTP/1.1 200 OK\r\ncontent-length: 5\r\n\r\n".to_vec(),
         Some("DELETE") => b"HTTP/1.1 204 No Content\r\n\r\n".to_vec(),
@@ -82,7 +82,7 @@ async fn answers_without_a_body_leave_a_kept_connection_in_step() {
 }
 
 #[tokio::test]
-async fn nobody_is_told_to_continue() {
+async fn an_http10_client_gets_no_1xx_response() {
     let app = App::script(|mut connection| async move {
         while connection.request().await.is_some() {
             connection.send("HTTP/1.1 103 Early Hints\r\nlink: x\r\n\r\n").await;
@@ -102,7 +102,7 @@ async fn nobody_is_told_to_continue() {
 }
 
 #[tokio::test]
-async fn without_a_host_only_routes_for_any_host_match_and_the_endpoint_is_told_the_service() {
+async fn without_a_host_only_any_host_routes_match_and_the_service_name_is_sent_as_host() {
     let app = App::saying("any").await;
     let named = App::saying("named").await;
     let config = |protocol: &str| {
@@ -166,7 +166,7 @@ async fn chunks_are_refused_and_nothing_after_them_is_read() {
 }
 
 #[tokio::test]
-async fn a_body_without_a_length_is_no_body() {
+async fn a_request_without_a_content_length_has_an_empty_body() {
     let app = App::saying("served").await;
     let sidecar = Sidecar::start(api(&[app.endpoint()])).await;
     let mut client = Client::connect(sidecar.outbound()).await;
@@ -178,7 +178,7 @@ async fn a_body_without_a_length_is_no_body() {
 }
 
 #[tokio::test]
-async fn there_is_no_other_protocol_to_switch_to() {
+async fn an_http10_request_cannot_upgrade_its_connection() {
     let app = App::answering(|request| ok(request.field("upgrade").unwrap_or("plain"))).await;
     let sidecar = Sidecar::start(api(&[app.endpoint()])).await;
     let asking = "GET / HTTP/1.0\r\nhost: h\r\nconnection: upgrade\r\nupgrade: websocket\r\n\r\n";
@@ -208,7 +208,7 @@ async fn an_endpoint_of_http10_keeps_its_connection_only_if_it_says_so() {
 }
 
 #[tokio::test]
-async fn an_answer_of_http10_ends_where_its_version_says() {
+async fn an_http10_response_is_framed_by_http10_rules() {
     let app = App::script(|mut connection| async move {
         let Some(request) = connection.request().await else { return };
         connection

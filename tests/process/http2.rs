@@ -110,7 +110,7 @@ async fn another_connection_is_opened_when_the_streams_of_one_are_used_up() {
 }
 
 #[tokio::test]
-async fn a_connection_that_has_served_its_requests_leaves_its_place_to_the_next() {
+async fn a_connection_at_its_request_limit_frees_its_slot_for_a_new_one() {
     let (app, gate, waiting) = gated(h2::server::Builder::new()).await;
     let limits = json!({ "max_requests_per_connection": 1, "max_connections": 1 });
     let config = with(speaking_http2(&app), json!({ "services": { "api": { "limits": limits } } }));
@@ -174,7 +174,7 @@ async fn an_authority_that_contradicts_host_is_refused() {
 }
 
 #[tokio::test]
-async fn a_host_in_place_of_the_authority_must_be_one() {
+async fn a_host_header_without_an_authority_must_be_a_valid_authority() {
     let app = App::answering(|request| ok(request.field("host").unwrap_or_default())).await;
     let config = with(api(&[app.endpoint()]), json!({ "services": { "api": { "protocol": "http1" } } }));
     let sidecar = Sidecar::start(config).await;
@@ -219,7 +219,7 @@ async fn a_target_that_http1_would_not_allow_is_refused_on_http2_too() {
 }
 
 #[tokio::test]
-async fn answers_of_the_sidecars_own_to_head_have_no_body() {
+async fn local_responses_to_head_have_no_body() {
     let sidecar = Sidecar::start(json!({
         "routes": [{ "match": { "path": "/own" }, "direct_response": { "status": 200, "body": "text" } }],
     }))

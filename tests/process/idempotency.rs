@@ -65,7 +65,7 @@ async fn a_repeated_request_gets_the_response_of_the_first_one() {
 }
 
 #[tokio::test]
-async fn who_gives_up_and_comes_back_gets_the_response() {
+async fn a_client_that_disconnects_and_retries_gets_the_response() {
     let (trio, app) = (Trio::start().await, counting().await);
     let sidecar = before(&trio, &app, json!({})).await;
     for number in 0..20 {
@@ -80,7 +80,7 @@ async fn who_gives_up_and_comes_back_gets_the_response() {
 }
 
 #[tokio::test]
-async fn what_the_application_did_not_see_runs_when_it_is_sent_again() {
+async fn a_request_that_never_reached_the_application_runs_when_retried() {
     let trio = Trio::start().await;
     let app = counting().await;
     let endpoint = app.endpoint();
@@ -94,7 +94,7 @@ async fn what_the_application_did_not_see_runs_when_it_is_sent_again() {
 }
 
 #[tokio::test]
-async fn what_broke_off_does_not_run_again_unless_somebody_wants_that() {
+async fn a_request_with_an_unknown_outcome_runs_again_only_if_configured() {
     let trio = Trio::start().await;
     for (settings, status) in [(json!({}), 409), (json!({ "unknown": "run" }), 502)] {
         let app = App::script(|mut connection: Connection| async move {

@@ -35,7 +35,7 @@ fn of(authority: &Authority, uri: &str) -> Credentials {
 }
 
 #[tokio::test]
-async fn services_are_named_by_the_part_of_an_identity_that_the_file_says() {
+async fn the_service_name_comes_from_the_configured_part_of_the_spiffe_id() {
     let (app, authority) = (App::saying("hello").await, Authority::new("spire"));
     let folder = |uri: &str| Folder::new(&of(&authority, uri), &authority.root());
     let paths = json!({ "mtls": { "service_paths": ["/ns/*/sa/{service}"] } });
@@ -228,7 +228,7 @@ impl Agent {
 
 // Several threads, because the agent must respond while CLI commands run.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_agent_of_spiffe_gives_certificates_and_new_ones_in_time() {
+async fn a_spiffe_agent_supplies_and_rotates_certificates() {
     let (app, authority, agent) = (App::saying("hello").await, Authority::new("spire"), Agent::start());
     let uri = "spiffe://mesh.local/ns/shop/sa/api";
     let socket = format!("unix://{}", agent.socket().display());

@@ -90,7 +90,7 @@ async fn the_access_log_names_the_rule_that_refused() {
 }
 
 #[tokio::test]
-async fn the_log_names_the_rule_and_says_it_once_in_a_while() {
+async fn the_denial_log_names_the_rule_and_is_rate_limited() {
     let app = App::saying("hello").await;
     let sidecar = Sidecar::start(guarded(&app, all_but_admin())).await;
     let began = Instant::now();
@@ -111,7 +111,7 @@ async fn the_log_names_the_rule_and_says_it_once_in_a_while() {
 }
 
 #[tokio::test]
-async fn http2_and_grpc_callers_are_refused_in_their_own_words() {
+async fn a_denied_http2_caller_gets_403_and_a_grpc_caller_permission_denied() {
     let app = App::saying("hello").await;
     let sidecar = Sidecar::start(guarded(&app, all_but_admin())).await;
     let client = Http2::connect(sidecar.inbound()).await;
@@ -175,7 +175,7 @@ async fn an_allowed_path_does_not_let_others_in_by_writing_them_differently() {
 }
 
 #[tokio::test]
-async fn a_change_of_the_rules_is_felt_by_the_next_request_of_an_open_connection() {
+async fn a_rule_change_applies_to_the_next_request_on_an_open_connection() {
     let app = App::saying("hello").await;
     let mut sidecar = Sidecar::start(guarded(&app, anonymous("allow", json!({})))).await;
     let mut client = Client::connect(sidecar.inbound()).await;
@@ -193,7 +193,7 @@ async fn a_change_of_the_rules_is_felt_by_the_next_request_of_an_open_connection
 }
 
 #[tokio::test]
-async fn an_audit_refuses_nothing_and_tells_what_it_would_have() {
+async fn audit_mode_denies_nothing_and_reports_would_be_denials() {
     let app = echo().await;
     let http = App::saying("hello").await;
     let audit = |mut intentions: Value| {
@@ -215,7 +215,7 @@ async fn an_audit_refuses_nothing_and_tells_what_it_would_have() {
 }
 
 #[tokio::test]
-async fn without_a_section_everybody_passes_and_with_an_empty_one_nobody() {
+async fn no_intentions_section_allows_all_and_an_empty_one_denies_all() {
     let app = App::saying("hello").await;
     let sidecar = Sidecar::start(json!({ "service": { "address": app.endpoint() } })).await;
     assert_eq!(get(sidecar.inbound(), "h", "/").await.status, 200);
@@ -225,7 +225,7 @@ async fn without_a_section_everybody_passes_and_with_an_empty_one_nobody() {
 }
 
 #[tokio::test]
-async fn requests_of_the_application_itself_are_not_held_against_the_rules() {
+async fn outbound_requests_are_not_checked_against_intentions() {
     let app = App::saying("hello").await;
     let config = with(api(&[app.endpoint()]), json!({ "intentions": nobody() }));
     let sidecar = Sidecar::start(config).await;
@@ -233,7 +233,7 @@ async fn requests_of_the_application_itself_are_not_held_against_the_rules() {
 }
 
 #[tokio::test]
-async fn a_refusal_costs_neither_a_rate_limit_nor_the_body() {
+async fn a_denial_uses_no_rate_limit_token_and_does_not_wait_for_the_body() {
     let app = App::saying("hello").await;
     let limit = json!({ "service": { "rate_limit": { "rate": "1/h" } } });
     let sidecar = Sidecar::start(with(guarded(&app, all_but_admin()), limit)).await;
@@ -248,7 +248,7 @@ async fn a_refusal_costs_neither_a_rate_limit_nor_the_body() {
 }
 
 #[tokio::test]
-async fn conditions_on_methods_and_headers_are_held_against_the_request() {
+async fn method_and_header_conditions_are_checked_against_the_request() {
     let app = App::saying("hello").await;
     let permission = json!({ "methods": ["POST"], "headers": [{ "name": "x-env", "exact": "prod" }] });
     let rule = anonymous("allow", json!({ "permissions": [permission] }));
@@ -299,7 +299,7 @@ async fn echoes(sidecar: &Sidecar) -> bool {
 }
 
 #[tokio::test]
-async fn a_connection_that_is_denied_reaches_nobody() {
+async fn a_denied_tcp_connection_never_reaches_the_application() {
     let app = echo().await;
     let tcp = json!({ "service": { "protocol": "tcp" } });
     for intentions in [
@@ -337,7 +337,7 @@ async fn connections_follow_a_change_of_the_rules_also_those_that_are_open() {
 }
 
 #[tokio::test]
-async fn bytes_on_the_port_of_http_are_held_against_the_rules_too() {
+async fn raw_tcp_on_the_http_port_is_checked_against_intentions_too() {
     let app = echo().await;
     let detect = json!({
         "service": { "protocol": "auto" },
@@ -353,7 +353,7 @@ async fn bytes_on_the_port_of_http_are_held_against_the_rules_too() {
 }
 
 #[tokio::test]
-async fn grpc_on_http1_is_refused_in_its_own_words() {
+async fn a_denied_grpc_call_on_http1_gets_permission_denied() {
     let app = App::saying("hello").await;
     let sidecar = Sidecar::start(guarded(&app, nobody())).await;
     let head = "POST /shop.Cart/Get HTTP/1.1\r\nhost: h\r\ncontent-type: application/grpc\r\n";

@@ -101,7 +101,7 @@ async fn early_hints_reach_the_client_before_the_page() {
 }
 
 #[tokio::test]
-async fn old_clients_get_no_interim_answers() {
+async fn http10_clients_get_no_interim_responses() {
     let app = App::answering(|_| [HINTS.as_bytes(), &ok("page")].concat()).await;
     let sidecar = Sidecar::start(api(&[app.endpoint()])).await;
     let mut client = Client::connect(sidecar.outbound()).await;

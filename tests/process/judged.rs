@@ -215,7 +215,7 @@ async fn marking(app: &App, condition: &Value, jwks: &Directory, mode: &str) -> 
 }
 
 #[tokio::test]
-async fn what_a_rule_judged_is_what_the_application_received() {
+async fn the_application_receives_the_same_request_that_was_authorized() {
     let (key, jwks) = (Key::new("one"), Directory::new());
     std::fs::write(jwks.0.join("jwks.json"), key.jwks()).expect("the directory is ours");
     let mut wrong = Vec::new();
@@ -269,7 +269,7 @@ async fn what_a_rule_judged_is_what_the_application_received() {
 }
 
 #[tokio::test]
-async fn where_nothing_can_be_judged_a_condition_denies() {
+async fn a_condition_that_cannot_be_evaluated_denies() {
     let (key, jwks) = (Key::new("one"), Directory::new());
     std::fs::write(jwks.0.join("jwks.json"), key.jwks()).expect("the directory is ours");
     let app = application().await;

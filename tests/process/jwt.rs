@@ -138,7 +138,7 @@ fn assert_refused(response: &Response) {
 }
 
 #[tokio::test]
-async fn a_good_token_gets_in_and_its_claims_are_told_to_the_application() {
+async fn a_valid_token_is_accepted_and_its_claims_are_forwarded_to_the_application() {
     let (app, key, folder) = (App::saying("hello").await, Key::new("one"), Directory::new());
     write(&folder.0.join("jwks.json"), &key.jwks());
     let sidecar = sidecar(&app, json!({ "jwks_file": folder.0.join("jwks.json") })).await;
@@ -152,7 +152,7 @@ async fn a_good_token_gets_in_and_its_claims_are_told_to_the_application() {
 }
 
 #[tokio::test]
-async fn headers_of_claims_are_taken_from_every_request_in_any_spelling() {
+async fn client_supplied_claim_headers_are_stripped_in_any_spelling() {
     let (app, key, folder) = (App::saying("hello").await, Key::new("one"), Directory::new());
     write(&folder.0.join("jwks.json"), &key.jwks());
     let issuer =
@@ -174,7 +174,7 @@ async fn headers_of_claims_are_taken_from_every_request_in_any_spelling() {
 }
 
 #[tokio::test]
-async fn trailers_cannot_say_what_only_a_token_may() {
+async fn trailers_cannot_spoof_claim_headers() {
     let (app, key, folder) = (App::saying("hello").await, Key::new("one"), Directory::new());
     write(&folder.0.join("jwks.json"), &key.jwks());
     let sidecar = sidecar(&app, json!({ "jwks_file": folder.0.join("jwks.json"), "required": false })).await;
@@ -185,7 +185,7 @@ async fn trailers_cannot_say_what_only_a_token_may() {
 }
 
 #[tokio::test]
-async fn an_audit_refuses_no_token() {
+async fn audit_mode_allows_invalid_and_missing_tokens() {
     let (app, key, folder) = (App::saying("hello").await, Key::new("one"), Directory::new());
     write(&folder.0.join("jwks.json"), &key.jwks());
     let mut sidecar = sidecar(&app, json!({ "jwks_file": folder.0.join("jwks.json") })).await;
@@ -199,7 +199,7 @@ async fn an_audit_refuses_no_token() {
 }
 
 #[tokio::test]
-async fn what_is_wrong_with_a_token_is_counted_and_not_told() {
+async fn the_reason_for_rejecting_a_token_is_counted_and_hidden_from_the_client() {
     let (app, key, folder) = (App::saying("hello").await, Key::new("one"), Directory::new());
     write(&folder.0.join("jwks.json"), &key.jwks());
     let sidecar = sidecar(&app, json!({ "jwks_file": folder.0.join("jwks.json") })).await;
@@ -238,7 +238,7 @@ async fn what_is_wrong_with_a_token_is_counted_and_not_told() {
 }
 
 #[tokio::test]
-async fn a_token_of_a_megabyte_harms_nobody() {
+async fn a_one_megabyte_token_gets_431_and_later_requests_succeed() {
     let (app, key, folder) = (App::saying("hello").await, Key::new("one"), Directory::new());
     write(&folder.0.join("jwks.json"), &key.jwks());
     let sidecar = sidecar(&app, json!({ "jwks_file": folder.0.join("jwks.json") })).await;
@@ -275,7 +275,7 @@ async fn a_request_without_a_token_is_refused_where_one_is_required() {
 }
 
 #[tokio::test]
-async fn callers_of_grpc_are_told_in_their_own_way() {
+async fn a_rejected_grpc_call_gets_unauthenticated() {
     let (app, folder) = (App::saying("hello").await, Directory::new());
     write(&folder.0.join("jwks.json"), &Key::new("one").jwks());
     let sidecar = sidecar(&app, json!({ "jwks_file": folder.0.join("jwks.json") })).await;
@@ -367,7 +367,7 @@ async fn server(first: Vec<u8>) -> (App, Answering) {
 }
 
 #[tokio::test]
-async fn keys_behind_a_url_are_fetched_again_when_a_token_names_one_that_is_not_there() {
+async fn the_jwks_url_is_fetched_again_when_a_token_names_an_unknown_key() {
     let app = App::saying("hello").await;
     let (old, new) = (Key::new("old"), Key::new("new"));
     let (idp, answer) = server(ok(&old.jwks())).await;
@@ -393,7 +393,7 @@ async fn keys_behind_a_url_are_fetched_again_when_a_token_names_one_that_is_not_
 }
 
 #[tokio::test]
-async fn a_server_of_keys_that_fails_in_any_way_takes_no_keys_away() {
+async fn cached_keys_survive_any_failure_of_the_jwks_server() {
     let app = App::saying("hello").await;
     let key = Key::new("one");
     let (idp, answer) = server(ok(&key.jwks())).await;
@@ -429,7 +429,7 @@ async fn a_server_of_keys_that_fails_in_any_way_takes_no_keys_away() {
 }
 
 #[tokio::test]
-async fn until_there_are_keys_nobody_gets_in() {
+async fn tokens_are_rejected_until_keys_are_loaded() {
     let app = App::saying("hello").await;
     let idp = App::script(|mut connection| async move {
         // The key server never responds.
@@ -471,7 +471,7 @@ async fn tls_server(jwks: String) -> (App, String) {
 }
 
 #[tokio::test]
-async fn a_server_of_keys_must_prove_who_it_is() {
+async fn the_certificate_of_the_jwks_server_is_verified() {
     let (app, folder, key) = (App::saying("hello").await, Directory::new(), Key::new("one"));
     let (idp, certificate) = tls_server(key.jwks()).await;
     let (_, other) = tls_server(String::new()).await;
@@ -494,7 +494,7 @@ async fn a_server_of_keys_must_prove_who_it_is() {
 }
 
 #[tokio::test]
-async fn a_reload_changes_who_is_let_in_on_connections_that_are_open() {
+async fn a_reload_applies_jwt_settings_to_open_connections() {
     let (app, folder, key) = (App::saying("hello").await, Directory::new(), Key::new("one"));
     write(&folder.0.join("jwks.json"), &key.jwks());
     let mut sidecar =

@@ -41,7 +41,7 @@ async fn until_not_ready(sidecar: &Sidecar) {
 }
 
 #[tokio::test]
-async fn while_it_is_in_its_grace_it_serves_but_is_not_ready() {
+async fn during_the_grace_period_the_sidecar_serves_but_is_not_ready() {
     let app = App::saying("served").await;
     let config = with(api(&[app.endpoint()]), json!({ "shutdown": { "grace": "60s" } }));
     let mut sidecar = Sidecar::start(config).await;
@@ -56,7 +56,7 @@ async fn while_it_is_in_its_grace_it_serves_but_is_not_ready() {
 }
 
 #[tokio::test]
-async fn a_request_in_progress_is_finished_and_told_that_its_connection_ends() {
+async fn an_in_flight_request_finishes_with_connection_close() {
     let (app, gate, mut sidecar) = slow(json!({ "grace": "0s", "drain_timeout": "60s" })).await;
     let mut client = Client::connect(sidecar.outbound()).await;
     client.send("GET /last HTTP/1.1\r\nhost: h\r\n\r\n").await;
@@ -77,7 +77,7 @@ async fn a_request_in_progress_is_finished_and_told_that_its_connection_ends() {
 }
 
 #[tokio::test]
-async fn an_http2_client_is_told_to_leave_and_its_streams_finish() {
+async fn an_http2_connection_is_drained_and_its_streams_finish() {
     let (app, gate, mut sidecar) = slow(json!({ "grace": "0s", "drain_timeout": "60s" })).await;
     let client = Http2::connect(sidecar.outbound()).await;
     let response = client.begin(http2::get("h", "/"), None).await;
@@ -90,7 +90,7 @@ async fn an_http2_client_is_told_to_leave_and_its_streams_finish() {
 }
 
 #[tokio::test]
-async fn idle_connections_do_not_delay_the_end() {
+async fn idle_connections_do_not_delay_shutdown() {
     let app = App::saying("served").await;
     let config =
         with(api(&[app.endpoint()]), json!({ "shutdown": { "grace": "0s", "drain_timeout": "600s" } }));
@@ -108,7 +108,7 @@ async fn idle_connections_do_not_delay_the_end() {
 }
 
 #[tokio::test]
-async fn what_does_not_finish_is_cut_at_the_drain_deadline() {
+async fn unfinished_requests_are_aborted_at_the_drain_deadline() {
     let (app, _gate, mut sidecar) = slow(json!({ "grace": "0s", "drain_timeout": "300ms" })).await;
     let mut client = Client::connect(sidecar.outbound()).await;
     client.send("GET / HTTP/1.1\r\nhost: h\r\n\r\n").await;
@@ -136,7 +136,7 @@ async fn a_second_signal_ends_it_at_once() {
 }
 
 #[tokio::test]
-async fn a_load_that_honours_close_loses_no_request_over_the_end() {
+async fn clients_that_honour_connection_close_lose_no_request_during_shutdown() {
     let app = App::saying("served").await;
     let config =
         with(api(&[app.endpoint()]), json!({ "shutdown": { "grace": "100ms", "drain_timeout": "60s" } }));
@@ -197,7 +197,7 @@ async fn a_tunnel_lasts_until_the_drain_deadline() {
 }
 
 #[test]
-fn an_invalid_configuration_ends_it_with_3_and_says_where_and_what() {
+fn an_invalid_configuration_exits_with_3_and_reports_the_error_and_its_position() {
     let directory = Directory::new();
     let file = directory.0.join("broken.yaml");
     std::fs::write(&file, "version: 1\nservise: {}\n").expect("the directory is ours");
@@ -208,7 +208,7 @@ fn an_invalid_configuration_ends_it_with_3_and_says_where_and_what() {
 }
 
 #[test]
-fn a_file_that_cannot_be_read_ends_it_with_1_and_is_named() {
+fn an_unreadable_file_exits_with_1_and_is_named() {
     let ended = run(&["run", "--config", "/nowhere/outrigger.yaml"]);
     let said = String::from_utf8_lossy(&ended.stderr);
     assert_eq!(ended.status.code(), Some(1), "{said}");
@@ -216,14 +216,14 @@ fn a_file_that_cannot_be_read_ends_it_with_1_and_is_named() {
 }
 
 #[test]
-fn wrong_usage_ends_it_with_2() {
+fn wrong_usage_exits_with_2() {
     for args in [&["run", "--no-such-flag"][..], &["fly"], &[], &["run", "--workers", "0"]] {
         assert_eq!(run(args).status.code(), Some(2), "{args:?}");
     }
 }
 
 #[test]
-fn an_address_in_use_ends_it_with_1_and_is_named() {
+fn an_address_in_use_exits_with_1_and_is_named() {
     let taken = std::net::TcpListener::bind(free_address()).expect("it was free");
     let address = taken.local_addr().expect("a bound socket has an address").to_string();
     let directory = Directory::new();

@@ -64,7 +64,7 @@ async fn requests_beyond_the_connections_of_an_endpoint_wait_and_those_beyond_th
 }
 
 #[tokio::test]
-async fn the_wait_for_a_connection_has_an_end() {
+async fn the_wait_for_a_connection_ends_at_the_queue_timeout() {
     let (app, gate) = gated().await;
     let limits = json!({ "max_connections": 1, "queue_timeout": "200ms" });
     let sidecar =
@@ -119,7 +119,7 @@ async fn a_connection_is_closed_after_the_requests_it_may_serve() {
 }
 
 #[tokio::test]
-async fn pooled_connections_are_closed_when_nobody_used_them_for_the_idle_timeout() {
+async fn pooled_connections_are_closed_at_the_idle_timeout() {
     let app = App::saying("yes").await;
     let sidecar =
         Sidecar::start(with(api(&[app.endpoint()]), json!({ "defaults": { "idle_timeout": "200ms" } })))
@@ -129,7 +129,7 @@ async fn pooled_connections_are_closed_when_nobody_used_them_for_the_idle_timeou
 }
 
 #[tokio::test]
-async fn connections_beyond_the_cap_are_refused_in_words_and_served_when_there_is_room() {
+async fn connections_beyond_the_cap_get_503_until_there_is_room() {
     let app = App::saying("served").await;
     let sidecar =
         Sidecar::start(with(api(&[app.endpoint()]), json!({ "listeners": { "max_connections": 2 } }))).await;

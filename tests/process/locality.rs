@@ -157,7 +157,7 @@ async fn routes_lead_to_endpoints_with_their_tags() {
 }
 
 #[tokio::test]
-async fn a_subset_without_anybody_fails_or_is_everybody() {
+async fn an_empty_subset_fails_or_falls_back_to_all_endpoints() {
     let (old, new) = (App::saying("old").await, App::saying("new").await);
     let route = json!({ "subset": { "version": "v3" } });
     let sidecar = Sidecar::start(versions(&old, &new, route.clone(), json!({}))).await;
@@ -174,7 +174,7 @@ async fn a_subset_without_anybody_fails_or_is_everybody() {
 }
 
 #[tokio::test]
-async fn a_client_with_the_cookie_comes_back_to_its_endpoint_while_that_is_well() {
+async fn an_affinity_cookie_keeps_a_client_on_its_endpoint_while_that_is_healthy() {
     let mut apps = BTreeMap::from([
         ("a", App::saying("a").await),
         ("b", App::saying("b").await),

@@ -169,7 +169,7 @@ async fn sidecars_find_each_other_and_serve_without_a_list_of_endpoints() {
 }
 
 #[tokio::test]
-async fn with_mutual_tls_they_prove_who_they_are_and_serve() {
+async fn with_mtls_members_confirm_their_identities_and_serve() {
     let authority = Authority::new("mesh");
     let folders = ["api", "web"].map(|service| Folder::of(&authority, service));
     let app = App::saying("hello").await;
@@ -234,7 +234,7 @@ async fn member_of_batch(join: &str, authority: &Authority) -> Membership {
 }
 
 #[tokio::test]
-async fn whose_certificate_is_of_another_service_than_it_says_is_sent_no_request() {
+async fn a_member_whose_certificate_is_for_another_service_gets_no_request() {
     let authority = Authority::new("mesh");
     let folders = ["api", "web"].map(|service| Folder::of(&authority, service));
     let (true_app, false_app) = (App::saying("true").await, App::saying("false").await);
@@ -264,7 +264,7 @@ async fn whose_certificate_is_of_another_service_than_it_says_is_sent_no_request
 }
 
 #[tokio::test]
-async fn who_has_another_key_or_is_of_another_mesh_never_gets_in() {
+async fn a_node_with_another_gossip_key_or_cluster_name_cannot_join() {
     let app = App::saying("hello").await;
     let instance = Sidecar::start(api("one", &[], &app)).await;
     let seed = gossip(&instance).await;
@@ -303,7 +303,7 @@ async fn a_name_that_is_taken_is_refused_and_both_say_so() {
 }
 
 #[tokio::test]
-async fn who_drains_is_sent_nothing_new_and_has_left_in_the_end() {
+async fn a_draining_member_gets_no_new_requests_and_then_leaves() {
     let mut trio = Trio::start(json!({ "shutdown": { "grace": "60s" } })).await;
     trio.one.signal("TERM");
     let seen = until(&trio.web, "one", |one| one["draining"] == true).await;
@@ -351,7 +351,7 @@ async fn a_seed_that_hangs_does_not_keep_a_newcomer_waiting() {
 }
 
 #[tokio::test]
-async fn a_node_that_keeps_its_data_is_the_same_one_in_a_later_life() {
+async fn a_node_with_a_data_directory_keeps_its_id_after_a_restart() {
     let directory = Directory::new();
     let data = json!({ "mesh": { "data_dir": directory.0.join("data") } });
     let app = App::saying("hello").await;
@@ -407,7 +407,7 @@ async fn the_key_of_a_live_mesh_is_changed_by_the_command_line() {
 }
 
 #[tokio::test]
-async fn without_a_mesh_there_is_no_keyring_and_nobody_to_list() {
+async fn without_a_mesh_the_keyring_and_members_commands_fail() {
     let sidecar = Sidecar::start(json!({})).await;
     assert_eq!(keyring(&sidecar, &["ls"]).0, Some(5));
     assert_eq!(run(&["members", "--admin", &sidecar.admin().to_string()]).status.code(), Some(5));
@@ -443,7 +443,7 @@ async fn a_data_directory_that_cannot_be_used_keeps_it_from_starting_and_it_says
 }
 
 #[tokio::test]
-async fn members_are_told_in_json_with_all_that_is_known() {
+async fn members_are_listed_in_json_with_all_their_fields() {
     let over = json!({ "mesh": { "weight": 3 }, "service": { "tags": { "zone": "a", "version": "v2" } } });
     let app = App::saying("hello").await;
     let instance = Sidecar::start(with(api("one", &[], &app), over)).await;

@@ -159,7 +159,7 @@ fn told(request: &Request) -> Vec<(&str, &str)> {
 }
 
 #[tokio::test]
-async fn a_request_is_authenticated_and_the_application_hears_who_calls() {
+async fn a_request_is_authenticated_and_the_application_receives_the_caller_identity() {
     let app = App::saying("hello").await;
     let pair = Pair::start(&app).await;
     let mut client = Client::connect(pair.web.outbound()).await;
@@ -243,7 +243,7 @@ async fn a_plaintext_caller_cannot_claim_an_identity() {
 }
 
 #[tokio::test]
-async fn without_rules_nobody_gets_in_and_one_line_says_why() {
+async fn without_rules_callers_are_denied_and_one_log_line_gives_the_reason() {
     let app = App::saying("hello").await;
     let pair = Pair::start_with(&app, json!({}), json!({ "intentions": null })).await;
     let refused = Client::connect(pair.web.outbound()).await.get("api", "/").await;

@@ -120,7 +120,7 @@ async fn a_certificate_without_an_identity_is_refused() {
 }
 
 #[tokio::test]
-async fn a_certificate_with_a_name_of_dns_instead_of_an_identity_is_refused() {
+async fn a_certificate_with_a_dns_name_instead_of_an_identity_is_refused() {
     let service = Service::start().await;
     let bad = service.but(|asked| *asked = Asked::named("web.mesh.local"));
     service.refuses(&bad, Alert::CertificateUnknown, "identity").await;
@@ -134,7 +134,7 @@ async fn a_certificate_with_two_identities_is_refused() {
 }
 
 #[tokio::test]
-async fn an_identity_that_is_none_of_spiffe_is_refused() {
+async fn a_non_spiffe_identity_is_refused() {
     let service = Service::start().await;
     let bad = service.but(|asked| asked.uris = vec!["https://mesh.local/service/web".to_owned()]);
     service.refuses(&bad, Alert::CertificateUnknown, "identity").await;
@@ -180,7 +180,7 @@ async fn a_certificate_without_its_key_is_refused() {
 }
 
 #[tokio::test]
-async fn a_permissive_port_takes_no_bad_certificate_for_none() {
+async fn a_permissive_port_does_not_treat_a_bad_certificate_as_anonymous() {
     let authority = Authority::new("mesh");
     let folder = Folder::of(&authority, "api");
     let app = App::saying("hello").await;

@@ -54,7 +54,7 @@ impl Service {
 }
 
 #[tokio::test]
-async fn plaintext_to_a_strict_port_is_told_so_in_http_and_otherwise_closed() {
+async fn plaintext_to_a_strict_port_gets_400_if_it_is_http_and_is_otherwise_closed() {
     let service = Service::start(json!({})).await;
     let mut client = Client::connect(service.sidecar.inbound()).await;
     let answer = client.get("api", "/bad").await;
@@ -113,7 +113,7 @@ async fn tls_1_2_is_refused_unless_it_is_asked_for() {
 }
 
 #[tokio::test]
-async fn who_asks_for_somebody_else_is_refused() {
+async fn a_client_with_the_sni_of_another_service_is_refused() {
     let service = Service::start(json!({})).await;
     let lost = service.liked.clone().asking_for("billing.mesh.local");
     assert_eq!(lost.refusal(service.sidecar.inbound()).await, Alert::AccessDenied);
@@ -138,7 +138,7 @@ async fn without_a_protocol_in_common_there_is_no_connection() {
 }
 
 #[tokio::test]
-async fn who_wants_bytes_passed_on_never_gets_past_the_checks_of_http() {
+async fn a_client_with_the_tcp_alpn_cannot_bypass_the_http_checks() {
     let service = Service::start(json!({})).await;
     let mut client = service.liked.bytes(service.sidecar.inbound()).await;
     client.send("GET /bad HTTP/1.1\r\nhost: api\r\n\r\n").await;
@@ -149,7 +149,7 @@ async fn who_wants_bytes_passed_on_never_gets_past_the_checks_of_http() {
 }
 
 #[tokio::test]
-async fn an_application_of_bytes_gets_them_whatever_protocol_was_named() {
+async fn a_tcp_application_gets_the_raw_bytes_regardless_of_alpn() {
     let app = echo().await;
     let authority = Authority::new("mesh");
     let folder = Folder::of(&authority, "api");

@@ -55,7 +55,7 @@ async fn a_caller_is_let_in_by_its_name() {
 }
 
 #[tokio::test]
-async fn a_prefix_and_everybody_match_names_and_not_nobody() {
+async fn prefix_and_wildcard_sources_match_named_callers_and_not_anonymous_ones() {
     let callers = [Some("batch-1"), Some("batch-"), Some("batch"), Some("web"), None];
     let prefix = rules(&[("batch-*", "allow")]);
     assert_eq!(let_in("permissive", prefix, &callers).await, [true, true, false, false, false]);
@@ -105,7 +105,7 @@ async fn a_change_of_the_rules_denies_the_next_request_on_an_open_connection() {
 }
 
 #[tokio::test]
-async fn an_audit_denies_no_identity_and_counts_those_it_would() {
+async fn audit_mode_denies_no_identity_and_counts_would_be_denials() {
     let app = App::saying("hello").await;
     let audit = with(rules(&[("web", "deny"), ("*", "allow")]), json!({ "intentions": { "mode": "audit" } }));
     let pair = Pair::start_with(&app, json!({}), audit).await;
@@ -120,7 +120,7 @@ async fn an_audit_denies_no_identity_and_counts_those_it_would() {
 }
 
 #[tokio::test]
-async fn a_caller_of_bytes_is_denied_before_the_application_is_dialed() {
+async fn a_tcp_caller_is_denied_before_the_application_is_dialed() {
     let app = echo().await;
     let service = json!({ "protocol": "tcp" });
     let listener = json!([{ "name": "db", "address": "127.0.0.1:0", "service": "api" }]);

@@ -321,7 +321,7 @@ async fn bytes_pass_two_sidecars_both_ways_and_are_flushed() {
 }
 
 #[tokio::test]
-async fn an_end_in_one_direction_leaves_the_other_open_through_two_sidecars() {
+async fn a_half_close_leaves_the_other_direction_open_through_two_sidecars() {
     let app = App::script(|mut connection| async move {
         let question = connection.wire.rest().await;
         connection.send(vec![b'y'; question.len()]).await;
@@ -335,7 +335,7 @@ async fn an_end_in_one_direction_leaves_the_other_open_through_two_sidecars() {
 }
 
 #[tokio::test]
-async fn a_service_of_bytes_may_speak_first_through_two_sidecars() {
+async fn a_tcp_service_may_send_first_through_two_sidecars() {
     let app = App::script(|mut connection| async move {
         connection.send("220 ready\r\n").await;
         connection.until_closed().await;
@@ -364,7 +364,7 @@ async fn state(pair: &Pair, wanted: &str) {
 }
 
 #[tokio::test]
-async fn checks_of_http_go_over_mtls() {
+async fn http_health_checks_use_mtls() {
     let app = App::script(answers(|request| match request.target() {
         "/healthz" => b"HTTP/1.1 503 Down\r\ncontent-length: 0\r\n\r\n".to_vec(),
         _ => ok("hello"),
@@ -382,7 +382,7 @@ async fn checks_of_http_go_over_mtls() {
 }
 
 #[tokio::test]
-async fn checks_of_tcp_and_grpc_go_over_mtls() {
+async fn tcp_and_grpc_health_checks_use_mtls() {
     let tcp = echo().await;
     let over = with(checked(json!({ "tcp": true })), json!({ "services": { "api": { "protocol": "tcp" } } }));
     let over = with(

@@ -107,7 +107,7 @@ async fn an_endpoint_whose_certificate_has_expired_gets_no_request() {
 }
 
 #[tokio::test]
-async fn an_endpoint_with_a_name_of_dns_instead_of_an_identity_gets_no_request() {
+async fn an_endpoint_with_a_dns_name_instead_of_an_identity_gets_no_request() {
     let caller = Caller::new().await;
     let other = caller.endpoint(&caller.authority.issue(&Asked::named("api.mesh.local"))).await;
     caller.avoids(other.endpoint(), 502, "identity").await;
@@ -153,7 +153,7 @@ async fn an_endpoint_that_closes_in_the_handshake_gets_no_request() {
 }
 
 #[tokio::test]
-async fn who_does_not_believe_us_gets_no_request_either() {
+async fn an_endpoint_that_rejects_the_client_certificate_gets_no_request() {
     let app = App::saying("hello").await;
     let authority = Authority::new("mesh");
     // Its certificate is valid, but its revocation list contains that of the caller.
@@ -169,7 +169,7 @@ async fn who_does_not_believe_us_gets_no_request_either() {
 }
 
 #[tokio::test]
-async fn a_service_that_is_to_be_encrypted_from_now_on_gets_nothing_over_open_plaintext_connections() {
+async fn enabling_mtls_for_a_service_stops_the_reuse_of_plaintext_connections() {
     let caller = Caller::new().await;
     let plain = json!({ "services": { "api": { "tls": { "mode": "disabled" }, "protocol": "http1" } } });
     let config = with(calling(&caller.folder, &[caller.app.endpoint()]), plain);
@@ -183,7 +183,7 @@ async fn a_service_that_is_to_be_encrypted_from_now_on_gets_nothing_over_open_pl
 }
 
 #[tokio::test]
-async fn a_reload_that_leaves_tls_to_the_outside_alone_costs_no_connection() {
+async fn a_reload_with_unchanged_external_tls_settings_keeps_connections() {
     let caller = Caller::new().await;
     let public = Authority::new("public");
     let front = caller.endpoint(&public.issue(&Asked::named("pay.example"))).await;
@@ -210,7 +210,7 @@ fn outside(folder: &Folder, front: &Front, tls: &Value) -> Value {
 }
 
 #[tokio::test]
-async fn a_service_outside_of_the_mesh_proves_its_name() {
+async fn an_external_service_is_verified_by_its_name() {
     let caller = Caller::new().await;
     let public = Authority::new("public");
     let front = caller.endpoint(&public.issue(&Asked::named("pay.example"))).await;
@@ -233,7 +233,7 @@ async fn a_service_outside_of_the_mesh_proves_its_name() {
 }
 
 #[tokio::test]
-async fn a_service_outside_of_the_mesh_is_not_believed_by_the_authority_of_the_mesh() {
+async fn the_mesh_ca_is_not_trusted_for_an_external_service() {
     let caller = Caller::new().await;
     let front = caller.endpoint(&caller.authority.issue(&Asked::named("pay.example"))).await;
     let public = Authority::new("public");
@@ -248,7 +248,7 @@ async fn a_service_outside_of_the_mesh_is_not_believed_by_the_authority_of_the_m
 }
 
 #[tokio::test]
-async fn a_service_outside_of_the_mesh_may_ask_for_a_certificate_of_its_own() {
+async fn an_external_service_gets_its_configured_client_certificate() {
     let caller = Caller::new().await;
     let public = Authority::new("public");
     let front = caller.endpoint(&public.issue(&Asked::named("pay.example"))).await;
@@ -269,7 +269,7 @@ async fn a_service_outside_of_the_mesh_may_ask_for_a_certificate_of_its_own() {
 }
 
 #[tokio::test]
-async fn an_endpoint_of_http2_is_told_whether_its_connection_is_encrypted() {
+async fn an_http2_endpoint_gets_the_scheme_of_its_connection() {
     let caller = Caller::new().await;
     let app = App::script(|connection| {
         http2::serve_all(connection, h2::server::Builder::new(), |request, mut respond| async move {

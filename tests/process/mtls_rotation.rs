@@ -68,7 +68,7 @@ impl Service {
 }
 
 #[tokio::test]
-async fn a_new_certificate_is_taken_up_and_open_connections_go_on() {
+async fn a_new_certificate_is_loaded_and_open_connections_survive() {
     let service = Service::start().await;
     let mut open = service.liked.http1(service.sidecar.inbound()).await;
     let open_h2 = service.liked.http2(service.sidecar.inbound()).await;
@@ -89,7 +89,7 @@ async fn a_new_certificate_is_taken_up_and_open_connections_go_on() {
 }
 
 #[tokio::test]
-async fn a_new_certificate_ends_the_pause_that_the_old_one_caused() {
+async fn a_new_certificate_ends_the_open_circuit_that_the_old_one_caused() {
     let authority = Authority::new("mesh");
     let revoked = authority.service("web");
     let (web_folder, api_folder) = (Folder::new(&revoked, &authority.root()), Folder::of(&authority, "api"));
@@ -144,7 +144,7 @@ fn cut(text: &str, left_out: usize) -> &str {
 
 // One test, because each case waits for the sidecar to check its files, and they can wait concurrently.
 #[tokio::test]
-async fn files_that_are_no_good_are_told_once_and_change_nothing() {
+async fn invalid_certificate_files_are_reported_once_and_change_nothing() {
     tokio::join!(
         survives(
             "half a CA file",
@@ -194,7 +194,7 @@ async fn files_that_are_no_good_are_told_once_and_change_nothing() {
 }
 
 #[tokio::test]
-async fn a_session_is_taken_up_until_it_changes_whom_we_believe() {
+async fn a_tls_session_is_resumed_until_the_trust_configuration_changes() {
     let service = Service::start().await;
     assert!(!is_resumed(&service.visit().await));
     assert!(is_resumed(&service.visit().await));
@@ -242,7 +242,7 @@ async fn files_are_used_as_kubernetes_and_windows_leave_them() {
 }
 
 #[tokio::test]
-async fn a_revocation_ends_open_connections_in_order_and_lets_nobody_in_again() {
+async fn a_revocation_drains_open_connections_and_rejects_the_revoked_caller() {
     let service = Service::start().await;
     let mut open = service.liked.http1(service.sidecar.inbound()).await;
     assert_eq!(open.get("api", "/").await.text(), "hello");
@@ -355,7 +355,7 @@ fn a_sidecar_without_a_good_certificate_does_not_start_and_names_the_file() {
 }
 
 #[tokio::test]
-async fn a_certificate_in_a_file_that_nobody_renewed_is_told_of_in_good_time_with_the_way_out() {
+async fn an_unrenewed_certificate_file_is_reported_before_expiry_with_a_remedy() {
     let authority = Authority::new("mesh");
     let (now, hour) = (std::time::SystemTime::now(), crate::support::authority::HOUR);
     // Valid for a day, like the certificates of `outrigger ca issue`.
@@ -394,7 +394,7 @@ async fn head_of(secure: &mut Secure, stream: u32) -> Option<frames::Frame> {
 }
 
 #[tokio::test]
-async fn a_revoked_caller_that_does_not_leave_is_answered_no_more() {
+async fn a_revoked_caller_that_ignores_goaway_is_no_longer_served() {
     let service = Service::start().await;
     // This client never responds to PING, so GOAWAY alone does not prevent new streams.
     let dialer = service.liked.clone().speaking("h2");
@@ -415,7 +415,7 @@ async fn a_revoked_caller_that_does_not_leave_is_answered_no_more() {
 }
 
 #[tokio::test]
-async fn a_caller_who_is_still_good_is_served_over_a_change_of_trust() {
+async fn a_still_trusted_caller_is_served_across_a_trust_change() {
     let service = Service::start().await;
     let dialer = service.liked.clone().speaking("h2");
     let mut secure = dialer.connect(service.sidecar.inbound()).await.expect("a handshake");
@@ -430,7 +430,7 @@ async fn a_caller_who_is_still_good_is_served_over_a_change_of_trust() {
 }
 
 #[tokio::test]
-async fn plaintext_from_before_is_not_served_once_the_listener_is_strict() {
+async fn an_open_plaintext_connection_is_denied_once_the_listener_is_strict() {
     let authority = Authority::new("mesh");
     let folder = Folder::of(&authority, "api");
     let app = App::saying("hello").await;

@@ -8,7 +8,7 @@ use crate::support::{
 };
 
 #[tokio::test]
-async fn a_request_is_counted_with_its_labels_and_written_down_with_its_times() {
+async fn a_request_is_counted_with_its_labels_and_logged_with_its_timings() {
     let app = App::saying("hello").await;
     let sidecar = Sidecar::start(api(&[app.endpoint()])).await;
     assert_eq!(
@@ -86,7 +86,7 @@ async fn a_request_id_is_kept_or_made_and_reaches_the_application() {
 }
 
 #[tokio::test]
-async fn the_trace_goes_on_through_the_sidecar() {
+async fn the_trace_context_is_propagated_through_the_sidecar() {
     let app = App::saying("hello").await;
     let sidecar = Sidecar::start(api(&[app.endpoint()])).await;
     let trace = "4bf92f3577b34da6a3ce929d0e0e4736";
@@ -160,7 +160,7 @@ async fn services_and_routes_are_listed_with_their_state() {
 }
 
 #[tokio::test]
-async fn the_metrics_listener_tells_metrics_and_nothing_else() {
+async fn the_metrics_listener_serves_metrics_and_readiness_but_not_the_admin_api() {
     let metrics = crate::support::sidecar::free_address();
     let sidecar = Sidecar::start(json!({ "admin": { "metrics_address": metrics.to_string() } })).await;
     let answer = get(metrics, "prometheus", "/metrics").await;

@@ -62,7 +62,7 @@ async fn queries_arrive_as_browsers_and_programs_write_them() {
 }
 
 #[tokio::test]
-async fn rare_targets_and_versions_mean_what_their_senders_meant() {
+async fn uncommon_request_targets_and_versions_are_normalized() {
     let app = App::answering(|request| ok(&request.head.start)).await;
     let sidecar = Sidecar::start(api(&[app.endpoint()])).await;
     let mut heard = Vec::new();
@@ -75,7 +75,7 @@ async fn rare_targets_and_versions_mean_what_their_senders_meant() {
 }
 
 #[tokio::test]
-async fn an_offer_of_http2_is_answered_in_http1_and_ends_at_the_sidecar() {
+async fn an_h2c_upgrade_is_answered_in_http1_and_not_forwarded() {
     let app = App::answering(|request| {
         ok(if request.field("upgrade").or_else(|| request.field("http2-settings")).is_some() {
             "offered"
@@ -97,7 +97,7 @@ async fn an_offer_of_http2_is_answered_in_http1_and_ends_at_the_sidecar() {
 }
 
 #[tokio::test]
-async fn heads_that_are_spelled_anew_may_come_in_pieces_and_in_a_row() {
+async fn request_heads_that_need_escaping_may_be_fragmented_and_pipelined() {
     let app = App::answering(|request| ok(request.target())).await;
     let sidecar = Sidecar::start(api(&[app.endpoint()])).await;
     let mut client = Client::connect(sidecar.outbound()).await;
@@ -156,7 +156,7 @@ async fn a_client_of_http2_is_not_stopped_while_it_reads_an_early_answer() {
 }
 
 #[tokio::test]
-async fn a_client_whose_last_request_is_out_may_end_its_sending_side() {
+async fn a_client_may_half_close_after_its_last_request() {
     let app = App::script(|mut connection: Connection| async move {
         connection.request().await;
         tokio::time::sleep(Duration::from_millis(100)).await;
@@ -184,7 +184,7 @@ async fn a_client_whose_last_request_is_out_may_end_its_sending_side() {
 }
 
 #[tokio::test]
-async fn heads_of_old_applications_are_read() {
+async fn response_heads_with_obsolete_syntax_are_accepted() {
     let app = App::answering(|_| {
         b"HTTP/1.1 299 Fine enough\r\nX-Space : 1\r\nX-Folded: a\r\n  b\r\ncontent-length: 0\r\n\r\n".to_vec()
     })
@@ -200,7 +200,7 @@ async fn heads_of_old_applications_are_read() {
 }
 
 #[tokio::test]
-async fn a_status_of_an_applications_own_gets_no_name_that_nobody_gave_it() {
+async fn a_custom_status_code_gets_no_invented_reason_phrase() {
     let app = App::answering(|_| b"HTTP/1.1 299 Fine enough\r\ncontent-length: 0\r\n\r\n".to_vec()).await;
     let both = Both::before(&app).await;
     let [alone, pair] = both.outbound();
@@ -210,7 +210,7 @@ async fn a_status_of_an_applications_own_gets_no_name_that_nobody_gave_it() {
 }
 
 #[tokio::test]
-async fn credentials_for_a_proxy_end_at_the_proxy() {
+async fn proxy_authorization_is_not_forwarded() {
     let app = App::answering(|request| ok(request.field("proxy-authorization").unwrap_or("none"))).await;
     let sidecar = Sidecar::start(api(&[app.endpoint()])).await;
     let request = "GET / HTTP/1.1\r\nhost: h\r\nproxy-authorization: Basic c2VjcmV0\r\n\r\n";
@@ -232,7 +232,7 @@ async fn authenticating() -> App {
 }
 
 #[tokio::test]
-async fn a_connection_that_waits_for_its_client_makes_room_for_others() {
+async fn an_idle_connection_pinned_to_a_client_frees_its_slot_for_others() {
     let app = authenticating().await;
     let one = json!({ "workers": 1, "services": { "api": { "limits": { "max_connections": 1 } } } });
     let sidecar = Sidecar::start(with(api(&[app.endpoint()]), one)).await;
@@ -345,7 +345,7 @@ async fn before_nobody() -> Sidecar {
 }
 
 #[tokio::test]
-async fn a_grpc_call_to_nobody_is_unavailable_and_names_the_cause() {
+async fn a_grpc_call_to_an_unreachable_service_gets_unavailable_with_a_message() {
     let sidecar = before_nobody().await;
     let call = "POST /shop.Cart/Get HTTP/1.1\r\nhost: h\r\ncontent-type: application/grpc\r\ncontent-length: 0\r\n\r\n";
     let answer = send(sidecar.outbound(), call).await;
@@ -354,7 +354,7 @@ async fn a_grpc_call_to_nobody_is_unavailable_and_names_the_cause() {
 }
 
 #[tokio::test]
-async fn a_websocket_to_nobody_gets_503() {
+async fn a_websocket_to_an_unreachable_service_gets_503() {
     let sidecar = before_nobody().await;
     let handshake = "GET /chat HTTP/1.1\r\nhost: h\r\nconnection: Upgrade\r\nupgrade: websocket\r\n\
                      sec-websocket-key: dGhlIHNhbXBsZSBub25jZQ==\r\nsec-websocket-version: 13\r\n\r\n";

@@ -33,7 +33,7 @@ async fn settled(trio: &Trio) {
 }
 
 #[tokio::test]
-async fn what_one_server_writes_by_quorum_all_read_and_whoever_was_down_is_repaired() {
+async fn a_quorum_write_is_readable_on_all_servers_and_a_restarted_server_is_repaired() {
     let mut trio = trio().await;
     settled(&trio).await;
     assert_eq!(kv(trio.node(0), &["put", "fast/a", "1"]).0, Some(0));
@@ -70,7 +70,7 @@ async fn what_one_server_writes_by_quorum_all_read_and_whoever_was_down_is_repai
 }
 
 #[tokio::test]
-async fn with_two_of_three_down_quorum_is_refused_and_eventual_goes_on() {
+async fn with_two_of_three_down_quorum_requests_fail_and_eventual_ones_succeed() {
     let mut trio = trio().await;
     settled(&trio).await;
     assert_eq!(kv(trio.node(0), &["put", "fast/a", "1"]).0, Some(0));
@@ -103,7 +103,7 @@ async fn with_two_of_three_down_quorum_is_refused_and_eventual_goes_on() {
 }
 
 #[tokio::test]
-async fn what_most_have_outlives_a_store_that_went_on_from_the_disk_of_the_one_that_has_not() {
+async fn a_quorum_write_survives_recovery_from_the_disk_of_a_server_that_missed_it() {
     let mut trio = trio().await;
     settled(&trio).await;
     trio.kill(0);
@@ -141,7 +141,7 @@ async fn what_most_have_outlives_a_store_that_went_on_from_the_disk_of_the_one_t
 }
 
 #[tokio::test]
-async fn who_is_configured_otherwise_is_named_by_the_others_until_it_is_not() {
+async fn a_server_with_different_keyspaces_is_reported_until_they_match() {
     let mut trio = trio().await;
     settled(&trio).await;
     let disagreeing = async |trio: &Trio, wanted: [f64; 3]| {
@@ -173,7 +173,7 @@ async fn who_is_configured_otherwise_is_named_by_the_others_until_it_is_not() {
 }
 
 #[tokio::test]
-async fn a_session_goes_from_one_server_to_the_next_and_sees_what_it_wrote() {
+async fn a_session_reads_its_own_writes_across_servers() {
     let trio = trio().await;
     settled(&trio).await;
     let mut session = String::new();
@@ -194,7 +194,7 @@ async fn a_session_goes_from_one_server_to_the_next_and_sees_what_it_wrote() {
 }
 
 #[tokio::test]
-async fn what_only_the_log_can_do_is_refused_by_name_and_other_keys_go_to_it_as_before() {
+async fn raft_only_operations_are_rejected_in_a_quorum_keyspace_and_other_keys_use_raft() {
     let trio = trio().await;
     settled(&trio).await;
     let admin = trio.node(0).admin().to_string();

@@ -24,7 +24,7 @@ async fn until_answered_by(sidecar: &Sidecar, name: &str) {
 }
 
 #[tokio::test]
-async fn a_changed_file_comes_into_force_by_itself() {
+async fn a_changed_file_is_reloaded_automatically() {
     let (old, new) = (App::saying("old").await, App::saying("new").await);
     let watched = with(api(&[old.endpoint()]), json!({ "reload": { "watch": true, "interval": "100ms" } }));
     let mut sidecar = Sidecar::start(watched).await;
@@ -93,7 +93,7 @@ async fn a_broken_file_changes_nothing_and_is_reported_everywhere() {
 }
 
 #[tokio::test]
-async fn a_file_that_is_gone_changes_nothing_and_one_that_is_mended_is_taken_up() {
+async fn a_missing_file_changes_nothing_and_a_restored_one_is_loaded() {
     let (old, new) = (App::saying("old").await, App::saying("new").await);
     let mut sidecar = Sidecar::start(api(&[old.endpoint()])).await;
     std::fs::remove_file(sidecar.directory().join("outrigger.yaml")).expect("the directory is ours");
@@ -242,7 +242,7 @@ async fn a_storm_of_signals_ends_in_the_last_configuration() {
 }
 
 #[tokio::test]
-async fn a_service_that_is_to_be_spoken_to_by_tls_gets_no_request_over_an_older_connection() {
+async fn enabling_tls_for_a_service_stops_the_reuse_of_older_connections() {
     let app = App::saying("in the clear").await;
     let mut sidecar = Sidecar::start(api(&[app.endpoint()])).await;
     assert_eq!(get(sidecar.outbound(), "h", "/before").await.status, 200);

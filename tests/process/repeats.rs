@@ -36,7 +36,7 @@ fn repeating(endpoints: &[&App], retry: &Value) -> Value {
 }
 
 #[tokio::test]
-async fn a_status_that_the_route_names_is_answered_by_another_endpoint() {
+async fn a_status_in_retry_on_is_retried_on_another_endpoint() {
     let (sick, well) = (always("503 Service Unavailable", "").await, App::saying("well").await);
     let sidecar = Sidecar::start(repeating(&[&sick, &well], &json!({ "retry_on": [503] }))).await;
     for _ in 0..4 {
@@ -63,7 +63,7 @@ async fn a_post_whose_sidecar_did_not_reach_its_application_goes_to_another_endp
 }
 
 #[tokio::test]
-async fn a_status_that_the_route_does_not_name_goes_to_the_client() {
+async fn a_status_not_in_retry_on_is_returned_to_the_client() {
     let (one, two) =
         (always("503 Service Unavailable", "").await, always("503 Service Unavailable", "").await);
     let sidecar = Sidecar::start(repeating(&[&one, &two], &json!({}))).await;
@@ -94,7 +94,7 @@ async fn a_post_is_not_repeated_for_its_status_unless_the_route_says_so() {
 }
 
 #[tokio::test]
-async fn a_post_with_a_key_is_repeated_where_each_key_runs_once() {
+async fn in_with_key_mode_a_post_is_retried_only_if_it_has_an_idempotency_key() {
     let breaks = App::script(|mut connection| async move {
         connection.request().await;
         connection.reset();
@@ -116,7 +116,7 @@ async fn a_post_with_a_key_is_repeated_where_each_key_runs_once() {
 }
 
 #[tokio::test]
-async fn an_attempt_that_takes_too_long_is_left_for_another() {
+async fn an_attempt_that_times_out_is_retried_on_another_endpoint() {
     let hanging = App::script(|mut connection| async move {
         connection.request().await;
         connection.until_closed().await;
@@ -132,7 +132,7 @@ async fn an_attempt_that_takes_too_long_is_left_for_another() {
 }
 
 #[tokio::test]
-async fn what_always_fails_costs_no_more_than_the_budget_allows() {
+async fn retries_to_a_failing_service_stay_within_the_retry_budget() {
     let (one, two) =
         (always("500 Internal Server Error", "").await, always("500 Internal Server Error", "").await);
     let retry = json!({ "attempts": 3, "retry_on": ["5xx"], "backoff": { "base": "1ms", "max": "1ms" } });
@@ -149,7 +149,7 @@ async fn what_always_fails_costs_no_more_than_the_budget_allows() {
 }
 
 #[tokio::test]
-async fn a_wait_that_does_not_fit_the_time_left_ends_the_request_with_the_answer_there_is() {
+async fn a_retry_after_beyond_the_deadline_returns_the_response_without_a_retry() {
     let limited = always("429 Too Many Requests", "retry-after: 60\r\n").await;
     let sidecar = Sidecar::start(repeating(&[&limited], &json!({ "retry_on": [429] }))).await;
     let answer = get(sidecar.outbound(), "h", "/").await;
@@ -159,7 +159,7 @@ async fn a_wait_that_does_not_fit_the_time_left_ends_the_request_with_the_answer
 }
 
 #[tokio::test]
-async fn later_attempts_say_so_and_a_repetition_is_not_repeated_by_the_next_layer() {
+async fn retries_carry_their_attempt_number_and_are_not_retried_by_the_next_hop() {
     let number = |request: &crate::support::app::Request| {
         request.field("x-outrigger-attempt").unwrap_or("1").to_owned()
     };

@@ -59,7 +59,7 @@ async fn a_get_is_tried_again_after_a_reset_without_an_answer() {
 }
 
 #[tokio::test]
-async fn a_get_finds_the_half_that_lives_when_the_other_half_dies_under_it() {
+async fn a_get_reaches_a_healthy_endpoint_when_half_of_the_endpoints_reset() {
     let (sick, well) =
         ([resetting().await, resetting().await], [App::saying("alive").await, App::saying("alive").await]);
     let endpoints: Vec<String> = sick.iter().chain(&well).map(App::endpoint).collect();

@@ -127,7 +127,7 @@ async fn a_change_is_withdrawn_if_a_sidecar_dies_that_has_it() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn whoever_writes_the_same_entry_wins_over_a_rollout() {
+async fn a_direct_write_to_the_same_entry_overrides_a_rollout() {
     let (old, new) = (App::saying("old").await, App::saying("new").await);
     let mesh = Mesh::start(&old, &new).await;
     assert_eq!(mesh.apply("new", "rings: [1], every: 1h", &[]).0, Some(0));
@@ -148,7 +148,7 @@ async fn whoever_writes_the_same_entry_wins_over_a_rollout() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn whoever_leads_next_goes_on_with_a_rollout() {
+async fn a_new_leader_continues_a_rollout() {
     let (old, new) = (App::saying("old").await, App::saying("new").await);
     let mut mesh = Mesh::start(&old, &new).await;
     let leader = mesh.trio.leader().await;

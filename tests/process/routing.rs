@@ -204,7 +204,7 @@ async fn fields_are_removed_set_and_added_in_both_directions() {
 }
 
 #[tokio::test]
-async fn what_belongs_to_one_connection_does_not_pass_in_either_direction() {
+async fn hop_by_hop_headers_are_removed_in_both_directions() {
     let app = App::answering(|_| {
         b"HTTP/1.1 200 OK\r\nconnection: keep-alive, x-hop-secret\r\nkeep-alive: timeout=5\r\n\
           x-hop-secret: 1\r\nproxy-connection: keep-alive\r\nx-kept: 1\r\ncontent-length: 0\r\n\r\n"
@@ -230,7 +230,7 @@ async fn what_belongs_to_one_connection_does_not_pass_in_either_direction() {
 }
 
 #[tokio::test]
-async fn a_client_cannot_take_away_what_says_who_sent_the_request() {
+async fn the_connection_header_cannot_strip_headers_that_identify_the_client() {
     let app = App::saying("").await;
     let sidecar = Sidecar::start(api(&[app.endpoint()])).await;
     send(

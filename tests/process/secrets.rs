@@ -41,7 +41,7 @@ fn make(place: &Path, verb: &str, out: &Path, more: &[&str]) -> Output {
 }
 
 #[test]
-fn a_new_secret_is_for_its_owner_alone_and_replaces_nothing_unasked() {
+fn a_new_secret_file_is_owner_only_and_overwrites_nothing_by_default() {
     let place = Directory::new();
     let place = &place.0;
     let (ca, key) = (place.join("ca"), place.join("ca.key"));

@@ -61,7 +61,7 @@ async fn calls(address: &str, done: impl Future<Output = ()>) -> Vec<u16> {
 }
 
 #[tokio::test]
-async fn a_new_instance_serves_nobody_before_it_has_read_who_is_denied() {
+async fn a_new_instance_rejects_clients_until_it_has_read_the_shared_intentions() {
     let mut trio = Trio::start().await;
     let app = App::saying("hello").await;
     let rule = json!({ "source": "anonymous", "action": "deny", "destination": "shop" });
@@ -95,7 +95,7 @@ async fn a_new_instance_serves_nobody_before_it_has_read_who_is_denied() {
 }
 
 #[tokio::test]
-async fn whoever_wants_it_serves_before_the_rules_are_known() {
+async fn a_sidecar_can_be_configured_to_serve_before_the_rules_are_known() {
     let app = App::saying("hello").await;
     let mesh = json!({
         "node": "shop", "bind": "127.0.0.1:0", "join": [free_address().to_string()], "gossip_key": KEY,
@@ -113,7 +113,7 @@ async fn whoever_wants_it_serves_before_the_rules_are_known() {
 }
 
 #[tokio::test]
-async fn a_revoked_sidecar_hears_why_the_store_does_not_answer() {
+async fn a_revoked_sidecar_reports_why_the_store_is_unavailable() {
     let authority = Authority::new("mesh");
     let (web, shown) = (Folder::of(&authority, "web"), authority.service("shop"));
     web.revoke(&authority.revoke(&[]));
@@ -131,7 +131,7 @@ async fn a_revoked_sidecar_hears_why_the_store_does_not_answer() {
 }
 
 #[tokio::test]
-async fn who_may_call_a_service_is_for_its_sidecars_and_operators_to_say() {
+async fn only_its_own_sidecars_and_operators_may_write_the_intentions_of_a_service() {
     let (authority, folders) = (Authority::new("mesh"), ["web", "shop"]);
     let [web, shop] = folders.map(|name| Folder::of(&authority, name));
     let token = Directory::new();

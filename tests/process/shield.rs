@@ -21,7 +21,7 @@ fn as_user(user: &str) -> String {
 }
 
 #[tokio::test]
-async fn a_caller_beyond_its_rate_is_told_when_to_come_again_and_others_are_not_touched() {
+async fn a_rate_limited_caller_gets_retry_after_and_other_callers_are_unaffected() {
     let app = App::saying("yes").await;
     let limit = json!({ "rate": "1/h", "burst": 2, "key": { "header": "x-user" } });
     let sidecar = Sidecar::start(route(&app, json!({ "rate_limit": limit }))).await;
@@ -70,7 +70,7 @@ async fn a_limit_in_shadow_mode_only_counts() {
 }
 
 #[tokio::test]
-async fn a_reload_is_no_refill_of_a_limit() {
+async fn a_reload_does_not_refill_a_rate_limit() {
     let app = App::saying("yes").await;
     let with_limit = |limit: Value| route(&app, json!({ "rate_limit": limit }));
     let mut sidecar = Sidecar::start(with_limit(json!({ "rate": "1/h", "burst": 2 }))).await;
@@ -83,7 +83,7 @@ async fn a_reload_is_no_refill_of_a_limit() {
 }
 
 #[tokio::test]
-async fn the_application_is_kept_from_callers_that_are_too_fast() {
+async fn an_inbound_rate_limit_protects_the_application() {
     let app = App::saying("yes").await;
     let service =
         json!({ "address": app.endpoint(), "rate_limit": { "rate": "1/h", "key": "source_address" } });
@@ -279,7 +279,7 @@ async fn a_process_out_of_memory_refuses_requests_closes_connections_and_recover
 }
 
 #[tokio::test]
-async fn connections_beyond_the_rate_of_the_listener_are_refused_in_words() {
+async fn connections_beyond_the_rate_of_the_listener_get_503() {
     let app = App::saying("yes").await;
     let rate = json!({ "listeners": { "connection_rate": "2/h" } });
     let sidecar = Sidecar::start(with(api(&[app.endpoint()]), rate)).await;

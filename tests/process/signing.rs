@@ -189,7 +189,7 @@ async fn a_sidecar_joins_with_a_token_and_keeps_its_certificate_over_restarts() 
 }
 
 #[tokio::test]
-async fn tokens_that_are_wrong_used_or_of_another_service_are_refused_without_a_word() {
+async fn invalid_used_and_wrong_service_tokens_get_the_same_rejection() {
     let desk = Desk::new();
     let holder = Sidecar::start(desk.holder()).await;
     let token = desk.token("api");
@@ -216,7 +216,7 @@ async fn tokens_that_are_wrong_used_or_of_another_service_are_refused_without_a_
 }
 
 #[tokio::test]
-async fn whoever_is_not_the_pinned_authority_is_told_no_token() {
+async fn a_join_token_is_sent_only_to_the_pinned_ca() {
     let desk = Desk::new();
     let other = Desk::new();
     let _holder = Sidecar::start(desk.holder()).await;
@@ -259,7 +259,7 @@ async fn a_certificate_is_renewed_until_it_is_revoked() {
 }
 
 #[tokio::test]
-async fn what_is_too_long_or_no_request_is_refused_and_harms_nobody() {
+async fn oversized_and_malformed_signing_requests_are_rejected() {
     let desk = Desk::new();
     let _holder = Sidecar::start(desk.holder()).await;
     let token = desk.token("api");
@@ -331,7 +331,7 @@ async fn a_sidecar_that_finds_no_authority_waits_and_says_why() {
 }
 
 #[tokio::test]
-async fn an_authority_that_is_gone_stops_nobody_and_is_found_again() {
+async fn a_sidecar_stays_ready_during_a_ca_outage_and_reconnects_afterwards() {
     let desk = Desk::new();
     let holder = Sidecar::start(desk.holder()).await;
     desk.write_token("api", &desk.token("api").reveal());
@@ -360,7 +360,7 @@ async fn an_authority_that_cannot_be_opened_stops_the_start_with_its_reason() {
 }
 
 #[tokio::test]
-async fn certificates_in_files_are_taken_up_at_once_when_somebody_says_so() {
+async fn certificate_files_are_reloaded_immediately_on_a_renew_request() {
     let desk = Desk::new();
     let tls = desk.path("tls");
     let issue = || desk.ca(&["issue", "api", "--out", &tls.to_string_lossy()]);

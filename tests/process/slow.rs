@@ -62,7 +62,7 @@ async fn a_slow_head_of_a_later_request_is_cut_as_well() {
 }
 
 #[tokio::test]
-async fn a_connection_that_says_nothing_is_closed_without_a_word() {
+async fn a_silent_connection_is_closed_without_a_response() {
     let (_app, sidecar, mut other) = sidecar(json!({ "header_timeout": "300ms" })).await;
     let mut silent = Client::connect(sidecar.outbound()).await;
     still_served(&mut other).await;
@@ -71,7 +71,7 @@ async fn a_connection_that_says_nothing_is_closed_without_a_word() {
 }
 
 #[tokio::test]
-async fn half_a_preface_of_http2_is_not_waited_for_for_ever() {
+async fn a_partial_http2_preface_times_out() {
     let (app, sidecar, mut other) = sidecar(json!({ "header_timeout": "300ms" })).await;
     for part in ["P", "PRI * HTTP/2.0\r\n\r\n", "PRI * HTTP/2.0\r\n\r\nSM\r\n\r"] {
         let mut half = Client::connect(sidecar.outbound()).await;

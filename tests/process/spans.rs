@@ -92,7 +92,7 @@ async fn a_request_through_three_sidecars_is_one_trace() {
 }
 
 #[tokio::test]
-async fn a_failed_attempt_is_told_although_the_trace_is_not_sampled() {
+async fn a_failed_attempt_is_exported_although_the_trace_is_not_sampled() {
     let (app, collector) = (App::saying("alive").await, Collector::grpc().await);
     let nobody = free_address().to_string();
     let in_turn = json!({ "defaults": { "load_balancer": { "policy": "round_robin" } } });
@@ -125,7 +125,7 @@ async fn a_failed_attempt_is_told_although_the_trace_is_not_sampled() {
 }
 
 #[tokio::test]
-async fn of_a_request_that_fails_the_failing_hop_is_seen() {
+async fn the_spans_of_a_failed_request_identify_the_failing_hop() {
     let resets = App::script(|mut connection: Connection| async move {
         connection.request().await;
         connection.reset();
@@ -228,7 +228,7 @@ async fn spans_are_switched_on_and_off_while_it_runs() {
 }
 
 #[tokio::test]
-async fn the_variables_of_opentelemetry_count_where_the_file_says_nothing() {
+async fn otel_environment_variables_apply_where_the_file_has_no_setting() {
     let (app, collector) = (App::saying("hello").await, Collector::http().await);
     let url = collector.url();
     let variables = [

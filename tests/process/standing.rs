@@ -97,7 +97,7 @@ fn denying(source: &str) -> Value {
 }
 
 #[tokio::test]
-async fn a_rule_ends_what_it_forbids_and_nothing_else() {
+async fn a_new_rule_closes_only_the_open_streams_that_it_denies() {
     let (app, authority) = (lasting().await, Authority::new("mesh"));
     let folder = Folder::of(&authority, "api");
     let mut sidecar = Sidecar::start(serving(&app, &folder, "strict")).await;
@@ -115,7 +115,7 @@ async fn a_rule_ends_what_it_forbids_and_nothing_else() {
 }
 
 #[tokio::test]
-async fn a_rule_with_conditions_ends_what_they_fit() {
+async fn a_rule_with_conditions_closes_only_matching_streams() {
     let (app, authority) = (lasting().await, Authority::new("mesh"));
     let folder = Folder::of(&authority, "api");
     let mut sidecar = Sidecar::start(serving(&app, &folder, "strict")).await;
@@ -134,7 +134,7 @@ async fn a_rule_with_conditions_ends_what_they_fit() {
 }
 
 #[tokio::test]
-async fn nothing_of_a_revoked_caller_is_open_ten_seconds_later() {
+async fn all_streams_of_a_revoked_caller_are_closed_within_ten_seconds() {
     let (app, authority) = (lasting().await, Authority::new("mesh"));
     let folder = Folder::of(&authority, "api");
     folder.revoke(&authority.revoke(&[]));
@@ -148,7 +148,7 @@ async fn nothing_of_a_revoked_caller_is_open_ten_seconds_later() {
 }
 
 #[tokio::test]
-async fn bytes_end_with_the_certificate_the_rule_and_the_mode_that_let_them_in() {
+async fn a_tcp_connection_closes_when_its_certificate_rule_or_mtls_mode_no_longer_allows_it() {
     let (app, authority) = (echo().await, Authority::new("mesh"));
     let folder = Folder::of(&authority, "api");
     folder.revoke(&authority.revoke(&[]));
@@ -231,7 +231,7 @@ async fn a_connection_outlives_its_root_if_its_caller_has_a_certificate_of_the_n
 }
 
 #[tokio::test]
-async fn what_the_authority_revokes_ends_at_sidecars_that_ask_it() {
+async fn a_revocation_at_the_ca_closes_connections_at_sidecars_that_use_it() {
     let (app, desk) = (echo().await, Desk::new());
     let _holder = Sidecar::start(desk.holder()).await;
     desk.write_token("api", &desk.ca(&["token", "create", "api"]));

@@ -72,7 +72,7 @@ pub(crate) fn read(text: &str) -> Value {
 }
 
 #[tokio::test]
-async fn how_a_service_is_called_and_how_many_call_is_shared() {
+async fn service_policies_and_limits_are_shared_through_the_store() {
     let app = App::saying("v1").await;
     let pair = Pair::start(json!({
         "service": { "address": app.endpoint() },
@@ -125,7 +125,7 @@ async fn how_a_service_is_called_and_how_many_call_is_shared() {
 }
 
 #[tokio::test]
-async fn what_was_written_is_read_and_served_by_the_same_sidecar_at_once() {
+async fn a_sidecar_reads_and_serves_its_own_write_immediately() {
     let (one, two) = (App::saying("v1").await, App::saying("v2").await);
     let pair = Pair::start(json!({
         "services": { "v1": { "endpoints": [one.endpoint()] }, "v2": { "endpoints": [two.endpoint()] } },
@@ -152,7 +152,7 @@ async fn what_was_written_is_read_and_served_by_the_same_sidecar_at_once() {
 }
 
 #[tokio::test]
-async fn a_lease_is_kept_from_the_command_line_and_takes_its_key_along() {
+async fn a_lease_is_renewed_from_the_cli_and_revoking_it_deletes_its_key() {
     let pair = Pair::start(json!({})).await;
     let kv = |arguments: &[&str]| outrigger(&pair.client, &[&["kv"], arguments].concat());
     let (code, granted) = kv(&["lease", "grant", "1h"]);
@@ -184,7 +184,7 @@ async fn until_answered_by(sidecar: &Sidecar, app: &str) {
 }
 
 #[tokio::test]
-async fn a_route_that_was_a_mistake_is_found_and_put_back() {
+async fn a_bad_route_change_is_found_in_the_history_and_rolled_back() {
     let apps = [App::saying("v1").await, App::saying("v2").await];
     let pair = Pair::start(json!({
         "services": {
@@ -255,7 +255,7 @@ async fn bury(sidecar: &Sidecar) {
 }
 
 #[tokio::test]
-async fn what_was_shared_is_remembered_however_much_else_is_written() {
+async fn the_history_of_shared_configuration_survives_many_unrelated_writes() {
     let mut trio = Trio::start().await;
     let route = |node: &Sidecar, service: &str| {
         let folder = Directory::new();
@@ -310,7 +310,7 @@ async fn what_was_shared_is_remembered_however_much_else_is_written() {
 }
 
 #[tokio::test]
-async fn whoever_shares_something_hears_who_takes_it_and_whether_anybody_is_called_so() {
+async fn a_shared_write_reports_the_sidecars_that_apply_it_and_unknown_service_names() {
     let trio = Trio::start().await;
     let rule = json!({ "intentions": { "rules": [{ "name": "mine", "source": "web", "action": "allow" }] } });
     let shop = with(trio.client("shop-1"), json!({ "service": { "name": "shop" } }));
@@ -371,7 +371,7 @@ fn apply(sidecar: &Sidecar, folder: &Directory, document: &str, more: &[&str]) -
 }
 
 #[tokio::test]
-async fn what_one_sidecar_refuses_reaches_nobody() {
+async fn a_change_that_one_sidecar_rejects_is_not_written() {
     let pair = Pair::start(json!({ "services": { "api": { "endpoints": ["127.0.0.1:9"] } } })).await;
     // A shared rule cannot replace a rule in the file.
     let Pair { server, mut client, folder } = pair;
@@ -393,7 +393,7 @@ async fn what_one_sidecar_refuses_reaches_nobody() {
 }
 
 #[tokio::test]
-async fn files_are_applied_whole_and_what_their_owner_took_out_goes() {
+async fn files_are_applied_atomically_and_entries_removed_by_their_owner_are_deleted() {
     let pair = Pair::start(json!({ "services": { "api": { "endpoints": ["127.0.0.1:9"] } } })).await;
     pair.route("others", "api");
     let document = |version: usize| {

@@ -157,7 +157,7 @@ pub(crate) fn got(sidecar: &Sidecar, key: &str) -> String {
 }
 
 #[tokio::test]
-async fn three_servers_found_a_store_and_what_one_writes_all_read() {
+async fn three_servers_bootstrap_a_store_and_a_write_is_readable_on_all() {
     let trio = Trio::start().await;
     put(trio.node(0), "a", "1");
     for at in 0..3 {
@@ -179,7 +179,7 @@ async fn three_servers_found_a_store_and_what_one_writes_all_read() {
 }
 
 #[tokio::test]
-async fn a_leader_that_is_killed_is_replaced_and_comes_back_with_what_it_had() {
+async fn a_killed_leader_is_replaced_and_rejoins_with_its_data() {
     let mut trio = Trio::start().await;
     put(trio.node(0), "before", "1");
     let leader = trio.leader().await;
@@ -198,7 +198,7 @@ async fn a_leader_that_is_killed_is_replaced_and_comes_back_with_what_it_had() {
 }
 
 #[tokio::test]
-async fn all_that_was_acknowledged_is_there_after_all_were_killed() {
+async fn acknowledged_writes_survive_killing_all_servers() {
     let mut trio = Trio::start().await;
     for number in 0..20 {
         put(trio.node(number % 3), &format!("key-{number}"), &number.to_string());
@@ -243,7 +243,7 @@ async fn without_a_quorum_writes_are_refused_and_old_values_still_read() {
 }
 
 #[tokio::test]
-async fn a_lost_quorum_is_what_everybody_hears_of_first() {
+async fn quorum_loss_is_reported_by_the_status_and_raft_commands() {
     let mut trio = Trio::start().await;
     put(trio.node(0), "a", "1");
     let admin = trio.node(0).admin().to_string();
@@ -352,7 +352,7 @@ pub(crate) fn raft(arguments: &[&str]) -> (Option<i32>, String, String) {
 }
 
 #[tokio::test]
-async fn a_voter_that_is_gone_is_replaced_by_one_that_stands_by() {
+async fn a_dead_voter_is_replaced_by_a_standby_server() {
     let mut trio = Trio::start_with(hasty()).await;
     let directory = Directory::new();
     let spare = with(node("spare", &[&trio.gossip[0]], "127.0.0.1:0", Some(&directory)), hasty());
@@ -379,7 +379,7 @@ async fn a_voter_that_is_gone_is_replaced_by_one_that_stands_by() {
 }
 
 #[tokio::test]
-async fn the_store_goes_on_from_one_disk_of_three() {
+async fn the_store_is_recovered_from_one_disk_of_three() {
     let mut trio = Trio::start_with(hasty()).await;
     for number in 0..20 {
         put(trio.node(number % 3), &format!("key-{number}"), &number.to_string());
@@ -454,7 +454,7 @@ async fn the_store_goes_on_from_one_disk_of_three() {
 }
 
 #[tokio::test]
-async fn within_mtls_the_store_is_written_by_those_on_its_list_and_read_by_all() {
+async fn with_mtls_only_listed_services_write_the_store_and_all_read_it() {
     let authority = Authority::new("mesh");
     let [keeper, web, api] = ["keeper", "web", "api"].map(|service| Folder::of(&authority, service));
     let (directory, gossip) = (Directory::new(), free_address().to_string());
@@ -485,7 +485,7 @@ async fn within_mtls_the_store_is_written_by_those_on_its_list_and_read_by_all()
 }
 
 #[tokio::test]
-async fn a_scrape_tells_how_the_store_is_and_what_was_asked_of_it() {
+async fn metrics_report_the_state_of_the_store_and_its_requests() {
     let trio = Trio::start().await;
     put(trio.node(0), "a", "12345");
     let leader = trio.node(trio.leader().await);
@@ -509,7 +509,7 @@ async fn a_scrape_tells_how_the_store_is_and_what_was_asked_of_it() {
 }
 
 #[tokio::test]
-async fn operators_change_who_has_the_log_and_are_refused_what_makes_no_sense() {
+async fn operators_change_raft_membership_and_invalid_changes_are_rejected() {
     let trio = Trio::start_with(hasty()).await;
     put(trio.node(0), "a", "1");
     let client = Sidecar::start(node("client", &[&trio.gossip[0]], "127.0.0.1:0", None)).await;
@@ -580,7 +580,7 @@ async fn operators_change_who_has_the_log_and_are_refused_what_makes_no_sense() 
 }
 
 #[tokio::test]
-async fn a_snapshot_that_was_saved_is_gone_on_with() {
+async fn the_store_is_restored_from_a_saved_snapshot() {
     let mut trio = Trio::start_with(hasty()).await;
     put(trio.node(0), "a", "1");
     let file = trio.directories[0].0.join("store.snapshot").display().to_string();

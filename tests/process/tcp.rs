@@ -153,7 +153,7 @@ async fn with_all_endpoints_down_the_connection_is_closed_at_once() {
 }
 
 #[tokio::test]
-async fn a_connection_on_which_nothing_moves_is_closed() {
+async fn an_idle_connection_is_closed() {
     let app = echo().await;
     let config = json!({ "listeners": { "tcp": [
         { "name": "db", "address": "127.0.0.1:0", "service": "postgres", "idle_timeout": "300ms" }
@@ -173,7 +173,7 @@ async fn a_connection_on_which_nothing_moves_is_closed() {
 }
 
 #[tokio::test]
-async fn connections_go_where_fewest_are() {
+async fn connections_go_to_the_endpoint_with_the_fewest_connections() {
     let apps = [greeting("a").await, greeting("b").await, greeting("c").await];
     let endpoints: Vec<String> = apps.iter().map(App::endpoint).collect();
     let sidecar = Sidecar::start(postgres(&endpoints)).await;
@@ -261,7 +261,7 @@ async fn open_connections_live_until_the_drain_deadline_and_are_then_cut() {
 }
 
 #[tokio::test]
-async fn a_connection_that_ends_lets_the_drain_end() {
+async fn the_drain_ends_when_the_last_connection_closes() {
     let app = echo().await;
     let config = json!({ "shutdown": { "grace": "0s", "drain_timeout": "1h" } });
     let mut sidecar = Sidecar::start(sidecar::with(postgres(&[app.endpoint()]), config)).await;
@@ -275,7 +275,7 @@ async fn a_connection_that_ends_lets_the_drain_end() {
 }
 
 #[tokio::test]
-async fn an_application_that_speaks_no_http_gets_the_bytes_of_the_network() {
+async fn inbound_connections_to_a_tcp_application_are_proxied_as_raw_bytes() {
     let app = greeting("220 mail ready\r\n").await;
     let config = json!({ "service": { "protocol": "tcp", "address": app.endpoint() } });
     let sidecar = Sidecar::start(config).await;
@@ -288,7 +288,7 @@ async fn an_application_that_speaks_no_http_gets_the_bytes_of_the_network() {
 }
 
 #[tokio::test]
-async fn endpoints_are_hot_and_open_connections_outlive_their_removal() {
+async fn endpoints_are_reloaded_and_open_connections_outlive_their_removal() {
     let (old, new) = (greeting("old").await, greeting("new").await);
     let mut sidecar = Sidecar::start(postgres(&[old.endpoint()])).await;
     let listener = address(&sidecar, "db").await;

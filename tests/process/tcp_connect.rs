@@ -49,7 +49,7 @@ async fn a_tunnel_carries_bytes_both_ways_until_both_sides_are_done() {
 }
 
 #[tokio::test]
-async fn old_clients_get_a_tunnel_too() {
+async fn http10_clients_get_a_tunnel_too() {
     let (database, web) = (echo().await, web().await);
     let sidecar = Sidecar::start(tunnelling(&database, &web)).await;
     let mut client = Client::connect(sidecar.outbound()).await;
@@ -61,7 +61,7 @@ async fn old_clients_get_a_tunnel_too() {
 }
 
 #[tokio::test]
-async fn without_a_route_of_its_own_connect_is_405_and_what_follows_is_no_request() {
+async fn connect_without_a_route_gets_405_and_its_data_is_not_parsed_as_a_request() {
     let (database, web) = (echo().await, web().await);
     let sidecar = Sidecar::start(tunnelling(&database, &web)).await;
     let smuggled = "GET /smuggled HTTP/1.1\r\nhost: web\r\n\r\n";
@@ -91,7 +91,7 @@ async fn bytes_before_the_answer_are_refused_with_the_tunnel() {
 }
 
 #[tokio::test]
-async fn a_service_that_is_down_is_an_answer_and_not_a_tunnel() {
+async fn connect_to_a_service_that_is_down_gets_502() {
     let (database, web) = (echo().await, web().await);
     let mut config = tunnelling(&database, &web);
     config["services"]["db"]["endpoints"] = json!([sidecar::free_address().to_string()]);
@@ -104,7 +104,7 @@ async fn a_service_that_is_down_is_an_answer_and_not_a_tunnel() {
 }
 
 #[tokio::test]
-async fn requests_cannot_be_routed_to_a_service_that_takes_bytes() {
+async fn http_requests_cannot_be_routed_to_a_tcp_service() {
     let (database, web) = (echo().await, web().await);
     let sidecar = Sidecar::start(tunnelling(&database, &web)).await;
     assert_eq!(get(sidecar.outbound(), "db.internal", "/").await.text(), "web");

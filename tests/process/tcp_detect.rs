@@ -48,7 +48,7 @@ async fn http2_is_served_as_http2() {
 }
 
 #[tokio::test]
-async fn what_is_no_http_reaches_the_application_byte_for_byte() {
+async fn non_http_traffic_reaches_the_application_byte_for_byte() {
     let app = echo().await;
     let sidecar = Sidecar::start(detecting(&app, Value::Null)).await;
     for bytes in [&b"EHLO mail.example\r\n"[..], b"\x16\x03\x01 something like TLS", b"*1\r\n$4\r\nPING\r\n"]
@@ -74,7 +74,7 @@ async fn a_silent_client_is_given_to_an_application_that_speaks_first_if_so_conf
 }
 
 #[tokio::test]
-async fn a_silent_client_is_otherwise_one_of_http_and_closed_in_time() {
+async fn by_default_a_silent_client_is_treated_as_http_and_times_out() {
     let app = App::answering(|_| ok("")).await;
     let sidecar = Sidecar::start(detecting(&app, json!({ "header_timeout": "200ms" }))).await;
     Client::connect(sidecar.inbound()).await.closed().await;
@@ -82,7 +82,7 @@ async fn a_silent_client_is_otherwise_one_of_http_and_closed_in_time() {
 }
 
 #[tokio::test]
-async fn without_detection_what_is_no_http_is_answered_400() {
+async fn without_detection_non_http_traffic_gets_400() {
     let app = echo().await;
     let sidecar = Sidecar::start(json!({ "service": { "address": app.endpoint() } })).await;
     let mut client = Client::connect(sidecar.inbound()).await;

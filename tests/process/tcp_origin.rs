@@ -164,7 +164,7 @@ async fn a_hello_that_does_not_come_in_time_is_closed() {
 }
 
 #[tokio::test]
-async fn a_proxy_header_tells_whose_connection_it_is() {
+async fn a_proxy_header_sets_the_client_address() {
     let app = echo().await;
     let config = tcp_with(&json!({ "proxy_protocol": "required" }), &[app.endpoint()]);
     let sidecar = Sidecar::start(config).await;
@@ -232,7 +232,7 @@ async fn a_proxy_header_on_an_http_listener_sets_the_client_of_its_requests() {
 }
 
 #[tokio::test]
-async fn an_http_listener_that_needs_a_proxy_header_serves_nobody_without() {
+async fn an_http_listener_that_requires_a_proxy_header_closes_connections_without_one() {
     let app = App::saying("hello").await;
     let listeners = json!({ "listeners": { "outbound": { "proxy_protocol": "required" } } });
     let sidecar = Sidecar::start(sidecar::with(sidecar::api(&[app.endpoint()]), listeners)).await;
@@ -245,7 +245,7 @@ async fn an_http_listener_that_needs_a_proxy_header_serves_nobody_without() {
 }
 
 #[tokio::test]
-async fn where_it_is_off_a_proxy_header_is_a_malformed_request() {
+async fn with_proxy_protocol_off_a_proxy_header_is_a_malformed_request() {
     let app = App::answering(|_| ok("")).await;
     let sidecar = Sidecar::start(sidecar::api(&[app.endpoint()])).await;
     let mut client = Client::connect(sidecar.outbound()).await;
@@ -255,7 +255,7 @@ async fn where_it_is_off_a_proxy_header_is_a_malformed_request() {
 }
 
 #[tokio::test]
-async fn an_endpoint_is_told_whose_connection_it_gets() {
+async fn an_endpoint_receives_a_proxy_header_with_the_client_address() {
     for (version, is_header) in
         [("v1", b"PROXY TCP4 ".as_slice()), ("v2", b"\r\n\r\n\0\r\nQUIT\n\x21\x11\0\x0c")]
     {
@@ -273,7 +273,7 @@ async fn an_endpoint_is_told_whose_connection_it_gets() {
 }
 
 #[tokio::test]
-async fn outside_of_the_mesh_an_endpoint_is_told_before_tls_begins() {
+async fn an_external_endpoint_receives_the_proxy_header_before_the_tls_handshake() {
     let (told, mut hears) = tokio::sync::mpsc::unbounded_channel();
     let app = App::script(move |mut connection| {
         let told = told.clone();

@@ -49,7 +49,7 @@ fn free_everywhere() -> SocketAddr {
 }
 
 #[tokio::test]
-async fn a_listener_opens_and_closes_with_a_reload_and_its_connections_go_on() {
+async fn a_reload_adds_and_removes_a_listener_and_its_connections_survive() {
     let app = echo().await;
     let (first, second) = (free_address(), free_address());
     let mut sidecar = Sidecar::start(with(&[("first", first, "db")], &[("db", &app)])).await;
@@ -79,7 +79,7 @@ async fn a_listener_opens_and_closes_with_a_reload_and_its_connections_go_on() {
 }
 
 #[tokio::test]
-async fn a_port_that_cannot_be_had_refuses_the_reload_and_changes_nothing() {
+async fn a_port_in_use_fails_the_reload_and_changes_nothing() {
     let (old, new) = (named("old").await, named("new").await);
     let (first, second) = (free_address(), free_address());
     let taken = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).expect("a port is free");
@@ -112,7 +112,7 @@ async fn a_port_that_cannot_be_had_refuses_the_reload_and_changes_nothing() {
 }
 
 #[tokio::test]
-async fn a_listener_that_stays_leads_where_the_file_says() {
+async fn a_retained_listener_keeps_its_port_and_routes_to_the_reloaded_service() {
     let (old, new) = (named("old").await, named("new").await);
     let port = free_address();
     let services = [("a", &old), ("b", &new)];
@@ -127,7 +127,7 @@ async fn a_listener_that_stays_leads_where_the_file_says() {
 }
 
 #[tokio::test]
-async fn a_listener_takes_over_the_port_of_one_that_goes() {
+async fn a_new_listener_takes_over_the_port_of_a_removed_one() {
     let (old, new) = (named("old").await, named("new").await);
     let all = free_everywhere();
     let one = SocketAddr::from((Ipv4Addr::LOCALHOST, all.port()));

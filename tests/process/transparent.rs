@@ -34,7 +34,7 @@ async fn sidecar(app: &App) -> Sidecar {
 }
 
 #[tokio::test]
-async fn who_dials_a_transparent_listener_is_routed_and_has_nowhere_else_to_go() {
+async fn a_direct_request_to_a_transparent_listener_is_routed_without_passthrough() {
     let app = App::saying("api").await;
     let sidecar = sidecar(&app).await;
     assert_eq!(get(sidecar.outbound(), "api", "/").await.text(), "api");
@@ -54,7 +54,7 @@ async fn a_transparent_listener_on_loopback_listens_in_both_families() {
 }
 
 #[tokio::test]
-async fn bytes_that_are_not_http_are_not_passed_on_if_nobody_redirected_them() {
+async fn non_http_traffic_that_was_not_redirected_is_not_forwarded() {
     let app = App::saying("api").await;
     let sidecar = sidecar(&app).await;
     let mut client = Client::connect(sidecar.outbound()).await;
@@ -96,7 +96,7 @@ fn own() -> Option<IpAddr> {
 }
 
 #[tokio::test]
-async fn a_connection_that_says_where_it_goes_reaches_the_application() {
+async fn a_connection_with_a_destination_header_reaches_the_application() {
     let Some(own) = own() else { return };
     let (requests, bytes) = (App::answering(|_| ok("hello")).await, echo().await);
     let (sidecar, dialer) = strict(&requests, json!({})).await;
@@ -122,7 +122,7 @@ async fn a_connection_that_says_where_it_goes_reaches_the_application() {
 }
 
 #[tokio::test]
-async fn what_is_closed_to_others_stays_closed_to_those_who_say_where_they_go() {
+async fn a_destination_header_gives_no_access_to_ports_closed_to_remote_clients() {
     let app = echo().await;
     let (sidecar, dialer) = strict(&app, json!({})).await;
     // This application only listens on loopback, which other machines must not reach.
@@ -138,7 +138,7 @@ async fn what_is_closed_to_others_stays_closed_to_those_who_say_where_they_go() 
 }
 
 #[tokio::test]
-async fn who_does_not_say_where_it_goes_is_not_served() {
+async fn a_connection_without_a_valid_destination_header_is_closed() {
     let app = echo().await;
     let (sidecar, dialer) = strict(&app, json!({ "listeners": { "header_timeout": "300ms" } })).await;
     for said in

@@ -44,7 +44,7 @@ async fn greeting_echo() -> App {
 }
 
 #[tokio::test]
-async fn a_client_that_was_silent_is_held_to_the_rules_of_http_when_it_speaks_that() {
+async fn an_initially_silent_client_that_sends_http_gets_the_http_checks() {
     let app = App::saying("hello").await;
     let sidecar = Sidecar::start(open(&app)).await;
     let mut client = Client::connect(sidecar.inbound()).await;
@@ -58,7 +58,7 @@ async fn a_client_that_was_silent_is_held_to_the_rules_of_http_when_it_speaks_th
 }
 
 #[tokio::test]
-async fn a_client_that_has_heard_the_application_cannot_go_on_with_http() {
+async fn a_client_that_sends_http_after_the_server_greeting_is_disconnected() {
     let app = greeting_echo().await;
     let sidecar = Sidecar::start(open(&app)).await;
     let mut client = Client::connect(sidecar.inbound()).await;
@@ -112,7 +112,7 @@ async fn an_application_that_speaks_first_is_answered_in_its_own_protocol() {
 }
 
 #[tokio::test]
-async fn empty_lines_of_any_kind_do_not_make_http_something_else() {
+async fn leading_empty_lines_do_not_bypass_http_detection() {
     let app = App::answering(|_| ok("hello")).await;
     let mut config = open(&app);
     config["listeners"]["detect_timeout"] = json!("0s");
@@ -132,7 +132,7 @@ async fn empty_lines_of_any_kind_do_not_make_http_something_else() {
 }
 
 #[tokio::test]
-async fn where_every_request_is_asked_for_bytes_do_not_pass() {
+async fn raw_tcp_is_rejected_where_every_request_needs_authorization() {
     let (app, authz) = (echo().await, App::saying("").await);
     let directory = Directory::new();
     let secret = directory.0.join("secret");
@@ -184,7 +184,7 @@ fn member(directory: &Directory, service: &str) -> Value {
 }
 
 #[tokio::test]
-async fn a_member_of_the_mesh_cannot_announce_bytes_and_speak_http() {
+async fn a_mesh_member_cannot_negotiate_tcp_and_then_send_http() {
     let app = greeting_echo().await;
     let directory = Directory::new();
     let everybody = json!({ "rules": [{ "source": "*", "action": "allow" }] });

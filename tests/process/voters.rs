@@ -51,7 +51,7 @@ fn vote<'t>(told: &'t Value, name: &str) -> Option<&'t str> {
 }
 
 #[tokio::test]
-async fn a_sidecar_that_hangs_is_in_the_way_until_it_is_dead_or_by_force() {
+async fn a_hung_sidecar_blocks_a_change_until_it_is_dead_or_the_change_is_forced() {
     // It is suspected for longer than the timeout of a vote, so one vote is made meanwhile.
     let (trio, hung) = trio_and_one("hung", json!({ "mesh": { "profile": "lan" } })).await;
     let nodes = [trio.node(0), trio.node(1), trio.node(2)];
@@ -93,7 +93,7 @@ async fn a_sidecar_that_hangs_is_in_the_way_until_it_is_dead_or_by_force() {
 }
 
 #[tokio::test]
-async fn whoever_agrees_and_dies_has_the_change_when_it_is_back() {
+async fn a_sidecar_that_votes_yes_and_dies_has_the_change_after_a_restart() {
     let app = App::saying("well").await;
     let (mut trio, late) = trio_and_one("late", json!({ "service": { "address": app.endpoint() } })).await;
     let victim = (trio.leader().await + 1) % 3;

@@ -54,7 +54,7 @@ async fn echoing_streams(check: fn(&http::Request<h2::RecvStream>)) -> App {
 }
 
 #[tokio::test]
-async fn the_sidecar_says_that_it_takes_extended_connect() {
+async fn the_sidecar_advertises_extended_connect() {
     let app = echoing().await;
     let sidecar = Sidecar::start(api(&[app.endpoint()])).await;
     for to in [sidecar.inbound(), sidecar.outbound()] {
@@ -139,7 +139,7 @@ async fn every_handshake_of_the_sidecar_has_a_key_and_the_version_of_its_own() {
 }
 
 #[tokio::test]
-async fn an_answer_that_is_no_handshake_is_no_tunnel() {
+async fn an_invalid_handshake_response_becomes_a_502() {
     let app = App::script(|mut connection| async move {
         let Some(request) = connection.head().await else { return };
         let wrong = granted(&request, "");
@@ -176,7 +176,7 @@ async fn an_answer_that_is_no_handshake_is_no_tunnel() {
 }
 
 #[tokio::test]
-async fn a_refusal_is_passed_on_as_the_answer_it_is() {
+async fn a_rejected_handshake_is_forwarded_as_a_normal_response() {
     let app = App::answering(|request| match request.target() {
         "/401" => {
             b"HTTP/1.1 401 Unauthorized\r\nwww-authenticate: Basic\r\ncontent-length: 2\r\n\r\nno".to_vec()
@@ -199,7 +199,7 @@ async fn a_refusal_is_passed_on_as_the_answer_it_is() {
 }
 
 #[tokio::test]
-async fn bytes_before_the_answer_are_the_tunnels_or_nobodys() {
+async fn bytes_sent_before_the_response_go_into_the_tunnel_or_are_discarded() {
     let gate = Arc::new(Semaphore::new(0));
     let shared = Arc::clone(&gate);
     let app = App::script(move |mut connection| {
@@ -276,7 +276,7 @@ async fn routes_see_the_handshake_that_http1_would_have() {
 }
 
 #[tokio::test]
-async fn a_side_that_breaks_off_is_seen_to_break_off() {
+async fn a_reset_on_either_side_is_propagated_and_logged() {
     let resets = Arc::new(AtomicUsize::new(0));
     let count = Arc::clone(&resets);
     let app = App::script(move |mut connection| {
@@ -304,7 +304,7 @@ async fn a_side_that_breaks_off_is_seen_to_break_off() {
 }
 
 #[tokio::test]
-async fn a_tunnel_on_which_nothing_moves_ends_at_the_idle_timeout() {
+async fn an_idle_tunnel_ends_at_the_idle_timeout() {
     let app = echoing().await;
     let limits = json!({ "listeners": { "stream_idle_timeout": "400ms" } });
     let sidecar = Sidecar::start(with(api(&[app.endpoint()]), limits)).await;
@@ -398,7 +398,7 @@ async fn a_websocket_stays_on_http2_from_sidecar_to_sidecar() {
 }
 
 #[tokio::test]
-async fn breaking_off_passes_through_two_sidecars() {
+async fn a_reset_propagates_through_two_sidecars() {
     let resets = Arc::new(AtomicUsize::new(0));
     let count = Arc::clone(&resets);
     let app = App::script(move |mut connection| {
@@ -432,7 +432,7 @@ async fn breaking_off_passes_through_two_sidecars() {
 }
 
 #[tokio::test]
-async fn an_endpoint_of_http2_that_takes_no_extended_connect_is_asked_in_http1() {
+async fn an_http2_endpoint_without_extended_connect_gets_an_http1_upgrade() {
     // The first connection uses HTTP/2, and the endpoint does not offer extended CONNECT.
     let app = App::script(|connection| async move {
         if connection.number == 0 {
@@ -462,7 +462,7 @@ async fn an_endpoint_of_http2_that_takes_no_extended_connect_is_asked_in_http1()
 }
 
 #[tokio::test]
-async fn an_endpoint_that_knows_neither_way_is_no_worse_for_it() {
+async fn an_endpoint_without_websocket_support_causes_a_502_and_stays_healthy() {
     let app = App::script(|connection| {
         http2::serve_all(connection, h2::server::Builder::new(), |_, mut respond| async move {
             reply(&mut respond, "plain");

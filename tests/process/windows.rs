@@ -52,7 +52,7 @@ async fn a_client_that_never_opens_its_window_loses_its_stream_and_frees_the_end
 }
 
 #[tokio::test]
-async fn a_client_that_leaves_answers_of_the_sidecar_itself_untaken_does_not_keep_them() {
+async fn a_local_response_blocked_by_flow_control_is_reset_at_the_idle_timeout() {
     let routes =
         json!([{ "name": "direct", "direct_response": { "status": 200, "body": "short and stout" } }]);
     let config = json!({ "routes": routes, "listeners": { "stream_idle_timeout": "300ms" } });
@@ -106,7 +106,7 @@ async fn an_endpoint_that_answers_and_never_takes_the_upload_does_not_keep_its_s
 }
 
 #[tokio::test]
-async fn an_endpoint_that_never_takes_the_upload_nor_answers_is_given_up() {
+async fn an_endpoint_that_neither_reads_the_upload_nor_responds_times_out() {
     let app = App::script(|connection| async move {
         if let Some(mut client) = closed_window(connection).await {
             client.closed().await;
@@ -198,7 +198,7 @@ async fn requests_beyond_the_streams_of_all_connections_wait_in_the_queue() {
 }
 
 #[tokio::test]
-async fn the_wait_for_a_stream_has_an_end() {
+async fn the_wait_for_a_stream_ends_at_the_queue_timeout() {
     let (app, gate, waiting) = narrow(1).await;
     let limits = json!({ "max_connections": 1, "queue_timeout": "200ms" });
     let sidecar = Sidecar::start(limited(&app, &limits)).await;

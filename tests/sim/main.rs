@@ -57,7 +57,7 @@ fn members_that_ask_one_seed_all_find_each_other() {
 }
 
 #[test]
-fn a_process_that_is_gone_is_dead_to_all_and_nobody_else_is() {
+fn all_members_declare_a_killed_member_dead_with_no_false_positives() {
     seeds(|seed| {
         let mut mesh = Mesh::formed(size(seed), Layer::On, lossy(0.05), seed);
         mesh.kill(1);
@@ -71,7 +71,7 @@ fn a_process_that_is_gone_is_dead_to_all_and_nobody_else_is() {
 }
 
 #[test]
-fn a_goodbye_is_no_death() {
+fn a_member_that_leaves_is_marked_left_and_not_dead() {
     seeds(|seed| {
         let mut mesh = Mesh::formed(size(seed), Layer::On, lossy(0.1), seed);
         mesh.leave(1);
@@ -83,7 +83,7 @@ fn a_goodbye_is_no_death() {
 }
 
 #[test]
-fn a_new_start_takes_the_place_of_the_old_one() {
+fn a_restarted_member_replaces_its_old_instance() {
     seeds(|seed| {
         let mut mesh = Mesh::formed(size(seed), Layer::On, lossy(0.05), seed);
         mesh.kill(1);
@@ -95,7 +95,7 @@ fn a_new_start_takes_the_place_of_the_old_one() {
 }
 
 #[test]
-fn whoever_is_falsely_dead_comes_back() {
+fn a_member_falsely_declared_dead_rejoins() {
     seeds(|seed| {
         let mut mesh = Mesh::formed(size(seed), Layer::On, lossy(0.0), seed);
         // Long enough for the others to declare it dead.
@@ -112,7 +112,7 @@ fn whoever_is_falsely_dead_comes_back() {
 }
 
 #[test]
-fn whoever_stalls_condemns_nobody_when_it_wakes_up() {
+fn a_stalled_member_declares_no_member_dead_when_it_resumes() {
     seeds(|seed| {
         let mut mesh = Mesh::formed(size(seed), Layer::On, lossy(0.02), seed);
         mesh.pause(1, 5 * SECOND);
@@ -123,7 +123,7 @@ fn whoever_stalls_condemns_nobody_when_it_wakes_up() {
 }
 
 #[test]
-fn a_pause_of_two_seconds_kills_nobody() {
+fn a_two_second_pause_gets_no_member_declared_dead() {
     seeds(|seed| {
         let mut mesh = Mesh::formed(7, Layer::On, lossy(0.0), seed);
         mesh.pause(1, 2 * SECOND);
@@ -134,7 +134,7 @@ fn a_pause_of_two_seconds_kills_nobody() {
 }
 
 #[test]
-fn halves_that_were_parted_find_each_other_within_seconds() {
+fn partitioned_halves_merge_within_seconds_after_the_partition_heals() {
     seeds(|seed| {
         let count = size(seed).max(4);
         let mut mesh = Mesh::formed(count, Layer::On, lossy(0.02), seed);
@@ -154,7 +154,7 @@ fn halves_that_were_parted_find_each_other_within_seconds() {
 }
 
 #[test]
-fn a_pair_that_does_not_hear_each_other_is_vouched_for_by_the_others() {
+fn a_broken_link_between_two_members_gets_no_member_declared_dead() {
     seeds(|seed| {
         let count = size(seed).max(5);
         let mut mesh = Mesh::formed(count, Layer::On, lossy(0.0), seed);
@@ -189,7 +189,7 @@ fn a_bridge_keeps_both_sides_alive() {
 }
 
 #[test]
-fn members_that_stall_are_suspected_and_condemn_nobody() {
+fn stalling_members_cause_no_false_deaths() {
     let stall = Stall {
         blocked: 2 * SECOND..8 * SECOND,
         awake: Duration::from_millis(20)..Duration::from_millis(200),
@@ -213,14 +213,14 @@ fn deaths_by_the_deaf(layer: Layer, seed: u64) -> usize {
 }
 
 #[test]
-fn members_that_hear_too_late_condemn_twenty_times_fewer_with_lifeguard() {
+fn lifeguard_cuts_false_deaths_from_slow_receivers_by_a_factor_of_twenty() {
     let deaths = |layer| -> usize { (0..40).map(|seed| deaths_by_the_deaf(layer, seed)).sum() };
     let (with, without) = (deaths(Layer::On), deaths(Layer::Off));
     assert!(with * 20 <= without, "{with} with it, {without} without");
 }
 
 #[test]
-fn what_a_member_says_about_itself_reaches_all() {
+fn a_metadata_update_reaches_all_members() {
     seeds(|seed| {
         let mut mesh = Mesh::formed(size(seed) + 4, Layer::On, lossy(0.3), seed);
         mesh.say(1, 77);
@@ -234,7 +234,7 @@ fn what_a_member_says_about_itself_reaches_all() {
 }
 
 #[test]
-fn whoever_loses_all_others_at_once_keeps_them_as_a_last_resort() {
+fn an_isolated_member_keeps_lost_peers_as_a_last_resort() {
     seeds(|seed| {
         let mut mesh = Mesh::formed(size(seed), Layer::On, lossy(0.0), seed);
         mesh.part(|node| u32::from(node == 0));
@@ -255,7 +255,7 @@ fn whoever_loses_all_others_at_once_keeps_them_as_a_last_resort() {
 /// The more members there are, the longer a member waits before it declares others dead if its own health score is bad:
 /// seconds for each.
 #[test]
-fn whoever_is_cut_off_from_many_keeps_them_as_well() {
+fn an_isolated_member_of_a_large_mesh_keeps_lost_peers_too() {
     seeds(|seed| {
         let count = 16 + seed as usize % 5;
         let mut mesh = Mesh::formed(count, Layer::On, lossy(0.0), seed);
@@ -272,7 +272,7 @@ fn whoever_is_cut_off_from_many_keeps_them_as_well() {
 
 /// A firewall that blocks packets but no connections: the views of such a member must not affect the others.
 #[test]
-fn whoever_hears_no_packets_condemns_nobody_by_what_it_says_on_a_connection() {
+fn a_member_that_receives_no_packets_spreads_no_false_deaths_through_state_sync() {
     seeds(|seed| {
         let mut mesh = Mesh::formed(size(seed).max(4), Layer::On, lossy(0.02), seed);
         mesh.deaf = Some(1);

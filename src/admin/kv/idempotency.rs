@@ -51,7 +51,7 @@ mod tests {
     }
 
     #[test]
-    fn a_write_is_recognised_by_its_key_and_by_what_it_asks_for() {
+    fn the_operation_id_depends_on_the_idempotency_key_and_the_request() {
         let (plain, quoted) = (read(&["a-1"]).unwrap(), read(&["\"a-1\""]).unwrap());
         assert_eq!(plain, quoted);
         let op_id = plain.op_id(&[b"PUT", b"{}"]).unwrap();

@@ -33,7 +33,7 @@ async fn delete(api: &Running, query: &str) -> Reply {
 }
 
 #[tokio::test]
-async fn what_is_put_is_there_until_it_is_deleted() {
+async fn a_key_is_readable_until_it_is_deleted() {
     let api = start(Scope::Full).await;
     let written = put(&api, json!({ "key": "routes/web ü", "value": "{\"a\":1}" })).await;
     assert_eq!(written.status, 200, "{}", written.body);
@@ -57,7 +57,7 @@ async fn what_is_put_is_there_until_it_is_deleted() {
 }
 
 #[tokio::test]
-async fn a_write_that_is_sent_again_with_its_key_changes_nothing() {
+async fn a_write_retried_with_its_idempotency_key_changes_nothing() {
     let api = start(Scope::Full).await;
     let put = async |fields: &str, value: &str| {
         let fields = format!("{JSON}{fields}");
@@ -78,7 +78,7 @@ async fn a_write_that_is_sent_again_with_its_key_changes_nothing() {
 }
 
 #[tokio::test]
-async fn the_largest_value_is_taken_however_json_writes_it() {
+async fn the_largest_value_is_accepted_even_when_fully_json_escaped() {
     let api = start(Scope::Full).await;
     let escaped = "\\u0001".repeat(MAX_VALUE);
     let one = |key: &str, more: &str| format!("{{\"key\": \"{key}\", \"value\": \"{escaped}{more}\"}}");
@@ -92,7 +92,7 @@ async fn the_largest_value_is_taken_however_json_writes_it() {
 }
 
 #[tokio::test]
-async fn a_value_that_is_no_text_travels_in_base64() {
+async fn a_binary_value_is_transferred_as_base64() {
     let api = start(Scope::Full).await;
     let bytes: Vec<u8> = (0..=255).collect();
     let reply = put(&api, json!({ "key": "a", "value_base64": base64::encode(&bytes) })).await;
@@ -115,7 +115,7 @@ async fn the_largest_value_fits_and_a_larger_one_is_refused() {
 }
 
 #[tokio::test]
-async fn a_comparison_that_does_not_hold_is_409_with_the_revision_that_is_there() {
+async fn a_failed_comparison_returns_409_with_the_current_revision() {
     let api = start(Scope::Full).await;
     assert_eq!(put(&api, json!({ "key": "a", "value": "1", "if_revision": 3 })).await.status, 409);
     let first = put(&api, json!({ "key": "a", "value": "1", "if_revision": 0 })).await;
@@ -131,7 +131,7 @@ async fn a_comparison_that_does_not_hold_is_409_with_the_revision_that_is_there(
 }
 
 #[tokio::test]
-async fn keys_come_in_pages() {
+async fn key_listings_are_paginated() {
     let api = start(Scope::Full).await;
     for key in ["b", "a/2", "a/1", "a/3"] {
         put(&api, json!({ "key": key, "value": key })).await;
@@ -176,7 +176,7 @@ async fn a_watch_waits_for_changes_and_begins_after_a_revision() {
 }
 
 #[tokio::test]
-async fn a_key_with_a_ttl_goes_and_a_watch_is_told() {
+async fn a_key_with_a_ttl_expires_and_a_watch_reports_the_delete() {
     let api = start(Scope::Full).await;
     let revision =
         put(&api, json!({ "key": "a", "value": "x", "ttl": "1s" })).await.json()["revision"].clone();
@@ -190,7 +190,7 @@ async fn a_key_with_a_ttl_goes_and_a_watch_is_told() {
 }
 
 #[tokio::test]
-async fn a_transaction_does_one_of_two_things() {
+async fn a_transaction_runs_its_then_or_its_else_branch() {
     let api = start(Scope::Full).await;
     let body = json!({
         "if": [{ "key": "lock", "revision": 0 }],
@@ -208,7 +208,7 @@ async fn a_transaction_does_one_of_two_things() {
 }
 
 #[tokio::test]
-async fn what_is_not_understood_changes_nothing() {
+async fn an_invalid_request_is_rejected_and_changes_nothing() {
     let api = start(Scope::Full).await;
     for query in [
         "keys=a",
@@ -259,14 +259,14 @@ async fn what_is_not_understood_changes_nothing() {
 }
 
 #[tokio::test]
-async fn a_read_of_what_is_still_to_come_ends_in_time() {
+async fn a_read_at_a_future_revision_times_out_with_504() {
     let api = start(Scope::Full).await;
     let reply = tokio::time::timeout(SOON, api.get("/v1/kv?key=a&level=at_least:9")).await.unwrap();
     assert_eq!(reply.status, 504, "{}", reply.body);
 }
 
 #[tokio::test]
-async fn without_a_store_there_is_nothing_to_read_or_write() {
+async fn without_a_store_reads_and_writes_return_404() {
     let api = start(Scope::Full).await;
     api.backend.alone.store(true, Ordering::Relaxed);
     let detail = json!("this sidecar has no store (`store` in its configuration)");
@@ -281,7 +281,7 @@ fn key(text: &str) -> Key {
 }
 
 #[test]
-fn queries_say_what_is_read() {
+fn query_parameters_select_the_keys_and_the_consistency_level() {
     let read = |query: &str| parse::read(Query::parse(Some(query)).unwrap()).unwrap();
     assert_eq!(read("key=a"), KvRead::Key(key("a"), Level::Strong));
     assert_eq!(read("key=a&level=at_least:7"), KvRead::Key(key("a"), Level::AtLeast(Revision(7))));
@@ -297,7 +297,7 @@ fn queries_say_what_is_read() {
 }
 
 #[test]
-fn a_change_is_named_by_its_keys_and_never_by_a_value() {
+fn a_write_description_names_its_keys_and_never_a_value() {
     let body = json!({ "key": "a", "value": "geheim", "ttl": "1m", "if_revision": 4 });
     let put = parse::put(body.to_string().as_bytes()).unwrap();
     assert_eq!((put.kind, put.description.as_str()), (WriteKind::Put, "put a"));
@@ -320,7 +320,7 @@ fn a_change_is_named_by_its_keys_and_never_by_a_value() {
 }
 
 #[tokio::test]
-async fn keys_go_with_their_lease() {
+async fn keys_are_deleted_with_their_lease() {
     let api = start(Scope::Full).await;
     let ask = async |line: &str| api.send(line, "X-Outrigger: 1\r\n", "").await;
     let granted = api.send("POST /v1/kv/leases", JSON, "{\"ttl\": \"1h\"}").await;
@@ -347,7 +347,7 @@ async fn keys_go_with_their_lease() {
 }
 
 #[tokio::test]
-async fn what_is_no_lease_is_refused() {
+async fn an_invalid_lease_request_is_rejected() {
     let api = start(Scope::Full).await;
     for (body, status) in [
         ("{}", 400),

@@ -128,7 +128,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn votes_are_counted_and_those_against_it_named_without_their_reasons() {
+    fn votes_are_counted_and_dissenting_nodes_are_named_without_their_reasons() {
         let many = (0..30).map(|at| json!({ "node": format!("n{at}"), "vote": "silent", "reason": "late" }));
         let votes = [
             json!({ "node": "a", "vote": "yes" }),

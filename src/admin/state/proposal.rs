@@ -172,7 +172,7 @@ mod tests {
     use crate::admin::response::Detail;
 
     #[test]
-    fn who_refuses_or_is_silent_is_against_and_only_whoever_asked_hears_why() {
+    fn no_and_silent_votes_count_against_and_only_the_caller_gets_the_reasons() {
         let votes = json!([
             { "node": "a", "vote": "yes" },
             { "node": "b", "vote": "no", "reason": "OR201: no `x`\n" },

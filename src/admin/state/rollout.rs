@@ -282,7 +282,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn who_is_concerned_and_has_requests_comes_first() {
+    fn a_rollout_starts_with_affected_sidecars_that_have_traffic() {
         let minute = |requests| RequestStats { requests, ..RequestStats::default() };
         let minutes = [("busy", 9), ("idle", 0), ("far", 99)]
             .map(|(node, requests)| (node.to_owned(), minute(requests)));
@@ -299,7 +299,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_asked_for_is_read_as_people_write_it() {
+    fn a_rollout_request_is_parsed_with_defaults_counts_and_percentages() {
         let read = |value: Value| -> Result<Rollout, String> {
             let candidates: RolloutRequest =
                 serde_json::from_value(value).map_err(|error| error.to_string())?;

@@ -54,7 +54,7 @@ fn words_of(reply: &Reply, list: &str) -> Vec<String> {
 }
 
 #[tokio::test]
-async fn the_state_is_told_as_it_was_and_nothing_but_what_is_shared() {
+async fn the_state_at_a_revision_or_time_contains_only_shared_entries() {
     let api = start(Scope::Full).await;
     let first = put(&api, "routes/a", "1").await;
     put(&api, "other", "x").await;
@@ -76,7 +76,7 @@ async fn the_state_is_told_as_it_was_and_nothing_but_what_is_shared() {
 }
 
 #[tokio::test]
-async fn a_difference_tells_what_became_of_each_entry_and_who_did_it() {
+async fn a_diff_reports_the_change_and_the_author_of_each_entry() {
     let api = start(Scope::Full).await;
     put(&api, "routes/changed", "1").await;
     put(&api, "routes/removed", "1").await;
@@ -102,7 +102,7 @@ async fn a_difference_tells_what_became_of_each_entry_and_who_did_it() {
 }
 
 #[tokio::test]
-async fn an_entry_that_came_and_went_was_not_added() {
+async fn an_entry_created_and_deleted_within_a_diff_is_reported_as_same() {
     let api = start(Scope::Full).await;
     let from = put(&api, "routes/other", "1").await;
     put(&api, "routes/short", "1").await;
@@ -115,7 +115,7 @@ async fn an_entry_that_came_and_went_was_not_added() {
 }
 
 #[tokio::test]
-async fn sidecars_are_asked_about_one_entry_or_all() {
+async fn sidecar_status_is_queried_for_one_entry_or_all() {
     let api = start(Scope::Full).await;
     let asked = api.get("/v1/state/sidecars?key=routes/a&revision=7&wait=300ms").await.json();
     assert_eq!(asked, json!({ "key": "routes/a", "revision": 7, "wait_ms": 300 }));
@@ -126,7 +126,7 @@ async fn sidecars_are_asked_about_one_entry_or_all() {
 }
 
 #[tokio::test]
-async fn the_log_begins_with_the_latest() {
+async fn the_log_lists_the_newest_change_first() {
     let api = start(Scope::Full).await;
     put(&api, "routes/a", "1").await;
     put(&api, "other", "1").await;
@@ -140,7 +140,7 @@ async fn the_log_begins_with_the_latest() {
 }
 
 #[tokio::test]
-async fn a_revert_puts_everything_back_at_one_moment() {
+async fn a_revert_restores_all_entries_atomically() {
     let api = start(Scope::Full).await;
     put(&api, "routes/changed", "1").await;
     put(&api, "routes/same", "1").await;
@@ -166,7 +166,7 @@ async fn a_revert_puts_everything_back_at_one_moment() {
 }
 
 #[tokio::test]
-async fn a_revert_can_be_of_some_entries() {
+async fn a_revert_can_be_limited_to_some_entries() {
     let api = start(Scope::Full).await;
     for key in ["routes/a", "routes/b", "intentions/c", "intentions/d"] {
         put(&api, key, "1").await;
@@ -184,7 +184,7 @@ async fn a_revert_can_be_of_some_entries() {
 }
 
 #[tokio::test]
-async fn nobodys_change_is_lost_by_a_revert() {
+async fn a_revert_does_not_overwrite_a_concurrent_change() {
     let api = start(Scope::Full).await;
     let then = put(&api, "routes/a", "1").await;
     put(&api, "routes/b", "1").await;
@@ -201,7 +201,7 @@ async fn nobodys_change_is_lost_by_a_revert() {
 }
 
 #[tokio::test]
-async fn what_does_not_fit_now_is_not_put_back() {
+async fn a_revert_to_an_entry_that_is_now_invalid_is_rejected() {
     let api = start(Scope::Full).await;
     let then = put(&api, "routes/a", "wrong").await;
     put(&api, "routes/b", "wrong").await;
@@ -218,7 +218,7 @@ async fn what_does_not_fit_now_is_not_put_back() {
 }
 
 #[tokio::test]
-async fn a_lease_is_not_put_back() {
+async fn a_revert_to_a_leased_entry_is_rejected() {
     let api = start(Scope::Full).await;
     let body = json!({ "key": "routes/a", "value": "1", "ttl": "1h" });
     let leased = api.send("PUT /v1/kv", JSON, &body.to_string()).await.json();
@@ -228,7 +228,7 @@ async fn a_lease_is_not_put_back() {
 }
 
 #[tokio::test]
-async fn what_is_forgotten_is_refused() {
+async fn a_compacted_revision_returns_410() {
     let api = start(Scope::Full).await;
     let then = put(&api, "routes/a", "1").await;
     let large = "x".repeat(MAX_VALUE);
@@ -250,7 +250,7 @@ async fn what_is_forgotten_is_refused() {
 }
 
 #[tokio::test]
-async fn too_much_is_not_put_back_at_once() {
+async fn a_revert_of_too_many_entries_returns_413() {
     let api = start(Scope::Full).await;
     for number in 0..130 {
         put(&api, &format!("routes/{number}"), "1").await;
@@ -266,7 +266,7 @@ async fn too_much_is_not_put_back_at_once() {
 }
 
 #[tokio::test]
-async fn what_somebody_else_has_written_since_is_not_removed_with_the_rest() {
+async fn apply_does_not_prune_an_entry_that_another_client_changed() {
     let api = start(Scope::Full).await;
     let both = json!({ "routes/a": "1", "routes/b": "1" });
     assert_eq!(apply(&api, "team", both.clone(), json!({})).await.status, 200);
@@ -312,7 +312,7 @@ async fn two_owners_do_not_take_entries_from_each_other() {
 }
 
 #[tokio::test]
-async fn a_canary_is_put_back_only_if_it_is_named() {
+async fn a_canary_is_reverted_only_if_it_is_named() {
     let api = start(Scope::Full).await;
     let before = put(&api, "routes/a", "1").await;
     put(&api, "canaries/shop", "10").await;

@@ -80,7 +80,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_little_depends_on_the_size_up_to_a_point() {
+    fn the_low_space_threshold_scales_with_the_disk_size_up_to_a_cap() {
         let space = |free, size| DiskSpace { directory: PathBuf::new(), free, size };
         let says = |free: u64, size: u64| (space(free, size).is_low(), space(free, size).is_full());
         assert_eq!(says(10 << 20, 64 << 20), (false, false));

@@ -24,7 +24,7 @@ fn each_condition_has_one_name_and_a_row_in_the_docs() {
 }
 
 #[test]
-fn an_answer_is_as_bad_as_the_worst_that_concerns_it() {
+fn each_area_reports_the_worst_condition_that_affects_it() {
     let [slow, down, restart] =
         ["application-slow", "service-down", "restart-awaited"].map(|name| condition(kind(name)));
     let told = |all: &[&ActiveCondition], has_store| {
@@ -37,7 +37,7 @@ fn an_answer_is_as_bad_as_the_worst_that_concerns_it() {
 }
 
 #[test]
-fn whoever_may_not_know_more_is_told_names() {
+fn the_restricted_view_of_a_condition_has_only_name_severity_and_start() {
     let told = names(&[condition(kind("disk-full"))]);
     let expected = json!([{ "name": "disk-full", "severity": "error", "since": "1970-01-01T00:00:00Z" }]);
     assert_eq!(told, expected);

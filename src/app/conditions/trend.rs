@@ -179,7 +179,7 @@ mod tests {
     }
 
     #[test]
-    fn slow_is_what_is_slower_than_usual() {
+    fn slowness_is_measured_against_the_baseline_latency() {
         let mut trend = Trend::default();
         after(&mut trend, 1, 60, 0.010);
         assert_eq!(trend.slowness(), None);
@@ -200,7 +200,7 @@ mod tests {
     }
 
     #[test]
-    fn what_stays_slow_becomes_usual() {
+    fn sustained_latency_becomes_the_new_baseline() {
         let mut trend = Trend::default();
         after(&mut trend, 1, 60, 0.050);
         after(&mut trend, 61, 60, 1.0);
@@ -210,7 +210,7 @@ mod tests {
     }
 
     #[test]
-    fn whoever_answers_nobody_hangs() {
+    fn an_application_is_hanging_when_most_requests_are_cancelled() {
         let mut trend = Trend::default();
         let counts = |attempts, cancelled| Counts { attempts, failures: 0, cancelled };
         trend.update(counts(10, 0), None, at(1));
@@ -221,7 +221,7 @@ mod tests {
     }
 
     #[test]
-    fn failures_count_for_a_while_and_only_if_they_are_many() {
+    fn failures_are_reported_only_while_recent_and_above_a_threshold() {
         let mut trend = Trend::default();
         let counts = |attempts, failures| Counts { attempts, failures, cancelled: 0 };
         trend.update(counts(1000, 900), None, at(1));

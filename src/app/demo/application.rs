@@ -147,7 +147,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_failing_application_says_that_it_is_healthy_all_the_same() {
+    fn a_failing_application_still_passes_its_health_check() {
         let name = HeaderValue::from_static("api-1");
         assert_eq!(build_response("/", AppBehaviour::Failing, &name).status(), 503);
         assert_eq!(build_response("/healthz", AppBehaviour::Failing, &name).status(), 200);

@@ -171,7 +171,7 @@ mod tests {
     const LIMIT: Duration = Duration::from_secs(10);
 
     #[test]
-    fn a_head_tells_instance_length_and_whether_the_connection_stays() {
+    fn a_response_head_yields_instance_body_length_and_connection_close() {
         let bytes =
             b"HTTP/1.1 200 OK\r\nX-Instance: api-1\r\nContent-Length: 5\r\nConnection: close\r\n\r\nhello";
         let head = ParsedHead::parse(bytes).unwrap().unwrap();
@@ -181,7 +181,7 @@ mod tests {
     }
 
     #[test]
-    fn an_answer_of_unknown_length_is_refused_and_half_a_head_waited_for() {
+    fn a_response_without_a_length_is_rejected_and_a_partial_head_is_incomplete() {
         assert!(ParsedHead::parse(b"HTTP/1.1 200 OK\r\n\r\n").is_err());
         assert!(ParsedHead::parse(b"SSH-2.0-OpenSSH\r\n\r\n").is_err());
         assert_eq!(ParsedHead::parse(b"HTTP/1.1 200 OK\r\nContent-").unwrap(), None);

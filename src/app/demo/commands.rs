@@ -157,7 +157,7 @@ mod tests {
     use crate::config::Record;
 
     #[test]
-    fn a_command_is_called_by_its_verbs() {
+    fn a_command_is_named_by_its_subcommands() {
         let named = |args: &[&str]| command_name(&args.iter().map(OsStr::new).collect::<Vec<_>>());
         assert_eq!(named(&["routes", "put", "-f", "canary.yaml"]), "`outrigger routes put`");
         assert_eq!(named(&["apply", "-f", "change.yaml"]), "`outrigger apply`");
@@ -165,7 +165,7 @@ mod tests {
     }
 
     #[test]
-    fn the_route_takes_the_place_of_the_one_in_the_files() {
+    fn the_stored_route_has_the_name_of_the_route_in_the_files() {
         assert_eq!(Record::parse_name("", &route()).unwrap().as_deref(), Some(ROUTE));
     }
 }

@@ -308,7 +308,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn half_a_line_is_no_address() {
+    fn a_partial_line_yields_no_listen_address() {
         assert_eq!(parse_listen_address("listening 127.0.0.1:80"), None);
         assert_eq!(parse_listen_address("listening 127.0.0.1:8080\n"), Some(([127, 0, 0, 1], 8080).into()));
     }

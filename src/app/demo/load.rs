@@ -100,7 +100,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_200_from_an_instance_is_no_failure() {
+    fn only_a_200_from_an_instance_counts_as_success() {
         let response = |status, instance: Option<&str>| {
             classify(Ok(FullResponse {
                 status,

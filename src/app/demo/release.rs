@@ -144,7 +144,7 @@ mod tests {
     }
 
     #[test]
-    fn only_the_rule_of_its_own_is_the_refusal_that_is_shown() {
+    fn only_the_expected_rule_name_conflict_is_shown_as_the_rejection() {
         let reason = "error: the sidecar rejected the request (409): not all would take it: api-3: error[OR250]: a rule is called `clients`, too  --> intentions/clients:1:1\n";
         assert_eq!(
             rejection(&stderr(CONFLICT, reason)).as_deref(),
@@ -158,7 +158,7 @@ mod tests {
     }
 
     #[test]
-    fn the_change_would_give_the_new_version_everything() {
+    fn the_change_consists_of_one_intention_and_one_route() {
         let records = config::parse_document("change.yaml", &change()).unwrap().records;
         let keys: Vec<_> = records.iter().map(config::Record::key).collect();
         assert_eq!(keys, ["intentions/clients", "routes/api"]);

@@ -165,7 +165,7 @@ mod tests {
     }
 
     #[test]
-    fn a_second_is_one_line() {
+    fn each_second_is_reported_on_one_line() {
         let line = second_line(Duration::from_secs(12), &tally(), 0, Some("api-2"));
         assert_eq!(
             line,
@@ -176,7 +176,7 @@ mod tests {
     }
 
     #[test]
-    fn the_table_has_totals_shares_and_what_happened() {
+    fn the_table_has_totals_shares_and_events() {
         let mut total = tally();
         total.count(0, None, Duration::ZERO);
         let left = DemoEvent {
@@ -203,7 +203,7 @@ mod tests {
     }
 
     #[test]
-    fn what_happens_to_the_store_is_told_with_how_to_make_more_happen() {
+    fn store_events_are_printed_with_a_hint_on_how_to_trigger_more() {
         let told = |turn: &StoreEvent| store_event(turn, Duration::from_millis(2_140), Some(42));
         let voters = ["api-1", "api-2", "api-3"].map(str::to_owned).to_vec();
         assert_eq!(
@@ -219,7 +219,7 @@ mod tests {
     }
 
     #[test]
-    fn an_instance_that_somebody_adds_has_its_column_once_it_answers() {
+    fn an_added_instance_gets_a_column_after_its_first_response() {
         let mut tally = tally();
         assert!(!second_line(Duration::ZERO, &tally, 0, None).contains("api-4"));
         tally.count(0, Some(SPARE), Duration::from_millis(2));
@@ -227,7 +227,7 @@ mod tests {
     }
 
     #[test]
-    fn without_an_answer_there_is_no_latency() {
+    fn without_responses_no_latency_is_shown() {
         let text = table(Duration::ZERO, &Tally::new(CLIENTS.len(), NAMES.len()), &[]);
         assert!(text.starts_with("0.0 s, 0 requests, 0 failed\n") && text.contains("p99                 -"));
     }

@@ -209,7 +209,7 @@ mod tests {
     }
 
     #[test]
-    fn the_application_of_the_sidecar_itself_is_no_member_in_rotation() {
+    fn the_local_application_does_not_count_as_a_member_in_rotation() {
         let endpoint = |port: u16| json!({ "address": format!("127.0.0.1:{port}"), "state": "healthy" });
         let observation = |ports: [u16; 2]| observation("alive", 1, &ports.map(endpoint).into());
         assert_eq!((observation([2, 9]).in_rotation(), observation([8, 9]).in_rotation()), (1, 0));
@@ -217,7 +217,7 @@ mod tests {
     }
 
     #[test]
-    fn each_change_is_told_once() {
+    fn each_member_change_is_reported_once() {
         let mut rotation = Rotation::default();
         assert_eq!(observe(&mut rotation, "alive", 1, "healthy"), [MemberEvent::Joined]);
         assert_eq!(observe(&mut rotation, "alive", 1, "healthy"), []);
@@ -237,7 +237,7 @@ mod tests {
     }
 
     #[test]
-    fn one_that_dies_is_no_endpoint_and_comes_back_as_somebody_new() {
+    fn a_dead_member_is_reported_dead_and_rejoins_as_a_new_member() {
         let mut rotation = Rotation::default();
         observe(&mut rotation, "alive", 1, "open");
         let gone = rotation.observe(&observation("dead", 1, &json!([])));

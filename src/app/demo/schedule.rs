@@ -74,7 +74,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn one_dies_and_returns_one_fails_and_one_is_slow_one_after_the_other() {
+    fn the_schedule_runs_kill_failure_and_slowness_in_sequence() {
         let schedule = Schedule::new(Scenario::Failures, Some(Duration::from_secs(20)));
         let seconds: Vec<_> = schedule.actions().iter().map(|(at, action)| (at.as_secs(), *action)).collect();
         let expected = [
@@ -91,7 +91,7 @@ mod tests {
     }
 
     #[test]
-    fn without_a_length_the_show_goes_on() {
+    fn without_a_duration_the_schedule_has_no_end() {
         let actions = Schedule::new(Scenario::Failures, None).actions();
         let seconds: Vec<_> = actions.iter().map(|(at, action)| (at.as_secs(), *action)).collect();
         assert_eq!(
@@ -102,7 +102,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_fails_by_the_clock_in_scenarios_that_judge_themselves() {
+    fn the_store_and_canary_scenarios_schedule_no_failures() {
         for scenario in [Scenario::Store, Scenario::Canary] {
             let actions = |length| Schedule::new(scenario, length).actions();
             assert_eq!(actions(None), []);
@@ -114,7 +114,7 @@ mod tests {
     }
 
     #[test]
-    fn a_show_is_never_too_short_to_see_something() {
+    fn a_short_duration_is_raised_to_the_minimum() {
         let schedule = Schedule::new(Scenario::Failures, Some(Duration::from_secs(1)));
         assert_eq!(schedule.end, Some(MIN_LENGTH));
         // Two failed checks make an endpoint unhealthy; both must fit between kill and restart.

@@ -384,13 +384,13 @@ mod tests {
     }
 
     #[test]
-    fn who_does_not_keep_the_store_asks_those_who_do() {
+    fn a_sidecar_that_is_not_a_store_server_is_a_store_client() {
         let modes = [instance(false), CLIENT].map(|role| load(role, None).store.unwrap().mode);
         assert_eq!(modes, [StoreMode::Client, StoreMode::Client]);
     }
 
     #[test]
-    fn the_configuration_of_the_client_knows_one_address_and_no_endpoint() {
+    fn the_client_configuration_has_one_seed_and_no_static_endpoints() {
         let bundle = load(CLIENT, Some(loopback(20_009)));
         assert_eq!(bundle.mesh.unwrap().join, [Seed::Address(loopback(20_009))]);
         let services: Vec<_> =
@@ -399,7 +399,7 @@ mod tests {
     }
 
     #[test]
-    fn nobody_is_given_the_ports_of_another_who_has_not_started_yet() {
+    fn ports_are_never_allocated_twice() {
         let directory = std::iter::repeat_with(Ports::free).take(200);
         let directory =
             directory.flat_map(|Ports { traffic, admin, gossip, store }| [traffic, admin, gossip, store]);

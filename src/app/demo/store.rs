@@ -258,14 +258,14 @@ mod tests {
     }
 
     #[test]
-    fn nobody_keeps_a_store_that_is_not_founded() {
+    fn a_store_that_is_not_bootstrapped_has_no_leader_or_voters() {
         let searching = json!({ "id": "a", "role": "searching", "store": null, "term": 0, "voters": [] });
         assert_eq!(look(&[searching]), StoreState::default());
         assert_eq!(look(&[]), StoreState::default());
     }
 
     #[test]
-    fn of_two_who_say_that_they_lead_the_later_one_does() {
+    fn of_two_claimed_leaders_the_higher_term_wins() {
         let both = [said("a", "leader", 2, Some(900)), said("b", "leader", 3, Some(4))];
         let found = look(&both);
         assert_eq!(found.leader, Some(Leader { node: "api-b".to_owned(), term: 3 }));
@@ -273,13 +273,13 @@ mod tests {
     }
 
     #[test]
-    fn who_hears_no_majority_leads_nobody() {
+    fn a_leader_without_quorum_contact_is_not_counted_as_leader() {
         assert_eq!(look(&[said("a", "leader", 2, Some(QUORUM_TIMEOUT_MS))]).leader, None);
         assert_eq!(look(&[said("a", "leader", 2, None), said("b", "follower", 2, None)]).leader, None);
     }
 
     #[test]
-    fn each_change_is_told_once_and_silence_is_no_change() {
+    fn each_change_is_reported_once_and_a_missing_reply_is_not_a_route_change() {
         let route = json!({ "items": [{ "name": "api", "from": "store", "revision": 7 }] });
         let first = StoreState::parse(
             &[said("a", "leader", 1, Some(1))],

@@ -246,7 +246,7 @@ mod tests {
     }
 
     #[test]
-    fn whoever_leads_dies_and_then_whoever_leads_next() {
+    fn the_scenario_kills_the_leader_and_then_its_successor() {
         let walk = to_the_end(up_to_shift(Some(10)));
         assert_eq!(walk.faults(), [] as [String; 0]);
         let expected = "  \
@@ -274,7 +274,7 @@ mod tests {
     }
 
     #[test]
-    fn requests_from_while_traffic_is_being_shifted_count_to_no_step() {
+    fn requests_during_a_traffic_shift_count_towards_no_step() {
         let mut walk = up_to_shift(Some(10));
         send(&mut walk, 1000, Some(2), at(5_000));
         send(&mut walk, 1000, Some(2), at(5_099));
@@ -283,7 +283,7 @@ mod tests {
     }
 
     #[test]
-    fn what_does_not_go_on_ends_with_a_fault() {
+    fn a_stalled_or_failed_step_ends_the_scenario_with_a_fault() {
         let mut walk = StoreScenario::new(at(0), at(0));
         assert_eq!(walk.next(&StoreState::default(), at(60_000)), None);
         assert_eq!(walk.next(&StoreState::default(), at(60_001)), Some(NextAction::End));

@@ -170,7 +170,7 @@ mod tests {
     }
 
     #[test]
-    fn no_latency_has_no_percentile_and_extremes_have_a_bucket() {
+    fn an_empty_histogram_has_no_percentile_and_extremes_have_a_bucket() {
         let mut latencies = Latencies::default();
         assert_eq!(latencies.percentile(50), None);
         latencies.record(Duration::ZERO);
@@ -190,7 +190,7 @@ mod tests {
     }
 
     #[test]
-    fn shares_are_of_what_went_through_one_sidecar() {
+    fn shares_are_computed_per_sending_sidecar() {
         let mut tally = Tally::new(2, 2);
         for (sender, instance) in [(0, 0), (0, 1), (0, 0), (1, 1)] {
             tally.count(sender, Some(instance), Duration::from_millis(1));

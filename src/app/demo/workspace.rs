@@ -81,7 +81,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_workspace_is_private_and_goes_with_its_owner() {
+    fn a_workspace_is_private_and_removed_on_drop() {
         use std::os::unix::fs::PermissionsExt as _;
         let workspace = Workspace::create().unwrap();
         let path = workspace.path.clone();
@@ -102,7 +102,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_kept_stays() {
+    fn a_kept_workspace_is_not_removed_on_drop() {
         let mut workspace = Workspace::create().unwrap();
         workspace.keep = true;
         let path = workspace.path.clone();

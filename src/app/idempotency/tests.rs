@@ -54,7 +54,7 @@ fn response() -> StoredResponse {
 }
 
 #[tokio::test]
-async fn a_request_runs_once_and_its_response_is_given_again() {
+async fn a_request_runs_once_and_its_response_is_replayed() {
     let keeper = keeper();
     let claim = claimed(&keeper, request("a", "1")).await;
     assert_eq!(refused(&keeper, request("a", "1")).await, Refusal::Running);
@@ -69,7 +69,7 @@ async fn a_request_runs_once_and_its_response_is_given_again() {
 }
 
 #[tokio::test]
-async fn what_did_not_run_may_run_and_what_may_have_run_does_not() {
+async fn a_request_that_did_not_run_can_be_retried_and_one_that_may_have_run_cannot() {
     let keeper = keeper();
     let claim = claimed(&keeper, request("a", "1")).await;
     keeper.settle(claim, Outcome::NotRun).await;
@@ -83,7 +83,7 @@ async fn what_did_not_run_may_run_and_what_may_have_run_does_not() {
 }
 
 #[tokio::test]
-async fn a_claim_that_was_taken_over_is_not_settled_by_the_one_before() {
+async fn a_claim_that_was_taken_over_is_not_settled_by_its_previous_holder() {
     let keeper = keeper();
     let first = claimed(&keeper, request("a", "1")).await;
     keeper.settle(first.clone(), Outcome::Unknown).await;

@@ -147,7 +147,7 @@ mod tests {
     }
 
     #[test]
-    fn a_disk_that_cannot_be_read_may_have_rules() {
+    fn a_store_is_assumed_present_when_the_disk_is_unreadable() {
         let alone = opener(false, false);
         assert_eq!(alone.store_presence(), StorePresence::Unknown);
         let without_disk = ClientAdmission { is_without_disk: Box::new(|| true), ..alone };
@@ -155,7 +155,7 @@ mod tests {
     }
 
     #[test]
-    fn callers_are_let_in_without_the_store_only_if_there_is_none_or_a_copy() {
+    fn callers_are_admitted_without_the_store_only_if_none_exists_or_a_local_copy_does() {
         let long = Duration::from_secs(3600);
         let (fresh, first, copy) = (opener(false, true), opener(false, false), opener(true, true));
         for known in [StorePresence::Present, StorePresence::Unknown] {

@@ -152,7 +152,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_sidecars_say_is_added_up_by_service() {
+    fn traffic_effects_from_sidecars_are_summed_by_service() {
         let flow =
             |from: Value, to: Value, requests: f64| json!({ "from": from, "to": to, "requests": requests });
         let (shop, canary) = (json!({ "service": "shop" }), json!({ "service": "shop (version=v2)" }));
@@ -181,7 +181,7 @@ mod tests {
     }
 
     #[test]
-    fn only_routes_send_requests_elsewhere() {
+    fn route_entries_reroute_requests_and_policies_and_intentions_do_not() {
         let reroutes = |key: &str| super::reroutes([key.to_owned()].iter());
         assert!(reroutes("routes/a") && !reroutes("policies/a") && !reroutes("intentions/a"));
     }

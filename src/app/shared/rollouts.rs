@@ -113,7 +113,7 @@ mod tests {
     }
 
     #[test]
-    fn who_is_in_the_ring_serves_all_changes_and_others_none() {
+    fn sidecars_in_the_ring_apply_all_changes_and_others_none() {
         let mut found = StoredConfig::default();
         put(&mut found, "routes/a", "1", 1);
         put(&mut found, "routes/b", "1", 2);
@@ -130,7 +130,7 @@ mod tests {
     }
 
     #[test]
-    fn a_rollout_whose_entries_were_written_meanwhile_is_served_by_nobody() {
+    fn a_rollout_whose_entries_were_overwritten_is_not_applied() {
         let mut found = StoredConfig::default();
         put(&mut found, "routes/a", "1", 1);
         let changes =

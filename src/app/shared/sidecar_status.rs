@@ -208,7 +208,7 @@ services: { api: { endpoints: [127.0.0.1:9000] } }
     }
 
     #[test]
-    fn a_sidecar_says_of_an_entry_what_became_of_it() {
+    fn a_sidecar_reports_the_state_of_an_entry() {
         let view = view();
         let of = |key: &str, revision| state(Some(key), revision, Some(&Ok(local_status(&view, Some(key)))));
         assert_eq!(of("routes/good", 9)["state"], "applied");
@@ -229,7 +229,7 @@ services: { api: { endpoints: [127.0.0.1:9000] } }
     }
 
     #[test]
-    fn who_does_not_answer_is_told_apart_from_who_cannot() {
+    fn a_silent_sidecar_is_distinguished_from_one_that_does_not_support_the_call() {
         let silent = NodeCallError::Failed("no answer in time".to_owned());
         assert_eq!(state(None, 1, Some(&Err(NodeCallError::Unknown)))["state"], "untold");
         assert_eq!(state(None, 1, Some(&Err(silent)))["reason"], "no answer in time");

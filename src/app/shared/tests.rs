@@ -76,7 +76,7 @@ fn keys(records: &SharedRecords) -> Vec<String> {
 }
 
 #[tokio::test]
-async fn what_is_written_is_put_to_work_and_what_is_removed_is_not() {
+async fn written_entries_are_applied_and_deleted_ones_are_dropped() {
     let mut following = follow(SharedRecords::default());
     following.put("routes/a", "service: x").await;
     following.put("other/a", "service: x").await;
@@ -109,7 +109,7 @@ async fn a_transaction_is_one_change() {
 }
 
 #[tokio::test]
-async fn a_store_that_has_less_than_was_known_is_given_time_and_then_believed() {
+async fn a_store_at_an_older_revision_is_accepted_only_after_a_grace_period() {
     let first = SharedRecords { revision: Revision(9), items: vec![record("routes/old", "service: x", 9)] };
     let mut following = follow(first);
     let begun = clock::now();
@@ -119,7 +119,7 @@ async fn a_store_that_has_less_than_was_known_is_given_time_and_then_believed() 
 }
 
 #[tokio::test]
-async fn a_replica_that_is_cut_off_and_lags_is_not_believed() {
+async fn a_partitioned_lagging_replica_is_ignored() {
     // An empty etcd that has a quorum for the first reads, and then only one member, at revision 3.
     let (certain, refused) = (Arc::new(AtomicUsize::new(0)), watch::channel(0).0);
     let refusals = refused.subscribe();
@@ -163,7 +163,7 @@ async fn a_replica_that_is_cut_off_and_lags_is_not_believed() {
 }
 
 #[test]
-fn what_is_kept_comes_back_and_is_for_its_owner_only() {
+fn the_local_copy_round_trips_and_is_readable_only_by_its_owner() {
     use std::os::unix::fs::PermissionsExt as _;
 
     let place = directory("kept").join("shared.json");
@@ -197,7 +197,7 @@ fn what_is_kept_comes_back_and_is_for_its_owner_only() {
 }
 
 #[test]
-fn it_is_kept_beside_what_the_mesh_keeps_or_the_store() {
+fn the_local_copy_is_in_the_data_directory_of_the_mesh_or_the_store() {
     let with = |more: &str| {
         let text = format!(
             "version: 1\nservice: {{ name: web, address: 127.0.0.1:8080 }}\nmtls: {{ mode: disabled }}\n{more}\n"

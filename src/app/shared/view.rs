@@ -188,7 +188,7 @@ intentions: { rules: [{ name: own, source: shop, action: allow }] }
     }
 
     #[test]
-    fn rules_are_told_with_where_they_are_from_and_for_whom() {
+    fn rules_are_listed_with_origin_and_destination() {
         let (bundle, view) = laid(&[
             ("intentions/a", "{ source: x, action: deny }"),
             ("intentions/b", "{ source: y, action: allow, destination: shop }"),
@@ -220,7 +220,7 @@ intentions: { rules: [{ name: own, source: shop, action: allow }] }
     }
 
     #[test]
-    fn policies_and_limits_are_told_with_what_of_them_is_shared() {
+    fn policies_and_limits_are_listed_with_their_shared_parts() {
         let (bundle, view) = laid(&[
             ("policies/api", "{ slow_start: 9s }"),
             ("policies/far", "{ slow_start: 9s }"),

@@ -380,7 +380,7 @@ mod tests {
     }
 
     #[test]
-    fn only_what_changes_is_sent_to_those_who_have_the_rest() {
+    fn a_short_ballot_carries_only_changed_entries_and_needs_a_matching_base() {
         let own = [("routes/a", "1"), ("routes/gone", "2"), ("policies/p", "long long long")];
         let proposed = entries(&[("policies/p", "long long long"), ("routes/a", "3"), ("routes/new", "4")]);
         let changed = ["routes/a", "routes/new", "routes/gone"].map(str::to_owned).into();
@@ -394,7 +394,7 @@ mod tests {
     }
 
     #[test]
-    fn what_an_older_sidecar_asks_is_understood() {
+    fn a_ballot_from_an_older_sidecar_is_parsed() {
         let asked = json!({ "entries": [["routes/a", "1"]], "changed": ["routes/a"] });
         let ballot: Ballot = serde_json::from_value(asked).unwrap();
         assert!(!ballot.effect);
@@ -402,7 +402,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn one_vote_is_made_at_a_time_and_nobody_takes_all_places() {
+    async fn votes_run_one_at_a_time_and_one_caller_cannot_fill_the_queue() {
         let queue = VoteQueue::default();
         let first = queue.acquire(1).await.ok().unwrap();
         let more: Vec<_> = (1..MAX_WAITING).map(|_| queue.reserve(1).ok().unwrap()).collect();

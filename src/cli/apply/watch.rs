@@ -174,7 +174,7 @@ mod tests {
     }
 
     #[test]
-    fn files_count_when_they_were_read_twice() {
+    fn files_are_used_only_after_two_identical_reads() {
         let mut state = WatchState::default();
         let mut counts = |read: Result<DesiredState, String>| state.read(read).is_some();
         assert_eq!([counts(files("1")), counts(files("1")), counts(files("1"))], [false, true, true]);
@@ -187,7 +187,7 @@ mod tests {
     }
 
     #[test]
-    fn a_mistake_is_told_once_and_so_is_its_end() {
+    fn an_error_and_its_recovery_are_each_reported_once() {
         let mut state = WatchState::default();
         let mut is_news = |error: Option<&str>| state.status_message(error.map(str::to_owned)).is_some();
         let rounds = [None, Some("a"), Some("a"), Some("b"), Some("b"), None, None, Some("a")];
@@ -195,7 +195,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_refused_rests_longer_each_time_until_it_is_another() {
+    fn a_rejected_apply_backs_off_exponentially_until_its_inputs_change() {
         let mut state = WatchState::default();
         let inputs = |revision: u64| (files("1").unwrap(), json!([["routes/a", revision]]));
         let mut rounds = |revision: u64| {

@@ -313,7 +313,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_changed_is_put_back_if_the_rest_fails() {
+    fn applied_rules_are_rolled_back_if_a_later_step_fails() {
         let mut written = Vec::new();
         let write = |backend, script: &str| {
             written.push((backend, script.to_owned()));
@@ -326,7 +326,7 @@ mod tests {
     }
 
     #[test]
-    fn what_could_not_be_put_back_is_named() {
+    fn a_failed_rollback_names_the_rules_that_remain_active() {
         let mut count = 0;
         let write = |_, _: &str| {
             count += 1;
@@ -337,7 +337,7 @@ mod tests {
     }
 
     #[test]
-    fn an_ip_version_that_nobody_uses_may_fail() {
+    fn a_failure_for_an_unused_ip_version_is_tolerated() {
         let mut steps = steps();
         steps[1].is_optional = true;
         let write = |backend, _: &str| if backend == V6 { Err(failure()) } else { Ok(()) };
@@ -345,7 +345,7 @@ mod tests {
     }
 
     #[test]
-    fn an_address_on_the_own_wire_alone_is_no_use_of_ipv6() {
+    fn loopback_and_link_local_ipv6_addresses_are_not_routable() {
         assert!(!is_routable("00000000000000000000000000000001 01 80 10 80       lo"));
         assert!(!is_routable("fe80000000000000bc3b1ffffe0a0b0c 02 40 20 80     eth0"));
         assert!(is_routable("fd770000000000000000000000000001 02 40 00 82     wire"));

@@ -115,7 +115,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_network_is_refused_by_name() {
+    fn an_invalid_network_is_rejected_and_named_in_the_error() {
         for text in ["", "10.0.0/8", "10.0.0.0/33", "::/129", "db.internal", "10.0.0.0/", "10.0.0.0/-1"] {
             assert!(shown(text).starts_with(&format!("invalid network `{text}`")), "{}", shown(text));
         }

@@ -267,7 +267,7 @@ mod tests {
 }"#;
 
     #[test]
-    fn what_nft_prints_is_read() {
+    fn nft_list_output_is_parsed() {
         let installed = FirewallRules::Table(LISTED.to_owned());
         let parsed = ParsedRules::new(&installed, Family::V4);
         let summary = parsed.summary();
@@ -298,7 +298,7 @@ mod tests {
     }
 
     #[test]
-    fn both_tools_tell_the_same_facts() {
+    fn iptables_and_nft_rules_have_the_same_summary() {
         let wanted = RedirectRules::everything();
         for family in Family::ALL {
             let chains = ParsedRules::new(&FirewallRules::wanted(&wanted, family), family);

@@ -95,7 +95,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_port_is_refused_with_the_way_to_write_it() {
+    fn an_invalid_port_or_empty_range_is_rejected() {
         for text in ["", "0", "65536", "http", "1,,2", "-1"] {
             assert!(format_range(text).contains("invalid port"), "{text}: {}", format_range(text));
         }

@@ -72,7 +72,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn listeners_and_open_connections_are_told_by_port() {
+    fn listeners_and_open_connections_are_found_by_port() {
         let text = "  sl  local_address rem_address   st tx_queue rx_queue tr tm->when retrnsmt   uid  timeout inode
    0: 00000000:3A9E 00000000:0000 0A 00000000:00000000 00:00000000 00000000   998        0 1 1 0 100 0 0 10 0
    1: 0100007F:3A99 0100007F:D431 01 00000000:00000000 00:00000000 00000000   998        0 2 1 0 20 4 30 10 -1

@@ -74,7 +74,7 @@ fn flags_change_the_rules() {
 }
 
 #[test]
-fn ports_come_from_the_configuration_and_are_left_alone_themselves() {
+fn listener_ports_come_from_the_configuration_and_are_not_redirected() {
     let listeners = "listeners: { transparent: true, inbound: { address: \"0.0.0.0:6\" }, outbound: { address: 127.0.0.1:1 }, tcp: [{ name: db, address: 127.0.0.1:5, service: db }] }\n\
                      services: { db: { protocol: tcp, endpoints: [10.0.0.9:5432] } }\n\
                      admin: { address: 127.0.0.1:3, metrics_address: \"0.0.0.0:4\" }";
@@ -89,7 +89,7 @@ fn ports_come_from_the_configuration_and_are_left_alone_themselves() {
 }
 
 #[test]
-fn strangers_reach_the_other_ports_of_the_machine_by_themselves() {
+fn with_passthrough_only_the_application_port_is_redirected_by_default() {
     let inbound = |line: &str, passthrough: bool| {
         let listener = format!("inbound: {{ address: \"0.0.0.0:15006\", passthrough: {passthrough} }}");
         let (said, _) = with_config(&format!("listeners: {{ transparent: true, {listener} }}"), line);
@@ -103,14 +103,14 @@ fn strangers_reach_the_other_ports_of_the_machine_by_themselves() {
 }
 
 #[test]
-fn a_sidecar_that_is_not_transparent_is_warned_of() {
+fn a_non_transparent_sidecar_causes_a_warning() {
     let (said, warnings) = with_config("", "");
     assert!(said.is_ok());
     assert!(warnings[0].contains("`listeners.transparent` is false"), "{warnings:?}");
 }
 
 #[test]
-fn a_listener_that_is_switched_off_gets_nothing() {
+fn a_disabled_listener_gets_no_rules() {
     let (said, _) = with_config("listeners: { transparent: true, inbound: { enabled: false } }", "");
     assert!(!said.unwrap().contains("PREROUTING"));
 }
@@ -144,14 +144,14 @@ fn an_invalid_configuration_and_a_missing_one_have_codes_of_their_own() {
 }
 
 #[test]
-fn ports_that_are_none_are_wrong_usage() {
+fn invalid_ports_and_conflicting_flags_are_usage_errors() {
     let (said, _) = outcome("print --skip-outbound http");
     assert!(said.unwrap_err().contains("invalid port `http`"));
     assert!(outcome("apply --ipv6 --no-ipv6").0.unwrap_err().contains("cannot be used with"));
 }
 
 #[test]
-fn users_and_networks_that_do_not_exist_are_wrong_usage_and_named() {
+fn unknown_users_and_invalid_networks_are_usage_errors_that_name_them() {
     for (line, said) in [
         ("--uid no-such-user", "unknown user `no-such-user`"),
         ("--skip-networks 10.0.0.0/8,db", "invalid network `db`"),
@@ -181,7 +181,7 @@ fn a_listener_with_one_address_takes_one_ip_version() {
 }
 
 #[test]
-fn what_strict_mtls_closes_to_strangers_has_to_come_in() {
+fn strict_mtls_redirects_all_inbound_ports_by_default() {
     let redirected = |mode: &str, line: &str| {
         let mtls = format!("{{ mode: {mode}, ca: {{ cert_file: /c, key_file: /k, ca_file: /a }} }}");
         let (said, _) = with_mtls(&mtls, "listeners: { transparent: true }", line);
@@ -196,7 +196,7 @@ fn what_strict_mtls_closes_to_strangers_has_to_come_in() {
 }
 
 #[test]
-fn a_name_server_is_asked_over_tcp_past_a_strict_sidecar_unless_other_ports_are_closed() {
+fn inbound_tcp_dns_bypasses_a_strict_sidecar_unless_other_ports_are_closed() {
     let mtls = "{ ca: { cert_file: /c, key_file: /k, ca_file: /a } }";
     let left_alone = |listener: &str, line: &str| {
         let listeners = format!("listeners: {{ transparent: true, inbound: {{ {listener} }} }}");

@@ -241,7 +241,7 @@ mod tests {
     }
 
     #[test]
-    fn a_lack_of_rights_is_told_from_other_failures() {
+    fn a_permission_error_is_distinguished_from_other_failures() {
         for stderr in [
             "iptables-restore v1.8.9 (nf_tables): Could not fetch rule set generation id: Permission denied (you must be root)",
             "netlink: Error: cache initialization failed: Operation not permitted",
@@ -255,7 +255,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_tool_prints_is_returned_and_its_failure_is_not_lost() {
+    fn the_output_of_a_tool_is_returned_and_its_failure_is_an_error() {
         assert_eq!(run("cat", &[], "through").unwrap(), "through");
         assert!(matches!(run("false", &[], ""), Err(ToolError::Failed { .. })));
     }

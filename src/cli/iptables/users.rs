@@ -77,7 +77,7 @@ mod tests {
     }
 
     #[test]
-    fn a_user_who_does_not_exist_is_named() {
+    fn an_unknown_user_is_named_in_the_error() {
         let said = "no-such-user".parse::<User>().unwrap_err();
         assert!(said.starts_with("unknown user `no-such-user`"), "{said}");
         assert!("4294967295".parse::<User>().is_err() && "".parse::<User>().is_err());

@@ -26,7 +26,7 @@ fn parses(arguments: &[&str]) -> bool {
 }
 
 #[test]
-fn verbs_take_what_their_help_says() {
+fn subcommands_accept_valid_arguments_and_reject_invalid_ones() {
     for arguments in [
         &["get", "a"][..],
         &["get", "a", "--raw", "--consistency", "eventual"],
@@ -76,7 +76,7 @@ fn verbs_take_what_their_help_says() {
 }
 
 #[test]
-fn keys_stand_in_a_query_as_they_are() {
+fn keys_are_percent_encoded_in_a_query() {
     assert_eq!(percent_encode("routes/web-1.2_~"), "routes/web-1.2_~");
     assert_eq!(percent_encode("a b&c=d+%ü"), "a%20b%26c%3Dd%2B%25%C3%BC");
     assert_eq!(path(&[("key", "a?"), ("level", "strong")]), "/v1/kv?key=a%3F&level=strong");
@@ -96,7 +96,7 @@ fn a_value_is_an_argument_or_a_file() {
 }
 
 #[test]
-fn a_value_travels_as_text_if_that_is_not_much_longer() {
+fn a_value_is_sent_as_text_unless_that_is_much_longer_than_base64() {
     let body = |bytes: &[u8]| {
         let mut body = json!({});
         set_value(&mut body, bytes);
@@ -114,7 +114,7 @@ fn a_value_travels_as_text_if_that_is_not_much_longer() {
 }
 
 #[test]
-fn a_terminal_takes_no_commands_from_a_value() {
+fn control_characters_in_a_value_are_replaced_on_a_terminal() {
     let held = || StoredValue::Text("a\u{1b}[2J\n\tb".to_owned());
     assert_eq!(text(held(), true).unwrap(), "a\u{fffd}[2J\n\tb\n");
     assert_eq!(text(held(), false).unwrap(), "a\u{1b}[2J\n\tb\n");
@@ -125,7 +125,7 @@ fn a_terminal_takes_no_commands_from_a_value() {
 }
 
 #[test]
-fn keys_are_a_table() {
+fn keys_are_printed_as_a_table() {
     let items = [
         json!({ "key": "a", "revision": 7, "version": 1, "shown": "x y" }),
         json!({ "key": "routes/web\u{1b}", "revision": 12, "version": 30, "shown": "(3 bytes)" }),
@@ -139,7 +139,7 @@ routes/web   12        30       (3 bytes)
 }
 
 #[test]
-fn a_change_is_a_line() {
+fn a_change_is_printed_on_one_line() {
     let put = json!({ "change": "put", "key": "a b", "revision": 7, "value": "x\ny" });
     assert_eq!(format_change(&put, Output::Text), "7 put a b x y");
     let removed = json!({ "change": "delete", "key": "a", "revision": 8 });
@@ -152,7 +152,7 @@ fn a_change_is_a_line() {
 }
 
 #[test]
-fn a_watch_waits_out_what_passes() {
+fn a_watch_retries_only_transient_errors() {
     let unreachable = AdminError::Unreachable("h:1".to_owned(), io::ErrorKind::ConnectionRefused.into());
     assert!(is_retryable(&unreachable));
     let refused = |status| AdminError::Rejected(status, String::new());
@@ -161,7 +161,7 @@ fn a_watch_waits_out_what_passes() {
 }
 
 #[test]
-fn a_transaction_tells_what_it_did() {
+fn a_transaction_prints_its_branch_and_results() {
     let done = json!({ "held": true, "revision": 9, "results": [
         { "put": "a" },
         { "get": "a", "found": { "value": "1" } },
@@ -198,7 +198,7 @@ fn imported(lines: &str) -> (Vec<Value>, Imported, Option<String>) {
 }
 
 #[test]
-fn what_was_exported_is_imported_but_for_leases() {
+fn an_export_is_imported_except_for_leased_keys() {
     let items = [
         json!({ "key": "a", "value": "1\n", "revision": 4, "created": 4, "version": 1, "lease": null }),
         json!({ "key": "b", "value_base64": "/w==", "revision": 5, "created": 5, "version": 1, "lease": null }),
@@ -212,7 +212,7 @@ fn what_was_exported_is_imported_but_for_leases() {
 }
 
 #[test]
-fn a_copy_puts_what_differs_and_leaves_leases_alone() {
+fn a_copy_writes_differing_keys_and_skips_leased_ones() {
     let found = |value: &str, revision, is_leased| CopiedValue { value: value.into(), revision, is_leased };
     let keys = |all: &[(&str, CopiedValue)]| {
         all.iter().map(|(key, found)| ((*key).to_owned(), found.clone())).collect::<Keys>()
@@ -269,7 +269,7 @@ fn an_import_ends_at_the_first_line_that_fails_and_says_which() {
 }
 
 #[test]
-fn an_export_may_have_been_saved_by_an_editor_of_windows() {
+fn an_import_accepts_a_bom_and_crlf_line_ends() {
     let (put, came, failure) = imported(
         "\u{feff}{\"key\": \"a\", \"value\": \"\\ud83d\\ude00\"}\r\n{\"key\": \"b\", \"value\": \"2\"}\r\n",
     );

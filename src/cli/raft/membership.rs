@@ -77,7 +77,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn all_who_have_the_log_are_listed_with_what_they_lack() {
+    fn all_raft_members_are_listed_with_their_lag() {
         let response = json!({ "items": [
             { "id": "01", "node": "a", "role": "leader", "state": "alive", "address": "10.0.0.1:1", "lag": 0 },
             { "id": "02", "node": "b", "role": "client", "state": "gone", "address": "10.0.0.2:1", "lag": null },

@@ -126,7 +126,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn nobody_leads_a_store_without_a_quorum() {
+    fn a_store_without_a_quorum_is_shown_without_a_leader() {
         let voter = json!({ "id": "02", "node": "b", "address": "10.0.0.1:7947", "zone": null, "lag": null });
         let status = json!({
             "role": "follower", "store": "00ff", "epoch": 0, "leader": "02", "term": 3, "revision": 7, "keys": 2,

@@ -127,7 +127,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_difference_names_who_and_shows_the_lines_that_differ() {
+    fn a_diff_shows_the_author_and_the_changed_lines() {
         let response = json!({
             "from": 3, "to": 9,
             "items": [
@@ -154,7 +154,7 @@ mod tests {
     }
 
     #[test]
-    fn a_log_says_of_what_came_together_what_it_was_for_and_who_was_against_it() {
+    fn the_log_shows_the_purpose_and_dissenting_votes_of_a_bundle() {
         let votes = json!({ "yes": 3, "no": 1, "silent": 0, "untold": 0, "against": ["web-2"] });
         let note = json!({ "order": "apply", "owner": "team", "message": "more", "votes": votes });
         let item = |revision: u64, bundle: &Value| json!({ "revision": revision, "key": "routes/a", "bundle": bundle });
@@ -178,7 +178,7 @@ mod tests {
     }
 
     #[test]
-    fn lines_that_are_there_more_than_once_are_told_once() {
+    fn a_diff_of_repeated_lines_shows_only_the_added_or_removed_copies() {
         let item = |before: &str, after: &str| json!({ "key": "k", "what": "changed", "before": { "value": before }, "after": { "value": after } });
         assert_eq!(entry(&item("x\nx", "x\nx\nx")), "\nchanged k\n  + x\n");
         assert_eq!(entry(&item("x\nx\nx", "x")), "\nchanged k\n  - x\n  - x\n");

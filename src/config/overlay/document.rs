@@ -199,7 +199,7 @@ mod tests {
     }
 
     #[test]
-    fn a_document_is_read_as_it_is_written() {
+    fn a_document_is_parsed_into_records_and_round_trips() {
         let text = "routes:\n  a: { service: api }\n  b/c:\n    service: '7'\npolicies: { api: { slow_start: 1s } }\n";
         let Document { records, rollout } = parse_document("all.yaml", text).unwrap();
         assert!(rollout.is_null());
@@ -225,7 +225,7 @@ mod tests {
     }
 
     #[test]
-    fn entries_say_the_same_whatever_their_form() {
+    fn entry_content_is_compared_regardless_of_formatting() {
         let of =
             |text: &'static str| Record::from_key("routes/a", Bytes::from_static(text.as_bytes())).unwrap();
         assert!(of("# mine\nname: a\nservice: api\n").has_same_content(&of("{\"service\": \"api\"}")));
@@ -245,7 +245,7 @@ mod tests {
     }
 
     #[test]
-    fn records_are_one_document_however_they_were_written() {
+    fn records_in_any_format_are_rendered_as_one_yaml_document() {
         let records = [
             ("intentions/a", "{\"source\": \"web\", \"action\": \"allow\"}"),
             ("routes/b", "# one\nservice: \"7\"\ntimeout: 1s\nretry: { attempts: 2 }\n"),

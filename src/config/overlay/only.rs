@@ -136,7 +136,7 @@ services: { api: {} }
     }
 
     #[test]
-    fn an_entry_is_in_force_where_all_of_only_holds() {
+    fn an_entry_applies_where_all_only_conditions_match() {
         for (only, is_selected) in [
             ("{ services: [web] }", true),
             ("{ services: [shop, 'we*'] }", true),
@@ -163,7 +163,7 @@ services: { api: {} }
     }
 
     #[test]
-    fn a_mistake_in_only_is_told_at_its_place() {
+    fn an_error_in_an_only_selector_is_reported_at_its_position() {
         for (only, place, message) in [
             ("{ zone: [eu-1] }", (2, 9), "unknown key `zone`"),
             ("{ services: [] }", (2, 19), "the condition is empty"),
@@ -188,7 +188,7 @@ services: { api: {} }
     }
 
     #[test]
-    fn a_denial_holds_everywhere_if_nobody_can_read_for_whom_it_is() {
+    fn a_deny_rule_with_an_invalid_selector_applies_everywhere() {
         let deny = |only: &str| standing("intentions/a", &format!("source: x\naction: deny\nonly: {only}\n"));
         assert!(deny("{ zone: [us-1] }").contains("everything is denied to its source"));
         assert_eq!(deny("{ zones: [us-1] }"), "elsewhere");
@@ -199,7 +199,7 @@ services: { api: {} }
     }
 
     #[test]
-    fn entries_for_several_kinds_of_sidecars_do_not_know_of_each_other() {
+    fn entries_for_disjoint_sets_of_sidecars_do_not_conflict() {
         let entry =
             |name: &str, text: &str| Record::from_key(name, Bytes::copy_from_slice(text.as_bytes())).unwrap();
         let here = entry("routes/here", "{ service: api, only: { zones: [eu-1] } }");

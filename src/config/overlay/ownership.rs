@@ -52,7 +52,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn notes_are_remembered_with_the_entries_and_concern_nobody() {
+    fn the_bundle_note_has_history_but_is_not_an_entry_prefix() {
         assert_eq!(
             CONCERNS.prefixes,
             ["intentions/", "routes/", "policies/", "ratelimits/", "canaries/", "rollouts/"]
@@ -61,7 +61,7 @@ mod tests {
     }
 
     #[test]
-    fn an_entry_concerns_those_whom_it_is_about() {
+    fn an_entry_is_owned_by_the_service_it_applies_to() {
         for (key, text, service) in [
             ("intentions/a", "{ source: x, action: deny, destination: shop }", "shop"),
             ("intentions/a", "{ source: x, action: deny }", "-"),

@@ -359,7 +359,7 @@ routes: [{ name: old, service: named }]
     }
 
     #[test]
-    fn a_name_is_refused_where_it_is_surely_a_mistake() {
+    fn an_unknown_service_name_is_rejected_only_when_certainly_wrong() {
         for (key, text, severity, message) in [
             ("routes/a", "service: shop", "", ""),
             ("routes/a", "service: legacy", "", ""),
@@ -414,7 +414,7 @@ routes: [{ name: old, service: named }]
     }
 
     #[test]
-    fn instances_with_the_tags_have_to_be_there() {
+    fn a_subset_must_match_an_existing_instance() {
         let v3 = "{ service: shop, subset: { version: v3 } }";
         let (is, says) = found(&[], "routes/a", v3, &known_services());
         assert_eq!(
@@ -433,7 +433,7 @@ routes: [{ name: old, service: named }]
     }
 
     #[test]
-    fn where_not_all_are_known_nothing_is_refused() {
+    fn an_unknown_name_is_only_a_warning_if_the_service_list_is_incomplete() {
         let part = KnownServices { is_complete: false, ..known_services() };
         assert_eq!(found(&[], "routes/a", "service: shpo", &part).0, "warning");
         assert_eq!(found(&[], "routes/a", "service: new", &part).0, "");

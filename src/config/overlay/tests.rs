@@ -60,7 +60,7 @@ fn rules(bundle: &Bundle) -> Vec<&str> {
 }
 
 #[test]
-fn a_stored_route_takes_the_place_of_the_one_of_its_name_and_others_come_after() {
+fn a_stored_route_replaces_the_file_route_of_its_name_and_others_are_appended() {
     let records = [
         record("routes/z", "service: api\nmatch: { path_prefix: /z }\n"),
         record("routes/a/canary", "{\"name\": \"a/canary\", \"service\": \"api\"}"),
@@ -74,7 +74,7 @@ fn a_stored_route_takes_the_place_of_the_one_of_its_name_and_others_come_after()
 }
 
 #[test]
-fn among_routes_that_are_equally_narrow_those_of_the_file_come_first() {
+fn among_equally_specific_routes_those_of_the_file_come_first() {
     let overlaid = base(FILE)
         .overlay(&[record("routes/0", "{ service: api, match: { path_prefix: /a, methods: [GET] } }")]);
     let order = routes_in_order(&overlaid.bundle);
@@ -122,7 +122,7 @@ fn a_bad_record_is_left_out_with_its_reason_and_the_rest_applies() {
 }
 
 #[test]
-fn a_denial_that_cannot_be_read_denies_its_source() {
+fn an_invalid_deny_rule_still_denies_its_source() {
     for (text, expected) in [
         ("{ source: x, action: deny, role: unknown }", Some(RuleSource::Service("x".into()))),
         ("{ source: x, action: deny, at: night }", Some(RuleSource::Service("x".into()))),
@@ -160,7 +160,7 @@ fn a_denial_that_cannot_be_read_denies_its_source() {
 }
 
 #[test]
-fn denials_are_taken_however_many_entries_there_are() {
+fn deny_rules_are_exempt_from_the_record_limit() {
     let mut records: Vec<Record> =
         (0..=MAX_RECORDS).map(|n| record(&format!("routes/{n:04}"), "service: api")).collect();
     let denials = (0..MAX_RECORDS + 9).map(|n| format!("{{ source: s{n}, action: deny }}"));
@@ -184,7 +184,7 @@ fn a_finding_points_into_the_text_of_its_record_and_names_other_places() {
 }
 
 #[test]
-fn a_rule_is_about_the_services_that_it_names() {
+fn a_rule_applies_only_to_its_destination_services() {
     let records = [
         record("intentions/a", "{ source: x, action: allow, destination: web }"),
         record("intentions/b", "{ source: x, action: allow, destination: shop }"),
@@ -197,7 +197,7 @@ fn a_rule_is_about_the_services_that_it_names() {
 }
 
 #[test]
-fn a_rule_about_others_is_checked_but_for_what_only_they_have() {
+fn a_rule_for_another_service_is_validated_except_for_its_roles() {
     let base = base(FILE);
     let check = |text: &str| base.check(&[], &record("intentions/x", text)).is_ok();
     assert!(check("{ source: x, action: allow, destination: shop, role: theirs }"));
@@ -206,7 +206,7 @@ fn a_rule_about_others_is_checked_but_for_what_only_they_have() {
 }
 
 #[test]
-fn a_stored_rule_changes_nothing_for_those_whom_it_is_not_about() {
+fn a_stored_rule_does_not_change_the_default_action() {
     let text = FILE.split("intentions:").next().unwrap();
     let overlaid = base(text).overlay(&[record("intentions/x", "{ source: anonymous, action: deny }")]);
     let Intentions::Configured(given) = &overlaid.bundle.directory.intentions else { panic!("no rules") };
@@ -214,7 +214,7 @@ fn a_stored_rule_changes_nothing_for_those_whom_it_is_not_about() {
 }
 
 #[test]
-fn a_record_that_the_file_does_not_go_with_is_found_among_many() {
+fn a_record_that_conflicts_with_the_file_is_found_among_many() {
     let text = FILE.replace("services:", "mesh: { node: a, gossip_key: '0123456789abcdef0123456789abcdef0123456789abcdef0123456789abcdef', data_dir: none }\nservices:")
         + "listeners: { tcp: [{ name: db, address: 127.0.0.1:5432, service: db }] }\n";
     let base = base(&text);
@@ -229,7 +229,7 @@ fn a_record_that_the_file_does_not_go_with_is_found_among_many() {
 }
 
 #[test]
-fn secrets_of_the_file_stay_hidden_where_they_still_are() {
+fn file_secrets_stay_masked_only_in_routes_that_are_not_replaced() {
     let text = FILE.replace(
         "    service: api\n",
         "    service: api\n    headers: { request: { set: { x-a: \"${env:PATH}\" } } }\n",
@@ -239,7 +239,7 @@ fn secrets_of_the_file_stay_hidden_where_they_still_are() {
 }
 
 #[test]
-fn there_is_an_end_to_what_is_taken_over() {
+fn the_number_and_size_of_records_are_limited() {
     let many: Vec<Record> =
         (0..=MAX_RECORDS).map(|n| record(&format!("routes/{n:04}"), "service: api")).collect();
     let base = base(FILE);
@@ -260,7 +260,7 @@ fn cluster<'o>(overlaid: &'o CombinedConfig, name: &str) -> &'o crate::snapshot:
 }
 
 #[test]
-fn each_key_of_a_policy_takes_the_place_of_that_key_of_the_service() {
+fn each_key_of_a_policy_replaces_that_key_of_the_service() {
     let text = FILE.replace(
         "api: { endpoints: [127.0.0.1:9000] }",
         "api: { endpoints: [127.0.0.1:9000], connect_timeout: 3s, slow_start: 5s, limits: { max_requests: 7, max_retries: 3 } }",
@@ -280,7 +280,7 @@ fn each_key_of_a_policy_takes_the_place_of_that_key_of_the_service() {
 }
 
 #[test]
-fn a_policy_says_nothing_of_where_a_service_is() {
+fn a_policy_cannot_set_endpoints_protocol_or_tls() {
     let records = [
         record("policies/api", "{ endpoints: [10.0.0.1:1] }"),
         record("policies/raw", "{ protocol: http1, tls: { mode: disabled } }"),
@@ -315,7 +315,7 @@ fn a_bad_policy_is_left_out_and_its_service_stays_as_it_was() {
 }
 
 #[test]
-fn a_policy_is_about_whoever_is_called_and_named_by_a_stored_route_too() {
+fn a_policy_applies_to_any_called_service_including_those_of_stored_routes() {
     let text = FILE.replace("services:\n", &format!("{MESH}services:\n"))
         + "listeners: { tcp: [{ name: db, address: 127.0.0.1:0, service: db }] }\n";
     let base = base(&text);
@@ -343,7 +343,7 @@ fn a_policy_is_about_whoever_is_called_and_named_by_a_stored_route_too() {
 }
 
 #[test]
-fn a_secret_that_a_policy_replaces_is_no_longer_there() {
+fn a_secret_that_a_policy_replaces_leaves_the_mask_list() {
     let health = "health_check: { path: /h, headers: { x-a: \"${env:PATH}\" } }";
     let text =
         FILE.replace("endpoints: [127.0.0.1:9000] }", &format!("endpoints: [127.0.0.1:9000], {health} }}"));
@@ -458,7 +458,7 @@ fn naming_records() -> impl Strategy<Value = BTreeMap<String, String>> {
 }
 
 #[test]
-fn of_a_large_file_only_what_records_name_is_read_again() {
+fn only_the_parts_of_a_large_file_that_records_name_are_parsed_again() {
     let (mut services, mut routes) = (String::new(), String::new());
     for number in 0..1000 {
         services += &format!("  s{number}: {{ endpoints: [127.0.0.1:9000] }}\n");
@@ -484,7 +484,7 @@ fn of_a_large_file_only_what_records_name_is_read_again() {
 }
 
 #[test]
-fn a_reloaded_file_shares_exactly_what_has_not_changed() {
+fn a_reload_reuses_exactly_the_unchanged_routes_and_services() {
     let file = FILE.replace("path_prefix: /b", "path_regex: /b+");
     let before = base(&file);
     for (old, new, expected) in [
@@ -507,7 +507,7 @@ fn a_reloaded_file_shares_exactly_what_has_not_changed() {
 }
 
 #[test]
-fn what_is_in_force_stays_the_same_in_memory_as_long_as_its_records_do() {
+fn applied_objects_are_reused_while_their_records_are_unchanged() {
     let base = base(NAMING);
     let apply_records = |records: &[(&str, &str)]| {
         base.overlay(&records.iter().map(|(key, text)| record(key, text)).collect::<Vec<_>>())
@@ -538,7 +538,7 @@ fn what_is_in_force_stays_the_same_in_memory_as_long_as_its_records_do() {
 
 proptest! {
     #[test]
-    fn what_is_needed_of_a_file_means_the_same_as_all_of_it(stored in naming_records()) {
+    fn a_partial_parse_of_the_file_equals_a_full_parse(stored in naming_records()) {
         let base = base(NAMING);
         let live = candidates(&base, &stored);
         let (needed, whole) = (base.compose(&live, ParseScope::Needed), base.compose(&live, ParseScope::Whole));
@@ -551,14 +551,14 @@ proptest! {
     }
 
     #[test]
-    fn no_records_are_the_file(more in "[a-z]{1,8}") {
+    fn an_empty_overlay_equals_the_file(more in "[a-z]{1,8}") {
         let base = base(&FILE.replace("second", &format!("second-{more}")));
         let overlaid = base.overlay(&[]);
         prop_assert!(Diff::between(base.bundle(), &overlaid.bundle).is_empty());
     }
 
     #[test]
-    fn whatever_is_stored_the_file_goes_on_and_what_is_applied_is_there(stored in records()) {
+    fn any_records_yield_a_valid_configuration_that_contains_the_applied_ones(stored in records()) {
         let base = base(FILE);
         let records: Vec<Record> = stored.iter().map(|(key, text)| record(key, text)).collect();
         let overlaid = base.overlay(&records);

@@ -396,7 +396,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn unspecified_addresses_take_the_port_of_all_others() {
+    fn a_wildcard_address_clashes_with_other_addresses_on_its_port() {
         let clash = |a: &str, b: &str| clash(a.parse().unwrap(), b.parse().unwrap());
         assert!(clash("0.0.0.0:1", "127.0.0.1:1"));
         assert!(clash("127.0.0.1:1", "[::]:1"));

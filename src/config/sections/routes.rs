@@ -533,7 +533,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_route_without_a_name_is_called_after_its_service_and_its_place() {
+    fn an_unnamed_route_is_named_after_its_service_and_index() {
         let action = |service: &str| Action::Forward {
             targets: vec![Target { service: service.into(), subset: Tags::default(), weight: 1 }],
             rewrite: Rewrite::default(),

@@ -95,7 +95,7 @@ mod tests {
     }
 
     #[test]
-    fn a_new_version_gets_its_part_of_what_is_for_the_service() {
+    fn a_canary_gets_its_share_of_the_weight_of_its_service() {
         let canaries = [canary("shop", "shop-v2", 5)];
         let whole = divided(&[("shop", 1)], &canaries);
         assert_eq!(whole, [("shop".into(), 9500, None), ("shop-v2".into(), 500, Some(0))]);
@@ -106,7 +106,7 @@ mod tests {
     }
 
     #[test]
-    fn a_new_version_may_have_a_newer_one_and_a_circle_ends() {
+    fn canaries_can_be_chained_and_a_cycle_terminates() {
         let chain = [canary("a", "b", 100), canary("b", "c", 10)];
         assert_eq!(
             divided(&[("a", 1)], &chain),
@@ -117,7 +117,7 @@ mod tests {
     }
 
     #[test]
-    fn whoever_asks_for_some_instances_gets_those() {
+    fn a_target_with_a_subset_is_not_split_by_a_canary() {
         let subset = Tags::new([("version".to_owned(), "v1".to_owned())]);
         let target = Target { service: "shop".into(), subset, weight: 1 };
         let shares = shares(std::slice::from_ref(&target), &[canary("shop", "shop-v2", 50)]);
@@ -132,7 +132,7 @@ mod tests {
     }
 
     #[test]
-    fn only_routes_to_what_has_moved_are_made_anew() {
+    fn only_services_with_a_changed_or_rebuilt_canary_count_as_changed() {
         let (before, current) =
             ([canary("a", "b", 1), canary("x", "y", 1)], [canary("a", "b", 1), canary("x", "y", 2)]);
         let names = |rebuilt: &[&str]| {

@@ -121,14 +121,14 @@ mod tests {
     }
 
     #[test]
-    fn without_ndots_a_name_with_a_dot_is_asked_for_as_it_is_first() {
+    fn without_ndots_a_dotted_name_is_tried_as_absolute_first() {
         let found = |name| names("nameserver 10.0.0.1\nsearch corp.example\n", "", name);
         assert_eq!(found("db.example"), "db.example. db.example.corp.example.");
         assert_eq!(found("db"), "db.corp.example. db.");
     }
 
     #[test]
-    fn any_file_leaves_a_server_to_ask() {
+    fn any_resolv_conf_yields_a_name_server() {
         let long = format!("search {}.example\nnameserver 10.0.0.7\n", "x".repeat(70));
         for (text, server) in [
             ("", "127.0.0.1"),

@@ -107,14 +107,14 @@ fn dead(port: u16) -> Member {
 }
 
 #[tokio::test]
-async fn the_first_snapshot_has_those_who_are_known_by_then() {
+async fn the_first_snapshot_contains_the_members_already_known() {
     let mesh = Mesh::start(of_mesh("api"), vec![usual(2), usual(1)]).await;
     assert_eq!(mesh.addresses(), ["10.0.0.1:1", "10.0.0.1:2"]);
     assert_eq!(mesh.generation(), 1);
 }
 
 #[tokio::test]
-async fn a_snapshot_is_published_for_other_endpoints_and_for_nothing_else() {
+async fn a_snapshot_is_published_only_when_endpoints_change() {
     let mut mesh = Mesh::start(of_mesh("api"), vec![usual(1)]).await;
     mesh.now_has(vec![usual(1), usual(2)]);
     assert_eq!((mesh.addresses().len(), mesh.generation()), (2, 2));
@@ -133,7 +133,7 @@ async fn a_snapshot_is_published_for_other_endpoints_and_for_nothing_else() {
 }
 
 #[tokio::test]
-async fn what_has_not_changed_is_the_same_in_the_next_snapshot() {
+async fn unchanged_clusters_and_routes_are_reused_in_the_next_snapshot() {
     let mut mesh = Mesh::start(of_mesh("api"), vec![usual(1)]).await;
     let route = |name: &str, service: &str| {
         let targets = vec![Target { service: service.into(), subset: Tags::default(), weight: 1 }];
@@ -176,7 +176,7 @@ async fn what_has_not_changed_is_the_same_in_the_next_snapshot() {
 }
 
 #[tokio::test]
-async fn what_is_thought_of_an_endpoint_is_seen_without_a_snapshot() {
+async fn endpoint_health_and_suspicion_apply_without_a_new_snapshot() {
     let mut mesh = Mesh::start(of_mesh("api"), vec![usual(1), usual(2), usual(3)]).await;
     let cluster = mesh.cluster();
     mesh.now_has(vec![usual(1), sick(2), usual(3)]);
@@ -203,7 +203,7 @@ async fn if_most_are_unhealthy_all_are_used() {
 }
 
 #[tokio::test]
-async fn checks_of_both_sidecars_must_find_an_endpoint_well() {
+async fn an_endpoint_is_healthy_only_if_local_and_remote_checks_pass() {
     let mut mesh = Mesh::start(of_mesh("api"), vec![usual(1), usual(2), usual(3)]).await;
     let live = Arc::clone(&mesh.cluster().endpoints[0].live);
     mesh.now_has(vec![sick(1), usual(2), usual(3)]);
@@ -218,7 +218,7 @@ async fn checks_of_both_sidecars_must_find_an_endpoint_well() {
 }
 
 #[tokio::test]
-async fn who_comes_later_warms_up_and_is_known_to_be_sick_before_its_first_request() {
+async fn a_new_endpoint_warms_up_and_has_its_reported_health_from_the_start() {
     let slow_start = Duration::from_secs(3600);
     let service = ClusterParams { slow_start, ..of_mesh("api") };
     let mut mesh = Mesh::start(service, vec![usual(1)]).await;
@@ -230,7 +230,7 @@ async fn who_comes_later_warms_up_and_is_known_to_be_sick_before_its_first_reque
 }
 
 #[tokio::test]
-async fn a_member_that_died_and_is_back_warms_up_and_a_new_one_does_not_unless_it_is_configured() {
+async fn a_recovered_member_warms_up_and_a_new_one_does_not_by_default() {
     let mut mesh = Mesh::start(of_mesh("api"), vec![usual(1), usual(2)]).await;
     mesh.now_has(vec![usual(1), dead(2)]);
     assert_eq!(mesh.ramps(), [1.0]);
@@ -244,7 +244,7 @@ async fn a_member_that_died_and_is_back_warms_up_and_a_new_one_does_not_unless_i
 }
 
 #[tokio::test]
-async fn a_member_that_is_back_takes_the_configured_time_to_warm_up() {
+async fn a_recovered_member_warms_up_for_the_configured_slow_start() {
     let slow_start = Duration::from_secs(3600);
     let service = ClusterParams { slow_start, ..of_mesh("api") };
     let mut mesh = Mesh::start(service, vec![usual(1), usual(2)]).await;
@@ -255,7 +255,7 @@ async fn a_member_that_is_back_takes_the_configured_time_to_warm_up() {
 }
 
 #[tokio::test]
-async fn a_member_that_is_back_and_not_well_yet_warms_up_when_it_is() {
+async fn a_member_that_returns_unhealthy_warms_up_once_it_is_healthy() {
     let mut mesh = Mesh::start(of_mesh("api"), vec![usual(1), usual(2), usual(3)]).await;
     mesh.now_has(vec![usual(1), dead(2), usual(3)]);
     mesh.now_has(vec![usual(1), sick(2), usual(3)]);
@@ -265,7 +265,7 @@ async fn a_member_that_is_back_and_not_well_yet_warms_up_when_it_is() {
 }
 
 #[tokio::test]
-async fn nobody_is_back_who_left_or_was_gone_before_this_process_looked() {
+async fn a_member_that_left_or_was_dead_at_startup_does_not_warm_up() {
     let mut mesh = Mesh::start(of_mesh("api"), vec![usual(1), dead(2), usual(3)]).await;
     assert_eq!(mesh.ramps(), [1.0; 2]);
     mesh.now_has(vec![usual(1), usual(2), usual(3)]);
@@ -276,7 +276,7 @@ async fn nobody_is_back_who_left_or_was_gone_before_this_process_looked() {
 }
 
 #[tokio::test]
-async fn an_endpoint_that_its_own_sidecar_finds_well_again_warms_up_and_one_that_was_never_well_does_not() {
+async fn an_endpoint_reported_healthy_again_warms_up_but_not_on_first_becoming_healthy() {
     let mut mesh = Mesh::start(of_mesh("api"), vec![usual(1), usual(2), usual(3)]).await;
     mesh.now_has(vec![usual(1), sick(2), usual(3), sick(4), usual(5)]);
     mesh.now_has(vec![usual(1), usual(2), usual(3), usual(4), usual(5)]);
@@ -329,7 +329,7 @@ async fn an_endpoint_warms_up_after_a_suspicion_that_lasted_and_not_after_a_shor
 }
 
 #[tokio::test]
-async fn if_all_endpoints_come_back_at_once_they_share_as_they_always_do() {
+async fn endpoints_that_all_recover_at_once_share_requests_evenly() {
     for count in 1..=2 {
         let ports = 1..=count;
         let all: Vec<Member> = ports.clone().map(usual).collect();
@@ -351,7 +351,7 @@ async fn if_all_endpoints_come_back_at_once_they_share_as_they_always_do() {
 }
 
 #[tokio::test]
-async fn a_service_of_a_new_configuration_finds_its_members_and_keeps_them_when_nobody_tells_any_more() {
+async fn a_newly_configured_service_gets_its_members_and_keeps_them_after_membership_ends() {
     let Mesh { directory, cell, publisher, views } =
         Mesh::start(of_mesh("api"), vec![usual(1), member(9, Routable::Yes, facts("other", 9))]).await;
     let drain = crate::rt::Drain::default();
@@ -372,7 +372,7 @@ async fn a_service_of_a_new_configuration_finds_its_members_and_keeps_them_when_
 }
 
 #[test]
-fn a_name_that_cannot_be_resolved_is_news_only_when_something_has_changed() {
+fn a_lookup_failure_is_reported_only_when_its_name_or_error_kind_changes() {
     let failed = |name: &str, error| LookupError { name: name.to_owned(), servers: Vec::new(), error };
     let unreachable = |text: &str| failed("db.test.", DnsError::Unreachable(text.to_owned()));
     let mut told = None;

@@ -266,7 +266,7 @@ mod tests {
     }
 
     #[test]
-    fn what_root_writes_for_a_sidecar_can_be_read_by_its_user() {
+    fn files_that_root_writes_for_a_sidecar_are_owned_by_its_user() {
         if rt::uid() != Some(0) {
             eprintln!("not tried: only root can give files away");
             return;
@@ -283,7 +283,7 @@ mod tests {
     }
 
     #[test]
-    fn a_new_file_is_for_whom_the_old_one_was_for_unless_anybody_may_have_put_it_there() {
+    fn a_replaced_file_keeps_its_owner_unless_others_can_write_the_directory() {
         if rt::uid() != Some(0) {
             eprintln!("not tried: only root can give files away");
             return;

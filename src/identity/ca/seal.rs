@@ -215,7 +215,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_sealed_opens_with_the_same_key_for_the_same_purpose_only() {
+    fn sealed_data_opens_only_with_the_same_key_and_purpose() {
         let sealed = keys().seal("root 1", b"secret").unwrap();
         assert!(!sealed.windows(6).any(|window| window == b"secret"));
         assert_eq!(keys().open("root 1", &sealed, here()).unwrap(), b"secret");
@@ -265,7 +265,7 @@ mod tests {
     }
 
     #[test]
-    fn a_master_key_shows_itself_in_no_debug_output() {
+    fn a_master_key_is_redacted_in_debug_output() {
         assert_eq!(format!("{:?}", MasterKey([7; 32])), "MasterKey(..)");
     }
 }

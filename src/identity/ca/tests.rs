@@ -110,7 +110,7 @@ fn lists(pem: &str) -> Vec<(u64, Vec<String>)> {
 }
 
 #[test]
-fn a_leaf_says_who_its_bearer_is_and_nothing_else() {
+fn a_leaf_certificate_carries_only_its_identity() {
     let place = CaDirectory::new();
     let issued = place.init().issue(&order("web", "web-1"), start()).unwrap();
     let der = certificate(&issued.signed.certificate);
@@ -144,7 +144,7 @@ fn a_leaf_says_who_its_bearer_is_and_nothing_else() {
 }
 
 #[test]
-fn a_request_gives_its_key_and_nothing_else_to_the_certificate() {
+fn only_the_public_key_of_a_csr_is_copied_to_the_certificate() {
     let place = CaDirectory::new();
     let mut forged = CertificateParams::new(vec!["admin.mesh.local".to_owned()]).unwrap();
     forged.subject_alt_names.push(SanType::URI("spiffe://mesh.local/service/admin".try_into().unwrap()));
@@ -167,7 +167,7 @@ fn a_request_gives_its_key_and_nothing_else_to_the_certificate() {
 }
 
 #[test]
-fn requests_are_refused_that_prove_nothing_or_have_a_weak_key() {
+fn invalid_csrs_and_weak_keys_are_rejected() {
     let place = CaDirectory::new();
     let authority = place.init();
     let refusal = |pem: &str| match authority.sign(pem, &order("web", "1"), start()) {
@@ -225,7 +225,7 @@ fn identities_of_other_meshes_are_not_signed() {
 }
 
 #[test]
-fn no_leaf_outlives_its_root_and_a_root_at_its_end_signs_no_more() {
+fn no_leaf_outlives_its_root_and_an_expired_root_does_not_sign() {
     let place = CaDirectory::new();
     let authority = place.init();
     let late = start() + 3650 * DAY - HOUR;
@@ -254,7 +254,7 @@ fn files_are_for_their_owner_only() {
 }
 
 #[test]
-fn a_file_that_was_changed_or_cut_off_is_refused_by_name() {
+fn a_modified_or_truncated_file_is_rejected_and_named() {
     for name in ["ca.state", "root-1.key"] {
         let place = CaDirectory::new();
         place.init();
@@ -273,7 +273,7 @@ fn a_file_that_was_changed_or_cut_off_is_refused_by_name() {
 }
 
 #[test]
-fn the_key_of_another_root_is_refused_although_it_is_whole() {
+fn an_intact_key_of_another_root_is_rejected() {
     let (place, other) = (CaDirectory::new(), CaDirectory::new());
     place.init();
     other.init();
@@ -283,7 +283,7 @@ fn the_key_of_another_root_is_refused_although_it_is_whole() {
 }
 
 #[test]
-fn a_wrong_key_is_told_from_a_damaged_file() {
+fn a_wrong_key_is_distinguished_from_a_damaged_file() {
     let place = CaDirectory::new();
     place.init();
     let wrong = MasterKey::from_hex(&"08".repeat(32), "test").unwrap();
@@ -306,7 +306,7 @@ fn each_encryption_of_a_root_has_a_nonce_of_its_own() {
 }
 
 #[test]
-fn an_authority_is_not_made_where_there_is_one_or_something_else() {
+fn init_rejects_an_existing_authority_or_a_non_empty_directory() {
     let place = CaDirectory::new();
     place.init();
     let again = Authority::init(&place.0, &key(), &params(), start()).err().unwrap();
@@ -320,7 +320,7 @@ fn an_authority_is_not_made_where_there_is_one_or_something_else() {
 }
 
 #[test]
-fn what_an_interrupted_start_left_behind_is_no_obstacle() {
+fn init_succeeds_after_an_interrupted_init() {
     let place = CaDirectory::new();
     place.init();
     fs::remove_file(place.file("ca.state")).unwrap();
@@ -377,7 +377,7 @@ fn a_pipe_in_the_place_of_the_key_file_is_refused_and_not_waited_for() {
 }
 
 #[test]
-fn copies_that_somebody_changed_are_noticed_and_put_right() {
+fn modified_exports_are_detected_and_rewritten() {
     let place = CaDirectory::new();
     let authority = place.init();
     fs::write(place.file("bundle.pem"), "forged").unwrap();
@@ -389,7 +389,7 @@ fn copies_that_somebody_changed_are_noticed_and_put_right() {
 }
 
 #[test]
-fn a_revoked_certificate_is_listed_until_no_clock_takes_it_for_valid() {
+fn a_revoked_certificate_stays_in_the_crl_until_long_after_it_expires() {
     let place = CaDirectory::new();
     let authority = place.init();
     let serial = authority.issue(&order("web", "1"), start()).unwrap().signed.leaf.serial;
@@ -437,7 +437,7 @@ fn a_clock_that_was_ahead_makes_no_revoked_certificate_valid_again() {
 }
 
 #[test]
-fn what_an_instance_had_before_is_revoked_with_what_it_has() {
+fn revoking_a_certificate_also_revokes_earlier_ones_of_its_instance() {
     let place = CaDirectory::new();
     let authority = place.init();
     let leaf = |order: &CertificateSpec| authority.issue(order, start()).unwrap().signed.leaf.serial;
@@ -453,7 +453,7 @@ fn what_an_instance_had_before_is_revoked_with_what_it_has() {
 }
 
 #[test]
-fn a_list_is_made_anew_after_half_its_time_and_its_number_never_falls() {
+fn a_crl_is_reissued_at_half_its_lifetime_and_its_number_never_decreases() {
     let place = CaDirectory::new();
     let authority = place.init();
     let number = |at: SystemTime| lists(&authority.crl(at).unwrap())[0].0;
@@ -472,7 +472,7 @@ fn a_list_is_made_anew_after_half_its_time_and_its_number_never_falls() {
 }
 
 #[test]
-fn roots_change_in_three_steps() {
+fn root_rotation_takes_three_steps() {
     let place = CaDirectory::new();
     let authority = place.init();
     let old = authority.issue(&order("web", "1"), start()).unwrap().signed;
@@ -524,7 +524,7 @@ fn roots_change_in_three_steps() {
 }
 
 #[test]
-fn an_old_root_stays_while_somebody_presents_a_certificate_of_it() {
+fn an_old_root_stays_while_an_instance_uses_one_of_its_certificates() {
     let place = CaDirectory::new();
     let authority = place.init();
     let leaf = |service, node, at| authority.issue(&order(service, node), at).unwrap().signed.leaf;
@@ -554,7 +554,7 @@ fn an_old_root_stays_while_somebody_presents_a_certificate_of_it() {
 }
 
 #[test]
-fn a_successor_that_is_revoked_itself_is_none() {
+fn a_revoked_replacement_certificate_does_not_unblock_rotation() {
     let place = CaDirectory::new();
     let authority = place.init();
     authority.issue(&order("web", "1"), start()).unwrap();
@@ -605,7 +605,7 @@ fn a_token_lets_its_service_join_once() {
 }
 
 #[test]
-fn tokens_that_are_late_forged_or_taken_back_are_refused() {
+fn expired_forged_and_removed_tokens_are_rejected() {
     let place = CaDirectory::new();
     let authority = place.init();
     let (bearer, _) = authority.create_token(&identity("api"), HOUR, start()).unwrap();
@@ -647,7 +647,7 @@ fn the_secret_of_a_token_is_in_no_file_and_no_debug_output() {
 }
 
 #[test]
-fn a_token_made_during_a_rotation_pins_both_roots_and_an_older_one_is_told() {
+fn a_token_created_during_rotation_pins_both_roots_and_an_older_one_is_reported_stale() {
     let place = CaDirectory::new();
     let authority = place.init();
     authority.create_token(&identity("api"), HOUR, start()).unwrap();
@@ -660,7 +660,7 @@ fn a_token_made_during_a_rotation_pins_both_roots_and_an_older_one_is_told() {
 }
 
 #[test]
-fn a_request_for_another_identity_costs_no_token() {
+fn a_csr_for_another_identity_does_not_consume_the_token() {
     let place = CaDirectory::new();
     let authority = place.init();
     let (bearer, _) = authority.create_token(&identity("api"), HOUR, start()).unwrap();
@@ -685,7 +685,7 @@ fn presented(leaf: &Leaf) -> Presented {
 }
 
 #[test]
-fn a_certificate_is_renewed_for_its_own_identity_and_instance_while_it_is_good() {
+fn a_certificate_is_renewed_for_its_own_identity_and_instance_while_valid() {
     let place = CaDirectory::new();
     let authority = place.init();
     let first = authority.issue(&order("web", "1"), start()).unwrap().signed.leaf;
@@ -717,7 +717,7 @@ fn a_certificate_is_renewed_for_its_own_identity_and_instance_while_it_is_good()
 }
 
 #[test]
-fn a_rotation_waits_until_a_peer_has_shown_that_it_uses_what_it_was_sent() {
+fn a_rotation_waits_until_peers_confirm_the_new_root_and_certificate() {
     let place = CaDirectory::new();
     let authority = place.init();
     let first = authority.issue(&order("web", "1"), start()).unwrap().signed.leaf;
@@ -740,7 +740,7 @@ fn a_rotation_waits_until_a_peer_has_shown_that_it_uses_what_it_was_sent() {
 }
 
 #[test]
-fn what_ended_a_day_ago_is_forgotten() {
+fn records_are_pruned_a_day_after_they_expire() {
     let place = CaDirectory::new();
     let authority = place.init();
     let first = authority.issue(&order("web", "1"), start()).unwrap().signed.leaf;
@@ -775,7 +775,7 @@ fn two_processes_that_issue_at_once_lose_nothing() {
 }
 
 #[test]
-fn what_a_sidecar_would_refuse_is_told_of_a_certificate() {
+fn inspect_reports_the_problems_for_which_a_sidecar_rejects_a_certificate() {
     use crate::identity::inspect::{InspectError, Problem, describe};
     let now = Stamp::from(start());
     let key = KeyPair::generate().unwrap();
@@ -807,7 +807,7 @@ fn what_a_sidecar_would_refuse_is_told_of_a_certificate() {
 }
 
 #[test]
-fn a_name_in_a_certificate_gives_a_terminal_no_commands() {
+fn inspect_strips_control_characters_from_the_subject() {
     let mut params = CertificateParams::default();
     params.distinguished_name.push(DnType::CommonName, "web\u{1b}[2J\nfake");
     let pem = params.self_signed(&KeyPair::generate().unwrap()).unwrap().pem();

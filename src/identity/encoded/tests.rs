@@ -97,7 +97,7 @@ fn a_key_is_used_in_every_form_that_openssl_writes() {
 }
 
 #[test]
-fn a_key_with_a_passphrase_is_refused_by_that_name() {
+fn a_key_with_a_passphrase_is_rejected_as_encrypted() {
     let Some(pki) = Pki::new("passphrase", EC) else { return };
     let locked = ["-in", "leaf.key", "-passout", "pass:secret"];
     let forms = [
@@ -116,7 +116,7 @@ fn a_key_with_a_passphrase_is_refused_by_that_name() {
 }
 
 #[test]
-fn no_mark_line_end_or_text_hides_a_certificate() {
+fn certificates_are_parsed_despite_boms_line_ends_and_surrounding_text() {
     let Some(pki) = Pki::new("text", EC) else { return };
     let (leaf, middle) = (pki.read("leaf.pem"), pki.read("middle.pem"));
     let expected = certificates(&[leaf.clone(), middle.clone()].concat()).unwrap();
@@ -147,7 +147,7 @@ fn no_mark_line_end_or_text_hides_a_certificate() {
 }
 
 #[test]
-fn a_chain_is_shown_from_its_leaf_on_whatever_order_it_had() {
+fn a_chain_is_sorted_leaf_first_from_any_order() {
     let Some(pki) = Pki::new("order", EC) else { return };
     let files = |names: [&str; 3]| {
         let content: Vec<u8> = names.iter().flat_map(|name| pki.read(format!("{name}.pem"))).collect();
@@ -164,7 +164,7 @@ fn a_chain_is_shown_from_its_leaf_on_whatever_order_it_had() {
 }
 
 #[test]
-fn what_windows_and_others_export_is_named_with_the_command_that_converts_it() {
+fn pkcs7_and_pkcs12_files_are_rejected_with_a_conversion_command() {
     let Some(pki) = Pki::new("windows", EC) else { return };
     let pkcs7 = ["crl2pkcs7", "-nocrl", "-certfile", "leaf.pem"];
     let pkcs12 = ["pkcs12", "-export", "-in", "leaf.pem", "-inkey", "leaf.key", "-passout", "pass:secret"];

@@ -48,7 +48,7 @@ fn refusal(params: &ExternalTlsParams) -> String {
 }
 
 #[test]
-fn a_file_of_authorities_and_a_client_certificate_make_a_configuration() {
+fn a_ca_file_and_a_client_certificate_build_a_tls_configuration() {
     let folder = Folder::new("good");
     let (certificate, key) = pair();
     let client = ClientFiles {
@@ -62,7 +62,7 @@ fn a_file_of_authorities_and_a_client_certificate_make_a_configuration() {
 }
 
 #[test]
-fn without_client_files_no_certificate_is_shown() {
+fn without_client_files_no_certificate_is_presented() {
     let folder = Folder::new("simple");
     let config = client_config(&params(&folder), &[]).unwrap();
     assert!(!config.client_auth_cert_resolver.has_certs());

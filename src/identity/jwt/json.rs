@@ -86,7 +86,7 @@ mod tests {
     }
 
     #[test]
-    fn a_bomb_is_refused_before_it_is_parsed() {
+    fn too_deep_or_too_wide_json_is_rejected_before_parsing() {
         let deep = "[".repeat(1_000_000);
         assert_eq!(read(deep.as_bytes(), BOUNDS), Err("it is nested too deeply"));
         let wide = format!("[{}0]", "0,".repeat(1_000_000));
@@ -94,14 +94,14 @@ mod tests {
     }
 
     #[test]
-    fn a_name_that_stands_twice_is_refused_at_any_depth() {
+    fn a_duplicate_object_key_is_rejected_at_any_depth() {
         for text in [r#"{"a":1,"a":2}"#, r#"{"a":{"b":1,"b":1}}"#, r#"{"a":1,"\u0061":2}"#] {
             assert_eq!(read(text.as_bytes(), BOUNDS), Err("an object has a duplicate name"), "{text}");
         }
     }
 
     #[test]
-    fn what_is_not_json_is_refused() {
+    fn invalid_json_is_rejected() {
         for text in ["", "{", "{}x", "{'a':1}", "\"\\", "[1,]", "nul", "\u{feff}{}"] {
             assert_eq!(read(text.as_bytes(), BOUNDS), Err("it is not valid JSON"), "{text:?}");
         }

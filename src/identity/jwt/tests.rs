@@ -197,14 +197,14 @@ fn a_public_key_of_rsa_is_never_the_secret_of_an_hmac() {
 }
 
 #[test]
-fn a_symmetric_key_in_a_jwks_is_no_key() {
+fn a_symmetric_key_in_a_jwks_is_unusable() {
     let jwk = json!({ "kty": "oct", "kid": "one", "k": base64(SECRET), "alg": "HS256" });
     let read = KeySet::from_jwks(json!({ "keys": [jwk] }).to_string().as_bytes());
     assert!(matches!(read, Err(KeySetError::NoUsableKeys(1))));
 }
 
 #[test]
-fn what_a_key_says_of_its_use_is_honoured() {
+fn the_usage_restrictions_of_a_jwk_are_enforced() {
     let pair = RsaKeyPair::generate(KeySize::Rsa2048).unwrap();
     let token = |algorithm: &'static dyn RsaEncoding, name: &str| {
         signed(&json!({ "alg": name, "kid": "k" }), &claims().to_string(), |message| {
@@ -276,7 +276,7 @@ fn a_token_for_another_audience_is_refused() {
 }
 
 #[test]
-fn where_no_audiences_are_named_tokens_for_anybody_are_good() {
+fn without_configured_audiences_a_token_needs_no_audience() {
     let any =
         verifier(IssuerParams { audiences: Vec::new(), ..params() }, KeySet::from_secret(SECRET).unwrap());
     accepted(&any, &token(&without("aud")));
@@ -303,7 +303,7 @@ fn a_token_that_is_not_valid_yet_is_refused_until_the_leeway_begins() {
 }
 
 #[test]
-fn times_that_are_no_times_are_refused() {
+fn invalid_time_claims_are_rejected() {
     for value in [json!("1900000000"), json!(-1), json!(1e300), json!(null), json!([1]), json!(true)] {
         for name in ["exp", "nbf", "iat"] {
             let refused = refusal(&by_secret(), &token(&with(name, value.clone())));
@@ -314,7 +314,7 @@ fn times_that_are_no_times_are_refused() {
 }
 
 #[test]
-fn an_unknown_key_is_refused_and_asked_for() {
+fn an_unknown_key_id_is_rejected_and_triggers_a_key_refresh() {
     let pair = RsaKeyPair::generate(KeySize::Rsa2048).unwrap();
     let verifier = verifier(params(), jwks(&[rsa_jwk(&pair, json!({ "kid": "old" }))]));
     let token = signed(&json!({ "alg": "RS256", "kid": "new" }), &claims().to_string(), |message| {
@@ -327,7 +327,7 @@ fn an_unknown_key_is_refused_and_asked_for() {
 }
 
 #[test]
-fn names_of_keys_may_be_missing_in_tokens_in_key_sets_or_in_both() {
+fn key_ids_may_be_missing_in_tokens_in_key_sets_or_in_both() {
     let pairs: Vec<_> = (0..3).map(|_| RsaKeyPair::generate(KeySize::Rsa2048).unwrap()).collect();
     let by = |pair: &RsaKeyPair, header: Value| {
         signed(&header, &claims().to_string(), |message| rsa(pair, &signature::RSA_PKCS1_SHA256, message))
@@ -348,7 +348,7 @@ fn names_of_keys_may_be_missing_in_tokens_in_key_sets_or_in_both() {
 }
 
 #[test]
-fn keys_without_names_are_asked_for_again_when_none_of_them_has_signed() {
+fn keys_without_ids_are_refreshed_when_none_verifies_the_signature() {
     let pairs: Vec<_> = (0..2).map(|_| RsaKeyPair::generate(KeySize::Rsa2048).unwrap()).collect();
     let verifier = verifier(params(), jwks(&[rsa_jwk(&pairs[0], json!({}))]));
     let token = signed(&json!({ "alg": "RS256" }), &claims().to_string(), |message| {
@@ -360,7 +360,7 @@ fn keys_without_names_are_asked_for_again_when_none_of_them_has_signed() {
 }
 
 #[test]
-fn without_keys_nothing_is_good() {
+fn an_empty_key_set_rejects_a_token() {
     assert_eq!(
         refusal(&verifier(params(), KeySet::empty()), &token(&claims().to_string())),
         Refusal::UnknownKey
@@ -405,7 +405,7 @@ fn headers_that_demand_an_extension_are_refused() {
 }
 
 #[test]
-fn keys_that_a_token_brings_along_are_ignored() {
+fn keys_embedded_in_a_token_header_are_ignored() {
     let pair = EcdsaKeyPair::generate(&ECDSA_P256_SHA256_FIXED_SIGNING).unwrap();
     let known = EcdsaKeyPair::generate(&ECDSA_P256_SHA256_FIXED_SIGNING).unwrap();
     let header =
@@ -420,7 +420,7 @@ fn keys_that_a_token_brings_along_are_ignored() {
 }
 
 #[test]
-fn what_is_no_token_is_refused() {
+fn a_malformed_token_is_rejected() {
     let good = token(&claims().to_string());
     let mut wrong: Vec<String> =
         ["", ".", "..", "a.b", "a.b.c", "....", "\u{e9}.b.c"].map(str::to_owned).to_vec();
@@ -434,7 +434,7 @@ fn what_is_no_token_is_refused() {
 }
 
 #[test]
-fn claims_have_the_names_of_their_places() {
+fn nested_claims_are_named_by_their_dotted_paths() {
     let claims = json!({
         "iss": ISSUER, "aud": "web", "exp": NOW + 1, "n": 7, "yes": true, "none": null,
         "realm_access": { "roles": ["admin", "dev", ["deep"], { "a": 1 }] }, "https://x.test/team": "blue",
@@ -500,7 +500,7 @@ fn a_missing_token_is_refused_where_one_is_required_and_passes_where_none_is() {
 }
 
 #[test]
-fn a_good_token_is_remembered_until_it_expires() {
+fn a_valid_token_is_cached_until_it_expires() {
     let verifier = by_secret();
     let token = token(&claims().to_string());
     let first = accepted(&verifier, &token);
@@ -512,7 +512,7 @@ fn a_good_token_is_remembered_until_it_expires() {
 }
 
 #[test]
-fn a_token_is_forgotten_when_the_keys_change_and_kept_when_they_do_not() {
+fn a_cached_token_is_evicted_only_when_the_keys_change() {
     let verifier = by_secret();
     let token = token(&claims().to_string());
     let first = accepted(&verifier, &token);
@@ -524,7 +524,7 @@ fn a_token_is_forgotten_when_the_keys_change_and_kept_when_they_do_not() {
 }
 
 #[test]
-fn however_many_tokens_come_few_are_remembered() {
+fn the_token_cache_is_bounded() {
     let verifier = by_secret();
     for number in 0..5000 {
         accepted(&verifier, &token(&with("sub", number.to_string().into())));
@@ -533,7 +533,7 @@ fn however_many_tokens_come_few_are_remembered() {
 }
 
 #[test]
-fn a_bad_token_is_never_remembered() {
+fn an_invalid_token_is_never_cached() {
     let verifier = by_secret();
     refusal(&verifier, &token(&with("exp", json!(1))));
     refusal(&verifier, "a.b.c");
@@ -541,7 +541,7 @@ fn a_bad_token_is_never_remembered() {
 }
 
 #[test]
-fn garbage_is_no_key_set() {
+fn a_malformed_jwks_is_rejected() {
     let many = json!({ "keys": vec![json!({}); 65] }).to_string();
     let deep = format!("{{\"keys\":{}", "[".repeat(100_000));
     for text in ["", "<html>", "[]", "{}", r#"{"keys":{}}"#, r#"{"keys":[],"keys":[]}"#, &many, &deep] {
@@ -552,7 +552,7 @@ fn garbage_is_no_key_set() {
 }
 
 #[test]
-fn a_secret_loses_what_editors_put_around_it_and_must_be_long() {
+fn a_secret_is_stripped_of_bom_and_newline_and_has_a_minimum_length() {
     for lines in [[SECRET, b"\n"].concat(), [b"\xEF\xBB\xBF", SECRET, b"\r\n"].concat()] {
         accepted(&verifier(params(), KeySet::from_secret(&lines).unwrap()), &token(&claims().to_string()));
     }
@@ -560,7 +560,7 @@ fn a_secret_loses_what_editors_put_around_it_and_must_be_long() {
 }
 
 #[test]
-fn keys_show_nothing_of_themselves() {
+fn keys_are_redacted_in_debug_output() {
     let text = format!("{:?}", KeySet::from_secret(SECRET).unwrap());
     assert!(text.contains("redacted") && !text.contains("115, 101"), "{text}");
 }
@@ -592,7 +592,7 @@ fn the_examples_of_the_rfc_read_back() {
 }
 
 #[test]
-fn what_has_a_second_spelling_is_refused() {
+fn non_canonical_base64url_is_rejected() {
     // Padding, the other alphabet, spaces, a single character, non-zero unused bits.
     for text in ["Zg==", "+/+/", "Zm9v ", "Z", "Zm9vY", "Zh", "Zm9"] {
         assert!(BASE64URL_NOPAD.decode(text.as_bytes()).is_err(), "{text}");

@@ -129,7 +129,7 @@ mod tests {
     }
 
     #[test]
-    fn each_piece_of_news_is_sent_a_bounded_number_of_times() {
+    fn each_broadcast_is_sent_a_bounded_number_of_times() {
         let mut broadcasts = Broadcasts::new(MemberId(0));
         broadcasts.add(&item(2, 0));
         let sizes: Vec<usize> = (0..4).map(|_| transmits(&mut broadcasts, 1000)).collect();
@@ -138,7 +138,7 @@ mod tests {
     }
 
     #[test]
-    fn newer_news_take_the_place_of_older_about_the_same() {
+    fn a_newer_broadcast_replaces_an_older_one_about_the_same_member() {
         let mut broadcasts = Broadcasts::new(MemberId(0));
         broadcasts.add(&item(2, 0));
         let one = transmits(&mut broadcasts, 1000);
@@ -149,7 +149,7 @@ mod tests {
     }
 
     #[test]
-    fn the_least_sent_goes_first_when_room_is_short() {
+    fn the_least_sent_broadcast_goes_first_when_space_is_short() {
         let mut broadcasts = Broadcasts::new(MemberId(0));
         broadcasts.add(&item(2, 0));
         let one = transmits(&mut broadcasts, 1000);
@@ -161,7 +161,7 @@ mod tests {
     }
 
     #[test]
-    fn who_accuses_whom_is_not_told_when_that_is_settled() {
+    fn a_resolved_suspicion_is_no_longer_broadcast() {
         let mut broadcasts = Broadcasts::new(MemberId(0));
         broadcasts.add(&item(2, 0));
         broadcasts.add(&item(3, 0));
@@ -174,7 +174,7 @@ mod tests {
     }
 
     #[test]
-    fn an_accusation_of_ones_own_goes_along_until_it_is_settled_but_presses_no_longer() {
+    fn an_own_suspicion_is_piggybacked_until_resolved_but_stops_counting_as_pending() {
         let mut broadcasts = Broadcasts::new(MemberId(1));
         broadcasts.add(&item(2, 0));
         assert!(broadcasts.has_pending(3));

@@ -189,7 +189,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn what_nobody_says_about_itself_is_refused() {
+    fn invalid_facts_are_rejected() {
         let corruptions: [fn(&mut Facts); 8] = [
             |facts| facts.node = "".into(),
             |facts| facts.node = "a b".into(),
@@ -209,7 +209,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn load_is_told_in_powers_of_two() {
+    fn load_is_encoded_in_powers_of_two() {
         assert_eq!([0, 1, 2, 3, 4, 1000].map(encode_load), [0, 1, 2, 2, 3, 10]);
     }
 }

@@ -100,7 +100,7 @@ mod tests {
     }
 
     #[test]
-    fn each_accuser_shortens_the_time_until_it_is_the_shortest() {
+    fn each_confirmation_shortens_the_suspicion_timeout_down_to_the_minimum() {
         let mut suspicion = Suspicion::new(Mono::ZERO, MIN, MAX, 3, BTreeSet::new());
         let mut times = vec![at(suspicion.deadline)];
         for accuser in [1, 2, 2, 3, 4] {
@@ -114,20 +114,20 @@ mod tests {
     }
 
     #[test]
-    fn without_anybody_who_could_confirm_the_time_is_the_shortest() {
+    fn without_possible_confirmers_the_suspicion_timeout_is_the_minimum() {
         let suspicion = Suspicion::new(Mono::ZERO, MIN, MAX, 0, BTreeSet::new());
         assert_eq!(suspicion.deadline, Mono::ZERO.after(MIN));
     }
 
     #[test]
-    fn time_in_which_nothing_was_heard_does_not_count() {
+    fn postponing_a_suspicion_extends_its_deadline() {
         let mut suspicion = Suspicion::new(Mono::ZERO, MIN, MAX, 3, BTreeSet::new());
         suspicion.postpone(Duration::from_secs(5));
         assert_eq!(suspicion.deadline, Mono::ZERO.after(Duration::from_secs(11)));
     }
 
     #[test]
-    fn distrust_of_oneself_has_bounds_and_stretches_time() {
+    fn the_local_health_score_is_bounded_and_scales_timeouts() {
         let mut health = LocalHealth::new(8);
         health.improve();
         assert_eq!(health.scale(MIN), MIN);

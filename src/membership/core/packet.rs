@@ -231,7 +231,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_later_release_adds_at_the_end_is_left_out() {
+    fn unknown_trailing_items_from_a_newer_release_are_ignored() {
         let mut packet = with_swim(b"swim");
         packet.extend(report().encode());
         packet.extend([ITEM_KINDS, 1, 2, 3]);
@@ -243,7 +243,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_cut_off_is_refused() {
+    fn a_truncated_packet_is_rejected() {
         let mut packet = with_swim(b"swim");
         packet.extend(report().encode());
         let whole = 6;
@@ -253,7 +253,7 @@ mod tests {
     }
 
     #[test]
-    fn a_life_that_no_clock_leads_to_is_refused_wherever_it_is_spoken_of() {
+    fn an_out_of_range_generation_is_rejected_in_every_item_and_digest() {
         let (id, incarnation) = (MemberId(5), 1);
         for (generation, is_read) in [(MAX_GENERATION, true), (MAX_GENERATION + 1, false), (u64::MAX, false)]
         {

@@ -130,7 +130,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn news_are_sent_more_often_in_a_larger_mesh() {
+    fn broadcasts_are_retransmitted_more_often_in_a_larger_mesh() {
         let tuning = Tuning::for_profile(Profile::Lan);
         let times = |members| tuning.transmissions(members).get();
         assert_eq!((times(1), times(10), times(100), times(1000)), (10, 10, 12, 16));
@@ -144,7 +144,7 @@ mod tests {
     }
 
     #[test]
-    fn two_members_cannot_confirm_each_other_and_do_not_wait_for_it() {
+    fn expected_confirmations_grow_with_the_mesh_from_zero_for_two_members() {
         let tuning = Tuning::for_profile(Profile::Lan);
         assert_eq!([2, 3, 4, 5, 9].map(|members| tuning.confirmations(members)), [0, 1, 2, 3, 3]);
     }

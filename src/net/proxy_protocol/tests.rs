@@ -21,7 +21,7 @@ fn binary(command: u8, family: u8, payload: &[u8]) -> Vec<u8> {
 }
 
 #[test]
-fn a_line_names_both_ends() {
+fn a_v1_header_yields_source_and_destination() {
     let four = b"PROXY TCP4 192.0.2.1 198.51.100.2 56324 443\r\nGET /";
     assert_eq!(complete(four), (45, Some(addresses("192.0.2.1:56324", "198.51.100.2:443"))));
     let six = b"PROXY TCP6 2001:db8::1 ::1 1 65535\r\n";
@@ -29,7 +29,7 @@ fn a_line_names_both_ends() {
 }
 
 #[test]
-fn a_sender_that_does_not_know_leaves_the_addresses_of_the_connection() {
+fn a_v1_unknown_header_yields_no_addresses() {
     assert_eq!(complete(b"PROXY UNKNOWN\r\n"), (15, None));
     assert_eq!(complete(b"PROXY UNKNOWN ffff::1 whatever 1 2\r\n"), (36, None));
 }
@@ -62,7 +62,7 @@ fn malformed_lines_are_refused() {
 }
 
 #[test]
-fn anything_else_first_is_no_header() {
+fn other_leading_bytes_mean_the_header_is_absent() {
     for bytes in
         [&b"GET / HTTP/1.1\r\n\r\n"[..], b"PRI * HTTP/2.0", b"POST", b"\x16\x03\x01", b"\r\n\r\n\0\r\nQUIX"]
     {
@@ -71,7 +71,7 @@ fn anything_else_first_is_no_header() {
 }
 
 #[test]
-fn a_binary_header_names_both_ends_and_its_extensions_are_skipped() {
+fn a_v2_header_yields_source_and_destination_and_its_tlvs_are_skipped() {
     let four = [192, 0, 2, 1, 198, 51, 100, 2, 0xdc, 0x04, 0x01, 0xbb];
     let with_extensions = [&four[..], &[0x03, 0, 4, 1, 2, 3, 4]].concat();
     let expected = Some(addresses("192.0.2.1:56324", "198.51.100.2:443"));
@@ -84,7 +84,7 @@ fn a_binary_header_names_both_ends_and_its_extensions_are_skipped() {
 }
 
 #[test]
-fn local_and_foreign_families_leave_the_addresses_of_the_connection() {
+fn the_local_command_and_unsupported_families_yield_no_addresses() {
     // LOCAL without content, with a family but without its addresses, with an unknown family.
     for header in [binary(0x20, 0x00, b""), binary(0x20, 0x11, b""), binary(0x20, 0xff, b"junk")] {
         assert_eq!(complete(&header), (header.len(), None), "{header:?}");
@@ -132,7 +132,7 @@ fn any_address() -> impl Strategy<Value = SocketAddr> {
 
 proptest! {
     #[test]
-    fn what_was_written_reads_back(source in any_address(), destination in any_address(), rest in any::<Vec<u8>>()) {
+    fn a_written_header_parses_back(source in any_address(), destination in any_address(), rest in any::<Vec<u8>>()) {
         for version in [ProxyVersion::V1, ProxyVersion::V2] {
             let header = write(version, Addresses { source, destination });
             prop_assert!(header.len() <= MAX_LINE);
@@ -145,7 +145,7 @@ proptest! {
     }
 
     #[test]
-    fn the_verdict_does_not_depend_on_the_cut(
+    fn the_parse_result_does_not_depend_on_how_the_input_is_split(
         start in prop_oneof![Just(b"PROXY TCP4 1.2.3.4 1.2.3.4 1 2\r\n".to_vec()), Just(binary(0x21, 0x11, &[9; 20])), Just(Vec::new())],
         at in any::<prop::sample::Index>(),
         byte in any::<u8>(),

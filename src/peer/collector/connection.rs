@@ -271,7 +271,7 @@ mod tests {
     use crate::peer::grpc::Status;
 
     #[test]
-    fn only_some_refusals_are_worth_another_attempt() {
+    fn only_some_collector_rejections_are_retryable() {
         let of_code = |code, retry_after| {
             let refusal =
                 rejection_from_call(CallError::Refused(Status { code, message: String::new(), retry_after }));
@@ -297,7 +297,7 @@ mod tests {
     }
 
     #[test]
-    fn a_collector_may_name_a_date() {
+    fn retry_after_accepts_an_http_date() {
         let date = httpdate::fmt_http_date(clock::wall() + Duration::from_secs(60));
         assert!(retry_after(&date).is_some_and(|wait| wait > Duration::from_secs(50)));
         assert_eq!(retry_after("Sun, 06 Nov 1994 08:49:37 GMT"), None, "long ago");

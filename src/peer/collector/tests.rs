@@ -70,7 +70,7 @@ fn taken() -> ScriptedReply {
 }
 
 #[tokio::test]
-async fn a_batch_that_the_collector_cannot_take_now_is_sent_again() {
+async fn a_batch_is_retried_when_the_collector_is_unavailable() {
     let asked = Arc::new(AtomicU32::new(0));
     let collector = GrpcTestServer::start({
         let asked = Arc::clone(&asked);
@@ -87,7 +87,7 @@ async fn a_batch_that_the_collector_cannot_take_now_is_sent_again() {
 }
 
 #[tokio::test]
-async fn a_batch_that_the_collector_does_not_want_is_not_sent_again() {
+async fn a_batch_rejected_as_invalid_is_not_retried() {
     let collector = GrpcTestServer::start(|_, _| ScriptedReply::Complete(Vec::new(), 3)).await;
     let running = Running::start(collector.address.port(), Duration::from_secs(30));
     running.queue.put(b"one");
@@ -96,7 +96,7 @@ async fn a_batch_that_the_collector_does_not_want_is_not_sent_again() {
 }
 
 #[tokio::test]
-async fn a_collector_that_is_away_costs_spans_and_all_are_counted() {
+async fn spans_dropped_while_the_collector_is_unreachable_are_all_counted() {
     let nobody = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap().local_addr().unwrap().port();
     let mut running = Running::start(nobody, Duration::from_millis(20));
     for _ in 0..50 {
@@ -110,7 +110,7 @@ async fn a_collector_that_is_away_costs_spans_and_all_are_counted() {
 }
 
 #[tokio::test]
-async fn what_is_left_at_the_end_is_sent_when_the_workers_have_gone() {
+async fn remaining_spans_are_flushed_at_shutdown_after_the_workers_end() {
     let collector = GrpcTestServer::start(|_, _| taken()).await;
     let Running { queue, registry, drain, mut task, _target } =
         Running::start(collector.address.port(), Duration::from_secs(30));

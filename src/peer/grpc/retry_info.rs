@@ -72,7 +72,7 @@ mod tests {
     }
 
     #[test]
-    fn the_wait_is_found_among_other_details() {
+    fn the_retry_delay_is_found_among_other_status_details() {
         // A Status 8 with a QuotaFailure and a RetryInfo of 1.5 s.
         let other = Any { type_url: "type.googleapis.com/google.rpc.QuotaFailure".into(), value: vec![1, 2] };
         let delay = Some(Delay { seconds: 1, nanos: 500_000_000 });

@@ -53,7 +53,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_an_operator_vouches_for_is_one_call_to_one_node_for_a_while() {
+    fn an_operator_signature_covers_one_call_to_one_node_for_a_limited_time() {
         let token = Secret::new("9d61b19deffd5a60ba844af492ec2cc44449c5697b326919703bac031cae7f60");
         let (key, body) = (OperatorKey::from_token(token.expose()).unwrap(), Bytes::from_static(b"body"));
         let value = sign_call(&token, 7, "store/command", &body, 1000).unwrap();

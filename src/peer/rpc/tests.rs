@@ -45,7 +45,7 @@ async fn a_call_is_answered_in_plain_text() {
 }
 
 #[tokio::test]
-async fn a_call_within_mtls_is_answered_and_says_whose_identity_was_proved() {
+async fn a_call_over_mtls_is_answered_and_carries_the_verified_caller_identity() {
     let world = Authorities::new();
     let node = TestNode::start(7, Some(world.ours("api"))).await;
     let caller = caller(3, Some(&world.ours("web")));
@@ -57,7 +57,7 @@ async fn a_call_within_mtls_is_answered_and_says_whose_identity_was_proved() {
 }
 
 #[tokio::test]
-async fn nobody_calls_in_the_name_of_a_node_of_another_service() {
+async fn a_caller_cannot_impersonate_a_node_of_another_service() {
     let world = Authorities::new();
     let known = Arc::new(VerifiedNodes::default());
     let node = TestNode::start_knowing(7, world.ours("api"), Arc::clone(&known)).await;
@@ -79,7 +79,7 @@ async fn nobody_calls_in_the_name_of_a_node_of_another_service() {
 }
 
 #[tokio::test]
-async fn a_node_that_is_not_known_yet_learns_to_whom_it_has_to_prove_itself() {
+async fn a_call_between_unverified_nodes_fails_and_queues_the_peer_for_verification() {
     let world = Authorities::new();
     let node = TestNode::start_knowing(7, world.ours("api"), Arc::default()).await;
     let known = Arc::new(VerifiedNodes::default());
@@ -99,7 +99,7 @@ async fn a_node_that_is_not_known_yet_learns_to_whom_it_has_to_prove_itself() {
 }
 
 #[tokio::test]
-async fn nobody_answers_in_the_place_of_a_node_of_another_service() {
+async fn a_server_cannot_impersonate_a_node_of_another_service() {
     let world = Authorities::new();
     let node = TestNode::start(7, Some(world.ours("web"))).await;
     let known = Arc::new(VerifiedNodes::default());
@@ -119,7 +119,7 @@ async fn nobody_answers_in_the_place_of_a_node_of_another_service() {
 }
 
 #[tokio::test]
-async fn a_port_that_others_need_to_the_end_answers_until_the_process_stops() {
+async fn an_until_stopped_server_keeps_answering_while_draining() {
     let rpc = RpcServer::bind(([127, 0, 0, 1], 0).into(), None, own(7)).unwrap();
     let node = TestNode::run(rpc.until_stopped(), 7);
     node.drain.advance(Phase::Draining);
@@ -128,7 +128,7 @@ async fn a_port_that_others_need_to_the_end_answers_until_the_process_stops() {
 }
 
 #[tokio::test]
-async fn another_cluster_and_another_node_refuse() {
+async fn calls_to_the_wrong_cluster_or_node_are_rejected() {
     let node = TestNode::start(7, None).await;
     let other = LocalNode { cluster: "else where %".into(), node: 3 };
     let error = echo(&Caller::new(&other, None), &node.target(), Lane::Log).await.unwrap_err();
@@ -142,7 +142,7 @@ async fn another_cluster_and_another_node_refuse() {
 }
 
 #[tokio::test]
-async fn a_refusal_comes_back_as_it_was_said() {
+async fn a_rejection_reaches_the_caller_with_its_status_and_text() {
     let node = TestNode::start(7, None).await;
     let caller = caller(3, None);
     let refused = caller.call(&node.target(), Lane::Log, "refuse", Bytes::new(), LONG).await;
@@ -154,7 +154,7 @@ async fn a_refusal_comes_back_as_it_was_said() {
 }
 
 #[tokio::test]
-async fn when_the_deadline_has_passed_the_caller_knows_it_and_the_answer_is_dropped() {
+async fn a_call_times_out_at_its_deadline_and_its_handler_is_cancelled() {
     let node = TestNode::start(7, None).await;
     let limit = Duration::from_millis(200);
     let began = Instant::now();
@@ -165,7 +165,7 @@ async fn when_the_deadline_has_passed_the_caller_knows_it_and_the_answer_is_drop
 }
 
 #[tokio::test]
-async fn a_node_gives_up_at_the_deadline_though_its_caller_waits() {
+async fn a_server_enforces_the_deadline_even_if_the_caller_keeps_waiting() {
     let node = TestNode::start(7, None).await;
     let request = raw::request("hang", 7, 100).body(raw::empty()).unwrap();
     let response = raw::send(node.address, request).await;
@@ -174,7 +174,7 @@ async fn a_node_gives_up_at_the_deadline_though_its_caller_waits() {
 }
 
 #[tokio::test]
-async fn a_call_that_is_given_up_is_dropped_over_there() {
+async fn a_cancelled_call_cancels_its_remote_handler() {
     let node = TestNode::start(7, None).await;
     let (caller, to) = (caller(3, None), node.target());
     let hanging = caller.call(&to, Lane::Log, "hang", Bytes::from(vec![0; 1 << 20]), LONG);
@@ -261,7 +261,7 @@ async fn a_peer_that_is_gone_is_unreachable_at_once_and_works_again_when_it_is_b
 }
 
 #[tokio::test]
-async fn a_connection_that_has_ended_costs_no_call() {
+async fn a_call_after_a_closed_connection_reconnects_and_succeeds() {
     let node = TestNode::start(7, None).await;
     let relay = Relay::to(node.address).await;
     let (caller, to) = (caller(3, None), target(7, relay.address));
@@ -280,7 +280,7 @@ async fn a_connection_that_has_ended_costs_no_call() {
 /// The runtime has one thread and polls its sockets only when idle. It therefore learns at the same time that the
 /// connection was closed and that the test continues, and the test runs first.
 #[tokio::test]
-async fn a_call_that_met_the_end_of_its_connection_before_it_left_is_undone() {
+async fn a_call_whose_connection_closes_before_it_is_sent_is_reported_unprocessed() {
     let node = TestNode::start(7, None).await;
     let wire = Wire::to(node.address);
     let (caller, to) = (caller(3, None), target(7, wire.address));
@@ -298,7 +298,7 @@ async fn a_call_that_met_the_end_of_its_connection_before_it_left_is_undone() {
 }
 
 #[tokio::test]
-async fn lanes_are_connections_of_their_own() {
+async fn each_lane_has_its_own_connection() {
     let node = TestNode::start(7, None).await;
     let relay = Relay::to(node.address).await;
     let (caller, to) = (caller(3, None), target(7, relay.address));
@@ -355,7 +355,7 @@ async fn two_hundred_calls_at_once_share_one_connection() {
 }
 
 #[tokio::test]
-async fn strangers_get_nothing() {
+async fn untrusted_and_plaintext_peers_cannot_exchange_calls() {
     let world = Authorities::new();
     let node = TestNode::start(7, Some(world.ours("api"))).await;
     for stranger in [world.of_another_domain("web"), world.of_another_root("web")] {
@@ -373,7 +373,7 @@ async fn strangers_get_nothing() {
 }
 
 #[tokio::test]
-async fn who_is_not_believed_any_more_is_refused_on_the_connection_that_it_has() {
+async fn a_caller_that_is_no_longer_trusted_is_rejected_on_its_existing_connection() {
     let world = Authorities::new();
     let mesh = world.ours("api");
     let node = TestNode::start(7, Some(mesh.clone())).await;
@@ -386,7 +386,7 @@ async fn who_is_not_believed_any_more_is_refused_on_the_connection_that_it_has()
 }
 
 #[tokio::test]
-async fn a_new_certificate_is_shown_on_a_new_connection_and_calls_in_progress_go_on() {
+async fn a_new_certificate_uses_a_new_connection_and_in_flight_calls_complete() {
     let world = Authorities::new();
     let node = TestNode::start(7, Some(world.ours("api"))).await;
     let relay = Relay::to(node.address).await;
@@ -406,7 +406,7 @@ async fn a_new_certificate_is_shown_on_a_new_connection_and_calls_in_progress_go
 }
 
 #[tokio::test]
-async fn garbage_and_silence_harm_nobody() {
+async fn garbage_and_idle_connections_do_not_block_other_calls() {
     let world = Authorities::new();
     for mesh in [None, Some(world.ours("api"))] {
         let node = TestNode::start(7, mesh.clone()).await;
@@ -434,7 +434,7 @@ async fn garbage_and_silence_harm_nobody() {
 }
 
 #[tokio::test]
-async fn a_listener_that_is_no_node_is_sent_no_call() {
+async fn a_listener_that_is_not_a_node_receives_only_the_hello() {
     let service = raw::service_that_says_yes().await;
     let error = echo(&caller(3, None), &target(7, service.address), Lane::Log).await.unwrap_err();
     assert!(matches!(error.failure, RpcFailure::Unreachable(_)), "{error}");
@@ -461,7 +461,7 @@ async fn calls_in_progress_are_answered_before_the_port_closes() {
 }
 
 #[tokio::test]
-async fn what_hangs_is_dropped_when_the_process_stops() {
+async fn a_hanging_handler_is_cancelled_when_the_process_stops() {
     let node = TestNode::start(7, None).await;
     let (caller, to) = (caller(3, None), node.target());
     let hanging = caller.call(&to, Lane::Log, "hang", Bytes::new(), LONG);
@@ -477,7 +477,7 @@ async fn what_hangs_is_dropped_when_the_process_stops() {
 }
 
 #[tokio::test]
-async fn a_call_that_is_turned_away_unread_is_sent_once_more_and_is_undone() {
+async fn a_call_refused_unread_is_retried_once_and_reported_unprocessed() {
     let (address, refused, _tasks) = raw::node_that_turns_calls_away(7).await;
     let error = echo(&caller(3, None), &target(7, address), Lane::Log).await.unwrap_err();
     assert!(error.failure.is_unprocessed(), "{error}");
@@ -485,7 +485,7 @@ async fn a_call_that_is_turned_away_unread_is_sent_once_more_and_is_undone() {
 }
 
 #[tokio::test]
-async fn a_node_that_stops_says_which_calls_it_has_received() {
+async fn a_stopping_node_sends_goaway() {
     let node = TestNode::start(7, None).await;
     let (mut sender, connection) =
         h2::client::handshake(TcpStream::connect(node.address).await.unwrap()).await.unwrap();
@@ -501,7 +501,7 @@ async fn a_node_that_stops_says_which_calls_it_has_received() {
 }
 
 #[tokio::test]
-async fn the_peer_that_was_called_least_recently_makes_room() {
+async fn the_least_recently_called_peer_is_evicted() {
     let node = TestNode::start(7, None).await;
     let relay = Relay::to(node.address).await;
     let (caller, first) = (caller(3, None), target(7, relay.address));

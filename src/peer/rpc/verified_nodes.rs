@@ -136,7 +136,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_node_is_held_to_what_it_has_proved() {
+    fn a_node_must_present_its_verified_identity() {
         let known = VerifiedNodes::default();
         let id = |name: &str| format!("spiffe://mesh.local/service/{name}").parse::<SpiffeId>().unwrap();
         assert_eq!(known.check_identity(7, &id("web")), Err(NodeIdentityError::Unknown(7)));

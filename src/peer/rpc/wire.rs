@@ -407,14 +407,14 @@ mod tests {
     use crate::telemetry::truncate_str;
 
     #[test]
-    fn a_text_is_cut_at_the_border_of_a_character() {
+    fn text_is_truncated_at_a_character_boundary() {
         assert_eq!(truncate_str("short", 10), "short");
         assert_eq!(truncate_str("aé", 2), "a");
         assert_eq!(truncate_str("é", 1), "");
     }
 
     #[test]
-    fn the_name_of_any_cluster_is_a_value_and_no_two_are_the_same() {
+    fn distinct_cluster_names_encode_to_distinct_header_values() {
         let names = ["a b", "a%20b", "a\u{e9}", "a\n", "", "default"];
         let value = |name: &&str| cluster_value(&LocalNode { cluster: (*name).into(), node: 1 });
         let values: std::collections::HashSet<_> = names.iter().map(value).collect();

@@ -118,7 +118,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_free_server_decodes_drops_parameters_and_merges_slashes() {
+    fn normalisation_decodes_escapes_drops_parameters_and_merges_slashes() {
         for (raw, normalised) in [
             ("/%61dmin", "/admin"),
             ("//admin", "/admin"),
@@ -141,7 +141,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_escaped_behind_a_parameter_belongs_to_it_for_some_and_not_for_others() {
+    fn an_escaped_slash_in_a_path_parameter_yields_two_variants() {
         let readings = PathVariants::new("/;%2fadmin/admin");
         assert_eq!(readings.normalised().collect::<Vec<_>>(), ["/admin/admin", "/admin"]);
         let readings = PathVariants::new("/x;%2f../admin");
@@ -149,7 +149,7 @@ mod tests {
     }
 
     #[test]
-    fn a_plain_path_has_one_reading() {
+    fn a_plain_path_has_one_variant() {
         for path in ["/", "/a/b.c", "/ADMIN", "*", "", "/a/"] {
             assert!(PathVariants::new(path).is_normalised(), "{path}");
             assert!(PathVariants::new(path).normalised().all(|variant| variant == path));

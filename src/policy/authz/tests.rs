@@ -96,7 +96,7 @@ fn passes(policy: &Policy, caller: &str, asked: &TestRequest<'_>) -> bool {
 }
 
 #[test]
-fn sources_are_names_beginnings_anybody_identities_and_nobody() {
+fn sources_match_by_name_prefix_wildcard_spiffe_id_or_anonymous() {
     let callers =
         ["web", "web-2", "anonymous", "spiffe://mesh.local/ns/web", "spiffe://other.mesh/service/web"];
     for (source, expected) in [
@@ -114,7 +114,7 @@ fn sources_are_names_beginnings_anybody_identities_and_nobody() {
 }
 
 #[test]
-fn a_denial_is_read_as_widely_as_applications_read_paths_unless_it_is_exact() {
+fn a_deny_rule_matches_path_variants_unless_it_is_exact() {
     let denied = |path: &str, exact| {
         let permission =
             Permission { path: PathPattern::Prefix("/Admin".into()), exact, ..Permission::default() };
@@ -170,7 +170,7 @@ fn one_rule_that_denies_wins_over_all_that_allow() {
 }
 
 #[test]
-fn the_most_specific_source_names_the_decision_and_then_the_files_order() {
+fn the_deciding_rule_is_chosen_by_source_specificity_then_file_order() {
     let rules =
         vec![allow("*"), allow("w*"), allow("we*"), allow("web"), allow("spiffe://mesh.local/service/web")];
     let mut left = rules.clone();
@@ -209,7 +209,7 @@ fn prefixes_end_at_segments_and_other_paths_are_exact() {
 }
 
 #[test]
-fn a_path_that_can_be_read_in_two_ways_is_denied_by_either_and_allowed_by_both() {
+fn an_ambiguous_path_is_denied_if_any_variant_matches_and_allowed_only_if_all_do() {
     let denied = with(Action::Allow, vec![rule("web", Action::Deny, under("/admin"))]);
     for path in [
         "/%61dmin",
@@ -254,7 +254,7 @@ fn methods_are_exact_to_allow_and_in_any_case_to_deny() {
 }
 
 #[test]
-fn of_a_field_that_comes_twice_one_value_is_enough_to_deny_and_all_are_needed_to_allow() {
+fn a_repeated_header_is_denied_if_any_value_matches_and_allowed_only_if_all_do() {
     let prod = || {
         let value = ValueMatch::Exact("prod".into());
         permission(&[], PathPattern::Any, vec![HeaderMatch { name: HeaderName::from_static("x-env"), value }])
@@ -281,7 +281,7 @@ fn of_a_field_that_comes_twice_one_value_is_enough_to_deny_and_all_are_needed_to
 }
 
 #[test]
-fn a_field_that_some_read_as_the_one_of_the_rule_denies_and_does_not_allow() {
+fn a_header_alias_matches_deny_rules_but_not_allow_rules() {
     let rule_of = |name: &'static str, action, value| {
         let header = HeaderMatch { name: HeaderName::from_static(name), value };
         let scope = permission(&[], PathPattern::Any, vec![header]);
@@ -345,7 +345,7 @@ fn all_claims_must_have_one_of_their_values() {
 }
 
 #[test]
-fn bytes_that_are_passed_on_unread_meet_conditions_only_where_they_deny() {
+fn an_opaque_connection_matches_request_conditions_only_in_deny_rules() {
     let web = Some(id("web"));
     let unread = |rules: Vec<RuleParams>| with(Action::Deny, rules).decide_connection(web.as_ref()).action;
     assert_eq!(unread(vec![allow("web")]), Action::Allow);
@@ -358,7 +358,7 @@ fn bytes_that_are_passed_on_unread_meet_conditions_only_where_they_deny() {
 }
 
 #[test]
-fn without_rules_everybody_meets_the_same() {
+fn without_rules_every_caller_gets_the_default_action() {
     for (action, open) in [(Action::Allow, true), (Action::Deny, false)] {
         let policy = Policy::compile(&Intentions::Absent(action), &domain());
         for caller in ["web", "anonymous", "spiffe://other.mesh/x"] {
@@ -379,7 +379,7 @@ fn a_caller_of_another_trust_domain_is_no_service_of_this_one() {
 }
 
 #[test]
-fn rules_that_deny_more_than_their_words_are_known() {
+fn deny_rules_that_match_more_widely_than_written_are_detected() {
     let exact = |mut rule: RuleParams| {
         if let Scope::Permissions(permissions) = &mut rule.scope {
             *permissions = permissions.iter().cloned().map(|one| Permission { exact: true, ..one }).collect();
@@ -567,7 +567,7 @@ proptest! {
     }
 
     #[test]
-    fn a_rule_that_was_found_to_decide_nothing_decides_nothing(
+    fn a_rule_reported_as_shadowed_never_decides(
         rules in rules(),
         caller in select(CALLERS),
         path in select(PATHS),
@@ -579,7 +579,7 @@ proptest! {
     }
 
     #[test]
-    fn any_path_can_be_decided_about(path in "\\PC{0,40}") {
+    fn deciding_on_any_path_does_not_panic(path in "\\PC{0,40}") {
         decide(&policy(vec![rule("web", Action::Deny, under("/a%"))]), "web", &get(&path));
     }
 }

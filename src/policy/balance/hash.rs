@@ -122,7 +122,7 @@ mod tests {
     }
 
     #[test]
-    fn a_source_has_one_key_however_it_is_written() {
+    fn a_source_address_and_its_ipv4_mapped_form_have_the_same_hash_key() {
         let headers = HeaderMap::new();
         let request = RequestView {
             host: "",

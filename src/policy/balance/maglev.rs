@@ -111,7 +111,7 @@ mod tests {
     }
 
     #[test]
-    fn the_order_of_the_list_decides_nothing() {
+    fn the_table_does_not_depend_on_endpoint_order() {
         let candidates = endpoints(&[1, 2, 1, 3]);
         let mut turned = candidates.clone();
         turned.reverse();
@@ -125,7 +125,7 @@ mod tests {
     }
 
     #[test]
-    fn a_removal_moves_few_keys_that_are_not_concerned() {
+    fn removing_an_endpoint_moves_few_keys_of_other_endpoints() {
         for seed in 0..200 {
             let mut rng = fastrand::Rng::with_seed(seed);
             let count = rng.usize(5..30);

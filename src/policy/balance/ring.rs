@@ -188,7 +188,7 @@ mod tests {
     }
 
     #[test]
-    fn a_closed_endpoint_lends_its_keys_out_and_gets_them_back() {
+    fn keys_of_an_ineligible_endpoint_move_to_others_and_return_when_it_is_eligible() {
         let mut candidates = endpoints(&[1; 5]);
         let ring = Ring::new(&candidates);
         let before: Vec<usize> = (0..500).map(|key| owner(&ring, &candidates, key)).collect();

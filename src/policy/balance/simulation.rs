@@ -114,7 +114,7 @@ fn share(got: &[usize], index: usize) -> f64 {
 }
 
 #[test]
-fn peak_ewma_shares_equals_evenly() {
+fn peak_ewma_spreads_load_evenly_over_equal_endpoints() {
     for seed in 0..200 {
         let mut world = World::new(&BalanceParams::PeakEwma, 5, 10, seed);
         let got = world.run(10, 200, None);
@@ -125,7 +125,7 @@ fn peak_ewma_shares_equals_evenly() {
 }
 
 #[test]
-fn peak_ewma_does_not_starve_who_is_a_little_slower() {
+fn peak_ewma_does_not_starve_a_slightly_slower_endpoint() {
     for seed in 0..200 {
         let mut world = World::new(&BalanceParams::PeakEwma, 3, 10, seed);
         world.endpoints[0].millis = 12;

@@ -57,7 +57,7 @@ mod tests {
     }
 
     #[test]
-    fn who_warms_up_gets_about_its_part_of_a_share_and_the_others_the_rest() {
+    fn an_endpoint_in_slow_start_gets_a_proportionally_reduced_share() {
         for params in [BalanceParams::RoundRobin, BalanceParams::WeightedRoundRobin, BalanceParams::Random] {
             let candidates = [Warming(0.2), Warming(1.0), Warming(1.0), Warming(1.0)];
             let balancer = Balancer::new(&params, &candidates, 1);
@@ -71,7 +71,7 @@ mod tests {
     }
 
     #[test]
-    fn if_everybody_warms_up_somebody_is_picked() {
+    fn an_endpoint_is_picked_even_if_all_are_in_slow_start() {
         let candidates = [Warming(0.1), Warming(0.1)];
         let balancer = Balancer::new(&BalanceParams::RoundRobin, &candidates, 1);
         let mut rng = fastrand::Rng::with_seed(7);

@@ -86,7 +86,7 @@ fn assert_shares(shares: &[usize], weights: &[u32], context: &str) {
 }
 
 #[test]
-fn a_pick_is_eligible_and_untried_and_missing_only_if_there_is_none() {
+fn a_pick_is_eligible_and_untried_and_fails_only_without_such_an_endpoint() {
     for seed in 0..200 {
         let mut rng = fastrand::Rng::with_seed(seed);
         let weights: Vec<u32> = (0..rng.usize(0..12)).map(|_| rng.u32(1..4)).collect();
@@ -136,7 +136,7 @@ fn round_robins_of_different_seeds_begin_at_different_places() {
 }
 
 #[test]
-fn the_turn_of_a_closed_endpoint_is_shared_by_all_others() {
+fn the_share_of_an_ineligible_endpoint_is_spread_over_all_others() {
     let mut candidates = endpoints(&[1; 5]);
     candidates[1].eligible = false;
     candidates[2].eligible = false;
@@ -264,7 +264,7 @@ fn the_second_attempt_of_a_key_is_as_stable_as_the_first() {
 }
 
 #[test]
-fn threads_share_one_round() {
+fn threads_share_one_round_robin_sequence() {
     let candidates = endpoints(&[3, 1]);
     for params in [BalanceParams::RoundRobin, BalanceParams::WeightedRoundRobin] {
         let balancer = Balancer::new(&params, &candidates, 0);

@@ -95,7 +95,7 @@ mod tests {
     }
 
     #[test]
-    fn no_endpoint_waits_longer_or_comes_more_often_than_its_weight_explains() {
+    fn each_endpoint_stays_within_two_picks_of_its_weighted_share() {
         for seed in 0..200 {
             let mut rng = fastrand::Rng::with_seed(seed);
             let weights: Vec<u64> = (0..rng.usize(2..8)).map(|_| rng.u64(1..20)).collect();

@@ -146,7 +146,7 @@ mod tests {
     }
 
     #[test]
-    fn periods_come_round_without_touching_what_stands_beside_them() {
+    fn the_period_counter_wraps_without_corrupting_adjacent_fields() {
         let last = BreakerState { period: 4095, ..BreakerState::unpack(0) };
         assert_eq!(last.open(Mono::from_nanos(5)).period, 0);
         assert_eq!(

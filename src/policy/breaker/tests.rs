@@ -58,7 +58,7 @@ fn tripped(params: &BreakerParams, now: Mono) -> (Breaker, Mono) {
 }
 
 #[test]
-fn it_opens_at_the_last_of_so_many_failures_in_a_row_and_not_before() {
+fn the_circuit_opens_exactly_at_the_consecutive_failure_threshold() {
     // g: good, b: bad, t: throttled, l: no response. The circuit opens with the last one, or never.
     let cases = [
         ("bbbbbbb", true),
@@ -86,7 +86,7 @@ fn it_opens_at_the_last_of_so_many_failures_in_a_row_and_not_before() {
 }
 
 #[test]
-fn it_opens_at_half_of_twenty_within_the_window() {
+fn the_circuit_opens_when_half_of_twenty_requests_in_the_window_fail() {
     let params = BreakerParams { consecutive_errors: 0, ..params() };
     let breaker = Breaker::new(1);
     for round in 0..9 {
@@ -107,7 +107,7 @@ fn failures_older_than_the_window_are_forgotten() {
 }
 
 #[test]
-fn slow_answers_open_it_only_where_that_is_configured() {
+fn slow_responses_open_the_circuit_only_if_configured() {
     let slow = Sample { outcome: OK, latency: Duration::from_millis(501), retry_after: None };
     let run = |params: &BreakerParams| {
         let breaker = Breaker::new(1);
@@ -125,7 +125,7 @@ fn slow_answers_open_it_only_where_that_is_configured() {
 }
 
 #[test]
-fn it_stays_open_for_its_time_and_then_lets_one_probe_through() {
+fn the_circuit_stays_open_for_the_open_time_and_then_admits_one_probe() {
     let (breaker, until) = tripped(&params(), at(100));
     assert!(until >= at(1_100) && until <= at(1_601), "{until:?}");
     let before = Mono::from_nanos(until.as_nanos() - 1);
@@ -146,7 +146,7 @@ fn closing_forgets_the_failures_that_opened_it() {
 }
 
 #[test]
-fn each_failed_probe_doubles_the_time_up_to_the_longest() {
+fn each_failed_probe_doubles_the_open_time_up_to_the_maximum() {
     let params = BreakerParams { max_open_time: Duration::from_secs(5), ..params() };
     let (breaker, mut until) = tripped(&params, at(0));
     for seconds in [2_u64, 4, 5, 5, 5] {
@@ -164,7 +164,7 @@ fn each_failed_probe_doubles_the_time_up_to_the_longest() {
 }
 
 #[test]
-fn trouble_that_comes_back_at_once_is_answered_with_a_longer_time() {
+fn a_circuit_that_reopens_soon_after_closing_stays_open_longer() {
     let open = |after: Duration| {
         let (breaker, until) = tripped(&params(), at(0));
         attempt(&breaker, &params(), OK, until);
@@ -178,7 +178,7 @@ fn trouble_that_comes_back_at_once_is_answered_with_a_longer_time() {
 }
 
 #[test]
-fn the_endpoint_says_how_long_within_bounds() {
+fn retry_after_sets_the_open_time_within_bounds() {
     for (asked, least) in [(0, 1), (3, 3), (10_000, 60)] {
         let breaker = Breaker::new(7);
         let told = Sample { retry_after: Some(Duration::from_secs(asked)), ..sample(Outcome::GatewayError) };
@@ -195,7 +195,7 @@ fn the_endpoint_says_how_long_within_bounds() {
 }
 
 #[test]
-fn a_cancelled_probe_frees_its_place_and_teaches_nothing() {
+fn a_cancelled_probe_frees_its_slot_and_does_not_count() {
     let (breaker, until) = tripped(&params(), at(0));
     for _ in 0..100 {
         let ticket = probe(&breaker, &params(), until);
@@ -219,7 +219,7 @@ fn a_probe_that_hangs_makes_room_for_another_and_its_late_answer_still_counts() 
 }
 
 #[test]
-fn it_does_not_open_while_the_service_cannot_do_without_the_endpoint() {
+fn the_circuit_stays_closed_while_the_service_cannot_spare_the_endpoint() {
     let breaker = Breaker::new(1);
     let fail = |may_open: bool| match breaker.admit(&params(), at(1)) {
         Admit::Yes(ticket) => breaker.record(ticket, &sample(BAD), &params(), at(1), || may_open),
@@ -230,7 +230,7 @@ fn it_does_not_open_while_the_service_cannot_do_without_the_endpoint() {
 }
 
 #[test]
-fn an_answer_of_the_application_does_not_open_it_unless_it_is_told_to_count() {
+fn application_errors_do_not_open_the_circuit_if_only_gateway_errors_count() {
     let params = BreakerParams { errors: CountedErrors::Gateway, ..params() };
     let breaker = Breaker::new(1);
     assert!((0..1000).all(|_| attempt(&breaker, &params, Outcome::ServerError, at(1)).is_none()));
@@ -239,7 +239,7 @@ fn an_answer_of_the_application_does_not_open_it_unless_it_is_told_to_count() {
 }
 
 #[test]
-fn a_sign_of_life_ends_the_pause_at_once() {
+fn probe_now_lets_an_open_circuit_admit_a_probe_immediately() {
     let (breaker, _) = tripped(&params(), at(0));
     assert!(!breaker.may_admit(&params(), at(1)));
     assert!(breaker.probe_now() && !breaker.probe_now());
@@ -248,7 +248,7 @@ fn a_sign_of_life_ends_the_pause_at_once() {
 }
 
 #[test]
-fn an_attempt_that_is_made_for_want_of_others_closes_it_if_it_goes_well() {
+fn a_successful_forced_attempt_closes_the_circuit() {
     let (breaker, _) = tripped(&params(), at(0));
     let settle = |outcome| {
         let ticket = breaker.force_admit();
@@ -260,7 +260,7 @@ fn an_attempt_that_is_made_for_want_of_others_closes_it_if_it_goes_well() {
 }
 
 #[test]
-fn several_probes_must_all_go_well() {
+fn the_circuit_closes_only_after_all_half_open_probes_succeed() {
     let params = BreakerParams { half_open_requests: 3, ..params() };
     let (breaker, until) = tripped(&params, at(0));
     let tickets: Vec<_> = (0..3).map(|_| probe(&breaker, &params, until)).collect();
@@ -273,7 +273,7 @@ fn several_probes_must_all_go_well() {
 }
 
 #[test]
-fn probes_that_went_well_long_ago_are_not_taken_for_hanging_ones() {
+fn an_old_successful_probe_is_not_treated_as_hanging() {
     let params = BreakerParams { half_open_requests: 2, ..params() };
     let (breaker, until) = tripped(&params, at(0));
     assert_eq!(attempt(&breaker, &params, OK, until), None);
@@ -282,7 +282,7 @@ fn probes_that_went_well_long_ago_are_not_taken_for_hanging_ones() {
 }
 
 #[test]
-fn an_attempt_from_before_the_circuit_opened_changes_nothing_any_more() {
+fn an_attempt_admitted_before_the_circuit_opened_does_not_close_it() {
     let breaker = Breaker::new(3);
     let Admit::Yes(old) = breaker.admit(&params(), at(0)) else { panic!("closed") };
     for _ in 0..7 {

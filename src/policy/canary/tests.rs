@@ -45,7 +45,7 @@ fn a_good_canary_takes_each_step_once_and_is_promoted_after_the_last() {
 }
 
 #[test]
-fn a_paused_canary_stays_where_it_is_but_fails_like_any_other() {
+fn a_paused_canary_does_not_advance_but_can_be_rolled_back() {
     let paused = Canary { state: CanaryState::Paused, ..canary() };
     assert_eq!(paused.apply(&Decision::Advance), None);
     let back = paused.apply(&Decision::RollBack("it fails".to_owned())).unwrap();
@@ -72,7 +72,7 @@ fn steps_are_ascending_percentages() {
 
 /// Services that are as good as required are almost never rolled back, and clearly worse ones always are.
 #[test]
-fn good_versions_arrive_and_bad_ones_go_back_whatever_chance_does() {
+fn good_versions_are_promoted_and_bad_ones_rolled_back_for_every_seed() {
     let run = |seed: u64, errors: f64| {
         let mut rng = fastrand::Rng::with_seed(seed);
         let (mut now, mut second) = (canary(), 0);

@@ -31,7 +31,7 @@ fn a_burst_is_allowed_at_once_and_then_one_request_per_interval() {
 }
 
 #[test]
-fn over_any_time_no_more_pass_than_burst_and_rate_allow_for_200_seeds() {
+fn allowed_requests_never_exceed_burst_plus_rate_for_200_seeds() {
     for seed in 0..200 {
         let mut rng = fastrand::Rng::with_seed(seed);
         let (count, burst) = (rng.u32(1..500), rng.u32(1..100));
@@ -56,7 +56,7 @@ fn over_any_time_no_more_pass_than_burst_and_rate_allow_for_200_seeds() {
 }
 
 #[test]
-fn a_smaller_burst_after_a_reload_is_no_refill() {
+fn lowering_the_burst_on_reload_does_not_refill_the_bucket() {
     let (wide, narrow) = (limit(1, Period::Minute, 10), limit(1, Period::Minute, 5));
     let mut state = None;
     for _ in 0..10 {
@@ -88,7 +88,7 @@ fn keys_tell_callers_apart_and_a_secret_makes_them_unpredictable() {
 }
 
 #[test]
-fn a_sweep_forgets_what_is_full_again_and_nothing_else() {
+fn a_sweep_removes_only_buckets_that_have_refilled() {
     let limit = limit(1, Period::Second, 2);
     let mut table = KeyTable::default();
     table.insert(1, &limit, at(0));

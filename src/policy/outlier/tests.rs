@@ -63,7 +63,7 @@ fn judged(params: &OutlierParams, hosts: u64, bad: u64, outcome: Outcome) -> Vec
 }
 
 #[test]
-fn who_does_worse_than_its_peers_is_put_out() {
+fn an_endpoint_that_does_worse_than_its_peers_is_ejected() {
     use EjectionCause as Cause;
     let alone = OutlierParams { success_rate: None, ..params() };
     let peers = OutlierParams { failure_percentage: None, ..params() };
@@ -93,14 +93,14 @@ fn who_does_worse_than_its_peers_is_put_out() {
 }
 
 #[test]
-fn a_500_makes_no_outlier_unless_it_is_told_to_count() {
+fn a_500_causes_no_ejection_if_only_gateway_errors_count() {
     let params = OutlierParams { errors: CountedErrors::Gateway, ..params() };
     assert_eq!(judged(&params, 10, 100, Outcome::ServerError), []);
     assert_eq!(judged(&params, 10, 100, Outcome::GatewayError).len(), 1);
 }
 
 #[test]
-fn a_sign_that_it_is_well_ends_an_ejection_at_once() {
+fn a_recovery_signal_ends_an_ejection_immediately() {
     let (mut detector, mut service) = (OutlierDetector::default(), TestCluster::of(5));
     detector.evaluate(&params(), &service.0, at(0), &mut rng());
     service.interval(0, 100, Outcome::GatewayError);
@@ -117,7 +117,7 @@ fn a_sign_that_it_is_well_ends_an_ejection_at_once() {
 }
 
 #[test]
-fn an_endpoint_with_little_traffic_is_not_judged() {
+fn an_endpoint_with_too_few_requests_is_not_ejected() {
     let (mut detector, mut service) = (OutlierDetector::default(), TestCluster::of(10));
     detector.evaluate(&params(), &service.0, at(0), &mut rng());
     (0..10).for_each(|index| service.add(index, Outcome::Success, 1000));
@@ -127,7 +127,7 @@ fn an_endpoint_with_little_traffic_is_not_judged() {
 }
 
 #[test]
-fn who_is_put_out_again_at_once_stays_out_longer_and_good_intervals_make_up_for_it() {
+fn repeated_ejections_last_longer_and_healthy_intervals_reduce_the_multiplier() {
     let (mut detector, mut service) = (OutlierDetector::default(), TestCluster::of(5));
     let mut out =
         |service: &TestCluster, now: u64| match detector.evaluate(&params(), &service.0, at(now), &mut rng())
@@ -157,7 +157,7 @@ fn who_is_put_out_again_at_once_stays_out_longer_and_good_intervals_make_up_for_
 }
 
 #[test]
-fn no_ejection_is_longer_than_the_longest_and_the_jitter() {
+fn no_ejection_exceeds_the_maximum_time_plus_jitter() {
     let params = OutlierParams {
         max_ejection_time: Duration::from_secs(45),
         max_ejection_time_jitter: Duration::from_secs(5),
@@ -181,7 +181,7 @@ fn no_ejection_is_longer_than_the_longest_and_the_jitter() {
 }
 
 #[test]
-fn the_cap_always_leaves_one_of_several_to_be_put_out_and_never_the_only_one() {
+fn the_cap_always_allows_one_ejection_but_never_of_the_only_endpoint() {
     let cases = [
         (0, 1, 100, false),
         (0, 2, 10, true),
@@ -200,7 +200,7 @@ fn the_cap_always_leaves_one_of_several_to_be_put_out_and_never_the_only_one() {
 }
 
 #[test]
-fn whoever_leaves_the_service_makes_room_under_the_cap() {
+fn a_removed_endpoint_no_longer_counts_toward_the_ejection_cap() {
     let (mut detector, mut service) = (OutlierDetector::default(), TestCluster::of(3));
     let accuse = |service: &mut TestCluster, index: usize| {
         service.0[index].tripped = Some(EjectionCause::ConsecutiveGatewayFailure);
@@ -215,7 +215,7 @@ fn whoever_leaves_the_service_makes_room_under_the_cap() {
 
 /// Endpoints that fail at random, are added and removed, and reach failure limits at random.
 #[test]
-fn the_cap_holds_everybody_comes_back_and_repeated_ejections_are_longer() {
+fn the_cap_holds_every_endpoint_returns_and_repeated_ejections_are_longer() {
     for seed in 0..200 {
         let mut rng = fastrand::Rng::with_seed(seed);
         let params = OutlierParams {

@@ -74,7 +74,7 @@ mod tests {
     }
 
     #[test]
-    fn a_negative_or_malformed_pushback_means_no() {
+    fn a_negative_or_malformed_pushback_gives_no_retry_delay() {
         assert_eq!(pushback(b"120"), Some(Duration::from_millis(120)));
         assert_eq!(pushback(b"0"), Some(Duration::ZERO));
         assert_eq!(pushback(b"-1"), None);

@@ -87,7 +87,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_refused_is_not_charged() {
+    fn a_denied_retry_is_not_charged_to_the_budget() {
         let budget = RetryBudget::default();
         while budget.withdraw(DEFAULT, at(0)) {}
         for _ in 0..1000 {
@@ -97,7 +97,7 @@ mod tests {
     }
 
     #[test]
-    fn thirty_percent_are_thirty_percent() {
+    fn a_30_percent_budget_allows_exactly_300_retries_per_1000_requests() {
         // Rounding 1/ratio to an integer would give 33.
         let params = BudgetParams { percent: 30, min_per_second: 0 };
         let budget = RetryBudget::default();
@@ -106,7 +106,7 @@ mod tests {
     }
 
     #[test]
-    fn a_service_that_always_fails_gets_no_more_than_its_share_more() {
+    fn retries_to_an_always_failing_service_stay_within_the_budget() {
         for seed in 0..200 {
             let mut rng = fastrand::Rng::with_seed(seed);
             let rate = rng.u64(50..1000);

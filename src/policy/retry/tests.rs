@@ -33,7 +33,7 @@ fn answered(status: u16) -> Failure {
 }
 
 #[test]
-fn what_was_not_processed_is_repeated_whatever_its_method() {
+fn an_unprocessed_request_is_retried_for_any_method() {
     for method in [Method::GET, Method::POST, Method::PATCH, Method::CONNECT, "PURGE".parse().unwrap()] {
         for failure in UNPROCESSED {
             assert_eq!(builtin().should_retry(failure, &method, true, 1), Ok(()), "{method} {failure:?}");
@@ -42,7 +42,7 @@ fn what_was_not_processed_is_repeated_whatever_its_method() {
 }
 
 #[test]
-fn what_may_have_been_processed_is_repeated_only_if_that_is_harmless() {
+fn a_possibly_processed_request_is_retried_by_default_only_if_idempotent() {
     for failure in AMBIGUOUS {
         for method in ["GET", "HEAD", "PUT", "DELETE", "OPTIONS", "TRACE"] {
             assert_eq!(
@@ -65,7 +65,7 @@ fn what_may_have_been_processed_is_repeated_only_if_that_is_harmless() {
 }
 
 #[test]
-fn statuses_are_repeated_only_where_the_route_names_them() {
+fn a_status_is_retried_only_if_the_route_lists_it() {
     let cases: [(&[&str], u16, bool); 9] = [
         (&["connect-failure", "reset"], 503, false),
         (&["gateway-error"], 503, true),
@@ -89,7 +89,7 @@ fn statuses_are_repeated_only_where_the_route_names_them() {
 }
 
 #[test]
-fn gateway_error_and_5xx_hold_for_no_answer_too() {
+fn gateway_error_and_5xx_also_retry_failures_without_a_response() {
     for word in ["gateway-error", "5xx"] {
         for failure in UNPROCESSED.into_iter().chain(AMBIGUOUS) {
             assert_eq!(
@@ -102,7 +102,7 @@ fn gateway_error_and_5xx_hold_for_no_answer_too() {
 }
 
 #[test]
-fn naming_a_code_of_grpc_is_the_statement_that_a_call_may_be_repeated() {
+fn a_listed_grpc_status_is_retried_even_for_post() {
     let named = params(&["unavailable"]);
     assert_eq!(named.should_retry(Failure::GrpcStatus(14), &Method::POST, true, 1), Ok(()));
     assert_eq!(named.should_retry(Failure::GrpcStatus(13), &Method::POST, true, 1), Err(None));
@@ -110,7 +110,7 @@ fn naming_a_code_of_grpc_is_the_statement_that_a_call_may_be_repeated() {
 }
 
 #[test]
-fn reasons_against_are_told_apart_and_what_is_not_configured_has_none() {
+fn a_denied_retry_has_a_reason_unless_the_failure_is_not_in_retry_on() {
     let get = Method::GET;
     assert_eq!(builtin().should_retry(Failure::NotConnected, &get, false, 1), Err(Some(RetryDenied::Body)));
     assert_eq!(
@@ -124,7 +124,7 @@ fn reasons_against_are_told_apart_and_what_is_not_configured_has_none() {
 }
 
 #[test]
-fn the_words_are_shown_as_they_were_written() {
+fn retry_on_conditions_are_listed_by_their_config_names() {
     let shown = params(&["reset", "connect-failure", "unavailable", "429"]).retry_on.names();
     assert_eq!(shown, ["connect-failure", "reset", "unavailable", "429"]);
 }

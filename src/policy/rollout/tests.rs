@@ -44,7 +44,7 @@ fn each_ring_has_more_sidecars_than_the_one_before() {
 }
 
 #[test]
-fn who_comes_later_has_the_change_in_the_last_ring_only() {
+fn a_sidecar_that_joins_later_gets_the_change_only_in_the_last_ring() {
     let first = rollout(10);
     assert!(first.applies_to("web-0") && !first.applies_to("web-1") && !first.applies_to("new"));
     let last = Rollout { ring: 3, ..first.clone() };
@@ -53,7 +53,7 @@ fn who_comes_later_has_the_change_in_the_last_ring_only() {
 }
 
 #[test]
-fn a_rollout_that_fails_ends_and_says_where_and_why() {
+fn a_failed_rollout_is_withdrawn_and_records_the_ring_and_reason() {
     for state in [RolloutState::Running, RolloutState::Paused] {
         let now = Rollout { state, ..rollout(10) };
         let end = now.apply(&Decision::RollBack("it fails".to_owned()), StatsSummary::default()).unwrap();
@@ -66,7 +66,7 @@ fn a_rollout_that_fails_ends_and_says_where_and_why() {
 }
 
 #[test]
-fn who_promotes_a_rollout_need_not_wait_for_numbers() {
+fn a_promoted_rollout_completes_without_waiting_for_stats() {
     let now = Rollout { state: RolloutState::Paused, ..rollout(10) }.promote("promoted by alice");
     assert!(now.applies_to("web-9"));
     let end = now.apply(&Decision::Wait("no requests".to_owned()), StatsSummary::default()).unwrap();
@@ -74,7 +74,7 @@ fn who_promotes_a_rollout_need_not_wait_for_numbers() {
 }
 
 #[test]
-fn numbers_are_compared_by_the_time_that_answers_surely_took() {
+fn responses_count_as_slow_by_the_lower_bound_of_their_latency_bucket() {
     let numbers = |waits: &[(u64, u64)]| RequestStats {
         requests: waits.iter().map(|(_, count)| count).sum(),
         waits: waits.iter().copied().collect(),
@@ -100,7 +100,7 @@ fn numbers_are_compared_by_the_time_that_answers_surely_took() {
 }
 
 #[test]
-fn rings_are_numbers_or_shares() {
+fn rings_parse_as_counts_or_percentages() {
     for (text, ring) in [("1", Ring::Count(1)), ("5%", Ring::Percent(5)), (" 100 % ", Ring::Percent(100))] {
         assert_eq!(text.parse(), Ok(ring));
         assert_eq!(ring.to_string().parse(), Ok(ring));

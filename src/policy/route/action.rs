@@ -183,7 +183,7 @@ mod tests {
     }
 
     #[test]
-    fn a_rewrite_to_no_path_is_an_error() {
+    fn a_rewrite_to_an_invalid_path_is_an_error() {
         let rewrite = Rewrite { path: Some(PathRewrite::Full("/a b".into())), host: None };
         assert!(matches!(rewrite_target(&rewrite, &PathPattern::Any, "/"), Err(TargetError::Path(_))));
     }
@@ -199,7 +199,7 @@ mod tests {
     }
 
     #[test]
-    fn a_redirect_keeps_what_it_does_not_name() {
+    fn a_redirect_keeps_the_url_parts_it_does_not_set() {
         let to_https = Redirect { scheme: Some("https"), ..redirect() };
         let to_host = Redirect { host: Some("b.example".into()), ..redirect() };
         let to_port = Redirect { port: Some(8443), scheme: Some("https"), ..redirect() };
@@ -247,7 +247,7 @@ mod tests {
     }
 
     #[test]
-    fn every_roll_falls_to_a_target_in_proportion_to_its_weight() {
+    fn targets_are_picked_in_proportion_to_their_weights() {
         let targets: Vec<Target> = [0, 3, 0, 1]
             .map(|weight| Target { service: Arc::from("s"), subset: Tags::default(), weight })
             .into();

@@ -146,7 +146,7 @@ mod tests {
     }
 
     #[test]
-    fn host_and_upgrade_are_compared_though_they_are_taken_out_of_the_fields() {
+    fn host_and_upgrade_conditions_match_although_not_in_the_header_map() {
         let (headers, websocket) = (HeaderMap::new(), HeaderValue::from_static("WebSocket"));
         let holds = |name: &'static str, value: ValueMatch, upgrade: Option<&HeaderValue>| {
             let request = RequestView {

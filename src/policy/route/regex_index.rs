@@ -78,7 +78,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_start_of_a_regex_begins_every_path_that_it_matches() {
+    fn the_literal_prefix_of_a_regex_is_a_prefix_of_every_match() {
         for (regex, expected) in [
             ("^(?:/items/[0-9]+)$", "/items/"),
             ("^/v1/(a|b)/x$", "/v1/"),
@@ -106,7 +106,7 @@ mod tests {
     }
 
     #[test]
-    fn the_first_match_in_order_of_precedence_counts_whatever_its_start() {
+    fn the_first_matching_regex_by_precedence_wins_regardless_of_its_prefix() {
         let patterns = ["^/a/b/.*$", "^.*/c$", "^/a/.*$", "^/a/b/c$", "^/x/.*$"];
         let regexes = patterns.map(|pattern| Regex::new(pattern).unwrap());
         let mut index = RegexIndex::default();

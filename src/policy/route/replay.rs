@@ -167,7 +167,7 @@ mod tests {
     }
 
     #[test]
-    fn requests_are_counted_by_where_they_go_and_would_go() {
+    fn replay_counts_requests_by_their_old_and_new_destination() {
         let before = [route("/", &[("shop", 1)]), route("/old", &[("legacy", 1)])];
         let after = [route("/shop", &[("shop", 88), ("shop-v2", 12)]), route("/ping", &[])];
         let samples = [
@@ -191,7 +191,7 @@ mod tests {
     }
 
     #[test]
-    fn of_a_split_as_little_as_possible_moves() {
+    fn a_changed_split_moves_as_little_traffic_as_possible() {
         let before = [route("/", &[("a", 90), ("b", 10)])];
         let after = [route("/", &[("a", 50), ("b", 30), ("c", 20)])];
         let flows = Routing::new(&before).replay(&Routing::new(&after), &[sample("/", 100, false)]);

@@ -128,7 +128,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_is_copied_but_what_routes_match_on() {
+    fn a_sample_copies_only_the_fields_that_routes_match_on() {
         let criteria = MatchCriteria::of([matcher("x-env", "v"), matcher("host", "v")].iter());
         let mut headers = HeaderMap::new();
         for (name, value) in [("x-env", "a"), ("x-env", "b"), ("authorization", "secret"), ("cookie", "c")] {
@@ -141,7 +141,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_too_long_is_not_kept() {
+    fn an_oversized_request_is_not_sampled() {
         let criteria = MatchCriteria::of([matcher("x-env", "v")].iter());
         let long = "x".repeat(MAX_SAMPLE_BYTES);
         let headers = HeaderMap::from_iter([("x-env".parse().unwrap(), long.parse().unwrap())]);
@@ -151,7 +151,7 @@ mod tests {
     }
 
     #[test]
-    fn it_is_told_what_other_routes_look_at_besides() {
+    fn the_criteria_difference_lists_added_headers_and_query_parameters() {
         let (now, then) = (matcher("x-env", "v"), matcher("x-canary", "page"));
         let (known, more) =
             (MatchCriteria::of([&now].into_iter()), MatchCriteria::of([&now, &then].into_iter()));

@@ -169,7 +169,7 @@ mod tests {
     }
 
     #[test]
-    fn a_route_is_compared_with_those_alone_that_may_take_its_requests() {
+    fn a_route_is_compared_only_with_routes_that_could_shadow_it() {
         const MANY: usize = 4000;
         let many = |route: fn(String) -> RouteMatch| {
             let routes: Vec<RouteMatch> = (0..MANY).map(|number| route(number.to_string())).collect();
@@ -194,7 +194,7 @@ mod tests {
     }
 
     #[test]
-    fn a_condition_said_twice_is_the_same_condition() {
+    fn a_duplicated_condition_equals_a_single_one() {
         let field = |text: &str| HeaderMatch {
             name: HeaderName::from_static("x-a"),
             value: ValueMatch::Exact(text.to_owned()),
@@ -207,7 +207,7 @@ mod tests {
     }
 
     #[test]
-    fn a_route_that_is_left_out_shadows_nobody() {
+    fn an_excluded_route_shadows_no_other_route() {
         let shadows = ShadowIndex::new(&[on("a"), on("a"), on("b")]);
         assert_eq!(shadows.shadowed_by(&on("a"), 3, |_| true), Some(0));
         assert_eq!(shadows.shadowed_by(&on("a"), 3, |index| index != 0), Some(1));

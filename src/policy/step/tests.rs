@@ -36,7 +36,7 @@ fn goes_back(decision: &Decision) -> bool {
 }
 
 #[test]
-fn a_step_is_good_after_its_time_with_enough_requests_that_were_answered() {
+fn a_step_advances_after_its_duration_with_enough_successful_requests() {
     assert!(waits(&judged(ZERO_TALLY, tally(1000, 0, 0), 9)), "too early");
     assert!(waits(&judged(ZERO_TALLY, tally(99, 0, 0), 10)), "too few");
     assert!(waits(&judged(ZERO_TALLY, ZERO_TALLY, 3600)), "no requests prove nothing");
@@ -46,7 +46,7 @@ fn a_step_is_good_after_its_time_with_enough_requests_that_were_answered() {
 }
 
 #[test]
-fn a_version_that_surely_fails_goes_back_at_once_and_says_how() {
+fn a_clearly_failing_version_is_rolled_back_immediately_with_a_reason() {
     assert!(goes_back(&judged(ZERO_TALLY, tally(3, 3, 0), 1)), "three of three");
     assert!(waits(&judged(ZERO_TALLY, tally(2, 2, 0), 1)) && waits(&judged(ZERO_TALLY, tally(100, 4, 0), 1)));
     let late = judged(ZERO_TALLY, tally(100, 0, 20), 1);
@@ -54,7 +54,7 @@ fn a_version_that_surely_fails_goes_back_at_once_and_says_how() {
 }
 
 #[test]
-fn what_the_old_version_does_as_well_is_not_the_new_ones_fault() {
+fn failures_shared_with_the_old_version_cause_no_rollback() {
     // Both fail because of a dependency: neither a rollback nor the next step would help.
     assert!(waits(&judged(tally(1000, 300, 300), tally(1000, 300, 300), 10)));
     assert!(goes_back(&judged(tally(1000, 300, 0), tally(1000, 600, 0), 10)));
@@ -65,7 +65,7 @@ fn what_the_old_version_does_as_well_is_not_the_new_ones_fault() {
 }
 
 #[test]
-fn a_version_that_refuses_what_the_old_one_answers_goes_back() {
+fn a_version_with_far_more_4xx_than_the_old_one_is_rolled_back() {
     let refusing = |requests, refused| Tally { refused, ..tally(requests, 0, 0) };
     let lacking = judged(refusing(1000, 20), refusing(100, 100), 1);
     let why = "100.0 % of requests rejected (4xx); old version: 2.0 %";
@@ -79,7 +79,7 @@ fn a_version_that_refuses_what_the_old_one_answers_goes_back() {
 }
 
 #[test]
-fn failures_of_now_are_not_hidden_by_a_good_past() {
+fn recent_failures_are_not_masked_by_earlier_successes() {
     let mut step = StepMonitor::new(OLD, at(0));
     step.record(VersionTallies { old: ZERO_TALLY, new: tally(1_000_000, 0, 0) }, at(0));
     step.record(VersionTallies { old: ZERO_TALLY, new: tally(30, 30, 0) }, at(100));
@@ -87,7 +87,7 @@ fn failures_of_now_are_not_hidden_by_a_good_past() {
 }
 
 #[test]
-fn nothing_is_called_good_while_somebody_does_not_tell() {
+fn a_step_can_fail_but_not_advance_while_a_sidecar_does_not_report() {
     let mut step = StepMonitor::new(OLD, at(0));
     step.record(VersionTallies { old: ZERO_TALLY, new: tally(1000, 0, 0) }, at(10));
     assert!(waits(&step.evaluate(&conditions(), Some("web-3"), at(10))));
@@ -96,13 +96,13 @@ fn nothing_is_called_good_while_somebody_does_not_tell() {
 }
 
 #[test]
-fn a_count_that_began_anew_is_taken_whole() {
+fn a_counter_that_was_reset_counts_from_zero() {
     assert_eq!(tally(10, 3, 1).since(tally(8, 1, 1)), tally(2, 2, 0));
     assert_eq!(tally(5, 0, 0).since(tally(8, 1, 1)), tally(5, 0, 0));
 }
 
 #[test]
-fn what_was_so_before_is_not_the_changes_fault() {
+fn failures_that_predate_the_change_cause_no_rollback() {
     let refusing = |requests, refused| Tally { refused, ..tally(requests, 0, 0) };
     let judged = |before, old, new| {
         let mut step = StepMonitor::new(Baseline { name: "others", before }, at(0));

@@ -98,7 +98,7 @@ mod tests {
     }
 
     #[test]
-    fn one_line_in_ten_seconds_says_how_many_were_left_out() {
+    fn one_line_is_logged_per_ten_seconds_with_the_suppressed_count() {
         let refusals = DenialLog::default();
         let record = |rule, millis| refusals.record("web", rule, at(millis));
         assert_eq!(record("a", 0), Some(0));
@@ -112,7 +112,7 @@ mod tests {
     }
 
     #[test]
-    fn ever_new_callers_are_bounded_in_memory_and_in_lines() {
+    fn memory_and_log_lines_stay_bounded_with_many_distinct_callers() {
         let refusals = DenialLog::default();
         let lines = |from: u64, millis: u64| {
             let said = |number| refusals.record(&format!("caller-{number}"), "a", at(millis)).is_some();

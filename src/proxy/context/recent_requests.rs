@@ -162,7 +162,7 @@ mod tests {
     }
 
     #[test]
-    fn of_few_requests_all_are_remembered_and_of_many_a_few() {
+    fn all_requests_are_recorded_at_low_rates_and_a_sample_at_high_rates() {
         let recent = RecentRequests::default();
         let recorder = recent.recorder();
         assert_eq!(load(&recorder, 0, 20, 1), 20);
@@ -187,7 +187,7 @@ mod tests {
     }
 
     #[test]
-    fn nobody_waits_for_who_reads_them() {
+    fn recording_a_request_does_not_block_on_a_reader() {
         let recent = RecentRequests::default();
         let recorder = recent.recorder();
         let held = recorder.buffer.lock().unwrap();

@@ -285,7 +285,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_newest_certificate_counts_and_is_that_of_its_address() {
+    fn the_newest_certificate_is_cached_per_address() {
         let (certificates, wall) = (CertificateCache::default(), SystemTime::UNIX_EPOCH);
         let at = |seconds| {
             let not_after = wall + Duration::from_secs(seconds);

@@ -313,7 +313,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_under_way_is_judged_once_some_time_after_a_change() {
+    fn a_policy_change_triggers_one_review_after_the_grace_period() {
         let (reviews, start) = (PolicyChanges::new(1), Mono::from_nanos(1_000_000_000));
         assert!(!reviews.tick(1, start) && !reviews.tick(2, start));
         assert!(!reviews.tick(3, start.after(GRACE_PERIOD / 2)), "another change does not delay it");

@@ -221,7 +221,7 @@ mod tests {
     }
 
     #[test]
-    fn slashes_in_a_row_are_one_where_that_is_wanted() {
+    fn consecutive_slashes_are_merged_if_configured() {
         let merged = |target| normal_by(target, EscapedSlashes::Unescape, true);
         for (target, wanted) in [
             ("//", "/"),

@@ -136,7 +136,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_piece_that_nobody_takes_makes_a_flow_late() {
+    fn a_flow_times_out_only_while_a_chunk_is_unconsumed() {
         let flow = Flow::with_timeout(LIMIT);
         assert!(!flow.is_timed_out(at(1000)), "nothing was passed on");
         flow.on_chunk(at(1000));
@@ -151,7 +151,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_late_flow_loses_its_task_and_others_keep_theirs() {
+    async fn only_the_task_of_a_stalled_flow_is_cancelled() {
         let flows = StallWatchdog::default();
         let (late, fresh) = (Rc::new(Flow::with_timeout(LIMIT)), Rc::new(Flow::with_timeout(LIMIT)));
         late.on_chunk(at(0));

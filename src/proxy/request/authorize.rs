@@ -180,7 +180,7 @@ mod tests {
         #![proptest_config(ProptestConfig { failure_persistence: None, ..ProptestConfig::with_cases(5000) })]
 
         #[test]
-        fn what_is_denied_cannot_be_reached_by_writing_its_path_differently(
+        fn a_denied_path_cannot_be_reached_by_spelling_it_differently(
             parts in prop::collection::vec(
                 prop::sample::select(vec![
                     "/", "/", "admin", "%61dmin", "x", ";", "%3b", "..", ".", "%2e", "%2f", "%5c", "?", "%2E.", "b=1",

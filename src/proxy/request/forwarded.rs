@@ -107,7 +107,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_stranger_claims_is_replaced() {
+    fn forwarding_headers_from_an_untrusted_client_are_replaced() {
         let claimed =
             [("x-forwarded-for", "6.6.6.6"), ("x_forwarded_proto", "gopher"), ("forwarded", "for=6.6.6.6")];
         for before in [&claimed[..], &[]] {
@@ -116,7 +116,7 @@ mod tests {
     }
 
     #[test]
-    fn of_trusted_proxies_as_many_entries_count_as_there_are_proxies() {
+    fn one_x_forwarded_for_entry_is_kept_per_trusted_proxy() {
         let before = [
             ("x-forwarded-for", "6.6.6.6, 203.0.113.7"),
             ("x-forwarded-for", " 10.0.0.1"),

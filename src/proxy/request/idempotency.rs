@@ -242,7 +242,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn who_is_told_to_try_again_can() {
+    fn responses_are_classified_as_final_not_run_or_unknown() {
         let outcome = |status: u16, flag: Option<Flag>| {
             let mut headers = HeaderMap::new();
             headers.extend(flag.map(|flag| (reply::FLAG_HEADER, HeaderValue::from_static(flag.as_str()))));

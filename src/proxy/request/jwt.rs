@@ -98,7 +98,7 @@ mod tests {
     }
 
     #[test]
-    fn the_token_is_what_stands_behind_the_scheme_in_any_case() {
+    fn the_bearer_scheme_is_case_insensitive() {
         for value in ["Bearer a.b.c", "bearer a.b.c", "BEARER  a.b.c"] {
             let fields = headers(&[("authorization", value)]);
             assert_eq!(bearer_token(&fields), Ok(Some(&b"a.b.c"[..])), "{value}");

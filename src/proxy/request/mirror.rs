@@ -174,7 +174,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_host_of_a_copy_has_a_suffix_before_its_port() {
+    fn a_mirrored_request_has_the_shadow_suffix_before_the_port_of_its_host() {
         for (host, shadow) in
             [("api", "api-shadow"), ("api:80", "api-shadow:80"), ("[::1]:80", "[::1]-shadow:80")]
         {

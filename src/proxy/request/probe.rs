@@ -48,7 +48,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_reading_at_the_paths_that_are_named_is_a_probe() {
+    fn only_read_requests_to_configured_paths_are_probes() {
         let probes = ["/healthz".to_owned(), GRPC_CHECK.to_owned()];
         let mut cases = vec![
             (Method::GET, "/healthz", Version::HTTP_11, true),

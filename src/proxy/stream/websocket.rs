@@ -172,7 +172,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_close_frame_stands_between_frames_or_nowhere() {
+    async fn a_close_frame_is_sent_only_at_a_frame_boundary() {
         let (near, mut far) = tokio::io::duplex(64);
         let mut client = Client::new(near, true);
         client.write_all(&[0x81, 2, b'h']).await.unwrap();

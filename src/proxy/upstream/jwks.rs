@@ -228,7 +228,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn failures_bring_the_next_look_nearer_and_then_further_away_again() {
+    fn failed_fetches_are_retried_with_capped_exponential_backoff() {
         let regular = Duration::from_secs(300);
         let seconds: Vec<u64> =
             [0, 1, 2, 3, 7, 8, 50].map(|failures| interval(regular, failures).as_secs()).to_vec();

@@ -4,7 +4,7 @@ use super::*;
 use crate::store::recover::tests::{Folder, Server, WHOSE, inspected};
 
 #[tokio::test]
-async fn a_store_goes_on_with_what_was_in_the_file_and_not_with_what_came_after() {
+async fn a_restored_store_has_the_archived_data_and_no_later_writes() {
     let (folder, keys) = (Folder::new("restored"), StoreKeys::default());
     let server = Server::start(&folder, &keys).await;
     server.put("a").await;
@@ -40,7 +40,7 @@ async fn a_store_goes_on_with_what_was_in_the_file_and_not_with_what_came_after(
 }
 
 #[test]
-fn what_is_no_whole_copy_is_refused() {
+fn a_truncated_or_corrupt_archive_is_rejected() {
     let last = serde_json::from_value(serde_json::json!({
         "leader_id": { "term": 3, "node_id": 1 },
         "index": 7,

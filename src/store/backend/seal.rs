@@ -423,7 +423,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_key_that_has_sealed_many_goes_on_by_derived_ones() {
+    fn a_heavily_used_key_switches_to_derived_keys() {
         let key = SealKey::new(7, &[1; KEY_LENGTH]).unwrap();
         let usage = KeyUsageCounter::new(7, None);
         assert!(usage.next_key(&key).unwrap().is_none());
@@ -438,7 +438,7 @@ mod tests {
     }
 
     #[test]
-    fn the_number_outlives_a_restart_and_counts_for_its_key_alone() {
+    fn the_usage_count_survives_a_restart_and_applies_only_to_its_key() {
         let usage = KeyUsageCounter::new(7, None);
         assert_eq!(usage.due_record(), None);
         usage.set_count(DERIVE_AFTER);

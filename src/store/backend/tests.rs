@@ -202,7 +202,7 @@ fn conform(backend: &dyn StorageBackend) {
 }
 
 #[test]
-fn every_backend_does_the_same() {
+fn every_backend_passes_the_conformance_suite() {
     conform(&Memory::default());
     conform(&Sealed::new(Memory::default(), Keys::None));
     conform(&Sealed::new(Memory::default(), some_keys()));
@@ -217,7 +217,7 @@ fn every_backend_does_the_same() {
 }
 
 #[test]
-fn a_file_keeps_its_records_for_its_owner_alone() {
+fn a_store_file_persists_records_and_has_mode_0600() {
     use std::os::unix::fs::PermissionsExt;
     let folder = Folder::new();
     Disk::open(&folder.file()).unwrap().apply(put(Table::Meta, b"k", b"v"), Durability::Durable).unwrap();
@@ -235,7 +235,7 @@ fn a_file_that_is_open_is_not_opened_again() {
 }
 
 #[test]
-fn a_file_that_is_something_else_is_named_and_left_alone() {
+fn a_foreign_file_is_rejected_by_name_and_left_unmodified() {
     let folder = Folder::new();
     std::fs::write(folder.file(), vec![b'x'; 10_000]).unwrap();
     let error = Disk::open(&folder.file()).unwrap_err();
@@ -285,7 +285,7 @@ fn a_flipped_byte_of_a_file_is_refused_or_does_no_harm() {
 }
 
 #[test]
-fn what_is_durable_outlives_a_loss_of_power() {
+fn durable_writes_survive_a_power_loss() {
     for stays in [|_| false, |number: usize| number.is_multiple_of(2), |number| number % 3 == 1] {
         let mut file = Volatile::default();
         for round in 0..20_u32 {
@@ -357,7 +357,7 @@ fn every_flipped_or_missing_byte_of_a_sealed_record_is_noticed() {
 }
 
 #[test]
-fn an_encrypted_record_does_not_show_what_it_is_and_looks_different_each_time() {
+fn an_encrypted_record_hides_its_plaintext_and_differs_on_each_write() {
     let inner = Arc::new(Memory::default());
     let sealed = Sealed::new(Arc::clone(&inner), some_keys());
     let value = b"a secret that is long enough to be found";
@@ -370,7 +370,7 @@ fn an_encrypted_record_does_not_show_what_it_is_and_looks_different_each_time() 
 }
 
 #[test]
-fn keys_rotate_and_one_that_is_not_known_is_named() {
+fn keys_rotate_and_the_error_for_an_unknown_key_names_it() {
     let inner = Arc::new(Memory::default());
     let with = |newest, older: &[u8], plain| {
         let older = older.iter().copied().map(key).collect();
@@ -420,7 +420,7 @@ fn records_are_read_whether_the_key_or_one_derived_from_it_has_sealed_them() {
 }
 
 #[tokio::test]
-async fn a_backend_that_was_taken_away_is_closed_for_all_and_a_failed_write_raises_the_alarm() {
+async fn a_closed_backend_fails_for_all_holders_and_a_failed_write_raises_the_alarm() {
     let alarm = Alarm::default();
     let inner = Failing { inner: Memory::default(), left: AtomicUsize::new(2) };
     let guarded = Arc::new(Guarded::new(inner, &alarm, &Arc::default()));
@@ -442,7 +442,7 @@ async fn a_backend_that_was_taken_away_is_closed_for_all_and_a_failed_write_rais
 }
 
 #[test]
-fn a_file_of_another_release_is_no_damage() {
+fn a_file_of_another_format_version_is_reported_as_unsupported_not_corrupt() {
     let folder = Folder::new();
     drop(Disk::open(&folder.file()).unwrap());
     let mut bytes = std::fs::read(folder.file()).unwrap();

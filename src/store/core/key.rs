@@ -94,7 +94,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_key_has_a_length_and_no_control_characters() {
+    fn a_key_is_non_empty_bounded_and_has_no_control_characters() {
         assert!(Key::new("routes/web ü").is_ok());
         assert!(Key::new(&"k".repeat(MAX_KEY)).is_ok());
         for text in ["", "a\nb", "a\0", &"k".repeat(MAX_KEY + 1)] {

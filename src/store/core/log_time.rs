@@ -82,7 +82,7 @@ mod tests {
     }
 
     #[test]
-    fn a_leader_whose_clock_is_far_ahead_of_most_is_held_to_theirs() {
+    fn a_leader_clock_far_ahead_of_the_majority_is_clamped() {
         let clocks = received_at(&[(2, HOUR), (3, HOUR + 50)]);
         let stamp = clocks.stamp(1, 2 * HOUR, &VOTERS, at(100));
         assert_eq!(stamp.at_ms, HOUR + 50 + 10_000);
@@ -107,7 +107,7 @@ mod tests {
     }
 
     #[test]
-    fn of_two_clocks_nobody_knows_which_is_wrong() {
+    fn the_leader_clock_is_not_clamped_without_a_majority_of_recent_readings() {
         for clocks in [received_at(&[(2, HOUR)]), received_at(&[(2, HOUR), (9, HOUR)]), Clocks::default()] {
             assert_eq!(clocks.stamp(1, 2 * HOUR, &VOTERS, at(100)).ahead, None);
         }

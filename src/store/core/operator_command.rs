@@ -256,7 +256,7 @@ mod tests {
     }
 
     #[test]
-    fn what_makes_sense_is_done() {
+    fn valid_commands_produce_their_membership_steps() {
         for (verb, node, expected) in [
             ("add", "n5", vec![MembershipStep::AddLearner(5)]),
             ("add", "0000000000000005", vec![MembershipStep::AddLearner(5)]),
@@ -273,7 +273,7 @@ mod tests {
     }
 
     #[test]
-    fn what_makes_none_is_refused_with_the_reason() {
+    fn invalid_commands_are_rejected_with_a_reason() {
         let mut odd = membership();
         odd.tombstones.insert(5);
         for (verb, node, membership, expected) in [
@@ -293,7 +293,7 @@ mod tests {
     }
 
     #[test]
-    fn no_voter_is_removed_if_those_that_are_left_could_not_decide() {
+    fn a_voter_is_not_removed_if_the_rest_would_lack_a_quorum() {
         let mut membership = membership();
         let mut silent = |id: u64| {
             membership.nodes.entry(id).and_modify(|entry| entry.is_reachable = false);
@@ -310,7 +310,7 @@ mod tests {
     }
 
     #[test]
-    fn of_two_by_one_name_the_one_is_meant_that_the_order_can_be_about() {
+    fn a_duplicate_name_resolves_to_the_node_that_the_command_can_apply_to() {
         let mut membership = membership();
         let twin = NodeEntry {
             name: "n3".into(),

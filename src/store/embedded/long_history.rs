@@ -370,7 +370,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_a_full_disk_did_not_take_is_written_later() {
+    async fn history_that_failed_to_write_on_a_full_disk_is_written_later() {
         let disk = Arc::new(Full::default());
         let history = HistoryStore::new(&["routes/"]);
         history.disk.swap(Arc::new(Some(Arc::clone(&disk) as _)));

@@ -271,7 +271,7 @@ mod tests {
     }
 
     #[test]
-    fn whoever_is_wanted_comes_first_and_whoever_is_doubted_last() {
+    fn the_preferred_server_comes_first_and_doubtful_servers_last() {
         let mut peers = [1, 2, 3, 4, 5].map(server);
         peers[1].state = PeerState::Suspect;
         peers[2].store = None;

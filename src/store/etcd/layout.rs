@@ -190,7 +190,7 @@ mod tests {
     }
 
     #[test]
-    fn keys_notes_and_strangers_are_told_apart() {
+    fn etcd_keys_are_classified_as_kv_note_or_other() {
         let (layout, op) = (layout(), OpId { client: 7, sequence: 255 });
         assert_eq!(layout.classify(&layout.kv("routes/web")), KeyKind::Kv(b"routes/web"));
         assert_eq!(layout.classify(&layout.note_key(op)), KeyKind::Note);
@@ -200,7 +200,7 @@ mod tests {
     }
 
     #[test]
-    fn the_end_of_a_prefix_is_the_first_key_behind_it() {
+    fn the_range_end_of_a_prefix_sorts_after_its_keys_and_excludes_others() {
         let layout = layout();
         for (prefix, inside, outside) in
             [("", "\u{10ffff}", ""), ("p/", "p/\u{10ffff}", "p0"), ("a", "aé", "b")]
@@ -214,7 +214,7 @@ mod tests {
     }
 
     #[test]
-    fn a_note_answers_as_the_write_was_and_forgets_what_is_too_long() {
+    fn a_note_replays_the_result_of_its_write_unless_it_is_too_large() {
         let found = |length| Versioned {
             value: vec![1; length].into(),
             created: Revision(3),

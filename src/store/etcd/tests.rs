@@ -225,7 +225,7 @@ fn base64(bytes: impl AsRef<[u8]>) -> String {
 }
 
 #[tokio::test]
-async fn values_are_what_other_clients_see_and_put() {
+async fn values_are_interoperable_with_other_etcd_clients() {
     let Some((store, etcd)) = open().await else { return };
     let mut watch = store.watch("routes/", Revision(0));
     put(&store, "routes/web", "ours").await;
@@ -262,7 +262,7 @@ async fn another_member_is_asked_when_one_is_gone() {
 }
 
 #[tokio::test]
-async fn without_any_member_all_fails_with_its_address() {
+async fn without_a_reachable_member_every_operation_fails_as_unreachable() {
     let gone: Arc<str> = free_url().into();
     let store = EtcdStore::new("tests", params(&[&gone]));
     let read = store.get(&key("a"), Level::Eventual).await;
@@ -274,7 +274,7 @@ async fn without_any_member_all_fails_with_its_address() {
 }
 
 #[tokio::test]
-async fn a_beginning_is_replaced_at_one_moment() {
+async fn a_prefix_is_replaced_atomically() {
     let Some((store, _etcd)) = open().await else { return };
     for name in ["p/a", "p/b", "p/c", "q"] {
         put(&store, name, "old").await;
@@ -292,7 +292,7 @@ async fn a_beginning_is_replaced_at_one_moment() {
 }
 
 #[tokio::test]
-async fn writers_that_meet_lose_no_write() {
+async fn concurrent_writers_lose_no_write() {
     let Some((store, _etcd)) = open().await else { return };
     put(&store, "n", "0").await;
     let count = async |store: EtcdStore| {
@@ -314,7 +314,7 @@ async fn writers_that_meet_lose_no_write() {
 }
 
 #[tokio::test]
-async fn a_write_of_which_nobody_knew_the_end_is_settled_by_asking_again() {
+async fn a_retried_write_with_an_unknown_outcome_returns_its_first_result() {
     let Some((store, _etcd)) = open().await else { return };
     put(&store, "a", "1").await;
     // The key would be written if it did not exist. The write changes nothing now, so only its note is written.
@@ -330,7 +330,7 @@ async fn a_write_of_which_nobody_knew_the_end_is_settled_by_asking_again() {
 }
 
 #[tokio::test]
-async fn pages_of_large_values_are_whole() {
+async fn large_values_are_paged_without_loss() {
     let Some((store, _etcd)) = open().await else { return };
     // Together larger than one response may be, with values of which a page contains three.
     let large = bytes::Bytes::from(vec![b'x'; 400 * 1024]);
@@ -397,7 +397,7 @@ async fn a_watch_ends_if_etcd_was_restored_or_is_another_one() {
 }
 
 #[tokio::test]
-async fn it_is_looked_back_as_far_as_etcd_remembers() {
+async fn past_revisions_can_be_read_until_etcd_compacts_them() {
     let Some((store, etcd)) = open().await else { return };
     let mut revisions = Vec::new();
     for value in ["1", "2", "3"] {
@@ -423,7 +423,7 @@ async fn it_is_looked_back_as_far_as_etcd_remembers() {
 }
 
 #[tokio::test]
-async fn a_user_of_etcd_needs_the_right_to_the_prefix_alone() {
+async fn an_etcd_user_needs_permission_only_for_the_prefix() {
     let Some((_, etcd)) = open().await else { return };
     let prefix = "outrigger/tests/";
     let right =

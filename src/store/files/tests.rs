@@ -41,7 +41,7 @@ fn begun(folder: &Folder, keys: &StoreKeys) -> (OpenFiles, Files) {
 }
 
 #[test]
-fn no_empty_log_takes_the_place_of_one_that_is_gone_or_damaged() {
+fn a_lost_or_damaged_log_is_not_silently_replaced_by_an_empty_one() {
     let (folder, keys) = founded("log-gone");
     let log = log_path(&folder.0);
     fs::write(&log, b"").unwrap();
@@ -55,7 +55,7 @@ fn no_empty_log_takes_the_place_of_one_that_is_gone_or_damaged() {
 }
 
 #[test]
-fn a_node_that_begins_anew_keeps_the_old_file_and_votes_in_no_earlier_term() {
+fn a_reset_node_keeps_the_old_file_and_votes_in_no_earlier_term() {
     let (folder, keys) = founded("anew");
     fs::write(log_path(&folder.0), vec![b'x'; 10_000]).unwrap();
     let (closing, files) = begun(&folder, &keys);
@@ -71,7 +71,7 @@ fn a_node_that_begins_anew_keeps_the_old_file_and_votes_in_no_earlier_term() {
 }
 
 #[test]
-fn what_was_kept_by_quorum_and_is_gone_is_taken_over_before_anything_is_answered() {
+fn lost_quorum_records_are_replaced_by_a_file_marked_for_resync() {
     let (folder, keys) = founded("records-gone");
     let entries = |files: &Files| files.records.range(Table::Log, Span::ALL, 9).unwrap().len();
     let (closing, files) = open(&folder, &keys).unwrap();

@@ -26,7 +26,7 @@ fn backend() -> Arc<dyn StorageBackend> {
 }
 
 #[test]
-fn what_is_written_is_loaded_and_what_is_removed_is_not() {
+fn written_records_are_loaded_and_removed_ones_are_not() {
     let backend = backend();
     let key = |number: usize| Key::new(&format!("space/{number}")).unwrap();
     let stamp = Stamp { ms: 5, count: 1, writer: 9 };
@@ -56,7 +56,7 @@ fn what_is_written_is_loaded_and_what_is_removed_is_not() {
 }
 
 #[test]
-fn what_a_later_release_has_written_is_named_and_all_else_is_read() {
+fn records_of_a_later_release_are_reported_and_all_others_are_loaded() {
     let backend = backend();
     let stamp = Stamp { ms: 5, count: 1, writer: 9 };
     let record = Record { stamp, op: OpId { client: 3, sequence: 4 }, value: Some("v".into()) };
@@ -73,7 +73,7 @@ fn what_a_later_release_has_written_is_named_and_all_else_is_read() {
 }
 
 #[test]
-fn what_the_fuzzer_begins_with_is_what_servers_say_and_write() {
+fn the_fuzz_seeds_are_valid_packets_and_disk_records() {
     let said = bodies::packet(include_bytes!("../../../tests/fuzz/seeds/store_bodies/packet")).unwrap();
     assert_eq!(said.messages.len(), 19, "one of each kind that the first release has");
     let said = bodies::packet(include_bytes!("../../../tests/fuzz/seeds/store_bodies/settled")).unwrap();
@@ -101,7 +101,7 @@ fn what_the_fuzzer_begins_with_is_what_servers_say_and_write() {
 }
 
 #[test]
-fn a_token_is_read_as_it_was_written_and_not_otherwise() {
+fn a_session_token_round_trips_and_malformed_ones_are_rejected() {
     let mut token = Token::default();
     for number in 0..2 * MAX_SESSION_KEYS as u64 {
         let stamp = Stamp { ms: u64::MAX, count: u32::MAX, writer: u64::MAX - number };
@@ -118,7 +118,7 @@ fn a_token_is_read_as_it_was_written_and_not_otherwise() {
 }
 
 #[test]
-fn keyspaces_are_the_same_if_names_levels_and_numbers_are() {
+fn the_keyspace_digest_covers_names_levels_and_counts_but_not_timeouts() {
     let of = |spaces: &[(&str, Keyspace)]| {
         Keyspaces::new(spaces.iter().map(|(name, space)| ((*name).to_owned(), *space)).collect()).digest()
     };
@@ -142,7 +142,7 @@ fn keyspaces_are_the_same_if_names_levels_and_numbers_are() {
 }
 
 #[test]
-fn who_has_other_keyspaces_counts_until_it_has_the_same_or_is_gone() {
+fn a_peer_with_other_keyspaces_counts_as_a_mismatch_until_it_agrees_or_leaves() {
     let own = Keyspaces::default();
     let (same, other) = (own.digest(), own.digest() ^ 1);
     let mut agreement = Agreement::new(own);

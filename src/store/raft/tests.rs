@@ -110,7 +110,7 @@ async fn indexes(log: &mut LogStore, from: u64, before: u64) -> Vec<u64> {
 }
 
 #[test]
-fn what_is_acknowledged_outlives_a_loss_of_power() {
+fn acknowledged_entries_and_votes_survive_a_power_loss() {
     for stays in [|_| false, |number: usize| number % 2 == 1] {
         runtime().block_on(async {
             let mut file = Volatile::default();
@@ -207,7 +207,7 @@ fn a_limited_read_gives_at_least_one_entry_and_not_much_more_than_its_limit() {
 }
 
 #[test]
-fn a_write_that_fails_is_told_and_nothing_is_written_after_it() {
+fn a_failed_write_is_reported_and_nothing_is_written_after_it() {
     runtime().block_on(async {
         let failing = Arc::new(Failing { inner: Memory::default(), left: AtomicUsize::new(3) });
         let backend: Arc<dyn StorageBackend> = Arc::<Failing>::clone(&failing);
@@ -255,7 +255,7 @@ fn a_log_with_a_missing_or_damaged_entry_is_not_opened() {
 }
 
 #[test]
-fn readers_hear_of_a_revision_when_it_is_applied() {
+fn readers_are_notified_when_a_revision_is_applied() {
     runtime().block_on(async {
         let backend: Arc<dyn StorageBackend> = Arc::new(Memory::default());
         let (_log, mut machine, state) = open(&backend).unwrap();
@@ -366,7 +366,7 @@ fn a_snapshot_that_was_built_late_does_not_replace_a_newer_one() {
 /// openraft #1511: a leader that continued in its term after it was killed did not know what it had acknowledged, and
 /// with the agreement of others, responded with less. The first entry of a new term prevents this.
 #[test]
-fn a_leader_that_was_killed_leads_again_in_a_later_term_only_and_with_all_that_it_acknowledged() {
+fn a_killed_leader_leads_again_only_in_a_later_term_and_keeps_acknowledged_writes() {
     runtime().block_on(async {
         let backend: Arc<dyn StorageBackend> = Arc::new(Memory::default());
         let first = lone_voter(&backend).await;
@@ -407,7 +407,7 @@ async fn lone_voter(backend: &Arc<dyn StorageBackend>) -> Node {
 }
 
 #[test]
-fn a_replica_that_was_started_again_elects_nobody_before_its_promise_to_the_leader_is_over() {
+fn a_restarted_replica_grants_no_vote_until_its_promise_to_the_leader_expires() {
     let backend: Arc<dyn StorageBackend> = Arc::new(Memory::default());
     let ballot = protocol::write(&Ballot::new(Vote::new(1 << 20, 7), Some(log_id(1 << 19, 1 << 20))));
     let call = |method| Call {
@@ -441,7 +441,7 @@ fn a_replica_that_was_started_again_elects_nobody_before_its_promise_to_the_lead
 }
 
 #[test]
-fn a_message_with_too_many_entries_or_commands_is_refused_before_there_is_room_for_them() {
+fn a_message_with_too_many_entries_or_commands_is_rejected_before_allocation() {
     let vote = Vote::new_committed(3, 1);
     let message = |count: u64| {
         let entries = (1..=count).map(|index| entry(3, index, 1)).collect();

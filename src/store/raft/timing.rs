@@ -128,7 +128,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_leader_without_a_quorum_speaks_for_a_while_and_is_silent_long_enough_for_an_election() {
+    fn a_leader_without_a_quorum_periodically_pauses_heartbeats_to_allow_an_election() {
         let ms = Duration::from_millis;
         let silence = HeartbeatPause::new(Timing { heartbeat: ms(200), election_timeout: ms(300) });
         let silent: Vec<u64> =

@@ -136,7 +136,7 @@ pub(in crate::store) async fn inspected(folder: &Folder, keys: &StoreKeys) -> Po
 }
 
 #[tokio::test]
-async fn a_store_goes_on_with_all_that_the_disk_has_and_watchers_learn_that_they_missed_something() {
+async fn a_recovered_store_keeps_all_data_on_disk_and_watchers_learn_of_the_gap() {
     let folder = Folder::new("goes-on");
     let key = StoreKey::parse(&"5a".repeat(32)).unwrap();
     let keys = StoreKeys { keys: vec![key], reads_plain: false };
@@ -208,7 +208,7 @@ pub(in crate::store) fn open(
 }
 
 #[test]
-fn there_is_nothing_to_go_on_from_without_a_log() {
+fn recovery_fails_without_a_usable_log() {
     let folder = Folder::new("nothing");
     let keys = StoreKeys::default();
     assert_eq!(inspect(&folder.0, &keys).unwrap_err().kind(), io::ErrorKind::NotFound);
@@ -221,7 +221,7 @@ fn there_is_nothing_to_go_on_from_without_a_log() {
 }
 
 #[tokio::test]
-async fn a_log_that_was_left_behind_is_put_aside_and_one_that_is_gone_is_missed() {
+async fn a_superseded_log_is_set_aside_and_a_missing_one_is_reported() {
     let folder = Folder::new("left");
     let keys = StoreKeys::default();
     let server = Server::start(&folder, &keys).await;
@@ -247,7 +247,7 @@ async fn a_log_that_was_left_behind_is_put_aside_and_one_that_is_gone_is_missed(
 }
 
 #[test]
-fn what_is_kept_by_quorum_outlives_a_log_and_goes_to_no_other_store() {
+fn quorum_records_survive_a_log_replacement_and_are_rejected_by_another_store() {
     let folder = Folder::new("records");
     let keys = StoreKeys::default();
     let open = || open(&folder, &keys);
@@ -276,7 +276,7 @@ fn what_is_kept_by_quorum_outlives_a_log_and_goes_to_no_other_store() {
 }
 
 #[tokio::test]
-async fn a_log_is_made_shorter_by_its_bytes() {
+async fn a_snapshot_is_triggered_by_the_size_of_the_log_in_bytes() {
     let folder = Folder::new("bytes");
     let keys = StoreKeys::default();
     let server = Server::start(&folder, &keys).await;

@@ -107,7 +107,7 @@ async fn pair() -> ([Store; 2], Running) {
 }
 
 #[tokio::test]
-async fn a_change_is_told_to_be_of_whoever_asked_for_it() {
+async fn a_change_records_the_requesting_user_as_its_author() {
     let ([server, client], _running) = pair().await;
     let key = Key::new("a").unwrap();
     for store in [&server, &client.on_behalf_of("user/alice")] {
@@ -120,7 +120,7 @@ async fn a_change_is_told_to_be_of_whoever_asked_for_it() {
 }
 
 #[tokio::test]
-async fn whoever_may_not_write_does_not_write_by_quorum_either() {
+async fn an_unauthorized_writer_is_denied_quorum_writes_too() {
     let ([server, client], _running) = started(1, &[Writer::Service("web".into())]).await;
     let key = Key::new("sessions/1").unwrap();
     let done = async |store: &Store| {
@@ -145,7 +145,7 @@ async fn whoever_may_not_write_does_not_write_by_quorum_either() {
 }
 
 #[tokio::test]
-async fn a_keyspace_whose_servers_are_all_down_cannot_be_reached_and_nothing_has_happened() {
+async fn reads_and_writes_fail_as_unreachable_when_all_servers_of_a_keyspace_are_down() {
     let ([_, client], running) = started(1, &[]).await;
     let closed = std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
     running._peers.send_modify(|peers| {
@@ -159,7 +159,7 @@ async fn a_keyspace_whose_servers_are_all_down_cannot_be_reached_and_nothing_has
 }
 
 #[tokio::test]
-async fn a_server_that_has_found_no_store_does_not_answer_for_one() {
+async fn reads_fail_until_the_store_is_bootstrapped() {
     let ([server, client], _running) = started(3, &[]).await;
     let key = Key::new("a").unwrap();
     let (of_server, of_client) =

@@ -197,7 +197,7 @@ fn a_path_of_any_length_gives_a_line_of_bounded_length() {
 
 proptest! {
     #[test]
-    fn nothing_a_client_sends_leaves_its_field(host: Vec<u8>, path: String, id: Vec<u8>) {
+    fn client_input_cannot_escape_its_log_field(host: Vec<u8>, path: String, id: Vec<u8>) {
         let hostile = AccessRecord { host: &host, path: &path, request_id: &id, ..record() };
         let json = line(LogFormat::Json, &hostile);
         let read: serde_json::Value = serde_json::from_str(&json).unwrap();
@@ -212,7 +212,7 @@ proptest! {
 }
 
 #[test]
-fn filters_and_samples_let_failed_requests_pass() {
+fn filters_and_sampling_keep_failed_requests() {
     let mut rng = fastrand::Rng::with_seed(1);
     let good = record();
     let slow = AccessRecord { duration: Duration::from_secs(2), ..record() };
@@ -234,7 +234,7 @@ fn filters_and_samples_let_failed_requests_pass() {
 }
 
 #[test]
-fn a_sample_takes_about_its_share() {
+fn sampling_logs_about_the_configured_fraction() {
     let params = AccessLogParams { sample: 0.25, ..params(LogFormat::Json) };
     let mut rng = fastrand::Rng::with_seed(5);
     let taken = (0..10_000).filter(|_| should_log(&params, &record(), &mut rng)).count();
@@ -272,7 +272,7 @@ fn a_slow_sink_makes_lines_drop_and_count_and_never_blocks_a_worker() {
 }
 
 #[test]
-fn long_lines_fill_the_queue_by_their_bytes() {
+fn the_queue_is_also_bounded_by_bytes() {
     let (entered, was_entered) = mpsc::channel();
     let (release, blocked_on) = mpsc::channel();
     let (mut writer, _owner, dropped) =
@@ -288,7 +288,7 @@ fn long_lines_fill_the_queue_by_their_bytes() {
 }
 
 #[test]
-fn a_sink_whose_reader_is_gone_drops_lines_and_goes_on() {
+fn a_closed_sink_drops_and_counts_lines_without_stopping_the_writer() {
     let (mut writer, owner, dropped) = start(params(LogFormat::Json), Closed);
     for round in 1..=3 {
         writer.record(&record());
@@ -301,7 +301,7 @@ fn a_sink_whose_reader_is_gone_drops_lines_and_goes_on() {
 }
 
 #[test]
-fn a_file_that_was_moved_away_is_made_anew_on_reopen() {
+fn a_rotated_file_is_recreated_on_reopen() {
     let directory = std::env::temp_dir().join(format!("outrigger-access-log-{}", std::process::id()));
     std::fs::create_dir_all(&directory).unwrap();
     let (path, moved) = (directory.join("access.log"), directory.join("access.log.1"));

@@ -171,7 +171,7 @@ mod tests {
     }
 
     #[test]
-    fn lists_are_lists_whatever_is_in_them() {
+    fn lists_become_json_arrays_for_any_element_type() {
         let texts = ["a, b", "\"quoted\" \\ [x]", "new\nline\u{1b}\u{202e}", ""];
         assert_eq!(read(&texts), Some(Value::from(texts.to_vec())));
         assert_eq!(read(&[1, 2]), Some(Value::from(vec![1, 2])));

@@ -153,7 +153,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn no_more_gauges_are_named_like_a_counter_without_total() {
+    fn no_new_gauge_shares_its_name_with_a_counter_minus_total() {
         let is_known = |name: &str| FAMILIES.iter().any(|family| family.name == name);
         let pairs = FAMILIES.iter().filter(|family| is_known(&format!("{}_total", family.name)));
         let known = [&DOWNSTREAM_CONNECTIONS, &TCP_CONNECTIONS, &PASSTHROUGH_CONNECTIONS];

@@ -290,7 +290,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_told_is_shown_under_its_labels() {
+    fn recorded_values_are_rendered_with_their_labels() {
         let text = rendered(|metrics| {
             metrics.set_members(MemberCounts { alive: 5, suspect: 1, dead: 2, left: 3 });
             metrics.record_message(GossipKind::PushPull, GossipSide::Received, 700);

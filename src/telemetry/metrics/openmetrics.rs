@@ -48,7 +48,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_family_has_a_name_that_no_other_one_has() {
+    fn a_counter_whose_name_would_collide_with_a_gauge_gets_type_unknown() {
         let text = "# HELP a_total The \"a\".\n# TYPE a_total counter\na_total{x=\"1\"} 2\n\n# TYPE b gauge\nb 1\n\
                     # HELP b_total All.\n# TYPE b_total counter\nb_total 3\n";
         assert_eq!(

@@ -90,7 +90,7 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_be_read_is_left_out() {
+    fn unparsable_proc_values_are_omitted() {
         assert_eq!(cpu_seconds(""), None);
         assert_eq!(resident_bytes("VmRSS:\t  12 kB\n"), Some(12.0 * 1024.0));
         assert_eq!(resident_bytes("VmRSS: many"), None);

@@ -47,7 +47,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_caller_has_one_number_and_too_many_share_one() {
+    fn each_caller_has_a_stable_label_and_excess_callers_share_the_overflow_label() {
         let registry = Registry::new(10, 1);
         let of = |name: &str| CallerLabel::resolve(&registry, name);
         assert_eq!(of("web"), of("web"));

@@ -94,7 +94,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_address_of_a_collector() {
+    fn invalid_collector_urls_are_rejected() {
         for text in [
             "",
             "collector:4317",

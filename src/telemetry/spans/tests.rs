@@ -163,7 +163,7 @@ fn a_request_and_its_attempt_are_read_as_they_were_written() {
 }
 
 #[test]
-fn a_call_of_grpc_is_named_by_its_method_and_judged_by_its_status() {
+fn a_grpc_span_is_named_by_its_method_and_classified_by_its_status() {
     let position = position();
     let call = RequestInfo { call: CallKind::Grpc, path: "/shop.Cart/Add", ..exchange(&position) };
     // The status, whether it is a server error, and whether it is a client error.
@@ -183,7 +183,7 @@ fn a_call_of_grpc_is_named_by_its_method_and_judged_by_its_status() {
 }
 
 #[test]
-fn errors_are_called_after_whose_they_are() {
+fn the_error_type_is_the_application_status_or_the_upstream_failure_reason() {
     let position = position();
     let because = |hop, reason| Some(Failure { hop, reason });
     for (status, flag, failure, expected) in [
@@ -211,7 +211,7 @@ fn errors_are_called_after_whose_they_are() {
 }
 
 #[test]
-fn what_clients_choose_cannot_make_a_span_large() {
+fn client_input_cannot_make_a_span_large() {
     let position = position();
     let path = format!("/{}", "é".repeat(40_000));
     let long = RequestInfo { path: &path, method: "BREW", host: b"\xff", ..exchange(&position) };
@@ -231,7 +231,7 @@ fn what_clients_choose_cannot_make_a_span_large() {
 }
 
 #[test]
-fn a_share_takes_as_many_traces_as_it_says() {
+fn the_sample_rate_sets_the_fraction_of_sampled_traces() {
     let mut rng = fastrand::Rng::with_seed(3);
     let taken = |share: f64, rng: &mut fastrand::Rng| {
         let rules = SpanRules { sample_rate: share, ..RULES };
@@ -245,7 +245,7 @@ fn a_share_takes_as_many_traces_as_it_says() {
 }
 
 #[tokio::test]
-async fn a_full_queue_drops_spans_and_a_full_batch_wakes_whoever_sends() {
+async fn a_full_queue_drops_spans_and_a_full_batch_wakes_the_exporter() {
     let params = BatchParams { queue: 5, size: 3, ..BatchParams::default() };
     let (queue, mut waiting) = span_queue(&params, metrics::Counter::noop());
     let (position, mut writer) = (position(), queue.writer());

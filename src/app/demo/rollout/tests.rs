@@ -84,7 +84,7 @@ fn up_to_bad() -> Rollout {
 }
 
 #[test]
-fn a_change_is_refused_a_version_arrives_though_the_leader_dies_and_a_bad_one_goes_back() {
+fn the_scenario_rejects_a_change_promotes_despite_failover_and_rolls_back_a_bad_version() {
     let mut rollout = up_to_bad();
     let back = look(Some("api-1"), Some((0, "rolled_back")));
     assert_eq!(rollout.next(&back, at(17_300)), None);
@@ -115,7 +115,7 @@ fn only_the_bad_version_may_answer_with_errors_and_only_while_it_is_bad() {
 }
 
 #[test]
-fn a_bad_version_that_still_gets_requests_after_it_went_back_is_a_fault() {
+fn a_bad_version_that_gets_requests_after_rollback_is_a_fault() {
     let mut rollout = up_to_bad();
     rollout.next(&look(Some("api-1"), Some((0, "rolled_back"))), at(17_300));
     send(&mut rollout, 0, at(17_300));
@@ -126,7 +126,7 @@ fn a_bad_version_that_still_gets_requests_after_it_went_back_is_a_fault() {
 }
 
 #[test]
-fn whatever_does_not_go_on_ends_the_show_with_a_fault() {
+fn an_unexpected_outcome_ends_the_scenario_with_a_fault() {
     let leads = Some("api-2");
     let mut good_goes_back = up_to_start();
     let back = look(leads, Some((0, "rolled_back")));
@@ -154,7 +154,7 @@ fn whatever_does_not_go_on_ends_the_show_with_a_fault() {
 }
 
 #[test]
-fn a_version_that_arrives_under_one_leader_or_skips_a_step_shows_nothing() {
+fn a_promotion_without_a_leader_change_or_with_a_skipped_step_is_a_fault() {
     let mut rollout = up_to_start();
     rollout.next(&look(None, Some((10, "running"))), at(3_200));
     rollout.next(&look(Some("api-2"), Some((100, "promoted"))), at(9_000));

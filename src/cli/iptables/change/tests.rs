@@ -35,7 +35,7 @@ fn everything() -> FirewallRules {
 }
 
 #[test]
-fn what_is_installed_is_told_from_what_others_installed() {
+fn own_rules_are_distinguished_from_foreign_rules() {
     assert_eq!(installed().lines().len(), 5, "{:?}", installed().lines());
     assert!(installed().redirects());
     assert_eq!(installed().listener_ports(), [15001, 15006]);
@@ -43,7 +43,7 @@ fn what_is_installed_is_told_from_what_others_installed() {
 }
 
 #[test]
-fn applying_again_fills_the_chains_anew_and_adds_no_second_jump() {
+fn applying_again_refills_the_chains_and_adds_no_second_jump() {
     let text = installed().script(&everything());
     assert!(text.starts_with("*nat\n:OUTRIGGER_INBOUND - [0:0]\n:OUTRIGGER_OUTBOUND - [0:0]\n"), "{text}");
     assert!(!text.contains(" PREROUTING") && !text.contains(" OUTPUT"), "{text}");
@@ -51,7 +51,7 @@ fn applying_again_fills_the_chains_anew_and_adds_no_second_jump() {
 }
 
 #[test]
-fn jumps_that_are_double_or_have_another_form_are_replaced_where_they_were() {
+fn duplicate_or_outdated_jumps_are_replaced_in_place() {
     let before = FirewallRules::saved(JUMPS_BEFORE);
     let text = before.script(&everything());
     assert_eq!(text.matches("-D OUTPUT -p tcp -j OUTRIGGER_OUTBOUND\n").count(), 2, "{text}");
@@ -60,7 +60,7 @@ fn jumps_that_are_double_or_have_another_form_are_replaced_where_they_were() {
 }
 
 #[test]
-fn the_way_back_leads_to_what_was_there() {
+fn the_rollback_script_restores_the_previous_rules() {
     let text = everything().script(&installed());
     for line in installed().lines().into_iter().filter(|line| line.starts_with("-A OUTRIGGER")) {
         assert!(text.contains(line), "{line} in {text}");
@@ -89,7 +89,7 @@ COMMIT
 }
 
 #[test]
-fn a_direction_that_is_not_wanted_any_more_goes() {
+fn the_chain_of_a_disabled_direction_is_removed() {
     let outbound_only = RedirectRules { inbound: None, ..RedirectRules::everything() };
     let text = installed().script(&FirewallRules::wanted(&outbound_only, Family::V4));
     assert!(text.contains("-D PREROUTING -p tcp -m tcp"), "{text}");
@@ -99,7 +99,7 @@ fn a_direction_that_is_not_wanted_any_more_goes() {
 }
 
 #[test]
-fn at_rest_no_new_connection_is_redirected_and_the_listeners_are_remembered() {
+fn rules_without_redirect_redirect_nothing_and_keep_the_listener_ports() {
     let table = FirewallRules::Table(RedirectRules::everything().nft(true));
     for active in [installed(), table] {
         let rest = active.without_redirect();
@@ -110,7 +110,7 @@ fn at_rest_no_new_connection_is_redirected_and_the_listeners_are_remembered() {
 }
 
 #[test]
-fn a_script_of_nft_takes_the_place_of_the_table_that_is_there() {
+fn an_nft_script_replaces_the_existing_table() {
     let now = FirewallRules::Table(String::new());
     let text = now.script(&FirewallRules::Table("table inet outrigger {\n}\n".to_owned()));
     assert_eq!(text, "table inet outrigger {}\ndelete table inet outrigger\ntable inet outrigger {\n}\n");

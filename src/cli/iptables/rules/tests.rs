@@ -9,7 +9,7 @@ fn lines(interception: &RedirectRules, family: Family) -> String {
 }
 
 #[test]
-fn everything_is_redirected_but_what_must_not_be_ipv4() {
+fn ipv4_rules_redirect_all_traffic_except_the_exclusions() {
     let expected = "\
 -A OUTRIGGER_INBOUND -p tcp -m multiport --dports 22,7946:7947,15000:15020 -j RETURN
 -A OUTRIGGER_INBOUND -p tcp -j REDIRECT --to-ports 15006
@@ -25,7 +25,7 @@ fn everything_is_redirected_but_what_must_not_be_ipv4() {
 }
 
 #[test]
-fn everything_is_redirected_but_what_must_not_be_ipv6() {
+fn ipv6_rules_redirect_all_traffic_except_the_exclusions() {
     let expected = "\
 -A OUTRIGGER_INBOUND -p tcp -m multiport --dports 22,7946:7947,15000:15020 -j RETURN
 -A OUTRIGGER_INBOUND -p tcp -j REDIRECT --to-ports 15006
@@ -42,7 +42,7 @@ fn everything_is_redirected_but_what_must_not_be_ipv6() {
 }
 
 #[test]
-fn everything_is_redirected_but_what_must_not_be_nft() {
+fn nft_rules_redirect_all_traffic_except_the_exclusions() {
     let expected = r#"table inet outrigger {
   chain inbound {
     tcp dport { 22, 7946-7947, 15000-15020 } return comment "own ports, SSH, --skip-inbound"
@@ -76,14 +76,14 @@ fn everything_is_redirected_but_what_must_not_be_nft() {
 }
 
 #[test]
-fn without_ipv6_nft_leaves_it_alone() {
+fn nft_rules_skip_ipv6_when_it_is_disabled() {
     let script = RedirectRules::everything().nft(false);
     assert_eq!(script.matches("meta nfproto ipv6 return").count(), 2, "{script}");
     assert!(!script.contains("ip6 "), "{script}");
 }
 
 #[test]
-fn only_the_ports_that_were_asked_for_come_in() {
+fn only_the_listed_inbound_ports_are_redirected() {
     let ports = InboundPorts::Only("8080,9000-9010".parse().unwrap());
     let only = RedirectRules { inbound: Some((15006, ports)), ..RedirectRules::everything() };
     let text = lines(&only, Family::V4);
@@ -97,7 +97,7 @@ fn only_the_ports_that_were_asked_for_come_in() {
 }
 
 #[test]
-fn ports_to_leave_alone_are_left_alone_on_their_side() {
+fn skipped_ports_apply_only_to_their_direction() {
     let skipping = RedirectRules {
         skip_inbound: "9090".parse().unwrap(),
         skip_outbound: "3306,5432".parse().unwrap(),
@@ -128,7 +128,7 @@ fn a_direction_without_a_listener_gets_no_rules() {
 }
 
 #[test]
-fn an_application_beside_loopback_is_reached_without_coming_in_again() {
+fn traffic_to_a_non_loopback_application_is_not_redirected_inbound_again() {
     let application = non_loopback("10.0.0.5:8080".parse().unwrap());
     let text = lines(&RedirectRules { application, ..RedirectRules::everything() }, Family::V4);
     let past = "-m owner --uid-owner 1337 -d 10.0.0.5/32 -m multiport --dports 8080 -j RETURN";
@@ -162,7 +162,7 @@ fn more_ports_than_one_rule_takes_go_into_several() {
 }
 
 #[test]
-fn networks_are_left_alone_on_their_side_and_in_their_version() {
+fn skipped_networks_apply_only_to_their_direction_and_ip_version() {
     let networks = |text: &str| text.split(',').map(|network| network.parse().unwrap()).collect();
     let skipping = RedirectRules {
         skip_networks: networks("10.8.0.0/16,2001:db8::/32"),
@@ -183,7 +183,7 @@ fn networks_are_left_alone_on_their_side_and_in_their_version() {
 }
 
 #[test]
-fn each_user_who_is_excepted_is_excepted_everywhere() {
+fn each_exempt_user_appears_in_every_owner_rule() {
     let two = RedirectRules { users: vec![User(998), User(1337)], ..RedirectRules::everything() };
     let (one, both) = (lines(&RedirectRules::everything(), Family::V4), lines(&two, Family::V4));
     let of = |text: &str, user: &str| text.matches(&format!("--uid-owner {user} ")).count();

@@ -104,7 +104,7 @@ fn api(members: Vec<Member>) -> Vec<String> {
 }
 
 #[test]
-fn an_endpoint_is_who_stands_beside_the_service_and_may_be_routed_to() {
+fn a_routable_member_of_the_service_is_an_endpoint() {
     use Routable::{LastResort, No, Reduced, Yes};
     let one = |routable, change: &dyn Fn(&mut Facts)| {
         let mut facts = facts("api", 1);
@@ -129,12 +129,12 @@ fn an_endpoint_is_who_stands_beside_the_service_and_may_be_routed_to() {
 }
 
 #[test]
-fn a_node_is_an_endpoint_for_itself() {
+fn the_local_node_is_an_endpoint_of_its_own_service() {
     assert_eq!(api(vec![member(0, Routable::Yes, facts("api", 1))]), ["1"]);
 }
 
 #[test]
-fn the_last_resort_counts_only_where_there_is_nobody_else() {
+fn last_resort_members_are_used_only_without_other_endpoints() {
     let last = |port| member(u64::from(port), Routable::LastResort, facts("api", port));
     assert_eq!(api(vec![last(1), last(2)]), ["1", "2"]);
     assert_eq!(api(vec![last(1), member(3, Routable::Reduced, facts("api", 3))]), ["3s"]);
@@ -144,7 +144,7 @@ fn the_last_resort_counts_only_where_there_is_nobody_else() {
 }
 
 #[test]
-fn endpoints_are_in_the_order_of_their_addresses_whoever_tells_of_them_first() {
+fn endpoints_are_sorted_by_address_regardless_of_member_order() {
     let members = |ports: &[u16]| {
         ports.iter().map(|port| member(u64::from(90 - *port), Routable::Yes, facts("api", *port))).collect()
     };
@@ -153,7 +153,7 @@ fn endpoints_are_in_the_order_of_their_addresses_whoever_tells_of_them_first() {
 }
 
 #[test]
-fn of_several_lives_at_one_address_the_best_counts() {
+fn of_several_generations_at_one_address_the_most_routable_then_latest_wins() {
     let unwell = || Facts { health: Health::Unhealthy, ..facts("api", 1) };
     let life = |id, generation, routable, facts| Member { generation, ..member(id, routable, facts) };
     let suspected = life(1, 1, Routable::Reduced, facts("api", 1));
@@ -166,7 +166,7 @@ fn of_several_lives_at_one_address_the_best_counts() {
 }
 
 #[test]
-fn weight_and_tags_are_those_that_the_member_says() {
+fn an_endpoint_has_the_weight_and_tags_that_its_member_announces() {
     let tags = Tags::new([("zone".to_owned(), "eu-1".to_owned())]);
     let gathered = discover_endpoints(
         &[of_mesh("api")],
@@ -182,7 +182,7 @@ fn weight_and_tags_are_those_that_the_member_says() {
 }
 
 #[test]
-fn who_does_not_speak_what_the_service_speaks_is_left_out_and_told_of() {
+fn a_member_with_a_tls_mismatch_is_excluded_and_reported() {
     let outside = UpstreamTlsParams::External(ExternalTlsParams {
         server_name: None,
         roots: Roots::System,
@@ -206,7 +206,7 @@ fn who_does_not_speak_what_the_service_speaks_is_left_out_and_told_of() {
 }
 
 #[test]
-fn only_services_that_are_discovered_in_the_mesh_are_looked_for() {
+fn only_mesh_services_get_endpoints_from_members() {
     let listed = cluster("listed", EndpointSource::Static(Vec::new()), UpstreamTlsParams::Disabled);
     let view = view(vec![member(1, Routable::Yes, facts("listed", 1))]);
     let gathered = discover_endpoints(&[listed, of_mesh("api")], &view);
@@ -233,7 +233,7 @@ fn shown(fallen: &FailedInstances) -> Vec<String> {
 }
 
 #[test]
-fn where_a_member_died_is_remembered_until_somebody_takes_requests_there_again() {
+fn the_address_of_a_dead_member_stays_failed_until_it_serves_requests_again() {
     let usual = |port| member(u64::from(port), Routable::Yes, facts("api", port));
     let nowhere = FailedInstances::default();
     let one = fell(vec![dead(1), usual(2)], &nowhere);
@@ -251,7 +251,7 @@ fn where_a_member_died_is_remembered_until_somebody_takes_requests_there_again()
 }
 
 #[test]
-fn who_said_goodbye_did_not_fall() {
+fn a_member_that_left_or_was_draining_does_not_count_as_failed() {
     let gone = |state, facts| Member { state, ..member(1, Routable::No, facts) };
     let before = fell(vec![dead(1)], &FailedInstances::default());
     assert!(fell(vec![gone(MemberState::Left, facts("api", 1))], &before).is_empty());
@@ -265,7 +265,7 @@ fn who_said_goodbye_did_not_fall() {
 }
 
 #[test]
-fn only_what_the_members_still_say_is_remembered_of_the_dead() {
+fn a_failed_instance_is_dropped_when_its_member_leaves_the_view() {
     let before = fell(vec![dead(1), dead(2)], &FailedInstances::default());
     assert_eq!(shown(&before), ["10.0.0.1:1", "10.0.0.1:2"]);
     assert_eq!(shown(&fell(vec![dead(2)], &before)), ["10.0.0.1:2"]);
@@ -275,7 +275,7 @@ fn only_what_the_members_still_say_is_remembered_of_the_dead() {
 }
 
 #[test]
-fn the_last_resort_has_not_fallen_as_long_as_it_is_used() {
+fn a_last_resort_member_does_not_count_as_failed_while_in_use() {
     let last = |port| Member { routable: Routable::LastResort, ..dead(port) };
     let nowhere = FailedInstances::default();
     assert!(fell(vec![last(1), last(2)], &nowhere).is_empty());
@@ -284,7 +284,7 @@ fn the_last_resort_has_not_fallen_as_long_as_it_is_used() {
 }
 
 #[test]
-fn what_is_said_of_an_endpoint_is_found_by_its_address() {
+fn reported_health_is_looked_up_by_endpoint_address() {
     let unwell = Facts { health: Health::Unhealthy, ..facts("api", 2) };
     let view = view(vec![member(1, Routable::Reduced, facts("api", 1)), member(2, Routable::Yes, unwell)]);
     let instances = &discover_endpoints(&[of_mesh("api")], &view).instances["api"];

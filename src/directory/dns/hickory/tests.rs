@@ -193,7 +193,7 @@ async fn one_family_is_enough_even_if_the_server_fails_on_the_other() {
 }
 
 #[tokio::test]
-async fn an_alias_counts_for_the_ttl() {
+async fn a_cname_ttl_limits_the_ttl_of_the_answer() {
     // Servers return the alias and its target in one response.
     let records = vec![(CNAME, 7, wire_name("real.test")), a(90, [10, 0, 0, 1])];
     let resolver = resolver(vec![entry("alias.test", A, records)]).await;
@@ -239,7 +239,7 @@ async fn srv_gives_ports_weights_and_priorities() {
 }
 
 #[tokio::test]
-async fn each_way_to_have_no_endpoints_has_its_name() {
+async fn each_cause_of_an_empty_resolution_has_its_own_error() {
     let resolver = resolver(vec![
         entry("empty.test", A, Vec::new()),
         failing("refused.test", A, REFUSED),
@@ -268,7 +268,7 @@ async fn each_way_to_have_no_endpoints_has_its_name() {
 }
 
 #[tokio::test]
-async fn a_server_that_does_not_answer_is_told_from_one_that_says_no() {
+async fn a_silent_name_server_yields_a_timeout_error() {
     let resolver = asking(serve(Vec::new()).await, Duration::from_millis(50), SearchList::default());
     assert_eq!(resolver.resolve("silent.test", Some(80)).await, Err(DnsError::TimedOut));
 }

@@ -37,7 +37,7 @@ fn is_superseded<T>(outcome: &Result<T, CaError>) -> bool {
 }
 
 #[test]
-fn an_authority_is_restored_from_its_copy_with_all_that_it_knows() {
+fn an_authority_is_restored_from_its_copy_with_roots_leaves_and_revocations() {
     let (lost, found) = (CaDirectory::new(), CaDirectory::new());
     let authority = lost.init();
     let web = authority.issue(&order("web", "web-1"), start()).unwrap().signed.leaf;
@@ -63,7 +63,7 @@ fn an_authority_is_restored_from_its_copy_with_all_that_it_knows() {
 }
 
 #[test]
-fn lists_of_a_restored_authority_have_later_numbers_than_those_that_the_lost_one_may_have_made() {
+fn a_restored_authority_uses_higher_crl_numbers_than_the_lost_one() {
     let (lost, found) = (CaDirectory::new(), CaDirectory::new());
     let authority = lost.init();
     let mut elsewhere = Elsewhere::default();
@@ -77,7 +77,7 @@ fn lists_of_a_restored_authority_have_later_numbers_than_those_that_the_lost_one
 }
 
 #[test]
-fn a_copy_is_made_of_each_change_and_of_nothing_else() {
+fn a_copy_is_made_only_after_a_change() {
     let place = CaDirectory::new();
     let authority = place.init();
     let mut elsewhere = Elsewhere::default();
@@ -92,7 +92,7 @@ fn a_copy_is_made_of_each_change_and_of_nothing_else() {
 }
 
 #[test]
-fn whoever_held_an_authority_before_signs_nothing_more_once_it_hears_of_the_first_copy_of_the_next() {
+fn the_old_holder_stops_signing_once_it_sees_the_first_copy_of_its_successor() {
     let (old, new) = (CaDirectory::new(), CaDirectory::new());
     let (authority, mut elsewhere) = (old.init(), Elsewhere::default());
     elsewhere.keep(&authority).unwrap();
@@ -116,7 +116,7 @@ fn whoever_held_an_authority_before_signs_nothing_more_once_it_hears_of_the_firs
 }
 
 #[test]
-fn of_two_who_restored_the_same_copy_the_first_to_say_so_holds_the_authority() {
+fn of_two_restores_of_one_copy_the_first_to_store_its_copy_holds_the_authority() {
     let (lost, one, other) = (CaDirectory::new(), CaDirectory::new(), CaDirectory::new());
     let (authority, mut elsewhere) = (lost.init(), Elsewhere::default());
     elsewhere.keep(&authority).unwrap();
@@ -133,7 +133,7 @@ fn of_two_who_restored_the_same_copy_the_first_to_say_so_holds_the_authority() {
 }
 
 #[test]
-fn a_holder_that_is_cut_off_does_not_outnumber_the_next_one() {
+fn a_partitioned_holder_cannot_overtake_the_copy_number_of_its_successor() {
     let (old, new) = (CaDirectory::new(), CaDirectory::new());
     let (authority, mut elsewhere) = (old.init(), Elsewhere::default());
     elsewhere.keep(&authority).unwrap();
@@ -150,7 +150,7 @@ fn a_holder_that_is_cut_off_does_not_outnumber_the_next_one() {
 }
 
 #[test]
-fn a_copy_whose_fate_is_unknown_is_told_from_that_of_another() {
+fn a_holder_recognizes_its_own_unconfirmed_copy() {
     let place = CaDirectory::new();
     let authority = place.init();
     let mut elsewhere = Elsewhere::default();
@@ -167,7 +167,7 @@ fn a_copy_whose_fate_is_unknown_is_told_from_that_of_another() {
 }
 
 #[test]
-fn what_was_removed_put_back_or_is_no_copy_is_replaced() {
+fn a_deleted_rolled_back_or_invalid_copy_is_replaced() {
     let place = CaDirectory::new();
     let authority = place.init();
     let mut elsewhere = Elsewhere::default();
@@ -198,7 +198,7 @@ fn a_copy_of_another_key_is_left_alone() {
 }
 
 #[test]
-fn an_old_backup_of_a_directory_does_not_take_the_place_of_a_later_state() {
+fn an_old_directory_backup_does_not_replace_a_newer_state() {
     let place = CaDirectory::new();
     let (authority, mut elsewhere) = (place.init(), Elsewhere::default());
     elsewhere.keep(&authority).unwrap();
@@ -215,7 +215,7 @@ fn an_old_backup_of_a_directory_does_not_take_the_place_of_a_later_state() {
 }
 
 #[test]
-fn another_authority_with_the_same_key_leaves_the_copy_alone_and_signs_on() {
+fn another_authority_with_the_same_key_keeps_signing_and_does_not_replace_the_copy() {
     let (place, new) = (CaDirectory::new(), CaDirectory::new());
     let (old, mut elsewhere) = (place.init(), Elsewhere::default());
     elsewhere.keep(&old).unwrap();
@@ -230,7 +230,7 @@ fn another_authority_with_the_same_key_leaves_the_copy_alone_and_signs_on() {
 }
 
 #[test]
-fn a_successor_made_of_an_older_copy_holds_the_authority_all_the_same() {
+fn a_successor_restored_from_an_older_copy_still_holds_the_authority() {
     let (lost, new) = (CaDirectory::new(), CaDirectory::new());
     let (authority, mut elsewhere) = (lost.init(), Elsewhere::default());
     elsewhere.keep(&authority).unwrap();
@@ -248,7 +248,7 @@ fn a_successor_made_of_an_older_copy_holds_the_authority_all_the_same() {
 }
 
 #[test]
-fn a_store_that_was_set_back_does_not_give_the_authority_back_to_the_lost_one() {
+fn a_rolled_back_store_does_not_return_the_authority_to_the_lost_holder() {
     let (lost, new) = (CaDirectory::new(), CaDirectory::new());
     let (authority, mut elsewhere) = (lost.init(), Elsewhere::default());
     elsewhere.keep(&authority).unwrap();
@@ -264,7 +264,7 @@ fn a_store_that_was_set_back_does_not_give_the_authority_back_to_the_lost_one() 
 }
 
 #[test]
-fn a_copy_of_a_later_version_says_who_holds_the_authority_and_is_not_replaced() {
+fn a_copy_in_a_newer_format_supersedes_the_holder_and_is_not_replaced() {
     let (old, new) = (CaDirectory::new(), CaDirectory::new());
     let (authority, mut elsewhere) = (old.init(), Elsewhere::default());
     elsewhere.keep(&authority).unwrap();
@@ -284,7 +284,7 @@ fn a_copy_of_a_later_version_says_who_holds_the_authority_and_is_not_replaced() 
 }
 
 #[test]
-fn what_has_ended_has_no_place_in_a_copy() {
+fn expired_certificates_are_left_out_of_a_copy() {
     let (place, new) = (CaDirectory::new(), CaDirectory::new());
     let authority = place.init();
     for node in 1..20 {
@@ -300,7 +300,7 @@ fn what_has_ended_has_no_place_in_a_copy() {
 }
 
 #[test]
-fn a_new_authority_does_not_begin_where_an_attempt_to_restore_ended() {
+fn init_does_not_inherit_the_state_of_an_interrupted_restore() {
     let (lost, place) = (CaDirectory::new(), CaDirectory::new());
     let mut elsewhere = Elsewhere::default();
     elsewhere.keep(&lost.init()).unwrap();
@@ -312,7 +312,7 @@ fn a_new_authority_does_not_begin_where_an_attempt_to_restore_ended() {
 }
 
 #[test]
-fn nothing_is_made_of_a_copy_that_is_damaged_or_of_another_key() {
+fn restore_rejects_a_damaged_copy_or_a_wrong_key() {
     let place = CaDirectory::new();
     let NextCopy::Put(copy) = place.init().next_copy(None, start()).unwrap() else { panic!() };
     let new = CaDirectory::new();

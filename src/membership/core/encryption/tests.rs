@@ -27,7 +27,7 @@ fn a_packet_is_opened_once() {
 }
 
 #[test]
-fn packets_may_overtake_each_other_within_the_window() {
+fn packets_may_be_reordered_within_the_replay_window() {
     let (mut sealer, mut opener) = (sealer("mesh"), Opener::new("mesh"));
     let sealed: Vec<Vec<u8>> = (0..100).map(|_| sealer.seal(b"x", &ring())).collect();
     let mut open = |at: usize| opener.open(&sealed[at], &ring()).map(|_| ());
@@ -75,7 +75,7 @@ fn a_sender_may_change_its_key_at_any_packet() {
 }
 
 #[test]
-fn what_was_opened_is_not_opened_again_because_another_key_goes() {
+fn removing_another_key_does_not_allow_a_replay() {
     let (mut sealer, mut opener) = (sealer("mesh"), Opener::new("mesh"));
     let mut ring = ring();
     let first = sealer.seal(b"1", &ring);
@@ -88,7 +88,7 @@ fn what_was_opened_is_not_opened_again_because_another_key_goes() {
 }
 
 #[test]
-fn a_start_is_later_than_an_earlier_one_under_another_key_too() {
+fn a_packet_of_an_earlier_start_is_a_replay_even_under_another_key() {
     let mut opener = Opener::new("mesh");
     let mut ring = ring();
     let old = sealer("mesh").seal(b"old", &ring);
@@ -99,7 +99,7 @@ fn a_start_is_later_than_an_earlier_one_under_another_key_too() {
 }
 
 #[test]
-fn a_start_that_no_clock_leads_to_is_refused_and_keeps_nobody_out() {
+fn an_out_of_range_start_time_is_rejected_and_does_not_lock_out_the_sender() {
     let mut opener = Opener::new("mesh");
     for started in [MAX_GENERATION + 1, u64::MAX] {
         let forged = Sealer::new("mesh", MemberId(7), started, 1).seal(b"x", &ring());
@@ -109,7 +109,7 @@ fn a_start_that_no_clock_leads_to_is_refused_and_keeps_nobody_out() {
 }
 
 #[test]
-fn whoever_had_a_key_keeps_nobody_out_once_it_is_removed() {
+fn packets_forged_with_a_key_stop_locking_out_the_sender_once_it_is_removed() {
     let late_start = Sealer::new("mesh", MemberId(7), MAX_GENERATION, 2);
     let mut late_packet = sealer("mesh");
     late_packet.header.counter = u64::MAX - 1;
@@ -143,7 +143,7 @@ fn a_sender_has_a_window_for_each_key_and_no_more() {
 }
 
 #[test]
-fn the_key_that_is_sealed_with_stays_and_the_ring_is_bounded() {
+fn the_primary_key_cannot_be_removed_and_the_keyring_is_bounded() {
     let mut ring = ring();
     assert!(!ring.remove(ring.primary()));
     for digit in 1..MAX_KEYS {
@@ -154,7 +154,7 @@ fn the_key_that_is_sealed_with_stays_and_the_ring_is_bounded() {
 }
 
 #[test]
-fn a_message_is_opened_only_in_its_place() {
+fn a_message_is_opened_only_at_its_stream_position() {
     let place = StreamPosition { salt: &[1; 32], direction: Direction::Request, number: 0, cluster: "mesh" };
     let sealed = seal_message(b"all", place, &ring()).unwrap();
     assert_eq!(open_message(&sealed, place, &ring()).unwrap(), b"all");
@@ -197,7 +197,7 @@ proptest! {
 }
 
 #[test]
-fn a_mark_is_the_beginning_of_the_sha_256_of_the_key() {
+fn a_key_id_is_the_prefix_of_the_sha_256_of_the_key() {
     let key = GossipKey::parse(&"00".repeat(32)).unwrap();
     assert_eq!(GossipKeyId::of(&key).to_string(), "66687aad");
 }

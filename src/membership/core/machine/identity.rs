@@ -97,7 +97,7 @@ mod tests {
     }
 
     #[test]
-    fn a_life_is_followed_by_a_later_one_until_the_last() {
+    fn the_generation_increases_up_to_the_maximum() {
         assert_eq!(identity(7).renew(), Some(identity(8)));
         assert_eq!(identity(7).next_generation(100), identity(101));
         assert_eq!(identity(7).next_generation(MAX_GENERATION), identity(MAX_GENERATION));

@@ -57,7 +57,7 @@ mod tests {
     }
 
     #[test]
-    fn a_message_tells_who_sent_it_and_whom_it_is_about() {
+    fn scanning_a_message_yields_its_sender_and_member_updates() {
         let (head, members) = message(Message::Ping(7));
         let ParsedMessage { header, updates } = scan(&[&head[..], &members].concat()).unwrap();
         assert_eq!((header.src, header.message), (identity(1), Message::Ping(7)));
@@ -66,7 +66,7 @@ mod tests {
     }
 
     #[test]
-    fn what_ends_too_soon_or_too_late_is_refused_as_a_whole() {
+    fn a_truncated_message_or_one_with_trailing_bytes_is_rejected() {
         let (head, members) = message(Message::Gossip);
         let whole = [&head[..], &members].concat();
         for length in (0..whole.len()).filter(|length| *length != head.len()) {
@@ -78,7 +78,7 @@ mod tests {
     }
 
     #[test]
-    fn a_life_that_no_clock_leads_to_makes_the_whole_message_unreadable() {
+    fn an_out_of_range_generation_invalidates_the_whole_message() {
         let late = |generation| Identity { generation, ..identity(3) };
         let scanned = |src: Identity, dst, message, updates: Identity| {
             let head = postcard::to_allocvec(&Header { src, src_incarnation: 0, dst, message }).unwrap();
@@ -96,7 +96,7 @@ mod tests {
     }
 
     #[test]
-    fn an_announcement_is_a_head_alone() {
+    fn an_announce_message_has_only_a_header() {
         let (head, members) = message(Message::Announce);
         assert!(scan(&head).is_ok() && scan(&[head, members].concat()).is_err());
     }

@@ -26,7 +26,7 @@ fn machine(number: u64) -> Machine {
 }
 
 #[test]
-fn a_member_that_has_said_nothing_is_a_gap_until_it_does() {
+fn a_member_counts_as_missing_facts_until_they_arrive() {
     let (mut one, two) = (machine(1), machine(2));
     assert!(!one.has_missing_facts());
     let known = two.local_state();
@@ -110,7 +110,7 @@ impl TestMesh {
 const SECOND: Duration = Duration::from_secs(1);
 
 #[test]
-fn whoever_gets_no_answers_at_all_distrusts_itself() {
+fn a_node_that_gets_no_replies_degrades_its_local_health() {
     let mut table = TestMesh::of(4);
     table.run(6 * SECOND, |_, to| to != 0);
     assert!(table.score(0) >= 3, "{}", table.score(0));
@@ -118,7 +118,7 @@ fn whoever_gets_no_answers_at_all_distrusts_itself() {
 }
 
 #[test]
-fn helpers_who_hear_nothing_either_say_so_and_the_prober_trusts_itself() {
+fn nacks_from_indirect_probes_keep_the_local_health_of_the_prober() {
     let mut table = TestMesh::of(5);
     // The last member receives nothing, which must not affect the health score of the others.
     table.run(4 * SECOND, |from, to| from != 4 && to != 4);
@@ -128,7 +128,7 @@ fn helpers_who_hear_nothing_either_say_so_and_the_prober_trusts_itself() {
 }
 
 #[test]
-fn distrust_of_oneself_makes_probes_rarer() {
+fn degraded_local_health_lengthens_the_probe_interval() {
     let asks = |score: u8| {
         let mut table = TestMesh::of(2);
         table.machines[0].hooks.health.degrade(score);
@@ -142,7 +142,7 @@ fn distrust_of_oneself_makes_probes_rarer() {
 }
 
 #[test]
-fn whoever_is_suspected_hears_of_it_with_the_next_packet_and_speaks_up() {
+fn a_suspected_member_learns_of_it_with_the_next_packet_and_refutes() {
     let mut table = TestMesh::of(3);
     // Packets of the last member to the first are lost, so that the first suspects it.
     table.run(2 * SECOND, |from, to| (from, to) != (2, 0) && (from, to) != (1, 0));
@@ -153,7 +153,7 @@ fn whoever_is_suspected_hears_of_it_with_the_next_packet_and_speaks_up() {
 }
 
 #[test]
-fn whoever_spreads_an_accusation_that_is_refuted_is_told_so() {
+fn a_member_that_spreads_a_refuted_suspicion_is_sent_the_refutation() {
     let mut table = TestMesh::of(4);
     // The last two members cannot reach each other. The others know that both have refuted the suspicion, but their
     // updates are lost.
@@ -183,7 +183,7 @@ fn whoever_spreads_an_accusation_that_is_refuted_is_told_so() {
 }
 
 #[test]
-fn nobody_is_made_to_speak_up_by_a_suspicion_of_another_life() {
+fn a_suspicion_of_another_generation_is_not_refuted() {
     let mut table = TestMesh::of(2);
     for generation in [0, 2] {
         table.machines[0].handle_item(MemberId(1), Item::Suspected { generation, incarnation: 0 });
@@ -196,7 +196,7 @@ fn nobody_is_made_to_speak_up_by_a_suspicion_of_another_life() {
 }
 
 #[test]
-fn whoever_is_misquoted_has_the_last_word() {
+fn a_member_overrides_forged_facts_about_itself() {
     let mut table = TestMesh::of(3);
     let forged = FactRecord { sequence: 1000, facts: facts("liar"), ..table.machines[1].own_record.clone() };
     table.machines[0].merge_facts(forged, true);
@@ -222,7 +222,7 @@ fn says(seen: &[(u64, u64, SwimState)], facts: Vec<FactRecord>) -> FullState {
 }
 
 #[test]
-fn a_death_that_another_tells_of_on_a_connection_is_a_suspicion() {
+fn a_death_learned_from_a_state_sync_is_only_a_suspicion() {
     let cases = [
         ("the life that is known", 1, false, MemberState::Suspect),
         ("a goodbye", 1, true, MemberState::Left),
@@ -240,7 +240,7 @@ fn a_death_that_another_tells_of_on_a_connection_is_a_suspicion() {
 }
 
 #[test]
-fn ones_own_accusation_confirms_nothing_when_it_comes_back() {
+fn an_echo_of_an_own_suspicion_is_not_a_confirmation() {
     let mut table = TestMesh::of(6);
     table.run(3 * SECOND, |from, to| from != 5 && to != 5);
     let accuser =
@@ -261,7 +261,7 @@ fn ones_own_accusation_confirms_nothing_when_it_comes_back() {
 }
 
 #[test]
-fn a_newcomer_takes_the_place_of_whoever_is_gone_the_longest() {
+fn in_a_full_roster_a_new_member_evicts_the_longest_gone_one() {
     let mut one = machine(0);
     let others: Vec<(u64, u64, SwimState)> =
         (1..packet::MAX_MEMBERS as u64).map(|id| (id, 1, SwimState::Alive)).collect();
@@ -281,7 +281,7 @@ fn a_newcomer_takes_the_place_of_whoever_is_gone_the_longest() {
 }
 
 #[test]
-fn whoever_begins_again_forgets_the_gone_and_not_those_who_were_never_gone() {
+fn removal_timers_drop_dead_members_and_keep_those_that_are_alive_again() {
     let mut one = machine(0);
     let known = [(1, 1, SwimState::Alive), (2, 1, SwimState::Alive)];
     one.merge(says(&known, Vec::new()), MemberId(1), Mono::ZERO);
@@ -302,7 +302,7 @@ fn whoever_begins_again_forgets_the_gone_and_not_those_who_were_never_gone() {
 }
 
 #[test]
-fn whoever_lives_again_takes_back_what_it_judged_lately_and_nothing_older() {
+fn a_node_declared_dead_retracts_only_its_recent_death_verdicts() {
     let verdict = |after: Duration| {
         let mut table = TestMesh::of(5);
         // The last two members are unreachable. One of the others declares them dead, and later learns that it was
@@ -328,7 +328,7 @@ fn whoever_lives_again_takes_back_what_it_judged_lately_and_nothing_older() {
 }
 
 #[test]
-fn whoever_is_misquoted_in_the_last_life_lives_it_and_is_there() {
+fn a_member_forged_at_the_maximum_generation_adopts_it_and_stays_alive() {
     let mut table = TestMesh::of(3);
     let forged = FactRecord {
         generation: packet::MAX_GENERATION,
@@ -348,7 +348,7 @@ fn whoever_is_misquoted_in_the_last_life_lives_it_and_is_there() {
 }
 
 #[test]
-fn whoever_hears_a_later_goodbye_alone_hears_that_it_is_one() {
+fn a_repeated_leave_message_alone_marks_the_member_as_left() {
     let mut table = TestMesh::of(4);
     let now = table.now;
     table.machines[3].leave(now, 1);

@@ -41,7 +41,7 @@ fn routable(roster: &Roster, id: u64, now: Mono) -> Routable {
 }
 
 #[test]
-fn requests_go_to_those_that_live_and_take_them() {
+fn routability_follows_member_state_and_facts() {
     let cases: [(&str, MemberState, RosterChange<FactRecord>, Routable); 6] = [
         ("alive", MemberState::Alive, |_| {}, Routable::Yes),
         ("suspect", MemberState::Suspect, |_| {}, Routable::Reduced),
@@ -62,7 +62,7 @@ fn requests_go_to_those_that_live_and_take_them() {
 }
 
 #[test]
-fn whoever_has_not_proved_who_it_is_gets_nothing() {
+fn an_unauthenticated_member_is_not_routable() {
     let mut roster = Roster::new(OWN, true);
     roster.merge_facts(&record(1, facts("n1")));
     roster.set_status(MemberId(1), sight(MemberState::Alive), at(0));
@@ -72,7 +72,7 @@ fn whoever_has_not_proved_who_it_is_gets_nothing() {
 }
 
 #[test]
-fn another_service_or_endpoint_must_be_proved_again_and_other_tags_need_not() {
+fn a_changed_service_or_endpoint_needs_reauthentication_and_changed_tags_do_not() {
     let changes: [(RosterChange<Facts>, Routable, bool); 3] = [
         (|facts| facts.service = "other".into(), Routable::No, false),
         (|facts| facts.endpoint = Some(([10, 0, 0, 9], 1).into()), Routable::No, true),
@@ -92,7 +92,7 @@ fn another_service_or_endpoint_must_be_proved_again_and_other_tags_need_not() {
 }
 
 #[test]
-fn what_was_proved_is_what_was_shown_and_not_what_gossip_says_meanwhile() {
+fn authentication_covers_the_presented_facts_and_not_newer_gossiped_ones() {
     let mut roster = Roster::new(OWN, true);
     roster.set_status(MemberId(1), sight(MemberState::Alive), at(0));
     let mut forged = FactRecord { sequence: 9, ..record(1, facts("n1")) };
@@ -105,7 +105,7 @@ fn what_was_proved_is_what_was_shown_and_not_what_gossip_says_meanwhile() {
 }
 
 #[test]
-fn older_news_change_nothing() {
+fn older_facts_are_ignored() {
     let mut roster = roster(1);
     let newer = FactRecord { sequence: 5, ..record(1, facts("new")) };
     assert!(roster.merge_facts(&newer));
@@ -114,7 +114,7 @@ fn older_news_change_nothing() {
 }
 
 #[test]
-fn losing_most_at_once_is_being_cut_off() {
+fn losing_most_members_at_once_means_isolation() {
     let mut roster = roster(5);
     let mut lose = |id: u64, state, now| {
         roster.record_packet(at(now));
@@ -129,7 +129,7 @@ fn losing_most_at_once_is_being_cut_off() {
 }
 
 #[test]
-fn those_who_die_one_by_one_while_nobody_is_heard_are_lost_at_once() {
+fn members_dying_one_by_one_while_no_packets_arrive_means_isolation() {
     let mut roster = roster(30);
     roster.record_packet(at(1));
     let mut judged = Vec::new();
@@ -142,7 +142,7 @@ fn those_who_die_one_by_one_while_nobody_is_heard_are_lost_at_once() {
 }
 
 #[test]
-fn there_is_room_for_as_many_as_a_comparison_may_name_beside_this_node() {
+fn the_roster_holds_the_member_limit_including_the_local_node() {
     let all = MAX_MEMBERS as u64;
     let mut full = roster(all);
     assert_eq!((full.free_slots(), full.status_of(MemberId(all)).is_some()), (0, false));
@@ -154,7 +154,7 @@ fn there_is_room_for_as_many_as_a_comparison_may_name_beside_this_node() {
 }
 
 #[test]
-fn what_strangers_say_makes_room_for_what_members_say() {
+fn dropping_facts_of_non_members_frees_space_for_new_facts() {
     let mut roster = Roster::new(OWN, false);
     (1..=MAX_MEMBERS as u64).for_each(|id| assert!(roster.merge_facts(&record(id, facts("n")))));
     roster.set_status(MemberId(1), sight(MemberState::Alive), at(0));
@@ -165,7 +165,7 @@ fn what_strangers_say_makes_room_for_what_members_say() {
 }
 
 #[test]
-fn whoever_is_given_up_again_after_it_was_taken_back_is_no_loss() {
+fn members_dying_again_after_a_retraction_do_not_cause_isolation() {
     let mut roster = roster(3);
     for (state, now, judged) in [
         (MemberState::Dead, 1, Some(true)),
@@ -180,7 +180,7 @@ fn whoever_is_given_up_again_after_it_was_taken_back_is_no_loss() {
 }
 
 #[test]
-fn those_that_are_missed_are_the_last_resort() {
+fn members_lost_during_isolation_are_routable_as_a_last_resort() {
     let mut roster = roster(2);
     for id in [1, 2] {
         roster.set_status(MemberId(id), sight(MemberState::Dead), at(1));
@@ -190,7 +190,7 @@ fn those_that_are_missed_are_the_last_resort() {
 }
 
 #[test]
-fn losing_them_one_by_one_while_others_are_heard_is_not_being_cut_off() {
+fn members_dying_one_by_one_while_packets_arrive_is_not_isolation() {
     let mut roster = roster(5);
     for id in 1..=5 {
         roster.record_packet(at(id * 60));
@@ -200,7 +200,7 @@ fn losing_them_one_by_one_while_others_are_heard_is_not_being_cut_off() {
 }
 
 #[test]
-fn goodbyes_are_no_losses() {
+fn graceful_leaves_do_not_cause_isolation() {
     let mut roster = roster(3);
     for id in 1..=3 {
         roster.set_status(MemberId(id), sight(MemberState::Left), at(1));
@@ -209,7 +209,7 @@ fn goodbyes_are_no_losses() {
 }
 
 #[test]
-fn whoever_comes_and_goes_is_used_sparingly_for_a_while() {
+fn a_flapping_member_gets_reduced_traffic_for_a_while() {
     let mut roster = roster(3);
     for round in 0..3 {
         roster.set_status(MemberId(1), sight(MemberState::Dead), at(round * 4));
@@ -220,7 +220,7 @@ fn whoever_comes_and_goes_is_used_sparingly_for_a_while() {
 }
 
 #[test]
-fn a_name_is_taken_by_the_living() {
+fn only_an_alive_member_holds_its_node_name() {
     let mut roster = roster(2);
     assert_eq!(roster.find_by_name("n1", MemberId(9)).map(|(id, _)| id), Some(MemberId(1)));
     assert_eq!(roster.find_by_name("n1", MemberId(1)), None);

@@ -125,7 +125,7 @@ fn the_most_specific_path_of_a_host_wins() {
 }
 
 #[test]
-fn a_request_that_no_route_of_its_host_takes_goes_on_to_wider_hosts() {
+fn a_request_unmatched_on_its_host_falls_back_to_less_specific_hosts() {
     let table = compile(&[
         on(&[exact_host("a.example")], prefix("/only")),
         on(&[suffix(".example")], prefix("/wide")),
@@ -138,7 +138,7 @@ fn a_request_that_no_route_of_its_host_takes_goes_on_to_wider_hosts() {
 }
 
 #[test]
-fn more_conditions_win_headers_before_query_before_method_before_place() {
+fn ties_are_broken_by_headers_then_query_then_method_then_file_order() {
     let path = prefix("/x");
     let table = compile(&[
         on(&[], path.clone()),
@@ -277,7 +277,7 @@ fn random_match(rng: &mut fastrand::Rng) -> RouteMatch {
 }
 
 #[test]
-fn the_table_finds_what_its_definition_finds() {
+fn the_table_matches_the_same_route_as_the_reference_implementation() {
     for seed in 0..200 {
         let mut rng = fastrand::Rng::with_seed(seed);
         let matchers: Vec<_> = (0..rng.usize(1..40)).map(|_| random_match(&mut rng)).collect();

@@ -11,7 +11,7 @@ fn redirected(original: &str, local: &str, peer: &str, side: Direction) -> bool 
 }
 
 #[test]
-fn a_connection_that_was_going_elsewhere_is_redirected() {
+fn a_connection_with_another_original_destination_counts_as_redirected() {
     let out = |original, local, peer| redirected(original, local, peer, Direction::Outbound);
     assert!(out("10.0.0.9:80", "127.0.0.1:15001", "10.0.0.5:40000"));
     assert!(out("[fd00::9]:80", "[::1]:15001", "[fd00::5]:40000"));
@@ -21,7 +21,7 @@ fn a_connection_that_was_going_elsewhere_is_redirected() {
 }
 
 #[test]
-fn a_connection_to_a_listener_of_ours_is_never_dialed_on() {
+fn a_connection_to_one_of_our_listeners_never_counts_as_redirected() {
     for side in [Direction::Inbound, Direction::Outbound] {
         for original in ["127.0.0.1:15001", "127.0.0.1:15006", "10.0.0.5:15006", "10.0.0.5:15001"] {
             assert!(!redirected(original, "10.0.0.5:15006", "10.0.0.5:40000", side), "{original}");
@@ -38,7 +38,7 @@ fn the_sidecar_of_another_machine_may_have_the_same_port() {
 }
 
 #[test]
-fn the_port_tells_whether_the_application_was_meant() {
+fn the_destination_port_identifies_connections_to_the_application() {
     let application: EndpointAddress = "127.0.0.1:8080".parse().unwrap();
     assert!(is_application(&application, "10.0.0.5:8080".parse().unwrap()));
     assert!(!is_application(&application, "10.0.0.5:9090".parse().unwrap()));
@@ -46,7 +46,7 @@ fn the_port_tells_whether_the_application_was_meant() {
 }
 
 #[test]
-fn strangers_reach_the_name_server_and_open_ports_of_a_strict_sidecar() {
+fn strict_mtls_exempts_only_dns_and_the_configured_open_ports() {
     let strict = MtlsParams {
         mode: MtlsMode::Strict,
         handshake_timeout: std::time::Duration::from_secs(5),

@@ -64,7 +64,7 @@ mod tests {
     const UNLIMITED: Linger = Linger { max_bytes: usize::MAX, timeout: NEVER, idle_timeout: NEVER };
 
     #[tokio::test]
-    async fn lingering_ends_with_the_client_the_bytes_or_the_time() {
+    async fn lingering_ends_on_client_close_byte_limit_or_timeout() {
         for (linger, sent, closes) in [
             (UNLIMITED, 0, true),
             (Linger { max_bytes: 4096, ..UNLIMITED }, 4096, false),

@@ -113,7 +113,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_request_line_is_told_as_far_as_it_can_be_read_and_without_secrets() {
+    fn the_request_line_is_reported_as_far_as_readable_with_the_query_redacted() {
         for (bytes, line, path) in [
             (&b"GET /a b HTTP/1.1\r\nhost: h\r\n"[..], "GET /a b HTTP/1.1", "/a b"),
             (b"\r\nGET /a?key=secret HTTP/1.1\r\n", "GET /a?… HTTP/1.1", "/a"),
@@ -136,7 +136,7 @@ mod tests {
     }
 
     #[test]
-    fn host_and_id_are_found_beside_a_mistake() {
+    fn host_and_request_id_are_extracted_from_a_malformed_head() {
         let head = RejectedHead::parse(
             b"POST /x HTTP/1.1\r\nHOST:  shop \r\nContent-Length: 1\r\nContent-Length: 2\r\nX-Request-ID: a-1\r\n\r\nhost: x",
         );

@@ -198,7 +198,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_byte_that_passes_is_one_the_uri_type_takes_as_it_is() {
+    fn every_accepted_target_parses_unchanged_as_a_uri() {
         for byte in 0..=u8::MAX {
             for prefix in ["/a", "/a?b"] {
                 let mut target = prefix.as_bytes().to_vec();
@@ -274,7 +274,7 @@ mod tests {
     }
 
     #[test]
-    fn only_target_and_version_change() {
+    fn a_rewrite_changes_only_the_target_and_the_version() {
         let rewritten = rewrite(b"\r\nGET /a?\"b c\" HTTP/1.0\r\nHost: \"x\"\r\n\r\n");
         assert_eq!(rewritten, b"GET /a?%22b c%22 HTTP/1.0\r\nHost: \"x\"\r\n\r\n");
         assert_eq!(rewrite(b"GET / HTTP/1.2\r\n\r\n"), b"GET / HTTP/1.1\r\n\r\n");
@@ -282,7 +282,7 @@ mod tests {
     }
 
     #[test]
-    fn a_question_about_a_server_is_told_from_one_about_its_root() {
+    fn options_for_the_whole_server_is_distinguished_from_options_for_the_root_path() {
         for (sent, passed) in [
             ("http://a", "http://a?"),
             ("http://a?", "http://a/?"),

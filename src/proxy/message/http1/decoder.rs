@@ -204,7 +204,7 @@ mod tests {
     }
 
     #[test]
-    fn malformed_and_incomplete_chunks_are_no_body() {
+    fn malformed_and_incomplete_chunked_bodies_do_not_decode() {
         let long = format!("1;{}", "x".repeat(MAX_LINE));
         for body in [
             "x\r\n",

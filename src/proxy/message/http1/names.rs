@@ -100,7 +100,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_are_written_as_configured_and_as_they_came() {
+    fn header_names_are_written_in_title_lower_or_original_case() {
         let mut headers = HeaderMap::new();
         let mut original = OriginalNames::default();
         for (name, value) in [("x-TWO-words", "1"), ("X-Two-Words", "2"), ("etag", "3")] {

@@ -147,7 +147,7 @@ mod tests {
     }
 
     #[test]
-    fn the_framing_and_the_end_of_the_connection_are_read_with_the_fields() {
+    fn body_framing_and_keep_alive_are_parsed_from_the_headers() {
         let head =
             parse("POST /a?b HTTP/1.1\r\nHost: x\r\nContent-Length: 12\r\nExpect: 100-continue\r\n\r\n")
                 .unwrap();
@@ -176,7 +176,7 @@ mod tests {
     }
 
     #[test]
-    fn fields_of_the_connection_replace_others() {
+    fn connection_level_headers_replace_those_of_the_request() {
         let (mut parts, ()) = Request::new(()).into_parts();
         parts.uri = Uri::from_static("/a?b");
         parts.headers.insert("te", HeaderValue::from_static("gzip"));

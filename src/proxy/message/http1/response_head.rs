@@ -271,7 +271,7 @@ mod tests {
     }
 
     #[test]
-    fn what_old_applications_send_is_accepted() {
+    fn legacy_response_syntax_is_accepted() {
         let head = parse("HTTP/1.1 299 Odd\nX-Folded : a\r\n\t b\r\nX-Two: c\n\n").unwrap();
         assert_eq!(head.parts.headers["x-two"], "c");
         let folded = head.parts.headers["x-folded"].to_str().unwrap();
@@ -294,7 +294,7 @@ mod tests {
     }
 
     #[test]
-    fn a_response_says_how_long_it_is_and_whether_the_connection_stays() {
+    fn a_response_head_states_its_content_length_and_keep_alive() {
         let request = |method, is_http11, keep_alive| ResponseContext { method, is_http11, keep_alive };
         let ok = || Response::builder().header("content-length", "9");
         let get = request(Method::GET, true, true);

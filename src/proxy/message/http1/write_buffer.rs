@@ -172,7 +172,7 @@ mod tests {
     }
 
     #[test]
-    fn it_is_full_until_enough_is_written() {
+    fn the_buffer_is_full_until_it_drains_below_the_high_watermark() {
         let mut outbox = WriteBuffer::default();
         outbox.push(Bytes::from(vec![0; HIGH_WATERMARK - 1]));
         assert!(!outbox.is_full());

@@ -35,7 +35,7 @@ mod tests {
     }
 
     #[test]
-    fn sha1_gives_the_values_of_its_standard() {
+    fn sha1_matches_the_standard_test_vectors() {
         let million = vec![b'a'; 1_000_000];
         let cases: [(&[u8], &str); 4] = [
             (b"", "da39a3ee5e6b4b0d3255bfef95601890afd80709"),
@@ -52,7 +52,7 @@ mod tests {
     }
 
     #[test]
-    fn base64_gives_the_values_of_its_standard() {
+    fn base64_matches_the_standard_test_vectors() {
         let cases = [("", ""), ("f", "Zg=="), ("fo", "Zm8="), ("foo", "Zm9v"), ("foobar", "Zm9vYmFy")];
         for (bytes, text) in cases {
             assert_eq!(encoded(bytes.as_bytes()), text);
@@ -61,7 +61,7 @@ mod tests {
     }
 
     #[test]
-    fn the_accept_value_of_the_rfc_is_found() {
+    fn the_accept_value_matches_the_rfc_example() {
         let key = HeaderValue::from_static("dGhlIHNhbXBsZSBub25jZQ==");
         assert_eq!(accept(&key), "s3pPLMBiTxaQ9kYGzzhZRbK+xOo=");
     }

@@ -298,7 +298,7 @@ mod tests {
     }
 
     #[test]
-    fn other_protocols_are_not() {
+    fn other_protocols_are_not_detected_as_http() {
         for bytes in [
             &b"\x16\x03\x01\x02\x00"[..],
             b"\0\0\0\x54\0\x03\0\0user",
@@ -327,7 +327,7 @@ mod tests {
     }
 
     #[test]
-    fn a_request_that_few_servers_would_take_is_one_when_its_target_or_its_version_comes() {
+    fn an_unusual_request_is_detected_as_http_once_its_target_or_version_arrives() {
         let long = "a".repeat(5000);
         for (before, then) in [
             (&*long, " /"),
@@ -345,7 +345,7 @@ mod tests {
     }
 
     #[test]
-    fn lines_of_other_protocols_are_none_at_their_end() {
+    fn other_text_protocols_are_classified_at_the_end_of_the_first_line() {
         for text in ["EHLO mail.example\r\n", "get http/page\r\n", "get http://h/\n", "SSH-2.0-x y\r\n"] {
             let mut detector = HttpDetector::new();
             let (end, line) = text.as_bytes().split_last().unwrap();

@@ -114,7 +114,7 @@ mod tests {
     }
 
     #[test]
-    fn what_only_looks_like_http_is_not() {
+    fn protocols_that_resemble_http_are_not_http() {
         for text in [
             "OPTIONS rtsp://camera/ RTSP/1.0\r\n",
             "OPTIONS sip:ada@example SIP/2.0\r\n",
@@ -133,7 +133,7 @@ mod tests {
     }
 
     #[test]
-    fn requests_to_a_forward_proxy_name_whom_they_are_for() {
+    fn forward_proxy_requests_yield_their_target_authority() {
         let to = |authority, is_connect| FirstLine::ToProxy { authority, is_connect };
         assert_eq!(parse(b"CONNECT a.example:443 HTTP/1.1\r\n"), to("a.example:443", true));
         assert_eq!(parse(b"GET http://a.example/x?y HTTP/1.1\r\n"), to("a.example", false));
@@ -141,7 +141,7 @@ mod tests {
     }
 
     #[test]
-    fn a_line_that_has_not_ended_says_how_likely_it_is() {
+    fn an_incomplete_line_gets_a_tentative_classification() {
         for (text, said) in [
             ("", FirstLine::MaybeOther),
             ("GE", FirstLine::MaybeHttp),

@@ -136,7 +136,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_request_carries_the_service_behind_its_prefix() {
+    fn a_request_encodes_the_service_name_after_the_length_prefix() {
         assert_eq!(&*request_message(""), [0, 0, 0, 0, 0]);
         assert_eq!(&*request_message("ab"), [0, 0, 0, 0, 4, 0x0a, 2, b'a', b'b']);
         let long = request_message(&"x".repeat(300));
@@ -145,7 +145,7 @@ mod tests {
     }
 
     #[test]
-    fn statuses_are_read_whatever_stands_around_them() {
+    fn the_status_is_decoded_regardless_of_surrounding_fields() {
         let cases: [(&[u8], Option<ServingStatus>); 11] = [
             (&[], Some(ServingStatus::Unknown)),
             (&[0x08, 1], Some(ServingStatus::Serving)),

@@ -84,7 +84,7 @@ mod tests {
     }
 
     #[test]
-    fn an_endpoint_in_doubt_is_checked_about_each_second_or_as_often_as_any() {
+    fn a_suspect_endpoint_is_checked_every_second_or_at_the_interval_if_shorter() {
         let mut rng = fastrand::Rng::with_seed(1);
         for (interval, longest) in [(INTERVAL, 1.1), (Duration::from_millis(200), 0.22)] {
             let mut schedule = Schedule::new(interval, 0, 1, Mono::ZERO, &mut rng);

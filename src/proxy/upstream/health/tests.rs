@@ -145,7 +145,7 @@ async fn an_answer_that_comes_too_late_fails() {
 }
 
 #[tokio::test]
-async fn a_server_that_accepts_and_says_nothing_fails_every_check_but_tcp() {
+async fn a_server_that_accepts_but_never_responds_fails_every_check_but_tcp() {
     let (listener, address) = listener().await;
     tokio::spawn(async move {
         let mut kept = Vec::new();
@@ -162,7 +162,7 @@ async fn a_server_that_accepts_and_says_nothing_fails_every_check_but_tcp() {
 }
 
 #[tokio::test]
-async fn a_port_that_nobody_listens_on_is_refused() {
+async fn a_closed_port_fails_the_check_with_connection_refused() {
     let (closed, address) = listener().await;
     drop(closed);
     for kind in [get("/"), HealthCheckKind::Tcp, HealthCheckKind::Grpc { service: String::new() }] {
@@ -197,7 +197,7 @@ async fn serve_raw(answer: &'static [u8]) -> EndpointAddress {
 }
 
 #[tokio::test]
-async fn an_answer_counts_although_the_server_closes_behind_it() {
+async fn a_check_passes_if_the_server_closes_right_after_the_response() {
     let address = serve_raw(b"HTTP/1.1 200 OK\r\nConnection: close\r\n\r\nbody without length").await;
     for _ in 0..50 {
         assert_eq!(check(&get("/"), Protocol::Http1, &address, AMPLE).await, Ok(()));
@@ -205,7 +205,7 @@ async fn an_answer_counts_although_the_server_closes_behind_it() {
 }
 
 #[tokio::test]
-async fn what_is_not_http_fails() {
+async fn a_non_http_response_fails_the_check() {
     let address = serve_raw(b"220 mail.example ESMTP\r\n").await;
     for protocol in [Protocol::Http1, Protocol::Http2] {
         let outcome = check_once(&get("/"), protocol, "orders", &address, &UpstreamTls::None, AMPLE).await;
@@ -281,7 +281,7 @@ async fn a_grpc_check_passes_only_if_the_service_serves() {
 }
 
 #[tokio::test]
-async fn answers_that_are_no_health_answers_fail_a_grpc_check() {
+async fn invalid_health_responses_fail_a_grpc_check() {
     let kind = HealthCheckKind::Grpc { service: String::new() };
     let plain = serve(Protocol::Http2, |_| async { reply(200) }).await;
     let failing = serve(Protocol::Http2, |_| async { reply(503) }).await;

@@ -157,7 +157,7 @@ mod tests {
     }
 
     #[test]
-    fn a_wish_reads_back_as_it_was_written() {
+    fn a_forward_request_round_trips() {
         for wish in [
             ForwardRequest::Query,
             go("10.0.0.1:40000", "10.0.0.2:5432", false),
@@ -173,7 +173,7 @@ mod tests {
     }
 
     #[test]
-    fn what_says_no_destination_is_refused() {
+    fn an_absent_malformed_or_oversized_header_is_rejected() {
         assert_eq!(ForwardRequest::length(b"PROXY TCP4 1.1.1"), Err(HeaderError::Absent));
         let mut header = ForwardRequest::Query.encode();
         header[12] = 0x21;
@@ -186,7 +186,7 @@ mod tests {
     }
 
     #[test]
-    fn an_answer_reads_back_as_it_was_written() {
+    fn a_forward_response_round_trips() {
         let accepts = |application, others| AcceptedPorts::Ports { application, other_ports: others };
         for (result, accepted_ports) in [
             (ForwardResult::Accepted, accepts(Some(8080), true)),

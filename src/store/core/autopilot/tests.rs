@@ -119,19 +119,19 @@ fn replacing(remove: u64, add: u64) -> Option<MembershipStep> {
 }
 
 #[test]
-fn a_mesh_in_order_is_left_alone() {
+fn a_healthy_mesh_needs_no_membership_change() {
     for (voters, learners, watchers) in [(1, 0, 0), (1, 1, 0), (3, 0, 0), (3, 1, 0), (3, 2, 1), (5, 2, 9)] {
         assert_eq!(decide(&mesh(voters, learners, watchers), NOW), None, "{voters} {learners} {watchers}");
     }
 }
 
 #[test]
-fn two_of_the_watchers_stand_by() {
+fn two_watchers_are_added_as_learners() {
     assert_eq!(mesh(3, 0, 3).steps(), [MembershipStep::AddLearner(4), MembershipStep::AddLearner(5)]);
 }
 
 #[test]
-fn only_whoever_is_alive_stable_eligible_and_staying_is_made_a_standby() {
+fn only_an_alive_stable_eligible_non_draining_node_becomes_a_learner() {
     for watcher in [
         NodeState { liveness: Liveness::Suspect, ..sound() },
         NodeState { liveness: Liveness::Dead, ..sound() },
@@ -150,7 +150,7 @@ fn only_whoever_is_alive_stable_eligible_and_staying_is_made_a_standby() {
 }
 
 #[test]
-fn a_dead_voter_is_replaced_by_a_standby_in_one_change_and_buried() {
+fn a_dead_voter_is_replaced_by_a_learner_in_one_change_and_gets_a_tombstone() {
     let one_dead = mesh(3, 2, 1).with(3, dead());
     assert_eq!(
         one_dead.steps(),
@@ -163,14 +163,14 @@ fn a_dead_voter_is_replaced_by_a_standby_in_one_change_and_buried() {
 }
 
 #[test]
-fn whoever_the_membership_has_forgotten_is_dead() {
+fn a_voter_missing_from_the_membership_is_treated_as_dead() {
     let mut forgotten = mesh(3, 2, 0);
     forgotten.nodes.remove(&2);
     assert_eq!(decide(&forgotten, NOW), replacing(2, 4));
 }
 
 #[test]
-fn nobody_is_dead_who_acknowledged_lately_or_whom_this_leader_cannot_know() {
+fn a_voter_is_not_replaced_if_it_acked_recently_is_not_dead_or_the_leader_is_new() {
     for voter in [
         NodeState { last_ack: Some(ago(14_999)), ..dead() },
         NodeState { liveness: Liveness::Suspect, ..dead() },
@@ -213,14 +213,14 @@ fn nothing_is_changed_while_a_change_is_in_flight_or_without_a_quorum_that_answe
 }
 
 #[test]
-fn three_are_never_made_fewer() {
+fn voters_are_not_removed_when_there_are_three_or_fewer() {
     assert_eq!(decide(&mesh(3, 0, 0).with(3, dead()), NOW), None);
     assert_eq!(decide(&mesh(3, 0, 0).with(3, draining()), NOW), None);
     assert_eq!(decide(&mesh(2, 0, 0).wanting(VoterTarget::Three), NOW), None);
 }
 
 #[test]
-fn the_dead_go_first_if_nobody_can_replace_them_and_more_than_three_vote() {
+fn dead_voters_without_a_replacement_are_demoted_while_more_than_three_vote() {
     let steps = mesh(5, 0, 0).wanting(VoterTarget::Five).with(4, dead()).with(5, dead()).steps();
     assert_eq!(
         steps,
@@ -236,7 +236,7 @@ fn the_dead_go_first_if_nobody_can_replace_them_and_more_than_three_vote() {
 }
 
 #[test]
-fn no_step_leaves_fewer_healthy_voters_than_decide() {
+fn no_step_leaves_fewer_healthy_voters_than_a_quorum() {
     let lagging = |ids: &[u64]| {
         let mesh = mesh(5, 0, 0).wanting(VoterTarget::Three);
         ids.iter().fold(mesh, |mesh, id| mesh.with(*id, NodeState { lag: 9_000, ..sound() }))
@@ -247,7 +247,7 @@ fn no_step_leaves_fewer_healthy_voters_than_decide() {
 }
 
 #[test]
-fn five_vote_from_seven_nodes_and_stay_down_to_five() {
+fn the_voter_target_rises_to_five_at_seven_nodes_and_holds_down_to_five_nodes() {
     for (voters, all, target) in [(3, 6, 3), (3, 7, 5), (5, 6, 5), (5, 5, 5), (5, 4, 3)] {
         let mut mesh = mesh(voters, 0, 9);
         mesh.nodes.retain(|id, _| *id <= all);
@@ -259,7 +259,7 @@ fn five_vote_from_seven_nodes_and_stay_down_to_five() {
 }
 
 #[test]
-fn three_become_five_by_way_of_four_only_when_two_are_ready() {
+fn voters_grow_from_three_to_five_only_when_two_learners_are_ready() {
     assert_eq!(decide(&mesh(3, 1, 0).wanting(VoterTarget::Five), NOW), None);
     let add = |add| MembershipStep::Promote { add, remove: None };
     assert_eq!(mesh(3, 2, 0).wanting(VoterTarget::Five).steps(), [add(4), add(5)]);
@@ -268,14 +268,14 @@ fn three_become_five_by_way_of_four_only_when_two_are_ready() {
 }
 
 #[test]
-fn five_become_three_and_the_least_useful_go() {
+fn shrinking_from_five_voters_to_three_demotes_the_least_useful() {
     let lagging = NodeState { lag: 9_000, ..sound() };
     let steps = mesh(5, 0, 0).wanting(VoterTarget::Three).with(2, lagging).steps();
     assert_eq!(steps, [MembershipStep::Demote(2), MembershipStep::Demote(5)]);
 }
 
 #[test]
-fn a_draining_leader_lets_another_lead_and_is_then_replaced() {
+fn a_draining_leader_transfers_leadership_and_is_then_replaced() {
     let behind = NodeState { lag: 10, ..sound() };
     let steps = mesh(3, 2, 1).with(1, draining()).with(2, behind).steps();
     assert_eq!(
@@ -304,19 +304,19 @@ fn leadership_goes_only_to_a_healthy_voter_that_stays() {
 }
 
 #[test]
-fn whoever_may_not_vote_is_replaced_like_whoever_drains() {
+fn an_ineligible_voter_is_replaced_and_an_ineligible_learner_removed() {
     let ephemeral = NodeState { eligible: false, ..sound() };
     assert_eq!(decide(&mesh(3, 1, 0).with(2, ephemeral.clone()), NOW), replacing(2, 4));
     assert_eq!(decide(&mesh(3, 1, 0).with(4, ephemeral), NOW), Some(MembershipStep::RemoveLearner(4)));
 }
 
 #[test]
-fn the_dead_are_replaced_before_those_who_drain() {
+fn dead_voters_are_replaced_before_draining_ones() {
     assert_eq!(decide(&mesh(5, 1, 1).with(2, draining()).with(4, dead()), NOW), replacing(4, 6));
 }
 
 #[test]
-fn the_standby_of_the_emptiest_zone_is_taken() {
+fn the_candidate_from_the_least_represented_zone_is_chosen() {
     let one_dead = mesh(3, 2, 0).with(3, dead()).with(5, zone("b"));
     assert_eq!(decide(&one_dead, NOW), replacing(3, 5));
     assert_eq!(decide(&mesh(3, 0, 2).with(5, zone("b")), NOW), Some(MembershipStep::AddLearner(5)));
@@ -340,7 +340,7 @@ fn voters_are_spread_over_zones_by_swaps() {
 }
 
 #[test]
-fn a_dead_learner_is_buried_and_one_too_many_sent_back() {
+fn a_dead_learner_gets_a_tombstone_and_a_surplus_one_is_removed() {
     assert_eq!(decide(&mesh(3, 2, 0).with(4, dead()), NOW), Some(MembershipStep::Tombstone(4)));
     let lagging = NodeState { lag: 251, ..sound() };
     assert_eq!(decide(&mesh(3, 3, 0).with(5, lagging), NOW), Some(MembershipStep::RemoveLearner(5)));
@@ -441,7 +441,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 2_000, failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
-    fn any_situation_comes_to_rest_by_steps_that_are_safe(start in situations()) {
+    fn any_membership_converges_by_safe_steps(start in situations()) {
         let mut situation = start;
         let mut steps = Vec::new();
         while let Some(step) = decide(&situation, NOW) {
@@ -470,7 +470,7 @@ proptest! {
     }
 
     #[test]
-    fn a_mesh_of_sound_nodes_comes_to_what_is_wanted(
+    fn a_mesh_of_healthy_nodes_converges_to_the_target_membership(
         (voters, watchers) in (1..=5_u64, 0..12_u64),
         zones in prop::collection::vec(0..3_u8, 20),
     ) {
@@ -503,7 +503,7 @@ proptest! {
 }
 
 #[test]
-fn what_is_fresh_or_stable_does_not_depend_on_how_long_the_process_runs() {
+fn a_node_does_not_count_as_stable_just_after_process_start() {
     let young = Mono::ZERO.after(Duration::from_secs(1));
     let mut start = mesh(3, 0, 1);
     start.leader_since = Mono::ZERO;

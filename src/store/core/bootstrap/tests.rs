@@ -92,7 +92,7 @@ fn promised(ballot: Ballot) -> Message {
 }
 
 #[test]
-fn a_store_that_is_there_is_joined_and_none_founded() {
+fn a_node_joins_an_existing_store_and_does_not_bootstrap_another() {
     let mut one = node(1, true, DiskState::default());
     one.handle(Input::Peers(vec![LivePeer { founded: Some(StoreId(9)), ..known(4) }, known(3)]), at(0));
     one.advance(at(60_000));
@@ -102,7 +102,7 @@ fn a_store_that_is_there_is_joined_and_none_founded() {
 }
 
 #[test]
-fn whoever_belongs_to_a_store_after_a_restart_founds_none() {
+fn a_restarted_member_of_a_store_does_not_bootstrap_another() {
     let mut one = node(1, true, DiskState { store: Some(StoreId(9)), ..DiskState::default() });
     one.handle(Input::Peers(vec![known(5), known(3)]), at(0));
     one.advance(at(60_000));
@@ -111,7 +111,7 @@ fn whoever_belongs_to_a_store_after_a_restart_founds_none() {
 }
 
 #[test]
-fn two_stores_in_one_mesh_are_left_to_people() {
+fn two_stores_in_one_mesh_are_reported_once_as_a_conflict() {
     let mut one = node(1, true, DiskState::default());
     let [first, second] = [4, 5].map(|number| StoreId(number << 16));
     let both = [first, second].map(|store| LivePeer { founded: Some(store), ..known(store.0) });
@@ -121,7 +121,7 @@ fn two_stores_in_one_mesh_are_left_to_people() {
 }
 
 #[test]
-fn of_a_store_the_latest_epoch_is_joined_and_an_earlier_one_left() {
+fn a_node_joins_the_latest_epoch_of_a_store_and_leaves_an_earlier_one() {
     let (first, second) = (StoreId(7 << 16), StoreId(7 << 16 | 1));
     let both = [first, second].map(|store| LivePeer { founded: Some(store), ..known(4 + store.0) });
     let mut fresh = node(1, true, DiskState::default());
@@ -138,7 +138,7 @@ fn of_a_store_the_latest_epoch_is_joined_and_an_earlier_one_left() {
 }
 
 #[test]
-fn epochs_are_of_one_store_and_end() {
+fn epochs_are_ordered_only_within_one_store_and_have_a_maximum() {
     let first = StoreId::fresh(0x1234_5678_9abc_def0);
     assert_eq!((first, first.epoch()), (StoreId(0x1234_5678_9abc_0000), 0));
     assert_eq!(StoreId::fresh(0), StoreId(0x1_0000));
@@ -149,7 +149,7 @@ fn epochs_are_of_one_store_and_end() {
 }
 
 #[test]
-fn one_without_seeds_founds_at_once_when_it_is_all_that_is_expected() {
+fn a_lone_node_bootstraps_immediately_when_one_server_is_expected() {
     for (count, is_seed) in [(0, false), (1, true)] {
         let seeds = SeedList { count, digest: 7 };
         let me = LocalNode { node: 8, eligible: true, is_seed };
@@ -169,7 +169,7 @@ fn one_without_seeds_founds_at_once_when_it_is_all_that_is_expected() {
 }
 
 #[test]
-fn several_without_seeds_found_nothing() {
+fn several_nodes_without_seeds_do_not_bootstrap() {
     let me = LocalNode { node: 1, eligible: true, is_seed: false };
     let none = SeedList { count: 0, digest: 0 };
     let rng = fastrand::Rng::with_seed(1);
@@ -208,7 +208,7 @@ fn only_the_lowest_of_enough_settled_eligible_nodes_proposes() {
 }
 
 #[test]
-fn a_store_is_founded_with_all_promises_and_then_the_votes() {
+fn bootstrap_collects_all_promises_and_then_the_votes() {
     let (mut one, ballot) = proposer();
     assert_eq!(receive(&mut one, 2, promised(ballot), at(2_020)), [], "3 has not promised");
     let said = receive(&mut one, 3, promised(ballot), at(2_030));
@@ -221,7 +221,7 @@ fn a_store_is_founded_with_all_promises_and_then_the_votes() {
 }
 
 #[test]
-fn what_was_voted_for_before_is_gone_on_with() {
+fn a_proposer_adopts_a_previously_accepted_proposal() {
     let earlier = Proposal { members: members(&[1, 3, 9]), store: StoreId(77) };
     let (mut one, now) = proposer();
     let accepted = Some(Accepted { ballot: ballot(0, 9), proposal: earlier.clone() });
@@ -236,7 +236,7 @@ fn what_was_voted_for_before_is_gone_on_with() {
 }
 
 #[test]
-fn members_are_told_when_one_that_is_none_of_them_learns_that_they_were_decided_on() {
+fn a_proposer_outside_the_decided_members_notifies_them_of_the_decision() {
     let earlier = Proposal { members: members(&[7, 8, 9]), store: StoreId(77) };
     let (mut one, now) = proposer();
     let accepted = Some(Accepted { ballot: ballot(0, 9), proposal: earlier.clone() });
@@ -253,7 +253,7 @@ fn members_are_told_when_one_that_is_none_of_them_learns_that_they_were_decided_
 }
 
 #[test]
-fn nothing_is_promised_before_it_is_written() {
+fn a_promise_is_persisted_before_it_is_sent() {
     let mut two = node(2, true, DiskState::default());
     let said = receive(&mut two, 1, propose(1, 1), at(0));
     assert!(matches!(&said[..], [Output::Persist { number: 1, promise }] if promise.ballot == ballot(1, 1)));
@@ -268,7 +268,7 @@ fn nothing_is_promised_before_it_is_written() {
 }
 
 #[test]
-fn a_promise_excludes_others_while_its_proposer_lives_and_is_heard() {
+fn a_promise_blocks_other_proposers_while_its_proposer_is_alive_and_active() {
     let bound = |two: &mut Bootstrap, now| refusal(answer(two, 4, propose(9, 4), now));
     let bound_two = || {
         let mut two = node(2, true, DiskState::default());
@@ -297,7 +297,7 @@ fn a_promise_excludes_others_while_its_proposer_lives_and_is_heard() {
 }
 
 #[test]
-fn whoever_promised_to_a_later_try_neither_promises_to_nor_votes_in_an_earlier_one() {
+fn a_node_promised_to_a_higher_ballot_rejects_proposals_and_votes_for_lower_ones() {
     let mut two = node(2, true, DiskState::default());
     assert!(answer(&mut two, 4, propose(9, 4), at(0)).is_some());
     let earlier = Proposal { members: members(&[1, 2, 3]), store: StoreId(5) };
@@ -330,7 +330,7 @@ fn a_restart_forgets_neither_promise_nor_vote_nor_ballot() {
 }
 
 #[test]
-fn what_was_not_answered_is_said_again_and_given_up_at_last() {
+fn an_unanswered_proposal_is_resent_and_eventually_abandoned() {
     let (mut one, now) = proposer();
     receive(&mut one, 2, promised(now), at(2_020));
     assert_eq!(one.next_deadline(), Some(at(2_300)));
@@ -349,7 +349,7 @@ fn what_was_not_answered_is_said_again_and_given_up_at_last() {
 }
 
 #[test]
-fn a_try_that_a_member_refuses_ends_and_the_next_is_above_what_it_was_told() {
+fn a_rejected_ballot_is_abandoned_and_the_next_exceeds_the_reported_one() {
     let (mut one, now) = proposer();
     let why = BallotRejection::Bound(ballot(40, 9));
     let said = receive(&mut one, 3, Message::Refused { ballot: now, why }, at(2_020));
@@ -360,7 +360,7 @@ fn a_try_that_a_member_refuses_ends_and_the_next_is_above_what_it_was_told() {
 }
 
 #[test]
-fn a_refusal_that_tells_of_a_store_is_an_invitation() {
+fn a_rejection_that_names_an_existing_store_makes_the_proposer_join_it() {
     let (mut one, now) = proposer();
     let why = BallotRejection::Founded(StoreId(3));
     let said = receive(&mut one, 3, Message::Refused { ballot: now, why }, at(2_020));
@@ -368,7 +368,7 @@ fn a_refusal_that_tells_of_a_store_is_an_invitation() {
 }
 
 #[test]
-fn whoever_has_other_seeds_or_lies_about_itself_gets_nothing() {
+fn a_proposal_with_other_seeds_or_a_forged_ballot_gets_no_promise() {
     let mut two = node(2, true, DiskState::default());
     let other = SeedList { count: 1, digest: 8 };
     let message = Message::Propose { ballot: ballot(1, 1), seeds: other, members: members(&[1, 2, 3]) };
@@ -384,7 +384,7 @@ fn whoever_has_other_seeds_or_lies_about_itself_gets_nothing() {
 }
 
 #[test]
-fn members_are_one_three_or_five_in_order() {
+fn a_member_list_has_one_three_or_five_sorted_distinct_nodes() {
     for nodes in [&[][..], &[1, 2], &[1, 1, 2], &[3, 2, 1], &[1, 2, 3, 4, 5, 6]] {
         assert_eq!(Members::try_from(nodes.to_vec()), Err(MembersError), "{nodes:?}");
     }

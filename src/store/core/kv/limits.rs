@@ -51,7 +51,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_not_said_is_as_usual_and_what_cannot_be_is_refused() {
+    fn omitted_limits_use_defaults_and_invalid_ones_are_rejected() {
         assert_eq!(Limits::read(b"{}"), Ok(Limits::default()));
         let more = Limits::read(br#"{"keys": 2000000}"#).unwrap();
         assert_eq!((more.keys, more.bytes), (2_000_000, 128 * MIB));

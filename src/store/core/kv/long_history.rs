@@ -78,7 +78,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_months_older_than_the_last_change_goes() {
+    fn changes_months_older_than_the_latest_are_compacted() {
         let mut history = LongHistory::default();
         history.append(vec![change(3, 1_000, "a"), change(5, 2_000, "b")], Revision(900));
         assert_eq!(history.history.revision_at(1_500), Ok(Revision(3)));
@@ -92,7 +92,7 @@ mod tests {
     }
 
     #[test]
-    fn its_size_is_bounded_and_revisions_go_whole() {
+    fn history_size_is_bounded_by_compacting_whole_revisions() {
         let mut history = LongHistory::default();
         let large = "x".repeat(MAX_BYTES / 3);
         history.append(vec![change(1, 0, &large), change(1, 0, &large)], Revision(1));
@@ -119,7 +119,7 @@ mod tests {
     }
 
     #[test]
-    fn what_contradicts_itself_is_not_put_back() {
+    fn an_inconsistent_history_is_not_restored() {
         let changes = || vec![change(4, 0, "a"), change(5, 0, "b")];
         assert!(LongHistory::restore(Revision(3), Revision(5), changes()).is_some());
         assert!(LongHistory::restore(Revision(4), Revision(5), changes()).is_none());

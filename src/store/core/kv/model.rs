@@ -236,7 +236,7 @@ proptest! {
     #![proptest_config(ProptestConfig { failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
-    fn the_state_is_what_a_naive_model_says(commands in commands()) {
+    fn the_state_matches_a_naive_model(commands in commands()) {
         let (mut kv, mut model) = (Kv::default(), Model::default());
         for command in &commands {
             prop_assert_eq!(kv.apply(command), model.apply(command), "{:?}", command);
@@ -265,7 +265,7 @@ proptest! {
     }
 
     #[test]
-    fn an_operation_that_comes_again_at_once_is_answered_the_same(commands in commands()) {
+    fn an_immediately_repeated_operation_returns_the_same_result(commands in commands()) {
         let mut kv = Kv::default();
         for command in &commands {
             let first = kv.apply(command);
@@ -279,7 +279,7 @@ proptest! {
     }
 
     #[test]
-    fn each_revision_can_be_looked_back_at(commands in commands(), limit in 1_usize..4) {
+    fn every_past_revision_can_be_read(commands in commands(), limit in 1_usize..4) {
         let mut kv = Kv::default();
         let mut states = BTreeMap::from([(0, Keys::new())]);
         for command in &commands {
@@ -341,7 +341,7 @@ proptest! {
     }
 
     #[test]
-    fn a_state_that_was_kept_goes_on_as_if_it_had_not_been(commands in commands(), at in 0_usize..40) {
+    fn a_deserialized_state_behaves_like_the_original(commands in commands(), at in 0_usize..40) {
         let mut kv = Kv::default();
         let at = at.min(commands.len());
         for command in &commands[..at] {
@@ -356,7 +356,7 @@ proptest! {
     }
 
     #[test]
-    fn no_bytes_are_read_with_a_panic(bytes in vec(any::<u8>(), 0..200)) {
+    fn deserializing_arbitrary_bytes_never_panics(bytes in vec(any::<u8>(), 0..200)) {
         let sealed = [&[1], &bytes[..]].concat();
         let sealed = [&sealed[..], &xxhash_rust::xxh64::xxh64(&sealed, 0).to_le_bytes()].concat();
         let _ = (Kv::from_bytes(&bytes), Kv::from_bytes(&sealed));

@@ -82,7 +82,7 @@ fn put_done() -> CommandResult {
 }
 
 #[test]
-fn a_key_counts_its_writes_and_begins_anew_when_it_was_deleted() {
+fn a_key_version_counts_writes_and_restarts_after_a_delete() {
     let mut store = Store::new();
     assert_eq!(store.put("a", "1"), put_done());
     store.put("b", "1");
@@ -97,7 +97,7 @@ fn a_key_counts_its_writes_and_begins_anew_when_it_was_deleted() {
 }
 
 #[test]
-fn only_what_changes_something_makes_a_revision() {
+fn only_a_request_that_changes_state_creates_a_revision() {
     let mut store = Store::new();
     store.put("a", "1");
     let lease = store.grant(1_000);
@@ -124,7 +124,7 @@ fn only_what_changes_something_makes_a_revision() {
 }
 
 #[test]
-fn comparisons_take_a_missing_key_as_nought_and_empty() {
+fn comparisons_treat_a_missing_key_as_zero_and_empty() {
     let mut store = Store::new();
     store.put("a", "m");
     store.put("a", "m");
@@ -205,7 +205,7 @@ fn an_unknown_lease_undoes_the_whole_transaction() {
 }
 
 #[test]
-fn keys_go_with_their_lease_and_only_when_asked_to_expire() {
+fn keys_expire_with_their_lease_and_only_on_an_expire_command() {
     let mut store = Store::new();
     let lease = store.grant(5_000);
     store.then(vec![put("a", "1", Lifetime::Lease(lease)), put("b", "1", Lifetime::Lease(lease))]);
@@ -229,7 +229,7 @@ fn keys_go_with_their_lease_and_only_when_asked_to_expire() {
 }
 
 #[test]
-fn a_lease_that_is_kept_alive_begins_anew() {
+fn a_keep_alive_restarts_the_ttl_of_a_lease() {
     let mut store = Store::new();
     let lease = store.grant(5_000);
     store.at_ms += 4_000;
@@ -254,7 +254,7 @@ fn a_revoked_lease_takes_its_keys_with_it() {
 }
 
 #[test]
-fn keys_with_a_time_to_live_share_a_lease_only_if_it_is_as_long() {
+fn keys_with_a_ttl_share_a_lease_only_if_their_ttls_are_equal() {
     let mut store = Store::new();
     store.put("x", "1");
     let ttl = |ttl_ms| Lifetime::Ttl(ttl_ms);
@@ -280,7 +280,7 @@ fn keys_with_a_time_to_live_share_a_lease_only_if_it_is_as_long() {
 }
 
 #[test]
-fn expiry_is_done_in_pieces_and_a_lease_once_begun_is_over() {
+fn expiry_runs_in_batches_and_a_partly_expired_lease_is_unusable() {
     let mut store = Store::new();
     let lease = store.grant(1_000);
     let keys = MAX_EXPIRED + 50;
@@ -304,7 +304,7 @@ fn expiry_is_done_in_pieces_and_a_lease_once_begun_is_over() {
 }
 
 #[test]
-fn an_operation_is_done_once_within_fifteen_minutes() {
+fn an_operation_is_deduplicated_for_fifteen_minutes() {
     let mut kv = Kv::default();
     let command = |sequence, at_ms, request| Command {
         op: OpId { client: 1, sequence },
@@ -329,7 +329,7 @@ fn an_operation_is_done_once_within_fifteen_minutes() {
 }
 
 #[test]
-fn what_may_be_repeated_is_not_remembered() {
+fn a_keep_alive_is_not_deduplicated() {
     let mut kv = Kv::default();
     let op = OpId { client: 1, sequence: 1 };
     let mut ask = |at_ms, request| kv.apply(&Command { op, at_ms, author: "n".into(), request });
@@ -343,7 +343,7 @@ fn what_may_be_repeated_is_not_remembered() {
 }
 
 #[test]
-fn the_oldest_answers_are_forgotten_when_they_are_too_many() {
+fn the_oldest_cached_responses_are_evicted_at_the_count_limit() {
     let mut store = Store::new();
     let first = Command {
         op: OpId { client: 9, sequence: 0 },
@@ -364,7 +364,7 @@ fn the_oldest_answers_are_forgotten_when_they_are_too_many() {
 }
 
 #[test]
-fn the_oldest_answers_are_forgotten_when_they_are_too_large() {
+fn the_oldest_cached_responses_are_evicted_at_the_size_limit() {
     let mut store = Store::new();
     store.put("a", &"v".repeat(MAX_RESPONSE_SIZE - 100));
     let read = Transaction { then: vec![Operation::Get(key("a"))], ..Transaction::default() };
@@ -386,7 +386,7 @@ fn the_oldest_answers_are_forgotten_when_they_are_too_large() {
 }
 
 #[test]
-fn of_a_large_answer_the_reads_are_forgotten() {
+fn a_large_response_is_cached_without_its_read_results() {
     for (length, is_whole) in [(MAX_RESPONSE_SIZE - 100, true), (MAX_RESPONSE_SIZE + 1, false)] {
         let mut store = Store::new();
         store.put("a", &"v".repeat(length));
@@ -403,7 +403,7 @@ fn of_a_large_answer_the_reads_are_forgotten() {
 }
 
 #[test]
-fn what_no_replica_would_apply_changes_nothing() {
+fn an_invalid_request_is_rejected_and_changes_nothing() {
     let mut store = Store::new();
     store.put("a", "1");
     let state = store.kv.clone();
@@ -431,7 +431,7 @@ fn what_no_replica_would_apply_changes_nothing() {
 }
 
 #[test]
-fn a_full_store_takes_nothing_back_but_deletes() {
+fn a_full_store_rejects_growth_but_accepts_deletes() {
     let mut store = Store::new();
     let value = Bytes::from(vec![7; MAX_VALUE]);
     let large = |name: &str| Operation::Put { key: key(name), value: value.clone(), stay: Lifetime::Forever };
@@ -467,7 +467,7 @@ fn a_full_store_takes_nothing_back_but_deletes() {
 }
 
 #[test]
-fn no_more_keys_than_so_many_are_removed_by_their_beginning_at_once() {
+fn a_prefix_delete_of_too_many_keys_is_rejected() {
     let mut store = Store::new();
     store.put("a", "");
     let entry = store.kv.get(&key("a")).unwrap().clone();
@@ -486,7 +486,7 @@ fn no_more_keys_than_so_many_are_removed_by_their_beginning_at_once() {
 }
 
 #[test]
-fn a_lease_with_many_keys_ends_at_once_and_its_keys_go_in_parts() {
+fn a_lease_with_many_keys_ends_immediately_and_its_keys_are_deleted_in_batches() {
     let mut store = Store::new();
     let lease = store.grant(5_000);
     let count = MAX_EXPIRED + 300;
@@ -521,7 +521,7 @@ fn there_is_a_limit_of_keys() {
 }
 
 #[test]
-fn the_limits_are_those_of_the_state_whatever_program_reads_it() {
+fn limits_are_part_of_the_replicated_state() {
     let mut store = Store::new();
     let few = r#"{"keys": 2, "bytes": 2097152}"#;
     assert_eq!((store.put(LIMITS_KEY, few), store.put("a", "")), (put_done(), put_done()));
@@ -605,7 +605,7 @@ fn a_page_has_at_most_a_thousand_entries_and_a_mebibyte() {
 }
 
 #[test]
-fn changes_are_told_by_whole_revisions_and_say_where_to_go_on() {
+fn changes_are_returned_in_whole_revisions_with_a_resume_revision() {
     let mut store = Store::new();
     store.put("a", "1");
     store.then(vec![put("a", "2", Lifetime::Forever), put("b", "1", Lifetime::Forever)]);
@@ -629,7 +629,7 @@ fn changes_are_told_by_whole_revisions_and_say_where_to_go_on() {
 }
 
 #[test]
-fn the_past_is_forgotten_by_whole_revisions() {
+fn history_is_compacted_by_whole_revisions() {
     let mut store = Store::new();
     store.then(vec![put("a", "1", Lifetime::Forever), put("b", "1", Lifetime::Forever)]);
     for n in 0..MAX_CHANGES - 1 {
@@ -657,7 +657,7 @@ fn the_past_is_forgotten_by_whole_revisions() {
 }
 
 #[test]
-fn any_text_can_name_an_author() {
+fn an_author_name_is_sanitized_and_truncated() {
     assert_eq!(&*author("user/alice via node/web-1"), "user/alice via node/web-1");
     assert_eq!(&*author("a\u{1b}[1m\n\u{85}b"), "a [1m  b");
     assert_eq!(author(&"é".repeat(MAX_AUTHOR)).len(), MAX_AUTHOR);
@@ -665,7 +665,7 @@ fn any_text_can_name_an_author() {
 }
 
 #[test]
-fn a_time_names_the_last_revision_by_then() {
+fn a_timestamp_resolves_to_the_last_revision_at_or_before_it() {
     let mut store = Store::new();
     let at = |store: &Store, at_ms| store.kv.revision_at(at_ms).map(|revision| revision.0);
     assert_eq!(at(&store, 5), Ok(0));
@@ -688,7 +688,7 @@ fn a_time_names_the_last_revision_by_then() {
 }
 
 #[test]
-fn bytes_that_are_no_image_are_refused() {
+fn a_truncated_or_corrupt_image_is_rejected() {
     let mut store = Store::new();
     let lease = store.grant(1_000);
     store.then(vec![put("a", "value", Lifetime::Lease(lease)), Operation::Get(key("a"))]);
@@ -710,7 +710,7 @@ fn bytes_that_are_no_image_are_refused() {
 }
 
 #[test]
-fn an_image_with_the_right_checksum_is_not_trusted_for_it() {
+fn an_inconsistent_image_is_rejected_despite_a_valid_checksum() {
     let mut store = Store::new();
     let lease = store.grant(1_000);
     store.then(vec![put("a", "value", Lifetime::Lease(lease)), Operation::Get(key("a"))]);

@@ -102,7 +102,7 @@ fn written(mut all: BTreeMap<Key, Versioned>, plan: &Plan) -> BTreeMap<String, B
 
 proptest! {
     #[test]
-    fn a_plan_comes_to_what_the_embedded_store_does(
+    fn a_plan_gives_the_same_result_as_the_embedded_store(
         before in vec((key(), value()), 0..5),
         transaction in transaction(),
     ) {
@@ -128,7 +128,7 @@ fn named(text: &str) -> Key {
 }
 
 #[test]
-fn what_is_put_blindly_needs_no_reading() {
+fn an_unconditional_put_needs_no_reads() {
     let put = Transaction::put(named("a"), "1".into(), Lifetime::Forever);
     assert_eq!(RequiredReads::count_of(&put), RequiredReads::default());
     let plan = Plan::without_reads(&put).unwrap();
@@ -141,7 +141,7 @@ fn what_is_put_blindly_needs_no_reading() {
 }
 
 #[test]
-fn only_what_decided_must_not_change() {
+fn a_plan_guards_only_the_keys_that_determined_its_result() {
     let transaction = Transaction {
         compare: vec![
             Compare { key: named("a"), relation: Relation::Equal, with: Operand::Version(0) },

@@ -79,7 +79,7 @@ proptest! {
     }
 
     #[test]
-    fn a_server_that_goes_moves_only_the_keys_it_kept(ids in proptest::collection::btree_set(1..1000_u64, 4..9), at in 0..4_usize) {
+    fn removing_a_server_moves_only_the_keys_it_held(ids in proptest::collection::btree_set(1..1000_u64, 4..9), at in 0..4_usize) {
         let ring = Ring::new(ids.iter().copied());
         let gone = ring.members()[at];
         let smaller = Ring::new(ids.into_iter().filter(|id| *id != gone));
@@ -111,7 +111,7 @@ proptest! {
 }
 
 #[test]
-fn a_clock_that_was_set_back_makes_no_stamp_before_it_is_there_again() {
+fn a_clock_that_was_set_back_issues_no_stamp_until_it_nearly_catches_up() {
     let mut clock = Clock::new(1);
     let first = clock.next(10_000).unwrap();
     assert!(clock.next(9_000).is_err());
@@ -120,7 +120,7 @@ fn a_clock_that_was_set_back_makes_no_stamp_before_it_is_there_again() {
 }
 
 #[test]
-fn the_oldest_hints_go_for_age_and_for_room() {
+fn the_oldest_hints_are_evicted_by_age_and_by_size() {
     let record =
         Record { stamp: Stamp::default(), op: OpId { client: 1, sequence: 1 }, value: Some("v".into()) };
     let mut hints = Hints::default();
@@ -138,7 +138,7 @@ fn the_oldest_hints_go_for_age_and_for_room() {
 }
 
 #[test]
-fn a_session_asks_for_what_it_has_seen_and_for_a_quorum_once_it_has_seen_much() {
+fn a_session_requires_the_stamps_it_has_seen_and_a_quorum_after_too_many_keys() {
     let stamp = |ms| Stamp { ms, count: 0, writer: 0 };
     let mut session = Session::default();
     session.record(&key("a"), stamp(5));
@@ -154,7 +154,7 @@ fn a_session_asks_for_what_it_has_seen_and_for_a_quorum_once_it_has_seen_much() 
 }
 
 #[test]
-fn rings_that_differ_count_side_by_side_until_their_time_is_over() {
+fn differing_rings_apply_together_until_the_handover_expires() {
     let at = |seconds| Mono::ZERO.after(Duration::from_secs(seconds));
     let minute = Duration::from_secs(60);
     let mut rings = Rings::new(Ring::default(), at(0));

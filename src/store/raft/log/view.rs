@@ -198,7 +198,7 @@ mod tests {
     }
 
     #[test]
-    fn the_bytes_of_the_log_are_those_of_the_entries_that_are_there() {
+    fn the_log_size_counts_only_the_stored_entries() {
         let mut view = View::new(None, None, Some(at(9)));
         view.add_stored(10, at(13), [100, 200, 300, 400].into_iter());
         assert_eq!((view.bytes_after(0), view.bytes_after(11), view.bytes_after(13)), (1000, 700, 0));

@@ -196,7 +196,7 @@ impl Far {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_largest_values_are_written_over_slow_links_and_nobody_else_leads_for_that() {
+async fn the_largest_values_are_written_over_slow_links_without_a_leader_change() {
     let far = Far::start().await;
     let leader = far.leader().await;
     let term = far.stores[leader].status().unwrap().term;
@@ -210,7 +210,7 @@ async fn the_largest_values_are_written_over_slow_links_and_nobody_else_leads_fo
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_a_leader_that_hangs_was_asked_the_next_one_does() {
+async fn requests_sent_to_a_hung_leader_are_completed_by_the_next_leader() {
     let far = Far::start().await;
     let leader = far.leader().await;
     let follower = (leader + 1) % SERVERS;

@@ -149,7 +149,7 @@ fn resolve_others(registry: &Arc<Registry>) {
 }
 
 #[test]
-fn each_metric_stands_on_the_page_with_its_kind_and_help() {
+fn each_metric_is_documented_with_its_type_and_help() {
     let rows = rows();
     let registry = everything();
     let histograms: Vec<&Family> = registry.lock().histograms.values().map(|(family, _)| *family).collect();
@@ -169,7 +169,7 @@ fn each_metric_stands_on_the_page_with_its_kind_and_help() {
 }
 
 #[test]
-fn each_value_of_a_label_stands_on_the_page() {
+fn each_label_value_is_documented() {
     let rows = rows();
     for line in everything().render(Mono::ZERO).lines().filter(|line| !line.starts_with('#')) {
         let Some((name, rest)) = line.split_once('{') else { continue };

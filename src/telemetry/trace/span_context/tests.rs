@@ -57,7 +57,7 @@ fn the_next_hop_has_the_same_trace_and_this_sidecar_as_its_parent() {
 }
 
 #[test]
-fn a_trace_begins_where_none_came_or_an_invalid_one() {
+fn a_new_trace_starts_if_the_incoming_context_is_missing_or_invalid() {
     for came in [&[][..], &[("traceparent", "00-zz"), ("tracestate", "a=1")], &[("tracestate", "a=1")]] {
         let (position, written) = handed_on(came, W3C, ALL);
         assert_eq!((position.parent, position.is_sampled()), (None, true));
@@ -67,7 +67,7 @@ fn a_trace_begins_where_none_came_or_an_invalid_one() {
 }
 
 #[test]
-fn a_trace_that_begins_here_is_told_in_the_preferred_format() {
+fn a_new_trace_is_propagated_in_the_preferred_format() {
     for (formats, expected) in [(BOTH, "traceparent"), (&[Propagation::B3, Propagation::TraceContext], "b3")]
     {
         let (_, written) = handed_on(&[], formats, ALL);
@@ -76,7 +76,7 @@ fn a_trace_that_begins_here_is_told_in_the_preferred_format() {
 }
 
 #[test]
-fn a_later_version_is_answered_in_the_one_that_is_known() {
+fn a_future_traceparent_version_is_forwarded_as_version_00() {
     let later = "cc-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-ff-what-the-future-holds";
     let (position, written) = handed_on(&[("traceparent", later)], W3C, NONE);
     // Only flags with a defined meaning are forwarded: sampled, and random trace ID.
@@ -85,7 +85,7 @@ fn a_later_version_is_answered_in_the_one_that_is_known() {
 }
 
 #[test]
-fn a_list_of_vendors_that_is_too_long_is_not_handed_on() {
+fn a_tracestate_with_too_many_members_is_not_forwarded() {
     let members = |count: usize| (0..count).map(|at| format!("k{at}=1")).collect::<Vec<_>>().join(",");
     for (count, is_kept) in [(32, true), (33, false)] {
         let (_, written) = handed_on(&[("traceparent", PARENT), ("tracestate", &members(count))], W3C, ALL);
@@ -94,7 +94,7 @@ fn a_list_of_vendors_that_is_too_long_is_not_handed_on() {
 }
 
 #[test]
-fn b3_is_answered_in_the_form_in_which_it_came() {
+fn b3_is_forwarded_in_the_form_it_was_received_in() {
     let single = format!("{TRACE}-00f067aa0ba902b7-1-05e3ac9a4f6e3b90");
     let (position, written) = handed_on(&[("b3", &single)], &[Propagation::B3], NONE);
     assert_eq!(written, fields(&[("b3", format!("{TRACE}-{}-1", hex_of(position.span_id)))]));
@@ -115,7 +115,7 @@ fn b3_is_answered_in_the_form_in_which_it_came() {
 }
 
 #[test]
-fn all_formats_tell_of_one_trace() {
+fn all_propagated_formats_carry_the_same_trace() {
     let other = format!("{TRACE}-00f067aa0ba902b7-0").replace("4bf9", "ffff");
     for came in [&[("traceparent", PARENT)][..], &[("traceparent", PARENT), ("b3", &other)]] {
         let (position, written) = handed_on(came, BOTH, ALL);
@@ -126,7 +126,7 @@ fn all_formats_tell_of_one_trace() {
 }
 
 #[test]
-fn whoever_began_the_trace_decides_unless_the_configuration_says_otherwise() {
+fn sampling_follows_the_parent_unless_configured_otherwise() {
     let unsampled = PARENT.replace("-01", "-00");
     let ignoring = |rules: SpanRules| SpanRules { follows_parent: false, ..rules };
     let deferred = format!("{TRACE}-00f067aa0ba902b7");

@@ -32,7 +32,7 @@ fn taken(watch: &mut FloodDetector, bytes: &[u8]) -> (u32, Option<Flood>) {
 }
 
 #[test]
-fn each_frame_that_brings_nothing_has_an_end_and_a_name() {
+fn each_kind_of_frame_flood_is_limited_and_identified() {
     for (bytes, flood) in [
         (frame(PING, 0, 0, &[0; 8]), Flood::Pings),
         (frame(SETTINGS, 0, 0, &[]), Flood::Settings),
@@ -51,7 +51,7 @@ fn each_frame_that_brings_nothing_has_an_end_and_a_name() {
 }
 
 #[test]
-fn answers_to_us_and_content_are_free() {
+fn acks_data_and_headers_do_not_count_as_a_flood() {
     for bytes in [
         frame(PING, FLAG_ACK, 0, &[0; 8]),
         frame(SETTINGS, FLAG_ACK, 0, &[]),
@@ -65,7 +65,7 @@ fn answers_to_us_and_content_are_free() {
 }
 
 #[test]
-fn what_an_exchange_needs_is_earned_by_it() {
+fn sent_data_frames_earn_budget_for_window_updates() {
     let mut watch = watch();
     let window = frame(WINDOW_UPDATE, 0, 1, &[0, 0, 64, 0]);
     let data = frame(DATA, 0, 1, &[0; 100]);
@@ -78,7 +78,7 @@ fn what_an_exchange_needs_is_earned_by_it() {
 }
 
 #[test]
-fn half_of_the_requests_may_be_taken_back_and_no_more() {
+fn resetting_half_of_the_streams_is_allowed_and_resetting_all_is_a_flood() {
     let request = frame(HEADERS, 5, 1, &[0x82]);
     let reset = frame(RST_STREAM, 0, 1, &[0, 0, 0, 8]);
     let half = [request.clone(), request.clone(), reset.clone()].concat();
@@ -90,7 +90,7 @@ fn half_of_the_requests_may_be_taken_back_and_no_more() {
 }
 
 #[test]
-fn errors_that_make_us_reset_count_as_resets_of_the_peer_and_our_own_reasons_do_not() {
+fn resets_sent_for_peer_errors_count_as_a_flood_and_local_cancels_do_not() {
     let mut watch = watch();
     let own = frame(RST_STREAM, 0, 1, &[0, 0, 0, 8]);
     for _ in 0..10_000 {
@@ -145,7 +145,7 @@ fn frames_of(stream: &[u8], cut: usize) -> Vec<FrameHeader> {
 }
 
 #[test]
-fn a_farewell_never_cuts_a_frame_in_two() {
+fn a_goaway_is_never_written_in_the_middle_of_a_frame() {
     let mut watch = watch();
     assert_eq!(watch.received(&frame(HEADERS, 5, 7, &[0x82]), at(0)), Ok(()));
     let farewell = watch.goaway_frame().expect("nothing has been written");

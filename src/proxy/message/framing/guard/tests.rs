@@ -34,7 +34,7 @@ fn outcome(input: impl AsRef<[u8]>) -> Vec<String> {
 }
 
 #[test]
-fn ambiguous_framing_is_answered_and_never_served() {
+fn ambiguous_framing_is_rejected_and_never_served() {
     let te = |value: &str| post(&format!("Transfer-Encoding: {value}\r\n"), "1\r\nx\r\n0\r\n\r\n");
     let cases = [
         (post("Content-Length: 4\r\nTransfer-Encoding: chunked\r\n", "1\r\nx\r\n0\r\n\r\n"), "400 cl_te"),
@@ -64,7 +64,7 @@ fn ambiguous_framing_is_answered_and_never_served() {
 }
 
 #[test]
-fn doubtful_targets_hosts_and_versions_are_answered_and_never_served() {
+fn invalid_targets_hosts_and_versions_are_rejected_and_never_served() {
     let cases: [(Vec<u8>, &str); 20] = [
         ("GET / HTTP/1.1\r\n\r\n".into(), "400 host"),
         (get("/", "Host: b\r\n").into(), "400 host"),
@@ -200,7 +200,7 @@ async fn a_small_reader_gets_every_byte_in_order() {
 }
 
 #[tokio::test]
-async fn what_detection_read_is_not_lost_to_whoever_takes_over() {
+async fn bytes_read_during_protocol_detection_are_handed_to_the_next_reader() {
     let (mut client, socket) = tokio::io::duplex(4096);
     let mut guarded = GuardedIo::new(socket, ConnState::new(CoarseClock::default()), Rc::new(LIMITS));
     let stream = [H2_PREFACE.as_slice(), b"frames"].concat();

@@ -139,7 +139,7 @@ fn connect_names_a_host_and_a_port_and_nothing_else() {
 }
 
 #[test]
-fn there_is_one_valid_host() {
+fn a_request_needs_exactly_one_valid_host_header() {
     assert_eq!(refused("GET / HTTP/1.1\r\n\r\n").1, RejectReason::Host);
     assert_eq!(with("Host: a\r\n"), Err(RejectReason::Host));
     assert_eq!(refused("GET / HTTP/1.0\r\nHost: a\r\nHost: a\r\n\r\n").1, RejectReason::Host);
@@ -166,7 +166,7 @@ fn persistence_and_upgrade_follow_the_connection_field() {
 }
 
 #[test]
-fn only_one_expectation_is_known() {
+fn only_expect_100_continue_is_accepted() {
     assert!(with("Expect: 100-Continue\r\n").is_ok());
     assert_eq!(refused("GET / HTTP/1.1\r\nHost: a\r\nExpect: bogus\r\n\r\n"), (417, RejectReason::Expect));
 }
@@ -219,7 +219,7 @@ fn the_verdict_does_not_depend_on_how_a_head_arrives() {
 }
 
 #[test]
-fn every_control_byte_is_found_wherever_it_stands() {
+fn every_control_byte_is_detected_at_any_position() {
     for len in 1..40 {
         for at in 0..len {
             for byte in 0..=u8::MAX {

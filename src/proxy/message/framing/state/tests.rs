@@ -62,7 +62,7 @@ impl Bench {
 }
 
 #[test]
-fn a_silent_connection_is_closed_without_a_word_once() {
+fn a_silent_connection_expires_once_and_gets_no_response() {
     let bench = Bench::new();
     bench.with_waker(|cx| bench.state.reader.record_blocked(cx, bench.clock.get()));
     assert_eq!(bench.sweep(10), None);
@@ -74,7 +74,7 @@ fn a_silent_connection_is_closed_without_a_word_once() {
 }
 
 #[test]
-fn a_slow_head_is_answered_however_often_a_byte_of_it_comes() {
+fn a_slow_head_times_out_with_408_even_if_bytes_keep_arriving() {
     let bench = Bench::new();
     bench.state.enter_phase(Phase::Head);
     for second in 1..=10 {
@@ -88,7 +88,7 @@ fn a_slow_head_is_answered_however_often_a_byte_of_it_comes() {
 }
 
 #[test]
-fn a_pipelined_head_has_its_time_from_the_end_of_the_response_before_it() {
+fn the_timeout_of_a_pipelined_head_starts_when_the_previous_response_ends() {
     let bench = Bench::new();
     bench.state.record_read();
     let request = bench.state.begin_request();
@@ -112,7 +112,7 @@ fn idleness_counts_from_the_last_byte_or_response() {
 }
 
 #[test]
-fn a_client_that_sends_no_more_may_wait_a_while_for_its_answer() {
+fn a_half_closed_client_gets_a_grace_period_for_its_response() {
     let bench = Bench::new();
     assert!(!bench.state.on_half_close());
     let _request = bench.state.begin_request();
@@ -124,7 +124,7 @@ fn a_client_that_sends_no_more_may_wait_a_while_for_its_answer() {
 }
 
 #[test]
-fn a_client_whose_request_was_the_last_by_its_own_words_may_wait_for_long() {
+fn a_half_closed_client_does_not_expire_if_it_asked_to_close_the_connection() {
     let bench = Bench::new();
     let _request = bench.state.begin_request();
     bench.state.enter_phase(Phase::Closing);
@@ -133,7 +133,7 @@ fn a_client_whose_request_was_the_last_by_its_own_words_may_wait_for_long() {
 }
 
 #[test]
-fn a_body_expires_only_while_somebody_waits_for_it() {
+fn a_body_times_out_only_while_a_reader_is_waiting() {
     let bench = Bench::new();
     bench.state.enter_phase(Phase::Body);
     let _request = bench.state.begin_request();
@@ -163,7 +163,7 @@ fn a_writer_that_waits_too_long_fails_and_progress_restarts_its_time() {
 }
 
 #[test]
-fn http2_without_streams_is_told_to_go_and_then_cut() {
+fn an_idle_http2_connection_is_shut_down_gracefully_and_then_closed() {
     let bench = Bench::new();
     bench.state.enter_phase(Phase::H2);
     let request = bench.state.begin_request();
@@ -189,7 +189,7 @@ fn a_tunnel_lives_as_long_as_a_byte_passes_either_way() {
 }
 
 #[test]
-fn only_the_request_that_asked_may_change_the_protocol_and_its_end_refuses() {
+fn only_the_upgrade_request_can_grant_the_upgrade_and_dropping_it_refuses() {
     let bench = Bench::new();
     let state = &bench.state;
     state.record_heads(2, true);
@@ -209,7 +209,7 @@ fn only_the_request_that_asked_may_change_the_protocol_and_its_end_refuses() {
 }
 
 #[test]
-fn a_refusal_belongs_to_the_request_it_stands_for() {
+fn a_rejection_is_attached_only_to_the_rejected_request() {
     let bench = Bench::new();
     let refusal = Reject::new(RejectReason::Host);
     bench.state.record_heads(1, false);

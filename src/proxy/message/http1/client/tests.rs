@@ -54,7 +54,7 @@ async fn a_connection_takes_the_next_request_after_a_complete_response() {
 }
 
 #[tokio::test]
-async fn what_nobody_asked_for_makes_a_connection_unusable() {
+async fn an_unsolicited_response_makes_a_connection_unusable() {
     let (client, mut endpoint) = connect(1024);
     endpoint.write_all(b"HTTP/1.1 408 Request Timeout\r\n\r\n").await.unwrap();
     assert!(!client.is_idle());
@@ -111,7 +111,7 @@ async fn the_rest_of_a_request_can_be_sent_after_its_response() {
 }
 
 #[tokio::test]
-async fn a_connection_that_ends_before_the_response_is_told_from_a_malformed_one() {
+async fn a_close_before_the_response_is_distinguished_from_a_malformed_response() {
     let (client, endpoint) = connect(1024);
     drop(endpoint);
     post(&client, b"x");

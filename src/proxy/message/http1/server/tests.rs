@@ -52,7 +52,7 @@ async fn echo(request: Request<IncomingBody>) -> Response<TestBody> {
 }
 
 #[tokio::test]
-async fn requests_are_answered_in_their_order_until_one_is_the_last() {
+async fn pipelined_requests_are_answered_in_order_until_connection_close() {
     let chunked = "POST /b HTTP/1.1\r\nTransfer-Encoding: chunked\r\n\r\n2\r\nhi\r\n0\r\nX: y\r\n\r\n";
     let last = "GET /c HTTP/1.1\r\nConnection: close\r\n\r\n";
     let (received, closed) =
@@ -89,7 +89,7 @@ async fn a_client_that_expects_a_100_gets_it_when_the_body_is_read() {
 }
 
 #[tokio::test]
-async fn a_body_that_nobody_reads_ends_the_connection_only_if_its_rest_is_missing() {
+async fn an_unread_body_closes_the_connection_only_if_it_is_incomplete() {
     let ok = async |_| Response::new(whole("ok"));
     let head = "POST / HTTP/1.1\r\nContent-Length: 3\r\n\r\n";
     let (received, closed) = served(&format!("{head}abc{head}ab"), ok).await;
@@ -117,7 +117,7 @@ async fn a_body_of_unknown_length_is_sent_in_chunks_with_its_trailers() {
 }
 
 #[tokio::test]
-async fn a_response_that_breaks_off_ends_the_connection_without_an_end_of_the_body() {
+async fn a_failed_response_body_aborts_the_connection_without_a_final_chunk() {
     let broken =
         || frames(vec![Ok(Frame::data(Bytes::from_static(b"hello"))), Err(io::ErrorKind::Other.into())]);
     let (received, closed) = served("GET / HTTP/1.1\r\n\r\n", async |_| Response::new(broken())).await;

@@ -62,14 +62,14 @@ fn the_name_is_found_among_other_extensions_and_put_in_lower_case() {
 }
 
 #[test]
-fn a_client_may_ask_for_nobody() {
+fn a_client_hello_without_sni_has_no_server_name() {
     assert_eq!(name_of(&records(&message(None), &[])), None);
     assert_eq!(name_of(&records(&message(Some(b"")), &[])), None);
     assert_eq!(name_of(&records(&message(Some(&extension(43, &[2, 3, 4]))), &[])), None);
 }
 
 #[test]
-fn what_is_no_tls_is_refused_with_its_first_byte() {
+fn non_tls_input_is_rejected_from_its_first_bytes() {
     for bytes in [&b"GET / HTTP/1.1\r\n"[..], b"\x17\x03\x03\x00\x01\x00", b"\x80\x2e\x01", b"\x16\x02"] {
         assert_eq!(read(bytes), Err(HelloError::NotTls), "{bytes:?}");
     }
@@ -106,7 +106,7 @@ fn malformed_hellos_are_refused() {
 }
 
 #[test]
-fn a_hello_without_end_is_given_up() {
+fn an_oversized_client_hello_is_rejected() {
     let endless = [&[CLIENT_HELLO, 0, 0x3f, 0xff][..], &[0; MAX_HELLO]].concat();
     assert_eq!(read(&records(&endless, &[])), Err(HelloError::TooLong));
     assert_eq!(read(&records(&endless, &[1])), Err(HelloError::TooLong));
@@ -140,7 +140,7 @@ proptest! {
     }
 
     #[test]
-    fn the_verdict_does_not_depend_on_the_cut(
+    fn the_result_does_not_depend_on_how_the_input_is_split(
         at in any::<prop::sample::Index>(),
         byte in any::<u8>(),
         sizes in prop::collection::vec(1_usize..50, 0..5),

@@ -90,7 +90,7 @@ fn a_direction_that_has_ended_leaves_the_other_open() {
 }
 
 #[test]
-fn what_was_read_early_comes_first_and_is_counted() {
+fn bytes_read_before_the_relay_starts_are_sent_first_and_counted() {
     on_a_worker(async {
         let Between { mut client, mut endpoint, relay } = between(7, b"early ", IDLE);
         client.write_all(b"late").await.unwrap();
@@ -105,7 +105,7 @@ fn what_was_read_early_comes_first_and_is_counted() {
 }
 
 #[test]
-fn silence_ends_it() {
+fn an_idle_relay_times_out() {
     on_a_worker(async {
         let Between { client: _client, endpoint: _endpoint, relay } =
             between(64, b"", Duration::from_millis(5));
@@ -114,7 +114,7 @@ fn silence_ends_it() {
 }
 
 #[test]
-fn an_endpoint_that_takes_nothing_stops_the_reading() {
+fn an_endpoint_that_does_not_read_applies_backpressure_to_the_client() {
     on_a_worker(async {
         let Between { mut client, endpoint: _endpoint, relay } = between(1024, b"", IDLE);
         let mut sent = 0;

@@ -374,7 +374,7 @@ fn seeds(check: impl Fn(u64)) {
 }
 
 #[test]
-fn whatever_happens_one_store_is_founded_and_all_belong_to_it() {
+fn exactly_one_store_is_bootstrapped_and_all_nodes_join_it() {
     seeds(|seed| {
         let mut mesh = Mesh::new(seed, Faults { deaths: false, amnesia: false });
         mesh.run();
@@ -383,7 +383,7 @@ fn whatever_happens_one_store_is_founded_and_all_belong_to_it() {
 }
 
 #[test]
-fn deaths_do_not_keep_those_who_are_left_from_founding() {
+fn surviving_nodes_bootstrap_despite_node_deaths() {
     seeds(|seed| {
         let mut mesh = Mesh::new(seed, Faults { deaths: true, amnesia: false });
         mesh.run();
@@ -392,7 +392,7 @@ fn deaths_do_not_keep_those_who_are_left_from_founding() {
 }
 
 #[test]
-fn a_mesh_whose_nodes_forget_their_promises_is_torn_and_this_simulation_sees_it() {
+fn the_simulation_detects_split_brain_when_nodes_forget_their_promises() {
     let is_torn = |seed| {
         let mut mesh = Mesh::new(seed, Faults { deaths: false, amnesia: true });
         mesh.run();

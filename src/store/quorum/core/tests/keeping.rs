@@ -47,7 +47,7 @@ fn record(number: u64) -> Record {
 }
 
 #[test]
-fn a_part_with_more_keys_than_one_look_takes_is_compared_to_its_end() {
+fn a_merkle_leaf_with_more_keys_than_one_batch_is_compared_completely() {
     let names = (0..).map(|number| key(&format!("shared/{number:08}"))).filter(|name| leaf(name) == 7);
     let names: Vec<Key> = names.take(9_000).collect();
     let mut world = calm(3, 3, Rules { max_bytes: 8 << 20, ..rules() });
@@ -64,7 +64,7 @@ fn a_part_with_more_keys_than_one_look_takes_is_compared_to_its_end() {
 }
 
 #[test]
-fn removals_are_forgotten_also_while_all_the_time_something_is_written() {
+fn tombstones_are_collected_under_continuous_writes() {
     let mut world = calm(5, 3, rules());
     pass(&mut world, 500);
     assert!(matches!(put(&mut world, 0, &key("grave/1"), None), QuorumReply::Written(..)));
@@ -81,7 +81,7 @@ fn removals_are_forgotten_also_while_all_the_time_something_is_written() {
 }
 
 #[test]
-fn removals_fill_the_room_as_values_do_and_what_is_there_can_be_read_and_removed_still() {
+fn tombstones_count_toward_the_size_limit_and_a_full_store_allows_reads_and_deletes() {
     let mut world = calm(1, 3, Rules { max_bytes: 20_000, ..rules() });
     pass(&mut world, 500);
     let kept = key("shared/kept");
@@ -130,7 +130,7 @@ fn value_of(answer: &QuorumReply) -> Option<&[u8]> {
 }
 
 #[test]
-fn what_was_confirmed_is_read_while_most_of_it_moves_to_new_servers_and_then_it_is_there() {
+fn acknowledged_writes_stay_readable_during_rebalancing_and_reach_the_new_servers() {
     for seed in 0..3 {
         let mut world = World::growing(seed, 6, Rules { max_bytes: 8 << 20, ..rules() });
         world.slowest = 50;
@@ -173,7 +173,7 @@ fn of_the_last_two(world: &World) -> (Key, usize) {
 }
 
 #[test]
-fn after_a_weekend_without_power_the_last_to_come_back_keep_what_only_they_have() {
+fn after_a_long_full_outage_the_last_servers_back_keep_records_only_they_have() {
     for seed in 0..5 {
         let mut world = calm(seed, 5, rules());
         (0..5).for_each(|at| world.crash(at));
@@ -191,7 +191,7 @@ fn after_a_weekend_without_power_the_last_to_come_back_keep_what_only_they_have(
 }
 
 #[test]
-fn who_comes_back_late_keeps_what_those_who_went_on_may_never_have_had() {
+fn a_server_that_returns_late_keeps_records_the_others_may_never_have_had() {
     for seed in 0..5 {
         let mut world = calm(seed, 5, rules());
         (0..5).for_each(|at| world.crash(at));

@@ -60,13 +60,13 @@ fn packet(messages: Vec<Message>) -> Now {
 }
 
 #[test]
-fn whoever_says_nothing_of_its_release_is_of_the_first() {
+fn a_packet_without_a_release_number_counts_as_the_first_release() {
     let now = packet(Vec::new());
     assert_eq!((now.release(), said(now).release()), (RELEASE, 1));
 }
 
 #[test]
-fn what_a_later_release_adds_is_passed_over_and_hides_nothing_before_it() {
+fn additions_of_a_later_release_are_skipped_without_losing_earlier_messages() {
     let known = packet(vec![Message::Ping, Message::Stored { id: 7 }]);
     let mut longer = postcard::to_allocvec(&known).unwrap();
     longer.extend(b"what was added");

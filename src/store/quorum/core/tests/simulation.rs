@@ -353,7 +353,7 @@ fn found(planted: Planted, count: u64) -> Vec<String> {
 }
 
 #[test]
-fn what_was_confirmed_is_read_sessions_never_go_back_and_all_ends_the_same() {
+fn acknowledged_writes_are_readable_sessions_are_monotonic_and_replicas_converge() {
     let mut answered = 0;
     let mut counts = Vec::new();
     for seed in seeds(200) {
@@ -373,7 +373,7 @@ fn what_was_confirmed_is_read_sessions_never_go_back_and_all_ends_the_same() {
 }
 
 #[test]
-fn the_same_holds_while_some_servers_are_of_the_first_release() {
+fn consistency_holds_while_some_servers_run_the_first_release() {
     for seed in seeds(30) {
         let mut story = Story::new(seed, rules());
         for server in &mut story.world.servers {
@@ -385,7 +385,7 @@ fn the_same_holds_while_some_servers_are_of_the_first_release() {
 }
 
 #[test]
-fn what_was_confirmed_is_read_while_servers_join_one_after_the_other() {
+fn acknowledged_writes_stay_readable_while_servers_join_one_by_one() {
     for seed in seeds(40) {
         let mut story = Story::new(seed, rules());
         let count = story.world.servers.len();
@@ -406,19 +406,19 @@ fn what_was_confirmed_is_read_while_servers_join_one_after_the_other() {
 }
 
 #[test]
-fn hints_that_count_as_replicas_are_found_out() {
+fn the_simulation_detects_hints_counted_as_replicas() {
     let wrong = found(Planted::HintsCount, 10);
     assert!(wrong.iter().any(|what| what.contains("have on their disks")), "{wrong:?}");
 }
 
 #[test]
-fn sessions_that_forget_what_they_saw_are_found_out() {
+fn the_simulation_detects_ignored_sessions() {
     let wrong = found(Planted::IgnoresSession, 10);
     assert!(wrong.iter().any(|what| what.contains("a session reads")), "{wrong:?}");
 }
 
 #[test]
-fn removals_that_are_forgotten_at_once_are_found_out() {
+fn the_simulation_detects_tombstones_collected_too_early() {
     let wrong = found(Planted::ForgetsAtOnce, 20);
     assert!(wrong.iter().any(|what| what.contains("was removed and is")), "{wrong:?}");
 }
@@ -478,7 +478,7 @@ fn absence(seed: u64, rules: Rules) -> (bool, u64) {
 }
 
 #[test]
-fn who_was_away_for_too_long_brings_back_nothing_that_was_removed() {
+fn a_server_that_was_down_too_long_does_not_resurrect_deleted_keys() {
     for seed in seeds(20) {
         let (is_back, purges) = absence(seed, rules());
         assert!(!is_back, "seed {seed}: what was removed is back");
@@ -487,13 +487,13 @@ fn who_was_away_for_too_long_brings_back_nothing_that_was_removed() {
 }
 
 #[test]
-fn who_keeps_what_it_had_after_too_long_an_absence_is_found_out() {
+fn the_simulation_detects_a_server_that_keeps_stale_records_after_a_long_outage() {
     let planted = Rules { planted: Some(Planted::KeepsOld), ..rules() };
     assert!((0..6).any(|seed| absence(seed, planted.clone()).0));
 }
 
 #[test]
-fn if_all_were_away_nothing_is_forgotten() {
+fn no_records_are_purged_if_all_servers_were_down() {
     for seed in seeds(10) {
         let mut world = World::new(seed, 3, rules());
         (world.loss, world.slowest) = (0.0, 20);

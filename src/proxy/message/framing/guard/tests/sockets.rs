@@ -95,7 +95,7 @@ async fn exchange(input: &[u8]) -> String {
 }
 
 #[tokio::test]
-async fn a_refused_client_reads_its_answer_and_then_the_end() {
+async fn a_rejected_client_receives_the_error_response_and_then_eof() {
     let flood = "x".repeat(200_000);
     let cases = [
         ("GET / HTTP/1.1\r\n\r\n".to_owned(), "400"),
@@ -147,7 +147,7 @@ async fn overdue(input: &[u8], phase: Phase) -> (Option<Expired>, String) {
 }
 
 #[tokio::test]
-async fn slow_clients_are_cut_with_the_answer_that_fits() {
+async fn slow_clients_time_out_with_the_response_for_their_phase() {
     assert_eq!(overdue(b"", Phase::Detect).await, (Some(Expired::Silent), String::new()));
     let (expired, answer) = overdue(b"PRI * HT", Phase::Detect).await;
     assert_eq!(expired, Some(Expired::Header));
@@ -224,7 +224,7 @@ async fn http2_with_prior_knowledge_passes_untouched() {
 }
 
 #[test]
-fn a_client_that_does_not_read_is_late_however_often_it_is_tried() {
+fn write_retries_do_not_reset_the_timeout_of_a_client_that_does_not_read() {
     let (io, _client) = tokio::io::duplex(16);
     let clock = CoarseClock::default();
     let state = ConnState::new(Rc::clone(&clock));
