@@ -23,7 +23,7 @@ use crate::{
     peer::rpc::{Call, Refusal},
     policy::{
         canary::{self, Canary, CanaryState},
-        step::{StepMonitor, Tally, VersionTallies},
+        step_analysis::{StepMonitor, Tally, VersionTallies},
     },
     rt::clock,
     store::{

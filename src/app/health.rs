@@ -7,7 +7,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use super::{
-    last_minute::numbers,
+    recent_counts::numbers,
     records::RecordState,
     rpc::{MAX_QUERIED, query_members, queryable_members},
     state::{ProcessState, Running},

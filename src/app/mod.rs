@@ -1,5 +1,6 @@
 //! The composition root: the only place where modules are wired together.
 
+mod admin_before_certificate;
 mod admin_sockets;
 mod authz_dry_run;
 mod backend;
@@ -13,11 +14,11 @@ pub mod files;
 mod health;
 mod idempotency;
 mod identity;
-mod last_minute;
 mod mesh;
 mod overload;
 mod progress;
 mod readiness;
+mod recent_counts;
 mod records;
 pub mod recovery;
 mod reload;
@@ -32,7 +33,6 @@ mod startup;
 mod state;
 mod status_text;
 mod store;
-mod waiting;
 
 pub use run::run;
 pub use startup::{RunError, RunParams};

@@ -16,7 +16,7 @@ use serde_json::{Value, json};
 use super::rpc;
 use crate::{
     membership::MembershipView,
-    policy::step::{Decision, Tally, VersionTallies},
+    policy::step_analysis::{Decision, Tally, VersionTallies},
     store::Store,
     types::Mono,
 };

@@ -25,7 +25,7 @@ use crate::{
             RequestStats, Rollout, RolloutChange, RolloutState, StatsSummary,
             ring::{Presence, RingMonitor, Sidecar, SidecarReport},
         },
-        step::Decision,
+        step_analysis::Decision,
     },
     rt::clock,
     store::{

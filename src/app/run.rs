@@ -6,6 +6,7 @@ use tokio::sync::watch;
 
 use super::{
     Members,
+    admin_before_certificate::WaitingBackend,
     admin_sockets::AdminSockets,
     backend::AppBackend,
     canary,
@@ -24,7 +25,6 @@ use super::{
     startup::{RunError, RunParams},
     state::{Process, ProcessState},
     store::{self, OpenedStore},
-    waiting::WaitingBackend,
 };
 use crate::{
     admin,

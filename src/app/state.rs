@@ -9,7 +9,7 @@ use std::{
 
 use tokio::sync::watch;
 
-use super::{last_minute::LastMinute, progress::ProgressBoard, records::SharedView};
+use super::{progress::ProgressBoard, recent_counts::LastMinute, records::SharedView};
 use crate::{
     config::Bundle,
     proxy::{RecentRequests, StartupGate},

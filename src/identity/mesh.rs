@@ -42,7 +42,7 @@ pub enum Alpn {
     /// Any protocol; the connection is forwarded as bytes.
     Bytes,
     /// A redirected connection to any port of the other machine. It starts with its original destination
-    /// (`proxy/upstream/onward.rs`).
+    /// (`proxy/upstream/sidecar_tunnel.rs`).
     Onward,
 }
 

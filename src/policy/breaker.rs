@@ -9,14 +9,14 @@ use std::{
     time::Duration,
 };
 
-use self::state::BreakerState;
+use self::bit_layout::BreakerState;
 use super::{
     classify::{CountedErrors, Outcome, Sample},
     window::{Tick, Window},
 };
 use crate::types::{Circuit, Mono, TripCause};
 
-mod state;
+mod bit_layout;
 
 /// Maximum probes of one half-open period.
 pub const MAX_PROBES: u32 = 32;

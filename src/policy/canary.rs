@@ -1,11 +1,11 @@
 //! Canary releases: a service's requests move step by step to a new version, as long as its results are good enough.
-//! `step` evaluates a step; counting requests and writing the next step happen elsewhere.
+//! `step_analysis` evaluates a step; counting requests and writing the next step happen elsewhere.
 
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use super::step::{Baseline, Conditions, Decision, Tally};
+use super::step_analysis::{Baseline, Conditions, Decision, Tally};
 use crate::types::text_enum;
 
 /// A canary in the shared configuration, keyed by the name of the service whose requests it takes. Unknown fields of

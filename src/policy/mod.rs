@@ -24,6 +24,6 @@ pub mod retry;
 pub mod rollout;
 pub mod route;
 pub mod slow_start;
-pub mod step;
+pub mod step_analysis;
 pub mod traffic;
 pub mod window;

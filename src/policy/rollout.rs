@@ -7,7 +7,7 @@ use std::{collections::BTreeMap, fmt, str::FromStr, time::Duration};
 
 use serde::{Deserialize, Serialize};
 
-use super::step::{Baseline, Conditions, Decision, Tally};
+use super::step_analysis::{Baseline, Conditions, Decision, Tally};
 use crate::types::text_enum;
 
 /// A rollout in the shared configuration, stored under its name. Unknown fields of later releases are ignored.

@@ -24,4 +24,4 @@ pub use message::{
 };
 pub use params::{ListenerParams, ListenersParams, MtlsMode, MtlsParams, ServerNameRoute, TcpListenerParams};
 pub use stream::tcp;
-pub use upstream::{health, jwks, onward};
+pub use upstream::{health, jwks, sidecar_tunnel};

@@ -5,7 +5,7 @@ mod blocking;
 mod boxed;
 mod drain;
 mod process;
-mod reserved;
+mod reserved_thread;
 mod tasks;
 
 pub mod clock;
@@ -15,5 +15,5 @@ pub use blocking::run_blocking;
 pub use boxed::boxed;
 pub use drain::{Drain, DrainWatch, Phase, ShutdownParams};
 pub use process::{raise_descriptor_limit, uid};
-pub use reserved::{ReservedThread, Spawner};
+pub use reserved_thread::{ReservedThread, Spawner};
 pub use tasks::Tasks;

@@ -4,10 +4,10 @@
 //! them.
 
 mod client_admission;
-mod effect;
 mod local_copy;
 mod neighbours;
 mod rollouts;
+mod route_effect;
 mod sidecar_status;
 mod store_to_workers;
 #[cfg(test)]

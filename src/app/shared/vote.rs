@@ -19,8 +19,8 @@ use tokio::{
 use xxhash_rust::xxh64::Xxh64;
 
 use super::{
-    effect::{Effect, TotalEffect, reroutes},
     neighbours::other_sidecars,
+    route_effect::{Effect, TotalEffect, reroutes},
 };
 use crate::{
     app::{

@@ -1,10 +1,10 @@
 //! The state of a canary after each decision.
 
-use super::{
-    super::step::{StepMonitor, VersionTallies},
-    *,
+use super::*;
+use crate::{
+    policy::step_analysis::{StepMonitor, VersionTallies},
+    types::Mono,
 };
-use crate::types::Mono;
 
 fn canary() -> Canary {
     Canary {

@@ -8,7 +8,7 @@ use std::{
 
 use super::{RequestStats, Rollout, StatsSummary};
 use crate::{
-    policy::step::{Decision, StepMonitor, VersionTallies},
+    policy::step_analysis::{Decision, StepMonitor, VersionTallies},
     types::Mono,
 };
 

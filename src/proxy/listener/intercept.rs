@@ -1,5 +1,5 @@
 //! Decides what happens to redirected connections, by their original destination: those that a firewall redirected to a
-//! listener, and those that other sidecars forward (proxy/upstream/onward.rs). They are served as HTTP, forwarded as
+//! listener, and those that other sidecars forward (proxy/upstream/sidecar_tunnel.rs). They are served as HTTP, forwarded as
 //! bytes, or rejected. proxy/stream/passthrough.rs copies the bytes, cli/iptables sets up the firewall; the reasons are in
 //! ADR 0014.
 
@@ -20,7 +20,7 @@ use crate::{
         context::{Origin, Worker, intercepted::Intercepted, security::Caller},
         params::ListenersParams,
         stream::passthrough::{self, DEFAULT_HTTP_PORT, FirstBytes, PassthroughPlan},
-        upstream::onward::{
+        upstream::sidecar_tunnel::{
             self, ForwardedConnection,
             wire::{self, ForwardRequest, ForwardResult},
         },
@@ -151,7 +151,7 @@ async fn admit_outbound(
     let accepted_ports = match sidecars {
         [] => None,
         _ if destination.port() == DEFAULT_HTTP_PORT => None,
-        sidecars => onward::query_accepted_ports(worker.pools.handshakes(), sidecars).await,
+        sidecars => sidecar_tunnel::query_accepted_ports(worker.pools.handshakes(), sidecars).await,
     };
     let is_other_port = match accepted_ports {
         Some(AcceptedPorts::Ports { application: Some(port), .. }) => port != destination.port(),

@@ -18,7 +18,7 @@ use crate::{
             client_hello::HelloReader,
             session::{self, Arrival},
         },
-        upstream::onward::{ForwardResult, ForwardedConnection},
+        upstream::sidecar_tunnel::{ForwardResult, ForwardedConnection},
     },
     rt::clock,
     snapshot::{Cluster, MeshSnapshot, Protocol},

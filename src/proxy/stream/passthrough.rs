@@ -1,5 +1,5 @@
 //! Forwards redirected connections as bytes to their original destination, through the sidecar there if it has one
-//! (proxy/upstream/onward.rs). Detects from the first line whether a connection uses HTTP and has to be routed instead.
+//! (proxy/upstream/sidecar_tunnel.rs). Detects from the first line whether a connection uses HTTP and has to be routed instead.
 //! proxy/stream/tcp copies the bytes.
 
 use std::{io, net::SocketAddr, pin::pin, rc::Rc, sync::Arc, time::Duration};
@@ -21,7 +21,7 @@ use crate::{
         params::ListenersParams,
         upstream::{
             gauge::GaugeGuard,
-            onward::{self, ForwardError, ForwardOutcome, ForwardResult, ForwardedConnection},
+            sidecar_tunnel::{self, ForwardError, ForwardOutcome, ForwardResult, ForwardedConnection},
         },
     },
     rt::{Phase, clock},
@@ -205,7 +205,7 @@ pub(crate) async fn run(
             }
         }
     }
-    let abort = onward::present_certificate_loop(&plan.sidecars, worker.pools.handshakes());
+    let abort = sidecar_tunnel::present_certificate_loop(&plan.sidecars, worker.pools.handshakes());
     relay_until(limits, (Stream::Tcp(client), upstream), &mut record, abort).await;
     None
 }
@@ -288,7 +288,8 @@ async fn dial(worker: &Worker, plan: &PassthroughPlan) -> Result<Stream, Forward
     }
     if !plan.sidecars.is_empty() {
         let onward = Onward { sidecars: plan.sidecars.clone(), client, destination };
-        let reached = onward::connect(&onward, false, worker.pools.handshakes(), CONNECT_TIMEOUT).await?;
+        let reached =
+            sidecar_tunnel::connect(&onward, false, worker.pools.handshakes(), CONNECT_TIMEOUT).await?;
         if let ForwardOutcome::Connected(stream) = reached {
             return Ok(stream);
         }

@@ -2,7 +2,7 @@
 
 pub mod health;
 pub mod jwks;
-pub mod onward;
+pub mod sidecar_tunnel;
 
 pub(super) mod attempt;
 pub(super) mod gauge;

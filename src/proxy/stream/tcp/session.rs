@@ -24,7 +24,7 @@ use crate::{
         context::{Origin, Worker, security::Caller},
         upstream::{
             gauge::GaugeGuard,
-            onward::{ForwardResult, ForwardedConnection},
+            sidecar_tunnel::{ForwardResult, ForwardedConnection},
         },
     },
     rt::clock,

@@ -14,7 +14,7 @@ use std::{
 use rustc_hash::FxHashMap;
 use tokio::io::AsyncWriteExt;
 
-use super::onward::{self, ForwardOutcome};
+use super::sidecar_tunnel::{self, ForwardOutcome};
 use crate::{
     identity::{Alpn, TlsRefusal},
     net::{
@@ -183,7 +183,7 @@ impl EndpointPool {
         let peer = match tls {
             UpstreamTls::Mesh(peer) => peer,
             UpstreamTls::Onward(onward) => {
-                onward::present_certificate(&onward.sidecars, &self.handshakes).await;
+                sidecar_tunnel::present_certificate(&onward.sidecars, &self.handshakes).await;
                 return self.presented_epoch.set(epoch);
             }
             UpstreamTls::None | UpstreamTls::External(_) | UpstreamTls::Unusable => return,
@@ -247,7 +247,7 @@ impl EndpointPool {
             UpstreamTls::Mesh(peer) => Some(TlsTarget::Peer(peer)),
             UpstreamTls::External(external) => Some(TlsTarget::External(external)),
             UpstreamTls::Onward(onward) => {
-                let reached = onward::connect(onward, true, &self.handshakes, limit).await;
+                let reached = sidecar_tunnel::connect(onward, true, &self.handshakes, limit).await;
                 match reached.map_err(|error| ProxyError::dial(error.into_dial()))? {
                     ForwardOutcome::Connected(stream) => return Ok(stream),
                     ForwardOutcome::Bypass => None,

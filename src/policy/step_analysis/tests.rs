@@ -1,6 +1,6 @@
 //! Decisions about a step from its request counts.
 
-use super::*;
+use crate::policy::step_analysis::*;
 
 fn conditions() -> Conditions {
     Conditions {
