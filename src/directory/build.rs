@@ -242,7 +242,7 @@ impl Builder<'_> {
                 RouteAction::Forward(Forward {
                     total_weight: shares.iter().map(|share| share.weight).sum(),
                     shares,
-                    destinations: destinations,
+                    destinations,
                     rewrite: rewrite.clone(),
                 })
             }

@@ -33,7 +33,7 @@ impl EventLog {
     pub(super) fn record(&mut self, event: &Event, machine: &Machine, now: SystemTime) {
         match event {
             Event::Member { id, state, by, accusers } => {
-                self.log_state_change(*id, *state, *by, accusers, machine)
+                self.log_state_change(*id, *state, *by, accusers, machine);
             }
             Event::Fact { id, published_at } => {
                 let published = SystemTime::UNIX_EPOCH + Duration::from_micros(*published_at);

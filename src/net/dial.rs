@@ -116,7 +116,7 @@ pub async fn dial_as_remote(address: &EndpointAddress, timeout: Duration) -> Res
             // The kernel may choose a port that already has a connection to this destination.
             match connect_from(SocketAddr::new(source, 0), to).await {
                 Err(error) if error.kind() == io::ErrorKind::AddrInUse && tries < MAX_PORT_ATTEMPTS => {
-                    tries += 1
+                    tries += 1;
                 }
                 connected => return configure_stream(connected?),
             }

@@ -68,7 +68,7 @@ pub(super) async fn run(store: EmbeddedStore) {
         let Some(at) = valid_at(sent_at, &freshness) else { continue };
         match store.replica() {
             Some(node) if node.wait_for_index(freshness.committed, TIMEOUT).await => {
-                node.freshness.confirm(at)
+                node.freshness.confirm(at);
             }
             Some(_) => {}
             None => store.inner.hints.freshness.confirm(at),

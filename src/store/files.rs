@@ -228,7 +228,7 @@ impl FileLocation {
             }
             // The log was written first, so its store is correct.
             (Some(log_store), known) if known.is_none_or(|known| known.is_before(log_store)) => {
-                state_file.set_store(log_store)?
+                state_file.set_store(log_store)?;
             }
             (Some(log_store), Some(known)) if log_store != known => {
                 let (log_store, known) = (format_id(log_store.0), format_id(known.0));

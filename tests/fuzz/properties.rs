@@ -28,8 +28,8 @@ use outrigger::{
             BodyFraming, ChunkScanner, FloodDetector, H2_PREFACE, HeadLimits, HeadParser, RequestFraming,
             RequestScanner, Rest, Role, Sniff, sniff, validate_head,
         },
-        onward::{ForwardRequest, ForwardResponse},
         path,
+        sidecar_tunnel::{ForwardRequest, ForwardResponse},
         tcp::{
             client_hello::HelloReader,
             first_line::{self, FirstLine, MAX_LINE_LEN},

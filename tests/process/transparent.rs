@@ -7,7 +7,7 @@ use std::{net::IpAddr, time::Duration};
 
 use outrigger::{
     net::{proxy_protocol::Addresses, routable_address},
-    proxy::onward::{ForwardRequest, ForwardResponse, ForwardResult},
+    proxy::sidecar_tunnel::{ForwardRequest, ForwardResponse, ForwardResult},
     snapshot::AcceptedPorts,
 };
 use serde_json::{Value, json};

@@ -2,7 +2,7 @@
 
 use std::{io, time::Duration};
 
-use super::{DEADLINE, DnsError, Resolution, Unresolved};
+use super::{DnsError, LookupError, RESOLVE_TIMEOUT, Resolution};
 use crate::{snapshot::EndpointParams, types::EndpointAddress};
 
 /// Assumed TTL, since the system does not provide one.
@@ -27,9 +27,9 @@ impl Resolver {
     /// # Errors
     ///
     /// If there is no endpoint. The list of servers is empty.
-    pub async fn look_up(&self, name: &str, port: Option<u16>) -> Result<Resolution, Unresolved> {
-        let unresolved = |error| Unresolved { name: name.to_owned(), servers: Vec::new(), error };
-        self.resolve(name, port).await.map_err(unresolved)
+    pub async fn lookup(&self, name: &str, port: Option<u16>) -> Result<Resolution, LookupError> {
+        let with_name = |error| LookupError { name: name.to_owned(), servers: Vec::new(), error };
+        self.resolve(name, port).await.map_err(with_name)
     }
 
     /// Resolves `name` to addresses with `port`. Fails without a port, which would require SRV. Cancel-safe: yes.
@@ -39,7 +39,7 @@ impl Resolver {
     /// If there is no endpoint. The system does not distinguish all causes.
     pub async fn resolve(&self, name: &str, port: Option<u16>) -> Result<Resolution, DnsError> {
         let port = port.ok_or(DnsError::SrvUnsupported)?;
-        let lookup = tokio::time::timeout(DEADLINE, tokio::net::lookup_host((name, port)));
+        let lookup = tokio::time::timeout(RESOLVE_TIMEOUT, tokio::net::lookup_host((name, port)));
         let found = lookup.await.map_err(|_| DnsError::TimedOut)?.map_err(|error| failure(&error))?;
         let endpoints: Vec<EndpointParams> =
             found.map(|address| EndpointParams::new(EndpointAddress::Tcp(address))).collect();

@@ -74,8 +74,7 @@ pub(super) async fn forward(route: &Arc<Route>, request: ClientRequest) -> Respo
     // received. Then it can be retried whatever its method.
     let may_retry = route.retry.attempts > 0;
     let mirrored = info.upgrade.is_none() && mirror::should_mirror(&downstream, route);
-    let max_buffered =
-        if mirrored { route.retry.max_body.max(mirror::MAX_BODY) } else { route.retry.max_body };
+    let max_buffered = route.retry.max_body.max(if mirrored { mirror::MAX_BODY } else { 0 });
     let (body, upload) = RequestBody::new(body, may_retry || mirrored, max_buffered);
     record.upload = upload.inspect(|upload| {
         upload.limit_bytes(route.traffic.max_request_bytes);
@@ -103,13 +102,12 @@ pub(super) async fn forward(route: &Arc<Route>, request: ClientRequest) -> Respo
     let mut deadline = build_deadline(route, &outgoing, &record);
     cluster.live.budget().deposit(record.started);
     let affinity = cluster.params.affinity.as_ref();
-    let requested_session = affinity.and_then(|affinity| affinity.requested_session(&outgoing.head.headers));
+    let session = affinity.and_then(|affinity| affinity.requested_session(&outgoing.head.headers));
     let mut retries = RetryLoop {
         downstream: &downstream,
         cluster,
         selection: *selection,
-        preferred: requested_session
-            .and_then(|session| cluster.find_session(*selection, session, record.started)),
+        preferred: session.and_then(|id| cluster.find_session(*selection, id, record.started)),
         policy: &route.retry,
         key,
         grpc: outgoing.grpc,
@@ -123,7 +121,7 @@ pub(super) async fn forward(route: &Arc<Route>, request: ClientRequest) -> Respo
     match result {
         Ok(mut upstream) => {
             if affinity.is_some() {
-                set_affinity_cookie(retries.cluster, requested_session, &mut upstream);
+                set_affinity_cookie(retries.cluster, session, &mut upstream);
             }
             into_response(route, *upstream, &outgoing, deadline, record)
         }
@@ -153,15 +151,11 @@ fn strip_extensions(extensions: &mut Extensions, header_case: HeaderCase) {
 }
 
 /// Sets the affinity cookie if the client does not have it yet.
-fn set_affinity_cookie(
-    cluster: &Cluster,
-    requested_session: Option<SessionId>,
-    upstream: &mut UpstreamResponse,
-) {
+fn set_affinity_cookie(cluster: &Cluster, requested: Option<SessionId>, upstream: &mut UpstreamResponse) {
     let Some(session) = upstream.admission.as_ref().map(|admission| admission.endpoint().session) else {
         return;
     };
-    let affinity = cluster.params.affinity.as_ref().filter(|_| requested_session != Some(session));
+    let affinity = cluster.params.affinity.as_ref().filter(|_| requested != Some(session));
     if let Some(field) = affinity.and_then(|affinity| affinity.set_cookie(session)) {
         upstream.response.headers_mut().append(header::SET_COOKIE, field);
     }

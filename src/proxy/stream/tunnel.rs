@@ -93,7 +93,7 @@ impl<C: TunnelIo, X: Future<Output = ()>, F: Future<Output = ()>> Tunnel<'_, C, 
                 let parts = if let Lease::Http1(lease) = lease { lease.into_tunnel() } else { None };
                 match parts {
                     Some(TunnelParts { stream, buffered, .. }) => {
-                        self.forward(stream, &buffered, on_end).await
+                        self.forward(stream, &buffered, on_end).await;
                     }
                     None => {
                         on_end(TunnelEnd::NoUpstream, 0, 0);

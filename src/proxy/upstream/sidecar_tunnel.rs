@@ -122,7 +122,7 @@ pub(crate) async fn query_accepted_ports(
             match tokio::time::timeout(QUERY_TIMEOUT, query).await {
                 Ok(Ok(reply)) => {
                     accepted_ports =
-                        Some(reply.map_or(AcceptedPorts::Nothing, |(_, response)| response.accepted_ports))
+                        Some(reply.map_or(AcceptedPorts::Nothing, |(_, response)| response.accepted_ports));
                 }
                 Ok(Err(error)) => {
                     tracing::debug!(sidecar = %sidecar.address, %error, "capability query to a remote sidecar failed");

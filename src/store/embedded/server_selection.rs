@@ -129,7 +129,7 @@ impl EmbeddedStore {
                     }
                     Some(response) => return response,
                     None => {
-                        last_reply = StoreReply::Failed("unexpected response from another node".to_owned())
+                        last_reply = StoreReply::Failed("unexpected response from another node".to_owned());
                     }
                 },
                 Err(error) => {

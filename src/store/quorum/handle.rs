@@ -277,13 +277,13 @@ impl Quorum {
             {
                 Ok(response) => match protocol::read(&response) {
                     Some(QuorumReply::Failed(failure)) if failure.is_retryable() => {
-                        last_error = failure.into()
+                        last_error = failure.into();
                     }
                     Some(response) => return Ok(response),
                     // The response may report success in a format of a later release.
                     None if is_write => return Err(QuorumFailure::TimedOut.into()),
                     None => {
-                        last_error = StoreError::Failed("unexpected response from another node".to_owned())
+                        last_error = StoreError::Failed("unexpected response from another node".to_owned());
                     }
                 },
                 Err(error) => match &error.failure {
@@ -300,10 +300,10 @@ impl Quorum {
                         ..
                     }
                     | rpc::RpcFailure::TooLong(Part::Request) => {
-                        last_error = StoreError::Failed(error.to_string())
+                        last_error = StoreError::Failed(error.to_string());
                     }
                     failure if failure.is_unprocessed() => {
-                        last_error = StoreError::Unreachable(error.to_string())
+                        last_error = StoreError::Unreachable(error.to_string());
                     }
                     _ if is_write => return Err(QuorumFailure::TimedOut.into()),
                     _ => last_error = QuorumFailure::NoQuorum.into(),

@@ -252,7 +252,7 @@ fn coalesce_commits(input: impl Stream<Item = Append> + Send + Unpin) -> impl St
         while current.entries.is_empty() {
             match timeout_at(deadline, input.next()).await {
                 Ok(Some(next)) if (next.vote, next.prev_log_id) == (current.vote, current.prev_log_id) => {
-                    current = next
+                    current = next;
                 }
                 Ok(Some(next)) => return Some((current, (input, Some(next)))),
                 Ok(None) | Err(_) => break,

@@ -104,7 +104,7 @@ impl Machine {
             match entry.remove() {
                 ScheduledAction::Swim(timer) => self.handle_timer(timer),
                 ScheduledAction::Nack { to, probe, .. } => {
-                    self.hooks.send(&to, &[], Some(&Item::Nack { probe }))
+                    self.hooks.send(&to, &[], Some(&Item::Nack { probe }));
                 }
             }
         }

@@ -105,7 +105,7 @@ impl ChunkScanner {
             State::Extension { size } => return self.extension(bytes, size),
             State::Value => return self.value(bytes),
             State::LineStart | State::Name(_) | State::ValueLf | State::EndLf => {
-                self.count_trailer_bytes(1)?
+                self.count_trailer_bytes(1)?;
             }
             State::Failed(reject) => return Err(reject),
             State::Size { .. } | State::SizeLf { .. } | State::DataCr | State::DataLf | State::Done => {}

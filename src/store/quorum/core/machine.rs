@@ -325,7 +325,7 @@ impl Machine {
                 self.send_after(batch, from, Message::Found { id, stamp, record });
             }
             Message::List { id, prefix, after, limit } => {
-                self.handle_list(from, id, &prefix, after.as_ref(), limit)
+                self.handle_list(from, id, &prefix, after.as_ref(), limit);
             }
             Message::Told { id, .. }
             | Message::Stored { id }
@@ -408,7 +408,7 @@ impl Machine {
             QuorumRequest::Get(key) => self.begin_read(request, key, level),
             QuorumRequest::Put(key, op, value) => self.begin_write(request, key, op, value, level),
             QuorumRequest::List { prefix, after, limit } => {
-                self.begin_scan(request, prefix, after, limit, level)
+                self.begin_scan(request, prefix, after, limit, level);
             }
         }
     }
