@@ -1,4 +1,4 @@
-//! Calls between sidecars on the port of the store, with JSON bodies: sends them to members, and parses and answers them.
+//! Calls between sidecars on the port of the store: sends them to members, parses and answers them. Bodies are JSON.
 
 use std::{sync::Arc, time::Duration};
 
@@ -13,6 +13,11 @@ use crate::{
     store::{NodeCallError, Store},
 };
 
+/// Timeout for the response of one sidecar.
+const RPC_TIMEOUT: Duration = Duration::from_secs(1);
+/// Most sidecars that are queried.
+pub(crate) const MAX_QUERIED: usize = 200;
+
 /// Parses the body of a call.
 pub(super) fn parse_request<T: DeserializeOwned>(call: &Call) -> Result<T, Refusal> {
     serde_json::from_slice(&call.body)
@@ -24,12 +29,6 @@ pub(super) fn reply(body: &impl Serialize) -> Result<Bytes, Refusal> {
     let body = serde_json::to_vec(body).map(Bytes::from);
     body.map_err(|error| Refusal::new(StatusCode::INTERNAL_SERVER_ERROR, error.to_string()))
 }
-
-/// Timeout for the response of one sidecar.
-const RPC_TIMEOUT: Duration = Duration::from_secs(1);
-
-/// Most sidecars that are queried.
-pub(crate) const MAX_QUERIED: usize = 200;
 
 /// Other members that are alive and use the store, so that they can be queried.
 pub(crate) fn queryable_members(view: &MembershipView) -> impl Iterator<Item = &Arc<Member>> {

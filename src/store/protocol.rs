@@ -21,6 +21,12 @@ pub const POSITION: &str = "store/position";
 /// Body of a request for the position that includes the term of the last entry. Older versions ignore it.
 pub const WITH_LAST_TERM: &[u8] = b"term";
 
+/// Requests a `CommitFreshness`, with the response `StoreReply<CommitFreshness>`.
+pub(super) const FRESHNESS_METHOD: &str = "store/pulse";
+/// Method for the request to the leader to readmit a server, a `ReadmissionRequest`, with the response
+/// `StoreReply<ReadmittedState>`.
+pub(super) const READMIT: &str = "store/renew";
+
 /// Position of a running replica.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct ReplicaPosition {
@@ -77,6 +83,33 @@ pub(super) enum OperatorRequest {
 pub(super) enum OperatorResponse {
     Members(Vec<StoreMember>),
     Done(CommandOutcome),
+}
+
+/// Result of a command.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct CommandOutcome {
+    /// Descriptions of the executed steps.
+    pub steps: Vec<String>,
+}
+/// A member of the store, or a node that may become one.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct StoreMember {
+    /// Id of the node.
+    pub id: String,
+    /// Its name.
+    pub node: String,
+    /// Address of its store.
+    pub address: String,
+    /// Its zone, if configured.
+    pub zone: Option<String>,
+    /// `leader`, `voter`, `standby`, `server` (may keep a replica, but has none), `removed` or `client`.
+    pub role: String,
+    /// Its state in the mesh: `alive`, `suspect`, `gone`.
+    pub state: String,
+    /// Number of log entries it is behind, if it has a replica.
+    pub lag: Option<u64>,
+    /// Time since its last response to the leader, in milliseconds.
+    pub heard_ms: Option<u64>,
 }
 
 /// A query.
@@ -193,41 +226,6 @@ pub(super) fn read<T: DeserializeOwned>(body: &[u8]) -> Option<T> {
 pub(super) fn format_id(id: u64) -> String {
     format!("{id:016x}")
 }
-
-/// Result of a command.
-#[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct CommandOutcome {
-    /// Descriptions of the executed steps.
-    pub steps: Vec<String>,
-}
-
-/// A member of the store, or a node that may become one.
-#[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct StoreMember {
-    /// Id of the node.
-    pub id: String,
-    /// Its name.
-    pub node: String,
-    /// Address of its store.
-    pub address: String,
-    /// Its zone, if configured.
-    pub zone: Option<String>,
-    /// `leader`, `voter`, `standby`, `server` (may keep a replica, but has none), `removed` or `client`.
-    pub role: String,
-    /// Its state in the mesh: `alive`, `suspect`, `gone`.
-    pub state: String,
-    /// Number of log entries it is behind, if it has a replica.
-    pub lag: Option<u64>,
-    /// Time since its last response to the leader, in milliseconds.
-    pub heard_ms: Option<u64>,
-}
-
-/// Requests a `CommitFreshness`, with the response `StoreReply<CommitFreshness>`.
-pub(super) const FRESHNESS_METHOD: &str = "store/pulse";
-
-/// Method for the request to the leader to readmit a server, a `ReadmissionRequest`, with the response
-/// `StoreReply<ReadmittedState>`.
-pub(super) const READMIT: &str = "store/renew";
 
 #[cfg(test)]
 mod tests {

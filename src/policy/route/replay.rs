@@ -158,7 +158,7 @@ mod tests {
     }
 
     /// Returns `from>to` with the number of requests.
-    fn told(flows: &Flows) -> Vec<String> {
+    fn describe(flows: &Flows) -> Vec<String> {
         let name = |destination: &RouteDestination| match destination {
             RouteDestination::Service(name, _) => name.to_string(),
             other => format!("{other:?}"),
@@ -179,13 +179,13 @@ mod tests {
         ];
         let flows = Routing::new(&before).replay(&Routing::new(&after), &samples);
         assert_eq!(
-            told(&flows),
+            describe(&flows),
             [
-                "legacy>Onward 3.0",
+                "legacy>Passthrough 3.0",
                 "shop>shop 88.0",
                 "shop>shop-v2 12.0",
-                "shop>Answered 4.0",
-                "shop>Nowhere 2.0"
+                "shop>LocalReply 4.0",
+                "shop>NoRoute 2.0"
             ]
         );
     }
@@ -195,8 +195,8 @@ mod tests {
         let before = [route("/", &[("a", 90), ("b", 10)])];
         let after = [route("/", &[("a", 50), ("b", 30), ("c", 20)])];
         let flows = Routing::new(&before).replay(&Routing::new(&after), &[sample("/", 100, false)]);
-        assert_eq!(told(&flows), ["a>a 50.0", "a>b 20.0", "a>c 20.0", "b>b 10.0"]);
+        assert_eq!(describe(&flows), ["a>a 50.0", "a>b 20.0", "a>c 20.0", "b>b 10.0"]);
         let same = Routing::new(&before).replay(&Routing::new(&before), &[sample("/", 100, false)]);
-        assert_eq!(told(&same), ["a>a 90.0", "b>b 10.0"]);
+        assert_eq!(describe(&same), ["a>a 90.0", "b>b 10.0"]);
     }
 }

@@ -1,6 +1,6 @@
 //! State machine of one server of the leaderless tier. Inputs are requests of clients, messages of other servers and
-//! completed disk writes; outputs are messages, responses and records to write. Single operations are in write.rs,
-//! read.rs and scan.rs, background work is in repair.rs.
+//! completed disk writes; outputs are messages, responses and records to write. Single operations are in `write`,
+//! `read` and `scan`, background work is in `repair`.
 
 mod handover;
 mod read;
@@ -15,6 +15,13 @@ use std::{
     time::Duration,
 };
 
+use self::{
+    handover::{HandoverQueue, Move},
+    read::PendingRead,
+    recovery::{RecoveryScan, StaleRecordCheck},
+    scan::PendingScan,
+    write::PendingWrite,
+};
 use super::{
     clock::{Clock, Stamp},
     hints::Hints,
@@ -32,11 +39,6 @@ use crate::{
     store::core::{key::Key, quorum_failure::QuorumFailure},
     types::Mono,
 };
-use handover::{HandoverQueue, Move};
-use read::PendingRead;
-use recovery::{RecoveryScan, StaleRecordCheck};
-use scan::PendingScan;
-use write::PendingWrite;
 
 /// An operation in progress.
 #[derive(Debug)]
