@@ -701,8 +701,12 @@ pub(crate) const SPAWNING_FILES: &[Exception] = &[
         reason: "asks the authority of this machine on the blocking pool and waits for it",
     },
     Exception {
+        place: "src/store/bootstrap_file.rs",
+        reason: "writes promises on the blocking pool and waits for it",
+    },
+    Exception {
         place: "src/store/bootstrap_runner.rs",
-        reason: "writes what was promised on the blocking pool and waits for it",
+        reason: "labels the log on the blocking pool and waits for it; its calls end with its loop",
     },
     Exception {
         place: "src/store/etcd/connection.rs",
