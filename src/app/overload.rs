@@ -63,7 +63,7 @@ async fn sample(
             let overloaded = actions.contains(Action::RefuseRequests);
             state.update(|running| running.overloaded = overloaded);
             let [memory, descriptors, lag] = used;
-            tracing::warn!(?memory, ?descriptors, ?lag, was = ?before, now = ?actions, "active overload protection actions changed");
+            tracing::warn!(?memory, ?descriptors, ?lag, was = ?before, now = ?actions, "overload protection changed its active actions");
             before = actions;
         }
         count = count.wrapping_add(1);

@@ -47,7 +47,7 @@ pub(super) struct AdminArgs {
 pub(super) struct QueryArgs {
     #[command(flatten)]
     pub(super) admin: AdminArgs,
-    /// `text` or `json`
+    /// Output format
     #[arg(short, long, value_enum, default_value_t = Output::Text)]
     pub(super) output: Output,
 }

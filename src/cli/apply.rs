@@ -27,8 +27,8 @@ use super::{
 #[command(
     after_help = "A file has `routes`, `intentions`, `policies` and `ratelimits`, each with its entries by name, as\n\
                   printed by `outrigger state at`. With `rollout`, a few sidecars get the change first. Every live\n\
-                  sidecar first checks the entries against its own configuration; if one rejects them or does not respond,\n\
-                  nothing is changed. Entries that are already up to date are left alone.\n\n\
+                  sidecar first checks the entries against its own configuration; if one rejects them or does not\n\
+                  respond, nothing is changed. Entries that are already up to date are left alone.\n\n\
                   Exit codes: 0 applied, or nothing to do, 1 failed, 2 usage error, 3 invalid entry, 4 cannot reach\n\
                   the sidecar, 5 no store, 6 access denied, 7 a sidecar rejected the change, or a concurrent\n\
                   change, 8 timeout: the change may have been applied. With --detailed-exitcode: 0 no differences,\n\
@@ -78,7 +78,7 @@ pub(super) struct ApplyArgs {
     /// Time to wait for sidecars to confirm the change; 0s: do not wait
     #[arg(long, value_name = "DURATION", default_value = "2s", value_parser = humantime::parse_duration)]
     wait: Duration,
-    /// `text` or `json`
+    /// Output format
     #[arg(short, long, value_enum, default_value_t = Output::Text)]
     output: Output,
 }

@@ -49,7 +49,7 @@ pub(super) struct TestArgs {
     /// Fail if any sidecar decides differently, with the rules of --with if given
     #[arg(long, value_enum)]
     expect: Option<Expected>,
-    /// `text` or `json`
+    /// Output format
     #[arg(short, long, value_enum, default_value_t = Output::Text)]
     output: Output,
 }

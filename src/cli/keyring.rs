@@ -57,7 +57,7 @@ pub(super) struct InstallArgs {
     /// File with the key, 64 hexadecimal digits. Default: standard input
     #[arg(short, long, value_name = "FILE")]
     file: Option<PathBuf>,
-    /// `text` or `json`
+    /// Output format
     #[arg(short, long, value_enum, default_value_t = Output::Text)]
     output: Output,
 }

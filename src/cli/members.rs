@@ -32,7 +32,7 @@ pub(super) struct MembersArgs {
     /// Show only members in these states: alive, suspect, dead, left, or draining (a subset of alive)
     #[arg(long, value_name = "STATE,...", value_delimiter = ',', value_parser = parse_filter)]
     status: Vec<MemberFilter>,
-    /// `text`, `wide` or `json`
+    /// Output format
     #[arg(short, long, value_enum, default_value_t = ListFormat::Text)]
     output: ListFormat,
     /// Refresh the list every second until interrupted; with `-o json` prints one line each time

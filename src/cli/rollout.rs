@@ -47,7 +47,7 @@ pub(super) enum RolloutCommand {
 pub(super) struct TargetArgs {
     #[command(flatten)]
     asked: QueryArgs,
-    /// Name of the rollout. Default: the owner of the files
+    /// Name of the rollout, as shown by `rollout status`
     name: String,
 }
 

@@ -64,7 +64,7 @@ pub(super) struct WriteArgs {
     /// Write only if the last change of the entry has this revision; 0: only if the entry does not exist
     #[arg(long, value_name = "REVISION")]
     cas: Option<u64>,
-    /// `text` or `json`
+    /// Output format
     #[arg(short, long, value_enum, default_value_t = Output::Text)]
     output: Output,
 }

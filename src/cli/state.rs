@@ -91,7 +91,7 @@ enum StateFormat {
 pub(super) struct AtArgs {
     #[command(flatten)]
     admin: AdminArgs,
-    /// `yaml` or `json`
+    /// Output format
     #[arg(short, long, value_enum, default_value_t = StateFormat::Yaml)]
     output: StateFormat,
     /// Moment to print. Default: now

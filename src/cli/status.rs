@@ -28,7 +28,7 @@ pub(super) struct StatusArgs {
     /// Print nothing
     #[arg(short, long)]
     quiet: bool,
-    /// `text` or `json`
+    /// Output format
     #[arg(short, long, value_enum, default_value_t = Output::Text)]
     output: Output,
 }

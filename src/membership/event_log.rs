@@ -48,13 +48,13 @@ impl EventLog {
             }
             Event::Refuted { incarnation } => {
                 self.metrics.record_refutation();
-                tracing::info!(incarnation, "node was suspected by other members; suspicion refuted");
+                tracing::info!(incarnation, "this node was suspected by other members; suspicion refuted");
             }
             Event::Rejoined { generation } => {
-                tracing::warn!(generation, "node was declared dead by other members; rejoining");
+                tracing::warn!(generation, "this node was declared dead by other members; rejoining the mesh");
             }
             Event::Lagged(lag) => {
-                tracing::warn!(?lag, "node was paused; extending its timeouts for other members");
+                tracing::warn!(?lag, "this node was paused; allowing other members more time to answer probes");
             }
             Event::DuplicateId(address) => {
                 self.metrics.record_conflict();
@@ -73,12 +73,12 @@ impl EventLog {
             Event::Isolated(true) => {
                 self.metrics.set_isolated(true);
                 tracing::error!(
-                    "most members were lost at once: node is probably isolated; keeping their endpoints as a last resort"
+                    "most members were lost at once: this node is probably isolated; keeping their endpoints as a last resort"
                 );
             }
             Event::Isolated(false) => {
                 self.metrics.set_isolated(false);
-                tracing::info!("enough members are back; node is no longer isolated");
+                tracing::info!("enough members are back; this node is no longer isolated");
             }
         }
     }

@@ -47,14 +47,14 @@ impl TcpAcceptor {
             match accepted {
                 Ok(accepted) => {
                     if std::mem::take(&mut self.is_exhausted) {
-                        tracing::info!("accepting connections again");
+                        tracing::info!("listener accepts connections again");
                     }
                     return accepted;
                 }
                 Err(error) if is_connection_error(&error) => {}
                 Err(error) => {
                     if !std::mem::replace(&mut self.is_exhausted, true) {
-                        tracing::error!(%error, "cannot accept connections; retrying");
+                        tracing::error!(%error, "listener cannot accept connections; retrying");
                     }
                     tokio::time::sleep(EXHAUSTED_BACKOFF).await;
                 }

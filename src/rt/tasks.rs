@@ -36,13 +36,13 @@ impl Tasks {
             while let Some(ended) = self.0.join_next().await {
                 match ended {
                     Ok(name) => tracing::debug!(task = name, "background task ended"),
-                    Err(error) if error.is_panic() => tracing::error!(%error, "task panicked"),
+                    Err(error) if error.is_panic() => tracing::error!(%error, "background task panicked"),
                     Err(_) => {}
                 }
             }
         };
         if tokio::time::timeout(timeout, all).await.is_err() {
-            tracing::warn!(tasks = self.0.len(), "tasks did not end in time; aborting them");
+            tracing::warn!(tasks = self.0.len(), "background tasks did not end before the shutdown timeout; aborting them");
         }
     }
 }

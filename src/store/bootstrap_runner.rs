@@ -231,7 +231,7 @@ impl BootstrapRunner {
         );
         let shutdown = tokio::time::timeout(CALL_TIMEOUT, node.shut_down());
         if shutdown.await.is_err() {
-            tracing::error!("obsolete replica of the store did not stop in time");
+            tracing::error!("store replica of an earlier epoch did not stop in time");
         }
         self.state_file.update(|state| state.store = Some(store)).await
     }

@@ -25,7 +25,7 @@ impl EmbeddedStore {
             if let Some(reason) = refusal {
                 return StoreReply::Denied(format!("cannot change the limits of the store: {reason}"));
             }
-            tracing::info!(limits = %String::from_utf8_lossy(value), "changing the limits of the store");
+            tracing::info!(limits = %String::from_utf8_lossy(value), "changing the capacity limits of the store");
         }
         self.inner.owners.propose(node, command, writer).await
     }

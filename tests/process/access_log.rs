@@ -362,7 +362,7 @@ async fn the_steps_of_one_request_are_logged_with_its_id() {
                 "route chosen",
                 "endpoint chosen",
                 "response received",
-                "retrying",
+                "retrying the request",
                 "endpoint chosen",
                 "response received",
                 "request ended",

@@ -179,7 +179,7 @@ async fn a_process_out_of_descriptors_does_not_spin_and_recovers() {
     drop(crowd);
     let answer = tokio::time::timeout(LIMIT, get(sidecar.outbound(), "h", "/")).await;
     assert_eq!(answer.expect("it recovers").status, 200);
-    wait_until("it says so", || sidecar.log().contains("accepting connections again")).await;
+    wait_until("it says so", || sidecar.log().contains("listener accepts connections again")).await;
 }
 
 #[tokio::test]

@@ -150,7 +150,7 @@ impl FileWatcher {
             self.current.roots.clone_from(&files.roots);
             self.current.crls.clone_from(&files.crls);
             self.current.federated.clone_from(&files.federated);
-            tracing::warn!("new roots or revocation lists applied; keeping the current certificate");
+            tracing::warn!("new trusted roots or revocation lists applied; the certificate is unchanged");
         }
     }
 

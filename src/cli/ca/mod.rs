@@ -50,7 +50,7 @@ pub(super) enum CaCommand {
     Init(InitArgs),
     /// Create a key and issue a certificate for it
     Issue(IssueArgs),
-    /// Sign a certificate signing request (CSR); only its key is used
+    /// Sign a certificate signing request (CSR); only its public key is used
     Sign(SignArgs),
     /// Show the roots, certificates and revocations of the CA
     Status(status::StatusArgs),

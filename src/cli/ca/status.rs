@@ -15,7 +15,7 @@ use crate::{
 pub(in crate::cli) struct StatusArgs {
     #[command(flatten)]
     place: CaLocation,
-    /// `text` or `json`
+    /// Output format
     #[arg(short, long, value_enum, default_value_t = Output::Text)]
     output: Output,
 }

@@ -29,7 +29,7 @@ pub(in crate::cli) enum TokenCommand {
     Ls {
         #[command(flatten)]
         place: CaLocation,
-        /// `text` or `json`
+        /// Output format
         #[arg(short, long, value_enum, default_value_t = Output::Text)]
         output: Output,
     },

@@ -107,7 +107,7 @@ pub(super) struct RuleArgs {
 pub(super) struct StatusArgs {
     #[command(flatten)]
     rules: RuleArgs,
-    /// `text` or `json`
+    /// Output format
     #[arg(short, long, value_enum, default_value_t = Output::Text)]
     output: Output,
 }

@@ -47,7 +47,7 @@ pub(in crate::cli) struct ListArgs {
     /// Print only the keys, one per line
     #[arg(long, conflicts_with = "output")]
     keys_only: bool,
-    /// `text` or `json`
+    /// Output format
     #[arg(short, long, value_enum, default_value_t = Output::Text)]
     output: Output,
     /// Prefix of the keys

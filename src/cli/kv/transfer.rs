@@ -62,7 +62,7 @@ pub(in crate::cli) struct ImportArgs {
     #[arg(long, value_name = "URL")]
     from: Option<AdminAddress>,
     /// With --from: prefix of the keys
-    #[arg(long, value_name = "BEGINNING", requires = "from", default_value = "")]
+    #[arg(long, value_name = "PREFIX", requires = "from", default_value = "")]
     prefix: String,
     /// With --from: remove keys that the other store does not have
     #[arg(long, requires = "from")]

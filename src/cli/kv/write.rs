@@ -40,7 +40,7 @@ pub(in crate::cli) struct PutArgs {
     lease: Option<u64>,
     #[command(flatten)]
     once: WriteIdArgs,
-    /// `text` or `json`
+    /// Output format
     #[arg(short, long, value_enum, default_value_t = Output::Text)]
     output: Output,
     /// Key to write
@@ -71,7 +71,7 @@ pub(in crate::cli) struct RmArgs {
     reading: SessionArgs,
     #[command(flatten)]
     once: WriteIdArgs,
-    /// `text` or `json`
+    /// Output format
     #[arg(short, long, value_enum, default_value_t = Output::Text)]
     output: Output,
     /// Key to remove
@@ -101,7 +101,7 @@ pub(in crate::cli) struct TxnArgs {
     file: String,
     #[command(flatten)]
     once: WriteIdArgs,
-    /// `text` or `json`
+    /// Output format
     #[arg(short, long, value_enum, default_value_t = Output::Text)]
     output: Output,
 }

@@ -30,7 +30,7 @@ pub(in crate::cli) struct InspectArgs {
     /// File with a key that decrypts the records (`store.encryption_key`)
     #[arg(long, value_name = "FILE", requires = "data_dir")]
     key_file: Vec<PathBuf>,
-    /// `text` or `json`
+    /// Output format
     #[arg(short, long, value_enum, default_value_t = Output::Text)]
     output: Output,
 }
@@ -58,7 +58,7 @@ pub(in crate::cli) struct RecoverArgs {
     /// Name or ID of a permanently lost voter; ignores any server that now responds at its address
     #[arg(long, value_name = "NODE")]
     gone: Vec<String>,
-    /// `text` or `json`
+    /// Output format
     #[arg(short, long, value_enum, default_value_t = Output::Text)]
     output: Output,
 }

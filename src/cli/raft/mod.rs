@@ -17,8 +17,8 @@ use super::{
 /// Show and manage the replicated store
 #[derive(clap::Subcommand, Debug)]
 #[command(
-    after_help = "Exit codes: 0 success, 9 the store has no quorum, 2 usage error, 4 cannot reach the sidecar, 5\n\
-                  the sidecar has no store, 6 access denied.\n\n\
+    after_help = "Exit codes: 0 success, 2 usage error, 4 cannot reach the sidecar, 5 the sidecar has no store, 6\n\
+                  access denied, 9 the store has no quorum.\n\n\
                   Examples:\n  \
                   outrigger raft status\n  \
                   outrigger raft status -o json"
@@ -28,7 +28,7 @@ pub(super) enum RaftCommand {
     Status(QueryArgs),
     /// List the servers with a replica, and the candidates, as seen by the leader
     Members(QueryArgs),
-    /// Add a replica on a server now
+    /// Add a server to the store as a standby replica, which becomes a voter when one is needed
     Add(membership::AddArgs),
     /// Remove the replica of a server permanently
     Remove(membership::RemoveArgs),

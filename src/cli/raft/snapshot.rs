@@ -33,7 +33,7 @@ pub(in crate::cli) enum SnapshotCommand {
     Inspect {
         /// Snapshot file
         file: PathBuf,
-        /// `text` or `json`
+        /// Output format
         #[arg(short, long, value_enum, default_value_t = Output::Text)]
         output: Output,
     },
@@ -62,7 +62,7 @@ pub(in crate::cli) struct RestoreArgs {
     accept_data_loss: bool,
     /// Snapshot file
     file: PathBuf,
-    /// `text` or `json`
+    /// Output format
     #[arg(short, long, value_enum, default_value_t = Output::Text)]
     output: Output,
 }

@@ -148,7 +148,7 @@ impl EtcdClient {
             self.revision.fetch_max(latest.0, SeqCst);
         } else {
             // Revisions of another cluster are unrelated to the earlier ones.
-            tracing::warn!("etcd cluster id changed");
+            tracing::warn!("etcd cluster ID changed; its revisions are unrelated to the earlier ones");
             self.revision.store(latest.0, SeqCst);
         }
         latest

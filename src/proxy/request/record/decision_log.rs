@@ -66,7 +66,7 @@ pub(crate) fn attempt_ended(record: &mut RequestRecord, result: &Result<Box<Upst
 pub(crate) fn retrying(record: &RequestRecord, reason: RetryReason, delay: Duration) {
     tracing::debug!(
         target: TARGET, request_id = record.request_id_str(), reason = reason.as_str(), wait_ms = millis(delay),
-        "retrying"
+        "retrying the request"
     );
 }
 
@@ -75,7 +75,7 @@ pub(crate) fn retry_denied(record: &mut RequestRecord, cluster: &Cluster, denied
     record.on_retry_denied(denied);
     tracing::debug!(
         target: TARGET, request_id = record.request_id_str(), service = %cluster.params.name, reason = denied.as_str(),
-        "not retrying"
+        "not retrying the request"
     );
 }
 

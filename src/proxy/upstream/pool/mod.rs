@@ -200,7 +200,7 @@ impl EndpointPool {
         if proven {
             self.presented_epoch.set(epoch);
         }
-        tracing::debug!(endpoint = %endpoint.address, proven, "checked whether the endpoint accepts the new certificate");
+        tracing::debug!(endpoint = %endpoint.address, proven, "tested the renewed certificate in a handshake with an endpoint");
     }
 
     /// Whether the endpoint was found not to support HTTP/2.
