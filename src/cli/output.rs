@@ -9,6 +9,7 @@ use std::{
 use serde::Serialize;
 
 use super::exit;
+use crate::types::sanitise_char;
 
 /// Output format.
 #[derive(clap::ValueEnum, Clone, Copy, Debug, PartialEq, Eq)]
@@ -28,9 +29,16 @@ impl Output {
         }
     }
 
-    /// Prints a document; `text` formats it for people.
+    /// Prints a report; `text` formats it for people.
     pub(super) fn print<T: Serialize>(self, document: &T, text: impl FnOnce(&T) -> String) {
-        print_text(&self.format(document, text));
+        print_text(&self.format_report(document, text));
+    }
+
+    /// Like [`Output::format`]. A report repeats names and errors from other machines, so its text keeps no control
+    /// character but the newline.
+    fn format_report<T: Serialize>(self, document: &T, text: impl FnOnce(&T) -> String) -> String {
+        let sanitise = |character| if character == '\n' { character } else { sanitise_char(character) };
+        self.format(document, |document| text(document).chars().map(sanitise).collect())
     }
 }
 
@@ -56,4 +64,18 @@ pub(super) fn note(line: impl fmt::Display) {
 #[expect(clippy::print_stderr, reason = "commands other than `run` have no log")]
 pub(super) fn note_text(text: &str) {
     eprint!("{text}");
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_report_cannot_send_commands_to_the_terminal() {
+        let leader = "web-1\u{1b}[2J\r";
+        let format =
+            |output: Output| output.format_report(&leader, |leader| format!("led by {leader}\nready\n"));
+        assert_eq!(format(Output::Text), "led by web-1 [2J \nready\n");
+        assert_eq!(serde_json::from_str::<String>(&format(Output::Json)).unwrap(), leader);
+    }
 }

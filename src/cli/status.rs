@@ -7,7 +7,7 @@ use serde_json::Value;
 use super::{
     Output,
     admin::{AdminArgs, printable},
-    columns::{elements, format_columns, or_dash},
+    columns::{elements, format_columns, or_dash, text_cell},
     exit,
     failure::{Failure, ensure},
 };
@@ -169,18 +169,18 @@ fn text(status: &Value) -> String {
     let reload = match &config["last_reload"] {
         Value::Null => "none since startup".to_owned(),
         last if last["successful"] == true => {
-            format!("{} at {}", str_or_dash(&last["trigger"]), str_or_dash(&last["at"]))
+            format!("{} at {}", text_cell(&last["trigger"]), text_cell(&last["at"]))
         }
-        last => format!("REJECTED at {} ({})", str_or_dash(&last["at"]), str_or_dash(&last["trigger"])),
+        last => format!("REJECTED at {} ({})", text_cell(&last["at"]), text_cell(&last["trigger"])),
     };
     let mut lines = vec![
-        ("state", str_or_dash(&status["state"])),
-        ("service", str_or_dash(&status["service"])),
+        ("state", text_cell(&status["state"])),
+        ("service", text_cell(&status["service"])),
         ("identity", identity(&status["identity"])),
-        ("version", str_or_dash(&status["version"])),
-        ("started", str_or_dash(&status["started_at"])),
-        ("inbound", str_or_dash(&status["listeners"]["inbound"])),
-        ("outbound", str_or_dash(&status["listeners"]["outbound"])),
+        ("version", text_cell(&status["version"])),
+        ("started", text_cell(&status["started_at"])),
+        ("inbound", text_cell(&status["listeners"]["inbound"])),
+        ("outbound", text_cell(&status["listeners"]["outbound"])),
         ("routes", status["routes"].to_string()),
         (
             "endpoints",
@@ -197,7 +197,7 @@ fn text(status: &Value) -> String {
         lines.push(("keyspaces", summary));
     }
     lines.extend([
-        ("config", format!("{} (generation {})", str_or_dash(&config["hash"]), config["generation"])),
+        ("config", format!("{} (generation {})", text_cell(&config["hash"]), config["generation"])),
         ("last reload", reload),
     ]);
     format!("{}{}\n{}\n{}", answers(status), format_problems(status), table(&lines), services(status))
@@ -206,18 +206,14 @@ fn text(status: &Value) -> String {
 /// Formats the status of a sidecar that is still waiting for its certificate.
 fn format_waiting(status: &Value) -> String {
     let known = table(&[
-        ("state", str_or_dash(&status["state"])),
-        ("reason", str_or_dash(&status["reason"])),
-        ("service", str_or_dash(&status["service"])),
-        ("version", str_or_dash(&status["version"])),
-        ("started", str_or_dash(&status["started_at"])),
-        ("config", str_or_dash(&status["config"]["hash"])),
+        ("state", text_cell(&status["state"])),
+        ("reason", text_cell(&status["reason"])),
+        ("service", text_cell(&status["service"])),
+        ("version", text_cell(&status["version"])),
+        ("started", text_cell(&status["started_at"])),
+        ("config", text_cell(&status["config"]["hash"])),
     ]);
     known + "\n"
-}
-
-fn str_or_dash(value: &Value) -> String {
-    value.as_str().unwrap_or("-").to_owned()
 }
 
 fn table(lines: &[(&str, String)]) -> String {
