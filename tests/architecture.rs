@@ -110,14 +110,18 @@ fn no_default_or_other_feature_enables_planted_bugs() {
     let default = text.lines().find(|line| line.starts_with("default = ")).expect("default features");
     assert!(!default.contains("planted-bugs"), "{default}");
     let naming: Vec<_> = text.lines().filter(|line| line.contains("planted-bugs")).collect();
-    assert_eq!(naming, ["planted-bugs = []"], "no other feature may bring it, nor it any other");
+    assert_eq!(
+        naming,
+        ["planted-bugs = []"],
+        "`planted-bugs` must not enable or be enabled by another feature"
+    );
 }
 
 #[test]
 fn every_test_that_the_hardening_table_names_exists() {
     let text = fs::read_to_string(root().join("docs/hardening.md")).expect("docs/hardening.md");
     let named = rules::named_tests(&text);
-    assert!(named.len() > 50, "the table was not read: {named:?}");
+    assert!(named.len() > 50, "the hardening table must name more than 50 tests: {named:?}");
     let missing = rules::missing_tests(&named, |path| fs::read_to_string(root().join(path)).ok());
     assert_clean(&missing);
 }
@@ -135,7 +139,7 @@ fn rpc_methods_of_released_versions_keep_their_names() {
         files.iter().filter(declares).any(|file| ["app", "store"].contains(&file.module()))
     };
     let lost: Vec<_> = RELEASED.split_whitespace().filter(|method| !is_declared(method)).collect();
-    assert!(lost.is_empty(), "no constant has these method names any more: {lost:?}");
+    assert!(lost.is_empty(), "released RPC method names are no longer declared: {lost:?}");
 }
 
 fn root() -> &'static Path {

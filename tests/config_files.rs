@@ -293,7 +293,7 @@ fn mtls_is_strict_unless_the_file_says_otherwise_and_needs_all_three_files() {
         )
     };
     let bundle = valid(&with(files));
-    let identity = bundle.identity.expect("it is on");
+    let identity = bundle.identity.expect("mTLS is enabled by default");
     assert_eq!(identity.own.as_str(), "spiffe://mesh.local/service/web");
     assert_eq!(found(&with("ca: { cert_file: /a, ca_file: /c }")), ["OR106 3:13"]);
     assert_eq!(found(&with(&format!("trust_domain: Mesh.Local, {files}"))), ["OR112 3:23"]);
@@ -495,7 +495,12 @@ fn errors_in_intentions_are_reported_at_their_position() {
     let expected: Vec<String> = cases
         .iter()
         .map(|(section, wrong, code)| {
-            format!("{code} 4:{}", "intentions: ".len() + section.find(wrong).expect("it is in it") + 1)
+            format!(
+                "{code} 4:{}",
+                "intentions: ".len()
+                    + section.find(wrong).expect("the section contains the invalid part")
+                    + 1
+            )
         })
         .collect();
     assert_eq!(found, expected);
@@ -640,8 +645,8 @@ fn hints_are_right_when_they_are_followed() {
         let (Ok((_, findings)) | Err(findings)) = parse(&text);
         let [finding] = findings.items() else { panic!("{wrong}: {}", findings.render_text(Style::Plain)) };
         let help = finding.help.as_deref().expect("a hint");
-        let advice = help.split('`').nth(1).expect("what to write");
-        let line = text.lines().nth(finding.line - 1).expect("the line");
+        let advice = help.split('`').nth(1).expect("the hint has a suggestion in backticks");
+        let line = text.lines().nth(finding.line - 1).expect("the line of the finding exists");
         let at = |column: usize| line.char_indices().nth(column - 1).map_or(line.len(), |(at, _)| at);
         let (start, end) = (at(finding.column), at(finding.end_column));
         // The suggested key replaces the old one.

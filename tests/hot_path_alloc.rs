@@ -105,7 +105,10 @@ impl Peers {
         let mut line = String::new();
         loop {
             line.clear();
-            assert!(self.reports.read_line(&mut line).unwrap() > 0, "the peers ended");
+            assert!(
+                self.reports.read_line(&mut line).unwrap() > 0,
+                "the child process closed its stdout early"
+            );
             if let Some(at) = line.find(beginning) {
                 return line[at + beginning.len()..].trim().to_owned();
             }
@@ -151,7 +154,7 @@ fn connect(sidecar: SocketAddr) -> TcpStream {
                 stream.set_read_timeout(Some(LIMIT)).unwrap();
                 return stream;
             }
-            Err(error) => assert!(Instant::now() < until, "the sidecar does not listen: {error}"),
+            Err(error) => assert!(Instant::now() < until, "cannot connect to the sidecar: {error}"),
         }
         thread::sleep(Duration::from_millis(10));
     }

@@ -219,8 +219,8 @@ mod tests {
         api.backend.behind.store(true, std::sync::atomic::Ordering::Relaxed);
         let pending = put(&api, "/v1/routes/a", "", "2").await.json()["pending"].take();
         assert!(pending.as_str().is_some_and(|text| text.contains("still applies revision 0")), "{pending}");
-        assert!(kv("routes/a").await.is_some(), "however it is written");
-        assert_eq!(kv("settings/a").await, None, "nobody serves that");
+        assert!(kv("routes/a").await.is_some(), "a route written through /v1/kv must also be pending");
+        assert_eq!(kv("settings/a").await, None, "a key that the sidecar does not apply must not be pending");
         assert!(delete(&api, "/v1/routes/a").await.body.contains("pending"));
     }
 

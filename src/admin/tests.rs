@@ -314,7 +314,8 @@ impl Running {
             if body.is_empty() { String::new() } else { format!("Content-Length: {}\r\n", body.len()) };
         let head = format!("{line} HTTP/1.1\r\nHost: {}\r\nConnection: close\r\n", self.address);
         let all = self.raw(format!("{head}{fields}{length}\r\n{body}").as_bytes()).await;
-        let (head, body) = all.split_once("\r\n\r\n").unwrap_or_else(|| panic!("no head in {all:?}"));
+        let (head, body) =
+            all.split_once("\r\n\r\n").unwrap_or_else(|| panic!("no complete response head in {all:?}"));
         let status = head.split(' ').nth(1).unwrap().parse().unwrap();
         Reply { status, head: head.into(), body: body.into() }
     }
@@ -329,7 +330,9 @@ async fn converse(mut stream: impl AsyncRead + AsyncWrite + Unpin, bytes: &[u8])
     // The server may reply and close before it has read everything.
     let _ = stream.write_all(bytes).await;
     let mut all = Vec::new();
-    let _ = tokio::time::timeout(SOON, stream.read_to_end(&mut all)).await.expect("the server closes");
+    let _ = tokio::time::timeout(SOON, stream.read_to_end(&mut all))
+        .await
+        .expect("the server must close the connection");
     String::from_utf8(all).unwrap()
 }
 
@@ -442,7 +445,7 @@ async fn a_reload_continues_after_its_client_disconnects() {
             tokio::task::yield_now().await;
         }
     };
-    tokio::time::timeout(SOON, reloaded).await.expect("the reload ran to its end");
+    tokio::time::timeout(SOON, reloaded).await.expect("the reload must finish after the client disconnects");
 }
 
 #[tokio::test]
@@ -566,7 +569,7 @@ async fn a_unix_socket_needs_no_token_and_is_removed_when_its_server_stops() {
     let is_user = author.contains("\"user/") || author.contains("\"uid/");
     assert!(is_user && author.contains(" via node/web\""), "{answer}");
     drain.send(true).unwrap();
-    tokio::time::timeout(SOON, server).await.expect("the server ends").unwrap();
+    tokio::time::timeout(SOON, server).await.expect("the server must stop after draining").unwrap();
     assert!(!path.exists());
     std::fs::remove_dir(&folder).unwrap();
 }
@@ -595,7 +598,7 @@ async fn a_keyring_command_is_executed_and_reported_by_key_id() {
     let key = "0f".repeat(32);
     let body = json!({ "install": key }).to_string();
     let reply = api.send("POST /v1/keyring", JSON, &body).await;
-    let order = api.backend.orders.lock().unwrap().pop().expect("an order");
+    let order = api.backend.orders.lock().unwrap().pop().expect("the backend must receive a keyring command");
     assert_eq!((reply.status, &reply.json()["mark"]), (200, &json!(command_mark(&order).to_string())));
     assert!(matches!(&order, KeyringCommand::Install(installed) if installed.expose() == key));
     assert!(!reply.body.contains(&key), "{}", reply.body);
@@ -680,7 +683,7 @@ async fn connections_beyond_the_cap_are_refused_until_slots_are_released() {
             tokio::task::yield_now().await;
         }
     };
-    tokio::time::timeout(SOON, again).await.expect("a place became free");
+    tokio::time::timeout(SOON, again).await.expect("a connection slot must become free");
 }
 
 #[tokio::test]
@@ -700,7 +703,9 @@ async fn draining_completes_in_flight_requests_and_closes_the_listener() {
     let mut in_flight = TcpStream::connect(api.address).await.unwrap();
     in_flight.write_all(head.as_bytes()).await.unwrap();
     let idle = TcpStream::connect(api.address).await.unwrap();
-    tokio::time::timeout(SOON, api.backend.waiting.notified()).await.expect("the request is being served");
+    tokio::time::timeout(SOON, api.backend.waiting.notified())
+        .await
+        .expect("the request must reach the backend");
 
     api.drain.send(true).unwrap();
     api.backend.go_on.notify_one();
@@ -708,6 +713,6 @@ async fn draining_completes_in_flight_requests_and_closes_the_listener() {
     tokio::time::timeout(SOON, in_flight.read_to_end(&mut all)).await.expect("closed").unwrap();
     assert!(all.starts_with(b"HTTP/1.1 200 "), "{}", String::from_utf8_lossy(&all));
     drop(idle);
-    tokio::time::timeout(SOON, api.server).await.expect("the server ends").unwrap();
+    tokio::time::timeout(SOON, api.server).await.expect("the server must stop after draining").unwrap();
     assert!(TcpStream::connect(api.address).await.is_err());
 }

@@ -110,7 +110,7 @@ mod tests {
     fn progress_tracking_goes_idle_once_after_a_minute_without_queries() {
         let (work, index) =
             (ProgressBoard::default(), |seconds: u64| Mono::from_nanos(seconds * 1_000_000_000));
-        assert!(!work.take_idle(index(1000)), "nobody has ever asked");
+        assert!(!work.take_idle(index(1000)), "tracking must not go idle before the first query");
         work.record_query(index(1000));
         assert!(!work.take_idle(index(1060)));
         assert!(work.take_idle(index(1061)) && !work.take_idle(index(1062)), "once");

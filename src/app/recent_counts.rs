@@ -54,7 +54,11 @@ mod tests {
     fn the_last_minute_is_counted_from_the_oldest_sample() {
         let minute = LastMinute::default();
         let numbers = |requests| RequestStats { requests, ..RequestStats::default() };
-        assert_eq!(minute.delta_to(&numbers(5)), numbers(0), "nothing is known of a minute ago");
+        assert_eq!(
+            minute.delta_to(&numbers(5)),
+            numbers(0),
+            "the delta must be zero without an earlier sample"
+        );
         let registry = Registry::new(100, 1);
         let at = |seconds: u64| Mono::from_nanos(seconds * 1_000_000_000);
         for second in 0..100 {

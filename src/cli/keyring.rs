@@ -221,7 +221,7 @@ MARK      LOCAL    INSTALLED  PRIMARY
             |arguments: &[&str]| Cli::try_parse_from([&["outrigger", "keyring"], arguments].concat());
         let key = "0f".repeat(32);
         assert!(parsed(&["install", &key]).is_err());
-        assert!(parsed(&["use", &key]).is_err(), "a key is no mark");
+        assert!(parsed(&["use", &key]).is_err(), "`use` must reject a key in place of a key ID");
         assert!(parsed(&["install", "--file", "new.key"]).is_ok());
         assert!(parsed(&["rm", "1a2b3c4d"]).is_ok());
     }

@@ -265,7 +265,10 @@ mod tests {
     #[test]
     fn a_note_does_not_count_as_a_problem() {
         assert!(!has_problems(&json!({ "conditions": [{ "severity": "note" }] })));
-        assert!(!has_problems(&json!({ "state": "ready" })), "an older sidecar tells of none");
+        assert!(
+            !has_problems(&json!({ "state": "ready" })),
+            "a status without `conditions` (older sidecar) has no problems"
+        );
     }
 
     #[test]

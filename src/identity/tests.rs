@@ -147,7 +147,7 @@ fn mismatched_files_are_rejected_with_the_reason() {
     ];
     for (files, expected) in cases {
         let said = said(files);
-        assert!(said.contains(expected), "{said:?} does not say {expected:?}");
+        assert!(said.contains(expected), "{said:?} does not contain {expected:?}");
     }
     let many = good.roots.repeat(65);
     assert!(said(PemFiles { roots: many, ..good.clone() }).contains("more than 64"));

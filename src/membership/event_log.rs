@@ -51,10 +51,16 @@ impl EventLog {
                 tracing::info!(incarnation, "this node was suspected by other members; suspicion refuted");
             }
             Event::Rejoined { generation } => {
-                tracing::warn!(generation, "this node was declared dead by other members; rejoining the mesh");
+                tracing::warn!(
+                    generation,
+                    "this node was declared dead by other members; rejoining the mesh"
+                );
             }
             Event::Lagged(lag) => {
-                tracing::warn!(?lag, "this node was paused; allowing other members more time to answer probes");
+                tracing::warn!(
+                    ?lag,
+                    "this node was paused; allowing other members more time to answer probes"
+                );
             }
             Event::DuplicateId(address) => {
                 self.metrics.record_conflict();

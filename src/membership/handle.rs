@@ -110,7 +110,7 @@ mod tests {
         assert_eq!(
             asked.await.unwrap(),
             Err(KeyringError::ShuttingDown),
-            "it ends while the order is under way"
+            "an in-flight command must fail when the driver drops it"
         );
         drop(driver);
         assert_eq!(

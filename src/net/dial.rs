@@ -251,7 +251,9 @@ mod tests {
     async fn a_refused_connection_reports_its_cause() {
         let (gone, first) = listener("127.0.0.1:0").await;
         drop(gone);
-        let Err(DialError::Refused(error)) = dial(&first, LIMIT).await else { panic!("it must refuse") };
+        let Err(DialError::Refused(error)) = dial(&first, LIMIT).await else {
+            panic!("the connection must be refused")
+        };
         assert_eq!(error.kind(), io::ErrorKind::ConnectionRefused);
     }
 }

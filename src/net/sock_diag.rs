@@ -132,7 +132,7 @@ mod tests {
             }
             drop(client);
             let other = SocketAddr::new(destination.ip(), 1);
-            assert_eq!(owners.owner_uid(source, other), None, "there is no such connection");
+            assert_eq!(owners.owner_uid(source, other), None, "a nonexistent connection must have no owner");
         }
     }
 

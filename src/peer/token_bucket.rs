@@ -42,6 +42,6 @@ mod tests {
         let taken = |pace: &mut TokenBucket, now| (0..10).filter(|_| pace.take(now)).count();
         assert_eq!(taken(&mut pace, at(0)), 3);
         assert_eq!(taken(&mut pace, at(1)), 2);
-        assert_eq!(taken(&mut pace, at(100)), 3, "what was not used is not kept for ever");
+        assert_eq!(taken(&mut pace, at(100)), 3, "unused tokens must be capped at the burst size");
     }
 }

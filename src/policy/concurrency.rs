@@ -154,8 +154,12 @@ mod tests {
                 }
             }
             let limit = f64::from(learned.limit());
-            assert!(limit >= application.places * 0.8, "seed {seed}: {limit} of {}", application.places);
-            assert!(worst <= 4.0, "seed {seed}: latency {worst} times the usual");
+            assert!(
+                limit >= application.places * 0.8,
+                "seed {seed}: limit {limit} is below 80% of capacity {}",
+                application.places
+            );
+            assert!(worst <= 4.0, "seed {seed}: latency is {worst} times the baseline");
         }
     }
 

@@ -78,7 +78,11 @@ mod tests {
             in_panic(&levels, 50).collect::<Vec<_>>()
         };
         assert_eq!(panic(&[(0, 4), (3, 4)]), [false, false]);
-        assert_eq!(panic(&[(1, 4), (1, 4)]), [true, true], "35 and 35 percent are not enough");
+        assert_eq!(
+            panic(&[(1, 4), (1, 4)]),
+            [true, true],
+            "two priority levels at 35% health each must both be in panic"
+        );
         assert_eq!(panic(&[(2, 4), (1, 8)]), [false, true]);
     }
 }

@@ -31,7 +31,10 @@ mod tests {
         ];
         for (millis, seconds, expected) in cases {
             let share = share(Duration::from_millis(millis), Duration::from_secs(seconds));
-            assert!((share - expected).abs() < 1e-6, "{share} after {millis} ms of {seconds} s");
+            assert!(
+                (share - expected).abs() < 1e-6,
+                "share is {share} after {millis} ms of a {seconds} s window"
+            );
         }
     }
 }

@@ -115,7 +115,11 @@ mod tests {
                 strikes.count(outcome, params);
             }
             assert_eq!(strikes.take_reached_threshold(), expected, "{outcomes}");
-            assert_eq!(strikes.take_reached_threshold(), None, "{outcomes}: only once");
+            assert_eq!(
+                strikes.take_reached_threshold(),
+                None,
+                "{outcomes}: a reached threshold must be reported only once"
+            );
         }
     }
 }

@@ -215,10 +215,16 @@ mod tests {
             let_in += u32::from(limiter.check_key(key(number), now).is_ok());
         }
         assert_eq!(limiter.keys(), 1_000);
-        assert_eq!(let_in, 2, "what the shared bucket allows");
+        assert_eq!(let_in, 2, "keys over the limit must share one bucket with a burst of two");
         for number in 0..MOST {
-            assert!(limiter.check_key(key(number), now).is_ok(), "the second of its burst of two");
-            assert!(limiter.check_key(key(number), now).is_err(), "the third");
+            assert!(
+                limiter.check_key(key(number), now).is_ok(),
+                "a tracked key's second request must fit its burst of two"
+            );
+            assert!(
+                limiter.check_key(key(number), now).is_err(),
+                "a tracked key's third request must be rate limited"
+            );
         }
     }
 

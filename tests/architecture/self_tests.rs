@@ -78,7 +78,7 @@ fn every_row_of_the_table_imports_only_rows_above_it() {
     for (index, (module, allowed)) in rules::MODULES.iter().enumerate() {
         for target in *allowed {
             let above = rules::MODULES[..index].iter().any(|(name, _)| name == target);
-            assert!(above, "`{module}` imports `{target}`, which does not stand above it");
+            assert!(above, "`{module}` may import `{target}`, which is not earlier in MODULES");
         }
     }
 }
@@ -109,7 +109,7 @@ fn every_item_and_file_of_the_proxy_has_a_layer() {
     assert_one(&rules::layers(&file("src/proxy/retry.rs", "")), "src/proxy/retry.rs:1: `retry` is no layer");
     for (index, (layer, allowed)) in rules::LAYERS.iter().enumerate() {
         let is_above = |target: &&str| rules::LAYERS[..index].iter().any(|(name, _)| name == target);
-        assert!(allowed.iter().all(is_above), "`{layer}` imports what does not stand above it");
+        assert!(allowed.iter().all(is_above), "`{layer}` may import a layer that is not earlier in LAYERS");
     }
 }
 

@@ -35,7 +35,7 @@ fn the_quorum_defaults_to_a_majority_of_the_replicas() {
     let uneven = space(&uneven, "a").unwrap();
     assert_eq!((uneven.spec.reads, uneven.spec.writes), (3, 1));
     // The keyspace is the part in front of the first slash.
-    let store = valid(&text("{ a: {} }")).store.expect("it is there");
+    let store = valid(&text("{ a: {} }")).store.expect("the config has a `store` section");
     assert!(store.keyspaces.for_key("a").is_none() && store.keyspaces.for_key("ab/c").is_none());
 }
 

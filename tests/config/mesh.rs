@@ -38,7 +38,7 @@ fn the_mesh_section_of_reference_yaml_is_valid_and_matches_the_defaults() {
         .collect();
     let text = with(&section.replace("${file:/etc/outrigger/gossip.key}", &key()));
     let bundle = valid(&text);
-    let mesh = bundle.mesh.as_ref().expect("it is there");
+    let mesh = bundle.mesh.as_ref().expect("the config has a `mesh` section");
     assert_eq!((&*mesh.node, mesh.advertise_endpoint), ("web-1", "10.0.0.9:15006".parse().ok()));
     let mut stripped: serde_yaml::Value = serde_yaml::from_str(&text).unwrap();
     strip(&mut stripped, &["mesh"], &["cluster", "bind", "profile", "weight"]);
@@ -64,10 +64,12 @@ fn mesh_yaml_needs_no_address_of_any_instance() {
     let text = include_str!("../../config/mesh.yaml");
     let (bundle, warnings) = config::parse("mesh.yaml", text, &Machine("web-7")).unwrap();
     assert!(warnings.is_empty(), "{}", warnings.render_text(Style::Plain));
-    let mesh = bundle.mesh.as_ref().expect("it is there");
+    let mesh = bundle.mesh.as_ref().expect("the config has a `mesh` section");
     assert_eq!((&*mesh.node, &*mesh.cluster, mesh.profile), ("web-7", "default", Profile::Lan));
     assert_eq!(mesh.key, GossipKey::parse(&key()).unwrap());
-    let [api] = bundle.directory.clusters.as_slice() else { unreachable!("only one is named") };
+    let [api] = bundle.directory.clusters.as_slice() else {
+        unreachable!("mesh.yaml must yield exactly one cluster")
+    };
     assert_eq!((&*api.name, &api.source, &api.tls), ("api", &EndpointSource::Mesh, &UpstreamTlsParams::Mesh));
 }
 
@@ -154,7 +156,7 @@ outrigger.yaml: 1 error
         let text = with(&format!("mesh: {{ node: web-1, data_dir: none, gossip_key: {wrong} }}\n"));
         let findings = parse(&text).unwrap_err();
         let [item] = findings.items() else {
-            unreachable!("one finding: {}", findings.render_text(Style::Plain))
+            unreachable!("expected exactly one finding: {}", findings.render_text(Style::Plain))
         };
         assert_eq!((item.code.id(), item.line, item.column), ("OR112", 4, 50));
         assert_eq!(item.message, "`gossip_key` is invalid");

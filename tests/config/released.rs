@@ -21,10 +21,13 @@ impl Environment for AnyFile {
 fn configurations_that_shipped_with_earlier_releases_are_valid() {
     let fixtures = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/fixtures");
     let mut seen = 0;
-    for release in fs::read_dir(fixtures).expect("the directory is there") {
-        let Ok(files) = fs::read_dir(release.expect("an entry").path().join("config")) else { continue };
+    for release in fs::read_dir(fixtures).expect("tests/fixtures is readable") {
+        let Ok(files) = fs::read_dir(release.expect("a readable directory entry").path().join("config"))
+        else {
+            continue;
+        };
         for file in files {
-            let path = file.expect("an entry").path();
+            let path = file.expect("a readable directory entry").path();
             let text = fs::read_to_string(&path).expect("text");
             let parsed = config::parse(&path.display().to_string(), &text, &AnyFile);
             assert!(

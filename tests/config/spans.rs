@@ -58,7 +58,7 @@ fn no_spans_are_exported_unless_a_collector_is_configured() {
     }
     assert!(
         read("{ endpoint: \"http://c:4317\" }", &[("OTEL_SDK_DISABLED", "true")]).0.is_some(),
-        "the file says so"
+        "an endpoint in the config file must override OTEL_SDK_DISABLED"
     );
 }
 
@@ -105,7 +105,7 @@ fn otel_environment_variables_are_read_as_the_sdks_read_them() {
     assert_eq!(
         (rules.sample_rate, rules.follows_parent, collector.headers.len()),
         (0.05, false, 1),
-        "the file wins"
+        "the config file must override the OTEL_* variables"
     );
     assert_eq!((resource[1].1.as_str(), collector.timeout), ("d", Duration::from_secs(1)));
 }
@@ -153,7 +153,7 @@ fn the_effective_export_config_round_trips_and_hides_secrets() {
     assert_eq!(
         changed.changed,
         ["telemetry.tracing.export.headers.x-tenant"],
-        "it is masked, and nothing else differs"
+        "only the redacted header may differ after a round trip"
     );
     assert!(changed.restart_required.is_empty());
 }

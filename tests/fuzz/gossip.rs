@@ -88,17 +88,25 @@ fn check(machine: &mut Machine, bytes: usize, now: Mono) {
     for output in machine.take_outputs() {
         if let Output::Send { packet, .. } = output {
             assert!(packet.len() <= MAX_PACKET, "{} bytes", packet.len());
-            assert!(packet::decode(&packet).is_ok(), "it sends what cannot be read: {packet:?}");
+            assert!(
+                packet::decode(&packet).is_ok(),
+                "the member sent a packet that does not decode: {packet:?}"
+            );
         }
     }
     // The smallest entry has 16 bytes: ID, generation and address.
     let most = (3 + bytes / 16).min(MAX_MEMBERS);
     let FullState { members, facts } = machine.local_state();
-    assert!(members.len() <= most && facts.len() <= most, "{} and {} of {most}", members.len(), facts.len());
+    assert!(
+        members.len() <= most && facts.len() <= most,
+        "{} members and {} records, but the limit is {most} each",
+        members.len(),
+        facts.len()
+    );
     let view = machine.view(now);
     assert!(view.members.len() <= most);
     let ids: BTreeSet<MemberId> = view.members.iter().map(|member| member.id).collect();
-    assert_eq!(ids.len(), view.members.len(), "a member is there twice");
+    assert_eq!(ids.len(), view.members.len(), "the view has a duplicate member ID");
     assert_eq!(view.own, Some(machine.own_record().id));
 }
 
@@ -116,13 +124,17 @@ pub(crate) fn gossip_packet(input: &[u8]) {
         if let Ok((swim, items)) = packet::decode(packet) {
             let mut again = packet::with_swim(swim);
             items.iter().for_each(|item| again.extend(item.encode()));
-            assert_eq!(packet::decode(&again), Ok((swim, items)), "what was read can be sent on");
+            assert_eq!(
+                packet::decode(&again),
+                Ok((swim, items)),
+                "a decoded packet must survive an encode/decode round trip"
+            );
         }
         // A member with the key can claim any ID, which is the first part of a message.
         let sender = packet.get(2..10).and_then(|id| id.try_into().ok()).map_or(2, u64::from_be_bytes);
         let before = machine.local_state();
         if machine.receive(MemberId(sender), packet, now).is_err() {
-            assert_eq!(machine.local_state(), before, "a packet that is refused has changed something");
+            assert_eq!(machine.local_state(), before, "a rejected packet must not change the member's state");
         }
         for _ in 0..STEPS {
             let Some(due) = machine.next_deadline() else { break };
@@ -178,7 +190,7 @@ pub(crate) fn gossip_envelope(input: &[u8]) {
 pub(crate) fn gossip_message(input: &[u8]) {
     let ring = keyring();
     let place = StreamPosition { salt: &[3; 32], direction: Direction::Request, number: 0, cluster: "mesh" };
-    let real = seal_message(b"who are you?", place, &ring).expect("a short message");
+    let real = seal_message(b"who are you?", place, &ring).expect("a short message can be encrypted");
     assert_eq!(open_message(&real, place, &ring), Ok(b"who are you?".to_vec()));
     // The fuzzer traces comparisons, so it can find the real message.
     for forged in [input, &changed(&real, input)] {

@@ -98,7 +98,7 @@ pub(crate) fn h1_head(head: &[u8]) {
     let Ok(Some(framing @ RequestFraming { rewrite: false, .. })) = whole else { return };
     let mut fields = [httparse::EMPTY_HEADER; 100];
     let mut request = httparse::Request::new(&mut fields);
-    let parsed = request.parse(head).expect("a head that passed is a head to everybody");
+    let parsed = request.parse(head).expect("httparse must accept a head that passed validation");
     assert_eq!(parsed, httparse::Status::Complete(framing.head_len));
 
     let values = |name: &str| {
@@ -125,7 +125,7 @@ pub(crate) fn h1_chunked(input: &[u8]) {
     assert_eq!((done, failed), (cut_done, cut_failed));
     if done {
         assert_eq!(end, cut_end);
-        let data = end_of_data(body).expect("a body that passed is one to everybody");
+        let data = end_of_data(body).expect("httparse must accept a chunked body that the scanner accepted");
         assert!(data < end && body[..end].ends_with(b"\r\n"));
     }
 }
@@ -206,7 +206,7 @@ fn scan_requests(stream: &[u8], piece: usize) -> (Vec<u8>, u64, Rest) {
             passed.extend(held.drain(..length));
         }
         match rest {
-            Rest::Rewrite(_) => unreachable!("the loop goes on"),
+            Rest::Rewrite(_) => unreachable!("the inner loop never exits on Rewrite"),
             Rest::Incomplete => assert!(held.len() < LIMITS.max_bytes),
             Rest::Held => {}
             Rest::Ignored | Rest::RejectedHead(_) | Rest::BrokenBody(_) => break,
@@ -271,7 +271,7 @@ pub(crate) fn proxy_protocol(bytes: &[u8]) {
     let Some(addresses) = addresses else { return };
     for version in [ProxyVersion::V1, ProxyVersion::V2] {
         let header = proxy_protocol::write(version, addresses);
-        let read = proxy_protocol::parse(&header).expect("what we write can be read");
+        let read = proxy_protocol::parse(&header).expect("an encoded PROXY header must parse");
         let Parsed::Complete { length, addresses: Some(found) } = read else { unreachable!("{read:?}") };
         assert_eq!(length, header.len());
         assert_eq!(found.source.ip().to_canonical(), addresses.source.ip().to_canonical());
@@ -301,7 +301,7 @@ pub(crate) fn onward(bytes: &[u8]) {
     let Some(Ok(length)) = bytes.first_chunk().map(ForwardRequest::length) else { return };
     assert!(length <= MAX_HEADER);
     let Some(Ok(wish)) = bytes.get(..length).map(ForwardRequest::decode) else { return };
-    let again = ForwardRequest::decode(&wish.encode()).expect("what we write can be read");
+    let again = ForwardRequest::decode(&wish.encode()).expect("an encoded ForwardRequest must decode");
     match (wish, again) {
         (ForwardRequest::Query, ForwardRequest::Query) => {}
         (
@@ -333,9 +333,13 @@ pub(crate) fn path(input: &[u8]) {
     let normal =
         normal.map_or_else(|| target.to_owned(), |normal| String::from_utf8(normal.to_vec()).expect("text"));
     assert_eq!(path::check(&normal), Ok(None), "{normal:?}");
-    assert_eq!(path::normalise(&normal, &how), Ok(None), "{normal:?} changes again");
+    assert_eq!(path::normalise(&normal, &how), Ok(None), "normalization is not idempotent for {normal:?}");
     let (before, after) = (target.split_once('?'), normal.split_once('?'));
-    assert_eq!(before.map(|(_, query)| query), after.map(|(_, query)| query), "the query stays");
+    assert_eq!(
+        before.map(|(_, query)| query),
+        after.map(|(_, query)| query),
+        "normalization must not change the query"
+    );
 
     let seen = normal.split('?').next().unwrap_or_default();
     for reader in [decoded(seen), decoded(seen).replace('\\', "/")] {
@@ -352,7 +356,7 @@ fn decoded(path: &str) -> String {
         if let (b'%', [high, low, tail @ ..]) = (byte, after)
             && let (Some(high), Some(low)) = (hex(*high), hex(*low))
         {
-            text.push(u8::try_from(high * 16 + low).expect("two digits"));
+            text.push(u8::try_from(high * 16 + low).expect("two hex digits fit in a byte"));
             rest = tail;
         } else {
             text.push(*byte);
@@ -371,11 +375,11 @@ pub(crate) fn trace(input: &[u8]) {
     let id = trace::propagate(&mut headers, &formats, &mut rng);
     let found = trace::TraceContext::extract(&headers, &formats).map(|context| context.trace_id);
     if id.is_some() {
-        assert_eq!(found, id, "what is told can be read: {headers:?}");
+        assert_eq!(found, id, "the headers must carry the propagated trace ID: {headers:?}");
     }
     let before = headers.clone();
     assert_eq!(trace::propagate(&mut headers, &formats, &mut rng), id);
-    assert_eq!(headers, before, "the next hop changes nothing");
+    assert_eq!(headers, before, "the next hop must not change the trace headers");
     let made = request_id::ensure(&mut headers, std::time::UNIX_EPOCH, &mut rng);
     assert!((1..=128).contains(&made.as_bytes().len()));
     assert_eq!(headers.get_all("x-request-id").iter().count(), 1);
@@ -403,8 +407,8 @@ pub(crate) fn fields(value: &[u8]) {
     {
         assert!(now.after(left) >= now, "{left:?}");
         let millis = u64::try_from(left.as_millis()).unwrap_or(u64::MAX);
-        let again =
-            deadline::parse_grpc_timeout(deadline::grpc_timeout(millis).as_bytes()).expect("what we write");
+        let again = deadline::parse_grpc_timeout(deadline::grpc_timeout(millis).as_bytes())
+            .expect("an encoded grpc-timeout must parse");
         assert!(again <= left, "a deadline never grows: {left:?} became {again:?}");
     }
     if let Some(wait) = retry::retry_after(value, &mut rng) {
@@ -427,7 +431,7 @@ pub(crate) fn fields(value: &[u8]) {
     headers.insert("cookie", cookie);
     let affinity = AffinityParams { cookie: "sid".into(), ttl: None, path: "/".into() };
     if let Some(session) = affinity.requested_session(&headers) {
-        let set = affinity.set_cookie(session).expect("hexadecimal digits");
+        let set = affinity.set_cookie(session).expect("a hex session ID is a valid cookie value");
         headers.insert("cookie", set);
         assert_eq!(affinity.requested_session(&headers), Some(session));
     }
@@ -472,7 +476,7 @@ pub(crate) fn configuration(bytes: &[u8]) {
             assert_eq!(config::Diff::between(&bundle, &again), config::Diff::default(), "{effective}");
         }
         Err(findings) => {
-            assert!(!findings.items().is_empty(), "refused without a reason");
+            assert!(!findings.items().is_empty(), "a rejected config must have at least one finding");
             for finding in findings.items() {
                 assert!((1..=lines + 1).contains(&finding.line), "{finding:?}");
                 assert!(finding.column >= 1 && finding.end_line >= finding.line, "{finding:?}");
@@ -486,7 +490,7 @@ pub(crate) fn configuration(bytes: &[u8]) {
 /// Parses a token before its signature is verified, and a key set as received from a server.
 pub(crate) fn jwt(input: &[u8]) {
     if let Ok(token) = Token::read(input) {
-        let text = std::str::from_utf8(input).expect("what was read is text");
+        let text = std::str::from_utf8(input).expect("a parsed token is valid UTF-8");
         let parts: Vec<&str> = text.split('.').collect();
         assert_eq!(parts.len(), 3);
         let plain =

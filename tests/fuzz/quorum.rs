@@ -56,7 +56,7 @@ pub(crate) fn store_quorum(input: &[u8]) {
     let records = of(&machine);
     assert!(records.iter().all(|(_, record)| record.stamp.ms <= now.wall_ms + MAX_AHEAD_MS));
     assert_eq!(records.len(), machine.table().len());
-    assert!(of(&again) == records, "its disk has something else");
+    assert!(of(&again) == records, "the records reloaded from disk must equal those in memory");
 }
 
 /// Executes all outputs until there are none left.
@@ -67,7 +67,7 @@ fn settle(machine: &mut Machine, disk: &mut BTreeMap<String, DiskChange>, now: N
             match output {
                 Output::Send(..) | Output::Reply(..) => said += 1,
             }
-            assert!(said <= MOST_SAID, "it does not come to an end");
+            assert!(said <= MOST_SAID, "the server sent too many messages for one input");
         }
         let Some((number, changes)) = machine.take_batch() else { return };
         for change in changes {

@@ -37,7 +37,7 @@ fn check(kv: &Kv) {
         assert!(has.created <= has.modified && has.modified <= kv.revision());
     }
     let image = kv.to_bytes();
-    let again = Kv::from_bytes(&image).expect("what was written can be read");
+    let again = Kv::from_bytes(&image).expect("a written snapshot must parse");
     assert!(again == *kv && again.to_bytes() == image);
 }
 
@@ -75,13 +75,16 @@ pub(crate) fn store_commands(input: &[u8]) {
         let outcome = one.apply(&command);
         assert_eq!(other.apply(&command), outcome);
         if command.check().is_err() {
-            assert!(one == before, "what is refused changes nothing");
+            assert!(one == before, "an invalid command must not change the state");
         }
         // A repeated command returns its first result.
         let is_repeat = outcome.revision < one.revision() && one.revision() == before.revision();
         assert!(outcome.revision == one.revision() || is_repeat, "{outcome:?}");
         assert!(one.revision().0 <= before.revision().0 + 1);
-        let changes = one.changes_after(before.revision(), "", 0).expect("the last change is remembered").0;
+        let changes = one
+            .changes_after(before.revision(), "", 0)
+            .expect("the change history must include the last revision")
+            .0;
         let changed: BTreeMap<_, _> = changes.iter().map(|change| (&change.key, &change.after)).collect();
         for (key, after) in changed {
             assert_eq!(one.get(key), after.as_ref());
@@ -110,7 +113,7 @@ pub(crate) fn store_bodies(input: &[u8]) {
 pub(crate) fn store_founding(input: &[u8]) {
     let me = LocalNode { node: 1, eligible: true, is_seed: true };
     let seeds = SeedList { count: 3, digest: 7 };
-    let expect = Expect::from_count(3).expect("three are a number of voters");
+    let expect = Expect::from_count(3).expect("3 is a valid voter count");
     let config = Config { expect, settle_time: Duration::from_millis(1), seeds };
     let mut now = Mono::ZERO.after(Duration::from_secs(1));
     let mut machine = Bootstrap::new(me, config, DiskState::default(), fastrand::Rng::with_seed(1), now);
@@ -135,7 +138,7 @@ pub(crate) fn store_founding(input: &[u8]) {
                 | Output::Superseded(_) => {}
             }
             said += 1;
-            assert!(said <= 64, "it does not come to an end");
+            assert!(said <= 64, "the node produced more than 64 outputs in one step");
         }
         // A later epoch replaces an earlier one of the same store.
         let is_kept = match (store, machine.store()) {
@@ -143,7 +146,7 @@ pub(crate) fn store_founding(input: &[u8]) {
             (Some(_), None) => false,
             (None, _) => true,
         };
-        assert!(is_kept, "it changes its store");
+        assert!(is_kept, "the store ID may only change to a later epoch of the same store");
         store = machine.store();
         now = machine.next_deadline().map_or(now, |due| now.max(due));
         machine.advance(now);
@@ -193,29 +196,29 @@ pub(crate) fn store_record(input: &[u8]) {
     fastrand::fill(&mut secret);
     let mut key = |id: u8| {
         secret[0] = id;
-        SealKey::new(id, &secret).expect("a key that is none of `not encrypted`")
+        SealKey::new(id, &secret).expect("the key ID must not be the one reserved for plaintext")
     };
     let keys = Keys::Some { newest: key(2), older: vec![key(1)], plain: Plain::Refused };
     let sealed = Sealed::new(Arc::clone(&inner), keys);
     let mut batch = Batch::default();
     batch.put(Table::Meta, *b"vote", *b"the vote of this node");
-    sealed.apply(batch, Durability::Durable).expect("memory takes it");
-    let real = inner.get(Table::Meta, b"vote").expect("memory").expect("it is there");
+    sealed.apply(batch, Durability::Durable).expect("write to the in-memory backend");
+    let real = inner.get(Table::Meta, b"vote").expect("memory").expect("the written record must exist");
     // The fuzzer traces comparisons, so it can find the real record.
     for forged in [input.to_vec(), super::changed(&real, input)] {
         let is_real = forged == real;
         for (table, place) in [(Table::Meta, &b"vote"[..]), (Table::Log, b"vote"), (Table::Meta, b"purged")] {
             let mut batch = Batch::default();
             batch.put(table, place, forged.clone());
-            inner.apply(batch, Durability::Durable).expect("memory takes it");
+            inner.apply(batch, Durability::Durable).expect("write to the in-memory backend");
             let opened = sealed.get(table, place);
             if is_real && table == Table::Meta && place == b"vote" {
                 assert_eq!(
-                    opened.expect("it is the real one").as_deref(),
+                    opened.expect("the unmodified record must decrypt").as_deref(),
                     Some(&b"the vote of this node"[..])
                 );
             } else {
-                let error = opened.expect_err("nobody without the key has made this");
+                let error = opened.expect_err("a forged or moved record must be rejected");
                 // A record with another key fails like a damaged one.
                 assert!(matches!(error.kind(), io::ErrorKind::InvalidData | io::ErrorKind::InvalidInput));
                 assert!(sealed.range(table, Span::ALL, 10).is_err());

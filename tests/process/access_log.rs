@@ -44,7 +44,7 @@ async fn a_malformed_request_is_logged_with_its_parsed_parts_reason_and_request_
         ("\u{1}\u{2}garbage\r\n\r\n", "request_line", "\\x01\\x02garbage", "", ""),
     ] {
         let answer = send(sidecar.outbound(), request).await;
-        let id = answer.field("x-request-id").expect("the client is told an id").to_owned();
+        let id = answer.field("x-request-id").expect("the response has an x-request-id header").to_owned();
         assert!(answer.text().contains(&id), "{}", answer.text());
         let logged = line_of(&sidecar, &id).await;
         assert_eq!((&logged["reason"], &logged["hop"]), (&json!(rule), &json!("client")), "{logged}");
@@ -63,8 +63,8 @@ async fn a_request_that_is_refused_for_its_path_is_logged_with_host_and_id() {
     let sidecar = Sidecar::start(api(&[nobody()])).await;
     let over_http2 = Http2::connect(sidecar.outbound()).await;
     let trace = http::Request::builder().method("TRACE").uri("http://shop/traced").body(Bytes::new());
-    let answer = over_http2.send(trace.expect("a valid request")).await.expect("an answer");
-    let id = answer.field("x-request-id").expect("the client is told an id");
+    let answer = over_http2.send(trace.expect("a valid request")).await.expect("a response");
+    let id = answer.field("x-request-id").expect("the response has an x-request-id header");
     let logged = line_of(&sidecar, id).await;
     assert_eq!((&logged["host"], &logged["path"]), (&json!("shop"), &json!("/traced")), "{logged}");
     assert_eq!((&logged["method"], &logged["reason"]), (&json!("TRACE"), &json!("method")), "{logged}");
@@ -149,7 +149,8 @@ async fn a_plaintext_request_to_an_mtls_port_is_logged_with_a_request_id() {
     let api_folder = Folder::of(&Authority::new("mesh"), "api");
     let api = Sidecar::start(serving(&App::saying("x").await, &api_folder, "strict")).await;
     let answer = get(api.inbound(), "shop", "/plain?key=hunter2").await;
-    let logged = line_of(&api, answer.field("x-request-id").expect("the client is told an id")).await;
+    let logged =
+        line_of(&api, answer.field("x-request-id").expect("the response has an x-request-id header")).await;
     assert_eq!((&logged["reason"], &logged["path"]), (&json!("plaintext"), &json!("/plain")), "{logged}");
     assert_eq!((&logged["host"], &logged["status"]), (&json!("shop"), &json!(400)), "{logged}");
 }
@@ -236,17 +237,17 @@ async fn the_status_of_a_grpc_call_is_in_log_and_metrics_and_counts_for_the_brea
     let sidecar = Sidecar::start(config).await;
     let client = Http2::connect(sidecar.outbound()).await;
     let opened = ["service=\"api\"", "to=\"open\""];
-    eventually("the circuit of the endpoint that fails opens", async || {
-        client.send(call("/shop.Cart/Get")).await.expect("an answer");
+    eventually("the circuit of the failing endpoint opens", async || {
+        client.send(call("/shop.Cart/Get")).await.expect("a response");
         (sidecar.metric("outrigger_circuit_breaker_transitions_total", &opened).await > 0.0).then_some(())
     })
     .await;
     for _ in 0..4 {
-        let answer = client.send(call("/shop.Cart/Get")).await.expect("an answer");
+        let answer = client.send(call("/shop.Cart/Get")).await.expect("a response");
         let status = answer.trailers.as_ref().and_then(|trailers| trailers.get("grpc-status"));
         assert_eq!(status.map(HeaderValue::as_bytes), Some(&b"0"[..]));
     }
-    let failed = eventually("a line about a failed call", async || {
+    let failed = eventually("an access log entry with grpc_status 14", async || {
         sidecar.access_log().into_iter().find(|line| line["grpc_status"] == 14)
     })
     .await;
@@ -345,14 +346,14 @@ async fn the_steps_of_one_request_are_logged_with_its_id() {
     };
     assert_eq!(ask("quiet").await.status, 200);
     assert_eq!(ask("quiet").await.status, 200);
-    assert!(!sidecar.log().contains("quiet"), "off, nothing is told");
+    assert!(!sidecar.log().contains("quiet"), "request steps must not be logged at level info");
     let level = "{\"level\": \"info,outrigger::request=debug\"}";
-    assert_eq!(sidecar.ask("PUT", "/v1/log", level).await.expect("an answer").status, 200);
+    assert_eq!(sidecar.ask("PUT", "/v1/log", level).await.expect("a response").status, 200);
     // One of two requests starts at the failing endpoint.
     for id in ["told-1", "told-2"] {
         assert_eq!(ask(id).await.status, 200);
     }
-    let way = eventually("a way with a retry", async || {
+    let way = eventually("the debug log has all steps of a retried request", async || {
         let log = sidecar.log();
         let lines: Vec<Value> = log.lines().filter_map(|line| serde_json::from_str(line).ok()).collect();
         ["told-1", "told-2"].into_iter().find_map(|id| {

@@ -85,7 +85,7 @@ async fn the_socket_of_a_process_that_was_killed_is_replaced_and_a_live_one_is_n
         "mtls": { "mode": "disabled" },
         "admin": { "address": format!("unix:{}", socket.display()), "metrics_address": "none" },
     });
-    fs::write(&file, config.to_string()).expect("the directory is ours");
+    fs::write(&file, config.to_string()).expect("the config file is writable");
     let (code, complaint) = told(&["run", "--config", shown(&file)]);
     assert_eq!(code, Some(1), "{complaint}");
     assert!(complaint.contains("another process listens on"), "{complaint}");
@@ -99,12 +99,15 @@ async fn a_change_through_the_admin_socket_is_logged_with_its_uid() {
     let folder = Directory::new();
     let socket = folder.0.join("admin.sock");
     let sidecar = behind(&socket).await;
-    let mut stream = tokio::net::UnixStream::connect(&socket).await.expect("it listens");
+    let mut stream =
+        tokio::net::UnixStream::connect(&socket).await.expect("the admin socket accepts connections");
     let request =
         b"POST /v1/reload?dry_run HTTP/1.1\r\nhost: any\r\nx-outrigger: 1\r\nconnection: close\r\n\r\n";
-    tokio::io::AsyncWriteExt::write_all(&mut stream, request).await.expect("it listens");
+    tokio::io::AsyncWriteExt::write_all(&mut stream, request)
+        .await
+        .expect("the request is written to the admin socket");
     let mut answer = String::new();
-    tokio::io::AsyncReadExt::read_to_string(&mut stream, &mut answer).await.expect("an answer");
+    tokio::io::AsyncReadExt::read_to_string(&mut stream, &mut answer).await.expect("a response");
     assert!(answer.starts_with("HTTP/1.1 200 "), "{answer}");
     let line = eventually("a line of the audit log", async || audited(&sidecar).first().cloned()).await;
     assert_eq!((&line["what"], &line["outcome"]), (&json!("/v1/reload?dry_run"), &json!("ok")));
@@ -116,8 +119,8 @@ async fn a_change_through_the_admin_socket_is_logged_with_its_uid() {
 async fn the_cli_is_authorized_only_with_the_configured_token() {
     let folder = Directory::new();
     let (right, wrong) = (folder.0.join("token"), folder.0.join("wrong"));
-    fs::write(&right, format!("{TOKEN}\n")).expect("the directory is ours");
-    fs::write(&wrong, "another-token-of-the-length\n").expect("the directory is ours");
+    fs::write(&right, format!("{TOKEN}\n")).expect("the token file is writable");
+    fs::write(&wrong, "another-token-of-the-length\n").expect("the token file is writable");
     let sidecar =
         Sidecar::start(json!({ "admin": { "token": format!("${{file:{}}}", right.display()) } })).await;
     let place = format!("http://{}", sidecar.admin());
@@ -191,7 +194,7 @@ fn an_address_that_others_can_reach_is_refused_without_a_token_and_warned_of_wit
             "mtls": { "mode": "disabled" },
             "admin": admin,
         });
-        fs::write(&file, format!("{config:#}")).expect("the directory is ours");
+        fs::write(&file, format!("{config:#}")).expect("the config file is writable");
         let output = run(&["check", shown(&file)]);
         (output.status.code(), text(&output.stdout))
     };
@@ -234,8 +237,8 @@ fn expiring(folder: &Directory, left: Duration) -> Value {
     let leaf = leaf.signed_by(&key, &root).expect("a certificate");
     for (name, text) in [("tls.crt", leaf.pem()), ("tls.key", key.serialize_pem()), ("ca.crt", root.pem())] {
         let path = folder.0.join(name);
-        fs::write(&path, text).expect("the directory is ours");
-        fs::set_permissions(&path, fs::Permissions::from_mode(0o600)).expect("the file is ours");
+        fs::write(&path, text).expect("the PEM file is writable");
+        fs::set_permissions(&path, fs::Permissions::from_mode(0o600)).expect("the file mode can be set");
     }
     naming(&folder.0)
 }
@@ -283,8 +286,8 @@ async fn the_identity_is_reported_with_its_certificates_and_never_with_its_key()
     assert!(told_by.contains("BEGIN CERTIFICATE") && !told_by.contains("PRIVATE KEY"), "{told_by}");
 
     // Invalid files are reported, and not used.
-    fs::write(folder.0.join("tls").join("tls.crt"), "half a file").expect("the directory is ours");
-    let problem = eventually("the problem is told", async || {
+    fs::write(folder.0.join("tls").join("tls.crt"), "half a file").expect("the certificate file is writable");
+    let problem = eventually("the status reports the invalid certificate file", async || {
         let status = sidecar.status().await;
         status["identity"]["problem"]["text"].as_str().map(str::to_owned)
     })
@@ -308,7 +311,7 @@ async fn a_sidecar_whose_certificate_has_expired_is_not_ready_and_says_why() {
     let metrics = free_address();
     let admin = json!({ "admin": { "metrics_address": metrics.to_string() } });
     let sidecar = Sidecar::start(with(expiring(&folder, Duration::from_secs(4)), admin)).await;
-    let answer = eventually("it is not ready", async || {
+    let answer = eventually("/readyz returns 503", async || {
         let answer = sidecar.admin_get("/readyz").await;
         (answer.status == 503).then(|| answer.text())
     })
@@ -346,14 +349,14 @@ async fn a_gossip_key_is_never_logged() {
     assert!(code == Some(0) && key.len() == 64 && key.bytes().all(|byte| byte.is_ascii_hexdigit()), "{key}");
     let folder = Directory::new();
     let file = folder.0.join("key");
-    fs::write(&file, key).expect("the directory is ours");
+    fs::write(&file, key).expect("the key file is writable");
     let place = sidecar.admin().to_string();
     let (code, complaint) = told(&["keyring", "install", "--file", shown(&file), "-a", &place]);
     assert_eq!(code, Some(5), "{complaint}");
     // A key in the query is rejected.
     let target = format!("/v1/keyring?install={key}");
-    assert_eq!(sidecar.ask("POST", &target, &json!(key).to_string()).await.expect("an answer").status, 400);
-    let lines = eventually("both orders are written down", async || {
+    assert_eq!(sidecar.ask("POST", &target, &json!(key).to_string()).await.expect("a response").status, 400);
+    let lines = eventually("both keyring requests are in the audit log", async || {
         let lines = audited(&sidecar);
         (lines.len() == 2).then_some(lines)
     })
@@ -363,7 +366,7 @@ async fn a_gossip_key_is_never_logged() {
     assert!(detail.starts_with("install ") && detail.ends_with("no `mesh`"), "{detail}");
     assert!(!sidecar.log().contains(key));
 
-    fs::write(&file, "no key").expect("the directory is ours");
+    fs::write(&file, "no key").expect("the key file is writable");
     let (code, complaint) = told(&["keyring", "install", "--file", shown(&file), "-a", &place]);
     assert_eq!(code, Some(1), "{complaint}");
     assert!(complaint.contains("64 hexadecimal digits"), "{complaint}");

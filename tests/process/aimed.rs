@@ -26,14 +26,14 @@ async fn one_request_goes_to_another_service_in_each_zone() {
     let document = json!({ "routes": { "shop-eu": route("eu"), "shop-us": route("us") } });
     let folder = Directory::new();
     let file = folder.0.join("shared.yaml").display().to_string();
-    std::fs::write(&file, document.to_string()).expect("it is ours");
-    eventually("all have taken it", async || {
+    std::fs::write(&file, document.to_string()).expect("the file is writable");
+    eventually("`apply` succeeds and no sidecar is reported as silent", async || {
         let (code, said) = outrigger(trio.node(0), &["apply", "-f", &file]);
         (code == Some(0) && !said.contains("silent")).then_some(())
     })
     .await;
     for (sidecar, answer) in [(&web_eu, "of eu"), (&web_us, "of us")] {
-        eventually("the route is in force", async || {
+        eventually("the sidecar uses the route of its zone", async || {
             (get(sidecar.outbound(), "shop", "/").await.text() == answer).then_some(())
         })
         .await;
@@ -50,7 +50,8 @@ async fn one_request_goes_to_another_service_in_each_zone() {
         said["items"].as_array().into_iter().flatten().filter_map(|item| item["state"].as_str()).collect();
     assert_eq!(states, ["elsewhere", "elsewhere", "elsewhere", "applied", "elsewhere"], "{said}");
 
-    std::fs::write(&file, "name: shop-eu\nservice: eu\nonly: { zone: [eu] }\n").expect("it is ours");
+    std::fs::write(&file, "name: shop-eu\nservice: eu\nonly: { zone: [eu] }\n")
+        .expect("the file is writable");
     let (code, said) = outrigger(&web_eu, &["routes", "put", "-f", &file]);
     assert!(code == Some(3) && said.contains(":3:9") && said.contains("did you mean `zones`?"), "{said}");
 }

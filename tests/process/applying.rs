@@ -28,7 +28,7 @@ impl Watcher {
     /// Starts one that checks the directory `files` every second.
     fn start(sidecar: &Sidecar, files: &Path) -> Self {
         let folder = Directory::new();
-        let output = |name: &str| File::create(folder.0.join(name)).expect("it is ours");
+        let output = |name: &str| File::create(folder.0.join(name)).expect("the output file can be created");
         let admin = sidecar.admin().to_string();
         let child = binary()
             .args(["apply", "--watch", "--every", "1s", "--owner", "team", "--wait", "0s", "--timeout", "2s"])
@@ -57,7 +57,7 @@ impl Drop for Watcher {
         let _ = self.child.kill();
         let _ = self.child.wait();
         if std::thread::panicking() {
-            eprintln!("--- what it said\n{}\n{}", self.said("stdout"), self.said("stderr"));
+            eprintln!("--- output of `apply --watch`\n{}\n{}", self.said("stdout"), self.said("stderr"));
         }
     }
 }
@@ -65,10 +65,10 @@ impl Drop for Watcher {
 /// Writes a version of the files into `folder`: the routes `names`, each from `/VERSION` to `api`.
 fn version(folder: &Path, version: &str, names: &[&str]) -> PathBuf {
     let place = folder.join(version);
-    fs::create_dir(&place).expect("it is ours");
+    fs::create_dir(&place).expect("the directory can be created");
     for name in names {
         let route = format!("routes:\n  {name}: {{ service: api, match: {{ path_prefix: /{version} }} }}\n");
-        fs::write(place.join(format!("{name}.yaml")), route).expect("it is ours");
+        fs::write(place.join(format!("{name}.yaml")), route).expect("the route file is writable");
     }
     place
 }
@@ -76,8 +76,8 @@ fn version(folder: &Path, version: &str, names: &[&str]) -> PathBuf {
 /// Lets the symbolic link `link` point to `place`, atomically.
 fn lead(link: &Path, place: &Path) {
     let new = link.with_extension("new");
-    symlink(place, &new).expect("it is ours");
-    fs::rename(&new, link).expect("it is ours");
+    symlink(place, &new).expect("the symlink can be created");
+    fs::rename(&new, link).expect("the symlink can be renamed");
 }
 
 async fn until_shared(sidecar: &Sidecar, key: &str, text: Option<&str>) {
@@ -112,7 +112,7 @@ async fn shared_configuration_is_kept_in_sync_with_a_directory() {
     assert!(watcher.said("stdout").contains("removed routes/b"), "{}", watcher.said("stdout"));
 
     // Neither an incomplete file nor an empty directory changes anything.
-    fs::write(folder.join("v2/c.yaml"), "routes:\n  c: { service: ").expect("it is ours");
+    fs::write(folder.join("v2/c.yaml"), "routes:\n  c: { service: ").expect("the route file is writable");
     watcher.until_said("c.yaml").await;
     lead(&link, &version(folder, "v3", &[]));
     watcher.until_said("the directory has no .yaml").await;
@@ -130,7 +130,8 @@ async fn shared_configuration_is_kept_in_sync_with_a_directory() {
     assert_eq!(outrigger(sidecar, &["kv", "get", "routes/others"]).0, Some(0));
     let kill = ["-c", &format!("kill -TERM {}", watcher.child.id())];
     assert!(std::process::Command::new("sh").args(kill).status().is_ok_and(|done| done.success()));
-    let ended = eventually("it ends", async || watcher.child.try_wait().expect("it is ours")).await;
+    let ended =
+        eventually("the watcher exits", async || watcher.child.try_wait().expect("try_wait succeeds")).await;
     assert_eq!(ended.code(), Some(0));
 }
 
@@ -139,7 +140,7 @@ async fn the_change_log_records_the_message_and_the_votes_of_a_change() {
     let Pair { server, mut client, folder } = Pair::start(api()).await;
     let files = folder.0.join("shared.yaml").display().to_string();
     let rule = "intentions:\n  own: { source: x, action: deny }\n";
-    fs::write(&files, format!("routes:\n  a: {{ service: api }}\n{rule}")).expect("it is ours");
+    fs::write(&files, format!("routes:\n  a: {{ service: api }}\n{rule}")).expect("the file is writable");
     let apply =
         |more: &[&str]| outrigger(&server, &[&["apply", "-f", &files, "--owner", "team"], more].concat());
     assert_eq!(apply(&["-m", "first"]).0, Some(0));
@@ -153,7 +154,7 @@ async fn the_change_log_records_the_message_and_the_votes_of_a_change() {
     assert_eq!(log()[0]["bundle"], Value::Null);
     let own = json!({ "rules": [{ "name": "own", "source": "batch", "action": "deny" }] });
     client.edit(json!({ "intentions": own }));
-    eventually("the client has the rule", async || {
+    eventually("the client sidecar reloads with its local rule", async || {
         client.ask("POST", "/v1/reload", "").await.filter(|answer| answer.status == 200).map(drop)
     })
     .await;
@@ -179,8 +180,9 @@ async fn the_change_log_records_the_message_and_the_votes_of_a_change() {
     // Like `terraform plan`: 0 no differences, 1 failed, 2 differences.
     let plan = |more: &[&str]| apply(&[&["--dry-run", "--detailed-exitcode"], more].concat()).0;
     assert_eq!(plan(&[]), Some(0));
-    fs::write(&files, format!("routes:\n  a: {{ service: api, timeout: 5s }}\n{rule}")).expect("it is ours");
+    fs::write(&files, format!("routes:\n  a: {{ service: api, timeout: 5s }}\n{rule}"))
+        .expect("the file is writable");
     assert_eq!((plan(&[]), plan(&["--wrong"]), plan(&["-f", "/nowhere"])), (Some(2), Some(1), Some(1)));
-    fs::write(&files, "routes:\n  a: { service: [\n").expect("it is ours");
+    fs::write(&files, "routes:\n  a: { service: [\n").expect("the file is writable");
     assert_eq!(plan(&[]), Some(1));
 }

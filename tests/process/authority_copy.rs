@@ -83,7 +83,7 @@ async fn a_lost_ca_is_restored_from_the_store_and_the_old_one_steps_down() {
     // The copy includes changes made with the CLI.
     let token = world.desk.ca(&["token", "create", "batch"]);
     let id = token.split('.').nth(1).unwrap_or_default().to_owned();
-    let copy = eventually("the store has a copy of the state as it is", async || {
+    let copy = eventually("the store has an up-to-date copy of the CA state", async || {
         let found = run(&["kv", "get", "outrigger/authority", "--admin", &api]);
         let text = String::from_utf8_lossy(&found.stdout).into_owned();
         let is_whole = text.contains(&id) && ["api-1", "web-1"].iter().all(|node| text.contains(node));
@@ -91,20 +91,23 @@ async fn a_lost_ca_is_restored_from_the_store_and_the_old_one_steps_down() {
         (is_whole && known["kept"] == true && known["current"] == true).then_some(text)
     })
     .await;
-    assert!(!copy.contains(token.split('.').nth(2).unwrap_or("none")), "the secret of a token is in no copy");
+    assert!(
+        !copy.contains(token.split('.').nth(2).unwrap_or("none")),
+        "the copy must not contain the token's secret"
+    );
     desk.until_metric("outrigger_ca_copies_total", &["result=\"ok\""], 1.0).await;
 
     drop(desk);
     let (code, told) = ca(&new, &["restore", "--key-file", &key, "--admin", &api]);
     assert_eq!(code, Some(0), "{told}");
     let (code, told) = ca(&new, &["restore", "--key-file", &key, "--admin", &api]);
-    assert_eq!(code, Some(7), "there is one by now: {told}");
+    assert_eq!(code, Some(7), "a second restore must fail because the CA exists: {told}");
     let holder = Sidecar::start(world.holder("desk-2", &new, &address, false)).await;
     for member in &members {
         let renewed = run(&["cert", "renew", "--admin", &member.admin().to_string()]);
         assert!(renewed.status.success(), "{renewed:?}");
     }
-    eventually("the new holder has said so", async || {
+    eventually("the restored CA has written its own copy to the store", async || {
         let copy = &status(&world, &new)["copy"];
         (copy["kept"] == true && copy["number"].as_str()?.starts_with("1.")).then_some(())
     })
@@ -113,14 +116,14 @@ async fn a_lost_ca_is_restored_from_the_store_and_the_old_one_steps_down() {
     // The lost machine returns.
     let elsewhere = free_address();
     let back = Sidecar::start(world.holder("desk", &old, &elsewhere.to_string(), true)).await;
-    eventually("it learns that it does not hold the authority any more", async || {
+    eventually("the old CA reports that it is superseded", async || {
         status(&world, &old)["copy"]["superseded_by"].as_str().map(str::to_owned)
     })
     .await;
     let (code, told) = ca(&old, &["token", "create", "api", "--key-file", &key]);
     assert_eq!(code, Some(7), "{told}");
     assert!(told.contains("another directory") && told.contains("outrigger ca restore"), "{told}");
-    eventually("nobody is answered there", async || {
+    eventually("the old CA refuses connections", async || {
         TcpStream::connect(elsewhere).await.is_err().then_some(())
     })
     .await;

@@ -97,7 +97,7 @@ async fn a_failing_service_gets_only_probes_and_its_circuit_closes_when_it_recov
     assert!(attempts as f64 <= 7.0 + probes, "{attempts} attempts, {probes} probes");
     assert!(
         attempts as f64 <= f64::from(requests) * 1.25 + 30.0,
-        "{attempts} attempts of {requests} requests"
+        "{attempts} attempts for {requests} requests"
     );
     status.store(200, SeqCst);
     eventually("the circuit closes", async || (client.get("h", "/").await.status == 200).then_some(())).await;
@@ -122,13 +122,13 @@ async fn an_open_circuit_is_reported_to_clients_and_operators_with_its_reason() 
     let refused = get(sidecar.outbound(), "h", "/refused").await;
     assert_eq!((refused.status, refused.flag()), (503, "circuit_open"));
     let wait: u64 = refused.field("retry-after").and_then(|text| text.parse().ok()).unwrap_or_default();
-    assert!((25..=45).contains(&wait), "retry after {wait}");
+    assert!((25..=45).contains(&wait), "retry-after is {wait}");
     let call = "POST /shop.Cart/Get HTTP/1.1\r\nhost: h\r\ncontent-type: application/grpc\r\ncontent-length: 0\r\n\r\n";
     let refused = send(sidecar.outbound(), call).await;
     assert_eq!(refused.field("grpc-status"), Some("14"));
     let wait: u64 =
         refused.field("grpc-retry-pushback-ms").and_then(|text| text.parse().ok()).unwrap_or_default();
-    assert!((25_000..=45_000).contains(&wait), "push-back {wait}");
+    assert!((25_000..=45_000).contains(&wait), "grpc-retry-pushback-ms is {wait}");
     assert_eq!(app.requests().len(), 7);
     assert_eq!(sidecar.logged("/refused").await["flag"], "circuit_open");
     let services = sidecar.document("/v1/services").await;
@@ -152,7 +152,7 @@ async fn only_one_request_at_a_time_probes_and_one_that_is_cancelled_makes_room(
     until_state(&sidecar, &app, "half_open").await;
     let mut probe = Client::connect(sidecar.outbound()).await;
     probe.send("GET /probe HTTP/1.1\r\nhost: h\r\n\r\n").await;
-    wait_until("the probe is at the endpoint", || app.requests().len() == 8).await;
+    wait_until("the probe reaches the endpoint", || app.requests().len() == 8).await;
     for _ in 0..5 {
         assert_eq!(get(sidecar.outbound(), "h", "/").await.flag(), "circuit_open");
     }
@@ -233,10 +233,18 @@ async fn the_only_endpoint_gets_requests_even_when_it_is_unhealthy() {
     sidecar.until_metric("outrigger_panic_mode", &["service=\"api\""], 1.0).await;
     for _ in 0..40 {
         let answer = get(sidecar.outbound(), "h", "/").await;
-        assert_eq!((answer.status, answer.flag()), (503, ""), "the application's own answer");
+        assert_eq!(
+            (answer.status, answer.flag()),
+            (503, ""),
+            "the 503 must come from the application, not the sidecar"
+        );
     }
     status.store(200, SeqCst);
-    assert_eq!(get(sidecar.outbound(), "h", "/").await.status, 200, "at once");
+    assert_eq!(
+        get(sidecar.outbound(), "h", "/").await.status,
+        200,
+        "the first request after recovery must succeed"
+    );
 }
 
 #[tokio::test]
@@ -256,7 +264,7 @@ async fn one_url_that_returns_500_does_not_open_the_circuit() {
         }
         assert_eq!(get(sidecar.outbound(), "h", "/").await.text(), "fine");
     }
-    assert_eq!(sidecar.metric(TRANSITIONS, &[]).await, 0.0, "no circuit has changed");
+    assert_eq!(sidecar.metric(TRANSITIONS, &[]).await, 0.0, "no circuit breaker may change state");
 }
 
 #[tokio::test]
@@ -269,7 +277,11 @@ async fn a_majority_of_endpoints_is_never_excluded_at_once() {
     let config = api_with(&endpoints, &json!({ "circuit_breaker": { "open_time": "60s" } }));
     let sidecar = Sidecar::start(config).await;
     for _ in 0..200 {
-        assert_eq!(get(sidecar.outbound(), "h", "/").await.flag(), "", "answered by an application");
+        assert_eq!(
+            get(sidecar.outbound(), "h", "/").await.flag(),
+            "",
+            "the response must come from an endpoint, not the sidecar"
+        );
     }
     sidecar.until_metric("outrigger_endpoints", &["service=\"api\"", "state=\"open\""], 2.0).await;
     let before: usize = apps.iter().map(|app| app.requests().len()).sum();
@@ -321,14 +333,16 @@ async fn a_check_that_passes_ends_the_pause_of_an_open_circuit_at_once() {
     );
     let sidecar = Sidecar::start(config).await;
     let mut client = Client::connect(sidecar.outbound()).await;
-    eventually("its circuit opens", async || {
+    eventually("the circuit of the failing endpoint opens", async || {
         client.get("h", "/").await;
         (sidecar.metric(TRANSITIONS, &["to=\"open\""]).await >= 1.0).then_some(())
     })
     .await;
     status.store(200, SeqCst);
-    eventually("it serves again", async || (client.get("h", "/").await.text() == "well again").then_some(()))
-        .await;
+    eventually("the recovered endpoint serves requests again", async || {
+        (client.get("h", "/").await.text() == "well again").then_some(())
+    })
+    .await;
 }
 
 #[tokio::test]
@@ -383,7 +397,7 @@ async fn an_outlier_is_ejected_comes_back_and_is_ejected_longer_the_second_time(
     let ejected =
         async || sidecar.metric("outrigger_endpoint_ejections_total", &["\"failure_percentage\""]).await;
     for times in [1.0, 2.0] {
-        eventually("it is ejected", async || {
+        eventually("the outlier is ejected", async || {
             // Enough for an interval on a busy machine, too.
             for _ in 0..10 {
                 client.get("h", "/").await;
@@ -403,7 +417,7 @@ async fn an_outlier_is_ejected_comes_back_and_is_ejected_longer_the_second_time(
     status.store(200, SeqCst);
     until_state(&sidecar, &outlier, "healthy").await;
     let before = outlier.requests().len();
-    eventually("it gets requests again", async || {
+    eventually("the former outlier gets requests again", async || {
         client.get("h", "/").await;
         (outlier.requests().len() > before).then_some(())
     })
@@ -423,13 +437,13 @@ async fn failures_in_a_row_eject_where_that_is_configured_but_never_more_than_th
     );
     let sidecar = Sidecar::start(config).await;
     let mut client = Client::connect(sidecar.outbound()).await;
-    eventually("one of them is ejected", async || {
+    eventually("one of the two endpoints is ejected", async || {
         assert_eq!(client.get("h", "/").await.status, 502);
         (sidecar.metric("outrigger_endpoints", &["state=\"ejected\""]).await == 1.0).then_some(())
     })
     .await;
     for _ in 0..20 {
-        assert_eq!(client.get("h", "/").await.status, 502, "the other one stays in");
+        assert_eq!(client.get("h", "/").await.status, 502, "the second endpoint must not be ejected");
     }
     let reasons = sidecar.document("/v1/services").await.to_string();
     assert!(reasons.contains("consecutive_gateway_failure"), "{reasons}");

@@ -28,14 +28,14 @@ pub(crate) async fn served(node: &Sidecar) -> Option<String> {
         path.split('/').find(|element| element.starts_with('v')).map(str::to_owned)
     };
     let (one, other) = (version("a"), version("b"));
-    assert_eq!(one, other, "a part of a change is served: {routes}");
+    assert_eq!(one, other, "a change is only partially applied: {routes}");
     one
 }
 
 /// Sends a change to `node` until it succeeds. It is rejected as a whole while a dead sidecar is still considered
 /// alive, or if another change is concurrent.
 pub(crate) async fn apply(node: &Sidecar, version: usize) {
-    eventually("it is applied", async || {
+    eventually("the change is applied", async || {
         let answer = node.ask("POST", "/v1/state/apply", &change(version)).await?;
         assert!(matches!(answer.status, 200 | 409 | 503 | 504), "{}", answer.text());
         (answer.status == 200).then_some(())
@@ -77,13 +77,15 @@ async fn no_sidecar_serves_a_partial_change_even_if_one_is_killed_during_it() {
         }
         apply(nodes[2], 200).await;
         for node in nodes {
-            eventually("all serve the last one", async || (served(node).await? == "v200").then_some(()))
-                .await;
+            eventually("every sidecar serves the last version", async || {
+                (served(node).await? == "v200").then_some(())
+            })
+            .await;
         }
     };
     tokio::select! {
         () = changing => {}
-        _ = looking => unreachable!("they look for ever"),
+        _ = looking => unreachable!("the polling loops never end"),
     }
     assert!(looks.get() > 100, "{looks:?}");
 }

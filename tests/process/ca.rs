@@ -59,7 +59,7 @@ impl Desk {
         let output = self.try_ca(arguments);
         let error = String::from_utf8(output.stderr).unwrap();
         assert_eq!(output.status.code(), Some(code), "{arguments:?}: {error}");
-        assert!(output.stdout.is_empty(), "{arguments:?} printed something");
+        assert!(output.stdout.is_empty(), "{arguments:?} must not write to stdout");
         error
     }
 
@@ -90,7 +90,7 @@ impl Drop for Desk {
 fn is_openssl_there() -> bool {
     let is_there = Command::new("openssl").arg("version").stdout(Stdio::null()).status().is_ok();
     if !is_there {
-        eprintln!("SKIPPED: there is no openssl, so nobody but ourselves has looked at the certificates");
+        eprintln!("SKIPPED: openssl is not installed; no OpenSSL checks were run");
     }
     is_there
 }
@@ -183,7 +183,7 @@ fn root_rotation_advances_step_by_step_and_only_when_confirmed() {
         let before = desk.status();
         let said = desk.ca(&["rotate"]);
         assert!(said.contains(step) && said.contains("--yes"), "{said}");
-        assert_eq!(desk.status(), before, "nothing happens without --yes");
+        assert_eq!(desk.status(), before, "`rotate` must change nothing without --yes");
         desk.ca(&["rotate", "--yes"]);
     }
     let error = desk.refused(7, &["rotate", "--yes"]);
@@ -275,7 +275,7 @@ fn the_key_may_come_from_the_environment() {
     let key = "5a".repeat(32);
     let made = run(&["ca", "init", "--trust-domain", "mesh.local"], &key);
     assert!(made.status.success(), "{made:?}");
-    assert!(!desk.path("ca.key").exists(), "a key that was given is written nowhere");
+    assert!(!desk.path("ca.key").exists(), "a key from the environment must not be written to ca.key");
     assert!(run(&["ca", "status"], &key).status.success());
     assert_eq!(run(&["ca", "status"], &"5b".repeat(32)).status.code(), Some(6));
     let short = run(&["ca", "status"], "5a5a");
@@ -311,7 +311,11 @@ fn a_missing_ca_is_reported_and_existing_files_are_not_overwritten() {
     let error = desk.refused(7, &["issue", "api", "--out", "tls"]);
     assert!(error.contains("not an earlier certificate of spiffe://mesh.local/service/api"), "{error}");
     assert_eq!(desk.text("tls/tls.crt"), before);
-    assert_eq!(desk.status()["certificates"].as_array().unwrap().len(), 2, "nothing was signed in vain");
+    assert_eq!(
+        desk.status()["certificates"].as_array().unwrap().len(),
+        2,
+        "a rejected `issue` must not sign a certificate"
+    );
     desk.ca(&["issue", "api", "--out", "tls", "--force"]);
 }
 

@@ -40,8 +40,11 @@ impl Load {
             let mut client = Client::connect(outbound).await;
             loop {
                 let answer = client.get("shop", "/").await;
-                *counts.lock().expect("nobody panics").entry((answer.status, answer.text())).or_insert(0) +=
-                    1;
+                *counts
+                    .lock()
+                    .expect("the mutex is not poisoned")
+                    .entry((answer.status, answer.text()))
+                    .or_insert(0) += 1;
                 tokio::time::sleep(Duration::from_millis(5)).await;
             }
         });
@@ -52,7 +55,7 @@ impl Load {
         // The task ends early if a request fails without a response.
         assert!(!self.task.is_finished());
         self.task.abort();
-        self.answers.lock().expect("nobody panics").clone()
+        self.answers.lock().expect("the mutex is not poisoned").clone()
     }
 }
 
@@ -109,7 +112,7 @@ async fn a_bad_version_is_rolled_back_automatically_with_a_reason() {
             failed += if status == 500 { count } else { 0 };
         }
     }
-    assert!(failed > 0, "nobody has seen it");
+    assert!(failed > 0, "some clients must get a 500 from the bad version");
     assert!(new.requests().len() < old.requests().len() / 2);
 }
 
@@ -146,7 +149,7 @@ async fn a_new_leader_continues_a_canary() {
     })
     .await;
     assert_eq!(ended["state"], "promoted", "{ended}");
-    assert_eq!(shares, [20, 60, 100], "each step once");
+    assert_eq!(shares, [20, 60, 100], "each canary step must occur once, in order");
     let (_, log) = outrigger(trio.node(other), &["state", "log", "-o", "json"]);
     let steps = read(&log)["items"]
         .as_array()

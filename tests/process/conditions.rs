@@ -20,7 +20,7 @@ async fn holds(sidecar: &Sidecar, name: &str) -> (Value, Value) {
 }
 
 async fn is_over(sidecar: &Sidecar, name: &str) {
-    eventually("it is over", async || {
+    eventually("the condition is cleared", async || {
         let status = sidecar.status().await;
         let all = status["conditions"].as_array().expect("a list");
         all.iter().all(|one| one["name"] != name).then_some(())
@@ -44,20 +44,29 @@ async fn an_unreachable_application_is_reported_everywhere_until_it_recovers() {
     assert_eq!((&status["state"], &status["answers"]["shared"]), (&json!("ready"), &Value::Null));
 
     let ready = sidecar.admin_get("/readyz?verbose").await;
-    assert_eq!(ready.status, 200, "the sidecar itself is well");
+    assert_eq!(ready.status, 200, "the sidecar must stay ready while the application is down");
     let told: Value = serde_json::from_slice(&ready.body.data).expect("JSON");
     assert_eq!(told["conditions"][0]["name"], name);
-    assert_eq!(told["conditions"][0].get("text"), None, "anybody may ask");
-    eventually("the metric", async || (counted(&sidecar, name).await == 1.0).then_some(())).await;
-    eventually("the log", async || {
+    assert_eq!(
+        told["conditions"][0].get("text"),
+        None,
+        "the unauthenticated /readyz must omit the condition's text"
+    );
+    eventually("the condition metric is 1", async || (counted(&sidecar, name).await == 1.0).then_some(()))
+        .await;
+    eventually("the condition is logged", async || {
         sidecar.log().contains("the application refuses connections").then_some(())
     })
     .await;
 
     let _app = App::on(&place.to_string(), answers(|_| ok("back"))).await;
     is_over(&sidecar, name).await;
-    eventually("the metric", async || (counted(&sidecar, name).await == 0.0).then_some(())).await;
-    eventually("the log", async || sidecar.log().contains("condition resolved").then_some(())).await;
+    eventually("the condition metric is 0", async || (counted(&sidecar, name).await == 0.0).then_some(()))
+        .await;
+    eventually("the log has `condition resolved`", async || {
+        sidecar.log().contains("condition resolved").then_some(())
+    })
+    .await;
     assert_eq!(get(sidecar.inbound(), "h", "/").await.text(), "back");
 }
 
@@ -68,7 +77,7 @@ async fn a_healthy_application_gets_no_status_probe_connections() {
     assert_eq!(get(sidecar.inbound(), "h", "/").await.text(), "well");
     // Wait for several checks, which would have reported this condition.
     is_over(&sidecar, "application-unreachable").await;
-    eventually("some looks", async || {
+    eventually("the outrigger_condition metric is exported", async || {
         let told = sidecar.admin_get("/metrics").await.text();
         told.contains("outrigger_condition{").then_some(())
     })
@@ -80,11 +89,11 @@ async fn a_healthy_application_gets_no_status_probe_connections() {
 async fn a_missing_configuration_file_is_reported() {
     let sidecar = Sidecar::start(json!({ "reload": { "watch": true, "interval": "100ms" } })).await;
     let file = sidecar.directory().join("outrigger.yaml");
-    let text = std::fs::read(&file).expect("it is there");
-    std::fs::remove_file(&file).expect("the directory is ours");
+    let text = std::fs::read(&file).expect("the config file is readable");
+    std::fs::remove_file(&file).expect("the config file can be removed");
     let (condition, _) = holds(&sidecar, "configuration-refused").await;
     assert!(condition["text"].as_str().is_some_and(|text| text.contains("No such file")), "{condition}");
-    std::fs::write(&file, text).expect("the directory is ours");
+    std::fs::write(&file, text).expect("the config file is writable");
     is_over(&sidecar, "configuration-refused").await;
 }
 

@@ -45,7 +45,11 @@ async fn a_tunnel_carries_bytes_both_ways_until_both_sides_are_done() {
     );
     assert_eq!((&line["route"], &line["service"]), (&json!("tunnel"), &json!("db")));
     assert_eq!((&line["bytes_in"], &line["bytes_out"]), (&json!(37), &json!(37)));
-    assert_eq!(client.get("web", "/").await.expect("an answer").data, b"web", "the connection goes on");
+    assert_eq!(
+        client.get("web", "/").await.expect("a response").data,
+        b"web",
+        "the HTTP/2 connection must stay usable"
+    );
 }
 
 #[tokio::test]
@@ -74,9 +78,10 @@ async fn either_side_may_half_close_while_the_other_keeps_sending() {
     let (_, _, mut tunnel) = Tunnel::open(&client, connect(DATABASE)).await;
     assert_eq!(tunnel.rest().await, (b"at once".to_vec(), End::Orderly));
     tunnel.say("GET /afterwards HTTP/1.1\r\n\r\n");
-    wait_until("what is said afterwards arrives", || database.requests().len() == 1).await;
+    wait_until("data sent after the half-close reaches the endpoint", || database.requests().len() == 1)
+        .await;
     tunnel.finish();
-    wait_until("and the end of it", || database.open() == 0).await;
+    wait_until("the endpoint's connection is closed", || database.open() == 0).await;
 }
 
 #[tokio::test]
@@ -89,7 +94,7 @@ async fn a_large_transfer_arrives_whole_although_windows_are_small() {
     tunnel.say(sent.clone());
     tunnel.finish();
     let (received, end) = tunnel.rest().await;
-    assert!(received == sent, "{} bytes of {}", received.len(), sent.len());
+    assert!(received == sent, "the echo differs: received {} bytes, sent {}", received.len(), sent.len());
     assert_eq!(end, End::Orderly);
 }
 
@@ -158,14 +163,18 @@ async fn connect_without_a_route_gets_405_and_its_data_is_not_parsed_as_a_reques
         let (response, mut send) = client.open(connect("web:80")).await;
         let early = "GET /smuggled HTTP/1.1\r\nhost: web\r\n\r\n";
         send.send_data(early.into(), false).expect("an open stream");
-        let head = response.await.expect("an answer");
+        let head = response.await.expect("a response");
         assert_eq!(head.status(), 405);
         assert_eq!(head.headers()["x-outrigger-flag"], "bad_request");
     }
     let client = Http2::connect(sidecar.outbound()).await;
     let (status, _, _) = Tunnel::open(&client, connect("web:80")).await;
     assert_eq!(status, 405);
-    assert_eq!(client.get("web", "/").await.expect("an answer").data, b"web", "the connection goes on");
+    assert_eq!(
+        client.get("web", "/").await.expect("a response").data,
+        b"web",
+        "the HTTP/2 connection must stay usable"
+    );
     assert_eq!((web.requests().len(), database.accepted()), (1, 0));
 }
 
@@ -176,7 +185,7 @@ async fn bytes_before_the_answer_wait_for_the_tunnel() {
     let client = Http2::connect(sidecar.outbound()).await;
     let (response, mut send) = client.open(connect(DATABASE)).await;
     send.send_data("GET /early HTTP/1.1\r\n\r\n".into(), true).expect("an open stream");
-    let (head, receive) = response.await.expect("an answer").into_parts();
+    let (head, receive) = response.await.expect("a response").into_parts();
     assert_eq!(head.status, 200);
     let echoed = Tunnel::new(send, receive).rest().await;
     assert_eq!(echoed, (b"GET /early HTTP/1.1\r\n\r\n".to_vec(), End::Orderly));
@@ -225,5 +234,5 @@ async fn an_idle_tunnel_is_reset_and_its_connection_stays_open() {
     let (_, _, mut tunnel) = Tunnel::open(&client, connect(DATABASE)).await;
     assert_eq!(tunnel.rest().await, (Vec::new(), End::Reset(Reason::CANCEL)));
     wait_until("the endpoint's connection is closed", || database.open() == 0).await;
-    assert_eq!(client.get("web", "/").await.expect("an answer").data, b"web");
+    assert_eq!(client.get("web", "/").await.expect("a response").data, b"web");
 }

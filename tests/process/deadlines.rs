@@ -97,8 +97,12 @@ async fn each_hop_leaves_less_time_to_the_next() {
     let chain = chain(&app, 4).await;
     let first = chain.last().expect("four sidecars").outbound();
     let left: u64 = send(first, with_timeout("1000")).await.text().parse().expect("a number");
-    assert!(left < 1000, "four hops take time: {left}");
-    assert_eq!(get(first, "h", "/").await.text(), "none", "no hop has a limit of its own");
+    assert!(left < 1000, "the remaining time must shrink over four hops: {left}");
+    assert_eq!(
+        get(first, "h", "/").await.text(),
+        "none",
+        "no hop may add a deadline if the caller sent none"
+    );
 }
 
 #[tokio::test]
@@ -136,9 +140,9 @@ async fn a_grpc_call_carries_its_deadline_in_its_own_header() {
             .body(bytes::Bytes::new())
             .expect("a valid request")
     };
-    let answer = client.send(call("2S")).await.expect("an answer");
+    let answer = client.send(call("2S")).await.expect("a response");
     assert_eq!(answer.data, b"in time");
-    let late = client.send(call("0m")).await.expect("an answer");
+    let late = client.send(call("0m")).await.expect("a response");
     assert_eq!((late.status, late.field("grpc-status")), (200, Some("4")));
 }
 

@@ -48,7 +48,7 @@ async fn a_connection_that_closes_as_it_is_reused_costs_no_request() {
     }
     for sidecar in [&alone, &pair.web, &pair.api] {
         let opened = sidecar.metric("outrigger_circuit_breaker_transitions_total", &["to=\"open\""]).await;
-        assert!(opened == 0.0, "it is no fault of the application");
+        assert!(opened == 0.0, "a keep-alive race must not open the circuit");
     }
 }
 
@@ -61,7 +61,7 @@ async fn a_large_response_head_passes_all_hops() {
     let answer = get(pair.web.outbound(), "h", "/").await;
     assert_eq!((answer.status, answer.field("x-large")), (200, Some(text.as_str())));
     let client = Http2::connect(pair.web.outbound()).await;
-    assert_eq!(client.get("h", "/").await.expect("an answer").field("x-large"), Some(text.as_str()));
+    assert_eq!(client.get("h", "/").await.expect("a response").field("x-large"), Some(text.as_str()));
 }
 
 #[tokio::test]
@@ -76,7 +76,7 @@ async fn a_truncated_response_is_forwarded_up_to_the_truncation() {
     for outbound in [alone.outbound(), pair.web.outbound()] {
         let answer = get(outbound, "h", "/").await;
         assert_eq!((answer.status, answer.text().as_str()), (200, "the first part"));
-        assert!(!answer.is_complete(), "it must not look whole");
+        assert!(!answer.is_complete(), "a truncated response must not look complete");
     }
 }
 
@@ -131,10 +131,10 @@ async fn a_grpc_stream_that_reaches_its_time_limit_says_so() {
         .header("te", "trailers")
         .body(Bytes::from_static(b"\0\0\0\0\0"))
         .expect("a valid request");
-    let answer = client.send(call).await.expect("an orderly end");
+    let answer = client.send(call).await.expect("the stream ends without a reset");
     assert_eq!(answer.data, b"\0\0\0\0\x01a");
     let status = answer.trailers.as_ref().and_then(|trailers: &HeaderMap| trailers.get("grpc-status"));
-    assert_eq!(status.map(HeaderValue::as_bytes), Some(&b"4"[..]), "DEADLINE_EXCEEDED");
+    assert_eq!(status.map(HeaderValue::as_bytes), Some(&b"4"[..]), "grpc-status must be DEADLINE_EXCEEDED");
 }
 
 #[tokio::test]
@@ -157,16 +157,16 @@ async fn new_requests_avoid_a_blackholed_connection() {
     let config = with(api(&[app.endpoint()]), json!({ "services": { "api": { "protocol": "http2" } } }));
     let sidecar = Sidecar::start(config).await;
     let client = Http2::connect(sidecar.outbound()).await;
-    let first = client.get("h", "/").await.expect("an answer");
+    let first = client.get("h", "/").await.expect("a response");
     assert_eq!(first.data, b"well");
     // Keeps the connection in use.
     let waiting = client.begin(http2::get("h", "/"), None).await;
-    eventually("others are answered", async || {
+    eventually("a new request succeeds while the first connection hangs", async || {
         let impatient = tokio::time::timeout(Duration::from_millis(300), client.get("h", "/"));
         impatient.await.ok()?.ok().filter(|answer| answer.data == b"well").map(drop)
     })
     .await;
-    assert!(app.accepted() > 1, "over another connection");
+    assert!(app.accepted() > 1, "the sidecar must open another upstream connection");
     drop(waiting);
 }
 
@@ -203,5 +203,5 @@ async fn an_endpoint_that_is_silent_for_long_gets_no_pings() {
     let mut client = Client::connect(sidecar.outbound()).await;
     client.send("GET / HTTP/1.1\r\nhost: h\r\n\r\n").await;
     tokio::time::sleep(Duration::from_secs(20)).await;
-    assert_eq!(within("the answer", client.response()).await.status, 200);
+    assert_eq!(within("the response", client.response()).await.status, 200);
 }

@@ -79,9 +79,9 @@ impl Show {
         let children = children(&self.seen);
         assert_eq!(children.len(), 11, "{}", self.seen);
         let alive: Vec<_> = children.into_iter().filter(|pid| is_ours(*pid)).collect();
-        assert!(alive.is_empty(), "{alive:?} still run:\n{}", self.seen);
+        assert!(alive.is_empty(), "processes {alive:?} are still running:\n{}", self.seen);
         let files = word_after(&self.seen, "  files    ").map(PathBuf::from).unwrap();
-        assert!(!files.exists(), "{} is left", files.display());
+        assert!(!files.exists(), "{} was not removed", files.display());
         std::mem::take(&mut self.seen)
     }
 }

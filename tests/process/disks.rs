@@ -22,7 +22,7 @@ async fn a_server_that_lost_its_disk_does_not_elect_a_leader_that_lacks_acknowle
         assert!(code != Some(0) && code != Some(5), "{code:?} {said}");
     }
     trio.restart(2).await;
-    eventually("three vote again", async || {
+    eventually("there are three voters again, including the wiped server", async || {
         // Both the leader and the server itself must report it, because one of them may still have the old state.
         let [voters, _] = seats(trio.node(trio.leader().await)).await;
         let renewed = trio.node(0).document("/v1/raft").await;
@@ -35,7 +35,7 @@ async fn a_server_that_lost_its_disk_does_not_elect_a_leader_that_lacks_acknowle
     }
     // The new server is a voter: with it, two servers are a quorum.
     trio.kill(2);
-    eventually("it is written without the one that had it all", async || {
+    eventually("a write succeeds without server 2", async || {
         (kv(trio.node(0), &["put", "later", "2"]).0 == Some(0)).then_some(())
     })
     .await;
@@ -53,21 +53,23 @@ async fn a_server_that_was_declared_dead_rejoins_automatically() {
     // A learner replaces it.
     let spare = trio.spare().await;
     let name = format!("node-{away}");
-    eventually("it has no part in the log any more", async || {
+    eventually("the dead server is replaced in the Raft membership", async || {
         let seats = seats(trio.node(leader)).await.concat();
         (seats.len() == 3 && !seats.contains(&name)).then_some(())
     })
     .await;
     put(trio.node(other), "meanwhile", "1");
     trio.restart(away).await;
-    eventually("its log is put aside", async || trio.has_aside(away, "raft.redb.epoch-0").then_some(()))
-        .await;
-    eventually("it stands by", async || {
+    eventually("the restarted server archives its old Raft log", async || {
+        trio.has_aside(away, "raft.redb.epoch-0").then_some(())
+    })
+    .await;
+    eventually("the restarted server is a standby", async || {
         let [_, standbys] = seats(trio.node(leader)).await;
         (standbys == [name.as_str()]).then_some(())
     })
     .await;
-    eventually("it has what the others have", async || {
+    eventually("the restarted server has the write that it missed", async || {
         (kv(trio.node(away), &["get", "meanwhile", "--consistency", "eventual"]).1 == "1\n").then_some(())
     })
     .await;
@@ -86,7 +88,7 @@ async fn a_sidecar_serves_while_its_raft_file_is_unreadable_and_rejoins_once_it_
     (other[64], other[192]) = (99, 99);
     assert!(std::fs::write(&file, other).is_ok());
     trio.restart(2).await;
-    eventually("it says what is wrong", async || {
+    eventually("the status reports the condition store-other-release", async || {
         let status = trio.node(2).document("/v1/status").await;
         let told = status["conditions"].as_array()?.iter().any(|one| one["name"] == "store-other-release");
         told.then_some(())
@@ -96,12 +98,12 @@ async fn a_sidecar_serves_while_its_raft_file_is_unreadable_and_rejoins_once_it_
     assert_eq!(got(trio.node(2), "before"), "1\n");
     put(trio.node(2), "meanwhile", "2");
     assert!(std::fs::write(&file, whole).is_ok());
-    eventually("it takes part without a restart", async || {
+    eventually("the server rejoins as a follower without a restart", async || {
         let status = trio.node(2).document("/v1/raft").await;
         (status["role"] == "follower" && status["away"].is_null()).then_some(())
     })
     .await;
-    eventually("it has what was written meanwhile", async || {
+    eventually("the server has the write that it missed", async || {
         (kv(trio.node(2), &["get", "meanwhile", "--consistency", "eventual"]).1 == "2\n").then_some(())
     })
     .await;

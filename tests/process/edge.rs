@@ -28,9 +28,9 @@ use crate::support::{
 pub(crate) fn write(folder: &Path, file: &str, name: &str) -> CertificateDer<'static> {
     let made = rcgen::generate_simple_self_signed([name.to_owned()]).expect("a certificate");
     let key = folder.join(format!("{file}.key"));
-    fs::write(&key, made.signing_key.serialize_pem()).expect("the directory is ours");
-    fs::set_permissions(&key, fs::Permissions::from_mode(0o600)).expect("the file is ours");
-    fs::write(folder.join(format!("{file}.crt")), made.cert.pem()).expect("the directory is ours");
+    fs::write(&key, made.signing_key.serialize_pem()).expect("the key file is writable");
+    fs::set_permissions(&key, fs::Permissions::from_mode(0o600)).expect("the file mode can be set");
+    fs::write(folder.join(format!("{file}.crt")), made.cert.pem()).expect("the certificate file is writable");
     CertificateDer::from_pem_slice(made.cert.pem().as_bytes()).expect("a certificate")
 }
 
@@ -83,7 +83,7 @@ async fn get(mut stream: TlsStream<TcpStream>) -> String {
         .await
         .expect("open");
     let mut answer = Vec::new();
-    within("the answer", stream.read_to_end(&mut answer)).await.expect("an orderly end");
+    within("the response", stream.read_to_end(&mut answer)).await.expect("the TLS connection closes cleanly");
     String::from_utf8_lossy(&answer).into_owned()
 }
 
@@ -94,7 +94,8 @@ async fn the_certificate_is_selected_by_sni() {
     let api = write(&folder.0, "api", "*.api.example");
     let sidecar = Sidecar::start(config(&folder.0, &app, &["shop", "api"])).await;
     for (name, trusted) in [("shop.example", &shop), ("a.api.example", &api)] {
-        let answer = get(connect(&sidecar, name, trusted).await.expect("it is believed")).await;
+        let answer =
+            get(connect(&sidecar, name, trusted).await.expect("the client trusts the certificate")).await;
         assert!(answer.starts_with("HTTP/1.1 200") && answer.ends_with("hello"), "{answer}");
     }
     assert!(connect(&sidecar, "a.api.example", &shop).await.is_err());
@@ -113,14 +114,14 @@ async fn new_certificates_are_shown_without_a_restart_and_bad_ones_never_are() {
     let first = write(&folder.0, "shop", "shop.example");
     let sidecar = Sidecar::start(config(&folder.0, &app, &["shop"])).await;
     assert!(connect(&sidecar, "shop.example", &first).await.is_ok());
-    fs::write(folder.0.join("shop.crt"), "half a certificate").expect("the directory is ours");
-    eventually("the sidecar complains", async || {
+    fs::write(folder.0.join("shop.crt"), "half a certificate").expect("the certificate file is writable");
+    eventually("the sidecar logs the invalid certificate", async || {
         sidecar.log().contains("invalid certificates for clients outside of the mesh").then_some(())
     })
     .await;
     assert!(connect(&sidecar, "shop.example", &first).await.is_ok());
     let second = write(&folder.0, "shop", "shop.example");
-    eventually("the new one is shown", async || {
+    eventually("the sidecar presents the new certificate", async || {
         connect(&sidecar, "shop.example", &second).await.ok().map(|_| ())
     })
     .await;
@@ -143,7 +144,7 @@ async fn a_sidecar_with_a_missing_listener_certificate_does_not_start() {
         ),
     );
     let file = folder.0.join("edge.yaml");
-    fs::write(&file, text.to_string()).expect("the directory is ours");
+    fs::write(&file, text.to_string()).expect("the config file is writable");
     let ended = run(&["run", "--config", &file.display().to_string()]);
     let said = String::from_utf8_lossy(&ended.stderr);
     assert!(!ended.status.success() && said.contains("absent.crt"), "{said}");
@@ -170,7 +171,11 @@ async fn applications_learn_the_address_scheme_and_host_of_clients() {
     ] {
         let sidecar = Sidecar::start(config).await;
         assert_eq!(
-            ask(connect(&sidecar, "shop.example", &shop).await.expect("it is believed"), claims).await,
+            ask(
+                connect(&sidecar, "shop.example", &shop).await.expect("the client trusts the certificate"),
+                claims
+            )
+            .await,
             200
         );
         let requests = app.requests();

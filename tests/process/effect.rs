@@ -14,7 +14,7 @@ use crate::{
 fn tried(sidecar: &Sidecar, document: &Value, more: &[&str]) -> String {
     let (folder, admin) = (Directory::new(), sidecar.admin().to_string());
     let file = folder.0.join("shared.yaml").display().to_string();
-    std::fs::write(&file, document.to_string()).expect("it is ours");
+    std::fs::write(&file, document.to_string()).expect("the file is writable");
     let done = run(&[&["apply", "-f", &file, "--dry-run", "--admin", &admin], more].concat());
     assert!(done.status.success(), "{done:?}");
     String::from_utf8_lossy(&done.stdout).into_owned()
@@ -37,7 +37,7 @@ async fn a_route_change_previews_its_effect_on_recent_requests() {
     }
     let split = json!([{ "service": "shop", "weight": 88 }, { "service": "shop-v2", "weight": 12 }]);
     let canary = json!({ "routes": { "shop": { "match": { "hosts": ["shop"] }, "split": split } } });
-    let said = eventually("all have said it", async || {
+    let said = eventually("both other sidecars agree to the dry run", async || {
         let said = tried(trio.node(2), &canary, &[]);
         said.contains("2 of 2 other sidecars agree").then_some(said)
     })
@@ -63,5 +63,8 @@ async fn a_route_change_previews_its_effect_on_recent_requests() {
     );
 
     let limit = json!({ "ratelimits": { "all": { "rate": "5/s" } } });
-    assert!(!tried(trio.node(2), &limit, &[]).contains("recent"), "no limit sends requests elsewhere");
+    assert!(
+        !tried(trio.node(2), &limit, &[]).contains("recent"),
+        "a rate limit change must not show a routing preview"
+    );
 }

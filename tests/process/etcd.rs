@@ -36,7 +36,7 @@ impl Etcd {
     /// Returns `None`, and prints a note, if etcd is not installed.
     fn start_with(files: Option<Folder>) -> Option<Self> {
         if Command::new("etcd").arg("--version").stdout(Stdio::null()).status().is_err() {
-            eprintln!("SKIPPED: etcd is not installed, so sidecars with a store in etcd were not looked at");
+            eprintln!("SKIPPED: etcd is not installed; the etcd backend was not tested");
             return None;
         }
         let (client, peer) = (free_address(), free_address());
@@ -65,7 +65,7 @@ impl Etcd {
             .stdout(Stdio::null())
             .stderr(Stdio::null())
             .spawn();
-        self.child = Some(child.expect("it was there a moment ago"));
+        self.child = Some(child.expect("etcd starts"));
     }
 
     fn endpoint(&self) -> String {
@@ -135,7 +135,8 @@ async fn routes_in_etcd_are_served_by_every_sidecar_and_outlive_it() {
     assert_eq!(served(&first).await, "v1");
 
     let file = directories[0].0.join("route.json");
-    std::fs::write(&file, json!({ "name": "shop", "service": "v2" }).to_string()).expect("it is ours");
+    std::fs::write(&file, json!({ "name": "shop", "service": "v2" }).to_string())
+        .expect("the route file is writable");
     let file = file.display().to_string();
     until(&first, &["routes", "put", "-f", &file]).await;
     for sidecar in [&first, &second] {
@@ -153,7 +154,7 @@ async fn routes_in_etcd_are_served_by_every_sidecar_and_outlive_it() {
     // Without etcd, requests succeed, and writes fail with a reason.
     etcd.kill();
     assert_eq!(served(&first).await, "v2");
-    eventually("a write is refused with its reason", async || {
+    eventually("a write fails with `the store is unreachable`", async || {
         let (code, said) = outrigger(&first, &["kv", "put", "a", "1"]);
         (code == Some(1) && said.contains("the store is unreachable")).then_some(())
     })
@@ -161,7 +162,11 @@ async fn routes_in_etcd_are_served_by_every_sidecar_and_outlive_it() {
     assert_eq!(outrigger(&first, &["kv", "get", "a"]).0, Some(1));
     drop(second);
     let second = Sidecar::start(config(&etcd, &apps, &directories[1])).await;
-    assert_eq!(served(&second).await, "v2", "it was kept on the disk");
+    assert_eq!(
+        served(&second).await,
+        "v2",
+        "without etcd, a restarted sidecar must load the route from disk"
+    );
 
     etcd.restart();
     until(&first, &["kv", "put", "a", "1"]).await;
@@ -196,7 +201,7 @@ async fn etcd_over_tls_is_verified_against_its_roots_and_gets_a_client_certifica
     for (files, name) in [(&bad, "etcd.local"), (&good, "other.local")] {
         // It does not become ready, because it must read the authorization rules before it accepts clients.
         let sidecar = Sidecar::begin(config(files, name));
-        eventually("it says why", async || {
+        eventually("`kv get` fails with a certificate error", async || {
             let (code, said) = outrigger(&sidecar, &["kv", "get", "a"]);
             (code == Some(1) && said.contains("certificate")).then_some(())
         })
@@ -213,7 +218,7 @@ async fn a_copy_of_the_authority_is_kept_in_etcd_and_restored_from_it() {
     let token = desk.ca(&["token", "create", "api"]);
     let id = token.split('.').nth(1).unwrap_or("none").to_owned();
     let other = Sidecar::start(json!({ "mtls": { "mode": "disabled" }, "store": store })).await;
-    eventually("the copy has the token", async || {
+    eventually("the CA copy in etcd has the token ID", async || {
         let admin = other.admin().to_string();
         let found = run(&["kv", "get", "outrigger/authority", "--admin", &admin]);
         String::from_utf8_lossy(&found.stdout).contains(&id).then_some(())
@@ -233,7 +238,8 @@ async fn shared_configuration_in_etcd_has_a_history_and_can_be_rolled_back() {
     let directory = Directory::new();
     let sidecar = Sidecar::start(config(&etcd, &apps, &directory)).await;
     let file = directory.0.join("route.json");
-    std::fs::write(&file, json!({ "name": "shop", "service": "v2" }).to_string()).expect("it is ours");
+    std::fs::write(&file, json!({ "name": "shop", "service": "v2" }).to_string())
+        .expect("the route file is writable");
     until(&sidecar, &["routes", "put", "-f", &file.display().to_string()]).await;
     until_served(&sidecar, "v2").await;
     let admin = sidecar.admin().to_string();

@@ -20,7 +20,7 @@ async fn expect_100_continue_gets_a_100_and_the_body_is_forwarded() {
     let sidecar = Sidecar::start(api(&[app.endpoint()])).await;
     let mut client = Client::connect(sidecar.outbound()).await;
     client.send("POST / HTTP/1.1\r\nhost: h\r\nexpect: 100-continue\r\ncontent-length: 5\r\n\r\n").await;
-    let interim = client.head().await.expect("an interim answer");
+    let interim = client.head().await.expect("an interim response");
     assert!(interim.start.starts_with("HTTP/1.1 100"), "{interim:?}");
     client.send("hello").await;
     let answer = client.response().await;
@@ -79,7 +79,7 @@ async fn responses_without_a_body_keep_both_connections_reusable() {
         assert_eq!((unchanged.status, unchanged.field("etag")), (304, Some("\"e\"")));
         assert_eq!(client.get("h", "/").await.text(), "next");
     }
-    assert_eq!(app.accepted(), 1, "the pooled connection was kept");
+    assert_eq!(app.accepted(), 1, "the pooled connection must be reused");
 }
 
 #[tokio::test]
@@ -104,7 +104,11 @@ async fn a_close_delimited_response_arrives_complete() {
     for _ in 0..2 {
         let answer = client.get("h", "/").await;
         assert_eq!((answer.text().as_str(), answer.is_complete()), ("to the end", true));
-        assert_eq!(answer.field("transfer-encoding"), Some("chunked"), "the client's connection lives on");
+        assert_eq!(
+            answer.field("transfer-encoding"),
+            Some("chunked"),
+            "the response must be chunked to keep the client connection open"
+        );
     }
 }
 
@@ -152,7 +156,7 @@ async fn a_chunked_body_reaches_the_application_whole_whatever_the_method() {
         assert_eq!(client.response().await.text(), "read", "{method}");
     }
     let seen = app.requests();
-    assert_eq!(seen.len(), methods.len(), "no body is taken for a request: {seen:#?}");
+    assert_eq!(seen.len(), methods.len(), "a body must not be parsed as a request: {seen:#?}");
     for (request, method) in seen.iter().zip(methods) {
         assert!(request.head.start.starts_with(method), "{request:?}");
         assert_eq!(request.head.all("transfer-encoding"), ["chunked"], "{method}");
@@ -178,7 +182,7 @@ async fn a_chunked_response_with_a_content_length_is_read_as_chunked_and_the_len
         assert_eq!(answer.head.all("transfer-encoding"), ["chunked"]);
         assert_eq!(answer.field("content-length"), None);
     }
-    let answer = Http2::connect(sidecar.outbound()).await.get("h", "/").await.expect("an answer");
+    let answer = Http2::connect(sidecar.outbound()).await.get("h", "/").await.expect("a response");
     assert_eq!((answer.data.as_slice(), answer.field("content-length")), (&b"hello world"[..], None));
 }
 
@@ -200,9 +204,9 @@ async fn chunks_pass_as_they_come() {
     let sidecar = Sidecar::start(api(&[app.endpoint()])).await;
     let mut client = Client::connect(sidecar.outbound()).await;
     client.send("GET / HTTP/1.1\r\nhost: h\r\n\r\n").await;
-    assert!(client.head().await.is_some(), "the head does not wait for the body");
+    assert!(client.head().await.is_some(), "the response head must be forwarded before the body arrives");
     for word in ["one", "two", "three"] {
-        next.send(word).await.expect("the application listens");
+        next.send(word).await.expect("the application's channel is open");
         let expected = format!("{:x}\r\n{word}\r\n", word.len());
         assert_eq!(String::from_utf8_lossy(&client.bytes(expected.len()).await), expected);
     }
@@ -232,7 +236,7 @@ async fn upload_without_reading(sidecar: &Sidecar) -> Client {
     let mut stream = Client::connect(sidecar.outbound()).await.into_stream();
     let head = format!("POST / HTTP/1.1\r\nhost: h\r\ncontent-length: {HUGE}\r\n\r\n");
     let request = [head.into_bytes(), vec![b'x'; HUGE]].concat();
-    within("the upload", stream.write_all(&request)).await.expect("the sidecar takes the whole upload");
+    within("the upload", stream.write_all(&request)).await.expect("the sidecar reads the whole upload");
     Client::over(stream)
 }
 
@@ -326,7 +330,11 @@ async fn an_endpoint_that_answers_and_no_longer_reads_the_upload_does_not_keep_i
         (sidecar.metric("outrigger_upstream_connections", &["service=\"api\""]).await == 0.0).then_some(())
     })
     .await;
-    assert_eq!(get(sidecar.outbound(), "h", "/").await.status, 413, "its place is free again");
+    assert_eq!(
+        get(sidecar.outbound(), "h", "/").await.status,
+        413,
+        "the max_connections slot must be released"
+    );
 }
 
 #[tokio::test]
@@ -373,7 +381,7 @@ async fn trailers_of_http2_pass_in_both_directions() {
     let client = Http2::connect(sidecar.outbound()).await;
     let call = http::Request::post("http://h/").header("te", "trailers").body("up".into()).expect("valid");
     let trailers = http::HeaderMap::from_iter([(http::HeaderName::from_static("grpc-status"), 0_u16.into())]);
-    let answer = http2::Answer::read(client.begin(call, Some(trailers)).await).await.expect("an answer");
+    let answer = http2::Answer::read(client.begin(call, Some(trailers)).await).await.expect("a response");
     assert_eq!((answer.status, answer.data.as_slice()), (200, &b"data"[..]));
     let trailers = answer.trailers.expect("trailers");
     assert_eq!(trailers.get("grpc-status").map(http::HeaderValue::as_bytes), Some(&b"0"[..]));
@@ -426,7 +434,7 @@ async fn a_client_reset_during_an_upgrade_releases_the_upstream_connection() {
                     connection.send(ok("plain")).await;
                     continue;
                 }
-                gate.acquire().await.expect("it is never closed").forget();
+                gate.acquire().await.expect("the semaphore is never closed").forget();
                 connection
                     .send(
                         "HTTP/1.1 101 Switching Protocols\r\nconnection: upgrade\r\nupgrade: websocket\r\n\
@@ -450,7 +458,11 @@ async fn a_client_reset_during_an_upgrade_releases_the_upstream_connection() {
         client.reset();
         granted.add_permits(1);
         wait_until("the endpoint's connection is closed", || app.open() == 0).await;
-        assert_eq!(get(sidecar.outbound(), "h", "/").await.text(), "plain", "its place is free again");
+        assert_eq!(
+            get(sidecar.outbound(), "h", "/").await.text(),
+            "plain",
+            "the max_connections slot must be released"
+        );
     }
 }
 
@@ -522,7 +534,7 @@ async fn a_large_body_passes_unchanged_in_both_directions() {
     client.send(format!("POST / HTTP/1.1\r\nhost: h\r\ncontent-length: {}\r\n\r\n", body.len())).await;
     client.send(&body).await;
     let answer = client.response().await;
-    assert!(answer.body.data == body, "{} bytes came back", answer.body.data.len());
+    assert!(answer.body.data == body, "the echoed body differs ({} bytes received)", answer.body.data.len());
 }
 
 #[tokio::test]

@@ -131,7 +131,7 @@ async fn a_denied_grpc_call_gets_permission_denied() {
     let sidecar = sidecar(&app, &authz, json!({ "client_headers": ["content-type"] })).await;
     let call = Request::post("http://web/shop.Cart/Get").header("content-type", "application/grpc");
     let client = Http2::connect(sidecar.inbound()).await;
-    let answer = client.send(call.body(Bytes::new()).expect("a valid request")).await.expect("an answer");
+    let answer = client.send(call.body(Bytes::new()).expect("a valid request")).await.expect("a response");
     assert_eq!((answer.status, answer.field("grpc-status")), (200, Some("7")));
     assert_eq!((answer.field("content-type"), answer.data.len()), (Some("application/grpc"), 0));
     // The service was called over HTTP/1.1, and denied the request.

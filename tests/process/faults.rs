@@ -18,7 +18,7 @@ async fn a_request_without_a_route_is_answered_404_and_says_so() {
     let answer = get(sidecar.outbound(), "nobody", "/lost").await;
     assert_eq!((answer.status, answer.flag()), (404, "no_route"));
     assert_eq!(answer.field("proxy-status"), Some("outrigger; error=destination_not_found"));
-    let id = answer.field("x-request-id").expect("an id to ask about");
+    let id = answer.field("x-request-id").expect("the response has an x-request-id header");
     assert!(answer.text().contains(id));
     let line = sidecar.logged("/lost").await;
     assert_eq!(
@@ -71,7 +71,7 @@ async fn an_endpoint_that_does_not_answer_is_given_up_after_the_timeout_of_the_r
     let answer = get(sidecar.outbound(), "h", "/slow").await;
     assert_eq!((answer.status, answer.flag()), (504, "upstream_timeout"));
     assert_eq!(answer.field("proxy-status"), Some("outrigger; error=http_response_timeout"));
-    assert_eq!(app.requests().len(), 1, "a timeout is not tried again");
+    assert_eq!(app.requests().len(), 1, "a request that timed out must not be retried");
     wait_until("the request is cancelled at the endpoint", || app.open() == 0).await;
 }
 
@@ -116,7 +116,10 @@ async fn an_endpoint_that_dies_within_a_body_breaks_the_transfer_to_an_http1_cli
             let mut client = Client::connect(sidecar.outbound()).await;
             client.send("GET /cut HTTP/1.1\r\nhost: h\r\n\r\n").await;
             let answer = client.response().await;
-            assert!(answer.status == 502 || !answer.is_complete(), "{head} looks complete: {answer:?}");
+            assert!(
+                answer.status == 502 || !answer.is_complete(),
+                "{head} must not look complete: {answer:?}"
+            );
             client.closed().await;
             let line = sidecar.logged("/cut").await;
             assert_eq!(line["flag"], "upstream_reset", "{line}");
@@ -141,9 +144,9 @@ async fn an_endpoint_that_dies_within_a_body_resets_the_stream_of_an_http2_clien
         let config = with(api(&[app.endpoint()]), json!({ "services": { "api": { "protocol": "http1" } } }));
         let sidecar = Sidecar::start(config).await;
         let client = Http2::connect(sidecar.outbound()).await;
-        let broken = client.get("h", "/").await.expect_err("half an answer looks complete");
+        let broken = client.get("h", "/").await.expect_err("a truncated response must not look complete");
         assert!(broken.is_reset(), "{broken}");
-        let next = client.get("h", "/").await.expect("the client's connection lives on");
+        let next = client.get("h", "/").await.expect("the client connection stays usable");
         assert_eq!(next.data, b"well");
     }
 }
@@ -164,11 +167,14 @@ async fn an_http2_stream_that_its_endpoint_resets_is_never_a_complete_answer() {
     let sidecar = Sidecar::start(config).await;
     let client = Http2::connect(sidecar.outbound()).await;
     match client.get("h", "/").await {
-        Ok(answer) => assert_eq!(answer.status, 502, "it looks complete"),
+        Ok(answer) => assert_eq!(answer.status, 502, "a reset stream must not look like a complete response"),
         Err(error) => assert!(error.is_reset(), "{error}"),
     }
     let answer = get(sidecar.outbound(), "h", "/").await;
-    assert!(answer.status == 502 || !answer.is_complete(), "it looks complete: {answer:?}");
+    assert!(
+        answer.status == 502 || !answer.is_complete(),
+        "a reset stream must not look like a complete response: {answer:?}"
+    );
 }
 
 #[tokio::test]
@@ -232,16 +238,16 @@ async fn a_client_disconnect_cancels_its_request() {
 
     let mut before = Client::connect(sidecar.outbound()).await;
     before.send("GET /gone HTTP/1.1\r\nhost: h\r\n\r\n").await;
-    wait_until("the request is there", || app.requests().len() == 1).await;
+    wait_until("the request reaches the endpoint", || app.requests().len() == 1).await;
     drop(before);
-    wait_until("the connection is closed", || app.open() == 0).await;
+    wait_until("the endpoint's connection is closed", || app.open() == 0).await;
     assert_eq!(sidecar.logged("/gone").await["flag"], "downstream_closed");
 
     let client = Http2::connect(sidecar.outbound()).await;
     let response = client.begin(http2::get("h", "/cancelled"), None).await;
-    wait_until("the second request is there", || app.requests().len() == 2).await;
+    wait_until("the second request reaches the endpoint", || app.requests().len() == 2).await;
     drop(response);
-    wait_until("the connection is closed", || app.open() == 0).await;
+    wait_until("the endpoint's connection is closed", || app.open() == 0).await;
     let line = sidecar.logged("/cancelled").await;
     assert_eq!(line["flag"], "downstream_closed", "{line}");
 }
@@ -258,10 +264,10 @@ async fn an_http1_half_close_counts_as_a_client_disconnect() {
     let sidecar = Sidecar::start(api(&[app.endpoint()])).await;
     let mut client = Client::connect(sidecar.outbound()).await;
     client.send("GET /half HTTP/1.1\r\nhost: h\r\n\r\n").await;
-    wait_until("the request is at the endpoint", || app.open() == 1).await;
+    wait_until("the sidecar connects to the endpoint", || app.open() == 1).await;
     client.finish().await;
     client.closed().await;
-    wait_until("it is cancelled there", || app.open() == 0).await;
+    wait_until("the request is cancelled at the endpoint", || app.open() == 0).await;
     assert_eq!(sidecar.logged("/half").await["flag"], "downstream_closed");
 }
 
@@ -278,7 +284,7 @@ async fn a_client_that_goes_away_within_a_body_closes_the_endpoints_connection()
     client.send("GET / HTTP/1.1\r\nhost: h\r\n\r\n").await;
     assert!(client.head().await.is_some());
     drop(client);
-    wait_until("the connection is closed", || app.open() == 0).await;
+    wait_until("the endpoint's connection is closed", || app.open() == 0).await;
 }
 
 #[tokio::test]
@@ -292,12 +298,12 @@ async fn an_upload_that_its_client_breaks_off_is_broken_off_at_the_endpoint_too(
         let sidecar = Sidecar::start(api(&[app.endpoint()])).await;
         let mut client = Client::connect(sidecar.outbound()).await;
         client.send(format!("POST / HTTP/1.1\r\nhost: h\r\n{framing}\r\n\r\n5\r\nfirst\r\n")).await;
-        wait_until("the connection is there", || app.accepted() == 1).await;
+        wait_until("the endpoint accepts the connection", || app.accepted() == 1).await;
         drop(client);
-        wait_until("the endpoint has seen the end", || app.open() == 0).await;
+        wait_until("the endpoint's connection is closed", || app.open() == 0).await;
         // Nothing was sent if the client was faster.
         let is_complete = app.requests().iter().any(|request| request.body.complete);
-        assert!(!is_complete, "{framing}: a broken upload looks complete");
+        assert!(!is_complete, "{framing}: an aborted upload must not look complete");
     }
 }
 
@@ -313,7 +319,7 @@ async fn a_grpc_client_gets_sidecar_errors_as_a_grpc_status() {
         let mut call = http2::get(host, "/shop.Ledger/Add");
         *call.method_mut() = http::Method::POST;
         call.headers_mut().insert("content-type", http::HeaderValue::from_static("application/grpc"));
-        let answer = client.send(call).await.expect("an answer");
+        let answer = client.send(call).await.expect("a response");
         assert_eq!((answer.status, answer.field("grpc-status")), (200, Some(code)), "{host}");
         assert_eq!(answer.field("content-type"), Some("application/grpc"));
     }

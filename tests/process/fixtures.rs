@@ -32,8 +32,8 @@ impl Left {
             .arg("-C")
             .arg(&directory.0)
             .status();
-        assert!(unpacked.is_ok_and(|status| status.success()), "tar is there");
-        let told = fs::read_to_string(from.join("told.json")).expect("it is beside the data");
+        assert!(unpacked.is_ok_and(|status| status.success()), "tar must unpack data.tar.gz");
+        let told = fs::read_to_string(from.join("told.json")).expect("the fixture's told.json is readable");
         Self { directory, told: serde_json::from_str(&told).expect("JSON") }
     }
 
@@ -44,9 +44,10 @@ impl Left {
     /// Returns the path of a file with one of its keys.
     fn key(&self, name: &str) -> String {
         let path = PathBuf::from(self.path("a.key"));
-        fs::write(&path, self.told["keys"][name].as_str().expect("a key")).expect("the directory is ours");
+        fs::write(&path, self.told["keys"][name].as_str().expect("a key"))
+            .expect("the key file can be written");
         let mode = std::os::unix::fs::PermissionsExt::from_mode(0o600);
-        fs::set_permissions(&path, mode).expect("the file is ours");
+        fs::set_permissions(&path, mode).expect("the key file's mode can be set");
         path.display().to_string()
     }
 
@@ -121,7 +122,7 @@ async fn the_store_of_an_earlier_release_opens_with_all_its_data() {
             assert_has(&document(&inspect), &told["disk"], "disk");
             let sidecar = left.go_on(store).await;
             let admin = sidecar.admin().to_string();
-            eventually("the store serves", async || {
+            eventually("the store returns the value of values/plain", async || {
                 let got = run(&["kv", "get", "values/plain", "--admin", &admin]);
                 (got.stdout.trim_ascii_end() == b"text").then_some(())
             })
@@ -165,7 +166,7 @@ fn the_ca_of_an_earlier_release_still_opens_and_issues_certificates() {
         assert_has(&document(&[&["ca", "status"], &authority[..]].concat()), &told, "authority");
         let issued = run(&[&["ca", "issue", "web", "--out", &left.path("new")], &authority[..]].concat());
         assert!(issued.status.success(), "{issued:?}");
-        let bundle = fs::read_to_string(left.path("new/ca.crt")).expect("it was written");
+        let bundle = fs::read_to_string(left.path("new/ca.crt")).expect("`ca issue` must write ca.crt");
         assert_eq!(bundle, left.told["authority"]["bundle"]);
     }
 }

@@ -49,7 +49,7 @@ async fn sidecar() -> (App, Sidecar, Footprint) {
 /// Checks that a request succeeds within a second, and that all resources are released.
 async fn unharmed(sidecar: &Sidecar, before: Footprint) {
     let served = tokio::time::timeout(Duration::from_secs(1), get(sidecar.outbound(), "h", "/after")).await;
-    assert_eq!(served.expect("an answer within a second").status, 200);
+    assert_eq!(served.expect("a response within one second").status, 200);
     before.is_reached_again(sidecar).await;
 }
 
@@ -117,7 +117,7 @@ async fn a_flood_of_frames_of_no_known_kind_ends_its_connection() {
 #[tokio::test]
 async fn a_flood_of_empty_headers_ends_its_connection() {
     let ending = flooded(&[], &frames::frame(HEADERS, END_HEADERS | END_STREAM, 1, &[]), None).await;
-    assert!(ending.frames > 0, "it was told something");
+    assert!(ending.frames > 0, "the client must get a frame before the connection closes");
 }
 
 #[tokio::test]
@@ -141,7 +141,7 @@ async fn requests_that_are_reset_as_soon_as_they_are_made_end_their_connection()
         None => client.closed().await,
     };
     assert_eq!(ending.goaway.unwrap_or(ENHANCE_YOUR_CALM), ENHANCE_YOUR_CALM);
-    assert!(app.accepted() < 1_000, "{} requests went through", app.accepted());
+    assert!(app.accepted() < 1_000, "the application accepted too many connections: {}", app.accepted());
     unharmed(&sidecar, before).await;
 }
 
@@ -152,7 +152,7 @@ async fn a_slow_flood_of_resets_ends_its_connection_too() {
     let (app, sidecar, before) = sidecar().await;
     let mut client = Frames::connect(sidecar.outbound(), &[]).await;
     let mut number = 1;
-    let cut = within("the end of the flood", async {
+    let cut = within("the sidecar stops the reset flood", async {
         loop {
             // Several at a time, because a busy machine would otherwise be too slow to exceed the limit.
             let streams = || (0..8).map(|place| number + 2 * place);
@@ -175,7 +175,7 @@ async fn a_slow_flood_of_resets_ends_its_connection_too() {
         }
     })
     .await;
-    assert!(cut > 2 * 200, "a burst of them is a client's right: {cut}");
+    assert!(cut > 2 * 200, "a burst of 200 resets must be allowed; stopped at stream {cut}");
     sidecar.until_metric("outrigger_http_rejected_total", &["reason=\"h2_reset_flood\""], 1.0).await;
     unharmed(&sidecar, before).await;
 }
@@ -193,7 +193,7 @@ async fn errors_that_make_the_sidecar_reset_stream_after_stream_end_the_connecti
     if client.flood(&flood, 1).await.is_none() {
         client.closed().await;
     }
-    assert!(app.accepted() < 2_000, "{} requests went through", app.accepted());
+    assert!(app.accepted() < 2_000, "the application accepted too many connections: {}", app.accepted());
     unharmed(&sidecar, before).await;
 }
 
@@ -221,13 +221,16 @@ async fn streams_beyond_the_limit_are_refused_and_the_connection_stays_usable() 
     for number in 0..=100 {
         client.send(frames::get(2 * number + 1, "/held")).await;
     }
-    let reset = client.until(RST_STREAM, 201).await.expect("the connection lives on");
+    let reset = client
+        .until(RST_STREAM, 201)
+        .await
+        .expect("RST_STREAM for the excess stream, not a connection close");
     assert_eq!(reset.code(), REFUSED_STREAM);
     client.send(frames::reset(1, 8)).await;
     client.send(frames::get(203, "/small")).await;
     assert_eq!(client.until(HEADERS, 203).await.and_then(|frame| frame.status()), Some(200));
     drop(client);
-    crate::support::wait_until("the application is left alone", || app.open() <= 2).await;
+    crate::support::wait_until("at most two upstream connections are open", || app.open() <= 2).await;
     unharmed(&sidecar, before).await;
 }
 
@@ -247,7 +250,10 @@ async fn windows_that_overflow_and_increments_of_zero_are_errors() {
     }
     let mut client = Frames::connect(sidecar.outbound(), &[]).await;
     client.send([frames::get(1, "/held"), frames::window(1, 0x7fff_ffff)].concat()).await;
-    assert_eq!(client.until(RST_STREAM, 1).await.expect("only the stream ends").code(), FLOW_CONTROL_ERROR);
+    assert_eq!(
+        client.until(RST_STREAM, 1).await.expect("RST_STREAM for stream 1, not a connection close").code(),
+        FLOW_CONTROL_ERROR
+    );
     unharmed(&sidecar, before).await;
 }
 

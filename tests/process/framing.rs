@@ -98,7 +98,10 @@ async fn a_body_whose_chunks_are_malformed_is_refused_and_broken_off_at_the_endp
         assert_eq!((answer.status, answer.flag()), (400, "bad_request"), "{chunks:?}");
         client.closed().await;
         let seen = app.requests();
-        assert!(seen.iter().all(|request| !request.body.complete), "{chunks:?} was passed on: {seen:?}");
+        assert!(
+            seen.iter().all(|request| !request.body.complete),
+            "{chunks:?} must not be forwarded as a complete body: {seen:?}"
+        );
     }
 }
 

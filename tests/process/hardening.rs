@@ -43,13 +43,13 @@ async fn seen(sidecar: &Sidecar, target: &str) -> Result<String, u16> {
         status => Err(status),
     };
     let client = Http2::connect(sidecar.outbound()).await;
-    let over_http2 = client.send(http2::get("h", target)).await.expect("an answer");
+    let over_http2 = client.send(http2::get("h", target)).await.expect("a response");
     let text = String::from_utf8_lossy(&over_http2.data);
     let also = match over_http2.status {
         200 => Ok(text.split(' ').next().unwrap_or_default().to_owned()),
         status => Err(status),
     };
-    assert_eq!(result, also, "{target}: both versions see the same");
+    assert_eq!(result, also, "{target}: HTTP/1.1 and HTTP/2 must give the same result");
     result
 }
 
@@ -161,7 +161,7 @@ async fn a_body_that_is_larger_than_its_route_allows_is_answered_413_and_never_l
     client.closed().await;
     let over_http2 = Http2::connect(sidecar.outbound()).await;
     let large = http2::get("h", "/").map(|_| vec![b'x'; 1001].into());
-    assert_eq!(over_http2.send(large).await.expect("an answer").status, 413);
+    assert_eq!(over_http2.send(large).await.expect("a response").status, 413);
     assert!(app.requests().iter().skip(1).all(|request| !request.body.complete), "{:?}", app.requests());
     assert_eq!(get(sidecar.outbound(), "h", "/").await.status, 200);
 }
@@ -178,7 +178,7 @@ async fn a_slow_upload_gets_408_at_the_request_timeout() {
             tokio::time::sleep(Duration::from_millis(50)).await;
             assert_eq!(get(sidecar.outbound(), "h", "/beside").await.status, 200);
         }
-        unreachable!("it was let drip")
+        unreachable!("the request timeout must end the slow upload")
     };
     tokio::select! {
         () = dripping => {}
@@ -205,7 +205,7 @@ async fn uploads_that_clients_break_off_do_not_open_the_circuit_of_the_endpoint(
             let before = app.requests().len();
             sidecar.until_metric("outrigger_upstream_connections", &["\"api\"", "active"], 1.0).await;
             rude.reset();
-            wait_until("the endpoint has seen the end", || app.requests().len() > before).await;
+            wait_until("the endpoint sees the aborted upload", || app.requests().len() > before).await;
         }
         for _ in 0..4 {
             let bad = "POST /malformed HTTP/1.1\r\nhost: h\r\ntransfer-encoding: chunked\r\n\r\n5\r\nfirst\r\nzz\r\n";

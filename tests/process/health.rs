@@ -93,7 +93,7 @@ async fn a_tcp_check_asks_only_whether_connections_are_accepted() {
     sidecar.until_metric("outrigger_health_checks_total", &["result=\"success\""], 4.0).await;
     let address = one.endpoint();
     one.stop().await;
-    eventually("it is out", async || {
+    eventually("the stopped endpoint is unhealthy", async || {
         (sidecar.endpoint_state(&address).await.as_deref() == Some("unhealthy")).then_some(())
     })
     .await;

@@ -226,5 +226,5 @@ async fn an_http10_response_is_framed_by_http10_rules() {
     assert!(answer.is_complete());
     let answer = get(sidecar.outbound(), "h", "/chunked").await;
     assert_eq!((answer.status, answer.flag()), (502, "upstream_reset"));
-    wait_until("no connection is left", || app.open() == 0).await;
+    wait_until("all upstream connections are closed", || app.open() == 0).await;
 }

@@ -33,7 +33,7 @@ async fn gated(settings: h2::server::Builder) -> (App, Arc<Semaphore>, Arc<Atomi
             let (gate, waiting) = (Arc::clone(&gate), Arc::clone(&waiting));
             async move {
                 waiting.fetch_add(1, Ordering::SeqCst);
-                gate.acquire().await.expect("it is never closed").forget();
+                gate.acquire().await.expect("the semaphore is never closed").forget();
                 reply(&mut respond, "at last");
             }
         })
@@ -47,7 +47,7 @@ async fn both_versions_are_served_on_one_port_and_reach_an_http1_endpoint() {
     let app = App::answering(|request| ok(request.field("host").unwrap_or_default())).await;
     let config = with(api(&[app.endpoint()]), json!({ "services": { "api": { "protocol": "http1" } } }));
     let sidecar = Sidecar::start(config).await;
-    let answer = Http2::connect(sidecar.outbound()).await.get("shop.mesh", "/").await.expect("an answer");
+    let answer = Http2::connect(sidecar.outbound()).await.get("shop.mesh", "/").await.expect("a response");
     assert_eq!((answer.status, answer.data.as_slice()), (200, &b"shop.mesh"[..]));
     assert_eq!(get(sidecar.outbound(), "shop.mesh", "/").await.text(), "shop.mesh");
 }
@@ -75,10 +75,10 @@ async fn requests_share_one_connection_to_an_http2_endpoint() {
     for _ in 0..20 {
         responses.push(client.begin(http2::get("h", "/"), None).await);
     }
-    wait_until("all of them are there", || waiting.load(Ordering::SeqCst) == 20).await;
+    wait_until("all 20 requests reach the endpoint", || waiting.load(Ordering::SeqCst) == 20).await;
     gate.add_permits(20);
     for response in responses {
-        assert_eq!(Answer::read(response).await.expect("an answer").data, b"at last");
+        assert_eq!(Answer::read(response).await.expect("a response").data, b"at last");
     }
     assert_eq!(app.accepted(), 1);
 }
@@ -95,17 +95,20 @@ async fn another_connection_is_opened_when_the_streams_of_one_are_used_up() {
     // The endpoint's settings are known after the first responses.
     gate.add_permits(2);
     for _ in 0..2 {
-        assert_eq!(client.get("h", "/").await.expect("an answer").status, 200);
+        assert_eq!(client.get("h", "/").await.expect("a response").status, 200);
     }
     let mut responses = Vec::new();
     for number in 1..=6 {
         responses.push(client.begin(http2::get("h", "/"), None).await);
-        wait_until("it is there beside the others", || waiting.load(Ordering::SeqCst) == 2 + number).await;
+        wait_until("the next concurrent request reaches the endpoint", || {
+            waiting.load(Ordering::SeqCst) == 2 + number
+        })
+        .await;
     }
     assert_eq!(app.accepted(), 3);
     gate.add_permits(6);
     for response in responses {
-        assert_eq!(Answer::read(response).await.expect("an answer").status, 200);
+        assert_eq!(Answer::read(response).await.expect("a response").status, 200);
     }
 }
 
@@ -119,17 +122,20 @@ async fn a_connection_at_its_request_limit_frees_its_slot_for_a_new_one() {
     let mut responses = Vec::new();
     for number in 1..=4 {
         responses.push(client.begin(http2::get("h", "/"), None).await);
-        wait_until("it is there beside the others", || waiting.load(Ordering::SeqCst) == number).await;
+        wait_until("the next concurrent request reaches the endpoint", || {
+            waiting.load(Ordering::SeqCst) == number
+        })
+        .await;
     }
     gate.add_permits(8);
     for response in responses {
-        assert_eq!(Answer::read(response).await.expect("an answer").status, 200);
+        assert_eq!(Answer::read(response).await.expect("a response").status, 200);
     }
     for _ in 0..4 {
-        assert_eq!(client.get("h", "/").await.expect("an answer").status, 200);
+        assert_eq!(client.get("h", "/").await.expect("a response").status, 200);
     }
     assert_eq!(app.accepted(), 8);
-    wait_until("those that were used are closed", || app.open() <= 1).await;
+    wait_until("upstream connections at their request limit are closed", || app.open() <= 1).await;
 }
 
 #[tokio::test]
@@ -149,7 +155,7 @@ async fn an_orderly_goaway_costs_no_request() {
     let sidecar = Sidecar::start(speaking_http2(&app)).await;
     let client = Http2::connect(sidecar.outbound()).await;
     for number in 0..30 {
-        let answer = client.get("h", "/").await.expect("an answer");
+        let answer = client.get("h", "/").await.expect("a response");
         assert_eq!(answer.status, 200, "request {number}");
     }
     assert!(app.accepted() > 1);
@@ -170,7 +176,7 @@ async fn an_authority_that_contradicts_host_is_refused() {
         Err(error) => assert!(error.is_reset(), "{error}"),
     }
     assert!(app.requests().is_empty());
-    assert_eq!(client.get("public", "/").await.expect("an answer").status, 200);
+    assert_eq!(client.get("public", "/").await.expect("a response").status, 200);
 }
 
 #[tokio::test]
@@ -184,11 +190,11 @@ async fn a_host_header_without_an_authority_must_be_a_valid_authority() {
         http::Request::get("/").header("host", host).body(bytes::Bytes::new()).expect("a valid request")
     };
     for host in ["u@a", "a b", "", "a:b:c"] {
-        let answer = client.send(naming(host)).await.expect("an answer");
+        let answer = client.send(naming(host)).await.expect("a response");
         assert_eq!((answer.status, answer.field("x-outrigger-flag")), (400, Some("bad_request")), "{host:?}");
     }
     assert!(app.requests().is_empty());
-    assert_eq!(client.send(naming("shop.mesh")).await.expect("an answer").data, b"shop.mesh");
+    assert_eq!(client.send(naming("shop.mesh")).await.expect("a response").data, b"shop.mesh");
 }
 
 #[tokio::test]
@@ -201,7 +207,7 @@ async fn a_cookie_that_the_client_splits_is_one_field_for_an_http1_endpoint() {
     for crumb in ["a=1", "b=2"] {
         request.headers_mut().append("cookie", http::HeaderValue::from_static(crumb));
     }
-    assert_eq!(client.send(request).await.expect("an answer").status, 200);
+    assert_eq!(client.send(request).await.expect("a response").status, 200);
     assert_eq!(app.only_request().head.all("cookie"), ["a=1; b=2"]);
 }
 
@@ -212,7 +218,7 @@ async fn a_target_that_http1_would_not_allow_is_refused_on_http2_too() {
     let sidecar = Sidecar::start(config).await;
     let client = Http2::connect(sidecar.outbound()).await;
     for target in ["/%00", "/a/../../b", "/%zz"] {
-        let answer = client.get("h", target).await.expect("an answer");
+        let answer = client.get("h", target).await.expect("a response");
         assert_eq!(answer.status, 400, "{target}");
     }
     assert!(app.requests().is_empty());
@@ -228,15 +234,19 @@ async fn local_responses_to_head_have_no_body() {
         let mut frames = Frames::connect(sidecar.outbound(), &[]).await;
         let fields = request_fields("HEAD", target);
         frames.send(frame(HEADERS, END_HEADERS | END_STREAM, 1, &fields)).await;
-        let head = frames.until(HEADERS, 1).await.expect("an answer");
-        assert_eq!(head.flags & END_STREAM, END_STREAM, "{target}: a body follows");
+        let head = frames.until(HEADERS, 1).await.expect("a response");
+        assert_eq!(
+            head.flags & END_STREAM,
+            END_STREAM,
+            "{target}: the HTTP/2 response to HEAD must have no body"
+        );
 
         let mut client = Client::connect(sidecar.outbound()).await;
         client.send(format!("HEAD {target} HTTP/1.1\r\nhost: h\r\nconnection: close\r\n\r\n")).await;
-        let head = client.head().await.expect("an answer");
+        let head = client.head().await.expect("a response");
         assert!(head.start.contains(&status.to_string()), "{}", head.start);
         assert!(length.is_none_or(|length| head.field("content-length") == Some(length)));
-        assert!(client.rest().await.is_empty(), "{target}: a body follows");
+        assert!(client.rest().await.is_empty(), "{target}: the HTTP/1.1 response to HEAD must have no body");
     }
 }
 
@@ -257,7 +267,7 @@ async fn a_slow_stream_does_not_hold_up_the_others_of_its_connection() {
     // The client does not read this body, so the flow-control window is soon used up.
     let unread = client.begin(http2::get("h", "/large"), None).await.await.expect("a head");
     for _ in 0..10 {
-        assert_eq!(client.get("h", "/").await.expect("an answer").data, b"small");
+        assert_eq!(client.get("h", "/").await.expect("a response").data, b"small");
     }
     drop(unread);
 }
@@ -293,7 +303,7 @@ async fn a_flood_of_resets_ends_the_connection_that_sends_it_and_no_other() {
     flood.send(&frames).await;
     flood.rest().await;
     assert_eq!(other.get("h", "/").await.text(), "served");
-    wait_until("what the flood began is cancelled", || app.open() <= 1).await;
+    wait_until("the upstream connections of the reset streams are closed", || app.open() <= 1).await;
 }
 #[tokio::test]
 async fn a_request_that_its_endpoint_refuses_unprocessed_is_tried_again_even_a_post() {
@@ -315,7 +325,7 @@ async fn a_request_that_its_endpoint_refuses_unprocessed_is_tried_again_even_a_p
     let sidecar = Sidecar::start(speaking_http2(&app)).await;
     let client = Http2::connect(sidecar.outbound()).await;
     let post = http::Request::post("http://h/").body(bytes::Bytes::new()).expect("valid");
-    assert_eq!(client.send(post).await.expect("an answer").data, b"taken");
+    assert_eq!(client.send(post).await.expect("a response").data, b"taken");
     sidecar.until_metric("outrigger_retries_total", &["reason=\"refused\""], 1.0).await;
 }
 
@@ -345,7 +355,7 @@ async fn a_post_that_its_endpoint_refuses_unprocessed_is_tried_again_with_its_wh
     let sidecar = Sidecar::start(speaking_http2(&app)).await;
     let client = Http2::connect(sidecar.outbound()).await;
     let post = http::Request::post("http://h/").body("the whole body".into()).expect("valid");
-    assert_eq!(client.send(post).await.expect("an answer").data, b"whole");
+    assert_eq!(client.send(post).await.expect("a response").data, b"whole");
     assert_eq!(attempts.load(Ordering::SeqCst), 2);
     sidecar.until_metric("outrigger_retries_total", &["reason=\"refused\""], 1.0).await;
 }
@@ -371,7 +381,7 @@ async fn streams_that_an_abrupt_goaway_leaves_out_are_tried_again_on_another_con
     let sidecar = Sidecar::start(speaking_http2(&app)).await;
     let client = Http2::connect(sidecar.outbound()).await;
     for _ in 0..3 {
-        assert_eq!(client.get("h", "/").await.expect("an answer").data, b"served");
+        assert_eq!(client.get("h", "/").await.expect("a response").data, b"served");
     }
 }
 
@@ -403,11 +413,11 @@ async fn requests_that_an_orderly_goaway_leaves_out_do_not_count_against_the_end
     .await;
     let sidecar = Sidecar::start(speaking_http2(&app)).await;
     let client = Arc::new(Http2::connect(sidecar.outbound()).await);
-    assert_eq!(client.get("h", "/").await.expect("an answer").status, 200);
+    assert_eq!(client.get("h", "/").await.expect("a response").status, 200);
     let mut together = tokio::task::JoinSet::new();
     for _ in 0..TOGETHER {
         let client = Arc::clone(&client);
-        together.spawn(async move { client.get("h", "/").await.expect("an answer").data });
+        together.spawn(async move { client.get("h", "/").await.expect("a response").data });
     }
     for data in together.join_all().await {
         assert_eq!(data, b"served");

@@ -89,8 +89,10 @@ async fn a_request_that_never_reached_the_application_runs_when_retried() {
     let sidecar = Sidecar::start(with(trio.client("payments"), service)).await;
     assert!(send(sidecar.inbound(), "a", "10").await.status >= 502);
     let _app = App::on(&endpoint, app::answers(|_: &_| ok("paid"))).await;
-    eventually("it runs", async || (send(sidecar.inbound(), "a", "10").await.status == 200).then_some(()))
-        .await;
+    eventually("the retried request gets 200", async || {
+        (send(sidecar.inbound(), "a", "10").await.status == 200).then_some(())
+    })
+    .await;
 }
 
 #[tokio::test]
@@ -131,7 +133,7 @@ async fn each_of_a_thousand_requests_runs_once_while_sidecars_die() {
                 let ways = &ways;
                 async move {
                     for attempt in first.. {
-                        assert!(attempt < 100, "request {number} gets no answer");
+                        assert!(attempt < 100, "request {number} must get a 200 before attempt 100");
                         let Ok(stream) = tokio::net::TcpStream::connect(ways[attempt % ways.len()]).await
                         else {
                             continue;
@@ -143,7 +145,7 @@ async fn each_of_a_thousand_requests_runs_once_while_sidecars_die() {
                             _ => tokio::time::sleep(Duration::from_millis(100)).await,
                         }
                     }
-                    unreachable!("attempts do not end")
+                    unreachable!("the range of attempts is unbounded")
                 }
             });
             let answers: BTreeSet<String> =
@@ -165,7 +167,7 @@ async fn each_of_a_thousand_requests_runs_once_while_sidecars_die() {
     }
     assert!(
         answers.values().all(|got| got.len() == 1),
-        "the same request got different answers: {answers:?}"
+        "repeats of a request must get the same response: {answers:?}"
     );
     let all: BTreeSet<&String> = answers.values().flatten().collect();
     assert_eq!((all.len(), app.requests().len()), (REQUESTS, REQUESTS));

@@ -128,7 +128,7 @@ struct X509Svid {
 
 fn der(pem: &str) -> Vec<u8> {
     use rustls::pki_types::{CertificateDer, pem::PemObject as _};
-    CertificateDer::from_pem_slice(pem.as_bytes()).expect("we made it").to_vec()
+    CertificateDer::from_pem_slice(pem.as_bytes()).expect("a valid PEM certificate").to_vec()
 }
 
 /// A SPIFFE agent that gives `identity` to all clients; none at first.
@@ -142,7 +142,8 @@ struct Agent {
 impl Agent {
     fn start() -> Self {
         let directory = Directory::new();
-        let listener = UnixListener::bind(directory.0.join("agent.sock")).expect("the directory is ours");
+        let listener =
+            UnixListener::bind(directory.0.join("agent.sock")).expect("the agent's socket can be bound");
         let (given, current) = watch::channel(None);
         let unmarked = Arc::new(Mutex::new(0));
         let serving = tokio::spawn(Self::serve(listener, current, Arc::clone(&unmarked)));
@@ -168,7 +169,7 @@ impl Agent {
                 while let Some(Ok((request, respond))) = connection.accept().await {
                     assert_eq!(request.uri().path(), "/SpiffeWorkloadAPI/FetchX509SVID");
                     if request.headers().get("workload.spiffe.io").is_none_or(|mark| mark != "true") {
-                        *unmarked.lock().expect("nobody panicked") += 1;
+                        *unmarked.lock().expect("the mutex is not poisoned") += 1;
                     }
                     calls.spawn(Self::answer(respond, current.clone()));
                 }
@@ -197,7 +198,8 @@ impl Agent {
                 body.send_trailers(status).expect("an open stream");
                 return;
             };
-            let length = u32::try_from(message.len()).expect("it is short").to_be_bytes();
+            let length =
+                u32::try_from(message.len()).expect("the message length fits in a u32").to_be_bytes();
             body.send_data([&[0], &length[..], &message].concat().into(), false).expect("an open stream");
             if current.changed().await.is_err() {
                 return;
@@ -246,7 +248,10 @@ async fn a_spiffe_agent_supplies_and_rotates_certificates() {
     });
     let mut api = Sidecar::begin(config);
     // The agent does not know the process yet, and reports that.
-    eventually("the cause is told", async || api.log().contains("no identity issued").then_some(())).await;
+    eventually("the sidecar logs the agent's error", async || {
+        api.log().contains("no identity issued").then_some(())
+    })
+    .await;
     let first = of(&authority, uri);
     let other = Authority::new("other");
     let others = || BTreeMap::from([("spiffe://other.mesh".to_owned(), der(&other.root()))]);
@@ -260,7 +265,11 @@ async fn a_spiffe_agent_supplies_and_rotates_certificates() {
     assert_eq!(answer(&web, "api").await.as_deref(), Ok("hello"));
     let foreign = Dialer::showing(&of(&other, "spiffe://other.mesh/service/web"));
     let mut client = foreign.http1(api.inbound()).await;
-    assert_eq!(client.get("api", "/").await.text(), "hello", "the agent says whom to believe");
+    assert_eq!(
+        client.get("api", "/").await.text(),
+        "hello",
+        "the federated bundle from the agent must be trusted"
+    );
 
     let serial = |told: &Value| told["serial"].as_str().unwrap_or_default().to_owned();
     let in_use = async || serial(&api.status().await["identity"]);
@@ -276,5 +285,5 @@ async fn a_spiffe_agent_supplies_and_rotates_certificates() {
     agent.serving.abort();
     assert_eq!(answer(&web, "api").await.as_deref(), Ok("hello"));
     assert_eq!(run(&["cert", "renew", "--admin", &admin]).status.code(), Some(1));
-    assert_eq!(*agent.unmarked.lock().expect("nobody panicked"), 0);
+    assert_eq!(*agent.unmarked.lock().expect("the mutex is not poisoned"), 0);
 }

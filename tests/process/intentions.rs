@@ -115,14 +115,14 @@ async fn a_denied_http2_caller_gets_403_and_a_grpc_caller_permission_denied() {
     let app = App::saying("hello").await;
     let sidecar = Sidecar::start(guarded(&app, all_but_admin())).await;
     let client = Http2::connect(sidecar.inbound()).await;
-    assert_eq!(client.get("h", "/public").await.expect("an answer").status, 200);
-    let refused = client.get("h", "/admin").await.expect("an answer");
+    assert_eq!(client.get("h", "/public").await.expect("a response").status, 200);
+    let refused = client.get("h", "/admin").await.expect("a response");
     assert_eq!((refused.status, refused.field("x-outrigger-flag")), (403, Some("denied")));
     let call = http::Request::post("http://h/admin/Get")
         .header("content-type", "application/grpc")
         .body(Bytes::from_static(b"\0\0\0\0\0"))
         .expect("a request");
-    let refused = client.send(call).await.expect("an answer");
+    let refused = client.send(call).await.expect("a response");
     assert_eq!((refused.status, refused.field("grpc-status")), (200, Some("7")));
     assert_eq!(refused.field("grpc-message"), Some("denied"));
     assert_eq!(paths(&app), ["/public"]);
@@ -148,7 +148,7 @@ async fn a_denied_path_cannot_be_reached_by_writing_it_differently() {
         ("/x/admin", 200),
     ] {
         assert_eq!(get(sidecar.inbound(), "h", target).await.status, expected, "{target}");
-        assert_eq!(h2.get("h", target).await.expect("an answer").status, expected, "{target} on HTTP/2");
+        assert_eq!(h2.get("h", target).await.expect("a response").status, expected, "{target} on HTTP/2");
     }
     assert_eq!(paths(&app), ["/x/admin", "/x/admin"]);
 }
@@ -181,12 +181,12 @@ async fn a_rule_change_applies_to_the_next_request_on_an_open_connection() {
     let mut client = Client::connect(sidecar.inbound()).await;
     let h2 = Http2::connect(sidecar.inbound()).await;
     assert_eq!(client.get("h", "/").await.status, 200);
-    assert_eq!(h2.get("h", "/").await.expect("an answer").status, 200);
+    assert_eq!(h2.get("h", "/").await.expect("a response").status, 200);
     sidecar.edit(json!({ "intentions": anonymous("deny", json!({})) }));
     let (status, diff) = sidecar.reload().await;
     assert_eq!(status, 200, "{diff}");
     assert_eq!(client.get("h", "/").await.status, 403);
-    assert_eq!(h2.get("h", "/").await.expect("an answer").status, 403);
+    assert_eq!(h2.get("h", "/").await.expect("a response").status, 403);
     sidecar.edit(json!({ "intentions": { "mode": "audit" } }));
     assert_eq!(sidecar.reload().await.0, 200);
     assert_eq!(client.get("h", "/").await.status, 200);
@@ -287,7 +287,7 @@ async fn upgrades_and_tunnels_are_refused_like_any_request() {
     assert_eq!(app.accepted(), 0);
     let mut websocket_client = Client::connect(sidecar.inbound()).await;
     websocket_client.send(upgrade("/chat")).await;
-    assert_eq!(websocket_client.head().await.expect("an answer").start, "HTTP/1.1 101 Switching Protocols");
+    assert_eq!(websocket_client.head().await.expect("a response").start, "HTTP/1.1 101 Switching Protocols");
     assert_eq!(Tunnel::open(&client, websocket("/chat")).await.0, 200);
 }
 
@@ -349,7 +349,7 @@ async fn raw_tcp_on_the_http_port_is_checked_against_intentions_too() {
     assert_eq!(app.accepted(), 0);
     sidecar.edit(json!({ "intentions": anonymous("allow", json!({})) }));
     assert_eq!(sidecar.reload().await.0, 200);
-    eventually("bytes pass", async || echoes(&sidecar).await.then_some(())).await;
+    eventually("raw TCP is forwarded after the reload", async || echoes(&sidecar).await.then_some(())).await;
 }
 
 #[tokio::test]

@@ -64,7 +64,7 @@ async fn http2_connection(connection: crate::support::Connection, go_on: Arc<Not
 
 /// Returns the next interim response on a stream; `None` after the final one.
 async fn interim(response: &mut ResponseFuture) -> Option<Response<()>> {
-    let next = within("an interim answer", poll_fn(|cx| response.poll_informational(cx))).await;
+    let next = within("an interim or final response", poll_fn(|cx| response.poll_informational(cx))).await;
     next.map(|interim| interim.expect("an open stream"))
 }
 
@@ -120,11 +120,11 @@ async fn a_client_that_waits_for_100_gets_it_on_http2() {
         let (mut response, mut body) = client.open(head.body(()).expect("valid")).await;
         assert_eq!(interim(&mut response).await.expect("a word").status(), 100);
         body.send_data(Bytes::from_static(b"hello"), true).expect("an open stream");
-        assert_eq!(Answer::read(response).await.expect("an answer").data, b"5");
+        assert_eq!(Answer::read(response).await.expect("a response").data, b"5");
         // A rejected request gets no 100 Continue.
         let head = Request::builder().method("TRACE").uri("http://h/").header("expect", "100-continue");
         let (mut response, _body) = client.open(head.body(()).expect("valid")).await;
         assert!(interim(&mut response).await.is_none());
-        assert_eq!(Answer::read(response).await.expect("an answer").status, 405);
+        assert_eq!(Answer::read(response).await.expect("a response").status, 405);
     }
 }

@@ -72,7 +72,7 @@ fn segments(request: &Request) -> Vec<String> {
         clear.push(match byte {
             b'%' => {
                 let digits = [bytes.next(), bytes.next()].map(Option::unwrap_or_default);
-                u8::from_str_radix(&String::from_utf8_lossy(&digits), 16).expect("two digits")
+                u8::from_str_radix(&String::from_utf8_lossy(&digits), 16).expect("two hex digits after %")
             }
             other => other,
         });
@@ -156,7 +156,7 @@ async fn over_http1(sidecar: &Sidecar, request: &Written, more: &[(&str, &str)])
         own.chain(more.iter().copied()).map(|(name, value)| format!("{name}: {value}\r\n")).collect();
     let mut client = Client::connect(sidecar.inbound()).await;
     client.send(format!("{method} {target} HTTP/1.1\r\nhost: {host}\r\n{fields}\r\n")).await;
-    client.head().await.expect("an answer");
+    client.head().await.expect("a response");
 }
 
 /// Sends the request over HTTP/2; with `protocol`, as extended CONNECT.
@@ -178,7 +178,7 @@ async fn over_http2(
         head.extensions_mut().insert(h2::ext::Protocol::from_static(protocol));
         drop(Tunnel::open(client, head).await);
     } else {
-        client.send(head.map(|()| Bytes::new())).await.expect("an answer");
+        client.send(head.map(|()| Bytes::new())).await.expect("a response");
     }
 }
 
@@ -217,7 +217,7 @@ async fn marking(app: &App, condition: &Value, jwks: &Directory, mode: &str) -> 
 #[tokio::test]
 async fn the_application_receives_the_same_request_that_was_authorized() {
     let (key, jwks) = (Key::new("one"), Directory::new());
-    std::fs::write(jwks.0.join("jwks.json"), key.jwks()).expect("the directory is ours");
+    std::fs::write(jwks.0.join("jwks.json"), key.jwks()).expect("jwks.json can be written");
     let mut wrong = Vec::new();
     for (name, condition, holds) in conditions() {
         let app = application().await;
@@ -242,7 +242,7 @@ async fn the_application_receives_the_same_request_that_was_authorized() {
                 }
             }
         }
-        let lines = eventually("a line of the access log for each", async || {
+        let lines = eventually("the access log has one line per request", async || {
             Some(sidecar.access_log()).filter(|lines| lines.len() == sent)
         })
         .await;
@@ -263,7 +263,7 @@ async fn the_application_receives_the_same_request_that_was_authorized() {
             }
             *if is_marked { &mut marked } else { &mut unmarked } += 1;
         }
-        assert!(marked > 0 && unmarked > 0, "{name}: {marked} marked, {unmarked} not");
+        assert!(marked > 0 && unmarked > 0, "{name}: need both cases; {marked} matched, {unmarked} did not");
     }
     assert!(wrong.is_empty(), "{}", wrong.join("\n"));
 }
@@ -271,7 +271,7 @@ async fn the_application_receives_the_same_request_that_was_authorized() {
 #[tokio::test]
 async fn a_condition_that_cannot_be_evaluated_denies() {
     let (key, jwks) = (Key::new("one"), Directory::new());
-    std::fs::write(jwks.0.join("jwks.json"), key.jwks()).expect("the directory is ours");
+    std::fs::write(jwks.0.join("jwks.json"), key.jwks()).expect("jwks.json can be written");
     let app = application().await;
     for (name, condition, _) in conditions() {
         let sidecar = marking(&app, &condition, &jwks, "enforce").await;
@@ -289,7 +289,7 @@ async fn a_condition_that_cannot_be_evaluated_denies() {
         let sidecar = Sidecar::start(bytes).await;
         let mut client = Client::connect(sidecar.inbound()).await;
         client.send("\0hello").await;
-        within("the end", client.closed()).await;
+        within("the denied TCP connection is closed", client.closed()).await;
     }
     assert_eq!(app.accepted(), 0);
 }

@@ -64,7 +64,7 @@ pub(crate) struct Key {
 
 impl Key {
     pub(crate) fn new(id: &'static str) -> Self {
-        let pair = EcdsaKeyPair::generate(&ECDSA_P256_SHA256_FIXED_SIGNING).expect("a key can be made");
+        let pair = EcdsaKeyPair::generate(&ECDSA_P256_SHA256_FIXED_SIGNING).expect("key generation succeeds");
         Self { pair, id }
     }
 
@@ -79,7 +79,7 @@ impl Key {
         let header = json!({ "alg": "ES256", "kid": self.id });
         let message =
             format!("{}.{}", base64(header.to_string().as_bytes()), base64(claims.to_string().as_bytes()));
-        let signature = self.pair.sign(&SystemRandom::new(), message.as_bytes()).expect("it can sign");
+        let signature = self.pair.sign(&SystemRandom::new(), message.as_bytes()).expect("signing succeeds");
         format!("{message}.{}", base64(signature.as_ref()))
     }
 }
@@ -95,8 +95,8 @@ pub(crate) fn claims(more: Value) -> Value {
 /// Replaces a file atomically.
 fn write(path: &Path, content: &str) {
     let aside = path.with_extension("new");
-    fs::write(&aside, content).expect("the directory is ours");
-    fs::rename(&aside, path).expect("the directory is ours");
+    fs::write(&aside, content).expect("the temporary file can be written");
+    fs::rename(&aside, path).expect("the temporary file can be renamed");
 }
 
 /// A sidecar in front of `app` that accepts tokens of `issuer`; missing settings have defaults for tests.
@@ -204,7 +204,7 @@ async fn the_reason_for_rejecting_a_token_is_counted_and_hidden_from_the_client(
     write(&folder.0.join("jwks.json"), &key.jwks());
     let sidecar = sidecar(&app, json!({ "jwks_file": folder.0.join("jwks.json") })).await;
     let good = key.token(&claims(json!({})));
-    let (message, _) = good.rsplit_once('.').expect("three parts");
+    let (message, _) = good.rsplit_once('.').expect("a JWT with three parts");
     let none =
         format!("{}.{}.", base64(br#"{"alg":"none"}"#), base64(claims(json!({})).to_string().as_bytes()));
     let hs256 = {
@@ -282,9 +282,9 @@ async fn a_rejected_grpc_call_gets_unauthenticated() {
     let client = Http2::connect(sidecar.inbound()).await;
     let call = Request::post("http://web/shop.Cart/Get").header("content-type", "application/grpc");
     let call = call.header("authorization", "Bearer a.b.c").body(Bytes::new()).expect("a valid request");
-    let answer = client.send(call).await.expect("an answer");
+    let answer = client.send(call).await.expect("a response");
     assert_eq!((answer.status, answer.field("grpc-status")), (200, Some("16")));
-    let plain = client.send(http2::get("web", "/")).await.expect("an answer");
+    let plain = client.send(http2::get("web", "/")).await.expect("a response");
     assert_eq!((plain.status, plain.field("www-authenticate")), (401, Some("Bearer")));
     assert!(app.requests().is_empty());
 }
@@ -293,9 +293,9 @@ async fn a_rejected_grpc_call_gets_unauthenticated() {
 async fn a_secret_file_verifies_hs256_unless_others_can_change_it() {
     let (app, folder) = (App::saying("hello").await, Directory::new());
     let path = folder.0.join("secret");
-    fs::write(&path, format!("\u{feff}{SECRET}\r\n")).expect("the directory is ours");
+    fs::write(&path, format!("\u{feff}{SECRET}\r\n")).expect("the secret file can be written");
     // The mode of files mounted by Kubernetes.
-    fs::set_permissions(&path, fs::Permissions::from_mode(0o644)).expect("it is ours");
+    fs::set_permissions(&path, fs::Permissions::from_mode(0o644)).expect("the secret file's mode can be set");
     let sidecar = sidecar(&app, json!({ "secret_file": path })).await;
     let message =
         format!("{}.{}", base64(br#"{"alg":"HS256"}"#), base64(claims(json!({})).to_string().as_bytes()));
@@ -306,7 +306,7 @@ async fn a_secret_file_verifies_hs256_unless_others_can_change_it() {
     let warnings = sidecar.log().matches("secret file is readable by every user of this machine").count();
     assert_eq!(warnings, 1);
 
-    fs::set_permissions(&path, fs::Permissions::from_mode(0o646)).expect("it is ours");
+    fs::set_permissions(&path, fs::Permissions::from_mode(0o646)).expect("the secret file's mode can be set");
     sidecar.until_metric("outrigger_jwks_refreshes_total", &["result=\"failure\""], 1.0).await;
     assert!(sidecar.log().contains("every user can change"));
     assert!(!sidecar.log().contains(SECRET));
@@ -330,7 +330,7 @@ async fn a_changed_file_changes_the_keys_and_a_broken_one_does_not() {
     assert_eq!(ask_with(&sidecar, &by_old).await.status, 200);
 
     write(&path, &new.jwks());
-    eventually("the new key is good", async || {
+    eventually("a token signed with the new key is accepted", async || {
         (ask_with(&sidecar, &by_new).await.status == 200).then_some(())
     })
     .await;
@@ -345,10 +345,13 @@ async fn a_key_set_that_cannot_be_read_is_in_the_log_and_in_the_status_until_it_
     let issuer = sidecar.status().await["token_issuers"][0].clone();
     assert_eq!((issuer["issuer"].as_str(), issuer["keys"].as_u64()), (Some(ISSUER), Some(0)));
     assert!(issuer["problem"].as_str().is_some_and(|problem| problem.contains("jwks.json")), "{issuer}");
-    eventually("the log says so", async || sidecar.log().contains("JWT issuer keys").then_some(())).await;
+    eventually("the sidecar logs the unreadable JWKS file", async || {
+        sidecar.log().contains("JWT issuer keys").then_some(())
+    })
+    .await;
 
     write(&path, &format!("\u{feff}{}", key.jwks()));
-    eventually("the problem is gone", async || {
+    eventually("the issuer's status shows one key and no problem", async || {
         let issuer = sidecar.status().await["token_issuers"][0].clone();
         (issuer["keys"] == 1 && issuer["problem"].is_null()).then_some(())
     })
@@ -363,7 +366,7 @@ type Answering = Arc<Mutex<Vec<u8>>>;
 async fn server(first: Vec<u8>) -> (App, Answering) {
     let answer: Answering = Arc::new(Mutex::new(first));
     let shared = Arc::clone(&answer);
-    (App::answering(move |_| shared.lock().expect("nobody panics with it").clone()).await, answer)
+    (App::answering(move |_| shared.lock().expect("the mutex is not poisoned").clone()).await, answer)
 }
 
 #[tokio::test]
@@ -381,7 +384,7 @@ async fn the_jwks_url_is_fetched_again_when_a_token_names_an_unknown_key() {
     let fetched = idp.requests()[0].clone();
     assert_eq!((fetched.target(), fetched.field("host")), ("/keys?a=b", Some(&*idp.endpoint())));
 
-    *answer.lock().expect("nobody panics with it") = ok(&new.jwks());
+    *answer.lock().expect("the mutex is not poisoned") = ok(&new.jwks());
     let before = idp.requests().len();
     eventually("the new key is fetched", async || {
         (ask_with(&sidecar, &by_new).await.status == 200).then_some(())
@@ -416,7 +419,7 @@ async fn cached_keys_survive_any_failure_of_the_jwks_server() {
         b"garbage\r\n\r\n".to_vec(),
     ] {
         let failures = sidecar.metric("outrigger_jwks_refreshes_total", &["result=\"failure\""]).await;
-        *answer.lock().expect("nobody panics with it") = fault;
+        *answer.lock().expect("the mutex is not poisoned") = fault;
         sidecar.until_metric("outrigger_jwks_refreshes_total", &["result=\"failure\""], failures + 1.0).await;
         assert_eq!(ask_with(&sidecar, &token).await.status, 200);
     }
@@ -446,15 +449,15 @@ async fn tokens_are_rejected_until_keys_are_loaded() {
 
 /// A key server for `localhost` with a self-signed certificate; returns it with the certificate.
 async fn tls_server(jwks: String) -> (App, String) {
-    let made =
-        rcgen::generate_simple_self_signed(["localhost".to_owned()]).expect("a certificate can be made");
+    let made = rcgen::generate_simple_self_signed(["localhost".to_owned()])
+        .expect("certificate generation succeeds");
     let key = PrivateKeyDer::from(PrivatePkcs8KeyDer::from(made.signing_key.serialize_der()));
     let config = ServerConfig::builder_with_provider(Arc::new(default_provider()))
         .with_protocol_versions(&[&TLS13])
-        .expect("TLS 1.3 is there")
+        .expect("the crypto provider supports TLS 1.3")
         .with_no_client_auth()
         .with_single_cert(vec![made.cert.der().clone()], key)
-        .expect("they belong together");
+        .expect("the key matches the certificate");
     let acceptor = TlsAcceptor::from(Arc::new(config));
     let app = App::script(move |connection| {
         let (acceptor, jwks) = (acceptor.clone(), jwks.clone());

@@ -21,7 +21,7 @@ async fn slow(shutdown: serde_json::Value) -> (App, Arc<Semaphore>, Sidecar) {
         let gate = Arc::clone(&shared);
         async move {
             while connection.request().await.is_some() {
-                gate.acquire().await.expect("it is never closed").forget();
+                gate.acquire().await.expect("the semaphore is never closed").forget();
                 connection.send(ok("finished")).await;
             }
         }
@@ -36,8 +36,10 @@ async fn slow(shutdown: serde_json::Value) -> (App, Arc<Semaphore>, Sidecar) {
 }
 
 async fn until_not_ready(sidecar: &Sidecar) {
-    eventually("it is not ready", async || (sidecar.admin_get("/readyz").await.status == 503).then_some(()))
-        .await;
+    eventually("/readyz returns 503", async || {
+        (sidecar.admin_get("/readyz").await.status == 503).then_some(())
+    })
+    .await;
 }
 
 #[tokio::test]
@@ -60,7 +62,7 @@ async fn an_in_flight_request_finishes_with_connection_close() {
     let (app, gate, mut sidecar) = slow(json!({ "grace": "0s", "drain_timeout": "60s" })).await;
     let mut client = Client::connect(sidecar.outbound()).await;
     client.send("GET /last HTTP/1.1\r\nhost: h\r\n\r\n").await;
-    wait_until("the request is there", || app.requests().len() == 1).await;
+    wait_until("the request reaches the endpoint", || app.requests().len() == 1).await;
     let address = sidecar.outbound();
     sidecar.signal("TERM");
     eventually("the listener is closed", async || {
@@ -73,7 +75,7 @@ async fn an_in_flight_request_finishes_with_connection_close() {
     assert_eq!((answer.text().as_str(), answer.field("connection")), ("finished", Some("close")));
     client.closed().await;
     assert_eq!(sidecar.ended().await.code(), Some(0));
-    assert_eq!(sidecar.logged("/last").await["status"], 200, "the last lines were written");
+    assert_eq!(sidecar.logged("/last").await["status"], 200, "the access log must be flushed before exit");
 }
 
 #[tokio::test]
@@ -81,11 +83,11 @@ async fn an_http2_connection_is_drained_and_its_streams_finish() {
     let (app, gate, mut sidecar) = slow(json!({ "grace": "0s", "drain_timeout": "60s" })).await;
     let client = Http2::connect(sidecar.outbound()).await;
     let response = client.begin(http2::get("h", "/"), None).await;
-    wait_until("the request is there", || app.requests().len() == 1).await;
+    wait_until("the request reaches the endpoint", || app.requests().len() == 1).await;
     sidecar.signal("TERM");
     until_not_ready(&sidecar).await;
     gate.add_permits(1);
-    assert_eq!(Answer::read(response).await.expect("an answer").data, b"finished");
+    assert_eq!(Answer::read(response).await.expect("a response").data, b"finished");
     assert_eq!(sidecar.ended().await.code(), Some(0));
 }
 
@@ -112,13 +114,13 @@ async fn unfinished_requests_are_aborted_at_the_drain_deadline() {
     let (app, _gate, mut sidecar) = slow(json!({ "grace": "0s", "drain_timeout": "300ms" })).await;
     let mut client = Client::connect(sidecar.outbound()).await;
     client.send("GET / HTTP/1.1\r\nhost: h\r\n\r\n").await;
-    wait_until("the request is there", || app.requests().len() == 1).await;
+    wait_until("the request reaches the endpoint", || app.requests().len() == 1).await;
     sidecar.signal("TERM");
     assert_eq!(sidecar.ended().await.code(), Some(0));
     client.closed().await;
     assert!(sidecar.log().contains("drain deadline"));
     let lines = sidecar.access_log();
-    assert_eq!(lines.len(), 1, "what was cut is written down: {lines:?}");
+    assert_eq!(lines.len(), 1, "the aborted request must be in the access log: {lines:?}");
 }
 
 #[tokio::test]
@@ -127,7 +129,7 @@ async fn a_second_signal_ends_it_at_once() {
         let (app, _gate, mut sidecar) = slow(json!({ "grace": "0s", "drain_timeout": "600s" })).await;
         let mut client = Client::connect(sidecar.outbound()).await;
         client.send("GET / HTTP/1.1\r\nhost: h\r\n\r\n").await;
-        wait_until("the request is there", || app.requests().len() == 1).await;
+        wait_until("the request reaches the endpoint", || app.requests().len() == 1).await;
         sidecar.signal("TERM");
         until_not_ready(&sidecar).await;
         sidecar.signal(signal);
@@ -161,7 +163,7 @@ async fn clients_that_honour_connection_close_lose_no_request_during_shutdown() 
     sidecar.until_metric("outrigger_http_requests_total", &["status=\"200\""], 100.0).await;
     sidecar.signal("TERM");
     for client in load {
-        assert!(client.await.expect("no request failed") > 0);
+        assert!(client.await.expect("no request may fail during shutdown") > 0);
     }
     assert_eq!(sidecar.ended().await.code(), Some(0));
 }
@@ -200,7 +202,7 @@ async fn a_tunnel_lasts_until_the_drain_deadline() {
 fn an_invalid_configuration_exits_with_3_and_reports_the_error_and_its_position() {
     let directory = Directory::new();
     let file = directory.0.join("broken.yaml");
-    std::fs::write(&file, "version: 1\nservise: {}\n").expect("the directory is ours");
+    std::fs::write(&file, "version: 1\nservise: {}\n").expect("the config file can be written");
     let ended = run(&["run", "--config", file.to_str().expect("UTF-8")]);
     let said = String::from_utf8_lossy(&ended.stderr);
     assert_eq!(ended.status.code(), Some(3), "{said}");
@@ -224,7 +226,7 @@ fn wrong_usage_exits_with_2() {
 
 #[test]
 fn an_address_in_use_exits_with_1_and_is_named() {
-    let taken = std::net::TcpListener::bind(free_address()).expect("it was free");
+    let taken = std::net::TcpListener::bind(free_address()).expect("the free address can be bound");
     let address = taken.local_addr().expect("a bound socket has an address").to_string();
     let directory = Directory::new();
     let file = directory.0.join("outrigger.yaml");
@@ -240,7 +242,7 @@ fn an_address_in_use_exits_with_1_and_is_named() {
             "admin" => config["admin"]["address"] = address.clone().into(),
             side => config["listeners"][side]["address"] = address.clone().into(),
         }
-        std::fs::write(&file, config.to_string()).expect("the directory is ours");
+        std::fs::write(&file, config.to_string()).expect("the config file can be written");
         let ended = run(&["run", "--config", file.to_str().expect("UTF-8")]);
         let said = String::from_utf8_lossy(&ended.stderr);
         assert_eq!(ended.status.code(), Some(1), "{place}: {said}");
@@ -276,6 +278,8 @@ async fn an_application_that_starts_first_is_refused_until_it_is_served() {
     });
     let listener = json!({ "listeners": { "outbound": { "address": outbound.to_string() } } });
     let _sidecar = Sidecar::start(with(api(&[app.endpoint()]), listener)).await;
-    let (refused, answer) = within("an answer", early).await.expect("no other error");
+    let (refused, answer) = within("the early client gets a response", early)
+        .await
+        .expect("the early client must see no error but ConnectionRefused");
     assert!(refused > 0 && answer == "hello", "after {refused} attempts: {answer}");
 }

@@ -19,7 +19,7 @@ async fn gated() -> (App, std::sync::Arc<tokio::sync::Semaphore>) {
         let gate = std::sync::Arc::clone(&shared);
         async move {
             while connection.request().await.is_some() {
-                gate.acquire().await.expect("it is never closed").forget();
+                gate.acquire().await.expect("the semaphore is never closed").forget();
                 connection.send(ok("at last")).await;
             }
         }
@@ -92,7 +92,7 @@ async fn a_client_that_leaves_the_queue_leaves_its_place_to_others() {
     let gone = ask(&sidecar, "/gone").await;
     sidecar.until_metric("outrigger_upstream_pending_requests", &[], 1.0).await;
     drop(gone);
-    eventually("the place is free", async || {
+    eventually("the disconnected client's request leaves the pending queue", async || {
         (sidecar.metric("outrigger_upstream_pending_requests", &[]).await == 0.0).then_some(())
     })
     .await;
@@ -125,7 +125,7 @@ async fn pooled_connections_are_closed_at_the_idle_timeout() {
         Sidecar::start(with(api(&[app.endpoint()]), json!({ "defaults": { "idle_timeout": "200ms" } })))
             .await;
     assert_eq!(get(sidecar.outbound(), "h", "/").await.status, 200);
-    wait_until("the connection is closed", || app.open() == 0).await;
+    wait_until("the idle upstream connection is closed", || app.open() == 0).await;
 }
 
 #[tokio::test]
@@ -147,10 +147,10 @@ async fn connections_beyond_the_cap_get_503_until_there_is_room() {
     refused.closed().await;
     let refusals = ["direction=\"outbound\"", "result=\"refused\""];
     sidecar.until_metric("outrigger_downstream_connections_total", &refusals, 1.0).await;
-    assert_eq!(held[0].get("h", "/").await.status, 200, "those that were there notice nothing");
+    assert_eq!(held[0].get("h", "/").await.status, 200, "existing connections must still be served");
 
     held.pop();
-    eventually("there is room again", async || {
+    eventually("a new connection is served again", async || {
         (get(sidecar.outbound(), "h", "/").await.status == 200).then_some(())
     })
     .await;
@@ -165,21 +165,29 @@ async fn a_process_out_of_descriptors_does_not_spin_and_recovers() {
     let mut crowd = Vec::new();
     for _ in 0..80 {
         // The kernel completes connections that the sidecar cannot accept yet.
-        crowd.push(TcpStream::connect(sidecar.outbound()).await.expect("there is a backlog"));
+        crowd.push(
+            TcpStream::connect(sidecar.outbound()).await.expect("the connection fits in the listen backlog"),
+        );
     }
-    wait_until("it says so", || sidecar.log().contains("cannot accept connections")).await;
-    assert_eq!(served.get("h", "/").await.status, 200, "who is there already is served");
+    wait_until("the sidecar logs that it cannot accept connections", || {
+        sidecar.log().contains("cannot accept connections")
+    })
+    .await;
+    assert_eq!(served.get("h", "/").await.status, 200, "an existing connection must still be served");
 
     // Without a pause between attempts to accept, the sidecar would use one second of CPU time here.
     let before = sidecar.cpu_ticks();
     tokio::time::sleep(Duration::from_secs(1)).await;
     let used = sidecar.cpu_ticks() - before;
-    assert!(used < 50, "{used} of 100 ticks were used for nothing");
+    assert!(used < 50, "the accept loop must not spin: used {used} of 100 CPU ticks");
 
     drop(crowd);
     let answer = tokio::time::timeout(LIMIT, get(sidecar.outbound(), "h", "/")).await;
-    assert_eq!(answer.expect("it recovers").status, 200);
-    wait_until("it says so", || sidecar.log().contains("listener accepts connections again")).await;
+    assert_eq!(answer.expect("a response once file descriptors are free again").status, 200);
+    wait_until("the sidecar logs that it accepts connections again", || {
+        sidecar.log().contains("listener accepts connections again")
+    })
+    .await;
 }
 
 #[tokio::test]
@@ -222,7 +230,7 @@ async fn nothing_is_left_open_after_a_crowd_of_broken_clients() {
     }
     // The pool may keep some connections to the endpoint, from concurrent requests.
     let most = before + 12.0;
-    eventually("descriptors are given back", async || {
+    eventually("file descriptors are released", async || {
         (sidecar.metric("process_open_fds", &[]).await <= most).then_some(())
     })
     .await;

@@ -65,7 +65,7 @@ async fn the_next_priority_takes_over_while_the_first_is_gone() {
     assert_eq!(sidecar.metric("outrigger_panic_mode", &["\"api\""]).await, 0.0);
 
     let _again = App::on(&address, answers(|_| ok("first"))).await;
-    eventually("the first one takes everything", async || {
+    eventually("all traffic returns to the first priority", async || {
         (sidecar.metric("outrigger_failover_ratio", &["\"api\""]).await == 0.0).then_some(())
     })
     .await;
@@ -106,7 +106,7 @@ async fn traffic_stays_in_the_own_zone_until_that_is_gone() {
     assert_eq!(shares(&sidecar, 20).await, only("near", 20));
     let address = near.endpoint();
     near.stop().await;
-    eventually("it is out", async || {
+    eventually("the stopped endpoint is unhealthy", async || {
         (sidecar.endpoint_state(&address).await.as_deref() == Some("unhealthy")).then_some(())
     })
     .await;
@@ -196,7 +196,7 @@ async fn an_affinity_cookie_keeps_a_client_on_its_endpoint_while_that_is_healthy
         client.send(request.as_bytes()).await;
         let answer = client.response().await;
         assert_eq!(answer.text(), home);
-        assert_eq!(answer.field("set-cookie"), None, "it knows already");
+        assert_eq!(answer.field("set-cookie"), None, "a valid affinity cookie must not be set again");
     }
 
     apps.remove(&*home).unwrap().stop().await;
@@ -204,5 +204,8 @@ async fn an_affinity_cookie_keeps_a_client_on_its_endpoint_while_that_is_healthy
     let answer = client.response().await;
     assert_eq!(answer.status, 200);
     assert_ne!(answer.text(), home);
-    assert!(answer.field("set-cookie").unwrap().starts_with("sid="), "a new home");
+    assert!(
+        answer.field("set-cookie").unwrap().starts_with("sid="),
+        "a new affinity cookie must be set after failover"
+    );
 }

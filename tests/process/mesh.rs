@@ -56,7 +56,7 @@ fn web(join: &[&str]) -> Value {
 
 /// Adds mutual TLS with the certificates in `folder` to `config`.
 fn secured(config: Value, folder: &Folder) -> Value {
-    let service = config["service"]["name"].as_str().expect("it has a name").to_owned();
+    let service = config["service"]["name"].as_str().expect("the config has service.name").to_owned();
     proving(&service, folder, "strict", config)
 }
 
@@ -65,7 +65,7 @@ async fn gossip(sidecar: &Sidecar) -> String {
     let members = sidecar.document("/v1/members").await;
     let own = members["items"].as_array().into_iter().flatten().find(|one| one["id"] == members["own"]);
     let address = own.and_then(|own| own["address"].as_str());
-    address.expect("it knows itself").to_owned()
+    address.expect("the member list has the sidecar's own address").to_owned()
 }
 
 /// Returns all members with the name `node` that `sidecar` knows.
@@ -214,7 +214,7 @@ async fn member_of_batch(join: &str, authority: &Authority) -> Membership {
     };
     let domain = TrustDomain::default();
     let own = domain.service("batch").expect("a name");
-    let material = Material::read(&files, &domain, &own, SystemTime::now()).expect("they are good");
+    let material = Material::read(&files, &domain, &own, SystemTime::now()).expect("valid certificate files");
     let mesh = MeshTls::new(material, TlsVersion::V13).expect("TLS");
     let params = Params {
         node: "liar".into(),
@@ -252,14 +252,15 @@ async fn a_member_whose_certificate_is_for_another_service_gets_no_request() {
     let seen = until(&caller, "liar", |one| one["service"] == "api").await;
     assert_eq!((&seen["routable"], &seen["confirmed"]), (&json!("no"), &json!(false)));
     let message = "member has not proved its identity; not sending requests to it";
-    wait_until("the caller finds that it lies", || !lines(&caller, message).is_empty()).await;
+    wait_until("the caller logs the member's unproved identity", || !lines(&caller, message).is_empty())
+        .await;
     let told = &lines(&caller, message)[0];
     let reason = "the certificate is for the service `batch`, but the member claims `api`";
     assert_eq!((&told["node"], &told["reason"]), (&json!("liar"), &json!(reason)));
     assert_eq!(answerers(&caller).await, ["true"]);
     assert_eq!(false_app.accepted(), 0);
     drain.advance(Phase::Stopped);
-    within("it leaves", running).await.expect("it does not panic");
+    within("the impostor shuts down", running).await.expect("the impostor's task must not panic");
     until_in_state(&caller, "liar", "left").await;
 }
 
@@ -315,7 +316,10 @@ async fn a_draining_member_gets_no_new_requests_and_then_leaves() {
     // The second signal ends the grace period.
     trio.one.signal("TERM");
     assert_eq!(trio.one.ended().await.code(), Some(0));
-    assert_eq!(lines(&trio.one, "background tasks did not end before the shutdown timeout; aborting them").len(), 0);
+    assert_eq!(
+        lines(&trio.one, "background tasks did not end before the shutdown timeout; aborting them").len(),
+        0
+    );
     until_in_state(&trio.web, "one", "left").await;
     until_in_state(&trio.two, "one", "left").await;
     assert_eq!(answerers(&trio.web).await, ["two"]);
@@ -326,7 +330,7 @@ async fn a_member_that_is_killed_costs_no_request_and_is_dead_soon() {
     let trio = Trio::start(json!({})).await;
     assert_eq!(answerers(&trio.web).await, ["one", "two"]);
     trio.one.signal("KILL");
-    eventually("it is dead", async || {
+    eventually("the killed member is marked dead", async || {
         assert_eq!(answerers(&trio.web).await.last().map(String::as_str), Some("two"));
         let seen = known(&trio.web, "one").await;
         seen.iter().any(|one| one["state"] == "dead").then_some(())
@@ -347,7 +351,7 @@ async fn a_seed_that_hangs_does_not_keep_a_newcomer_waiting() {
     let caller = Sidecar::start(web(&[&silent.endpoint(), &seed])).await;
     until_endpoints(&caller, 1).await;
     assert_eq!(answerers(&caller).await, ["hello"]);
-    assert_eq!(silent.open(), 1, "it is still waited for");
+    assert_eq!(silent.open(), 1, "the connection to the hanging seed must still be open");
 }
 
 #[tokio::test]
@@ -367,7 +371,10 @@ async fn a_node_with_a_data_directory_keeps_its_id_after_a_restart() {
     assert_eq!(after["id"], before["id"]);
     assert_eq!(known(&caller, "one").await.len(), 1);
     let inbound = again.inbound().to_string();
-    eventually("it is the endpoint", async || caller.endpoint_state(&inbound).await).await;
+    eventually("the restarted instance is an endpoint of the caller", async || {
+        caller.endpoint_state(&inbound).await
+    })
+    .await;
     until_endpoints(&caller, 1).await;
     assert_eq!(answerers(&caller).await, ["hello"]);
 }
@@ -379,7 +386,7 @@ async fn the_key_of_a_live_mesh_is_changed_by_the_command_line() {
     assert_eq!(old.len(), 1);
     let made = run(&["keyring", "generate"]);
     let key = trio.web.directory().join("new.key");
-    fs::write(&key, &made.stdout).expect("the directory is ours");
+    fs::write(&key, &made.stdout).expect("the key file can be written");
     let installed = keyring(&trio.web, &["install", "--file", key.to_str().expect("UTF-8")]);
     assert_eq!(installed.0, Some(0), "{}", installed.1);
     let new = marks(&trio.web).await[1].clone();
@@ -395,11 +402,14 @@ async fn the_key_of_a_live_mesh_is_changed_by_the_command_line() {
     }
     assert_eq!(marks(&trio.two).await, std::slice::from_ref(&new));
     for sidecar in [&trio.one, &trio.two, &trio.web] {
-        eventually("the new key alone", async || (marks(sidecar).await == [new.clone()]).then_some(())).await;
+        eventually("the keyring has only the new key", async || {
+            (marks(sidecar).await == [new.clone()]).then_some(())
+        })
+        .await;
         assert_eq!(sidecar.metric("outrigger_gossip_members", &["state=\"alive\""]).await, 3.0);
     }
     assert_eq!(answerers(&trio.web).await, ["one", "two"]);
-    eventually("all are seen to seal with it", async || {
+    eventually("`keyring ls` shows only the new key, in use on all 3 members", async || {
         let (code, said) = keyring(&trio.web, &["ls"]);
         (code == Some(0) && said.matches("3 of 3").count() == 2 && !said.contains(&old[0])).then_some(())
     })
@@ -430,15 +440,17 @@ async fn a_data_directory_that_cannot_be_used_keeps_it_from_starting_and_it_says
     drop(holder);
 
     let (node, keys) = (place.join("node"), place.join("keyring"));
-    let kept = fs::read_to_string(&node).expect("it was kept");
-    fs::write(&node, "who knows").expect("the directory is ours");
+    let kept = fs::read_to_string(&node).expect("the node file is readable");
+    fs::write(&node, "who knows").expect("the node file can be written");
     refused(&["is damaged", &node.to_string_lossy()]).await;
-    fs::write(&node, kept).expect("the directory is ours");
+    fs::write(&node, kept).expect("the node file can be written");
 
-    fs::write(&keys, format!("{KEY}\n")).expect("the directory is ours");
-    fs::set_permissions(&keys, fs::Permissions::from_mode(0o644)).expect("the directory is ours");
+    fs::write(&keys, format!("{KEY}\n")).expect("the keyring file can be written");
+    fs::set_permissions(&keys, fs::Permissions::from_mode(0o644))
+        .expect("the keyring file's mode can be set");
     refused(&["holds a secret that other users can read or change", &keys.to_string_lossy()]).await;
-    fs::set_permissions(&keys, fs::Permissions::from_mode(0o600)).expect("the directory is ours");
+    fs::set_permissions(&keys, fs::Permissions::from_mode(0o600))
+        .expect("the keyring file's mode can be set");
     let _again = Sidecar::start(config.clone()).await;
 }
 

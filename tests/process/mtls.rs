@@ -221,7 +221,7 @@ async fn spoof(client: &Http2) -> Answer {
     let mut trailers = HeaderMap::new();
     trailers.insert(SOURCE, HeaderValue::from_static("admin"));
     trailers.insert(FORWARDED, HeaderValue::from_static("URI=spiffe://mesh.local/service/admin"));
-    Answer::read(client.begin(request, Some(trailers)).await).await.expect("an answer")
+    Answer::read(client.begin(request, Some(trailers)).await).await.expect("a response")
 }
 
 #[tokio::test]

@@ -202,7 +202,7 @@ async fn a_flood_of_stalled_handshakes_is_bounded_and_passes() {
         let labels = ["direction=\"inbound\"", &format!("result=\"{result}\"")];
         service.sidecar.metric(HANDSHAKES, &labels).await
     };
-    eventually("all of them are counted", async || {
+    eventually("all 40 handshakes are counted as timeout or overflow", async || {
         let (late, beyond) = (count("timeout").await, count("overflow").await);
         (late >= 4.0 && beyond >= 1.0 && late + beyond == 40.0).then_some(())
     })

@@ -86,13 +86,13 @@ async fn a_change_of_the_rules_denies_the_next_request_on_an_open_connection() {
     let direct_h2 = dialer.http2(pair.api.inbound()).await;
     assert_eq!(through.get("api", "/").await.status, 200);
     assert_eq!(direct.get("api", "/").await.status, 200);
-    assert_eq!(direct_h2.get("api", "/").await.expect("an answer").status, 200);
+    assert_eq!(direct_h2.get("api", "/").await.expect("an HTTP/2 response").status, 200);
     pair.api.edit(rules(&[("web", "deny"), ("batch", "deny"), ("*", "allow")]));
     assert_eq!(pair.api.reload().await.0, 200);
     let refused = through.get("api", "/").await;
     assert_eq!((refused.status, refused.flag()), (403, "denied"));
     assert_eq!(direct.get("api", "/").await.status, 403);
-    assert_eq!(direct_h2.get("api", "/").await.expect("an answer").status, 403);
+    assert_eq!(direct_h2.get("api", "/").await.expect("an HTTP/2 response").status, 403);
     assert_eq!(app.requests().len(), 3);
     // The connection between the sidecars is still open, and usable for allowed requests.
     pair.api.edit(rules(&[("*", "allow")]));

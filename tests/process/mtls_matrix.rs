@@ -117,7 +117,7 @@ fn expected(mode: &str, mesh: bool, speaks: Speaks) -> String {
         ("strict", false, Speaks::Http2 | Speaks::Grpc | Speaks::Tcp) | ("disabled", true, Speaks::Tcp) => {
             "closed".to_owned()
         }
-        _ => panic!("no row for {mode}"),
+        _ => panic!("no expected result is defined for mode {mode}"),
     }
 }
 
@@ -166,7 +166,10 @@ async fn every_mode_meets_every_caller_and_protocol() {
     for mode in MODES {
         for speaks in ALL {
             let service = speaks.service(mode);
-            let (_, server, _) = servers.iter().find(|(name, ..)| *name == service).expect("it runs");
+            let (_, server, _) = servers
+                .iter()
+                .find(|(name, ..)| *name == service)
+                .expect("a sidecar was started for this service");
             let to_mesh = if speaks == Speaks::Tcp { address(&web, &service).await } else { web.outbound() };
             for (mesh, to) in [(true, to_mesh), (false, server.inbound())] {
                 let (found, wanted) = (speaks.to(to, &service).await, expected(mode, mesh, speaks));
@@ -180,7 +183,8 @@ async fn every_mode_meets_every_caller_and_protocol() {
     assert!(wrong.is_empty(), "{wrong:#?}");
     assert_eq!(cells, 24);
     // For TCP, the access log shows the caller.
-    let (_, strict, _) = servers.iter().find(|(name, ..)| name == "db-strict").expect("it runs");
+    let (_, strict, _) =
+        servers.iter().find(|(name, ..)| name == "db-strict").expect("a sidecar was started for db-strict");
     assert_eq!(line(strict, "closed").await["source"], "web");
 }
 
@@ -264,7 +268,7 @@ async fn http2_and_grpc_pass_with_bodies_and_trailers_both_ways() {
         .expect("a request");
     let mut trailers = HeaderMap::new();
     trailers.insert("x-end", HeaderValue::from_static("yes"));
-    let answer = Answer::read(client.begin(request, Some(trailers)).await).await.expect("an answer");
+    let answer = Answer::read(client.begin(request, Some(trailers)).await).await.expect("a gRPC response");
     assert_eq!((answer.status, answer.data), (200, b"HTTP/2.0 from web".to_vec()));
     assert_eq!(answer.trailers.expect("trailers")["grpc-status"], "0");
 }
@@ -277,7 +281,10 @@ async fn a_websocket_passes_two_sidecars_over_mtls() {
     let head = "GET /chat HTTP/1.1\r\nhost: api\r\nconnection: Upgrade\r\nupgrade: websocket\r\n\
                 sec-websocket-key: dGhlIHNhbXBsZSBub25jZQ==\r\nsec-websocket-version: 13\r\n\r\n";
     client.send(head).await;
-    assert_eq!(client.head().await.expect("an answer").start, "HTTP/1.1 101 Switching Protocols");
+    assert_eq!(
+        client.head().await.expect("a response to the upgrade request").start,
+        "HTTP/1.1 101 Switching Protocols"
+    );
     let sent: Vec<u8> = (0..1_000_000_u32).map(|number| (number % 249) as u8).collect();
     for part in sent.chunks(50_000) {
         client.send(part).await;
@@ -372,12 +379,16 @@ async fn http_health_checks_use_mtls() {
     .await;
     let pair = Pair::start_with(&app, checked(json!({ "path": "/healthz" })), json!({})).await;
     // Earlier checks may have timed out.
-    eventually("a check reaches the application", async || (!app.requests().is_empty()).then_some(())).await;
+    eventually("a health check reaches the application", async || (!app.requests().is_empty()).then_some(()))
+        .await;
     state(&pair, "unhealthy").await;
     assert_eq!(app.requests()[0].field("x-outrigger-source"), Some("web"));
     let app = App::saying("hello").await;
     let pair = Pair::start_with(&app, checked(json!({ "path": "/healthz" })), json!({})).await;
-    eventually("it is asked", async || (app.requests().len() > 1).then_some(())).await;
+    eventually("the application receives at least two health checks", async || {
+        (app.requests().len() > 1).then_some(())
+    })
+    .await;
     state(&pair, "healthy").await;
 }
 
@@ -407,7 +418,10 @@ async fn tcp_and_grpc_health_checks_use_mtls() {
     let grpc = json!({ "service": { "protocol": "http2" } });
     let over = checked(json!({ "grpc": {} }));
     let pair = Pair::start_with(&serving, over.clone(), grpc.clone()).await;
-    eventually("it is asked", async || (serving.accepted() > 0).then_some(())).await;
+    eventually("the application accepts a gRPC health check connection", async || {
+        (serving.accepted() > 0).then_some(())
+    })
+    .await;
     state(&pair, "healthy").await;
     let silent = App::script(|mut connection| async move { connection.until_closed().await }).await;
     let pair = Pair::start_with(&silent, over, grpc).await;

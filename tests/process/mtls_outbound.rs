@@ -68,7 +68,8 @@ impl Caller {
 
 fn tls_leaf(folder: &Folder) -> rustls::pki_types::CertificateDer<'static> {
     use rustls::pki_types::pem::PemObject;
-    rustls::pki_types::CertificateDer::from_pem_file(folder.path("tls.pem")).expect("we wrote it")
+    rustls::pki_types::CertificateDer::from_pem_file(folder.path("tls.pem"))
+        .expect("tls.pem contains a certificate")
 }
 
 #[tokio::test]

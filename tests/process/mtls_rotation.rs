@@ -73,12 +73,12 @@ async fn a_new_certificate_is_loaded_and_open_connections_survive() {
     let mut open = service.liked.http1(service.sidecar.inbound()).await;
     let open_h2 = service.liked.http2(service.sidecar.inbound()).await;
     assert_eq!(open.get("api", "/").await.text(), "hello");
-    assert_eq!(open_h2.get("api", "/").await.expect("an answer").status, 200);
+    assert_eq!(open_h2.get("api", "/").await.expect("an HTTP/2 response before the rotation").status, 200);
     let next = service.authority.service("api");
     service.folder.put(&next);
     service.until_renewed("ok", 1.0).await;
     assert_eq!(open.get("api", "/").await.text(), "hello");
-    assert_eq!(open_h2.get("api", "/").await.expect("an answer").status, 200);
+    assert_eq!(open_h2.get("api", "/").await.expect("an HTTP/2 response after the rotation").status, 200);
     let fresh = Dialer::showing(&service.caller).connect(service.sidecar.inbound()).await;
     assert_eq!(shown(&fresh.expect("a handshake")), next.leaf());
     assert_eq!((service.renewed("ok").await, service.renewed("failed").await), (1.0, 0.0));
@@ -102,12 +102,15 @@ async fn a_new_certificate_ends_the_open_circuit_that_the_old_one_caused() {
         with(calling(&web_folder, &[api.inbound().to_string()]), json!({ "services": { "api": patient } }));
     let web = Sidecar::start(config).await;
     let mut client = Client::connect(web.outbound()).await;
-    eventually("its circuit opens", async || {
+    eventually("the circuit breaker opens", async || {
         (client.get("h", "/").await.flag() == "circuit_open").then_some(())
     })
     .await;
     web_folder.put(&authority.service("web"));
-    eventually("it is served", async || (client.get("h", "/").await.status == 200).then_some(())).await;
+    eventually("a request succeeds with the new certificate", async || {
+        (client.get("h", "/").await.status == 200).then_some(())
+    })
+    .await;
 }
 
 /// Checks that invalid files are reported once while the old ones stay in use, and that valid ones are applied
@@ -173,14 +176,15 @@ async fn invalid_certificate_files_are_reported_once_and_change_nothing() {
         ),
         survives(
             "a file that is gone",
-            |service| fs::remove_file(service.folder.path("tls.pem")).expect("it is there"),
+            |service| fs::remove_file(service.folder.path("tls.pem")).expect("tls.pem can be removed"),
             "tls.pem"
         ),
         survives(
             "a key that others can change",
             |service| {
                 let anybody = fs::Permissions::from_mode(0o646);
-                fs::set_permissions(service.folder.path("tls.key"), anybody).expect("it is ours");
+                fs::set_permissions(service.folder.path("tls.key"), anybody)
+                    .expect("the permissions of tls.key can be set");
             },
             "tls.key"
         ),
@@ -232,7 +236,8 @@ async fn files_are_used_as_kubernetes_and_windows_leave_them() {
     let all = format!("\u{feff}{}\u{feff}{key}\u{feff}{chain}", authority.root()).replace('\n', "\r\n");
     for name in ["tls.pem", "tls.key"] {
         folder.write(name, &all);
-        fs::set_permissions(folder.path(name), fs::Permissions::from_mode(0o644)).expect("it is ours");
+        fs::set_permissions(folder.path(name), fs::Permissions::from_mode(0o644))
+            .expect("the file permissions can be set");
     }
     folder.write("ca.pem", &format!("\u{feff}{}", authority.root()));
     let sidecar = Sidecar::start(serving(&app, &folder, "strict")).await;
@@ -255,10 +260,13 @@ async fn a_revocation_drains_open_connections_and_rejects_the_revoked_caller() {
     service.until_renewed("ok", 1.0).await;
 
     open.closed().await;
-    body.send_data(Bytes::from_static(b", last"), true).expect("an open stream");
-    let answer = Answer::read(answer).await.expect("an answer");
+    body.send_data(Bytes::from_static(b", last"), true).expect("the stream stays open after the revocation");
+    let answer = Answer::read(answer).await.expect("a response to the in-flight request");
     assert_eq!((answer.status, answer.data), (200, b"hello".to_vec()));
-    eventually("the connection takes no more requests", async || open_h2.is_over().await.then_some(())).await;
+    eventually("the HTTP/2 connection accepts no new requests", async || {
+        open_h2.is_over().await.then_some(())
+    })
+    .await;
     let alert = service.liked.clone().speaking("h2").refusal(service.sidecar.inbound()).await;
     assert_eq!(alert, rustls::AlertDescription::CertificateRevoked);
     // Other callers can still connect.
@@ -285,7 +293,7 @@ async fn a_root_is_replaced_in_phases_without_a_failed_request() {
             phase(folder, service);
         }
         let done = ["result=\"ok\""];
-        eventually("both have it", async || {
+        eventually("both sidecars reload their certificate files", async || {
             assert_eq!(client.get("api", "/").await.text(), "hello");
             served += 1;
             let both = (pair.web.metric(RENEWALS, &done).await, pair.api.metric(RENEWALS, &done).await);
@@ -311,9 +319,9 @@ fn refusal(mtls: &Value) -> String {
         "mtls": mtls,
     });
     let path = directory.0.join("outrigger.yaml");
-    fs::write(&path, config.to_string()).expect("the directory is ours");
+    fs::write(&path, config.to_string()).expect("the config file can be written");
     let output = crate::support::sidecar::run(&["run", "--config", &path.to_string_lossy()]);
-    assert!(!output.status.success(), "it started");
+    assert!(!output.status.success(), "the sidecar must fail to start");
     let said = String::from_utf8_lossy(&output.stderr).into_owned();
     assert!(!said.contains("PRIVATE KEY"), "{said}");
     said
@@ -363,7 +371,7 @@ async fn an_unrenewed_certificate_file_is_reported_before_expiry_with_a_remedy()
     let folder = Folder::new(&authority.issue(&issued), &authority.root());
     let app = App::saying("hello").await;
     let sidecar = Sidecar::start(serving(&app, &folder, "strict")).await;
-    let said = eventually("it is said", async || {
+    let said = eventually("the certificate expiry warning is logged", async || {
         sidecar.log().lines().find(|line| line.contains("about to expire")).map(str::to_owned)
     })
     .await;
@@ -385,7 +393,7 @@ async fn head_of(secure: &mut Secure, stream: u32) -> Option<frames::Frame> {
         within("a frame", secure.read_exact(&mut start)).await.ok()?;
         let number = |bytes: &[u8]| bytes.iter().fold(0_u32, |sum, byte| sum << 8 | u32::from(*byte));
         let mut payload = vec![0; number(&start[..3]) as usize];
-        within("its payload", secure.read_exact(&mut payload)).await.ok()?;
+        within("the frame payload", secure.read_exact(&mut payload)).await.ok()?;
         let frame = frames::Frame { kind: start[3], flags: start[4], stream: number(&start[5..]), payload };
         if frame.kind == frames::HEADERS && frame.stream == stream {
             return Some(frame);
@@ -400,8 +408,8 @@ async fn a_revoked_caller_that_ignores_goaway_is_no_longer_served() {
     let dialer = service.liked.clone().speaking("h2");
     let mut secure = dialer.connect(service.sidecar.inbound()).await.expect("a handshake");
     let beginning = [frames::PREFACE, &frames::settings(&[]), &frames::get(1, "/before")].concat();
-    secure.write_all(&beginning).await.expect("it is open");
-    assert_eq!(head_of(&mut secure, 1).await.expect("an answer").status(), Some(200));
+    secure.write_all(&beginning).await.expect("the connection is open");
+    assert_eq!(head_of(&mut secure, 1).await.expect("response headers on stream 1").status(), Some(200));
     service.folder.revoke(&service.authority.revoke(&[service.caller.serial]));
     service.until_renewed("ok", 1.0).await;
     // The connection may already be closed, which is also fine.
@@ -420,13 +428,16 @@ async fn a_still_trusted_caller_is_served_across_a_trust_change() {
     let dialer = service.liked.clone().speaking("h2");
     let mut secure = dialer.connect(service.sidecar.inbound()).await.expect("a handshake");
     let beginning = [frames::PREFACE, &frames::settings(&[]), &frames::get(1, "/before")].concat();
-    secure.write_all(&beginning).await.expect("it is open");
-    assert_eq!(head_of(&mut secure, 1).await.expect("an answer").status(), Some(200));
+    secure.write_all(&beginning).await.expect("the connection is open");
+    assert_eq!(head_of(&mut secure, 1).await.expect("response headers on stream 1").status(), Some(200));
     service.folder.revoke(&service.authority.revoke(&[1]));
     service.until_renewed("ok", 1.0).await;
     // Within the time that a client has to process GOAWAY.
-    secure.write_all(&frames::get(3, "/after")).await.expect("it is open");
-    assert_eq!(head_of(&mut secure, 3).await.expect("an answer").status(), Some(200));
+    secure
+        .write_all(&frames::get(3, "/after"))
+        .await
+        .expect("the connection stays open after the CRL change");
+    assert_eq!(head_of(&mut secure, 3).await.expect("response headers on stream 3").status(), Some(200));
 }
 
 #[tokio::test]

@@ -80,7 +80,7 @@ async fn a_request_id_is_kept_or_made_and_reaches_the_application() {
     let seen = app.requests();
     assert_eq!(seen[0].field("x-request-id"), Some("mine-1"));
     assert_eq!(sidecar.logged("/kept").await["request_id"], "mine-1");
-    let made = seen[1].field("x-request-id").expect("one was made");
+    let made = seen[1].field("x-request-id").expect("the sidecar must generate an x-request-id");
     assert_eq!(made.len(), 36);
     assert_eq!(sidecar.logged("/made").await["request_id"], made);
 }
@@ -109,16 +109,18 @@ async fn the_level_of_the_log_changes_while_it_runs() {
     // Failed requests are logged at level debug.
     assert_eq!(get(sidecar.outbound(), "h", "/").await.status, 502);
     assert!(!sidecar.log().contains("request failed"));
-    let changed = sidecar.ask("PUT", "/v1/log", "{\"level\": \"debug\"}").await.expect("an answer");
+    let changed =
+        sidecar.ask("PUT", "/v1/log", "{\"level\": \"debug\"}").await.expect("an admin API response");
     assert_eq!(changed.status, 200);
     let level = sidecar.document("/v1/log").await;
     assert!(level["level"].to_string().contains("debug"), "{level}");
-    eventually("it tells more", async || {
+    eventually("a failed request is logged at debug level", async || {
         get(sidecar.outbound(), "h", "/").await;
         sidecar.log().contains("request failed").then_some(())
     })
     .await;
-    let refused = sidecar.ask("PUT", "/v1/log", "{\"level\": \"nonsense=;\"}").await.expect("an answer");
+    let refused =
+        sidecar.ask("PUT", "/v1/log", "{\"level\": \"nonsense=;\"}").await.expect("an admin API response");
     assert!(refused.status >= 400, "{refused:?}");
 }
 
@@ -126,7 +128,7 @@ async fn the_level_of_the_log_changes_while_it_runs() {
 async fn secrets_of_the_configuration_are_not_shown() {
     let directory = crate::support::sidecar::Directory::new();
     let secret = directory.0.join("secret");
-    std::fs::write(&secret, "hunter2-hunter2\n").expect("the directory is ours");
+    std::fs::write(&secret, "hunter2-hunter2\n").expect("the secret file can be written");
     let app = App::saying("hello").await;
     let taken = format!("${{file:{}}}", secret.display());
     let edits = json!({ "request": { "set": { "x-key": taken } } });
@@ -140,7 +142,11 @@ async fn secrets_of_the_configuration_are_not_shown() {
     );
     let sidecar = Sidecar::start(config).await;
     get(sidecar.outbound(), "h", "/").await;
-    assert_eq!(app.only_request().field("x-key"), Some("hunter2-hunter2"), "it is used");
+    assert_eq!(
+        app.only_request().field("x-key"),
+        Some("hunter2-hunter2"),
+        "the application must receive the secret in x-key"
+    );
     let shown = sidecar.admin_get("/v1/config").await.text();
     assert!(!shown.contains("hunter2") && shown.contains("x-key"), "{shown}");
     let shown = sidecar.admin_get("/v1/routes").await.text();
@@ -183,12 +189,12 @@ async fn the_access_log_is_opened_anew_on_sigusr1() {
         std::fs::read_to_string(file).is_ok_and(|text| text.contains(what))
     };
     get(sidecar.outbound(), "h", "/before").await;
-    crate::support::wait_until("the line is written", || contains(&path, "/before")).await;
+    crate::support::wait_until("/before appears in the access log", || contains(&path, "/before")).await;
     let moved = directory.0.join("access.log.1");
-    std::fs::rename(&path, &moved).expect("the directory is ours");
+    std::fs::rename(&path, &moved).expect("the access log can be renamed");
     sidecar.signal("USR1");
-    crate::support::wait_until("the file is there again", || path.exists()).await;
+    crate::support::wait_until("the access log file is recreated", || path.exists()).await;
     get(sidecar.outbound(), "h", "/after").await;
-    crate::support::wait_until("the line is written", || contains(&path, "/after")).await;
+    crate::support::wait_until("/after appears in the new access log", || contains(&path, "/after")).await;
     assert!(!contains(&moved, "/after"));
 }

@@ -48,7 +48,7 @@ async fn queries_arrive_as_browsers_and_programs_write_them() {
             let arrives = target.replace('"', "%22");
             assert_eq!(get(outbound, "h", target).await.text(), arrives);
             if arrives == target {
-                let answer = http2.get("h", target).await.expect("an answer");
+                let answer = http2.get("h", target).await.expect("an HTTP/2 response");
                 assert_eq!(String::from_utf8_lossy(&answer.data), target);
             }
         }
@@ -143,7 +143,7 @@ async fn a_client_of_http2_is_not_stopped_while_it_reads_an_early_answer() {
         let mut client = Frames::connect(outbound, &[]).await;
         for stream in [1, 3] {
             client.send(frames::post(stream, "/")).await;
-            let end = client.until(DATA, stream).await.expect("the answer");
+            let end = client.until(DATA, stream).await.expect("a DATA frame with the response body");
             assert_eq!((&end.payload[..], end.flags), (&b"no"[..], END_STREAM));
         }
         client.send([frame(DATA, END_STREAM, 1, b"late"), frame(PING, 0, 0, &[7; 8])].concat()).await;
@@ -170,13 +170,15 @@ async fn a_client_may_half_close_after_its_last_request() {
             "GET / HTTP/1.1\r\nhost: h\r\nconnection: close\r\n\r\n",
             "POST / HTTP/1.1\r\nhost: h\r\ncontent-length: 2\r\n\r\nhi",
         ] {
-            let mut stream = tokio::net::TcpStream::connect(outbound).await.expect("it listens");
+            let mut stream = tokio::net::TcpStream::connect(outbound)
+                .await
+                .expect("the outbound listener accepts the connection");
             stream.write_all(request.as_bytes()).await.expect("an open connection");
             stream.shutdown().await.expect("an open connection");
             // More data than the socket buffers hold must wait for the client.
             tokio::time::sleep(Duration::from_millis(300)).await;
             let mut wire = Wire::new(stream);
-            let head = within("an answer", wire.head()).await.expect("a head");
+            let head = within("the response headers", wire.head()).await.expect("a head");
             assert!(head.start.contains("200"), "{}", head.start);
             assert_eq!(wire.body(Extent::ToTheClose).await.data.len(), 4_000_000);
         }
@@ -263,7 +265,11 @@ async fn names_of_fields_are_spelled_as_old_programs_expect_them() {
     const ANSWER: &str =
         "HTTP/1.1 200 OK\r\ncontent-length: 2\r\nWWW-Authenticate: Basic\r\neTag: 1\r\n\r\nok";
     let spelled = |head: &Head, name: &str| {
-        head.names.iter().find(|known| known.eq_ignore_ascii_case(name)).cloned().expect("the field")
+        head.names
+            .iter()
+            .find(|known| known.eq_ignore_ascii_case(name))
+            .cloned()
+            .expect("the header is present")
     };
     for (case, names) in [
         (None, ["Soapaction", "X-Api-Key", "Etag", "Www-Authenticate"]),
@@ -310,7 +316,7 @@ async fn a_grpc_call_to_an_application_of_http1_says_so_and_does_the_application
         let mut call = http2::get("h", "/shop.Ledger/Add");
         *call.method_mut() = http::Method::POST;
         call.headers_mut().insert("content-type", http::HeaderValue::from_static("application/grpc"));
-        let answer = client.send(call).await.expect("an answer");
+        let answer = client.send(call).await.expect("a gRPC response");
         assert_eq!(answer.field("grpc-status"), Some("14"));
         assert_eq!(answer.field("grpc-message"), Some("the endpoint does not speak HTTP/2"));
     }

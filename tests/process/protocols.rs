@@ -145,11 +145,11 @@ impl Client {
                 *request.version_mut() = *version;
                 request.headers_mut().insert(header::HOST, HeaderValue::from_static("shop.example"));
                 request.headers_mut().insert(header::CONNECTION, HeaderValue::from_static("te, upgrade"));
-                within("an answer", sender.send_request(request)).await
+                within("an HTTP/1 response", sender.send_request(request)).await
             }
             Self::Http2(sender) => {
                 *request.uri_mut() = format!("http://shop.example{target}").parse().expect("a target");
-                within("an answer", sender.send_request(request)).await
+                within("an HTTP/2 response", sender.send_request(request)).await
             }
         };
         sent.unwrap_or_else(|error| panic!("{target}: {error:?}"))
@@ -173,14 +173,18 @@ impl Client {
         frames.send(Frame::data("one".into())).await.expect("open");
         let mut answer = self.send(request).await.into_body();
         for (said, next) in [("one", Some("two")), ("two", None)] {
-            let frame = within("an echo", answer.frame()).await.expect("a frame").expect("a whole body");
+            let frame = within("the echoed body chunk", answer.frame())
+                .await
+                .expect("a frame")
+                .expect("the response body has no error");
             assert_eq!(frame.into_data().ok().as_deref(), Some(said.as_bytes()));
             if let Some(next) = next {
                 frames.send(Frame::data(next.into())).await.expect("open");
             }
         }
         drop(frames);
-        let end = within("the end", answer.collect()).await.expect("a whole body");
+        let end =
+            within("the end of the response body", answer.collect()).await.expect("a complete response body");
         let trailers = (self.version() != Version::HTTP_10).then(sum);
         assert_eq!((end.trailers().cloned(), end.to_bytes().len()), (trailers, 0));
     }
@@ -194,17 +198,23 @@ impl Client {
         }
         tokio::spawn(async move {
             for _ in 0..50 {
-                frames.send(Frame::data(Bytes::from_static(PART))).await.expect("somebody reads");
+                frames
+                    .send(Frame::data(Bytes::from_static(PART)))
+                    .await
+                    .expect("the request body receiver is still open");
             }
         });
-        let answer = within("the body", self.send(request).await.into_body().collect()).await;
-        assert_eq!(answer.expect("a whole body").to_bytes().len(), 1_000_000);
+        let answer = within("the echoed upload", self.send(request).await.into_body().collect()).await;
+        assert_eq!(answer.expect("a complete response body").to_bytes().len(), 1_000_000);
     }
 
     /// Receives events of a response that does not end.
     async fn listens(&mut self) {
         let mut events = self.send(Request::get("/events").body(body().1).expect("valid")).await.into_body();
-        let event = within("an event", events.frame()).await.expect("a frame").expect("a whole body");
+        let event = within("a server-sent event", events.frame())
+            .await
+            .expect("a frame")
+            .expect("the event stream has no error");
         assert_eq!(event.into_data().ok().as_deref(), Some(&b"data: 1\n\n"[..]));
     }
 
@@ -223,7 +233,7 @@ impl Client {
         let mut tunnel = TokioIo::new(hyper::upgrade::on(answer).await.expect("a tunnel"));
         tunnel.write_all(b"hello").await.expect("open");
         let mut said = [0; 5];
-        within("an echo", tunnel.read_exact(&mut said)).await.expect("open");
+        within("the echo on the WebSocket tunnel", tunnel.read_exact(&mut said)).await.expect("open");
         assert_eq!(&said, b"hello");
     }
 }
@@ -246,10 +256,11 @@ async fn every_kind_of_exchange_passes_between_any_two_protocols() {
                     if over_tls {
                         let alpn: &[u8] = if version == Version::HTTP_2 { b"h2" } else { b"http/1.1" };
                         let stream = edge::connect_as(&secure, "shop.example", &certificate, &[alpn]).await;
-                        Client::over(stream.expect("it is believed"), version).await
+                        Client::over(stream.expect("the TLS handshake succeeds"), version).await
                     } else {
                         let stream = TcpStream::connect(plain.outbound()).await;
-                        Client::over(stream.expect("it listens"), version).await
+                        Client::over(stream.expect("the outbound listener accepts the connection"), version)
+                            .await
                     }
                 };
                 let mut client = connect().await;

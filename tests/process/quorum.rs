@@ -26,7 +26,7 @@ fn own(sidecar: &Sidecar, key: &str) -> (Option<i32>, String) {
 
 /// Waits until all three servers know each other and a write succeeds.
 async fn settled(trio: &Trio) {
-    eventually("a write by quorum", async || {
+    eventually("a quorum write succeeds on every server", async || {
         (0..3).all(|at| kv(trio.node(at), &["put", "fast/ready", "1"]).0 == Some(0)).then_some(())
     })
     .await;
@@ -46,7 +46,7 @@ async fn a_quorum_write_is_readable_on_all_servers_and_a_restarted_server_is_rep
 
     // The others keep working without one server, which receives the missed writes when it is back.
     trio.kill(2);
-    eventually("the two others go on", async || {
+    eventually("a quorum write succeeds with one server down", async || {
         (kv(trio.node(0), &["put", "fast/b", "2"]).0 == Some(0)).then_some(())
     })
     .await;
@@ -58,7 +58,7 @@ async fn a_quorum_write_is_readable_on_all_servers_and_a_restarted_server_is_rep
     trio.restart(2).await;
     for number in 0..20 {
         let (key, value) = (format!("fast/missed-{number}"), format!("{number}\n"));
-        eventually("it has what it missed", async || {
+        eventually("the restarted server has the write that it missed", async || {
             (own(trio.node(2), &key) == (Some(0), value.clone())).then_some(())
         })
         .await;
@@ -75,7 +75,10 @@ async fn with_two_of_three_down_quorum_requests_fail_and_eventual_ones_succeed()
     settled(&trio).await;
     assert_eq!(kv(trio.node(0), &["put", "fast/a", "1"]).0, Some(0));
     for at in 0..3 {
-        eventually("all have it", async || (own(trio.node(at), "fast/a").1 == "1\n").then_some(())).await;
+        eventually("every replica has fast/a", async || {
+            (own(trio.node(at), "fast/a").1 == "1\n").then_some(())
+        })
+        .await;
     }
     trio.kill(1);
     trio.kill(2);
@@ -90,12 +93,12 @@ async fn with_two_of_three_down_quorum_requests_fail_and_eventual_ones_succeed()
         trio.restart(at).await;
     }
     for at in 0..3 {
-        eventually("it is handed on", async || {
+        eventually("loose/a is replicated to every server", async || {
             (own(trio.node(at), "loose/a") == (Some(0), "3\n".to_owned())).then_some(())
         })
         .await;
     }
-    eventually("a quorum reads again", async || {
+    eventually("a quorum read succeeds again", async || {
         (kv(trio.node(1), &["get", "fast/a"]).0 == Some(0)).then_some(())
     })
     .await;
@@ -107,7 +110,7 @@ async fn a_quorum_write_survives_recovery_from_the_disk_of_a_server_that_missed_
     let mut trio = trio().await;
     settled(&trio).await;
     trio.kill(0);
-    eventually("the two others write it", async || {
+    eventually("a quorum write succeeds with server 0 down", async || {
         (kv(trio.node(1), &["put", "fast/late", "2"]).0 == Some(0)).then_some(())
     })
     .await;
@@ -118,7 +121,7 @@ async fn a_quorum_write_survives_recovery_from_the_disk_of_a_server_that_missed_
     for at in 0..3 {
         trio.restart(at).await;
     }
-    eventually("the others know that they were left behind", async || {
+    eventually("servers 1 and 2 report a Raft failure that names epoch 1", async || {
         let mut failures = Vec::new();
         for at in [1, 2] {
             failures.push(trio.node(at).document("/v1/raft").await["failure"].clone());
@@ -127,7 +130,7 @@ async fn a_quorum_write_survives_recovery_from_the_disk_of_a_server_that_missed_
     })
     .await;
     // Acknowledged writes are on most servers, regardless of the Raft logs.
-    eventually("it is read by quorum", async || {
+    eventually("a quorum read on the recovered server returns fast/late", async || {
         (kv(trio.node(0), &["get", "fast/late"]).1 == "2\n").then_some(())
     })
     .await;
@@ -145,7 +148,7 @@ async fn a_server_with_different_keyspaces_is_reported_until_they_match() {
     let mut trio = trio().await;
     settled(&trio).await;
     let disagreeing = async |trio: &Trio, wanted: [f64; 3]| {
-        eventually("each counts those who have others", async || {
+        eventually("each server counts the peers whose keyspaces differ", async || {
             let mut counts = [-1.0; 3];
             for (at, count) in counts.iter_mut().enumerate() {
                 *count = trio.node(at).metric("outrigger_store_quorum_keyspaces_disagreeing", &[]).await;
@@ -162,7 +165,7 @@ async fn a_server_with_different_keyspaces_is_reported_until_they_match() {
         trio.kill(at);
         trio.restart(at).await;
         disagreeing(&trio, counts).await;
-        eventually("a write by quorum", async || {
+        eventually("a quorum write succeeds on the restarted server", async || {
             (kv(trio.node(at), &["put", "fast/a", "1"]).0 == Some(0)).then_some(())
         })
         .await;

@@ -30,7 +30,7 @@ struct Released {
 }
 
 fn released() -> Released {
-    serde_json::from_str(include_str!("released.json")).expect("released.json is as above")
+    serde_json::from_str(include_str!("released.json")).expect("released.json matches the `Released` struct")
 }
 
 /// Collects all paths in a document, such as `.items[].name`.
@@ -70,9 +70,9 @@ async fn busy(directory: &Directory, tls: &Folder, app: &App) -> Sidecar {
     let admin = sidecar.admin().to_string();
     let route = directory.0.join("route.json");
     let entry = json!({ "name": "x", "match": { "path_prefix": "/x" }, "service": "api" });
-    fs::write(&route, entry.to_string()).expect("the directory is ours");
+    fs::write(&route, entry.to_string()).expect("the route file can be written");
     let route = route.display().to_string();
-    eventually("the store takes a key", async || {
+    eventually("the store accepts a write", async || {
         run(&["kv", "put", "a", "1", "--admin", &admin]).status.success().then_some(())
     })
     .await;
@@ -126,10 +126,13 @@ fn the_command_line_has_all_that_the_first_release_had() {
         let words: Vec<&str> = verb.split_whitespace().chain(["--help"]).collect();
         let done = run(&words);
         let help = String::from_utf8_lossy(&done.stdout).into_owned();
-        assert!(done.status.success(), "`{verb}` is gone");
+        assert!(done.status.success(), "the released command `{verb}` must still exist");
         for option in options {
             let is_named = |line: &str| line.split([' ', ',', '=']).any(|word| word == option);
-            assert!(help.lines().any(|line| is_named(line.trim_start())), "`{verb} {option}` is gone");
+            assert!(
+                help.lines().any(|line| is_named(line.trim_start())),
+                "the released option `{verb} {option}` must still exist"
+            );
         }
     }
 }

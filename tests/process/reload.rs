@@ -43,7 +43,7 @@ async fn sighup_reloads() {
     sidecar.edit(to(&new));
     sidecar.signal("HUP");
     until_answered_by(&sidecar, "new").await;
-    eventually("it is told", async || {
+    eventually("the status shows a reload triggered by a signal", async || {
         (sidecar.status().await["config"]["last_reload"]["trigger"] == "signal").then_some(())
     })
     .await;
@@ -56,9 +56,13 @@ async fn the_admin_api_reloads_and_tells_what_changed() {
     let before = sidecar.status().await["config"]["hash"].clone();
     sidecar.edit(to(&new));
 
-    let rehearsed = sidecar.ask("POST", "/v1/reload?dry_run", "").await.expect("an answer");
+    let rehearsed = sidecar.ask("POST", "/v1/reload?dry_run", "").await.expect("an admin API response");
     assert_eq!(rehearsed.status, 200);
-    assert_eq!(get(sidecar.outbound(), "h", "/").await.text(), "old", "a rehearsal changes nothing");
+    assert_eq!(
+        get(sidecar.outbound(), "h", "/").await.text(),
+        "old",
+        "a dry run must not change the routing"
+    );
 
     let (status, report) = sidecar.reload().await;
     assert_eq!((status, &report["applied"]), (200, &json!(true)), "{report}");
@@ -96,7 +100,7 @@ async fn a_broken_file_changes_nothing_and_is_reported_everywhere() {
 async fn a_missing_file_changes_nothing_and_a_restored_one_is_loaded() {
     let (old, new) = (App::saying("old").await, App::saying("new").await);
     let mut sidecar = Sidecar::start(api(&[old.endpoint()])).await;
-    std::fs::remove_file(sidecar.directory().join("outrigger.yaml")).expect("the directory is ours");
+    std::fs::remove_file(sidecar.directory().join("outrigger.yaml")).expect("the config file can be removed");
     let (status, _) = sidecar.reload().await;
     assert_eq!(status, 422);
     assert_eq!(get(sidecar.outbound(), "h", "/").await.text(), "old");
@@ -136,7 +140,7 @@ async fn connections_to_endpoints_that_stay_survive() {
 
     sidecar.edit(to(&comes));
     assert_eq!(sidecar.reload().await.0, 200);
-    wait_until("connections to the endpoint that left are closed", || stays.open() == 0).await;
+    wait_until("connections to the removed endpoint are closed", || stays.open() == 0).await;
 }
 
 #[tokio::test]
@@ -150,7 +154,7 @@ async fn health_survives_a_reload() {
     );
     let mut sidecar = Sidecar::start(config).await;
     let address = app.endpoint();
-    eventually("it is out", async || {
+    eventually("the endpoint is marked unhealthy", async || {
         (sidecar.endpoint_state(&address).await.as_deref() == Some("unhealthy")).then_some(())
     })
     .await;
@@ -168,7 +172,7 @@ async fn requests_in_flight_finish_where_they_began() {
         let gate = Arc::clone(&shared);
         async move {
             connection.request().await;
-            gate.acquire().await.expect("it is never closed").forget();
+            gate.acquire().await.expect("the semaphore is never closed").forget();
             connection.send(ok("old")).await;
         }
     })
@@ -177,13 +181,17 @@ async fn requests_in_flight_finish_where_they_began() {
     let mut sidecar = Sidecar::start(api(&[old.endpoint()])).await;
     let mut waiting = Client::connect(sidecar.outbound()).await;
     waiting.send("GET / HTTP/1.1\r\nhost: h\r\n\r\n").await;
-    wait_until("the request is there", || old.requests().len() == 1).await;
+    wait_until("the request reaches the old endpoint", || old.requests().len() == 1).await;
     sidecar.edit(with(to(&new), json!({ "routes": [{ "name": "other", "service": "api" }] })));
     assert_eq!(sidecar.reload().await.0, 200);
     assert_eq!(get(sidecar.outbound(), "h", "/").await.text(), "new");
     gate.add_permits(1);
     assert_eq!(waiting.response().await.text(), "old");
-    assert_eq!(waiting.get("h", "/").await.text(), "new", "the client's connection was kept");
+    assert_eq!(
+        waiting.get("h", "/").await.text(),
+        "new",
+        "the same client connection must now reach the new endpoint"
+    );
 }
 
 #[tokio::test]
@@ -214,7 +222,7 @@ async fn twenty_reloads_under_load_cost_no_request() {
     }
     stop.store(true, std::sync::atomic::Ordering::Relaxed);
     for client in load {
-        assert!(client.await.expect("no request failed") > 0);
+        assert!(client.await.expect("no request may fail during the reloads") > 0);
     }
 }
 
@@ -248,7 +256,7 @@ async fn enabling_tls_for_a_service_stops_the_reuse_of_older_connections() {
     assert_eq!(get(sidecar.outbound(), "h", "/before").await.status, 200);
     let made = rcgen::generate_simple_self_signed(["api.example".to_owned()]).expect("a certificate");
     let ca = sidecar.directory().join("ca.pem");
-    std::fs::write(&ca, made.cert.pem()).expect("the directory is ours");
+    std::fs::write(&ca, made.cert.pem()).expect("the CA file can be written");
     let tls = json!({ "mode": "simple", "server_name": "api.example", "ca_file": ca });
     sidecar.edit(json!({ "services": { "api": { "tls": tls } } }));
     assert_eq!(sidecar.reload().await.0, 200);

@@ -223,16 +223,16 @@ async fn more_requests_than_a_service_may_have_in_flight_are_refused() {
         client.send("GET / HTTP/1.1\r\nhost: h\r\n\r\n").await;
         held.push(client);
     }
-    wait_until("both are at the endpoint", || hanging.requests().len() == 2).await;
+    wait_until("both requests reach the endpoint", || hanging.requests().len() == 2).await;
     let answer = get(sidecar.outbound(), "h", "/").await;
     assert_eq!((answer.status, answer.flag()), (503, "upstream_overflow"));
     sidecar.until_metric("outrigger_upstream_limit_rejections_total", &["limit=\"max_requests\""], 1.0).await;
     // A slot that becomes free is used for the next request.
     drop(held);
     let mut next = Client::connect(sidecar.outbound()).await;
-    wait_until("the held ones are cancelled", || hanging.open() == 0).await;
+    wait_until("the two in-flight requests are cancelled", || hanging.open() == 0).await;
     next.send("GET / HTTP/1.1\r\nhost: h\r\n\r\n").await;
-    wait_until("the next is at the endpoint", || hanging.requests().len() == 3).await;
+    wait_until("the next request reaches the endpoint", || hanging.requests().len() == 3).await;
 }
 
 #[tokio::test]
@@ -280,7 +280,7 @@ async fn a_post_is_never_sent_twice_wherever_the_connection_breaks() {
     client.send(REQUEST).await;
     assert_eq!(client.response().await.status, 200);
     let whole = whole.load(Ordering::SeqCst);
-    assert!(whole > REQUEST.len(), "{whole} bytes arrived");
+    assert!(whole > REQUEST.len(), "the forwarded request ({whole} bytes) must exceed the original");
     // The connection breaks after this many bytes of the request, and then of the response.
     for at in 1..whole + ANSWER.len() {
         place.store(at, Ordering::SeqCst);
@@ -291,6 +291,6 @@ async fn a_post_is_never_sent_twice_wherever_the_connection_breaks() {
         if let Some(answer) = client.try_response().await {
             assert!(answer.status == 502 || !answer.is_complete(), "byte {at}: {answer:?}");
         }
-        assert_eq!(read.load(Ordering::SeqCst), 1, "byte {at}: sent twice");
+        assert_eq!(read.load(Ordering::SeqCst), 1, "reset at byte {at}: the POST must be sent exactly once");
     }
 }

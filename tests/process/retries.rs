@@ -67,7 +67,10 @@ async fn a_get_reaches_a_healthy_endpoint_when_half_of_the_endpoints_reset() {
     for _ in 0..4 {
         assert_eq!(get(sidecar.outbound(), "h", "/").await.text(), "alive");
     }
-    assert!(sick.iter().all(|app| !app.requests().is_empty()), "both were met");
+    assert!(
+        sick.iter().all(|app| !app.requests().is_empty()),
+        "both resetting endpoints must receive a request"
+    );
 }
 
 #[tokio::test]
@@ -129,8 +132,16 @@ async fn a_post_that_may_have_been_processed_is_never_sent_twice() {
         let body = "x".repeat(150);
         let request = format!("POST / HTTP/1.1\r\nhost: h\r\ncontent-length: 150\r\n\r\n{body}");
         let answer = send(sidecar.outbound(), request).await;
-        assert_eq!((answer.status, answer.flag()), (502, "upstream_reset"), "after {read:?} bytes");
-        assert_eq!(one.accepted() + two.accepted(), 1, "after {read:?} bytes");
+        assert_eq!(
+            (answer.status, answer.flag()),
+            (502, "upstream_reset"),
+            "a reset after {read:?} bytes must give 502 upstream_reset"
+        );
+        assert_eq!(
+            one.accepted() + two.accepted(),
+            1,
+            "the POST must not be retried on a reset after {read:?} bytes"
+        );
     }
 }
 
@@ -194,7 +205,7 @@ async fn a_post_on_a_pooled_connection_that_breaks_fails_rather_than_being_sent_
     targets.sort();
     let sent = targets.len();
     targets.dedup();
-    assert_eq!(targets.len(), sent, "a request was sent twice");
+    assert_eq!(targets.len(), sent, "no POST may be sent twice");
 }
 
 #[tokio::test]

@@ -28,7 +28,7 @@ impl Mesh {
         let trio = Trio::start_with(services).await;
         let loads = (0..3).map(|at| Load::on(trio.node(at).outbound())).collect();
         // The numbers before the change are the reference.
-        eventually("requests are counted", async || {
+        eventually("outrigger_http_requests_total appears in the metrics", async || {
             let metrics = trio.node(0).ask("GET", "/metrics", "").await?.text();
             metrics.contains("outrigger_http_requests_total{").then_some(())
         })
@@ -40,7 +40,7 @@ impl Mesh {
     fn apply(&self, service: &str, how: &str, arguments: &[&str]) -> (Option<i32>, String) {
         let file = self.folder.0.join("shop.yaml");
         let text = format!("routes: {{ shop: {{ service: {service} }} }}\nrollout: {{ {how} }}\n");
-        fs::write(&file, text).expect("it is ours");
+        fs::write(&file, text).expect("shop.yaml can be written");
         let file = file.display().to_string();
         outrigger(self.trio.node(0), &[&["apply", "--owner", "team", "-f", &file], arguments].concat())
     }
@@ -111,11 +111,11 @@ async fn a_change_is_withdrawn_if_a_sidecar_dies_that_has_it() {
         let own = mesh.trio.node(at).document("/v1/config").await["mesh"]["node"].clone();
         victim = if own == first { Some(at) } else { victim };
     }
-    let victim = victim.expect("it is one of them");
+    let victim = victim.expect("the sidecar in the first ring is one of the three nodes");
     drop(mesh.loads.remove(victim));
     mesh.trio.kill(victim);
     let other = (victim + 1) % 3;
-    let ended = eventually("it is withdrawn", async || {
+    let ended = eventually("the rollout is withdrawn", async || {
         let now = mesh.rollout(other).await;
         (now["state"] == "withdrawn").then_some(now)
     })
@@ -132,10 +132,10 @@ async fn a_direct_write_to_the_same_entry_overrides_a_rollout() {
     let mesh = Mesh::start(&old, &new).await;
     assert_eq!(mesh.apply("new", "rings: [1], every: 1h", &[]).0, Some(0));
     let file = mesh.folder.0.join("route.yaml");
-    fs::write(&file, "service: old\ntimeout: 5s\n").expect("it is ours");
+    fs::write(&file, "service: old\ntimeout: 5s\n").expect("route.yaml can be written");
     let file = file.display().to_string();
     assert_eq!(outrigger(mesh.trio.node(1), &["routes", "put", "shop", "-f", &file]).0, Some(0));
-    let ended = eventually("it is withdrawn", async || {
+    let ended = eventually("the rollout is withdrawn", async || {
         let now = mesh.rollout(2).await;
         (now["state"] == "withdrawn").then_some(now)
     })
@@ -159,7 +159,7 @@ async fn a_new_leader_continues_a_rollout() {
     let has_it = mesh.trio.node(leader).document("/v1/config").await["mesh"]["node"] == first;
     drop(mesh.loads.remove(leader));
     mesh.trio.kill(leader);
-    let ended = eventually("it has ended", async || {
+    let ended = eventually("the rollout is no longer running", async || {
         let now = mesh.rollout(other).await;
         (now["state"] != "running").then_some(now)
     })

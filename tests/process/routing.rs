@@ -220,11 +220,11 @@ async fn hop_by_hop_headers_are_removed_in_both_directions() {
     .await;
     let seen = app.only_request();
     for name in ["connection", "x-secret", "keep-alive", "proxy-connection", "te", "upgrade"] {
-        assert_eq!(seen.field(name), None, "{name} reached the application");
+        assert_eq!(seen.field(name), None, "hop-by-hop header {name} must not reach the application");
     }
     assert_eq!(seen.field("x-kept"), Some("1"));
     for name in ["keep-alive", "x-hop-secret", "proxy-connection"] {
-        assert_eq!(answer.field(name), None, "{name} reached the client");
+        assert_eq!(answer.field(name), None, "hop-by-hop header {name} must not reach the client");
     }
     assert_eq!(answer.field("x-kept"), Some("1"));
 }
@@ -275,7 +275,7 @@ async fn the_inbound_listener_serves_the_application_whatever_the_host() {
 async fn an_application_may_listen_on_a_unix_socket() {
     let directory = crate::support::sidecar::Directory::new();
     let path = directory.0.join("app.sock");
-    let listener = tokio::net::UnixListener::bind(&path).expect("the directory is ours");
+    let listener = tokio::net::UnixListener::bind(&path).expect("the Unix socket can be bound");
     tokio::spawn(async move {
         while let Ok((stream, _)) = listener.accept().await {
             tokio::spawn(async move {
@@ -305,7 +305,7 @@ async fn a_name_of_the_hosts_file_is_an_endpoint() {
     let name = format!("localhost:{}", app.address.port());
     let config = json!({ "routes": [{ "service": "api" }], "services": { "api": { "dns": name } } });
     let sidecar = Sidecar::start(config).await;
-    crate::support::eventually("the name is resolved", async || {
+    crate::support::eventually("localhost resolves and the endpoint responds", async || {
         (get(sidecar.outbound(), "h", "/").await.text() == "by name").then_some(())
     })
     .await;

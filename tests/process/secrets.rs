@@ -22,11 +22,11 @@ fn said(output: &Output) -> String {
 }
 
 fn text(path: &Path) -> &str {
-    path.to_str().expect("our own names are text")
+    path.to_str().expect("the path is valid UTF-8")
 }
 
 fn set_mode(path: &Path, mode: u32) {
-    fs::set_permissions(path, Permissions::from_mode(mode)).expect("the file is ours");
+    fs::set_permissions(path, Permissions::from_mode(mode)).expect("the file permissions can be set");
 }
 
 /// Runs a command that creates a secret, with `--out` and the arguments `more`.
@@ -52,18 +52,18 @@ fn a_new_secret_file_is_owner_only_and_overwrites_nothing_by_default() {
         let out = place.join(verb);
         let made = make(place, verb, &out, &[]);
         assert!(made.status.success() && made.stdout.is_empty(), "{}", said(&made));
-        let secret = fs::read_to_string(&out).expect("it was written");
+        let secret = fs::read_to_string(&out).expect("the command wrote the secret file");
         assert!(secret.trim().len() >= 64 && secret.ends_with('\n') && !said(&made).contains(secret.trim()));
-        assert_eq!(fs::metadata(&out).expect("it is there").mode() & 0o777, 0o600);
+        assert_eq!(fs::metadata(&out).expect("the secret file exists").mode() & 0o777, 0o600);
 
         let refused = make(place, verb, &out, &[]);
         assert_eq!(refused.status.code(), Some(CONFLICT), "{}", said(&refused));
         assert!(said(&refused).contains("--force"), "{}", said(&refused));
-        assert_eq!(fs::read_to_string(&out).expect("it is there"), secret);
+        assert_eq!(fs::read_to_string(&out).expect("the secret file is readable"), secret);
         set_mode(&out, 0o644);
         assert!(make(place, verb, &out, &["--force"]).status.success());
-        assert_ne!(fs::read_to_string(&out).expect("it is there"), secret);
-        assert_eq!(fs::metadata(&out).expect("it is there").mode() & 0o777, 0o600);
+        assert_ne!(fs::read_to_string(&out).expect("the secret file is readable"), secret);
+        assert_eq!(fs::metadata(&out).expect("the secret file exists").mode() & 0o777, 0o600);
 
         // Never writes through a symbolic link, whether its target exists or not, even with `--force`.
         let (elsewhere, link) = (place.join("elsewhere"), place.join("link"));
@@ -72,12 +72,12 @@ fn a_new_secret_file_is_owner_only_and_overwrites_nothing_by_default() {
             assert!(!make(place, verb, &link, more).status.success());
             assert!(!elsewhere.exists() && link.is_symlink());
         }
-        fs::remove_file(&link).expect("it is ours");
+        fs::remove_file(&link).expect("the symlink can be removed");
     }
     // Tokens that could not be written to a file are not valid.
     let list = run(&["ca", "token", "ls", "--dir", text(&ca), "--key-file", text(&key)]);
     assert_eq!(said(&list).lines().count(), 2, "{}", said(&list));
-    let leftovers = fs::read_dir(place).expect("it is there").flatten();
+    let leftovers = fs::read_dir(place).expect("the test directory is readable").flatten();
     assert!(!leftovers.map(|entry| entry.file_name()).any(|name| name.to_string_lossy().contains("draft")));
 }
 
@@ -100,7 +100,7 @@ async fn a_token_or_key_is_the_same_however_it_was_saved() {
     let (inside, outside, gossip) = (place.0.join("inside"), place.0.join("outside"), place.0.join("gossip"));
     for (how, content) in saved(token) {
         for file in [&inside, &outside] {
-            fs::write(file, &content).expect("the directory is ours");
+            fs::write(file, &content).expect("the token file can be written");
             set_mode(file, 0o600);
         }
         let config = json!({ "admin": { "token": format!("${{file:{}}}", text(&inside)) } });
@@ -118,7 +118,7 @@ async fn a_token_or_key_is_the_same_however_it_was_saved() {
         );
     }
     for (how, content) in saved(&key) {
-        fs::write(&gossip, content).expect("the directory is ours");
+        fs::write(&gossip, content).expect("the gossip key file can be written");
         set_mode(&gossip, 0o600);
         // The connection fails, which shows that the key was read before.
         let asked = run(&["keyring", "install", "--file", text(&gossip), "--admin", "127.0.0.1:1"]);
@@ -131,7 +131,7 @@ fn a_secret_that_others_can_change_is_refused_and_one_that_they_can_read_is_warn
     let place = Directory::new();
     let place = &place.0;
     let (secret, config) = (place.join("secret"), place.join("outrigger.yaml"));
-    fs::write(&secret, format!("{}\n", "0f".repeat(32))).expect("the directory is ours");
+    fs::write(&secret, format!("{}\n", "0f".repeat(32))).expect("the secret file can be written");
     let named = format!("${{file:{}}}", text(&secret));
     let whole = json!({
         "version": 1,
@@ -140,7 +140,7 @@ fn a_secret_that_others_can_change_is_refused_and_one_that_they_can_read_is_warn
         "admin": { "token": named },
         "mesh": { "join": ["127.0.0.1:7946"], "gossip_key": named },
     });
-    fs::write(&config, whole.to_string()).expect("the directory is ours");
+    fs::write(&config, whole.to_string()).expect("the config file can be written");
     let readers: [&[&str]; 3] = [
         &["check", text(&config)],
         &["keyring", "install", "--admin", "127.0.0.1:1", "--file", text(&secret)],

@@ -28,7 +28,7 @@ fn vary(seed: &[u8], rng: &mut fastrand::Rng) -> Vec<u8> {
                 let to = rng.usize(..=bytes.len());
                 bytes.splice(to..to, piece);
             }
-            4 => bytes.insert(at, *rng.choice(b"\r\n\0 :;,%./?#-0").expect("not empty")),
+            4 => bytes.insert(at, *rng.choice(b"\r\n\0 :;,%./?#-0").expect("the byte list is not empty")),
             _ => bytes.truncate(at),
         }
     }

@@ -21,7 +21,7 @@ use crate::{
 fn told(sidecar: &Sidecar, arguments: &[&str], text: &Value) -> (Option<i32>, String) {
     let folder = Directory::new();
     let file = folder.0.join("entry.json");
-    std::fs::write(&file, text.to_string()).expect("it is ours");
+    std::fs::write(&file, text.to_string()).expect("entry.json can be written");
     let (file, admin) = (file.display().to_string(), sidecar.admin().to_string());
     let done = run(&[arguments, &["-f", &file, "--admin", &admin]].concat());
     (done.status.code(), String::from_utf8_lossy(&done.stderr).into_owned())
@@ -72,7 +72,7 @@ async fn a_new_instance_rejects_clients_until_it_has_read_the_shared_intentions(
         let mut new = Sidecar::begin(newcomer(&trio, &app, &inbound, number));
         let statuses = calls(&inbound, new.until_ready()).await;
         assert!(statuses.iter().all(is_refused), "{statuses:?}");
-        eventually("it has read the rule", async || {
+        eventually("the new sidecar enforces the shared deny rule", async || {
             let status = crate::support::get(new.inbound(), "shop", "/").await.status;
             assert!(is_refused(&status), "{status}");
             (status == 403).then_some(())
@@ -105,7 +105,11 @@ async fn a_sidecar_can_be_configured_to_serve_before_the_rules_are_known() {
         json!({ "service": { "address": app.endpoint() }, "mesh": mesh, "store": { "bind": "127.0.0.1:0" } });
     let closed = Sidecar::start(own.clone()).await;
     let refused = crate::support::get(closed.inbound(), "shop", "/").await;
-    assert_eq!((refused.status, refused.flag()), (503, "draining"), "nobody was met who could know of rules");
+    assert_eq!(
+        (refused.status, refused.flag()),
+        (503, "draining"),
+        "the sidecar must reject clients until it reaches a mesh member"
+    );
     let verbose = closed.admin_get("/readyz?verbose").await.text();
     assert!(verbose.contains("rejecting clients until"), "{verbose}");
     let open = Sidecar::start(with(own, json!({ "store": { "wait_for_rules": false } }))).await;
@@ -122,7 +126,7 @@ async fn a_revoked_sidecar_reports_why_the_store_is_unavailable() {
     let shop = Sidecar::start(proving("shop", &files, "strict", trio.client("shop-1"))).await;
     web.revoke(&authority.revoke(&[shown.serial]));
     let admin = shop.admin().to_string();
-    eventually("it says why", async || {
+    eventually("`kv put` reports the rejected certificate", async || {
         let asked = run(&["kv", "put", "x", "1", "--admin", &admin, "--timeout", "10s"]);
         let said = String::from_utf8_lossy(&asked.stderr).into_owned();
         said.contains("certificate rejected between this sidecar and a server").then_some(())
@@ -140,7 +144,11 @@ async fn only_its_own_sidecars_and_operators_may_write_the_intentions_of_a_servi
     assert!(made.status.success(), "{made:?}");
     let line = String::from_utf8_lossy(&made.stdout).into_owned();
     let digest = line.split('"').nth(1).expect("a digest").to_owned();
-    assert_eq!(run(&["token", "new", "--token-file", &file]).status.code(), Some(7), "it is not replaced");
+    assert_eq!(
+        run(&["token", "new", "--token-file", &file]).status.code(),
+        Some(7),
+        "an existing token file must not be overwritten"
+    );
     assert_eq!(run(&["token", "show", "--token-file", &file]).stdout, made.stdout);
 
     // The servers belong to the service `web`, which gives them no permission to write rules of other services.
@@ -150,8 +158,10 @@ async fn only_its_own_sidecars_and_operators_may_write_the_intentions_of_a_servi
     let shop = Sidecar::start(shop).await;
     let deny = json!({ "source": "web", "action": "deny", "destination": "shop" });
     let put = ["intentions", "put", "web/shop"];
-    eventually("the store knows the sidecar", async || (told(&shop, &put, &deny).0 == Some(0)).then_some(()))
-        .await;
+    eventually("the store accepts an intention from the shop sidecar", async || {
+        (told(&shop, &put, &deny).0 == Some(0)).then_some(())
+    })
+    .await;
     for at in 0..3 {
         let node = trio.node(at);
         let admin = node.admin().to_string();
@@ -188,7 +198,8 @@ async fn only_its_own_sidecars_and_operators_may_write_the_intentions_of_a_servi
     );
     let folder = Directory::new();
     let rules = folder.0.join("rules.yaml").display().to_string();
-    std::fs::write(&rules, "name: web/shop\nsource: web\naction: allow\n").expect("it is ours");
+    std::fs::write(&rules, "name: web/shop\nsource: web\naction: allow\n")
+        .expect("rules.yaml can be written");
     let (code, said) = ask(&["--with", &rules, "--expect", "allowed"]);
     assert_eq!(code, Some(0), "{said}");
     assert!(said.contains("denied by `web/shop`  allowed by `web/shop`"), "{said}");
@@ -206,7 +217,7 @@ async fn only_its_own_sidecars_and_operators_may_write_the_intentions_of_a_servi
     }
     let node = trio.node(0);
     let install = json!({ "install": KEY.replace('f', "0") }).to_string();
-    assert_eq!(node.ask("POST", "/v1/keyring", &install).await.expect("an answer").status, 403);
+    assert_eq!(node.ask("POST", "/v1/keyring", &install).await.expect("an admin API response").status, 403);
     let admin = node.admin().to_string();
     let transfer = ["raft", "transfer-leader", "--admin", &admin];
     assert_eq!(run(&transfer).status.code(), Some(6));
@@ -232,7 +243,7 @@ async fn a_server_of_another_service_gets_no_part_in_the_store_unless_it_is_name
     let _shop = server("shop", &shop, &directories[1]).await;
     let said = |at: usize, text: &str| trio.node(at).log().contains(text);
     let admin = trio.node(0).admin().to_string();
-    eventually("the named one has a part", async || {
+    eventually("shop-1 appears in the Raft status", async || {
         let told = run(&["raft", "status", "--admin", &admin]);
         String::from_utf8_lossy(&told.stdout).contains("shop-1").then_some(())
     })

@@ -140,14 +140,14 @@ async fn a_copy_goes_to_the_shadow_with_its_body_and_under_another_host() {
     let sidecar = Sidecar::start(mirrored(&app, &shadow)).await;
     let post = "POST /p HTTP/1.1\r\nhost: api:80\r\ncontent-length: 5\r\n\r\nhello";
     assert_eq!(send(sidecar.outbound(), post).await.text(), "real");
-    wait_until("the copy arrives", || shadow.requests().len() == 1).await;
+    wait_until("the shadow service receives the mirrored request", || shadow.requests().len() == 1).await;
     let copy = shadow.only_request();
     assert_eq!((copy.target(), copy.field("host")), ("/p", Some("api-shadow:80")));
     assert_eq!(copy.body.data, b"hello");
     assert_eq!(app.only_request().body.data, b"hello");
     assert_eq!(get(sidecar.outbound(), "h", "/").await.text(), "real");
     sidecar.until_metric("outrigger_mirrored_requests_total", &["outcome=\"answered\""], 2.0).await;
-    assert_eq!(shadow.accepted(), 1, "the connection was used again");
+    assert_eq!(shadow.accepted(), 1, "the connection to the shadow service must be reused");
 }
 
 #[tokio::test]
@@ -182,7 +182,7 @@ async fn a_user_stays_on_one_side_of_a_sticky_split() {
         }
         sides.insert(first);
     }
-    assert_eq!(sides.len(), 2, "both sides have users");
+    assert_eq!(sides.len(), 2, "both services of the split must get users");
 }
 
 /// An application on which only `/slow` takes time, until it is told otherwise.
@@ -213,7 +213,7 @@ async fn beyond_the_limit_of_the_application_the_least_important_requests_are_re
         let mut client = Client::connect(sidecar.inbound()).await;
         client.send("GET /slow HTTP/1.1\r\nhost: h\r\nx-outrigger-priority: critical\r\n\r\n").await;
         held.push(client);
-        wait_until("it is in flight", || app.requests().len() == number).await;
+        wait_until("the slow request reaches the application", || app.requests().len() == number).await;
     }
     for refused in ["sheddable", "default"] {
         let answer = send(sidecar.inbound(), of_priority(refused)).await;
@@ -222,12 +222,16 @@ async fn beyond_the_limit_of_the_application_the_least_important_requests_are_re
     }
     let critical = send(sidecar.inbound(), of_priority("critical")).await;
     assert_eq!(critical.status, 200);
-    assert_eq!(app.requests()[3].field("x-outrigger-priority"), Some("critical"), "it travels on");
+    assert_eq!(
+        app.requests()[3].field("x-outrigger-priority"),
+        Some("critical"),
+        "the priority header must be forwarded"
+    );
     let rejected = ["priority=\"sheddable\"", "outcome=\"rejected\""];
     assert_eq!(sidecar.metric("outrigger_concurrency_rejections_total", &rejected).await, 1.0);
     drop(held);
     sidecar.until_metric("outrigger_concurrency_limit", &[], 4.0).await;
-    crate::support::eventually("there is room again", async || {
+    crate::support::eventually("a sheddable request is accepted again", async || {
         (send(sidecar.inbound(), of_priority("sheddable")).await.status == 200).then_some(())
     })
     .await;
@@ -241,7 +245,7 @@ async fn by_default_the_limit_of_the_application_is_only_observed() {
     let sidecar = Sidecar::start(json!({ "service": service })).await;
     let mut held = Client::connect(sidecar.inbound()).await;
     held.send("GET /slow HTTP/1.1\r\nhost: h\r\n\r\n").await;
-    wait_until("it is in flight", || app.requests().len() == 1).await;
+    wait_until("the slow request reaches the application", || app.requests().len() == 1).await;
     assert_eq!(get(sidecar.inbound(), "h", "/").await.status, 200);
     let would = ["outcome=\"would_reject\""];
     assert_eq!(sidecar.metric("outrigger_concurrency_rejections_total", &would).await, 1.0);
@@ -270,7 +274,7 @@ async fn a_process_out_of_memory_refuses_requests_closes_connections_and_recover
     assert_eq!(sidecar.metric("outrigger_overload_sheds_total", &shed).await, 1.0);
     sidecar.edit(roomy);
     assert_eq!(sidecar.reload().await.0, 200);
-    crate::support::eventually("the pressure is gone", async || {
+    crate::support::eventually("no overload action is active", async || {
         (sidecar.metric("outrigger_overload_active", &[]).await == 0.0).then_some(())
     })
     .await;
@@ -288,7 +292,7 @@ async fn connections_beyond_the_rate_of_the_listener_get_503() {
     assert_eq!(get(sidecar.outbound(), "h", "/").await.status, 200);
     let refused = get(sidecar.outbound(), "h", "/").await;
     assert_eq!((refused.status, refused.flag()), (503, "overload"));
-    assert_eq!(kept.get("h", "/").await.status, 200, "only new connections are counted");
+    assert_eq!(kept.get("h", "/").await.status, 200, "the rate limit must apply only to new connections");
 }
 
 #[tokio::test]
@@ -298,11 +302,11 @@ async fn requests_beyond_those_of_the_listener_are_refused_and_served_when_there
     let sidecar = Sidecar::start(with(api(&[app.endpoint()]), most)).await;
     let mut held = Client::connect(sidecar.outbound()).await;
     held.send("GET /slow HTTP/1.1\r\nhost: h\r\n\r\n").await;
-    wait_until("it is in flight", || app.requests().len() == 1).await;
+    wait_until("the slow request reaches the application", || app.requests().len() == 1).await;
     let refused = get(sidecar.outbound(), "h", "/").await;
     assert_eq!((refused.status, refused.flag()), (503, "overload"));
     drop(held);
-    crate::support::eventually("there is room again", async || {
+    crate::support::eventually("a request is accepted again", async || {
         (get(sidecar.outbound(), "h", "/").await.status == 200).then_some(())
     })
     .await;

@@ -116,7 +116,7 @@ impl Desk {
     /// Sends these bytes; returns status and body of the response.
     async fn raw(&self, token: &JoinToken, bytes: &[u8]) -> (u16, String) {
         let call = AuthorityClientTls::joining(&TrustDomain::default(), token.pins()).unwrap();
-        let mut stream = self.call(&call).await.expect("the authority is there");
+        let mut stream = self.call(&call).await.expect("the TLS connection to the CA must succeed");
         // The authority may respond before it has read everything.
         let _ = stream.write_all(bytes).await;
         answer(&mut stream).await
@@ -131,7 +131,7 @@ impl Desk {
 
 async fn answer(stream: &mut Stream) -> (u16, String) {
     let mut bytes = Vec::new();
-    let _ = within("the authority answers", stream.read_to_end(&mut bytes)).await;
+    let _ = within("the CA closes the connection", stream.read_to_end(&mut bytes)).await;
     let text = String::from_utf8_lossy(&bytes).into_owned();
     let status = text.split(' ').nth(1).and_then(|status| status.parse().ok()).unwrap_or_default();
     (status, text.split_once("\r\n\r\n").map(|(_, body)| body.to_owned()).unwrap_or_default())
@@ -176,7 +176,11 @@ async fn a_sidecar_joins_with_a_token_and_keeps_its_certificate_over_restarts() 
     drop(first);
     fs::remove_file(desk.path("api.token")).unwrap();
     let again = Sidecar::start(desk.member("api")).await;
-    assert_eq!(fs::read(desk.path("api/current/tls.crt")).unwrap(), kept, "the token is not needed any more");
+    assert_eq!(
+        fs::read(desk.path("api/current/tls.crt")).unwrap(),
+        kept,
+        "a restart without the token must reuse the certificate"
+    );
     let admin = again.admin().to_string();
     let renewed = run(&["cert", "renew", "--admin", &admin]);
     assert!(renewed.status.success(), "{renewed:?}");
@@ -200,19 +204,27 @@ async fn invalid_used_and_wrong_service_tokens_get_the_same_rejection() {
     for bad in [&forged, "ort1.x", ""] {
         assert_eq!(desk.post(&token, &request("api", bad)).await, refused, "{bad:?}");
     }
-    assert_eq!(desk.post(&token, &request("web", &text)).await, refused, "a token of another service");
+    assert_eq!(
+        desk.post(&token, &request("web", &text)).await,
+        refused,
+        "a token for another service must be rejected"
+    );
     let (status, body) = desk.post(&token, &request("api", &text)).await;
-    assert_eq!(status, 200, "what was refused did not use it up: {body}");
-    assert_eq!(desk.post(&token, &request("api", &text)).await, refused, "it is good for one time");
+    assert_eq!(status, 200, "rejected requests must not consume the token: {body}");
+    assert_eq!(desk.post(&token, &request("api", &text)).await, refused, "a token must be single-use");
     let none = json!({ "csr": KeyRequest::new(&identity("api")).unwrap().request }).to_string();
-    assert_eq!(desk.post(&token, &none).await, refused, "neither a token nor a certificate");
+    assert_eq!(
+        desk.post(&token, &none).await,
+        refused,
+        "a request without a token or certificate must be rejected"
+    );
     let look = desk.raw(&token, b"GET /v1/bundle HTTP/1.1\r\nhost: ca\r\n\r\n").await;
-    assert_eq!(look, refused, "the bundle is for members");
+    assert_eq!(look, refused, "the trust bundle must require a client certificate");
     for (result, count) in [("token", 4.0), ("csr", 1.0), ("certificate", 2.0)] {
         holder.until_metric(REQUESTS, &[&format!("result=\"{result}\"")], count).await;
     }
-    assert!(!holder.log().contains(secret), "no secret is logged");
-    assert!(holder.log().contains("it has already been used"), "the log says why");
+    assert!(!holder.log().contains(secret), "the token secret must not be logged");
+    assert!(holder.log().contains("it has already been used"), "the log must report the token reuse");
 }
 
 #[tokio::test]
@@ -246,11 +258,11 @@ async fn a_certificate_is_renewed_until_it_is_revoked() {
     let bundle = source.bundle(&first, &files.roots).await.unwrap();
     assert_eq!(bundle.bundle.as_bytes(), files.roots);
     let stolen = source.certificate(Credential::Member(&first), &wanted("web")).await.unwrap_err();
-    assert!(stolen.is_refused(), "a request for another identity: {stolen}");
+    assert!(stolen.is_refused(), "a request for another identity must be rejected: {stolen}");
     desk.ca(&["revoke", &first.leaf.info.serial]);
     let refused = source.certificate(Credential::Member(&first), &wanted("api")).await.unwrap_err();
-    assert!(refused.is_refused(), "at once, whatever list is in force: {refused}");
-    eventually("its bearer hears no more either", async || {
+    assert!(refused.is_refused(), "a revoked certificate must be rejected immediately: {refused}");
+    eventually("the CA rejects bundle requests with the revoked certificate", async || {
         let looked = source.bundle(&first, &files.roots).await;
         looked.is_err_and(|error| error.is_refused()).then_some(())
     })
@@ -272,7 +284,7 @@ async fn oversized_and_malformed_signing_requests_are_rejected() {
         assert_eq!(desk.post(&token, garbage).await.0, 400, "{garbage:.20?}");
     }
     let unknown = json!({ "csr": "", "token": text, "validity": "forever" }).to_string();
-    assert_eq!(desk.post(&token, &unknown).await.0, 400, "what is not understood is not left out");
+    assert_eq!(desk.post(&token, &unknown).await.0, 400, "an unknown field must be rejected");
     let node = json!({ "csr": "", "token": text, "node": "a b" }).to_string();
     assert_eq!(desk.post(&token, &node).await.0, 400);
     for csr in ["", "-----BEGIN CERTIFICATE REQUEST-----\nMAAA\n-----END CERTIFICATE REQUEST-----\n"] {
@@ -297,8 +309,12 @@ async fn clients_that_stall_are_left_behind_while_others_are_served() {
         .unwrap();
     assert_eq!(desk.post(&token, &request("api", &token.reveal())).await.0, 200);
     let mut nothing = Vec::new();
-    let _ = within("the silent one is closed", silent.read_to_end(&mut nothing)).await;
-    assert_eq!(answer(&mut slow).await, (0, String::new()), "the slow one is closed without an answer");
+    let _ = within("the CA closes the idle connection", silent.read_to_end(&mut nothing)).await;
+    assert_eq!(
+        answer(&mut slow).await,
+        (0, String::new()),
+        "the slow connection must be closed without a response"
+    );
     for result in ["handshake", "timeout"] {
         holder.until_metric(REQUESTS, &[&format!("result=\"{result}\"")], 1.0).await;
     }
@@ -327,7 +343,7 @@ async fn a_sidecar_that_finds_no_authority_waits_and_says_why() {
     let mut never = Sidecar::begin(desk.member("web"));
     why(&never, "web.token").await;
     never.signal("TERM");
-    assert!(never.ended().await.success(), "it can be told to leave while it waits");
+    assert!(never.ended().await.success(), "SIGTERM must stop a sidecar that waits for a certificate");
 }
 
 #[tokio::test]
@@ -340,13 +356,14 @@ async fn a_sidecar_stays_ready_during_a_ca_outage_and_reconnects_afterwards() {
     let (status, _) = renew(&api).await;
     assert_eq!(status, 502);
     assert!(api.metric("outrigger_certificate_renewals_total", &["result=\"failed\""]).await >= 1.0);
-    assert_eq!(api.admin_get("/readyz").await.status, 200, "the certificate in use goes on");
+    assert_eq!(api.admin_get("/readyz").await.status, 200, "the sidecar must stay ready during a CA outage");
     let _holder = Sidecar::start(desk.holder()).await;
-    eventually("the authority is found again", async || (renew(&api).await.0 == 200).then_some(())).await;
+    eventually("renewal succeeds after the CA restarts", async || (renew(&api).await.0 == 200).then_some(()))
+        .await;
 }
 
 async fn renew(sidecar: &Sidecar) -> (u16, String) {
-    let answer = sidecar.ask("POST", "/v1/certificates/renew", "").await.expect("the admin API answers");
+    let answer = sidecar.ask("POST", "/v1/certificates/renew", "").await.expect("the admin API must respond");
     (answer.status, answer.text())
 }
 
@@ -375,5 +392,8 @@ async fn certificate_files_are_reloaded_immediately_on_a_renew_request() {
     assert!(status == 200 && said.contains(&serial), "{said}");
     fs::write(tls.join("tls.crt"), "half").unwrap();
     assert_eq!(renew(&api).await.0, 502);
-    wait_until("the log says why", || api.log().contains("contains no complete PEM certificate")).await;
+    wait_until("the log reports the invalid PEM file", || {
+        api.log().contains("contains no complete PEM certificate")
+    })
+    .await;
 }

@@ -38,7 +38,7 @@ async fn a_head_that_drips_in_is_answered_408_at_the_header_timeout() {
             tokio::time::sleep(Duration::from_millis(50)).await;
             still_served(&mut other).await;
         }
-        unreachable!("it was let drip for 3 seconds")
+        unreachable!("the header timeout did not fire within 3 seconds")
     };
     // Both use the client, so the slow sender stops when the response arrives.
     tokio::select! {
@@ -118,7 +118,7 @@ async fn an_http2_upload_that_stalls_is_ended_and_its_connection_lives_on() {
         Ok(answer) => assert!(matches!(answer.status, 408 | 504), "{answer:?}"),
         Err(error) => assert!(error.is_reset(), "{error}"),
     }
-    assert_eq!(client.get("h", "/").await.expect("an answer").status, 200);
+    assert_eq!(client.get("h", "/").await.expect("the connection must still serve requests").status, 200);
 }
 
 #[tokio::test]
@@ -165,8 +165,11 @@ async fn a_client_that_does_not_read_its_answer_is_cut_and_its_endpoint_is_freed
     let mut other = Client::connect(sidecar.outbound()).await;
     still_served(&mut other).await;
     let line = sidecar.logged("/large").await;
-    assert!(line["bytes_out"].as_u64().expect("a number") < 50_000_000, "it was not buffered: {line}");
-    wait_until("its connection is gone", || app.open() <= 1).await;
+    assert!(
+        line["bytes_out"].as_u64().expect("a number") < 50_000_000,
+        "the response must not be buffered: {line}"
+    );
+    wait_until("the upstream connection of the stalled client is closed", || app.open() <= 1).await;
     still_served(&mut other).await;
 }
 #[tokio::test]
@@ -179,10 +182,13 @@ async fn an_upload_that_stalls_is_answered_408_and_broken_off_at_the_endpoint() 
         let answer = slow.response().await;
         assert_eq!((answer.status, answer.flag()), (408, "downstream_timeout"), "{framing}");
         slow.closed().await;
-        wait_until("the endpoint has seen the end", || app.requests().len() == 3).await;
+        wait_until("the endpoint records the aborted upload", || app.requests().len() == 3).await;
         let seen = app.requests();
-        let stalled = seen.iter().find(|request| request.target() == "/stalled").expect("it began");
-        assert!(!stalled.body.complete, "{framing}: half an upload looks complete");
+        let stalled = seen
+            .iter()
+            .find(|request| request.target() == "/stalled")
+            .expect("the stalled request must reach the endpoint");
+        assert!(!stalled.body.complete, "{framing}: a partial upload must not look complete");
         still_served(&mut other).await;
     }
 }

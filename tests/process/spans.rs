@@ -40,7 +40,7 @@ async fn chain(app: &App, collector: &Collector, more: Value) -> [Sidecar; 3] {
 fn descent(spans: &[Reported]) -> Vec<&Reported> {
     let is_first = |one: &&Reported| !spans.iter().any(|other| other.is_parent_of(one));
     let mut descent: Vec<&Reported> = spans.iter().filter(is_first).collect();
-    assert_eq!(descent.len(), 1, "one trace has one beginning: {spans:#?}");
+    assert_eq!(descent.len(), 1, "the trace must have exactly one root span: {spans:#?}");
     while let Some(next) = spans.iter().find(|one| descent[descent.len() - 1].is_parent_of(one)) {
         descent.push(next);
     }
@@ -105,7 +105,7 @@ async fn a_failed_attempt_is_exported_although_the_trace_is_not_sampled() {
         assert_eq!(get(sidecar.outbound(), "h", "/").await.text(), "alive");
     }
     let spans = collector.until(3).await;
-    let request = spans.iter().find(|one| one.is_server()).expect("the request");
+    let request = spans.iter().find(|one| one.is_server()).expect("a server span");
     let attempts: Vec<_> = spans.iter().filter(|one| request.is_parent_of(one)).collect();
     let [failed, good] = &attempts[..] else { panic!("{spans:#?}") };
     assert!(failed.has_failed() && !good.has_failed() && !request.has_failed());
@@ -121,7 +121,10 @@ async fn a_failed_attempt_is_exported_although_the_trace_is_not_sampled() {
     );
     assert_eq!(good.attribute("http.response.status_code"), "200");
     let parent = app.requests()[0].field("traceparent").map(str::to_owned);
-    assert!(parent.is_some_and(|parent| parent.ends_with("-00")), "nobody else is asked to record it");
+    assert!(
+        parent.is_some_and(|parent| parent.ends_with("-00")),
+        "the forwarded traceparent must not be sampled"
+    );
 }
 
 #[tokio::test]
@@ -184,7 +187,7 @@ async fn serves_all_the_same(sidecar: &Sidecar, reason: &str) {
     sidecar.until_metric("outrigger_tracing_spans_total", &[reason], 1.0).await;
     assert_eq!(sidecar.metric("outrigger_tracing_spans_total", &["sent"]).await, 0.0);
     let told = sidecar.log().matches("span export failed").count();
-    assert_eq!(told, 1, "it is said once");
+    assert_eq!(told, 1, "the export failure must be logged exactly once");
 }
 
 #[tokio::test]
@@ -269,5 +272,5 @@ async fn the_last_spans_are_sent_when_the_sidecar_ends() {
     sidecar.signal("TERM");
     assert!(sidecar.ended().await.success());
     assert_eq!(collector.spans().len(), 2);
-    assert!(began.elapsed() < Duration::from_secs(20), "it does not wait for others");
+    assert!(began.elapsed() < Duration::from_secs(20), "shutdown must not wait for the batch delay");
 }

@@ -66,8 +66,11 @@ impl Open {
         let head = http::Request::get("http://api/events").body(()).expect("a request");
         let (answer, mut body) = events_h2.open(head).await;
         body.send_data(bytes::Bytes::new(), true).expect("an open stream");
-        let mut stream = within("an answer", answer).await.expect("an answer").into_body();
-        assert_eq!(within("an event", stream.data()).await.expect("data").expect("data"), "first");
+        let mut stream = within("the response headers arrive", answer).await.expect("a response").into_body();
+        assert_eq!(
+            within("the first event arrives", stream.data()).await.expect("data").expect("data"),
+            "first"
+        );
         let mut chat = dialer.clone().http1(sidecar.inbound()).await;
         chat.send(HANDSHAKE).await;
         assert_eq!(chat.head().await.expect("a head").start, "HTTP/1.1 101 Switching Protocols");
@@ -77,8 +80,12 @@ impl Open {
 
     /// Waits until all of them have ended; returns the last frame on the WebSocket.
     async fn ended(mut self) -> Vec<u8> {
-        assert_eq!(self.events.rest().await, b"", "no event, and no end that looks complete");
-        assert!(within("the end of a stream", self.stream.data()).await.is_none_or(|data| data.is_err()));
+        assert_eq!(
+            self.events.rest().await,
+            b"",
+            "the stream must close without more events or a last chunk"
+        );
+        assert!(within("the HTTP/2 stream ends", self.stream.data()).await.is_none_or(|data| data.is_err()));
         drop(self.events_h2);
         self.chat.rest().await
     }
@@ -130,7 +137,10 @@ async fn a_rule_with_conditions_closes_only_matching_streams() {
     assert_eq!(sidecar.reload().await.0, 200);
     assert_eq!(open.chat.rest().await, FORBIDDEN);
     let pause = Duration::from_millis(50);
-    assert!(tokio::time::timeout(pause, open.events.bytes(1)).await.is_err(), "the events go on");
+    assert!(
+        tokio::time::timeout(pause, open.events.bytes(1)).await.is_err(),
+        "the /events stream must stay open"
+    );
 }
 
 #[tokio::test]
@@ -144,7 +154,7 @@ async fn all_streams_of_a_revoked_caller_are_closed_within_ten_seconds() {
     let mut other = Open::at(&sidecar, &Dialer::showing(&good)).await;
     folder.revoke(&authority.revoke(&[revoked.serial]));
     open.ended().await;
-    assert!(other.is_open().await, "the other one of the same service goes on");
+    assert!(other.is_open().await, "streams with the unrevoked certificate must stay open");
 }
 
 #[tokio::test]
@@ -243,7 +253,9 @@ async fn a_revocation_at_the_ca_closes_connections_at_sidecars_that_use_it() {
     let folder = desk.path("web");
     let issue = |node: &[&str]| {
         desk.ca(&[&["issue", "web", "--out", &folder.to_string_lossy()], node].concat());
-        let read = |name: &str| std::fs::read_to_string(folder.join(name)).expect("it was just issued");
+        let read = |name: &str| {
+            std::fs::read_to_string(folder.join(name)).expect("the issued file must be readable")
+        };
         Credentials { chain: read("tls.crt"), key: read("tls.key"), serial: 0 }
     };
     // The second caller has a new certificate by now, and that one is revoked.

@@ -51,7 +51,8 @@ impl Pair {
     /// Writes a route with the CLI; returns the revision.
     pub(crate) fn route(&self, name: &str, service: &str) -> u64 {
         let file = self.folder.0.join("route.yaml");
-        std::fs::write(&file, format!("name: {name}\nservice: {service}\n")).expect("it is ours");
+        std::fs::write(&file, format!("name: {name}\nservice: {service}\n"))
+            .expect("the temp file must be writable");
         let file = file.display().to_string();
         let (code, told) = outrigger(&self.client, &["routes", "put", "-f", &file, "-o", "json"]);
         assert_eq!(code, Some(0), "{told}");
@@ -82,7 +83,7 @@ async fn service_policies_and_limits_are_shared_through_the_store() {
     .await;
     let put = |kind: &str, name: &str, text: &str| {
         let file = pair.folder.0.join("entry.yaml");
-        std::fs::write(&file, text).expect("it is ours");
+        std::fs::write(&file, text).expect("the temp file must be writable");
         outrigger(&pair.client, &[kind, "put", name, "-f", &file.display().to_string()])
     };
     let cookie = async |node: &Sidecar| {
@@ -94,7 +95,7 @@ async fn service_policies_and_limits_are_shared_through_the_store() {
     let (code, told) = put("policies", "v1", "session_affinity: { cookie: shared }\n");
     assert_eq!(code, Some(0), "{told}");
     for node in [&pair.server, &pair.client] {
-        eventually("the policy is in force", async || cookie(node).await.then_some(())).await;
+        eventually("the policy is applied", async || cookie(node).await.then_some(())).await;
         let (_, list) = outrigger(node, &["policies", "ls"]);
         assert!(list.contains("session_affinity") && list.contains("store@"), "{list}");
     }
@@ -106,16 +107,16 @@ async fn service_policies_and_limits_are_shared_through_the_store() {
     let inbound = async || Client::connect(pair.server.inbound()).await.get("web", "/").await.status;
     assert_eq!(inbound().await, 200);
     assert_eq!(put("ratelimits", "all", "rate: 1/h\n").0, Some(0));
-    eventually("the limit is in force", async || (inbound().await == 429).then_some(())).await;
+    eventually("the rate limit is applied", async || (inbound().await == 429).then_some(())).await;
     let (_, list) = outrigger(&pair.server, &["ratelimits", "ls"]);
     assert!(list.contains("all") && list.contains("1/h"), "{list}");
     assert_eq!(outrigger(&pair.client, &["ratelimits", "rm", "all"]).0, Some(0));
-    eventually("the limit is gone", async || (inbound().await == 200).then_some(())).await;
+    eventually("the rate limit is removed", async || (inbound().await == 200).then_some(())).await;
 
     // An invalid entry that was written with `kv` is rejected by the sidecars, and the others apply.
     let written = outrigger(&pair.client, &["kv", "put", "policies/v1", "{ limits: many }"]);
     assert_eq!(written.0, Some(0), "{}", written.1);
-    eventually("it is left out", async || {
+    eventually("the invalid policy is listed as rejected", async || {
         let (_, list) = outrigger(&pair.server, &["policies", "ls"]);
         list.contains("rejected entries").then_some(())
     })
@@ -136,7 +137,8 @@ async fn a_sidecar_reads_and_serves_its_own_write_immediately() {
         for round in 0..5 {
             for service in ["v2", "v1"] {
                 let file = pair.folder.0.join("route.yaml");
-                std::fs::write(&file, format!("name: shop\nservice: {service}\n")).expect("it is ours");
+                std::fs::write(&file, format!("name: shop\nservice: {service}\n"))
+                    .expect("the temp file must be writable");
                 let (code, told) =
                     outrigger(node, &["routes", "put", "-f", &file.display().to_string(), "-o", "json"]);
                 assert!(code == Some(0) && !told.contains("pending"), "{told}");
@@ -172,7 +174,10 @@ async fn a_lease_is_renewed_from_the_cli_and_revoking_it_deletes_its_key() {
     // A lease that is not kept alive expires, and its key is deleted.
     let (_, granted) = kv(&["lease", "grant", "5s"]);
     assert_eq!(kv(&["put", "leader", "me", "--lease", granted.trim()]).0, Some(0));
-    eventually("the lease ends", async || (kv(&["get", "leader"]).0 == Some(5)).then_some(())).await;
+    eventually("the lease expires and its key is deleted", async || {
+        (kv(&["get", "leader"]).0 == Some(5)).then_some(())
+    })
+    .await;
 }
 
 async fn answerer(sidecar: &Sidecar) -> String {
@@ -180,7 +185,7 @@ async fn answerer(sidecar: &Sidecar) -> String {
 }
 
 async fn until_answered_by(sidecar: &Sidecar, app: &str) {
-    eventually("the route is in force", async || (answerer(sidecar).await == app).then_some(())).await;
+    eventually("the route is applied", async || (answerer(sidecar).await == app).then_some(())).await;
 }
 
 #[tokio::test]
@@ -246,7 +251,7 @@ async fn bury(sidecar: &Sidecar) {
             |key: usize| json!({ "put": { "key": format!("noise/{key}"), "value": round.to_string() } });
         let body = json!({ "then": (0..128).map(put).collect::<Vec<_>>() });
         // On a busy machine there may be an election.
-        eventually("it is written", async || {
+        eventually("the transaction succeeds", async || {
             let done = sidecar.ask("POST", "/v1/kv", &body.to_string()).await?;
             (done.status == 200).then_some(())
         })
@@ -260,7 +265,8 @@ async fn the_history_of_shared_configuration_survives_many_unrelated_writes() {
     let route = |node: &Sidecar, service: &str| {
         let folder = Directory::new();
         let file = folder.0.join("route.yaml").display().to_string();
-        std::fs::write(&file, format!("name: shop\nservice: {service}\n")).expect("it is ours");
+        std::fs::write(&file, format!("name: shop\nservice: {service}\n"))
+            .expect("the temp file must be writable");
         let (code, told) =
             outrigger(node, &["routes", "put", "-f", &file, "--force", "--wait", "0s", "-o", "json"]);
         assert_eq!(code, Some(0), "{told}");
@@ -277,7 +283,7 @@ async fn the_history_of_shared_configuration_survives_many_unrelated_writes() {
     assert_eq!(code, Some(0), "{told}");
     bury(trio.node(0)).await;
     assert_eq!(
-        trio.node(0).ask("GET", "/v1/kv?watch=noise/&after=1&wait=0s", "").await.expect("an answer").status,
+        trio.node(0).ask("GET", "/v1/kv?watch=noise/&after=1&wait=0s", "").await.expect("a response").status,
         410
     );
     route(trio.node(2), "v3");
@@ -286,7 +292,7 @@ async fn the_history_of_shared_configuration_survives_many_unrelated_writes() {
     let client = Sidecar::start(trio.client("client")).await;
     let nodes = [trio.node(0), trio.node(1), trio.node(2), &client];
     for node in nodes {
-        eventually("it is remembered", async || {
+        eventually("the node returns the first revision from the history", async || {
             (outrigger(node, &["state", "at", &at]).1 == as_it_was).then_some(())
         })
         .await;
@@ -301,7 +307,7 @@ async fn the_history_of_shared_configuration_survives_many_unrelated_writes() {
     for at in 0..3 {
         trio.restart(at).await;
     }
-    eventually("it is remembered still", async || {
+    eventually("the history has the first revision after the restart", async || {
         (outrigger(trio.node(1), &["state", "at", &at]).1 == as_it_was).then_some(())
     })
     .await;
@@ -315,7 +321,7 @@ async fn a_shared_write_reports_the_sidecars_that_apply_it_and_unknown_service_n
     let rule = json!({ "intentions": { "rules": [{ "name": "mine", "source": "web", "action": "allow" }] } });
     let shop = with(trio.client("shop-1"), json!({ "service": { "name": "shop" } }));
     let shop = Sidecar::start(with(shop, rule)).await;
-    eventually("all know each other", async || {
+    eventually("all four sidecars are listed as current", async || {
         let told = outrigger(trio.node(0), &["state", "sidecars", "-o", "json"]).1;
         let items = read(&told)["items"].as_array().cloned().unwrap_or_default();
         (items.len() == 4 && items.iter().all(|item| item["state"] == "current")).then_some(())
@@ -325,7 +331,8 @@ async fn a_shared_write_reports_the_sidecars_that_apply_it_and_unknown_service_n
     let folder = Directory::new();
     let file = folder.0.join("route.yaml").display().to_string();
     let put = |service: &str, more: &[&str]| {
-        std::fs::write(&file, format!("name: new\nservice: {service}\n")).expect("it is ours");
+        std::fs::write(&file, format!("name: new\nservice: {service}\n"))
+            .expect("the temp file must be writable");
         outrigger(trio.node(1), &[&["routes", "put", "-f", &file], more].concat())
     };
     let (code, told) = put("shpo", &[]);
@@ -348,7 +355,7 @@ async fn a_shared_write_reports_the_sidecars_that_apply_it_and_unknown_service_n
     let (_, later) = outrigger(trio.node(0), &["state", "sidecars"]);
     assert!(later.contains("shop-1  intentions/mine"), "{later}");
 
-    std::fs::write(&file, "name: new\nservice: [shop\n").expect("it is ours");
+    std::fs::write(&file, "name: new\nservice: [shop\n").expect("the temp file must be writable");
     let (code, told) = outrigger(&shop, &["routes", "put", "-f", &file]);
     assert!(code == Some(3) && told.contains("route.yaml:") && told.contains("OR1"), "{told}");
 
@@ -365,7 +372,7 @@ async fn a_shared_write_reports_the_sidecars_that_apply_it_and_unknown_service_n
 /// Runs `outrigger apply` with a document; returns the exit code and the output.
 fn apply(sidecar: &Sidecar, folder: &Directory, document: &str, more: &[&str]) -> (Option<i32>, String) {
     let file = folder.0.join("shared.yaml");
-    std::fs::write(&file, document).expect("it is ours");
+    std::fs::write(&file, document).expect("the temp file must be writable");
     let file = file.display().to_string();
     outrigger(sidecar, &[&["apply", "-f", &file], more].concat())
 }
@@ -377,16 +384,23 @@ async fn a_change_that_one_sidecar_rejects_is_not_written() {
     let Pair { server, mut client, folder } = pair;
     client
         .edit(json!({ "intentions": { "rules": [{ "name": "own", "source": "batch", "action": "deny" }] } }));
-    eventually("the client has the rule", async || {
+    eventually("the client reloads its config with the rule", async || {
         client.ask("POST", "/v1/reload", "").await.filter(|answer| answer.status == 200).map(drop)
     })
     .await;
     let document = "routes:\n  a: { service: api }\nintentions:\n  own: { source: x, action: deny }\n";
     let (code, told) = apply(&server, &folder, document, &[]);
     assert!(code == Some(7) && told.contains("client: ") && told.contains("`own`"), "{code:?} {told}");
-    assert_eq!(outrigger(&server, &["kv", "get", "routes/a"]).0, Some(5), "nothing was written");
+    assert_eq!(
+        outrigger(&server, &["kv", "get", "routes/a"]).0,
+        Some(5),
+        "no entry of a rejected change may be written"
+    );
     let log = server.log();
-    let audited = log.lines().find(|line| line.contains("/v1/state/apply")).expect("a line of the audit log");
+    let audited = log
+        .lines()
+        .find(|line| line.contains("/v1/state/apply"))
+        .expect("the apply request must be in the audit log");
     assert!(audited.contains("reject it: client") && !audited.contains("own"), "{audited}");
     let (code, told) = apply(&server, &folder, document, &["--force"]);
     assert!(code == Some(0) && told.contains("applied at revision"), "{told}");

@@ -168,7 +168,7 @@ async fn three_servers_bootstrap_a_store_and_a_write_is_readable_on_all() {
     assert_eq!(got(trio.node(2), "a"), "1\n");
     // A client of the store sends its requests to the servers.
     let client = Sidecar::start(node("client", &[&trio.gossip[0]], "127.0.0.1:0", None)).await;
-    eventually("the client knows the servers", async || {
+    eventually("the client reads the key from the servers", async || {
         (kv(&client, &["get", "a"]).1 == "1\n").then_some(())
     })
     .await;
@@ -188,7 +188,7 @@ async fn a_killed_leader_is_replaced_and_rejoins_with_its_data() {
     put(trio.node(survivor), "after", "2");
     assert_eq!(got(trio.node(survivor), "before"), "1\n");
     trio.restart(leader).await;
-    eventually("it has caught up", async || {
+    eventually("the restarted node catches up", async || {
         let said = kv(trio.node(leader), &["get", "after", "--consistency", "eventual"]);
         (said == (Some(0), "2\n".to_owned())).then_some(())
     })
@@ -217,12 +217,12 @@ async fn without_a_quorum_writes_are_refused_and_old_values_still_read() {
     let mut trio = Trio::start().await;
     put(trio.node(0), "a", "1");
     for at in 0..3 {
-        eventually("all have it", async || {
+        eventually("the key is replicated to the node", async || {
             (kv(trio.node(at), &["get", "a", "--consistency", "eventual"]).1 == "1\n").then_some(())
         })
         .await;
     }
-    eventually("it knows how old its copy is", async || {
+    eventually("node 0 reports the age of its replica", async || {
         trio.node(0).document("/v1/raft").await["age_ms"].as_u64()
     })
     .await;
@@ -237,8 +237,10 @@ async fn without_a_quorum_writes_are_refused_and_old_values_still_read() {
     // The failed requests above took longer than this.
     assert!(matches!(kv(trio.node(0), &["get", "a", "--consistency", "within:1s"]).0, Some(1 | 8)));
     trio.restart(1).await;
-    eventually("it writes again", async || (kv(trio.node(0), &["put", "a", "3"]).0 == Some(0)).then_some(()))
-        .await;
+    eventually("writes succeed again", async || {
+        (kv(trio.node(0), &["put", "a", "3"]).0 == Some(0)).then_some(())
+    })
+    .await;
     assert_eq!(got(trio.node(1), "a"), "3\n");
 }
 
@@ -252,12 +254,18 @@ async fn quorum_loss_is_reported_by_the_status_and_raft_commands() {
         let said = [done.stdout, done.stderr].concat();
         (done.status.code(), String::from_utf8_lossy(&said).into_owned())
     };
-    eventually("all is well", async || (ask(&["raft", "status"]).0 == Some(0)).then_some(())).await;
+    eventually("`raft status` reports a healthy store", async || {
+        (ask(&["raft", "status"]).0 == Some(0)).then_some(())
+    })
+    .await;
     let (_, status) = ask(&["status"]);
     assert!(status.contains("3 voters, led by ") && !status.contains("store-"), "{status}");
     trio.kill(1);
     trio.kill(2);
-    eventually("it is noticed", async || (ask(&["raft", "status"]).0 == Some(9)).then_some(())).await;
+    eventually("`raft status` reports the quorum loss", async || {
+        (ask(&["raft", "status"]).0 == Some(9)).then_some(())
+    })
+    .await;
     let (_, told) = ask(&["raft", "status"]);
     assert!(
         told.contains("\nNO QUORUM  ") && !told.contains("is leader") && !told.contains("  leader  "),
@@ -271,7 +279,10 @@ async fn quorum_loss_is_reported_by_the_status_and_raft_commands() {
     let (code, members) = ask(&["raft", "members"]);
     assert!(code != Some(4) && members.contains("the store has no quorum"), "{members}");
     trio.restart(1).await;
-    eventually("it is well again", async || (ask(&["raft", "status"]).0 == Some(0)).then_some(())).await;
+    eventually("`raft status` reports a healthy store again", async || {
+        (ask(&["raft", "status"]).0 == Some(0)).then_some(())
+    })
+    .await;
 }
 
 /// Returns the instance that responds to a request through `sidecar`.
@@ -293,12 +304,13 @@ async fn a_route_in_the_store_is_served_by_every_sidecar_and_outlives_the_quorum
     assert_eq!(answerer(trio.node(0)).await, "v1");
 
     let file = trio.directories[0].0.join("route.json");
-    std::fs::write(&file, json!({ "name": "shop", "service": "v2" }).to_string()).expect("it is ours");
+    std::fs::write(&file, json!({ "name": "shop", "service": "v2" }).to_string())
+        .expect("the temp file must be writable");
     let admin = trio.node(1).admin().to_string();
     let done = run(&["routes", "put", "-f", &file.display().to_string(), "--admin", &admin]);
     assert!(done.status.success(), "{done:?}");
     for at in 0..3 {
-        eventually("the route of the store is served", async || {
+        eventually("the route from the store is applied", async || {
             (answerer(trio.node(at)).await == "v2").then_some(())
         })
         .await;
@@ -306,7 +318,7 @@ async fn a_route_in_the_store_is_served_by_every_sidecar_and_outlives_the_quorum
 
     // An invalid entry is rejected before it is written.
     std::fs::write(&file, json!({ "name": "shop", "service": 7, "wonder": true }).to_string())
-        .expect("it is ours");
+        .expect("the temp file must be writable");
     let refused = run(&["routes", "put", "-f", &file.display().to_string(), "--admin", &admin]);
     assert_eq!(refused.status.code(), Some(3), "{refused:?}");
 
@@ -317,11 +329,11 @@ async fn a_route_in_the_store_is_served_by_every_sidecar_and_outlives_the_quorum
 
     trio.restart(0).await;
     let admin = trio.node(0).admin().to_string();
-    eventually("the route is taken back", async || {
+    eventually("the route is removed from the store", async || {
         run(&["routes", "rm", "shop", "--admin", &admin]).status.success().then_some(())
     })
     .await;
-    eventually("the file's route is served again", async || {
+    eventually("the route from the config file is applied again", async || {
         (answerer(trio.node(2)).await == "v1").then_some(())
     })
     .await;
@@ -358,14 +370,14 @@ async fn a_dead_voter_is_replaced_by_a_standby_server() {
     let spare = with(node("spare", &[&trio.gossip[0]], "127.0.0.1:0", Some(&directory)), hasty());
     let spare = Sidecar::start(spare).await;
     let leader = trio.leader().await;
-    eventually("the fourth one stands by", async || {
+    eventually("the spare server joins as a learner", async || {
         (seats(trio.node(leader)).await[1] == ["spare"]).then_some(())
     })
     .await;
     put(trio.node(leader), "a", "1");
     let lost = (leader + 1) % 3;
     trio.kill(lost);
-    eventually("it votes in the place of the lost one", async || {
+    eventually("the spare server replaces the dead voter", async || {
         let [voters, standbys] = seats(trio.node(leader)).await;
         let lost = format!("node-{lost}");
         let is_replaced = voters.len() == 3 && !voters.contains(&lost) && !standbys.contains(&lost);
@@ -397,7 +409,7 @@ async fn the_store_is_recovered_from_one_disk_of_three() {
         let told: Value = serde_json::from_str(&told).expect("JSON");
         (told["last_term"].as_u64(), told["last_index"].as_u64())
     });
-    let survivor = furthest.expect("there are three");
+    let survivor = furthest.expect("the range is not empty");
     let (lost, old) = ((survivor + 1) % 3, (survivor + 2) % 3);
     // One disk is lost. Another one is only believed to be lost.
     trio.directories[lost] = Directory::new();
@@ -413,7 +425,7 @@ async fn the_store_is_recovered_from_one_disk_of_three() {
     for at in [survivor, lost, old] {
         trio.restart(at).await;
     }
-    eventually("three vote again", async || {
+    eventually("all three nodes are voters again", async || {
         let [voters, _] = seats(trio.node(survivor)).await;
         (voters == ["node-0", "node-1", "node-2"]).then_some(())
     })
@@ -429,7 +441,7 @@ async fn the_store_is_recovered_from_one_disk_of_three() {
     let before = trio.node(survivor).document("/v1/raft").await;
     let returned = || with(node("returned", &[&trio.gossip[survivor]], "127.0.0.1:0", Some(&left)), hasty());
     let returning = Sidecar::start(returned()).await;
-    eventually("it knows that it was left behind", async || {
+    eventually("the returning server reports the epoch mismatch", async || {
         let status = returning.document("/v1/raft").await;
         status["failure"].as_str().filter(|why| why.contains("epoch 1")).map(drop)
     })
@@ -444,10 +456,12 @@ async fn the_store_is_recovered_from_one_disk_of_three() {
     // After it has replaced its log, it is a learner.
     drop(returning);
     let returning = Sidecar::start(returned()).await;
-    eventually("it stands by", async || (seats(trio.node(survivor)).await[1] == ["returned"]).then_some(()))
-        .await;
+    eventually("the returning server joins as a learner", async || {
+        (seats(trio.node(survivor)).await[1] == ["returned"]).then_some(())
+    })
+    .await;
     assert!(left.0.join("store/raft.redb.epoch-0").exists());
-    eventually("it has what the others have", async || {
+    eventually("the returning server catches up", async || {
         (kv(&returning, &["get", "through-it", "--consistency", "eventual"]).1 == "2\n").then_some(())
     })
     .await;
@@ -466,11 +480,14 @@ async fn with_mtls_only_listed_services_write_the_store_and_all_read_it() {
     let web = Sidecar::start(proving("web", &web, "strict", client("web"))).await;
     let api = Sidecar::start(proving("api", &api, "strict", client("api"))).await;
 
-    eventually("the service on the list writes", async || {
+    eventually("the service in store.allow can write", async || {
         (kv(&web, &["put", "a", "1"]).0 == Some(0)).then_some(())
     })
     .await;
-    eventually("the other one is heard", async || (kv(&api, &["get", "a"]).1 == "1\n").then_some(())).await;
+    eventually("the service not in store.allow can read", async || {
+        (kv(&api, &["get", "a"]).1 == "1\n").then_some(())
+    })
+    .await;
     assert_eq!(kv(&api, &["put", "a", "2"]).0, Some(6));
     assert_eq!(kv(&api, &["rm", "a"]).0, Some(6));
     let order = |asked: &Sidecar, arguments: &[&str]| {
@@ -479,7 +496,11 @@ async fn with_mtls_only_listed_services_write_the_store_and_all_read_it() {
     let (code, _, said) = order(&api, &["remove", "web", "--yes"]);
     assert_eq!(code, Some(6), "{said}");
     assert_eq!(order(&api, &["members"]).0, Some(0));
-    assert_eq!(order(&web, &["remove", "web", "--yes"]).0, Some(5), "it may, and there is nothing to do");
+    assert_eq!(
+        order(&web, &["remove", "web", "--yes"]).0,
+        Some(5),
+        "an authorized removal of a non-replica must be not found"
+    );
     put(&keeper, "b", "of the server itself");
     assert_eq!(got(&api, "a"), "1\n");
 }
@@ -517,7 +538,7 @@ async fn operators_change_raft_membership_and_invalid_changes_are_rejected() {
     let leader = trio.leader().await;
     let admin = client.admin().to_string();
     let raft = |arguments: &[&str]| raft(&[arguments, &["-a", &admin, "--timeout", "12s"]].concat());
-    eventually("the client knows all", async || {
+    eventually("`raft members` lists the client", async || {
         let (code, told, _) = raft(&["members"]);
         (code == Some(0) && told.contains("client  client")).then_some(())
     })
@@ -542,30 +563,31 @@ async fn operators_change_raft_membership_and_invalid_changes_are_rejected() {
     let (code, told, said) = raft(&["transfer-leader", &format!("node-{next}")]);
     assert_eq!(code, Some(0), "{said}");
     assert!(told.contains("leadership transferred to"), "{told}");
-    eventually("it leads", async || (trio.leader().await == next).then_some(())).await;
+    eventually("the target node becomes the leader", async || (trio.leader().await == next).then_some(()))
+        .await;
 
     let spare = with(node("spare", &[&trio.gossip[0]], "127.0.0.1:0", Some(&directory)), hasty());
     let spare = Sidecar::start(spare).await;
-    eventually("the spare one has the log", async || {
+    eventually("the spare server has a replica", async || {
         let (_, _, said) = raft(&["add", "spare"]);
         said.contains("already has a replica").then_some(())
     })
     .await;
     // A voter is removed permanently, and a learner replaces it.
     let gone = format!("node-{}", (leader + 2) % 3);
-    let (code, told, said) = eventually("nobody else changes the voters", async || {
+    let (code, told, said) = eventually("no other membership change is in progress", async || {
         let answer = raft(&["remove", &gone, "--yes"]);
         (!answer.2.contains("try again")).then_some(answer)
     })
     .await;
     assert_eq!(code, Some(0), "{said}");
     assert!(told.contains("demoted to learner") && told.contains("permanently removed"), "{told}");
-    eventually("the spare one votes", async || {
+    eventually("the spare server becomes a voter", async || {
         let [voters, _] = seats(trio.node(next)).await;
         (voters.len() == 3 && voters.contains(&"spare".to_owned())).then_some(())
     })
     .await;
-    let (code, _, said) = eventually("nobody changes the voters", async || {
+    let (code, _, said) = eventually("no other membership change is in progress", async || {
         let answer = raft(&["add", &gone]);
         (!answer.2.contains("try again")).then_some(answer)
     })
@@ -575,7 +597,7 @@ async fn operators_change_raft_membership_and_invalid_changes_are_rejected() {
     assert_eq!(got(&spare, "a"), "1\n");
     assert!(
         client.log().contains("remove") && client.log().contains("permanently removed"),
-        "the audit log of who was asked"
+        "the node that received the command must log the removal"
     );
 }
 
@@ -594,8 +616,8 @@ async fn the_store_is_restored_from_a_saved_snapshot() {
     assert_eq!(code, Some(0));
     assert!(told.contains("epoch 0") && told.contains("digest"), "{told}");
     let torn = trio.directories[0].0.join("torn").display().to_string();
-    let bytes = std::fs::read(&file).expect("it was saved");
-    std::fs::write(&torn, &bytes[..bytes.len() - 1]).expect("it is ours");
+    let bytes = std::fs::read(&file).expect("the snapshot file must be readable");
+    std::fs::write(&torn, &bytes[..bytes.len() - 1]).expect("the temp file must be writable");
     let (code, _, said) = raft(&["snapshot", "inspect", &torn]);
     assert_eq!(code, Some(1));
     assert!(said.contains("truncated or damaged"), "{said}");
@@ -610,7 +632,10 @@ async fn the_store_is_restored_from_a_saved_snapshot() {
     assert_eq!(code, Some(0), "{said}");
     assert!(told.contains("recovered in epoch 1"), "{told}");
     trio.restart(0).await;
-    eventually("it leads alone", async || (kv(trio.node(0), &["get", "a"]).0 == Some(0)).then_some(())).await;
+    eventually("the restored node serves reads on its own", async || {
+        (kv(trio.node(0), &["get", "a"]).0 == Some(0)).then_some(())
+    })
+    .await;
     assert_eq!(got(trio.node(0), "a"), "1\n");
     assert_eq!(kv(trio.node(0), &["get", "b"]).0, Some(5));
 }

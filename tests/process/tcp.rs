@@ -19,7 +19,7 @@ pub(crate) fn postgres(endpoints: &[String]) -> Value {
 pub(crate) async fn address(sidecar: &Sidecar, name: &str) -> SocketAddr {
     sidecar.status().await["listeners"]["tcp"][name]
         .as_str()
-        .expect("it listens")
+        .expect("the status must list the TCP listener")
         .parse()
         .expect("an address")
 }
@@ -123,7 +123,7 @@ async fn a_service_that_sends_no_more_still_gets_what_the_client_sends() {
     let mut client = Client::connect(address(&sidecar, "db").await).await;
     assert_eq!(client.rest().await, b"that is all");
     client.send("GET /after HTTP/1.1\r\n\r\n").await;
-    wait_until("the rest arrives", || app.requests().len() == 1).await;
+    wait_until("the endpoint receives data after its half-close", || app.requests().len() == 1).await;
     client.finish().await;
     line(&sidecar, "closed").await;
 }
@@ -197,10 +197,13 @@ async fn a_reset_is_passed_on_as_a_reset_and_named() {
     })
     .await;
     let sidecar = Sidecar::start(postgres(&[app.endpoint()])).await;
-    let mut stream = tokio::net::TcpStream::connect(address(&sidecar, "db").await).await.expect("it listens");
-    tokio::io::AsyncWriteExt::write_all(&mut stream, b"x").await.expect("it is open");
+    let mut stream = tokio::net::TcpStream::connect(address(&sidecar, "db").await)
+        .await
+        .expect("the listener must accept the connection");
+    tokio::io::AsyncWriteExt::write_all(&mut stream, b"x").await.expect("the write must succeed");
     let mut buffer = [0; 8];
-    let read = within("the reset", tokio::io::AsyncReadExt::read(&mut stream, &mut buffer)).await;
+    let read =
+        within("the reset reaches the client", tokio::io::AsyncReadExt::read(&mut stream, &mut buffer)).await;
     assert_eq!(read.expect_err("a reset").kind(), std::io::ErrorKind::ConnectionReset);
     line(&sidecar, "upstream_reset").await;
 }
@@ -235,7 +238,7 @@ async fn a_service_at_its_limit_takes_no_further_connection() {
     Client::connect(listener).await.closed().await;
     line(&sidecar, "upstream_overflow").await;
     drop(first);
-    eventually("there is room again", async || {
+    eventually("a new connection is accepted again", async || {
         let mut client = Client::connect(listener).await;
         client.send("z").await;
         (client.bytes(1).await == b"z").then_some(())

@@ -33,7 +33,7 @@ async fn a_tunnel_carries_bytes_both_ways_until_both_sides_are_done() {
     let sidecar = Sidecar::start(tunnelling(&database, &web)).await;
     let mut client = Client::connect(sidecar.outbound()).await;
     client.send(CONNECT).await;
-    let head = client.head().await.expect("an answer");
+    let head = client.head().await.expect("a response");
     assert_eq!(head.start, "HTTP/1.1 200 OK");
     for forbidden in ["content-length", "transfer-encoding", "connection"] {
         assert!(head.field(forbidden).is_none(), "{head:?}");
@@ -54,7 +54,7 @@ async fn http10_clients_get_a_tunnel_too() {
     let sidecar = Sidecar::start(tunnelling(&database, &web)).await;
     let mut client = Client::connect(sidecar.outbound()).await;
     client.send("CONNECT db.internal:5432 HTTP/1.0\r\n\r\n").await;
-    let head = client.head().await.expect("an answer");
+    let head = client.head().await.expect("a response");
     assert!(head.start.contains(" 200 "), "{}", head.start);
     client.send("hello").await;
     assert_eq!(client.bytes(5).await, b"hello");
@@ -112,7 +112,7 @@ async fn http_requests_cannot_be_routed_to_a_tcp_service() {
     config["routes"][0]["match"]["methods"] = json!(["CONNECT", "GET"]);
     let directory = sidecar::Directory::new();
     let path = directory.0.join("wrong.yaml");
-    std::fs::write(&path, sidecar_document(config)).expect("the directory is ours");
+    std::fs::write(&path, sidecar_document(config)).expect("the temp file must be writable");
     let output = sidecar::run(&["check", &path.display().to_string()]);
     assert!(String::from_utf8_lossy(&output.stdout).contains("OR230"), "{output:?}");
 }

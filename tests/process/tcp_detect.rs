@@ -40,11 +40,16 @@ async fn http_is_served_as_http_also_in_tiny_writes() {
 async fn http2_is_served_as_http2() {
     let app = App::answering(|_| ok("hello")).await;
     let sidecar = Sidecar::start(detecting(&app, Value::Null)).await;
-    let mut stream = tokio::net::TcpStream::connect(sidecar.inbound()).await.expect("it listens");
-    stream.write_all(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0").await.expect("it is open");
+    let mut stream = tokio::net::TcpStream::connect(sidecar.inbound())
+        .await
+        .expect("the listener must accept the connection");
+    stream
+        .write_all(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0")
+        .await
+        .expect("the write must succeed");
     let mut frame = [0; 9];
     tokio::io::AsyncReadExt::read_exact(&mut stream, &mut frame).await.expect("a frame");
-    assert_eq!(frame[3], 4, "SETTINGS come first");
+    assert_eq!(frame[3], 4, "the first frame must be SETTINGS");
 }
 
 #[tokio::test]

@@ -109,15 +109,19 @@ async fn a_hello_in_many_tiny_writes_reaches_the_service_byte_for_byte() {
     let mut config = tcp_with(&routes, &[app.endpoint()]);
     config["listeners"]["tcp"][0].as_object_mut().expect("an object").remove("service");
     let sidecar = Sidecar::start(config).await;
-    let mut stream = tokio::net::TcpStream::connect(address(&sidecar, "db").await).await.expect("it listens");
-    stream.set_nodelay(true).expect("it is open");
+    let mut stream = tokio::net::TcpStream::connect(address(&sidecar, "db").await)
+        .await
+        .expect("the listener must accept the connection");
+    stream.set_nodelay(true).expect("setting TCP_NODELAY must succeed");
     let hello = [&client_hello(Some("db.example"))[..], b"and what follows"].concat();
     for byte in &hello {
-        stream.write_all(std::slice::from_ref(byte)).await.expect("it is open");
+        stream.write_all(std::slice::from_ref(byte)).await.expect("the write must succeed");
         tokio::task::yield_now().await;
     }
     let mut back = vec![0; hello.len()];
-    tokio::io::AsyncReadExt::read_exact(&mut stream, &mut back).await.expect("an echo");
+    tokio::io::AsyncReadExt::read_exact(&mut stream, &mut back)
+        .await
+        .expect("the endpoint must echo all bytes");
     assert_eq!(back, hello);
 }
 
@@ -181,10 +185,10 @@ async fn a_proxy_header_sets_the_client_address() {
         client.send(first).await;
         tokio::time::sleep(Duration::from_millis(5)).await;
         client.send([second, b"x"].concat()).await;
-        assert_eq!(client.bytes(1).await, b"x", "nothing but what follows the header");
+        assert_eq!(client.bytes(1).await, b"x", "the PROXY header must not be forwarded");
         client.finish().await;
         client.closed().await;
-        let seen = crate::support::eventually("its line", async || {
+        let seen = crate::support::eventually("the access log has the client address", async || {
             sidecar.access_log().into_iter().any(|line| line["client"] == client_address).then_some(())
         });
         seen.await;
@@ -292,7 +296,7 @@ async fn an_external_endpoint_receives_the_proxy_header_before_the_tls_handshake
     let _client = Client::connect(address(&sidecar, "db").await).await;
     let (header, next) = hears.recv().await.expect("a connection");
     assert!(header.starts_with("PROXY TCP4 127.0.0.1 127.0.0.1 "), "{header}");
-    assert_eq!(next, [22], "what a TLS handshake begins with");
+    assert_eq!(next, [22], "a TLS handshake record must follow the PROXY header");
 }
 
 #[tokio::test]

@@ -25,7 +25,7 @@ async fn passes(client: &mut Client) -> bool {
 }
 
 async fn until_closed(address: SocketAddr) {
-    eventually("nobody listens there", async || TcpStream::connect(address).await.err()).await;
+    eventually("the address refuses connections", async || TcpStream::connect(address).await.err()).await;
 }
 
 /// An application that sends its name to each client.
@@ -43,9 +43,11 @@ async fn who_answers(address: SocketAddr) -> Vec<u8> {
 
 /// Returns a port that is free on all addresses of the machine, and below the ephemeral range.
 fn free_everywhere() -> SocketAddr {
-    let first = 10_000 + u16::try_from(std::process::id() % 20_000).expect("it is small");
+    let first = 10_000 + u16::try_from(std::process::id() % 20_000).expect("the value fits in u16");
     let all = (first..32_000).map(|port| SocketAddr::from((Ipv4Addr::UNSPECIFIED, port)));
-    all.into_iter().find(|address| TcpListener::bind(address).is_ok()).expect("one of them is free")
+    all.into_iter()
+        .find(|address| TcpListener::bind(address).is_ok())
+        .expect("a port in the range must be free")
 }
 
 #[tokio::test]
@@ -65,7 +67,7 @@ async fn a_reload_adds_and_removes_a_listener_and_its_connections_survive() {
         assert!(passes(&mut Client::connect(second).await).await);
     }
     until_closed(first).await;
-    assert!(passes(&mut before).await, "a connection from before goes on");
+    assert!(passes(&mut before).await, "an open connection must survive the removal of its listener");
     let told = sidecar.status().await;
     assert_eq!(told["listeners"]["tcp"], json!({ "second": second }));
     assert_eq!(told["config"]["pending_restart"], json!([]));
@@ -83,13 +85,14 @@ async fn a_port_in_use_fails_the_reload_and_changes_nothing() {
     let (old, new) = (named("old").await, named("new").await);
     let (first, second) = (free_address(), free_address());
     let taken = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).expect("a port is free");
-    let taken = (taken.local_addr().expect("it is bound"), taken);
+    let taken = (taken.local_addr().expect("a bound socket has an address"), taken);
     let mut sidecar = Sidecar::start(with(&[("first", first, "db")], &[("db", &old)])).await;
     let hash = sidecar.status().await["config"]["hash"].clone();
 
     let wanted = [("first", first, "db"), ("second", second, "db"), ("taken", taken.0, "db")];
     sidecar.edit(with(&wanted, &[("db", &new)]));
-    let rehearsal = sidecar.ask("POST", "/v1/reload?dry_run=true", "").await.expect("the admin API answers");
+    let rehearsal =
+        sidecar.ask("POST", "/v1/reload?dry_run=true", "").await.expect("the admin API must respond");
     assert_eq!(rehearsal.status, 409, "{}", rehearsal.text());
     let (status, problem) = sidecar.reload().await;
     let detail = problem["detail"].as_str().unwrap_or_default();
@@ -122,7 +125,7 @@ async fn a_retained_listener_keeps_its_port_and_routes_to_the_reloaded_service()
     assert_eq!((who_answers(port).await, who_answers(before).await), (b"old".to_vec(), b"old".to_vec()));
     sidecar.edit(with(&[("renamed", port, "b"), ("any", chosen, "b")], &services));
     assert_eq!(sidecar.reload().await.0, 200);
-    assert_eq!(address(&sidecar, "any").await, before, "the kernel is not asked for another port");
+    assert_eq!(address(&sidecar, "any").await, before, "a listener on port 0 must keep its assigned port");
     assert_eq!((who_answers(port).await, who_answers(before).await), (b"new".to_vec(), b"new".to_vec()));
 }
 
@@ -137,6 +140,9 @@ async fn a_new_listener_takes_over_the_port_of_a_removed_one() {
         sidecar.edit(with(&[("db", address, service)], &services));
         let (status, report) = sidecar.reload().await;
         assert_eq!(status, 200, "{report}");
-        eventually("the new listener answers", async || (who_answers(one).await == name).then_some(())).await;
+        eventually("the new listener routes to its service", async || {
+            (who_answers(one).await == name).then_some(())
+        })
+        .await;
     }
 }

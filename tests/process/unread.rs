@@ -48,7 +48,7 @@ async fn an_initially_silent_client_that_sends_http_gets_the_http_checks() {
     let app = App::saying("hello").await;
     let sidecar = Sidecar::start(open(&app)).await;
     let mut client = Client::connect(sidecar.inbound()).await;
-    wait_until("its connection is passed on", || app.accepted() == 1).await;
+    wait_until("the sidecar connects to the application", || app.accepted() == 1).await;
     client.send(FORGED).await;
     assert_eq!(client.response().await.text(), "hello");
     let request = app.only_request();
@@ -136,8 +136,9 @@ async fn raw_tcp_is_rejected_where_every_request_needs_authorization() {
     let (app, authz) = (echo().await, App::saying("").await);
     let directory = Directory::new();
     let secret = directory.0.join("secret");
-    fs::write(&secret, "a secret of more than thirty-two bytes").expect("the directory is ours");
-    fs::set_permissions(&secret, fs::Permissions::from_mode(0o600)).expect("it is ours");
+    fs::write(&secret, "a secret of more than thirty-two bytes").expect("the temp file must be writable");
+    fs::set_permissions(&secret, fs::Permissions::from_mode(0o600))
+        .expect("setting the file mode must succeed");
     let issuer = |required: bool| {
         json!({ "jwt": [{ "issuer": "https://idp.test", "audiences": ["web"], "required": required,
                           "secret_file": secret }] })

@@ -40,7 +40,9 @@ async fn until_served(nodes: &[&Sidecar], version: &str) {
 
 /// Proposes a change once; returns status and document of the response.
 async fn ask(node: &Sidecar, change: &str) -> (u16, Value) {
-    let answer = within("an answer", node.ask("POST", "/v1/state/apply", change)).await.expect("an answer");
+    let answer = within("the apply request completes", node.ask("POST", "/v1/state/apply", change))
+        .await
+        .expect("a response");
     (answer.status, serde_json::from_slice(&answer.body.data).expect("JSON"))
 }
 
@@ -73,7 +75,7 @@ async fn a_hung_sidecar_blocks_a_change_until_it_is_dead_or_the_change_is_forced
         }
         refusals += 1;
     };
-    assert!(refusals > 0, "nobody has waited for it: {told}");
+    assert!(refusals > 0, "the hung sidecar must block the change at least once: {told}");
     // A member that is only suspected may be slow, and could have voted no.
     assert_eq!(state(nodes[0], "hung").await.as_deref(), Some("dead"), "{told}");
     assert_eq!(vote(&told, "hung"), None, "{told}");
@@ -114,7 +116,7 @@ async fn a_sidecar_that_votes_yes_and_dies_has_the_change_after_a_restart() {
     };
     let (change, before) = (change(2), votes());
     let dies = async {
-        eventually("it has voted", async || (votes() > before).then_some(())).await;
+        eventually("the server to be killed has voted", async || (votes() > before).then_some(())).await;
         trio.node(victim).signal("KILL");
         late.signal("CONT");
     };
@@ -126,7 +128,7 @@ async fn a_sidecar_that_votes_yes_and_dies_has_the_change_after_a_restart() {
     // Without seeds it would wait to be found, and after five seconds serve what it has.
     trio.over["mesh"] = json!({ "join": [trio.gossip[asked]] });
     trio.restart(victim).await;
-    eventually("it lets callers in", async || {
+    eventually("the restarted server serves inbound requests", async || {
         let status = Client::connect(trio.node(victim).inbound()).await.get("tested", "/").await.status;
         (status == 200).then_some(())
     })

@@ -59,7 +59,7 @@ async fn the_sidecar_advertises_extended_connect() {
     let sidecar = Sidecar::start(api(&[app.endpoint()])).await;
     for to in [sidecar.inbound(), sidecar.outbound()] {
         let mut client = Frames::connect(to, &[]).await;
-        let settings = client.next_of(&[SETTINGS]).await.expect("SETTINGS come first");
+        let settings = client.next_of(&[SETTINGS]).await.expect("a SETTINGS frame");
         assert!(settings.payload.chunks(6).any(|setting| setting == ENABLE_CONNECT_PROTOCOL), "{settings:?}");
     }
 }
@@ -194,8 +194,8 @@ async fn a_rejected_handshake_is_forwarded_as_a_normal_response() {
         assert_eq!((told, fields.get("x-outrigger-flag")), (status, None));
         assert_eq!(tunnel.rest().await.0, b"no");
     }
-    assert_eq!(client.get("h", "/").await.expect("an answer").data, b"plain");
-    assert_eq!(app.accepted(), 1, "the endpoint's connection lives on");
+    assert_eq!(client.get("h", "/").await.expect("a response").data, b"plain");
+    assert_eq!(app.accepted(), 1, "the upstream connection must be reused");
 }
 
 #[tokio::test]
@@ -206,7 +206,7 @@ async fn bytes_sent_before_the_response_go_into_the_tunnel_or_are_discarded() {
         let gate = Arc::clone(&shared);
         async move {
             while let Some(request) = connection.head().await {
-                gate.acquire().await.expect("it is never closed").forget();
+                gate.acquire().await.expect("the semaphore is never closed").forget();
                 if request.target() == "/refused" {
                     connection.send("HTTP/1.1 403 Forbidden\r\ncontent-length: 0\r\n\r\n").await;
                     continue;
@@ -227,7 +227,7 @@ async fn bytes_sent_before_the_response_go_into_the_tunnel_or_are_discarded() {
         send.send_data(early.into(), true).expect("an open stream");
         wait_until("the endpoint has the request", || app.requests().len() == number + 1).await;
         gate.add_permits(1);
-        let (head, receive) = response.await.expect("an answer").into_parts();
+        let (head, receive) = response.await.expect("a response").into_parts();
         let rest = Tunnel::new(send, receive).rest().await;
         if target == "/refused" {
             assert_eq!((head.status.as_u16(), rest), (403, (Vec::new(), End::Orderly)));
@@ -235,7 +235,7 @@ async fn bytes_sent_before_the_response_go_into_the_tunnel_or_are_discarded() {
             assert_eq!((head.status.as_u16(), rest), (200, (early.into(), End::Orderly)));
         }
     }
-    assert_eq!(app.requests().len(), 2, "nothing of it was taken for a request");
+    assert_eq!(app.requests().len(), 2, "early data must not be parsed as a request");
 }
 
 #[tokio::test]
@@ -312,7 +312,7 @@ async fn an_idle_tunnel_ends_at_the_idle_timeout() {
     let (_, _, mut tunnel) = Tunnel::open(&client, websocket("/")).await;
     assert_eq!(tunnel.rest().await, (Vec::new(), End::Reset(Reason::CANCEL)));
     wait_until("the endpoint's connection is closed", || app.open() == 0).await;
-    assert_eq!(Tunnel::open(&client, websocket("/")).await.0, 200, "the client's connection lives on");
+    assert_eq!(Tunnel::open(&client, websocket("/")).await.0, 200, "the client connection must stay usable");
 }
 
 #[tokio::test]
@@ -325,7 +325,7 @@ async fn a_tunnel_lasts_until_the_drain_deadline() {
     sidecar.signal("TERM");
     while sidecar.ask("GET", "/readyz", "").await.is_some_and(|answer| answer.status == 200) {}
     tunnel.say("hello");
-    assert_eq!(tunnel.bytes(5).await, b"hello", "it still passes bytes");
+    assert_eq!(tunnel.bytes(5).await, b"hello", "the tunnel must forward data during the drain");
     assert_eq!(sidecar.ended().await.code(), Some(0));
     assert_eq!(tunnel.bytes(1).await, b"");
 }
@@ -334,7 +334,8 @@ async fn a_tunnel_lasts_until_the_drain_deadline() {
 async fn a_client_of_http1_reaches_an_endpoint_of_http2() {
     let app = echoing_streams(|request| {
         assert_eq!(request.uri(), "http://h/chat?x=1");
-        let protocol = request.extensions().get::<h2::ext::Protocol>().expect("extended CONNECT");
+        let protocol =
+            request.extensions().get::<h2::ext::Protocol>().expect("the request must be an extended CONNECT");
         assert_eq!(protocol.as_str(), "websocket");
         assert_eq!(request.headers()["sec-websocket-protocol"], "chat");
         assert_eq!(request.headers()["sec-websocket-version"], "13");
@@ -359,7 +360,7 @@ async fn a_client_of_http1_reaches_an_endpoint_of_http2() {
         (&json!(101), &json!(10), &json!(10))
     );
     assert_eq!(get(sidecar.outbound(), "h", "/").await.text(), "plain");
-    assert_eq!(app.accepted(), 1, "requests and tunnels share a connection");
+    assert_eq!(app.accepted(), 1, "requests and tunnels must share one upstream connection");
 }
 
 #[tokio::test]
@@ -387,7 +388,7 @@ async fn a_websocket_stays_on_http2_from_sidecar_to_sidecar() {
     assert_eq!(old.bytes(5).await, b"hello");
     old.finish().await;
     old.closed().await;
-    wait_until("both are written down", || far.access_log().len() == 2).await;
+    wait_until("both tunnels are in the access log", || far.access_log().len() == 2).await;
     for line in far.access_log() {
         assert_eq!((&line["method"], &line["protocol"]), (&json!("CONNECT"), &json!("HTTP/2")), "{line}");
         assert_eq!(
@@ -458,7 +459,7 @@ async fn an_http2_endpoint_without_extended_connect_gets_an_http1_upgrade() {
     tunnel.say("hello");
     assert_eq!(tunnel.bytes(5).await, b"hello");
     assert_eq!(app.requests().len(), 2);
-    assert_eq!(client.get("h", "/").await.expect("an answer").data, b"plain");
+    assert_eq!(client.get("h", "/").await.expect("a response").data, b"plain");
 }
 
 #[tokio::test]
@@ -501,10 +502,14 @@ async fn a_refusal_by_an_endpoint_of_http2_is_passed_on_to_either_client() {
     let mut client = Client::connect(sidecar.outbound()).await;
     client.send(HANDSHAKE).await;
     assert_eq!(client.response().await.status, 403);
-    assert_eq!(client.get("h", "/").await.text(), "plain", "the connection is one of HTTP still");
+    assert_eq!(client.get("h", "/").await.text(), "plain", "the connection must still serve HTTP requests");
     let client = Http2::connect(sidecar.outbound()).await;
     assert_eq!(Tunnel::open(&client, websocket("/chat")).await.0, 403);
-    assert_eq!(Tunnel::open(&client, websocket("/odd")).await.0, 502, "204 would be a tunnel");
+    assert_eq!(
+        Tunnel::open(&client, websocket("/odd")).await.0,
+        502,
+        "a 204 must become a 502, as any 2xx would open the tunnel"
+    );
 }
 
 #[tokio::test]
@@ -560,7 +565,7 @@ async fn a_connection_whose_only_use_is_a_tunnel_is_not_idle() {
     let client = Http2::connect(sidecar.outbound()).await;
     let (_, _, mut tunnel) = Tunnel::open(&client, websocket("/")).await;
     let mut idle = Frames::connect(sidecar.outbound(), &[]).await;
-    assert!(idle.next_of(&[GOAWAY]).await.is_some(), "one without any use is");
+    assert!(idle.next_of(&[GOAWAY]).await.is_some(), "an idle connection without a tunnel must get GOAWAY");
     tunnel.say("hello");
     assert_eq!(tunnel.bytes(5).await, b"hello");
 }

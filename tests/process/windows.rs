@@ -41,14 +41,15 @@ async fn a_client_that_never_opens_its_window_loses_its_stream_and_frees_the_end
     let sidecar = Sidecar::start(with(api(&[app.endpoint()]), limits)).await;
     let mut client = Frames::connect(sidecar.outbound(), &[(INITIAL_WINDOW_SIZE, 0)]).await;
     client.send(frames::get(1, "/large")).await;
-    let reset = client.until(RST_STREAM, 1).await.expect("the stream is reset, not the connection");
+    let reset =
+        client.until(RST_STREAM, 1).await.expect("the stream must be reset and the connection stay open");
     assert_eq!(reset.code(), CANCEL);
     assert_eq!(flag_of(&sidecar, "/large").await, "downstream_timeout");
-    wait_until("the endpoint's connection is gone", || app.open() == 0).await;
+    wait_until("the upstream connection is closed", || app.open() == 0).await;
 
     // A stream with an open window still works, on the same connection.
     client.send([frames::get(3, "/small"), frames::window(3, 100)].concat()).await;
-    assert_eq!(client.until(DATA, 3).await.expect("the answer").payload, b"small");
+    assert_eq!(client.until(DATA, 3).await.expect("a DATA frame on stream 3").payload, b"small");
 }
 
 #[tokio::test]
@@ -59,7 +60,7 @@ async fn a_local_response_blocked_by_flow_control_is_reset_at_the_idle_timeout()
     let sidecar = Sidecar::start(config).await;
     let mut client = Frames::connect(sidecar.outbound(), &[(INITIAL_WINDOW_SIZE, 0)]).await;
     client.send(frames::get(1, "/teapot")).await;
-    assert_eq!(client.until(RST_STREAM, 1).await.expect("the stream is reset").code(), CANCEL);
+    assert_eq!(client.until(RST_STREAM, 1).await.expect("the stream must be reset").code(), CANCEL);
 }
 
 /// An empty response.
@@ -84,7 +85,7 @@ async fn an_endpoint_that_answers_and_never_takes_the_upload_does_not_keep_its_s
         async move {
             let Some(mut client) = closed_window(connection).await else { return };
             let Some(request) = client.until(HEADERS, 3).await else { return };
-            assert_eq!(request.flags & END_STREAM, 0, "a body is announced");
+            assert_eq!(request.flags & END_STREAM, 0, "the request HEADERS must not have END_STREAM");
             client.send(answer(3)).await;
             if client.until(RST_STREAM, 3).await.is_some() {
                 seen.fetch_add(1, Ordering::SeqCst);
@@ -102,7 +103,7 @@ async fn an_endpoint_that_answers_and_never_takes_the_upload_does_not_keep_its_s
     assert_eq!(client.get("h", "/").await.status, 200);
     client.send("POST /up HTTP/1.1\r\nhost: h\r\ncontent-length: 10\r\n\r\n0123456789").await;
     assert_eq!(client.response().await.status, 200);
-    wait_until("the stream is reset", || reset.load(Ordering::SeqCst) == 1).await;
+    wait_until("the upstream stream is reset", || reset.load(Ordering::SeqCst) == 1).await;
 }
 
 #[tokio::test]
@@ -140,7 +141,7 @@ async fn narrow(streams: u32) -> (App, Arc<Semaphore>, Arc<AtomicUsize>) {
             let (gate, waiting) = (Arc::clone(&gate), Arc::clone(&waiting));
             async move {
                 waiting.fetch_add(1, Ordering::SeqCst);
-                gate.acquire().await.expect("it is never closed").forget();
+                gate.acquire().await.expect("the semaphore is never closed").forget();
                 waiting.fetch_sub(1, Ordering::SeqCst);
                 reply(&mut respond, "at last");
             }
@@ -165,11 +166,12 @@ async fn a_burst_onto_a_fresh_endpoint_is_spread_as_its_settings_say() {
     for _ in 0..6 {
         responses.push(client.begin(http2::get("h", "/"), None).await);
     }
-    wait_until("none waits behind another", || waiting.load(Ordering::SeqCst) == 6).await;
+    wait_until("all six requests reach the endpoint concurrently", || waiting.load(Ordering::SeqCst) == 6)
+        .await;
     assert_eq!(app.accepted(), 3);
     gate.add_permits(6);
     for response in responses {
-        assert_eq!(Answer::read(response).await.expect("an answer").status, 200);
+        assert_eq!(Answer::read(response).await.expect("a response").status, 200);
     }
 }
 
@@ -184,7 +186,7 @@ async fn requests_beyond_the_streams_of_all_connections_wait_in_the_queue() {
     let mut responses = Vec::new();
     for number in 1..=2 {
         responses.push(client.begin(http2::get("h", "/"), None).await);
-        wait_until("it is there", || waiting.load(Ordering::SeqCst) == number).await;
+        wait_until("the request reaches the endpoint", || waiting.load(Ordering::SeqCst) == number).await;
     }
     responses.push(client.begin(http2::get("h", "/"), None).await);
     sidecar.until_metric("outrigger_upstream_pending_requests", &["service=\"api\""], 1.0).await;
@@ -192,7 +194,7 @@ async fn requests_beyond_the_streams_of_all_connections_wait_in_the_queue() {
     assert_eq!((refused.status, refused.flag()), (503, "upstream_overflow"));
     gate.add_permits(3);
     for response in responses {
-        assert_eq!(Answer::read(response).await.expect("an answer").status, 200);
+        assert_eq!(Answer::read(response).await.expect("a response").status, 200);
     }
     assert_eq!(app.accepted(), 1);
 }
@@ -204,9 +206,9 @@ async fn the_wait_for_a_stream_ends_at_the_queue_timeout() {
     let sidecar = Sidecar::start(limited(&app, &limits)).await;
     let client = Http2::connect(sidecar.outbound()).await;
     let first = client.begin(http2::get("h", "/"), None).await;
-    wait_until("the stream is in use", || waiting.load(Ordering::SeqCst) == 1).await;
+    wait_until("the first request occupies the only stream", || waiting.load(Ordering::SeqCst) == 1).await;
     let refused = get(sidecar.outbound(), "h", "/").await;
     assert_eq!((refused.status, refused.flag()), (503, "upstream_overflow"));
     gate.add_permits(1);
-    assert_eq!(Answer::read(first).await.expect("an answer").status, 200);
+    assert_eq!(Answer::read(first).await.expect("a response").status, 200);
 }

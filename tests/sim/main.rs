@@ -52,7 +52,7 @@ fn members_that_ask_one_seed_all_find_each_other() {
             mesh.join(0);
         }
         let took = mesh.run_until(STEP, 40 * SECOND, |mesh| mesh.is_one_view());
-        assert!(took.is_some(), "no single view");
+        assert!(took.is_some(), "the membership views did not converge");
     });
 }
 
@@ -65,7 +65,7 @@ fn all_members_declare_a_killed_member_dead_with_no_false_positives() {
         let took = mesh.run_until(STEP, limit, |mesh| {
             mesh.up().all(|node| mesh.state(node, 1) == Some(MemberState::Dead))
         });
-        assert!(took.is_some(), "still alive to somebody");
+        assert!(took.is_some(), "all members must mark the killed member as dead");
         assert_eq!(mesh.false_deaths(), 0);
     });
 }
@@ -78,7 +78,7 @@ fn a_member_that_leaves_is_marked_left_and_not_dead() {
         let took = mesh.run_until(STEP, 40 * SECOND, |mesh| {
             mesh.up().all(|node| mesh.state(node, 1) == Some(MemberState::Left))
         });
-        assert!(took.is_some(), "not everybody knows that it left");
+        assert!(took.is_some(), "all members must mark the departed member as left");
     });
 }
 
@@ -90,7 +90,7 @@ fn a_restarted_member_replaces_its_old_instance() {
         mesh.run(SECOND * (seed % 12) as u32);
         mesh.restart(1, 0);
         let took = mesh.run_until(STEP, 40 * SECOND, |mesh| mesh.is_one_view());
-        assert!(took.is_some(), "no single view");
+        assert!(took.is_some(), "the views did not converge after the restart");
     });
 }
 
@@ -103,7 +103,7 @@ fn a_member_falsely_declared_dead_rejoins() {
         mesh.run(29 * SECOND);
         assert_eq!(mesh.state(0, 1), Some(MemberState::Dead));
         let took = mesh.run_until(STEP, 30 * SECOND, |mesh| mesh.is_one_view());
-        assert!(took.is_some(), "no single view");
+        assert!(took.is_some(), "the views did not converge after the pause");
         assert_eq!(
             mesh.noticed.iter().filter(|noticed| noticed.node == 1 && is_death(&noticed.event)).count(),
             0
@@ -149,7 +149,7 @@ fn partitioned_halves_merge_within_seconds_after_the_partition_heals() {
         }
         mesh.part(|_| 0);
         let took = mesh.run_until(STEP, 15 * SECOND, |mesh| mesh.is_one_view());
-        assert!(took.is_some(), "no single view");
+        assert!(took.is_some(), "the views did not converge after the partition healed");
     });
 }
 
@@ -184,7 +184,7 @@ fn a_bridge_keeps_both_sides_alive() {
         assert_eq!(mesh.false_deaths(), 0);
         mesh.cut.clear();
         let took = mesh.run_until(STEP, 15 * SECOND, |mesh| mesh.is_one_view());
-        assert!(took.is_some(), "no single view");
+        assert!(took.is_some(), "the views did not converge after the links were restored");
     });
 }
 
@@ -216,7 +216,7 @@ fn deaths_by_the_deaf(layer: Layer, seed: u64) -> usize {
 fn lifeguard_cuts_false_deaths_from_slow_receivers_by_a_factor_of_twenty() {
     let deaths = |layer| -> usize { (0..40).map(|seed| deaths_by_the_deaf(layer, seed)).sum() };
     let (with, without) = (deaths(Layer::On), deaths(Layer::Off));
-    assert!(with * 20 <= without, "{with} with it, {without} without");
+    assert!(with * 20 <= without, "false deaths: {with} with Lifeguard, {without} without");
 }
 
 #[test]
@@ -229,7 +229,7 @@ fn a_metadata_update_reaches_all_members() {
                 .filter(|node| *node != 1)
                 .all(|node| mesh.facts(node, 1).is_some_and(|facts| facts.weight == 77))
         });
-        assert!(took.is_some(), "not everybody has heard");
+        assert!(took.is_some(), "the new weight must reach all members");
     });
 }
 
@@ -239,7 +239,7 @@ fn an_isolated_member_keeps_lost_peers_as_a_last_resort() {
         let mut mesh = Mesh::formed(size(seed), Layer::On, lossy(0.0), seed);
         mesh.part(|node| u32::from(node == 0));
         let took = mesh.run_until(STEP, 60 * SECOND, |mesh| mesh.is_isolated(0));
-        assert!(took.is_some(), "it does not know that it is cut off");
+        assert!(took.is_some(), "member 0 must detect that it is isolated");
         mesh.run(20 * SECOND);
         let view = mesh.view(0);
         let kept = view.members.iter().filter(|member| member.routable == Routable::LastResort).count();
@@ -248,7 +248,7 @@ fn an_isolated_member_keeps_lost_peers_as_a_last_resort() {
         assert!(!mesh.view(1).is_isolated || view.members.len() <= 3);
         mesh.part(|_| 0);
         let took = mesh.run_until(STEP, 30 * SECOND, |mesh| mesh.is_one_view() && !mesh.is_isolated(0));
-        assert!(took.is_some(), "it does not find back");
+        assert!(took.is_some(), "member 0 must rejoin after the partition heals");
     });
 }
 
@@ -261,12 +261,12 @@ fn an_isolated_member_of_a_large_mesh_keeps_lost_peers_too() {
         let mut mesh = Mesh::formed(count, Layer::On, lossy(0.0), seed);
         mesh.part(|node| u32::from(node == 0));
         let took = mesh.run_until(SECOND, 300 * SECOND, |mesh| mesh.is_isolated(0));
-        assert!(took.is_some(), "it does not know that it is cut off");
+        assert!(took.is_some(), "member 0 must detect that it is isolated");
         mesh.run(120 * SECOND);
         let view = mesh.view(0);
         let lost = view.members.iter().filter(|member| member.state == MemberState::Dead);
         let kept = view.members.iter().filter(|member| member.routable == Routable::LastResort).count();
-        assert_eq!(kept, lost.count(), "some of those that it gave up are not kept");
+        assert_eq!(kept, lost.count(), "all dead members must stay routable as a last resort");
     });
 }
 
@@ -285,7 +285,7 @@ fn a_member_that_receives_no_packets_spreads_no_false_deaths_through_state_sync(
         assert_eq!(condemned.count(), 0);
         mesh.deaf = None;
         let took = mesh.run_until(STEP, 60 * SECOND, |mesh| mesh.is_one_view());
-        assert!(took.is_some(), "no single view");
+        assert!(took.is_some(), "the views did not converge after packets were unblocked");
     });
 }
 

@@ -150,7 +150,7 @@ impl World {
     fn run(mut self) -> (RolloutState, usize, Vec<usize>) {
         let (mut leads, mut most) = (0, 0);
         for second in 1.. {
-            assert!(second < 2_000, "it never ends");
+            assert!(second < 2_000, "the rollout must end within 2000 simulated seconds");
             self.serve(second);
             if self.rng.f64() < 0.02 {
                 leads = 1 - leads;
@@ -167,7 +167,7 @@ impl World {
             }
             most = most.max(self.nodes.iter().filter(|node| node.since.is_some()).count());
         }
-        unreachable!("seconds do not end");
+        unreachable!("the loop over seconds is unbounded");
     }
 }
 
@@ -189,7 +189,10 @@ fn a_harmful_change_is_withdrawn_while_few_have_it() {
             let all = world.nodes.len();
             let (state, most, _) = world.run();
             assert_eq!(state, RolloutState::Withdrawn, "{effect:?}");
-            assert!(most <= all.div_ceil(10).max(1), "{effect:?}: {most} of {all} had it");
+            assert!(
+                most <= all.div_ceil(10).max(1),
+                "{effect:?}: the change reached {most} of {all} sidecars"
+            );
         });
     }
 }

@@ -61,8 +61,8 @@ impl App {
     where
         F: Future<Output = ()> + Send + 'static,
     {
-        let listener = TcpListener::bind(address).await.expect("a loopback address can be bound");
-        let address = listener.local_addr().expect("a bound socket has an address");
+        let listener = TcpListener::bind(address).await.expect("bind the listener of the test application");
+        let address = listener.local_addr().expect("get the local address of the listener");
         let seen = Arc::new(Seen::default());
         let shared = Arc::clone(&seen);
         let task = tokio::spawn(async move {
@@ -95,7 +95,7 @@ impl App {
 
     /// The received requests, including incomplete ones.
     pub(crate) fn requests(&self) -> Vec<Request> {
-        self.seen.requests.lock().expect("nobody panics with it").clone()
+        self.seen.requests.lock().expect("the lock must not be poisoned").clone()
     }
 
     /// The only received request.
@@ -168,7 +168,7 @@ impl Connection {
     }
 
     fn remember(&self, request: Request) {
-        self.open.0.requests.lock().expect("nobody panics with it").push(request);
+        self.open.0.requests.lock().expect("the lock must not be poisoned").push(request);
     }
 
     /// Writes bytes; ignores errors, because the peer may have closed the connection.

@@ -75,12 +75,13 @@ pub(crate) struct Credentials {
 impl Credentials {
     /// The certificate in DER.
     pub(crate) fn leaf(&self) -> CertificateDer<'static> {
-        CertificateDer::from_pem_slice(self.chain.as_bytes()).expect("we made it")
+        CertificateDer::from_pem_slice(self.chain.as_bytes())
+            .expect("the generated certificate must be valid PEM")
     }
 
     /// The private key.
     pub(crate) fn private(&self) -> PrivateKeyDer<'static> {
-        PrivateKeyDer::from_pem_slice(self.key.as_bytes()).expect("we made it")
+        PrivateKeyDer::from_pem_slice(self.key.as_bytes()).expect("the generated key must be valid PEM")
     }
 }
 
@@ -92,8 +93,8 @@ impl Authority {
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
         params.not_before = (SystemTime::now() - 24 * HOUR).into();
         params.not_after = (SystemTime::now() + 24 * HOUR).into();
-        let key = KeyPair::generate().expect("a source of chance");
-        Self(CertifiedIssuer::self_signed(params, key).expect("a certificate that can be signed"))
+        let key = KeyPair::generate().expect("generate the CA key");
+        Self(CertifiedIssuer::self_signed(params, key).expect("self-sign the CA certificate"))
     }
 
     /// The authority's own certificate in PEM.
@@ -104,7 +105,7 @@ impl Authority {
     /// Issues a certificate with this content.
     pub(crate) fn issue(&self, asked: &Asked) -> Credentials {
         let serial = SERIAL.fetch_add(1, Ordering::Relaxed);
-        let key = KeyPair::generate().expect("a source of chance");
+        let key = KeyPair::generate().expect("generate the leaf key");
         let mut params = CertificateParams::default();
         let uris = asked.uris.iter().map(|uri| SanType::URI(uri.as_str().try_into().expect("ASCII")));
         let names = asked.names.iter().map(|name| SanType::DnsName((*name).try_into().expect("ASCII")));
@@ -116,7 +117,7 @@ impl Authority {
         if asked.is_ca {
             params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         }
-        let leaf = params.signed_by(&key, &self.0).expect("a certificate that can be signed");
+        let leaf = params.signed_by(&key, &self.0).expect("sign the leaf certificate");
         Credentials { chain: leaf.pem(), key: key.serialize_pem(), serial }
     }
 
@@ -142,7 +143,7 @@ impl Authority {
             revoked_certs: serials.iter().map(revoked).collect(),
             key_identifier_method: KeyIdMethod::Sha256,
         };
-        params.signed_by(&self.0).and_then(|list| list.pem()).expect("a list that can be signed")
+        params.signed_by(&self.0).and_then(|list| list.pem()).expect("sign and encode the CRL")
     }
 }
 
@@ -170,9 +171,9 @@ impl Folder {
     /// Replaces a file atomically; only its owner can read it.
     pub(crate) fn write(&self, name: &str, text: &str) {
         let aside = self.path(&format!("{name}.new"));
-        fs::write(&aside, text).expect("the directory is ours");
-        fs::set_permissions(&aside, fs::Permissions::from_mode(0o600)).expect("the directory is ours");
-        fs::rename(&aside, self.path(name)).expect("the directory is ours");
+        fs::write(&aside, text).expect("write the temporary file");
+        fs::set_permissions(&aside, fs::Permissions::from_mode(0o600)).expect("set the file mode to 0600");
+        fs::rename(&aside, self.path(name)).expect("rename the temporary file into place");
     }
 
     /// Replaces certificate and key.

@@ -49,8 +49,9 @@ pub(crate) struct Client<S = TcpStream> {
 
 impl Client {
     pub(crate) async fn connect(address: SocketAddr) -> Self {
-        let stream = within("connect", TcpStream::connect(address)).await.expect("it listens");
-        stream.set_nodelay(true).expect("the socket is open");
+        let stream =
+            within("connect", TcpStream::connect(address)).await.expect("the TCP connect must succeed");
+        stream.set_nodelay(true).expect("set TCP_NODELAY");
         Self::over(stream)
     }
 
@@ -78,12 +79,12 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Client<S> {
 
     /// Reads the final response to a request other than HEAD; panics if there is none.
     pub(crate) async fn response(&mut self) -> Response {
-        self.answer(false).await.expect("an answer, not a close")
+        self.answer(false).await.expect("the connection closed without a valid response")
     }
 
     /// Reads the final response to HEAD.
     pub(crate) async fn response_to_head(&mut self) -> Response {
-        self.answer(true).await.expect("an answer, not a close")
+        self.answer(true).await.expect("the connection closed without a valid response")
     }
 
     /// Reads the final response, if there is one before the connection closes.
@@ -123,13 +124,17 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Client<S> {
 
     /// Reads until the sidecar closes the connection.
     pub(crate) async fn rest(&mut self) -> Vec<u8> {
-        within("the close", self.wire.rest()).await
+        within("the peer closes the connection", self.wire.rest()).await
     }
 
     /// Waits until the sidecar closes the connection; panics if it sends more data.
     pub(crate) async fn closed(&mut self) {
         let rest = self.rest().await;
-        assert!(rest.is_empty(), "more came: {}", String::from_utf8_lossy(&rest));
+        assert!(
+            rest.is_empty(),
+            "unexpected data before the connection closed: {}",
+            String::from_utf8_lossy(&rest)
+        );
     }
 
     /// Closes the sending side.

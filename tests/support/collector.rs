@@ -99,7 +99,7 @@ impl Collector {
 
     /// The spans received so far.
     pub(crate) fn spans(&self) -> Vec<Reported> {
-        self.taken.lock().expect("nobody panics with it").clone()
+        self.taken.lock().expect("the lock must not be poisoned").clone()
     }
 
     /// Waits for `count` spans; the earliest is first.
@@ -130,7 +130,11 @@ async fn export(
         let _ = body.flow_control().release_capacity(part.len());
     }
     let length = u32::from_be_bytes([message[1], message[2], message[3], message[4]]) as usize;
-    assert_eq!((message[0], message.len()), (0, length + 5), "one message that is not compressed");
+    assert_eq!(
+        (message[0], message.len()),
+        (0, length + 5),
+        "the body must be exactly one uncompressed gRPC message"
+    );
     take(&taken, &message[5..]);
     let Ok(mut answer) = respond.send_response(Response::new(()), false) else { return };
     // An empty message and the status OK. The client may have disconnected.
@@ -141,10 +145,11 @@ async fn export(
 }
 
 fn take(taken: &Mutex<Vec<Reported>>, message: &[u8]) {
-    let request = ExportTraceServiceRequest::decode(message).expect("the messages of OTLP");
-    let mut taken = taken.lock().expect("nobody panics with it");
+    let request =
+        ExportTraceServiceRequest::decode(message).expect("the body must be a valid OTLP export request");
+    let mut taken = taken.lock().expect("the lock must not be poisoned");
     for of_resource in request.resource_spans {
-        let resource = of_resource.resource.expect("whose they are");
+        let resource = of_resource.resource.expect("exported spans must have a resource");
         let service = attribute(&resource.attributes, "service.name");
         let spans = of_resource.scope_spans.into_iter().flat_map(|of_scope| of_scope.spans);
         taken.extend(spans.map(|span| Reported { service: service.clone(), span }));

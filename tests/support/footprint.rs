@@ -20,10 +20,15 @@ impl Footprint {
     /// Measures `sidecar`.
     pub(crate) fn of(sidecar: &Sidecar) -> Self {
         let process = format!("/proc/{}", sidecar.pid());
-        let status = fs::read_to_string(format!("{process}/status")).expect("it runs");
-        let resident = status.lines().find_map(|line| line.strip_prefix("VmRSS:")).expect("Linux tells");
+        let status =
+            fs::read_to_string(format!("{process}/status")).expect("read /proc/PID/status of the sidecar");
+        let resident = status
+            .lines()
+            .find_map(|line| line.strip_prefix("VmRSS:"))
+            .expect("/proc/PID/status must have a VmRSS line");
         let digits: String = resident.chars().filter(char::is_ascii_digit).collect();
-        let descriptors = fs::read_dir(format!("{process}/fd")).expect("it runs").count();
+        let descriptors =
+            fs::read_dir(format!("{process}/fd")).expect("list /proc/PID/fd of the sidecar").count();
         Self { resident_kib: digits.parse().expect("a number"), descriptors }
     }
 

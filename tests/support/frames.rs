@@ -60,7 +60,7 @@ impl Frame {
 
 /// Encodes a frame.
 pub(crate) fn frame(kind: u8, flags: u8, stream: u32, payload: &[u8]) -> Vec<u8> {
-    let length = u32::try_from(payload.len()).expect("a frame is small").to_be_bytes();
+    let length = u32::try_from(payload.len()).expect("the payload length must fit in a u32").to_be_bytes();
     let mut bytes = vec![length[1], length[2], length[3], kind, flags];
     bytes.extend_from_slice(&stream.to_be_bytes());
     bytes.extend_from_slice(payload);
@@ -79,9 +79,9 @@ pub(crate) fn settings(values: &[(u16, u32)]) -> Vec<u8> {
 
 /// A header field without HPACK compression and indexing; name and value must be shorter than 127 bytes.
 pub(crate) fn field(name: &str, value: &str) -> Vec<u8> {
-    let mut bytes = vec![0, u8::try_from(name.len()).expect("a short name")];
+    let mut bytes = vec![0, u8::try_from(name.len()).expect("the header name length must fit in one byte")];
     bytes.extend_from_slice(name.as_bytes());
-    bytes.push(u8::try_from(value.len()).expect("a short value"));
+    bytes.push(u8::try_from(value.len()).expect("the header value length must fit in one byte"));
     bytes.extend_from_slice(value.as_bytes());
     bytes
 }
@@ -121,8 +121,9 @@ pub(crate) struct Frames {
 impl Frames {
     /// Connects as a client and sends the preface with these settings.
     pub(crate) async fn connect(address: SocketAddr, values: &[(u16, u32)]) -> Self {
-        let stream = within("connect", TcpStream::connect(address)).await.expect("it listens");
-        stream.set_nodelay(true).expect("the socket is open");
+        let stream =
+            within("connect", TcpStream::connect(address)).await.expect("the TCP connect must succeed");
+        stream.set_nodelay(true).expect("set TCP_NODELAY");
         let mut frames = Self { stream, ahead: Vec::new() };
         frames.send([PREFACE, &settings(values)].concat()).await;
         frames
@@ -157,7 +158,7 @@ impl Frames {
                 }
             }
         };
-        let closed = within("the end of a flood", async {
+        let closed = within("the flood is sent or the peer closes the connection", async {
             tokio::select! {
                 () = reading => true,
                 () = writing => false,
@@ -169,7 +170,7 @@ impl Frames {
 
     /// Reads until the peer closes the connection.
     pub(crate) async fn closed(&mut self) -> Ending {
-        within("the close", async {
+        within("the peer closes the connection", async {
             while matches!(self.stream.read_buf(&mut self.ahead).await, Ok(1..)) {}
         })
         .await;

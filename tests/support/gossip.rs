@@ -358,7 +358,7 @@ impl Mesh {
                 break;
             }
             steps += 1;
-            assert!(steps < STORM, "seed {}: a storm of packets", self.seed);
+            assert!(steps < STORM, "seed {}: too many events in one run (message storm)", self.seed);
             self.queue.pop();
             self.now = at;
             if let Some(happening) = self.happenings.remove(&order) {

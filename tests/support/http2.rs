@@ -21,7 +21,10 @@ pub(crate) struct Http2(SendRequest<Bytes>);
 
 impl Http2 {
     pub(crate) async fn connect(address: SocketAddr) -> Self {
-        Self::over(within("connect", TcpStream::connect(address)).await.expect("it listens")).await
+        Self::over(
+            within("connect", TcpStream::connect(address)).await.expect("the TCP connect must succeed"),
+        )
+        .await
     }
 
     /// Uses an existing connection.
@@ -29,7 +32,8 @@ impl Http2 {
         let mut settings = h2::client::Builder::new();
         // A large connection window, so that one stream that is not read does not block the others.
         settings.initial_connection_window_size(16 * 1024 * 1024);
-        let (sender, connection) = within("the handshake", settings.handshake(stream)).await.expect("HTTP/2");
+        let (sender, connection) =
+            within("the HTTP/2 handshake completes", settings.handshake(stream)).await.expect("HTTP/2");
         tokio::spawn(async move {
             // The requests show how the connection ended.
             let _ = connection.await;
@@ -45,7 +49,7 @@ impl Http2 {
 
     /// Sends a request with a complete body and optional `trailers`.
     pub(crate) async fn begin(&self, request: Request<Bytes>, trailers: Option<HeaderMap>) -> ResponseFuture {
-        self.try_begin(request, trailers).await.expect("an open connection")
+        self.try_begin(request, trailers).await.expect("the HTTP/2 connection must be open")
     }
 
     /// Like [`Http2::begin`], on a connection that may have been refused.
@@ -54,25 +58,27 @@ impl Http2 {
         request: Request<Bytes>,
         trailers: Option<HeaderMap>,
     ) -> Option<ResponseFuture> {
-        let mut sender = within("room for a stream", self.0.clone().ready()).await.ok()?;
+        let mut sender =
+            within("the connection is ready for a new stream", self.0.clone().ready()).await.ok()?;
         let (head, body) = request.into_parts();
         let end = body.is_empty() && trailers.is_none();
         let (response, mut stream) =
-            sender.send_request(Request::from_parts(head, ()), end).expect("a request that can be sent");
+            sender.send_request(Request::from_parts(head, ()), end).expect("send the request headers");
         if !body.is_empty() {
-            stream.send_data(body, trailers.is_none()).expect("an open stream");
+            stream.send_data(body, trailers.is_none()).expect("send the request body");
         }
         if let Some(trailers) = trailers {
-            stream.send_trailers(trailers).expect("an open stream");
+            stream.send_trailers(trailers).expect("send the request trailers");
         }
         Some(response)
     }
 
     /// Sends a request head; the caller sends the body.
     pub(crate) async fn open(&self, head: Request<()>) -> (ResponseFuture, SendStream<Bytes>) {
-        let mut sender =
-            within("room for a stream", self.0.clone().ready()).await.expect("an open connection");
-        sender.send_request(head, false).expect("a request that can be sent")
+        let mut sender = within("the connection is ready for a new stream", self.0.clone().ready())
+            .await
+            .expect("the HTTP/2 connection must be open");
+        sender.send_request(head, false).expect("send the request headers")
     }
 
     /// Sends a request and reads the whole response.
@@ -104,7 +110,7 @@ pub(crate) struct Answer {
 impl Answer {
     /// Reads the response. Fails if the stream is reset or the connection breaks.
     pub(crate) async fn read(response: ResponseFuture) -> Result<Self, h2::Error> {
-        let response: Response<RecvStream> = within("an answer", response).await?;
+        let response: Response<RecvStream> = within("the response headers arrive", response).await?;
         let (head, mut stream) = response.into_parts();
         let mut data = Vec::new();
         while let Some(part) = within("a body", stream.data()).await {

@@ -28,7 +28,7 @@ const LOOK: Duration = Duration::from_millis(10);
 pub(crate) async fn within<T>(what: &str, work: impl Future<Output = T>) -> T {
     match tokio::time::timeout(LIMIT, work).await {
         Ok(done) => done,
-        Err(_) => panic!("waited {LIMIT:?} in vain: {what}"),
+        Err(_) => panic!("timed out after {LIMIT:?} waiting for: {what}"),
     }
 }
 

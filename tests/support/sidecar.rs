@@ -91,7 +91,7 @@ impl Sidecar {
     /// Waits until the sidecar is ready.
     pub(crate) async fn until_ready(&mut self) {
         eventually("the sidecar is ready", async || {
-            assert!(self.is_running(), "it did not start");
+            assert!(self.is_running(), "the sidecar exited before it was ready");
             tokio::net::TcpStream::connect(self.admin).await.ok()?;
             let ready = self.ask("GET", "/readyz", "").await?;
             (ready.status == 200).then_some(())
@@ -105,12 +105,12 @@ impl Sidecar {
 
     /// Address of the inbound listener.
     pub(crate) fn inbound(&self) -> SocketAddr {
-        self.inbound.expect("the inbound listener is on")
+        self.inbound.expect("the inbound listener must be enabled")
     }
 
     /// Address of the outbound listener.
     pub(crate) fn outbound(&self) -> SocketAddr {
-        self.outbound.expect("the outbound listener is on")
+        self.outbound.expect("the outbound listener must be enabled")
     }
 
     /// Address of the admin API.
@@ -130,7 +130,7 @@ impl Sidecar {
 
     /// Sends a request with additional header fields to the admin API.
     pub(crate) async fn ask_with(&self, method: &str, target: &str, fields: &str) -> Response {
-        self.try_ask(method, target, fields, "").await.expect("the admin API answers")
+        self.try_ask(method, target, fields, "").await.expect("the admin API must respond")
     }
 
     async fn try_ask(&self, method: &str, target: &str, fields: &str, body: &str) -> Option<Response> {
@@ -147,7 +147,7 @@ impl Sidecar {
 
     /// Sends a GET request to the admin API.
     pub(crate) async fn admin_get(&self, target: &str) -> Response {
-        self.ask("GET", target, "").await.expect("the admin API answers")
+        self.ask("GET", target, "").await.expect("the admin API must respond")
     }
 
     /// Returns `GET /v1/status`.
@@ -215,33 +215,38 @@ impl Sidecar {
 
     /// Replaces the content of the configuration file.
     pub(crate) fn write_config(&self, text: &str) {
-        fs::write(self.directory.config(), text).expect("the directory is ours");
+        fs::write(self.directory.config(), text).expect("write the config file");
     }
 
     /// Reloads through the admin API; returns the status and the document of the response.
     pub(crate) async fn reload(&self) -> (u16, Value) {
-        let answer = self.ask("POST", "/v1/reload", "").await.expect("the admin API answers");
+        let answer = self.ask("POST", "/v1/reload", "").await.expect("the admin API must respond");
         (answer.status, serde_json::from_slice(&answer.body.data).unwrap_or_default())
     }
 
     /// Sends a signal: `TERM`, `HUP` and so on.
     pub(crate) fn signal(&self, name: &str) {
         let kill = format!("kill -{name} {}", self.child.id());
-        let sent = Command::new("sh").args(["-c", &kill]).status().expect("there is a shell");
-        assert!(sent.success(), "the sidecar is gone");
+        let sent = Command::new("sh").args(["-c", &kill]).status().expect("run kill through sh");
+        assert!(sent.success(), "could not send the signal to the sidecar");
     }
 
     /// Waits until the process exits.
     pub(crate) async fn ended(&mut self) -> ExitStatus {
-        let ended =
-            eventually("the sidecar ends", async || self.child.try_wait().expect("the child is ours")).await;
-        assert!(!self.log().contains("tasks did not end in time"), "a task missed the shutdown");
+        let ended = eventually("the sidecar exits", async || {
+            self.child.try_wait().expect("poll the sidecar process")
+        })
+        .await;
+        assert!(
+            !self.log().contains("tasks did not end in time"),
+            "all tasks must end before the shutdown timeout"
+        );
         ended
     }
 
     /// Whether the process is running.
     pub(crate) fn is_running(&mut self) -> bool {
-        self.child.try_wait().expect("the child is ours").is_none()
+        self.child.try_wait().expect("poll the sidecar process").is_none()
     }
 
     /// Process ID.
@@ -251,7 +256,8 @@ impl Sidecar {
 
     /// CPU time used so far, in clock ticks (100 per second on Linux).
     pub(crate) fn cpu_ticks(&self) -> u64 {
-        let stat = fs::read_to_string(format!("/proc/{}/stat", self.child.id())).expect("it runs");
+        let stat = fs::read_to_string(format!("/proc/{}/stat", self.child.id()))
+            .expect("read /proc/PID/stat of the sidecar");
         let fields: Vec<&str> = stat.rsplit(')').next().unwrap_or_default().split_whitespace().collect();
         // utime and stime are fields 14 and 15; the state, field 3, is the first after the name.
         fields[11..=12].iter().map(|field| field.parse::<u64>().expect("a number")).sum()
@@ -277,7 +283,7 @@ impl Drop for Sidecar {
 
 /// Runs the binary with `args` until it exits.
 pub(crate) fn run(args: &[&str]) -> std::process::Output {
-    binary().args(args).output().expect("the binary can be run")
+    binary().args(args).output().expect("run the outrigger binary")
 }
 
 /// Returns a command for the binary, without standard input.
@@ -337,19 +343,21 @@ pub(crate) fn free_address() -> SocketAddr {
     static NEXT: AtomicU8 = AtomicU8::new(1);
     let [.., high, low] = std::process::id().to_be_bytes();
     let own = Ipv4Addr::new(127, high, low, NEXT.fetch_add(1, Ordering::Relaxed).max(2));
-    let held = TcpListener::bind((own, 0)).expect("all of 127.0.0.0/8 is loopback");
-    held.local_addr().expect("a bound socket has an address")
+    let held = TcpListener::bind((own, 0)).expect("bind a free port in 127.0.0.0/8");
+    held.local_addr().expect("get the local address of the listener")
 }
 
 fn write(path: &Path, config: &Value) {
     // JSON is valid YAML. Renamed into place, so that a file watcher never reads a part of it.
     let aside = path.with_extension("new");
-    fs::write(&aside, format!("{config:#}\n")).expect("the directory is ours");
-    fs::rename(&aside, path).expect("the directory is ours");
+    fs::write(&aside, format!("{config:#}\n")).expect("write the temporary config file");
+    fs::rename(&aside, path).expect("rename the config file into place");
 }
 
 fn spawn(command: &mut Command, directory: &Directory) -> Child {
-    let output = |name: &str| File::create(directory.0.join(name)).expect("the directory is ours");
+    let output = |name: &str| {
+        File::create(directory.0.join(name)).expect("create the stdout or stderr file of the sidecar")
+    };
     isolate(command)
         .args(["run", "--config"])
         .arg(directory.config())
@@ -357,7 +365,7 @@ fn spawn(command: &mut Command, directory: &Directory) -> Child {
         .stdout(output("stdout"))
         .stderr(output("stderr"))
         .spawn()
-        .expect("the binary can be run")
+        .expect("spawn the sidecar")
 }
 
 /// A temporary directory; removed when dropped.
@@ -368,7 +376,7 @@ impl Directory {
         static NEXT: AtomicUsize = AtomicUsize::new(0);
         let number = NEXT.fetch_add(1, Ordering::Relaxed);
         let path = std::env::temp_dir().join(format!("outrigger-test-{}-{number}", std::process::id()));
-        fs::create_dir_all(&path).expect("the temporary directory can be written");
+        fs::create_dir_all(&path).expect("create the temporary directory");
         Self(path)
     }
 

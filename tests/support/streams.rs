@@ -54,24 +54,28 @@ impl Tunnel {
     /// Opens a stream with `head`. Returns the status and headers of the response, and the stream.
     pub(crate) async fn open(client: &Http2, head: Request<()>) -> (u16, HeaderMap, Self) {
         let (response, send) = client.open(head).await;
-        let (head, receive) = within("an answer", response).await.expect("an answer").into_parts();
+        let (head, receive) = within("the response headers arrive", response)
+            .await
+            .expect("the tunnel request must get a response")
+            .into_parts();
         (head.status.as_u16(), head.headers, Self::new(send, receive))
     }
 
     /// Accepts the tunnel that `request` asks for.
     pub(crate) fn grant(request: Request<RecvStream>, mut respond: h2::server::SendResponse<Bytes>) -> Self {
-        let send = respond.send_response(Response::new(()), false).expect("an open stream");
+        let send =
+            respond.send_response(Response::new(()), false).expect("send the 200 response on the stream");
         Self::new(send, request.into_body())
     }
 
     /// Sends bytes; h2 buffers those that do not fit into the window.
     pub(crate) fn say(&mut self, bytes: impl Into<Bytes>) {
-        self.send.send_data(bytes.into(), false).expect("an open stream");
+        self.send.send_data(bytes.into(), false).expect("send data on the stream");
     }
 
     /// Ends the sending side.
     pub(crate) fn finish(&mut self) {
-        self.send.send_data(Bytes::new(), true).expect("an open stream");
+        self.send.send_data(Bytes::new(), true).expect("send END_STREAM on the stream");
     }
 
     async fn fill(&mut self) -> Result<bool, h2::Error> {
@@ -100,7 +104,7 @@ impl Tunnel {
                 Ok(true) => {}
                 Ok(false) => return (std::mem::take(&mut self.ahead), End::Orderly),
                 Err(error) => {
-                    let reason = error.reason().expect("an error of HTTP/2");
+                    let reason = error.reason().expect("the error must have an HTTP/2 error code");
                     return (std::mem::take(&mut self.ahead), End::Reset(reason));
                 }
             }

@@ -77,7 +77,7 @@ impl Dialer {
     ) -> Self {
         let builder = ClientConfig::builder_with_provider(Arc::clone(&PROVIDER))
             .with_protocol_versions(versions)
-            .expect("versions that exist")
+            .expect("the crypto provider must support the TLS versions")
             .dangerous()
             .with_custom_certificate_verifier(Arc::new(Anybody));
         let config = match credentials {
@@ -95,7 +95,7 @@ impl Dialer {
 
     /// Connects from this address.
     pub(crate) fn from(mut self, source: &str) -> Self {
-        self.source = Some(source.parse().expect("an address"));
+        self.source = Some(source.parse().expect("the source must be an IPv4 address"));
         self
     }
 
@@ -120,7 +120,7 @@ impl Dialer {
         let stream = within("connect", socket.connect(address)).await?;
         stream.set_nodelay(true)?;
         let connector = TlsConnector::from(Arc::new(self.config.clone()));
-        within("the handshake", connector.connect(self.name.clone(), stream)).await
+        within("the TLS handshake completes", connector.connect(self.name.clone(), stream)).await
     }
 
     /// Connects as an HTTP/1.1 client.
@@ -145,19 +145,21 @@ impl Dialer {
     pub(crate) async fn refusal(&self, address: SocketAddr) -> AlertDescription {
         let error = match self.connect(address).await {
             Err(error) => error,
-            Ok(mut stream) => within("an alert", stream.read_u8()).await.expect_err("no byte is served"),
+            Ok(mut stream) => within("the server sends a TLS alert", stream.read_u8())
+                .await
+                .expect_err("the server must reject the connection, not send data"),
         };
         let inner = error.get_ref().and_then(|inner| inner.downcast_ref::<Error>());
         match inner {
             Some(Error::AlertReceived(alert)) => *alert,
-            _ => panic!("refused without an alert: {error}"),
+            _ => panic!("the connection failed without a TLS alert: {error}"),
         }
     }
 }
 
 /// Returns the server's certificate.
 pub(crate) fn shown(stream: &Secure) -> CertificateDer<'static> {
-    let certificates = stream.get_ref().1.peer_certificates().expect("a server shows one");
+    let certificates = stream.get_ref().1.peer_certificates().expect("the server must present a certificate");
     certificates[0].clone().into_owned()
 }
 
@@ -187,13 +189,13 @@ impl Front {
     pub(crate) async fn before(app: SocketAddr, credentials: &Credentials, protocols: &[&str]) -> Self {
         let mut config = ServerConfig::builder_with_provider(Arc::clone(&PROVIDER))
             .with_safe_default_protocol_versions()
-            .expect("versions that exist")
+            .expect("the crypto provider must support the TLS versions")
             .with_client_cert_verifier(Arc::new(Anybody))
             .with_single_cert(vec![credentials.leaf()], credentials.private())
             .expect("a pair");
         config.alpn_protocols = protocols.iter().map(|protocol| protocol.as_bytes().to_vec()).collect();
-        let listener = TcpListener::bind("127.0.0.1:0").await.expect("a loopback address can be bound");
-        let address = listener.local_addr().expect("a bound socket has an address");
+        let listener = TcpListener::bind("127.0.0.1:0").await.expect("bind the listener of the TLS server");
+        let address = listener.local_addr().expect("get the local address of the listener");
         let seen = Arc::new(Seen::default());
         let (acceptor, shared) = (TlsAcceptor::from(Arc::new(config)), Arc::clone(&seen));
         let task = tokio::spawn(async move {
@@ -223,7 +225,7 @@ impl Front {
 
     /// The client certificates, in the order of the connections.
     pub(crate) fn callers(&self) -> Vec<CertificateDer<'static>> {
-        self.seen.callers.lock().expect("nobody panics with it").clone()
+        self.seen.callers.lock().expect("the lock must not be poisoned").clone()
     }
 }
 
@@ -238,7 +240,7 @@ async fn serve(stream: TcpStream, acceptor: TlsAcceptor, app: SocketAddr, seen: 
     let Ok(mut stream) = acceptor.accept(stream).await else { return };
     seen.shaken.fetch_add(1, Ordering::SeqCst);
     if let Some(caller) = stream.get_ref().1.peer_certificates().and_then(<[_]>::first) {
-        let mut callers = seen.callers.lock().expect("nobody panics with it");
+        let mut callers = seen.callers.lock().expect("the lock must not be poisoned");
         callers.push(caller.clone().into_owned());
     }
     let mut first = vec![0; 16 * 1024];

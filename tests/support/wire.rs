@@ -69,7 +69,7 @@ impl Wire<TcpStream> {
     /// Closes the connection with a TCP reset.
     pub(crate) fn reset(self) {
         let socket = socket2::SockRef::from(&self.stream);
-        socket.set_linger(Some(Duration::ZERO)).expect("the socket is open");
+        socket.set_linger(Some(Duration::ZERO)).expect("set SO_LINGER");
     }
 }
 

@@ -69,7 +69,7 @@ async fn a_write_retried_with_its_idempotency_key_changes_nothing() {
     let id = "Idempotency-Key: order-1\r\n";
     let first = put(id, "paid").await;
     put("", "shipped").await;
-    assert_eq!(put(id, "paid").await, first, "it is answered as it was then");
+    assert_eq!(put(id, "paid").await, first, "the retry must return the revision of the first write");
     assert_eq!(api.get("/v1/kv?key=order").await.json()["value"], "shipped");
     // Other content makes another write, and without a key each request does.
     assert!(put(id, "returned").await > first + 1);

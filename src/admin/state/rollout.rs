@@ -295,7 +295,11 @@ mod tests {
         let minutes = minutes.into();
         let nodes = rollout_order(votes.iter(), &minutes, "m");
         assert_eq!((&*nodes[0], nodes.len()), ("busy", 3));
-        assert_eq!(rollout_order(votes[..1].iter(), &minutes, "m"), ["far"], "somebody has to be first");
+        assert_eq!(
+            rollout_order(votes[..1].iter(), &minutes, "m"),
+            ["far"],
+            "an unaffected sidecar must go first if it is the only one"
+        );
     }
 
     #[test]

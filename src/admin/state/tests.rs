@@ -303,7 +303,11 @@ async fn two_owners_do_not_take_entries_from_each_other() {
     let refused = apply(&api, "two", json!({ "routes/a": "2" }), json!({})).await;
     assert!(refused.status == 409 && refused.body.contains("also applied by `one`"), "{}", refused.body);
     assert_eq!(apply(&api, "one", json!({ "routes/b": "1" }), json!({})).await.status, 200);
-    assert_eq!(state(&api, "").await, "routes/a=1 routes/b=1", "the other one has it still");
+    assert_eq!(
+        state(&api, "").await,
+        "routes/a=1 routes/b=1",
+        "routes/a must remain while owner `two` still applies it"
+    );
     assert_eq!(apply(&api, "two", json!({ "routes/a": "2" }), json!({})).await.status, 200);
     // `force` changes the owner.
     assert_eq!(apply(&api, "one", json!({ "routes/a": "3" }), json!({ "force": true })).await.status, 200);

@@ -86,7 +86,11 @@ mod tests {
         assert_eq!(says(10 << 20, 64 << 20), (false, false));
         assert_eq!(says(2 << 20, 64 << 20), (true, false));
         assert_eq!(says(100, 64 << 20), (false, true));
-        assert_eq!(says(20 << 30, 10 << 40), (false, false), "2 % of a large disk are enough");
+        assert_eq!(
+            says(20 << 30, 10 << 40),
+            (false, false),
+            "20 GiB free on a 10 TiB disk must not count as low"
+        );
         assert_eq!(says(500 << 20, 10 << 40), (true, false));
         assert_eq!(says(1 << 20, 10 << 40), (false, true));
     }

@@ -184,7 +184,7 @@ mod tests {
         after(&mut trend, 1, 60, 0.010);
         assert_eq!(trend.slowness(), None);
         after(&mut trend, 61, 1, 0.100);
-        assert_eq!(trend.slowness(), None, "ten times a little is a little");
+        assert_eq!(trend.slowness(), None, "10 ms to 100 ms is within the margin and must not be slow");
         after(&mut trend, 62, 5, 1.0);
         let (now, baseline) = trend.slowness().unwrap();
         assert!(now == Duration::from_secs(1) && baseline < Duration::from_millis(20), "{baseline:?}");
@@ -215,7 +215,7 @@ mod tests {
         let counts = |attempts, cancelled| Counts { attempts, failures: 0, cancelled };
         trend.update(counts(10, 0), None, at(1));
         trend.update(counts(30, 6), None, at(2));
-        assert_eq!(trend.hanging(), None, "most are answered");
+        assert_eq!(trend.hanging(), None, "must not count as hanging while most requests complete");
         trend.update(counts(30, 40), None, at(3));
         assert_eq!(trend.hanging(), Some(counts(20, 40)));
     }
@@ -225,7 +225,7 @@ mod tests {
         let mut trend = Trend::default();
         let counts = |attempts, failures| Counts { attempts, failures, cancelled: 0 };
         trend.update(counts(1000, 900), None, at(1));
-        assert_eq!(trend.failing(), None, "what was before is not known");
+        assert_eq!(trend.failing(), None, "failures before the first sample must not count");
         trend.update(counts(1100, 904), None, at(2));
         assert_eq!(trend.failing(), None);
         trend.update(counts(1100, 950), None, at(3));

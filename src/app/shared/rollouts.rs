@@ -124,7 +124,7 @@ mod tests {
         put(&mut found, "rollouts/x", &rollout(&changes), 3);
         assert_eq!(effective(&found, "web-1"), ["routes/a=2", "routes/c=2"]);
         assert_eq!(effective(&found, "web-2"), ["routes/a=1", "routes/b=1"]);
-        assert_eq!(found.shared().len(), 2, "others, and the copy on disk, know nothing of it");
+        assert_eq!(found.shared().len(), 2, "the shared records (and disk copy) must exclude the rollout");
         found.update("rollouts/x", None);
         assert_eq!(effective(&found, "web-1"), ["routes/a=1", "routes/b=1"]);
     }

@@ -98,7 +98,11 @@ fn with_passthrough_only_the_application_port_is_redirected_by_default() {
         redirected.strip_prefix("-A OUTRIGGER_INBOUND -p tcp ").unwrap().to_owned()
     };
     assert_eq!(inbound("", true), "-m multiport --dports 8080 -j REDIRECT --to-ports 15006");
-    assert_eq!(inbound("", false), "-j REDIRECT --to-ports 15006", "what it closes has to come in");
+    assert_eq!(
+        inbound("", false),
+        "-j REDIRECT --to-ports 15006",
+        "without passthrough, all ports must be redirected"
+    );
     assert_eq!(inbound("--inbound-ports all", true), "-j REDIRECT --to-ports 15006");
 }
 
@@ -207,5 +211,8 @@ fn inbound_tcp_dns_bypasses_a_strict_sidecar_unless_other_ports_are_closed() {
     };
     assert!(left_alone("", ""));
     assert!(!left_alone("passthrough: false", ""));
-    assert!(!left_alone("", "--inbound-ports 53,8080"), "who names it wants it");
+    assert!(
+        !left_alone("", "--inbound-ports 53,8080"),
+        "port 53 must be redirected if --inbound-ports lists it"
+    );
 }

@@ -205,7 +205,7 @@ services: { api: {} }
         let here = entry("routes/here", "{ service: api, only: { zones: [eu-1] } }");
         let there = entry("routes/there", "{ service: api, only: { zones: [us-1] } }");
         let warnings = base().check(std::slice::from_ref(&here), &there).unwrap();
-        assert!(warnings.is_empty(), "no sidecar has both: {:?}", warnings.items());
+        assert!(warnings.is_empty(), "routes for disjoint zones must not conflict: {:?}", warnings.items());
         let overlaid = base().overlay(&[here, there]);
         let names: Vec<&str> = overlaid.bundle.directory.routes.iter().map(|route| &*route.name).collect();
         assert_eq!(names, ["here"]);

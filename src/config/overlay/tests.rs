@@ -209,7 +209,9 @@ fn a_rule_for_another_service_is_validated_except_for_its_roles() {
 fn a_stored_rule_does_not_change_the_default_action() {
     let text = FILE.split("intentions:").next().unwrap();
     let overlaid = base(text).overlay(&[record("intentions/x", "{ source: anonymous, action: deny }")]);
-    let Intentions::Configured(given) = &overlaid.bundle.directory.intentions else { panic!("no rules") };
+    let Intentions::Configured(given) = &overlaid.bundle.directory.intentions else {
+        panic!("intentions must be configured")
+    };
     assert_eq!(given.default_action, crate::policy::authz::Action::Allow);
 }
 

@@ -102,7 +102,11 @@ mod tests {
         let split = divided(&[("cart", 3), ("shop", 1)], &canaries);
         assert_eq!(split[0], ("cart".into(), 30_000, None));
         assert_eq!(split[2], ("shop-v2".into(), 500, Some(1)));
-        assert_eq!(divided(&[("cart", 3)], &canaries), [("cart".into(), 3, None)], "others are as they were");
+        assert_eq!(
+            divided(&[("cart", 3)], &canaries),
+            [("cart".into(), 3, None)],
+            "a service without a canary must keep its weight"
+        );
     }
 
     #[test]

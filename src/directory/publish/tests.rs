@@ -190,7 +190,7 @@ async fn endpoint_health_and_suspicion_apply_without_a_new_snapshot() {
     let ramp = || cluster.endpoints[2].ramp(Mono::ZERO);
     assert_eq!(ramp(), 0.1);
     mesh.now_has(vec![usual(1), usual(2), usual(3)]);
-    assert_eq!(ramp(), 1.0, "a short suspicion is followed by no warm-up");
+    assert_eq!(ramp(), 1.0, "a short suspicion must not trigger slow start");
     assert_eq!(mesh.generation(), 1);
 }
 
@@ -343,10 +343,10 @@ async fn endpoints_that_all_recover_at_once_share_requests_evenly() {
         let picks: Vec<usize> = (0..1000)
             .filter_map(|_| cluster.pick(SelectionId::ALL, &[], None, Mono::ZERO, &mut rng))
             .collect();
-        assert_eq!(picks.len(), 1000, "each request finds somebody");
+        assert_eq!(picks.len(), 1000, "every pick must return an endpoint");
         let first = picks.iter().filter(|index| **index == 0).count();
         let fair = 1000 / usize::from(count);
-        assert!(first.abs_diff(fair) <= 100, "{first} of 1000 for one of {count}");
+        assert!(first.abs_diff(fair) <= 100, "the first of {count} endpoints got {first} of 1000 picks");
     }
 }
 

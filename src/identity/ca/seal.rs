@@ -232,8 +232,14 @@ mod tests {
         for at in 0..sealed.len() {
             let mut changed = sealed.clone();
             changed[at] ^= 1;
-            assert!(keys().open("root 1", &changed, here()).is_err(), "byte {at} changed");
-            assert!(keys().open("root 1", &sealed[..at], here()).is_err(), "cut at {at}");
+            assert!(
+                keys().open("root 1", &changed, here()).is_err(),
+                "a file with byte {at} changed must be rejected"
+            );
+            assert!(
+                keys().open("root 1", &sealed[..at], here()).is_err(),
+                "a file truncated to {at} bytes must be rejected"
+            );
         }
     }
 
@@ -257,8 +263,14 @@ mod tests {
         for at in 0..signing_input.len() {
             let mut changed = signing_input.clone();
             changed[at] ^= 1;
-            assert!(keys().verify("magic 1", &changed, here()).is_err(), "byte {at} changed");
-            assert!(keys().verify("magic 1", &signing_input[..at], here()).is_err(), "cut at {at}");
+            assert!(
+                keys().verify("magic 1", &changed, here()).is_err(),
+                "a file with byte {at} changed must be rejected"
+            );
+            assert!(
+                keys().verify("magic 1", &signing_input[..at], here()).is_err(),
+                "a file truncated to {at} bytes must be rejected"
+            );
         }
         let wrong = Keys::derive(&MasterKey([8; 32])).unwrap();
         assert!(matches!(wrong.verify("magic 1", &signing_input, here()), Err(CaError::WrongKey { .. })));

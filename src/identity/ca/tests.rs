@@ -122,7 +122,7 @@ fn a_leaf_certificate_carries_only_its_identity() {
     assert_eq!(root.subject().to_string(), "CN=Outrigger CA mesh.local 1");
 
     let described = crate::identity::inspect::describe(issued.signed.certificate.as_bytes(), start().into());
-    let [described] = &described.unwrap()[..] else { panic!("one certificate") };
+    let [described] = &described.unwrap()[..] else { panic!("expected exactly one certificate") };
     assert_eq!(described.identity, Some(identity("web")));
     assert_eq!(described.uris, ["spiffe://mesh.local/service/web"]);
     assert_eq!((described.problems.as_slice(), described.is_ca), (&[][..], false));
@@ -136,7 +136,7 @@ fn a_leaf_certificate_carries_only_its_identity() {
     let constraints = leaf.basic_constraints().unwrap().unwrap();
     assert!(!constraints.value.ca && constraints.critical);
     let usage = leaf.key_usage().unwrap().unwrap().value;
-    assert_eq!(usage.flags, 1, "digitalSignature alone");
+    assert_eq!(usage.flags, 1, "the key usage must be digitalSignature only");
     let constraints = root.basic_constraints().unwrap().unwrap().value;
     assert_eq!((constraints.ca, constraints.path_len_constraint), (true, Some(0)));
     let usage = root.key_usage().unwrap().unwrap().value;
@@ -195,7 +195,11 @@ fn invalid_csrs_and_weak_keys_are_rejected() {
     for algorithm in [&rcgen::PKCS_ED25519, &rcgen::PKCS_ECDSA_P384_SHA384, &rcgen::PKCS_ECDSA_P256_SHA256] {
         authority.sign(&with(algorithm).pem().unwrap(), &order("web", "1"), start()).unwrap();
     }
-    assert_eq!(authority.status(start()).unwrap().leaves.len(), 3, "the refused ones left nothing");
+    assert_eq!(
+        authority.status(start()).unwrap().leaves.len(),
+        3,
+        "rejected CSRs must not be recorded as certificates"
+    );
 }
 
 /// Encodes PEM with content that no library would write.
@@ -337,7 +341,10 @@ fn a_key_file_of_ours_that_others_can_read_is_refused() {
     let file = place.file("ca.key");
     key().write(&file).unwrap();
     MasterKey::read(&file).unwrap();
-    assert!(matches!(key().write(&file), Err(CaError::File { .. })), "a key is never replaced");
+    assert!(
+        matches!(key().write(&file), Err(CaError::File { .. })),
+        "an existing key file must not be overwritten"
+    );
     fs::set_permissions(&file, fs::Permissions::from_mode(0o640)).unwrap();
     let refused = MasterKey::read(&file).unwrap_err();
     assert!(matches!(refused, CaError::KeyExposed { mode: 0o640, .. }), "{refused}");
@@ -404,7 +411,7 @@ fn a_revoked_certificate_stays_in_the_crl_until_long_after_it_expires() {
     assert!(listed[0].0 > before[0].0, "{listed:?} after {before:?}");
 
     let again = authority.revoke(serial, Reason::Superseded, start() + 2 * HOUR).unwrap();
-    assert_eq!(again.revoked, revoked.revoked, "the first revocation stays");
+    assert_eq!(again.revoked, revoked.revoked, "revoking again must not change the first revocation");
     assert_eq!(lists(&authority.crl(start() + 2 * HOUR).unwrap()), listed);
     assert_eq!(lists(&authority.crl(start() + 2 * DAY).unwrap()), listed);
     let expired = lists(&authority.crl(start() + 32 * DAY).unwrap());
@@ -483,20 +490,20 @@ fn root_rotation_takes_three_steps() {
     assert_eq!(status.phase, Phase::Trust);
     assert_eq!(status.roots.iter().map(|root| root.is_signing).collect::<Vec<_>>(), [true, false]);
     assert_eq!(CertificateDer::pem_slice_iter(authority.bundle().unwrap().as_bytes()).count(), 2);
-    assert_eq!(lists(&authority.crl(start() + HOUR).unwrap()).len(), 2, "one list for each root");
+    assert_eq!(lists(&authority.crl(start() + HOUR).unwrap()).len(), 2, "there must be one CRL per root");
     let next = authority.rotation(start() + HOUR).unwrap();
     assert_eq!(next.step, RotationStep::Reissue);
     assert_eq!(
         next.without_new_root,
         std::slice::from_ref(&old.leaf),
-        "it was handed out before there was a new root"
+        "a certificate issued before the rotation must lack the new root"
     );
     match authority.rotate(Force::No, start() + HOUR) {
         Err(CaError::NewRootNotFetched(leaves)) => assert_eq!(leaves, [old.leaf]),
         other => panic!("{other:?}"),
     }
     let aware = authority.issue(&order("web", "1"), start() + HOUR).unwrap().signed;
-    assert_eq!(aware.leaf.root, 1, "the old root signs still");
+    assert_eq!(aware.leaf.root, 1, "the old root must still sign in the trust phase");
     assert!(authority.rotation(start() + HOUR).unwrap().without_new_root.is_empty());
 
     authority.rotate(Force::No, start() + 2 * HOUR).unwrap();
@@ -547,7 +554,11 @@ fn an_old_root_stays_while_an_instance_uses_one_of_its_certificates() {
     assert_eq!(blockers(start()), [blocking.clone(), expiring, revoked.clone()]);
     authority.revoke(revoked.serial, Reason::CessationOfOperation, start()).unwrap();
     assert_eq!(blockers(start() + HOUR), [blocking]);
-    assert_eq!(authority.status(start()).unwrap().phase, Phase::Reissue, "a refused step changes nothing");
+    assert_eq!(
+        authority.status(start()).unwrap().phase,
+        Phase::Reissue,
+        "a rejected rotation step must not change the phase"
+    );
     let forced = authority.rotate(Force::Yes, start() + HOUR).unwrap();
     assert_eq!((forced.step, forced.on_old_root.len()), (RotationStep::Drop, 1));
     assert_eq!(authority.status(start()).unwrap().roots.len(), 1);
@@ -596,7 +607,10 @@ fn a_token_lets_its_service_join_once() {
         authority.join("no request", &bearer, None, None, start()),
         Err(CaError::Request(RequestError::Malformed))
     ));
-    assert!(authority.tokens().unwrap()[0].is_usable(start().into()), "a refused request costs no token");
+    assert!(
+        authority.tokens().unwrap()[0].is_usable(start().into()),
+        "a rejected CSR must not consume the token"
+    );
     assert_eq!(join(start()).unwrap().leaf.identity, identity("api"));
     assert!(matches!(join(start()), Err(CaError::Token(TokenError::Spent))));
     assert_eq!(authority.tokens().unwrap()[0].spent_at, Some(start().into()));
@@ -619,7 +633,11 @@ fn expired_forged_and_removed_tokens_are_rejected() {
     let secret = text.split('.').nth(2).unwrap();
     let forged: JoinToken = text.replace(secret, &"00".repeat(32)).parse().unwrap();
     assert_eq!(refusal(&forged, start()), TokenError::Unknown);
-    assert_eq!(refusal(&forged, start() + HOUR), TokenError::Unknown, "the secret comes first");
+    assert_eq!(
+        refusal(&forged, start() + HOUR),
+        TokenError::Unknown,
+        "the secret must be checked before the expiry"
+    );
     assert!(authority.remove_token(bearer.id(), start()).unwrap());
     assert!(!authority.remove_token(bearer.id(), start()).unwrap());
     assert_eq!(refusal(&bearer, start()), TokenError::Unknown);
@@ -713,7 +731,7 @@ fn a_certificate_is_renewed_for_its_own_identity_and_instance_while_valid() {
             Err(error) => break why(Err(error)),
         }
     };
-    assert_eq!(refused, RenewalError::TooMany, "one instance does not fill the authority");
+    assert_eq!(refused, RenewalError::TooMany, "the renewals of one instance must be limited");
 }
 
 #[test]
@@ -726,7 +744,11 @@ fn a_rotation_waits_until_peers_confirm_the_new_root_and_certificate() {
     let lost = authority.renew(&csr, &presented(&first), None, start()).unwrap().leaf;
     assert_eq!(lost.newest_root, 2);
     let unaware = authority.rotation(start()).unwrap().without_new_root;
-    assert_eq!(unaware, std::slice::from_ref(&first), "the answer may be lost");
+    assert_eq!(
+        unaware,
+        std::slice::from_ref(&first),
+        "a renewal must not count as delivered until acknowledged"
+    );
     authority.acknowledge(&presented(&first), start()).unwrap();
     assert!(authority.rotation(start()).unwrap().without_new_root.is_empty());
 
@@ -793,7 +815,11 @@ fn inspect_reports_the_problems_for_which_a_sidecar_rejects_a_certificate() {
     let both = [server.clone(), client.clone()];
     let web = "spiffe://mesh.local/service/web";
     assert_eq!(problems(&[web], &both, [-1, 1]), []);
-    assert_eq!(problems(&[web], &[], [-1, 1]), [], "no list of usages permits all");
+    assert_eq!(
+        problems(&[web], &[], [-1, 1]),
+        [],
+        "a certificate without extended key usages must allow all"
+    );
     assert_eq!(problems(&[web], &both, [-2, -1]), [Problem::Expired]);
     assert_eq!(problems(&[web], &both, [1, 2]), [Problem::NotYetValid]);
     assert_eq!(problems(&[], &both, [-1, 1]), [Problem::NoUri]);

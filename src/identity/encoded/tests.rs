@@ -21,7 +21,7 @@ impl Pki {
     /// `None`, with a message, if openssl is missing.
     fn new(name: &str, algorithm: &[&str]) -> Option<Self> {
         if Command::new("openssl").arg("version").output().is_err() {
-            eprintln!("SKIPPED: there is no openssl that could write the files");
+            eprintln!("SKIPPED: openssl is needed to generate the files");
             return None;
         }
         let folder = std::env::temp_dir().join(format!("outrigger-encoded-{name}-{}", std::process::id()));

@@ -44,7 +44,7 @@ fn params(folder: &Folder) -> ExternalTlsParams {
 }
 
 fn refusal(params: &ExternalTlsParams) -> String {
-    client_config(params, &[]).expect_err("it must be refused").to_string()
+    client_config(params, &[]).expect_err("the TLS configuration must be rejected").to_string()
 }
 
 #[test]

@@ -122,11 +122,14 @@ fn token(claims: &str) -> String {
 }
 
 fn refusal(verifier: &Verifier, token: &str) -> Refusal {
-    verifier.verify(Ok(Some(token.as_bytes())), at(NOW)).expect_err("it must be refused")
+    verifier.verify(Ok(Some(token.as_bytes())), at(NOW)).expect_err("the token must be rejected")
 }
 
 fn accepted(verifier: &Verifier, token: &str) -> std::sync::Arc<Verified> {
-    verifier.verify(Ok(Some(token.as_bytes())), at(NOW)).expect("it is good").expect("there is one")
+    verifier
+        .verify(Ok(Some(token.as_bytes())), at(NOW))
+        .expect("the token must be accepted")
+        .expect("verification must return the verified token")
 }
 
 #[test]

@@ -281,7 +281,11 @@ mod tests {
             assert_eq!(of_code(code, None).0, [1, 4, 10, 11, 14, 15].contains(&code), "gRPC {code}");
         }
         let requested = Some(Duration::from_secs(7));
-        assert_eq!(of_code(8, requested), (true, requested), "it says that it expects others");
+        assert_eq!(
+            of_code(8, requested),
+            (true, requested),
+            "RESOURCE_EXHAUSTED with a retry delay must be retryable"
+        );
 
         let mut headers = HeaderMap::new();
         headers.insert(header::RETRY_AFTER, HeaderValue::from_static("7"));
@@ -300,7 +304,7 @@ mod tests {
     fn retry_after_accepts_an_http_date() {
         let date = httpdate::fmt_http_date(clock::wall() + Duration::from_secs(60));
         assert!(retry_after(&date).is_some_and(|wait| wait > Duration::from_secs(50)));
-        assert_eq!(retry_after("Sun, 06 Nov 1994 08:49:37 GMT"), None, "long ago");
+        assert_eq!(retry_after("Sun, 06 Nov 1994 08:49:37 GMT"), None, "a date in the past must be ignored");
         assert_eq!(retry_after("soon"), None);
     }
 }

@@ -51,7 +51,7 @@ async fn a_call_over_mtls_is_answered_and_carries_the_verified_caller_identity()
     let caller = caller(3, Some(&world.ours("web")));
     let body = Bytes::from(vec![7; MAX_BODY_SIZE]);
     let answer = caller.call(&node.target(), Lane::Bulk, "echo", body.clone(), LONG).await.unwrap();
-    assert!(answer == body, "the largest body comes back");
+    assert!(answer == body, "a body of the maximum size must be echoed unchanged");
     let who = caller.call(&node.target(), Lane::Heartbeat, "who", Bytes::new(), LONG).await.unwrap();
     assert_eq!(who, "3 spiffe://mesh.local/service/web");
 }
@@ -75,7 +75,7 @@ async fn a_caller_cannot_impersonate_a_node_of_another_service() {
     assert!(error.failure.is_unprocessed());
     let text = refused(error);
     assert!(text.contains("to the service `db`") && text.contains("service/web"), "{text}");
-    assert_eq!(node.answers.calls.load(Relaxed), 1, "neither came to be answered");
+    assert_eq!(node.answers.calls.load(Relaxed), 1, "neither rejected call may reach the handler");
 }
 
 #[tokio::test]
@@ -115,7 +115,11 @@ async fn a_server_cannot_impersonate_a_node_of_another_service() {
         let answer = echo(&ours, &node.target(), Lane::Log).await;
         assert_eq!(answer.is_ok(), is_answered, "{service:?} {answer:?}");
     }
-    assert_eq!(node.answers.calls.load(Relaxed), 1, "nothing was sent to it before");
+    assert_eq!(
+        node.answers.calls.load(Relaxed),
+        1,
+        "no call may reach the node before its service is verified"
+    );
 }
 
 #[tokio::test]
@@ -138,7 +142,7 @@ async fn calls_to_the_wrong_cluster_or_node_are_rejected() {
     let expected = format!("node 8 at {}: rejected the call (421): this is node 7, not node 8", node.address);
     assert_eq!(error.to_string(), expected);
     assert!(error.failure.is_unprocessed());
-    assert_eq!(node.answers.calls.load(Relaxed), 0, "neither came to be answered");
+    assert_eq!(node.answers.calls.load(Relaxed), 0, "neither rejected call may reach the handler");
 }
 
 #[tokio::test]
@@ -161,7 +165,7 @@ async fn a_call_times_out_at_its_deadline_and_its_handler_is_cancelled() {
     let late = caller(3, None).call(&node.target(), Lane::Log, "hang", Bytes::new(), limit).await;
     assert_eq!(late.unwrap_err().failure, RpcFailure::TimedOut(limit));
     assert!(began.elapsed() >= limit && began.elapsed() < 5 * SECOND);
-    eventually("the answer is dropped", || node.answers.dropped.load(Relaxed) == 1).await;
+    eventually("the handler is cancelled", || node.answers.dropped.load(Relaxed) == 1).await;
 }
 
 #[tokio::test]
@@ -179,10 +183,10 @@ async fn a_cancelled_call_cancels_its_remote_handler() {
     let (caller, to) = (caller(3, None), node.target());
     let hanging = caller.call(&to, Lane::Log, "hang", Bytes::from(vec![0; 1 << 20]), LONG);
     tokio::select! {
-        _ = hanging => panic!("it hangs"),
-        () = eventually("it came", || node.answers.calls.load(Relaxed) == 1) => {}
+        _ = hanging => panic!("the call to the hanging handler must not complete"),
+        () = eventually("the call reaches the handler", || node.answers.calls.load(Relaxed) == 1) => {}
     }
-    eventually("the answer is dropped", || node.answers.dropped.load(Relaxed) == 1).await;
+    eventually("the handler is cancelled", || node.answers.dropped.load(Relaxed) == 1).await;
     assert_eq!(echo(&caller, &to, Lane::Log).await.unwrap(), "hello");
 }
 
@@ -270,7 +274,7 @@ async fn a_call_after_a_closed_connection_reconnects_and_succeeds() {
         assert!(answer.is_ok(), "{answer:?}");
         assert_eq!(relay.count(), round);
         relay.cut();
-        eventually("it is cut", || relay.open() == 0).await;
+        eventually("the relayed connection is closed", || relay.open() == 0).await;
         // A connection that breaks immediately is not retried at once.
         let cut = Instant::now();
         eventually("the back-off is over", || cut.elapsed() > 2 * connection::BACKOFF).await;
@@ -394,7 +398,7 @@ async fn a_new_certificate_uses_a_new_connection_and_in_flight_calls_complete() 
     let (caller, to) = (caller(3, Some(&mesh)), target(7, relay.address));
     let slow = caller.call(&to, Lane::Log, "wait", Bytes::new(), LONG);
     let meanwhile = async {
-        eventually("it came", || node.answers.calls.load(Relaxed) == 1).await;
+        eventually("the call reaches the handler", || node.answers.calls.load(Relaxed) == 1).await;
         mesh.replace_trust(world.trust());
         assert!(echo(&caller, &to, Lane::Log).await.is_ok());
         assert_eq!(relay.count(), 2);
@@ -402,7 +406,7 @@ async fn a_new_certificate_uses_a_new_connection_and_in_flight_calls_complete() 
     };
     let (slow, ()) = tokio::join!(slow, meanwhile);
     assert!(slow.is_ok(), "{slow:?}");
-    eventually("the old one is closed", || relay.open() == 1).await;
+    eventually("the old connection is closed", || relay.open() == 1).await;
 }
 
 #[tokio::test]
@@ -447,10 +451,10 @@ async fn calls_in_progress_are_answered_before_the_port_closes() {
     let (caller, to) = (caller(3, None), node.target());
     let slow = caller.call(&to, Lane::Log, "wait", Bytes::new(), LONG);
     let draining = async {
-        eventually("it came", || node.answers.calls.load(Relaxed) == 1).await;
+        eventually("the call reaches the handler", || node.answers.calls.load(Relaxed) == 1).await;
         node.drain.advance(Phase::Draining);
         // The port closes at once.
-        eventually("it is closed", || std::net::TcpStream::connect(node.address).is_err()).await;
+        eventually("the listener is closed", || std::net::TcpStream::connect(node.address).is_err()).await;
         node.answers.go_on.add_permits(1);
     };
     let (answer, ()) = tokio::join!(slow, draining);
@@ -467,7 +471,7 @@ async fn a_hanging_handler_is_cancelled_when_the_process_stops() {
     let hanging = caller.call(&to, Lane::Log, "hang", Bytes::new(), LONG);
     let answers = node.answers.clone();
     let stopping = async {
-        eventually("it came", || answers.calls.load(Relaxed) == 1).await;
+        eventually("the call reaches the handler", || answers.calls.load(Relaxed) == 1).await;
         node.drain.advance(Phase::Stopped);
         node.ended().await;
         assert_eq!(answers.dropped.load(Relaxed), 1);
@@ -509,7 +513,7 @@ async fn the_least_recently_called_peer_is_evicted() {
     for other in 100..164 {
         assert!(echo(&caller, &target(other, node.address), Lane::Log).await.is_err());
     }
-    eventually("its connection is closed", || relay.open() == 0).await;
+    eventually("the connection to the evicted peer is closed", || relay.open() == 0).await;
     assert!(echo(&caller, &first, Lane::Log).await.is_ok());
     assert_eq!(relay.count(), 2);
     assert_eq!(own(3).node, 3);

@@ -428,7 +428,7 @@ mod tests {
         assert!(large.reserve(&budget, 0, LARGE_BUDGET + SMALL_BODY_SIZE));
         assert!(
             !Reservation::default().reserve(&budget, SMALL_BODY_SIZE, 1),
-            "there is no room for another large one"
+            "a second large body must not fit in the budget"
         );
         assert!(Reservation::default().reserve(&budget, 0, SMALL_BODY_SIZE));
         drop(large);

@@ -160,7 +160,10 @@ mod tests {
                 }
             }
             let fair = keys as f64 / count as f64;
-            assert!(f64::from(moved) < fair * 1.5, "seed {seed}: {moved} keys of {count} endpoints moved");
+            assert!(
+                f64::from(moved) < fair * 1.5,
+                "seed {seed}: too many keys moved: {moved}, {count} endpoints"
+            );
         }
     }
 

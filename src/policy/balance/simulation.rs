@@ -196,7 +196,10 @@ fn with_a_bound_not_even_one_hot_key_overloads_its_endpoint() {
                 // Requests that end between two picks lower the average, and with it the bound.
                 let slack = 3;
                 let most = world.endpoints.iter().map(|endpoint| endpoint.in_flight).max().unwrap();
-                assert!(most <= bound + slack, "seed {seed}: {most} of {load}, bound {bound}");
+                assert!(
+                    most <= bound + slack,
+                    "seed {seed}: busiest endpoint has {most} of {load}, bound {bound}"
+                );
             }
         }
     }

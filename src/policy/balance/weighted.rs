@@ -107,7 +107,10 @@ mod tests {
                 for (endpoint, weight) in weights.iter().enumerate() {
                     let due = (turn as f64 + 1.0) * *weight as f64 / total as f64;
                     let ahead = served[endpoint] as f64 - due;
-                    assert!(ahead.abs() < 2.0, "seed {seed}: {weights:?} is {ahead} ahead at turn {turn}");
+                    assert!(
+                        ahead.abs() < 2.0,
+                        "seed {seed}: {weights:?}: pick count off by {ahead} at turn {turn}"
+                    );
                 }
             }
             assert_eq!(served, weights, "seed {seed}");

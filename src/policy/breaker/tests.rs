@@ -41,7 +41,7 @@ fn attempt(breaker: &Breaker, params: &BreakerParams, outcome: Outcome, now: Mon
 fn probe(breaker: &Breaker, params: &BreakerParams, now: Mono) -> Ticket {
     match breaker.admit(params, now) {
         Admit::Probe { ticket, .. } => ticket,
-        other => panic!("no probe: {other:?}"),
+        other => panic!("expected a probe, got {other:?}"),
     }
 }
 
@@ -53,7 +53,7 @@ fn tripped(params: &BreakerParams, now: Mono) -> (Breaker, Mono) {
     }
     match attempt(&breaker, params, BAD, now) {
         Some(Transition::Opened { until, .. }) => (breaker, until),
-        other => panic!("did not open: {other:?}"),
+        other => panic!("the circuit must open, got {other:?}"),
     }
 }
 
@@ -131,7 +131,9 @@ fn the_circuit_stays_open_for_the_open_time_and_then_admits_one_probe() {
     let before = Mono::from_nanos(until.as_nanos() - 1);
     assert_eq!(breaker.admit(&params(), before), Admit::No { retry_at: until });
     assert!(!breaker.may_admit(&params(), before) && breaker.may_admit(&params(), until));
-    let Admit::Probe { ticket, first: true } = breaker.admit(&params(), until) else { panic!("no probe") };
+    let Admit::Probe { ticket, first: true } = breaker.admit(&params(), until) else {
+        panic!("the breaker must admit a first probe after the open time")
+    };
     assert!(matches!(breaker.admit(&params(), until), Admit::No { .. }));
     assert!(!breaker.may_admit(&params(), until));
     assert_eq!(breaker.record(ticket, &sample(OK), &params(), until, || true), Some(Transition::Closed));
@@ -154,7 +156,7 @@ fn each_failed_probe_doubles_the_open_time_up_to_the_maximum() {
         let Some(Transition::Opened { cause: TripCause::ProbeFailed, until: next }) =
             attempt(&breaker, &params, BAD, now)
         else {
-            panic!("did not open again");
+            panic!("a failed probe must reopen the circuit");
         };
         let open = next.since(now);
         let least = Duration::from_secs(seconds);
@@ -170,7 +172,7 @@ fn a_circuit_that_reopens_soon_after_closing_stays_open_longer() {
         attempt(&breaker, &params(), OK, until);
         let now = until.after(after);
         let last = (0..7).filter_map(|_| attempt(&breaker, &params(), BAD, now)).last();
-        let Some(Transition::Opened { until, .. }) = last else { panic!("did not open") };
+        let Some(Transition::Opened { until, .. }) = last else { panic!("the circuit must reopen") };
         until.since(now)
     };
     assert!(open(Duration::from_secs(1)) >= Duration::from_secs(2));
@@ -213,7 +215,7 @@ fn a_probe_that_hangs_makes_room_for_another_and_its_late_answer_still_counts() 
     assert!(matches!(breaker.admit(&params(), at(20_000)), Admit::No { .. }));
     assert!(breaker.may_admit(&params(), late));
     let another = probe(&breaker, &params(), late);
-    assert!(!breaker.may_admit(&params(), late), "one at a time");
+    assert!(!breaker.may_admit(&params(), late), "only one probe may be admitted at a time");
     assert_eq!(breaker.record(hanging, &sample(OK), &params(), late, || true), Some(Transition::Closed));
     assert_eq!(breaker.record(another, &sample(BAD), &params(), late, || true), None);
 }
@@ -226,7 +228,10 @@ fn the_circuit_stays_closed_while_the_service_cannot_spare_the_endpoint() {
         other => panic!("closed: {other:?}"),
     };
     assert!((0..100).all(|_| fail(false).is_none()));
-    assert!(matches!(fail(true), Some(Transition::Opened { .. })), "as soon as there are other endpoints");
+    assert!(
+        matches!(fail(true), Some(Transition::Opened { .. })),
+        "the circuit must open as soon as other endpoints are available"
+    );
 }
 
 #[test]
@@ -244,7 +249,7 @@ fn probe_now_lets_an_open_circuit_admit_a_probe_immediately() {
     assert!(!breaker.may_admit(&params(), at(1)));
     assert!(breaker.probe_now() && !breaker.probe_now());
     assert_eq!(attempt(&breaker, &params(), OK, at(1)), Some(Transition::Closed));
-    assert!(!breaker.probe_now(), "a closed circuit has none");
+    assert!(!breaker.probe_now(), "probe_now must have no effect on a closed circuit");
 }
 
 #[test]
@@ -350,7 +355,7 @@ fn a_dead_endpoint_gets_probes_only_and_a_recovered_one_is_found_within_two_open
                     let others = flying.iter().filter(waits).count() as u32;
                     assert!(
                         others < 2 * params.half_open_requests,
-                        "seed {seed}: {others} others at {now} ms"
+                        "seed {seed}: {others} other probes in flight at {now} ms"
                     );
                     (ticket, true)
                 }
@@ -377,6 +382,9 @@ fn a_dead_endpoint_gets_probes_only_and_a_recovered_one_is_found_within_two_open
         // ones.
         let periods = 8 + (recovers - dies) as u32 / 500;
         let most = 120 + periods * params.half_open_requests;
-        assert!(attempts_while_dead <= most, "seed {seed}: {attempts_while_dead} attempts, at most {most}");
+        assert!(
+            attempts_while_dead <= most,
+            "seed {seed}: {attempts_while_dead} attempts while down, max {most}"
+        );
     }
 }

@@ -36,7 +36,11 @@ fn a_good_canary_takes_each_step_once_and_is_promoted_after_the_last() {
         now = next;
     }
     assert_eq!((shares, now.state), (vec![10, 100, 100], CanaryState::Promoted));
-    assert_eq!(now.apply(&Decision::RollBack("late".to_owned())), None, "an operator has to decide");
+    assert_eq!(
+        now.apply(&Decision::RollBack("late".to_owned())),
+        None,
+        "a promoted canary must not roll back automatically"
+    );
     let short = Canary { percent: 50, steps: vec![5, 50], ..canary() };
     assert_eq!(
         short.apply(&Decision::Advance).map(|next| (next.percent, next.state)),
@@ -80,7 +84,7 @@ fn good_versions_are_promoted_and_bad_ones_rolled_back_for_every_seed() {
             let mut step = StepMonitor::new(BASELINE, at(second));
             let decision = loop {
                 second += 1;
-                assert!(second < 100_000, "seed {seed}: it never ends");
+                assert!(second < 100_000, "seed {seed}: the canary step never reaches a decision");
                 let mut requests = |count: u64| {
                     let failed = (0..count).filter(|_| rng.f64() < errors).count() as u64;
                     tally(count, failed)

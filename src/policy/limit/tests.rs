@@ -50,8 +50,8 @@ fn allowed_requests_never_exceed_burst_plus_rate_for_200_seeds() {
             }
         }
         let most = u64::from(burst) + now / limit.interval().as_nanos() as u64 + 1;
-        assert!(passed <= most, "seed {seed}: {passed} of at most {most}");
-        assert!(!denied_early, "seed {seed}: the wait was too short");
+        assert!(passed <= most, "seed {seed}: {passed} requests allowed, max {most}");
+        assert!(!denied_early, "seed {seed}: a request was denied after the advertised wait");
     }
 }
 

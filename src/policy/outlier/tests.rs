@@ -58,7 +58,11 @@ fn judged(params: &OutlierParams, hosts: u64, bad: u64, outcome: Outcome) -> Vec
     let (mut detector, mut service) = (OutlierDetector::default(), TestCluster::of(hosts));
     assert_eq!(detector.evaluate(params, &service.0, at(0), &mut rng()), []);
     service.interval(0, bad, outcome);
-    assert_eq!(detector.evaluate(params, &service.0, at(9), &mut rng()), [], "before the interval is over");
+    assert_eq!(
+        detector.evaluate(params, &service.0, at(9), &mut rng()),
+        [],
+        "no endpoint may be ejected before the interval ends"
+    );
     detector.evaluate(params, &service.0, at(10), &mut rng())
 }
 
@@ -145,7 +149,7 @@ fn repeated_ejections_last_longer_and_healthy_intervals_reduce_the_multiplier() 
         now += 10;
         assert_eq!(out(&service, now), Some(expected));
         now += expected;
-        assert_eq!(out(&service, now), Some(0), "it comes back");
+        assert_eq!(out(&service, now), Some(0), "the endpoint must return after its ejection time");
     }
     for _ in 0..2 {
         service.interval(0, 0, Outcome::ServerError);
@@ -153,7 +157,7 @@ fn repeated_ejections_last_longer_and_healthy_intervals_reduce_the_multiplier() 
         assert_eq!(out(&service, now), None);
     }
     service.interval(0, 100, Outcome::ServerError);
-    assert_eq!(out(&service, now + 10), Some(60), "two good intervals reduced the multiplier by two");
+    assert_eq!(out(&service, now + 10), Some(60), "two healthy intervals must reduce the multiplier by two");
 }
 
 #[test]
@@ -173,7 +177,10 @@ fn no_ejection_exceeds_the_maximum_time_plus_jitter() {
         };
         let time = until.since(at(now)).as_secs_f64();
         let least = if round == 0 { 30.0 } else { 45.0 };
-        assert!((least..least + 5.0).contains(&time), "{time} in round {round}");
+        assert!(
+            (least..least + 5.0).contains(&time),
+            "ejection time {time} s is out of range in round {round}"
+        );
         service.0[1].tripped = None;
         now = until.as_nanos() / 1_000_000_000 + 1;
         detector.evaluate(&params, &service.0, at(now), &mut rng);
@@ -195,7 +202,11 @@ fn the_cap_always_allows_one_ejection_but_never_of_the_only_endpoint() {
         (0, 0, 100, false),
     ];
     for (out, all, percent, expected) in cases {
-        assert_eq!(may_eject(out, all, percent), expected, "{out} of {all} at {percent} %");
+        assert_eq!(
+            may_eject(out, all, percent),
+            expected,
+            "{out} of {all} endpoints ejected, max {percent}%"
+        );
     }
 }
 
@@ -265,7 +276,7 @@ fn the_cap_holds_every_endpoint_returns_and_repeated_ejections_are_longer() {
                 (service.0.len(), service.0.len() * usize::from(params.max_ejection_percent) / 100);
             assert!(
                 out.len() <= most.max(1) && (all > 1 || out.is_empty()),
-                "seed {seed}: {} of {all}",
+                "seed {seed}: too many endpoints ejected: {} of {all}",
                 out.len()
             );
             assert!(

@@ -128,7 +128,7 @@ mod tests {
             assert!(attempts <= allowed, "seed {seed}: {attempts} attempts, {allowed} allowed");
             if percent > 5 {
                 let least = requests + requests * u64::from(percent) / 100 / 2;
-                assert!(attempts >= least, "seed {seed}: {attempts} attempts of at least {least}");
+                assert!(attempts >= least, "seed {seed}: {attempts} attempts, expected at least {least}");
             }
         }
     }

@@ -84,7 +84,7 @@ fn a_status_is_retried_only_if_the_route_lists_it() {
     assert_eq!(
         params(&["5xx"]).should_retry(answered(500), &Method::POST, true, 1),
         Err(Some(RetryDenied::NotIdempotent)),
-        "an error may follow completed work"
+        "a POST must not be retried after a 500: it may have been processed"
     );
 }
 

@@ -38,7 +38,7 @@ fn sizes(mut now: Rollout) -> Vec<usize> {
 fn each_ring_has_more_sidecars_than_the_one_before() {
     assert_eq!(sizes(rollout(100)), [1, 5, 50, 0]);
     assert_eq!(sizes(rollout(1000)), [1, 50, 500, 0]);
-    assert_eq!(sizes(rollout(3)), [1, 2, 0], "5 % of three is one, which already has it");
+    assert_eq!(sizes(rollout(3)), [1, 2, 0], "the 5% ring must be skipped: it adds no sidecar out of three");
     assert_eq!(sizes(rollout(1)), [1, 0]);
     assert_eq!(sizes(Rollout { rings: vec![Ring::Percent(100)], ..rollout(3) }), [0]);
 }
@@ -96,7 +96,11 @@ fn responses_count_as_slow_by_the_lower_bound_of_their_latency_bucket() {
         Rollout { before: numbers(&[(1_000, 5)]), ..rollout(1) }.slow_threshold(),
         Some(MIN_SLOW_THRESHOLD)
     );
-    assert_eq!(rollout(1).slow_threshold(), None, "without requests there is no limit");
+    assert_eq!(
+        rollout(1).slow_threshold(),
+        None,
+        "there must be no slow threshold without baseline requests"
+    );
 }
 
 #[test]

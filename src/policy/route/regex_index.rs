@@ -99,7 +99,7 @@ mod tests {
             assert!(expected.starts_with(&literal_prefix(regex)), "{regex}: {}", literal_prefix(regex));
             assert!(
                 literal_prefix(regex).len() + 1 >= expected.len(),
-                "{regex}: {} is too short",
+                "{regex}: literal prefix {} is too short",
                 literal_prefix(regex)
             );
         }

@@ -37,17 +37,23 @@ fn goes_back(decision: &Decision) -> bool {
 
 #[test]
 fn a_step_advances_after_its_duration_with_enough_successful_requests() {
-    assert!(waits(&judged(ZERO_TALLY, tally(1000, 0, 0), 9)), "too early");
-    assert!(waits(&judged(ZERO_TALLY, tally(99, 0, 0), 10)), "too few");
-    assert!(waits(&judged(ZERO_TALLY, ZERO_TALLY, 3600)), "no requests prove nothing");
+    assert!(waits(&judged(ZERO_TALLY, tally(1000, 0, 0), 9)), "the step must wait for min_duration");
+    assert!(waits(&judged(ZERO_TALLY, tally(99, 0, 0), 10)), "the step must wait for min_requests");
+    assert!(waits(&judged(ZERO_TALLY, ZERO_TALLY, 3600)), "a step without requests must not advance");
     assert_eq!(judged(ZERO_TALLY, tally(1000, 10, 10), 10), Decision::Advance);
-    assert!(waits(&judged(ZERO_TALLY, tally(1000, 11, 0), 10)), "a little too many errors may be chance");
+    assert!(
+        waits(&judged(ZERO_TALLY, tally(1000, 11, 0), 10)),
+        "the step must wait if the error rate is just above the limit"
+    );
     assert!(waits(&judged(ZERO_TALLY, tally(1000, 0, 11), 10)));
 }
 
 #[test]
 fn a_clearly_failing_version_is_rolled_back_immediately_with_a_reason() {
-    assert!(goes_back(&judged(ZERO_TALLY, tally(3, 3, 0), 1)), "three of three");
+    assert!(
+        goes_back(&judged(ZERO_TALLY, tally(3, 3, 0), 1)),
+        "three errors in three requests must cause a rollback"
+    );
     assert!(waits(&judged(ZERO_TALLY, tally(2, 2, 0), 1)) && waits(&judged(ZERO_TALLY, tally(100, 4, 0), 1)));
     let late = judged(ZERO_TALLY, tally(100, 0, 20), 1);
     assert_eq!(late, Decision::RollBack("20 of 100 responses took more than 300 ms (limit 1 %)".to_owned()));
@@ -60,7 +66,7 @@ fn failures_shared_with_the_old_version_cause_no_rollback() {
     assert!(goes_back(&judged(tally(1000, 300, 0), tally(1000, 600, 0), 10)));
     assert!(
         goes_back(&judged(tally(2, 2, 2), tally(100, 50, 0), 10)),
-        "two requests are too few for a baseline"
+        "a baseline of only two requests must not prevent a rollback"
     );
 }
 
@@ -73,9 +79,13 @@ fn a_version_with_far_more_4xx_than_the_old_one_is_rolled_back() {
     assert_eq!(
         judged(refusing(1000, 400), refusing(1000, 420), 10),
         Decision::Advance,
-        "every service rejects some requests"
+        "a 4xx rate close to the baseline must not block the step"
     );
-    assert_eq!(judged(ZERO_TALLY, refusing(1000, 400), 10), Decision::Advance, "there is no baseline");
+    assert_eq!(
+        judged(ZERO_TALLY, refusing(1000, 400), 10),
+        Decision::Advance,
+        "4xx responses must not block a step that has no baseline"
+    );
 }
 
 #[test]
@@ -92,7 +102,10 @@ fn a_step_can_fail_but_not_advance_while_a_sidecar_does_not_report() {
     step.record(VersionTallies { old: ZERO_TALLY, new: tally(1000, 0, 0) }, at(10));
     assert!(waits(&step.evaluate(&conditions(), Some("web-3"), at(10))));
     step.record(VersionTallies { old: ZERO_TALLY, new: tally(1000, 900, 0) }, at(10));
-    assert!(goes_back(&step.evaluate(&conditions(), Some("web-3"), at(10))), "but it can still fail");
+    assert!(
+        goes_back(&step.evaluate(&conditions(), Some("web-3"), at(10))),
+        "a failing step must roll back even if a sidecar does not report"
+    );
 }
 
 #[test]
@@ -114,7 +127,7 @@ fn failures_that_predate_the_change_cause_no_rollback() {
     assert!(waits(&judged(tally(1000, 300, 0), tally(1000, 0, 0), tally(1000, 300, 0))));
     assert!(
         goes_back(&judged(refusing(1000, 0), ZERO_TALLY, refusing(100, 100))),
-        "compared only with its own past"
+        "a 4xx rate far above the pre-change rate must cause a rollback"
     );
     assert!(goes_back(&judged(refusing(1000, 10), refusing(1000, 20), refusing(100, 100))));
 }

@@ -316,7 +316,10 @@ mod tests {
     fn a_policy_change_triggers_one_review_after_the_grace_period() {
         let (reviews, start) = (PolicyChanges::new(1), Mono::from_nanos(1_000_000_000));
         assert!(!reviews.tick(1, start) && !reviews.tick(2, start));
-        assert!(!reviews.tick(3, start.after(GRACE_PERIOD / 2)), "another change does not delay it");
+        assert!(
+            !reviews.tick(3, start.after(GRACE_PERIOD / 2)),
+            "a second policy change must not trigger an early review"
+        );
         assert!(reviews.tick(3, start.after(GRACE_PERIOD)));
         assert!(!reviews.tick(3, start.after(2 * GRACE_PERIOD)));
         assert!(

@@ -151,7 +151,11 @@ mod tests {
         let normal =
             normalise(target, &normalisation)?.map(|target| String::from_utf8(target.to_vec()).unwrap());
         if let Some(normal) = &normal {
-            assert_eq!(normalise(normal, &normalisation), Ok(None), "{target} -> {normal}: once is enough");
+            assert_eq!(
+                normalise(normal, &normalisation),
+                Ok(None),
+                "{target} -> {normal}: normalisation must be idempotent"
+            );
         }
         Ok(normal)
     }

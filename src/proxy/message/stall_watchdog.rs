@@ -138,14 +138,14 @@ mod tests {
     #[test]
     fn a_flow_times_out_only_while_a_chunk_is_unconsumed() {
         let flow = Flow::with_timeout(LIMIT);
-        assert!(!flow.is_timed_out(at(1000)), "nothing was passed on");
+        assert!(!flow.is_timed_out(at(1000)), "a flow must not time out before its first chunk");
         flow.on_chunk(at(1000));
         assert!(!flow.is_timed_out(at(1010)));
         assert!(flow.is_timed_out(at(1011)));
         flow.on_reverse_progress(at(1005));
         assert!(!flow.is_timed_out(at(1015)));
         flow.on_poll();
-        assert!(!flow.is_timed_out(at(5000)), "the next poll confirms it");
+        assert!(!flow.is_timed_out(at(5000)), "the next poll must mark the chunk as consumed");
         flow.on_reverse_progress(at(5000));
         assert!(!flow.is_timed_out(at(9000)));
     }

@@ -55,7 +55,10 @@ fn a_truncated_or_corrupt_archive_is_rejected() {
     let archive = Archive::read(&bytes).unwrap();
     assert_eq!((archive.last_term, archive.last_index, archive.keys), (3, 7, 0));
     for length in 0..bytes.len() {
-        assert!(Archive::read(&bytes[..length]).is_err(), "{length} bytes of it");
+        assert!(
+            Archive::read(&bytes[..length]).is_err(),
+            "an archive truncated to {length} bytes must be rejected"
+        );
     }
     for at in 0..bytes.len() {
         let mut flipped = bytes.clone();

@@ -366,7 +366,10 @@ fn an_encrypted_record_hides_its_plaintext_and_differs_on_each_write() {
     sealed.apply(put(Table::Log, b"k", value), Durability::Durable).unwrap();
     assert_ne!(inner.get(Table::Log, b"k").unwrap().unwrap(), first);
     assert!(!first.windows(8).any(|part| value.windows(8).any(|other| part == other)));
-    assert!(!format!("{sealed:?}").contains("1, 1, 1"), "a key is shown");
+    assert!(
+        !format!("{sealed:?}").contains("1, 1, 1"),
+        "the Debug output must not contain an encryption key"
+    );
 }
 
 #[test]
@@ -406,7 +409,7 @@ fn records_are_read_whether_the_key_or_one_derived_from_it_has_sealed_them() {
     put(&sealed, "old");
     let lengths =
         ["young", "old"].map(|key| inner.get(Table::Log, key.as_bytes()).unwrap().unwrap().len() - key.len());
-    assert_eq!(lengths[1] - lengths[0], 20, "a mark and a salt");
+    assert_eq!(lengths[1] - lengths[0], 20, "the later record must be 20 bytes longer (marker and salt)");
     // The counter survives a restart, and both kinds of records can be read.
     let again = Sealed::new(Arc::clone(&inner), some_keys());
     put(&again, "older");

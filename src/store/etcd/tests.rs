@@ -55,7 +55,7 @@ impl Drop for Etcd {
 fn is_installed() -> bool {
     let is_there = Command::new("etcd").arg("--version").stdout(Stdio::null()).status().is_ok();
     if !is_there {
-        eprintln!("SKIPPED: etcd is not installed, so the store in etcd was not looked at");
+        eprintln!("SKIPPED: etcd is not installed, the etcd store was not tested");
     }
     is_there
 }
@@ -100,7 +100,7 @@ async fn until_there(store: &EtcdStore) {
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     };
-    tokio::time::timeout(Duration::from_secs(30), there).await.expect("etcd is there");
+    tokio::time::timeout(Duration::from_secs(30), there).await.expect("etcd must become ready");
 }
 
 async fn open() -> Option<(EtcdStore, Etcd)> {

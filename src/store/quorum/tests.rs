@@ -75,7 +75,7 @@ fn records_of_a_later_release_are_reported_and_all_others_are_loaded() {
 #[test]
 fn the_fuzz_seeds_are_valid_packets_and_disk_records() {
     let said = bodies::packet(include_bytes!("../../../tests/fuzz/seeds/store_bodies/packet")).unwrap();
-    assert_eq!(said.messages.len(), 19, "one of each kind that the first release has");
+    assert_eq!(said.messages.len(), 19, "the seed must have one of each message type of the first release");
     let said = bodies::packet(include_bytes!("../../../tests/fuzz/seeds/store_bodies/settled")).unwrap();
     assert_eq!(said.messages, [Message::Settled { epoch: 7, ago_ms: 5 }, Message::Ping]);
     let [.., want, answered] = bodies::Kind::ALL;

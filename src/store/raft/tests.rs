@@ -419,7 +419,8 @@ fn a_restarted_replica_grants_no_vote_until_its_promise_to_the_leader_expires() 
         deadline: clock::now().after(Duration::from_secs(20)),
     };
     let is_granted = |answer: Option<Result<Bytes, _>>| {
-        let answer = answer.unwrap().unwrap_or_else(|_: Refusal| panic!("it answers"));
+        let answer =
+            answer.unwrap().unwrap_or_else(|_: Refusal| panic!("the vote request must get a response"));
         protocol::read::<VoteResponse<TypeConfig>>(&answer).unwrap().vote_granted
     };
     runtime().block_on(async {

@@ -99,7 +99,7 @@ impl Server {
         tasks.spawn("store", service.run(drain.watch()));
         let key = Key::new("nothing").unwrap();
         let answered = async { while store.get(&key, Level::Strong).await.is_err() {} };
-        tokio::time::timeout(Duration::from_secs(20), answered).await.expect("it leads");
+        tokio::time::timeout(Duration::from_secs(20), answered).await.expect("the server must become leader");
         Self { store, tasks, drain, _peers: peers }
     }
 
@@ -132,7 +132,9 @@ pub(in crate::store) async fn inspected(folder: &Folder, keys: &StoreKeys) -> Po
             }
         }
     };
-    tokio::time::timeout(Duration::from_secs(20), looking).await.expect("the files are closed")
+    tokio::time::timeout(Duration::from_secs(20), looking)
+        .await
+        .expect("the store files must be closed in time")
 }
 
 #[tokio::test]
@@ -152,7 +154,10 @@ async fn a_recovered_store_keeps_all_data_on_disk_and_watchers_learn_of_the_gap(
     assert_eq!((position.revision, position.keys, position.voters.len()), (before, 2, 1));
     // An inspection changes nothing.
     assert_eq!(inspect(&folder.0, &keys).unwrap().digest, position.digest);
-    assert!(inspect(&folder.0, &StoreKeys::default()).is_err(), "without its key");
+    assert!(
+        inspect(&folder.0, &StoreKeys::default()).is_err(),
+        "inspection must fail without the encryption key"
+    );
 
     let renewed = recover(&folder.0, &keys, WHOSE).unwrap();
     assert_eq!((renewed.epoch, renewed.keys), (1, 2));
@@ -212,7 +217,7 @@ fn recovery_fails_without_a_usable_log() {
     let folder = Folder::new("nothing");
     let keys = StoreKeys::default();
     assert_eq!(inspect(&folder.0, &keys).unwrap_err().kind(), io::ErrorKind::NotFound);
-    assert!(!folder.0.join("raft.redb").exists(), "to look makes no file");
+    assert!(!folder.0.join("raft.redb").exists(), "inspection must not create raft.redb");
     open(&folder, &keys).unwrap();
     let error = recover(&folder.0, &keys, WHOSE).unwrap_err();
     assert!(error.to_string().contains("never part of a store"), "{error}");
@@ -291,7 +296,7 @@ async fn a_snapshot_is_triggered_by_the_size_of_the_log_in_bytes() {
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     };
-    tokio::time::timeout(Duration::from_secs(20), shortened).await.expect("there is a snapshot");
+    tokio::time::timeout(Duration::from_secs(20), shortened).await.expect("the server must take a snapshot");
     server.end().await;
     let position = inspected(&folder, &keys).await;
     assert!(position.snapshot >= 60 && position.keys == 1, "{position:?}");

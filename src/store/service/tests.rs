@@ -101,7 +101,7 @@ async fn pair() -> ([Store; 2], Running) {
     let key = Key::new("nothing").unwrap();
     for store in &stores {
         let answered = async { while store.get(&key, Level::Strong).await.is_err() {} };
-        tokio::time::timeout(Duration::from_secs(20), answered).await.expect("it is founded");
+        tokio::time::timeout(Duration::from_secs(20), answered).await.expect("the store must bootstrap");
     }
     (stores, running)
 }
@@ -137,7 +137,7 @@ async fn an_unauthorized_writer_is_denied_quorum_writes_too() {
     };
     let both = async { (done(&server).await, done(&client).await) };
     let (allowed, denied) =
-        tokio::time::timeout(Duration::from_secs(20), both).await.expect("it is answered");
+        tokio::time::timeout(Duration::from_secs(20), both).await.expect("both requests must get a response");
     assert!(allowed.is_ok(), "{allowed:?}");
     assert!(matches!(denied, Err(StoreError::Denied(_))), "{denied:?}");
     let read = client.quorum().unwrap().get(&key, None).await.unwrap();

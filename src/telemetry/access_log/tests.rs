@@ -262,12 +262,12 @@ fn a_slow_sink_makes_lines_drop_and_count_and_never_blocks_a_worker() {
     let (mut writer, owner, dropped) =
         start(params(LogFormat::Json), Blocked { entered, release: blocked_on });
     writer.record(&record());
-    was_entered.recv_timeout(SOON).expect("the writer got the first line");
+    was_entered.recv_timeout(SOON).expect("the sink must receive the first line");
     for _ in 0..MAX_QUEUED_LINES + 100 {
         writer.record(&record());
     }
     assert_eq!(dropped.0.load(Ordering::Relaxed), 100);
-    assert!(!owner.stop(Duration::from_millis(1)), "the wait for a blocked sink ends at the limit");
+    assert!(!owner.stop(Duration::from_millis(1)), "stop must time out while the sink is blocked");
     drop(release);
 }
 
@@ -278,7 +278,7 @@ fn the_queue_is_also_bounded_by_bytes() {
     let (mut writer, _owner, dropped) =
         start(params(LogFormat::Json), Blocked { entered, release: blocked_on });
     writer.record(&record());
-    was_entered.recv_timeout(SOON).expect("the writer got the first line");
+    was_entered.recv_timeout(SOON).expect("the sink must receive the first line");
     let long = "x".repeat(2048);
     for _ in 0..MAX_QUEUED_LINES {
         writer.record(&AccessRecord { path: &long, ..record() });
@@ -297,7 +297,7 @@ fn a_closed_sink_drops_and_counts_lines_without_stopping_the_writer() {
     }
     assert!(owner.stop(SOON));
     writer.record(&record());
-    assert_eq!(dropped.0.load(Ordering::Relaxed), 4, "the writer has stopped");
+    assert_eq!(dropped.0.load(Ordering::Relaxed), 4, "a line recorded after stop must count as dropped");
 }
 
 #[test]

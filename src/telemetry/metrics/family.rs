@@ -160,7 +160,7 @@ mod tests {
         assert_eq!(
             pairs.map(|family| family.name).collect::<Vec<_>>(),
             known.map(|family| family.name),
-            "OpenMetrics does not permit such a pair"
+            "OpenMetrics forbids having both `name` and `name_total`"
         );
     }
 }

@@ -331,7 +331,7 @@ mod tests {
             ],
         );
         for name in ["members", "messages_total", "convergence_seconds", "probe_duration_seconds"] {
-            assert!(text.contains(&format!("# HELP outrigger_gossip_{name} ")), "{name} has no help");
+            assert!(text.contains(&format!("# HELP outrigger_gossip_{name} ")), "{name} has no HELP line");
         }
     }
 }

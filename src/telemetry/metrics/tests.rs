@@ -122,7 +122,7 @@ fn everything_that_was_counted_is_rendered() {
     ] {
         assert_has(&text, line);
     }
-    assert!(!text.contains("aaaa"), "the series of the previous configuration is gone");
+    assert!(!text.contains("aaaa"), "the series of the previous configuration must be removed");
     for name in [
         "process_cpu_seconds_total ",
         "process_resident_memory_bytes ",

@@ -221,7 +221,7 @@ fn client_input_cannot_make_a_span_large() {
     });
     let found =
         attributes(&spans[0].attributes).into_iter().find(|one| one.starts_with("url.path=")).unwrap();
-    assert_eq!(found.len(), "url.path=".len() + 1023, "cut between two letters");
+    assert_eq!(found.len(), "url.path=".len() + 1023, "url.path must be truncated at a character boundary");
     assert_eq!(spans[0].name, "HTTP");
     assert!(
         has(&spans[0], "http.request.method=_OTHER") && has(&spans[0], "http.request.method_original=BREW")
@@ -260,8 +260,11 @@ async fn a_full_queue_drops_spans_and_a_full_batch_wakes_the_exporter() {
     assert!(woken(&waiting).await && !woken(&waiting).await, "once");
     assert_eq!((waiting.take(3).len(), waiting.take(3).len(), waiting.take(3).len()), (3, 2, 0));
     write(3);
-    assert!(woken(&waiting).await, "again for the next batch");
+    assert!(woken(&waiting).await, "the receiver must be woken again for the next batch");
     assert_eq!(waiting.recv_batch(9).await.len(), 3);
     drop((writer, queue));
-    assert!(waiting.recv_batch(9).await.is_empty(), "nobody is left who could write");
+    assert!(
+        waiting.recv_batch(9).await.is_empty(),
+        "recv_batch must return an empty batch once all writers are dropped"
+    );
 }

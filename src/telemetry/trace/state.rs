@@ -54,7 +54,7 @@ mod tests {
         let members = |count: usize| (0..count).map(|at| format!("k{at}=1")).collect::<Vec<_>>().join(",");
         assert!(valid(&[&members(32)]) && !valid(&[&members(33)]));
         assert!(valid(&[&members(16), &members(16)]) && !valid(&[&members(16), &members(17)]));
-        assert!(valid(&[&format!("{},,", members(32))]), "empty members count for nothing");
+        assert!(valid(&[&format!("{},,", members(32))]), "empty members must not count toward the limit");
     }
 
     #[test]

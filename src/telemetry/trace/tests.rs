@@ -40,7 +40,8 @@ fn traceparents_that_are_valid() {
         ("fe-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01-", Sampling::On),
     ];
     for (value, sampling) in cases {
-        let context = w3c::parse(value.as_bytes()).unwrap_or_else(|| panic!("{value} is valid"));
+        let context =
+            w3c::parse(value.as_bytes()).unwrap_or_else(|| panic!("{value} must parse as a traceparent"));
         assert_eq!((context.trace_id.to_string().as_str(), context.sampling), (TRACE, sampling), "{value}");
         assert_eq!(context.span_id, SpanId(0x00f0_67aa_0ba9_02b7_u64.to_be_bytes()));
     }
@@ -125,7 +126,7 @@ fn single_b3_headers() {
         let context = TraceContext::extract(&headers(&[("b3", &value)]), B3).unwrap();
         assert_eq!((context.trace_id.to_string().as_str(), context.sampling), (trace, sampling), "{value}");
         let (map, _) = propagated(&[("b3", &value)], B3);
-        assert_eq!(map, headers(&[("b3", &value)]), "passes through untouched");
+        assert_eq!(map, headers(&[("b3", &value)]), "the b3 header must be forwarded unchanged");
     }
     let invalid = [
         String::new(),
@@ -159,7 +160,7 @@ fn multiple_b3_headers() {
     ] {
         let came = [&ids[..], more].concat();
         assert_eq!(TraceContext::extract(&headers(&came), B3).unwrap().sampling, sampling);
-        assert_eq!(propagated(&came, B3).0, headers(&came), "passes through untouched");
+        assert_eq!(propagated(&came, B3).0, headers(&came), "the x-b3-* headers must be forwarded unchanged");
     }
     for broken in [
         &[("x-b3-traceid", TRACE)][..],
@@ -199,7 +200,7 @@ fn the_format_that_is_missing_is_written_from_the_one_that_came() {
     let written = format!("00-{padded}-00f067aa0ba902b7-00");
     assert_eq!(text(&map, "traceparent"), Some(written.as_str()));
     assert_eq!(text(&map, "b3"), Some(came[0].1));
-    assert_eq!(text(&map, "tracestate"), None, "it belonged to no valid traceparent");
+    assert_eq!(text(&map, "tracestate"), None, "tracestate without a valid traceparent must be dropped");
     assert_eq!(id.as_deref(), Some(padded));
 }
 

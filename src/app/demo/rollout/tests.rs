@@ -109,9 +109,15 @@ fn the_scenario_rejects_a_change_promotes_despite_failover_and_rolls_back_a_bad_
 fn only_the_bad_version_may_answer_with_errors_and_only_while_it_is_bad() {
     let mut rollout = up_to_bad();
     assert!(rollout.count(&error_of(Some(OTHER), at(16_000)), None));
-    assert!(!rollout.count(&error_of(Some(OTHER), at(14_000)), None), "it was good then");
+    assert!(
+        !rollout.count(&error_of(Some(OTHER), at(14_000)), None),
+        "an error before the version turned bad is not an expected one"
+    );
     assert!(!rollout.count(&error_of(Some(0), at(16_000)), None));
-    assert!(!rollout.count(&error_of(None, at(16_000)), None), "nobody has answered");
+    assert!(
+        !rollout.count(&error_of(None, at(16_000)), None),
+        "an error from no known instance is not an expected one"
+    );
 }
 
 #[test]

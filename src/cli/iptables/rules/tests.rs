@@ -119,7 +119,7 @@ fn a_direction_without_a_listener_gets_no_rules() {
     assert_eq!(outbound_only.chains(), [Chain::Outbound]);
     assert!(
         !lines(&outbound_only, Family::V4).contains("INBOUND"),
-        "nothing leads to a chain that is not there"
+        "no rule may refer to the missing inbound chain"
     );
     assert!(!outbound_only.nft(true).contains("inbound {"));
     let inbound_only = RedirectRules { outbound: None, ..RedirectRules::everything() };

@@ -271,7 +271,7 @@ fn a_failed_instance_is_dropped_when_its_member_leaves_the_view() {
     assert_eq!(shown(&fell(vec![dead(2)], &before)), ["10.0.0.1:2"]);
     assert!(fell(Vec::new(), &before).is_empty());
     let other = Member { state: MemberState::Dead, ..member(3, Routable::No, facts("other", 3)) };
-    assert!(fell(vec![other], &before).is_empty(), "nobody looks for the service");
+    assert!(fell(vec![other], &before).is_empty(), "a dead member of an unused service must not be tracked");
 }
 
 #[test]

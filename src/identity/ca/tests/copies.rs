@@ -319,8 +319,14 @@ fn restore_rejects_a_damaged_copy_or_a_wrong_key() {
     for at in (0..copy.len()).step_by(7) {
         let mut changed = copy.clone();
         changed[at] ^= 1;
-        assert!(restore(&new.0, &changed, start()).is_err(), "byte {at} changed");
-        assert!(restore(&new.0, &copy[..at], start()).is_err(), "cut at {at}");
+        assert!(
+            restore(&new.0, &changed, start()).is_err(),
+            "a copy with byte {at} changed must be rejected"
+        );
+        assert!(
+            restore(&new.0, &copy[..at], start()).is_err(),
+            "a copy truncated to {at} bytes must be rejected"
+        );
     }
     let stranger = MasterKey::from_hex(&"08".repeat(32), "test").unwrap();
     let wrong = Authority::restore(&new.0, &stranger, &copy, start());

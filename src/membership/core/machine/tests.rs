@@ -271,7 +271,10 @@ fn in_a_full_roster_a_new_member_evicts_the_longest_gone_one() {
     one.merge(says(&[(9000, 1, SwimState::Alive)], Vec::new()), MemberId(1), Mono::from_nanos(3));
     let states = [3, 7, 9000].map(|id| one.state(MemberId(id)));
     assert_eq!(states, [Some(MemberState::Dead), None, Some(MemberState::Alive)]);
-    assert!(one.local_state().is_within_limits(), "others would refuse what it tells");
+    assert!(
+        one.local_state().is_within_limits(),
+        "the local state must stay within the limits that peers accept"
+    );
     // Members that still know the removed ones do not add them again, and a state exchange without new members removes
     // none.
     let told =

@@ -231,7 +231,7 @@ impl TestNode {
     pub(super) async fn ended(self) {
         let began = std::time::Instant::now();
         self.tasks.join_all(LONG).await;
-        assert!(began.elapsed() < LONG, "it did not end");
+        assert!(began.elapsed() < LONG, "the node did not stop in time");
     }
 
     pub(super) async fn stop(self) {

@@ -17,7 +17,10 @@ fn a_connection_with_another_original_destination_counts_as_redirected() {
     assert!(out("[fd00::9]:80", "[::1]:15001", "[fd00::5]:40000"));
     let inbound = |original, local, peer| redirected(original, local, peer, Direction::Inbound);
     assert!(inbound("10.0.0.5:8080", "10.0.0.5:15006", "10.0.0.9:40000"));
-    assert!(inbound("10.0.0.6:8080", "10.0.0.5:15006", "10.0.0.9:40000"), "a second address of the machine");
+    assert!(
+        inbound("10.0.0.6:8080", "10.0.0.5:15006", "10.0.0.9:40000"),
+        "a connection to a second local address must count as redirected"
+    );
 }
 
 #[test]

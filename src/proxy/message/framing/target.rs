@@ -205,7 +205,8 @@ mod tests {
                 target.push(byte);
                 if let Ok(escaping) = check_target(b"GET", &target) {
                     let passed = if escaping == Escaping::NotNeeded { target } else { escape(&target) };
-                    let uri = http::Uri::try_from(passed.as_slice()).expect("a target that passed");
+                    let uri = http::Uri::try_from(passed.as_slice())
+                        .expect("an accepted request target must parse as a URI");
                     assert_eq!(uri.to_string().as_bytes(), passed, "byte {byte:#x}");
                     assert_eq!(check_target(b"GET", &passed), Ok(Escaping::NotNeeded), "byte {byte:#x}");
                 }

@@ -299,7 +299,10 @@ mod tests {
         let ok = || Response::builder().header("content-length", "9");
         let get = request(Method::GET, true, true);
         let (text, how) = written(ok(), "four", &get);
-        assert_eq!(text, "HTTP/1.1 200 OK\r\nContent-Length: 4\r\n\r\n", "the real length counts");
+        assert_eq!(
+            text, "HTTP/1.1 200 OK\r\nContent-Length: 4\r\n\r\n",
+            "Content-Length must be the actual body length"
+        );
         assert_eq!(how, ResponseFraming { body: Encoder::Length(4), keep_alive: true, is_tunnel: false });
         let (text, how) = written(ok(), "", &request(Method::HEAD, true, false));
         assert_eq!(text, "HTTP/1.1 200 OK\r\nContent-Length: 9\r\nConnection: close\r\n\r\n");

@@ -65,7 +65,10 @@ mod tests {
             for index in 0..5 {
                 let due = Schedule::new(INTERVAL, index, 5, at(100.0), &mut rng).due();
                 let from = 100.0 + 2.0 * index as f64;
-                assert!((at(from)..at(from + 2.0)).contains(&due), "seed {seed}, place {index}: {due:?}");
+                assert!(
+                    (at(from)..at(from + 2.0)).contains(&due),
+                    "seed {seed}, endpoint {index}: first check due at {due:?}"
+                );
             }
         }
     }

@@ -98,7 +98,7 @@ impl ClusterState {
             }
         };
         if let Some(node) = steps_down {
-            assert!(self.voters.remove(&node), "{node} does not vote");
+            assert!(self.voters.remove(&node), "node {node} is not a voter");
             self.learners.insert(node);
         }
     }
@@ -108,7 +108,7 @@ impl ClusterState {
         while let Some(step) = decide(&self, NOW) {
             self.carry_out(step);
             steps.push(step);
-            assert!(steps.len() < 100, "no end: {steps:?}");
+            assert!(steps.len() < 100, "autopilot does not converge: {steps:?}");
         }
         steps
     }
@@ -232,7 +232,7 @@ fn dead_voters_without_a_replacement_are_demoted_while_more_than_three_vote() {
         ]
     );
     let draining = mesh(5, 0, 0).wanting(VoterTarget::Five).with(4, draining());
-    assert_eq!(decide(&draining, NOW), None, "whoever drains still serves");
+    assert_eq!(decide(&draining, NOW), None, "a draining voter must not trigger a membership change");
 }
 
 #[test]
@@ -413,24 +413,30 @@ fn check(before: &ClusterState, step: MembershipStep) {
     after.carry_out(step);
     let had_quorum = healthy(before, &before.voters) >= quorum(before.voters.len());
     let has_quorum = healthy(before, &after.voters) >= quorum(after.voters.len());
-    assert!(has_quorum || !had_quorum, "{step:?} takes the quorum away");
+    assert!(has_quorum || !had_quorum, "{step:?} loses the quorum");
     assert!(after.voters == before.voters || has_quorum, "{step:?} changes voters and leaves no quorum");
     let removed: Vec<_> = before.voters.difference(&after.voters).collect();
-    assert!(removed.len() <= (before.voters.len() - 1) / 2, "{step:?} removes too many");
+    assert!(removed.len() <= (before.voters.len() - 1) / 2, "{step:?} removes too many voters");
     assert!(after.voters.contains(&before.leader), "{step:?} removes the leader");
-    assert!(after.voters.len() >= before.voters.len().min(3), "{step:?} leaves too few");
+    assert!(after.voters.len() >= before.voters.len().min(3), "{step:?} leaves too few voters");
     assert!(after.voters.is_disjoint(&after.learners));
     if after.voters.len() < before.voters.len() && before.voters.len() <= before.target_voters(NOW) {
-        assert!(removed.iter().all(|voter| !before.is_healthy(**voter, NOW)), "{step:?} of a healthy voter");
+        assert!(
+            removed.iter().all(|voter| !before.is_healthy(**voter, NOW)),
+            "{step:?} removes a healthy voter"
+        );
     }
     let added = after.voters.difference(&before.voters).chain(after.learners.difference(&before.learners));
     for node in added.filter(|node| !before.voters.contains(node)) {
         let is_fit = before.nodes.get(node).is_some_and(|node| node.eligible && !node.draining);
-        assert!(is_fit && !before.tombstones.contains(node), "{step:?} of one that may not");
+        assert!(
+            is_fit && !before.tombstones.contains(node),
+            "{step:?} adds an ineligible, draining or tombstoned node"
+        );
     }
     if let MembershipStep::Tombstone(node) = step {
         let is_gone = before.nodes.get(&node).is_none_or(|node| node.liveness == Liveness::Dead);
-        assert!(is_gone, "{step:?} of one that lives");
+        assert!(is_gone, "{step:?} tombstones a node that is not dead");
     }
     if let MembershipStep::TransferLeadership(to) = step {
         assert!(before.voters.contains(&to) && before.is_healthy(to, NOW) && to != before.leader);
@@ -448,7 +454,7 @@ proptest! {
             check(&situation, step);
             situation.carry_out(step);
             steps.push(step);
-            prop_assert!(steps.len() < 60, "no end: {:?}", steps);
+            prop_assert!(steps.len() < 60, "autopilot does not converge: {:?}", steps);
         }
     }
 

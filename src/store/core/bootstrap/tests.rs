@@ -66,7 +66,7 @@ fn answer(bootstrap: &mut Bootstrap, from: u64, message: Message, now: Mono) -> 
 fn refusal(message: Option<Message>) -> BallotRejection {
     match message {
         Some(Message::Refused { why, .. }) => why,
-        other => panic!("{other:?} is no refusal"),
+        other => panic!("expected Message::Refused, got {other:?}"),
     }
 }
 
@@ -210,11 +210,15 @@ fn only_the_lowest_of_enough_settled_eligible_nodes_proposes() {
 #[test]
 fn bootstrap_collects_all_promises_and_then_the_votes() {
     let (mut one, ballot) = proposer();
-    assert_eq!(receive(&mut one, 2, promised(ballot), at(2_020)), [], "3 has not promised");
+    assert_eq!(
+        receive(&mut one, 2, promised(ballot), at(2_020)),
+        [],
+        "the proposer must wait for the promise of node 3"
+    );
     let said = receive(&mut one, 3, promised(ballot), at(2_030));
     assert!(matches!(&said[..], [Output::Send { to: 2, message: Message::Confirm { .. } }]), "{said:?}");
     let said = receive(&mut one, 3, Message::Confirmed { ballot }, at(2_040));
-    assert_eq!(said, [], "3 is no seed");
+    assert_eq!(said, [], "the vote of node 3 must not count: it is not a seed");
     let said = receive(&mut one, 2, Message::Confirmed { ballot }, at(2_050));
     assert!(matches!(&said[..], [Output::Start(found)] if found.members == members(&[1, 2, 3])), "{said:?}");
     assert_eq!(receive(&mut one, 2, Message::Confirmed { ballot }, at(2_060)), [], "once");
@@ -257,14 +261,22 @@ fn a_promise_is_persisted_before_it_is_sent() {
     let mut two = node(2, true, DiskState::default());
     let said = receive(&mut two, 1, propose(1, 1), at(0));
     assert!(matches!(&said[..], [Output::Persist { number: 1, promise }] if promise.ballot == ballot(1, 1)));
-    assert_eq!(receive(&mut two, 1, propose(1, 1), at(10)), [], "again, while it is being written");
+    assert_eq!(
+        receive(&mut two, 1, propose(1, 1), at(10)),
+        [],
+        "a repeated proposal must get no reply until the promise is persisted"
+    );
     two.handle(Input::Persisted(9), at(20));
-    assert_eq!(outputs(&mut two), [], "another writing");
+    assert_eq!(outputs(&mut two), [], "completing an unrelated write must not send the promise");
     two.handle(Input::Persisted(1), at(20));
     let answer = promised(ballot(1, 1));
     assert_eq!(outputs(&mut two), [Output::Send { to: 1, message: answer.clone() }]);
     let again = receive(&mut two, 1, propose(1, 1), at(30));
-    assert_eq!(again, [Output::Send { to: 1, message: answer }], "it need not be written twice");
+    assert_eq!(
+        again,
+        [Output::Send { to: 1, message: answer }],
+        "a persisted promise must be resent without a second write"
+    );
 }
 
 #[test]
@@ -373,14 +385,25 @@ fn a_proposal_with_other_seeds_or_a_forged_ballot_gets_no_promise() {
     let other = SeedList { count: 1, digest: 8 };
     let message = Message::Propose { ballot: ballot(1, 1), seeds: other, members: members(&[1, 2, 3]) };
     assert_eq!(refusal(answer(&mut two, 1, message, at(0))), BallotRejection::OtherSeeds);
-    assert_eq!(answer(&mut two, 3, propose(1, 1), at(0)), None, "the try of another");
-    assert_eq!(answer(&mut two, 1, propose(u64::MAX, 1), at(0)), None, "no such round");
+    assert_eq!(
+        answer(&mut two, 3, propose(1, 1), at(0)),
+        None,
+        "a proposal with another node's ballot must be ignored"
+    );
+    assert_eq!(
+        answer(&mut two, 1, propose(u64::MAX, 1), at(0)),
+        None,
+        "a proposal with round u64::MAX must be ignored"
+    );
     let me = LocalNode { node: 2, eligible: false, is_seed: true };
     let rng = fastrand::Rng::with_seed(1);
     let mut ephemeral =
         Bootstrap::new(me, config(Expect::Three, SEEDS), DiskState::default(), rng, Mono::ZERO);
     assert_eq!(refusal(answer(&mut ephemeral, 1, propose(1, 1), at(0))), BallotRejection::Ineligible);
-    assert!(answer(&mut ephemeral, 4, propose(1, 4), at(0)).is_some(), "a seed promises to others");
+    assert!(
+        answer(&mut ephemeral, 4, propose(1, 4), at(0)).is_some(),
+        "an ineligible seed must still reply to other proposals"
+    );
 }
 
 #[test]

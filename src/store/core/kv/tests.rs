@@ -173,7 +173,7 @@ fn a_transaction_compares_before_it_writes_and_its_reads_see_its_writes() {
     }
     .if_modified_at(key("a"), Revision(0));
     let CommandResult::Transacted { held: true, results } = store.transact(transaction.clone()) else {
-        panic!("it did not hold")
+        panic!("the transaction's comparison must succeed")
     };
     let OperationResult::Got(Some(read)) = &results[1] else { panic!("{results:?}") };
     assert_eq!((&read.value[..], read.modified), (&b"1"[..], Revision(1)));
@@ -182,7 +182,7 @@ fn a_transaction_compares_before_it_writes_and_its_reads_see_its_writes() {
 
     store.put("a", "2");
     let CommandResult::Transacted { held: false, results } = store.transact(transaction) else {
-        panic!("it held")
+        panic!("the transaction's comparison must fail")
     };
     assert_eq!((results, store.names().len()), (vec![OperationResult::Put], 3));
 }
@@ -217,7 +217,7 @@ fn keys_expire_with_their_lease_and_only_on_an_expire_command() {
     assert_eq!(store.ask(Request::Expire).result, CommandResult::Ended { keys: 0 });
     store.at_ms = end;
     store.put("e", "1");
-    assert_eq!(store.names().len(), 5, "time alone ends nothing");
+    assert_eq!(store.names().len(), 5, "keys must not expire without an Expire command");
     let outcome = store.ask(Request::Expire);
     assert_eq!(outcome.result, CommandResult::Ended { keys: 2 });
     assert_eq!(store.names(), ["b", "d", "e"]);
@@ -260,7 +260,7 @@ fn keys_with_a_ttl_share_a_lease_only_if_their_ttls_are_equal() {
     let ttl = |ttl_ms| Lifetime::Ttl(ttl_ms);
     store.then(vec![put("a", "1", ttl(2_000)), put("b", "1", ttl(3_000)), put("c", "1", ttl(2_000))]);
     let lease = |name| store.kv.get(&key(name)).unwrap().lease.unwrap();
-    assert_eq!(lease("a"), LeaseId(2), "named by the revision");
+    assert_eq!(lease("a"), LeaseId(2), "the lease ID must be the revision that created it");
     assert_eq!(lease("a"), lease("c"));
     assert_ne!(lease("a"), lease("b"));
     assert_eq!(store.kv.leases().map(|lease| lease.keys).collect::<Vec<_>>(), [2, 1]);
@@ -335,7 +335,7 @@ fn a_keep_alive_is_not_deduplicated() {
     let mut ask = |at_ms, request| kv.apply(&Command { op, at_ms, author: "n".into(), request });
     ask(1_000, Request::Expire);
     let CommandResult::Leased { lease, .. } = ask(1_000, Request::Grant { ttl_ms: 1_000 }).result else {
-        panic!("no lease")
+        panic!("Grant must return a lease")
     };
     assert!(matches!(ask(1_500, Request::KeepAlive(lease)).result, CommandResult::Leased { .. }));
     ask(2_500, Request::Expire);

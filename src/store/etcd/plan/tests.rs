@@ -136,7 +136,7 @@ fn an_unconditional_put_needs_no_reads() {
     let swap = put.if_modified_at(named("a"), Revision(7));
     assert_eq!(Plan::without_reads(&swap).unwrap().unchanged, BTreeMap::from([(named("a"), Revision(7))]));
     let twice = swap.if_modified_at(named("a"), Revision(8));
-    assert_eq!(Plan::without_reads(&twice), None, "it cannot hold");
+    assert_eq!(Plan::without_reads(&twice), None, "contradictory revision comparisons must yield no plan");
     assert_eq!(Plan::without_reads(&Transaction::delete(named("a"))), None);
 }
 

@@ -160,25 +160,28 @@ fn differing_rings_apply_together_until_the_handover_expires() {
     let mut rings = Rings::new(Ring::default(), at(0));
     assert!(rings.change(Ring::new([1, 2, 3]), at(0), minute));
     let sets = |rings: &Rings| rings.sets("k", 3, 2, 2);
-    assert_eq!(sets(&rings).len(), 1, "nothing is handed over from no ring at all");
+    assert_eq!(sets(&rings).len(), 1, "there must be no handover from an empty ring");
     assert_eq!(rings.stable_for(at(50)), Duration::from_secs(50));
     let learn = |rings: &mut Rings, members: &[u64], seconds| {
         let (ring, until) = (Ring::new(members.iter().copied()), at(seconds).after(minute));
         rings.learn(PreviousRing { ring, until, is_first_hand: true }, at(seconds))
     };
     assert!(learn(&mut rings, &[3, 4, 5], 50));
-    assert!(!learn(&mut rings, &[3, 4, 5], 60), "it is known");
+    assert!(!learn(&mut rings, &[3, 4, 5], 60), "learning a known ring again must change nothing");
     let both = sets(&rings);
     assert_eq!(both.len(), 2);
     assert_eq!(union(&both).len(), 5);
     assert!(quorum_reached(&both, 2, |node| [1, 3, 4].contains(&node)));
     assert!(
         !quorum_reached(&both, 2, |node| [1, 2, 3].contains(&node)),
-        "a quorum of one ring is none of the other"
+        "a quorum in only one of the two rings must not be enough"
     );
     assert_eq!(rings.stable_for(at(100)), Duration::ZERO);
-    assert!(!rings.expire(at(119), |_, _| true), "somebody may use it still");
-    assert!(!rings.expire(at(300), |_, _| false), "what was written by it is nowhere else yet");
+    assert!(!rings.expire(at(119), |_, _| true), "the previous ring must not expire before its deadline");
+    assert!(
+        !rings.expire(at(300), |_, _| false),
+        "the previous ring must not expire before its records are copied"
+    );
     let is_copied = |ring: &Ring, then: Mono| ring.contains(5) && then == at(120);
     assert!(rings.expire(at(300), is_copied));
     assert_eq!(sets(&rings).len(), 1);

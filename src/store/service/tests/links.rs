@@ -157,7 +157,7 @@ impl Far {
         for store in &far.stores {
             let key = Key::new("nothing").unwrap();
             let answered = async { while store.get(&key, Level::Strong).await.is_err() {} };
-            tokio::time::timeout(SOON, answered).await.expect("it is founded");
+            tokio::time::timeout(SOON, answered).await.expect("the store must bootstrap");
         }
         far
     }
@@ -175,7 +175,7 @@ impl Far {
                 tokio::time::sleep(Duration::from_millis(10)).await;
             }
         };
-        tokio::time::timeout(SOON, found).await.expect("somebody leads")
+        tokio::time::timeout(SOON, found).await.expect("a leader must be elected")
     }
 
     /// Changes all links from and to this node.

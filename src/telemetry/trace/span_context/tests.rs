@@ -53,7 +53,7 @@ fn the_next_hop_has_the_same_trace_and_this_sidecar_as_its_parent() {
         ("tracestate", "z=1,a=2".to_owned()),
         ("tracestate", "b=3".to_owned()),
     ];
-    assert_eq!(written, fields(&expected), "what vendors wrote stays in its order");
+    assert_eq!(written, fields(&expected), "tracestate entries must keep their order");
 }
 
 #[test]
@@ -111,7 +111,7 @@ fn b3_is_forwarded_in_the_form_it_was_received_in() {
         ("x-b3-spanid", hex_of(position.span_id)),
         ("x-b3-traceid", "0000000000000000a3ce929d0e0e4736".to_owned()),
     ];
-    assert_eq!(written, fields(&expected), "the parent of the parent would be a wrong one");
+    assert_eq!(written, fields(&expected), "the incoming x-b3-parentspanid must not be forwarded");
 }
 
 #[test]

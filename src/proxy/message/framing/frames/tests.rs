@@ -127,7 +127,7 @@ fn frames_are_the_same_however_they_are_cut() {
     let whole = frames_of(&stream, stream.len());
     assert_eq!(whole.len(), 12);
     for cut in 1..30 {
-        assert_eq!(frames_of(&stream, cut), whole, "pieces of {cut}");
+        assert_eq!(frames_of(&stream, cut), whole, "input split into chunks of {cut} bytes");
     }
 }
 
@@ -148,7 +148,7 @@ fn frames_of(stream: &[u8], cut: usize) -> Vec<FrameHeader> {
 fn a_goaway_is_never_written_in_the_middle_of_a_frame() {
     let mut watch = watch();
     assert_eq!(watch.received(&frame(HEADERS, 5, 7, &[0x82]), at(0)), Ok(()));
-    let farewell = watch.goaway_frame().expect("nothing has been written");
+    let farewell = watch.goaway_frame().expect("a GOAWAY must be possible before any frame is written");
     assert_eq!(farewell, [0, 0, 8, 7, 0, 0, 0, 0, 0, 0, 0, 0, 7, 0, 0, 0, 11]);
     let data = frame(DATA, 0, 1, &[0; 20]);
     for cut in 1..data.len() {

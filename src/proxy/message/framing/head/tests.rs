@@ -11,12 +11,12 @@ fn read(head: impl AsRef<[u8]>) -> Result<Option<RequestFraming>, Reject> {
 /// Returns a request with `fields` after a valid request line and Host.
 fn with(fields: &str) -> Result<RequestFraming, RejectReason> {
     read(format!("POST /x HTTP/1.1\r\nHost: a\r\n{fields}\r\n"))
-        .map(|framing| framing.expect("a complete head"))
+        .map(|framing| framing.expect("the request head must be complete"))
         .map_err(|reject| reject.reason)
 }
 
 fn refused(head: impl AsRef<[u8]>) -> (u16, RejectReason) {
-    let reject = read(head).expect_err("a head to be rejected");
+    let reject = read(head).expect_err("the request head must be rejected");
     (reject.status, reject.reason)
 }
 
@@ -109,7 +109,7 @@ fn request_lines_are_method_target_version() {
     }
     assert!(read("GET / HTTP/1.0\r\n\r\n").is_ok());
     let later = read("GET / HTTP/1.2\r\nHost: a\r\n\r\n").unwrap().unwrap();
-    assert!(later.keep_alive && later.rewrite, "read as HTTP/1.1");
+    assert!(later.keep_alive && later.rewrite, "HTTP/1.2 must be treated as HTTP/1.1");
 }
 
 #[test]

@@ -73,7 +73,10 @@ async fn a_client_that_expects_a_100_gets_it_when_the_body_is_read() {
     let head = "POST / HTTP/1.1\r\nExpect: 100-continue\r\nContent-Length: 2\r\n\r\n";
     assert_eq!(served(head, echo).await.0, "HTTP/1.1 100 Continue\r\n\r\n");
     let (received, _) = served(&format!("{head}hi"), echo).await;
-    assert!(received.starts_with("HTTP/1.1 200 OK\r\n"), "the body is there already: {received}");
+    assert!(
+        received.starts_with("HTTP/1.1 200 OK\r\n"),
+        "no 100 Continue expected once the body has arrived: {received}"
+    );
     let refused = async |_| {
         let mut refused = Response::new(whole("no"));
         *refused.status_mut() = StatusCode::FORBIDDEN;
@@ -156,6 +159,6 @@ async fn a_tunnel_gets_what_was_received_after_its_request() {
         assert_eq!(request.method(), Method::CONNECT);
         Response::new(whole(""))
     };
-    let Ok(served) = serve(io, SETTINGS, service).await else { panic!("no tunnel") };
+    let Ok(served) = serve(io, SETTINGS, service).await else { panic!("CONNECT must open a tunnel") };
     assert_eq!(served.received, "early");
 }

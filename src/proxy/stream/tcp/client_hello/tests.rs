@@ -49,7 +49,7 @@ fn read(bytes: &[u8]) -> Result<Option<Hello>, HelloError> {
 }
 
 fn name_of(bytes: &[u8]) -> Option<String> {
-    read(bytes).unwrap().expect("it is complete").server_name
+    read(bytes).unwrap().expect("the ClientHello must be complete").server_name
 }
 
 #[test]
@@ -134,7 +134,7 @@ proptest! {
             if rest.is_empty() {
                 break;
             }
-            prop_assert!(found.is_none(), "before the last byte");
+            prop_assert!(found.is_none(), "the ClientHello must be incomplete before its last byte");
         }
         prop_assert_eq!(found.and_then(|hello| hello.server_name), Some(name));
     }

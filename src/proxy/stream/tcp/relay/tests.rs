@@ -124,7 +124,10 @@ fn an_endpoint_that_does_not_read_applies_backpressure_to_the_client() {
             sent += written.unwrap();
         }
         // The capacity of both pipes, and one read of the relay.
-        assert!(sent <= 1024 * 2 + BUFFER_SIZE, "{sent} bytes were taken");
+        assert!(
+            sent <= 1024 * 2 + BUFFER_SIZE,
+            "the relay must apply backpressure, but accepted {sent} bytes"
+        );
         relay.abort();
     });
 }

@@ -134,7 +134,10 @@ impl Mesh {
                 {
                     machine.advance(now);
                     let again = machine.next_deadline();
-                    assert!(again.is_none_or(|due| due > now), "a deadline that never passes");
+                    assert!(
+                        again.is_none_or(|due| due > now),
+                        "the next deadline must be in the future after advance()"
+                    );
                 }
                 self.carry_out(at);
             }
@@ -293,8 +296,8 @@ impl Mesh {
                     self.founded.push(proposal);
                     self.later(slow, SimulationEvent::Belongs { node: at, start, store });
                 }
-                Output::Superseded(store) => panic!("an epoch {store:?} that nobody has begun"),
-                Output::Conflict(stores) => assert!(self.faults.amnesia, "two stores: {stores:?}"),
+                Output::Superseded(store) => panic!("superseded by epoch {store:?}, which no node started"),
+                Output::Conflict(stores) => assert!(self.faults.amnesia, "split brain: {stores:?}"),
             }
         }
     }
@@ -308,7 +311,7 @@ impl Mesh {
             }
             _ => true,
         };
-        assert!(is_kept || self.faults.amnesia, "said before it was written: {message:?}");
+        assert!(is_kept || self.faults.amnesia, "message sent before its state was persisted: {message:?}");
         let (id, to) = (sender.me.node, self.nodes.iter().position(|node| node.me.node == to).unwrap());
         let copies = 1 + usize::from(self.rng.u8(..10) == 0);
         for copy in 0..copies {
@@ -322,7 +325,10 @@ impl Mesh {
     }
 
     fn check_found(&self, at: usize, proposal: &Proposal) {
-        assert!(proposal.members.contains(self.nodes[at].me.node), "founded by a stranger");
+        assert!(
+            proposal.members.contains(self.nodes[at].me.node),
+            "the store was bootstrapped by a non-member"
+        );
         let seeds: BTreeSet<u64> =
             self.nodes.iter().filter(|node| node.me.is_seed).map(|node| node.me.node).collect();
         let is_promised = self.promises.iter().any(|(ballot, by)| {
@@ -330,7 +336,10 @@ impl Mesh {
                 && proposal.members.nodes().iter().all(|member| by.contains(member))
                 && by.intersection(&seeds).count() >= self.config.seeds.majority()
         });
-        assert!(is_promised || self.faults.amnesia, "founded without the promises: {proposal:?}");
+        assert!(
+            is_promised || self.faults.amnesia,
+            "bootstrapped without the required promises: {proposal:?}"
+        );
     }
 
     fn is_torn(&self) -> bool {
@@ -349,12 +358,12 @@ impl Mesh {
     }
 
     fn check(&self) {
-        assert!(!self.is_torn(), "two stores: {:?}, joined {:?}", self.founded, self.joined);
+        assert!(!self.is_torn(), "split brain: bootstrapped {:?}, joined {:?}", self.founded, self.joined);
         if self.is_lost() {
             return;
         }
         for node in self.nodes.iter().filter(|node| node.machine.is_some()) {
-            assert!(node.disk.store.is_some(), "{} belongs to no store", node.me.node);
+            assert!(node.disk.store.is_some(), "node {} has not joined a store", node.me.node);
         }
     }
 }
@@ -398,5 +407,5 @@ fn the_simulation_detects_split_brain_when_nodes_forget_their_promises() {
         mesh.run();
         mesh.is_torn()
     };
-    assert!((0..1_000).any(is_torn), "the simulation would not notice");
+    assert!((0..1_000).any(is_torn), "the simulation must detect split brain for at least one seed");
 }

@@ -33,7 +33,7 @@ fn ask(world: &mut World, at: usize, want: QuorumRequest, level: Level) -> Quoru
         }
         world.step();
     }
-    panic!("it is not answered")
+    panic!("the request got no response")
 }
 
 fn put(world: &mut World, at: usize, name: &Key, value: Option<Bytes>) -> QuorumReply {
@@ -60,7 +60,10 @@ fn a_merkle_leaf_with_more_keys_than_one_batch_is_compared_completely() {
     world.servers[2].disk.records.remove(last);
     (0..3).for_each(|at| world.start(at));
     pass(&mut world, 4_000);
-    assert!(world.servers[2].disk.records.contains_key(last), "the last one is never looked at");
+    assert!(
+        world.servers[2].disk.records.contains_key(last),
+        "anti-entropy must repair the last key of the Merkle leaf"
+    );
 }
 
 #[test]
@@ -103,7 +106,7 @@ fn tombstones_count_toward_the_size_limit_and_a_full_store_allows_reads_and_dele
     assert!(world.counts().full_rejections > 0);
     let QuorumReply::Got(Some(found)) = ask(&mut world, 1, QuorumRequest::Get(kept.clone()), Level::Quorum)
     else {
-        panic!("it is there")
+        panic!("the key must still be readable in a full store")
     };
     assert_eq!(found.value, Some("here".into()));
     assert!(matches!(put(&mut world, 2, &kept, None), QuorumReply::Written(..)));
@@ -203,7 +206,10 @@ fn a_server_that_returns_late_keeps_records_the_others_may_never_have_had() {
         // The fourth server returns; the fifth, which had also confirmed the write, never does.
         world.start(3);
         pass(&mut world, 12_000);
-        assert!(world.servers[other].disk.records.contains_key(&name), "seed {seed}: it is copied again");
+        assert!(
+            world.servers[other].disk.records.contains_key(&name),
+            "seed {seed}: the record must be replicated again"
+        );
         let answer = ask(&mut world, 0, QuorumRequest::Get(name), Level::Quorum);
         assert_eq!(value_of(&answer), Some(&b"v"[..]), "seed {seed}: {answer:?}");
     }

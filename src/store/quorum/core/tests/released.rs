@@ -40,7 +40,8 @@ enum Word {
 /// Returns `packet` as such a server parses it. It rejects a whole packet with an unknown message.
 pub(super) fn heard(packet: &Now) -> Now {
     let bytes = postcard::to_allocvec(packet).unwrap();
-    let (read, rest): (Packet, _) = postcard::take_from_bytes(&bytes).expect("the first release reads it");
+    let (read, rest): (Packet, _) =
+        postcard::take_from_bytes(&bytes).expect("the first release must be able to parse the packet");
     assert!(rest.is_empty());
     let mut again = Now::read(&postcard::to_allocvec(&read).unwrap()).unwrap();
     assert_eq!(again, *packet);

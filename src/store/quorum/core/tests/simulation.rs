@@ -364,7 +364,7 @@ fn acknowledged_writes_are_readable_sessions_are_monotonic_and_replicas_converge
         counts.push(story.world.counts());
     }
     if counts.len() > 1 {
-        assert!(answered > 50 * counts.len() as u64, "{answered} answers: nothing was tried");
+        assert!(answered > 50 * counts.len() as u64, "too few successful responses: {answered}");
         let some = |count: fn(&super::super::rules::Counts) -> u64| counts.iter().map(count).sum::<u64>();
         assert!(some(|counts| counts.read_repairs) > 0);
         assert!(some(|counts| counts.hints_replayed) > 0);
@@ -401,7 +401,7 @@ fn acknowledged_writes_stay_readable_while_servers_join_one_by_one() {
             story.step();
         }
         assert!(story.wrong.is_empty(), "seed {seed}:\n{}", story.wrong.join("\n"));
-        assert!(story.answered > 20, "seed {seed}: {} answers", story.answered);
+        assert!(story.answered > 20, "seed {seed}: too few successful responses: {}", story.answered);
     }
 }
 
@@ -465,7 +465,7 @@ fn absence(seed: u64, rules: Rules) -> (bool, u64) {
     pass(&mut world, 2_000);
     put_all(&mut world, None, 0);
     pass(&mut world, 45_000);
-    assert!(world.counts().tombstones_collected > 0, "seed {seed}: nothing was forgotten");
+    assert!(world.counts().tombstones_collected > 0, "seed {seed}: no tombstones were collected");
     if is_cut {
         world.part[away] = 0;
     } else {
@@ -481,7 +481,7 @@ fn absence(seed: u64, rules: Rules) -> (bool, u64) {
 fn a_server_that_was_down_too_long_does_not_resurrect_deleted_keys() {
     for seed in seeds(20) {
         let (is_back, purges) = absence(seed, rules());
-        assert!(!is_back, "seed {seed}: what was removed is back");
+        assert!(!is_back, "seed {seed}: a deleted key was resurrected");
         assert_eq!(purges, 1, "seed {seed}");
     }
 }
@@ -535,11 +535,11 @@ fn a_repeated_write_is_done_once() {
     let (Some(QuorumReply::Written(again, _)), Some(QuorumReply::Written(then, _))) =
         (ask(4, QuorumRequest::Put(name.clone(), first, Some("one".into()))), written)
     else {
-        panic!("it is confirmed again")
+        panic!("the repeated write must be acknowledged again")
     };
     assert_eq!(again, then);
     let Some(QuorumReply::Got(Some(record))) = ask(5, QuorumRequest::Get(name)) else {
-        panic!("it is there")
+        panic!("the key must be readable")
     };
     assert_eq!(record.value, Some("two".into()));
 }

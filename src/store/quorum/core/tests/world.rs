@@ -308,7 +308,10 @@ impl World {
                 && machine.next_deadline() <= now.mono
             {
                 machine.advance(now);
-                assert!(machine.next_deadline() > now.mono, "a deadline that never passes");
+                assert!(
+                    machine.next_deadline() > now.mono,
+                    "the next deadline must be in the future after advance()"
+                );
                 self.take_out(at);
             }
         }
