@@ -40,7 +40,7 @@ fn layers_of_the_proxy_import_only_those_below_them() {
 
 #[test]
 fn there_are_no_import_cycles_between_files() {
-    assert_clean(&rules::circles(&sources()));
+    assert_clean(&rules::import_cycles(&sources()));
 }
 
 #[test]
@@ -50,7 +50,7 @@ fn pure_code_uses_no_tasks_files_sockets_locks_clocks_or_randomness() {
 
 #[test]
 fn only_rt_reads_clocks_and_seeds_generators() {
-    assert_clean(&rules::clocks_and_chance(&sources()));
+    assert_clean(&rules::clocks_and_randomness(&sources()));
 }
 
 #[test]
@@ -60,7 +60,7 @@ fn every_task_and_thread_has_an_owner() {
 
 #[test]
 fn external_crates_are_used_only_in_their_allowed_modules() {
-    assert_clean(&rules::foreign_crates(&sources()));
+    assert_clean(&rules::external_crates(&sources()));
 }
 
 #[test]
@@ -109,9 +109,9 @@ fn no_default_or_other_feature_enables_planted_bugs() {
     let text = fs::read_to_string(root().join("Cargo.toml")).expect("Cargo.toml");
     let default = text.lines().find(|line| line.starts_with("default = ")).expect("default features");
     assert!(!default.contains("planted-bugs"), "{default}");
-    let naming: Vec<_> = text.lines().filter(|line| line.contains("planted-bugs")).collect();
+    let mentions: Vec<_> = text.lines().filter(|line| line.contains("planted-bugs")).collect();
     assert_eq!(
-        naming,
+        mentions,
         ["planted-bugs = []"],
         "`planted-bugs` must not enable or be enabled by another feature"
     );
@@ -138,8 +138,8 @@ fn rpc_methods_of_released_versions_keep_their_names() {
         let declares = |file: &&SourceFile| !file.is_test && file.raw.contains(&declaration);
         files.iter().filter(declares).any(|file| ["app", "store"].contains(&file.module()))
     };
-    let lost: Vec<_> = RELEASED.split_whitespace().filter(|method| !is_declared(method)).collect();
-    assert!(lost.is_empty(), "released RPC method names are no longer declared: {lost:?}");
+    let missing: Vec<_> = RELEASED.split_whitespace().filter(|method| !is_declared(method)).collect();
+    assert!(missing.is_empty(), "released RPC method names are no longer declared: {missing:?}");
 }
 
 fn root() -> &'static Path {

@@ -40,7 +40,7 @@ fn with(more: &str) -> String {
 }
 
 /// Returns all findings, errors and warnings, as `OR104 3:5`.
-fn found(text: &str) -> Vec<String> {
+fn findings_of(text: &str) -> Vec<String> {
     let findings = match parse(text) {
         Ok((_, warnings)) => warnings,
         Err(errors) => errors,
@@ -169,8 +169,8 @@ fn the_values_in_reference_yaml_are_the_defaults_of_the_code() {
 fn the_effective_configuration_parses_back_to_the_same_configuration() {
     for text in [MINIMAL, REFERENCE] {
         let bundle = valid(text);
-        let again = valid(&config::effective_yaml(&bundle));
-        assert_eq!(Diff::between(&bundle, &again), Diff::default());
+        let reloaded = valid(&config::effective_yaml(&bundle));
+        assert_eq!(Diff::between(&bundle, &reloaded), Diff::default());
     }
 }
 
@@ -277,10 +277,10 @@ fn only_the_first_twenty_findings_are_shown() {
 #[test]
 fn mtls_must_be_disabled_explicitly() {
     let without = "version: 1\nservice: { name: web, address: 127.0.0.1:8080 }\nintentions: { rules: [{ source: a, action: allow }] }\n";
-    assert_eq!(found(without), ["OR213 1:1"]);
-    assert_eq!(found(&format!("{without}mtls: {{ mode: strict }}")), ["OR213 4:7"]);
-    assert_eq!(found(&format!("{without}mtls: {{}}")), ["OR213 4:7"]);
-    assert_eq!(found(&format!("{without}mtls: {{ mode: of }}")), ["OR213 4:7", "OR109 4:15"]);
+    assert_eq!(findings_of(without), ["OR213 1:1"]);
+    assert_eq!(findings_of(&format!("{without}mtls: {{ mode: strict }}")), ["OR213 4:7"]);
+    assert_eq!(findings_of(&format!("{without}mtls: {{}}")), ["OR213 4:7"]);
+    assert_eq!(findings_of(&format!("{without}mtls: {{ mode: of }}")), ["OR213 4:7", "OR109 4:15"]);
 }
 
 #[test]
@@ -295,20 +295,20 @@ fn mtls_is_strict_unless_the_file_says_otherwise_and_needs_all_three_files() {
     let bundle = valid(&with(files));
     let identity = bundle.identity.expect("mTLS is enabled by default");
     assert_eq!(identity.own.as_str(), "spiffe://mesh.local/service/web");
-    assert_eq!(found(&with("ca: { cert_file: /a, ca_file: /c }")), ["OR106 3:13"]);
-    assert_eq!(found(&with(&format!("trust_domain: Mesh.Local, {files}"))), ["OR112 3:23"]);
-    assert_eq!(found(&with(&format!("mode: permissive, {files}"))), ["OR303 3:15"]);
+    assert_eq!(findings_of(&with("ca: { cert_file: /a, ca_file: /c }")), ["OR106 3:13"]);
+    assert_eq!(findings_of(&with(&format!("trust_domain: Mesh.Local, {files}"))), ["OR112 3:23"]);
+    assert_eq!(findings_of(&with(&format!("mode: permissive, {files}"))), ["OR303 3:15"]);
     // Without mTLS, no caller can be identified as `shop` either.
-    assert_eq!(found(&with(&format!("mode: disabled, {files}"))), ["OR304 3:29", "OR321 4:33"]);
-    assert_eq!(found(&with(&format!("min_version: \"1.1\", {files}"))), ["OR109 3:22"]);
+    assert_eq!(findings_of(&with(&format!("mode: disabled, {files}"))), ["OR304 3:29", "OR321 4:33"]);
+    assert_eq!(findings_of(&with(&format!("min_version: \"1.1\", {files}"))), ["OR109 3:22"]);
 }
 
 #[test]
 fn the_built_in_ca_is_configured_as_either_local_or_remote() {
     let with = |more: &str| {
         let service = "version: 1\nservice: { name: web, address: 127.0.0.1:8080 }\n";
-        let anybody = "intentions: { rules: [{ source: '*', action: allow }] }";
-        format!("{service}mtls: {{ ca: {{ mode: builtin, {more} }} }}\n{anybody}\n")
+        let allow_all = "intentions: { rules: [{ source: '*', action: allow }] }";
+        format!("{service}mtls: {{ ca: {{ mode: builtin, {more} }} }}\n{allow_all}\n")
     };
     for good in [
         "servers: ['10.0.0.1:15012', '[::1]:15012'], token_file: /t, node: web-1",
@@ -316,9 +316,9 @@ fn the_built_in_ca_is_configured_as_either_local_or_remote() {
         "authority: { dir: /ca, key_file: /k, address: '127.0.0.1:0' }",
     ] {
         let bundle = valid(&with(good));
-        let again = valid(&config::effective_yaml(&bundle));
-        assert_eq!(Diff::between(&bundle, &again), Diff::default());
-        assert_eq!(bundle.identity, again.identity);
+        let reloaded = valid(&config::effective_yaml(&bundle));
+        assert_eq!(Diff::between(&bundle, &reloaded), Diff::default());
+        assert_eq!(bundle.identity, reloaded.identity);
     }
     let diff = Diff::between(
         &valid(&with("servers: ['10.0.0.1:15012']")),
@@ -336,24 +336,24 @@ fn the_built_in_ca_is_configured_as_either_local_or_remote() {
         ("authority: {}, node: a b", "OR112 3:51"),
         ("authority: {}, cert_file: /a", "OR114 3:56"),
     ];
-    let found_each = cases.map(|(more, _)| (more, found(&with(more))));
-    assert_eq!(found_each, cases.map(|(more, finding)| (more, vec![finding.to_owned()])));
+    let actual = cases.map(|(more, _)| (more, findings_of(&with(more))));
+    assert_eq!(actual, cases.map(|(more, finding)| (more, vec![finding.to_owned()])));
     let files = "cert_file: /a, key_file: /b, ca_file: /c";
     let text = with("").replace("mode: builtin, ", &format!("{files}, servers: ['10.0.0.1:1']"));
-    assert_eq!(found(&text), ["OR114 3:66"]);
+    assert_eq!(findings_of(&text), ["OR114 3:66"]);
 }
 
 #[test]
 fn keys_of_later_versions_are_not_reported_as_typos() {
-    assert_eq!(found(&with("rate_limits: {}")), ["OR105 4:1"]);
-    assert_eq!(found(&with("mesch: {}")), ["OR104 4:1"]);
+    assert_eq!(findings_of(&with("rate_limits: {}")), ["OR105 4:1"]);
+    assert_eq!(findings_of(&with("mesch: {}")), ["OR104 4:1"]);
 }
 
 /// Checks that each text, after the minimal configuration and `before`, has exactly the expected finding.
 fn assert_each(cases: &[(&str, &str)], before: &str) {
     let outcomes: Vec<(&str, String)> = cases
         .iter()
-        .map(|(more, _)| (*more, found(&with(&format!("{before}{more}\n"))).join(", ")))
+        .map(|(more, _)| (*more, findings_of(&with(&format!("{before}{more}\n"))).join(", ")))
         .collect();
     let expected: Vec<(&str, String)> =
         cases.iter().map(|(more, code)| (*more, (*code).to_owned())).collect();
@@ -488,9 +488,9 @@ fn errors_in_intentions_are_reported_at_their_position() {
             "OR320",
         ),
     ];
-    let found: Vec<String> = cases
+    let actual: Vec<String> = cases
         .iter()
-        .map(|(section, ..)| found(&with(&format!("intentions: {section}\n"))).join(", "))
+        .map(|(section, ..)| findings_of(&with(&format!("intentions: {section}\n"))).join(", "))
         .collect();
     let expected: Vec<String> = cases
         .iter()
@@ -503,7 +503,7 @@ fn errors_in_intentions_are_reported_at_their_position() {
             )
         })
         .collect();
-    assert_eq!(found, expected);
+    assert_eq!(actual, expected);
 }
 
 #[test]
@@ -546,15 +546,19 @@ fn errors_in_endpoint_protection_settings_are_reported_at_their_position() {
         let service = format!("services: {{ a: {{ endpoints: [\"127.0.0.1:1\"], {section} }} }}");
         let routes = "routes: [{ service: a }]";
         let at = service.find(section).unwrap_or_default() + section.find(wrong).unwrap_or_default() + 1;
-        assert_eq!(found(&with(&format!("{service}\n{routes}"))), [format!("{code} 4:{at}")], "{section}");
+        assert_eq!(
+            findings_of(&with(&format!("{service}\n{routes}"))),
+            [format!("{code} 4:{at}")],
+            "{section}"
+        );
     }
 }
 
 #[test]
 fn files_that_cannot_be_configurations_are_refused_quickly() {
-    assert_eq!(found(""), ["OR106 1:1"]);
-    assert_eq!(found(&" ".repeat(4 * 1024 * 1024 + 1)), ["OR100 1:1"]);
-    assert_eq!(found(&("[".repeat(200) + &"]".repeat(200))), ["OR100 1:130"]);
+    assert_eq!(findings_of(""), ["OR106 1:1"]);
+    assert_eq!(findings_of(&" ".repeat(4 * 1024 * 1024 + 1)), ["OR100 1:1"]);
+    assert_eq!(findings_of(&("[".repeat(200) + &"]".repeat(200))), ["OR100 1:130"]);
     let text = config::Text::read("broken", &b"version: 1\n\xff"[..]).unwrap();
     let findings = config::load(&text, &ProcessEnvironment).unwrap_err();
     assert_eq!((findings.items()[0].code.id(), findings.items()[0].line), ("OR100", 2));
@@ -563,7 +567,7 @@ fn files_that_cannot_be_configurations_are_refused_quickly() {
 #[test]
 fn windows_line_ends_and_a_byte_order_mark_do_not_move_positions() {
     let text = format!("\u{feff}{}", with("wörkers: 1\n  \n").replace('\n', "\r\n"));
-    assert_eq!(found(&text), ["OR104 4:1"]);
+    assert_eq!(findings_of(&text), ["OR104 4:1"]);
 }
 
 #[test]
@@ -601,12 +605,12 @@ fn characters_that_only_look_like_yaml_are_named() {
         ("routes:\n  \u{2013} service: api\n", "line 5, column 3 has a dash"),
         (tabs, "tab"),
     ] {
-        let shown = parse(&with(more)).unwrap_err().render_text(Style::Plain);
-        assert!(shown.contains(named), "{more}: {shown}");
+        let rendered = parse(&with(more)).unwrap_err().render_text(Style::Plain);
+        assert!(rendered.contains(named), "{more}: {rendered}");
     }
     // Typographic quotes may be intended here, so they only cause a warning.
     let body = "routes: [{ direct_response: { status: 200, body: \u{201c}Sorry\u{201d} } }]\n";
-    assert_eq!(found(&with(body)), ["OR308 4:50"]);
+    assert_eq!(findings_of(&with(body)), ["OR308 4:50"]);
 }
 
 #[test]
@@ -618,14 +622,14 @@ routes: [{ match: { path: /a }, service: api, timeout: 90 s }, { service: web }]
 services: { api: { endpoints: [\"http://localhost:80/\"] }, web: { dns: \"http://web:8080\" } }
 ",
     );
-    let usual = with(
+    let canonical = with(
         "listeners: { idle_timeout: 90s, max_header_size: 64000B }
 admin: { address: \"127.0.0.1:15000\" }
 routes: [{ match: { path: /a }, service: api, timeout: 1m30s }, { service: web }]
 services: { api: { endpoints: [\"127.0.0.1:80\"] }, web: { dns: \"web:8080\" } }
 ",
     );
-    assert_eq!(config::effective_json(&valid(&written)), config::effective_json(&valid(&usual)));
+    assert_eq!(config::effective_json(&valid(&written)), config::effective_json(&valid(&canonical)));
 }
 
 #[test]
@@ -653,9 +657,9 @@ fn hints_are_right_when_they_are_followed() {
         let start =
             if advice.contains(": ") { line[..start].rfind('{').expect("a mapping") + 1 } else { start };
         let quote = if advice.starts_with('[') { "\"" } else { "" };
-        let mended = format!("{} {quote}{advice}{quote}{}", &line[..start], &line[end..]);
-        let mended = text.replace(line, &mended);
-        valid(&mended);
+        let fixed = format!("{} {quote}{advice}{quote}{}", &line[..start], &line[end..]);
+        let fixed = text.replace(line, &fixed);
+        valid(&fixed);
     }
 }
 
@@ -689,10 +693,10 @@ services: { api: { endpoints: [10.0.0.1:80], health_check: { path: \"/${env:PATH
     let (bundle, _) = config::parse("x", &text, &Secrets).unwrap();
     assert_eq!(bundle.workers, Some(3));
     assert_eq!(bundle.directory.routes[0].request_headers.set[0].1, "Bearer hunter2");
-    let shown = config::effective_json(&bundle);
-    assert!(!shown.to_string().contains("hunter2") && !format!("{bundle:?}").contains("Bearer"));
-    assert_eq!(shown["routes"][0]["headers"]["request"]["set"]["x-env"], "prod");
-    assert_eq!(shown["workers"], "***");
+    let effective = config::effective_json(&bundle);
+    assert!(!effective.to_string().contains("hunter2") && !format!("{bundle:?}").contains("Bearer"));
+    assert_eq!(effective["routes"][0]["headers"]["request"]["set"]["x-env"], "prod");
+    assert_eq!(effective["workers"], "***");
 }
 
 #[test]
@@ -700,9 +704,9 @@ fn a_token_is_never_shown_wherever_it_was_written_and_its_change_needs_a_restart
     let bundle =
         |token: &str| valid(&with(&format!("admin: {{ token: {token}, hosts: [Admin.Internal] }}\n")));
     let old = bundle("0123456789abcdef-old");
-    let shown = config::effective_json(&old);
+    let effective = config::effective_json(&old);
     assert_eq!(
-        (&shown["admin"]["token"], &shown["admin"]["hosts"][0]),
+        (&effective["admin"]["token"], &effective["admin"]["hosts"][0]),
         (&"***".into(), &"admin.internal".into())
     );
     assert!(
@@ -774,7 +778,7 @@ fn keys_of_tls_that_would_have_no_effect_are_refused() {
         "{ mode: simple, server_name: api.example }",
         "{ mode: mutual, cert_file: /a.pem, key_file: /a.key, min_version: tls1.3 }",
     ] {
-        assert_eq!(found(&service(good)), Vec::<String>::new(), "{good}");
+        assert_eq!(findings_of(&service(good)), Vec::<String>::new(), "{good}");
     }
     for (wrong, codes) in [
         ("{ server_name: a }", vec!["OR106 4:51"]),
@@ -784,7 +788,7 @@ fn keys_of_tls_that_would_have_no_effect_are_refused() {
         ("{ mode: simple, ca_file: '' }", vec!["OR112 4:76"]),
         ("{ mode: simple, min_version: tls1.1 }", vec!["OR109 4:80"]),
     ] {
-        assert_eq!(found(&service(wrong)), codes, "{wrong}");
+        assert_eq!(findings_of(&service(wrong)), codes, "{wrong}");
     }
 }
 
@@ -798,7 +802,7 @@ fn a_jwt_issuer_needs_valid_verification_settings() {
         "jwks_url: 'http://127.0.0.1:9/keys'",
         "jwks_url: 'http://[::1]:9/keys'",
     ] {
-        assert_eq!(found(&issuer(good)), Vec::<String>::new(), "{good}");
+        assert_eq!(findings_of(&issuer(good)), Vec::<String>::new(), "{good}");
     }
     for (wrong, code) in [
         ("required: true", "OR114"),
@@ -817,11 +821,12 @@ fn a_jwt_issuer_needs_valid_verification_settings() {
         ("jwks_file: /a, forward_claims: { sub: x-outrigger-user }", "OR212"),
         ("jwks_file: /a, forward_claims: { sub: x-a, aud: X-A }", "OR103"),
     ] {
-        let codes: Vec<String> = found(&issuer(wrong)).iter().map(|found| found[..5].to_owned()).collect();
+        let codes: Vec<String> =
+            findings_of(&issuer(wrong)).iter().map(|found| found[..5].to_owned()).collect();
         assert_eq!(codes, [code], "{wrong}");
     }
     let twice = with("intentions: { jwt: [{ issuer: a, jwks_file: /a }, { issuer: a, jwks_file: /b }] }\n");
-    assert_eq!(found(&twice), ["OR202 4:61"]);
+    assert_eq!(findings_of(&twice), ["OR202 4:61"]);
 }
 
 #[test]
@@ -863,7 +868,7 @@ outrigger.yaml: 2 errors
     let findings = parse(text).unwrap_err();
     assert_eq!(findings.render_text(Style::Plain), expected);
     for protocol in ["auto", "http1", "http2"] {
-        assert_eq!(found(&text.replace("protocol: tcp", &format!("protocol: {protocol}"))), [""; 0]);
+        assert_eq!(findings_of(&text.replace("protocol: tcp", &format!("protocol: {protocol}"))), [""; 0]);
     }
 }
 
@@ -871,8 +876,8 @@ outrigger.yaml: 2 errors
 fn ext_authz_must_name_a_usable_http_service() {
     let services =
         "services: { db: { endpoints: [127.0.0.1:9], protocol: tcp }, api: { endpoints: [127.0.0.1:8] } }";
-    let asked = |keys: &str| with(&format!("{services}\nintentions: {{ ext_authz: {{ {keys} }} }}\n"));
-    assert_eq!(found(&asked("service: api, path: /check/, fail_open: true")), Vec::<String>::new());
+    let ext_authz = |keys: &str| with(&format!("{services}\nintentions: {{ ext_authz: {{ {keys} }} }}\n"));
+    assert_eq!(findings_of(&ext_authz("service: api, path: /check/, fail_open: true")), Vec::<String>::new());
     for (wrong, code) in [
         ("path: /check", "OR106"),
         ("service: apii", "OR201"),
@@ -881,7 +886,8 @@ fn ext_authz_must_name_a_usable_http_service() {
         ("service: api, upstream_headers: [content-length]", "OR212"),
         ("service: api, request_headers: [x-outrigger-flag]", "OR212"),
     ] {
-        let codes: Vec<String> = found(&asked(wrong)).iter().map(|found| found[..5].to_owned()).collect();
+        let codes: Vec<String> =
+            findings_of(&ext_authz(wrong)).iter().map(|found| found[..5].to_owned()).collect();
         assert_eq!(codes, [code], "{wrong}");
     }
 }

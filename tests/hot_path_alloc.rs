@@ -22,10 +22,10 @@ static ALLOCATOR: &StatsAlloc<System> = &INSTRUMENTED_SYSTEM;
 
 /// Maximum allocations per request: the measured 15.2 plus five percent, which is less than one more. Reduce it when
 /// the number decreases.
-const MOST_PER_REQUEST: f64 = 16.0;
+const MAX_ALLOCATIONS: f64 = 16.0;
 /// Maximum allocated bytes per request: the measured 9,750 plus a fifth, because the size of futures depends on the
 /// compiler.
-const MOST_BYTES: f64 = 11_700.0;
+const MAX_BYTES: f64 = 11_700.0;
 /// Number of counted requests.
 const COUNTED: u32 = 1000;
 /// Number of requests before counting starts, which create pools, buffers and metrics.
@@ -33,14 +33,14 @@ const WARM_UP: u32 = 200;
 /// Environment variable of the child process: the address of the sidecar.
 const PEER: &str = "OUTRIGGER_ALLOC_PEER";
 const REQUEST: &[u8] = b"GET /items/7?q=1 HTTP/1.1\r\nhost: api\r\nuser-agent: test\r\naccept: */*\r\n\r\n";
-const ANSWER: &[u8] =
+const RESPONSE: &[u8] =
     b"HTTP/1.1 200 OK\r\ncontent-type: text/plain\r\ncontent-length: 13\r\n\r\nhello, world\n";
 const LIMIT: Duration = Duration::from_secs(30);
 
 #[test]
 fn a_keep_alive_get_allocates_no_more_than_it_did() {
     if let Ok(sidecar) = env::var(PEER) {
-        return be_the_peers(sidecar.parse().unwrap());
+        return run_peers(sidecar.parse().unwrap());
     }
     let (outbound, admin) = (free_address(1), free_address(2));
     let mut peers = Peers::start(outbound);
@@ -63,17 +63,20 @@ fn a_keep_alive_get_allocates_no_more_than_it_did() {
     let region = Region::new(ALLOCATOR);
     peers.send(COUNTED);
     let change = region.change();
-    let made = (change.allocations + change.reallocations) as f64 / f64::from(COUNTED);
+    let allocations = (change.allocations + change.reallocations) as f64 / f64::from(COUNTED);
     let bytes = change.bytes_allocated as f64 / f64::from(COUNTED);
-    println!("{made:.2} allocations, {bytes:.0} bytes per request");
-    assert!(made <= MOST_PER_REQUEST, "{made:.2} allocations per request, at most {MOST_PER_REQUEST}");
-    assert!(bytes <= MOST_BYTES, "{bytes:.0} bytes per request, at most {MOST_BYTES}");
+    println!("{allocations:.2} allocations, {bytes:.0} bytes per request");
+    assert!(
+        allocations <= MAX_ALLOCATIONS,
+        "{allocations:.2} allocations per request, at most {MAX_ALLOCATIONS}"
+    );
+    assert!(bytes <= MAX_BYTES, "{bytes:.0} bytes per request, at most {MAX_BYTES}");
 }
 
 /// The child process.
 struct Peers {
     child: Child,
-    orders: ChildStdin,
+    commands: ChildStdin,
     reports: BufReader<ChildStdout>,
     application: String,
 }
@@ -87,21 +90,21 @@ impl Peers {
             .stdout(Stdio::piped())
             .spawn()
             .unwrap();
-        let orders = child.stdin.take().unwrap();
+        let commands = child.stdin.take().unwrap();
         let reports = BufReader::new(child.stdout.take().unwrap());
-        let mut peers = Self { child, orders, reports, application: String::new() };
+        let mut peers = Self { child, commands, reports, application: String::new() };
         peers.application = peers.report("application ");
         peers
     }
 
     /// Lets the child send this many requests, and waits for the last response.
     fn send(&mut self, requests: u32) {
-        writeln!(self.orders, "{requests}").unwrap();
+        writeln!(self.commands, "{requests}").unwrap();
         self.report("answered");
     }
 
-    /// Returns the rest of the next line that starts with `beginning`; skips lines of the test harness.
-    fn report(&mut self, beginning: &str) -> String {
+    /// Returns the rest of the next line that starts with `prefix`; skips lines of the test harness.
+    fn report(&mut self, prefix: &str) -> String {
         let mut line = String::new();
         loop {
             line.clear();
@@ -109,8 +112,8 @@ impl Peers {
                 self.reports.read_line(&mut line).unwrap() > 0,
                 "the child process closed its stdout early"
             );
-            if let Some(at) = line.find(beginning) {
-                return line[at + beginning.len()..].trim().to_owned();
+            if let Some(at) = line.find(prefix) {
+                return line[at + prefix.len()..].trim().to_owned();
             }
         }
     }
@@ -126,43 +129,43 @@ impl Drop for Peers {
 
 /// Runs the child process: an application on a thread, and a client that reads the number of requests to send from each
 /// line of the input.
-fn be_the_peers(sidecar: SocketAddr) {
+fn run_peers(sidecar: SocketAddr) {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     println!("application {}", listener.local_addr().unwrap());
     thread::spawn(move || {
         for stream in listener.incoming() {
-            thread::spawn(move || answer_all(stream.unwrap()));
+            thread::spawn(move || serve_connection(stream.unwrap()));
         }
     });
     let mut client = None;
-    for order in std::io::stdin().lines() {
+    for command in std::io::stdin().lines() {
         let client = client.get_or_insert_with(|| connect(sidecar));
-        for _ in 0..order.unwrap().parse::<u32>().unwrap() {
+        for _ in 0..command.unwrap().parse::<u32>().unwrap() {
             client.write_all(REQUEST).unwrap();
-            let answer = read_until(client, b"hello, world\n");
-            assert!(answer.starts_with(b"HTTP/1.1 200"), "{}", String::from_utf8_lossy(&answer));
+            let response = read_until(client, b"hello, world\n");
+            assert!(response.starts_with(b"HTTP/1.1 200"), "{}", String::from_utf8_lossy(&response));
         }
         println!("answered");
     }
 }
 
 fn connect(sidecar: SocketAddr) -> TcpStream {
-    let until = Instant::now() + LIMIT;
+    let deadline = Instant::now() + LIMIT;
     loop {
         match TcpStream::connect(sidecar) {
             Ok(stream) => {
                 stream.set_read_timeout(Some(LIMIT)).unwrap();
                 return stream;
             }
-            Err(error) => assert!(Instant::now() < until, "cannot connect to the sidecar: {error}"),
+            Err(error) => assert!(Instant::now() < deadline, "cannot connect to the sidecar: {error}"),
         }
         thread::sleep(Duration::from_millis(10));
     }
 }
 
-fn answer_all(mut stream: TcpStream) {
+fn serve_connection(mut stream: TcpStream) {
     while !read_until(&mut stream, b"\r\n\r\n").is_empty() {
-        stream.write_all(ANSWER).unwrap();
+        stream.write_all(RESPONSE).unwrap();
     }
 }
 
@@ -181,6 +184,6 @@ fn read_until(stream: &mut TcpStream, end: &[u8]) -> Vec<u8> {
 /// Returns an unused address on a separate loopback address.
 fn free_address(number: u8) -> SocketAddr {
     let [.., high, low] = std::process::id().to_be_bytes();
-    let held = TcpListener::bind((Ipv4Addr::new(127, high, low, 200 + number), 0)).unwrap();
-    held.local_addr().unwrap()
+    let listener = TcpListener::bind((Ipv4Addr::new(127, high, low, 200 + number), 0)).unwrap();
+    listener.local_addr().unwrap()
 }

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use outrigger::membership::{MemberState, core::machine::Event};
 
-use crate::gossip::{Layer, Mesh, Network, Noticed, Stall, id};
+use crate::gossip::{Lifeguard, LoggedEvent, Mesh, Network, Stall, id};
 
 pub(crate) const SECOND: Duration = Duration::from_secs(1);
 const STEP: Duration = Duration::from_millis(50);
@@ -163,16 +163,16 @@ pub(crate) fn percentile(samples: &[f64], share: f64) -> f64 {
 fn each_seed(runs: Runs, mut trial: impl FnMut(&mut Mesh, Runs, &mut fastrand::Rng) -> f64) -> Vec<f64> {
     (0..runs.seeds)
         .map(|seed| {
-            let mut mesh = Mesh::formed(runs.members, Layer::On, Network::default(), seed);
+            let mut mesh = Mesh::formed(runs.members, Lifeguard::On, Network::default(), seed);
             trial(&mut mesh, runs, &mut fastrand::Rng::with_seed(seed))
         })
         .collect()
 }
 
 /// Advances the time until `done` returns true for an event.
-fn until(mesh: &mut Mesh, mut done: impl FnMut(&Noticed) -> bool) {
+fn until(mesh: &mut Mesh, mut done: impl FnMut(&LoggedEvent) -> bool) {
     mesh.run_until(STEP, LIMIT, |mesh| {
-        let noticed = std::mem::take(&mut mesh.noticed);
+        let noticed = std::mem::take(&mut mesh.events);
         let mut is_done = false;
         for one in &noticed {
             // Checks all events, including those after the last expected one.
@@ -193,7 +193,7 @@ fn kills(runs: Runs) -> Kills {
 
 fn kill(mesh: &mut Mesh, rng: &mut fastrand::Rng, found: &mut Kills) {
     mesh.run(SECOND.mul_f64(rng.f64()));
-    mesh.noticed.clear();
+    mesh.events.clear();
     let count = mesh.up().count();
     let victim = rng.usize(..count);
     let (begun, dead) = (mesh.now, id(victim));
@@ -225,7 +225,7 @@ fn news(runs: Runs, loss: f64, warm: Duration) -> News {
             mesh.run(SECOND.mul_f64(rng.f64()));
             mesh.network.loss = loss;
             mesh.run(warm);
-            mesh.noticed.clear();
+            mesh.events.clear();
             tell(mesh, rng, &mut found);
             mesh.network.loss = 0.0;
             mesh.run(5 * SECOND);
@@ -240,7 +240,7 @@ fn tell(mesh: &mut Mesh, rng: &mut fastrand::Rng, found: &mut News) {
     let teller = rng.usize(..count);
     let (begun, subject) = (mesh.now, id(teller));
     let mut reached = vec![0.0];
-    mesh.say(teller, rng.u16(2..));
+    mesh.set_weight(teller, rng.u16(2..));
     until(mesh, |noticed| {
         if matches!(noticed.event, Event::Fact { id, .. } if id == subject) {
             reached.push(noticed.at.since(begun).as_secs_f64());
@@ -262,7 +262,7 @@ fn verdicts(runs: Runs, stalling: usize, is_numb: bool) -> Verdicts {
             let mut mesh = Mesh::formed(runs.members, layer, Network::default(), seed);
             for node in 0..stalling.min(runs.members / 4) {
                 if is_numb {
-                    mesh.numb(node, stall());
+                    mesh.stall_sockets(node, stall());
                 } else {
                     mesh.stall(node, Some(stall()));
                 }
@@ -271,7 +271,7 @@ fn verdicts(runs: Runs, stalling: usize, is_numb: bool) -> Verdicts {
             for _ in 0..runs.trials {
                 mesh.run(SECOND);
                 wrong += mesh.false_deaths();
-                mesh.noticed.clear();
+                mesh.events.clear();
             }
             wrong
         };
@@ -279,10 +279,10 @@ fn verdicts(runs: Runs, stalling: usize, is_numb: bool) -> Verdicts {
     };
     Verdicts {
         stalling,
-        on: count(Layer::On),
-        off: count(Layer::Off),
+        on: count(Lifeguard::On),
+        off: count(Lifeguard::Off),
         // If timers run during a stall, there is no order of timers and packets afterwards.
-        off_socket_first: if is_numb { 0 } else { count(Layer::OffSocketFirst) },
+        off_socket_first: if is_numb { 0 } else { count(Lifeguard::OffSocketFirst) },
     }
 }
 
@@ -309,22 +309,22 @@ fn churn(mesh: &mut Mesh, runs: Runs, rng: &mut fastrand::Rng) -> f64 {
             }
         }
         mesh.run(SECOND);
-        mesh.noticed.clear();
+        mesh.events.clear();
     }
     mesh.sent() / runs.trials as f64
 }
 
 /// Partitions the mesh into two halves for a minute.
 fn heal(mesh: &mut Mesh, _runs: Runs, _rng: &mut fastrand::Rng) -> f64 {
-    mesh.part(|node| (node % 2) as u32);
+    mesh.partition(|node| (node % 2) as u32);
     for _ in 0..60 {
         mesh.run(SECOND);
-        mesh.noticed.clear();
+        mesh.events.clear();
     }
-    mesh.part(|_| 0);
+    mesh.partition(|_| 0);
     let took = mesh.run_until(2 * STEP, LIMIT, |mesh| {
-        mesh.noticed.clear();
-        mesh.is_one_view()
+        mesh.events.clear();
+        mesh.is_converged()
     });
     took.map_or(f64::INFINITY, |took| took.as_secs_f64())
 }

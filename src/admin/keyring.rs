@@ -156,10 +156,10 @@ mod tests {
             done: vec!["a".into(), "b".into()],
             failed: vec![("c".into(), "no answer".to_owned())],
         };
-        let told = keyring_report(GossipKeyId(0xff), &report);
-        assert_eq!(told["mark"], "000000ff");
-        assert_eq!(told["failed"], json!([{ "node": "c", "reason": "no answer" }]));
-        assert_eq!(describe_report(&told), "done on 2, failed on c");
+        let body = keyring_report(GossipKeyId(0xff), &report);
+        assert_eq!(body["mark"], "000000ff");
+        assert_eq!(body["failed"], json!([{ "node": "c", "reason": "no answer" }]));
+        assert_eq!(describe_report(&body), "done on 2, failed on c");
         assert_eq!(describe_report(&keyring_report(GossipKeyId(1), &KeyringReport::default())), "done on 0");
     }
 

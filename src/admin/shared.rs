@@ -145,9 +145,9 @@ mod tests {
         let intention = put(&api, "/v1/intentions/web", "", "{}").await.json();
         assert_eq!((&intention["key"], &intention["warnings"]), (&json!("intentions/web"), &json!("beware")));
         assert_eq!(delete(&api, "/v1/routes/a/canary").await.status, 200);
-        let gone = delete(&api, "/v1/routes/a/canary").await;
-        assert_eq!(gone.status, 404);
-        assert!(gone.body.contains("no route `a/canary` in the store"), "{}", gone.body);
+        let not_found = delete(&api, "/v1/routes/a/canary").await;
+        assert_eq!(not_found.status, 404);
+        assert!(not_found.body.contains("no route `a/canary` in the store"), "{}", not_found.body);
     }
 
     #[tokio::test]

@@ -532,9 +532,10 @@ async fn the_metrics_listener_asks_for_no_token() {
 async fn a_configured_host_name_is_accepted() {
     let access = Access { token: None, hosts: vec!["admin.test".to_owned()], ..Access::default() };
     let api = start_for(access, Scope::Full, SOON).await;
-    let ask = |host: &str| format!("GET /v1/status HTTP/1.1\r\nHost: {host}\r\nConnection: close\r\n\r\n");
-    assert!(api.raw(ask("Admin.test:15000").as_bytes()).await.starts_with("HTTP/1.1 200 "));
-    assert!(api.raw(ask("other.test").as_bytes()).await.starts_with("HTTP/1.1 403 "));
+    let request =
+        |host: &str| format!("GET /v1/status HTTP/1.1\r\nHost: {host}\r\nConnection: close\r\n\r\n");
+    assert!(api.raw(request("Admin.test:15000").as_bytes()).await.starts_with("HTTP/1.1 200 "));
+    assert!(api.raw(request("other.test").as_bytes()).await.starts_with("HTTP/1.1 403 "));
 }
 
 #[tokio::test]
@@ -542,8 +543,8 @@ async fn a_unix_socket_needs_no_token_and_is_removed_when_its_server_stops() {
     let folder = std::env::temp_dir().join(format!("outrigger-admin-{}", std::process::id()));
     std::fs::create_dir(&folder).unwrap();
     let path = folder.join("admin.sock");
-    let (socket, place) = bind_unix(&path).unwrap();
-    let listener = Listener::Unix(UnixListener::from_std(socket).unwrap(), Arc::new(place));
+    let (socket, socket_file) = bind_unix(&path).unwrap();
+    let listener = Listener::Unix(UnixListener::from_std(socket).unwrap(), Arc::new(socket_file));
     let store = Store::Memory(MemoryStore::new("node/web"));
     let backend = Arc::new(Fake { store: Some(store), ..Fake::default() });
     let serving = ServeParams {
@@ -586,8 +587,8 @@ async fn without_a_mesh_members_and_keyring_return_404() {
             "{path}"
         );
     }
-    let order = api.send("POST /v1/keyring", JSON, r#"{"use":"0a1b2c3d"}"#).await;
-    assert_eq!(order.status, 404);
+    let reply = api.send("POST /v1/keyring", JSON, r#"{"use":"0a1b2c3d"}"#).await;
+    assert_eq!(reply.status, 404);
 }
 
 pub(super) const JSON: &str = "Content-Type: application/json\r\n";
@@ -598,9 +599,10 @@ async fn a_keyring_command_is_executed_and_reported_by_key_id() {
     let key = "0f".repeat(32);
     let body = json!({ "install": key }).to_string();
     let reply = api.send("POST /v1/keyring", JSON, &body).await;
-    let order = api.backend.orders.lock().unwrap().pop().expect("the backend must receive a keyring command");
-    assert_eq!((reply.status, &reply.json()["mark"]), (200, &json!(command_mark(&order).to_string())));
-    assert!(matches!(&order, KeyringCommand::Install(installed) if installed.expose() == key));
+    let command =
+        api.backend.orders.lock().unwrap().pop().expect("the backend must receive a keyring command");
+    assert_eq!((reply.status, &reply.json()["mark"]), (200, &json!(command_mark(&command).to_string())));
+    assert!(matches!(&command, KeyringCommand::Install(installed) if installed.expose() == key));
     assert!(!reply.body.contains(&key), "{}", reply.body);
 
     let refused = api.send("POST /v1/keyring", JSON, r#"{"remove":"0a1b2c3d"}"#).await;
@@ -626,20 +628,20 @@ async fn an_invalid_keyring_command_is_rejected_and_not_executed() {
 async fn the_keyring_has_the_same_access_checks_as_other_mutating_paths() {
     let api = start_guarded(Scope::Full).await;
     let bearer = format!("Authorization: Bearer {TOKEN}\r\n");
-    let order = r#"{"use":"0a1b2c3d"}"#;
+    let body = r#"{"use":"0a1b2c3d"}"#;
     let statuses = [
         (JSON.to_owned(), 401),
         (format!("{bearer}Content-Type: text/plain\r\n"), 415),
         (format!("{bearer}{JSON}Origin: http://evil.example\r\n"), 403),
     ];
     for (fields, status) in statuses {
-        assert_eq!(api.send("POST /v1/keyring", &fields, order).await.status, status, "{fields}");
+        assert_eq!(api.send("POST /v1/keyring", &fields, body).await.status, status, "{fields}");
     }
     assert_eq!(*api.backend.orders.lock().unwrap(), []);
     for path in ["/v1/members", "/v1/keyring"] {
         assert_eq!(api.get(path).await.status, 401, "{path}");
     }
-    assert_eq!(api.send("POST /v1/keyring", &format!("{bearer}{JSON}"), order).await.status, 200);
+    assert_eq!(api.send("POST /v1/keyring", &format!("{bearer}{JSON}"), body).await.status, 200);
     assert_eq!(start(Scope::MetricsOnly).await.get("/v1/members").await.status, 404);
 }
 

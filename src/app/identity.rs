@@ -106,14 +106,14 @@ mod tests {
     #[test]
     fn a_problem_is_new_only_once_and_is_reported_until_cleared() {
         let (problem, at) = (LastProblem::default(), SystemTime::UNIX_EPOCH);
-        let elsewhere = problem.clone();
+        let cloned = problem.clone();
         assert!(
             problem.record("half a file", at) && !problem.record("half a file", at + Duration::from_secs(9))
         );
-        let told = elsewhere.to_json().unwrap();
-        assert_eq!(told, json!({ "at": "1970-01-01T00:00:00Z", "text": "half a file" }));
+        let reported = cloned.to_json().unwrap();
+        assert_eq!(reported, json!({ "at": "1970-01-01T00:00:00Z", "text": "half a file" }));
         assert!(problem.record("another key", at));
         problem.clear();
-        assert_eq!(elsewhere.to_json(), None);
+        assert_eq!(cloned.to_json(), None);
     }
 }

@@ -103,18 +103,18 @@ mod tests {
     #[tokio::test]
     async fn a_start_that_takes_long_asks_the_service_manager_for_more_time() {
         let reason = Live::new(Arc::new("waiting for\na certificate".to_owned()));
-        let (told, enough) = (RefCell::new(Vec::new()), Notify::new());
+        let (sent, enough) = (RefCell::new(Vec::new()), Notify::new());
         let send_notification = |states: &[NotifyState<'_>]| {
-            let mut told = told.borrow_mut();
-            told.push(states.iter().map(ToString::to_string).collect::<Vec<_>>().join(" "));
-            if told.len() == 2 {
+            let mut sent = sent.borrow_mut();
+            sent.push(states.iter().map(ToString::to_string).collect::<Vec<_>>().join(" "));
+            if sent.len() == 2 {
                 enough.notify_one();
             }
         };
         with_start_notifications(&reason, ENDPOINT_TIMEOUT, async {}, send_notification).await;
         with_start_notifications(&reason, Duration::from_millis(1), enough.notified(), send_notification)
             .await;
-        let asked = "EXTEND_TIMEOUT_USEC=30000000 STATUS=waiting for a certificate";
-        assert_eq!(*told.borrow(), [asked, asked]);
+        let expected = "EXTEND_TIMEOUT_USEC=30000000 STATUS=waiting for a certificate";
+        assert_eq!(*sent.borrow(), [expected, expected]);
     }
 }

@@ -463,14 +463,14 @@ mod tests {
 
     #[test]
     fn admin_addresses_are_parsed_in_several_forms() {
-        for (text, shown) in [
+        for (text, expected) in [
             ("127.0.0.1:15000", "http://127.0.0.1:15000"),
             ("http://[::1]:9/", "http://[::1]:9"),
             ("http://admin.internal:15000", "http://admin.internal:15000"),
             ("unix:/run/a.sock", "unix:/run/a.sock"),
             ("unix:///run/a.sock", "unix:/run/a.sock"),
         ] {
-            assert_eq!(text.parse::<AdminAddress>().unwrap().to_string(), shown);
+            assert_eq!(text.parse::<AdminAddress>().unwrap().to_string(), expected);
         }
         for bad in
             ["", "localhost", "https://a:1", "unix:a.sock", "http://u@h:1", "http://h:1/path", ":1", "h:x"]

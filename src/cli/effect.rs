@@ -127,9 +127,9 @@ mod tests {
     #[test]
     fn no_effect_is_printed_if_none_was_requested() {
         assert_eq!(format_effect(&json!({ "effect": null, "not_asked": 0 })), "");
-        let nobody = json!({ "effect": { "items": [], "unseen": ["x-canary"] }, "not_asked": 3 });
+        let no_requests = json!({ "effect": { "items": [], "unseen": ["x-canary"] }, "not_asked": 3 });
         assert_eq!(
-            format_effect(&nobody),
+            format_effect(&no_requests),
             "3 more sidecars were not queried\nno route has matched on `x-canary` so far; recent requests are evaluated without \
              it\nno recent requests are known that could be affected\n"
         );

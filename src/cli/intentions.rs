@@ -115,7 +115,7 @@ mod tests {
 
     #[test]
     fn rules_are_listed_with_origin_and_destination() {
-        let told = json!({
+        let listing = json!({
             "default_action": "deny",
             "items": [
                 { "name": "own", "from": "file", "source": "shop", "action": "allow", "destination": "web",
@@ -125,7 +125,7 @@ mod tests {
             ],
         });
         assert_eq!(
-            format_table(&told),
+            format_table(&listing),
             "NAME  FROM     SOURCE  ACTION  TO   STATE\n\
              own   file     shop    allow   web  applied\n\
              x/y   store@4  x       deny    y    elsewhere\n\

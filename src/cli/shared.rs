@@ -248,15 +248,15 @@ mod tests {
     fn the_request_path_has_the_encoded_entry_name_and_write_options() {
         let writing = WriteArgs { cas: Some(7), output: Output::Text, wait: Duration::ZERO };
         assert_eq!(writing.path("/v1/routes", "a/b ü", None), "/v1/routes/a/b%20%C3%BC?if_revision=7");
-        let insisting = Some(ForceArgs { force: true });
-        assert_eq!(writing.path("/v1/routes", "a", insisting), "/v1/routes/a?if_revision=7&force");
+        let forced = Some(ForceArgs { force: true });
+        assert_eq!(writing.path("/v1/routes", "a", forced), "/v1/routes/a?if_revision=7&force");
         let always = WriteArgs { cas: None, ..writing };
         assert_eq!(always.path("/v1/routes", "a?b", Some(ForceArgs { force: false })), "/v1/routes/a%3Fb");
     }
 
     #[test]
     fn entries_limited_to_some_sidecars_are_listed_with_their_selectors() {
-        let told = json!({
+        let listing = json!({
             "items": [
                 { "name": "all" },
                 { "name": "eu", "only": { "zones": ["eu-1", "eu-2"], "tags": { "version": "v2" } } },
@@ -264,7 +264,7 @@ mod tests {
             "elsewhere": [{ "name": "us", "state": "elsewhere", "only": { "zones": ["us-1"] } }],
         });
         assert_eq!(
-            notes(&told),
+            notes(&listing),
             "\nlimited to some sidecars:\n\
              NAME  STATE      ONLY\n\
              eu    applied    tags: version=v2; zones: eu-1, eu-2\n\
@@ -275,9 +275,9 @@ mod tests {
     #[test]
     fn rejected_entries_are_listed_with_the_reason() {
         assert_eq!(rejected_section(&json!({ "quarantined": [] })), "");
-        let told = json!({ "quarantined": [{ "name": "a", "revision": 3, "reason": "OR201: no\u{1b}" }] });
+        let listing = json!({ "quarantined": [{ "name": "a", "revision": 3, "reason": "OR201: no\u{1b}" }] });
         assert_eq!(
-            rejected_section(&told),
+            rejected_section(&listing),
             "\nrejected entries:\nNAME  REVISION  REASON\na     3         OR201: no \n".replace(" \n", "\n")
         );
     }

@@ -244,8 +244,8 @@ mod tests {
 
     #[test]
     fn a_moment_is_parsed_as_a_revision_a_timestamp_or_a_duration_ago() {
-        for (text, asked) in [("17", "17"), ("2026-01-31T14:02:00Z", "2026-01-31T14%3A02%3A00Z")] {
-            assert_eq!(text.parse::<Moment>().unwrap().parameter(), asked);
+        for (text, expected) in [("17", "17"), ("2026-01-31T14:02:00Z", "2026-01-31T14%3A02%3A00Z")] {
+            assert_eq!(text.parse::<Moment>().unwrap().parameter(), expected);
         }
         assert_eq!("10m".parse(), Ok(Moment::Ago(Duration::from_secs(600))));
         let ago = Moment::Ago(Duration::from_secs(u64::MAX)).parameter();

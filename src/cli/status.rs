@@ -229,16 +229,16 @@ mod tests {
 
     #[test]
     fn an_identity_is_shown_with_its_remaining_lifetime() {
-        let mut told = json!({ "spiffe_id": "spiffe://m/service/web", "remaining_seconds": 62_345 });
-        assert_eq!(identity(&told), "spiffe://m/service/web (expires in 17h)");
-        told["remaining_seconds"] = 0.into();
-        assert_eq!(identity(&told), "spiffe://m/service/web (EXPIRED)");
+        let mut body = json!({ "spiffe_id": "spiffe://m/service/web", "remaining_seconds": 62_345 });
+        assert_eq!(identity(&body), "spiffe://m/service/web (expires in 17h)");
+        body["remaining_seconds"] = 0.into();
+        assert_eq!(identity(&body), "spiffe://m/service/web (EXPIRED)");
         assert_eq!(identity(&Value::Null), "none (mTLS is disabled)");
     }
 
     #[test]
     fn problems_are_printed_first_with_a_remedy() {
-        let trouble = json!({
+        let problem = json!({
             "name": "store-no-quorum", "severity": "error", "concerns": ["shared"], "subject": null,
             "text": "the store has NO QUORUM\nand \u{1b}[31mcolours", "remedy": "start the others",
             "since": "2026-01-01T00:00:00Z",
@@ -246,19 +246,19 @@ mod tests {
         let status = json!({
             "state": "ready",
             "answers": { "inbound": "yes", "outbound": "partly", "shared": "no" },
-            "conditions": [trouble],
+            "conditions": [problem],
         });
-        let told = text(&status);
+        let output = text(&status);
         let expected = "can the application be called?  yes\n\
                         can it call its services?       partly\n\
                         is the shared state safe?       NO\n\
                         \n\
                         ERROR    the store has NO QUORUM\n";
-        assert!(told.starts_with(expected), "{told}");
-        assert!(told.contains(
+        assert!(output.starts_with(expected), "{output}");
+        assert!(output.contains(
             "\n         since 2026-01-01T00:00:00Z (store-no-quorum)\n         -> start the others\n"
         ));
-        assert!(!told.contains('\u{1b}'), "{told}");
+        assert!(!output.contains('\u{1b}'), "{output}");
         assert!(has_problems(&status));
     }
 
@@ -276,20 +276,20 @@ mod tests {
         let call = json!({
             "service": "api", "endpoints": 3, "usable": 2, "median_ms": 11.6, "attempts": 100, "failed": 4,
         });
-        let told = services(&json!({ "services": 5, "calls": [call] }));
+        let output = services(&json!({ "services": 5, "calls": [call] }));
         let expected =
             "\nSERVICE  USABLE  LATENCY  FAILED LATELY\napi      2 of 3  12 ms    4 of 100\n... and 4 more";
-        assert!(told.starts_with(expected), "{told}");
+        assert!(output.starts_with(expected), "{output}");
     }
 
     #[test]
     fn a_waiting_sidecar_shows_the_reason_and_omits_unknown_fields() {
-        let told = text(&json!({ "state": "waiting", "reason": "no token", "service": "web" }));
+        let output = text(&json!({ "state": "waiting", "reason": "no token", "service": "web" }));
         assert!(
-            told.starts_with("state        waiting\nreason       no token\nservice      web\n"),
-            "{told}"
+            output.starts_with("state        waiting\nreason       no token\nservice      web\n"),
+            "{output}"
         );
-        assert!(!told.contains("identity") && !told.contains("null"), "{told}");
+        assert!(!output.contains("identity") && !output.contains("null"), "{output}");
     }
 
     #[test]
@@ -302,20 +302,21 @@ mod tests {
 
     #[test]
     fn keyspace_usage_is_shown_only_when_keyspaces_have_data() {
-        let mut kept =
+        let mut usage =
             json!({ "values": 5, "removals": 900_000, "bytes": 150 << 20, "room_bytes": 256 << 20 });
-        let told = text(&json!({ "keyspaces": kept }));
-        assert!(told.contains("\nkeyspaces    5 values, 900000 removals, 150 of 256 MiB\n"), "{told}");
-        (kept["values"], kept["removals"]) = (0.into(), 0.into());
-        assert!(!text(&json!({ "keyspaces": kept })).contains("keyspaces"));
+        let output = text(&json!({ "keyspaces": usage }));
+        assert!(output.contains("\nkeyspaces    5 values, 900000 removals, 150 of 256 MiB\n"), "{output}");
+        (usage["values"], usage["removals"]) = (0.into(), 0.into());
+        assert!(!text(&json!({ "keyspaces": usage })).contains("keyspaces"));
         assert!(!text(&json!({ "keyspaces": null })).contains("keyspaces"));
     }
 
     #[test]
     fn a_duration_is_shown_in_its_largest_unit() {
-        for (seconds, told) in [(59, "59s"), (61, "1m"), (7_199, "1h"), (86_400, "1day"), (200_000, "2days")]
+        for (seconds, expected) in
+            [(59, "59s"), (61, "1m"), (7_199, "1h"), (86_400, "1day"), (200_000, "2days")]
         {
-            assert_eq!(format_age(seconds), told);
+            assert_eq!(format_age(seconds), expected);
         }
     }
 }

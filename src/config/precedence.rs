@@ -72,9 +72,9 @@ routes:
         let text = text.replace("\"${env:PATH}.x\"", "a.example").replace("/${env:PATH}", "${env:PATH}");
         let (bundle, _) =
             parse("test", &text, &ProcessEnvironment).unwrap_or_else(|error| panic!("{error:?}"));
-        let shown = routes_in_order(&bundle);
-        assert!(!shown.contains(&secret), "{shown}");
-        let lines: Vec<&str> = shown.lines().map(str::trim).collect();
+        let output = routes_in_order(&bundle);
+        assert!(!output.contains(&secret), "{output}");
+        let lines: Vec<&str> = output.lines().map(str::trim).collect();
         assert_eq!(lines, ["1  closed  a.example  prefix ***   ***", "2  open    *          exact /open"]);
     }
 }

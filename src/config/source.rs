@@ -122,8 +122,8 @@ mod tests {
     #[test]
     fn a_change_is_reported_once_after_the_file_is_stable() {
         let mut debounce = Debounce::new(print("old"));
-        let looks = ["old", "ne", "new", "new", "new", "old", "old"];
-        let reported: Vec<bool> = looks.iter().map(|look| debounce.observe(print(look))).collect();
+        let contents = ["old", "ne", "new", "new", "new", "old", "old"];
+        let reported: Vec<bool> = contents.iter().map(|content| debounce.observe(print(content))).collect();
         assert_eq!(reported, [false, false, false, true, false, false, true]);
     }
 

@@ -119,9 +119,9 @@ mod tests {
             r#"{"a": "\ud834\udd1e"}"#,
             r#"{"a": "\udbff\udffd\ud800\udc00"}"#,
         ] {
-            let meant: serde_json::Value = serde_json::from_str(text).unwrap();
-            let meant = meant.as_object().unwrap().values().next().unwrap().as_str().unwrap();
-            assert_eq!(value(text).as_deref(), Some(meant), "{text}");
+            let expected: serde_json::Value = serde_json::from_str(text).unwrap();
+            let expected = expected.as_object().unwrap().values().next().unwrap().as_str().unwrap();
+            assert_eq!(value(text).as_deref(), Some(expected), "{text}");
         }
     }
 

@@ -93,9 +93,9 @@ mod tests {
 
     #[test]
     fn certificate_files_are_replaced_atomically_and_leave_no_old_key() {
-        let place = std::env::temp_dir().join(format!("outrigger-kept-{}", std::process::id()));
-        let kept = CertificateDir::new(&place.join("identity"));
-        assert!(kept.read().unwrap().is_none());
+        let temp_dir = std::env::temp_dir().join(format!("outrigger-kept-{}", std::process::id()));
+        let cert_dir = CertificateDir::new(&temp_dir.join("identity"));
+        assert!(cert_dir.read().unwrap().is_none());
         let files = |text: &str| {
             let part = |name: &str| format!("{name} {text}").into_bytes();
             PemFiles {
@@ -107,17 +107,17 @@ mod tests {
             }
         };
         for text in ["first", "second", "third"] {
-            kept.write(&files(text)).unwrap();
-            assert!(kept.read().unwrap() == Some(files(text)));
+            cert_dir.write(&files(text)).unwrap();
+            assert!(cert_dir.read().unwrap() == Some(files(text)));
         }
-        let mut names: Vec<_> = fs::read_dir(place.join("identity"))
+        let mut names: Vec<_> = fs::read_dir(temp_dir.join("identity"))
             .unwrap()
             .map(|entry| entry.unwrap().file_name().into_string().unwrap())
             .collect();
         names.sort();
         assert_eq!(names, ["current", "set-3"]);
-        let key = fs::metadata(place.join("identity/current/tls.key")).unwrap();
+        let key = fs::metadata(temp_dir.join("identity/current/tls.key")).unwrap();
         assert_eq!(key.permissions().mode() & 0o777, 0o600);
-        fs::remove_dir_all(place).unwrap();
+        fs::remove_dir_all(temp_dir).unwrap();
     }
 }

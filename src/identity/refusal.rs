@@ -170,33 +170,36 @@ mod tests {
 
     #[test]
     fn a_refusal_by_the_peer_is_classified_by_its_tls_alert() {
-        let told =
+        let classify_alert =
             |alert| refusal_by_peer(&io::Error::new(io::ErrorKind::InvalidData, Error::AlertReceived(alert)));
-        assert_eq!(told(AlertDescription::CertificateExpired), Some("tls_own_certificate_expired"));
-        assert_eq!(told(AlertDescription::CertificateRevoked), Some("tls_own_certificate_revoked"));
-        assert_eq!(told(AlertDescription::CertificateRequired), Some("tls_own_certificate_missing"));
-        assert_eq!(told(AlertDescription::UnknownCA), Some("tls_own_issuer_unknown"));
-        assert_eq!(told(AlertDescription::HandshakeFailure), Some("tls_refused_by_peer"));
+        assert_eq!(classify_alert(AlertDescription::CertificateExpired), Some("tls_own_certificate_expired"));
+        assert_eq!(classify_alert(AlertDescription::CertificateRevoked), Some("tls_own_certificate_revoked"));
+        assert_eq!(
+            classify_alert(AlertDescription::CertificateRequired),
+            Some("tls_own_certificate_missing")
+        );
+        assert_eq!(classify_alert(AlertDescription::UnknownCA), Some("tls_own_issuer_unknown"));
+        assert_eq!(classify_alert(AlertDescription::HandshakeFailure), Some("tls_refused_by_peer"));
         assert_eq!(refusal_by_peer(&io::Error::from(io::ErrorKind::ConnectionReset)), None);
     }
 
     #[test]
     fn only_a_certificate_alert_proves_that_no_request_was_processed() {
-        let told = |alert| {
+        let classify_alert = |alert| {
             certificate_refusal_by_peer(&io::Error::new(
                 io::ErrorKind::InvalidData,
                 Error::AlertReceived(alert),
             ))
         };
-        assert_eq!(told(AlertDescription::CertificateExpired), Some("tls_own_certificate_expired"));
-        assert_eq!(told(AlertDescription::BadCertificate), Some("tls_refused_by_peer"));
+        assert_eq!(classify_alert(AlertDescription::CertificateExpired), Some("tls_own_certificate_expired"));
+        assert_eq!(classify_alert(AlertDescription::BadCertificate), Some("tls_refused_by_peer"));
         for later in [
             AlertDescription::InternalError,
             AlertDescription::BadRecordMac,
             AlertDescription::DecodeError,
             AlertDescription::UnexpectedMessage,
         ] {
-            assert_eq!(told(later), None, "{later:?}");
+            assert_eq!(classify_alert(later), None, "{later:?}");
         }
     }
 }

@@ -82,8 +82,8 @@ fn each_bad_certificate_is_refused_for_its_own_reason() {
         ),
         ("authority", LeafParams { is_ca: true, ..good() }, Some(TlsRefusal::WrongUsage)),
     ];
-    for (name, asked, expected) in cases {
-        assert_eq!(refusal(&ours, &ours.issue(&asked), b"", Purpose::Client), expected, "{name}");
+    for (name, leaf_params, expected) in cases {
+        assert_eq!(refusal(&ours, &ours.issue(&leaf_params), b"", Purpose::Client), expected, "{name}");
     }
     let foreign = theirs.issue(&good());
     assert_eq!(refusal(&ours, &foreign, b"", Purpose::Client), Some(TlsRefusal::UnknownIssuer));
@@ -128,7 +128,7 @@ fn mismatched_files_are_rejected_with_the_reason() {
     let good = ours.issue(&LeafParams::good(WEB));
     let other = ours.issue(&LeafParams::good(WEB));
     let cut = |text: &[u8]| text[..text.len() / 2].to_vec();
-    let said = |files: PemFiles| read(&files).unwrap_err().to_string();
+    let read_error = |files: PemFiles| read(&files).unwrap_err().to_string();
     let cases = [
         (PemFiles { key: other.key.clone(), ..good.clone() }, "does not match the certificate"),
         (PemFiles { key: b"nonsense".to_vec(), ..good.clone() }, "no usable private key"),
@@ -146,21 +146,21 @@ fn mismatched_files_are_rejected_with_the_reason() {
         ),
     ];
     for (files, expected) in cases {
-        let said = said(files);
-        assert!(said.contains(expected), "{said:?} does not contain {expected:?}");
+        let message = read_error(files);
+        assert!(message.contains(expected), "{message:?} does not contain {expected:?}");
     }
     let many = good.roots.repeat(65);
-    assert!(said(PemFiles { roots: many, ..good.clone() }).contains("more than 64"));
+    assert!(read_error(PemFiles { roots: many, ..good.clone() }).contains("more than 64"));
 }
 
 #[test]
 fn the_private_key_is_not_in_debug_output() {
     let files = Authority::new("ours").issue(&LeafParams::good(WEB));
-    let shown = format!("{files:?} {:?}", read(&files).unwrap());
-    assert!(!shown.contains("PRIVATE"), "{shown}");
+    let output = format!("{files:?} {:?}", read(&files).unwrap());
+    assert!(!output.contains("PRIVATE"), "{output}");
     let key = String::from_utf8(files.key).unwrap();
     let secret = key.lines().nth(1).unwrap();
-    assert!(!shown.contains(secret), "{shown}");
+    assert!(!output.contains(secret), "{output}");
 }
 
 #[test]
@@ -194,14 +194,14 @@ fn a_crl_that_revokes_the_own_certificate_still_applies_to_peers() {
     let ours = Authority::new("ours");
     let mesh = MeshTls::new(read(&ours.issue(&LeafParams::good(WEB))).unwrap(), TlsVersion::V13).unwrap();
     let other = ours.issue(&LeafParams::good(SHOP));
-    let shown: Vec<_> = CertificateDer::pem_slice_iter(&other.chain).map(Result::unwrap).collect();
-    assert!(mesh.accepts_client(&shown, now()) && !mesh.accepts_client(&shown, now() + 2 * HOUR));
+    let presented: Vec<_> = CertificateDer::pem_slice_iter(&other.chain).map(Result::unwrap).collect();
+    assert!(mesh.accepts_client(&presented, now()) && !mesh.accepts_client(&presented, now() + 2 * HOUR));
     assert!(!mesh.accepts_client(&[], now()));
     // Both have the serial number 7.
     let files = PemFiles { crls: ours.revoke(7), ..ours.issue(&LeafParams::good(WEB)) };
     assert!(matches!(read(&files), Err(MaterialError::NoLongerValid(_))));
     assert!(mesh.replace_trust(NewTrust::read(&files, &domain()).unwrap()));
-    assert!(!mesh.accepts_client(&shown, now()));
+    assert!(!mesh.accepts_client(&presented, now()));
     assert_eq!(mesh.material().leaf.info.id, web());
 }
 

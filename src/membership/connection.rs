@@ -309,14 +309,14 @@ mod tests {
     #[tokio::test]
     async fn an_unauthenticated_peer_cannot_send_a_large_message() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let mut stranger = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
+        let mut client = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
         let (stream, _) = listener.accept().await.unwrap();
-        stranger.write_all(&[0; 16]).await.unwrap();
+        client.write_all(&[0; 16]).await.unwrap();
         let mut session = line().accept(Stream::Tcp(stream)).await.unwrap();
         // No data follows, so the announced length must not be allocated.
-        stranger.write_all(&(MAX_FIRST_MESSAGE + 1).to_be_bytes()).await.unwrap();
-        let asked = timeout(SESSION_TIMEOUT, session.recv_request(&ring())).await.unwrap();
-        assert!(matches!(asked, Err(CallError::Decrypt(DropReason::Size))), "{asked:?}");
+        client.write_all(&(MAX_FIRST_MESSAGE + 1).to_be_bytes()).await.unwrap();
+        let received = timeout(SESSION_TIMEOUT, session.recv_request(&ring())).await.unwrap();
+        assert!(matches!(received, Err(CallError::Decrypt(DropReason::Size))), "{received:?}");
     }
 
     #[tokio::test]
@@ -333,12 +333,12 @@ mod tests {
         assert!(matches!(caller.request(&large, &ring).await, Err(CallError::Protocol)));
         for request in [long(MAX_FIRST_MESSAGE as usize / 2), large] {
             let replied = async {
-                let asked = called.recv_request(&ring).await.unwrap();
+                let received = called.recv_request(&ring).await.unwrap();
                 called.reply(&SyncReply::Done, &ring).await.unwrap();
-                asked
+                received
             };
-            let (answer, asked) = tokio::join!(caller.request(&request, &ring), replied);
-            assert_eq!((answer.unwrap(), asked), (SyncReply::Done, Some(request)));
+            let (answer, received) = tokio::join!(caller.request(&request, &ring), replied);
+            assert_eq!((answer.unwrap(), received), (SyncReply::Done, Some(request)));
         }
     }
 

@@ -75,8 +75,8 @@ mod tests {
     fn driven() -> (Handle, DriverParts) {
         let (view, seen) = watch::channel(Arc::default());
         let (keys, known) = watch::channel(Arc::default());
-        let (asking, commands) = mpsc::channel(1);
-        (Handle::new(seen, known, asking), DriverParts { view, keys, commands })
+        let (commands_tx, commands) = mpsc::channel(1);
+        (Handle::new(seen, known, commands_tx), DriverParts { view, keys, commands })
     }
 
     #[test]
@@ -93,22 +93,22 @@ mod tests {
     #[tokio::test]
     async fn a_keyring_command_returns_its_outcome() {
         let (handle, mut driver) = driven();
-        let asked = tokio::spawn(async move { handle.keyring(KeyringCommand::Use(GossipKeyId(5))).await });
+        let pending = tokio::spawn(async move { handle.keyring(KeyringCommand::Use(GossipKeyId(5))).await });
         let (command, reply) = driver.commands.recv().await.unwrap();
         assert_eq!(command, KeyringCommand::Use(GossipKeyId(5)));
         reply.send(Err(KeyringError::Unknown(GossipKeyId(5)))).unwrap();
-        assert_eq!(asked.await.unwrap(), Err(KeyringError::Unknown(GossipKeyId(5))));
+        assert_eq!(pending.await.unwrap(), Err(KeyringError::Unknown(GossipKeyId(5))));
     }
 
     #[tokio::test]
     async fn keyring_commands_fail_with_shutting_down_after_the_driver_ends() {
         let (handle, mut driver) = driven();
         let waiting = handle.clone();
-        let asked =
+        let pending =
             tokio::spawn(async move { waiting.keyring(KeyringCommand::Remove(GossipKeyId(1))).await });
         drop(driver.commands.recv().await);
         assert_eq!(
-            asked.await.unwrap(),
+            pending.await.unwrap(),
             Err(KeyringError::ShuttingDown),
             "an in-flight command must fail when the driver drops it"
         );

@@ -210,8 +210,8 @@ mod tests {
 
     #[tokio::test]
     async fn the_second_address_is_used_if_the_first_refuses() {
-        let (gone, first) = listener("127.0.0.1:0").await;
-        drop(gone);
+        let (closed, first) = listener("127.0.0.1:0").await;
+        drop(closed);
         let (two, second) = listener("127.0.0.2:0").await;
         let (dialed, accepted) = tokio::join!(dial_happy_eyeballs(&first, &second, LIMIT), two.accept());
         assert!(dialed.is_ok() && accepted.is_ok());
@@ -249,8 +249,8 @@ mod tests {
 
     #[tokio::test]
     async fn a_refused_connection_reports_its_cause() {
-        let (gone, first) = listener("127.0.0.1:0").await;
-        drop(gone);
+        let (closed, first) = listener("127.0.0.1:0").await;
+        drop(closed);
         let Err(DialError::Refused(error)) = dial(&first, LIMIT).await else {
             panic!("the connection must be refused")
         };

@@ -139,17 +139,17 @@ mod tests {
     #[test]
     fn sock_diag_finds_whether_an_address_has_a_listener() {
         let Ok(owners) = SockDiag::new() else { return };
-        for place in ["127.0.0.1:0", "[::1]:0", "0.0.0.0:0", "[::]:0"] {
-            let Ok(listener) = TcpListener::bind(place) else { continue };
+        for bind_address in ["127.0.0.1:0", "[::1]:0", "0.0.0.0:0", "[::]:0"] {
+            let Ok(listener) = TcpListener::bind(bind_address) else { continue };
             let mut address = listener.local_addr().unwrap();
             if address.ip().is_unspecified() {
                 address.set_ip(IpAddr::V4(Ipv4Addr::LOCALHOST));
             }
             // Some sandboxes do not respond.
-            let Some(parse_listening) = owners.has_listener(address) else { return };
-            assert!(parse_listening, "{place}");
+            let Some(is_listening) = owners.has_listener(address) else { return };
+            assert!(is_listening, "{bind_address}");
             drop(listener);
-            assert_eq!(owners.has_listener(address), Some(false), "{place}");
+            assert_eq!(owners.has_listener(address), Some(false), "{bind_address}");
         }
     }
 }

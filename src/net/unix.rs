@@ -169,7 +169,7 @@ mod tests {
         let folder = Folder::new();
         drop(UnixListener::bind(folder.socket()).unwrap());
         assert!(folder.socket().exists());
-        let (_listener, _place) = bind_unix(&folder.socket()).unwrap();
+        let (_listener, _socket_file) = bind_unix(&folder.socket()).unwrap();
         assert!(UnixStream::connect(folder.socket()).is_ok());
     }
 
@@ -202,7 +202,7 @@ mod tests {
         let folder = Folder::new();
         let (_listener, socket_file) = bind_unix(&folder.socket()).unwrap();
         fs::rename(folder.socket(), folder.0.join("moved")).unwrap();
-        let (_successor, _its_place) = bind_unix(&folder.socket()).unwrap();
+        let (_successor, _successor_file) = bind_unix(&folder.socket()).unwrap();
         drop(socket_file);
         assert!(folder.socket().exists());
     }

@@ -38,10 +38,10 @@ mod tests {
     #[test]
     fn the_bucket_allows_a_burst_and_then_limits_to_the_rate() {
         let at = |seconds: u64| Mono::from_nanos(seconds * 1_000_000_000);
-        let mut pace = TokenBucket::new(2, 3, at(0));
-        let taken = |pace: &mut TokenBucket, now| (0..10).filter(|_| pace.take(now)).count();
-        assert_eq!(taken(&mut pace, at(0)), 3);
-        assert_eq!(taken(&mut pace, at(1)), 2);
-        assert_eq!(taken(&mut pace, at(100)), 3, "unused tokens must be capped at the burst size");
+        let mut bucket = TokenBucket::new(2, 3, at(0));
+        let taken = |bucket: &mut TokenBucket, now| (0..10).filter(|_| bucket.take(now)).count();
+        assert_eq!(taken(&mut bucket, at(0)), 3);
+        assert_eq!(taken(&mut bucket, at(1)), 2);
+        assert_eq!(taken(&mut bucket, at(100)), 3, "unused tokens must be capped at the burst size");
     }
 }

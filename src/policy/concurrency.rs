@@ -119,14 +119,14 @@ mod tests {
 
     /// An application that processes this many requests at once and queues the others.
     struct Application {
-        places: f64,
+        capacity: f64,
         latency: f64,
     }
 
     impl Application {
         fn window(&self, in_flight: f64, rng: &mut fastrand::Rng) -> Window {
             let noise = 0.9 + 0.2 * rng.f64();
-            let latency = self.latency * (in_flight / self.places).max(1.0) * noise;
+            let latency = self.latency * (in_flight / self.capacity).max(1.0) * noise;
             Window { latency: Duration::from_secs_f64(latency), in_flight: in_flight as u32 }
         }
     }
@@ -136,17 +136,17 @@ mod tests {
         for seed in 0..200 {
             let mut rng = fastrand::Rng::with_seed(seed);
             let application =
-                Application { places: f64::from(rng.u32(20..200)), latency: 0.001 + 0.1 * rng.f64() };
+                Application { capacity: f64::from(rng.u32(20..200)), latency: 0.001 + 0.1 * rng.f64() };
             let mut learned = Gradient2::new(&PARAMS);
             // Low traffic, so that the normal latency is learned.
             for _ in 0..120 {
-                let quiet = application.places * (0.3 + 0.4 * rng.f64());
+                let quiet = application.capacity * (0.3 + 0.4 * rng.f64());
                 learned.update(&PARAMS, application.window(quiet, &mut rng));
             }
             let mut worst: f64 = 0.0;
             for step in 0..120 {
                 // Ten times as many requests as the application can handle; the limit admits some of them.
-                let in_flight = f64::from(learned.limit()).min(application.places * 10.0);
+                let in_flight = f64::from(learned.limit()).min(application.capacity * 10.0);
                 let window = application.window(in_flight, &mut rng);
                 learned.update(&PARAMS, window);
                 if step >= 60 {
@@ -155,9 +155,9 @@ mod tests {
             }
             let limit = f64::from(learned.limit());
             assert!(
-                limit >= application.places * 0.8,
+                limit >= application.capacity * 0.8,
                 "seed {seed}: limit {limit} is below 80% of capacity {}",
-                application.places
+                application.capacity
             );
             assert!(worst <= 4.0, "seed {seed}: latency is {worst} times the baseline");
         }

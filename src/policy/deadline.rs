@@ -82,8 +82,8 @@ mod tests {
     fn a_grpc_timeout_round_trips_and_is_never_rounded_up() {
         for millis in [0, 1, 999, 99_999_999, 100_000_000, 12_345_678_901] {
             let read = parse_grpc_timeout(grpc_timeout(millis).as_bytes()).unwrap();
-            let meant = Duration::from_millis(millis);
-            assert!(read <= meant && meant - read < Duration::from_secs(1), "{millis}");
+            let expected = Duration::from_millis(millis);
+            assert!(read <= expected && expected - read < Duration::from_secs(1), "{millis}");
         }
     }
 }

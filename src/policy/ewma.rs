@@ -218,8 +218,9 @@ mod tests {
     #[test]
     fn the_retry_after_penalty_is_capped_at_five_minutes() {
         let ewma = PeakEwma::default();
-        let asking = Sample { retry_after: Some(Duration::from_secs(3600)), ..sample(Outcome::Throttled, 1) };
-        ewma.observe(&asking, at(0));
+        let throttled =
+            Sample { retry_after: Some(Duration::from_secs(3600)), ..sample(Outcome::Throttled, 1) };
+        ewma.observe(&throttled, at(0));
         assert!((millis(&ewma, at(0)) - 300_000.0).abs() < 100.0);
     }
 

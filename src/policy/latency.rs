@@ -110,10 +110,10 @@ mod tests {
             samples.sort_unstable();
             for percent in [50_u8, 90, 99] {
                 let exact = samples[(500 * usize::from(percent)).div_ceil(100) - 1];
-                let shown = latencies.percentile(percent, at(1)).unwrap().as_micros() as u64;
+                let estimate = latencies.percentile(percent, at(1)).unwrap().as_micros() as u64;
                 assert!(
-                    shown >= exact && shown <= exact * 5 / 4 + 2,
-                    "seed {seed}: percentile estimate {shown}, exact value {exact}"
+                    estimate >= exact && estimate <= exact * 5 / 4 + 2,
+                    "seed {seed}: percentile estimate {estimate}, exact value {exact}"
                 );
             }
         }

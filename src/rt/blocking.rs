@@ -27,11 +27,11 @@ mod tests {
         let (begun, begins) = tokio::sync::oneshot::channel();
         runtime.spawn(async move {
             // The other task has to run before this work can end.
-            let came = run_blocking(|| {
+            let received = run_blocking(|| {
                 let _ = begun.send(());
                 receiver.recv_timeout(Duration::from_secs(30))
             });
-            came.unwrap();
+            received.unwrap();
         });
         runtime
             .block_on(runtime.spawn(async move {

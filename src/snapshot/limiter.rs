@@ -210,12 +210,12 @@ mod tests {
         for number in 0..MOST {
             assert!(limiter.check_key(key(number), now).is_ok());
         }
-        let mut let_in = 0;
+        let mut allowed = 0;
         for number in MOST..MOST * 100 {
-            let_in += u32::from(limiter.check_key(key(number), now).is_ok());
+            allowed += u32::from(limiter.check_key(key(number), now).is_ok());
         }
         assert_eq!(limiter.keys(), 1_000);
-        assert_eq!(let_in, 2, "keys over the limit must share one bucket with a burst of two");
+        assert_eq!(allowed, 2, "keys over the limit must share one bucket with a burst of two");
         for number in 0..MOST {
             assert!(
                 limiter.check_key(key(number), now).is_ok(),

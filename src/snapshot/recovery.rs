@@ -85,9 +85,9 @@ impl EndpointRecovery {
 mod tests {
     use super::*;
 
-    const WELL: HealthView = HealthView { is_healthy: true, is_suspected: false, in_panic: false };
-    const SICK: HealthView = HealthView { is_healthy: false, ..WELL };
-    const SUSPECTED: HealthView = HealthView { is_suspected: true, ..WELL };
+    const HEALTHY: HealthView = HealthView { is_healthy: true, is_suspected: false, in_panic: false };
+    const UNHEALTHY: HealthView = HealthView { is_healthy: false, ..HEALTHY };
+    const SUSPECTED: HealthView = HealthView { is_suspected: true, ..HEALTHY };
     const RECOVERY: Duration = Duration::from_secs(10);
 
     /// Result for each of `thoughts`, a second apart.
@@ -102,46 +102,56 @@ mod tests {
 
     #[test]
     fn each_recovery_of_an_endpoint_is_reported_once() {
-        let absence = EndpointRecovery::default();
-        let said = has_recovered(&absence, &[WELL, WELL, SICK, SICK, WELL, WELL, SICK, WELL]);
-        assert_eq!(said, [false, false, false, false, true, false, false, true]);
+        let recovery = EndpointRecovery::default();
+        let reports = has_recovered(
+            &recovery,
+            &[HEALTHY, HEALTHY, UNHEALTHY, UNHEALTHY, HEALTHY, HEALTHY, UNHEALTHY, HEALTHY],
+        );
+        assert_eq!(reports, [false, false, false, false, true, false, false, true]);
     }
 
     #[test]
     fn becoming_healthy_for_the_first_time_is_not_a_recovery() {
-        let absence = EndpointRecovery::default();
-        assert_eq!(has_recovered(&absence, &[SICK, SICK]), [false; 2]);
-        assert!(absence.is_new());
-        assert_eq!(has_recovered(&absence, &[WELL]), [false]);
-        assert!(!absence.is_new());
+        let recovery = EndpointRecovery::default();
+        assert_eq!(has_recovered(&recovery, &[UNHEALTHY, UNHEALTHY]), [false; 2]);
+        assert!(recovery.is_new());
+        assert_eq!(has_recovered(&recovery, &[HEALTHY]), [false]);
+        assert!(!recovery.is_new());
     }
 
     #[test]
     fn an_excluded_endpoint_recovers_when_it_becomes_healthy() {
-        let absence = EndpointRecovery::default();
-        absence.mark_excluded();
-        assert_eq!(has_recovered(&absence, &[SICK, SICK, WELL, WELL]), [false, false, true, false]);
+        let recovery = EndpointRecovery::default();
+        recovery.mark_excluded();
+        assert_eq!(
+            has_recovered(&recovery, &[UNHEALTHY, UNHEALTHY, HEALTHY, HEALTHY]),
+            [false, false, true, false]
+        );
     }
 
     #[test]
     fn an_endpoint_that_becomes_healthy_during_panic_mode_reports_no_recovery() {
-        let absence = EndpointRecovery::default();
+        let recovery = EndpointRecovery::default();
         let in_panic = |health| HealthView { in_panic: true, ..health };
-        assert_eq!(has_recovered(&absence, &[WELL, in_panic(SICK), WELL]), [false; 3]);
-        absence.mark_excluded();
-        assert_eq!(has_recovered(&absence, &[in_panic(WELL), WELL]), [false; 2]);
+        assert_eq!(has_recovered(&recovery, &[HEALTHY, in_panic(UNHEALTHY), HEALTHY]), [false; 3]);
+        recovery.mark_excluded();
+        assert_eq!(has_recovered(&recovery, &[in_panic(HEALTHY), HEALTHY]), [false; 2]);
         // Panic mode ends while it is still unhealthy.
-        assert_eq!(has_recovered(&absence, &[in_panic(SICK), SICK, WELL]), [false, false, true]);
+        assert_eq!(
+            has_recovered(&recovery, &[in_panic(UNHEALTHY), UNHEALTHY, HEALTHY]),
+            [false, false, true]
+        );
     }
 
     #[test]
     fn a_suspected_endpoint_warms_up_only_if_suspected_for_a_whole_slow_start_window() {
-        let absence = EndpointRecovery::default();
-        let for_seconds = |seconds| [vec![WELL], vec![SUSPECTED; seconds], vec![WELL, WELL]].concat();
-        assert_eq!(has_recovered(&absence, &for_seconds(1)), [false; 4]);
-        assert_eq!(has_recovered(&absence, &for_seconds(9)), [false; 12]);
-        let said = has_recovered(&absence, &for_seconds(10));
-        assert_eq!(said.iter().filter(|recovered| **recovered).count(), 1);
-        assert!(said[11], "{said:?}");
+        let recovery = EndpointRecovery::default();
+        let for_seconds =
+            |seconds| [vec![HEALTHY], vec![SUSPECTED; seconds], vec![HEALTHY, HEALTHY]].concat();
+        assert_eq!(has_recovered(&recovery, &for_seconds(1)), [false; 4]);
+        assert_eq!(has_recovered(&recovery, &for_seconds(9)), [false; 12]);
+        let reports = has_recovered(&recovery, &for_seconds(10));
+        assert_eq!(reports.iter().filter(|recovered| **recovered).count(), 1);
+        assert!(reports[11], "{reports:?}");
     }
 }

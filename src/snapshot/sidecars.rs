@@ -191,23 +191,23 @@ mod tests {
     fn the_accepted_ports_of_a_sidecar_expire_after_the_ttl() {
         let (live, now) = (SidecarLive::default(), Mono::from_nanos(5_000_000_000));
         assert_eq!(live.accepted_ports(now), None);
-        for said in [
+        for ports in [
             AcceptedPorts::Nothing,
             AcceptedPorts::Ports { application: Some(65535), other_ports: true },
             AcceptedPorts::Ports { application: Some(1), other_ports: false },
             AcceptedPorts::Ports { application: None, other_ports: false },
         ] {
-            live.record_response(said, now);
-            assert_eq!(live.accepted_ports(now.after(RESPONSE_TTL)), Some(said));
+            live.record_response(ports, now);
+            assert_eq!(live.accepted_ports(now.after(RESPONSE_TTL)), Some(ports));
             assert_eq!(live.accepted_ports(now.after(RESPONSE_TTL + Duration::from_millis(1))), None);
         }
     }
 
     #[test]
     fn without_other_ports_only_the_application_port_is_accepted() {
-        let said = |other_ports| AcceptedPorts::Ports { application: Some(8080), other_ports };
-        assert!(said(true).accepts(5432) && said(false).accepts(8080));
-        assert!(!said(false).accepts(5432) && !AcceptedPorts::Nothing.accepts(8080));
+        let ports = |other_ports| AcceptedPorts::Ports { application: Some(8080), other_ports };
+        assert!(ports(true).accepts(5432) && ports(false).accepts(8080));
+        assert!(!ports(false).accepts(5432) && !AcceptedPorts::Nothing.accepts(8080));
     }
 
     #[test]

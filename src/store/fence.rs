@@ -175,8 +175,9 @@ mod tests {
 
     #[test]
     fn only_senders_of_the_same_epoch_are_admitted() {
-        let heard = at(SECOND).admit(at(SECOND).encode_as_replica(&7_u8), SenderPolicy::SameEpoch).unwrap();
-        assert_eq!(heard[..], [7]);
+        let admitted =
+            at(SECOND).admit(at(SECOND).encode_as_replica(&7_u8), SenderPolicy::SameEpoch).unwrap();
+        assert_eq!(admitted[..], [7]);
         for other in [at(FIRST), at(StoreId(9 << 16)), Fence::new(None, None)] {
             assert!(status(&at(SECOND), other.encode_as_replica(&7_u8), SenderPolicy::SameEpoch).is_some());
             assert!(status(&other, at(SECOND).encode_as_replica(&7_u8), SenderPolicy::SameEpoch).is_some());
@@ -200,11 +201,11 @@ mod tests {
 
     #[test]
     fn a_node_without_a_store_is_admitted_only_as_a_client_and_serves_no_requests() {
-        let asker = Fence::new(None, None);
-        assert_eq!(status(&at(FIRST), asker.encode_as_client(&7_u8), SenderPolicy::AllowUnknown), None);
-        assert_eq!(status(&at(FIRST), asker.encode_as_client(&7_u8), SenderPolicy::SameEpoch), Some(409));
+        let client = Fence::new(None, None);
+        assert_eq!(status(&at(FIRST), client.encode_as_client(&7_u8), SenderPolicy::AllowUnknown), None);
+        assert_eq!(status(&at(FIRST), client.encode_as_client(&7_u8), SenderPolicy::SameEpoch), Some(409));
         // A node without a store does not serve such requests either.
-        assert_eq!(status(&asker, asker.encode_as_client(&7_u8), SenderPolicy::AllowUnknown), Some(503));
+        assert_eq!(status(&client, client.encode_as_client(&7_u8), SenderPolicy::AllowUnknown), Some(503));
     }
 
     #[test]

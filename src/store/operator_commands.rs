@@ -16,7 +16,7 @@ use super::{
     protocol::{
         self, CommandOutcome, OPERATOR_REQUEST, OperatorRequest, OperatorResponse, StoreMember, StoreReply,
     },
-    raft::{Node, Status},
+    raft::{Node, ReplicaStatus},
     voters::{self, RemovalReason},
 };
 use crate::peer::rpc::Call;
@@ -230,7 +230,7 @@ pub(super) fn is_change(call: &Call) -> bool {
         && !matches!(protocol::read(&call.body), Some(OperatorRequest::Members))
 }
 
-fn entry(status: &Status, id: u64) -> NodeEntry {
+fn entry(status: &ReplicaStatus, id: u64) -> NodeEntry {
     let (follower, _) = status.follower(id);
     NodeEntry {
         is_reachable: follower.since_ack.is_some_and(|age| age < MAX_ACK_AGE),

@@ -12,7 +12,7 @@ use super::{
     files::ReadmittedState,
     format_id,
     protocol::{self, READMIT, StoreReply},
-    raft::{LeadershipCheck, Node, Status},
+    raft::{LeadershipCheck, Node, ReplicaStatus},
     voters::{self, RemovalReason},
 };
 use crate::peer::rpc::{Call, Refusal};
@@ -158,7 +158,7 @@ async fn readmit(
 
 /// Removes `id` from the members. Only the other voters decide this, because the server does not respond to Raft
 /// messages.
-async fn remove_member(node: &Node, status: &Status, id: u64) -> Result<(), String> {
+async fn remove_member(node: &Node, status: &ReplicaStatus, id: u64) -> Result<(), String> {
     let since_ack = |id: u64| status.follower(id).0.since_ack;
     let is_active = |id: u64| since_ack(id).is_some_and(|ago| ago < MAX_ACK_AGE);
     if id == status.id || is_active(id) {

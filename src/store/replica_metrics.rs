@@ -7,7 +7,7 @@ use tokio::time::{MissedTickBehavior, interval};
 use super::{
     Role,
     metrics::OlderKeys,
-    raft::{Node, Status},
+    raft::{Node, ReplicaStatus},
 };
 use crate::{rt::clock, telemetry::metrics::ReplicaState, types::Mono};
 
@@ -80,7 +80,7 @@ const STARTUP_SAMPLES: u32 = 5;
 
 impl QuorumLogState {
     /// Logs when the quorum is lost and when it is back.
-    fn log_quorum_change(&mut self, has_quorum: Option<bool>, status: &Status) {
+    fn log_quorum_change(&mut self, has_quorum: Option<bool>, status: &ReplicaStatus) {
         let Some(has_quorum) = has_quorum.filter(|value| self.has_quorum != Some(*value)) else {
             self.samples = 0;
             return;

@@ -110,9 +110,9 @@ mod tests {
         put(&first, Table::Meta, "vote", b"");
         let second = Arc::new(of(2, &[1], Plain::Accepted));
         put(&*second, Table::Log, "q000", b"changed");
-        let mut gone = Batch::default();
-        gone.delete(Table::Log, *b"q001");
-        second.apply(gone, Durability::Durable).unwrap();
+        let mut deletion = Batch::default();
+        deletion.delete(Table::Log, *b"q001");
+        second.apply(deletion, Durability::Durable).unwrap();
 
         let meters = Arc::new(StoreMeters::default());
         assert_eq!(meters.older_keys(), None);

@@ -16,7 +16,7 @@ use super::{
         ClusterState, Liveness, MembershipChange, MembershipStep, NodeState, Thresholds, VoterTarget, decide,
     },
     format_id,
-    raft::{Node, Status},
+    raft::{Node, ReplicaStatus},
     writers::ServerPermissions,
 };
 use crate::{rt::clock, types::Mono};
@@ -67,7 +67,7 @@ impl Voters {
         }
     }
 
-    fn cluster_state(&mut self, status: &Status, now: Mono) -> ClusterState {
+    fn cluster_state(&mut self, status: &ReplicaStatus, now: Mono) -> ClusterState {
         let leader_since = *self.leader_since.get_or_insert(now);
         let own = self.store.inner.own_id;
         let peers = Arc::clone(&self.store.inner.peers.borrow());
@@ -90,7 +90,7 @@ impl Voters {
         }
     }
 
-    fn node_state(&mut self, peer: &Peer, is_replica: bool, status: &Status, now: Mono) -> NodeState {
+    fn node_state(&mut self, peer: &Peer, is_replica: bool, status: &ReplicaStatus, now: Mono) -> NodeState {
         let (follower, lag) = status.follower(peer.id);
         let is_own = peer.id == self.store.inner.own_id;
         let is_stable = peer.state == PeerState::Alive && (!is_replica || is_own || lag <= MAX_LAG);

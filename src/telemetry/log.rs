@@ -187,12 +187,12 @@ mod tests {
     }
 
     fn logged(format: LogFormat, act: impl FnOnce(&LogHandle)) -> String {
-        let kept = CapturedLog::default();
-        let sink = kept.clone();
+        let captured = CapturedLog::default();
+        let sink = captured.clone();
         let params = LogParams { level: "info".into(), format };
         let (subscriber, handle) = build(&params, move || sink.clone()).unwrap();
         with_default(subscriber, || act(&handle));
-        String::from_utf8(kept.0.lock().unwrap().clone()).unwrap()
+        String::from_utf8(captured.0.lock().unwrap().clone()).unwrap()
     }
 
     #[test]

@@ -97,9 +97,9 @@ mod tests {
         let too_long = [b'x'; 129];
         let cases: [&[&[u8]]; 7] =
             [&[], &[b""], &[&too_long], &[b"two words"], &[b"caf\xe9"], &[b"tab\t"], &[b"a", b"b"]];
-        for came in cases {
-            let (made, headers) = ensured(came);
-            assert!(matches!(made, RequestId::Generated(_)), "{came:?}");
+        for incoming in cases {
+            let (made, headers) = ensured(incoming);
+            assert!(matches!(made, RequestId::Generated(_)), "{incoming:?}");
             assert_eq!(headers.get_all(REQUEST_ID).iter().count(), 1);
             assert_eq!(headers[REQUEST_ID].as_bytes(), made.as_bytes());
         }

@@ -34,12 +34,12 @@ mod tests {
 
     #[test]
     fn unknown_features_of_a_later_release_are_ignored() {
-        let told = |text: &str| Feature::from_tags(&Tags::new([(FEATURES.to_owned(), text.to_owned())]));
+        let parse = |text: &str| Feature::from_tags(&Tags::new([(FEATURES.to_owned(), text.to_owned())]));
         assert_eq!(
-            told(&format!("of-tomorrow {}", Feature::known())),
+            parse(&format!("of-tomorrow {}", Feature::known())),
             [Feature::StoreLimits, Feature::ShortBallots]
         );
-        assert_eq!(told(""), []);
+        assert_eq!(parse(""), []);
         assert_eq!(Feature::from_tags(&Tags::default()), []);
     }
 }

@@ -161,7 +161,7 @@ mod tests {
         for (index, flag) in Flag::ALL.iter().enumerate() {
             assert_eq!(*flag as usize, index);
         }
-        let words: std::collections::HashSet<_> = Flag::ALL.iter().map(|flag| flag.as_str()).collect();
-        assert_eq!(words.len(), Flag::ALL.len());
+        let labels: std::collections::HashSet<_> = Flag::ALL.iter().map(|flag| flag.as_str()).collect();
+        assert_eq!(labels.len(), Flag::ALL.len());
     }
 }

@@ -25,10 +25,10 @@ mod tests {
 
     #[test]
     fn bidi_overrides_and_invisible_characters_are_replaced() {
-        let shown = |text: &str| text.chars().map(sanitise_char).collect::<String>();
-        assert_eq!(shown("a\u{1b}[1m\u{202e}gpj\u{200b}.exe"), "a [1m\u{fffd}gpj\u{fffd}.exe");
+        let sanitised = |text: &str| text.chars().map(sanitise_char).collect::<String>();
+        assert_eq!(sanitised("a\u{1b}[1m\u{202e}gpj\u{200b}.exe"), "a [1m\u{fffd}gpj\u{fffd}.exe");
         for text in ["Zoë 東京", "👩\u{200d}🚀", "می\u{200c}خواهم"] {
-            assert_eq!(shown(text), text);
+            assert_eq!(sanitised(text), text);
         }
     }
 }

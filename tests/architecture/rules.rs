@@ -26,8 +26,8 @@ pub(crate) fn imports(files: &[SourceFile]) -> Vec<String> {
             let Some(target) = file.target(&reference) else { continue };
             let is_known = MODULES.iter().any(|(name, _)| *name == target);
             // Deep inside an inline module `super` leads less far than it seems; unknown names are no modules.
-            let is_climbing = reference.path[0] == "super" && !is_known && target != "*";
-            if target == module || allowed.contains(&target) || is_climbing {
+            let is_local_super = reference.path[0] == "super" && !is_known && target != "*";
+            if target == module || allowed.contains(&target) || is_local_super {
                 continue;
             }
             let written = reference.path.join("::");
@@ -88,12 +88,12 @@ pub(crate) fn layers(files: &[SourceFile]) -> Vec<String> {
 
 /// Files and folders with the same parent do not import each other in a circle. A parent and its children may import
 /// each other.
-pub(crate) fn circles(files: &[SourceFile]) -> Vec<String> {
+pub(crate) fn import_cycles(files: &[SourceFile]) -> Vec<String> {
     let imports = sibling_imports(files);
     let violation = |place: &String| {
-        let circle = circle_of(place, &imports)?.join(" → ");
+        let cycle = shortest_cycle(place, &imports)?.join(" → ");
         Some(format!(
-            "{place}: imports itself in a circle ({circle}); move what they share to a file of its own, or below both"
+            "{place}: imports itself in a circle ({cycle}); move what they share to a file of its own, or below both"
         ))
     };
     imports.keys().filter_map(violation).collect()
@@ -121,7 +121,7 @@ fn sibling_imports(files: &[SourceFile]) -> SiblingImports {
     }
     let mut imports = SiblingImports::new();
     for (own, path) in found {
-        let path = behind_exports(path, &modules, &exports);
+        let path = resolve_reexports(path, &modules, &exports);
         let shared = own.iter().zip(&path).take_while(|(one, other)| one == other).count();
         // The crate root has a table of its own.
         if shared == 0 || shared == own.len() || shared == path.len() || !modules.contains(&path[..=shared]) {
@@ -134,7 +134,7 @@ fn sibling_imports(files: &[SourceFile]) -> SiblingImports {
 }
 
 /// Follows a path through modules that only pass an item on, to the module that has it.
-fn behind_exports(
+fn resolve_reexports(
     mut path: Vec<String>,
     modules: &BTreeSet<Vec<String>>,
     exports: &BTreeMap<Vec<String>, Vec<String>>,
@@ -149,17 +149,17 @@ fn behind_exports(
 }
 
 /// The shortest way from `place` back to it.
-fn circle_of(place: &str, imports: &SiblingImports) -> Option<Vec<String>> {
-    let mut ways = VecDeque::from([vec![place.to_owned()]]);
+fn shortest_cycle(place: &str, imports: &SiblingImports) -> Option<Vec<String>> {
+    let mut queue = VecDeque::from([vec![place.to_owned()]]);
     let mut seen = BTreeSet::new();
-    while let Some(way) = ways.pop_front() {
-        for next in way.last().and_then(|last| imports.get(last)).into_iter().flatten() {
-            let way = [way.as_slice(), std::slice::from_ref(next)].concat();
+    while let Some(chain) = queue.pop_front() {
+        for next in chain.last().and_then(|last| imports.get(last)).into_iter().flatten() {
+            let chain = [chain.as_slice(), std::slice::from_ref(next)].concat();
             if next == place {
-                return Some(way);
+                return Some(chain);
             }
             if seen.insert(next) {
-                ways.push_back(way);
+                queue.push_back(chain);
             }
         }
     }
@@ -181,7 +181,7 @@ pub(crate) fn purity(files: &[SourceFile]) -> Vec<String> {
         for reference in file.references() {
             let impure = IMPURE_PATHS.iter().any(|path| reference.starts_with(path))
                 || IMPURE_NAMES.iter().any(|name| reference.mentions(name))
-                || draws_chance(&reference.path);
+                || uses_unseeded_rng(&reference.path);
             if impure {
                 violations.push(format!(
                     "{}:{}: `{}` in pure code; take the time (`now: Mono`), the generator or the data as an \
@@ -197,13 +197,13 @@ pub(crate) fn purity(files: &[SourceFile]) -> Vec<String> {
 }
 
 /// Time is read and chance is seeded in `rt` only.
-pub(crate) fn clocks_and_chance(files: &[SourceFile]) -> Vec<String> {
+pub(crate) fn clocks_and_randomness(files: &[SourceFile]) -> Vec<String> {
     let mut violations = Vec::new();
     for file in files.iter().filter(|file| !file.path.starts_with("src/rt/")) {
         for reference in file.references() {
             let advice = if reference.calls("Instant", "now") || reference.calls("SystemTime", "now") {
                 "only `rt` reads a clock; take `now` as an argument or ask `rt`"
-            } else if draws_chance(&reference.path) {
+            } else if uses_unseeded_rng(&reference.path) {
                 "only `rt` seeds a generator; take it as an argument"
             } else {
                 continue;
@@ -241,13 +241,13 @@ pub(crate) fn spawns(files: &[SourceFile], exceptions: &[Exception]) -> Vec<Stri
             }
         }
     }
-    violations.extend(unneeded(exceptions, |place| spawning.contains(&place)));
+    violations.extend(invalid_exceptions(exceptions, |place| spawning.contains(&place)));
     violations
 }
 
 /// A generator that seeds itself, or the global one of `fastrand`. One made from a seed is as good as an
 /// argument: the seed has to come from somewhere, and `rt` is the only place it can come from.
-fn draws_chance(path: &[String]) -> bool {
+fn uses_unseeded_rng(path: &[String]) -> bool {
     let is_function = |name: &str| name.starts_with(|first: char| first.is_ascii_lowercase());
     path.windows(2).any(|pair| {
         (pair[0] == "fastrand" && is_function(&pair[1]))
@@ -255,20 +255,22 @@ fn draws_chance(path: &[String]) -> bool {
     })
 }
 
-/// Each crate of [`FOREIGN`] is named only where it belongs.
-pub(crate) fn foreign_crates(files: &[SourceFile]) -> Vec<String> {
+/// Each crate of [`EXTERNAL_CRATES`] is named only where it belongs.
+pub(crate) fn external_crates(files: &[SourceFile]) -> Vec<String> {
     let mut violations = Vec::new();
     for file in files {
         for reference in file.references() {
-            let Some((name, homes)) = FOREIGN.iter().find(|(name, _)| reference.path[0] == *name) else {
+            let Some((name, allowed_paths)) =
+                EXTERNAL_CRATES.iter().find(|(name, _)| reference.path[0] == *name)
+            else {
                 continue;
             };
-            if !homes.iter().any(|home| file.path.starts_with(home)) {
+            if !allowed_paths.iter().any(|prefix| file.path.starts_with(prefix)) {
                 violations.push(format!(
                     "{}:{}: `{name}` belongs to {}; use what that module offers",
                     file.path,
                     reference.line,
-                    homes.join(", ")
+                    allowed_paths.join(", ")
                 ));
             }
         }
@@ -291,7 +293,7 @@ pub(crate) fn file_length(files: &[SourceFile], exceptions: &[Exception]) -> Vec
             )
         })
         .collect();
-    violations.extend(unneeded(exceptions, |place| long.iter().any(|file| file.path == place)));
+    violations.extend(invalid_exceptions(exceptions, |place| long.iter().any(|file| file.path == place)));
     violations
 }
 
@@ -312,12 +314,12 @@ pub(crate) fn function_length(files: &[SourceFile], exceptions: &[Exception]) ->
             long.push(place);
         }
     }
-    violations.extend(unneeded(exceptions, |place| long.iter().any(|known| known == place)));
+    violations.extend(invalid_exceptions(exceptions, |place| long.iter().any(|known| known == place)));
     violations
 }
 
 /// An exception that nothing needs hides the next violation; one without a reason is none.
-fn unneeded(exceptions: &[Exception], is_needed: impl Fn(&str) -> bool) -> Vec<String> {
+fn invalid_exceptions(exceptions: &[Exception], is_needed: impl Fn(&str) -> bool) -> Vec<String> {
     let mut violations = Vec::new();
     for exception in exceptions {
         if !is_needed(exception.place) {
@@ -366,7 +368,7 @@ pub(crate) fn file_names(files: &[SourceFile]) -> Vec<String> {
         .iter()
         .filter_map(|file| {
             let words = file.path.trim_end_matches(".rs").split(['/', '_', '-']);
-            let empty = words.into_iter().find(|word| EMPTY_NAMES.contains(word))?;
+            let empty = words.into_iter().find(|word| GENERIC_NAMES.contains(word))?;
             Some(format!("{}:1: `{empty}` says nothing; name the file after the idea it holds", file.path))
         })
         .collect()
@@ -383,10 +385,10 @@ pub(crate) fn named_paths(document: &str, text: &str, exists: impl Fn(&Path) -> 
     let mut violations = Vec::new();
     for (index, line) in text.lines().enumerate() {
         let at_root =
-            quoted.captures_iter(line).map(|found| found[1].to_owned()).filter(|name| is_ours(name));
-        let beside =
+            quoted.captures_iter(line).map(|found| found[1].to_owned()).filter(|name| is_repo_path(name));
+        let link_targets =
             linked.captures_iter(line).map(|found| folder.join(&found[1]).to_string_lossy().into_owned());
-        for name in at_root.chain(beside).filter(|name| !exists(Path::new(name))) {
+        for name in at_root.chain(link_targets).filter(|name| !exists(Path::new(name))) {
             violations.push(format!(
                 "{document}:{}: `{name}` does not exist; name what stands, or write the module's name without a path",
                 index + 1
@@ -397,7 +399,7 @@ pub(crate) fn named_paths(document: &str, text: &str, exists: impl Fn(&Path) -> 
 }
 
 /// A path below one of our top folders, or a file at the top.
-fn is_ours(name: &str) -> bool {
+fn is_repo_path(name: &str) -> bool {
     let top = ["src/", "tests/", "benches/", "examples/", "docs/", "config/", ".ci/"];
     let at_top = !name.contains('/') && [".md", ".toml"].iter().any(|end| name.ends_with(end));
     at_top || top.iter().any(|folder| name.starts_with(folder))
@@ -559,7 +561,7 @@ const SPAWNS: &[(&str, &str)] = &[
 ];
 
 /// Crates that must stay replaceable, and the paths that may name them.
-const FOREIGN: &[(&str, &[&str])] = &[
+const EXTERNAL_CRATES: &[(&str, &[&str])] = &[
     ("arc_swap", &["src/types/live.rs"]),
     // The demo brings an application and a client of its own: they stand outside the sidecar, as strangers would.
     ("hyper", &["src/proxy/", "src/admin/", "src/peer/", "src/app/demo/application.rs"]),
@@ -619,7 +621,8 @@ const FOREIGN: &[(&str, &[&str])] = &[
     ("anyhow", &["src/cli/", "src/main.rs"]),
 ];
 
-const EMPTY_NAMES: &[&str] = &["util", "utils", "helper", "helpers", "common", "misc", "manager", "managers"];
+const GENERIC_NAMES: &[&str] =
+    &["util", "utils", "helper", "helpers", "common", "misc", "manager", "managers"];
 
 /// A file is split when it gets a second job. One that does not fit here surely has one.
 const MAX_FILE_LINES: usize = 800;
@@ -821,9 +824,9 @@ pub(crate) fn missing_tests(
     named: &[(String, Option<String>)],
     read: impl Fn(&str) -> Option<String>,
 ) -> Vec<String> {
-    let is_there = |(file, test): &&(String, Option<String>)| {
+    let exists = |(file, test): &&(String, Option<String>)| {
         read(file).is_some_and(|text| test.as_ref().is_none_or(|test| text.contains(&format!("fn {test}()"))))
     };
-    let missing = named.iter().filter(|one| !is_there(one));
+    let missing = named.iter().filter(|one| !exists(one));
     missing.map(|(file, test)| format!("{file}: no test `{}`", test.as_deref().unwrap_or_default())).collect()
 }

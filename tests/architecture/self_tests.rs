@@ -101,9 +101,9 @@ fn an_import_of_a_layer_above_is_found_in_every_spelling() {
 
 #[test]
 fn every_item_and_file_of_the_proxy_has_a_layer() {
-    let around = file("src/proxy/upstream/attempt.rs", "use crate::proxy::Recent;");
+    let via_reexport = file("src/proxy/upstream/attempt.rs", "use crate::proxy::Recent;");
     assert_one(
-        &rules::layers(&around),
+        &rules::layers(&via_reexport),
         "src/proxy/upstream/attempt.rs:1: `crate::proxy::Recent` names no layer",
     );
     assert_one(&rules::layers(&file("src/proxy/retry.rs", "")), "src/proxy/retry.rs:1: `retry` is no layer");
@@ -126,9 +126,9 @@ fn import_cycles_between_files_are_found() {
         .map(|(path, text)| SourceFile::parse(path, text))
         .into()
     };
-    assert_none(&rules::circles(&files("use crate::types::Mono;")));
-    for back in ["use super::tls::Tls;", "use crate::net::{tls::Tls};", "use super::accept;"] {
-        let violations = rules::circles(&files(back));
+    assert_none(&rules::import_cycles(&files("use crate::types::Mono;")));
+    for back_edge in ["use super::tls::Tls;", "use crate::net::{tls::Tls};", "use super::accept;"] {
+        let violations = rules::import_cycles(&files(back_edge));
         assert_eq!(violations.len(), 2, "{violations:#?}");
         assert!(violations[0].contains("src/net/bind → src/net/tls → src/net/bind"), "{violations:#?}");
     }
@@ -172,8 +172,8 @@ fn clocks_and_randomness_outside_rt_are_found() {
         "fn f() { SystemTime::now(); }",
         "fn f() { fastrand::bool(); }",
     ] {
-        assert_one(&rules::clocks_and_chance(&file("src/proxy/x.rs", text)), "src/proxy/x.rs:1:");
-        assert_none(&rules::clocks_and_chance(&file("src/rt/x.rs", text)));
+        assert_one(&rules::clocks_and_randomness(&file("src/proxy/x.rs", text)), "src/proxy/x.rs:1:");
+        assert_none(&rules::clocks_and_randomness(&file("src/rt/x.rs", text)));
     }
 }
 
@@ -198,7 +198,7 @@ fn tasks_and_threads_outside_rt_need_an_owner() {
 
 #[test]
 fn an_external_crate_outside_its_allowed_modules_is_found() {
-    for (krate, home) in [
+    for (krate, allowed_path) in [
         ("arc_swap", "src/types/live.rs"),
         ("hyper", "src/proxy/codec.rs"),
         ("serde_yaml", "src/config/raw.rs"),
@@ -209,8 +209,8 @@ fn an_external_crate_outside_its_allowed_modules_is_found() {
         ("clap", "src/cli/mod.rs"),
     ] {
         let text = format!("use {krate}::Something;");
-        assert_none(&rules::foreign_crates(&file(home, &text)));
-        assert_one(&rules::foreign_crates(&file("src/snapshot/mod.rs", &text)), "src/snapshot/mod.rs:1:");
+        assert_none(&rules::external_crates(&file(allowed_path, &text)));
+        assert_one(&rules::external_crates(&file("src/snapshot/mod.rs", &text)), "src/snapshot/mod.rs:1:");
     }
 }
 

@@ -140,8 +140,8 @@ impl SourceFile {
             "crate" => path.get(1).map(String::as_str),
             "outrigger" if self.path == "src/main.rs" => path.get(1).map(String::as_str),
             "super" => {
-                let climbed = path.iter().take_while(|segment| *segment == "super").count();
-                if climbed >= self.depth() { path.get(climbed).map(String::as_str) } else { None }
+                let super_count = path.iter().take_while(|segment| *segment == "super").count();
+                if super_count >= self.depth() { path.get(super_count).map(String::as_str) } else { None }
             }
             _ => None,
         }

@@ -7,12 +7,12 @@ use outrigger::{
     store::{Backend, EtcdParams},
 };
 
-use super::{Bundle, REFERENCE, found, valid, with};
+use super::{Bundle, REFERENCE, findings_of, valid, with};
 
 #[test]
 fn a_store_without_a_mesh_is_rejected_unless_its_backend_is_etcd() {
-    assert_eq!(found(&with("store: { backend: embedded, mode: client }")), ["OR106 4:8"]);
-    assert_eq!(found(&with("store: { backend: consul }")), ["OR106 4:8", "OR109 4:19"]);
+    assert_eq!(findings_of(&with("store: { backend: embedded, mode: client }")), ["OR106 4:8"]);
+    assert_eq!(findings_of(&with("store: { backend: consul }")), ["OR106 4:8", "OR109 4:19"]);
 }
 
 fn etcd(bundle: &Bundle) -> &EtcdParams {
@@ -42,17 +42,17 @@ fn the_effective_etcd_config_round_trips_and_hides_the_password() {
     let section = "store:\n  backend: etcd\n  data_dir: /var/lib/outrigger\n  etcd:\n    endpoints: [\"https://[::1]:2379\", \"https://e:1\"]\n    prefix: a/b\n    username: me\n    password: secret-word\n    timeout: 500ms\n    tls: { ca: /ca.pem, cert: /own.pem, key: /own.key, server_name: etcd.local }\n";
     let bundle = valid(&with(section));
     assert_eq!(&*etcd(&bundle).prefix, "a/b/");
-    let shown = config::effective_yaml(&bundle);
-    assert!(!shown.contains("secret-word"), "{shown}");
-    let again = valid(&shown.replace("'***'", "secret-word"));
-    assert_eq!(again.store, bundle.store);
+    let effective = config::effective_yaml(&bundle);
+    assert!(!effective.contains("secret-word"), "{effective}");
+    let reloaded = valid(&effective.replace("'***'", "secret-word"));
+    assert_eq!(reloaded.store, bundle.store);
 }
 
 #[test]
 fn the_etcd_section_of_reference_yaml_is_valid() {
-    let is_of_it = |line: &&str| line.starts_with("#   # etcd:") || line.starts_with("#   #   ");
+    let in_section = |line: &&str| line.starts_with("#   # etcd:") || line.starts_with("#   #   ");
     let lines = REFERENCE.lines().skip_while(|line| !line.starts_with("#   # etcd:"));
-    let section: String = lines.take_while(is_of_it).map(|line| format!("  {}\n", &line[6..])).collect();
+    let section: String = lines.take_while(in_section).map(|line| format!("  {}\n", &line[6..])).collect();
     let bundle =
         valid(&with(&format!("store:\n  backend: etcd\n{section}").replace("username", "# username")));
     assert_eq!(
@@ -82,8 +82,8 @@ fn etcd_config_errors_are_reported_at_their_position() {
     ];
     for (section, expected) in cases {
         let text = with(&format!("store:\n  backend: etcd\n  {section}\n"));
-        assert_eq!(found(&text), [expected], "{section}");
+        assert_eq!(findings_of(&text), [expected], "{section}");
     }
     let embedded = with("store:\n  backend: embedded\n  etcd: { endpoints: [\"http://e:1\"] }\n");
-    assert!(found(&embedded).iter().any(|one| one.ends_with(" 6:9")), "{:?}", found(&embedded));
+    assert!(findings_of(&embedded).iter().any(|one| one.ends_with(" 6:9")), "{:?}", findings_of(&embedded));
 }

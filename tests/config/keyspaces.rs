@@ -7,7 +7,7 @@ use outrigger::{
     store::{Keyspace, KeyspaceLevel, Spec},
 };
 
-use super::{found, valid, with};
+use super::{findings_of, valid, with};
 
 /// Returns the configuration of a server; `spaces` starts at column 14 of line 6.
 fn text(spaces: &str) -> String {
@@ -17,7 +17,7 @@ fn text(spaces: &str) -> String {
     ))
 }
 
-fn space(text: &str, name: &str) -> Option<Keyspace> {
+fn keyspace(text: &str, name: &str) -> Option<Keyspace> {
     let store = valid(text).store?;
     store.keyspaces.for_key(&format!("{name}/key")).map(|(_, space)| space)
 }
@@ -26,13 +26,13 @@ fn space(text: &str, name: &str) -> Option<Keyspace> {
 fn the_quorum_defaults_to_a_majority_of_the_replicas() {
     let second = Duration::from_secs(1);
     let three = Spec { replicas: 3, reads: 2, writes: 2, read_timeout: second, write_timeout: second };
-    let usual = Keyspace { level: KeyspaceLevel::Quorum, spec: three };
-    assert_eq!(space(&text("{ a: {} }"), "a"), Some(usual));
-    let five = space(&text("{ a: { replicas: 5, level: session, read_timeout: 50ms } }"), "a").unwrap();
+    let expected = Keyspace { level: KeyspaceLevel::Quorum, spec: three };
+    assert_eq!(keyspace(&text("{ a: {} }"), "a"), Some(expected));
+    let five = keyspace(&text("{ a: { replicas: 5, level: session, read_timeout: 50ms } }"), "a").unwrap();
     assert_eq!((five.spec.reads, five.spec.writes, five.level), (3, 3, KeyspaceLevel::Session));
     assert_eq!(five.spec.read_timeout, Duration::from_millis(50));
     let uneven = text("{ a: { quorum_reads: 3, quorum_writes: 1, level: eventual } }");
-    let uneven = space(&uneven, "a").unwrap();
+    let uneven = keyspace(&uneven, "a").unwrap();
     assert_eq!((uneven.spec.reads, uneven.spec.writes), (3, 1));
     // The keyspace is the part in front of the first slash.
     let store = valid(&text("{ a: {} }")).store.expect("the config has a `store` section");
@@ -43,10 +43,10 @@ fn the_quorum_defaults_to_a_majority_of_the_replicas() {
 fn the_effective_keyspace_config_round_trips() {
     let text = text("{ a: { replicas: 5, quorum_writes: 4, write_timeout: 2s }, b: { level: eventual } }");
     let bundle = valid(&text);
-    let shown = config::effective_yaml(&bundle);
+    let effective = config::effective_yaml(&bundle);
     let key = "0123456789abcdef".repeat(4);
-    let again = valid(&shown.replace("gossip_key: '***'", &format!("gossip_key: {key}")));
-    assert_eq!(again.store.map(|store| store.keyspaces), bundle.store.map(|store| store.keyspaces));
+    let reloaded = valid(&effective.replace("gossip_key: '***'", &format!("gossip_key: {key}")));
+    assert_eq!(reloaded.store.map(|store| store.keyspaces), bundle.store.map(|store| store.keyspaces));
 }
 
 #[test]
@@ -63,8 +63,8 @@ fn inconsistent_replica_and_quorum_counts_are_rejected() {
         ("{ 'a b': {} }", &["OR112"]),
         ("{ a: { n: 3 } }", &["OR104"]),
     ] {
-        let said: Vec<String> = found(&text(spaces));
-        let said: Vec<&str> = said.iter().filter_map(|one| one.split(' ').next()).collect();
-        assert_eq!(said, codes, "{spaces}");
+        let findings: Vec<String> = findings_of(&text(spaces));
+        let actual: Vec<&str> = findings.iter().filter_map(|one| one.split(' ').next()).collect();
+        assert_eq!(actual, codes, "{spaces}");
     }
 }

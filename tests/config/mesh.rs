@@ -9,7 +9,7 @@ use outrigger::{
     snapshot::{EndpointSource, Protocol, UpstreamTlsParams},
 };
 
-use super::{REFERENCE, found, parse, strip, valid, with};
+use super::{REFERENCE, findings_of, parse, strip, valid, with};
 
 /// Returns a valid gossip key.
 fn key() -> String {
@@ -22,10 +22,10 @@ fn with_mesh(more: &str) -> String {
 }
 
 /// Loads the effective configuration that this one shows, with the masked key restored.
-fn again(bundle: &Bundle) -> Bundle {
-    let shown = config::effective_yaml(bundle);
-    assert!(!shown.contains(&key()), "{shown}");
-    valid(&shown.replace("gossip_key: '***'", &format!("gossip_key: {}", key())))
+fn round_trip(bundle: &Bundle) -> Bundle {
+    let effective = config::effective_yaml(bundle);
+    assert!(!effective.contains(&key()), "{effective}");
+    valid(&effective.replace("gossip_key: '***'", &format!("gossip_key: {}", key())))
 }
 
 #[test]
@@ -44,12 +44,12 @@ fn the_mesh_section_of_reference_yaml_is_valid_and_matches_the_defaults() {
     strip(&mut stripped, &["mesh"], &["cluster", "bind", "profile", "weight"]);
     let stripped = valid(&serde_yaml::to_string(&stripped).unwrap());
     assert_eq!(Diff::between(&bundle, &stripped), Diff::default());
-    assert_eq!(again(&bundle).mesh, bundle.mesh);
+    assert_eq!(round_trip(&bundle).mesh, bundle.mesh);
 }
 
-struct Machine(&'static str);
+struct Hostname(&'static str);
 
-impl Environment for Machine {
+impl Environment for Hostname {
     fn variable(&self, _: &str) -> Option<String> {
         None
     }
@@ -62,7 +62,7 @@ impl Environment for Machine {
 #[test]
 fn mesh_yaml_needs_no_address_of_any_instance() {
     let text = include_str!("../../config/mesh.yaml");
-    let (bundle, warnings) = config::parse("mesh.yaml", text, &Machine("web-7")).unwrap();
+    let (bundle, warnings) = config::parse("mesh.yaml", text, &Hostname("web-7")).unwrap();
     assert!(warnings.is_empty(), "{}", warnings.render_text(Style::Plain));
     let mesh = bundle.mesh.as_ref().expect("the config has a `mesh` section");
     assert_eq!((&*mesh.node, &*mesh.cluster, mesh.profile), ("web-7", "default", Profile::Lan));
@@ -76,7 +76,7 @@ fn mesh_yaml_needs_no_address_of_any_instance() {
 #[test]
 fn the_node_name_is_required_if_the_hostname_is_not_a_valid_name() {
     let text = with(&format!("mesh: {{ gossip_key: {}, data_dir: none }}", key()));
-    let findings = config::parse("x", &text, &Machine("my laptop")).unwrap_err();
+    let findings = config::parse("x", &text, &Hostname("my laptop")).unwrap_err();
     assert_eq!(
         findings.render_text(Style::Plain).lines().next(),
         Some("error[OR106]: `node` is missing in `mesh`")
@@ -100,7 +100,7 @@ fn join_accepts_addresses_dns_names_and_srv_records() {
             Seed::Service { name: "_mesh._tcp.example.com".into() },
         ]
     );
-    assert_eq!(again(&bundle).mesh, bundle.mesh);
+    assert_eq!(round_trip(&bundle).mesh, bundle.mesh);
 }
 
 #[test]
@@ -127,14 +127,14 @@ fn mesh_config_errors_are_reported_at_their_position() {
     for (section, wrong, code) in cases {
         let mesh = format!("mesh: {{ gossip_key: {}, data_dir: none, node: web-1, {section} }}", key());
         let at = mesh.rfind(section).unwrap_or_default() + section.find(wrong).unwrap_or_default() + 1;
-        assert_eq!(found(&with(&mesh)), [format!("{code} 4:{at}")], "{section}");
+        assert_eq!(findings_of(&with(&mesh)), [format!("{code} 4:{at}")], "{section}");
     }
-    assert_eq!(found(&with_mesh("").replace("web-1", "'web 1'")), ["OR112 4:15"]);
-    assert_eq!(found(&with_mesh("").replace("data_dir: none", "data_dir: ''")), ["OR112 4:110"]);
-    assert_eq!(found(&with_mesh("").replace(", data_dir: none", "")), ["OR307 4:7"]);
+    assert_eq!(findings_of(&with_mesh("").replace("web-1", "'web 1'")), ["OR112 4:15"]);
+    assert_eq!(findings_of(&with_mesh("").replace("data_dir: none", "data_dir: ''")), ["OR112 4:110"]);
+    assert_eq!(findings_of(&with_mesh("").replace(", data_dir: none", "")), ["OR307 4:7"]);
     let unreachable = with_mesh("listeners: { inbound: { enabled: false } }")
         .replace("data_dir: none", "data_dir: none, advertise_endpoint: '10.0.0.1:1'");
-    assert_eq!(found(&unreachable), ["OR304 4:136"]);
+    assert_eq!(findings_of(&unreachable), ["OR304 4:136"]);
 }
 
 #[test]
@@ -203,10 +203,10 @@ services:
     let cluster = |name: &str| bundle.directory.clusters.iter().find(|one| &*one.name == name).unwrap();
     assert_eq!(cluster("api").connect_timeout, std::time::Duration::from_secs(2));
     assert_eq!(cluster("postgres").balance, BalanceParams::LeastRequest { full_scan: false });
-    assert_eq!(Diff::between(&bundle, &again(&bundle)), Diff::default());
+    assert_eq!(Diff::between(&bundle, &round_trip(&bundle)), Diff::default());
     // An empty section for the service makes no difference.
-    let said = valid(&with_mesh("routes: [{ service: api }]\nservices: { api: {} }"));
-    assert_eq!(Diff::between(&said, &valid(&with_mesh("routes: [{ service: api }]"))), Diff::default());
+    let explicit = valid(&with_mesh("routes: [{ service: api }]\nservices: { api: {} }"));
+    assert_eq!(Diff::between(&explicit, &valid(&with_mesh("routes: [{ service: api }]"))), Diff::default());
 }
 
 #[test]
@@ -221,14 +221,14 @@ fn mesh_service_config_errors_are_reported_at_their_position() {
         ),
     ];
     for (more, expected) in cases {
-        assert_eq!(found(&with_mesh(more)), [expected], "{more}");
+        assert_eq!(findings_of(&with_mesh(more)), [expected], "{more}");
     }
     // Without a mesh, or if its name is misspelled, all services need addresses.
-    assert_eq!(found(&with("routes: [{ service: api }]\n")), ["OR201 4:21"]);
-    assert_eq!(found(&with("mesch: {}\nservices: { api: {} }\n")), ["OR104 4:1", "OR114 5:18"]);
+    assert_eq!(findings_of(&with("routes: [{ service: api }]\n")), ["OR201 4:21"]);
+    assert_eq!(findings_of(&with("mesch: {}\nservices: { api: {} }\n")), ["OR104 4:1", "OR114 5:18"]);
     // An error in the section is reported once, not for each service.
     assert_eq!(
-        found(&with("mesh: { node: a, data_dir: none }\nroutes: [{ service: api }]\n")),
+        findings_of(&with("mesh: { node: a, data_dir: none }\nroutes: [{ service: api }]\n")),
         ["OR106 4:7"]
     );
 }
@@ -263,8 +263,8 @@ fn a_mesh_service_name_that_looks_like_a_typo_of_a_configured_one_is_reported() 
             "services: {{ shop: {{}} }}\nroutes:\n- service: shop\n- service: {route}\n  match: {{ path: /a }}\n"
         ))
     };
-    assert_eq!(found(&text("shpo")), ["OR251 8:12"]);
-    for meant in ["shop2", "ledger"] {
-        assert_eq!(found(&text(meant)), Vec::<String>::new(), "{meant}");
+    assert_eq!(findings_of(&text("shpo")), ["OR251 8:12"]);
+    for not_typo in ["shop2", "ledger"] {
+        assert_eq!(findings_of(&text(not_typo)), Vec::<String>::new(), "{not_typo}");
     }
 }

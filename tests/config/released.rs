@@ -33,7 +33,7 @@ fn configurations_that_shipped_with_earlier_releases_are_valid() {
             assert!(
                 parsed.is_ok(),
                 "{}",
-                parsed.err().map_or(String::new(), |found| found.render_text(Style::Plain))
+                parsed.err().map_or(String::new(), |findings| findings.render_text(Style::Plain))
             );
             seen += 1;
         }

@@ -7,7 +7,7 @@ use outrigger::{
     telemetry::spans::{OtlpProtocol, SpanParams},
 };
 
-use super::{found, valid, with};
+use super::{findings_of, valid, with};
 
 /// An environment with only these variables.
 struct Variables(HashMap<&'static str, &'static str>);
@@ -64,14 +64,14 @@ fn no_spans_are_exported_unless_a_collector_is_configured() {
 
 #[test]
 fn the_protocol_follows_from_the_port_unless_it_is_given() {
-    for (export, protocol, shown) in [
+    for (export, protocol, url) in [
         ("{ endpoint: \"http://c:4317\" }", OtlpProtocol::Grpc, "http://c:4317"),
         ("{ endpoint: \"http://c:4318\" }", OtlpProtocol::Http, "http://c:4318/v1/traces"),
         ("{ endpoint: \"https://c/otlp\" }", OtlpProtocol::Http, "https://c:443/otlp"),
         ("{ endpoint: \"https://c/\", protocol: grpc }", OtlpProtocol::Grpc, "https://c:443"),
     ] {
         let collector = read(export, &[]).0.unwrap().collector;
-        assert_eq!((collector.protocol, collector.endpoint.to_string().as_str()), (protocol, shown));
+        assert_eq!((collector.protocol, collector.endpoint.to_string().as_str()), (protocol, url));
     }
 }
 
@@ -135,7 +135,7 @@ fn export_config_errors_are_reported_at_their_position() {
         ("{ sample: 0.1 }", "OR108 4:43"),
     ] {
         assert_eq!(
-            found(&with(&format!("telemetry: {{ tracing: {{ export: {export} }} }}"))),
+            findings_of(&with(&format!("telemetry: {{ tracing: {{ export: {export} }} }}"))),
             [expected],
             "{export}"
         );
@@ -146,14 +146,14 @@ fn export_config_errors_are_reported_at_their_position() {
 fn the_effective_export_config_round_trips_and_hides_secrets() {
     let export = "{ endpoint: \"http://c:4318\", headers: { x-tenant: hunter2 }, resource: { zone: a }, slow: 0s, ca_file: ca.pem }";
     let bundle = valid(&with(&format!("telemetry: {{ tracing: {{ export: {export} }} }}")));
-    let shown = config::effective_yaml(&bundle);
-    assert!(shown.contains("x-tenant") && !shown.contains("hunter2"), "{shown}");
+    let effective = config::effective_yaml(&bundle);
+    assert!(effective.contains("x-tenant") && !effective.contains("hunter2"), "{effective}");
     assert!(!format!("{bundle:?}").contains("hunter2"));
-    let changed = Diff::between(&bundle, &valid(&shown));
+    let diff = Diff::between(&bundle, &valid(&effective));
     assert_eq!(
-        changed.changed,
+        diff.changed,
         ["telemetry.tracing.export.headers.x-tenant"],
         "only the redacted header may differ after a round trip"
     );
-    assert!(changed.restart_required.is_empty());
+    assert!(diff.restart_required.is_empty());
 }

@@ -67,18 +67,18 @@ fn member(number: u8, now: Mono) -> Machine {
 }
 
 /// A member that knows two others.
-fn one_of_three(now: Mono) -> Machine {
+fn member_with_two_peers(now: Mono) -> Machine {
     let mut machine = member(1, now);
     for other in [2, 3] {
-        let own = member(other, now);
-        let seen = MemberDigest {
-            id: own.own_record().id,
+        let peer = member(other, now);
+        let digest = MemberDigest {
+            id: peer.own_record().id,
             generation: 1,
             address: address(other),
             incarnation: 0,
             standing: SwimState::Alive,
         };
-        machine.record_verified(&seen, own.own_record().clone(), now);
+        machine.record_verified(&digest, peer.own_record().clone(), now);
     }
     machine
 }
@@ -115,17 +115,17 @@ fn check(machine: &mut Machine, bytes: usize, now: Mono) {
 /// running.
 pub(crate) fn gossip_packet(input: &[u8]) {
     let mut now = Mono::ZERO.after(Duration::from_secs(1));
-    let mut machine = one_of_three(now);
+    let mut machine = member_with_two_peers(now);
     let mut rest = input;
-    while let Some((length, behind)) = rest.split_first_chunk::<2>() {
-        let length = usize::from(u16::from_be_bytes(*length)).min(behind.len()).min(MAX_PACKET);
-        let (packet, behind) = behind.split_at(length);
-        rest = behind;
+    while let Some((length, tail)) = rest.split_first_chunk::<2>() {
+        let length = usize::from(u16::from_be_bytes(*length)).min(tail.len()).min(MAX_PACKET);
+        let (packet, tail) = tail.split_at(length);
+        rest = tail;
         if let Ok((swim, items)) = packet::decode(packet) {
-            let mut again = packet::with_swim(swim);
-            items.iter().for_each(|item| again.extend(item.encode()));
+            let mut encoded = packet::with_swim(swim);
+            items.iter().for_each(|item| encoded.extend(item.encode()));
             assert_eq!(
-                packet::decode(&again),
+                packet::decode(&encoded),
                 Ok((swim, items)),
                 "a decoded packet must survive an encode/decode round trip"
             );
@@ -147,11 +147,11 @@ pub(crate) fn gossip_packet(input: &[u8]) {
 
 /// Returns `real` modified by `input`: some bytes changed at a position, or another end.
 pub(crate) fn changed(real: &[u8], input: &[u8]) -> Vec<u8> {
-    let (place, bytes) = pieces(input);
-    let (how, bytes) = bytes.split_first().map_or((0, bytes), |(how, bytes)| (*how, bytes));
+    let (offset, bytes) = pieces(input);
+    let (mutation, bytes) = bytes.split_first().map_or((0, bytes), |(mutation, bytes)| (*mutation, bytes));
     let mut changed = real.to_vec();
-    let at = place % real.len();
-    match how % 4 {
+    let at = offset % real.len();
+    match mutation % 4 {
         0 => changed.iter_mut().skip(at).zip(bytes).for_each(|(byte, by)| *byte ^= by),
         1 => changed.truncate(at),
         2 => changed.extend(bytes),
@@ -178,8 +178,8 @@ pub(crate) fn gossip_envelope(input: &[u8]) {
         }
     }
     assert_eq!(opener.open(&second, &ring), Ok((MemberId(7), b"the second packet".to_vec())));
-    for seen in [&first, &second] {
-        assert_eq!(opener.open(seen, &ring), Err(DropReason::Replay));
+    for replayed in [&first, &second] {
+        assert_eq!(opener.open(replayed, &ring), Err(DropReason::Replay));
     }
     assert_eq!(Opener::new("other").open(&second, &ring), Err(DropReason::Seal));
 }
@@ -189,27 +189,28 @@ pub(crate) fn gossip_envelope(input: &[u8]) {
 /// contains.
 pub(crate) fn gossip_message(input: &[u8]) {
     let ring = keyring();
-    let place = StreamPosition { salt: &[3; 32], direction: Direction::Request, number: 0, cluster: "mesh" };
-    let real = seal_message(b"who are you?", place, &ring).expect("a short message can be encrypted");
-    assert_eq!(open_message(&real, place, &ring), Ok(b"who are you?".to_vec()));
+    let position =
+        StreamPosition { salt: &[3; 32], direction: Direction::Request, number: 0, cluster: "mesh" };
+    let real = seal_message(b"who are you?", position, &ring).expect("a short message can be encrypted");
+    assert_eq!(open_message(&real, position, &ring), Ok(b"who are you?".to_vec()));
     // The fuzzer traces comparisons, so it can find the real message.
     for forged in [input, &changed(&real, input)] {
-        assert!(forged == real || open_message(forged, place, &ring).is_err());
+        assert!(forged == real || open_message(forged, position, &ring).is_err());
     }
 
-    let question = message::decode::<SyncRequest>(input);
-    if let Ok(question) = &question {
-        assert_eq!(message::decode(&message::encode(question)).as_ref(), Ok(question));
+    let request = message::decode::<SyncRequest>(input);
+    if let Ok(request) = &request {
+        assert_eq!(message::decode(&message::encode(request)).as_ref(), Ok(request));
     }
-    let answer = message::decode::<SyncReply>(input);
-    if let Ok(answer) = &answer {
-        assert_eq!(message::decode(&message::encode(answer)).as_ref(), Ok(answer));
+    let reply = message::decode::<SyncReply>(input);
+    if let Ok(reply) = &reply {
+        assert_eq!(message::decode(&message::encode(reply)).as_ref(), Ok(reply));
     }
     let mut now = Mono::ZERO.after(Duration::from_secs(1));
-    let mut machine = one_of_three(now);
-    let from = match question {
-        Ok(SyncRequest::Everything(card, knowledge)) if knowledge.is_within_limits() => {
-            machine.merge(knowledge, card.seen.id, now);
+    let mut machine = member_with_two_peers(now);
+    let from = match request {
+        Ok(SyncRequest::Everything(card, state)) if state.is_within_limits() => {
+            machine.merge(state, card.seen.id, now);
             card
         }
         Ok(SyncRequest::Hello(card) | SyncRequest::Compare { card, .. }) => card,

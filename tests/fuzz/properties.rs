@@ -220,18 +220,18 @@ fn scan_requests(stream: &[u8], piece: usize) -> (Vec<u8>, u64, Rest) {
 pub(crate) fn h2_frames(input: &[u8]) {
     let (size, stream) = pieces(input);
     for role in [Role::Server, Role::Client] {
-        let watch = |size: usize| {
-            let mut watch = FloodDetector::new(role, Mono::ZERO);
+        let run = |size: usize| {
+            let mut detector = FloodDetector::new(role, Mono::ZERO);
             let (mut received, mut sent) = (Ok(()), Ok(()));
             for piece in stream.chunks(size) {
-                received = received.and(watch.received(piece, Mono::ZERO));
+                received = received.and(detector.received(piece, Mono::ZERO));
             }
             for piece in stream.chunks(size) {
-                sent = sent.and(watch.sent(piece, Mono::ZERO));
+                sent = sent.and(detector.sent(piece, Mono::ZERO));
             }
-            (received, sent, watch.goaway_frame())
+            (received, sent, detector.goaway_frame())
         };
-        assert_eq!(watch(stream.len().max(1)), watch(size), "{role:?}");
+        assert_eq!(run(stream.len().max(1)), run(size), "{role:?}");
     }
 }
 
@@ -255,8 +255,8 @@ pub(crate) fn client_hello(bytes: &[u8]) {
     if let Ok(Some(hello)) = whole
         && let Some(name) = hello.server_name
     {
-        let odd = |byte: u8| byte.is_ascii_uppercase() || byte.is_ascii_control();
-        assert!(name.len() <= 253 && !name.bytes().any(odd), "{name:?}");
+        let is_invalid = |byte: u8| byte.is_ascii_uppercase() || byte.is_ascii_control();
+        assert!(name.len() <= 253 && !name.bytes().any(is_invalid), "{name:?}");
     }
 }
 
@@ -282,33 +282,35 @@ pub(crate) fn proxy_protocol(bytes: &[u8]) {
 /// Parses the first line of a redirected connection: once there is a result, more bytes do not change it.
 pub(crate) fn first_line(bytes: &[u8]) {
     let bytes = &bytes[..bytes.len().min(MAX_LINE_LEN)];
-    let is_open = |said: &FirstLine<'_>| matches!(said, FirstLine::MaybeHttp | FirstLine::MaybeOther);
-    let first = (0..=bytes.len()).map(|end| first_line::parse(&bytes[..end])).find(|said| !is_open(said));
+    let is_undecided =
+        |result: &FirstLine<'_>| matches!(result, FirstLine::MaybeHttp | FirstLine::MaybeOther);
+    let first =
+        (0..=bytes.len()).map(|end| first_line::parse(&bytes[..end])).find(|result| !is_undecided(result));
     let whole = first_line::parse(bytes);
     match first {
         Some(first) => assert_eq!(first, whole),
-        None => assert!(is_open(&whole)),
+        None => assert!(is_undecided(&whole)),
     }
 }
 
 /// Parses the header of a connection between two sidecars: its length is correct, and a valid one can be written and
 /// parsed again with the same result. The same applies to responses.
 pub(crate) fn onward(bytes: &[u8]) {
-    if let Some(answer) = bytes.first_chunk() {
-        let answer = ForwardResponse::decode(*answer);
-        assert_eq!(ForwardResponse::decode(answer.encode()), answer);
+    if let Some(response) = bytes.first_chunk() {
+        let response = ForwardResponse::decode(*response);
+        assert_eq!(ForwardResponse::decode(response.encode()), response);
     }
     let Some(Ok(length)) = bytes.first_chunk().map(ForwardRequest::length) else { return };
     assert!(length <= MAX_HEADER);
-    let Some(Ok(wish)) = bytes.get(..length).map(ForwardRequest::decode) else { return };
-    let again = ForwardRequest::decode(&wish.encode()).expect("an encoded ForwardRequest must decode");
-    match (wish, again) {
+    let Some(Ok(request)) = bytes.get(..length).map(ForwardRequest::decode) else { return };
+    let again = ForwardRequest::decode(&request.encode()).expect("an encoded ForwardRequest must decode");
+    match (request, again) {
         (ForwardRequest::Query, ForwardRequest::Query) => {}
         (
             ForwardRequest::Connect { addresses, is_http },
-            ForwardRequest::Connect { addresses: again, is_http: is_still },
+            ForwardRequest::Connect { addresses: again, is_http: decoded_is_http },
         ) => {
-            assert_eq!(is_http, is_still);
+            assert_eq!(is_http, decoded_is_http);
             assert_eq!(addresses.destination.port(), again.destination.port());
             assert_eq!(addresses.destination.ip().to_canonical(), again.destination.ip().to_canonical());
         }
@@ -324,16 +326,20 @@ pub(crate) fn path(input: &[u8]) {
     let escaped = escaped.map(|escaped| String::from_utf8(escaped.to_vec()).expect("text"));
     let target = escaped.as_deref().unwrap_or(target);
     let slashes = [EscapedSlashes::Keep, EscapedSlashes::Unescape, EscapedSlashes::Reject];
-    let how = Normalisation {
+    let options = Normalisation {
         escaped_slashes: slashes[usize::from(flags % 3)],
         merge_slashes: flags & 4 != 0,
         ..Normalisation::default()
     };
-    let Ok(normal) = path::normalise(target, &how) else { return };
+    let Ok(normal) = path::normalise(target, &options) else { return };
     let normal =
         normal.map_or_else(|| target.to_owned(), |normal| String::from_utf8(normal.to_vec()).expect("text"));
     assert_eq!(path::check(&normal), Ok(None), "{normal:?}");
-    assert_eq!(path::normalise(&normal, &how), Ok(None), "normalization is not idempotent for {normal:?}");
+    assert_eq!(
+        path::normalise(&normal, &options),
+        Ok(None),
+        "normalization is not idempotent for {normal:?}"
+    );
     let (before, after) = (target.split_once('?'), normal.split_once('?'));
     assert_eq!(
         before.map(|(_, query)| query),
@@ -341,12 +347,12 @@ pub(crate) fn path(input: &[u8]) {
         "normalization must not change the query"
     );
 
-    let seen = normal.split('?').next().unwrap_or_default();
-    for reader in [decoded(seen), decoded(seen).replace('\\', "/")] {
+    let path_only = normal.split('?').next().unwrap_or_default();
+    for reader in [decoded(path_only), decoded(path_only).replace('\\', "/")] {
         let parent = |segment: &str| segment.split(';').next() == Some("..");
         assert!(!reader.split('/').any(parent), "{target:?} became {normal:?}, read as {reader:?}");
     }
-    assert!(!how.merge_slashes || !seen.contains("//"), "{normal:?}");
+    assert!(!options.merge_slashes || !path_only.contains("//"), "{normal:?}");
 }
 
 fn decoded(path: &str) -> String {
@@ -380,8 +386,8 @@ pub(crate) fn trace(input: &[u8]) {
     let before = headers.clone();
     assert_eq!(trace::propagate(&mut headers, &formats, &mut rng), id);
     assert_eq!(headers, before, "the next hop must not change the trace headers");
-    let made = request_id::ensure(&mut headers, std::time::UNIX_EPOCH, &mut rng);
-    assert!((1..=128).contains(&made.as_bytes().len()));
+    let generated_id = request_id::ensure(&mut headers, std::time::UNIX_EPOCH, &mut rng);
+    assert!((1..=128).contains(&generated_id.as_bytes().len()));
     assert_eq!(headers.get_all("x-request-id").iter().count(), 1);
 }
 
@@ -445,9 +451,9 @@ pub(crate) fn fields(value: &[u8]) {
     }
 }
 
-struct Nothing;
+struct FakeEnvironment;
 
-impl config::Environment for Nothing {
+impl config::Environment for FakeEnvironment {
     fn variable(&self, name: &str) -> Option<String> {
         (name == "SET").then(|| "value".to_owned())
     }
@@ -462,14 +468,14 @@ impl config::Environment for Nothing {
 pub(crate) fn configuration(bytes: &[u8]) {
     let Ok(text) = std::str::from_utf8(bytes) else { return };
     let lines = text.split('\n').count();
-    match config::parse("fuzzed.yaml", text, &Nothing) {
+    match config::parse("fuzzed.yaml", text, &FakeEnvironment) {
         Ok((bundle, _)) => {
             let effective = config::effective_yaml(&bundle);
             if text.contains("${") || effective.contains("***") {
                 // Values from other sources are masked, which may make them invalid.
                 return;
             }
-            let again = config::parse("effective.yaml", &effective, &Nothing);
+            let again = config::parse("effective.yaml", &effective, &FakeEnvironment);
             let (again, _) = again.unwrap_or_else(|findings| {
                 unreachable!("{}\n{effective}", findings.render_text(config::Style::Plain))
             });
@@ -481,8 +487,8 @@ pub(crate) fn configuration(bytes: &[u8]) {
                 assert!((1..=lines + 1).contains(&finding.line), "{finding:?}");
                 assert!(finding.column >= 1 && finding.end_line >= finding.line, "{finding:?}");
             }
-            let shown = findings.render_text(config::Style::Plain);
-            assert!(!shown.is_empty());
+            let rendered = findings.render_text(config::Style::Plain);
+            assert!(!rendered.is_empty());
         }
     }
 }

@@ -20,7 +20,7 @@ use outrigger::{
 };
 
 /// Maximum messages that a server sends after one input: one to each other server, and a response.
-const MOST_SAID: usize = 16;
+const MAX_SENT: usize = 16;
 
 /// Passes messages of other servers to a server that also executes reads. Each has its sender and length in front. The
 /// server keeps running, sends at most one message to each other server, stores nothing from the future, and its disk
@@ -34,12 +34,12 @@ pub(crate) fn store_quorum(input: &[u8]) {
     settle(&mut machine, &mut disk, now);
     let key = Key::new("a/1").expect("a key");
     let mut rest = input;
-    while let Some((&[from, low, high], behind)) = rest.split_first_chunk::<3>() {
+    while let Some((&[from, low, high], tail)) = rest.split_first_chunk::<3>() {
         let length = usize::from(u16::from_le_bytes([low, high]));
-        let (word, behind) = behind.split_at(length.min(behind.len()));
-        rest = behind;
+        let (bytes, tail) = tail.split_at(length.min(tail.len()));
+        rest = tail;
         // From another server, or from an unknown one.
-        if let Some(packet) = bodies::packet(word) {
+        if let Some(packet) = bodies::packet(bytes) {
             machine.handle(Input::Received(u64::from(from % 3) + 2, packet), now);
         }
         machine.handle(Input::Request(1, QuorumRequest::Get(key.clone()), Level::Eventual), now);
@@ -48,26 +48,26 @@ pub(crate) fn store_quorum(input: &[u8]) {
         machine.advance(now);
         settle(&mut machine, &mut disk, now);
     }
-    let again = new(Loaded(disk.into_values().collect()), now);
-    let of = |machine: &Machine| -> Vec<(Key, Record)> {
+    let reloaded = new(Loaded(disk.into_values().collect()), now);
+    let records_of = |machine: &Machine| -> Vec<(Key, Record)> {
         let all = machine.table().with_prefix("", None);
-        all.map(|(key, kept)| (key.clone(), kept.record.clone())).collect()
+        all.map(|(key, stored)| (key.clone(), stored.record.clone())).collect()
     };
-    let records = of(&machine);
+    let records = records_of(&machine);
     assert!(records.iter().all(|(_, record)| record.stamp.ms <= now.wall_ms + MAX_AHEAD_MS));
     assert_eq!(records.len(), machine.table().len());
-    assert!(of(&again) == records, "the records reloaded from disk must equal those in memory");
+    assert!(records_of(&reloaded) == records, "the records reloaded from disk must equal those in memory");
 }
 
 /// Executes all outputs until there are none left.
 fn settle(machine: &mut Machine, disk: &mut BTreeMap<String, DiskChange>, now: Now) {
-    let mut said = 0;
+    let mut sent = 0;
     loop {
         while let Some(output) = machine.poll() {
             match output {
-                Output::Send(..) | Output::Reply(..) => said += 1,
+                Output::Send(..) | Output::Reply(..) => sent += 1,
             }
-            assert!(said <= MOST_SAID, "the server sent too many messages for one input");
+            assert!(sent <= MAX_SENT, "the server sent too many messages for one input");
         }
         let Some((number, changes)) = machine.take_batch() else { return };
         for change in changes {
@@ -89,9 +89,9 @@ fn settle(machine: &mut Machine, disk: &mut BTreeMap<String, DiskChange>, now: N
 pub(crate) fn store_quorum_disk(input: &[u8]) {
     if let Some((length, rest)) = input.split_first() {
         let (name, value) = rest.split_at(usize::from(*length).min(rest.len()));
-        if let Some((named, written)) = bodies::reread_record(name, value) {
-            assert!(named == name && written.len() <= value.len());
-            assert_eq!(bodies::reread_record(&named, &written), Some((named, written)));
+        if let Some((parsed_name, written)) = bodies::reread_record(name, value) {
+            assert!(parsed_name == name && written.len() <= value.len());
+            assert_eq!(bodies::reread_record(&parsed_name, &written), Some((parsed_name, written)));
         }
     }
     if let Some(token) = std::str::from_utf8(input).ok().and_then(|text| Token::parse(text).ok()) {

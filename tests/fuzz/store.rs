@@ -29,24 +29,25 @@ fn check(kv: &Kv) {
     let page = kv.scan(&Scan::default());
     assert!(page.entries.len() <= kv.len() && page.revision == kv.revision());
     if page.entries.len() == kv.len() {
-        let bytes: usize = page.entries.iter().map(|(key, has)| key.as_str().len() + has.value.len()).sum();
+        let bytes: usize =
+            page.entries.iter().map(|(key, entry)| key.as_str().len() + entry.value.len()).sum();
         assert_eq!(bytes, kv.bytes());
     }
-    for (key, has) in &page.entries {
-        assert_eq!(kv.get(key), Some(has));
-        assert!(has.created <= has.modified && has.modified <= kv.revision());
+    for (key, entry) in &page.entries {
+        assert_eq!(kv.get(key), Some(entry));
+        assert!(entry.created <= entry.modified && entry.modified <= kv.revision());
     }
     let image = kv.to_bytes();
-    let again = Kv::from_bytes(&image).expect("a written snapshot must parse");
-    assert!(again == *kv && again.to_bytes() == image);
+    let parsed = Kv::from_bytes(&image).expect("a written snapshot must parse");
+    assert!(parsed == *kv && parsed.to_bytes() == image);
 }
 
 /// Parses a snapshot with a valid checksum: an accepted one is a consistent state that accepts commands.
 pub(crate) fn store_image(input: &[u8]) {
     // Once as it is, and once with a valid checksum appended.
-    let mut made = input.to_vec();
-    made.extend_from_slice(&xxh64(input, 0).to_le_bytes());
-    for bytes in [input, &made] {
+    let mut checksummed = input.to_vec();
+    checksummed.extend_from_slice(&xxh64(input, 0).to_le_bytes());
+    for bytes in [input, &checksummed] {
         let Ok(mut kv) = Kv::from_bytes(bytes) else { continue };
         check(&kv);
         let before = kv.revision();
@@ -69,8 +70,8 @@ pub(crate) fn store_image(input: &[u8]) {
 pub(crate) fn store_commands(input: &[u8]) {
     let (mut one, mut other) = (Kv::default(), Kv::default());
     let mut rest = input;
-    while let Some((command, behind)) = bodies::take_command(rest) {
-        rest = behind;
+    while let Some((command, tail)) = bodies::take_command(rest) {
+        rest = tail;
         let before = one.clone();
         let outcome = one.apply(&command);
         assert_eq!(other.apply(&command), outcome);
@@ -90,8 +91,11 @@ pub(crate) fn store_commands(input: &[u8]) {
             assert_eq!(one.get(key), after.as_ref());
         }
         if matches!(command.request, Request::Transact(_) | Request::Grant { .. } | Request::Revoke(_)) {
-            let (now, again) = (one.revision(), one.clone().apply(&command));
-            assert!(again.revision == now || command.check().is_err() || again == outcome, "{again:?}");
+            let (now, repeated) = (one.revision(), one.clone().apply(&command));
+            assert!(
+                repeated.revision == now || command.check().is_err() || repeated == outcome,
+                "{repeated:?}"
+            );
         }
     }
     assert!(one == other);
@@ -121,13 +125,13 @@ pub(crate) fn store_founding(input: &[u8]) {
     machine.handle(Input::Peers([2, 3].map(other).to_vec()), now);
     let mut store: Option<StoreId> = None;
     let mut rest = input;
-    while let Some((&[from, length], behind)) = rest.split_first_chunk::<2>() {
-        let (word, behind) = behind.split_at(usize::from(length).min(behind.len()));
-        rest = behind;
-        if let Some(message) = bodies::bootstrap_message(word) {
+    while let Some((&[from, length], tail)) = rest.split_first_chunk::<2>() {
+        let (bytes, tail) = tail.split_at(usize::from(length).min(tail.len()));
+        rest = tail;
+        if let Some(message) = bodies::bootstrap_message(bytes) {
             machine.handle(Input::Received { from: u64::from(from % 4), message }, now);
         }
-        let mut said = 0;
+        let mut outputs = 0;
         while let Some(output) = machine.poll() {
             match output {
                 Output::Persist { number, .. } => machine.handle(Input::Persisted(number), now),
@@ -137,16 +141,16 @@ pub(crate) fn store_founding(input: &[u8]) {
                 | Output::Conflict(_)
                 | Output::Superseded(_) => {}
             }
-            said += 1;
-            assert!(said <= 64, "the node produced more than 64 outputs in one step");
+            outputs += 1;
+            assert!(outputs <= 64, "the node produced more than 64 outputs in one step");
         }
         // A later epoch replaces an earlier one of the same store.
-        let is_kept = match (store, machine.store()) {
+        let is_same_store = match (store, machine.store()) {
             (Some(before), Some(now)) => before == now || before.is_before(now),
             (Some(_), None) => false,
             (None, _) => true,
         };
-        assert!(is_kept, "the store ID may only change to a later epoch of the same store");
+        assert!(is_same_store, "the store ID may only change to a later epoch of the same store");
         store = machine.store();
         now = machine.next_deadline().map_or(now, |due| now.max(due));
         machine.advance(now);
@@ -164,17 +168,17 @@ pub(crate) fn rpc_head(input: &[u8]) {
             headers.append(name, value);
         }
     }
-    let once = |name: &str| {
+    let single_value = |name: &str| {
         let mut values = headers.get_all(name).iter();
         values.next().filter(|_| values.next().is_none()).and_then(|value| value.to_str().ok())
     };
     if let Ok((from, limit)) = rpc::parse_call_headers(&headers, "mesh", 7) {
         assert!(
-            once("outrigger-cluster") == Some("mesh")
-                && once("outrigger-to").is_some_and(|to| to.ends_with('7'))
+            single_value("outrigger-cluster") == Some("mesh")
+                && single_value("outrigger-to").is_some_and(|to| to.ends_with('7'))
         );
         assert!(
-            once("outrigger-from").and_then(|text| text.parse().ok()) == Some(from)
+            single_value("outrigger-from").and_then(|text| text.parse().ok()) == Some(from)
                 && limit <= rpc::MAX_CALL_DURATION
         );
     }
@@ -207,18 +211,20 @@ pub(crate) fn store_record(input: &[u8]) {
     // The fuzzer traces comparisons, so it can find the real record.
     for forged in [input.to_vec(), super::changed(&real, input)] {
         let is_real = forged == real;
-        for (table, place) in [(Table::Meta, &b"vote"[..]), (Table::Log, b"vote"), (Table::Meta, b"purged")] {
+        for (table, record_key) in
+            [(Table::Meta, &b"vote"[..]), (Table::Log, b"vote"), (Table::Meta, b"purged")]
+        {
             let mut batch = Batch::default();
-            batch.put(table, place, forged.clone());
+            batch.put(table, record_key, forged.clone());
             inner.apply(batch, Durability::Durable).expect("write to the in-memory backend");
-            let opened = sealed.get(table, place);
-            if is_real && table == Table::Meta && place == b"vote" {
+            let decrypted = sealed.get(table, record_key);
+            if is_real && table == Table::Meta && record_key == b"vote" {
                 assert_eq!(
-                    opened.expect("the unmodified record must decrypt").as_deref(),
+                    decrypted.expect("the unmodified record must decrypt").as_deref(),
                     Some(&b"the vote of this node"[..])
                 );
             } else {
-                let error = opened.expect_err("a forged or moved record must be rejected");
+                let error = decrypted.expect_err("a forged or moved record must be rejected");
                 // A record with another key fails like a damaged one.
                 assert!(matches!(error.kind(), io::ErrorKind::InvalidData | io::ErrorKind::InvalidInput));
                 assert!(sealed.range(table, Span::ALL, 10).is_err());

@@ -6,22 +6,22 @@ use http::{HeaderMap, HeaderValue, Response};
 use serde_json::{Value, json};
 
 use crate::{
-    mtls::{Pair, calling, serving},
+    mtls::{Pair, callee_config, caller_config},
     support::{
         App, Client, Sidecar,
-        authority::{Authority, Folder},
+        authority::{Authority, CertDir},
         eventually, get,
         http2::{self, Http2},
         send,
         sidecar::{api, with},
     },
-    tcp::{address, line, nobody, postgres},
+    tcp::{address, postgres, tcp_log_entry, unused_endpoint},
 };
 
 const FAILURES: &str = "outrigger_http_failures_total";
 
 /// Returns the line about the request with this ID.
-async fn line_of(sidecar: &Sidecar, id: &str) -> Value {
+async fn log_entry(sidecar: &Sidecar, id: &str) -> Value {
     eventually(&format!("a line about {id}"), async || {
         sidecar.access_log().into_iter().find(|line| line["request_id"] == id)
     })
@@ -30,7 +30,7 @@ async fn line_of(sidecar: &Sidecar, id: &str) -> Value {
 
 #[tokio::test]
 async fn a_malformed_request_is_logged_with_its_parsed_parts_reason_and_request_id() {
-    let sidecar = Sidecar::start(api(&[nobody()])).await;
+    let sidecar = Sidecar::start(api(&[unused_endpoint()])).await;
     for (request, rule, line, path, host) in [
         ("GET /a b HTTP/1.1\r\nhost: shop\r\n\r\n", "target", "GET /a b HTTP/1.1", "/a b", "shop"),
         (
@@ -46,26 +46,26 @@ async fn a_malformed_request_is_logged_with_its_parsed_parts_reason_and_request_
         let answer = send(sidecar.outbound(), request).await;
         let id = answer.field("x-request-id").expect("the response has an x-request-id header").to_owned();
         assert!(answer.text().contains(&id), "{}", answer.text());
-        let logged = line_of(&sidecar, &id).await;
+        let logged = log_entry(&sidecar, &id).await;
         assert_eq!((&logged["reason"], &logged["hop"]), (&json!(rule), &json!("client")), "{logged}");
         assert_eq!((&logged["request_line"], &logged["path"]), (&json!(line), &json!(path)), "{logged}");
         assert_eq!((&logged["host"], &logged["flag"]), (&json!(host), &json!("bad_request")), "{logged}");
         assert!(!logged.to_string().contains("hunter2") && logged["client"] == "127.0.0.1", "{logged}");
     }
-    let own = "GET / HTTP/1.1\r\nhost: a\r\nhost: b\r\nx-request-id: mine-7\r\n\r\n";
-    assert_eq!(send(sidecar.outbound(), own).await.field("x-request-id"), Some("mine-7"));
-    assert_eq!(line_of(&sidecar, "mine-7").await["reason"], "host");
+    let with_id = "GET / HTTP/1.1\r\nhost: a\r\nhost: b\r\nx-request-id: mine-7\r\n\r\n";
+    assert_eq!(send(sidecar.outbound(), with_id).await.field("x-request-id"), Some("mine-7"));
+    assert_eq!(log_entry(&sidecar, "mine-7").await["reason"], "host");
     assert!(sidecar.metric(FAILURES, &["hop=\"client\"", "reason=\"cl_te\""]).await >= 1.0);
 }
 
 #[tokio::test]
 async fn a_request_that_is_refused_for_its_path_is_logged_with_host_and_id() {
-    let sidecar = Sidecar::start(api(&[nobody()])).await;
+    let sidecar = Sidecar::start(api(&[unused_endpoint()])).await;
     let over_http2 = Http2::connect(sidecar.outbound()).await;
     let trace = http::Request::builder().method("TRACE").uri("http://shop/traced").body(Bytes::new());
     let answer = over_http2.send(trace.expect("a valid request")).await.expect("a response");
     let id = answer.field("x-request-id").expect("the response has an x-request-id header");
-    let logged = line_of(&sidecar, id).await;
+    let logged = log_entry(&sidecar, id).await;
     assert_eq!((&logged["host"], &logged["path"]), (&json!("shop"), &json!("/traced")), "{logged}");
     assert_eq!((&logged["method"], &logged["reason"]), (&json!("TRACE"), &json!("method")), "{logged}");
 }
@@ -76,8 +76,8 @@ async fn failures_of_the_endpoint_have_a_name_for_each_cause() {
         connection.request().await;
     })
     .await;
-    let babbling = App::answering(|_| b"this is no answer\r\n\r\n".to_vec()).await;
-    let failing = App::answering(|_| b"HTTP/1.1 500 Oops\r\ncontent-length: 0\r\n\r\n".to_vec()).await;
+    let non_http = App::responding(|_| b"this is no answer\r\n\r\n".to_vec()).await;
+    let failing = App::responding(|_| b"HTTP/1.1 500 Oops\r\ncontent-length: 0\r\n\r\n".to_vec()).await;
     let config = json!({
         "routes": [
             { "name": "nobody", "service": "nobody", "match": { "path": "/nobody" } },
@@ -87,9 +87,9 @@ async fn failures_of_the_endpoint_have_a_name_for_each_cause() {
             { "name": "failing", "service": "failing", "match": { "path": "/failing" } },
         ],
         "services": {
-            "nobody": { "endpoints": [nobody()] },
+            "nobody": { "endpoints": [unused_endpoint()] },
             "closing": { "endpoints": [closing.endpoint()] },
-            "babbling": { "endpoints": [babbling.endpoint()] },
+            "babbling": { "endpoints": [non_http.endpoint()] },
             "http1": { "endpoints": [failing.endpoint()], "protocol": "http2" },
             "failing": { "endpoints": [failing.endpoint()] },
         },
@@ -114,30 +114,38 @@ async fn failures_of_the_endpoint_have_a_name_for_each_cause() {
 
 #[tokio::test]
 async fn a_failure_behind_a_remote_sidecar_is_attributed_to_it_under_one_request_id() {
-    let pair =
-        Pair::start_with(&App::saying("x").await, json!({}), json!({ "service": { "address": nobody() } }))
-            .await;
+    let pair = Pair::start_with(
+        &App::with_body("x").await,
+        json!({}),
+        json!({ "service": { "address": unused_endpoint() } }),
+    )
+    .await;
     let answer = get(pair.web.outbound(), "api", "/gone").await;
     assert_eq!(answer.status, 502);
-    let (near, far) = (pair.web.logged("/gone").await, pair.api.logged("/gone").await);
+    let (web_entry, api_entry) = (pair.web.logged("/gone").await, pair.api.logged("/gone").await);
     assert_eq!(
-        (&near["hop"], &near["reason"]),
+        (&web_entry["hop"], &web_entry["reason"]),
         (&json!("remote_sidecar"), &json!("upstream_connect")),
-        "{near}"
+        "{web_entry}"
     );
-    assert_eq!((&far["hop"], &far["reason"]), (&json!("upstream"), &json!("connection_refused")), "{far}");
-    assert_eq!(near["request_id"], far["request_id"]);
+    assert_eq!(
+        (&api_entry["hop"], &api_entry["reason"]),
+        (&json!("upstream"), &json!("connection_refused")),
+        "{api_entry}"
+    );
+    assert_eq!(web_entry["request_id"], api_entry["request_id"]);
 }
 
 #[tokio::test]
 async fn a_revoked_caller_logs_that_its_own_certificate_is_revoked() {
-    let app = App::saying("hello").await;
+    let app = App::with_body("hello").await;
     let authority = Authority::new("mesh");
-    let shown = authority.service("web");
-    let (web_folder, api_folder) = (Folder::new(&shown, &authority.root()), Folder::of(&authority, "api"));
-    api_folder.revoke(&authority.revoke(&[shown.serial]));
-    let api = Sidecar::start(serving(&app, &api_folder, "strict")).await;
-    let web = Sidecar::start(calling(&web_folder, &[api.inbound().to_string()])).await;
+    let web_cert = authority.service("web");
+    let (web_folder, api_folder) =
+        (CertDir::new(&web_cert, &authority.root()), CertDir::for_service(&authority, "api"));
+    api_folder.revoke(&authority.revoke(&[web_cert.serial]));
+    let api = Sidecar::start(callee_config(&app, &api_folder, "strict")).await;
+    let web = Sidecar::start(caller_config(&web_folder, &[api.inbound().to_string()])).await;
     let answer = get(web.outbound(), "api", "/refused").await;
     assert_eq!((answer.status, answer.flag()), (502, "upstream_connect"));
     let logged = web.logged("/refused").await;
@@ -146,37 +154,37 @@ async fn a_revoked_caller_logs_that_its_own_certificate_is_revoked() {
 
 #[tokio::test]
 async fn a_plaintext_request_to_an_mtls_port_is_logged_with_a_request_id() {
-    let api_folder = Folder::of(&Authority::new("mesh"), "api");
-    let api = Sidecar::start(serving(&App::saying("x").await, &api_folder, "strict")).await;
+    let api_folder = CertDir::for_service(&Authority::new("mesh"), "api");
+    let api = Sidecar::start(callee_config(&App::with_body("x").await, &api_folder, "strict")).await;
     let answer = get(api.inbound(), "shop", "/plain?key=hunter2").await;
     let logged =
-        line_of(&api, answer.field("x-request-id").expect("the response has an x-request-id header")).await;
+        log_entry(&api, answer.field("x-request-id").expect("the response has an x-request-id header")).await;
     assert_eq!((&logged["reason"], &logged["path"]), (&json!("plaintext"), &json!("/plain")), "{logged}");
     assert_eq!((&logged["host"], &logged["status"]), (&json!("shop"), &json!(400)), "{logged}");
 }
 
 #[tokio::test]
 async fn requests_are_counted_by_their_caller() {
-    let app = App::saying("hello").await;
+    let app = App::with_body("hello").await;
     let pair = Pair::start(&app).await;
     assert_eq!(get(pair.web.outbound(), "api", "/").await.status, 200);
-    let by = |name: &str| format!("source=\"{name}\"");
-    pair.api.until_metric("outrigger_http_requests_total", &["inbound", &by("web")], 1.0).await;
-    pair.web.until_metric("outrigger_http_requests_total", &["outbound", &by("web")], 1.0).await;
-    let plain = Sidecar::start(json!({ "service": { "address": nobody() } })).await;
+    let source_label = |name: &str| format!("source=\"{name}\"");
+    pair.api.until_metric("outrigger_http_requests_total", &["inbound", &source_label("web")], 1.0).await;
+    pair.web.until_metric("outrigger_http_requests_total", &["outbound", &source_label("web")], 1.0).await;
+    let plain = Sidecar::start(json!({ "service": { "address": unused_endpoint() } })).await;
     get(plain.inbound(), "h", "/").await;
-    plain.until_metric("outrigger_http_requests_total", &["inbound", &by("unknown")], 1.0).await;
+    plain.until_metric("outrigger_http_requests_total", &["inbound", &source_label("unknown")], 1.0).await;
 }
 
 /// A server that closes the connection immediately after the client's last message, like PostgreSQL: it does not read
 /// further bytes, so the connection is reset.
-async fn hasty() -> App {
+async fn abrupt_server() -> App {
     App::script(|mut connection| async move {
-        if connection.wire.exactly(5).await == b"hello" {
+        if connection.wire.read_up_to(5).await == b"hello" {
             connection.send("welcome").await;
             // The rest stays unread in the socket.
-            let mut goodbye = [0];
-            let _ = tokio::io::AsyncReadExt::read_exact(&mut connection.wire.stream, &mut goodbye).await;
+            let mut last_byte = [0];
+            let _ = tokio::io::AsyncReadExt::read_exact(&mut connection.wire.stream, &mut last_byte).await;
         }
     })
     .await
@@ -184,23 +192,23 @@ async fn hasty() -> App {
 
 #[tokio::test]
 async fn a_reset_after_the_end_of_a_tcp_session_is_not_an_endpoint_failure() {
-    let app = hasty().await;
+    let app = abrupt_server().await;
     let sidecar = Sidecar::start(postgres(&[app.endpoint()])).await;
     let mut client = Client::connect(address(&sidecar, "db").await).await;
     client.send("hello").await;
     assert_eq!(client.bytes(7).await, b"welcome");
     // The last message of the session, followed by TLS's close_notify.
     client.send("Xclose_notify").await;
-    client.finish().await;
-    let logged = line(&sidecar, "reset_after_end").await;
+    client.half_close().await;
+    let logged = tcp_log_entry(&sidecar, "reset_after_end").await;
     assert_eq!((&logged["bytes_in"], &logged["bytes_out"]), (&json!(18), &json!(7)), "{logged}");
 }
 
 #[tokio::test]
 async fn a_tcp_connection_that_cannot_be_made_says_why() {
-    let sidecar = Sidecar::start(postgres(&[nobody()])).await;
+    let sidecar = Sidecar::start(postgres(&[unused_endpoint()])).await;
     Client::connect(address(&sidecar, "db").await).await.closed().await;
-    let logged = line(&sidecar, "upstream_connect").await;
+    let logged = tcp_log_entry(&sidecar, "upstream_connect").await;
     assert_eq!(logged["reason"], "connection_refused", "{logged}");
 }
 
@@ -265,7 +273,7 @@ async fn the_status_of_a_grpc_call_is_in_log_and_metrics_and_counts_for_the_brea
 
 #[tokio::test]
 async fn a_request_allowed_only_by_audit_mode_is_marked_and_logged_despite_the_filter() {
-    let app = App::saying("hello").await;
+    let app = App::with_body("hello").await;
     let config = json!({
         "service": { "address": app.endpoint() },
         "intentions": { "mode": "audit" },
@@ -279,7 +287,7 @@ async fn a_request_allowed_only_by_audit_mode_is_marked_and_logged_despite_the_f
 
 #[tokio::test]
 async fn an_operator_chooses_the_fields_and_secrets_stay_secret() {
-    let app = App::answering(|_| {
+    let app = App::responding(|_| {
         b"HTTP/1.1 200 OK\r\ncontent-length: 0\r\ncontent-type: text/x\r\nset-cookie: s=hunter2\r\n\r\n"
             .to_vec()
     })
@@ -331,8 +339,8 @@ async fn an_operator_chooses_the_fields_and_secrets_stay_secret() {
 
 #[tokio::test]
 async fn the_steps_of_one_request_are_logged_with_its_id() {
-    let failing = App::answering(|_| b"HTTP/1.1 503 No\r\ncontent-length: 0\r\n\r\n".to_vec()).await;
-    let app = App::saying("hello").await;
+    let failing = App::responding(|_| b"HTTP/1.1 503 No\r\ncontent-length: 0\r\n\r\n".to_vec()).await;
+    let app = App::with_body("hello").await;
     let config = with(
         api(&[failing.endpoint(), app.endpoint()]),
         json!({ "defaults": {
@@ -341,24 +349,24 @@ async fn the_steps_of_one_request_are_logged_with_its_id() {
         } }),
     );
     let sidecar = Sidecar::start(with(config, json!({ "telemetry": { "log": { "level": "info" } } }))).await;
-    let ask = async |id: &str| {
+    let get_with_id = async |id: &str| {
         send(sidecar.outbound(), format!("GET /way HTTP/1.1\r\nhost: h\r\nx-request-id: {id}\r\n\r\n")).await
     };
-    assert_eq!(ask("quiet").await.status, 200);
-    assert_eq!(ask("quiet").await.status, 200);
+    assert_eq!(get_with_id("quiet").await.status, 200);
+    assert_eq!(get_with_id("quiet").await.status, 200);
     assert!(!sidecar.log().contains("quiet"), "request steps must not be logged at level info");
     let level = "{\"level\": \"info,outrigger::request=debug\"}";
-    assert_eq!(sidecar.ask("PUT", "/v1/log", level).await.expect("a response").status, 200);
+    assert_eq!(sidecar.admin_request("PUT", "/v1/log", level).await.expect("a response").status, 200);
     // One of two requests starts at the failing endpoint.
     for id in ["told-1", "told-2"] {
-        assert_eq!(ask(id).await.status, 200);
+        assert_eq!(get_with_id(id).await.status, 200);
     }
-    let way = eventually("the debug log has all steps of a retried request", async || {
+    let steps = eventually("the debug log has all steps of a retried request", async || {
         let log = sidecar.log();
         let lines: Vec<Value> = log.lines().filter_map(|line| serde_json::from_str(line).ok()).collect();
         ["told-1", "told-2"].into_iter().find_map(|id| {
-            let way: Vec<&Value> = lines.iter().filter(|line| line["request_id"] == id).collect();
-            let messages: Vec<&str> = way.iter().filter_map(|line| line["message"].as_str()).collect();
+            let steps: Vec<&Value> = lines.iter().filter(|line| line["request_id"] == id).collect();
+            let messages: Vec<&str> = steps.iter().filter_map(|line| line["message"].as_str()).collect();
             let expected = [
                 "route chosen",
                 "endpoint chosen",
@@ -368,12 +376,12 @@ async fn the_steps_of_one_request_are_logged_with_its_id() {
                 "response received",
                 "request ended",
             ];
-            (messages == expected).then(|| way.into_iter().cloned().collect::<Vec<Value>>())
+            (messages == expected).then(|| steps.into_iter().cloned().collect::<Vec<Value>>())
         })
     })
     .await;
-    assert_eq!((&way[0]["route"], &way[0]["service"]), (&json!("all"), &json!("api")));
-    assert_eq!((&way[1]["endpoint"], &way[1]["why"]), (&json!(failing.endpoint()), &json!("balanced")));
-    assert_eq!((&way[2]["status"], &way[3]["reason"]), (&json!(503), &json!("status")));
-    assert_eq!((&way[6]["status"], &way[6]["attempts"]), (&json!(200), &json!(2)));
+    assert_eq!((&steps[0]["route"], &steps[0]["service"]), (&json!("all"), &json!("api")));
+    assert_eq!((&steps[1]["endpoint"], &steps[1]["why"]), (&json!(failing.endpoint()), &json!("balanced")));
+    assert_eq!((&steps[2]["status"], &steps[3]["reason"]), (&json!(503), &json!("status")));
+    assert_eq!((&steps[6]["status"], &steps[6]["attempts"]), (&json!(200), &json!(2)));
 }

@@ -25,25 +25,25 @@ fn text(bytes: &[u8]) -> String {
     String::from_utf8(bytes.to_vec()).expect("UTF-8")
 }
 
-fn shown(path: &Path) -> &str {
+fn path_str(path: &Path) -> &str {
     path.to_str().expect("UTF-8")
 }
 
 /// Runs `outrigger` with these arguments; returns the exit code and the output or the error.
-fn told(arguments: &[&str]) -> (Option<i32>, String) {
+fn cli(arguments: &[&str]) -> (Option<i32>, String) {
     let Output { status, stdout, stderr } = run(arguments);
     (status.code(), text(if status.success() { &stdout } else { &stderr }))
 }
 
 /// Starts a sidecar with its admin API on this socket.
-async fn behind(socket: &Path) -> Sidecar {
+async fn start_on_socket(socket: &Path) -> Sidecar {
     let metrics = free_address().to_string();
     let address = format!("unix:{}", socket.display());
     Sidecar::start(json!({ "admin": { "address": address, "metrics_address": metrics } })).await
 }
 
 /// Returns the lines of the audit log.
-fn audited(sidecar: &Sidecar) -> Vec<Value> {
+fn audit_log(sidecar: &Sidecar) -> Vec<Value> {
     let log = sidecar.log();
     let lines = log.lines().filter_map(|line| serde_json::from_str::<Value>(line).ok());
     lines.filter(|line| line["target"] == "outrigger::audit").collect()
@@ -53,19 +53,19 @@ fn audited(sidecar: &Sidecar) -> Vec<Value> {
 async fn the_admin_socket_is_owner_only_and_is_removed_on_exit() {
     let folder = Directory::new();
     let socket = folder.0.join("admin.sock");
-    let mut sidecar = behind(&socket).await;
+    let mut sidecar = start_on_socket(&socket).await;
     assert_eq!(fs::metadata(&socket).expect("a socket").permissions().mode() & 0o777, 0o600);
-    let place = format!("unix:{}", socket.display());
-    let (code, status) = told(&["status", "-a", &place, "--fail"]);
+    let admin_addr = format!("unix:{}", socket.display());
+    let (code, status) = cli(&["status", "-a", &admin_addr, "--fail"]);
     assert_eq!(code, Some(0), "{status}");
     assert!(status.contains("state        ready"), "{status}");
     assert!(status.contains("identity     none (mTLS is disabled)"), "{status}");
     sidecar.signal("TERM");
-    assert!(sidecar.ended().await.success());
+    assert!(sidecar.wait_for_exit().await.success());
     assert!(!socket.exists());
-    let (code, complaint) = told(&["status", "-a", &place]);
-    assert_eq!(code, Some(4), "{complaint}");
-    assert!(complaint.contains("hint: is the sidecar running?"), "{complaint}");
+    let (code, stderr) = cli(&["status", "-a", &admin_addr]);
+    assert_eq!(code, Some(4), "{stderr}");
+    assert!(stderr.contains("hint: is the sidecar running?"), "{stderr}");
 }
 
 #[tokio::test]
@@ -73,9 +73,9 @@ async fn the_socket_of_a_process_that_was_killed_is_replaced_and_a_live_one_is_n
     let folder = Directory::new();
     let socket = folder.0.join("admin.sock");
     // Dropping kills the process.
-    drop(behind(&socket).await);
+    drop(start_on_socket(&socket).await);
     assert!(socket.exists());
-    let sidecar = behind(&socket).await;
+    let sidecar = start_on_socket(&socket).await;
 
     let file = folder.0.join("second.yaml");
     let config = json!({
@@ -86,11 +86,11 @@ async fn the_socket_of_a_process_that_was_killed_is_replaced_and_a_live_one_is_n
         "admin": { "address": format!("unix:{}", socket.display()), "metrics_address": "none" },
     });
     fs::write(&file, config.to_string()).expect("the config file is writable");
-    let (code, complaint) = told(&["run", "--config", shown(&file)]);
-    assert_eq!(code, Some(1), "{complaint}");
-    assert!(complaint.contains("another process listens on"), "{complaint}");
+    let (code, stderr) = cli(&["run", "--config", path_str(&file)]);
+    assert_eq!(code, Some(1), "{stderr}");
+    assert!(stderr.contains("another process listens on"), "{stderr}");
 
-    let (code, _) = told(&["status", "--fail", "-a", &format!("unix:{}", socket.display())]);
+    let (code, _) = cli(&["status", "--fail", "-a", &format!("unix:{}", socket.display())]);
     assert_eq!(code, Some(0), "{}", sidecar.log());
 }
 
@@ -98,7 +98,7 @@ async fn the_socket_of_a_process_that_was_killed_is_replaced_and_a_live_one_is_n
 async fn a_change_through_the_admin_socket_is_logged_with_its_uid() {
     let folder = Directory::new();
     let socket = folder.0.join("admin.sock");
-    let sidecar = behind(&socket).await;
+    let sidecar = start_on_socket(&socket).await;
     let mut stream =
         tokio::net::UnixStream::connect(&socket).await.expect("the admin socket accepts connections");
     let request =
@@ -109,7 +109,7 @@ async fn a_change_through_the_admin_socket_is_logged_with_its_uid() {
     let mut answer = String::new();
     tokio::io::AsyncReadExt::read_to_string(&mut stream, &mut answer).await.expect("a response");
     assert!(answer.starts_with("HTTP/1.1 200 "), "{answer}");
-    let line = eventually("a line of the audit log", async || audited(&sidecar).first().cloned()).await;
+    let line = eventually("a line of the audit log", async || audit_log(&sidecar).first().cloned()).await;
     assert_eq!((&line["what"], &line["outcome"]), (&json!("/v1/reload?dry_run"), &json!("ok")));
     let who = line["who"].as_str().expect("text");
     assert!(who.starts_with("unix socket, uid "), "{who}");
@@ -123,33 +123,33 @@ async fn the_cli_is_authorized_only_with_the_configured_token() {
     fs::write(&wrong, "another-token-of-the-length\n").expect("the token file is writable");
     let sidecar =
         Sidecar::start(json!({ "admin": { "token": format!("${{file:{}}}", right.display()) } })).await;
-    let place = format!("http://{}", sidecar.admin());
+    let admin_addr = format!("http://{}", sidecar.admin());
 
-    assert_eq!(told(&["status", "--fail", "-a", &place, "--token-file", shown(&right)]).0, Some(0));
-    let asked = Command::new(env!("CARGO_BIN_EXE_outrigger"))
+    assert_eq!(cli(&["status", "--fail", "-a", &admin_addr, "--token-file", path_str(&right)]).0, Some(0));
+    let output = Command::new(env!("CARGO_BIN_EXE_outrigger"))
         .args(["status", "--fail", "-o", "json"])
-        .envs([("OUTRIGGER_ADMIN", place.as_str()), ("OUTRIGGER_TOKEN_FILE", shown(&right))])
+        .envs([("OUTRIGGER_ADMIN", admin_addr.as_str()), ("OUTRIGGER_TOKEN_FILE", path_str(&right))])
         .output()
         .expect("the binary can be run");
-    assert_eq!(asked.status.code(), Some(0), "{}", text(&asked.stderr));
-    let status: Value = serde_json::from_slice(&asked.stdout).expect("JSON");
+    assert_eq!(output.status.code(), Some(0), "{}", text(&output.stderr));
+    let status: Value = serde_json::from_slice(&output.stdout).expect("JSON");
     assert_eq!((&status["state"], &status["identity"]), (&json!("ready"), &Value::Null));
 
     for denied in [
-        &["status", "-a", &place][..],
-        &["status", "-a", &place, "--token-file", shown(&wrong)],
-        &["cert", "show", "-a", &place],
+        &["status", "-a", &admin_addr][..],
+        &["status", "-a", &admin_addr, "--token-file", path_str(&wrong)],
+        &["cert", "show", "-a", &admin_addr],
     ] {
-        let (code, complaint) = told(denied);
-        assert_eq!(code, Some(6), "{complaint}");
-        assert!(complaint.contains("hint: pass a file with the admin token"), "{complaint}");
+        let (code, stderr) = cli(denied);
+        assert_eq!(code, Some(6), "{stderr}");
+        assert!(stderr.contains("hint: pass a file with the admin token"), "{stderr}");
     }
-    let nowhere = folder.0.join("none");
-    assert_eq!(told(&["status", "-a", &place, "--token-file", shown(&nowhere)]).0, Some(1));
+    let missing = folder.0.join("none");
+    assert_eq!(cli(&["status", "-a", &admin_addr, "--token-file", path_str(&missing)]).0, Some(1));
 
     // Neither the effective configuration nor the log contains the token.
     let bearer = format!("authorization: Bearer {TOKEN}\r\n");
-    let config = sidecar.ask_with("GET", "/v1/config", &bearer).await.text();
+    let config = sidecar.admin_with_headers("GET", "/v1/config", &bearer).await.text();
     assert!(config.contains("\"token\": \"***\"") && !config.contains(TOKEN), "{config}");
     assert!(!sidecar.log().contains(TOKEN));
 }
@@ -158,22 +158,22 @@ async fn the_cli_is_authorized_only_with_the_configured_token() {
 async fn a_change_without_the_token_is_rejected_logged_and_counted() {
     let sidecar = Sidecar::start(json!({ "admin": { "token": TOKEN } })).await;
     let bearer = format!("authorization: Bearer {TOKEN}\r\n");
-    let guess = "authorization: Bearer aaaaaaaaaaaaaaaaaaaaaaaa\r\n";
-    let refused = sidecar.ask_with("POST", "/v1/reload", guess).await;
+    let wrong_bearer = "authorization: Bearer aaaaaaaaaaaaaaaaaaaaaaaa\r\n";
+    let refused = sidecar.admin_with_headers("POST", "/v1/reload", wrong_bearer).await;
     assert_eq!(refused.status, 401);
     let challenge = "Bearer realm=\"outrigger\", error=\"invalid_token\"";
     assert_eq!(refused.field("www-authenticate"), Some(challenge));
-    assert_eq!(sidecar.ask_with("POST", "/v1/reload?dry_run", &bearer).await.status, 200);
-    assert_eq!(sidecar.ask_with("POST", "/v1/nothing", &bearer).await.status, 404);
+    assert_eq!(sidecar.admin_with_headers("POST", "/v1/reload?dry_run", &bearer).await.status, 200);
+    assert_eq!(sidecar.admin_with_headers("POST", "/v1/nothing", &bearer).await.status, 404);
 
     let lines = eventually("three lines of the audit log", async || {
-        Some(audited(&sidecar)).filter(|lines| lines.len() == 3)
+        Some(audit_log(&sidecar)).filter(|lines| lines.len() == 3)
     })
     .await;
     let outcomes: Vec<&str> = lines.iter().filter_map(|line| line["outcome"].as_str()).collect();
     assert_eq!(outcomes, ["unauthenticated", "ok", "refused"]);
     assert!(lines.iter().all(|line| line["who"].as_str().is_some_and(|who| who.starts_with("127."))));
-    let metrics = sidecar.ask_with("GET", "/metrics", &bearer).await.text();
+    let metrics = sidecar.admin_with_headers("GET", "/metrics", &bearer).await.text();
     let counted = metrics.lines().find(|line| {
         line.starts_with("outrigger_admin_requests_total") && line.contains("result=\"unauthenticated\"")
     });
@@ -195,7 +195,7 @@ fn an_address_that_others_can_reach_is_refused_without_a_token_and_warned_of_wit
             "admin": admin,
         });
         fs::write(&file, format!("{config:#}")).expect("the config file is writable");
-        let output = run(&["check", shown(&file)]);
+        let output = run(&["check", path_str(&file)]);
         (output.status.code(), text(&output.stdout))
     };
     let (code, findings) = check(json!({ "address": "0.0.0.0:15000" }));
@@ -209,29 +209,29 @@ fn an_address_that_others_can_reach_is_refused_without_a_token_and_warned_of_wit
 }
 
 /// Creates certificates of `web` that are valid for a day; returns the configuration with them.
-fn certified(folder: &Directory) -> Value {
+fn mtls_config(folder: &Directory) -> Value {
     let (ca, tls) = (folder.0.join("ca"), folder.0.join("tls"));
     for arguments in [
-        &["ca", "init", "--dir", shown(&ca), "--trust-domain", "mesh.test"][..],
-        &["ca", "issue", "--dir", shown(&ca), "web", "--out", shown(&tls)],
+        &["ca", "init", "--dir", path_str(&ca), "--trust-domain", "mesh.test"][..],
+        &["ca", "issue", "--dir", path_str(&ca), "web", "--out", path_str(&tls)],
     ] {
-        let (code, said) = told(arguments);
-        assert_eq!(code, Some(0), "{said}");
+        let (code, output) = cli(arguments);
+        assert_eq!(code, Some(0), "{output}");
     }
-    naming(&tls)
+    cert_files_config(&tls)
 }
 
-/// The same with a certificate that expires after `left`, which is shorter than the authority permits.
-fn expiring(folder: &Directory, left: Duration) -> Value {
+/// The same with a certificate that expires after `lifetime`, which is shorter than the authority permits.
+fn expiring_config(folder: &Directory, lifetime: Duration) -> Value {
     let now = SystemTime::now();
     let mut root = CertificateParams::default();
     root.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
-    root.not_after = (now + 10 * left).into();
+    root.not_after = (now + 10 * lifetime).into();
     let root = CertifiedIssuer::self_signed(root, KeyPair::generate().expect("a key")).expect("a root");
     let mut leaf = CertificateParams::default();
     let id = "spiffe://mesh.test/service/web".try_into().expect("a URI");
     leaf.subject_alt_names = vec![SanType::URI(id)];
-    leaf.not_after = (now + left).into();
+    leaf.not_after = (now + lifetime).into();
     leaf.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
     let key = KeyPair::generate().expect("a key");
     let leaf = leaf.signed_by(&key, &root).expect("a certificate");
@@ -240,10 +240,10 @@ fn expiring(folder: &Directory, left: Duration) -> Value {
         fs::write(&path, text).expect("the PEM file is writable");
         fs::set_permissions(&path, fs::Permissions::from_mode(0o600)).expect("the file mode can be set");
     }
-    naming(&folder.0)
+    cert_files_config(&folder.0)
 }
 
-fn naming(tls: &Path) -> Value {
+fn cert_files_config(tls: &Path) -> Value {
     json!({
         "service": { "name": "web" },
         "intentions": { "rules": [] },
@@ -263,27 +263,27 @@ fn naming(tls: &Path) -> Value {
 #[tokio::test]
 async fn the_identity_is_reported_with_its_certificates_and_never_with_its_key() {
     let folder = Directory::new();
-    let sidecar = Sidecar::start(certified(&folder)).await;
-    let place = sidecar.admin().to_string();
+    let sidecar = Sidecar::start(mtls_config(&folder)).await;
+    let admin_addr = sidecar.admin().to_string();
     let identity = sidecar.status().await["identity"].clone();
     assert_eq!(identity["spiffe_id"], "spiffe://mesh.test/service/web");
     assert_eq!((&identity["mode"], &identity["trust_domain"]), (&json!("strict"), &json!("mesh.test")));
     assert_eq!((&identity["roots"], &identity["trust_epoch"]), (&json!(1), &json!(0)));
     assert_eq!(identity["problem"], Value::Null);
-    let left = identity["remaining_seconds"].as_u64().expect("a number");
-    assert!((80_000..=86_400).contains(&left), "{left}");
-    let (_, status) = told(&["status", "--fail", "-a", &place]);
+    let remaining = identity["remaining_seconds"].as_u64().expect("a number");
+    assert!((80_000..=86_400).contains(&remaining), "{remaining}");
+    let (_, status) = cli(&["status", "--fail", "-a", &admin_addr]);
     assert!(status.contains("spiffe://mesh.test/service/web (expires in 23h)"), "{status}");
 
-    let (code, shown_by) = told(&["cert", "show", "-a", &place, "-o", "json"]);
-    assert_eq!(code, Some(0), "{shown_by}");
-    let list: Value = serde_json::from_str(&shown_by).expect("JSON");
+    let (code, cert_json) = cli(&["cert", "show", "-a", &admin_addr, "-o", "json"]);
+    assert_eq!(code, Some(0), "{cert_json}");
+    let list: Value = serde_json::from_str(&cert_json).expect("JSON");
     let items = list["items"].as_array().expect("a list");
     assert_eq!((items.len(), &items[0]["identity"]), (2, &identity["spiffe_id"]));
     assert_eq!(items[0]["serial"], identity["serial"]);
     assert_eq!(items[1]["fingerprint_sha256"], identity["root_fingerprints_sha256"][0]);
-    let told_by = sidecar.admin_get("/v1/certificates").await.text();
-    assert!(told_by.contains("BEGIN CERTIFICATE") && !told_by.contains("PRIVATE KEY"), "{told_by}");
+    let body = sidecar.admin_get("/v1/certificates").await.text();
+    assert!(body.contains("BEGIN CERTIFICATE") && !body.contains("PRIVATE KEY"), "{body}");
 
     // Invalid files are reported, and not used.
     fs::write(folder.0.join("tls").join("tls.crt"), "half a file").expect("the certificate file is writable");
@@ -293,16 +293,16 @@ async fn the_identity_is_reported_with_its_certificates_and_never_with_its_key()
     })
     .await;
     assert!(problem.contains("certificate file"), "{problem}");
-    let (_, status) = told(&["status", "--fail", "-a", &place]);
+    let (_, status) = cli(&["status", "--fail", "-a", &admin_addr]);
     assert!(status.contains("(certificate-renewal-failed)"), "{status}");
 }
 
 #[tokio::test]
 async fn without_mtls_there_are_no_certificates_to_show() {
     let sidecar = Sidecar::start(json!({})).await;
-    let (code, complaint) = told(&["cert", "show", "-a", &sidecar.admin().to_string()]);
-    assert_eq!(code, Some(5), "{complaint}");
-    assert!(complaint.contains("mTLS is disabled"), "{complaint}");
+    let (code, stderr) = cli(&["cert", "show", "-a", &sidecar.admin().to_string()]);
+    assert_eq!(code, Some(5), "{stderr}");
+    assert!(stderr.contains("mTLS is disabled"), "{stderr}");
 }
 
 #[tokio::test]
@@ -310,7 +310,7 @@ async fn a_sidecar_whose_certificate_has_expired_is_not_ready_and_says_why() {
     let folder = Directory::new();
     let metrics = free_address();
     let admin = json!({ "admin": { "metrics_address": metrics.to_string() } });
-    let sidecar = Sidecar::start(with(expiring(&folder, Duration::from_secs(4)), admin)).await;
+    let sidecar = Sidecar::start(with(expiring_config(&folder, Duration::from_secs(4)), admin)).await;
     let answer = eventually("/readyz returns 503", async || {
         let answer = sidecar.admin_get("/readyz").await;
         (answer.status == 503).then(|| answer.text())
@@ -319,24 +319,24 @@ async fn a_sidecar_whose_certificate_has_expired_is_not_ready_and_says_why() {
     assert!(answer.contains("the certificate expired at"), "{answer}");
     assert_eq!(sidecar.status().await["state"], "certificate_invalid");
     assert_eq!(crate::support::get(metrics, "any", "/readyz").await.status, 503);
-    let place = sidecar.admin().to_string();
-    let shown = run(&["status", "-a", &place]);
-    let (code, status) = (shown.status.code(), text(&shown.stdout));
+    let admin_addr = sidecar.admin().to_string();
+    let output = run(&["status", "-a", &admin_addr]);
+    let (code, status) = (output.status.code(), text(&output.stdout));
     assert!(code == Some(9) && status.contains("(EXPIRED)"), "{status}");
     assert!(status.starts_with("can the application be called?  NO\n"), "{status}");
-    assert_eq!(told(&["status", "-a", &place, "--fail", "-q"]).0, Some(9));
+    assert_eq!(cli(&["status", "-a", &admin_addr, "--fail", "-q"]).0, Some(9));
 }
 
 #[tokio::test]
 async fn a_sidecar_in_no_mesh_says_so() {
     let sidecar = Sidecar::start(json!({})).await;
-    let place = sidecar.admin().to_string();
+    let admin_addr = sidecar.admin().to_string();
     for verb in
         [&["members"][..], &["members", "--watch"], &["keyring", "ls"], &["keyring", "use", "0a1b2c3d"]]
     {
-        let (code, complaint) = told(&[verb, &["-a", &place]].concat());
-        assert_eq!(code, Some(5), "{verb:?}: {complaint}");
-        assert!(complaint.contains("has no mesh"), "{verb:?}: {complaint}");
+        let (code, stderr) = cli(&[verb, &["-a", &admin_addr]].concat());
+        assert_eq!(code, Some(5), "{verb:?}: {stderr}");
+        assert!(stderr.contains("has no mesh"), "{verb:?}: {stderr}");
     }
     assert_eq!(sidecar.status().await["members"], Value::Null);
 }
@@ -344,20 +344,23 @@ async fn a_sidecar_in_no_mesh_says_so() {
 #[tokio::test]
 async fn a_gossip_key_is_never_logged() {
     let sidecar = Sidecar::start(json!({})).await;
-    let (code, key) = told(&["keyring", "generate"]);
+    let (code, key) = cli(&["keyring", "generate"]);
     let key = key.trim();
     assert!(code == Some(0) && key.len() == 64 && key.bytes().all(|byte| byte.is_ascii_hexdigit()), "{key}");
     let folder = Directory::new();
     let file = folder.0.join("key");
     fs::write(&file, key).expect("the key file is writable");
-    let place = sidecar.admin().to_string();
-    let (code, complaint) = told(&["keyring", "install", "--file", shown(&file), "-a", &place]);
-    assert_eq!(code, Some(5), "{complaint}");
+    let admin_addr = sidecar.admin().to_string();
+    let (code, stderr) = cli(&["keyring", "install", "--file", path_str(&file), "-a", &admin_addr]);
+    assert_eq!(code, Some(5), "{stderr}");
     // A key in the query is rejected.
     let target = format!("/v1/keyring?install={key}");
-    assert_eq!(sidecar.ask("POST", &target, &json!(key).to_string()).await.expect("a response").status, 400);
+    assert_eq!(
+        sidecar.admin_request("POST", &target, &json!(key).to_string()).await.expect("a response").status,
+        400
+    );
     let lines = eventually("both keyring requests are in the audit log", async || {
-        let lines = audited(&sidecar);
+        let lines = audit_log(&sidecar);
         (lines.len() == 2).then_some(lines)
     })
     .await;
@@ -367,7 +370,7 @@ async fn a_gossip_key_is_never_logged() {
     assert!(!sidecar.log().contains(key));
 
     fs::write(&file, "no key").expect("the key file is writable");
-    let (code, complaint) = told(&["keyring", "install", "--file", shown(&file), "-a", &place]);
-    assert_eq!(code, Some(1), "{complaint}");
-    assert!(complaint.contains("64 hexadecimal digits"), "{complaint}");
+    let (code, stderr) = cli(&["keyring", "install", "--file", path_str(&file), "-a", &admin_addr]);
+    assert_eq!(code, Some(1), "{stderr}");
+    assert!(stderr.contains("64 hexadecimal digits"), "{stderr}");
 }

@@ -13,13 +13,13 @@ use crate::{
 
 #[tokio::test]
 async fn one_request_goes_to_another_service_in_each_zone() {
-    let apps = [App::saying("of eu").await, App::saying("of us").await];
+    let apps = [App::with_body("of eu").await, App::with_body("of us").await];
     let [eu, us] = apps.each_ref().map(App::endpoint);
     let services = json!({ "services": { "eu": { "endpoints": [eu] }, "us": { "endpoints": [us] } } });
     let trio = Trio::start_with(services.clone()).await;
     let in_zone = |zone: &str| {
-        let own = json!({ "service": { "name": "web", "tags": { "zone": zone } } });
-        with(with(trio.client(&format!("web-{zone}")), services.clone()), own)
+        let service = json!({ "service": { "name": "web", "tags": { "zone": zone } } });
+        with(with(trio.client(&format!("web-{zone}")), services.clone()), service)
     };
     let (web_eu, web_us) = (Sidecar::start(in_zone("eu")).await, Sidecar::start(in_zone("us")).await);
     let route = |zone: &str| json!({ "service": zone, "only": { "services": ["web"], "zones": [zone] } });
@@ -28,8 +28,8 @@ async fn one_request_goes_to_another_service_in_each_zone() {
     let file = folder.0.join("shared.yaml").display().to_string();
     std::fs::write(&file, document.to_string()).expect("the file is writable");
     eventually("`apply` succeeds and no sidecar is reported as silent", async || {
-        let (code, said) = outrigger(trio.node(0), &["apply", "-f", &file]);
-        (code == Some(0) && !said.contains("silent")).then_some(())
+        let (code, output) = outrigger(trio.node(0), &["apply", "-f", &file]);
+        (code == Some(0) && !output.contains("silent")).then_some(())
     })
     .await;
     for (sidecar, answer) in [(&web_eu, "of eu"), (&web_us, "of us")] {
@@ -40,18 +40,21 @@ async fn one_request_goes_to_another_service_in_each_zone() {
     }
     assert_eq!(get(trio.node(0).outbound(), "shop", "/").await.status, 404);
 
-    let (_, said) = outrigger(&web_eu, &["routes", "ls"]);
+    let (_, output) = outrigger(&web_eu, &["routes", "ls"]);
     let rows =
         ["shop-eu  applied    services: web; zones: eu", "shop-us  elsewhere  services: web; zones: us"];
-    assert!(rows.iter().all(|row| said.contains(row)), "{said}");
-    let (_, said) = outrigger(trio.node(1), &["state", "sidecars", "routes/shop-eu", "-o", "json"]);
-    let said: Value = serde_json::from_str(&said).expect("JSON");
+    assert!(rows.iter().all(|row| output.contains(row)), "{output}");
+    let (_, output) = outrigger(trio.node(1), &["state", "sidecars", "routes/shop-eu", "-o", "json"]);
+    let output: Value = serde_json::from_str(&output).expect("JSON");
     let states: Vec<&str> =
-        said["items"].as_array().into_iter().flatten().filter_map(|item| item["state"].as_str()).collect();
-    assert_eq!(states, ["elsewhere", "elsewhere", "elsewhere", "applied", "elsewhere"], "{said}");
+        output["items"].as_array().into_iter().flatten().filter_map(|item| item["state"].as_str()).collect();
+    assert_eq!(states, ["elsewhere", "elsewhere", "elsewhere", "applied", "elsewhere"], "{output}");
 
     std::fs::write(&file, "name: shop-eu\nservice: eu\nonly: { zone: [eu] }\n")
         .expect("the file is writable");
-    let (code, said) = outrigger(&web_eu, &["routes", "put", "-f", &file]);
-    assert!(code == Some(3) && said.contains(":3:9") && said.contains("did you mean `zones`?"), "{said}");
+    let (code, output) = outrigger(&web_eu, &["routes", "put", "-f", &file]);
+    assert!(
+        code == Some(3) && output.contains(":3:9") && output.contains("did you mean `zones`?"),
+        "{output}"
+    );
 }

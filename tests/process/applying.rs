@@ -11,7 +11,7 @@ use std::{
 use serde_json::{Value, json};
 
 use crate::{
-    state::{Pair, outrigger, read},
+    state::{Pair, outrigger, parse_json},
     support::{
         Sidecar, eventually,
         sidecar::{Directory, binary},
@@ -41,12 +41,12 @@ impl Watcher {
         Self { child, folder }
     }
 
-    fn said(&self, name: &str) -> String {
+    fn output(&self, name: &str) -> String {
         fs::read_to_string(self.folder.0.join(name)).unwrap_or_default()
     }
 
-    async fn until_said(&self, what: &str) {
-        eventually(&format!("it says: {what}"), async || self.said("stderr").contains(what).then_some(()))
+    async fn until_stderr(&self, what: &str) {
+        eventually(&format!("it says: {what}"), async || self.output("stderr").contains(what).then_some(()))
             .await;
     }
 }
@@ -57,33 +57,33 @@ impl Drop for Watcher {
         let _ = self.child.kill();
         let _ = self.child.wait();
         if std::thread::panicking() {
-            eprintln!("--- output of `apply --watch`\n{}\n{}", self.said("stdout"), self.said("stderr"));
+            eprintln!("--- output of `apply --watch`\n{}\n{}", self.output("stdout"), self.output("stderr"));
         }
     }
 }
 
 /// Writes a version of the files into `folder`: the routes `names`, each from `/VERSION` to `api`.
 fn version(folder: &Path, version: &str, names: &[&str]) -> PathBuf {
-    let place = folder.join(version);
-    fs::create_dir(&place).expect("the directory can be created");
+    let dir = folder.join(version);
+    fs::create_dir(&dir).expect("the directory can be created");
     for name in names {
         let route = format!("routes:\n  {name}: {{ service: api, match: {{ path_prefix: /{version} }} }}\n");
-        fs::write(place.join(format!("{name}.yaml")), route).expect("the route file is writable");
+        fs::write(dir.join(format!("{name}.yaml")), route).expect("the route file is writable");
     }
-    place
+    dir
 }
 
-/// Lets the symbolic link `link` point to `place`, atomically.
-fn lead(link: &Path, place: &Path) {
+/// Lets the symbolic link `link` point to `dir`, atomically.
+fn set_symlink(link: &Path, dir: &Path) {
     let new = link.with_extension("new");
-    symlink(place, &new).expect("the symlink can be created");
+    symlink(dir, &new).expect("the symlink can be created");
     fs::rename(&new, link).expect("the symlink can be renamed");
 }
 
-async fn until_shared(sidecar: &Sidecar, key: &str, text: Option<&str>) {
+async fn until_key(sidecar: &Sidecar, key: &str, text: Option<&str>) {
     eventually(&format!("{key} has {text:?}"), async || {
-        let (code, told) = outrigger(sidecar, &["kv", "get", key]);
-        text.map_or(code == Some(5), |text| told.contains(text)).then_some(())
+        let (code, output) = outrigger(sidecar, &["kv", "get", key]);
+        text.map_or(code == Some(5), |text| output.contains(text)).then_some(())
     })
     .await;
 }
@@ -98,41 +98,41 @@ async fn shared_configuration_is_kept_in_sync_with_a_directory() {
     pair.route("others", "api");
     let (folder, sidecar) = (&pair.folder.0, &pair.client);
     let link = folder.join("current");
-    lead(&link, &version(folder, "v1", &["a", "b"]));
+    set_symlink(&link, &version(folder, "v1", &["a", "b"]));
     let mut watcher = Watcher::start(sidecar, &link);
-    until_shared(sidecar, "routes/a", Some("/v1")).await;
-    until_shared(sidecar, "routes/b", Some("/v1")).await;
+    until_key(sidecar, "routes/a", Some("/v1")).await;
+    until_key(sidecar, "routes/b", Some("/v1")).await;
 
     // Changes by others are reverted, and entries that are removed from the files are deleted.
     pair.route("a", "api");
-    until_shared(sidecar, "routes/a", Some("/v1")).await;
-    lead(&link, &version(folder, "v2", &["a"]));
-    until_shared(sidecar, "routes/a", Some("/v2")).await;
-    until_shared(sidecar, "routes/b", None).await;
-    assert!(watcher.said("stdout").contains("removed routes/b"), "{}", watcher.said("stdout"));
+    until_key(sidecar, "routes/a", Some("/v1")).await;
+    set_symlink(&link, &version(folder, "v2", &["a"]));
+    until_key(sidecar, "routes/a", Some("/v2")).await;
+    until_key(sidecar, "routes/b", None).await;
+    assert!(watcher.output("stdout").contains("removed routes/b"), "{}", watcher.output("stdout"));
 
     // Neither an incomplete file nor an empty directory changes anything.
     fs::write(folder.join("v2/c.yaml"), "routes:\n  c: { service: ").expect("the route file is writable");
-    watcher.until_said("c.yaml").await;
-    lead(&link, &version(folder, "v3", &[]));
-    watcher.until_said("the directory has no .yaml").await;
+    watcher.until_stderr("c.yaml").await;
+    set_symlink(&link, &version(folder, "v3", &[]));
+    watcher.until_stderr("the directory has no .yaml").await;
     assert_eq!(outrigger(sidecar, &["kv", "get", "routes/a"]).0, Some(0));
 
     // It continues when the files are back, even if the sidecar was down.
-    lead(&link, &version(folder, "v4", &["a"]));
-    watcher.until_said("recovered: ").await;
+    set_symlink(&link, &version(folder, "v4", &["a"]));
+    watcher.until_stderr("recovered: ").await;
     sidecar.signal("STOP");
-    lead(&link, &version(folder, "v5", &["a"]));
-    watcher.until_said("cannot reach the sidecar").await;
+    set_symlink(&link, &version(folder, "v5", &["a"]));
+    watcher.until_stderr("cannot reach the sidecar").await;
     sidecar.signal("CONT");
-    until_shared(sidecar, "routes/a", Some("/v5")).await;
+    until_key(sidecar, "routes/a", Some("/v5")).await;
 
     assert_eq!(outrigger(sidecar, &["kv", "get", "routes/others"]).0, Some(0));
     let kill = ["-c", &format!("kill -TERM {}", watcher.child.id())];
     assert!(std::process::Command::new("sh").args(kill).status().is_ok_and(|done| done.success()));
-    let ended =
+    let status =
         eventually("the watcher exits", async || watcher.child.try_wait().expect("try_wait succeeds")).await;
-    assert_eq!(ended.code(), Some(0));
+    assert_eq!(status.code(), Some(0));
 }
 
 #[tokio::test]
@@ -142,9 +142,9 @@ async fn the_change_log_records_the_message_and_the_votes_of_a_change() {
     let rule = "intentions:\n  own: { source: x, action: deny }\n";
     fs::write(&files, format!("routes:\n  a: {{ service: api }}\n{rule}")).expect("the file is writable");
     let apply =
-        |more: &[&str]| outrigger(&server, &[&["apply", "-f", &files, "--owner", "team"], more].concat());
+        |flags: &[&str]| outrigger(&server, &[&["apply", "-f", &files, "--owner", "team"], flags].concat());
     assert_eq!(apply(&["-m", "first"]).0, Some(0));
-    let log = || read(&outrigger(&server, &["state", "log", "-o", "json"]).1)["items"].take();
+    let log = || parse_json(&outrigger(&server, &["state", "log", "-o", "json"]).1)["items"].take();
     let first = log()[0].take();
     let votes = json!({ "yes": 1, "no": 0, "silent": 0, "untold": 0, "against": [] });
     assert_eq!((&first["bundle"]["votes"], &first["bundle"]["entries"]), (&votes, &json!(2)), "{first}");
@@ -152,20 +152,20 @@ async fn the_change_log_records_the_message_and_the_votes_of_a_change() {
     // From now on the client rejects the rule, because its file has one with the same name.
     assert_eq!(outrigger(&server, &["intentions", "rm", "own"]).0, Some(0));
     assert_eq!(log()[0]["bundle"], Value::Null);
-    let own = json!({ "rules": [{ "name": "own", "source": "batch", "action": "deny" }] });
-    client.edit(json!({ "intentions": own }));
+    let local_rules = json!({ "rules": [{ "name": "own", "source": "batch", "action": "deny" }] });
+    client.edit(json!({ "intentions": local_rules }));
     eventually("the client sidecar reloads with its local rule", async || {
-        client.ask("POST", "/v1/reload", "").await.filter(|answer| answer.status == 200).map(drop)
+        client.admin_request("POST", "/v1/reload", "").await.filter(|answer| answer.status == 200).map(drop)
     })
     .await;
-    let revert = |more: &[&str]| {
+    let revert = |flags: &[&str]| {
         let to = first["revision"].to_string();
-        outrigger(&server, &[&["state", "revert", &to, "-m", "as before"], more].concat())
+        outrigger(&server, &[&["state", "revert", &to, "-m", "as before"], flags].concat())
     };
-    let (code, told) = revert(&["--dry-run"]);
-    assert!(code == Some(0) && told.contains("client votes no"), "{told}");
-    let (code, told) = revert(&[]);
-    assert!(code == Some(7) && told.contains("client: "), "{told}");
+    let (code, output) = revert(&["--dry-run"]);
+    assert!(code == Some(0) && output.contains("client votes no"), "{output}");
+    let (code, output) = revert(&[]);
+    assert!(code == Some(7) && output.contains("client: "), "{output}");
     assert_eq!(revert(&["--force"]).0, Some(0));
     let bundle = log()[0]["bundle"].take();
     assert_eq!(
@@ -178,7 +178,7 @@ async fn the_change_log_records_the_message_and_the_votes_of_a_change() {
     assert!(text.contains("apply for team (first): 1 of 1 agreed\n"), "{text}");
 
     // Like `terraform plan`: 0 no differences, 1 failed, 2 differences.
-    let plan = |more: &[&str]| apply(&[&["--dry-run", "--detailed-exitcode"], more].concat()).0;
+    let plan = |flags: &[&str]| apply(&[&["--dry-run", "--detailed-exitcode"], flags].concat()).0;
     assert_eq!(plan(&[]), Some(0));
     fs::write(&files, format!("routes:\n  a: {{ service: api, timeout: 5s }}\n{rule}"))
         .expect("the file is writable");

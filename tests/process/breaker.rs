@@ -13,7 +13,7 @@ use crate::support::{
     sidecar::{api, with},
     wait_until,
 };
-use crate::tcp::nobody;
+use crate::tcp::unused_endpoint;
 
 const TRANSITIONS: &str = "outrigger_circuit_breaker_transitions_total";
 /// Status that makes the application hang.
@@ -41,13 +41,13 @@ async fn with_status(status: u16) -> (App, Arc<AtomicU16>) {
     (app, shared)
 }
 
-fn api_with(endpoints: &[&App], keys: &Value) -> Value {
+fn api_with(endpoints: &[&App], settings: &Value) -> Value {
     let endpoints: Vec<String> = endpoints.iter().map(|app| app.endpoint()).collect();
     with(
         api(&endpoints),
         json!({
             "defaults": { "load_balancer": { "policy": "round_robin" } },
-            "services": { "api": keys },
+            "services": { "api": settings },
         }),
     )
 }
@@ -58,7 +58,7 @@ fn strict(open_time: &str) -> Value {
 }
 
 /// Waits until the endpoints were counted once; before, no breaker opens.
-async fn until_it_may_open(sidecar: &Sidecar) {
+async fn until_breaker_armed(sidecar: &Sidecar) {
     sidecar.until_metric("outrigger_endpoints", &["service=\"api\"", "state=\"healthy\""], 1.0).await;
 }
 
@@ -115,7 +115,7 @@ async fn an_open_circuit_is_reported_to_clients_and_operators_with_its_reason() 
     let (app, _) = with_status(500).await;
     let config = api_with(&[&app], &strict("30s"));
     let sidecar = Sidecar::start(config).await;
-    until_it_may_open(&sidecar).await;
+    until_breaker_armed(&sidecar).await;
     for _ in 0..7 {
         assert_eq!(get(sidecar.outbound(), "h", "/").await.status, 500);
     }
@@ -131,7 +131,7 @@ async fn an_open_circuit_is_reported_to_clients_and_operators_with_its_reason() 
     assert!((25_000..=45_000).contains(&wait), "grpc-retry-pushback-ms is {wait}");
     assert_eq!(app.requests().len(), 7);
     assert_eq!(sidecar.logged("/refused").await["flag"], "circuit_open");
-    let services = sidecar.document("/v1/services").await;
+    let services = sidecar.admin_json("/v1/services").await;
     let endpoint = &services["items"][0]["endpoints"][0];
     assert_eq!((&endpoint["state"], &endpoint["reason"]), (&json!("open"), &json!("consecutive_errors")));
     assert!(endpoint["since"].is_string(), "{endpoint}");
@@ -144,7 +144,7 @@ async fn only_one_request_at_a_time_probes_and_one_that_is_cancelled_makes_room(
     let (app, status) = with_status(500).await;
     let config = api_with(&[&app], &strict("50ms"));
     let sidecar = Sidecar::start(config).await;
-    until_it_may_open(&sidecar).await;
+    until_breaker_armed(&sidecar).await;
     for _ in 0..7 {
         get(sidecar.outbound(), "h", "/").await;
     }
@@ -168,31 +168,31 @@ async fn only_one_request_at_a_time_probes_and_one_that_is_cancelled_makes_room(
 
 #[tokio::test]
 async fn an_endpoint_that_fails_is_steered_around_and_throttling_is_no_failure() {
-    let ((sick, status), well) = (with_status(500).await, App::saying("well").await);
-    let config = api_with(&[&sick, &well], &strict("30s"));
+    let ((failing, status), healthy) = (with_status(500).await, App::with_body("well").await);
+    let config = api_with(&[&failing, &healthy], &strict("30s"));
     let sidecar = Sidecar::start(config).await;
     status.store(429, SeqCst);
     for _ in 0..40 {
         get(sidecar.outbound(), "h", "/").await;
     }
-    assert_eq!(sidecar.endpoint_state(&sick.endpoint()).await.as_deref(), Some("healthy"));
+    assert_eq!(sidecar.endpoint_state(&failing.endpoint()).await.as_deref(), Some("healthy"));
     status.store(500, SeqCst);
     for _ in 0..40 {
         get(sidecar.outbound(), "h", "/").await;
     }
-    until_state(&sidecar, &sick, "open").await;
-    let before = sick.requests().len();
+    until_state(&sidecar, &failing, "open").await;
+    let before = failing.requests().len();
     for _ in 0..10 {
         assert_eq!(get(sidecar.outbound(), "h", "/").await.text(), "well");
     }
-    assert_eq!(sick.requests().len(), before);
+    assert_eq!(failing.requests().len(), before);
 }
 
 #[tokio::test]
 async fn a_disabled_breaker_rejects_nothing_and_a_reload_enables_it() {
     let (app, _) = with_status(500).await;
-    let keys = json!({ "circuit_breaker": "none", "panic_threshold": 0 });
-    let mut sidecar = Sidecar::start(api_with(&[&app], &keys)).await;
+    let settings = json!({ "circuit_breaker": "none", "panic_threshold": 0 });
+    let mut sidecar = Sidecar::start(api_with(&[&app], &settings)).await;
     for _ in 0..30 {
         assert_eq!(get(sidecar.outbound(), "h", "/").await.status, 500);
     }
@@ -256,7 +256,7 @@ async fn one_url_that_returns_500_does_not_open_the_circuit() {
             ok("fine")
         }
     };
-    let (one, two) = (App::answering(answer).await, App::answering(answer).await);
+    let (one, two) = (App::responding(answer).await, App::responding(answer).await);
     let sidecar = Sidecar::start(api(&[one.endpoint(), two.endpoint()])).await;
     for _ in 0..10 {
         for _ in 0..10 {
@@ -296,7 +296,7 @@ async fn a_majority_of_endpoints_is_never_excluded_at_once() {
 #[tokio::test]
 async fn an_endpoint_that_fails_is_left_out_also_while_another_one_is_down() {
     let ((good, _), (failing, status)) = (with_status(200).await, with_status(200).await);
-    let (down, failing) = (nobody(), failing.endpoint());
+    let (down, failing) = (unused_endpoint(), failing.endpoint());
     let config = with(
         api(&[good.endpoint(), failing.clone(), down.clone()]),
         json!({ "defaults": { "load_balancer": { "policy": "round_robin" } } }),
@@ -318,14 +318,14 @@ async fn an_endpoint_that_fails_is_left_out_also_while_another_one_is_down() {
 async fn a_check_that_passes_ends_the_pause_of_an_open_circuit_at_once() {
     let status = Arc::new(AtomicU16::new(503));
     let shared = Arc::clone(&status);
-    let sick = App::answering(move |request| match (request.target(), shared.load(SeqCst)) {
+    let failing = App::responding(move |request| match (request.target(), shared.load(SeqCst)) {
         ("/healthz", _) | (_, 200) => ok("well again"),
         _ => b"HTTP/1.1 503 Sick\r\ncontent-length: 0\r\n\r\n".to_vec(),
     })
     .await;
-    let well = App::saying("well").await;
+    let healthy = App::with_body("well").await;
     let config = api_with(
-        &[&sick, &well],
+        &[&failing, &healthy],
         &json!({
             "circuit_breaker": { "open_time": "10m" },
             "health_check": { "path": "/healthz", "interval": "200ms", "timeout": "100ms" },
@@ -349,7 +349,7 @@ async fn a_check_that_passes_ends_the_pause_of_an_open_circuit_at_once() {
 async fn with_two_of_five_endpoints_left_all_are_used_and_every_request_is_answered() {
     let mut apps = Vec::new();
     for _ in 0..5 {
-        apps.push(App::saying("alive").await);
+        apps.push(App::with_body("alive").await);
     }
     let endpoints: Vec<&App> = apps.iter().collect();
     let config = with(
@@ -377,7 +377,7 @@ async fn with_two_of_five_endpoints_left_all_are_used_and_every_request_is_answe
 #[tokio::test]
 async fn an_outlier_is_ejected_comes_back_and_is_ejected_longer_the_second_time() {
     let (outlier, status) = with_status(500).await;
-    let (one, two) = (App::answering(|_| ok("")).await, App::answering(|_| ok("")).await);
+    let (one, two) = (App::responding(|_| ok("")).await, App::responding(|_| ok("")).await);
     let config = api_with(
         &[&outlier, &one, &two],
         &json!({
@@ -407,12 +407,12 @@ async fn an_outlier_is_ejected_comes_back_and_is_ejected_longer_the_second_time(
         .await;
     }
     let log = sidecar.log();
-    let out: Vec<String> = log
+    let ejections: Vec<String> = log
         .lines()
         .filter_map(|line| serde_json::from_str::<Value>(line).ok())
         .filter_map(|line| Some(line.to_string()).filter(|text| text.contains("endpoint is ejected")))
         .collect();
-    assert!(out[0].contains("\"400ms\"") && out[1].contains("\"800ms\""), "{out:?}");
+    assert!(ejections[0].contains("\"400ms\"") && ejections[1].contains("\"800ms\""), "{ejections:?}");
     assert!(log.contains("endpoint is no longer ejected"));
     status.store(200, SeqCst);
     until_state(&sidecar, &outlier, "healthy").await;
@@ -445,6 +445,6 @@ async fn failures_in_a_row_eject_where_that_is_configured_but_never_more_than_th
     for _ in 0..20 {
         assert_eq!(client.get("h", "/").await.status, 502, "the second endpoint must not be ejected");
     }
-    let reasons = sidecar.document("/v1/services").await.to_string();
+    let reasons = sidecar.admin_json("/v1/services").await.to_string();
     assert!(reasons.contains("consecutive_gateway_failure"), "{reasons}");
 }

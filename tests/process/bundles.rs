@@ -20,8 +20,8 @@ pub(crate) fn change(version: usize) -> String {
 }
 
 /// Returns the common version of both routes, if they exist.
-pub(crate) async fn served(node: &Sidecar) -> Option<String> {
-    let routes: Value = node.document("/v1/routes").await;
+pub(crate) async fn served_version(node: &Sidecar) -> Option<String> {
+    let routes: Value = node.admin_json("/v1/routes").await;
     let items = routes["items"].as_array().expect("a list");
     let version = |name: &str| {
         let path = items.iter().find(|item| item["name"] == name)?["path"].as_str()?.to_owned();
@@ -36,7 +36,7 @@ pub(crate) async fn served(node: &Sidecar) -> Option<String> {
 /// alive, or if another change is concurrent.
 pub(crate) async fn apply(node: &Sidecar, version: usize) {
     eventually("the change is applied", async || {
-        let answer = node.ask("POST", "/v1/state/apply", &change(version)).await?;
+        let answer = node.admin_request("POST", "/v1/state/apply", &change(version)).await?;
         assert!(matches!(answer.status, 200 | 409 | 503 | 504), "{}", answer.text());
         (answer.status == 200).then_some(())
     })
@@ -47,11 +47,11 @@ pub(crate) async fn apply(node: &Sidecar, version: usize) {
 async fn no_sidecar_serves_a_partial_change_even_if_one_is_killed_during_it() {
     let trio = Trio::start_with(json!({ "services": { "api": { "endpoints": ["127.0.0.1:9"] } } })).await;
     let nodes = [trio.node(0), trio.node(1), trio.node(2)];
-    let looks = Cell::new(0);
-    let looking = join_all(nodes.map(async |node| {
+    let polls = Cell::new(0);
+    let polling = join_all(nodes.map(async |node| {
         loop {
-            served(node).await;
-            looks.set(looks.get() + 1);
+            served_version(node).await;
+            polls.set(polls.get() + 1);
         }
     }));
     let changing = async {
@@ -66,26 +66,26 @@ async fn no_sidecar_serves_a_partial_change_even_if_one_is_killed_during_it() {
         for (version, delay) in (100..).zip([1, 4, 10, 20, 50]) {
             let config = trio.client(&format!("asked-{version}"));
             let services = json!({ "services": { "api": { "endpoints": ["127.0.0.1:9"] } } });
-            let asked = Sidecar::start(crate::support::sidecar::with(config, services)).await;
-            let dies = tokio::time::sleep(Duration::from_millis(delay));
+            let coordinator = Sidecar::start(crate::support::sidecar::with(config, services)).await;
+            let kill_timer = tokio::time::sleep(Duration::from_millis(delay));
             let change = change(version);
             tokio::select! {
-                _ = asked.ask("POST", "/v1/state/apply", &change) => {}
-                () = dies => {}
+                _ = coordinator.admin_request("POST", "/v1/state/apply", &change) => {}
+                () = kill_timer => {}
             }
-            drop(asked);
+            drop(coordinator);
         }
         apply(nodes[2], 200).await;
         for node in nodes {
             eventually("every sidecar serves the last version", async || {
-                (served(node).await? == "v200").then_some(())
+                (served_version(node).await? == "v200").then_some(())
             })
             .await;
         }
     };
     tokio::select! {
         () = changing => {}
-        _ = looking => unreachable!("the polling loops never end"),
+        _ = polling => unreachable!("the polling loops never end"),
     }
-    assert!(looks.get() > 100, "{looks:?}");
+    assert!(polls.get() > 100, "{polls:?}");
 }

@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 use tokio::task::JoinHandle;
 
 use crate::{
-    state::{outrigger, read},
+    state::{outrigger, parse_json},
     store::Trio,
     support::{App, Client, eventually, sidecar::free_address},
 };
@@ -59,8 +59,8 @@ impl Load {
     }
 }
 
-async fn status(trio: &Trio, at: usize) -> Value {
-    trio.node(at).document("/v1/canaries").await["items"][0].clone()
+async fn status(trio: &Trio, index: usize) -> Value {
+    trio.node(index).admin_json("/v1/canaries").await["items"][0].clone()
 }
 
 const QUICK: [&str; 8] =
@@ -69,12 +69,15 @@ const QUICK: [&str; 8] =
 // Several threads, because the requests continue while a CLI command runs.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_good_version_is_promoted_and_one_command_rolls_it_back() {
-    let (old, new) = (App::saying("old").await, App::saying("new").await);
+    let (old, new) = (App::with_body("old").await, App::with_body("new").await);
     let trio = trio(&old, &new.endpoint()).await;
-    let loads = [0, 1, 2].map(|at| Load::on(trio.node(at).outbound()));
+    let loads = [0, 1, 2].map(|index| Load::on(trio.node(index).outbound()));
     let node = trio.node(1);
-    let (code, told) = outrigger(node, &[&["canary", "start", "shop", "--wait"][..], &QUICK].concat());
-    assert!(code == Some(0) && told.contains("running 60 %") && told.contains("promoted 100 %"), "{told}");
+    let (code, output) = outrigger(node, &[&["canary", "start", "shop", "--wait"][..], &QUICK].concat());
+    assert!(
+        code == Some(0) && output.contains("running 60 %") && output.contains("promoted 100 %"),
+        "{output}"
+    );
     let answers = Client::connect(node.outbound()).await.get("shop", "/").await.text();
     assert_eq!(answers, "new");
     let (code, list) = outrigger(node, &["canary", "status"]);
@@ -93,14 +96,14 @@ async fn a_good_version_is_promoted_and_one_command_rolls_it_back() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_bad_version_is_rolled_back_automatically_with_a_reason() {
-    let old = App::saying("old").await;
+    let old = App::with_body("old").await;
     let broken = "HTTP/1.1 500 Internal Server Error\r\ncontent-length: 6\r\n\r\nbroken";
-    let new = App::answering(|_| broken.into()).await;
+    let new = App::responding(|_| broken.into()).await;
     let trio = trio(&old, &new.endpoint()).await;
-    let loads = [0, 1, 2].map(|at| Load::on(trio.node(at).outbound()));
-    let (code, told) =
+    let loads = [0, 1, 2].map(|index| Load::on(trio.node(index).outbound()));
+    let (code, output) =
         outrigger(trio.node(0), &[&["canary", "start", "shop", "--wait"][..], &QUICK].concat());
-    assert!(code == Some(7) && told.contains("requests failed"), "{told}");
+    assert!(code == Some(7) && output.contains("requests failed"), "{output}");
     assert_eq!(status(&trio, 2).await["state"], "rolled_back");
     let mut failed = 0;
     for load in loads {
@@ -118,7 +121,7 @@ async fn a_bad_version_is_rolled_back_automatically_with_a_reason() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_unreachable_canary_version_fails_no_request() {
-    let old = App::saying("old").await;
+    let old = App::with_body("old").await;
     let trio = trio(&old, &free_address().to_string()).await;
     let load = Load::on(trio.node(0).outbound());
     let started = outrigger(trio.node(0), &[&["canary", "start", "shop"][..], &QUICK].concat());
@@ -130,7 +133,7 @@ async fn an_unreachable_canary_version_fails_no_request() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_new_leader_continues_a_canary() {
-    let (old, new) = (App::saying("old").await, App::saying("new").await);
+    let (old, new) = (App::with_body("old").await, App::with_body("new").await);
     let mut trio = trio(&old, &new.endpoint()).await;
     let leader = trio.leader().await;
     let other = (leader + 1) % 3;
@@ -151,7 +154,7 @@ async fn a_new_leader_continues_a_canary() {
     assert_eq!(ended["state"], "promoted", "{ended}");
     assert_eq!(shares, [20, 60, 100], "each canary step must occur once, in order");
     let (_, log) = outrigger(trio.node(other), &["state", "log", "-o", "json"]);
-    let steps = read(&log)["items"]
+    let steps = parse_json(&log)["items"]
         .as_array()
         .expect("steps")
         .iter()

@@ -4,65 +4,69 @@ use serde_json::{Value, json};
 
 use crate::support::{
     App, Sidecar,
-    app::{answers, ok},
+    app::{ok, responder},
     eventually, get,
     sidecar::free_address,
 };
 
 /// Waits until the condition `name` is reported; returns it and the whole status.
-async fn holds(sidecar: &Sidecar, name: &str) -> (Value, Value) {
+async fn until_condition(sidecar: &Sidecar, name: &str) -> (Value, Value) {
     eventually(name, async || {
         let status = sidecar.status().await;
         let all = status["conditions"].as_array().expect("a list").clone();
-        all.into_iter().find(|one| one["name"] == name).map(|one| (one, status))
+        all.into_iter().find(|condition| condition["name"] == name).map(|condition| (condition, status))
     })
     .await
 }
 
-async fn is_over(sidecar: &Sidecar, name: &str) {
+async fn until_cleared(sidecar: &Sidecar, name: &str) {
     eventually("the condition is cleared", async || {
         let status = sidecar.status().await;
         let all = status["conditions"].as_array().expect("a list");
-        all.iter().all(|one| one["name"] != name).then_some(())
+        all.iter().all(|condition| condition["name"] != name).then_some(())
     })
     .await;
 }
 
-async fn counted(sidecar: &Sidecar, name: &str) -> f64 {
+async fn condition_metric(sidecar: &Sidecar, name: &str) -> f64 {
     sidecar.metric("outrigger_condition", &[&format!("condition=\"{name}\"")]).await
 }
 
 #[tokio::test]
 async fn an_unreachable_application_is_reported_everywhere_until_it_recovers() {
-    let place = free_address();
-    let sidecar = Sidecar::start(json!({ "service": { "address": place.to_string() } })).await;
+    let address = free_address();
+    let sidecar = Sidecar::start(json!({ "service": { "address": address.to_string() } })).await;
     let name = "application-unreachable";
-    let (condition, status) = holds(&sidecar, name).await;
+    let (condition, status) = until_condition(&sidecar, name).await;
     let text = condition["text"].as_str().expect("a text");
-    assert!(text.contains(&place.to_string()) && text.contains("refused"), "{text}");
+    assert!(text.contains(&address.to_string()) && text.contains("refused"), "{text}");
     assert_eq!(status["answers"]["inbound"], "no");
     assert_eq!((&status["state"], &status["answers"]["shared"]), (&json!("ready"), &Value::Null));
 
     let ready = sidecar.admin_get("/readyz?verbose").await;
     assert_eq!(ready.status, 200, "the sidecar must stay ready while the application is down");
-    let told: Value = serde_json::from_slice(&ready.body.data).expect("JSON");
-    assert_eq!(told["conditions"][0]["name"], name);
+    let body: Value = serde_json::from_slice(&ready.body.data).expect("JSON");
+    assert_eq!(body["conditions"][0]["name"], name);
     assert_eq!(
-        told["conditions"][0].get("text"),
+        body["conditions"][0].get("text"),
         None,
         "the unauthenticated /readyz must omit the condition's text"
     );
-    eventually("the condition metric is 1", async || (counted(&sidecar, name).await == 1.0).then_some(()))
-        .await;
+    eventually("the condition metric is 1", async || {
+        (condition_metric(&sidecar, name).await == 1.0).then_some(())
+    })
+    .await;
     eventually("the condition is logged", async || {
         sidecar.log().contains("the application refuses connections").then_some(())
     })
     .await;
 
-    let _app = App::on(&place.to_string(), answers(|_| ok("back"))).await;
-    is_over(&sidecar, name).await;
-    eventually("the condition metric is 0", async || (counted(&sidecar, name).await == 0.0).then_some(()))
-        .await;
+    let _app = App::script_at(&address.to_string(), responder(|_| ok("back"))).await;
+    until_cleared(&sidecar, name).await;
+    eventually("the condition metric is 0", async || {
+        (condition_metric(&sidecar, name).await == 0.0).then_some(())
+    })
+    .await;
     eventually("the log has `condition resolved`", async || {
         sidecar.log().contains("condition resolved").then_some(())
     })
@@ -72,14 +76,14 @@ async fn an_unreachable_application_is_reported_everywhere_until_it_recovers() {
 
 #[tokio::test]
 async fn a_healthy_application_gets_no_status_probe_connections() {
-    let app = App::saying("well").await;
+    let app = App::with_body("well").await;
     let sidecar = Sidecar::start(json!({ "service": { "address": app.endpoint() } })).await;
     assert_eq!(get(sidecar.inbound(), "h", "/").await.text(), "well");
     // Wait for several checks, which would have reported this condition.
-    is_over(&sidecar, "application-unreachable").await;
+    until_cleared(&sidecar, "application-unreachable").await;
     eventually("the outrigger_condition metric is exported", async || {
-        let told = sidecar.admin_get("/metrics").await.text();
-        told.contains("outrigger_condition{").then_some(())
+        let metrics = sidecar.admin_get("/metrics").await.text();
+        metrics.contains("outrigger_condition{").then_some(())
     })
     .await;
     assert_eq!(app.accepted(), 1);
@@ -91,15 +95,15 @@ async fn a_missing_configuration_file_is_reported() {
     let file = sidecar.directory().join("outrigger.yaml");
     let text = std::fs::read(&file).expect("the config file is readable");
     std::fs::remove_file(&file).expect("the config file can be removed");
-    let (condition, _) = holds(&sidecar, "configuration-refused").await;
+    let (condition, _) = until_condition(&sidecar, "configuration-refused").await;
     assert!(condition["text"].as_str().is_some_and(|text| text.contains("No such file")), "{condition}");
     std::fs::write(&file, text).expect("the config file is writable");
-    is_over(&sidecar, "configuration-refused").await;
+    until_cleared(&sidecar, "configuration-refused").await;
 }
 
 #[tokio::test]
 async fn command_line_overrides_survive_a_reload_and_require_no_restart() {
-    let app = App::saying("new").await;
+    let app = App::with_body("new").await;
     let mut sidecar =
         Sidecar::start_with_arguments(json!({ "workers": 1 }), "--workers 2 --log-level debug").await;
     sidecar.edit(json!({ "service": { "address": app.endpoint() } }));
@@ -107,5 +111,5 @@ async fn command_line_overrides_survive_a_reload_and_require_no_restart() {
     assert_eq!((status, &report["restart_required"]), (200, &json!([])), "{report}");
     let status = sidecar.status().await;
     assert_eq!(status["config"]["pending_restart"], json!([]));
-    assert_eq!(sidecar.document("/v1/log").await["level"], "debug");
+    assert_eq!(sidecar.admin_json("/v1/log").await["level"], "debug");
 }

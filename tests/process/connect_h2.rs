@@ -34,10 +34,10 @@ async fn a_tunnel_carries_bytes_both_ways_until_both_sides_are_done() {
     let client = Http2::connect(sidecar.outbound()).await;
     let (status, fields, mut tunnel) = Tunnel::open(&client, connect(DATABASE)).await;
     assert_eq!((status, fields.get("content-length")), (200, None));
-    tunnel.say("GET / HTTP/1.1\r\n\r\n is only bytes here");
+    tunnel.write("GET / HTTP/1.1\r\n\r\n is only bytes here");
     assert_eq!(tunnel.bytes(37).await, b"GET / HTTP/1.1\r\n\r\n is only bytes here");
     tunnel.finish();
-    assert_eq!(tunnel.rest().await, (Vec::new(), End::Orderly));
+    assert_eq!(tunnel.rest().await, (Vec::new(), End::Clean));
     let line = sidecar.logged("").await;
     assert_eq!(
         (&line["method"], &line["status"], &line["flag"]),
@@ -63,9 +63,9 @@ async fn either_side_may_half_close_while_the_other_keeps_sending() {
     let sidecar = Sidecar::start(tunnelling(&database, &web)).await;
     let client = Http2::connect(sidecar.outbound()).await;
     let (_, _, mut tunnel) = Tunnel::open(&client, connect(DATABASE)).await;
-    tunnel.say("the last word");
+    tunnel.write("the last word");
     tunnel.finish();
-    assert_eq!(tunnel.rest().await, (b"after the end: the last word".to_vec(), End::Orderly));
+    assert_eq!(tunnel.rest().await, (b"after the end: the last word".to_vec(), End::Clean));
 
     let database = App::script(|mut connection| async move {
         connection.send("at once").await;
@@ -76,8 +76,8 @@ async fn either_side_may_half_close_while_the_other_keeps_sending() {
     let sidecar = Sidecar::start(tunnelling(&database, &web)).await;
     let client = Http2::connect(sidecar.outbound()).await;
     let (_, _, mut tunnel) = Tunnel::open(&client, connect(DATABASE)).await;
-    assert_eq!(tunnel.rest().await, (b"at once".to_vec(), End::Orderly));
-    tunnel.say("GET /afterwards HTTP/1.1\r\n\r\n");
+    assert_eq!(tunnel.rest().await, (b"at once".to_vec(), End::Clean));
+    tunnel.write("GET /afterwards HTTP/1.1\r\n\r\n");
     wait_until("data sent after the half-close reaches the endpoint", || database.requests().len() == 1)
         .await;
     tunnel.finish();
@@ -91,11 +91,11 @@ async fn a_large_transfer_arrives_whole_although_windows_are_small() {
     let client = Http2::connect(sidecar.outbound()).await;
     let (_, _, mut tunnel) = Tunnel::open(&client, connect(DATABASE)).await;
     let sent: Vec<u8> = (0..3_000_000_u32).map(|number| number.wrapping_mul(31) as u8).collect();
-    tunnel.say(sent.clone());
+    tunnel.write(sent.clone());
     tunnel.finish();
     let (received, end) = tunnel.rest().await;
     assert!(received == sent, "the echo differs: received {} bytes, sent {}", received.len(), sent.len());
-    assert_eq!(end, End::Orderly);
+    assert_eq!(end, End::Clean);
 }
 
 #[tokio::test]
@@ -132,11 +132,11 @@ async fn a_stream_reset_resets_the_upstream_connection() {
 #[tokio::test]
 async fn an_upstream_reset_resets_only_its_own_stream() {
     let database = App::script(|mut connection| async move {
-        match connection.wire.some().await.as_slice() {
+        match connection.wire.read_some().await.as_slice() {
             b"break" => connection.reset(),
-            said => {
-                let said = said.to_vec();
-                connection.send(said).await;
+            data => {
+                let data = data.to_vec();
+                connection.send(data).await;
                 connection.until_closed().await;
             }
         }
@@ -147,10 +147,10 @@ async fn an_upstream_reset_resets_only_its_own_stream() {
     let client = Http2::connect(sidecar.outbound()).await;
     let (_, _, mut other) = Tunnel::open(&client, connect(DATABASE)).await;
     let (_, _, mut broken) = Tunnel::open(&client, connect(DATABASE)).await;
-    broken.say("break");
+    broken.write("break");
     assert_eq!(broken.rest().await, (Vec::new(), End::Reset(Reason::CANCEL)));
     assert_eq!(sidecar.logged("").await["flag"], "upstream_reset");
-    other.say("stay");
+    other.write("stay");
     assert_eq!(other.bytes(4).await, b"stay");
 }
 
@@ -188,7 +188,7 @@ async fn bytes_before_the_answer_wait_for_the_tunnel() {
     let (head, receive) = response.await.expect("a response").into_parts();
     assert_eq!(head.status, 200);
     let echoed = Tunnel::new(send, receive).rest().await;
-    assert_eq!(echoed, (b"GET /early HTTP/1.1\r\n\r\n".to_vec(), End::Orderly));
+    assert_eq!(echoed, (b"GET /early HTTP/1.1\r\n\r\n".to_vec(), End::Clean));
     assert!(web.requests().is_empty());
 }
 
@@ -199,9 +199,9 @@ async fn a_target_must_be_one_authority_with_its_port() {
     let client = Http2::connect(sidecar.outbound()).await;
     let (status, fields, _) = Tunnel::open(&client, connect("db.internal")).await;
     assert_eq!((status, fields["x-outrigger-flag"].as_bytes()), (400, &b"bad_request"[..]));
-    let mut contradicting = connect(DATABASE);
-    contradicting.headers_mut().insert("host", http::HeaderValue::from_static("web:80"));
-    assert_eq!(Tunnel::open(&client, contradicting).await.0, 400);
+    let mut mismatched_host = connect(DATABASE);
+    mismatched_host.headers_mut().insert("host", http::HeaderValue::from_static("web:80"));
+    assert_eq!(Tunnel::open(&client, mismatched_host).await.0, 400);
     for reason in ["reason=\"target\"", "reason=\"host\""] {
         assert_eq!(sidecar.metric("outrigger_http_rejected_total", &[reason]).await, 1.0);
     }

@@ -13,8 +13,8 @@ use crate::support::{
 };
 
 /// Responds with the remaining time in the request, or with an empty body if there is none.
-async fn telling() -> App {
-    App::answering(|request| ok(request.field("x-request-timeout-ms").unwrap_or("none"))).await
+async fn deadline_echo() -> App {
+    App::responding(|request| ok(request.field("x-request-timeout-ms").unwrap_or("none"))).await
 }
 
 fn with_timeout(millis: &str) -> String {
@@ -40,38 +40,40 @@ async fn chain(app: &App, hops: usize) -> Vec<Sidecar> {
 
 #[tokio::test]
 async fn the_application_receives_the_remaining_route_timeout() {
-    let app = telling().await;
+    let app = deadline_echo().await;
     let config = with(api(&[app.endpoint()]), json!({ "defaults": { "timeout": "4s" } }));
     let sidecar = Sidecar::start(config).await;
-    let left: u64 = get(sidecar.outbound(), "h", "/").await.text().parse().expect("a number");
-    assert!(left <= 4000, "{left}");
+    let remaining: u64 = get(sidecar.outbound(), "h", "/").await.text().parse().expect("a number");
+    assert!(remaining <= 4000, "{remaining}");
 }
 
 #[tokio::test]
 async fn without_a_timeout_no_deadline_header_is_sent() {
-    let app = telling().await;
+    let app = deadline_echo().await;
     let config = with(api(&[app.endpoint()]), json!({ "defaults": { "timeout": "0s" } }));
     let sidecar = Sidecar::start(config).await;
     assert_eq!(get(sidecar.outbound(), "h", "/").await.text(), "none");
     // The caller's limit also applies.
-    let left: u64 = send(sidecar.outbound(), with_timeout("60000")).await.text().parse().expect("a number");
-    assert!(left <= 60_000, "{left}");
+    let remaining: u64 =
+        send(sidecar.outbound(), with_timeout("60000")).await.text().parse().expect("a number");
+    assert!(remaining <= 60_000, "{remaining}");
 }
 
 #[tokio::test]
 async fn a_caller_can_only_shorten_the_limit() {
-    let app = telling().await;
+    let app = deadline_echo().await;
     let config = with(api(&[app.endpoint()]), json!({ "defaults": { "timeout": "4s" } }));
     let sidecar = Sidecar::start(config).await;
-    for (asked, most) in [("1500", 1500), ("900000", 4000), ("soon", 4000), ("-1", 4000)] {
-        let left: u64 = send(sidecar.outbound(), with_timeout(asked)).await.text().parse().expect("a number");
-        assert!(left <= most && left + 1000 > most, "{asked}: {left}");
+    for (requested, max) in [("1500", 1500), ("900000", 4000), ("soon", 4000), ("-1", 4000)] {
+        let remaining: u64 =
+            send(sidecar.outbound(), with_timeout(requested)).await.text().parse().expect("a number");
+        assert!(remaining <= max && remaining + 1000 > max, "{requested}: {remaining}");
     }
 }
 
 #[tokio::test]
 async fn a_deadline_that_is_spent_is_answered_at_once_and_nothing_is_sent() {
-    let app = telling().await;
+    let app = deadline_echo().await;
     let sidecar = Sidecar::start(api(&[app.endpoint()])).await;
     let answer = send(sidecar.outbound(), with_timeout("0")).await;
     assert_eq!((answer.status, answer.flag()), (504, "deadline"));
@@ -93,11 +95,11 @@ async fn a_callers_deadline_ends_a_request_that_hangs_and_cancels_it_at_the_endp
 
 #[tokio::test]
 async fn each_hop_leaves_less_time_to_the_next() {
-    let app = telling().await;
+    let app = deadline_echo().await;
     let chain = chain(&app, 4).await;
     let first = chain.last().expect("four sidecars").outbound();
-    let left: u64 = send(first, with_timeout("1000")).await.text().parse().expect("a number");
-    assert!(left < 1000, "the remaining time must shrink over four hops: {left}");
+    let remaining: u64 = send(first, with_timeout("1000")).await.text().parse().expect("a number");
+    assert!(remaining < 1000, "the remaining time must shrink over four hops: {remaining}");
     assert_eq!(
         get(first, "h", "/").await.text(),
         "none",
@@ -123,9 +125,10 @@ async fn an_expired_deadline_cancels_the_request_through_three_sidecars() {
 async fn a_grpc_call_carries_its_deadline_in_its_own_header() {
     let app = App::script(|connection| {
         http2::serve_all(connection, h2::server::Builder::new(), |request, mut respond| async move {
-            let left = request.headers().get("grpc-timeout").expect("a deadline").to_str().expect("text");
-            let millis: u64 = left.strip_suffix('m').expect("milliseconds").parse().expect("a number");
-            assert!(millis <= 2000, "{left}");
+            let remaining =
+                request.headers().get("grpc-timeout").expect("a deadline").to_str().expect("text");
+            let millis: u64 = remaining.strip_suffix('m').expect("milliseconds").parse().expect("a number");
+            assert!(millis <= 2000, "{remaining}");
             assert!(request.headers().get("x-request-timeout-ms").is_none());
             reply(&mut respond, "in time");
         })
@@ -148,7 +151,7 @@ async fn a_grpc_call_carries_its_deadline_in_its_own_header() {
 
 #[tokio::test]
 async fn the_limit_of_a_route_waits_for_the_end_of_an_upload_but_the_callers_does_not() {
-    let app = App::answering(|request| ok(&request.body.data.len().to_string())).await;
+    let app = App::responding(|request| ok(&request.body.data.len().to_string())).await;
     let config = with(api(&[app.endpoint()]), json!({ "defaults": { "timeout": "300ms" } }));
     let sidecar = Sidecar::start(config).await;
     let slow = async |extra: &str| {
@@ -161,7 +164,7 @@ async fn the_limit_of_a_route_waits_for_the_end_of_an_upload_but_the_callers_doe
         client.response().await
     };
     assert_eq!(slow("").await.text(), "4");
-    let cut = slow("x-request-timeout-ms: 300\r\n").await;
+    let timed_out = slow("x-request-timeout-ms: 300\r\n").await;
     // The status shows that the client was too slow.
-    assert!(matches!(cut.status, 408 | 504), "{cut:?}");
+    assert!(matches!(timed_out.status, 408 | 504), "{timed_out:?}");
 }

@@ -22,7 +22,7 @@ use crate::{
 
 /// An application that closes each connection when its second request arrives, like a server whose keep-alive timeout
 /// expires at that moment.
-async fn closing() -> App {
+async fn closing_on_reuse() -> App {
     App::script(|mut connection| async move {
         if connection.request().await.is_some() {
             connection.send(ok("well")).await;
@@ -34,11 +34,11 @@ async fn closing() -> App {
 
 #[tokio::test]
 async fn a_connection_that_closes_as_it_is_reused_costs_no_request() {
-    let app = closing().await;
-    let (alone, pair) = (Sidecar::start(api(&[app.endpoint()])).await, Pair::start(&app).await);
+    let app = closing_on_reuse().await;
+    let (single, pair) = (Sidecar::start(api(&[app.endpoint()])).await, Pair::start(&app).await);
     // A POST cannot be retried, so it needs a new connection.
     for method in ["GET", "POST"] {
-        for outbound in [alone.outbound(), pair.web.outbound()] {
+        for outbound in [single.outbound(), pair.web.outbound()] {
             for _ in 0..10 {
                 let request = format!("{method} / HTTP/1.1\r\nhost: h\r\ncontent-length: 0\r\n\r\n");
                 let answer = send(outbound, request).await;
@@ -46,7 +46,7 @@ async fn a_connection_that_closes_as_it_is_reused_costs_no_request() {
             }
         }
     }
-    for sidecar in [&alone, &pair.web, &pair.api] {
+    for sidecar in [&single, &pair.web, &pair.api] {
         let opened = sidecar.metric("outrigger_circuit_breaker_transitions_total", &["to=\"open\""]).await;
         assert!(opened == 0.0, "a keep-alive race must not open the circuit");
     }
@@ -56,7 +56,7 @@ async fn a_connection_that_closes_as_it_is_reused_costs_no_request() {
 async fn a_large_response_head_passes_all_hops() {
     let text = "x".repeat(50_000);
     let head = format!("HTTP/1.1 200 OK\r\nx-large: {text}\r\ncontent-length: 0\r\n\r\n");
-    let app = App::answering(move |_| head.clone().into_bytes()).await;
+    let app = App::responding(move |_| head.clone().into_bytes()).await;
     let pair = Pair::start(&app).await;
     let answer = get(pair.web.outbound(), "h", "/").await;
     assert_eq!((answer.status, answer.field("x-large")), (200, Some(text.as_str())));
@@ -72,8 +72,8 @@ async fn a_truncated_response_is_forwarded_up_to_the_truncation() {
         connection.reset();
     })
     .await;
-    let (alone, pair) = (Sidecar::start(api(&[app.endpoint()])).await, Pair::start(&app).await);
-    for outbound in [alone.outbound(), pair.web.outbound()] {
+    let (single, pair) = (Sidecar::start(api(&[app.endpoint()])).await, Pair::start(&app).await);
+    for outbound in [single.outbound(), pair.web.outbound()] {
         let answer = get(outbound, "h", "/").await;
         assert_eq!((answer.status, answer.text().as_str()), (200, "the first part"));
         assert!(!answer.is_complete(), "a truncated response must not look complete");
@@ -82,7 +82,7 @@ async fn a_truncated_response_is_forwarded_up_to_the_truncation() {
 
 const HANDSHAKE: &str = "GET /chat HTTP/1.1\r\nhost: h\r\nconnection: upgrade\r\nupgrade: websocket\r\n\
                          sec-websocket-key: dGhlIHNhbXBsZSBub25jZQ==\r\nsec-websocket-version: 13\r\n\r\n";
-const GRANTED: &str = "HTTP/1.1 101 Switching Protocols\r\nconnection: upgrade\r\nupgrade: websocket\r\n\
+const UPGRADE_RESPONSE: &str = "HTTP/1.1 101 Switching Protocols\r\nconnection: upgrade\r\nupgrade: websocket\r\n\
                        sec-websocket-accept: s3pPLMBiTxaQ9kYGzzhZRbK+xOo=\r\n\r\n";
 
 #[tokio::test]
@@ -91,7 +91,7 @@ async fn websockets_reach_a_server_that_has_only_http1_though_http2_was_configur
         let Some(request) = connection.head().await else { return };
         // Some servers wait for more data after the HTTP/2 preface and do not respond.
         if request.field("upgrade").is_some() {
-            connection.send(GRANTED).await;
+            connection.send(UPGRADE_RESPONSE).await;
         }
         connection.until_closed().await;
     })
@@ -162,8 +162,8 @@ async fn new_requests_avoid_a_blackholed_connection() {
     // Keeps the connection in use.
     let waiting = client.begin(http2::get("h", "/"), None).await;
     eventually("a new request succeeds while the first connection hangs", async || {
-        let impatient = tokio::time::timeout(Duration::from_millis(300), client.get("h", "/"));
-        impatient.await.ok()?.ok().filter(|answer| answer.data == b"well").map(drop)
+        let attempt = tokio::time::timeout(Duration::from_millis(300), client.get("h", "/"));
+        attempt.await.ok()?.ok().filter(|answer| answer.data == b"well").map(drop)
     })
     .await;
     assert!(app.accepted() > 1, "the sidecar must open another upstream connection");
@@ -174,17 +174,17 @@ async fn new_requests_avoid_a_blackholed_connection() {
 async fn an_endpoint_that_is_silent_for_long_gets_no_pings() {
     // gRPC servers close a connection after more than one PING in five minutes without data.
     let app = App::script(|mut connection| async move {
-        connection.wire.exactly(PREFACE.len()).await;
+        connection.wire.read_up_to(PREFACE.len()).await;
         connection.send(frames::settings(&[])).await;
         let quiet = tokio::time::sleep(Duration::from_secs(33));
         let until_ping = async {
             loop {
-                let head = connection.wire.exactly(9).await;
+                let head = connection.wire.read_up_to(9).await;
                 if head.len() < 9 || head[3] == PING {
                     return;
                 }
                 let length = usize::from(head[0]) << 16 | usize::from(head[1]) << 8 | usize::from(head[2]);
-                connection.wire.exactly(length).await;
+                connection.wire.read_up_to(length).await;
             }
         };
         tokio::select! {

@@ -23,17 +23,17 @@ const NODES: [&str; 7] = ["api-1", "api-2", "api-3", "api-4", "api-v2", "client-
 static ONE_AT_A_TIME: Mutex<()> = Mutex::new(());
 
 /// A running demo. Dropping it ends the demo if it has not ended before.
-struct Show {
-    _turn: MutexGuard<'static, ()>,
+struct Demo {
+    _guard: MutexGuard<'static, ()>,
     child: Child,
     lines: Lines<BufReader<ChildStdout>>,
-    seen: String,
+    output: String,
 }
 
-impl Show {
+impl Demo {
     fn start(arguments: &[&str]) -> Self {
         // A failed test has ended its demo as well.
-        let turn = ONE_AT_A_TIME.lock().unwrap_or_else(PoisonError::into_inner);
+        let guard = ONE_AT_A_TIME.lock().unwrap_or_else(PoisonError::into_inner);
         let mut command = Command::new(BINARY);
         // Settings for the user's own mesh must not reach the processes of the demo.
         command
@@ -41,13 +41,13 @@ impl Show {
             .env("OTEL_EXPORTER_OTLP_ENDPOINT", "no address");
         let mut child = command.arg("demo").args(arguments).stdout(Stdio::piped()).spawn().unwrap();
         let lines = BufReader::new(child.stdout.take().unwrap()).lines();
-        Self { _turn: turn, child, lines, seen: String::new() }
+        Self { _guard: guard, child, lines, output: String::new() }
     }
 
     /// Reads until a line contains `text`. Cannot hang, because the demo ends by itself or is ended.
-    fn until(&mut self, text: &str) -> String {
+    fn read_until(&mut self, text: &str) -> String {
         loop {
-            let line = self.next().unwrap_or_else(|| panic!("no `{text}` in:\n{}", self.seen));
+            let line = self.next().unwrap_or_else(|| panic!("no `{text}` in:\n{}", self.output));
             if line.contains(text) {
                 return line;
             }
@@ -56,8 +56,8 @@ impl Show {
 
     fn next(&mut self) -> Option<String> {
         let line = self.lines.next()?.unwrap();
-        self.seen.push_str(&line);
-        self.seen.push('\n');
+        self.output.push_str(&line);
+        self.output.push('\n');
         Some(line)
     }
 
@@ -69,41 +69,41 @@ impl Show {
 
     /// Reads until the end, and checks exit code 0, no failed request, and no remaining processes and files. Returns
     /// the whole output.
-    fn ends_well(mut self) -> String {
+    fn assert_clean_exit(mut self) -> String {
         while self.next().is_some() {}
         let status = self.child.wait().unwrap();
-        assert!(status.success(), "{status}:\n{}", self.seen);
-        let heading = self.seen.lines().find(|line| line.contains(" requests, "));
-        let heading = heading.unwrap_or_else(|| panic!("no table in:\n{}", self.seen));
-        assert!(heading.contains(" requests, 0 failed"), "{}", self.seen);
-        let children = children(&self.seen);
-        assert_eq!(children.len(), 11, "{}", self.seen);
-        let alive: Vec<_> = children.into_iter().filter(|pid| is_ours(*pid)).collect();
-        assert!(alive.is_empty(), "processes {alive:?} are still running:\n{}", self.seen);
-        let files = word_after(&self.seen, "  files    ").map(PathBuf::from).unwrap();
+        assert!(status.success(), "{status}:\n{}", self.output);
+        let heading = self.output.lines().find(|line| line.contains(" requests, "));
+        let heading = heading.unwrap_or_else(|| panic!("no table in:\n{}", self.output));
+        assert!(heading.contains(" requests, 0 failed"), "{}", self.output);
+        let children = children(&self.output);
+        assert_eq!(children.len(), 11, "{}", self.output);
+        let alive: Vec<_> = children.into_iter().filter(|pid| is_demo_process(*pid)).collect();
+        assert!(alive.is_empty(), "processes {alive:?} are still running:\n{}", self.output);
+        let files = word_after(&self.output, "  files    ").map(PathBuf::from).unwrap();
         assert!(!files.exists(), "{} was not removed", files.display());
-        std::mem::take(&mut self.seen)
+        std::mem::take(&mut self.output)
     }
 }
 
 /// A sidecar that was started manually. Its log is part of the test's output, because the files are removed with the
 /// demo.
-struct ByHand(Child);
+struct ManualSidecar(Child);
 
-impl ByHand {
+impl ManualSidecar {
     fn start(configuration: &str) -> Self {
         Self(Command::new(BINARY).args(["run", "--config", configuration]).spawn().unwrap())
     }
 }
 
-impl Drop for ByHand {
+impl Drop for ManualSidecar {
     fn drop(&mut self) {
         let _ = self.0.kill();
         let _ = self.0.wait();
     }
 }
 
-impl Drop for Show {
+impl Drop for Demo {
     fn drop(&mut self) {
         if matches!(self.child.try_wait(), Ok(None)) {
             // Not SIGKILL, because the child processes of the demo would continue.
@@ -114,55 +114,55 @@ impl Drop for Show {
 }
 
 /// Returns the process IDs that the demo prints.
-fn children(seen: &str) -> Vec<u32> {
+fn children(output: &str) -> Vec<u32> {
     // Later output repeats some of them.
-    let introduction = seen.split("\nload: ").next().unwrap();
+    let introduction = output.split("\nload: ").next().unwrap();
     let pids = introduction.split("(pid ").skip(1);
     pids.map(|rest| rest.split(')').next().unwrap().parse().unwrap()).collect()
 }
 
 /// Whether the process with this ID belongs to the demo, because IDs are reused.
-fn is_ours(pid: u32) -> bool {
+fn is_demo_process(pid: u32) -> bool {
     let command_line = std::fs::read(Path::new("/proc").join(pid.to_string()).join("cmdline"));
     command_line.is_ok_and(|line| String::from_utf8_lossy(&line).contains(BINARY))
 }
 
 /// Returns the word after `text`, without punctuation.
-fn word_after<'a>(seen: &'a str, text: &str) -> Option<&'a str> {
-    let (_, rest) = seen.split_once(text)?;
+fn word_after<'a>(output: &'a str, text: &str) -> Option<&'a str> {
+    let (_, rest) = output.split_once(text)?;
     rest.split_whitespace().next().map(|word| word.trim_end_matches(','))
 }
 
 /// Returns the members according to `outrigger members`: name and state.
 fn members(admin: &str) -> Option<Vec<(String, String)>> {
     let mut command = Command::new(BINARY);
-    let told = command.args(["members", "-o", "json", "--admin", admin]).output().unwrap();
-    let told: serde_json::Value = serde_json::from_slice(&told.stdout).ok()?;
+    let result = command.args(["members", "-o", "json", "--admin", admin]).output().unwrap();
+    let json: serde_json::Value = serde_json::from_slice(&result.stdout).ok()?;
     let word = |item: &serde_json::Value, key: &str| item[key].as_str().unwrap_or_default().to_owned();
-    let items = told["items"].as_array()?;
+    let items = json["items"].as_array()?;
     Some(items.iter().map(|item| (word(item, "node"), word(item, "state"))).collect())
 }
 
 /// Waits until each of `admins` has reported `dead` as dead and all others as alive. Queries them concurrently, because
 /// dead members restart soon.
-fn all_say(admins: &[String], dead: &[&str]) {
+fn until_members(admins: &[String], dead: &[&str]) {
     let expected: Vec<_> = NODES
         .map(|node| (node.to_owned(), if dead.contains(&node) { "dead" } else { "alive" }.to_owned()))
         .into();
-    let says = |admin: &String| {
-        let begun = Instant::now();
+    let poll = |admin: &String| {
+        let started = Instant::now();
         loop {
-            let said = members(admin);
-            if said.as_ref() == Some(&expected) {
+            let actual = members(admin);
+            if actual.as_ref() == Some(&expected) {
                 break;
             }
-            assert!(begun.elapsed() < LIMIT, "{admin} says {said:?}");
+            assert!(started.elapsed() < LIMIT, "{admin} says {actual:?}");
             sleep(PAUSE);
         }
     };
     std::thread::scope(|scope| {
         for admin in admins {
-            scope.spawn(|| says(admin));
+            scope.spawn(|| poll(admin));
         }
     });
 }
@@ -171,79 +171,79 @@ fn all_say(admins: &[String], dead: &[&str]) {
 fn a_manually_started_instance_gets_traffic_and_all_members_discover_each_other() {
     // Enough time on a busy machine: no instance is killed before the new one is known, or restarted before all have
     // noticed.
-    let mut show = Show::start(&["--seconds", "100"]);
-    show.until("load:");
+    let mut demo = Demo::start(&["--seconds", "100"]);
+    demo.read_until("load:");
     let configurations: Vec<_> = NODES
         .map(|name| {
-            PathBuf::from(word_after(&show.seen, "  files    ").unwrap()).join(format!("{name}.yaml"))
+            PathBuf::from(word_after(&demo.output, "  files    ").unwrap()).join(format!("{name}.yaml"))
         })
         .into();
     for file in configurations {
         let text = std::fs::read_to_string(&file).unwrap();
         assert!(!text.contains("endpoints:"), "{}:\n{text}", file.display());
     }
-    let mut admins: Vec<String> = show
-        .seen
+    let mut admins: Vec<String> = demo
+        .output
         .split("its admin API at ")
         .skip(1)
         .map(|rest| rest.split('\n').next().unwrap().to_owned())
         .collect();
     admins.push(
-        word_after(&show.seen, "whose admin API will be at ").unwrap().trim_end_matches(';').to_owned(),
+        word_after(&demo.output, "whose admin API will be at ").unwrap().trim_end_matches(';').to_owned(),
     );
-    assert_eq!(admins.len(), NODES.len(), "{}", show.seen);
+    assert_eq!(admins.len(), NODES.len(), "{}", demo.output);
 
-    let added = ByHand::start(word_after(&show.seen, "run --config ").unwrap());
-    show.until("api-4 handled its first request");
-    all_say(&admins, &[]);
+    let added = ManualSidecar::start(word_after(&demo.output, "run --config ").unwrap());
+    demo.read_until("api-4 handled its first request");
+    until_members(&admins, &[]);
 
-    show.until("api-2 was declared dead");
+    demo.read_until("api-2 was declared dead");
     admins.remove(1);
-    all_say(&admins, &["api-2"]);
+    until_members(&admins, &["api-2"]);
 
     drop(added);
-    show.signal("-INT");
-    show.ends_well();
+    demo.signal("-INT");
+    demo.assert_clean_exit();
 }
 
 #[test]
 fn instances_die_fail_and_slow_down_without_a_failed_request() {
-    let seen = Show::start(&["--seconds", "6"]).ends_well();
-    let (_, events) = seen.split_once(" requests, 0 failed").unwrap();
+    let output = Demo::start(&["--seconds", "6"]).assert_clean_exit();
+    let (_, events) = output.split_once(" requests, 0 failed").unwrap();
     for event in
         ["killed api-2", "restarted api-2", "api-1 responds to every request with 503", "api-3 delays"]
     {
-        assert!(events.contains(event), "{event}: {seen}");
+        assert!(events.contains(event), "{event}: {output}");
     }
 }
 
 #[test]
 fn an_instance_whose_port_was_taken_returns_elsewhere() {
-    let mut show = Show::start(&["--seconds", "8"]);
-    let instance = show.until("api-2    application at");
+    let mut demo = Demo::start(&["--seconds", "8"]);
+    let instance = demo.read_until("api-2    application at");
     let address: SocketAddr = word_after(&instance, "sidecar at ").unwrap().parse().unwrap();
-    show.until("killed api-2");
-    let squatter = TcpListener::bind(address).unwrap();
+    demo.read_until("killed api-2");
+    let port_blocker = TcpListener::bind(address).unwrap();
     // It closes all connections. A silent server would rightly cause timeouts for its clients.
-    std::thread::spawn(move || squatter.incoming().for_each(drop));
-    let seen = show.ends_well();
-    assert!(seen.contains("its port was taken"), "{seen}");
+    std::thread::spawn(move || port_blocker.incoming().for_each(drop));
+    let output = demo.assert_clean_exit();
+    assert!(output.contains("its port was taken"), "{output}");
 }
 
 #[test]
 fn sigint_ends_the_demo_with_its_summary_table() {
-    let mut show = Show::start(&[]);
-    show.until("req/s");
-    show.signal("-INT");
-    show.ends_well();
+    let mut demo = Demo::start(&[]);
+    demo.read_until("req/s");
+    demo.signal("-INT");
+    demo.assert_clean_exit();
 }
 
 /// Returns the values of a step in the final table of the scenario: percentage of the other version for each client,
 /// requests, failures.
-fn step(seen: &str, name: &str) -> ([f64; 2], u64, u64) {
+fn step(output: &str, name: &str) -> ([f64; 2], u64, u64) {
     let row = format!("  {name}  ");
-    let line = seen.lines().find(|line| line.starts_with(&row) && line.contains(" % of "));
-    let line = line.unwrap_or_else(|| panic!("no `{name}` in:\n{seen}"));
+    let line = output.lines().find(|line| line.starts_with(&row) && line.contains(" % of "));
+    let line = line.unwrap_or_else(|| panic!("no `{name}` in:\n{output}"));
     let words: Vec<_> = line.trim().strip_prefix(name).unwrap().split_whitespace().collect();
     // `9.8 % of 1003  10.1 % of 1000  2003  0`
     let [first, "%", "of", _, second, "%", "of", _, requests, failed] = words[..] else {
@@ -255,29 +255,29 @@ fn step(seen: &str, name: &str) -> ([f64; 2], u64, u64) {
 
 #[test]
 fn a_traffic_shift_and_the_loss_of_two_of_three_store_servers_fail_no_request() {
-    let mut show = Show::start(&["--scenario", "store", "--seconds", "240"]);
-    show.until("the store was bootstrapped");
-    let seen = show.ends_well();
-    assert!(seen.contains("created  by api-1, api-2, api-3, "), "{seen}");
-    assert!(seen.contains("applied by all 6 sidecars "), "{seen}");
-    assert!(seen.contains("no leader, since one of three is no majority"), "{seen}");
-    let (shares, requests, failed) = step(&seen, "initial routes");
-    assert!(shares.iter().all(|share| *share < 0.6) && requests >= 1600 && failed == 0, "{seen}");
-    let (shares, requests, failed) = step(&seen, "shifted");
-    assert!(shares.iter().all(|share| (5.0..=16.0).contains(share)), "{seen}");
-    assert!(requests >= 2000 && failed == 0, "{seen}");
+    let mut demo = Demo::start(&["--scenario", "store", "--seconds", "240"]);
+    demo.read_until("the store was bootstrapped");
+    let output = demo.assert_clean_exit();
+    assert!(output.contains("created  by api-1, api-2, api-3, "), "{output}");
+    assert!(output.contains("applied by all 6 sidecars "), "{output}");
+    assert!(output.contains("no leader, since one of three is no majority"), "{output}");
+    let (shares, requests, failed) = step(&output, "initial routes");
+    assert!(shares.iter().all(|share| *share < 0.6) && requests >= 1600 && failed == 0, "{output}");
+    let (shares, requests, failed) = step(&output, "shifted");
+    assert!(shares.iter().all(|share| (5.0..=16.0).contains(share)), "{output}");
+    assert!(requests >= 2000 && failed == 0, "{output}");
     for name in ["leader killed", "two servers killed"] {
-        let (shares, requests, failed) = step(&seen, name);
-        assert!(shares.iter().all(|share| (5.0..=16.0).contains(share)), "{seen}");
-        assert!(requests >= 1600 && failed == 0, "{seen}");
+        let (shares, requests, failed) = step(&output, name);
+        assert!(shares.iter().all(|share| (5.0..=16.0).contains(share)), "{output}");
+        assert!(requests >= 1600 && failed == 0, "{output}");
     }
-    assert!(seen.contains("passed: "), "{seen}");
+    assert!(output.contains("passed: "), "{output}");
 }
 
 #[test]
 fn a_good_canary_is_promoted_despite_leader_loss_and_a_bad_one_is_rolled_back() {
-    let seen = Show::start(&["--scenario", "canary", "--seconds", "240"]).ends_well();
-    for told in [
+    let output = Demo::start(&["--scenario", "canary", "--seconds", "240"]).assert_clean_exit();
+    for expected in [
         "  change     `outrigger apply` of two entries was rejected by api-3 ",
         " s later and continued the canary",
         ": 10 %, 50 %, 100 %",
@@ -285,48 +285,49 @@ fn a_good_canary_is_promoted_despite_leader_loss_and_a_bad_one_is_rolled_back() 
         " expected errors from api-v2",
         "passed: ",
     ] {
-        assert!(seen.contains(told), "no `{told}` in:\n{seen}");
+        assert!(output.contains(expected), "no `{expected}` in:\n{output}");
     }
 }
 
 #[test]
 fn the_commands_that_the_demo_prints_work_when_run_manually() {
-    let mut show = Show::start(&["--seconds", "600"]);
-    show.until("load:");
-    let shown = |text: &str| {
-        let line = show.seen.lines().find(|line| line.contains(text));
-        let line = line.unwrap_or_else(|| panic!("no `{text}` in:\n{}", show.seen));
+    let mut demo = Demo::start(&["--seconds", "600"]);
+    demo.read_until("load:");
+    let printed_command = |text: &str| {
+        let line = demo.output.lines().find(|line| line.contains(text));
+        let line = line.unwrap_or_else(|| panic!("no `{text}` in:\n{}", demo.output));
         line.trim().split_once(' ').unwrap().1.to_owned()
     };
-    let (shift, status) = (shown(" routes put "), shown(" raft status "));
-    show.until(" leads the store, term");
+    let (shift, status) = (printed_command(" routes put "), printed_command(" raft status "));
+    demo.read_until(" leads the store, term");
     // Repeats the command, because a newly elected leader may be replaced again.
-    let begun = Instant::now();
+    let started = Instant::now();
     while !run(&shift).status.success() {
-        assert!(begun.elapsed() < LIMIT, "{shift}");
+        assert!(started.elapsed() < LIMIT, "{shift}");
         sleep(PAUSE);
     }
-    let told = String::from_utf8(run(&status).stdout).unwrap();
-    assert!(told.contains("NODE") && told.contains("api-3"), "{told}\n{}", show.seen);
+    let stdout = String::from_utf8(run(&status).stdout).unwrap();
+    assert!(stdout.contains("NODE") && stdout.contains("api-3"), "{stdout}\n{}", demo.output);
     for client in ["client-1", "client-2"] {
-        let news = format!("{client} uses the route `api` of the store");
-        if !show.seen.contains(&news) {
-            show.until(&news);
+        let message = format!("{client} uses the route `api` of the store");
+        if !demo.output.contains(&message) {
+            demo.read_until(&message);
         }
     }
     for next in [" leads the store, term", "the store has no leader"] {
-        let leads = show.seen.lines().rfind(|line| line.contains(" leads the store, term")).unwrap();
-        let (kill, before) = (format!("kill -9 {}", word_after(leads, "kill -9 ").unwrap()), show.seen.len());
+        let leader_line = demo.output.lines().rfind(|line| line.contains(" leads the store, term")).unwrap();
+        let (kill, before) =
+            (format!("kill -9 {}", word_after(leader_line, "kill -9 ").unwrap()), demo.output.len());
         assert!(run(&kill).status.success());
         // In any order, because the store, the mesh and the demo detect it independently.
-        for news in [" was killed; ", next, "was declared dead"] {
-            if !show.seen[before..].contains(news) {
-                show.until(news);
+        for message in [" was killed; ", next, "was declared dead"] {
+            if !demo.output[before..].contains(message) {
+                demo.read_until(message);
             }
         }
     }
-    show.signal("-INT");
-    show.ends_well();
+    demo.signal("-INT");
+    demo.assert_clean_exit();
 }
 
 /// Runs a command that the demo has printed.

@@ -2,13 +2,13 @@
 //! has tests with damaged files and full disks.
 
 use crate::{
-    store::{Trio, got, hasty, kv, put, seats},
+    store::{Trio, fast_timeouts, kv, kv_get, put, raft_members},
     support::eventually,
 };
 
 #[tokio::test]
 async fn a_server_that_lost_its_disk_does_not_elect_a_leader_that_lacks_acknowledged_writes() {
-    let mut trio = Trio::start_with(hasty()).await;
+    let mut trio = Trio::start_with(fast_timeouts()).await;
     trio.kill(1);
     // Only the other two have this key.
     put(trio.node(0), "acknowledged", "1");
@@ -18,20 +18,20 @@ async fn a_server_that_lost_its_disk_does_not_elect_a_leader_that_lacks_acknowle
     trio.restart(1).await;
     // Two of three are running, but one of them does not know its previous votes, so there must be no leader.
     for at in [1, 0] {
-        let (code, said) = kv(trio.node(at), &["get", "acknowledged"]);
-        assert!(code != Some(0) && code != Some(5), "{code:?} {said}");
+        let (code, output) = kv(trio.node(at), &["get", "acknowledged"]);
+        assert!(code != Some(0) && code != Some(5), "{code:?} {output}");
     }
     trio.restart(2).await;
     eventually("there are three voters again, including the wiped server", async || {
         // Both the leader and the server itself must report it, because one of them may still have the old state.
-        let [voters, _] = seats(trio.node(trio.leader().await)).await;
-        let renewed = trio.node(0).document("/v1/raft").await;
-        (voters.len() == 3 && ["follower", "leader"].iter().any(|role| renewed["role"] == *role))
+        let [voters, _] = raft_members(trio.node(trio.leader().await)).await;
+        let wiped_status = trio.node(0).admin_json("/v1/raft").await;
+        (voters.len() == 3 && ["follower", "leader"].iter().any(|role| wiped_status["role"] == *role))
             .then_some(())
     })
     .await;
     for at in 0..3 {
-        assert_eq!(got(trio.node(at), "acknowledged"), "1\n");
+        assert_eq!(kv_get(trio.node(at), "acknowledged"), "1\n");
     }
     // The new server is a voter: with it, two servers are a quorum.
     trio.kill(2);
@@ -39,38 +39,38 @@ async fn a_server_that_lost_its_disk_does_not_elect_a_leader_that_lacks_acknowle
         (kv(trio.node(0), &["put", "later", "2"]).0 == Some(0)).then_some(())
     })
     .await;
-    assert_eq!(got(trio.node(1), "acknowledged"), "1\n");
+    assert_eq!(kv_get(trio.node(1), "acknowledged"), "1\n");
 }
 
 #[tokio::test]
 async fn a_server_that_was_declared_dead_rejoins_automatically() {
-    let mut trio = Trio::start_with(hasty()).await;
+    let mut trio = Trio::start_with(fast_timeouts()).await;
     let leader = trio.leader().await;
     // The learner joins through node 0, which must stay.
-    let away = if leader == 1 { 2 } else { 1 };
-    let other = 3 - leader - away;
-    trio.kill(away);
+    let dead = if leader == 1 { 2 } else { 1 };
+    let other = 3 - leader - dead;
+    trio.kill(dead);
     // A learner replaces it.
     let spare = trio.spare().await;
-    let name = format!("node-{away}");
+    let name = format!("node-{dead}");
     eventually("the dead server is replaced in the Raft membership", async || {
-        let seats = seats(trio.node(leader)).await.concat();
+        let seats = raft_members(trio.node(leader)).await.concat();
         (seats.len() == 3 && !seats.contains(&name)).then_some(())
     })
     .await;
     put(trio.node(other), "meanwhile", "1");
-    trio.restart(away).await;
+    trio.restart(dead).await;
     eventually("the restarted server archives its old Raft log", async || {
-        trio.has_aside(away, "raft.redb.epoch-0").then_some(())
+        trio.has_store_file(dead, "raft.redb.epoch-0").then_some(())
     })
     .await;
     eventually("the restarted server is a standby", async || {
-        let [_, standbys] = seats(trio.node(leader)).await;
+        let [_, standbys] = raft_members(trio.node(leader)).await;
         (standbys == [name.as_str()]).then_some(())
     })
     .await;
     eventually("the restarted server has the write that it missed", async || {
-        (kv(trio.node(away), &["get", "meanwhile", "--consistency", "eventual"]).1 == "1\n").then_some(())
+        (kv(trio.node(dead), &["get", "meanwhile", "--consistency", "eventual"]).1 == "1\n").then_some(())
     })
     .await;
     drop(spare);
@@ -78,28 +78,31 @@ async fn a_server_that_was_declared_dead_rejoins_automatically() {
 
 #[tokio::test]
 async fn a_sidecar_serves_while_its_raft_file_is_unreadable_and_rejoins_once_it_is_readable() {
-    let mut trio = Trio::start_with(hasty()).await;
+    let mut trio = Trio::start_with(fast_timeouts()).await;
     put(trio.node(0), "before", "1");
     trio.kill(2);
     let file = trio.directories[2].0.join("store/raft.redb");
-    let whole = std::fs::read(&file).unwrap_or_default();
-    let mut other = whole.clone();
+    let original = std::fs::read(&file).unwrap_or_default();
+    let mut patched = original.clone();
     // Both copies of the header contain the format version.
-    (other[64], other[192]) = (99, 99);
-    assert!(std::fs::write(&file, other).is_ok());
+    (patched[64], patched[192]) = (99, 99);
+    assert!(std::fs::write(&file, patched).is_ok());
     trio.restart(2).await;
     eventually("the status reports the condition store-other-release", async || {
-        let status = trio.node(2).document("/v1/status").await;
-        let told = status["conditions"].as_array()?.iter().any(|one| one["name"] == "store-other-release");
-        told.then_some(())
+        let status = trio.node(2).admin_json("/v1/status").await;
+        let is_reported = status["conditions"]
+            .as_array()?
+            .iter()
+            .any(|condition| condition["name"] == "store-other-release");
+        is_reported.then_some(())
     })
     .await;
     // Through the other servers.
-    assert_eq!(got(trio.node(2), "before"), "1\n");
+    assert_eq!(kv_get(trio.node(2), "before"), "1\n");
     put(trio.node(2), "meanwhile", "2");
-    assert!(std::fs::write(&file, whole).is_ok());
+    assert!(std::fs::write(&file, original).is_ok());
     eventually("the server rejoins as a follower without a restart", async || {
-        let status = trio.node(2).document("/v1/raft").await;
+        let status = trio.node(2).admin_json("/v1/raft").await;
         (status["role"] == "follower" && status["away"].is_null()).then_some(())
     })
     .await;

@@ -25,13 +25,14 @@ use crate::support::{
 };
 
 /// Writes a self-signed certificate for `name` and its key; returns the certificate.
-pub(crate) fn write(folder: &Path, file: &str, name: &str) -> CertificateDer<'static> {
-    let made = rcgen::generate_simple_self_signed([name.to_owned()]).expect("a certificate");
+pub(crate) fn write_cert(folder: &Path, file: &str, name: &str) -> CertificateDer<'static> {
+    let generated = rcgen::generate_simple_self_signed([name.to_owned()]).expect("a certificate");
     let key = folder.join(format!("{file}.key"));
-    fs::write(&key, made.signing_key.serialize_pem()).expect("the key file is writable");
+    fs::write(&key, generated.signing_key.serialize_pem()).expect("the key file is writable");
     fs::set_permissions(&key, fs::Permissions::from_mode(0o600)).expect("the file mode can be set");
-    fs::write(folder.join(format!("{file}.crt")), made.cert.pem()).expect("the certificate file is writable");
-    CertificateDer::from_pem_slice(made.cert.pem().as_bytes()).expect("a certificate")
+    fs::write(folder.join(format!("{file}.crt")), generated.cert.pem())
+        .expect("the certificate file is writable");
+    CertificateDer::from_pem_slice(generated.cert.pem().as_bytes()).expect("a certificate")
 }
 
 fn config(folder: &Path, app: &App, names: &[&str]) -> serde_json::Value {
@@ -89,9 +90,9 @@ async fn get(mut stream: TlsStream<TcpStream>) -> String {
 
 #[tokio::test]
 async fn the_certificate_is_selected_by_sni() {
-    let (folder, app) = (Directory::new(), App::saying("hello").await);
-    let shop = write(&folder.0, "shop", "shop.example");
-    let api = write(&folder.0, "api", "*.api.example");
+    let (folder, app) = (Directory::new(), App::with_body("hello").await);
+    let shop = write_cert(&folder.0, "shop", "shop.example");
+    let api = write_cert(&folder.0, "api", "*.api.example");
     let sidecar = Sidecar::start(config(&folder.0, &app, &["shop", "api"])).await;
     for (name, trusted) in [("shop.example", &shop), ("a.api.example", &api)] {
         let answer =
@@ -110,8 +111,8 @@ async fn the_certificate_is_selected_by_sni() {
 
 #[tokio::test]
 async fn new_certificates_are_shown_without_a_restart_and_bad_ones_never_are() {
-    let (folder, app) = (Directory::new(), App::saying("hello").await);
-    let first = write(&folder.0, "shop", "shop.example");
+    let (folder, app) = (Directory::new(), App::with_body("hello").await);
+    let first = write_cert(&folder.0, "shop", "shop.example");
     let sidecar = Sidecar::start(config(&folder.0, &app, &["shop"])).await;
     assert!(connect(&sidecar, "shop.example", &first).await.is_ok());
     fs::write(folder.0.join("shop.crt"), "half a certificate").expect("the certificate file is writable");
@@ -120,7 +121,7 @@ async fn new_certificates_are_shown_without_a_restart_and_bad_ones_never_are() {
     })
     .await;
     assert!(connect(&sidecar, "shop.example", &first).await.is_ok());
-    let second = write(&folder.0, "shop", "shop.example");
+    let second = write_cert(&folder.0, "shop", "shop.example");
     eventually("the sidecar presents the new certificate", async || {
         connect(&sidecar, "shop.example", &second).await.ok().map(|_| ())
     })
@@ -129,7 +130,7 @@ async fn new_certificates_are_shown_without_a_restart_and_bad_ones_never_are() {
 
 #[tokio::test]
 async fn a_sidecar_with_a_missing_listener_certificate_does_not_start() {
-    let (folder, app) = (Directory::new(), App::saying("hello").await);
+    let (folder, app) = (Directory::new(), App::with_body("hello").await);
     let text = with(
         json!({
             "version": 1,
@@ -145,25 +146,25 @@ async fn a_sidecar_with_a_missing_listener_certificate_does_not_start() {
     );
     let file = folder.0.join("edge.yaml");
     fs::write(&file, text.to_string()).expect("the config file is writable");
-    let ended = run(&["run", "--config", &file.display().to_string()]);
-    let said = String::from_utf8_lossy(&ended.stderr);
-    assert!(!ended.status.success() && said.contains("absent.crt"), "{said}");
+    let output = run(&["run", "--config", &file.display().to_string()]);
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    assert!(!output.status.success() && stderr.contains("absent.crt"), "{stderr}");
 }
 
 /// Returns the status of a request with the header `fields`.
-async fn ask(stream: TlsStream<TcpStream>, fields: &str) -> u16 {
-    let mut client = Client::over(stream);
+async fn get_status(stream: TlsStream<TcpStream>, fields: &str) -> u16 {
+    let mut client = Client::from_stream(stream);
     client.send(format!("GET / HTTP/1.1\r\nhost: shop.example\r\n{fields}\r\n")).await;
     client.response().await.status
 }
 
 #[tokio::test]
 async fn applications_learn_the_address_scheme_and_host_of_clients() {
-    let (folder, app) = (Directory::new(), App::saying("hello").await);
-    let shop = write(&folder.0, "shop", "shop.example");
+    let (folder, app) = (Directory::new(), App::with_body("hello").await);
+    let shop = write_cert(&folder.0, "shop", "shop.example");
     let strict = config(&folder.0, &app, &["shop"]);
     let trusting = with(strict.clone(), json!({ "listeners": { "outbound": { "trusted_hops": 1 } } }));
-    let claims =
+    let spoofed =
         "x-forwarded-for: 6.6.6.6, 203.0.113.7\r\nx-forwarded-proto: gopher\r\nforwarded: for=6.6.6.6\r\n";
     for (config, address, scheme, forwarded) in [
         (strict, "127.0.0.1", "https", None),
@@ -171,9 +172,9 @@ async fn applications_learn_the_address_scheme_and_host_of_clients() {
     ] {
         let sidecar = Sidecar::start(config).await;
         assert_eq!(
-            ask(
+            get_status(
                 connect(&sidecar, "shop.example", &shop).await.expect("the client trusts the certificate"),
-                claims
+                spoofed
             )
             .await,
             200

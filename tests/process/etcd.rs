@@ -9,10 +9,10 @@ use std::{
 use serde_json::{Value, json};
 
 use crate::{
-    signing::Desk,
+    signing::TestCa,
     support::{
         App, Client, Sidecar,
-        authority::{Asked, Authority, Folder},
+        authority::{Authority, CertDir, CertSpec},
         eventually,
         sidecar::{Directory, free_address, run, with},
     },
@@ -24,7 +24,7 @@ struct Etcd {
     client: SocketAddr,
     peer: SocketAddr,
     /// Its certificate, and the CA for its clients.
-    files: Option<Folder>,
+    files: Option<CertDir>,
     child: Option<Child>,
 }
 
@@ -34,7 +34,7 @@ impl Etcd {
     }
 
     /// Returns `None`, and prints a note, if etcd is not installed.
-    fn start_with(files: Option<Folder>) -> Option<Self> {
+    fn start_with(files: Option<CertDir>) -> Option<Self> {
         if Command::new("etcd").arg("--version").stdout(Stdio::null()).status().is_err() {
             eprintln!("SKIPPED: etcd is not installed; the etcd backend was not tested");
             return None;
@@ -106,11 +106,11 @@ fn config(etcd: &Etcd, apps: &[App; 2], directory: &Directory) -> Value {
 /// Runs `outrigger` against `sidecar`; returns the exit code and standard error.
 fn outrigger(sidecar: &Sidecar, arguments: &[&str]) -> (Option<i32>, String) {
     let admin = sidecar.admin().to_string();
-    let done = run(&[arguments, &["--admin", &admin, "--timeout", "10s"]].concat());
-    (done.status.code(), String::from_utf8_lossy(&done.stderr).into_owned())
+    let result = run(&[arguments, &["--admin", &admin, "--timeout", "10s"]].concat());
+    (result.status.code(), String::from_utf8_lossy(&result.stderr).into_owned())
 }
 
-async fn until(sidecar: &Sidecar, arguments: &[&str]) {
+async fn until_success(sidecar: &Sidecar, arguments: &[&str]) {
     eventually(&format!("{arguments:?} is done"), async || {
         (outrigger(sidecar, arguments).0 == Some(0)).then_some(())
     })
@@ -128,7 +128,7 @@ async fn until_served(sidecar: &Sidecar, by: &str) {
 #[tokio::test]
 async fn routes_in_etcd_are_served_by_every_sidecar_and_outlive_it() {
     let Some(mut etcd) = Etcd::start() else { return };
-    let apps = [App::saying("v1").await, App::saying("v2").await];
+    let apps = [App::with_body("v1").await, App::with_body("v2").await];
     let directories = [Directory::new(), Directory::new()];
     let first = Sidecar::start(config(&etcd, &apps, &directories[0])).await;
     let second = Sidecar::start(config(&etcd, &apps, &directories[1])).await;
@@ -138,7 +138,7 @@ async fn routes_in_etcd_are_served_by_every_sidecar_and_outlive_it() {
     std::fs::write(&file, json!({ "name": "shop", "service": "v2" }).to_string())
         .expect("the route file is writable");
     let file = file.display().to_string();
-    until(&first, &["routes", "put", "-f", &file]).await;
+    until_success(&first, &["routes", "put", "-f", &file]).await;
     for sidecar in [&first, &second] {
         until_served(sidecar, "v2").await;
     }
@@ -155,8 +155,8 @@ async fn routes_in_etcd_are_served_by_every_sidecar_and_outlive_it() {
     etcd.kill();
     assert_eq!(served(&first).await, "v2");
     eventually("a write fails with `the store is unreachable`", async || {
-        let (code, said) = outrigger(&first, &["kv", "put", "a", "1"]);
-        (code == Some(1) && said.contains("the store is unreachable")).then_some(())
+        let (code, stderr) = outrigger(&first, &["kv", "put", "a", "1"]);
+        (code == Some(1) && stderr.contains("the store is unreachable")).then_some(())
     })
     .await;
     assert_eq!(outrigger(&first, &["kv", "get", "a"]).0, Some(1));
@@ -169,23 +169,24 @@ async fn routes_in_etcd_are_served_by_every_sidecar_and_outlive_it() {
     );
 
     etcd.restart();
-    until(&first, &["kv", "put", "a", "1"]).await;
-    until(&second, &["routes", "rm", "shop"]).await;
+    until_success(&first, &["kv", "put", "a", "1"]).await;
+    until_success(&second, &["routes", "rm", "shop"]).await;
     for sidecar in [&first, &second] {
         until_served(sidecar, "v1").await;
     }
-    let (code, said) = outrigger(&first, &["raft", "status"]);
-    assert!(code == Some(5) && said.contains("etcd"), "{code:?} {said}");
+    let (code, stderr) = outrigger(&first, &["raft", "status"]);
+    assert!(code == Some(5) && stderr.contains("etcd"), "{code:?} {stderr}");
 }
 
 #[tokio::test]
 async fn etcd_over_tls_is_verified_against_its_roots_and_gets_a_client_certificate() {
-    let (authority, stranger) = (Authority::new("of etcd"), Authority::new("of somebody else"));
-    let server = authority.issue(&Asked::named("etcd.local"));
-    let Some(etcd) = Etcd::start_with(Some(Folder::new(&server, &authority.root()))) else { return };
-    let own =
-        |roots: &Authority| Folder::new(&authority.issue(&Asked::named("sidecar.local")), &roots.root());
-    let config = |files: &Folder, name: &str| {
+    let (authority, other_ca) = (Authority::new("of etcd"), Authority::new("of somebody else"));
+    let server = authority.issue(&CertSpec::for_dns_name("etcd.local"));
+    let Some(etcd) = Etcd::start_with(Some(CertDir::new(&server, &authority.root()))) else { return };
+    let client_files = |roots: &Authority| {
+        CertDir::new(&authority.issue(&CertSpec::for_dns_name("sidecar.local")), &roots.root())
+    };
+    let config = |files: &CertDir, name: &str| {
         let tls = json!({
             "ca": files.path("ca.pem"),
             "cert": files.path("tls.pem"),
@@ -194,16 +195,16 @@ async fn etcd_over_tls_is_verified_against_its_roots_and_gets_a_client_certifica
         });
         json!({ "store": { "backend": "etcd", "etcd": { "endpoints": [etcd.endpoint()], "tls": tls } } })
     };
-    let (good, bad) = (own(&authority), own(&stranger));
+    let (good, bad) = (client_files(&authority), client_files(&other_ca));
     let sidecar = Sidecar::start(config(&good, "etcd.local")).await;
-    until(&sidecar, &["kv", "put", "a", "1"]).await;
+    until_success(&sidecar, &["kv", "put", "a", "1"]).await;
     assert_eq!(outrigger(&sidecar, &["kv", "get", "a"]).0, Some(0));
     for (files, name) in [(&bad, "etcd.local"), (&good, "other.local")] {
         // It does not become ready, because it must read the authorization rules before it accepts clients.
-        let sidecar = Sidecar::begin(config(files, name));
+        let sidecar = Sidecar::launch(config(files, name));
         eventually("`kv get` fails with a certificate error", async || {
-            let (code, said) = outrigger(&sidecar, &["kv", "get", "a"]);
-            (code == Some(1) && said.contains("certificate")).then_some(())
+            let (code, stderr) = outrigger(&sidecar, &["kv", "get", "a"]);
+            (code == Some(1) && stderr.contains("certificate")).then_some(())
         })
         .await;
     }
@@ -213,9 +214,9 @@ async fn etcd_over_tls_is_verified_against_its_roots_and_gets_a_client_certifica
 async fn a_copy_of_the_authority_is_kept_in_etcd_and_restored_from_it() {
     let Some(etcd) = Etcd::start() else { return };
     let store = json!({ "backend": "etcd", "etcd": { "endpoints": [etcd.endpoint()], "timeout": "2s" } });
-    let desk = Desk::new();
-    let holder = Sidecar::start(with(desk.holder(), json!({ "store": store.clone() }))).await;
-    let token = desk.ca(&["token", "create", "api"]);
+    let ca_dir = TestCa::new();
+    let ca_sidecar = Sidecar::start(with(ca_dir.server_config(), json!({ "store": store.clone() }))).await;
+    let token = ca_dir.cli(&["token", "create", "api"]);
     let id = token.split('.').nth(1).unwrap_or("none").to_owned();
     let other = Sidecar::start(json!({ "mtls": { "mode": "disabled" }, "store": store })).await;
     eventually("the CA copy in etcd has the token ID", async || {
@@ -224,9 +225,9 @@ async fn a_copy_of_the_authority_is_kept_in_etcd_and_restored_from_it() {
         String::from_utf8_lossy(&found.stdout).contains(&id).then_some(())
     })
     .await;
-    drop(holder);
-    let [new, key] = ["new", "ca.key"].map(|name| desk.path(name).display().to_string());
-    until(&other, &["ca", "restore", "--dir", &new, "--key-file", &key]).await;
+    drop(ca_sidecar);
+    let [new, key] = ["new", "ca.key"].map(|name| ca_dir.path(name).display().to_string());
+    until_success(&other, &["ca", "restore", "--dir", &new, "--key-file", &key]).await;
     let tokens = run(&["ca", "token", "ls", "--dir", &new, "--key-file", &key]);
     assert!(String::from_utf8_lossy(&tokens.stdout).contains(&id), "{tokens:?}");
 }
@@ -234,23 +235,23 @@ async fn a_copy_of_the_authority_is_kept_in_etcd_and_restored_from_it() {
 #[tokio::test]
 async fn shared_configuration_in_etcd_has_a_history_and_can_be_rolled_back() {
     let Some(etcd) = Etcd::start() else { return };
-    let apps = [App::saying("v1").await, App::saying("v2").await];
+    let apps = [App::with_body("v1").await, App::with_body("v2").await];
     let directory = Directory::new();
     let sidecar = Sidecar::start(config(&etcd, &apps, &directory)).await;
     let file = directory.0.join("route.json");
     std::fs::write(&file, json!({ "name": "shop", "service": "v2" }).to_string())
         .expect("the route file is writable");
-    until(&sidecar, &["routes", "put", "-f", &file.display().to_string()]).await;
+    until_success(&sidecar, &["routes", "put", "-f", &file.display().to_string()]).await;
     until_served(&sidecar, "v2").await;
     let admin = sidecar.admin().to_string();
     for verb in [&["state", "log"][..], &["state", "diff", "10m"]] {
-        let told = run(&[verb, &["--admin", &admin]].concat());
-        let told = String::from_utf8_lossy(&[told.stdout, told.stderr].concat()).into_owned();
-        assert!(told.contains("routes/shop") && told.contains("via node/"), "{verb:?}: {told}");
+        let output = run(&[verb, &["--admin", &admin]].concat());
+        let output = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
+        assert!(output.contains("routes/shop") && output.contains("via node/"), "{verb:?}: {output}");
     }
     // Ten minutes ago the store was empty.
-    let (code, said) = outrigger(&sidecar, &["state", "revert", "10m"]);
-    assert_eq!(code, Some(0), "{said}");
+    let (code, stderr) = outrigger(&sidecar, &["state", "revert", "10m"]);
+    assert_eq!(code, Some(0), "{stderr}");
     until_served(&sidecar, "v1").await;
 }
 
@@ -258,35 +259,35 @@ async fn shared_configuration_in_etcd_has_a_history_and_can_be_rolled_back() {
 async fn all_keys_move_to_etcd_and_back() {
     let Some(etcd) = Etcd::start() else { return };
     let directory = Directory::new();
-    let below = |name: &str| directory.0.join(name).display().to_string();
+    let subdir = |name: &str| directory.0.join(name).display().to_string();
     let (key, bind) = ("00112233445566778899aabbccddeeff".repeat(2), free_address().to_string());
     let embedded = Sidecar::start(json!({
-        "mesh": { "node": "a", "gossip_key": key, "profile": "local", "bind": bind, "data_dir": below("mesh") },
-        "store": { "mode": "server", "bind": "127.0.0.1:0", "bootstrap_expect": 1, "data_dir": below("store") },
+        "mesh": { "node": "a", "gossip_key": key, "profile": "local", "bind": bind, "data_dir": subdir("mesh") },
+        "store": { "mode": "server", "bind": "127.0.0.1:0", "bootstrap_expect": 1, "data_dir": subdir("store") },
     }))
     .await;
     let store = json!({ "backend": "etcd", "etcd": { "endpoints": [etcd.endpoint()] } });
     let in_etcd = Sidecar::start(json!({ "store": store })).await;
-    until(&in_etcd, &["kv", "put", "late", "1"]).await;
-    until(&embedded, &["kv", "put", "a", "1"]).await;
+    until_success(&in_etcd, &["kv", "put", "late", "1"]).await;
+    until_success(&embedded, &["kv", "put", "a", "1"]).await;
     for arguments in [&["kv", "put", "b", "2"][..], &["kv", "put", "held", "x", "--ttl", "10m"]] {
         assert_eq!(outrigger(&embedded, arguments).0, Some(0));
     }
     let copy = |from: &Sidecar, to: &Sidecar| {
         let from = from.admin().to_string();
-        let (code, said) = outrigger(to, &["kv", "import", "--from", &from, "--delete"]);
-        assert_eq!(code, Some(0), "{said}");
+        let (code, stderr) = outrigger(to, &["kv", "import", "--from", &from, "--delete"]);
+        assert_eq!(code, Some(0), "{stderr}");
     };
-    let has = |sidecar: &Sidecar, key: &str| {
+    let value_of = |sidecar: &Sidecar, key: &str| {
         let found = run(&["kv", "get", key, "--admin", &sidecar.admin().to_string()]);
         String::from_utf8_lossy(&found.stdout).trim().to_owned()
     };
     copy(&embedded, &in_etcd);
-    assert_eq!(["a", "b", "held", "late"].map(|key| has(&in_etcd, key)), ["1", "2", "", ""]);
+    assert_eq!(["a", "b", "held", "late"].map(|key| value_of(&in_etcd, key)), ["1", "2", "", ""]);
     for arguments in [["kv", "put", "a", "3"].as_slice(), &["kv", "rm", "b"]] {
         assert_eq!(outrigger(&in_etcd, arguments).0, Some(0));
     }
     copy(&in_etcd, &embedded);
     copy(&in_etcd, &embedded);
-    assert_eq!(["a", "b", "held"].map(|key| has(&embedded, key)), ["3", "", "x"]);
+    assert_eq!(["a", "b", "held"].map(|key| value_of(&embedded, key)), ["3", "", "x"]);
 }

@@ -16,12 +16,12 @@ use crate::support::{
 
 #[tokio::test]
 async fn expect_100_continue_gets_a_100_and_the_body_is_forwarded() {
-    let app = App::answering(|request| ok(&String::from_utf8_lossy(&request.body.data))).await;
+    let app = App::responding(|request| ok(&String::from_utf8_lossy(&request.body.data))).await;
     let sidecar = Sidecar::start(api(&[app.endpoint()])).await;
     let mut client = Client::connect(sidecar.outbound()).await;
     client.send("POST / HTTP/1.1\r\nhost: h\r\nexpect: 100-continue\r\ncontent-length: 5\r\n\r\n").await;
     let interim = client.head().await.expect("an interim response");
-    assert!(interim.start.starts_with("HTTP/1.1 100"), "{interim:?}");
+    assert!(interim.start_line.starts_with("HTTP/1.1 100"), "{interim:?}");
     client.send("hello").await;
     let answer = client.response().await;
     assert_eq!((answer.status, answer.text().as_str()), (200, "hello"));
@@ -39,7 +39,7 @@ async fn a_request_that_is_refused_before_its_body_gets_no_100() {
 
 #[tokio::test]
 async fn interim_answers_are_never_taken_for_the_final_one() {
-    let app = App::answering(|request| {
+    let app = App::responding(|request| {
         let mut answer = Vec::new();
         for interim in
             ["100 Continue", "102 Processing", "103 Early Hints", "100 Continue", "103 Early Hints"]
@@ -61,7 +61,7 @@ async fn interim_answers_are_never_taken_for_the_final_one() {
 
 #[tokio::test]
 async fn responses_without_a_body_keep_both_connections_reusable() {
-    let app = App::answering(|request| match request.target() {
+    let app = App::responding(|request| match request.target() {
         "/head" => b"HTTP/1.1 200 OK\r\ncontent-length: 5\r\n\r\n".to_vec(),
         "/204" => b"HTTP/1.1 204 No Content\r\n\r\n".to_vec(),
         "/304" => b"HTTP/1.1 304 Not Modified\r\ncontent-length: 5\r\netag: \"e\"\r\n\r\n".to_vec(),
@@ -114,7 +114,7 @@ async fn a_close_delimited_response_arrives_complete() {
 
 #[tokio::test]
 async fn an_http10_client_gets_an_answer_that_it_can_read() {
-    let app = App::answering(|_| {
+    let app = App::responding(|_| {
         b"HTTP/1.1 200 OK\r\ntransfer-encoding: chunked\r\n\r\n5\r\nhello\r\n0\r\n\r\n".to_vec()
     })
     .await;
@@ -134,14 +134,14 @@ async fn an_http10_answer_is_passed_on_as_http11_and_the_client_keeps_its_connec
     let mut client = Client::connect(sidecar.outbound()).await;
     for _ in 0..2 {
         let answer = client.get("h", "/").await;
-        assert_eq!((answer.head.start.as_str(), answer.text().as_str()), ("HTTP/1.1 200 OK", "old"));
+        assert_eq!((answer.head.start_line.as_str(), answer.text().as_str()), ("HTTP/1.1 200 OK", "old"));
         assert_eq!(answer.field("connection"), None);
     }
 }
 
 #[tokio::test]
 async fn a_chunked_body_reaches_the_application_whole_whatever_the_method() {
-    let app = App::saying("read").await;
+    let app = App::with_body("read").await;
     let config = with(api(&[app.endpoint()]), json!({ "services": { "api": { "protocol": "http1" } } }));
     let sidecar = Sidecar::start(config).await;
     let mut client = Client::connect(sidecar.outbound()).await;
@@ -158,7 +158,7 @@ async fn a_chunked_body_reaches_the_application_whole_whatever_the_method() {
     let seen = app.requests();
     assert_eq!(seen.len(), methods.len(), "a body must not be parsed as a request: {seen:#?}");
     for (request, method) in seen.iter().zip(methods) {
-        assert!(request.head.start.starts_with(method), "{request:?}");
+        assert!(request.head.start_line.starts_with(method), "{request:?}");
         assert_eq!(request.head.all("transfer-encoding"), ["chunked"], "{method}");
         assert!(request.field("content-length").is_none(), "{method}");
         assert_eq!((request.body.data.as_slice(), request.body.complete), (&b"hello world"[..], true));
@@ -167,7 +167,7 @@ async fn a_chunked_body_reaches_the_application_whole_whatever_the_method() {
 
 #[tokio::test]
 async fn a_chunked_response_with_a_content_length_is_read_as_chunked_and_the_length_is_removed() {
-    let app = App::answering(|_| {
+    let app = App::responding(|_| {
         b"HTTP/1.1 200 OK\r\ncontent-length: 5\r\ntransfer-encoding: chunked\r\n\r\n\
           5\r\nhello\r\n6\r\n world\r\n0\r\n\r\n"
             .to_vec()
@@ -237,7 +237,7 @@ async fn upload_without_reading(sidecar: &Sidecar) -> Client {
     let head = format!("POST / HTTP/1.1\r\nhost: h\r\ncontent-length: {HUGE}\r\n\r\n");
     let request = [head.into_bytes(), vec![b'x'; HUGE]].concat();
     within("the upload", stream.write_all(&request)).await.expect("the sidecar reads the whole upload");
-    Client::over(stream)
+    Client::from_stream(stream)
 }
 
 #[tokio::test]
@@ -339,7 +339,7 @@ async fn an_endpoint_that_answers_and_no_longer_reads_the_upload_does_not_keep_i
 
 #[tokio::test]
 async fn trailers_of_http1_pass_in_both_directions_without_those_that_would_change_the_message() {
-    let app = App::answering(|_| {
+    let app = App::responding(|_| {
         b"HTTP/1.1 200 OK\r\ntrailer: x-sum\r\ntransfer-encoding: chunked\r\n\r\n\
           5\r\nhello\r\n0\r\nx-sum: down\r\n\r\n"
             .to_vec()
@@ -381,7 +381,8 @@ async fn trailers_of_http2_pass_in_both_directions() {
     let client = Http2::connect(sidecar.outbound()).await;
     let call = http::Request::post("http://h/").header("te", "trailers").body("up".into()).expect("valid");
     let trailers = http::HeaderMap::from_iter([(http::HeaderName::from_static("grpc-status"), 0_u16.into())]);
-    let answer = http2::Answer::read(client.begin(call, Some(trailers)).await).await.expect("a response");
+    let answer =
+        http2::Http2Response::read(client.begin(call, Some(trailers)).await).await.expect("a response");
     assert_eq!((answer.status, answer.data.as_slice()), (200, &b"data"[..]));
     let trailers = answer.trailers.expect("trailers");
     assert_eq!(trailers.get("grpc-status").map(http::HeaderValue::as_bytes), Some(&b"0"[..]));
@@ -402,8 +403,8 @@ async fn a_tunnel_carries_bytes_both_ways_also_those_sent_ahead() {
                  sec-websocket-accept: s3pPLMBiTxaQ9kYGzzhZRbK+xOo=\r\n\r\nahead from the server|",
             )
             .await;
-        assert_eq!(connection.wire.exactly(22).await, b"ahead from the client|");
-        let echoed = connection.wire.exactly(6).await;
+        assert_eq!(connection.wire.read_up_to(22).await, b"ahead from the client|");
+        let echoed = connection.wire.read_up_to(6).await;
         connection.send(echoed).await;
         connection.until_closed().await;
     })
@@ -424,8 +425,8 @@ async fn a_tunnel_carries_bytes_both_ways_also_those_sent_ahead() {
 
 #[tokio::test]
 async fn a_client_reset_during_an_upgrade_releases_the_upstream_connection() {
-    let granted = Arc::new(Semaphore::new(0));
-    let gate = Arc::clone(&granted);
+    let upgrade_gate = Arc::new(Semaphore::new(0));
+    let gate = Arc::clone(&upgrade_gate);
     let app = App::script(move |mut connection| {
         let gate = Arc::clone(&gate);
         async move {
@@ -456,7 +457,7 @@ async fn a_client_reset_during_an_upgrade_releases_the_upstream_connection() {
         client.send(format!("{UPGRADE}early bytes")).await;
         wait_until("the endpoint has the request", || app.requests().len() == 2 * round - 1).await;
         client.reset();
-        granted.add_permits(1);
+        upgrade_gate.add_permits(1);
         wait_until("the endpoint's connection is closed", || app.open() == 0).await;
         assert_eq!(
             get(sidecar.outbound(), "h", "/").await.text(),
@@ -485,13 +486,13 @@ async fn one_side_of_a_tunnel_may_finish_before_the_other() {
     client.send(UPGRADE).await;
     assert_eq!(client.response().await.status, 101);
     client.send("the last word").await;
-    client.finish().await;
+    client.half_close().await;
     assert_eq!(client.rest().await, b"the last word");
 }
 
 #[tokio::test]
 async fn a_refused_upgrade_leaves_http_as_it_was() {
-    let app = App::answering(|request| match request.field("upgrade") {
+    let app = App::responding(|request| match request.field("upgrade") {
         Some(_) => b"HTTP/1.1 403 Forbidden\r\ncontent-length: 2\r\n\r\nno".to_vec(),
         None => ok("still HTTP"),
     })
@@ -520,7 +521,7 @@ async fn an_unsolicited_101_becomes_a_502() {
 
 #[tokio::test]
 async fn a_large_body_passes_unchanged_in_both_directions() {
-    let app = App::answering(|request| {
+    let app = App::responding(|request| {
         let mut answer =
             format!("HTTP/1.1 200 OK\r\ncontent-length: {}\r\n\r\n", request.body.data.len()).into_bytes();
         answer.extend_from_slice(&request.body.data);
@@ -528,8 +529,8 @@ async fn a_large_body_passes_unchanged_in_both_directions() {
     })
     .await;
     let sidecar = Sidecar::start(with(api(&[app.endpoint()]), json!({}))).await;
-    let mut noise = fastrand::Rng::with_seed(7);
-    let body: Vec<u8> = std::iter::repeat_with(|| noise.u8(..)).take(3_000_000).collect();
+    let mut rng = fastrand::Rng::with_seed(7);
+    let body: Vec<u8> = std::iter::repeat_with(|| rng.u8(..)).take(3_000_000).collect();
     let mut client = Client::connect(sidecar.outbound()).await;
     client.send(format!("POST / HTTP/1.1\r\nhost: h\r\ncontent-length: {}\r\n\r\n", body.len())).await;
     client.send(&body).await;
@@ -541,7 +542,7 @@ async fn a_large_body_passes_unchanged_in_both_directions() {
 async fn an_encoded_answer_passes_byte_for_byte_with_the_fields_that_describe_it() {
     // Not a valid gzip stream, which only a decoder could detect.
     const DATA: &[u8] = b"\x1f\x8b\x08\x00\x00\xff\xfe\r\n\r\n\x00end";
-    let app = App::answering(|_| {
+    let app = App::responding(|_| {
         let mut answer = format!(
             "HTTP/1.1 200 OK\r\ncontent-length: {}\r\ncontent-encoding: gzip\r\netag: \"a-1\"\r\nvary: accept-encoding\r\n\r\n",
             DATA.len()

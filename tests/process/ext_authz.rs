@@ -6,15 +6,15 @@ use serde_json::{Value, json};
 
 use crate::support::{
     App, Response, Sidecar,
-    app::{Request as Seen, answers},
+    app::{Request as Seen, responder},
     http2::Http2,
     send,
     sidecar::{api, with},
 };
 
 /// A sidecar in front of `app` that uses `authz` for authorization.
-async fn sidecar(app: &App, authz: &App, more: Value) -> Sidecar {
-    let asked = json!({
+async fn sidecar(app: &App, authz: &App, overrides: Value) -> Sidecar {
+    let ext_authz = json!({
         "service": "api",
         "path": "/check",
         "timeout": "10s",
@@ -24,9 +24,9 @@ async fn sidecar(app: &App, authz: &App, more: Value) -> Sidecar {
     Sidecar::start(with(
         with(
             api(&[authz.endpoint()]),
-            json!({ "service": { "name": "web", "address": app.endpoint() }, "intentions": { "ext_authz": asked } }),
+            json!({ "service": { "name": "web", "address": app.endpoint() }, "intentions": { "ext_authz": ext_authz } }),
         ),
-        json!({ "intentions": { "ext_authz": more } }),
+        json!({ "intentions": { "ext_authz": overrides } }),
     ))
     .await
 }
@@ -40,26 +40,27 @@ async fn until_counted(sidecar: &Sidecar, result: &str) {
     sidecar.until_metric("outrigger_ext_authz_total", &[&format!("result=\"{result}\"")], 1.0).await;
 }
 
-fn saying(status: &str, fields: &str, body: &str) -> Vec<u8> {
+fn raw_response(status: &str, fields: &str, body: &str) -> Vec<u8> {
     format!("HTTP/1.1 {status}\r\n{fields}content-length: {}\r\n\r\n{body}", body.len()).into_bytes()
 }
 
 #[tokio::test]
 async fn the_authz_service_gets_the_request_head_and_the_application_gets_the_authz_headers() {
-    let app = App::saying("hello").await;
-    let authz = App::answering(|_: &Seen| saying("200 OK", "x-team: blue\r\nx-other: 1\r\n", "")).await;
+    let app = App::with_body("hello").await;
+    let authz =
+        App::responding(|_: &Seen| raw_response("200 OK", "x-team: blue\r\nx-other: 1\r\n", "")).await;
     let sidecar = sidecar(&app, &authz, json!({})).await;
     let fields = "authorization: Basic YTpi\r\nx-secret: 1\r\nx-team: red\r\nX-Team: admin\r\nx-forwarded-for: 9.9.9.9\r\n";
     assert_eq!(post(&sidecar, fields).await.text(), "hello");
 
-    let question = authz.only_request();
-    assert_eq!(question.head.start, "POST /check/cart/1?x=y HTTP/1.1");
-    assert_eq!(question.field("host"), Some("shop.test"));
-    assert_eq!(question.field("authorization"), Some("Basic YTpi"));
-    assert_eq!(question.head.all("x-forwarded-for"), ["127.0.0.1"]);
-    assert_eq!(question.field("x-forwarded-uri"), Some("/cart/1?x=y"));
-    assert_eq!((question.field("x-secret"), question.field("x-team")), (None, None));
-    assert!(question.body.data.is_empty());
+    let check_request = authz.only_request();
+    assert_eq!(check_request.head.start_line, "POST /check/cart/1?x=y HTTP/1.1");
+    assert_eq!(check_request.field("host"), Some("shop.test"));
+    assert_eq!(check_request.field("authorization"), Some("Basic YTpi"));
+    assert_eq!(check_request.head.all("x-forwarded-for"), ["127.0.0.1"]);
+    assert_eq!(check_request.field("x-forwarded-uri"), Some("/cart/1?x=y"));
+    assert_eq!((check_request.field("x-secret"), check_request.field("x-team")), (None, None));
+    assert!(check_request.body.data.is_empty());
 
     let request = app.only_request();
     assert_eq!(request.head.all("x-team"), ["blue"]);
@@ -70,8 +71,8 @@ async fn the_authz_service_gets_the_request_head_and_the_application_gets_the_au
 
 #[tokio::test]
 async fn a_client_cannot_spoof_a_header_that_the_authz_service_omits() {
-    let app = App::saying("hello").await;
-    let authz = App::answering(|_: &Seen| saying("200 OK", "", "")).await;
+    let app = App::with_body("hello").await;
+    let authz = App::responding(|_: &Seen| raw_response("200 OK", "", "")).await;
     let sidecar = sidecar(&app, &authz, json!({})).await;
     // For a CGI application, `X_Team` is the same as `x-team`.
     assert_eq!(post(&sidecar, "x-team: admin\r\nX_Team: admin\r\nx-teams: 1\r\n").await.status, 200);
@@ -81,22 +82,22 @@ async fn a_client_cannot_spoof_a_header_that_the_authz_service_omits() {
 
 #[tokio::test]
 async fn a_denial_is_relayed_to_the_client_and_the_application_gets_no_request() {
-    let app = App::saying("hello").await;
-    let authz = App::answering(|request: &Seen| match request.field("cookie") {
-        Some("go=login") => saying("302 Found", "location: https://login.test/\r\nx-inner: 1\r\n", ""),
+    let app = App::with_body("hello").await;
+    let authz = App::responding(|request: &Seen| match request.field("cookie") {
+        Some("go=login") => raw_response("302 Found", "location: https://login.test/\r\nx-inner: 1\r\n", ""),
         Some("go=away") => {
-            saying("401 No", "www-authenticate: Basic\r\ncontent-type: text/html\r\n", "<b>no</b>")
+            raw_response("401 No", "www-authenticate: Basic\r\ncontent-type: text/html\r\n", "<b>no</b>")
         }
-        _ => saying("403 No", "", &"x".repeat(200_000)),
+        _ => raw_response("403 No", "", &"x".repeat(200_000)),
     })
     .await;
     let sidecar = sidecar(&app, &authz, json!({})).await;
     let to_login = post(&sidecar, "cookie: go=login\r\n").await;
     assert_eq!((to_login.status, to_login.flag()), (302, "denied"));
     assert_eq!((to_login.field("location"), to_login.field("x-inner")), (Some("https://login.test/"), None));
-    let away = post(&sidecar, "cookie: go=away\r\n").await;
-    assert_eq!((away.status, away.field("content-type")), (401, Some("text/html")));
-    assert_eq!((away.field("www-authenticate"), &*away.text()), (Some("Basic"), "<b>no</b>"));
+    let unauthorized = post(&sidecar, "cookie: go=away\r\n").await;
+    assert_eq!((unauthorized.status, unauthorized.field("content-type")), (401, Some("text/html")));
+    assert_eq!((unauthorized.field("www-authenticate"), &*unauthorized.text()), (Some("Basic"), "<b>no</b>"));
     let long = post(&sidecar, "").await;
     assert_eq!((long.status, long.body.data.len(), long.is_complete()), (403, 64 * 1024, true));
     assert!(app.requests().is_empty());
@@ -105,10 +106,10 @@ async fn a_denial_is_relayed_to_the_client_and_the_application_gets_no_request()
 
 #[tokio::test]
 async fn only_200_lets_a_request_in() {
-    let app = App::saying("hello").await;
-    let authz = App::answering(|request: &Seen| {
+    let app = App::with_body("hello").await;
+    let authz = App::responding(|request: &Seen| {
         let status = request.field("cookie").expect("a status").to_owned();
-        saying(&status, "x-team: blue\r\nset-cookie: a=b\r\n", "")
+        raw_response(&status, "x-team: blue\r\nset-cookie: a=b\r\n", "")
     })
     .await;
     let sidecar = sidecar(&app, &authz, json!({})).await;
@@ -126,8 +127,9 @@ async fn only_200_lets_a_request_in() {
 
 #[tokio::test]
 async fn a_denied_grpc_call_gets_permission_denied() {
-    let app = App::saying("hello").await;
-    let authz = App::answering(|_: &Seen| saying("403 No", "content-type: text/html\r\n", "<b>no</b>")).await;
+    let app = App::with_body("hello").await;
+    let authz =
+        App::responding(|_: &Seen| raw_response("403 No", "content-type: text/html\r\n", "<b>no</b>")).await;
     let sidecar = sidecar(&app, &authz, json!({ "client_headers": ["content-type"] })).await;
     let call = Request::post("http://web/shop.Cart/Get").header("content-type", "application/grpc");
     let client = Http2::connect(sidecar.inbound()).await;
@@ -141,8 +143,8 @@ async fn a_denied_grpc_call_gets_permission_denied() {
 
 #[tokio::test]
 async fn without_an_answer_requests_are_refused() {
-    let app = App::saying("hello").await;
-    let broken = App::answering(|_: &Seen| saying("500 Oops", "x-team: admin\r\n", "")).await;
+    let app = App::with_body("hello").await;
+    let broken = App::responding(|_: &Seen| raw_response("500 Oops", "x-team: admin\r\n", "")).await;
     let sidecar = sidecar(&app, &broken, json!({})).await;
     let refused = post(&sidecar, "").await;
     assert_eq!((refused.status, refused.flag()), (403, "denied"));
@@ -154,21 +156,21 @@ async fn without_an_answer_requests_are_refused() {
 
 #[tokio::test]
 async fn requests_pass_as_soon_as_the_service_is_back() {
-    let app = App::saying("hello").await;
-    let authz = App::answering(|_: &Seen| saying("200 OK", "", "")).await;
+    let app = App::with_body("hello").await;
+    let authz = App::responding(|_: &Seen| raw_response("200 OK", "", "")).await;
     let (address, sidecar) = (authz.endpoint(), sidecar(&app, &authz, json!({})).await);
     authz.stop().await;
     for _ in 0..20 {
         assert_eq!(post(&sidecar, "").await.status, 403);
     }
-    let _back = App::on(&address, answers(|_: &Seen| saying("200 OK", "", ""))).await;
+    let _back = App::script_at(&address, responder(|_: &Seen| raw_response("200 OK", "", ""))).await;
     assert_eq!(post(&sidecar, "").await.text(), "hello");
 }
 
 #[tokio::test]
 async fn audit_mode_allows_requests_that_the_authz_service_denies() {
-    let app = App::saying("hello").await;
-    let authz = App::answering(|_: &Seen| saying("403 No", "", "")).await;
+    let app = App::with_body("hello").await;
+    let authz = App::responding(|_: &Seen| raw_response("403 No", "", "")).await;
     let sidecar = sidecar(&app, &authz, json!({})).await;
     let mut audited = sidecar;
     audited.edit(json!({ "intentions": { "mode": "audit" } }));
@@ -176,14 +178,14 @@ async fn audit_mode_allows_requests_that_the_authz_service_denies() {
     assert_eq!(post(&audited, "").await.text(), "hello");
     authz.stop().await;
     assert_eq!(post(&audited, "").await.text(), "hello");
-    let would_be = ["action=\"audit_deny\"", "reason=\"ext_authz\""];
-    assert_eq!(audited.metric("outrigger_authz_decisions_total", &would_be).await, 2.0);
+    let labels = ["action=\"audit_deny\"", "reason=\"ext_authz\""];
+    assert_eq!(audited.metric("outrigger_authz_decisions_total", &labels).await, 2.0);
     assert_eq!(audited.logged("/cart/1").await["rule"], "ext_authz");
 }
 
 #[tokio::test]
 async fn an_authz_timeout_denies_the_request() {
-    let app = App::saying("hello").await;
+    let app = App::with_body("hello").await;
     let silent = App::script(|mut connection| async move { connection.until_closed().await }).await;
     let sidecar = sidecar(&app, &silent, json!({ "timeout": "100ms" })).await;
     assert_eq!(post(&sidecar, "").await.status, 403);
@@ -193,10 +195,10 @@ async fn an_authz_timeout_denies_the_request() {
 
 #[tokio::test]
 async fn fail_open_allows_requests_on_an_authz_error_but_not_on_a_denial() {
-    let app = App::saying("hello").await;
-    let authz = App::answering(|request: &Seen| match request.field("cookie") {
-        Some(_) => saying("403 No", "", ""),
-        None => saying("503 Down", "", ""),
+    let app = App::with_body("hello").await;
+    let authz = App::responding(|request: &Seen| match request.field("cookie") {
+        Some(_) => raw_response("403 No", "", ""),
+        None => raw_response("503 Down", "", ""),
     })
     .await;
     let sidecar = sidecar(&app, &authz, json!({ "fail_open": true })).await;

@@ -91,12 +91,12 @@ async fn the_timeout_of_the_route_also_ends_a_body_that_takes_too_long() {
 }
 
 /// An endpoint that sends `head` and a part of the body, and then breaks the connection.
-async fn breaking(head: &'static str, orderly: bool) -> App {
+async fn breaking(head: &'static str, clean_close: bool) -> App {
     App::script(move |mut connection| async move {
         connection.request().await;
         connection.send(head).await;
         connection.send("6\r\npiece1\r\n").await;
-        if !orderly {
+        if !clean_close {
             connection.reset();
         }
     })
@@ -109,8 +109,8 @@ const CHUNKED: &str = "HTTP/1.1 200 OK\r\ntransfer-encoding: chunked\r\n\r\n";
 #[tokio::test]
 async fn an_endpoint_that_dies_within_a_body_breaks_the_transfer_to_an_http1_client() {
     for head in [LENGTH, CHUNKED] {
-        for orderly in [true, false] {
-            let app = breaking(head, orderly).await;
+        for clean_close in [true, false] {
+            let app = breaking(head, clean_close).await;
             let sidecar = Sidecar::start(api(&[app.endpoint()])).await;
             // If the connection breaks early, the head may be lost as well; then the response is an error.
             let mut client = Client::connect(sidecar.outbound()).await;
@@ -236,10 +236,10 @@ async fn a_client_disconnect_cancels_its_request() {
     let config = with(api(&[app.endpoint()]), json!({ "services": { "api": { "protocol": "http1" } } }));
     let sidecar = Sidecar::start(config).await;
 
-    let mut before = Client::connect(sidecar.outbound()).await;
-    before.send("GET /gone HTTP/1.1\r\nhost: h\r\n\r\n").await;
+    let mut http1_client = Client::connect(sidecar.outbound()).await;
+    http1_client.send("GET /gone HTTP/1.1\r\nhost: h\r\n\r\n").await;
     wait_until("the request reaches the endpoint", || app.requests().len() == 1).await;
-    drop(before);
+    drop(http1_client);
     wait_until("the endpoint's connection is closed", || app.open() == 0).await;
     assert_eq!(sidecar.logged("/gone").await["flag"], "downstream_closed");
 
@@ -265,7 +265,7 @@ async fn an_http1_half_close_counts_as_a_client_disconnect() {
     let mut client = Client::connect(sidecar.outbound()).await;
     client.send("GET /half HTTP/1.1\r\nhost: h\r\n\r\n").await;
     wait_until("the sidecar connects to the endpoint", || app.open() == 1).await;
-    client.finish().await;
+    client.half_close().await;
     client.closed().await;
     wait_until("the request is cancelled at the endpoint", || app.open() == 0).await;
     assert_eq!(sidecar.logged("/half").await["flag"], "downstream_closed");
@@ -327,18 +327,18 @@ async fn a_grpc_client_gets_sidecar_errors_as_a_grpc_status() {
 
 #[tokio::test]
 async fn a_fault_of_one_endpoint_is_not_noticed_by_clients_of_another() {
-    let sick = App::script(|mut connection| async move {
+    let failing = App::script(|mut connection| async move {
         connection.request().await;
         connection.send(LENGTH).await;
         connection.reset();
     })
     .await;
-    let well = App::saying("well").await;
+    let healthy = App::with_body("well").await;
     let sidecar = Sidecar::start(json!({
         "routes": [{ "match": { "hosts": ["sick"] }, "service": "sick" }, { "service": "well" }],
         "services": {
-            "sick": { "endpoints": [sick.endpoint()] },
-            "well": { "endpoints": [well.endpoint()] },
+            "sick": { "endpoints": [failing.endpoint()] },
+            "well": { "endpoints": [healthy.endpoint()] },
         },
     }))
     .await;

@@ -9,7 +9,7 @@ use crate::support::{
     App, Client, Sidecar,
     footprint::Footprint,
     frames::{
-        self, CONTINUATION, DATA, END_HEADERS, END_STREAM, Ending, Frames, HEADERS, INITIAL_WINDOW_SIZE,
+        self, CONTINUATION, CloseInfo, DATA, END_HEADERS, END_STREAM, Frames, HEADERS, INITIAL_WINDOW_SIZE,
         PING, PRIORITY, RST_STREAM, SETTINGS,
     },
     get, ok,
@@ -47,24 +47,24 @@ async fn sidecar() -> (App, Sidecar, Footprint) {
 }
 
 /// Checks that a request succeeds within a second, and that all resources are released.
-async fn unharmed(sidecar: &Sidecar, before: Footprint) {
+async fn assert_recovered(sidecar: &Sidecar, before: Footprint) {
     let served = tokio::time::timeout(Duration::from_secs(1), get(sidecar.outbound(), "h", "/after")).await;
     assert_eq!(served.expect("a response within one second").status, 200);
-    before.is_reached_again(sidecar).await;
+    before.wait_for_baseline(sidecar).await;
 }
 
 /// Sends `flood` [`MANY`] times after `first`. The connection must be closed, for `reason` if a limit of the sidecar
 /// applies, while another client is served.
-async fn flooded(first: &[u8], flood: &[u8], reason: Option<&str>) -> Ending {
+async fn run_flood(first: &[u8], flood: &[u8], reason: Option<&str>) -> CloseInfo {
     let (_app, sidecar, before) = sidecar().await;
     let mut bystander = Client::connect(sidecar.outbound()).await;
     let mut client = Frames::connect(sidecar.outbound(), &[]).await;
     client.send(first).await;
     let flooding = client.flood(flood, MANY);
-    let watching = async {
+    let other_request = async {
         assert_eq!(bystander.get("h", "/beside").await.status, 200);
     };
-    let (ended, ()) = tokio::join!(flooding, watching);
+    let (ended, ()) = tokio::join!(flooding, other_request);
     let ending = match ended {
         Some(ending) => ending,
         // The whole flood was written before the sidecar read it.
@@ -74,57 +74,57 @@ async fn flooded(first: &[u8], flood: &[u8], reason: Option<&str>) -> Ending {
         let label = format!("reason=\"{reason}\"");
         sidecar.until_metric("outrigger_http_rejected_total", &[label.as_str()], 1.0).await;
     }
-    unharmed(&sidecar, before).await;
+    assert_recovered(&sidecar, before).await;
     ending
 }
 
 #[tokio::test]
 async fn a_flood_of_pings_ends_its_connection() {
-    flooded(&[], &frames::frame(PING, 0, 0, &[7; 8]), Some("h2_ping_flood")).await;
+    run_flood(&[], &frames::frame(PING, 0, 0, &[7; 8]), Some("h2_ping_flood")).await;
 }
 
 #[tokio::test]
 async fn a_flood_of_settings_ends_its_connection() {
-    flooded(&[], &frames::settings(&[(INITIAL_WINDOW_SIZE, 65_535)]), Some("h2_settings_flood")).await;
+    run_flood(&[], &frames::settings(&[(INITIAL_WINDOW_SIZE, 65_535)]), Some("h2_settings_flood")).await;
 }
 
 #[tokio::test]
 async fn a_flood_of_priorities_ends_its_connection() {
-    flooded(&[], &frames::frame(PRIORITY, 0, 1, &[0, 0, 0, 0, 15]), Some("h2_priority_flood")).await;
+    run_flood(&[], &frames::frame(PRIORITY, 0, 1, &[0, 0, 0, 0, 15]), Some("h2_priority_flood")).await;
 }
 
 #[tokio::test]
 async fn a_flood_of_window_updates_by_one_ends_its_connection() {
-    flooded(&[], &frames::window(0, 1), Some("h2_window_update_flood")).await;
+    run_flood(&[], &frames::window_update(0, 1), Some("h2_window_update_flood")).await;
 }
 
 #[tokio::test]
 async fn a_flood_of_empty_data_ends_its_connection() {
-    flooded(&frames::post(1, "/held"), &frames::frame(DATA, 0, 1, &[]), None).await;
+    run_flood(&frames::post(1, "/held"), &frames::frame(DATA, 0, 1, &[]), None).await;
 }
 
 #[tokio::test]
 async fn a_flood_of_data_that_is_only_padding_ends_its_connection() {
     let padding = frames::frame(DATA, 8, 1, &[3, 0, 0, 0]);
-    flooded(&frames::post(1, "/held"), &padding, None).await;
+    run_flood(&frames::post(1, "/held"), &padding, None).await;
 }
 
 #[tokio::test]
 async fn a_flood_of_frames_of_no_known_kind_ends_its_connection() {
-    flooded(&[], &frames::frame(0x5c, 0, 0, b"?"), Some("h2_unknown_frame_flood")).await;
+    run_flood(&[], &frames::frame(0x5c, 0, 0, b"?"), Some("h2_unknown_frame_flood")).await;
 }
 
 #[tokio::test]
 async fn a_flood_of_empty_headers_ends_its_connection() {
-    let ending = flooded(&[], &frames::frame(HEADERS, END_HEADERS | END_STREAM, 1, &[]), None).await;
+    let ending = run_flood(&[], &frames::frame(HEADERS, END_HEADERS | END_STREAM, 1, &[]), None).await;
     assert!(ending.frames > 0, "the client must get a frame before the connection closes");
 }
 
 #[tokio::test]
 async fn a_flood_of_continuations_ends_its_connection() {
     let first = frames::frame(HEADERS, 0, 1, &frames::request_fields("GET", "/"));
-    flooded(&first, &frames::frame(CONTINUATION, 0, 1, &frames::field("x", "y")), None).await;
-    flooded(&first, &frames::frame(CONTINUATION, 0, 1, &[]), None).await;
+    run_flood(&first, &frames::frame(CONTINUATION, 0, 1, &frames::field("x", "y")), None).await;
+    run_flood(&first, &frames::frame(CONTINUATION, 0, 1, &[]), None).await;
 }
 
 #[tokio::test]
@@ -142,7 +142,7 @@ async fn requests_that_are_reset_as_soon_as_they_are_made_end_their_connection()
     };
     assert_eq!(ending.goaway.unwrap_or(ENHANCE_YOUR_CALM), ENHANCE_YOUR_CALM);
     assert!(app.accepted() < 1_000, "the application accepted too many connections: {}", app.accepted());
-    unharmed(&sidecar, before).await;
+    assert_recovered(&sidecar, before).await;
 }
 
 #[tokio::test]
@@ -152,10 +152,10 @@ async fn a_slow_flood_of_resets_ends_its_connection_too() {
     let (app, sidecar, before) = sidecar().await;
     let mut client = Frames::connect(sidecar.outbound(), &[]).await;
     let mut number = 1;
-    let cut = within("the sidecar stops the reset flood", async {
+    let last_stream = within("the sidecar stops the reset flood", async {
         loop {
             // Several at a time, because a busy machine would otherwise be too slow to exceed the limit.
-            let streams = || (0..8).map(|place| number + 2 * place);
+            let streams = || (0..8).map(|index| number + 2 * index);
             let expected = app.requests().len() + streams().count();
             let requests: Vec<u8> = streams().flat_map(|stream| frames::get(stream, "/held")).collect();
             if !client.send(requests).await {
@@ -175,9 +175,9 @@ async fn a_slow_flood_of_resets_ends_its_connection_too() {
         }
     })
     .await;
-    assert!(cut > 2 * 200, "a burst of 200 resets must be allowed; stopped at stream {cut}");
+    assert!(last_stream > 2 * 200, "a burst of 200 resets must be allowed; stopped at stream {last_stream}");
     sidecar.until_metric("outrigger_http_rejected_total", &["reason=\"h2_reset_flood\""], 1.0).await;
-    unharmed(&sidecar, before).await;
+    assert_recovered(&sidecar, before).await;
 }
 
 #[tokio::test]
@@ -188,13 +188,13 @@ async fn errors_that_make_the_sidecar_reset_stream_after_stream_end_the_connecti
     let mut flood = Vec::new();
     for number in 0..5_000 {
         flood.extend(frames::get(2 * number + 1, "/held"));
-        flood.extend(frames::window(2 * number + 1, 0));
+        flood.extend(frames::window_update(2 * number + 1, 0));
     }
     if client.flood(&flood, 1).await.is_none() {
         client.closed().await;
     }
     assert!(app.accepted() < 2_000, "the application accepted too many connections: {}", app.accepted());
-    unharmed(&sidecar, before).await;
+    assert_recovered(&sidecar, before).await;
 }
 
 #[tokio::test]
@@ -211,7 +211,7 @@ async fn an_hpack_bomb_is_rejected() {
     let frame = client.next_of(&[HEADERS, RST_STREAM, frames::GOAWAY]).await.expect("a refusal");
     assert!(frame.kind != HEADERS || frame.status() != Some(200), "{frame:?}");
     assert!(app.requests().iter().all(|request| request.target() != "/bomb"));
-    unharmed(&sidecar, before).await;
+    assert_recovered(&sidecar, before).await;
 }
 
 #[tokio::test]
@@ -231,15 +231,15 @@ async fn streams_beyond_the_limit_are_refused_and_the_connection_stays_usable() 
     assert_eq!(client.until(HEADERS, 203).await.and_then(|frame| frame.status()), Some(200));
     drop(client);
     crate::support::wait_until("at most two upstream connections are open", || app.open() <= 2).await;
-    unharmed(&sidecar, before).await;
+    assert_recovered(&sidecar, before).await;
 }
 
 #[tokio::test]
 async fn windows_that_overflow_and_increments_of_zero_are_errors() {
     let (_app, sidecar, before) = sidecar().await;
     for (bytes, code) in [
-        (frames::window(0, 0x7fff_ffff), FLOW_CONTROL_ERROR),
-        (frames::window(0, 0), PROTOCOL_ERROR),
+        (frames::window_update(0, 0x7fff_ffff), FLOW_CONTROL_ERROR),
+        (frames::window_update(0, 0), PROTOCOL_ERROR),
         // RFC 9113 requires FLOW_CONTROL_ERROR; the HTTP/2 library reports a malformed frame, and also closes the
         // connection.
         (frames::settings(&[(INITIAL_WINDOW_SIZE, 0x8000_0000)]), PROTOCOL_ERROR),
@@ -249,12 +249,12 @@ async fn windows_that_overflow_and_increments_of_zero_are_errors() {
         assert_eq!(client.closed().await.goaway, Some(code));
     }
     let mut client = Frames::connect(sidecar.outbound(), &[]).await;
-    client.send([frames::get(1, "/held"), frames::window(1, 0x7fff_ffff)].concat()).await;
+    client.send([frames::get(1, "/held"), frames::window_update(1, 0x7fff_ffff)].concat()).await;
     assert_eq!(
         client.until(RST_STREAM, 1).await.expect("RST_STREAM for stream 1, not a connection close").code(),
         FLOW_CONTROL_ERROR
     );
-    unharmed(&sidecar, before).await;
+    assert_recovered(&sidecar, before).await;
 }
 
 #[tokio::test]
@@ -293,7 +293,7 @@ async fn heads_that_http2_does_not_allow_never_reach_the_application() {
         assert_ne!(frame.status(), Some(200), "{}", String::from_utf8_lossy(fields));
     }
     assert_eq!(app.requests().len(), requests);
-    unharmed(&sidecar, before).await;
+    assert_recovered(&sidecar, before).await;
 }
 
 #[tokio::test]
@@ -310,7 +310,7 @@ async fn a_body_that_contradicts_its_content_length_is_never_a_whole_request() {
     for request in app.requests() {
         assert!(request.target() != "/up" || !request.body.complete, "{request:?}");
     }
-    unharmed(&sidecar, before).await;
+    assert_recovered(&sidecar, before).await;
 }
 
 #[tokio::test]
@@ -333,5 +333,5 @@ async fn frames_that_break_the_protocol_end_their_connection_and_no_other() {
         assert!(client.closed().await.goaway.is_some(), "{bytes:?}");
         assert_eq!(bystander.get("h", "/beside").await.status, 200);
     }
-    unharmed(&sidecar, before).await;
+    assert_recovered(&sidecar, before).await;
 }

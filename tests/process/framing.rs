@@ -9,7 +9,7 @@ use crate::support::{
 
 #[tokio::test]
 async fn ambiguous_and_malformed_requests_are_refused_and_never_forwarded() {
-    let app = App::saying("served").await;
+    let app = App::with_body("served").await;
     let config = with(api(&[app.endpoint()]), json!({ "service": { "address": app.endpoint() } }));
     let sidecar = Sidecar::start(config).await;
     let smuggled = "GET /smuggled HTTP/1.1\r\nhost: h\r\n\r\n";
@@ -59,12 +59,12 @@ async fn ambiguous_and_malformed_requests_are_refused_and_never_forwarded() {
         for to in [sidecar.outbound(), sidecar.inbound()] {
             let mut client = Client::connect(to).await;
             client.send(format!("{request}{smuggled}")).await;
-            let answer = client.response().await;
+            let response = client.response().await;
             let accepted =
-                if status == 0 { matches!(answer.status, 400 | 501) } else { answer.status == status };
-            assert!(accepted, "{request:?}: {answer:?}");
-            assert_eq!(answer.flag(), "bad_request", "{request:?}");
-            let details = answer.field("proxy-status").unwrap_or_default();
+                if status == 0 { matches!(response.status, 400 | 501) } else { response.status == status };
+            assert!(accepted, "{request:?}: {response:?}");
+            assert_eq!(response.flag(), "bad_request", "{request:?}");
+            let details = response.field("proxy-status").unwrap_or_default();
             assert!(details.contains(reason), "{request:?}: {details}");
             client.closed().await;
         }
@@ -85,7 +85,7 @@ async fn a_body_whose_chunks_are_malformed_is_refused_and_broken_off_at_the_endp
         "5\nhello\r\n0\r\n\r\n",
         "5\r\nhello\r\n0\r\ncontent-length: 5\r\n\r\n",
     ] {
-        let app = App::saying("served").await;
+        let app = App::with_body("served").await;
         let sidecar = Sidecar::start(api(&[app.endpoint()])).await;
         let mut client = Client::connect(sidecar.outbound()).await;
         client
@@ -94,8 +94,8 @@ async fn a_body_whose_chunks_are_malformed_is_refused_and_broken_off_at_the_endp
                  GET /smuggled HTTP/1.1\r\nhost: h\r\n\r\n"
             ))
             .await;
-        let answer = client.response().await;
-        assert_eq!((answer.status, answer.flag()), (400, "bad_request"), "{chunks:?}");
+        let response = client.response().await;
+        assert_eq!((response.status, response.flag()), (400, "bad_request"), "{chunks:?}");
         client.closed().await;
         let seen = app.requests();
         assert!(
@@ -107,7 +107,7 @@ async fn a_body_whose_chunks_are_malformed_is_refused_and_broken_off_at_the_endp
 
 #[tokio::test]
 async fn pipelined_requests_are_answered_in_their_order() {
-    let app = App::answering(|request| ok(request.target())).await;
+    let app = App::responding(|request| ok(request.target())).await;
     let sidecar = Sidecar::start(api(&[app.endpoint()])).await;
     let mut client = Client::connect(sidecar.outbound()).await;
     let mut all = String::new();
@@ -127,7 +127,7 @@ async fn pipelined_requests_are_answered_in_their_order() {
 
 #[tokio::test]
 async fn a_good_request_before_a_bad_one_is_answered_first() {
-    let app = App::saying("good").await;
+    let app = App::with_body("good").await;
     let sidecar = Sidecar::start(api(&[app.endpoint()])).await;
     let mut client = Client::connect(sidecar.outbound()).await;
     client
@@ -144,7 +144,7 @@ async fn a_good_request_before_a_bad_one_is_answered_first() {
 
 #[tokio::test]
 async fn a_request_split_at_any_byte_is_the_same_request() {
-    let app = App::answering(|request| ok(&String::from_utf8_lossy(&request.body.data))).await;
+    let app = App::responding(|request| ok(&String::from_utf8_lossy(&request.body.data))).await;
     let sidecar = Sidecar::start(api(&[app.endpoint()])).await;
     let request = "POST / HTTP/1.1\r\nhost: h\r\ntransfer-encoding: chunked\r\n\r\n5\r\nhello\r\n0\r\n\r\n";
     let mut client = Client::connect(sidecar.outbound()).await;
@@ -158,20 +158,20 @@ async fn a_request_split_at_any_byte_is_the_same_request() {
 
 #[tokio::test]
 async fn connect_and_trace_are_not_served() {
-    let app = App::saying("served").await;
+    let app = App::with_body("served").await;
     let sidecar = Sidecar::start(api(&[app.endpoint()])).await;
     for request in ["CONNECT h:80 HTTP/1.1\r\nhost: h:80\r\n\r\n", "TRACE / HTTP/1.1\r\nhost: h\r\n\r\n"] {
         let mut client = Client::connect(sidecar.outbound()).await;
         client.send(request).await;
-        let answer = client.response().await;
-        assert_eq!((answer.status, answer.flag()), (405, "bad_request"), "{request}");
+        let response = client.response().await;
+        assert_eq!((response.status, response.flag()), (405, "bad_request"), "{request}");
     }
     assert!(app.requests().is_empty());
 }
 
 #[tokio::test]
 async fn the_authority_of_an_absolute_target_wins_over_host() {
-    let app = App::saying("served").await;
+    let app = App::with_body("served").await;
     let sidecar = Sidecar::start(api(&[app.endpoint()])).await;
     let mut client = Client::connect(sidecar.outbound()).await;
     client.send("GET http://real:81/x?y HTTP/1.1\r\nhost: claimed\r\n\r\n").await;
@@ -182,7 +182,7 @@ async fn the_authority_of_an_absolute_target_wins_over_host() {
 
 #[tokio::test]
 async fn a_refused_request_is_counted_on_the_listener_that_refused_it() {
-    let app = App::saying("served").await;
+    let app = App::with_body("served").await;
     let config = with(api(&[app.endpoint()]), json!({ "service": { "address": app.endpoint() } }));
     let sidecar = Sidecar::start(config).await;
     for (to, direction) in [(sidecar.inbound(), "inbound"), (sidecar.outbound(), "outbound")] {

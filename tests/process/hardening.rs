@@ -17,7 +17,7 @@ use crate::support::{
 
 /// A sidecar in front of an application that returns the target and the names of the header fields.
 async fn echo(config: Value) -> (App, Sidecar) {
-    let app = App::answering(|request| {
+    let app = App::responding(|request| {
         let fields: Vec<&str> = request.head.fields.iter().map(|(name, _)| name.as_str()).collect();
         ok(&format!("{} {}", request.target(), fields.join(" ")))
     })
@@ -31,12 +31,12 @@ fn only_http1(app: &App) -> Value {
     with(api(&[app.endpoint()]), json!({ "services": { "api": { "protocol": "http1" } } }))
 }
 
-fn normalize(how: &Value) -> Value {
-    json!({ "listeners": { "normalize": how } })
+fn normalize(settings: &Value) -> Value {
+    json!({ "listeners": { "normalize": settings } })
 }
 
 /// Returns the target as received by the application, or the status of the rejection; the same over both versions.
-async fn seen(sidecar: &Sidecar, target: &str) -> Result<String, u16> {
+async fn forwarded_target(sidecar: &Sidecar, target: &str) -> Result<String, u16> {
     let over_http1 = get(sidecar.outbound(), "h", target).await;
     let result = match over_http1.status {
         200 => Ok(over_http1.text().split(' ').next().unwrap_or_default().to_owned()),
@@ -45,11 +45,11 @@ async fn seen(sidecar: &Sidecar, target: &str) -> Result<String, u16> {
     let client = Http2::connect(sidecar.outbound()).await;
     let over_http2 = client.send(http2::get("h", target)).await.expect("a response");
     let text = String::from_utf8_lossy(&over_http2.data);
-    let also = match over_http2.status {
+    let http2_result = match over_http2.status {
         200 => Ok(text.split(' ').next().unwrap_or_default().to_owned()),
         status => Err(status),
     };
-    assert_eq!(result, also, "{target}: HTTP/1.1 and HTTP/2 must give the same result");
+    assert_eq!(result, http2_result, "{target}: HTTP/1.1 and HTTP/2 must give the same result");
     result
 }
 
@@ -72,19 +72,19 @@ async fn a_traversal_is_resolved_or_refused_before_a_route_is_chosen() {
         ("/public/%252e%252e/admin", Ok("/public/%252e%252e/admin")),
         ("/a//b%2Fc", Ok("/a//b%2Fc")),
     ] {
-        assert_eq!(seen(&sidecar, target).await, expected.map(str::to_owned), "{target}");
+        assert_eq!(forwarded_target(&sidecar, target).await, expected.map(str::to_owned), "{target}");
     }
 }
 
 #[tokio::test]
 async fn a_route_is_chosen_by_the_path_that_the_application_sees() {
-    let app = App::answering(|request| ok(request.target())).await;
+    let app = App::responding(|request| ok(request.target())).await;
     let routes = json!([
         { "name": "admin", "match": { "path_prefix": "/admin" }, "direct_response": { "status": 403 } },
         { "name": "rest", "service": "api" },
     ]);
-    let how = json!({ "escaped_slashes": "unescape", "merge_slashes": true });
-    let config = with(api(&[app.endpoint()]), with(json!({ "routes": routes }), normalize(&how)));
+    let settings = json!({ "escaped_slashes": "unescape", "merge_slashes": true });
+    let config = with(api(&[app.endpoint()]), with(json!({ "routes": routes }), normalize(&settings)));
     let sidecar = Sidecar::start(config).await;
     for target in
         ["/admin", "/x/../admin", "//admin", "/%2fadmin", "/x%2f..%5cadmin/y", "/%2e/admin", "/./admin/"]
@@ -98,16 +98,16 @@ async fn a_route_is_chosen_by_the_path_that_the_application_sees() {
 #[tokio::test]
 async fn escaped_slashes_are_refused_where_that_is_wanted() {
     let (_app, sidecar) = echo(normalize(&json!({ "escaped_slashes": "reject" }))).await;
-    assert_eq!(seen(&sidecar, "/a%2fb").await, Err(400));
-    assert_eq!(seen(&sidecar, "/a%5Cb").await, Err(400));
-    assert_eq!(seen(&sidecar, "/a?b=%2f").await, Ok("/a?b=%2f".to_owned()));
+    assert_eq!(forwarded_target(&sidecar, "/a%2fb").await, Err(400));
+    assert_eq!(forwarded_target(&sidecar, "/a%5Cb").await, Err(400));
+    assert_eq!(forwarded_target(&sidecar, "/a?b=%2f").await, Ok("/a?b=%2f".to_owned()));
 }
 
 async fn with_underscores(sidecar: &Sidecar) -> (u16, String) {
     let request = "GET / HTTP/1.1\r\nhost: h\r\nx_user: 1\r\nx_forwarded_client_cert: By=me\r\n\
                    x-outrigger_attempt: 9\r\nX_Outrigger_Flag: none\r\nx-user: 2\r\n\r\n";
-    let answer = send(sidecar.outbound(), request).await;
-    (answer.status, answer.text())
+    let response = send(sidecar.outbound(), request).await;
+    (response.status, response.text())
 }
 
 #[tokio::test]
@@ -132,14 +132,14 @@ async fn headers_with_underscores_cannot_spoof_sidecar_headers() {
 async fn a_redirect_does_not_allow_header_injection() {
     let redirect = json!([{ "name": "moved", "redirect": { "host": "new.example" } }]);
     let sidecar = Sidecar::start(with(api(&["127.0.0.1:9".to_owned()]), json!({ "routes": redirect }))).await;
-    let answer = get(sidecar.outbound(), "h", "/x%0d%0aset-cookie:%20a=b").await;
-    assert_eq!(answer.field("location"), Some("http://new.example/x%0d%0aset-cookie:%20a=b"));
-    assert_eq!(answer.field("set-cookie"), None);
+    let response = get(sidecar.outbound(), "h", "/x%0d%0aset-cookie:%20a=b").await;
+    assert_eq!(response.field("location"), Some("http://new.example/x%0d%0aset-cookie:%20a=b"));
+    assert_eq!(response.field("set-cookie"), None);
 }
 
 #[tokio::test]
 async fn a_body_that_is_larger_than_its_route_allows_is_answered_413_and_never_looks_whole() {
-    let app = App::answering(|request| ok(&request.body.data.len().to_string())).await;
+    let app = App::responding(|request| ok(&request.body.data.len().to_string())).await;
     let routes = json!([{ "name": "all", "service": "api", "max_request_size": "1000B" }]);
     let sidecar = Sidecar::start(with(only_http1(&app), json!({ "routes": routes }))).await;
     let post = |framing: &str, body: &str| format!("POST / HTTP/1.1\r\nhost: h\r\n{framing}\r\n\r\n{body}");
@@ -149,9 +149,9 @@ async fn a_body_that_is_larger_than_its_route_allows_is_answered_413_and_never_l
     // A body with a Content-Length above the limit is rejected at once, without 100 Continue.
     let mut client = Client::connect(sidecar.outbound()).await;
     client.send(post("content-length: 1001\r\nexpect: 100-continue", "")).await;
-    let answer = client.response().await;
-    assert_eq!((answer.status, answer.flag()), (413, "bad_request"));
-    assert!(answer.informational.is_empty());
+    let response = client.response().await;
+    assert_eq!((response.status, response.flag()), (413, "bad_request"));
+    assert!(response.informational.is_empty());
     client.closed().await;
     assert_eq!(app.requests().len(), 1);
 
@@ -171,7 +171,7 @@ async fn a_slow_upload_gets_408_at_the_request_timeout() {
     let (app, sidecar) = echo(json!({ "listeners": { "request_timeout": "600ms" } })).await;
     let mut slow = Client::connect(sidecar.outbound()).await;
     slow.send("POST /slow HTTP/1.1\r\nhost: h\r\ncontent-length: 1000\r\n\r\n").await;
-    let dripping = async {
+    let slow_upload = async {
         // Upper limit for the test, because the slow upload never ends by itself.
         for _ in 0..1000 {
             slow.send("x").await;
@@ -181,11 +181,11 @@ async fn a_slow_upload_gets_408_at_the_request_timeout() {
         unreachable!("the request timeout must end the slow upload")
     };
     tokio::select! {
-        () = dripping => {}
+        () = slow_upload => {}
         _ = sidecar.logged("/slow") => {}
     }
-    let answer = slow.response().await;
-    assert_eq!((answer.status, answer.flag()), (408, "downstream_timeout"));
+    let response = slow.response().await;
+    assert_eq!((response.status, response.flag()), (408, "downstream_timeout"));
     slow.closed().await;
     let slow: Vec<_> = app.requests().into_iter().filter(|request| request.target() == "/slow").collect();
     assert!(slow.iter().all(|request| !request.body.complete));
@@ -193,18 +193,18 @@ async fn a_slow_upload_gets_408_at_the_request_timeout() {
 
 #[tokio::test]
 async fn uploads_that_clients_break_off_do_not_open_the_circuit_of_the_endpoint() {
-    let app = App::answering(|request| ok(request.target())).await;
+    let app = App::responding(|request| ok(request.target())).await;
     let breaker = json!({ "consecutive_errors": 2, "error_rate": "none", "open_time": "60s" });
     let config =
         with(api(&[app.endpoint()]), json!({ "services": { "api": { "circuit_breaker": breaker } } }));
     let sidecar = Sidecar::start(config).await;
     for framing in ["content-length: 100", "transfer-encoding: chunked"] {
         for _ in 0..4 {
-            let mut rude = Client::connect(sidecar.outbound()).await;
-            rude.send(format!("POST /broken HTTP/1.1\r\nhost: h\r\n{framing}\r\n\r\n5\r\nfirst\r\n")).await;
+            let mut client = Client::connect(sidecar.outbound()).await;
+            client.send(format!("POST /broken HTTP/1.1\r\nhost: h\r\n{framing}\r\n\r\n5\r\nfirst\r\n")).await;
             let before = app.requests().len();
             sidecar.until_metric("outrigger_upstream_connections", &["\"api\"", "active"], 1.0).await;
-            rude.reset();
+            client.reset();
             wait_until("the endpoint sees the aborted upload", || app.requests().len() > before).await;
         }
         for _ in 0..4 {
@@ -217,7 +217,7 @@ async fn uploads_that_clients_break_off_do_not_open_the_circuit_of_the_endpoint(
 
 #[tokio::test]
 async fn trailers_without_end_are_refused_and_the_request_never_looks_whole() {
-    let app = App::saying("served").await;
+    let app = App::with_body("served").await;
     let sidecar = Sidecar::start(api(&[app.endpoint()])).await;
     assert_eq!(get(sidecar.outbound(), "h", "/").await.status, 200);
     let before = Footprint::of(&sidecar);
@@ -227,11 +227,11 @@ async fn trailers_without_end_are_refused_and_the_request_never_looks_whole() {
     for trailers in [many, large] {
         let mut client = Client::connect(sidecar.outbound()).await;
         client.send(format!("{head}{trailers}\r\n")).await;
-        let answer = client.response().await;
-        assert!(matches!(answer.status, 400 | 431), "{answer:?}");
+        let response = client.response().await;
+        assert!(matches!(response.status, 400 | 431), "{response:?}");
         client.closed().await;
     }
     let seen = app.requests();
     assert!(seen.iter().filter(|request| request.target() == "/trailers").all(|one| !one.body.complete));
-    before.is_reached_again(&sidecar).await;
+    before.wait_for_baseline(&sidecar).await;
 }

@@ -9,16 +9,16 @@ use serde_json::{Value, json};
 
 use crate::support::{
     App, Client, Sidecar,
-    app::answers,
+    app::responder,
     eventually, get, ok,
     sidecar::{api, with},
 };
 
 /// An endpoint that responds to health checks with a configurable status.
-async fn checked(name: &'static str) -> (App, Arc<AtomicU16>) {
+async fn app_with_health(name: &'static str) -> (App, Arc<AtomicU16>) {
     let health = Arc::new(AtomicU16::new(200));
     let shared = Arc::clone(&health);
-    let app = App::answering(move |request| {
+    let app = App::responding(move |request| {
         if request.target() == "/healthz" {
             let status = shared.load(Ordering::SeqCst);
             return format!("HTTP/1.1 {status} Checked\r\ncontent-length: 0\r\n\r\n").into_bytes();
@@ -46,7 +46,7 @@ async fn until_state(sidecar: &Sidecar, app: &App, state: &str) {
 
 #[tokio::test]
 async fn an_endpoint_that_fails_its_checks_gets_no_requests_until_it_passes_them_again() {
-    let ((one, health), (two, _)) = (checked("one").await, checked("two").await);
+    let ((one, health), (two, _)) = (app_with_health("one").await, app_with_health("two").await);
     let config = with(
         api(&[one.endpoint(), two.endpoint()]),
         json!({
@@ -83,8 +83,8 @@ async fn an_endpoint_that_fails_its_checks_gets_no_requests_until_it_passes_them
 
 #[tokio::test]
 async fn a_tcp_check_asks_only_whether_connections_are_accepted() {
-    let one = App::saying("one").await;
-    let two = App::saying("two").await;
+    let one = App::with_body("one").await;
+    let two = App::with_body("two").await;
     let config = with(
         api(&[one.endpoint(), two.endpoint()]),
         json!({ "services": { "api": { "health_check": check(json!({ "tcp": true })) } } }),
@@ -100,13 +100,13 @@ async fn a_tcp_check_asks_only_whether_connections_are_accepted() {
     for _ in 0..5 {
         assert_eq!(get(sidecar.outbound(), "h", "/").await.text(), "two");
     }
-    let again = App::on(&address, answers(|_| ok("again"))).await;
+    let again = App::script_at(&address, responder(|_| ok("again"))).await;
     until_state(&sidecar, &again, "healthy").await;
 }
 
 #[tokio::test]
 async fn when_too_few_endpoints_are_healthy_all_are_used() {
-    let ((one, first), (two, second)) = (checked("one").await, checked("two").await);
+    let ((one, first), (two, second)) = (app_with_health("one").await, app_with_health("two").await);
     let config = with(
         api(&[one.endpoint(), two.endpoint()]),
         json!({ "services": { "api": { "health_check": check(json!({ "path": "/healthz" })) } } }),
@@ -122,7 +122,7 @@ async fn when_too_few_endpoints_are_healthy_all_are_used() {
 
 #[tokio::test]
 async fn without_panic_a_service_whose_endpoints_are_all_unhealthy_is_answered_503() {
-    let (app, health) = checked("one").await;
+    let (app, health) = app_with_health("one").await;
     let config = with(
         api(&[app.endpoint()]),
         json!({ "services": { "api": {
@@ -133,9 +133,9 @@ async fn without_panic_a_service_whose_endpoints_are_all_unhealthy_is_answered_5
     let sidecar = Sidecar::start(config).await;
     health.store(500, Ordering::SeqCst);
     until_state(&sidecar, &app, "unhealthy").await;
-    let answer = get(sidecar.outbound(), "h", "/").await;
-    assert_eq!((answer.status, answer.flag()), (503, "no_healthy_endpoint"));
-    assert_eq!(answer.field("proxy-status"), Some("outrigger; error=destination_unavailable"));
+    let response = get(sidecar.outbound(), "h", "/").await;
+    assert_eq!((response.status, response.flag()), (503, "no_healthy_endpoint"));
+    assert_eq!(response.field("proxy-status"), Some("outrigger; error=destination_unavailable"));
     health.store(200, Ordering::SeqCst);
     until_state(&sidecar, &app, "healthy").await;
     assert_eq!(get(sidecar.outbound(), "h", "/").await.status, 200);

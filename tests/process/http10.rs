@@ -11,32 +11,35 @@ use crate::support::{
 };
 
 const PLAIN: &str = "GET / HTTP/1.0\r\nhost: h\r\n\r\n";
-const KEEPING: &str = "GET / HTTP/1.0\r\nhost: h\r\nconnection: Keep-Alive\r\n\r\n";
+const KEEP_ALIVE: &str = "GET / HTTP/1.0\r\nhost: h\r\nconnection: Keep-Alive\r\n\r\n";
 
 #[tokio::test]
 async fn the_connection_ends_with_the_answer_unless_the_client_asks_otherwise() {
-    let app = App::saying("served").await;
+    let app = App::with_body("served").await;
     let sidecar = Sidecar::start(api(&[app.endpoint()])).await;
     let mut client = Client::connect(sidecar.outbound()).await;
     // The connection closes after the response, so the second request is ignored.
     client.send(PLAIN.repeat(2)).await;
-    let answer = client.response().await;
-    assert_eq!((answer.head.start.as_str(), answer.text().as_str()), ("HTTP/1.0 200 OK", "served"));
-    assert_ne!(answer.field("connection"), Some("keep-alive"));
+    let response = client.response().await;
+    assert_eq!((response.head.start_line.as_str(), response.text().as_str()), ("HTTP/1.0 200 OK", "served"));
+    assert_ne!(response.field("connection"), Some("keep-alive"));
     client.closed().await;
     assert_eq!(app.requests().len(), 1);
 }
 
 #[tokio::test]
 async fn a_keep_alive_request_keeps_its_connection_and_gets_a_keep_alive_header() {
-    let app = App::saying("served").await;
+    let app = App::with_body("served").await;
     let sidecar = Sidecar::start(api(&[app.endpoint()])).await;
     let mut client = Client::connect(sidecar.outbound()).await;
     for _ in 0..3 {
-        client.send(KEEPING).await;
-        let answer = client.response().await;
-        assert_eq!(answer.head.start, "HTTP/1.0 200 OK");
-        assert_eq!((answer.head.all("connection"), answer.text().as_str()), (vec!["keep-alive"], "served"));
+        client.send(KEEP_ALIVE).await;
+        let response = client.response().await;
+        assert_eq!(response.head.start_line, "HTTP/1.0 200 OK");
+        assert_eq!(
+            (response.head.all("connection"), response.text().as_str()),
+            (vec!["keep-alive"], "served")
+        );
     }
     // The endpoint does not receive the `Connection` header.
     assert!(app.requests().iter().all(|request| request.field("connection").is_none()));
@@ -47,25 +50,25 @@ async fn a_keep_alive_request_keeps_its_connection_and_gets_a_keep_alive_header(
 
 #[tokio::test]
 async fn a_response_without_a_length_is_close_delimited_and_has_connection_close() {
-    let app = App::answering(|_| {
+    let app = App::responding(|_| {
         b"HTTP/1.1 200 OK\r\ntransfer-encoding: chunked\r\ntrailer: x\r\n\r\n5\r\nhello\r\n0\r\nx: y\r\n\r\n"
             .to_vec()
     })
     .await;
     let sidecar = Sidecar::start(api(&[app.endpoint()])).await;
-    for request in [PLAIN, KEEPING] {
+    for request in [PLAIN, KEEP_ALIVE] {
         let mut client = Client::connect(sidecar.outbound()).await;
         client.send(request).await;
-        let answer = client.response().await;
-        assert_eq!(answer.head.start, "HTTP/1.0 200 OK");
-        assert_eq!((answer.field("transfer-encoding"), answer.field("trailer")), (None, None));
-        assert_eq!((answer.head.all("connection"), answer.text().as_str()), (vec!["close"], "hello"));
+        let response = client.response().await;
+        assert_eq!(response.head.start_line, "HTTP/1.0 200 OK");
+        assert_eq!((response.field("transfer-encoding"), response.field("trailer")), (None, None));
+        assert_eq!((response.head.all("connection"), response.text().as_str()), (vec!["close"], "hello"));
     }
 }
 
 #[tokio::test]
 async fn responses_without_a_body_keep_a_keep_alive_connection_reusable() {
-    let app = App::answering(|request| match request.head.start.split(' ').next() {
+    let app = App::responding(|request| match request.head.start_line.split(' ').next() {
         Some("HEAD") => b"HTTP/1.1 200 OK\r\ncontent-length: 5\r\n\r\n".to_vec(),
         Some("DELETE") => b"HTTP/1.1 204 No Content\r\n\r\n".to_vec(),
         _ => ok("after"),
@@ -73,11 +76,11 @@ async fn responses_without_a_body_keep_a_keep_alive_connection_reusable() {
     .await;
     let sidecar = Sidecar::start(api(&[app.endpoint()])).await;
     let mut client = Client::connect(sidecar.outbound()).await;
-    client.send(KEEPING.replace("GET", "HEAD")).await;
+    client.send(KEEP_ALIVE.replace("GET", "HEAD")).await;
     assert_eq!(client.response_to_head().await.field("connection"), Some("keep-alive"));
-    client.send(KEEPING.replace("GET", "DELETE")).await;
+    client.send(KEEP_ALIVE.replace("GET", "DELETE")).await;
     assert_eq!(client.response().await.field("connection"), Some("keep-alive"));
-    client.send(KEEPING).await;
+    client.send(KEEP_ALIVE).await;
     assert_eq!(client.response().await.text(), "after");
 }
 
@@ -92,9 +95,9 @@ async fn an_http10_client_gets_no_1xx_response() {
     .await;
     let sidecar = Sidecar::start(api(&[app.endpoint()])).await;
     let post = "POST / HTTP/1.0\r\nhost: h\r\nexpect: 100-continue\r\ncontent-length: 4\r\n\r\nbody";
-    let answer = send(sidecar.outbound(), post).await;
-    assert!(answer.informational.is_empty(), "{:?}", answer.informational);
-    assert_eq!((answer.status, answer.text().as_str()), (200, "served"));
+    let response = send(sidecar.outbound(), post).await;
+    assert!(response.informational.is_empty(), "{:?}", response.informational);
+    assert_eq!((response.status, response.text().as_str()), (200, "served"));
     assert_eq!(
         (app.only_request().body.data.as_slice(), app.only_request().field("expect")),
         (&b"body"[..], None)
@@ -103,8 +106,8 @@ async fn an_http10_client_gets_no_1xx_response() {
 
 #[tokio::test]
 async fn without_a_host_only_any_host_routes_match_and_the_service_name_is_sent_as_host() {
-    let app = App::saying("any").await;
-    let named = App::saying("named").await;
+    let app = App::with_body("any").await;
+    let named = App::with_body("named").await;
     let config = |protocol: &str| {
         json!({
             "routes": [
@@ -131,24 +134,24 @@ async fn without_a_host_only_any_host_routes_match_and_the_service_name_is_sent_
 
 #[tokio::test]
 async fn a_request_without_a_host_passes_two_sidecars_in_either_version() {
-    let app = App::saying("served").await;
+    let app = App::with_body("served").await;
     let local = json!({ "service": { "name": "tested", "address": app.endpoint(), "protocol": "http1" } });
-    let far = Sidecar::start(local).await;
+    let server_sidecar = Sidecar::start(local).await;
     for protocol in ["http1", "http2"] {
-        let near = Sidecar::start(with(
-            api(&[far.inbound().to_string()]),
+        let client_sidecar = Sidecar::start(with(
+            api(&[server_sidecar.inbound().to_string()]),
             json!({ "services": { "api": { "protocol": protocol } } }),
         ))
         .await;
-        let answer = send(near.outbound(), "GET / HTTP/1.0\r\n\r\n").await;
-        assert_eq!((answer.status, answer.text().as_str()), (200, "served"), "{protocol}");
+        let response = send(client_sidecar.outbound(), "GET / HTTP/1.0\r\n\r\n").await;
+        assert_eq!((response.status, response.text().as_str()), (200, "served"), "{protocol}");
     }
     assert!(app.requests().iter().all(|request| request.head.all("host") == ["api"]));
 }
 
 #[tokio::test]
 async fn chunks_are_refused_and_nothing_after_them_is_read() {
-    let app = App::saying("served").await;
+    let app = App::with_body("served").await;
     let sidecar = Sidecar::start(api(&[app.endpoint()])).await;
     for connection in ["keep-alive", "close"] {
         let mut client = Client::connect(sidecar.outbound()).await;
@@ -156,8 +159,8 @@ async fn chunks_are_refused_and_nothing_after_them_is_read() {
         client
             .send(format!("POST / HTTP/1.0\r\nhost: h\r\nconnection: {connection}\r\n{chunked}{PLAIN}"))
             .await;
-        let answer = client.response().await;
-        assert_eq!((answer.status, answer.field("connection")), (400, Some("close")));
+        let response = client.response().await;
+        assert_eq!((response.status, response.field("connection")), (400, Some("close")));
         client.closed().await;
     }
     let reason = ["reason=\"transfer_encoding\""];
@@ -167,7 +170,7 @@ async fn chunks_are_refused_and_nothing_after_them_is_read() {
 
 #[tokio::test]
 async fn a_request_without_a_content_length_has_an_empty_body() {
-    let app = App::saying("served").await;
+    let app = App::with_body("served").await;
     let sidecar = Sidecar::start(api(&[app.endpoint()])).await;
     let mut client = Client::connect(sidecar.outbound()).await;
     client.send(format!("POST / HTTP/1.0\r\nhost: h\r\n\r\n{PLAIN}")).await;
@@ -179,31 +182,34 @@ async fn a_request_without_a_content_length_has_an_empty_body() {
 
 #[tokio::test]
 async fn an_http10_request_cannot_upgrade_its_connection() {
-    let app = App::answering(|request| ok(request.field("upgrade").unwrap_or("plain"))).await;
+    let app = App::responding(|request| ok(request.field("upgrade").unwrap_or("plain"))).await;
     let sidecar = Sidecar::start(api(&[app.endpoint()])).await;
-    let asking = "GET / HTTP/1.0\r\nhost: h\r\nconnection: upgrade\r\nupgrade: websocket\r\n\r\n";
-    assert_eq!(send(sidecar.outbound(), asking).await.text(), "plain");
+    let upgrade = "GET / HTTP/1.0\r\nhost: h\r\nconnection: upgrade\r\nupgrade: websocket\r\n\r\n";
+    assert_eq!(send(sidecar.outbound(), upgrade).await.text(), "plain");
     let connect = "CONNECT h:80 HTTP/1.0\r\n\r\n";
     assert_eq!(send(sidecar.outbound(), connect).await.status, 405);
 }
 
 #[tokio::test]
 async fn an_endpoint_of_http10_keeps_its_connection_only_if_it_says_so() {
-    for (said, connections) in [("", 3), ("connection: keep-alive\r\n", 1)] {
+    for (header, connections) in [("", 3), ("connection: keep-alive\r\n", 1)] {
         let app = App::script(move |mut connection| async move {
             while connection.request().await.is_some() {
-                connection.send(format!("HTTP/1.0 200 OK\r\n{said}content-length: 3\r\n\r\nold")).await;
+                connection.send(format!("HTTP/1.0 200 OK\r\n{header}content-length: 3\r\n\r\nold")).await;
             }
         })
         .await;
         let sidecar = Sidecar::start(api(&[app.endpoint()])).await;
         let mut client = Client::connect(sidecar.outbound()).await;
         for _ in 0..3 {
-            let answer = client.get("h", "/").await;
-            assert_eq!((answer.head.start.as_str(), answer.text().as_str()), ("HTTP/1.1 200 OK", "old"));
-            assert_eq!(answer.field("connection"), None);
+            let response = client.get("h", "/").await;
+            assert_eq!(
+                (response.head.start_line.as_str(), response.text().as_str()),
+                ("HTTP/1.1 200 OK", "old")
+            );
+            assert_eq!(response.field("connection"), None);
         }
-        assert_eq!(app.accepted(), connections, "{said}");
+        assert_eq!(app.accepted(), connections, "{header}");
     }
 }
 
@@ -221,10 +227,13 @@ async fn an_http10_response_is_framed_by_http10_rules() {
     })
     .await;
     let sidecar = Sidecar::start(api(&[app.endpoint()])).await;
-    let answer = get(sidecar.outbound(), "h", "/close").await;
-    assert_eq!((answer.text().as_str(), answer.field("transfer-encoding")), ("to the end", Some("chunked")));
-    assert!(answer.is_complete());
-    let answer = get(sidecar.outbound(), "h", "/chunked").await;
-    assert_eq!((answer.status, answer.flag()), (502, "upstream_reset"));
+    let response = get(sidecar.outbound(), "h", "/close").await;
+    assert_eq!(
+        (response.text().as_str(), response.field("transfer-encoding")),
+        ("to the end", Some("chunked"))
+    );
+    assert!(response.is_complete());
+    let response = get(sidecar.outbound(), "h", "/chunked").await;
+    assert_eq!((response.status, response.flag()), (502, "upstream_reset"));
     wait_until("all upstream connections are closed", || app.open() == 0).await;
 }

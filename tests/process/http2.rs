@@ -12,13 +12,13 @@ use crate::support::{
     App, Client, Sidecar,
     frames::{END_HEADERS, END_STREAM, Frames, GOAWAY, HEADERS, frame, request_fields},
     get,
-    http2::{self, Answer, Http2, reply},
+    http2::{self, Http2, Http2Response, reply},
     ok,
     sidecar::{api, with},
     wait_until,
 };
 
-fn speaking_http2(app: &App) -> Value {
+fn http2_config(app: &App) -> Value {
     with(api(&[app.endpoint()]), json!({ "services": { "api": { "protocol": "http2" } } }))
 }
 
@@ -44,7 +44,7 @@ async fn gated(settings: h2::server::Builder) -> (App, Arc<Semaphore>, Arc<Atomi
 
 #[tokio::test]
 async fn both_versions_are_served_on_one_port_and_reach_an_http1_endpoint() {
-    let app = App::answering(|request| ok(request.field("host").unwrap_or_default())).await;
+    let app = App::responding(|request| ok(request.field("host").unwrap_or_default())).await;
     let config = with(api(&[app.endpoint()]), json!({ "services": { "api": { "protocol": "http1" } } }));
     let sidecar = Sidecar::start(config).await;
     let answer = Http2::connect(sidecar.outbound()).await.get("shop.mesh", "/").await.expect("a response");
@@ -62,14 +62,14 @@ async fn an_http1_request_reaches_an_http2_endpoint() {
         })
     })
     .await;
-    let sidecar = Sidecar::start(speaking_http2(&app)).await;
+    let sidecar = Sidecar::start(http2_config(&app)).await;
     assert_eq!(get(sidecar.outbound(), "shop.mesh", "/path?q").await.text(), "two");
 }
 
 #[tokio::test]
 async fn requests_share_one_connection_to_an_http2_endpoint() {
     let (app, gate, waiting) = gated(h2::server::Builder::new()).await;
-    let sidecar = Sidecar::start(speaking_http2(&app)).await;
+    let sidecar = Sidecar::start(http2_config(&app)).await;
     let client = Http2::connect(sidecar.outbound()).await;
     let mut responses = Vec::new();
     for _ in 0..20 {
@@ -78,7 +78,7 @@ async fn requests_share_one_connection_to_an_http2_endpoint() {
     wait_until("all 20 requests reach the endpoint", || waiting.load(Ordering::SeqCst) == 20).await;
     gate.add_permits(20);
     for response in responses {
-        assert_eq!(Answer::read(response).await.expect("a response").data, b"at last");
+        assert_eq!(Http2Response::read(response).await.expect("a response").data, b"at last");
     }
     assert_eq!(app.accepted(), 1);
 }
@@ -89,8 +89,7 @@ async fn another_connection_is_opened_when_the_streams_of_one_are_used_up() {
     settings.max_concurrent_streams(2);
     let (app, gate, waiting) = gated(settings).await;
     // Without a timeout, requests wait for a stream indefinitely.
-    let sidecar =
-        Sidecar::start(with(speaking_http2(&app), json!({ "defaults": { "timeout": "0s" } }))).await;
+    let sidecar = Sidecar::start(with(http2_config(&app), json!({ "defaults": { "timeout": "0s" } }))).await;
     let client = Http2::connect(sidecar.outbound()).await;
     // The endpoint's settings are known after the first responses.
     gate.add_permits(2);
@@ -108,7 +107,7 @@ async fn another_connection_is_opened_when_the_streams_of_one_are_used_up() {
     assert_eq!(app.accepted(), 3);
     gate.add_permits(6);
     for response in responses {
-        assert_eq!(Answer::read(response).await.expect("a response").status, 200);
+        assert_eq!(Http2Response::read(response).await.expect("a response").status, 200);
     }
 }
 
@@ -116,7 +115,7 @@ async fn another_connection_is_opened_when_the_streams_of_one_are_used_up() {
 async fn a_connection_at_its_request_limit_frees_its_slot_for_a_new_one() {
     let (app, gate, waiting) = gated(h2::server::Builder::new()).await;
     let limits = json!({ "max_requests_per_connection": 1, "max_connections": 1 });
-    let config = with(speaking_http2(&app), json!({ "services": { "api": { "limits": limits } } }));
+    let config = with(http2_config(&app), json!({ "services": { "api": { "limits": limits } } }));
     let sidecar = Sidecar::start(config).await;
     let client = Http2::connect(sidecar.outbound()).await;
     let mut responses = Vec::new();
@@ -129,7 +128,7 @@ async fn a_connection_at_its_request_limit_frees_its_slot_for_a_new_one() {
     }
     gate.add_permits(8);
     for response in responses {
-        assert_eq!(Answer::read(response).await.expect("a response").status, 200);
+        assert_eq!(Http2Response::read(response).await.expect("a response").status, 200);
     }
     for _ in 0..4 {
         assert_eq!(client.get("h", "/").await.expect("a response").status, 200);
@@ -143,16 +142,16 @@ async fn an_orderly_goaway_costs_no_request() {
     // Each connection accepts three requests and then sends GOAWAY.
     let app = App::script(|connection| async move {
         let Some(mut streams) = http2::serve(connection, &h2::server::Builder::new()).await else { return };
-        for taken in 1.. {
+        for accepted in 1.. {
             let Some(Ok((_, mut respond))) = streams.accept().await else { return };
             reply(&mut respond, "served");
-            if taken == 3 {
+            if accepted == 3 {
                 streams.graceful_shutdown();
             }
         }
     })
     .await;
-    let sidecar = Sidecar::start(speaking_http2(&app)).await;
+    let sidecar = Sidecar::start(http2_config(&app)).await;
     let client = Http2::connect(sidecar.outbound()).await;
     for number in 0..30 {
         let answer = client.get("h", "/").await.expect("a response");
@@ -163,7 +162,7 @@ async fn an_orderly_goaway_costs_no_request() {
 
 #[tokio::test]
 async fn an_authority_that_contradicts_host_is_refused() {
-    let app = App::saying("served").await;
+    let app = App::with_body("served").await;
     let config = with(api(&[app.endpoint()]), json!({ "services": { "api": { "protocol": "http1" } } }));
     let sidecar = Sidecar::start(config).await;
     let client = Http2::connect(sidecar.outbound()).await;
@@ -181,25 +180,25 @@ async fn an_authority_that_contradicts_host_is_refused() {
 
 #[tokio::test]
 async fn a_host_header_without_an_authority_must_be_a_valid_authority() {
-    let app = App::answering(|request| ok(request.field("host").unwrap_or_default())).await;
+    let app = App::responding(|request| ok(request.field("host").unwrap_or_default())).await;
     let config = with(api(&[app.endpoint()]), json!({ "services": { "api": { "protocol": "http1" } } }));
     let sidecar = Sidecar::start(config).await;
     let client = Http2::connect(sidecar.outbound()).await;
     // A request with only a path has no `:authority`.
-    let naming = |host: &'static str| {
+    let with_host = |host: &'static str| {
         http::Request::get("/").header("host", host).body(bytes::Bytes::new()).expect("a valid request")
     };
     for host in ["u@a", "a b", "", "a:b:c"] {
-        let answer = client.send(naming(host)).await.expect("a response");
+        let answer = client.send(with_host(host)).await.expect("a response");
         assert_eq!((answer.status, answer.field("x-outrigger-flag")), (400, Some("bad_request")), "{host:?}");
     }
     assert!(app.requests().is_empty());
-    assert_eq!(client.send(naming("shop.mesh")).await.expect("a response").data, b"shop.mesh");
+    assert_eq!(client.send(with_host("shop.mesh")).await.expect("a response").data, b"shop.mesh");
 }
 
 #[tokio::test]
 async fn a_cookie_that_the_client_splits_is_one_field_for_an_http1_endpoint() {
-    let app = App::saying("served").await;
+    let app = App::with_body("served").await;
     let config = with(api(&[app.endpoint()]), json!({ "services": { "api": { "protocol": "http1" } } }));
     let sidecar = Sidecar::start(config).await;
     let client = Http2::connect(sidecar.outbound()).await;
@@ -213,7 +212,7 @@ async fn a_cookie_that_the_client_splits_is_one_field_for_an_http1_endpoint() {
 
 #[tokio::test]
 async fn a_target_that_http1_would_not_allow_is_refused_on_http2_too() {
-    let app = App::saying("served").await;
+    let app = App::with_body("served").await;
     let config = with(api(&[app.endpoint()]), json!({ "services": { "api": { "protocol": "http1" } } }));
     let sidecar = Sidecar::start(config).await;
     let client = Http2::connect(sidecar.outbound()).await;
@@ -244,7 +243,7 @@ async fn local_responses_to_head_have_no_body() {
         let mut client = Client::connect(sidecar.outbound()).await;
         client.send(format!("HEAD {target} HTTP/1.1\r\nhost: h\r\nconnection: close\r\n\r\n")).await;
         let head = client.head().await.expect("a response");
-        assert!(head.start.contains(&status.to_string()), "{}", head.start);
+        assert!(head.start_line.contains(&status.to_string()), "{}", head.start_line);
         assert!(length.is_none_or(|length| head.field("content-length") == Some(length)));
         assert!(client.rest().await.is_empty(), "{target}: the HTTP/1.1 response to HEAD must have no body");
     }
@@ -252,7 +251,7 @@ async fn local_responses_to_head_have_no_body() {
 
 #[tokio::test]
 async fn a_slow_stream_does_not_hold_up_the_others_of_its_connection() {
-    let app = App::answering(|request| match request.target() {
+    let app = App::responding(|request| match request.target() {
         "/large" => {
             let mut answer = b"HTTP/1.1 200 OK\r\ncontent-length: 4000000\r\n\r\n".to_vec();
             answer.resize(answer.len() + 4_000_000, b'x');
@@ -322,7 +321,7 @@ async fn a_request_that_its_endpoint_refuses_unprocessed_is_tried_again_even_a_p
         })
     })
     .await;
-    let sidecar = Sidecar::start(speaking_http2(&app)).await;
+    let sidecar = Sidecar::start(http2_config(&app)).await;
     let client = Http2::connect(sidecar.outbound()).await;
     let post = http::Request::post("http://h/").body(bytes::Bytes::new()).expect("valid");
     assert_eq!(client.send(post).await.expect("a response").data, b"taken");
@@ -352,7 +351,7 @@ async fn a_post_that_its_endpoint_refuses_unprocessed_is_tried_again_with_its_wh
         })
     })
     .await;
-    let sidecar = Sidecar::start(speaking_http2(&app)).await;
+    let sidecar = Sidecar::start(http2_config(&app)).await;
     let client = Http2::connect(sidecar.outbound()).await;
     let post = http::Request::post("http://h/").body("the whole body".into()).expect("valid");
     assert_eq!(client.send(post).await.expect("a response").data, b"whole");
@@ -372,13 +371,13 @@ async fn streams_that_an_abrupt_goaway_leaves_out_are_tried_again_on_another_con
             return;
         }
         let Some(mut streams) = http2::serve(connection, &h2::server::Builder::new()).await else { return };
-        let taken = streams.accept().await;
+        let accepted = streams.accept().await;
         streams.abrupt_shutdown(h2::Reason::INTERNAL_ERROR);
         while let Some(Ok(_)) = streams.accept().await {}
-        drop(taken);
+        drop(accepted);
     })
     .await;
-    let sidecar = Sidecar::start(speaking_http2(&app)).await;
+    let sidecar = Sidecar::start(http2_config(&app)).await;
     let client = Http2::connect(sidecar.outbound()).await;
     for _ in 0..3 {
         assert_eq!(client.get("h", "/").await.expect("a response").data, b"served");
@@ -388,7 +387,7 @@ async fn streams_that_an_abrupt_goaway_leaves_out_are_tried_again_on_another_con
 #[tokio::test]
 async fn requests_that_an_orderly_goaway_leaves_out_do_not_count_against_the_endpoint() {
     // Many more than a circuit breaker needs to open.
-    const TOGETHER: usize = 30;
+    const CONCURRENT: usize = 30;
     // The first connection responds to one request, and then sends GOAWAY with a last stream ID below all requests in
     // progress.
     let app = App::script(|connection| async move {
@@ -403,7 +402,7 @@ async fn requests_that_an_orderly_goaway_leaves_out_do_not_count_against_the_end
         let first = frames.next_of(&[HEADERS]).await.expect("a request").stream;
         // The first entry with a status in the HPACK static table is 200 (RFC 7541, appendix A).
         frames.send(frame(HEADERS, END_STREAM | END_HEADERS, first, &[0x88])).await;
-        for _ in 0..TOGETHER {
+        for _ in 0..CONCURRENT {
             frames.next_of(&[HEADERS]).await.expect("a request");
         }
         let last_and_no_error = [first.to_be_bytes(), [0; 4]].concat();
@@ -411,15 +410,15 @@ async fn requests_that_an_orderly_goaway_leaves_out_do_not_count_against_the_end
         frames.closed().await;
     })
     .await;
-    let sidecar = Sidecar::start(speaking_http2(&app)).await;
+    let sidecar = Sidecar::start(http2_config(&app)).await;
     let client = Arc::new(Http2::connect(sidecar.outbound()).await);
     assert_eq!(client.get("h", "/").await.expect("a response").status, 200);
-    let mut together = tokio::task::JoinSet::new();
-    for _ in 0..TOGETHER {
+    let mut tasks = tokio::task::JoinSet::new();
+    for _ in 0..CONCURRENT {
         let client = Arc::clone(&client);
-        together.spawn(async move { client.get("h", "/").await.expect("a response").data });
+        tasks.spawn(async move { client.get("h", "/").await.expect("a response").data });
     }
-    for data in together.join_all().await {
+    for data in tasks.join_all().await {
         assert_eq!(data, b"served");
     }
     assert_eq!(sidecar.metric("outrigger_circuit_breaker_transitions_total", &["to=\"open\""]).await, 0.0);

@@ -22,11 +22,11 @@ use crate::{
 /// An application that returns a different number for each request.
 async fn counting() -> App {
     let count = AtomicUsize::new(0);
-    App::answering(move |_| ok(&format!("paid {}", count.fetch_add(1, Relaxed)))).await
+    App::responding(move |_| ok(&format!("paid {}", count.fetch_add(1, Relaxed)))).await
 }
 
 /// A sidecar in the mesh of `trio` in front of `app`, with these settings.
-async fn before(trio: &Trio, app: &App, settings: Value) -> Sidecar {
+async fn start_sidecar(trio: &Trio, app: &App, settings: Value) -> Sidecar {
     let service = json!({ "service": { "address": app.endpoint(), "idempotency": settings } });
     Sidecar::start(with(trio.client("payments"), service)).await
 }
@@ -45,7 +45,7 @@ async fn send(address: SocketAddr, key: &str, body: &str) -> Response {
 #[tokio::test]
 async fn a_repeated_request_gets_the_response_of_the_first_one() {
     let (trio, app) = (Trio::start().await, counting().await);
-    let sidecar = before(&trio, &app, json!({ "required": true })).await;
+    let sidecar = start_sidecar(&trio, &app, json!({ "required": true })).await;
     let address = sidecar.inbound();
     let first = send(address, "a", "10").await;
     assert_eq!(
@@ -67,7 +67,7 @@ async fn a_repeated_request_gets_the_response_of_the_first_one() {
 #[tokio::test]
 async fn a_client_that_disconnects_and_retries_gets_the_response() {
     let (trio, app) = (Trio::start().await, counting().await);
-    let sidecar = before(&trio, &app, json!({})).await;
+    let sidecar = start_sidecar(&trio, &app, json!({})).await;
     for number in 0..20 {
         let key = format!("order-{number}");
         let mut client = Client::connect(sidecar.inbound()).await;
@@ -88,7 +88,7 @@ async fn a_request_that_never_reached_the_application_runs_when_retried() {
     let service = json!({ "service": { "address": endpoint, "idempotency": {} } });
     let sidecar = Sidecar::start(with(trio.client("payments"), service)).await;
     assert!(send(sidecar.inbound(), "a", "10").await.status >= 502);
-    let _app = App::on(&endpoint, app::answers(|_: &_| ok("paid"))).await;
+    let _app = App::script_at(&endpoint, app::responder(|_: &_| ok("paid"))).await;
     eventually("the retried request gets 200", async || {
         (send(sidecar.inbound(), "a", "10").await.status == 200).then_some(())
     })
@@ -105,7 +105,7 @@ async fn a_request_with_an_unknown_outcome_runs_again_only_if_configured() {
             }
         })
         .await;
-        let sidecar = before(&trio, &app, settings.clone()).await;
+        let sidecar = start_sidecar(&trio, &app, settings.clone()).await;
         let key = format!("broken-{status}");
         assert_eq!(send(sidecar.inbound(), &key, "10").await.status, 502);
         assert_eq!(send(sidecar.inbound(), &key, "10").await.status, status, "{settings}");
@@ -118,27 +118,28 @@ async fn a_request_with_an_unknown_outcome_runs_again_only_if_configured() {
 async fn each_of_a_thousand_requests_runs_once_while_sidecars_die() {
     const REQUESTS: usize = 1000;
     let (mut trio, app) = (Trio::start().await, counting().await);
-    let payments = before(&trio, &app, json!({})).await;
-    let calls = api(&[payments.inbound().to_string()]);
+    let payments = start_sidecar(&trio, &app, json!({})).await;
+    let caller_config = api(&[payments.inbound().to_string()]);
     let mut callers = Vec::new();
     for name in ["web-1", "web-2", "web-3"] {
-        callers.push(Sidecar::start(with(trio.client(name), calls.clone())).await);
+        callers.push(Sidecar::start(with(trio.client(name), caller_config.clone())).await);
     }
-    let ways: Vec<SocketAddr> = callers.iter().map(Sidecar::outbound).collect();
+    let addresses: Vec<SocketAddr> = callers.iter().map(Sidecar::outbound).collect();
     // Each request is sent to all sidecars concurrently, and repeated through another one without a response.
-    let sent = |number: usize| {
-        let ways = ways.clone();
+    let send_to_all = |number: usize| {
+        let addresses = addresses.clone();
         async move {
-            let repeats = (0..ways.len()).map(|first| {
-                let ways = &ways;
+            let repeats = (0..addresses.len()).map(|first| {
+                let addresses = &addresses;
                 async move {
                     for attempt in first.. {
                         assert!(attempt < 100, "request {number} must get a 200 before attempt 100");
-                        let Ok(stream) = tokio::net::TcpStream::connect(ways[attempt % ways.len()]).await
+                        let Ok(stream) =
+                            tokio::net::TcpStream::connect(addresses[attempt % addresses.len()]).await
                         else {
                             continue;
                         };
-                        let mut client = Client::over(stream);
+                        let mut client = Client::from_stream(stream);
                         client.send(post(&format!("order-{number}"), &number.to_string())).await;
                         match client.try_response().await {
                             Some(response) if response.status == 200 => return response.text(),
@@ -148,27 +149,27 @@ async fn each_of_a_thousand_requests_runs_once_while_sidecars_die() {
                     unreachable!("the range of attempts is unbounded")
                 }
             });
-            let answers: BTreeSet<String> =
+            let responses: BTreeSet<String> =
                 futures_util::future::join_all(repeats).await.into_iter().collect();
-            (number, answers)
+            (number, responses)
         }
     };
-    let mut answers: BTreeMap<usize, BTreeSet<String>> = BTreeMap::new();
-    let mut running = stream::iter(0..REQUESTS).map(sent).buffer_unordered(16);
+    let mut responses: BTreeMap<usize, BTreeSet<String>> = BTreeMap::new();
+    let mut running = stream::iter(0..REQUESTS).map(send_to_all).buffer_unordered(16);
     while let Some((number, got)) = running.next().await {
-        answers.insert(number, got);
-        if answers.len() == REQUESTS / 3 {
+        responses.insert(number, got);
+        if responses.len() == REQUESTS / 3 {
             drop(callers.remove(0));
         }
-        if answers.len() == REQUESTS / 2 {
+        if responses.len() == REQUESTS / 2 {
             let leader = trio.leader().await;
             trio.kill(leader);
         }
     }
     assert!(
-        answers.values().all(|got| got.len() == 1),
-        "repeats of a request must get the same response: {answers:?}"
+        responses.values().all(|got| got.len() == 1),
+        "repeats of a request must get the same response: {responses:?}"
     );
-    let all: BTreeSet<&String> = answers.values().flatten().collect();
+    let all: BTreeSet<&String> = responses.values().flatten().collect();
     assert_eq!((all.len(), app.requests().len()), (REQUESTS, REQUESTS));
 }

@@ -10,15 +10,15 @@ use crate::{
         http2::Http2,
         send,
         sidecar::{api, with},
-        streams::{Tunnel, connect, echoing, speaking, websocket},
+        streams::{Tunnel, connect, echo_app, extended_connect, websocket},
     },
-    tcp::{echo, line},
+    tcp::{echo, tcp_log_entry},
 };
 
 const DECISIONS: &str = "outrigger_authz_decisions_total";
 
 /// An application with authorization rules.
-fn guarded(app: &App, intentions: Value) -> Value {
+fn with_intentions(app: &App, intentions: Value) -> Value {
     let mut config = json!({ "service": { "address": app.endpoint(), "protocol": "http1" } });
     config["intentions"] = intentions;
     config
@@ -37,20 +37,20 @@ fn all_but_admin() -> Value {
 }
 
 /// Denies all callers without a certain identity, which are all callers without mTLS.
-fn nobody() -> Value {
+fn deny_anonymous() -> Value {
     json!({ "rules": [{ "source": "web", "action": "allow" }] })
 }
 
 fn paths(app: &App) -> Vec<String> {
     let path = |start: &str| start.split(' ').nth(1).unwrap_or_default().to_owned();
-    app.requests().iter().map(|request| path(&request.head.start)).collect()
+    app.requests().iter().map(|request| path(&request.head.start_line)).collect()
 }
 
 #[tokio::test]
 async fn a_caller_may_do_what_a_rule_allows_and_nothing_else() {
-    let app = App::saying("hello").await;
+    let app = App::with_body("hello").await;
     let rule = anonymous("allow", json!({ "permissions": [{ "methods": ["GET"], "path": "/healthz" }] }));
-    let sidecar = Sidecar::start(guarded(&app, rule)).await;
+    let sidecar = Sidecar::start(with_intentions(&app, rule)).await;
     let mut client = Client::connect(sidecar.inbound()).await;
     assert_eq!(client.get("h", "/healthz").await.status, 200);
     let refused = client.get("h", "/pay?card=4111").await;
@@ -83,16 +83,16 @@ async fn a_caller_may_do_what_a_rule_allows_and_nothing_else() {
 
 #[tokio::test]
 async fn the_access_log_names_the_rule_that_refused() {
-    let app = App::saying("hello").await;
-    let sidecar = Sidecar::start(guarded(&app, all_but_admin())).await;
+    let app = App::with_body("hello").await;
+    let sidecar = Sidecar::start(with_intentions(&app, all_but_admin())).await;
     assert_eq!(get(sidecar.inbound(), "h", "/admin").await.status, 403);
     assert_eq!(sidecar.logged("/admin").await["rule"], "secret-name");
 }
 
 #[tokio::test]
 async fn the_denial_log_names_the_rule_and_is_rate_limited() {
-    let app = App::saying("hello").await;
-    let sidecar = Sidecar::start(guarded(&app, all_but_admin())).await;
+    let app = App::with_body("hello").await;
+    let sidecar = Sidecar::start(with_intentions(&app, all_but_admin())).await;
     let began = Instant::now();
     let mut client = Client::connect(sidecar.inbound()).await;
     for _ in 0..50 {
@@ -105,15 +105,15 @@ async fn the_denial_log_names_the_rule_and_is_rate_limited() {
     }
     assert!(!log.contains("hunter2"));
     // One more line for every ten seconds on a slow machine.
-    let most = 1 + began.elapsed().as_secs() / 10;
-    assert!((1..=most).contains(&(lines.len() as u64)), "{}", lines.len());
+    let max_lines = 1 + began.elapsed().as_secs() / 10;
+    assert!((1..=max_lines).contains(&(lines.len() as u64)), "{}", lines.len());
     assert_eq!(sidecar.metric(DECISIONS, &["action=\"deny\"", "reason=\"intention\""]).await, 50.0);
 }
 
 #[tokio::test]
 async fn a_denied_http2_caller_gets_403_and_a_grpc_caller_permission_denied() {
-    let app = App::saying("hello").await;
-    let sidecar = Sidecar::start(guarded(&app, all_but_admin())).await;
+    let app = App::with_body("hello").await;
+    let sidecar = Sidecar::start(with_intentions(&app, all_but_admin())).await;
     let client = Http2::connect(sidecar.inbound()).await;
     assert_eq!(client.get("h", "/public").await.expect("a response").status, 200);
     let refused = client.get("h", "/admin").await.expect("a response");
@@ -130,8 +130,8 @@ async fn a_denied_http2_caller_gets_403_and_a_grpc_caller_permission_denied() {
 
 #[tokio::test]
 async fn a_denied_path_cannot_be_reached_by_writing_it_differently() {
-    let app = App::saying("hello").await;
-    let sidecar = Sidecar::start(guarded(&app, all_but_admin())).await;
+    let app = App::with_body("hello").await;
+    let sidecar = Sidecar::start(with_intentions(&app, all_but_admin())).await;
     let h2 = Http2::connect(sidecar.inbound()).await;
     for (target, expected) in [
         ("/x/../admin", 403),
@@ -155,9 +155,9 @@ async fn a_denied_path_cannot_be_reached_by_writing_it_differently() {
 
 #[tokio::test]
 async fn an_allowed_path_does_not_let_others_in_by_writing_them_differently() {
-    let app = App::saying("hello").await;
+    let app = App::with_body("hello").await;
     let rule = anonymous("allow", json!({ "permissions": [{ "path_prefix": "/admin" }] }));
-    let sidecar = Sidecar::start(guarded(&app, rule)).await;
+    let sidecar = Sidecar::start(with_intentions(&app, rule)).await;
     for (target, expected) in [
         ("/admin", 200),
         ("/x/../admin/users", 200),
@@ -176,8 +176,8 @@ async fn an_allowed_path_does_not_let_others_in_by_writing_them_differently() {
 
 #[tokio::test]
 async fn a_rule_change_applies_to_the_next_request_on_an_open_connection() {
-    let app = App::saying("hello").await;
-    let mut sidecar = Sidecar::start(guarded(&app, anonymous("allow", json!({})))).await;
+    let app = App::with_body("hello").await;
+    let mut sidecar = Sidecar::start(with_intentions(&app, anonymous("allow", json!({})))).await;
     let mut client = Client::connect(sidecar.inbound()).await;
     let h2 = Http2::connect(sidecar.inbound()).await;
     assert_eq!(client.get("h", "/").await.status, 200);
@@ -195,18 +195,19 @@ async fn a_rule_change_applies_to_the_next_request_on_an_open_connection() {
 #[tokio::test]
 async fn audit_mode_denies_nothing_and_reports_would_be_denials() {
     let app = echo().await;
-    let http = App::saying("hello").await;
+    let http = App::with_body("hello").await;
     let audit = |mut intentions: Value| {
         intentions["mode"] = json!("audit");
         intentions
     };
-    let sidecar = Sidecar::start(guarded(&http, audit(all_but_admin()))).await;
+    let sidecar = Sidecar::start(with_intentions(&http, audit(all_but_admin()))).await;
     assert_eq!(get(sidecar.inbound(), "h", "/admin").await.status, 200);
     assert_eq!(sidecar.metric(DECISIONS, &["action=\"audit_deny\"", "reason=\"intention\""]).await, 1.0);
     assert!(sidecar.log().contains("access allowed in audit mode"));
     assert_eq!(sidecar.logged("/admin").await["flag"], "");
 
-    let tcp = with(guarded(&app, audit(nobody())), json!({ "service": { "protocol": "tcp" } }));
+    let tcp =
+        with(with_intentions(&app, audit(deny_anonymous())), json!({ "service": { "protocol": "tcp" } }));
     let sidecar = Sidecar::start(tcp).await;
     let mut client = Client::connect(sidecar.inbound()).await;
     client.send("x").await;
@@ -216,27 +217,27 @@ async fn audit_mode_denies_nothing_and_reports_would_be_denials() {
 
 #[tokio::test]
 async fn no_intentions_section_allows_all_and_an_empty_one_denies_all() {
-    let app = App::saying("hello").await;
+    let app = App::with_body("hello").await;
     let sidecar = Sidecar::start(json!({ "service": { "address": app.endpoint() } })).await;
     assert_eq!(get(sidecar.inbound(), "h", "/").await.status, 200);
     assert_eq!(sidecar.metric(DECISIONS, &[]).await, 0.0);
-    let sidecar = Sidecar::start(guarded(&app, json!({}))).await;
+    let sidecar = Sidecar::start(with_intentions(&app, json!({}))).await;
     assert_eq!(get(sidecar.inbound(), "h", "/").await.status, 403);
 }
 
 #[tokio::test]
 async fn outbound_requests_are_not_checked_against_intentions() {
-    let app = App::saying("hello").await;
-    let config = with(api(&[app.endpoint()]), json!({ "intentions": nobody() }));
+    let app = App::with_body("hello").await;
+    let config = with(api(&[app.endpoint()]), json!({ "intentions": deny_anonymous() }));
     let sidecar = Sidecar::start(config).await;
     assert_eq!(get(sidecar.outbound(), "h", "/").await.status, 200);
 }
 
 #[tokio::test]
 async fn a_denial_uses_no_rate_limit_token_and_does_not_wait_for_the_body() {
-    let app = App::saying("hello").await;
+    let app = App::with_body("hello").await;
     let limit = json!({ "service": { "rate_limit": { "rate": "1/h" } } });
-    let sidecar = Sidecar::start(with(guarded(&app, all_but_admin()), limit)).await;
+    let sidecar = Sidecar::start(with(with_intentions(&app, all_but_admin()), limit)).await;
     for _ in 0..3 {
         // The announced body is never sent.
         let head = "POST /admin HTTP/1.1\r\nhost: h\r\ncontent-length: 1000000\r\n\r\n";
@@ -249,10 +250,10 @@ async fn a_denial_uses_no_rate_limit_token_and_does_not_wait_for_the_body() {
 
 #[tokio::test]
 async fn method_and_header_conditions_are_checked_against_the_request() {
-    let app = App::saying("hello").await;
+    let app = App::with_body("hello").await;
     let permission = json!({ "methods": ["POST"], "headers": [{ "name": "x-env", "exact": "prod" }] });
     let rule = anonymous("allow", json!({ "permissions": [permission] }));
-    let sidecar = Sidecar::start(guarded(&app, rule)).await;
+    let sidecar = Sidecar::start(with_intentions(&app, rule)).await;
     for (method, fields, expected) in [
         ("POST", "x-env: prod\r\n", 200),
         ("GET", "x-env: prod\r\n", 403),
@@ -267,9 +268,9 @@ async fn method_and_header_conditions_are_checked_against_the_request() {
 
 #[tokio::test]
 async fn upgrades_and_tunnels_are_refused_like_any_request() {
-    let app = echoing().await;
+    let app = echo_app().await;
     let rule = anonymous("allow", json!({ "permissions": [{ "methods": ["GET"], "path": "/chat" }] }));
-    let sidecar = Sidecar::start(guarded(&app, rule)).await;
+    let sidecar = Sidecar::start(with_intentions(&app, rule)).await;
     let client = Http2::connect(sidecar.inbound()).await;
     let upgrade = |path: &str| {
         format!(
@@ -281,13 +282,16 @@ async fn upgrades_and_tunnels_are_refused_like_any_request() {
     assert_eq!(Tunnel::open(&client, websocket("/secret")).await.0, 403);
     // For tunnels only the caller is known, and this caller is not allowed to send every request.
     assert_eq!(Tunnel::open(&client, connect("h:80")).await.0, 403);
-    assert_eq!(Tunnel::open(&client, speaking("other", "/chat")).await.0, 403);
+    assert_eq!(Tunnel::open(&client, extended_connect("other", "/chat")).await.0, 403);
     let refused = send(sidecar.inbound(), "CONNECT h:80 HTTP/1.1\r\nhost: h:80\r\n\r\n").await;
     assert_eq!((refused.status, refused.flag()), (403, "denied"));
     assert_eq!(app.accepted(), 0);
     let mut websocket_client = Client::connect(sidecar.inbound()).await;
     websocket_client.send(upgrade("/chat")).await;
-    assert_eq!(websocket_client.head().await.expect("a response").start, "HTTP/1.1 101 Switching Protocols");
+    assert_eq!(
+        websocket_client.head().await.expect("a response").start_line,
+        "HTTP/1.1 101 Switching Protocols"
+    );
     assert_eq!(Tunnel::open(&client, websocket("/chat")).await.0, 200);
 }
 
@@ -303,22 +307,22 @@ async fn a_denied_tcp_connection_never_reaches_the_application() {
     let app = echo().await;
     let tcp = json!({ "service": { "protocol": "tcp" } });
     for intentions in [
-        nobody(),
+        deny_anonymous(),
         anonymous("deny", json!({})),
         // These conditions cannot be evaluated for bytes.
         anonymous("allow", json!({ "permissions": [{ "path_prefix": "/" }] })),
         anonymous("allow", json!({ "claims": { "role": ["admin"] } })),
         all_but_admin(),
     ] {
-        let sidecar = Sidecar::start(with(guarded(&app, intentions.clone()), tcp.clone())).await;
+        let sidecar = Sidecar::start(with(with_intentions(&app, intentions.clone()), tcp.clone())).await;
         assert!(!echoes(&sidecar).await, "{intentions}");
-        let line = line(&sidecar, "denied").await;
+        let line = tcp_log_entry(&sidecar, "denied").await;
         assert_eq!((&line["bytes_in"], &line["attempts"]), (&json!(0), &json!(0)));
         assert_eq!(sidecar.metric(DECISIONS, &["source=\"anonymous\"", "action=\"deny\""]).await, 1.0);
         assert!(sidecar.log().contains("access denied"));
     }
     assert_eq!(app.accepted(), 0);
-    let sidecar = Sidecar::start(with(guarded(&app, anonymous("allow", json!({}))), tcp)).await;
+    let sidecar = Sidecar::start(with(with_intentions(&app, anonymous("allow", json!({}))), tcp)).await;
     assert!(echoes(&sidecar).await);
 }
 
@@ -326,7 +330,7 @@ async fn a_denied_tcp_connection_never_reaches_the_application() {
 async fn connections_follow_a_change_of_the_rules_also_those_that_are_open() {
     let app = echo().await;
     let tcp = json!({ "service": { "protocol": "tcp" } });
-    let mut sidecar = Sidecar::start(with(guarded(&app, anonymous("allow", json!({}))), tcp)).await;
+    let mut sidecar = Sidecar::start(with(with_intentions(&app, anonymous("allow", json!({}))), tcp)).await;
     let mut open = Client::connect(sidecar.inbound()).await;
     open.send("x").await;
     assert_eq!(open.bytes(1).await, b"x");
@@ -344,7 +348,7 @@ async fn raw_tcp_on_the_http_port_is_checked_against_intentions_too() {
         "listeners": { "inbound": { "detect": true } },
     });
     let rule = anonymous("allow", json!({ "permissions": [{ "path_prefix": "/" }] }));
-    let mut sidecar = Sidecar::start(with(guarded(&app, rule), detect)).await;
+    let mut sidecar = Sidecar::start(with(with_intentions(&app, rule), detect)).await;
     assert!(!echoes(&sidecar).await);
     assert_eq!(app.accepted(), 0);
     sidecar.edit(json!({ "intentions": anonymous("allow", json!({})) }));
@@ -354,8 +358,8 @@ async fn raw_tcp_on_the_http_port_is_checked_against_intentions_too() {
 
 #[tokio::test]
 async fn a_denied_grpc_call_on_http1_gets_permission_denied() {
-    let app = App::saying("hello").await;
-    let sidecar = Sidecar::start(guarded(&app, nobody())).await;
+    let app = App::with_body("hello").await;
+    let sidecar = Sidecar::start(with_intentions(&app, deny_anonymous())).await;
     let head = "POST /shop.Cart/Get HTTP/1.1\r\nhost: h\r\ncontent-type: application/grpc\r\n";
     let refused = send(sidecar.inbound(), format!("{head}content-length: 0\r\n\r\n")).await;
     assert_eq!((refused.status, refused.field("grpc-status")), (200, Some("7")));

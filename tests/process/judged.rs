@@ -15,7 +15,7 @@ use crate::{
         http2::Http2,
         ok,
         sidecar::{Directory, with},
-        streams::{Tunnel, connect, granted},
+        streams::{Tunnel, connect, upgrade_response},
         within,
     },
 };
@@ -29,7 +29,7 @@ fn conditions() -> Vec<Row> {
         |name: &str, value: &str| permission(json!({ "headers": [{ "name": name, "exact": value }] }));
     vec![
         ("method", permission(json!({ "methods": ["DELETE", "POST"] })), |request| {
-            ["DELETE", "POST"].contains(&request.head.start.split(' ').next().unwrap_or_default())
+            ["DELETE", "POST"].contains(&request.head.start_line.split(' ').next().unwrap_or_default())
         }),
         ("path", permission(json!({ "path": "/admin/users" })), |request| {
             segments(request) == ["admin", "users"]
@@ -66,10 +66,10 @@ fn conditions() -> Vec<Row> {
 /// empty segments.
 fn segments(request: &Request) -> Vec<String> {
     let path = request.target().split('?').next().unwrap_or_default();
-    let mut clear = Vec::new();
+    let mut decoded = Vec::new();
     let mut bytes = path.bytes();
     while let Some(byte) = bytes.next() {
-        clear.push(match byte {
+        decoded.push(match byte {
             b'%' => {
                 let digits = [bytes.next(), bytes.next()].map(Option::unwrap_or_default);
                 u8::from_str_radix(&String::from_utf8_lossy(&digits), 16).expect("two hex digits after %")
@@ -77,8 +77,8 @@ fn segments(request: &Request) -> Vec<String> {
             other => other,
         });
     }
-    let clear = String::from_utf8_lossy(&clear).to_ascii_lowercase();
-    let parts = clear.split(['/', '\\']).map(|part| part.split(';').next().unwrap_or_default());
+    let decoded = String::from_utf8_lossy(&decoded).to_ascii_lowercase();
+    let parts = decoded.split(['/', '\\']).map(|part| part.split(';').next().unwrap_or_default());
     parts.filter(|part| !part.is_empty()).map(str::to_owned).collect()
 }
 
@@ -90,17 +90,17 @@ fn values<'r>(request: &'r Request, name: &'r str) -> impl Iterator<Item = &'r s
 }
 
 /// A spelling of a request.
-struct Written {
+struct Variant {
     method: &'static str,
     target: &'static str,
     host: &'static str,
     fields: Vec<(&'static str, String)>,
 }
 
-fn writings(key: &Key) -> Vec<Written> {
-    let get = |target| Written { method: "GET", target, host: "h", fields: Vec::new() };
-    let of = |host| Written { host, ..get("/public") };
-    let with = |fields: &[(&'static str, &str)]| Written {
+fn variants(key: &Key) -> Vec<Variant> {
+    let get = |target| Variant { method: "GET", target, host: "h", fields: Vec::new() };
+    let with_host = |host| Variant { host, ..get("/public") };
+    let with = |fields: &[(&'static str, &str)]| Variant {
         fields: fields.iter().map(|(name, value)| (*name, (*value).to_owned())).collect(),
         ..get("/public")
     };
@@ -122,14 +122,14 @@ fn writings(key: &Key) -> Vec<Written> {
         "/v12/secret/2",
         "/vx/secret",
     ];
-    let mut all: Vec<Written> = paths.map(get).into();
+    let mut all: Vec<Variant> = paths.map(get).into();
     all.extend(
         ["admin.example", "ADMIN.example", "admin.example:8080", "admin.example.", "not-admin.example"]
-            .map(of),
+            .map(with_host),
     );
     all.extend([
-        Written { method: "DELETE", ..get("/public") },
-        Written { method: "PATCH", ..get("/public") },
+        Variant { method: "DELETE", ..get("/public") },
+        Variant { method: "PATCH", ..get("/public") },
         with(&[("x-env", "prod")]),
         with(&[("x-env", "test, prod")]),
         with(&[("x-env", "test"), ("x-env", "prod")]),
@@ -149,8 +149,8 @@ const WEBSOCKET: [(&str, &str); 4] = [
     ("sec-websocket-version", "13"),
 ];
 
-async fn over_http1(sidecar: &Sidecar, request: &Written, more: &[(&str, &str)]) {
-    let Written { method, target, host, fields } = request;
+async fn over_http1(sidecar: &Sidecar, request: &Variant, more: &[(&str, &str)]) {
+    let Variant { method, target, host, fields } = request;
     let own = fields.iter().map(|(name, value)| (*name, value.as_str()));
     let fields: String =
         own.chain(more.iter().copied()).map(|(name, value)| format!("{name}: {value}\r\n")).collect();
@@ -162,11 +162,11 @@ async fn over_http1(sidecar: &Sidecar, request: &Written, more: &[(&str, &str)])
 /// Sends the request over HTTP/2; with `protocol`, as extended CONNECT.
 async fn over_http2(
     client: &Http2,
-    request: &Written,
+    request: &Variant,
     more: &[(&str, &str)],
     protocol: Option<&'static str>,
 ) {
-    let Written { method, target, host, fields } = request;
+    let Variant { method, target, host, fields } = request;
     let mut head = Http2Request::builder().uri(format!("http://{host}{target}")).method(*method);
     let own = fields.iter().map(|(name, value)| (*name, value.as_str()));
     for (name, value) in own.chain(more.iter().copied()) {
@@ -187,7 +187,7 @@ async fn application() -> App {
     App::script(|mut connection: Connection| async move {
         while let Some(request) = connection.request().await {
             if request.field("upgrade").is_some() {
-                connection.send(granted(&request, "")).await;
+                connection.send(upgrade_response(&request, "")).await;
                 return connection.until_closed().await;
             }
             connection.send(ok("hello")).await;
@@ -197,7 +197,7 @@ async fn application() -> App {
 }
 
 /// A sidecar in front of `app` with a rule that denies requests matching `condition`.
-async fn marking(app: &App, condition: &Value, jwks: &Directory, mode: &str) -> Sidecar {
+async fn start_with_deny_rule(app: &App, condition: &Value, jwks: &Directory, mode: &str) -> Sidecar {
     let deny = with(json!({ "name": "marked", "source": "*", "action": "deny" }), condition.clone());
     Sidecar::start(json!({
         "service": { "address": app.endpoint(), "protocol": "http1" },
@@ -218,27 +218,27 @@ async fn marking(app: &App, condition: &Value, jwks: &Directory, mode: &str) -> 
 async fn the_application_receives_the_same_request_that_was_authorized() {
     let (key, jwks) = (Key::new("one"), Directory::new());
     std::fs::write(jwks.0.join("jwks.json"), key.jwks()).expect("jwks.json can be written");
-    let mut wrong = Vec::new();
-    for (name, condition, holds) in conditions() {
+    let mut mismatches = Vec::new();
+    for (name, condition, should_match) in conditions() {
         let app = application().await;
-        let sidecar = marking(&app, &condition, &jwks, "audit").await;
+        let sidecar = start_with_deny_rule(&app, &condition, &jwks, "audit").await;
         let mut sent = 0;
         for protocol in ["HTTP/1.1", "HTTP/2", "gRPC", "WebSocket", "WebSocket over HTTP/2"] {
             let client = Http2::connect(sidecar.inbound()).await;
-            for written in writings(&key) {
+            for variant in variants(&key) {
                 sent += 1;
                 match protocol {
-                    "HTTP/1.1" => over_http1(&sidecar, &written, &[]).await,
-                    "HTTP/2" => over_http2(&client, &written, &[], None).await,
+                    "HTTP/1.1" => over_http1(&sidecar, &variant, &[]).await,
+                    "HTTP/2" => over_http2(&client, &variant, &[], None).await,
                     "gRPC" => {
-                        let call = Written { method: "POST", ..written };
+                        let call = Variant { method: "POST", ..variant };
                         let grpc = [("content-type", "application/grpc"), ("te", "trailers")];
                         over_http2(&client, &call, &grpc, None).await;
                     }
                     "WebSocket" => {
-                        over_http1(&sidecar, &Written { method: "GET", ..written }, &WEBSOCKET).await;
+                        over_http1(&sidecar, &Variant { method: "GET", ..variant }, &WEBSOCKET).await;
                     }
-                    _ => over_http2(&client, &written, &WEBSOCKET[3..], Some("websocket")).await,
+                    _ => over_http2(&client, &variant, &WEBSOCKET[3..], Some("websocket")).await,
                 }
             }
         }
@@ -248,8 +248,8 @@ async fn the_application_receives_the_same_request_that_was_authorized() {
         .await;
         let received = app.requests();
         let find = |line: &Value| {
-            let is_it = |request: &&Request| request.field("x-request-id") == line["request_id"].as_str();
-            received.iter().find(is_it)
+            let same_id = |request: &&Request| request.field("x-request-id") == line["request_id"].as_str();
+            received.iter().find(same_id)
         };
         let (mut marked, mut unmarked) = (0, 0);
         for line in &lines {
@@ -258,14 +258,14 @@ async fn the_application_receives_the_same_request_that_was_authorized() {
                 continue;
             };
             let is_marked = line["rule"] == "marked";
-            if is_marked != holds(received) {
-                wrong.push(format!("{name}: marked is {is_marked} for {:?}", received.head));
+            if is_marked != should_match(received) {
+                mismatches.push(format!("{name}: marked is {is_marked} for {:?}", received.head));
             }
             *if is_marked { &mut marked } else { &mut unmarked } += 1;
         }
         assert!(marked > 0 && unmarked > 0, "{name}: need both cases; {marked} matched, {unmarked} did not");
     }
-    assert!(wrong.is_empty(), "{}", wrong.join("\n"));
+    assert!(mismatches.is_empty(), "{}", mismatches.join("\n"));
 }
 
 #[tokio::test]
@@ -274,19 +274,19 @@ async fn a_condition_that_cannot_be_evaluated_denies() {
     std::fs::write(jwks.0.join("jwks.json"), key.jwks()).expect("jwks.json can be written");
     let app = application().await;
     for (name, condition, _) in conditions() {
-        let sidecar = marking(&app, &condition, &jwks, "enforce").await;
+        let sidecar = start_with_deny_rule(&app, &condition, &jwks, "enforce").await;
         let answer =
             crate::support::send(sidecar.inbound(), "CONNECT h:80 HTTP/1.1\r\nhost: h:80\r\n\r\n").await;
         assert_eq!(answer.status, 403, "{name}");
         let client = Http2::connect(sidecar.inbound()).await;
         assert_eq!(Tunnel::open(&client, connect("h:80")).await.0, 403, "{name}");
-        let bytes = with(
+        let tcp_config = with(
             json!({ "service": { "address": app.endpoint(), "protocol": "tcp" } }),
             json!({ "intentions": { "default_action": "allow", "rules": [with(
                 json!({ "source": "*", "action": "deny" }), condition,
             )] } }),
         );
-        let sidecar = Sidecar::start(bytes).await;
+        let sidecar = Sidecar::start(tcp_config).await;
         let mut client = Client::connect(sidecar.inbound()).await;
         client.send("\0hello").await;
         within("the denied TCP connection is closed", client.closed()).await;

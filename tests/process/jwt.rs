@@ -94,9 +94,9 @@ pub(crate) fn claims(more: Value) -> Value {
 
 /// Replaces a file atomically.
 fn write(path: &Path, content: &str) {
-    let aside = path.with_extension("new");
-    fs::write(&aside, content).expect("the temporary file can be written");
-    fs::rename(&aside, path).expect("the temporary file can be renamed");
+    let temporary = path.with_extension("new");
+    fs::write(&temporary, content).expect("the temporary file can be written");
+    fs::rename(&temporary, path).expect("the temporary file can be renamed");
 }
 
 /// A sidecar in front of `app` that accepts tokens of `issuer`; missing settings have defaults for tests.
@@ -117,15 +117,15 @@ async fn sidecar(app: &App, issuer: Value) -> Sidecar {
     .await
 }
 
-async fn ask(address: SocketAddr, fields: &str) -> Response {
+async fn request_with(address: SocketAddr, fields: &str) -> Response {
     send(address, format!("GET / HTTP/1.1\r\nhost: web\r\n{fields}\r\n")).await
 }
 
-async fn ask_with(sidecar: &Sidecar, token: &str) -> Response {
-    ask(sidecar.inbound(), &format!("authorization: Bearer {token}\r\n")).await
+async fn send_token(sidecar: &Sidecar, token: &str) -> Response {
+    request_with(sidecar.inbound(), &format!("authorization: Bearer {token}\r\n")).await
 }
 
-async fn until_refused_as(sidecar: &Sidecar, result: &str) {
+async fn until_jwt_result(sidecar: &Sidecar, result: &str) {
     let label = format!("result=\"{result}\"");
     sidecar.until_metric("outrigger_jwt_verifications_total", &[&label], 1.0).await;
 }
@@ -139,30 +139,30 @@ fn assert_refused(response: &Response) {
 
 #[tokio::test]
 async fn a_valid_token_is_accepted_and_its_claims_are_forwarded_to_the_application() {
-    let (app, key, folder) = (App::saying("hello").await, Key::new("one"), Directory::new());
+    let (app, key, folder) = (App::with_body("hello").await, Key::new("one"), Directory::new());
     write(&folder.0.join("jwks.json"), &key.jwks());
     let sidecar = sidecar(&app, json!({ "jwks_file": folder.0.join("jwks.json") })).await;
     let token = key.token(&claims(json!({ "realm_access": { "roles": ["admin", "dev"] } })));
     // The keys are available for the first request.
-    assert_eq!(ask_with(&sidecar, &token).await.text(), "hello");
+    assert_eq!(send_token(&sidecar, &token).await.text(), "hello");
     let request = app.only_request();
     assert_eq!((request.field("x-user"), request.field("x-roles")), (Some("ada"), Some("admin,dev")));
     assert_eq!(request.field("authorization"), Some(&*format!("Bearer {token}")));
-    until_refused_as(&sidecar, "accepted").await;
+    until_jwt_result(&sidecar, "accepted").await;
 }
 
 #[tokio::test]
 async fn client_supplied_claim_headers_are_stripped_in_any_spelling() {
-    let (app, key, folder) = (App::saying("hello").await, Key::new("one"), Directory::new());
+    let (app, key, folder) = (App::with_body("hello").await, Key::new("one"), Directory::new());
     write(&folder.0.join("jwks.json"), &key.jwks());
     let issuer =
         json!({ "jwks_file": folder.0.join("jwks.json"), "required": false, "forward_token": false });
     let sidecar = sidecar(&app, issuer).await;
     let spoof = "X-User: root\r\nx-user: root\r\nx_user: root\r\nx-roles: admin\r\n";
-    assert_eq!(ask(sidecar.inbound(), spoof).await.status, 200);
+    assert_eq!(request_with(sidecar.inbound(), spoof).await.status, 200);
     let token = key.token(&claims(json!({})));
     let fields = format!("{spoof}authorization: Bearer {token}\r\n");
-    assert_eq!(ask(sidecar.inbound(), &fields).await.status, 200);
+    assert_eq!(request_with(sidecar.inbound(), &fields).await.status, 200);
     let requests = app.requests();
     for name in ["x-user", "x_user", "x-roles", "authorization"] {
         assert_eq!(requests[0].field(name), None, "{name}");
@@ -175,7 +175,7 @@ async fn client_supplied_claim_headers_are_stripped_in_any_spelling() {
 
 #[tokio::test]
 async fn trailers_cannot_spoof_claim_headers() {
-    let (app, key, folder) = (App::saying("hello").await, Key::new("one"), Directory::new());
+    let (app, key, folder) = (App::with_body("hello").await, Key::new("one"), Directory::new());
     write(&folder.0.join("jwks.json"), &key.jwks());
     let sidecar = sidecar(&app, json!({ "jwks_file": folder.0.join("jwks.json"), "required": false })).await;
     let head = "POST / HTTP/1.1\r\nhost: web\r\ntrailer: x-user, x_user, x-sum\r\ntransfer-encoding: chunked\r\n\r\n";
@@ -186,13 +186,13 @@ async fn trailers_cannot_spoof_claim_headers() {
 
 #[tokio::test]
 async fn audit_mode_allows_invalid_and_missing_tokens() {
-    let (app, key, folder) = (App::saying("hello").await, Key::new("one"), Directory::new());
+    let (app, key, folder) = (App::with_body("hello").await, Key::new("one"), Directory::new());
     write(&folder.0.join("jwks.json"), &key.jwks());
     let mut sidecar = sidecar(&app, json!({ "jwks_file": folder.0.join("jwks.json") })).await;
     sidecar.edit(json!({ "intentions": { "mode": "audit" } }));
     assert_eq!(sidecar.reload().await.0, 200);
-    assert_eq!(ask_with(&sidecar, "a.b.c").await.text(), "hello");
-    assert_eq!(ask(sidecar.inbound(), "x-user: root\r\n").await.text(), "hello");
+    assert_eq!(send_token(&sidecar, "a.b.c").await.text(), "hello");
+    assert_eq!(request_with(sidecar.inbound(), "x-user: root\r\n").await.text(), "hello");
     assert!(app.requests().iter().all(|request| request.field("x-user").is_none()));
     let would_be = ["action=\"audit_deny\"", "reason=\"token\""];
     assert_eq!(sidecar.metric("outrigger_authz_decisions_total", &would_be).await, 2.0);
@@ -200,7 +200,7 @@ async fn audit_mode_allows_invalid_and_missing_tokens() {
 
 #[tokio::test]
 async fn the_reason_for_rejecting_a_token_is_counted_and_hidden_from_the_client() {
-    let (app, key, folder) = (App::saying("hello").await, Key::new("one"), Directory::new());
+    let (app, key, folder) = (App::with_body("hello").await, Key::new("one"), Directory::new());
     write(&folder.0.join("jwks.json"), &key.jwks());
     let sidecar = sidecar(&app, json!({ "jwks_file": folder.0.join("jwks.json") })).await;
     let good = key.token(&claims(json!({})));
@@ -229,61 +229,61 @@ async fn the_reason_for_rejecting_a_token_is_counted_and_hidden_from_the_client(
         ("malformed", bomb),
         ("too_large", "x".repeat(20_000)),
     ] {
-        assert_refused(&ask_with(&sidecar, &token).await);
-        until_refused_as(&sidecar, result).await;
+        assert_refused(&send_token(&sidecar, &token).await);
+        until_jwt_result(&sidecar, result).await;
     }
     assert!(app.requests().is_empty());
     assert!(sidecar.log().contains("request rejected: missing or invalid token"));
-    assert_eq!(ask_with(&sidecar, &good).await.status, 200);
+    assert_eq!(send_token(&sidecar, &good).await.status, 200);
 }
 
 #[tokio::test]
 async fn a_one_megabyte_token_gets_431_and_later_requests_succeed() {
-    let (app, key, folder) = (App::saying("hello").await, Key::new("one"), Directory::new());
+    let (app, key, folder) = (App::with_body("hello").await, Key::new("one"), Directory::new());
     write(&folder.0.join("jwks.json"), &key.jwks());
     let sidecar = sidecar(&app, json!({ "jwks_file": folder.0.join("jwks.json") })).await;
     // Exceeds the maximum size of a request head.
-    assert_eq!(ask_with(&sidecar, &"x".repeat(1024 * 1024)).await.status, 431);
-    assert_eq!(ask_with(&sidecar, &key.token(&claims(json!({})))).await.status, 200);
+    assert_eq!(send_token(&sidecar, &"x".repeat(1024 * 1024)).await.status, 431);
+    assert_eq!(send_token(&sidecar, &key.token(&claims(json!({})))).await.status, 200);
 }
 
 #[tokio::test]
 async fn two_authorization_headers_are_refused() {
-    let (app, key, folder) = (App::saying("hello").await, Key::new("one"), Directory::new());
+    let (app, key, folder) = (App::with_body("hello").await, Key::new("one"), Directory::new());
     write(&folder.0.join("jwks.json"), &key.jwks());
     let sidecar = sidecar(&app, json!({ "jwks_file": folder.0.join("jwks.json") })).await;
     let token = key.token(&claims(json!({})));
     for second in [&*token, "x.y.z"] {
         let fields = format!("authorization: Bearer {token}\r\nauthorization: Bearer {second}\r\n");
-        assert_refused(&ask(sidecar.inbound(), &fields).await);
+        assert_refused(&request_with(sidecar.inbound(), &fields).await);
     }
     assert!(app.requests().is_empty());
 }
 
 #[tokio::test]
 async fn a_request_without_a_token_is_refused_where_one_is_required() {
-    let (app, folder) = (App::saying("hello").await, Directory::new());
+    let (app, folder) = (App::with_body("hello").await, Directory::new());
     write(&folder.0.join("jwks.json"), &Key::new("one").jwks());
     let sidecar = sidecar(&app, json!({ "jwks_file": folder.0.join("jwks.json") })).await;
     for fields in ["", "authorization: Basic YTpi\r\n"] {
-        let response = ask(sidecar.inbound(), fields).await;
+        let response = request_with(sidecar.inbound(), fields).await;
         assert_eq!((response.status, response.flag()), (401, "unauthenticated"));
         assert_eq!(response.field("www-authenticate"), Some("Bearer"));
     }
-    until_refused_as(&sidecar, "missing").await;
+    until_jwt_result(&sidecar, "missing").await;
     assert!(app.requests().is_empty());
 }
 
 #[tokio::test]
 async fn a_rejected_grpc_call_gets_unauthenticated() {
-    let (app, folder) = (App::saying("hello").await, Directory::new());
+    let (app, folder) = (App::with_body("hello").await, Directory::new());
     write(&folder.0.join("jwks.json"), &Key::new("one").jwks());
     let sidecar = sidecar(&app, json!({ "jwks_file": folder.0.join("jwks.json") })).await;
     let client = Http2::connect(sidecar.inbound()).await;
     let call = Request::post("http://web/shop.Cart/Get").header("content-type", "application/grpc");
     let call = call.header("authorization", "Bearer a.b.c").body(Bytes::new()).expect("a valid request");
-    let answer = client.send(call).await.expect("a response");
-    assert_eq!((answer.status, answer.field("grpc-status")), (200, Some("16")));
+    let response = client.send(call).await.expect("a response");
+    assert_eq!((response.status, response.field("grpc-status")), (200, Some("16")));
     let plain = client.send(http2::get("web", "/")).await.expect("a response");
     assert_eq!((plain.status, plain.field("www-authenticate")), (401, Some("Bearer")));
     assert!(app.requests().is_empty());
@@ -291,7 +291,7 @@ async fn a_rejected_grpc_call_gets_unauthenticated() {
 
 #[tokio::test]
 async fn a_secret_file_verifies_hs256_unless_others_can_change_it() {
-    let (app, folder) = (App::saying("hello").await, Directory::new());
+    let (app, folder) = (App::with_body("hello").await, Directory::new());
     let path = folder.0.join("secret");
     fs::write(&path, format!("\u{feff}{SECRET}\r\n")).expect("the secret file can be written");
     // The mode of files mounted by Kubernetes.
@@ -301,7 +301,7 @@ async fn a_secret_file_verifies_hs256_unless_others_can_change_it() {
         format!("{}.{}", base64(br#"{"alg":"HS256"}"#), base64(claims(json!({})).to_string().as_bytes()));
     let key = hmac::Key::new(hmac::HMAC_SHA256, SECRET.as_bytes());
     let token = format!("{message}.{}", base64(hmac::sign(&key, message.as_bytes()).as_ref()));
-    assert_eq!(ask_with(&sidecar, &token).await.status, 200);
+    assert_eq!(send_token(&sidecar, &token).await.status, 200);
 
     let warnings = sidecar.log().matches("secret file is readable by every user of this machine").count();
     assert_eq!(warnings, 1);
@@ -311,35 +311,35 @@ async fn a_secret_file_verifies_hs256_unless_others_can_change_it() {
     assert!(sidecar.log().contains("every user can change"));
     assert!(!sidecar.log().contains(SECRET));
     // The old secret stays in use, because without it all tokens would be rejected.
-    assert_eq!(ask_with(&sidecar, &token).await.status, 200);
+    assert_eq!(send_token(&sidecar, &token).await.status, 200);
 }
 
 #[tokio::test]
 async fn a_changed_file_changes_the_keys_and_a_broken_one_does_not() {
-    let (app, folder) = (App::saying("hello").await, Directory::new());
+    let (app, folder) = (App::with_body("hello").await, Directory::new());
     let (old, new) = (Key::new("old"), Key::new("new"));
     let path = folder.0.join("jwks.json");
     write(&path, &old.jwks());
     let sidecar = sidecar(&app, json!({ "jwks_file": path })).await;
-    let (by_old, by_new) = (old.token(&claims(json!({}))), new.token(&claims(json!({}))));
-    assert_eq!(ask_with(&sidecar, &by_old).await.status, 200);
-    assert_refused(&ask_with(&sidecar, &by_new).await);
+    let (old_token, new_token) = (old.token(&claims(json!({}))), new.token(&claims(json!({}))));
+    assert_eq!(send_token(&sidecar, &old_token).await.status, 200);
+    assert_refused(&send_token(&sidecar, &new_token).await);
 
     write(&path, "{\"keys\": [ half");
     sidecar.until_metric("outrigger_jwks_refreshes_total", &["result=\"failure\""], 1.0).await;
-    assert_eq!(ask_with(&sidecar, &by_old).await.status, 200);
+    assert_eq!(send_token(&sidecar, &old_token).await.status, 200);
 
     write(&path, &new.jwks());
     eventually("a token signed with the new key is accepted", async || {
-        (ask_with(&sidecar, &by_new).await.status == 200).then_some(())
+        (send_token(&sidecar, &new_token).await.status == 200).then_some(())
     })
     .await;
-    assert_refused(&ask_with(&sidecar, &by_old).await);
+    assert_refused(&send_token(&sidecar, &old_token).await);
 }
 
 #[tokio::test]
 async fn a_key_set_that_cannot_be_read_is_in_the_log_and_in_the_status_until_it_can() {
-    let (app, key, folder) = (App::saying("hello").await, Key::new("one"), Directory::new());
+    let (app, key, folder) = (App::with_body("hello").await, Key::new("one"), Directory::new());
     let path = folder.0.join("jwks.json");
     let sidecar = sidecar(&app, json!({ "jwks_file": path })).await;
     let issuer = sidecar.status().await["token_issuers"][0].clone();
@@ -356,62 +356,62 @@ async fn a_key_set_that_cannot_be_read_is_in_the_log_and_in_the_status_until_it_
         (issuer["keys"] == 1 && issuer["problem"].is_null()).then_some(())
     })
     .await;
-    assert_eq!(ask_with(&sidecar, &key.token(&claims(json!({ "sub": "J\u{f6}rg" })))).await.status, 200);
+    assert_eq!(send_token(&sidecar, &key.token(&claims(json!({ "sub": "J\u{f6}rg" })))).await.status, 200);
     assert_eq!(app.only_request().field("x-user"), Some("UTF-8''J%C3%B6rg"));
 }
 
 /// Response of a key server, which can be changed while it is running.
-type Answering = Arc<Mutex<Vec<u8>>>;
+type SharedResponse = Arc<Mutex<Vec<u8>>>;
 
-async fn server(first: Vec<u8>) -> (App, Answering) {
-    let answer: Answering = Arc::new(Mutex::new(first));
-    let shared = Arc::clone(&answer);
-    (App::answering(move |_| shared.lock().expect("the mutex is not poisoned").clone()).await, answer)
+async fn server(first: Vec<u8>) -> (App, SharedResponse) {
+    let response: SharedResponse = Arc::new(Mutex::new(first));
+    let shared = Arc::clone(&response);
+    (App::responding(move |_| shared.lock().expect("the mutex is not poisoned").clone()).await, response)
 }
 
 #[tokio::test]
 async fn the_jwks_url_is_fetched_again_when_a_token_names_an_unknown_key() {
-    let app = App::saying("hello").await;
+    let app = App::with_body("hello").await;
     let (old, new) = (Key::new("old"), Key::new("new"));
-    let (idp, answer) = server(ok(&old.jwks())).await;
+    let (idp, response) = server(ok(&old.jwks())).await;
     let url = format!("http://{}/keys?a=b", idp.address);
     let sidecar = sidecar(&app, json!({ "jwks_url": url, "jwks_refresh": "1h" })).await;
-    let (by_old, by_new) = (old.token(&claims(json!({}))), new.token(&claims(json!({}))));
+    let (old_token, new_token) = (old.token(&claims(json!({}))), new.token(&claims(json!({}))));
     eventually("the keys are fetched", async || {
-        (ask_with(&sidecar, &by_old).await.status == 200).then_some(())
+        (send_token(&sidecar, &old_token).await.status == 200).then_some(())
     })
     .await;
     let fetched = idp.requests()[0].clone();
     assert_eq!((fetched.target(), fetched.field("host")), ("/keys?a=b", Some(&*idp.endpoint())));
 
-    *answer.lock().expect("the mutex is not poisoned") = ok(&new.jwks());
+    *response.lock().expect("the mutex is not poisoned") = ok(&new.jwks());
     let before = idp.requests().len();
     eventually("the new key is fetched", async || {
-        (ask_with(&sidecar, &by_new).await.status == 200).then_some(())
+        (send_token(&sidecar, &new_token).await.status == 200).then_some(())
     })
     .await;
     // Regardless of the number of tokens with an unknown key.
     assert!(idp.requests().len() - before <= 2, "{}", idp.requests().len());
-    assert_refused(&ask_with(&sidecar, &by_old).await);
+    assert_refused(&send_token(&sidecar, &old_token).await);
 }
 
 #[tokio::test]
 async fn cached_keys_survive_any_failure_of_the_jwks_server() {
-    let app = App::saying("hello").await;
+    let app = App::with_body("hello").await;
     let key = Key::new("one");
-    let (idp, answer) = server(ok(&key.jwks())).await;
+    let (idp, response) = server(ok(&key.jwks())).await;
     let url = format!("http://{}/keys", idp.address);
     let sidecar = sidecar(&app, json!({ "jwks_url": url, "jwks_refresh": "1s" })).await;
     let token = key.token(&claims(json!({})));
     eventually("the keys are fetched", async || {
-        (ask_with(&sidecar, &token).await.status == 200).then_some(())
+        (send_token(&sidecar, &token).await.status == 200).then_some(())
     })
     .await;
     let huge = ok(&format!("{{\"keys\":[{}", " ".repeat(2 * 1024 * 1024)));
-    let elsewhere = b"HTTP/1.1 302 Found\r\nlocation: http://127.0.0.1:1/\r\ncontent-length: 0\r\n\r\n";
+    let redirect = b"HTTP/1.1 302 Found\r\nlocation: http://127.0.0.1:1/\r\ncontent-length: 0\r\n\r\n";
     for fault in [
         b"HTTP/1.1 500 Oops\r\ncontent-length: 0\r\n\r\n".to_vec(),
-        elsewhere.to_vec(),
+        redirect.to_vec(),
         ok("<html>maintenance</html>"),
         ok("{\"keys\":[]}"),
         huge,
@@ -419,21 +419,21 @@ async fn cached_keys_survive_any_failure_of_the_jwks_server() {
         b"garbage\r\n\r\n".to_vec(),
     ] {
         let failures = sidecar.metric("outrigger_jwks_refreshes_total", &["result=\"failure\""]).await;
-        *answer.lock().expect("the mutex is not poisoned") = fault;
+        *response.lock().expect("the mutex is not poisoned") = fault;
         sidecar.until_metric("outrigger_jwks_refreshes_total", &["result=\"failure\""], failures + 1.0).await;
-        assert_eq!(ask_with(&sidecar, &token).await.status, 200);
+        assert_eq!(send_token(&sidecar, &token).await.status, 200);
     }
     // The key server is stopped.
     let failures = sidecar.metric("outrigger_jwks_refreshes_total", &["result=\"failure\""]).await;
     idp.stop().await;
     sidecar.until_metric("outrigger_jwks_refreshes_total", &["result=\"failure\""], failures + 1.0).await;
-    assert_eq!(ask_with(&sidecar, &token).await.status, 200);
-    assert_refused(&ask_with(&sidecar, &Key::new("two").token(&claims(json!({})))).await);
+    assert_eq!(send_token(&sidecar, &token).await.status, 200);
+    assert_refused(&send_token(&sidecar, &Key::new("two").token(&claims(json!({})))).await);
 }
 
 #[tokio::test]
 async fn tokens_are_rejected_until_keys_are_loaded() {
-    let app = App::saying("hello").await;
+    let app = App::with_body("hello").await;
     let idp = App::script(|mut connection| async move {
         // The key server never responds.
         connection.until_closed().await;
@@ -441,7 +441,7 @@ async fn tokens_are_rejected_until_keys_are_loaded() {
     .await;
     let url = format!("http://{}/keys", idp.address);
     let sidecar = sidecar(&app, json!({ "jwks_url": url })).await;
-    assert_refused(&ask_with(&sidecar, &Key::new("one").token(&claims(json!({})))).await);
+    assert_refused(&send_token(&sidecar, &Key::new("one").token(&claims(json!({})))).await);
     sidecar.until_metric("outrigger_jwks_refreshes_total", &["result=\"failure\""], 1.0).await;
     assert!(sidecar.log().contains("timed out after 5s"));
     assert!(app.requests().is_empty());
@@ -449,14 +449,14 @@ async fn tokens_are_rejected_until_keys_are_loaded() {
 
 /// A key server for `localhost` with a self-signed certificate; returns it with the certificate.
 async fn tls_server(jwks: String) -> (App, String) {
-    let made = rcgen::generate_simple_self_signed(["localhost".to_owned()])
+    let generated = rcgen::generate_simple_self_signed(["localhost".to_owned()])
         .expect("certificate generation succeeds");
-    let key = PrivateKeyDer::from(PrivatePkcs8KeyDer::from(made.signing_key.serialize_der()));
+    let key = PrivateKeyDer::from(PrivatePkcs8KeyDer::from(generated.signing_key.serialize_der()));
     let config = ServerConfig::builder_with_provider(Arc::new(default_provider()))
         .with_protocol_versions(&[&TLS13])
         .expect("the crypto provider supports TLS 1.3")
         .with_no_client_auth()
-        .with_single_cert(vec![made.cert.der().clone()], key)
+        .with_single_cert(vec![generated.cert.der().clone()], key)
         .expect("the key matches the certificate");
     let acceptor = TlsAcceptor::from(Arc::new(config));
     let app = App::script(move |connection| {
@@ -470,12 +470,12 @@ async fn tls_server(jwks: String) -> (App, String) {
         }
     })
     .await;
-    (app, made.cert.pem())
+    (app, generated.cert.pem())
 }
 
 #[tokio::test]
 async fn the_certificate_of_the_jwks_server_is_verified() {
-    let (app, folder, key) = (App::saying("hello").await, Directory::new(), Key::new("one"));
+    let (app, folder, key) = (App::with_body("hello").await, Directory::new(), Key::new("one"));
     let (idp, certificate) = tls_server(key.jwks()).await;
     let (_, other) = tls_server(String::new()).await;
     let (good, bad) = (folder.0.join("good.pem"), folder.0.join("bad.pem"));
@@ -486,19 +486,19 @@ async fn the_certificate_of_the_jwks_server_is_verified() {
 
     let trusting = sidecar(&app, json!({ "jwks_url": url, "ca_file": good })).await;
     eventually("the keys are fetched", async || {
-        (ask_with(&trusting, &token).await.status == 200).then_some(())
+        (send_token(&trusting, &token).await.status == 200).then_some(())
     })
     .await;
 
-    let wary = sidecar(&app, json!({ "jwks_url": url, "ca_file": bad })).await;
-    wary.until_metric("outrigger_jwks_refreshes_total", &["result=\"failure\""], 1.0).await;
-    assert!(wary.log().contains("TLS handshake failed"), "{}", wary.log());
-    assert_refused(&ask_with(&wary, &token).await);
+    let wrong_ca = sidecar(&app, json!({ "jwks_url": url, "ca_file": bad })).await;
+    wrong_ca.until_metric("outrigger_jwks_refreshes_total", &["result=\"failure\""], 1.0).await;
+    assert!(wrong_ca.log().contains("TLS handshake failed"), "{}", wrong_ca.log());
+    assert_refused(&send_token(&wrong_ca, &token).await);
 }
 
 #[tokio::test]
 async fn a_reload_applies_jwt_settings_to_open_connections() {
-    let (app, folder, key) = (App::saying("hello").await, Directory::new(), Key::new("one"));
+    let (app, folder, key) = (App::with_body("hello").await, Directory::new(), Key::new("one"));
     write(&folder.0.join("jwks.json"), &key.jwks());
     let mut sidecar =
         sidecar(&app, json!({ "jwks_file": folder.0.join("jwks.json"), "required": false })).await;
@@ -511,5 +511,5 @@ async fn a_reload_applies_jwt_settings_to_open_connections() {
     assert_eq!(sidecar.reload().await.0, 200);
     assert_eq!(client.get("web", "/").await.status, 401);
     // The issuer has not changed, so its keys stay available.
-    assert_eq!(ask_with(&sidecar, &key.token(&claims(json!({})))).await.status, 200);
+    assert_eq!(send_token(&sidecar, &key.token(&claims(json!({})))).await.status, 200);
 }

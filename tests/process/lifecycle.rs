@@ -7,14 +7,14 @@ use tokio::{net::TcpStream, sync::Semaphore};
 
 use crate::support::{
     App, Client, Sidecar, eventually, get,
-    http2::{self, Answer, Http2},
+    http2::{self, Http2, Http2Response},
     ok,
     sidecar::{Directory, api, free_address, run, with},
     wait_until, within,
 };
 
 /// A sidecar with these shutdown settings, in front of an endpoint that responds when permitted.
-async fn slow(shutdown: serde_json::Value) -> (App, Arc<Semaphore>, Sidecar) {
+async fn start_gated(shutdown: serde_json::Value) -> (App, Arc<Semaphore>, Sidecar) {
     let gate = Arc::new(Semaphore::new(0));
     let shared = Arc::clone(&gate);
     let app = App::script(move |mut connection| {
@@ -44,7 +44,7 @@ async fn until_not_ready(sidecar: &Sidecar) {
 
 #[tokio::test]
 async fn during_the_grace_period_the_sidecar_serves_but_is_not_ready() {
-    let app = App::saying("served").await;
+    let app = App::with_body("served").await;
     let config = with(api(&[app.endpoint()]), json!({ "shutdown": { "grace": "60s" } }));
     let mut sidecar = Sidecar::start(config).await;
     assert_eq!(sidecar.admin_get("/readyz").await.status, 200);
@@ -54,12 +54,12 @@ async fn during_the_grace_period_the_sidecar_serves_but_is_not_ready() {
     assert_eq!(sidecar.status().await["state"], "draining");
     assert_eq!(get(sidecar.outbound(), "h", "/").await.text(), "served");
     sidecar.signal("TERM");
-    assert_eq!(sidecar.ended().await.code(), Some(0));
+    assert_eq!(sidecar.wait_for_exit().await.code(), Some(0));
 }
 
 #[tokio::test]
 async fn an_in_flight_request_finishes_with_connection_close() {
-    let (app, gate, mut sidecar) = slow(json!({ "grace": "0s", "drain_timeout": "60s" })).await;
+    let (app, gate, mut sidecar) = start_gated(json!({ "grace": "0s", "drain_timeout": "60s" })).await;
     let mut client = Client::connect(sidecar.outbound()).await;
     client.send("GET /last HTTP/1.1\r\nhost: h\r\n\r\n").await;
     wait_until("the request reaches the endpoint", || app.requests().len() == 1).await;
@@ -71,29 +71,29 @@ async fn an_in_flight_request_finishes_with_connection_close() {
     .await;
     assert!(sidecar.is_running());
     gate.add_permits(1);
-    let answer = client.response().await;
-    assert_eq!((answer.text().as_str(), answer.field("connection")), ("finished", Some("close")));
+    let response = client.response().await;
+    assert_eq!((response.text().as_str(), response.field("connection")), ("finished", Some("close")));
     client.closed().await;
-    assert_eq!(sidecar.ended().await.code(), Some(0));
+    assert_eq!(sidecar.wait_for_exit().await.code(), Some(0));
     assert_eq!(sidecar.logged("/last").await["status"], 200, "the access log must be flushed before exit");
 }
 
 #[tokio::test]
 async fn an_http2_connection_is_drained_and_its_streams_finish() {
-    let (app, gate, mut sidecar) = slow(json!({ "grace": "0s", "drain_timeout": "60s" })).await;
+    let (app, gate, mut sidecar) = start_gated(json!({ "grace": "0s", "drain_timeout": "60s" })).await;
     let client = Http2::connect(sidecar.outbound()).await;
     let response = client.begin(http2::get("h", "/"), None).await;
     wait_until("the request reaches the endpoint", || app.requests().len() == 1).await;
     sidecar.signal("TERM");
     until_not_ready(&sidecar).await;
     gate.add_permits(1);
-    assert_eq!(Answer::read(response).await.expect("a response").data, b"finished");
-    assert_eq!(sidecar.ended().await.code(), Some(0));
+    assert_eq!(Http2Response::read(response).await.expect("a response").data, b"finished");
+    assert_eq!(sidecar.wait_for_exit().await.code(), Some(0));
 }
 
 #[tokio::test]
 async fn idle_connections_do_not_delay_shutdown() {
-    let app = App::saying("served").await;
+    let app = App::with_body("served").await;
     let config =
         with(api(&[app.endpoint()]), json!({ "shutdown": { "grace": "0s", "drain_timeout": "600s" } }));
     let mut sidecar = Sidecar::start(config).await;
@@ -105,18 +105,18 @@ async fn idle_connections_do_not_delay_shutdown() {
     sidecar.signal("TERM");
     idle.closed().await;
     silent.closed().await;
-    assert_eq!(sidecar.ended().await.code(), Some(0));
+    assert_eq!(sidecar.wait_for_exit().await.code(), Some(0));
     drop(idle_http2);
 }
 
 #[tokio::test]
 async fn unfinished_requests_are_aborted_at_the_drain_deadline() {
-    let (app, _gate, mut sidecar) = slow(json!({ "grace": "0s", "drain_timeout": "300ms" })).await;
+    let (app, _gate, mut sidecar) = start_gated(json!({ "grace": "0s", "drain_timeout": "300ms" })).await;
     let mut client = Client::connect(sidecar.outbound()).await;
     client.send("GET / HTTP/1.1\r\nhost: h\r\n\r\n").await;
     wait_until("the request reaches the endpoint", || app.requests().len() == 1).await;
     sidecar.signal("TERM");
-    assert_eq!(sidecar.ended().await.code(), Some(0));
+    assert_eq!(sidecar.wait_for_exit().await.code(), Some(0));
     client.closed().await;
     assert!(sidecar.log().contains("drain deadline"));
     let lines = sidecar.access_log();
@@ -126,20 +126,20 @@ async fn unfinished_requests_are_aborted_at_the_drain_deadline() {
 #[tokio::test]
 async fn a_second_signal_ends_it_at_once() {
     for signal in ["TERM", "INT"] {
-        let (app, _gate, mut sidecar) = slow(json!({ "grace": "0s", "drain_timeout": "600s" })).await;
+        let (app, _gate, mut sidecar) = start_gated(json!({ "grace": "0s", "drain_timeout": "600s" })).await;
         let mut client = Client::connect(sidecar.outbound()).await;
         client.send("GET / HTTP/1.1\r\nhost: h\r\n\r\n").await;
         wait_until("the request reaches the endpoint", || app.requests().len() == 1).await;
         sidecar.signal("TERM");
         until_not_ready(&sidecar).await;
         sidecar.signal(signal);
-        assert_eq!(sidecar.ended().await.code(), Some(0), "{signal}");
+        assert_eq!(sidecar.wait_for_exit().await.code(), Some(0), "{signal}");
     }
 }
 
 #[tokio::test]
 async fn clients_that_honour_connection_close_lose_no_request_during_shutdown() {
-    let app = App::saying("served").await;
+    let app = App::with_body("served").await;
     let config =
         with(api(&[app.endpoint()]), json!({ "shutdown": { "grace": "100ms", "drain_timeout": "60s" } }));
     let mut sidecar = Sidecar::start(config).await;
@@ -150,10 +150,10 @@ async fn clients_that_honour_connection_close_lose_no_request_during_shutdown() 
                 let mut client = Client::connect(address).await;
                 let mut served = 0_u32;
                 loop {
-                    let answer = client.get("h", "/").await;
-                    assert_eq!(answer.status, 200, "after {served} requests");
+                    let response = client.get("h", "/").await;
+                    assert_eq!(response.status, 200, "after {served} requests");
                     served += 1;
-                    if answer.field("connection") == Some("close") {
+                    if response.field("connection") == Some("close") {
                         return served;
                     }
                 }
@@ -165,7 +165,7 @@ async fn clients_that_honour_connection_close_lose_no_request_during_shutdown() 
     for client in load {
         assert!(client.await.expect("no request may fail during shutdown") > 0);
     }
-    assert_eq!(sidecar.ended().await.code(), Some(0));
+    assert_eq!(sidecar.wait_for_exit().await.code(), Some(0));
 }
 
 #[tokio::test]
@@ -176,7 +176,7 @@ async fn a_tunnel_lasts_until_the_drain_deadline() {
             .send("HTTP/1.1 101 Switching Protocols\r\nconnection: upgrade\r\nupgrade: x\r\n\r\n")
             .await;
         loop {
-            let echoed = connection.wire.exactly(4).await;
+            let echoed = connection.wire.read_up_to(4).await;
             if echoed.is_empty() {
                 return;
             }
@@ -195,7 +195,7 @@ async fn a_tunnel_lasts_until_the_drain_deadline() {
     client.send("ping").await;
     assert_eq!(client.bytes(4).await, b"ping");
     client.closed().await;
-    assert_eq!(sidecar.ended().await.code(), Some(0));
+    assert_eq!(sidecar.wait_for_exit().await.code(), Some(0));
 }
 
 #[test]
@@ -203,18 +203,18 @@ fn an_invalid_configuration_exits_with_3_and_reports_the_error_and_its_position(
     let directory = Directory::new();
     let file = directory.0.join("broken.yaml");
     std::fs::write(&file, "version: 1\nservise: {}\n").expect("the config file can be written");
-    let ended = run(&["run", "--config", file.to_str().expect("UTF-8")]);
-    let said = String::from_utf8_lossy(&ended.stderr);
-    assert_eq!(ended.status.code(), Some(3), "{said}");
-    assert!(said.contains("broken.yaml:2:1") && said.contains("service"), "{said}");
+    let output = run(&["run", "--config", file.to_str().expect("UTF-8")]);
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    assert_eq!(output.status.code(), Some(3), "{stderr}");
+    assert!(stderr.contains("broken.yaml:2:1") && stderr.contains("service"), "{stderr}");
 }
 
 #[test]
 fn an_unreadable_file_exits_with_1_and_is_named() {
-    let ended = run(&["run", "--config", "/nowhere/outrigger.yaml"]);
-    let said = String::from_utf8_lossy(&ended.stderr);
-    assert_eq!(ended.status.code(), Some(1), "{said}");
-    assert!(said.contains("/nowhere/outrigger.yaml"), "{said}");
+    let output = run(&["run", "--config", "/nowhere/outrigger.yaml"]);
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    assert_eq!(output.status.code(), Some(1), "{stderr}");
+    assert!(stderr.contains("/nowhere/outrigger.yaml"), "{stderr}");
 }
 
 #[test]
@@ -230,7 +230,7 @@ fn an_address_in_use_exits_with_1_and_is_named() {
     let address = taken.local_addr().expect("a bound socket has an address").to_string();
     let directory = Directory::new();
     let file = directory.0.join("outrigger.yaml");
-    for place in ["inbound", "outbound", "admin"] {
+    for listener in ["inbound", "outbound", "admin"] {
         let mut config = json!({
             "version": 1,
             "service": { "name": "tested", "address": "127.0.0.1:9" },
@@ -238,15 +238,15 @@ fn an_address_in_use_exits_with_1_and_is_named() {
             "admin": { "address": free_address().to_string(), "metrics_address": "none" },
             "mtls": { "mode": "disabled" },
         });
-        match place {
+        match listener {
             "admin" => config["admin"]["address"] = address.clone().into(),
             side => config["listeners"][side]["address"] = address.clone().into(),
         }
         std::fs::write(&file, config.to_string()).expect("the config file can be written");
-        let ended = run(&["run", "--config", file.to_str().expect("UTF-8")]);
-        let said = String::from_utf8_lossy(&ended.stderr);
-        assert_eq!(ended.status.code(), Some(1), "{place}: {said}");
-        assert!(said.contains(&address), "{place}: {said}");
+        let output = run(&["run", "--config", file.to_str().expect("UTF-8")]);
+        let stderr = String::from_utf8_lossy(&output.stderr);
+        assert_eq!(output.status.code(), Some(1), "{listener}: {stderr}");
+        assert!(stderr.contains(&address), "{listener}: {stderr}");
     }
 }
 
@@ -254,22 +254,22 @@ fn an_address_in_use_exits_with_1_and_is_named() {
 async fn status_asks_a_running_sidecar_and_says_when_there_is_none() {
     let sidecar = Sidecar::start(json!({})).await;
     let admin = sidecar.admin().to_string();
-    let told = run(&["status", "--admin", &admin, "--fail"]);
-    assert_eq!(told.status.code(), Some(0));
-    assert!(String::from_utf8_lossy(&told.stdout).contains("ready"));
+    let output = run(&["status", "--admin", &admin, "--fail"]);
+    assert_eq!(output.status.code(), Some(0));
+    assert!(String::from_utf8_lossy(&output.stdout).contains("ready"));
     drop(sidecar);
     assert_eq!(run(&["status", "--admin", &admin]).status.code(), Some(4));
 }
 
 #[tokio::test]
 async fn an_application_that_starts_first_is_refused_until_it_is_served() {
-    let app = App::saying("hello").await;
+    let app = App::with_body("hello").await;
     let outbound = free_address();
     let early = tokio::spawn(async move {
         let mut refused = 0;
         loop {
             match TcpStream::connect(outbound).await {
-                Ok(stream) => return (refused, Client::over(stream).get("h", "/").await.text()),
+                Ok(stream) => return (refused, Client::from_stream(stream).get("h", "/").await.text()),
                 Err(error) => assert_eq!(error.kind(), std::io::ErrorKind::ConnectionRefused),
             }
             refused += 1;
@@ -278,8 +278,8 @@ async fn an_application_that_starts_first_is_refused_until_it_is_served() {
     });
     let listener = json!({ "listeners": { "outbound": { "address": outbound.to_string() } } });
     let _sidecar = Sidecar::start(with(api(&[app.endpoint()]), listener)).await;
-    let (refused, answer) = within("the early client gets a response", early)
+    let (refused, response) = within("the early client gets a response", early)
         .await
         .expect("the early client must see no error but ConnectionRefused");
-    assert!(refused > 0 && answer == "hello", "after {refused} attempts: {answer}");
+    assert!(refused > 0 && response == "hello", "after {refused} attempts: {response}");
 }

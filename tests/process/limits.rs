@@ -28,7 +28,7 @@ async fn gated() -> (App, std::sync::Arc<tokio::sync::Semaphore>) {
     (app, gate)
 }
 
-async fn ask(sidecar: &Sidecar, path: &str) -> Client {
+async fn start_request(sidecar: &Sidecar, path: &str) -> Client {
     let mut client = Client::connect(sidecar.outbound()).await;
     client.send(format!("GET {path} HTTP/1.1\r\nhost: h\r\n\r\n")).await;
     client
@@ -43,10 +43,10 @@ async fn requests_beyond_the_connections_of_an_endpoint_wait_and_those_beyond_th
         json!({ "defaults": { "timeout": "60s" }, "services": { "api": { "limits": limits } } }),
     ))
     .await;
-    let mut first = ask(&sidecar, "/1").await;
-    let mut second = ask(&sidecar, "/2").await;
+    let mut first = start_request(&sidecar, "/1").await;
+    let mut second = start_request(&sidecar, "/2").await;
     wait_until("both connections are in use", || app.requests().len() == 2).await;
-    let mut third = ask(&sidecar, "/3").await;
+    let mut third = start_request(&sidecar, "/3").await;
     sidecar.until_metric("outrigger_upstream_pending_requests", &["service=\"api\""], 1.0).await;
 
     let refused = get(sidecar.outbound(), "h", "/4").await;
@@ -70,7 +70,7 @@ async fn the_wait_for_a_connection_ends_at_the_queue_timeout() {
     let sidecar =
         Sidecar::start(with(api(&[app.endpoint()]), json!({ "services": { "api": { "limits": limits } } })))
             .await;
-    let mut first = ask(&sidecar, "/1").await;
+    let mut first = start_request(&sidecar, "/1").await;
     wait_until("the connection is in use", || app.requests().len() == 1).await;
     let refused = get(sidecar.outbound(), "h", "/2").await;
     assert_eq!((refused.status, refused.flag()), (503, "upstream_overflow"));
@@ -87,16 +87,16 @@ async fn a_client_that_leaves_the_queue_leaves_its_place_to_others() {
         json!({ "defaults": { "timeout": "60s" }, "services": { "api": { "limits": limits } } }),
     ))
     .await;
-    let mut first = ask(&sidecar, "/1").await;
+    let mut first = start_request(&sidecar, "/1").await;
     wait_until("the connection is in use", || app.requests().len() == 1).await;
-    let gone = ask(&sidecar, "/gone").await;
+    let gone = start_request(&sidecar, "/gone").await;
     sidecar.until_metric("outrigger_upstream_pending_requests", &[], 1.0).await;
     drop(gone);
     eventually("the disconnected client's request leaves the pending queue", async || {
         (sidecar.metric("outrigger_upstream_pending_requests", &[]).await == 0.0).then_some(())
     })
     .await;
-    let mut next = ask(&sidecar, "/next").await;
+    let mut next = start_request(&sidecar, "/next").await;
     sidecar.until_metric("outrigger_upstream_pending_requests", &[], 1.0).await;
     gate.add_permits(2);
     assert_eq!(first.response().await.status, 200);
@@ -106,7 +106,7 @@ async fn a_client_that_leaves_the_queue_leaves_its_place_to_others() {
 
 #[tokio::test]
 async fn a_connection_is_closed_after_the_requests_it_may_serve() {
-    let app = App::saying("yes").await;
+    let app = App::with_body("yes").await;
     let limits = json!({ "max_requests_per_connection": 2 });
     let sidecar =
         Sidecar::start(with(api(&[app.endpoint()]), json!({ "services": { "api": { "limits": limits } } })))
@@ -120,7 +120,7 @@ async fn a_connection_is_closed_after_the_requests_it_may_serve() {
 
 #[tokio::test]
 async fn pooled_connections_are_closed_at_the_idle_timeout() {
-    let app = App::saying("yes").await;
+    let app = App::with_body("yes").await;
     let sidecar =
         Sidecar::start(with(api(&[app.endpoint()]), json!({ "defaults": { "idle_timeout": "200ms" } })))
             .await;
@@ -130,7 +130,7 @@ async fn pooled_connections_are_closed_at_the_idle_timeout() {
 
 #[tokio::test]
 async fn connections_beyond_the_cap_get_503_until_there_is_room() {
-    let app = App::saying("served").await;
+    let app = App::with_body("served").await;
     let sidecar =
         Sidecar::start(with(api(&[app.endpoint()]), json!({ "listeners": { "max_connections": 2 } }))).await;
     let mut held = Vec::new();
@@ -141,9 +141,9 @@ async fn connections_beyond_the_cap_get_503_until_there_is_room() {
     }
     let mut refused = Client::connect(sidecar.outbound()).await;
     refused.send("GET / HTTP/1.1\r\nhost: h\r\n\r\n").await;
-    let answer = refused.response().await;
-    assert_eq!((answer.status, answer.flag()), (503, "overload"));
-    assert_eq!((answer.field("connection"), answer.field("retry-after")), (Some("close"), Some("1")));
+    let response = refused.response().await;
+    assert_eq!((response.status, response.flag()), (503, "overload"));
+    assert_eq!((response.field("connection"), response.field("retry-after")), (Some("close"), Some("1")));
     refused.closed().await;
     let refusals = ["direction=\"outbound\"", "result=\"refused\""];
     sidecar.until_metric("outrigger_downstream_connections_total", &refusals, 1.0).await;
@@ -158,14 +158,14 @@ async fn connections_beyond_the_cap_get_503_until_there_is_room() {
 
 #[tokio::test]
 async fn a_process_out_of_descriptors_does_not_spin_and_recovers() {
-    let app = App::saying("served").await;
+    let app = App::with_body("served").await;
     let sidecar = Sidecar::start_with_descriptors(api(&[app.endpoint()]), 48).await;
     let mut served = Client::connect(sidecar.outbound()).await;
     assert_eq!(served.get("h", "/").await.status, 200);
-    let mut crowd = Vec::new();
+    let mut connections = Vec::new();
     for _ in 0..80 {
         // The kernel completes connections that the sidecar cannot accept yet.
-        crowd.push(
+        connections.push(
             TcpStream::connect(sidecar.outbound()).await.expect("the connection fits in the listen backlog"),
         );
     }
@@ -181,9 +181,9 @@ async fn a_process_out_of_descriptors_does_not_spin_and_recovers() {
     let used = sidecar.cpu_ticks() - before;
     assert!(used < 50, "the accept loop must not spin: used {used} of 100 CPU ticks");
 
-    drop(crowd);
-    let answer = tokio::time::timeout(LIMIT, get(sidecar.outbound(), "h", "/")).await;
-    assert_eq!(answer.expect("a response once file descriptors are free again").status, 200);
+    drop(connections);
+    let response = tokio::time::timeout(LIMIT, get(sidecar.outbound(), "h", "/")).await;
+    assert_eq!(response.expect("a response once file descriptors are free again").status, 200);
     wait_until("the sidecar logs that it accepts connections again", || {
         sidecar.log().contains("listener accepts connections again")
     })
@@ -192,7 +192,7 @@ async fn a_process_out_of_descriptors_does_not_spin_and_recovers() {
 
 #[tokio::test]
 async fn heads_that_are_too_large_are_answered_431_and_targets_that_are_too_long_414() {
-    let app = App::saying("served").await;
+    let app = App::with_body("served").await;
     let sidecar = Sidecar::start(api(&[app.endpoint()])).await;
     let many: String = (0..101).map(|number| format!("x-{number}: 1\r\n")).collect();
     let long = "x".repeat(70_000);
@@ -203,8 +203,8 @@ async fn heads_that_are_too_large_are_answered_431_and_targets_that_are_too_long
     ] {
         let mut client = Client::connect(sidecar.outbound()).await;
         client.send(request).await;
-        let answer = client.response().await;
-        assert_eq!((answer.status, answer.flag()), (status, "bad_request"));
+        let response = client.response().await;
+        assert_eq!((response.status, response.flag()), (status, "bad_request"));
         client.closed().await;
     }
     assert!(app.requests().is_empty());
@@ -212,7 +212,7 @@ async fn heads_that_are_too_large_are_answered_431_and_targets_that_are_too_long
 
 #[tokio::test]
 async fn nothing_is_left_open_after_a_crowd_of_broken_clients() {
-    let app = App::saying("served").await;
+    let app = App::with_body("served").await;
     let sidecar = Sidecar::start(api(&[app.endpoint()])).await;
     assert_eq!(get(sidecar.outbound(), "h", "/").await.status, 200);
     let before = sidecar.metric("process_open_fds", &[]).await;
@@ -229,9 +229,9 @@ async fn nothing_is_left_open_after_a_crowd_of_broken_clients() {
         client.send(part).await;
     }
     // The pool may keep some connections to the endpoint, from concurrent requests.
-    let most = before + 12.0;
+    let max_fds = before + 12.0;
     eventually("file descriptors are released", async || {
-        (sidecar.metric("process_open_fds", &[]).await <= most).then_some(())
+        (sidecar.metric("process_open_fds", &[]).await <= max_fds).then_some(())
     })
     .await;
     eventually("no request is in flight", async || {
@@ -242,7 +242,7 @@ async fn nothing_is_left_open_after_a_crowd_of_broken_clients() {
 
 #[tokio::test]
 async fn slow_and_rude_clients_of_the_admin_api_do_not_hurt_the_data_plane_or_each_other() {
-    let app = App::saying("served").await;
+    let app = App::with_body("served").await;
     let sidecar = Sidecar::start(api(&[app.endpoint()])).await;
     let mut held = Vec::new();
     for part in
@@ -258,6 +258,9 @@ async fn slow_and_rude_clients_of_the_admin_api_do_not_hurt_the_data_plane_or_ea
         assert_eq!(get(sidecar.outbound(), "h", "/").await.status, 200);
         assert_eq!(sidecar.admin_get("/readyz").await.status, 200);
     }
-    assert_eq!(sidecar.ask("DELETE", "/v1/status", "").await.map_or(0, |answer| answer.status), 405);
+    assert_eq!(
+        sidecar.admin_request("DELETE", "/v1/status", "").await.map_or(0, |response| response.status),
+        405
+    );
     assert_eq!(sidecar.reload().await.0, 200);
 }

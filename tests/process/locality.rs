@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 
 use crate::support::{
     App, Client, Sidecar,
-    app::answers,
+    app::responder,
     eventually, get, ok,
     sidecar::{api, with},
 };
@@ -25,9 +25,9 @@ async fn shares(sidecar: &Sidecar, count: usize) -> BTreeMap<String, usize> {
     let mut client = Client::connect(sidecar.outbound()).await;
     let mut shares = BTreeMap::new();
     for _ in 0..count {
-        let answer = client.get("h", "/").await;
-        assert_eq!(answer.status, 200);
-        *shares.entry(answer.text()).or_default() += 1;
+        let response = client.get("h", "/").await;
+        assert_eq!(response.status, 200);
+        *shares.entry(response.text()).or_default() += 1;
     }
     shares
 }
@@ -48,7 +48,7 @@ fn check() -> Value {
 
 #[tokio::test]
 async fn the_next_priority_takes_over_while_the_first_is_gone() {
-    let (first, second) = (App::saying("first").await, App::saying("second").await);
+    let (first, second) = (App::with_body("first").await, App::with_body("second").await);
     let sidecar = Sidecar::start(service(
         &[endpoint(&first, json!({})), endpoint(&second, json!({ "priority": 1 }))],
         json!({ "health_check": check() }),
@@ -64,7 +64,7 @@ async fn the_next_priority_takes_over_while_the_first_is_gone() {
     assert!(sidecar.log().contains("failing over to lower priorities"));
     assert_eq!(sidecar.metric("outrigger_panic_mode", &["\"api\""]).await, 0.0);
 
-    let _again = App::on(&address, answers(|_| ok("first"))).await;
+    let _again = App::script_at(&address, responder(|_| ok("first"))).await;
     eventually("all traffic returns to the first priority", async || {
         (sidecar.metric("outrigger_failover_ratio", &["\"api\""]).await == 0.0).then_some(())
     })
@@ -74,7 +74,7 @@ async fn the_next_priority_takes_over_while_the_first_is_gone() {
 
 #[tokio::test]
 async fn open_circuits_lead_to_the_next_priority_and_back() {
-    let (first, second) = (App::saying("first").await, App::saying("second").await);
+    let (first, second) = (App::with_body("first").await, App::with_body("second").await);
     let breaker = json!({ "consecutive_errors": 1, "open_time": "300ms" });
     let sidecar = Sidecar::start(service(
         &[endpoint(&first, json!({})), endpoint(&second, json!({ "priority": 1 }))],
@@ -85,7 +85,7 @@ async fn open_circuits_lead_to_the_next_priority_and_back() {
     first.stop().await;
     // Without health checks, the first request detects the failure, and is retried at the other endpoint.
     assert_eq!(shares(&sidecar, 20).await, only("second", 20));
-    let _again = App::on(&address, answers(|_| ok("first"))).await;
+    let _again = App::script_at(&address, responder(|_| ok("first"))).await;
     eventually("a probe has closed the circuit", async || {
         (get(sidecar.outbound(), "h", "/").await.text() == "first").then_some(())
     })
@@ -94,7 +94,7 @@ async fn open_circuits_lead_to_the_next_priority_and_back() {
 
 #[tokio::test]
 async fn traffic_stays_in_the_own_zone_until_that_is_gone() {
-    let (near, far) = (App::saying("near").await, App::saying("far").await);
+    let (near, far) = (App::with_body("near").await, App::with_body("far").await);
     let config = service(
         &[
             endpoint(&near, json!({ "tags": { "zone": "a" } })),
@@ -115,7 +115,7 @@ async fn traffic_stays_in_the_own_zone_until_that_is_gone() {
 
 #[tokio::test]
 async fn zones_get_traffic_by_their_weights() {
-    let (one, two) = (App::saying("one").await, App::saying("two").await);
+    let (one, two) = (App::with_body("one").await, App::with_body("two").await);
     let sidecar = Sidecar::start(service(
         &[
             endpoint(&one, json!({ "tags": { "zone": "a" } })),
@@ -141,7 +141,7 @@ fn versions(old: &App, new: &App, route: Value, more: Value) -> Value {
 
 #[tokio::test]
 async fn routes_lead_to_endpoints_with_their_tags() {
-    let (old, new) = (App::saying("old").await, App::saying("new").await);
+    let (old, new) = (App::with_body("old").await, App::with_body("new").await);
     let route = json!({ "subset": { "version": "v2", "zone": "a" } });
     let sidecar = Sidecar::start(versions(&old, &new, route, json!({}))).await;
     let mut client = Client::connect(sidecar.outbound()).await;
@@ -151,18 +151,18 @@ async fn routes_lead_to_endpoints_with_their_tags() {
     }
     // No other subset may be used instead.
     new.stop().await;
-    let answer = get(sidecar.outbound(), "h", "/new/x").await;
-    assert_eq!((answer.status, answer.flag()), (502, "upstream_connect"));
+    let response = get(sidecar.outbound(), "h", "/new/x").await;
+    assert_eq!((response.status, response.flag()), (502, "upstream_connect"));
     assert_eq!(get(sidecar.outbound(), "h", "/x").await.text(), "old");
 }
 
 #[tokio::test]
 async fn an_empty_subset_fails_or_falls_back_to_all_endpoints() {
-    let (old, new) = (App::saying("old").await, App::saying("new").await);
+    let (old, new) = (App::with_body("old").await, App::with_body("new").await);
     let route = json!({ "subset": { "version": "v3" } });
     let sidecar = Sidecar::start(versions(&old, &new, route.clone(), json!({}))).await;
-    let answer = get(sidecar.outbound(), "h", "/new").await;
-    assert_eq!((answer.status, answer.flag()), (503, "no_healthy_endpoint"));
+    let response = get(sidecar.outbound(), "h", "/new").await;
+    assert_eq!((response.status, response.flag()), (503, "no_healthy_endpoint"));
 
     let more = json!({ "subset_fallback": "any", "load_balancer": { "policy": "round_robin" } });
     let sidecar = Sidecar::start(versions(&old, &new, route, more)).await;
@@ -176,9 +176,9 @@ async fn an_empty_subset_fails_or_falls_back_to_all_endpoints() {
 #[tokio::test]
 async fn an_affinity_cookie_keeps_a_client_on_its_endpoint_while_that_is_healthy() {
     let mut apps = BTreeMap::from([
-        ("a", App::saying("a").await),
-        ("b", App::saying("b").await),
-        ("c", App::saying("c").await),
+        ("a", App::with_body("a").await),
+        ("b", App::with_body("b").await),
+        ("c", App::with_body("c").await),
     ]);
     let endpoints: Vec<String> = apps.values().map(App::endpoint).collect();
     let affinity = json!({ "cookie": "sid", "ttl": "1h", "path": "/shop" });
@@ -190,22 +190,22 @@ async fn an_affinity_cookie_keeps_a_client_on_its_endpoint_while_that_is_healthy
     let cookie = first.field("set-cookie").unwrap().to_owned();
     assert!(cookie.ends_with("; Path=/shop; Max-Age=3600; HttpOnly; SameSite=Lax"), "{cookie}");
     let pair = cookie.split(';').next().unwrap().to_owned();
-    let home = first.text();
+    let pinned = first.text();
     let request = format!("GET / HTTP/1.1\r\nhost: h\r\ncookie: theme=dark; {pair}\r\n\r\n");
     for _ in 0..9 {
         client.send(request.as_bytes()).await;
-        let answer = client.response().await;
-        assert_eq!(answer.text(), home);
-        assert_eq!(answer.field("set-cookie"), None, "a valid affinity cookie must not be set again");
+        let response = client.response().await;
+        assert_eq!(response.text(), pinned);
+        assert_eq!(response.field("set-cookie"), None, "a valid affinity cookie must not be set again");
     }
 
-    apps.remove(&*home).unwrap().stop().await;
+    apps.remove(&*pinned).unwrap().stop().await;
     client.send(request.as_bytes()).await;
-    let answer = client.response().await;
-    assert_eq!(answer.status, 200);
-    assert_ne!(answer.text(), home);
+    let response = client.response().await;
+    assert_eq!(response.status, 200);
+    assert_ne!(response.text(), pinned);
     assert!(
-        answer.field("set-cookie").unwrap().starts_with("sid="),
+        response.field("set-cookie").unwrap().starts_with("sid="),
         "a new affinity cookie must be set after failover"
     );
 }

@@ -8,9 +8,9 @@ use serde_json::{Value, json};
 use crate::support::{
     App, Client, Sidecar,
     app::Request,
-    authority::{Authority, Credentials, Folder, identity},
+    authority::{Authority, CertDir, Credentials, identity},
     get,
-    http2::{self, Answer, Http2},
+    http2::{self, Http2, Http2Response},
     ok, send,
     sidecar::{api, with},
     tls::Dialer,
@@ -21,7 +21,7 @@ const FORWARDED: &str = "x-forwarded-client-cert";
 const SOURCE: &str = "x-outrigger-source";
 
 /// Configuration of a sidecar of `service` with the certificates in `folder`; allows all members of the mesh.
-pub(crate) fn proving(service: &str, folder: &Folder, mode: &str, over: Value) -> Value {
+pub(crate) fn mtls_config(service: &str, folder: &CertDir, mode: &str, overrides: Value) -> Value {
     let mut rules = vec![json!({ "source": "*", "action": "allow" })];
     if mode == "permissive" {
         rules.push(json!({ "source": "anonymous", "action": "allow" }));
@@ -31,17 +31,17 @@ pub(crate) fn proving(service: &str, folder: &Folder, mode: &str, over: Value) -
         "mtls": folder.mtls(mode),
         "intentions": { "rules": rules },
     });
-    with(own, over)
+    with(own, overrides)
 }
 
 /// Configuration of the sidecar of `api` in front of `app`.
-pub(crate) fn serving(app: &App, folder: &Folder, mode: &str) -> Value {
-    proving("api", folder, mode, json!({ "service": { "address": app.endpoint(), "protocol": "http1" } }))
+pub(crate) fn callee_config(app: &App, folder: &CertDir, mode: &str) -> Value {
+    mtls_config("api", folder, mode, json!({ "service": { "address": app.endpoint(), "protocol": "http1" } }))
 }
 
 /// Configuration of the sidecar of `web`, whose application calls `api` at `endpoints`.
-pub(crate) fn calling(folder: &Folder, endpoints: &[String]) -> Value {
-    proving("web", folder, "strict", api(endpoints))
+pub(crate) fn caller_config(folder: &CertDir, endpoints: &[String]) -> Value {
+    mtls_config("web", folder, "strict", api(endpoints))
 }
 
 /// Two services with their sidecars: `web` calls `api`.
@@ -50,11 +50,11 @@ pub(crate) struct Pair {
     pub(crate) api: Sidecar,
     pub(crate) authority: Authority,
     /// Certificate of `web`.
-    pub(crate) shown: Credentials,
+    pub(crate) web_cert: Credentials,
     /// Certificate files of `web`.
-    pub(crate) web_folder: Folder,
+    pub(crate) web_folder: CertDir,
     /// Certificate files of `api`.
-    pub(crate) api_folder: Folder,
+    pub(crate) api_folder: CertDir,
 }
 
 impl Pair {
@@ -64,33 +64,33 @@ impl Pair {
     }
 
     /// Like [`Pair::start`], with additional configuration for `web` and `api`.
-    pub(crate) async fn start_with(app: &App, web_over: Value, api_over: Value) -> Self {
+    pub(crate) async fn start_with(app: &App, web_overrides: Value, api_overrides: Value) -> Self {
         let authority = Authority::new("mesh");
-        let shown = authority.service("web");
-        let web_folder = Folder::new(&shown, &authority.root());
-        let api_folder = Folder::of(&authority, "api");
-        let mut config = with(serving(app, &api_folder, "strict"), api_over);
+        let web_cert = authority.service("web");
+        let web_folder = CertDir::new(&web_cert, &authority.root());
+        let api_folder = CertDir::for_service(&authority, "api");
+        let mut config = with(callee_config(app, &api_folder, "strict"), api_overrides);
         if let Some(config) = config.as_object_mut() {
             // Sections with the value null are removed.
             config.retain(|_, section| !section.is_null());
         }
         let api = Sidecar::start(config).await;
         let endpoints = [api.inbound().to_string()];
-        let web = Sidecar::start(with(calling(&web_folder, &endpoints), web_over)).await;
-        Self { web, api, authority, shown, web_folder, api_folder }
+        let web = Sidecar::start(with(caller_config(&web_folder, &endpoints), web_overrides)).await;
+        Self { web, api, authority, web_cert, web_folder, api_folder }
     }
 }
 
 /// Returns the header with the caller's identity that the application expects.
-fn forwarded(of: &str, shown: &Credentials) -> String {
-    let digest = aws_lc_rs::digest::digest(&aws_lc_rs::digest::SHA256, &shown.leaf());
+fn expected_xfcc(caller: &str, cert: &Credentials) -> String {
+    let digest = aws_lc_rs::digest::digest(&aws_lc_rs::digest::SHA256, &cert.leaf());
     let hash: String = digest.as_ref().iter().map(|byte| format!("{byte:02x}")).collect();
-    format!("By={};Hash={hash};URI={}", identity("api"), identity(of))
+    format!("By={};Hash={hash};URI={}", identity("api"), identity(caller))
 }
 
 /// An application that supports HTTP/1.1 and HTTP/2. Responds with the version and the caller; over HTTP/2 with
 /// trailers, which gRPC clients read as the status.
-pub(crate) async fn bilingual() -> App {
+pub(crate) async fn dual_protocol_app() -> App {
     App::script(|mut connection| async move {
         let mut first = [0];
         let Ok(1) = connection.wire.stream.peek(&mut first).await else { return };
@@ -98,7 +98,7 @@ pub(crate) async fn bilingual() -> App {
             return http2::serve_all(connection, h2::server::Builder::new(), answer_http2).await;
         }
         while let Some(request) = connection.request().await {
-            let version = request.head.start.rsplit(' ').next().unwrap_or_default();
+            let version = request.head.start_line.rsplit(' ').next().unwrap_or_default();
             let source = request.field(SOURCE).unwrap_or("nobody");
             connection.send(ok(&format!("{version} from {source}"))).await;
         }
@@ -144,30 +144,33 @@ pub(crate) fn lines(sidecar: &Sidecar, message: &str) -> Vec<Value> {
 }
 
 /// Request headers with a forged identity.
-const CLAIMS: &str = "x-forwarded-client-cert: By=spiffe://mesh.local/service/api;URI=spiffe://mesh.local/service/admin\r\n\
+const FORGED_HEADERS: &str = "x-forwarded-client-cert: By=spiffe://mesh.local/service/api;URI=spiffe://mesh.local/service/admin\r\n\
                       X-Outrigger-Source: admin\r\nX_Outrigger_Source: admin\r\nx_forwarded_client_cert: admin\r\n";
 
 /// Announces such headers, and a harmless one, as trailers.
-const TRAILING: &str =
+const TRAILER_HEADERS: &str =
     "transfer-encoding: chunked\r\ntrailer: x-kept, x-forwarded-client-cert, x-outrigger-source\r\n";
 
 /// Returns all headers of a request that identify the caller.
-fn told(request: &Request) -> Vec<(&str, &str)> {
-    let about = |name: &str| name.replace('_', "-") == FORWARDED || name.replace('_', "-") == SOURCE;
+fn identity_headers(request: &Request) -> Vec<(&str, &str)> {
+    let is_identity = |name: &str| name.replace('_', "-") == FORWARDED || name.replace('_', "-") == SOURCE;
     let fields = request.head.fields.iter().chain(&request.body.trailers);
-    fields.filter(|(name, _)| about(name)).map(|(name, value)| (name.as_str(), value.as_str())).collect()
+    fields
+        .filter(|(name, _)| is_identity(name))
+        .map(|(name, value)| (name.as_str(), value.as_str()))
+        .collect()
 }
 
 #[tokio::test]
 async fn a_request_is_authenticated_and_the_application_receives_the_caller_identity() {
-    let app = App::saying("hello").await;
+    let app = App::with_body("hello").await;
     let pair = Pair::start(&app).await;
     let mut client = Client::connect(pair.web.outbound()).await;
     assert_eq!(client.get("api", "/one").await.text(), "hello");
     assert_eq!(client.get("api", "/two").await.text(), "hello");
-    let wanted = forwarded("web", &pair.shown);
+    let expected = expected_xfcc("web", &pair.web_cert);
     for request in app.requests() {
-        assert_eq!(told(&request), [(FORWARDED, wanted.as_str()), (SOURCE, "web")]);
+        assert_eq!(identity_headers(&request), [(FORWARDED, expected.as_str()), (SOURCE, "web")]);
     }
     assert_eq!(pair.api.logged("/one").await["source"], "web");
     assert_eq!(pair.web.logged("/one").await["source"], Value::Null);
@@ -181,38 +184,38 @@ async fn a_request_is_authenticated_and_the_application_receives_the_caller_iden
 
 #[tokio::test]
 async fn an_identity_that_the_calling_application_claims_is_replaced_by_the_true_one() {
-    let app = App::saying("hello").await;
+    let app = App::with_body("hello").await;
     let pair = Pair::start(&app).await;
-    let head = format!("POST /spoof HTTP/1.1\r\nhost: api\r\n{CLAIMS}{TRAILING}\r\n");
-    let request = format!("{head}2\r\nhi\r\n0\r\n{CLAIMS}x-kept: yes\r\n\r\n");
+    let head = format!("POST /spoof HTTP/1.1\r\nhost: api\r\n{FORGED_HEADERS}{TRAILER_HEADERS}\r\n");
+    let request = format!("{head}2\r\nhi\r\n0\r\n{FORGED_HEADERS}x-kept: yes\r\n\r\n");
     assert_eq!(send(pair.web.outbound(), request).await.status, 200);
     let request = app.only_request();
-    let wanted = forwarded("web", &pair.shown);
-    assert_eq!(told(&request), [(FORWARDED, wanted.as_str()), (SOURCE, "web")]);
+    let expected = expected_xfcc("web", &pair.web_cert);
+    assert_eq!(identity_headers(&request), [(FORWARDED, expected.as_str()), (SOURCE, "web")]);
     assert_eq!(request.body.trailers, [("x-kept".to_owned(), "yes".to_owned())]);
 }
 
 #[tokio::test]
 async fn an_identity_that_a_caller_of_the_mesh_claims_is_replaced_by_the_true_one() {
-    let app = App::saying("hello").await;
+    let app = App::with_body("hello").await;
     let pair = Pair::start(&app).await;
-    let shown = pair.authority.service("batch");
-    let dialer = Dialer::showing(&shown);
+    let cert = pair.authority.service("batch");
+    let dialer = Dialer::with_cert(&cert);
     let mut client = dialer.http1(pair.api.inbound()).await;
-    let head = format!("POST /spoof HTTP/1.1\r\nhost: api\r\n{CLAIMS}{TRAILING}\r\n");
-    client.send(format!("{head}2\r\nhi\r\n0\r\n{CLAIMS}\r\n")).await;
+    let head = format!("POST /spoof HTTP/1.1\r\nhost: api\r\n{FORGED_HEADERS}{TRAILER_HEADERS}\r\n");
+    client.send(format!("{head}2\r\nhi\r\n0\r\n{FORGED_HEADERS}\r\n")).await;
     assert_eq!(client.response().await.status, 200);
     let client = dialer.http2(pair.api.inbound()).await;
     assert_eq!(spoof(&client).await.status, 200);
-    let wanted = forwarded("batch", &shown);
+    let expected = expected_xfcc("batch", &cert);
     assert_eq!(app.requests().len(), 2);
     for request in app.requests() {
-        assert_eq!(told(&request), [(FORWARDED, wanted.as_str()), (SOURCE, "batch")]);
+        assert_eq!(identity_headers(&request), [(FORWARDED, expected.as_str()), (SOURCE, "batch")]);
     }
 }
 
 /// Sends an HTTP/2 request with a forged identity in headers and trailers.
-async fn spoof(client: &Http2) -> Answer {
+async fn spoof(client: &Http2) -> Http2Response {
     let request = http::Request::post("http://api/spoof")
         .header(FORWARDED, "By=spiffe://mesh.local/service/api;URI=spiffe://mesh.local/service/admin")
         .header(SOURCE, "admin")
@@ -221,22 +224,22 @@ async fn spoof(client: &Http2) -> Answer {
     let mut trailers = HeaderMap::new();
     trailers.insert(SOURCE, HeaderValue::from_static("admin"));
     trailers.insert(FORWARDED, HeaderValue::from_static("URI=spiffe://mesh.local/service/admin"));
-    Answer::read(client.begin(request, Some(trailers)).await).await.expect("a response")
+    Http2Response::read(client.begin(request, Some(trailers)).await).await.expect("a response")
 }
 
 #[tokio::test]
 async fn a_plaintext_caller_cannot_claim_an_identity() {
-    let app = bilingual().await;
+    let app = dual_protocol_app().await;
     let authority = Authority::new("mesh");
-    let folder = Folder::of(&authority, "api");
+    let folder = CertDir::for_service(&authority, "api");
     let auto = json!({ "service": { "protocol": "auto" } });
-    let sidecar = Sidecar::start(with(serving(&app, &folder, "permissive"), auto)).await;
-    let head = format!("POST /spoof HTTP/1.1\r\nhost: api\r\n{CLAIMS}{TRAILING}\r\n");
-    let answer = send(sidecar.inbound(), format!("{head}2\r\nhi\r\n0\r\n{CLAIMS}\r\n")).await;
-    assert_eq!(answer.text(), "HTTP/1.1 from nobody");
-    assert_eq!(told(&app.only_request()), []);
-    let answer = spoof(&Http2::connect(sidecar.inbound()).await).await;
-    assert_eq!(answer.data, b"HTTP/1.1 from nobody");
+    let sidecar = Sidecar::start(with(callee_config(&app, &folder, "permissive"), auto)).await;
+    let head = format!("POST /spoof HTTP/1.1\r\nhost: api\r\n{FORGED_HEADERS}{TRAILER_HEADERS}\r\n");
+    let response = send(sidecar.inbound(), format!("{head}2\r\nhi\r\n0\r\n{FORGED_HEADERS}\r\n")).await;
+    assert_eq!(response.text(), "HTTP/1.1 from nobody");
+    assert_eq!(identity_headers(&app.only_request()), []);
+    let response = spoof(&Http2::connect(sidecar.inbound()).await).await;
+    assert_eq!(response.data, b"HTTP/1.1 from nobody");
     assert_eq!(sidecar.logged("/spoof").await["source"], Value::Null);
     let count = sidecar.metric("outrigger_mtls_plaintext_connections_total", &["result=\"accepted\""]).await;
     assert_eq!(count, 2.0);
@@ -244,7 +247,7 @@ async fn a_plaintext_caller_cannot_claim_an_identity() {
 
 #[tokio::test]
 async fn without_rules_callers_are_denied_and_one_log_line_gives_the_reason() {
-    let app = App::saying("hello").await;
+    let app = App::with_body("hello").await;
     let pair = Pair::start_with(&app, json!({}), json!({ "intentions": null })).await;
     let refused = Client::connect(pair.web.outbound()).await.get("api", "/").await;
     assert_eq!((refused.status, refused.flag()), (403, "denied"));
@@ -258,22 +261,22 @@ async fn without_rules_callers_are_denied_and_one_log_line_gives_the_reason() {
 
 #[tokio::test]
 async fn probes_of_the_platform_reach_the_application_without_a_certificate_and_nothing_else_does() {
-    let (app, authority) = (App::saying("well").await, Authority::new("mesh"));
-    let folder = Folder::of(&authority, "api");
-    let over = json!({
+    let (app, authority) = (App::with_body("well").await, Authority::new("mesh"));
+    let folder = CertDir::for_service(&authority, "api");
+    let overrides = json!({
         "service": { "health_check": { "path": "/check" } },
         "mtls": { "probes": ["/healthz", "/ready"] },
         "intentions": { "rules": [] },
     });
-    let sidecar = Sidecar::start(with(serving(&app, &folder, "strict"), over)).await;
+    let sidecar = Sidecar::start(with(callee_config(&app, &folder, "strict"), overrides)).await;
     for path in ["/healthz", "/healthz?full=1", "/ready"] {
         assert_eq!(get(sidecar.inbound(), "api", path).await.text(), "well", "{path}");
     }
     let probed = |app: &App| app.requests().iter().filter(|request| request.target() != "/check").count();
     let before = probed(&app);
     for head in ["GET /", "GET /check", "GET /ready/../admin", "POST /ready", "GET //ready", "EHLO /"] {
-        let answer = send(sidecar.inbound(), format!("{head} HTTP/1.1\r\nhost: api\r\n\r\n")).await;
-        assert_eq!(answer.status, 400, "{head}");
+        let response = send(sidecar.inbound(), format!("{head} HTTP/1.1\r\nhost: api\r\n\r\n")).await;
+        assert_eq!(response.status, 400, "{head}");
     }
     assert_eq!(probed(&app), before);
     // Other bytes are rejected as well, even if the application accepts any protocol.

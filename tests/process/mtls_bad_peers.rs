@@ -8,10 +8,10 @@ use rustls::AlertDescription as Alert;
 use serde_json::json;
 
 use crate::{
-    mtls::{HANDSHAKES, lines, serving},
+    mtls::{HANDSHAKES, callee_config, lines},
     support::{
         App, Sidecar,
-        authority::{Asked, Authority, Credentials, Folder, HOUR},
+        authority::{Authority, CertDir, CertSpec, Credentials, HOUR},
         get,
         tls::Dialer,
     },
@@ -22,32 +22,32 @@ struct Service {
     app: App,
     sidecar: Sidecar,
     authority: Authority,
-    _folder: Folder,
-    liked: Dialer,
+    _folder: CertDir,
+    valid_caller: Dialer,
 }
 
 impl Service {
     async fn start() -> Self {
         let authority = Authority::new("mesh");
-        let folder = Folder::of(&authority, "api");
+        let folder = CertDir::for_service(&authority, "api");
         Self::start_in(authority, folder).await
     }
 
-    async fn start_in(authority: Authority, folder: Folder) -> Self {
-        let app = App::saying("hello").await;
-        let sidecar = Sidecar::start(serving(&app, &folder, "strict")).await;
-        let liked = Dialer::showing(&authority.service("web"));
-        Self { app, sidecar, authority, _folder: folder, liked }
+    async fn start_in(authority: Authority, folder: CertDir) -> Self {
+        let app = App::with_body("hello").await;
+        let sidecar = Sidecar::start(callee_config(&app, &folder, "strict")).await;
+        let valid_caller = Dialer::with_cert(&authority.service("web"));
+        Self { app, sidecar, authority, _folder: folder, valid_caller }
     }
 
     /// Checks that `bad` is rejected with `alert`, counted as `reason`, and logged once, and that a valid caller works
     /// before, during and after that.
-    async fn refuses(&self, bad: &Dialer, alert: Alert, reason: &str) {
-        let mut open = self.liked.http1(self.sidecar.inbound()).await;
+    async fn assert_rejects(&self, bad: &Dialer, alert: Alert, reason: &str) {
+        let mut open = self.valid_caller.http1(self.sidecar.inbound()).await;
         assert_eq!(open.get("api", "/").await.text(), "hello");
-        assert_eq!(bad.clone().speaking("h2").refusal(self.sidecar.inbound()).await, alert);
+        assert_eq!(bad.clone().with_alpn("h2").expect_alert(self.sidecar.inbound()).await, alert);
         assert_eq!(open.get("api", "/").await.text(), "hello");
-        let mut again = self.liked.http1(self.sidecar.inbound()).await;
+        let mut again = self.valid_caller.http1(self.sidecar.inbound()).await;
         assert_eq!(again.get("api", "/").await.text(), "hello");
         assert_eq!(self.app.requests().len(), 3);
 
@@ -64,110 +64,110 @@ impl Service {
     }
 
     /// Returns a caller whose certificate differs from a valid one by `change`.
-    fn but(&self, change: impl FnOnce(&mut Asked)) -> Dialer {
-        let mut asked = Asked::of("web");
-        change(&mut asked);
-        Dialer::showing(&self.authority.issue(&asked))
+    fn caller_with(&self, change: impl FnOnce(&mut CertSpec)) -> Dialer {
+        let mut spec = CertSpec::for_service("web");
+        change(&mut spec);
+        Dialer::with_cert(&self.authority.issue(&spec))
     }
 }
 
 #[tokio::test]
 async fn an_expired_certificate_is_refused() {
     let service = Service::start().await;
-    let bad = service.but(|asked| {
-        asked.from = SystemTime::now() - 3 * HOUR;
-        asked.until = SystemTime::now() - HOUR;
+    let bad = service.caller_with(|spec| {
+        spec.not_before = SystemTime::now() - 3 * HOUR;
+        spec.not_after = SystemTime::now() - HOUR;
     });
-    service.refuses(&bad, Alert::CertificateExpired, "expired").await;
+    service.assert_rejects(&bad, Alert::CertificateExpired, "expired").await;
 }
 
 #[tokio::test]
 async fn a_certificate_that_is_not_valid_yet_is_refused() {
     let service = Service::start().await;
-    let bad = service.but(|asked| {
-        asked.from = SystemTime::now() + HOUR;
-        asked.until = SystemTime::now() + 3 * HOUR;
+    let bad = service.caller_with(|spec| {
+        spec.not_before = SystemTime::now() + HOUR;
+        spec.not_after = SystemTime::now() + 3 * HOUR;
     });
-    service.refuses(&bad, Alert::CertificateExpired, "not_yet_valid").await;
+    service.assert_rejects(&bad, Alert::CertificateExpired, "not_yet_valid").await;
 }
 
 #[tokio::test]
 async fn a_certificate_of_another_authority_is_refused() {
     let service = Service::start().await;
-    let bad = Dialer::showing(&Authority::new("another").service("web"));
-    service.refuses(&bad, Alert::UnknownCA, "unknown_issuer").await;
+    let bad = Dialer::with_cert(&Authority::new("another").service("web"));
+    service.assert_rejects(&bad, Alert::UnknownCA, "unknown_issuer").await;
 }
 
 #[tokio::test]
 async fn a_certificate_of_an_authority_that_only_has_the_same_name_is_refused() {
     let service = Service::start().await;
-    let bad = Dialer::showing(&Authority::new("mesh").service("web"));
-    service.refuses(&bad, Alert::UnknownCA, "unknown_issuer").await;
+    let bad = Dialer::with_cert(&Authority::new("mesh").service("web"));
+    service.assert_rejects(&bad, Alert::UnknownCA, "unknown_issuer").await;
 }
 
 #[tokio::test]
 async fn an_identity_of_another_trust_domain_is_refused() {
     let service = Service::start().await;
-    let bad = service.but(|asked| asked.uris = vec!["spiffe://other.mesh/service/web".to_owned()]);
-    service.refuses(&bad, Alert::CertificateUnknown, "identity").await;
+    let bad = service.caller_with(|spec| spec.uris = vec!["spiffe://other.mesh/service/web".to_owned()]);
+    service.assert_rejects(&bad, Alert::CertificateUnknown, "identity").await;
 }
 
 #[tokio::test]
 async fn a_certificate_without_an_identity_is_refused() {
     let service = Service::start().await;
-    let bad = service.but(|asked| asked.uris.clear());
-    service.refuses(&bad, Alert::CertificateUnknown, "identity").await;
+    let bad = service.caller_with(|spec| spec.uris.clear());
+    service.assert_rejects(&bad, Alert::CertificateUnknown, "identity").await;
 }
 
 #[tokio::test]
 async fn a_certificate_with_a_dns_name_instead_of_an_identity_is_refused() {
     let service = Service::start().await;
-    let bad = service.but(|asked| *asked = Asked::named("web.mesh.local"));
-    service.refuses(&bad, Alert::CertificateUnknown, "identity").await;
+    let bad = service.caller_with(|spec| *spec = CertSpec::for_dns_name("web.mesh.local"));
+    service.assert_rejects(&bad, Alert::CertificateUnknown, "identity").await;
 }
 
 #[tokio::test]
 async fn a_certificate_with_two_identities_is_refused() {
     let service = Service::start().await;
-    let bad = service.but(|asked| asked.uris.push("spiffe://mesh.local/service/admin".to_owned()));
-    service.refuses(&bad, Alert::CertificateUnknown, "identity").await;
+    let bad = service.caller_with(|spec| spec.uris.push("spiffe://mesh.local/service/admin".to_owned()));
+    service.assert_rejects(&bad, Alert::CertificateUnknown, "identity").await;
 }
 
 #[tokio::test]
 async fn a_non_spiffe_identity_is_refused() {
     let service = Service::start().await;
-    let bad = service.but(|asked| asked.uris = vec!["https://mesh.local/service/web".to_owned()]);
-    service.refuses(&bad, Alert::CertificateUnknown, "identity").await;
+    let bad = service.caller_with(|spec| spec.uris = vec!["https://mesh.local/service/web".to_owned()]);
+    service.assert_rejects(&bad, Alert::CertificateUnknown, "identity").await;
 }
 
 #[tokio::test]
 async fn a_certificate_for_servers_only_is_refused() {
     let service = Service::start().await;
-    let bad = service.but(|asked| asked.usages = vec![Usage::ServerAuth]);
-    service.refuses(&bad, Alert::UnsupportedCertificate, "wrong_usage").await;
+    let bad = service.caller_with(|spec| spec.usages = vec![Usage::ServerAuth]);
+    service.assert_rejects(&bad, Alert::UnsupportedCertificate, "wrong_usage").await;
 }
 
 #[tokio::test]
 async fn the_certificate_of_an_authority_is_refused_as_that_of_a_caller() {
     let service = Service::start().await;
-    let bad = service.but(|asked| asked.is_ca = true);
-    service.refuses(&bad, Alert::UnsupportedCertificate, "wrong_usage").await;
+    let bad = service.caller_with(|spec| spec.is_ca = true);
+    service.assert_rejects(&bad, Alert::UnsupportedCertificate, "wrong_usage").await;
 }
 
 #[tokio::test]
 async fn a_revoked_certificate_is_refused() {
     let authority = Authority::new("mesh");
     let revoked = authority.service("web");
-    let folder = Folder::of(&authority, "api");
+    let folder = CertDir::for_service(&authority, "api");
     folder.revoke(&authority.revoke(&[revoked.serial]));
     let service = Service::start_in(authority, folder).await;
-    service.refuses(&Dialer::showing(&revoked), Alert::CertificateRevoked, "revoked").await;
+    service.assert_rejects(&Dialer::with_cert(&revoked), Alert::CertificateRevoked, "revoked").await;
 }
 
 #[tokio::test]
 async fn a_caller_without_a_certificate_is_refused() {
     let service = Service::start().await;
-    service.refuses(&Dialer::anonymous(), Alert::CertificateRequired, "no_certificate").await;
+    service.assert_rejects(&Dialer::anonymous(), Alert::CertificateRequired, "no_certificate").await;
 }
 
 #[tokio::test]
@@ -175,20 +175,20 @@ async fn a_certificate_without_its_key_is_refused() {
     let service = Service::start().await;
     let stolen = service.authority.service("web");
     let other = service.authority.service("web");
-    let pretended = Credentials { key: other.key, ..stolen };
-    service.refuses(&Dialer::pretending(&pretended), Alert::DecryptError, "bad_certificate").await;
+    let wrong_key = Credentials { key: other.key, ..stolen };
+    service.assert_rejects(&Dialer::with_wrong_key(&wrong_key), Alert::DecryptError, "bad_certificate").await;
 }
 
 #[tokio::test]
 async fn a_permissive_port_does_not_treat_a_bad_certificate_as_anonymous() {
     let authority = Authority::new("mesh");
-    let folder = Folder::of(&authority, "api");
-    let app = App::saying("hello").await;
-    let sidecar = Sidecar::start(serving(&app, &folder, "permissive")).await;
-    let foreign = Dialer::showing(&Authority::new("another").service("web")).speaking("h2");
-    assert_eq!(foreign.refusal(sidecar.inbound()).await, Alert::UnknownCA);
-    let without = Dialer::anonymous().speaking("h2");
-    assert_eq!(without.refusal(sidecar.inbound()).await, Alert::CertificateRequired);
+    let folder = CertDir::for_service(&authority, "api");
+    let app = App::with_body("hello").await;
+    let sidecar = Sidecar::start(callee_config(&app, &folder, "permissive")).await;
+    let foreign = Dialer::with_cert(&Authority::new("another").service("web")).with_alpn("h2");
+    assert_eq!(foreign.expect_alert(sidecar.inbound()).await, Alert::UnknownCA);
+    let no_cert = Dialer::anonymous().with_alpn("h2");
+    assert_eq!(no_cert.expect_alert(sidecar.inbound()).await, Alert::CertificateRequired);
     assert_eq!(app.accepted(), 0);
     assert_eq!(get(sidecar.inbound(), "api", "/").await.text(), "hello");
 }

@@ -5,10 +5,10 @@ use rustls::AlertDescription as Alert;
 use serde_json::{Value, json};
 
 use crate::{
-    mtls::{HANDSHAKES, lines, proving, serving},
+    mtls::{HANDSHAKES, callee_config, lines, mtls_config},
     support::{
         App, Client, Sidecar,
-        authority::{Authority, Folder},
+        authority::{Authority, CertDir},
         eventually, get,
         sidecar::with,
         tls::Dialer,
@@ -22,29 +22,29 @@ struct Service {
     app: App,
     sidecar: Sidecar,
     authority: Authority,
-    _folder: Folder,
-    liked: Dialer,
+    _folder: CertDir,
+    valid_caller: Dialer,
 }
 
 impl Service {
-    async fn start(over: Value) -> Self {
+    async fn start(overrides: Value) -> Self {
         let authority = Authority::new("mesh");
-        let folder = Folder::of(&authority, "api");
-        let app = App::saying("hello").await;
-        let sidecar = Sidecar::start(with(serving(&app, &folder, "strict"), over)).await;
-        let liked = Dialer::showing(&authority.service("web"));
-        Self { app, sidecar, authority, _folder: folder, liked }
+        let folder = CertDir::for_service(&authority, "api");
+        let app = App::with_body("hello").await;
+        let sidecar = Sidecar::start(with(callee_config(&app, &folder, "strict"), overrides)).await;
+        let valid_caller = Dialer::with_cert(&authority.service("web"));
+        Self { app, sidecar, authority, _folder: folder, valid_caller }
     }
 
     /// Checks that a valid caller still works, and that no other request has reached the application.
-    async fn still_serves(&self) {
-        let mut client = self.liked.http1(self.sidecar.inbound()).await;
+    async fn assert_still_serves(&self) {
+        let mut client = self.valid_caller.http1(self.sidecar.inbound()).await;
         assert_eq!(client.get("api", "/good").await.text(), "hello");
         let paths: Vec<_> = self.app.requests().iter().map(|request| request.target().to_owned()).collect();
         assert!(paths.iter().all(|path| path == "/good"), "{paths:?}");
     }
 
-    async fn refused(&self, reason: &str, times: f64) {
+    async fn assert_rejected(&self, reason: &str, times: f64) {
         let labels = ["direction=\"inbound\"", &format!("result=\"{reason}\"")];
         self.sidecar.until_metric(HANDSHAKES, &labels, times).await;
         assert_eq!(self.sidecar.metric(HANDSHAKES, &labels).await, times);
@@ -62,15 +62,15 @@ async fn plaintext_to_a_strict_port_gets_400_if_it_is_http_and_is_otherwise_clos
     assert_eq!(answer.text(), "this port requires mutual TLS; connect through a sidecar\n");
     assert_eq!(answer.field("connection"), Some("close"));
     client.closed().await;
-    service.refused("plaintext", 1.0).await;
+    service.assert_rejected("plaintext", 1.0).await;
 
     let mut client = Client::connect(service.sidecar.inbound()).await;
     client.send(b"\0\x01\x02 what is this?").await;
     assert_eq!(client.rest().await, b"");
-    service.refused("plaintext", 2.0).await;
+    service.assert_rejected("plaintext", 2.0).await;
     let refused = ["result=\"refused\""];
     assert_eq!(service.sidecar.metric("outrigger_mtls_plaintext_connections_total", &refused).await, 2.0);
-    service.still_serves().await;
+    service.assert_still_serves().await;
 }
 
 #[tokio::test]
@@ -79,16 +79,16 @@ async fn plaintext_of_http2_to_a_strict_port_is_not_served() {
     let mut client = Client::connect(service.sidecar.inbound()).await;
     client.send("PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0").await;
     assert!(client.rest().await.starts_with(b"HTTP/1.1 400 "));
-    service.refused("plaintext", 1.0).await;
-    service.still_serves().await;
+    service.assert_rejected("plaintext", 1.0).await;
+    service.assert_still_serves().await;
 }
 
 #[tokio::test]
 async fn tls_to_a_plaintext_port_ends_without_a_handshake() {
-    let app = App::saying("hello").await;
+    let app = App::with_body("hello").await;
     let sidecar = Sidecar::start(json!({ "service": { "address": app.endpoint() } })).await;
-    let dialer = Dialer::showing(&Authority::new("mesh").service("web"));
-    assert!(dialer.speaking("h2").connect(sidecar.inbound()).await.is_err());
+    let dialer = Dialer::with_cert(&Authority::new("mesh").service("web"));
+    assert!(dialer.with_alpn("h2").connect(sidecar.inbound()).await.is_err());
     assert_eq!(get(sidecar.inbound(), "api", "/").await.text(), "hello");
     assert_eq!(app.requests().len(), 1);
 }
@@ -96,69 +96,69 @@ async fn tls_to_a_plaintext_port_ends_without_a_handshake() {
 #[tokio::test]
 async fn tls_1_2_is_refused_unless_it_is_asked_for() {
     let service = Service::start(json!({})).await;
-    let old = Dialer::of_old(&service.authority.service("web"));
-    let alert = old.clone().speaking("http/1.1").refusal(service.sidecar.inbound()).await;
+    let tls12 = Dialer::tls12(&service.authority.service("web"));
+    let alert = tls12.clone().with_alpn("http/1.1").expect_alert(service.sidecar.inbound()).await;
     assert_eq!(alert, Alert::ProtocolVersion);
-    service.refused("protocol", 1.0).await;
-    service.still_serves().await;
+    service.assert_rejected("protocol", 1.0).await;
+    service.assert_still_serves().await;
 
     let service = Service::start(json!({ "mtls": { "min_version": "1.2" } })).await;
-    let old = Dialer::of_old(&service.authority.service("web"));
-    assert_eq!(old.http1(service.sidecar.inbound()).await.get("api", "/good").await.text(), "hello");
+    let tls12 = Dialer::tls12(&service.authority.service("web"));
+    assert_eq!(tls12.http1(service.sidecar.inbound()).await.get("api", "/good").await.text(), "hello");
     // A certificate that is rejected with TLS 1.3 is also rejected with TLS 1.2.
-    let foreign = Dialer::of_old(&Authority::new("another").service("web"));
-    assert_eq!(foreign.refusal(service.sidecar.inbound()).await, Alert::UnknownCA);
-    service.refused("unknown_issuer", 1.0).await;
-    service.still_serves().await;
+    let foreign = Dialer::tls12(&Authority::new("another").service("web"));
+    assert_eq!(foreign.expect_alert(service.sidecar.inbound()).await, Alert::UnknownCA);
+    service.assert_rejected("unknown_issuer", 1.0).await;
+    service.assert_still_serves().await;
 }
 
 #[tokio::test]
 async fn a_client_with_the_sni_of_another_service_is_refused() {
     let service = Service::start(json!({})).await;
-    let lost = service.liked.clone().asking_for("billing.mesh.local");
-    assert_eq!(lost.refusal(service.sidecar.inbound()).await, Alert::AccessDenied);
-    service.refused("server_name", 1.0).await;
+    let wrong_sni = service.valid_caller.clone().with_sni("billing.mesh.local");
+    assert_eq!(wrong_sni.expect_alert(service.sidecar.inbound()).await, Alert::AccessDenied);
+    service.assert_rejected("server_name", 1.0).await;
     for name in ["api", "api.mesh.local", "API.mesh.local"] {
-        let mut client = service.liked.clone().asking_for(name).http1(service.sidecar.inbound()).await;
+        let mut client = service.valid_caller.clone().with_sni(name).http1(service.sidecar.inbound()).await;
         assert_eq!(client.get("api", "/good").await.text(), "hello", "{name}");
     }
-    service.still_serves().await;
+    service.assert_still_serves().await;
 }
 
 #[tokio::test]
 async fn without_a_protocol_in_common_there_is_no_connection() {
     let service = Service::start(json!({})).await;
-    let lost = service.liked.clone().speaking("smtp");
-    assert_eq!(lost.refusal(service.sidecar.inbound()).await, Alert::NoApplicationProtocol);
-    service.refused("alpn", 1.0).await;
+    let wrong_alpn = service.valid_caller.clone().with_alpn("smtp");
+    assert_eq!(wrong_alpn.expect_alert(service.sidecar.inbound()).await, Alert::NoApplicationProtocol);
+    service.assert_rejected("alpn", 1.0).await;
     // Without ALPN, the protocol is HTTP/1.1.
-    let stream = service.liked.connect(service.sidecar.inbound()).await.expect("a handshake");
-    assert_eq!(Client::over(stream).get("api", "/good").await.text(), "hello");
-    service.still_serves().await;
+    let stream = service.valid_caller.connect(service.sidecar.inbound()).await.expect("a handshake");
+    assert_eq!(Client::from_stream(stream).get("api", "/good").await.text(), "hello");
+    service.assert_still_serves().await;
 }
 
 #[tokio::test]
 async fn a_client_with_the_tcp_alpn_cannot_bypass_the_http_checks() {
     let service = Service::start(json!({})).await;
-    let mut client = service.liked.bytes(service.sidecar.inbound()).await;
+    let mut client = service.valid_caller.bytes(service.sidecar.inbound()).await;
     client.send("GET /bad HTTP/1.1\r\nhost: api\r\n\r\n").await;
     assert_eq!(client.rest().await, b"");
-    service.refused("alpn", 1.0).await;
+    service.assert_rejected("alpn", 1.0).await;
     assert_eq!(service.app.accepted(), 0);
-    service.still_serves().await;
+    service.assert_still_serves().await;
 }
 
 #[tokio::test]
 async fn a_tcp_application_gets_the_raw_bytes_regardless_of_alpn() {
     let app = echo().await;
     let authority = Authority::new("mesh");
-    let folder = Folder::of(&authority, "api");
+    let folder = CertDir::for_service(&authority, "api");
     let tcp = json!({ "service": { "address": app.endpoint(), "protocol": "tcp" } });
-    let sidecar = Sidecar::start(proving("api", &folder, "strict", tcp)).await;
-    let dialer = Dialer::showing(&authority.service("web"));
+    let sidecar = Sidecar::start(mtls_config("api", &folder, "strict", tcp)).await;
+    let dialer = Dialer::with_cert(&authority.service("web"));
     for protocol in ["http/1.1", "h2", "outrigger/bytes"] {
-        let stream = dialer.clone().speaking(protocol).connect(sidecar.inbound()).await;
-        let mut client = Client::over(stream.expect("a handshake"));
+        let stream = dialer.clone().with_alpn(protocol).connect(sidecar.inbound()).await;
+        let mut client = Client::from_stream(stream.expect("a handshake"));
         client.send("\0hello").await;
         assert_eq!(client.bytes(6).await, b"\0hello", "{protocol}");
     }
@@ -177,15 +177,15 @@ async fn a_handshake_that_stalls_is_closed_in_time() {
     stalled.send(b"\x16\x03\x01\x02\x00\x01").await;
     stalled.closed().await;
     silent.closed().await;
-    service.refused("timeout", 2.0).await;
-    service.still_serves().await;
+    service.assert_rejected("timeout", 2.0).await;
+    service.assert_still_serves().await;
 }
 
 #[tokio::test]
 async fn a_flood_of_stalled_handshakes_is_bounded_and_passes() {
     let limits = json!({ "mtls": { "handshake_timeout": "500ms", "max_handshakes": 4 } });
     let service = Service::start(limits).await;
-    let mut open = service.liked.http1(service.sidecar.inbound()).await;
+    let mut open = service.valid_caller.http1(service.sidecar.inbound()).await;
     assert_eq!(open.get("api", "/good").await.text(), "hello");
     let mut flood = Vec::new();
     for _ in 0..40 {
@@ -203,13 +203,13 @@ async fn a_flood_of_stalled_handshakes_is_bounded_and_passes() {
         service.sidecar.metric(HANDSHAKES, &labels).await
     };
     eventually("all 40 handshakes are counted as timeout or overflow", async || {
-        let (late, beyond) = (count("timeout").await, count("overflow").await);
-        (late >= 4.0 && beyond >= 1.0 && late + beyond == 40.0).then_some(())
+        let (timeouts, overflows) = (count("timeout").await, count("overflow").await);
+        (timeouts >= 4.0 && overflows >= 1.0 && timeouts + overflows == 40.0).then_some(())
     })
     .await;
     // One line per reason and second, not one per connection.
     assert!(lines(&service.sidecar, "inbound TLS connection rejected").len() < 10);
-    service.still_serves().await;
+    service.assert_still_serves().await;
 }
 
 #[tokio::test]
@@ -236,7 +236,7 @@ async fn garbage_that_begins_like_tls_is_refused() {
     for (what, bytes) in cases {
         let mut client = Client::connect(service.sidecar.inbound()).await;
         client.send(&bytes).await;
-        client.finish().await;
+        client.half_close().await;
         let rest = client.rest().await;
         // No data, or an alert.
         assert!(rest.is_empty() || rest[0] == 0x15, "{what}: {rest:?}");
@@ -250,7 +250,7 @@ async fn garbage_that_begins_like_tls_is_refused() {
         })
         .await;
     }
-    service.still_serves().await;
+    service.assert_still_serves().await;
 }
 
 #[tokio::test]
@@ -258,15 +258,15 @@ async fn a_client_that_goes_away_within_the_handshake_is_counted() {
     let service = Service::start(json!({})).await;
     let mut half = Client::connect(service.sidecar.inbound()).await;
     half.send(b"\x16\x03\x01\x02\x00\x01").await;
-    half.finish().await;
+    half.half_close().await;
     half.closed().await;
-    service.refused("closed", 1.0).await;
+    service.assert_rejected("closed", 1.0).await;
     let mut gone = Client::connect(service.sidecar.inbound()).await;
     gone.send(b"\x16\x03\x01\x02\x00\x01").await;
     gone.reset();
-    service.refused("closed", 2.0).await;
+    service.assert_rejected("closed", 2.0).await;
     let unused = within("connect", tokio::net::TcpStream::connect(service.sidecar.inbound())).await;
     drop(unused);
-    service.refused("closed", 3.0).await;
-    service.still_serves().await;
+    service.assert_rejected("closed", 3.0).await;
+    service.assert_still_serves().await;
 }

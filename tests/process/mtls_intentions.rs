@@ -4,15 +4,15 @@
 use serde_json::{Value, json};
 
 use crate::{
-    mtls::{Pair, lines, proving},
+    mtls::{Pair, lines, mtls_config},
     support::{
         App, Client, Sidecar,
-        authority::{Authority, Folder},
+        authority::{Authority, CertDir},
         get,
         sidecar::with,
         tls::Dialer,
     },
-    tcp::{address, echo, line},
+    tcp::{address, echo, tcp_log_entry},
 };
 
 const DECISIONS: &str = "outrigger_authz_decisions_total";
@@ -23,46 +23,49 @@ fn rules(rules: &[(&str, &str)]) -> Value {
 }
 
 /// Returns for each caller whether the rules allow it.
-async fn let_in(mode: &str, rules: Value, callers: &[Option<&str>]) -> Vec<bool> {
-    let app = App::saying("hello").await;
+async fn allowed_callers(mode: &str, rules: Value, callers: &[Option<&str>]) -> Vec<bool> {
+    let app = App::with_body("hello").await;
     let authority = Authority::new("mesh");
-    let folder = Folder::of(&authority, "api");
-    let own = json!({ "service": { "address": app.endpoint(), "protocol": "http1" } });
-    let sidecar = Sidecar::start(with(proving("api", &folder, mode, own), rules)).await;
-    let mut answers = Vec::new();
+    let folder = CertDir::for_service(&authority, "api");
+    let overrides = json!({ "service": { "address": app.endpoint(), "protocol": "http1" } });
+    let sidecar = Sidecar::start(with(mtls_config("api", &folder, mode, overrides), rules)).await;
+    let mut results = Vec::new();
     for caller in callers {
         let answer = match caller {
             Some(name) => {
-                let dialer = Dialer::showing(&authority.service(name));
+                let dialer = Dialer::with_cert(&authority.service(name));
                 dialer.http1(sidecar.inbound()).await.get("api", "/").await
             }
             None => get(sidecar.inbound(), "api", "/").await,
         };
         assert!(matches!(answer.status, 200 | 403), "{answer:?}");
         assert_eq!(answer.flag(), if answer.status == 403 { "denied" } else { "" });
-        answers.push(answer.status == 200);
+        results.push(answer.status == 200);
     }
-    assert_eq!(app.requests().len(), answers.iter().filter(|allowed| **allowed).count());
-    answers
+    assert_eq!(app.requests().len(), results.iter().filter(|allowed| **allowed).count());
+    results
 }
 
 #[tokio::test]
 async fn a_caller_is_let_in_by_its_name() {
     let callers = [Some("web"), Some("web-2"), Some("we"), Some("WEB")];
-    assert_eq!(let_in("strict", rules(&[("web", "allow")]), &callers).await, [true, false, false, false]);
-    let whole = rules(&[("spiffe://mesh.local/service/web", "allow")]);
-    assert_eq!(let_in("strict", whole, &callers).await, [true, false, false, false]);
+    assert_eq!(
+        allowed_callers("strict", rules(&[("web", "allow")]), &callers).await,
+        [true, false, false, false]
+    );
+    let full_id = rules(&[("spiffe://mesh.local/service/web", "allow")]);
+    assert_eq!(allowed_callers("strict", full_id, &callers).await, [true, false, false, false]);
 }
 
 #[tokio::test]
 async fn prefix_and_wildcard_sources_match_named_callers_and_not_anonymous_ones() {
     let callers = [Some("batch-1"), Some("batch-"), Some("batch"), Some("web"), None];
     let prefix = rules(&[("batch-*", "allow")]);
-    assert_eq!(let_in("permissive", prefix, &callers).await, [true, true, false, false, false]);
-    let everybody = rules(&[("*", "allow")]);
-    assert_eq!(let_in("permissive", everybody, &callers).await, [true, true, true, true, false]);
-    let nobody = rules(&[("anonymous", "allow")]);
-    assert_eq!(let_in("permissive", nobody, &callers).await, [false, false, false, false, true]);
+    assert_eq!(allowed_callers("permissive", prefix, &callers).await, [true, true, false, false, false]);
+    let wildcard = rules(&[("*", "allow")]);
+    assert_eq!(allowed_callers("permissive", wildcard, &callers).await, [true, true, true, true, false]);
+    let anonymous = rules(&[("anonymous", "allow")]);
+    assert_eq!(allowed_callers("permissive", anonymous, &callers).await, [false, false, false, false, true]);
 }
 
 #[tokio::test]
@@ -72,24 +75,24 @@ async fn a_rule_that_denies_wins_over_all_that_allow() {
         rules(&[("batch-*", "deny"), ("*", "allow"), ("batch-1", "allow")]),
         rules(&[("batch-1", "allow"), ("*", "allow"), ("batch-*", "deny")]),
     ] {
-        assert_eq!(let_in("strict", order, &callers).await, [true, false, false]);
+        assert_eq!(allowed_callers("strict", order, &callers).await, [true, false, false]);
     }
 }
 
 #[tokio::test]
 async fn a_change_of_the_rules_denies_the_next_request_on_an_open_connection() {
-    let app = App::saying("hello").await;
+    let app = App::with_body("hello").await;
     let mut pair = Pair::start(&app).await;
-    let mut through = Client::connect(pair.web.outbound()).await;
-    let dialer = Dialer::showing(&pair.authority.service("batch"));
+    let mut via_sidecar = Client::connect(pair.web.outbound()).await;
+    let dialer = Dialer::with_cert(&pair.authority.service("batch"));
     let mut direct = dialer.http1(pair.api.inbound()).await;
     let direct_h2 = dialer.http2(pair.api.inbound()).await;
-    assert_eq!(through.get("api", "/").await.status, 200);
+    assert_eq!(via_sidecar.get("api", "/").await.status, 200);
     assert_eq!(direct.get("api", "/").await.status, 200);
     assert_eq!(direct_h2.get("api", "/").await.expect("an HTTP/2 response").status, 200);
     pair.api.edit(rules(&[("web", "deny"), ("batch", "deny"), ("*", "allow")]));
     assert_eq!(pair.api.reload().await.0, 200);
-    let refused = through.get("api", "/").await;
+    let refused = via_sidecar.get("api", "/").await;
     assert_eq!((refused.status, refused.flag()), (403, "denied"));
     assert_eq!(direct.get("api", "/").await.status, 403);
     assert_eq!(direct_h2.get("api", "/").await.expect("an HTTP/2 response").status, 403);
@@ -97,7 +100,7 @@ async fn a_change_of_the_rules_denies_the_next_request_on_an_open_connection() {
     // The connection between the sidecars is still open, and usable for allowed requests.
     pair.api.edit(rules(&[("*", "allow")]));
     assert_eq!(pair.api.reload().await.0, 200);
-    assert_eq!(through.get("api", "/").await.text(), "hello");
+    assert_eq!(via_sidecar.get("api", "/").await.text(), "hello");
     assert_eq!(direct.get("api", "/").await.text(), "hello");
     assert_eq!(pair.web.metric("outrigger_tls_handshakes_total", &["direction=\"outbound\""]).await, 1.0);
     let denied = ["source=\"web\"", "action=\"deny\"", "reason=\"intention\""];
@@ -106,7 +109,7 @@ async fn a_change_of_the_rules_denies_the_next_request_on_an_open_connection() {
 
 #[tokio::test]
 async fn audit_mode_denies_no_identity_and_counts_would_be_denials() {
-    let app = App::saying("hello").await;
+    let app = App::with_body("hello").await;
     let audit = with(rules(&[("web", "deny"), ("*", "allow")]), json!({ "intentions": { "mode": "audit" } }));
     let pair = Pair::start_with(&app, json!({}), audit).await;
     let mut client = Client::connect(pair.web.outbound()).await;
@@ -124,16 +127,17 @@ async fn a_tcp_caller_is_denied_before_the_application_is_dialed() {
     let app = echo().await;
     let service = json!({ "protocol": "tcp" });
     let listener = json!([{ "name": "db", "address": "127.0.0.1:0", "service": "api" }]);
-    let over = json!({ "routes": [], "services": { "api": service }, "listeners": { "tcp": listener } });
-    let own = with(json!({ "service": service }), rules(&[("batch", "allow")]));
-    let pair = Pair::start_with(&app, over, own).await;
+    let web_config =
+        json!({ "routes": [], "services": { "api": service }, "listeners": { "tcp": listener } });
+    let api_config = with(json!({ "service": service }), rules(&[("batch", "allow")]));
+    let pair = Pair::start_with(&app, web_config, api_config).await;
     let mut client = Client::connect(address(&pair.web, "db").await).await;
     client.send("x").await;
     assert_eq!(client.rest().await, b"");
-    let denied = line(&pair.api, "denied").await;
+    let denied = tcp_log_entry(&pair.api, "denied").await;
     assert_eq!((&denied["source"], &denied["bytes_in"]), (&json!("web"), &json!(0)));
     assert_eq!(app.accepted(), 0);
-    let mut batch = Dialer::showing(&pair.authority.service("batch")).bytes(pair.api.inbound()).await;
+    let mut batch = Dialer::with_cert(&pair.authority.service("batch")).bytes(pair.api.inbound()).await;
     batch.send("x").await;
     assert_eq!(batch.bytes(1).await, b"x");
 }

@@ -8,34 +8,34 @@ use http::{HeaderMap, HeaderValue};
 use serde_json::{Value, json};
 
 use crate::{
-    mtls::{Pair, bilingual, proving},
+    mtls::{Pair, dual_protocol_app, mtls_config},
     support::{
         App, Client, Sidecar,
-        app::answers,
-        authority::{Authority, Folder},
+        app::responder,
+        authority::{Authority, CertDir},
         eventually,
-        http2::{self, Answer, Http2},
+        http2::{self, Http2, Http2Response},
         ok,
         sidecar::with,
-        streams::echoing,
+        streams::echo_app,
     },
-    tcp::{address, echo, line},
+    tcp::{address, echo, tcp_log_entry},
 };
 
 const MODES: [&str; 3] = ["strict", "permissive", "disabled"];
 
 /// Protocol of a caller.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Speaks {
+enum Protocol {
     Http1,
     Http2,
     Grpc,
     Tcp,
 }
 
-const ALL: [Speaks; 4] = [Speaks::Http1, Speaks::Http2, Speaks::Grpc, Speaks::Tcp];
+const ALL: [Protocol; 4] = [Protocol::Http1, Protocol::Http2, Protocol::Grpc, Protocol::Tcp];
 
-impl Speaks {
+impl Protocol {
     /// Returns the name of a service that accepts this protocol.
     fn service(self, mode: &str) -> String {
         if self == Self::Tcp { format!("db-{mode}") } else { format!("api-{mode}") }
@@ -49,8 +49,8 @@ impl Speaks {
                 Some((status, _)) => format!("refused with {status}"),
                 None => "closed".to_owned(),
             },
-            Self::Http2 => told(call_http2(to, host, None).await),
-            Self::Grpc => told(call_http2(to, host, Some("application/grpc")).await),
+            Self::Http2 => outcome(call_http2(to, host, None).await),
+            Self::Grpc => outcome(call_http2(to, host, Some("application/grpc")).await),
             Self::Tcp => {
                 let mut client = Client::connect(to).await;
                 client.send("\0hello").await;
@@ -63,7 +63,7 @@ impl Speaks {
     }
 
     /// Returns the expected response of the application for this caller.
-    fn served(self, caller: &str) -> String {
+    fn expected_response(self, caller: &str) -> String {
         match self {
             Self::Http1 | Self::Http2 => format!("HTTP/1.1 from {caller}"),
             Self::Grpc => format!("HTTP/2.0 from {caller}, grpc-status 0"),
@@ -80,7 +80,7 @@ async fn get_or_close(to: SocketAddr, host: &str) -> Option<(u16, String)> {
 }
 
 /// Sends an HTTP/2 request, or a gRPC call with this content type; `None` if the server does not support HTTP/2.
-async fn call_http2(to: SocketAddr, host: &str, grpc: Option<&str>) -> Option<Answer> {
+async fn call_http2(to: SocketAddr, host: &str, grpc: Option<&str>) -> Option<Http2Response> {
     let mut request = http::Request::post(format!("http://{host}/shop.Cart/Get"));
     if let Some(kind) = grpc {
         request = request.header("content-type", kind).header("te", "trailers");
@@ -89,14 +89,14 @@ async fn call_http2(to: SocketAddr, host: &str, grpc: Option<&str>) -> Option<An
     let mut trailers = HeaderMap::new();
     trailers.insert("x-end", HeaderValue::from_static("yes"));
     let response = Http2::connect(to).await.try_begin(request, Some(trailers)).await?;
-    Answer::read(response).await.ok()
+    Http2Response::read(response).await.ok()
 }
 
-fn told(answer: Option<Answer>) -> String {
+fn outcome(answer: Option<Http2Response>) -> String {
     let Some(answer) = answer else { return "closed".to_owned() };
     let status = |headers: &HeaderMap| Some(headers.get("grpc-status")?.to_str().ok()?.to_owned());
-    let at_the_end = answer.trailers.as_ref().and_then(status);
-    let grpc = at_the_end.or_else(|| status(&answer.headers));
+    let in_trailers = answer.trailers.as_ref().and_then(status);
+    let grpc = in_trailers.or_else(|| status(&answer.headers));
     match (answer.status, grpc) {
         (200, Some(code)) if answer.data.is_empty() => format!("refused with gRPC {code}"),
         (200, Some(code)) => format!("{}, grpc-status {code}", String::from_utf8_lossy(&answer.data)),
@@ -106,32 +106,32 @@ fn told(answer: Option<Answer>) -> String {
 }
 
 /// Returns the expected result for a member of the mesh, or another caller, that calls a service with this mTLS mode.
-fn expected(mode: &str, mesh: bool, speaks: Speaks) -> String {
-    match (mode, mesh, speaks) {
-        ("strict" | "permissive", true, _) => speaks.served("web"),
-        ("permissive", false, _) | ("disabled", false, _) => speaks.served("nobody"),
+fn expected(mode: &str, mesh: bool, protocol: Protocol) -> String {
+    match (mode, mesh, protocol) {
+        ("strict" | "permissive", true, _) => protocol.expected_response("web"),
+        ("permissive", false, _) | ("disabled", false, _) => protocol.expected_response("nobody"),
         // The sidecar of the caller finds no endpoint with a verified identity.
-        ("disabled", true, Speaks::Http1 | Speaks::Http2) => "refused with 502".to_owned(),
-        ("disabled", true, Speaks::Grpc) => "refused with gRPC 14".to_owned(),
-        ("strict", false, Speaks::Http1) => "refused with 400".to_owned(),
-        ("strict", false, Speaks::Http2 | Speaks::Grpc | Speaks::Tcp) | ("disabled", true, Speaks::Tcp) => {
-            "closed".to_owned()
-        }
+        ("disabled", true, Protocol::Http1 | Protocol::Http2) => "refused with 502".to_owned(),
+        ("disabled", true, Protocol::Grpc) => "refused with gRPC 14".to_owned(),
+        ("strict", false, Protocol::Http1) => "refused with 400".to_owned(),
+        ("strict", false, Protocol::Http2 | Protocol::Grpc | Protocol::Tcp)
+        | ("disabled", true, Protocol::Tcp) => "closed".to_owned(),
         _ => panic!("no expected result is defined for mode {mode}"),
     }
 }
 
 /// Starts a sidecar with each mode in front of each application.
-async fn servers(authority: &Authority, http: &App, tcp: &App) -> Vec<(String, Sidecar, Folder)> {
+async fn servers(authority: &Authority, http: &App, tcp: &App) -> Vec<(String, Sidecar, CertDir)> {
     let mut servers = Vec::new();
     for mode in MODES {
-        for (speaks, app, protocol) in [(Speaks::Http1, http, "auto"), (Speaks::Tcp, tcp, "tcp")] {
-            let name = speaks.service(mode);
-            let folder = Folder::of(authority, &name);
-            let own = json!({ "service": { "address": app.endpoint(), "protocol": protocol } });
+        for (client_protocol, app, protocol) in [(Protocol::Http1, http, "auto"), (Protocol::Tcp, tcp, "tcp")]
+        {
+            let name = client_protocol.service(mode);
+            let folder = CertDir::for_service(authority, &name);
+            let overrides = json!({ "service": { "address": app.endpoint(), "protocol": protocol } });
             let config = match mode {
-                "disabled" => with(json!({ "service": { "name": name } }), own),
-                _ => proving(&name, &folder, mode, own),
+                "disabled" => with(json!({ "service": { "name": name } }), overrides),
+                _ => mtls_config(&name, &folder, mode, overrides),
             };
             servers.push((name, Sidecar::start(config).await, folder));
         }
@@ -140,7 +140,7 @@ async fn servers(authority: &Authority, http: &App, tcp: &App) -> Vec<(String, S
 }
 
 /// The sidecar of `web`, whose application reaches HTTP `servers` by name, and others with one TCP listener each.
-async fn caller(folder: &Folder, servers: &[(String, Sidecar, Folder)]) -> Sidecar {
+async fn caller(folder: &CertDir, servers: &[(String, Sidecar, CertDir)]) -> Sidecar {
     let (mut routes, mut services, mut listeners) = (Vec::new(), json!({}), Vec::new());
     for (name, sidecar, _) in servers {
         services[name] = json!({ "endpoints": [sidecar.inbound().to_string()] });
@@ -152,45 +152,46 @@ async fn caller(folder: &Folder, servers: &[(String, Sidecar, Folder)]) -> Sidec
         }
     }
     let config = json!({ "routes": routes, "services": services, "listeners": { "tcp": listeners } });
-    Sidecar::start(proving("web", folder, "strict", config)).await
+    Sidecar::start(mtls_config("web", folder, "strict", config)).await
 }
 
 #[tokio::test]
 async fn every_mode_meets_every_caller_and_protocol() {
     let authority = Authority::new("mesh");
-    let (http, tcp) = (bilingual().await, echo().await);
+    let (http, tcp) = (dual_protocol_app().await, echo().await);
     let servers = servers(&authority, &http, &tcp).await;
-    let folder = Folder::of(&authority, "web");
+    let folder = CertDir::for_service(&authority, "web");
     let web = caller(&folder, &servers).await;
-    let (mut wrong, mut cells) = (Vec::new(), 0);
+    let (mut mismatches, mut cells) = (Vec::new(), 0);
     for mode in MODES {
-        for speaks in ALL {
-            let service = speaks.service(mode);
+        for protocol in ALL {
+            let service = protocol.service(mode);
             let (_, server, _) = servers
                 .iter()
                 .find(|(name, ..)| *name == service)
                 .expect("a sidecar was started for this service");
-            let to_mesh = if speaks == Speaks::Tcp { address(&web, &service).await } else { web.outbound() };
+            let to_mesh =
+                if protocol == Protocol::Tcp { address(&web, &service).await } else { web.outbound() };
             for (mesh, to) in [(true, to_mesh), (false, server.inbound())] {
-                let (found, wanted) = (speaks.to(to, &service).await, expected(mode, mesh, speaks));
+                let (found, wanted) = (protocol.to(to, &service).await, expected(mode, mesh, protocol));
                 cells += 1;
                 if found != wanted {
-                    wrong.push(format!("{mode}, mesh: {mesh}, {speaks:?}: {found}, not {wanted}"));
+                    mismatches.push(format!("{mode}, mesh: {mesh}, {protocol:?}: {found}, not {wanted}"));
                 }
             }
         }
     }
-    assert!(wrong.is_empty(), "{wrong:#?}");
+    assert!(mismatches.is_empty(), "{mismatches:#?}");
     assert_eq!(cells, 24);
     // For TCP, the access log shows the caller.
     let (_, strict, _) =
         servers.iter().find(|(name, ..)| name == "db-strict").expect("a sidecar was started for db-strict");
-    assert_eq!(line(strict, "closed").await["source"], "web");
+    assert_eq!(tcp_log_entry(strict, "closed").await["source"], "web");
 }
 
 #[tokio::test]
 async fn http1_that_travels_over_http2_arrives_as_it_was_sent() {
-    let app = App::script(answers(|request| match request.target() {
+    let app = App::script(responder(|request| match request.target() {
         "/204" => b"HTTP/1.1 204 No Content\r\n\r\n".to_vec(),
         "/304" => b"HTTP/1.1 304 Not Modified\r\netag: \"x\"\r\n\r\n".to_vec(),
         "/head" => b"HTTP/1.1 200 OK\r\ncontent-length: 1000\r\n\r\n".to_vec(),
@@ -209,7 +210,7 @@ async fn http1_that_travels_over_http2_arrives_as_it_was_sent() {
     let mut client = Client::connect(pair.web.outbound()).await;
     assert_eq!(client.get("api", "/plain?x=1").await.text(), "hello");
     let seen = app.only_request().head;
-    assert_eq!((seen.start.as_str(), seen.field("host")), ("GET /plain?x=1 HTTP/1.1", Some("api")));
+    assert_eq!((seen.start_line.as_str(), seen.field("host")), ("GET /plain?x=1 HTTP/1.1", Some("api")));
 
     let megabyte: Vec<u8> = (0..1_000_000_u32).map(|number| (number % 251) as u8).collect();
     let head = format!("POST /echo HTTP/1.1\r\nhost: api\r\ncontent-length: {}\r\n\r\n", megabyte.len());
@@ -235,14 +236,14 @@ async fn http1_that_travels_over_http2_arrives_as_it_was_sent() {
     assert_eq!(client.get("api", "/last").await.text(), "hello");
     assert_eq!(pair.web.metric("outrigger_tls_handshakes_total", &["direction=\"outbound\""]).await, 1.0);
     for request in app.requests() {
-        assert!(request.head.start.ends_with(" HTTP/1.1"), "{:?}", request.head);
+        assert!(request.head.start_line.ends_with(" HTTP/1.1"), "{:?}", request.head);
         assert!(request.field("x-outrigger-carried").is_none(), "{:?}", request.head);
     }
 }
 
 #[tokio::test]
 async fn a_client_of_http10_is_served_through_two_sidecars() {
-    let app = App::saying("hello").await;
+    let app = App::with_body("hello").await;
     let pair = Pair::start(&app).await;
     let mut client = Client::connect(pair.web.outbound()).await;
     client.send("GET / HTTP/1.0\r\nhost: api\r\n\r\n").await;
@@ -258,7 +259,7 @@ async fn a_client_of_http10_is_served_through_two_sidecars() {
 
 #[tokio::test]
 async fn http2_and_grpc_pass_with_bodies_and_trailers_both_ways() {
-    let app = bilingual().await;
+    let app = dual_protocol_app().await;
     let pair = Pair::start_with(&app, json!({}), json!({ "service": { "protocol": "auto" } })).await;
     let client = Http2::connect(pair.web.outbound()).await;
     let request = http::Request::post("http://api/shop.Cart/Put")
@@ -268,21 +269,22 @@ async fn http2_and_grpc_pass_with_bodies_and_trailers_both_ways() {
         .expect("a request");
     let mut trailers = HeaderMap::new();
     trailers.insert("x-end", HeaderValue::from_static("yes"));
-    let answer = Answer::read(client.begin(request, Some(trailers)).await).await.expect("a gRPC response");
+    let answer =
+        Http2Response::read(client.begin(request, Some(trailers)).await).await.expect("a gRPC response");
     assert_eq!((answer.status, answer.data), (200, b"HTTP/2.0 from web".to_vec()));
     assert_eq!(answer.trailers.expect("trailers")["grpc-status"], "0");
 }
 
 #[tokio::test]
 async fn a_websocket_passes_two_sidecars_over_mtls() {
-    let app = echoing().await;
+    let app = echo_app().await;
     let pair = Pair::start(&app).await;
     let mut client = Client::connect(pair.web.outbound()).await;
     let head = "GET /chat HTTP/1.1\r\nhost: api\r\nconnection: Upgrade\r\nupgrade: websocket\r\n\
                 sec-websocket-key: dGhlIHNhbXBsZSBub25jZQ==\r\nsec-websocket-version: 13\r\n\r\n";
     client.send(head).await;
     assert_eq!(
-        client.head().await.expect("a response to the upgrade request").start,
+        client.head().await.expect("a response to the upgrade request").start_line,
         "HTTP/1.1 101 Switching Protocols"
     );
     let sent: Vec<u8> = (0..1_000_000_u32).map(|number| (number % 249) as u8).collect();
@@ -291,16 +293,17 @@ async fn a_websocket_passes_two_sidecars_over_mtls() {
         assert!(client.bytes(part.len()).await == part);
     }
     assert_eq!(app.only_request().field("x-outrigger-source"), Some("web"));
-    client.finish().await;
+    client.half_close().await;
     client.closed().await;
 }
 
 /// The services `web` and `api`; `api` is a TCP service, which `web` reaches through the listener `db`.
-async fn bytes_pair(app: &App) -> (Pair, SocketAddr) {
+async fn tcp_pair(app: &App) -> (Pair, SocketAddr) {
     let service = json!({ "protocol": "tcp" });
     let listener = json!([{ "name": "db", "address": "127.0.0.1:0", "service": "api" }]);
-    let over = json!({ "routes": [], "services": { "api": service }, "listeners": { "tcp": listener } });
-    let pair = Pair::start_with(app, over, json!({ "service": service })).await;
+    let web_config =
+        json!({ "routes": [], "services": { "api": service }, "listeners": { "tcp": listener } });
+    let pair = Pair::start_with(app, web_config, json!({ "service": service })).await;
     let to = address(&pair.web, "db").await;
     (pair, to)
 }
@@ -308,7 +311,7 @@ async fn bytes_pair(app: &App) -> (Pair, SocketAddr) {
 #[tokio::test]
 async fn bytes_pass_two_sidecars_both_ways_and_are_flushed() {
     let app = echo().await;
-    let (pair, to) = bytes_pair(&app).await;
+    let (pair, to) = tcp_pair(&app).await;
     let mut client = Client::connect(to).await;
     // A single byte is forwarded immediately.
     client.send("x").await;
@@ -318,26 +321,26 @@ async fn bytes_pass_two_sidecars_both_ways_and_are_flushed() {
         client.send(part).await;
         assert!(client.bytes(part.len()).await == part);
     }
-    client.finish().await;
+    client.half_close().await;
     client.closed().await;
     for sidecar in [&pair.web, &pair.api] {
-        let line = line(sidecar, "closed").await;
+        let line = tcp_log_entry(sidecar, "closed").await;
         assert_eq!((&line["bytes_in"], &line["bytes_out"]), (&json!(1_000_001), &json!(1_000_001)));
     }
-    assert_eq!(line(&pair.api, "closed").await["source"], "web");
+    assert_eq!(tcp_log_entry(&pair.api, "closed").await["source"], "web");
 }
 
 #[tokio::test]
 async fn a_half_close_leaves_the_other_direction_open_through_two_sidecars() {
     let app = App::script(|mut connection| async move {
-        let question = connection.wire.rest().await;
-        connection.send(vec![b'y'; question.len()]).await;
+        let received = connection.wire.rest().await;
+        connection.send(vec![b'y'; received.len()]).await;
     })
     .await;
-    let (_pair, to) = bytes_pair(&app).await;
+    let (_pair, to) = tcp_pair(&app).await;
     let mut client = Client::connect(to).await;
     client.send(vec![b'x'; 1_000_000]).await;
-    client.finish().await;
+    client.half_close().await;
     assert!(client.rest().await == vec![b'y'; 1_000_000]);
 }
 
@@ -348,13 +351,13 @@ async fn a_tcp_service_may_send_first_through_two_sidecars() {
         connection.until_closed().await;
     })
     .await;
-    let (_pair, to) = bytes_pair(&app).await;
+    let (_pair, to) = tcp_pair(&app).await;
     let mut client = Client::connect(to).await;
     assert_eq!(client.bytes(11).await, b"220 ready\r\n");
 }
 
 /// Configuration of a health check of `api` by `web`.
-fn checked(kind: Value) -> Value {
+fn health_check_config(kind: Value) -> Value {
     let check = with(
         json!({ "interval": "100ms", "timeout": "90ms", "healthy_threshold": 1, "unhealthy_threshold": 1 }),
         kind,
@@ -362,7 +365,7 @@ fn checked(kind: Value) -> Value {
     json!({ "services": { "api": { "health_check": check } } })
 }
 
-async fn state(pair: &Pair, wanted: &str) {
+async fn wait_for_state(pair: &Pair, wanted: &str) {
     let endpoint = pair.api.inbound().to_string();
     eventually(&format!("the endpoint is {wanted}"), async || {
         (pair.web.endpoint_state(&endpoint).await.as_deref() == Some(wanted)).then_some(())
@@ -372,38 +375,41 @@ async fn state(pair: &Pair, wanted: &str) {
 
 #[tokio::test]
 async fn http_health_checks_use_mtls() {
-    let app = App::script(answers(|request| match request.target() {
+    let app = App::script(responder(|request| match request.target() {
         "/healthz" => b"HTTP/1.1 503 Down\r\ncontent-length: 0\r\n\r\n".to_vec(),
         _ => ok("hello"),
     }))
     .await;
-    let pair = Pair::start_with(&app, checked(json!({ "path": "/healthz" })), json!({})).await;
+    let pair = Pair::start_with(&app, health_check_config(json!({ "path": "/healthz" })), json!({})).await;
     // Earlier checks may have timed out.
     eventually("a health check reaches the application", async || (!app.requests().is_empty()).then_some(()))
         .await;
-    state(&pair, "unhealthy").await;
+    wait_for_state(&pair, "unhealthy").await;
     assert_eq!(app.requests()[0].field("x-outrigger-source"), Some("web"));
-    let app = App::saying("hello").await;
-    let pair = Pair::start_with(&app, checked(json!({ "path": "/healthz" })), json!({})).await;
+    let app = App::with_body("hello").await;
+    let pair = Pair::start_with(&app, health_check_config(json!({ "path": "/healthz" })), json!({})).await;
     eventually("the application receives at least two health checks", async || {
         (app.requests().len() > 1).then_some(())
     })
     .await;
-    state(&pair, "healthy").await;
+    wait_for_state(&pair, "healthy").await;
 }
 
 #[tokio::test]
 async fn tcp_and_grpc_health_checks_use_mtls() {
     let tcp = echo().await;
-    let over = with(checked(json!({ "tcp": true })), json!({ "services": { "api": { "protocol": "tcp" } } }));
-    let over = with(
-        over,
+    let web_config = with(
+        health_check_config(json!({ "tcp": true })),
+        json!({ "services": { "api": { "protocol": "tcp" } } }),
+    );
+    let web_config = with(
+        web_config,
         json!({ "routes": [], "listeners": { "tcp": [
         { "name": "db", "address": "127.0.0.1:0", "service": "api" },
     ] } }),
     );
-    let pair = Pair::start_with(&tcp, over, json!({ "service": { "protocol": "tcp" } })).await;
-    state(&pair, "healthy").await;
+    let pair = Pair::start_with(&tcp, web_config, json!({ "service": { "protocol": "tcp" } })).await;
+    wait_for_state(&pair, "healthy").await;
     // Each health check makes a new handshake, and all succeed.
     let inbound = ["direction=\"inbound\""];
     pair.api.until_metric("outrigger_tls_handshakes_total", &inbound, 3.0).await;
@@ -412,24 +418,28 @@ async fn tcp_and_grpc_health_checks_use_mtls() {
         assert_eq!(pair.api.metric("outrigger_tls_handshakes_total", &[&result]).await, 0.0, "{failure}");
     }
 
-    let serving =
-        App::script(|connection| http2::serve_all(connection, h2::server::Builder::new(), answer_check))
-            .await;
+    let serving = App::script(|connection| {
+        http2::serve_all(connection, h2::server::Builder::new(), serve_health_check)
+    })
+    .await;
     let grpc = json!({ "service": { "protocol": "http2" } });
-    let over = checked(json!({ "grpc": {} }));
-    let pair = Pair::start_with(&serving, over.clone(), grpc.clone()).await;
+    let web_config = health_check_config(json!({ "grpc": {} }));
+    let pair = Pair::start_with(&serving, web_config.clone(), grpc.clone()).await;
     eventually("the application accepts a gRPC health check connection", async || {
         (serving.accepted() > 0).then_some(())
     })
     .await;
-    state(&pair, "healthy").await;
+    wait_for_state(&pair, "healthy").await;
     let silent = App::script(|mut connection| async move { connection.until_closed().await }).await;
-    let pair = Pair::start_with(&silent, over, grpc).await;
-    state(&pair, "unhealthy").await;
+    let pair = Pair::start_with(&silent, web_config, grpc).await;
+    wait_for_state(&pair, "unhealthy").await;
 }
 
 /// Responds with `SERVING` (grpc.health.v1).
-async fn answer_check(request: http::Request<h2::RecvStream>, mut respond: h2::server::SendResponse<Bytes>) {
+async fn serve_health_check(
+    request: http::Request<h2::RecvStream>,
+    mut respond: h2::server::SendResponse<Bytes>,
+) {
     let is_sidecar = request.headers().get("x-outrigger-source").is_some_and(|source| source == "web");
     let head = http::Response::builder().header("content-type", "application/grpc").body(());
     let Ok(mut stream) = respond.send_response(head.expect("a head"), false) else { return };

@@ -9,7 +9,7 @@ use crate::support::{
 
 #[tokio::test]
 async fn a_request_is_counted_with_its_labels_and_logged_with_its_timings() {
-    let app = App::saying("hello").await;
+    let app = App::with_body("hello").await;
     let sidecar = Sidecar::start(api(&[app.endpoint()])).await;
     assert_eq!(
         send(sidecar.outbound(), "POST /seen HTTP/1.1\r\nhost: h\r\ncontent-length: 3\r\n\r\nabc")
@@ -57,7 +57,7 @@ async fn a_request_is_counted_with_its_labels_and_logged_with_its_timings() {
 
 #[tokio::test]
 async fn gauges_of_connections_go_up_and_down() {
-    let app = App::saying("hello").await;
+    let app = App::with_body("hello").await;
     let sidecar = Sidecar::start(api(&[app.endpoint()])).await;
     let mut client = Client::connect(sidecar.outbound()).await;
     assert_eq!(client.get("h", "/").await.status, 200);
@@ -73,21 +73,21 @@ async fn gauges_of_connections_go_up_and_down() {
 
 #[tokio::test]
 async fn a_request_id_is_kept_or_made_and_reaches_the_application() {
-    let app = App::saying("hello").await;
+    let app = App::with_body("hello").await;
     let sidecar = Sidecar::start(api(&[app.endpoint()])).await;
     send(sidecar.outbound(), "GET /kept HTTP/1.1\r\nhost: h\r\nx-request-id: mine-1\r\n\r\n").await;
     get(sidecar.outbound(), "h", "/made").await;
     let seen = app.requests();
     assert_eq!(seen[0].field("x-request-id"), Some("mine-1"));
     assert_eq!(sidecar.logged("/kept").await["request_id"], "mine-1");
-    let made = seen[1].field("x-request-id").expect("the sidecar must generate an x-request-id");
-    assert_eq!(made.len(), 36);
-    assert_eq!(sidecar.logged("/made").await["request_id"], made);
+    let generated = seen[1].field("x-request-id").expect("the sidecar must generate an x-request-id");
+    assert_eq!(generated.len(), 36);
+    assert_eq!(sidecar.logged("/made").await["request_id"], generated);
 }
 
 #[tokio::test]
 async fn the_trace_context_is_propagated_through_the_sidecar() {
-    let app = App::saying("hello").await;
+    let app = App::with_body("hello").await;
     let sidecar = Sidecar::start(api(&[app.endpoint()])).await;
     let trace = "4bf92f3577b34da6a3ce929d0e0e4736";
     send(
@@ -103,24 +103,28 @@ async fn the_trace_context_is_propagated_through_the_sidecar() {
 
 #[tokio::test]
 async fn the_level_of_the_log_changes_while_it_runs() {
-    let nobody = crate::support::sidecar::free_address().to_string();
-    let config = with(api(&[nobody]), json!({ "telemetry": { "log": { "level": "error" } } }));
+    let dead_endpoint = crate::support::sidecar::free_address().to_string();
+    let config = with(api(&[dead_endpoint]), json!({ "telemetry": { "log": { "level": "error" } } }));
     let sidecar = Sidecar::start(config).await;
     // Failed requests are logged at level debug.
     assert_eq!(get(sidecar.outbound(), "h", "/").await.status, 502);
     assert!(!sidecar.log().contains("request failed"));
-    let changed =
-        sidecar.ask("PUT", "/v1/log", "{\"level\": \"debug\"}").await.expect("an admin API response");
+    let changed = sidecar
+        .admin_request("PUT", "/v1/log", "{\"level\": \"debug\"}")
+        .await
+        .expect("an admin API response");
     assert_eq!(changed.status, 200);
-    let level = sidecar.document("/v1/log").await;
+    let level = sidecar.admin_json("/v1/log").await;
     assert!(level["level"].to_string().contains("debug"), "{level}");
     eventually("a failed request is logged at debug level", async || {
         get(sidecar.outbound(), "h", "/").await;
         sidecar.log().contains("request failed").then_some(())
     })
     .await;
-    let refused =
-        sidecar.ask("PUT", "/v1/log", "{\"level\": \"nonsense=;\"}").await.expect("an admin API response");
+    let refused = sidecar
+        .admin_request("PUT", "/v1/log", "{\"level\": \"nonsense=;\"}")
+        .await
+        .expect("an admin API response");
     assert!(refused.status >= 400, "{refused:?}");
 }
 
@@ -129,10 +133,10 @@ async fn secrets_of_the_configuration_are_not_shown() {
     let directory = crate::support::sidecar::Directory::new();
     let secret = directory.0.join("secret");
     std::fs::write(&secret, "hunter2-hunter2\n").expect("the secret file can be written");
-    let app = App::saying("hello").await;
-    let taken = format!("${{file:{}}}", secret.display());
-    let edits = json!({ "request": { "set": { "x-key": taken } } });
-    let with_key = json!({ "headers": [{ "name": "x-other-key", "exact": taken }] });
+    let app = App::with_body("hello").await;
+    let secret_ref = format!("${{file:{}}}", secret.display());
+    let edits = json!({ "request": { "set": { "x-key": secret_ref } } });
+    let with_key = json!({ "headers": [{ "name": "x-other-key", "exact": secret_ref }] });
     let config = with(
         api(&[app.endpoint()]),
         json!({ "routes": [
@@ -147,19 +151,19 @@ async fn secrets_of_the_configuration_are_not_shown() {
         Some("hunter2-hunter2"),
         "the application must receive the secret in x-key"
     );
-    let shown = sidecar.admin_get("/v1/config").await.text();
-    assert!(!shown.contains("hunter2") && shown.contains("x-key"), "{shown}");
-    let shown = sidecar.admin_get("/v1/routes").await.text();
-    assert!(!shown.contains("hunter2") && shown.contains("\"keyed\""), "{shown}");
+    let body = sidecar.admin_get("/v1/config").await.text();
+    assert!(!body.contains("hunter2") && body.contains("x-key"), "{body}");
+    let body = sidecar.admin_get("/v1/routes").await.text();
+    assert!(!body.contains("hunter2") && body.contains("\"keyed\""), "{body}");
 }
 
 #[tokio::test]
 async fn services_and_routes_are_listed_with_their_state() {
-    let app = App::saying("hello").await;
+    let app = App::with_body("hello").await;
     let sidecar = Sidecar::start(api(&[app.endpoint()])).await;
     get(sidecar.outbound(), "h", "/").await;
     assert_eq!(sidecar.endpoint_state(&app.endpoint()).await.as_deref(), Some("healthy"));
-    let routes = sidecar.document("/v1/routes").await;
+    let routes = sidecar.admin_json("/v1/routes").await;
     assert_eq!((&routes["items"][0]["name"], &routes["items"][0]["hits"]), (&json!("all"), &json!(1)));
     let status = sidecar.status().await;
     assert_eq!((&status["state"], &status["service"]), (&json!("ready"), &json!("tested")));
@@ -180,7 +184,7 @@ async fn the_metrics_listener_serves_metrics_and_readiness_but_not_the_admin_api
 
 #[tokio::test]
 async fn the_access_log_is_opened_anew_on_sigusr1() {
-    let app = App::saying("hello").await;
+    let app = App::with_body("hello").await;
     let directory = crate::support::sidecar::Directory::new();
     let path = directory.0.join("access.log");
     let log = json!({ "telemetry": { "access_log": { "path": path, "only": "all" } } });

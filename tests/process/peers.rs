@@ -17,66 +17,66 @@ use crate::{
         ok, send,
         sidecar::{api, with},
         streams::{Tunnel, websocket},
-        wire::{Extent, Head, Wire},
+        wire::{Framing, Head, Wire},
         within,
     },
 };
 
 /// A single sidecar in front of `app`, and two with mutual TLS between them.
-struct Both {
-    alone: Sidecar,
+struct Topologies {
+    single: Sidecar,
     pair: Pair,
 }
 
-impl Both {
-    async fn before(app: &App) -> Self {
-        Self { alone: Sidecar::start(api(&[app.endpoint()])).await, pair: Pair::start(app).await }
+impl Topologies {
+    async fn start(app: &App) -> Self {
+        Self { single: Sidecar::start(api(&[app.endpoint()])).await, pair: Pair::start(app).await }
     }
 
     fn outbound(&self) -> [std::net::SocketAddr; 2] {
-        [self.alone.outbound(), self.pair.web.outbound()]
+        [self.single.outbound(), self.pair.web.outbound()]
     }
 }
 
 #[tokio::test]
 async fn queries_arrive_as_browsers_and_programs_write_them() {
-    let app = App::answering(|request| ok(request.target())).await;
-    let both = Both::before(&app).await;
-    for outbound in both.outbound() {
+    let app = App::responding(|request| ok(request.target())).await;
+    let topologies = Topologies::start(&app).await;
+    for outbound in topologies.outbound() {
         let http2 = Http2::connect(outbound).await;
         for target in ["/?filter={\"a\":1}", "/?discount=50%", "/?a|b^c`d\\e", "/a;v=1//b%2Fc?", "/?x=%00"] {
-            let arrives = target.replace('"', "%22");
-            assert_eq!(get(outbound, "h", target).await.text(), arrives);
-            if arrives == target {
+            let expected = target.replace('"', "%22");
+            assert_eq!(get(outbound, "h", target).await.text(), expected);
+            if expected == target {
                 let answer = http2.get("h", target).await.expect("an HTTP/2 response");
                 assert_eq!(String::from_utf8_lossy(&answer.data), target);
             }
         }
-        let typed = "GET /gr\u{fc}n?q=\u{e9} HTTP/1.1\r\nhost: h\r\n\r\n";
-        assert_eq!(send(outbound, typed).await.text(), "/gr%C3%BCn?q=%C3%A9");
-        let rootless = "GET http://h?x=1 HTTP/1.1\r\nhost: h\r\n\r\n";
-        assert_eq!(send(outbound, rootless).await.text(), "/?x=1");
-        let later = "GET /later HTTP/1.2\r\nhost: h\r\n\r\n";
-        assert_eq!(send(outbound, later).await.text(), "/later");
+        let non_ascii = "GET /gr\u{fc}n?q=\u{e9} HTTP/1.1\r\nhost: h\r\n\r\n";
+        assert_eq!(send(outbound, non_ascii).await.text(), "/gr%C3%BCn?q=%C3%A9");
+        let empty_path = "GET http://h?x=1 HTTP/1.1\r\nhost: h\r\n\r\n";
+        assert_eq!(send(outbound, empty_path).await.text(), "/?x=1");
+        let http12 = "GET /later HTTP/1.2\r\nhost: h\r\n\r\n";
+        assert_eq!(send(outbound, http12).await.text(), "/later");
     }
 }
 
 #[tokio::test]
 async fn uncommon_request_targets_and_versions_are_normalized() {
-    let app = App::answering(|request| ok(&request.head.start)).await;
+    let app = App::responding(|request| ok(&request.head.start_line)).await;
     let sidecar = Sidecar::start(api(&[app.endpoint()])).await;
-    let mut heard = Vec::new();
+    let mut request_lines = Vec::new();
     for line in ["GET http://h?x=1 HTTP/1.1", "OPTIONS http://h HTTP/1.1", "GET / HTTP/1.2"] {
-        heard.push(send(sidecar.outbound(), format!("{line}\r\nhost: h\r\n\r\n")).await.text());
+        request_lines.push(send(sidecar.outbound(), format!("{line}\r\nhost: h\r\n\r\n")).await.text());
     }
-    assert_eq!(heard, ["GET /?x=1 HTTP/1.1", "OPTIONS * HTTP/1.1", "GET / HTTP/1.1"]);
+    assert_eq!(request_lines, ["GET /?x=1 HTTP/1.1", "OPTIONS * HTTP/1.1", "GET / HTTP/1.1"]);
     let unknown = "POST / HTTP/1.1\r\nhost: h\r\ntransfer-encoding: gzip, chunked\r\n\r\n";
     assert_eq!(send(sidecar.outbound(), unknown).await.status, 501);
 }
 
 #[tokio::test]
 async fn an_h2c_upgrade_is_answered_in_http1_and_not_forwarded() {
-    let app = App::answering(|request| {
+    let app = App::responding(|request| {
         ok(if request.field("upgrade").or_else(|| request.field("http2-settings")).is_some() {
             "offered"
         } else {
@@ -84,8 +84,8 @@ async fn an_h2c_upgrade_is_answered_in_http1_and_not_forwarded() {
         })
     })
     .await;
-    let both = Both::before(&app).await;
-    for outbound in both.outbound() {
+    let topologies = Topologies::start(&app).await;
+    for outbound in topologies.outbound() {
         let mut client = Client::connect(outbound).await;
         // The first request of Java's HTTP client; the next one uses the same connection.
         let offer = "connection: Upgrade, HTTP2-Settings\r\nupgrade: h2c\r\nhttp2-settings: AAEAAEAAAAIAAAABAAMAAABk\r\n";
@@ -98,7 +98,7 @@ async fn an_h2c_upgrade_is_answered_in_http1_and_not_forwarded() {
 
 #[tokio::test]
 async fn request_heads_that_need_escaping_may_be_fragmented_and_pipelined() {
-    let app = App::answering(|request| ok(request.target())).await;
+    let app = App::responding(|request| ok(request.target())).await;
     let sidecar = Sidecar::start(api(&[app.endpoint()])).await;
     let mut client = Client::connect(sidecar.outbound()).await;
     let request = |number: u8| format!("GET /?\"{number}\" HTTP/1.1\r\nhost: h\r\n\r\n");
@@ -120,10 +120,10 @@ async fn an_answer_before_the_end_of_the_request_reaches_the_client() {
         connection.send("HTTP/1.1 501 Unsupported\r\ncontent-length: 2\r\nconnection: close\r\n\r\nno").await;
     })
     .await;
-    let both = Both::before(&app).await;
+    let topologies = Topologies::start(&app).await;
     let request =
         format!("POST / HTTP/1.1\r\nhost: h\r\ncontent-length: 1000000\r\n\r\n{}", "x".repeat(1_000_000));
-    for outbound in both.outbound() {
+    for outbound in topologies.outbound() {
         for _ in 0..20 {
             let answer = send(outbound, &request).await;
             assert_eq!((answer.status, answer.text().as_str()), (501, "no"));
@@ -138,8 +138,8 @@ async fn a_client_of_http2_is_not_stopped_while_it_reads_an_early_answer() {
         connection.send("HTTP/1.1 413 Too much\r\ncontent-length: 2\r\nconnection: close\r\n\r\nno").await;
     })
     .await;
-    let both = Both::before(&app).await;
-    for outbound in both.outbound() {
+    let topologies = Topologies::start(&app).await;
+    for outbound in topologies.outbound() {
         let mut client = Frames::connect(outbound, &[]).await;
         for stream in [1, 3] {
             client.send(frames::post(stream, "/")).await;
@@ -163,8 +163,8 @@ async fn a_client_may_half_close_after_its_last_request() {
         connection.send(ok(&"well".repeat(1_000_000))).await;
     })
     .await;
-    let both = Both::before(&app).await;
-    for outbound in both.outbound() {
+    let topologies = Topologies::start(&app).await;
+    for outbound in topologies.outbound() {
         for request in [
             "GET / HTTP/1.0\r\n\r\n",
             "GET / HTTP/1.1\r\nhost: h\r\nconnection: close\r\n\r\n",
@@ -179,22 +179,22 @@ async fn a_client_may_half_close_after_its_last_request() {
             tokio::time::sleep(Duration::from_millis(300)).await;
             let mut wire = Wire::new(stream);
             let head = within("the response headers", wire.head()).await.expect("a head");
-            assert!(head.start.contains("200"), "{}", head.start);
-            assert_eq!(wire.body(Extent::ToTheClose).await.data.len(), 4_000_000);
+            assert!(head.start_line.contains("200"), "{}", head.start_line);
+            assert_eq!(wire.body(Framing::UntilClose).await.data.len(), 4_000_000);
         }
     }
 }
 
 #[tokio::test]
 async fn response_heads_with_obsolete_syntax_are_accepted() {
-    let app = App::answering(|_| {
+    let app = App::responding(|_| {
         b"HTTP/1.1 299 Fine enough\r\nX-Space : 1\r\nX-Folded: a\r\n  b\r\ncontent-length: 0\r\n\r\n".to_vec()
     })
     .await;
-    let both = Both::before(&app).await;
-    for (outbound, status) in both.outbound().into_iter().zip(["299 Fine enough", "299 "]) {
+    let topologies = Topologies::start(&app).await;
+    for (outbound, status) in topologies.outbound().into_iter().zip(["299 Fine enough", "299 "]) {
         let answer = get(outbound, "h", "/").await;
-        assert_eq!(answer.head.start, format!("HTTP/1.1 {status}"));
+        assert_eq!(answer.head.start_line, format!("HTTP/1.1 {status}"));
         assert_eq!(answer.field("x-space"), Some("1"));
         let folded = answer.field("x-folded").unwrap_or_default();
         assert_eq!(folded.split_whitespace().collect::<Vec<_>>(), ["a", "b"]);
@@ -203,17 +203,17 @@ async fn response_heads_with_obsolete_syntax_are_accepted() {
 
 #[tokio::test]
 async fn a_custom_status_code_gets_no_invented_reason_phrase() {
-    let app = App::answering(|_| b"HTTP/1.1 299 Fine enough\r\ncontent-length: 0\r\n\r\n".to_vec()).await;
-    let both = Both::before(&app).await;
-    let [alone, pair] = both.outbound();
-    assert_eq!(get(alone, "h", "/").await.head.start, "HTTP/1.1 299 Fine enough");
+    let app = App::responding(|_| b"HTTP/1.1 299 Fine enough\r\ncontent-length: 0\r\n\r\n".to_vec()).await;
+    let topologies = Topologies::start(&app).await;
+    let [single, pair] = topologies.outbound();
+    assert_eq!(get(single, "h", "/").await.head.start_line, "HTTP/1.1 299 Fine enough");
     // HTTP/2 between the sidecars has no reason phrases.
-    assert_eq!(get(pair, "h", "/").await.head.start, "HTTP/1.1 299 ");
+    assert_eq!(get(pair, "h", "/").await.head.start_line, "HTTP/1.1 299 ");
 }
 
 #[tokio::test]
 async fn proxy_authorization_is_not_forwarded() {
-    let app = App::answering(|request| ok(request.field("proxy-authorization").unwrap_or("none"))).await;
+    let app = App::responding(|request| ok(request.field("proxy-authorization").unwrap_or("none"))).await;
     let sidecar = Sidecar::start(api(&[app.endpoint()])).await;
     let request = "GET / HTTP/1.1\r\nhost: h\r\nproxy-authorization: Basic c2VjcmV0\r\n\r\n";
     assert_eq!(send(sidecar.outbound(), request).await.text(), "none");
@@ -236,8 +236,8 @@ async fn authenticating() -> App {
 #[tokio::test]
 async fn an_idle_connection_pinned_to_a_client_frees_its_slot_for_others() {
     let app = authenticating().await;
-    let one = json!({ "workers": 1, "services": { "api": { "limits": { "max_connections": 1 } } } });
-    let sidecar = Sidecar::start(with(api(&[app.endpoint()]), one)).await;
+    let limits = json!({ "workers": 1, "services": { "api": { "limits": { "max_connections": 1 } } } });
+    let sidecar = Sidecar::start(with(api(&[app.endpoint()]), limits)).await;
     let mut alice = Client::connect(sidecar.outbound()).await;
     alice.send("GET / HTTP/1.1\r\nhost: h\r\nauthorization: NTLM alice\r\n\r\n").await;
     assert_eq!(alice.response().await.text(), "alice");
@@ -247,8 +247,8 @@ async fn an_idle_connection_pinned_to_a_client_frees_its_slot_for_others() {
 #[tokio::test]
 async fn a_connection_that_was_authenticated_serves_its_client_alone() {
     let app = authenticating().await;
-    let both = Both::before(&app).await;
-    for (outbound, again) in both.outbound().into_iter().zip(["alice", "nobody"]) {
+    let topologies = Topologies::start(&app).await;
+    for (outbound, next_user) in topologies.outbound().into_iter().zip(["alice", "nobody"]) {
         let mut alice = Client::connect(outbound).await;
         alice.send("GET / HTTP/1.1\r\nhost: h\r\nauthorization: NTLM alice\r\n\r\n").await;
         assert_eq!(alice.response().await.text(), "alice");
@@ -256,15 +256,15 @@ async fn a_connection_that_was_authenticated_serves_its_client_alone() {
             assert_eq!(get(outbound, "h", "/").await.text(), "nobody");
         }
         // Two sidecars share their connections among all clients, so the application must authenticate each request.
-        assert_eq!(alice.get("h", "/").await.text(), again);
+        assert_eq!(alice.get("h", "/").await.text(), next_user);
     }
 }
 
 #[tokio::test]
 async fn names_of_fields_are_spelled_as_old_programs_expect_them() {
-    const ANSWER: &str =
+    const RESPONSE: &str =
         "HTTP/1.1 200 OK\r\ncontent-length: 2\r\nWWW-Authenticate: Basic\r\neTag: 1\r\n\r\nok";
-    let spelled = |head: &Head, name: &str| {
+    let header_name = |head: &Head, name: &str| {
         head.names
             .iter()
             .find(|known| known.eq_ignore_ascii_case(name))
@@ -276,9 +276,10 @@ async fn names_of_fields_are_spelled_as_old_programs_expect_them() {
         (Some("preserve"), ["SOAPAction", "x-API-key", "eTag", "WWW-Authenticate"]),
         (Some("lower"), ["soapaction", "x-api-key", "etag", "www-authenticate"]),
     ] {
-        let app = App::answering(|_| ANSWER.into()).await;
-        let said = case.map_or_else(|| json!({}), |case| json!({ "listeners": { "header_case": case } }));
-        let sidecar = Sidecar::start(with(api(&[app.endpoint()]), said)).await;
+        let app = App::responding(|_| RESPONSE.into()).await;
+        let overrides =
+            case.map_or_else(|| json!({}), |case| json!({ "listeners": { "header_case": case } }));
+        let sidecar = Sidecar::start(with(api(&[app.endpoint()]), overrides)).await;
         let mut client = Client::connect(sidecar.outbound()).await;
         // Twice, because the second response uses an existing connection.
         for _ in 0..2 {
@@ -287,10 +288,10 @@ async fn names_of_fields_are_spelled_as_old_programs_expect_them() {
             let requests = app.requests();
             let request = &requests.last().expect("a request").head;
             let seen = [
-                spelled(request, "soapaction"),
-                spelled(request, "x-api-key"),
-                spelled(&answer.head, "etag"),
-                spelled(&answer.head, "www-authenticate"),
+                header_name(request, "soapaction"),
+                header_name(request, "x-api-key"),
+                header_name(&answer.head, "etag"),
+                header_name(&answer.head, "www-authenticate"),
             ];
             assert_eq!(seen, names, "{case:?}");
         }
@@ -302,7 +303,7 @@ async fn a_grpc_call_to_an_application_of_http1_says_so_and_does_the_application
     let app = App::script(|mut connection: Connection| async move {
         // The response of Node and nginx to the HTTP/2 preface.
         let Some(request) = connection.head().await else { return };
-        let answer = if request.head.start.starts_with("PRI") {
+        let answer = if request.head.start_line.starts_with("PRI") {
             "HTTP/1.1 400 Bad Request\r\n\r\n".into()
         } else {
             ok("well")
@@ -345,14 +346,14 @@ async fn after_a_request_that_timed_out_the_next_one_of_its_client_is_answered()
 }
 
 /// A sidecar whose route matches no endpoint of its service.
-async fn before_nobody() -> Sidecar {
-    let nobody = json!({ "routes": [{ "service": "api", "subset": { "version": "gone" } }] });
-    Sidecar::start(with(api(&["127.0.0.1:9".to_owned()]), nobody)).await
+async fn without_endpoints() -> Sidecar {
+    let empty_subset = json!({ "routes": [{ "service": "api", "subset": { "version": "gone" } }] });
+    Sidecar::start(with(api(&["127.0.0.1:9".to_owned()]), empty_subset)).await
 }
 
 #[tokio::test]
 async fn a_grpc_call_to_an_unreachable_service_gets_unavailable_with_a_message() {
-    let sidecar = before_nobody().await;
+    let sidecar = without_endpoints().await;
     let call = "POST /shop.Cart/Get HTTP/1.1\r\nhost: h\r\ncontent-type: application/grpc\r\ncontent-length: 0\r\n\r\n";
     let answer = send(sidecar.outbound(), call).await;
     assert_eq!((answer.status, answer.field("grpc-status")), (200, Some("14")));
@@ -361,7 +362,7 @@ async fn a_grpc_call_to_an_unreachable_service_gets_unavailable_with_a_message()
 
 #[tokio::test]
 async fn a_websocket_to_an_unreachable_service_gets_503() {
-    let sidecar = before_nobody().await;
+    let sidecar = without_endpoints().await;
     let handshake = "GET /chat HTTP/1.1\r\nhost: h\r\nconnection: Upgrade\r\nupgrade: websocket\r\n\
                      sec-websocket-key: dGhlIHNhbXBsZSBub25jZQ==\r\nsec-websocket-version: 13\r\n\r\n";
     assert_eq!(send(sidecar.outbound(), handshake).await.status, 503);

@@ -32,9 +32,9 @@ use crate::{
 };
 
 /// A body with the frames of a channel; ends when the channel closes.
-struct Sent(mpsc::Receiver<Frame<Bytes>>);
+struct ChannelBody(mpsc::Receiver<Frame<Bytes>>);
 
-impl Body for Sent {
+impl Body for ChannelBody {
     type Data = Bytes;
     type Error = Infallible;
 
@@ -50,17 +50,17 @@ impl Body for Sent {
     }
 }
 
-fn body() -> (mpsc::Sender<Frame<Bytes>>, Sent) {
+fn body() -> (mpsc::Sender<Frame<Bytes>>, ChannelBody) {
     let (frames, sent) = mpsc::channel(64);
-    (frames, Sent(sent))
+    (frames, ChannelBody(sent))
 }
 
-fn sum() -> HeaderMap {
+fn sum_trailer() -> HeaderMap {
     HeaderMap::from_iter([(header::HeaderName::from_static("x-sum"), HeaderValue::from_static("7"))])
 }
 
 /// Echoes the body, followed by trailers; `/events` never ends, and `/chat` is a WebSocket.
-async fn answer(mut request: Request<Incoming>) -> Result<Response<Sent>, Infallible> {
+async fn handle(mut request: Request<Incoming>) -> Result<Response<ChannelBody>, Infallible> {
     let (frames, sent) = body();
     let mut response = Response::new(sent);
     match request.uri().path() {
@@ -96,7 +96,7 @@ async fn answer(mut request: Request<Incoming>) -> Result<Response<Sent>, Infall
                         return;
                     }
                 }
-                let _ = frames.send(Frame::trailers(sum())).await;
+                let _ = frames.send(Frame::trailers(sum_trailer())).await;
             });
         }
     }
@@ -109,18 +109,18 @@ async fn application(version: Version) -> App {
         // Ignores errors, because the sidecar may close the connection at any time.
         if version == Version::HTTP_2 {
             let mut builder = server::http2::Builder::new(TokioExecutor::new());
-            let _ = builder.enable_connect_protocol().serve_connection(io, service_fn(answer)).await;
+            let _ = builder.enable_connect_protocol().serve_connection(io, service_fn(handle)).await;
         } else {
             let builder = server::http1::Builder::new();
-            let _ = builder.serve_connection(io, service_fn(answer)).with_upgrades().await;
+            let _ = builder.serve_connection(io, service_fn(handle)).with_upgrades().await;
         }
     })
     .await
 }
 
 enum Client {
-    Http1(client::http1::SendRequest<Sent>, Version),
-    Http2(client::http2::SendRequest<Sent>),
+    Http1(client::http1::SendRequest<ChannelBody>, Version),
+    Http2(client::http2::SendRequest<ChannelBody>),
 }
 
 impl Client {
@@ -137,7 +137,7 @@ impl Client {
         }
     }
 
-    async fn send(&mut self, mut request: Request<Sent>) -> Response<Incoming> {
+    async fn send(&mut self, mut request: Request<ChannelBody>) -> Response<Incoming> {
         let target = request.uri().to_string();
         request.headers_mut().insert(header::TE, HeaderValue::from_static("trailers"));
         let sent = match self {
@@ -163,7 +163,7 @@ impl Client {
     }
 
     /// Sends the body in parts, and waits for the echo of each before the next one.
-    async fn converses(&mut self, kind: &'static str) {
+    async fn check_bidi_stream(&mut self, kind: &'static str) {
         let (frames, sent) = body();
         let mut request =
             Request::post("/talk").header(header::CONTENT_TYPE, kind).body(sent).expect("valid");
@@ -172,12 +172,12 @@ impl Client {
         }
         frames.send(Frame::data("one".into())).await.expect("open");
         let mut answer = self.send(request).await.into_body();
-        for (said, next) in [("one", Some("two")), ("two", None)] {
+        for (expected, next) in [("one", Some("two")), ("two", None)] {
             let frame = within("the echoed body chunk", answer.frame())
                 .await
                 .expect("a frame")
                 .expect("the response body has no error");
-            assert_eq!(frame.into_data().ok().as_deref(), Some(said.as_bytes()));
+            assert_eq!(frame.into_data().ok().as_deref(), Some(expected.as_bytes()));
             if let Some(next) = next {
                 frames.send(Frame::data(next.into())).await.expect("open");
             }
@@ -185,11 +185,11 @@ impl Client {
         drop(frames);
         let end =
             within("the end of the response body", answer.collect()).await.expect("a complete response body");
-        let trailers = (self.version() != Version::HTTP_10).then(sum);
+        let trailers = (self.version() != Version::HTTP_10).then(sum_trailer);
         assert_eq!((end.trailers().cloned(), end.to_bytes().len()), (trailers, 0));
     }
 
-    async fn uploads(&mut self, has_length: bool) {
+    async fn check_upload(&mut self, has_length: bool) {
         const PART: &[u8] = &[b'x'; 20_000];
         let (frames, sent) = body();
         let mut request = Request::put("/upload").body(sent).expect("valid");
@@ -209,7 +209,7 @@ impl Client {
     }
 
     /// Receives events of a response that does not end.
-    async fn listens(&mut self) {
+    async fn check_event_stream(&mut self) {
         let mut events = self.send(Request::get("/events").body(body().1).expect("valid")).await.into_body();
         let event = within("a server-sent event", events.frame())
             .await
@@ -218,7 +218,7 @@ impl Client {
         assert_eq!(event.into_data().ok().as_deref(), Some(&b"data: 1\n\n"[..]));
     }
 
-    async fn chats(&mut self) {
+    async fn check_websocket(&mut self) {
         let request = Request::builder().uri("/chat").header(header::SEC_WEBSOCKET_VERSION, "13");
         let request = match self {
             Self::Http1(..) => request
@@ -232,20 +232,20 @@ impl Client {
         assert!([101, 200].contains(&answer.status().as_u16()), "{answer:?}");
         let mut tunnel = TokioIo::new(hyper::upgrade::on(answer).await.expect("a tunnel"));
         tunnel.write_all(b"hello").await.expect("open");
-        let mut said = [0; 5];
-        within("the echo on the WebSocket tunnel", tunnel.read_exact(&mut said)).await.expect("open");
-        assert_eq!(&said, b"hello");
+        let mut echoed = [0; 5];
+        within("the echo on the WebSocket tunnel", tunnel.read_exact(&mut echoed)).await.expect("open");
+        assert_eq!(&echoed, b"hello");
     }
 }
 
 #[tokio::test]
 async fn every_kind_of_exchange_passes_between_any_two_protocols() {
     let folder = Directory::new();
-    let certificate = edge::write(&folder.0, "shop", "shop.example");
-    for (spoken, configured) in
+    let certificate = edge::write_cert(&folder.0, "shop", "shop.example");
+    for (app_version, configured) in
         [(Version::HTTP_11, "auto"), (Version::HTTP_2, "http2"), (Version::HTTP_2, "auto")]
     {
-        let app = application(spoken).await;
+        let app = application(app_version).await;
         let config =
             with(api(&[app.endpoint()]), json!({ "services": { "api": { "protocol": configured } } }));
         let plain = Sidecar::start(config.clone()).await;
@@ -264,27 +264,27 @@ async fn every_kind_of_exchange_passes_between_any_two_protocols() {
                     }
                 };
                 let mut client = connect().await;
-                if version == Version::HTTP_2 && spoken == Version::HTTP_2 {
-                    client.converses("application/grpc").await;
+                if version == Version::HTTP_2 && app_version == Version::HTTP_2 {
+                    client.check_bidi_stream("application/grpc").await;
                 }
                 // Without configuration, only gRPC requests show that the application supports HTTP/2.
-                if spoken == Version::HTTP_2 && configured == "auto" {
+                if app_version == Version::HTTP_2 && configured == "auto" {
                     continue;
                 }
-                client.converses("text/plain").await;
+                client.check_bidi_stream("text/plain").await;
                 let mut client = connect().await;
-                client.uploads(true).await;
+                client.check_upload(true).await;
                 if version != Version::HTTP_10 {
-                    client.uploads(false).await;
+                    client.check_upload(false).await;
                     // Two requests, which share a connection over HTTP/2.
                     for _ in 0..2 {
                         if version == Version::HTTP_11 {
                             client = connect().await;
                         }
-                        client.chats().await;
+                        client.check_websocket().await;
                     }
                 }
-                connect().await.listens().await;
+                connect().await.check_event_stream().await;
             }
         }
     }

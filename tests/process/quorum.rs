@@ -9,23 +9,23 @@ use crate::{
 };
 
 async fn trio() -> Trio {
-    let spaces = json!({ "fast": {}, "loose": { "level": "eventual" } });
-    Trio::start_with(json!({ "store": { "keyspaces": spaces } })).await
+    let keyspaces = json!({ "fast": {}, "loose": { "level": "eventual" } });
+    Trio::start_with(json!({ "store": { "keyspaces": keyspaces } })).await
 }
 
 /// Runs `outrigger kv` with JSON output; returns the exit code and the document.
-fn told(sidecar: &Sidecar, arguments: &[&str]) -> (Option<i32>, Value) {
+fn kv_json(sidecar: &Sidecar, arguments: &[&str]) -> (Option<i32>, Value) {
     let (code, text) = kv(sidecar, &[arguments, &["-o", "json"]].concat());
     (code, serde_json::from_str(&text).unwrap_or(Value::Null))
 }
 
 /// Reads the replica of one server only.
-fn own(sidecar: &Sidecar, key: &str) -> (Option<i32>, String) {
+fn local_get(sidecar: &Sidecar, key: &str) -> (Option<i32>, String) {
     kv(sidecar, &["get", key, "--consistency", "eventual"])
 }
 
 /// Waits until all three servers know each other and a write succeeds.
-async fn settled(trio: &Trio) {
+async fn wait_ready(trio: &Trio) {
     eventually("a quorum write succeeds on every server", async || {
         (0..3).all(|at| kv(trio.node(at), &["put", "fast/ready", "1"]).0 == Some(0)).then_some(())
     })
@@ -35,7 +35,7 @@ async fn settled(trio: &Trio) {
 #[tokio::test]
 async fn a_quorum_write_is_readable_on_all_servers_and_a_restarted_server_is_repaired() {
     let mut trio = trio().await;
-    settled(&trio).await;
+    wait_ready(&trio).await;
     assert_eq!(kv(trio.node(0), &["put", "fast/a", "1"]).0, Some(0));
     for at in 0..3 {
         assert_eq!(kv(trio.node(at), &["get", "fast/a"]), (Some(0), "1\n".to_owned()), "node {at}");
@@ -59,11 +59,11 @@ async fn a_quorum_write_is_readable_on_all_servers_and_a_restarted_server_is_rep
     for number in 0..20 {
         let (key, value) = (format!("fast/missed-{number}"), format!("{number}\n"));
         eventually("the restarted server has the write that it missed", async || {
-            (own(trio.node(2), &key) == (Some(0), value.clone())).then_some(())
+            (local_get(trio.node(2), &key) == (Some(0), value.clone())).then_some(())
         })
         .await;
     }
-    let (code, listed) = told(trio.node(2), &["ls", "fast/"]);
+    let (code, listed) = kv_json(trio.node(2), &["ls", "fast/"]);
     let keys = listed["items"].as_array().map(Vec::len);
     assert_eq!((code, keys), (Some(0), Some(22)), "{listed}");
     assert_eq!(kv(trio.node(2), &["ls", "fast/missed-1", "--keys-only"]).1.lines().count(), 11);
@@ -72,11 +72,11 @@ async fn a_quorum_write_is_readable_on_all_servers_and_a_restarted_server_is_rep
 #[tokio::test]
 async fn with_two_of_three_down_quorum_requests_fail_and_eventual_ones_succeed() {
     let mut trio = trio().await;
-    settled(&trio).await;
+    wait_ready(&trio).await;
     assert_eq!(kv(trio.node(0), &["put", "fast/a", "1"]).0, Some(0));
     for at in 0..3 {
         eventually("every replica has fast/a", async || {
-            (own(trio.node(at), "fast/a").1 == "1\n").then_some(())
+            (local_get(trio.node(at), "fast/a").1 == "1\n").then_some(())
         })
         .await;
     }
@@ -85,7 +85,7 @@ async fn with_two_of_three_down_quorum_requests_fail_and_eventual_ones_succeed()
     // Until gossip has detected it, requests wait for the timeout of the keyspace; afterwards they fail at once.
     assert!(matches!(kv(trio.node(0), &["put", "fast/a", "2"]).0, Some(1 | 8)));
     assert!(matches!(kv(trio.node(0), &["get", "fast/a", "--consistency", "quorum"]).0, Some(1 | 8)));
-    assert_eq!(own(trio.node(0), "fast/a").0, Some(0));
+    assert_eq!(local_get(trio.node(0), "fast/a").0, Some(0));
     assert_eq!(kv(trio.node(0), &["put", "loose/a", "3"]).0, Some(0));
     assert_eq!(kv(trio.node(0), &["get", "loose/a"]), (Some(0), "3\n".to_owned()));
     // Such writes are transferred to the other servers when they are back.
@@ -94,7 +94,7 @@ async fn with_two_of_three_down_quorum_requests_fail_and_eventual_ones_succeed()
     }
     for at in 0..3 {
         eventually("loose/a is replicated to every server", async || {
-            (own(trio.node(at), "loose/a") == (Some(0), "3\n".to_owned())).then_some(())
+            (local_get(trio.node(at), "loose/a") == (Some(0), "3\n".to_owned())).then_some(())
         })
         .await;
     }
@@ -108,7 +108,7 @@ async fn with_two_of_three_down_quorum_requests_fail_and_eventual_ones_succeed()
 #[tokio::test]
 async fn a_quorum_write_survives_recovery_from_the_disk_of_a_server_that_missed_it() {
     let mut trio = trio().await;
-    settled(&trio).await;
+    wait_ready(&trio).await;
     trio.kill(0);
     eventually("a quorum write succeeds with server 0 down", async || {
         (kv(trio.node(1), &["put", "fast/late", "2"]).0 == Some(0)).then_some(())
@@ -116,15 +116,15 @@ async fn a_quorum_write_survives_recovery_from_the_disk_of_a_server_that_missed_
     .await;
     trio.kill(1);
     trio.kill(2);
-    let (code, _, said) = raft(&["recover", "-c", &trio.config_file(0), "--accept-data-loss"]);
-    assert_eq!(code, Some(0), "{said}");
+    let (code, _, stderr) = raft(&["recover", "-c", &trio.config_file(0), "--accept-data-loss"]);
+    assert_eq!(code, Some(0), "{stderr}");
     for at in 0..3 {
         trio.restart(at).await;
     }
     eventually("servers 1 and 2 report a Raft failure that names epoch 1", async || {
         let mut failures = Vec::new();
         for at in [1, 2] {
-            failures.push(trio.node(at).document("/v1/raft").await["failure"].clone());
+            failures.push(trio.node(at).admin_json("/v1/raft").await["failure"].clone());
         }
         failures.iter().all(|why| why.as_str().is_some_and(|why| why.contains("epoch 1"))).then_some(())
     })
@@ -139,15 +139,15 @@ async fn a_quorum_write_survives_recovery_from_the_disk_of_a_server_that_missed_
         trio.kill(at);
         trio.restart(at).await;
         assert!(trio.directories[at].0.join("store/raft.redb.epoch-0").exists());
-        assert_eq!(own(trio.node(at), "fast/late").1, "2\n");
+        assert_eq!(local_get(trio.node(at), "fast/late").1, "2\n");
     }
 }
 
 #[tokio::test]
 async fn a_server_with_different_keyspaces_is_reported_until_they_match() {
     let mut trio = trio().await;
-    settled(&trio).await;
-    let disagreeing = async |trio: &Trio, wanted: [f64; 3]| {
+    wait_ready(&trio).await;
+    let wait_for_mismatches = async |trio: &Trio, wanted: [f64; 3]| {
         eventually("each server counts the peers whose keyspaces differ", async || {
             let mut counts = [-1.0; 3];
             for (at, count) in counts.iter_mut().enumerate() {
@@ -157,53 +157,53 @@ async fn a_server_with_different_keyspaces_is_reported_until_they_match() {
         })
         .await;
     };
-    disagreeing(&trio, [0.0; 3]).await;
+    wait_for_mismatches(&trio, [0.0; 3]).await;
     // The keyspaces are changed on one node after the other, and all nodes keep working.
-    let spaces = json!({ "fast": {}, "loose": { "level": "eventual" }, "more": {} });
-    trio.over = json!({ "store": { "keyspaces": spaces } });
+    let keyspaces = json!({ "fast": {}, "loose": { "level": "eventual" }, "more": {} });
+    trio.overrides = json!({ "store": { "keyspaces": keyspaces } });
     for (at, counts) in [(0, [2.0, 1.0, 1.0]), (1, [1.0, 1.0, 2.0]), (2, [0.0; 3])] {
         trio.kill(at);
         trio.restart(at).await;
-        disagreeing(&trio, counts).await;
+        wait_for_mismatches(&trio, counts).await;
         eventually("a quorum write succeeds on the restarted server", async || {
             (kv(trio.node(at), &["put", "fast/a", "1"]).0 == Some(0)).then_some(())
         })
         .await;
     }
-    let told = trio.node(0).log();
-    assert!(told.contains("keyspaces of another server differ from those of this node"), "{told}");
-    assert!(told.contains("more: quorum, 2 reads and 2 writes of 3"), "{told}");
+    let log = trio.node(0).log();
+    assert!(log.contains("keyspaces of another server differ from those of this node"), "{log}");
+    assert!(log.contains("more: quorum, 2 reads and 2 writes of 3"), "{log}");
 }
 
 #[tokio::test]
 async fn a_session_reads_its_own_writes_across_servers() {
     let trio = trio().await;
-    settled(&trio).await;
+    wait_ready(&trio).await;
     let mut session = String::new();
     for number in 0..12 {
         let value = number.to_string();
         let level = ["--consistency", "session", "--session", &session];
         let put = [&["put", "fast/cart", value.as_str()][..], &level].concat();
-        let (code, written) = told(trio.node(number % 3), &put);
+        let (code, written) = kv_json(trio.node(number % 3), &put);
         assert_eq!(code, Some(0), "{written}");
         written["session"].as_str().unwrap_or_default().clone_into(&mut session);
         let get = ["get", "fast/cart", "--session", &session];
-        let (code, found) = told(trio.node((number + 1) % 3), &get);
+        let (code, found) = kv_json(trio.node((number + 1) % 3), &get);
         assert_eq!((code, found["value"].as_str()), (Some(0), Some(value.as_str())), "{found}");
         found["session"].as_str().unwrap_or_default().clone_into(&mut session);
     }
-    let cut = &session[..session.len() - 2];
-    assert_eq!(kv(trio.node(0), &["get", "fast/cart", "--session", cut]).0, Some(1));
+    let truncated = &session[..session.len() - 2];
+    assert_eq!(kv(trio.node(0), &["get", "fast/cart", "--session", truncated]).0, Some(1));
 }
 
 #[tokio::test]
 async fn raft_only_operations_are_rejected_in_a_quorum_keyspace_and_other_keys_use_raft() {
     let trio = trio().await;
-    settled(&trio).await;
+    wait_ready(&trio).await;
     let admin = trio.node(0).admin().to_string();
-    let said = |arguments: &[&str]| {
-        let done = run(&[&["kv"], arguments, &["--admin", &admin]].concat());
-        (done.status.code(), String::from_utf8_lossy(&done.stderr).into_owned())
+    let kv_stderr = |arguments: &[&str]| {
+        let output = run(&[&["kv"], arguments, &["--admin", &admin]].concat());
+        (output.status.code(), String::from_utf8_lossy(&output.stderr).into_owned())
     };
     for arguments in [
         &["get", "fast/a", "--consistency", "strong"][..],
@@ -212,13 +212,13 @@ async fn raft_only_operations_are_rejected_in_a_quorum_keyspace_and_other_keys_u
         &["rm", "fast/a", "--cas", "3"],
         &["watch", "fast/", "--after", "0"],
     ] {
-        let (code, text) = said(arguments);
+        let (code, text) = kv_stderr(arguments);
         assert_eq!(code, Some(1), "{arguments:?}: {text}");
         assert!(text.contains("the keyspace `fast` is kept by quorum"), "{arguments:?}: {text}");
     }
     assert_eq!(kv(trio.node(0), &["put", "other/a", "1"]).0, Some(0));
     assert_eq!(kv(trio.node(1), &["get", "other/a", "--consistency", "strong"]).1, "1\n");
-    let (code, text) = said(&["get", "other/a", "--consistency", "quorum"]);
+    let (code, text) = kv_stderr(&["get", "other/a", "--consistency", "quorum"]);
     assert_eq!(code, Some(1), "{text}");
     assert!(text.contains("store.keyspaces"), "{text}");
 }

@@ -14,7 +14,7 @@ use crate::{
     store::KEY,
     support::{
         App, Sidecar,
-        authority::{Authority, Folder},
+        authority::{Authority, CertDir},
         eventually, get,
         sidecar::{Directory, free_address, run, with},
     },
@@ -49,7 +49,7 @@ fn paths(value: &Value, at: &str, into: &mut BTreeSet<String>) {
 }
 
 /// A sidecar that uses many features, has served requests and has stored data.
-async fn busy(directory: &Directory, tls: &Folder, app: &App) -> Sidecar {
+async fn busy_sidecar(directory: &Directory, tls: &CertDir, app: &App) -> Sidecar {
     let gossip = free_address().to_string();
     let config = json!({
         "service": { "name": "web", "address": app.endpoint() },
@@ -87,51 +87,51 @@ async fn busy(directory: &Directory, tls: &Folder, app: &App) -> Sidecar {
 #[tokio::test]
 async fn documents_metrics_and_logs_have_all_that_the_first_release_had() {
     let (released, directory) = (released(), Directory::new());
-    let tls = Folder::of(&Authority::new("root"), "web");
-    let app = App::saying("here").await;
-    let sidecar = busy(&directory, &tls, &app).await;
-    let mut gone = Vec::new();
+    let tls = CertDir::for_service(&Authority::new("root"), "web");
+    let app = App::with_body("here").await;
+    let sidecar = busy_sidecar(&directory, &tls, &app).await;
+    let mut missing = Vec::new();
 
-    for (place, fields) in &released.documents {
+    for (endpoint, fields) in &released.documents {
         let mut found = BTreeSet::new();
-        paths(&sidecar.document(place).await, "", &mut found);
-        gone.extend(
-            fields.iter().filter(|field| !found.contains(*field)).map(|field| format!("{place} {field}")),
+        paths(&sidecar.admin_json(endpoint).await, "", &mut found);
+        missing.extend(
+            fields.iter().filter(|field| !found.contains(*field)).map(|field| format!("{endpoint} {field}")),
         );
     }
 
     let text = sidecar.admin_get("/metrics").await.text();
     for metric in &released.metrics {
-        let is_there = match metric.as_slice() {
+        let is_present = match metric.as_slice() {
             [name, label, value] if label == "label" => text.lines().any(|line| {
                 let labels = line.strip_prefix(name.as_str()).and_then(|rest| rest.strip_prefix('{'));
                 labels.is_some_and(|labels| labels.contains(&format!("{value}=\"")))
             }),
             words => text.contains(&format!("# TYPE {}\n", words.join(" "))),
         };
-        if !is_there {
-            gone.push(metric.join(" "));
+        if !is_present {
+            missing.push(metric.join(" "));
         }
     }
 
     let logged = sidecar.access_log();
     let is_logged = |field: &str| logged.iter().any(|line| line.get(field).is_some());
-    gone.extend(released.access_log.iter().filter(|field| !is_logged(field)).cloned());
-    assert!(gone.is_empty(), "{gone:#?}");
+    missing.extend(released.access_log.iter().filter(|field| !is_logged(field)).cloned());
+    assert!(missing.is_empty(), "{missing:#?}");
 }
 
 #[test]
 fn the_command_line_has_all_that_the_first_release_had() {
-    for (verb, options) in released().command_line {
-        let words: Vec<&str> = verb.split_whitespace().chain(["--help"]).collect();
-        let done = run(&words);
-        let help = String::from_utf8_lossy(&done.stdout).into_owned();
-        assert!(done.status.success(), "the released command `{verb}` must still exist");
+    for (command, options) in released().command_line {
+        let words: Vec<&str> = command.split_whitespace().chain(["--help"]).collect();
+        let output = run(&words);
+        let help = String::from_utf8_lossy(&output.stdout).into_owned();
+        assert!(output.status.success(), "the released command `{command}` must still exist");
         for option in options {
             let is_named = |line: &str| line.split([' ', ',', '=']).any(|word| word == option);
             assert!(
                 help.lines().any(|line| is_named(line.trim_start())),
-                "the released option `{verb} {option}` must still exist"
+                "the released option `{command} {option}` must still exist"
             );
         }
     }

@@ -12,7 +12,7 @@ use crate::support::{
 };
 
 /// A change that routes all requests to `app`.
-fn to(app: &App) -> Value {
+fn route_to(app: &App) -> Value {
     json!({ "services": { "api": { "endpoints": [app.endpoint()] } } })
 }
 
@@ -25,11 +25,11 @@ async fn until_answered_by(sidecar: &Sidecar, name: &str) {
 
 #[tokio::test]
 async fn a_changed_file_is_reloaded_automatically() {
-    let (old, new) = (App::saying("old").await, App::saying("new").await);
+    let (old, new) = (App::with_body("old").await, App::with_body("new").await);
     let watched = with(api(&[old.endpoint()]), json!({ "reload": { "watch": true, "interval": "100ms" } }));
     let mut sidecar = Sidecar::start(watched).await;
     assert_eq!(get(sidecar.outbound(), "h", "/").await.text(), "old");
-    sidecar.edit(to(&new));
+    sidecar.edit(route_to(&new));
     until_answered_by(&sidecar, "new").await;
     sidecar
         .until_metric("outrigger_config_reloads_total", &["trigger=\"file\"", "result=\"success\""], 1.0)
@@ -38,9 +38,9 @@ async fn a_changed_file_is_reloaded_automatically() {
 
 #[tokio::test]
 async fn sighup_reloads() {
-    let (old, new) = (App::saying("old").await, App::saying("new").await);
+    let (old, new) = (App::with_body("old").await, App::with_body("new").await);
     let mut sidecar = Sidecar::start(api(&[old.endpoint()])).await;
-    sidecar.edit(to(&new));
+    sidecar.edit(route_to(&new));
     sidecar.signal("HUP");
     until_answered_by(&sidecar, "new").await;
     eventually("the status shows a reload triggered by a signal", async || {
@@ -51,13 +51,14 @@ async fn sighup_reloads() {
 
 #[tokio::test]
 async fn the_admin_api_reloads_and_tells_what_changed() {
-    let (old, new) = (App::saying("old").await, App::saying("new").await);
+    let (old, new) = (App::with_body("old").await, App::with_body("new").await);
     let mut sidecar = Sidecar::start(api(&[old.endpoint()])).await;
     let before = sidecar.status().await["config"]["hash"].clone();
-    sidecar.edit(to(&new));
+    sidecar.edit(route_to(&new));
 
-    let rehearsed = sidecar.ask("POST", "/v1/reload?dry_run", "").await.expect("an admin API response");
-    assert_eq!(rehearsed.status, 200);
+    let dry_run =
+        sidecar.admin_request("POST", "/v1/reload?dry_run", "").await.expect("an admin API response");
+    assert_eq!(dry_run.status, 200);
     assert_eq!(
         get(sidecar.outbound(), "h", "/").await.text(),
         "old",
@@ -73,10 +74,10 @@ async fn the_admin_api_reloads_and_tells_what_changed() {
 
 #[tokio::test]
 async fn a_broken_file_changes_nothing_and_is_reported_everywhere() {
-    let app = App::saying("served").await;
+    let app = App::with_body("served").await;
     let sidecar = Sidecar::start(api(&[app.endpoint()])).await;
     let before = sidecar.status().await["config"]["hash"].clone();
-    for (broken, complaint) in [
+    for (broken, expected_error) in [
         ("version: 1\nroutez: []\n", "routez"),
         ("version: [1\n", "outrigger.yaml"),
         ("", "empty"),
@@ -85,11 +86,11 @@ async fn a_broken_file_changes_nothing_and_is_reported_everywhere() {
         sidecar.write_config(broken);
         let (status, problem) = sidecar.reload().await;
         assert_eq!(status, 422, "{broken:?}");
-        assert!(problem.to_string().contains(complaint), "{broken:?}: {problem}");
+        assert!(problem.to_string().contains(expected_error), "{broken:?}: {problem}");
         let config = sidecar.status().await["config"].clone();
         assert_eq!(config["hash"], before);
         assert_eq!(config["last_reload"]["successful"], false);
-        assert!(config["last_reload"]["error"].as_str().is_some_and(|error| error.contains(complaint)));
+        assert!(config["last_reload"]["error"].as_str().is_some_and(|error| error.contains(expected_error)));
         assert_eq!(sidecar.metric("outrigger_config_last_reload_successful", &[]).await, 0.0);
         assert_eq!(get(sidecar.outbound(), "h", "/").await.text(), "served");
     }
@@ -98,13 +99,13 @@ async fn a_broken_file_changes_nothing_and_is_reported_everywhere() {
 
 #[tokio::test]
 async fn a_missing_file_changes_nothing_and_a_restored_one_is_loaded() {
-    let (old, new) = (App::saying("old").await, App::saying("new").await);
+    let (old, new) = (App::with_body("old").await, App::with_body("new").await);
     let mut sidecar = Sidecar::start(api(&[old.endpoint()])).await;
     std::fs::remove_file(sidecar.directory().join("outrigger.yaml")).expect("the config file can be removed");
     let (status, _) = sidecar.reload().await;
     assert_eq!(status, 422);
     assert_eq!(get(sidecar.outbound(), "h", "/").await.text(), "old");
-    sidecar.edit(to(&new));
+    sidecar.edit(route_to(&new));
     assert_eq!(sidecar.reload().await.0, 200);
     assert_eq!(get(sidecar.outbound(), "h", "/").await.text(), "new");
     assert_eq!(sidecar.metric("outrigger_config_last_reload_successful", &[]).await, 1.0);
@@ -112,9 +113,9 @@ async fn a_missing_file_changes_nothing_and_a_restored_one_is_loaded() {
 
 #[tokio::test]
 async fn keys_that_need_a_restart_are_named_and_the_rest_is_applied() {
-    let (old, new) = (App::saying("old").await, App::saying("new").await);
+    let (old, new) = (App::with_body("old").await, App::with_body("new").await);
     let mut sidecar = Sidecar::start(api(&[old.endpoint()])).await;
-    sidecar.edit(with(to(&new), json!({ "workers": 2, "service": { "name": "renamed" } })));
+    sidecar.edit(with(route_to(&new), json!({ "workers": 2, "service": { "name": "renamed" } })));
     let (status, report) = sidecar.reload().await;
     assert_eq!(status, 200, "{report}");
     let waiting = report["restart_required"].to_string();
@@ -127,25 +128,25 @@ async fn keys_that_need_a_restart_are_named_and_the_rest_is_applied() {
 
 #[tokio::test]
 async fn connections_to_endpoints_that_stay_survive() {
-    let (stays, comes) = (App::saying("stays").await, App::saying("comes").await);
-    let mut sidecar = Sidecar::start(api(&[stays.endpoint()])).await;
+    let (kept, added) = (App::with_body("stays").await, App::with_body("comes").await);
+    let mut sidecar = Sidecar::start(api(&[kept.endpoint()])).await;
     assert_eq!(get(sidecar.outbound(), "h", "/").await.text(), "stays");
-    sidecar.edit(json!({ "services": { "api": { "endpoints": [stays.endpoint(), comes.endpoint()] } } }));
+    sidecar.edit(json!({ "services": { "api": { "endpoints": [kept.endpoint(), added.endpoint()] } } }));
     assert_eq!(sidecar.reload().await.0, 200);
     let mut client = Client::connect(sidecar.outbound()).await;
     for _ in 0..20 {
         assert_eq!(client.get("h", "/").await.status, 200);
     }
-    assert_eq!((stays.accepted(), comes.accepted()), (1, 1));
+    assert_eq!((kept.accepted(), added.accepted()), (1, 1));
 
-    sidecar.edit(to(&comes));
+    sidecar.edit(route_to(&added));
     assert_eq!(sidecar.reload().await.0, 200);
-    wait_until("connections to the removed endpoint are closed", || stays.open() == 0).await;
+    wait_until("connections to the removed endpoint are closed", || kept.open() == 0).await;
 }
 
 #[tokio::test]
 async fn health_survives_a_reload() {
-    let app = App::answering(|_| b"HTTP/1.1 500 Sick\r\ncontent-length: 0\r\n\r\n".to_vec()).await;
+    let app = App::responding(|_| b"HTTP/1.1 500 Sick\r\ncontent-length: 0\r\n\r\n".to_vec()).await;
     let check =
         json!({ "path": "/healthz", "interval": "100ms", "timeout": "90ms", "unhealthy_threshold": 1 });
     let config = with(
@@ -177,12 +178,12 @@ async fn requests_in_flight_finish_where_they_began() {
         }
     })
     .await;
-    let new = App::saying("new").await;
+    let new = App::with_body("new").await;
     let mut sidecar = Sidecar::start(api(&[old.endpoint()])).await;
     let mut waiting = Client::connect(sidecar.outbound()).await;
     waiting.send("GET / HTTP/1.1\r\nhost: h\r\n\r\n").await;
     wait_until("the request reaches the old endpoint", || old.requests().len() == 1).await;
-    sidecar.edit(with(to(&new), json!({ "routes": [{ "name": "other", "service": "api" }] })));
+    sidecar.edit(with(route_to(&new), json!({ "routes": [{ "name": "other", "service": "api" }] })));
     assert_eq!(sidecar.reload().await.0, 200);
     assert_eq!(get(sidecar.outbound(), "h", "/").await.text(), "new");
     gate.add_permits(1);
@@ -196,7 +197,7 @@ async fn requests_in_flight_finish_where_they_began() {
 
 #[tokio::test]
 async fn twenty_reloads_under_load_cost_no_request() {
-    let apps = [App::saying("0").await, App::saying("1").await];
+    let apps = [App::with_body("0").await, App::with_body("1").await];
     let mut sidecar = Sidecar::start(api(&[apps[0].endpoint()])).await;
     let address = sidecar.outbound();
     let stop = Arc::new(std::sync::atomic::AtomicBool::new(false));
@@ -216,7 +217,7 @@ async fn twenty_reloads_under_load_cost_no_request() {
         .collect();
     for round in 0..20 {
         let target = &apps[(round + 1) % 2];
-        sidecar.edit(to(target));
+        sidecar.edit(route_to(target));
         assert_eq!(sidecar.reload().await.0, 200);
         until_answered_by(&sidecar, ["1", "0"][round % 2]).await;
     }
@@ -228,7 +229,7 @@ async fn twenty_reloads_under_load_cost_no_request() {
 
 #[tokio::test]
 async fn new_limits_hold_for_connections_accepted_from_then_on() {
-    let app = App::saying("served").await;
+    let app = App::with_body("served").await;
     let mut sidecar = Sidecar::start(api(&[app.endpoint()])).await;
     sidecar.edit(json!({ "listeners": { "idle_timeout": "200ms" } }));
     assert_eq!(sidecar.reload().await.0, 200);
@@ -239,10 +240,10 @@ async fn new_limits_hold_for_connections_accepted_from_then_on() {
 
 #[tokio::test]
 async fn a_storm_of_signals_ends_in_the_last_configuration() {
-    let (old, new) = (App::saying("old").await, App::saying("new").await);
+    let (old, new) = (App::with_body("old").await, App::with_body("new").await);
     let mut sidecar = Sidecar::start(api(&[old.endpoint()])).await;
     for round in 0..30 {
-        sidecar.edit(to([&old, &new][round % 2]));
+        sidecar.edit(route_to([&old, &new][round % 2]));
         sidecar.signal("HUP");
     }
     until_answered_by(&sidecar, "new").await;
@@ -251,12 +252,12 @@ async fn a_storm_of_signals_ends_in_the_last_configuration() {
 
 #[tokio::test]
 async fn enabling_tls_for_a_service_stops_the_reuse_of_older_connections() {
-    let app = App::saying("in the clear").await;
+    let app = App::with_body("in the clear").await;
     let mut sidecar = Sidecar::start(api(&[app.endpoint()])).await;
     assert_eq!(get(sidecar.outbound(), "h", "/before").await.status, 200);
-    let made = rcgen::generate_simple_self_signed(["api.example".to_owned()]).expect("a certificate");
+    let self_signed = rcgen::generate_simple_self_signed(["api.example".to_owned()]).expect("a certificate");
     let ca = sidecar.directory().join("ca.pem");
-    std::fs::write(&ca, made.cert.pem()).expect("the CA file can be written");
+    std::fs::write(&ca, self_signed.cert.pem()).expect("the CA file can be written");
     let tls = json!({ "mode": "simple", "server_name": "api.example", "ca_file": ca });
     sidecar.edit(json!({ "services": { "api": { "tls": tls } } }));
     assert_eq!(sidecar.reload().await.0, 200);
@@ -267,7 +268,7 @@ async fn enabling_tls_for_a_service_stops_the_reuse_of_older_connections() {
 
 #[tokio::test]
 async fn a_mesh_is_not_added_by_a_reload() {
-    let app = App::saying("old").await;
+    let app = App::with_body("old").await;
     let mut sidecar = Sidecar::start(api(&[app.endpoint()])).await;
     let mesh =
         json!({ "node": "a", "bind": "127.0.0.1:0", "gossip_key": "0f".repeat(32), "data_dir": "none" });

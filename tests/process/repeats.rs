@@ -19,11 +19,11 @@ fn failing(status: &str, extra: &str) -> Vec<u8> {
 
 /// An application that always sends the same response.
 async fn always(status: &'static str, extra: &'static str) -> App {
-    App::answering(move |_| failing(status, extra)).await
+    App::responding(move |_| failing(status, extra)).await
 }
 
 /// Endpoints in round robin order with these `retry` settings, and without a circuit breaker.
-fn repeating(endpoints: &[&App], retry: &Value) -> Value {
+fn retry_config(endpoints: &[&App], retry: &Value) -> Value {
     let endpoints: Vec<String> = endpoints.iter().map(|app| app.endpoint()).collect();
     with(
         api(&endpoints),
@@ -37,21 +37,21 @@ fn repeating(endpoints: &[&App], retry: &Value) -> Value {
 
 #[tokio::test]
 async fn a_status_in_retry_on_is_retried_on_another_endpoint() {
-    let (sick, well) = (always("503 Service Unavailable", "").await, App::saying("well").await);
-    let sidecar = Sidecar::start(repeating(&[&sick, &well], &json!({ "retry_on": [503] }))).await;
+    let (unhealthy, healthy) = (always("503 Service Unavailable", "").await, App::with_body("well").await);
+    let sidecar = Sidecar::start(retry_config(&[&unhealthy, &healthy], &json!({ "retry_on": [503] }))).await;
     for _ in 0..4 {
         assert_eq!(get(sidecar.outbound(), "h", "/").await.text(), "well");
     }
-    assert!(!sick.requests().is_empty());
+    assert!(!unhealthy.requests().is_empty());
     sidecar.until_metric("outrigger_retries_total", &["reason=\"status\""], 1.0).await;
 }
 
 #[tokio::test]
 async fn a_post_whose_sidecar_did_not_reach_its_application_goes_to_another_endpoint() {
-    let lonely = Sidecar::start(json!({ "service": { "address": free_address().to_string() } })).await;
-    let well = App::saying("well").await;
+    let without_app = Sidecar::start(json!({ "service": { "address": free_address().to_string() } })).await;
+    let healthy = App::with_body("well").await;
     let config = with(
-        api(&[lonely.inbound().to_string(), well.endpoint()]),
+        api(&[without_app.inbound().to_string(), healthy.endpoint()]),
         json!({ "defaults": { "load_balancer": { "policy": "round_robin" } } }),
     );
     let sidecar = Sidecar::start(config).await;
@@ -66,48 +66,51 @@ async fn a_post_whose_sidecar_did_not_reach_its_application_goes_to_another_endp
 async fn a_status_not_in_retry_on_is_returned_to_the_client() {
     let (one, two) =
         (always("503 Service Unavailable", "").await, always("503 Service Unavailable", "").await);
-    let sidecar = Sidecar::start(repeating(&[&one, &two], &json!({}))).await;
+    let sidecar = Sidecar::start(retry_config(&[&one, &two], &json!({}))).await;
     assert_eq!(get(sidecar.outbound(), "h", "/").await.status, 503);
     assert_eq!(one.accepted() + two.accepted(), 1);
 }
 
 #[tokio::test]
 async fn a_post_is_not_repeated_for_its_status_unless_the_route_says_so() {
-    for (bold, sent, status) in [(false, 1, 503), (true, 2, 200)] {
-        let (sick, well) = (always("503 Service Unavailable", "").await, App::saying("well").await);
-        let retry = json!({ "retry_on": ["5xx"], "retry_non_idempotent": bold });
-        let sidecar = Sidecar::start(repeating(&[&sick, &well], &retry)).await;
+    for (non_idempotent, sent, status) in [(false, 1, 503), (true, 2, 200)] {
+        let (unhealthy, healthy) =
+            (always("503 Service Unavailable", "").await, App::with_body("well").await);
+        let retry = json!({ "retry_on": ["5xx"], "retry_non_idempotent": non_idempotent });
+        let sidecar = Sidecar::start(retry_config(&[&unhealthy, &healthy], &retry)).await;
         // One of two requests reaches the failing endpoint.
-        let mut met = None;
-        while met.is_none() {
-            let before = sick.requests().len() + well.requests().len();
+        let mut observed = None;
+        while observed.is_none() {
+            let before = unhealthy.requests().len() + healthy.requests().len();
             let answer =
                 send(sidecar.outbound(), "POST / HTTP/1.1\r\nhost: h\r\ncontent-length: 2\r\n\r\nhi").await;
-            if !sick.requests().is_empty() {
-                met = Some((sick.requests().len() + well.requests().len() - before, answer.status));
+            if !unhealthy.requests().is_empty() {
+                observed =
+                    Some((unhealthy.requests().len() + healthy.requests().len() - before, answer.status));
             }
         }
-        assert_eq!(met, Some((sent, status)), "retry_non_idempotent: {bold}");
+        assert_eq!(observed, Some((sent, status)), "retry_non_idempotent: {non_idempotent}");
         let denied = sidecar.metric("outrigger_retries_denied_total", &["reason=\"not_idempotent\""]).await;
-        assert_eq!(denied, if bold { 0.0 } else { 1.0 });
+        assert_eq!(denied, if non_idempotent { 0.0 } else { 1.0 });
     }
 }
 
 #[tokio::test]
 async fn in_with_key_mode_a_post_is_retried_only_if_it_has_an_idempotency_key() {
-    let breaks = App::script(|mut connection| async move {
+    let resetting = App::script(|mut connection| async move {
         connection.request().await;
         connection.reset();
     })
     .await;
-    let well = App::saying("well").await;
+    let healthy = App::with_body("well").await;
     let sidecar =
-        Sidecar::start(repeating(&[&breaks, &well], &json!({ "retry_non_idempotent": "with_key" }))).await;
+        Sidecar::start(retry_config(&[&resetting, &healthy], &json!({ "retry_non_idempotent": "with_key" })))
+            .await;
     for (key, status) in [("idempotency-key: 4711\r\n", 200), ("", 502)] {
-        let before = breaks.requests().len();
+        let before = resetting.requests().len();
         let mut answers = Vec::new();
         // One of two requests reaches the endpoint that breaks the connection.
-        while breaks.requests().len() == before {
+        while resetting.requests().len() == before {
             let post = format!("POST / HTTP/1.1\r\nhost: h\r\n{key}content-length: 2\r\n\r\nhi");
             answers.push(send(sidecar.outbound(), post).await.status);
         }
@@ -122,8 +125,9 @@ async fn an_attempt_that_times_out_is_retried_on_another_endpoint() {
         connection.until_closed().await;
     })
     .await;
-    let well = App::saying("well").await;
-    let sidecar = Sidecar::start(repeating(&[&hanging, &well], &json!({ "per_try_timeout": "100ms" }))).await;
+    let healthy = App::with_body("well").await;
+    let sidecar =
+        Sidecar::start(retry_config(&[&hanging, &healthy], &json!({ "per_try_timeout": "100ms" }))).await;
     for _ in 0..2 {
         assert_eq!(get(sidecar.outbound(), "h", "/").await.text(), "well");
     }
@@ -136,7 +140,7 @@ async fn retries_to_a_failing_service_stay_within_the_retry_budget() {
     let (one, two) =
         (always("500 Internal Server Error", "").await, always("500 Internal Server Error", "").await);
     let retry = json!({ "attempts": 3, "retry_on": ["5xx"], "backoff": { "base": "1ms", "max": "1ms" } });
-    let sidecar = Sidecar::start(repeating(&[&one, &two], &retry)).await;
+    let sidecar = Sidecar::start(retry_config(&[&one, &two], &retry)).await;
     let mut client = Client::connect(sidecar.outbound()).await;
     for _ in 0..300 {
         let answer = client.get("h", "/").await;
@@ -151,7 +155,7 @@ async fn retries_to_a_failing_service_stay_within_the_retry_budget() {
 #[tokio::test]
 async fn a_retry_after_beyond_the_deadline_returns_the_response_without_a_retry() {
     let limited = always("429 Too Many Requests", "retry-after: 60\r\n").await;
-    let sidecar = Sidecar::start(repeating(&[&limited], &json!({ "retry_on": [429] }))).await;
+    let sidecar = Sidecar::start(retry_config(&[&limited], &json!({ "retry_on": [429] }))).await;
     let answer = get(sidecar.outbound(), "h", "/").await;
     assert_eq!((answer.status, answer.field("retry-after")), (429, Some("60")));
     assert_eq!(limited.requests().len(), 1);
@@ -165,12 +169,12 @@ async fn retries_carry_their_attempt_number_and_are_not_retried_by_the_next_hop(
     };
     let seen = Arc::new(AtomicUsize::new(0));
     let count = Arc::clone(&seen);
-    let app = App::answering(move |request| match count.fetch_add(1, Ordering::SeqCst) {
+    let app = App::responding(move |request| match count.fetch_add(1, Ordering::SeqCst) {
         0 => failing("503 Service Unavailable", ""),
         _ => ok(&number(request)),
     })
     .await;
-    let sidecar = Sidecar::start(repeating(&[&app], &json!({ "retry_on": [503] }))).await;
+    let sidecar = Sidecar::start(retry_config(&[&app], &json!({ "retry_on": [503] }))).await;
     assert_eq!(get(sidecar.outbound(), "h", "/").await.text(), "2");
     seen.store(0, Ordering::SeqCst);
     let repeated = "GET / HTTP/1.1\r\nhost: h\r\nx-outrigger-attempt: 2\r\n\r\n";
@@ -186,9 +190,9 @@ async fn a_hedge_answers_for_a_slow_endpoint_and_the_slow_attempt_is_cancelled()
         connection.until_closed().await;
     })
     .await;
-    let well = App::saying("well").await;
+    let healthy = App::with_body("well").await;
     let retry = json!({ "hedge": { "percentile": 90, "min_delay": "20ms" } });
-    let sidecar = Sidecar::start(repeating(&[&hanging, &well], &retry)).await;
+    let sidecar = Sidecar::start(retry_config(&[&hanging, &healthy], &retry)).await;
     for _ in 0..4 {
         assert_eq!(get(sidecar.outbound(), "h", "/").await.text(), "well");
     }
@@ -238,32 +242,32 @@ async fn more_requests_than_a_service_may_have_in_flight_are_refused() {
 #[tokio::test]
 async fn a_post_is_never_sent_twice_wherever_the_connection_breaks() {
     const REQUEST: &str = "POST /p HTTP/1.1\r\nhost: h\r\ncontent-length: 20\r\n\r\n01234567890123456789";
-    const ANSWER: &str = "HTTP/1.1 200 OK\r\ncontent-length: 4\r\n\r\ndone";
-    let place = Arc::new(AtomicUsize::new(1));
+    const RESPONSE: &str = "HTTP/1.1 200 OK\r\ncontent-length: 4\r\n\r\ndone";
+    let reset_at = Arc::new(AtomicUsize::new(1));
     let read = Arc::new(AtomicUsize::new(0));
-    let (here, reads) = (Arc::clone(&place), Arc::clone(&read));
+    let (app_reset_at, reads) = (Arc::clone(&reset_at), Arc::clone(&read));
     // The proxy adds header fields, so the first request measures how long a request is at the endpoint.
-    let whole = Arc::new(AtomicUsize::new(0));
-    let (length, measured) = (Arc::clone(&whole), Arc::clone(&whole));
+    let request_len = Arc::new(AtomicUsize::new(0));
+    let (length, measured) = (Arc::clone(&request_len), Arc::clone(&request_len));
     let app = App::script(move |mut connection| {
-        let (place, reads) = (here.load(Ordering::SeqCst), Arc::clone(&reads));
-        let (whole, measured) = (length.load(Ordering::SeqCst), Arc::clone(&measured));
+        let (reset_at, reads) = (app_reset_at.load(Ordering::SeqCst), Arc::clone(&reads));
+        let (request_len, measured) = (length.load(Ordering::SeqCst), Arc::clone(&measured));
         async move {
-            if whole == 0 {
+            if request_len == 0 {
                 let request = connection.request().await.expect("a request");
                 let fields = request.head.fields.iter().map(|(name, value)| name.len() + value.len() + 4);
-                let head = request.head.start.len() + 2 + fields.sum::<usize>() + 2;
+                let head = request.head.start_line.len() + 2 + fields.sum::<usize>() + 2;
                 measured.store(head + request.body.data.len(), Ordering::SeqCst);
-                connection.send(ANSWER).await;
+                connection.send(RESPONSE).await;
                 return;
             }
-            if place < whole {
-                connection.wire.exactly(place).await;
+            if reset_at < request_len {
+                connection.wire.read_up_to(reset_at).await;
                 reads.fetch_add(1, Ordering::SeqCst);
             } else {
                 connection.request().await;
                 reads.fetch_add(1, Ordering::SeqCst);
-                connection.send(&ANSWER[..place - whole]).await;
+                connection.send(&RESPONSE[..reset_at - request_len]).await;
             }
             connection.reset();
         }
@@ -279,11 +283,14 @@ async fn a_post_is_never_sent_twice_wherever_the_connection_breaks() {
     let mut client = Client::connect(sidecar.outbound()).await;
     client.send(REQUEST).await;
     assert_eq!(client.response().await.status, 200);
-    let whole = whole.load(Ordering::SeqCst);
-    assert!(whole > REQUEST.len(), "the forwarded request ({whole} bytes) must exceed the original");
+    let request_len = request_len.load(Ordering::SeqCst);
+    assert!(
+        request_len > REQUEST.len(),
+        "the forwarded request ({request_len} bytes) must exceed the original"
+    );
     // The connection breaks after this many bytes of the request, and then of the response.
-    for at in 1..whole + ANSWER.len() {
-        place.store(at, Ordering::SeqCst);
+    for at in 1..request_len + RESPONSE.len() {
+        reset_at.store(at, Ordering::SeqCst);
         read.store(0, Ordering::SeqCst);
         let mut client = Client::connect(sidecar.outbound()).await;
         client.send(REQUEST).await;

@@ -8,11 +8,11 @@ use crate::support::{
 };
 
 /// A service with two endpoints in round robin order.
-fn in_turn(first: &str, second: &str) -> serde_json::Value {
-    all_in_turn(&[first.to_owned(), second.to_owned()])
+fn round_robin(first: &str, second: &str) -> serde_json::Value {
+    round_robin_all(&[first.to_owned(), second.to_owned()])
 }
 
-fn all_in_turn(endpoints: &[String]) -> serde_json::Value {
+fn round_robin_all(endpoints: &[String]) -> serde_json::Value {
     with(api(endpoints), json!({ "defaults": { "load_balancer": { "policy": "round_robin" } } }))
 }
 
@@ -27,8 +27,8 @@ async fn resetting() -> App {
 
 #[tokio::test]
 async fn a_get_goes_to_another_endpoint_after_a_refused_connection() {
-    let app = App::saying("alive").await;
-    let sidecar = Sidecar::start(in_turn(&free_address().to_string(), &app.endpoint())).await;
+    let app = App::with_body("alive").await;
+    let sidecar = Sidecar::start(round_robin(&free_address().to_string(), &app.endpoint())).await;
     for _ in 0..6 {
         assert_eq!(get(sidecar.outbound(), "h", "/").await.text(), "alive");
     }
@@ -37,8 +37,8 @@ async fn a_get_goes_to_another_endpoint_after_a_refused_connection() {
 
 #[tokio::test]
 async fn a_post_goes_to_another_endpoint_after_a_refused_connection_with_its_body() {
-    let app = App::saying("alive").await;
-    let sidecar = Sidecar::start(in_turn(&free_address().to_string(), &app.endpoint())).await;
+    let app = App::with_body("alive").await;
+    let sidecar = Sidecar::start(round_robin(&free_address().to_string(), &app.endpoint())).await;
     let request = "POST / HTTP/1.1\r\nhost: h\r\ncontent-length: 5\r\n\r\nhello";
     for _ in 0..6 {
         assert_eq!(send(sidecar.outbound(), request).await.text(), "alive");
@@ -49,26 +49,28 @@ async fn a_post_goes_to_another_endpoint_after_a_refused_connection_with_its_bod
 
 #[tokio::test]
 async fn a_get_is_tried_again_after_a_reset_without_an_answer() {
-    let (sick, well) = (resetting().await, App::saying("alive").await);
-    let sidecar = Sidecar::start(in_turn(&sick.endpoint(), &well.endpoint())).await;
+    let (unhealthy, healthy) = (resetting().await, App::with_body("alive").await);
+    let sidecar = Sidecar::start(round_robin(&unhealthy.endpoint(), &healthy.endpoint())).await;
     for _ in 0..6 {
         assert_eq!(get(sidecar.outbound(), "h", "/").await.text(), "alive");
     }
-    assert!(!sick.requests().is_empty());
+    assert!(!unhealthy.requests().is_empty());
     sidecar.until_metric("outrigger_retries_total", &["reason=\"reset\""], 1.0).await;
 }
 
 #[tokio::test]
 async fn a_get_reaches_a_healthy_endpoint_when_half_of_the_endpoints_reset() {
-    let (sick, well) =
-        ([resetting().await, resetting().await], [App::saying("alive").await, App::saying("alive").await]);
-    let endpoints: Vec<String> = sick.iter().chain(&well).map(App::endpoint).collect();
-    let sidecar = Sidecar::start(all_in_turn(&endpoints)).await;
+    let (unhealthy, healthy) = (
+        [resetting().await, resetting().await],
+        [App::with_body("alive").await, App::with_body("alive").await],
+    );
+    let endpoints: Vec<String> = unhealthy.iter().chain(&healthy).map(App::endpoint).collect();
+    let sidecar = Sidecar::start(round_robin_all(&endpoints)).await;
     for _ in 0..4 {
         assert_eq!(get(sidecar.outbound(), "h", "/").await.text(), "alive");
     }
     assert!(
-        sick.iter().all(|app| !app.requests().is_empty()),
+        unhealthy.iter().all(|app| !app.requests().is_empty()),
         "both resetting endpoints must receive a request"
     );
 }
@@ -78,17 +80,17 @@ async fn a_put_is_tried_again_with_its_whole_body_or_not_at_all() {
     // A body within the buffer limit is sent completely to the second endpoint; a larger one is not sent at all,
     // because a part could look complete.
     for (size, expected) in [(1000, 200), (60_000, 200), (300_000, 502)] {
-        let sick = App::script(move |mut connection| async move {
+        let unhealthy = App::script(move |mut connection| async move {
             connection.head().await;
-            connection.wire.exactly(size.min(200_000)).await;
+            connection.wire.read_up_to(size.min(200_000)).await;
             connection.reset();
         })
         .await;
-        let well = App::answering(|request| ok(&request.body.data.len().to_string())).await;
+        let healthy = App::responding(|request| ok(&request.body.data.len().to_string())).await;
         // With one worker and round robin, one of two requests reaches the failing endpoint first.
-        let sidecar = Sidecar::start(in_turn(&sick.endpoint(), &well.endpoint())).await;
-        let mut met = 0;
-        while met == 0 {
+        let sidecar = Sidecar::start(round_robin(&unhealthy.endpoint(), &healthy.endpoint())).await;
+        let mut failed_attempts = 0;
+        while failed_attempts == 0 {
             let mut client = Client::connect(sidecar.outbound()).await;
             client.send("PUT / HTTP/1.1\r\nhost: h\r\ntransfer-encoding: chunked\r\n\r\n").await;
             for _ in 0..10 {
@@ -96,16 +98,16 @@ async fn a_put_is_tried_again_with_its_whole_body_or_not_at_all() {
             }
             client.send("0\r\n\r\n").await;
             let answer = client.response().await;
-            met = sick.requests().len();
-            if met > 0 {
+            failed_attempts = unhealthy.requests().len();
+            if failed_attempts > 0 {
                 assert_eq!(answer.status, expected, "{size} bytes: {answer:?}");
             }
         }
-        let whole =
+        let is_complete =
             |request: &crate::support::app::Request| request.body.complete && request.body.data.len() == size;
-        let seen = well.requests();
+        let seen = healthy.requests();
         assert!(
-            seen.iter().all(whole),
+            seen.iter().all(is_complete),
             "{size} bytes: {:?}",
             seen.iter().map(|r| r.body.data.len()).collect::<Vec<_>>()
         );
@@ -119,7 +121,7 @@ async fn a_post_that_may_have_been_processed_is_never_sent_twice() {
     for read in [Some(1), Some(20), Some(60), Some(200), None] {
         let script = move |mut connection: Connection| async move {
             match read {
-                Some(count) => drop(connection.wire.exactly(count).await),
+                Some(count) => drop(connection.wire.read_up_to(count).await),
                 None => {
                     connection.request().await;
                     connection.send("HTTP/1.1 200 O").await;
@@ -128,7 +130,7 @@ async fn a_post_that_may_have_been_processed_is_never_sent_twice() {
             connection.reset();
         };
         let (one, two) = (App::script(script).await, App::script(script).await);
-        let sidecar = Sidecar::start(in_turn(&one.endpoint(), &two.endpoint())).await;
+        let sidecar = Sidecar::start(round_robin(&one.endpoint(), &two.endpoint())).await;
         let body = "x".repeat(150);
         let request = format!("POST / HTTP/1.1\r\nhost: h\r\ncontent-length: 150\r\n\r\n{body}");
         let answer = send(sidecar.outbound(), request).await;
@@ -152,7 +154,7 @@ async fn nothing_is_tried_again_once_an_answer_has_begun() {
         connection.send("HTTP/1.1 200 OK\r\ncontent-length: 9\r\n\r\nhalf").await;
     };
     let (one, two) = (App::script(script).await, App::script(script).await);
-    let sidecar = Sidecar::start(in_turn(&one.endpoint(), &two.endpoint())).await;
+    let sidecar = Sidecar::start(round_robin(&one.endpoint(), &two.endpoint())).await;
     let answer = get(sidecar.outbound(), "h", "/").await;
     assert_eq!((answer.text().as_str(), answer.is_complete()), ("half", false));
     assert_eq!(one.accepted() + two.accepted(), 1);
@@ -161,7 +163,7 @@ async fn nothing_is_tried_again_once_an_answer_has_begun() {
 #[tokio::test]
 async fn there_are_at_most_three_attempts() {
     let (one, two) = (resetting().await, resetting().await);
-    let sidecar = Sidecar::start(in_turn(&one.endpoint(), &two.endpoint())).await;
+    let sidecar = Sidecar::start(round_robin(&one.endpoint(), &two.endpoint())).await;
     assert_eq!(get(sidecar.outbound(), "h", "/thrice").await.status, 502);
     assert_eq!(one.requests().len() + two.requests().len(), 3);
     assert_eq!(sidecar.logged("/thrice").await["attempts"], 3);
@@ -182,8 +184,8 @@ async fn closing_when_reused() -> App {
 async fn a_get_on_a_pooled_connection_that_breaks_is_answered_by_another() {
     let app = closing_when_reused().await;
     // Half of the attempts fail, which would open the circuit breaker.
-    let unguarded = json!({ "services": { "api": { "circuit_breaker": "none" } } });
-    let sidecar = Sidecar::start(with(api(&[app.endpoint()]), unguarded)).await;
+    let no_breaker = json!({ "services": { "api": { "circuit_breaker": "none" } } });
+    let sidecar = Sidecar::start(with(api(&[app.endpoint()]), no_breaker)).await;
     let mut client = Client::connect(sidecar.outbound()).await;
     for round in 0..20 {
         assert_eq!(client.get("h", "/").await.text(), "first", "request {round}");
@@ -195,12 +197,12 @@ async fn a_post_on_a_pooled_connection_that_breaks_fails_rather_than_being_sent_
     let app = closing_when_reused().await;
     let sidecar = Sidecar::start(api(&[app.endpoint()])).await;
     let mut client = Client::connect(sidecar.outbound()).await;
-    let mut answered = Vec::new();
+    let mut statuses = Vec::new();
     for number in 0..10 {
         client.send(format!("POST /{number} HTTP/1.1\r\nhost: h\r\ncontent-length: 2\r\n\r\nhi")).await;
-        answered.push(client.response().await.status);
+        statuses.push(client.response().await.status);
     }
-    assert!(answered.iter().all(|status| matches!(status, 200 | 502)), "{answered:?}");
+    assert!(statuses.iter().all(|status| matches!(status, 200 | 502)), "{statuses:?}");
     let mut targets: Vec<String> = app.requests().iter().map(|seen| seen.target().to_owned()).collect();
     targets.sort();
     let sent = targets.len();

@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 
 use crate::{
     canary::Load,
-    state::{outrigger, read},
+    state::{outrigger, parse_json},
     store::Trio,
     support::{App, eventually, sidecar::Directory},
 };
@@ -29,24 +29,24 @@ impl Mesh {
         let loads = (0..3).map(|at| Load::on(trio.node(at).outbound())).collect();
         // The numbers before the change are the reference.
         eventually("outrigger_http_requests_total appears in the metrics", async || {
-            let metrics = trio.node(0).ask("GET", "/metrics", "").await?.text();
+            let metrics = trio.node(0).admin_request("GET", "/metrics", "").await?.text();
             metrics.contains("outrigger_http_requests_total{").then_some(())
         })
         .await;
         Self { trio, loads, folder: Directory::new() }
     }
 
-    /// Routes `shop` to `service`, with `how` as the settings of the rollout.
-    fn apply(&self, service: &str, how: &str, arguments: &[&str]) -> (Option<i32>, String) {
+    /// Routes `shop` to `service`, with `settings` as the settings of the rollout.
+    fn apply(&self, service: &str, settings: &str, arguments: &[&str]) -> (Option<i32>, String) {
         let file = self.folder.0.join("shop.yaml");
-        let text = format!("routes: {{ shop: {{ service: {service} }} }}\nrollout: {{ {how} }}\n");
+        let text = format!("routes: {{ shop: {{ service: {service} }} }}\nrollout: {{ {settings} }}\n");
         fs::write(&file, text).expect("shop.yaml can be written");
         let file = file.display().to_string();
         outrigger(self.trio.node(0), &[&["apply", "--owner", "team", "-f", &file], arguments].concat())
     }
 
     async fn rollout(&self, at: usize) -> Value {
-        self.trio.node(at).document("/v1/rollouts").await["items"][0].clone()
+        self.trio.node(at).admin_json("/v1/rollouts").await["items"][0].clone()
     }
 
     /// Returns the responses through each sidecar.
@@ -57,59 +57,59 @@ impl Mesh {
 
 const QUICK: &str = "rings: [1, 100%], every: 2s, min_requests: 20";
 
-fn answered(answers: &BTreeSet<(u16, String)>, body: &str) -> bool {
-    answers.iter().any(|(_, text)| text == body)
+fn has_body(responses: &BTreeSet<(u16, String)>, body: &str) -> bool {
+    responses.iter().any(|(_, text)| text == body)
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_good_change_reaches_one_sidecar_and_then_all() {
-    let (old, new) = (App::saying("old").await, App::saying("new").await);
+    let (old, new) = (App::with_body("old").await, App::with_body("new").await);
     let mesh = Mesh::start(&old, &new).await;
-    let (code, told) = mesh.apply("new", QUICK, &["-m", "faster"]);
-    assert!(code == Some(0) && told.contains("rollout `team` starts with"), "{told}");
+    let (code, output) = mesh.apply("new", QUICK, &["-m", "faster"]);
+    assert!(code == Some(0) && output.contains("rollout `team` starts with"), "{output}");
     let first = mesh.rollout(1).await;
     assert_eq!((&first["state"], first["sidecars"].as_array().map(Vec::len)), (&json!("running"), Some(1)));
     // A repeated command, as from a timer, reports that the rollout is running.
-    let (code, told) = mesh.apply("new", QUICK, &["--follow"]);
-    assert!(code == Some(0) && told.contains("already") && told.contains("done"), "{told}");
-    let (code, told) = mesh.apply("new", QUICK, &[]);
-    assert!(code == Some(0) && told.contains("nothing to do"), "{told}");
+    let (code, output) = mesh.apply("new", QUICK, &["--follow"]);
+    assert!(code == Some(0) && output.contains("already") && output.contains("done"), "{output}");
+    let (code, output) = mesh.apply("new", QUICK, &[]);
+    assert!(code == Some(0) && output.contains("nothing to do"), "{output}");
     let (_, log) = outrigger(mesh.trio.node(2), &["state", "log"]);
     assert!(log.contains("rollout done") && log.contains("faster") && log.contains("ring 1: "), "{log}");
-    let answers = mesh.end();
-    assert!(answers.iter().all(|all| all.iter().all(|(status, _)| *status == 200)), "{answers:?}");
-    assert!(answers.iter().all(|all| answered(all, "old") && answered(all, "new")), "{answers:?}");
+    let responses = mesh.end();
+    assert!(responses.iter().all(|all| all.iter().all(|(status, _)| *status == 200)), "{responses:?}");
+    assert!(responses.iter().all(|all| has_body(all, "old") && has_body(all, "new")), "{responses:?}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_change_that_does_harm_is_withdrawn_before_others_have_it() {
-    let old = App::saying("old").await;
+    let old = App::with_body("old").await;
     let broken = "HTTP/1.1 500 Internal Server Error\r\ncontent-length: 6\r\n\r\nbroken";
-    let new = App::answering(|_| broken.into()).await;
+    let new = App::responding(|_| broken.into()).await;
     let mesh = Mesh::start(&old, &new).await;
-    let (code, told) = mesh.apply("new", QUICK, &["--follow"]);
-    assert!(code == Some(7) && told.contains("requests failed"), "{told}");
+    let (code, output) = mesh.apply("new", QUICK, &["--follow"]);
+    assert!(code == Some(7) && output.contains("requests failed"), "{output}");
     // The same change is rejected under this name until the rollout is deleted; other changes are accepted.
-    let (code, told) = mesh.apply("new", QUICK, &[]);
-    assert!(code == Some(7) && told.contains("the same change was withdrawn"), "{told}");
+    let (code, output) = mesh.apply("new", QUICK, &[]);
+    assert!(code == Some(7) && output.contains("the same change was withdrawn"), "{output}");
     assert_eq!(outrigger(mesh.trio.node(1), &["rollout", "rm", "team"]).0, Some(0));
     assert_eq!(mesh.apply("new", QUICK, &["--dry-run"]).0, Some(0));
     assert_eq!(mesh.apply("old", QUICK, &["--follow"]).0, Some(0));
-    let answers = mesh.end();
-    assert_eq!(answers.iter().filter(|all| answered(all, "broken")).count(), 1, "{answers:?}");
+    let responses = mesh.end();
+    assert_eq!(responses.iter().filter(|all| has_body(all, "broken")).count(), 1, "{responses:?}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_change_is_withdrawn_if_a_sidecar_dies_that_has_it() {
-    let (old, new) = (App::saying("old").await, App::saying("new").await);
+    let (old, new) = (App::with_body("old").await, App::with_body("new").await);
     let mut mesh = Mesh::start(&old, &new).await;
-    let (code, told) = mesh.apply("new", "rings: [1], every: 1h", &[]);
-    assert_eq!(code, Some(0), "{told}");
+    let (code, output) = mesh.apply("new", "rings: [1], every: 1h", &[]);
+    assert_eq!(code, Some(0), "{output}");
     let first = mesh.rollout(0).await["sidecars"][0].clone();
     let mut victim = None;
     for at in 0..3 {
-        let own = mesh.trio.node(at).document("/v1/config").await["mesh"]["node"].clone();
-        victim = if own == first { Some(at) } else { victim };
+        let node_name = mesh.trio.node(at).admin_json("/v1/config").await["mesh"]["node"].clone();
+        victim = if node_name == first { Some(at) } else { victim };
     }
     let victim = victim.expect("the sidecar in the first ring is one of the three nodes");
     drop(mesh.loads.remove(victim));
@@ -122,13 +122,13 @@ async fn a_change_is_withdrawn_if_a_sidecar_dies_that_has_it() {
     .await;
     let reason = ended["reason"].as_str().unwrap_or_default();
     assert!(reason.contains("failed after") || reason.contains("has not responded"), "{reason}");
-    let answers = mesh.end();
-    assert!(answers.iter().all(|all| !answered(all, "new")), "{answers:?}");
+    let responses = mesh.end();
+    assert!(responses.iter().all(|all| !has_body(all, "new")), "{responses:?}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_direct_write_to_the_same_entry_overrides_a_rollout() {
-    let (old, new) = (App::saying("old").await, App::saying("new").await);
+    let (old, new) = (App::with_body("old").await, App::with_body("new").await);
     let mesh = Mesh::start(&old, &new).await;
     assert_eq!(mesh.apply("new", "rings: [1], every: 1h", &[]).0, Some(0));
     let file = mesh.folder.0.join("route.yaml");
@@ -142,21 +142,21 @@ async fn a_direct_write_to_the_same_entry_overrides_a_rollout() {
     .await;
     assert!(ended["reason"].as_str().is_some_and(|why| why.contains("outside of the rollout")), "{ended}");
     let (_, state) = outrigger(mesh.trio.node(0), &["state", "at", "-o", "json"]);
-    let route = read(&state)["items"][0]["value"].clone();
+    let route = parse_json(&state)["items"][0]["value"].clone();
     assert!(route.as_str().is_some_and(|text| text.contains("timeout: 5s")), "{route}");
     drop(mesh.end());
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_new_leader_continues_a_rollout() {
-    let (old, new) = (App::saying("old").await, App::saying("new").await);
+    let (old, new) = (App::with_body("old").await, App::with_body("new").await);
     let mut mesh = Mesh::start(&old, &new).await;
     let leader = mesh.trio.leader().await;
     let other = (leader + 1) % 3;
     assert_eq!(mesh.apply("new", QUICK, &[]).0, Some(0));
     // If the leader itself has the change, its death counts as a failure of the change.
     let first = mesh.rollout(other).await["sidecars"][0].clone();
-    let has_it = mesh.trio.node(leader).document("/v1/config").await["mesh"]["node"] == first;
+    let leader_has_change = mesh.trio.node(leader).admin_json("/v1/config").await["mesh"]["node"] == first;
     drop(mesh.loads.remove(leader));
     mesh.trio.kill(leader);
     let ended = eventually("the rollout is no longer running", async || {
@@ -164,7 +164,7 @@ async fn a_new_leader_continues_a_rollout() {
         (now["state"] != "running").then_some(now)
     })
     .await;
-    assert_eq!(ended["state"], if has_it { "withdrawn" } else { "done" }, "{ended}");
-    let answers = mesh.end();
-    assert!(answers.iter().all(|all| all.iter().all(|(status, _)| *status == 200)), "{answers:?}");
+    assert_eq!(ended["state"], if leader_has_change { "withdrawn" } else { "done" }, "{ended}");
+    let responses = mesh.end();
+    assert!(responses.iter().all(|all| all.iter().all(|(status, _)| *status == 200)), "{responses:?}");
 }

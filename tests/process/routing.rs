@@ -12,7 +12,7 @@ async fn sidecar(names: &[&'static str], routes: Value) -> (Vec<App>, Sidecar) {
     let mut apps = Vec::new();
     let mut services = json!({});
     for name in names {
-        let app = App::saying(name).await;
+        let app = App::with_body(name).await;
         services[*name] = json!({ "endpoints": [app.endpoint()] });
         apps.push(app);
     }
@@ -113,7 +113,7 @@ async fn a_split_shares_requests_out_by_weight() {
 
 #[tokio::test]
 async fn requests_are_spread_over_the_endpoints_of_a_service() {
-    let (one, two) = (App::saying("one").await, App::saying("two").await);
+    let (one, two) = (App::with_body("one").await, App::with_body("two").await);
     let config = api(&[one.endpoint(), two.endpoint()]);
     let config = with(config, json!({ "defaults": { "load_balancer": { "policy": "round_robin" } } }));
     let sidecar = Sidecar::start(config).await;
@@ -126,7 +126,7 @@ async fn requests_are_spread_over_the_endpoints_of_a_service() {
 
 #[tokio::test]
 async fn a_ring_hash_keeps_each_key_at_its_endpoint() {
-    let (one, two) = (App::saying("one").await, App::saying("two").await);
+    let (one, two) = (App::with_body("one").await, App::with_body("two").await);
     let policy = json!({ "policy": "ring_hash", "hash_on": { "header": "x-user" } });
     let config = with(
         api(&[one.endpoint(), two.endpoint()]),
@@ -181,7 +181,7 @@ async fn redirects_and_direct_answers_need_no_service() {
 
 #[tokio::test]
 async fn fields_are_removed_set_and_added_in_both_directions() {
-    let app = App::answering(|_| {
+    let app = App::responding(|_| {
         b"HTTP/1.1 200 OK\r\nserver: secret\r\nx-frame: weak\r\nvia: a\r\ncontent-length: 0\r\n\r\n".to_vec()
     })
     .await;
@@ -205,7 +205,7 @@ async fn fields_are_removed_set_and_added_in_both_directions() {
 
 #[tokio::test]
 async fn hop_by_hop_headers_are_removed_in_both_directions() {
-    let app = App::answering(|_| {
+    let app = App::responding(|_| {
         b"HTTP/1.1 200 OK\r\nconnection: keep-alive, x-hop-secret\r\nkeep-alive: timeout=5\r\n\
           x-hop-secret: 1\r\nproxy-connection: keep-alive\r\nx-kept: 1\r\ncontent-length: 0\r\n\r\n"
             .to_vec()
@@ -231,7 +231,7 @@ async fn hop_by_hop_headers_are_removed_in_both_directions() {
 
 #[tokio::test]
 async fn the_connection_header_cannot_strip_headers_that_identify_the_client() {
-    let app = App::saying("").await;
+    let app = App::with_body("").await;
     let sidecar = Sidecar::start(api(&[app.endpoint()])).await;
     send(
         sidecar.outbound(),
@@ -247,7 +247,7 @@ async fn the_connection_header_cannot_strip_headers_that_identify_the_client() {
 
 #[tokio::test]
 async fn a_claimed_identity_never_reaches_an_application() {
-    let app = App::saying("").await;
+    let app = App::with_body("").await;
     let config = with(api(&[app.endpoint()]), json!({ "service": { "address": app.endpoint() } }));
     let sidecar = Sidecar::start(config).await;
     let request = "GET / HTTP/1.1\r\nhost: h\r\nx-forwarded-client-cert: By=spiffe://x\r\n\
@@ -263,7 +263,7 @@ async fn a_claimed_identity_never_reaches_an_application() {
 
 #[tokio::test]
 async fn the_inbound_listener_serves_the_application_whatever_the_host() {
-    let app = App::saying("inside").await;
+    let app = App::with_body("inside").await;
     let sidecar = Sidecar::start(json!({ "service": { "address": app.endpoint() } })).await;
     for host in ["web", "anything.else:81"] {
         assert_eq!(get(sidecar.inbound(), host, "/").await.text(), "inside");
@@ -301,7 +301,7 @@ async fn an_application_may_listen_on_a_unix_socket() {
 
 #[tokio::test]
 async fn a_name_of_the_hosts_file_is_an_endpoint() {
-    let app = App::saying("by name").await;
+    let app = App::with_body("by name").await;
     let name = format!("localhost:{}", app.address.port());
     let config = json!({ "routes": [{ "service": "api" }], "services": { "api": { "dns": name } } });
     let sidecar = Sidecar::start(config).await;

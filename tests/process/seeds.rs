@@ -48,8 +48,8 @@ fn every_property_holds_for_its_seeds_and_variations_of_them() {
             property(&seed);
             for number in 0..VARIATIONS {
                 let varied = vary(&seed, &mut fastrand::Rng::with_seed(number));
-                let held = panic::catch_unwind(|| property(&varied));
-                assert!(held.is_ok(), "{target}: variation {number} of {}: {varied:?}", path.display());
+                let result = panic::catch_unwind(|| property(&varied));
+                assert!(result.is_ok(), "{target}: variation {number} of {}: {varied:?}", path.display());
             }
         }
     }

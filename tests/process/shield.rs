@@ -11,8 +11,8 @@ use crate::support::{
 };
 
 /// The only route, with additional settings.
-fn route(app: &App, keys: Value) -> Value {
-    let route = with(json!({ "name": "all", "service": "api" }), keys);
+fn route(app: &App, settings: Value) -> Value {
+    let route = with(json!({ "name": "all", "service": "api" }), settings);
     with(api(&[app.endpoint()]), json!({ "routes": [route] }))
 }
 
@@ -22,7 +22,7 @@ fn as_user(user: &str) -> String {
 
 #[tokio::test]
 async fn a_rate_limited_caller_gets_retry_after_and_other_callers_are_unaffected() {
-    let app = App::saying("yes").await;
+    let app = App::with_body("yes").await;
     let limit = json!({ "rate": "1/h", "burst": 2, "key": { "header": "x-user" } });
     let sidecar = Sidecar::start(route(&app, json!({ "rate_limit": limit }))).await;
     for _ in 0..2 {
@@ -37,19 +37,19 @@ async fn a_rate_limited_caller_gets_retry_after_and_other_callers_are_unaffected
     assert!(refused.field("proxy-status").unwrap().contains("http_request_denied"));
     assert_eq!(send(sidecar.outbound(), as_user("modest")).await.status, 200);
     assert_eq!(app.requests().len(), 3);
-    let of = async |decision| {
+    let decisions = async |decision| {
         let labels = ["limit=\"all\"", decision];
         sidecar.metric("outrigger_rate_limit_decisions_total", &labels).await
     };
-    assert_eq!((of("decision=\"allow\"").await, of("decision=\"deny\"").await), (3.0, 1.0));
+    assert_eq!((decisions("decision=\"allow\"").await, decisions("decision=\"deny\"").await), (3.0, 1.0));
     assert_eq!(sidecar.metric("outrigger_rate_limit_keys", &["limit=\"all\""]).await, 2.0);
-    let counted = ["status=\"429\"", "flag=\"rate_limited\"", "route=\"all\""];
-    sidecar.until_metric("outrigger_http_requests_total", &counted, 1.0).await;
+    let labels = ["status=\"429\"", "flag=\"rate_limited\"", "route=\"all\""];
+    sidecar.until_metric("outrigger_http_requests_total", &labels, 1.0).await;
 }
 
 #[tokio::test]
 async fn a_grpc_caller_beyond_its_rate_gets_resource_exhausted() {
-    let app = App::saying("yes").await;
+    let app = App::with_body("yes").await;
     let sidecar = Sidecar::start(route(&app, json!({ "rate_limit": { "rate": "1/h" } }))).await;
     assert_eq!(get(sidecar.outbound(), "h", "/").await.status, 200);
     let call = "GET /s/m HTTP/1.1\r\nhost: h\r\ncontent-type: application/grpc\r\n\r\n";
@@ -59,19 +59,19 @@ async fn a_grpc_caller_beyond_its_rate_gets_resource_exhausted() {
 
 #[tokio::test]
 async fn a_limit_in_shadow_mode_only_counts() {
-    let app = App::saying("yes").await;
+    let app = App::with_body("yes").await;
     let limit = json!({ "rate": "1/h", "shadow": true });
     let sidecar = Sidecar::start(route(&app, json!({ "rate_limit": limit }))).await;
     for _ in 0..3 {
         assert_eq!(get(sidecar.outbound(), "h", "/").await.status, 200);
     }
-    let would = ["decision=\"would_deny\""];
-    assert_eq!(sidecar.metric("outrigger_rate_limit_decisions_total", &would).await, 2.0);
+    let labels = ["decision=\"would_deny\""];
+    assert_eq!(sidecar.metric("outrigger_rate_limit_decisions_total", &labels).await, 2.0);
 }
 
 #[tokio::test]
 async fn a_reload_does_not_refill_a_rate_limit() {
-    let app = App::saying("yes").await;
+    let app = App::with_body("yes").await;
     let with_limit = |limit: Value| route(&app, json!({ "rate_limit": limit }));
     let mut sidecar = Sidecar::start(with_limit(json!({ "rate": "1/h", "burst": 2 }))).await;
     for expected in [200, 200, 429] {
@@ -84,7 +84,7 @@ async fn a_reload_does_not_refill_a_rate_limit() {
 
 #[tokio::test]
 async fn an_inbound_rate_limit_protects_the_application() {
-    let app = App::saying("yes").await;
+    let app = App::with_body("yes").await;
     let service =
         json!({ "address": app.endpoint(), "rate_limit": { "rate": "1/h", "key": "source_address" } });
     let sidecar = Sidecar::start(json!({ "service": service })).await;
@@ -96,7 +96,7 @@ async fn an_inbound_rate_limit_protects_the_application() {
 
 #[tokio::test]
 async fn a_fault_aborts_before_the_service_sees_anything() {
-    let app = App::saying("yes").await;
+    let app = App::with_body("yes").await;
     let sidecar = Sidecar::start(route(&app, json!({ "fault": { "abort": 418 } }))).await;
     let aborted = get(sidecar.outbound(), "h", "/").await;
     assert_eq!((aborted.status, aborted.flag()), (418, "fault"));
@@ -106,26 +106,26 @@ async fn a_fault_aborts_before_the_service_sees_anything() {
 
 #[tokio::test]
 async fn a_fault_delays_but_never_beyond_the_time_of_the_request() {
-    let app = App::saying("yes").await;
+    let app = App::with_body("yes").await;
     let delayed = json!({ "fault": { "delay": "300ms" } });
     let sidecar = Sidecar::start(route(&app, delayed)).await;
-    let began = Instant::now();
+    let start = Instant::now();
     assert_eq!(get(sidecar.outbound(), "h", "/").await.status, 200);
-    assert!(began.elapsed() >= Duration::from_millis(300));
+    assert!(start.elapsed() >= Duration::from_millis(300));
     let endless = json!({ "fault": { "delay": "1h" }, "timeout": "200ms" });
     let sidecar = Sidecar::start(route(&app, endless)).await;
-    let late = get(sidecar.outbound(), "h", "/").await;
-    assert_eq!((late.status, app.requests().len()), (504, 1));
+    let response = get(sidecar.outbound(), "h", "/").await;
+    assert_eq!((response.status, app.requests().len()), (504, 1));
 }
 
 #[tokio::test]
 async fn a_client_may_ask_for_a_fault_only_where_that_is_allowed() {
-    let app = App::saying("yes").await;
-    let asking = "GET / HTTP/1.1\r\nhost: h\r\nx-outrigger-fault-abort: 503\r\n\r\n";
+    let app = App::with_body("yes").await;
+    let request = "GET / HTTP/1.1\r\nhost: h\r\nx-outrigger-fault-abort: 503\r\n\r\n";
     let open = Sidecar::start(route(&app, json!({ "fault": { "headers": true } }))).await;
-    assert_eq!(send(open.outbound(), asking).await.flag(), "fault");
+    assert_eq!(send(open.outbound(), request).await.flag(), "fault");
     let closed = Sidecar::start(route(&app, json!({ "fault": { "delay": "1ms" } }))).await;
-    assert_eq!(send(closed.outbound(), asking).await.status, 200);
+    assert_eq!(send(closed.outbound(), request).await.status, 200);
     assert!(app.only_request().field("x-outrigger-fault-abort").is_none());
 }
 
@@ -136,7 +136,7 @@ fn mirrored(app: &App, shadow: &App) -> Value {
 
 #[tokio::test]
 async fn a_copy_goes_to_the_shadow_with_its_body_and_under_another_host() {
-    let (app, shadow) = (App::saying("real").await, App::saying("ignored").await);
+    let (app, shadow) = (App::with_body("real").await, App::with_body("ignored").await);
     let sidecar = Sidecar::start(mirrored(&app, &shadow)).await;
     let post = "POST /p HTTP/1.1\r\nhost: api:80\r\ncontent-length: 5\r\n\r\nhello";
     assert_eq!(send(sidecar.outbound(), post).await.text(), "real");
@@ -152,7 +152,7 @@ async fn a_copy_goes_to_the_shadow_with_its_body_and_under_another_host() {
 
 #[tokio::test]
 async fn a_shadow_that_is_gone_or_a_body_too_long_is_seen_in_the_metrics_only() {
-    let (app, shadow) = (App::saying("real").await, App::answering(|_| ok("x")).await);
+    let (app, shadow) = (App::with_body("real").await, App::responding(|_| ok("x")).await);
     let config = mirrored(&app, &shadow);
     shadow.stop().await;
     let sidecar = Sidecar::start(config).await;
@@ -167,7 +167,7 @@ async fn a_shadow_that_is_gone_or_a_body_too_long_is_seen_in_the_metrics_only() 
 
 #[tokio::test]
 async fn a_user_stays_on_one_side_of_a_sticky_split() {
-    let (one, two) = (App::saying("one").await, App::saying("two").await);
+    let (one, two) = (App::with_body("one").await, App::with_body("two").await);
     let split = json!([{ "service": "one", "weight": 1 }, { "service": "two", "weight": 1 }]);
     let sidecar = Sidecar::start(json!({
         "routes": [{ "name": "all", "split": split, "sticky": { "header": "x-user" } }],
@@ -186,7 +186,7 @@ async fn a_user_stays_on_one_side_of_a_sticky_split() {
 }
 
 /// An application on which only `/slow` takes time, until it is told otherwise.
-async fn with_slow_paths() -> App {
+async fn slow_app() -> App {
     App::script(|mut connection| async move {
         while let Some(request) = connection.request().await {
             if request.target() == "/slow" {
@@ -198,13 +198,13 @@ async fn with_slow_paths() -> App {
     .await
 }
 
-fn of_priority(priority: &str) -> String {
+fn with_priority(priority: &str) -> String {
     format!("GET / HTTP/1.1\r\nhost: h\r\nx-outrigger-priority: {priority}\r\n\r\n")
 }
 
 #[tokio::test]
 async fn beyond_the_limit_of_the_application_the_least_important_requests_are_refused_first() {
-    let app = with_slow_paths().await;
+    let app = slow_app().await;
     let concurrency = json!({ "mode": "enforce", "min": 4, "max": 4 });
     let service = json!({ "address": app.endpoint(), "concurrency": concurrency });
     let sidecar = Sidecar::start(json!({ "service": service })).await;
@@ -215,12 +215,12 @@ async fn beyond_the_limit_of_the_application_the_least_important_requests_are_re
         held.push(client);
         wait_until("the slow request reaches the application", || app.requests().len() == number).await;
     }
-    for refused in ["sheddable", "default"] {
-        let answer = send(sidecar.inbound(), of_priority(refused)).await;
-        assert_eq!((answer.status, answer.flag()), (503, "overload"), "{refused}");
-        assert_eq!(answer.field("retry-after"), Some("1"));
+    for priority in ["sheddable", "default"] {
+        let response = send(sidecar.inbound(), with_priority(priority)).await;
+        assert_eq!((response.status, response.flag()), (503, "overload"), "{priority}");
+        assert_eq!(response.field("retry-after"), Some("1"));
     }
-    let critical = send(sidecar.inbound(), of_priority("critical")).await;
+    let critical = send(sidecar.inbound(), with_priority("critical")).await;
     assert_eq!(critical.status, 200);
     assert_eq!(
         app.requests()[3].field("x-outrigger-priority"),
@@ -232,14 +232,14 @@ async fn beyond_the_limit_of_the_application_the_least_important_requests_are_re
     drop(held);
     sidecar.until_metric("outrigger_concurrency_limit", &[], 4.0).await;
     crate::support::eventually("a sheddable request is accepted again", async || {
-        (send(sidecar.inbound(), of_priority("sheddable")).await.status == 200).then_some(())
+        (send(sidecar.inbound(), with_priority("sheddable")).await.status == 200).then_some(())
     })
     .await;
 }
 
 #[tokio::test]
 async fn by_default_the_limit_of_the_application_is_only_observed() {
-    let app = with_slow_paths().await;
+    let app = slow_app().await;
     let concurrency = json!({ "min": 1, "max": 1 });
     let service = json!({ "address": app.endpoint(), "concurrency": concurrency });
     let sidecar = Sidecar::start(json!({ "service": service })).await;
@@ -247,20 +247,20 @@ async fn by_default_the_limit_of_the_application_is_only_observed() {
     held.send("GET /slow HTTP/1.1\r\nhost: h\r\n\r\n").await;
     wait_until("the slow request reaches the application", || app.requests().len() == 1).await;
     assert_eq!(get(sidecar.inbound(), "h", "/").await.status, 200);
-    let would = ["outcome=\"would_reject\""];
-    assert_eq!(sidecar.metric("outrigger_concurrency_rejections_total", &would).await, 1.0);
+    let labels = ["outcome=\"would_reject\""];
+    assert_eq!(sidecar.metric("outrigger_concurrency_rejections_total", &labels).await, 1.0);
 }
 
 #[tokio::test]
 async fn a_process_out_of_memory_refuses_requests_closes_connections_and_recovers_by_itself() {
-    let app = App::saying("yes").await;
+    let app = App::with_body("yes").await;
     // Any process uses more memory than this.
-    let tight = json!({ "overload": { "max_memory": "100KiB" } });
-    let roomy = json!({ "overload": { "max_memory": "0B" } });
-    let mut sidecar = Sidecar::start(with(api(&[app.endpoint()]), roomy.clone())).await;
+    let low_limit = json!({ "overload": { "max_memory": "100KiB" } });
+    let no_limit = json!({ "overload": { "max_memory": "0B" } });
+    let mut sidecar = Sidecar::start(with(api(&[app.endpoint()]), no_limit.clone())).await;
     let mut client = Client::connect(sidecar.outbound()).await;
     assert_eq!(client.get("h", "/").await.status, 200);
-    sidecar.edit(tight);
+    sidecar.edit(low_limit);
     assert_eq!(sidecar.reload().await.0, 200);
     sidecar.until_metric("outrigger_overload_active", &["action=\"refuse_requests\""], 1.0).await;
     // Readiness probes fail with the reason.
@@ -272,7 +272,7 @@ async fn a_process_out_of_memory_refuses_requests_closes_connections_and_recover
     assert!(sidecar.metric("outrigger_overload_pressure", &["resource=\"memory\""]).await > 1.0);
     let shed = ["action=\"refuse_requests\""];
     assert_eq!(sidecar.metric("outrigger_overload_sheds_total", &shed).await, 1.0);
-    sidecar.edit(roomy);
+    sidecar.edit(no_limit);
     assert_eq!(sidecar.reload().await.0, 200);
     crate::support::eventually("no overload action is active", async || {
         (sidecar.metric("outrigger_overload_active", &[]).await == 0.0).then_some(())
@@ -284,22 +284,22 @@ async fn a_process_out_of_memory_refuses_requests_closes_connections_and_recover
 
 #[tokio::test]
 async fn connections_beyond_the_rate_of_the_listener_get_503() {
-    let app = App::saying("yes").await;
+    let app = App::with_body("yes").await;
     let rate = json!({ "listeners": { "connection_rate": "2/h" } });
     let sidecar = Sidecar::start(with(api(&[app.endpoint()]), rate)).await;
-    let mut kept = Client::connect(sidecar.outbound()).await;
-    assert_eq!(kept.get("h", "/").await.status, 200);
+    let mut existing = Client::connect(sidecar.outbound()).await;
+    assert_eq!(existing.get("h", "/").await.status, 200);
     assert_eq!(get(sidecar.outbound(), "h", "/").await.status, 200);
     let refused = get(sidecar.outbound(), "h", "/").await;
     assert_eq!((refused.status, refused.flag()), (503, "overload"));
-    assert_eq!(kept.get("h", "/").await.status, 200, "the rate limit must apply only to new connections");
+    assert_eq!(existing.get("h", "/").await.status, 200, "the rate limit must apply only to new connections");
 }
 
 #[tokio::test]
 async fn requests_beyond_those_of_the_listener_are_refused_and_served_when_there_is_room() {
-    let app = with_slow_paths().await;
-    let most = json!({ "listeners": { "max_requests": 1 } });
-    let sidecar = Sidecar::start(with(api(&[app.endpoint()]), most)).await;
+    let app = slow_app().await;
+    let limits = json!({ "listeners": { "max_requests": 1 } });
+    let sidecar = Sidecar::start(with(api(&[app.endpoint()]), limits)).await;
     let mut held = Client::connect(sidecar.outbound()).await;
     held.send("GET /slow HTTP/1.1\r\nhost: h\r\n\r\n").await;
     wait_until("the slow request reaches the application", || app.requests().len() == 1).await;

@@ -35,41 +35,41 @@ const LIMIT: Duration = Duration::from_secs(20);
 const REQUESTS: &str = "outrigger_ca_requests_total";
 
 /// An authority on disk, and the address of its service when a sidecar runs it.
-pub(crate) struct Desk {
+pub(crate) struct TestCa {
     directory: Directory,
     pub(crate) address: SocketAddr,
 }
 
-impl Desk {
+impl TestCa {
     pub(crate) fn new() -> Self {
-        let desk = Self { directory: Directory::new(), address: free_address() };
-        desk.ca(&["init", "--trust-domain", "mesh.local"]);
-        desk
+        let ca = Self { directory: Directory::new(), address: free_address() };
+        ca.cli(&["init", "--trust-domain", "mesh.local"]);
+        ca
     }
 
     pub(crate) fn path(&self, name: &str) -> PathBuf {
         self.directory.0.join(name)
     }
 
-    pub(crate) fn ca(&self, arguments: &[&str]) -> String {
-        let place = self.path("ca");
-        let place = place.to_string_lossy();
-        let arguments = [&["ca"], arguments, &["--dir", &*place]].concat();
+    pub(crate) fn cli(&self, arguments: &[&str]) -> String {
+        let dir = self.path("ca");
+        let dir = dir.to_string_lossy();
+        let arguments = [&["ca"], arguments, &["--dir", &*dir]].concat();
         let output = run(&arguments);
         assert!(output.status.success(), "{arguments:?}: {output:?}");
         String::from_utf8(output.stdout).unwrap()
     }
 
     pub(crate) fn token(&self, service: &str) -> JoinToken {
-        self.ca(&["token", "create", service]).trim().parse().unwrap()
+        self.cli(&["token", "create", service]).trim().parse().unwrap()
     }
 
     fn status(&self) -> Value {
-        serde_json::from_str(&self.ca(&["status", "-o", "json"])).unwrap()
+        serde_json::from_str(&self.cli(&["status", "-o", "json"])).unwrap()
     }
 
     /// Configuration of the sidecar that runs the authority.
-    pub(crate) fn holder(&self) -> Value {
+    pub(crate) fn server_config(&self) -> Value {
         let authority = json!({ "dir": self.path("ca"), "address": self.address.to_string() });
         json!({
             "service": { "name": "desk" },
@@ -81,7 +81,7 @@ impl Desk {
     }
 
     /// Configuration of a sidecar that gets its certificate from the authority.
-    pub(crate) fn member(&self, service: &str) -> Value {
+    pub(crate) fn client_config(&self, service: &str) -> Value {
         json!({
             "service": { "name": service },
             "mtls": {
@@ -108,18 +108,21 @@ impl Desk {
     }
 
     /// Opens a connection and verifies the identity of the authority.
-    async fn call(&self, call: &AuthorityClientTls) -> Option<Stream> {
+    async fn client_tls(&self, client_tls: &AuthorityClientTls) -> Option<Stream> {
         let stream = net::dial(&EndpointAddress::Tcp(self.address), LIMIT).await.ok()?;
-        tls::connect(stream, TlsTarget::Authority(call), outrigger::identity::Alpn::Http1, LIMIT).await.ok()
+        tls::connect(stream, TlsTarget::Authority(client_tls), outrigger::identity::Alpn::Http1, LIMIT)
+            .await
+            .ok()
     }
 
     /// Sends these bytes; returns status and body of the response.
     async fn raw(&self, token: &JoinToken, bytes: &[u8]) -> (u16, String) {
-        let call = AuthorityClientTls::joining(&TrustDomain::default(), token.pins()).unwrap();
-        let mut stream = self.call(&call).await.expect("the TLS connection to the CA must succeed");
+        let client_tls = AuthorityClientTls::joining(&TrustDomain::default(), token.pins()).unwrap();
+        let mut stream =
+            self.client_tls(&client_tls).await.expect("the TLS connection to the CA must succeed");
         // The authority may respond before it has read everything.
         let _ = stream.write_all(bytes).await;
-        answer(&mut stream).await
+        read_response(&mut stream).await
     }
 
     async fn post(&self, token: &JoinToken, body: &str) -> (u16, String) {
@@ -129,7 +132,7 @@ impl Desk {
     }
 }
 
-async fn answer(stream: &mut Stream) -> (u16, String) {
+async fn read_response(stream: &mut Stream) -> (u16, String) {
     let mut bytes = Vec::new();
     let _ = within("the CA closes the connection", stream.read_to_end(&mut bytes)).await;
     let text = String::from_utf8_lossy(&bytes).into_owned();
@@ -146,7 +149,7 @@ fn request(service: &str, token: &str) -> String {
     json!({ "csr": csr, "node": "x", "token": token }).to_string()
 }
 
-fn wanted(service: &str) -> CertificateRequest {
+fn cert_request(service: &str) -> CertificateRequest {
     CertificateRequest {
         domain: TrustDomain::default(),
         own: identity(service),
@@ -156,8 +159,8 @@ fn wanted(service: &str) -> CertificateRequest {
 }
 
 fn material(files: &PemFiles, service: &str) -> Arc<Material> {
-    let read = Material::read(files, &TrustDomain::default(), &identity(service), SystemTime::now());
-    Arc::new(read.unwrap())
+    let result = Material::read(files, &TrustDomain::default(), &identity(service), SystemTime::now());
+    Arc::new(result.unwrap())
 }
 
 fn mode(path: &Path) -> u32 {
@@ -166,230 +169,236 @@ fn mode(path: &Path) -> u32 {
 
 #[tokio::test]
 async fn a_sidecar_joins_with_a_token_and_keeps_its_certificate_over_restarts() {
-    let desk = Desk::new();
-    let holder = Sidecar::start(desk.holder()).await;
-    desk.write_token("api", &desk.token("api").reveal());
-    let first = Sidecar::start(desk.member("api")).await;
-    assert_eq!(first.document("/v1/config").await["mtls"]["ca"]["mode"], "builtin");
-    assert_eq!(mode(&desk.path("api/current/tls.key")), 0o600);
-    let kept = fs::read(desk.path("api/current/tls.crt")).unwrap();
+    let ca = TestCa::new();
+    let server = Sidecar::start(ca.server_config()).await;
+    ca.write_token("api", &ca.token("api").reveal());
+    let first = Sidecar::start(ca.client_config("api")).await;
+    assert_eq!(first.admin_json("/v1/config").await["mtls"]["ca"]["mode"], "builtin");
+    assert_eq!(mode(&ca.path("api/current/tls.key")), 0o600);
+    let original = fs::read(ca.path("api/current/tls.crt")).unwrap();
     drop(first);
-    fs::remove_file(desk.path("api.token")).unwrap();
-    let again = Sidecar::start(desk.member("api")).await;
+    fs::remove_file(ca.path("api.token")).unwrap();
+    let restarted = Sidecar::start(ca.client_config("api")).await;
     assert_eq!(
-        fs::read(desk.path("api/current/tls.crt")).unwrap(),
-        kept,
+        fs::read(ca.path("api/current/tls.crt")).unwrap(),
+        original,
         "a restart without the token must reuse the certificate"
     );
-    let admin = again.admin().to_string();
+    let admin = restarted.admin().to_string();
     let renewed = run(&["cert", "renew", "--admin", &admin]);
     assert!(renewed.status.success(), "{renewed:?}");
-    assert_ne!(fs::read(desk.path("api/current/tls.crt")).unwrap(), kept);
-    holder.until_metric(REQUESTS, &["request=\"join\"", "result=\"ok\""], 1.0).await;
-    holder.until_metric(REQUESTS, &["request=\"renew\"", "result=\"ok\""], 1.0).await;
-    let leaves = desk.status()["certificates"].as_array().unwrap().clone();
-    let of_api = leaves.iter().filter(|leaf| leaf["identity"] == identity("api").as_str());
-    assert!(of_api.clone().count() == 2 && of_api.clone().all(|leaf| leaf["node"] == "api-1"), "{leaves:?}");
+    assert_ne!(fs::read(ca.path("api/current/tls.crt")).unwrap(), original);
+    server.until_metric(REQUESTS, &["request=\"join\"", "result=\"ok\""], 1.0).await;
+    server.until_metric(REQUESTS, &["request=\"renew\"", "result=\"ok\""], 1.0).await;
+    let leaves = ca.status()["certificates"].as_array().unwrap().clone();
+    let api_leaves = leaves.iter().filter(|leaf| leaf["identity"] == identity("api").as_str());
+    assert!(
+        api_leaves.clone().count() == 2 && api_leaves.clone().all(|leaf| leaf["node"] == "api-1"),
+        "{leaves:?}"
+    );
 }
 
 #[tokio::test]
 async fn invalid_used_and_wrong_service_tokens_get_the_same_rejection() {
-    let desk = Desk::new();
-    let holder = Sidecar::start(desk.holder()).await;
-    let token = desk.token("api");
+    let ca = TestCa::new();
+    let server = Sidecar::start(ca.server_config()).await;
+    let token = ca.token("api");
     let text = token.reveal();
     let secret = text.split('.').nth(2).unwrap();
     let forged = text.replace(secret, &"00".repeat(32));
     let refused = (403, "{}".to_owned());
     for bad in [&forged, "ort1.x", ""] {
-        assert_eq!(desk.post(&token, &request("api", bad)).await, refused, "{bad:?}");
+        assert_eq!(ca.post(&token, &request("api", bad)).await, refused, "{bad:?}");
     }
     assert_eq!(
-        desk.post(&token, &request("web", &text)).await,
+        ca.post(&token, &request("web", &text)).await,
         refused,
         "a token for another service must be rejected"
     );
-    let (status, body) = desk.post(&token, &request("api", &text)).await;
+    let (status, body) = ca.post(&token, &request("api", &text)).await;
     assert_eq!(status, 200, "rejected requests must not consume the token: {body}");
-    assert_eq!(desk.post(&token, &request("api", &text)).await, refused, "a token must be single-use");
-    let none = json!({ "csr": KeyRequest::new(&identity("api")).unwrap().request }).to_string();
+    assert_eq!(ca.post(&token, &request("api", &text)).await, refused, "a token must be single-use");
+    let no_token = json!({ "csr": KeyRequest::new(&identity("api")).unwrap().request }).to_string();
     assert_eq!(
-        desk.post(&token, &none).await,
+        ca.post(&token, &no_token).await,
         refused,
         "a request without a token or certificate must be rejected"
     );
-    let look = desk.raw(&token, b"GET /v1/bundle HTTP/1.1\r\nhost: ca\r\n\r\n").await;
-    assert_eq!(look, refused, "the trust bundle must require a client certificate");
+    let response = ca.raw(&token, b"GET /v1/bundle HTTP/1.1\r\nhost: ca\r\n\r\n").await;
+    assert_eq!(response, refused, "the trust bundle must require a client certificate");
     for (result, count) in [("token", 4.0), ("csr", 1.0), ("certificate", 2.0)] {
-        holder.until_metric(REQUESTS, &[&format!("result=\"{result}\"")], count).await;
+        server.until_metric(REQUESTS, &[&format!("result=\"{result}\"")], count).await;
     }
-    assert!(!holder.log().contains(secret), "the token secret must not be logged");
-    assert!(holder.log().contains("it has already been used"), "the log must report the token reuse");
+    assert!(!server.log().contains(secret), "the token secret must not be logged");
+    assert!(server.log().contains("it has already been used"), "the log must report the token reuse");
 }
 
 #[tokio::test]
 async fn a_join_token_is_sent_only_to_the_pinned_ca() {
-    let desk = Desk::new();
-    let other = Desk::new();
-    let _holder = Sidecar::start(desk.holder()).await;
+    let ca = TestCa::new();
+    let other = TestCa::new();
+    let _server = Sidecar::start(ca.server_config()).await;
     let foreign = other.token("api");
-    let call = AuthorityClientTls::joining(&TrustDomain::default(), foreign.pins()).unwrap();
-    assert!(desk.call(&call).await.is_none());
+    let client_tls = AuthorityClientTls::joining(&TrustDomain::default(), foreign.pins()).unwrap();
+    assert!(ca.client_tls(&client_tls).await.is_none());
     // A service of the mesh is not accepted as the authority, although the same root signed its certificate.
-    let own = desk.token("api");
-    desk.write_token("web", &desk.token("web").reveal());
-    let elsewhere = Sidecar::start(desk.member("web")).await;
-    let call = AuthorityClientTls::joining(&TrustDomain::default(), own.pins()).unwrap();
-    let stream = net::dial(&EndpointAddress::Tcp(elsewhere.inbound()), LIMIT).await.unwrap();
+    let token = ca.token("api");
+    ca.write_token("web", &ca.token("web").reveal());
+    let web = Sidecar::start(ca.client_config("web")).await;
+    let client_tls = AuthorityClientTls::joining(&TrustDomain::default(), token.pins()).unwrap();
+    let stream = net::dial(&EndpointAddress::Tcp(web.inbound()), LIMIT).await.unwrap();
     let alpn = outrigger::identity::Alpn::Http1;
-    assert!(tls::connect(stream, TlsTarget::Authority(&call), alpn, LIMIT).await.is_err());
+    assert!(tls::connect(stream, TlsTarget::Authority(&client_tls), alpn, LIMIT).await.is_err());
 }
 
 #[tokio::test]
 async fn a_certificate_is_renewed_until_it_is_revoked() {
-    let desk = Desk::new();
-    let holder = Sidecar::start(desk.holder()).await;
-    let source = CertificateSource::Remote(desk.servers());
-    let token = desk.token("api");
-    let files = source.certificate(Credential::Token(&token), &wanted("api")).await.unwrap().files;
+    let ca = TestCa::new();
+    let server = Sidecar::start(ca.server_config()).await;
+    let source = CertificateSource::Remote(ca.servers());
+    let token = ca.token("api");
+    let files = source.certificate(Credential::Token(&token), &cert_request("api")).await.unwrap().files;
     let first = material(&files, "api");
-    let files = source.certificate(Credential::Member(&first), &wanted("api")).await.unwrap().files;
+    let files = source.certificate(Credential::Member(&first), &cert_request("api")).await.unwrap().files;
     assert_ne!(material(&files, "api").leaf.info.serial, first.leaf.info.serial);
     let bundle = source.bundle(&first, &files.roots).await.unwrap();
     assert_eq!(bundle.bundle.as_bytes(), files.roots);
-    let stolen = source.certificate(Credential::Member(&first), &wanted("web")).await.unwrap_err();
-    assert!(stolen.is_refused(), "a request for another identity must be rejected: {stolen}");
-    desk.ca(&["revoke", &first.leaf.info.serial]);
-    let refused = source.certificate(Credential::Member(&first), &wanted("api")).await.unwrap_err();
+    let error = source.certificate(Credential::Member(&first), &cert_request("web")).await.unwrap_err();
+    assert!(error.is_refused(), "a request for another identity must be rejected: {error}");
+    ca.cli(&["revoke", &first.leaf.info.serial]);
+    let refused = source.certificate(Credential::Member(&first), &cert_request("api")).await.unwrap_err();
     assert!(refused.is_refused(), "a revoked certificate must be rejected immediately: {refused}");
     eventually("the CA rejects bundle requests with the revoked certificate", async || {
-        let looked = source.bundle(&first, &files.roots).await;
-        looked.is_err_and(|error| error.is_refused()).then_some(())
+        let result = source.bundle(&first, &files.roots).await;
+        result.is_err_and(|error| error.is_refused()).then_some(())
     })
     .await;
-    holder.until_metric(REQUESTS, &["result=\"handshake\""], 1.0).await;
+    server.until_metric(REQUESTS, &["result=\"handshake\""], 1.0).await;
 }
 
 #[tokio::test]
 async fn oversized_and_malformed_signing_requests_are_rejected() {
-    let desk = Desk::new();
-    let _holder = Sidecar::start(desk.holder()).await;
-    let token = desk.token("api");
+    let ca = TestCa::new();
+    let _server = Sidecar::start(ca.server_config()).await;
+    let token = ca.token("api");
     let text = token.reveal();
     let long = json!({ "csr": "x".repeat(40_000), "token": text }).to_string();
-    assert_eq!(desk.post(&token, &long).await.0, 413);
+    assert_eq!(ca.post(&token, &long).await.0, 413);
     for garbage in
         ["", "{", "[]", "\u{0}", "{\"csr\": 1}", &format!("{}{}", "[".repeat(9000), "]".repeat(9000))]
     {
-        assert_eq!(desk.post(&token, garbage).await.0, 400, "{garbage:.20?}");
+        assert_eq!(ca.post(&token, garbage).await.0, 400, "{garbage:.20?}");
     }
     let unknown = json!({ "csr": "", "token": text, "validity": "forever" }).to_string();
-    assert_eq!(desk.post(&token, &unknown).await.0, 400, "an unknown field must be rejected");
+    assert_eq!(ca.post(&token, &unknown).await.0, 400, "an unknown field must be rejected");
     let node = json!({ "csr": "", "token": text, "node": "a b" }).to_string();
-    assert_eq!(desk.post(&token, &node).await.0, 400);
+    assert_eq!(ca.post(&token, &node).await.0, 400);
     for csr in ["", "-----BEGIN CERTIFICATE REQUEST-----\nMAAA\n-----END CERTIFICATE REQUEST-----\n"] {
         let body = json!({ "csr": csr, "token": text }).to_string();
-        assert_eq!(desk.post(&token, &body).await.0, 403, "{csr:?}");
+        assert_eq!(ca.post(&token, &body).await.0, 403, "{csr:?}");
     }
-    assert_eq!(desk.raw(&token, b"GET / HTTP/1.1\r\nhost: ca\r\n\r\n").await.0, 404);
-    assert_eq!(desk.raw(&token, b"\x00\x01\x02\r\n\r\n").await.0, 400);
-    assert_eq!(desk.post(&token, &request("api", &text)).await.0, 200);
+    assert_eq!(ca.raw(&token, b"GET / HTTP/1.1\r\nhost: ca\r\n\r\n").await.0, 404);
+    assert_eq!(ca.raw(&token, b"\x00\x01\x02\r\n\r\n").await.0, 400);
+    assert_eq!(ca.post(&token, &request("api", &text)).await.0, 200);
 }
 
 #[tokio::test]
 async fn clients_that_stall_are_left_behind_while_others_are_served() {
-    let desk = Desk::new();
-    let holder = Sidecar::start(desk.holder()).await;
-    let token = desk.token("api");
-    let mut silent = tokio::net::TcpStream::connect(desk.address).await.unwrap();
-    let call = AuthorityClientTls::joining(&TrustDomain::default(), token.pins()).unwrap();
-    let mut slow = desk.call(&call).await.unwrap();
+    let ca = TestCa::new();
+    let server = Sidecar::start(ca.server_config()).await;
+    let token = ca.token("api");
+    let mut silent = tokio::net::TcpStream::connect(ca.address).await.unwrap();
+    let client_tls = AuthorityClientTls::joining(&TrustDomain::default(), token.pins()).unwrap();
+    let mut slow = ca.client_tls(&client_tls).await.unwrap();
     slow.write_all(b"POST /v1/certificates HTTP/1.1\r\nhost: ca\r\ncontent-length: 9\r\n\r\n{")
         .await
         .unwrap();
-    assert_eq!(desk.post(&token, &request("api", &token.reveal())).await.0, 200);
-    let mut nothing = Vec::new();
-    let _ = within("the CA closes the idle connection", silent.read_to_end(&mut nothing)).await;
+    assert_eq!(ca.post(&token, &request("api", &token.reveal())).await.0, 200);
+    let mut buffer = Vec::new();
+    let _ = within("the CA closes the idle connection", silent.read_to_end(&mut buffer)).await;
     assert_eq!(
-        answer(&mut slow).await,
+        read_response(&mut slow).await,
         (0, String::new()),
         "the slow connection must be closed without a response"
     );
     for result in ["handshake", "timeout"] {
-        holder.until_metric(REQUESTS, &[&format!("result=\"{result}\"")], 1.0).await;
+        server.until_metric(REQUESTS, &[&format!("result=\"{result}\"")], 1.0).await;
     }
 }
 
 #[tokio::test]
 async fn a_sidecar_that_finds_no_authority_waits_and_says_why() {
-    let desk = Desk::new();
-    let mut api = Sidecar::begin(desk.member("api"));
-    let why = async |api: &Sidecar, part: &str| {
+    let ca = TestCa::new();
+    let mut api = Sidecar::launch(ca.client_config("api"));
+    let until_unready = async |api: &Sidecar, part: &str| {
         eventually(&format!("readiness says {part}"), async || {
             tokio::net::TcpStream::connect(api.admin()).await.ok()?;
-            let answer = api.ask("GET", "/readyz?verbose", "").await?;
-            (answer.status == 503 && answer.text().contains(part)).then_some(())
+            let response = api.admin_request("GET", "/readyz?verbose", "").await?;
+            (response.status == 503 && response.text().contains(part)).then_some(())
         })
         .await;
     };
-    why(&api, "api.token").await;
+    until_unready(&api, "api.token").await;
     assert_eq!(api.status().await["state"], "waiting");
-    desk.write_token("api", "no token");
-    why(&api, "does not contain a join token").await;
-    desk.write_token("api", &desk.token("api").reveal());
-    why(&api, "connection failed").await;
-    let _holder = Sidecar::start(desk.holder()).await;
+    ca.write_token("api", "no token");
+    until_unready(&api, "does not contain a join token").await;
+    ca.write_token("api", &ca.token("api").reveal());
+    until_unready(&api, "connection failed").await;
+    let _server = Sidecar::start(ca.server_config()).await;
     api.until_ready().await;
-    let mut never = Sidecar::begin(desk.member("web"));
-    why(&never, "web.token").await;
-    never.signal("TERM");
-    assert!(never.ended().await.success(), "SIGTERM must stop a sidecar that waits for a certificate");
+    let mut web = Sidecar::launch(ca.client_config("web"));
+    until_unready(&web, "web.token").await;
+    web.signal("TERM");
+    assert!(web.wait_for_exit().await.success(), "SIGTERM must stop a sidecar that waits for a certificate");
 }
 
 #[tokio::test]
 async fn a_sidecar_stays_ready_during_a_ca_outage_and_reconnects_afterwards() {
-    let desk = Desk::new();
-    let holder = Sidecar::start(desk.holder()).await;
-    desk.write_token("api", &desk.token("api").reveal());
-    let api = Sidecar::start(desk.member("api")).await;
-    drop(holder);
+    let ca = TestCa::new();
+    let server = Sidecar::start(ca.server_config()).await;
+    ca.write_token("api", &ca.token("api").reveal());
+    let api = Sidecar::start(ca.client_config("api")).await;
+    drop(server);
     let (status, _) = renew(&api).await;
     assert_eq!(status, 502);
     assert!(api.metric("outrigger_certificate_renewals_total", &["result=\"failed\""]).await >= 1.0);
     assert_eq!(api.admin_get("/readyz").await.status, 200, "the sidecar must stay ready during a CA outage");
-    let _holder = Sidecar::start(desk.holder()).await;
+    let _server = Sidecar::start(ca.server_config()).await;
     eventually("renewal succeeds after the CA restarts", async || (renew(&api).await.0 == 200).then_some(()))
         .await;
 }
 
 async fn renew(sidecar: &Sidecar) -> (u16, String) {
-    let answer = sidecar.ask("POST", "/v1/certificates/renew", "").await.expect("the admin API must respond");
-    (answer.status, answer.text())
+    let response = sidecar
+        .admin_request("POST", "/v1/certificates/renew", "")
+        .await
+        .expect("the admin API must respond");
+    (response.status, response.text())
 }
 
 #[tokio::test]
 async fn an_authority_that_cannot_be_opened_stops_the_start_with_its_reason() {
-    let desk = Desk::new();
-    fs::remove_file(desk.path("ca.key")).unwrap();
-    let mut holder = Sidecar::begin(desk.holder());
-    assert!(!holder.ended().await.success());
-    assert!(holder.log().contains("ca.key"), "{}", holder.log());
+    let ca = TestCa::new();
+    fs::remove_file(ca.path("ca.key")).unwrap();
+    let mut server = Sidecar::launch(ca.server_config());
+    assert!(!server.wait_for_exit().await.success());
+    assert!(server.log().contains("ca.key"), "{}", server.log());
 }
 
 #[tokio::test]
 async fn certificate_files_are_reloaded_immediately_on_a_renew_request() {
-    let desk = Desk::new();
-    let tls = desk.path("tls");
-    let issue = || desk.ca(&["issue", "api", "--out", &tls.to_string_lossy()]);
+    let ca = TestCa::new();
+    let tls = ca.path("tls");
+    let issue = || ca.cli(&["issue", "api", "--out", &tls.to_string_lossy()]);
     issue();
     let files = json!({ "cert_file": tls.join("tls.crt"), "key_file": tls.join("tls.key"), "ca_file": tls.join("ca.crt") });
     let config = json!({ "service": { "name": "api" }, "mtls": { "mode": "strict", "ca": files } });
     let api = Sidecar::start(config).await;
     assert!(renew(&api).await.1.contains("\"changed\": false"));
     issue();
-    let (status, said) = renew(&api).await;
-    let serial = desk.status()["certificates"][1]["serial"].as_str().unwrap().to_owned();
-    assert!(status == 200 && said.contains(&serial), "{said}");
+    let (status, body) = renew(&api).await;
+    let serial = ca.status()["certificates"][1]["serial"].as_str().unwrap().to_owned();
+    assert!(status == 200 && body.contains(&serial), "{body}");
     fs::write(tls.join("tls.crt"), "half").unwrap();
     assert_eq!(renew(&api).await.0, 502);
     wait_until("the log reports the invalid PEM file", || {

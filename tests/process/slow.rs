@@ -14,7 +14,7 @@ use crate::support::{
 
 /// An application, a sidecar with `limits` for its listeners, and a normal client.
 async fn sidecar(limits: Value) -> (App, Sidecar, Client) {
-    let app = App::answering(|request| ok(&request.body.data.len().to_string())).await;
+    let app = App::responding(|request| ok(&request.body.data.len().to_string())).await;
     let sidecar = Sidecar::start(with(api(&[app.endpoint()]), json!({ "listeners": limits }))).await;
     let mut client = Client::connect(sidecar.outbound()).await;
     // A connection without any request would be closed, too.
@@ -32,7 +32,7 @@ async fn a_head_that_drips_in_is_answered_408_at_the_header_timeout() {
     let (_app, sidecar, mut other) = sidecar(json!({ "header_timeout": "500ms" })).await;
     let mut slow = Client::connect(sidecar.outbound()).await;
     slow.send("GET / HTTP/1.1\r\n").await;
-    let dripping = async {
+    let slow_sender = async {
         for letter in "x-slow: aaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaa".chars() {
             slow.send(letter.to_string()).await;
             tokio::time::sleep(Duration::from_millis(50)).await;
@@ -42,11 +42,11 @@ async fn a_head_that_drips_in_is_answered_408_at_the_header_timeout() {
     };
     // Both use the client, so the slow sender stops when the response arrives.
     tokio::select! {
-        () = dripping => {}
+        () = slow_sender => {}
         () = async { sidecar.until_metric("outrigger_http_rejected_total", &["reason=\"header_timeout\""], 1.0).await } => {}
     }
-    let answer = slow.response().await;
-    assert_eq!((answer.status, answer.flag()), (408, "downstream_timeout"));
+    let response = slow.response().await;
+    assert_eq!((response.status, response.flag()), (408, "downstream_timeout"));
     slow.closed().await;
 }
 
@@ -74,9 +74,9 @@ async fn a_silent_connection_is_closed_without_a_response() {
 async fn a_partial_http2_preface_times_out() {
     let (app, sidecar, mut other) = sidecar(json!({ "header_timeout": "300ms" })).await;
     for part in ["P", "PRI * HTTP/2.0\r\n\r\n", "PRI * HTTP/2.0\r\n\r\nSM\r\n\r"] {
-        let mut half = Client::connect(sidecar.outbound()).await;
-        half.send(part).await;
-        half.rest().await;
+        let mut client = Client::connect(sidecar.outbound()).await;
+        client.send(part).await;
+        client.rest().await;
         still_served(&mut other).await;
     }
     assert!(app.requests().iter().all(|request| request.target() == "/other"));
@@ -86,9 +86,9 @@ async fn a_partial_http2_preface_times_out() {
 async fn an_http2_connection_that_never_sends_a_request_is_closed() {
     let (_app, sidecar, _other) =
         sidecar(json!({ "idle_timeout": "300ms", "header_timeout": "300ms" })).await;
-    let mut mute = Client::connect(sidecar.outbound()).await;
-    mute.send(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0").await;
-    mute.rest().await;
+    let mut silent = Client::connect(sidecar.outbound()).await;
+    silent.send(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0").await;
+    silent.rest().await;
     assert_eq!(get(sidecar.outbound(), "h", "/other").await.status, 200);
 }
 
@@ -102,7 +102,7 @@ async fn an_idle_connection_is_closed_at_the_idle_timeout() {
 
 #[tokio::test]
 async fn an_http2_upload_that_stalls_is_ended_and_its_connection_lives_on() {
-    let app = App::answering(|_| ok("whole")).await;
+    let app = App::responding(|_| ok("whole")).await;
     let sidecar = Sidecar::start(with(
         api(&[app.endpoint()]),
         json!({
@@ -114,8 +114,8 @@ async fn an_http2_upload_that_stalls_is_ended_and_its_connection_lives_on() {
     let client = Http2::connect(sidecar.outbound()).await;
     let (response, _body) =
         client.open(http::Request::post("http://h/stalled").body(()).expect("valid")).await;
-    match crate::support::http2::Answer::read(response).await {
-        Ok(answer) => assert!(matches!(answer.status, 408 | 504), "{answer:?}"),
+    match crate::support::http2::Http2Response::read(response).await {
+        Ok(response) => assert!(matches!(response.status, 408 | 504), "{response:?}"),
         Err(error) => assert!(error.is_reset(), "{error}"),
     }
     assert_eq!(client.get("h", "/").await.expect("the connection must still serve requests").status, 200);
@@ -137,8 +137,8 @@ async fn a_download_that_its_endpoint_stalls_is_broken_off() {
     let limits = json!({ "listeners": { "stream_idle_timeout": "400ms" }, "defaults": { "timeout": "0s" } });
     let sidecar = Sidecar::start(with(api(&[app.endpoint()]), limits)).await;
     let mut other = Client::connect(sidecar.outbound()).await;
-    let answer = get(sidecar.outbound(), "h", "/stalled").await;
-    assert_eq!((answer.text().as_str(), answer.is_complete()), ("some", false));
+    let response = get(sidecar.outbound(), "h", "/stalled").await;
+    assert_eq!((response.text().as_str(), response.is_complete()), ("some", false));
     still_served(&mut other).await;
 }
 
@@ -151,17 +151,17 @@ async fn a_client_that_does_not_read_its_answer_is_cut_and_its_endpoint_is_freed
                 continue;
             }
             connection.send("HTTP/1.1 200 OK\r\ncontent-length: 100000000\r\n\r\n").await;
-            let piece = vec![b'x'; 100_000];
+            let chunk = vec![b'x'; 100_000];
             for _ in 0..1000 {
-                connection.send(&piece).await;
+                connection.send(&chunk).await;
             }
         }
     })
     .await;
     let limits = json!({ "listeners": { "stream_idle_timeout": "500ms" }, "defaults": { "timeout": "0s" } });
     let sidecar = Sidecar::start(with(api(&[app.endpoint()]), limits)).await;
-    let mut deaf = Client::connect(sidecar.outbound()).await;
-    deaf.send("GET /large HTTP/1.1\r\nhost: h\r\n\r\n").await;
+    let mut stalled = Client::connect(sidecar.outbound()).await;
+    stalled.send("GET /large HTTP/1.1\r\nhost: h\r\n\r\n").await;
     let mut other = Client::connect(sidecar.outbound()).await;
     still_served(&mut other).await;
     let line = sidecar.logged("/large").await;
@@ -179,12 +179,12 @@ async fn an_upload_that_stalls_is_answered_408_and_broken_off_at_the_endpoint() 
         let mut slow = Client::connect(sidecar.outbound()).await;
         slow.send(format!("POST /stalled HTTP/1.1\r\nhost: h\r\n{framing}\r\n\r\n5\r\nfirst\r\n")).await;
         still_served(&mut other).await;
-        let answer = slow.response().await;
-        assert_eq!((answer.status, answer.flag()), (408, "downstream_timeout"), "{framing}");
+        let response = slow.response().await;
+        assert_eq!((response.status, response.flag()), (408, "downstream_timeout"), "{framing}");
         slow.closed().await;
         wait_until("the endpoint records the aborted upload", || app.requests().len() == 3).await;
-        let seen = app.requests();
-        let stalled = seen
+        let requests = app.requests();
+        let stalled = requests
             .iter()
             .find(|request| request.target() == "/stalled")
             .expect("the stalled request must reach the endpoint");

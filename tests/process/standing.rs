@@ -6,19 +6,19 @@ use std::time::{Duration, Instant, SystemTime};
 use serde_json::{Value, json};
 
 use crate::{
-    mtls::{Pair, proving, serving},
-    signing::Desk,
+    mtls::{Pair, callee_config, mtls_config},
+    signing::TestCa,
     support::{
         App, Client, Connection, Sidecar,
-        authority::{Asked, Authority, Credentials, Folder, HOUR},
+        authority::{Authority, CertDir, CertSpec, Credentials, HOUR},
         http2::Http2,
         ok,
         sidecar::with,
-        streams::granted,
-        tls::{Dialer, Secure},
+        streams::upgrade_response,
+        tls::{ClientTlsStream, Dialer},
         within,
     },
-    tcp::{address, echo, line},
+    tcp::{address, echo, tcp_log_entry},
 };
 
 /// A WebSocket close frame with the code for a policy violation.
@@ -27,7 +27,7 @@ const HANDSHAKE: &str = "GET /chat HTTP/1.1\r\nhost: api\r\nconnection: Upgrade\
                          sec-websocket-key: dGhlIHNhbXBsZSBub25jZQ==\r\nsec-websocket-version: 13\r\n\r\n";
 
 /// An application with responses that do not end: `/events`, and a WebSocket at `/chat`.
-async fn lasting() -> App {
+async fn streaming_app() -> App {
     App::script(|mut connection: Connection| async move {
         while let Some(request) = connection.head().await {
             match request.target() {
@@ -38,7 +38,9 @@ async fn lasting() -> App {
                     return connection.until_closed().await;
                 }
                 "/chat" => {
-                    connection.send([granted(&request, "").as_bytes(), b"\x81\x02hi"].concat()).await;
+                    connection
+                        .send([upgrade_response(&request, "").as_bytes(), b"\x81\x02hi"].concat())
+                        .await;
                     return connection.until_closed().await;
                 }
                 _ => connection.send(ok("hello")).await,
@@ -49,31 +51,32 @@ async fn lasting() -> App {
 }
 
 /// Open requests and connections of a caller.
-struct Open {
-    events: Client<Secure>,
+struct OpenStreams {
+    events: Client<ClientTlsStream>,
     events_h2: Http2,
     stream: h2::RecvStream,
-    chat: Client<Secure>,
+    chat: Client<ClientTlsStream>,
 }
 
-impl Open {
-    async fn at(sidecar: &Sidecar, dialer: &Dialer) -> Self {
+impl OpenStreams {
+    async fn start(sidecar: &Sidecar, dialer: &Dialer) -> Self {
         let mut events = dialer.clone().http1(sidecar.inbound()).await;
         events.send("GET /events HTTP/1.1\r\nhost: api\r\n\r\n").await;
-        assert_eq!(events.head().await.expect("a head").start, "HTTP/1.1 200 OK");
+        assert_eq!(events.head().await.expect("a head").start_line, "HTTP/1.1 200 OK");
         assert_eq!(events.bytes(10).await, b"5\r\nfirst\r\n");
         let events_h2 = dialer.clone().http2(sidecar.inbound()).await;
         let head = http::Request::get("http://api/events").body(()).expect("a request");
-        let (answer, mut body) = events_h2.open(head).await;
+        let (response, mut body) = events_h2.open(head).await;
         body.send_data(bytes::Bytes::new(), true).expect("an open stream");
-        let mut stream = within("the response headers arrive", answer).await.expect("a response").into_body();
+        let mut stream =
+            within("the response headers arrive", response).await.expect("a response").into_body();
         assert_eq!(
             within("the first event arrives", stream.data()).await.expect("data").expect("data"),
             "first"
         );
         let mut chat = dialer.clone().http1(sidecar.inbound()).await;
         chat.send(HANDSHAKE).await;
-        assert_eq!(chat.head().await.expect("a head").start, "HTTP/1.1 101 Switching Protocols");
+        assert_eq!(chat.head().await.expect("a head").start_line, "HTTP/1.1 101 Switching Protocols");
         assert_eq!(chat.bytes(4).await, b"\x81\x02hi");
         Self { events, events_h2, stream, chat }
     }
@@ -105,12 +108,12 @@ fn denying(source: &str) -> Value {
 
 #[tokio::test]
 async fn a_new_rule_closes_only_the_open_streams_that_it_denies() {
-    let (app, authority) = (lasting().await, Authority::new("mesh"));
-    let folder = Folder::of(&authority, "api");
-    let mut sidecar = Sidecar::start(serving(&app, &folder, "strict")).await;
-    let [batch, web] = ["batch", "web"].map(|name| Dialer::showing(&authority.service(name)));
-    let open = Open::at(&sidecar, &batch).await;
-    let mut other = Open::at(&sidecar, &web).await;
+    let (app, authority) = (streaming_app().await, Authority::new("mesh"));
+    let folder = CertDir::for_service(&authority, "api");
+    let mut sidecar = Sidecar::start(callee_config(&app, &folder, "strict")).await;
+    let [batch, web] = ["batch", "web"].map(|name| Dialer::with_cert(&authority.service(name)));
+    let open = OpenStreams::start(&sidecar, &batch).await;
+    let mut other = OpenStreams::start(&sidecar, &web).await;
     sidecar.edit(denying("batch"));
     assert_eq!(sidecar.reload().await.0, 200);
     assert_eq!(open.ended().await, FORBIDDEN);
@@ -118,15 +121,15 @@ async fn a_new_rule_closes_only_the_open_streams_that_it_denies() {
     // The connection of the stream stays usable for allowed requests.
     sidecar.edit(denying("nobody"));
     assert_eq!(sidecar.reload().await.0, 200);
-    Open::at(&sidecar, &batch).await;
+    OpenStreams::start(&sidecar, &batch).await;
 }
 
 #[tokio::test]
 async fn a_rule_with_conditions_closes_only_matching_streams() {
-    let (app, authority) = (lasting().await, Authority::new("mesh"));
-    let folder = Folder::of(&authority, "api");
-    let mut sidecar = Sidecar::start(serving(&app, &folder, "strict")).await;
-    let mut open = Open::at(&sidecar, &Dialer::showing(&authority.service("batch"))).await;
+    let (app, authority) = (streaming_app().await, Authority::new("mesh"));
+    let folder = CertDir::for_service(&authority, "api");
+    let mut sidecar = Sidecar::start(callee_config(&app, &folder, "strict")).await;
+    let mut open = OpenStreams::start(&sidecar, &Dialer::with_cert(&authority.service("batch"))).await;
     let permission =
         json!({ "path_prefix": "/chat", "headers": [{ "name": "upgrade", "exact": "websocket" }] });
     let rules = json!([
@@ -145,13 +148,13 @@ async fn a_rule_with_conditions_closes_only_matching_streams() {
 
 #[tokio::test]
 async fn all_streams_of_a_revoked_caller_are_closed_within_ten_seconds() {
-    let (app, authority) = (lasting().await, Authority::new("mesh"));
-    let folder = Folder::of(&authority, "api");
+    let (app, authority) = (streaming_app().await, Authority::new("mesh"));
+    let folder = CertDir::for_service(&authority, "api");
     folder.revoke(&authority.revoke(&[]));
-    let sidecar = Sidecar::start(serving(&app, &folder, "strict")).await;
+    let sidecar = Sidecar::start(callee_config(&app, &folder, "strict")).await;
     let [revoked, good] = [(); 2].map(|()| authority.service("web"));
-    let open = Open::at(&sidecar, &Dialer::showing(&revoked)).await;
-    let mut other = Open::at(&sidecar, &Dialer::showing(&good)).await;
+    let open = OpenStreams::start(&sidecar, &Dialer::with_cert(&revoked)).await;
+    let mut other = OpenStreams::start(&sidecar, &Dialer::with_cert(&good)).await;
     folder.revoke(&authority.revoke(&[revoked.serial]));
     open.ended().await;
     assert!(other.is_open().await, "streams with the unrevoked certificate must stay open");
@@ -160,99 +163,100 @@ async fn all_streams_of_a_revoked_caller_are_closed_within_ten_seconds() {
 #[tokio::test]
 async fn a_tcp_connection_closes_when_its_certificate_rule_or_mtls_mode_no_longer_allows_it() {
     let (app, authority) = (echo().await, Authority::new("mesh"));
-    let folder = Folder::of(&authority, "api");
+    let folder = CertDir::for_service(&authority, "api");
     folder.revoke(&authority.revoke(&[]));
-    let own = json!({ "service": { "address": app.endpoint(), "protocol": "tcp" } });
-    let mut sidecar = Sidecar::start(proving("api", &folder, "permissive", own)).await;
+    let config = json!({ "service": { "address": app.endpoint(), "protocol": "tcp" } });
+    let mut sidecar = Sidecar::start(mtls_config("api", &folder, "permissive", config)).await;
     let [revoked, denied] = ["web", "batch"].map(|name| authority.service(name));
-    let mut of_revoked = Dialer::showing(&revoked).bytes(sidecar.inbound()).await;
-    let mut of_denied = Dialer::showing(&denied).bytes(sidecar.inbound()).await;
+    let mut revoked_client = Dialer::with_cert(&revoked).bytes(sidecar.inbound()).await;
+    let mut denied_client = Dialer::with_cert(&denied).bytes(sidecar.inbound()).await;
     let mut plain = Client::connect(sidecar.inbound()).await;
-    for client in [&mut of_revoked, &mut of_denied] {
+    for client in [&mut revoked_client, &mut denied_client] {
         client.send("x").await;
         assert_eq!(client.bytes(1).await, b"x");
     }
     plain.send("x").await;
     assert_eq!(plain.bytes(1).await, b"x");
     folder.revoke(&authority.revoke(&[revoked.serial]));
-    of_revoked.closed().await;
-    of_denied.send("y").await;
-    assert_eq!(of_denied.bytes(1).await, b"y");
+    revoked_client.closed().await;
+    denied_client.send("y").await;
+    assert_eq!(denied_client.bytes(1).await, b"y");
     sidecar.edit(with(denying("batch"), json!({ "mtls": { "mode": "strict" } })));
     assert_eq!(sidecar.reload().await.0, 200);
-    of_denied.closed().await;
+    denied_client.closed().await;
     plain.closed().await;
-    assert_eq!(line(&sidecar, "denied").await["direction"], "inbound");
+    assert_eq!(tcp_log_entry(&sidecar, "denied").await["direction"], "inbound");
 }
 
 #[tokio::test]
 async fn a_connection_outlives_its_certificate_if_its_caller_has_another_one() {
     let app = echo().await;
     let listener = json!([{ "name": "db", "address": "127.0.0.1:0", "service": "api" }]);
-    let over = json!({
+    let overrides = json!({
         "routes": [], "services": { "api": { "protocol": "tcp" } }, "listeners": { "tcp": listener },
     });
-    let own = json!({ "service": { "protocol": "tcp" } });
-    let pair = Pair::start_with(&app, over, own).await;
-    let soon = |seconds| {
+    let config = json!({ "service": { "protocol": "tcp" } });
+    let pair = Pair::start_with(&app, overrides, config).await;
+    let expiring_in = |seconds| {
         let until = SystemTime::now() + Duration::from_secs(seconds);
-        pair.authority.issue(&Asked { until, ..Asked::of("web") })
+        pair.authority.issue(&CertSpec { not_after: until, ..CertSpec::for_service("web") })
     };
     // The sidecar of `web` has a certificate that expires soon, and gets a new one before that.
-    let short = soon(8);
+    let short = expiring_in(8);
     pair.web_folder.put(&short);
     pair.web.until_metric("outrigger_certificate_renewals_total", &["result=\"ok\""], 1.0).await;
-    let mut through = Client::connect(address(&pair.web, "db").await).await;
-    through.send("x").await;
-    assert_eq!(through.bytes(1).await, b"x");
+    let mut via_sidecar = Client::connect(address(&pair.web, "db").await).await;
+    via_sidecar.send("x").await;
+    assert_eq!(via_sidecar.bytes(1).await, b"x");
     // A client at another address has the same certificate, and never gets a new one.
-    let mut alone = Dialer::showing(&short).from("127.0.0.2").bytes(pair.api.inbound()).await;
-    alone.send("x").await;
-    assert_eq!(alone.bytes(1).await, b"x");
-    pair.web_folder.put(&soon(3600));
-    let began = Instant::now();
-    alone.closed().await;
-    assert!(began.elapsed() < Duration::from_secs(20));
-    through.send("y").await;
-    assert_eq!(through.bytes(1).await, b"y");
+    let mut unrenewed = Dialer::with_cert(&short).with_source("127.0.0.2").bytes(pair.api.inbound()).await;
+    unrenewed.send("x").await;
+    assert_eq!(unrenewed.bytes(1).await, b"x");
+    pair.web_folder.put(&expiring_in(3600));
+    let start = Instant::now();
+    unrenewed.closed().await;
+    assert!(start.elapsed() < Duration::from_secs(20));
+    via_sidecar.send("y").await;
+    assert_eq!(via_sidecar.bytes(1).await, b"y");
 }
 
 #[tokio::test]
 async fn a_connection_outlives_its_root_if_its_caller_has_a_certificate_of_the_next() {
     let (app, old, new) = (echo().await, Authority::new("old"), Authority::new("new"));
-    let folder = Folder::new(&new.service("api"), &(old.root() + &new.root()));
-    let own = json!({ "service": { "address": app.endpoint(), "protocol": "tcp" } });
-    let sidecar = Sidecar::start(proving("api", &folder, "strict", own)).await;
-    let web = Dialer::showing(&old.service("web"));
+    let folder = CertDir::new(&new.service("api"), &(old.root() + &new.root()));
+    let config = json!({ "service": { "address": app.endpoint(), "protocol": "tcp" } });
+    let sidecar = Sidecar::start(mtls_config("api", &folder, "strict", config)).await;
+    let web = Dialer::with_cert(&old.service("web"));
     let mut renewed = web.bytes(sidecar.inbound()).await;
-    let mut alone = web.clone().from("127.0.0.2").bytes(sidecar.inbound()).await;
-    for client in [&mut renewed, &mut alone] {
+    let mut unrenewed = web.clone().with_source("127.0.0.2").bytes(sidecar.inbound()).await;
+    for client in [&mut renewed, &mut unrenewed] {
         client.send("x").await;
         assert_eq!(client.bytes(1).await, b"x");
     }
-    let next = new.issue(&Asked { until: SystemTime::now() + 2 * HOUR, ..Asked::of("web") });
-    let mut shown = Dialer::showing(&next).bytes(sidecar.inbound()).await;
-    shown.send("x").await;
-    assert_eq!(shown.bytes(1).await, b"x");
+    let next =
+        new.issue(&CertSpec { not_after: SystemTime::now() + 2 * HOUR, ..CertSpec::for_service("web") });
+    let mut new_client = Dialer::with_cert(&next).bytes(sidecar.inbound()).await;
+    new_client.send("x").await;
+    assert_eq!(new_client.bytes(1).await, b"x");
     folder.write("ca.pem", &new.root());
-    alone.closed().await;
+    unrenewed.closed().await;
     renewed.send("y").await;
     assert_eq!(renewed.bytes(1).await, b"y");
 }
 
 #[tokio::test]
 async fn a_revocation_at_the_ca_closes_connections_at_sidecars_that_use_it() {
-    let (app, desk) = (echo().await, Desk::new());
-    let _holder = Sidecar::start(desk.holder()).await;
-    desk.write_token("api", &desk.ca(&["token", "create", "api"]));
-    let own = json!({
+    let (app, ca) = (echo().await, TestCa::new());
+    let _server = Sidecar::start(ca.server_config()).await;
+    ca.write_token("api", &ca.cli(&["token", "create", "api"]));
+    let config = json!({
         "service": { "address": app.endpoint(), "protocol": "tcp" },
         "intentions": { "rules": [{ "source": "web", "action": "allow" }] },
     });
-    let api = Sidecar::start(with(desk.member("api"), own)).await;
-    let folder = desk.path("web");
+    let api = Sidecar::start(with(ca.client_config("api"), config)).await;
+    let folder = ca.path("web");
     let issue = |node: &[&str]| {
-        desk.ca(&[&["issue", "web", "--out", &folder.to_string_lossy()], node].concat());
+        ca.cli(&[&["issue", "web", "--out", &folder.to_string_lossy()], node].concat());
         let read = |name: &str| {
             std::fs::read_to_string(folder.join(name)).expect("the issued file must be readable")
         };
@@ -260,13 +264,13 @@ async fn a_revocation_at_the_ca_closes_connections_at_sidecars_that_use_it() {
     };
     // The second caller has a new certificate by now, and that one is revoked.
     for (node, renews) in [(&[][..], false), (&["--node", "web-1"][..], true)] {
-        let mut web = Dialer::showing(&issue(node)).bytes(api.inbound()).await;
+        let mut web = Dialer::with_cert(&issue(node)).bytes(api.inbound()).await;
         web.send("x").await;
         assert_eq!(web.bytes(1).await, b"x");
         if renews {
             issue(node);
         }
-        desk.ca(&["revoke", "--cert", &folder.join("tls.crt").to_string_lossy()]);
+        ca.cli(&["revoke", "--cert", &folder.join("tls.crt").to_string_lossy()]);
         web.closed().await;
     }
 }

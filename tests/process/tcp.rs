@@ -25,7 +25,7 @@ pub(crate) async fn address(sidecar: &Sidecar, name: &str) -> SocketAddr {
 }
 
 /// Returns the access log line of the first TCP connection with this `result`.
-pub(crate) async fn line(sidecar: &Sidecar, result: &str) -> Value {
+pub(crate) async fn tcp_log_entry(sidecar: &Sidecar, result: &str) -> Value {
     eventually(&format!("a line about a connection that ended with {result}"), async || {
         sidecar.access_log().into_iter().find(|line| line["result"] == result)
     })
@@ -56,7 +56,7 @@ async fn greeting(name: &'static str) -> App {
 }
 
 /// Returns an address without a server.
-pub(crate) fn nobody() -> String {
+pub(crate) fn unused_endpoint() -> String {
     sidecar::free_address().to_string()
 }
 
@@ -66,15 +66,15 @@ async fn bytes_pass_both_ways_and_are_counted_exactly() {
     let sidecar = Sidecar::start(postgres(&[app.endpoint()])).await;
     let mut client = Client::connect(address(&sidecar, "db").await).await;
     let sent: Vec<u8> = (0..1_000_000_u32).map(|number| (number % 251) as u8).collect();
-    let mut back = Vec::new();
+    let mut received = Vec::new();
     for part in sent.chunks(50_000) {
         client.send(part).await;
-        back.extend(client.bytes(part.len()).await);
+        received.extend(client.bytes(part.len()).await);
     }
-    assert!(back == sent);
-    client.finish().await;
+    assert!(received == sent);
+    client.half_close().await;
     client.closed().await;
-    let line = line(&sidecar, "closed").await;
+    let line = tcp_log_entry(&sidecar, "closed").await;
     assert_eq!((&line["bytes_in"], &line["bytes_out"]), (&json!(1_000_000), &json!(1_000_000)));
     assert_eq!((&line["listener"], &line["service"]), (&json!("db"), &json!("postgres")));
     assert_eq!((&line["endpoint"], &line["attempts"]), (&json!(app.endpoint()), &json!(1)));
@@ -98,16 +98,16 @@ async fn a_service_may_speak_first() {
 #[tokio::test]
 async fn a_client_that_sends_no_more_still_gets_its_answer() {
     let app = App::script(|mut connection| async move {
-        let question = connection.wire.rest().await;
-        connection.send(format!("{} bytes", question.len())).await;
+        let request = connection.wire.rest().await;
+        connection.send(format!("{} bytes", request.len())).await;
     })
     .await;
     let sidecar = Sidecar::start(postgres(&[app.endpoint()])).await;
     let mut client = Client::connect(address(&sidecar, "db").await).await;
     client.send(vec![b'x'; 100_000]).await;
-    client.finish().await;
+    client.half_close().await;
     assert_eq!(client.rest().await, b"100000 bytes");
-    line(&sidecar, "closed").await;
+    tcp_log_entry(&sidecar, "closed").await;
 }
 
 #[tokio::test]
@@ -124,14 +124,14 @@ async fn a_service_that_sends_no_more_still_gets_what_the_client_sends() {
     assert_eq!(client.rest().await, b"that is all");
     client.send("GET /after HTTP/1.1\r\n\r\n").await;
     wait_until("the endpoint receives data after its half-close", || app.requests().len() == 1).await;
-    client.finish().await;
-    line(&sidecar, "closed").await;
+    client.half_close().await;
+    tcp_log_entry(&sidecar, "closed").await;
 }
 
 #[tokio::test]
 async fn an_endpoint_that_is_down_is_passed_over() {
     let app = greeting("up").await;
-    let sidecar = Sidecar::start(postgres(&[nobody(), nobody(), app.endpoint()])).await;
+    let sidecar = Sidecar::start(postgres(&[unused_endpoint(), unused_endpoint(), app.endpoint()])).await;
     let listener = address(&sidecar, "db").await;
     for _ in 0..8 {
         let mut client = Client::connect(listener).await;
@@ -143,12 +143,12 @@ async fn an_endpoint_that_is_down_is_passed_over() {
 
 #[tokio::test]
 async fn with_all_endpoints_down_the_connection_is_closed_at_once() {
-    let sidecar = Sidecar::start(postgres(&[nobody(), nobody()])).await;
-    let began = Instant::now();
+    let sidecar = Sidecar::start(postgres(&[unused_endpoint(), unused_endpoint()])).await;
+    let start = Instant::now();
     Client::connect(address(&sidecar, "db").await).await.closed().await;
     // Much shorter than any timeout.
-    assert!(began.elapsed() < Duration::from_secs(10));
-    let line = line(&sidecar, "upstream_connect").await;
+    assert!(start.elapsed() < Duration::from_secs(10));
+    let line = tcp_log_entry(&sidecar, "upstream_connect").await;
     assert_eq!(line["attempts"], 2);
 }
 
@@ -168,7 +168,7 @@ async fn an_idle_connection_is_closed() {
     }
     client.closed().await;
     wait_until("the endpoint's connection is closed too", || app.open() == 0).await;
-    let line = line(&sidecar, "idle_timeout").await;
+    let line = tcp_log_entry(&sidecar, "idle_timeout").await;
     assert!(line["duration_ms"].as_f64().expect("a number") >= 750.0, "{line}");
 }
 
@@ -192,7 +192,7 @@ async fn connections_go_to_the_endpoint_with_the_fewest_connections() {
 #[tokio::test]
 async fn a_reset_is_passed_on_as_a_reset_and_named() {
     let app = App::script(|mut connection| async move {
-        connection.wire.exactly(1).await;
+        connection.wire.read_up_to(1).await;
         connection.reset();
     })
     .await;
@@ -205,7 +205,7 @@ async fn a_reset_is_passed_on_as_a_reset_and_named() {
     let read =
         within("the reset reaches the client", tokio::io::AsyncReadExt::read(&mut stream, &mut buffer)).await;
     assert_eq!(read.expect_err("a reset").kind(), std::io::ErrorKind::ConnectionReset);
-    line(&sidecar, "upstream_reset").await;
+    tcp_log_entry(&sidecar, "upstream_reset").await;
 }
 
 #[tokio::test]
@@ -236,7 +236,7 @@ async fn a_service_at_its_limit_takes_no_further_connection() {
     first.send("x").await;
     first.bytes(1).await;
     Client::connect(listener).await.closed().await;
-    line(&sidecar, "upstream_overflow").await;
+    tcp_log_entry(&sidecar, "upstream_overflow").await;
     drop(first);
     eventually("a new connection is accepted again", async || {
         let mut client = Client::connect(listener).await;
@@ -260,7 +260,7 @@ async fn open_connections_live_until_the_drain_deadline_and_are_then_cut() {
     client.send("y").await;
     assert_eq!(client.bytes(1).await, b"y");
     client.closed().await;
-    assert!(sidecar.ended().await.success());
+    assert!(sidecar.wait_for_exit().await.success());
 }
 
 #[tokio::test]
@@ -272,9 +272,9 @@ async fn the_drain_ends_when_the_last_connection_closes() {
     client.send("x").await;
     client.bytes(1).await;
     sidecar.signal("TERM");
-    client.finish().await;
+    client.half_close().await;
     client.closed().await;
-    assert!(sidecar.ended().await.success());
+    assert!(sidecar.wait_for_exit().await.success());
 }
 
 #[tokio::test]
@@ -284,9 +284,9 @@ async fn inbound_connections_to_a_tcp_application_are_proxied_as_raw_bytes() {
     let sidecar = Sidecar::start(config).await;
     let mut client = Client::connect(sidecar.inbound()).await;
     assert_eq!(client.bytes(16).await, b"220 mail ready\r\n");
-    client.finish().await;
+    client.half_close().await;
     client.closed().await;
-    let line = line(&sidecar, "closed").await;
+    let line = tcp_log_entry(&sidecar, "closed").await;
     assert_eq!((&line["direction"], &line["bytes_out"]), (&json!("inbound"), &json!(16)));
 }
 
@@ -301,6 +301,6 @@ async fn endpoints_are_reloaded_and_open_connections_outlive_their_removal() {
     assert_eq!(sidecar.reload().await.0, 200);
     assert_eq!(Client::connect(listener).await.bytes(3).await, b"new");
     first.send("still here").await;
-    first.finish().await;
+    first.half_close().await;
     first.closed().await;
 }

@@ -24,7 +24,7 @@ pub(crate) fn tunnelling(database: &App, web: &App) -> Value {
 }
 
 pub(crate) async fn web() -> App {
-    App::answering(|_| ok("web")).await
+    App::responding(|_| ok("web")).await
 }
 
 #[tokio::test]
@@ -34,13 +34,13 @@ async fn a_tunnel_carries_bytes_both_ways_until_both_sides_are_done() {
     let mut client = Client::connect(sidecar.outbound()).await;
     client.send(CONNECT).await;
     let head = client.head().await.expect("a response");
-    assert_eq!(head.start, "HTTP/1.1 200 OK");
+    assert_eq!(head.start_line, "HTTP/1.1 200 OK");
     for forbidden in ["content-length", "transfer-encoding", "connection"] {
         assert!(head.field(forbidden).is_none(), "{head:?}");
     }
     client.send("GET / HTTP/1.1\r\n\r\n is only bytes here").await;
     assert_eq!(client.bytes(37).await, b"GET / HTTP/1.1\r\n\r\n is only bytes here");
-    client.finish().await;
+    client.half_close().await;
     client.closed().await;
     let line = sidecar.logged("").await;
     assert_eq!((&line["method"], &line["status"]), (&json!("CONNECT"), &json!(200)));
@@ -55,7 +55,7 @@ async fn http10_clients_get_a_tunnel_too() {
     let mut client = Client::connect(sidecar.outbound()).await;
     client.send("CONNECT db.internal:5432 HTTP/1.0\r\n\r\n").await;
     let head = client.head().await.expect("a response");
-    assert!(head.start.contains(" 200 "), "{}", head.start);
+    assert!(head.start_line.contains(" 200 "), "{}", head.start_line);
     client.send("hello").await;
     assert_eq!(client.bytes(5).await, b"hello");
 }
@@ -65,11 +65,11 @@ async fn connect_without_a_route_gets_405_and_its_data_is_not_parsed_as_a_reques
     let (database, web) = (echo().await, web().await);
     let sidecar = Sidecar::start(tunnelling(&database, &web)).await;
     let smuggled = "GET /smuggled HTTP/1.1\r\nhost: web\r\n\r\n";
-    for to in [sidecar.outbound(), sidecar.inbound()] {
-        let mut client = Client::connect(to).await;
+    for listener in [sidecar.outbound(), sidecar.inbound()] {
+        let mut client = Client::connect(listener).await;
         client.send(format!("CONNECT web:80 HTTP/1.1\r\nhost: web:80\r\n\r\n{smuggled}")).await;
-        let answer = client.response().await;
-        assert_eq!((answer.status, answer.field("connection")), (405, Some("close")));
+        let response = client.response().await;
+        assert_eq!((response.status, response.field("connection")), (405, Some("close")));
         assert!(client.rest().await.is_empty());
     }
     assert_eq!(web.requests().len() + database.accepted(), 0);
@@ -82,8 +82,8 @@ async fn bytes_before_the_answer_are_refused_with_the_tunnel() {
     let sidecar = Sidecar::start(tunnelling(&database, &web)).await;
     let mut client = Client::connect(sidecar.outbound()).await;
     client.send(format!("{CONNECT}GET /smuggled HTTP/1.1\r\nhost: web\r\n\r\n")).await;
-    let answer = client.response().await;
-    assert_eq!((answer.status, answer.field("connection")), (400, Some("close")));
+    let response = client.response().await;
+    assert_eq!((response.status, response.field("connection")), (400, Some("close")));
     assert!(client.rest().await.is_empty());
     assert!(web.requests().is_empty());
     let reason = ["reason=\"early_data\""];
@@ -98,8 +98,8 @@ async fn connect_to_a_service_that_is_down_gets_502() {
     let sidecar = Sidecar::start(config).await;
     let mut client = Client::connect(sidecar.outbound()).await;
     client.send(CONNECT).await;
-    let answer = client.response().await;
-    assert_eq!((answer.status, answer.flag()), (502, "upstream_connect"));
+    let response = client.response().await;
+    assert_eq!((response.status, response.flag()), (502, "upstream_connect"));
     assert!(client.rest().await.is_empty());
 }
 

@@ -7,20 +7,20 @@ use tokio::io::AsyncWriteExt;
 
 use crate::{
     support::{App, Client, Sidecar, get, ok},
-    tcp::{echo, line},
+    tcp::{echo, tcp_log_entry},
 };
 
-fn detecting(app: &App, over: Value) -> Value {
+fn detecting(app: &App, overrides: Value) -> Value {
     let mut listeners = json!({ "inbound": { "detect": true } });
-    if let Value::Object(over) = over {
-        listeners.as_object_mut().expect("an object").extend(over);
+    if let Value::Object(overrides) = overrides {
+        listeners.as_object_mut().expect("an object").extend(overrides);
     }
     json!({ "service": { "address": app.endpoint() }, "listeners": listeners })
 }
 
 #[tokio::test]
 async fn http_is_served_as_http_also_in_tiny_writes() {
-    let app = App::answering(|_| ok("hello")).await;
+    let app = App::responding(|_| ok("hello")).await;
     let sidecar = Sidecar::start(detecting(&app, Value::Null)).await;
     assert_eq!(get(sidecar.inbound(), "web", "/whole").await.text(), "hello");
     let mut client = Client::connect(sidecar.inbound()).await;
@@ -38,7 +38,7 @@ async fn http_is_served_as_http_also_in_tiny_writes() {
 
 #[tokio::test]
 async fn http2_is_served_as_http2() {
-    let app = App::answering(|_| ok("hello")).await;
+    let app = App::responding(|_| ok("hello")).await;
     let sidecar = Sidecar::start(detecting(&app, Value::Null)).await;
     let mut stream = tokio::net::TcpStream::connect(sidecar.inbound())
         .await
@@ -61,10 +61,10 @@ async fn non_http_traffic_reaches_the_application_byte_for_byte() {
         let mut client = Client::connect(sidecar.inbound()).await;
         client.send(bytes).await;
         assert_eq!(client.bytes(bytes.len()).await, bytes);
-        client.finish().await;
+        client.half_close().await;
         client.closed().await;
     }
-    assert_eq!(line(&sidecar, "closed").await["listener"], "inbound");
+    assert_eq!(tcp_log_entry(&sidecar, "closed").await["listener"], "inbound");
 }
 
 #[tokio::test]
@@ -80,7 +80,7 @@ async fn a_silent_client_is_given_to_an_application_that_speaks_first_if_so_conf
 
 #[tokio::test]
 async fn by_default_a_silent_client_is_treated_as_http_and_times_out() {
-    let app = App::answering(|_| ok("")).await;
+    let app = App::responding(|_| ok("")).await;
     let sidecar = Sidecar::start(detecting(&app, json!({ "header_timeout": "200ms" }))).await;
     Client::connect(sidecar.inbound()).await.closed().await;
     assert_eq!(app.accepted(), 0);

@@ -19,7 +19,7 @@ fn with(listeners: &[(&str, SocketAddr, &str)], services: &[(&str, &App)]) -> Va
     config
 }
 
-async fn passes(client: &mut Client) -> bool {
+async fn echoes(client: &mut Client) -> bool {
     client.send("to and fro").await;
     client.bytes(10).await == b"to and fro"
 }
@@ -29,7 +29,7 @@ async fn until_closed(address: SocketAddr) {
 }
 
 /// An application that sends its name to each client.
-async fn named(name: &'static str) -> App {
+async fn named_app(name: &'static str) -> App {
     App::script(move |mut connection| async move {
         connection.send(name).await;
         connection.until_closed().await;
@@ -37,12 +37,12 @@ async fn named(name: &'static str) -> App {
     .await
 }
 
-async fn who_answers(address: SocketAddr) -> Vec<u8> {
+async fn app_name(address: SocketAddr) -> Vec<u8> {
     Client::connect(address).await.bytes(3).await
 }
 
 /// Returns a port that is free on all addresses of the machine, and below the ephemeral range.
-fn free_everywhere() -> SocketAddr {
+fn free_wildcard_address() -> SocketAddr {
     let first = 10_000 + u16::try_from(std::process::id() % 20_000).expect("the value fits in u16");
     let all = (first..32_000).map(|port| SocketAddr::from((Ipv4Addr::UNSPECIFIED, port)));
     all.into_iter()
@@ -56,7 +56,7 @@ async fn a_reload_adds_and_removes_a_listener_and_its_connections_survive() {
     let (first, second) = (free_address(), free_address());
     let mut sidecar = Sidecar::start(with(&[("first", first, "db")], &[("db", &app)])).await;
     let mut before = Client::connect(first).await;
-    assert!(passes(&mut before).await);
+    assert!(echoes(&mut before).await);
 
     sidecar.edit(with(&[("second", second, "db")], &[("db", &app)]));
     let (status, report) = sidecar.reload().await;
@@ -64,36 +64,38 @@ async fn a_reload_adds_and_removes_a_listener_and_its_connections_survive() {
     assert!(report["changed"].to_string().contains("listeners.tcp"), "{report}");
     // Each worker has its own socket, and each connection may reach another one.
     for _ in 0..8 {
-        assert!(passes(&mut Client::connect(second).await).await);
+        assert!(echoes(&mut Client::connect(second).await).await);
     }
     until_closed(first).await;
-    assert!(passes(&mut before).await, "an open connection must survive the removal of its listener");
-    let told = sidecar.status().await;
-    assert_eq!(told["listeners"]["tcp"], json!({ "second": second }));
-    assert_eq!(told["config"]["pending_restart"], json!([]));
+    assert!(echoes(&mut before).await, "an open connection must survive the removal of its listener");
+    let state = sidecar.status().await;
+    assert_eq!(state["listeners"]["tcp"], json!({ "second": second }));
+    assert_eq!(state["config"]["pending_restart"], json!([]));
 
     // The shutdown waits for open connections, even if their listener was removed.
     sidecar.signal("TERM");
     until_closed(second).await;
-    assert!(passes(&mut before).await);
-    before.finish().await;
-    assert!(sidecar.ended().await.success());
+    assert!(echoes(&mut before).await);
+    before.half_close().await;
+    assert!(sidecar.wait_for_exit().await.success());
 }
 
 #[tokio::test]
 async fn a_port_in_use_fails_the_reload_and_changes_nothing() {
-    let (old, new) = (named("old").await, named("new").await);
+    let (old, new) = (named_app("old").await, named_app("new").await);
     let (first, second) = (free_address(), free_address());
     let taken = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).expect("a port is free");
     let taken = (taken.local_addr().expect("a bound socket has an address"), taken);
     let mut sidecar = Sidecar::start(with(&[("first", first, "db")], &[("db", &old)])).await;
     let hash = sidecar.status().await["config"]["hash"].clone();
 
-    let wanted = [("first", first, "db"), ("second", second, "db"), ("taken", taken.0, "db")];
-    sidecar.edit(with(&wanted, &[("db", &new)]));
-    let rehearsal =
-        sidecar.ask("POST", "/v1/reload?dry_run=true", "").await.expect("the admin API must respond");
-    assert_eq!(rehearsal.status, 409, "{}", rehearsal.text());
+    let listeners = [("first", first, "db"), ("second", second, "db"), ("taken", taken.0, "db")];
+    sidecar.edit(with(&listeners, &[("db", &new)]));
+    let dry_run = sidecar
+        .admin_request("POST", "/v1/reload?dry_run=true", "")
+        .await
+        .expect("the admin API must respond");
+    assert_eq!(dry_run.status, 409, "{}", dry_run.text());
     let (status, problem) = sidecar.reload().await;
     let detail = problem["detail"].as_str().unwrap_or_default();
     assert_eq!(status, 409, "{problem}");
@@ -101,47 +103,47 @@ async fn a_port_in_use_fails_the_reload_and_changes_nothing() {
         detail.contains(&format!("cannot listen on {}", taken.0)) && detail.contains("in use"),
         "{detail}"
     );
-    let told = sidecar.status().await;
-    assert_eq!((&told["config"]["hash"], &told["listeners"]["tcp"]), (&hash, &json!({ "first": first })));
-    assert_eq!(told["config"]["last_reload"]["successful"], false);
-    assert_eq!(who_answers(first).await, b"old");
+    let state = sidecar.status().await;
+    assert_eq!((&state["config"]["hash"], &state["listeners"]["tcp"]), (&hash, &json!({ "first": first })));
+    assert_eq!(state["config"]["last_reload"]["successful"], false);
+    assert_eq!(app_name(first).await, b"old");
     until_closed(second).await;
 
     drop(taken.1);
     assert_eq!(sidecar.reload().await.0, 200);
-    for (_, address, _) in wanted {
-        assert_eq!(who_answers(address).await, b"new");
+    for (_, address, _) in listeners {
+        assert_eq!(app_name(address).await, b"new");
     }
 }
 
 #[tokio::test]
 async fn a_retained_listener_keeps_its_port_and_routes_to_the_reloaded_service() {
-    let (old, new) = (named("old").await, named("new").await);
+    let (old, new) = (named_app("old").await, named_app("new").await);
     let port = free_address();
     let services = [("a", &old), ("b", &new)];
-    let chosen = "127.0.0.1:0".parse().expect("an address");
-    let mut sidecar = Sidecar::start(with(&[("db", port, "a"), ("any", chosen, "a")], &services)).await;
+    let any_port = "127.0.0.1:0".parse().expect("an address");
+    let mut sidecar = Sidecar::start(with(&[("db", port, "a"), ("any", any_port, "a")], &services)).await;
     let before = address(&sidecar, "any").await;
-    assert_eq!((who_answers(port).await, who_answers(before).await), (b"old".to_vec(), b"old".to_vec()));
-    sidecar.edit(with(&[("renamed", port, "b"), ("any", chosen, "b")], &services));
+    assert_eq!((app_name(port).await, app_name(before).await), (b"old".to_vec(), b"old".to_vec()));
+    sidecar.edit(with(&[("renamed", port, "b"), ("any", any_port, "b")], &services));
     assert_eq!(sidecar.reload().await.0, 200);
     assert_eq!(address(&sidecar, "any").await, before, "a listener on port 0 must keep its assigned port");
-    assert_eq!((who_answers(port).await, who_answers(before).await), (b"new".to_vec(), b"new".to_vec()));
+    assert_eq!((app_name(port).await, app_name(before).await), (b"new".to_vec(), b"new".to_vec()));
 }
 
 #[tokio::test]
 async fn a_new_listener_takes_over_the_port_of_a_removed_one() {
-    let (old, new) = (named("old").await, named("new").await);
-    let all = free_everywhere();
-    let one = SocketAddr::from((Ipv4Addr::LOCALHOST, all.port()));
+    let (old, new) = (named_app("old").await, named_app("new").await);
+    let wildcard = free_wildcard_address();
+    let loopback = SocketAddr::from((Ipv4Addr::LOCALHOST, wildcard.port()));
     let services = [("a", &old), ("b", &new)];
-    let mut sidecar = Sidecar::start(with(&[("db", one, "a")], &services)).await;
-    for (address, service, name) in [(all, "b", b"new"), (one, "a", b"old")] {
+    let mut sidecar = Sidecar::start(with(&[("db", loopback, "a")], &services)).await;
+    for (address, service, name) in [(wildcard, "b", b"new"), (loopback, "a", b"old")] {
         sidecar.edit(with(&[("db", address, service)], &services));
         let (status, report) = sidecar.reload().await;
         assert_eq!(status, 200, "{report}");
         eventually("the new listener routes to its service", async || {
-            (who_answers(one).await == name).then_some(())
+            (app_name(loopback).await == name).then_some(())
         })
         .await;
     }

@@ -11,7 +11,7 @@ use crate::{
         sidecar::{Directory, api, with},
         wait_until,
     },
-    tcp::{address, echo, line},
+    tcp::{address, echo, tcp_log_entry},
 };
 
 /// A request with forged headers of a sidecar, and a path that may be forbidden.
@@ -21,7 +21,7 @@ const CONNECTIONS: &str = "outrigger_tcp_connections_total";
 
 /// In front of an application without a configured protocol: if the client is silent, the connection is forwarded as
 /// bytes.
-fn open(app: &App) -> Value {
+fn detecting(app: &App) -> Value {
     json!({
         "service": { "name": "web", "address": app.endpoint() },
         "listeners": { "inbound": { "detect": true }, "detect_timeout": "20ms" },
@@ -33,7 +33,7 @@ async fn greeting_echo() -> App {
     App::script(|mut connection| async move {
         connection.send("220 ready").await;
         loop {
-            let echoed = connection.wire.some().await;
+            let echoed = connection.wire.read_some().await;
             if echoed.is_empty() {
                 return;
             }
@@ -45,8 +45,8 @@ async fn greeting_echo() -> App {
 
 #[tokio::test]
 async fn an_initially_silent_client_that_sends_http_gets_the_http_checks() {
-    let app = App::saying("hello").await;
-    let sidecar = Sidecar::start(open(&app)).await;
+    let app = App::with_body("hello").await;
+    let sidecar = Sidecar::start(detecting(&app)).await;
     let mut client = Client::connect(sidecar.inbound()).await;
     wait_until("the sidecar connects to the application", || app.accepted() == 1).await;
     client.send(FORGED).await;
@@ -60,12 +60,12 @@ async fn an_initially_silent_client_that_sends_http_gets_the_http_checks() {
 #[tokio::test]
 async fn a_client_that_sends_http_after_the_server_greeting_is_disconnected() {
     let app = greeting_echo().await;
-    let sidecar = Sidecar::start(open(&app)).await;
+    let sidecar = Sidecar::start(detecting(&app)).await;
     let mut client = Client::connect(sidecar.inbound()).await;
     assert_eq!(client.bytes(9).await, b"220 ready");
     client.send(FORGED).await;
     client.closed().await;
-    let line = line(&sidecar, "http").await;
+    let line = tcp_log_entry(&sidecar, "http").await;
     assert_eq!((&line["listener"], &line["bytes_in"]), (&json!("inbound"), &json!(0)));
     let labels = ["direction=\"inbound\"", "service=\"web\"", "result=\"http\""];
     assert_eq!(sidecar.metric(CONNECTIONS, &labels).await, 1.0);
@@ -74,8 +74,8 @@ async fn a_client_that_sends_http_after_the_server_greeting_is_disconnected() {
 #[tokio::test]
 async fn white_space_and_single_bytes_do_not_hide_a_request() {
     let app = greeting_echo().await;
-    let sidecar = Sidecar::start(open(&app)).await;
-    for (before, then) in [
+    let sidecar = Sidecar::start(detecting(&app)).await;
+    for (prefix, rest) in [
         ("\n", FORGED),
         ("\r", FORGED),
         (" \t\r\n", FORGED),
@@ -86,11 +86,11 @@ async fn white_space_and_single_bytes_do_not_hide_a_request() {
         ("PRI", " * HTTP/2.0\r\n\r\nSM\r\n\r\n"),
     ] {
         let mut client = Client::connect(sidecar.inbound()).await;
-        assert_eq!(client.bytes(9).await, b"220 ready", "{before:?}");
-        client.send(before).await;
+        assert_eq!(client.bytes(9).await, b"220 ready", "{prefix:?}");
+        client.send(prefix).await;
         // A single word is not a request, so the client may wait for the response.
-        assert_eq!(client.bytes(before.len()).await, before.as_bytes());
-        client.send(then).await;
+        assert_eq!(client.bytes(prefix.len()).await, prefix.as_bytes());
+        client.send(rest).await;
         client.closed().await;
     }
     sidecar.until_metric(CONNECTIONS, &["result=\"http\""], 8.0).await;
@@ -99,30 +99,30 @@ async fn white_space_and_single_bytes_do_not_hide_a_request() {
 #[tokio::test]
 async fn an_application_that_speaks_first_is_answered_in_its_own_protocol() {
     let app = greeting_echo().await;
-    let sidecar = Sidecar::start(open(&app)).await;
+    let sidecar = Sidecar::start(detecting(&app)).await;
     let mut client = Client::connect(sidecar.inbound()).await;
     assert_eq!(client.bytes(9).await, b"220 ready");
-    for said in ["ruok", "\r\nEHLO mail\r\n", FORGED] {
-        client.send(said).await;
-        assert_eq!(client.bytes(said.len()).await, said.as_bytes());
+    for payload in ["ruok", "\r\nEHLO mail\r\n", FORGED] {
+        client.send(payload).await;
+        assert_eq!(client.bytes(payload.len()).await, payload.as_bytes());
     }
-    client.finish().await;
+    client.half_close().await;
     client.closed().await;
-    line(&sidecar, "closed").await;
+    tcp_log_entry(&sidecar, "closed").await;
 }
 
 #[tokio::test]
 async fn leading_empty_lines_do_not_bypass_http_detection() {
-    let app = App::answering(|_| ok("hello")).await;
-    let mut config = open(&app);
+    let app = App::responding(|_| ok("hello")).await;
+    let mut config = detecting(&app);
     config["listeners"]["detect_timeout"] = json!("0s");
     let sidecar = Sidecar::start(config).await;
-    for before in ["\n", "\r\n\n", "\r", " ", "\t", "\u{1c}"] {
+    for prefix in ["\n", "\r\n\n", "\r", " ", "\t", "\u{1c}"] {
         let mut client = Client::connect(sidecar.inbound()).await;
-        client.send(format!("{before}{FORGED}")).await;
+        client.send(format!("{prefix}{FORGED}")).await;
         // Handled as a request, or rejected as an invalid one.
         let status = client.response().await.status;
-        assert!([200, 400].contains(&status), "{before:?}: {status}");
+        assert!([200, 400].contains(&status), "{prefix:?}: {status}");
     }
     for request in app.requests() {
         let forged = ["x-forwarded-client-cert", "x-outrigger-source"].map(|name| request.field(name));
@@ -133,7 +133,7 @@ async fn leading_empty_lines_do_not_bypass_http_detection() {
 
 #[tokio::test]
 async fn raw_tcp_is_rejected_where_every_request_needs_authorization() {
-    let (app, authz) = (echo().await, App::saying("").await);
+    let (app, authz) = (echo().await, App::with_body("").await);
     let directory = Directory::new();
     let secret = directory.0.join("secret");
     fs::write(&secret, "a secret of more than thirty-two bytes").expect("the temp file must be writable");
@@ -148,7 +148,7 @@ async fn raw_tcp_is_rejected_where_every_request_needs_authorization() {
         (issuer(true), false),
         (issuer(false), true),
     ] {
-        let config = with(api(&[authz.endpoint()]), open(&app));
+        let config = with(api(&[authz.endpoint()]), detecting(&app));
         let sidecar = Sidecar::start(with(config, json!({ "intentions": intentions }))).await;
         let accepted = app.accepted();
         let mut client = Client::connect(sidecar.inbound()).await;
@@ -157,7 +157,7 @@ async fn raw_tcp_is_rejected_where_every_request_needs_authorization() {
             assert_eq!(client.bytes(19).await, b"EHLO mail.example\r\n");
         } else {
             client.closed().await;
-            line(&sidecar, "denied").await;
+            tcp_log_entry(&sidecar, "denied").await;
             let labels = ["direction=\"inbound\"", "result=\"denied\""];
             assert_eq!(sidecar.metric(CONNECTIONS, &labels).await, 1.0);
             assert_eq!(app.accepted(), accepted);
@@ -166,7 +166,7 @@ async fn raw_tcp_is_rejected_where_every_request_needs_authorization() {
 }
 
 /// Issues certificates for `service`; returns the configuration with them.
-fn member(directory: &Directory, service: &str) -> Value {
+fn mtls_config(directory: &Directory, service: &str) -> Value {
     let run = |arguments: &[&str]| {
         let mut command = Command::new(env!("CARGO_BIN_EXE_outrigger"));
         command.arg("ca").args(arguments).args(["--dir", "ca"]).current_dir(&directory.0);
@@ -188,30 +188,33 @@ fn member(directory: &Directory, service: &str) -> Value {
 async fn a_mesh_member_cannot_negotiate_tcp_and_then_send_http() {
     let app = greeting_echo().await;
     let directory = Directory::new();
-    let everybody = json!({ "rules": [{ "source": "*", "action": "allow" }] });
-    let web = with(open(&app), json!({ "mtls": member(&directory, "web"), "intentions": everybody.clone() }));
+    let allow_all = json!({ "rules": [{ "source": "*", "action": "allow" }] });
+    let web = with(
+        detecting(&app),
+        json!({ "mtls": mtls_config(&directory, "web"), "intentions": allow_all.clone() }),
+    );
     let web = Sidecar::start(web).await;
     let shop = Sidecar::start(json!({
         "service": { "name": "shop" },
-        "mtls": member(&directory, "shop"),
-        "intentions": everybody,
+        "mtls": mtls_config(&directory, "shop"),
+        "intentions": allow_all,
         "listeners": { "tcp": [{ "name": "web", "address": "127.0.0.1:0", "service": "web" }] },
         "services": { "web": { "protocol": "tcp", "endpoints": [web.inbound().to_string()] } },
     }))
     .await;
-    let announced = address(&shop, "web").await;
-    for (before, then) in [("", FORGED), ("\n", FORGED), ("GET", &FORGED[3..])] {
-        let mut client = Client::connect(announced).await;
+    let listener = address(&shop, "web").await;
+    for (prefix, rest) in [("", FORGED), ("\n", FORGED), ("GET", &FORGED[3..])] {
+        let mut client = Client::connect(listener).await;
         assert_eq!(client.bytes(9).await, b"220 ready");
-        client.send(before).await;
-        assert_eq!(client.bytes(before.len()).await, before.as_bytes());
-        client.send(then).await;
+        client.send(prefix).await;
+        assert_eq!(client.bytes(prefix.len()).await, prefix.as_bytes());
+        client.send(rest).await;
         client.closed().await;
     }
     web.until_metric(CONNECTIONS, &["direction=\"inbound\"", "result=\"http\""], 3.0).await;
-    assert_eq!(line(&web, "http").await["source"], "shop");
+    assert_eq!(tcp_log_entry(&web, "http").await["source"], "shop");
 
-    let mut client = Client::connect(announced).await;
+    let mut client = Client::connect(listener).await;
     client.send("EHLO mail.example\r\n").await;
     assert_eq!(client.bytes(28).await, b"220 readyEHLO mail.example\r\n");
 }

@@ -5,90 +5,91 @@
 use serde_json::{Value, json};
 
 use crate::{
-    bundles::{apply, change, served},
+    bundles::{apply, change, served_version},
     store::Trio,
     support::{App, Client, Sidecar, eventually, sidecar::with, within},
 };
 
-/// Three servers of the store, and one client, with the additional configuration `over`.
-async fn trio_and_one(name: &str, over: Value) -> (Trio, Sidecar) {
-    let over = with(json!({ "services": { "api": { "endpoints": ["127.0.0.1:9"] } } }), over);
-    let trio = Trio::start_with(over.clone()).await;
-    let one = Sidecar::start(with(trio.client(name), over)).await;
-    until_seen(trio.node(0), name, "alive").await;
-    (trio, one)
+/// Three servers of the store, and one client, with the additional configuration `overrides`.
+async fn trio_with_client(name: &str, overrides: Value) -> (Trio, Sidecar) {
+    let overrides = with(json!({ "services": { "api": { "endpoints": ["127.0.0.1:9"] } } }), overrides);
+    let trio = Trio::start_with(overrides.clone()).await;
+    let client = Sidecar::start(with(trio.client(name), overrides)).await;
+    until_state(trio.node(0), name, "alive").await;
+    (trio, client)
 }
 
 async fn state(node: &Sidecar, name: &str) -> Option<String> {
-    let members = node.document("/v1/members").await;
+    let members = node.admin_json("/v1/members").await;
     let items = members["items"].as_array().expect("a list");
     let member = items.iter().find(|item| item["node"] == name)?;
     member["state"].as_str().map(str::to_owned)
 }
 
-async fn until_seen(node: &Sidecar, name: &str, as_what: &str) {
-    let what = format!("{name} is {as_what}");
-    eventually(&what, async || (state(node, name).await? == as_what).then_some(())).await;
+async fn until_state(node: &Sidecar, name: &str, expected: &str) {
+    let what = format!("{name} is {expected}");
+    eventually(&what, async || (state(node, name).await? == expected).then_some(())).await;
 }
 
 async fn until_served(nodes: &[&Sidecar], version: &str) {
     for node in nodes {
         let what = format!("{version} is served");
-        eventually(&what, async || (served(node).await? == version).then_some(())).await;
+        eventually(&what, async || (served_version(node).await? == version).then_some(())).await;
     }
 }
 
 /// Proposes a change once; returns status and document of the response.
-async fn ask(node: &Sidecar, change: &str) -> (u16, Value) {
-    let answer = within("the apply request completes", node.ask("POST", "/v1/state/apply", change))
-        .await
-        .expect("a response");
-    (answer.status, serde_json::from_slice(&answer.body.data).expect("JSON"))
+async fn propose(node: &Sidecar, change: &str) -> (u16, Value) {
+    let response =
+        within("the apply request completes", node.admin_request("POST", "/v1/state/apply", change))
+            .await
+            .expect("a response");
+    (response.status, serde_json::from_slice(&response.body.data).expect("JSON"))
 }
 
 /// Returns the vote of `name`.
-fn vote<'t>(told: &'t Value, name: &str) -> Option<&'t str> {
-    let votes = told["votes"].as_array()?;
+fn vote<'t>(report: &'t Value, name: &str) -> Option<&'t str> {
+    let votes = report["votes"].as_array()?;
     votes.iter().find(|vote| vote["node"] == name)?["vote"].as_str()
 }
 
 #[tokio::test]
 async fn a_hung_sidecar_blocks_a_change_until_it_is_dead_or_the_change_is_forced() {
     // It is suspected for longer than the timeout of a vote, so one vote is made meanwhile.
-    let (trio, hung) = trio_and_one("hung", json!({ "mesh": { "profile": "lan" } })).await;
+    let (trio, hung) = trio_with_client("hung", json!({ "mesh": { "profile": "lan" } })).await;
     let nodes = [trio.node(0), trio.node(1), trio.node(2)];
     apply(nodes[0], 1).await;
     until_served(&[&nodes[..], &[&hung]].concat(), "v1").await;
 
     hung.signal("STOP");
     let mut refusals = 0;
-    let told = loop {
-        let (status, told) = ask(nodes[0], &change(2)).await;
+    let report = loop {
+        let (status, report) = propose(nodes[0], &change(2)).await;
         if status == 200 {
-            break told;
+            break report;
         }
-        let detail = told["detail"].as_str().unwrap_or_default();
-        assert!(status == 409 && detail.contains("hung: "), "{told}");
-        assert_eq!(vote(&told, "hung"), Some("silent"), "{told}");
+        let detail = report["detail"].as_str().unwrap_or_default();
+        assert!(status == 409 && detail.contains("hung: "), "{report}");
+        assert_eq!(vote(&report, "hung"), Some("silent"), "{report}");
         for node in nodes {
-            assert_eq!(served(node).await.as_deref(), Some("v1"));
+            assert_eq!(served_version(node).await.as_deref(), Some("v1"));
         }
         refusals += 1;
     };
-    assert!(refusals > 0, "the hung sidecar must block the change at least once: {told}");
+    assert!(refusals > 0, "the hung sidecar must block the change at least once: {report}");
     // A member that is only suspected may be slow, and could have voted no.
-    assert_eq!(state(nodes[0], "hung").await.as_deref(), Some("dead"), "{told}");
-    assert_eq!(vote(&told, "hung"), None, "{told}");
+    assert_eq!(state(nodes[0], "hung").await.as_deref(), Some("dead"), "{report}");
+    assert_eq!(vote(&report, "hung"), None, "{report}");
     until_served(&nodes, "v2").await;
     hung.signal("CONT");
     until_served(&[&hung], "v2").await;
 
-    until_seen(nodes[0], "hung", "alive").await;
+    until_state(nodes[0], "hung", "alive").await;
     hung.signal("STOP");
     let mut forced: Value = serde_json::from_str(&change(3)).expect("JSON");
     forced["force"] = true.into();
-    let (status, told) = ask(nodes[0], &forced.to_string()).await;
-    assert_eq!((status, vote(&told, "hung")), (200, Some("silent")), "{told}");
+    let (status, report) = propose(nodes[0], &forced.to_string()).await;
+    assert_eq!((status, vote(&report, "hung")), (200, Some("silent")), "{report}");
     until_served(&nodes, "v3").await;
     hung.signal("CONT");
     until_served(&[&hung], "v3").await;
@@ -96,18 +97,19 @@ async fn a_hung_sidecar_blocks_a_change_until_it_is_dead_or_the_change_is_forced
 
 #[tokio::test]
 async fn a_sidecar_that_votes_yes_and_dies_has_the_change_after_a_restart() {
-    let app = App::saying("well").await;
-    let (mut trio, late) = trio_and_one("late", json!({ "service": { "address": app.endpoint() } })).await;
+    let app = App::with_body("well").await;
+    let (mut trio, late) =
+        trio_with_client("late", json!({ "service": { "address": app.endpoint() } })).await;
     let victim = (trio.leader().await + 1) % 3;
-    let asked = (victim + 1) % 3;
-    apply(trio.node(asked), 1).await;
+    let coordinator = (victim + 1) % 3;
+    apply(trio.node(coordinator), 1).await;
     until_served(&[trio.node(0), trio.node(1), trio.node(2), &late], "v1").await;
 
     // The vote ends with the last response, which leaves time to kill the server.
     late.signal("STOP");
     let name = format!("node-{victim}");
     let votes = || {
-        let log = trio.node(asked).log();
+        let log = trio.node(coordinator).log();
         log.lines()
             .filter(|line| {
                 line.contains("sidecar voted on a shared configuration change") && line.contains(&name)
@@ -115,23 +117,23 @@ async fn a_sidecar_that_votes_yes_and_dies_has_the_change_after_a_restart() {
             .count()
     };
     let (change, before) = (change(2), votes());
-    let dies = async {
+    let kill_victim = async {
         eventually("the server to be killed has voted", async || (votes() > before).then_some(())).await;
         trio.node(victim).signal("KILL");
         late.signal("CONT");
     };
-    let ((status, told), ()) = tokio::join!(ask(trio.node(asked), &change), dies);
-    let said = (vote(&told, &name), vote(&told, "late"));
-    assert_eq!((status, said), (200, (Some("yes"), Some("yes"))), "{told}");
-    until_served(&[trio.node(asked), trio.node((asked + 1) % 3), &late], "v2").await;
+    let ((status, report), ()) = tokio::join!(propose(trio.node(coordinator), &change), kill_victim);
+    let actual = (vote(&report, &name), vote(&report, "late"));
+    assert_eq!((status, actual), (200, (Some("yes"), Some("yes"))), "{report}");
+    until_served(&[trio.node(coordinator), trio.node((coordinator + 1) % 3), &late], "v2").await;
 
     // Without seeds it would wait to be found, and after five seconds serve what it has.
-    trio.over["mesh"] = json!({ "join": [trio.gossip[asked]] });
+    trio.overrides["mesh"] = json!({ "join": [trio.gossip[coordinator]] });
     trio.restart(victim).await;
     eventually("the restarted server serves inbound requests", async || {
         let status = Client::connect(trio.node(victim).inbound()).await.get("tested", "/").await.status;
         (status == 200).then_some(())
     })
     .await;
-    assert_eq!(served(trio.node(victim)).await.as_deref(), Some("v2"));
+    assert_eq!(served_version(trio.node(victim)).await.as_deref(), Some("v2"));
 }

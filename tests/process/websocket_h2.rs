@@ -16,7 +16,7 @@ use crate::support::{
     http2::{self, Http2, reply},
     ok,
     sidecar::{api, with},
-    streams::{End, Tunnel, echoing, granted, serve_echo, speaking, websocket},
+    streams::{End, Tunnel, echo_app, extended_connect, serve_echo, upgrade_response, websocket},
     wait_until,
 };
 
@@ -41,11 +41,11 @@ async fn echoing_streams(check: fn(&http::Request<h2::RecvStream>)) -> App {
                 return reply(&mut respond, "plain");
             }
             check(&request);
-            let mut tunnel = Tunnel::grant(request, respond);
+            let mut tunnel = Tunnel::accept(request, respond);
             loop {
                 match tunnel.bytes(5).await {
                     bytes if bytes.is_empty() => return tunnel.finish(),
-                    bytes => tunnel.say(bytes),
+                    bytes => tunnel.write(bytes),
                 }
             }
         })
@@ -55,10 +55,10 @@ async fn echoing_streams(check: fn(&http::Request<h2::RecvStream>)) -> App {
 
 #[tokio::test]
 async fn the_sidecar_advertises_extended_connect() {
-    let app = echoing().await;
+    let app = echo_app().await;
     let sidecar = Sidecar::start(api(&[app.endpoint()])).await;
-    for to in [sidecar.inbound(), sidecar.outbound()] {
-        let mut client = Frames::connect(to, &[]).await;
+    for listener in [sidecar.inbound(), sidecar.outbound()] {
+        let mut client = Frames::connect(listener, &[]).await;
         let settings = client.next_of(&[SETTINGS]).await.expect("a SETTINGS frame");
         assert!(settings.payload.chunks(6).any(|setting| setting == ENABLE_CONNECT_PROTOCOL), "{settings:?}");
     }
@@ -68,8 +68,8 @@ async fn the_sidecar_advertises_extended_connect() {
 async fn a_client_of_http2_reaches_an_application_of_http1() {
     let app = App::script(|mut connection| async move {
         let Some(request) = connection.head().await else { return };
-        let answer = granted(&request, "sec-websocket-protocol: chat\r\n");
-        connection.send([answer.as_bytes(), b"ahead from the server|"].concat()).await;
+        let response = upgrade_response(&request, "sec-websocket-protocol: chat\r\n");
+        connection.send([response.as_bytes(), b"ahead from the server|"].concat()).await;
         let all = connection.wire.rest().await;
         connection.send(all).await;
     })
@@ -88,12 +88,12 @@ async fn a_client_of_http2_reaches_an_application_of_http1() {
         assert!(fields.get(name).is_none(), "{fields:?}");
     }
     assert_eq!(tunnel.bytes(22).await, b"ahead from the server|");
-    tunnel.say("hello");
+    tunnel.write("hello");
     tunnel.finish();
-    assert_eq!(tunnel.rest().await, (b"hello".to_vec(), End::Orderly));
+    assert_eq!(tunnel.rest().await, (b"hello".to_vec(), End::Clean));
 
     let request = app.only_request();
-    assert_eq!(request.head.start, "GET /chat?x=1 HTTP/1.1");
+    assert_eq!(request.head.start_line, "GET /chat?x=1 HTTP/1.1");
     for (name, value) in [
         ("host", "h"),
         ("connection", "upgrade"),
@@ -111,23 +111,23 @@ async fn a_client_of_http2_reaches_an_application_of_http1() {
         (&json!("CONNECT"), &json!(200), &json!(""))
     );
     assert_eq!((&line["bytes_in"], &line["bytes_out"]), (&json!(5), &json!(27)));
-    let counted = ["method=\"CONNECT\"", "status=\"200\""];
-    assert_eq!(sidecar.metric("outrigger_http_requests_total", &counted).await, 1.0);
+    let labels = ["method=\"CONNECT\"", "status=\"200\""];
+    assert_eq!(sidecar.metric("outrigger_http_requests_total", &labels).await, 1.0);
 }
 
 #[tokio::test]
 async fn every_handshake_of_the_sidecar_has_a_key_and_the_version_of_its_own() {
-    let app = echoing().await;
+    let app = echo_app().await;
     let sidecar = Sidecar::start(api(&[app.endpoint()])).await;
     let client = Http2::connect(sidecar.outbound()).await;
     let mut tunnels = Vec::new();
-    for said in ["first", "other"] {
+    for message in ["first", "other"] {
         let mut head = websocket("/");
         head.headers_mut().insert("sec-websocket-key", http::HeaderValue::from_static("the client's"));
         let (status, _, mut tunnel) = Tunnel::open(&client, head).await;
         assert_eq!(status, 200);
-        tunnel.say(said);
-        assert_eq!(tunnel.bytes(5).await, said.as_bytes());
+        tunnel.write(message);
+        assert_eq!(tunnel.bytes(5).await, message.as_bytes());
         tunnels.push(tunnel);
     }
     let requests = app.requests();
@@ -142,7 +142,7 @@ async fn every_handshake_of_the_sidecar_has_a_key_and_the_version_of_its_own() {
 async fn an_invalid_handshake_response_becomes_a_502() {
     let app = App::script(|mut connection| async move {
         let Some(request) = connection.head().await else { return };
-        let wrong = granted(&request, "");
+        let wrong = upgrade_response(&request, "");
         connection
             .send(match request.target() {
                 "/accept" => wrong.replace("sec-websocket-accept: ", "sec-websocket-accept: A"),
@@ -164,8 +164,8 @@ async fn an_invalid_handshake_response_becomes_a_502() {
             "{target}"
         );
         let details = if target == "/plain" { "status" } else { "handshake" };
-        let said = format!("outrigger; error=http_upgrade_failed; details=\"{details}\"");
-        assert_eq!(fields["proxy-status"].as_bytes(), said.as_bytes());
+        let expected = format!("outrigger; error=http_upgrade_failed; details=\"{details}\"");
+        assert_eq!(fields["proxy-status"].as_bytes(), expected.as_bytes());
         assert_eq!(sidecar.logged(target).await["status"], 502);
     }
     wait_until("the endpoint's connections are closed", || app.open() == 0).await;
@@ -177,7 +177,7 @@ async fn an_invalid_handshake_response_becomes_a_502() {
 
 #[tokio::test]
 async fn a_rejected_handshake_is_forwarded_as_a_normal_response() {
-    let app = App::answering(|request| match request.target() {
+    let app = App::responding(|request| match request.target() {
         "/401" => {
             b"HTTP/1.1 401 Unauthorized\r\nwww-authenticate: Basic\r\ncontent-length: 2\r\n\r\nno".to_vec()
         }
@@ -190,8 +190,8 @@ async fn a_rejected_handshake_is_forwarded_as_a_normal_response() {
     let sidecar = Sidecar::start(with_protocol(&app, "http1")).await;
     let client = Http2::connect(sidecar.outbound()).await;
     for (target, status) in [("/401", 401), ("/404", 404)] {
-        let (told, fields, mut tunnel) = Tunnel::open(&client, websocket(target)).await;
-        assert_eq!((told, fields.get("x-outrigger-flag")), (status, None));
+        let (actual, fields, mut tunnel) = Tunnel::open(&client, websocket(target)).await;
+        assert_eq!((actual, fields.get("x-outrigger-flag")), (status, None));
         assert_eq!(tunnel.rest().await.0, b"no");
     }
     assert_eq!(client.get("h", "/").await.expect("a response").data, b"plain");
@@ -211,7 +211,7 @@ async fn bytes_sent_before_the_response_go_into_the_tunnel_or_are_discarded() {
                     connection.send("HTTP/1.1 403 Forbidden\r\ncontent-length: 0\r\n\r\n").await;
                     continue;
                 }
-                connection.send(granted(&request, "")).await;
+                connection.send(upgrade_response(&request, "")).await;
                 let all = connection.wire.rest().await;
                 connection.send(all).await;
                 return;
@@ -230,9 +230,9 @@ async fn bytes_sent_before_the_response_go_into_the_tunnel_or_are_discarded() {
         let (head, receive) = response.await.expect("a response").into_parts();
         let rest = Tunnel::new(send, receive).rest().await;
         if target == "/refused" {
-            assert_eq!((head.status.as_u16(), rest), (403, (Vec::new(), End::Orderly)));
+            assert_eq!((head.status.as_u16(), rest), (403, (Vec::new(), End::Clean)));
         } else {
-            assert_eq!((head.status.as_u16(), rest), (200, (early.into(), End::Orderly)));
+            assert_eq!((head.status.as_u16(), rest), (200, (early.into(), End::Clean)));
         }
     }
     assert_eq!(app.requests().len(), 2, "early data must not be parsed as a request");
@@ -240,11 +240,11 @@ async fn bytes_sent_before_the_response_go_into_the_tunnel_or_are_discarded() {
 
 #[tokio::test]
 async fn other_protocols_than_websocket_are_501() {
-    let app = echoing().await;
+    let app = echo_app().await;
     let sidecar = Sidecar::start(api(&[app.endpoint()])).await;
     let client = Http2::connect(sidecar.outbound()).await;
     for protocol in ["connect-udp", "websocket2", "h2c"] {
-        let (status, fields, _) = Tunnel::open(&client, speaking(protocol, "/")).await;
+        let (status, fields, _) = Tunnel::open(&client, extended_connect(protocol, "/")).await;
         assert_eq!((status, fields["x-outrigger-flag"].as_bytes()), (501, &b"bad_request"[..]));
     }
     assert_eq!(sidecar.metric("outrigger_http_rejected_total", &["reason=\"protocol\""]).await, 3.0);
@@ -254,7 +254,7 @@ async fn other_protocols_than_websocket_are_501() {
 
 #[tokio::test]
 async fn routes_see_the_handshake_that_http1_would_have() {
-    let app = echoing().await;
+    let app = echo_app().await;
     let config = json!({
         "routes": [
             { "match": { "path": "/chat", "methods": ["GET"] }, "service": "api" },
@@ -283,7 +283,7 @@ async fn a_reset_on_either_side_is_propagated_and_logged() {
         let count = Arc::clone(&count);
         async move {
             let Some(request) = connection.head().await else { return };
-            connection.send(granted(&request, "")).await;
+            connection.send(upgrade_response(&request, "")).await;
             if request.target() == "/breaks" {
                 connection.reset();
             } else if connection.wire.ends_with_reset().await {
@@ -305,7 +305,7 @@ async fn a_reset_on_either_side_is_propagated_and_logged() {
 
 #[tokio::test]
 async fn an_idle_tunnel_ends_at_the_idle_timeout() {
-    let app = echoing().await;
+    let app = echo_app().await;
     let limits = json!({ "listeners": { "stream_idle_timeout": "400ms" } });
     let sidecar = Sidecar::start(with(api(&[app.endpoint()]), limits)).await;
     let client = Http2::connect(sidecar.outbound()).await;
@@ -317,16 +317,16 @@ async fn an_idle_tunnel_ends_at_the_idle_timeout() {
 
 #[tokio::test]
 async fn a_tunnel_lasts_until_the_drain_deadline() {
-    let app = echoing().await;
+    let app = echo_app().await;
     let shutdown = json!({ "shutdown": { "grace": "0s", "drain_timeout": "1s" } });
     let mut sidecar = Sidecar::start(with(api(&[app.endpoint()]), shutdown)).await;
     let client = Http2::connect(sidecar.outbound()).await;
     let (_, _, mut tunnel) = Tunnel::open(&client, websocket("/")).await;
     sidecar.signal("TERM");
-    while sidecar.ask("GET", "/readyz", "").await.is_some_and(|answer| answer.status == 200) {}
-    tunnel.say("hello");
+    while sidecar.admin_request("GET", "/readyz", "").await.is_some_and(|response| response.status == 200) {}
+    tunnel.write("hello");
     assert_eq!(tunnel.bytes(5).await, b"hello", "the tunnel must forward data during the drain");
-    assert_eq!(sidecar.ended().await.code(), Some(0));
+    assert_eq!(sidecar.wait_for_exit().await.code(), Some(0));
     assert_eq!(tunnel.bytes(1).await, b"");
 }
 
@@ -347,12 +347,12 @@ async fn a_client_of_http1_reaches_an_endpoint_of_http2() {
     let sidecar = Sidecar::start(with_protocol(&app, "http2")).await;
     let mut client = Client::connect(sidecar.outbound()).await;
     client.send([HANDSHAKE, "early"].concat()).await;
-    let answer = client.response().await;
-    assert_eq!((answer.status, answer.field("upgrade")), (101, Some("websocket")));
-    assert_eq!(answer.field("sec-websocket-accept"), Some("s3pPLMBiTxaQ9kYGzzhZRbK+xOo="));
+    let response = client.response().await;
+    assert_eq!((response.status, response.field("upgrade")), (101, Some("websocket")));
+    assert_eq!(response.field("sec-websocket-accept"), Some("s3pPLMBiTxaQ9kYGzzhZRbK+xOo="));
     assert_eq!(client.bytes(5).await, b"early");
     client.send("later").await;
-    client.finish().await;
+    client.half_close().await;
     assert_eq!(client.rest().await, b"later");
     let line = sidecar.logged("/chat").await;
     assert_eq!(
@@ -365,31 +365,31 @@ async fn a_client_of_http1_reaches_an_endpoint_of_http2() {
 
 #[tokio::test]
 async fn a_websocket_stays_on_http2_from_sidecar_to_sidecar() {
-    let app = echoing().await;
+    let app = echo_app().await;
     let local = json!({ "service": { "name": "tested", "address": app.endpoint() } });
-    let far = Sidecar::start(local).await;
-    let endpoint = far.inbound().to_string();
-    let near = Sidecar::start(json!({
+    let server_side = Sidecar::start(local).await;
+    let endpoint = server_side.inbound().to_string();
+    let client_side = Sidecar::start(json!({
         "routes": [{ "service": "api" }],
         "services": { "api": { "endpoints": [endpoint], "protocol": "http2" } },
     }))
     .await;
-    let client = Http2::connect(near.outbound()).await;
+    let client = Http2::connect(client_side.outbound()).await;
     let (status, _, mut tunnel) = Tunnel::open(&client, websocket("/chat")).await;
     assert_eq!(status, 200);
-    tunnel.say("hello");
+    tunnel.write("hello");
     assert_eq!(tunnel.bytes(5).await, b"hello");
     tunnel.finish();
-    assert_eq!(tunnel.rest().await, (Vec::new(), End::Orderly));
-    let mut old = Client::connect(near.outbound()).await;
-    old.send(HANDSHAKE).await;
-    assert_eq!(old.response().await.status, 101);
-    old.send("hello").await;
-    assert_eq!(old.bytes(5).await, b"hello");
-    old.finish().await;
-    old.closed().await;
-    wait_until("both tunnels are in the access log", || far.access_log().len() == 2).await;
-    for line in far.access_log() {
+    assert_eq!(tunnel.rest().await, (Vec::new(), End::Clean));
+    let mut http1 = Client::connect(client_side.outbound()).await;
+    http1.send(HANDSHAKE).await;
+    assert_eq!(http1.response().await.status, 101);
+    http1.send("hello").await;
+    assert_eq!(http1.bytes(5).await, b"hello");
+    http1.half_close().await;
+    http1.closed().await;
+    wait_until("both tunnels are in the access log", || server_side.access_log().len() == 2).await;
+    for line in server_side.access_log() {
         assert_eq!((&line["method"], &line["protocol"]), (&json!("CONNECT"), &json!("HTTP/2")), "{line}");
         assert_eq!(
             (&line["flag"], &line["bytes_in"], &line["bytes_out"]),
@@ -406,7 +406,7 @@ async fn a_reset_propagates_through_two_sidecars() {
         let count = Arc::clone(&count);
         async move {
             let Some(request) = connection.head().await else { return };
-            connection.send(granted(&request, "")).await;
+            connection.send(upgrade_response(&request, "")).await;
             if request.target() == "/breaks" {
                 connection.reset();
             } else if connection.wire.ends_with_reset().await {
@@ -415,19 +415,20 @@ async fn a_reset_propagates_through_two_sidecars() {
         }
     })
     .await;
-    let far = Sidecar::start(json!({ "service": { "name": "tested", "address": app.endpoint() } })).await;
-    let endpoint = far.inbound().to_string();
-    let near = Sidecar::start(json!({
+    let server_side =
+        Sidecar::start(json!({ "service": { "name": "tested", "address": app.endpoint() } })).await;
+    let endpoint = server_side.inbound().to_string();
+    let client_side = Sidecar::start(json!({
         "routes": [{ "service": "api" }],
         "services": { "api": { "endpoints": [endpoint], "protocol": "http2" } },
     }))
     .await;
-    let mut client = Client::connect(near.outbound()).await;
+    let mut client = Client::connect(client_side.outbound()).await;
     client.send(HANDSHAKE).await;
     assert_eq!(client.response().await.status, 101);
     client.reset();
     wait_until("the endpoint's connection is reset", || resets.load(Ordering::SeqCst) == 1).await;
-    let client = Http2::connect(near.outbound()).await;
+    let client = Http2::connect(client_side.outbound()).await;
     let (_, _, mut tunnel) = Tunnel::open(&client, websocket("/breaks")).await;
     assert_eq!(tunnel.rest().await, (Vec::new(), End::Reset(Reason::CANCEL)));
 }
@@ -456,7 +457,7 @@ async fn an_http2_endpoint_without_extended_connect_gets_an_http1_upgrade() {
     let client = Http2::connect(sidecar.outbound()).await;
     let (status, _, mut tunnel) = Tunnel::open(&client, websocket("/chat")).await;
     assert_eq!(status, 200);
-    tunnel.say("hello");
+    tunnel.write("hello");
     assert_eq!(tunnel.bytes(5).await, b"hello");
     assert_eq!(app.requests().len(), 2);
     assert_eq!(client.get("h", "/").await.expect("a response").data, b"plain");
@@ -474,9 +475,9 @@ async fn an_endpoint_without_websocket_support_causes_a_502_and_stays_healthy() 
     for _ in 0..10 {
         let mut client = Client::connect(sidecar.outbound()).await;
         client.send(HANDSHAKE).await;
-        let answer = client.response().await;
-        assert_eq!((answer.status, answer.flag()), (502, "upstream_reset"));
-        assert!(answer.field("proxy-status").is_some_and(|said| said.contains("http_upgrade_failed")));
+        let response = client.response().await;
+        assert_eq!((response.status, response.flag()), (502, "upstream_reset"));
+        assert!(response.field("proxy-status").is_some_and(|value| value.contains("http_upgrade_failed")));
     }
     assert_eq!(sidecar.endpoint_state(&app.endpoint()).await.as_deref(), Some("healthy"));
     assert_eq!(get(sidecar.outbound(), "h", "/").await.text(), "plain");
@@ -524,7 +525,7 @@ async fn a_side_that_does_not_read_ends_the_tunnel_at_the_idle_timeout_on_both_s
         http2::serve_all(connection, settings, move |request, respond| {
             let count = Arc::clone(&count);
             async move {
-                let mut tunnel = Tunnel::grant(request, respond);
+                let mut tunnel = Tunnel::accept(request, respond);
                 if std::future::poll_fn(|cx| tunnel.send.poll_reset(cx)).await.is_ok() {
                     count.fetch_add(1, Ordering::SeqCst);
                 }
@@ -544,7 +545,7 @@ async fn a_side_that_does_not_read_ends_the_tunnel_at_the_idle_timeout_on_both_s
     // A client that does not read the endless data of the application.
     let app = App::script(|mut connection| async move {
         let Some(request) = connection.head().await else { return };
-        connection.send(granted(&request, "")).await;
+        connection.send(upgrade_response(&request, "")).await;
         while connection.wire.write(&[0; 64 * 1024]).await.is_ok() {}
     })
     .await;
@@ -559,20 +560,20 @@ async fn a_side_that_does_not_read_ends_the_tunnel_at_the_idle_timeout_on_both_s
 
 #[tokio::test]
 async fn a_connection_whose_only_use_is_a_tunnel_is_not_idle() {
-    let app = echoing().await;
+    let app = echo_app().await;
     let limits = json!({ "listeners": { "idle_timeout": "300ms" } });
     let sidecar = Sidecar::start(with(api(&[app.endpoint()]), limits)).await;
     let client = Http2::connect(sidecar.outbound()).await;
     let (_, _, mut tunnel) = Tunnel::open(&client, websocket("/")).await;
     let mut idle = Frames::connect(sidecar.outbound(), &[]).await;
     assert!(idle.next_of(&[GOAWAY]).await.is_some(), "an idle connection without a tunnel must get GOAWAY");
-    tunnel.say("hello");
+    tunnel.write("hello");
     assert_eq!(tunnel.bytes(5).await, b"hello");
 }
 
 #[tokio::test]
 async fn tunnels_count_among_the_connections_of_their_endpoint() {
-    let app = echoing().await;
+    let app = echo_app().await;
     let limits = json!({ "max_connections": 1, "queue_timeout": "100ms" });
     let config = with(api(&[app.endpoint()]), json!({ "services": { "api": { "limits": limits } } }));
     let sidecar = Sidecar::start(config).await;
@@ -581,7 +582,7 @@ async fn tunnels_count_among_the_connections_of_their_endpoint() {
     let (status, fields, _) = Tunnel::open(&client, websocket("/beyond")).await;
     assert_eq!((status, fields["x-outrigger-flag"].as_bytes()), (503, &b"upstream_overflow"[..]));
     first.finish();
-    assert_eq!(first.rest().await.1, End::Orderly);
+    assert_eq!(first.rest().await.1, End::Clean);
     sidecar.logged("/first").await;
     assert_eq!(Tunnel::open(&client, websocket("/")).await.0, 200);
 }

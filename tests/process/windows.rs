@@ -12,7 +12,7 @@ use crate::support::{
     App, Client, Connection, Sidecar,
     frames::{self, DATA, END_HEADERS, END_STREAM, Frames, HEADERS, INITIAL_WINDOW_SIZE, RST_STREAM},
     get,
-    http2::{self, Answer, Http2, reply},
+    http2::{self, Http2, Http2Response, reply},
     ok,
     sidecar::{api, with},
     wait_until,
@@ -28,7 +28,7 @@ async fn flag_of(sidecar: &Sidecar, path: &str) -> Value {
 
 #[tokio::test]
 async fn a_client_that_never_opens_its_window_loses_its_stream_and_frees_the_endpoint() {
-    let app = App::answering(|request| match request.target() {
+    let app = App::responding(|request| match request.target() {
         "/large" => ok(&"x".repeat(1_000_000)),
         _ => ok("small"),
     })
@@ -48,7 +48,7 @@ async fn a_client_that_never_opens_its_window_loses_its_stream_and_frees_the_end
     wait_until("the upstream connection is closed", || app.open() == 0).await;
 
     // A stream with an open window still works, on the same connection.
-    client.send([frames::get(3, "/small"), frames::window(3, 100)].concat()).await;
+    client.send([frames::get(3, "/small"), frames::window_update(3, 100)].concat()).await;
     assert_eq!(client.until(DATA, 3).await.expect("a DATA frame on stream 3").payload, b"small");
 }
 
@@ -64,7 +64,7 @@ async fn a_local_response_blocked_by_flow_control_is_reset_at_the_idle_timeout()
 }
 
 /// An empty response.
-fn answer(stream: u32) -> Vec<u8> {
+fn empty_response(stream: u32) -> Vec<u8> {
     frames::frame(HEADERS, END_HEADERS | END_STREAM, stream, &[0x88])
 }
 
@@ -72,23 +72,23 @@ fn answer(stream: u32) -> Vec<u8> {
 async fn closed_window(connection: Connection) -> Option<Frames> {
     let mut client = Frames::accept(connection, &[(INITIAL_WINDOW_SIZE, 0)]).await?;
     client.until(HEADERS, 1).await?;
-    client.send(answer(1)).await;
+    client.send(empty_response(1)).await;
     Some(client)
 }
 
 #[tokio::test]
 async fn an_endpoint_that_answers_and_never_takes_the_upload_does_not_keep_its_stream() {
     let reset = Arc::new(AtomicUsize::new(0));
-    let seen = Arc::clone(&reset);
+    let count = Arc::clone(&reset);
     let app = App::script(move |connection| {
-        let seen = Arc::clone(&seen);
+        let count = Arc::clone(&count);
         async move {
             let Some(mut client) = closed_window(connection).await else { return };
             let Some(request) = client.until(HEADERS, 3).await else { return };
             assert_eq!(request.flags & END_STREAM, 0, "the request HEADERS must not have END_STREAM");
-            client.send(answer(3)).await;
+            client.send(empty_response(3)).await;
             if client.until(RST_STREAM, 3).await.is_some() {
-                seen.fetch_add(1, Ordering::SeqCst);
+                count.fetch_add(1, Ordering::SeqCst);
             }
             client.closed().await;
         }
@@ -123,13 +123,13 @@ async fn an_endpoint_that_neither_reads_the_upload_nor_responds_times_out() {
     let mut client = Client::connect(sidecar.outbound()).await;
     assert_eq!(client.get("h", "/").await.status, 200);
     client.send("POST /up HTTP/1.1\r\nhost: h\r\ncontent-length: 10\r\n\r\n0123456789").await;
-    let answer = client.response().await;
-    assert_eq!((answer.status, answer.flag()), (504, "upstream_timeout"));
+    let response = client.response().await;
+    assert_eq!((response.status, response.flag()), (504, "upstream_timeout"));
 }
 
 /// An HTTP/2 endpoint that allows `streams` concurrent streams and responds when permitted, with the number of waiting
 /// requests.
-async fn narrow(streams: u32) -> (App, Arc<Semaphore>, Arc<AtomicUsize>) {
+async fn gated_endpoint(streams: u32) -> (App, Arc<Semaphore>, Arc<AtomicUsize>) {
     let gate = Arc::new(Semaphore::new(0));
     let waiting = Arc::new(AtomicUsize::new(0));
     let shared = (Arc::clone(&gate), Arc::clone(&waiting));
@@ -153,13 +153,13 @@ async fn narrow(streams: u32) -> (App, Arc<Semaphore>, Arc<AtomicUsize>) {
 
 fn limited(app: &App, limits: &Value) -> Value {
     let service = json!({ "protocol": "http2", "limits": limits });
-    let over = json!({ "defaults": { "timeout": "60s" }, "services": { "api": service } });
-    with(api(&[app.endpoint()]), over)
+    let overrides = json!({ "defaults": { "timeout": "60s" }, "services": { "api": service } });
+    with(api(&[app.endpoint()]), overrides)
 }
 
 #[tokio::test]
 async fn a_burst_onto_a_fresh_endpoint_is_spread_as_its_settings_say() {
-    let (app, gate, waiting) = narrow(2).await;
+    let (app, gate, waiting) = gated_endpoint(2).await;
     let sidecar = Sidecar::start(limited(&app, &json!({ "queue_timeout": "60s" }))).await;
     let client = Http2::connect(sidecar.outbound()).await;
     let mut responses = Vec::new();
@@ -171,13 +171,13 @@ async fn a_burst_onto_a_fresh_endpoint_is_spread_as_its_settings_say() {
     assert_eq!(app.accepted(), 3);
     gate.add_permits(6);
     for response in responses {
-        assert_eq!(Answer::read(response).await.expect("a response").status, 200);
+        assert_eq!(Http2Response::read(response).await.expect("a response").status, 200);
     }
 }
 
 #[tokio::test]
 async fn requests_beyond_the_streams_of_all_connections_wait_in_the_queue() {
-    let (app, gate, waiting) = narrow(2).await;
+    let (app, gate, waiting) = gated_endpoint(2).await;
     let limits = json!({ "max_connections": 1, "max_pending_requests": 1, "queue_timeout": "60s" });
     let sidecar = Sidecar::start(limited(&app, &limits)).await;
     let client = Http2::connect(sidecar.outbound()).await;
@@ -194,14 +194,14 @@ async fn requests_beyond_the_streams_of_all_connections_wait_in_the_queue() {
     assert_eq!((refused.status, refused.flag()), (503, "upstream_overflow"));
     gate.add_permits(3);
     for response in responses {
-        assert_eq!(Answer::read(response).await.expect("a response").status, 200);
+        assert_eq!(Http2Response::read(response).await.expect("a response").status, 200);
     }
     assert_eq!(app.accepted(), 1);
 }
 
 #[tokio::test]
 async fn the_wait_for_a_stream_ends_at_the_queue_timeout() {
-    let (app, gate, waiting) = narrow(1).await;
+    let (app, gate, waiting) = gated_endpoint(1).await;
     let limits = json!({ "max_connections": 1, "queue_timeout": "200ms" });
     let sidecar = Sidecar::start(limited(&app, &limits)).await;
     let client = Http2::connect(sidecar.outbound()).await;
@@ -210,5 +210,5 @@ async fn the_wait_for_a_stream_ends_at_the_queue_timeout() {
     let refused = get(sidecar.outbound(), "h", "/").await;
     assert_eq!((refused.status, refused.flag()), (503, "upstream_overflow"));
     gate.add_permits(1);
-    assert_eq!(Answer::read(first).await.expect("a response").status, 200);
+    assert_eq!(Http2Response::read(first).await.expect("a response").status, 200);
 }

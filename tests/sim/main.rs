@@ -15,14 +15,14 @@ mod gossip;
 
 use std::time::Duration;
 
-use gossip::{Layer, Mesh, Network, Stall};
+use gossip::{Lifeguard, Mesh, Network, Stall};
 use outrigger::membership::{MemberState, Routable, core::machine::Event};
 
 const SECOND: Duration = Duration::from_secs(1);
 const STEP: Duration = Duration::from_millis(50);
 
 /// Runs `check` with 100 seeds, or with the configured one.
-fn seeds(check: impl Fn(u64)) {
+fn for_each_seed(check: impl Fn(u64)) {
     match std::env::var("OUTRIGGER_SEED").ok().and_then(|seed| seed.parse().ok()) {
         Some(seed) => check(seed),
         None => (0..100).for_each(|seed| {
@@ -45,21 +45,21 @@ fn size(seed: u64) -> usize {
 
 #[test]
 fn members_that_ask_one_seed_all_find_each_other() {
-    seeds(|seed| {
-        let mut mesh = Mesh::new(1, Layer::On, lossy(0.1), seed);
+    for_each_seed(|seed| {
+        let mut mesh = Mesh::new(1, Lifeguard::On, lossy(0.1), seed);
         for _ in 0..size(seed) {
             mesh.run(Duration::from_millis(100));
             mesh.join(0);
         }
-        let took = mesh.run_until(STEP, 40 * SECOND, |mesh| mesh.is_one_view());
+        let took = mesh.run_until(STEP, 40 * SECOND, |mesh| mesh.is_converged());
         assert!(took.is_some(), "the membership views did not converge");
     });
 }
 
 #[test]
 fn all_members_declare_a_killed_member_dead_with_no_false_positives() {
-    seeds(|seed| {
-        let mut mesh = Mesh::formed(size(seed), Layer::On, lossy(0.05), seed);
+    for_each_seed(|seed| {
+        let mut mesh = Mesh::formed(size(seed), Lifeguard::On, lossy(0.05), seed);
         mesh.kill(1);
         let limit = 60 * SECOND;
         let took = mesh.run_until(STEP, limit, |mesh| {
@@ -72,8 +72,8 @@ fn all_members_declare_a_killed_member_dead_with_no_false_positives() {
 
 #[test]
 fn a_member_that_leaves_is_marked_left_and_not_dead() {
-    seeds(|seed| {
-        let mut mesh = Mesh::formed(size(seed), Layer::On, lossy(0.1), seed);
+    for_each_seed(|seed| {
+        let mut mesh = Mesh::formed(size(seed), Lifeguard::On, lossy(0.1), seed);
         mesh.leave(1);
         let took = mesh.run_until(STEP, 40 * SECOND, |mesh| {
             mesh.up().all(|node| mesh.state(node, 1) == Some(MemberState::Left))
@@ -84,28 +84,28 @@ fn a_member_that_leaves_is_marked_left_and_not_dead() {
 
 #[test]
 fn a_restarted_member_replaces_its_old_instance() {
-    seeds(|seed| {
-        let mut mesh = Mesh::formed(size(seed), Layer::On, lossy(0.05), seed);
+    for_each_seed(|seed| {
+        let mut mesh = Mesh::formed(size(seed), Lifeguard::On, lossy(0.05), seed);
         mesh.kill(1);
         mesh.run(SECOND * (seed % 12) as u32);
         mesh.restart(1, 0);
-        let took = mesh.run_until(STEP, 40 * SECOND, |mesh| mesh.is_one_view());
+        let took = mesh.run_until(STEP, 40 * SECOND, |mesh| mesh.is_converged());
         assert!(took.is_some(), "the views did not converge after the restart");
     });
 }
 
 #[test]
 fn a_member_falsely_declared_dead_rejoins() {
-    seeds(|seed| {
-        let mut mesh = Mesh::formed(size(seed), Layer::On, lossy(0.0), seed);
+    for_each_seed(|seed| {
+        let mut mesh = Mesh::formed(size(seed), Lifeguard::On, lossy(0.0), seed);
         // Long enough for the others to declare it dead.
         mesh.pause(1, 30 * SECOND);
         mesh.run(29 * SECOND);
         assert_eq!(mesh.state(0, 1), Some(MemberState::Dead));
-        let took = mesh.run_until(STEP, 30 * SECOND, |mesh| mesh.is_one_view());
+        let took = mesh.run_until(STEP, 30 * SECOND, |mesh| mesh.is_converged());
         assert!(took.is_some(), "the views did not converge after the pause");
         assert_eq!(
-            mesh.noticed.iter().filter(|noticed| noticed.node == 1 && is_death(&noticed.event)).count(),
+            mesh.events.iter().filter(|logged| logged.node == 1 && is_death(&logged.event)).count(),
             0
         );
     });
@@ -113,32 +113,32 @@ fn a_member_falsely_declared_dead_rejoins() {
 
 #[test]
 fn a_stalled_member_declares_no_member_dead_when_it_resumes() {
-    seeds(|seed| {
-        let mut mesh = Mesh::formed(size(seed), Layer::On, lossy(0.02), seed);
+    for_each_seed(|seed| {
+        let mut mesh = Mesh::formed(size(seed), Lifeguard::On, lossy(0.02), seed);
         mesh.pause(1, 5 * SECOND);
         mesh.run(20 * SECOND);
-        let deaths = mesh.noticed.iter().filter(|noticed| noticed.node == 1 && is_death(&noticed.event));
+        let deaths = mesh.events.iter().filter(|logged| logged.node == 1 && is_death(&logged.event));
         assert_eq!(deaths.count(), 0);
     });
 }
 
 #[test]
 fn a_two_second_pause_gets_no_member_declared_dead() {
-    seeds(|seed| {
-        let mut mesh = Mesh::formed(7, Layer::On, lossy(0.0), seed);
+    for_each_seed(|seed| {
+        let mut mesh = Mesh::formed(7, Lifeguard::On, lossy(0.0), seed);
         mesh.pause(1, 2 * SECOND);
         mesh.run(20 * SECOND);
-        assert!(!mesh.noticed.iter().any(|noticed| is_death(&noticed.event)));
-        assert!(mesh.is_one_view());
+        assert!(!mesh.events.iter().any(|logged| is_death(&logged.event)));
+        assert!(mesh.is_converged());
     });
 }
 
 #[test]
 fn partitioned_halves_merge_within_seconds_after_the_partition_heals() {
-    seeds(|seed| {
+    for_each_seed(|seed| {
         let count = size(seed).max(4);
-        let mut mesh = Mesh::formed(count, Layer::On, lossy(0.02), seed);
-        mesh.part(|node| (node % 2) as u32);
+        let mut mesh = Mesh::formed(count, Lifeguard::On, lossy(0.02), seed);
+        mesh.partition(|node| (node % 2) as u32);
         mesh.run(60 * SECOND);
         // Each half considers exactly its own members alive.
         for node in mesh.up() {
@@ -147,30 +147,30 @@ fn partitioned_halves_merge_within_seconds_after_the_partition_heals() {
                 assert_eq!(is_dead, node % 2 != other % 2, "{node} of {other}");
             }
         }
-        mesh.part(|_| 0);
-        let took = mesh.run_until(STEP, 15 * SECOND, |mesh| mesh.is_one_view());
+        mesh.partition(|_| 0);
+        let took = mesh.run_until(STEP, 15 * SECOND, |mesh| mesh.is_converged());
         assert!(took.is_some(), "the views did not converge after the partition healed");
     });
 }
 
 #[test]
 fn a_broken_link_between_two_members_gets_no_member_declared_dead() {
-    seeds(|seed| {
+    for_each_seed(|seed| {
         let count = size(seed).max(5);
-        let mut mesh = Mesh::formed(count, Layer::On, lossy(0.0), seed);
-        mesh.cut = if seed % 2 == 0 { vec![(1, 2)] } else { vec![(1, 2), (2, 1)] };
+        let mut mesh = Mesh::formed(count, Lifeguard::On, lossy(0.0), seed);
+        mesh.cut_links = if seed % 2 == 0 { vec![(1, 2)] } else { vec![(1, 2), (2, 1)] };
         mesh.run(60 * SECOND);
-        assert!(!mesh.noticed.iter().any(|noticed| is_death(&noticed.event)));
+        assert!(!mesh.events.iter().any(|logged| is_death(&logged.event)));
     });
 }
 
 /// Two groups that only reach each other through one member, which belongs to both.
 fn bridged(loss: f64, seed: u64) -> Mesh {
     let count = 6 + seed as usize % 3;
-    let mut mesh = Mesh::formed(count, Layer::On, lossy(loss), seed);
+    let mut mesh = Mesh::formed(count, Lifeguard::On, lossy(loss), seed);
     let side = |node: usize| (node - 1) % 2;
-    let apart = (1..count).flat_map(|one| (1..count).map(move |other| (one, other)));
-    mesh.cut = apart.filter(|(one, other)| side(*one) != side(*other)).collect();
+    let pairs = (1..count).flat_map(|one| (1..count).map(move |other| (one, other)));
+    mesh.cut_links = pairs.filter(|(one, other)| side(*one) != side(*other)).collect();
     mesh
 }
 
@@ -178,12 +178,12 @@ fn bridged(loss: f64, seed: u64) -> Mesh {
 /// are chosen to spread it. Found with a bridge of real processes, where it failed once in a few hundred runs.
 #[test]
 fn a_bridge_keeps_both_sides_alive() {
-    seeds(|seed| {
+    for_each_seed(|seed| {
         let mut mesh = bridged(0.02, seed);
         mesh.run(60 * SECOND);
         assert_eq!(mesh.false_deaths(), 0);
-        mesh.cut.clear();
-        let took = mesh.run_until(STEP, 15 * SECOND, |mesh| mesh.is_one_view());
+        mesh.cut_links.clear();
+        let took = mesh.run_until(STEP, 15 * SECOND, |mesh| mesh.is_converged());
         assert!(took.is_some(), "the views did not converge after the links were restored");
     });
 }
@@ -194,8 +194,8 @@ fn stalling_members_cause_no_false_deaths() {
         blocked: 2 * SECOND..8 * SECOND,
         awake: Duration::from_millis(20)..Duration::from_millis(200),
     };
-    seeds(|seed| {
-        let mut mesh = Mesh::formed(8, Layer::On, lossy(0.0), seed);
+    for_each_seed(|seed| {
+        let mut mesh = Mesh::formed(8, Lifeguard::On, lossy(0.0), seed);
         (0..2).for_each(|node| mesh.stall(node, Some(stall.clone())));
         mesh.run(40 * SECOND);
         assert_eq!(mesh.false_deaths(), 0);
@@ -203,27 +203,27 @@ fn stalling_members_cause_no_false_deaths() {
 }
 
 /// Counts false deaths in a mesh in which the sockets of two members stall while their timers run.
-fn deaths_by_the_deaf(layer: Layer, seed: u64) -> usize {
+fn slow_receiver_deaths(layer: Lifeguard, seed: u64) -> usize {
     let stall =
         Stall { blocked: SECOND..8 * SECOND, awake: Duration::from_millis(10)..Duration::from_millis(200) };
     let mut mesh = Mesh::formed(16, layer, lossy(0.0), seed);
-    (0..2).for_each(|node| mesh.numb(node, stall.clone()));
+    (0..2).for_each(|node| mesh.stall_sockets(node, stall.clone()));
     mesh.run(30 * SECOND);
     mesh.false_deaths()
 }
 
 #[test]
 fn lifeguard_cuts_false_deaths_from_slow_receivers_by_a_factor_of_twenty() {
-    let deaths = |layer| -> usize { (0..40).map(|seed| deaths_by_the_deaf(layer, seed)).sum() };
-    let (with, without) = (deaths(Layer::On), deaths(Layer::Off));
+    let deaths = |layer| -> usize { (0..40).map(|seed| slow_receiver_deaths(layer, seed)).sum() };
+    let (with, without) = (deaths(Lifeguard::On), deaths(Lifeguard::Off));
     assert!(with * 20 <= without, "false deaths: {with} with Lifeguard, {without} without");
 }
 
 #[test]
 fn a_metadata_update_reaches_all_members() {
-    seeds(|seed| {
-        let mut mesh = Mesh::formed(size(seed) + 4, Layer::On, lossy(0.3), seed);
-        mesh.say(1, 77);
+    for_each_seed(|seed| {
+        let mut mesh = Mesh::formed(size(seed) + 4, Lifeguard::On, lossy(0.3), seed);
+        mesh.set_weight(1, 77);
         let took = mesh.run_until(STEP, 60 * SECOND, |mesh| {
             mesh.up()
                 .filter(|node| *node != 1)
@@ -235,9 +235,9 @@ fn a_metadata_update_reaches_all_members() {
 
 #[test]
 fn an_isolated_member_keeps_lost_peers_as_a_last_resort() {
-    seeds(|seed| {
-        let mut mesh = Mesh::formed(size(seed), Layer::On, lossy(0.0), seed);
-        mesh.part(|node| u32::from(node == 0));
+    for_each_seed(|seed| {
+        let mut mesh = Mesh::formed(size(seed), Lifeguard::On, lossy(0.0), seed);
+        mesh.partition(|node| u32::from(node == 0));
         let took = mesh.run_until(STEP, 60 * SECOND, |mesh| mesh.is_isolated(0));
         assert!(took.is_some(), "member 0 must detect that it is isolated");
         mesh.run(20 * SECOND);
@@ -246,8 +246,8 @@ fn an_isolated_member_keeps_lost_peers_as_a_last_resort() {
         assert!(kept * 2 > view.members.len() - 1, "{kept} of {}", view.members.len() - 1);
         // The other members are not isolated: they have only lost one.
         assert!(!mesh.view(1).is_isolated || view.members.len() <= 3);
-        mesh.part(|_| 0);
-        let took = mesh.run_until(STEP, 30 * SECOND, |mesh| mesh.is_one_view() && !mesh.is_isolated(0));
+        mesh.partition(|_| 0);
+        let took = mesh.run_until(STEP, 30 * SECOND, |mesh| mesh.is_converged() && !mesh.is_isolated(0));
         assert!(took.is_some(), "member 0 must rejoin after the partition heals");
     });
 }
@@ -256,10 +256,10 @@ fn an_isolated_member_keeps_lost_peers_as_a_last_resort() {
 /// seconds for each.
 #[test]
 fn an_isolated_member_of_a_large_mesh_keeps_lost_peers_too() {
-    seeds(|seed| {
+    for_each_seed(|seed| {
         let count = 16 + seed as usize % 5;
-        let mut mesh = Mesh::formed(count, Layer::On, lossy(0.0), seed);
-        mesh.part(|node| u32::from(node == 0));
+        let mut mesh = Mesh::formed(count, Lifeguard::On, lossy(0.0), seed);
+        mesh.partition(|node| u32::from(node == 0));
         let took = mesh.run_until(SECOND, 300 * SECOND, |mesh| mesh.is_isolated(0));
         assert!(took.is_some(), "member 0 must detect that it is isolated");
         mesh.run(120 * SECOND);
@@ -273,18 +273,17 @@ fn an_isolated_member_of_a_large_mesh_keeps_lost_peers_too() {
 /// A firewall that blocks packets but no connections: the views of such a member must not affect the others.
 #[test]
 fn a_member_that_receives_no_packets_spreads_no_false_deaths_through_state_sync() {
-    seeds(|seed| {
-        let mut mesh = Mesh::formed(size(seed).max(4), Layer::On, lossy(0.02), seed);
-        mesh.deaf = Some(1);
+    for_each_seed(|seed| {
+        let mut mesh = Mesh::formed(size(seed).max(4), Lifeguard::On, lossy(0.02), seed);
+        mesh.drop_packets_to = Some(1);
         mesh.run(90 * SECOND);
-        let by_others = mesh.noticed.iter().filter(|noticed| noticed.node != 1);
+        let by_others = mesh.events.iter().filter(|logged| logged.node != 1);
         let is_about_another =
             |event: &Event| matches!(event, Event::Member { id, .. } if *id != gossip::id(1));
-        let condemned =
-            by_others.filter(|noticed| is_death(&noticed.event) && is_about_another(&noticed.event));
-        assert_eq!(condemned.count(), 0);
-        mesh.deaf = None;
-        let took = mesh.run_until(STEP, 60 * SECOND, |mesh| mesh.is_one_view());
+        let deaths = by_others.filter(|logged| is_death(&logged.event) && is_about_another(&logged.event));
+        assert_eq!(deaths.count(), 0);
+        mesh.drop_packets_to = None;
+        let took = mesh.run_until(STEP, 60 * SECOND, |mesh| mesh.is_converged());
         assert!(took.is_some(), "the views did not converge after packets were unblocked");
     });
 }
@@ -292,10 +291,10 @@ fn a_member_that_receives_no_packets_spreads_no_false_deaths_through_state_sync(
 #[test]
 fn the_same_seed_gives_the_same_run() {
     let run = || {
-        let mut mesh = Mesh::formed(9, Layer::On, lossy(0.2), 5);
+        let mut mesh = Mesh::formed(9, Lifeguard::On, lossy(0.2), 5);
         mesh.kill(3);
         mesh.run(20 * SECOND);
-        format!("{:?}", mesh.noticed)
+        format!("{:?}", mesh.events)
     };
     assert_eq!(run(), run());
 }

@@ -11,7 +11,7 @@ use outrigger::{
     types::Mono,
 };
 
-use super::seeds;
+use super::for_each_seed;
 
 /// Effect of the change on a sidecar that uses it.
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -30,8 +30,8 @@ struct Node {
     /// Requests per second.
     rate: u64,
     /// Seconds by which it lags behind the store.
-    late: u64,
-    all: RequestStats,
+    lag: u64,
+    totals: RequestStats,
     /// Second in which it started to use the change.
     since: Option<u64>,
 }
@@ -39,7 +39,7 @@ struct Node {
 /// The leader, or a former one that does not know about its successor.
 #[derive(Default)]
 struct Leader {
-    watched: Option<RingMonitor>,
+    monitor: Option<RingMonitor>,
 }
 
 struct World {
@@ -57,8 +57,8 @@ impl World {
         let node = |at: usize| Node {
             name: format!("web-{at}"),
             rate: 5 + rng.u64(..40),
-            late: rng.u64(..3),
-            all: RequestStats::default(),
+            lag: rng.u64(..3),
+            totals: RequestStats::default(),
             since: None,
         };
         let nodes: Vec<Node> = (0..3 + seed as usize % 60).map(node).collect();
@@ -86,23 +86,23 @@ impl World {
         Self { rng, effect, nodes, log: vec![(0, first)], leaders: Default::default() }
     }
 
-    /// Returns the state known to a sidecar or leader that lags behind by `late` seconds.
-    fn known(&self, second: u64, late: u64) -> (usize, &Rollout) {
-        let known = self.log.iter().rposition(|(at, _)| at + late <= second).unwrap_or_default();
+    /// Returns the state known to a sidecar or leader that lags behind by `lag` seconds.
+    fn state_at(&self, second: u64, lag: u64) -> (usize, &Rollout) {
+        let known = self.log.iter().rposition(|(at, _)| at + lag <= second).unwrap_or_default();
         (known, &self.log[known].1)
     }
 
     /// Simulates the requests of one second.
-    fn serve(&mut self, second: u64) {
+    fn simulate_traffic(&mut self, second: u64) {
         for at in 0..self.nodes.len() {
-            let (late, name) = (self.nodes[at].late, self.nodes[at].name.clone());
-            let (_, known) = self.known(second, late);
-            let serves = known.state == RolloutState::Done || known.applies_to(&name);
+            let (lag, name) = (self.nodes[at].lag, self.nodes[at].name.clone());
+            let (_, known) = self.state_at(second, lag);
+            let has_change = known.state == RolloutState::Done || known.applies_to(&name);
             let node = &mut self.nodes[at];
-            node.since = if serves { node.since.or(Some(second)) } else { None };
-            let share = if serves && self.effect == Effect::Errors { 0.3 } else { 0.002 };
-            let errors = (0..node.rate).filter(|_| self.rng.f64() < share).count() as u64;
-            node.all.add(&RequestStats {
+            node.since = if has_change { node.since.or(Some(second)) } else { None };
+            let error_rate = if has_change && self.effect == Effect::Errors { 0.3 } else { 0.002 };
+            let errors = (0..node.rate).filter(|_| self.rng.f64() < error_rate).count() as u64;
+            node.totals.add(&RequestStats {
                 requests: node.rate,
                 errors,
                 refused: 0,
@@ -111,55 +111,55 @@ impl World {
         }
     }
 
-    /// Runs one step of leader `at`, which lags behind by `late` seconds.
-    fn lead(&mut self, at: usize, second: u64, late: u64) {
-        let (revision, rollout) = self.known(second, late);
+    /// Runs one step of leader `at`, which lags behind by `lag` seconds.
+    fn step_leader(&mut self, at: usize, second: u64, lag: u64) {
+        let (revision, rollout) = self.state_at(second, lag);
         let rollout = rollout.clone();
         if !rollout.state.is_in_progress() {
             return;
         }
         let now = Mono::from_nanos(second * 1_000_000_000);
-        let watched = self.leaders[at].watched.take().filter(|watched| watched.revision == revision as u64);
-        let mut watched = watched.unwrap_or_else(|| RingMonitor::new(revision as u64, &rollout, now));
-        let left_out = BTreeMap::new();
+        let monitor = self.leaders[at].monitor.take().filter(|monitor| monitor.revision == revision as u64);
+        let mut monitor = monitor.unwrap_or_else(|| RingMonitor::new(revision as u64, &rollout, now));
+        let ignored = BTreeMap::new();
         let mut silent: Vec<bool> = self.nodes.iter().map(|_| self.rng.f64() < 0.02).collect();
-        let suffers = |node: &Node, after: u64| node.since.is_some_and(|since| second > since + after);
+        let has_change_for = |node: &Node, after: u64| node.since.is_some_and(|since| second > since + after);
         let sidecars = self.nodes.iter().zip(&mut silent).map(|(node, silent)| {
-            let is_dead = self.effect == Effect::Death && suffers(node, 5);
-            let is_mute = *silent || is_dead || self.effect == Effect::Silence && suffers(node, 0);
-            let revision = self.known(second, node.late).0 as u64;
-            let told = SidecarReport { totals: &node.all, revision, ignored: &left_out };
+            let is_dead = self.effect == Effect::Death && has_change_for(node, 5);
+            let is_silent = *silent || is_dead || self.effect == Effect::Silence && has_change_for(node, 0);
+            let revision = self.state_at(second, node.lag).0 as u64;
+            let report = SidecarReport { totals: &node.totals, revision, ignored: &ignored };
             Sidecar {
                 node: &node.name,
                 incarnation: 1,
                 presence: if is_dead { Presence::Dead } else { Presence::Alive },
-                report: (!is_mute).then_some(told),
+                report: (!is_silent).then_some(report),
             }
         });
-        let decision = watched.evaluate(&rollout, sidecars, now);
-        if let Some(next) = rollout.apply(&decision, watched.figures())
+        let decision = monitor.evaluate(&rollout, sidecars, now);
+        if let Some(next) = rollout.apply(&decision, monitor.figures())
             && revision + 1 == self.log.len()
         {
             self.log.push((second, next));
         }
-        self.leaders[at].watched = Some(watched);
+        self.leaders[at].monitor = Some(monitor);
     }
 
     /// Runs until the rollout has ended. The second result is the maximum number of sidecars with the change before
     /// that.
     fn run(mut self) -> (RolloutState, usize, Vec<usize>) {
-        let (mut leads, mut most) = (0, 0);
+        let (mut leader, mut most) = (0, 0);
         for second in 1.. {
             assert!(second < 2_000, "the rollout must end within 2000 simulated seconds");
-            self.serve(second);
+            self.simulate_traffic(second);
             if self.rng.f64() < 0.02 {
-                leads = 1 - leads;
-                self.leaders[leads].watched = None;
+                leader = 1 - leader;
+                self.leaders[leader].monitor = None;
             }
-            self.lead(leads, second, 0);
+            self.step_leader(leader, second, 0);
             // The former leader may not know yet that it was replaced.
             if self.rng.bool() {
-                self.lead(1 - leads, second, 2);
+                self.step_leader(1 - leader, second, 2);
             }
             let (_, last) = &self.log[self.log.len() - 1];
             if !last.state.is_in_progress() {
@@ -173,7 +173,7 @@ impl World {
 
 #[test]
 fn a_harmless_change_reaches_everybody_ring_by_ring() {
-    seeds(|seed| {
+    for_each_seed(|seed| {
         let (state, _, rings) = World::new(seed, Effect::Nothing).run();
         assert_eq!(state, RolloutState::Done);
         let (last, before) = rings.split_last().unwrap();
@@ -184,7 +184,7 @@ fn a_harmless_change_reaches_everybody_ring_by_ring() {
 #[test]
 fn a_harmful_change_is_withdrawn_while_few_have_it() {
     for effect in [Effect::Errors, Effect::Death, Effect::Silence] {
-        seeds(|seed| {
+        for_each_seed(|seed| {
             let world = World::new(seed, effect);
             let all = world.nodes.len();
             let (state, most, _) = world.run();

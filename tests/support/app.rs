@@ -14,7 +14,7 @@ use tokio::{
     task::{JoinHandle, JoinSet},
 };
 
-use super::wire::{Body, Extent, Head, Wire};
+use super::wire::{Body, Framing, Head, Wire};
 
 /// A request as received by the application.
 #[derive(Clone, Debug)]
@@ -25,7 +25,7 @@ pub(crate) struct Request {
 
 impl Request {
     pub(crate) fn target(&self) -> &str {
-        self.head.start.split(' ').nth(1).unwrap_or_default()
+        self.head.start_line.split(' ').nth(1).unwrap_or_default()
     }
 
     pub(crate) fn field(&self, name: &str) -> Option<&str> {
@@ -34,7 +34,7 @@ impl Request {
 }
 
 #[derive(Default)]
-struct Seen {
+struct Recorded {
     requests: Mutex<Vec<Request>>,
     accepted: AtomicUsize,
     open: AtomicUsize,
@@ -43,7 +43,7 @@ struct Seen {
 /// A test application. Dropping it closes its connections.
 pub(crate) struct App {
     pub(crate) address: SocketAddr,
-    seen: Arc<Seen>,
+    recorded: Arc<Recorded>,
     task: JoinHandle<()>,
 }
 
@@ -53,39 +53,39 @@ impl App {
     where
         F: Future<Output = ()> + Send + 'static,
     {
-        Self::on("127.0.0.1:0", script).await
+        Self::script_at("127.0.0.1:0", script).await
     }
 
     /// Like [`App::script`], at the given address.
-    pub(crate) async fn on<F>(address: &str, script: impl Fn(Connection) -> F + Send + 'static) -> Self
+    pub(crate) async fn script_at<F>(address: &str, script: impl Fn(Connection) -> F + Send + 'static) -> Self
     where
         F: Future<Output = ()> + Send + 'static,
     {
         let listener = TcpListener::bind(address).await.expect("bind the listener of the test application");
         let address = listener.local_addr().expect("get the local address of the listener");
-        let seen = Arc::new(Seen::default());
-        let shared = Arc::clone(&seen);
+        let recorded = Arc::new(Recorded::default());
+        let shared = Arc::clone(&recorded);
         let task = tokio::spawn(async move {
             let mut connections = JoinSet::new();
             while let Ok((stream, _)) = listener.accept().await {
                 let number = shared.accepted.fetch_add(1, Ordering::SeqCst);
                 shared.open.fetch_add(1, Ordering::SeqCst);
-                let open = Open(Arc::clone(&shared));
+                let open = OpenGuard(Arc::clone(&shared));
                 connections.spawn(script(Connection { wire: Wire::new(stream), number, open }));
                 while connections.try_join_next().is_some() {}
             }
         });
-        Self { address, seen, task }
+        Self { address, recorded, task }
     }
 
-    /// Sends the result of `answer` for each request, on keep-alive connections.
-    pub(crate) async fn answering(answer: impl Fn(&Request) -> Vec<u8> + Send + Sync + 'static) -> Self {
-        Self::script(answers(answer)).await
+    /// Sends the result of `handler` for each request, on keep-alive connections.
+    pub(crate) async fn responding(handler: impl Fn(&Request) -> Vec<u8> + Send + Sync + 'static) -> Self {
+        Self::script(responder(handler)).await
     }
 
     /// Replies 200 with `body` to each request.
-    pub(crate) async fn saying(body: &'static str) -> Self {
-        Self::answering(move |_| ok(body)).await
+    pub(crate) async fn with_body(body: &'static str) -> Self {
+        Self::responding(move |_| ok(body)).await
     }
 
     /// Its address in the format of the configuration.
@@ -95,7 +95,7 @@ impl App {
 
     /// The received requests, including incomplete ones.
     pub(crate) fn requests(&self) -> Vec<Request> {
-        self.seen.requests.lock().expect("the lock must not be poisoned").clone()
+        self.recorded.requests.lock().expect("the lock must not be poisoned").clone()
     }
 
     /// The only received request.
@@ -107,12 +107,12 @@ impl App {
 
     /// Number of connections accepted so far.
     pub(crate) fn accepted(&self) -> usize {
-        self.seen.accepted.load(Ordering::SeqCst)
+        self.recorded.accepted.load(Ordering::SeqCst)
     }
 
     /// Number of open connections.
     pub(crate) fn open(&self) -> usize {
-        self.seen.open.load(Ordering::SeqCst)
+        self.recorded.open.load(Ordering::SeqCst)
     }
 
     /// Stops listening and closes all connections; new connections are refused.
@@ -128,9 +128,9 @@ impl Drop for App {
     }
 }
 
-struct Open(Arc<Seen>);
+struct OpenGuard(Arc<Recorded>);
 
-impl Drop for Open {
+impl Drop for OpenGuard {
     fn drop(&mut self) {
         self.0.open.fetch_sub(1, Ordering::SeqCst);
     }
@@ -141,7 +141,7 @@ pub(crate) struct Connection {
     pub(crate) wire: Wire<TcpStream>,
     /// Number of connections accepted before this one.
     pub(crate) number: usize,
-    open: Open,
+    open: OpenGuard,
 }
 
 impl Connection {
@@ -149,13 +149,13 @@ impl Connection {
     pub(crate) async fn request(&mut self) -> Option<Request> {
         let head = self.wire.head().await?;
         let extent = match (head.field("transfer-encoding"), head.field("content-length")) {
-            (Some(_), _) => Extent::Chunked,
-            (None, Some(length)) => Extent::Length(length.parse().unwrap_or(0)),
-            (None, None) => Extent::Nothing,
+            (Some(_), _) => Framing::Chunked,
+            (None, Some(length)) => Framing::Length(length.parse().unwrap_or(0)),
+            (None, None) => Framing::NoBody,
         };
         let body = self.wire.body(extent).await;
         let request = Request { head, body };
-        self.remember(request.clone());
+        self.record(request.clone());
         Some(request)
     }
 
@@ -163,11 +163,11 @@ impl Connection {
     pub(crate) async fn head(&mut self) -> Option<Request> {
         let head = self.wire.head().await?;
         let request = Request { head, body: Body::default() };
-        self.remember(request.clone());
+        self.record(request.clone());
         Some(request)
     }
 
-    fn remember(&self, request: Request) {
+    fn record(&self, request: Request) {
         self.open.0.requests.lock().expect("the lock must not be poisoned").push(request);
     }
 
@@ -188,16 +188,16 @@ impl Connection {
 }
 
 /// Script that replies to all requests of a connection.
-pub(crate) fn answers<A>(answer: A) -> impl Fn(Connection) -> BoxedScript + Send + 'static
+pub(crate) fn responder<A>(handler: A) -> impl Fn(Connection) -> BoxedScript + Send + 'static
 where
     A: Fn(&Request) -> Vec<u8> + Send + Sync + 'static,
 {
-    let answer = Arc::new(answer);
+    let handler = Arc::new(handler);
     move |mut connection| {
-        let answer = Arc::clone(&answer);
+        let handler = Arc::clone(&handler);
         Box::pin(async move {
             while let Some(request) = connection.request().await {
-                let response = answer(&request);
+                let response = handler(&request);
                 connection.send(response).await;
             }
         })

@@ -28,32 +28,32 @@ static SERIAL: AtomicU64 = AtomicU64::new(0x1000);
 pub(crate) struct Authority(CertifiedIssuer<'static, KeyPair>);
 
 /// Content of a leaf certificate.
-pub(crate) struct Asked {
+pub(crate) struct CertSpec {
     pub(crate) uris: Vec<String>,
     pub(crate) names: Vec<&'static str>,
-    pub(crate) from: SystemTime,
-    pub(crate) until: SystemTime,
+    pub(crate) not_before: SystemTime,
+    pub(crate) not_after: SystemTime,
     pub(crate) usages: Vec<Usage>,
     pub(crate) is_ca: bool,
 }
 
-impl Asked {
+impl CertSpec {
     /// A valid leaf certificate for a service of `mesh.local`.
-    pub(crate) fn of(service: &str) -> Self {
+    pub(crate) fn for_service(service: &str) -> Self {
         let now = SystemTime::now();
         Self {
             uris: vec![identity(service)],
             names: Vec::new(),
-            from: now - HOUR,
-            until: now + HOUR,
+            not_before: now - HOUR,
+            not_after: now + HOUR,
             usages: vec![Usage::ServerAuth, Usage::ClientAuth],
             is_ca: false,
         }
     }
 
     /// A valid leaf certificate for a server outside of the mesh.
-    pub(crate) fn named(name: &'static str) -> Self {
-        Self { uris: Vec::new(), names: vec![name], ..Self::of("nobody") }
+    pub(crate) fn for_dns_name(name: &'static str) -> Self {
+        Self { uris: Vec::new(), names: vec![name], ..Self::for_service("nobody") }
     }
 }
 
@@ -80,7 +80,7 @@ impl Credentials {
     }
 
     /// The private key.
-    pub(crate) fn private(&self) -> PrivateKeyDer<'static> {
+    pub(crate) fn private_key(&self) -> PrivateKeyDer<'static> {
         PrivateKeyDer::from_pem_slice(self.key.as_bytes()).expect("the generated key must be valid PEM")
     }
 }
@@ -103,18 +103,18 @@ impl Authority {
     }
 
     /// Issues a certificate with this content.
-    pub(crate) fn issue(&self, asked: &Asked) -> Credentials {
+    pub(crate) fn issue(&self, spec: &CertSpec) -> Credentials {
         let serial = SERIAL.fetch_add(1, Ordering::Relaxed);
         let key = KeyPair::generate().expect("generate the leaf key");
         let mut params = CertificateParams::default();
-        let uris = asked.uris.iter().map(|uri| SanType::URI(uri.as_str().try_into().expect("ASCII")));
-        let names = asked.names.iter().map(|name| SanType::DnsName((*name).try_into().expect("ASCII")));
+        let uris = spec.uris.iter().map(|uri| SanType::URI(uri.as_str().try_into().expect("ASCII")));
+        let names = spec.names.iter().map(|name| SanType::DnsName((*name).try_into().expect("ASCII")));
         params.subject_alt_names = uris.chain(names).collect();
-        params.not_before = asked.from.into();
-        params.not_after = asked.until.into();
-        params.extended_key_usages.clone_from(&asked.usages);
+        params.not_before = spec.not_before.into();
+        params.not_after = spec.not_after.into();
+        params.extended_key_usages.clone_from(&spec.usages);
         params.serial_number = Some(SerialNumber::from(serial));
-        if asked.is_ca {
+        if spec.is_ca {
             params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         }
         let leaf = params.signed_by(&key, &self.0).expect("sign the leaf certificate");
@@ -123,7 +123,7 @@ impl Authority {
 
     /// Issues a valid certificate for a service.
     pub(crate) fn service(&self, name: &str) -> Credentials {
-        self.issue(&Asked::of(name))
+        self.issue(&CertSpec::for_service(name))
     }
 
     /// Returns a revocation list with `serials` in PEM.
@@ -148,19 +148,19 @@ impl Authority {
 }
 
 /// Directory with the certificate files of one sidecar; removed when dropped.
-pub(crate) struct Folder(Directory);
+pub(crate) struct CertDir(Directory);
 
-impl Folder {
+impl CertDir {
     /// Creates one with these credentials and roots, and no revocation list.
     pub(crate) fn new(credentials: &Credentials, roots: &str) -> Self {
-        let folder = Self(Directory::new());
-        folder.put(credentials);
-        folder.write("ca.pem", roots);
-        folder
+        let dir = Self(Directory::new());
+        dir.put(credentials);
+        dir.write("ca.pem", roots);
+        dir
     }
 
     /// Creates one for a service, with all files from one authority.
-    pub(crate) fn of(authority: &Authority, service: &str) -> Self {
+    pub(crate) fn for_service(authority: &Authority, service: &str) -> Self {
         Self::new(&authority.service(service), &authority.root())
     }
 
@@ -170,10 +170,11 @@ impl Folder {
 
     /// Replaces a file atomically; only its owner can read it.
     pub(crate) fn write(&self, name: &str, text: &str) {
-        let aside = self.path(&format!("{name}.new"));
-        fs::write(&aside, text).expect("write the temporary file");
-        fs::set_permissions(&aside, fs::Permissions::from_mode(0o600)).expect("set the file mode to 0600");
-        fs::rename(&aside, self.path(name)).expect("rename the temporary file into place");
+        let temp_path = self.path(&format!("{name}.new"));
+        fs::write(&temp_path, text).expect("write the temporary file");
+        fs::set_permissions(&temp_path, fs::Permissions::from_mode(0o600))
+            .expect("set the file mode to 0600");
+        fs::rename(&temp_path, self.path(name)).expect("rename the temporary file into place");
     }
 
     /// Replaces certificate and key.

@@ -8,7 +8,7 @@ use tokio::{
 };
 
 use super::{
-    wire::{Body, Extent, Head, Wire},
+    wire::{Body, Framing, Head, Wire},
     within,
 };
 
@@ -52,7 +52,7 @@ impl Client {
         let stream =
             within("connect", TcpStream::connect(address)).await.expect("the TCP connect must succeed");
         stream.set_nodelay(true).expect("set TCP_NODELAY");
-        Self::over(stream)
+        Self::from_stream(stream)
     }
 
     /// Closes the connection with a TCP reset.
@@ -63,7 +63,7 @@ impl Client {
 
 impl<S: AsyncRead + AsyncWrite + Unpin> Client<S> {
     /// Uses an existing connection.
-    pub(crate) fn over(stream: S) -> Self {
+    pub(crate) fn from_stream(stream: S) -> Self {
         Self { wire: Wire::new(stream) }
     }
 
@@ -79,17 +79,17 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Client<S> {
 
     /// Reads the final response to a request other than HEAD; panics if there is none.
     pub(crate) async fn response(&mut self) -> Response {
-        self.answer(false).await.expect("the connection closed without a valid response")
+        self.read_response(false).await.expect("the connection closed without a valid response")
     }
 
     /// Reads the final response to HEAD.
     pub(crate) async fn response_to_head(&mut self) -> Response {
-        self.answer(true).await.expect("the connection closed without a valid response")
+        self.read_response(true).await.expect("the connection closed without a valid response")
     }
 
     /// Reads the final response, if there is one before the connection closes.
     pub(crate) async fn try_response(&mut self) -> Option<Response> {
-        self.answer(false).await
+        self.read_response(false).await
     }
 
     /// Reads the next response head, final or not.
@@ -97,29 +97,29 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Client<S> {
         within("a head", self.wire.head()).await
     }
 
-    async fn answer(&mut self, to_head: bool) -> Option<Response> {
+    async fn read_response(&mut self, to_head: bool) -> Option<Response> {
         let mut informational = Vec::new();
         loop {
             let head = self.head().await?;
-            let status: u16 = head.start.split(' ').nth(1).and_then(|code| code.parse().ok())?;
+            let status: u16 = head.start_line.split(' ').nth(1).and_then(|code| code.parse().ok())?;
             if (100..200).contains(&status) && status != 101 {
                 informational.push(head);
                 continue;
             }
-            let extent = match (head.field("transfer-encoding"), head.field("content-length")) {
-                _ if to_head || matches!(status, 101 | 204 | 304) => Extent::Nothing,
-                (Some(_), _) => Extent::Chunked,
-                (None, Some(length)) => Extent::Length(length.parse().ok()?),
-                (None, None) => Extent::ToTheClose,
+            let framing = match (head.field("transfer-encoding"), head.field("content-length")) {
+                _ if to_head || matches!(status, 101 | 204 | 304) => Framing::NoBody,
+                (Some(_), _) => Framing::Chunked,
+                (None, Some(length)) => Framing::Length(length.parse().ok()?),
+                (None, None) => Framing::UntilClose,
             };
-            let body = within("a body", self.wire.body(extent)).await;
+            let body = within("a body", self.wire.body(framing)).await;
             return Some(Response { status, head, body, informational });
         }
     }
 
     /// Reads this many bytes; fewer if the connection ends.
     pub(crate) async fn bytes(&mut self, count: usize) -> Vec<u8> {
-        within("bytes", self.wire.exactly(count)).await
+        within("bytes", self.wire.read_up_to(count)).await
     }
 
     /// Reads until the sidecar closes the connection.
@@ -138,7 +138,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Client<S> {
     }
 
     /// Closes the sending side.
-    pub(crate) async fn finish(&mut self) {
+    pub(crate) async fn half_close(&mut self) {
         let _ = self.wire.stream.shutdown().await;
     }
 

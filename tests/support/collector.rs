@@ -18,12 +18,12 @@ const EXPORT: &str = "/opentelemetry.proto.collector.trace.v1.TraceService/Expor
 
 /// A span with the attributes of its sidecar.
 #[derive(Clone, Debug)]
-pub(crate) struct Reported {
+pub(crate) struct ExportedSpan {
     pub(crate) service: String,
     pub(crate) span: Span,
 }
 
-impl Reported {
+impl ExportedSpan {
     /// Returns an attribute as text; empty if it is missing.
     pub(crate) fn attribute(&self, name: &str) -> String {
         attribute(&self.span.attributes, name)
@@ -55,36 +55,36 @@ fn attribute(attributes: &[KeyValue], name: &str) -> String {
 /// A collector that accepts all spans.
 pub(crate) struct Collector {
     app: App,
-    taken: Arc<Mutex<Vec<Reported>>>,
+    received: Arc<Mutex<Vec<ExportedSpan>>>,
 }
 
 impl Collector {
     /// Starts a collector for gRPC.
     pub(crate) async fn grpc() -> Self {
-        let taken = Arc::<Mutex<Vec<Reported>>>::default();
-        let shared = Arc::clone(&taken);
+        let received = Arc::<Mutex<Vec<ExportedSpan>>>::default();
+        let shared = Arc::clone(&received);
         let app = App::script(move |connection| {
-            let taken = Arc::clone(&shared);
+            let received = Arc::clone(&shared);
             http2::serve_all(connection, h2::server::Builder::new(), move |request, respond| {
-                export(request, respond, Arc::clone(&taken))
+                export(request, respond, Arc::clone(&received))
             })
         })
         .await;
-        Self { app, taken }
+        Self { app, received }
     }
 
     /// Starts a collector for HTTP/1.1.
     pub(crate) async fn http() -> Self {
-        let taken = Arc::<Mutex<Vec<Reported>>>::default();
-        let shared = Arc::clone(&taken);
-        let app = App::answering(move |request| {
+        let received = Arc::<Mutex<Vec<ExportedSpan>>>::default();
+        let shared = Arc::clone(&received);
+        let app = App::responding(move |request| {
             assert_eq!(request.target(), "/v1/traces");
             assert_eq!(request.field("content-type"), Some("application/x-protobuf"));
-            take(&shared, &request.body.data);
+            record_spans(&shared, &request.body.data);
             app::ok("")
         })
         .await;
-        Self { app, taken }
+        Self { app, received }
     }
 
     /// Its address in the format of the configuration.
@@ -98,12 +98,12 @@ impl Collector {
     }
 
     /// The spans received so far.
-    pub(crate) fn spans(&self) -> Vec<Reported> {
-        self.taken.lock().expect("the lock must not be poisoned").clone()
+    pub(crate) fn spans(&self) -> Vec<ExportedSpan> {
+        self.received.lock().expect("the lock must not be poisoned").clone()
     }
 
     /// Waits for `count` spans; the earliest is first.
-    pub(crate) async fn until(&self, count: usize) -> Vec<Reported> {
+    pub(crate) async fn wait_for_spans(&self, count: usize) -> Vec<ExportedSpan> {
         eventually(&format!("{count} spans"), async || {
             let mut spans = self.spans();
             spans.sort_by_key(|one| one.span.start_time_unix_nano);
@@ -116,7 +116,7 @@ impl Collector {
 async fn export(
     request: http::Request<h2::RecvStream>,
     mut respond: h2::server::SendResponse<Bytes>,
-    taken: Arc<Mutex<Vec<Reported>>>,
+    received: Arc<Mutex<Vec<ExportedSpan>>>,
 ) {
     let (head, mut body) = request.into_parts();
     assert_eq!(
@@ -135,7 +135,7 @@ async fn export(
         (0, length + 5),
         "the body must be exactly one uncompressed gRPC message"
     );
-    take(&taken, &message[5..]);
+    record_spans(&received, &message[5..]);
     let Ok(mut answer) = respond.send_response(Response::new(()), false) else { return };
     // An empty message and the status OK. The client may have disconnected.
     let _ = answer.send_data(Bytes::from_static(&[0; 5]), false);
@@ -144,14 +144,14 @@ async fn export(
     let _ = answer.send_trailers(trailers);
 }
 
-fn take(taken: &Mutex<Vec<Reported>>, message: &[u8]) {
+fn record_spans(received: &Mutex<Vec<ExportedSpan>>, message: &[u8]) {
     let request =
         ExportTraceServiceRequest::decode(message).expect("the body must be a valid OTLP export request");
-    let mut taken = taken.lock().expect("the lock must not be poisoned");
-    for of_resource in request.resource_spans {
-        let resource = of_resource.resource.expect("exported spans must have a resource");
+    let mut received = received.lock().expect("the lock must not be poisoned");
+    for resource_spans in request.resource_spans {
+        let resource = resource_spans.resource.expect("exported spans must have a resource");
         let service = attribute(&resource.attributes, "service.name");
-        let spans = of_resource.scope_spans.into_iter().flat_map(|of_scope| of_scope.spans);
-        taken.extend(spans.map(|span| Reported { service: service.clone(), span }));
+        let spans = resource_spans.scope_spans.into_iter().flat_map(|scope_spans| scope_spans.spans);
+        received.extend(spans.map(|span| ExportedSpan { service: service.clone(), span }));
     }
 }

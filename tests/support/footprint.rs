@@ -5,9 +5,9 @@ use std::fs;
 use super::{Sidecar, eventually, get};
 
 /// Permitted growth of the memory: the allocator returns pages late, and a debug build needs more.
-const NEAR_KIB: u64 = 32 * 1024;
+const SLACK_KIB: u64 = 32 * 1024;
 /// Permitted number of additional descriptors, for connections that the test and the sidecar use at the time.
-const NEAR_DESCRIPTORS: usize = 8;
+const SLACK_DESCRIPTORS: usize = 8;
 
 /// Memory and number of descriptors at one moment.
 #[derive(Clone, Copy, Debug)]
@@ -33,13 +33,13 @@ impl Footprint {
     }
 
     /// Waits until the usage of `sidecar` is close to this one, and sends it requests meanwhile.
-    pub(crate) async fn is_reached_again(&self, sidecar: &Sidecar) {
+    pub(crate) async fn wait_for_baseline(&self, sidecar: &Sidecar) {
         eventually(&format!("memory and descriptors are near {self:?}"), async || {
             // The allocator only returns memory during new work.
             assert_eq!(get(sidecar.outbound(), "h", "/small").await.status, 200);
             let now = Self::of(sidecar);
-            let near = now.resident_kib <= self.resident_kib + NEAR_KIB
-                && now.descriptors <= self.descriptors + NEAR_DESCRIPTORS;
+            let near = now.resident_kib <= self.resident_kib + SLACK_KIB
+                && now.descriptors <= self.descriptors + SLACK_DESCRIPTORS;
             near.then_some(())
         })
         .await;

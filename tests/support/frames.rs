@@ -103,7 +103,7 @@ pub(crate) fn post(stream: u32, path: &str) -> Vec<u8> {
 }
 
 /// A WINDOW_UPDATE frame.
-pub(crate) fn window(stream: u32, increment: u32) -> Vec<u8> {
+pub(crate) fn window_update(stream: u32, increment: u32) -> Vec<u8> {
     frame(WINDOW_UPDATE, 0, stream, &increment.to_be_bytes())
 }
 
@@ -115,7 +115,7 @@ pub(crate) fn reset(stream: u32, code: u32) -> Vec<u8> {
 /// An HTTP/2 connection.
 pub(crate) struct Frames {
     stream: TcpStream,
-    ahead: Vec<u8>,
+    buffer: Vec<u8>,
 }
 
 impl Frames {
@@ -124,16 +124,16 @@ impl Frames {
         let stream =
             within("connect", TcpStream::connect(address)).await.expect("the TCP connect must succeed");
         stream.set_nodelay(true).expect("set TCP_NODELAY");
-        let mut frames = Self { stream, ahead: Vec::new() };
+        let mut frames = Self { stream, buffer: Vec::new() };
         frames.send([PREFACE, &settings(values)].concat()).await;
         frames
     }
 
     /// Accepts a client's connection as a server, reads the preface and sends these settings.
     pub(crate) async fn accept(connection: super::Connection, values: &[(u16, u32)]) -> Option<Self> {
-        let mut frames = Self { stream: connection.wire.stream, ahead: Vec::new() };
+        let mut frames = Self { stream: connection.wire.stream, buffer: Vec::new() };
         frames.fill(PREFACE.len()).await.then_some(())?;
-        frames.ahead.drain(..PREFACE.len());
+        frames.buffer.drain(..PREFACE.len());
         frames.send(settings(values)).await;
         Some(frames)
     }
@@ -146,10 +146,10 @@ impl Frames {
 
     /// Writes the same bytes up to `times` times, and reads frames meanwhile. Returns how the peer closed the
     /// connection, if it did.
-    pub(crate) async fn flood(&mut self, bytes: &[u8], times: usize) -> Option<Ending> {
+    pub(crate) async fn flood(&mut self, bytes: &[u8], times: usize) -> Option<CloseInfo> {
         let (mut read, mut write) = self.stream.split();
-        let ahead = &mut self.ahead;
-        let reading = async { while matches!(read.read_buf(ahead).await, Ok(1..)) {} };
+        let buffer = &mut self.buffer;
+        let reading = async { while matches!(read.read_buf(buffer).await, Ok(1..)) {} };
         let writing = async {
             for _ in 0..times {
                 if write.write_all(bytes).await.is_err() {
@@ -165,32 +165,32 @@ impl Frames {
             }
         })
         .await;
-        if closed { Some(self.ending()) } else { None }
+        if closed { Some(self.close_info()) } else { None }
     }
 
     /// Reads until the peer closes the connection.
-    pub(crate) async fn closed(&mut self) -> Ending {
+    pub(crate) async fn closed(&mut self) -> CloseInfo {
         within("the peer closes the connection", async {
-            while matches!(self.stream.read_buf(&mut self.ahead).await, Ok(1..)) {}
+            while matches!(self.stream.read_buf(&mut self.buffer).await, Ok(1..)) {}
         })
         .await;
-        self.ending()
+        self.close_info()
     }
 
-    fn ending(&mut self) -> Ending {
-        let mut ending = Ending { goaway: None, frames: 0 };
+    fn close_info(&mut self) -> CloseInfo {
+        let mut close_info = CloseInfo { goaway: None, frames: 0 };
         while let Some(frame) = self.take() {
-            ending.frames += 1;
+            close_info.frames += 1;
             if frame.kind == GOAWAY {
-                ending.goaway = Some(frame.code());
+                close_info.goaway = Some(frame.code());
             }
         }
-        ending
+        close_info
     }
 
     async fn fill(&mut self, count: usize) -> bool {
-        while self.ahead.len() < count {
-            if !matches!(self.stream.read_buf(&mut self.ahead).await, Ok(1..)) {
+        while self.buffer.len() < count {
+            if !matches!(self.stream.read_buf(&mut self.buffer).await, Ok(1..)) {
                 return false;
             }
         }
@@ -198,10 +198,10 @@ impl Frames {
     }
 
     fn take(&mut self) -> Option<Frame> {
-        let head: [u8; 9] = self.ahead.get(..9)?.try_into().ok()?;
+        let head: [u8; 9] = self.buffer.get(..9)?.try_into().ok()?;
         let length = usize::from(head[0]) << 16 | usize::from(head[1]) << 8 | usize::from(head[2]);
-        let payload = self.ahead.get(9..9 + length)?.to_vec();
-        self.ahead.drain(..9 + length);
+        let payload = self.buffer.get(9..9 + length)?.to_vec();
+        self.buffer.drain(..9 + length);
         let stream = u32::from_be_bytes([head[5] & 0x7f, head[6], head[7], head[8]]);
         Some(Frame { kind: head[3], flags: head[4], stream, payload })
     }
@@ -216,7 +216,7 @@ impl Frames {
                     }
                     return Some(frame);
                 }
-                if !self.fill(self.ahead.len() + 1).await {
+                if !self.fill(self.buffer.len() + 1).await {
                     return None;
                 }
             }
@@ -247,7 +247,7 @@ impl Frames {
 
 /// How a connection ended.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Ending {
+pub(crate) struct CloseInfo {
     /// Error code of the last GOAWAY.
     pub(crate) goaway: Option<u32>,
     /// Frames that were not read before the end.

@@ -23,20 +23,20 @@ use outrigger::{
 };
 
 /// Size of the IPv4 and UDP headers.
-const UDP: usize = 28;
+const UDP_OVERHEAD: usize = 28;
 /// Size of a state exchange without the state: TCP, a TLS handshake with two certificates, and the digests.
-const CONNECTION: usize = 3500;
+const SYNC_OVERHEAD: usize = 3500;
 /// Maximum packets in the socket buffer of a stalled member.
-const SOCKET: usize = 400;
+const SOCKET_CAPACITY: usize = 400;
 /// Members start within this time, which is shorter than the probe interval.
 const STAGGER: Duration = Duration::from_millis(490);
 
 /// Maximum events in one run; more indicate a message storm.
-const STORM: usize = 2_000_000;
+const MAX_EVENTS: usize = 2_000_000;
 
 /// Variant of the protocol.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Layer {
+pub(crate) enum Lifeguard {
     /// With Lifeguard.
     On,
     /// Plain SWIM. After a stall, expired timers run before the queued packets are read.
@@ -76,26 +76,26 @@ struct Node {
     stall: Option<Stall>,
     blocked: bool,
     /// Only the sockets stall while the member is blocked; its timers run.
-    is_numb: bool,
-    backlog: Vec<(MemberId, Vec<u8>)>,
-    held: Vec<(SocketAddr, Vec<u8>)>,
+    only_sockets_stall: bool,
+    receive_queue: Vec<(MemberId, Vec<u8>)>,
+    send_queue: Vec<(SocketAddr, Vec<u8>)>,
     wake: Option<Mono>,
     group: u32,
     sent: u64,
 }
 
-enum Happening {
+enum SimEvent {
     Packet { to: usize, from: usize, packet: Vec<u8> },
     Wake { node: usize },
     Block { node: usize },
     Unblock { node: usize },
-    Compare { node: usize },
-    Knowledge { to: usize, from: usize, knowledge: Box<FullState>, answer: bool },
+    PushPull { node: usize },
+    State { to: usize, from: usize, state: Box<FullState>, needs_reply: bool },
 }
 
 /// An event at a member.
 #[derive(Clone, Debug)]
-pub(crate) struct Noticed {
+pub(crate) struct LoggedEvent {
     /// Time of the event.
     pub(crate) at: Mono,
     /// The member.
@@ -109,21 +109,21 @@ pub(crate) struct Mesh {
     /// The current time.
     pub(crate) now: Mono,
     /// Events since this list was last cleared.
-    pub(crate) noticed: Vec<Noticed>,
+    pub(crate) events: Vec<LoggedEvent>,
     /// Properties of the network.
     pub(crate) network: Network,
-    layer: Layer,
+    mode: Lifeguard,
     seed: u64,
     rng: fastrand::Rng,
     nodes: Vec<Node>,
     queue: BinaryHeap<Reverse<(Mono, u64)>>,
-    happenings: BTreeMap<u64, Happening>,
+    scheduled: BTreeMap<u64, SimEvent>,
     order: u64,
     by_address: BTreeMap<SocketAddr, usize>,
     /// Pairs of members; no packets from the first reach the second.
-    pub(crate) cut: Vec<(usize, usize)>,
+    pub(crate) cut_links: Vec<(usize, usize)>,
     /// A member that receives no packets, but accepts connections.
-    pub(crate) deaf: Option<usize>,
+    pub(crate) drop_packets_to: Option<usize>,
 }
 
 /// Returns the ID of a member.
@@ -156,21 +156,21 @@ fn facts(node: usize) -> Facts {
 
 impl Mesh {
     /// Creates members that do not know each other yet.
-    pub(crate) fn new(count: usize, layer: Layer, network: Network, seed: u64) -> Self {
+    pub(crate) fn new(count: usize, mode: Lifeguard, network: Network, seed: u64) -> Self {
         let mut mesh = Self {
             now: Mono::ZERO,
-            noticed: Vec::new(),
+            events: Vec::new(),
             network,
-            layer,
+            mode,
             seed,
             rng: fastrand::Rng::with_seed(seed),
             nodes: Vec::new(),
             queue: BinaryHeap::new(),
-            happenings: BTreeMap::new(),
+            scheduled: BTreeMap::new(),
             order: 0,
             by_address: BTreeMap::new(),
-            cut: Vec::new(),
-            deaf: None,
+            cut_links: Vec::new(),
+            drop_packets_to: None,
         };
         for node in 0..count {
             mesh.add(node, 1);
@@ -179,8 +179,8 @@ impl Mesh {
     }
 
     /// Creates members that all know each other and have no updates to send.
-    pub(crate) fn formed(count: usize, layer: Layer, network: Network, seed: u64) -> Self {
-        let mut mesh = Self::new(count, layer, network, seed);
+    pub(crate) fn formed(count: usize, mode: Lifeguard, network: Network, seed: u64) -> Self {
+        let mut mesh = Self::new(count, mode, network, seed);
         let mut all = FullState::default();
         for node in &mesh.nodes {
             let own = node.machine.local_state();
@@ -190,21 +190,21 @@ impl Mesh {
         // Start in random order, before the first probe, so that the probe intervals are not synchronised, as with real
         // processes.
         let mut starts: Vec<(Duration, usize)> =
-            (0..count).map(|node| (mesh.chance(Duration::ZERO..STAGGER), node)).collect();
+            (0..count).map(|node| (mesh.random_duration(Duration::ZERO..STAGGER), node)).collect();
         starts.sort_unstable();
         for (start, node) in starts {
             mesh.run(Mono::ZERO.after(start).since(mesh.now));
             mesh.nodes[node].machine.merge(all.clone(), id(node), mesh.now);
-            mesh.after(node);
+            mesh.process_outputs(node);
         }
         mesh.run(Duration::from_secs(20));
-        mesh.noticed.clear();
+        mesh.events.clear();
         mesh.nodes.iter_mut().for_each(|node| node.sent = 0);
         mesh
     }
 
     fn add(&mut self, node: usize, generation: u64) {
-        let lifeguard = self.layer == Layer::On;
+        let lifeguard = self.mode == Lifeguard::On;
         let setup = Setup {
             id: id(node),
             generation,
@@ -222,9 +222,9 @@ impl Mesh {
             up: true,
             stall: None,
             blocked: false,
-            is_numb: false,
-            backlog: Vec::new(),
-            held: Vec::new(),
+            only_sockets_stall: false,
+            receive_queue: Vec::new(),
+            send_queue: Vec::new(),
             wake: None,
             group: 0,
             sent: 0,
@@ -236,15 +236,15 @@ impl Mesh {
             self.nodes[node] = Node { sent: self.nodes[node].sent, ..new };
         }
         self.by_address.insert(address(node), node);
-        let first = self.chance(Duration::ZERO..Duration::from_secs(30));
-        self.happen(first, Happening::Compare { node });
+        let first = self.random_duration(Duration::ZERO..Duration::from_secs(30));
+        self.schedule(first, SimEvent::PushPull { node });
     }
 
     /// Adds a member that only knows `seed`, and exchanges the state with it immediately.
     pub(crate) fn join(&mut self, seed: usize) -> usize {
         let node = self.nodes.len();
         self.add(node, 1);
-        self.compare(node, seed);
+        self.push_pull(node, seed);
         node
     }
 
@@ -257,19 +257,19 @@ impl Mesh {
     pub(crate) fn restart(&mut self, node: usize, seed: usize) {
         let generation = self.nodes[node].generation + 1_000_000;
         self.add(node, generation);
-        self.compare(node, seed);
+        self.push_pull(node, seed);
     }
 
     /// Lets a member leave gracefully; it stops a second later.
     pub(crate) fn leave(&mut self, node: usize) {
         let now = self.now;
         self.nodes[node].machine.leave(now, 0);
-        self.after(node);
+        self.process_outputs(node);
         for _ in 0..5 {
             self.run(Duration::from_millis(200));
             let now = self.now;
             self.nodes[node].machine.repeat_leave(now);
-            self.after(node);
+            self.process_outputs(node);
         }
         self.kill(node);
     }
@@ -277,29 +277,29 @@ impl Mesh {
     /// Lets a member stall from now on; `None` ends that.
     pub(crate) fn stall(&mut self, node: usize, stall: Option<Stall>) {
         self.nodes[node].stall = stall;
-        self.happen(Duration::ZERO, Happening::Block { node });
+        self.schedule(Duration::ZERO, SimEvent::Block { node });
     }
 
     /// Lets only the sockets of a member stall from now on, in both directions; its timers run.
     #[allow(dead_code, reason = "not everybody who includes this uses all of it")]
-    pub(crate) fn numb(&mut self, node: usize, stall: Stall) {
-        self.nodes[node].is_numb = true;
+    pub(crate) fn stall_sockets(&mut self, node: usize, stall: Stall) {
+        self.nodes[node].only_sockets_stall = true;
         self.stall(node, Some(stall));
     }
 
     /// Blocks a member once, for `time`.
     pub(crate) fn pause(&mut self, node: usize, time: Duration) {
         self.nodes[node].blocked = true;
-        self.happen(time, Happening::Unblock { node });
+        self.schedule(time, SimEvent::Unblock { node });
     }
 
     /// Partitions the network: members of different groups do not reach each other.
-    pub(crate) fn part(&mut self, group_of: impl Fn(usize) -> u32) {
+    pub(crate) fn partition(&mut self, group_of: impl Fn(usize) -> u32) {
         self.nodes.iter_mut().enumerate().for_each(|(node, state)| state.group = group_of(node));
     }
 
     /// Changes the facts that a member publishes about itself.
-    pub(crate) fn say(&mut self, node: usize, weight: u16) {
+    pub(crate) fn set_weight(&mut self, node: usize, weight: u16) {
         let mut facts = self.nodes[node].machine.own_record().facts.clone();
         facts.weight = weight;
         self.nodes[node].machine.set_facts(facts, 0);
@@ -331,7 +331,7 @@ impl Mesh {
     }
 
     /// Whether all running members consider exactly the running members alive.
-    pub(crate) fn is_one_view(&self) -> bool {
+    pub(crate) fn is_converged(&self) -> bool {
         let up: Vec<usize> = self.up().collect();
         let agrees = |node: usize| {
             let machine = &self.nodes[node].machine;
@@ -358,11 +358,11 @@ impl Mesh {
                 break;
             }
             steps += 1;
-            assert!(steps < STORM, "seed {}: too many events in one run (message storm)", self.seed);
+            assert!(steps < MAX_EVENTS, "seed {}: too many events in one run (message storm)", self.seed);
             self.queue.pop();
             self.now = at;
-            if let Some(happening) = self.happenings.remove(&order) {
-                self.happened(happening);
+            if let Some(event) = self.scheduled.remove(&order) {
+                self.handle(event);
             }
         }
         self.now = end;
@@ -375,102 +375,104 @@ impl Mesh {
         limit: Duration,
         mut done: impl FnMut(&mut Self) -> bool,
     ) -> Option<Duration> {
-        let begun = self.now;
-        while self.now.since(begun) < limit {
+        let start = self.now;
+        while self.now.since(start) < limit {
             if done(self) {
-                return Some(self.now.since(begun));
+                return Some(self.now.since(start));
             }
             self.run(step);
         }
-        done(self).then(|| self.now.since(begun))
+        done(self).then(|| self.now.since(start))
     }
 
     /// Counts members that were declared dead although they are running and do not stall, once for each member that
     /// detected it.
     pub(crate) fn false_deaths(&self) -> usize {
-        self.noticed
+        self.events
             .iter()
-            .filter(|noticed| match &noticed.event {
+            .filter(|logged| match &logged.event {
                 Event::Member { id: dead, state: MemberState::Dead, by, .. } => {
-                    let is_verdict = *by == id(noticed.node);
+                    let is_own_decision = *by == id(logged.node);
                     let healthy = |node: &usize| self.nodes[*node].up && self.nodes[*node].stall.is_none();
-                    is_verdict && (0..self.nodes.len()).filter(healthy).any(|node| id(node) == *dead)
+                    is_own_decision && (0..self.nodes.len()).filter(healthy).any(|node| id(node) == *dead)
                 }
                 _ => false,
             })
             .count()
     }
 
-    fn chance(&mut self, range: Range<Duration>) -> Duration {
+    fn random_duration(&mut self, range: Range<Duration>) -> Duration {
         let span = range.end.saturating_sub(range.start);
         range.start + span.mul_f64(self.rng.f64())
     }
 
-    fn happen(&mut self, after: Duration, happening: Happening) {
+    fn schedule(&mut self, after: Duration, event: SimEvent) {
         self.order += 1;
         self.queue.push(Reverse((self.now.after(after), self.order)));
-        self.happenings.insert(self.order, happening);
+        self.scheduled.insert(self.order, event);
     }
 
     fn reaches(&self, from: usize, to: usize) -> bool {
-        self.nodes[to].up && self.nodes[from].group == self.nodes[to].group && !self.cut.contains(&(from, to))
+        self.nodes[to].up
+            && self.nodes[from].group == self.nodes[to].group
+            && !self.cut_links.contains(&(from, to))
     }
 
-    fn happened(&mut self, happening: Happening) {
-        match happening {
-            Happening::Packet { to, from, packet } => {
+    fn handle(&mut self, event: SimEvent) {
+        match event {
+            SimEvent::Packet { to, from, packet } => {
                 if !self.nodes[to].up {
                     return;
                 }
                 if self.nodes[to].blocked {
-                    if self.nodes[to].backlog.len() < SOCKET {
-                        self.nodes[to].backlog.push((id(from), packet));
+                    if self.nodes[to].receive_queue.len() < SOCKET_CAPACITY {
+                        self.nodes[to].receive_queue.push((id(from), packet));
                     }
                     return;
                 }
-                let taken = self.nodes[to].machine.receive(id(from), &packet, self.now);
-                assert_eq!(taken, Ok(()), "seed {}", self.seed);
-                self.after(to);
+                let result = self.nodes[to].machine.receive(id(from), &packet, self.now);
+                assert_eq!(result, Ok(()), "seed {}", self.seed);
+                self.process_outputs(to);
             }
-            Happening::Wake { node } => {
+            SimEvent::Wake { node } => {
                 if self.nodes[node].wake == Some(self.now) {
                     self.nodes[node].wake = None;
                     let state = &self.nodes[node];
-                    if state.up && (!state.blocked || state.is_numb) {
+                    if state.up && (!state.blocked || state.only_sockets_stall) {
                         self.nodes[node].machine.advance(self.now);
-                        self.after(node);
+                        self.process_outputs(node);
                     }
                 }
             }
-            Happening::Block { node } => {
+            SimEvent::Block { node } => {
                 let Some(stall) = self.nodes[node].stall.clone() else { return };
                 self.nodes[node].blocked = true;
-                let time = self.chance(stall.blocked);
-                self.happen(time, Happening::Unblock { node });
+                let time = self.random_duration(stall.blocked);
+                self.schedule(time, SimEvent::Unblock { node });
             }
-            Happening::Unblock { node } => {
+            SimEvent::Unblock { node } => {
                 self.nodes[node].blocked = false;
                 if !self.nodes[node].up {
                     return;
                 }
-                for (to, packet) in std::mem::take(&mut self.nodes[node].held) {
+                for (to, packet) in std::mem::take(&mut self.nodes[node].send_queue) {
                     self.send(node, to, packet);
                 }
-                if self.layer == Layer::Off {
+                if self.mode == Lifeguard::Off {
                     self.nodes[node].machine.advance(self.now);
-                    self.after(node);
+                    self.process_outputs(node);
                 }
-                for (from, packet) in std::mem::take(&mut self.nodes[node].backlog) {
+                for (from, packet) in std::mem::take(&mut self.nodes[node].receive_queue) {
                     let _ = self.nodes[node].machine.receive(from, &packet, self.now);
                 }
                 self.nodes[node].machine.advance(self.now);
-                self.after(node);
+                self.process_outputs(node);
                 if let Some(stall) = self.nodes[node].stall.clone() {
-                    let time = self.chance(stall.awake);
-                    self.happen(time, Happening::Block { node });
+                    let time = self.random_duration(stall.awake);
+                    self.schedule(time, SimEvent::Block { node });
                 }
             }
-            Happening::Compare { node } => {
+            SimEvent::PushPull { node } => {
                 if !self.nodes[node].up {
                     return;
                 }
@@ -478,66 +480,66 @@ impl Mesh {
                     && let Some((_, address)) = self.nodes[node].machine.random_peer()
                     && let Some(other) = self.by_address.get(&address).copied()
                 {
-                    self.compare(node, other);
+                    self.push_pull(node, other);
                 }
                 let others = self.nodes[node].machine.num_peers();
                 let interval = Tuning::for_profile(Profile::Lan).push_pull(others + 1);
-                self.happen(interval, Happening::Compare { node });
+                self.schedule(interval, SimEvent::PushPull { node });
             }
-            Happening::Knowledge { to, from, knowledge, answer } => {
+            SimEvent::State { to, from, state, needs_reply } => {
                 if !self.nodes[to].up || self.nodes[to].blocked {
                     return;
                 }
                 let now = self.now;
-                self.nodes[to].machine.merge(*knowledge, id(from), now);
-                self.after(to);
-                if answer {
-                    self.tell(to, from, false);
+                self.nodes[to].machine.merge(*state, id(from), now);
+                self.process_outputs(to);
+                if needs_reply {
+                    self.send_state(to, from, false);
                 }
             }
         }
     }
 
     /// Exchanges the state of two members over a connection.
-    fn compare(&mut self, node: usize, other: usize) {
-        self.nodes[node].sent += CONNECTION as u64;
+    fn push_pull(&mut self, node: usize, other: usize) {
+        self.nodes[node].sent += SYNC_OVERHEAD as u64;
         if self.reaches(node, other)
             && self.reaches(other, node)
             && self.nodes[node].machine.digest() != self.nodes[other].machine.digest()
         {
-            self.tell(node, other, true);
+            self.send_state(node, other, true);
         }
     }
 
-    fn tell(&mut self, from: usize, to: usize, answer: bool) {
-        let knowledge = Box::new(self.nodes[from].machine.local_state());
-        self.nodes[from].sent += postcard::to_allocvec(&knowledge).unwrap().len() as u64;
-        let delay = self.chance(self.network.delay.clone());
-        self.happen(delay * 3, Happening::Knowledge { to, from, knowledge, answer });
+    fn send_state(&mut self, from: usize, to: usize, needs_reply: bool) {
+        let state = Box::new(self.nodes[from].machine.local_state());
+        self.nodes[from].sent += postcard::to_allocvec(&state).unwrap().len() as u64;
+        let delay = self.random_duration(self.network.delay.clone());
+        self.schedule(delay * 3, SimEvent::State { to, from, state, needs_reply });
     }
 
     fn send(&mut self, from: usize, to: SocketAddr, packet: Vec<u8>) {
-        self.nodes[from].sent += (packet.len() + OVERHEAD + UDP) as u64;
+        self.nodes[from].sent += (packet.len() + OVERHEAD + UDP_OVERHEAD) as u64;
         let Some(to) = self.by_address.get(&to).copied() else { return };
-        if self.rng.f64() >= self.network.loss && self.reaches(from, to) && self.deaf != Some(to) {
-            let delay = self.chance(self.network.delay.clone());
-            self.happen(delay, Happening::Packet { to, from, packet });
+        if self.rng.f64() >= self.network.loss && self.reaches(from, to) && self.drop_packets_to != Some(to) {
+            let delay = self.random_duration(self.network.delay.clone());
+            self.schedule(delay, SimEvent::Packet { to, from, packet });
         }
     }
 
     /// Executes the outputs of a member's state machine.
-    fn after(&mut self, node: usize) {
+    fn process_outputs(&mut self, node: usize) {
         for output in self.nodes[node].machine.take_outputs() {
             match output {
                 Output::Send { to, packet } => {
                     let state = &mut self.nodes[node];
-                    if !(state.blocked && state.is_numb) {
+                    if !(state.blocked && state.only_sockets_stall) {
                         self.send(node, to, packet);
-                    } else if state.held.len() < SOCKET {
-                        state.held.push((to, packet));
+                    } else if state.send_queue.len() < SOCKET_CAPACITY {
+                        state.send_queue.push((to, packet));
                     }
                 }
-                Output::Event(event) => self.noticed.push(Noticed { at: self.now, node, event }),
+                Output::Event(event) => self.events.push(LoggedEvent { at: self.now, node, event }),
             }
         }
         let next = self.nodes[node].machine.next_deadline();
@@ -546,7 +548,7 @@ impl Mesh {
         {
             let next = next.max(self.now);
             self.nodes[node].wake = Some(next);
-            self.happen(next.since(self.now), Happening::Wake { node });
+            self.schedule(next.since(self.now), SimEvent::Wake { node });
         }
     }
 }

@@ -21,14 +21,14 @@ pub(crate) struct Http2(SendRequest<Bytes>);
 
 impl Http2 {
     pub(crate) async fn connect(address: SocketAddr) -> Self {
-        Self::over(
+        Self::from_stream(
             within("connect", TcpStream::connect(address)).await.expect("the TCP connect must succeed"),
         )
         .await
     }
 
     /// Uses an existing connection.
-    pub(crate) async fn over(stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static) -> Self {
+    pub(crate) async fn from_stream(stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static) -> Self {
         let mut settings = h2::client::Builder::new();
         // A large connection window, so that one stream that is not read does not block the others.
         settings.initial_connection_window_size(16 * 1024 * 1024);
@@ -42,7 +42,7 @@ impl Http2 {
     }
 
     /// Whether the connection accepts no more requests.
-    pub(crate) async fn is_over(&self) -> bool {
+    pub(crate) async fn is_closed(&self) -> bool {
         let mut sender = self.0.clone();
         std::future::poll_fn(|context| sender.poll_ready(context)).await.is_err()
     }
@@ -82,13 +82,13 @@ impl Http2 {
     }
 
     /// Sends a request and reads the whole response.
-    pub(crate) async fn send(&self, request: Request<Bytes>) -> Result<Answer, h2::Error> {
+    pub(crate) async fn send(&self, request: Request<Bytes>) -> Result<Http2Response, h2::Error> {
         let response = self.begin(request, None).await;
-        Answer::read(response).await
+        Http2Response::read(response).await
     }
 
     /// Sends a GET request and reads the response.
-    pub(crate) async fn get(&self, host: &str, target: &str) -> Result<Answer, h2::Error> {
+    pub(crate) async fn get(&self, host: &str, target: &str) -> Result<Http2Response, h2::Error> {
         self.send(get(host, target)).await
     }
 }
@@ -100,14 +100,14 @@ pub(crate) fn get(host: &str, target: &str) -> Request<Bytes> {
 
 /// A complete response.
 #[derive(Debug)]
-pub(crate) struct Answer {
+pub(crate) struct Http2Response {
     pub(crate) status: u16,
     pub(crate) headers: HeaderMap,
     pub(crate) data: Vec<u8>,
     pub(crate) trailers: Option<HeaderMap>,
 }
 
-impl Answer {
+impl Http2Response {
     /// Reads the response. Fails if the stream is reset or the connection breaks.
     pub(crate) async fn read(response: ResponseFuture) -> Result<Self, h2::Error> {
         let response: Response<RecvStream> = within("the response headers arrive", response).await?;
@@ -135,17 +135,17 @@ pub(crate) async fn serve(
     settings.handshake(connection.wire.stream).await.ok()
 }
 
-/// Sends the result of `answer` for each stream, in a separate task.
+/// Sends the result of `handler` for each stream, in a separate task.
 pub(crate) async fn serve_all<F>(
     connection: super::Connection,
     settings: h2::server::Builder,
-    answer: impl Fn(Request<RecvStream>, h2::server::SendResponse<Bytes>) -> F,
+    handler: impl Fn(Request<RecvStream>, h2::server::SendResponse<Bytes>) -> F,
 ) where
     F: Future<Output = ()> + Send + 'static,
 {
     let Some(mut streams) = serve(connection, &settings).await else { return };
     while let Some(Ok((request, respond))) = streams.accept().await {
-        tokio::spawn(answer(request, respond));
+        tokio::spawn(handler(request, respond));
     }
 }
 

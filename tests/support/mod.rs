@@ -22,7 +22,7 @@ pub(crate) use sidecar::Sidecar;
 /// Time limit for operations that normally take milliseconds.
 pub(crate) const LIMIT: Duration = Duration::from_secs(30);
 /// Polling interval for conditions.
-const LOOK: Duration = Duration::from_millis(10);
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Waits for `work`; panics after [`LIMIT`].
 pub(crate) async fn within<T>(what: &str, work: impl Future<Output = T>) -> T {
@@ -32,9 +32,9 @@ pub(crate) async fn within<T>(what: &str, work: impl Future<Output = T>) -> T {
     }
 }
 
-/// Waits until `holds` returns true; panics after [`LIMIT`].
-pub(crate) async fn wait_until(what: &str, mut holds: impl FnMut() -> bool) {
-    eventually(what, async || holds().then_some(())).await;
+/// Waits until `condition` returns true; panics after [`LIMIT`].
+pub(crate) async fn wait_until(what: &str, mut condition: impl FnMut() -> bool) {
+    eventually(what, async || condition().then_some(())).await;
 }
 
 /// Repeats `attempt` until it returns a value; panics after [`LIMIT`].
@@ -44,7 +44,7 @@ pub(crate) async fn eventually<T>(what: &str, mut attempt: impl AsyncFnMut() -> 
             if let Some(found) = attempt().await {
                 return found;
             }
-            tokio::time::sleep(LOOK).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     })
     .await

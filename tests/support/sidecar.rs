@@ -29,14 +29,14 @@ pub(crate) struct Sidecar {
 impl Sidecar {
     /// Starts a sidecar with the defaults of [`base`], overridden by `config`, and waits until it is ready.
     pub(crate) async fn start(config: Value) -> Self {
-        Self::start_by(config, |binary| Command::new(binary)).await
+        Self::start_with(config, |binary| Command::new(binary)).await
     }
 
     /// Like [`Sidecar::start`], with a limit on open descriptors.
-    pub(crate) async fn start_with_descriptors(config: Value, most: u32) -> Self {
-        Self::start_by(config, |binary| {
+    pub(crate) async fn start_with_descriptors(config: Value, limit: u32) -> Self {
+        Self::start_with(config, |binary| {
             let mut shell = Command::new("sh");
-            shell.args(["-c", &format!("ulimit -n {most}; exec \"$0\" \"$@\""), binary]);
+            shell.args(["-c", &format!("ulimit -n {limit}; exec \"$0\" \"$@\""), binary]);
             shell
         })
         .await
@@ -44,7 +44,7 @@ impl Sidecar {
 
     /// Like [`Sidecar::start`], with additional arguments.
     pub(crate) async fn start_with_arguments(config: Value, arguments: &str) -> Self {
-        Self::start_by(config, |binary| {
+        Self::start_with(config, |binary| {
             let mut shell = Command::new("sh");
             shell.args(["-c", &format!("exec \"$0\" \"$@\" {arguments}"), binary]);
             shell
@@ -55,7 +55,7 @@ impl Sidecar {
     /// Like [`Sidecar::start`], with these environment variables.
     pub(crate) async fn start_with_environment(config: Value, variables: &[(&str, &str)]) -> Self {
         let set: String = variables.iter().map(|(name, value)| format!("{name}='{value}' ")).collect();
-        Self::start_by(config, |binary| {
+        Self::start_with(config, |binary| {
             let mut shell = Command::new("sh");
             shell.args(["-c", &format!("{set}exec \"$0\" \"$@\""), binary]);
             shell
@@ -64,28 +64,28 @@ impl Sidecar {
     }
 
     /// Starts a sidecar without waiting until it is ready.
-    pub(crate) fn begin(config: Value) -> Self {
-        Self::begin_by(config, |binary| Command::new(binary))
+    pub(crate) fn launch(config: Value) -> Self {
+        Self::launch_with(config, |binary| Command::new(binary))
     }
 
-    async fn start_by(config: Value, command: impl Fn(&str) -> Command) -> Self {
-        let mut sidecar = Self::begin_by(config, command);
+    async fn start_with(config: Value, command: impl Fn(&str) -> Command) -> Self {
+        let mut sidecar = Self::launch_with(config, command);
         sidecar.until_ready().await;
         sidecar
     }
 
-    fn begin_by(config: Value, command: impl Fn(&str) -> Command) -> Self {
+    fn launch_with(config: Value, command: impl Fn(&str) -> Command) -> Self {
         let admin = free_address();
-        let mut whole = base(admin);
-        merge(&mut whole, config);
+        let mut merged = base(admin);
+        merge(&mut merged, config);
         // If the admin API is a Unix socket, the metrics listener is used to check readiness.
-        let is_socket = whole["admin"]["address"].as_str().is_some_and(|text| text.starts_with("unix:"));
-        let metrics = whole["admin"]["metrics_address"].as_str().and_then(|text| text.parse().ok());
+        let is_socket = merged["admin"]["address"].as_str().is_some_and(|text| text.starts_with("unix:"));
+        let metrics = merged["admin"]["metrics_address"].as_str().and_then(|text| text.parse().ok());
         let admin = metrics.filter(|_| is_socket).unwrap_or(admin);
         let directory = Directory::new();
-        write(&directory.config(), &whole);
+        write(&directory.config(), &merged);
         let child = spawn(&mut command(env!("CARGO_BIN_EXE_outrigger")), &directory);
-        Self { child, directory, config: whole, admin, inbound: None, outbound: None }
+        Self { child, directory, config: merged, admin, inbound: None, outbound: None }
     }
 
     /// Waits until the sidecar is ready.
@@ -93,7 +93,7 @@ impl Sidecar {
         eventually("the sidecar is ready", async || {
             assert!(self.is_running(), "the sidecar exited before it was ready");
             tokio::net::TcpStream::connect(self.admin).await.ok()?;
-            let ready = self.ask("GET", "/readyz", "").await?;
+            let ready = self.admin_request("GET", "/readyz", "").await?;
             (ready.status == 200).then_some(())
         })
         .await;
@@ -124,16 +124,22 @@ impl Sidecar {
     }
 
     /// Sends a request to the admin API; `None` without a response.
-    pub(crate) async fn ask(&self, method: &str, target: &str, body: &str) -> Option<Response> {
-        self.try_ask(method, target, "", body).await
+    pub(crate) async fn admin_request(&self, method: &str, target: &str, body: &str) -> Option<Response> {
+        self.try_admin_request(method, target, "", body).await
     }
 
     /// Sends a request with additional header fields to the admin API.
-    pub(crate) async fn ask_with(&self, method: &str, target: &str, fields: &str) -> Response {
-        self.try_ask(method, target, fields, "").await.expect("the admin API must respond")
+    pub(crate) async fn admin_with_headers(&self, method: &str, target: &str, fields: &str) -> Response {
+        self.try_admin_request(method, target, fields, "").await.expect("the admin API must respond")
     }
 
-    async fn try_ask(&self, method: &str, target: &str, fields: &str, body: &str) -> Option<Response> {
+    async fn try_admin_request(
+        &self,
+        method: &str,
+        target: &str,
+        fields: &str,
+        body: &str,
+    ) -> Option<Response> {
         let mut client = client::Client::connect(self.admin).await;
         let length = body.len();
         client
@@ -147,23 +153,23 @@ impl Sidecar {
 
     /// Sends a GET request to the admin API.
     pub(crate) async fn admin_get(&self, target: &str) -> Response {
-        self.ask("GET", target, "").await.expect("the admin API must respond")
+        self.admin_request("GET", target, "").await.expect("the admin API must respond")
     }
 
     /// Returns `GET /v1/status`.
     pub(crate) async fn status(&self) -> Value {
-        self.document("/v1/status").await
+        self.admin_json("/v1/status").await
     }
 
     /// Returns a document of the admin API.
-    pub(crate) async fn document(&self, target: &str) -> Value {
-        let answer = self.admin_get(target).await;
-        serde_json::from_slice(&answer.body.data).expect("JSON")
+    pub(crate) async fn admin_json(&self, target: &str) -> Value {
+        let response = self.admin_get(target).await;
+        serde_json::from_slice(&response.body.data).expect("JSON")
     }
 
     /// Returns the state of the endpoint at `address` in `/v1/services`.
     pub(crate) async fn endpoint_state(&self, address: &str) -> Option<String> {
-        let services = self.document("/v1/services").await;
+        let services = self.admin_json("/v1/services").await;
         let endpoints = services["items"].as_array()?.iter().filter_map(|item| item["endpoints"].as_array());
         let found = endpoints.flatten().find(|endpoint| endpoint["address"] == address)?;
         found["state"].as_str().map(str::to_owned)
@@ -220,8 +226,9 @@ impl Sidecar {
 
     /// Reloads through the admin API; returns the status and the document of the response.
     pub(crate) async fn reload(&self) -> (u16, Value) {
-        let answer = self.ask("POST", "/v1/reload", "").await.expect("the admin API must respond");
-        (answer.status, serde_json::from_slice(&answer.body.data).unwrap_or_default())
+        let response =
+            self.admin_request("POST", "/v1/reload", "").await.expect("the admin API must respond");
+        (response.status, serde_json::from_slice(&response.body.data).unwrap_or_default())
     }
 
     /// Sends a signal: `TERM`, `HUP` and so on.
@@ -232,8 +239,8 @@ impl Sidecar {
     }
 
     /// Waits until the process exits.
-    pub(crate) async fn ended(&mut self) -> ExitStatus {
-        let ended = eventually("the sidecar exits", async || {
+    pub(crate) async fn wait_for_exit(&mut self) -> ExitStatus {
+        let status = eventually("the sidecar exits", async || {
             self.child.try_wait().expect("poll the sidecar process")
         })
         .await;
@@ -241,7 +248,7 @@ impl Sidecar {
             !self.log().contains("tasks did not end in time"),
             "all tasks must end before the shutdown timeout"
         );
-        ended
+        status
     }
 
     /// Whether the process is running.
@@ -320,9 +327,9 @@ pub(crate) fn api(endpoints: &[String]) -> Value {
     })
 }
 
-/// Returns `base` overridden by `over`; objects are merged.
-pub(crate) fn with(mut base: Value, over: Value) -> Value {
-    merge(&mut base, over);
+/// Returns `base` overridden by `overrides`; objects are merged.
+pub(crate) fn with(mut base: Value, overrides: Value) -> Value {
+    merge(&mut base, overrides);
     base
 }
 
@@ -343,15 +350,15 @@ pub(crate) fn free_address() -> SocketAddr {
     static NEXT: AtomicU8 = AtomicU8::new(1);
     let [.., high, low] = std::process::id().to_be_bytes();
     let own = Ipv4Addr::new(127, high, low, NEXT.fetch_add(1, Ordering::Relaxed).max(2));
-    let held = TcpListener::bind((own, 0)).expect("bind a free port in 127.0.0.0/8");
-    held.local_addr().expect("get the local address of the listener")
+    let listener = TcpListener::bind((own, 0)).expect("bind a free port in 127.0.0.0/8");
+    listener.local_addr().expect("get the local address of the listener")
 }
 
 fn write(path: &Path, config: &Value) {
     // JSON is valid YAML. Renamed into place, so that a file watcher never reads a part of it.
-    let aside = path.with_extension("new");
-    fs::write(&aside, format!("{config:#}\n")).expect("write the temporary config file");
-    fs::rename(&aside, path).expect("rename the config file into place");
+    let temp_path = path.with_extension("new");
+    fs::write(&temp_path, format!("{config:#}\n")).expect("write the temporary config file");
+    fs::rename(&temp_path, path).expect("rename the config file into place");
 }
 
 fn spawn(command: &mut Command, directory: &Directory) -> Child {

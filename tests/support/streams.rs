@@ -12,11 +12,11 @@ mod handshake;
 
 /// Returns an extended CONNECT request for a WebSocket.
 pub(crate) fn websocket(target: &str) -> Request<()> {
-    speaking("websocket", target)
+    extended_connect("websocket", target)
 }
 
 /// Returns an extended CONNECT request for any protocol.
-pub(crate) fn speaking(protocol: &'static str, target: &str) -> Request<()> {
+pub(crate) fn extended_connect(protocol: &'static str, target: &str) -> Request<()> {
     let mut head = Request::new(());
     *head.method_mut() = Method::CONNECT;
     *head.uri_mut() = format!("http://h{target}").parse().expect("a valid target");
@@ -36,19 +36,19 @@ pub(crate) fn connect(authority: &str) -> Request<()> {
 pub(crate) struct Tunnel {
     pub(crate) send: SendStream<Bytes>,
     receive: RecvStream,
-    ahead: Vec<u8>,
+    buffer: Vec<u8>,
 }
 
 /// How the peer ended its side of a stream.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum End {
-    Orderly,
+    Clean,
     Reset(Reason),
 }
 
 impl Tunnel {
     pub(crate) fn new(send: SendStream<Bytes>, receive: RecvStream) -> Self {
-        Self { send, receive, ahead: Vec::new() }
+        Self { send, receive, buffer: Vec::new() }
     }
 
     /// Opens a stream with `head`. Returns the status and headers of the response, and the stream.
@@ -62,14 +62,14 @@ impl Tunnel {
     }
 
     /// Accepts the tunnel that `request` asks for.
-    pub(crate) fn grant(request: Request<RecvStream>, mut respond: h2::server::SendResponse<Bytes>) -> Self {
+    pub(crate) fn accept(request: Request<RecvStream>, mut respond: h2::server::SendResponse<Bytes>) -> Self {
         let send =
             respond.send_response(Response::new(()), false).expect("send the 200 response on the stream");
         Self::new(send, request.into_body())
     }
 
     /// Sends bytes; h2 buffers those that do not fit into the window.
-    pub(crate) fn say(&mut self, bytes: impl Into<Bytes>) {
+    pub(crate) fn write(&mut self, bytes: impl Into<Bytes>) {
         self.send.send_data(bytes.into(), false).expect("send data on the stream");
     }
 
@@ -82,7 +82,7 @@ impl Tunnel {
         match within("bytes", self.receive.data()).await {
             Some(Ok(part)) => {
                 self.receive.flow_control().release_capacity(part.len())?;
-                self.ahead.extend_from_slice(&part);
+                self.buffer.extend_from_slice(&part);
                 Ok(true)
             }
             Some(Err(error)) => Err(error),
@@ -92,9 +92,9 @@ impl Tunnel {
 
     /// Reads this many bytes; fewer if the stream ends.
     pub(crate) async fn bytes(&mut self, count: usize) -> Vec<u8> {
-        while self.ahead.len() < count && matches!(self.fill().await, Ok(true)) {}
-        let rest = self.ahead.split_off(count.min(self.ahead.len()));
-        std::mem::replace(&mut self.ahead, rest)
+        while self.buffer.len() < count && matches!(self.fill().await, Ok(true)) {}
+        let rest = self.buffer.split_off(count.min(self.buffer.len()));
+        std::mem::replace(&mut self.buffer, rest)
     }
 
     /// Reads the remaining bytes; returns them and how the stream ended.
@@ -102,10 +102,10 @@ impl Tunnel {
         loop {
             match self.fill().await {
                 Ok(true) => {}
-                Ok(false) => return (std::mem::take(&mut self.ahead), End::Orderly),
+                Ok(false) => return (std::mem::take(&mut self.buffer), End::Clean),
                 Err(error) => {
                     let reason = error.reason().expect("the error must have an HTTP/2 error code");
-                    return (std::mem::take(&mut self.ahead), End::Reset(reason));
+                    return (std::mem::take(&mut self.buffer), End::Reset(reason));
                 }
             }
         }
@@ -118,7 +118,7 @@ pub(crate) fn accept(key: &HeaderValue) -> HeaderValue {
 }
 
 /// Returns the 101 response to the WebSocket handshake of `request`, with additional header fields.
-pub(crate) fn granted(request: &super::app::Request, fields: &str) -> String {
+pub(crate) fn upgrade_response(request: &super::app::Request, fields: &str) -> String {
     let key = request.field("sec-websocket-key").expect("a key");
     let accept = accept(&HeaderValue::from_str(key).expect("a value"));
     let accept = accept.to_str().expect("text");
@@ -129,16 +129,16 @@ pub(crate) fn granted(request: &super::app::Request, fields: &str) -> String {
 }
 
 /// An HTTP/1.1 application that accepts WebSockets and echoes the received bytes until the peer closes its side.
-pub(crate) async fn echoing() -> App {
+pub(crate) async fn echo_app() -> App {
     App::script(serve_echo).await
 }
 
-/// The script of [`echoing`].
+/// The script of [`echo_app`].
 pub(crate) async fn serve_echo(mut connection: Connection) {
     let Some(request) = connection.head().await else { return };
-    connection.send(granted(&request, "")).await;
+    connection.send(upgrade_response(&request, "")).await;
     loop {
-        let echoed = connection.wire.some().await;
+        let echoed = connection.wire.read_some().await;
         if echoed.is_empty() {
             return;
         }

@@ -31,7 +31,7 @@ use tokio_rustls::{TlsAcceptor, TlsConnector};
 use super::{Client, authority::Credentials, http2::Http2, within};
 
 /// Client side of a connection.
-pub(crate) type Secure = tokio_rustls::client::TlsStream<TcpStream>;
+pub(crate) type ClientTlsStream = tokio_rustls::client::TlsStream<TcpStream>;
 
 static PROVIDER: LazyLock<Arc<CryptoProvider>> = LazyLock::new(|| Arc::new(aws_lc_rs::default_provider()));
 
@@ -48,7 +48,7 @@ pub(crate) struct Dialer {
 
 impl Dialer {
     /// Presents `credentials`; sends no server name.
-    pub(crate) fn showing(credentials: &Credentials) -> Self {
+    pub(crate) fn with_cert(credentials: &Credentials) -> Self {
         Self::new(Some(credentials), &[&version::TLS13])
     }
 
@@ -58,13 +58,13 @@ impl Dialer {
     }
 
     /// Presents `credentials` over TLS 1.2.
-    pub(crate) fn of_old(credentials: &Credentials) -> Self {
+    pub(crate) fn tls12(credentials: &Credentials) -> Self {
         Self::new(Some(credentials), &[&version::TLS12])
     }
 
     /// Presents a certificate but signs with another key.
-    pub(crate) fn pretending(credentials: &Credentials) -> Self {
-        let key = PROVIDER.key_provider.load_private_key(credentials.private()).expect("a key");
+    pub(crate) fn with_wrong_key(credentials: &Credentials) -> Self {
+        let key = PROVIDER.key_provider.load_private_key(credentials.private_key()).expect("a key");
         let pair = CertifiedKey::new(vec![credentials.leaf()], key);
         let mut dialer = Self::anonymous();
         dialer.config.client_auth_cert_resolver = Arc::new(SingleCertAndKey::from(pair));
@@ -79,12 +79,12 @@ impl Dialer {
             .with_protocol_versions(versions)
             .expect("the crypto provider must support the TLS versions")
             .dangerous()
-            .with_custom_certificate_verifier(Arc::new(Anybody));
+            .with_custom_certificate_verifier(Arc::new(AcceptAnyCert));
         let config = match credentials {
             None => builder.with_no_client_auth(),
-            Some(shown) => {
-                builder.with_client_auth_cert(vec![shown.leaf()], shown.private()).expect("a pair")
-            }
+            Some(credentials) => builder
+                .with_client_auth_cert(vec![credentials.leaf()], credentials.private_key())
+                .expect("a pair"),
         };
         Self {
             config,
@@ -94,25 +94,25 @@ impl Dialer {
     }
 
     /// Connects from this address.
-    pub(crate) fn from(mut self, source: &str) -> Self {
+    pub(crate) fn with_source(mut self, source: &str) -> Self {
         self.source = Some(source.parse().expect("the source must be an IPv4 address"));
         self
     }
 
     /// Sends this server name (SNI).
-    pub(crate) fn asking_for(mut self, name: &'static str) -> Self {
+    pub(crate) fn with_sni(mut self, name: &'static str) -> Self {
         self.name = ServerName::try_from(name).expect("a name");
         self
     }
 
     /// Offers only this ALPN protocol.
-    pub(crate) fn speaking(mut self, protocol: &str) -> Self {
+    pub(crate) fn with_alpn(mut self, protocol: &str) -> Self {
         self.config.alpn_protocols = vec![protocol.as_bytes().to_vec()];
         self
     }
 
     /// Connects and completes the handshake. With TLS 1.3, the server may still reject the connection afterwards.
-    pub(crate) async fn connect(&self, address: SocketAddr) -> io::Result<Secure> {
+    pub(crate) async fn connect(&self, address: SocketAddr) -> io::Result<ClientTlsStream> {
         let socket = TcpSocket::new_v4()?;
         if let Some(source) = self.source {
             socket.bind((source, 0).into())?;
@@ -124,25 +124,25 @@ impl Dialer {
     }
 
     /// Connects as an HTTP/1.1 client.
-    pub(crate) async fn http1(&self, address: SocketAddr) -> Client<Secure> {
-        let stream = self.clone().speaking("http/1.1").connect(address).await;
-        Client::over(stream.expect("a handshake"))
+    pub(crate) async fn http1(&self, address: SocketAddr) -> Client<ClientTlsStream> {
+        let stream = self.clone().with_alpn("http/1.1").connect(address).await;
+        Client::from_stream(stream.expect("a handshake"))
     }
 
     /// Connects as an HTTP/2 client.
     pub(crate) async fn http2(&self, address: SocketAddr) -> Http2 {
-        let stream = self.clone().speaking("h2").connect(address).await;
-        Http2::over(stream.expect("a handshake")).await
+        let stream = self.clone().with_alpn("h2").connect(address).await;
+        Http2::from_stream(stream.expect("a handshake")).await
     }
 
     /// Connects as a client of a service that is forwarded as bytes.
-    pub(crate) async fn bytes(&self, address: SocketAddr) -> Client<Secure> {
-        let stream = self.clone().speaking(BYTES).connect(address).await;
-        Client::over(stream.expect("a handshake"))
+    pub(crate) async fn bytes(&self, address: SocketAddr) -> Client<ClientTlsStream> {
+        let stream = self.clone().with_alpn(BYTES).connect(address).await;
+        Client::from_stream(stream.expect("a handshake"))
     }
 
     /// Returns the alert with which the connection is rejected; panics if it is accepted or closed without an alert.
-    pub(crate) async fn refusal(&self, address: SocketAddr) -> AlertDescription {
+    pub(crate) async fn expect_alert(&self, address: SocketAddr) -> AlertDescription {
         let error = match self.connect(address).await {
             Err(error) => error,
             Ok(mut stream) => within("the server sends a TLS alert", stream.read_u8())
@@ -158,46 +158,46 @@ impl Dialer {
 }
 
 /// Returns the server's certificate.
-pub(crate) fn shown(stream: &Secure) -> CertificateDer<'static> {
+pub(crate) fn server_cert(stream: &ClientTlsStream) -> CertificateDer<'static> {
     let certificates = stream.get_ref().1.peer_certificates().expect("the server must present a certificate");
     certificates[0].clone().into_owned()
 }
 
 /// Whether the session was resumed.
-pub(crate) fn is_resumed(stream: &Secure) -> bool {
+pub(crate) fn is_resumed(stream: &ClientTlsStream) -> bool {
     stream.get_ref().1.handshake_kind() == Some(HandshakeKind::Resumed)
 }
 
 /// A TLS server that forwards the decrypted bytes to an application, and the responses back.
-pub(crate) struct Front {
+pub(crate) struct TlsTerminator {
     pub(crate) address: SocketAddr,
-    seen: Arc<Seen>,
+    recorded: Arc<Recorded>,
     task: JoinHandle<()>,
 }
 
 #[derive(Default)]
-struct Seen {
+struct Recorded {
     /// Number of successful handshakes.
-    shaken: AtomicUsize,
-    callers: Mutex<Vec<CertificateDer<'static>>>,
+    handshakes: AtomicUsize,
+    client_certs: Mutex<Vec<CertificateDer<'static>>>,
     /// Number of connections with application data.
-    carried: AtomicUsize,
+    connections_with_data: AtomicUsize,
 }
 
-impl Front {
+impl TlsTerminator {
     /// Starts a server that accepts any of `protocols` or no ALPN. Requests a client certificate and accepts any.
-    pub(crate) async fn before(app: SocketAddr, credentials: &Credentials, protocols: &[&str]) -> Self {
+    pub(crate) async fn start(app: SocketAddr, credentials: &Credentials, protocols: &[&str]) -> Self {
         let mut config = ServerConfig::builder_with_provider(Arc::clone(&PROVIDER))
             .with_safe_default_protocol_versions()
             .expect("the crypto provider must support the TLS versions")
-            .with_client_cert_verifier(Arc::new(Anybody))
-            .with_single_cert(vec![credentials.leaf()], credentials.private())
+            .with_client_cert_verifier(Arc::new(AcceptAnyCert))
+            .with_single_cert(vec![credentials.leaf()], credentials.private_key())
             .expect("a pair");
         config.alpn_protocols = protocols.iter().map(|protocol| protocol.as_bytes().to_vec()).collect();
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("bind the listener of the TLS server");
         let address = listener.local_addr().expect("get the local address of the listener");
-        let seen = Arc::new(Seen::default());
-        let (acceptor, shared) = (TlsAcceptor::from(Arc::new(config)), Arc::clone(&seen));
+        let recorded = Arc::new(Recorded::default());
+        let (acceptor, shared) = (TlsAcceptor::from(Arc::new(config)), Arc::clone(&recorded));
         let task = tokio::spawn(async move {
             let mut connections = JoinSet::new();
             while let Ok((stream, _)) = listener.accept().await {
@@ -205,7 +205,7 @@ impl Front {
                 while connections.try_join_next().is_some() {}
             }
         });
-        Self { address, seen, task }
+        Self { address, recorded, task }
     }
 
     /// Its address in the format of the configuration.
@@ -214,38 +214,38 @@ impl Front {
     }
 
     /// Number of connections that received application data.
-    pub(crate) fn carried(&self) -> usize {
-        self.seen.carried.load(Ordering::SeqCst)
+    pub(crate) fn connections_with_data(&self) -> usize {
+        self.recorded.connections_with_data.load(Ordering::SeqCst)
     }
 
     /// Number of handshakes that succeeded on the server side.
-    pub(crate) fn shaken(&self) -> usize {
-        self.seen.shaken.load(Ordering::SeqCst)
+    pub(crate) fn handshakes(&self) -> usize {
+        self.recorded.handshakes.load(Ordering::SeqCst)
     }
 
     /// The client certificates, in the order of the connections.
-    pub(crate) fn callers(&self) -> Vec<CertificateDer<'static>> {
-        self.seen.callers.lock().expect("the lock must not be poisoned").clone()
+    pub(crate) fn client_certs(&self) -> Vec<CertificateDer<'static>> {
+        self.recorded.client_certs.lock().expect("the lock must not be poisoned").clone()
     }
 }
 
-impl Drop for Front {
+impl Drop for TlsTerminator {
     fn drop(&mut self) {
         self.task.abort();
     }
 }
 
-async fn serve(stream: TcpStream, acceptor: TlsAcceptor, app: SocketAddr, seen: Arc<Seen>) {
+async fn serve(stream: TcpStream, acceptor: TlsAcceptor, app: SocketAddr, recorded: Arc<Recorded>) {
     // The counters below show whether the handshake succeeded.
     let Ok(mut stream) = acceptor.accept(stream).await else { return };
-    seen.shaken.fetch_add(1, Ordering::SeqCst);
-    if let Some(caller) = stream.get_ref().1.peer_certificates().and_then(<[_]>::first) {
-        let mut callers = seen.callers.lock().expect("the lock must not be poisoned");
-        callers.push(caller.clone().into_owned());
+    recorded.handshakes.fetch_add(1, Ordering::SeqCst);
+    if let Some(client_cert) = stream.get_ref().1.peer_certificates().and_then(<[_]>::first) {
+        let mut client_certs = recorded.client_certs.lock().expect("the lock must not be poisoned");
+        client_certs.push(client_cert.clone().into_owned());
     }
     let mut first = vec![0; 16 * 1024];
     let Ok(count @ 1..) = stream.read(&mut first).await else { return };
-    seen.carried.fetch_add(1, Ordering::SeqCst);
+    recorded.connections_with_data.fetch_add(1, Ordering::SeqCst);
     let Ok(mut inner) = TcpStream::connect(app).await else { return };
     if inner.write_all(&first[..count]).await.is_ok() {
         let _ = tokio::io::copy_bidirectional(&mut stream, &mut inner).await;
@@ -254,10 +254,10 @@ async fn serve(stream: TcpStream, acceptor: TlsAcceptor, app: SocketAddr, seen: 
 
 /// Accepts any certificate; only verifies that the peer has its private key.
 #[derive(Debug)]
-struct Anybody;
+struct AcceptAnyCert;
 
-impl Anybody {
-    fn signed_in_1_2(
+impl AcceptAnyCert {
+    fn verify_tls12(
         message: &[u8],
         certificate: &CertificateDer<'_>,
         signed: &DigitallySignedStruct,
@@ -265,7 +265,7 @@ impl Anybody {
         verify_tls12_signature(message, certificate, signed, &PROVIDER.signature_verification_algorithms)
     }
 
-    fn signed_in_1_3(
+    fn verify_tls13(
         message: &[u8],
         certificate: &CertificateDer<'_>,
         signed: &DigitallySignedStruct,
@@ -278,7 +278,7 @@ impl Anybody {
     }
 }
 
-impl ServerCertVerifier for Anybody {
+impl ServerCertVerifier for AcceptAnyCert {
     fn verify_server_cert(
         &self,
         _: &CertificateDer<'_>,
@@ -296,7 +296,7 @@ impl ServerCertVerifier for Anybody {
         certificate: &CertificateDer<'_>,
         signed: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        Self::signed_in_1_2(message, certificate, signed)
+        Self::verify_tls12(message, certificate, signed)
     }
 
     fn verify_tls13_signature(
@@ -305,7 +305,7 @@ impl ServerCertVerifier for Anybody {
         certificate: &CertificateDer<'_>,
         signed: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        Self::signed_in_1_3(message, certificate, signed)
+        Self::verify_tls13(message, certificate, signed)
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
@@ -313,7 +313,7 @@ impl ServerCertVerifier for Anybody {
     }
 }
 
-impl ClientCertVerifier for Anybody {
+impl ClientCertVerifier for AcceptAnyCert {
     fn client_auth_mandatory(&self) -> bool {
         false
     }
@@ -337,7 +337,7 @@ impl ClientCertVerifier for Anybody {
         certificate: &CertificateDer<'_>,
         signed: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        Self::signed_in_1_2(message, certificate, signed)
+        Self::verify_tls12(message, certificate, signed)
     }
 
     fn verify_tls13_signature(
@@ -346,7 +346,7 @@ impl ClientCertVerifier for Anybody {
         certificate: &CertificateDer<'_>,
         signed: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        Self::signed_in_1_3(message, certificate, signed)
+        Self::verify_tls13(message, certificate, signed)
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {

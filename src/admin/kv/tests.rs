@@ -49,8 +49,8 @@ async fn a_key_is_readable_until_it_is_deleted() {
         let found = api.get(&format!("/v1/kv?key=routes/web%20%c3%bc&level={level}")).await;
         assert_eq!(found.status, 200, "{level}");
     }
-    let gone = delete(&api, "key=routes/web%20%C3%BC").await.json();
-    assert_eq!((&gone["deleted"], gone["revision"].as_u64()), (&json!(true), Some(revision + 1)));
+    let deleted = delete(&api, "key=routes/web%20%C3%BC").await.json();
+    assert_eq!((&deleted["deleted"], deleted["revision"].as_u64()), (&json!(true), Some(revision + 1)));
     assert_eq!(delete(&api, "key=routes/web%20%C3%BC").await.json()["deleted"], false);
     let none = api.get("/v1/kv?key=routes/web%20%C3%BC").await;
     assert_eq!((none.status, &none.json()["detail"]), (404, &json!("there is no key `routes/web ü`")));
@@ -126,8 +126,8 @@ async fn a_failed_comparison_returns_409_with_the_current_revision() {
     assert_eq!(delete(&api, "key=a&if_revision=0").await.status, 409);
     assert_eq!(api.get("/v1/kv?key=a").await.json()["value"], "1");
     assert_eq!(delete(&api, &format!("key=a&if_revision={revision}")).await.status, 200);
-    let gone = delete(&api, &format!("key=a&if_revision={revision}")).await;
-    assert_eq!((gone.status, &gone.json()["detail"]), (409, &json!("there is no key `a`")));
+    let conflict = delete(&api, &format!("key=a&if_revision={revision}")).await;
+    assert_eq!((conflict.status, &conflict.json()["detail"]), (409, &json!("there is no key `a`")));
 }
 
 #[tokio::test]
@@ -157,20 +157,23 @@ async fn a_watch_waits_for_changes_and_begins_after_a_revision() {
     let api = start(Scope::Full).await;
     put(&api, json!({ "key": "a/1", "value": "x" })).await;
     put(&api, json!({ "key": "b", "value": "x" })).await;
-    let told = api.get("/v1/kv?watch=a/&after=0").await.json();
-    assert_eq!(told["items"].as_array().unwrap().len(), 1);
-    let (item, by) = (&told["items"][0], "address/127.0.0.1 via admin of shop");
+    let changes = api.get("/v1/kv?watch=a/&after=0").await.json();
+    assert_eq!(changes["items"].as_array().unwrap().len(), 1);
+    let (item, by) = (&changes["items"][0], "address/127.0.0.1 via admin of shop");
     assert_eq!(
         [&item["change"], &item["key"], &item["value"], &item["author"], &item["previous"]],
         [&json!("put"), &json!("a/1"), &json!("x"), &json!(by), &Value::Null]
     );
     // The changes of the other key come before, and must be neither repeated nor lost.
-    assert_eq!(told["revision"], 2);
+    assert_eq!(changes["revision"], 2);
     let waits = api.get("/v1/kv?watch=a/&after=2&wait=20s");
-    let (told, _) = tokio::join!(waits, delete(&api, "key=a/1"));
-    let told = told.json();
-    assert_eq!([&told["items"][0]["change"], &told["items"][0]["revision"]], [&json!("delete"), &json!(3)]);
-    assert_eq!(told["items"][0]["previous"], 1);
+    let (changes, _) = tokio::join!(waits, delete(&api, "key=a/1"));
+    let changes = changes.json();
+    assert_eq!(
+        [&changes["items"][0]["change"], &changes["items"][0]["revision"]],
+        [&json!("delete"), &json!(3)]
+    );
+    assert_eq!(changes["items"][0]["previous"], 1);
     let nothing = api.get("/v1/kv?watch=a/&after=3&wait=1ms").await.json();
     assert_eq!((&nothing["items"], &nothing["revision"]), (&json!([]), &json!(3)));
 }
@@ -181,8 +184,9 @@ async fn a_key_with_a_ttl_expires_and_a_watch_reports_the_delete() {
     let revision =
         put(&api, json!({ "key": "a", "value": "x", "ttl": "1s" })).await.json()["revision"].clone();
     assert!(api.get("/v1/kv?key=a").await.json()["lease"].is_u64());
-    let gone = tokio::time::timeout(SOON, api.get(&format!("/v1/kv?watch=&after={revision}"))).await.unwrap();
-    assert_eq!(gone.json()["items"][0]["change"], "delete");
+    let expiry =
+        tokio::time::timeout(SOON, api.get(&format!("/v1/kv?watch=&after={revision}"))).await.unwrap();
+    assert_eq!(expiry.json()["items"][0]["change"], "delete");
     assert_eq!(api.get("/v1/kv?key=a").await.status, 404);
     for ttl in ["1ms", "2days"] {
         assert_eq!(put(&api, json!({ "key": "a", "value": "x", "ttl": ttl })).await.status, 422, "{ttl}");
@@ -322,7 +326,7 @@ fn a_write_description_names_its_keys_and_never_a_value() {
 #[tokio::test]
 async fn keys_are_deleted_with_their_lease() {
     let api = start(Scope::Full).await;
-    let ask = async |line: &str| api.send(line, "X-Outrigger: 1\r\n", "").await;
+    let send = async |line: &str| api.send(line, "X-Outrigger: 1\r\n", "").await;
     let granted = api.send("POST /v1/kv/leases", JSON, "{\"ttl\": \"1h\"}").await;
     assert_eq!((granted.status, &granted.json()["ttl_seconds"]), (200, &json!(3600.0)), "{}", granted.body);
     let lease = granted.json()["lease"].as_u64().unwrap();
@@ -333,15 +337,19 @@ async fn keys_are_deleted_with_their_lease() {
     let step = json!({ "then": [{ "put": { "key": "c", "value": "1", "lease": lease } }] });
     assert_eq!(transact(&api, step).await.status, 200);
     assert_eq!(api.get("/v1/kv?key=a").await.json()["lease"], lease);
-    let place = format!("/v1/kv/leases/{lease}");
-    let kept = ask(&format!("PUT {place}")).await;
-    assert_eq!((kept.status, &kept.json()["ttl_seconds"]), (200, &json!(3600.0)), "{}", kept.body);
-    let ended = ask(&format!("DELETE {place}")).await;
+    let path = format!("/v1/kv/leases/{lease}");
+    let renewed = send(&format!("PUT {path}")).await;
+    assert_eq!((renewed.status, &renewed.json()["ttl_seconds"]), (200, &json!(3600.0)), "{}", renewed.body);
+    let ended = send(&format!("DELETE {path}")).await;
     assert_eq!((ended.status, &ended.json()["keys"]), (200, &json!(3)), "{}", ended.body);
     assert_eq!(api.get("/v1/kv?key=a").await.status, 404);
     for method in ["PUT", "DELETE"] {
-        let gone = ask(&format!("{method} {place}")).await;
-        assert!(gone.status == 404 && gone.body.contains("not found: it has ended"), "{}", gone.body);
+        let not_found = send(&format!("{method} {path}")).await;
+        assert!(
+            not_found.status == 404 && not_found.body.contains("not found: it has ended"),
+            "{}",
+            not_found.body
+        );
     }
     assert_eq!(put(&api, json!({ "key": "a", "value": "1", "lease": lease })).await.status, 404);
 }

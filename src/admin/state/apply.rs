@@ -157,10 +157,10 @@ mod tests {
     #[test]
     fn a_rollout_is_an_object() {
         let read = |rollout: &str| {
-            let order = serde_json::from_str::<ApplyRequest>(&format!(
+            let request = serde_json::from_str::<ApplyRequest>(&format!(
                 r#"{{"entries": {{}}, "rollout": {rollout}}}"#
             ));
-            order.ok().map(|order| order.rollout.is_some())
+            request.ok().map(|request| request.rollout.is_some())
         };
         assert_eq!(["{}", "null", "[]"].map(read), [Some(true), Some(false), None]);
     }

@@ -136,11 +136,11 @@ mod tests {
         ];
         let mut bundle = Bundle::default();
         bundle.count_votes(&votes.into_iter().chain(many).collect());
-        let told = serde_json::to_string(&bundle).unwrap();
+        let serialized = serde_json::to_string(&bundle).unwrap();
         assert!(
-            told.contains("\"yes\":1,\"no\":1,\"silent\":30,\"untold\":0,\"against\":[\"b\",\"n0\""),
-            "{told}"
+            serialized.contains("\"yes\":1,\"no\":1,\"silent\":30,\"untold\":0,\"against\":[\"b\",\"n0\""),
+            "{serialized}"
         );
-        assert!(!told.contains("secret") && told.len() < 500, "{told}");
+        assert!(!serialized.contains("secret") && serialized.len() < 500, "{serialized}");
     }
 }

@@ -19,8 +19,8 @@ async fn put(api: &Running, key: &str, value: &str) -> u64 {
 }
 
 async fn delete(api: &Running, key: &str) -> u64 {
-    let gone = api.send(&format!("DELETE /v1/kv?key={key}"), "X-Outrigger: 1\r\n", "").await;
-    gone.json()["revision"].as_u64().unwrap()
+    let reply = api.send(&format!("DELETE /v1/kv?key={key}"), "X-Outrigger: 1\r\n", "").await;
+    reply.json()["revision"].as_u64().unwrap()
 }
 
 async fn revert(api: &Running, order: Value) -> Reply {
@@ -29,28 +29,28 @@ async fn revert(api: &Running, order: Value) -> Reply {
 
 /// Applies `entries` for `owner`; `more` are additional fields of the body.
 async fn apply(api: &Running, owner: &str, entries: Value, more: Value) -> Reply {
-    let mut order = json!({ "owner": owner, "entries": entries });
-    order.as_object_mut().unwrap().extend(more.as_object().unwrap().clone());
-    api.send("POST /v1/state/apply", JSON, &order.to_string()).await
+    let mut request = json!({ "owner": owner, "entries": entries });
+    request.as_object_mut().unwrap().extend(more.as_object().unwrap().clone());
+    api.send("POST /v1/state/apply", JSON, &request.to_string()).await
 }
 
 /// `key=value` of all entries.
 async fn state(api: &Running, query: &str) -> String {
-    let told = api.get(&format!("/v1/state{query}")).await;
-    assert_eq!(told.status, 200, "{}", told.body);
-    let shown =
+    let reply = api.get(&format!("/v1/state{query}")).await;
+    assert_eq!(reply.status, 200, "{}", reply.body);
+    let format_item =
         |item: &Value| format!("{}={}", item["key"].as_str().unwrap(), item["value"].as_str().unwrap());
-    told.json()["items"].as_array().unwrap().iter().map(shown).collect::<Vec<_>>().join(" ")
+    reply.json()["items"].as_array().unwrap().iter().map(format_item).collect::<Vec<_>>().join(" ")
 }
 
-fn words(told: &Value, name: &str) -> Vec<String> {
-    let items = told["items"].as_array().unwrap();
+fn field_values(body: &Value, name: &str) -> Vec<String> {
+    let items = body["items"].as_array().unwrap();
     items.iter().map(|item| item[name].as_str().unwrap_or("-").to_owned()).collect()
 }
 
 /// The keys of a list in the response.
-fn words_of(reply: &Reply, list: &str) -> Vec<String> {
-    words(&json!({ "items": reply.json()[list] }), "key")
+fn keys_in(reply: &Reply, list: &str) -> Vec<String> {
+    field_values(&json!({ "items": reply.json()[list] }), "key")
 }
 
 #[tokio::test]
@@ -87,18 +87,21 @@ async fn a_diff_reports_the_change_and_the_author_of_each_entry() {
     put(&api, "routes/back", "1").await;
     let to = put(&api, "intentions/added", "1").await;
     put(&api, "routes/later", "1").await;
-    let told = api.get(&format!("/v1/state/diff?from={from}&to={to}")).await.json();
-    assert_eq!((&told["from"], &told["to"]), (&from.into(), &to.into()));
-    assert_eq!(words(&told, "key"), ["intentions/added", "routes/back", "routes/changed", "routes/removed"]);
-    assert_eq!(words(&told, "what"), ["added", "same", "changed", "removed"]);
-    let changed = &told["items"][2];
+    let diff = api.get(&format!("/v1/state/diff?from={from}&to={to}")).await.json();
+    assert_eq!((&diff["from"], &diff["to"]), (&from.into(), &to.into()));
+    assert_eq!(
+        field_values(&diff, "key"),
+        ["intentions/added", "routes/back", "routes/changed", "routes/removed"]
+    );
+    assert_eq!(field_values(&diff, "what"), ["added", "same", "changed", "removed"]);
+    let changed = &diff["items"][2];
     assert_eq!((&changed["before"]["value"], &changed["after"]["value"]), (&json!("1"), &json!("2")));
     let step = &changed["changes"][0];
     assert_eq!((&step["revision"], &step["change"]), (&(from + 1).into(), &json!("put")));
     assert!(!step["author"].as_str().unwrap().is_empty() && step["at"].as_str().unwrap().ends_with('Z'));
-    assert_eq!(told["items"][1]["changes"].as_array().unwrap().len(), 2);
+    assert_eq!(diff["items"][1]["changes"].as_array().unwrap().len(), 2);
     assert_eq!(api.get(&format!("/v1/state/diff?from={to}&to={from}")).await.status, 400);
-    assert_eq!(words(&api.get("/v1/state/diff").await.json(), "key").len(), 5);
+    assert_eq!(field_values(&api.get("/v1/state/diff").await.json(), "key").len(), 5);
 }
 
 #[tokio::test]
@@ -107,8 +110,8 @@ async fn an_entry_created_and_deleted_within_a_diff_is_reported_as_same() {
     let from = put(&api, "routes/other", "1").await;
     put(&api, "routes/short", "1").await;
     delete(&api, "routes/short").await;
-    let told = api.get(&format!("/v1/state/diff?from={from}")).await.json();
-    let item = &told["items"][0];
+    let diff = api.get(&format!("/v1/state/diff?from={from}")).await.json();
+    let item = &diff["items"][0];
     assert_eq!((&item["key"], &item["what"]), (&json!("routes/short"), &json!("same")));
     assert_eq!((&item["before"], &item["after"]), (&Value::Null, &Value::Null));
     assert_eq!(item["changes"].as_array().unwrap().len(), 2);
@@ -117,8 +120,8 @@ async fn an_entry_created_and_deleted_within_a_diff_is_reported_as_same() {
 #[tokio::test]
 async fn sidecar_status_is_queried_for_one_entry_or_all() {
     let api = start(Scope::Full).await;
-    let asked = api.get("/v1/state/sidecars?key=routes/a&revision=7&wait=300ms").await.json();
-    assert_eq!(asked, json!({ "key": "routes/a", "revision": 7, "wait_ms": 300 }));
+    let body = api.get("/v1/state/sidecars?key=routes/a&revision=7&wait=300ms").await.json();
+    assert_eq!(body, json!({ "key": "routes/a", "revision": 7, "wait_ms": 300 }));
     assert_eq!(api.get("/v1/state/sidecars").await.json()["wait_ms"], 2000);
     for wrong in ["wait=61s", "revision=x", "kee=routes/a"] {
         assert_eq!(api.get(&format!("/v1/state/sidecars?{wrong}")).await.status, 400, "{wrong}");
@@ -132,10 +135,10 @@ async fn the_log_lists_the_newest_change_first() {
     put(&api, "other", "1").await;
     put(&api, "intentions/b", "1").await;
     delete(&api, "routes/a").await;
-    let told = api.get("/v1/state/log").await.json();
-    assert_eq!(words(&told, "key"), ["routes/a", "intentions/b", "routes/a"]);
-    assert_eq!(words(&told, "change"), ["delete", "put", "put"]);
-    assert_eq!(words(&api.get("/v1/state/log?limit=1").await.json(), "change"), ["delete"]);
+    let log = api.get("/v1/state/log").await.json();
+    assert_eq!(field_values(&log, "key"), ["routes/a", "intentions/b", "routes/a"]);
+    assert_eq!(field_values(&log, "change"), ["delete", "put", "put"]);
+    assert_eq!(field_values(&api.get("/v1/state/log?limit=1").await.json(), "change"), ["delete"]);
     assert_eq!(api.get("/v1/state/log?limit=0").await.status, 400);
 }
 
@@ -150,7 +153,7 @@ async fn a_revert_restores_all_entries_atomically() {
     let last = put(&api, "intentions/added", "1").await;
     put(&api, "other", "1").await;
     let tried = revert(&api, json!({ "revision": then, "dry_run": true })).await.json();
-    assert_eq!(words(&tried, "what"), ["removed", "changed", "added"]);
+    assert_eq!(field_values(&tried, "what"), ["removed", "changed", "added"]);
     assert_eq!((&tried["applied"], &tried["revision"]), (&json!(false), &(last + 1).into()));
     assert_eq!(state(&api, "").await, "intentions/added=1 routes/changed=2 routes/same=1");
     let done = revert(&api, json!({ "revision": then })).await;
@@ -191,13 +194,13 @@ async fn a_revert_does_not_overwrite_a_concurrent_change() {
     let seen = put(&api, "routes/a", "2").await;
     // A concurrent change by another client.
     let other = delete(&api, "routes/b").await;
-    let order = json!({ "revision": then + 1, "if_revision": seen });
-    let late = revert(&api, order).await;
+    let request = json!({ "revision": then + 1, "if_revision": seen });
+    let late = revert(&api, request).await;
     assert_eq!((late.status, &late.json()["revision"]), (409, &other.into()), "{}", late.body);
     assert_eq!(state(&api, "").await, "routes/a=2");
     // It does not affect the other entry.
-    let order = json!({ "revision": then + 1, "if_revision": seen, "only": ["routes/a"] });
-    assert_eq!(revert(&api, order).await.status, 200);
+    let request = json!({ "revision": then + 1, "if_revision": seen, "only": ["routes/a"] });
+    assert_eq!(revert(&api, request).await.status, 200);
 }
 
 #[tokio::test]
@@ -238,15 +241,15 @@ async fn a_compacted_revision_returns_410() {
     put(&api, "routes/a", "2").await;
     let paths = ["/v1/state?at=1", "/v1/state/diff?from=1", "/v1/state?at=1971-01-01T00:00:00Z"];
     for path in paths {
-        let gone = api.get(path).await;
-        assert_eq!(gone.status, 410, "{path}: {}", gone.body);
-        let oldest = gone.json()["oldest"].as_u64().unwrap();
+        let reply = api.get(path).await;
+        assert_eq!(reply.status, 410, "{path}: {}", reply.body);
+        let oldest = reply.json()["oldest"].as_u64().unwrap();
         assert!(oldest > then, "{oldest}");
         assert_eq!(api.get(&format!("/v1/state?at={oldest}")).await.status, 200);
     }
     assert_eq!(revert(&api, json!({ "revision": then })).await.status, 410);
     // The log ends at the first revision.
-    assert_eq!(words(&api.get("/v1/state/log").await.json(), "key"), ["routes/a"]);
+    assert_eq!(field_values(&api.get("/v1/state/log").await.json(), "key"), ["routes/a"]);
 }
 
 #[tokio::test]
@@ -258,10 +261,10 @@ async fn a_revert_of_too_many_entries_returns_413() {
     let refused = revert(&api, json!({ "revision": 0 })).await;
     assert_eq!(refused.status, 413, "{}", refused.body);
     let most = revert(&api, json!({ "revision": 2 })).await;
-    assert_eq!((most.status, words(&most.json(), "key").len()), (200, 128), "{}", most.body);
+    assert_eq!((most.status, field_values(&most.json(), "key").len()), (200, 128), "{}", most.body);
     assert_eq!(revert(&api, json!({ "revision": 0, "only": ["routes/1"] })).await.status, 200);
-    for order in [json!({}), json!({ "revision": 1, "dryrun": true }), json!({ "revision": "1" })] {
-        assert_eq!(revert(&api, order).await.status, 400);
+    for request in [json!({}), json!({ "revision": 1, "dryrun": true }), json!({ "revision": "1" })] {
+        assert_eq!(revert(&api, request).await.status, 400);
     }
 }
 
@@ -273,7 +276,7 @@ async fn apply_does_not_prune_an_entry_that_another_client_changed() {
     let theirs = put(&api, "routes/b", "mended").await;
     let less = json!({ "routes/a": "2" });
     let refused = apply(&api, "team", less.clone(), json!({})).await;
-    assert_eq!((refused.status, words_of(&refused, "conflicts")), (409, vec!["routes/b".to_owned()]));
+    assert_eq!((refused.status, keys_in(&refused, "conflicts")), (409, vec!["routes/b".to_owned()]));
     assert!(
         refused.body.contains(&format!("changed at revision {theirs} by address/127.0.0.1")),
         "{}",
@@ -281,7 +284,7 @@ async fn apply_does_not_prune_an_entry_that_another_client_changed() {
     );
     assert_eq!(state(&api, "").await, "routes/a=1 routes/b=mended");
     let tried = apply(&api, "team", less.clone(), json!({ "dry_run": true })).await;
-    assert_eq!((tried.status, words_of(&tried, "conflicts")), (200, vec!["routes/b".to_owned()]));
+    assert_eq!((tried.status, keys_in(&tried, "conflicts")), (200, vec!["routes/b".to_owned()]));
 
     // An owner that adds the entry to its files owns it again, even with the same text.
     let mended = json!({ "routes/a": "1", "routes/b": "mended" });

@@ -82,16 +82,16 @@ mod tests {
     #[test]
     fn the_low_space_threshold_scales_with_the_disk_size_up_to_a_cap() {
         let space = |free, size| DiskSpace { directory: PathBuf::new(), free, size };
-        let says = |free: u64, size: u64| (space(free, size).is_low(), space(free, size).is_full());
-        assert_eq!(says(10 << 20, 64 << 20), (false, false));
-        assert_eq!(says(2 << 20, 64 << 20), (true, false));
-        assert_eq!(says(100, 64 << 20), (false, true));
+        let low_and_full = |free: u64, size: u64| (space(free, size).is_low(), space(free, size).is_full());
+        assert_eq!(low_and_full(10 << 20, 64 << 20), (false, false));
+        assert_eq!(low_and_full(2 << 20, 64 << 20), (true, false));
+        assert_eq!(low_and_full(100, 64 << 20), (false, true));
         assert_eq!(
-            says(20 << 30, 10 << 40),
+            low_and_full(20 << 30, 10 << 40),
             (false, false),
             "20 GiB free on a 10 TiB disk must not count as low"
         );
-        assert_eq!(says(500 << 20, 10 << 40), (true, false));
-        assert_eq!(says(1 << 20, 10 << 40), (false, true));
+        assert_eq!(low_and_full(500 << 20, 10 << 40), (true, false));
+        assert_eq!(low_and_full(1 << 20, 10 << 40), (false, true));
     }
 }

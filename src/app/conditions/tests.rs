@@ -27,18 +27,18 @@ fn each_condition_has_one_name_and_a_row_in_the_docs() {
 fn each_area_reports_the_worst_condition_that_affects_it() {
     let [slow, down, restart] =
         ["application-slow", "service-down", "restart-awaited"].map(|name| condition(kind(name)));
-    let told = |all: &[&ActiveCondition], has_store| {
+    let areas = |all: &[&ActiveCondition], has_store| {
         let all: Vec<ActiveCondition> = all.iter().copied().cloned().collect();
         answers(&all, has_store)
     };
-    assert_eq!(told(&[&restart], true), json!({ "inbound": "yes", "outbound": "yes", "shared": "yes" }));
+    assert_eq!(areas(&[&restart], true), json!({ "inbound": "yes", "outbound": "yes", "shared": "yes" }));
     let expected = json!({ "inbound": "partly", "outbound": "no", "shared": null });
-    assert_eq!(told(&[&slow, &down], false), expected);
+    assert_eq!(areas(&[&slow, &down], false), expected);
 }
 
 #[test]
 fn the_restricted_view_of_a_condition_has_only_name_severity_and_start() {
-    let told = names(&[condition(kind("disk-full"))]);
+    let restricted = names(&[condition(kind("disk-full"))]);
     let expected = json!([{ "name": "disk-full", "severity": "error", "since": "1970-01-01T00:00:00Z" }]);
-    assert_eq!(told, expected);
+    assert_eq!(restricted, expected);
 }

@@ -209,12 +209,12 @@ mod tests {
             serve(&listener, &[keep, close]).await;
             serve(&listener, &[keep]).await;
         };
-        let asking = async {
+        let requesting = async {
             for _ in 0..3 {
                 assert_eq!(connection.get("/", LIMIT).await.unwrap().body, b"ok");
             }
         };
-        tokio::join!(serving, asking);
+        tokio::join!(serving, requesting);
     }
 
     #[tokio::test]

@@ -204,16 +204,16 @@ mod tests {
 
     #[test]
     fn store_events_are_printed_with_a_hint_on_how_to_trigger_more() {
-        let told = |turn: &StoreEvent| store_event(turn, Duration::from_millis(2_140), Some(42));
+        let format_event = |event: &StoreEvent| store_event(event, Duration::from_millis(2_140), Some(42));
         let voters = ["api-1", "api-2", "api-3"].map(str::to_owned).to_vec();
         assert_eq!(
-            told(&StoreEvent::Bootstrapped(voters)),
+            format_event(&StoreEvent::Bootstrapped(voters)),
             "the store was bootstrapped 2.1 s after the last sidecar had started; its servers are api-1, api-2, api-3"
         );
         let leads = StoreEvent::LeaderElected(Leader { node: "api-2".to_owned(), term: 3 });
-        assert_eq!(told(&leads), "api-2 leads the store, term 3 (kill -9 42 kills its sidecar)");
+        assert_eq!(format_event(&leads), "api-2 leads the store, term 3 (kill -9 42 kills its sidecar)");
         assert_eq!(
-            told(&StoreEvent::Route(1, Some(4))),
+            format_event(&StoreEvent::Route(1, Some(4))),
             "client-2 uses the route `api` of the store, revision 4"
         );
     }

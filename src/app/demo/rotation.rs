@@ -240,8 +240,8 @@ mod tests {
     fn a_dead_member_is_reported_dead_and_rejoins_as_a_new_member() {
         let mut rotation = Rotation::default();
         observe(&mut rotation, "alive", 1, "open");
-        let gone = rotation.observe(&observation("dead", 1, &json!([])));
-        assert_eq!(gone, [("api-2".to_owned(), MemberEvent::Died)]);
+        let events = rotation.observe(&observation("dead", 1, &json!([])));
+        assert_eq!(events, [("api-2".to_owned(), MemberEvent::Died)]);
         assert_eq!(
             observe(&mut rotation, "alive", 2, "healthy"),
             [MemberEvent::Joined, MemberEvent::InRotation]

@@ -248,41 +248,44 @@ mod tests {
 
     use super::*;
 
-    fn said(id: &str, role: &str, term: u64, heard: Option<u64>) -> Value {
+    fn raft_status(id: &str, role: &str, term: u64, quorum_heard_ms: Option<u64>) -> Value {
         let voters = ["b", "a"].map(|id| json!({ "id": id, "node": format!("api-{id}") }));
-        json!({ "id": id, "role": role, "store": "17", "term": term, "quorum_heard_ms": heard, "voters": voters })
+        json!({ "id": id, "role": role, "store": "17", "term": term, "quorum_heard_ms": quorum_heard_ms, "voters": voters })
     }
 
-    fn look(said: &[Value]) -> StoreState {
-        StoreState::parse(said, &[], None, &StoreState::default())
+    fn store_state(statuses: &[Value]) -> StoreState {
+        StoreState::parse(statuses, &[], None, &StoreState::default())
     }
 
     #[test]
     fn a_store_that_is_not_bootstrapped_has_no_leader_or_voters() {
         let searching = json!({ "id": "a", "role": "searching", "store": null, "term": 0, "voters": [] });
-        assert_eq!(look(&[searching]), StoreState::default());
-        assert_eq!(look(&[]), StoreState::default());
+        assert_eq!(store_state(&[searching]), StoreState::default());
+        assert_eq!(store_state(&[]), StoreState::default());
     }
 
     #[test]
     fn of_two_claimed_leaders_the_higher_term_wins() {
-        let both = [said("a", "leader", 2, Some(900)), said("b", "leader", 3, Some(4))];
-        let found = look(&both);
+        let both = [raft_status("a", "leader", 2, Some(900)), raft_status("b", "leader", 3, Some(4))];
+        let found = store_state(&both);
         assert_eq!(found.leader, Some(Leader { node: "api-b".to_owned(), term: 3 }));
         assert_eq!(found.voters, ["api-a", "api-b"]);
     }
 
     #[test]
     fn a_leader_without_quorum_contact_is_not_counted_as_leader() {
-        assert_eq!(look(&[said("a", "leader", 2, Some(QUORUM_TIMEOUT_MS))]).leader, None);
-        assert_eq!(look(&[said("a", "leader", 2, None), said("b", "follower", 2, None)]).leader, None);
+        assert_eq!(store_state(&[raft_status("a", "leader", 2, Some(QUORUM_TIMEOUT_MS))]).leader, None);
+        assert_eq!(
+            store_state(&[raft_status("a", "leader", 2, None), raft_status("b", "follower", 2, None)]).leader,
+            None
+        );
     }
 
     #[test]
     fn each_change_is_reported_once_and_a_missing_reply_is_not_a_route_change() {
         let route = json!({ "items": [{ "name": "api", "from": "store", "revision": 7 }] });
         let first = StoreState::parse(
-            &[said("a", "leader", 1, Some(1))],
+            &[raft_status("a", "leader", 1, Some(1))],
             &[Some(route), Some(json!({ "items": [{ "name": "api", "from": "file" }] }))],
             None,
             &StoreState::default(),

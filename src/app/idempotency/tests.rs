@@ -60,8 +60,8 @@ async fn a_request_runs_once_and_its_response_is_replayed() {
     assert_eq!(refused(&keeper, request("a", "1")).await, Refusal::Running);
     assert_eq!(refused(&keeper, request("a", "2")).await, Refusal::KeyReused);
     // A waiting request gets the response as soon as it is stored.
-    let patient = IdempotencyParams { wait: Duration::from_secs(30), ..PARAMS };
-    let waiting = keeper.decide(IdempotentRequest { params: patient, ..request("a", "1") });
+    let long_wait = IdempotencyParams { wait: Duration::from_secs(30), ..PARAMS };
+    let waiting = keeper.decide(IdempotentRequest { params: long_wait, ..request("a", "1") });
     let settling = keeper.settle(claim, Outcome::Responded(Box::new(response())));
     let (decision, ()) = tokio::join!(waiting, settling);
     assert!(matches!(decision, Decision::Replay(again) if *again == response()));

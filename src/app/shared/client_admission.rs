@@ -182,13 +182,13 @@ mod tests {
     #[tokio::test]
     async fn callers_wait_until_the_rules_were_read() {
         for waiting in [opener(false, true), opener(true, false)] {
-            let (said, rules_applied) = watch::channel(false);
+            let (applied_tx, rules_applied) = watch::channel(false);
             let waiting = ClientAdmission { rules_applied, ..waiting };
             let opening = Arc::clone(&waiting.opening);
             let running = tokio::spawn(waiting.run());
             tokio::time::sleep(POLL_INTERVAL * 3).await;
             assert!(!opening.is_open() && opening.is_awaited());
-            said.send_replace(true);
+            applied_tx.send_replace(true);
             running.await.unwrap();
             assert!(opening.is_open() && !opening.is_awaited());
         }

@@ -25,7 +25,7 @@ use crate::{
 };
 
 const SOON: Duration = Duration::from_secs(10);
-const PATIENCE: Duration = Duration::from_millis(200);
+const CATCH_UP_TIMEOUT: Duration = Duration::from_millis(200);
 
 fn record(key: &str, text: &str, revision: u64) -> StoredRecord {
     let record = Record::from_key(key, Bytes::copy_from_slice(text.as_bytes())).unwrap();
@@ -33,15 +33,15 @@ fn record(key: &str, text: &str, revision: u64) -> StoredRecord {
 }
 
 fn directory(name: &str) -> PathBuf {
-    let place = std::env::temp_dir().join(format!("outrigger-shared-{name}-{}", std::process::id()));
-    std::fs::create_dir_all(&place).unwrap();
-    place
+    let dir = std::env::temp_dir().join(format!("outrigger-shared-{name}-{}", std::process::id()));
+    std::fs::create_dir_all(&dir).unwrap();
+    dir
 }
 
 /// A follower of `store` whose reloader is the test.
 struct Following {
     store: Store,
-    asked: crate::app::reload::SharedUpdates,
+    updates: crate::app::reload::SharedUpdates,
     kept: watch::Receiver<Option<Arc<SharedRecords>>>,
     read: watch::Receiver<bool>,
 }
@@ -51,18 +51,18 @@ fn follow(first: SharedRecords) -> Following {
 }
 
 fn follow_store(store: Store, first: SharedRecords) -> Following {
-    let (reload, asked) = ReloadHandle::for_test();
+    let (reload, updates) = ReloadHandle::for_test();
     let (keep, kept) = watch::channel(None);
     let (is_read, read) = watch::channel(false);
     let mut follower = Follower::new(store.clone(), reload, ("web-1".into(), Arc::new(first)), keep, is_read);
-    follower.catch_up_timeout = PATIENCE;
+    follower.catch_up_timeout = CATCH_UP_TIMEOUT;
     tokio::spawn(follower.run());
-    Following { store, asked, kept, read }
+    Following { store, updates, kept, read }
 }
 
 impl Following {
     async fn next(&mut self) -> Arc<SharedRecords> {
-        tokio::time::timeout(SOON, self.asked.next()).await.unwrap().unwrap()
+        tokio::time::timeout(SOON, self.updates.next()).await.unwrap().unwrap()
     }
 
     async fn put(&self, key: &str, text: &str) {
@@ -115,7 +115,7 @@ async fn a_store_at_an_older_revision_is_accepted_only_after_a_grace_period() {
     let begun = clock::now();
     following.put("routes/new", "service: x").await;
     assert_eq!(keys(&*following.next().await), ["routes/new"]);
-    assert!(clock::now().since(begun) >= PATIENCE);
+    assert!(clock::now().since(begun) >= CATCH_UP_TIMEOUT);
 }
 
 #[tokio::test]
@@ -123,7 +123,7 @@ async fn a_partitioned_lagging_replica_is_ignored() {
     // An empty etcd that has a quorum for the first reads, and then only one member, at revision 3.
     let (certain, refused) = (Arc::new(AtomicUsize::new(0)), watch::channel(0).0);
     let refusals = refused.subscribe();
-    let etcd = GrpcTestServer::start(move |path, asked| {
+    let etcd = GrpcTestServer::start(move |path, request| {
         let answer = |revision| {
             // A header with the ID of the cluster and the revision.
             ScriptedReply::Complete(
@@ -131,7 +131,7 @@ async fn a_partitioned_lagging_replica_is_ignored() {
                 0,
             )
         };
-        let is_of_one_member = asked.windows(2).any(|field| field == [0x38, 1]);
+        let is_of_one_member = request.windows(2).any(|field| field == [0x38, 1]);
         match path.ends_with("/Range") {
             true if is_of_one_member => answer(3),
             true if certain.fetch_add(1, Relaxed) < super::rollouts::PREFIXES.len() => answer(9),
@@ -157,7 +157,7 @@ async fn a_partitioned_lagging_replica_is_ignored() {
     let mut refusals = refusals;
     tokio::select! {
         // It has checked with a quorum read, and continues as before.
-        asked = tokio::time::timeout(SOON, refusals.wait_for(|count| *count > 4)) => drop(asked.unwrap().unwrap()),
+        retried = tokio::time::timeout(SOON, refusals.wait_for(|count| *count > 4)) => drop(retried.unwrap().unwrap()),
         believed = following.next() => panic!("{believed:?}"),
     }
 }
@@ -166,8 +166,8 @@ async fn a_partitioned_lagging_replica_is_ignored() {
 fn the_local_copy_round_trips_and_is_readable_only_by_its_owner() {
     use std::os::unix::fs::PermissionsExt as _;
 
-    let place = directory("kept").join("shared.json");
-    assert_eq!(local_copy::read(&place), None);
+    let path = directory("kept").join("shared.json");
+    assert_eq!(local_copy::read(&path), None);
     let records = SharedRecords {
         revision: Revision(7),
         items: vec![record("intentions/a", "source: \"x\"\n", 3), record("routes/b/c", "service: \u{fc}", 7)],
@@ -176,10 +176,10 @@ fn the_local_copy_round_trips_and_is_readable_only_by_its_owner() {
     runtime.block_on(async {
         let (keep, newest) = watch::channel(None);
         let drain = Drain::default();
-        let task = tokio::spawn(local_copy::run(place.clone(), newest, drain.watch()));
+        let task = tokio::spawn(local_copy::run(path.clone(), newest, drain.watch()));
         keep.send_replace(Some(Arc::new(records.clone())));
         let written = async {
-            while local_copy::read(&place).is_none() {
+            while local_copy::read(&path).is_none() {
                 tokio::time::sleep(Duration::from_millis(1)).await;
             }
         };
@@ -187,13 +187,13 @@ fn the_local_copy_round_trips_and_is_readable_only_by_its_owner() {
         drop(keep);
         task.await.unwrap();
     });
-    assert_eq!(local_copy::read(&place), Some(records));
-    assert_eq!(std::fs::metadata(&place).unwrap().permissions().mode() & 0o777, 0o600);
+    assert_eq!(local_copy::read(&path), Some(records));
+    assert_eq!(std::fs::metadata(&path).unwrap().permissions().mode() & 0o777, 0o600);
     for wrong in ["", "{", "{\"format\":2,\"revision\":1,\"records\":[]}"] {
-        std::fs::write(&place, wrong).unwrap();
-        assert_eq!(local_copy::read(&place), None, "{wrong}");
+        std::fs::write(&path, wrong).unwrap();
+        assert_eq!(local_copy::read(&path), None, "{wrong}");
     }
-    std::fs::remove_dir_all(place.parent().unwrap()).unwrap();
+    std::fs::remove_dir_all(path.parent().unwrap()).unwrap();
 }
 
 #[test]

@@ -194,14 +194,14 @@ intentions: { rules: [{ name: own, source: shop, action: allow }] }
             ("intentions/b", "{ source: y, action: allow, destination: shop }"),
             ("intentions/c", "{ source: y, action: perhaps }"),
         ]);
-        let told = intentions(&bundle, &view);
-        let short: Vec<String> = told["items"]
+        let listing = intentions(&bundle, &view);
+        let short: Vec<String> = listing["items"]
             .as_array()
             .unwrap()
             .iter()
             .map(|item| {
-                let word = |key: &str| item[key].as_str().unwrap_or("-").to_owned();
-                ["name", "source", "action", "destination", "from", "state"].map(word).join(" ")
+                let field = |key: &str| item[key].as_str().unwrap_or("-").to_owned();
+                ["name", "source", "action", "destination", "from", "state"].map(field).join(" ")
             })
             .collect();
         assert_eq!(
@@ -213,8 +213,8 @@ intentions: { rules: [{ name: own, source: shop, action: allow }] }
                 "b y allow shop store elsewhere"
             ]
         );
-        assert_eq!((&told["items"][1]["revision"], &told["store_revision"]), (&json!(1), &json!(9)));
-        let left = &told["quarantined"][0];
+        assert_eq!((&listing["items"][1]["revision"], &listing["store_revision"]), (&json!(1), &json!(9)));
+        let left = &listing["quarantined"][0];
         assert_eq!((&left["name"], &left["revision"]), (&json!("c"), &json!(3)));
         assert!(left["reason"].as_str().unwrap().starts_with("OR"), "{left}");
     }
@@ -230,8 +230,8 @@ intentions: { rules: [{ name: own, source: shop, action: allow }] }
             ("ratelimits/there", "{ rate: 8/s, only: { zones: [eu-1] } }"),
             ("ratelimits/bad", "{ rate: 6 }"),
         ]);
-        let told = policies(&bundle, &view);
-        let api = &told["items"][0];
+        let listing = policies(&bundle, &view);
+        let api = &listing["items"][0];
         assert_eq!(
             (&api["name"], &api["from"], &api["revision"]),
             (&json!("api"), &json!("store"), &json!(1))
@@ -239,17 +239,17 @@ intentions: { rules: [{ name: own, source: shop, action: allow }] }
         assert_eq!((&api["policy"]["slow_start"], &api["shared"]), (&json!("9s"), &json!(["slow_start"])));
         assert_eq!(api["policy"]["endpoints"], Value::Null);
         assert_eq!(
-            (&told["items"][1]["name"], &told["items"][1]["state"]),
+            (&listing["items"][1]["name"], &listing["items"][1]["state"]),
             (&json!("far"), &json!("elsewhere"))
         );
-        let told = rate_limits(&bundle, &view);
-        let short: Vec<String> = told["items"]
+        let listing = rate_limits(&bundle, &view);
+        let short: Vec<String> = listing["items"]
             .as_array()
             .unwrap()
             .iter()
             .map(|item| {
-                let word = |key: &str| item[key].as_str().unwrap_or("-").to_owned();
-                ["name", "rate", "destination", "from", "state"].map(word).join(" ")
+                let field = |key: &str| item[key].as_str().unwrap_or("-").to_owned();
+                ["name", "rate", "destination", "from", "state"].map(field).join(" ")
             })
             .collect();
         assert_eq!(
@@ -261,9 +261,9 @@ intentions: { rules: [{ name: own, source: shop, action: allow }] }
                 "there 8/s * store elsewhere"
             ]
         );
-        assert_eq!(told["items"][1]["only"], json!({ "services": ["web"] }));
-        assert_eq!(told["items"][3]["only"], json!({ "zones": ["eu-1"] }));
-        assert_eq!(told["quarantined"][0]["name"], "bad");
+        assert_eq!(listing["items"][1]["only"], json!({ "services": ["web"] }));
+        assert_eq!(listing["items"][3]["only"], json!({ "zones": ["eu-1"] }));
+        assert_eq!(listing["quarantined"][0]["name"], "bad");
     }
 
     #[test]
@@ -278,7 +278,7 @@ intentions: { rules: [{ name: own, source: shop, action: allow }] }
         assert_eq!(item["from"], "file");
         assert_eq!(quarantined(&view, RecordKind::Route)[0]["name"], "second");
         let (_, view) = laid(&[("routes/far", "{ service: api, only: { nodes: [db-1] } }")]);
-        let told = &routes_elsewhere(&view)[0];
-        assert_eq!((&told["name"], &told["state"]), (&json!("far"), &json!("elsewhere")));
+        let route = &routes_elsewhere(&view)[0];
+        assert_eq!((&route["name"], &route["state"]), (&json!("far"), &json!("elsewhere")));
     }
 }

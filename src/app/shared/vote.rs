@@ -395,8 +395,8 @@ mod tests {
 
     #[test]
     fn a_ballot_from_an_older_sidecar_is_parsed() {
-        let asked = json!({ "entries": [["routes/a", "1"]], "changed": ["routes/a"] });
-        let ballot: Ballot = serde_json::from_value(asked).unwrap();
+        let old_ballot = json!({ "entries": [["routes/a", "1"]], "changed": ["routes/a"] });
+        let ballot: Ballot = serde_json::from_value(old_ballot).unwrap();
         assert!(!ballot.effect);
         assert_eq!(ballot.records(&shared(&[("routes/b", "2")])).unwrap().len(), 1);
     }

@@ -189,9 +189,9 @@ mod tests {
     #[test]
     fn an_error_and_its_recovery_are_each_reported_once() {
         let mut state = WatchState::default();
-        let mut is_news = |error: Option<&str>| state.status_message(error.map(str::to_owned)).is_some();
+        let mut is_reported = |error: Option<&str>| state.status_message(error.map(str::to_owned)).is_some();
         let rounds = [None, Some("a"), Some("a"), Some("b"), Some("b"), None, None, Some("a")];
-        assert_eq!(rounds.map(&mut is_news), [false, true, false, true, false, true, false, true]);
+        assert_eq!(rounds.map(&mut is_reported), [false, true, false, true, false, true, false, true]);
     }
 
     #[test]

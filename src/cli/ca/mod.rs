@@ -21,8 +21,8 @@ use super::{
 use crate::{
     identity::{
         ca::{
-            Authority, CaError, CertificateSpec, MasterKey, NodeName, Params, Reason, RootStatus, Serial,
-            Status, check_output, write_public,
+            Authority, CaError, CaStatus, CertificateSpec, MasterKey, NodeName, Params, Reason, RootStatus,
+            Serial, check_output, write_public,
         },
         inspect,
     },
@@ -215,7 +215,7 @@ fn init(args: &InitArgs) -> Result<String, Failure> {
 }
 
 /// Describes the roots of a new or restored CA.
-fn format_roots(status: &Status) -> String {
+fn format_roots(status: &CaStatus) -> String {
     let root = |root: &RootStatus| {
         let (generation, end, fingerprint) = (root.generation, root.not_after, root.fingerprint);
         format!("root {generation}   until {end}\n         sha256 {fingerprint}\n")

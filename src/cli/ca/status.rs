@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 use super::CaLocation;
 use crate::{
     cli::{Output, failure::Failure, output::note},
-    identity::ca::{CopyStatus, Leaf, NodeName, RootStatus, Stamp, Status},
+    identity::ca::{CaStatus, CopyStatus, Leaf, NodeName, RootStatus, Stamp},
     rt,
 };
 
@@ -32,7 +32,7 @@ pub(super) fn status(args: &StatusArgs) -> Result<String, Failure> {
     Ok(args.output.format(&to_json(&status), |_| text(&status, now.into())))
 }
 
-fn to_json(status: &Status) -> Value {
+fn to_json(status: &CaStatus) -> Value {
     let root = |root: &RootStatus| {
         json!({
             "generation": root.generation,
@@ -81,7 +81,7 @@ fn leaf(leaf: &Leaf) -> Value {
     })
 }
 
-fn text(status: &Status, now: Stamp) -> String {
+fn text(status: &CaStatus, now: Stamp) -> String {
     let mut text = String::new();
     let mut line = |name: &str, value: String| {
         let _ = writeln!(text, "{name:<13} {value}");
@@ -95,7 +95,7 @@ fn text(status: &Status, now: Stamp) -> String {
         line(&format!("root {}", root.generation), format!("{state} ({left})"));
         line("", format!("sha256 {}", root.fingerprint));
     }
-    let Status { crl_entries, crl_number, crl_next_update, .. } = status;
+    let CaStatus { crl_entries, crl_number, crl_next_update, .. } = status;
     line("revocations", format!("{crl_entries} in list {crl_number}, valid until {crl_next_update}"));
     line("join tokens", format!("{} usable", status.usable_tokens));
     if let Some(copy) = status.copy {

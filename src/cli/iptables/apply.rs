@@ -332,8 +332,8 @@ mod tests {
             count += 1;
             if count == 1 { Ok(()) } else { Err(failure()) }
         };
-        let said = commit(&steps(), write).unwrap_err().to_string();
-        assert!(said.contains("the new rules of iptables for IPv4 are active"), "{said}");
+        let error = commit(&steps(), write).unwrap_err().to_string();
+        assert!(error.contains("the new rules of iptables for IPv4 are active"), "{error}");
     }
 
     #[test]

@@ -97,7 +97,7 @@ impl Family {
 mod tests {
     use super::*;
 
-    fn shown(text: &str) -> String {
+    fn parse_and_format(text: &str) -> String {
         text.parse::<Network>().map_or_else(|error| error, |network| network.to_string())
     }
 
@@ -110,15 +110,22 @@ mod tests {
             ("::1", "::1/128"),
             ("255.255.255.255/1", "128.0.0.0/1"),
         ] {
-            assert_eq!(shown(text), printed);
+            assert_eq!(parse_and_format(text), printed);
         }
     }
 
     #[test]
     fn an_invalid_network_is_rejected_and_named_in_the_error() {
         for text in ["", "10.0.0/8", "10.0.0.0/33", "::/129", "db.internal", "10.0.0.0/", "10.0.0.0/-1"] {
-            assert!(shown(text).starts_with(&format!("invalid network `{text}`")), "{}", shown(text));
+            assert!(
+                parse_and_format(text).starts_with(&format!("invalid network `{text}`")),
+                "{}",
+                parse_and_format(text)
+            );
         }
-        assert!(shown("0.0.0.0/0").contains("every address") && shown("::/0").contains("every address"));
+        assert!(
+            parse_and_format("0.0.0.0/0").contains("every address")
+                && parse_and_format("::/0").contains("every address")
+        );
     }
 }

@@ -17,10 +17,10 @@ fn outcome(line: &str) -> (Result<String, String>, Vec<String>) {
         Err(error) => return (Err(error.to_string()), Vec::new()),
     };
     let mut warnings = Vec::new();
-    let said = run(&command, &mut warnings)
+    let result = run(&command, &mut warnings)
         .map(|(text, _)| text)
         .map_err(|failure| format!("{}: {}", failure.code, failure.text));
-    (said, warnings)
+    (result, warnings)
 }
 
 fn printed(line: &str) -> String {
@@ -39,9 +39,9 @@ fn with_mtls(mtls: &str, listeners: &str, line: &str) -> (Result<String, String>
     let text =
         format!("version: 1\nservice: {{ name: web, address: 127.0.0.1:8080 }}\nmtls: {mtls}\n{listeners}\n");
     std::fs::write(&file, text).unwrap();
-    let said = outcome(&format!("print {line} -c {}", file.display()));
+    let result = outcome(&format!("print {line} -c {}", file.display()));
     std::fs::remove_file(&file).unwrap();
-    said
+    result
 }
 
 #[test]
@@ -78,8 +78,8 @@ fn listener_ports_come_from_the_configuration_and_are_not_redirected() {
     let listeners = "listeners: { transparent: true, inbound: { address: \"0.0.0.0:6\" }, outbound: { address: 127.0.0.1:1 }, tcp: [{ name: db, address: 127.0.0.1:5, service: db }] }\n\
                      services: { db: { protocol: tcp, endpoints: [10.0.0.9:5432] } }\n\
                      admin: { address: 127.0.0.1:3, metrics_address: \"0.0.0.0:4\" }";
-    let (said, warnings) = with_config(listeners, "--no-ipv6");
-    let text = said.unwrap();
+    let (result, warnings) = with_config(listeners, "--no-ipv6");
+    let text = result.unwrap();
     assert!(
         text.contains("-j REDIRECT --to-ports 6\n") && text.contains("-j REDIRECT --to-ports 1\n"),
         "{text}"
@@ -92,8 +92,8 @@ fn listener_ports_come_from_the_configuration_and_are_not_redirected() {
 fn with_passthrough_only_the_application_port_is_redirected_by_default() {
     let inbound = |line: &str, passthrough: bool| {
         let listener = format!("inbound: {{ address: \"0.0.0.0:15006\", passthrough: {passthrough} }}");
-        let (said, _) = with_config(&format!("listeners: {{ transparent: true, {listener} }}"), line);
-        let text = said.unwrap();
+        let (result, _) = with_config(&format!("listeners: {{ transparent: true, {listener} }}"), line);
+        let text = result.unwrap();
         let redirected = text.lines().find(|line| line.ends_with("--to-ports 15006")).unwrap();
         redirected.strip_prefix("-A OUTRIGGER_INBOUND -p tcp ").unwrap().to_owned()
     };
@@ -108,20 +108,20 @@ fn with_passthrough_only_the_application_port_is_redirected_by_default() {
 
 #[test]
 fn a_non_transparent_sidecar_causes_a_warning() {
-    let (said, warnings) = with_config("", "");
-    assert!(said.is_ok());
+    let (result, warnings) = with_config("", "");
+    assert!(result.is_ok());
     assert!(warnings[0].contains("`listeners.transparent` is false"), "{warnings:?}");
 }
 
 #[test]
 fn a_disabled_listener_gets_no_rules() {
-    let (said, _) = with_config("listeners: { transparent: true, inbound: { enabled: false } }", "");
-    assert!(!said.unwrap().contains("PREROUTING"));
+    let (result, _) = with_config("listeners: { transparent: true, inbound: { enabled: false } }", "");
+    assert!(!result.unwrap().contains("PREROUTING"));
 }
 
 #[test]
 fn a_listener_that_redirected_connections_do_not_reach_is_refused() {
-    for (listeners, said) in [
+    for (listeners, expected) in [
         (
             "inbound: { address: 127.0.0.1:15006 }",
             "do not reach `listeners.inbound.address`, 127.0.0.1:15006",
@@ -134,35 +134,38 @@ fn a_listener_that_redirected_connections_do_not_reach_is_refused() {
     ] {
         let (refused, _) = with_config(&format!("listeners: {{ transparent: true, {listeners} }}"), "");
         let text = refused.unwrap_err();
-        assert!(text.starts_with("1: error: ") && text.contains(said) && text.contains("\nhint: "), "{text}");
+        assert!(
+            text.starts_with("1: error: ") && text.contains(expected) && text.contains("\nhint: "),
+            "{text}"
+        );
     }
 }
 
 #[test]
 fn an_invalid_configuration_and_a_missing_one_have_codes_of_their_own() {
-    let (said, _) = with_config("nonsense: 1", "");
-    let text = said.unwrap_err();
+    let (result, _) = with_config("nonsense: 1", "");
+    let text = result.unwrap_err();
     assert!(text.starts_with("3: ") && text.contains("error[OR104]") && text.contains("\nhint: "), "{text}");
-    let (said, _) = outcome("print -c /nowhere/outrigger.yaml");
-    assert!(said.unwrap_err().starts_with("1: error: cannot read /nowhere/outrigger.yaml"));
+    let (result, _) = outcome("print -c /nowhere/outrigger.yaml");
+    assert!(result.unwrap_err().starts_with("1: error: cannot read /nowhere/outrigger.yaml"));
 }
 
 #[test]
 fn invalid_ports_and_conflicting_flags_are_usage_errors() {
-    let (said, _) = outcome("print --skip-outbound http");
-    assert!(said.unwrap_err().contains("invalid port `http`"));
+    let (result, _) = outcome("print --skip-outbound http");
+    assert!(result.unwrap_err().contains("invalid port `http`"));
     assert!(outcome("apply --ipv6 --no-ipv6").0.unwrap_err().contains("cannot be used with"));
 }
 
 #[test]
 fn unknown_users_and_invalid_networks_are_usage_errors_that_name_them() {
-    for (line, said) in [
+    for (line, expected) in [
         ("--uid no-such-user", "unknown user `no-such-user`"),
         ("--skip-networks 10.0.0.0/8,db", "invalid network `db`"),
         ("--skip-inbound-networks 10.0.0.0/64", "invalid network `10.0.0.0/64`"),
     ] {
         let text = outcome(&format!("print {line}")).0.unwrap_err();
-        assert!(text.contains(said), "{text}");
+        assert!(text.contains(expected), "{text}");
     }
     let text = printed("--uid root,1337 --uid 1338 --skip-networks 10.0.0.0/8,2001:db8::/32");
     for line in
@@ -175,8 +178,8 @@ fn unknown_users_and_invalid_networks_are_usage_errors_that_name_them() {
 #[test]
 fn a_listener_with_one_address_takes_one_ip_version() {
     let listeners = "listeners: { transparent: true, inbound: { address: 10.0.0.5:15006 } }";
-    let (said, warnings) = with_config(listeners, "");
-    assert!(said.unwrap().contains("# IPv6: ip6tables-restore --noflush\n*nat\n:OUTRIGGER_INBOUND"));
+    let (result, warnings) = with_config(listeners, "");
+    assert!(result.unwrap().contains("# IPv6: ip6tables-restore --noflush\n*nat\n:OUTRIGGER_INBOUND"));
     assert!(warnings[0].starts_with("IPv6 is not redirected inbound"), "{warnings:?}");
     assert_eq!(with_config(listeners, "--no-ipv6").1, Vec::<String>::new());
     assert!(with_config(listeners, "--ipv6").0.unwrap_err().contains("\nhint: set"));
@@ -188,8 +191,8 @@ fn a_listener_with_one_address_takes_one_ip_version() {
 fn strict_mtls_redirects_all_inbound_ports_by_default() {
     let redirected = |mode: &str, line: &str| {
         let mtls = format!("{{ mode: {mode}, ca: {{ cert_file: /c, key_file: /k, ca_file: /a }} }}");
-        let (said, _) = with_mtls(&mtls, "listeners: { transparent: true }", line);
-        let text = said.unwrap();
+        let (result, _) = with_mtls(&mtls, "listeners: { transparent: true }", line);
+        let text = result.unwrap();
         let rule = text.lines().find(|line| line.ends_with("--to-ports 15006")).unwrap();
         rule.strip_prefix("-A OUTRIGGER_INBOUND -p tcp ").unwrap().to_owned()
     };
@@ -202,17 +205,17 @@ fn strict_mtls_redirects_all_inbound_ports_by_default() {
 #[test]
 fn inbound_tcp_dns_bypasses_a_strict_sidecar_unless_other_ports_are_closed() {
     let mtls = "{ ca: { cert_file: /c, key_file: /k, ca_file: /a } }";
-    let left_alone = |listener: &str, line: &str| {
+    let is_bypassed = |listener: &str, line: &str| {
         let listeners = format!("listeners: {{ transparent: true, inbound: {{ {listener} }} }}");
         let text = with_mtls(mtls, &listeners, line).0.unwrap();
         text.contains(
             "-A OUTRIGGER_INBOUND -p tcp -m multiport --dports 22,53,7946:7947,15000:15020 -j RETURN",
         )
     };
-    assert!(left_alone("", ""));
-    assert!(!left_alone("passthrough: false", ""));
+    assert!(is_bypassed("", ""));
+    assert!(!is_bypassed("passthrough: false", ""));
     assert!(
-        !left_alone("", "--inbound-ports 53,8080"),
+        !is_bypassed("", "--inbound-ports 53,8080"),
         "port 53 must be redirected if --inbound-ports lists it"
     );
 }

@@ -78,8 +78,8 @@ mod tests {
 
     #[test]
     fn an_unknown_user_is_named_in_the_error() {
-        let said = "no-such-user".parse::<User>().unwrap_err();
-        assert!(said.starts_with("unknown user `no-such-user`"), "{said}");
+        let error = "no-such-user".parse::<User>().unwrap_err();
+        assert!(error.starts_with("unknown user `no-such-user`"), "{error}");
         assert!("4294967295".parse::<User>().is_err() && "".parse::<User>().is_err());
     }
 }

@@ -185,8 +185,8 @@ delete_prefix d/: 0 removed
 /// Imports `lines`. The write of the key `bad` fails.
 fn imported(lines: &str) -> (Vec<Value>, Imported, Option<String>) {
     let mut put = Vec::new();
-    let mut came = Imported::default();
-    let done = put_all(&mut lines.as_bytes(), &mut came, |body| {
+    let mut counts = Imported::default();
+    let done = put_all(&mut lines.as_bytes(), &mut counts, |body| {
         if body["key"] == "bad" {
             return Err(AdminError::Rejected(422, "no".to_owned()));
         }
@@ -194,7 +194,7 @@ fn imported(lines: &str) -> (Vec<Value>, Imported, Option<String>) {
         Ok(())
     });
     let failure = done.err().map(|failure| failure.text.strip_prefix("error: ").unwrap().to_owned());
-    (put, came, failure)
+    (put, counts, failure)
 }
 
 #[test]
@@ -206,9 +206,9 @@ fn an_export_is_imported_except_for_leased_keys() {
     ];
     let lines: String = items.iter().map(|item| export_line(item).to_string() + "\n").collect();
     assert_eq!(lines.lines().count(), 3);
-    let (put, came, failure) = imported(&lines);
+    let (put, counts, failure) = imported(&lines);
     assert_eq!(put, [json!({ "key": "a", "value": "1\n" }), json!({ "key": "b", "value_base64": "/w==" })]);
-    assert_eq!((came, failure), (Imported { put: 2, leased: 1 }, None));
+    assert_eq!((counts, failure), (Imported { put: 2, leased: 1 }, None));
 }
 
 #[test]
@@ -250,13 +250,13 @@ fn an_import_ends_at_the_first_line_that_fails_and_says_which() {
         "{\"key\":\"a\",\"value_base64\":\"?\"}",
         "{\"key\":\"a\",\"value\":\"1\",\"if_revision\":0}",
     ] {
-        let (put, came, failure) = imported(&format!("{good}\n{bad}\n{good}"));
-        assert_eq!((put.len(), came.put), (1, 1), "{bad}");
+        let (put, counts, failure) = imported(&format!("{good}\n{bad}\n{good}"));
+        assert_eq!((put.len(), counts.put), (1, 1), "{bad}");
         assert!(failure.unwrap().starts_with("line 3: "), "{bad}");
     }
-    let (_, came, failure) = imported(&format!("{good}{{\"key\":\"bad\",\"value\":\"1\"}}\n{good}"));
+    let (_, counts, failure) = imported(&format!("{good}{{\"key\":\"bad\",\"value\":\"1\"}}\n{good}"));
     assert_eq!(
-        (came.put, failure.as_deref()),
+        (counts.put, failure.as_deref()),
         (1, Some("line 2: the sidecar rejected the request (422): no"))
     );
     let long = format!("{{\"key\":\"a\",\"value\":\"{}\"}}", "x".repeat(5 << 20));
@@ -270,9 +270,9 @@ fn an_import_ends_at_the_first_line_that_fails_and_says_which() {
 
 #[test]
 fn an_import_accepts_a_bom_and_crlf_line_ends() {
-    let (put, came, failure) = imported(
+    let (put, counts, failure) = imported(
         "\u{feff}{\"key\": \"a\", \"value\": \"\\ud83d\\ude00\"}\r\n{\"key\": \"b\", \"value\": \"2\"}\r\n",
     );
-    assert_eq!((came.put, failure), (2, None));
+    assert_eq!((counts.put, failure), (2, None));
     assert_eq!((&put[0]["key"], &put[0]["value"]), (&json!("a"), &json!("\u{1f600}")));
 }

@@ -126,7 +126,7 @@ services: { api: {} }
     }
 
     /// Status of an entry: `applied`, `elsewhere`, or the reason for its rejection.
-    fn standing(key: &str, text: &str) -> String {
+    fn status_of(key: &str, text: &str) -> String {
         let record = Record::from_key(key, Bytes::copy_from_slice(text.as_bytes())).unwrap();
         match base().overlay(&[record]).statuses.remove(0) {
             RecordStatus::Applied(_) => "applied".to_owned(),
@@ -157,14 +157,14 @@ services: { api: {} }
                 ("ratelimits/a", "rate: 5/s"),
             ] {
                 let expected = if is_selected { "applied" } else { "elsewhere" };
-                assert_eq!(standing(key, &format!("{text}\nonly: {only}\n")), expected, "{key} {only}");
+                assert_eq!(status_of(key, &format!("{text}\nonly: {only}\n")), expected, "{key} {only}");
             }
         }
     }
 
     #[test]
     fn an_error_in_an_only_selector_is_reported_at_its_position() {
-        for (only, place, message) in [
+        for (only, position, message) in [
             ("{ zone: [eu-1] }", (2, 9), "unknown key `zone`"),
             ("{ services: [] }", (2, 19), "the condition is empty"),
             ("{}", (2, 7), "the condition is empty"),
@@ -176,7 +176,7 @@ services: { api: {} }
             let record = Record::from_key("routes/a", Bytes::from(text)).unwrap();
             let findings = base().check(&[], &record).unwrap_err();
             let first = &findings.items()[0];
-            assert_eq!((first.line, first.column), place, "{only}: {}", first.message);
+            assert_eq!((first.line, first.column), position, "{only}: {}", first.message);
             assert!(first.message.contains(message), "{only}: {}", first.message);
         }
         let suggested = Record::from_key("routes/a", "service: api\nonly: { zone: [eu-1] }".into()).unwrap();
@@ -189,7 +189,8 @@ services: { api: {} }
 
     #[test]
     fn a_deny_rule_with_an_invalid_selector_applies_everywhere() {
-        let deny = |only: &str| standing("intentions/a", &format!("source: x\naction: deny\nonly: {only}\n"));
+        let deny =
+            |only: &str| status_of("intentions/a", &format!("source: x\naction: deny\nonly: {only}\n"));
         assert!(deny("{ zone: [us-1] }").contains("everything is denied to its source"));
         assert_eq!(deny("{ zones: [us-1] }"), "elsewhere");
         // Other errors matter only to the sidecars that the entry is for.

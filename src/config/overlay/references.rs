@@ -408,17 +408,17 @@ routes: [{ name: old, service: named }]
             ("intentions/a", "{ source: anonymous, action: deny }", "", ""),
             ("intentions/a", "{ source: \"spiffe://a.test/service/x\", action: deny }", "", ""),
         ] {
-            let (is, says) = found(&[], key, text, &known_services());
-            assert!(is == severity && says.contains(message), "{key}: {text}: {is} {says}");
+            let (level, finding) = found(&[], key, text, &known_services());
+            assert!(level == severity && finding.contains(message), "{key}: {text}: {level} {finding}");
         }
     }
 
     #[test]
     fn a_subset_must_match_an_existing_instance() {
         let v3 = "{ service: shop, subset: { version: v3 } }";
-        let (is, says) = found(&[], "routes/a", v3, &known_services());
+        let (level, finding) = found(&[], "routes/a", v3, &known_services());
         assert_eq!(
-            (is, says.as_str()),
+            (level, finding.as_str()),
             ("error", "no instance of `shop` has the tags `version: v3`; found `version: v1`, `version: v2`")
         );
         assert_eq!(
@@ -437,14 +437,14 @@ routes: [{ name: old, service: named }]
         let part = KnownServices { is_complete: false, ..known_services() };
         assert_eq!(found(&[], "routes/a", "service: shpo", &part).0, "warning");
         assert_eq!(found(&[], "routes/a", "service: new", &part).0, "");
-        let insisted = base().check_names(
+        let findings = base().check_names(
             &[],
             &record("routes/a", "service: shpo"),
             &known_services(),
             UnknownNames::Accepted,
         );
-        assert_eq!(insisted.count(Severity::Warning), 1);
-        let place = insisted.items().first().map(|item| (item.line, item.column));
-        assert_eq!(place, Some((1, 10)));
+        assert_eq!(findings.count(Severity::Warning), 1);
+        let position = findings.items().first().map(|item| (item.line, item.column));
+        assert_eq!(position, Some((1, 10)));
     }
 }

@@ -566,8 +566,8 @@ proptest! {
         let overlaid = base.overlay(&records);
         prop_assert_eq!(overlaid.statuses.len(), records.len());
         let (mut routes, mut applied) = (vec!["first".to_owned(), "second".to_owned()], Vec::new());
-        for (record, standing) in records.iter().zip(&overlaid.statuses) {
-            match standing {
+        for (record, status) in records.iter().zip(&overlaid.statuses) {
+            match status {
                 RecordStatus::Applied(_) if record.kind == RecordKind::Route => applied.push(record.name.to_string()),
                 RecordStatus::Applied(_) if record.kind == RecordKind::Intention => {
                     prop_assert!(rules(&overlaid.bundle).contains(&&*record.name));
@@ -583,7 +583,7 @@ proptest! {
                 RecordStatus::Widened(_) => {
                     prop_assert!(rules(&overlaid.bundle).contains(&&*record.key()));
                 }
-                RecordStatus::Quarantined(_) => prop_assert!(standing.reason().is_some()),
+                RecordStatus::Quarantined(_) => prop_assert!(status.reason().is_some()),
             }
         }
         applied.retain(|name| !routes.contains(name));
@@ -596,15 +596,15 @@ proptest! {
     fn the_order_of_records_does_not_matter(stored in records(), seed in any::<usize>()) {
         let base = base(FILE);
         let records: Vec<Record> = stored.iter().map(|(key, text)| record(key, text)).collect();
-        let mut turned = records.clone();
-        if !turned.is_empty() {
-            turned.rotate_left(seed % records.len());
+        let mut rotated = records.clone();
+        if !rotated.is_empty() {
+            rotated.rotate_left(seed % records.len());
         }
-        let (one, other) = (base.overlay(&records), base.overlay(&turned));
+        let (one, other) = (base.overlay(&records), base.overlay(&rotated));
         prop_assert!(Diff::between(&one.bundle, &other.bundle).is_empty());
-        for (record, standing) in records.iter().zip(&one.statuses) {
-            let at = turned.iter().position(|other| other == record).unwrap_or_default();
-            prop_assert_eq!(standing.reason(), other.statuses[at].reason());
+        for (record, status) in records.iter().zip(&one.statuses) {
+            let at = rotated.iter().position(|other| other == record).unwrap_or_default();
+            prop_assert_eq!(status.reason(), other.statuses[at].reason());
         }
     }
 }

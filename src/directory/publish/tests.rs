@@ -166,11 +166,11 @@ async fn unchanged_clusters_and_routes_are_reused_in_the_next_snapshot() {
     mesh.now_has(vec![usual(1), usual(2)]);
     assert_eq!(same(&mesh), (vec![false, true], vec![false, true, false]));
     // So do tags that a route selects by.
-    let mut asking = RouteParams::clone(&route("changes", "web"));
+    let mut subset_route = RouteParams::clone(&route("changes", "web"));
     let version = Tags::new([("version".to_owned(), "2".to_owned())]);
     let targets = vec![Target { service: "web".into(), subset: version, weight: 1 }];
-    asking.action = Action::Forward { targets, rewrite: Rewrite::default() };
-    mesh.directory.params.routes[2] = Arc::new(asking);
+    subset_route.action = Action::Forward { targets, rewrite: Rewrite::default() };
+    mesh.directory.params.routes[2] = Arc::new(subset_route);
     mesh.directory.publish();
     assert_eq!(same(&mesh), (vec![false, false], vec![false, false, false]));
 }
@@ -287,15 +287,15 @@ async fn an_endpoint_reported_healthy_again_warms_up_but_not_on_first_becoming_h
 async fn an_endpoint_that_passes_active_checks_again_or_is_checked_no_more_warms_up() {
     let mesh = Mesh::start(of_mesh("api"), (1..=5).map(usual).collect()).await;
     let cluster = mesh.cluster();
-    let judge = |index: usize, healthy| {
+    let record_check = |index: usize, healthy| {
         cluster.endpoints[index].live.record_health_check(healthy, None, clock::wall());
         cluster.refresh(clock::now());
     };
-    judge(0, true);
-    judge(1, false);
-    judge(2, false);
+    record_check(0, true);
+    record_check(1, false);
+    record_check(2, false);
     assert_eq!(mesh.ramps(), [1.0; 5]);
-    judge(1, true);
+    record_check(1, true);
     cluster.endpoints[2].live.assume_healthy();
     cluster.refresh(clock::now());
     assert_eq!(mesh.ramps(), [1.0, 0.1, 0.1, 1.0, 1.0]);
@@ -316,8 +316,8 @@ async fn an_endpoint_warms_up_after_a_suspicion_that_lasted_and_not_after_a_shor
     let cluster = mesh.cluster();
     let start = clock::now();
     let suspect = |is_suspected, seconds| {
-        let standing = ReportedHealth { is_suspected, is_unhealthy: false };
-        let _ = cluster.endpoints[1].live.set_reported_health(standing, clock::wall());
+        let health = ReportedHealth { is_suspected, is_unhealthy: false };
+        let _ = cluster.endpoints[1].live.set_reported_health(health, clock::wall());
         cluster.refresh(start.after(Duration::from_secs(seconds)));
     };
     suspect(true, 1);
@@ -375,16 +375,16 @@ async fn a_newly_configured_service_gets_its_members_and_keeps_them_after_member
 fn a_lookup_failure_is_reported_only_when_its_name_or_error_kind_changes() {
     let failed = |name: &str, error| LookupError { name: name.to_owned(), servers: Vec::new(), error };
     let unreachable = |text: &str| failed("db.test.", DnsError::Unreachable(text.to_owned()));
-    let mut told = None;
-    let mut is_told = |unresolved: LookupError| {
-        let before = told.clone();
-        log_lookup_error("db", &unresolved, &mut told);
-        told != before
+    let mut last_logged = None;
+    let mut is_logged = |unresolved: LookupError| {
+        let before = last_logged.clone();
+        log_lookup_error("db", &unresolved, &mut last_logged);
+        last_logged != before
     };
-    assert!(is_told(unreachable("try 1")) && !is_told(unreachable("try 2")));
+    assert!(is_logged(unreachable("try 1")) && !is_logged(unreachable("try 2")));
     assert!(
-        is_told(failed("db.test.", DnsError::NoSuchName))
-            && is_told(failed("web.test.", DnsError::NoSuchName))
+        is_logged(failed("db.test.", DnsError::NoSuchName))
+            && is_logged(failed("web.test.", DnsError::NoSuchName))
     );
-    assert!(!is_told(failed("web.test.", DnsError::NoSuchName)));
+    assert!(!is_logged(failed("web.test.", DnsError::NoSuchName)));
 }

@@ -31,7 +31,7 @@ pub use root::SKEW;
 pub use rotate::{Force, Rotation, RotationStep};
 pub use seal::MasterKey;
 pub use state::{Leaf, Phase, Reason, ReasonError, Revocation, Token};
-pub use status::{Published, RootStatus, Status, Version};
+pub use status::{CaStatus, Published, RootStatus, Version};
 pub use token::JoinToken;
 
 pub(in crate::identity) use files::{Mode, file_error, names as names_in, write};

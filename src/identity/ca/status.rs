@@ -21,7 +21,7 @@ use crate::{identity::names::Fingerprint, types::TrustDomain};
 
 /// Everything but the secrets.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Status {
+pub struct CaStatus {
     /// The trust domain of the identities that it signs.
     pub trust_domain: TrustDomain,
     /// Phase of a root rotation.
@@ -118,7 +118,7 @@ impl Authority {
     ///
     /// # Errors
     /// As [`Authority::open`], and if the key of a root cannot be used.
-    pub fn status(&self, now: SystemTime) -> Result<Status, CaError> {
+    pub fn status(&self, now: SystemTime) -> Result<CaStatus, CaError> {
         let now = Stamp::from(now);
         let state = self.state()?;
         let mut roots = Vec::new();
@@ -135,7 +135,7 @@ impl Authority {
                 live_leaves: state.leaves.iter().filter(is_of_root).count(),
             });
         }
-        Ok(Status {
+        Ok(CaStatus {
             phase: state.phase(),
             roots,
             leaf_ttl: state.leaf_ttl(),

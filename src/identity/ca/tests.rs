@@ -83,7 +83,7 @@ fn identity(service: &str) -> SpiffeId {
     params().trust_domain.service(service).unwrap()
 }
 
-fn order(service: &str, node: &str) -> CertificateSpec {
+fn spec(service: &str, node: &str) -> CertificateSpec {
     CertificateSpec { identity: identity(service), node: Some(node.parse().unwrap()), ttl: None }
 }
 
@@ -111,8 +111,8 @@ fn lists(pem: &str) -> Vec<(u64, Vec<String>)> {
 
 #[test]
 fn a_leaf_certificate_carries_only_its_identity() {
-    let place = CaDirectory::new();
-    let issued = place.init().issue(&order("web", "web-1"), start()).unwrap();
+    let dir = CaDirectory::new();
+    let issued = dir.init().issue(&spec("web", "web-1"), start()).unwrap();
     let der = certificate(&issued.signed.certificate);
     let (_, leaf) = X509Certificate::from_der(&der).unwrap();
     let root_der = certificate(&issued.signed.bundle);
@@ -145,14 +145,14 @@ fn a_leaf_certificate_carries_only_its_identity() {
 
 #[test]
 fn only_the_public_key_of_a_csr_is_copied_to_the_certificate() {
-    let place = CaDirectory::new();
+    let dir = CaDirectory::new();
     let mut forged = CertificateParams::new(vec!["admin.mesh.local".to_owned()]).unwrap();
     forged.subject_alt_names.push(SanType::URI("spiffe://mesh.local/service/admin".try_into().unwrap()));
     forged.distinguished_name.push(DnType::CommonName, "admin");
     forged.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
     forged.key_usages = vec![rcgen::KeyUsagePurpose::KeyCertSign];
     forged.extended_key_usages = vec![ExtendedKeyUsagePurpose::CodeSigning];
-    let signed = place.init().sign(&request(&forged), &order("web", "1"), start()).unwrap();
+    let signed = dir.init().sign(&request(&forged), &spec("web", "1"), start()).unwrap();
     let der = certificate(&signed.certificate);
     let (_, leaf) = X509Certificate::from_der(&der).unwrap();
     assert_eq!(leaf.subject().to_string(), "CN=web");
@@ -168,9 +168,9 @@ fn only_the_public_key_of_a_csr_is_copied_to_the_certificate() {
 
 #[test]
 fn invalid_csrs_and_weak_keys_are_rejected() {
-    let place = CaDirectory::new();
-    let authority = place.init();
-    let refusal = |pem: &str| match authority.sign(pem, &order("web", "1"), start()) {
+    let dir = CaDirectory::new();
+    let authority = dir.init();
+    let refusal = |pem: &str| match authority.sign(pem, &spec("web", "1"), start()) {
         Err(CaError::Request(why)) => why,
         other => panic!("{other:?}"),
     };
@@ -193,7 +193,7 @@ fn invalid_csrs_and_weak_keys_are_rejected() {
 
     assert_eq!(csr::public_key(&armored(&forged), None).err(), Some(RequestError::Signature));
     for algorithm in [&rcgen::PKCS_ED25519, &rcgen::PKCS_ECDSA_P384_SHA384, &rcgen::PKCS_ECDSA_P256_SHA256] {
-        authority.sign(&with(algorithm).pem().unwrap(), &order("web", "1"), start()).unwrap();
+        authority.sign(&with(algorithm).pem().unwrap(), &spec("web", "1"), start()).unwrap();
     }
     assert_eq!(
         authority.status(start()).unwrap().leaves.len(),
@@ -209,9 +209,9 @@ fn armored(der: &[u8]) -> String {
     for chunk in der.chunks(3) {
         let bits =
             chunk.iter().fold(0_u32, |bits, byte| bits << 8 | u32::from(*byte)) << (8 * (3 - chunk.len()));
-        for place in 0..4 {
-            let digit = DIGITS[(bits >> (18 - 6 * place) & 63) as usize];
-            text.push(if place > chunk.len() { '=' } else { char::from(digit) });
+        for index in 0..4 {
+            let digit = DIGITS[(bits >> (18 - 6 * index) & 63) as usize];
+            text.push(if index > chunk.len() { '=' } else { char::from(digit) });
         }
     }
     let lines: Vec<&str> =
@@ -221,77 +221,77 @@ fn armored(der: &[u8]) -> String {
 
 #[test]
 fn identities_of_other_meshes_are_not_signed() {
-    let place = CaDirectory::new();
+    let dir = CaDirectory::new();
     let foreign =
         CertificateSpec { identity: "spiffe://other/service/web".parse().unwrap(), node: None, ttl: None };
-    let refused = place.init().issue(&foreign, start()).unwrap_err();
+    let refused = dir.init().issue(&foreign, start()).unwrap_err();
     assert!(matches!(refused, CaError::ForeignIdentity { .. }), "{refused}");
 }
 
 #[test]
 fn no_leaf_outlives_its_root_and_an_expired_root_does_not_sign() {
-    let place = CaDirectory::new();
-    let authority = place.init();
+    let dir = CaDirectory::new();
+    let authority = dir.init();
     let late = start() + 3650 * DAY - HOUR;
-    let issued = authority.issue(&order("web", "1"), late).unwrap();
+    let issued = authority.issue(&spec("web", "1"), late).unwrap();
     assert_eq!(issued.signed.leaf.not_after, Stamp::from(start() + 3650 * DAY));
-    let refused = authority.issue(&order("web", "1"), start() + 3650 * DAY).unwrap_err();
+    let refused = authority.issue(&spec("web", "1"), start() + 3650 * DAY).unwrap_err();
     assert!(matches!(refused, CaError::RootExpired { generation: 1, .. }), "{refused}");
-    let short = CertificateSpec { ttl: Some(Duration::from_secs(59)), ..order("web", "1") };
+    let short = CertificateSpec { ttl: Some(Duration::from_secs(59)), ..spec("web", "1") };
     assert!(matches!(authority.issue(&short, start()), Err(CaError::Lifetime { .. })));
 }
 
 #[test]
 fn files_are_for_their_owner_only() {
-    let place = CaDirectory::new();
-    place.init().issue(&order("web", "1"), start()).unwrap();
+    let dir = CaDirectory::new();
+    dir.init().issue(&spec("web", "1"), start()).unwrap();
     let mode = |path: &Path| fs::metadata(path).unwrap().permissions().mode() & 0o777;
-    assert_eq!(mode(&place.0), 0o700);
-    let names = place.names();
+    assert_eq!(mode(&dir.0), 0o700);
+    let names = dir.names();
     let expected = ["ca.state", "root-1.key", "root-1.pem", "bundle.pem", "crl.pem", "lock"];
     assert_eq!(names, expected.map(str::to_owned).into());
     for name in names {
-        assert_eq!(mode(&place.file(&name)), 0o600, "{name}");
+        assert_eq!(mode(&dir.file(&name)), 0o600, "{name}");
     }
-    let sealed = fs::read(place.file("root-1.key")).unwrap();
+    let sealed = fs::read(dir.file("root-1.key")).unwrap();
     assert!(sealed.starts_with(b"outrgcak") && !sealed.windows(4).any(|window| window == b"BEGI"));
 }
 
 #[test]
 fn a_modified_or_truncated_file_is_rejected_and_named() {
     for name in ["ca.state", "root-1.key"] {
-        let place = CaDirectory::new();
-        place.init();
-        let whole = fs::read(place.file(name)).unwrap();
+        let dir = CaDirectory::new();
+        dir.init();
+        let whole = fs::read(dir.file(name)).unwrap();
         let mut changed = whole.clone();
         *changed.last_mut().unwrap() ^= 1;
         for broken in [&changed[..], &whole[..whole.len() / 2], &[]] {
-            fs::write(place.file(name), broken).unwrap();
-            let refused = place.open().and_then(|authority| authority.status(start())).unwrap_err();
+            fs::write(dir.file(name), broken).unwrap();
+            let refused = dir.open().and_then(|authority| authority.status(start())).unwrap_err();
             assert!(matches!(refused, CaError::Damaged { .. }), "{refused}");
             assert!(refused.to_string().contains(name), "{refused}");
         }
-        fs::write(place.file(name), whole).unwrap();
-        place.open().unwrap().status(start()).unwrap();
+        fs::write(dir.file(name), whole).unwrap();
+        dir.open().unwrap().status(start()).unwrap();
     }
 }
 
 #[test]
 fn an_intact_key_of_another_root_is_rejected() {
-    let (place, other) = (CaDirectory::new(), CaDirectory::new());
-    place.init();
+    let (dir, other) = (CaDirectory::new(), CaDirectory::new());
+    dir.init();
     other.init();
-    fs::copy(other.file("root-1.key"), place.file("root-1.key")).unwrap();
-    let refused = place.open().unwrap().issue(&order("web", "1"), start()).unwrap_err();
+    fs::copy(other.file("root-1.key"), dir.file("root-1.key")).unwrap();
+    let refused = dir.open().unwrap().issue(&spec("web", "1"), start()).unwrap_err();
     assert!(refused.to_string().contains("the key does not match its certificate"), "{refused}");
 }
 
 #[test]
 fn a_wrong_key_is_distinguished_from_a_damaged_file() {
-    let place = CaDirectory::new();
-    place.init();
+    let dir = CaDirectory::new();
+    dir.init();
     let wrong = MasterKey::from_hex(&"08".repeat(32), "test").unwrap();
-    let refused = Authority::open(&place.0, &wrong).err().unwrap();
+    let refused = Authority::open(&dir.0, &wrong).err().unwrap();
     assert!(matches!(refused, CaError::WrongKey { .. }), "{refused}");
     assert!(refused.to_string().contains("ca.state"), "{refused}");
 }
@@ -300,10 +300,10 @@ fn a_wrong_key_is_distinguished_from_a_damaged_file() {
 fn each_encryption_of_a_root_has_a_nonce_of_its_own() {
     let nonces: HashSet<Vec<u8>> = (0..16)
         .map(|_| {
-            let place = CaDirectory::new();
-            place.init();
+            let dir = CaDirectory::new();
+            dir.init();
             // Magic, version, algorithm, length, `private key of root 1`, key ID; then the nonce.
-            fs::read(place.file("root-1.key")).unwrap()[11 + 21 + 8..][..12].to_vec()
+            fs::read(dir.file("root-1.key")).unwrap()[11 + 21 + 8..][..12].to_vec()
         })
         .collect();
     assert_eq!(nonces.len(), 16);
@@ -311,9 +311,9 @@ fn each_encryption_of_a_root_has_a_nonce_of_its_own() {
 
 #[test]
 fn init_rejects_an_existing_authority_or_a_non_empty_directory() {
-    let place = CaDirectory::new();
-    place.init();
-    let again = Authority::init(&place.0, &key(), &params(), start()).err().unwrap();
+    let dir = CaDirectory::new();
+    dir.init();
+    let again = Authority::init(&dir.0, &key(), &params(), start()).err().unwrap();
     assert!(matches!(again, CaError::Exists(_)), "{again}");
     let other = CaDirectory::new();
     fs::create_dir(&other.0).unwrap();
@@ -325,20 +325,20 @@ fn init_rejects_an_existing_authority_or_a_non_empty_directory() {
 
 #[test]
 fn init_succeeds_after_an_interrupted_init() {
-    let place = CaDirectory::new();
-    place.init();
-    fs::remove_file(place.file("ca.state")).unwrap();
-    fs::write(place.file(".ca.state.draft"), "half").unwrap();
-    place.init();
-    place.open().unwrap().issue(&order("web", "1"), start()).unwrap();
-    assert!(!place.names().contains(".ca.state.draft"));
+    let dir = CaDirectory::new();
+    dir.init();
+    fs::remove_file(dir.file("ca.state")).unwrap();
+    fs::write(dir.file(".ca.state.draft"), "half").unwrap();
+    dir.init();
+    dir.open().unwrap().issue(&spec("web", "1"), start()).unwrap();
+    assert!(!dir.names().contains(".ca.state.draft"));
 }
 
 #[test]
 fn a_key_file_of_ours_that_others_can_read_is_refused() {
-    let place = CaDirectory::new();
-    fs::create_dir(&place.0).unwrap();
-    let file = place.file("ca.key");
+    let dir = CaDirectory::new();
+    fs::create_dir(&dir.0).unwrap();
+    let file = dir.file("ca.key");
     key().write(&file).unwrap();
     MasterKey::read(&file).unwrap();
     assert!(
@@ -355,9 +355,9 @@ fn a_key_file_of_ours_that_others_can_read_is_refused() {
 
 #[test]
 fn a_key_file_that_a_platform_mounted_may_be_readable_and_not_writable() {
-    let place = CaDirectory::new();
-    fs::create_dir(&place.0).unwrap();
-    let file = place.file("ca.key");
+    let dir = CaDirectory::new();
+    fs::create_dir(&dir.0).unwrap();
+    let file = dir.file("ca.key");
     key().write(&file).unwrap();
     // Only root can change the owner of a file.
     if std::os::unix::fs::chown(&file, Some(65_534), None).is_err() {
@@ -372,9 +372,9 @@ fn a_key_file_that_a_platform_mounted_may_be_readable_and_not_writable() {
 
 #[test]
 fn a_pipe_in_the_place_of_the_key_file_is_refused_and_not_waited_for() {
-    let place = CaDirectory::new();
-    fs::create_dir(&place.0).unwrap();
-    let pipe = place.file("ca.key");
+    let dir = CaDirectory::new();
+    fs::create_dir(&dir.0).unwrap();
+    let pipe = dir.file("ca.key");
     assert!(Command::new("mkfifo").args(["-m", "600"]).arg(&pipe).status().unwrap().success());
     let (send, receive) = mpsc::channel();
     // Outlives the test if it blocks after all.
@@ -385,22 +385,22 @@ fn a_pipe_in_the_place_of_the_key_file_is_refused_and_not_waited_for() {
 
 #[test]
 fn modified_exports_are_detected_and_rewritten() {
-    let place = CaDirectory::new();
-    let authority = place.init();
-    fs::write(place.file("bundle.pem"), "forged").unwrap();
-    assert_eq!(authority.status(start()).unwrap().stale_exports, [place.file("bundle.pem")]);
+    let dir = CaDirectory::new();
+    let authority = dir.init();
+    fs::write(dir.file("bundle.pem"), "forged").unwrap();
+    assert_eq!(authority.status(start()).unwrap().stale_exports, [dir.file("bundle.pem")]);
     assert!(authority.bundle().unwrap().starts_with("-----BEGIN CERTIFICATE"));
-    authority.issue(&order("web", "1"), start()).unwrap();
+    authority.issue(&spec("web", "1"), start()).unwrap();
     assert!(authority.status(start()).unwrap().stale_exports.is_empty());
-    assert_eq!(fs::read_to_string(place.file("bundle.pem")).unwrap(), authority.bundle().unwrap());
+    assert_eq!(fs::read_to_string(dir.file("bundle.pem")).unwrap(), authority.bundle().unwrap());
 }
 
 #[test]
 fn a_revoked_certificate_stays_in_the_crl_until_long_after_it_expires() {
-    let place = CaDirectory::new();
-    let authority = place.init();
-    let serial = authority.issue(&order("web", "1"), start()).unwrap().signed.leaf.serial;
-    let other = authority.issue(&order("web", "2"), start()).unwrap().signed;
+    let dir = CaDirectory::new();
+    let authority = dir.init();
+    let serial = authority.issue(&spec("web", "1"), start()).unwrap().signed.leaf.serial;
+    let other = authority.issue(&spec("web", "2"), start()).unwrap().signed;
     let before = lists(&other.crl);
     assert_eq!(before.len(), 1);
     assert!(before[0].1.is_empty());
@@ -425,9 +425,9 @@ fn a_revoked_certificate_stays_in_the_crl_until_long_after_it_expires() {
 
 #[test]
 fn a_clock_that_was_ahead_makes_no_revoked_certificate_valid_again() {
-    let place = CaDirectory::new();
-    let authority = place.init();
-    let issue = |node: &str, at| authority.issue(&order("web", node), at).unwrap().signed.leaf.serial;
+    let dir = CaDirectory::new();
+    let authority = dir.init();
+    let issue = |node: &str, at| authority.issue(&spec("web", node), at).unwrap().signed.leaf.serial;
     let (revoked, other) = (issue("1", start()), issue("2", start()));
     authority.revoke(revoked, Reason::KeyCompromise, start()).unwrap();
     let listed = |at| lists(&authority.crl(at).unwrap())[0].1.clone();
@@ -445,12 +445,12 @@ fn a_clock_that_was_ahead_makes_no_revoked_certificate_valid_again() {
 
 #[test]
 fn revoking_a_certificate_also_revokes_earlier_ones_of_its_instance() {
-    let place = CaDirectory::new();
-    let authority = place.init();
+    let dir = CaDirectory::new();
+    let authority = dir.init();
     let leaf = |order: &CertificateSpec| authority.issue(order, start()).unwrap().signed.leaf.serial;
-    let unnamed = CertificateSpec { node: None, ..order("web", "1") };
-    let (first, other, colleague) = (leaf(&order("web", "1")), leaf(&order("web", "2")), leaf(&unnamed));
-    let (current, later, another) = (leaf(&order("web", "1")), leaf(&order("web", "1")), leaf(&unnamed));
+    let unnamed = CertificateSpec { node: None, ..spec("web", "1") };
+    let (first, other, colleague) = (leaf(&spec("web", "1")), leaf(&spec("web", "2")), leaf(&unnamed));
+    let (current, later, another) = (leaf(&spec("web", "1")), leaf(&spec("web", "1")), leaf(&unnamed));
     let revoke = |serial| authority.revoke_with_earlier(serial, Reason::KeyCompromise, start()).unwrap().1;
     assert_eq!((revoke(current), revoke(current), revoke(another)), (1, 0, 0));
     let leaves = authority.status(start()).unwrap().leaves;
@@ -461,8 +461,8 @@ fn revoking_a_certificate_also_revokes_earlier_ones_of_its_instance() {
 
 #[test]
 fn a_crl_is_reissued_at_half_its_lifetime_and_its_number_never_decreases() {
-    let place = CaDirectory::new();
-    let authority = place.init();
+    let dir = CaDirectory::new();
+    let authority = dir.init();
     let number = |at: SystemTime| lists(&authority.crl(at).unwrap())[0].0;
     let first = number(start());
     assert_eq!(number(start() + 3 * DAY), first);
@@ -480,9 +480,9 @@ fn a_crl_is_reissued_at_half_its_lifetime_and_its_number_never_decreases() {
 
 #[test]
 fn root_rotation_takes_three_steps() {
-    let place = CaDirectory::new();
-    let authority = place.init();
-    let old = authority.issue(&order("web", "1"), start()).unwrap().signed;
+    let dir = CaDirectory::new();
+    let authority = dir.init();
+    let old = authority.issue(&spec("web", "1"), start()).unwrap().signed;
     assert_eq!(authority.rotation(start()).unwrap().step, RotationStep::Trust);
 
     authority.rotate(Force::No, start() + HOUR).unwrap();
@@ -502,13 +502,13 @@ fn root_rotation_takes_three_steps() {
         Err(CaError::NewRootNotFetched(leaves)) => assert_eq!(leaves, [old.leaf]),
         other => panic!("{other:?}"),
     }
-    let aware = authority.issue(&order("web", "1"), start() + HOUR).unwrap().signed;
+    let aware = authority.issue(&spec("web", "1"), start() + HOUR).unwrap().signed;
     assert_eq!(aware.leaf.root, 1, "the old root must still sign in the trust phase");
     assert!(authority.rotation(start() + HOUR).unwrap().without_new_root.is_empty());
 
     authority.rotate(Force::No, start() + 2 * HOUR).unwrap();
     assert_eq!(authority.status(start()).unwrap().phase, Phase::Reissue);
-    let new = authority.issue(&order("web", "1"), start() + 2 * HOUR).unwrap().signed;
+    let new = authority.issue(&spec("web", "1"), start() + 2 * HOUR).unwrap().signed;
     assert_eq!(new.leaf.root, 2);
     let roots: Vec<CertificateDer<'_>> =
         CertificateDer::pem_slice_iter(new.bundle.as_bytes()).map(Result::unwrap).collect();
@@ -524,7 +524,7 @@ fn root_rotation_takes_three_steps() {
     assert_eq!((dropped.step, dropped.old, dropped.new), (RotationStep::Drop, 1, 2));
     let status = authority.status(start() + 3 * HOUR).unwrap();
     assert_eq!((status.phase, status.roots.len(), status.roots[0].generation), (Phase::Steady, 1, 2));
-    let names = place.names();
+    let names = dir.names();
     assert!(!names.contains("root-1.key") && !names.contains("root-1.pem") && names.contains("root-2.key"));
     assert_eq!(lists(&authority.crl(start() + 3 * HOUR).unwrap()).len(), 1);
     assert_eq!(authority.rotation(start()).unwrap().new, 3);
@@ -532,13 +532,13 @@ fn root_rotation_takes_three_steps() {
 
 #[test]
 fn an_old_root_stays_while_an_instance_uses_one_of_its_certificates() {
-    let place = CaDirectory::new();
-    let authority = place.init();
-    let leaf = |service, node, at| authority.issue(&order(service, node), at).unwrap().signed.leaf;
+    let dir = CaDirectory::new();
+    let authority = dir.init();
+    let leaf = |service, node, at| authority.issue(&spec(service, node), at).unwrap().signed.leaf;
     let blocking = leaf("web", "1", start());
     let expiring = {
-        let order = CertificateSpec { ttl: Some(HOUR), ..order("web", "2") };
-        authority.issue(&order, start()).unwrap().signed.leaf
+        let short_lived = CertificateSpec { ttl: Some(HOUR), ..spec("web", "2") };
+        authority.issue(&short_lived, start()).unwrap().signed.leaf
     };
     let revoked = leaf("web", "3", start());
     leaf("web", "4", start());
@@ -566,12 +566,12 @@ fn an_old_root_stays_while_an_instance_uses_one_of_its_certificates() {
 
 #[test]
 fn a_revoked_replacement_certificate_does_not_unblock_rotation() {
-    let place = CaDirectory::new();
-    let authority = place.init();
-    authority.issue(&order("web", "1"), start()).unwrap();
+    let dir = CaDirectory::new();
+    let authority = dir.init();
+    authority.issue(&spec("web", "1"), start()).unwrap();
     authority.rotate(Force::No, start()).unwrap();
     authority.rotate(Force::Yes, start()).unwrap();
-    let successor = authority.issue(&order("web", "1"), start()).unwrap().signed.leaf;
+    let successor = authority.issue(&spec("web", "1"), start()).unwrap().signed.leaf;
     authority.revoke(successor.serial, Reason::KeyCompromise, start()).unwrap();
     assert!(matches!(authority.rotate(Force::No, start()), Err(CaError::OldRootInUse(_))));
     authority.rotate(Force::No, start() + DAY).unwrap();
@@ -579,25 +579,25 @@ fn a_revoked_replacement_certificate_does_not_unblock_rotation() {
 
 #[test]
 fn a_step_that_was_interrupted_before_its_state_was_written_is_taken_again() {
-    let place = CaDirectory::new();
-    let authority = place.init();
+    let dir = CaDirectory::new();
+    let authority = dir.init();
     // The state after a crash between writing the key of root 2 and the state.
-    fs::write(place.file("root-2.key"), "half").unwrap();
+    fs::write(dir.file("root-2.key"), "half").unwrap();
     authority.rotate(Force::No, start()).unwrap();
     authority.rotate(Force::No, start()).unwrap();
-    assert_eq!(authority.issue(&order("web", "1"), start()).unwrap().signed.leaf.root, 2);
+    assert_eq!(authority.issue(&spec("web", "1"), start()).unwrap().signed.leaf.root, 2);
     // The state after a crash between writing the state without root 1 and deleting its key.
-    let key = fs::read(place.file("root-1.key")).unwrap();
+    let key = fs::read(dir.file("root-1.key")).unwrap();
     authority.rotate(Force::No, start()).unwrap();
-    fs::write(place.file("root-1.key"), key).unwrap();
-    authority.issue(&order("web", "1"), start()).unwrap();
-    assert!(!place.names().contains("root-1.key"));
+    fs::write(dir.file("root-1.key"), key).unwrap();
+    authority.issue(&spec("web", "1"), start()).unwrap();
+    assert!(!dir.names().contains("root-1.key"));
 }
 
 #[test]
 fn a_token_lets_its_service_join_once() {
-    let place = CaDirectory::new();
-    let authority = place.init();
+    let dir = CaDirectory::new();
+    let authority = dir.init();
     let (bearer, token) = authority.create_token(&identity("api"), HOUR, start()).unwrap();
     let bearer: JoinToken = bearer.reveal().parse().unwrap();
     assert_eq!(bearer.pins(), [Fingerprint::of(&certificate(&authority.bundle().unwrap()))]);
@@ -620,8 +620,8 @@ fn a_token_lets_its_service_join_once() {
 
 #[test]
 fn expired_forged_and_removed_tokens_are_rejected() {
-    let place = CaDirectory::new();
-    let authority = place.init();
+    let dir = CaDirectory::new();
+    let authority = dir.init();
     let (bearer, _) = authority.create_token(&identity("api"), HOUR, start()).unwrap();
     let csr = request(&CertificateParams::default());
     let refusal = |bearer: &JoinToken, at| match authority.join(&csr, bearer, None, None, at) {
@@ -647,14 +647,14 @@ fn expired_forged_and_removed_tokens_are_rejected() {
 
 #[test]
 fn the_secret_of_a_token_is_in_no_file_and_no_debug_output() {
-    let place = CaDirectory::new();
-    let authority = place.init();
+    let dir = CaDirectory::new();
+    let authority = dir.init();
     let (bearer, _) = authority.create_token(&identity("api"), HOUR, start()).unwrap();
     let text = bearer.reveal();
     let secret = text.split('.').nth(2).unwrap();
     assert_eq!(secret.len(), 64);
-    for name in place.names() {
-        let content = fs::read(place.file(&name)).unwrap();
+    for name in dir.names() {
+        let content = fs::read(dir.file(&name)).unwrap();
         assert!(!String::from_utf8_lossy(&content).contains(secret), "{name}");
     }
     assert!(!format!("{bearer:?}").contains(secret));
@@ -666,8 +666,8 @@ fn the_secret_of_a_token_is_in_no_file_and_no_debug_output() {
 
 #[test]
 fn a_token_created_during_rotation_pins_both_roots_and_an_older_one_is_reported_stale() {
-    let place = CaDirectory::new();
-    let authority = place.init();
+    let dir = CaDirectory::new();
+    let authority = dir.init();
     authority.create_token(&identity("api"), HOUR, start()).unwrap();
     authority.rotate(Force::No, start()).unwrap();
     let (bearer, _) = authority.create_token(&identity("api"), HOUR, start()).unwrap();
@@ -679,12 +679,12 @@ fn a_token_created_during_rotation_pins_both_roots_and_an_older_one_is_reported_
 
 #[test]
 fn a_csr_for_another_identity_does_not_consume_the_token() {
-    let place = CaDirectory::new();
-    let authority = place.init();
+    let dir = CaDirectory::new();
+    let authority = dir.init();
     let (bearer, _) = authority.create_token(&identity("api"), HOUR, start()).unwrap();
     let join = |service: &str| {
-        let asked = KeyRequest::new(&identity(service)).unwrap();
-        authority.join(&asked.request, &bearer, None, None, start())
+        let key_request = KeyRequest::new(&identity(service)).unwrap();
+        authority.join(&key_request.request, &bearer, None, None, start())
     };
     assert!(matches!(join("web"), Err(CaError::Request(RequestError::Identity))));
     assert!(authority.tokens().unwrap()[0].is_usable(start().into()));
@@ -704,9 +704,9 @@ fn presented(leaf: &Leaf) -> Presented {
 
 #[test]
 fn a_certificate_is_renewed_for_its_own_identity_and_instance_while_valid() {
-    let place = CaDirectory::new();
-    let authority = place.init();
-    let first = authority.issue(&order("web", "1"), start()).unwrap().signed.leaf;
+    let dir = CaDirectory::new();
+    let authority = dir.init();
+    let first = authority.issue(&spec("web", "1"), start()).unwrap().signed.leaf;
     let csr = KeyRequest::new(&identity("web")).unwrap().request;
     let renew = |leaf: &Leaf, at| authority.renew(&csr, &presented(leaf), Some(HOUR), at);
     let why = |outcome| match outcome {
@@ -736,9 +736,9 @@ fn a_certificate_is_renewed_for_its_own_identity_and_instance_while_valid() {
 
 #[test]
 fn a_rotation_waits_until_peers_confirm_the_new_root_and_certificate() {
-    let place = CaDirectory::new();
-    let authority = place.init();
-    let first = authority.issue(&order("web", "1"), start()).unwrap().signed.leaf;
+    let dir = CaDirectory::new();
+    let authority = dir.init();
+    let first = authority.issue(&spec("web", "1"), start()).unwrap().signed.leaf;
     let csr = KeyRequest::new(&identity("web")).unwrap().request;
     authority.rotate(Force::No, start()).unwrap();
     let lost = authority.renew(&csr, &presented(&first), None, start()).unwrap().leaf;
@@ -763,12 +763,12 @@ fn a_rotation_waits_until_peers_confirm_the_new_root_and_certificate() {
 
 #[test]
 fn records_are_pruned_a_day_after_they_expire() {
-    let place = CaDirectory::new();
-    let authority = place.init();
-    let first = authority.issue(&order("web", "1"), start()).unwrap().signed.leaf;
+    let dir = CaDirectory::new();
+    let authority = dir.init();
+    let first = authority.issue(&spec("web", "1"), start()).unwrap().signed.leaf;
     authority.create_token(&identity("api"), HOUR, start()).unwrap();
     for _ in 0..2 {
-        authority.issue(&order("web", "2"), start() + 2 * DAY).unwrap();
+        authority.issue(&spec("web", "2"), start() + 2 * DAY).unwrap();
     }
     assert!(matches!(
         authority.revoke(first.serial, Reason::Unspecified, start() + 2 * DAY),
@@ -779,21 +779,21 @@ fn records_are_pruned_a_day_after_they_expire() {
 
 #[test]
 fn two_processes_that_issue_at_once_lose_nothing() {
-    let place = CaDirectory::new();
-    place.init();
+    let dir = CaDirectory::new();
+    dir.init();
     std::thread::scope(|scope| {
         for worker in 0..4 {
-            let place = &place;
+            let dir = &dir;
             scope.spawn(move || {
-                let authority = place.open().unwrap();
+                let authority = dir.open().unwrap();
                 for number in 0..8 {
                     let node = format!("{worker}-{number}");
-                    authority.issue(&order("web", &node), start()).unwrap();
+                    authority.issue(&spec("web", &node), start()).unwrap();
                 }
             });
         }
     });
-    assert_eq!(place.open().unwrap().status(start()).unwrap().leaves.len(), 32);
+    assert_eq!(dir.open().unwrap().status(start()).unwrap().leaves.len(), 32);
 }
 
 #[test]

@@ -71,9 +71,9 @@ fn without_client_files_no_certificate_is_presented() {
 #[test]
 fn a_missing_file_is_named() {
     let folder = Folder::new("missing");
-    let gone = folder.0.join("gone.pem");
-    let params = ExternalTlsParams { roots: Roots::File(gone.clone()), ..params(&folder) };
-    assert!(refusal(&params).contains(&*gone.to_string_lossy()));
+    let missing = folder.0.join("gone.pem");
+    let params = ExternalTlsParams { roots: Roots::File(missing.clone()), ..params(&folder) };
+    assert!(refusal(&params).contains(&*missing.to_string_lossy()));
 }
 
 #[test]

@@ -291,10 +291,10 @@ mod tests {
         headers.insert(header::RETRY_AFTER, HeaderValue::from_static("7"));
         for status in [400, 401, 404, 413, 429, 500, 501, 502, 503, 504] {
             let refusal = rejection_from_status(StatusCode::from_u16(status).unwrap(), &headers);
-            let is_worth_it = [429, 502, 503, 504].contains(&status);
+            let is_retryable = [429, 502, 503, 504].contains(&status);
             assert_eq!(
                 (refusal.is_final, refusal.retry_after),
-                (!is_worth_it, requested.filter(|_| is_worth_it)),
+                (!is_retryable, requested.filter(|_| is_retryable)),
                 "{status}"
             );
         }

@@ -71,19 +71,23 @@ fn taken() -> ScriptedReply {
 
 #[tokio::test]
 async fn a_batch_is_retried_when_the_collector_is_unavailable() {
-    let asked = Arc::new(AtomicU32::new(0));
+    let attempts = Arc::new(AtomicU32::new(0));
     let collector = GrpcTestServer::start({
-        let asked = Arc::clone(&asked);
+        let attempts = Arc::clone(&attempts);
         move |path, _| {
             assert_eq!(path, "/opentelemetry.proto.collector.trace.v1.TraceService/Export");
-            if asked.fetch_add(1, Relaxed) == 0 { ScriptedReply::Complete(Vec::new(), 14) } else { taken() }
+            if attempts.fetch_add(1, Relaxed) == 0 {
+                ScriptedReply::Complete(Vec::new(), 14)
+            } else {
+                taken()
+            }
         }
     })
     .await;
     let running = Running::start(collector.address.port(), Duration::from_secs(30));
     running.queue.put(b"one");
     running.until_counted("sent", 1).await;
-    assert_eq!(asked.load(Relaxed), 2);
+    assert_eq!(attempts.load(Relaxed), 2);
 }
 
 #[tokio::test]
@@ -97,8 +101,9 @@ async fn a_batch_rejected_as_invalid_is_not_retried() {
 
 #[tokio::test]
 async fn spans_dropped_while_the_collector_is_unreachable_are_all_counted() {
-    let nobody = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap().local_addr().unwrap().port();
-    let mut running = Running::start(nobody, Duration::from_millis(20));
+    let closed_port =
+        tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap().local_addr().unwrap().port();
+    let mut running = Running::start(closed_port, Duration::from_millis(20));
     for _ in 0..50 {
         running.queue.put(b"one");
     }

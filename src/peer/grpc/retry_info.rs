@@ -78,10 +78,10 @@ mod tests {
         let delay = Some(Delay { seconds: 1, nanos: 500_000_000 });
         let value = RetryInfo { retry_delay: delay }.encode_to_vec();
         let wanted = Any { type_url: "type.googleapis.com/google.rpc.RetryInfo".into(), value };
-        let told = Status { details: vec![other, wanted] }.encode_to_vec();
+        let encoded = Status { details: vec![other, wanted] }.encode_to_vec();
         let alphabet = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789+/";
         let mut text = Vec::new();
-        for group in told.chunks(3) {
+        for group in encoded.chunks(3) {
             let bits =
                 group.iter().chain(&[0, 0]).take(3).fold(0_u32, |bits, byte| bits << 8 | u32::from(*byte));
             text.extend((0..=group.len()).map(|at| alphabet[(bits >> (18 - 6 * at) & 63) as usize]));

@@ -198,14 +198,14 @@ async fn a_body_that_is_too_long_is_refused_without_being_read() {
     assert_eq!(error.failure, RpcFailure::TooLong(Part::Request));
     // A body that only announces a large length.
     let (body, pulled) = raw::endless();
-    let said =
+    let with_length =
         raw::request("echo", 7, 20_000).header("content-length", MAX_BODY_SIZE + 1).body(body).unwrap();
-    assert_eq!(raw::send(node.address, said).await.status(), StatusCode::PAYLOAD_TOO_LARGE);
+    assert_eq!(raw::send(node.address, with_length).await.status(), StatusCode::PAYLOAD_TOO_LARGE);
     assert!(pulled.load(Relaxed) < MAX_BODY_SIZE, "{pulled:?}");
     // A large body without an announced length.
     let (body, _) = raw::endless();
-    let silent = raw::request("echo", 7, 20_000).body(body).unwrap();
-    assert_eq!(raw::send(node.address, silent).await.status(), StatusCode::PAYLOAD_TOO_LARGE);
+    let without_length = raw::request("echo", 7, 20_000).body(body).unwrap();
+    assert_eq!(raw::send(node.address, without_length).await.status(), StatusCode::PAYLOAD_TOO_LARGE);
     assert_eq!(node.answers.calls.load(Relaxed), 0);
     // The call was processed, although the response is too long.
     let error =
@@ -362,18 +362,18 @@ async fn two_hundred_calls_at_once_share_one_connection() {
 async fn untrusted_and_plaintext_peers_cannot_exchange_calls() {
     let world = Authorities::new();
     let node = TestNode::start(7, Some(world.ours("api"))).await;
-    for stranger in [world.of_another_domain("web"), world.of_another_root("web")] {
-        let error = echo(&caller(3, Some(&stranger)), &node.target(), Lane::Log).await.unwrap_err();
+    for untrusted in [world.of_another_domain("web"), world.of_another_root("web")] {
+        let error = echo(&caller(3, Some(&untrusted)), &node.target(), Lane::Log).await.unwrap_err();
         assert!(matches!(error.failure, RpcFailure::Unreachable(_)), "{error}");
     }
     let plain = echo(&caller(3, None), &node.target(), Lane::Log).await.unwrap_err();
     assert!(matches!(plain.failure, RpcFailure::Unreachable(_)), "{plain}");
     assert_eq!(node.answers.calls.load(Relaxed), 0);
     // An unknown server does not receive a call either.
-    let stranger = TestNode::start(8, Some(world.of_another_root("api"))).await;
-    let error = echo(&caller(3, Some(&world.ours("web"))), &stranger.target(), Lane::Log).await.unwrap_err();
+    let untrusted = TestNode::start(8, Some(world.of_another_root("api"))).await;
+    let error = echo(&caller(3, Some(&world.ours("web"))), &untrusted.target(), Lane::Log).await.unwrap_err();
     assert!(matches!(error.failure, RpcFailure::Unreachable(_)), "{error}");
-    assert_eq!(stranger.answers.calls.load(Relaxed), 0);
+    assert_eq!(untrusted.answers.calls.load(Relaxed), 0);
 }
 
 #[tokio::test]
@@ -439,7 +439,7 @@ async fn garbage_and_idle_connections_do_not_block_other_calls() {
 
 #[tokio::test]
 async fn a_listener_that_is_not_a_node_receives_only_the_hello() {
-    let service = raw::service_that_says_yes().await;
+    let service = raw::always_ok_service().await;
     let error = echo(&caller(3, None), &target(7, service.address), Lane::Log).await.unwrap_err();
     assert!(matches!(error.failure, RpcFailure::Unreachable(_)), "{error}");
     assert_eq!(*service.paths.lock().unwrap(), ["/v1/hello"]);
@@ -482,7 +482,7 @@ async fn a_hanging_handler_is_cancelled_when_the_process_stops() {
 
 #[tokio::test]
 async fn a_call_refused_unread_is_retried_once_and_reported_unprocessed() {
-    let (address, refused, _tasks) = raw::node_that_turns_calls_away(7).await;
+    let (address, refused, _tasks) = raw::refusing_node(7).await;
     let error = echo(&caller(3, None), &target(7, address), Lane::Log).await.unwrap_err();
     assert!(error.failure.is_unprocessed(), "{error}");
     assert_eq!(refused.load(Relaxed), 2);

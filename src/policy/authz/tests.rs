@@ -139,7 +139,7 @@ fn a_deny_rule_matches_path_variants_unless_it_is_exact() {
 
 #[test]
 fn conditions_see_the_host_the_protocol_and_each_item_of_a_list() {
-    let asked = |name: &'static str, value: &'static str| {
+    let with_header = |name: &'static str, value: &'static str| {
         let headers =
             HeaderMap::from_iter([(HeaderName::from_static(name), HeaderValue::from_static(value))]);
         TestRequest { headers, ..get("/") }
@@ -155,8 +155,8 @@ fn conditions_see_the_host_the_protocol_and_each_item_of_a_list() {
             HeaderMatch { name: HeaderName::from_static(name), value: ValueMatch::Exact(wanted.into()) };
         let deny = rule("web", Action::Deny, permission(&[], PathPattern::Any, vec![header]));
         let policy = with(Action::Allow, vec![deny]);
-        assert!(!passes(&policy, "web", &asked(name, sent)), "{name}: {sent}");
-        assert!(passes(&policy, "web", &asked(name, "other")), "{name}");
+        assert!(!passes(&policy, "web", &with_header(name, sent)), "{name}: {sent}");
+        assert!(passes(&policy, "web", &with_header(name, "other")), "{name}");
     }
 }
 
@@ -260,11 +260,11 @@ fn a_repeated_header_is_denied_if_any_value_matches_and_allowed_only_if_all_do()
         permission(&[], PathPattern::Any, vec![HeaderMatch { name: HeaderName::from_static("x-env"), value }])
     };
     let twice = |values: &[&'static str]| {
-        let mut asked = get("/");
+        let mut request = get("/");
         for value in values {
-            asked.headers.append("x-env", HeaderValue::from_static(value));
+            request.headers.append("x-env", HeaderValue::from_static(value));
         }
-        asked
+        request
     };
     let allowed = policy(vec![rule("web", Action::Allow, prod())]);
     let denied = with(Action::Allow, vec![rule("web", Action::Deny, prod())]);
@@ -288,12 +288,12 @@ fn a_header_alias_matches_deny_rules_but_not_allow_rules() {
         let default = if action == Action::Deny { Action::Allow } else { Action::Deny };
         with(default, vec![rule("web", action, scope)])
     };
-    let asked = |fields: &[(&'static str, &'static str)]| {
-        let mut asked = get("/");
+    let with_headers = |fields: &[(&'static str, &'static str)]| {
+        let mut request = get("/");
         for (name, value) in fields {
-            asked.headers.append(*name, HeaderValue::from_static(value));
+            request.headers.append(*name, HeaderValue::from_static(value));
         }
-        asked
+        request
     };
     let prod = || ValueMatch::Exact("prod".into());
     for (fields, is_allowed, is_denied) in [
@@ -305,18 +305,18 @@ fn a_header_alias_matches_deny_rules_but_not_allow_rules() {
         (&[("x_user_env", "test")], false, false),
         (&[("x_user_envy", "prod"), ("x_user", "prod")], false, false),
     ] {
-        let asked = asked(fields);
+        let request = with_headers(fields);
         let allowed = rule_of("x-user-env", Action::Allow, prod());
-        assert_eq!(passes(&allowed, "web", &asked), is_allowed, "{fields:?}");
+        assert_eq!(passes(&allowed, "web", &request), is_allowed, "{fields:?}");
         let denied = rule_of("x-user-env", Action::Deny, prod());
-        assert_eq!(!passes(&denied, "web", &asked), is_denied, "{fields:?}");
+        assert_eq!(!passes(&denied, "web", &request), is_denied, "{fields:?}");
     }
     // A rule may name the field with an underscore as well.
-    assert!(!passes(&rule_of("x_env", Action::Deny, prod()), "web", &asked(&[("x-env", "prod")])));
+    assert!(!passes(&rule_of("x_env", Action::Deny, prod()), "web", &with_headers(&[("x-env", "prod")])));
     // A field that may be taken for this one is not certainly absent.
     let absent = || ValueMatch::Present(false);
-    assert!(!passes(&rule_of("x-env", Action::Allow, absent()), "web", &asked(&[("x_env", "1")])));
-    assert!(!passes(&rule_of("x-env", Action::Deny, absent()), "web", &asked(&[("x_env", "1")])));
+    assert!(!passes(&rule_of("x-env", Action::Allow, absent()), "web", &with_headers(&[("x_env", "1")])));
+    assert!(!passes(&rule_of("x-env", Action::Deny, absent()), "web", &with_headers(&[("x_env", "1")])));
 }
 
 #[test]
@@ -552,17 +552,17 @@ proptest! {
     ) {
         let policy = with(default, rules.clone());
         let caller = (caller != "anonymous").then(|| id(caller));
-        let asked = TestRequest { method, ..get(path) };
+        let input = TestRequest { method, ..get(path) };
         let request = Request {
             source: caller.as_ref(),
-            method: &asked.method,
+            method: &input.method,
             path,
-            headers: Some(&asked.headers),
+            headers: Some(&input.headers),
             host: &HeaderValue::from_static("h"),
             upgrade: None,
             claims: None,
         };
-        prop_assert_eq!(policy.decide(&request), naive(&rules, default, caller.as_ref(), Some(&asked)));
+        prop_assert_eq!(policy.decide(&request), naive(&rules, default, caller.as_ref(), Some(&input)));
         prop_assert_eq!(policy.decide_connection(caller.as_ref()), naive(&rules, default, caller.as_ref(), None));
     }
 

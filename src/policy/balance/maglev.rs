@@ -130,14 +130,13 @@ mod tests {
             let mut rng = fastrand::Rng::with_seed(seed);
             let count = rng.usize(5..30);
             let all = endpoints(&vec![1; count]);
-            let gone = rng.usize(0..count);
+            let removed = rng.usize(0..count);
             let mut rest = all.clone();
-            rest.remove(gone);
+            rest.remove(removed);
             let (before, after) = (MaglevTable::new(&all), MaglevTable::new(&rest));
-            let moved =
-                before.0.iter().zip(&after.0).filter(|(a, b)| {
-                    **a as usize != gone && all[**a as usize].name != rest[**b as usize].name
-                });
+            let moved = before.0.iter().zip(&after.0).filter(|(a, b)| {
+                **a as usize != removed && all[**a as usize].name != rest[**b as usize].name
+            });
             let share = moved.count() as f64 / TABLE_SIZE as f64;
             assert!(share < 2.0 / count as f64, "seed {seed}: {share} of the keys moved, {count} endpoints");
         }

@@ -144,16 +144,16 @@ mod tests {
             let mut rng = fastrand::Rng::with_seed(seed);
             let count = rng.usize(3..12);
             let before = endpoints(&vec![1; count]);
-            let gone = rng.usize(0..count);
+            let removed = rng.usize(0..count);
             let mut after = before.clone();
-            after.remove(gone);
+            after.remove(removed);
             let (ring, smaller) = (Ring::new(&before), Ring::new(&after));
             let keys = 2000;
             let mut moved = 0;
             for key in 0..keys {
                 let old = owner(&ring, &before, key);
                 let new = owner(&smaller, &after, key);
-                if old == gone {
+                if old == removed {
                     moved += 1;
                 } else {
                     assert_eq!(before[old].name, after[new].name, "seed {seed}: key {key} moved needlessly");

@@ -181,18 +181,24 @@ fn a_circuit_that_reopens_soon_after_closing_stays_open_longer() {
 
 #[test]
 fn retry_after_sets_the_open_time_within_bounds() {
-    for (asked, least) in [(0, 1), (3, 3), (10_000, 60)] {
+    for (retry_after_secs, least) in [(0, 1), (3, 3), (10_000, 60)] {
         let breaker = Breaker::new(7);
-        let told = Sample { retry_after: Some(Duration::from_secs(asked)), ..sample(Outcome::GatewayError) };
+        let with_retry_after = Sample {
+            retry_after: Some(Duration::from_secs(retry_after_secs)),
+            ..sample(Outcome::GatewayError)
+        };
         let mut opened = None;
         while opened.is_none() {
             let Admit::Yes(ticket) = breaker.admit(&params(), at(0)) else { panic!("closed") };
-            opened = breaker.record(ticket, &told, &params(), at(0), || true);
+            opened = breaker.record(ticket, &with_retry_after, &params(), at(0), || true);
         }
         let Some(Transition::Opened { until, .. }) = opened else { panic!("opened") };
         let open = until.since(at(0));
         let least = Duration::from_secs(least);
-        assert!(open >= least && open <= least.mul_f64(1.5) + Duration::from_millis(1), "{asked}: {open:?}");
+        assert!(
+            open >= least && open <= least.mul_f64(1.5) + Duration::from_millis(1),
+            "{retry_after_secs}: {open:?}"
+        );
     }
 }
 

@@ -54,7 +54,7 @@ impl TestCluster {
 }
 
 /// Returns the decision of the first comparison, after an interval in which the first endpoint had this failure rate.
-fn judged(params: &OutlierParams, hosts: u64, bad: u64, outcome: Outcome) -> Vec<OutlierAction> {
+fn evaluate_once(params: &OutlierParams, hosts: u64, bad: u64, outcome: Outcome) -> Vec<OutlierAction> {
     let (mut detector, mut service) = (OutlierDetector::default(), TestCluster::of(hosts));
     assert_eq!(detector.evaluate(params, &service.0, at(0), &mut rng()), []);
     service.interval(0, bad, outcome);
@@ -86,21 +86,21 @@ fn an_endpoint_that_does_worse_than_its_peers_is_ejected() {
         (&off, 10, 100, Outcome::ServerError, None),
     ];
     for (params, hosts, bad, outcome, expected) in cases {
-        let verdicts = judged(params, hosts, bad, outcome);
-        let found = verdicts.first().map(|verdict| match verdict {
+        let actions = evaluate_once(params, hosts, bad, outcome);
+        let found = actions.first().map(|action| match action {
             OutlierAction::Eject { index: 0, cause, until } if *until == at(40) => *cause,
             other => panic!("{other:?}"),
         });
         assert_eq!(found, expected, "{hosts} hosts, {bad} % {outcome:?}");
-        assert!(verdicts.len() <= 1, "{verdicts:?}");
+        assert!(actions.len() <= 1, "{actions:?}");
     }
 }
 
 #[test]
 fn a_500_causes_no_ejection_if_only_gateway_errors_count() {
     let params = OutlierParams { errors: CountedErrors::Gateway, ..params() };
-    assert_eq!(judged(&params, 10, 100, Outcome::ServerError), []);
-    assert_eq!(judged(&params, 10, 100, Outcome::GatewayError).len(), 1);
+    assert_eq!(evaluate_once(&params, 10, 100, Outcome::ServerError), []);
+    assert_eq!(evaluate_once(&params, 10, 100, Outcome::GatewayError).len(), 1);
 }
 
 #[test]
@@ -171,9 +171,9 @@ fn no_ejection_exceeds_the_maximum_time_plus_jitter() {
     let (mut now, mut rng) = (0, rng());
     for round in 0..20 {
         service.0[1].tripped = Some(EjectionCause::Consecutive5xx);
-        let verdicts = detector.evaluate(&params, &service.0, at(now), &mut rng);
-        let Some(OutlierAction::Eject { index: 1, until, .. }) = verdicts.first() else {
-            panic!("{verdicts:?}")
+        let actions = detector.evaluate(&params, &service.0, at(now), &mut rng);
+        let Some(OutlierAction::Eject { index: 1, until, .. }) = actions.first() else {
+            panic!("{actions:?}")
         };
         let time = until.since(at(now)).as_secs_f64();
         let least = if round == 0 { 30.0 } else { 45.0 };
@@ -256,8 +256,8 @@ fn the_cap_holds_every_endpoint_returns_and_repeated_ejections_are_longer() {
                     Observation { id: next_id, outcomes: [0; 5], tripped: None, has_recovered: false };
                 next_id += 1;
             }
-            for verdict in detector.evaluate(&params, &service.0, at(second), &mut rng) {
-                match verdict {
+            for action in detector.evaluate(&params, &service.0, at(second), &mut rng) {
+                match action {
                     OutlierAction::Eject { index, until, .. } => {
                         let time = until.since(at(second)).as_secs_f64();
                         assert!((30.0..303.0).contains(&time), "seed {seed}: {time}");

@@ -5,9 +5,9 @@ use super::*;
 const UNPROCESSED: [Failure; 3] = [Failure::NotConnected, Failure::NothingSent, Failure::Unprocessed];
 const AMBIGUOUS: [Failure; 2] = [Failure::NoResponseByte, Failure::TryTimedOut];
 
-fn params(words: &[&str]) -> RetryParams {
+fn params(conditions: &[&str]) -> RetryParams {
     let mut retry_on = RetryOn::default();
-    for word in words {
+    for word in conditions {
         match word.parse::<u16>() {
             Ok(status) => retry_on.add_status(StatusCode::from_u16(status).unwrap()),
             Err(_) => retry_on.add(RetryCondition::WORDS.iter().find(|(name, _)| name == word).unwrap().1),
@@ -77,9 +77,9 @@ fn a_status_is_retried_only_if_the_route_lists_it() {
         (&["429"], 429, true),
         (&["429"], 503, false),
     ];
-    for (words, status, repeated) in cases {
-        let verdict = params(words).should_retry(answered(status), &Method::GET, true, 1);
-        assert_eq!(verdict, if repeated { Ok(()) } else { Err(None) }, "{words:?} {status}");
+    for (conditions, status, repeated) in cases {
+        let verdict = params(conditions).should_retry(answered(status), &Method::GET, true, 1);
+        assert_eq!(verdict, if repeated { Ok(()) } else { Err(None) }, "{conditions:?} {status}");
     }
     assert_eq!(
         params(&["5xx"]).should_retry(answered(500), &Method::POST, true, 1),
@@ -125,6 +125,6 @@ fn a_denied_retry_has_a_reason_unless_the_failure_is_not_in_retry_on() {
 
 #[test]
 fn retry_on_conditions_are_listed_by_their_config_names() {
-    let shown = params(&["reset", "connect-failure", "unavailable", "429"]).retry_on.names();
-    assert_eq!(shown, ["connect-failure", "reset", "unavailable", "429"]);
+    let names = params(&["reset", "connect-failure", "unavailable", "429"]).retry_on.names();
+    assert_eq!(names, ["connect-failure", "reset", "unavailable", "429"]);
 }

@@ -110,8 +110,8 @@ fn rings_parse_as_counts_or_percentages() {
         assert_eq!(ring.to_string().parse(), Ok(ring));
     }
     assert!(["0", "0%", "101%", "", "-1", "some"].iter().all(|text| text.parse::<Ring>().is_err()));
-    let kept: Rollout = serde_json::from_value(serde_json::to_value(rollout(2)).unwrap()).unwrap();
-    assert_eq!(kept, rollout(2));
+    let decoded: Rollout = serde_json::from_value(serde_json::to_value(rollout(2)).unwrap()).unwrap();
+    assert_eq!(decoded, rollout(2));
 }
 
 #[test]

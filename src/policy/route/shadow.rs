@@ -186,11 +186,11 @@ mod tests {
             RouteMatch { headers: vec![HeaderMatch { name, value: ValueMatch::Exact(number) }], ..on("all") }
         };
         assert_eq!(many(of_tenant), MANY);
-        let asking = |number| {
+        let with_query = |number| {
             let query = vec![QueryMatch { name: "page".to_owned(), value: ValueMatch::Exact(number) }];
             RouteMatch { query, ..RouteMatch::default() }
         };
-        assert_eq!(many(asking), MANY);
+        assert_eq!(many(with_query), MANY);
     }
 
     #[test]

@@ -21,7 +21,7 @@ fn tally(requests: u64, errors: u64, slow: u64) -> Tally {
     Tally { requests, errors, refused: 0, slow }
 }
 
-fn judged(old: Tally, new: Tally, seconds: u64) -> Decision {
+fn decide(old: Tally, new: Tally, seconds: u64) -> Decision {
     let mut step = StepMonitor::new(OLD, at(0));
     step.record(VersionTallies { old, new }, at(seconds));
     step.evaluate(&conditions(), None, at(seconds))
@@ -31,41 +31,41 @@ fn waits(decision: &Decision) -> bool {
     matches!(decision, Decision::Wait(_))
 }
 
-fn goes_back(decision: &Decision) -> bool {
+fn rolls_back(decision: &Decision) -> bool {
     matches!(decision, Decision::RollBack(_))
 }
 
 #[test]
 fn a_step_advances_after_its_duration_with_enough_successful_requests() {
-    assert!(waits(&judged(ZERO_TALLY, tally(1000, 0, 0), 9)), "the step must wait for min_duration");
-    assert!(waits(&judged(ZERO_TALLY, tally(99, 0, 0), 10)), "the step must wait for min_requests");
-    assert!(waits(&judged(ZERO_TALLY, ZERO_TALLY, 3600)), "a step without requests must not advance");
-    assert_eq!(judged(ZERO_TALLY, tally(1000, 10, 10), 10), Decision::Advance);
+    assert!(waits(&decide(ZERO_TALLY, tally(1000, 0, 0), 9)), "the step must wait for min_duration");
+    assert!(waits(&decide(ZERO_TALLY, tally(99, 0, 0), 10)), "the step must wait for min_requests");
+    assert!(waits(&decide(ZERO_TALLY, ZERO_TALLY, 3600)), "a step without requests must not advance");
+    assert_eq!(decide(ZERO_TALLY, tally(1000, 10, 10), 10), Decision::Advance);
     assert!(
-        waits(&judged(ZERO_TALLY, tally(1000, 11, 0), 10)),
+        waits(&decide(ZERO_TALLY, tally(1000, 11, 0), 10)),
         "the step must wait if the error rate is just above the limit"
     );
-    assert!(waits(&judged(ZERO_TALLY, tally(1000, 0, 11), 10)));
+    assert!(waits(&decide(ZERO_TALLY, tally(1000, 0, 11), 10)));
 }
 
 #[test]
 fn a_clearly_failing_version_is_rolled_back_immediately_with_a_reason() {
     assert!(
-        goes_back(&judged(ZERO_TALLY, tally(3, 3, 0), 1)),
+        rolls_back(&decide(ZERO_TALLY, tally(3, 3, 0), 1)),
         "three errors in three requests must cause a rollback"
     );
-    assert!(waits(&judged(ZERO_TALLY, tally(2, 2, 0), 1)) && waits(&judged(ZERO_TALLY, tally(100, 4, 0), 1)));
-    let late = judged(ZERO_TALLY, tally(100, 0, 20), 1);
+    assert!(waits(&decide(ZERO_TALLY, tally(2, 2, 0), 1)) && waits(&decide(ZERO_TALLY, tally(100, 4, 0), 1)));
+    let late = decide(ZERO_TALLY, tally(100, 0, 20), 1);
     assert_eq!(late, Decision::RollBack("20 of 100 responses took more than 300 ms (limit 1 %)".to_owned()));
 }
 
 #[test]
 fn failures_shared_with_the_old_version_cause_no_rollback() {
     // Both fail because of a dependency: neither a rollback nor the next step would help.
-    assert!(waits(&judged(tally(1000, 300, 300), tally(1000, 300, 300), 10)));
-    assert!(goes_back(&judged(tally(1000, 300, 0), tally(1000, 600, 0), 10)));
+    assert!(waits(&decide(tally(1000, 300, 300), tally(1000, 300, 300), 10)));
+    assert!(rolls_back(&decide(tally(1000, 300, 0), tally(1000, 600, 0), 10)));
     assert!(
-        goes_back(&judged(tally(2, 2, 2), tally(100, 50, 0), 10)),
+        rolls_back(&decide(tally(2, 2, 2), tally(100, 50, 0), 10)),
         "a baseline of only two requests must not prevent a rollback"
     );
 }
@@ -73,16 +73,16 @@ fn failures_shared_with_the_old_version_cause_no_rollback() {
 #[test]
 fn a_version_with_far_more_4xx_than_the_old_one_is_rolled_back() {
     let refusing = |requests, refused| Tally { refused, ..tally(requests, 0, 0) };
-    let lacking = judged(refusing(1000, 20), refusing(100, 100), 1);
+    let lacking = decide(refusing(1000, 20), refusing(100, 100), 1);
     let why = "100.0 % of requests rejected (4xx); old version: 2.0 %";
     assert_eq!(lacking, Decision::RollBack(why.to_owned()));
     assert_eq!(
-        judged(refusing(1000, 400), refusing(1000, 420), 10),
+        decide(refusing(1000, 400), refusing(1000, 420), 10),
         Decision::Advance,
         "a 4xx rate close to the baseline must not block the step"
     );
     assert_eq!(
-        judged(ZERO_TALLY, refusing(1000, 400), 10),
+        decide(ZERO_TALLY, refusing(1000, 400), 10),
         Decision::Advance,
         "4xx responses must not block a step that has no baseline"
     );
@@ -93,7 +93,7 @@ fn recent_failures_are_not_masked_by_earlier_successes() {
     let mut step = StepMonitor::new(OLD, at(0));
     step.record(VersionTallies { old: ZERO_TALLY, new: tally(1_000_000, 0, 0) }, at(0));
     step.record(VersionTallies { old: ZERO_TALLY, new: tally(30, 30, 0) }, at(100));
-    assert!(goes_back(&step.evaluate(&conditions(), None, at(100))));
+    assert!(rolls_back(&step.evaluate(&conditions(), None, at(100))));
 }
 
 #[test]
@@ -103,7 +103,7 @@ fn a_step_can_fail_but_not_advance_while_a_sidecar_does_not_report() {
     assert!(waits(&step.evaluate(&conditions(), Some("web-3"), at(10))));
     step.record(VersionTallies { old: ZERO_TALLY, new: tally(1000, 900, 0) }, at(10));
     assert!(
-        goes_back(&step.evaluate(&conditions(), Some("web-3"), at(10))),
+        rolls_back(&step.evaluate(&conditions(), Some("web-3"), at(10))),
         "a failing step must roll back even if a sidecar does not report"
     );
 }
@@ -117,17 +117,17 @@ fn a_counter_that_was_reset_counts_from_zero() {
 #[test]
 fn failures_that_predate_the_change_cause_no_rollback() {
     let refusing = |requests, refused| Tally { refused, ..tally(requests, 0, 0) };
-    let judged = |before, old, new| {
+    let decide = |before, old, new| {
         let mut step = StepMonitor::new(Baseline { name: "others", before }, at(0));
         step.record(VersionTallies { old, new }, at(10));
         step.evaluate(&conditions(), None, at(10))
     };
     // This service always had more rejected or failed requests than others.
-    assert_eq!(judged(refusing(1000, 400), refusing(1000, 1), refusing(1000, 410)), Decision::Advance);
-    assert!(waits(&judged(tally(1000, 300, 0), tally(1000, 0, 0), tally(1000, 300, 0))));
+    assert_eq!(decide(refusing(1000, 400), refusing(1000, 1), refusing(1000, 410)), Decision::Advance);
+    assert!(waits(&decide(tally(1000, 300, 0), tally(1000, 0, 0), tally(1000, 300, 0))));
     assert!(
-        goes_back(&judged(refusing(1000, 0), ZERO_TALLY, refusing(100, 100))),
+        rolls_back(&decide(refusing(1000, 0), ZERO_TALLY, refusing(100, 100))),
         "a 4xx rate far above the pre-change rate must cause a rollback"
     );
-    assert!(goes_back(&judged(refusing(1000, 10), refusing(1000, 20), refusing(100, 100))));
+    assert!(rolls_back(&decide(refusing(1000, 10), refusing(1000, 20), refusing(100, 100))));
 }

@@ -115,8 +115,8 @@ mod tests {
     fn memory_and_log_lines_stay_bounded_with_many_distinct_callers() {
         let refusals = DenialLog::default();
         let lines = |from: u64, millis: u64| {
-            let said = |number| refusals.record(&format!("caller-{number}"), "a", at(millis)).is_some();
-            (from..from + 10_000).filter(|number| said(*number)).count()
+            let is_logged = |number| refusals.record(&format!("caller-{number}"), "a", at(millis)).is_some();
+            (from..from + 10_000).filter(|number| is_logged(*number)).count()
         };
         assert_eq!(lines(0, 1), MAX_ENTRIES + 1);
         assert_eq!(lines(10_000, 5000), 0);

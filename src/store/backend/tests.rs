@@ -258,9 +258,9 @@ fn a_flipped_byte_of_a_file_is_refused_or_does_no_harm() {
     }
     let whole = std::fs::read(folder.file()).unwrap();
     let mut refused = 0;
-    for place in (0..whole.len()).step_by(whole.len() / 150) {
+    for offset in (0..whole.len()).step_by(whole.len() / 150) {
         let mut flipped = whole.clone();
-        flipped[place] ^= 0x10;
+        flipped[offset] ^= 0x10;
         std::fs::write(folder.file(), &flipped).unwrap();
         let read = Disk::open(&folder.file())
             .and_then(|disk| Sealed::new(disk, Keys::None).range(Table::Log, Span::ALL, 1000));
@@ -270,7 +270,7 @@ fn a_flipped_byte_of_a_file_is_refused_or_does_no_harm() {
                     .iter()
                     .map(|(key, value)| (&key[..], value))
                     .eq(records.iter().map(|(key, value)| (&key[..], value))),
-                "byte {place}"
+                "byte {offset}"
             ),
             Err(error) => {
                 assert!(

@@ -6,7 +6,7 @@ use crate::store::{
     metrics::OlderKeys,
     millis,
     protocol::format_id,
-    raft::{Status, Voter},
+    raft::{ReplicaStatus, Voter},
     status::{Replica, StoreStatus},
 };
 
@@ -60,7 +60,7 @@ impl StoreStatus {
     }
 }
 
-fn replica(status: &Status, (id, voter): &(u64, Voter)) -> Replica {
+fn replica(status: &ReplicaStatus, (id, voter): &(u64, Voter)) -> Replica {
     let (follower, lag) = status.follower(*id);
     Replica {
         id: format_id(*id),

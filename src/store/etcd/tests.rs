@@ -159,7 +159,7 @@ async fn a_watch_says_that_changes_are_forgotten() {
             let last = forgetful.0.client.revision().0;
             if last > 20 {
                 // A second compaction at the same revision is rejected.
-                let _ = etcd.ask("/v3/kv/compaction", &json!({ "revision": last - 10 })).await;
+                let _ = etcd.post("/v3/kv/compaction", &json!({ "revision": last - 10 })).await;
             }
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
@@ -190,21 +190,21 @@ async fn value(store: &EtcdStore, text: &str) -> Option<String> {
 
 impl Etcd {
     /// Sends a request to the JSON API of etcd, like another client. Returns the status and the body.
-    async fn ask(&self, path: &str, asked: &Value) -> (u16, String) {
+    async fn post(&self, path: &str, payload: &Value) -> (u16, String) {
         let host = self.endpoint.trim_start_matches("http://");
-        let (asked, mut answer) = (asked.to_string(), String::new());
-        let length = asked.len();
+        let (payload, mut answer) = (payload.to_string(), String::new());
+        let length = payload.len();
         let head = format!("POST {path} HTTP/1.0\r\nHost: {host}\r\nContent-Length: {length}\r\n\r\n");
         let mut stream = tokio::net::TcpStream::connect(host).await.unwrap();
-        stream.write_all(format!("{head}{asked}").as_bytes()).await.unwrap();
+        stream.write_all(format!("{head}{payload}").as_bytes()).await.unwrap();
         stream.read_to_string(&mut answer).await.unwrap();
         let status = answer.split(' ').nth(1).unwrap().parse().unwrap();
         (status, answer.split_once("\r\n\r\n").unwrap().1.to_owned())
     }
 
-    async fn tell(&self, path: &str, asked: Value) -> Value {
-        let (status, answer) = self.ask(path, &asked).await;
-        assert_eq!(status, 200, "{path} {asked}: {answer}");
+    async fn post_ok(&self, path: &str, payload: Value) -> Value {
+        let (status, answer) = self.post(path, &payload).await;
+        assert_eq!(status, 200, "{path} {payload}: {answer}");
         serde_json::from_str(&answer).unwrap()
     }
 }
@@ -232,15 +232,15 @@ async fn values_are_interoperable_with_other_etcd_clients() {
     let ours = watch.next().await.unwrap();
     assert_eq!(&*ours[0].author, "tests");
     let name = "outrigger/tests/kv/routes/web";
-    let shown = etcd.tell("/v3/kv/range", json!({ "key": base64(name) })).await;
-    assert_eq!(shown["kvs"][0]["value"], base64("ours"));
+    let range = etcd.post_ok("/v3/kv/range", json!({ "key": base64(name) })).await;
+    assert_eq!(range["kvs"][0]["value"], base64("ours"));
     let theirs = async |name: &str, value: &str| {
-        etcd.tell("/v3/kv/put", json!({ "key": base64(name), "value": base64(value) })).await
+        etcd.post_ok("/v3/kv/put", json!({ "key": base64(name), "value": base64(value) })).await
     };
     theirs(name, "theirs").await;
     assert_eq!(value(&store, "routes/web").await.as_deref(), Some("theirs"));
-    let told = watch.next().await.unwrap();
-    assert_eq!((told.len(), &*told[0].author), (1, "etcd"));
+    let changes = watch.next().await.unwrap();
+    assert_eq!((changes.len(), &*changes[0].author), (1, "etcd"));
     // Keys that are not valid for the store, and those of others, are ignored.
     for name in ["outrigger/tests/kv/a\tb", "outrigger/tests/kvs", "outrigger/test", "outrigger/testss/kv/a"]
     {
@@ -253,8 +253,8 @@ async fn values_are_interoperable_with_other_etcd_clients() {
 #[tokio::test]
 async fn another_member_is_asked_when_one_is_gone() {
     let Some((_, etcd)) = open().await else { return };
-    let gone: Arc<str> = free_url().into();
-    for order in [[&gone, &etcd.endpoint], [&etcd.endpoint, &gone]] {
+    let dead_url: Arc<str> = free_url().into();
+    for order in [[&dead_url, &etcd.endpoint], [&etcd.endpoint, &dead_url]] {
         let store = EtcdStore::new("tests", params(&order));
         put(&store, "a", "1").await;
         assert_eq!(value(&store, "a").await.as_deref(), Some("1"));
@@ -263,8 +263,8 @@ async fn another_member_is_asked_when_one_is_gone() {
 
 #[tokio::test]
 async fn without_a_reachable_member_every_operation_fails_as_unreachable() {
-    let gone: Arc<str> = free_url().into();
-    let store = EtcdStore::new("tests", params(&[&gone]));
+    let dead_url: Arc<str> = free_url().into();
+    let store = EtcdStore::new("tests", params(&[&dead_url]));
     let read = store.get(&key("a"), Level::Eventual).await;
     assert!(matches!(&read, Err(StoreError::Unreachable(_))), "{read:?}");
     let written = store.put(op(), key("a"), "1".into(), Lifetime::Forever).await;
@@ -352,11 +352,11 @@ async fn large_values_are_paged_without_loss() {
     assert_eq!(found.len(), 50);
     // A watch from the beginning receives them in parts.
     let mut watch = store.watch("p/", Revision(0));
-    let mut told = 0;
-    while told < 50 {
-        told += watch.next().await.unwrap().len();
+    let mut received = 0;
+    while received < 50 {
+        received += watch.next().await.unwrap().len();
     }
-    assert_eq!(told, 50);
+    assert_eq!(received, 50);
 }
 
 /// Starts a watch after revision 10 on a member that is at revision 9, of the etcd `cluster`, and returns the first
@@ -379,8 +379,8 @@ async fn watched_with_one_that_is_behind(cluster: u64, newest: i64) -> Result<Ve
     .await;
     let store = EtcdStore::new("tests", params(&[&format!("http://{}", member.address).into()]));
     store.0.client.record_header(header(7, 10).as_ref());
-    let told = store.watch("", Revision(10)).next().await?;
-    Ok(told.iter().map(|change| change.revision).collect())
+    let changes = store.watch("", Revision(10)).next().await?;
+    Ok(changes.iter().map(|change| change.revision).collect())
 }
 
 #[tokio::test]
@@ -391,8 +391,8 @@ async fn a_member_that_lags_is_not_taken_for_a_restored_etcd() {
 #[tokio::test]
 async fn a_watch_ends_if_etcd_was_restored_or_is_another_one() {
     for (cluster, newest) in [(7, 9), (8, 9), (8, 500)] {
-        let told = watched_with_one_that_is_behind(cluster, newest).await;
-        assert!(matches!(told, Err(StoreError::Compacted { oldest: Revision(10) })), "{told:?}");
+        let result = watched_with_one_that_is_behind(cluster, newest).await;
+        assert!(matches!(result, Err(StoreError::Compacted { oldest: Revision(10) })), "{result:?}");
     }
 }
 
@@ -404,7 +404,7 @@ async fn past_revisions_can_be_read_until_etcd_compacts_them() {
         revisions.push(put(&store, "a", value).await);
     }
     let [_, second, third] = revisions[..] else { unreachable!() };
-    etcd.tell("/v3/kv/compaction", json!({ "revision": second.0 })).await;
+    etcd.post_ok("/v3/kv/compaction", json!({ "revision": second.0 })).await;
     let scan = Scan { limit: 9, ..Scan::default() };
     let page = store.scan_at(second, &scan).await.unwrap();
     assert_eq!((page.revision, &*page.entries[0].1.value), (second, &b"2"[..]));
@@ -418,7 +418,7 @@ async fn past_revisions_can_be_read_until_etcd_compacts_them() {
         assert!(matches!(&forgotten, StoreError::Compacted { oldest } if *oldest == third), "{forgotten:?}");
     }
     // Without recent changes, the first available revision is valid for any later time.
-    etcd.tell("/v3/kv/compaction", json!({ "revision": store.0.client.revision().0 })).await;
+    etcd.post_ok("/v3/kv/compaction", json!({ "revision": store.0.client.revision().0 })).await;
     assert!(store.revision_at(u64::MAX).await.is_ok());
 }
 
@@ -428,7 +428,7 @@ async fn an_etcd_user_needs_permission_only_for_the_prefix() {
     let prefix = "outrigger/tests/";
     let right =
         json!({ "permType": "READWRITE", "key": base64(prefix), "range_end": base64("outrigger/tests0") });
-    for (path, asked) in [
+    for (path, payload) in [
         ("user/add", json!({ "name": "root", "password": "root" })),
         ("user/grant", json!({ "user": "root", "role": "root" })),
         ("role/add", json!({ "name": "outrigger" })),
@@ -437,7 +437,7 @@ async fn an_etcd_user_needs_permission_only_for_the_prefix() {
         ("user/grant", json!({ "user": "outrigger", "role": "outrigger" })),
         ("enable", json!({})),
     ] {
-        etcd.tell(&format!("/v3/auth/{path}"), asked).await;
+        etcd.post_ok(&format!("/v3/auth/{path}"), payload).await;
     }
     let as_user = |password: &str, prefix: &str| {
         let login = EtcdLogin { user: "outrigger".into(), password: Secret::new(password) };
@@ -453,8 +453,8 @@ async fn an_etcd_user_needs_permission_only_for_the_prefix() {
     store.put(op(), key("b"), "1".into(), Lifetime::Lease(lease)).await.unwrap();
     assert_eq!(store.revoke(op(), lease).await.unwrap(), 1);
     let cases = [("wrong", prefix, "password"), ("secret", "elsewhere/", "store.etcd.prefix")];
-    for (password, prefix, said) in cases {
+    for (password, prefix, expected) in cases {
         let refused = as_user(password, prefix).put(op(), key("a"), "1".into(), Lifetime::Forever).await;
-        assert!(matches!(&refused, Err(StoreError::Failed(why)) if why.contains(said)), "{refused:?}");
+        assert!(matches!(&refused, Err(StoreError::Failed(why)) if why.contains(expected)), "{refused:?}");
     }
 }

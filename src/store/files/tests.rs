@@ -25,7 +25,7 @@ fn founded(name: &str) -> (Folder, StoreKeys) {
 }
 
 fn begun(folder: &Folder, keys: &StoreKeys) -> (OpenFiles, Files) {
-    let place = FileLocation {
+    let location = FileLocation {
         directory: Some(folder.0.clone()),
         promise_dir: Some(folder.0.clone()),
         node: 1,
@@ -36,7 +36,7 @@ fn begun(folder: &Folder, keys: &StoreKeys) -> (OpenFiles, Files) {
     let files = OpenFiles::default();
     let beginning =
         ReadmittedState { store: STORE, term: 12, leader: 3, was_known: true, servers: vec![1, 2, 3] };
-    let opened = place.open(&files, &Arc::default(), Some(&beginning)).unwrap();
+    let opened = location.open(&files, &Arc::default(), Some(&beginning)).unwrap();
     (files, opened)
 }
 
@@ -45,11 +45,11 @@ fn a_lost_or_damaged_log_is_not_silently_replaced_by_an_empty_one() {
     let (folder, keys) = founded("log-gone");
     let log = log_path(&folder.0);
     fs::write(&log, b"").unwrap();
-    let away = open(&folder, &keys).err().unwrap();
-    assert_eq!((away.trouble, away.remedy), (DiskProblem::Lost, RepairAction::NewLog(Some(STORE))));
+    let error = open(&folder, &keys).err().unwrap();
+    assert_eq!((error.trouble, error.remedy), (DiskProblem::Lost, RepairAction::NewLog(Some(STORE))));
     fs::write(&log, vec![b'x'; 10_000]).unwrap();
-    let away = open(&folder, &keys).err().unwrap();
-    assert_eq!((away.trouble, away.remedy), (DiskProblem::Damaged, RepairAction::NewLog(Some(STORE))));
+    let error = open(&folder, &keys).err().unwrap();
+    assert_eq!((error.trouble, error.remedy), (DiskProblem::Damaged, RepairAction::NewLog(Some(STORE))));
     fs::remove_file(&log).unwrap();
     assert_eq!(open(&folder, &keys).err().unwrap().trouble, DiskProblem::Lost);
 }
@@ -79,9 +79,9 @@ fn lost_quorum_records_are_replaced_by_a_file_marked_for_resync() {
     drop((closing, files));
     let path = folder.0.join(quorum::FILE);
     fs::write(&path, vec![b'x'; 10_000]).unwrap();
-    let away = open(&folder, &keys).err().unwrap();
-    assert_eq!((away.trouble, away.remedy), (DiskProblem::Damaged, RepairAction::NewRecords));
-    let place = FileLocation {
+    let error = open(&folder, &keys).err().unwrap();
+    assert_eq!((error.trouble, error.remedy), (DiskProblem::Damaged, RepairAction::NewRecords));
+    let location = FileLocation {
         directory: Some(folder.0.clone()),
         promise_dir: None,
         node: 1,
@@ -89,7 +89,7 @@ fn lost_quorum_records_are_replaced_by_a_file_marked_for_resync() {
         keys: super::keys(&keys),
         mode: StoreMode::Server,
     };
-    assert_eq!(place.replace_quorum_file(vec![1, 2]).unwrap(), Some(folder.0.join("quorum.redb.damaged")));
+    assert_eq!(location.replace_quorum_file(vec![1, 2]).unwrap(), Some(folder.0.join("quorum.redb.damaged")));
     // The new file contains the other servers, and that this one was away for too long.
     assert_eq!(entries(&open(&folder, &keys).unwrap().1), 2);
 }

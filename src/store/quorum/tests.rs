@@ -74,10 +74,10 @@ fn records_of_a_later_release_are_reported_and_all_others_are_loaded() {
 
 #[test]
 fn the_fuzz_seeds_are_valid_packets_and_disk_records() {
-    let said = bodies::packet(include_bytes!("../../../tests/fuzz/seeds/store_bodies/packet")).unwrap();
-    assert_eq!(said.messages.len(), 19, "the seed must have one of each message type of the first release");
-    let said = bodies::packet(include_bytes!("../../../tests/fuzz/seeds/store_bodies/settled")).unwrap();
-    assert_eq!(said.messages, [Message::Settled { epoch: 7, ago_ms: 5 }, Message::Ping]);
+    let packet = bodies::packet(include_bytes!("../../../tests/fuzz/seeds/store_bodies/packet")).unwrap();
+    assert_eq!(packet.messages.len(), 19, "the seed must have one of each message type of the first release");
+    let packet = bodies::packet(include_bytes!("../../../tests/fuzz/seeds/store_bodies/settled")).unwrap();
+    assert_eq!(packet.messages, [Message::Settled { epoch: 7, ago_ms: 5 }, Message::Ping]);
     let [.., want, answered] = bodies::Kind::ALL;
     for (kind, seed) in [
         (want, &include_bytes!("../../../tests/fuzz/seeds/store_bodies/want")[..]),
@@ -95,9 +95,9 @@ fn the_fuzz_seeds_are_valid_packets_and_disk_records() {
         let (name, value) = seed[1..].split_at(usize::from(seed[0]));
         assert!(disk::reread(name, value).is_some(), "{}", name.escape_ascii());
     }
-    let words = include_bytes!("../../../tests/fuzz/seeds/store_quorum/store_and_list");
-    let first = usize::from(u16::from_le_bytes([words[1], words[2]]));
-    assert_eq!(bodies::packet(&words[3..3 + first]).map(|packet| packet.messages.len()), Some(3));
+    let input = include_bytes!("../../../tests/fuzz/seeds/store_quorum/store_and_list");
+    let first = usize::from(u16::from_le_bytes([input[1], input[2]]));
+    assert_eq!(bodies::packet(&input[3..3 + first]).map(|packet| packet.messages.len()), Some(3));
 }
 
 #[test]
@@ -123,9 +123,9 @@ fn the_keyspace_digest_covers_names_levels_and_counts_but_not_timeouts() {
         Keyspaces::new(spaces.iter().map(|(name, space)| ((*name).to_owned(), *space)).collect()).digest()
     };
     let space = Keyspace { level: KeyspaceLevel::Quorum, spec: Spec::default() };
-    let patient = Spec { read_timeout: Duration::from_secs(3), ..space.spec };
+    let long_timeout = Spec { read_timeout: Duration::from_secs(3), ..space.spec };
     let one = of(&[("a", space)]);
-    assert_eq!(one, of(&[("a", Keyspace { spec: patient, ..space })]));
+    assert_eq!(one, of(&[("a", Keyspace { spec: long_timeout, ..space })]));
     let with = |spec| of(&[("a", Keyspace { spec, ..space })]);
     let others = [
         of(&[]),
@@ -146,8 +146,8 @@ fn a_peer_with_other_keyspaces_counts_as_a_mismatch_until_it_agrees_or_leaves() 
     let own = Keyspaces::default();
     let (same, other) = (own.digest(), own.digest() ^ 1);
     let mut agreement = Agreement::new(own);
-    let says = |id, digest| PeerKeyspaces { id, name: "node", digest };
-    assert_eq!(agreement.compare([says(1, same), says(2, other), says(3, other)]), 2);
-    assert_eq!(agreement.compare([says(1, same), says(2, same), says(3, other)]), 1);
-    assert_eq!(agreement.compare([says(1, same)]), 0);
+    let peer = |id, digest| PeerKeyspaces { id, name: "node", digest };
+    assert_eq!(agreement.compare([peer(1, same), peer(2, other), peer(3, other)]), 2);
+    assert_eq!(agreement.compare([peer(1, same), peer(2, same), peer(3, other)]), 1);
+    assert_eq!(agreement.compare([peer(1, same)]), 0);
 }

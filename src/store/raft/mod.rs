@@ -20,7 +20,7 @@ pub(in crate::store) use self::{
     codec::Label,
     machine::blocking,
     network::{Network, SnapshotPart},
-    node::{CompactionProgress, LeadershipCheck, Node, Status, inbox::read_append},
+    node::{CompactionProgress, LeadershipCheck, Node, ReplicaStatus, inbox::read_append},
     offline_replica::{LogPosition, OfflineReplica, init_single_voter, read},
     types::{Ballot, TransferRequest},
 };

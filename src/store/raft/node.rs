@@ -76,7 +76,7 @@ pub(in crate::store) enum LeadershipCheck {
 
 /// Status of a replica, for operators and for the autopilot.
 #[derive(Clone, Debug)]
-pub(in crate::store) struct Status {
+pub(in crate::store) struct ReplicaStatus {
     pub(in crate::store) id: u64,
     pub(in crate::store) role: Role,
     pub(in crate::store) term: u64,
@@ -104,7 +104,7 @@ pub(in crate::store) struct Follower {
     pub(in crate::store) since_ack: Option<Duration>,
 }
 
-impl Status {
+impl ReplicaStatus {
     fn from_metrics(metrics: &RaftMetrics<TypeConfig>) -> Self {
         let membership = metrics.membership_config.membership();
         let (voters, learners) = voters_and_learners(membership);
@@ -362,9 +362,9 @@ impl Node {
     }
 
     /// Returns the current status without contacting other nodes.
-    pub(in crate::store) fn status(&self) -> Status {
-        self.with_metrics(Status::from_metrics)
-            .unwrap_or_else(|| Status::from_metrics(&RaftMetrics::new_initial(self.id)))
+    pub(in crate::store) fn status(&self) -> ReplicaStatus {
+        self.with_metrics(ReplicaStatus::from_metrics)
+            .unwrap_or_else(|| ReplicaStatus::from_metrics(&RaftMetrics::new_initial(self.id)))
     }
 
     /// Returns whether it ever took part in the log.

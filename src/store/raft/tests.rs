@@ -94,9 +94,9 @@ fn entry(term: u64, index: u64, size: usize) -> Entry {
 
 /// Appends entries and waits until they are acknowledged.
 async fn append(log: &mut LogStore, entries: Vec<Entry>) -> io::Result<()> {
-    let (told, is_told) = TypeConfig::oneshot();
-    log.append(entries, IOFlushed::signal(told)).await?;
-    is_told.await.unwrap()
+    let (flushed_tx, flushed_rx) = TypeConfig::oneshot();
+    log.append(entries, IOFlushed::signal(flushed_tx)).await?;
+    flushed_rx.await.unwrap()
 }
 
 async fn apply(machine: &mut StateMachine, entries: Vec<Entry>) {
@@ -147,9 +147,9 @@ fn entries_can_be_read_before_they_are_written_and_callbacks_come_in_order() {
         let (mut log, _, _) = open(&backend).unwrap();
         let mut waiting = Vec::new();
         for index in 0..100 {
-            let (told, is_told) = TypeConfig::oneshot();
-            log.append([entry(1, index, 100)], IOFlushed::signal(told)).await.unwrap();
-            waiting.push(is_told);
+            let (flushed_tx, flushed_rx) = TypeConfig::oneshot();
+            log.append([entry(1, index, 100)], IOFlushed::signal(flushed_tx)).await.unwrap();
+            waiting.push(flushed_rx);
             assert_eq!(indexes(&mut log, 0, 1000).await.len() as u64, index + 1);
         }
         waiting.pop().unwrap().await.unwrap().unwrap();
@@ -309,9 +309,9 @@ fn a_snapshot_of_many_pieces_replaces_the_one_before() {
         for round in 1..4 {
             apply(&mut machine, (0..10).map(|index| entry(1, round * 10 + index, 400_000)).collect()).await;
             machine.get_snapshot_builder().await.build_snapshot().await.unwrap();
-            let (_, again, kept) = open(&backend).unwrap();
+            let (_, again, restored) = open(&backend).unwrap();
             drop(again);
-            assert_eq!(kept.read(Kv::clone), state.read(Kv::clone));
+            assert_eq!(restored.read(Kv::clone), state.read(Kv::clone));
         }
         let pieces = backend.range(Table::Snapshot, Span::ALL, 1000).unwrap();
         assert!(pieces.iter().all(|(_, piece)| piece.len() <= 1024 * 1024));

@@ -122,7 +122,7 @@ impl Server {
 
 /// Repeats the inspection while the files are still being closed.
 pub(in crate::store) async fn inspected(folder: &Folder, keys: &StoreKeys) -> Position {
-    let looking = async {
+    let inspection = async {
         loop {
             match inspect(&folder.0, keys) {
                 Err(error) if error.kind() == io::ErrorKind::ResourceBusy => {
@@ -132,7 +132,7 @@ pub(in crate::store) async fn inspected(folder: &Folder, keys: &StoreKeys) -> Po
             }
         }
     };
-    tokio::time::timeout(Duration::from_secs(20), looking)
+    tokio::time::timeout(Duration::from_secs(20), inspection)
         .await
         .expect("the store files must be closed in time")
 }
@@ -199,7 +199,7 @@ pub(in crate::store) fn open(
     folder: &Folder,
     keys: &StoreKeys,
 ) -> Result<(OpenFiles, Files), DiskUnavailable> {
-    let place = files::FileLocation {
+    let location = files::FileLocation {
         directory: Some(folder.0.clone()),
         promise_dir: Some(folder.0.clone()),
         node: 1,
@@ -208,7 +208,7 @@ pub(in crate::store) fn open(
         mode: StoreMode::Server,
     };
     let open = OpenFiles::default();
-    let files = place.open(&open, &Arc::default(), None)?;
+    let files = location.open(&open, &Arc::default(), None)?;
     Ok((open, files))
 }
 

@@ -243,15 +243,15 @@ fn sampling_logs_about_the_configured_fraction() {
 
 #[test]
 fn lines_reach_the_sink_in_order_when_flushed_or_stopped() {
-    let kept = MemorySink::default();
-    let (mut writer, owner, _) = start(params(LogFormat::Text), kept.clone());
+    let sink = MemorySink::default();
+    let (mut writer, owner, _) = start(params(LogFormat::Text), sink.clone());
     writer.record(&AccessRecord { path: "/1", ..record() });
     writer.record(&AccessRecord { path: "/2", ..record() });
     assert!(owner.flush(SOON));
-    assert_eq!(kept.lines().len(), 2);
+    assert_eq!(sink.lines().len(), 2);
     writer.record(&AccessRecord { path: "/3", ..record() });
     assert!(owner.stop(SOON));
-    let paths: Vec<_> = kept.lines().iter().map(|line| line.contains("path=/3")).collect();
+    let paths: Vec<_> = sink.lines().iter().map(|line| line.contains("path=/3")).collect();
     assert_eq!(paths, [false, false, true]);
 }
 

@@ -249,9 +249,9 @@ mod tests {
     use super::*;
     use crate::types::Mono;
 
-    fn rendered(told: impl FnOnce(&GossipMetrics)) -> String {
+    fn rendered(record: impl FnOnce(&GossipMetrics)) -> String {
         let registry = Registry::new(2000, 1);
-        told(&GossipMetrics::resolve(&registry));
+        record(&GossipMetrics::resolve(&registry));
         registry.render(Mono::ZERO)
     }
 

@@ -148,9 +148,9 @@ fn promtool_finds_nothing_to_complain_about() {
     let text = full_registry().render(Mono::ZERO);
     promtool.stdin.take().unwrap().write_all(text.as_bytes()).unwrap();
     let output = promtool.wait_with_output().unwrap();
-    let said =
+    let diagnostics =
         format!("{}{}", String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
-    assert!(output.status.success() && said.trim().is_empty(), "{said}\n{text}");
+    assert!(output.status.success() && diagnostics.trim().is_empty(), "{diagnostics}\n{text}");
 }
 
 #[test]

@@ -82,14 +82,14 @@ mod tests {
 
     #[test]
     fn an_address_reads_back_as_it_is_shown() {
-        for (text, shown) in [
+        for (text, expected) in [
             ("http://127.0.0.1:4317", "http://127.0.0.1:4317"),
             ("https://otel.example/", "https://otel.example:443"),
             ("http://[::1]:4318/v1/traces", "http://[::1]:4318/v1/traces"),
         ] {
             let url = CollectorUrl::parse(text).unwrap();
-            assert_eq!(url.to_string(), shown);
-            assert_eq!(CollectorUrl::parse(shown), Some(url));
+            assert_eq!(url.to_string(), expected);
+            assert_eq!(CollectorUrl::parse(expected), Some(url));
         }
     }
 

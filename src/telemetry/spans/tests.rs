@@ -90,14 +90,14 @@ fn read(write: impl FnOnce(&mut SpanWriter)) -> (Vec<otlp::Span>, ExportTraceSer
 
 /// Returns `name=value` for each attribute.
 fn attributes(attributes: &[opentelemetry_proto::tonic::common::v1::KeyValue]) -> Vec<String> {
-    let shown = |value: &Value| match value {
+    let to_text = |value: &Value| match value {
         Value::StringValue(text) => text.clone(),
         Value::IntValue(number) => number.to_string(),
         other => panic!("{other:?}"),
     };
     attributes
         .iter()
-        .map(|one| format!("{}={}", one.key, shown(one.value.as_ref().unwrap().value.as_ref().unwrap())))
+        .map(|one| format!("{}={}", one.key, to_text(one.value.as_ref().unwrap().value.as_ref().unwrap())))
         .collect()
 }
 

@@ -79,9 +79,9 @@ fn traceparents_that_are_invalid() {
 
 #[test]
 fn a_valid_context_passes_through_untouched() {
-    let came = [("traceparent", PARENT), ("tracestate", "a=1"), ("tracestate", "b=2"), ("b3", "junk")];
-    let (map, id) = propagated(&came, W3C);
-    assert_eq!(map, headers(&came));
+    let incoming = [("traceparent", PARENT), ("tracestate", "a=1"), ("tracestate", "b=2"), ("b3", "junk")];
+    let (map, id) = propagated(&incoming, W3C);
+    assert_eq!(map, headers(&incoming));
     assert_eq!(id.as_deref(), Some(TRACE));
 }
 
@@ -90,9 +90,9 @@ fn an_invalid_traceparent_is_removed_with_its_tracestate_and_no_trace_starts() {
     let invalid = [("traceparent", "00-zz"), ("tracestate", "a=1"), ("tracestate", "b=2")];
     let twice = [("traceparent", PARENT), ("traceparent", PARENT), ("tracestate", "a=1")];
     let orphan = [("tracestate", "a=1")];
-    for came in [&invalid[..], &twice[..], &orphan[..], &[]] {
-        let (map, id) = propagated(came, W3C);
-        assert_eq!((map, id), (HeaderMap::new(), None), "{came:?}");
+    for incoming in [&invalid[..], &twice[..], &orphan[..], &[]] {
+        let (map, id) = propagated(incoming, W3C);
+        assert_eq!((map, id), (HeaderMap::new(), None), "{incoming:?}");
     }
 }
 
@@ -105,9 +105,9 @@ fn two_traces_that_start_here_differ() {
 
 #[test]
 fn without_formats_nothing_is_read_or_written() {
-    let came = [("traceparent", "junk"), ("b3", "junk")];
-    let (map, id) = propagated(&came, &[]);
-    assert_eq!((map, id), (headers(&came), None));
+    let incoming = [("traceparent", "junk"), ("b3", "junk")];
+    let (map, id) = propagated(&incoming, &[]);
+    assert_eq!((map, id), (headers(&incoming), None));
 }
 
 #[test]
@@ -158,9 +158,13 @@ fn multiple_b3_headers() {
         (&[("x-b3-sampled", "true"), ("x-b3-parentspanid", "05e3ac9a4f6e3b90")][..], Sampling::On),
         (&[("x-b3-flags", "1")][..], Sampling::Debug),
     ] {
-        let came = [&ids[..], more].concat();
-        assert_eq!(TraceContext::extract(&headers(&came), B3).unwrap().sampling, sampling);
-        assert_eq!(propagated(&came, B3).0, headers(&came), "the x-b3-* headers must be forwarded unchanged");
+        let incoming = [&ids[..], more].concat();
+        assert_eq!(TraceContext::extract(&headers(&incoming), B3).unwrap().sampling, sampling);
+        assert_eq!(
+            propagated(&incoming, B3).0,
+            headers(&incoming),
+            "the x-b3-* headers must be forwarded unchanged"
+        );
     }
     for broken in [
         &[("x-b3-traceid", TRACE)][..],
@@ -194,19 +198,19 @@ fn the_format_that_is_missing_is_written_from_the_one_that_came() {
     assert_eq!((text(&map, "traceparent"), text(&map, "tracestate")), (Some(PARENT), Some("a=1")));
     assert_eq!(id.as_deref(), Some(TRACE));
 
-    let came = [("b3", "a3ce929d0e0e4736-00f067aa0ba902b7-0"), ("tracestate", "a=1")];
-    let (map, id) = propagated(&came, BOTH);
+    let incoming = [("b3", "a3ce929d0e0e4736-00f067aa0ba902b7-0"), ("tracestate", "a=1")];
+    let (map, id) = propagated(&incoming, BOTH);
     let padded = "0000000000000000a3ce929d0e0e4736";
     let written = format!("00-{padded}-00f067aa0ba902b7-00");
     assert_eq!(text(&map, "traceparent"), Some(written.as_str()));
-    assert_eq!(text(&map, "b3"), Some(came[0].1));
+    assert_eq!(text(&map, "b3"), Some(incoming[0].1));
     assert_eq!(text(&map, "tracestate"), None, "tracestate without a valid traceparent must be dropped");
     assert_eq!(id.as_deref(), Some(padded));
 }
 
 #[test]
 fn traceparent_wins_over_b3() {
-    let came = [("traceparent", PARENT), ("b3", "a3ce929d0e0e4736-00f067aa0ba902b7-0")];
-    let (map, id) = propagated(&came, BOTH);
-    assert_eq!((map, id.as_deref()), (headers(&came), Some(TRACE)));
+    let incoming = [("traceparent", PARENT), ("b3", "a3ce929d0e0e4736-00f067aa0ba902b7-0")];
+    let (map, id) = propagated(&incoming, BOTH);
+    assert_eq!((map, id.as_deref()), (headers(&incoming), Some(TRACE)));
 }

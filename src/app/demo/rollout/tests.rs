@@ -12,7 +12,7 @@ fn at(millis: u64) -> Mono {
 }
 
 /// State of the store with a canary that gives this share to the new version.
-fn look(leader: Option<&str>, canary: Option<(u64, &str)>) -> StoreState {
+fn store_state(leader: Option<&str>, canary: Option<(u64, &str)>) -> StoreState {
     let canary = canary.map(|(percent, state)| Canary {
         percent,
         state: state.to_owned(),
@@ -45,12 +45,12 @@ fn error_of(instance: Option<usize>, began: Mono) -> Sample {
 fn up_to_start() -> Rollout {
     let mut rollout = Rollout::new(at(0));
     assert_eq!(rollout.next(&StoreState::default(), at(100)), None);
-    assert_eq!(rollout.next(&look(Some("api-2"), None), at(1_000)), Some(NextAction::Act));
+    assert_eq!(rollout.next(&store_state(Some("api-2"), None), at(1_000)), Some(NextAction::Act));
     assert_eq!(rollout.current_action(), Some(ReleaseAction::Change));
     rollout.record_result(Ok("refused by api-3: it has that".to_owned()), at(1_100));
-    assert_eq!(rollout.next(&look(Some("api-2"), None), at(1_200)), None);
+    assert_eq!(rollout.next(&store_state(Some("api-2"), None), at(1_200)), None);
     send(&mut rollout, 0, at(1_200));
-    assert_eq!(rollout.next(&look(Some("api-2"), None), at(3_000)), Some(NextAction::Act));
+    assert_eq!(rollout.next(&store_state(Some("api-2"), None), at(3_000)), Some(NextAction::Act));
     assert_eq!(rollout.current_action(), Some(ReleaseAction::Start));
     rollout.record_result(Ok("started".to_owned()), at(3_100));
     rollout
@@ -59,25 +59,25 @@ fn up_to_start() -> Rollout {
 /// Up to the first requests of the bad version.
 fn up_to_bad() -> Rollout {
     let mut rollout = up_to_start();
-    assert_eq!(rollout.next(&look(Some("api-2"), Some((10, "running"))), at(3_200)), None);
+    assert_eq!(rollout.next(&store_state(Some("api-2"), Some((10, "running"))), at(3_200)), None);
     // Without a leader, there is none to kill.
-    assert_eq!(rollout.next(&look(None, Some((50, "running"))), at(6_000)), None);
+    assert_eq!(rollout.next(&store_state(None, Some((50, "running"))), at(6_000)), None);
     assert_eq!(
-        rollout.next(&look(Some("api-2"), Some((50, "running"))), at(6_200)),
+        rollout.next(&store_state(Some("api-2"), Some((50, "running"))), at(6_200)),
         Some(NextAction::Kill(1))
     );
     rollout.record_kill(1, 42, at(6_300));
-    assert_eq!(rollout.next(&look(Some("api-1"), Some((50, "running"))), at(8_300)), None);
-    assert_eq!(rollout.next(&look(Some("api-1"), Some((100, "running"))), at(11_000)), None);
-    assert_eq!(rollout.next(&look(Some("api-1"), Some((100, "promoted"))), at(14_000)), None);
+    assert_eq!(rollout.next(&store_state(Some("api-1"), Some((50, "running"))), at(8_300)), None);
+    assert_eq!(rollout.next(&store_state(Some("api-1"), Some((100, "running"))), at(11_000)), None);
+    assert_eq!(rollout.next(&store_state(Some("api-1"), Some((100, "promoted"))), at(14_000)), None);
     send(&mut rollout, OTHER, at(14_000));
-    let promoted = look(Some("api-1"), Some((100, "promoted")));
+    let promoted = store_state(Some("api-1"), Some((100, "promoted")));
     assert_eq!(rollout.next(&promoted, at(15_000)), Some(NextAction::Act));
     assert_eq!(rollout.current_action(), Some(ReleaseAction::Clear));
     rollout.record_result(Ok("gone".to_owned()), at(15_100));
     // The last observation is from before that.
     assert_eq!(rollout.next(&promoted, at(15_100)), None);
-    assert_eq!(rollout.next(&look(Some("api-1"), None), at(15_300)), Some(NextAction::Act));
+    assert_eq!(rollout.next(&store_state(Some("api-1"), None), at(15_300)), Some(NextAction::Act));
     assert_eq!(rollout.current_action(), Some(ReleaseAction::StartBad));
     rollout.record_result(Ok("started".to_owned()), at(15_500));
     rollout
@@ -86,7 +86,7 @@ fn up_to_bad() -> Rollout {
 #[test]
 fn the_scenario_rejects_a_change_promotes_despite_failover_and_rolls_back_a_bad_version() {
     let mut rollout = up_to_bad();
-    let back = look(Some("api-1"), Some((0, "rolled_back")));
+    let back = store_state(Some("api-1"), Some((0, "rolled_back")));
     assert_eq!(rollout.next(&back, at(17_300)), None);
     send(&mut rollout, 0, at(17_300));
     assert_eq!(rollout.next(&back, at(19_000)), Some(NextAction::End));
@@ -123,7 +123,7 @@ fn only_the_bad_version_may_answer_with_errors_and_only_while_it_is_bad() {
 #[test]
 fn a_bad_version_that_gets_requests_after_rollback_is_a_fault() {
     let mut rollout = up_to_bad();
-    rollout.next(&look(Some("api-1"), Some((0, "rolled_back"))), at(17_300));
+    rollout.next(&store_state(Some("api-1"), Some((0, "rolled_back"))), at(17_300));
     send(&mut rollout, 0, at(17_300));
     for _ in 0..10 {
         rollout.count(&error_of(Some(OTHER), at(17_400)), None);
@@ -135,24 +135,24 @@ fn a_bad_version_that_gets_requests_after_rollback_is_a_fault() {
 fn an_unexpected_outcome_ends_the_scenario_with_a_fault() {
     let leads = Some("api-2");
     let mut good_goes_back = up_to_start();
-    let back = look(leads, Some((0, "rolled_back")));
+    let back = store_state(leads, Some((0, "rolled_back")));
     assert_eq!(good_goes_back.next(&back, at(4_000)), None);
     assert_eq!(good_goes_back.next(&back, at(4_200)), Some(NextAction::End));
     let mut bad_arrives = up_to_bad();
-    let arrived = look(leads, Some((100, "promoted")));
+    let arrived = store_state(leads, Some((100, "promoted")));
     assert_eq!(bad_arrives.next(&arrived, at(20_000)), None);
     assert_eq!(bad_arrives.next(&arrived, at(20_200)), Some(NextAction::End));
-    let mut refused_by_nobody = Rollout::new(at(0));
-    refused_by_nobody.next(&look(leads, None), at(0));
-    refused_by_nobody.record_result(Err("it was applied".to_owned()), at(100));
-    assert_eq!(refused_by_nobody.next(&look(leads, None), at(200)), Some(NextAction::End));
+    let mut not_rejected = Rollout::new(at(0));
+    not_rejected.next(&store_state(leads, None), at(0));
+    not_rejected.record_result(Err("it was applied".to_owned()), at(100));
+    assert_eq!(not_rejected.next(&store_state(leads, None), at(200)), Some(NextAction::End));
     let mut silent = Rollout::new(at(0));
     assert_eq!(silent.next(&StoreState::default(), at(60_001)), None);
     assert_eq!(silent.next(&StoreState::default(), at(60_200)), Some(NextAction::End));
     for (rollout, why) in [
         (good_goes_back, "the good version is rolled_back: at 5 %: it fails"),
         (bad_arrives, "the bad version is promoted"),
-        (refused_by_nobody, "it was applied"),
+        (not_rejected, "it was applied"),
         (silent, "no progress for 60s"),
     ] {
         assert_eq!(rollout.faults()[0], why);
@@ -162,8 +162,8 @@ fn an_unexpected_outcome_ends_the_scenario_with_a_fault() {
 #[test]
 fn a_promotion_without_a_leader_change_or_with_a_skipped_step_is_a_fault() {
     let mut rollout = up_to_start();
-    rollout.next(&look(None, Some((10, "running"))), at(3_200));
-    rollout.next(&look(Some("api-2"), Some((100, "promoted"))), at(9_000));
+    rollout.next(&store_state(None, Some((10, "running"))), at(3_200));
+    rollout.next(&store_state(Some("api-2"), Some((100, "promoted"))), at(9_000));
     let faults = rollout.faults();
     assert!(
         faults.contains(&"the canary had the steps 10 %, 100 % instead of each one once".to_owned()),

@@ -94,13 +94,13 @@ pub(in crate::directory) fn view(members: Vec<Member>) -> MembershipView {
 fn api(members: Vec<Member>) -> Vec<String> {
     let gathered = discover_endpoints(&[of_mesh("api")], &view(members));
     let Instances { endpoints, reported_health: standings } = &gathered.instances["api"];
-    let shown = |(endpoint, standing): (&EndpointParams, &ReportedHealth)| {
+    let format_endpoint = |(endpoint, health): (&EndpointParams, &ReportedHealth)| {
         let address = endpoint.address.to_string();
-        let unhealthy = if standing.is_unhealthy { "u" } else { "" };
-        let suspected = if standing.is_suspected { "s" } else { "" };
+        let unhealthy = if health.is_unhealthy { "u" } else { "" };
+        let suspected = if health.is_suspected { "s" } else { "" };
         format!("{}{unhealthy}{suspected}", address.rsplit(':').next().unwrap_or_default())
     };
-    endpoints.iter().zip(standings).map(shown).collect()
+    endpoints.iter().zip(standings).map(format_endpoint).collect()
 }
 
 #[test]
@@ -155,13 +155,14 @@ fn endpoints_are_sorted_by_address_regardless_of_member_order() {
 #[test]
 fn of_several_generations_at_one_address_the_most_routable_then_latest_wins() {
     let unwell = || Facts { health: Health::Unhealthy, ..facts("api", 1) };
-    let life = |id, generation, routable, facts| Member { generation, ..member(id, routable, facts) };
-    let suspected = life(1, 1, Routable::Reduced, facts("api", 1));
-    let again = life(2, 1, Routable::Yes, unwell());
+    let member_at = |id, generation, routable, facts| Member { generation, ..member(id, routable, facts) };
+    let suspected = member_at(1, 1, Routable::Reduced, facts("api", 1));
+    let again = member_at(2, 1, Routable::Yes, unwell());
     assert_eq!(api(vec![suspected.clone(), again.clone()]), ["1u"]);
     assert_eq!(api(vec![again, suspected]), ["1u"]);
     // Among equals, the latest generation.
-    let (first, second) = (life(1, 1, Routable::Yes, facts("api", 1)), life(1, 2, Routable::Yes, unwell()));
+    let (first, second) =
+        (member_at(1, 1, Routable::Yes, facts("api", 1)), member_at(1, 2, Routable::Yes, unwell()));
     assert_eq!(api(vec![first, second]), ["1u"]);
 }
 
@@ -200,8 +201,9 @@ fn a_member_with_a_tls_mismatch_is_excluded_and_reported() {
         let view = view(vec![member(1, Routable::Yes, facts)]);
         let gathered = discover_endpoints(&[cluster("api", EndpointSource::Mesh, tls.clone())], &view);
         assert_eq!(gathered.instances["api"].endpoints.len(), usize::from(fits), "{tls:?} {secured}");
-        let told = gathered.mismatches.iter().map(|one| (one.member, one.is_secured)).collect::<Vec<_>>();
-        assert_eq!(told, if fits { vec![] } else { vec![(MemberId(1), secured)] }, "{tls:?} {secured}");
+        let mismatches =
+            gathered.mismatches.iter().map(|one| (one.member, one.is_secured)).collect::<Vec<_>>();
+        assert_eq!(mismatches, if fits { vec![] } else { vec![(MemberId(1), secured)] }, "{tls:?} {secured}");
     }
 }
 
@@ -225,9 +227,9 @@ fn fell(members: Vec<Member>, before: &FailedInstances) -> FailedInstances {
 }
 
 /// The same as text, for `api`.
-fn shown(fallen: &FailedInstances) -> Vec<String> {
+fn api_addresses(failed: &FailedInstances) -> Vec<String> {
     let mut addresses: Vec<String> =
-        fallen.get("api").into_iter().flatten().map(ToString::to_string).collect();
+        failed.get("api").into_iter().flatten().map(ToString::to_string).collect();
     addresses.sort();
     addresses
 }
@@ -237,11 +239,11 @@ fn the_address_of_a_dead_member_stays_failed_until_it_serves_requests_again() {
     let usual = |port| member(u64::from(port), Routable::Yes, facts("api", port));
     let nowhere = FailedInstances::default();
     let one = fell(vec![dead(1), usual(2)], &nowhere);
-    assert_eq!(shown(&one), ["10.0.0.1:1"]);
+    assert_eq!(api_addresses(&one), ["10.0.0.1:1"]);
     // It is alive, but not authenticated yet.
     let unproved = member(1, Routable::No, facts("api", 1));
     let still = fell(vec![unproved.clone(), usual(2)], &one);
-    assert_eq!(shown(&still), ["10.0.0.1:1"]);
+    assert_eq!(api_addresses(&still), ["10.0.0.1:1"]);
     assert!(fell(vec![usual(1), usual(2)], &still).is_empty());
     // Without a data directory it is a new member, and the old one stays dead beside it.
     let again = Member { since: Mono::from_nanos(1), ..member(9, Routable::Yes, facts("api", 1)) };
@@ -252,11 +254,11 @@ fn the_address_of_a_dead_member_stays_failed_until_it_serves_requests_again() {
 
 #[test]
 fn a_member_that_left_or_was_draining_does_not_count_as_failed() {
-    let gone = |state, facts| Member { state, ..member(1, Routable::No, facts) };
+    let in_state = |state, facts| Member { state, ..member(1, Routable::No, facts) };
     let before = fell(vec![dead(1)], &FailedInstances::default());
-    assert!(fell(vec![gone(MemberState::Left, facts("api", 1))], &before).is_empty());
+    assert!(fell(vec![in_state(MemberState::Left, facts("api", 1))], &before).is_empty());
     let draining = Facts { is_draining: true, ..facts("api", 1) };
-    assert!(fell(vec![gone(MemberState::Dead, draining)], &before).is_empty());
+    assert!(fell(vec![in_state(MemberState::Dead, draining)], &before).is_empty());
     // Another member had the same address since then, and left.
     let left = Member { state: MemberState::Left, ..member(9, Routable::No, facts("api", 1)) };
     let later = Member { since: Mono::from_nanos(1), ..left };
@@ -267,8 +269,8 @@ fn a_member_that_left_or_was_draining_does_not_count_as_failed() {
 #[test]
 fn a_failed_instance_is_dropped_when_its_member_leaves_the_view() {
     let before = fell(vec![dead(1), dead(2)], &FailedInstances::default());
-    assert_eq!(shown(&before), ["10.0.0.1:1", "10.0.0.1:2"]);
-    assert_eq!(shown(&fell(vec![dead(2)], &before)), ["10.0.0.1:2"]);
+    assert_eq!(api_addresses(&before), ["10.0.0.1:1", "10.0.0.1:2"]);
+    assert_eq!(api_addresses(&fell(vec![dead(2)], &before)), ["10.0.0.1:2"]);
     assert!(fell(Vec::new(), &before).is_empty());
     let other = Member { state: MemberState::Dead, ..member(3, Routable::No, facts("other", 3)) };
     assert!(fell(vec![other], &before).is_empty(), "a dead member of an unused service must not be tracked");
@@ -280,7 +282,7 @@ fn a_last_resort_member_does_not_count_as_failed_while_in_use() {
     let nowhere = FailedInstances::default();
     assert!(fell(vec![last(1), last(2)], &nowhere).is_empty());
     let usual = member(3, Routable::Yes, facts("api", 3));
-    assert_eq!(shown(&fell(vec![last(1), usual], &nowhere)), ["10.0.0.1:1"]);
+    assert_eq!(api_addresses(&fell(vec![last(1), usual], &nowhere)), ["10.0.0.1:1"]);
 }
 
 #[test]

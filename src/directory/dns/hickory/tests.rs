@@ -102,11 +102,11 @@ fn entry_without_records() -> Entry {
 }
 
 async fn resolver(entries: Vec<Entry>) -> Resolver {
-    asking(serve(entries).await, TRY_TIMEOUT, SearchList::default())
+    resolver_for(serve(entries).await, TRY_TIMEOUT, SearchList::default())
 }
 
 /// Uses one server only, over UDP, and over TCP after a truncated response.
-fn asking(server: SocketAddr, try_timeout: Duration, search: SearchList) -> Resolver {
+fn resolver_for(server: SocketAddr, try_timeout: Duration, search: SearchList) -> Resolver {
     let connections = [ConnectionConfig::udp(), ConnectionConfig::tcp()].map(|mut connection| {
         connection.port = server.port();
         connection
@@ -259,8 +259,11 @@ async fn each_cause_of_an_empty_resolution_has_its_own_error() {
         assert_eq!(resolver.resolve(name, port).await, Err(expected), "{name}");
     }
     // The missing name is the target of the SRV record.
-    let gone = resolver.lookup("_gone._tcp.test", None).await.unwrap_err();
-    assert_eq!((gone.name.as_str(), gone.servers.len(), gone.error), ("gone.test.", 1, DnsError::NoSuchName));
+    let failure = resolver.lookup("_gone._tcp.test", None).await.unwrap_err();
+    assert_eq!(
+        (failure.name.as_str(), failure.servers.len(), failure.error),
+        ("gone.test.", 1, DnsError::NoSuchName)
+    );
     let refused = resolver.resolve("refused.test", Some(80)).await;
     assert!(matches!(refused, Err(DnsError::Server(_))), "{refused:?}");
     let long = resolver.resolve(&"x".repeat(64), Some(80)).await;
@@ -269,14 +272,14 @@ async fn each_cause_of_an_empty_resolution_has_its_own_error() {
 
 #[tokio::test]
 async fn a_silent_name_server_yields_a_timeout_error() {
-    let resolver = asking(serve(Vec::new()).await, Duration::from_millis(50), SearchList::default());
+    let resolver = resolver_for(serve(Vec::new()).await, Duration::from_millis(50), SearchList::default());
     assert_eq!(resolver.resolve("silent.test", Some(80)).await, Err(DnsError::TimedOut));
 }
 
 #[tokio::test]
 async fn no_server_at_all_is_an_error() {
     let closed = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap().local_addr().unwrap();
-    let resolver = asking(closed, Duration::from_millis(50), SearchList::default());
+    let resolver = resolver_for(closed, Duration::from_millis(50), SearchList::default());
     let outcome = resolver.resolve("web.test", Some(80)).await;
     assert!(matches!(outcome, Err(DnsError::Unreachable(_) | DnsError::TimedOut)), "{outcome:?}");
 }
@@ -297,7 +300,7 @@ async fn a_short_name_is_found_in_the_search_domains_and_under_one_name_only() {
         entry("web", A, vec![a(30, [10, 0, 0, 3])]),
     ])
     .await;
-    let resolver = asking(server, TRY_TIMEOUT, SearchList::new(&config, &options));
+    let resolver = resolver_for(server, TRY_TIMEOUT, SearchList::new(&config, &options));
     for (name, port, expected) in [
         ("payments", Some(80), "10.0.0.1:80"),
         ("payments.bank.test", Some(80), "10.0.0.1:80"),

@@ -15,8 +15,8 @@ impl Elsewhere {
         Ok(())
     }
 
-    fn restore(&self, place: &CaDirectory) -> Result<Authority, CaError> {
-        restore(&place.0, self.0.as_deref().unwrap(), start())
+    fn restore(&self, dir: &CaDirectory) -> Result<Authority, CaError> {
+        restore(&dir.0, self.0.as_deref().unwrap(), start())
     }
 }
 
@@ -40,9 +40,9 @@ fn is_superseded<T>(outcome: &Result<T, CaError>) -> bool {
 fn an_authority_is_restored_from_its_copy_with_roots_leaves_and_revocations() {
     let (lost, found) = (CaDirectory::new(), CaDirectory::new());
     let authority = lost.init();
-    let web = authority.issue(&order("web", "web-1"), start()).unwrap().signed.leaf;
+    let web = authority.issue(&spec("web", "web-1"), start()).unwrap().signed.leaf;
     authority.revoke(web.serial, Reason::KeyCompromise, start()).unwrap();
-    let api = authority.issue(&order("api", "api-1"), start()).unwrap().signed.leaf;
+    let api = authority.issue(&spec("api", "api-1"), start()).unwrap().signed.leaf;
     authority.rotate(Force::No, start()).unwrap();
     let mut elsewhere = Elsewhere::default();
     elsewhere.keep(&authority).unwrap();
@@ -54,7 +54,7 @@ fn an_authority_is_restored_from_its_copy_with_roots_leaves_and_revocations() {
     assert!(status.leaves.iter().any(|leaf| leaf.serial == api.serial && leaf.revoked.is_none()));
     assert!(status.leaves.iter().any(|leaf| leaf.serial == web.serial && leaf.revoked.is_some()));
     assert_eq!(status.stale_exports, Vec::<PathBuf>::new());
-    restored.issue(&order("web", "web-2"), start()).unwrap();
+    restored.issue(&spec("web", "web-2"), start()).unwrap();
     found.open().unwrap().rotate(Force::Yes, start()).unwrap();
     for file in ["ca.state", "copy.state", "root-1.key", "root-2.key"] {
         let mode = fs::metadata(found.file(file)).unwrap().permissions().mode();
@@ -68,7 +68,7 @@ fn a_restored_authority_uses_higher_crl_numbers_than_the_lost_one() {
     let authority = lost.init();
     let mut elsewhere = Elsewhere::default();
     elsewhere.keep(&authority).unwrap();
-    let leaf = authority.issue(&order("web", "web-1"), start()).unwrap().signed.leaf;
+    let leaf = authority.issue(&spec("web", "web-1"), start()).unwrap().signed.leaf;
     authority.revoke(leaf.serial, Reason::Unspecified, start()).unwrap();
     let last = authority.status(start()).unwrap().crl_number;
     let later = start() + DAY;
@@ -78,17 +78,17 @@ fn a_restored_authority_uses_higher_crl_numbers_than_the_lost_one() {
 
 #[test]
 fn a_copy_is_made_only_after_a_change() {
-    let place = CaDirectory::new();
-    let authority = place.init();
+    let dir = CaDirectory::new();
+    let authority = dir.init();
     let mut elsewhere = Elsewhere::default();
     elsewhere.keep(&authority).unwrap();
     elsewhere.keep(&authority).unwrap();
-    let kept = CopyStatus { last: number(0, 1), is_stored: true, is_current: true, superseded_by: None };
-    assert_eq!(copied(&authority), kept);
-    authority.issue(&order("web", "web-1"), start()).unwrap();
-    assert_eq!(copied(&authority), CopyStatus { is_current: false, ..kept });
+    let stored = CopyStatus { last: number(0, 1), is_stored: true, is_current: true, superseded_by: None };
+    assert_eq!(copied(&authority), stored);
+    authority.issue(&spec("web", "web-1"), start()).unwrap();
+    assert_eq!(copied(&authority), CopyStatus { is_current: false, ..stored });
     elsewhere.keep(&authority).unwrap();
-    assert_eq!(copied(&authority), CopyStatus { last: number(0, 2), ..kept });
+    assert_eq!(copied(&authority), CopyStatus { last: number(0, 2), ..stored });
 }
 
 #[test]
@@ -99,7 +99,7 @@ fn the_old_holder_stops_signing_once_it_sees_the_first_copy_of_its_successor() {
     let restored = elsewhere.restore(&new).unwrap();
     // The old holder continues until the first copy of the new one is stored.
     elsewhere.keep(&authority).unwrap();
-    restored.issue(&order("web", "web-1"), start()).unwrap();
+    restored.issue(&spec("web", "web-1"), start()).unwrap();
     elsewhere.keep(&restored).unwrap();
 
     assert!(is_superseded(&elsewhere.keep(&authority)));
@@ -107,12 +107,12 @@ fn the_old_holder_stops_signing_once_it_sees_the_first_copy_of_its_successor() {
     assert_eq!(found.superseded_by, Some(number(1, 2)));
     // Also after a restart, without reading the stored copy again.
     let opened = old.open().unwrap();
-    assert!(is_superseded(&opened.issue(&order("web", "web-1"), start())));
+    assert!(is_superseded(&opened.issue(&spec("web", "web-1"), start())));
     assert!(is_superseded(&opened.published(start())));
     assert!(is_superseded(&opened.crl(start())));
     assert!(is_superseded(&opened.next_copy(None, start())));
     elsewhere.keep(&restored).unwrap();
-    restored.issue(&order("web", "web-1"), start()).unwrap();
+    restored.issue(&spec("web", "web-1"), start()).unwrap();
 }
 
 #[test]
@@ -122,7 +122,7 @@ fn of_two_restores_of_one_copy_the_first_to_store_its_copy_holds_the_authority()
     elsewhere.keep(&authority).unwrap();
     let (one, other) = (elsewhere.restore(&one).unwrap(), elsewhere.restore(&other).unwrap());
     for holder in [&one, &other] {
-        holder.issue(&order("web", "web-1"), start()).unwrap();
+        holder.issue(&spec("web", "web-1"), start()).unwrap();
     }
     // The other one created its copy, but lost the compare-and-swap.
     let NextCopy::Put(late) = other.next_copy(elsewhere.0.as_deref(), start()).unwrap() else { panic!() };
@@ -141,39 +141,39 @@ fn a_partitioned_holder_cannot_overtake_the_copy_number_of_its_successor() {
     // It reads the previous copy, and none of its own copies is stored.
     let before = elsewhere.0.clone();
     for node in 1..5 {
-        authority.issue(&order("web", &format!("web-{node}")), start()).unwrap();
+        authority.issue(&spec("web", &format!("web-{node}")), start()).unwrap();
         assert!(matches!(authority.next_copy(before.as_deref(), start()).unwrap(), NextCopy::Put(_)));
     }
-    restored.issue(&order("web", "web-1"), start()).unwrap();
+    restored.issue(&spec("web", "web-1"), start()).unwrap();
     elsewhere.keep(&restored).unwrap();
     assert!(is_superseded(&elsewhere.keep(&authority)));
 }
 
 #[test]
 fn a_holder_recognizes_its_own_unconfirmed_copy() {
-    let place = CaDirectory::new();
-    let authority = place.init();
+    let dir = CaDirectory::new();
+    let authority = dir.init();
     let mut elsewhere = Elsewhere::default();
     elsewhere.keep(&authority).unwrap();
-    authority.issue(&order("web", "web-1"), start()).unwrap();
+    authority.issue(&spec("web", "web-1"), start()).unwrap();
     let NextCopy::Put(sent) = authority.next_copy(elsewhere.0.as_deref(), start()).unwrap() else { panic!() };
     // The copy was stored, but the process ended before the confirmation.
     elsewhere.0 = Some(sent);
-    let opened = place.open().unwrap();
-    opened.issue(&order("web", "web-2"), start()).unwrap();
+    let opened = dir.open().unwrap();
+    opened.issue(&spec("web", "web-2"), start()).unwrap();
     elsewhere.keep(&opened).unwrap();
-    let kept = CopyStatus { last: number(0, 3), is_stored: true, is_current: true, superseded_by: None };
-    assert_eq!(copied(&opened), kept);
+    let stored = CopyStatus { last: number(0, 3), is_stored: true, is_current: true, superseded_by: None };
+    assert_eq!(copied(&opened), stored);
 }
 
 #[test]
 fn a_deleted_rolled_back_or_invalid_copy_is_replaced() {
-    let place = CaDirectory::new();
-    let authority = place.init();
+    let dir = CaDirectory::new();
+    let authority = dir.init();
     let mut elsewhere = Elsewhere::default();
     elsewhere.keep(&authority).unwrap();
     let old = elsewhere.0.clone();
-    authority.issue(&order("web", "web-1"), start()).unwrap();
+    authority.issue(&spec("web", "web-1"), start()).unwrap();
     elsewhere.keep(&authority).unwrap();
     let mut flipped = elsewhere.0.clone().unwrap();
     *flipped.last_mut().unwrap() ^= 1;
@@ -188,40 +188,40 @@ fn a_deleted_rolled_back_or_invalid_copy_is_replaced() {
 
 #[test]
 fn a_copy_of_another_key_is_left_alone() {
-    let (place, others) = (CaDirectory::new(), CaDirectory::new());
-    let stranger = MasterKey::from_hex(&"08".repeat(32), "test").unwrap();
-    let theirs = Authority::init(&others.0, &stranger, &params(), start()).unwrap();
+    let (dir, others) = (CaDirectory::new(), CaDirectory::new());
+    let other_key = MasterKey::from_hex(&"08".repeat(32), "test").unwrap();
+    let theirs = Authority::init(&others.0, &other_key, &params(), start()).unwrap();
     let NextCopy::Put(copy) = theirs.next_copy(None, start()).unwrap() else { panic!() };
-    let authority = place.init();
+    let authority = dir.init();
     assert!(matches!(authority.next_copy(Some(&copy), start()), Err(CaError::WrongKey { .. })));
-    authority.issue(&order("web", "web-1"), start()).unwrap();
+    authority.issue(&spec("web", "web-1"), start()).unwrap();
 }
 
 #[test]
 fn an_old_directory_backup_does_not_replace_a_newer_state() {
-    let place = CaDirectory::new();
-    let (authority, mut elsewhere) = (place.init(), Elsewhere::default());
+    let dir = CaDirectory::new();
+    let (authority, mut elsewhere) = (dir.init(), Elsewhere::default());
     elsewhere.keep(&authority).unwrap();
-    let backup = ["ca.state", "copy.state"].map(|name| (name, fs::read(place.file(name)).unwrap()));
-    authority.issue(&order("web", "web-1"), start()).unwrap();
+    let backup = ["ca.state", "copy.state"].map(|name| (name, fs::read(dir.file(name)).unwrap()));
+    authority.issue(&spec("web", "web-1"), start()).unwrap();
     elsewhere.keep(&authority).unwrap();
     for (name, content) in backup {
-        fs::write(place.file(name), content).unwrap();
+        fs::write(dir.file(name), content).unwrap();
     }
     assert!(is_superseded(&elsewhere.keep(&authority)));
     // Also a backup from before the first copy.
-    fs::remove_file(place.file("copy.state")).unwrap();
+    fs::remove_file(dir.file("copy.state")).unwrap();
     assert!(is_superseded(&elsewhere.keep(&authority)));
 }
 
 #[test]
 fn another_authority_with_the_same_key_keeps_signing_and_does_not_replace_the_copy() {
-    let (place, new) = (CaDirectory::new(), CaDirectory::new());
-    let (old, mut elsewhere) = (place.init(), Elsewhere::default());
+    let (dir, new) = (CaDirectory::new(), CaDirectory::new());
+    let (old, mut elsewhere) = (dir.init(), Elsewhere::default());
     elsewhere.keep(&old).unwrap();
     let authority = new.init();
     assert!(matches!(elsewhere.keep(&authority), Err(CaError::OtherAuthority(_))));
-    authority.issue(&order("web", "web-1"), start()).unwrap();
+    authority.issue(&spec("web", "web-1"), start()).unwrap();
     // Like `kv rm`. The old authority that returns does not replace the copy of the new one.
     elsewhere.0 = None;
     elsewhere.keep(&authority).unwrap();
@@ -236,12 +236,12 @@ fn a_successor_restored_from_an_older_copy_still_holds_the_authority() {
     elsewhere.keep(&authority).unwrap();
     let older = elsewhere.0.clone().unwrap();
     for node in 1..5 {
-        authority.issue(&order("web", &format!("web-{node}")), start()).unwrap();
+        authority.issue(&spec("web", &format!("web-{node}")), start()).unwrap();
         elsewhere.keep(&authority).unwrap();
     }
     // Without a quorum, only an outdated copy was available.
     let restored = restore(&new.0, &older, start()).unwrap();
-    restored.issue(&order("api", "api-1"), start()).unwrap();
+    restored.issue(&spec("api", "api-1"), start()).unwrap();
     elsewhere.keep(&restored).unwrap();
     assert!(is_superseded(&elsewhere.keep(&authority)));
     elsewhere.keep(&restored).unwrap();
@@ -254,7 +254,7 @@ fn a_rolled_back_store_does_not_return_the_authority_to_the_lost_holder() {
     elsewhere.keep(&authority).unwrap();
     let set_back = elsewhere.0.clone();
     for node in 1..5 {
-        authority.issue(&order("web", &format!("web-{node}")), start()).unwrap();
+        authority.issue(&spec("web", &format!("web-{node}")), start()).unwrap();
         elsewhere.keep(&authority).unwrap();
     }
     elsewhere.0 = set_back;
@@ -285,14 +285,14 @@ fn a_copy_in_a_newer_format_supersedes_the_holder_and_is_not_replaced() {
 
 #[test]
 fn expired_certificates_are_left_out_of_a_copy() {
-    let (place, new) = (CaDirectory::new(), CaDirectory::new());
-    let authority = place.init();
+    let (dir, new) = (CaDirectory::new(), CaDirectory::new());
+    let authority = dir.init();
     for node in 1..20 {
-        let order = CertificateSpec { ttl: Some(HOUR), ..order("web", &format!("web-{node}")) };
-        authority.issue(&order, start()).unwrap();
+        let short_lived = CertificateSpec { ttl: Some(HOUR), ..spec("web", &format!("web-{node}")) };
+        authority.issue(&short_lived, start()).unwrap();
     }
     let later = start() + 2 * HOUR;
-    authority.issue(&order("api", "api-1"), later).unwrap();
+    authority.issue(&spec("api", "api-1"), later).unwrap();
     let NextCopy::Put(copy) = authority.next_copy(None, later).unwrap() else { panic!() };
     assert!(copy.len() < 3000, "{}", copy.len());
     let leaves = restore(&new.0, &copy, later).unwrap().status(later).unwrap().leaves;
@@ -301,20 +301,20 @@ fn expired_certificates_are_left_out_of_a_copy() {
 
 #[test]
 fn init_does_not_inherit_the_state_of_an_interrupted_restore() {
-    let (lost, place) = (CaDirectory::new(), CaDirectory::new());
+    let (lost, dir) = (CaDirectory::new(), CaDirectory::new());
     let mut elsewhere = Elsewhere::default();
     elsewhere.keep(&lost.init()).unwrap();
-    elsewhere.restore(&place).unwrap();
-    fs::remove_file(place.file("ca.state")).unwrap();
-    let authority = place.init();
+    elsewhere.restore(&dir).unwrap();
+    fs::remove_file(dir.file("ca.state")).unwrap();
+    let authority = dir.init();
     assert_eq!(authority.status(start()).unwrap().copy, None);
     assert!(matches!(elsewhere.keep(&authority), Err(CaError::OtherAuthority(_))));
 }
 
 #[test]
 fn restore_rejects_a_damaged_copy_or_a_wrong_key() {
-    let place = CaDirectory::new();
-    let NextCopy::Put(copy) = place.init().next_copy(None, start()).unwrap() else { panic!() };
+    let dir = CaDirectory::new();
+    let NextCopy::Put(copy) = dir.init().next_copy(None, start()).unwrap() else { panic!() };
     let new = CaDirectory::new();
     for at in (0..copy.len()).step_by(7) {
         let mut changed = copy.clone();
@@ -328,19 +328,19 @@ fn restore_rejects_a_damaged_copy_or_a_wrong_key() {
             "a copy truncated to {at} bytes must be rejected"
         );
     }
-    let stranger = MasterKey::from_hex(&"08".repeat(32), "test").unwrap();
-    let wrong = Authority::restore(&new.0, &stranger, &copy, start());
+    let other_key = MasterKey::from_hex(&"08".repeat(32), "test").unwrap();
+    let wrong = Authority::restore(&new.0, &other_key, &copy, start());
     assert!(matches!(wrong, Err(CaError::WrongKey { .. })));
     assert!(!new.0.exists());
 }
 
 #[test]
 fn a_copy_is_restored_into_an_empty_directory_only() {
-    let place = CaDirectory::new();
-    let NextCopy::Put(copy) = place.init().next_copy(None, start()).unwrap() else { panic!() };
-    let again = || restore(&place.0, &copy, start());
+    let dir = CaDirectory::new();
+    let NextCopy::Put(copy) = dir.init().next_copy(None, start()).unwrap() else { panic!() };
+    let again = || restore(&dir.0, &copy, start());
     assert!(matches!(again(), Err(CaError::Exists(_))));
-    fs::remove_file(place.file("ca.state")).unwrap();
+    fs::remove_file(dir.file("ca.state")).unwrap();
     // The state after an interrupted attempt.
     again().unwrap();
     let other = CaDirectory::new();
@@ -352,8 +352,8 @@ fn a_copy_is_restored_into_an_empty_directory_only() {
 
 #[test]
 fn no_key_and_no_token_is_readable_in_a_copy() {
-    let place = CaDirectory::new();
-    let authority = place.init();
+    let dir = CaDirectory::new();
+    let authority = dir.init();
     let token = authority.create_token(&identity("web"), HOUR, start()).unwrap();
     let NextCopy::Put(copy) = authority.next_copy(None, start()).unwrap() else { panic!() };
     let copy = String::from_utf8(copy).unwrap();

@@ -155,19 +155,20 @@ fn the_primary_key_cannot_be_removed_and_the_keyring_is_bounded() {
 
 #[test]
 fn a_message_is_opened_only_at_its_stream_position() {
-    let place = StreamPosition { salt: &[1; 32], direction: Direction::Request, number: 0, cluster: "mesh" };
-    let sealed = seal_message(b"all", place, &ring()).unwrap();
-    assert_eq!(open_message(&sealed, place, &ring()).unwrap(), b"all");
+    let position =
+        StreamPosition { salt: &[1; 32], direction: Direction::Request, number: 0, cluster: "mesh" };
+    let sealed = seal_message(b"all", position, &ring()).unwrap();
+    assert_eq!(open_message(&sealed, position, &ring()).unwrap(), b"all");
     for other in [
-        StreamPosition { direction: Direction::Response, ..place },
-        StreamPosition { salt: &[2; 32], ..place },
-        StreamPosition { number: 1, ..place },
-        StreamPosition { cluster: "other", ..place },
+        StreamPosition { direction: Direction::Response, ..position },
+        StreamPosition { salt: &[2; 32], ..position },
+        StreamPosition { number: 1, ..position },
+        StreamPosition { cluster: "other", ..position },
     ] {
         assert_eq!(open_message(&sealed, other, &ring()), Err(DropReason::Seal), "{other:?}");
     }
-    assert_eq!(open_message(&sealed[..3], place, &ring()), Err(DropReason::Size));
-    assert_eq!(open_message(&sealed, place, &Keyring::new(key("b"))), Err(DropReason::Key));
+    assert_eq!(open_message(&sealed[..3], position, &ring()), Err(DropReason::Size));
+    assert_eq!(open_message(&sealed, position, &Keyring::new(key("b"))), Err(DropReason::Key));
 }
 
 proptest! {

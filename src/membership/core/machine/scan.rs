@@ -90,8 +90,8 @@ mod tests {
             assert_eq!(scanned(late.clone(), one.clone(), Message::Gossip, one.clone()), is_read);
             assert_eq!(scanned(one.clone(), late.clone(), Message::Gossip, one.clone()), is_read);
             assert_eq!(scanned(one.clone(), one.clone(), Message::Gossip, late.clone()), is_read);
-            let asks = Message::PingReq { target: late, probe_number: 1 };
-            assert_eq!(scanned(one.clone(), one.clone(), asks, one), is_read);
+            let ping_req = Message::PingReq { target: late, probe_number: 1 };
+            assert_eq!(scanned(one.clone(), one.clone(), ping_req, one), is_read);
         }
     }
 

@@ -129,7 +129,7 @@ fn nacks_from_indirect_probes_keep_the_local_health_of_the_prober() {
 
 #[test]
 fn degraded_local_health_lengthens_the_probe_interval() {
-    let asks = |score: u8| {
+    let next_probe = |score: u8| {
         let mut table = TestMesh::of(2);
         table.machines[0].hooks.health.degrade(score);
         table.run(SECOND, |_, _| false);
@@ -138,7 +138,7 @@ fn degraded_local_health_lengthens_the_probe_interval() {
             timers.filter(|(_, due)| matches!(due, ScheduledAction::Swim(foca::Timer::ProbeRandomMember(_))));
         probes.next().map(|((at, _), _)| at.since(Mono::ZERO))
     };
-    assert!(asks(4) > asks(0), "{:?} {:?}", asks(4), asks(0));
+    assert!(next_probe(4) > next_probe(0), "{:?} {:?}", next_probe(4), next_probe(0));
 }
 
 #[test]
@@ -159,9 +159,9 @@ fn a_member_that_spreads_a_refuted_suspicion_is_sent_the_refutation() {
     // updates are lost.
     let alone = |from, to| (from, to) != (3, 2) && (from, to) != (2, 3);
     let refuted = Item::Refuted { target: MemberId(3), generation: 1, incarnation: 1 };
-    let told = [packet::with_swim(&[]), refuted.encode()].concat();
+    let payload = [packet::with_swim(&[]), refuted.encode()].concat();
     for node in [0, 1] {
-        assert_eq!(table.machines[node].receive(MemberId(3), &told, Mono::ZERO), Ok(()));
+        assert_eq!(table.machines[node].receive(MemberId(3), &payload, Mono::ZERO), Ok(()));
     }
     table.machines[3].hooks.own_incarnation = 1;
     table.collect();
@@ -210,7 +210,7 @@ fn a_member_overrides_forged_facts_about_itself() {
     }
 }
 
-fn says(seen: &[(u64, u64, SwimState)], facts: Vec<FactRecord>) -> FullState {
+fn full_state(seen: &[(u64, u64, SwimState)], facts: Vec<FactRecord>) -> FullState {
     let seen = seen.iter().map(|(id, generation, standing)| MemberDigest {
         id: MemberId(*id),
         generation: *generation,
@@ -232,9 +232,11 @@ fn a_death_learned_from_a_state_sync_is_only_a_suspicion() {
     for (name, generation, has_left, expected) in cases {
         let mut table = TestMesh::of(3);
         let goodbye = FactRecord { sequence: 9, has_left, ..table.machines[2].own_record.clone() };
-        let told =
-            says(&[(2, generation, SwimState::Down)], if has_left { vec![goodbye] } else { Vec::new() });
-        table.machines[0].merge(told, MemberId(1), Mono::ZERO);
+        let remote_state = full_state(
+            &[(2, generation, SwimState::Down)],
+            if has_left { vec![goodbye] } else { Vec::new() },
+        );
+        table.machines[0].merge(remote_state, MemberId(1), Mono::ZERO);
         assert_eq!(table.machines[0].state(MemberId(2)), Some(expected), "{name}");
     }
 }
@@ -265,10 +267,10 @@ fn in_a_full_roster_a_new_member_evicts_the_longest_gone_one() {
     let mut one = machine(0);
     let others: Vec<(u64, u64, SwimState)> =
         (1..packet::MAX_MEMBERS as u64).map(|id| (id, 1, SwimState::Alive)).collect();
-    one.merge(says(&others, Vec::new()), MemberId(1), Mono::ZERO);
+    one.merge(full_state(&others, Vec::new()), MemberId(1), Mono::ZERO);
     one.mark_dead(MemberId(7), Mono::from_nanos(1));
     one.mark_dead(MemberId(3), Mono::from_nanos(2));
-    one.merge(says(&[(9000, 1, SwimState::Alive)], Vec::new()), MemberId(1), Mono::from_nanos(3));
+    one.merge(full_state(&[(9000, 1, SwimState::Alive)], Vec::new()), MemberId(1), Mono::from_nanos(3));
     let states = [3, 7, 9000].map(|id| one.state(MemberId(id)));
     assert_eq!(states, [Some(MemberState::Dead), None, Some(MemberState::Alive)]);
     assert!(
@@ -277,9 +279,11 @@ fn in_a_full_roster_a_new_member_evicts_the_longest_gone_one() {
     );
     // Members that still know the removed ones do not add them again, and a state exchange without new members removes
     // none.
-    let told =
-        says(&[(7, 1, SwimState::Down), (0, 1, SwimState::Alive), (9000, 1, SwimState::Alive)], Vec::new());
-    one.merge(told, MemberId(1), Mono::from_nanos(4));
+    let remote_state = full_state(
+        &[(7, 1, SwimState::Down), (0, 1, SwimState::Alive), (9000, 1, SwimState::Alive)],
+        Vec::new(),
+    );
+    one.merge(remote_state, MemberId(1), Mono::from_nanos(4));
     assert_eq!([3, 7, 9000].map(|id| one.state(MemberId(id))), states);
 }
 
@@ -287,10 +291,10 @@ fn in_a_full_roster_a_new_member_evicts_the_longest_gone_one() {
 fn removal_timers_drop_dead_members_and_keep_those_that_are_alive_again() {
     let mut one = machine(0);
     let known = [(1, 1, SwimState::Alive), (2, 1, SwimState::Alive)];
-    one.merge(says(&known, Vec::new()), MemberId(1), Mono::ZERO);
+    one.merge(full_state(&known, Vec::new()), MemberId(1), Mono::ZERO);
     known.iter().for_each(|(id, ..)| one.mark_dead(MemberId(*id), Mono::from_nanos(1)));
     // It has lost all members, and receives a packet from one that was not dead.
-    one.merge(says(&[known[1]], Vec::new()), MemberId(2), Mono::from_nanos(2));
+    one.merge(full_state(&[known[1]], Vec::new()), MemberId(2), Mono::from_nanos(2));
     let states = |one: &Machine| [1, 2].map(|id| one.state(MemberId(id)));
     assert_eq!(states(&one), [Some(MemberState::Dead), Some(MemberState::Alive)]);
     let mut reminders = 0;
@@ -306,27 +310,27 @@ fn removal_timers_drop_dead_members_and_keep_those_that_are_alive_again() {
 
 #[test]
 fn a_node_declared_dead_retracts_only_its_recent_death_verdicts() {
-    let verdict = |after: Duration| {
+    let states_after = |after: Duration| {
         let mut table = TestMesh::of(5);
         // The last two members are unreachable. One of the others declares them dead, and later learns that it was
         // declared dead itself.
         table.run(40 * SECOND, |from, to| from < 3 && to < 3);
-        let judge = (0..3).find(|node| !table.machines[*node].hooks.declared_dead.is_empty()).unwrap();
+        let accuser = (0..3).find(|node| !table.machines[*node].hooks.declared_dead.is_empty()).unwrap();
         table.run(after, |from, to| from < 3 && to < 3);
-        let told = says(&[(judge as u64, 1, SwimState::Down)], Vec::new());
-        let judged: Vec<MemberId> = table.machines[judge].hooks.declared_dead.keys().copied().collect();
-        let other = MemberId((judge as u64 + 1) % 3);
+        let remote_state = full_state(&[(accuser as u64, 1, SwimState::Down)], Vec::new());
+        let dead_ids: Vec<MemberId> = table.machines[accuser].hooks.declared_dead.keys().copied().collect();
+        let other = MemberId((accuser as u64 + 1) % 3);
         let now = table.now;
-        table.machines[judge].merge(told, other, now);
-        assert_eq!(table.machines[judge].generation(), 2);
-        judged.iter().map(|id| table.machines[judge].state(*id)).collect::<Vec<_>>()
+        table.machines[accuser].merge(remote_state, other, now);
+        assert_eq!(table.machines[accuser].generation(), 2);
+        dead_ids.iter().map(|id| table.machines[accuser].state(*id)).collect::<Vec<_>>()
     };
-    let lately = verdict(Duration::ZERO);
+    let lately = states_after(Duration::ZERO);
     assert!(
         !lately.is_empty() && lately.iter().all(|state| *state == Some(MemberState::Suspect)),
         "{lately:?}"
     );
-    let old = verdict(RETRACTION_WINDOW);
+    let old = states_after(RETRACTION_WINDOW);
     assert!(!old.is_empty() && old.iter().all(|state| *state == Some(MemberState::Dead)), "{old:?}");
 }
 

@@ -98,9 +98,9 @@ fn authentication_covers_the_presented_facts_and_not_newer_gossiped_ones() {
     let mut forged = FactRecord { sequence: 9, ..record(1, facts("n1")) };
     forged.facts.endpoint = Some(([10, 0, 0, 66], 15006).into());
     assert!(roster.merge_facts(&forged));
-    let shown = record(1, facts("n1"));
-    roster.confirm(sight(MemberState::Alive).address, &shown, at(0));
-    assert!(!roster.merge_facts(&shown));
+    let presented = record(1, facts("n1"));
+    roster.confirm(sight(MemberState::Alive).address, &presented, at(0));
+    assert!(!roster.merge_facts(&presented));
     assert_eq!((routable(&roster, 1, at(0)), roster.unconfirmed().count()), (Routable::No, 1));
 }
 
@@ -132,12 +132,12 @@ fn losing_most_members_at_once_means_isolation() {
 fn members_dying_one_by_one_while_no_packets_arrive_means_isolation() {
     let mut roster = roster(30);
     roster.record_packet(at(1));
-    let mut judged = Vec::new();
+    let mut transitions = Vec::new();
     for id in 1..=30 {
         roster.set_status(MemberId(id), sight(MemberState::Dead), at(10 * id));
-        judged.extend(roster.update_isolation());
+        transitions.extend(roster.update_isolation());
     }
-    assert_eq!(judged, [true]);
+    assert_eq!(transitions, [true]);
     assert!((1..=30).all(|id| routable(&roster, id, at(301)) == Routable::LastResort));
 }
 
@@ -167,14 +167,14 @@ fn dropping_facts_of_non_members_frees_space_for_new_facts() {
 #[test]
 fn members_dying_again_after_a_retraction_do_not_cause_isolation() {
     let mut roster = roster(3);
-    for (state, now, judged) in [
+    for (state, now, expected) in [
         (MemberState::Dead, 1, Some(true)),
         (MemberState::Suspect, 60, Some(false)),
         (MemberState::Dead, 70, None),
     ] {
         roster.record_packet(at(now));
         (1..=3).for_each(|id| roster.set_status(MemberId(id), sight(state), at(now)));
-        assert_eq!(roster.update_isolation(), judged, "{now} s");
+        assert_eq!(roster.update_isolation(), expected, "{now} s");
         roster.mark_retracted((1..=3).map(MemberId));
     }
 }

@@ -105,7 +105,7 @@ impl Wire {
         let listener = net::TcpListener::bind("127.0.0.1:0").unwrap();
         let address = listener.local_addr().unwrap();
         let (ends, is_over) = (Arc::new(Mutex::new(Vec::new())), Arc::new(AtomicBool::new(false)));
-        let (kept, over) = (ends.clone(), is_over.clone());
+        let (sockets, over) = (ends.clone(), is_over.clone());
         thread::spawn(move || {
             while let Ok((here, _)) = listener.accept()
                 && !over.load(SeqCst)
@@ -117,10 +117,10 @@ impl Wire {
                 };
                 // Stored before any data is forwarded, so that a test which has received a response can close the
                 // connection.
-                let mut kept = kept.lock().unwrap();
+                let mut sockets = sockets.lock().unwrap();
                 pass(&here, &there);
                 pass(&there, &here);
-                *kept = vec![here, there];
+                *sockets = vec![here, there];
             }
         });
         Self { address, ends, is_over }

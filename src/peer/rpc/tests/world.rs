@@ -36,9 +36,9 @@ pub(super) fn caller(node: u64, mesh: Option<&Arc<MeshTls>>) -> Caller {
 }
 
 /// Waits until a condition is true.
-pub(super) async fn eventually(what: &str, is_so: impl Fn() -> bool) {
+pub(super) async fn eventually(what: &str, condition: impl Fn() -> bool) {
     let waiting = async {
-        while !is_so() {
+        while !condition() {
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
     };
@@ -66,9 +66,8 @@ impl TempAuthority {
     }
 
     fn files(&self, service: &str) -> PemFiles {
-        let order =
-            CertificateSpec { identity: self.domain.service(service).unwrap(), node: None, ttl: None };
-        let issued = self.authority.issue(&order, SystemTime::now()).unwrap();
+        let spec = CertificateSpec { identity: self.domain.service(service).unwrap(), node: None, ttl: None };
+        let issued = self.authority.issue(&spec, SystemTime::now()).unwrap();
         PemFiles {
             chain: issued.signed.certificate.into_bytes(),
             key: issued.key.reveal().as_bytes().to_vec(),
@@ -311,9 +310,7 @@ pub(super) mod raw {
     }
 
     /// Starts a node that rejects every call, and counts the calls.
-    pub(crate) async fn node_that_turns_calls_away(
-        number: u64,
-    ) -> (SocketAddr, Arc<AtomicUsize>, JoinSet<()>) {
+    pub(crate) async fn refusing_node(number: u64) -> (SocketAddr, Arc<AtomicUsize>, JoinSet<()>) {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let (address, refused) = (listener.local_addr().unwrap(), Arc::new(AtomicUsize::new(0)));
         let counted = refused.clone();
@@ -341,7 +338,7 @@ pub(super) mod raw {
         _tasks: JoinSet<()>,
     }
 
-    pub(crate) async fn service_that_says_yes() -> Service {
+    pub(crate) async fn always_ok_service() -> Service {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
         let paths = Arc::new(Mutex::new(Vec::new()));

@@ -56,7 +56,7 @@ fn has(name: &'static str) -> HeaderMatch {
     HeaderMatch { name: HeaderName::from_static(name), value: ValueMatch::Present(true) }
 }
 
-fn asks(name: &str) -> QueryMatch {
+fn has_query(name: &str) -> QueryMatch {
     QueryMatch { name: name.into(), value: ValueMatch::Present(true) }
 }
 
@@ -144,22 +144,22 @@ fn ties_are_broken_by_headers_then_query_then_method_then_file_order() {
         on(&[], path.clone()),
         on(&[], path.clone()),
         RouteMatch { methods: vec![Method::GET], ..on(&[], path.clone()) },
-        RouteMatch { query: vec![asks("q")], ..on(&[], path.clone()) },
+        RouteMatch { query: vec![has_query("q")], ..on(&[], path.clone()) },
         RouteMatch { headers: vec![has("a")], ..on(&[], path.clone()) },
         RouteMatch { headers: vec![has("a"), has("b")], ..on(&[], path) },
     ]);
-    let look = |fields: &[&'static str], query: Option<&str>, method: &Method| {
+    let lookup = |fields: &[&'static str], query: Option<&str>, method: &Method| {
         let mut headers = HeaderMap::new();
         for field in fields {
             headers.insert(*field, HeaderValue::from_static("1"));
         }
         table.find(&RequestView { host: "h", path: "/x", query, method, headers: &headers, upgrade: None })
     };
-    assert_eq!(look(&["a", "b"], Some("q=1"), &Method::GET), Some(5));
-    assert_eq!(look(&["a"], Some("q=1"), &Method::GET), Some(4));
-    assert_eq!(look(&[], Some("q=1"), &Method::GET), Some(3));
-    assert_eq!(look(&[], None, &Method::GET), Some(2));
-    assert_eq!(look(&[], None, &Method::POST), Some(0));
+    assert_eq!(lookup(&["a", "b"], Some("q=1"), &Method::GET), Some(5));
+    assert_eq!(lookup(&["a"], Some("q=1"), &Method::GET), Some(4));
+    assert_eq!(lookup(&[], Some("q=1"), &Method::GET), Some(3));
+    assert_eq!(lookup(&[], None, &Method::GET), Some(2));
+    assert_eq!(lookup(&[], None, &Method::POST), Some(0));
 }
 
 #[test]
@@ -179,7 +179,7 @@ fn precedence_lists_each_route_under_each_of_its_hosts() {
         RouteMatch {
             methods: vec![Method::GET, Method::HEAD],
             headers: vec![has("a")],
-            query: vec![asks("q")],
+            query: vec![has_query("q")],
             ..on(&[suffix(".b.example"), exact_host("a.example")], exact("/x"))
         },
     ]);
@@ -271,7 +271,7 @@ fn random_match(rng: &mut fastrand::Rng) -> RouteMatch {
         matcher.headers.push(has(["x", "y"][rng.usize(0..2)]));
     }
     if rng.u8(0..4) == 0 {
-        matcher.query.push(asks(["x", "y"][rng.usize(0..2)]));
+        matcher.query.push(has_query(["x", "y"][rng.usize(0..2)]));
     }
     matcher
 }

@@ -98,7 +98,7 @@ mod tests {
 
     #[test]
     fn every_reason_has_its_own_label() {
-        let words: std::collections::HashSet<_> = RejectReason::ALL.iter().map(|r| r.as_str()).collect();
-        assert_eq!(words.len(), RejectReason::ALL.len());
+        let labels: std::collections::HashSet<_> = RejectReason::ALL.iter().map(|r| r.as_str()).collect();
+        assert_eq!(labels.len(), RejectReason::ALL.len());
     }
 }

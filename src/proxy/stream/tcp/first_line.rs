@@ -142,7 +142,7 @@ mod tests {
 
     #[test]
     fn an_incomplete_line_gets_a_tentative_classification() {
-        for (text, said) in [
+        for (text, expected) in [
             ("", FirstLine::MaybeOther),
             ("GE", FirstLine::MaybeHttp),
             ("GET /a", FirstLine::MaybeHttp),
@@ -150,7 +150,7 @@ mod tests {
             ("PING", FirstLine::MaybeOther),
             ("HELO a", FirstLine::MaybeOther),
         ] {
-            assert_eq!(parse(text.as_bytes()), said, "{text}");
+            assert_eq!(parse(text.as_bytes()), expected, "{text}");
         }
     }
 }

@@ -84,10 +84,10 @@ async fn an_http_check_asks_for_path_host_and_headers_in_both_versions() {
                 Some(authority) => authority.as_str().to_owned(),
                 None => request.headers()["host"].to_str().unwrap().to_owned(),
             };
-            let as_asked = request.uri().path_and_query().unwrap() == "/ready?deep=1"
+            let is_expected = request.uri().path_and_query().unwrap() == "/ready?deep=1"
                 && request.headers()["x-probe"] == "yes"
                 && request.headers()["user-agent"].to_str().unwrap().starts_with("outrigger-health/");
-            reply(if as_asked && host == "orders.internal" { 200 } else { 400 })
+            reply(if is_expected && host == "orders.internal" { 200 } else { 400 })
         });
         let kind = HealthCheckKind::Http {
             path: "/ready?deep=1".into(),

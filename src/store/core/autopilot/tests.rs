@@ -207,9 +207,9 @@ fn nothing_is_changed_while_a_change_is_in_flight_or_without_a_quorum_that_answe
     changing.change = MembershipChange::InFlight;
     assert_eq!(decide(&changing, NOW), None);
     assert_eq!(decide(&mesh(3, 2, 1).with(3, dead()).with(2, dead()), NOW), None);
-    let mut stranger = mesh(3, 2, 1).with(3, dead());
-    stranger.leader = 4;
-    assert_eq!(decide(&stranger, NOW), None);
+    let mut non_voter_leader = mesh(3, 2, 1).with(3, dead());
+    non_voter_leader.leader = 4;
+    assert_eq!(decide(&non_voter_leader, NOW), None);
 }
 
 #[test]
@@ -292,8 +292,8 @@ fn a_draining_leader_transfers_leadership_and_is_then_replaced() {
 #[test]
 fn leadership_goes_only_to_a_healthy_voter_that_stays() {
     let lagging = NodeState { lag: 251, ..sound() };
-    let nobody = mesh(3, 0, 0).with(1, draining()).with(2, draining()).with(3, lagging);
-    assert_eq!(decide(&nobody, NOW), None);
+    let no_successor = mesh(3, 0, 0).with(1, draining()).with(2, draining()).with(3, lagging);
+    assert_eq!(decide(&no_successor, NOW), None);
     // First add a learner that can replace it.
     let mut replaced = mesh(3, 1, 0);
     (1..=3).for_each(|id| drop(replaced.nodes.insert(id, draining())));
@@ -387,7 +387,7 @@ fn situations() -> impl Strategy<Value = ClusterState> {
             let voters_set: BTreeSet<u64> = (0..voters).collect();
             let learners = (voters..voters + learners).collect();
             let (leader, change) = (0, MembershipChange::None);
-            let (voters, patience) = (voters_set, Thresholds::DEFAULT);
+            let (voters, default_thresholds) = (voters_set, Thresholds::DEFAULT);
             ClusterState {
                 leader,
                 leader_since: led_since,
@@ -397,7 +397,7 @@ fn situations() -> impl Strategy<Value = ClusterState> {
                 tombstones,
                 change,
                 target,
-                thresholds: patience,
+                thresholds: default_thresholds,
             }
         },
     )

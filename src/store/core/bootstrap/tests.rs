@@ -52,12 +52,12 @@ fn receive(bootstrap: &mut Bootstrap, from: u64, message: Message, now: Mono) ->
 
 /// Returns the response to a message, with a disk that writes at once.
 fn answer(bootstrap: &mut Bootstrap, from: u64, message: Message, now: Mono) -> Option<Message> {
-    let mut said = receive(bootstrap, from, message, now);
-    if let Some(Output::Persist { number, .. }) = said.first() {
+    let mut emitted = receive(bootstrap, from, message, now);
+    if let Some(Output::Persist { number, .. }) = emitted.first() {
         bootstrap.handle(Input::Persisted(*number), now);
-        said.extend(outputs(bootstrap));
+        emitted.extend(outputs(bootstrap));
     }
-    said.into_iter().find_map(|output| match output {
+    emitted.into_iter().find_map(|output| match output {
         Output::Send { message, .. } => Some(message),
         _ => None,
     })
@@ -77,9 +77,9 @@ fn proposer() -> (Bootstrap, Ballot) {
     one.advance(at(2_000));
     assert!(matches!(outputs(&mut one)[..], [Output::Persist { number: 1, .. }]));
     one.handle(Input::Persisted(1), at(2_010));
-    let asked: Vec<_> =
+    let proposals: Vec<_> =
         outputs(&mut one).into_iter().filter(|output| is_propose_to(output, &[2, 3])).collect();
-    assert_eq!(asked.len(), 2);
+    assert_eq!(proposals.len(), 2);
     (one, ballot(1, 1))
 }
 
@@ -156,14 +156,14 @@ fn a_lone_node_bootstraps_immediately_when_one_server_is_expected() {
         let rng = fastrand::Rng::with_seed(1);
         let mut alone = Bootstrap::new(me, config(Expect::One, seeds), DiskState::default(), rng, Mono::ZERO);
         for number in 1..=2 {
-            let said = outputs(&mut alone);
-            assert!(matches!(said[..], [Output::Persist { number: n, .. }] if n == number), "{said:?}");
+            let emitted = outputs(&mut alone);
+            assert!(matches!(emitted[..], [Output::Persist { number: n, .. }] if n == number), "{emitted:?}");
             alone.handle(Input::Persisted(number), Mono::ZERO);
         }
-        let said = outputs(&mut alone);
+        let emitted = outputs(&mut alone);
         assert!(
-            matches!(&said[..], [Output::Start(proposal)] if proposal.members.nodes() == [8]),
-            "{said:?}"
+            matches!(&emitted[..], [Output::Start(proposal)] if proposal.members.nodes() == [8]),
+            "{emitted:?}"
         );
     }
 }
@@ -215,12 +215,18 @@ fn bootstrap_collects_all_promises_and_then_the_votes() {
         [],
         "the proposer must wait for the promise of node 3"
     );
-    let said = receive(&mut one, 3, promised(ballot), at(2_030));
-    assert!(matches!(&said[..], [Output::Send { to: 2, message: Message::Confirm { .. } }]), "{said:?}");
-    let said = receive(&mut one, 3, Message::Confirmed { ballot }, at(2_040));
-    assert_eq!(said, [], "the vote of node 3 must not count: it is not a seed");
-    let said = receive(&mut one, 2, Message::Confirmed { ballot }, at(2_050));
-    assert!(matches!(&said[..], [Output::Start(found)] if found.members == members(&[1, 2, 3])), "{said:?}");
+    let emitted = receive(&mut one, 3, promised(ballot), at(2_030));
+    assert!(
+        matches!(&emitted[..], [Output::Send { to: 2, message: Message::Confirm { .. } }]),
+        "{emitted:?}"
+    );
+    let emitted = receive(&mut one, 3, Message::Confirmed { ballot }, at(2_040));
+    assert_eq!(emitted, [], "the vote of node 3 must not count: it is not a seed");
+    let emitted = receive(&mut one, 2, Message::Confirmed { ballot }, at(2_050));
+    assert!(
+        matches!(&emitted[..], [Output::Start(found)] if found.members == members(&[1, 2, 3])),
+        "{emitted:?}"
+    );
     assert_eq!(receive(&mut one, 2, Message::Confirmed { ballot }, at(2_060)), [], "once");
 }
 
@@ -230,13 +236,13 @@ fn a_proposer_adopts_a_previously_accepted_proposal() {
     let (mut one, now) = proposer();
     let accepted = Some(Accepted { ballot: ballot(0, 9), proposal: earlier.clone() });
     receive(&mut one, 3, promised(now), at(2_020));
-    let said = receive(&mut one, 2, Message::Promised { ballot: now, accepted }, at(2_020));
-    let Some(Output::Send { message: Message::Confirm { proposal, .. }, .. }) = said.first() else {
-        panic!("{said:?}")
+    let emitted = receive(&mut one, 2, Message::Promised { ballot: now, accepted }, at(2_020));
+    let Some(Output::Send { message: Message::Confirm { proposal, .. }, .. }) = emitted.first() else {
+        panic!("{emitted:?}")
     };
     assert_eq!(proposal, &earlier);
-    let said = receive(&mut one, 2, Message::Confirmed { ballot: now }, at(2_020));
-    assert_eq!(said, [Output::Start(earlier)]);
+    let emitted = receive(&mut one, 2, Message::Confirmed { ballot: now }, at(2_020));
+    assert_eq!(emitted, [Output::Start(earlier)]);
 }
 
 #[test]
@@ -246,9 +252,9 @@ fn a_proposer_outside_the_decided_members_notifies_them_of_the_decision() {
     let accepted = Some(Accepted { ballot: ballot(0, 9), proposal: earlier.clone() });
     receive(&mut one, 3, promised(now), at(2_020));
     receive(&mut one, 2, Message::Promised { ballot: now, accepted }, at(2_020));
-    let said = receive(&mut one, 2, Message::Confirmed { ballot: now }, at(2_020));
+    let emitted = receive(&mut one, 2, Message::Confirmed { ballot: now }, at(2_020));
     let decided = Message::Decided(earlier.clone());
-    assert_eq!(said, [7, 8, 9].map(|to| Output::Send { to, message: decided.clone() }));
+    assert_eq!(emitted, [7, 8, 9].map(|to| Output::Send { to, message: decided.clone() }));
     let mut seven = node(7, false, DiskState::default());
     assert_eq!(receive(&mut seven, 1, decided.clone(), at(0)), [Output::Start(earlier)]);
     assert_eq!(receive(&mut seven, 1, decided.clone(), at(0)), []);
@@ -259,8 +265,10 @@ fn a_proposer_outside_the_decided_members_notifies_them_of_the_decision() {
 #[test]
 fn a_promise_is_persisted_before_it_is_sent() {
     let mut two = node(2, true, DiskState::default());
-    let said = receive(&mut two, 1, propose(1, 1), at(0));
-    assert!(matches!(&said[..], [Output::Persist { number: 1, promise }] if promise.ballot == ballot(1, 1)));
+    let emitted = receive(&mut two, 1, propose(1, 1), at(0));
+    assert!(
+        matches!(&emitted[..], [Output::Persist { number: 1, promise }] if promise.ballot == ballot(1, 1))
+    );
     assert_eq!(
         receive(&mut two, 1, propose(1, 1), at(10)),
         [],
@@ -323,8 +331,8 @@ fn a_restart_forgets_neither_promise_nor_vote_nor_ballot() {
     let proposal = Proposal { members: members(&[1, 2, 3]), store: StoreId(5) };
     let mut two = node(2, true, DiskState::default());
     answer(&mut two, 4, propose(9, 4), at(0));
-    let said = receive(&mut two, 4, confirm(9, 4, &proposal), at(0));
-    let Some(Output::Persist { promise, .. }) = said.first() else { panic!("{said:?}") };
+    let emitted = receive(&mut two, 4, confirm(9, 4, &proposal), at(0));
+    let Some(Output::Persist { promise, .. }) = emitted.first() else { panic!("{emitted:?}") };
     let bytes = postcard::to_allocvec(promise).unwrap();
     let promise: Promise = postcard::from_bytes(&bytes).unwrap();
     let mut two = node(2, true, DiskState { promise, store: None });
@@ -337,8 +345,8 @@ fn a_restart_forgets_neither_promise_nor_vote_nor_ballot() {
     let mut one = node(1, false, DiskState { promise, store: None });
     one.handle(Input::Peers(vec![known(2), known(3)]), at(0));
     one.advance(at(2_000));
-    let said = outputs(&mut one);
-    assert!(matches!(&said[..], [Output::Persist { promise, .. }] if promise.ballot == ballot(4, 1)));
+    let emitted = outputs(&mut one);
+    assert!(matches!(&emitted[..], [Output::Persist { promise, .. }] if promise.ballot == ballot(4, 1)));
 }
 
 #[test]
@@ -347,36 +355,36 @@ fn an_unanswered_proposal_is_resent_and_eventually_abandoned() {
     receive(&mut one, 2, promised(now), at(2_020));
     assert_eq!(one.next_deadline(), Some(at(2_300)));
     one.advance(at(2_300));
-    let said = outputs(&mut one);
-    assert!(said.len() == 1 && is_propose_to(&said[0], &[3]), "{said:?}");
+    let emitted = outputs(&mut one);
+    assert!(emitted.len() == 1 && is_propose_to(&emitted[0], &[3]), "{emitted:?}");
     one.advance(at(6_020));
-    let said = outputs(&mut one);
+    let emitted = outputs(&mut one);
     let abandon = Message::Abandon { ballot: now };
-    assert_eq!(said, [2, 3].map(|to| Output::Send { to, message: abandon.clone() }));
+    assert_eq!(emitted, [2, 3].map(|to| Output::Send { to, message: abandon.clone() }));
     let next = one.next_deadline().unwrap();
     assert!(next > at(6_020) && next <= at(8_020), "{next:?}");
     one.advance(next);
-    let said = outputs(&mut one);
-    assert!(matches!(&said[..], [Output::Persist { promise, .. }] if promise.ballot == ballot(2, 1)));
+    let emitted = outputs(&mut one);
+    assert!(matches!(&emitted[..], [Output::Persist { promise, .. }] if promise.ballot == ballot(2, 1)));
 }
 
 #[test]
 fn a_rejected_ballot_is_abandoned_and_the_next_exceeds_the_reported_one() {
     let (mut one, now) = proposer();
     let why = BallotRejection::Bound(ballot(40, 9));
-    let said = receive(&mut one, 3, Message::Refused { ballot: now, why }, at(2_020));
-    assert_eq!(said.len(), 2, "{said:?}");
+    let emitted = receive(&mut one, 3, Message::Refused { ballot: now, why }, at(2_020));
+    assert_eq!(emitted.len(), 2, "{emitted:?}");
     one.advance(one.next_deadline().unwrap());
-    let said = outputs(&mut one);
-    assert!(matches!(&said[..], [Output::Persist { promise, .. }] if promise.ballot == ballot(41, 1)));
+    let emitted = outputs(&mut one);
+    assert!(matches!(&emitted[..], [Output::Persist { promise, .. }] if promise.ballot == ballot(41, 1)));
 }
 
 #[test]
 fn a_rejection_that_names_an_existing_store_makes_the_proposer_join_it() {
     let (mut one, now) = proposer();
     let why = BallotRejection::Founded(StoreId(3));
-    let said = receive(&mut one, 3, Message::Refused { ballot: now, why }, at(2_020));
-    assert_eq!(said.last(), Some(&Output::Join(StoreId(3))));
+    let emitted = receive(&mut one, 3, Message::Refused { ballot: now, why }, at(2_020));
+    assert_eq!(emitted.last(), Some(&Output::Join(StoreId(3))));
 }
 
 #[test]

@@ -31,14 +31,14 @@ impl Store {
         Self { kv: Kv::default(), sequence: 0, at_ms: 1_000_000 }
     }
 
-    fn ask(&mut self, request: Request) -> Outcome {
+    fn execute(&mut self, request: Request) -> Outcome {
         self.sequence += 1;
         let op = OpId { client: 1, sequence: self.sequence };
         self.kv.apply(&Command { op, at_ms: self.at_ms, author: "alice".into(), request })
     }
 
     fn transact(&mut self, transaction: Transaction) -> CommandResult {
-        self.ask(Request::Transact(transaction)).result
+        self.execute(Request::Transact(transaction)).result
     }
 
     fn then(&mut self, then: Vec<Operation>) -> CommandResult {
@@ -50,7 +50,7 @@ impl Store {
     }
 
     fn grant(&mut self, ttl_ms: u64) -> LeaseId {
-        match self.ask(Request::Grant { ttl_ms }).result {
+        match self.execute(Request::Grant { ttl_ms }).result {
             CommandResult::Leased { lease, .. } => lease,
             other => panic!("{other:?}"),
         }
@@ -117,10 +117,10 @@ fn only_a_request_that_changes_state_creates_a_revision() {
         Request::Expire,
     ];
     for request in requests {
-        let outcome = store.ask(request.clone());
+        let outcome = store.execute(request.clone());
         assert_eq!(outcome.revision, before, "{request:?}");
     }
-    assert_eq!(store.ask(Request::Revoke(lease)).revision, Revision(3));
+    assert_eq!(store.execute(Request::Revoke(lease)).revision, Revision(3));
 }
 
 #[test]
@@ -151,9 +151,9 @@ fn comparisons_treat_a_missing_key_as_zero_and_empty() {
     ];
     for (name, relation, with, expected) in table {
         let compare = Compare { key: key(name), relation, with };
-        let shown = format!("{compare:?}");
+        let label = format!("{compare:?}");
         let result = store.transact(Transaction { compare: vec![compare], ..Transaction::default() });
-        assert_eq!(result, CommandResult::Transacted { held: expected, results: Vec::new() }, "{shown}");
+        assert_eq!(result, CommandResult::Transacted { held: expected, results: Vec::new() }, "{label}");
     }
 }
 
@@ -214,17 +214,17 @@ fn keys_expire_with_their_lease_and_only_on_an_expire_command() {
     let end = store.at_ms + 5_000;
     assert_eq!(store.kv.next_expiry(), Some(end));
     store.at_ms = end - 1;
-    assert_eq!(store.ask(Request::Expire).result, CommandResult::Ended { keys: 0 });
+    assert_eq!(store.execute(Request::Expire).result, CommandResult::Ended { keys: 0 });
     store.at_ms = end;
     store.put("e", "1");
     assert_eq!(store.names().len(), 5, "keys must not expire without an Expire command");
-    let outcome = store.ask(Request::Expire);
+    let outcome = store.execute(Request::Expire);
     assert_eq!(outcome.result, CommandResult::Ended { keys: 2 });
     assert_eq!(store.names(), ["b", "d", "e"]);
     let (changes, _) = store.kv.changes_after(Revision(outcome.revision.0 - 1), "", 0).unwrap();
     assert_eq!(changes.len(), 2);
     assert!(changes.iter().all(|change| change.after.is_none() && &*change.author == "alice"));
-    assert_eq!(store.ask(Request::KeepAlive(lease)).result, CommandResult::NoLease(lease));
+    assert_eq!(store.execute(Request::KeepAlive(lease)).result, CommandResult::NoLease(lease));
     assert_eq!(store.kv.next_expiry(), Some(end + 4_000));
 }
 
@@ -233,12 +233,15 @@ fn a_keep_alive_restarts_the_ttl_of_a_lease() {
     let mut store = Store::new();
     let lease = store.grant(5_000);
     store.at_ms += 4_000;
-    assert_eq!(store.ask(Request::KeepAlive(lease)).result, CommandResult::Leased { lease, ttl_ms: 5_000 });
+    assert_eq!(
+        store.execute(Request::KeepAlive(lease)).result,
+        CommandResult::Leased { lease, ttl_ms: 5_000 }
+    );
     assert_eq!(store.kv.next_expiry(), Some(store.at_ms + 5_000));
     // A leader with a slow clock does not set the time back.
     let late = store.at_ms;
     store.at_ms = 0;
-    store.ask(Request::KeepAlive(lease));
+    store.execute(Request::KeepAlive(lease));
     assert_eq!(store.kv.next_expiry(), Some(late + 5_000));
     let state = store.kv.leases().next().unwrap();
     assert_eq!((state.lease, state.ttl_ms, state.ends_ms, state.keys), (lease, 5_000, late + 5_000, 0));
@@ -249,7 +252,7 @@ fn a_revoked_lease_takes_its_keys_with_it() {
     let mut store = Store::new();
     let lease = store.grant(5_000);
     store.then(vec![put("a", "1", Lifetime::Lease(lease)), put("b", "1", Lifetime::Forever)]);
-    assert_eq!(store.ask(Request::Revoke(lease)).result, CommandResult::Ended { keys: 1 });
+    assert_eq!(store.execute(Request::Revoke(lease)).result, CommandResult::Ended { keys: 1 });
     assert_eq!((store.names(), store.kv.next_expiry()), (vec!["b".to_owned()], None));
 }
 
@@ -290,15 +293,15 @@ fn expiry_runs_in_batches_and_a_partly_expired_lease_is_unusable() {
     }
     let empty = store.grant(1_500);
     store.at_ms += 2_000;
-    assert_eq!(store.ask(Request::Expire).result, CommandResult::Ended { keys: MAX_EXPIRED as u64 });
-    assert_eq!(store.ask(Request::KeepAlive(lease)).result, CommandResult::NoLease(lease));
+    assert_eq!(store.execute(Request::Expire).result, CommandResult::Ended { keys: MAX_EXPIRED as u64 });
+    assert_eq!(store.execute(Request::KeepAlive(lease)).result, CommandResult::NoLease(lease));
     let bind = vec![put("z", "", Lifetime::Lease(lease))];
     assert_eq!(store.then(bind), CommandResult::NoLease(lease));
     assert_eq!(store.kv.leases().map(|lease| lease.lease).collect::<Vec<_>>(), [empty]);
     let copy = Kv::from_bytes(&store.kv.to_bytes()).unwrap();
     assert_eq!(copy, store.kv);
     assert!(store.kv.next_expiry() < Some(store.at_ms));
-    assert_eq!(store.ask(Request::Expire).result, CommandResult::Ended { keys: 50 });
+    assert_eq!(store.execute(Request::Expire).result, CommandResult::Ended { keys: 50 });
     assert!(store.kv.is_empty());
     assert_eq!(store.kv.next_expiry(), None);
 }
@@ -332,14 +335,14 @@ fn an_operation_is_deduplicated_for_fifteen_minutes() {
 fn a_keep_alive_is_not_deduplicated() {
     let mut kv = Kv::default();
     let op = OpId { client: 1, sequence: 1 };
-    let mut ask = |at_ms, request| kv.apply(&Command { op, at_ms, author: "n".into(), request });
-    ask(1_000, Request::Expire);
-    let CommandResult::Leased { lease, .. } = ask(1_000, Request::Grant { ttl_ms: 1_000 }).result else {
+    let mut execute = |at_ms, request| kv.apply(&Command { op, at_ms, author: "n".into(), request });
+    execute(1_000, Request::Expire);
+    let CommandResult::Leased { lease, .. } = execute(1_000, Request::Grant { ttl_ms: 1_000 }).result else {
         panic!("Grant must return a lease")
     };
-    assert!(matches!(ask(1_500, Request::KeepAlive(lease)).result, CommandResult::Leased { .. }));
-    ask(2_500, Request::Expire);
-    assert_eq!(ask(2_500, Request::KeepAlive(lease)).result, CommandResult::NoLease(lease));
+    assert!(matches!(execute(1_500, Request::KeepAlive(lease)).result, CommandResult::Leased { .. }));
+    execute(2_500, Request::Expire);
+    assert_eq!(execute(2_500, Request::KeepAlive(lease)).result, CommandResult::NoLease(lease));
 }
 
 #[test]
@@ -420,7 +423,7 @@ fn an_invalid_request_is_rejected_and_changes_nothing() {
     ];
     store.at_ms += 1;
     for request in requests {
-        assert_eq!(store.ask(request).result, CommandResult::Full);
+        assert_eq!(store.execute(request).result, CommandResult::Full);
     }
     let op = OpId { client: 5, sequence: 5 };
     for author in ["a".repeat(MAX_AUTHOR + 1), "a\nb".to_owned()] {
@@ -493,16 +496,16 @@ fn a_lease_with_many_keys_ends_immediately_and_its_keys_are_deleted_in_batches()
     for number in 0..count {
         store.then(vec![put(&format!("k{number:06}"), "", Lifetime::Lease(lease))]);
     }
-    let ended = store.ask(Request::Revoke(lease)).result;
+    let ended = store.execute(Request::Revoke(lease)).result;
     assert_eq!(ended, CommandResult::Ended { keys: count as u64 });
     assert_eq!((store.kv.len(), store.kv.leases().count()), (300, 0));
-    assert_eq!(store.ask(Request::KeepAlive(lease)).result, CommandResult::NoLease(lease));
+    assert_eq!(store.execute(Request::KeepAlive(lease)).result, CommandResult::NoLease(lease));
     assert_eq!(store.then(vec![put("z", "", Lifetime::Lease(lease))]), CommandResult::NoLease(lease));
-    assert_eq!(store.ask(Request::Revoke(lease)).result, CommandResult::NoLease(lease));
+    assert_eq!(store.execute(Request::Revoke(lease)).result, CommandResult::NoLease(lease));
     // The leader sees at once that work is pending, and the intermediate state is valid.
     assert!(store.kv.next_expiry().is_some_and(|due| due <= store.kv.at_ms));
     assert_eq!(Kv::from_bytes(&store.kv.to_bytes()).as_ref(), Ok(&store.kv));
-    assert_eq!(store.ask(Request::Expire).result, CommandResult::Ended { keys: 300 });
+    assert_eq!(store.execute(Request::Expire).result, CommandResult::Ended { keys: 300 });
     assert_eq!((store.kv.len(), store.kv.next_expiry()), (0, None));
 }
 
@@ -551,14 +554,14 @@ fn there_is_a_limit_of_leases() {
         store.kv.leases.add(LeaseId(n << 20), 1_000, n, super::leases::Stage::Held);
     }
     store.then(vec![put("a", "", Lifetime::Ttl(1_000))]);
-    assert_eq!(store.ask(Request::Grant { ttl_ms: 1_000 }).result, CommandResult::Full);
+    assert_eq!(store.execute(Request::Grant { ttl_ms: 1_000 }).result, CommandResult::Full);
     assert_eq!(store.then(vec![put("b", "", Lifetime::Ttl(1_000))]), CommandResult::Full);
     assert_eq!(store.put("b", ""), put_done());
     assert!(matches!(store.then(vec![Operation::Delete(key("a"))]), CommandResult::Transacted { .. }));
     assert_eq!(store.then(vec![put("b", "", Lifetime::Ttl(1_000))]), put_done());
     // One `Expire` ends at most as many leases as it may remove keys.
     store.at_ms += 2_000_000;
-    store.ask(Request::Expire);
+    store.execute(Request::Expire);
     assert_eq!(store.kv.leases().count(), MAX_LEASES - MAX_EXPIRED);
 }
 
@@ -611,18 +614,18 @@ fn changes_are_returned_in_whole_revisions_with_a_resume_revision() {
     store.then(vec![put("a", "2", Lifetime::Forever), put("b", "1", Lifetime::Forever)]);
     store.grant(1_000);
     store.put("b", "2");
-    let told = |after, prefix: &str, limit| {
+    let changes_after = |after, prefix: &str, limit| {
         let (changes, end) = store.kv.changes_after(Revision(after), prefix, limit).unwrap();
         (changes.iter().map(|change| change.revision.0).collect::<Vec<_>>(), end.0)
     };
-    assert_eq!(told(0, "", 0), (vec![1, 2, 2, 4], 4));
-    assert_eq!(told(0, "", 1), (vec![1], 1));
-    assert_eq!(told(0, "", 2), (vec![1, 2, 2], 2));
-    assert_eq!(told(2, "", 1), (vec![4], 4));
-    assert_eq!(told(0, "b", 1), (vec![2], 2));
-    assert_eq!(told(1, "a", 9), (vec![2], 4));
-    assert_eq!(told(4, "", 9), (vec![], 4));
-    assert_eq!(told(9, "", 9), (vec![], 9));
+    assert_eq!(changes_after(0, "", 0), (vec![1, 2, 2, 4], 4));
+    assert_eq!(changes_after(0, "", 1), (vec![1], 1));
+    assert_eq!(changes_after(0, "", 2), (vec![1, 2, 2], 2));
+    assert_eq!(changes_after(2, "", 1), (vec![4], 4));
+    assert_eq!(changes_after(0, "b", 1), (vec![2], 2));
+    assert_eq!(changes_after(1, "a", 9), (vec![2], 4));
+    assert_eq!(changes_after(4, "", 9), (vec![], 4));
+    assert_eq!(changes_after(9, "", 9), (vec![], 9));
     let of_a = store.kv.history.changes.iter().filter(|change| change.key == key("a"));
     let of_a: Vec<_> = of_a.map(|change| change.revision.0).collect();
     assert_eq!((of_a, store.kv.oldest()), (vec![1, 2], Revision(1)));
@@ -676,8 +679,8 @@ fn a_timestamp_resolves_to_the_last_revision_at_or_before_it() {
     // Log time does not follow a clock that was set back.
     store.at_ms = 25;
     store.put("a", "1");
-    let told: Vec<_> = [9, 10, 19, 20, 29, 30, 99].into_iter().map(|at_ms| at(&store, at_ms)).collect();
-    assert_eq!(told, [Ok(0), Ok(1), Ok(1), Ok(3), Ok(3), Ok(5), Ok(5)]);
+    let revisions: Vec<_> = [9, 10, 19, 20, 29, 30, 99].into_iter().map(|at_ms| at(&store, at_ms)).collect();
+    assert_eq!(revisions, [Ok(0), Ok(1), Ok(1), Ok(3), Ok(3), Ok(5), Ok(5)]);
     let large = "x".repeat(MAX_VALUE);
     store.at_ms = 40;
     while store.kv.oldest() <= Revision(5) {

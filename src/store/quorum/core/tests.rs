@@ -81,14 +81,14 @@ proptest! {
     #[test]
     fn removing_a_server_moves_only_the_keys_it_held(ids in proptest::collection::btree_set(1..1000_u64, 4..9), at in 0..4_usize) {
         let ring = Ring::new(ids.iter().copied());
-        let gone = ring.members()[at];
-        let smaller = Ring::new(ids.into_iter().filter(|id| *id != gone));
+        let removed = ring.members()[at];
+        let smaller = Ring::new(ids.into_iter().filter(|id| *id != removed));
         for number in 0..50 {
             let text = format!("space/{number}");
             let (before, after) = (ring.replicas(&text, 3), smaller.replicas(&text, 3));
-            let stay: Vec<u64> = before.iter().copied().filter(|id| *id != gone).collect();
+            let stay: Vec<u64> = before.iter().copied().filter(|id| *id != removed).collect();
             prop_assert!(stay.iter().all(|id| after.contains(id)));
-            prop_assert!(before.contains(&gone) || before == after);
+            prop_assert!(before.contains(&removed) || before == after);
         }
     }
 

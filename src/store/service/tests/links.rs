@@ -22,19 +22,19 @@ const QUEUE: usize = 64;
 
 /// Properties of a link, the same in both directions.
 #[derive(Clone, Copy, Debug)]
-struct Way {
+struct LinkProfile {
     delay: Duration,
     /// Bytes per second.
     rate: u32,
     hangs: bool,
 }
 
-const FAST: Way = Way { delay: Duration::ZERO, rate: u32::MAX, hangs: false };
+const FAST: LinkProfile = LinkProfile { delay: Duration::ZERO, rate: u32::MAX, hangs: false };
 /// A link between continents: 150 ms round trip, 10 Mbit/s.
-const FAR: Way = Way { delay: Duration::from_millis(75), rate: 1_250_000, hangs: false };
+const FAR: LinkProfile = LinkProfile { delay: Duration::from_millis(75), rate: 1_250_000, hangs: false };
 
 /// Forwards connections from the returned address to `target`.
-async fn link(target: SocketAddr, way: watch::Receiver<Way>, tasks: &mut JoinSet<()>) -> SocketAddr {
+async fn link(target: SocketAddr, way: watch::Receiver<LinkProfile>, tasks: &mut JoinSet<()>) -> SocketAddr {
     let listener = TcpListener::bind(("127.0.0.1", 0)).await.unwrap();
     let address = listener.local_addr().unwrap();
     tasks.spawn(async move {
@@ -55,14 +55,14 @@ async fn link(target: SocketAddr, way: watch::Receiver<Way>, tasks: &mut JoinSet
 async fn carry(
     mut from: tokio::net::tcp::OwnedReadHalf,
     mut to: tokio::net::tcp::OwnedWriteHalf,
-    way: watch::Receiver<Way>,
+    way: watch::Receiver<LinkProfile>,
 ) {
     let (sender, mut pieces) = mpsc::channel(QUEUE);
     let mut arriving = way.clone();
     let reading = async move {
         let (mut piece, mut free) = (vec![0; PIECE], clock::now());
         while let Ok(length @ 1..) = from.read(&mut piece).await {
-            let Way { delay, rate, .. } = *way.borrow();
+            let LinkProfile { delay, rate, .. } = *way.borrow();
             let takes = Duration::from_secs_f64(length as f64 / f64::from(rate));
             free = free.max(clock::now()).after(takes);
             if sender.send((free.after(delay), piece[..length].to_vec())).await.is_err() {
@@ -84,23 +84,26 @@ async fn carry(
 struct Far {
     stores: Vec<Store>,
     /// Links from each node to each server.
-    ways: Vec<Vec<watch::Sender<Way>>>,
+    ways: Vec<Vec<watch::Sender<LinkProfile>>>,
     _links: JoinSet<()>,
     _tasks: Tasks,
     _drain: Drain,
 }
 
 /// Publishes the store of each node, like gossip.
-async fn tell(founded: Vec<watch::Receiver<Option<u64>>>, peers: Vec<watch::Sender<Arc<Vec<Peer>>>>) {
+async fn gossip_stores(
+    founded: Vec<watch::Receiver<Option<u64>>>,
+    peers: Vec<watch::Sender<Arc<Vec<Peer>>>>,
+) {
     loop {
         let now: Vec<_> = founded.iter().map(|one| *one.borrow()).collect();
         for sender in &peers {
             sender.send_if_modified(|seen| {
-                let told =
+                let updated =
                     seen.iter().zip(&now).map(|(peer, founded)| Peer { store: *founded, ..peer.clone() });
-                let told = Arc::new(told.collect());
-                let changed = *seen != told;
-                *seen = told;
+                let updated = Arc::new(updated.collect());
+                let changed = *seen != updated;
+                *seen = updated;
                 changed
             });
         }
@@ -112,7 +115,7 @@ impl Far {
     async fn start() -> Self {
         let (drain, mut tasks, mut links) = (Drain::default(), Tasks::default(), JoinSet::new());
         let (mut stores, mut founded) = (Vec::new(), Vec::new());
-        let (mut places, mut peers) = (Vec::new(), Vec::new());
+        let (mut addresses, mut peers) = (Vec::new(), Vec::new());
         for id in 0..=SERVERS {
             let (sender, known) = watch::channel(Arc::new(Vec::new()));
             let mode = if id < SERVERS { StoreMode::Server } else { StoreMode::Client };
@@ -134,7 +137,7 @@ impl Far {
                 store: Params { timing, ..params(mode, SERVERS, &[]) },
             });
             let service = service.await.unwrap();
-            places.push(service.local_address());
+            addresses.push(service.local_address());
             stores.push(service.store());
             founded.push(service.store_id());
             peers.push(sender);
@@ -143,16 +146,16 @@ impl Far {
         let mut ways = Vec::new();
         for sender in &peers {
             let (mut row, mut seen) = (Vec::new(), Vec::new());
-            for (at, place) in places.iter().enumerate() {
-                let (way, carried) = watch::channel(FAST);
+            for (at, address) in addresses.iter().enumerate() {
+                let (way, profile_rx) = watch::channel(FAST);
                 let mode = if at < SERVERS { StoreMode::Server } else { StoreMode::Client };
-                seen.push(peer(at as u64 + 1, mode, link(*place, carried, &mut links).await));
+                seen.push(peer(at as u64 + 1, mode, link(*address, profile_rx, &mut links).await));
                 row.push(way);
             }
             sender.send_replace(Arc::new(seen));
             ways.push(row);
         }
-        links.spawn(tell(founded, peers));
+        links.spawn(gossip_stores(founded, peers));
         let far = Self { stores, ways, _links: links, _tasks: tasks, _drain: drain };
         for store in &far.stores {
             let key = Key::new("nothing").unwrap();
@@ -179,7 +182,7 @@ impl Far {
     }
 
     /// Changes all links from and to this node.
-    fn change(&self, node: usize, way: Way) {
+    fn change(&self, node: usize, way: LinkProfile) {
         for (from, row) in self.ways.iter().enumerate() {
             for (to, link) in row.iter().enumerate() {
                 if from == node || to == node {
@@ -218,7 +221,7 @@ async fn requests_sent_to_a_hung_leader_are_completed_by_the_next_leader() {
     for at in [follower, SERVERS] {
         far.put(at, "before", b"1".to_vec()).await.unwrap();
     }
-    far.change(leader, Way { hangs: true, ..FAST });
+    far.change(leader, LinkProfile { hangs: true, ..FAST });
     let key = Key::new("before").unwrap();
     let (by_follower, by_client, read) = tokio::join!(
         far.put(follower, "a", b"1".to_vec()),

@@ -164,8 +164,8 @@ fn each_metric_is_documented_with_its_type_and_help() {
     }
     let text = registry.render(Mono::ZERO);
     let exists = |name: &str| text.contains(name) || all_families().any(|family| family.name == name);
-    let gone: Vec<_> = rows.keys().filter(|name| !exists(name)).collect();
-    assert!(gone.is_empty(), "documented metrics that do not exist: {gone:?}");
+    let stale: Vec<_> = rows.keys().filter(|name| !exists(name)).collect();
+    assert!(stale.is_empty(), "documented metrics that do not exist: {stale:?}");
 }
 
 #[test]

@@ -40,8 +40,8 @@ fn fields(expected: &[(&str, String)]) -> Vec<(String, String)> {
 
 #[test]
 fn the_next_hop_has_the_same_trace_and_this_sidecar_as_its_parent() {
-    let came = [("traceparent", PARENT), ("tracestate", "z=1,a=2"), ("tracestate", "b=3")];
-    let (position, written) = handed_on(&came, W3C, ALL);
+    let incoming = [("traceparent", PARENT), ("tracestate", "z=1,a=2"), ("tracestate", "b=3")];
+    let (position, written) = handed_on(&incoming, W3C, ALL);
     assert_eq!(
         (position.trace_id.to_string().as_str(), position.parent.map(hex_of).as_deref()),
         (TRACE, Some("00f067aa0ba902b7"))
@@ -58,11 +58,11 @@ fn the_next_hop_has_the_same_trace_and_this_sidecar_as_its_parent() {
 
 #[test]
 fn a_new_trace_starts_if_the_incoming_context_is_missing_or_invalid() {
-    for came in [&[][..], &[("traceparent", "00-zz"), ("tracestate", "a=1")], &[("tracestate", "a=1")]] {
-        let (position, written) = handed_on(came, W3C, ALL);
+    for incoming in [&[][..], &[("traceparent", "00-zz"), ("tracestate", "a=1")], &[("tracestate", "a=1")]] {
+        let (position, written) = handed_on(incoming, W3C, ALL);
         assert_eq!((position.parent, position.is_sampled()), (None, true));
         let (trace, own) = (position.trace_id, hex_of(position.span_id));
-        assert_eq!(written, fields(&[("traceparent", format!("00-{trace}-{own}-01"))]), "{came:?}");
+        assert_eq!(written, fields(&[("traceparent", format!("00-{trace}-{own}-01"))]), "{incoming:?}");
     }
 }
 
@@ -117,8 +117,8 @@ fn b3_is_forwarded_in_the_form_it_was_received_in() {
 #[test]
 fn all_propagated_formats_carry_the_same_trace() {
     let other = format!("{TRACE}-00f067aa0ba902b7-0").replace("4bf9", "ffff");
-    for came in [&[("traceparent", PARENT)][..], &[("traceparent", PARENT), ("b3", &other)]] {
-        let (position, written) = handed_on(came, BOTH, ALL);
+    for incoming in [&[("traceparent", PARENT)][..], &[("traceparent", PARENT), ("b3", &other)]] {
+        let (position, written) = handed_on(incoming, BOTH, ALL);
         let own = hex_of(position.span_id);
         let expected = [("b3", format!("{TRACE}-{own}-1")), ("traceparent", format!("00-{TRACE}-{own}-01"))];
         assert_eq!(written, fields(&expected));
@@ -130,7 +130,7 @@ fn sampling_follows_the_parent_unless_configured_otherwise() {
     let unsampled = PARENT.replace("-01", "-00");
     let ignoring = |rules: SpanRules| SpanRules { follows_parent: false, ..rules };
     let deferred = format!("{TRACE}-00f067aa0ba902b7");
-    for (came, rules, expected) in [
+    for (incoming, rules, expected) in [
         (("traceparent", PARENT), NONE, true),
         (("traceparent", &*unsampled), ALL, false),
         (("traceparent", PARENT), ignoring(NONE), false),
@@ -141,15 +141,15 @@ fn sampling_follows_the_parent_unless_configured_otherwise() {
         (("b3", "1"), NONE, true),
         (("b3", "d"), ignoring(NONE), true),
     ] {
-        let (position, _) = handed_on(&[came], BOTH, rules);
-        assert_eq!(position.is_sampled(), expected, "{came:?} {rules:?}");
+        let (position, _) = handed_on(&[incoming], BOTH, rules);
+        assert_eq!(position.is_sampled(), expected, "{incoming:?} {rules:?}");
     }
 }
 
 #[test]
 fn without_formats_headers_stay_and_each_sidecar_has_traces_of_its_own() {
-    let came = [("traceparent", "junk"), ("b3", "junk")];
-    let (position, written) = handed_on(&came, &[], ALL);
+    let incoming = [("traceparent", "junk"), ("b3", "junk")];
+    let (position, written) = handed_on(&incoming, &[], ALL);
     assert_eq!(position.parent, None);
     assert_eq!(written, fields(&[("b3", "junk".to_owned()), ("traceparent", "junk".to_owned())]));
 }

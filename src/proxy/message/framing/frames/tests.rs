@@ -148,8 +148,8 @@ fn frames_of(stream: &[u8], cut: usize) -> Vec<FrameHeader> {
 fn a_goaway_is_never_written_in_the_middle_of_a_frame() {
     let mut watch = watch();
     assert_eq!(watch.received(&frame(HEADERS, 5, 7, &[0x82]), at(0)), Ok(()));
-    let farewell = watch.goaway_frame().expect("a GOAWAY must be possible before any frame is written");
-    assert_eq!(farewell, [0, 0, 8, 7, 0, 0, 0, 0, 0, 0, 0, 0, 7, 0, 0, 0, 11]);
+    let goaway = watch.goaway_frame().expect("a GOAWAY must be possible before any frame is written");
+    assert_eq!(goaway, [0, 0, 8, 7, 0, 0, 0, 0, 0, 0, 0, 0, 7, 0, 0, 0, 11]);
     let data = frame(DATA, 0, 1, &[0; 20]);
     for cut in 1..data.len() {
         assert_eq!(watch.sent(&data[..cut], at(0)), Ok(()));

@@ -25,12 +25,12 @@ fn get(target: &str, fields: &str) -> String {
 /// Returns one result per request: `ok`, or `<status> <reason>`.
 fn outcome(input: impl AsRef<[u8]>) -> Vec<String> {
     let served = serve(Script::whole(input.as_ref()));
-    let words = served.events.iter().map(|event| match event {
+    let labels = served.events.iter().map(|event| match event {
         Event::Request { .. } => "ok".to_owned(),
         Event::Refused(reject) => format!("{} {}", reject.status, reject.reason.as_str()),
         Event::BodyError => "body error".to_owned(),
     });
-    words.collect()
+    labels.collect()
 }
 
 #[test]

@@ -147,8 +147,8 @@ proptest! {
         rest in any::<Vec<u8>>(),
     ) {
         let mut bytes = records(&message(Some(&server_name(b"db.example"))), &sizes);
-        let place = at.index(bytes.len());
-        bytes[place] = byte;
+        let offset = at.index(bytes.len());
+        bytes[offset] = byte;
         bytes.extend(rest);
         let whole = read(&bytes);
         let mut reader = HelloReader::default();

@@ -45,28 +45,28 @@ fn bytes_arrive_complete_and_in_order_through_a_pipe_smaller_than_them() {
     on_a_worker(async {
         for seed in 0..20 {
             let mut rng = fastrand::Rng::with_seed(seed);
-            let (question, answer) =
+            let (request, response) =
                 (noise(seed, rng.usize(0..300_000)), noise(!seed, rng.usize(0..300_000)));
             let Between { client, endpoint, relay } = between(rng.usize(1..5_000), b"", IDLE);
             let (mut from_client, mut to_client) = tokio::io::split(client);
             let (mut from_endpoint, mut to_endpoint) = tokio::io::split(endpoint);
-            let (mut asked, mut answered) = (Vec::new(), Vec::new());
+            let (mut received_request, mut received_response) = (Vec::new(), Vec::new());
             tokio::join!(
                 async {
-                    to_client.write_all(&question).await.unwrap();
+                    to_client.write_all(&request).await.unwrap();
                     to_client.shutdown().await.unwrap();
                 },
                 async {
-                    to_endpoint.write_all(&answer).await.unwrap();
+                    to_endpoint.write_all(&response).await.unwrap();
                     to_endpoint.shutdown().await.unwrap();
                 },
-                async { from_endpoint.read_to_end(&mut asked).await.unwrap() },
-                async { from_client.read_to_end(&mut answered).await.unwrap() },
+                async { from_endpoint.read_to_end(&mut received_request).await.unwrap() },
+                async { from_client.read_to_end(&mut received_response).await.unwrap() },
             );
-            assert!(asked == question && answered == answer, "seed {seed}");
+            assert!(received_request == request && received_response == response, "seed {seed}");
             let (ended, up, down) = relay.await.unwrap();
             assert!(ended.is_ok(), "seed {seed}: {ended:?}");
-            assert_eq!((up, down), (question.len() as u64, answer.len() as u64), "seed {seed}");
+            assert_eq!((up, down), (request.len() as u64, response.len() as u64), "seed {seed}");
         }
     });
 }

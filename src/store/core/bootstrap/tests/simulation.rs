@@ -223,9 +223,11 @@ impl Mesh {
         self.write(&event);
         match event {
             SimulationEvent::Deliver { to, from, message } => {
-                self.tell(to, Input::Received { from, message });
+                self.handle_input(to, Input::Received { from, message });
             }
-            SimulationEvent::Written { node, number, .. } => self.tell(node, Input::Persisted(number)),
+            SimulationEvent::Written { node, number, .. } => {
+                self.handle_input(node, Input::Persisted(number))
+            }
             SimulationEvent::Belongs { .. } => {}
             SimulationEvent::Start { node } => {
                 let rng = fastrand::Rng::with_seed(self.rng.u64(..));
@@ -236,7 +238,7 @@ impl Mesh {
         }
     }
 
-    fn tell(&mut self, at: usize, input: Input) {
+    fn handle_input(&mut self, at: usize, input: Input) {
         let now = self.now;
         if let Some(machine) = &mut self.nodes[at].machine {
             machine.handle(input, now);
@@ -252,11 +254,11 @@ impl Mesh {
         let mut has_changed = false;
         for other in 0..self.nodes.len() {
             let (me, store) = (self.nodes[other].me, self.nodes[other].disk.store);
-            let is_heard = other != at
+            let is_discovered = other != at
                 && self.nodes[other].machine.is_some()
                 && self.part[at] == self.part[other]
                 && self.rng.u8(..5) == 0;
-            if is_heard {
+            if is_discovered {
                 let LocalNode { node, eligible, is_seed } = me;
                 let known = LivePeer { node, eligible, founded: store, since: self.now, is_seed };
                 let entry = self.nodes[at].view.entry(node).or_insert_with(|| {
@@ -272,7 +274,7 @@ impl Mesh {
         self.nodes[at].view.retain(|_, (_, heard)| now.since(*heard) < Duration::from_secs(5));
         if has_changed || count != self.nodes[at].view.len() {
             let known = self.nodes[at].view.values().map(|(known, _)| *known).collect();
-            self.tell(at, Input::Peers(known));
+            self.handle_input(at, Input::Peers(known));
         }
     }
 
@@ -304,14 +306,17 @@ impl Mesh {
 
     fn send(&mut self, from: usize, to: u64, message: &Message) {
         let sender = &self.nodes[from];
-        let is_kept = match message {
+        let is_persisted = match message {
             Message::Promised { ballot, .. } => sender.disk.promise.ballot >= *ballot,
             Message::Confirmed { ballot } => {
                 sender.disk.promise.accepted.as_ref().is_some_and(|accepted| accepted.ballot >= *ballot)
             }
             _ => true,
         };
-        assert!(is_kept || self.faults.amnesia, "message sent before its state was persisted: {message:?}");
+        assert!(
+            is_persisted || self.faults.amnesia,
+            "message sent before its state was persisted: {message:?}"
+        );
         let (id, to) = (sender.me.node, self.nodes.iter().position(|node| node.me.node == to).unwrap());
         let copies = 1 + usize::from(self.rng.u8(..10) == 0);
         for copy in 0..copies {

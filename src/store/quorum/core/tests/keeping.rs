@@ -12,7 +12,7 @@ use super::{
 };
 use crate::store::core::quorum_failure::QuorumFailure;
 
-fn calm(seed: u64, count: usize, rules: Rules) -> World {
+fn lossless_world(seed: u64, count: usize, rules: Rules) -> World {
     let mut world = World::new(seed, count, rules);
     (world.loss, world.slowest) = (0.0, 20);
     world
@@ -23,10 +23,10 @@ fn pass(world: &mut World, time: u64) {
 }
 
 /// Sends a request to server `at` and waits for the response.
-fn ask(world: &mut World, at: usize, want: QuorumRequest, level: Level) -> QuorumReply {
+fn round_trip(world: &mut World, at: usize, want: QuorumRequest, level: Level) -> QuorumReply {
     world.answers.clear();
     let request = world.rng.u64(..);
-    world.ask(at, request, want, level);
+    world.submit(at, request, want, level);
     for _ in 0..100 {
         if let Some((_, answer)) = world.answers.iter().find(|(asked, _)| *asked == request) {
             return answer.clone();
@@ -38,7 +38,7 @@ fn ask(world: &mut World, at: usize, want: QuorumRequest, level: Level) -> Quoru
 
 fn put(world: &mut World, at: usize, name: &Key, value: Option<Bytes>) -> QuorumReply {
     let op = OpId { client: 1, sequence: world.rng.u64(..) };
-    ask(world, at, QuorumRequest::Put(name.clone(), op, value), Level::Quorum)
+    round_trip(world, at, QuorumRequest::Put(name.clone(), op, value), Level::Quorum)
 }
 
 fn record(number: u64) -> Record {
@@ -50,7 +50,7 @@ fn record(number: u64) -> Record {
 fn a_merkle_leaf_with_more_keys_than_one_batch_is_compared_completely() {
     let names = (0..).map(|number| key(&format!("shared/{number:08}"))).filter(|name| leaf(name) == 7);
     let names: Vec<Key> = names.take(9_000).collect();
-    let mut world = calm(3, 3, Rules { max_bytes: 8 << 20, ..rules() });
+    let mut world = lossless_world(3, 3, Rules { max_bytes: 8 << 20, ..rules() });
     (0..3).for_each(|at| world.crash(at));
     for at in 0..3 {
         let records = names.iter().zip(0..).map(|(name, number)| (name.clone(), record(number)));
@@ -68,14 +68,19 @@ fn a_merkle_leaf_with_more_keys_than_one_batch_is_compared_completely() {
 
 #[test]
 fn tombstones_are_collected_under_continuous_writes() {
-    let mut world = calm(5, 3, rules());
+    let mut world = lossless_world(5, 3, rules());
     pass(&mut world, 500);
     assert!(matches!(put(&mut world, 0, &key("grave/1"), None), QuorumReply::Written(..)));
     for number in 0..32_000 / STEP {
         for of_step in 0..4 {
             let name = key(&format!("shared/{}", (4 * number + of_step) % 50));
             let op = OpId { client: 2, sequence: 4 * number + of_step };
-            world.ask(of_step as usize % 3, 0, QuorumRequest::Put(name, op, Some("v".into())), Level::Quorum);
+            world.submit(
+                of_step as usize % 3,
+                0,
+                QuorumRequest::Put(name, op, Some("v".into())),
+                Level::Quorum,
+            );
         }
         world.step();
     }
@@ -85,7 +90,7 @@ fn tombstones_are_collected_under_continuous_writes() {
 
 #[test]
 fn tombstones_count_toward_the_size_limit_and_a_full_store_allows_reads_and_deletes() {
-    let mut world = calm(1, 3, Rules { max_bytes: 20_000, ..rules() });
+    let mut world = lossless_world(1, 3, Rules { max_bytes: 20_000, ..rules() });
     pass(&mut world, 500);
     let kept = key("shared/kept");
     assert!(matches!(put(&mut world, 0, &kept, Some("here".into())), QuorumReply::Written(..)));
@@ -104,7 +109,8 @@ fn tombstones_count_toward_the_size_limit_and_a_full_store_allows_reads_and_dele
         "{status:?}"
     );
     assert!(world.counts().full_rejections > 0);
-    let QuorumReply::Got(Some(found)) = ask(&mut world, 1, QuorumRequest::Get(kept.clone()), Level::Quorum)
+    let QuorumReply::Got(Some(found)) =
+        round_trip(&mut world, 1, QuorumRequest::Get(kept.clone()), Level::Quorum)
     else {
         panic!("the key must still be readable in a full store")
     };
@@ -146,7 +152,7 @@ fn acknowledged_writes_stay_readable_during_rebalancing_and_reach_the_new_server
         while world.now < 30_000 {
             let (at, number) = (world.rng.usize(..6), world.rng.usize(..3_000));
             let name = records.keys().nth(number).unwrap().clone();
-            let answer = ask(&mut world, at, QuorumRequest::Get(name.clone()), Level::Quorum);
+            let answer = round_trip(&mut world, at, QuorumRequest::Get(name.clone()), Level::Quorum);
             assert_eq!(
                 value_of(&answer),
                 Some(&b"v"[..]),
@@ -178,7 +184,7 @@ fn of_the_last_two(world: &World) -> (Key, usize) {
 #[test]
 fn after_a_long_full_outage_the_last_servers_back_keep_records_only_they_have() {
     for seed in 0..5 {
-        let mut world = calm(seed, 5, rules());
+        let mut world = lossless_world(seed, 5, rules());
         (0..5).for_each(|at| world.crash(at));
         let (name, _) = of_the_last_two(&world);
         plant(&mut world, &[0, 1, 2], &[0, 1, 2, 3, 4], &BTreeMap::new());
@@ -188,7 +194,7 @@ fn after_a_long_full_outage_the_last_servers_back_keep_records_only_they_have() 
         pass(&mut world, 6_000);
         (3..5).for_each(|at| world.start(at));
         pass(&mut world, 6_000);
-        let answer = ask(&mut world, 0, QuorumRequest::Get(name), Level::Quorum);
+        let answer = round_trip(&mut world, 0, QuorumRequest::Get(name), Level::Quorum);
         assert_eq!(value_of(&answer), Some(&b"v"[..]), "seed {seed}: {answer:?}");
     }
 }
@@ -196,7 +202,7 @@ fn after_a_long_full_outage_the_last_servers_back_keep_records_only_they_have() 
 #[test]
 fn a_server_that_returns_late_keeps_records_the_others_may_never_have_had() {
     for seed in 0..5 {
-        let mut world = calm(seed, 5, rules());
+        let mut world = lossless_world(seed, 5, rules());
         (0..5).for_each(|at| world.crash(at));
         let (name, other) = of_the_last_two(&world);
         plant(&mut world, &[0, 1, 2], &[0, 1, 2, 3, 4], &BTreeMap::new());
@@ -210,7 +216,7 @@ fn a_server_that_returns_late_keeps_records_the_others_may_never_have_had() {
             world.servers[other].disk.records.contains_key(&name),
             "seed {seed}: the record must be replicated again"
         );
-        let answer = ask(&mut world, 0, QuorumRequest::Get(name), Level::Quorum);
+        let answer = round_trip(&mut world, 0, QuorumRequest::Get(name), Level::Quorum);
         assert_eq!(value_of(&answer), Some(&b"v"[..]), "seed {seed}: {answer:?}");
     }
 }

@@ -38,7 +38,7 @@ enum Word {
 }
 
 /// Returns `packet` as such a server parses it. It rejects a whole packet with an unknown message.
-pub(super) fn heard(packet: &Now) -> Now {
+pub(super) fn as_parsed(packet: &Now) -> Now {
     let bytes = postcard::to_allocvec(packet).unwrap();
     let (read, rest): (Packet, _) =
         postcard::take_from_bytes(&bytes).expect("the first release must be able to parse the packet");
@@ -50,7 +50,7 @@ pub(super) fn heard(packet: &Now) -> Now {
 }
 
 /// Returns `packet` as such a server would send it.
-pub(super) fn said(mut packet: Now) -> Now {
+pub(super) fn as_sent(mut packet: Now) -> Now {
     packet.before.retain(|(members, _)| !members.is_empty());
     packet.messages.retain(|message| !matches!(message, Message::Settled { .. }));
     packet
@@ -63,7 +63,7 @@ fn packet(messages: Vec<Message>) -> Now {
 #[test]
 fn a_packet_without_a_release_number_counts_as_the_first_release() {
     let now = packet(Vec::new());
-    assert_eq!((now.release(), said(now).release()), (RELEASE, 1));
+    assert_eq!((now.release(), as_sent(now).release()), (RELEASE, 1));
 }
 
 #[test]

@@ -15,12 +15,12 @@ const CHAOS: u64 = 12_000;
 /// Maximum time until the mesh has recovered.
 const HEALING: u64 = 9_000;
 /// Longer than any operation takes: a client without a response continues after this time.
-const PATIENCE: u64 = 1_500;
+const CLIENT_TIMEOUT: u64 = 1_500;
 
 /// Returns the seeds of a normal run, or only the selected one.
 fn seeds(count: u64) -> Vec<u64> {
-    let asked = std::env::var("OUTRIGGER_SEED").ok().and_then(|seed| seed.parse().ok());
-    asked.map_or_else(|| (0..count).collect(), |seed| vec![seed])
+    let selected = std::env::var("OUTRIGGER_SEED").ok().and_then(|seed| seed.parse().ok());
+    selected.map_or_else(|| (0..count).collect(), |seed| vec![seed])
 }
 
 /// A client that reads and writes, one operation after the other.
@@ -98,7 +98,7 @@ impl Story {
                 self.step();
             } else {
                 self.world.step();
-                self.hear();
+                self.handle_responses();
             }
         }
         self.check_end();
@@ -143,13 +143,13 @@ impl Story {
             self.go_on(client);
         }
         self.world.step();
-        self.hear();
+        self.handle_responses();
     }
 
     /// Starts the next operation if the last one is finished or abandoned.
     fn go_on(&mut self, client: usize) {
         let now = self.world.now;
-        if self.clients[client].asked.as_ref().is_some_and(|asked| now - asked.began < PATIENCE) {
+        if self.clients[client].asked.as_ref().is_some_and(|asked| now - asked.began < CLIENT_TIMEOUT) {
             return;
         }
         if self.clients[client].rest > now {
@@ -164,7 +164,7 @@ impl Story {
         let (want, level) = self.choose(client);
         self.requests += 1;
         let request = self.requests;
-        self.world.ask(at, request, want.clone(), level);
+        self.world.submit(at, request, want.clone(), level);
         self.clients[client].asked = Some(PendingRequest { request, began: now, want, level });
     }
 
@@ -205,14 +205,14 @@ impl Story {
         (QuorumRequest::Put(name, op, None), Level::Quorum)
     }
 
-    fn hear(&mut self) {
+    fn handle_responses(&mut self) {
         for (request, answer) in std::mem::take(&mut self.world.answers) {
-            let asking = self
+            let requester = self
                 .clients
                 .iter()
                 .position(|client| client.asked.as_ref().is_some_and(|asked| asked.request == request));
             // The client may have abandoned the request.
-            let Some(client) = asking else { continue };
+            let Some(client) = requester else { continue };
             let Some(asked) = self.clients[client].asked.take() else { continue };
             if !matches!(answer, QuorumReply::Failed(_)) {
                 self.answered += 1;
@@ -438,7 +438,7 @@ fn absence(seed: u64, rules: Rules) -> (bool, u64) {
             loop {
                 request += 1;
                 let op = OpId { client: 5, sequence: request };
-                world.ask(by, request, QuorumRequest::Put(key.clone(), op, value.clone()), Level::Quorum);
+                world.submit(by, request, QuorumRequest::Put(key.clone(), op, value.clone()), Level::Quorum);
                 let mut is_done = None;
                 while is_done.is_none() {
                     world.step();
@@ -456,20 +456,20 @@ fn absence(seed: u64, rules: Rules) -> (bool, u64) {
     put_all(&mut world, Some("alive".into()), 0);
     pass(&mut world, 3_000);
     // The server is down, or running but disconnected.
-    let (away, is_cut) = (count - 1, seed.is_multiple_of(2));
-    if is_cut {
-        world.part[away] = 1;
+    let (offline, is_partitioned) = (count - 1, seed.is_multiple_of(2));
+    if is_partitioned {
+        world.part[offline] = 1;
     } else {
-        world.crash(away);
+        world.crash(offline);
     }
     pass(&mut world, 2_000);
     put_all(&mut world, None, 0);
     pass(&mut world, 45_000);
     assert!(world.counts().tombstones_collected > 0, "seed {seed}: no tombstones were collected");
-    if is_cut {
-        world.part[away] = 0;
+    if is_partitioned {
+        world.part[offline] = 0;
     } else {
-        world.start(away);
+        world.start(offline);
     }
     pass(&mut world, 10_000);
     let is_live = |record: &Record| record.value.is_some();
@@ -499,14 +499,14 @@ fn no_records_are_purged_if_all_servers_were_down() {
         (world.loss, world.slowest) = (0.0, 20);
         let name = key("shared/1");
         let op = OpId { client: 1, sequence: 1 };
-        world.ask(0, 1, QuorumRequest::Put(name.clone(), op, Some("kept".into())), Level::Quorum);
+        world.submit(0, 1, QuorumRequest::Put(name.clone(), op, Some("kept".into())), Level::Quorum);
         (0..200).for_each(|_| world.step());
         (0..3).for_each(|at| world.crash(at));
         (0..30_000 / STEP).for_each(|_| world.step());
         (0..3).for_each(|at| world.start(at));
         (0..200).for_each(|_| world.step());
         world.answers.clear();
-        world.ask(1, 2, QuorumRequest::Get(name), Level::Quorum);
+        world.submit(1, 2, QuorumRequest::Get(name), Level::Quorum);
         (0..50).for_each(|_| world.step());
         let value = world.answers.iter().find_map(|(_, answer)| match answer {
             QuorumReply::Got(Some(record)) => record.value.clone(),
@@ -523,22 +523,22 @@ fn a_repeated_write_is_done_once() {
     (world.loss, world.slowest) = (0.0, 20);
     let name = key("shared/1");
     let (first, second) = (OpId { client: 1, sequence: 1 }, OpId { client: 2, sequence: 1 });
-    let mut ask = |request: u64, want: QuorumRequest| {
-        world.ask(request as usize % 3, request, want, Level::Quorum);
+    let mut round_trip = |request: u64, want: QuorumRequest| {
+        world.submit(request as usize % 3, request, want, Level::Quorum);
         (0..50).for_each(|_| world.step());
         std::mem::take(&mut world.answers).pop().map(|(_, answer)| answer)
     };
-    let written = ask(1, QuorumRequest::Put(name.clone(), first, Some("one".into())));
+    let written = round_trip(1, QuorumRequest::Put(name.clone(), first, Some("one".into())));
     assert!(matches!(written, Some(QuorumReply::Written(..))), "{written:?}");
-    ask(2, QuorumRequest::Put(name.clone(), second, Some("two".into())));
+    round_trip(2, QuorumRequest::Put(name.clone(), second, Some("two".into())));
     // Repeat the first write through another server: it was applied, and does not overwrite the second one.
     let (Some(QuorumReply::Written(again, _)), Some(QuorumReply::Written(then, _))) =
-        (ask(4, QuorumRequest::Put(name.clone(), first, Some("one".into()))), written)
+        (round_trip(4, QuorumRequest::Put(name.clone(), first, Some("one".into()))), written)
     else {
         panic!("the repeated write must be acknowledged again")
     };
     assert_eq!(again, then);
-    let Some(QuorumReply::Got(Some(record))) = ask(5, QuorumRequest::Get(name)) else {
+    let Some(QuorumReply::Got(Some(record))) = round_trip(5, QuorumRequest::Get(name)) else {
         panic!("the key must be readable")
     };
     assert_eq!(record.value, Some("two".into()));

@@ -43,7 +43,7 @@ pub(super) struct Server {
     pub(super) machine: Option<Machine>,
     pub(super) disk: Disk,
     writing: Option<(u64, Vec<DiskChange>)>,
-    life: u64,
+    incarnation: u64,
     skew: i64,
     /// When each server was last heard, according to gossip.
     heard: BTreeMap<u64, u64>,
@@ -94,7 +94,7 @@ impl Disk {
 
 enum WorldEvent {
     Deliver { to: usize, from: u64, packet: Packet },
-    Written { at: usize, life: u64, number: u64 },
+    Written { at: usize, incarnation: u64, number: u64 },
 }
 
 pub(super) struct World {
@@ -128,7 +128,7 @@ impl World {
             machine: None,
             disk: Disk::default(),
             writing: None,
-            life: 0,
+            incarnation: 0,
             skew: rng.i64(-200..=200),
             heard: BTreeMap::new(),
             counted: Counts::default(),
@@ -176,7 +176,7 @@ impl World {
         let everybody = self.servers.iter().filter(|_| !self.is_growing);
         let everybody: Vec<(u64, u64)> = everybody.map(|server| (server.id, self.now)).collect();
         let server = &mut self.servers[at];
-        server.life += 1;
+        server.incarnation += 1;
         server.heard = everybody.into_iter().collect();
         let loaded = server.disk.load();
         server.machine =
@@ -218,22 +218,22 @@ impl World {
             if self.now - heard > GOSSIP { Reachability::Unreachable } else { Reachability::Reachable }
         };
         let peers = self.servers[at].heard.iter().map(|(id, heard)| (*id, reach(*heard))).collect();
-        self.put_in(at, Input::Peers(peers));
+        self.handle_input(at, Input::Peers(peers));
     }
 
-    pub(super) fn ask(&mut self, at: usize, request: u64, want: QuorumRequest, level: Level) {
-        self.put_in(at, Input::Request(request, want, level));
+    pub(super) fn submit(&mut self, at: usize, request: u64, want: QuorumRequest, level: Level) {
+        self.handle_input(at, Input::Request(request, want, level));
     }
 
-    fn put_in(&mut self, at: usize, input: Input) {
+    fn handle_input(&mut self, at: usize, input: Input) {
         let now = self.time(at);
         if let Some(machine) = &mut self.servers[at].machine {
             machine.handle(input, now);
         }
-        self.take_out(at);
+        self.drain_outputs(at);
     }
 
-    fn take_out(&mut self, at: usize) {
+    fn drain_outputs(&mut self, at: usize) {
         loop {
             let server = &mut self.servers[at];
             let Some(output) = server.machine.as_mut().and_then(Machine::poll) else { break };
@@ -247,9 +247,9 @@ impl World {
             && let Some((number, changes)) = server.machine.as_mut().and_then(Machine::take_batch)
         {
             server.writing = Some((number, changes));
-            let life = server.life;
+            let incarnation = server.incarnation;
             let wait = self.rng.u64(1..40);
-            self.later(wait, WorldEvent::Written { at, life, number });
+            self.later(wait, WorldEvent::Written { at, incarnation, number });
         }
     }
 
@@ -258,10 +258,10 @@ impl World {
         // Serialize it like for the network.
         let mut packet = Packet::read(&postcard::to_allocvec(packet).unwrap()).unwrap();
         if self.servers[at].is_first_release {
-            packet = released::said(packet);
+            packet = released::as_sent(packet);
         }
         if self.servers[to].is_first_release {
-            packet = released::heard(&packet);
+            packet = released::as_parsed(&packet);
         }
         let copies = if self.rng.u8(..50) == 0 { 2 } else { 1 };
         for _ in 0..copies {
@@ -286,15 +286,15 @@ impl World {
                 WorldEvent::Deliver { to, from, packet } => {
                     let sender = self.servers.iter().position(|server| server.id == from).unwrap();
                     if self.part[to] == self.part[sender] {
-                        self.put_in(to, Input::Received(from, packet));
+                        self.handle_input(to, Input::Received(from, packet));
                     }
                 }
-                WorldEvent::Written { at, life, number } => {
-                    if self.servers[at].life == life
+                WorldEvent::Written { at, incarnation, number } => {
+                    if self.servers[at].incarnation == incarnation
                         && let Some((_, changes)) = self.servers[at].writing.take()
                     {
                         self.servers[at].disk.apply(changes);
-                        self.put_in(at, Input::Synced(number));
+                        self.handle_input(at, Input::Synced(number));
                     }
                 }
             }
@@ -312,7 +312,7 @@ impl World {
                     machine.next_deadline() > now.mono,
                     "the next deadline must be in the future after advance()"
                 );
-                self.take_out(at);
+                self.drain_outputs(at);
             }
         }
     }
