@@ -9,7 +9,7 @@ use std::{
 use serde_json::{Value, json};
 
 use crate::{
-    signing::TestCa,
+    ca_server::TestCa,
     support::{
         App, Client, Sidecar,
         authority::{Authority, CertDir, CertSpec},

@@ -10,19 +10,27 @@ mod access_log;
 #[cfg(test)]
 mod admin;
 #[cfg(test)]
-mod aimed;
+mod apply_watch;
 #[cfg(test)]
-mod applying;
+mod atomic_changes;
 #[cfg(test)]
-mod authority_copy;
+mod authz_consistency;
 #[cfg(test)]
 mod breaker;
 #[cfg(test)]
-mod bundles;
-#[cfg(test)]
 mod ca;
 #[cfg(test)]
+mod ca_restore;
+#[cfg(test)]
+mod ca_server;
+#[cfg(test)]
 mod canary;
+#[cfg(test)]
+mod change_preview;
+#[cfg(test)]
+mod change_votes;
+#[cfg(test)]
+mod compatibility;
 #[cfg(test)]
 mod conditions;
 #[cfg(test)]
@@ -34,25 +42,21 @@ mod default_settings;
 #[cfg(test)]
 mod demo;
 #[cfg(test)]
-mod disks;
-#[cfg(test)]
-mod edge;
-#[cfg(test)]
-mod effect;
+mod edge_tls;
 #[cfg(test)]
 mod etcd;
 #[cfg(test)]
-mod exchange;
-#[cfg(test)]
 mod ext_authz;
-#[cfg(test)]
-mod faults;
 #[cfg(test)]
 mod fixtures;
 #[cfg(test)]
 mod floods;
 #[cfg(test)]
+mod flow_control;
+#[cfg(test)]
 mod framing;
+#[cfg(test)]
+mod fuzz_seeds;
 #[cfg(test)]
 mod hardening;
 #[cfg(test)]
@@ -62,6 +66,8 @@ mod http10;
 #[cfg(test)]
 mod http2;
 #[cfg(test)]
+mod http_semantics;
+#[cfg(test)]
 mod idempotency;
 #[cfg(test)]
 mod identities;
@@ -69,8 +75,6 @@ mod identities;
 mod intentions;
 #[cfg(test)]
 mod interim;
-#[cfg(test)]
-mod judged;
 #[cfg(test)]
 mod jwt;
 #[cfg(test)]
@@ -98,41 +102,37 @@ mod mtls_rotation;
 #[cfg(test)]
 mod observability;
 #[cfg(test)]
-mod peers;
-#[cfg(test)]
 mod protocols;
 mod quorum;
+#[cfg(test)]
+mod reauthorization;
 #[cfg(test)]
 mod released;
 #[cfg(test)]
 mod reload;
 #[cfg(test)]
-mod repeats;
-#[cfg(test)]
 mod retries;
+#[cfg(test)]
+mod retry_policy;
 #[cfg(test)]
 mod rollouts;
 #[cfg(test)]
 mod routing;
 #[cfg(test)]
-mod secrets;
+mod scoped_entries;
 #[cfg(test)]
-mod seeds;
+mod secrets;
 #[cfg(test)]
 mod shared_rules;
 #[cfg(test)]
-mod shield;
-#[cfg(test)]
-mod signing;
-#[cfg(test)]
-mod slow;
+mod slow_peers;
 #[cfg(test)]
 mod spans;
 #[cfg(test)]
-mod standing;
-#[cfg(test)]
 mod state;
 mod store;
+#[cfg(test)]
+mod store_disk_loss;
 #[cfg(test)]
 mod tcp;
 #[cfg(test)]
@@ -140,16 +140,16 @@ mod tcp_connect;
 #[cfg(test)]
 mod tcp_detect;
 #[cfg(test)]
-mod tcp_origin;
+mod tcp_proxy_protocol;
 #[cfg(test)]
 mod tcp_reload;
 #[cfg(test)]
+mod tcp_smuggling;
+#[cfg(test)]
+mod traffic_controls;
+#[cfg(test)]
 mod transparent;
 #[cfg(test)]
-mod unread;
-#[cfg(test)]
-mod voters;
+mod upstream_failures;
 #[cfg(test)]
 mod websocket_h2;
-#[cfg(test)]
-mod windows;

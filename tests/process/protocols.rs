@@ -23,7 +23,7 @@ use tokio::{
 };
 
 use crate::{
-    edge,
+    edge_tls,
     support::{
         App, Connection, Sidecar,
         sidecar::{Directory, api, with},
@@ -241,7 +241,7 @@ impl Client {
 #[tokio::test]
 async fn every_kind_of_exchange_passes_between_any_two_protocols() {
     let folder = Directory::new();
-    let certificate = edge::write_cert(&folder.0, "shop", "shop.example");
+    let certificate = edge_tls::write_cert(&folder.0, "shop", "shop.example");
     for (app_version, configured) in
         [(Version::HTTP_11, "auto"), (Version::HTTP_2, "http2"), (Version::HTTP_2, "auto")]
     {
@@ -249,13 +249,14 @@ async fn every_kind_of_exchange_passes_between_any_two_protocols() {
         let config =
             with(api(&[app.endpoint()]), json!({ "services": { "api": { "protocol": configured } } }));
         let plain = Sidecar::start(config.clone()).await;
-        let secure = Sidecar::start(with(config, edge::listener(&folder.0, &["shop"]))).await;
+        let secure = Sidecar::start(with(config, edge_tls::listener(&folder.0, &["shop"]))).await;
         for version in [Version::HTTP_10, Version::HTTP_11, Version::HTTP_2] {
             for over_tls in [false, true] {
                 let connect = async || {
                     if over_tls {
                         let alpn: &[u8] = if version == Version::HTTP_2 { b"h2" } else { b"http/1.1" };
-                        let stream = edge::connect_as(&secure, "shop.example", &certificate, &[alpn]).await;
+                        let stream =
+                            edge_tls::connect_as(&secure, "shop.example", &certificate, &[alpn]).await;
                         Client::over(stream.expect("the TLS handshake succeeds"), version).await
                     } else {
                         let stream = TcpStream::connect(plain.outbound()).await;

@@ -7,7 +7,7 @@ different clocks also need libfaketime.
     votes.py                    # all: less than a minute
     votes.py --only partition   # slow, unverified, partition or clocks
 
-tests/process/voters.rs has the same tests with sidecars that hang or die."""
+tests/process/change_votes.rs has the same tests with sidecars that hang or die."""
 
 import argparse
 import datetime

@@ -1,4 +1,4 @@
-//! Tests of missing and damaged files of a server. tests/process/disks.rs tests the effects on the other nodes.
+//! Tests of missing and damaged files of a server. tests/process/store_disk_loss.rs tests the effects on the other nodes.
 
 use std::fs;
 

@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 use tokio::net::TcpStream;
 
 use crate::{
-    signing::TestCa,
+    ca_server::TestCa,
     support::{
         Sidecar, eventually,
         sidecar::{free_address, run, with},

@@ -1,11 +1,11 @@
 //! Sidecars that hang or die during the vote on a change of several entries: the change must be applied completely or
-//! not at all, and returning sidecars must get the latest version. In bundles.rs, the sidecar that executes the change
+//! not at all, and returning sidecars must get the latest version. In atomic_changes.rs, the sidecar that executes the change
 //! dies; tests/scripts/votes.py has network faults.
 
 use serde_json::{Value, json};
 
 use crate::{
-    bundles::{apply, change, served_version},
+    atomic_changes::{apply, change, served_version},
     store::Trio,
     support::{App, Client, Sidecar, eventually, sidecar::with, within},
 };

@@ -1,5 +1,5 @@
 //! Sequential and concurrent changes of several entries, while the sidecar that executes them dies: every sidecar must
-//! apply a change completely or not at all. applying.rs has tests for files, voters.rs for votes of failing sidecars.
+//! apply a change completely or not at all. apply_watch.rs has tests for files, change_votes.rs for votes of failing sidecars.
 
 use std::{cell::Cell, time::Duration};
 

@@ -6,8 +6,8 @@ use std::time::{Duration, Instant, SystemTime};
 use serde_json::{Value, json};
 
 use crate::{
+    ca_server::TestCa,
     mtls::{Pair, callee_config, mtls_config},
-    signing::TestCa,
     support::{
         App, Client, Connection, Sidecar,
         authority::{Authority, CertDir, CertSpec, Credentials, HOUR},
