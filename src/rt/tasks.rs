@@ -42,10 +42,7 @@ impl Tasks {
             }
         };
         if tokio::time::timeout(timeout, all).await.is_err() {
-            tracing::warn!(
-                tasks = self.0.len(),
-                "background tasks did not end before the shutdown timeout; aborting them"
-            );
+            tracing::warn!(tasks = self.0.len(), "background tasks did not end in time; aborting them");
         }
     }
 }

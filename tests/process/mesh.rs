@@ -319,7 +319,7 @@ async fn a_draining_member_gets_no_new_requests_and_then_leaves() {
     // The second signal ends the grace period.
     trio.one.signal("TERM");
     assert_eq!(trio.one.wait_for_exit().await.code(), Some(0));
-    assert_eq!(lines(&trio.one, "tasks did not end in time; aborting them").len(), 0);
+    assert_eq!(lines(&trio.one, "background tasks did not end in time; aborting them").len(), 0);
     until_in_state(&trio.web, "one", "left").await;
     until_in_state(&trio.two, "one", "left").await;
     assert_eq!(responders(&trio.web).await, ["two"]);
