@@ -1,5 +1,5 @@
-//! The rules of the house as functions from source files to violations. Each violation names file and line and
-//! says what to do. The tables are the constants at the end: a change there is a decision, with an ADR.
+//! The architecture rules, as functions from source files to violations. Each violation names file and line and
+//! says what to do. Their tables are the constants at the end; a change to them needs an ADR.
 
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
@@ -25,7 +25,7 @@ pub(crate) fn imports(files: &[SourceFile]) -> Vec<String> {
         for reference in file.references() {
             let Some(target) = file.target(&reference) else { continue };
             let is_known = MODULES.iter().any(|(name, _)| *name == target);
-            // Deep inside an inline module `super` leads less far than it seems; unknown names are no modules.
+            // In an inline module, `super` can stay within the file, so an unknown name is not a module.
             let is_local_super = reference.path[0] == "super" && !is_known && target != "*";
             if target == module || allowed.contains(&target) || is_local_super {
                 continue;
@@ -34,7 +34,7 @@ pub(crate) fn imports(files: &[SourceFile]) -> Vec<String> {
             violations.push(if is_known {
                 format!(
                     "{}:{}: `{module}` must not import `{target}` ({written}); take a type of its own as argument, \
-                     move the code to where both may reach, or argue for the edge in an ADR",
+                     move the code to a module that both may import, or justify the import in an ADR",
                     file.path, reference.line
                 )
             } else {
@@ -72,7 +72,7 @@ pub(crate) fn layers(files: &[SourceFile]) -> Vec<String> {
             violations.push(if is_known {
                 format!(
                     "{}:{}: `{layer}` must not import `{target}` ({written}); take the value as an argument, or move \
-                     the code to where both may reach",
+                     the code to a layer that both may import",
                     file.path, reference.line
                 )
             } else {
@@ -86,20 +86,20 @@ pub(crate) fn layers(files: &[SourceFile]) -> Vec<String> {
     violations
 }
 
-/// Files and folders with the same parent do not import each other in a circle. A parent and its children may import
+/// Files and folders with the same parent do not import each other in a cycle. A parent and its children may import
 /// each other.
 pub(crate) fn import_cycles(files: &[SourceFile]) -> Vec<String> {
     let imports = sibling_imports(files);
     let violation = |place: &String| {
         let cycle = shortest_cycle(place, &imports)?.join(" → ");
         Some(format!(
-            "{place}: imports itself in a circle ({cycle}); move what they share to a file of its own, or below both"
+            "{place}: is part of an import cycle ({cycle}); move what they share to a file of its own, or below both"
         ))
     };
     imports.keys().filter_map(violation).collect()
 }
 
-/// Files and folders, as `src/proxy/request/retry`, with those beside them that they import.
+/// Files and folders, as `src/proxy/request/retry`, with the siblings that they import.
 type SiblingImports = BTreeMap<String, BTreeSet<String>>;
 
 fn sibling_imports(files: &[SourceFile]) -> SiblingImports {
@@ -133,13 +133,13 @@ fn sibling_imports(files: &[SourceFile]) -> SiblingImports {
     imports
 }
 
-/// Follows a path through modules that only pass an item on, to the module that has it.
+/// Follows re-exports to the module that defines the item.
 fn resolve_reexports(
     mut path: Vec<String>,
     modules: &BTreeSet<Vec<String>>,
     exports: &BTreeMap<Vec<String>, Vec<String>>,
 ) -> Vec<String> {
-    // A few are passed on more than once; two that pass an item to each other would never end.
+    // Some items are re-exported more than once. Bounded, because two modules could re-export each other's item.
     for _ in 0..4 {
         let module = (0..=path.len()).rev().find(|end| modules.contains(&path[..*end])).unwrap_or(path.len());
         let Some(target) = path.get(..=module).and_then(|item| exports.get(item)) else { break };
@@ -148,7 +148,7 @@ fn resolve_reexports(
     path
 }
 
-/// The shortest way from `place` back to it.
+/// Returns the shortest import chain from `place` back to itself.
 fn shortest_cycle(place: &str, imports: &SiblingImports) -> Option<Vec<String>> {
     let mut queue = VecDeque::from([vec![place.to_owned()]]);
     let mut seen = BTreeSet::new();
@@ -166,7 +166,7 @@ fn shortest_cycle(place: &str, imports: &SiblingImports) -> Option<Vec<String>> 
     None
 }
 
-/// Pure code names no task, file, socket, lock, clock or source of chance.
+/// Pure code names no task, file, socket, lock, clock or source of randomness.
 pub(crate) fn purity(files: &[SourceFile]) -> Vec<String> {
     let mut violations = Vec::new();
     for file in files.iter().filter(|file| PURE.iter().any(|pure| file.path.starts_with(pure))) {
@@ -196,7 +196,7 @@ pub(crate) fn purity(files: &[SourceFile]) -> Vec<String> {
     violations
 }
 
-/// Time is read and chance is seeded in `rt` only.
+/// Only `rt` reads clocks and seeds random generators.
 pub(crate) fn clocks_and_randomness(files: &[SourceFile]) -> Vec<String> {
     let mut violations = Vec::new();
     for file in files.iter().filter(|file| !file.path.starts_with("src/rt/")) {
@@ -232,7 +232,7 @@ pub(crate) fn spawns(files: &[SourceFile], exceptions: &[Exception]) -> Vec<Stri
             spawning.push(file.path.as_str());
             if !exceptions.iter().any(|exception| exception.place == file.path) {
                 violations.push(format!(
-                    "{}:{}: `{}`: start it through `rt`, with a name and an owner who joins it, or tell the owner in \
+                    "{}:{}: `{}`: start it through `rt`, with a name and an owner who joins it, or name the owner in \
                      SPAWNING_FILES",
                     file.path,
                     reference.line,
@@ -286,7 +286,7 @@ pub(crate) fn file_length(files: &[SourceFile], exceptions: &[Exception]) -> Vec
         .filter(|file| !exceptions.iter().any(|exception| exception.place == file.path))
         .map(|file| {
             format!(
-                "{}:{MAX_FILE_LINES}: {} lines that are not tests, at most {MAX_FILE_LINES}; split it by idea, or \
+                "{}:{MAX_FILE_LINES}: {} lines that are not tests, at most {MAX_FILE_LINES}; split it by subject, or \
                  give a reason in LONG_FILES",
                 file.path,
                 file.code_lines()
@@ -318,7 +318,7 @@ pub(crate) fn function_length(files: &[SourceFile], exceptions: &[Exception]) ->
     violations
 }
 
-/// An exception that nothing needs hides the next violation; one without a reason is none.
+/// Reports exceptions that have no reason, or are unused and would hide the next violation.
 fn invalid_exceptions(exceptions: &[Exception], is_needed: impl Fn(&str) -> bool) -> Vec<String> {
     let mut violations = Vec::new();
     for exception in exceptions {
@@ -332,7 +332,7 @@ fn invalid_exceptions(exceptions: &[Exception], is_needed: impl Fn(&str) -> bool
     violations
 }
 
-/// Tests of more than [`MAX_INLINE_TEST_LINES`] lines stand in a file of their own.
+/// Tests of more than [`MAX_INLINE_TEST_LINES`] lines are in a file of their own.
 pub(crate) fn inline_tests(files: &[SourceFile]) -> Vec<String> {
     files
         .iter()
@@ -348,7 +348,7 @@ pub(crate) fn inline_tests(files: &[SourceFile]) -> Vec<String> {
         .collect()
 }
 
-/// Every file tells first what lives in it.
+/// Every file begins with a `//!` comment.
 pub(crate) fn headers(files: &[SourceFile]) -> Vec<String> {
     files
         .iter()
@@ -356,20 +356,18 @@ pub(crate) fn headers(files: &[SourceFile]) -> Vec<String> {
             let header = file.raw.lines().next().and_then(|line| line.strip_prefix("//!"));
             header.is_none_or(|text| text.trim().is_empty())
         })
-        .map(|file| {
-            format!("{}:1: begin with `//!` and a sentence on what lives here, and what does not", file.path)
-        })
+        .map(|file| format!("{}:1: begin with `//!` and a sentence on what the file is for", file.path))
         .collect()
 }
 
-/// No file or folder bears a name that says nothing.
+/// No file or folder has a generic name, such as `util`.
 pub(crate) fn file_names(files: &[SourceFile]) -> Vec<String> {
     files
         .iter()
         .filter_map(|file| {
             let words = file.path.trim_end_matches(".rs").split(['/', '_', '-']);
             let empty = words.into_iter().find(|word| GENERIC_NAMES.contains(word))?;
-            Some(format!("{}:1: `{empty}` says nothing; name the file after the idea it holds", file.path))
+            Some(format!("{}:1: `{empty}` is too generic; name the file after its subject", file.path))
         })
         .collect()
 }
@@ -390,7 +388,7 @@ pub(crate) fn named_paths(document: &str, text: &str, exists: impl Fn(&Path) -> 
             linked.captures_iter(line).map(|found| folder.join(&found[1]).to_string_lossy().into_owned());
         for name in at_root.chain(link_targets).filter(|name| !exists(Path::new(name))) {
             violations.push(format!(
-                "{document}:{}: `{name}` does not exist; name what stands, or write the module's name without a path",
+                "{document}:{}: `{name}` does not exist; correct the path, or write the module's name without a path",
                 index + 1
             ));
         }
@@ -405,12 +403,12 @@ fn is_repo_path(name: &str) -> bool {
     at_top || top.iter().any(|folder| name.starts_with(folder))
 }
 
-/// A place that may break a cap, and why.
+/// A file or function that is exempt from a rule.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Exception {
     /// `src/file.rs`, or for functions `src/file.rs function`.
     pub(crate) place: &'static str,
-    /// What makes the long form the better one.
+    /// Why it is exempt.
     pub(crate) reason: &'static str,
 }
 
@@ -424,8 +422,8 @@ pub(crate) const MODULES: &[(&str, &[&str])] = &[
     ("telemetry", &["types"]),
     // rank 2
     ("identity", &["types", "rt", "telemetry"]),
-    // Metric handles are resolved when a snapshot is built, so that requests look nothing up: ADR 0004. Whom a service
-    // must prove to be belongs to the service: ADR 0020.
+    // Metric handles are resolved when a snapshot is built, so that requests look nothing up: ADR 0004. The expected
+    // identity is a property of the service: ADR 0020.
     ("snapshot", &["types", "policy", "telemetry", "identity"]),
     // rank 3
     ("net", &["types", "rt", "telemetry", "identity"]),
@@ -508,7 +506,7 @@ pub(crate) const LAYERS: &[(&str, &[&str])] = &[
     ("listener", &["message", "params", "upstream", "context", "stream", "request"]),
 ];
 
-/// Where time and chance are arguments.
+/// Pure code: time and randomness are arguments.
 const PURE: &[&str] = &[
     "src/types/",
     "src/policy/",
@@ -563,7 +561,7 @@ const SPAWNS: &[(&str, &str)] = &[
 /// Crates that must stay replaceable, and the paths that may name them.
 const EXTERNAL_CRATES: &[(&str, &[&str])] = &[
     ("arc_swap", &["src/types/live.rs"]),
-    // The demo brings an application and a client of its own: they stand outside the sidecar, as strangers would.
+    // The demo has its own application and client, which are not part of the sidecar.
     ("hyper", &["src/proxy/", "src/admin/", "src/peer/", "src/app/demo/application.rs"]),
     ("hyper_util", &["src/proxy/", "src/admin/", "src/peer/", "src/app/demo/application.rs"]),
     ("h2", &["src/proxy/", "src/peer/rpc/", "src/peer/grpc"]),
@@ -639,7 +637,7 @@ pub(crate) const LONG_FILES: &[Exception] = &[];
 /// Functions that may be longer, with the reason.
 pub(crate) const LONG_FUNCTIONS: &[Exception] = &[];
 
-/// Files that start tasks or threads by themselves, with who ends them.
+/// Files that start tasks or threads directly, and what ends those.
 pub(crate) const SPAWNING_FILES: &[Exception] = &[
     Exception {
         place: "src/admin/author.rs",
@@ -647,11 +645,11 @@ pub(crate) const SPAWNING_FILES: &[Exception] = &[
     },
     Exception {
         place: "src/admin/dispatch.rs",
-        reason: "rendering and reloads that must not die with the client who asked; the control runtime ends them",
+        reason: "rendering and reloads that must continue if the client disconnects; the control runtime ends them",
     },
     Exception {
         place: "src/app/certificates/builtin.rs",
-        reason: "reads and writes what is kept on the blocking pool and waits for it",
+        reason: "reads and writes the stored certificate on the blocking pool and waits for it",
     },
     Exception {
         place: "src/app/certificates/copy.rs",
@@ -663,7 +661,7 @@ pub(crate) const SPAWNING_FILES: &[Exception] = &[
     },
     Exception {
         place: "src/app/conditions/disk.rs",
-        reason: "measures disks on the blocking pool, one measurement at a time, and takes the result with a later look",
+        reason: "measures disks on the blocking pool, one measurement at a time, and collects the result at a later check",
     },
     Exception { place: "src/app/edge.rs", reason: "reads files on the blocking pool and waits for them" },
     Exception { place: "src/app/reload.rs", reason: "reads a file on the blocking pool and waits for it" },
@@ -677,7 +675,7 @@ pub(crate) const SPAWNING_FILES: &[Exception] = &[
     },
     Exception {
         place: "src/app/signals.rs",
-        reason: "a reload beside the signals, and waiting for the workers on the blocking pool",
+        reason: "reloads while it handles signals, and waits for the workers on the blocking pool",
     },
     Exception {
         place: "src/directory/publish.rs",
@@ -685,7 +683,7 @@ pub(crate) const SPAWNING_FILES: &[Exception] = &[
     },
     Exception {
         place: "src/membership/driver.rs",
-        reason: "the data directory is opened beside the runtime; whoever starts the membership waits for it",
+        reason: "opens the data directory on the blocking pool; the caller waits for it",
     },
     Exception {
         place: "src/peer/collector/connection.rs",
@@ -701,7 +699,7 @@ pub(crate) const SPAWNING_FILES: &[Exception] = &[
     },
     Exception {
         place: "src/peer/source.rs",
-        reason: "asks the authority of this machine on the blocking pool and waits for it",
+        reason: "calls the local CA on the blocking pool and waits for it",
     },
     Exception {
         place: "src/store/bootstrap_file.rs",
@@ -741,7 +739,7 @@ pub(crate) const SPAWNING_FILES: &[Exception] = &[
     },
     Exception {
         place: "src/store/resealing.rs",
-        reason: "encrypts records anew on the blocking pool and waits for it",
+        reason: "re-encrypts records on the blocking pool and waits for it",
     },
     Exception {
         place: "src/telemetry/access_log/sink.rs",
@@ -749,7 +747,7 @@ pub(crate) const SPAWNING_FILES: &[Exception] = &[
     },
     Exception {
         place: "src/proxy/message/client_body.rs",
-        reason: "what is left of a body on the worker's runtime, bounded in size and time",
+        reason: "discards the rest of a body on the worker's runtime, bounded in size and time",
     },
     Exception {
         place: "src/proxy/listener/http2_server.rs",
@@ -757,11 +755,11 @@ pub(crate) const SPAWNING_FILES: &[Exception] = &[
     },
     Exception {
         place: "src/proxy/request/idempotency.rs",
-        reason: "requests that run to their end whatever their clients do, on the worker's runtime; each has an idempotency key",
+        reason: "requests with an idempotency key, on the worker's runtime; they complete even without a client",
     },
     Exception {
         place: "src/proxy/request/mirror.rs",
-        reason: "copies of requests on the worker's runtime, bounded in number and time",
+        reason: "mirrored requests on the worker's runtime, bounded in number and time",
     },
     Exception {
         place: "src/proxy/listener/reject.rs",
@@ -769,7 +767,7 @@ pub(crate) const SPAWNING_FILES: &[Exception] = &[
     },
     Exception {
         place: "src/proxy/upstream/http2_client.rs",
-        reason: "sends the body of a request; ends with who waits for the answer, or with its stream",
+        reason: "sends the body of a request; ends with the wait for the response, or with its stream",
     },
     Exception {
         place: "src/proxy/listener/worker.rs",
@@ -781,7 +779,7 @@ pub(crate) const SPAWNING_FILES: &[Exception] = &[
     },
     Exception {
         place: "src/proxy/upstream/jwks.rs",
-        reason: "one looking task per issuer, aborted when it leaves or the runner is dropped; files are read on the \
+        reason: "one refresh task per issuer, aborted when it leaves or the runner is dropped; files are read on the \
                  blocking pool",
     },
     Exception {
@@ -794,11 +792,11 @@ pub(crate) const SPAWNING_FILES: &[Exception] = &[
     },
     Exception {
         place: "src/proxy/upstream/pool/h1.rs",
-        reason: "drivers of connections on the worker's runtime, which drops them with itself",
+        reason: "drivers of connections on the worker's runtime, which drops them when it ends",
     },
     Exception {
         place: "src/proxy/upstream/pool/h2.rs",
-        reason: "drivers of connections on the worker's runtime, which drops them with itself",
+        reason: "drivers of connections on the worker's runtime, which drops them when it ends",
     },
 ];
 
@@ -819,7 +817,7 @@ pub(crate) fn named_tests(text: &str) -> Vec<(String, Option<String>)> {
         .collect()
 }
 
-/// Those of them that are not there.
+/// Returns the named tests that do not exist.
 pub(crate) fn missing_tests(
     named: &[(String, Option<String>)],
     read: impl Fn(&str) -> Option<String>,

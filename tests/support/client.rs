@@ -27,7 +27,7 @@ impl Response {
         self.head.field(name)
     }
 
-    /// The reason in `Proxy-Status` if the sidecar replied by itself.
+    /// The reason in `x-outrigger-flag` if the sidecar replied by itself.
     pub(crate) fn flag(&self) -> &str {
         self.field("x-outrigger-flag").unwrap_or_default()
     }

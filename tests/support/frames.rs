@@ -45,7 +45,7 @@ impl Frame {
             .map_or(u32::MAX, |code| code.iter().fold(0, |number, byte| number << 8 | u32::from(*byte)))
     }
 
-    /// Returns the status of a response head, if HPACK encodes it as an index or as plain digits.
+    /// Returns the status of a response head, if it is one of five in the static table of HPACK.
     pub(crate) fn status(&self) -> Option<u16> {
         match self.payload.first()? {
             0x88 => Some(200),
