@@ -718,6 +718,38 @@ fn a_token_is_never_shown_wherever_it_was_written_and_its_change_needs_a_restart
 }
 
 #[test]
+fn quoted_lines_hide_the_secrets_that_are_written_in_the_file() {
+    let key = "1a".repeat(32);
+    for section in [
+        // A warning about the whole section, whose key is valid.
+        format!("mesh:\n  gossip_key: {key}\n  node: web-1"),
+        format!("mesh: {{ node: web-1, gossip_key: {key} }}"),
+        format!("mesh: {{ node: web-1, encrypt: {key} }}"),
+        format!("store: {{ older_encryption_keys: [{key}], oops: 1 }}"),
+        "admin: { token: hunter2 }".to_owned(),
+        "admin: { token: \"hunter2 ü, hunter2\", oops: 1 }".to_owned(),
+        "store: { etcd: { password: hunter2, oops: 1 } }".to_owned(),
+        "routes: [{ service: none, request_headers: { set: { Authorization: hunter2 } } }]".to_owned(),
+        "telemetry: { tracing: { export: { headers: { x-team: hunter2 }, oops: 1 } } }".to_owned(),
+        // Not YAML.
+        "admin:\n  token: hunter2: hunter2".to_owned(),
+        format!("mesh: {{ encrypt: {key} ] }}"),
+    ] {
+        let findings =
+            parse(&with(&format!("{section}\n"))).map_or_else(|errors| errors, |(_, warnings)| warnings);
+        let rendered = findings.render_text(Style::Plain);
+        assert!(rendered.contains("*******"), "{section}: the line must be quoted: {rendered}");
+        let all = format!("{rendered} {} {findings:?}", findings.to_json());
+        assert!(!all.contains("hunter2") && !all.contains("1a1a"), "{all}");
+    }
+    let findings = parse(&with("admin: { token: \"${env:NOT_SET}\" }\n")).unwrap_err();
+    assert!(
+        findings.render_text(Style::Plain).contains("token: \"${env:NOT_SET}\""),
+        "a reference is no secret"
+    );
+}
+
+#[test]
 fn a_wrong_substituted_value_is_reported_without_being_shown() {
     let text = with(
         "workers: ${env:A}

@@ -7,7 +7,7 @@ use serde::Serialize;
 
 use super::{
     codes::Code,
-    lookalikes,
+    lookalikes, redact,
     report::{Finding, Report, Severity},
     span::{Lines, Span},
     tree::Node,
@@ -68,10 +68,11 @@ fn code_id<S: serde::Serializer>(code: &Code, serializer: S) -> Result<S::Ok, S:
     serializer.serialize_str(code.id())
 }
 
-/// All findings in one file, sorted by position, with the text of the file.
+/// All findings in one file, sorted by position.
 #[derive(Clone, Debug)]
 pub struct Findings {
     file: String,
+    /// Text of the file without its secrets; empty if there are no findings.
     text: Arc<str>,
     items: Vec<Diagnostic>,
     dropped: usize,
@@ -90,8 +91,9 @@ impl Findings {
     pub(super) fn new(file: &str, text: &str, root: Option<&Node>, report: Report) -> Self {
         let (findings, dropped) = report.finish();
         let lines = Lines::of(text);
-        let items =
+        let items: Vec<_> =
             findings.into_iter().map(|finding| diagnostic(finding, file, &lines, text, root)).collect();
+        let text = if items.is_empty() { String::new() } else { redact::secrets(text, root) };
         Self { file: file.to_owned(), text: text.into(), items, dropped }
     }
 

@@ -5,6 +5,9 @@ use serde_json::Value;
 /// Placeholder for secrets.
 pub(super) const MASK: &str = "***";
 
+/// Keys whose value maps header names to header values.
+pub(super) const HEADER_KEYS: [&str; 3] = ["set", "add", "headers"];
+
 /// Masks the value at `pointer`, and all values that were inherited from it.
 pub(super) fn value_at(document: &mut Value, pointer: &str) {
     // Values of `defaults` also appear in every route and service.
@@ -54,7 +57,7 @@ pub(super) fn secret_headers(value: &mut Value) {
     match value {
         Value::Object(fields) => {
             for (key, value) in fields {
-                if matches!(key.as_str(), "set" | "add" | "headers") {
+                if HEADER_KEYS.contains(&key.as_str()) {
                     mask_secret_names(value);
                 }
                 secret_headers(value);
@@ -68,11 +71,15 @@ pub(super) fn secret_headers(value: &mut Value) {
 fn mask_secret_names(headers: &mut Value) {
     let Value::Object(headers) = headers else { return };
     for (name, value) in headers.iter_mut().filter(|(_, value)| value.is_string()) {
-        let secret = ["authorization", "cookie", "key", "token", "secret", "password"];
-        if secret.iter().any(|word| name.contains(word)) {
+        if is_secret_header(name) {
             *value = Value::from(MASK);
         }
     }
+}
+
+/// Whether a header with this lower-case name usually carries a secret.
+pub(super) fn is_secret_header(name: &str) -> bool {
+    ["authorization", "cookie", "key", "token", "secret", "password"].iter().any(|word| name.contains(word))
 }
 
 #[cfg(test)]

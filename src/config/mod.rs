@@ -25,6 +25,7 @@ mod overlay;
 mod parse;
 mod patterns;
 mod precedence;
+mod redact;
 mod report;
 mod reuse;
 mod schema;

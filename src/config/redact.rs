@@ -1,0 +1,70 @@
+//! Hides secrets in the text of a file, because findings quote its lines in logs and in the admin API. `mask.rs` does
+//! the same for the effective configuration.
+
+use std::{ops::Range, sync::LazyLock};
+
+use regex::Regex;
+
+use super::{
+    mask::{HEADER_KEYS, is_secret_header},
+    tree::Node,
+};
+
+/// Keys whose values are secret, in any section. `secret` is a common mistake for one of the others.
+const SECRET_KEYS: [&str; 6] =
+    ["token", "password", "secret", "gossip_key", "encryption_key", "older_encryption_keys"];
+
+/// For text that is not valid YAML: the rest of a line after a name that may be secret, or an encryption key.
+static POSSIBLE_SECRET: LazyLock<Option<Regex>> = LazyLock::new(|| {
+    let name = r#"(?i-u:token|password|secret|keys?|authorization|cookie)["']?[ \t]*:[ \t]*"#;
+    Regex::new(&format!(r"{name}([^\n]+)|([0-9a-fA-F]{{60,}})")).ok()
+});
+
+/// Returns `text` with a `*` for each byte of a secret, so that all positions stay valid. `root` is its tree, if it has
+/// one. References such as `${file:…}` stay readable.
+pub(super) fn secrets(text: &str, root: Option<&Node>) -> String {
+    let mut ranges = Vec::new();
+    match root {
+        Some(root) => find(root, "", false, &mut ranges),
+        None => {
+            let captures = POSSIBLE_SECRET.iter().flat_map(|pattern| pattern.captures_iter(text));
+            ranges.extend(captures.filter_map(|found| Some(found.get(1).or(found.get(2))?.range())));
+        }
+    }
+    let mut bytes = text.as_bytes().to_vec();
+    for range in ranges {
+        if text.get(range.clone()).is_some_and(|value| !is_reference(value)) {
+            bytes[range].iter_mut().filter(|byte| !b"\r\n".contains(byte)).for_each(|byte| *byte = b'*');
+        }
+    }
+    String::from_utf8_lossy(&bytes).into_owned()
+}
+
+/// Collects the positions of the secret values in `node`, which is the value of `key`.
+fn find(node: &Node, key: &str, is_secret: bool, ranges: &mut Vec<Range<usize>>) {
+    if node.scalar().is_some_and(|scalar| is_secret || resembles_key(&scalar.text)) {
+        ranges.push(node.span.start..node.span.end);
+    }
+    for item in node.items() {
+        find(item, key, is_secret, ranges);
+    }
+    for entry in node.entries() {
+        let name = entry.key.to_ascii_lowercase();
+        let is_secret = is_secret
+            || SECRET_KEYS.contains(&name.as_str())
+            || (HEADER_KEYS.contains(&key) && is_secret_header(&name))
+            || (key, name.as_str()) == ("export", "headers");
+        find(&entry.value, &name, is_secret, ranges);
+    }
+}
+
+/// Whether the text is an encryption key (64 hexadecimal digits), perhaps cut short or under a misspelled name.
+fn resembles_key(text: &str) -> bool {
+    text.len() >= 60 && text.bytes().all(|byte| byte.is_ascii_hexdigit())
+}
+
+/// Whether the text is one `${…}` and nothing else.
+fn is_reference(value: &str) -> bool {
+    let inner = value.trim_end().trim_matches(['"', '\'']).strip_prefix("${");
+    inner.and_then(|inner| inner.strip_suffix('}')).is_some_and(|inner| !inner.contains('}'))
+}
