@@ -155,6 +155,7 @@ routes: # default: none
       # for services that run each key once
       retry_non_idempotent: false
       hedge: # default: none. Sends a second attempt if the first one is slow, for requests without a body; uses the retry budget
+        # POST and PATCH are only hedged where `retry_non_idempotent` permits a retry
         percentile: 95 # slow: slower than this percentage of recent responses, 50 to 99
         min_delay: 10ms # minimum delay before the second attempt
     rate_limit: # default: none. One limit, or a list; requests must pass all of them. Above the limit: reply 429 (gRPC: 8)

@@ -199,13 +199,32 @@ async fn a_hedge_answers_for_a_slow_endpoint_and_the_slow_attempt_is_cancelled()
     sidecar.until_metric("outrigger_hedges_total", &["outcome=\"won\""], 1.0).await;
     wait_until("the slow attempt is cancelled", || hanging.open() == 0).await;
     // Requests that cannot be repeated are not hedged: the slow endpoint keeps them until the client disconnects.
-    let before = hanging.requests().len();
+    let posts = |app: &App| app.requests().iter().filter(|request| request.target() == "/post").count();
     let mut clients = Vec::new();
-    while hanging.requests().len() == before {
+    while posts(&hanging) == 0 {
         let mut client = Client::connect(sidecar.outbound()).await;
-        client.send("POST / HTTP/1.1\r\nhost: h\r\ncontent-length: 0\r\n\r\n").await;
+        client.send("POST /post HTTP/1.1\r\nhost: h\r\ncontent-length: 0\r\n\r\n").await;
         clients.push(client);
-        tokio::task::yield_now().await;
+        wait_until("the POST reaches an endpoint", || posts(&hanging) + posts(&healthy) >= clients.len())
+            .await;
+    }
+    // Ten times the delay of a hedge.
+    tokio::time::sleep(std::time::Duration::from_millis(200)).await;
+    assert_eq!(posts(&hanging) + posts(&healthy), clients.len(), "a POST must not be hedged");
+}
+
+#[tokio::test]
+async fn a_post_is_hedged_where_it_may_be_retried() {
+    let hanging = App::script(|mut connection| async move { connection.until_closed().await }).await;
+    let healthy = App::with_body("well").await;
+    for (setting, key) in [(json!(true), ""), (json!("with_key"), "idempotency-key: k\r\n")] {
+        let retry = json!({ "hedge": { "min_delay": "20ms" }, "retry_non_idempotent": setting });
+        let sidecar = Sidecar::start(retry_config(&[&hanging, &healthy], &retry)).await;
+        let post = format!("POST / HTTP/1.1\r\nhost: h\r\n{key}content-length: 0\r\n\r\n");
+        for _ in 0..2 {
+            assert_eq!(send(sidecar.outbound(), &post).await.text(), "well", "{setting}");
+        }
+        sidecar.until_metric("outrigger_hedges_total", &["outcome=\"won\""], 1.0).await;
     }
 }
 

@@ -128,8 +128,7 @@ impl RetryParams {
         }
         let safe = failure.is_unprocessed()
             || matches!(failure, Failure::GrpcStatus(_))
-            || method.is_idempotent()
-            || self.retry_non_idempotent == NonIdempotent::Always;
+            || self.may_process_twice(method);
         if !safe {
             return Err(Some(RetryDenied::NotIdempotent));
         }
@@ -140,6 +139,11 @@ impl RetryParams {
             return Err(Some(RetryDenied::Attempts));
         }
         Ok(())
+    }
+
+    /// Whether a request with this method may be sent again although an endpoint may process the first attempt.
+    pub fn may_process_twice(&self, method: &Method) -> bool {
+        method.is_idempotent() || self.retry_non_idempotent == NonIdempotent::Always
     }
 }
 

@@ -138,7 +138,7 @@ impl RetryLoop<'_> {
             in_progress.deadline.begin_attempt(self.policy.per_try_timeout);
             in_progress.outgoing.trace = in_progress.record.begin_attempt(endpoint, now);
             let hedge =
-                self.policy.hedge.filter(|_| history.attempts == 0 && can_hedge(in_progress.outgoing));
+                self.policy.hedge.filter(|_| history.attempts == 0 && self.can_hedge(in_progress.outgoing));
             let (responder, result) = match hedge {
                 None => (
                     index,
@@ -347,10 +347,7 @@ impl RetryLoop<'_> {
             // A retry would only add load to the single endpoint that just rejected the request.
             return Err(None);
         }
-        // Where each key runs once, a request with one is as idempotent as a PUT.
-        let has_key = || matches!(idempotency_key(&outgoing.head.headers), Ok(Some(_)));
-        let is_deduplicated = self.policy.retry_non_idempotent == NonIdempotent::WithKey && has_key();
-        let method = if is_deduplicated { &Method::PUT } else { &outgoing.method };
+        let method = self.effective_method(outgoing);
         let skips_endpoint = failure.is_unsent()
             && history.unsent < MAX_UNSENT
             && history.attempts + (self.policy.attempts as usize) < MAX_ATTEMPTS
@@ -464,11 +461,22 @@ impl RetryLoop<'_> {
         metrics.record_hedge(if winner == other { HedgeOutcome::Won } else { HedgeOutcome::Lost });
         (winner, result)
     }
-}
 
-/// Whether the request can be sent twice at the same time: it has no body.
-fn can_hedge(outgoing: &UpstreamRequest) -> bool {
-    outgoing.may_retry && outgoing.upgrade.is_none() && matches!(outgoing.body, Some(RequestBody::Empty))
+    /// Whether the request can be sent twice at the same time: it has no body, and may be processed twice.
+    fn can_hedge(&self, outgoing: &UpstreamRequest) -> bool {
+        outgoing.may_retry
+            && outgoing.upgrade.is_none()
+            && matches!(outgoing.body, Some(RequestBody::Empty))
+            && self.policy.may_process_twice(self.effective_method(outgoing))
+    }
+
+    /// Returns the method by which retries are decided. Where each key runs once, a request with an idempotency key is
+    /// as idempotent as a PUT.
+    fn effective_method<'r>(&self, outgoing: &'r UpstreamRequest) -> &'r Method {
+        let has_key = || matches!(idempotency_key(&outgoing.head.headers), Ok(Some(_)));
+        let is_deduplicated = self.policy.retry_non_idempotent == NonIdempotent::WithKey && has_key();
+        if is_deduplicated { &Method::PUT } else { &outgoing.method }
+    }
 }
 
 /// Records the latency of a cancelled attempt, whose client disconnected or for which another attempt was faster: the
