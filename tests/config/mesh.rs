@@ -160,6 +160,8 @@ outrigger.yaml: 1 error
         };
         assert_eq!((item.code.id(), item.line, item.column), ("OR112", 4, 50));
         assert_eq!(item.message, "`gossip_key` is invalid");
+        let rendered = findings.render_text(Style::Plain);
+        assert!(!rendered.contains("hunter2"), "the key must not be shown: {rendered}");
     }
     // YAML parses digits without letters as a number.
     let digits = "1234567890".repeat(6) + "1234";

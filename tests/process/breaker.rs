@@ -290,7 +290,8 @@ async fn a_majority_of_endpoints_is_never_excluded_at_once() {
     }
     let after: usize = apps.iter().map(|app| app.requests().len()).sum();
     assert_eq!(after - before, 100);
-    sidecar.until_metric("outrigger_endpoints", &["service=\"api\"", "state=\"open\""], 2.0).await;
+    let open = sidecar.metric("outrigger_endpoints", &["service=\"api\"", "state=\"open\""]).await;
+    assert_eq!(open, 2.0, "only half of the circuits may be open");
 }
 
 #[tokio::test]

@@ -128,7 +128,7 @@ async fn an_unreachable_canary_version_fails_no_request() {
     assert_eq!(started.0, Some(0), "{}", started.1);
     tokio::time::sleep(Duration::from_secs(2)).await;
     let answers = load.end();
-    assert!(answers.keys().all(|answer| *answer == (200, "old".to_owned())), "{answers:?}");
+    assert_eq!(answers.keys().collect::<Vec<_>>(), [&(200, "old".to_owned())], "{answers:?}");
 }
 
 #[tokio::test(flavor = "multi_thread")]

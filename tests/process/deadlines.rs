@@ -44,7 +44,7 @@ async fn the_application_receives_the_remaining_route_timeout() {
     let config = with(api(&[app.endpoint()]), json!({ "defaults": { "timeout": "4s" } }));
     let sidecar = Sidecar::start(config).await;
     let remaining: u64 = get(sidecar.outbound(), "h", "/").await.text().parse().expect("a number");
-    assert!(remaining <= 4000, "{remaining}");
+    assert!((1..=4000).contains(&remaining), "{remaining}");
 }
 
 #[tokio::test]

@@ -58,6 +58,10 @@ impl Demo {
         let line = self.lines.next()?.unwrap();
         self.output.push_str(&line);
         self.output.push('\n');
+        // All processes have started when the load begins.
+        if line.starts_with("load: ") {
+            children(&self.output).into_iter().for_each(assert_isolated);
+        }
         Some(line)
     }
 
@@ -119,6 +123,15 @@ fn children(output: &str) -> Vec<u32> {
     let introduction = output.split("\nload: ").next().unwrap();
     let pids = introduction.split("(pid ").skip(1);
     pids.map(|rest| rest.split(')').next().unwrap().parse().unwrap()).collect()
+}
+
+/// Checks that a process of the demo has not inherited the variables that [`Demo::start`] sets.
+fn assert_isolated(pid: u32) {
+    // Empty if the demo has already killed the process.
+    let environment = std::fs::read(format!("/proc/{pid}/environ")).unwrap_or_default();
+    for name in ["OUTRIGGER_TOKEN_FILE=", "OTEL_EXPORTER_OTLP_ENDPOINT="] {
+        assert!(!String::from_utf8_lossy(&environment).contains(name), "process {pid} has inherited {name}");
+    }
 }
 
 /// Whether the process with this ID belongs to the demo, because IDs are reused.

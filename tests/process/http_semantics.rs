@@ -340,16 +340,16 @@ async fn an_endpoint_that_answers_and_no_longer_reads_the_upload_does_not_keep_i
 #[tokio::test]
 async fn trailers_of_http1_pass_in_both_directions_without_those_that_would_change_the_message() {
     let app = App::responding(|_| {
-        b"HTTP/1.1 200 OK\r\ntrailer: x-sum\r\ntransfer-encoding: chunked\r\n\r\n\
-          5\r\nhello\r\n0\r\nx-sum: down\r\n\r\n"
+        b"HTTP/1.1 200 OK\r\ntrailer: x-sum, set-cookie\r\ntransfer-encoding: chunked\r\n\r\n\
+          5\r\nhello\r\n0\r\nx-sum: down\r\nset-cookie: a=b\r\n\r\n"
             .to_vec()
     })
     .await;
     let sidecar = Sidecar::start(api(&[app.endpoint()])).await;
     let answer = send(
         sidecar.outbound(),
-        "POST / HTTP/1.1\r\nhost: h\r\nte: trailers\r\nconnection: te\r\ntrailer: x-sum\r\n\
-         transfer-encoding: chunked\r\n\r\n5\r\nhello\r\n0\r\nx-sum: up\r\n\r\n",
+        "POST / HTTP/1.1\r\nhost: h\r\nte: trailers\r\nconnection: te\r\ntrailer: x-sum, cookie\r\n\
+         transfer-encoding: chunked\r\n\r\n5\r\nhello\r\n0\r\nx-sum: up\r\ncookie: a=b\r\n\r\n",
     )
     .await;
     let seen = app.only_request();

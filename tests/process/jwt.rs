@@ -229,8 +229,10 @@ async fn the_reason_for_rejecting_a_token_is_counted_and_hidden_from_the_client(
         ("malformed", bomb),
         ("too_large", "x".repeat(20_000)),
     ] {
+        let label = format!("result=\"{result}\"");
+        let before = sidecar.metric("outrigger_jwt_verifications_total", &[&label]).await;
         assert_refused(&send_token(&sidecar, &token).await);
-        until_jwt_result(&sidecar, result).await;
+        sidecar.until_metric("outrigger_jwt_verifications_total", &[&label], before + 1.0).await;
     }
     assert!(app.requests().is_empty());
     assert!(sidecar.log().contains("request rejected: missing or invalid token"));

@@ -129,7 +129,13 @@ async fn an_endpoint_that_agrees_on_no_protocol_gets_no_request() {
 async fn an_endpoint_without_tls_gets_no_request() {
     let caller = Caller::new().await;
     let plain = App::script(|mut connection| async move {
-        connection.wire.read_some().await;
+        // Records a request if the sidecar falls back to plaintext. TLS begins with a handshake record.
+        let mut first = [0];
+        if connection.wire.stream.peek(&mut first).await.is_ok() && first != [0x16] {
+            connection.request().await;
+        } else {
+            connection.wire.read_some().await;
+        }
         connection.send("HTTP/1.1 400 Bad Request\r\ncontent-length: 0\r\n\r\n").await;
     })
     .await;

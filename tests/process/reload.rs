@@ -81,7 +81,7 @@ async fn a_broken_file_changes_nothing_and_is_reported_everywhere() {
         ("version: 1\nroutez: []\n", "routez"),
         ("version: [1\n", "outrigger.yaml"),
         ("", "empty"),
-        ("\u{0}\u{1}", ""),
+        ("\u{0}\u{1}", "control characters"),
     ] {
         sidecar.write_config(broken);
         let (status, problem) = sidecar.reload().await;

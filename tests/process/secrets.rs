@@ -124,11 +124,8 @@ async fn a_token_or_key_is_the_same_however_it_was_saved() {
             (output.status.code() != Some(4)).then_some(output)
         })
         .await;
-        assert!(
-            !output_text(&output).contains("denies") && !output_text(&output).contains("cannot use"),
-            "{encoding}: {}",
-            output_text(&output)
-        );
+        // 9 reports a problem of the sidecar, such as the missing application, and thus also needs access.
+        assert!(matches!(output.status.code(), Some(0 | 9)), "{encoding}: {}", output_text(&output));
     }
     for (encoding, content) in encodings(&key) {
         fs::write(&gossip, content).expect("the gossip key file can be written");

@@ -292,15 +292,17 @@ async fn inbound_connections_to_a_tcp_application_are_proxied_as_raw_bytes() {
 
 #[tokio::test]
 async fn endpoints_are_reloaded_and_open_connections_outlive_their_removal() {
-    let (old, new) = (greeting("old").await, greeting("new").await);
+    let (old, new) = (echo().await, greeting("new").await);
     let mut sidecar = Sidecar::start(postgres(&[old.endpoint()])).await;
     let listener = address(&sidecar, "db").await;
     let mut first = Client::connect(listener).await;
+    first.send("old").await;
     assert_eq!(first.bytes(3).await, b"old");
     sidecar.edit(json!({ "services": { "postgres": { "endpoints": [new.endpoint()] } } }));
     assert_eq!(sidecar.reload().await.0, 200);
     assert_eq!(Client::connect(listener).await.bytes(3).await, b"new");
     first.send("still here").await;
+    assert_eq!(first.bytes(10).await, b"still here");
     first.half_close().await;
     first.closed().await;
 }

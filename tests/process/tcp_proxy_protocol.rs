@@ -180,6 +180,8 @@ async fn a_proxy_header_sets_the_client_address() {
         (b"PROXY UNKNOWN\r\n", "127.0.0.1"),
         (&proxy_v2(0x20, 0x11, b""), "127.0.0.1"),
     ] {
+        let logged = || sidecar.access_log().iter().filter(|line| line["client"] == client_address).count();
+        let before = logged();
         let mut client = Client::connect(listener).await;
         let (first, second) = header.split_at(11);
         client.send(first).await;
@@ -188,10 +190,7 @@ async fn a_proxy_header_sets_the_client_address() {
         assert_eq!(client.bytes(1).await, b"x", "the PROXY header must not be forwarded");
         client.half_close().await;
         client.closed().await;
-        let logged = crate::support::eventually("the access log has the client address", async || {
-            sidecar.access_log().into_iter().any(|line| line["client"] == client_address).then_some(())
-        });
-        logged.await;
+        crate::support::wait_until("the access log has the client address", || logged() > before).await;
     }
 }
 

@@ -136,7 +136,7 @@ fn degraded_local_health_lengthens_the_probe_interval() {
         let timers = table.machines[0].hooks.timers.iter();
         let mut probes =
             timers.filter(|(_, due)| matches!(due, ScheduledAction::Swim(foca::Timer::ProbeRandomMember(_))));
-        probes.next().map(|((at, _), _)| at.since(Mono::ZERO))
+        probes.next().map(|((at, _), _)| at.since(Mono::ZERO)).expect("a probe is scheduled")
     };
     assert!(next_probe(4) > next_probe(0), "{:?} {:?}", next_probe(4), next_probe(0));
 }

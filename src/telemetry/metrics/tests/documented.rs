@@ -163,7 +163,9 @@ fn each_metric_is_documented_with_its_type_and_help() {
         assert_eq!((row.kind, row.help), (kind, family.help), "{}", family.name);
     }
     let text = registry.render(Mono::ZERO);
-    let exists = |name: &str| text.contains(name) || all_families().any(|family| family.name == name);
+    let exists = |name: &str| {
+        text.contains(&format!("# TYPE {name} ")) || all_families().any(|family| family.name == name)
+    };
     let stale: Vec<_> = rows.keys().filter(|name| !exists(name)).collect();
     assert!(stale.is_empty(), "documented metrics that do not exist: {stale:?}");
 }
