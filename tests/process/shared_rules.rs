@@ -144,11 +144,8 @@ async fn only_its_own_sidecars_and_operators_may_write_the_intentions_of_a_servi
     assert!(created.status.success(), "{created:?}");
     let line = String::from_utf8_lossy(&created.stdout).into_owned();
     let digest = line.split('"').nth(1).expect("a digest").to_owned();
-    assert_eq!(
-        run(&["token", "new", "--token-file", &file]).status.code(),
-        Some(7),
-        "an existing token file must not be overwritten"
-    );
+    let again = run(&["token", "new", "--token-file", &file]);
+    assert_eq!(again.status.code(), Some(7), "an existing token file must not be overwritten");
     assert_eq!(run(&["token", "show", "--token-file", &file]).stdout, created.stdout);
 
     // The servers belong to the service `web`, which gives them no permission to write rules of other services.
@@ -217,10 +214,8 @@ async fn only_its_own_sidecars_and_operators_may_write_the_intentions_of_a_servi
     }
     let node = trio.node(0);
     let install = json!({ "install": KEY.replace('f', "0") }).to_string();
-    assert_eq!(
-        node.admin_request("POST", "/v1/keyring", &install).await.expect("an admin API response").status,
-        403
-    );
+    let response = node.admin_request("POST", "/v1/keyring", &install).await;
+    assert_eq!(response.expect("an admin API response").status, 403);
     let admin = node.admin().to_string();
     let transfer = ["raft", "transfer-leader", "--admin", &admin];
     assert_eq!(run(&transfer).status.code(), Some(6));

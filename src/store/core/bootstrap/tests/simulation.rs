@@ -226,7 +226,7 @@ impl Mesh {
                 self.handle_input(to, Input::Received { from, message });
             }
             SimulationEvent::Written { node, number, .. } => {
-                self.handle_input(node, Input::Persisted(number))
+                self.handle_input(node, Input::Persisted(number));
             }
             SimulationEvent::Belongs { .. } => {}
             SimulationEvent::Start { node } => {
