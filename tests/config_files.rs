@@ -747,6 +747,11 @@ fn quoted_lines_hide_the_secrets_that_are_written_in_the_file() {
         findings.render_text(Style::Plain).contains("token: \"${env:NOT_SET}\""),
         "a reference is no secret"
     );
+    let findings = parse(&with("admin:\n  token:\n")).unwrap_err();
+    assert!(
+        findings.render_text(Style::Plain).contains("|   token:\n"),
+        "a key without a value stays readable"
+    );
 }
 
 #[test]

@@ -7,7 +7,7 @@ use regex::Regex;
 
 use super::{
     mask::{HEADER_KEYS, is_secret_header},
-    tree::Node,
+    tree::{Kind, Node},
 };
 
 /// Keys whose values are secret, in any section. `secret` is a common mistake for one of the others.
@@ -42,7 +42,9 @@ pub(super) fn secrets(text: &str, root: Option<&Node>) -> String {
 
 /// Collects the positions of the secret values in `node`, which is the value of `key`.
 fn find(node: &Node, key: &str, is_secret: bool, ranges: &mut Vec<Range<usize>>) {
-    if node.scalar().is_some_and(|scalar| is_secret || resembles_key(&scalar.text)) {
+    // A missing value has the position of its key.
+    let value = node.scalar().filter(|scalar| scalar.kind != Kind::Null);
+    if value.is_some_and(|value| is_secret || resembles_key(&value.text)) {
         ranges.push(node.span.start..node.span.end);
     }
     for item in node.items() {
