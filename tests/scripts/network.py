@@ -265,27 +265,31 @@ def clocks_can_be_ahead(network):
         print("NOT TRIED: not installed: faketime, so the wall clock stays the same")
 
 
+def namespaces_of(process):
+    """Returns the namespaces of one process. Other trials create and remove theirs at the same time."""
+    return sorted(path.name for path in testnet.NAMESPACES.glob(f"outrigger-{process.pid}-*"))
+
+
 def whatever_happens_nothing_is_left(seed):
     """Cleanup after a test that was ended by a signal, and after one that was killed."""
-    def namespaces():
-        return {path.name for path in testnet.NAMESPACES.glob("outrigger-*")}
     program = (f"import sys, time; sys.path.insert(0, {str(Path(testnet.__file__).parent)!r}); import testnet\n"
                f"network = testnet.Network(2, {seed}); process = network.hosts[0].spawn(['sleep', '1000'])\n"
                "print(process.pid, network.router.pid, flush=True); time.sleep(1000)")
-    before = namespaces()
-    for number, is_tidy in ((signal.SIGTERM, True), (signal.SIGINT, True), (signal.SIGKILL, False)):
-        with subprocess.Popen([sys.executable, "-c", program], stdout=subprocess.PIPE, stderr=subprocess.DEVNULL,
-                              text=True) as child:
+    for number, left in ((signal.SIGTERM, 0), (signal.SIGINT, 0), (signal.SIGKILL, 2)):
+        child = subprocess.Popen([sys.executable, "-c", program], stdout=subprocess.PIPE, stderr=subprocess.DEVNULL, text=True)
+        try:
             pids = child.stdout.readline().split()
-            check(len(namespaces() - before) == 2, "a test has two hosts")
+            check(len(namespaces_of(child)) == 2, "a test has two hosts", namespaces_of(child))
             child.send_signal(number)
-            child.wait(20)
-        wait_for(lambda: all(testnet.state(f"/proc/{pid}") in "XZ" for pid in pids), f"{number.name}: its processes exit")
-        if is_tidy:
-            check(namespaces() == before, "  its namespaces are gone", namespaces() - before)
-    check(len(namespaces() - before) == 2, "  a killed test leaves its namespaces")
+            # The child stays a zombie until the count is done, because other trials remove namespaces whose process is gone.
+            wait_for(lambda: all(testnet.state(f"/proc/{pid}") in "XZ" for pid in [child.pid, *pids]),
+                     f"{number.name}: its processes exit", 20)
+            check(len(namespaces_of(child)) == left, f"  it leaves {left} namespaces", namespaces_of(child))
+        finally:
+            testnet.kill(child)
+            child.stdout.close()
     testnet.Network(1, seed).close()
-    check(namespaces() <= before, "  which the next test removes", namespaces() - before)
+    wait_for(lambda: not namespaces_of(child), "  which the next test removes")
 
 
 def main():
