@@ -172,13 +172,15 @@ def check_changes_under_load(usable, rounds):
         users = [threading.Thread(target=use, args=(*way, blocks_each)) for way in ways for blocks_each in (1, 1, 10**9)]
         for user in users:
             user.start()
-        for number in range(rounds):
-            one, other = (usable[(number + step) % len(usable)][1] for step in (0, 1))
-            for words in (["apply", "--inbound-ports", "all", *one], ["apply", "--inbound-ports", "all", *other], ["remove"]):
-                code, said, warned = machine.outrigger(*words)
-                check(code == 0, f"round {number}: {' '.join(words)}", said + warned)
-                check(not faults, f"  {counts['made']} connections, {counts['passed']} blocks there and back", faults)
-        is_over.set()
+        try:
+            for number in range(rounds):
+                one, other = (usable[(number + step) % len(usable)][1] for step in (0, 1))
+                for words in (["apply", "--inbound-ports", "all", *one], ["apply", "--inbound-ports", "all", *other], ["remove"]):
+                    code, said, warned = machine.outrigger(*words)
+                    check(code == 0, f"round {number}: {' '.join(words)}", said + warned)
+                    check(not faults, f"  {counts['made']} connections, {counts['passed']} blocks there and back", faults)
+        finally:
+            is_over.set()
         for user in users:
             user.join()
         check(not faults, "no connection was lost", faults)

@@ -247,8 +247,10 @@ def calls_go_on_until_the_last_request_is_done(machines, folder, flags):
                 callers = [threading.Thread(target=one) for _ in range(20)]
                 for caller in callers:
                     caller.start()
-                for _ in callers:
-                    app.stdout.readline()
+                arrivals = threading.Thread(target=lambda: [app.stdout.readline() for _ in callers], daemon=True)
+                arrivals.start()
+                arrivals.join(30)
+                check(not arrivals.is_alive(), "all requests have reached the application", answers_)
                 a.sidecar.child.send_signal(signal.SIGTERM)
                 app.send_signal(signal.SIGTERM)
                 for caller in callers:

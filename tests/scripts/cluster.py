@@ -200,6 +200,7 @@ class Client:
         self.level = level
         self.server = None
         self.connection = None
+        self.last_status = None
         self.seen = {}  # key: (value, revision) of the last read
 
     def use(self, server):
@@ -277,7 +278,7 @@ class Client:
             self.close()
             status, told = (repr(error) if is_sent else 0), {}
         line["return"] = time.monotonic_ns()
-        line["said"] = status
+        line["said"] = self.last_status = status
         return line, status, told
 
     def note(self, line, status):

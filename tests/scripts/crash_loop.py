@@ -150,12 +150,16 @@ def missing_latest(writers, server):
 def all_keys(server):
     """Returns all keys, with linearizable reads of all pages."""
     found, after = {}, None
+    deadline = time.monotonic() + SERVES_SECONDS
     while True:
         query = {"prefix": "", "limit": PAGE, "level": "strong", **({"after": after} if after else {})}
         status, text = server.get(query)
         if status != 200:
+            if time.monotonic() > deadline:
+                check(False, f"a page of keys is read within {SERVES_SECONDS} s", (status, text))
             time.sleep(0.1)
             continue
+        deadline = time.monotonic() + SERVES_SECONDS
         page = json.loads(text)
         found.update((item["key"], item.get("value")) for item in page["items"])
         after = page["next"]

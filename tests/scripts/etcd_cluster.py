@@ -48,9 +48,13 @@ class Etcd:
         self.is_protected, self.token = False, None
 
     def __enter__(self):
-        for at in range(MEMBERS):
-            self.start(at)
-        wait_for(lambda: all(self.is_well(at) for at in range(MEMBERS)), "etcd is ready", 30)
+        try:
+            for at in range(MEMBERS):
+                self.start(at)
+            wait_for(lambda: all(self.is_well(at) for at in range(MEMBERS)), "etcd is ready", 30)
+        except BaseException:
+            self.__exit__()
+            raise
         return self
 
     def __exit__(self, *_):

@@ -4,6 +4,7 @@ invalid certificates made with `outrigger ca`. The capture needs root, the rest 
 
 import os
 import re
+import shutil
 import signal
 import socket
 import subprocess
@@ -11,7 +12,8 @@ import tempfile
 import threading
 from pathlib import Path
 
-from sidecar import Sidecar, base_config, binary, check, echo_app, need_tools, wait_for
+from sidecar import Sidecar, base_config, binary, check, echo_app, end, need_tools, wait_for
+from transparent import Namespace
 
 DEMO_SECONDS = 8
 # Parts of the requests and responses of the demo.
@@ -66,9 +68,20 @@ def curl(*arguments):
 
 
 def the_wire_of_the_demo_holds_no_plaintext():
-    if os.geteuid() != 0:
-        print("SKIPPED: a capture needs root")
+    if os.geteuid() != 0 or not all(map(shutil.which, ("ip", "unshare"))):
+        print("NOT TRIED: a capture needs root, ip and unshare")
         return
+    # A network of its own, because the traffic of other trials would overflow the capture.
+    network = Namespace()
+    try:
+        with network.inside():
+            subprocess.run(["ip", "link", "set", "lo", "up"], check=True)
+            capture_the_demo()
+    finally:
+        end(network.holder)
+
+
+def capture_the_demo():
     capture = Capture()
     command = [binary("OUTRIGGER_BIN", "outrigger"), "demo", "--seconds", str(DEMO_SECONDS)]
     demo = subprocess.Popen(command, stdout=subprocess.PIPE, text=True)

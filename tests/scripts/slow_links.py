@@ -51,7 +51,7 @@ class Asker:
         return None if found is None else time.monotonic() - begun
 
     def said(self):
-        return self.client.history.lines[-1]["said"]
+        return self.client.last_status
 
 
 class Watcher:

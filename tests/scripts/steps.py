@@ -52,8 +52,12 @@ class Machine:
         with self.namespace.inside():
             command = ["unshare", "--mount", "--uts", "--pid", "--fork", "--kill-child", "bash", "-e"]
             self.shell = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=self.output, stderr=subprocess.STDOUT, text=True)
-        self.say(self.begin())
-        self.run("true")
+        try:
+            self.say(self.begin())
+            self.run("true")
+        except BaseException:
+            self.close()
+            raise
 
     def begin(self):
         """Command that enters new namespaces and starts a root shell on the new machine."""

@@ -21,7 +21,7 @@ import time
 from cluster import AGREE_SECONDS, SERVES_SECONDS, Client, Clients, Cluster, History, judge
 from mesh import Trial, testnet
 from releases import last_release
-from sidecar import binary, check, skip
+from sidecar import binary, check, skip, wait_for
 
 SIZES = (3, 5)
 # Minimum number of responses in a history for a meaningful result.
@@ -235,8 +235,7 @@ def a_minority_says_that_it_is_one(run):
     run.network.partition([server.host for server in few], [server.host for server in many])
     run.until_progress(many, f"{few} isolated: the others keep working")
     own.use(many[0])
-    while (revision := own.put(key, f"decided-{time.monotonic_ns()}")) is None:
-        time.sleep(0.1)
+    revision = wait_for(lambda: own.put(key, f"decided-{time.monotonic_ns()}"), "the majority accepts a write", SERVES_SECONDS)
     decided = own.get(key)
     check(decided is not None and decided[1] == revision, f"the majority writes and reads: {decided}")
     for server in few:
@@ -244,7 +243,7 @@ def a_minority_says_that_it_is_one(run):
         for what, ask in (("a write", lambda: own.put(key, f"refused-{time.monotonic_ns()}")),
                           ("a strong read", lambda: own.get(key))):
             begun = time.monotonic()
-            answer, said = ask(), run.history.lines[-1]["said"]
+            answer, said = ask(), own.last_status
             took = time.monotonic() - begun
             check(answer is None and said in (503, 504) and took < REFUSED_SECONDS,
                   f"{server} in the minority rejects {what} with {said} after {took:.1f} s", answer)

@@ -219,6 +219,8 @@ def cut_while_voting(cluster, few, most, version, **more):
         for other in most:
             cluster.network.between(one.host, other.host, delay_ms=NEAR_MS)
     leader, answers = few[0], []
+    # Keeps one vote pending, even if this script is late with the partition.
+    cluster.network.cut(most[-1].host, leader.host)
     before = leader.log().count(SAID)
     asking = threading.Thread(target=lambda: answers.append(ask(leader, version, **more)))
     asking.start()
