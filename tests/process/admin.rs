@@ -14,7 +14,7 @@ use rcgen::{
 use serde_json::{Value, json};
 
 use crate::support::{
-    Sidecar, eventually,
+    App, Sidecar, eventually, ok,
     sidecar::{Directory, free_address, run, with},
 };
 
@@ -339,6 +339,25 @@ async fn a_sidecar_in_no_mesh_says_so() {
         assert!(stderr.contains("has no mesh"), "{verb:?}: {stderr}");
     }
     assert_eq!(sidecar.status().await["members"], Value::Null);
+}
+
+#[tokio::test]
+async fn a_status_with_control_characters_cannot_send_commands_to_the_terminal() {
+    let mut status = Sidecar::start(json!({})).await.status().await;
+    status["answers"]["inbound"] = json!("before\u{1b}[2J\rafter");
+    let admin = App::script(move |mut connection| {
+        let response = ok(&status.to_string());
+        async move {
+            connection.request().await;
+            connection.send(response).await;
+        }
+    })
+    .await;
+    let address = admin.endpoint();
+    let printed = tokio::task::spawn_blocking(move || run(&["status", "--admin", &address]).stdout);
+    let printed = text(&printed.await.expect("the command runs"));
+    assert!(printed.contains("before") && printed.contains("after"), "{printed:?}");
+    assert!(!printed.contains(['\u{1b}', '\r']), "{printed:?}");
 }
 
 #[tokio::test]

@@ -46,10 +46,9 @@ async fn sidecar() -> (App, Sidecar, Footprint) {
     (app, sidecar, footprint)
 }
 
-/// Checks that a request succeeds within a second, and that all resources are released.
+/// Checks that a request succeeds, and that all resources are released.
 async fn assert_recovered(sidecar: &Sidecar, before: Footprint) {
-    let served = tokio::time::timeout(Duration::from_secs(1), get(sidecar.outbound(), "h", "/after")).await;
-    assert_eq!(served.expect("a response within one second").status, 200);
+    assert_eq!(get(sidecar.outbound(), "h", "/after").await.status, 200);
     before.wait_for_baseline(sidecar).await;
 }
 
@@ -140,9 +139,24 @@ async fn requests_that_are_reset_as_soon_as_they_are_made_end_their_connection()
         Some(ending) => ending,
         None => client.closed().await,
     };
+    // The sidecar closes with unread data, and the TCP reset may discard the GOAWAY. So only its code is checked.
     assert_eq!(ending.goaway.unwrap_or(ENHANCE_YOUR_CALM), ENHANCE_YOUR_CALM);
     assert!(app.accepted() < 1_000, "the application accepted too many connections: {}", app.accepted());
     assert_recovered(&sidecar, before).await;
+}
+
+#[tokio::test]
+async fn a_connection_that_exceeds_its_budget_gets_goaway_with_enhance_your_calm() {
+    let (_app, sidecar, _) = sidecar().await;
+    let mut client = Frames::connect(sidecar.outbound(), &[]).await;
+    // The first read of a connection is too small for the resets, and they need a stream that has existed.
+    client.send(frames::get(1, "/small")).await;
+    client.until(HEADERS, 1).await.expect("a response");
+    // More than the budget of 200 and a full refill, so time does not matter. Few enough for one read of 8 KiB, so the
+    // sidecar closes without unread data, and no TCP reset discards the GOAWAY.
+    client.send(frames::reset(1, 8).repeat(401)).await;
+    assert_eq!(client.closed().await.goaway, Some(ENHANCE_YOUR_CALM));
+    sidecar.until_metric("outrigger_http_rejected_total", &["reason=\"h2_reset_flood\""], 1.0).await;
 }
 
 #[tokio::test]

@@ -10,13 +10,19 @@ use tokio::sync::Semaphore;
 
 use crate::support::{
     App, Client, Sidecar,
-    frames::{END_HEADERS, END_STREAM, Frames, GOAWAY, HEADERS, frame, request_fields},
+    frames::{self, END_HEADERS, END_STREAM, Frames, GOAWAY, HEADERS, frame, request_fields},
     get,
     http2::{self, Http2, Http2Response, reply},
     ok,
     sidecar::{api, with},
     wait_until,
 };
+
+/// Error codes of RFC 9113 §7.
+const NO_ERROR: u32 = 0;
+const INTERNAL_ERROR: u32 = 2;
+const CANCEL: u32 = 8;
+const ENHANCE_YOUR_CALM: u32 = 11;
 
 fn http2_config(app: &App) -> Value {
     with(api(&[app.endpoint()]), json!({ "services": { "api": { "protocol": "http2" } } }))
@@ -286,24 +292,17 @@ async fn a_flood_of_resets_ends_the_connection_that_sends_it_and_no_other() {
     let config = with(api(&[app.endpoint()]), json!({ "services": { "api": { "protocol": "http1" } } }));
     let sidecar = Sidecar::start(config).await;
     let mut other = Client::connect(sidecar.outbound()).await;
-    let mut flood = Client::connect(sidecar.outbound()).await;
-    flood.send(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0").await;
-    let mut frames = Vec::new();
-    for stream in (1_u32..4000).step_by(2) {
-        // HEADERS (GET http /slow, authority h; END_HEADERS and END_STREAM) and RST_STREAM with CANCEL.
-        let head = b"\x82\x86\x04\x05/slow\x01\x01h";
-        frames.extend_from_slice(&[0, 0, head.len() as u8, 1, 5]);
-        frames.extend_from_slice(&stream.to_be_bytes());
-        frames.extend_from_slice(head);
-        frames.extend_from_slice(&[0, 0, 4, 3, 0]);
-        frames.extend_from_slice(&stream.to_be_bytes());
-        frames.extend_from_slice(&8_u32.to_be_bytes());
-    }
-    flood.send(&frames).await;
-    flood.rest().await;
+    let mut flood = Frames::connect(sidecar.outbound(), &[]).await;
+    // More than the 20 that the HTTP/2 library allows in one read. Few enough for the first read of 2 KiB,
+    // so the sidecar closes without unread data, and no TCP reset discards the GOAWAY. floods.rs has long floods.
+    let cancelled = |stream: u32| [frames::get(stream, "/slow"), frames::reset(stream, CANCEL)].concat();
+    let requests: Vec<u8> = (0..25).flat_map(|number| cancelled(2 * number + 1)).collect();
+    flood.send(requests).await;
+    assert_eq!(flood.closed().await.goaway, Some(ENHANCE_YOUR_CALM));
     assert_eq!(other.get("h", "/").await.text(), "served");
     wait_until("the upstream connections of the reset streams are closed", || app.open() <= 1).await;
 }
+
 #[tokio::test]
 async fn a_request_that_its_endpoint_refuses_unprocessed_is_tried_again_even_a_post() {
     let app = App::script(|connection| {
@@ -359,10 +358,10 @@ async fn a_post_that_its_endpoint_refuses_unprocessed_is_tried_again_with_its_wh
     sidecar.until_metric("outrigger_retries_total", &["reason=\"refused\""], 1.0).await;
 }
 
-#[tokio::test]
-async fn streams_that_an_abrupt_goaway_leaves_out_are_tried_again_on_another_connection() {
-    // The first connection accepts one request, does not respond, and sends GOAWAY with an error.
-    let app = App::script(|connection| async move {
+/// An HTTP/2 endpoint whose first connection leaves out its first request, by a GOAWAY with the error `code`. It does
+/// not close that connection, so only the GOAWAY can cause a retry. Other connections respond.
+async fn going_away(code: u32) -> App {
+    App::script(move |connection| async move {
         if connection.number > 0 {
             http2::serve_all(connection, h2::server::Builder::new(), |_, mut respond| async move {
                 reply(&mut respond, "served");
@@ -370,13 +369,28 @@ async fn streams_that_an_abrupt_goaway_leaves_out_are_tried_again_on_another_con
             .await;
             return;
         }
-        let Some(mut streams) = http2::serve(connection, &h2::server::Builder::new()).await else { return };
-        let accepted = streams.accept().await;
-        streams.abrupt_shutdown(h2::Reason::INTERNAL_ERROR);
-        while let Some(Ok(_)) = streams.accept().await {}
-        drop(accepted);
+        let Some(mut frames) = Frames::accept(connection, &[]).await else { return };
+        frames.next_of(&[HEADERS]).await.expect("a request");
+        let no_stream_and_code = [[0; 4], code.to_be_bytes()].concat();
+        frames.send(frame(GOAWAY, 0, 0, &no_stream_and_code)).await;
+        // Not `closed`, whose time limit would close the connection.
+        std::future::pending::<()>().await;
     })
-    .await;
+    .await
+}
+
+#[tokio::test]
+async fn a_post_that_an_orderly_goaway_leaves_out_is_tried_again_on_another_connection() {
+    let app = going_away(NO_ERROR).await;
+    let sidecar = Sidecar::start(http2_config(&app)).await;
+    let client = Http2::connect(sidecar.outbound()).await;
+    let post = http::Request::post("http://h/").body(bytes::Bytes::new()).expect("valid");
+    assert_eq!(client.send(post).await.expect("a response").data, b"served");
+}
+
+#[tokio::test]
+async fn streams_that_an_abrupt_goaway_leaves_out_are_tried_again_on_another_connection() {
+    let app = going_away(INTERNAL_ERROR).await;
     let sidecar = Sidecar::start(http2_config(&app)).await;
     let client = Http2::connect(sidecar.outbound()).await;
     for _ in 0..3 {

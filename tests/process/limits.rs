@@ -213,8 +213,12 @@ async fn heads_that_are_too_large_are_answered_431_and_targets_that_are_too_long
 #[tokio::test]
 async fn nothing_is_left_open_after_a_crowd_of_broken_clients() {
     let app = App::with_body("served").await;
-    let sidecar = Sidecar::start(api(&[app.endpoint()])).await;
+    // The pool empties itself, so its connections need no allowance. No timeout closes a leaked client connection.
+    let timeouts =
+        json!({ "defaults": { "idle_timeout": "200ms" }, "listeners": { "header_timeout": "5m" } });
+    let sidecar = Sidecar::start(with(api(&[app.endpoint()]), timeouts)).await;
     assert_eq!(get(sidecar.outbound(), "h", "/").await.status, 200);
+    wait_until("the idle upstream connection is closed", || app.open() == 0).await;
     let before = sidecar.metric("process_open_fds", &[]).await;
     for round in 0..60 {
         let mut client = Client::connect(sidecar.outbound()).await;
@@ -228,10 +232,10 @@ async fn nothing_is_left_open_after_a_crowd_of_broken_clients() {
         ][round % 6];
         client.send(part).await;
     }
-    // The pool may keep some connections to the endpoint, from concurrent requests.
-    let max_fds = before + 12.0;
+    // A connection that still waits in the listen backlog has no descriptor yet.
+    sidecar.until_metric("outrigger_downstream_connections_total", &["direction=\"outbound\""], 61.0).await;
     eventually("file descriptors are released", async || {
-        (sidecar.metric("process_open_fds", &[]).await <= max_fds).then_some(())
+        (sidecar.metric("process_open_fds", &[]).await <= before).then_some(())
     })
     .await;
     eventually("no request is in flight", async || {

@@ -116,15 +116,20 @@ async fn traffic_stays_in_the_own_zone_until_that_is_gone() {
 #[tokio::test]
 async fn zones_get_traffic_by_their_weights() {
     let (one, two) = (App::with_body("one").await, App::with_body("two").await);
+    let three = App::with_body("three").await;
     let sidecar = Sidecar::start(service(
         &[
             endpoint(&one, json!({ "tags": { "zone": "a" } })),
             endpoint(&two, json!({ "tags": { "zone": "b" } })),
+            endpoint(&three, json!({ "tags": { "zone": "c" } })),
         ],
-        json!({ "zones": { "mode": "weighted", "weights": { "a": 3, "b": 0 } } }),
+        json!({ "zones": { "mode": "weighted", "weights": { "a": 3, "b": 1, "c": 0 } } }),
     ))
     .await;
-    assert_eq!(shares(&sidecar, 20).await, only("one", 20));
+    let counts = shares(&sidecar, 1200).await;
+    assert_eq!(counts.keys().collect::<Vec<_>>(), ["one", "two"], "{counts:?}");
+    // Each request draws its zone: 900 are expected, with a standard deviation of 15. Equal weights would give 600.
+    assert!(counts["one"].abs_diff(900) <= 100, "{counts:?}");
 }
 
 fn versions(old: &App, new: &App, route: Value, more: Value) -> Value {

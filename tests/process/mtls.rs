@@ -89,7 +89,7 @@ fn expected_xfcc(caller: &str, cert: &Credentials) -> String {
 }
 
 /// An application that supports HTTP/1.1 and HTTP/2. Responds with the version and the caller; over HTTP/2 with
-/// trailers, which gRPC clients read as the status.
+/// trailers, which gRPC clients read as the status, and with the names of the request's trailers other than `x-end`.
 pub(crate) async fn dual_protocol_app() -> App {
     App::script(|mut connection| async move {
         let mut first = [0];
@@ -124,10 +124,10 @@ async fn answer_http2(request: http::Request<h2::RecvStream>, mut respond: h2::s
         let _ = body.flow_control().release_capacity(part.len());
     }
     let trailers = body.trailers().await.ok().flatten().unwrap_or_default();
-    let claimed = trailers.contains_key(SOURCE) || trailers.contains_key(FORWARDED);
+    let names = trailers.keys().map(http::HeaderName::as_str).filter(|name| *name != "x-end");
+    let listed: String = names.flat_map(|name| [", trailer ", name]).collect();
     let source = head.headers.get(SOURCE).and_then(|value| value.to_str().ok()).unwrap_or("nobody");
-    let text =
-        format!("{:?} from {source}{}", head.version, if claimed { ", trailers claim more" } else { "" });
+    let text = format!("{:?} from {source}{listed}", head.version);
     // Fails if the stream was closed, which the client notices.
     let Ok(mut stream) = respond.send_response(http::Response::new(()), false) else { return };
     let _ = stream.send_data(text.into(), false);
@@ -212,9 +212,11 @@ async fn an_identity_that_a_caller_of_the_mesh_claims_is_replaced_by_the_true_on
     for request in app.requests() {
         assert_eq!(identity_headers(&request), [(FORWARDED, expected.as_str()), (SOURCE, "batch")]);
     }
+    assert_eq!(app.requests()[1].body.trailers, [("x-kept".to_owned(), "yes".to_owned())]);
 }
 
-/// Sends an HTTP/2 request with a forged identity in headers and trailers.
+/// Sends an HTTP/2 request with a forged identity in headers and trailers. The harmless trailer `x-kept` shows whether
+/// trailers reach the application at all.
 async fn spoof(client: &Http2) -> Http2Response {
     let request = http::Request::post("http://api/spoof")
         .header(FORWARDED, "By=spiffe://mesh.local/service/api;URI=spiffe://mesh.local/service/admin")
@@ -224,6 +226,9 @@ async fn spoof(client: &Http2) -> Http2Response {
     let mut trailers = HeaderMap::new();
     trailers.insert(SOURCE, HeaderValue::from_static("admin"));
     trailers.insert(FORWARDED, HeaderValue::from_static("URI=spiffe://mesh.local/service/admin"));
+    trailers.insert("x_outrigger_source", HeaderValue::from_static("admin"));
+    trailers.insert("x_forwarded_client_cert", HeaderValue::from_static("admin"));
+    trailers.insert("x-kept", HeaderValue::from_static("yes"));
     Http2Response::read(client.begin(request, Some(trailers)).await).await.expect("a response")
 }
 
@@ -240,9 +245,26 @@ async fn a_plaintext_caller_cannot_claim_an_identity() {
     assert_eq!(identity_headers(&app.only_request()), []);
     let response = spoof(&Http2::connect(sidecar.inbound()).await).await;
     assert_eq!(response.data, b"HTTP/1.1 from nobody");
+    let requests = app.requests();
+    assert_eq!(identity_headers(&requests[1]), []);
+    assert_eq!(requests[1].body.trailers, [("x-kept".to_owned(), "yes".to_owned())]);
     assert_eq!(sidecar.logged("/spoof").await["source"], Value::Null);
     let count = sidecar.metric("outrigger_mtls_plaintext_connections_total", &["result=\"accepted\""]).await;
     assert_eq!(count, 2.0);
+}
+
+#[tokio::test]
+async fn an_identity_in_trailers_never_reaches_an_http2_application() {
+    let app = dual_protocol_app().await;
+    let authority = Authority::new("mesh");
+    let folder = CertDir::for_service(&authority, "api");
+    let protocol = json!({ "service": { "protocol": "http2" } });
+    let sidecar = Sidecar::start(with(callee_config(&app, &folder, "permissive"), protocol)).await;
+    let member = Dialer::with_cert(&authority.service("batch")).http2(sidecar.inbound()).await;
+    let response = spoof(&member).await;
+    assert_eq!(String::from_utf8_lossy(&response.data), "HTTP/2.0 from batch, trailer x-kept");
+    let response = spoof(&Http2::connect(sidecar.inbound()).await).await;
+    assert_eq!(String::from_utf8_lossy(&response.data), "HTTP/2.0 from nobody, trailer x-kept");
 }
 
 #[tokio::test]

@@ -4,7 +4,7 @@
 use serde_json::{Value, json};
 
 use crate::{
-    mtls::mtls_config,
+    mtls::{lines, mtls_config},
     support::{
         App, Client, Sidecar,
         authority::{Authority, CertDir},
@@ -599,10 +599,21 @@ async fn operators_change_raft_membership_and_invalid_changes_are_rejected() {
     assert_eq!(code, Some(7), "{stderr}");
     assert!(stderr.contains("was permanently removed"), "{stderr}");
     assert_eq!(kv_get(&spare, "a"), "1\n");
-    assert!(
-        client.log().contains("remove") && client.log().contains("permanently removed"),
-        "the node that received the command must log the removal"
-    );
+    assert_removal_is_audited(&client, &removed);
+}
+
+/// Checks that `sidecar`, which received the command, has one audit line of a successful removal: that of `removed`.
+fn assert_removal_is_audited(sidecar: &Sidecar, removed: &str) {
+    let mut removals = lines(sidecar, "change through the admin API");
+    // Refused commands have lines too, with some of the same words.
+    removals.retain(|line| line["what"] == "/v1/raft/remove" && line["outcome"] == "ok");
+    assert_eq!(removals.len(), 1, "{removals:?}");
+    let line = &removals[0];
+    assert_eq!(line["target"], "outrigger::audit", "{line}");
+    assert!(line["who"].as_str().is_some_and(|who| who.starts_with("127.")), "{line}");
+    let detail = line["detail"].as_str().unwrap_or_default();
+    assert!(detail.starts_with(&format!("remove {removed}: ")), "{line}");
+    assert!(detail.contains("permanently removed"), "{line}");
 }
 
 #[tokio::test]
