@@ -12,11 +12,11 @@ use outrigger::{
 
 const LIVE: u64 = 100_000;
 
-fn limiter() -> RateLimiter {
+fn limiter(burst: u32) -> RateLimiter {
     let params = RateLimitParams {
         name: "bench".into(),
         rate: Rate { count: NonZeroU32::MIN, per: Period::Second },
-        burst: NonZeroU32::new(1000).unwrap_or(NonZeroU32::MIN),
+        burst: NonZeroU32::new(burst).unwrap_or(NonZeroU32::MIN),
         key: LimitKey::SourceAddress,
         shadow: false,
         max_keys: 100_000,
@@ -31,7 +31,7 @@ fn key(number: u64) -> u64 {
 }
 
 pub(super) fn check(criterion: &mut Criterion) {
-    let limiter = limiter();
+    let limiter = limiter(1000);
     let mut now = Mono::from_nanos(1_000_000_000);
     for number in 0..LIVE {
         let _ = limiter.check_key(key(number), now);
@@ -58,7 +58,7 @@ pub(super) fn check(criterion: &mut Criterion) {
 
 /// Includes hashing the client address, as for a request.
 fn by_address(group: &mut BenchmarkGroup<'_, WallTime>) {
-    let limiter = limiter();
+    let limiter = limiter(1000);
     let mut now = Mono::from_nanos(1_000_000_000);
     let headers = http::HeaderMap::new();
     let source = |number: u32| std::net::IpAddr::from(number.to_be_bytes());
@@ -81,17 +81,14 @@ fn resident() -> u64 {
     line.trim().trim_end_matches("kB").trim().parse::<u64>().unwrap_or_default() * 1024
 }
 
-/// Checks the memory limit instead of measuring; uses a size that would take too long in a debug build.
+/// Checks the memory limit instead of measuring.
 #[expect(clippy::print_stdout, reason = "a bench reports there")]
 fn ten_million() {
-    let limiter = limiter();
+    // A token comes back after a second, and the new keys take a tenth of that, so the first buckets stay empty.
+    let limiter = limiter(1);
     let mut now = Mono::from_nanos(1_000_000_000);
     for number in 0..LIVE {
         assert!(limiter.check_key(key(number), now).is_ok());
-        // An almost empty bucket does not become full again during the test.
-        for _ in 0..999 {
-            let _ = limiter.check_key(key(number), now);
-        }
     }
     let full = resident();
     for number in LIVE..LIVE + 10_000_000 {

@@ -25,9 +25,10 @@ echo "sidecar: $OUTRIGGER_BIN"
 first=(curl first_page "apps --quick" grpc_calls websocket bad_inputs load_generators reload drain prometheus transparent "captured --quick" identity clock
     network "membership --quick")
 measured=("troubles --quick" resilience)
-second=(rotation big_bodies "crash_loop --times 20" "steady_leader --quick" "slow_links --quick" "collector --quick" votes capture_rules)
+second=(rotation "big_bodies --quick" "crash_loop --times 20" "steady_leader --quick" "slow_links --quick" "collector --quick" votes
+    capture_rules "upgrade --quick" "etcd_cluster --quick")
 third=("store --quick" "quorum --quick" "store --bug stale-read" "store --bug early-ack" "crash_loop --bug early-ack --times 20"
-    "quorum --bug hints-as-writes" "steps --quick" "faults --quick" "disk_faults --quick" "upgrade --quick" "etcd_cluster --quick")
+    "quorum --bug hints-as-writes" "steps --quick" "faults --quick" "disk_faults --quick")
 results=$(mktemp -d)
 trap 'rm -rf "$results"' EXIT
 
