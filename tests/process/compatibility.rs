@@ -311,7 +311,9 @@ async fn a_grpc_call_to_an_application_of_http1_says_so_and_does_the_application
         connection.send(answer).await;
     })
     .await;
-    let sidecar = Sidecar::start(api(&[app.endpoint()])).await;
+    // By default, the circuit of the only endpoint never opens.
+    let may_open = json!({ "services": { "api": { "panic_threshold": 0 } } });
+    let sidecar = Sidecar::start(with(api(&[app.endpoint()]), may_open)).await;
     let client = Http2::connect(sidecar.outbound()).await;
     for _ in 0..20 {
         let mut call = http2::get("h", "/shop.Ledger/Add");

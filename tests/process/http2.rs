@@ -424,7 +424,9 @@ async fn requests_that_an_orderly_goaway_leaves_out_do_not_count_against_the_end
         frames.closed().await;
     })
     .await;
-    let sidecar = Sidecar::start(http2_config(&app)).await;
+    // By default, the circuit of the only endpoint never opens.
+    let may_open = json!({ "services": { "api": { "panic_threshold": 0 } } });
+    let sidecar = Sidecar::start(with(http2_config(&app), may_open)).await;
     let client = Arc::new(Http2::connect(sidecar.outbound()).await);
     assert_eq!(client.get("h", "/").await.expect("a response").status, 200);
     let mut tasks = tokio::task::JoinSet::new();
