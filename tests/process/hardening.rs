@@ -195,8 +195,9 @@ async fn a_slow_upload_gets_408_at_the_request_timeout() {
 async fn uploads_that_clients_break_off_do_not_open_the_circuit_of_the_endpoint() {
     let app = App::responding(|request| ok(request.target())).await;
     let breaker = json!({ "consecutive_errors": 2, "error_rate": "none", "open_time": "60s" });
-    let config =
-        with(api(&[app.endpoint()]), json!({ "services": { "api": { "circuit_breaker": breaker } } }));
+    // By default, the circuit of the only endpoint never opens.
+    let service = json!({ "circuit_breaker": breaker, "panic_threshold": 0 });
+    let config = with(api(&[app.endpoint()]), json!({ "services": { "api": service } }));
     let sidecar = Sidecar::start(config).await;
     for framing in ["content-length: 100", "transfer-encoding: chunked"] {
         for _ in 0..4 {
