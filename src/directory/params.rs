@@ -83,8 +83,8 @@ pub struct LocalServiceParams {
 const LOCAL_RETRY_BUDGET: BudgetParams = BudgetParams { percent: 100, min_per_second: 10 };
 
 impl LocalServiceParams {
-    /// Retry policy for the application: only if it certainly did not process the request (a pooled connection that was
-    /// already closed). All other retries are made by the sidecar of the client.
+    /// Retry policy for the application: only if it certainly did not process the request. A keep-alive race gets a
+    /// new connection under any policy. All other retries are made by the sidecar of the client.
     pub(super) fn retry(&self) -> RetryParams {
         RetryParams {
             attempts: 1,

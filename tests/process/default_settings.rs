@@ -1,11 +1,13 @@
 //! Applications with small problems or special needs: with default settings, their clients must not notice the
 //! sidecars. tests/scripts/troubles.py has tests that need many processes or a network.
 
-use std::time::Duration;
+use std::{net::SocketAddr, sync::Arc, time::Duration};
 
 use bytes::Bytes;
+use futures_util::future::join_all;
 use http::{HeaderMap, HeaderValue, Response};
 use serde_json::json;
+use tokio::sync::Barrier;
 
 use crate::{
     mtls::Pair,
@@ -46,10 +48,78 @@ async fn a_connection_that_closes_as_it_is_reused_costs_no_request() {
             }
         }
     }
-    for sidecar in [&single, &pair.web, &pair.api] {
-        let opened = sidecar.metric("outrigger_circuit_breaker_transitions_total", &["to=\"open\""]).await;
-        assert!(opened == 0.0, "a keep-alive race must not open the circuit");
+}
+
+/// Number of connections that [`forget_connections`] leaves in the pool: more than a request has attempts.
+const FORGOTTEN: usize = 10;
+
+/// An application behind a firewall that forgets its first [`FORGOTTEN`] connections after one request, and resets
+/// them when the next one arrives. It responds to those requests together, so that each has its own connection.
+async fn behind_a_forgetful_firewall() -> App {
+    let all_arrived = Arc::new(Barrier::new(FORGOTTEN));
+    App::script(move |mut connection| {
+        let all_arrived = Arc::clone(&all_arrived);
+        async move {
+            if connection.number < FORGOTTEN {
+                connection.request().await;
+                all_arrived.wait().await;
+                connection.send(ok("well")).await;
+                connection.head().await;
+                return connection.reset();
+            }
+            while connection.request().await.is_some() {
+                connection.send(ok("well")).await;
+            }
+        }
+    })
+    .await
+}
+
+/// Fills the pool behind `listener` with connections to [`behind_a_forgetful_firewall`], and lets them become idle.
+async fn forget_connections(listener: SocketAddr) {
+    let requests = (0..FORGOTTEN).map(|_| get(listener, "h", "/"));
+    assert!(join_all(requests).await.iter().all(|response| response.status == 200));
+    // The time after which an endpoint may close a connection for being idle.
+    tokio::time::sleep(Duration::from_millis(1200)).await;
+}
+
+#[tokio::test]
+async fn a_pool_full_of_forgotten_connections_costs_no_request() {
+    for listener in [Sidecar::outbound, Sidecar::inbound] {
+        let app = behind_a_forgetful_firewall().await;
+        let config = with(api(&[app.endpoint()]), json!({ "service": { "address": app.endpoint() } }));
+        let sidecar = Sidecar::start(config).await;
+        forget_connections(listener(&sidecar)).await;
+        assert_eq!(get(listener(&sidecar), "h", "/after").await.status, 200);
+        let arrived = app.requests().iter().filter(|request| request.target() == "/after").count();
+        assert_eq!(arrived, 2, "the second attempt must use a new connection");
     }
+}
+
+#[tokio::test]
+async fn a_request_that_must_not_be_repeated_avoids_forgotten_connections() {
+    for (method, attempts) in [("POST", 2), ("GET", 0)] {
+        let app = behind_a_forgetful_firewall().await;
+        let retry = json!({ "defaults": { "retry": { "attempts": attempts } } });
+        let sidecar = Sidecar::start(with(api(&[app.endpoint()]), retry)).await;
+        forget_connections(sidecar.outbound()).await;
+        let request = format!("{method} /after HTTP/1.1\r\nhost: h\r\ncontent-length: 0\r\n\r\n");
+        assert_eq!(send(sidecar.outbound(), request).await.status, 200, "{method}");
+        let arrived = app.requests().iter().filter(|request| request.target() == "/after").count();
+        assert_eq!(arrived, 1, "{method}");
+    }
+}
+
+#[tokio::test]
+async fn an_idle_connection_that_is_reset_does_not_count_against_the_endpoint() {
+    let app = behind_a_forgetful_firewall().await;
+    // By default, the circuit of the only endpoint never opens.
+    let strict = json!({ "circuit_breaker": { "consecutive_errors": 1 }, "panic_threshold": 0 });
+    let config = with(api(&[app.endpoint()]), json!({ "services": { "api": strict } }));
+    let sidecar = Sidecar::start(config).await;
+    forget_connections(sidecar.outbound()).await;
+    assert_eq!(get(sidecar.outbound(), "h", "/").await.status, 200);
+    assert_eq!(sidecar.metric("outrigger_circuit_breaker_transitions_total", &["to=\"open\""]).await, 0.0);
 }
 
 #[tokio::test]

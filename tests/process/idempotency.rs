@@ -96,6 +96,26 @@ async fn a_request_that_never_reached_the_application_runs_when_retried() {
 }
 
 #[tokio::test]
+async fn a_put_with_a_key_runs_once_even_if_an_idle_connection_would_break() {
+    let trio = Trio::start().await;
+    let app = App::script(|mut connection: Connection| async move {
+        connection.request().await;
+        connection.send(ok("first on its connection")).await;
+        connection.request().await;
+        connection.reset();
+    })
+    .await;
+    let sidecar = start_sidecar(&trio, &app, json!({})).await;
+    let mut client = Client::connect(sidecar.inbound()).await;
+    assert_eq!(client.get("shop", "/").await.status, 200);
+    // After a second, the end of a connection looks like a keep-alive race, and a PUT without a key is sent again.
+    tokio::time::sleep(Duration::from_millis(1200)).await;
+    client.send(post("a", "10").replacen("POST", "PUT", 1)).await;
+    assert_eq!(client.response().await.status, 200);
+    assert_eq!(app.requests().iter().filter(|request| request.target() == "/pay").count(), 1);
+}
+
+#[tokio::test]
 async fn a_request_with_an_unknown_outcome_runs_again_only_if_configured() {
     let trio = Trio::start().await;
     for (settings, status) in [(json!({}), 409), (json!({ "unknown": "run" }), 502)] {

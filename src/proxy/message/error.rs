@@ -80,7 +80,8 @@ pub(crate) struct ProxyError {
     pub(crate) reason: &'static str,
     /// How far the attempt got, and so whether the request was certainly not processed.
     pub(crate) failure: Failure,
-    /// Whether a pooled connection was already closed before anything was written to it.
+    /// Whether a pooled connection ended just as it was reused, which is no fault of the endpoint. `failure` says whether
+    /// the request may have been processed.
     pub(crate) was_stale: bool,
     /// Delay after which a retry is useful.
     pub(crate) retry_after: Option<Duration>,

@@ -41,6 +41,7 @@ use crate::{
     rt::clock,
     snapshot::{Cluster, Destination, Forward, Route, RouteAction},
     telemetry::metrics::LimitKind,
+    types::idempotency_key,
 };
 
 /// Sends a request to the service of its route, or answers it as the route is configured.
@@ -49,6 +50,8 @@ pub(super) async fn forward(route: &Arc<Route>, request: ClientRequest) -> Respo
         return direct_response::respond(route, request);
     };
     let ClientRequest { mut head, info, body, mut record } = request;
+    let runs_once =
+        route.traffic.idempotency.is_some() && matches!(idempotency_key(&head.headers), Ok(Some(_)));
     let downstream = Rc::clone(&record.downstream);
     let hash = |hash_on: &HashOn| hash_key(hash_on, &view(&head, &info), downstream.peer.ip());
     let chosen = canary::available_or_previous(forward, pick_destination(&downstream, route, forward, hash));
@@ -76,10 +79,7 @@ pub(super) async fn forward(route: &Arc<Route>, request: ClientRequest) -> Respo
     let mirrored = info.upgrade.is_none() && mirror::should_mirror(&downstream, route);
     let max_buffered = route.retry.max_body.max(if mirrored { mirror::MAX_BODY } else { 0 });
     let (body, upload) = RequestBody::new(body, may_retry || mirrored, max_buffered);
-    record.upload = upload.inspect(|upload| {
-        upload.limit_bytes(route.traffic.max_request_bytes);
-        upload.reserve_trailers(&route.reserved_headers);
-    });
+    record.upload = upload.inspect(|upload| restrict_upload(upload, route));
     strip_extensions(&mut head.extensions, header_case);
     let mut outgoing = UpstreamRequest {
         client: downstream.single_client(head.version),
@@ -111,6 +111,7 @@ pub(super) async fn forward(route: &Arc<Route>, request: ClientRequest) -> Respo
         policy: &route.retry,
         key,
         grpc: outgoing.grpc,
+        runs_once,
         is_downstream_retry: info.hints.attempt > 1,
     };
     let mut in_progress =
@@ -127,6 +128,12 @@ pub(super) async fn forward(route: &Arc<Route>, request: ClientRequest) -> Respo
         }
         Err(error) => failure_response(route, &error, record),
     }
+}
+
+/// Applies the size limit and the reserved fields of a route to a request body.
+fn restrict_upload(upload: &Upload, route: &Route) {
+    upload.limit_bytes(route.traffic.max_request_bytes);
+    upload.reserve_trailers(&route.reserved_headers);
 }
 
 /// Marks a reply of the proxy: the application did not receive the request.

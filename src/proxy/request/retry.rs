@@ -51,6 +51,8 @@ pub(super) struct RetryLoop<'a> {
     /// Key for hashing load balancers.
     pub(super) key: Option<u64>,
     pub(super) grpc: bool,
+    /// Whether the request has an idempotency key that this sidecar honours.
+    pub(super) runs_once: bool,
     /// Whether the previous hop is retrying this request already: only one hop retries.
     pub(super) is_downstream_retry: bool,
 }
@@ -159,7 +161,7 @@ impl RetryLoop<'_> {
                 Err(error)
                     if error.was_stale
                         && !history.stale
-                        && (error.failure.is_unprocessed() || in_progress.outgoing.is_repeatable()) =>
+                        && (error.failure.is_unprocessed() || self.may_repeat(in_progress.outgoing)) =>
                 {
                     history.stale = true;
                     in_progress.record.on_retry(error.retry_reason());
@@ -237,12 +239,17 @@ impl RetryLoop<'_> {
         history.attempts + more < self.cluster.selection(self.selection).len()
     }
 
+    /// Whether the request may be sent again after a keep-alive race, although the endpoint may have processed it.
+    fn may_repeat(&self, outgoing: &UpstreamRequest) -> bool {
+        outgoing.is_repeatable() && !self.runs_once
+    }
+
     /// Returns the requirements of the next attempt for its connection.
     fn connection_options(&self, outgoing: &UpstreamRequest, history: &AttemptHistory) -> ConnectionOptions {
         let defaults = ConnectionOptions::any(self.cluster, outgoing.connection.header_case);
         let max_idle = if history.stale {
             Duration::ZERO
-        } else if outgoing.is_repeatable() {
+        } else if self.may_repeat(outgoing) {
             defaults.max_idle
         } else if outgoing.is_first {
             Duration::ZERO

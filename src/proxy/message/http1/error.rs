@@ -19,6 +19,13 @@ pub(crate) enum ClientError {
     Body(#[source] Box<dyn Error + Send + Sync>),
 }
 
+impl ClientError {
+    /// Whether the connection to the endpoint has ended.
+    pub(crate) fn is_disconnect(&self) -> bool {
+        matches!(self, Self::Closed | Self::Io(_))
+    }
+}
+
 impl From<httparse::Error> for ClientError {
     fn from(error: httparse::Error) -> Self {
         Self::Malformed(match error {

@@ -184,11 +184,11 @@ impl H1Pool {
     }
 
     /// Returns the most recently used connection, unless it was idle for `max_idle` or longer.
-    fn pop(&self, epoch: TlsEpoch, max_idle: Duration, now: Mono) -> Option<Connection> {
+    fn pop(&self, epoch: TlsEpoch, max_idle: Duration, now: Mono) -> Option<Idle> {
         loop {
             let idle = self.idle.borrow_mut().pop_if(|idle| now.since(idle.since) < max_idle)?;
             if idle.connection.epoch == epoch && idle.connection.http.is_idle() {
-                return Some(idle.connection);
+                return Some(idle);
             }
         }
     }
@@ -200,6 +200,7 @@ pub(crate) struct H1Lease {
     pool: Rc<EndpointPool>,
     connection: Connection,
     reused: bool,
+    was_idle: bool,
     /// From when on the connection takes no further request.
     expires: Option<Mono>,
     /// Set if the endpoint authenticates the connection, so that only this client may use it. The connection is closed
@@ -209,7 +210,7 @@ pub(crate) struct H1Lease {
 
 impl H1Lease {
     fn new(pool: &Rc<EndpointPool>, connection: Connection, reused: bool) -> Self {
-        Self { pool: Rc::clone(pool), connection, reused, expires: None, owner: None }
+        Self { pool: Rc::clone(pool), connection, reused, was_idle: false, expires: None, owner: None }
     }
 
     /// Takes an idle connection, opens a new one, or waits in the queue for either. Cancel-safe.
@@ -228,9 +229,11 @@ impl H1Lease {
             return Ok(lease);
         }
         let may_reuse = !options.max_idle.is_zero();
-        if let Some(connection) = pool.h1.pop(cluster.tls.epoch(), options.max_idle, now) {
+        if let Some(Idle { connection, since }) = pool.h1.pop(cluster.tls.epoch(), options.max_idle, now) {
             connection.gauge.set_idle(false);
-            return Ok(Self::new(pool, connection, true));
+            let mut lease = Self::new(pool, connection, true);
+            lease.was_idle = now.since(since) >= ConnectionOptions::SAFE_IDLE;
+            return Ok(lease);
         }
         // The new connection replaces an idle one that cannot be used: the endpoint may have one worker per connection.
         pool.h1.drop_oldest();
@@ -293,6 +296,11 @@ impl H1Lease {
     /// Whether the connection has served a request before, so that its endpoint may have just closed it.
     pub(crate) fn is_reused(&self) -> bool {
         self.reused
+    }
+
+    /// Whether the connection was idle for so long that its endpoint, or a firewall, may have given it up.
+    pub(crate) fn was_idle(&self) -> bool {
+        self.was_idle
     }
 
     /// Returns the stream after the endpoint has switched protocols; `None` if it has not.
