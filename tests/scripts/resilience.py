@@ -171,7 +171,7 @@ def a_deadline_holds_over_three_sidecars():
                 status, _ = ask(entrance.outbound, "/", headers=headers)
                 took.append(time.monotonic() - begun)
                 check(status == 504, "the response at the deadline is 504")
-            # A loaded machine delays single requests; a deadline that restarts at each sidecar would delay all of them.
+            # A loaded machine delays single requests; a wrong deadline would delay all of them.
             median = statistics.median(took)
             check(median <= 1.05 and max(took) < 2, f"they took {median * 1000:.0f} ms, the slowest {max(took) * 1000:.0f} ms")
 
