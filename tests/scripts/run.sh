@@ -25,10 +25,12 @@ echo "sidecar: $OUTRIGGER_BIN"
 first=(curl first_page "apps --quick" grpc_calls websocket bad_inputs load_generators reload drain prometheus transparent "captured --quick" identity clock
     network "membership --quick")
 measured=("troubles --quick" resilience)
-second=(rotation "big_bodies --quick" "crash_loop --times 20" "steady_leader --quick" "slow_links --quick" "collector --quick" votes
-    capture_rules "upgrade --quick" "etcd_cluster --quick")
+second=(rotation "big_bodies --quick" "crash_loop --times 20" "collector --quick" votes capture_rules
+    "upgrade --quick" "etcd_cluster --quick")
 third=("store --quick" "quorum --quick" "store --bug stale-read" "store --bug early-ack" "crash_loop --bug early-ack --times 20"
     "quorum --bug hints-as-writes" "steps --quick" "faults --quick" "disk_faults --quick")
+# These use the default timeouts of the store, which the load of other lanes can exceed.
+alone=("steady_leader --quick" "slow_links --quick")
 results=$(mktemp -d)
 trap 'rm -rf "$results"' EXIT
 
@@ -74,6 +76,7 @@ else
     } &
     lane "${first[@]}"
     wait
+    lane "${alone[@]}"
 fi
 echo "$(count passed) passed, $(count failed) failed, $(count skipped) skipped"
 [ ! -e "$results/failed" ]
