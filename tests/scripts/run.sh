@@ -21,31 +21,28 @@ if [ -z "$OUTRIGGER_BIN" ] || [ -z "$ECHO_APP_BIN" ]; then
 fi
 echo "sidecar: $OUTRIGGER_BIN"
 
-# Lanes run concurrently, because most trials wait most of the time. Trials that measure times end before the third lane starts.
-first=(curl first_page "apps --quick" grpc_calls websocket bad_inputs load_generators reload drain prometheus transparent "captured --quick" identity clock
-    network "membership --quick")
-measured=("troubles --quick" resilience)
-second=(rotation "big_bodies --quick" "crash_loop --times 20" "collector --quick" votes capture_rules
-    "upgrade --quick" "etcd_cluster --quick")
-third=("store --quick" "quorum --quick" "store --bug stale-read" "store --bug early-ack" "crash_loop --bug early-ack --times 20"
-    "quorum --bug hints-as-writes" "steps --quick" "faults --quick" "disk_faults --quick")
-# These use the default timeouts of the store, which the load of other lanes can exceed.
-alone=("steady_leader --quick" "slow_links --quick")
+# These measure times, or use the default timeouts of the store, so nothing runs beside them.
+alone=("troubles --quick" resilience votes "steady_leader --quick" "slow_links --quick")
+# Two lanes run concurrently. Clusters share one lane, because two of them at once overload two cores.
+clusters=("store --quick" "quorum --quick" "crash_loop --times 20" "store --bug stale-read" "store --bug early-ack"
+    "crash_loop --bug early-ack --times 20" "quorum --bug hints-as-writes" "faults --quick" "disk_faults --quick"
+    "upgrade --quick" "etcd_cluster --quick" "steps --quick" "membership --quick")
+others=(curl first_page "apps --quick" grpc_calls websocket bad_inputs load_generators reload drain prometheus transparent
+    "captured --quick" identity clock network rotation "collector --quick" capture_rules big_bodies)
 results=$(mktemp -d)
 trap 'rm -rf "$results"' EXIT
 
 # trial "NAME ARGUMENTS": runs a trial, prints the result, and adds a line to the file for this kind of result.
 trial() {
-    local name=$1 begun=$SECONDS words output code took
+    local name=$1 words output code took TIMEFORMAT='%0R s, CPU %0U+%0S s'
     read -ra words <<<"$name"
     output=$(mktemp "$results/output.XXXXXX")
-    timeout --kill-after=10 300 python3 "${words[0]}.py" "${words[@]:1}" >"$output" 2>&1
+    took=$({ time timeout --kill-after=10 300 python3 "${words[0]}.py" "${words[@]:1}" >"$output" 2>&1; } 2>&1)
     code=$?
-    took=$((SECONDS - begun))
     case $code in
     0)
         echo "$name" >>"$results/passed"
-        echo "pass $name (${took} s, $(grep -c '^ok: ' "$output") checks)"
+        echo "pass $name ($took, $(grep -c '^ok: ' "$output") checks)"
         sed -n 's/^NOT TRIED/    &/p' "$output"
         ;;
     77)
@@ -53,8 +50,8 @@ trial() {
         echo "SKIP $name: $(grep '^SKIPPED' "$output")"
         ;;
     *)
-        echo "$name" >>"$results/failed"
-        echo "FAIL $name (exit $code, ${took} s)"
+        echo "FAIL $name: $(grep -m 1 '^FAILED' "$output" || tail -n 1 "$output")" >>"$results/failed"
+        echo "FAIL $name (exit $code, $took)"
         sed 's/^/    /' "$output"
         ;;
     esac
@@ -68,15 +65,12 @@ count() { if [ -e "$results/$1" ]; then wc -l <"$results/$1"; else echo 0; fi; }
 if [ $# -gt 0 ]; then
     lane "$@"
 else
-    {
-        lane "${measured[@]}"
-        lane "${third[@]}" &
-        lane "${second[@]}"
-        wait
-    } &
-    lane "${first[@]}"
+    lane "${clusters[@]}" &
+    lane "${others[@]}"
     wait
     lane "${alone[@]}"
 fi
+# Repeats the causes, which the logs of other trials would bury.
+if [ -e "$results/failed" ]; then cut -c 1-300 "$results/failed"; fi
 echo "$(count passed) passed, $(count failed) failed, $(count skipped) skipped"
 [ ! -e "$results/failed" ]
