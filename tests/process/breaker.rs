@@ -210,13 +210,15 @@ async fn a_disabled_breaker_rejects_nothing_and_a_reload_enables_it() {
 
 #[tokio::test]
 async fn a_failing_local_application_gets_all_inbound_requests() {
-    let (app, _) = with_status(503).await;
-    let config = with(api(&[app.endpoint()]), json!({ "service": { "address": app.endpoint() } }));
-    let sidecar = Sidecar::start(config).await;
-    for _ in 0..30 {
-        assert_eq!(send(sidecar.inbound(), "GET / HTTP/1.1\r\nhost: h\r\n\r\n").await.status, 503);
+    for status in [500, 503] {
+        let (app, _) = with_status(status).await;
+        let config = with(api(&[app.endpoint()]), json!({ "service": { "address": app.endpoint() } }));
+        let sidecar = Sidecar::start(config).await;
+        for _ in 0..30 {
+            assert_eq!(send(sidecar.inbound(), "GET / HTTP/1.1\r\nhost: h\r\n\r\n").await.status, status);
+        }
+        assert_eq!(app.requests().len(), 30);
     }
-    assert_eq!(app.requests().len(), 30);
 }
 
 #[tokio::test]

@@ -9,19 +9,14 @@ use crate::support::{
     App, Client, Sidecar,
     footprint::Footprint,
     frames::{
-        self, CONTINUATION, CloseInfo, DATA, END_HEADERS, END_STREAM, Frames, HEADERS, INITIAL_WINDOW_SIZE,
-        PING, PRIORITY, RST_STREAM, SETTINGS,
+        self, CONTINUATION, CloseInfo, DATA, END_HEADERS, END_STREAM, ENHANCE_YOUR_CALM, FLOW_CONTROL_ERROR,
+        Frames, HEADERS, INITIAL_WINDOW_SIZE, PING, PRIORITY, PROTOCOL_ERROR, REFUSED_STREAM, RST_STREAM,
+        SETTINGS,
     },
     get, ok,
     sidecar::{api, with},
     within,
 };
-
-/// Error codes of RFC 9113 §7.
-const PROTOCOL_ERROR: u32 = 1;
-const FLOW_CONTROL_ERROR: u32 = 3;
-const REFUSED_STREAM: u32 = 7;
-const ENHANCE_YOUR_CALM: u32 = 11;
 
 /// Exceeds all limits, but can be sent in seconds.
 const MANY: usize = 50_000;
@@ -46,9 +41,10 @@ async fn sidecar() -> (App, Sidecar, Footprint) {
     (app, sidecar, footprint)
 }
 
-/// Checks that a request succeeds, and that all resources are released.
+/// Checks that a request succeeds within a second, and that all resources are released.
 async fn assert_recovered(sidecar: &Sidecar, before: Footprint) {
-    assert_eq!(get(sidecar.outbound(), "h", "/after").await.status, 200);
+    let served = tokio::time::timeout(Duration::from_secs(1), get(sidecar.outbound(), "h", "/after")).await;
+    assert_eq!(served.expect("a response within one second").status, 200);
     before.wait_for_baseline(sidecar).await;
 }
 
@@ -117,6 +113,16 @@ async fn a_flood_of_frames_of_no_known_kind_ends_its_connection() {
 async fn a_flood_of_empty_headers_ends_its_connection() {
     let ending = run_flood(&[], &frames::frame(HEADERS, END_HEADERS | END_STREAM, 1, &[]), None).await;
     assert!(ending.frames > 0, "the client must get a frame before the connection closes");
+}
+
+#[tokio::test]
+async fn a_single_empty_head_costs_only_its_stream() {
+    let (_app, sidecar, _) = sidecar().await;
+    let mut client = Frames::connect(sidecar.outbound(), &[]).await;
+    client.send(frames::frame(HEADERS, END_HEADERS | END_STREAM, 1, &[])).await;
+    assert_eq!(client.until(RST_STREAM, 1).await.map(|reset| reset.code()), Some(PROTOCOL_ERROR));
+    client.send(frames::get(3, "/small")).await;
+    assert_eq!(client.until(HEADERS, 3).await.and_then(|frame| frame.status()), Some(200));
 }
 
 #[tokio::test]

@@ -10,16 +10,13 @@ use tokio::sync::Semaphore;
 
 use crate::support::{
     App, Client, Connection, Sidecar,
-    frames::{self, DATA, END_HEADERS, END_STREAM, Frames, HEADERS, INITIAL_WINDOW_SIZE, RST_STREAM},
+    frames::{self, CANCEL, DATA, END_HEADERS, END_STREAM, Frames, HEADERS, INITIAL_WINDOW_SIZE, RST_STREAM},
     get,
     http2::{self, Http2, Http2Response, reply},
     ok,
     sidecar::{api, with},
     wait_until,
 };
-
-/// RFC 9113 §7.
-const CANCEL: u32 = 8;
 
 /// Returns the flag in the access log for `path` when the request has ended.
 async fn flag_of(sidecar: &Sidecar, path: &str) -> Value {

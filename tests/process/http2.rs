@@ -10,19 +10,16 @@ use tokio::sync::Semaphore;
 
 use crate::support::{
     App, Client, Sidecar,
-    frames::{self, END_HEADERS, END_STREAM, Frames, GOAWAY, HEADERS, frame, request_fields},
+    frames::{
+        self, CANCEL, END_HEADERS, END_STREAM, ENHANCE_YOUR_CALM, Frames, GOAWAY, HEADERS, INTERNAL_ERROR,
+        NO_ERROR, frame, request_fields,
+    },
     get,
     http2::{self, Http2, Http2Response, reply},
     ok,
     sidecar::{api, with},
     wait_until,
 };
-
-/// Error codes of RFC 9113 §7.
-const NO_ERROR: u32 = 0;
-const INTERNAL_ERROR: u32 = 2;
-const CANCEL: u32 = 8;
-const ENHANCE_YOUR_CALM: u32 = 11;
 
 fn http2_config(app: &App) -> Value {
     with(api(&[app.endpoint()]), json!({ "services": { "api": { "protocol": "http2" } } }))
@@ -292,13 +289,16 @@ async fn a_flood_of_resets_ends_the_connection_that_sends_it_and_no_other() {
     let config = with(api(&[app.endpoint()]), json!({ "services": { "api": { "protocol": "http1" } } }));
     let sidecar = Sidecar::start(config).await;
     let mut other = Client::connect(sidecar.outbound()).await;
-    let mut flood = Frames::connect(sidecar.outbound(), &[]).await;
-    // More than the 20 that the HTTP/2 library allows in one read. Few enough for the first read of 2 KiB,
-    // so the sidecar closes without unread data, and no TCP reset discards the GOAWAY. floods.rs has long floods.
     let cancelled = |stream: u32| [frames::get(stream, "/slow"), frames::reset(stream, CANCEL)].concat();
-    let requests: Vec<u8> = (0..25).flat_map(|number| cancelled(2 * number + 1)).collect();
-    flood.send(requests).await;
-    assert_eq!(flood.closed().await.goaway, Some(ENHANCE_YOUR_CALM));
+    let requests = |count: u32| (0..count).flat_map(|number| cancelled(2 * number + 1)).collect::<Vec<u8>>();
+    // More than the 20 that the HTTP/2 library allows in one read. Few enough for the first read of 2 KiB,
+    // so the sidecar closes without unread data, and no TCP reset discards the GOAWAY.
+    let mut short = Frames::connect(sidecar.outbound(), &[]).await;
+    short.send(requests(25)).await;
+    assert_eq!(short.closed().await.goaway, Some(ENHANCE_YOUR_CALM));
+    let mut long = Frames::connect(sidecar.outbound(), &[]).await;
+    long.send(requests(2000)).await;
+    long.closed().await;
     assert_eq!(other.get("h", "/").await.text(), "served");
     wait_until("the upstream connections of the reset streams are closed", || app.open() <= 1).await;
 }

@@ -27,9 +27,9 @@ async fn one_request_goes_to_another_service_in_each_zone() {
     let folder = Directory::new();
     let file = folder.0.join("shared.yaml").display().to_string();
     std::fs::write(&file, document.to_string()).expect("the file is writable");
-    eventually("`apply` succeeds", async || {
-        let (code, _) = outrigger(trio.node(0), &["apply", "-f", &file]);
-        (code == Some(0)).then_some(())
+    eventually("`apply` succeeds and no sidecar is reported as silent", async || {
+        let (code, output) = outrigger(trio.node(0), &["apply", "-f", &file]);
+        (code == Some(0) && !output.contains("silent")).then_some(())
     })
     .await;
     for (sidecar, answer) in [(&web_eu, "of eu"), (&web_us, "of us")] {

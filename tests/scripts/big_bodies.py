@@ -1,18 +1,17 @@
 #!/usr/bin/env python3
 """Transfers 1 GiB in both directions through the sidecar. The data must not change, and the memory must not grow, even
-if the client stops reading. `--quick` transfers 256 MiB, and BIG_BODY_BYTES sets any other size."""
+if the client stops reading. BIG_BODY_BYTES sets a smaller size."""
 
 import hashlib
 import os
 import socket
 import subprocess
-import sys
 import threading
 import time
 
 from sidecar import Sidecar, base_config, check, echo_app, need_tools
 
-BYTES = int(os.environ.get("BIG_BODY_BYTES", 1 << (28 if "--quick" in sys.argv else 30)))
+BYTES = int(os.environ.get("BIG_BODY_BYTES", 1 << 30))
 ALLOWED_GROWTH_KIB = 32 * 1024
 CHUNK = 64 * 1024
 

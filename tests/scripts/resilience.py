@@ -6,7 +6,6 @@ import asyncio
 import json
 import os
 import re
-import statistics
 import subprocess
 import sys
 import time
@@ -163,17 +162,15 @@ def a_deadline_holds_over_three_sidecars():
             headers = {"x-request-timeout-ms": "1000"}
             check(ask(entrance.outbound, "/", headers=headers)[0] == 200, "requests pass all sidecars")
             left = int(app.seen()["timeout"])
-            check(500 < left < 1000, f"the application received a deadline of {left} ms")
+            check(900 < left < 1000, f"the application received a deadline of {left} ms")
             app.mode("hang")
-            took = []
+            worst = 0
             for _ in range(10):
                 begun = time.monotonic()
                 status, _ = ask(entrance.outbound, "/", headers=headers)
-                took.append(time.monotonic() - begun)
+                worst = max(worst, time.monotonic() - begun)
                 check(status == 504, "the response at the deadline is 504")
-            # A loaded machine delays single requests; a wrong deadline would delay all of them.
-            median = statistics.median(took)
-            check(median <= 1.05 and max(took) < 2, f"they took {median * 1000:.0f} ms, the slowest {max(took) * 1000:.0f} ms")
+            check(worst <= 1.05, f"the slowest of 10 took {worst * 1000:.0f} ms")
 
 
 def main():
