@@ -24,6 +24,8 @@ SERVES_SECONDS = 30
 AGREE_SECONDS = 20
 # The admin API responds within 4 s, or reports that the result is unknown.
 ANSWER_SECONDS = 6
+# The admin API closes a connection that is idle for 10 s, so clients do not reuse one after half of that.
+IDLE_NS = 5 * 10**9
 CLIENTS = 6
 KEYS = 5
 # Shares of reads, writes, compare-and-set and deletes of a client.
@@ -201,6 +203,7 @@ class Client:
         self.server = None
         self.connection = None
         self.last_status = None
+        self.last_return = 0
         self.seen = {}  # key: (value, revision) of the last read
 
     def use(self, server):
@@ -264,6 +267,8 @@ class Client:
         line = {"client": self.number, "node": self.server.name, "key": key, **asked}
         headers, body = ({}, None) if method == "GET" else (CHANGE, body and json.dumps(body))
         line["call"] = time.monotonic_ns()
+        if line["call"] - self.last_return > IDLE_NS:
+            self.close()
         is_sent = False
         try:
             if self.connection is None:
@@ -277,7 +282,7 @@ class Client:
         except (OSError, http.client.HTTPException, ValueError) as error:
             self.close()
             status, told = (repr(error) if is_sent else 0), {}
-        line["return"] = time.monotonic_ns()
+        line["return"] = self.last_return = time.monotonic_ns()
         line["said"] = self.last_status = status
         return line, status, told
 

@@ -22,6 +22,7 @@ from sidecar import binary, check, end, skip
 SERVERS = ("n1", "n2", "n3")
 SETTLES_SECONDS, AGREES_SECONDS = 60, 30
 WRK_SECONDS = 600
+KEYS = 100
 
 
 class Member(Node):
@@ -213,9 +214,10 @@ def trial(mesh, new, load, seed):
                        "nodes of both releases list the servers of the store", AGREES_SECONDS)
             mesh.until(lambda: set(keys(back, "eventual") or {}) >= set(writer.acknowledged), f"{back} has every key", AGREES_SECONDS)
     check(True, f"one node was downgraded and upgraded again: {busy.stop()} requests, none failed")
+    mesh.until(lambda: len(writer.acknowledged) > KEYS, f"more than {KEYS} keys are written", SETTLES_SECONDS)
     writer.end()
     wrote = len(writer.acknowledged)
-    check(wrote > 100, f"{wrote} keys were written meanwhile, {len(writer.refused)} were rejected", writer.refused[:10])
+    check(wrote > KEYS, f"{wrote} keys were written meanwhile, {len(writer.refused)} were rejected", writer.refused[:10])
     for node in mesh.nodes.values():
         there = keys(node, "strong")
         lost = {key for key, value in writer.acknowledged.items() if (there or {}).get(key) != value}

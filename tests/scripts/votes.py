@@ -272,11 +272,13 @@ def clocks(cluster):
     for leader, asked in ((ahead, other), (other, ahead)):
         hand_over(cluster, leader)
         apply(cluster, asked, f"led-by-{leader}")
+    start = ["canary", "start", "shop", "--to", "shop-v2", "--steps", "20%,60%,100%", "--every", "2s", "--min-requests", "10"]
+    done = other.cli(*start)
+    check(done.returncode == 0, "a canary is started", done.stdout + done.stderr)
+    # Without requests the canary stays at its first step, however long the transfer takes.
+    hand_over(cluster, ahead)
+    check(canary(ahead)["percent"] == 20, "it is still at its first step", canary(ahead))
     with Load(ahead) as one, Load(other) as another:
-        start = ["canary", "start", "shop", "--to", "shop-v2", "--steps", "20%,60%,100%", "--every", "2s", "--min-requests", "10"]
-        done = other.cli(*start)
-        check(done.returncode == 0, "a canary is started", done.stdout + done.stderr)
-        hand_over(cluster, ahead)
         cluster.until(lambda: canary(other)["percent"] == 60, "a leader whose clock is ahead starts its second step", CANARY_SECONDS)
         hand_over(cluster, other)
         cluster.until(lambda: canary(ahead)["state"] == "promoted", "a leader with another clock starts its last step", CANARY_SECONDS)
