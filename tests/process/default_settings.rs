@@ -48,6 +48,10 @@ async fn a_connection_that_closes_as_it_is_reused_costs_no_request() {
             }
         }
     }
+    for sidecar in [&single, &pair.web, &pair.api] {
+        let opened = sidecar.metric("outrigger_circuit_breaker_transitions_total", &["to=\"open\""]).await;
+        assert!(opened == 0.0, "a keep-alive race must not open the circuit");
+    }
 }
 
 /// Number of connections that [`forget_connections`] leaves in the pool: more than a request has attempts.
@@ -120,6 +124,31 @@ async fn an_idle_connection_that_is_reset_does_not_count_against_the_endpoint() 
     forget_connections(sidecar.outbound()).await;
     assert_eq!(get(sidecar.outbound(), "h", "/").await.status, 200);
     assert_eq!(sidecar.metric("outrigger_circuit_breaker_transitions_total", &["to=\"open\""]).await, 0.0);
+}
+
+#[tokio::test]
+async fn a_busy_connection_that_ends_without_a_response_counts_against_the_endpoint() {
+    let app = closing_on_reuse().await;
+    let strict = json!({ "circuit_breaker": { "consecutive_errors": 1 }, "panic_threshold": 0 });
+    let config = with(api(&[app.endpoint()]), json!({ "services": { "api": strict } }));
+    let sidecar = Sidecar::start(config).await;
+    // Repeated, because a busy machine may leave the connection idle for a second.
+    eventually("the circuit opens", async || {
+        get(sidecar.outbound(), "h", "/").await;
+        let opened = sidecar.metric("outrigger_circuit_breaker_transitions_total", &["to=\"open\""]).await;
+        (opened > 0.0).then_some(())
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn a_forgotten_connection_costs_no_retry_budget() {
+    let app = behind_a_forgetful_firewall().await;
+    let no_budget = json!({ "defaults": { "retry_budget": { "percent": 0, "min_per_second": 0 } } });
+    let sidecar = Sidecar::start(with(api(&[app.endpoint()]), no_budget)).await;
+    forget_connections(sidecar.outbound()).await;
+    assert_eq!(get(sidecar.outbound(), "h", "/after").await.status, 200);
+    assert_eq!(app.requests().iter().filter(|request| request.target() == "/after").count(), 2);
 }
 
 #[tokio::test]
