@@ -69,6 +69,17 @@ impl Expired {
     }
 }
 
+/// How an HTTP/1 connection was used before a request.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Reuse {
+    /// It has served no request.
+    New,
+    /// It has served a request before.
+    Reused,
+    /// It was then idle for so long that its endpoint, or a firewall, may have given it up.
+    AfterPause,
+}
+
 /// A request without a complete response from the endpoint. Its constructor determines the hop that failed.
 #[derive(Debug)]
 pub(crate) struct ProxyError {
@@ -176,7 +187,13 @@ impl ProxyError {
     }
 
     /// The request failed before the response head was received; `unsent` if nothing of it was sent.
-    pub(crate) fn exchange(error: ClientError, unsent: bool, reused: bool) -> Self {
+    pub(crate) fn exchange(error: ClientError, unsent: bool, reuse: Reuse) -> Self {
+        let was_stale = match reuse {
+            Reuse::New => false,
+            // An endpoint that ends busy connections without a response is failing.
+            Reuse::Reused => unsent,
+            Reuse::AfterPause => unsent || error.is_disconnect(),
+        };
         let (error_type, failure, reason) = if matches!(error, ClientError::Malformed(_)) {
             // A malformed response is still a response: the request has been processed.
             ("http_protocol_error", FINAL, "bad_answer")
@@ -185,7 +202,7 @@ impl ProxyError {
             (TERMINATED, failure, disconnect_reason(&error))
         };
         let base = Self::new(reason, Flag::UpstreamReset, error_type, failure).with_source(error);
-        Self { was_stale: reused && unsent, ..base }.or_tls_rejected(reused)
+        Self { was_stale, ..base }.or_tls_rejected(reuse != Reuse::New)
     }
 
     /// The HTTP/2 stream failed before the response head was received.

@@ -197,11 +197,7 @@ pub(crate) async fn run_http1(
         Ok(response) => response.map(Incoming::Http1),
         Err(error) => {
             let unsent = connection.has_sent_nothing() && outgoing.body.is_some();
-            // Only after a pause: an endpoint that ends busy connections without a response is failing.
-            let is_keep_alive_race = lease.was_idle() && error.is_disconnect();
-            let mut failed = ProxyError::exchange(error, unsent, lease.is_reused());
-            failed.was_stale |= is_keep_alive_race;
-            return Err(failed);
+            return Err(ProxyError::exchange(error, unsent, lease.reuse()));
         }
     };
     lease.continue_upload();

@@ -20,7 +20,12 @@ use crate::{
     identity::Alpn,
     net::Stream,
     proxy::{
-        message::{body::RequestBody, error::ProxyError, framing::ConnState, http1::client::Client},
+        message::{
+            body::RequestBody,
+            error::{ProxyError, Reuse},
+            framing::ConnState,
+            http1::client::Client,
+        },
         upstream::gauge::{ConnectionGauge, GaugeGuard},
     },
     rt::clock,
@@ -199,8 +204,7 @@ impl H1Pool {
 pub(crate) struct H1Lease {
     pool: Rc<EndpointPool>,
     connection: Connection,
-    reused: bool,
-    was_idle: bool,
+    reuse: Reuse,
     /// From when on the connection takes no further request.
     expires: Option<Mono>,
     /// Set if the endpoint authenticates the connection, so that only this client may use it. The connection is closed
@@ -209,8 +213,8 @@ pub(crate) struct H1Lease {
 }
 
 impl H1Lease {
-    fn new(pool: &Rc<EndpointPool>, connection: Connection, reused: bool) -> Self {
-        Self { pool: Rc::clone(pool), connection, reused, was_idle: false, expires: None, owner: None }
+    fn new(pool: &Rc<EndpointPool>, connection: Connection, reuse: Reuse) -> Self {
+        Self { pool: Rc::clone(pool), connection, reuse, expires: None, owner: None }
     }
 
     /// Takes an idle connection, opens a new one, or waits in the queue for either. Cancel-safe.
@@ -224,16 +228,19 @@ impl H1Lease {
         pool.idle_timeout.set(cluster.params.idle_timeout);
         if let Some(connection) = pool.h1.take_pinned(client, cluster.tls.epoch()) {
             connection.gauge.set_idle(false);
-            let mut lease = Self::new(pool, connection, true);
+            let mut lease = Self::new(pool, connection, Reuse::Reused);
             lease.pin_to(client);
             return Ok(lease);
         }
         let may_reuse = !options.max_idle.is_zero();
         if let Some(Idle { connection, since }) = pool.h1.pop(cluster.tls.epoch(), options.max_idle, now) {
             connection.gauge.set_idle(false);
-            let mut lease = Self::new(pool, connection, true);
-            lease.was_idle = now.since(since) >= ConnectionOptions::SAFE_IDLE;
-            return Ok(lease);
+            let has_paused = now.since(since) >= ConnectionOptions::SAFE_IDLE;
+            return Ok(Self::new(
+                pool,
+                connection,
+                if has_paused { Reuse::AfterPause } else { Reuse::Reused },
+            ));
         }
         // The new connection replaces an idle one that cannot be used: the endpoint may have one worker per connection.
         pool.h1.drop_oldest();
@@ -247,7 +254,7 @@ impl H1Lease {
             // Boxed, as opening is: both are rare, and the future of every request would include their size.
             match Box::pin(wait_in_queue(pool, cluster)).await? {
                 Grant::Reuse(connection) if connection.epoch == cluster.tls.epoch() => {
-                    return Ok(Self::new(pool, connection, true));
+                    return Ok(Self::new(pool, connection, Reuse::Reused));
                 }
                 // Its TLS settings are outdated, but its slot can be used.
                 Grant::Reuse(_) => Slot::acquire(pool),
@@ -259,7 +266,7 @@ impl H1Lease {
         } else {
             (Box::pin(open(pool, cluster, slot, options)).await?, false)
         };
-        Ok(Self::new(pool, connection, reused))
+        Ok(Self::new(pool, connection, if reused { Reuse::Reused } else { Reuse::New }))
     }
 
     /// Returns the connection.
@@ -293,14 +300,9 @@ impl H1Lease {
         self.owner = Some(client.map(Rc::downgrade));
     }
 
-    /// Whether the connection has served a request before, so that its endpoint may have just closed it.
-    pub(crate) fn is_reused(&self) -> bool {
-        self.reused
-    }
-
-    /// Whether the connection was idle for so long that its endpoint, or a firewall, may have given it up.
-    pub(crate) fn was_idle(&self) -> bool {
-        self.was_idle
+    /// Returns how the connection was used before this request.
+    pub(crate) fn reuse(&self) -> Reuse {
+        self.reuse
     }
 
     /// Returns the stream after the endpoint has switched protocols; `None` if it has not.
