@@ -15,6 +15,7 @@ use crate::{
     support::{
         Sidecar, eventually,
         sidecar::{Directory, binary},
+        wait_until,
     },
 };
 
@@ -109,7 +110,8 @@ async fn shared_configuration_is_kept_in_sync_with_a_directory() {
     set_symlink(&link, &version(folder, "v2", &["a"]));
     until_key(sidecar, "routes/a", Some("/v2")).await;
     until_key(sidecar, "routes/b", None).await;
-    assert!(watcher.output("stdout").contains("removed routes/b"), "{}", watcher.output("stdout"));
+    // The command prints a change after the store has it.
+    wait_until("it prints the removal", || watcher.output("stdout").contains("removed routes/b")).await;
 
     // Neither an incomplete file nor an empty directory changes anything.
     fs::write(folder.join("v2/c.yaml"), "routes:\n  c: { service: ").expect("the route file is writable");

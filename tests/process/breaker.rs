@@ -409,7 +409,11 @@ async fn an_outlier_is_ejected_comes_back_and_is_ejected_longer_the_second_time(
         })
         .await;
     }
-    let log = sidecar.log();
+    // An ejection is counted before it is logged.
+    let log = eventually("both ejections are logged", async || {
+        Some(sidecar.log()).filter(|log| log.matches("endpoint is ejected").count() >= 2)
+    })
+    .await;
     let ejections: Vec<String> = log
         .lines()
         .filter_map(|line| serde_json::from_str::<Value>(line).ok())

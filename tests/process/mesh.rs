@@ -277,8 +277,11 @@ async fn a_node_with_another_gossip_key_or_cluster_name_cannot_join() {
         let stranger = Sidecar::start(with(mesh(node, &[&seed]), overrides)).await;
         stranger.until_metric(JOINS, &["result=\"refused\""], 1.0).await;
         instance.until_metric(DROPPED, &[&format!("reason=\"{reason}\"")], 1.0).await;
-        let logged = lines(&stranger, "cannot join the mesh; retrying");
-        let message = logged[0]["reason"].as_str().expect("a reason").to_owned();
+        let logged = eventually("the stranger logs that it cannot join", async || {
+            lines(&stranger, "cannot join the mesh; retrying").into_iter().next()
+        })
+        .await;
+        let message = logged["reason"].as_str().expect("a reason").to_owned();
         assert!(message.contains("mesh.gossip_key") && message.contains("mesh.cluster"), "{message}");
         assert!(
             members_named(&stranger, "one").await.is_empty()

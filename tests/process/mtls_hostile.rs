@@ -48,8 +48,11 @@ impl Service {
         let labels = ["direction=\"inbound\"", &format!("result=\"{reason}\"")];
         self.sidecar.until_metric(HANDSHAKES, &labels, times).await;
         assert_eq!(self.sidecar.metric(HANDSHAKES, &labels).await, times);
-        let lines = lines(&self.sidecar, "inbound TLS connection rejected");
-        assert!(lines.iter().any(|line| line["reason"] == reason), "{lines:?}");
+        eventually(&format!("a rejection for {reason} is logged"), async || {
+            let lines = lines(&self.sidecar, "inbound TLS connection rejected");
+            lines.iter().any(|line| line["reason"] == reason).then_some(())
+        })
+        .await;
     }
 }
 

@@ -26,13 +26,17 @@ async fn a_request_is_counted_with_its_labels_and_logged_with_its_timings() {
         "flag=\"\"",
     ];
     sidecar.until_metric("outrigger_http_requests_total", &labels, 1.0).await;
+    // This gauge changes last.
+    eventually("the request is no longer in flight", async || {
+        (sidecar.metric("outrigger_http_requests_in_flight", &[]).await == 0.0).then_some(())
+    })
+    .await;
     assert_eq!(sidecar.metric("outrigger_http_request_body_bytes_total", &["service=\"api\""]).await, 3.0);
     assert_eq!(sidecar.metric("outrigger_http_response_body_bytes_total", &["service=\"api\""]).await, 5.0);
     assert_eq!(
         sidecar.metric("outrigger_http_request_duration_seconds_count", &["route=\"all\""]).await,
         1.0
     );
-    assert_eq!(sidecar.metric("outrigger_http_requests_in_flight", &[]).await, 0.0);
     assert_eq!(sidecar.metric("outrigger_upstream_connects_total", &["result=\"ok\""]).await, 1.0);
     assert!(sidecar.metric("process_resident_memory_bytes", &[]).await > 0.0);
 

@@ -114,7 +114,11 @@ async fn documents_metrics_and_logs_have_all_that_the_first_release_had() {
         }
     }
 
-    let logged = sidecar.access_log();
+    let logged = eventually("both requests are in the access log", async || {
+        let lines = sidecar.access_log();
+        [200, 403].iter().all(|status| lines.iter().any(|line| line["status"] == *status)).then_some(lines)
+    })
+    .await;
     let is_logged = |field: &str| logged.iter().any(|line| line.get(field).is_some());
     missing.extend(released.access_log.iter().filter(|field| !is_logged(field)).cloned());
     assert!(missing.is_empty(), "{missing:#?}");

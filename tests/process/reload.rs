@@ -247,7 +247,11 @@ async fn a_storm_of_signals_ends_in_the_last_configuration() {
         sidecar.signal("HUP");
     }
     until_answered_by(&sidecar, "new").await;
-    assert_eq!(sidecar.status().await["config"]["last_reload"]["successful"], true);
+    let successful = eventually("the status shows a reload", async || {
+        sidecar.status().await["config"]["last_reload"]["successful"].as_bool()
+    })
+    .await;
+    assert!(successful);
 }
 
 #[tokio::test]

@@ -246,7 +246,10 @@ async fn a_server_of_another_service_gets_no_part_in_the_store_unless_it_is_name
         String::from_utf8_lossy(&output.stdout).contains("shop-1").then_some(())
     })
     .await;
+    eventually("a server logs the rejection", async || {
+        (0..3).any(|at| log_contains(at, "server may not keep a replica of the store")).then_some(())
+    })
+    .await;
     let output = run(&["raft", "status", "--admin", &admin]);
     assert!(!String::from_utf8_lossy(&output.stdout).contains("batch-1"), "{output:?}");
-    assert!((0..3).any(|at| log_contains(at, "server may not keep a replica of the store")));
 }

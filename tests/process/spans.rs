@@ -9,6 +9,7 @@ use crate::support::{
     collector::{Collector, ExportedSpan},
     get, send,
     sidecar::{api, free_address, with},
+    wait_until,
 };
 
 const TRACE: &str = "4bf92f3577b34da6a3ce929d0e0e4736";
@@ -186,6 +187,7 @@ async fn assert_still_serves(sidecar: &Sidecar, reason: &str) {
     }
     sidecar.until_metric("outrigger_tracing_spans_total", &[reason], 1.0).await;
     assert_eq!(sidecar.metric("outrigger_tracing_spans_total", &["sent"]).await, 0.0);
+    wait_until("the failure is logged", || sidecar.log().contains("span export failed")).await;
     let count = sidecar.log().matches("span export failed").count();
     assert_eq!(count, 1, "the export failure must be logged exactly once");
 }

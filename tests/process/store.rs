@@ -324,6 +324,13 @@ async fn a_route_in_the_store_is_served_by_every_sidecar_and_outlives_the_quorum
     let refused = run(&["routes", "put", "-f", &file.display().to_string(), "--admin", &admin]);
     assert_eq!(refused.status.code(), Some(3), "{refused:?}");
 
+    // The local copy is written after the route is applied.
+    let copy = trio.directories[2].0.join("mesh/shared.json");
+    eventually("the third server has saved the route", async || {
+        std::fs::read_to_string(&copy).ok().filter(|text| text.contains("routes/shop"))
+    })
+    .await;
+
     // Two of three servers are down and the third one restarts: it uses its last known configuration.
     (0..3).for_each(|index| trio.kill(index));
     trio.restart(2).await;

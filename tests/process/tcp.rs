@@ -84,7 +84,10 @@ async fn bytes_pass_both_ways_and_are_counted_exactly() {
     }
     let labels = ["service=\"postgres\"", "result=\"closed\""];
     assert_eq!(sidecar.metric("outrigger_tcp_connections_total", &labels).await, 1.0);
-    assert_eq!(sidecar.metric("outrigger_tcp_connections", &["service=\"postgres\""]).await, 0.0);
+    eventually("no connection is counted as open", async || {
+        (sidecar.metric("outrigger_tcp_connections", &["service=\"postgres\""]).await == 0.0).then_some(())
+    })
+    .await;
 }
 
 #[tokio::test]

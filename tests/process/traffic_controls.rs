@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use serde_json::{Value, json};
 
 use crate::support::{
-    App, Client, Sidecar, get, ok, send,
+    App, Client, Sidecar, eventually, get, ok, send,
     sidecar::{api, with},
     wait_until,
 };
@@ -231,7 +231,7 @@ async fn beyond_the_limit_of_the_application_the_least_important_requests_are_re
     assert_eq!(sidecar.metric("outrigger_concurrency_rejections_total", &rejected).await, 1.0);
     drop(held);
     sidecar.until_metric("outrigger_concurrency_limit", &[], 4.0).await;
-    crate::support::eventually("a sheddable request is accepted again", async || {
+    eventually("a sheddable request is accepted again", async || {
         (send(sidecar.inbound(), with_priority("sheddable")).await.status == 200).then_some(())
     })
     .await;
@@ -264,8 +264,11 @@ async fn a_process_out_of_memory_refuses_requests_closes_connections_and_recover
     assert_eq!(sidecar.reload().await.0, 200);
     sidecar.until_metric("outrigger_overload_active", &["action=\"refuse_requests\""], 1.0).await;
     // Readiness probes fail with the reason.
-    let ready = get(sidecar.admin(), "localhost", "/readyz?verbose").await;
-    assert!(ready.status == 503 && ready.text().contains("overloaded"), "{}", ready.text());
+    eventually("the sidecar is not ready: overloaded", async || {
+        let ready = get(sidecar.admin(), "localhost", "/readyz?verbose").await;
+        (ready.status == 503 && ready.text().contains("overloaded")).then_some(())
+    })
+    .await;
     let refused = client.get("h", "/").await;
     assert_eq!((refused.status, refused.flag()), (503, "overload"));
     assert_eq!(refused.field("connection"), Some("close"));
@@ -274,12 +277,15 @@ async fn a_process_out_of_memory_refuses_requests_closes_connections_and_recover
     assert_eq!(sidecar.metric("outrigger_overload_sheds_total", &shed).await, 1.0);
     sidecar.edit(no_limit);
     assert_eq!(sidecar.reload().await.0, 200);
-    crate::support::eventually("no overload action is active", async || {
+    eventually("no overload action is active", async || {
         (sidecar.metric("outrigger_overload_active", &[]).await == 0.0).then_some(())
     })
     .await;
     assert_eq!(get(sidecar.outbound(), "h", "/").await.status, 200);
-    assert_eq!(get(sidecar.admin(), "localhost", "/readyz").await.status, 200);
+    eventually("the sidecar is ready again", async || {
+        (get(sidecar.admin(), "localhost", "/readyz").await.status == 200).then_some(())
+    })
+    .await;
 }
 
 #[tokio::test]
@@ -306,7 +312,7 @@ async fn requests_beyond_those_of_the_listener_are_refused_and_served_when_there
     let refused = get(sidecar.outbound(), "h", "/").await;
     assert_eq!((refused.status, refused.flag()), (503, "overload"));
     drop(held);
-    crate::support::eventually("a request is accepted again", async || {
+    eventually("a request is accepted again", async || {
         (get(sidecar.outbound(), "h", "/").await.status == 200).then_some(())
     })
     .await;
