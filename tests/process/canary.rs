@@ -78,15 +78,8 @@ async fn a_good_version_is_promoted_and_one_command_rolls_it_back() {
         code == Some(0) && output.contains("running 60 %") && output.contains("promoted 100 %"),
         "{output}"
     );
-    // A sidecar applies the promotion after the store has it.
-    eventually("only the new version responds", async || {
-        let mut client = Client::connect(node.outbound()).await;
-        for _ in 0..30 {
-            (client.get("shop", "/").await.text() == "new").then_some(())?;
-        }
-        Some(())
-    })
-    .await;
+    let answers = Client::connect(node.outbound()).await.get("shop", "/").await.text();
+    assert_eq!(answers, "new");
     let (code, list) = outrigger(node, &["canary", "status"]);
     assert!(code == Some(0) && list.contains("promoted"), "{list}");
     // A canary that still gets requests cannot be deleted.

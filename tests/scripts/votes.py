@@ -282,6 +282,8 @@ def clocks(cluster):
         cluster.until(lambda: canary(other)["percent"] == 60, "a leader whose clock is ahead starts its second step", CANARY_SECONDS)
         hand_over(cluster, other)
         cluster.until(lambda: canary(ahead)["state"] == "promoted", "a leader with another clock starts its last step", CANARY_SECONDS)
+        # The first transfer had no load.
+        hand_over(cluster, ahead)
     for load in (one, another):
         load.check_none_failed("a canary under different clocks")
 
