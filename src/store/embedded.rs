@@ -36,7 +36,7 @@ use super::{
     raft::Node,
 };
 use crate::{
-    peer::rpc::{Caller, transfer_time},
+    peer::rpc::{Caller, RpcError, transfer_time},
     rt::clock,
     types::{Mono, Secret},
 };
@@ -74,7 +74,7 @@ pub(super) struct ServerHints {
     /// For a node without a replica: when the last server that it asked was up to date.
     pub(super) freshness: Freshness,
     /// Why no server is reachable, if one side rejected the identity of the other.
-    trust_error: Mutex<Option<String>>,
+    trust_error: Mutex<Option<RpcError>>,
 }
 
 impl fmt::Debug for EmbeddedStore {

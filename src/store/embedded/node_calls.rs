@@ -71,21 +71,26 @@ impl EmbeddedStore {
 
     /// Stores the error if a connection to a server failed because one side rejected the identity of the other.
     pub(super) fn record_trust_error(&self, error: Option<&RpcError>) {
-        let reason = error.and_then(|error| {
-            if error.failure.is_certificate_rejected() {
-                Some(format!("certificate rejected between this sidecar and a server: {error}"))
-            } else if error.failure.is_unverified() {
-                Some(format!("identities of this sidecar and a server are not verified yet: {error}"))
-            } else {
-                None
+        let mut recorded = self.inner.hints.trust_error.lock().unwrap_or_else(PoisonError::into_inner);
+        let was_rejected = recorded.as_ref().is_some_and(|error| error.failure.is_certificate_rejected());
+        match error.map(|error| &error.failure) {
+            Some(failure) if failure.is_certificate_rejected() || failure.is_unverified() => {
+                *recorded = error.cloned();
             }
-        });
-        *self.inner.hints.trust_error.lock().unwrap_or_else(PoisonError::into_inner) = reason;
+            // A TCP reset may discard the alert of a server, so a failed connection does not end a rejection.
+            Some(RpcFailure::Unreachable(_)) if was_rejected => {}
+            _ => *recorded = None,
+        }
     }
 
     /// Returns the reason for a failed write: too few voters, or no connection to any of them.
     pub(super) fn unavailable_error(&self) -> StoreError {
         let trust_error = self.inner.hints.trust_error.lock().unwrap_or_else(PoisonError::into_inner).clone();
-        trust_error.map_or(StoreError::NoQuorum, StoreError::Unreachable)
+        let Some(error) = trust_error else { return StoreError::NoQuorum };
+        StoreError::Unreachable(if error.failure.is_certificate_rejected() {
+            format!("certificate rejected between this sidecar and a server: {error}")
+        } else {
+            format!("identities of this sidecar and a server are not verified yet: {error}")
+        })
     }
 }
