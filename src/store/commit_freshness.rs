@@ -10,7 +10,7 @@ use tokio::time::{sleep, timeout};
 
 use super::{
     EmbeddedStore, Role,
-    embedded::{CALL_TIMEOUT, Destination},
+    embedded::{CALL_TIMEOUT, Destination, TimeLimit},
     millis,
     protocol::{self, FRESHNESS_METHOD, StoreReply},
     raft::Node,
@@ -63,7 +63,8 @@ pub(super) async fn run(store: EmbeddedStore) {
         let sent_at = clock::now();
         // A node without a replica asks any server.
         let target = if store.replica().is_some() { Destination::Leader } else { Destination::Any };
-        let request = Box::pin(store.send_request(target, FRESHNESS_METHOD, clock::wall_ms(), CALL_TIMEOUT));
+        let limit = TimeLimit::PerServer(CALL_TIMEOUT);
+        let request = Box::pin(store.send_request(target, FRESHNESS_METHOD, clock::wall_ms(), limit));
         let Ok(StoreReply::Done(freshness)) = timeout(TIMEOUT, request).await else { continue };
         let Some(at) = valid_at(sent_at, &freshness) else { continue };
         match store.replica() {

@@ -18,10 +18,17 @@ use std::{
     time::Duration,
 };
 
-use tokio::{sync::watch, time::timeout};
+use tokio::{
+    sync::watch,
+    time::{timeout, timeout_at},
+};
 
 pub use self::node_calls::{CallHandler, NodeCallError};
-pub(super) use self::{long_history::HistoryStore, past::HistoryGap, server_selection::Destination};
+pub(super) use self::{
+    long_history::HistoryStore,
+    past::HistoryGap,
+    server_selection::{Destination, TimeLimit},
+};
 use super::{
     Change, Command, CommandResult, Key, Kv, Leasable, LeaseId, Level, OpId, OperationResult, Outcome, Page,
     Peers, Progress, Quorum, Readable, Replicated, Request, Revision, Role, Scan, StoreError, StoreStatus,
@@ -158,14 +165,12 @@ impl EmbeddedStore {
                 Duration::ZERO
             }
         };
-        let limit = REQUEST_TIMEOUT + transfer_time;
-        let commit = Box::pin(self.commit_with_retries(&command, limit));
-        // The request may have been committed: only a repetition with the same operation id tells.
-        timeout(limit, commit).await.unwrap_or(Err(StoreError::TimedOut))
+        let deadline = clock::now().after(REQUEST_TIMEOUT + transfer_time);
+        Box::pin(self.commit_with_retries(&command, deadline)).await
     }
 
-    async fn commit_with_retries(&self, command: &Command, limit: Duration) -> Result<Outcome, StoreError> {
-        let started = clock::now();
+    /// Each attempt enforces the deadline itself, because only it knows whether the command has been sent by then.
+    async fn commit_with_retries(&self, command: &Command, deadline: Mono) -> Result<Outcome, StoreError> {
         let mut may_be_applied = false;
         loop {
             let reply = match self.as_leader() {
@@ -175,11 +180,12 @@ impl EmbeddedStore {
                         caller: owners.identity.as_ref(),
                         is_operator: self.is_internal || owners.is_operator(self.token.as_ref()),
                     };
-                    self.propose(node, command.clone(), writer).await
+                    let proposal = self.propose(node, command.clone(), writer);
+                    timeout_at(clock::instant(deadline), proposal).await.unwrap_or(StoreReply::TimedOut)
                 }
                 None => {
-                    self.send_request(Destination::Leader, COMMAND, command.clone(), CALL_TIMEOUT + limit)
-                        .await
+                    let limit = TimeLimit::Until(deadline);
+                    self.send_request(Destination::Leader, COMMAND, command.clone(), limit).await
                 }
             };
             match reply {
@@ -189,7 +195,7 @@ impl EmbeddedStore {
                 StoreReply::TimedOut => may_be_applied = true,
                 other => return other.result()?.into_result(),
             }
-            if clock::now().since(started) + RETRY_DELAY >= limit {
+            if clock::now().after(RETRY_DELAY) >= deadline {
                 return Err(if may_be_applied { StoreError::TimedOut } else { self.unavailable_error() });
             }
             tokio::time::sleep(RETRY_DELAY).await;
@@ -225,6 +231,7 @@ impl EmbeddedStore {
     ) -> Result<QueryResult, StoreError> {
         self.inner.quorum.refuse_query(&query)?;
         let limit = REQUEST_TIMEOUT + wait;
+        let call_limit = TimeLimit::PerServer(CALL_TIMEOUT + wait);
         let request = (query.clone(), level);
         let mut destination = match level {
             Level::Strong | Level::Lease => Destination::Leader,
@@ -236,14 +243,13 @@ impl EmbeddedStore {
                     Some(node) if node.role() != Role::Searching => {
                         self.execute_query(node, &query, level).await
                     }
-                    _ => self.send_request(destination, QUERY, &request, CALL_TIMEOUT + wait).await,
+                    _ => self.send_request(destination, QUERY, &request, call_limit).await,
                 };
                 if let StoreReply::Elsewhere(Some(leader)) = reply
                     && leader != self.inner.own_id
                 {
                     self.record_leader(Some(leader));
-                    reply =
-                        self.send_request(Destination::Leader, QUERY, &request, CALL_TIMEOUT + wait).await;
+                    reply = self.send_request(Destination::Leader, QUERY, &request, call_limit).await;
                 }
                 if level == Level::Eventual
                     && matches!(reply, StoreReply::NoQuorum | StoreReply::Elsewhere(_))

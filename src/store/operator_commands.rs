@@ -11,7 +11,7 @@ use super::{
         autopilot::MembershipStep,
         operator_command::{MembershipError, MembershipState, NodeEntry, OperatorCommand, steps},
     },
-    embedded::Destination,
+    embedded::{Destination, TimeLimit},
     format_id, millis,
     protocol::{
         self, CommandOutcome, OPERATOR_REQUEST, OperatorRequest, OperatorResponse, StoreMember, StoreReply,
@@ -73,8 +73,8 @@ impl EmbeddedStore {
                 let reply = match self.as_leader() {
                     Some(_) => self.handle_operator_request(&request).await,
                     None => {
-                        self.send_request(Destination::Leader, OPERATOR_REQUEST, &request, COMMAND_TIMEOUT)
-                            .await
+                        let limit = TimeLimit::PerServer(COMMAND_TIMEOUT);
+                        self.send_request(Destination::Leader, OPERATOR_REQUEST, &request, limit).await
                     }
                 };
                 match reply {

@@ -20,6 +20,7 @@ use crate::{
         protocol::{self, COMMAND, QUERY, Query, QueryResult, StoreReply},
         raft::Node,
     },
+    types::Mono,
 };
 
 /// A server that did not respond is asked after all others for this long.
@@ -41,6 +42,25 @@ pub(in crate::store) enum Destination {
     Leader,
     /// Any server.
     Any,
+}
+
+/// How long a request waits for servers.
+#[derive(Clone, Copy, Debug)]
+pub(in crate::store) enum TimeLimit {
+    /// This long for each server that is asked.
+    PerServer(Duration),
+    /// Until this time for all servers together.
+    Until(Mono),
+}
+
+impl TimeLimit {
+    /// Returns the time for the next server.
+    fn remaining(self) -> Duration {
+        match self {
+            Self::PerServer(limit) => limit,
+            Self::Until(deadline) => deadline.since(clock::now()),
+        }
+    }
 }
 
 impl EmbeddedStore {
@@ -98,7 +118,7 @@ impl EmbeddedStore {
         destination: Destination,
         method: &'static str,
         request: Q,
-        limit: Duration,
+        limit: TimeLimit,
     ) -> StoreReply<A> {
         let body = self.inner.fence.encode_as_client(&request);
         // A write has an operation id. A command of an operator has none.
@@ -108,7 +128,7 @@ impl EmbeddedStore {
         for target in self.servers(destination) {
             tried.push(target.node);
             let response = tokio::select! {
-                response = self.call(&target, method, body.clone(), limit) => response,
+                response = self.call(&target, method, body.clone(), limit.remaining()) => response,
                 leader = self.wait_for_other_leader(&tried), if is_idempotent && destination == Destination::Leader => {
                     self.avoid(target.node);
                     self.record_leader(Some(leader));
@@ -119,6 +139,12 @@ impl EmbeddedStore {
                     continue;
                 }
             };
+            // The server may have had almost no time, so this failure does not count against it.
+            if let Err(error) = &response
+                && limit.remaining().is_zero()
+            {
+                return if error.failure.is_unprocessed() { last_reply } else { StoreReply::TimedOut };
+            }
             self.record_trust_error(response.as_ref().err());
             match response {
                 Ok(response) => match protocol::read(&response) {

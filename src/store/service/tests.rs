@@ -159,6 +159,19 @@ async fn reads_and_writes_fail_as_unreachable_when_all_servers_of_a_keyspace_are
 }
 
 #[tokio::test]
+async fn a_write_whose_deadline_passes_while_connecting_is_not_reported_as_possibly_applied() {
+    let ([_, client], running) = started(1, &[]).await;
+    // The kernel accepts connections, but nothing responds.
+    let hanging = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    running._peers.send_modify(|peers| {
+        Arc::make_mut(peers).iter_mut().for_each(|peer| peer.address = hanging.local_addr().unwrap());
+    });
+    let (op, key) = (Store::next_op().unwrap(), Key::new("a").unwrap());
+    let written = client.put(op, key, "1".into(), Lifetime::Forever).await;
+    assert!(matches!(written, Err(StoreError::NoQuorum)), "{written:?}");
+}
+
+#[tokio::test]
 async fn reads_fail_until_the_store_is_bootstrapped() {
     let ([server, client], _running) = started(3, &[]).await;
     let key = Key::new("a").unwrap();
