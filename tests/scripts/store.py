@@ -165,10 +165,13 @@ def servers_are_killed(run):
 @scenario("blackout", quick=(3,))
 def all_are_killed_at_once(run):
     """SIGKILL to all servers: acknowledged writes are on disk and exist after the restart."""
-    cluster = run.cluster
+    cluster, own, key = run.cluster, run.own, "blackout/own"
     # Some bugs only appear in some runs.
     for _ in range(8) if run.has_bug else run.rounds(4, 2):
         run.hold(run.chance.uniform(1, 3), 1.5)
+        # The latest write is the most likely to be lost. No other client overwrites this key before it is read again.
+        own.use(cluster.leader())
+        own.put(key, f"99-{time.monotonic_ns()}")
         for server in cluster.api:
             server.process.kill()
         for server in cluster.api:
@@ -178,6 +181,7 @@ def all_are_killed_at_once(run):
         for server in cluster.api:
             server.until_ready()
         run.until_progress(cluster.api, "all killed: they respond again", SERVES_SECONDS)
+        cluster.until(lambda: own.get(key), "  the last key written is read", SERVES_SECONDS)
 
 
 @scenario("rolling")
