@@ -121,6 +121,8 @@ def publish(page: Path, results, arguments, versions: dict[str, str]) -> None:
         f"Written by `benches/peers/run.py --publish` on {datetime.date.today()}. Figures are the median (min-max) of",
         f"{arguments.rounds} interleaved rounds of {arguments.seconds} s. Compare ratios, not absolute figures.",
         "[Scenarios, method, and what the peers are configured to do](../../benches/README.md#peers).", "",
+        "HAProxy uses HTTP/1.1 between the hops of `mesh`, which is its slower setting for short responses, and a `pgo` build",
+        "is trained on these loads. [The comparison at HAProxy's best](README.md#requests).", "",
         *(f"- {fact}" for fact in machine_facts()),
         f"- {', '.join(f'{NAMES[proxy]} {versions[proxy]}' for proxy in proxies)}",
         *([f"- Outrigger's build profile: `{Path(arguments.outrigger or 'dist/outrigger').parent.name}`"] if "outrigger" in versions else []), "",
