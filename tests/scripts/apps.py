@@ -15,7 +15,6 @@ Listens on loopback only."""
 import argparse
 import collections
 import os
-import shutil
 import signal
 import sys
 import tempfile
@@ -28,7 +27,7 @@ from apps_databases import DATABASES
 from apps_differences import BREAKS_OFF, EXPECTED, Difference, differences
 from apps_mesh import MODES, Mesh, Place
 from apps_servers import SERVERS, Application
-from sidecar import ROOT, binary, free_ports, skip
+from sidecar import ROOT, binary, free_ports, need_tools, not_tried
 from troubles_trial import DIRECT, WITH_PARENT, Ports, Trial, issue_certificates
 
 APPLICATIONS = [*SERVERS, *DATABASES, *BROWSERS]
@@ -97,7 +96,7 @@ def try_application(application: Application, directory: Path, ports: Ports, is_
                 direct |= notes_of([play], Place(address, address))
                 plays.append(play)
             except Missing as missing:
-                print(f"NOT TRIED: a client of {application.name}: {missing} is not installed")
+                not_tried(str(missing), f"a client of {application.name}")
         edge = application.edge(trial) if application.edge and plays else None
         for mode in MODES if plays else ():
             with Mesh(mode, directory.with_name(f"{directory.name}-{mode}"), ports, application.protocol, edge) as mesh:
@@ -144,8 +143,7 @@ def main() -> None:
     if given.list:
         print(*(application.name for application in APPLICATIONS), sep="\n")
         return
-    if shutil.which(WITH_PARENT[0]) is None:
-        skip(f"not installed: {WITH_PARENT[0]}")
+    need_tools(WITH_PARENT[0])
     if missing := undocumented():
         sys.exit(f"not in docs/applications.md: {'; '.join(missing)}")
     os.environ["OUTRIGGER_BIN"] = os.path.abspath(binary("OUTRIGGER_BIN", "outrigger"))
@@ -162,7 +160,7 @@ def main() -> None:
             try:
                 results += try_application(application, Path(made) / str(number), ports, given.quick)
             except Missing as missing:
-                print(f"NOT TRIED: {application.name}: {missing} is not installed", flush=True)
+                not_tried(str(missing), application.name)
             except RuntimeError as error:
                 has_broken = True
                 print(f"FAILED: {application.name}: {error}", flush=True)

@@ -22,7 +22,7 @@ Play = Callable[[Place], Notes]
 
 
 class Missing(Exception):
-    """A program or package is not installed."""
+    """A program or package is not installed; the message is its name."""
 
 
 def tool(name: str) -> str:
@@ -40,7 +40,7 @@ def python_with(*packages: str) -> str:
         probe = [str(python), "-c", f"import {', '.join(packages)}"]
         if python.exists() and subprocess.run(probe, capture_output=True, check=False).returncode == 0:
             return str(python)
-    raise Missing(f"{' and '.join(packages)} for Python")
+    raise Missing(f"python-{'-'.join(packages)}")
 
 
 def go_program(name: str) -> str:

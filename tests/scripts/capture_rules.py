@@ -16,7 +16,7 @@ import tempfile
 import threading
 from pathlib import Path
 
-from sidecar import ROOT, binary, check, end, need_tools, skip, wait_for
+from sidecar import ROOT, binary, check, end, missing_tools, need_root, need_tools, not_tried, skip, wait_for
 from transparent import (APP, CLIENT, RAW, SERVER, UID, WITHIN_SECONDS, End, Namespace, applications, config, host, sidecar,
                          tools, wired_namespaces)
 
@@ -395,8 +395,8 @@ class Shell:
 
 def check_page(stranger, home):
     """Follows the page from a machine without Outrigger to redirected connections, and back."""
-    if missing := [tool for tool in ("useradd", "setpriv", "bash") if shutil.which(tool) is None]:
-        print(f"NOT TRIED: the steps of the page, without {', '.join(missing)}")
+    if unmet := missing_tools("useradd", "setpriv", "bash"):
+        not_tried(unmet.need, f"the steps of the page: {unmet.why}")
         return
     steps = blocks(PAGE.read_text(encoding="utf-8"))
     caller = End(stranger, None)
@@ -433,16 +433,15 @@ def main():
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--rounds", type=int, default=1, help="number of rule changes under load; default: %(default)s")
     rounds = parser.parse_args().rounds
-    if os.getuid() != 0:
-        skip("needs root for network namespaces and firewall rules")
+    need_root("create network namespaces and firewall rules")
     need_tools("ip", "unshare", "curl")
     if not os.path.exists("/proc/net/if_inet6"):
-        skip("this kernel does not support IPv6")
+        skip("ipv6", "this kernel does not support IPv6")
     probe = Namespace()
     usable = [tool for tool in tools() if probe.run(*tool[2]).returncode == 0]
     end(probe.holder)
     if not usable:
-        skip("neither iptables nor nft works in a network namespace")
+        skip("nft", "neither iptables nor nft works in a network namespace")
     for name, flags, _ in usable:
         print(f"-- {name}")
         check_open_connections(flags)
@@ -467,7 +466,7 @@ def main():
             print("-- both tools")
             check_one_set(home)
         else:
-            print(f"NOT TRIED: both tools at once, only {names[0]} is available")
+            not_tried("iptables" if names[0] == "nft" else "nft", f"both tools at once: only {names[0]} is available")
         print(f"-- the steps of {PAGE.name}")
         check_page(stranger, home)
 

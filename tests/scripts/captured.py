@@ -22,7 +22,7 @@ from captured_datagrams import names_are_resolved, udp_passes
 from captured_machines import (APP, CLOSED, ECHO, GREETER, HELD, LAN, NAMED, OTHER, POSTGRES, QUICK, REDIS, TLS, WHO, certificates,
                                config, lan, servers, sidecars)
 from captured_programs import Table, curl, python
-from sidecar import TARGET, check, end, need_tools, skip, wait_for
+from sidecar import TARGET, check, end, need_root, need_tools, not_tried, skip, wait_for
 from transparent import UID, host, sidecar
 
 BURSTS = 720 if QUICK else 10_000
@@ -104,7 +104,7 @@ def the_client_is_known(a, machines):
 
 def go_client(machines, folder):
     if not shutil.which("go"):
-        print("NOT TRIED: go is not installed")
+        not_tried("go", "a client in Go")
         return
     source = folder / "client.go"
     source.write_text(GO_CLIENT, encoding="utf-8")
@@ -263,18 +263,17 @@ def calls_go_on_until_the_last_request_is_done(machines, folder, flags):
 
 
 def main():
-    if os.getuid() != 0:
-        skip("needs root for network namespaces and firewall rules")
+    need_root("create network namespaces and firewall rules")
     need_tools("ip", "unshare", "nsenter", "curl", "openssl")
     tools = transparent.tools()
     if not tools:
-        skip("not installed: iptables, nft")
+        skip("nft", "not installed: iptables, nft")
     with tempfile.TemporaryDirectory(prefix="outrigger-captured-") as folder, lan() as machines:
         folder = Path(folder)
         os.chmod(folder, 0o755)
         usable = [tool for tool in tools if machines["a"].run(*tool[2]).returncode == 0]
         if not usable:
-            skip("neither iptables nor nft works in a network namespace")
+            skip("nft", "neither iptables nor nft works in a network namespace")
         flags = usable[0][1]
         certificates(folder)
         with contextlib.ExitStack() as running:

@@ -10,7 +10,7 @@ from pathlib import Path
 sys.path.insert(0, str(Path(__file__).resolve().parents[1] / "support"))
 # pylint: disable=wrong-import-position
 from captured_machines import APP, ECHO, LAN
-from sidecar import check
+from sidecar import check, not_tried
 from transparent import host, serve
 from troubles_network import answer_to
 
@@ -77,7 +77,7 @@ class NameServer:
 def names_are_resolved(machines, folder):
     """Resolves names with a server on a machine without a sidecar, and with one next to a sidecar."""
     if machines["a"].run("unshare", "--mount", "true").returncode != 0:
-        print("NOT TRIED: programs that resolve names, because mount namespaces are not available")
+        not_tried("namespaces", "programs that resolve names: mount namespaces are not available")
         return
     settings = folder / "resolv.conf"
     call = ["unshare", "--mount", "sh", "-c", 'mount --bind "$0" /etc/resolv.conf && exec "$@"', settings,

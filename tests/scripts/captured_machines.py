@@ -43,7 +43,7 @@ def lan():
             wire = ["ip", "link", "add", "wire", "netns", str(made[name].pid), "type", "veth",
                     "peer", "name", f"to-{name}", "netns", str(switch.pid)]
             if (done := subprocess.run(wire, capture_output=True, text=True, check=False)).returncode != 0:
-                skip(f"cannot connect the namespaces: {done.stderr.strip()}")
+                skip("namespaces", f"cannot connect the namespaces: {done.stderr.strip()}")
             commands += [(switch, ["link", "set", f"to-{name}", "master", "bridge", "up"]),
                          (made[name], ["link", "set", "lo", "up"]), (made[name], ["link", "set", "wire", "up"]),
                          (made[name], ["addr", "add", f"{v4}/24", "dev", "wire"]),
@@ -51,7 +51,7 @@ def lan():
         for namespace, command in commands:
             done = namespace.run("ip", *command)
             if "bridge" in command and done.returncode != 0:
-                skip(f"cannot create a bridge: {done.stderr.strip()}")
+                skip("namespaces", f"cannot create a bridge: {done.stderr.strip()}")
             check(done.returncode == 0, f"ip {' '.join(command)}", done.stderr)
         yield made
     finally:

@@ -13,7 +13,7 @@ from pathlib import Path
 from apps_clients import APPLICATIONS, Missing, python_with, read_notes, run, tool
 from apps_differences import BROKEN_OFF, differences
 from captured_machines import APP, CHAT, ECHO, GREETER, GRPC, LAN, OTHER, POSTGRES, QUICK, REDIS, REQUESTS, TLS, postgres_program
-from sidecar import check
+from sidecar import check, not_tried
 from transparent import host
 
 APPLICATION, OTHER_PORT, NO_SIDECAR, ITSELF = COLUMNS = ("the application", "another port", "no sidecar", "itself")
@@ -119,7 +119,7 @@ class Table:
         with ThreadPoolExecutor(AT_ONCE) as pool:
             for program, said in zip(tried, pool.map(self.said_without_sidecars, tried)):
                 if isinstance(said, Missing):
-                    print(f"NOT TRIED: {program.name}: {said} is not installed")
+                    not_tried(str(said), program.name)
                     continue
                 broken = [line for lines in said.values() for line in lines if line.startswith(BROKEN_OFF)]
                 check(any(said.values()) and not broken, f"{program.name} gets a response without sidecars", said)

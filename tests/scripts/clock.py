@@ -100,7 +100,7 @@ def expire(clock, sidecars, caller):
 
 def main():
     if not (libraries := [path for pattern in LIBRARIES for path in glob.glob(pattern)]):
-        skip("not installed: libfaketime")
+        skip("faketime", "not installed: libfaketime")
     with tempfile.TemporaryDirectory(prefix="outrigger-") as directory:
         clock = Clock(libraries[0], directory)
         desk = Desk(directory)

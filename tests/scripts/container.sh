@@ -3,7 +3,7 @@
 #
 # Creates both base images with Debian's debootstrap, adds the Rust toolchain of this machine and vendored crates to the
 # build image, and builds the Dockerfile with buildah without containers (chroot isolation). Needs root, buildah,
-# debootstrap and about 4 GB; otherwise prints a message and succeeds. Uses one folder below TMPDIR, which is removed at
+# debootstrap and about 4 GB; otherwise prints a message and exits with 77. Uses one folder below TMPDIR, which is removed at
 # the end, including buildah's storage.
 #
 #   tests/scripts/container.sh                      everything, in a temporary folder
@@ -15,7 +15,7 @@ cd "$(dirname "$0")/../.."
 
 skip() {
     echo "SKIPPED container.sh: $1" >&2
-    exit 0
+    exit 77
 }
 fail() {
     echo "FAILED container.sh: $1" >&2

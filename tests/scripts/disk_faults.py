@@ -20,7 +20,7 @@ import time
 from pathlib import Path
 
 from crash_loop import Server, all_keys
-from sidecar import ask, check, free_ports
+from sidecar import ask, check, free_ports, not_tried
 
 ELECTION_TIMEOUT = "300ms"
 PROXIES_SECONDS, TOLD_SECONDS, BACK_SECONDS = 10, 15, 40
@@ -312,7 +312,7 @@ def main():
         os.environ[IN_NAMESPACE] = "1"
         os.execvp("unshare", ["unshare", "--mount", "--propagation", "private", sys.executable, *sys.argv])
     if not may_mount:
-        print("NOT TRIED: a full disk, because it needs root and `unshare`", flush=True)
+        not_tried("namespaces" if os.geteuid() == 0 else "root", "a full disk, in a mount namespace")
     with tempfile.TemporaryDirectory(prefix="outrigger-") as folder:
         trial(Path(folder), 1 if args.quick else 3, may_mount)
 

@@ -231,8 +231,8 @@ def main():
     parser.add_argument("--seed", type=int, default=1)
     arguments = parser.parse_args()
     names = arguments.only or [name for name in FAULTS if not (arguments.quick and name in SLOWLY_SEEN)]
-    if why := testnet.missing():
-        skip(why)
+    if unmet := testnet.missing():
+        skip(*unmet)
     with Trial(5, arguments.seed) as trial, FiveWithStore(trial) as mesh, Load(mesh.client, rate=120, connections=24):
         for name in names:
             try_fault(mesh, name)

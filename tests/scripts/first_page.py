@@ -4,8 +4,8 @@ config/minimal.yaml for curl, over HTTP/1.1 and HTTP/2, and behind examples/edge
 responses; all must have the same page. Needs root, for a network in which the ports of these files are free. Tests a
 browser if Chromium is installed."""
 
+import argparse
 import contextlib
-import os
 import re
 import shlex
 import signal
@@ -16,7 +16,7 @@ from pathlib import Path
 
 from apps_browser import Browser
 from apps_clients import Missing, tool
-from sidecar import ROOT, ask, binary, check, end, need_tools, skip, wait_for
+from sidecar import ROOT, ask, binary, check, end, need_root, need_tools, not_tried, wait_for
 from transparent import Namespace
 
 PAGE = "<!doctype html>\n<meta charset=utf-8>\n<title>My first page</title>\n<h1>Grüße</h1>\n"
@@ -62,6 +62,17 @@ def say(what, status, page):
     check(page == PAGE, f"{what} gets the page", page)
 
 
+def check_browser(directory: str) -> None:
+    try:
+        tool("chromium")
+        status, page, shown = browser(directory)
+    except Missing as missing:
+        not_tried(str(missing), "a browser")
+        return
+    say(f"Chromium {TO_EDGE}", status, page)
+    check(shown == "My first page, Grüße", "  and displays it", shown)
+
+
 def certificate_command():
     """Follows README.md."""
     found = re.search(r"^openssl req .*$", (ROOT / "README.md").read_text(encoding="utf-8"), re.MULTILINE)
@@ -70,8 +81,10 @@ def certificate_command():
 
 
 def main():
-    if os.geteuid() != 0:
-        skip("needs root for a separate network")
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--no-browser", action="store_true", help="use only curl")
+    given = parser.parse_args()
+    need_root("create a separate network")
     need_tools("curl", "openssl", "ip", "unshare")
     network = Namespace()
     with (tempfile.TemporaryDirectory(prefix="outrigger-", ignore_cleanup_errors=True) as made, contextlib.ExitStack() as ends):
@@ -90,13 +103,8 @@ def main():
         check(done.returncode == 0, "the command of README.md creates a certificate", done.stderr)
         with sidecar("examples/edge.yaml", directory):
             say(f"curl --insecure {TO_EDGE}", *curl("--insecure", TO_EDGE))
-            try:
-                tool("chromium")
-                status, page, shown = browser(made)
-                say(f"Chromium {TO_EDGE}", status, page)
-                check(shown == "My first page, Grüße", "  and displays it", shown)
-            except Missing as missing:
-                print(f"NOT TRIED: a browser: {missing} is not installed")
+            if not given.no_browser:
+                check_browser(made)
 
 
 if __name__ == "__main__":

@@ -2,9 +2,7 @@
 """Mutual TLS seen from outside: a packet capture between the sidecars of the demo, and curl and openssl with valid and
 invalid certificates made with `outrigger ca`. The capture needs root, the rest needs curl and openssl."""
 
-import os
 import re
-import shutil
 import signal
 import socket
 import subprocess
@@ -12,7 +10,7 @@ import tempfile
 import threading
 from pathlib import Path
 
-from sidecar import Sidecar, base_config, binary, check, echo_app, end, need_tools, wait_for
+from sidecar import Sidecar, base_config, binary, check, echo_app, end, missing_root, missing_tools, need_tools, not_tried, wait_for
 from transparent import Namespace
 
 DEMO_SECONDS = 8
@@ -68,8 +66,8 @@ def curl(*arguments):
 
 
 def the_wire_of_the_demo_holds_no_plaintext():
-    if os.geteuid() != 0 or not all(map(shutil.which, ("ip", "unshare"))):
-        print("NOT TRIED: a capture needs root, ip and unshare")
+    if unmet := missing_root("capture packets") or missing_tools("ip", "unshare"):
+        not_tried(unmet.need, f"the packets of the demo: {unmet.why}")
         return
     # A network of its own, because the traffic of other trials would overflow the capture.
     network = Namespace()

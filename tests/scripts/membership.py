@@ -14,7 +14,7 @@ import os
 import time
 
 from mesh import CLIENT, GOSSIP_PORT, Keyring, Load, Mesh, Node, Trial, testnet
-from sidecar import check, end, skip
+from sidecar import check, end, not_tried, skip
 
 # All time limits are for a loaded machine with two cores; normal values are much lower.
 DEATH_SECONDS = 15
@@ -222,11 +222,11 @@ def clocks_do_not_agree(trial, size):
     if testnet.can_shift_monotonic():
         skewed.append((1, {"monotonic_ahead": MONOTONIC_AHEAD}))
     else:
-        print("NOT TRIED: this kernel has no time namespaces, so the monotonic clock stays the same")
+        not_tried("time-namespaces", "a monotonic clock that differs")
     if testnet.faketime_library():
         skewed.append((2, {"wall_ahead": WALL_AHEAD}))
     else:
-        print("NOT TRIED: not installed: faketime, so the wall clock stays the same")
+        not_tried("faketime", "a wall clock that differs")
     with Mesh(trial, size) as mesh:
         watch, others = mesh.watch(), {node.name for node in mesh.running()}
         for number, ahead in skewed:
@@ -502,8 +502,8 @@ def main():
         for name, (function, sizes, quick) in SCENARIOS.items():
             print(f"{name:12} {'*' if quick else ' '} {function.__doc__}")
         return
-    if why := testnet.missing():
-        skip(why)
+    if unmet := testnet.missing():
+        skip(*unmet)
     Options.is_quick = args.quick
     plan = []
     for name, (function, sizes, quick) in SCENARIOS.items():
@@ -519,7 +519,7 @@ def run(plan, seed, logs):
     try:
         trial = Trial(max(size for _, _, size in plan) + 1 + SPARES, seed, logs and os.path.join(logs, str(seed)))
     except testnet.Unavailable as unavailable:
-        skip(str(unavailable))
+        skip(*unavailable.args)
     with trial:
         for name, function, size in plan:
             print(f"-- {name}: {size} members, seed {seed}", flush=True)

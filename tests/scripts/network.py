@@ -17,7 +17,7 @@ from pathlib import Path
 sys.path.insert(0, str(Path(__file__).resolve().parents[1] / "support"))
 # pylint: disable=wrong-import-position
 import testnet
-from sidecar import check, skip, wait_for
+from sidecar import check, not_tried, skip, wait_for
 
 PORT = 9000
 PACKETS = 1000
@@ -256,13 +256,13 @@ def clocks_can_be_ahead(network):
         monotonic, wall = clocks(monotonic_ahead=5000)
         check(abs(monotonic - 5000) < 60 and abs(wall) < 60, "a monotonic clock can be ahead of the others")
     else:
-        print("NOT TRIED: this kernel has no time namespaces, so the monotonic clock stays the same")
+        not_tried("time-namespaces", "a monotonic clock that differs")
     if testnet.faketime_library():
         for ahead in (3600, -3600):
             monotonic, wall = clocks(wall_ahead=ahead)
             check(abs(monotonic) < 60 and abs(wall - ahead) < 60, f"a wall clock can be {ahead} s ahead of the others")
     else:
-        print("NOT TRIED: not installed: faketime, so the wall clock stays the same")
+        not_tried("faketime", "a wall clock that differs")
 
 
 def namespaces_of(process):
@@ -296,12 +296,12 @@ def main():
     options = argparse.ArgumentParser(description=__doc__)
     options.add_argument("--seed", type=int, default=1)
     seed = options.parse_args().seed
-    if why := testnet.missing():
-        skip(why)
+    if unmet := testnet.missing():
+        skip(*unmet)
     try:
         network = testnet.Network(5, seed)
     except testnet.Unavailable as unavailable:
-        skip(str(unavailable))
+        skip(*unavailable.args)
     with network:
         for host in network.hosts:
             serve(host)

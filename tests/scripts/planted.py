@@ -18,7 +18,7 @@ def program(bug):
         return binary("OUTRIGGER_BIN", "outrigger")
     path = Path(os.environ.get("OUTRIGGER_BUGS_BIN") or TARGET / "debug/outrigger-planted-bugs")
     if not path.exists():
-        skip(f"no sidecar with planted bugs at {path} ({BUILD})")
+        skip("planted-bugs", f"no sidecar with planted bugs at {path} ({BUILD})")
     return path
 
 

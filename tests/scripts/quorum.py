@@ -493,8 +493,8 @@ def main():
     options.add_argument("--bug", choices=BUGS, help="with this planted bug, which must be detected")
     options.add_argument("--logs", metavar="DIR", help="directory to keep all files; default: remove them")
     args = options.parse_args()
-    if why := testnet.missing():
-        skip(why)
+    if unmet := testnet.missing():
+        skip(*unmet)
     checkers_can_fail()
     is_quick = args.quick or args.bug is not None
     for seed in range(args.seed, args.seed + args.repeat):
@@ -508,7 +508,7 @@ def one(size, seed, is_quick, args):
     try:
         trial = Trial(size, seed, args.logs and os.path.join(args.logs, f"{size}-{seed}"))
     except testnet.Unavailable as unavailable:
-        skip(str(unavailable))
+        skip(*unavailable.args)
     cluster = Cluster(trial, size, args.bug, store={"keyspaces": keyspaces(size)})
     for server in cluster.api if args.bug else ():
         # Hints are stored for servers that are known to be unreachable, so faster detection reveals the bug sooner.

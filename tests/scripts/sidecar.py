@@ -1,8 +1,7 @@
 """Starts the echo application and a sidecar for a script, and stops them. Standard library only.
 
-A script exits with 0 if all checks succeed, with 77 if a requirement is missing (it prints which one), and with any
-other code on failure. The binaries come from OUTRIGGER_BIN and ECHO_APP_BIN, which run.sh sets; by default from
-target/."""
+A script exits with 0 if all checks succeed, with 77 if a need is not met (see tests/support/needs.py), and with any
+other code on failure. The binaries come from OUTRIGGER_BIN and ECHO_APP_BIN; by default from target/."""
 
 import contextlib
 import copy
@@ -20,9 +19,12 @@ import time
 import urllib.request
 from pathlib import Path
 
+sys.path.insert(0, str(Path(__file__).resolve().parents[1] / "support"))
+# Scripts import these from here, because only this module sets the search path for all of them.
+from needs import Unmet, missing_root, missing_tools, need_root, need_tools, not_tried, skip  # noqa: F401
+
 ROOT = Path(__file__).resolve().parents[2]
 TARGET = Path(os.environ.get("CARGO_TARGET_DIR", ROOT / "target")).resolve()
-SKIPPED = 77
 READY_WITHIN_SECONDS = 10
 
 
@@ -31,16 +33,6 @@ def check(holds, what, detail=""):
     print(f"{'ok' if holds else 'FAILED'}: {what}", flush=True)
     if not holds:
         sys.exit(str(detail) or 1)
-
-
-def skip(why):
-    print(f"SKIPPED: {why}", flush=True)
-    sys.exit(SKIPPED)
-
-
-def need_tools(*names):
-    if missing := [name for name in names if shutil.which(name) is None]:
-        skip(f"not installed: {', '.join(missing)}")
 
 
 def need_packages(*packages):
@@ -55,7 +47,7 @@ def need_packages(*packages):
             names = [name for name, _ in packages]
             install = [python, "-m", "pip", "install", "--quiet", "--disable-pip-version-check", *names]
             if subprocess.run(install, check=False).returncode != 0:
-                skip(f"cannot install {', '.join(names)} from PyPI")
+                skip("pypi", f"cannot install {', '.join(names)} from PyPI")
         os.execv(python, [str(python), *sys.argv])
 
 
@@ -63,7 +55,7 @@ def binary(variable, name):
     """Returns the path of one of the project's binaries: configured, or the newest build."""
     if given := os.environ.get(variable):
         return given
-    built = [path for profile in ("dist", "release", "debug") if (path := TARGET / profile / name).exists()]
+    built = [path for profile in ("dist", "release", "quick", "debug") if (path := TARGET / profile / name).exists()]
     if not built:
         sys.exit(f"no {name} under {TARGET}; build it first")
     return max(built, key=os.path.getmtime)

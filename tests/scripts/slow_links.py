@@ -133,8 +133,8 @@ def main():
     arguments.add_argument("--quick", action="store_true", help="fewer values")
     arguments.add_argument("--logs", help="directory to keep the logs")
     given = arguments.parse_args()
-    if why := testnet.missing():
-        skip(why)
+    if unmet := testnet.missing():
+        skip(*unmet)
     with Trial(SERVERS + 1, seed=1, logs=given.logs) as trial, Cluster(trial, SERVERS, store=DEFAULTS) as cluster:
         watcher = Watcher(cluster, trial.network.hosts[-1]).node
         watcher.start().until_ready()

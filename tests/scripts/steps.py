@@ -13,7 +13,7 @@ import sys
 import tempfile
 from pathlib import Path
 
-from sidecar import ROOT, binary, check, end, need_tools, skip, wait_for
+from sidecar import ROOT, binary, check, end, need_root, need_tools, skip, wait_for
 from transparent import Namespace
 
 DOCS = ROOT / "docs/operations"
@@ -141,7 +141,7 @@ def wire(one, other):
     made = subprocess.run(["ip", "link", "add", "wire", "netns", str(one.namespace.pid), "type", "veth", "peer", "name", "wire",
                            "netns", str(other.namespace.pid)], capture_output=True, text=True, check=False)
     if made.returncode != 0:
-        skip(f"cannot connect the namespaces: {made.stderr.strip()}")
+        skip("namespaces", f"cannot connect the namespaces: {made.stderr.strip()}")
     for machine in (one, other):
         machine.run(f"ip addr add {machine.address}/24 dev wire; ip link set wire up")
 
@@ -249,11 +249,10 @@ def main():
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--quick", action="store_true", help="only install as a service, create an authority and join it")
     quick = parser.parse_args().quick
-    if os.getuid() != 0:
-        skip("needs root for namespaces and users")
+    need_root("create namespaces and users")
     need_tools("ip", "unshare", "setpriv", "useradd", "curl")
     if not can_lay_over():
-        skip("cannot mount an overlay over this file system")
+        skip("overlay", "cannot mount an overlay over this file system")
     with tempfile.TemporaryDirectory(prefix="outrigger-post-") as post, contextlib.ExitStack() as machines:
         def machine(address, name):
             made = Machine(address, name, Path(post))

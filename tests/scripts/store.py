@@ -468,8 +468,8 @@ def main():
         for name, (function, _, quick, _) in SCENARIOS.items():
             print(f"{name:10} {'*' if quick else ' '} {function.__doc__}")
         return
-    if why := testnet.missing():
-        skip(why)
+    if unmet := testnet.missing():
+        skip(*unmet)
     plan = []
     for name, (_, sizes, quick, _) in SCENARIOS.items():
         if args.bug:
@@ -491,7 +491,7 @@ def run(plan, seed, args):
     try:
         trial = Trial(max(size for size, _ in plan), seed, args.logs and os.path.join(args.logs, str(seed)))
     except testnet.Unavailable as unavailable:
-        skip(str(unavailable))
+        skip(*unavailable.args)
     with trial:
         for size in sorted({size for size, _ in plan}):
             names = [name for count, name in plan if count == size]

@@ -12,7 +12,7 @@ import socket
 import subprocess
 import threading
 
-from sidecar import Sidecar, binary, check, end, need_tools, skip, wait_for
+from sidecar import Sidecar, binary, check, end, need_root, need_tools, not_tried, skip, wait_for
 
 UID = 1337
 CLONE_NEWNET = 0x40000000
@@ -32,7 +32,7 @@ class Namespace:
         self.holder = subprocess.Popen(["unshare", "--net", "sleep", "infinity"])
         wait_for(lambda: self.holder.poll() is not None or self.path_differs(), "a network namespace is created")
         if self.holder.poll() is not None:
-            skip("cannot create a network namespace")
+            skip("namespaces", "cannot create a network namespace")
 
     @property
     def pid(self):
@@ -76,7 +76,7 @@ def wired_namespaces():
         wire = ["ip", "link", "add", "wire", "netns", str(client.pid), "type", "veth",
                 "peer", "name", "wire", "netns", str(server.pid)]
         if (done := subprocess.run(wire, capture_output=True, text=True, check=False)).returncode != 0:
-            skip(f"cannot connect the namespaces: {done.stderr.strip()}")
+            skip("namespaces", f"cannot connect the namespaces: {done.stderr.strip()}")
         for namespace, (v4, v6) in ((client, CLIENT), (server, SERVER)):
             for command in (["link", "set", "lo", "up"], ["link", "set", "wire", "up"],
                             ["addr", "add", f"{v4}/24", "dev", "wire"],
@@ -464,20 +464,19 @@ def check_printed(namespace):
 
 
 def main():
-    if os.getuid() != 0:
-        skip("needs root for network namespaces and firewall rules")
+    need_root("create network namespaces and firewall rules")
     need_tools("ip", "unshare", "curl")
     found = tools()
     if not found:
-        skip("not installed: iptables, nft")
+        skip("nft", "not installed: iptables, nft")
     if not os.path.exists("/proc/net/if_inet6"):
-        skip("this kernel does not support IPv6")
+        skip("ipv6", "this kernel does not support IPv6")
     with wired_namespaces() as (near, far), applications(far):
         usable = [tool for tool in found if near.run(*tool[2]).returncode == 0]
         for name, _, _ in [tool for tool in found if tool not in usable]:
-            print(f"NOT TRIED: {name} does not work in a network namespace")
+            not_tried(name, f"{name} does not work in a network namespace")
         if not usable:
-            skip("neither iptables nor nft works in a network namespace")
+            skip("nft", "neither iptables nor nft works in a network namespace")
         check_printed(near)
         for name, flags, _ in usable:
             # New connections, because pooled ones would still follow the old rules.

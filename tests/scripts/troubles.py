@@ -14,7 +14,6 @@ import collections
 import json
 import os
 import resource
-import shutil
 import signal
 import sys
 import tempfile
@@ -24,7 +23,7 @@ from multiprocessing.context import ForkProcess
 from pathlib import Path
 from typing import Any
 
-from sidecar import ROOT, binary, free_ports, skip
+from sidecar import ROOT, binary, free_ports, need_tools, not_tried
 
 sys.path.insert(0, str(ROOT / "tests/support"))
 # pylint: disable=wrong-import-position
@@ -67,8 +66,6 @@ class Result:
 
     def line(self) -> str:
         about = f"{self.scenario.name}, {self.kind}"
-        if self.not_tried:
-            return f"NOT TRIED: {about}: {self.not_tried}"
         if self.broken:
             return f"FAILED: {about}: {self.broken}"
         bad = "".join(f"; {count} x {verdict}" for verdict, count in self.counts.most_common() if verdict != OK)
@@ -158,8 +155,7 @@ def arguments() -> argparse.Namespace:
 def need(kinds: list[str]) -> None:
     """Skips all scenarios if a proxy is missing."""
     tools = [WITH_PARENT[0], "curl", *(kind for kind in kinds if kind in (HAPROXY, ENVOY))]
-    if absent := [tool for tool in tools if shutil.which(tool) is None]:
-        skip(f"not installed: {', '.join(absent)}")
+    need_tools(*tools)
     if PLAIN in kinds or MTLS in kinds:
         os.environ["OUTRIGGER_BIN"] = os.path.abspath(binary("OUTRIGGER_BIN", "outrigger"))
 
@@ -177,7 +173,7 @@ def main() -> None:
     resource.setrlimit(resource.RLIMIT_NOFILE, (MOST_FILES if hard < 0 else min(hard, MOST_FILES), hard))
     for result in results:
         if result.not_tried:
-            print(result.line())
+            not_tried(result.not_tried.need, f"{result.scenario.name}, {result.kind}: {result.not_tried.why}")
     with tempfile.TemporaryDirectory(prefix="outrigger-") as directory:
         if MTLS in kinds:
             issue_certificates(Path(directory))

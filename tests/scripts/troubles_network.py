@@ -3,14 +3,13 @@ NAT that loses connections. Everything is in namespaces of the process that call
 Standard library only."""
 
 import ctypes
-import os
-import shutil
 import socket
 import struct
 import subprocess
 import threading
 from pathlib import Path
 
+from sidecar import Unmet, missing_root, missing_tools
 from testnet import LIBC
 
 TOOLS = ("unshare", "ip", "mount", "nft")
@@ -20,14 +19,12 @@ TTL_SECONDS = 1
 ESTABLISHED = "01"
 
 
-def missing() -> str | None:
+def missing() -> Unmet | None:
     """Returns why such a network is not possible here; None if it is."""
-    if os.geteuid() != 0:
-        return "needs root, for namespaces"
-    if absent := [tool for tool in TOOLS if shutil.which(tool) is None]:
-        return f"not installed: {', '.join(absent)}"
+    if unmet := missing_root("create namespaces") or missing_tools(*TOOLS):
+        return unmet
     if subprocess.run(["unshare", "--net", "--mount", "true"], capture_output=True, check=False).returncode != 0:
-        return "namespaces cannot be made here"
+        return Unmet("namespaces", "namespaces cannot be made here")
     return None
 
 

@@ -9,6 +9,7 @@ from typing import Any
 
 import troubles_network
 from clock import Clock
+from sidecar import Unmet
 from testnet import faketime_library
 from troubles_app import PIECE
 from troubles_callers import OK, Posts, ask, call_during
@@ -33,14 +34,14 @@ class Scenario:
     def name(self) -> str:
         return self.play.__name__
 
-    def why_not(self, kind: str) -> str | None:
+    def why_not(self, kind: str) -> Unmet | None:
         """Returns why this proxy cannot be tested here; None if it can."""
         if kind == DIRECT and not self.is_for_direct:
-            return "there is nothing to compare in a direct call"
+            return Unmet("another-proxy", "there is nothing to compare in a direct call")
         if self.has_own_clock and kind == ENVOY:
-            return "envoy does not start with libfaketime"
+            return Unmet("another-proxy", "envoy does not start with libfaketime")
         if self.has_own_clock and faketime_library() is None:
-            return "not installed: libfaketime"
+            return Unmet("faketime", "not installed: libfaketime")
         return troubles_network.missing() if self.has_own_network else None
 
 

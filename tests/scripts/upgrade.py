@@ -232,8 +232,8 @@ def main():
     parser.add_argument("--quick", action="store_true")
     parser.add_argument("--seed", type=int, default=1)
     arguments = parser.parse_args()
-    if why := testnet.missing():
-        skip(why)
+    if unmet := testnet.missing():
+        skip(*unmet)
     old = arguments.old or last_release()
     with Trial(5, arguments.seed) as network, Five(network, old) as mesh:
         trial(mesh, binary("OUTRIGGER_BIN", "outrigger"), Steady if arguments.quick else Wrk, arguments.seed)

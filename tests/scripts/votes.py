@@ -18,7 +18,7 @@ import time
 
 from cluster import CHANGE, STORE_PORT, Cluster, Server
 from mesh import ADMIN, Load, Trial, testnet
-from sidecar import binary, check, skip
+from sidecar import binary, check, not_tried, skip
 
 SERVERS, WATCHERS = 3, 2
 # A sidecar has 2 s to vote, and the store has the timeout of a write. The rest is for a loaded machine.
@@ -260,7 +260,7 @@ def clocks(cluster):
     """A server whose clock is an hour ahead leads, votes and proposes like all others. A canary continues when the
     leader changes."""
     if testnet.faketime_library() is None:
-        print("NOT TRIED: not installed: faketime, so all clocks stay the same")
+        not_tried("faketime", "clocks that differ")
         return
     ahead, other = cluster.followers(cluster.leader())
     ahead.terminate()
@@ -313,8 +313,8 @@ def main():
     parser.add_argument("--only", action="append", choices=SCENARIOS)
     parser.add_argument("--logs", help="directory to keep the logs")
     arguments = parser.parse_args()
-    if why := testnet.missing():
-        skip(why)
+    if unmet := testnet.missing():
+        skip(*unmet)
     with Trial(SERVERS + WATCHERS + 1, seed=1, logs=arguments.logs) as trial, Trouble(trial) as cluster, \
             Looks(cluster.nodes.values()) as looks:
         for name in arguments.only or SCENARIOS:

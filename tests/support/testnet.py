@@ -33,6 +33,8 @@ import threading
 import time
 from pathlib import Path
 
+from needs import Unmet, missing_root, missing_tools
+
 CLONE_NEWNET = 0x40000000
 TUNSETIFF = 0x400454CA
 IFF_TUN, IFF_NO_PI = 0x0001, 0x1000
@@ -47,19 +49,17 @@ LIBC = ctypes.CDLL(None, use_errno=True)
 
 
 class Unavailable(Exception):
-    """A test network is not possible on this machine; the message has the reason."""
+    """A test network is not possible on this machine; the arguments are the need and the reason."""
 
 
 def missing():
     """Returns why a test network is not possible on this machine; None if it is."""
-    if os.geteuid() != 0:
-        return "needs root, for network namespaces"
-    if absent := [tool for tool in TOOLS if shutil.which(tool) is None]:
-        return f"not installed: {', '.join(absent)}"
+    if unmet := missing_root("create network namespaces") or missing_tools(*TOOLS):
+        return unmet
     try:
         os.close(os.open("/dev/net/tun", os.O_RDWR))
     except OSError as error:
-        return f"cannot open /dev/net/tun: {error.strerror}"
+        return Unmet("tun", f"cannot open /dev/net/tun: {error.strerror}")
     return None
 
 
@@ -85,8 +85,8 @@ class Network:
     made = 0
 
     def __init__(self, count, seed=1):
-        if why := missing():
-            raise Unavailable(why)
+        if unmet := missing():
+            raise Unavailable(*unmet)
         if not 1 <= count <= MOST_HOSTS:
             raise ValueError(f"a network has 1 to {MOST_HOSTS} hosts")
         remove_what_the_dead_left()
@@ -407,7 +407,7 @@ def enter(descriptor):
 def ip(*arguments):
     done = subprocess.run(["ip", *arguments], capture_output=True, text=True, check=False)
     if done.returncode != 0:
-        raise Unavailable(f"ip {' '.join(arguments)}: {done.stderr.strip()}")
+        raise Unavailable("namespaces", f"ip {' '.join(arguments)}: {done.stderr.strip()}")
 
 
 def remove_what_the_dead_left():
