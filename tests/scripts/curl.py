@@ -51,8 +51,9 @@ def check_uploads(version, url):
         check(chunked == plain, "so does an upload without a length")
         echoed = curl(version, "-o", "/dev/null", "-w", "%{size_download}", "--data-binary", data, f"{url}/echo")
         check(echoed == str(UPLOAD_BYTES), "an upload is echoed while it is sent")
-    verbose = subprocess.run(["curl", "-sv", "--http1.1", "--max-time", "20", "-H", "Expect: 100-continue",
-                              "-d", "x", f"{url}/sink"], capture_output=True, text=True, check=False).stderr
+    verbose = subprocess.run(["curl", "-sv", "--http1.1", "--max-time", "20", "--expect100-timeout", "20",
+                              "-H", "Expect: 100-continue", "-d", "x", f"{url}/sink"],
+                             capture_output=True, text=True, check=False).stderr
     check("100 Continue" in verbose, "100 Continue is sent over HTTP/1.1")
 
 

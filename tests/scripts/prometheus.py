@@ -26,7 +26,7 @@ def exemplars(address, trace):
     """Whether Prometheus has this trace as an exemplar of the request duration."""
     url = f"http://{address}/api/v1/query_exemplars?" + urllib.parse.urlencode(
         {"query": "outrigger_http_request_duration_seconds_bucket", "start": time.time() - 600, "end": time.time() + 60})
-    with urllib.request.urlopen(url, timeout=5) as response:
+    with urllib.request.urlopen(url, timeout=30) as response:
         found = json.load(response)["data"]
     return any(one["labels"]["trace_id"] == trace for series in found for one in series["exemplars"])
 
@@ -60,8 +60,7 @@ scrape_configs:
         total = wait_for(lambda: query(address, 'sum(outrigger_http_requests_total{direction="outbound"})'),
                          "Prometheus has the request counter")
         check(total >= REQUESTS, f"Prometheus counts {total:.0f} requests")
-        wait_for(lambda: query(address, "scrape_samples_scraped"), "Prometheus has counted the samples")
-        samples = query(address, "scrape_samples_scraped")
+        samples = wait_for(lambda: query(address, "scrape_samples_scraped"), "Prometheus has counted the samples")
         check(samples < 2000, f"{samples:.0f} samples in a scrape")
         wait_for(lambda: exemplars(address, TRACE), "Prometheus has the trace of a request as an exemplar")
     finally:

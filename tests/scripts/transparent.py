@@ -11,6 +11,8 @@ import shutil
 import socket
 import subprocess
 import threading
+from collections.abc import Iterator
+from typing import Any
 
 from sidecar import Sidecar, binary, check, end, need_root, need_tools, not_tried, skip, wait_for
 
@@ -23,6 +25,9 @@ GREETING = b"220 server.example.com ready\r\n"
 # Start of a TLS ClientHello; the echo server accepts it.
 NOT_HTTP = b"\x16\x03\x01\x00\x05hello"
 WITHIN_SECONDS = 10
+# By default a sidecar waits 100 ms for a client's first bytes, and then does not treat the connection as HTTP. On a busy
+# machine curl can take longer, so the default is only used where the server sends first.
+PATIENT = {"detect_timeout": f"{WITHIN_SECONDS}s"}
 
 
 class Namespace:
@@ -159,6 +164,7 @@ def config(routes, services, passthrough=True, address="127.0.0.1", port=APP):
         "workers": 2,
         "listeners": {
             "transparent": True,
+            **PATIENT,
             "inbound": {"address": "0.0.0.0:15006", "passthrough": passthrough},
             "outbound": {"address": "127.0.0.1:15001", "passthrough": passthrough},
         },
@@ -212,6 +218,12 @@ class End:
         return sum(float(line.split()[-1]) for line in text.splitlines()
                    if line.startswith(f"{name}{{") and all(pair in line for pair in wanted))
 
+    def use(self, settings: dict[str, Any]) -> None:
+        self.sidecar.write(settings)
+        with self.namespace.inside():
+            status, text = self.sidecar.reload()
+        check(status == 200, "the sidecar reloads its configuration", text)
+
     def iptables(self, verb, *arguments):
         # Without the environment of the sidecar's user, because root applies the rules before the sidecar starts.
         done = self.namespace.run(binary("OUTRIGGER_BIN", "outrigger"), "iptables", verb, *arguments)
@@ -227,6 +239,17 @@ class End:
                 lines = re.sub(r"counter packets \d+ bytes \d+", "counter", done.stdout).splitlines()
                 texts += [line for line in lines if not line.startswith(("#", ":"))]
         return texts
+
+
+@contextlib.contextmanager
+def default_detection(*ends: End) -> Iterator[None]:
+    """Inside, the sidecars wait for a client's first bytes only as long as by default."""
+    for end_ in ends:
+        settings = end_.sidecar.config
+        end_.use({**settings, "listeners": {key: value for key, value in settings["listeners"].items() if key not in PATIENT}})
+    yield
+    for end_ in ends:
+        end_.use(end_.sidecar.config)
 
 
 class Counted:
@@ -303,16 +326,18 @@ def check_raw(client, server):
                                                       "outrigger_tcp_connections", direction="inbound"):
             silent = client.connect(address, APP)
         silent.close()
+        wait_for(lambda: server.count("outrigger_tcp_connections", direction="inbound") == 0, "the sidecar closes it")
     # The inbound listener accepts the connection before it knows that the port is closed; its reset must reach the
     # client.
-    with raw_through(server, "inbound", "refused"), client.connect(SERVER[0], CLOSED) as connection:
+    with raw_through(server, "inbound", "refused"):
         try:
-            got = connection.recv(64)
+            with client.connect(SERVER[0], CLOSED) as connection:
+                got = connection.recv(64)
             check(False, "a closed port does not look like an open connection", got)
         except ConnectionResetError:
             check(True, "a closed port results in a reset")
     big = os.urandom(5_000_000)
-    with client.connect(SERVER[1], RAW) as connection:
+    with raw_through(client, "outbound"), raw_through(server, "inbound"), client.connect(SERVER[1], RAW) as connection:
         threading.Thread(target=lambda: (connection.sendall(NOT_HTTP + big), connection.shutdown(socket.SHUT_WR)),
                          daemon=True).start()
         back = b"".join(iter(lambda: connection.recv(1 << 16), b""))
@@ -321,12 +346,12 @@ def check_raw(client, server):
 
 def check_self(server):
     for _ in range(2):  # one endpoint of each IP version
-        with inbound_http(server):
+        with outbound_http(server, "self"), inbound_http(server):
             status, _, body = server.curl("--resolve", f"self.mesh:80:{NOBODY}", "http://self.mesh/headers")
             check(status == 200, "a service that calls itself uses its own inbound listener", (status, body))
         # Bytes, because the connection may come from the pool.
-        with Counted("  by the inbound listener", server, "outrigger_passthrough_bytes_total",
-                     direction="inbound", side="sent"):
+        with outbound_http(server, "neighbour"), Counted("  by the inbound listener", server, "outrigger_passthrough_bytes_total",
+                                                         direction="inbound", side="sent"):
             status, head, _ = server.curl("--resolve", f"neighbour.mesh:80:{NOBODY}", "http://neighbour.mesh/")
             check(status == 200 and f"x-instance: app-{SECOND_APP}" in head,
                   "the sidecar can reach another port of its machine", (status, head))
@@ -348,12 +373,15 @@ def check_callers(client, server, ports, seen):
 
 def check_no_loop(client, server):
     """Connections to the listeners themselves are not redirected, and never forwarded to the original destination."""
-    status, _, _ = client.curl("-H", "Host: web.mesh", "http://127.0.0.1:15001/")
-    check(status == 200, "the outbound listener accepts direct connections")
-    status, _, _ = client.curl("-H", "Host: unknown.mesh", "http://127.0.0.1:15001/")
-    check(status == 404, "  and rejects requests without a matching route", status)
-    status, _, _ = client.curl(f"http://{SERVER[0]}:15006/")
-    check(status == 200, "the inbound listener accepts direct connections")
+    with outbound_http(client, "web"), inbound_http(server):
+        status, _, _ = client.curl("-H", "Host: web.mesh", "http://127.0.0.1:15001/")
+        check(status == 200, "the outbound listener accepts direct connections")
+    with Counted("  counted by the client's sidecar", client, "outrigger_http_requests_total"):
+        status, _, _ = client.curl("-H", "Host: unknown.mesh", "http://127.0.0.1:15001/")
+        check(status == 404, "  and rejects requests without a matching route", status)
+    with inbound_http(server):
+        status, _, _ = client.curl(f"http://{SERVER[0]}:15006/")
+        check(status == 200, "the inbound listener accepts direct connections")
     totals = [end_.count("outrigger_passthrough_connections_total") for end_ in (client, server)]
     for end_, address, port in ((client, "127.0.0.1", 15001), (client, "::1", 15001), (client, SERVER[0], 15006),
                                 (client, SERVER[1], 15006), (server, SERVER[0], 15006), (server, SERVER[0], 15001)):
@@ -436,11 +464,12 @@ def check_tool(name, flags, client, server):
     once = client.rules()
     client.iptables("apply", "-c", client.sidecar.path, "--uid", str(UID), *flags)
     check(client.rules() == once, "applying twice has the same result", client.rules())
-    check_callers(client, server, "the application's port redirected", lambda stranger, _: stranger)
-    server.iptables("apply", "-c", server.sidecar.path, "--uid", str(UID), "--inbound-ports", "all", *flags)
-    check_callers(client, server, "all ports redirected", lambda _, address: address)
+    with default_detection(client, server):
+        check_callers(client, server, "the application's port redirected", lambda stranger, _: stranger)
+        server.iptables("apply", "-c", server.sidecar.path, "--uid", str(UID), "--inbound-ports", "all", *flags)
+        check_callers(client, server, "all ports redirected", lambda _, address: address)
+        check_raw(client, server)
     check_http(client, server)
-    check_raw(client, server)
     check_self(server)
     check_no_loop(client, server)
     for end_ in (client, server):
@@ -496,7 +525,7 @@ def main():
             server.iptables("apply", "-c", server.sidecar.path, "--uid", str(UID), *flags)
             check_application_beside_loopback(End(near, None), server)
             server.iptables("remove", *flags)
-        with sidecar(far, config([], {}, port=WHO)) as server:
+        with sidecar(far, config([], {}, port=WHO)) as server, default_detection(server):
             server.iptables("apply", "-c", server.sidecar.path, "--uid", str(UID), *flags)
             # One application on loopback, for clients of both IP versions.
             check_callers(End(near, None), server, "the application itself", lambda *_: SERVER[0])
