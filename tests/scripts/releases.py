@@ -1,30 +1,47 @@
-"""Provides the binary of the last release, for trials of a mesh with both releases. Standard library only."""
+#!/usr/bin/env python3
+"""Provides the binaries of earlier releases, for trials of a mesh with two releases. As a program, it builds the last
+release and prints its path. Standard library only."""
 
 import os
+import shutil
 import subprocess
+import tempfile
 from pathlib import Path
 
 from sidecar import ROOT, TARGET, skip
 
-# The commit of the last release.
-LAST = "4cb80de"
+# The commit of the last release. docs/releasing.md lists all of them.
+LAST = "886e3b04"
 
 
-def last_release():
-    """Returns its binary: given by OUTRIGGER_LAST_BIN, or built from git once, which takes some minutes."""
-    if given := os.environ.get("OUTRIGGER_LAST_BIN"):
+def last_release() -> Path:
+    return release(LAST)
+
+
+def release(commit: str) -> Path:
+    """Returns its binary, which is built from git once, in some minutes. OUTRIGGER_LAST_BIN gives that of the last."""
+    if commit == LAST and (given := os.environ.get("OUTRIGGER_LAST_BIN")):
         return Path(given)
-    place = TARGET / "released" / LAST
-    program, source = place / "outrigger", place / "source"
-    if program.exists():
-        return program
-    if subprocess.run(["git", "cat-file", "-e", f"{LAST}^{{commit}}"], cwd=ROOT, capture_output=True, check=False).returncode:
-        skip(f"this clone does not have commit {LAST}: git fetch --unshallow")
-    subprocess.run(["git", "worktree", "prune"], cwd=ROOT, check=True)
-    if not source.exists():
-        command = ["git", "worktree", "add", "--force", "--detach", source, LAST]
-        subprocess.run(command, cwd=ROOT, check=True, capture_output=True)
-    build = ["cargo", "build", "--quiet", "--locked", "--bin", "outrigger", "--target-dir", place / "target"]
-    subprocess.run(build, cwd=source, check=True)
-    os.link(place / "target/debug/outrigger", program)
+    program = TARGET / "released" / commit / "outrigger"
+    if not program.exists():
+        build(commit, program)
     return program
+
+
+def build(commit: str, program: Path) -> None:
+    archive = subprocess.run(["git", "archive", commit], cwd=ROOT, capture_output=True, check=False)
+    if archive.returncode != 0:
+        skip("history", f"cannot read commit {commit}; try `git fetch --unshallow`: {archive.stderr.decode().strip()}")
+    target = program.with_name("target")
+    settings = {"CARGO_INCREMENTAL": "0", "CARGO_PROFILE_DEV_DEBUG": "0"}
+    # Outside of the repository, where Cargo would take it for a member of the workspace.
+    with tempfile.TemporaryDirectory(prefix="outrigger-") as source:
+        subprocess.run(["tar", "-x", "-C", source], input=archive.stdout, check=True)
+        command = ["cargo", "build", "--quiet", "--locked", "--bin", "outrigger", "--target-dir", str(target)]
+        subprocess.run(command, cwd=source, env=os.environ | settings, check=True)
+    (target / "debug/outrigger").rename(program)
+    shutil.rmtree(target)
+
+
+if __name__ == "__main__":
+    print(last_release())

@@ -4,19 +4,21 @@ one node is downgraded and upgraded again. No request may fail, and all acknowle
 configuration must exist on all nodes.
 
     upgrade.py                        # first builds the last release from git, once: some minutes
-    upgrade.py --old PATH             # uses this binary of the last release
+    upgrade.py --old PATH             # uses this binary of the old release
+    upgrade.py --release 4cb80de      # starts from the release with this commit
     upgrade.py --quick                # less load, to run next to other trials"""
 
 import argparse
 import json
 import random
+import subprocess
 import threading
 from pathlib import Path
 
 from cluster import CHANGE, STORE_PORT
 from load import wrk_command, wrk_requests
 from mesh import ADMIN, CLIENT, OUTBOUND, Load, Mesh, Node, Trial, summary, testnet
-from releases import last_release
+from releases import LAST, release as released
 from sidecar import binary, check, end, skip
 
 SERVERS = ("n1", "n2", "n3")
@@ -169,8 +171,13 @@ def share(node, number):
     check(told.returncode == 0, f"{node} writes a shared route", told.stdout + told.stderr)
 
 
-def change_limits(mesh):
-    return mesh.second.cli("kv", "put", "outrigger/limits", '{"keys": 2000000}')
+def can_change_limits(program: Path) -> bool:
+    """Every release after the first can change the limits of the store."""
+    return "0.1.0" not in subprocess.run([program, "--version"], capture_output=True, text=True, check=True).stdout.split()
+
+
+def change_limits(mesh, keys):
+    return mesh.second.cli("kv", "put", "outrigger/limits", json.dumps({"keys": keys}))
 
 
 def change_all(mesh, new, load):
@@ -198,15 +205,15 @@ def trial(mesh, new, load, seed):
     share(mesh.client, 2)
     back = mesh.api[seed % len(mesh.api)]
     busy = load(mesh.client)
-    for release, name in ((mesh.old, "last"), (new, "new")):
+    for release, name, limit in ((mesh.old, "old", 2_000_000), (new, "new", 3_000_000)):
         back.change_to(release)
         mesh.settle(back, f"{back} is back with the {name} release")
-        # Features that the last release does not have are enabled when all nodes are upgraded.
-        if release is mesh.old:
-            limits = change_limits(mesh)
+        # Features that the old release does not have are enabled when all nodes are upgraded.
+        if release is mesh.old and not can_change_limits(release):
+            limits = change_limits(mesh, limit)
             check(limits.returncode == 6 and f": {back}" in limits.stderr, f"{back} does not change the limits", limits.stderr)
         else:
-            mesh.until(lambda: change_limits(mesh).returncode == 0, "the limits of the store change", AGREES_SECONDS)
+            mesh.until(lambda: change_limits(mesh, limit).returncode == 0, "the limits of the store change", AGREES_SECONDS)
         if release is mesh.old:
             share(mesh.second, 3)
             # Each node asks the leader, so at least one call is between the releases.
@@ -228,13 +235,14 @@ def trial(mesh, new, load, seed):
 
 def main():
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--old", type=Path, help="path of a binary of the last release")
+    parser.add_argument("--release", metavar="COMMIT", default=LAST, help="the old release; default: %(default)s")
+    parser.add_argument("--old", type=Path, help="path of a binary of the old release")
     parser.add_argument("--quick", action="store_true")
     parser.add_argument("--seed", type=int, default=1)
     arguments = parser.parse_args()
     if unmet := testnet.missing():
         skip(*unmet)
-    old = arguments.old or last_release()
+    old = arguments.old or released(arguments.release)
     with Trial(5, arguments.seed) as network, Five(network, old) as mesh:
         trial(mesh, binary("OUTRIGGER_BIN", "outrigger"), Steady if arguments.quick else Wrk, arguments.seed)
 
