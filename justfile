@@ -3,19 +3,20 @@
 _list:
     @just --list --unsorted
 
-# The first checks of CI; only writes build output. The complete CI run: .ci/run
+# The gate: format, linters, tests and short trials
 verify:
-    cargo fmt --check
-    cargo clippy --all-targets --locked -- -D warnings
-    cargo test --locked
-    RUSTDOCFLAGS="-D warnings" cargo doc --no-deps --locked
+    .ci/run
+
+# The full level, or some of its parts: just full store; `just full --list` lists them
+full *ARGS:
+    .ci/full {{ ARGS }}
 
 # Apply automatic fixes and format the code
 fix:
-    cargo clippy --fix --all-targets --allow-dirty --allow-staged
-    cargo fmt
+    cargo clippy --fix --workspace --all-targets --allow-dirty --allow-staged
+    cargo fmt --all
 
-# Run all tests, or those whose name contains an argument: just test pool
+# Run the gate's Rust tests, or some of them: just test -p outrigger-proxy pool
 test *ARGS:
     cargo test --locked {{ ARGS }}
 

@@ -32,7 +32,7 @@ MONOTONIC_AHEAD, WALL_AHEAD = 5_000_000, 7200
 # Possible log lines about a name that is in use.
 TAKEN_WORDS = ("taken", "already", "conflict", "in use", "another node", "other node")
 
-SCENARIOS = {}
+SCENARIOS: dict[str, tuple] = {}
 
 
 def scenario(name, sizes=SIZES, quick=()):

@@ -62,7 +62,7 @@ def binary(variable, name):
 
 
 # Reserves ports between trials until this process ends, with abstract sockets, which leave no files.
-CLAIMS = []
+CLAIMS: list[socket.socket] = []
 
 
 def free_ports(count):

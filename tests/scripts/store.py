@@ -34,7 +34,7 @@ DISK_MIB = 24
 # New servers are learners for a while before they become voters.
 VOTE_SECONDS = 90
 
-SCENARIOS = {}
+SCENARIOS: dict[str, tuple] = {}
 # The scenario that detects each planted bug.
 BUGS = {"stale-read": "split", "early-ack": "blackout", "leader-restore": "blackout"}
 

@@ -1,0 +1,105 @@
+"""Lists the trials: the part of a level that each belongs to, and what may run beside it. run.py runs them."""
+
+from dataclasses import dataclass
+from enum import Enum
+
+
+class Lane(Enum):
+    """The first two lanes run at the same time, each with one trial after the other."""
+
+    CLUSTERS = "starts a mesh or a store; two of them at once overload two cores"
+    OTHERS = "starts a few sidecars"
+    ALONE = "measures times, or uses the default timeouts of the store"
+
+
+@dataclass(frozen=True)
+class Trial:
+    """`short` and `long` are a script's name with the arguments of each form. Without `long`, both are the same."""
+
+    lane: Lane
+    short: str
+    long: str = ""
+
+    def command(self, is_long: bool) -> str:
+        return self.long if is_long and self.long else self.short
+
+    @property
+    def script(self) -> str:
+        return f"{self.short.split()[0]}.py"
+
+
+def quick(lane: Lane, name: str) -> Trial:
+    """A trial whose short form is `--quick`."""
+    return Trial(lane, f"{name} --quick", name)
+
+
+# `gate` belongs to .ci/run, the other parts to .ci/full.
+PARTS: dict[str, list[Trial]] = {
+    # These must pass on a busy machine: no limit on time that a working program can reach, and no race.
+    "gate": [
+        Trial(Lane.ALONE, "curl"),
+        Trial(Lane.ALONE, "first_page --no-browser"),
+        Trial(Lane.ALONE, "load_generators"),
+        Trial(Lane.ALONE, "prometheus"),
+        Trial(Lane.ALONE, "transparent"),
+        Trial(Lane.ALONE, "troubles --quick http2_callers large_heads"),
+    ],
+    "proxy": [
+        Trial(Lane.OTHERS, "first_page"),
+        Trial(Lane.OTHERS, "grpc_calls"),
+        Trial(Lane.OTHERS, "websocket"),
+        quick(Lane.OTHERS, "apps"),
+        Trial(Lane.OTHERS, "bad_inputs"),
+        Trial(Lane.OTHERS, "reload"),
+        Trial(Lane.OTHERS, "drain"),
+        Trial(Lane.OTHERS, "clock"),
+        quick(Lane.OTHERS, "collector"),
+        Trial(Lane.OTHERS, "big_bodies"),
+        Trial(Lane.ALONE, "troubles --quick", "troubles --proxy outrigger --proxy outrigger:mtls"),
+        Trial(Lane.ALONE, "resilience"),
+    ],
+    "mesh": [
+        Trial(Lane.OTHERS, "network"),
+        Trial(Lane.OTHERS, "rotation"),
+        Trial(Lane.CLUSTERS, "identity"),
+        quick(Lane.CLUSTERS, "membership"),
+        quick(Lane.CLUSTERS, "faults"),
+        quick(Lane.CLUSTERS, "steps"),
+        Trial(Lane.ALONE, "votes"),
+        Trial(Lane.ALONE, "fifty --settle 0 --seconds 2", "fifty"),
+    ],
+    "store": [
+        quick(Lane.CLUSTERS, "store"),
+        quick(Lane.CLUSTERS, "quorum"),
+        Trial(Lane.CLUSTERS, "crash_loop --times 20", "crash_loop"),
+        quick(Lane.CLUSTERS, "disk_faults"),
+        quick(Lane.CLUSTERS, "etcd_cluster"),
+        quick(Lane.ALONE, "steady_leader"),
+        quick(Lane.ALONE, "slow_links"),
+    ],
+    "capture": [
+        quick(Lane.OTHERS, "captured"),
+        Trial(Lane.OTHERS, "capture_rules"),
+    ],
+    "upgrade": [
+        quick(Lane.CLUSTERS, "upgrade"),
+    ],
+    "bugs": [
+        Trial(Lane.CLUSTERS, "store --bug stale-read"),
+        Trial(Lane.CLUSTERS, "store --bug early-ack"),
+        Trial(Lane.CLUSTERS, "crash_loop --bug early-ack --times 20"),
+        Trial(Lane.CLUSTERS, "quorum --bug hints-as-writes"),
+    ],
+}
+
+# Programs in this folder that are in no part, with the reason.
+NOT_TRIALS = {
+    "container.sh": "downloads a Debian system and needs buildah and 4 GB; run it before a release",
+    "flaky_app.py": "an application for trials",
+    "fuzz.sh": "the part `fuzz` of .ci/full runs it",
+    "releases.py": "builds earlier releases for trials",
+    "run.py": "runs the trials",
+    "text_order.py": "writes build/text.order; an old order only costs memory",
+    "troubles_app.py": "an application for trials",
+    "unit.py": "replaces systemctl in trials",
+}
