@@ -1,33 +1,43 @@
 //! Outrigger: a service mesh without a control plane. One binary runs as a sidecar next to each service instance and
-//! proxies its inbound and outbound traffic. ARCHITECTURE.md describes the structure; the modules below are listed in
-//! import order.
+//! proxies its inbound and outbound traffic.
 //!
-//! Data flows in one direction: inputs (file, DNS, members) → [`directory`] → [`snapshot`] → requests in [`proxy`].
-//! Only numbers flow back: the results of requests go into per-endpoint atomics that the [`policy`] reads.
+//! These modules serve the binary and its tests; Outrigger is not meant to be used as a library. Each is a crate of the
+//! workspace, described in ARCHITECTURE.md. Paths that a release had stay valid here when code moves to another crate.
 
-pub mod types;
+pub use outrigger_cli as cli;
+pub use outrigger_directory as directory;
+pub use outrigger_identity as identity;
+pub use outrigger_membership as membership;
+pub use outrigger_net as net;
+pub use outrigger_peer as peer;
+pub use outrigger_proxy as proxy;
+pub use outrigger_rt as rt;
+pub use outrigger_snapshot as snapshot;
+pub use outrigger_store as store;
+pub use outrigger_telemetry as telemetry;
+pub use outrigger_types as types;
 
-pub mod policy;
-pub mod rt;
-pub mod telemetry;
+/// The admin API.
+pub mod admin {
+    pub use outrigger_admin::*;
+    pub use outrigger_changes::{APPLIED_PREFIX, BUNDLE_KEY, NUMBERS_KEY, ROLLOUTS};
+}
 
-pub mod identity;
-pub mod snapshot;
+/// The sidecar as a whole.
+pub mod app {
+    pub use outrigger_app::*;
+    pub use outrigger_cli::recovery;
+    pub use outrigger_demo as demo;
+}
 
-pub mod net;
+/// The configuration.
+pub mod config {
+    pub use outrigger_changes::CONCERNS;
+    pub use outrigger_config::{Config as Bundle, *};
+}
 
-pub mod peer;
-
-pub mod membership;
-pub mod proxy;
-pub mod store;
-
-pub mod directory;
-
-pub mod admin;
-
-pub mod config;
-
-pub mod app;
-
-pub mod cli;
+/// Pure decisions.
+pub mod policy {
+    pub use outrigger_changes::core::{canary, rollout, step_analysis};
+    pub use outrigger_policy::*;
+}

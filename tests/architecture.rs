@@ -1,6 +1,5 @@
-//! Holds the code to ARCHITECTURE.md and CONTRIBUTING.md. Each rule is one test; what it checks, and the tables
-//! it checks against, are in `architecture/rules.rs`. That each rule can fail is shown in
-//! `architecture/self_tests.rs`.
+//! The rules of ARCHITECTURE.md and CONTRIBUTING.md that Cargo and clippy cannot check. Each rule is one test; what it
+//! checks is in `architecture/rules.rs`. That each rule can fail is shown in `architecture/self_tests.rs`.
 
 #[path = "architecture/rules.rs"]
 mod rules;
@@ -17,20 +16,9 @@ use source::SourceFile;
 #[test]
 fn the_scanner_sees_the_whole_tree() {
     let files = sources();
-    for path in ["src/lib.rs", "src/main.rs", "src/types/mod.rs", "src/proxy/mod.rs"] {
+    for path in ["src/lib.rs", "src/main.rs", "src/types/lib.rs", "src/proxy/lib.rs"] {
         assert!(files.iter().any(|file| file.path == path), "{path} was not read");
     }
-    for (module, _) in rules::MODULES {
-        assert!(
-            files.iter().any(|file| file.module() == *module),
-            "the import table names `{module}`: no such module"
-        );
-    }
-}
-
-#[test]
-fn modules_import_only_what_the_table_allows() {
-    assert_clean(&rules::imports(&sources()));
 }
 
 #[test]
@@ -49,28 +37,13 @@ fn pure_code_uses_no_tasks_files_sockets_locks_clocks_or_randomness() {
 }
 
 #[test]
-fn only_rt_reads_clocks_and_seeds_generators() {
-    assert_clean(&rules::clocks_and_randomness(&sources()));
-}
-
-#[test]
-fn every_task_and_thread_has_an_owner() {
-    assert_clean(&rules::spawns(&sources(), rules::SPAWNING_FILES));
-}
-
-#[test]
 fn external_crates_are_used_only_in_their_allowed_modules() {
     assert_clean(&rules::external_crates(&sources()));
 }
 
 #[test]
 fn no_file_is_longer_than_its_cap() {
-    assert_clean(&rules::file_length(&sources(), rules::LONG_FILES));
-}
-
-#[test]
-fn no_function_is_longer_than_its_cap() {
-    assert_clean(&rules::function_length(&sources(), rules::LONG_FUNCTIONS));
+    assert_clean(&rules::file_length(&sources()));
 }
 
 #[test]
@@ -106,15 +79,35 @@ fn every_path_named_in_the_documents_exists() {
 
 #[test]
 fn no_default_or_other_feature_enables_planted_bugs() {
-    let text = fs::read_to_string(root().join("Cargo.toml")).expect("Cargo.toml");
-    let default = text.lines().find(|line| line.starts_with("default = ")).expect("default features");
-    assert!(!default.contains("planted-bugs"), "{default}");
-    let mentions: Vec<_> = text.lines().filter(|line| line.contains("planted-bugs")).collect();
-    assert_eq!(
-        mentions,
-        ["planted-bugs = []"],
-        "`planted-bugs` must not enable or be enabled by another feature"
-    );
+    for (folder, manifest) in manifests() {
+        for line in manifest.lines().filter(|line| line.contains("planted-bugs")) {
+            assert!(
+                line.starts_with("planted-bugs = "),
+                "{folder}: only `planted-bugs` may enable itself: {line}"
+            );
+        }
+    }
+}
+
+/// The table is complete, and Cargo's graph follows it.
+#[test]
+fn crates_depend_only_on_lower_ranks() {
+    let table = fs::read_to_string(root().join("ARCHITECTURE.md")).unwrap();
+    let rank = |name: &str| {
+        let row =
+            table.lines().find_map(|line| line.strip_prefix("| ")?.split_once(&format!(" | `{name}` |")));
+        row.and_then(|(rank, _)| rank.parse::<u8>().ok())
+            .unwrap_or_else(|| panic!("`{name}` has no rank in ARCHITECTURE.md"))
+    };
+    for (name, manifest) in manifests().into_iter().skip(1) {
+        let dependencies = manifest.lines().take_while(|line| *line != "[dev-dependencies]");
+        for dependency in
+            dependencies.filter_map(|line| line.strip_prefix("outrigger-")?.split(['.', ' ']).next())
+        {
+            let dependency = dependency.replace('-', "_");
+            assert!(rank(&dependency) < rank(&name), "`{name}` must not depend on `{dependency}`");
+        }
+    }
 }
 
 #[test]
@@ -136,7 +129,7 @@ fn rpc_methods_of_released_versions_keep_their_names() {
     let is_declared = |method: &str| {
         let declaration = format!(": &str = \"{method}\";");
         let declares = |file: &&SourceFile| !file.is_test && file.raw.contains(&declaration);
-        files.iter().filter(declares).any(|file| ["app", "store"].contains(&file.module()))
+        files.iter().filter(declares).any(|file| ["changes", "status", "store"].contains(&file.module()))
     };
     let missing: Vec<_> = RELEASED.split_whitespace().filter(|method| !is_declared(method)).collect();
     assert!(missing.is_empty(), "released RPC method names are no longer declared: {missing:?}");
@@ -144,6 +137,15 @@ fn rpc_methods_of_released_versions_keep_their_names() {
 
 fn root() -> &'static Path {
     Path::new(env!("CARGO_MANIFEST_DIR"))
+}
+
+/// The manifests by the names of their folders, beginning with that of the workspace.
+fn manifests() -> Vec<(String, String)> {
+    let crates = sources().into_iter().filter(|file| file.path == format!("src/{}/lib.rs", file.module()));
+    let read = |path: String| fs::read_to_string(root().join(path)).unwrap_or_default();
+    let crates =
+        crates.map(|file| (file.module().to_owned(), read(format!("src/{}/Cargo.toml", file.module()))));
+    std::iter::once((".".to_owned(), read("Cargo.toml".to_owned()))).chain(crates).collect()
 }
 
 /// What the binary is made of.

@@ -13,19 +13,19 @@ mod spans;
 
 use std::{io, path::Path};
 
-use outrigger::config::{self, Bundle, Diff, Environment, Findings, ProcessEnvironment, Style};
+use outrigger::config::{self, Config, Diff, Environment, Findings, ProcessEnvironment, Style};
 use proptest::prelude::*;
 use serde_yaml::Value;
 
 const MINIMAL: &str = include_str!("../config/minimal.yaml");
 const REFERENCE: &str = include_str!("../config/reference.yaml");
 
-fn parse(text: &str) -> Result<(Bundle, Findings), Findings> {
+fn parse(text: &str) -> Result<(Config, Findings), Findings> {
     config::parse("outrigger.yaml", text, &ProcessEnvironment)
 }
 
 #[expect(clippy::panic, reason = "the only caller is a test, and the findings are what it should show")]
-fn valid(text: &str) -> Bundle {
+fn valid(text: &str) -> Config {
     let (bundle, warnings) =
         parse(text).unwrap_or_else(|errors| panic!("{}", errors.render_text(Style::Plain)));
     assert!(warnings.is_empty(), "{}", warnings.render_text(Style::Plain));
@@ -93,7 +93,7 @@ fn certificate_and_jwks_file_paths_may_be_relative() {
 fn the_examples_of_a_mesh_parse_without_warnings() {
     let web = valid(include_str!("../examples/mesh/web.yaml"));
     let shop = valid(include_str!("../examples/mesh/shop.yaml"));
-    let identity = |bundle: &Bundle| bundle.identity.as_ref().map(|identity| identity.own.to_string());
+    let identity = |bundle: &Config| bundle.identity.as_ref().map(|identity| identity.own.to_string());
     assert_eq!(identity(&web).as_deref(), Some("spiffe://mesh.local/service/web"));
     assert_eq!(identity(&shop).as_deref(), Some("spiffe://mesh.local/service/shop"));
 }

@@ -8,7 +8,7 @@ use super::{
     endpoints::{KEYRING, KV},
     response::{AdminResponse, Author, Detail},
 };
-use crate::telemetry::{log::AUDIT, metrics::AdminResult, truncate_str};
+use outrigger_telemetry::{log::AUDIT, metrics::AdminResult, truncate_str};
 
 /// Most bytes of a target or a detail in a line.
 const MAX_FIELD_LEN: usize = 256;

@@ -10,7 +10,7 @@ use std::{
 use http::Request;
 
 use super::{caller::Caller, context::Context, guard};
-use crate::store::Store;
+use outrigger_store::Store;
 
 /// Returns the store. For a change, it records the client as the author.
 pub(super) async fn store_for<B>(context: &Context, caller: &Caller, request: &Request<B>) -> Option<Store> {
@@ -33,7 +33,7 @@ async fn author(caller: &Caller, has_token: bool) -> String {
         Caller::Unix { uid: Some(uid) } => {
             let uid = *uid;
             // Reads a file, though a small local one.
-            let name = tokio::task::spawn_blocking(move || user_name(Path::new(PASSWD_PATH), uid)).await;
+            let name = outrigger_rt::spawn_blocking(move || user_name(Path::new(PASSWD_PATH), uid)).await;
             name.ok().flatten().map_or_else(|| format!("uid/{uid}"), |name| format!("user/{name}"))
         }
         Caller::Unix { uid: None } => "unix".to_owned(),

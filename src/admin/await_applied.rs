@@ -5,24 +5,17 @@ use std::{sync::Arc, time::Duration};
 
 use serde_json::Value;
 
-use super::{Backend, RecordKind, timeouts::STORE_TIMEOUT};
-use crate::{
-    rt::clock,
-    store::core::{command::Operation, key::Revision, outcome::OperationResult},
-    types::Mono,
-};
+use super::{Backend, timeouts::STORE_TIMEOUT};
+use outrigger_rt::clock;
+use outrigger_store_core::{command::Operation, key::Revision, outcome::OperationResult};
+use outrigger_types::{Mono, RecordKind};
 
 /// Shortest wait, for writes that already took long. Together they are shorter than the timeout of the command line.
 const MIN_WAIT: Duration = Duration::from_millis(500);
 
 /// Waits until this sidecar applies `revision`, written by a request that began at `started`. After a timeout, adds
 /// `pending` with the reason to `document`.
-pub(super) async fn wait(
-    backend: &Arc<dyn Backend>,
-    revision: Revision,
-    started: Mono,
-    document: &mut Value,
-) {
+pub async fn wait(backend: &Arc<dyn Backend>, revision: Revision, started: Mono, document: &mut Value) {
     let mut applied = backend.applied_revision();
     let limit = STORE_TIMEOUT.saturating_sub(clock::now().since(started)).max(MIN_WAIT);
     let has_caught_up = |applied: &Revision| *applied >= revision;
@@ -39,7 +32,7 @@ pub(super) async fn wait(
 }
 
 /// Whether `operations` changed shared configuration.
-pub(super) fn changes_shared(operations: &[Operation], results: &[OperationResult]) -> bool {
+pub fn changes_shared(operations: &[Operation], results: &[OperationResult]) -> bool {
     let is_shared = |key: &str| RecordKind::from_key(key).is_some();
     operations.iter().zip(results).any(|(operation, result)| match (operation, result) {
         (Operation::Put { key, .. }, _) => is_shared(key.as_str()),

@@ -3,12 +3,12 @@
 use data_encoding::BASE64;
 
 /// Encodes `bytes`.
-pub(crate) fn encode(bytes: &[u8]) -> String {
+pub fn encode(bytes: &[u8]) -> String {
     BASE64.encode(bytes)
 }
 
 /// Decodes `text`; `None` unless it is exactly what [`encode`] produces.
-pub(crate) fn decode(text: &str) -> Option<Vec<u8>> {
+pub fn decode(text: &str) -> Option<Vec<u8>> {
     // The library would also decode several texts, one after the other, each with its padding.
     let is_one_text = !text.trim_end_matches('=').contains('=');
     BASE64.decode(text.as_bytes()).ok().filter(|_| is_one_text)

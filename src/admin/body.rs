@@ -18,17 +18,17 @@ const MAX_ESCAPED_BODY: usize = 8 << 20;
 const BODY_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Reads the whole body, with limits on its size and time.
-pub(super) async fn read_body(request: Request<Incoming>) -> Result<Bytes, Problem> {
+pub async fn read_body(request: Request<Incoming>) -> Result<Bytes, Problem> {
     read(request, MAX_BODY).await
 }
 
 /// Like `body`, with the limit for keys and values in JSON, where one byte may take six.
-pub(super) async fn read_escaped_body(request: Request<Incoming>) -> Result<Bytes, Problem> {
+pub async fn read_escaped_body(request: Request<Incoming>) -> Result<Bytes, Problem> {
     read(request, MAX_ESCAPED_BODY).await
 }
 
 /// Parses a body in JSON; `expected` describes it in errors.
-pub(super) fn parse<T: DeserializeOwned>(body: &[u8], expected: &str) -> Result<T, Problem> {
+pub fn parse<T: DeserializeOwned>(body: &[u8], expected: &str) -> Result<T, Problem> {
     serde_json::from_slice(body)
         .map_err(|error| Problem::bad_request(format!("expected {expected}: {error}")))
 }

@@ -7,14 +7,17 @@ use tokio::sync::Semaphore;
 
 use super::{
     Backend, Problem, Scope,
+    changes::ChangeHandler,
     response::{AdminResponse, ok},
     token_auth::TokenAuthenticator,
 };
-use crate::{rt::run_blocking, telemetry::metrics::AdminMetrics};
+use outrigger_rt::run_blocking;
+use outrigger_telemetry::metrics::AdminMetrics;
 
 /// State of a listener, shared by its requests.
 pub(super) struct Context {
     pub(super) backend: Arc<dyn Backend>,
+    pub(super) changes: ChangeHandler,
     pub(super) scope: Scope,
     pub(super) hosts: Vec<String>,
     pub(super) auth: TokenAuthenticator,

@@ -13,19 +13,16 @@ use super::{
     author,
     body::{parse, read_body},
     caller::Caller,
-    canary,
     context::Context,
     endpoints::{ENDPOINTS, Handler, INTENTIONS, NAME},
     guard, keyring, kv,
     query::parse_flag,
     raft,
     response::{self, AdminResponse, Author, ok},
-    shared, state,
 };
-use crate::{
-    store::Store,
-    telemetry::metrics::{AdminResult, OPENMETRICS},
-};
+use crate::changes::ChangeRequest;
+use outrigger_store::Store;
+use outrigger_telemetry::metrics::{AdminResult, OPENMETRICS};
 
 /// Handles one request.
 pub(super) async fn handle(context: &Context, caller: &Caller, request: Request<Incoming>) -> AdminResponse {
@@ -79,22 +76,14 @@ async fn route(
         Handler::Document(build) => context.dump(|| build(&**backend)).await,
         Handler::Intentions if guard::is_change(request.method()) => evaluate_request(context, request).await,
         Handler::Intentions => context.dump(|| backend.intentions()).await,
-        Handler::Shared(_)
-        | Handler::Canary
-        | Handler::Rollout
-        | Handler::State(_)
-        | Handler::Kv
-        | Handler::Leases
-        | Handler::Lease => {
+        Handler::Change(_) | Handler::Kv | Handler::Leases | Handler::Lease => {
             let store = kv::require_store(author::store_for(context, caller, &request).await)?;
-            let result = handle_store_request(backend, &store, (*handler, &name), request).await;
+            let result = handle_store_request(context, &store, (*handler, &name), request).await;
             // Rejections have an author, too.
             let mut response = result.unwrap_or_else(|problem| problem.to_response());
             response.extensions_mut().insert(Author(store.author().to_owned()));
             Ok(response)
         }
-        Handler::Canaries => canary::canaries(backend).await,
-        Handler::Rollouts => canary::rollouts(backend).await,
         Handler::Certificates => backend.certificates().map(|document| ok(&document)),
         Handler::Members => backend.members().map(|document| ok(&document)),
         Handler::Keyring if guard::is_change(request.method()) => {
@@ -121,16 +110,16 @@ async fn route(
 
 /// Handles requests that read or write the store.
 async fn handle_store_request(
-    backend: &Arc<dyn Backend>,
+    Context { backend, changes, .. }: &Context,
     store: &Store,
     (handler, name): (Handler, &str),
     request: Request<Incoming>,
 ) -> Result<AdminResponse, Problem> {
     match handler {
-        Handler::Shared(kind) => shared::handle(backend, store, kind, name, request).await,
-        Handler::Canary => canary::handle_canary(backend, store, name, request).await,
-        Handler::Rollout => canary::handle_rollout(backend, store, name, request).await,
-        Handler::State(operation) => state::handle(backend, store, operation, request).await,
+        Handler::Change(path) => {
+            let (name, store, backend) = (name.to_owned(), store.clone(), Arc::clone(backend));
+            changes(ChangeRequest { path, name, request, store, backend }).await
+        }
         Handler::Leases => kv::leases::grant(store, request).await,
         Handler::Lease => kv::leases::keep_alive_or_revoke(store, name, request).await,
         _ => kv::handle(backend, store, request).await,
@@ -182,7 +171,7 @@ async fn metrics(backend: &Arc<dyn Backend>, prefers_openmetrics: bool) -> Resul
             None => response::content("text/plain; version=0.0.4; charset=utf-8", backend.metrics()),
         }
     };
-    tokio::task::spawn_blocking(render).await.map_err(|error| internal("metrics", &error))
+    outrigger_rt::spawn_blocking(render).await.map_err(|error| internal("metrics", &error))
 }
 
 async fn reload(backend: &Arc<dyn Backend>, request: Request<Incoming>) -> Result<AdminResponse, Problem> {
@@ -199,6 +188,10 @@ async fn renew(backend: &Arc<dyn Backend>, request: Request<Incoming>) -> Result
     detached("renewal", Arc::clone(backend).renew()).await.map(|report| ok(&report))
 }
 
+#[expect(
+    clippy::disallowed_methods,
+    reason = "continues if the client disconnects; the control runtime ends it"
+)]
 async fn keyring_command(
     backend: &Arc<dyn Backend>,
     request: Request<Incoming>,
@@ -218,6 +211,10 @@ async fn keyring_command(
 }
 
 /// Runs `work` to its end, even if the client disconnects and the future of its request is dropped.
+#[expect(
+    clippy::disallowed_methods,
+    reason = "continues if the client disconnects; the control runtime ends it"
+)]
 async fn detached(what: &str, work: ReportFuture) -> Result<Value, Problem> {
     tokio::spawn(work).await.map_err(|error| internal(what, &error))?
 }

@@ -4,10 +4,12 @@ use serde_json::Value;
 
 use self::Handler::*;
 use super::{
-    Backend, RecordKind, Scope,
+    Backend, Scope,
+    changes::StateOperation::*,
     raft::Verb::{self, *},
-    state::StateOperation::{self, *},
 };
+use crate::changes::ChangePath::{self, *};
+use outrigger_types::RecordKind;
 
 /// Handler of a path.
 #[derive(Clone, Copy, Debug)]
@@ -19,12 +21,7 @@ pub(super) enum Handler {
     /// A document whose size grows with the configuration.
     Document(fn(&(dyn Backend + 'static)) -> Value),
     Intentions,
-    Shared(RecordKind),
-    Canaries,
-    Canary,
-    Rollouts,
-    Rollout,
-    State(StateOperation),
+    Change(ChangePath),
     Certificates,
     Members,
     Keyring,
@@ -60,7 +57,7 @@ pub(super) const ENDPOINTS: [(&str, Handler, &str, &str); 40] = [
     ("/v1/routes", Document(Backend::routes), READ, "routes in the order of evaluation"),
     (
         "/v1/routes/{name}",
-        Shared(RecordKind::Route),
+        Change(Shared(RecordKind::Route)),
         "PUT, DELETE",
         "a shared route: the body is an item of `routes`, in YAML or JSON; ?if_revision= or If-Match; ?force",
     ),
@@ -72,56 +69,61 @@ pub(super) const ENDPOINTS: [(&str, Handler, &str, &str); 40] = [
     ),
     (
         "/v1/intentions/{name}",
-        Shared(RecordKind::Intention),
+        Change(Shared(RecordKind::Intention)),
         "PUT, DELETE",
         "a shared authorization rule: the body is an item of `intentions.rules`, optionally with a `destination`",
     ),
     ("/v1/policies", Document(Backend::policies), READ, "policies of upstream services"),
     (
         "/v1/policies/{name}",
-        Shared(RecordKind::Policy),
+        Change(Shared(RecordKind::Policy)),
         "PUT, DELETE",
         "a shared policy of an upstream service: the body has keys of `services.NAME`",
     ),
     ("/v1/ratelimits", Document(Backend::rate_limits), READ, "rate limits of this service"),
     (
         "/v1/ratelimits/{name}",
-        Shared(RecordKind::Limit),
+        Change(Shared(RecordKind::Limit)),
         "PUT, DELETE",
         "a shared rate limit: the body is an item of `service.rate_limit`, optionally with a `destination`",
     ),
-    ("/v1/state", State(At), READ, "shared configuration, current or past; ?at=REVISION or a time"),
-    ("/v1/state/diff", State(Diff), READ, "differences between two revisions, with authors; ?from=&to="),
-    ("/v1/state/log", State(Log), READ, "latest changes; ?limit="),
+    ("/v1/state", Change(State(At)), READ, "shared configuration, current or past; ?at=REVISION or a time"),
+    (
+        "/v1/state/diff",
+        Change(State(Diff)),
+        READ,
+        "differences between two revisions, with authors; ?from=&to=",
+    ),
+    ("/v1/state/log", Change(State(Log)), READ, "latest changes; ?limit="),
     (
         "/v1/state/sidecars",
-        State(Sidecars),
+        Change(State(Sidecars)),
         READ,
         "sidecars that apply it, and rejected entries; ?key=&revision=&wait=",
     ),
     (
         "/v1/state/revert",
-        State(Revert),
+        Change(State(Revert)),
         "POST",
         "revert to a revision; POST {\"revision\": 17}, optionally with `only`, `if_revision`, `dry_run`",
     ),
     (
         "/v1/state/apply",
-        State(Apply),
+        Change(State(Apply)),
         "POST",
         "change several entries atomically; POST {\"entries\": {\"routes/shop\": text}}, optionally with `owner`, `rollout`, `dry_run`, `force`",
     ),
-    ("/v1/canaries", Canaries, READ, "canaries: new versions that get a share of the requests"),
+    ("/v1/canaries", Change(Canaries), READ, "canaries: new versions that get a share of the requests"),
     (
         "/v1/canaries/{name}",
-        Canary,
+        Change(Canary),
         "PUT, POST, DELETE",
         "canary of a service: PUT {\"to\": \"shop-v2\"} starts it, POST {\"action\": \"pause\", `resume`, `promote` or `abort`}, DELETE removes it",
     ),
-    ("/v1/rollouts", Rollouts, READ, "rollouts of changes, running and finished"),
+    ("/v1/rollouts", Change(Rollouts), READ, "rollouts of changes, running and finished"),
     (
         "/v1/rollouts/{name}",
-        Rollout,
+        Change(Rollout),
         "POST, DELETE",
         "POST {\"action\": \"pause\", `resume`, `promote` or `abort`}, DELETE removes it",
     ),

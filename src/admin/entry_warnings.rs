@@ -2,8 +2,9 @@
 
 use std::sync::Arc;
 
-use super::{Backend, RecordKind, UnknownNames};
-use crate::store::core::command::Operation;
+use super::Backend;
+use outrigger_store_core::command::Operation;
+use outrigger_types::{RecordKind, UnknownNames};
 
 /// Warnings for entries of shared configuration among `operations`, and errors of entries that sidecars will ignore.
 /// Direct writes to the store are not rejected for them.

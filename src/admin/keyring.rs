@@ -5,8 +5,9 @@ use http::StatusCode;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use super::{API, Problem};
-use crate::membership::{
+use super::Problem;
+use outrigger_api::API;
+use outrigger_membership::{
     GossipKey, GossipKeyId, GossipKeyUsage, KeyringCommand, KeyringError, KeyringReport,
 };
 

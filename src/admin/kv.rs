@@ -2,9 +2,9 @@
 //! `json` formats the responses. Authentication happens before.
 
 mod idempotency;
-pub(super) mod json;
+pub mod json;
 mod leaderless;
-pub(super) mod leases;
+pub mod leases;
 mod parse;
 
 #[cfg(test)]
@@ -22,28 +22,26 @@ use self::{
     parse::{KvRead, KvWrite, WriteKind},
 };
 use super::{
-    API, Backend, Problem, await_applied,
+    Backend, Problem, await_applied,
     body::{read_body, read_escaped_body},
     entry_warnings,
     query::Query,
     response::{self, AdminResponse},
     timeouts::STORE_TIMEOUT,
 };
-use crate::{
-    rt::clock,
-    store::{
-        Readable as _, Store, StoreError, Transactional as _, Watch as _, Watchable as _,
-        core::{
-            command::{RequestError, Transaction},
-            key::{Key, OpId, Revision},
-            outcome::{CommandResult, OperationResult, Outcome},
-        },
-        transfer_time,
-    },
+use outrigger_api::API;
+use outrigger_rt::clock;
+use outrigger_store::{
+    Readable as _, Store, StoreError, Transactional as _, Watch as _, Watchable as _, transfer_time,
+};
+use outrigger_store_core::{
+    command::{RequestError, Transaction},
+    key::{Key, OpId, Revision},
+    outcome::{CommandResult, OperationResult, Outcome},
 };
 
 /// Status of the store.
-pub(super) fn raft_status(store: Option<Store>) -> Result<Value, Problem> {
+pub fn raft_status(store: Option<Store>) -> Result<Value, Problem> {
     let status = require_store(store)?.status();
     let status = status.and_then(|status| serde_json::to_value(status).ok());
     let Some(Value::Object(mut document)) = status else {
@@ -56,7 +54,7 @@ pub(super) fn raft_status(store: Option<Store>) -> Result<Value, Problem> {
 }
 
 /// Handles a request to the store.
-pub(super) async fn handle(
+pub async fn handle(
     backend: &Arc<dyn Backend>,
     store: &Store,
     request: Request<Incoming>,
@@ -98,14 +96,14 @@ pub(super) async fn handle(
 }
 
 /// Returns the store, or 404 without one.
-pub(super) fn require_store(store: Option<Store>) -> Result<Store, Problem> {
+pub fn require_store(store: Option<Store>) -> Result<Store, Problem> {
     let detail = "this sidecar has no store (`store` in its configuration)";
     store.ok_or_else(|| Problem::not_found(detail))
 }
 
 /// Writes or deletes one key, on condition that its last change was at `if_revision`, if given. Returns the result for
 /// the response and for the audit log.
-pub(super) async fn write_key(
+pub async fn write_key(
     store: &Store,
     key: &Key,
     value: Option<Bytes>,
@@ -139,7 +137,7 @@ async fn watch(store: &Store, prefix: &str, after: Revision, wait: Duration) -> 
 }
 
 /// Waits for a response of the store.
-pub(super) async fn with_timeout<T, E: Into<Problem>>(
+pub async fn with_timeout<T, E: Into<Problem>>(
     future: impl Future<Output = Result<T, E>>,
 ) -> Result<T, Problem> {
     with_timeout_or(Problem::new(StatusCode::GATEWAY_TIMEOUT, "the store did not respond in time"), future)
@@ -147,7 +145,7 @@ pub(super) async fn with_timeout<T, E: Into<Problem>>(
 }
 
 /// Waits for a response of the store; without one it returns `timeout_error`.
-pub(super) async fn with_timeout_or<T, E: Into<Problem>>(
+pub async fn with_timeout_or<T, E: Into<Problem>>(
     timeout_error: impl Into<Problem>,
     future: impl Future<Output = Result<T, E>>,
 ) -> Result<T, Problem> {

@@ -4,11 +4,10 @@ use std::collections::BTreeMap;
 
 use serde_json::{Map, Value, json};
 
-use super::{API, response::extend};
-use crate::{
-    membership::{Facts, Health, Member, MemberId, MemberState, MembershipView, Routable},
-    types::Mono,
-};
+use super::response::extend;
+use outrigger_api::API;
+use outrigger_membership::{Facts, Health, Member, MemberId, MemberState, MembershipView, Routable};
+use outrigger_types::Mono;
 
 /// All members, sorted by name; those without a known name come last.
 pub fn member_list(view: &MembershipView, now: Mono) -> Value {
@@ -92,7 +91,8 @@ mod tests {
     use std::{sync::Arc, time::Duration};
 
     use super::*;
-    use crate::{membership::AppProtocol, types::Tags};
+    use outrigger_membership::AppProtocol;
+    use outrigger_types::Tags;
 
     fn named(id: u64, node: &str) -> Member {
         let tags = [("zone", "a"), ("version", "v2")];

@@ -5,21 +5,21 @@ use std::time::Duration;
 use super::Problem;
 
 /// Most items in one response.
-pub(super) const MAX_PAGE_SIZE: usize = 1000;
+pub const MAX_PAGE_SIZE: usize = 1000;
 /// Shorter than the timeouts of proxies in between, and a limit on how long a client that disappeared holds its
 /// connection.
 const MAX_WAIT: Duration = Duration::from_secs(60);
 
 /// Parameters of a query that are not processed yet.
 #[derive(Debug, Default)]
-pub(super) struct Query(Vec<(String, String)>);
+pub struct Query(Vec<(String, String)>);
 
 impl Query {
     /// Parses `name=value&name=value`. A `+` is a plus; only `%20` is a space (RFC 3986).
     ///
     /// # Errors
     /// 400 if a parameter is repeated, or not UTF-8.
-    pub(super) fn parse(query: Option<&str>) -> Result<Self, Problem> {
+    pub fn parse(query: Option<&str>) -> Result<Self, Problem> {
         let mut parameters: Vec<(String, String)> = Vec::new();
         for part in query.unwrap_or_default().split('&').filter(|part| !part.is_empty()) {
             let (name, value) = part.split_once('=').unwrap_or((part, ""));
@@ -35,12 +35,12 @@ impl Query {
     }
 
     /// Returns a parameter without removing it.
-    pub(super) fn peek(&self, name: &str) -> Option<&str> {
+    pub fn peek(&self, name: &str) -> Option<&str> {
         self.0.iter().find(|(known, _)| known == name).map(|(_, value)| value.as_str())
     }
 
     /// Removes and returns a parameter.
-    pub(super) fn take(&mut self, name: &str) -> Option<String> {
+    pub fn take(&mut self, name: &str) -> Option<String> {
         let at = self.0.iter().position(|(known, _)| known == name)?;
         Some(self.0.swap_remove(at).1)
     }
@@ -49,7 +49,7 @@ impl Query {
     ///
     /// # Errors
     /// 400 if `read` returns `None`.
-    pub(super) fn take_as<T>(
+    pub fn take_as<T>(
         &mut self,
         name: &str,
         expected: &str,
@@ -62,14 +62,14 @@ impl Query {
     }
 
     /// Removes `limit`, the maximum number of items in the response.
-    pub(super) fn take_limit(&mut self) -> Result<Option<usize>, Problem> {
+    pub fn take_limit(&mut self) -> Result<Option<usize>, Problem> {
         self.take_as("limit", "a number from 1 to 1000", |text| {
             text.parse().ok().filter(|limit| (1..=MAX_PAGE_SIZE).contains(limit))
         })
     }
 
     /// Removes `wait`, the time after which the response comes in any case.
-    pub(super) fn take_wait(&mut self) -> Result<Option<Duration>, Problem> {
+    pub fn take_wait(&mut self) -> Result<Option<Duration>, Problem> {
         self.take_as("wait", "a duration of at most 60s", |text| {
             humantime::parse_duration(text).ok().filter(|wait| *wait <= MAX_WAIT)
         })
@@ -79,7 +79,7 @@ impl Query {
     ///
     /// # Errors
     /// 400 with the name of an unknown parameter.
-    pub(super) fn finish(self) -> Result<(), Problem> {
+    pub fn finish(self) -> Result<(), Problem> {
         match self.0.first() {
             Some((name, _)) => Err(Problem::bad_request(format!("unknown query parameter `{name}`"))),
             None => Ok(()),
@@ -88,12 +88,12 @@ impl Query {
 }
 
 /// Parses a number without a sign, which `parse` would also accept.
-pub(super) fn number(text: &str) -> Option<u64> {
+pub fn number(text: &str) -> Option<u64> {
     text.bytes().all(|byte| byte.is_ascii_digit()).then(|| text.parse().ok()).flatten()
 }
 
 /// Parses the value of a switch, which may be empty.
-pub(super) fn parse_flag(text: &str) -> Option<bool> {
+pub fn parse_flag(text: &str) -> Option<bool> {
     match text {
         "" | "true" | "1" => Some(true),
         "false" | "0" => Some(false),
@@ -102,7 +102,7 @@ pub(super) fn parse_flag(text: &str) -> Option<bool> {
 }
 
 /// Percent-decodes `text`; `None` if it is not percent-encoded UTF-8.
-pub(super) fn percent_decode(text: &str) -> Option<String> {
+pub fn percent_decode(text: &str) -> Option<String> {
     let mut bytes = Vec::with_capacity(text.len());
     let mut rest = text.bytes();
     while let Some(byte) = rest.next() {

@@ -6,16 +6,15 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 
 use super::{
-    API, Problem,
+    Problem,
     body::parse,
     kv::require_store,
     response::{self, AdminResponse},
     timeouts::STORE_TIMEOUT,
 };
-use crate::store::{
-    EmbeddedStore, Level, Store, StoreError,
-    core::operator_command::{MembershipError, OperatorCommand},
-};
+use outrigger_api::API;
+use outrigger_store::{EmbeddedStore, Level, Store, StoreError};
+use outrigger_store_core::operator_command::{MembershipError, OperatorCommand};
 
 /// Command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -10,13 +10,14 @@ use serde_json::{Map, Value, json};
 
 /// Outcome of a change, as text for the audit log.
 #[derive(Clone, Debug)]
-pub(super) struct Detail(pub(super) String);
+pub struct Detail(pub String);
 
 /// Author of a change as recorded in the store, for the audit log.
 #[derive(Clone, Debug)]
-pub(super) struct Author(pub(super) String);
+pub struct Author(pub String);
 
-pub(super) type AdminResponse = Response<Full<Bytes>>;
+/// A response with its whole body.
+pub type AdminResponse = Response<Full<Bytes>>;
 
 /// Why a request was rejected or failed.
 #[derive(Clone, Debug, PartialEq)]
@@ -34,22 +35,22 @@ impl Problem {
     }
 
     /// 400: the request cannot be understood.
-    pub(super) fn bad_request(detail: impl ToString) -> Self {
+    pub fn bad_request(detail: impl ToString) -> Self {
         Self::new(StatusCode::BAD_REQUEST, detail.to_string())
     }
 
     /// 404.
-    pub(super) fn not_found(detail: impl ToString) -> Self {
+    pub fn not_found(detail: impl ToString) -> Self {
         Self::new(StatusCode::NOT_FOUND, detail.to_string())
     }
 
     /// 409: the request does not fit the current state.
-    pub(super) fn conflict(detail: impl ToString) -> Self {
+    pub fn conflict(detail: impl ToString) -> Self {
         Self::new(StatusCode::CONFLICT, detail.to_string())
     }
 
     /// 422: the request contains an invalid value.
-    pub(super) fn invalid(detail: impl ToString) -> Self {
+    pub fn invalid(detail: impl ToString) -> Self {
         Self::new(StatusCode::UNPROCESSABLE_ENTITY, detail.to_string())
     }
 
@@ -60,11 +61,12 @@ impl Problem {
     }
 
     /// The detail text.
-    pub(super) fn detail(&self) -> &str {
+    pub fn detail(&self) -> &str {
         &self.detail
     }
 
-    pub(super) fn to_response(&self) -> AdminResponse {
+    /// Returns the problem document as a response.
+    pub fn to_response(&self) -> AdminResponse {
         let mut members = self.extra.clone();
         members.insert("type".into(), "about:blank".into());
         members.insert("title".into(), self.status.canonical_reason().unwrap_or("Error").into());
@@ -76,22 +78,19 @@ impl Problem {
 }
 
 /// Adds the outcome of a change for the audit log. Replaces an earlier one.
-pub(super) fn with_detail(mut response: AdminResponse, detail: String) -> AdminResponse {
+pub fn with_detail(mut response: AdminResponse, detail: String) -> AdminResponse {
     response.extensions_mut().insert(Detail(detail));
     response
 }
 
 /// Describes a change for the audit log: what it was, and its result or why it failed.
-pub(super) fn with_outcome(
-    description: &str,
-    result: Result<(AdminResponse, String), Problem>,
-) -> AdminResponse {
+pub fn with_outcome(description: &str, result: Result<(AdminResponse, String), Problem>) -> AdminResponse {
     let (response, detail) = result.unwrap_or_else(|problem| (problem.to_response(), problem.detail));
     with_detail(response, format!("{description}: {detail}"))
 }
 
 /// Replies 405 with the allowed methods.
-pub(super) fn method_not_allowed(allowed: &'static str) -> AdminResponse {
+pub fn method_not_allowed(allowed: &'static str) -> AdminResponse {
     let detail = format!("method not allowed; use {allowed}");
     let mut response = Problem::new(StatusCode::METHOD_NOT_ALLOWED, detail).to_response();
     response.headers_mut().insert(ALLOW, HeaderValue::from_static(allowed));
@@ -99,7 +98,7 @@ pub(super) fn method_not_allowed(allowed: &'static str) -> AdminResponse {
 }
 
 /// A document, with status 200.
-pub(super) fn ok(value: &Value) -> AdminResponse {
+pub fn ok(value: &Value) -> AdminResponse {
     json(StatusCode::OK, value)
 }
 
@@ -109,19 +108,19 @@ fn json(status: StatusCode, value: &Value) -> AdminResponse {
 }
 
 /// Adds the members of the object `extra` to the object `document`.
-pub(super) fn extend(document: &mut Value, extra: Value) {
+pub fn extend(document: &mut Value, extra: Value) {
     if let (Value::Object(document), Value::Object(extra)) = (document, extra) {
         document.extend(extra);
     }
 }
 
 /// A response other than JSON, with status 200.
-pub(super) fn content(content_type: &'static str, body: impl Into<Bytes>) -> AdminResponse {
+pub fn content(content_type: &'static str, body: impl Into<Bytes>) -> AdminResponse {
     build_response(StatusCode::OK, content_type, body)
 }
 
 /// Returns whether a scraper prefers the OpenMetrics text format (RFC 9110 §12.5.1).
-pub(super) fn prefers_openmetrics(headers: &HeaderMap) -> bool {
+pub fn prefers_openmetrics(headers: &HeaderMap) -> bool {
     let accepted = || {
         headers.get_all(ACCEPT).iter().filter_map(|value| value.to_str().ok()).flat_map(|one| one.split(','))
     };
@@ -140,13 +139,13 @@ pub(super) fn prefers_openmetrics(headers: &HeaderMap) -> bool {
 }
 
 /// Health: 200 if all checks pass, else 503 with the reasons. `verbose` includes all checks.
-pub(super) fn health(checks: &[super::Check], verbose: bool) -> AdminResponse {
+pub fn health(checks: &[super::Check], verbose: bool) -> AdminResponse {
     let (status, document) = check_results(checks, verbose);
     json(status, &document)
 }
 
 /// Like [`health`], with the current conditions if `verbose`.
-pub(super) fn readiness(backend: &dyn super::Backend, verbose: bool) -> AdminResponse {
+pub fn readiness(backend: &dyn super::Backend, verbose: bool) -> AdminResponse {
     let (status, mut document) = check_results(&backend.readiness(), verbose);
     if verbose {
         document["conditions"] = backend.conditions();

@@ -12,12 +12,12 @@ use tokio::{
 };
 
 use super::{
-    Access, Backend, Scope, caller::Caller, context::Context, dispatch, token_auth::TokenAuthenticator,
+    Backend, Scope, caller::Caller, changes::ChangeHandler, context::Context, dispatch,
+    token_auth::TokenAuthenticator,
 };
-use crate::{
-    net::{SocketFile, Stream},
-    telemetry::metrics::AdminMetrics,
-};
+use outrigger_api::params::Access;
+use outrigger_net::{SocketFile, Stream};
+use outrigger_telemetry::metrics::AdminMetrics;
 
 /// Most connections at the same time. People and scrapers need only a few; more is a mistake or an attack.
 const MAX_CONNECTIONS: usize = 64;
@@ -51,6 +51,8 @@ pub enum Listener {
 pub struct ServeParams {
     /// Provides the data and executes commands.
     pub backend: Arc<dyn Backend>,
+    /// Answers the requests that change the mesh.
+    pub changes: ChangeHandler,
     /// Which paths are served.
     pub scope: Scope,
     /// Required tokens and allowed hosts.
@@ -74,12 +76,13 @@ pub(super) async fn serve_with_head_timeout(
     mut drain: watch::Receiver<bool>,
     head_timeout: Duration,
 ) {
-    let ServeParams { backend, scope, access: Access { token, hosts, operator }, metrics } = config;
+    let ServeParams { backend, changes, scope, access: Access { token, hosts, operator }, metrics } = config;
     // A Unix socket has its file mode, and metrics need no token.
     let needs_token = scope == Scope::Full && matches!(listener, Listener::Tcp(_));
     let auth = TokenAuthenticator::new(token.filter(|_| needs_token), operator);
     let dump_permits = Semaphore::new(1);
-    let context = Arc::new(Context { backend, scope, hosts, auth, metrics, dump_permits, head_timeout });
+    let context =
+        Arc::new(Context { backend, changes, scope, hosts, auth, metrics, dump_permits, head_timeout });
     let mut connections = JoinSet::new();
     let mut accept_failing = false;
     let draining = drain.clone();

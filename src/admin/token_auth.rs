@@ -12,10 +12,8 @@ use http::{
 };
 
 use super::{Problem, caller::Caller, response::AdminResponse};
-use crate::{
-    rt::clock,
-    types::{Mono, OperatorKey, Secret, text_enum},
-};
+use outrigger_rt::clock;
+use outrigger_types::{Mono, OperatorKey, Secret, text_enum};
 
 /// Delay between two replies to requests without a valid token, for all clients together. Five guesses per second are
 /// too few for an attack, and cannot fill the log.

@@ -7,18 +7,16 @@ use http::StatusCode;
 use serde_json::{Value, json};
 use tokio::sync::watch;
 
-use super::state::ProcessState;
-use crate::{
-    admin::{
-        API, Backend, Check, Problem, RecordKind, ReloadMode, ReportFuture, SidecarsQuery, UnknownNames,
-    },
-    config,
-    membership::KeyringCommand,
-    rt::clock,
-    store::{Store, core::key::Revision},
-    telemetry::{log::LogHandle, metrics::Registry},
-    types::{Live, Secret},
-};
+use outrigger_admin::{Backend, Check, Problem, ReloadMode, ReportFuture, SidecarsQuery};
+use outrigger_api::API;
+use outrigger_config::{self as config};
+use outrigger_membership::KeyringCommand;
+use outrigger_process::state::ProcessState;
+use outrigger_rt::clock;
+use outrigger_store::Store;
+use outrigger_store_core::key::Revision;
+use outrigger_telemetry::{log::LogHandle, metrics::Registry};
+use outrigger_types::{Live, RecordKind, Secret, UnknownNames};
 
 /// A sidecar without a certificate.
 pub(crate) struct WaitingBackend {

@@ -8,14 +8,14 @@ use tokio::{
     sync::watch,
 };
 
-use super::{startup::RunError, state::Process};
-use crate::{
-    admin::{self, Access, Listener, Scope, ServeParams},
-    config::Bundle,
-    net::{self, SocketFile},
-    telemetry::metrics::AdminMetrics,
-    types::EndpointAddress,
-};
+use super::startup::RunError;
+use outrigger_admin::{self as admin, Listener, Scope, ServeParams};
+use outrigger_api::params::Access;
+use outrigger_config::Config;
+use outrigger_net::{self as net, SocketFile};
+use outrigger_process::state::Process;
+use outrigger_telemetry::metrics::AdminMetrics;
+use outrigger_types::EndpointAddress;
 
 /// Socket of the admin API, TCP or Unix.
 enum AdminSocket {
@@ -30,7 +30,7 @@ pub(super) struct AdminSockets {
 }
 
 impl AdminSockets {
-    pub(super) fn bind(bundle: &Bundle) -> Result<Self, RunError> {
+    pub(super) fn bind(bundle: &Config) -> Result<Self, RunError> {
         let bind_one =
             |address| net::bind(address, 1).map(|mut sockets| sockets.remove(0)).map_err(bind_error);
         let admin = match &bundle.admin.address {
@@ -74,6 +74,7 @@ impl AdminSockets {
         let metrics = metrics.map(|listener| (listener, Scope::MetricsOnly));
         for (listener, scope) in [(admin, Scope::Full)].into_iter().chain(metrics) {
             let serving = ServeParams {
+                changes: outrigger_changes::http::handle,
                 backend: Arc::clone(backend),
                 scope,
                 access: access.clone(),

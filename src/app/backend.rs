@@ -10,31 +10,34 @@ use http::StatusCode;
 use serde_json::{Map, Value, json};
 use tokio::sync::watch;
 
-use super::{
-    authz_dry_run::{RequestEvaluator, Trial},
-    certificates::RenewHandle,
-    conditions::{self, Conditions, Parts},
-    health, readiness,
-    reload::{ReloadError, ReloadHandle},
+use super::{readiness, store::keyspace_usage};
+use outrigger_admin::{self as admin, Backend, Check, Problem, ReloadMode, ReportFuture, SidecarsQuery};
+use outrigger_api::{API, rfc3339};
+use outrigger_certificates::RenewHandle;
+use outrigger_changes::{
+    leader::Observations,
+    leader::health,
     shared::{self, Voter},
-    status_text::{rfc3339, state_reason},
-    store::keyspace_usage,
 };
-use crate::{
-    admin::{self, API, Backend, Check, Problem, ReloadMode, ReportFuture, SidecarsQuery, UnknownNames},
-    config::{self, Record, RecordKind, Style},
-    identity::jwt::{Issuer, Verifier},
-    membership::{self, KeyringCommand, MembershipView},
-    policy::route::Target,
-    rt::clock,
-    snapshot::{Cluster, Endpoint, Group, MeshSnapshot, Route, RouteAction, Selection},
-    store::{Store, core::key::Revision},
-    telemetry::{
-        log::LogHandle,
-        metrics::{Registry, ReloadTrigger},
-    },
-    types::{EndpointState, Secret, Tags},
+use outrigger_config::{self as config, Record, RecordKind, Style};
+use outrigger_identity::jwt::{Issuer, Verifier};
+use outrigger_membership::{self as membership, KeyringCommand, MembershipView};
+use outrigger_policy::route::Target;
+use outrigger_process::reload::ReloadHandle;
+use outrigger_rt::clock;
+use outrigger_snapshot::{Cluster, Endpoint, Group, MeshSnapshot, Route, RouteAction, Selection};
+use outrigger_status::{
+    authz_dry_run::{DryRunRequest, RequestEvaluator},
+    conditions::{self, Conditions, Parts},
+    endpoint_state::state_reason,
 };
+use outrigger_store::Store;
+use outrigger_store_core::key::Revision;
+use outrigger_telemetry::{
+    log::LogHandle,
+    metrics::{Registry, ReloadTrigger},
+};
+use outrigger_types::{EndpointState, Secret, Tags, UnknownNames};
 
 /// Implements the admin API on the parts of the process.
 pub(crate) struct AppBackend {
@@ -43,6 +46,7 @@ pub(crate) struct AppBackend {
     pub(super) log: Arc<LogHandle>,
     pub(super) renewal: RenewHandle,
     pub(super) parts: Arc<Parts>,
+    pub(super) observations: Arc<Observations>,
     pub(super) conditions: Arc<Conditions>,
 }
 
@@ -197,7 +201,7 @@ impl Backend for AppBackend {
 
     fn evaluate_request(self: Arc<Self>, body: Bytes, token: Option<Secret>) -> ReportFuture {
         Box::pin(async move {
-            let trial = Trial::parse(&body)?;
+            let trial = DryRunRequest::parse(&body)?;
             let store = self.parts.store.clone().map(|store| match token {
                 Some(token) => store.with_token(token),
                 None => store,
@@ -248,7 +252,7 @@ impl Backend for AppBackend {
 
     fn canary_progress(self: Arc<Self>) -> ReportFuture {
         Box::pin(
-            async move { Ok(self.parts.state.canaries.fetch(self.view(), self.parts.store.as_ref()).await) },
+            async move { Ok(self.observations.progress.fetch(self.view(), self.parts.store.as_ref()).await) },
         )
     }
 
@@ -256,7 +260,10 @@ impl Backend for AppBackend {
         Box::pin(async move {
             let view = self.view().unwrap_or_default();
             let Some(store) = &self.parts.store else { return Ok(json!({})) };
-            Ok(json!(health::collect_all(store, &view, &self.parts.state, &self.registry).await))
+            Ok(json!(
+                health::collect_all(store, &view, &self.parts.state, &self.registry, &self.observations)
+                    .await
+            ))
         })
     }
 
@@ -349,21 +356,6 @@ impl AppBackend {
     fn membership(&self) -> Result<&membership::Handle, Problem> {
         let none = "this sidecar has no mesh; its configuration has no `mesh`";
         self.parts.membership.as_ref().ok_or_else(|| Problem::new(StatusCode::NOT_FOUND, none))
-    }
-}
-
-impl From<ReloadError> for Problem {
-    fn from(error: ReloadError) -> Self {
-        match error {
-            ReloadError::Invalid { rendered, findings } => {
-                Self::new(StatusCode::UNPROCESSABLE_ENTITY, rendered).with("findings", findings)
-            }
-            ReloadError::Unreadable(detail) => Self::new(StatusCode::UNPROCESSABLE_ENTITY, detail),
-            refused @ (ReloadError::MtlsToggled | ReloadError::MeshToggled | ReloadError::Listen(_)) => {
-                Self::new(StatusCode::CONFLICT, refused.to_string())
-            }
-            ReloadError::ShuttingDown => Self::new(StatusCode::SERVICE_UNAVAILABLE, error.to_string()),
-        }
     }
 }
 

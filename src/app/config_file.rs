@@ -2,13 +2,11 @@
 
 use std::sync::Arc;
 
-use super::{
-    records::{SharedRecords, SharedView},
-    startup::{RunError, RunParams},
+use super::startup::{RunError, RunParams};
+use outrigger_config::{
+    Base, CombinedConfig, Config, FileSource, Findings, Fingerprint, ProcessEnvironment, Style,
 };
-use crate::config::{
-    Base, Bundle, CombinedConfig, FileSource, Findings, Fingerprint, ProcessEnvironment, Style,
-};
+use outrigger_process::records::{SharedRecords, SharedView};
 
 /// A valid configuration file, as last loaded.
 pub(super) struct LoadedFile {
@@ -29,13 +27,13 @@ impl LoadedFile {
     }
 
     /// The initial configuration, with the last known shared configuration over the file.
-    pub(super) fn bundle(&self, shared: &SharedRecords) -> (Arc<Bundle>, SharedView) {
+    pub(super) fn bundle(&self, shared: &SharedRecords) -> (Arc<Config>, SharedView) {
         let CombinedConfig { bundle, statuses } = self.base.overlay(&shared.records());
         (Arc::new(self.override_with_command_line(bundle)), SharedView::new(shared, &statuses))
     }
 
     /// Replaces values of `bundle` by those of the command line.
-    pub(super) fn override_with_command_line(&self, mut bundle: Bundle) -> Bundle {
+    pub(super) fn override_with_command_line(&self, mut bundle: Config) -> Config {
         bundle.workers = self.params.workers.or(bundle.workers);
         if let Some(level) = &self.params.log_level {
             bundle.telemetry.log.level.clone_from(level);

@@ -2,7 +2,8 @@
 
 use std::{sync::Arc, time::Duration};
 
-use crate::{identity::edge::EdgeTls, types::error_chain};
+use outrigger_identity::edge::EdgeTls;
+use outrigger_types::error_chain;
 
 /// Interval at which the files are checked.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -15,7 +16,7 @@ pub(super) async fn watch_certificates(tls: Arc<EdgeTls>) {
         tokio::time::sleep(CHECK_INTERVAL).await;
         let edge_tls = Arc::clone(&tls);
         // A file on an unreachable file server must not block the control runtime.
-        let Ok(result) = tokio::task::spawn_blocking(move || edge_tls.reload_if_changed()).await else {
+        let Ok(result) = outrigger_rt::spawn_blocking(move || edge_tls.reload_if_changed()).await else {
             continue;
         };
         match result {

@@ -1,15 +1,13 @@
 //! Opens the files that a configuration refers to, like a start would, and reports errors.
 
-use super::certificates;
-use crate::{
-    config::Bundle,
-    identity::{IdentityParams, IdentitySource, edge::EdgeTls, jwt},
-    types::error_chain,
-};
+use outrigger_certificates::{self as certificates};
+use outrigger_config::Config;
+use outrigger_identity::{IdentityParams, IdentitySource, edge::EdgeTls, jwt};
+use outrigger_types::error_chain;
 
 /// Errors that would prevent a sidecar with this configuration from starting, or from verifying JWTs, each with the key
 /// that names the file. Blocks.
-pub fn problems(bundle: &Bundle) -> Vec<String> {
+pub fn problems(bundle: &Config) -> Vec<String> {
     let mut problems = Vec::new();
     let mut report = |key: &str, problem: &dyn std::error::Error| {
         problems.push(format!("{key}: {}", error_chain(problem)));

@@ -9,21 +9,19 @@ use std::{
 use tokio::{sync::watch, time::sleep};
 
 use super::{
-    certificates::TRUST_TAG,
     startup::RunError,
-    state::{Process, ProcessState},
     store::{self, OpenedStore, StoreFacts},
 };
-use crate::{
-    config::Bundle,
-    directory::dns::Resolver,
-    identity::MeshTls,
-    membership::{AppProtocol, Facts, Handle, Health, Lookup, Membership, Seed, core::fact},
-    net::{self, advertised_address},
-    rt::{Phase, clock},
-    snapshot::{Protocol, SnapshotCell},
-    types::{ALT_ADDRESS, EndpointAddress, FEATURES, Feature, Mono, Tags},
-};
+use outrigger_certificates::TRUST_TAG;
+use outrigger_config::Config;
+use outrigger_directory::dns::Resolver;
+use outrigger_identity::MeshTls;
+use outrigger_membership::{AppProtocol, Facts, Handle, Health, Lookup, Membership, Seed, core::fact};
+use outrigger_net::{self as net, advertised_address};
+use outrigger_process::state::{Process, ProcessState};
+use outrigger_rt::{Phase, clock};
+use outrigger_snapshot::{Protocol, SnapshotCell};
+use outrigger_types::{ALT_ADDRESS, EndpointAddress, FEATURES, Feature, Mono, Tags};
 
 /// Limits on announced tags: their number, and the bytes of all together. All members receive them, and one packet must
 /// hold all facts about a member.
@@ -38,7 +36,7 @@ const LOAD_UPDATE_INTERVAL: Duration = Duration::from_secs(5);
 /// communication with other members stays there, so that heartbeats, votes and probes do not wait for the rest of the
 /// control plane.
 pub(super) async fn open(
-    bundle: &Arc<Bundle>,
+    bundle: &Arc<Config>,
     mesh: Option<Arc<MeshTls>>,
     resolver: &Arc<Resolver>,
     process: &Process,

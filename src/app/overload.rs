@@ -3,14 +3,12 @@
 
 use std::{fs, sync::Arc, time::Duration};
 
-use super::state::{Process, ProcessState};
-use crate::{
-    policy::overload::{Action, Overload, OverloadParams, Resource},
-    proxy::Pressure,
-    rt::{Phase, clock},
-    snapshot::SnapshotCell,
-    telemetry::metrics::OverloadMetrics,
-};
+use outrigger_policy::overload::{Action, Overload, OverloadParams, Resource};
+use outrigger_process::state::{Process, ProcessState};
+use outrigger_proxy::Pressure;
+use outrigger_rt::{Phase, clock};
+use outrigger_snapshot::SnapshotCell;
+use outrigger_telemetry::metrics::OverloadMetrics;
 
 /// Interval of the measurements.
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(500);

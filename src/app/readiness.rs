@@ -5,12 +5,11 @@ use std::{pin::pin, sync::Arc, time::Duration};
 
 use sd_notify::NotifyState;
 
-use super::{Members, signals::notify, state::ProcessState};
-use crate::{
-    rt::clock,
-    snapshot::{EndpointSource, MeshSnapshot, SnapshotCell},
-    types::Live,
-};
+use super::signals::notify;
+use outrigger_process::{Members, state::ProcessState};
+use outrigger_rt::clock;
+use outrigger_snapshot::{EndpointSource, MeshSnapshot, SnapshotCell};
+use outrigger_types::Live;
 
 /// Longest wait for endpoints.
 const ENDPOINT_TIMEOUT: Duration = Duration::from_secs(5);

@@ -3,185 +3,28 @@
 
 use std::{collections::HashSet, sync::Arc};
 
-use serde_json::json;
-use tokio::sync::{mpsc, oneshot};
-
-use super::{
-    config_file::LoadedFile,
+use super::{config_file::LoadedFile, spans::SpanTarget};
+use outrigger_config::{
+    self as config, Base, CombinedConfig, Config, Debounce, Diff, FileSource, Fingerprint,
+    ProcessEnvironment, Style,
+};
+use outrigger_directory::Publisher;
+use outrigger_net::BindError;
+use outrigger_process::reload::{Current, ReloadError, ReloadRequest, ReloadRequests, Reloaded, invalid};
+use outrigger_process::{
     records::{SharedRecords, SharedView},
-    spans::SpanTarget,
     state::{LastReload, ProcessState},
 };
-use crate::{
-    config::{
-        self, Base, Bundle, CombinedConfig, Debounce, Diff, FileSource, Findings, Fingerprint, KnownServices,
-        ProcessEnvironment, Record, Severity, Style, UnknownNames,
-    },
-    directory::Publisher,
-    net::BindError,
-    proxy::{ListenersParams, NewTcpListeners, TcpListeners},
-    rt::{DrainWatch, Phase, clock, run_blocking},
-    store::core::key::Revision,
-    telemetry::{
-        access_log::AccessLog,
-        log::LogHandle,
-        metrics::{ConfigMetrics, ReloadOutcome, ReloadTrigger, SharedMetrics},
-    },
-    types::{Live, Mono, error_chain},
+use outrigger_proxy::{NewTcpListeners, TcpListeners};
+use outrigger_rt::{DrainWatch, Phase, clock, run_blocking};
+use outrigger_snapshot::listeners::ListenersParams;
+use outrigger_store_core::key::Revision;
+use outrigger_telemetry::{
+    access_log::AccessLog,
+    log::LogHandle,
+    metrics::{ConfigMetrics, ReloadOutcome, ReloadTrigger, SharedMetrics},
 };
-
-/// Length of the queue of requests; further callers wait for a free place.
-const QUEUE_CAPACITY: usize = 16;
-
-/// Effect of a reload, or of a dry run.
-#[derive(Clone, Debug)]
-pub(crate) struct Reloaded {
-    /// Key paths that changed.
-    pub(crate) changed: Vec<String>,
-    /// Changed keys that require a restart.
-    pub(crate) restart_required: Vec<String>,
-    /// Warnings as text.
-    pub(crate) warnings: String,
-    /// Hash of the file.
-    pub(crate) hash: String,
-}
-
-/// Why a reload changed nothing.
-#[derive(Clone, Debug, thiserror::Error)]
-pub(crate) enum ReloadError {
-    /// The file cannot be read.
-    #[error("cannot read the configuration: {0}")]
-    Unreadable(String),
-    /// The file is invalid; the text is what `outrigger check` prints.
-    #[error("the configuration is invalid\n{rendered}")]
-    Invalid {
-        /// Text for people.
-        rendered: String,
-        /// JSON for programs.
-        findings: serde_json::Value,
-    },
-    /// mTLS was switched on or off. Existing connections and pools use either one or the other.
-    #[error("switching mTLS on or off requires a restart; use `mode: permissive` to migrate a running mesh")]
-    MtlsToggled,
-    /// `mesh` was added or removed. Services that are discovered in the mesh would have no endpoints until the restart.
-    #[error("adding or removing `mesh` requires a restart")]
-    MeshToggled,
-    /// A new listener of a TCP service cannot be opened.
-    #[error("`listeners.tcp`: {0}")]
-    Listen(String),
-    /// The process is shutting down.
-    #[error("the sidecar is shutting down")]
-    ShuttingDown,
-}
-
-/// A request to the reloader.
-pub(crate) enum ReloadRequest {
-    /// Read the file again.
-    File { trigger: ReloadTrigger, dry_run: bool, reply: oneshot::Sender<Result<Reloaded, ReloadError>> },
-    /// Replace the shared configuration without reading the file.
-    ApplyShared { records: Arc<SharedRecords>, reply: oneshot::Sender<Result<(), ReloadError>> },
-    /// Run work that changes nothing.
-    Inspect(Box<dyn FnOnce(&Reloader) + Send>),
-}
-
-/// Receives the requests of all handles.
-pub(crate) type ReloadRequests = mpsc::Receiver<ReloadRequest>;
-
-/// Sends requests to the reloader; cheap to clone.
-#[derive(Clone)]
-pub(crate) struct ReloadHandle(mpsc::Sender<ReloadRequest>);
-
-impl ReloadHandle {
-    /// Creates a handle for the reloader that gets these requests.
-    pub(crate) fn new() -> (Self, ReloadRequests) {
-        let (sender, requests) = mpsc::channel(QUEUE_CAPACITY);
-        (Self(sender), requests)
-    }
-
-    /// Sends a request and waits for its answer.
-    async fn call<T>(
-        &self,
-        request: impl FnOnce(oneshot::Sender<T>) -> ReloadRequest,
-    ) -> Result<T, ReloadError> {
-        let (reply, outcome) = oneshot::channel();
-        self.0.send(request(reply)).await.map_err(|_| ReloadError::ShuttingDown)?;
-        outcome.await.map_err(|_| ReloadError::ShuttingDown)
-    }
-
-    /// Runs `work` in the reloader: after all earlier requests, and one piece at a time.
-    async fn inspect<T: Send + 'static>(
-        &self,
-        work: impl FnOnce(&Reloader) -> T + Send + 'static,
-    ) -> Result<T, ReloadError> {
-        // The caller may have gone.
-        self.call(|reply| ReloadRequest::Inspect(Box::new(|reloader| drop(reply.send(work(reloader)))))).await
-    }
-
-    /// Reloads now and returns the result. With `dry_run`, everything but the commit happens.
-    pub(crate) async fn reload(
-        &self,
-        trigger: ReloadTrigger,
-        dry_run: bool,
-    ) -> Result<Reloaded, ReloadError> {
-        self.call(|reply| ReloadRequest::File { trigger, dry_run, reply }).await?
-    }
-
-    /// Replaces the shared configuration with `records`, and waits until it is live. Invalid records are skipped.
-    ///
-    /// # Errors
-    /// [`ReloadError::ShuttingDown`] only.
-    pub(crate) async fn apply_shared(&self, records: Arc<SharedRecords>) -> Result<(), ReloadError> {
-        self.call(|reply| ReloadRequest::ApplyShared { records, reply }).await?
-    }
-
-    /// Checks `record` with the file, the other shared records and the members of the mesh. Returns warnings.
-    ///
-    /// # Errors
-    /// [`ReloadError::Invalid`] if the record is invalid.
-    pub(crate) async fn check(
-        &self,
-        record: Record,
-        services: KnownServices,
-        unknown_names: UnknownNames,
-    ) -> Result<Findings, ReloadError> {
-        let checked = self.inspect(move |reloader| reloader.check(&record, &services, unknown_names)).await?;
-        checked.map_err(|findings| invalid(&findings))
-    }
-
-    /// Returns the current file and shared configuration, for checks outside of the reloader.
-    ///
-    /// # Errors
-    /// [`ReloadError::ShuttingDown`].
-    pub(crate) async fn current(&self) -> Result<(Arc<Base>, Arc<SharedRecords>), ReloadError> {
-        self.inspect(|reloader| (Arc::clone(&reloader.file.base), Arc::clone(&reloader.shared))).await
-    }
-
-    /// Checks the records with the keys `changed`, as if `records` were the whole shared configuration. Returns
-    /// warnings about names that are not in the mesh.
-    ///
-    /// # Errors
-    /// [`ReloadError::Invalid`] if any of them is invalid.
-    pub(crate) async fn check_all(
-        &self,
-        records: Vec<Record>,
-        changed: HashSet<String>,
-        services: KnownServices,
-    ) -> Result<Vec<Findings>, ReloadError> {
-        let checked = self.inspect(move |reloader| reloader.check_all(&records, &changed, &services)).await?;
-        checked.map_err(|findings| all_invalid(&findings))
-    }
-}
-
-fn all_invalid(all: &[Findings]) -> ReloadError {
-    let rendered = all.iter().map(|findings| findings.render_text(Style::Plain)).collect();
-    let count: usize = all.iter().map(|findings| findings.count(Severity::Error)).sum();
-    let records: serde_json::Value = all.iter().map(Findings::to_json).collect();
-    ReloadError::Invalid { rendered, findings: json!({ "errors": count, "records": records }) }
-}
-
-pub(super) fn invalid(findings: &Findings) -> ReloadError {
-    ReloadError::Invalid { rendered: findings.render_text(Style::Plain), findings: findings.to_json() }
-}
+use outrigger_types::{Live, Mono, error_chain};
 
 /// The only task that changes the configuration, with everything that a reload reads and changes.
 pub(crate) struct Reloader {
@@ -207,7 +50,7 @@ struct Prepared {
     base: Arc<Base>,
     shared: SharedView,
     /// File and shared configuration, as far as they can be applied without a restart.
-    effective: Bundle,
+    effective: Config,
     /// Keys that require a restart.
     pending: Vec<String>,
     fingerprint: Fingerprint,
@@ -236,7 +79,7 @@ impl Reloader {
                         ReloadRequest::ApplyShared { records, reply } => {
                             let _ = reply.send(Box::pin(self.apply_shared(records)).await);
                         }
-                        ReloadRequest::Inspect(work) => run_blocking(|| work(&self)),
+                        ReloadRequest::Inspect(work) => run_blocking(|| work(Current { base: Arc::clone(&self.file.base), shared: Arc::clone(&self.shared) })),
                     }
                 }
                 () = tokio::time::sleep(params.interval), if params.watch => {
@@ -252,35 +95,10 @@ impl Reloader {
         }
     }
 
-    fn check(
-        &self,
-        record: &Record,
-        services: &KnownServices,
-        unknown_names: UnknownNames,
-    ) -> Result<Findings, Findings> {
-        let others = self.shared.records();
-        let warnings = self.file.base.check(&others, record)?;
-        let findings = warnings.merge(self.file.base.check_names(&others, record, services, unknown_names));
-        if findings.count(Severity::Error) == 0 { Ok(findings) } else { Err(findings) }
-    }
-
-    fn check_all(
-        &self,
-        records: &[Record],
-        changed: &HashSet<String>,
-        services: &KnownServices,
-    ) -> Result<Vec<Findings>, Vec<Findings>> {
-        let is_changed = |record: &&Record| changed.contains(&record.key());
-        self.file.base.check_all(records, |record| is_changed(&record))?;
-        let names =
-            |record: &Record| self.file.base.check_names(&[], record, services, UnknownNames::Accepted);
-        Ok(records.iter().filter(is_changed).map(names).filter(|found| !found.is_empty()).collect())
-    }
-
     async fn read(&self) -> Result<config::Text, ReloadError> {
         let source = FileSource::new(&self.file.params.config);
         // A file on an unreachable NFS server must not block the control runtime.
-        tokio::task::spawn_blocking(move || source.read())
+        outrigger_rt::spawn_blocking(move || source.read())
             .await
             .map_err(|error| ReloadError::Unreadable(error.to_string()))?
             .map_err(|error| {
@@ -345,7 +163,7 @@ impl Reloader {
             let CombinedConfig { mut bundle, statuses } = self.file.base.overlay(&records.records());
             bundle.reuse(&running);
             let effective =
-                Bundle { telemetry: running.telemetry.clone(), ..bundle.with_restart_keys_of(&running) };
+                Config { telemetry: running.telemetry.clone(), ..bundle.with_restart_keys_of(&running) };
             let changed = Diff::between(&running, &effective).changed;
             (effective, SharedView::new(&records, &statuses), changed)
         });
@@ -373,7 +191,7 @@ impl Reloader {
     }
 
     /// Builds and publishes the snapshot of `bundle`. Returns its generation.
-    async fn publish(&self, bundle: &Bundle, detected_at: Mono) -> Result<u64, ReloadError> {
+    async fn publish(&self, bundle: &Config, detected_at: Mono) -> Result<u64, ReloadError> {
         let (directory, tracing) = (bundle.directory.clone(), bundle.telemetry.tracing());
         self.publisher.configure(directory, tracing, detected_at).await.ok_or(ReloadError::ShuttingDown)
     }
@@ -437,31 +255,5 @@ impl Reloader {
                 error: outcome.as_ref().err().map(ToString::to_string),
             });
         });
-    }
-}
-
-/// Receives the requests of a [`ReloadHandle`] in tests.
-#[cfg(test)]
-pub(crate) struct SharedUpdates(ReloadRequests);
-
-#[cfg(test)]
-impl ReloadHandle {
-    /// Creates a handle whose requests go to the test.
-    pub(crate) fn for_test() -> (Self, SharedUpdates) {
-        let (handle, requests) = Self::new();
-        (handle, SharedUpdates(requests))
-    }
-}
-
-#[cfg(test)]
-impl SharedUpdates {
-    /// Returns the next shared configuration and reports it as applied.
-    pub(crate) async fn next(&mut self) -> Option<Arc<SharedRecords>> {
-        loop {
-            if let ReloadRequest::ApplyShared { records, reply } = self.0.recv().await? {
-                let _ = reply.send(Ok(()));
-                return Some(records);
-            }
-        }
     }
 }

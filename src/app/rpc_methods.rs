@@ -2,30 +2,33 @@
 
 use std::{future::ready, sync::Arc};
 
-use super::{
-    authz_dry_run::RequestEvaluator,
-    canary::{self, Leader},
-    health, progress,
-    reload::ReloadHandle,
-    rpc::reply,
+use outrigger_changes::{
+    leader::{
+        canary::{self, Leader},
+        health, progress,
+    },
     shared::{self, Voter},
 };
-use crate::{rt::clock, store::EmbeddedStore};
+use outrigger_process::{reload::ReloadHandle, rpc::reply};
+use outrigger_rt::clock;
+use outrigger_status::authz_dry_run::RequestEvaluator;
+use outrigger_store::EmbeddedStore;
 
 /// Registers the methods.
 pub(super) fn register(store: &EmbeddedStore, leader: &Leader, reload: &ReloadHandle) {
     let (state, registry) = (Arc::clone(&leader.state), Arc::clone(&leader.registry));
+    let observations = Arc::clone(&leader.observations);
     let evaluator = RequestEvaluator { state: Arc::clone(&state), reload: reload.clone() };
     let voter = Voter::new(Arc::clone(&state), reload.clone());
     store.set_other_handler(Box::new(move |call| match call.method.as_str() {
         shared::STATUS_METHOD => Box::pin(shared::handle_status_rpc(Arc::clone(&state), call)),
         shared::VOTE_METHOD => Box::pin(voter.clone().handle_rpc(call)),
         canary::COUNTS_METHOD => {
-            state.canaries.record_query(clock::now());
+            observations.progress.record_query(clock::now());
             Box::pin(ready(canary::handle_counts_rpc(&registry, &call)))
         }
-        health::HEALTH_METHOD => Box::pin(ready(reply(&health::local(&state, &registry)))),
-        progress::PROGRESS_METHOD => Box::pin(ready(reply(&*state.canaries.steps()))),
+        health::HEALTH_METHOD => Box::pin(ready(reply(&health::local(&state, &registry, &observations)))),
+        progress::PROGRESS_METHOD => Box::pin(ready(reply(&*observations.progress.steps()))),
         _ => Box::pin(evaluator.clone().handle_rpc(call)),
     }));
 }

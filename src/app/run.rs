@@ -5,44 +5,49 @@ use std::{collections::HashSet, sync::Arc, time::Duration};
 use tokio::sync::watch;
 
 use super::{
-    Members,
     admin_before_certificate::WaitingBackend,
     admin_sockets::AdminSockets,
     backend::AppBackend,
-    canary,
-    certificates::{self, Started},
-    conditions::{Conditions, Parts},
     config_file::LoadedFile,
     edge,
-    idempotency::ClaimManager,
     mesh::{self, FactSources},
     overload, readiness,
-    records::SharedRecords,
-    reload::{ReloadHandle, Reloader},
-    rollout, rpc_methods, shared,
+    reload::Reloader,
+    rpc_methods,
     signals::{Signals, notify, shut_down},
     spans,
     startup::{RunError, RunParams},
-    state::{Process, ProcessState},
     store::{self, OpenedStore},
 };
-use crate::{
-    admin,
-    config::Bundle,
-    directory::{Directory, Publisher, dns::Resolver},
-    identity::{IdentitySource, MeshTls, edge::EdgeTls},
-    membership::Membership,
-    proxy::{DataPlane, PlaneParams, RunClaims, health, jwks},
-    rt::{Drain, Phase, ReservedThread, Spawner, Tasks, clock, raise_descriptor_limit, random},
-    snapshot::SnapshotCell,
-    store::Store,
-    telemetry::{
-        access_log::{AccessLog, AccessLogOwner},
-        log::{self, LogHandle},
-        metrics::{ConfigMetrics, Registry, ReloadOutcome, ReloadTrigger, SharedMetrics},
-    },
-    types::Live,
+use outrigger_admin::{self as admin};
+use outrigger_certificates::{self as certificates, Started};
+use outrigger_changes::{
+    leader::Observations,
+    leader::{canary, rollout},
+    shared,
 };
+use outrigger_config::Config;
+use outrigger_directory::{Directory, Publisher, dns::Resolver};
+use outrigger_idempotency::ClaimManager;
+use outrigger_identity::{IdentitySource, MeshTls, edge::EdgeTls};
+use outrigger_membership::Membership;
+use outrigger_process::{
+    Members,
+    records::SharedRecords,
+    reload::ReloadHandle,
+    state::{Process, ProcessState},
+};
+use outrigger_proxy::{DataPlane, PlaneParams, RunClaims, health, jwks};
+use outrigger_rt::{Drain, Phase, ReservedThread, Spawner, Tasks, clock, raise_descriptor_limit, random};
+use outrigger_snapshot::SnapshotCell;
+use outrigger_status::conditions::{Conditions, Parts};
+use outrigger_store::Store;
+use outrigger_telemetry::{
+    access_log::{AccessLog, AccessLogOwner},
+    log::{self, LogHandle},
+    metrics::{ConfigMetrics, Registry, ReloadOutcome, ReloadTrigger, SharedMetrics},
+};
+use outrigger_types::Live;
 
 /// Time limit for the end of control tasks and of the access log.
 const TASK_STOP_TIMEOUT: Duration = Duration::from_secs(2);
@@ -183,14 +188,16 @@ pub(super) async fn start(
     };
     let (reload, requests) = ReloadHandle::new();
     process.tasks.spawn("reload", reloader.run(requests, process.drain.watch()));
+    let observations = Arc::default();
     if let Some(store) = store.clone() {
-        follow_store(store, shared, &reload, members.clone(), process);
+        follow_store(store, shared, &reload, &observations, members.clone(), process);
     }
     let ready = readiness::report(Arc::clone(&state), Arc::clone(&cell), members);
     let parts = Parts { state: Arc::clone(&state), cell, identity, membership, store, failed_lookups };
     let parts = Arc::new(parts);
     let conditions = Conditions::start(Arc::clone(&parts), process);
-    let backend = AppBackend { registry, reload: reload.clone(), log, renewal, parts, conditions };
+    let backend =
+        AppBackend { registry, reload: reload.clone(), log, renewal, parts, observations, conditions };
     let backend: Arc<dyn admin::Backend> = Arc::new(backend);
     let (admin_open, admin_shutdown) = watch::channel(false);
     admin_sockets.serve(&backend, &bundle.admin.access, &admin_shutdown, process)?;
@@ -204,12 +211,19 @@ fn follow_store(
     store: Store,
     shared: (Arc<SharedRecords>, bool),
     reload: &ReloadHandle,
+    observations: &Arc<Observations>,
     members: Option<Members>,
     process: &mut Process,
 ) {
     if let (Some(embedded), Some(members)) = (store.embedded(), members.clone()) {
         let (state, registry) = (Arc::clone(&process.state), Arc::clone(&process.registry));
-        let leader = canary::Leader { store: store.clone(), members, registry, state };
+        let leader = canary::Leader {
+            store: store.clone(),
+            members,
+            registry,
+            state,
+            observations: Arc::clone(observations),
+        };
         rpc_methods::register(embedded, &leader, reload);
         process.spawn_until(Phase::Stopped, "canaries", canary::CanaryDriver::new(leader.clone()).run());
         process.spawn_until(Phase::Stopped, "rollouts", rollout::RolloutDriver::new(leader).run());
@@ -218,7 +232,7 @@ fn follow_store(
 }
 
 /// Records the initial configuration in the metrics.
-fn init_config_metrics(file: &LoadedFile, bundle: &Bundle, registry: &Arc<Registry>) -> ConfigMetrics {
+fn init_config_metrics(file: &LoadedFile, bundle: &Config, registry: &Arc<Registry>) -> ConfigMetrics {
     let metrics = ConfigMetrics::resolve(registry);
     metrics.set_active_config(&file.fingerprint.to_string(), &bundle.directory.local.name);
     metrics.record_reload(ReloadTrigger::Start, ReloadOutcome::Success, clock::wall());
@@ -255,7 +269,7 @@ async fn finish(tasks: Tasks, access_log: AccessLogOwner) -> Result<(), RunError
 
 /// Obtains the certificates and starts their maintenance. Meanwhile the admin API reports what the sidecar waits for.
 async fn start_identity(
-    bundle: &Bundle,
+    bundle: &Config,
     log: &Arc<LogHandle>,
     sockets: &AdminSockets,
     process: &mut Process,
@@ -280,7 +294,7 @@ async fn start_identity(
 }
 
 /// Reads the certificates for clients outside of the mesh and starts to watch them.
-fn start_edge(bundle: &Bundle, process: &mut Process) -> Result<Option<Arc<EdgeTls>>, RunError> {
+fn start_edge(bundle: &Config, process: &mut Process) -> Result<Option<Arc<EdgeTls>>, RunError> {
     let listener = bundle.listeners.outbound.as_ref();
     let Some(params) = listener.and_then(|listener| listener.tls.as_ref()) else { return Ok(None) };
     let edge = EdgeTls::new(params).map(Arc::new);
@@ -292,7 +306,7 @@ fn start_edge(bundle: &Bundle, process: &mut Process) -> Result<Option<Arc<EdgeT
 /// Opens the sidecar's part in the mesh and in the store, which are not started: the facts to announce are only known
 /// once the data plane is bound. Starts the tasks that keep the snapshot and the health of its endpoints up to date.
 async fn start_control(
-    bundle: &Arc<Bundle>,
+    bundle: &Arc<Config>,
     tls: Option<Arc<MeshTls>>,
     process: &mut Process,
 ) -> Result<(SnapshotCell, Publisher, Option<Membership>, Option<OpenedStore>), RunError> {
@@ -313,7 +327,7 @@ async fn start_control(
     tasks.spawn("directory", directory.run(drain.watch()));
     // Reads key files first, so that the first request can be verified.
     let first = cell.load();
-    let read = tokio::task::spawn_blocking(move || jwks::read_files(&first));
+    let read = outrigger_rt::spawn_blocking(move || jwks::read_files(&first));
     read.await.map_err(RunError::start("cannot read the keys of JWT issuers"))?;
     let (registry, published) = (Arc::clone(registry), || publisher.published.clone());
     let keys = jwks::run(Arc::clone(&cell), registry, published(), random::seeded(u64::MAX - 3));
@@ -325,7 +339,7 @@ async fn start_control(
 }
 
 /// Number of worker threads.
-pub(super) fn workers(bundle: &Bundle) -> usize {
+pub(super) fn workers(bundle: &Config) -> usize {
     let cores = || std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
     bundle.workers.unwrap_or_else(cores)
 }

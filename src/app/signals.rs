@@ -5,12 +5,10 @@ use std::time::Duration;
 use sd_notify::NotifyState;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
-use super::{reload::ReloadHandle, state::ProcessState};
-use crate::{
-    proxy::DataPlane,
-    rt::{Drain, Phase},
-    telemetry::{access_log::AccessLogOwner, metrics::ReloadTrigger},
-};
+use outrigger_process::{reload::ReloadHandle, state::ProcessState};
+use outrigger_proxy::DataPlane;
+use outrigger_rt::{Drain, Phase};
+use outrigger_telemetry::{access_log::AccessLogOwner, metrics::ReloadTrigger};
 
 /// Time limit for the workers after all connections are closed.
 const WORKER_EXIT_TIMEOUT: Duration = Duration::from_secs(1);
@@ -35,6 +33,10 @@ impl Signals {
 
     /// Waits for a signal that stops the process, and handles reload and reopen signals meanwhile. Cancel-safe between
     /// signals.
+    #[expect(
+        clippy::disallowed_methods,
+        reason = "a reload must not delay signals; the control runtime ends it"
+    )]
     pub(super) async fn until_shutdown_signal(&mut self, reload: &ReloadHandle, access_log: &AccessLogOwner) {
         let Self { terminate, interrupt, hangup, reopen } = self;
         loop {
@@ -75,7 +77,7 @@ pub(super) async fn shut_down(mut signals: Signals, drain: &Drain, state: &Proce
     tracing::info!(grace = ?shutdown.grace, drain_timeout = ?shutdown.drain_timeout, "shutting down");
     notify(&[NotifyState::Stopping]);
     drain.advance(Phase::Grace);
-    let mut workers = tokio::task::spawn_blocking(move || plane.join());
+    let mut workers = outrigger_rt::spawn_blocking(move || plane.join());
     let graceful = async {
         tokio::time::sleep(shutdown.grace).await;
         drain.advance(Phase::Draining);

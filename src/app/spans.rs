@@ -4,14 +4,12 @@ use std::sync::Arc;
 
 use tokio::sync::watch;
 
-use crate::{
-    config::{Bundle, ProcessEnvironment, span_batches},
-    peer::collector::{ExportTarget, Exporter},
-    rt::random,
-    telemetry::{
-        metrics::{Registry, SpanMetrics, SpanResult},
-        spans::{SpanParams, SpanQueue, SpanSource, span_queue},
-    },
+use outrigger_config::{Config, ProcessEnvironment, span_batches};
+use outrigger_peer::collector::{ExportTarget, Exporter};
+use outrigger_rt::random;
+use outrigger_telemetry::{
+    metrics::{Registry, SpanMetrics, SpanResult},
+    spans::{SpanParams, SpanQueue, SpanSource, span_queue},
 };
 
 /// Sets the target of the spans.
@@ -21,7 +19,7 @@ pub(super) struct SpanTarget {
 }
 
 /// Creates the queue that the workers write spans into, the target as configured in `bundle`, and the exporter.
-pub(super) fn create(bundle: &Bundle, registry: &Arc<Registry>) -> (SpanQueue, SpanTarget, Exporter) {
+pub(super) fn create(bundle: &Config, registry: &Arc<Registry>) -> (SpanQueue, SpanTarget, Exporter) {
     let batches = span_batches(&ProcessEnvironment);
     let metrics = SpanMetrics::resolve(registry);
     let (queue, pending) = span_queue(&batches, metrics.counter(SpanResult::QueueFull).clone());
@@ -34,7 +32,7 @@ pub(super) fn create(bundle: &Bundle, registry: &Arc<Registry>) -> (SpanQueue, S
 
 impl SpanTarget {
     /// Sets the target from the configuration `bundle`.
-    pub(super) fn configure(&mut self, bundle: &Bundle) {
+    pub(super) fn configure(&mut self, bundle: &Config) {
         let params = &bundle.telemetry.spans;
         if self.params == *params {
             return;
@@ -59,7 +57,7 @@ fn source(service: &str, resource: &[(String, String)]) -> SpanSource {
     let configured = resource.iter().map(|(name, value)| (name.as_str(), value.as_str()));
     let defaults = [
         ("service.name", service),
-        ("telemetry.sdk.name", env!("CARGO_PKG_NAME")),
+        ("telemetry.sdk.name", "outrigger"),
         ("telemetry.sdk.language", "rust"),
         ("telemetry.sdk.version", env!("CARGO_PKG_VERSION")),
     ];

@@ -5,25 +5,25 @@ use std::{net::SocketAddr, sync::Arc, time::Duration};
 use serde_json::{Value, json};
 use tokio::{sync::watch, time::sleep};
 
-use super::{
+use super::startup::RunError;
+use outrigger_config::Config;
+use outrigger_identity::MeshTls;
+use outrigger_membership::{
+    Handle, Member, MemberId, MemberState, Membership, MembershipView, Seed, StoreRole,
+};
+use outrigger_net::advertised_address;
+use outrigger_peer::rpc::VerifiedNodes;
+use outrigger_process::{
     Members,
-    startup::RunError,
     state::{Process, run_until},
 };
-use crate::{
-    config::{self, Bundle},
-    identity::MeshTls,
-    membership::{Handle, Member, MemberId, MemberState, Membership, MembershipView, Seed, StoreRole},
-    net::advertised_address,
-    peer::rpc::VerifiedNodes,
-    rt::Phase,
-    store::{
-        Agreement, Backend, EtcdService, Peer, PeerKeyspaces, PeerState, Quorum, QuorumStatus, ServiceParams,
-        Store, StoreMode, StoreService,
-    },
-    telemetry::metrics::{QuorumMetrics, QuorumStats, Registry},
-    types::Feature,
+use outrigger_rt::Phase;
+use outrigger_store::{
+    Agreement, Backend, EtcdService, Peer, PeerKeyspaces, PeerState, Quorum, QuorumStatus, ServiceParams,
+    Store, StoreMode, StoreService,
 };
+use outrigger_telemetry::metrics::{QuorumMetrics, QuorumStats, Registry};
+use outrigger_types::Feature;
 
 /// Interval at which the disk of the leaderless keyspaces is checked.
 const DISK_CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -42,7 +42,7 @@ impl StoreFacts {
 
 /// Opens the sidecar's part in the store; `None` without `store` in the configuration. It is inactive until [`start`].
 pub(super) async fn open(
-    bundle: &Bundle,
+    bundle: &Config,
     membership: Option<&Membership>,
     mesh: Option<Arc<MeshTls>>,
     registry: &Arc<Registry>,
@@ -81,7 +81,7 @@ pub(super) async fn open(
         peers: peers_rx,
         promise_dir: gossip.data_dir.clone(),
         store: params.clone(),
-        concerns: config::CONCERNS,
+        concerns: outrigger_changes::CONCERNS,
         operator: bundle.admin.access.operator,
     })
     .await

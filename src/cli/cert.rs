@@ -10,22 +10,20 @@ use std::{
 
 use serde_json::{Value, json};
 
-use super::{
+use super::ca::format_remaining;
+use outrigger_console::{
     admin::{AdminArgs, QueryArgs},
-    ca::format_remaining,
     exit,
     failure::{Failure, context, ensure},
     input::read_file_or_stdin,
     output::print_text,
 };
-use crate::{
-    identity::{
-        ca::Stamp,
-        inspect::{self, Description},
-    },
-    rt,
-    types::SpiffeId,
+use outrigger_identity::{
+    ca::Stamp,
+    inspect::{self, Description},
 };
+use outrigger_rt::{self as rt};
+use outrigger_types::SpiffeId;
 
 /// Show certificates, or renew the certificate of a sidecar
 #[derive(clap::Subcommand, Debug)]

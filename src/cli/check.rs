@@ -5,13 +5,14 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use super::{
-    Output, exit,
-    failure::{Failure, ensure},
+use outrigger_app::files;
+use outrigger_config::{
+    self as config, Code, FileSource, Findings, ProcessEnvironment, Severity, Style, Text,
 };
-use crate::{
-    app::files,
-    config::{self, Code, FileSource, Findings, ProcessEnvironment, Severity, Style, Text},
+use outrigger_console::{
+    exit,
+    failure::{Failure, ensure},
+    output::Output,
 };
 
 /// Arguments of `outrigger check`.
@@ -148,7 +149,7 @@ mod tests {
 
     /// Exit code, standard output and standard error for a file of `config/`, or any other path.
     fn outcome(file: &str, change: impl FnOnce(&mut CheckArgs)) -> (u8, String, String) {
-        let file = Path::new(env!("CARGO_MANIFEST_DIR")).join("config").join(file);
+        let file = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../config").join(file);
         let mut args = CheckArgs {
             file,
             output: Output::Text,

@@ -4,11 +4,11 @@ use std::{io, net::SocketAddr, time::Duration};
 
 use http::HeaderValue;
 
-use super::{
+use outrigger_console::{
     exit,
     failure::{Failure, ensure},
 };
-use crate::app::demo::{self, ApplicationParams, DemoParams, DemoResult, Scenario};
+use outrigger_demo::{self as demo, ApplicationParams, DemoParams, DemoResult, Scenario};
 
 /// Run a demo mesh with real processes on this machine
 #[derive(clap::Args, Debug)]

@@ -6,21 +6,18 @@ use std::path::{Path, PathBuf};
 use data_encoding::HEXLOWER;
 use serde_json::{Value, json};
 
-use super::{
-    Output,
+use outrigger_console::{
     admin::{AdminArgs, QueryArgs},
     columns::{elements, format_columns, text_cell, words},
     exit,
     failure::{Failure, context, ensure},
     input::{prompted_stdin, read_bounded},
-    output::{note, print_text},
+    output::{Output, note, print_text},
     secrets::{self, SecretOutput},
 };
-use crate::{
-    identity,
-    membership::{GossipKey, GossipKeyId},
-    types::text_enum,
-};
+use outrigger_identity::{self as identity};
+use outrigger_membership::{GossipKey, GossipKeyId};
+use outrigger_types::text_enum;
 
 /// List and rotate the keys that encrypt gossip
 #[derive(clap::Subcommand, Debug)]
@@ -174,7 +171,7 @@ mod tests {
     use clap::Parser as _;
 
     use super::*;
-    use crate::cli::Cli;
+    use crate::Cli;
 
     #[test]
     fn keys_are_listed_with_installed_and_primary_counts() {

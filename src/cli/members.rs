@@ -7,14 +7,14 @@ use std::{
 
 use serde_json::Value;
 
-use super::{
+use super::status::format_age;
+use outrigger_console::{
     admin::{AdminArgs, AdminError, printable},
     columns::{elements, format_columns, number_cell, or_dash, text_cell, words},
     failure::Failure,
     output::print_text,
-    status::format_age,
 };
-use crate::membership::MemberState;
+use outrigger_membership::MemberState;
 
 /// List mesh members
 #[derive(clap::Args, Debug)]

@@ -2,8 +2,8 @@
 
 use std::{error::Error as _, path::PathBuf};
 
-use super::{exit, failure::Failure};
-use crate::app::{self, RunError, RunParams};
+use outrigger_app::{self as app, RunError, RunParams};
+use outrigger_console::{exit, failure::Failure};
 
 /// Run the sidecar
 #[derive(clap::Args, Debug)]

@@ -4,12 +4,12 @@ use std::time::Duration;
 
 use serde_json::Value;
 
-use super::{
-    Output,
+use outrigger_console::{
     admin::{AdminArgs, printable},
     columns::{elements, format_columns, or_dash, text_cell},
     exit,
     failure::{Failure, ensure},
+    output::Output,
 };
 
 /// Show the status of a running sidecar: problems, since when, and how to fix them

@@ -9,18 +9,16 @@ use std::{
 
 use data_encoding::HEXLOWER;
 
-use super::{
+use outrigger_console::{
     admin, exit,
     failure::{Failure, context},
     output::{note, print_text},
 };
-use crate::{
-    identity::{
-        self,
-        ca::{Existing, write_secret},
-    },
-    types::OperatorKey,
+use outrigger_identity::{
+    self as identity,
+    ca::{Existing, write_secret},
 };
+use outrigger_types::OperatorKey;
 
 /// Create the operator token, and show its public key
 #[derive(clap::Subcommand, Debug)]

@@ -6,7 +6,8 @@ use std::{
     time::Duration,
 };
 
-use crate::policy::{
+use crate::ReloadParams;
+use outrigger_policy::{
     balance::BalanceParams,
     breaker::{BreakerParams, ErrorRate, SlowCalls},
     classify::CountedErrors,
@@ -18,11 +19,10 @@ use crate::policy::{
     overload::OverloadParams,
     retry::{Backoff, BudgetParams, HedgeParams, NonIdempotent, RetryOn, RetryParams},
 };
-use crate::{
-    config::ReloadParams,
-    proxy::{MtlsMode, MtlsParams},
-    rt::ShutdownParams,
-    snapshot::{HealthCheckKind, HealthCheckParams, Limits, UpstreamTlsParams},
+use outrigger_rt::ShutdownParams;
+use outrigger_snapshot::{
+    HealthCheckKind, HealthCheckParams, Limits, UpstreamTlsParams,
+    listeners::{MtlsMode, MtlsParams},
 };
 
 pub(super) const INBOUND: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::UNSPECIFIED), 15006);

@@ -12,7 +12,7 @@ use super::{
     span::{Lines, Span},
     tree::Node,
 };
-use crate::types::sanitise_char;
+use outrigger_types::sanitise_char;
 
 /// Maximum number of findings in the text output; the rest is only counted.
 const MAX_SHOWN: usize = 20;

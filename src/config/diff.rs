@@ -5,8 +5,10 @@ use std::sync::Arc;
 use rustc_hash::FxHashSet;
 use serde_json::Value;
 
-use super::{Bundle, effective::document};
-use crate::{membership, policy::route::RouteParams, snapshot::ClusterParams};
+use super::{Config, effective::document};
+use outrigger_membership::{self as membership};
+use outrigger_policy::route::RouteParams;
+use outrigger_snapshot::ClusterParams;
 
 /// Keys that are only read at startup.
 const RESTART_KEYS: [&str; 17] = [
@@ -43,7 +45,7 @@ pub struct Diff {
 
 impl Diff {
     /// Returns the keys that differ in `new`.
-    pub fn between(old: &Bundle, new: &Bundle) -> Self {
+    pub fn between(old: &Config, new: &Config) -> Self {
         // Canaries are not a key of the file, so the documents do not contain them.
         let canaries_changed = old.directory.canaries != new.directory.canaries;
         let (old, new) = without_common(old, new);
@@ -60,7 +62,7 @@ impl Diff {
     }
 }
 
-impl Bundle {
+impl Config {
     /// Replaces the keys that need a restart with the values of `running`; the result can be applied now.
     pub fn with_restart_keys_of(mut self, running: &Self) -> Self {
         self.workers = running.workers;
@@ -95,7 +97,7 @@ impl Bundle {
 
 /// Removes the routes and services that are the same objects in both configurations. After a change of shared entries
 /// that is most of them, and comparing their documents would be expensive.
-fn without_common(old: &Bundle, new: &Bundle) -> (Bundle, Bundle) {
+fn without_common(old: &Config, new: &Config) -> (Config, Config) {
     let (mut old, mut new) = (old.clone(), new.clone());
     let (before, after) = (&mut old.directory, &mut new.directory);
     // The order of routes matters, so only a common start and a common end are removed.
@@ -139,7 +141,7 @@ fn compare(path: &str, old: &Value, new: &Value, changed: &mut Vec<String>) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::config::{ProcessEnvironment, parse};
+    use crate::{ProcessEnvironment, parse};
 
     const BASE: &str = "
 version: 1
@@ -150,7 +152,7 @@ routes: [{ service: api, match: { path_regex: /a.* } }]
 mtls: { mode: disabled }
 ";
 
-    fn bundle(text: &str) -> Bundle {
+    fn bundle(text: &str) -> Config {
         parse("test", text, &ProcessEnvironment).unwrap().0
     }
 

@@ -3,7 +3,7 @@
 use serde_json::{Map, Value, json};
 
 use super::{
-    Bundle,
+    Config,
     codec::{Codec, DURATION},
     mask, parse,
     sections::{
@@ -17,10 +17,10 @@ use super::{
     },
     show::without_nulls,
 };
-use crate::directory::DirectoryParams;
+use outrigger_directory::DirectoryParams;
 
 /// Returns the effective configuration as JSON in the format of the file, with masked secrets.
-pub fn effective_json(bundle: &Bundle) -> Value {
+pub fn effective_json(bundle: &Config) -> Value {
     let mut document = document(bundle);
     for pointer in &bundle.masked {
         mask::value_at(&mut document, pointer);
@@ -38,7 +38,7 @@ pub fn effective_json(bundle: &Bundle) -> Value {
 
 /// Returns the effective configuration as YAML. If no secrets are masked, it is a valid configuration with the same
 /// meaning.
-pub fn effective_yaml(bundle: &Bundle) -> String {
+pub fn effective_yaml(bundle: &Config) -> String {
     let document = effective_json(bundle);
     // In the order of the documentation, because serde_json sorts by name.
     let keys = parse::ROOT.known.iter().filter_map(|key| document.get(key).map(|value| (*key, value)));
@@ -46,8 +46,8 @@ pub fn effective_yaml(bundle: &Bundle) -> String {
 }
 
 /// Returns the configuration in the format of the file, with secrets. For comparison only, never for output.
-pub(super) fn document(bundle: &Bundle) -> Value {
-    let Bundle {
+pub(super) fn document(bundle: &Config) -> Value {
+    let Config {
         workers,
         identity,
         mesh,

@@ -7,13 +7,11 @@ use super::{
     report::Report,
     tree::{Content, Kind, Node, Scalar},
 };
-use crate::{
-    identity::{
-        FileError,
-        bounded_file::{self, Readers},
-    },
-    types::decode_text,
+use outrigger_identity::{
+    FileError,
+    bounded_file::{self, Readers},
 };
+use outrigger_types::decode_text;
 
 /// Substituted files contain tokens or passwords, not documents.
 const MAX_FILE_BYTES: usize = 64 * 1024;

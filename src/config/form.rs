@@ -17,7 +17,8 @@ use super::{
     tree::{Entry, Node, Scalar},
     value::{shown, text, text_scalar},
 };
-use crate::{policy::route::Pattern, types::EndpointAddress};
+use outrigger_policy::route::Pattern;
+use outrigger_types::EndpointAddress;
 
 /// Names are labels of metrics, so their length is limited.
 pub(super) const MAX_NAME_LEN: usize = 64;
@@ -128,7 +129,7 @@ fn normalize_address(text: &str) -> Cow<'_, str> {
 }
 
 /// Returns whether the name has 1 to 64 letters, digits, `._-` and characters of `extra_chars`.
-pub(super) fn is_name(name: &str, extra_chars: &str) -> bool {
+pub fn is_name(name: &str, extra_chars: &str) -> bool {
     let allowed = |c: char| c.is_ascii_alphanumeric() || "._-".contains(c) || extra_chars.contains(c);
     (1..=MAX_NAME_LEN).contains(&name.len()) && name.chars().all(allowed)
 }

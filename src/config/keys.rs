@@ -98,8 +98,8 @@ macro_rules! keys {
         }
         $(later [$($later:literal),*];)?
     ) => {
-        pub(in crate::config) static $section: $crate::config::schema::Section =
-            $crate::config::schema::Section {
+        pub(crate) static $section: $crate::schema::Section =
+            $crate::schema::Section {
                 name: $name,
                 example: $example,
                 known: &[$($key),*],
@@ -119,41 +119,41 @@ macro_rules! keys {
         $(check $check:expr;)?
         $(later [$($later:literal),*];)?
     ) => {
-        pub(in crate::config) static $table: $crate::config::keys::Table<$params> = {
+        pub(crate) static $table: $crate::keys::Table<$params> = {
             const _: fn($params) = |$params { $($($field: _,)?)* $($($rest)+)? }| {};
-            $crate::config::keys::keys! {
+            $crate::keys::keys! {
                 static SECTION = $name, $example { $($key $(; aliases [$($alias),*])?,)* }
                 $(later [$($later),*];)?
             }
-            $crate::config::keys::Table {
+            $crate::keys::Table {
                 section: &SECTION,
                 keys: &[$(
-                    $($crate::config::keys::Key {
+                    $($crate::keys::Key {
                         name: $key,
                         needs: "",
                         read: |params, node, report| {
                             let place = &mut (*$place(params))$(.$part)*$([$index])?;
-                            $crate::config::keys::set(place, &$inner, node, report)
+                            $crate::keys::set(place, &$inner, node, report)
                         },
                         show: |params| {
                             let mut params = params.clone();
                             let place = &(*$place(&mut params))$(.$part)*$([$index])?;
-                            $crate::config::codec::Codec::show(&$inner, place)
+                            $crate::codec::Codec::show(&$inner, place)
                         },
                     },)?
-                    $($crate::config::keys::Key {
+                    $($crate::keys::Key {
                         name: $key,
                         needs: concat!($($key, ": ", $needs)?),
                         read: |params, node, report| {
                             $(params.$field = params.$field.max(params.$least);)?
-                            $crate::config::keys::set(&mut params.$field, &$codec, node, report)
+                            $crate::keys::set(&mut params.$field, &$codec, node, report)
                         },
-                        show: |params| $crate::config::codec::Codec::show(&$codec, &params.$field),
+                        show: |params| $crate::codec::Codec::show(&$codec, &params.$field),
                     },)?
                 )*],
                 check: {
                     // The given check, or one that finds nothing.
-                    let checks: &[$crate::config::keys::Check<$params>] = &[$($check,)? |_, _, _| {}];
+                    let checks: &[$crate::keys::Check<$params>] = &[$($check,)? |_, _, _| {}];
                     checks[0]
                 },
             }

@@ -7,7 +7,7 @@ use super::{
     span::Span,
     tree::{Content, Kind, Node},
 };
-use crate::policy::route::shadowed;
+use outrigger_policy::route::shadowed;
 
 /// Warns about unquoted scalars that YAML 1.1 parsers read differently.
 pub(super) fn yaml_words(node: &Node, report: &mut Report) {

@@ -1,10 +1,10 @@
-//! Creates the [`Bundle`] from the text: parses the tree, applies substitutions, reads all sections and checks them
+//! Creates the [`Config`] from the text: parses the tree, applies substitutions, reads all sections and checks them
 //! against each other. Reading continues after errors, so that all of them are reported at once.
 
 use std::{borrow::Cow, net::SocketAddr, sync::Arc};
 
 use super::{
-    Bundle, Environment, Findings, Text, codes,
+    Config, Environment, Findings, Text, codes,
     defaults::{self, Inherited},
     environment,
     fields::Fields,
@@ -23,17 +23,15 @@ use super::{
     tree::Node,
     yaml,
 };
-use crate::{
-    directory::{DirectoryParams, LocalServiceParams},
-    snapshot::{EndpointSource, Protocol},
-    types::{EncodingError, EndpointAddress, decode_text},
-};
+use outrigger_directory::{DirectoryParams, LocalServiceParams};
+use outrigger_snapshot::{EndpointSource, Protocol};
+use outrigger_types::{EncodingError, EndpointAddress, decode_text};
 
 /// Like [`parse`], for raw bytes.
 ///
 /// # Errors
 /// All findings, sorted by position, if there are errors.
-pub fn load(text: &Text, environment: &dyn Environment) -> Result<(Bundle, Findings), Findings> {
+pub fn load(text: &Text, environment: &dyn Environment) -> Result<(Config, Findings), Findings> {
     decode(text).and_then(|content| parse(text.name(), &content, environment))
 }
 
@@ -65,7 +63,7 @@ pub(super) fn decode(text: &Text) -> Result<Cow<'_, str>, Findings> {
 ///
 /// # Errors
 /// All findings, sorted by position, if there are errors.
-pub fn parse(file: &str, text: &str, environment: &dyn Environment) -> Result<(Bundle, Findings), Findings> {
+pub fn parse(file: &str, text: &str, environment: &dyn Environment) -> Result<(Config, Findings), Findings> {
     let parsed = read(file, text, environment)?;
     Ok((parsed.bundle, parsed.findings))
 }
@@ -75,7 +73,7 @@ pub fn parse(file: &str, text: &str, environment: &dyn Environment) -> Result<(B
 pub(super) struct ParsedFile {
     /// Tree with all substitutions.
     pub(super) root: Node,
-    pub(super) bundle: Bundle,
+    pub(super) bundle: Config,
     pub(super) findings: Findings,
 }
 
@@ -132,7 +130,7 @@ pub(super) fn bundle(
     masked: Vec<String>,
     environment: &dyn Environment,
     report: &mut Report,
-) -> Option<Bundle> {
+) -> Option<Config> {
     let fields = Fields::open(root, &ROOT, report)?;
     fields.required("version", "version: 1", report, process::version);
     let mtls = mtls::read(&fields, report);
@@ -188,7 +186,7 @@ pub(super) fn bundle(
         check_endpoints(service, &bound, report);
     }
     let (local, _) = local?;
-    Some(Bundle {
+    Some(Config {
         workers,
         identity: mtls.identity(&local.name),
         mesh,

@@ -8,7 +8,7 @@ use std::{
 
 use regex::{Regex, RegexBuilder};
 
-use crate::policy::route::Pattern;
+use outrigger_policy::route::Pattern;
 
 /// Maximum size of a compiled expression, to limit the memory use of a configuration.
 const MAX_REGEX_BYTES: usize = 1024 * 1024;

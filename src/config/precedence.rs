@@ -2,11 +2,11 @@
 
 use rustc_hash::FxHashMap;
 
-use super::{Bundle, mask::MASK};
-use crate::policy::route::{PrecedenceRow, RouteTable};
+use super::{Config, mask::MASK};
+use outrigger_policy::route::{PrecedenceRow, RouteTable};
 
 /// Formats one line per route and host, highest precedence first: rank, name, host, path, other conditions.
-pub fn routes_in_order(bundle: &Bundle) -> String {
+pub fn routes_in_order(bundle: &Config) -> String {
     let rows = precedence(bundle, &RouteTable::compile(&bundle.directory.routes));
     let width = |cell: fn(&PrecedenceRow) -> &str| {
         rows.iter().map(|row| cell(row).chars().count()).max().unwrap_or(0)
@@ -21,7 +21,7 @@ pub fn routes_in_order(bundle: &Bundle) -> String {
 }
 
 /// Returns the rows of `table`, which has the routes of `bundle`, with substituted values masked.
-pub fn precedence(bundle: &Bundle, table: &RouteTable) -> Vec<PrecedenceRow> {
+pub fn precedence(bundle: &Config, table: &RouteTable) -> Vec<PrecedenceRow> {
     let mut secret: FxHashMap<&str, Vec<&str>> = FxHashMap::default();
     for pointer in &bundle.masked {
         let parts = pointer.strip_prefix("/routes/").and_then(|rest| rest.split_once('/'));
@@ -53,7 +53,7 @@ pub fn precedence(bundle: &Bundle, table: &RouteTable) -> Vec<PrecedenceRow> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::config::{ProcessEnvironment, parse};
+    use crate::{ProcessEnvironment, parse};
 
     #[test]
     fn substituted_values_are_masked_in_the_route_list() {

@@ -5,9 +5,9 @@ use std::sync::Arc;
 
 use rustc_hash::FxHashMap;
 
-use super::Bundle;
+use super::Config;
 
-impl Bundle {
+impl Config {
     /// Replaces each route and service by the one of `previous`, if both are equal.
     pub fn reuse(&mut self, previous: &Self) {
         reuse(&mut self.directory.routes, &previous.directory.routes, |route| &route.name);

@@ -19,7 +19,7 @@ pub(super) struct Section {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::config::{
+    use crate::{
         parse,
         sections::{
             admin, ext_authz, health_check, http_edits, intentions, jwt, listeners, load_balancer, mesh,

@@ -99,7 +99,7 @@ fn restore_text(text: &mut String) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::config::{report::Report, yaml};
+    use crate::{report::Report, yaml};
 
     fn value(text: &str) -> Option<String> {
         let root = yaml::read(text, &mut Report::default())?;

@@ -10,27 +10,25 @@ use rustc_hash::{FxHashMap, FxHashSet};
 
 use self::canary::Share;
 use super::{DirectoryParams, LiveTable, inputs::Inputs, params::PASSTHROUGH, reuse};
-use crate::{
-    policy::{
-        affinity::SessionId,
-        authz::Policy,
-        concurrency::ConcurrencyMode,
-        limit::KeyHasher,
-        route::{Action, HeaderEdits, PathPattern, Rewrite, RouteParams, Target},
-        traffic::TrafficParams,
-    },
-    snapshot::{
-        AdaptiveLimiter, Cluster, ClusterParams, Destination, Endpoint, EndpointParams, EndpointSource,
-        ExtAuthz, FailureProtection, Fault, Forward, InboundApp, MeshSnapshot, Mirror, Passthrough,
-        PassthroughParams, PassthroughSide, RateLimiter, Route, RouteAction, SelectionId, Selections,
-        Traffic, Unrouted, UpstreamTls, UpstreamTlsParams,
-    },
-    telemetry::metrics::{
-        ClusterMetrics, ConcurrencyMetrics, ExtAuthzMetrics, FaultMetrics, HttpMetrics, MirrorMetrics,
-        PassthroughMetrics, RateLimitMetrics, Registry,
-    },
-    types::{Direction, EndpointAddress, Mono, Tags},
+use outrigger_policy::{
+    affinity::SessionId,
+    authz::Policy,
+    concurrency::ConcurrencyMode,
+    limit::KeyHasher,
+    route::{Action, HeaderEdits, PathPattern, Rewrite, RouteParams, Target},
+    traffic::TrafficParams,
 };
+use outrigger_snapshot::{
+    AdaptiveLimiter, Cluster, ClusterParams, Destination, Endpoint, EndpointParams, EndpointSource, ExtAuthz,
+    FailureProtection, Fault, Forward, InboundApp, MeshSnapshot, Mirror, Passthrough, PassthroughParams,
+    PassthroughSide, RateLimiter, Route, RouteAction, SelectionId, Selections, Traffic, Unrouted,
+    UpstreamTls, UpstreamTlsParams,
+};
+use outrigger_telemetry::metrics::{
+    ClusterMetrics, ConcurrencyMetrics, ExtAuthzMetrics, FaultMetrics, HttpMetrics, MirrorMetrics,
+    PassthroughMetrics, RateLimitMetrics, Registry,
+};
+use outrigger_types::{Direction, EndpointAddress, Mono, Tags};
 
 /// Route label of requests without a route. The next one is the label of the only inbound route.
 pub(super) const NO_ROUTE: &str = "none";

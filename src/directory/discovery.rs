@@ -13,12 +13,10 @@ use super::{
     },
     inputs::Instances,
 };
-use crate::{
-    membership::{Member, MemberState, MembershipView},
-    rt::clock,
-    snapshot::{Cluster, MeshSnapshot, ReportedHealth},
-    types::Mono,
-};
+use outrigger_membership::{Member, MemberState, MembershipView};
+use outrigger_rt::clock;
+use outrigger_snapshot::{Cluster, MeshSnapshot, ReportedHealth};
+use outrigger_types::Mono;
 
 /// Shortest time between two snapshots caused by members. A thousand members that join one by one would otherwise cause
 /// a thousand snapshots, each with new hash rings for all services.

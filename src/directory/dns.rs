@@ -14,7 +14,8 @@ pub use system::Resolver;
 
 use std::time::Duration;
 
-use crate::{snapshot::EndpointParams, telemetry::metrics::DnsResult};
+use outrigger_snapshot::EndpointParams;
+use outrigger_telemetry::metrics::DnsResult;
 
 /// Most endpoints of one response; the rest, in the order of addresses, is ignored. About as many addresses as fit into
 /// a DNS response.
@@ -107,7 +108,7 @@ impl Resolution {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::types::EndpointAddress;
+    use outrigger_types::EndpointAddress;
 
     #[test]
     fn answers_are_sorted_deduplicated_and_bounded() {

@@ -5,12 +5,10 @@ use std::{net::SocketAddr, sync::Arc};
 use rustc_hash::FxHashMap;
 
 use super::DirectoryParams;
-use crate::{
-    identity::MeshTls,
-    snapshot::{EndpointParams, ReportedHealth},
-    telemetry::trace::TraceParams,
-    types::{EndpointAddress, Mono},
-};
+use outrigger_identity::MeshTls;
+use outrigger_snapshot::{EndpointParams, ReportedHealth};
+use outrigger_telemetry::trace::TraceParams;
+use outrigger_types::{EndpointAddress, Mono};
 
 /// Inputs of a snapshot.
 #[derive(Debug)]

@@ -8,20 +8,18 @@ use std::{
 use rustc_hash::FxHashMap;
 
 use super::{Inputs, reuse::SnapshotCache};
-use crate::{
-    identity::{
-        MeshTls, PeerTls,
-        external::ExternalTls,
-        jwt::{IssuerKeys, JwtParams, Verifier},
-    },
-    policy::limit::{LimitKey, Period, RateLimitParams},
-    snapshot::{
-        AdaptiveLive, Cluster, ClusterLive, ClusterParams, EndpointLive, KeyStore, Sidecar, SidecarLive,
-        Sidecars, UpstreamTls, UpstreamTlsParams,
-    },
-    telemetry::metrics::Registry,
-    types::{Direction, EndpointAddress, Mono, SpiffeId, error_chain},
+use outrigger_identity::{
+    MeshTls, PeerTls,
+    external::ExternalTls,
+    jwt::{IssuerKeys, JwtParams, Verifier},
 };
+use outrigger_policy::limit::{LimitKey, Period, RateLimitParams};
+use outrigger_snapshot::{
+    AdaptiveLive, Cluster, ClusterLive, ClusterParams, EndpointLive, KeyStore, Sidecar, SidecarLive,
+    Sidecars, UpstreamTls, UpstreamTlsParams,
+};
+use outrigger_telemetry::metrics::Registry;
+use outrigger_types::{Direction, EndpointAddress, Mono, SpiffeId, error_chain};
 
 /// Whether it is the local application, and the name. The same service may also be called through the outbound
 /// listener, with separate state.

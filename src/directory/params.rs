@@ -2,23 +2,21 @@
 
 use std::{sync::Arc, time::Duration};
 
-use crate::{
-    identity::jwt::JwtParams,
-    policy::{
-        authz::Intentions,
-        balance::BalanceParams,
-        concurrency::ConcurrencyParams,
-        locality::ZoneParams,
-        retry::{Backoff, BudgetParams, NonIdempotent, RetryOn, RetryParams},
-        route::RouteParams,
-        traffic::TrafficParams,
-    },
-    snapshot::{
-        ClusterParams, EndpointParams, EndpointSource, ExtAuthzParams, HealthCheckParams, Limits,
-        PassthroughParams, Protocol, SubsetFallback, UpstreamTlsParams,
-    },
-    types::{EndpointAddress, Tags, TrustDomain},
+use outrigger_identity::jwt::JwtParams;
+use outrigger_policy::{
+    authz::Intentions,
+    balance::BalanceParams,
+    concurrency::ConcurrencyParams,
+    locality::ZoneParams,
+    retry::{Backoff, BudgetParams, NonIdempotent, RetryOn, RetryParams},
+    route::RouteParams,
+    traffic::TrafficParams,
 };
+use outrigger_snapshot::{
+    ClusterParams, EndpointParams, EndpointSource, ExtAuthzParams, HealthCheckParams, Limits,
+    PassthroughParams, Protocol, SubsetFallback, UpstreamTlsParams,
+};
+use outrigger_types::{EndpointAddress, Tags, TrustDomain};
 
 /// Configuration of the snapshot.
 #[derive(Clone, Debug)]

@@ -17,18 +17,16 @@ use super::{
     failed_lookups::FailedLookups,
     params,
 };
-use crate::{
-    identity::MeshTls,
-    membership::MembershipView,
-    policy::{authz::overbroad_denials, route::Action},
-    rt::{DrainWatch, Phase, clock, run_blocking},
-    snapshot::{ClusterParams, EndpointParams, EndpointSource, SnapshotCell},
-    telemetry::{
-        metrics::{ConfigMetrics, DnsMetrics, DnsResult, LiveLabels, Registry, RouteLabels},
-        trace::TraceParams,
-    },
-    types::{Direction, Live, Mono},
+use outrigger_identity::MeshTls;
+use outrigger_membership::MembershipView;
+use outrigger_policy::{authz::overbroad_denials, route::Action};
+use outrigger_rt::{DrainWatch, Phase, clock, run_blocking};
+use outrigger_snapshot::{ClusterParams, EndpointParams, EndpointSource, SnapshotCell};
+use outrigger_telemetry::{
+    metrics::{ConfigMetrics, DnsMetrics, DnsResult, LiveLabels, Registry, RouteLabels},
+    trace::TraceParams,
 };
+use outrigger_types::{Direction, Live, Mono};
 
 /// Length of the queue of changes. Senders wait when it is full, so no change is lost.
 const QUEUE_CAPACITY: usize = 64;
@@ -262,6 +260,10 @@ impl Directory {
     }
 
     /// Starts lookups of new names and stops those of removed names.
+    #[expect(
+        clippy::disallowed_methods,
+        reason = "one look-up task per name, aborted when the name leaves or the directory is dropped"
+    )]
     fn reconcile_lookups(&mut self) {
         let clusters = self.params.clusters.iter();
         let named = clusters.filter(|cluster| matches!(cluster.source, EndpointSource::Dns { .. }));

@@ -5,16 +5,14 @@ use std::sync::Arc;
 
 use rustc_hash::FxHashMap;
 
-use crate::{
-    directory::CanaryShare,
-    policy::route::{RouteParams, RouteTable},
-    snapshot::{Cluster, ClusterParams, EndpointParams, Route, UpstreamTlsParams},
-    types::Tags,
-};
+use crate::CanaryShare;
+use outrigger_policy::route::{RouteParams, RouteTable};
+use outrigger_snapshot::{Cluster, ClusterParams, EndpointParams, Route, UpstreamTlsParams};
+use outrigger_types::Tags;
 
 /// Services and routes of the last snapshot, by name, with the params that they were built from.
 #[derive(Debug, Default)]
-pub(in crate::directory) struct SnapshotCache {
+pub(crate) struct SnapshotCache {
     clusters: FxHashMap<Arc<str>, (Arc<ClusterParams>, Arc<Cluster>)>,
     routes: FxHashMap<Arc<str>, (Arc<RouteParams>, Arc<Route>)>,
     table: Arc<RouteTable>,
@@ -74,7 +72,7 @@ fn services(route: &RouteParams) -> impl Iterator<Item = &Arc<str>> {
 /// Whether `cluster` has exactly the endpoints `found`, in the same order, and exactly the `subsets`.
 pub(super) fn is_unchanged(cluster: &Cluster, found: Option<&[EndpointParams]>, subsets: &[Tags]) -> bool {
     let same_endpoints = found.is_none_or(|found| {
-        let is_same = |(known, current): (&Arc<crate::snapshot::Endpoint>, &EndpointParams)| {
+        let is_same = |(known, current): (&Arc<outrigger_snapshot::Endpoint>, &EndpointParams)| {
             (&known.address, known.weight, known.priority, &known.tags)
                 == (&current.address, current.weight, current.priority, &current.tags)
         };

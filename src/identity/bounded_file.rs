@@ -21,7 +21,7 @@ const O_NONBLOCK: i32 = 0o4000;
 
 /// Which other users may have access to a file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Readers {
+pub enum Readers {
     /// Any user.
     Anybody,
     /// Any user may read it, with a warning. For secrets whose mode the operator cannot always change: Kubernetes
@@ -59,7 +59,7 @@ pub enum FileError {
 ///
 /// # Errors
 /// See [`FileError`].
-pub(crate) fn read(path: &Path, readers: Readers) -> Result<Vec<u8>, FileError> {
+pub fn read(path: &Path, readers: Readers) -> Result<Vec<u8>, FileError> {
     let unreadable = |source| FileError::Unreadable { path: path.to_owned(), source };
     let (file, mode) = open(path).map_err(unreadable)?;
     check_mode(path, mode, readers)?;

@@ -10,7 +10,7 @@ use x509_parser::{
     prelude::FromDer,
 };
 
-use crate::types::{IdentityError, SpiffeId, TrustDomain};
+use outrigger_types::{IdentityError, SpiffeId, TrustDomain};
 
 /// Reason why a certificate has no identity.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]

@@ -23,7 +23,7 @@ use super::{
     encoded::{self, EncodedError},
     sha256,
 };
-use crate::types::Live;
+use outrigger_types::Live;
 
 /// Certificates of a listener for clients outside of the mesh.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -90,7 +90,7 @@ pub struct EdgeTls {
     /// Digests of the files in use, which avoid a second copy of the keys.
     digests: Mutex<Vec<[u8; 32]>>,
     /// The rustls configuration.
-    pub(crate) config: Arc<ServerConfig>,
+    pub config: Arc<ServerConfig>,
 }
 
 #[derive(Debug)]

@@ -12,7 +12,7 @@ use rustls::{
 use x509_parser::{asn1_rs::Any, certificate::X509Certificate, prelude::FromDer as _};
 
 use super::crypto::provider;
-use crate::types::{decode_text, text_enum};
+use outrigger_types::{decode_text, text_enum};
 
 /// Reason why a file has no usable content. Contains nothing of the file but the names of PEM sections.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]

@@ -131,10 +131,10 @@ pub fn client_config(
 #[derive(Debug)]
 pub struct ExternalTls {
     /// The server name for SNI and certificate verification.
-    pub(crate) name: ServerName<'static>,
+    pub name: ServerName<'static>,
     configs: [Arc<ClientConfig>; 3],
     /// A hash of configuration and files. Equal as long as neither changes.
-    pub(crate) fingerprint: u64,
+    pub fingerprint: u64,
 }
 
 impl ExternalTls {

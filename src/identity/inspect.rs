@@ -17,7 +17,7 @@ use super::{
     certificate::uri,
     encoded::{self, EncodedError},
 };
-use crate::types::{IdentityError, SpiffeId, is_unsafe_char};
+use outrigger_types::{IdentityError, SpiffeId, is_unsafe_char};
 
 /// Maximum size of an inspected file.
 pub const MAX_FILE_BYTES: u64 = 4 * 1024 * 1024;

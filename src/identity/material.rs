@@ -15,7 +15,7 @@ use super::{
     encoded::{self, EncodedError, PemPart},
     trust::{Purpose, Trust, VerifyError},
 };
-use crate::types::{SpiffeId, TrustDomain};
+use outrigger_types::{SpiffeId, TrustDomain};
 
 /// Maximum number of certificates in a chain, of roots in a bundle, and of revocation lists.
 const MAX_PARTS: usize = 64;

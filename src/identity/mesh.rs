@@ -30,7 +30,7 @@ use super::{
     trust::{Purpose, VerifyError},
     verify::{CertResolver, ClientVerifier, ServerVerifier, no_name},
 };
-use crate::types::{IdentityError, Live, SpiffeId, TrustDomain};
+use outrigger_types::{IdentityError, Live, SpiffeId, TrustDomain};
 
 /// Protocol within TLS, negotiated by ALPN.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -142,7 +142,7 @@ pub struct MeshTls {
 pub struct InboundTls {
     config: Arc<Live<ServerConfig>>,
     /// The trust domain that determines the service of a client.
-    pub(crate) domain: TrustDomain,
+    pub domain: TrustDomain,
 }
 
 impl InboundTls {
@@ -183,10 +183,10 @@ pub struct PeerTls {
 #[derive(Clone, Debug)]
 pub struct AnyMemberTls {
     /// The rustls configurations, by [`Alpn`]. They send no server name.
-    pub(crate) by_alpn: [Arc<ClientConfig>; 4],
+    pub by_alpn: [Arc<ClientConfig>; 4],
     generation: Arc<AtomicU64>,
     /// The trust domain that determines the service of a member.
-    pub(crate) domain: TrustDomain,
+    pub domain: TrustDomain,
 }
 
 impl AnyMemberTls {
@@ -458,7 +458,7 @@ fn server_name(expected: &SpiffeId) -> ServerName<'static> {
 pub struct AuthorityTls {
     material: Arc<Live<Material>>,
     /// The rustls configuration.
-    pub(crate) config: Arc<ServerConfig>,
+    pub config: Arc<ServerConfig>,
 }
 
 impl AuthorityTls {
@@ -485,7 +485,7 @@ impl AuthorityTls {
 
 /// TLS client configuration for calls to the authority. Sends no server name.
 #[derive(Clone, Debug)]
-pub struct AuthorityClientTls(pub(crate) Arc<ClientConfig>);
+pub struct AuthorityClientTls(pub Arc<ClientConfig>);
 
 impl AuthorityClientTls {
     /// For a client without a certificate, which knows the roots of `domain` by the fingerprints in a join token.

@@ -5,7 +5,7 @@ use std::{fmt, str::FromStr};
 use data_encoding::{HEXLOWER, HEXLOWER_PERMISSIVE};
 use serde::{Deserialize, Serialize};
 
-use crate::identity::{RandomError, random_bytes, sha256};
+use crate::{RandomError, random_bytes, sha256};
 
 /// Serial number of a certificate: positive, 128 bits, 126 of them random, so that it is unpredictable and unique (RFC
 /// 5280 §4.1.2.2).

@@ -11,7 +11,7 @@ use super::{
     bounded_file::{FileError, Readers, read},
     ca::{JoinToken, NodeName, TokenError},
 };
-use crate::types::{EndpointAddress, SpiffeId, TrustDomain, decode_text};
+use outrigger_types::{EndpointAddress, SpiffeId, TrustDomain, decode_text};
 
 /// Identity of a sidecar, and the source of its certificates.
 #[derive(Clone, Debug, PartialEq, Eq)]

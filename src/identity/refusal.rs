@@ -5,7 +5,7 @@ use std::{error::Error as StdError, io};
 use rustls::{AlertDescription, CertificateError as Tls, Error, OtherError};
 
 use super::{CertificateError, trust::VerifyError};
-use crate::types::text_enum;
+use outrigger_types::text_enum;
 
 text_enum! {
     /// Reason for a failed handshake. A closed set, since it is a metric label.

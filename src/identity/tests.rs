@@ -10,7 +10,7 @@ use super::{
     trust::{Purpose, Trust},
     *,
 };
-use crate::types::{SpiffeId, TrustDomain};
+use outrigger_types::{SpiffeId, TrustDomain};
 
 const WEB: &str = "spiffe://mesh.local/service/web";
 const SHOP: &str = "spiffe://mesh.local/service/shop";

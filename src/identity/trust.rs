@@ -8,7 +8,7 @@ use webpki::{
 };
 
 use super::{CertificateError, CertificateInfo, PemPart};
-use crate::types::{SpiffeId, TrustDomain};
+use outrigger_types::{SpiffeId, TrustDomain};
 
 /// Role of the certificate's holder.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

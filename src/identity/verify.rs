@@ -24,7 +24,7 @@ use super::{
     refusal::to_tls,
     trust::{Purpose, Trust},
 };
-use crate::types::{Live, SpiffeId, TrustDomain};
+use outrigger_types::{Live, SpiffeId, TrustDomain};
 
 /// The part that is the same in both verifiers: a handshake must be signed with the key of the certificate.
 macro_rules! signature_checks {
@@ -173,6 +173,6 @@ impl ResolvesServerCert for CertResolver {
 }
 
 /// Placeholder if no server name is sent.
-pub(crate) fn no_name() -> ServerName<'static> {
+pub fn no_name() -> ServerName<'static> {
     ServerName::IpAddress(std::net::IpAddr::from([0, 0, 0, 0]).into())
 }

@@ -21,11 +21,9 @@ use super::core::{
     encryption::{Direction, DropReason, Keyring, StreamPosition, open_message, seal_message},
     message,
 };
-use crate::{
-    identity::{Alpn, AnyMemberTls, MeshTls, random_bytes},
-    net::{self, Stream, tls},
-    types::EndpointAddress,
-};
+use outrigger_identity::{Alpn, AnyMemberTls, MeshTls, random_bytes};
+use outrigger_net::{self as net, Stream, tls};
+use outrigger_types::EndpointAddress;
 
 /// Time limit of a connection. It carries at most some megabytes, within one mesh.
 pub(super) const SESSION_TIMEOUT: Duration = Duration::from_secs(10);
@@ -291,7 +289,7 @@ mod tests {
     use tokio::net::{TcpListener, TcpStream};
 
     use super::*;
-    use crate::membership::GossipKey;
+    use crate::GossipKey;
 
     fn line() -> MemberConnector {
         MemberConnector { cluster: "mesh".into(), mesh: None, client_tls: None }

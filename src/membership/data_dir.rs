@@ -17,7 +17,7 @@ use super::{
         packet::MAX_GENERATION,
     },
 };
-use crate::identity::{
+use outrigger_identity::{
     FileError,
     bounded_file::{self, Readers},
     ca::replace_private,

@@ -31,13 +31,11 @@ use super::{
     event_log::EventLog,
     sockets::{Sockets, advertise_address},
 };
-use crate::{
-    identity::{MeshTls, RandomError, random_bytes},
-    net::{BindError, Stream},
-    rt::{DrainWatch, Phase, clock, random},
-    telemetry::metrics::{GossipDrop, GossipKind, GossipMetrics, GossipSide, Registry},
-    types::Mono,
-};
+use outrigger_identity::{MeshTls, RandomError, random_bytes};
+use outrigger_net::{BindError, Stream};
+use outrigger_rt::{DrainWatch, Phase, clock, random};
+use outrigger_telemetry::metrics::{GossipDrop, GossipKind, GossipMetrics, GossipSide, Registry};
+use outrigger_types::Mono;
 pub use peer_sync::Lookup;
 use peer_sync::{PeerSync, TaskResult};
 use requests::{SessionOutcome, serve_session};
@@ -120,7 +118,7 @@ impl Membership {
         let (directory, key) = (params.data_dir.clone(), params.key.clone());
         let fresh = MemberId(u64::from_be_bytes(random_bytes()?));
         let started = unix_micros(clock::wall());
-        let opened = tokio::task::spawn_blocking(move || {
+        let opened = outrigger_rt::spawn_blocking(move || {
             let data_dir = DataDir::open(directory.as_deref())?;
             let node = data_dir.load_node(fresh, started)?;
             let keyring = data_dir.load_keyring(&key)?;

@@ -13,7 +13,7 @@ use super::{
         machine::{Event, Machine},
     },
 };
-use crate::telemetry::metrics::{GossipDrop, GossipMetrics, MemberCounts};
+use outrigger_telemetry::metrics::{GossipDrop, GossipMetrics, MemberCounts};
 
 /// Logs and counts the events of one member.
 #[derive(Debug)]

@@ -64,7 +64,7 @@ impl Handle {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::membership::GossipKeyId;
+    use crate::GossipKeyId;
 
     struct DriverParts {
         view: watch::Sender<Arc<MembershipView>>,

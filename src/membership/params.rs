@@ -4,7 +4,7 @@ use std::{net::SocketAddr, path::PathBuf, sync::Arc};
 
 use data_encoding::HEXLOWER;
 
-use crate::types::{Secret, text_enum};
+use outrigger_types::{Secret, text_enum};
 
 /// Parameters of a node in the mesh.
 #[derive(Clone, Debug, PartialEq, Eq)]

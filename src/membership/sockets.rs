@@ -7,7 +7,7 @@ use std::{
 
 use tokio::net::{TcpListener, UdpSocket};
 
-use crate::net::{self, BindError};
+use outrigger_net::{self as net, BindError};
 
 /// Number of attempts with other ports, if the port that the system chose for UDP is in use for TCP.
 const ATTEMPTS: usize = 16;

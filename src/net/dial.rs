@@ -16,7 +16,7 @@ use super::{
     Stream, keepalive,
     local_ip::{is_local_ip, routable_address},
 };
-use crate::types::{BYPASS_SOURCE_PORTS, EndpointAddress};
+use outrigger_types::{BYPASS_SOURCE_PORTS, EndpointAddress};
 
 /// Time before the second address of a name is tried as well (RFC 8305 §5, "Connection Attempt Delay").
 const CONNECTION_ATTEMPT_DELAY: Duration = Duration::from_millis(250);

@@ -7,7 +7,7 @@ use std::{
     net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr},
 };
 
-use crate::types::ProxyVersion;
+use outrigger_types::ProxyVersion;
 
 /// Maximum length of a header. The specification guarantees senders that 536 bytes fit into one segment; a longer
 /// header only has more extensions, which are ignored here.

@@ -128,7 +128,7 @@ mod tests {
             let (source, destination) = (client.local_addr().unwrap(), client.peer_addr().unwrap());
             // Some sandboxes do not respond.
             if let Some(user) = owners.owner_uid(source, destination) {
-                assert_eq!(user, crate::rt::uid().unwrap());
+                assert_eq!(user, outrigger_rt::uid().unwrap());
             }
             drop(client);
             let other = SocketAddr::new(destination.ip(), 1);

@@ -10,13 +10,11 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio_rustls::{TlsAcceptor, TlsConnector, client::TlsStream};
 
 use super::{ReadAhead, Stream};
-use crate::{
-    identity::{
-        self, Alpn, AnyMemberTls, AuthorityClientTls, AuthorityTls, CertificateInfo, InboundTls, PeerTls,
-        TlsRefusal, edge::EdgeTls, external::ExternalTls,
-    },
-    rt::clock,
+use outrigger_identity::{
+    self as identity, Alpn, AnyMemberTls, AuthorityClientTls, AuthorityTls, CertificateInfo, InboundTls,
+    PeerTls, TlsRefusal, edge::EdgeTls, external::ExternalTls,
 };
+use outrigger_rt::clock;
 
 /// The handshake failed; the connection is closed.
 #[derive(Debug, thiserror::Error)]

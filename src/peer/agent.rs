@@ -11,11 +11,9 @@ use super::{
     grpc::{CallError, Channel, RequestEnd, ResponseStream, Status, framed},
     sanitize, with_cause,
 };
-use crate::{
-    identity::PemFiles,
-    net,
-    types::{EndpointAddress, SpiffeId, TrustDomain},
-};
+use outrigger_identity::PemFiles;
+use outrigger_net::{self as net};
+use outrigger_types::{EndpointAddress, SpiffeId, TrustDomain};
 
 const FETCH_SVID_PATH: &str = "/SpiffeWorkloadAPI/FetchX509SVID";
 /// Required header, which a browser cannot be tricked into sending; an agent rejects calls without it (Workload

@@ -2,8 +2,8 @@
 //! caller chooses server, time limits and retries. Source: PROTOCOL-HTTP2.md of grpc.io.
 
 mod retry_info;
-#[cfg(test)]
-pub(crate) mod test_server;
+#[cfg(any(test, feature = "test-util"))]
+pub mod test_server;
 
 use std::{
     marker::PhantomData,
@@ -27,7 +27,8 @@ use tokio::{
 };
 
 use super::sanitize;
-use crate::{net::Stream, rt::Spawner};
+use outrigger_net::Stream;
+use outrigger_rt::Spawner;
 
 /// Length of the message prefix: a flag and the message length.
 const PREFIX_LEN: usize = 5;
@@ -337,7 +338,8 @@ mod tests {
         test_server::{GrpcTestServer, ScriptedReply},
         *,
     };
-    use crate::{net, types::EndpointAddress};
+    use outrigger_net::{self as net};
+    use outrigger_types::EndpointAddress;
 
     async fn channel(to: &GrpcTestServer) -> Channel {
         let address = EndpointAddress::Tcp(to.address);
@@ -393,6 +395,6 @@ mod tests {
     fn a_grpc_message_is_percent_decoded_sanitized_and_truncated() {
         assert_eq!(decode_message_text(b"50%25 of caf%C3%A9, 100% %zz"), "50% of café, 100% %zz");
         assert!(!decode_message_text(b"a%1B[2J%0Ab").contains(['\u{1b}', '\n']));
-        assert_eq!(decode_message_text(&[b'x'; 1000]).len(), crate::peer::MAX_TEXT_CHARS);
+        assert_eq!(decode_message_text(&[b'x'; 1000]).len(), crate::MAX_TEXT_CHARS);
     }
 }

@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::identity::ca::Signed;
+use outrigger_identity::ca::Signed;
 
 /// POST: request a certificate.
 pub(super) const CERTIFICATES_PATH: &str = "/v1/certificates";

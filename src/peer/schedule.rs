@@ -3,7 +3,7 @@
 use std::time::{Duration, SystemTime};
 
 use super::MeshPhase;
-use crate::identity::{CertificateInfo, ca::SKEW};
+use outrigger_identity::{CertificateInfo, ca::SKEW};
 
 /// Part of its lifetime after which a certificate is renewed. The rest is a reserve for an unavailable authority.
 const RENEWAL_SHARE: f64 = 0.7;

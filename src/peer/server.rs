@@ -22,16 +22,14 @@ use super::{
     schedule::{is_due, renew_at},
     token_bucket::TokenBucket,
 };
-use crate::{
-    identity::{
-        AuthorityTls, CertificateInfo, HostedAuthority, Material, PemFiles, TlsSetupError,
-        ca::{Authority, CaError, CertificateSpec, MasterKey, Presented, Published},
-    },
-    net::{self, BindError, Stream, tls},
-    rt::{DrainWatch, Phase, clock},
-    telemetry::metrics::{CaMetrics, CaRequest, CaResult, Registry},
-    types::Live,
+use outrigger_identity::{
+    AuthorityTls, CertificateInfo, HostedAuthority, Material, PemFiles, TlsSetupError,
+    ca::{Authority, CaError, CertificateSpec, MasterKey, Presented, Published},
 };
+use outrigger_net::{self as net, BindError, Stream, tls};
+use outrigger_rt::{DrainWatch, Phase, clock};
+use outrigger_telemetry::metrics::{CaMetrics, CaRequest, CaResult, Registry};
+use outrigger_types::Live;
 
 /// Maximum number of connections. Each has one request.
 const MAX_CONNECTIONS: usize = 64;
@@ -112,7 +110,7 @@ impl CaService {
     pub async fn start(params: ServiceParams, registry: &Arc<Registry>) -> Result<Self, ServiceError> {
         let ServiceParams { location, leaf_ttl } = params;
         let HostedAuthority { dir, key_file, address } = location;
-        let opened = tokio::task::spawn_blocking(move || {
+        let opened = outrigger_rt::spawn_blocking(move || {
             if Authority::is_absent(&dir) {
                 return Err(ServiceError::from(CaError::Absent(dir)));
             }
@@ -213,7 +211,7 @@ async fn watch_state(shared: Arc<CaServerState>, certificate: ServerCertificate)
         let (authority, current) = (Arc::clone(&shared.authority), Arc::clone(&certificate));
         let is_due = checks.is_multiple_of(CHECKS_PER_READ);
         checks = checks.wrapping_add(1);
-        let checked = tokio::task::spawn_blocking(move || {
+        let checked = outrigger_rt::spawn_blocking(move || {
             let now = clock::wall();
             // The state of a superseded authority does not change, so this must be checked separately.
             authority.check_holder()?;

@@ -14,21 +14,19 @@ use super::{
     protocol::{BUNDLE_PATH, CERTIFICATES_PATH, IN_USE_PARAM, MAX_RESPONSE, SigningRequest, SigningResponse},
     with_cause,
 };
-use crate::{
-    identity::{
-        Alpn, AuthorityClientTls, CertificateInfo, Material, PemFiles,
-        ca::{
-            Authority, CaError, CertificateSpec, Fingerprint, JoinToken, KeyRequest, NodeName, Presented,
-            PrivateKeyPem,
-        },
+use outrigger_identity::{
+    Alpn, AuthorityClientTls, CertificateInfo, Material, PemFiles,
+    ca::{
+        Authority, CaError, CertificateSpec, Fingerprint, JoinToken, KeyRequest, NodeName, Presented,
+        PrivateKeyPem,
     },
-    net::{
-        self,
-        tls::{self, TlsTarget},
-    },
-    rt::clock,
-    types::{EndpointAddress, SpiffeId, TrustDomain},
 };
+use outrigger_net::{
+    self as net,
+    tls::{self, TlsTarget},
+};
+use outrigger_rt::clock;
+use outrigger_types::{EndpointAddress, SpiffeId, TrustDomain};
 
 /// Time limit for one request to one address, much longer than a healthy authority needs.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(15);
@@ -92,7 +90,7 @@ pub enum SourceError {
     NoCredential,
     /// A bug in this program.
     #[error("the TLS library rejected its configuration")]
-    Tls(#[from] crate::identity::TlsSetupError),
+    Tls(#[from] outrigger_identity::TlsSetupError),
     /// The runtime is shutting down.
     #[error("the process is shutting down")]
     ShuttingDown,
@@ -208,7 +206,7 @@ fn local_bundle(authority: &Authority, facts: &CertificateInfo, roots: &[u8]) ->
 async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, SourceError> + Send + 'static,
 ) -> Result<T, SourceError> {
-    tokio::task::spawn_blocking(work).await.unwrap_or(Err(SourceError::ShuttingDown))
+    outrigger_rt::spawn_blocking(work).await.unwrap_or(Err(SourceError::ShuttingDown))
 }
 
 /// Returns the first successful response. Cancel-safe: dropping the future closes the connection, but the request may

@@ -1,6 +1,6 @@
 //! A token bucket that limits requests per second. The time is an argument.
 
-use crate::types::Mono;
+use outrigger_types::Mono;
 
 /// A token bucket.
 #[derive(Debug)]

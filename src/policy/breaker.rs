@@ -14,7 +14,7 @@ use super::{
     classify::{CountedErrors, Outcome, Sample},
     window::{Tick, Window},
 };
-use crate::types::{Circuit, Mono, TripCause};
+use outrigger_types::{Circuit, Mono, TripCause};
 
 mod bit_layout;
 

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use http::{HeaderMap, HeaderName, StatusCode};
 
-use crate::types::GrpcStatus;
+use outrigger_types::GrpcStatus;
 
 /// The status of a gRPC call: in the trailers, or in the head of a response without messages.
 pub const GRPC_STATUS: HeaderName = HeaderName::from_static("grpc-status");

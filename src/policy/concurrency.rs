@@ -4,7 +4,7 @@
 
 use std::time::Duration;
 
-use crate::types::Priority;
+use outrigger_types::Priority;
 
 /// Factor by which the short-term latency may exceed the long-term one before the limit shrinks.
 const TOLERANCE: f64 = 1.5;

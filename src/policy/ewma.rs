@@ -7,7 +7,7 @@ use std::{
 };
 
 use super::classify::Sample;
-use crate::types::Mono;
+use outrigger_types::Mono;
 
 /// Decay time constant: after this time a sample weighs 1/e (same as Finagle, linkerd2-proxy and Envoy).
 const DECAY: f32 = 10.0;
@@ -141,7 +141,7 @@ fn decay_factor(now: u32, then: u32, decay: f32) -> f32 {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::policy::classify::Outcome;
+    use crate::classify::Outcome;
 
     fn at(millis: u64) -> Mono {
         Mono::from_nanos(millis * 1_000_000)

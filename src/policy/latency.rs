@@ -6,7 +6,7 @@ use std::{
     time::Duration,
 };
 
-use crate::types::Mono;
+use outrigger_types::Mono;
 
 /// Four buckets per doubling, from 1 µs: an error of at most 19 %.
 const BUCKETS: usize = 112;

@@ -7,7 +7,7 @@ use std::time::Duration;
 use rustc_hash::FxHashMap;
 
 use super::classify::{CountedErrors, Outcome};
-use crate::types::{EjectionCause, Mono};
+use outrigger_types::{EjectionCause, Mono};
 
 /// Outlier detection settings. The names are Envoy's.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

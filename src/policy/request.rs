@@ -20,7 +20,7 @@ pub struct RequestView<'a> {
 }
 
 /// Returns the value of the first query parameter called `name`, without decoding; empty if it has no `=`.
-pub(in crate::policy) fn query_value<'a>(query: &'a str, name: &str) -> Option<&'a str> {
+pub(crate) fn query_value<'a>(query: &'a str, name: &str) -> Option<&'a str> {
     query
         .split('&')
         .map(|parameter| parameter.split_once('=').unwrap_or((parameter, "")))

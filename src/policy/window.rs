@@ -5,7 +5,7 @@ use std::{
     time::Duration,
 };
 
-use crate::types::Mono;
+use outrigger_types::Mono;
 
 /// Buckets per window: old events expire in steps of a tenth of the window.
 const BUCKETS: usize = 10;

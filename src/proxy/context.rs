@@ -4,7 +4,6 @@ pub(super) mod authz_state;
 pub(super) mod intercepted;
 pub(super) mod log_throttle;
 pub(super) mod pressure;
-pub(super) mod recent_requests;
 pub(super) mod run_claims;
 pub(super) mod security;
 pub(super) mod sweeper;
@@ -23,27 +22,27 @@ use self::{
     authz_state::{AuthzState, CachedAuthzMetrics},
     intercepted::{Intercepted, ServerFirstDestinations},
     pressure::Pressure,
-    recent_requests::Recorder,
     run_claims::RunClaims,
     security::{Caller, Edge, MeshTlsAcceptor},
     sweeper::{PolicyChanges, Sweeper},
 };
 use crate::{
-    net::SockDiag,
-    proxy::{
-        message::{deadline::SpareTimer, framing::ConnState},
-        params::{ListenersParams, MtlsMode},
-        upstream::pool::Pools,
-    },
-    rt::{self, DrainWatch, Phase},
-    snapshot::SnapshotCell,
-    telemetry::{
-        access_log::AccessLogWriter,
-        metrics::{CallerLabel, ListenerMetrics, TcpMetrics},
-        spans::SpanWriter,
-    },
-    types::{Direction, Live, Mono, SpiffeId},
+    message::{deadline::SpareTimer, framing::ConnState},
+    upstream::pool::Pools,
 };
+use outrigger_net::SockDiag;
+use outrigger_rt::{self as rt, DrainWatch, Phase};
+use outrigger_snapshot::{
+    SnapshotCell,
+    listeners::{ListenersParams, MtlsMode},
+    recent_requests::Recorder,
+};
+use outrigger_telemetry::{
+    access_log::AccessLogWriter,
+    metrics::{CallerLabel, ListenerMetrics, TcpMetrics},
+    spans::SpanWriter,
+};
+use outrigger_types::{Direction, Live, Mono, SpiffeId};
 
 /// How often a draining worker checks whether its connections are closed.
 pub(crate) const DRAIN_TICK: Duration = Duration::from_millis(20);

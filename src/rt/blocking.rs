@@ -1,6 +1,9 @@
 //! Runs long synchronous work without blocking the rest of the runtime.
 
-use tokio::runtime::{Handle, RuntimeFlavor};
+use tokio::{
+    runtime::{Handle, RuntimeFlavor},
+    task::JoinHandle,
+};
 
 /// Runs `work` on the thread of the calling task, while another thread takes over the rest of the runtime: timers,
 /// sockets and other tasks continue. Only other branches of the same task (as in a `select!`) wait.
@@ -12,6 +15,13 @@ pub fn run_blocking<T>(work: impl FnOnce() -> T) -> T {
         Ok(RuntimeFlavor::MultiThread) => tokio::task::block_in_place(work),
         Ok(_) | Err(_) => work(),
     }
+}
+
+/// Starts `work`, which may block, on the pool of the runtime. It cannot be cancelled, so the caller must wait for it
+/// before it starts more of the same.
+#[must_use = "whoever starts the work waits for it"]
+pub fn spawn_blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> JoinHandle<T> {
+    tokio::task::spawn_blocking(work)
 }
 
 #[cfg(test)]

@@ -5,7 +5,7 @@ use std::{
     time::{Duration, Instant, SystemTime},
 };
 
-use crate::types::Mono;
+use outrigger_types::Mono;
 
 /// The instant that `Mono::ZERO` stands for: the first call of [`now`] in this process.
 fn origin() -> Instant {

@@ -9,11 +9,9 @@ use std::{
     time::Duration,
 };
 
-use crate::{
-    policy::concurrency::{ConcurrencyMode, ConcurrencyParams, Gradient2, Window, admits},
-    telemetry::metrics::ConcurrencyMetrics,
-    types::{Mono, Priority},
-};
+use outrigger_policy::concurrency::{ConcurrencyMode, ConcurrencyParams, Gradient2, Window, admits};
+use outrigger_telemetry::metrics::ConcurrencyMetrics;
+use outrigger_types::{Mono, Priority};
 
 /// Shortest measurement window.
 const WINDOW: Duration = Duration::from_secs(1);

@@ -3,13 +3,11 @@
 use std::{sync::Arc, time::Duration};
 
 use super::Endpoint;
-use crate::{
-    policy::{
-        breaker::{Admit, Ticket},
-        classify::{Outcome, Sample},
-    },
-    types::{Circuit, Mono},
+use outrigger_policy::{
+    breaker::{Admit, Ticket},
+    classify::{Outcome, Sample},
 };
+use outrigger_types::{Circuit, Mono};
 
 /// An attempt in flight to an endpoint. It is settled once, when its outcome is known (from the response head, from the
 /// end of the response, or from a failure), and counts as in flight until it is dropped. An attempt that is dropped

@@ -8,16 +8,14 @@ use super::{
     Admission, ClusterParams, Endpoint, Selection, SelectionId, SubsetFallback, UpstreamTls,
     cluster_live::{ActiveRequest, ClusterLive},
 };
-use crate::{
-    policy::{affinity::SessionId, balance::Candidate as _},
-    telemetry::metrics::ClusterMetrics,
-    types::{EndpointState, Mono, Tags},
-};
+use outrigger_policy::{affinity::SessionId, balance::Candidate as _};
+use outrigger_telemetry::metrics::ClusterMetrics;
+use outrigger_types::{EndpointState, Mono, Tags};
 
 /// Most endpoints that are skipped because another thread took their last probe slot since the pick.
 const MAX_PROBE_RACES: usize = 4;
 /// Longest list of tried endpoints.
-const MAX_TRIED: usize = crate::policy::retry::MAX_ATTEMPTS;
+const MAX_TRIED: usize = outrigger_policy::retry::MAX_ATTEMPTS;
 
 impl Cluster {
     /// Counts a request as in flight until the guard is dropped. Returns `None`, without counting, if the limit is
@@ -232,7 +230,7 @@ pub struct Selections(Selection, Vec<Selection>);
 
 impl Selections {
     /// `subsets` are the tags that routes select by; none of them is empty. `seed` is the one of
-    /// [`Balancer::new`](crate::policy::balance::Balancer::new).
+    /// [`Balancer::new`](outrigger_policy::balance::Balancer::new).
     pub fn new(params: &ClusterParams, subsets: &[Tags], endpoints: &[Arc<Endpoint>], seed: u64) -> Self {
         let select = |tags: &Tags| Selection::new(params, tags.clone(), endpoints, seed);
         Self(select(&Tags::default()), subsets.iter().map(select).collect())

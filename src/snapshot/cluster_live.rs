@@ -8,10 +8,8 @@ use std::{
     time::Duration,
 };
 
-use crate::{
-    policy::{latency::Latencies, retry::RetryBudget},
-    types::Mono,
-};
+use outrigger_policy::{latency::Latencies, retry::RetryBudget};
+use outrigger_types::Mono;
 
 /// State of a service that outlives snapshots.
 #[derive(Debug, Default)]

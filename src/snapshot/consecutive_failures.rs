@@ -3,10 +3,8 @@
 
 use std::sync::atomic::{AtomicU8, AtomicU32, Ordering::Relaxed};
 
-use crate::{
-    policy::{classify::Outcome, outlier::ConsecutiveParams},
-    types::EjectionCause,
-};
+use outrigger_policy::{classify::Outcome, outlier::ConsecutiveParams};
+use outrigger_types::EjectionCause;
 
 /// Counters of one endpoint, shared by all threads.
 #[derive(Debug, Default)]

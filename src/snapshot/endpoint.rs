@@ -13,19 +13,17 @@ use super::{
     consecutive_failures::ConsecutiveFailures,
     recovery::{EndpointRecovery, HealthView},
 };
-use crate::{
-    policy::{
-        affinity::SessionId,
-        balance::Candidate,
-        breaker::{Breaker, Transition},
-        classify::{Outcome, Sample},
-        ewma::PeakEwma,
-        outlier::ConsecutiveParams,
-        slow_start,
-    },
-    telemetry::metrics::ClusterMetrics,
-    types::{Circuit, EjectionCause, EndpointAddress, EndpointState, Mono, Tags},
+use outrigger_policy::{
+    affinity::SessionId,
+    balance::Candidate,
+    breaker::{Breaker, Transition},
+    classify::{Outcome, Sample},
+    ewma::PeakEwma,
+    outlier::ConsecutiveParams,
+    slow_start,
 };
+use outrigger_telemetry::metrics::ClusterMetrics;
+use outrigger_types::{Circuit, EjectionCause, EndpointAddress, EndpointState, Mono, Tags};
 
 /// Identifies one endpoint of one service for the lifetime of the process; survives reloads.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
@@ -425,7 +423,7 @@ impl Endpoint {
     }
 }
 
-impl Candidate for Arc<Endpoint> {
+impl Candidate for Endpoint {
     /// Panic mode overrides active checks and ejections, but never an open circuit (ADR 0037).
     fn eligible(&self, now: Mono) -> bool {
         (self.is_usable() || self.cluster.in_panic_at(self.priority))

@@ -12,11 +12,9 @@ use std::{
 
 use http::HeaderMap;
 
-use crate::{
-    policy::limit::{FullAt, KeyHasher, KeyTable, LimitKey, LimitResult, RateLimitParams},
-    telemetry::metrics::{LimitDecision, RateLimitMetrics},
-    types::Mono,
-};
+use outrigger_policy::limit::{FullAt, KeyHasher, KeyTable, LimitKey, LimitResult, RateLimitParams};
+use outrigger_telemetry::metrics::{LimitDecision, RateLimitMetrics};
+use outrigger_types::Mono;
 
 /// Number of shards. Two requests contend for a lock only if their keys are in the same shard.
 const SHARDS: usize = 64;
@@ -177,10 +175,8 @@ mod tests {
     use std::{num::NonZeroU32, time::Duration};
 
     use super::*;
-    use crate::{
-        policy::limit::{Period, Rate},
-        telemetry::metrics::Registry,
-    };
+    use outrigger_policy::limit::{Period, Rate};
+    use outrigger_telemetry::metrics::Registry;
 
     fn limiter(store: &Arc<KeyStore>, rate: u32, max_keys: u32) -> RateLimiter {
         let params = RateLimitParams {

@@ -5,15 +5,13 @@ use std::{sync::Arc, time::Duration};
 use http::HeaderName;
 
 use super::{AdaptiveLimiter, Cluster, Passthrough, StatusRange, route::Route};
-use crate::{
-    identity::jwt::Verifier,
-    policy::{authz::Policy, route::RouteTable},
-    telemetry::{
-        metrics::{ExtAuthzMetrics, HttpMetrics},
-        trace::TraceParams,
-    },
-    types::{Direction, Live},
+use outrigger_identity::jwt::Verifier;
+use outrigger_policy::{authz::Policy, route::RouteTable};
+use outrigger_telemetry::{
+    metrics::{ExtAuthzMetrics, HttpMetrics},
+    trace::TraceParams,
 };
+use outrigger_types::{Direction, Live};
 
 /// The cell through which snapshots reach the data plane.
 pub type SnapshotCell = Arc<Live<MeshSnapshot>>;

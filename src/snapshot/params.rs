@@ -4,18 +4,16 @@ use std::{sync::Arc, time::Duration};
 
 use http::{HeaderName, HeaderValue};
 
-use crate::{
-    identity::external::ExternalTlsParams,
-    policy::{
-        affinity::AffinityParams,
-        balance::BalanceParams,
-        breaker::BreakerParams,
-        locality::ZoneParams,
-        outlier::{ConsecutiveParams, OutlierParams},
-        retry::BudgetParams,
-    },
-    types::{EndpointAddress, ProxyVersion, SpiffeId, Tags},
+use outrigger_identity::external::ExternalTlsParams;
+use outrigger_policy::{
+    affinity::AffinityParams,
+    balance::BalanceParams,
+    breaker::BreakerParams,
+    locality::ZoneParams,
+    outlier::{ConsecutiveParams, OutlierParams},
+    retry::BudgetParams,
 };
+use outrigger_types::{EndpointAddress, ProxyVersion, SpiffeId, Tags};
 
 /// One service (Envoy: cluster).
 #[derive(Clone, Debug, PartialEq)]
@@ -108,7 +106,7 @@ pub struct EndpointParams {
     pub address: EndpointAddress,
     /// 1 to 1000.
     pub weight: u32,
-    /// 0 is used first, [`MAX_PRIORITY`](crate::policy::locality::MAX_PRIORITY) last.
+    /// 0 is used first, [`MAX_PRIORITY`](outrigger_policy::locality::MAX_PRIORITY) last.
     pub priority: u8,
     /// Its tags.
     pub tags: Tags,

@@ -11,16 +11,14 @@ use super::{
     Cluster, Destination, Endpoint, EndpointLive, FailureProtection, Forward, Onward, Route, RouteAction,
     SelectionId, Selections, Sidecars, Traffic, UpstreamTls,
 };
-use crate::{
-    policy::{
-        affinity::SessionId,
-        outlier::ConsecutiveParams,
-        retry::RetryParams,
-        route::{HeaderEdits, PathPattern, Rewrite, Target},
-    },
-    telemetry::metrics::{HttpMetrics, PassthroughMetrics},
-    types::{Direction, EndpointAddress, Tags},
+use outrigger_policy::{
+    affinity::SessionId,
+    outlier::ConsecutiveParams,
+    retry::RetryParams,
+    route::{HeaderEdits, PathPattern, Rewrite, Target},
 };
+use outrigger_telemetry::metrics::{HttpMetrics, PassthroughMetrics};
+use outrigger_types::{Direction, EndpointAddress, Tags};
 
 /// Which redirected connections may pass to their original destination.
 #[derive(Clone, Debug, PartialEq, Eq)]

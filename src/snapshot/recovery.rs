@@ -7,7 +7,7 @@ use std::{
     time::Duration,
 };
 
-use crate::types::Mono;
+use outrigger_types::Mono;
 
 /// Why an endpoint gets less traffic than usual. Only the control runtime writes here.
 #[derive(Debug, Default)]

@@ -11,16 +11,14 @@ use std::{
 use http::HeaderName;
 
 use super::{Cluster, RateLimiter, SelectionId};
-use crate::{
-    policy::{
-        balance::HashOn,
-        fault::FaultParams,
-        idempotency::IdempotencyParams,
-        retry::RetryParams,
-        route::{DirectResponse, HeaderEdits, PathPattern, Redirect, Rewrite, Target},
-    },
-    telemetry::metrics::{FaultMetrics, HttpMetrics, MirrorMetrics},
+use outrigger_policy::{
+    balance::HashOn,
+    fault::FaultParams,
+    idempotency::IdempotencyParams,
+    retry::RetryParams,
+    route::{DirectResponse, HeaderEdits, PathPattern, Redirect, Rewrite, Target},
 };
+use outrigger_telemetry::metrics::{FaultMetrics, HttpMetrics, MirrorMetrics};
 
 /// One route, with everything resolved that its requests need.
 #[derive(Debug)]

@@ -6,13 +6,11 @@ use std::sync::{
 };
 
 use super::{ClusterParams, Endpoint};
-use crate::{
-    policy::{
-        balance::Balancer,
-        locality::{self, GroupState, LoadSplit, TOTAL_SHARE},
-    },
-    types::{Circuit, Mono, Tags},
+use outrigger_policy::{
+    balance::Balancer,
+    locality::{self, GroupState, LoadSplit, TOTAL_SHARE},
 };
+use outrigger_types::{Circuit, Mono, Tags};
 
 /// Most endpoints that a pick can exclude.
 const MAX_EXCLUDED: usize = 16;

@@ -12,7 +12,8 @@ use std::{
 
 use rustc_hash::FxHashMap;
 
-use crate::{identity::PeerTls, types::Mono};
+use outrigger_identity::PeerTls;
+use outrigger_types::Mono;
 
 /// How long the response of a sidecar is valid. It may be replaced by another version, or get another application.
 const RESPONSE_TTL: Duration = Duration::from_secs(60);

@@ -3,7 +3,7 @@
 use std::{net::SocketAddr, sync::Arc};
 
 use super::Sidecar;
-use crate::identity::{PeerTls, external::ExternalTls};
+use outrigger_identity::{PeerTls, external::ExternalTls};
 
 /// TLS to the endpoints of a service.
 #[derive(Clone, Debug, Default)]

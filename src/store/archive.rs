@@ -16,7 +16,8 @@ use super::{
     raft::LogPosition,
     recover::{read_replica, start_next_epoch},
 };
-use crate::{identity::ca::make_directory, rt::clock};
+use outrigger_identity::ca::make_directory;
+use outrigger_rt::clock;
 
 /// Start of the file; the number is the format version.
 const MAGIC: &[u8] = b"outrigger store 1\n";

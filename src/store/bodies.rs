@@ -8,16 +8,15 @@ use serde::{Serialize, de::DeserializeOwned};
 use super::{
     Command, Outcome,
     commit_freshness::CommitFreshness,
-    core::bootstrap::Message,
     protocol::{self, Query, QueryResult, StoreReply},
+    quorum, raft,
+};
+use outrigger_store_core::{
+    bootstrap::Message,
     quorum::{
-        self,
-        core::{
-            message::Packet,
-            rules::{Level, QuorumRequest},
-        },
+        message::Packet,
+        rules::{Level, QuorumRequest},
     },
-    raft,
 };
 
 /// A kind of message: its name, and a function that parses a body and serializes it again.

@@ -7,11 +7,12 @@ use std::{
 
 use serde::{Deserialize, Serialize};
 
-use super::{StoreId, core::bootstrap::Promise, protocol};
-use crate::identity::{
+use super::{StoreId, protocol};
+use outrigger_identity::{
     bounded_file::{self, Readers},
     ca::replace_private,
 };
+use outrigger_store_core::bootstrap::Promise;
 
 const FILE: &str = "founding";
 
@@ -91,7 +92,7 @@ impl BootstrapFile {
     pub(super) async fn update(&mut self, update: impl FnOnce(&mut PersistedBootstrap)) -> io::Result<()> {
         let mut next = self.clone();
         update(&mut next.state);
-        let writing = tokio::task::spawn_blocking(move || next.write().map(|()| next));
+        let writing = outrigger_rt::spawn_blocking(move || next.write().map(|()| next));
         *self = writing.await.map_err(io::Error::other)??;
         Ok(())
     }

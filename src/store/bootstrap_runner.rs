@@ -13,19 +13,17 @@ use super::{
     EmbeddedStore, Peer, PeerState, Peers, StoreId,
     backend::StorageBackend,
     bootstrap_file::BootstrapFile,
-    core::bootstrap::{
-        Bootstrap, Config, DiskState, Expect, Input, LivePeer, LocalNode, Message, Output, Promise, Proposal,
-        SeedList,
-    },
     embedded::StoreInner,
     format_id, peers, protocol,
     raft::{Label, Voter},
 };
-use crate::{
-    peer::rpc::{Lane, RpcTarget},
-    rt::{clock, random},
-    types::Mono,
+use outrigger_peer::rpc::{Lane, RpcTarget};
+use outrigger_rt::{clock, random};
+use outrigger_store_core::bootstrap::{
+    Bootstrap, Config, DiskState, Expect, Input, LivePeer, LocalNode, Message, Output, Promise, Proposal,
+    SeedList,
 };
+use outrigger_types::Mono;
 
 /// Method for messages of the bootstrap protocol; the response is empty.
 pub(super) const BOOTSTRAP_METHOD: &str = "store/founding";
@@ -204,7 +202,7 @@ impl BootstrapRunner {
     async fn adopt_store(&mut self, store: StoreId) -> io::Result<()> {
         self.label.store = Some(store);
         let (label, backend) = (self.label.clone(), Arc::clone(&self.backend));
-        tokio::task::spawn_blocking(move || label.write(&backend)).await.map_err(io::Error::other)??;
+        outrigger_rt::spawn_blocking(move || label.write(&backend)).await.map_err(io::Error::other)??;
         self.store.inner.fence.adopt(store);
         self.state_file.update(|state| state.store = Some(store)).await?;
         self.founded.send_replace(Some(store.0));

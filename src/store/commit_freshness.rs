@@ -15,11 +15,9 @@ use super::{
     protocol::{self, FRESHNESS_METHOD, StoreReply},
     raft::Node,
 };
-use crate::{
-    peer::rpc::{Call, Refusal},
-    rt::clock,
-    types::Mono,
-};
+use outrigger_peer::rpc::{Call, Refusal};
+use outrigger_rt::clock;
+use outrigger_types::Mono;
 
 /// Interval of requests from a replica, and from a node without one, because there are many of those.
 const REPLICA_INTERVAL: Duration = Duration::from_millis(500);
@@ -88,7 +86,7 @@ fn valid_at(sent_at: Mono, freshness: &CommitFreshness) -> Option<Mono> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::store::freshness::Freshness;
+    use crate::freshness::Freshness;
 
     fn at(seconds: u64) -> Mono {
         Mono::ZERO.after(Duration::from_secs(seconds))

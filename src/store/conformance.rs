@@ -8,16 +8,15 @@ use bytes::Bytes;
 use tokio::time::timeout;
 
 use super::{
-    Leasable, Level, Readable, Replicated, Scan, Store, StoreError, Transactional, Watch, Watchable,
-    Writable,
-    core::{
-        command::{
-            Compare, Lifetime, MAX_OPERATIONS, MAX_TRANSACTION, MAX_VALUE, Operand, Operation, Relation,
-            RequestError, Transaction,
-        },
-        key::{Key, LeaseId, MAX_KEY, OpId, Revision},
-        outcome::{Change, CommandResult, OperationResult, Outcome},
+    Leasable, Level, Readable, Replicated, Scan, Store, StoreError, Transactional, Watch, Watchable, Writable,
+};
+use outrigger_store_core::{
+    command::{
+        Compare, Lifetime, MAX_OPERATIONS, MAX_TRANSACTION, MAX_VALUE, Operand, Operation, Relation,
+        RequestError, Transaction,
     },
+    key::{Key, LeaseId, MAX_KEY, OpId, Revision},
+    outcome::{Change, CommandResult, OperationResult, Outcome},
 };
 
 /// Creates all tests of this suite. `$open` is an async function without arguments. It returns an empty store, and a
@@ -28,12 +27,12 @@ macro_rules! conforms {
             #[tokio::test]
             async fn $rule() {
                 let (store, _kept) = $open().await;
-                $crate::store::conformance::$rule(&store).await;
+                $crate::conformance::$rule(&store).await;
             }
         )*
     };
     ($open:path) => {
-        $crate::store::conformance::conforms! {
+        $crate::conformance::conforms! {
             $open:
             a_key_has_what_was_put_last,
             a_delete_says_whether_there_was_anything,

@@ -33,7 +33,6 @@ use super::{
     Change, Command, CommandResult, Key, Kv, Leasable, LeaseId, Level, OpId, OperationResult, Outcome, Page,
     Peers, Progress, Quorum, Readable, Replicated, Request, Revision, Role, Scan, StoreError, StoreStatus,
     Transaction, Transactional, Versioned, Watch, Watchable, Writable,
-    core::command::author,
     fence::Fence,
     freshness::Freshness,
     metrics::StoreMeters,
@@ -42,11 +41,10 @@ use super::{
     protocol::{COMMAND, QUERY, Query, QueryResult, StoreReply},
     raft::Node,
 };
-use crate::{
-    peer::rpc::{Caller, RpcError, transfer_time},
-    rt::clock,
-    types::{Mono, Secret},
-};
+use outrigger_peer::rpc::{Caller, RpcError, transfer_time};
+use outrigger_rt::clock;
+use outrigger_store_core::command::author;
+use outrigger_types::{Mono, Secret};
 
 /// Timeout for one write or strong read, including retries. Shorter than the timeout of the admin API, which would
 /// otherwise report an unknown result where this node knows that nothing has happened.
@@ -149,7 +147,7 @@ impl EmbeddedStore {
     /// # Errors
     /// See [`StoreError`].
     pub(super) async fn execute(&self, op: OpId, request: Request) -> Result<Outcome, StoreError> {
-        let operation = request.operation();
+        let operation = crate::metrics::operation_of(&request);
         let result = self.validate_and_commit(op, request).await;
         self.inner.meters.record_request(operation, &result);
         result
@@ -193,7 +191,7 @@ impl EmbeddedStore {
                 StoreReply::NoQuorum => self.record_leader(None),
                 // The new leader may already be known.
                 StoreReply::TimedOut => may_be_applied = true,
-                other => return other.result()?.into_result(),
+                other => return crate::error::accepted(other.result()?),
             }
             if clock::now().after(RETRY_DELAY) >= deadline {
                 return Err(if may_be_applied { StoreError::TimedOut } else { self.unavailable_error() });

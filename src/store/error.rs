@@ -1,6 +1,7 @@
 //! Errors of the store.
 
-use super::{CommandResult, LeaseId, Outcome, RequestError, Revision, core::quorum_failure::QuorumFailure};
+use super::{CommandResult, LeaseId, Outcome, RequestError, Revision};
+use outrigger_store_core::quorum_failure::QuorumFailure;
 
 /// Reason for a failed request to the store. Unless the variant says otherwise, nothing has changed.
 #[derive(Debug, thiserror::Error)]
@@ -69,16 +70,14 @@ impl StoreError {
     }
 }
 
-impl Outcome {
-    /// Converts a rejected command to an error.
-    pub(super) fn into_result(self) -> Result<Self, StoreError> {
-        match self.result {
-            CommandResult::NoLease(lease) => Err(StoreError::NoLease(lease)),
-            CommandResult::Full => Err(StoreError::Full),
-            CommandResult::TooMany => Err(RequestError::Removed.into()),
-            CommandResult::Transacted { .. } | CommandResult::Leased { .. } | CommandResult::Ended { .. } => {
-                Ok(self)
-            }
+/// Converts a rejected command to an error.
+pub(super) fn accepted(outcome: Outcome) -> Result<Outcome, StoreError> {
+    match outcome.result {
+        CommandResult::NoLease(lease) => Err(StoreError::NoLease(lease)),
+        CommandResult::Full => Err(StoreError::Full),
+        CommandResult::TooMany => Err(RequestError::Removed.into()),
+        CommandResult::Transacted { .. } | CommandResult::Leased { .. } | CommandResult::Ended { .. } => {
+            Ok(outcome)
         }
     }
 }

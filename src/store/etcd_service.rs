@@ -3,10 +3,8 @@
 use std::time::Duration;
 
 use super::etcd::EtcdStore;
-use crate::{
-    rt::{DrainWatch, Phase},
-    store::{EtcdParams, Level, Readable as _, Scan, Store, StoreError},
-};
+use crate::{EtcdParams, Level, Readable as _, Scan, Store, StoreError};
+use outrigger_rt::{DrainWatch, Phase};
 
 /// Interval of the check.
 const PROBE_INTERVAL: Duration = Duration::from_secs(2);

@@ -17,7 +17,7 @@ use super::{
     format_id, quorum,
     raft::{self, Label},
 };
-use crate::identity::ca::remove_if_exists;
+use outrigger_identity::ca::remove_if_exists;
 
 /// File of the log and the snapshot.
 const LOG_FILE: &str = "raft.redb";

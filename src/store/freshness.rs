@@ -5,7 +5,7 @@ use std::{
     time::Duration,
 };
 
-use crate::types::Mono;
+use outrigger_types::Mono;
 
 /// Time up to which the state of this node is complete.
 #[derive(Debug, Default)]

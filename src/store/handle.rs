@@ -13,13 +13,14 @@ use super::{
     OpId, Outcome, Page, Progress, Quorum, Readable, Replicated, Revision, Role, Scan, StoreError,
     StoreStatus, Transaction, Transactional, Versioned, Watch, Watchable, Writable,
 };
-use crate::{identity, types::Secret};
+use outrigger_identity::{self as identity};
+use outrigger_types::Secret;
 
 /// A store of any kind.
 #[derive(Clone, Debug)]
 pub enum Store {
     /// In the memory of this process, without persistence.
-    #[cfg(test)]
+    #[cfg(any(test, feature = "test-util"))]
     Memory(super::MemoryStore),
     /// Replicated by the sidecars of the mesh.
     Embedded(EmbeddedStore),
@@ -31,7 +32,7 @@ pub enum Store {
 #[derive(Debug)]
 pub enum StoreWatch {
     /// A watch on a [`Store::Memory`].
-    #[cfg(test)]
+    #[cfg(any(test, feature = "test-util"))]
     Memory(super::MemoryWatch),
     /// A watch on a [`Store::Embedded`].
     Embedded(EmbeddedWatch),
@@ -43,7 +44,7 @@ pub enum StoreWatch {
 macro_rules! each {
     ($any:expr, $one:ident => $call:expr) => {
         match $any {
-            #[cfg(test)]
+            #[cfg(any(test, feature = "test-util"))]
             Self::Memory($one) => $call,
             Self::Embedded($one) => $call,
             Self::Etcd($one) => $call,
@@ -76,7 +77,7 @@ impl Store {
     /// the name of an author are removed, and long names are cut.
     pub fn on_behalf_of(&self, client: &str) -> Self {
         match self {
-            #[cfg(test)]
+            #[cfg(any(test, feature = "test-util"))]
             Self::Memory(store) => Self::Memory(store.on_behalf_of(client)),
             Self::Embedded(store) => Self::Embedded(store.on_behalf_of(client)),
             Self::Etcd(store) => Self::Etcd(store.on_behalf_of(client)),
@@ -162,7 +163,7 @@ impl Watchable for Store {
 
     fn watch(&self, prefix: &str, after: Revision) -> StoreWatch {
         match self {
-            #[cfg(test)]
+            #[cfg(any(test, feature = "test-util"))]
             Self::Memory(store) => StoreWatch::Memory(store.watch(prefix, after)),
             Self::Embedded(store) => StoreWatch::Embedded(store.watch(prefix, after)),
             Self::Etcd(store) => StoreWatch::Etcd(Box::new(store.watch(prefix, after))),

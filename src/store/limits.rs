@@ -1,14 +1,11 @@
 //! Checks changes of the store's limits: the new values must be valid, and all servers must support them.
 
 use super::{
-    Command, EmbeddedStore, Operation, Outcome, Peer, Request,
-    core::kv::{LIMITS_KEY, Limits},
-    format_id,
-    owners::WriteClient,
-    protocol::StoreReply,
-    raft::Node,
+    Command, EmbeddedStore, Operation, Outcome, Peer, Request, format_id, owners::WriteClient,
+    protocol::StoreReply, raft::Node,
 };
-use crate::types::Feature;
+use outrigger_store_core::kv::{LIMITS_KEY, Limits};
+use outrigger_types::Feature;
 
 impl EmbeddedStore {
     /// Proposes `command` on `node`, if it is the leader and the client has permission. Cancel-safe like
@@ -61,12 +58,10 @@ fn check_support(replicas: &[u64], peers: &[Peer]) -> Option<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::store::{
-        PeerState,
-        core::{
-            command::{Lifetime, Transaction},
-            key::Key,
-        },
+    use crate::PeerState;
+    use outrigger_store_core::{
+        command::{Lifetime, Transaction},
+        key::Key,
     };
 
     fn peer(id: u64, features: &[Feature]) -> Peer {
@@ -78,7 +73,7 @@ mod tests {
             is_seed: false,
             store: None,
             state: PeerState::Alive,
-            since: crate::types::Mono::ZERO,
+            since: outrigger_types::Mono::ZERO,
             zone: "".into(),
             is_draining: false,
             features: features.to_vec(),

@@ -10,9 +10,10 @@ use tokio::sync::watch;
 use super::{
     Change, Command, CommandResult, Compacted, Historical, Key, Kv, Leasable, LeaseId, Level, OpId, Outcome,
     Page, Progress, Readable, Replicated, Request, Revision, Role, Scan, StoreError, Transaction,
-    Transactional, Versioned, Watch, Watchable, Writable, core::command::author, millis,
+    Transactional, Versioned, Watch, Watchable, Writable, millis,
 };
-use crate::rt::clock;
+use outrigger_rt::clock;
+use outrigger_store_core::command::author;
 
 /// The store. Clones share it. Expired keys are removed before the next request.
 #[derive(Clone, Debug)]
@@ -88,7 +89,7 @@ impl MemoryStore {
         let op = op.unwrap_or_else(|| state.next_op());
         let command = Command { op, at_ms, author: Arc::clone(&self.author), request };
         command.check()?;
-        self.apply(&mut state, &command).into_result()
+        crate::error::accepted(self.apply(&mut state, &command))
     }
 
     /// Waits until the state satisfies `level`.
@@ -239,7 +240,7 @@ const MAX_POLL_INTERVAL: Duration = Duration::from_secs(1);
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::store::{Lifetime, conformance::conforms};
+    use crate::{Lifetime, conformance::conforms};
 
     async fn open() -> (MemoryStore, ()) {
         (MemoryStore::new("tests"), ())

@@ -2,11 +2,9 @@
 
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 
-use super::{
-    DiskUnavailable, Request, StoreError, backend::WriteMetrics, core::quorum_failure::QuorumFailure,
-    protocol::Query,
-};
-use crate::telemetry::metrics::{Registry, ReplicaMetrics, StoreMetrics, StoreOperation, StoreOutcome};
+use super::{DiskUnavailable, Request, StoreError, backend::WriteMetrics, protocol::Query};
+use outrigger_store_core::quorum_failure::QuorumFailure;
+use outrigger_telemetry::metrics::{Registry, ReplicaMetrics, StoreMetrics, StoreOperation, StoreOutcome};
 
 /// Metrics of the store on this node. Without effect until a registry is set.
 #[derive(Debug, Default)]
@@ -84,12 +82,12 @@ fn outcome(error: &StoreError) -> StoreOutcome {
     }
 }
 
-impl Request {
-    /// Returns the label for the metrics.
-    pub(super) fn operation(&self) -> StoreOperation {
-        match self {
-            Self::Transact(_) => StoreOperation::Transact,
-            Self::Grant { .. } | Self::KeepAlive(_) | Self::Revoke(_) | Self::Expire => StoreOperation::Lease,
+/// Returns the label of `request` for the metrics.
+pub(super) fn operation_of(request: &Request) -> StoreOperation {
+    match request {
+        Request::Transact(_) => StoreOperation::Transact,
+        Request::Grant { .. } | Request::KeepAlive(_) | Request::Revoke(_) | Request::Expire => {
+            StoreOperation::Lease
         }
     }
 }

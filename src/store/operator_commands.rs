@@ -7,10 +7,6 @@ use tokio::time::{sleep, timeout};
 
 use super::{
     EmbeddedStore, PeerState, Role, StoreError,
-    core::{
-        autopilot::MembershipStep,
-        operator_command::{MembershipError, MembershipState, NodeEntry, OperatorCommand, steps},
-    },
     embedded::{Destination, TimeLimit},
     format_id, millis,
     protocol::{
@@ -19,7 +15,11 @@ use super::{
     raft::{Node, ReplicaStatus},
     voters::{self, RemovalReason},
 };
-use crate::peer::rpc::Call;
+use outrigger_peer::rpc::Call;
+use outrigger_store_core::{
+    autopilot::MembershipStep,
+    operator_command::{MembershipError, MembershipState, NodeEntry, OperatorCommand, steps},
+};
 
 /// Twelve heartbeats. A follower that missed all of them counts as unreachable.
 const MAX_ACK_AGE: Duration = Duration::from_millis(600);

@@ -9,11 +9,9 @@ use super::{
     protocol::StoreReply,
     raft::{LeadershipCheck, Node},
 };
-use crate::{
-    peer::rpc::Call,
-    rt::clock,
-    types::{OperatorKey, Secret, SpiffeId},
-};
+use outrigger_peer::rpc::Call;
+use outrigger_rt::clock;
+use outrigger_types::{OperatorKey, Secret, SpiffeId};
 
 /// The services that an entry concerns.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -252,7 +250,7 @@ mod tests {
     use bytes::Bytes;
 
     use super::*;
-    use crate::store::core::{
+    use outrigger_store_core::{
         command::Lifetime,
         key::{Key, LeaseId, OpId},
     };

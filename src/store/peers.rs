@@ -4,7 +4,7 @@ use std::{net::SocketAddr, sync::Arc};
 
 use tokio::sync::watch;
 
-use crate::types::{Feature, Mono, text_enum};
+use outrigger_types::{Feature, Mono, text_enum};
 
 /// A member of the store, or a node that may become one.
 #[derive(Clone, Debug, PartialEq, Eq)]

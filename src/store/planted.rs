@@ -4,7 +4,7 @@
 
 use std::{sync::OnceLock, time::Duration};
 
-use crate::types::text_enum;
+use outrigger_types::text_enum;
 
 #[cfg(not(debug_assertions))]
 compile_error!("planted bugs are for trials: the feature `planted-bugs` has no place in a release");

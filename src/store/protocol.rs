@@ -5,11 +5,9 @@ use std::io;
 use http::StatusCode;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
-use super::{
-    Change, Key, LeaseId, Page, Revision, Scan, StoreError, Versioned,
-    core::operator_command::OperatorCommand,
-};
-use crate::peer::rpc::{Call, Refusal};
+use super::{Change, Key, LeaseId, Page, Revision, Scan, StoreError, Versioned};
+use outrigger_peer::rpc::{Call, Refusal};
+use outrigger_store_core::operator_command::OperatorCommand;
 
 /// A command, with the response `StoreReply<Outcome>`.
 pub(super) const COMMAND: &str = "store/command";

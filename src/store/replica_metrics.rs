@@ -9,7 +9,9 @@ use super::{
     metrics::OlderKeys,
     raft::{Node, ReplicaStatus},
 };
-use crate::{rt::clock, telemetry::metrics::ReplicaState, types::Mono};
+use outrigger_rt::clock;
+use outrigger_telemetry::metrics::ReplicaState;
+use outrigger_types::Mono;
 
 /// Interval of sampling.
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);

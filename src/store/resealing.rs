@@ -74,13 +74,13 @@ async fn reseal_all<Inner: StorageBackend>(backend: &Arc<Sealed<Inner>>) -> io::
 
 /// Runs work outside the runtime's workers, because a write waits for the disk.
 async fn blocking<T: Send + 'static>(work: impl FnOnce() -> io::Result<T> + Send + 'static) -> io::Result<T> {
-    tokio::task::spawn_blocking(work).await.map_err(io::Error::other)?
+    outrigger_rt::spawn_blocking(work).await.map_err(io::Error::other)?
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::store::backend::{Keys, Memory, Plain, SealKey, Span};
+    use crate::backend::{Keys, Memory, Plain, SealKey, Span};
 
     fn key(id: u8) -> SealKey {
         SealKey::new(id, &[id; 32]).unwrap()

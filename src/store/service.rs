@@ -26,7 +26,6 @@ use super::{
     StoreMode,
     bootstrap_runner::InboundMessage,
     commit_freshness,
-    core::{autopilot::VoterTarget, bootstrap::SeedList},
     embedded::{HistoryStore, ServerHints, StoreInner},
     fence::Fence,
     files::{self, FileLocation},
@@ -37,14 +36,13 @@ use super::{
     voters::{self, Voters},
     writers::{ServerPermissions, Writers},
 };
-use crate::{
-    identity::MeshTls,
-    net::BindError,
-    peer::rpc::{Caller, LocalNode, RpcServer, VerifiedNodes},
-    rt::{DrainWatch, Phase, Tasks},
-    telemetry::metrics::Registry,
-    types::{Live, OperatorKey},
-};
+use outrigger_identity::MeshTls;
+use outrigger_net::BindError;
+use outrigger_peer::rpc::{Caller, LocalNode, RpcServer, VerifiedNodes};
+use outrigger_rt::{DrainWatch, Phase, Tasks};
+use outrigger_store_core::{autopilot::VoterTarget, bootstrap::SeedList};
+use outrigger_telemetry::metrics::Registry;
+use outrigger_types::{Live, OperatorKey};
 
 /// Interval for checking leases and the size of the log.
 const TICK_INTERVAL: Duration = Duration::from_millis(250);

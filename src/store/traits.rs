@@ -6,8 +6,9 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use super::{
     Change, CommandResult, Key, LeaseId, Lifetime, OpId, OperationResult, Outcome, Page, Revision,
-    StoreError, Transaction, Versioned, core::outcome::Scan, millis,
+    StoreError, Transaction, Versioned, millis,
 };
+use outrigger_store_core::outcome::Scan;
 
 /// Consistency level of a read. Also sent to other nodes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -12,14 +12,15 @@ use tokio::time::{MissedTickBehavior, interval, sleep};
 use super::{
     EmbeddedStore, Key, Lifetime, Peer, PeerState, Peers, Request, Role, Scan, Store, Transaction,
     bootstrap_runner::voter,
-    core::autopilot::{
-        ClusterState, Liveness, MembershipChange, MembershipStep, NodeState, Thresholds, VoterTarget, decide,
-    },
     format_id,
     raft::{Node, ReplicaStatus},
     writers::ServerPermissions,
 };
-use crate::{rt::clock, types::Mono};
+use outrigger_rt::clock;
+use outrigger_store_core::autopilot::{
+    ClusterState, Liveness, MembershipChange, MembershipStep, NodeState, Thresholds, VoterTarget, decide,
+};
+use outrigger_types::Mono;
 
 /// Interval of checks.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);

@@ -11,12 +11,11 @@ use std::{
     time::Duration,
 };
 
-use super::{params::Writer, raft::Node};
-use crate::{
-    peer::rpc::{Call, VerifiedNodes},
-    rt::clock,
-    types::{Mono, SpiffeId},
-};
+use super::raft::Node;
+use outrigger_peer::rpc::{Call, VerifiedNodes};
+use outrigger_rt::clock;
+use outrigger_store_core::params::Writer;
+use outrigger_types::{Mono, SpiffeId};
 
 /// Minimum interval between log lines, because rejected clients may retry at once.
 const LOG_INTERVAL: Duration = Duration::from_secs(10);

@@ -1,6 +1,8 @@
 //! The structured log of the sidecar: to standard error, as JSON or text. The level can be changed at runtime.
 
 mod json;
+mod targets;
+mod text;
 
 use std::{
     io::{self, Write},
@@ -17,7 +19,7 @@ use tracing_subscriber::{
 };
 
 use super::{LogFormat, LogParams};
-use crate::types::is_unsafe_char;
+use outrigger_types::is_unsafe_char;
 
 /// Target of the audit log (who changed what); no level disables it.
 pub const AUDIT: &str = "outrigger::audit";
@@ -72,7 +74,7 @@ where
     let lines = tracing_subscriber::fmt::layer().with_ansi(false).with_writer(writer);
     let lines = match params.format {
         LogFormat::Json => lines.json().event_format(json::JsonLine).boxed(),
-        LogFormat::Text => lines.boxed(),
+        LogFormat::Text => lines.event_format(text::TextLine).boxed(),
     };
     let subscriber = tracing_subscriber::registry().with(filter).with(lines);
     Ok((subscriber, LogHandle { filter: handle, level: Mutex::new(params.level.clone()) }))
@@ -100,7 +102,7 @@ fn parse(level: &str) -> Result<EnvFilter, LogError> {
     // This crate logs every message it receives at a high level. It has to be enabled by name.
     let quiet = if level.contains(RAFT_TARGET) { String::new() } else { format!(",{RAFT_TARGET}=error") };
     let directives = format!("{level},{AUDIT}=info{quiet}");
-    EnvFilter::builder().parse(directives).map_err(|_| invalid())
+    EnvFilter::builder().parse(targets::translate(&directives)).map_err(|_| invalid())
 }
 
 impl LogHandle {
@@ -193,6 +195,42 @@ mod tests {
         let (subscriber, handle) = build(&params, move || sink.clone()).unwrap();
         with_default(subscriber, || act(&handle));
         String::from_utf8(captured.0.lock().unwrap().clone()).unwrap()
+    }
+
+    #[test]
+    fn directives_and_lines_name_modules_as_released() {
+        let shown = |level: &str| {
+            let lines = logged(LogFormat::Json, |handle| {
+                handle.set(level).unwrap();
+                debug!(target: "outrigger_proxy::listener", "a");
+                debug!(target: "outrigger_app::reload", "b");
+                debug!(target: "outrigger_changes::shared::vote", "c");
+                debug!(target: "outrigger_changes::leader::canary", "d");
+                debug!(target: "h2::codec", "e");
+            });
+            let target =
+                |line| serde_json::from_str::<serde_json::Value>(line).unwrap()["target"].to_string();
+            lines.lines().map(target).collect::<Vec<_>>().join(" ").replace('"', "")
+        };
+        let app = "outrigger::app::reload outrigger::app::shared::vote outrigger::app::canary";
+        assert_eq!(shown("info,outrigger::proxy=debug"), "outrigger::proxy::listener");
+        assert_eq!(shown("info,outrigger::app=debug"), app);
+        assert_eq!(shown("info,outrigger::app::canary=debug"), "outrigger::app::canary");
+        assert_eq!(shown("outrigger::app::shared=debug,outrigger::app=info"), "outrigger::app::shared::vote");
+        assert_eq!(shown("outrigger::proxy=info,outrigger=debug"), app);
+        assert_eq!(shown("debug,outrigger=off"), "h2::codec");
+    }
+
+    #[test]
+    fn a_text_line_has_level_spans_target_and_fields() {
+        let line = logged(LogFormat::Text, |_| {
+            let _span = tracing::info_span!("call", id = 7).entered();
+            info!(target: "outrigger_proxy::listener", port = 80, "listening");
+        });
+        assert!(
+            line.ends_with("Z  INFO call{id=7}: outrigger::proxy::listener: listening port=80\n"),
+            "{line}"
+        );
     }
 
     #[test]

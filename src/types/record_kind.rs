@@ -22,6 +22,29 @@ text_enum! {
 }
 
 impl RecordKind {
+    /// Kinds that documents can contain. Canaries are excluded, because they change by themselves, and applying a
+    /// document again would reset them.
+    pub const IN_DOCUMENTS: [Self; 4] = [Self::Route, Self::Intention, Self::Policy, Self::Limit];
+
+    /// Returns the name of one record of this kind.
+    pub const fn noun(self) -> &'static str {
+        match self {
+            Self::Route => "route",
+            Self::Intention => "rule",
+            Self::Policy => "service",
+            Self::Limit => "rate limit",
+            Self::Canary => "canary",
+        }
+    }
+
+    /// Returns the characters that names may contain in addition to letters, digits and `._-`.
+    pub const fn extra_name_chars(self) -> &'static str {
+        match self {
+            Self::Route | Self::Intention | Self::Limit => "/",
+            Self::Policy | Self::Canary => "",
+        }
+    }
+
     /// Returns the prefix of the keys of these records.
     pub const fn prefix(self) -> &'static str {
         match self {

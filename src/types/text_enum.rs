@@ -2,7 +2,7 @@
 
 /// Declares an enum whose variants have a name in metrics, logs, JSON or the configuration:
 ///
-/// ```ignore
+/// ```text
 /// text_enum! {
 ///     /// State of a circuit breaker.
 ///     #[derive(Hash)]
@@ -14,6 +14,7 @@
 /// ```
 ///
 /// It is `Clone`, `Copy`, `Debug`, `PartialEq` and `Eq`, and has `ALL`, `as_str`, `parse` and `Display`.
+#[macro_export]
 macro_rules! text_enum {
     (
         $(#[$attribute:meta])*
@@ -55,5 +56,3 @@ macro_rules! text_enum {
         }
     };
 }
-
-pub(crate) use text_enum;

@@ -2,10 +2,7 @@
 
 use std::path::Path;
 
-use crate::{
-    rules::{self, Exception},
-    source::SourceFile,
-};
+use crate::{rules, source::SourceFile};
 
 fn file(path: &str, text: &str) -> Vec<SourceFile> {
     vec![SourceFile::parse(path, text)]
@@ -26,70 +23,12 @@ fn assert_none(violations: &[String]) {
 }
 
 #[test]
-fn a_forbidden_import_is_found_in_every_spelling() {
-    for text in [
-        "//! x\nuse crate::proxy::framing::Guard;",
-        "//! x\nuse crate::{types::Mono, proxy::framing};",
-        "//! x\nuse {crate::proxy};",
-        "//! x\nuse super::super::proxy::framing;",
-        "//! x\nfn f() { crate::proxy::start() }",
-        "//! x\nfn f(_: &crate::proxy::ListenersParams) {}",
-        "//! x\npub use crate::proxy as data_plane;",
-    ] {
-        assert_one(
-            &rules::imports(&file("src/policy/retry.rs", text)),
-            "src/policy/retry.rs:2: `policy` must not",
-        );
-    }
-}
-
-#[test]
-fn an_import_in_a_multi_line_use_is_reported_at_its_own_line() {
-    let text = "//! x\nuse crate::{\n    types::Mono,\n    proxy::framing,\n};";
-    assert_one(&rules::imports(&file("src/policy/mod.rs", text)), "src/policy/mod.rs:4:");
-}
-
-#[test]
-fn imports_of_the_table_and_of_the_own_module_are_fine() {
-    let text = "use crate::{types::Mono, policy::route};\nuse super::breaker;\nuse std::{fmt, sync::Arc};";
-    assert_none(&rules::imports(&file("src/policy/retry.rs", text)));
-    assert_none(&rules::imports(&file("src/main.rs", "use outrigger::cli;")));
-}
-
-#[test]
-fn one_super_in_a_child_file_stays_in_the_module() {
-    assert_none(&rules::imports(&file("src/policy/retry.rs", "use super::proxy;")));
-    assert_one(&rules::imports(&file("src/policy/mod.rs", "use super::proxy;")), "src/policy/mod.rs:1:");
-}
-
-#[test]
-fn a_glob_import_of_the_crate_root_is_reported() {
-    assert_one(&rules::imports(&file("src/net/mod.rs", "use crate::*;")), "src/net/mod.rs:1: `crate::*`");
-    assert_one(&rules::imports(&file("src/net/mod.rs", "use super::*;")), "src/net/mod.rs:1: `super::*`");
-}
-
-#[test]
-fn a_module_without_a_row_is_reported() {
-    assert_one(&rules::imports(&file("src/gossip/mod.rs", "")), "src/gossip/mod.rs:1: module `gossip`");
-}
-
-#[test]
-fn every_row_of_the_table_imports_only_rows_above_it() {
-    for (index, (module, allowed)) in rules::MODULES.iter().enumerate() {
-        for target in *allowed {
-            let above = rules::MODULES[..index].iter().any(|(name, _)| name == target);
-            assert!(above, "`{module}` may import `{target}`, which is not earlier in MODULES");
-        }
-    }
-}
-
-#[test]
 fn an_import_of_a_layer_above_is_found_in_every_spelling() {
     for text in [
-        "use crate::proxy::request::retry;",
-        "use crate::{types::Mono, proxy::{message::body, request::retry}};",
+        "use crate::request::retry;",
+        "use crate::{message::body, request::retry};",
         "use super::super::request::retry;",
-        "fn f(_: &crate::proxy::request::Record) {}",
+        "fn f(_: &crate::request::Record) {}",
     ] {
         let violations = rules::layers(&file("src/proxy/upstream/attempt.rs", text));
         assert_one(&violations, "src/proxy/upstream/attempt.rs:1: `upstream` must not import `request`");
@@ -101,10 +40,10 @@ fn an_import_of_a_layer_above_is_found_in_every_spelling() {
 
 #[test]
 fn every_item_and_file_of_the_proxy_has_a_layer() {
-    let via_reexport = file("src/proxy/upstream/attempt.rs", "use crate::proxy::Recent;");
+    let via_reexport = file("src/proxy/upstream/attempt.rs", "use crate::Recent;");
     assert_one(
         &rules::layers(&via_reexport),
-        "src/proxy/upstream/attempt.rs:1: `crate::proxy::Recent` names no layer",
+        "src/proxy/upstream/attempt.rs:1: `crate::Recent` names no layer",
     );
     assert_one(&rules::layers(&file("src/proxy/retry.rs", "")), "src/proxy/retry.rs:1: `retry` is no layer");
     for (index, (layer, allowed)) in rules::LAYERS.iter().enumerate() {
@@ -117,17 +56,17 @@ fn every_item_and_file_of_the_proxy_has_a_layer() {
 fn import_cycles_between_files_are_found() {
     let files = |last: &str| -> Vec<SourceFile> {
         [
-            ("src/net/mod.rs", "mod dial;\nmod tls;\nmod bind;\npub use tls::accept;"),
+            ("src/net/lib.rs", "mod dial;\nmod tls;\nmod bind;\npub use tls::accept;"),
             ("src/net/dial.rs", "use super::tls::Tls;"),
             ("src/net/tls/mod.rs", "mod cipher;"),
-            ("src/net/tls/cipher.rs", "use super::Tls;\nuse crate::net::bind;"),
+            ("src/net/tls/cipher.rs", "use super::Tls;\nuse crate::bind;"),
             ("src/net/bind.rs", last),
         ]
         .map(|(path, text)| SourceFile::parse(path, text))
         .into()
     };
-    assert_none(&rules::import_cycles(&files("use crate::types::Mono;")));
-    for back_edge in ["use super::tls::Tls;", "use crate::net::{tls::Tls};", "use super::accept;"] {
+    assert_none(&rules::import_cycles(&files("use outrigger_types::Mono;")));
+    for back_edge in ["use super::tls::Tls;", "use crate::{tls::Tls};", "use super::accept;"] {
         let violations = rules::import_cycles(&files(back_edge));
         assert_eq!(violations.len(), 2, "{violations:#?}");
         assert!(violations[0].contains("src/net/bind → src/net/tls → src/net/bind"), "{violations:#?}");
@@ -165,48 +104,11 @@ fn data_and_arguments_are_pure() {
 }
 
 #[test]
-fn clocks_and_randomness_outside_rt_are_found() {
-    for text in [
-        "fn f() { std::time::Instant::now(); }",
-        "fn f() { tokio::time::Instant::now(); }",
-        "fn f() { SystemTime::now(); }",
-        "fn f() { fastrand::bool(); }",
-    ] {
-        assert_one(&rules::clocks_and_randomness(&file("src/proxy/x.rs", text)), "src/proxy/x.rs:1:");
-        assert_none(&rules::clocks_and_randomness(&file("src/rt/x.rs", text)));
-    }
-}
-
-#[test]
-fn tasks_and_threads_outside_rt_need_an_owner() {
-    let known = [Exception { place: "src/proxy/x.rs", reason: "joined by the worker's LocalSet" }];
-    for text in [
-        "fn f() { tokio::spawn(g()); }",
-        "fn f() { tokio::task::spawn_local(g()); }",
-        "use tokio::task::spawn_blocking;",
-        "fn f() { thread::Builder::new(); }",
-    ] {
-        assert_one(&rules::spawns(&file("src/proxy/x.rs", text), &[]), "src/proxy/x.rs:1:");
-        assert_none(&rules::spawns(&file("src/proxy/x.rs", text), &known));
-        assert_none(&rules::spawns(&file("src/rt/x.rs", text), &[]));
-    }
-    assert_one(
-        &rules::spawns(&file("src/proxy/x.rs", "fn f() {}"), &known),
-        "exception for `src/proxy/x.rs`",
-    );
-}
-
-#[test]
 fn an_external_crate_outside_its_allowed_modules_is_found() {
     for (krate, allowed_path) in [
         ("arc_swap", "src/types/live.rs"),
-        ("hyper", "src/proxy/codec.rs"),
-        ("serde_yaml", "src/config/raw.rs"),
-        ("saphyr_parser", "src/config/spans.rs"),
         ("hashring", "src/policy/balance/ring.rs"),
         ("hickory_resolver", "src/directory/dns.rs"),
-        ("socket2", "src/net/bind.rs"),
-        ("clap", "src/cli/mod.rs"),
     ] {
         let text = format!("use {krate}::Something;");
         assert_none(&rules::external_crates(&file(allowed_path, &text)));
@@ -215,48 +117,15 @@ fn an_external_crate_outside_its_allowed_modules_is_found() {
 }
 
 #[test]
-fn a_long_file_needs_a_reason_and_its_tests_do_not_count() {
+fn a_long_file_is_reported_and_its_tests_do_not_count() {
     let path = "src/proxy/x.rs";
     let fits = "//! x\n".repeat(800);
     let tests = format!("#[cfg(test)]\nmod tests {{\n{}}}\n", "    fn f() {}\n".repeat(100));
-    assert_none(&rules::file_length(&file(path, &(fits.clone() + &tests)), &[]));
-    assert_none(&rules::file_length(&file("src/proxy/tests.rs", &"fn f() {}\n".repeat(1900)), &[]));
+    assert_none(&rules::file_length(&file(path, &(fits.clone() + &tests))));
+    assert_none(&rules::file_length(&file("src/proxy/tests.rs", &"fn f() {}\n".repeat(1900))));
 
     let too_long = file(path, &(fits + "const X: u8 = 0;\n"));
-    assert_one(&rules::file_length(&too_long, &[]), "src/proxy/x.rs:800: 801 lines");
-    assert_none(&rules::file_length(&too_long, &[Exception { place: path, reason: "one table" }]));
-    assert_one(&rules::file_length(&too_long, &[Exception { place: path, reason: " " }]), "exception for");
-}
-
-#[test]
-fn a_long_function_needs_a_reason() {
-    let path = "src/proxy/x.rs";
-    let body = |lines: usize| {
-        format!(
-            "impl X {{\n    fn table(a: [u8; 3]) -> fn(u8) -> u8 {{\n{}    }}\n}}\n",
-            "        f();\n".repeat(lines)
-        )
-    };
-    assert_none(&rules::function_length(&file(path, &body(80)), &[]));
-    let too_long = file(path, &body(81));
-    assert_one(&rules::function_length(&too_long, &[]), "src/proxy/x.rs:2: `table` has 81 lines");
-    assert_none(&rules::function_length(
-        &too_long,
-        &[Exception { place: "src/proxy/x.rs table", reason: "one table" }],
-    ));
-}
-
-#[test]
-fn comments_and_empty_lines_do_not_make_a_function_long() {
-    let text = format!("fn f() {{\n{}}}\n", "    // why\n\n".repeat(100));
-    assert_none(&rules::function_length(&file("src/proxy/x.rs", &text), &[]));
-}
-
-#[test]
-fn an_exception_that_nothing_needs_is_reported() {
-    let exception = [Exception { place: "src/gone.rs", reason: "was long" }];
-    assert_one(&rules::file_length(&[], &exception), "exception for `src/gone.rs`: no longer needed");
-    assert_one(&rules::function_length(&[], &exception), "exception for `src/gone.rs`: no longer needed");
+    assert_one(&rules::file_length(&too_long), "src/proxy/x.rs:800: 801 lines");
 }
 
 #[test]
@@ -310,36 +179,36 @@ fn a_document_that_names_a_missing_path_is_reported() {
 
 #[test]
 fn comments_strings_and_tests_are_not_code() {
-    let text = r####"//! Not crate::proxy.
-/* nor /* nested */ crate::proxy */
-const A: &str = "crate::proxy \" crate::proxy";
-const B: &str = r#"crate::proxy " crate::proxy"#;
-const C: &[u8] = b"crate::proxy";
+    let text = r####"//! Not tokio::task.
+/* nor /* nested */ tokio::task */
+const A: &str = "tokio::task \" tokio::task";
+const B: &str = r#"tokio::task " tokio::task"#;
+const C: &[u8] = b"tokio::task";
 const D: (char, char, char) = ('"', '\'', 'é');
-fn lifetime<'a>(x: &'a str) -> &'a str { x } // crate::proxy
+fn lifetime<'a>(x: &'a str) -> &'a str { x } // tokio::task
 #[cfg(test)]
-use crate::{proxy, types};
+use tokio::{task, time};
 #[cfg(test)]
 mod tests {
-    use crate::proxy::*;
+    use tokio::task::*;
     const BRACE: &str = "}";
-    fn f() { crate::proxy::start() }
+    fn f() { tokio::task::start() }
 }
 #[cfg(all(test, unix))]
-fn g(list: [u8; 3]) { crate::proxy::start() }
-fn after() { crate::net::dial() }
+fn g(list: [u8; 3]) { tokio::task::start() }
+fn after() { tokio::net::dial() }
 "####;
     assert_one(
-        &rules::imports(&file("src/policy/x.rs", text)),
-        "src/policy/x.rs:18: `policy` must not import `net`",
+        &rules::purity(&file("src/policy/x.rs", text)),
+        "src/policy/x.rs:18: `tokio::net::dial` in pure code",
     );
 }
 
 #[test]
 fn code_after_every_kind_of_literal_is_still_seen() {
     for literal in [r##"r#"x"#"##, r#""\\""#, r"'\\'", r"'\u{7f}'", "b'x'", "'\"'", "br\"x\\\"", "r#type"] {
-        let text = format!("fn f() {{ let x = {literal}; crate::proxy::start() }}");
-        assert_one(&rules::imports(&file("src/policy/x.rs", &text)), "src/policy/x.rs:1:");
+        let text = format!("fn f() {{ let x = {literal}; tokio::task::start() }}");
+        assert_one(&rules::purity(&file("src/policy/x.rs", &text)), "src/policy/x.rs:1:");
     }
 }
 

@@ -39,20 +39,6 @@ impl Reference {
     pub(crate) fn mentions(&self, segment: &str) -> bool {
         self.path.iter().any(|have| have == segment)
     }
-
-    /// Whether two neighbouring segments are these, as in `time::Instant::now`.
-    pub(crate) fn calls(&self, kind: &str, function: &str) -> bool {
-        self.path.windows(2).any(|pair| pair[0] == kind && pair[1] == function)
-    }
-}
-
-/// A function with a body.
-#[derive(Debug, PartialEq, Eq)]
-pub(crate) struct Function {
-    pub(crate) line: usize,
-    pub(crate) name: String,
-    /// Lines between its braces that hold code.
-    pub(crate) body_lines: usize,
 }
 
 /// Every `.rs` file below these folders of `root`, sorted by path. A folder that does not exist has none.
@@ -91,8 +77,7 @@ fn mark_test_modules(files: &mut [SourceFile]) {
     let declared: Vec<String> = files
         .iter()
         .flat_map(|file| {
-            let folder =
-                file.path.strip_suffix("/mod.rs").or(file.path.strip_suffix(".rs")).unwrap_or_default();
+            let folder = stem(&file.path);
             file.test_modules.iter().map(move |name| format!("{folder}/{name}"))
         })
         .collect();
@@ -107,6 +92,11 @@ fn mark_test_modules(files: &mut [SourceFile]) {
     }
 }
 
+/// The folder of the children of the module in `path`.
+fn stem(path: &str) -> &str {
+    ["/mod.rs", "/lib.rs", ".rs"].iter().find_map(|end| path.strip_suffix(end)).unwrap_or(path)
+}
+
 impl SourceFile {
     /// Reads one file.
     pub(crate) fn parse(path: &str, raw: &str) -> Self {
@@ -116,7 +106,7 @@ impl SourceFile {
         Self { path: path.to_owned(), raw: raw.to_owned(), code, test_lines, is_test, test_modules }
     }
 
-    /// The module below `src/` that the file belongs to: `proxy`; `main` and `lib` for the crate roots.
+    /// The crate below `src/` that the file belongs to, such as `proxy`.
     pub(crate) fn module(&self) -> &str {
         let below = self.path.strip_prefix("src/").unwrap_or(&self.path);
         below.split('/').next().unwrap_or_default().trim_end_matches(".rs")
@@ -132,35 +122,22 @@ impl SourceFile {
         references(&self.code)
     }
 
-    /// The module of ours that a path leads to, if it leads to one: through `crate`, or through as many
-    /// `super` as the file is deep.
-    pub(crate) fn target<'a>(&self, reference: &'a Reference) -> Option<&'a str> {
-        let path = &reference.path;
-        match path[0].as_str() {
-            "crate" => path.get(1).map(String::as_str),
-            "outrigger" if self.path == "src/main.rs" => path.get(1).map(String::as_str),
-            "super" => {
-                let super_count = path.iter().take_while(|segment| *segment == "super").count();
-                if super_count >= self.depth() { path.get(super_count).map(String::as_str) } else { None }
-            }
-            _ => None,
-        }
-    }
-
-    /// The path of the file's module from the crate root: `proxy::pool` for `src/proxy/pool.rs` and `src/proxy/pool/mod.rs`.
+    /// The path of the file's module, after its crate: `proxy::pool` for `src/proxy/pool.rs` and `src/proxy/pool/mod.rs`.
     pub(crate) fn module_path(&self) -> Vec<String> {
         let below = self.path.strip_prefix("src/").unwrap_or(&self.path);
-        let stem = below.strip_suffix("/mod.rs").or(below.strip_suffix(".rs")).unwrap_or(below);
-        stem.split('/').map(str::to_owned).collect()
+        stem(below).split('/').map(str::to_owned).collect()
     }
 
-    /// Where a path leads from the crate root, if it begins with `crate`, `super`, `self` or one of `children`, the modules
+    /// Where a path leads, after its crate, if it begins with `crate`, `super`, `self` or one of `children`, the modules
     /// that the file declares.
     pub(crate) fn absolute(&self, reference: &Reference, children: &[&str]) -> Option<Vec<String>> {
         let mut path = reference.path.as_slice();
         let mut base = self.module_path();
         match path[0].as_str() {
-            "crate" => return Some(path[1..].to_vec()),
+            "crate" => {
+                base.truncate(1);
+                path = &path[1..];
+            }
             "self" => path = &path[1..],
             "super" => {
                 while path.first().is_some_and(|segment| segment == "super") {
@@ -173,17 +150,6 @@ impl SourceFile {
         }
         base.extend_from_slice(path);
         Some(base)
-    }
-
-    /// How many `super` lead to the crate root: 1 in `src/proxy/mod.rs`, 2 in `src/proxy/pool.rs`.
-    fn depth(&self) -> usize {
-        let below = self.path.strip_prefix("src/").unwrap_or(&self.path);
-        below.split('/').filter(|part| *part != "mod.rs").count()
-    }
-
-    /// The functions in the code that is not test code.
-    pub(crate) fn functions(&self) -> Vec<Function> {
-        functions(&self.code)
     }
 
     /// Lines at which a keyword or name stands in the code that is not test code.
@@ -298,49 +264,6 @@ fn use_tree(
     at
 }
 
-fn functions(code: &str) -> Vec<Function> {
-    let tokens = tokens(code);
-    let lines: Vec<&str> = code.lines().collect();
-    let mut found = Vec::new();
-    for (at, (line, token)) in tokens.iter().enumerate() {
-        // `fn(u8) -> u8` is a type.
-        let (Token::Word("fn"), Some((_, Token::Word(name)))) = (token, tokens.get(at + 1)) else { continue };
-        let mut nesting = 0_usize;
-        let open = tokens[at..].iter().position(|(_, token)| {
-            match token {
-                Token::Mark(b'(' | b'[') => nesting += 1,
-                Token::Mark(b')' | b']') => nesting = nesting.saturating_sub(1),
-                Token::Word(_) | Token::PathSeparator | Token::Mark(_) => {}
-            }
-            nesting == 0 && matches!(token, Token::Mark(b'{' | b';'))
-        });
-        let Some(open) = open.map(|offset| at + offset) else { continue };
-        if tokens[open].1 == Token::Mark(b';') {
-            continue;
-        }
-        let (first, last) = (tokens[open].0, tokens[matching_brace(&tokens, open)].0);
-        let inside = lines.get(first..last.saturating_sub(1)).unwrap_or_default();
-        let body_lines = inside.iter().filter(|line| !line.trim().is_empty()).count();
-        found.push(Function { line: *line, name: (*name).to_owned(), body_lines });
-    }
-    found
-}
-
-fn matching_brace(tokens: &[(usize, Token<'_>)], open: usize) -> usize {
-    let mut nesting = 0_usize;
-    for (at, (_, token)) in tokens.iter().enumerate().skip(open) {
-        match token {
-            Token::Mark(b'{') => nesting += 1,
-            Token::Mark(b'}') => nesting = nesting.saturating_sub(1),
-            Token::Word(_) | Token::PathSeparator | Token::Mark(_) => {}
-        }
-        if nesting == 0 {
-            return at;
-        }
-    }
-    tokens.len().saturating_sub(1)
-}
-
 /// Replaces comments and literals by spaces.
 fn blank_text(text: &str) -> String {
     let bytes = text.as_bytes();
@@ -443,8 +366,10 @@ fn blank_test_items(code: &str) -> (String, usize, Vec<String>) {
     let mut bytes = code.as_bytes().to_vec();
     let (mut lines, mut modules) = (0, Vec::new());
     let mut from = 0;
-    while let Some(start) =
-        ["#[cfg(test)]", "#[cfg(all(test,"].iter().filter_map(|mark| code[from..].find(mark)).min()
+    while let Some(start) = ["#[cfg(test)]", "#[cfg(all(test,", "#[cfg(any(test,"]
+        .iter()
+        .filter_map(|mark| code[from..].find(mark))
+        .min()
     {
         let start = from + start;
         let end = end_of_item(code.as_bytes(), start);

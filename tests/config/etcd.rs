@@ -7,7 +7,7 @@ use outrigger::{
     store::{Backend, EtcdParams},
 };
 
-use super::{Bundle, REFERENCE, findings_of, valid, with};
+use super::{Config, REFERENCE, findings_of, valid, with};
 
 #[test]
 fn a_store_without_a_mesh_is_rejected_unless_its_backend_is_etcd() {
@@ -15,7 +15,7 @@ fn a_store_without_a_mesh_is_rejected_unless_its_backend_is_etcd() {
     assert_eq!(findings_of(&with("store: { backend: consul }")), ["OR106 4:8", "OR109 4:19"]);
 }
 
-fn etcd(bundle: &Bundle) -> &EtcdParams {
+fn etcd(bundle: &Config) -> &EtcdParams {
     match bundle.store.as_ref().map(|store| &store.backend) {
         Some(Backend::Etcd(params)) => params,
         other => unreachable!("{other:?}"),

@@ -3,7 +3,7 @@
 use std::{io, path::Path};
 
 use outrigger::{
-    config::{self, Bundle, Diff, Environment, Style},
+    config::{self, Config, Diff, Environment, Style},
     membership::{GossipKey, Profile, Seed},
     policy::balance::BalanceParams,
     snapshot::{EndpointSource, Protocol, UpstreamTlsParams},
@@ -22,7 +22,7 @@ fn with_mesh(more: &str) -> String {
 }
 
 /// Loads the effective configuration that this one shows, with the masked key restored.
-fn round_trip(bundle: &Bundle) -> Bundle {
+fn round_trip(bundle: &Config) -> Config {
     let effective = config::effective_yaml(bundle);
     assert!(!effective.contains(&key()), "{effective}");
     valid(&effective.replace("gossip_key: '***'", &format!("gossip_key: {}", key())))

@@ -3,25 +3,24 @@
 
 use http::HeaderMap;
 
-use crate::{
-    admin::Problem,
-    store::{Store, StoreError, backend::digest, core::key::OpId},
-    types::idempotency_key,
-};
+use crate::Problem;
+use outrigger_store::{Store, StoreError, backend::digest};
+use outrigger_store_core::key::OpId;
+use outrigger_types::idempotency_key;
 
 /// The `Idempotency-Key` of a request, if it has one.
 #[derive(Debug, PartialEq, Eq)]
-pub(in crate::admin) struct IdempotencyKey(Option<String>);
+pub(crate) struct IdempotencyKey(Option<String>);
 
 impl IdempotencyKey {
     /// Reads the header.
-    pub(in crate::admin) fn from_headers(headers: &HeaderMap) -> Result<Self, Problem> {
+    pub(crate) fn from_headers(headers: &HeaderMap) -> Result<Self, Problem> {
         let key = idempotency_key(headers).map_err(Problem::bad_request)?;
         Ok(Self(key.map(str::to_owned)))
     }
 
     /// The operation ID for a write with the content `content`; a new one without a key.
-    pub(in crate::admin) fn op_id(&self, content: &[&[u8]]) -> Result<OpId, StoreError> {
+    pub(crate) fn op_id(&self, content: &[&[u8]]) -> Result<OpId, StoreError> {
         let Some(key) = &self.0 else { return Store::next_op() };
         // Each part is hashed with its length, so that parts cannot be confused by moving their boundaries.
         let mut text = Vec::new();
@@ -40,7 +39,7 @@ mod tests {
     use http::HeaderValue;
 
     use super::*;
-    use crate::types::IDEMPOTENCY_KEY;
+    use outrigger_types::IDEMPOTENCY_KEY;
 
     fn read(values: &[&str]) -> Result<IdempotencyKey, Problem> {
         let mut headers = HeaderMap::new();

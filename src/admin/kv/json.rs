@@ -4,24 +4,23 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use serde_json::{Value, json};
 
-use crate::{
-    admin::{API, base64, response::extend},
-    store::core::{
-        command::Operation,
-        key::{Key, Revision},
-        outcome::{self, OperationResult, Page, Versioned},
-    },
+use crate::{base64, response::extend};
+use outrigger_api::API;
+use outrigger_store_core::{
+    command::Operation,
+    key::{Key, Revision},
+    outcome::{self, OperationResult, Page, Versioned},
 };
 
 /// One key.
-pub(super) fn entry(key: &Key, found: &Versioned) -> Value {
+pub fn entry(key: &Key, found: &Versioned) -> Value {
     let mut document = json!({ "apiVersion": API, "kind": "KeyValue" });
     extend(&mut document, item(key, found));
     document
 }
 
 /// A page of keys; `next` is the value of `after` for the next page.
-pub(super) fn page(page: &Page) -> Value {
+pub fn page(page: &Page) -> Value {
     json!({
         "apiVersion": API,
         "kind": "KeyValueList",
@@ -33,7 +32,7 @@ pub(super) fn page(page: &Page) -> Value {
 
 /// Changes, and the revision to continue from: `seen` if all changes fit into the response, else that of the last one in
 /// it. Large changes are split over several responses.
-pub(super) fn changes(changes: &[outcome::Change], seen: Revision) -> Value {
+pub fn changes(changes: &[outcome::Change], seen: Revision) -> Value {
     let included = &changes[..batch_len(changes)];
     let revision = if included.len() == changes.len() { Some(seen) } else { None };
     let last = included.last().map(|change| change.revision);
@@ -60,17 +59,17 @@ fn batch_len(changes: &[outcome::Change]) -> usize {
 }
 
 /// Result of a put.
-pub(super) fn put(revision: Revision) -> Value {
+pub fn put(revision: Revision) -> Value {
     json!({ "apiVersion": API, "kind": "Write", "revision": revision })
 }
 
 /// Result of a delete; the key may not have existed.
-pub(super) fn deleted(revision: Revision, deleted: bool) -> Value {
+pub fn deleted(revision: Revision, deleted: bool) -> Value {
     json!({ "apiVersion": API, "kind": "Write", "revision": revision, "deleted": deleted })
 }
 
 /// Result of a transaction with its executed `operations`.
-pub(super) fn transaction(
+pub fn transaction(
     revision: Revision,
     held: bool,
     operations: &[Operation],
@@ -118,20 +117,22 @@ fn change(change: &outcome::Change) -> Value {
 }
 
 /// A time in the log.
-pub(in crate::admin) fn time(at_ms: u64) -> Option<String> {
+pub fn time(at_ms: u64) -> Option<String> {
     // Times after the year 9999 cannot be formatted and are always invalid.
     let at_ms = Some(at_ms).filter(|at_ms| *at_ms < 253_402_300_800_000)?;
     let at = UNIX_EPOCH.checked_add(Duration::from_millis(at_ms))?;
     Some(humantime::format_rfc3339_millis(at).to_string())
 }
 
-pub(in crate::admin) fn item(key: &Key, found: &Versioned) -> Value {
+/// One key with its value and revisions.
+pub fn item(key: &Key, found: &Versioned) -> Value {
     let mut document = json!({ "key": key });
     extend(&mut document, value_fields(found));
     document
 }
 
-pub(in crate::admin) fn value_fields(found: &Versioned) -> Value {
+/// The value of a key, as text or in base64.
+pub fn value_fields(found: &Versioned) -> Value {
     let (name, value) = value(&found.value);
     json!({
         name: value,
@@ -143,7 +144,7 @@ pub(in crate::admin) fn value_fields(found: &Versioned) -> Value {
 }
 
 /// A value with its name, which depends on whether it is text.
-pub(super) fn value(bytes: &[u8]) -> (&'static str, String) {
+pub fn value(bytes: &[u8]) -> (&'static str, String) {
     match std::str::from_utf8(bytes) {
         Ok(text) => ("value", text.to_owned()),
         Err(_) => ("value_base64", base64::encode(bytes)),

@@ -12,20 +12,17 @@ use super::{
     with_timeout_or,
 };
 use crate::{
-    admin::{
-        API, Problem,
-        body::parse,
-        query::{MAX_PAGE_SIZE, Query},
-        response::{self, AdminResponse},
-    },
-    store::{
-        Consistency, Quorum, StampedValue, Store, StoreError, Token,
-        core::{
-            key::{Key, OpId},
-            quorum_failure::QuorumFailure,
-        },
-        quorum::core::clock::Stamp,
-    },
+    Problem,
+    body::parse,
+    query::{MAX_PAGE_SIZE, Query},
+    response::{self, AdminResponse},
+};
+use outrigger_api::API;
+use outrigger_store::{Consistency, Quorum, StampedValue, Store, StoreError, Token};
+use outrigger_store_core::{
+    key::{Key, OpId},
+    quorum::clock::Stamp,
+    quorum_failure::QuorumFailure,
 };
 
 /// The leaderless store, if it keeps the keys of a query.

@@ -9,14 +9,14 @@ use serde_json::{Value, json};
 
 use super::{idempotency::IdempotencyKey, parse::parse_ttl, with_timeout_or};
 use crate::{
-    admin::{
-        API, Problem,
-        body::{parse, read_body},
-        query::{Query, number},
-        response::{self, AdminResponse},
-    },
-    store::{Leasable as _, Store, StoreError, core::key::LeaseId},
+    Problem,
+    body::{parse, read_body},
+    query::{Query, number},
+    response::{self, AdminResponse},
 };
+use outrigger_api::API;
+use outrigger_store::{Leasable as _, Store, StoreError};
+use outrigger_store_core::key::LeaseId;
 
 /// Body of a grant.
 #[derive(Deserialize)]
@@ -26,10 +26,7 @@ struct Grant {
 }
 
 /// Grants a lease.
-pub(in crate::admin) async fn grant(
-    store: &Store,
-    request: Request<Incoming>,
-) -> Result<AdminResponse, Problem> {
+pub(crate) async fn grant(store: &Store, request: Request<Incoming>) -> Result<AdminResponse, Problem> {
     Query::parse(request.uri().query())?.finish()?;
     let idempotency = IdempotencyKey::from_headers(request.headers())?;
     let body = read_body(request).await?;
@@ -40,7 +37,7 @@ pub(in crate::admin) async fn grant(
 }
 
 /// Keeps alive or revokes the lease whose ID is `name`.
-pub(in crate::admin) async fn keep_alive_or_revoke(
+pub(crate) async fn keep_alive_or_revoke(
     store: &Store,
     name: &str,
     request: Request<Incoming>,

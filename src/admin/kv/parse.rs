@@ -6,18 +6,14 @@ use bytes::Bytes;
 use serde::Deserialize;
 
 use crate::{
-    admin::{
-        Problem, base64,
-        body::parse,
-        query::{MAX_PAGE_SIZE, Query, number},
-    },
-    store::{
-        Level, Scan,
-        core::{
-            command::{Compare, Lifetime, Operand, Operation, Relation, Transaction},
-            key::{Key, LeaseId, Revision},
-        },
-    },
+    Problem, base64,
+    body::parse,
+    query::{MAX_PAGE_SIZE, Query, number},
+};
+use outrigger_store::{Level, Scan};
+use outrigger_store_core::{
+    command::{Compare, Lifetime, Operand, Operation, Relation, Transaction},
+    key::{Key, LeaseId, Revision},
 };
 
 /// A read.

@@ -6,18 +6,14 @@ use serde_json::{Value, json};
 
 use super::parse::{self, KvRead, WriteKind};
 use crate::{
-    admin::{
-        Scope, base64,
-        query::Query,
-        tests::{JSON, Reply, Running, SOON, start},
-    },
-    store::{
-        Level, Scan,
-        core::{
-            command::{Compare, Lifetime, MAX_VALUE, Operand, Operation, Relation},
-            key::{Key, Revision},
-        },
-    },
+    Scope, base64,
+    query::Query,
+    testing::{JSON, Reply, Running, SOON, start},
+};
+use outrigger_store::{Level, Scan};
+use outrigger_store_core::{
+    command::{Compare, Lifetime, MAX_VALUE, Operand, Operation, Relation},
+    key::{Key, Revision},
 };
 
 async fn put(api: &Running, body: Value) -> Reply {

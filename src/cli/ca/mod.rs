@@ -1,6 +1,5 @@
 //! `outrigger ca`: manages the built-in certificate authority (CA). The CA itself is in `identity::ca`.
 
-mod failure;
 mod restore;
 mod rotate;
 mod status;
@@ -12,23 +11,21 @@ use std::{
 };
 
 pub(super) use self::status::format_remaining;
-use super::{
+use outrigger_console::{
     exit,
     failure::{Failure, context},
     input::read_file_or_stdin,
     output::print_text,
 };
-use crate::{
-    identity::{
-        ca::{
-            Authority, CaError, CaStatus, CertificateSpec, MasterKey, NodeName, Params, Reason, RootStatus,
-            Serial, check_output, write_public,
-        },
-        inspect,
+use outrigger_identity::{
+    ca::{
+        Authority, CaError, CaStatus, CertificateSpec, MasterKey, NodeName, Params, Reason, RootStatus,
+        Serial, check_output, write_public,
     },
-    rt,
-    types::{SpiffeId, TrustDomain, decode_text},
+    inspect,
 };
+use outrigger_rt::{self as rt};
+use outrigger_types::{SpiffeId, TrustDomain, decode_text};
 
 /// Manage the certificate authority (CA) of the mesh
 #[derive(clap::Subcommand, Debug)]

@@ -3,15 +3,13 @@
 use std::{fs::File, path::PathBuf};
 
 use super::{CaLocation, exit, format_roots};
-use crate::{
-    cli::{
-        admin::{AdminArgs, AdminError},
-        failure::{Failure, context},
-        input::read_bounded,
-    },
-    identity::ca::{Authority, COPY_KEY, CaError, Restored},
-    rt,
+use outrigger_console::{
+    admin::{AdminArgs, AdminError},
+    failure::{Failure, context},
+    input::read_bounded,
 };
+use outrigger_identity::ca::{Authority, COPY_KEY, CaError, Restored};
+use outrigger_rt::{self as rt};
 
 #[derive(clap::Args, Debug)]
 #[command(
@@ -24,7 +22,7 @@ use crate::{
                   outrigger kv get outrigger/authority --consistency eventual --raw > copy\n  \
                   outrigger ca restore --key-file /root/ca.key --copy copy"
 )]
-pub(in crate::cli) struct RestoreArgs {
+pub(crate) struct RestoreArgs {
     #[command(flatten)]
     place: CaLocation,
     #[command(flatten)]

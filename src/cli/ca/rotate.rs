@@ -1,14 +1,13 @@
 //! `outrigger ca rotate`: shows the next step of a root rotation, and takes it with `--yes`.
 
-use super::{CaLocation, failure::format_leaves};
-use crate::{
-    cli::failure::Failure,
-    identity::ca::{Force, Leaf, Rotation, RotationStep},
-    rt,
-};
+use super::CaLocation;
+use outrigger_console::ca_failure::format_leaves;
+use outrigger_console::failure::Failure;
+use outrigger_identity::ca::{Force, Leaf, Rotation, RotationStep};
+use outrigger_rt::{self as rt};
 
 #[derive(clap::Args, Debug)]
-pub(in crate::cli) struct RotateArgs {
+pub(crate) struct RotateArgs {
     #[command(flatten)]
     place: CaLocation,
     /// Perform the next step of the rotation instead of only showing it

@@ -5,14 +5,15 @@ use std::fmt::Write as _;
 use serde_json::{Value, json};
 
 use super::CaLocation;
-use crate::{
-    cli::{Output, failure::Failure, output::note},
-    identity::ca::{CaStatus, CopyStatus, Leaf, NodeName, RootStatus, Stamp},
-    rt,
+use outrigger_console::{
+    failure::Failure,
+    output::{Output, note},
 };
+use outrigger_identity::ca::{CaStatus, CopyStatus, Leaf, NodeName, RootStatus, Stamp};
+use outrigger_rt::{self as rt};
 
 #[derive(clap::Args, Debug)]
-pub(in crate::cli) struct StatusArgs {
+pub(crate) struct StatusArgs {
     #[command(flatten)]
     place: CaLocation,
     /// Output format
@@ -127,7 +128,7 @@ fn describe_copy(copy: CopyStatus) -> String {
 }
 
 /// Formats the remaining time to the minute: `3h 20m left`.
-pub(in crate::cli) fn format_remaining(end: Stamp, now: Stamp) -> String {
+pub(crate) fn format_remaining(end: Stamp, now: Stamp) -> String {
     if end <= now {
         return "EXPIRED".to_owned();
     }

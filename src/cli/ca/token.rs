@@ -5,14 +5,16 @@ use std::time::Duration;
 use serde_json::json;
 
 use super::{CaLocation, exit, identity};
-use crate::{
-    cli::{Output, failure::Failure, output::note, secrets::SecretOutput},
-    identity::ca::{Stamp, Token, TokenId},
-    rt,
+use outrigger_console::{
+    failure::Failure,
+    output::{Output, note},
+    secrets::SecretOutput,
 };
+use outrigger_identity::ca::{Stamp, Token, TokenId};
+use outrigger_rt::{self as rt};
 
 #[derive(clap::Subcommand, Debug)]
-pub(in crate::cli) enum TokenCommand {
+pub(crate) enum TokenCommand {
     /// Create a join token and print it or write it to a file; it cannot be shown again
     Create {
         #[command(flatten)]

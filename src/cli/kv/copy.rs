@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use serde_json::json;
 
 use super::{StoredValue, for_each_key, path, set_value};
-use crate::cli::{
+use outrigger_console::{
     admin::{AdminArgs, AdminError},
     failure::Failure,
     output::print_text,

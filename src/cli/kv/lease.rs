@@ -5,14 +5,12 @@ use std::time::Duration;
 use serde_json::{Value, json};
 
 use super::{parse_ttl, watch::is_retryable, write_stdout};
-use crate::{
-    cli::{
-        Output,
-        admin::{AdminArgs, QueryArgs},
-        failure::Failure,
-    },
-    rt::clock,
+use outrigger_console::{
+    admin::{AdminArgs, QueryArgs},
+    failure::Failure,
+    output::Output,
 };
+use outrigger_rt::clock;
 
 #[derive(clap::Subcommand, Debug)]
 #[command(
@@ -23,7 +21,7 @@ use crate::{
                   outrigger kv lease keep-alive \"$lease\"\n  \
                   outrigger kv lease revoke \"$lease\""
 )]
-pub(in crate::cli) enum LeaseCommand {
+pub(crate) enum LeaseCommand {
     /// Grant a lease and print its ID
     Grant {
         #[command(flatten)]
@@ -48,7 +46,7 @@ pub(in crate::cli) enum LeaseCommand {
     after_help = "Renews the lease three times per TTL. While the sidecar or the quorum is unavailable, retries\n\
                   until the lease must have expired."
 )]
-pub(in crate::cli) struct KeepAliveArgs {
+pub(crate) struct KeepAliveArgs {
     #[command(flatten)]
     admin: AdminArgs,
     /// Renew the lease once and exit

@@ -18,13 +18,14 @@ use std::{
 
 use serde_json::Value;
 
-use super::{
+use outrigger_admin::base64;
+use outrigger_console::{
     admin::{AdminArgs, percent_encode},
     columns::elements,
     failure::Failure,
     output::note,
 };
-use crate::{admin::base64, types::sanitise_char};
+use outrigger_types::sanitise_char;
 
 /// Read and write the replicated store
 #[derive(clap::Subcommand, Debug)]

@@ -5,16 +5,14 @@ use std::io::{self, IsTerminal as _};
 use serde_json::{Value, json};
 
 use super::{SessionArgs, StoredValue, for_each_key, path, print_session, printable_key, write_stdout};
-use crate::{
-    admin::API,
-    cli::{
-        Output,
-        admin::AdminArgs,
-        columns::{format_columns, number_cell, or_dash},
-        failure::Failure,
-    },
-    types::is_unsafe_char,
+use outrigger_api::API;
+use outrigger_console::{
+    admin::AdminArgs,
+    columns::{format_columns, number_cell, or_dash},
+    failure::Failure,
+    output::Output,
 };
+use outrigger_types::is_unsafe_char;
 
 #[derive(clap::Args, Debug)]
 #[command(after_help = "If the key does not exist, the exit code is 5 and standard output is empty.\n\n\
@@ -22,7 +20,7 @@ use crate::{
                   outrigger kv get limits/web\n  \
                   outrigger kv get icon --raw > icon.png\n  \
                   outrigger kv get limits/web -o json")]
-pub(in crate::cli) struct GetArgs {
+pub(crate) struct GetArgs {
     #[command(flatten)]
     admin: AdminArgs,
     #[command(flatten)]
@@ -39,7 +37,7 @@ pub(in crate::cli) struct GetArgs {
 
 #[derive(clap::Args, Debug)]
 #[command(after_help = "Examples:\n  outrigger kv ls\n  outrigger kv ls limits/ --keys-only")]
-pub(in crate::cli) struct ListArgs {
+pub(crate) struct ListArgs {
     #[command(flatten)]
     admin: AdminArgs,
     #[command(flatten)]

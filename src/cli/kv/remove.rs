@@ -3,12 +3,12 @@
 use serde_json::{Value, json};
 
 use super::{Parameter, for_each_key, path};
-use crate::cli::{
-    Output,
+use outrigger_console::{
     admin::{AdminArgs, AdminError},
     columns::elements,
     exit,
     failure::{Failure, ensure},
+    output::Output,
 };
 
 /// Maximum number of keys that one transaction removes by name.

@@ -15,10 +15,11 @@ use super::{
     watch::{format_change, is_retryable},
     write::{format_transaction, read_value},
 };
-use crate::cli::{
-    Cli, Output,
+use crate::Cli;
+use outrigger_console::{
     admin::{AdminError, percent_encode},
     exit,
+    output::Output,
 };
 
 fn parses(arguments: &[&str]) -> bool {

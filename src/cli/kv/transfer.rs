@@ -12,15 +12,13 @@ use super::{
     copy::{ExtraKeys, copy},
     for_each_key, set_value,
 };
-use crate::{
-    cli::{
-        admin::{AdminAddress, AdminArgs, AdminError, printable},
-        failure::{Failure, context},
-        input::prompted_stdin,
-        output::print_text,
-    },
-    types::decode_text,
+use outrigger_console::{
+    admin::{AdminAddress, AdminArgs, AdminError, printable},
+    failure::{Failure, context},
+    input::prompted_stdin,
+    output::print_text,
 };
+use outrigger_types::decode_text;
 
 #[derive(clap::Args, Debug)]
 #[command(
@@ -30,7 +28,7 @@ use crate::{
                   outrigger kv export > store.jsonl\n  \
                   outrigger kv export limits/ | outrigger kv import -a other:15000"
 )]
-pub(in crate::cli) struct ExportArgs {
+pub(crate) struct ExportArgs {
     #[command(flatten)]
     admin: AdminArgs,
     #[command(flatten)]
@@ -52,7 +50,7 @@ pub(in crate::cli) struct ExportArgs {
                   outrigger kv import < store.jsonl\n  \
                   outrigger kv import --from 10.0.0.1:15000 -a 10.0.0.9:15000 --delete"
 )]
-pub(in crate::cli) struct ImportArgs {
+pub(crate) struct ImportArgs {
     #[command(flatten)]
     admin: AdminArgs,
     /// File with one JSON document per line, `-` for standard input

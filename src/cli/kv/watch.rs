@@ -6,11 +6,11 @@ use std::time::Duration;
 use serde_json::Value;
 
 use super::{ConsistencyArgs, StoredValue, path, printable_key, write_stdout};
-use crate::cli::{
-    Output,
+use outrigger_console::{
     admin::{AdminArgs, AdminError, printable},
     columns::elements,
     failure::Failure,
+    output::Output,
 };
 
 #[derive(clap::Args, Debug)]
@@ -22,7 +22,7 @@ use crate::cli::{
                   outrigger kv watch limits/\n  \
                   outrigger kv watch '' --after 17 -o json"
 )]
-pub(in crate::cli) struct WatchArgs {
+pub(crate) struct WatchArgs {
     #[command(flatten)]
     admin: AdminArgs,
     #[command(flatten)]

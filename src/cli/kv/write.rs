@@ -5,18 +5,16 @@ use std::{fs::File, time::Duration};
 use serde_json::{Value, json};
 
 use super::{SessionArgs, StoredValue, parse_ttl, path, print_session, remove, set_value};
-use crate::{
-    cli::{
-        Output,
-        admin::{AdminArgs, printable},
-        columns::elements,
-        exit,
-        failure::{Failure, context, ensure},
-        input::{prompted_stdin, read_bounded},
-        shared::print_warnings,
-    },
-    types::decode_text,
+use outrigger_changes::commands::shared::print_warnings;
+use outrigger_console::{
+    admin::{AdminArgs, printable},
+    columns::elements,
+    exit,
+    failure::{Failure, context, ensure},
+    input::{prompted_stdin, read_bounded},
+    output::Output,
 };
+use outrigger_types::decode_text;
 
 #[derive(clap::Args, Debug)]
 #[command(after_help = "Examples:\n  \
@@ -24,7 +22,7 @@ use crate::{
                   outrigger kv put motd @motd.txt --ttl 1h\n  \
                   date | outrigger kv put last-run -\n  \
                   outrigger kv put limits/web 200 --cas 17")]
-pub(in crate::cli) struct PutArgs {
+pub(crate) struct PutArgs {
     #[command(flatten)]
     admin: AdminArgs,
     /// Write only if the last change of the key has this revision; 0: only if the key does not exist
@@ -58,7 +56,7 @@ pub(in crate::cli) struct PutArgs {
                   outrigger kv rm limits/web --cas 17\n  \
                   outrigger kv rm limits/ --prefix"
 )]
-pub(in crate::cli) struct RmArgs {
+pub(crate) struct RmArgs {
     #[command(flatten)]
     admin: AdminArgs,
     /// Remove only if the last change of the key has this revision
@@ -93,7 +91,7 @@ pub(in crate::cli) struct RmArgs {
                   outrigger kv txn -f lock.json\n  \
                   echo '{\"then\": [{\"delete_prefix\": \"old/\"}]}' | outrigger kv txn -f -"
 )]
-pub(in crate::cli) struct TxnArgs {
+pub(crate) struct TxnArgs {
     #[command(flatten)]
     admin: AdminArgs,
     /// File with the transaction in JSON, `-` for standard input

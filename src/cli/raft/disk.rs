@@ -5,22 +5,19 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use crate::{
-    app::recovery::{self, Disk, DiskError, OtherVoter, VoterProbe},
-    cli::{
-        Output,
-        columns::{format_columns, or_dash},
-        exit,
-        failure::{Failure, context},
-        output::note_text,
-        secrets,
-    },
-    store::{NewEpoch, Position, StoreKey, StoreKeys},
+use crate::recovery::{self, Disk, DiskError, OtherVoter, VoterProbe};
+use outrigger_console::{
+    columns::{format_columns, or_dash},
+    exit,
+    failure::{Failure, context},
+    output::{Output, note_text},
+    secrets,
 };
+use outrigger_store::{NewEpoch, Position, StoreKey, StoreKeys};
 
 /// Show the state of a replica on disk
 #[derive(clap::Args, Debug)]
-pub(in crate::cli) struct InspectArgs {
+pub(crate) struct InspectArgs {
     /// Configuration file of the server
     #[arg(short, long, value_name = "FILE", default_value = "/etc/outrigger/outrigger.yaml")]
     config: PathBuf,
@@ -48,7 +45,7 @@ pub(in crate::cli) struct InspectArgs {
                   outrigger raft recover -c /etc/outrigger/outrigger.yaml\n  \
                   outrigger raft recover -c /etc/outrigger/outrigger.yaml --accept-data-loss"
 )]
-pub(in crate::cli) struct RecoverArgs {
+pub(crate) struct RecoverArgs {
     /// Configuration file of the server
     #[arg(short, long, value_name = "FILE", default_value = "/etc/outrigger/outrigger.yaml")]
     config: PathBuf,

@@ -3,7 +3,7 @@
 
 use serde_json::{Value, json};
 
-use crate::cli::{
+use outrigger_console::{
     admin::QueryArgs,
     columns::{elements, format_columns, number_cell, text_cell},
     exit,
@@ -12,7 +12,7 @@ use crate::cli::{
 
 /// Add a replica on a server now: the server becomes a standby, and is promoted when the store lacks a voter
 #[derive(clap::Args, Debug)]
-pub(in crate::cli) struct AddArgs {
+pub(crate) struct AddArgs {
     #[command(flatten)]
     pub(super) order: QueryArgs,
     /// Name or ID of the server
@@ -25,7 +25,7 @@ pub(in crate::cli) struct AddArgs {
     after_help = "The server can only return as a new node, with its store.data_dir and mesh.data_dir empty.\n\
                         Refused for the leader, and if the remaining reachable voters would not be a quorum."
 )]
-pub(in crate::cli) struct RemoveArgs {
+pub(crate) struct RemoveArgs {
     #[command(flatten)]
     order: QueryArgs,
     /// Name or ID of the server
@@ -37,7 +37,7 @@ pub(in crate::cli) struct RemoveArgs {
 
 /// Transfer leadership to another voter
 #[derive(clap::Args, Debug)]
-pub(in crate::cli) struct TransferArgs {
+pub(crate) struct TransferArgs {
     #[command(flatten)]
     pub(super) order: QueryArgs,
     /// Name or ID of the new leader. Default: the voter with the most recent log

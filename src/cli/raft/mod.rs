@@ -6,12 +6,12 @@ mod snapshot;
 
 use serde_json::Value;
 
-use super::{
+use super::status::format_age;
+use outrigger_console::{
     admin::QueryArgs,
     columns::{elements, format_columns, number_cell, text_cell},
     exit,
     failure::{Failure, ensure},
-    status::format_age,
 };
 
 /// Show and manage the replicated store

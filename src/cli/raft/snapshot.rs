@@ -8,25 +8,22 @@ use std::{
 };
 
 use super::disk::format_recovered;
-use crate::{
-    app::recovery::Disk,
-    cli::{
-        Output,
-        admin::AdminArgs,
-        exit,
-        failure::{Failure, context},
-        input::read_bounded,
-        output::{note_text, print_text},
-    },
-    store::Archive,
+use crate::recovery::Disk;
+use outrigger_console::{
+    admin::AdminArgs,
+    exit,
+    failure::{Failure, context},
+    input::read_bounded,
+    output::{Output, note_text, print_text},
 };
+use outrigger_store::Archive;
 
 /// Maximum size of a snapshot file: twice the largest store, with its history.
 const MAX_FILE: u64 = 512 * 1024 * 1024;
 
 /// Save, inspect and restore snapshots of the store
 #[derive(clap::Subcommand, Debug)]
-pub(in crate::cli) enum SnapshotCommand {
+pub(crate) enum SnapshotCommand {
     /// Save a snapshot of the whole store in a file that only its owner can read; not encrypted
     Save(SaveArgs),
     /// Show the contents of a snapshot
@@ -42,7 +39,7 @@ pub(in crate::cli) enum SnapshotCommand {
 }
 
 #[derive(clap::Args, Debug)]
-pub(in crate::cli) struct SaveArgs {
+pub(crate) struct SaveArgs {
     #[command(flatten)]
     admin: AdminArgs,
     /// Save the replica of the queried server, possibly stale; works without a quorum
@@ -53,7 +50,7 @@ pub(in crate::cli) struct SaveArgs {
 }
 
 #[derive(clap::Args, Debug)]
-pub(in crate::cli) struct RestoreArgs {
+pub(crate) struct RestoreArgs {
     /// Configuration file of the server whose disk is restored
     #[arg(short, long, value_name = "FILE", default_value = "/etc/outrigger/outrigger.yaml")]
     config: PathBuf,

@@ -1,7 +1,7 @@
 //! Reads canaries: the percentage of requests to a service that goes to another service. The other fields of a canary
 //! are only used by the control loop that advances it.
 
-use crate::config::{
+use crate::{
     codes, form,
     report::{Report, error},
     tree::{Kind, Node},

@@ -11,20 +11,18 @@ use super::{
     tree_edit::{coerce_list, ensure_list, ensure_map, text_entry},
 };
 use crate::{
-    config::{
-        Bundle, codes, diagnostic, lint, parse,
-        report::{Finding, Report, Severity},
-        sections::intentions::ACTIONS,
-        span::{Lines, Span},
-        tree::{Content, Node},
-    },
-    policy::authz::Intentions,
+    Config, codes, diagnostic, lint, parse,
+    report::{Finding, Report, Severity},
+    sections::intentions::ACTIONS,
+    span::{Lines, Span},
+    tree::{Content, Node},
 };
+use outrigger_policy::authz::Intentions;
 
 /// Result of reading a combined tree.
 pub(super) struct ComposeResult {
     /// The configuration; `None` if there are errors.
-    pub(super) bundle: Option<Bundle>,
+    pub(super) bundle: Option<Config>,
     /// Findings per record, with positions in its text.
     pub(super) record_reports: Vec<Report>,
     /// The first error that is not in a record.
@@ -69,7 +67,7 @@ impl Base {
 
     /// Warns about routes in `live` that are shadowed by a route of the file, because `scope` may not include that
     /// route.
-    fn find_shadowed(&self, bundle: &Bundle, live: &[Candidate], report: &mut Report) {
+    fn find_shadowed(&self, bundle: &Config, live: &[Candidate], report: &mut Report) {
         let (index, file_routes) = (self.index(), &self.bundle().directory.routes);
         let routes = &bundle.directory.routes;
         let is_unchanged = |position: usize| {

@@ -4,9 +4,9 @@
 use std::sync::Arc;
 
 use super::{Base, Record, RecordKind, RecordStatus, only, record::matches_destination};
-use crate::{
-    config::{Bundle, report::Report, sections::intentions, tree::Node, yaml},
-    policy::authz::{Action, EnforcementMode, Intentions, IntentionsParams, RuleParams, RuleSource, Scope},
+use crate::{Config, report::Report, sections::intentions, tree::Node, yaml};
+use outrigger_policy::authz::{
+    Action, EnforcementMode, Intentions, IntentionsParams, RuleParams, RuleSource, Scope,
 };
 
 impl Record {
@@ -36,7 +36,7 @@ impl Base {
         &self,
         records: &[Record],
         statuses: &mut [RecordStatus],
-        bundle: &mut Bundle,
+        bundle: &mut Config,
     ) {
         let mut rules = Vec::new();
         for (record, status) in records.iter().zip(statuses) {
@@ -76,7 +76,7 @@ impl Base {
 }
 
 /// Returns whether the rule applies to this sidecar and its callers, or may apply.
-fn may_apply(node: &Node, bundle: &Bundle) -> bool {
+fn may_apply(node: &Node, bundle: &Config) -> bool {
     let (mut destination_report, mut only_report) = (Report::default(), Report::default());
     (matches_destination(node, &bundle.directory.local.name, &mut destination_report)
         || destination_report.failed())

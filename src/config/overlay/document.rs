@@ -3,7 +3,7 @@
 use serde_json::{Map, Value, json};
 
 use super::{Record, RecordKind, field_of, only::ONLY, record};
-use crate::config::{
+use crate::{
     Findings, Style,
     report::Report,
     tree::{Content, Kind, Node, Scalar},

@@ -6,10 +6,8 @@ use http::Method;
 use rustc_hash::{FxHashMap, FxHashSet};
 
 use super::{Base, RecordKind, record::Candidate};
-use crate::{
-    config::tree::{Content, Entry, Node},
-    policy::route::{RouteParams, ShadowIndex},
-};
+use crate::tree::{Content, Entry, Node};
+use outrigger_policy::route::{RouteParams, ShadowIndex};
 
 /// Part of a file that is read again with the records.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

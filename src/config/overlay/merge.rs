@@ -10,17 +10,15 @@ use super::{
     index::{ParseScope, Uses, count_uses},
     record::Candidate,
 };
-use crate::{
-    config::Bundle,
-    directory::DirectoryParams,
-    policy::route::RouteParams,
-    snapshot::{ClusterParams, Protocol},
-};
+use crate::Config;
+use outrigger_directory::DirectoryParams;
+use outrigger_policy::route::RouteParams;
+use outrigger_snapshot::{ClusterParams, Protocol};
 
 impl Base {
     /// Returns the effective configuration: the parts that records affect from `composed` (the file with `live`, read
     /// to `scope`), and the rest from the file. `None` if `scope` was not sufficient.
-    pub(super) fn merge(&self, composed: Bundle, live: &[Candidate], scope: ParseScope) -> Option<Bundle> {
+    pub(super) fn merge(&self, composed: Config, live: &[Candidate], scope: ParseScope) -> Option<Config> {
         let base = self.bundle().clone();
         let has_kind = |kind: RecordKind| live.iter().any(|candidate| candidate.kind == kind);
         let DirectoryParams { intentions, routes, clusters, local: with_limits, .. } = composed.directory;
@@ -40,7 +38,7 @@ impl Base {
             canaries: live.iter().filter_map(Candidate::canary).collect(),
             ..base.directory
         };
-        Some(Bundle { directory, masked: composed.masked, ..base })
+        Some(Config { directory, masked: composed.masked, ..base })
     }
 
     fn merged_routes(&self, composed: Vec<Arc<RouteParams>>, live: &[Candidate]) -> Vec<Arc<RouteParams>> {

@@ -9,7 +9,6 @@ mod document;
 mod index;
 mod merge;
 mod only;
-mod ownership;
 mod policies;
 mod policy_keys;
 mod quota;
@@ -35,12 +34,11 @@ use self::{
 };
 pub use self::{
     document::{Document, parse_document, parse_rules, shared_yaml},
-    ownership::CONCERNS,
     policy_keys::is_policy,
     references::KnownServices,
 };
 use super::{
-    Bundle, Environment, Findings, Severity, Text, codes,
+    Config, Environment, Findings, Severity, Text, codes,
     parse::{self, ParsedFile},
     report::{Report, error},
     sections::mesh,
@@ -48,8 +46,8 @@ use super::{
     tree::Node,
     yaml,
 };
-use crate::policy::authz::Intentions;
-pub use crate::types::{RecordKind, UnknownNames};
+use outrigger_policy::authz::Intentions;
+pub use outrigger_types::{RecordKind, UnknownNames};
 
 /// Maximum number of records, not counting rules that deny.
 pub const MAX_RECORDS: usize = 1000;
@@ -107,34 +105,9 @@ pub struct Base {
 #[derive(Clone, Debug)]
 pub struct CombinedConfig {
     /// The effective configuration.
-    pub bundle: Bundle,
+    pub bundle: Config,
     /// The result for each record.
     pub statuses: Vec<RecordStatus>,
-}
-
-impl RecordKind {
-    /// Kinds that documents can contain. Canaries are excluded, because they change by themselves, and applying a
-    /// document again would reset them.
-    const IN_DOCUMENTS: [Self; 4] = [Self::Route, Self::Intention, Self::Policy, Self::Limit];
-
-    /// Returns the name of one record of this kind.
-    pub(super) const fn noun(self) -> &'static str {
-        match self {
-            Self::Route => "route",
-            Self::Intention => "rule",
-            Self::Policy => "service",
-            Self::Limit => "rate limit",
-            Self::Canary => "canary",
-        }
-    }
-
-    /// Returns the characters that names may contain in addition to letters, digits and `._-`.
-    const fn extra_name_chars(self) -> &'static str {
-        match self {
-            Self::Route | Self::Intention | Self::Limit => "/",
-            Self::Policy | Self::Canary => "",
-        }
-    }
 }
 
 impl Record {
@@ -233,7 +206,7 @@ impl Base {
     }
 
     /// Returns the configuration of the file without records.
-    pub fn bundle(&self) -> &Bundle {
+    pub fn bundle(&self) -> &Config {
         &self.parsed.bundle
     }
 
@@ -355,7 +328,7 @@ impl Base {
     }
 
     /// Combines `live` with the file, and rejects the records that make this impossible.
-    fn compose_valid(&self, mut live: Vec<Candidate>, statuses: &mut [RecordStatus]) -> Bundle {
+    fn compose_valid(&self, mut live: Vec<Candidate>, statuses: &mut [RecordStatus]) -> Config {
         loop {
             if live.is_empty() {
                 return self.bundle().clone();

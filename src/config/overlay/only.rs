@@ -1,18 +1,16 @@
 //! `only`: limits a shared entry to some sidecars. Files do not have this key, because each file is for one sidecar.
 
 use crate::{
-    config::{
-        Bundle, codes,
-        fields::{Fields, list},
-        form,
-        keys::keys,
-        report::{Report, error},
-        sections::load_balancer,
-        tree::Node,
-        value,
-    },
-    types::Tags,
+    Config, codes,
+    fields::{Fields, list},
+    form,
+    keys::keys,
+    report::{Report, error},
+    sections::load_balancer,
+    tree::Node,
+    value,
 };
+use outrigger_types::Tags;
 
 pub(super) const ONLY: &str = "only";
 
@@ -24,7 +22,7 @@ struct Sidecar<'b> {
 }
 
 /// Returns whether the entry applies to the sidecar with this configuration: all conditions of `only` must match.
-pub(super) fn applies_to(node: &Node, bundle: &Bundle, report: &mut Report) -> bool {
+pub(super) fn applies_to(node: &Node, bundle: &Config, report: &mut Report) -> bool {
     let Some(only) = node.get(ONLY) else { return true };
     let local = &bundle.directory.local;
     let sidecar = Sidecar { service: &local.name, node: bundle.node(), tags: &local.tags };
@@ -111,7 +109,7 @@ mod tests {
     use bytes::Bytes;
 
     use super::*;
-    use crate::config::{Base, ProcessEnvironment, Record, RecordStatus, Text};
+    use crate::{Base, ProcessEnvironment, Record, RecordStatus, Text};
 
     const FILE: &str = "
 version: 1

@@ -6,12 +6,10 @@ use super::{
     tree_edit::{ensure_map, text_entry},
 };
 use crate::{
-    config::{
-        span::Span,
-        tree::{Content, Entry, Node},
-    },
-    snapshot::Protocol,
+    span::Span,
+    tree::{Content, Entry, Node},
 };
+use outrigger_snapshot::Protocol;
 
 impl Base {
     /// Returns whether the file refers to `service`, or has settings for it.

@@ -1,6 +1,6 @@
 //! The keys of a service that a shared policy may set. Address and protocol can only be set in the file.
 
-use crate::config::{
+use crate::{
     codes,
     report::{Report, error},
     tree::{Content, Node},

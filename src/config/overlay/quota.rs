@@ -1,7 +1,7 @@
 //! Limits for the number and size of shared entries.
 
 use super::{MAX_RECORD_BYTES, MAX_RECORDS, Record};
-use crate::config::{
+use crate::{
     Findings, codes,
     report::{Report, error},
     span::Span,

@@ -9,15 +9,13 @@ use super::{
     tree_edit::{ensure_map, text_entry},
 };
 use crate::{
-    config::{
-        Findings, Severity, codes, diagnostic, environment, form,
-        report::{Report, error},
-        span::Span,
-        tree::{Content, Entry, Node},
-        value, yaml,
-    },
-    directory::CanaryShare,
+    Findings, Severity, codes, diagnostic, environment, form,
+    report::{Report, error},
+    span::Span,
+    tree::{Content, Entry, Node},
+    value, yaml,
 };
+use outrigger_directory::CanaryShare;
 
 /// A valid record that can be combined with the file.
 #[derive(Clone, Debug)]

@@ -13,18 +13,16 @@ use std::{
 
 use super::{Base, Record, RecordKind, UnknownNames, canary, only};
 use crate::{
-    config::{
-        Findings, codes, form,
-        report::{Report, error, warning},
-        sections::{intentions::ANONYMOUS, load_balancer},
-        span::Span,
-        suggest::{closest, is_another_version},
-        tree::{Entry, Kind, Node},
-        yaml,
-    },
-    snapshot::{ClusterParams, EndpointSource, SubsetFallback},
-    types::Tags,
+    Findings, codes, form,
+    report::{Report, error, warning},
+    sections::{intentions::ANONYMOUS, load_balancer},
+    span::Span,
+    suggest::{closest, is_another_version},
+    tree::{Entry, Kind, Node},
+    yaml,
 };
+use outrigger_snapshot::{ClusterParams, EndpointSource, SubsetFallback};
+use outrigger_types::Tags;
 
 /// Services and members of the mesh that records may refer to.
 #[derive(Clone, Debug, Default)]
@@ -307,7 +305,7 @@ mod tests {
     use bytes::Bytes;
 
     use super::*;
-    use crate::config::{ProcessEnvironment, Severity, Text};
+    use crate::{ProcessEnvironment, Severity, Text};
 
     const FILE: &str = "
 version: 1

@@ -5,10 +5,8 @@ use std::collections::BTreeMap;
 use proptest::prelude::*;
 
 use super::*;
-use crate::{
-    config::{Diff, ProcessEnvironment, routes_in_order},
-    policy::authz::{Action, RuleParams, RuleSource, Scope},
-};
+use crate::{Diff, ProcessEnvironment, routes_in_order};
+use outrigger_policy::authz::{Action, RuleParams, RuleSource, Scope};
 
 const FILE: &str = "
 version: 1
@@ -52,7 +50,7 @@ fn names(overlaid: &CombinedConfig) -> Vec<&str> {
     overlaid.bundle.directory.routes.iter().map(|route| &*route.name).collect()
 }
 
-fn rules(bundle: &Bundle) -> Vec<&str> {
+fn rules(bundle: &Config) -> Vec<&str> {
     match &bundle.directory.intentions {
         Intentions::Absent(_) => Vec::new(),
         Intentions::Configured(given) => given.rules.iter().map(|rule| &*rule.name).collect(),
@@ -70,7 +68,7 @@ fn a_stored_route_replaces_the_file_route_of_its_name_and_others_are_appended() 
     assert_eq!(reasons(&overlaid), ["applied"; 3]);
     assert_eq!(names(&overlaid), ["first", "second", "a/canary", "z"]);
     let first = &overlaid.bundle.directory.routes[0];
-    assert!(matches!(first.action, crate::policy::route::Action::Redirect(_)), "{first:?}");
+    assert!(matches!(first.action, outrigger_policy::route::Action::Redirect(_)), "{first:?}");
 }
 
 #[test]
@@ -212,7 +210,7 @@ fn a_stored_rule_does_not_change_the_default_action() {
     let Intentions::Configured(given) = &overlaid.bundle.directory.intentions else {
         panic!("intentions must be configured")
     };
-    assert_eq!(given.default_action, crate::policy::authz::Action::Allow);
+    assert_eq!(given.default_action, outrigger_policy::authz::Action::Allow);
 }
 
 #[test]
@@ -256,7 +254,7 @@ fn the_number_and_size_of_records_are_limited() {
 
 const MESH: &str = "mesh: { node: a, gossip_key: '0123456789abcdef0123456789abcdef0123456789abcdef0123456789abcdef', data_dir: none }\n";
 
-fn cluster<'o>(overlaid: &'o CombinedConfig, name: &str) -> &'o crate::snapshot::ClusterParams {
+fn cluster<'o>(overlaid: &'o CombinedConfig, name: &str) -> &'o outrigger_snapshot::ClusterParams {
     let clusters = &overlaid.bundle.directory.clusters;
     clusters.iter().find(|cluster| *cluster.name == *name).unwrap_or_else(|| panic!("no {name}"))
 }
@@ -337,7 +335,7 @@ fn a_policy_applies_to_any_called_service_including_those_of_stored_routes() {
         assert_eq!(cluster(&overlaid, name).slow_start.as_secs(), 9, "{name}");
     }
     // The protocol still follows from where the file refers to the service.
-    assert_eq!(cluster(&overlaid, "db").protocol, crate::snapshot::Protocol::Tcp);
+    assert_eq!(cluster(&overlaid, "db").protocol, outrigger_snapshot::Protocol::Tcp);
     assert!(overlaid.bundle.directory.clusters.iter().all(|cluster| &*cluster.name != "nobody"));
     // The check reports errors even for services that this sidecar does not use.
     assert!(base.check(&[], &policy("nobody")).is_ok());
@@ -527,7 +525,7 @@ fn applied_objects_are_reused_while_their_records_are_unchanged() {
     now.bundle.reuse(&before.bundle);
     let (before, now) = (&before.bundle.directory, &now.bundle.directory);
     let is_same = |name: &str| {
-        let route = |routes: &[Arc<crate::policy::route::RouteParams>]| {
+        let route = |routes: &[Arc<outrigger_policy::route::RouteParams>]| {
             routes.iter().find(|route| *route.name == *name).map(Arc::as_ptr)
         };
         route(&before.routes) == route(&now.routes)

@@ -2,7 +2,7 @@
 
 use std::str;
 
-use crate::config::{
+use crate::{
     span::Span,
     tree::{Content, Entry, Kind, Node, Scalar},
 };

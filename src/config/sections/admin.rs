@@ -4,20 +4,18 @@ use std::net::SocketAddr;
 
 use super::listeners::BindAddress;
 use crate::{
-    admin::{Access, AdminParams},
-    config::{
-        codec::{OptionalList, Plain, text},
-        codes, defaults,
-        fields::Fields,
-        form,
-        keys::{all, keys},
-        report::{Report, error, warning},
-        span::Span,
-        tree::Node,
-        value,
-    },
-    types::{EndpointAddress, OperatorKey, Secret},
+    codec::{OptionalList, Plain, text},
+    codes, defaults,
+    fields::Fields,
+    form,
+    keys::{all, keys},
+    report::{Report, error, warning},
+    span::Span,
+    tree::Node,
+    value,
 };
+use outrigger_api::params::{Access, AdminParams};
+use outrigger_types::{EndpointAddress, OperatorKey, Secret};
 
 /// 128 bits if random: not guessable at five attempts per second.
 const MIN_TOKEN_LEN: usize = 16;
@@ -46,11 +44,7 @@ const METRICS_ADDRESS: Plain<Option<SocketAddr>> = Plain {
     show: |address| address.map_or_else(|| "none".to_owned(), |address| address.to_string()).into(),
 };
 
-pub(in crate::config) fn read(
-    root: &Fields<'_>,
-    bound: &mut Vec<BindAddress>,
-    report: &mut Report,
-) -> AdminParams {
+pub(crate) fn read(root: &Fields<'_>, bound: &mut Vec<BindAddress>, report: &mut Report) -> AdminParams {
     let mut params = AdminParams {
         address: EndpointAddress::Tcp(defaults::ADMIN),
         access: Access::default(),

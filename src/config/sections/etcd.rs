@@ -7,21 +7,19 @@ use serde_json::{Value, json};
 
 use super::mtls::PATH;
 use crate::{
-    config::{
-        codec::{Codec, DURATION, at_least},
-        codes, defaults,
-        diagnostic::shorten,
-        fields::{Fields, each},
-        form,
-        keys::keys,
-        report::{Report, error},
-        show::without_nulls,
-        tree::Node,
-        value,
-    },
-    store::{EtcdCertificate, EtcdLogin, EtcdParams, EtcdTls},
-    types::Secret,
+    codec::{Codec, DURATION, at_least},
+    codes, defaults,
+    diagnostic::shorten,
+    fields::{Fields, each},
+    form,
+    keys::keys,
+    report::{Report, error},
+    show::without_nulls,
+    tree::Node,
+    value,
 };
+use outrigger_store_core::params::{EtcdCertificate, EtcdLogin, EtcdParams, EtcdTls};
+use outrigger_types::Secret;
 
 /// Maximum length of the prefix, which is part of every key.
 const MAX_PREFIX: usize = 256;

@@ -10,16 +10,14 @@ use super::{
     services::{ServiceRef, Services},
 };
 use crate::{
-    config::{
-        codec::{Codec, FLAG, List, Plain, WAIT, text},
-        codes, defaults, form,
-        keys::keys,
-        report::{Report, error},
-        span::Span,
-        tree::Node,
-    },
-    snapshot::{ExtAuthzParams, Protocol, StatusRange},
+    codec::{Codec, FLAG, List, Plain, WAIT, text},
+    codes, defaults, form,
+    keys::keys,
+    report::{Report, error},
+    span::Span,
+    tree::Node,
 };
+use outrigger_snapshot::{ExtAuthzParams, Protocol, StatusRange};
 
 keys! {
     static EXT_AUTHZ: ExtAuthzParams = "ext_authz", "service: authz, path: /check" {
@@ -44,7 +42,7 @@ const PATH: Plain<Box<str>> = Plain {
 };
 
 /// Returns the params and the position of the service name.
-pub(in crate::config) fn read(node: &Node, report: &mut Report) -> Option<(ExtAuthzParams, Span)> {
+pub(crate) fn read(node: &Node, report: &mut Report) -> Option<(ExtAuthzParams, Span)> {
     let default = ExtAuthzParams {
         service: "".into(),
         path: "".into(),
@@ -65,7 +63,7 @@ pub(in crate::config) fn read(node: &Node, report: &mut Report) -> Option<(ExtAu
 }
 
 /// Returns the reference to the authorization service.
-pub(in crate::config) fn service_ref(params: &ExtAuthzParams, span: Span) -> ServiceRef {
+pub(crate) fn service_ref(params: &ExtAuthzParams, span: Span) -> ServiceRef {
     ServiceRef { service: Arc::clone(&params.service), span, is_tcp: false }
 }
 
@@ -80,7 +78,7 @@ fn header_name(node: &Node, report: &mut Report) -> Option<HeaderName> {
 }
 
 /// Reports an authorization service that is not defined, or that does not use HTTP.
-pub(in crate::config) fn check(
+pub(crate) fn check(
     ExtAuthzParams { service, .. }: &ExtAuthzParams,
     span: Span,
     services: &Services,

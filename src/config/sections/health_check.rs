@@ -6,19 +6,17 @@ use serde_json::{Value, json};
 
 use super::{http_edits, load_balancer::only_true};
 use crate::{
-    config::{
-        codec::{Codec, Count, Plain, WAIT, at_least},
-        codes, defaults,
-        fields::{AllowMissing, Fields, each, named_entries},
-        form,
-        keys::keys,
-        report::{Report, error},
-        show::{headers, put},
-        tree::{Entry, Kind, Node},
-        value::{self, show_duration},
-    },
-    snapshot::{HealthCheckKind, HealthCheckParams, StatusRange},
+    codec::{Codec, Count, Plain, WAIT, at_least},
+    codes, defaults,
+    fields::{AllowMissing, Fields, each, named_entries},
+    form,
+    keys::keys,
+    report::{Report, error},
+    show::{headers, put},
+    tree::{Entry, Kind, Node},
+    value::{self, show_duration},
 };
+use outrigger_snapshot::{HealthCheckKind, HealthCheckParams, StatusRange};
 
 const MAX_THRESHOLD: u32 = 1000;
 const MIN_INTERVAL: Duration = Duration::from_millis(10);

@@ -4,19 +4,17 @@ use http::{HeaderName, HeaderValue, header};
 use serde_json::Value;
 
 use crate::{
-    config::{
-        codec::{OptionalList, Plain, text},
-        codes,
-        fields::named_entries,
-        form,
-        keys::keys,
-        report::{Report, error},
-        show::headers,
-        span::Span,
-        tree::Node,
-    },
-    policy::route::{HeaderEdits, RouteParams},
+    codec::{OptionalList, Plain, text},
+    codes,
+    fields::named_entries,
+    form,
+    keys::keys,
+    report::{Report, error},
+    show::headers,
+    span::Span,
+    tree::Node,
 };
+use outrigger_policy::route::{HeaderEdits, RouteParams};
 
 keys! {
     static HEADERS: RouteParams = "headers", "request: { remove: [x-debug] }" {
@@ -63,7 +61,7 @@ pub(super) fn header_values(node: &Node, report: &mut Report) -> Option<Vec<(Hea
 }
 
 /// Reports headers that only the proxy may set.
-pub(in crate::config) fn check_editable(name: &HeaderName, span: Span, report: &mut Report) -> Option<()> {
+pub(crate) fn check_editable(name: &HeaderName, span: Span, report: &mut Report) -> Option<()> {
     let finding = error(codes::FORBIDDEN_HEADER, span, format!("the header `{name}` cannot be edited"));
     if *name == header::HOST {
         return finding

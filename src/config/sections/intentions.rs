@@ -12,38 +12,36 @@ use super::{
     route_match::{self, HEADERS, METHODS, put_path_pattern},
 };
 use crate::{
-    config::{
-        codec::{Codec, FLAG, Plain, Words, text},
-        codes,
-        fields::{AllowMissing, Fields, each, list, named_entries},
-        form,
-        keys::keys,
-        report::{Report, error, warning},
-        show::{json_list, json_mapping, put},
-        span::Span,
-        suggest::closest,
-        tree::{Content, Entry, Node},
-        value,
-    },
-    identity::jwt::JwtParams,
-    policy::authz::{
-        Action, ClaimMatch, EnforcementMode, Intentions, IntentionsParams, Permission, RuleParams,
-        RuleSource, Scope, shadowed_rules,
-    },
-    snapshot::ExtAuthzParams,
+    codec::{Codec, FLAG, Plain, Words, text},
+    codes,
+    fields::{AllowMissing, Fields, each, list, named_entries},
+    form,
+    keys::keys,
+    report::{Report, error, warning},
+    show::{json_list, json_mapping, put},
+    span::Span,
+    suggest::closest,
+    tree::{Content, Entry, Node},
+    value,
 };
+use outrigger_identity::jwt::JwtParams;
+use outrigger_policy::authz::{
+    Action, ClaimMatch, EnforcementMode, Intentions, IntentionsParams, Permission, RuleParams, RuleSource,
+    Scope, shadowed_rules,
+};
+use outrigger_snapshot::ExtAuthzParams;
 
 const MODES: [(&str, EnforcementMode); 2] =
     [("enforce", EnforcementMode::Enforce), ("audit", EnforcementMode::Audit)];
 
 /// Values of `action` and `default_action`.
-pub(in crate::config) const ACTIONS: [(&str, Action); 2] = [("allow", Action::Allow), ("deny", Action::Deny)];
+pub(crate) const ACTIONS: [(&str, Action); 2] = [("allow", Action::Allow), ("deny", Action::Deny)];
 
 /// Keys with rules about callers.
 const RULE_KEYS: [&str; 4] = ["mode", "default_action", "roles", "rules"];
 
 /// Source that matches callers without an identity.
-pub(in crate::config) const ANONYMOUS: &str = "anonymous";
+pub(crate) const ANONYMOUS: &str = "anonymous";
 
 type Role = (Arc<str>, Arc<[Permission]>);
 
@@ -67,7 +65,7 @@ keys! {
 }
 
 /// Reads the rules of `intentions`; `fields` is its mapping, if present.
-pub(in crate::config) fn read(
+pub(crate) fn read(
     root: &Fields<'_>,
     fields: Option<&Fields<'_>>,
     mtls: &Mtls,
@@ -105,7 +103,7 @@ pub(in crate::config) fn read(
 }
 
 /// Formats the section as in the file; `None` if it is missing, which differs from a section without rules.
-pub(in crate::config) fn show(
+pub(crate) fn show(
     rules: &Intentions,
     jwt: Option<&JwtParams>,
     ext_authz: Option<&ExtAuthzParams>,
@@ -228,7 +226,7 @@ const SOURCE: Plain<RuleSource> = Plain {
 };
 
 /// Reads a source: a service, a name prefix with `*`, a SPIFFE ID, or `anonymous`.
-pub(in crate::config) fn source(node: &Node, report: &mut Report) -> Option<RuleSource> {
+pub(crate) fn source(node: &Node, report: &mut Report) -> Option<RuleSource> {
     let scalar = value::text_scalar(node, "a source", "web", report)?;
     let text = scalar.text.as_str();
     let prefix = text.strip_suffix('*');

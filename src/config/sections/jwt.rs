@@ -8,23 +8,21 @@ use serde_json::Value;
 
 use super::http_edits;
 use crate::{
-    config::{
-        codec::{Codec, DURATION, DurationRange, FLAG, OptionalList, Plain, Size, at_least, text},
-        codes, defaults,
-        fields::{AllowMissing, Fields, list, named_entries},
-        form,
-        keys::keys,
-        report::{Report, error},
-        show::{json_mapping, put},
-        span::Span,
-        tree::Node,
-        value,
-    },
-    identity::{
-        TlsVersion,
-        external::{ExternalTlsParams, Roots},
-        jwt::{IssuerParams, JwtParams, KeySource, UrlSource},
-    },
+    codec::{Codec, DURATION, DurationRange, FLAG, OptionalList, Plain, Size, at_least, text},
+    codes, defaults,
+    fields::{AllowMissing, Fields, list, named_entries},
+    form,
+    keys::keys,
+    report::{Report, error},
+    show::{json_mapping, put},
+    span::Span,
+    tree::Node,
+    value,
+};
+use outrigger_identity::{
+    TlsVersion,
+    external::{ExternalTlsParams, Roots},
+    jwt::{IssuerParams, JwtParams, KeySource, UrlSource},
 };
 
 /// Shorter intervals would overload the issuer.
@@ -36,7 +34,7 @@ const MAX_TOKEN: u32 = 1024 * 1024;
 const MAX_ISSUER_LEN: usize = 256;
 
 /// Reads the issuers; `None` if the list itself is invalid.
-pub(in crate::config) fn read(node: &Node, report: &mut Report) -> Option<JwtParams> {
+pub(crate) fn read(node: &Node, report: &mut Report) -> Option<JwtParams> {
     let mut seen: HashMap<Arc<str>, Span> = HashMap::new();
     let mut issuers = Vec::new();
     for item in list(node, "issuers", report)? {
@@ -85,7 +83,7 @@ fn issuer(node: &Node, report: &mut Report) -> Option<(IssuerParams, Span)> {
 }
 
 /// Formats the issuers as in the file.
-pub(in crate::config) fn show(JwtParams { issuers }: &JwtParams) -> Value {
+pub(crate) fn show(JwtParams { issuers }: &JwtParams) -> Value {
     let show = |issuer: &IssuerParams| {
         let mut fields = JWT.to_map(issuer);
         match &issuer.source {

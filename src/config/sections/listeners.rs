@@ -11,29 +11,27 @@ use super::{
     traffic::CONNECTION_RATE,
 };
 use crate::{
-    config::{
-        codec::{
-            ADDRESS, Codec, Count, FILE, FLAG, LIMIT, List, OptionalList, Plain, Size, WAIT, Words, text,
-        },
-        codes, defaults,
-        fields::{Fields, list},
-        form,
-        keys::{OptionalMapping, keys},
-        report::{Report, error},
-        show::{json_list, put},
-        span::Span,
-        tree::{Content, Node},
-        value,
+    codec::{ADDRESS, Codec, Count, FILE, FLAG, LIMIT, List, OptionalList, Plain, Size, WAIT, Words, text},
+    codes, defaults,
+    fields::{Fields, list},
+    form,
+    keys::{OptionalMapping, keys},
+    report::{Report, error},
+    show::{json_list, put},
+    span::Span,
+    tree::{Content, Node},
+    value,
+};
+use outrigger_identity::{
+    TlsVersion,
+    edge::{EdgeFiles, EdgeParams},
+};
+use outrigger_snapshot::{
+    PassthroughParams, Protocol,
+    listeners::{
+        ListenerParams, ListenersParams, ServerNameRoute, TcpListenerParams,
+        message::{EscapedSlashes, HeaderCase, Normalisation, Underscores},
     },
-    identity::{
-        TlsVersion,
-        edge::{EdgeFiles, EdgeParams},
-    },
-    proxy::{
-        EscapedSlashes, HeaderCase, ListenerParams, ListenersParams, Normalisation, ServerNameRoute,
-        TcpListenerParams, Underscores,
-    },
-    snapshot::{PassthroughParams, Protocol},
 };
 
 /// The read buffer of hyper needs at least 8 KiB.
@@ -42,13 +40,13 @@ const MAX_HEAD_BYTES: u32 = 1024 * 1024;
 
 /// An address to bind, with its position in the file.
 #[derive(Clone, Copy, Debug)]
-pub(in crate::config) struct BindAddress {
-    pub(in crate::config) name: &'static str,
-    pub(in crate::config) address: SocketAddr,
-    pub(in crate::config) span: Span,
+pub(crate) struct BindAddress {
+    pub(crate) name: &'static str,
+    pub(crate) address: SocketAddr,
+    pub(crate) span: Span,
 }
 
-pub(in crate::config) fn read(
+pub(crate) fn read(
     root: &Fields<'_>,
     bound: &mut Vec<BindAddress>,
     forwards: &mut Vec<ServiceRef>,
@@ -91,7 +89,7 @@ pub(in crate::config) fn read(
 }
 
 /// Formats the section as in the file.
-pub(in crate::config) fn show(listeners: &ListenersParams) -> Value {
+pub(crate) fn show(listeners: &ListenersParams) -> Value {
     let ListenersParams { inbound, outbound, tcp, transparent, .. } = listeners;
     let mut fields = LISTENERS.to_map(listeners);
     for (key, listener) in [("inbound", inbound), ("outbound", outbound)] {
@@ -158,7 +156,7 @@ const UNDERSCORES: [(&str, Underscores); 3] =
     [("allow", Underscores::Allow), ("drop", Underscores::Drop), ("reject", Underscores::Reject)];
 
 /// Returns the rules for redirected connections, shared by the data plane and the snapshot.
-pub(in crate::config) fn passthrough(listeners: &ListenersParams) -> Option<PassthroughParams> {
+pub(crate) fn passthrough(listeners: &ListenersParams) -> Option<PassthroughParams> {
     let allowed =
         |listener: &Option<ListenerParams>| listener.as_ref().is_none_or(|params| params.passthrough);
     listeners.transparent.then(|| PassthroughParams {
@@ -347,7 +345,7 @@ const SERVER_NAME: Plain<ServerNameRoute> = Plain {
 };
 
 /// Reports references to services that are unknown or do not use `protocol: tcp`.
-pub(in crate::config) fn check_forwards(forwards: &[ServiceRef], services: &Services, report: &mut Report) {
+pub(crate) fn check_forwards(forwards: &[ServiceRef], services: &Services, report: &mut Report) {
     for ServiceRef { service, span, .. } in forwards {
         let message = "the listener forwards to an unknown service";
         let protocol = services.protocol_of(service, *span, message, report);
@@ -361,7 +359,7 @@ pub(in crate::config) fn check_forwards(forwards: &[ServiceRef], services: &Serv
 }
 
 /// Reports addresses that cannot be bound at the same time.
-pub(in crate::config) fn check_clashes(bound: &[BindAddress], report: &mut Report) {
+pub(crate) fn check_clashes(bound: &[BindAddress], report: &mut Report) {
     for (index, later) in bound.iter().enumerate() {
         let Some(earlier) = bound.iter().take(index).find(|earlier| clash(earlier.address, later.address))
         else {
@@ -383,7 +381,7 @@ pub(in crate::config) fn check_clashes(bound: &[BindAddress], report: &mut Repor
 }
 
 /// Returns whether the kernel rejects binding both addresses.
-pub(in crate::config) fn clash(a: SocketAddr, b: SocketAddr) -> bool {
+pub(crate) fn clash(a: SocketAddr, b: SocketAddr) -> bool {
     a.port() == b.port()
         && a.port() != 0
         && (a.ip() == b.ip()

@@ -3,25 +3,23 @@
 use serde_json::{Map, Value, json};
 
 use crate::{
-    config::{
-        codec::{Codec, Count, FLAG, LIMIT, Optional, Plain},
-        codes, defaults,
-        fields::{AllowMissing, Fields, named_entries},
-        form,
-        keys::keys,
-        report::{Report, error},
-        show::{json_mapping, without_nulls},
-        tree::Node,
-        value,
-    },
-    policy::{
-        affinity::AffinityParams,
-        balance::{BalanceParams, HashOn, Hashing},
-        locality::ZoneParams,
-    },
-    snapshot::SubsetFallback,
-    types::{Tags, text_enum},
+    codec::{Codec, Count, FLAG, LIMIT, Optional, Plain},
+    codes, defaults,
+    fields::{AllowMissing, Fields, named_entries},
+    form,
+    keys::keys,
+    report::{Report, error},
+    show::{json_mapping, without_nulls},
+    tree::Node,
+    value,
 };
+use outrigger_policy::{
+    affinity::AffinityParams,
+    balance::{BalanceParams, HashOn, Hashing},
+    locality::ZoneParams,
+};
+use outrigger_snapshot::SubsetFallback;
+use outrigger_types::{Tags, text_enum};
 
 const MAX_LOAD: u32 = 10_000;
 
@@ -39,7 +37,7 @@ text_enum! {
 }
 
 /// `load_balancer`; nothing is inherited if it is set.
-pub(in crate::config) const BALANCER: Plain<BalanceParams> = Plain { read, show };
+pub(crate) const BALANCER: Plain<BalanceParams> = Plain { read, show };
 
 keys! {
     static LOAD_BALANCER = "load_balancer", "policy: round_robin" {
@@ -145,7 +143,7 @@ fn non_empty_name(node: &Node, report: &mut Report) -> Option<String> {
 }
 
 /// Reads a key that can only be `true`.
-pub(in crate::config) fn only_true(node: &Node, report: &mut Report) -> Option<()> {
+pub(crate) fn only_true(node: &Node, report: &mut Report) -> Option<()> {
     if value::flag(node, report)? {
         return Some(());
     }
@@ -195,11 +193,11 @@ const MODES: [(&str, ZoneMode); 4] = [
 ];
 
 /// Values of `subset_fallback`.
-pub(in crate::config) const FALLBACKS: [(&str, SubsetFallback); 2] =
+pub(crate) const FALLBACKS: [(&str, SubsetFallback); 2] =
     [("none", SubsetFallback::None), ("any", SubsetFallback::Any)];
 
 /// `zones`; nothing is inherited if it is set.
-pub(in crate::config) const ZONE_ROUTING: Plain<ZoneParams> = Plain { read: zones, show: show_zones };
+pub(crate) const ZONE_ROUTING: Plain<ZoneParams> = Plain { read: zones, show: show_zones };
 /// `session_affinity`.
 pub(super) const AFFINITY: Plain<AffinityParams> = Plain {
     read: affinity,
@@ -211,7 +209,7 @@ pub(super) const TAGS: Plain<Tags> = Plain { read: tags, show: |tags| json_mappi
 pub(super) const SUBSET: Plain<Tags> = Plain { read: subset, show: TAGS.show };
 
 /// Reads a mapping of tag names to values.
-pub(in crate::config) fn tags(node: &Node, report: &mut Report) -> Option<Tags> {
+pub(crate) fn tags(node: &Node, report: &mut Report) -> Option<Tags> {
     let entries = named_entries(node, "tags to values", report)?;
     let mut pairs = Vec::with_capacity(entries.len());
     for entry in entries {

@@ -10,22 +10,20 @@ use serde_json::Value;
 
 use super::{listeners::BindAddress, mtls::PATH, services::MAX_WEIGHT};
 use crate::{
-    config::{
-        Environment,
-        codec::{ADDRESS, Count, OptionalList, Plain, Words, text},
-        codes, defaults,
-        fields::Fields,
-        form,
-        keys::keys,
-        report::{Report, error, warning},
-        tree::Node,
-        value,
-    },
-    membership::{GossipKey, Params, Profile, Seed},
+    Environment,
+    codec::{ADDRESS, Count, OptionalList, Plain, Words, text},
+    codes, defaults,
+    fields::Fields,
+    form,
+    keys::keys,
+    report::{Report, error, warning},
+    tree::Node,
+    value,
 };
+use outrigger_membership::{GossipKey, Params, Profile, Seed};
 
 /// File with the host name.
-pub(in crate::config) const HOST_NAME_FILE: &str = "/proc/sys/kernel/hostname";
+pub(crate) const HOST_NAME_FILE: &str = "/proc/sys/kernel/hostname";
 
 const PROFILES: [(&str, Profile); 3] =
     [("local", Profile::Local), ("lan", Profile::Lan), ("wan", Profile::Wan)];
@@ -51,7 +49,7 @@ keys! {
 
 /// Reads the section; `None` if it is missing or invalid. `has_inbound` is whether others can reach the application
 /// through this sidecar.
-pub(in crate::config) fn read(
+pub(crate) fn read(
     root: &Fields<'_>,
     has_inbound: bool,
     environment: &dyn Environment,
@@ -89,7 +87,7 @@ pub(in crate::config) fn read(
 }
 
 /// Returns the section with the gossip key; the caller must mask it before output.
-pub(in crate::config) fn show(params: &Params) -> Value {
+pub(crate) fn show(params: &Params) -> Value {
     let mut shown = MESH.to_map(params);
     shown.insert("node".into(), (*params.node).into());
     shown.insert("gossip_key".into(), params.key.expose().into());

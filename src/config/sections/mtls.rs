@@ -5,24 +5,22 @@ use std::{net::SocketAddr, path::PathBuf, time::Duration};
 use serde_json::{Value, json};
 
 use crate::{
-    config::{
-        codec::{ADDRESS, Codec, Count, FILE, List, OptionalList, PORT, Plain, WAIT, Words, at_least, text},
-        codes, defaults,
-        fields::{AllowMissing, Fields, each, list, named_entries},
-        form,
-        keys::keys,
-        report::{Finding, Report, error, warning},
-        show::{json_list, json_mapping, put, without_nulls},
-        span::Span,
-        tree::{Entry, Node},
-        value,
-    },
-    identity::{
-        Builtin, HostedAuthority, IdentityFiles, IdentityParams, IdentitySource, TlsVersion, ca::NodeName,
-    },
-    proxy::{MtlsMode, MtlsParams},
-    types::{ServicePath, TrustDomain},
+    codec::{ADDRESS, Codec, Count, FILE, List, OptionalList, PORT, Plain, WAIT, Words, at_least, text},
+    codes, defaults,
+    fields::{AllowMissing, Fields, each, list, named_entries},
+    form,
+    keys::keys,
+    report::{Finding, Report, error, warning},
+    show::{json_list, json_mapping, put, without_nulls},
+    span::Span,
+    tree::{Entry, Node},
+    value,
 };
+use outrigger_identity::{
+    Builtin, HostedAuthority, IdentityFiles, IdentityParams, IdentitySource, TlsVersion, ca::NodeName,
+};
+use outrigger_snapshot::listeners::{MtlsMode, MtlsParams};
+use outrigger_types::{ServicePath, TrustDomain};
 
 const MODES: [(&str, MtlsMode); 3] =
     [("strict", MtlsMode::Strict), ("permissive", MtlsMode::Permissive), ("disabled", MtlsMode::Disabled)];
@@ -39,9 +37,9 @@ const CA_MODES: [(&str, &[&str], ReadSource); 3] = [
 
 /// The section as read.
 #[derive(Clone, Debug)]
-pub(in crate::config) struct Mtls {
-    pub(in crate::config) listener: MtlsParams,
-    pub(in crate::config) domain: TrustDomain,
+pub(crate) struct Mtls {
+    pub(crate) listener: MtlsParams,
+    pub(crate) domain: TrustDomain,
     /// Other trusted trust domains, with the files of their roots.
     federated: Vec<(TrustDomain, PathBuf)>,
     source: Option<(TlsVersion, IdentitySource)>,
@@ -49,20 +47,20 @@ pub(in crate::config) struct Mtls {
 
 impl Mtls {
     /// Returns whether callers have an identity.
-    pub(in crate::config) fn has_identities(&self) -> bool {
+    pub(crate) fn has_identities(&self) -> bool {
         self.listener.mode != MtlsMode::Disabled
     }
 
     /// Returns whether callers can have an identity of `domain`. With a SPIFFE agent, the agent decides which domains
     /// are trusted.
-    pub(in crate::config) fn trusts(&self, domain: &str) -> bool {
+    pub(crate) fn trusts(&self, domain: &str) -> bool {
         domain == self.domain.as_str()
             || self.federated.iter().any(|(other, _)| other.as_str() == domain)
             || self.source.as_ref().is_none_or(|(_, source)| matches!(source, IdentitySource::Agent(_)))
     }
 
     /// Returns the identity settings for the sidecar of `service`; `None` without mTLS.
-    pub(in crate::config) fn identity(&self, service: &str) -> Option<IdentityParams> {
+    pub(crate) fn identity(&self, service: &str) -> Option<IdentityParams> {
         let (version, source) = self.source.clone()?;
         let domain = self.domain.clone();
         let own = domain.service(service).ok()?;
@@ -86,7 +84,7 @@ keys! {
 }
 
 /// Reads the section. It is required, so that a mesh is never in plaintext by accident.
-pub(in crate::config) fn read(root: &Fields<'_>, report: &mut Report) -> Mtls {
+pub(crate) fn read(root: &Fields<'_>, report: &mut Report) -> Mtls {
     let mut mtls = Mtls {
         listener: MtlsParams { mode: MtlsMode::Strict, ..defaults::MTLS },
         domain: TrustDomain::default(),
@@ -148,7 +146,7 @@ const SERVICE_PATHS: OptionalList<ServicePath> = OptionalList(
 );
 
 /// Formats the section as in the file.
-pub(in crate::config) fn show(listener: &MtlsParams, identity: Option<&IdentityParams>) -> Value {
+pub(crate) fn show(listener: &MtlsParams, identity: Option<&IdentityParams>) -> Value {
     let mut fields = MTLS.to_map(listener);
     // The identity of the sidecar follows from the name of the service.
     if let Some(IdentityParams { domain, own: _, version, source, federated: others }) = identity {

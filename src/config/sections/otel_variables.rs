@@ -6,14 +6,12 @@ use std::{collections::BTreeMap, path::PathBuf, time::Duration};
 use http::{HeaderName, HeaderValue};
 
 use crate::{
-    config::{
-        codes,
-        environment::Environment,
-        report::{Report, warning},
-        span::Span,
-    },
-    telemetry::spans::{BatchParams, CollectorUrl, OtlpProtocol},
+    codes,
+    environment::Environment,
+    report::{Report, warning},
+    span::Span,
 };
+use outrigger_telemetry::spans::{BatchParams, CollectorUrl, OtlpProtocol};
 
 /// Prefixes of OTLP variables. Those for traces take precedence.
 const TRACES_PREFIX: &str = "OTEL_EXPORTER_OTLP_TRACES_";

@@ -9,32 +9,29 @@ use super::{
     retry::{self, RETRY, RETRY_BUDGET},
 };
 use crate::{
-    config::{
-        ReloadParams,
-        codec::{Codec, Count, DURATION, FLAG, LIMIT, Optional, Plain, WAIT, at_least},
-        codes,
-        defaults::Inherited,
-        fields::Fields,
-        keys::keys,
-        report::{Report, warning},
-        tree::Node,
-        value,
-    },
-    proxy::MtlsMode,
-    rt::ShutdownParams,
-    snapshot::UpstreamTlsParams,
+    ReloadParams,
+    codec::{Codec, Count, DURATION, FLAG, LIMIT, Optional, Plain, WAIT, at_least},
+    codes,
+    defaults::Inherited,
+    fields::Fields,
+    keys::keys,
+    report::{Report, warning},
+    tree::Node,
+    value,
 };
+use outrigger_rt::ShutdownParams;
+use outrigger_snapshot::{UpstreamTlsParams, listeners::MtlsMode};
 
 /// Reads the version of the format.
-pub(in crate::config) fn version(node: &Node, report: &mut Report) -> Option<u32> {
+pub(crate) fn version(node: &Node, report: &mut Report) -> Option<u32> {
     value::number(node, 1..=1, report)
 }
 
 /// Number of threads for requests.
-pub(in crate::config) const WORKERS: Optional<Count> = Optional(Count(1..=1024));
+pub(crate) const WORKERS: Optional<Count> = Optional(Count(1..=1024));
 const MIN_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-pub(in crate::config) fn inherited(root: &Fields<'_>, mtls: &Mtls, report: &mut Report) -> Inherited {
+pub(crate) fn inherited(root: &Fields<'_>, mtls: &Mtls, report: &mut Report) -> Inherited {
     let mut inherited = Inherited::builtin();
     if mtls.listener.mode != MtlsMode::Disabled {
         inherited.tls = UpstreamTlsParams::Mesh;
@@ -62,8 +59,7 @@ keys! {
 }
 
 /// `idle_timeout` of pooled connections.
-pub(in crate::config) const POOL_IDLE_TIMEOUT: Plain<Duration> =
-    Plain { read: idle_timeout, show: DURATION.show };
+pub(crate) const POOL_IDLE_TIMEOUT: Plain<Duration> = Plain { read: idle_timeout, show: DURATION.show };
 
 /// Reads the idle timeout of pooled connections; warns if it is longer than that of common servers.
 fn idle_timeout(node: &Node, report: &mut Report) -> Option<Duration> {

@@ -3,19 +3,17 @@
 use serde_json::Value;
 
 use crate::{
-    config::{
-        codec::{Codec, Count, DURATION, OrNone, WAIT, Words, is_off},
-        codes, defaults,
-        fields::Fields,
-        keys::{OptionalMapping, all, keys},
-        report::{Report, error},
-        tree::Node,
-    },
-    policy::{
-        breaker::{BreakerParams, ErrorRate, MAX_PROBES, SlowCalls},
-        classify::CountedErrors,
-        outlier::{FailurePercentageParams, OutlierParams, SuccessRateParams},
-    },
+    codec::{Codec, Count, DURATION, OrNone, WAIT, Words, is_off},
+    codes, defaults,
+    fields::Fields,
+    keys::{OptionalMapping, all, keys},
+    report::{Report, error},
+    tree::Node,
+};
+use outrigger_policy::{
+    breaker::{BreakerParams, ErrorRate, MAX_PROBES, SlowCalls},
+    classify::CountedErrors,
+    outlier::{FailurePercentageParams, OutlierParams, SuccessRateParams},
 };
 
 const MAX_COUNT: u32 = 1_000_000;
@@ -30,10 +28,10 @@ const COUNT: Count = Count(1..=MAX_COUNT);
 const COUNT_OR_NONE: Count = Count(0..=MAX_COUNT);
 
 /// `circuit_breaker`, or `none`. Missing values are inherited, or the built-in defaults.
-pub(in crate::config) const BREAKER: OrNone<OptionalMapping<BreakerParams>> =
+pub(crate) const BREAKER: OrNone<OptionalMapping<BreakerParams>> =
     OrNone(OptionalMapping(&CIRCUIT_BREAKER, |inherited| inherited.unwrap_or(defaults::CIRCUIT_BREAKER)));
 /// `outlier_detection`, or `none`. Missing values are inherited, or the built-in defaults.
-pub(in crate::config) const OUTLIERS: OrNone<OptionalMapping<OutlierParams>> =
+pub(crate) const OUTLIERS: OrNone<OptionalMapping<OutlierParams>> =
     OrNone(OptionalMapping(&OUTLIER_DETECTION, |inherited| inherited.unwrap_or(defaults::OUTLIER_DETECTION)));
 
 keys! {

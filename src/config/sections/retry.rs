@@ -5,19 +5,17 @@ use std::time::Duration;
 use http::StatusCode;
 
 use crate::{
-    config::{
-        codec::{Count, LIMIT, Plain, Size, WAIT},
-        codes, defaults,
-        fields::list,
-        keys::{OptionalMapping, keys},
-        report::{Report, error},
-        suggest::closest,
-        tree::{Kind, Node},
-        value,
-    },
-    policy::retry::{
-        Backoff, BudgetParams, HedgeParams, MAX_ATTEMPTS, NonIdempotent, RetryCondition, RetryOn, RetryParams,
-    },
+    codec::{Count, LIMIT, Plain, Size, WAIT},
+    codes, defaults,
+    fields::list,
+    keys::{OptionalMapping, keys},
+    report::{Report, error},
+    suggest::closest,
+    tree::{Kind, Node},
+    value,
+};
+use outrigger_policy::retry::{
+    Backoff, BudgetParams, HedgeParams, MAX_ATTEMPTS, NonIdempotent, RetryCondition, RetryOn, RetryParams,
 };
 
 /// What `retry_non_idempotent` may be beside `true` and `false`.
@@ -79,7 +77,7 @@ const NON_IDEMPOTENT: Plain<NonIdempotent> = Plain {
 };
 
 /// Reports a timeout per attempt that is longer than the timeout of the whole request and can never expire.
-pub(in crate::config) fn check_per_try(
+pub(crate) fn check_per_try(
     node: Option<&Node>,
     params: &RetryParams,
     timeout: Option<Duration>,

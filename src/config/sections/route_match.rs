@@ -4,20 +4,18 @@ use http::Method;
 use serde_json::{Map, Value, json};
 
 use crate::{
-    config::{
-        codec::{Codec, OptionalList, Plain, text},
-        codes,
-        fields::{AllowMissing, Fields},
-        form,
-        keys::keys,
-        patterns,
-        report::{Report, error, warning},
-        show::put,
-        tree::Node,
-        value, wildcards,
-    },
-    policy::route::{HeaderMatch, HostPattern, PathPattern, QueryMatch, RouteMatch, ValueMatch},
+    codec::{Codec, OptionalList, Plain, text},
+    codes,
+    fields::{AllowMissing, Fields},
+    form,
+    keys::keys,
+    patterns,
+    report::{Report, error, warning},
+    show::put,
+    tree::Node,
+    value, wildcards,
 };
+use outrigger_policy::route::{HeaderMatch, HostPattern, PathPattern, QueryMatch, RouteMatch, ValueMatch};
 
 /// Hop-by-hop headers, which the sidecar removes before matching.
 const HOP_BY_HOP_HEADERS: [&str; 7] = [

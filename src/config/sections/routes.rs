@@ -19,40 +19,38 @@ use super::{
     traffic::{self, FAULTS, IDEMPOTENCY_SECTION, MAX_REQUEST, RATE_LIMITS},
 };
 use crate::{
-    config::{
-        codec::{Codec, LIMIT, Optional, PORT, Plain, Words, text},
-        codes,
-        defaults::Inherited,
-        fields::{AllowMissing, Fields, list},
-        form,
-        keys::{all, keys},
-        report::{Finding, Report, Severity, error, warning},
-        show::{header_text, put, without_nulls},
-        span::Span,
-        suggest::{closest, is_another_version},
-        tree::Node,
-        value,
-    },
-    policy::{
-        route::{
-            Action, DirectResponse, HeaderEdits, PathPattern, PathRewrite, Redirect, Rewrite, RouteMatch,
-            RouteParams, Target,
-        },
-        traffic::{MirrorParams, TrafficParams},
-    },
-    snapshot::{EndpointSource, Protocol},
-    types::Tags,
+    codec::{Codec, LIMIT, Optional, PORT, Plain, Words, text},
+    codes,
+    defaults::Inherited,
+    fields::{AllowMissing, Fields, list},
+    form,
+    keys::{all, keys},
+    report::{Finding, Report, Severity, error, warning},
+    show::{header_text, put, without_nulls},
+    span::Span,
+    suggest::{closest, is_another_version},
+    tree::Node,
+    value,
 };
+use outrigger_policy::{
+    route::{
+        Action, DirectResponse, HeaderEdits, PathPattern, PathRewrite, Redirect, Rewrite, RouteMatch,
+        RouteParams, Target,
+    },
+    traffic::{MirrorParams, TrafficParams},
+};
+use outrigger_snapshot::{EndpointSource, Protocol};
+use outrigger_types::Tags;
 
 const MAX_WEIGHT: u32 = 1000;
 const MAX_BODY: usize = 64 * 1024;
 
 /// All valid routes, with the data to check them against the rest of the file.
 #[derive(Debug, Default)]
-pub(in crate::config) struct Routes {
-    pub(in crate::config) params: Vec<RouteParams>,
+pub(crate) struct Routes {
+    pub(crate) params: Vec<RouteParams>,
     /// Positions of `params`.
-    pub(in crate::config) spans: Vec<Span>,
+    pub(crate) spans: Vec<Span>,
     /// All references to services.
     references: Vec<Reference>,
 }
@@ -77,7 +75,7 @@ impl Reference {
     }
 }
 
-pub(in crate::config) fn read(root: &Fields<'_>, inherited: &Inherited, report: &mut Report) -> Routes {
+pub(crate) fn read(root: &Fields<'_>, inherited: &Inherited, report: &mut Report) -> Routes {
     let mut routes = Routes::default();
     let items =
         root.optional("routes", report, |node, report| list(node, "routes", report)).unwrap_or_default();
@@ -170,7 +168,7 @@ fn route(
 }
 
 /// Formats the route as in the file.
-pub(in crate::config) fn show(route: &RouteParams) -> Value {
+pub(crate) fn show(route: &RouteParams) -> Value {
     let mut fields = ROUTE.to_map(route);
     put(&mut fields, "rate_limit", RATE_LIMITS.show(&route.traffic.limits));
     if let Some(MirrorParams { service, percent }) = &route.traffic.mirror {
@@ -417,7 +415,7 @@ fn status(node: &Node, allowed: fn(u16) -> bool, expected: &str, report: &mut Re
 
 impl Routes {
     /// Returns all references to services.
-    pub(in crate::config) fn service_refs(&self) -> impl Iterator<Item = services::ServiceRef> {
+    pub(crate) fn service_refs(&self) -> impl Iterator<Item = services::ServiceRef> {
         // Routes that only match CONNECT forward to TCP services.
         self.references.iter().map(|Reference { service, span, is_connect, .. }| services::ServiceRef {
             service: Arc::clone(service),
@@ -427,7 +425,7 @@ impl Routes {
     }
 
     /// Reports references to unknown services; `defined` has the services with the positions of their names.
-    pub(in crate::config) fn check_references(&self, defined: &HashMap<Arc<str>, Span>, report: &mut Report) {
+    pub(crate) fn check_references(&self, defined: &HashMap<Arc<str>, Span>, report: &mut Report) {
         let mut names: Vec<&str> = defined.keys().map(|name| &**name).collect();
         names.sort_unstable();
         for reference in self.references.iter().filter(|reference| !defined.contains_key(&reference.service))
@@ -438,7 +436,7 @@ impl Routes {
 
     /// Warns about services that are discovered in the mesh, but whose name looks like a misspelling of a service in
     /// the file. `defined` has the services in the file with their positions.
-    pub(in crate::config) fn check_spelling(&self, defined: &HashMap<Arc<str>, Span>, report: &mut Report) {
+    pub(crate) fn check_spelling(&self, defined: &HashMap<Arc<str>, Span>, report: &mut Report) {
         let discovered =
             self.references.iter().filter(|one| !one.secret && !defined.contains_key(&one.service));
         for Reference { service, span, .. } in discovered {
@@ -459,7 +457,7 @@ impl Routes {
     }
 
     /// Reports routes that would send requests to a TCP service.
-    pub(in crate::config) fn check_protocols(&self, services: &[Service], report: &mut Report) {
+    pub(crate) fn check_protocols(&self, services: &[Service], report: &mut Report) {
         let is_tcp = |service: &&Service| service.params.protocol == Protocol::Tcp;
         let tcp: HashSet<&str> =
             services.iter().filter(is_tcp).map(|service| &*service.params.name).collect();
@@ -477,7 +475,7 @@ impl Routes {
     }
 
     /// Warns about subsets without endpoints.
-    pub(in crate::config) fn check_subsets(&self, services: &[Service], report: &mut Report) {
+    pub(crate) fn check_subsets(&self, services: &[Service], report: &mut Report) {
         for Reference { service, subset, span, .. } in
             self.references.iter().filter(|one| !one.subset.is_empty())
         {

@@ -18,27 +18,25 @@ use super::{
     upstream_tls::{self, UPSTREAM},
 };
 use crate::{
-    config::{
-        codec::{Codec, Count, DURATION, LIMIT, OrZero, Plain, WAIT, Words, text},
-        codes,
-        defaults::{self, Inherited},
-        fields::{AllowMissing, Fields, list, named_entries},
-        form,
-        keys::{all, keys},
-        report::{Report, error},
-        show::put,
-        span::Span,
-        suggest::closest,
-        tree::{Content, Node},
-        value,
-    },
-    directory::LocalServiceParams,
-    policy::{balance::BalanceParams, locality::MAX_PRIORITY, traffic::TrafficParams},
-    snapshot::{
-        ClusterParams, EndpointParams, EndpointSource, Limits, Protocol, SubsetFallback, UpstreamTlsParams,
-    },
-    types::{EndpointAddress, ProxyVersion, Tags},
+    codec::{Codec, Count, DURATION, LIMIT, OrZero, Plain, WAIT, Words, text},
+    codes,
+    defaults::{self, Inherited},
+    fields::{AllowMissing, Fields, list, named_entries},
+    form,
+    keys::{all, keys},
+    report::{Report, error},
+    show::put,
+    span::Span,
+    suggest::closest,
+    tree::{Content, Node},
+    value,
 };
+use outrigger_directory::LocalServiceParams;
+use outrigger_policy::{balance::BalanceParams, locality::MAX_PRIORITY, traffic::TrafficParams};
+use outrigger_snapshot::{
+    ClusterParams, EndpointParams, EndpointSource, Limits, Protocol, SubsetFallback, UpstreamTlsParams,
+};
+use outrigger_types::{EndpointAddress, ProxyVersion, Tags};
 
 pub(super) const MAX_WEIGHT: u32 = 1000;
 const MAX_LIMIT: u32 = 1_000_000;
@@ -60,22 +58,22 @@ const PROXY_VERSION: Plain<Option<ProxyVersion>> = Plain {
 
 /// A service with the positions that later checks report.
 #[derive(Debug)]
-pub(in crate::config) struct Service {
-    pub(in crate::config) params: ClusterParams,
-    pub(in crate::config) endpoints: Vec<Span>,
+pub(crate) struct Service {
+    pub(crate) params: ClusterParams,
+    pub(crate) endpoints: Vec<Span>,
 }
 
 /// All valid services, and the names of all services.
 #[derive(Debug, Default)]
-pub(in crate::config) struct Services {
-    pub(in crate::config) valid: Vec<Service>,
+pub(crate) struct Services {
+    pub(crate) valid: Vec<Service>,
     /// Includes invalid services, so that routes to them are not reported as well.
-    pub(in crate::config) names: HashMap<Arc<str>, Span>,
+    pub(crate) names: HashMap<Arc<str>, Span>,
 }
 
 /// Source of endpoints for services without addresses.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(in crate::config) enum Discovery {
+pub(crate) enum Discovery {
     /// No discovery: each service needs endpoints.
     None,
     /// Members of the mesh.
@@ -84,14 +82,14 @@ pub(in crate::config) enum Discovery {
 
 /// Reference to a service that may be discovered in the mesh.
 #[derive(Clone, Debug)]
-pub(in crate::config) struct ServiceRef {
-    pub(in crate::config) service: Arc<str>,
-    pub(in crate::config) span: Span,
+pub(crate) struct ServiceRef {
+    pub(crate) service: Arc<str>,
+    pub(crate) span: Span,
     /// Whether the reference forwards a byte stream.
-    pub(in crate::config) is_tcp: bool,
+    pub(crate) is_tcp: bool,
 }
 
-pub(in crate::config) fn read(
+pub(crate) fn read(
     root: &Fields<'_>,
     inherited: &Inherited,
     discovery: Discovery,
@@ -136,7 +134,7 @@ impl Services {
 
     /// Adds each service of `references` that is not in the file, with default settings. Services that only receive byte
     /// streams get `protocol: tcp`.
-    pub(in crate::config) fn discover(
+    pub(crate) fn discover(
         &mut self,
         references: impl Iterator<Item = ServiceRef>,
         inherited: &Inherited,
@@ -258,7 +256,7 @@ fn check_protocol(params: &mut ClusterParams, fields: &Fields<'_>, report: &mut 
 }
 
 /// Formats the service as in the file.
-pub(in crate::config) fn show(cluster: &ClusterParams) -> Value {
+pub(crate) fn show(cluster: &ClusterParams) -> Value {
     let mut fields = CLUSTER.to_map(cluster);
     match &cluster.source {
         EndpointSource::Static(endpoints) => {
@@ -404,7 +402,7 @@ keys! {
 }
 
 /// Reads the local application; `None` if it is invalid.
-pub(in crate::config) fn local(
+pub(crate) fn local(
     root: &Fields<'_>,
     inherited: &Inherited,
     report: &mut Report,

@@ -11,23 +11,21 @@ use super::{
     otel_variables::{PROTOCOLS, Variables},
 };
 use crate::{
-    config::{
-        codec::{Codec, LIMIT, Optional, SHARE, WAIT, Words},
-        defaults,
-        environment::Environment,
-        fields::{Fields, named_entries},
-        form,
-        keys::keys,
-        report::Report,
-        show::{headers as show_headers, without_nulls},
-        span::Span,
-        tree::Node,
-        value,
-    },
-    telemetry::{
-        spans::{CollectorParams, CollectorUrl, OtlpProtocol, SpanParams},
-        trace::SpanRules,
-    },
+    codec::{Codec, LIMIT, Optional, SHARE, WAIT, Words},
+    defaults,
+    environment::Environment,
+    fields::{Fields, named_entries},
+    form,
+    keys::keys,
+    report::Report,
+    show::{headers as show_headers, without_nulls},
+    span::Span,
+    tree::Node,
+    value,
+};
+use outrigger_telemetry::{
+    spans::{CollectorParams, CollectorUrl, OtlpProtocol, SpanParams},
+    trace::SpanRules,
 };
 
 /// Disables the export, regardless of environment variables.

@@ -12,25 +12,25 @@ use super::{
     mtls::{Mtls, PATH},
 };
 use crate::{
-    config::{
-        codec::{
-            ADDRESS, Codec, Count, DURATION, DurationRange, FLAG, Optional, OptionalList, Plain, Words,
-            at_least, text,
-        },
-        codes, defaults,
-        fields::{Fields, each, named_entries},
-        form,
-        keys::{all, keys},
-        report::{Report, error},
-        show::{json_list, json_mapping, put, without_nulls},
-        tree::{Content, Entry, Node},
-        value,
+    codec::{
+        ADDRESS, Codec, Count, DURATION, DurationRange, FLAG, Optional, OptionalList, Plain, Words, at_least,
+        text,
     },
-    membership,
-    store::{
-        Backend, Keyspace, KeyspaceLevel, Keyspaces, Params, Spec, StoreKey, StoreKeys, StoreMode, Timing,
-        Writer, core::autopilot::Thresholds,
-    },
+    codes, defaults,
+    fields::{Fields, each, named_entries},
+    form,
+    keys::{all, keys},
+    report::{Report, error},
+    show::{json_list, json_mapping, put, without_nulls},
+    tree::{Content, Entry, Node},
+    value,
+};
+use outrigger_membership::{self as membership};
+use outrigger_store_core::{
+    autopilot::Thresholds,
+    keyspaces::{Keyspace, KeyspaceLevel, Keyspaces},
+    params::{Backend, Params, StoreKey, StoreKeys, StoreMode, Timing, Writer},
+    quorum::rules::Spec,
 };
 
 const MODES: [(&str, StoreMode); 2] = [("server", StoreMode::Server), ("client", StoreMode::Client)];
@@ -94,7 +94,7 @@ keys! {
 }
 
 /// Reads the section; `None` if it is missing or invalid.
-pub(in crate::config) fn read(
+pub(crate) fn read(
     root: &Fields<'_>,
     mesh: Option<&membership::Params>,
     bound: &mut Vec<BindAddress>,
@@ -168,7 +168,7 @@ fn read_etcd(
 }
 
 /// Formats the section as in the file, with the encryption keys; the caller must mask them before output.
-pub(in crate::config) fn show(store: &Params) -> Value {
+pub(crate) fn show(store: &Params) -> Value {
     let Params { backend, mode, data_dir, timing, keys, wait_for_rules, .. } = store;
     if let Backend::Etcd(etcd) = backend {
         return without_nulls(json!({
@@ -191,7 +191,7 @@ pub(in crate::config) fn show(store: &Params) -> Value {
 }
 
 /// Checks the section against other sections.
-pub(in crate::config) fn check(
+pub(crate) fn check(
     root: &Fields<'_>,
     mesh: Option<&membership::Params>,
     store: Option<&Params>,

@@ -7,21 +7,19 @@ use serde_json::Value;
 
 use super::span_export;
 use crate::{
-    config::{
-        codec::{Codec, Count, FLAG, Plain, SHARE, WAIT, Words},
-        codes, defaults,
-        environment::Environment,
-        fields::{Fields, each},
-        keys::{all, keys},
-        report::{Report, error},
-        suggest::closest,
-        tree::Node,
-        value,
-    },
-    telemetry::{
-        AccessLogFilter, AccessLogParams, AccessLogSink, LogFormat, LogParams, Propagation, TelemetryParams,
-        access_log::{Field, LoggedField, LoggedHeader, MessageKind, SECRET_HEADERS, is_secret},
-    },
+    codec::{Codec, Count, FLAG, Plain, SHARE, WAIT, Words},
+    codes, defaults,
+    environment::Environment,
+    fields::{Fields, each},
+    keys::{all, keys},
+    report::{Report, error},
+    suggest::closest,
+    tree::Node,
+    value,
+};
+use outrigger_telemetry::{
+    AccessLogFilter, AccessLogParams, AccessLogSink, LogFormat, LogParams, Propagation, TelemetryParams,
+    access_log::{Field, LoggedField, LoggedHeader, MessageKind, SECRET_HEADERS, is_secret},
 };
 
 const LEVELS: [&str; 6] = ["error", "warn", "info", "debug", "trace", "off"];
@@ -49,11 +47,7 @@ fn builtin() -> TelemetryParams {
     }
 }
 
-pub(in crate::config) fn read(
-    root: &Fields<'_>,
-    environment: &dyn Environment,
-    report: &mut Report,
-) -> TelemetryParams {
+pub(crate) fn read(root: &Fields<'_>, environment: &dyn Environment, report: &mut Report) -> TelemetryParams {
     let mut params = root.value("telemetry", &TELEMETRY, builtin(), report);
     let export = root.get("telemetry").and_then(|telemetry| telemetry.get("tracing")?.get("export"));
     params.spans = span_export::read(export, root.span, environment, report);
@@ -61,7 +55,7 @@ pub(in crate::config) fn read(
 }
 
 /// Formats the section as in the file. Headers of the export are secrets; the caller must mask them before output.
-pub(in crate::config) fn show(telemetry: &TelemetryParams) -> Value {
+pub(crate) fn show(telemetry: &TelemetryParams) -> Value {
     let mut shown = TELEMETRY.show(telemetry);
     shown["access_log"]["fields"] = field_names(&telemetry.access_log.fields).into();
     shown["access_log"]["unmasked"] = unmasked_names(&telemetry.access_log.fields).into();

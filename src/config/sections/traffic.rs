@@ -6,23 +6,21 @@ use http::StatusCode;
 use serde_json::{Value, json};
 
 use crate::{
-    config::{
-        codec::{Codec, Count, DURATION, FLAG, Optional, OrZero, Plain, Size, WAIT, Words},
-        codes, defaults,
-        fields::{AllowMissing, Fields},
-        form,
-        keys::{OptionalMapping, all, keys},
-        report::{Report, error},
-        tree::{Content, Node},
-        value,
-    },
-    policy::{
-        concurrency::{ConcurrencyMode, ConcurrencyParams},
-        fault::FaultParams,
-        idempotency::{IdempotencyParams, WhenUnknown, WithoutStore},
-        limit::{LimitKey, Period, Rate, RateLimitParams},
-        overload::{Action, OverloadParams},
-    },
+    codec::{Codec, Count, DURATION, FLAG, Optional, OrZero, Plain, Size, WAIT, Words},
+    codes, defaults,
+    fields::{AllowMissing, Fields},
+    form,
+    keys::{OptionalMapping, all, keys},
+    report::{Report, error},
+    tree::{Content, Node},
+    value,
+};
+use outrigger_policy::{
+    concurrency::{ConcurrencyMode, ConcurrencyParams},
+    fault::FaultParams,
+    idempotency::{IdempotencyParams, WhenUnknown, WithoutStore},
+    limit::{LimitKey, Period, Rate, RateLimitParams},
+    overload::{Action, OverloadParams},
 };
 
 const MAX_RATE: u32 = 1_000_000_000;
@@ -136,8 +134,7 @@ pub(super) const MAX_REQUEST: Plain<u64> = Plain {
 };
 
 /// `fault`; nothing is inherited.
-pub(in crate::config) const FAULTS: OptionalMapping<FaultParams> =
-    OptionalMapping(&FAULT, |_| defaults::FAULT);
+pub(crate) const FAULTS: OptionalMapping<FaultParams> = OptionalMapping(&FAULT, |_| defaults::FAULT);
 
 keys! {
     static FAULT: FaultParams = "fault", "delay: 200ms, percent: 1" {
@@ -174,7 +171,7 @@ pub(super) fn mirror<'n>(node: &'n Node, report: &mut Report) -> Option<(&'n Nod
 }
 
 /// `idempotency`; nothing is inherited.
-pub(in crate::config) const IDEMPOTENCY_SECTION: OptionalMapping<IdempotencyParams> =
+pub(crate) const IDEMPOTENCY_SECTION: OptionalMapping<IdempotencyParams> =
     OptionalMapping(&IDEMPOTENCY, |_| defaults::IDEMPOTENCY);
 
 keys! {
@@ -197,7 +194,7 @@ keys! {
 }
 
 /// Reports `idempotency` if there is no store.
-pub(in crate::config) fn check_idempotency(root: &Fields<'_>, report: &mut Report) {
+pub(crate) fn check_idempotency(root: &Fields<'_>, report: &mut Report) {
     if root.get("store").is_some() {
         return;
     }

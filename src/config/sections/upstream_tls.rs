@@ -3,23 +3,21 @@
 use serde_json::{Value, json};
 
 use crate::{
-    config::{
-        codec::{Codec, Plain, Words},
-        codes,
-        fields::Fields,
-        form,
-        keys::keys,
-        report::{Report, error},
-        show::without_nulls,
-        tree::Node,
-        value,
-    },
-    identity::{
-        TlsVersion,
-        external::{ClientFiles, ExternalTlsParams, Roots},
-    },
-    snapshot::{EndpointSource, UpstreamTlsParams},
+    codec::{Codec, Plain, Words},
+    codes,
+    fields::Fields,
+    form,
+    keys::keys,
+    report::{Report, error},
+    show::without_nulls,
+    tree::Node,
+    value,
 };
+use outrigger_identity::{
+    TlsVersion,
+    external::{ClientFiles, ExternalTlsParams, Roots},
+};
+use outrigger_snapshot::{EndpointSource, UpstreamTlsParams};
 
 const TLS_VERSIONS: [(&str, TlsVersion); 2] = [("tls1.2", TlsVersion::V12), ("tls1.3", TlsVersion::V13)];
 
@@ -42,7 +40,7 @@ const MODES: [(&str, UpstreamTlsMode); 4] = [
 const EXTERNAL_ONLY_KEYS: [&str; 5] = ["server_name", "ca_file", "cert_file", "key_file", "min_version"];
 
 /// `tls` of a service; nothing is inherited if it is set.
-pub(in crate::config) const UPSTREAM: Plain<UpstreamTlsParams> = Plain { read, show };
+pub(crate) const UPSTREAM: Plain<UpstreamTlsParams> = Plain { read, show };
 
 keys! {
     static UPSTREAM_TLS = "tls", "mode: simple, server_name: api.example.com" {
@@ -101,10 +99,7 @@ fn read(node: &Node, report: &mut Report) -> Option<UpstreamTlsParams> {
 }
 
 /// Sets the DNS name of a service as its expected server name, unless the file sets another one.
-pub(in crate::config) fn with_default_server_name(
-    source: &EndpointSource,
-    tls: UpstreamTlsParams,
-) -> UpstreamTlsParams {
+pub(crate) fn with_default_server_name(source: &EndpointSource, tls: UpstreamTlsParams) -> UpstreamTlsParams {
     match (tls, source) {
         (UpstreamTlsParams::External(params), EndpointSource::Dns { name, port: Some(_), .. })
             if params.server_name.is_none() =>

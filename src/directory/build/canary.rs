@@ -4,18 +4,20 @@ use std::sync::Arc;
 
 use rustc_hash::FxHashSet;
 
-use crate::{directory::CanaryShare, policy::route::Target, types::Tags};
+use crate::CanaryShare;
+use outrigger_policy::route::Target;
+use outrigger_types::Tags;
 
 /// A target of a route, after the canaries are applied.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(in crate::directory) struct Share {
-    pub(in crate::directory) target: Target,
+pub(crate) struct Share {
+    pub(crate) target: Target,
     /// Index of the fallback share if no endpoint of this one is available: the previous version.
     pub(super) fallback: Option<usize>,
 }
 
 /// The shares of `targets`. A target that selects instances by tags keeps them and gets no canary.
-pub(in crate::directory) fn shares(targets: &[Target], canaries: &[CanaryShare]) -> Vec<Share> {
+pub(crate) fn shares(targets: &[Target], canaries: &[CanaryShare]) -> Vec<Share> {
     let canary = |target: &Target| {
         canaries.iter().find(|one| one.service == target.service && target.subset.is_empty())
     };

@@ -4,12 +4,10 @@ use std::{borrow::Borrow, cmp::Reverse, net::SocketAddr, sync::Arc};
 
 use rustc_hash::{FxHashMap, FxHashSet};
 
-use crate::{
-    directory::inputs::Instances,
-    membership::{Facts, Health, Member, MemberId, MemberState, MembershipView, Routable},
-    snapshot::{ClusterParams, EndpointParams, EndpointSource, ReportedHealth, UpstreamTlsParams},
-    types::{ALT_ADDRESS, EndpointAddress},
-};
+use crate::inputs::Instances;
+use outrigger_membership::{Facts, Health, Member, MemberId, MemberState, MembershipView, Routable};
+use outrigger_snapshot::{ClusterParams, EndpointParams, EndpointSource, ReportedHealth, UpstreamTlsParams};
+use outrigger_types::{ALT_ADDRESS, EndpointAddress};
 
 /// A member that is no endpoint of its service, because only one of the two uses mutual TLS.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -83,7 +81,7 @@ pub fn discover_endpoints<C: Borrow<ClusterParams>>(
 }
 
 /// Inbound listeners of the sidecars that use mutual TLS, with the service in their certificate. Sorted.
-pub(in crate::directory) fn sidecars(view: &MembershipView) -> Vec<(SocketAddr, Arc<str>)> {
+pub(crate) fn sidecars(view: &MembershipView) -> Vec<(SocketAddr, Arc<str>)> {
     let secured = |member: &Arc<Member>| {
         let facts = member.facts.as_deref().filter(|facts| facts.secured)?;
         // Connections are still redirected to a sidecar that is draining.
@@ -102,7 +100,7 @@ pub(in crate::directory) fn sidecars(view: &MembershipView) -> Vec<(SocketAddr, 
 }
 
 /// Addresses of failed instances, by service.
-pub(in crate::directory) type FailedInstances = FxHashMap<Arc<str>, FxHashSet<EndpointAddress>>;
+pub(crate) type FailedInstances = FxHashMap<Arc<str>, FxHashSet<EndpointAddress>>;
 
 /// Addresses in `view` where an instance died and none has taken requests since. The next endpoint there counts as
 /// recovered, not as new. `instances` are those of `view`. `previous` is the previous result: a restarted member stays in
@@ -110,7 +108,7 @@ pub(in crate::directory) type FailedInstances = FxHashMap<Arc<str>, FxHashSet<En
 ///
 /// Dead members stay in the view for a day, so no other memory is needed, and this one is bounded by the view.
 /// Instances are identified by address, because without a data directory each start creates a new member.
-pub(in crate::directory) fn failed_instances(
+pub(crate) fn failed_instances(
     view: &MembershipView,
     instances: &FxHashMap<Arc<str>, Instances>,
     previous: &FailedInstances,
@@ -191,4 +189,4 @@ impl<'a> Candidate<'a> {
 const MAX_WEIGHT: u32 = 1000;
 
 #[cfg(test)]
-pub(in crate::directory) mod tests;
+pub(crate) mod tests;

@@ -23,7 +23,9 @@ use super::{
     DnsError, LookupError, RESOLVE_TIMEOUT, Resolution,
     files::{Files, SearchList},
 };
-use crate::{policy::locality::MAX_PRIORITY, snapshot::EndpointParams, types::EndpointAddress};
+use outrigger_policy::locality::MAX_PRIORITY;
+use outrigger_snapshot::EndpointParams;
+use outrigger_types::EndpointAddress;
 
 /// Timeout for one response of one server. With the retries below, dead servers are detected before [`RESOLVE_TIMEOUT`], whose
 /// error does not name them.

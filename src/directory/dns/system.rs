@@ -3,7 +3,8 @@
 use std::{io, time::Duration};
 
 use super::{DnsError, LookupError, RESOLVE_TIMEOUT, Resolution};
-use crate::{snapshot::EndpointParams, types::EndpointAddress};
+use outrigger_snapshot::EndpointParams;
+use outrigger_types::EndpointAddress;
 
 /// Assumed TTL, since the system does not provide one.
 const TTL: Duration = Duration::from_secs(30);

@@ -2,23 +2,21 @@
 
 use super::*;
 use crate::{
-    directory::{
-        LocalServiceParams,
-        build::members::tests::{facts, member, of_mesh, view},
-        dns::DnsError,
-    },
-    membership::{Facts, Health, Member, MemberState, Routable},
-    policy::{
-        authz::{self, Intentions},
-        balance::Candidate as _,
-        concurrency::{ConcurrencyMode, ConcurrencyParams},
-        retry::RetryParams,
-        route::{Action, HeaderEdits, Rewrite, RouteMatch, RouteParams, Target},
-        traffic::TrafficParams,
-    },
-    snapshot::{Cluster, Protocol, ReportedHealth, SelectionId},
-    types::{Tags, TrustDomain},
+    LocalServiceParams,
+    build::members::tests::{facts, member, of_mesh, view},
+    dns::DnsError,
 };
+use outrigger_membership::{Facts, Health, Member, MemberState, Routable};
+use outrigger_policy::{
+    authz::{self, Intentions},
+    balance::Candidate as _,
+    concurrency::{ConcurrencyMode, ConcurrencyParams},
+    retry::RetryParams,
+    route::{Action, HeaderEdits, Rewrite, RouteMatch, RouteParams, Target},
+    traffic::TrafficParams,
+};
+use outrigger_snapshot::{Cluster, Protocol, ReportedHealth, SelectionId};
+use outrigger_types::{Tags, TrustDomain};
 
 fn no_tracing() -> TraceParams {
     TraceParams { propagation: Vec::new(), spans: None }
@@ -354,7 +352,7 @@ async fn endpoints_that_all_recover_at_once_share_requests_evenly() {
 async fn a_newly_configured_service_gets_its_members_and_keeps_them_after_membership_ends() {
     let Mesh { directory, cell, publisher, views } =
         Mesh::start(of_mesh("api"), vec![usual(1), member(9, Routable::Yes, facts("other", 9))]).await;
-    let drain = crate::rt::Drain::default();
+    let drain = outrigger_rt::Drain::default();
     let running = tokio::spawn(directory.run(drain.watch()));
     let limit = Duration::from_secs(30);
     let mut published = publisher.published.clone();

@@ -30,7 +30,7 @@ use super::{
     seal::{Keys, MasterKey},
     state::{CaState, Crl, Root},
 };
-use crate::types::TrustDomain;
+use outrigger_types::TrustDomain;
 
 /// Parameters of a new authority.
 #[derive(Clone, Debug, PartialEq, Eq)]

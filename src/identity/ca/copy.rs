@@ -26,7 +26,7 @@ use super::{
     seal::{Keys, MasterKey},
     state::{CaState, Crl},
 };
-use crate::identity::{names::CopyNumber, random_bytes, sha256};
+use crate::{names::CopyNumber, random_bytes, sha256};
 
 /// Key of the copy in the store of a mesh.
 pub const COPY_KEY: &str = "outrigger/authority";

@@ -13,7 +13,7 @@ use super::{
     root::SKEW,
     state::{CRL_RETENTION, CaState, Crl, Leaf, Reason, Revocation, Root},
 };
-use crate::identity::names::Serial;
+use crate::names::Serial;
 
 /// Creates new revocation lists if the current ones do not match `state`, or after half of their validity.
 pub(super) fn renew_if_due(

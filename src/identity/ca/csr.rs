@@ -20,12 +20,10 @@ use x509_parser::{
 
 use super::error::{CaError, RequestError};
 use crate::{
-    identity::{
-        certificate::{extension_names, uri},
-        encoded,
-    },
-    types::SpiffeId,
+    certificate::{extension_names, uri},
+    encoded,
 };
+use outrigger_types::SpiffeId;
 
 /// A key and its certificate signing request.
 #[derive(Debug)]

@@ -3,7 +3,7 @@
 use std::{io, path::PathBuf};
 
 use super::state::Leaf;
-use crate::identity::{
+use crate::{
     RandomError,
     names::{CopyNumber, KeyId, Serial},
 };

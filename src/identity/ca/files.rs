@@ -11,11 +11,12 @@ use std::{
 };
 
 use super::error::CaError;
-use crate::{identity::bounded_file, rt};
+use crate::bounded_file;
+use outrigger_rt::{self as rt};
 
 /// Permission bits of a file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(in crate::identity) enum Mode {
+pub(crate) enum Mode {
     /// Only its owner can read and write it.
     Private = 0o600,
     /// Every user can read it.
@@ -24,7 +25,7 @@ pub(in crate::identity) enum Mode {
 
 /// Replaces a file atomically: readers see the old or the new content, also after a crash. On failure, the old file
 /// remains.
-pub(in crate::identity) fn write(path: &Path, content: &[u8], mode: Mode) -> Result<(), CaError> {
+pub(crate) fn write(path: &Path, content: &[u8], mode: Mode) -> Result<(), CaError> {
     replace(path, content, mode).map_err(|source| file_error("write", path, source))
 }
 
@@ -66,7 +67,7 @@ fn write_atomically(
 ///
 /// # Errors
 /// The kernel's error; the old file remains.
-pub(crate) fn replace_private(path: &Path, content: &[u8]) -> io::Result<()> {
+pub fn replace_private(path: &Path, content: &[u8]) -> io::Result<()> {
     replace(path, content, Mode::Private)
 }
 
@@ -150,7 +151,7 @@ pub(super) fn parent(path: &Path) -> &Path {
 }
 
 /// Removes a file, if it exists.
-pub(crate) fn remove_if_exists(path: &Path) -> io::Result<()> {
+pub fn remove_if_exists(path: &Path) -> io::Result<()> {
     match fs::remove_file(path) {
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
         result => result,
@@ -160,7 +161,7 @@ pub(crate) fn remove_if_exists(path: &Path) -> io::Result<()> {
 /// Gives the new `file` in `directory` to the owner of the file that it replaces, otherwise to the owner of the
 /// directory, who controls its content anyway. If the group could read the old file, it can read the new one. Does
 /// nothing unless the process runs as root.
-pub(crate) fn inherit_owner(file: &File, replaced: Option<&Path>, directory: &Path) {
+pub fn inherit_owner(file: &File, replaced: Option<&Path>, directory: &Path) {
     if rt::uid() != Some(0) {
         return;
     }
@@ -180,7 +181,7 @@ pub(crate) fn inherit_owner(file: &File, replaced: Option<&Path>, directory: &Pa
 }
 
 /// Creates a directory that only its owner can enter, with its missing parents.
-pub(crate) fn make_directory(path: &Path) -> Result<(), CaError> {
+pub fn make_directory(path: &Path) -> Result<(), CaError> {
     let missing: Vec<&Path> = path.ancestors().take_while(|ancestor| !ancestor.exists()).collect();
     for directory in missing.into_iter().rev().filter(|ancestor| !ancestor.as_os_str().is_empty()) {
         if let Ok(created) =
@@ -195,7 +196,7 @@ pub(crate) fn make_directory(path: &Path) -> Result<(), CaError> {
 }
 
 /// Lists the names in a directory.
-pub(in crate::identity) fn names(path: &Path) -> Result<Vec<String>, CaError> {
+pub(crate) fn names(path: &Path) -> Result<Vec<String>, CaError> {
     let names = fs::read_dir(path).and_then(|entries| {
         entries.map(|entry| Ok(entry?.file_name().to_string_lossy().into_owned())).collect()
     });
@@ -230,7 +231,7 @@ impl Lock {
     }
 }
 
-pub(in crate::identity) fn file_error(action: &'static str, path: &Path, source: io::Error) -> CaError {
+pub(crate) fn file_error(action: &'static str, path: &Path, source: io::Error) -> CaError {
     CaError::File { action, path: PathBuf::from(path), source }
 }
 

@@ -22,12 +22,10 @@ use super::{
     token::{JoinToken, redeem},
 };
 use crate::{
-    identity::{
-        CertificateInfo, inspect,
-        names::{NodeName, Serial},
-    },
-    types::SpiffeId,
+    CertificateInfo, inspect,
+    names::{NodeName, Serial},
 };
+use outrigger_types::SpiffeId;
 
 /// Parameters of a certificate.
 #[derive(Clone, Debug, PartialEq, Eq)]

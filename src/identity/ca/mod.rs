@@ -34,8 +34,8 @@ pub use state::{Leaf, Phase, Reason, ReasonError, Revocation, Token};
 pub use status::{CaStatus, Published, RootStatus, Version};
 pub use token::JoinToken;
 
-pub(in crate::identity) use files::{Mode, file_error, names as names_in, write};
-pub(crate) use files::{inherit_owner, make_directory, remove_if_exists, replace_private};
+pub(crate) use files::{Mode, file_error, names as names_in, write};
+pub use files::{inherit_owner, make_directory, remove_if_exists, replace_private};
 
 #[cfg(test)]
 mod tests;

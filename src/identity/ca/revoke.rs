@@ -8,7 +8,7 @@ use super::{
     error::CaError,
     state::{Leaf, Reason, Revocation},
 };
-use crate::identity::names::Serial;
+use crate::names::Serial;
 
 impl Authority {
     /// Revokes a certificate and adds it to the revocation list of its root. A certificate that is already revoked

@@ -10,10 +10,8 @@ use rustls::pki_types::{CertificateDer, PrivatePkcs8KeyDer, pem::PemObject as _}
 use x509_parser::prelude::{FromDer as _, X509Certificate};
 
 use super::{Stamp, error::CaError, seal::Keys, state::Root};
-use crate::{
-    identity::names::{Fingerprint, Serial},
-    types::TrustDomain,
-};
+use crate::names::{Fingerprint, Serial};
+use outrigger_types::TrustDomain;
 
 /// Creates a root with its encrypted key: ECDSA P-256. It may sign leaf certificates and revocation lists, but no
 /// intermediates.

@@ -15,13 +15,11 @@ use data_encoding::HEXLOWER;
 
 use super::{error::CaError, files};
 use crate::{
-    identity::{
-        bounded_file::{self, Readers},
-        names::{KeyId, from_hex},
-        random_bytes,
-    },
-    types::decode_text,
+    bounded_file::{self, Readers},
+    names::{KeyId, from_hex},
+    random_bytes,
 };
+use outrigger_types::decode_text;
 
 /// 32 bytes from which the keys for all purposes are derived. The key and the directory together give full control of
 /// the authority.

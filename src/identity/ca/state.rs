@@ -6,10 +6,8 @@ use std::{collections::HashSet, str::FromStr, time::Duration};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use super::Stamp;
-use crate::{
-    identity::names::{Fingerprint, NodeName, Serial, TokenId},
-    types::{SpiffeId, TrustDomain, text_enum},
-};
+use crate::names::{Fingerprint, NodeName, Serial, TokenId};
+use outrigger_types::{SpiffeId, TrustDomain, text_enum};
 
 /// The whole state, in one file, so that one rename is an atomic change.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]

@@ -17,7 +17,8 @@ use super::{
     files::file_error,
     state::{Leaf, Phase},
 };
-use crate::{identity::names::Fingerprint, types::TrustDomain};
+use crate::names::Fingerprint;
+use outrigger_types::TrustDomain;
 
 /// Everything but the secrets.
 #[derive(Clone, Debug, PartialEq)]

@@ -23,7 +23,7 @@ use x509_parser::{
 };
 
 use super::*;
-use crate::types::{SpiffeId, TrustDomain};
+use outrigger_types::{SpiffeId, TrustDomain};
 
 const HOUR: Duration = Duration::from_secs(3600);
 const DAY: Duration = Duration::from_secs(24 * 3600);
@@ -121,7 +121,7 @@ fn a_leaf_certificate_carries_only_its_identity() {
     assert_eq!(leaf.issuer(), root.subject());
     assert_eq!(root.subject().to_string(), "CN=Outrigger CA mesh.local 1");
 
-    let described = crate::identity::inspect::describe(issued.signed.certificate.as_bytes(), start().into());
+    let described = crate::inspect::describe(issued.signed.certificate.as_bytes(), start().into());
     let [described] = &described.unwrap()[..] else { panic!("expected exactly one certificate") };
     assert_eq!(described.identity, Some(identity("web")));
     assert_eq!(described.uris, ["spiffe://mesh.local/service/web"]);
@@ -159,8 +159,7 @@ fn only_the_public_key_of_a_csr_is_copied_to_the_certificate() {
     assert!(!leaf.is_ca() && !leaf.key_usage().unwrap().unwrap().value.key_cert_sign());
     let usage = leaf.extended_key_usage().unwrap().unwrap().value;
     assert!(usage.server_auth && usage.client_auth && !usage.code_signing);
-    let described =
-        crate::identity::inspect::describe(signed.certificate.as_bytes(), start().into()).unwrap();
+    let described = crate::inspect::describe(signed.certificate.as_bytes(), start().into()).unwrap();
     assert_eq!(described[0].uris, ["spiffe://mesh.local/service/web"]);
     assert!(!signed.certificate.contains("admin"));
     assert_eq!(leaf.subject_alternative_name().unwrap().unwrap().value.general_names.len(), 1);
@@ -693,7 +692,7 @@ fn a_csr_for_another_identity_does_not_consume_the_token() {
 
 /// A certificate whose possession a client has proved.
 fn presented(leaf: &Leaf) -> Presented {
-    Presented::of(&crate::identity::CertificateInfo {
+    Presented::of(&crate::CertificateInfo {
         id: leaf.identity.clone(),
         serial: leaf.serial.to_string(),
         not_before: start(),
@@ -798,7 +797,7 @@ fn two_processes_that_issue_at_once_lose_nothing() {
 
 #[test]
 fn inspect_reports_the_problems_for_which_a_sidecar_rejects_a_certificate() {
-    use crate::identity::inspect::{InspectError, Problem, describe};
+    use crate::inspect::{InspectError, Problem, describe};
     let now = Stamp::from(start());
     let key = KeyPair::generate().unwrap();
     let problems = |uris: &[&str], usages: &[ExtendedKeyUsagePurpose], days: [i64; 2]| {
@@ -837,6 +836,6 @@ fn inspect_strips_control_characters_from_the_subject() {
     let mut params = CertificateParams::default();
     params.distinguished_name.push(DnType::CommonName, "web\u{1b}[2J\nfake");
     let pem = params.self_signed(&KeyPair::generate().unwrap()).unwrap().pem();
-    let described = crate::identity::inspect::describe(pem.as_bytes(), start().into()).unwrap();
+    let described = crate::inspect::describe(pem.as_bytes(), start().into()).unwrap();
     assert!(!described[0].subject.contains(char::is_control), "{:?}", described[0].subject);
 }

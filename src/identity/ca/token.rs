@@ -18,12 +18,10 @@ use super::{
     state::{CaState, Token},
 };
 use crate::{
-    identity::{
-        names::{Fingerprint, TokenId, from_hex},
-        random_bytes,
-    },
-    types::SpiffeId,
+    names::{Fingerprint, TokenId, from_hex},
+    random_bytes,
 };
+use outrigger_types::SpiffeId;
 
 /// The token as given to the client: `ort1.ID.SECRET.FINGERPRINT`, with one fingerprint per root, joined by `-`.
 #[derive(Clone, PartialEq, Eq)]

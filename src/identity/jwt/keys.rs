@@ -18,14 +18,12 @@ use tokio::sync::Notify;
 
 use super::{Refusal, json};
 use crate::{
-    identity::{
-        FileError,
-        bounded_file::{self, Readers},
-        external::ExternalTlsParams,
-        sha256,
-    },
-    types::{Live, decode_text, secret_line},
+    FileError,
+    bounded_file::{self, Readers},
+    external::ExternalTlsParams,
+    sha256,
 };
+use outrigger_types::{Live, decode_text, secret_line};
 
 /// Source of an issuer's keys.
 #[derive(Clone, Debug, PartialEq, Eq)]

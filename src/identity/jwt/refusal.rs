@@ -1,6 +1,6 @@
 //! Reasons for rejecting a token, with their labels for metrics.
 
-use crate::telemetry::metrics::JwtResult;
+use outrigger_telemetry::metrics::JwtResult;
 
 /// Reason why a token was rejected. The message is only logged, never sent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]

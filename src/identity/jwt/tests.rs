@@ -16,7 +16,7 @@ use data_encoding::BASE64URL_NOPAD;
 use serde_json::{Value, json};
 
 use super::*;
-use crate::telemetry::metrics::Registry;
+use outrigger_telemetry::metrics::Registry;
 
 const NOW: u64 = 1_800_000_000;
 const ISSUER: &str = "https://idp.test";

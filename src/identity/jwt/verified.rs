@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use http::{HeaderName, HeaderValue};
 
-use crate::types::Claims;
+use outrigger_types::Claims;
 
 /// A verified token.
 #[derive(Debug)]

@@ -19,11 +19,9 @@ use super::{
     refusal::Refusal,
     verified::Verified,
 };
-use crate::{
-    identity::sha256,
-    telemetry::metrics::{JwtMetrics, JwtResult, Registry},
-    types::Claims,
-};
+use crate::sha256;
+use outrigger_telemetry::metrics::{JwtMetrics, JwtResult, Registry};
+use outrigger_types::Claims;
 
 /// Accepted tokens.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -111,7 +111,7 @@ impl Broadcasts {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::membership::core::{packet::SuspicionReport, view::MemberId};
+    use crate::core::{packet::SuspicionReport, view::MemberId};
 
     fn item(target: u64, incarnation: u16) -> Item {
         Item::SuspicionReport(SuspicionReport {

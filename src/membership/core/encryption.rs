@@ -10,7 +10,7 @@ use aws_lc_rs::{
 };
 
 use super::{packet::MAX_GENERATION, view::MemberId};
-use crate::membership::{GossipKey, GossipKeyId};
+use crate::{GossipKey, GossipKeyId};
 
 /// Version of the packet format.
 const VERSION: u8 = 1;

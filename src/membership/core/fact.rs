@@ -4,7 +4,7 @@ use std::{net::SocketAddr, sync::Arc};
 
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de::Error as _};
 
-use crate::types::Tags;
+use outrigger_types::Tags;
 
 /// Maximum length of a node name, a service name, and the name or value of a tag, in bytes.
 pub const MAX_NAME: usize = 64;
@@ -157,7 +157,7 @@ pub fn encode_load(requests: u64) -> u8 {
 pub(super) mod tests {
     use super::*;
 
-    pub(in crate::membership::core) fn facts(node: &str) -> Facts {
+    pub(in crate::core) fn facts(node: &str) -> Facts {
         Facts {
             node: node.into(),
             service: "api".into(),

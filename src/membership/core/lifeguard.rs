@@ -4,7 +4,7 @@
 use std::{collections::BTreeSet, time::Duration};
 
 use super::view::MemberId;
-use crate::types::Mono;
+use outrigger_types::Mono;
 
 /// Local health score (the paper's local health multiplier); 0 is healthy.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

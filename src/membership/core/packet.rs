@@ -206,7 +206,7 @@ pub(super) fn life<'de, D: Deserializer<'de>>(deserializer: D) -> Result<u64, D:
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::membership::core::fact::tests::facts;
+    use crate::core::fact::tests::facts;
 
     fn report() -> Item {
         Item::SuspicionReport(SuspicionReport {

@@ -13,7 +13,7 @@ use super::{
     packet::{FactRecord, MAX_MEMBERS},
     view::{Member, MemberId, MemberState, MembershipView, Routable},
 };
-use crate::types::Mono;
+use outrigger_types::Mono;
 
 /// Members that are lost within this time count as lost at once.
 const MASS_LOSS_WINDOW: Duration = Duration::from_secs(20);

@@ -2,7 +2,7 @@
 
 use std::{num::NonZeroU8, time::Duration};
 
-use crate::membership::Profile;
+use crate::Profile;
 
 /// Intervals and limits of the protocol. Those that depend on the number of members are methods.
 #[derive(Clone, Debug, PartialEq)]

@@ -5,7 +5,7 @@ use std::{fmt, net::SocketAddr, sync::Arc, time::Duration};
 use serde::{Deserialize, Serialize};
 
 use super::fact::Facts;
-use crate::types::{Mono, text_enum};
+use outrigger_types::{Mono, text_enum};
 
 /// ID of a node, for the lifetime of its data directory. Chosen at random.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]

@@ -11,14 +11,12 @@ use super::{
     peer_sync::{TaskResult, call_member},
 };
 use crate::{
-    membership::{
-        Facts, GossipKey, GossipKeyId, GossipKeyUsage, KeyringCommand, KeyringError, KeyringReport,
-        MembershipView,
-        connection::{KeyChange, SESSION_TIMEOUT, SyncRequest},
-        core::encryption::{Keyring, MAX_KEYS},
-    },
-    rt::clock,
+    Facts, GossipKey, GossipKeyId, GossipKeyUsage, KeyringCommand, KeyringError, KeyringReport,
+    MembershipView,
+    connection::{KeyChange, SESSION_TIMEOUT, SyncRequest},
+    core::encryption::{Keyring, MAX_KEYS},
 };
+use outrigger_rt::clock;
 
 impl Driver {
     /// Executes a command on this node and sends it to all other members.

@@ -15,16 +15,14 @@ use tokio::{sync::oneshot, task::JoinSet, time::timeout};
 
 use super::Driver;
 use crate::{
-    membership::{
-        KeyringError, KeyringReport, MemberId, MemberState, Params, Seed,
-        connection::{CallError, MemberConnector, MemberInfo, SESSION_TIMEOUT, SyncReply, SyncRequest},
-        core::{encryption::Keyring, packet::FullState, tuning::Tuning},
-        event_log,
-    },
-    rt::{clock, random},
-    telemetry::metrics::{GossipDrop, GossipKind, GossipSide, JoinResult, PushPullResult},
-    types::Mono,
+    KeyringError, KeyringReport, MemberId, MemberState, Params, Seed,
+    connection::{CallError, MemberConnector, MemberInfo, SESSION_TIMEOUT, SyncReply, SyncRequest},
+    core::{encryption::Keyring, packet::FullState, tuning::Tuning},
+    event_log,
 };
+use outrigger_rt::{clock, random};
+use outrigger_telemetry::metrics::{GossipDrop, GossipKind, GossipSide, JoinResult, PushPullResult};
+use outrigger_types::Mono;
 
 /// First wait after a failed attempt to join; doubles up to the maximum.
 const MIN_JOIN_DELAY: Duration = Duration::from_millis(500);

@@ -8,16 +8,14 @@ use tokio::{
 
 use super::{Driver, InboundRequest};
 use crate::{
-    membership::{
-        connection::{
-            CallError, MAX_REQUESTS, MemberConnector, MemberInfo, SESSION_TIMEOUT, SyncReply, SyncRequest,
-        },
-        core::encryption::{DropReason, Keyring},
+    connection::{
+        CallError, MAX_REQUESTS, MemberConnector, MemberInfo, SESSION_TIMEOUT, SyncReply, SyncRequest,
     },
-    net::Stream,
-    rt::clock,
-    telemetry::metrics::{GossipKind, GossipSide},
+    core::encryption::{DropReason, Keyring},
 };
+use outrigger_net::Stream;
+use outrigger_rt::clock;
+use outrigger_telemetry::metrics::{GossipKind, GossipSide};
 
 /// Metrics data of a handled connection.
 #[derive(Debug, Default)]

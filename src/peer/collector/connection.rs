@@ -13,22 +13,20 @@ use tokio::task::JoinSet;
 
 use super::ExportTarget;
 use crate::{
-    identity::{
-        Alpn, TlsVersion,
-        external::{ExternalTls, ExternalTlsParams, Roots},
-    },
-    net::{
-        self, Stream,
-        tls::{self, TlsTarget},
-    },
-    peer::{
-        grpc::{CallError, Channel},
-        sanitize,
-    },
-    rt::{Spawner, clock},
-    telemetry::spans::{CollectorParams, OtlpProtocol},
-    types::{EndpointAddress, error_chain},
+    grpc::{CallError, Channel},
+    sanitize,
 };
+use outrigger_identity::{
+    Alpn, TlsVersion,
+    external::{ExternalTls, ExternalTlsParams, Roots},
+};
+use outrigger_net::{
+    self as net, Stream,
+    tls::{self, TlsTarget},
+};
+use outrigger_rt::{Spawner, clock};
+use outrigger_telemetry::spans::{CollectorParams, OtlpProtocol};
+use outrigger_types::{EndpointAddress, error_chain};
 
 /// Time limit for connecting to one address, and for a TLS handshake.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -254,7 +252,7 @@ async fn load_tls(collector: &CollectorParams) -> Result<ExternalTls, ExportReje
         min_version: TlsVersion::V12,
     };
     // Reads files.
-    let read = tokio::task::spawn_blocking(move || ExternalTls::new(&params)).await;
+    let read = outrigger_rt::spawn_blocking(move || ExternalTls::new(&params)).await;
     let read =
         read.map_err(io::Error::other).map_err(|error| ExportRejection::retryable(error.to_string()))?;
     read.map_err(|error| ExportRejection::retryable(with_causes(&error)))
@@ -268,7 +266,7 @@ fn with_causes(error: &dyn std::error::Error) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::peer::grpc::Status;
+    use crate::grpc::Status;
 
     #[test]
     fn only_some_collector_rejections_are_retryable() {

@@ -14,14 +14,12 @@ use tokio::{
 };
 
 use self::connection::{CollectorConnection, ExportRejection};
-use crate::{
-    rt::{DrainWatch, Phase, clock},
-    telemetry::{
-        metrics::{SpanMetrics, SpanResult},
-        spans::{BatchParams, CollectorParams, EncodedSpan, SpanReceiver, SpanSource, encode_request},
-    },
-    types::Mono,
+use outrigger_rt::{DrainWatch, Phase, clock};
+use outrigger_telemetry::{
+    metrics::{SpanMetrics, SpanResult},
+    spans::{BatchParams, CollectorParams, EncodedSpan, SpanReceiver, SpanSource, encode_request},
 };
+use outrigger_types::Mono;
 
 /// First wait before a batch is sent again. Doubles each time, and is at least what the collector asks for.
 const BACKOFF: Duration = Duration::from_secs(1);

@@ -5,16 +5,14 @@ use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
 use tokio::task::JoinSet;
 
 use super::*;
-use crate::{
-    peer::grpc::{
-        framed,
-        test_server::{GrpcTestServer, ScriptedReply},
-    },
-    rt::{Drain, Spawner},
-    telemetry::{
-        metrics::Registry,
-        spans::{CollectorUrl, OtlpProtocol, SpanQueue, span_queue},
-    },
+use crate::grpc::{
+    framed,
+    test_server::{GrpcTestServer, ScriptedReply},
+};
+use outrigger_rt::{Drain, Spawner};
+use outrigger_telemetry::{
+    metrics::Registry,
+    spans::{CollectorUrl, OtlpProtocol, SpanQueue, span_queue},
 };
 
 /// A running exporter.

@@ -8,10 +8,10 @@ use http::{HeaderMap, HeaderValue, Request, Response};
 use tokio::{net::TcpListener, task::JoinSet};
 
 use super::{PREFIX_LEN, take_message};
-use crate::rt::Spawner;
+use outrigger_rt::Spawner;
 
 /// Response to a call.
-pub(crate) enum ScriptedReply {
+pub enum ScriptedReply {
     /// These messages, then this status.
     Complete(Vec<Bytes>, u32),
     /// These messages, without an end.
@@ -19,8 +19,9 @@ pub(crate) enum ScriptedReply {
 }
 
 /// Serves until dropped.
-pub(crate) struct GrpcTestServer {
-    pub(crate) address: SocketAddr,
+pub struct GrpcTestServer {
+    /// Where it listens.
+    pub address: SocketAddr,
     _serving: JoinSet<()>,
 }
 
@@ -28,9 +29,7 @@ type Responder = dyn Fn(&str, Bytes) -> ScriptedReply + Send + Sync;
 
 impl GrpcTestServer {
     /// `responder` gets the path and the message of each call.
-    pub(crate) async fn start(
-        responder: impl Fn(&str, Bytes) -> ScriptedReply + Send + Sync + 'static,
-    ) -> Self {
+    pub async fn start(responder: impl Fn(&str, Bytes) -> ScriptedReply + Send + Sync + 'static) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
         let responder: Arc<Responder> = Arc::new(responder);

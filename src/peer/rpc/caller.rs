@@ -17,11 +17,9 @@ use super::{
     error::{Part, RpcError, RpcFailure},
     wire::{self, IncomingBody, MAX_BODY_SIZE, MAX_CALL_DURATION, ReadError},
 };
-use crate::{
-    identity::AnyMemberTls,
-    rt::{Spawner, clock},
-    types::{Mono, Secret},
-};
+use outrigger_identity::AnyMemberTls;
+use outrigger_rt::{Spawner, clock};
+use outrigger_types::{Mono, Secret};
 
 /// Maximum number of peers with connections. A new peer replaces the least recently called one.
 const MAX_PEERS: usize = 64;

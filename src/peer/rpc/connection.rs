@@ -33,13 +33,11 @@ use super::{
         OPERATOR, TO, Traffic,
     },
 };
-use crate::{
-    identity::{Alpn, AnyMemberTls},
-    net::{self, tls},
-    peer::grpc::is_refused,
-    rt::{Spawner, clock},
-    types::{EndpointAddress, Mono, Secret},
-};
+use crate::grpc::is_refused;
+use outrigger_identity::{Alpn, AnyMemberTls};
+use outrigger_net::{self as net, tls};
+use outrigger_rt::{Spawner, clock};
+use outrigger_types::{EndpointAddress, Mono, Secret};
 
 /// Minimum interval between connection attempts, so that calls to a dead peer do not each open a connection.
 pub(super) const BACKOFF: Duration = Duration::from_millis(50);

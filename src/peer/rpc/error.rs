@@ -5,7 +5,7 @@ use std::time::Duration;
 use http::StatusCode;
 
 use super::{RpcTarget, verified_nodes::is_unverified_text, wire::MAX_BODY_SIZE};
-use crate::types::text_enum;
+use outrigger_types::text_enum;
 
 /// A call failed.
 #[derive(Clone, Debug, thiserror::Error)]

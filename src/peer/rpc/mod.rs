@@ -27,7 +27,7 @@ pub use self::{
     verified_nodes::{NodeIdentityError, VerifiedNodes},
     wire::{MAX_BODY_SIZE, MAX_CALL_DURATION},
 };
-use crate::types::{Mono, SpiffeId};
+use outrigger_types::{Mono, SpiffeId};
 
 /// Minimum throughput of a slow link with other traffic, in bytes per second.
 const MIN_THROUGHPUT: usize = 128 * 1024;

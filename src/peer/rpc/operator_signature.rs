@@ -4,7 +4,7 @@ use bytes::Bytes;
 use data_encoding::{HEXLOWER, HEXLOWER_PERMISSIVE};
 use http::HeaderValue;
 
-use crate::types::{OperatorKey, Secret, sign};
+use outrigger_types::{OperatorKey, Secret, sign};
 
 /// Maximum difference between the time of a signature and the local clock.
 const MAX_CLOCK_SKEW_MS: u64 = 5 * 60 * 1000;

@@ -32,13 +32,11 @@ use super::{
         MAX_REJECTION_TEXT, OPERATOR, ReadError, Traffic,
     },
 };
-use crate::{
-    identity::{Alpn, CertificateDer, MeshTls},
-    net::{self, BindError, Stream, TcpAcceptor, tls},
-    rt::{DrainWatch, Phase, clock},
-    telemetry::truncate_str,
-    types::SpiffeId,
-};
+use outrigger_identity::{Alpn, CertificateDer, MeshTls};
+use outrigger_net::{self as net, BindError, Stream, TcpAcceptor, tls};
+use outrigger_rt::{DrainWatch, Phase, clock};
+use outrigger_telemetry::truncate_str;
+use outrigger_types::SpiffeId;
 
 /// Maximum number of authenticated connections: three from each of 85 peers.
 const MAX_CONNECTIONS: usize = 256;

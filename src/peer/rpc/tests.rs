@@ -22,7 +22,7 @@ use self::{
     world::{Authorities, TestNode, caller, eventually, own, raw},
 };
 use super::{error::Part, *};
-use crate::rt::Phase;
+use outrigger_rt::Phase;
 
 const SECOND: Duration = Duration::from_secs(1);
 const LONG: Duration = Duration::from_secs(20);

@@ -12,10 +12,8 @@ use std::{
 
 use tokio::sync::Notify;
 
-use crate::{
-    rt::clock,
-    types::{Mono, SpiffeId},
-};
+use outrigger_rt::clock;
+use outrigger_types::{Mono, SpiffeId};
 
 /// Maximum number of remembered nodes, more than a mesh has.
 const MAX_NODES: usize = 16 * 1024;

@@ -24,7 +24,7 @@ use tokio::{
 };
 
 use super::{LocalNode, Refusal};
-use crate::net::Stream;
+use outrigger_net::Stream;
 
 /// Path prefix; the name of the method follows.
 pub(super) const PATH_PREFIX: &str = "/v1/";
@@ -404,7 +404,7 @@ impl Body for IncomingBody {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::telemetry::truncate_str;
+    use outrigger_telemetry::truncate_str;
 
     #[test]
     fn text_is_truncated_at_a_character_boundary() {

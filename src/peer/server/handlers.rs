@@ -11,20 +11,16 @@ use serde::Serialize;
 
 use super::CaServerState;
 use crate::{
-    identity::{
-        CertificateInfo,
-        ca::{CaError, Fingerprint, JoinToken, Presented, Signed},
-    },
-    peer::{
-        MeshPhase,
-        protocol::{
-            BUNDLE_PATH, CERTIFICATES_PATH, IN_USE_PARAM, MAX_REQUEST, SigningRequest, SigningResponse,
-        },
-        with_cause,
-    },
-    rt::clock,
-    telemetry::metrics::{CaRequest, CaResult},
+    MeshPhase,
+    protocol::{BUNDLE_PATH, CERTIFICATES_PATH, IN_USE_PARAM, MAX_REQUEST, SigningRequest, SigningResponse},
+    with_cause,
 };
+use outrigger_identity::{
+    CertificateInfo,
+    ca::{CaError, Fingerprint, JoinToken, Presented, Signed},
+};
+use outrigger_rt::clock;
+use outrigger_telemetry::metrics::{CaRequest, CaResult};
 
 /// Minimum lifetime that an authority signs.
 const MIN_TTL: Duration = Duration::from_secs(60);
@@ -187,7 +183,7 @@ async fn sign(
     let requested = signing_request.ttl_seconds.map_or(shared.leaf_ttl, Duration::from_secs);
     let ttl = Some(requested.min(shared.leaf_ttl).max(MIN_TTL));
     let authority = Arc::clone(&shared.authority);
-    let signing = tokio::task::spawn_blocking(move || {
+    let signing = outrigger_rt::spawn_blocking(move || {
         let _permits = (queue_permit, signer_permit);
         match authorization {
             CertificateAuthorization::Token(token) => {
@@ -223,7 +219,7 @@ async fn handle_bundle(
     {
         let authority = Arc::clone(&shared.authority);
         let acknowledged =
-            tokio::task::spawn_blocking(move || authority.acknowledge(&presented, clock::wall()));
+            outrigger_rt::spawn_blocking(move || authority.acknowledge(&presented, clock::wall()));
         // The client reports it again with its next fetch.
         if let Ok(Err(error)) = acknowledged.await {
             tracing::warn!(%error, "certificate authority cannot record that a sidecar uses the new trust bundle");

@@ -7,13 +7,11 @@ use http::{HeaderValue, Method, header};
 use regex::RegexBuilder;
 
 use super::{Action, ClaimMatch, Permission, Request, RuleParams, normalise};
-use crate::{
-    policy::route::{
-        self, HeaderMatch, PathPattern, ValueMatch, host_without_port, lower_case, normalise_host,
-        upgrade_matches, value_matches,
-    },
-    types::Claims,
+use crate::route::{
+    self, HeaderMatch, PathPattern, ValueMatch, host_without_port, lower_case, normalise_host,
+    upgrade_matches, value_matches,
 };
+use outrigger_types::Claims;
 
 /// A compiled rule.
 #[derive(Debug)]

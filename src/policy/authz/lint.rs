@@ -6,7 +6,8 @@ use std::{hash::Hash, sync::Arc};
 use rustc_hash::FxHashMap;
 
 use super::{Action, Intentions, Permission, RuleParams, RuleSource, Scope, table::BySource};
-use crate::{policy::route::PathPattern, types::TrustDomain};
+use crate::route::PathPattern;
+use outrigger_types::TrustDomain;
 
 /// Returns the indices of rules that can never take effect, each with the rule that shadows it: an earlier rule of the
 /// same source and action that matches the same or more, or, for an allow rule, an unconditional deny rule for all of

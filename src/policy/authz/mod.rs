@@ -19,7 +19,7 @@ use std::sync::Arc;
 use http::{HeaderMap, HeaderValue, Method};
 
 use super::route::{HeaderMatch, PathPattern};
-use crate::types::{Claims, SpiffeId};
+use outrigger_types::{Claims, SpiffeId};
 
 /// Whether a request is allowed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]

@@ -11,10 +11,8 @@ use super::{
     condition::{CompiledRule, View},
     normalise::PathVariants,
 };
-use crate::{
-    policy::route::key_lengths,
-    types::{SpiffeId, TrustDomain},
-};
+use crate::route::key_lengths;
+use outrigger_types::{SpiffeId, TrustDomain};
 
 /// Compiled authorization rules.
 ///

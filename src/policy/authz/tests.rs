@@ -5,7 +5,8 @@ use proptest::{prelude::*, sample::select};
 use regex::Regex;
 
 use super::{normalise::normalise_path, *};
-use crate::{policy::route::ValueMatch, types::TrustDomain};
+use crate::route::ValueMatch;
+use outrigger_types::TrustDomain;
 
 fn domain() -> TrustDomain {
     "mesh.local".parse().unwrap()

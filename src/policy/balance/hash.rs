@@ -6,7 +6,7 @@ use http::{HeaderMap, header::COOKIE};
 use xxhash_rust::xxh64::{Xxh64, xxh64};
 
 use super::HashOn;
-use crate::policy::route::{RequestView, query_value};
+use crate::route::{RequestView, query_value};
 
 /// Seed of all placement hashes: constant, so that all sidecars of a mesh place keys alike.
 pub(super) const SEED: u64 = 0x6f75_7472_6967_6765;
@@ -39,12 +39,12 @@ pub fn hash_key(hash_on: &HashOn, request: &RequestView<'_>, source: IpAddr) -> 
 }
 
 /// The hash function for placement.
-pub(in crate::policy) fn hash_bytes(bytes: &[u8]) -> u64 {
+pub(crate) fn hash_bytes(bytes: &[u8]) -> u64 {
     xxh64(bytes, SEED)
 }
 
 /// Returns the value of the first cookie called `name`, without surrounding quotes (RFC 6265 §4.1.1).
-pub(in crate::policy) fn cookie<'a>(headers: &'a HeaderMap, name: &[u8]) -> Option<&'a [u8]> {
+pub(crate) fn cookie<'a>(headers: &'a HeaderMap, name: &[u8]) -> Option<&'a [u8]> {
     let fields = headers.get_all(COOKIE).iter();
     let mut pairs = fields.flat_map(|field| field.as_bytes().split(|&byte| byte == b';'));
     pairs.find_map(|pair| {

@@ -15,7 +15,7 @@ mod two_choices;
 mod weighted;
 
 pub use hash::hash_key;
-pub(in crate::policy) use hash::{cookie, hash_bytes};
+pub(crate) use hash::{cookie, hash_bytes};
 
 use http::HeaderName;
 
@@ -23,7 +23,7 @@ use self::{
     maglev::MaglevTable, random::Weights, ring::Ring, round_robin::Cursor,
     slow_start_filter::with_slow_start, weighted::Schedule,
 };
-use crate::types::Mono;
+use outrigger_types::Mono;
 
 /// A load balancing policy with its parameters.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -105,6 +105,32 @@ pub trait Candidate {
     /// Policies that compare costs divide by it; the others skip some of its turns.
     fn ramp(&self, _now: Mono) -> f32 {
         1.0
+    }
+}
+
+impl<C: Candidate> Candidate for std::sync::Arc<C> {
+    fn eligible(&self, now: Mono) -> bool {
+        C::eligible(self, now)
+    }
+
+    fn weight(&self) -> u32 {
+        C::weight(self)
+    }
+
+    fn in_flight(&self) -> u32 {
+        C::in_flight(self)
+    }
+
+    fn cost(&self, now: Mono) -> f32 {
+        C::cost(self, now)
+    }
+
+    fn hash_identity(&self) -> &str {
+        C::hash_identity(self)
+    }
+
+    fn ramp(&self, now: Mono) -> f32 {
+        C::ramp(self, now)
     }
 }
 

@@ -113,7 +113,7 @@ impl BuildHasher for MeshHasher {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::policy::balance::tests::{TestEndpoint, endpoints};
+    use crate::balance::tests::{TestEndpoint, endpoints};
 
     fn owner(ring: &Ring, candidates: &[TestEndpoint], key: u64) -> usize {
         ring.pick(key, |index| candidates[*index].eligible).unwrap()

@@ -4,12 +4,10 @@ use std::{cmp::Reverse, collections::BinaryHeap, time::Duration};
 
 use super::{BalanceParams, Balancer, Candidate, HashOn, Hashing};
 use crate::{
-    policy::{
-        classify::{Outcome, Sample},
-        ewma::PeakEwma,
-    },
-    types::Mono,
+    classify::{Outcome, Sample},
+    ewma::PeakEwma,
 };
+use outrigger_types::Mono;
 
 /// An endpoint with a fixed response time that may fail all requests.
 struct SimulatedEndpoint {

@@ -23,10 +23,8 @@ pub(super) fn with_slow_start<C: Candidate>(
 
 #[cfg(test)]
 mod tests {
-    use crate::{
-        policy::balance::{BalanceParams, Balancer, Candidate},
-        types::Mono,
-    };
+    use crate::balance::{BalanceParams, Balancer, Candidate};
+    use outrigger_types::Mono;
 
     struct Warming(f32);
 

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use crate::types::{Circuit, Mono};
+use outrigger_types::{Circuit, Mono};
 
 /// Bits of the timestamp, in milliseconds: enough for eight years.
 const MILLIS_BITS: u32 = 38;

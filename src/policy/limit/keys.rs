@@ -4,7 +4,7 @@
 use rustc_hash::FxHashMap;
 
 use super::{FullAt, LimitResult, RateLimitParams};
-use crate::types::Mono;
+use outrigger_types::Mono;
 
 /// Buckets by hashed key.
 #[derive(Debug, Default)]

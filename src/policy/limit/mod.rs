@@ -20,7 +20,7 @@ use governor::{
 };
 use http::{HeaderMap, HeaderName};
 
-use crate::types::Mono;
+use outrigger_types::Mono;
 
 pub use keys::KeyTable;
 

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use crate::policy::deadline::{MAX_DIGITS, parse_digits};
+use crate::deadline::{MAX_DIGITS, parse_digits};
 
 /// Maximum `Retry-After` that is honoured (same as Envoy and linkerd2-proxy).
 pub const MAX_RETRY_AFTER: Duration = Duration::from_secs(300);

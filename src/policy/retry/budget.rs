@@ -3,10 +3,8 @@
 
 use std::time::Duration;
 
-use crate::{
-    policy::window::{Tick, Window},
-    types::Mono,
-};
+use crate::window::{Tick, Window};
+use outrigger_types::Mono;
 
 /// Length of the window for requests and retries (same as Finagle and linkerd2-proxy).
 const WINDOW: Duration = Duration::from_secs(10);

@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use http::{Method, StatusCode};
 
-use crate::types::RetryDenied;
+use outrigger_types::RetryDenied;
 
 /// Maximum attempts of one request, including the first.
 pub const MAX_ATTEMPTS: usize = 11;

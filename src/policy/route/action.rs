@@ -137,7 +137,7 @@ mod tests {
     use http::{HeaderName, StatusCode};
 
     use super::*;
-    use crate::types::Tags;
+    use outrigger_types::Tags;
 
     fn prefix(text: &str) -> PathPattern {
         PathPattern::Prefix(text.to_owned())

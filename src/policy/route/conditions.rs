@@ -10,7 +10,7 @@ use super::{
     host::{host_without_port, normalise_host},
     prefix::strip_path_prefix,
 };
-use crate::policy::request::query_value;
+use crate::request::query_value;
 
 /// Whether all conditions other than host and path match.
 pub(super) fn all_match(matcher: &RouteMatch, request: &RequestView<'_>) -> bool {
@@ -40,7 +40,7 @@ fn request_header_matches(condition: &HeaderMatch, request: &RequestView<'_>) ->
 
 impl PathPattern {
     /// Whether the pattern matches `path`.
-    pub(in crate::policy) fn matches(&self, path: &str) -> bool {
+    pub(crate) fn matches(&self, path: &str) -> bool {
         match self {
             Self::Any => true,
             Self::Exact(expected) => expected == path,
@@ -51,12 +51,12 @@ impl PathPattern {
 }
 
 /// Whether the condition matches a field, with all its values joined.
-pub(in crate::policy) fn header_matches(condition: &HeaderMatch, headers: &HeaderMap) -> bool {
+pub(crate) fn header_matches(condition: &HeaderMatch, headers: &HeaderMap) -> bool {
     optional_matches(&condition.value, join_values(headers, &condition.name).as_deref())
 }
 
 /// Whether the condition matches the protocol of an `Upgrade`, which has no case.
-pub(in crate::policy) fn upgrade_matches(condition: &ValueMatch, protocol: Option<&HeaderValue>) -> bool {
+pub(crate) fn upgrade_matches(condition: &ValueMatch, protocol: Option<&HeaderValue>) -> bool {
     optional_matches(condition, protocol.map(|protocol| protocol.as_bytes().to_ascii_lowercase()).as_deref())
 }
 
@@ -66,7 +66,7 @@ fn optional_matches(condition: &ValueMatch, value: Option<&[u8]>) -> bool {
 }
 
 /// Whether the condition matches a value that is present.
-pub(in crate::policy) fn value_matches(condition: &ValueMatch, value: &[u8]) -> bool {
+pub(crate) fn value_matches(condition: &ValueMatch, value: &[u8]) -> bool {
     match condition {
         ValueMatch::Exact(expected) => value == expected.as_bytes(),
         ValueMatch::Prefix(prefix) => value.starts_with(prefix.as_bytes()),

@@ -25,7 +25,7 @@ pub fn normalise_host(host: &str) -> Cow<'_, str> {
 }
 
 /// Converts to lower case. Allocates only for text in mixed case.
-pub(in crate::policy) fn lower_case(text: &str) -> Cow<'_, str> {
+pub(crate) fn lower_case(text: &str) -> Cow<'_, str> {
     if text.bytes().any(|byte| byte.is_ascii_uppercase()) {
         Cow::Owned(text.to_ascii_lowercase())
     } else {

@@ -3,7 +3,7 @@
 use rustc_hash::FxHashMap;
 
 /// Returns the distinct lengths of the keys, longest first.
-pub(in crate::policy) fn key_lengths(keys: &FxHashMap<Box<str>, impl Sized>) -> Vec<usize> {
+pub(crate) fn key_lengths(keys: &FxHashMap<Box<str>, impl Sized>) -> Vec<usize> {
     let mut lengths: Vec<usize> = keys.keys().map(|key| key.len()).collect();
     lengths.sort_unstable_by(|a, b| b.cmp(a));
     lengths.dedup();

@@ -26,17 +26,17 @@ pub use sample::{MatchCriteria, Sample};
 pub use shadow::{ShadowIndex, shadowed};
 pub use table::RouteTable;
 
-pub(in crate::policy) use super::request::query_value;
-pub(in crate::policy) use conditions::{header_matches, upgrade_matches, value_matches};
-pub(in crate::policy) use host::lower_case;
-pub(in crate::policy) use key_lengths::key_lengths;
+pub(crate) use super::request::query_value;
+pub(crate) use conditions::{header_matches, upgrade_matches, value_matches};
+pub(crate) use host::lower_case;
+pub(crate) use key_lengths::key_lengths;
 
 use std::{sync::Arc, time::Duration};
 
 use http::{HeaderName, HeaderValue, Method, StatusCode};
 
 use super::{retry::RetryParams, traffic::TrafficParams};
-use crate::types::Tags;
+use outrigger_types::Tags;
 
 /// One configured route: what it matches and what it does.
 #[derive(Clone, Debug, PartialEq)]

@@ -4,7 +4,7 @@
 use std::{collections::BTreeMap, sync::Arc};
 
 use super::{Action, MatchCriteria, RouteParams, RouteTable, Sample};
-use crate::types::Tags;
+use outrigger_types::Tags;
 
 /// Destination of a request.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -118,7 +118,7 @@ mod tests {
     use http::{HeaderMap, Method};
 
     use super::*;
-    use crate::policy::{
+    use crate::{
         retry::RetryParams,
         route::{DirectResponse, HeaderEdits, PathPattern, RequestView, Rewrite, RouteMatch, Target},
         traffic::TrafficParams,

@@ -4,7 +4,7 @@
 use http::{HeaderMap, HeaderName, HeaderValue, Method, header};
 
 use super::{RequestView, RouteMatch};
-use crate::policy::request::query_value;
+use crate::request::query_value;
 
 /// Maximum size of a sample, in copied bytes.
 const MAX_SAMPLE_BYTES: usize = 2048;
@@ -110,7 +110,7 @@ impl Sample {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::policy::route::{HeaderMatch, QueryMatch, ValueMatch};
+    use crate::route::{HeaderMatch, QueryMatch, ValueMatch};
 
     fn matcher(field: &'static str, parameter: &str) -> RouteMatch {
         let value = ValueMatch::Present(true);

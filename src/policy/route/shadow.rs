@@ -156,7 +156,7 @@ mod tests {
     use http::HeaderName;
 
     use super::*;
-    use crate::policy::route::{HeaderMatch, QueryMatch};
+    use crate::route::{HeaderMatch, QueryMatch};
 
     /// Returns the maximum number of pairs that are compared to check all routes.
     fn compared(routes: &[RouteMatch]) -> usize {

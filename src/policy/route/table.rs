@@ -13,7 +13,7 @@ use super::{
     prefix::{is_segment_boundary, prefix_key},
     regex_index::RegexIndex,
 };
-use crate::policy::request::RequestView;
+use crate::request::RequestView;
 
 /// The compiled routes.
 ///

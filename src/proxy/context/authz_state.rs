@@ -1,30 +1,21 @@
 //! Access decisions of one worker: metrics per client, the log of denied access, and decisions about connections that
-//! are forwarded as bytes. Holds callers back after a start until the shared rules are known. Requests are authorized in
-//! `request::authorize`.
+//! are forwarded as bytes. Requests are authorized in `request::authorize`.
 
 use std::{
     cell::{OnceCell, RefCell},
     rc::Rc,
-    sync::{
-        Arc,
-        atomic::{
-            AtomicU8,
-            Ordering::{Acquire, Release},
-        },
-    },
-    time::Duration,
+    sync::Arc,
 };
 
 use http::{Method, request::Parts};
 use rustc_hash::FxHashMap;
 
 use super::log_throttle::DenialLog;
-use crate::{
-    policy::authz::{self, Action, Decision, EnforcementMode, Policy},
-    rt::clock,
-    telemetry::metrics::{AuthzAction, AuthzMetrics, AuthzReason, Registry},
-    types::{Mono, SpiffeId},
-};
+use outrigger_policy::authz::{self, Action, Decision, EnforcementMode, Policy};
+use outrigger_rt::clock;
+use outrigger_snapshot::StartupGate;
+use outrigger_telemetry::metrics::{AuthzAction, AuthzMetrics, AuthzReason, Registry};
+use outrigger_types::SpiffeId;
 
 /// Name of callers without an identity, in metrics and logs.
 const ANONYMOUS: &str = "anonymous";
@@ -168,62 +159,5 @@ pub(crate) fn rule_name(policy: &Policy, decision: Decision) -> Option<&Arc<str>
     match decision.reason {
         authz::Reason::Rule(index) => policy.name(index),
         authz::Reason::Default => None,
-    }
-}
-
-/// Closed at the start if there are rules to wait for; open from the moment they are applied.
-#[derive(Debug)]
-pub struct StartupGate {
-    state: AtomicU8,
-    /// Time until which callers wait instead of being rejected.
-    hold_deadline: Mono,
-}
-
-/// After a start, connections wait this long for the rules instead of being rejected. The rules usually arrive within a
-/// second, and after five seconds a copy from before the start is used.
-const HOLD_TIMEOUT: Duration = Duration::from_secs(6);
-const POLL_INTERVAL: Duration = Duration::from_millis(20);
-
-const OPEN: u8 = 0;
-/// No member has reported any rules so far.
-const UNDECIDED: u8 = 1;
-/// There are rules, or it is still unknown whether there are.
-const AWAITED: u8 = 2;
-
-impl StartupGate {
-    /// Creates it closed if `waits` is set.
-    pub fn new(waits: bool) -> Self {
-        Self {
-            state: AtomicU8::new(if waits { AWAITED } else { OPEN }),
-            hold_deadline: clock::now().after(HOLD_TIMEOUT),
-        }
-    }
-
-    /// Admits callers from now on.
-    pub fn open(&self) {
-        self.state.store(OPEN, Release);
-    }
-
-    /// Sets whether any rules are known to exist. Callers have to wait in both cases.
-    pub fn set_rules_expected(&self, has_rules: bool) {
-        self.state.store(if has_rules { AWAITED } else { UNDECIDED }, Release);
-    }
-
-    /// Whether callers are admitted.
-    pub fn is_open(&self) -> bool {
-        self.state.load(Acquire) == OPEN
-    }
-
-    /// Waits until callers are admitted, or until the maximum wait is over.
-    pub(crate) async fn wait_until_open(&self) {
-        while !self.is_open() && clock::now() < self.hold_deadline {
-            tokio::time::sleep(POLL_INTERVAL).await;
-        }
-    }
-
-    /// Whether the sidecar counts as not ready until the rules arrive. This is only the case if rules are known to
-    /// exist: otherwise members could wait for each other's readiness before any of them learns of rules.
-    pub fn is_awaited(&self) -> bool {
-        self.state.load(Acquire) == AWAITED
     }
 }

@@ -8,7 +8,7 @@ use std::{
 
 use rustc_hash::FxHashSet;
 
-use crate::snapshot::{EndpointLive, MeshSnapshot, Route};
+use outrigger_snapshot::{EndpointLive, MeshSnapshot, Route};
 
 /// Maximum number of destinations that each worker remembers.
 const MAX_SERVER_FIRST: usize = 4096;

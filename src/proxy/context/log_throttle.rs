@@ -7,7 +7,7 @@ use std::{
 
 use rustc_hash::FxHashMap;
 
-use crate::types::Mono;
+use outrigger_types::Mono;
 
 /// Minimum time between two lines about the same caller and rule.
 const LOG_INTERVAL: Duration = Duration::from_secs(10);

@@ -9,16 +9,14 @@ use std::{
 };
 
 use super::sweeper::TICK;
-use crate::{
-    policy::{
-        limit::{FullAt, LimitResult},
-        overload::{Action, Actions},
-    },
-    proxy::{message::framing::ConnState, params::ListenersParams},
-    snapshot::ConcurrencySlot,
-    telemetry::metrics::OverloadMetrics,
-    types::{Direction, Mono, Priority},
+use crate::message::framing::ConnState;
+use outrigger_policy::{
+    limit::{FullAt, LimitResult},
+    overload::{Action, Actions},
 };
+use outrigger_snapshot::{ConcurrencySlot, listeners::ListenersParams};
+use outrigger_telemetry::metrics::OverloadMetrics;
+use outrigger_types::{Direction, Mono, Priority};
 
 /// Overload state, shared by the workers and the control plane: the active actions, and when each worker last made
 /// progress.

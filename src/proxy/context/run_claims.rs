@@ -7,7 +7,7 @@ use bytes::Bytes;
 use http::{HeaderMap, Method, StatusCode};
 use tokio::sync::{mpsc, oneshot};
 
-use crate::policy::idempotency::IdempotencyParams;
+use outrigger_policy::idempotency::IdempotencyParams;
 
 /// Maximum number of queued messages. Above it, requests are handled as if the store were unavailable.
 const QUEUE_CAPACITY: usize = 1024;

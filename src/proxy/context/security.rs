@@ -14,14 +14,12 @@ use rustc_hash::{FxHashMap, FxHashSet};
 use tokio::sync::Semaphore;
 
 use super::log_throttle::LogThrottle;
-use crate::{
-    identity::{CertificateDer, CertificateStatus, MeshTls, TlsRefusal, edge::EdgeTls},
-    net::tls,
-    proxy::upstream::pool::handshake_metrics,
-    rt::clock,
-    telemetry::metrics::{CallerLabel, Registry, TlsMetrics},
-    types::{Direction, SpiffeId},
-};
+use crate::upstream::pool::handshake_metrics;
+use outrigger_identity::{CertificateDer, CertificateStatus, MeshTls, TlsRefusal, edge::EdgeTls};
+use outrigger_net::tls;
+use outrigger_rt::clock;
+use outrigger_telemetry::metrics::{CallerLabel, Registry, TlsMetrics};
+use outrigger_types::{Direction, SpiffeId};
 
 /// Minimum time between two log lines with the same reason; those in between are counted.
 const LOG_INTERVAL: Duration = Duration::from_secs(1);

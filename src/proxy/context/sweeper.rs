@@ -16,18 +16,14 @@ use super::{
     Worker,
     security::{Caller, MeshTlsAcceptor, PresentedCertificate},
 };
-use crate::{
-    identity::CertificateStatus,
-    proxy::{
-        message::{
-            framing::{ConnState, TimeLimits},
-            stall_watchdog::StallWatchdog,
-        },
-        params::ListenersParams,
-    },
-    rt::clock,
-    types::{Direction, Mono},
+use crate::message::{
+    framing::{ConnState, TimeLimits},
+    stall_watchdog::StallWatchdog,
 };
+use outrigger_identity::CertificateStatus;
+use outrigger_rt::clock;
+use outrigger_snapshot::listeners::ListenersParams;
+use outrigger_types::{Direction, Mono};
 
 /// Precision of all timeouts that are not about responses.
 pub(crate) const TICK: Duration = Duration::from_millis(100);
@@ -85,7 +81,7 @@ impl Sweeper {
         side: Direction,
         permission: Option<ConnectionPermission>,
     ) {
-        let watched = Watched { state: Rc::downgrade(state), limits: limits.time_limits(), side, permission };
+        let watched = Watched { state: Rc::downgrade(state), limits: limits.into(), side, permission };
         self.connections.borrow_mut().push(watched);
     }
 

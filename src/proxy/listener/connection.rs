@@ -13,33 +13,31 @@ use super::{
     tls::{self, Identified},
 };
 use crate::{
-    identity::{Alpn, TlsRefusal},
-    net::Stream,
-    proxy::{
-        context::{
-            Downstream, Origin, Worker, authz_state::CachedAuthzMetrics, intercepted::Intercepted,
-            sweeper::ConnectionPermission,
-        },
-        message::{
-            deadline::SpareTimer,
-            framing::{ConnState, Detected, GuardedIo},
-            http1::server::{self, Served, Settings},
-        },
-        params::ListenersParams,
-        request::{
-            handle,
-            tunnel::{self, TunnelPlan},
-        },
-        stream::{
-            passthrough,
-            tcp::{self, DetectedProtocol},
-        },
-        upstream::gauge::GaugeGuard,
+    context::{
+        Downstream, Origin, Worker, authz_state::CachedAuthzMetrics, intercepted::Intercepted,
+        sweeper::ConnectionPermission,
     },
-    rt::boxed,
-    telemetry::metrics::{ConnectionProtocol, ListenerOutcome},
-    types::{Direction, Flag},
+    message::{
+        deadline::SpareTimer,
+        framing::{ConnState, Detected, GuardedIo},
+        http1::server::{self, Served, Settings},
+    },
+    request::{
+        handle,
+        tunnel::{self, TunnelPlan},
+    },
+    stream::{
+        passthrough,
+        tcp::{self, DetectedProtocol},
+    },
+    upstream::gauge::GaugeGuard,
 };
+use outrigger_identity::{Alpn, TlsRefusal};
+use outrigger_net::Stream;
+use outrigger_rt::boxed;
+use outrigger_snapshot::listeners::ListenersParams;
+use outrigger_telemetry::metrics::{ConnectionProtocol, ListenerOutcome};
+use outrigger_types::{Direction, Flag};
 
 /// Serves one accepted connection until it closes.
 pub(crate) async fn serve(worker: Rc<Worker>, mut stream: TcpStream, peer: SocketAddr, side: Direction) {
@@ -162,7 +160,7 @@ async fn serve_http(
         timer: SpareTimer::default(),
         intercepted,
     });
-    let mut io = GuardedIo::new(stream, Rc::clone(&state), limits.head_limits());
+    let mut io = GuardedIo::new(stream, Rc::clone(&state), Rc::new((&*limits).into()));
     let metrics = worker.listener_metrics(side);
     let protocol = match io.detect().await {
         Ok(Detected::Http1) => ConnectionProtocol::Http1,

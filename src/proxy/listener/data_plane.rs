@@ -11,12 +11,10 @@ use super::{
     tcp::TcpListener,
     worker::{self, ListenerKind, ListenerSocket, Shared},
 };
-use crate::{
-    net::{self, BindError},
-    proxy::params::{ListenersParams, TcpListenerParams},
-    telemetry::metrics::{CallerLabel, ListenerMetrics, Registry, TcpMetrics},
-    types::{Direction, Live},
-};
+use outrigger_net::{self as net, BindError};
+use outrigger_snapshot::listeners::{ListenersParams, TcpListenerParams};
+use outrigger_telemetry::metrics::{CallerLabel, ListenerMetrics, Registry, TcpMetrics};
+use outrigger_types::{Direction, Live};
 
 /// Maximum number of queued changes per worker. A responsive worker handles each immediately.
 const QUEUE_CAPACITY: usize = 16;

@@ -15,24 +15,22 @@ use http::{HeaderMap, HeaderValue, Method, Request, Response, header};
 use http_body::{Body, Frame, SizeHint};
 
 use crate::{
-    net::Stream,
-    proxy::{
-        context::Downstream,
-        message::{
-            date,
-            error::BoxError,
-            framing::GuardedIo,
-            http2::{
-                CONNECTION_WINDOW, ClientStream, MAX_STREAMS, MESH_MAX_FRAME_SIZE, SEND_BUFFER,
-                STREAM_WINDOW, StreamBody, TunnelStream, keep_alive::KeepAlive, pipe::Pipe, prepare_fields,
-            },
-            incoming::Incoming,
+    context::Downstream,
+    message::{
+        date,
+        error::BoxError,
+        framing::GuardedIo,
+        http2::{
+            CONNECTION_WINDOW, ClientStream, MAX_STREAMS, MESH_MAX_FRAME_SIZE, SEND_BUFFER, STREAM_WINDOW,
+            StreamBody, TunnelStream, keep_alive::KeepAlive, pipe::Pipe, prepare_fields,
         },
-        request::{handle, response_body::ResponseBody, tunnel},
+        incoming::Incoming,
     },
-    rt::boxed,
-    types::{Flag, Mono},
+    request::{handle, response_body::ResponseBody, tunnel},
 };
+use outrigger_net::Stream;
+use outrigger_rt::boxed;
+use outrigger_types::{Flag, Mono};
 
 /// Allowance for the fields that sidecars add to a request head, including HTTP/2's overhead per field (RFC 9113
 /// §6.5.2), so that a head accepted by one sidecar is not too large for the next.
@@ -52,6 +50,10 @@ pub(crate) async fn serve(downstream: Rc<Downstream>, io: GuardedIo<Stream>) {
     }
 }
 
+#[expect(
+    clippy::disallowed_methods,
+    reason = "one for each request of a client's connection; ends with its stream"
+)]
 async fn serve_requests(downstream: &Rc<Downstream>, io: GuardedIo<Stream>) -> Result<(), h2::Error> {
     let limits = &downstream.limits;
     let mut builder = h2::server::Builder::new();

@@ -15,21 +15,20 @@ use tokio::{io::AsyncReadExt, net::TcpStream};
 
 use super::tcp::{self, InboundArrival};
 use crate::{
-    net::{self, Stream},
-    proxy::{
-        context::{Origin, Worker, intercepted::Intercepted, security::Caller},
-        params::ListenersParams,
-        stream::passthrough::{self, DEFAULT_HTTP_PORT, FirstBytes, PassthroughPlan},
-        upstream::sidecar_tunnel::{
-            self, ForwardedConnection,
-            wire::{self, ForwardRequest, ForwardResult},
-        },
+    context::{Origin, Worker, intercepted::Intercepted, security::Caller},
+    stream::passthrough::{self, DEFAULT_HTTP_PORT, FirstBytes, PassthroughPlan},
+    upstream::sidecar_tunnel::{
+        self, ForwardedConnection,
+        wire::{self, ForwardRequest, ForwardResult},
     },
-    rt::{self, clock},
-    snapshot::{AcceptedPorts, MeshSnapshot, Passthrough, PassthroughSide, Protocol},
-    telemetry::metrics::PassthroughResult,
-    types::{BYPASS_SOURCE_PORTS, Direction, EndpointAddress, Mono},
 };
+use outrigger_net::{self as net, Stream};
+use outrigger_rt::{self as rt, clock};
+use outrigger_snapshot::{
+    AcceptedPorts, MeshSnapshot, Passthrough, PassthroughSide, Protocol, listeners::ListenersParams,
+};
+use outrigger_telemetry::metrics::PassthroughResult;
+use outrigger_types::{BYPASS_SOURCE_PORTS, Direction, EndpointAddress, Mono};
 
 /// Never forwarded through a sidecar: SSH is needed when something is broken, and is not redirected either.
 const SSH_PORT: u16 = 22;

@@ -4,11 +4,9 @@ use std::{io, net::SocketAddr, time::Duration};
 
 use tokio::{io::AsyncReadExt, net::TcpStream};
 
-use crate::{
-    net::proxy_protocol::{self, HeaderError, MAX_HEADER, Parsed},
-    proxy::context::Origin,
-    telemetry::metrics::TcpResult,
-};
+use crate::context::Origin;
+use outrigger_net::proxy_protocol::{self, HeaderError, MAX_HEADER, Parsed};
+use outrigger_telemetry::metrics::TcpResult;
 
 /// Why there is no valid header.
 #[derive(Debug, thiserror::Error)]

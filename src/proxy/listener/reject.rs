@@ -11,16 +11,14 @@ use tokio::{
 };
 
 use super::tcp;
-use crate::{
-    proxy::{context::Worker, message::framing::RejectedHead},
-    rt::clock,
-    telemetry::{
-        access_log::{AccessRecord, Failure},
-        metrics::{ConnectionProtocol, ListenerOutcome, RequestOutcome, TcpResult},
-        request_id,
-    },
-    types::{Direction, Flag, Hop},
+use crate::{context::Worker, message::framing::RejectedHead};
+use outrigger_rt::clock;
+use outrigger_telemetry::{
+    access_log::{AccessRecord, Failure},
+    metrics::{ConnectionProtocol, ListenerOutcome, RequestOutcome, TcpResult},
+    request_id,
 };
+use outrigger_types::{Direction, Flag, Hop};
 
 const OVERLOAD_RESPONSE: &str = "HTTP/1.1 503 Service Unavailable\r\n\
     proxy-status: outrigger; error=connection_limit_reached\r\n\
@@ -45,6 +43,7 @@ thread_local! {
 }
 
 /// Rejects a connection above the limit.
+#[expect(clippy::disallowed_methods, reason = "refusals on the worker's runtime, bounded in number and time")]
 pub(super) fn refuse(worker: &Worker, mut stream: TcpStream, side: Direction) {
     if tcp::is_opaque(side, &worker.snapshot.peek()) {
         // TCP has no way to send a reason.

@@ -8,23 +8,23 @@ use tokio::{io::AsyncReadExt, net::TcpStream, sync::Notify};
 
 use super::proxy_header;
 use crate::{
-    net::Stream,
-    policy::route::HostPattern,
-    proxy::{
-        context::{Origin, Worker, security::Caller, sweeper::ConnectionPermission},
-        params::{ServerNameRoute, TcpListenerParams},
-        stream::tcp::{
-            HttpDetector,
-            client_hello::HelloReader,
-            session::{self, Arrival},
-        },
-        upstream::sidecar_tunnel::{ForwardResult, ForwardedConnection},
+    context::{Origin, Worker, security::Caller, sweeper::ConnectionPermission},
+    stream::tcp::{
+        HttpDetector,
+        client_hello::HelloReader,
+        session::{self, Arrival},
     },
-    rt::clock,
-    snapshot::{Cluster, MeshSnapshot, Protocol},
-    telemetry::metrics::{Registry, TcpMetrics, TcpResult},
-    types::Direction,
+    upstream::sidecar_tunnel::{ForwardResult, ForwardedConnection},
 };
+use outrigger_net::Stream;
+use outrigger_policy::route::HostPattern;
+use outrigger_rt::clock;
+use outrigger_snapshot::{
+    Cluster, MeshSnapshot, Protocol,
+    listeners::{ServerNameRoute, TcpListenerParams},
+};
+use outrigger_telemetry::metrics::{Registry, TcpMetrics, TcpResult};
+use outrigger_types::Direction;
 
 /// Name of the inbound listener in logs.
 const INBOUND: &str = "inbound";

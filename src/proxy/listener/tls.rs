@@ -6,19 +6,15 @@ use std::{fmt::Display, net::SocketAddr, rc::Rc, time::Duration};
 use tokio::{net::TcpStream, time::timeout};
 
 use super::reject;
-use crate::{
-    identity::{Alpn, TlsRefusal},
-    net::{Stream, tls},
-    proxy::{
-        context::{
-            Worker,
-            security::{Caller, Edge, MeshTlsAcceptor},
-        },
-        params::ListenersParams,
-    },
-    rt::clock,
-    types::Direction,
+use crate::context::{
+    Worker,
+    security::{Caller, Edge, MeshTlsAcceptor},
 };
+use outrigger_identity::{Alpn, TlsRefusal};
+use outrigger_net::{Stream, tls};
+use outrigger_rt::clock;
+use outrigger_snapshot::listeners::ListenersParams;
+use outrigger_types::Direction;
 
 /// Content type of a handshake record, the first byte of every TLS connection (RFC 8446 §5.1).
 const HANDSHAKE_RECORD: u8 = 0x16;

@@ -25,32 +25,30 @@ use tokio::{
 
 use super::{connection, reject, tcp::TcpListener};
 use crate::{
-    identity::{MeshTls, edge::EdgeTls},
-    net::{SockDiag, TcpAcceptor},
-    proxy::{
-        context::{
-            DRAIN_TICK, Worker,
-            authz_state::{AuthzState, StartupGate},
-            intercepted::ServerFirstDestinations,
-            log_throttle::DenialLog,
-            pressure::Pressure,
-            recent_requests::RecentRequests,
-            run_claims::RunClaims,
-            security::{CertificateCache, Edge, MeshTlsAcceptor},
-            sweeper::{self, PolicyChanges, Sweeper},
-        },
-        params::ListenersParams,
-        upstream::pool::Pools,
+    context::{
+        DRAIN_TICK, Worker,
+        authz_state::AuthzState,
+        intercepted::ServerFirstDestinations,
+        log_throttle::DenialLog,
+        pressure::Pressure,
+        run_claims::RunClaims,
+        security::{CertificateCache, Edge, MeshTlsAcceptor},
+        sweeper::{self, PolicyChanges, Sweeper},
     },
-    rt::{DrainWatch, Phase, clock, random},
-    snapshot::SnapshotCell,
-    telemetry::{
-        access_log::AccessLog,
-        metrics::{CallerLabel, ListenerMetrics, Registry, TcpMetrics},
-        spans::SpanQueue,
-    },
-    types::{Direction, Live},
+    upstream::pool::Pools,
 };
+use outrigger_identity::{MeshTls, edge::EdgeTls};
+use outrigger_net::{SockDiag, TcpAcceptor};
+use outrigger_rt::{DrainWatch, Phase, clock, random};
+use outrigger_snapshot::{
+    SnapshotCell, StartupGate, listeners::ListenersParams, recent_requests::RecentRequests,
+};
+use outrigger_telemetry::{
+    access_log::AccessLog,
+    metrics::{CallerLabel, ListenerMetrics, Registry, TcpMetrics},
+    spans::SpanQueue,
+};
+use outrigger_types::{Direction, Live};
 
 /// During a drain without inbound connections: the application may pause for this long between two outbound requests,
 const DRAIN_IDLE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -68,7 +66,7 @@ pub struct PlaneParams {
     /// Number of worker threads, at least one.
     pub workers: usize,
     /// Listeners and limits. A reload can change the limits, but not the addresses; for TCP listeners see
-    /// [`TcpListeners`](crate::proxy::TcpListeners).
+    /// [`TcpListeners`](crate::TcpListeners).
     pub listeners: Arc<Live<ListenersParams>>,
     /// The current snapshot.
     pub snapshot: SnapshotCell,
@@ -109,6 +107,10 @@ pub(super) struct Shared {
 ///
 /// # Errors
 /// If the thread or its runtime cannot be created.
+#[expect(
+    clippy::disallowed_methods,
+    reason = "the worker threads, joined by DataPlane; a worker waits for its listeners and connections"
+)]
 pub(super) fn start(
     index: usize,
     shared: Shared,
@@ -159,6 +161,10 @@ fn build_worker(index: usize, shared: Shared) -> Worker {
     }
 }
 
+#[expect(
+    clippy::disallowed_methods,
+    reason = "the worker threads, joined by DataPlane; a worker waits for its listeners and connections"
+)]
 async fn run(
     index: usize,
     shared: Shared,
@@ -357,6 +363,10 @@ impl WorkerListeners {
     }
 
     /// Starts accepting connections on `socket`.
+    #[expect(
+        clippy::disallowed_methods,
+        reason = "the worker threads, joined by DataPlane; a worker waits for its listeners and connections"
+    )]
     fn open(&mut self, socket: ListenerSocket) {
         // Finished tasks of closed listeners are removed here.
         self.running.retain(|listener| !listener.task.is_finished() || listener.load.is_in_use());
@@ -471,6 +481,10 @@ impl AcceptLoop {
         }
     }
 
+    #[expect(
+        clippy::disallowed_methods,
+        reason = "the worker threads, joined by DataPlane; a worker waits for its listeners and connections"
+    )]
     fn serve(&self, stream: TcpStream, peer: SocketAddr) {
         let worker = Rc::clone(&self.context.worker);
         match &self.kind {

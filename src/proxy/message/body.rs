@@ -22,7 +22,8 @@ use super::{
     stall_watchdog::Flow,
     waker::WakerSlot,
 };
-use crate::{rt::clock, types::Mono};
+use outrigger_rt::clock;
+use outrigger_types::Mono;
 
 /// Pieces of a kept body below this size are copied.
 const COPY_THRESHOLD: usize = 4096;

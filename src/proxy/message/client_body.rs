@@ -51,6 +51,10 @@ impl Body for ClientBody {
 }
 
 impl Drop for ClientBody {
+    #[expect(
+        clippy::disallowed_methods,
+        reason = "discards the rest of a body on the worker's runtime, bounded in size and time"
+    )]
     fn drop(&mut self) {
         if self.lingers && !self.incoming.is_end_stream() {
             tokio::task::spawn_local(discard(std::mem::replace(&mut self.incoming, Incoming::Empty)));

@@ -12,7 +12,8 @@ use std::{
 use tokio::time::Sleep;
 
 use super::{body::Upload, error::Expired};
-use crate::{rt::clock, types::Mono};
+use outrigger_rt::clock;
+use outrigger_types::Mono;
 
 /// A timer that a connection reuses for its requests. Moving it to a later time costs one atomic operation; creating
 /// and removing a timer costs a walk through the timer wheel.

@@ -5,13 +5,11 @@ use std::{error::Error as StdError, fmt, io, sync::LazyLock, time::Duration};
 use http::StatusCode;
 
 use super::http1::ClientError;
-use crate::{
-    identity::{TlsRefusal, certificate_refusal_by_peer, refusal_by_peer},
-    net::{DialError, tls::TlsError},
-    policy::{classify::Outcome, retry::Failure},
-    telemetry::metrics::RetryReason,
-    types::Flag,
-};
+use outrigger_identity::{TlsRefusal, certificate_refusal_by_peer, refusal_by_peer};
+use outrigger_net::{DialError, tls::TlsError};
+use outrigger_policy::{classify::Outcome, retry::Failure};
+use outrigger_telemetry::metrics::RetryReason;
+use outrigger_types::Flag;
 
 /// Not retriable.
 const FINAL: Failure = Failure::Final;
@@ -339,7 +337,7 @@ impl fmt::Display for ProxyError {
 }
 
 /// Returns an error and its causes.
-pub(in crate::proxy) fn causes<'a>(
+pub(crate) fn causes<'a>(
     error: &'a (dyn StdError + 'static),
 ) -> impl Iterator<Item = &'a (dyn StdError + 'static)> {
     // Dereferenced, because a reference to an error is an error, too, whose source would live shorter.

@@ -15,17 +15,15 @@ use super::{
     hints::{FORWARDED_CLIENT_CERT, Hints},
     host,
     http1::client::OwnField,
-    params::{Normalisation, Underscores},
     path,
     upgrade::Upgrade,
 };
-use crate::{
-    policy::{
-        authz::is_header_alias,
-        fault::{Fault, parse_abort, parse_delay},
-    },
-    types::Priority,
+use outrigger_policy::{
+    authz::is_header_alias,
+    fault::{Fault, parse_abort, parse_delay},
 };
+use outrigger_snapshot::listeners::message::{Normalisation, Underscores};
+use outrigger_types::Priority;
 
 /// Findings of the cleaning.
 #[derive(Debug)]
@@ -60,7 +58,7 @@ struct SpecialFields {
     reserved: bool,
 }
 
-/// Header with the [flag](crate::types::Flag) of a reply.
+/// Header with the [flag](outrigger_types::Flag) of a reply.
 pub(crate) const FLAG_HEADER: HeaderName = HeaderName::from_static("x-outrigger-flag");
 pub(crate) const GRPC_MESSAGE: HeaderName = HeaderName::from_static("grpc-message");
 static PROXY_CONNECTION: HeaderName = HeaderName::from_static("proxy-connection");

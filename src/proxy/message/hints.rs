@@ -5,7 +5,7 @@ use std::{cell::RefCell, time::Duration};
 
 use http::{HeaderMap, HeaderName, HeaderValue};
 
-use crate::policy::deadline;
+use outrigger_policy::deadline;
 
 /// Header with the caller's identity in Envoy's format; only sidecars may set it.
 pub(crate) const FORWARDED_CLIENT_CERT: HeaderName = HeaderName::from_static("x-forwarded-client-cert");

@@ -6,9 +6,8 @@ use std::rc::Rc;
 
 use http::{Response, StatusCode, Version};
 
-use super::{
-    framing::ConnState, http1::HeaderWriter, http2::ClientStream, incoming::Incoming, params::HeaderCase,
-};
+use super::{framing::ConnState, http1::HeaderWriter, http2::ClientStream, incoming::Incoming};
+use outrigger_snapshot::listeners::message::HeaderCase;
 
 /// Destination of a request's interim responses.
 #[derive(Clone)]

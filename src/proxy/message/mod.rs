@@ -15,7 +15,6 @@ pub(super) mod http1;
 pub(super) mod http2;
 pub(super) mod incoming;
 pub(super) mod interim;
-pub(super) mod params;
 pub(super) mod stall_watchdog;
 pub(super) mod upgrade;
 pub(super) mod waker;

@@ -3,10 +3,8 @@
 
 use bytes::Bytes;
 
-use super::{
-    framing::{self, Escaping},
-    params::{EscapedSlashes, Normalisation},
-};
+use super::framing::{self, Escaping};
+use outrigger_snapshot::listeners::message::{EscapedSlashes, Normalisation};
 
 /// Checks the characters of a path and query on HTTP/2, which the framing guard does not see. Returns it
 /// percent-encoded if necessary.

@@ -11,7 +11,7 @@ use std::{
 
 use tokio::task::AbortHandle;
 
-use crate::types::Mono;
+use outrigger_types::Mono;
 
 /// Progress of a body on an HTTP/2 stream.
 #[derive(Debug, Default)]

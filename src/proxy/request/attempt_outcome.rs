@@ -5,17 +5,15 @@ use std::time::Duration;
 use http::{HeaderValue, StatusCode, header};
 
 use crate::{
-    policy::{
-        classify::GRPC_STATUS,
-        retry::{Failure, MAX_RETRY_AFTER},
-    },
-    proxy::{
-        message::{error::ProxyError, headers::FLAG_HEADER},
-        upstream::attempt::UpstreamResponse,
-    },
-    telemetry::metrics::RetryReason,
-    types::Flag,
+    message::{error::ProxyError, headers::FLAG_HEADER},
+    upstream::attempt::UpstreamResponse,
 };
+use outrigger_policy::{
+    classify::GRPC_STATUS,
+    retry::{Failure, MAX_RETRY_AFTER},
+};
+use outrigger_telemetry::metrics::RetryReason;
+use outrigger_types::Flag;
 
 /// Returns the response as a failure, if a route may want to retry it.
 pub(super) fn classify(upstream: &UpstreamResponse, grpc: bool) -> Option<Failure> {

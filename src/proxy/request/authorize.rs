@@ -9,13 +9,11 @@ use super::{
     record::RequestRecord,
     reply::Reason,
 };
-use crate::{
-    policy::authz::{Action, Decision, EnforcementMode, Policy, Request},
-    proxy::context::authz_state::{AccessSubject, DEFAULT_RULE, rule_name},
-    snapshot::MeshSnapshot,
-    telemetry::metrics::{AuthzAction, AuthzReason},
-    types::Direction,
-};
+use crate::context::authz_state::{AccessSubject, DEFAULT_RULE, rule_name};
+use outrigger_policy::authz::{Action, Decision, EnforcementMode, Policy, Request};
+use outrigger_snapshot::MeshSnapshot;
+use outrigger_telemetry::metrics::{AuthzAction, AuthzReason};
+use outrigger_types::Direction;
 
 /// Checks whether the caller may send this request. Its head must be cleaned, so that the path is the one that the
 /// application receives. Outbound requests are always allowed.
@@ -107,17 +105,16 @@ mod tests {
     use http::{Method, Uri};
     use proptest::prelude::*;
 
-    use crate::{
-        policy::{
-            authz::{
-                Action, EnforcementMode, Intentions, IntentionsParams, Permission, Policy, Request,
-                RuleParams, RuleSource, Scope,
-            },
-            route::PathPattern,
+    use crate::message::headers;
+    use outrigger_policy::{
+        authz::{
+            Action, EnforcementMode, Intentions, IntentionsParams, Permission, Policy, Request, RuleParams,
+            RuleSource, Scope,
         },
-        proxy::message::{headers, params::Normalisation},
-        types::TrustDomain,
+        route::PathPattern,
     };
+    use outrigger_snapshot::listeners::message::Normalisation;
+    use outrigger_types::TrustDomain;
 
     fn under_admin(action: Action, otherwise: Action) -> Policy {
         let path = PathPattern::Prefix("/admin".into());

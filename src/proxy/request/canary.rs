@@ -4,11 +4,9 @@
 use std::sync::Arc;
 
 use super::retry::{AttemptResult, RequestInProgress, RetryLoop};
-use crate::{
-    proxy::message::body::RequestBody,
-    rt::clock,
-    snapshot::{Destination, Forward, Route},
-};
+use crate::message::body::RequestBody;
+use outrigger_rt::clock;
+use outrigger_snapshot::{Destination, Forward, Route};
 
 /// Returns the destination `chosen`, or, if it has no available endpoint, that of the previous version.
 pub(super) fn available_or_previous(forward: &Forward, chosen: usize) -> usize {

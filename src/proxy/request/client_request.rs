@@ -3,10 +3,8 @@
 use http::request::Parts;
 
 use super::record::RequestRecord;
-use crate::{
-    policy::route::{self, RequestView},
-    proxy::message::{client_body::ClientBody, headers::RequestInfo},
-};
+use crate::message::{client_body::ClientBody, headers::RequestInfo};
+use outrigger_policy::route::{self, RequestView};
 
 /// A request whose head was cleaned, before it is sent to an endpoint. Its record knows the client's connection.
 pub(super) struct ClientRequest {

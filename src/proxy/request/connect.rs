@@ -17,24 +17,22 @@ use super::{
     tunnel::TunnelPlan,
 };
 use crate::{
-    net::proxy_protocol::Addresses,
-    policy::route::{self, RequestView, pick_target},
-    proxy::{
-        context::Downstream,
-        message::{
-            error::{ProxyError, Refused},
-            framing,
-        },
-        stream::{
-            tcp::{self, ConnectFailure},
-            tunnel::TunnelUpstream,
-        },
+    context::Downstream,
+    message::{
+        error::{ProxyError, Refused},
+        framing,
     },
-    rt::clock,
-    snapshot::{Destination, MeshSnapshot, Protocol, Route, RouteAction},
-    telemetry::metrics::TcpResult,
-    types::Direction,
+    stream::{
+        tcp::{self, ConnectFailure},
+        tunnel::TunnelUpstream,
+    },
 };
+use outrigger_net::proxy_protocol::Addresses;
+use outrigger_policy::route::{self, RequestView, pick_target};
+use outrigger_rt::clock;
+use outrigger_snapshot::{Destination, MeshSnapshot, Protocol, Route, RouteAction};
+use outrigger_telemetry::metrics::TcpResult;
+use outrigger_types::Direction;
 
 /// Handles one CONNECT request. Never fails, like `handle::serve`.
 pub(crate) async fn serve(

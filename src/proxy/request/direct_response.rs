@@ -12,11 +12,9 @@ use super::{
     response_body::ResponseBody,
     upgrade,
 };
-use crate::{
-    policy::route::{self, RequestOrigin},
-    proxy::message::error::Refused,
-    snapshot::{Route, RouteAction},
-};
+use crate::message::error::Refused;
+use outrigger_policy::route::{self, RequestOrigin};
+use outrigger_snapshot::{Route, RouteAction};
 
 /// Answers with the response of a route without a service.
 pub(super) fn respond(route: &Arc<Route>, request: ClientRequest) -> Response<ResponseBody> {

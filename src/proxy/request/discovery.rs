@@ -3,11 +3,9 @@
 
 use std::{sync::Arc, time::Duration};
 
-use crate::{
-    proxy::context::Downstream,
-    rt::clock,
-    snapshot::{Cluster, EndpointSource, MeshSnapshot, Route, RouteAction},
-};
+use crate::context::Downstream;
+use outrigger_rt::clock;
+use outrigger_snapshot::{Cluster, EndpointSource, MeshSnapshot, Route, RouteAction};
 
 /// A service that has had no endpoints for longer than this counts as empty.
 const DISCOVERY_TIMEOUT: Duration = Duration::from_secs(5);

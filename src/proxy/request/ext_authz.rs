@@ -16,28 +16,25 @@ use http_body::Body;
 
 use super::{authorize, client_request::ClientRequest, rejection::Rejection, reply::Reason};
 use crate::{
-    policy::classify::Outcome,
-    proxy::{
-        message::{
-            body::RequestBody,
-            deadline::{Deadline, SpareTimer, Timeouts},
-            error::ProxyError,
-            headers,
-            hints::FORWARDED_CLIENT_CERT,
-            incoming::Incoming,
-            interim::InterimSink,
-            params::HeaderCase,
-        },
-        upstream::{
-            attempt::{self, Lease, UpstreamRequest, UpstreamResponse},
-            pool::ConnectionOptions,
-        },
+    message::{
+        body::RequestBody,
+        deadline::{Deadline, SpareTimer, Timeouts},
+        error::ProxyError,
+        headers,
+        hints::FORWARDED_CLIENT_CERT,
+        incoming::Incoming,
+        interim::InterimSink,
     },
-    rt::clock,
-    snapshot::{ExtAuthz, MeshSnapshot, Route, SelectionId},
-    telemetry::metrics::{AuthzReason, ExtAuthzResult},
-    types::{Direction, Flag},
+    upstream::{
+        attempt::{self, Lease, UpstreamRequest, UpstreamResponse},
+        pool::ConnectionOptions,
+    },
 };
+use outrigger_policy::classify::Outcome;
+use outrigger_rt::clock;
+use outrigger_snapshot::{ExtAuthz, MeshSnapshot, Route, SelectionId, listeners::message::HeaderCase};
+use outrigger_telemetry::metrics::{AuthzReason, ExtAuthzResult};
+use outrigger_types::{Direction, Flag};
 
 /// Maximum size of a denial's body that is forwarded to the client.
 const MAX_BODY: usize = 64 * 1024;

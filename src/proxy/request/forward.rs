@@ -16,33 +16,30 @@ use super::{
     upgrade,
 };
 use crate::{
-    policy::{
-        affinity::SessionId,
-        balance::{HashOn, hash_key},
-        retry::NonIdempotent,
-        route::{self, pick_target},
+    context::Downstream,
+    message::{
+        body::{RequestBody, Upload, UploadFault},
+        deadline::{Deadline, Timeouts},
+        error::ProxyError,
+        headers,
+        hints::{self, Hints},
+        interim::InterimSink,
     },
-    proxy::{
-        context::Downstream,
-        message::{
-            body::{RequestBody, Upload, UploadFault},
-            deadline::{Deadline, Timeouts},
-            error::ProxyError,
-            headers,
-            hints::{self, Hints},
-            interim::InterimSink,
-            params::HeaderCase,
-        },
-        upstream::{
-            attempt::{UpstreamRequest, UpstreamResponse},
-            pool::ConnectionOptions,
-        },
+    upstream::{
+        attempt::{UpstreamRequest, UpstreamResponse},
+        pool::ConnectionOptions,
     },
-    rt::clock,
-    snapshot::{Cluster, Destination, Forward, Route, RouteAction},
-    telemetry::metrics::LimitKind,
-    types::idempotency_key,
 };
+use outrigger_policy::{
+    affinity::SessionId,
+    balance::{HashOn, hash_key},
+    retry::NonIdempotent,
+    route::{self, pick_target},
+};
+use outrigger_rt::clock;
+use outrigger_snapshot::{Cluster, Destination, Forward, Route, RouteAction, listeners::message::HeaderCase};
+use outrigger_telemetry::metrics::LimitKind;
+use outrigger_types::idempotency_key;
 
 /// Sends a request to the service of its route, or answers it as the route is configured.
 pub(super) async fn forward(route: &Arc<Route>, request: ClientRequest) -> Response<ResponseBody> {

@@ -5,11 +5,9 @@ use std::net::IpAddr;
 
 use http::{HeaderMap, HeaderName, HeaderValue};
 
-use crate::{
-    policy::authz::is_header_alias,
-    proxy::{context::Downstream, message::headers::remove_all},
-    types::Direction,
-};
+use crate::{context::Downstream, message::headers::remove_all};
+use outrigger_policy::authz::is_header_alias;
+use outrigger_types::Direction;
 
 const FOR: HeaderName = HeaderName::from_static("x-forwarded-for");
 const PROTO: HeaderName = HeaderName::from_static("x-forwarded-proto");

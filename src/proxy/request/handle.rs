@@ -18,24 +18,22 @@ use super::{
     tunnel::TunnelPlan,
 };
 use crate::{
-    proxy::{
-        context::{Downstream, intercepted::Intercepted},
-        message::{
-            client_body::ClientBody,
-            date,
-            framing::REJECT_METHOD,
-            headers::{self, RequestInfo},
-            hints,
-            http1::IncomingBody,
-            incoming::Incoming,
-            upgrade::Upgrade,
-        },
+    context::{Downstream, intercepted::Intercepted},
+    message::{
+        client_body::ClientBody,
+        date,
+        framing::REJECT_METHOD,
+        headers::{self, RequestInfo},
+        hints,
+        http1::IncomingBody,
+        incoming::Incoming,
+        upgrade::Upgrade,
     },
-    rt::clock,
-    snapshot::{MeshSnapshot, Route},
-    telemetry::metrics::AuthzReason,
-    types::Direction,
 };
+use outrigger_rt::clock;
+use outrigger_snapshot::{MeshSnapshot, Route};
+use outrigger_telemetry::metrics::AuthzReason;
+use outrigger_types::Direction;
 
 /// [`serve`] for HTTP/1, where only a response head can announce that the connection closes. A request that turns the connection
 /// into a tunnel leaves the tunnel in `tunnel_slot`.

@@ -18,14 +18,12 @@ use super::{
     response_body::{PrefetchedFrames, ResponseBody},
 };
 use crate::{
-    policy::idempotency::{IdempotencyParams, WithoutStore},
-    proxy::{
-        context::run_claims::{Decision, IdempotentRequest, Outcome, Refusal, StoredResponse},
-        message::{body::UploadFault, client_body::ClientBody, incoming::Incoming},
-    },
-    snapshot::{Route, RouteAction},
-    types::{Direction, Flag, idempotency_key},
+    context::run_claims::{Decision, IdempotentRequest, Outcome, Refusal, StoredResponse},
+    message::{body::UploadFault, client_body::ClientBody, incoming::Incoming},
 };
+use outrigger_policy::idempotency::{IdempotencyParams, WithoutStore};
+use outrigger_snapshot::{Route, RouteAction};
+use outrigger_types::{Direction, Flag, idempotency_key};
 
 /// Marks a response that was replayed.
 const REPLAYED: HeaderName = HeaderName::from_static("idempotent-replayed");
@@ -49,6 +47,10 @@ pub(super) fn params_for(route: &Route, request: &ClientRequest) -> Option<Idemp
 }
 
 /// Runs the request, or returns the response of an earlier one with the same key.
+#[expect(
+    clippy::disallowed_methods,
+    reason = "requests with an idempotency key, on the worker's runtime; they complete even without a client"
+)]
 pub(super) async fn serve(
     route: Arc<Route>,
     mut request: ClientRequest,

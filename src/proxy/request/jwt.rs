@@ -4,12 +4,10 @@
 use http::{HeaderMap, HeaderValue, StatusCode, header};
 
 use super::{client_request::ClientRequest, rejection::Rejection, reply::Reason};
-use crate::{
-    identity::jwt::Refusal,
-    proxy::message::headers,
-    snapshot::MeshSnapshot,
-    types::{Direction, Flag},
-};
+use crate::message::headers;
+use outrigger_identity::jwt::Refusal;
+use outrigger_snapshot::MeshSnapshot;
+use outrigger_types::{Direction, Flag};
 
 /// Determines the end user of a request, for its record. Removes claim headers in any case, because only the sidecar may
 /// set them.

@@ -7,15 +7,13 @@ use http::{HeaderMap, HeaderName, HeaderValue, StatusCode, header};
 
 use super::{client_request::ClientRequest, rejection::Rejection, reply::Reason};
 use crate::{
-    policy::limit::RateLimitParams,
-    proxy::{
-        context::pressure::Admitted,
-        message::{body::UploadFault, hints},
-    },
-    rt::clock,
-    snapshot::{Fault, Limited, MeshSnapshot, Route},
-    types::{Direction, Flag},
+    context::pressure::Admitted,
+    message::{body::UploadFault, hints},
 };
+use outrigger_policy::limit::RateLimitParams;
+use outrigger_rt::clock;
+use outrigger_snapshot::{Fault, Limited, MeshSnapshot, Route};
+use outrigger_types::{Direction, Flag};
 
 const RATE_LIMIT: HeaderName = HeaderName::from_static("ratelimit");
 const RATE_LIMIT_POLICY: HeaderName = HeaderName::from_static("ratelimit-policy");

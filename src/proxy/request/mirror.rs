@@ -9,23 +9,21 @@ use http_body::Body;
 
 use super::record::RequestRecord;
 use crate::{
-    policy::classify::Outcome,
-    proxy::{
-        context::{Downstream, Worker},
-        message::{
-            body::{RequestBody, Tap},
-            deadline::{Deadline, SpareTimer, Timeouts},
-            incoming::Incoming,
-        },
-        upstream::{
-            attempt::{self, Lease, UpstreamRequest},
-            pool::ConnectionOptions,
-        },
+    context::{Downstream, Worker},
+    message::{
+        body::{RequestBody, Tap},
+        deadline::{Deadline, SpareTimer, Timeouts},
+        incoming::Incoming,
     },
-    rt::clock,
-    snapshot::{Mirror, Route, SelectionId},
-    telemetry::metrics::MirrorOutcome,
+    upstream::{
+        attempt::{self, Lease, UpstreamRequest},
+        pool::ConnectionOptions,
+    },
 };
+use outrigger_policy::classify::Outcome;
+use outrigger_rt::clock;
+use outrigger_snapshot::{Mirror, Route, SelectionId};
+use outrigger_telemetry::metrics::MirrorOutcome;
 
 /// Maximum body size of a mirrored request.
 pub(super) const MAX_BODY: u32 = 64 * 1024;
@@ -83,6 +81,10 @@ pub(super) fn begin(
 
 impl MirrorRequest {
     /// Sends the copy if the complete body was received and buffered.
+    #[expect(
+        clippy::disallowed_methods,
+        reason = "mirrored requests on the worker's runtime, bounded in number and time"
+    )]
     pub(super) fn send(mut self: Box<Self>) {
         let Some(mirror) = &self.route.traffic.mirror else { return };
         if let Some(tap) = self.tap.take() {

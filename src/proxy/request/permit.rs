@@ -6,14 +6,12 @@ use std::{cell::Cell, rc::Rc, sync::Arc};
 use http::{HeaderMap, HeaderValue, Method, Uri, request::Parts};
 
 use crate::{
-    identity::jwt::Verified,
-    policy::authz::{Decision, Policy, Request},
-    proxy::{
-        context::{Downstream, authz_state::AccessSubject},
-        message::headers::RequestInfo,
-    },
-    telemetry::metrics::AuthzMetrics,
+    context::{Downstream, authz_state::AccessSubject},
+    message::headers::RequestInfo,
 };
+use outrigger_identity::jwt::Verified;
+use outrigger_policy::authz::{Decision, Policy, Request};
+use outrigger_telemetry::metrics::AuthzMetrics;
 
 /// What an inbound request was authorized with.
 pub(crate) struct AuthorizedRequest {

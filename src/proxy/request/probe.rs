@@ -9,11 +9,9 @@ use super::{
     reply::{self, Reason},
     response_body::ResponseBody,
 };
-use crate::{
-    proxy::{message::headers, upstream::health::GRPC_CHECK},
-    snapshot::{MeshSnapshot, RouteAction},
-    types::Flag,
-};
+use crate::{message::headers, upstream::health::GRPC_CHECK};
+use outrigger_snapshot::{MeshSnapshot, RouteAction};
+use outrigger_types::Flag;
 
 /// Serves a request on a connection that is only open to probes.
 pub(super) async fn serve(snapshot: &MeshSnapshot, mut request: ClientRequest) -> Response<ResponseBody> {

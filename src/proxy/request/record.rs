@@ -13,26 +13,24 @@ pub(super) use self::decision_log::Choice;
 use self::spans::Spans;
 use super::{attempt_outcome, permit::AuthorizedRequest};
 use crate::{
-    identity::jwt::Verified,
-    policy::classify::GRPC_STATUS,
-    proxy::{
-        context::{Downstream, pressure::Admitted},
-        message::{
-            body::Upload,
-            framing::{ActiveRequest, RejectedHead},
-        },
-        upstream::attempt::UpstreamResponse,
+    context::{Downstream, pressure::Admitted},
+    message::{
+        body::Upload,
+        framing::{ActiveRequest, RejectedHead},
     },
-    rt::clock,
-    snapshot::{ActiveRequest as ActiveRequestOf, Endpoint, Route},
-    telemetry::{
-        access_log::{AccessRecord, CapturedHeaders, Failure, MessageKind},
-        metrics::{HttpMetrics, InFlight, RequestOutcome, RetryReason},
-        request_id::{self, RequestId},
-        trace::{NextHop, TraceId, TraceParams},
-    },
-    types::{Claims, Flag, GrpcStatus, Hop, Mono},
+    upstream::attempt::UpstreamResponse,
 };
+use outrigger_identity::jwt::Verified;
+use outrigger_policy::classify::GRPC_STATUS;
+use outrigger_rt::clock;
+use outrigger_snapshot::{ActiveRequest as ActiveRequestOf, Endpoint, Route};
+use outrigger_telemetry::{
+    access_log::{AccessRecord, CapturedHeaders, Failure, MessageKind},
+    metrics::{HttpMetrics, InFlight, RequestOutcome, RetryReason},
+    request_id::{self, RequestId},
+    trace::{NextHop, TraceId, TraceParams},
+};
+use outrigger_types::{Claims, Flag, GrpcStatus, Hop, Mono};
 
 /// One request from its head to its end. Dropping it writes the record. If the request was neither completed nor failed
 /// by then, its client has disconnected.

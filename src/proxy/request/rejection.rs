@@ -12,11 +12,9 @@ use super::{
     reply::{self, Reason},
     response_body::ResponseBody,
 };
-use crate::{
-    proxy::{context::Downstream, params::MtlsMode},
-    snapshot::{MeshSnapshot, Route, RouteAction},
-    types::{Direction, Mono},
-};
+use crate::context::Downstream;
+use outrigger_snapshot::{MeshSnapshot, Route, RouteAction, listeners::MtlsMode};
+use outrigger_types::{Direction, Mono};
 
 /// Why a request is not forwarded, and what its client gets.
 pub(super) struct Rejection {

@@ -1,7 +1,7 @@
 //! Replies that the proxy makes itself. Each one names the hop at fault: `Proxy-Status` (RFC 9209) for programs, a flag
 //! that is also used in metrics and the access log, and a gRPC status for gRPC clients.
 
-pub(super) use crate::proxy::message::headers::FLAG_HEADER;
+pub(super) use crate::message::headers::FLAG_HEADER;
 
 use std::time::Duration;
 
@@ -9,15 +9,13 @@ use bytes::Bytes;
 use http::{HeaderName, HeaderValue, Method, Response, StatusCode, header};
 
 use super::{record::RequestRecord, response_body::ResponseBody};
-use crate::{
-    policy::classify::GRPC_STATUS,
-    proxy::message::{
-        body::UploadFault,
-        error::{HTTP2_UNSUPPORTED, ProxyError, Refused},
-        headers::GRPC_MESSAGE,
-    },
-    types::{Flag, GrpcStatus},
+use crate::message::{
+    body::UploadFault,
+    error::{HTTP2_UNSUPPORTED, ProxyError, Refused},
+    headers::GRPC_MESSAGE,
 };
+use outrigger_policy::classify::GRPC_STATUS;
+use outrigger_types::{Flag, GrpcStatus};
 
 const PROXY_STATUS: HeaderName = HeaderName::from_static("proxy-status");
 pub(super) const REQUEST_ID: HeaderName = HeaderName::from_static("x-request-id");

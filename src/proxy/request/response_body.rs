@@ -15,20 +15,18 @@ use http_body::{Body, Frame, SizeHint};
 
 use super::{record::RequestRecord, tunnel::TunnelPlan};
 use crate::{
-    policy::classify::{GRPC_STATUS, Outcome},
-    proxy::{
-        message::{
-            deadline::Deadline,
-            error::{BoxError, Expired},
-            headers::{self, GRPC_MESSAGE},
-            incoming::Incoming,
-        },
-        upstream::attempt::Lease,
+    message::{
+        deadline::Deadline,
+        error::{BoxError, Expired},
+        headers::{self, GRPC_MESSAGE},
+        incoming::Incoming,
     },
-    rt::clock,
-    snapshot::Admission,
-    types::{Flag, GrpcStatus},
+    upstream::attempt::Lease,
 };
+use outrigger_policy::classify::{GRPC_STATUS, Outcome};
+use outrigger_rt::clock;
+use outrigger_snapshot::Admission;
+use outrigger_types::{Flag, GrpcStatus};
 
 /// Body of a response to a client.
 pub(crate) enum ResponseBody {

@@ -18,23 +18,21 @@ use super::{
     reply::GRPC_PUSHBACK,
 };
 use crate::{
-    policy::{
-        classify::Outcome,
-        retry::{self, Failure, HedgeParams, MAX_ATTEMPTS, NonIdempotent, RetryParams},
+    context::Downstream,
+    message::{body::RequestBody, deadline::Deadline, error::ProxyError},
+    upstream::{
+        attempt::{self, UpstreamRequest, UpstreamResponse},
+        pool::ConnectionOptions,
     },
-    proxy::{
-        context::Downstream,
-        message::{body::RequestBody, deadline::Deadline, error::ProxyError},
-        upstream::{
-            attempt::{self, UpstreamRequest, UpstreamResponse},
-            pool::ConnectionOptions,
-        },
-    },
-    rt::clock,
-    snapshot::{ActiveRetry, Admission, Cluster, Endpoint, SelectionId},
-    telemetry::metrics::{HedgeOutcome, LimitKind},
-    types::{Flag, Mono, RetryDenied, idempotency_key},
 };
+use outrigger_policy::{
+    classify::Outcome,
+    retry::{self, Failure, HedgeParams, MAX_ATTEMPTS, NonIdempotent, RetryParams},
+};
+use outrigger_rt::clock;
+use outrigger_snapshot::{ActiveRetry, Admission, Cluster, Endpoint, SelectionId};
+use outrigger_telemetry::metrics::{HedgeOutcome, LimitKind};
+use outrigger_types::{Flag, Mono, RetryDenied, idempotency_key};
 
 /// Result of an attempt, or of all of them.
 pub(super) type AttemptResult = Result<Box<UpstreamResponse>, ProxyError>;

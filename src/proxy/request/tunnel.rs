@@ -9,18 +9,16 @@ use bytes::Bytes;
 
 use super::{permit, record::RequestRecord};
 use crate::{
-    net::Stream,
-    proxy::{
-        context::Downstream,
-        message::{framing::GuardedIo, http2::TunnelStream},
-        stream::{
-            tunnel::{Tunnel, TunnelEnd, TunnelIo, TunnelUpstream},
-            websocket::Client,
-        },
+    context::Downstream,
+    message::{framing::GuardedIo, http2::TunnelStream},
+    stream::{
+        tunnel::{Tunnel, TunnelEnd, TunnelIo, TunnelUpstream},
+        websocket::Client,
     },
-    snapshot::Admission,
-    types::Flag,
 };
+use outrigger_net::Stream;
+use outrigger_snapshot::Admission;
+use outrigger_types::Flag;
 
 /// What is needed to turn a connection into a tunnel.
 pub(crate) struct TunnelPlan {

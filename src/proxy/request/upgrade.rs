@@ -13,13 +13,11 @@ use super::{
     tunnel::TunnelPlan,
 };
 use crate::{
-    proxy::{
-        message::{error::ProxyError, upgrade::Upgrade},
-        stream::tunnel::TunnelUpstream,
-        upstream::attempt::{Lease, TunnelTransport},
-    },
-    snapshot::Admission,
+    message::{error::ProxyError, upgrade::Upgrade},
+    stream::tunnel::TunnelUpstream,
+    upstream::attempt::{Lease, TunnelTransport},
 };
+use outrigger_snapshot::Admission;
 
 /// Returns the error for a tunnel that failed for other reasons than the endpoint's refusal.
 pub(crate) fn failure_reason(details: &'static str) -> Reason {

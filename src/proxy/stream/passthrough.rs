@@ -13,25 +13,22 @@ use super::tcp::{
     first_sender, relay,
 };
 use crate::{
-    net::{self, DialError, Stream},
-    policy::route::{self, RequestView},
-    proxy::{
-        context::{Worker, intercepted::Intercepted, security::Caller, sweeper::ConnectionPermission},
-        message::error,
-        params::ListenersParams,
-        upstream::{
-            gauge::GaugeGuard,
-            sidecar_tunnel::{self, ForwardError, ForwardOutcome, ForwardResult, ForwardedConnection},
-        },
+    context::{Worker, intercepted::Intercepted, security::Caller, sweeper::ConnectionPermission},
+    message::error,
+    upstream::{
+        gauge::GaugeGuard,
+        sidecar_tunnel::{self, ForwardError, ForwardOutcome, ForwardResult, ForwardedConnection},
     },
-    rt::{Phase, clock},
-    snapshot::{MeshSnapshot, Onward, Sidecar},
-    telemetry::{
-        access_log::TcpRecord,
-        metrics::{PassthroughMetrics, PassthroughResult, TcpResult},
-    },
-    types::{BYPASS_SOURCE_PORTS, Direction, EndpointAddress, Mono},
 };
+use outrigger_net::{self as net, DialError, Stream};
+use outrigger_policy::route::{self, RequestView};
+use outrigger_rt::{Phase, clock};
+use outrigger_snapshot::{MeshSnapshot, Onward, Sidecar, listeners::ListenersParams};
+use outrigger_telemetry::{
+    access_log::TcpRecord,
+    metrics::{PassthroughMetrics, PassthroughResult, TcpResult},
+};
+use outrigger_types::{BYPASS_SOURCE_PORTS, Direction, EndpointAddress, Mono};
 
 /// Connect timeout: at least as long as programs usually wait. A lost SYN is sent again after 1, 3 and 7 s.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);

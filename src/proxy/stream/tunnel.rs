@@ -12,16 +12,14 @@ use super::{
     websocket::Client,
 };
 use crate::{
-    net::Stream,
-    proxy::{
-        context::Downstream,
-        message::{framing::GuardedIo, http2::TunnelStream},
-        upstream::{
-            attempt::{Lease, TunnelTransport},
-            pool::TunnelParts,
-        },
+    context::Downstream,
+    message::{framing::GuardedIo, http2::TunnelStream},
+    upstream::{
+        attempt::{Lease, TunnelTransport},
+        pool::TunnelParts,
     },
 };
+use outrigger_net::Stream;
 
 /// The upstream side of a tunnel.
 pub(crate) enum TunnelUpstream {

@@ -17,16 +17,14 @@ use super::{
     http2_client::SendError,
     pool::{ConnectionOptions, EndpointPool, H1Lease, H2Lease},
 };
-use crate::{
-    proxy::message::{
-        body::RequestBody, deadline::Deadline, error::ProxyError, framing::ConnState, headers, hints,
-        http2::TunnelStream, incoming::Incoming, interim::InterimSink, upgrade::Upgrade,
-    },
-    rt::{boxed, clock},
-    snapshot::{Admission, Cluster, Protocol, UpstreamTls},
-    telemetry::trace::NextHop,
-    types::Mono,
+use crate::message::{
+    body::RequestBody, deadline::Deadline, error::ProxyError, framing::ConnState, headers, hints,
+    http2::TunnelStream, incoming::Incoming, interim::InterimSink, upgrade::Upgrade,
 };
+use outrigger_rt::{boxed, clock};
+use outrigger_snapshot::{Admission, Cluster, Protocol, UpstreamTls};
+use outrigger_telemetry::trace::NextHop;
+use outrigger_types::Mono;
 
 /// A request to an endpoint, stored so that it can be sent again where that is safe.
 pub(crate) struct UpstreamRequest {

@@ -2,7 +2,7 @@
 
 use std::{cell::Cell, sync::Arc};
 
-use crate::telemetry::metrics::{ClusterMetrics, ConnectionProtocol, ConnectionState, HotGauge};
+use outrigger_telemetry::metrics::{ClusterMetrics, ConnectionProtocol, ConnectionState, HotGauge};
 
 /// Increments a gauge until it is dropped.
 #[derive(Debug)]

@@ -18,19 +18,17 @@ use tokio::{
     task::AbortHandle,
 };
 
-use crate::{
-    net::Stream,
-    proxy::message::{
-        body::RequestBody,
-        http2::{
-            CONNECTION_WINDOW, MESH_MAX_FRAME_SIZE, SEND_BUFFER, STREAM_WINDOW, StreamBody, TunnelStream,
-            keep_alive::KeepAlive, pipe::Pipe, prepare_fields,
-        },
-        incoming::Incoming,
-        interim::InterimSink,
-        stall_watchdog::StallWatchdog,
+use crate::message::{
+    body::RequestBody,
+    http2::{
+        CONNECTION_WINDOW, MESH_MAX_FRAME_SIZE, SEND_BUFFER, STREAM_WINDOW, StreamBody, TunnelStream,
+        keep_alive::KeepAlive, pipe::Pipe, prepare_fields,
     },
+    incoming::Incoming,
+    interim::InterimSink,
+    stall_watchdog::StallWatchdog,
 };
+use outrigger_net::Stream;
 
 /// Maximum number of streams before the endpoint's SETTINGS were received: a number that no endpoint can send.
 pub(crate) const STREAM_LIMIT_UNKNOWN: usize = usize::MAX - 1;
@@ -109,6 +107,10 @@ impl Sender {
     }
 
     /// Sends the available part of a body, and leaves the rest to a task.
+    #[expect(
+        clippy::disallowed_methods,
+        reason = "sends the body of a request; ends with the wait for the response, or with its stream"
+    )]
     async fn upload(&self, body: RequestBody, stream: h2::SendStream<Bytes>) -> UploadTask {
         let upload = body.upload();
         let mut pipe = Pipe::new(body, stream);

@@ -12,14 +12,14 @@ use rustc_hash::FxHashMap;
 use tokio::{sync::watch, task::AbortHandle};
 
 use self::fetch::FetchError;
-use crate::{
-    identity::jwt::{Issuer, IssuerKeys, KeySet, KeySetError, KeySource, Update, Verifier, read_keys},
-    proxy::message::error::causes,
-    rt::clock,
-    snapshot::{MeshSnapshot, SnapshotCell},
-    telemetry::metrics::{JwksMetrics, RefreshOutcome, Registry},
-    types::Mono,
+use crate::message::error::causes;
+use outrigger_identity::jwt::{
+    Issuer, IssuerKeys, KeySet, KeySetError, KeySource, Update, Verifier, read_keys,
 };
+use outrigger_rt::clock;
+use outrigger_snapshot::{MeshSnapshot, SnapshotCell};
+use outrigger_telemetry::metrics::{JwksMetrics, RefreshOutcome, Registry};
+use outrigger_types::Mono;
 
 /// Interval for checking a file.
 const FILE_INTERVAL: Duration = Duration::from_secs(1);
@@ -77,6 +77,10 @@ impl Drop for RefreshTask {
     }
 }
 
+#[expect(
+    clippy::disallowed_methods,
+    reason = "one task per issuer, aborted when it leaves or the runner is dropped"
+)]
 fn reconcile(
     tasks: &mut FxHashMap<Arc<str>, RefreshTask>,
     issuers: &[Issuer],
@@ -153,7 +157,7 @@ impl Refresher {
         }
         let source = self.source.clone();
         // Blocking: a file on an unreachable server must not stop the control runtime.
-        let read = tokio::task::spawn_blocking(move || read_keys(&source)).await?;
+        let read = outrigger_rt::spawn_blocking(move || read_keys(&source)).await?;
         Ok(read.unwrap_or_else(|| Ok(KeySet::empty()))?)
     }
 

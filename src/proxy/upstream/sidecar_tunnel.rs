@@ -8,17 +8,15 @@ use std::{io, net::SocketAddr, sync::Arc, time::Duration};
 
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
-use crate::{
-    net::{
-        self, DialError, Stream,
-        proxy_protocol::Addresses,
-        tls::{self, TlsError},
-    },
-    rt::clock,
-    snapshot::{AcceptedPorts, Onward, Sidecar},
-    telemetry::metrics::TlsMetrics,
-    types::EndpointAddress,
+use outrigger_net::{
+    self as net, DialError, Stream,
+    proxy_protocol::Addresses,
+    tls::{self, TlsError},
 };
+use outrigger_rt::clock;
+use outrigger_snapshot::{AcceptedPorts, Onward, Sidecar};
+use outrigger_telemetry::metrics::TlsMetrics;
+use outrigger_types::EndpointAddress;
 
 pub use self::wire::{ForwardRequest, ForwardResponse, ForwardResult};
 

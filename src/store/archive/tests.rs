@@ -1,7 +1,7 @@
 //! Tests of snapshot files: invalid ones are rejected, and a restored store has the content of the snapshot.
 
 use super::*;
-use crate::store::recover::tests::{Folder, Server, WHOSE, inspected};
+use crate::recover::tests::{Folder, Server, WHOSE, inspected};
 
 #[tokio::test]
 async fn a_restored_store_has_the_archived_data_and_no_later_writes() {

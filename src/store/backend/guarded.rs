@@ -9,7 +9,9 @@ use std::{
 use tokio::sync::watch;
 
 use super::{Batch, Durability, Records, Span, StorageBackend, Table};
-use crate::{rt::clock, telemetry::metrics::ReplicaMetrics, types::Live};
+use outrigger_rt::clock;
+use outrigger_telemetry::metrics::ReplicaMetrics;
+use outrigger_types::Live;
 
 /// Reports failed writes. Clones share the state.
 #[derive(Clone, Debug, Default)]

@@ -17,7 +17,7 @@ pub use self::{
     seal::{KEY_LENGTH, Keys, Plain, Resealed, SealKey, Sealed, digest},
 };
 
-use crate::types::text_enum;
+use outrigger_types::text_enum;
 
 /// Keys and values as bytes, ordered by key.
 pub type Records = Vec<(Vec<u8>, Vec<u8>)>;

@@ -1,15 +1,13 @@
 //! Tests of the history that every kind of store must pass.
 
 use super::{Whole, op, put, revision};
-use crate::store::{
-    Historical, Scan, StoreError,
-    core::{
-        command::MAX_VALUE,
-        key::{Key, Revision},
-    },
+use crate::{Historical, Scan, StoreError};
+use outrigger_store_core::{
+    command::MAX_VALUE,
+    key::{Key, Revision},
 };
 
-pub(in crate::store) async fn the_past_is_as_it_was(store: &(impl Whole + Historical)) {
+pub(crate) async fn the_past_is_as_it_was(store: &(impl Whole + Historical)) {
     let first = put(store, "h/a", "1").await;
     put(store, "h/b", "1").await;
     let then = put(store, "h/a", "2").await;
@@ -34,7 +32,7 @@ pub(in crate::store) async fn the_past_is_as_it_was(store: &(impl Whole + Histor
     assert_eq!(store.revision_at(of_first - 1).await.unwrap(), Revision(0));
 }
 
-pub(in crate::store) async fn what_is_forgotten_is_not_looked_back_to(store: &(impl Whole + Historical)) {
+pub(crate) async fn what_is_forgotten_is_not_looked_back_to(store: &(impl Whole + Historical)) {
     let value = "v".repeat(MAX_VALUE);
     for _ in 0..40 {
         put(store, "large", &value).await;

@@ -14,19 +14,17 @@ use std::{
 
 use super::HistoryGap;
 use crate::{
-    store::{
-        Change, Compacted, EmbeddedStore, Level, Page, Revision, Scan,
-        backend::{Batch, Durability, Keys, Span, StorageBackend, Table},
-        core::kv::long_history::LongHistory,
-        files::{OpenFiles, SealedDisk},
-        protocol::{self, Query, QueryResult},
-        raft::Node,
-    },
-    types::Live,
+    Change, Compacted, EmbeddedStore, Level, Page, Revision, Scan,
+    backend::{Batch, Durability, Keys, Span, StorageBackend, Table},
+    files::{OpenFiles, SealedDisk},
+    protocol::{self, Query, QueryResult},
+    raft::Node,
 };
+use outrigger_store_core::kv::long_history::LongHistory;
+use outrigger_types::Live;
 
 /// Name of the file.
-pub(in crate::store) const FILE: &str = "history.redb";
+pub(crate) const FILE: &str = "history.redb";
 /// Interval of reading new changes. The state keeps thousands of them.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// The position is written to disk after this many revisions even without relevant changes. So after a restart, the
@@ -39,7 +37,7 @@ const PAGE_SIZE: usize = 1_000;
 
 /// The history of keys with one of these `prefixes`.
 #[derive(Debug)]
-pub(in crate::store) struct HistoryStore {
+pub(crate) struct HistoryStore {
     prefixes: &'static [&'static str],
     history: RwLock<LongHistory>,
     /// `None` keeps the history in memory only.
@@ -50,19 +48,14 @@ pub(in crate::store) struct HistoryStore {
 
 impl HistoryStore {
     /// Returns an empty history in memory.
-    pub(in crate::store) fn new(prefixes: &'static [&'static str]) -> Self {
+    pub(crate) fn new(prefixes: &'static [&'static str]) -> Self {
         let disk = Live::new(None.into());
         Self { prefixes, history: RwLock::default(), disk, needs_rewrite: AtomicBool::default() }
     }
 
     /// Loads the history from `directory`, and returns its file. If the file cannot be read, logs an error and leaves
     /// it unchanged: the store does not need it, and the history is then kept in memory. Blocks.
-    pub(in crate::store) fn load(
-        &self,
-        directory: &Path,
-        keys: &Keys,
-        files: &OpenFiles,
-    ) -> Option<Arc<SealedDisk>> {
+    pub(crate) fn load(&self, directory: &Path, keys: &Keys, files: &OpenFiles) -> Option<Arc<SealedDisk>> {
         let disk = files.open(&directory.join(FILE), keys, &Arc::default());
         let found = disk.and_then(|disk| Ok((read(&disk)?.unwrap_or_default(), disk)));
         let disk = match found {
@@ -92,12 +85,7 @@ impl HistoryStore {
     }
 
     /// Returns a page of keys as of a revision that the state of `node` no longer has.
-    pub(in crate::store) fn scan(
-        &self,
-        node: &Node,
-        revision: Revision,
-        scan: &Scan,
-    ) -> Result<Page, Compacted> {
+    pub(crate) fn scan(&self, node: &Node, revision: Revision, scan: &Scan) -> Result<Page, Compacted> {
         let history = self.history();
         node.state().read(|kv| match self.covers(&scan.prefix) {
             true => kv.at_with_history(&history, revision).map(|past| past.scan(scan)),
@@ -106,7 +94,7 @@ impl HistoryStore {
     }
 
     /// Returns the changes after a revision that the state no longer has, according to `compacted`.
-    pub(in crate::store) fn changes(
+    pub(crate) fn changes(
         &self,
         after: Revision,
         prefix: &str,
@@ -122,16 +110,12 @@ impl HistoryStore {
     }
 
     /// Returns the last revision of these keys by a time that the state no longer covers, according to `compacted`.
-    pub(in crate::store) fn revision_at(
-        &self,
-        at_ms: u64,
-        compacted: Compacted,
-    ) -> Result<Revision, Compacted> {
+    pub(crate) fn revision_at(&self, at_ms: u64, compacted: Compacted) -> Result<Revision, Compacted> {
         if self.prefixes.is_empty() { Err(compacted) } else { self.history().history.revision_at(at_ms) }
     }
 
     /// Adds the changes of the state of `node` while it is running.
-    pub(in crate::store) async fn follow(self: Arc<Self>, node: Node, store: EmbeddedStore) {
+    pub(crate) async fn follow(self: Arc<Self>, node: Node, store: EmbeddedStore) {
         let mut applied = node.state().watch();
         let (mut written, mut is_logged, mut attempts) = (self.history().seen, false, 0);
         loop {
@@ -247,7 +231,7 @@ impl HistoryStore {
         self.needs_rewrite.store(true, Relaxed);
         let batch = batch?;
         let writing = move || disk.apply(batch, Durability::Durable);
-        tokio::task::spawn_blocking(writing).await.map_err(io::Error::other)??;
+        outrigger_rt::spawn_blocking(writing).await.map_err(io::Error::other)??;
         self.needs_rewrite.store(false, Relaxed);
         Ok(())
     }
@@ -323,10 +307,8 @@ mod tests {
     use bytes::Bytes;
 
     use super::*;
-    use crate::store::{
-        backend::{self, Records},
-        core::{key::Key, outcome::Versioned},
-    };
+    use crate::backend::{self, Records};
+    use outrigger_store_core::{key::Key, outcome::Versioned};
 
     /// A disk that can be full.
     #[derive(Debug, Default)]

@@ -7,10 +7,8 @@ use bytes::Bytes;
 use http::StatusCode;
 
 use super::EmbeddedStore;
-use crate::{
-    peer::rpc::{Call, Refusal, RpcError, RpcFailure, RpcTarget},
-    store::{StoreError, peers},
-};
+use crate::{StoreError, peers};
+use outrigger_peer::rpc::{Call, Refusal, RpcError, RpcFailure, RpcTarget};
 
 /// Handles calls of other nodes that do not concern the store. They use its port, because all nodes know it.
 pub type CallHandler =
@@ -38,7 +36,7 @@ impl EmbeddedStore {
     }
 
     /// Returns the handler for `call` if the call does not concern the store.
-    pub(in crate::store) fn other_handler(&self, call: &Call) -> Option<&CallHandler> {
+    pub(crate) fn other_handler(&self, call: &Call) -> Option<&CallHandler> {
         let method = call.method.as_str();
         let is_store_call = ["store/", "raft/", "quorum/"].iter().any(|prefix| method.starts_with(prefix));
         self.inner.other_handler.get().filter(|_| !is_store_call)

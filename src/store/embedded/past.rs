@@ -4,14 +4,14 @@
 use std::time::Duration;
 
 use super::{CALL_TIMEOUT, Destination, EmbeddedStore};
-use crate::store::{
+use crate::{
     Change, Historical, Level, Page, Revision, Scan, StoreError,
     protocol::{self, QUERY, Query, QueryResult, StoreReply},
 };
 
 /// Why no other server could read the history.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(in crate::store) enum HistoryGap {
+pub(crate) enum HistoryGap {
     /// All servers have dropped the changes before this revision.
     Before(Revision),
     /// One of them did not respond.
@@ -32,7 +32,7 @@ impl EmbeddedStore {
     }
 
     /// Asks the servers in order until one still has the changes.
-    pub(in crate::store) async fn query_other_servers(
+    pub(crate) async fn query_other_servers(
         &self,
         query: &Query,
         level: Level,

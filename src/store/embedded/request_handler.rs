@@ -6,20 +6,18 @@ use bytes::Bytes;
 
 use super::{CALL_TIMEOUT, EmbeddedStore, MAX_CHANGES, WATCH_WAIT, long_history::HistoryStore};
 use crate::{
-    peer::rpc::{Call, Refusal},
-    rt::clock,
-    store::{
-        Command, Compacted, Key, Level, Revision, Role, Scan,
-        owners::WriteClient,
-        protocol::{self, Query, QueryResult, StoreReply},
-        raft::{LeadershipCheck, Node},
-    },
+    Command, Compacted, Key, Level, Revision, Role, Scan,
+    owners::WriteClient,
+    protocol::{self, Query, QueryResult, StoreReply},
+    raft::{LeadershipCheck, Node},
 };
+use outrigger_peer::rpc::{Call, Refusal};
+use outrigger_rt::clock;
 
 impl EmbeddedStore {
     /// Handles a command of another node to `node`, the replica of this store. `is_operator` is true for an operator's
     /// request.
-    pub(in crate::store) async fn handle_command(
+    pub(crate) async fn handle_command(
         &self,
         node: &Node,
         call: &Call,
@@ -34,7 +32,7 @@ impl EmbeddedStore {
     }
 
     /// Handles a query of another node to `node`, the replica of this store.
-    pub(in crate::store) async fn handle_read(&self, node: &Node, call: &Call) -> Result<Bytes, Refusal> {
+    pub(crate) async fn handle_read(&self, node: &Node, call: &Call) -> Result<Bytes, Refusal> {
         let (query, level): (Query, Level) = protocol::parse_request(call)?;
         if node.role() == Role::Searching {
             // The state of this replica is empty; another server has a newer one.

@@ -13,15 +13,13 @@ use tokio::time::sleep;
 
 use super::EmbeddedStore;
 use crate::{
-    peer::rpc::{Lane, RpcError, RpcFailure, RpcTarget},
-    rt::clock,
-    store::{
-        Key, Level, POSITION, Peer, PeerState,
-        protocol::{self, COMMAND, QUERY, Query, QueryResult, StoreReply},
-        raft::Node,
-    },
-    types::Mono,
+    Key, Level, POSITION, Peer, PeerState,
+    protocol::{self, COMMAND, QUERY, Query, QueryResult, StoreReply},
+    raft::Node,
 };
+use outrigger_peer::rpc::{Lane, RpcError, RpcFailure, RpcTarget};
+use outrigger_rt::clock;
+use outrigger_types::Mono;
 
 /// A server that did not respond is asked after all others for this long.
 const AVOID_TIME: Duration = Duration::from_secs(10);
@@ -37,7 +35,7 @@ const GRACE_PERIOD: Duration = Duration::from_millis(100);
 
 /// Servers that can handle a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(in crate::store) enum Destination {
+pub(crate) enum Destination {
     /// Only the leader.
     Leader,
     /// Any server.
@@ -46,7 +44,7 @@ pub(in crate::store) enum Destination {
 
 /// How long a request waits for servers.
 #[derive(Clone, Copy, Debug)]
-pub(in crate::store) enum TimeLimit {
+pub(crate) enum TimeLimit {
     /// This long for each server that is asked.
     PerServer(Duration),
     /// Until this time for all servers together.
@@ -113,7 +111,7 @@ impl EmbeddedStore {
     /// Asks the servers in order until one responds. A request for the leader may go to any server if the leader is
     /// unknown: each server may know it. Returns [`StoreReply::TimedOut`] if the leader may have executed the request but
     /// has not responded. A request that may be repeated is aborted as soon as there is another leader.
-    pub(in crate::store) async fn send_request<Q: Serialize, A: DeserializeOwned>(
+    pub(crate) async fn send_request<Q: Serialize, A: DeserializeOwned>(
         &self,
         destination: Destination,
         method: &'static str,
@@ -258,7 +256,7 @@ mod tests {
     use std::collections::BTreeMap;
 
     use super::*;
-    use crate::types::Mono;
+    use outrigger_types::Mono;
 
     fn server(id: u64) -> Peer {
         Peer {

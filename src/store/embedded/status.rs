@@ -1,7 +1,7 @@
 //! Collects the status of the store on this node.
 
 use super::StoreInner;
-use crate::store::{
+use crate::{
     Role, StoreId,
     metrics::OlderKeys,
     millis,

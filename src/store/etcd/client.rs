@@ -20,12 +20,10 @@ use super::{
     layout::revision,
     proto::{Call, Header, Watch, Watched},
 };
-use crate::{
-    peer::grpc::{CallError, ResponseStream, Status, framed},
-    rt::{Spawner, clock},
-    store::{EtcdParams, Revision, StoreError},
-    types::Mono,
-};
+use crate::{EtcdParams, Revision, StoreError};
+use outrigger_peer::grpc::{CallError, ResponseStream, Status, framed};
+use outrigger_rt::{Spawner, clock};
+use outrigger_types::Mono;
 
 /// Number of rounds over all members before they count as unreachable, and the pause between rounds.
 const ROUNDS: usize = 2;

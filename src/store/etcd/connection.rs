@@ -7,19 +7,17 @@ use http::{HeaderName, HeaderValue, Uri};
 use tokio::time::timeout;
 
 use super::proto::{Authenticate, Call, Watch, Watched};
-use crate::{
-    identity::{
-        Alpn, TlsVersion,
-        external::{ClientFiles, ExternalTls, ExternalTlsParams, Roots},
-    },
-    net::{
-        self, Stream,
-        tls::{self, TlsTarget},
-    },
-    peer::grpc::{CallError, Channel, RequestEnd, ResponseStream, Status, framed},
-    store::{EtcdLogin, EtcdParams, EtcdTls},
-    types::{EndpointAddress, error_chain},
+use crate::{EtcdLogin, EtcdParams, EtcdTls};
+use outrigger_identity::{
+    Alpn, TlsVersion,
+    external::{ClientFiles, ExternalTls, ExternalTlsParams, Roots},
 };
+use outrigger_net::{
+    self as net, Stream,
+    tls::{self, TlsTarget},
+};
+use outrigger_peer::grpc::{CallError, Channel, RequestEnd, ResponseStream, Status, framed};
+use outrigger_types::{EndpointAddress, error_chain};
 
 /// Timeout for connecting to one member, including handshakes.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
@@ -128,7 +126,7 @@ async fn tls_handshake(stream: Stream, tls: &EtcdTls, host: &str) -> Result<Stre
             .map(|own| ClientFiles { certificate: own.cert.clone(), key: own.key.clone() }),
         min_version: TlsVersion::V12,
     };
-    let read = tokio::task::spawn_blocking(move || ExternalTls::new(&params)).await;
+    let read = outrigger_rt::spawn_blocking(move || ExternalTls::new(&params)).await;
     let external = read.map_err(|error| unsent(&error))?.map_err(|error| unsent(&error))?;
     let secured = tls::connect(stream, TlsTarget::External(&external), Alpn::Http2, CONNECT_TIMEOUT).await;
     secured.map_err(|error| CallError::Unsent(format!("TLS: {error}")))

@@ -12,9 +12,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use super::proto::KeyValue;
-use crate::store::{
-    CommandResult, Key, LeaseId, OpId, OperationResult, Outcome, Revision, Versioned, protocol,
-};
+use crate::{CommandResult, Key, LeaseId, OpId, OperationResult, Outcome, Revision, Versioned, protocol};
 
 /// Format version of a note.
 const FORMAT: u8 = 1;

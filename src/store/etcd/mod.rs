@@ -33,9 +33,10 @@ use self::{
 use super::{
     Command, CommandResult, EtcdParams, Key, Leasable, LeaseId, Level, OpId, Outcome, Page, Progress,
     Readable, Replicated, Request, Revision, Role, Scan, StoreError, Transaction, Transactional, Versioned,
-    Watchable, Writable, core::command::author, millis,
+    Watchable, Writable, millis,
 };
-use crate::types::Mono;
+use outrigger_store_core::command::author;
+use outrigger_types::Mono;
 
 /// Access to a store in etcd from this sidecar, for one author. Cheap to clone.
 #[derive(Clone)]

@@ -9,10 +9,8 @@ use super::{
     read_timeout_error,
     write::NOTE_TTL,
 };
-use crate::{
-    rt::clock,
-    store::{Change, Historical, Level, Page, Revision, Scan, StoreError, Watch as _, millis},
-};
+use crate::{Change, Historical, Level, Page, Revision, Scan, StoreError, Watch as _, millis};
+use outrigger_rt::clock;
 
 /// Number of changes after which a read stops.
 const MAX_CHANGES: usize = 1000;

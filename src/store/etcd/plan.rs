@@ -7,10 +7,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 
 use super::layout::PENDING;
-use crate::store::{
+use crate::{
     CommandResult, Key, LeaseId, Lifetime, Operation, OperationResult, Revision, Transaction, Versioned,
-    core::command::{Operand, Relation},
 };
+use outrigger_store_core::command::{Operand, Relation};
 
 /// Data to read before a transaction can be planned.
 #[derive(Debug, Default, PartialEq, Eq)]

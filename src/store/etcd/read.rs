@@ -9,7 +9,7 @@ use super::{
     plan::{ReadMode, ReadSet, RequiredReads},
     proto::{KeyValue, Operation, Range, RangeResponse, Request, Txn, TxnDone},
 };
-use crate::store::{Key, Level, OpId, Outcome, Page, Revision, Scan, StoreError, Versioned};
+use crate::{Key, Level, OpId, Outcome, Page, Revision, Scan, StoreError, Versioned};
 
 /// Pause before a member that has not reached the requested revision is asked again.
 const RETRY_DELAY: Duration = Duration::from_millis(20);

@@ -20,21 +20,19 @@ use super::{
     proto::{Header, KeyValue, RangeResponse, WatchEvent, Watched},
 };
 use crate::{
-    peer::grpc::{
-        framed,
-        test_server::{GrpcTestServer, ScriptedReply},
-    },
-    store::{
-        EtcdLogin, Historical as _, Leasable as _, Level, Readable as _, Scan, Store, StoreError,
-        Transactional as _, Watch as _, Watchable as _, Writable as _,
-        core::{
-            command::{Lifetime, Operation, Transaction},
-            key::{Key, OpId, Revision},
-            outcome::{CommandResult, OperationResult},
-        },
-    },
-    types::Secret,
+    EtcdLogin, Historical as _, Leasable as _, Level, Readable as _, Scan, Store, StoreError,
+    Transactional as _, Watch as _, Watchable as _, Writable as _,
 };
+use outrigger_peer::grpc::{
+    framed,
+    test_server::{GrpcTestServer, ScriptedReply},
+};
+use outrigger_store_core::{
+    command::{Lifetime, Operation, Transaction},
+    key::{Key, OpId, Revision},
+    outcome::{CommandResult, OperationResult},
+};
+use outrigger_types::Secret;
 
 /// A running etcd. Dropping it stops the process and removes its data.
 struct Etcd {
@@ -120,7 +118,7 @@ macro_rules! rules {
             #[tokio::test]
             async fn $rule() {
                 let Some((store, _etcd)) = open().await else { return };
-                crate::store::conformance::$rule(&Store::Etcd(store)).await;
+                crate::conformance::$rule(&Store::Etcd(store)).await;
             }
         )*
     };
@@ -167,7 +165,7 @@ async fn a_watch_says_that_changes_are_forgotten() {
     let store = Store::Etcd(store);
     tokio::select! {
         () = compacting => unreachable!(),
-        () = crate::store::conformance::a_watch_says_that_changes_are_forgotten(&store) => {}
+        () = crate::conformance::a_watch_says_that_changes_are_forgotten(&store) => {}
     }
 }
 

@@ -8,11 +8,9 @@ use super::{
     layout::{KeyKind, Note, revision, to_i64, versioned},
     proto::{self, Header, Range, WatchCreate, WatchEvent, Watched},
 };
-use crate::{
-    peer::grpc::ResponseStream,
-    rt::clock,
-    store::{Change, Level, Revision, StoreError, Watch},
-};
+use crate::{Change, Level, Revision, StoreError, Watch};
+use outrigger_peer::grpc::ResponseStream;
+use outrigger_rt::clock;
 
 /// Author of changes without a note: expired leases, and writes by other clients of etcd.
 const EXTERNAL_AUTHOR: &str = "etcd";

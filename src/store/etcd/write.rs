@@ -18,10 +18,8 @@ use super::{
     proto::{Compare, DeleteRange, LeaseGrant, Operation, Put, Range, Request, Txn},
     read::{PriorWrite, outcome_from_note, ranges},
 };
-use crate::{
-    rt::{clock, random},
-    store::{CommandResult, LeaseId, Lifetime, OpId, Outcome, Revision, StoreError, Transaction},
-};
+use crate::{CommandResult, LeaseId, Lifetime, OpId, Outcome, Revision, StoreError, Transaction};
+use outrigger_rt::{clock, random};
 
 /// Maximum and initial pause before a transaction is planned again after a conflict. The actual pause is a random part
 /// of it.

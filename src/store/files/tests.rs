@@ -3,7 +3,7 @@
 use std::fs;
 
 use super::*;
-use crate::store::{
+use crate::{
     DiskProblem,
     backend::{Span, Table},
     disk_problem::RepairAction,

@@ -4,7 +4,7 @@
 
 use std::collections::BTreeMap;
 
-use super::keyspaces::Keyspaces;
+use outrigger_store_core::keyspaces::Keyspaces;
 
 /// Compares the keyspaces of other nodes with those of this node.
 #[derive(Debug)]

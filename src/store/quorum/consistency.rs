@@ -1,7 +1,7 @@
 //! Consistency levels of calls to the leaderless tier.
 
-use super::{core::rules::Level, keyspaces::KeyspaceLevel, token::Token};
-use crate::store::core::key::Key;
+use super::token::Token;
+use outrigger_store_core::{key::Key, keyspaces::KeyspaceLevel, quorum::rules::Level};
 
 /// Consistency level of a call.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -5,11 +5,13 @@ use std::{io, sync::Arc};
 
 use serde::Serialize;
 
-use super::core::rules::{DiskChange, Loaded};
-use crate::store::{
+use crate::{
     backend::{Batch, Durability, Span, StorageBackend, Table},
-    core::key::{Key, OpId},
     protocol::{read_record, write_record},
+};
+use outrigger_store_core::{
+    key::{Key, OpId},
+    quorum::rules::{DiskChange, Loaded},
 };
 
 /// Name of the file.
@@ -89,10 +91,7 @@ pub(super) fn store(backend: &Arc<dyn StorageBackend>, changes: Vec<DiskChange>)
 
 /// Makes a server that lost its data start like one that was away for too long: it serves no requests until it has
 /// received all records from the others, which are `members`. Blocks.
-pub(in crate::store) fn init_as_returning(
-    backend: &Arc<dyn StorageBackend>,
-    members: Vec<u64>,
-) -> io::Result<()> {
+pub(crate) fn init_as_returning(backend: &Arc<dyn StorageBackend>, members: Vec<u64>) -> io::Result<()> {
     store(backend, vec![DiskChange::Ring(members), DiskChange::MajorityContact(1)])
 }
 
@@ -115,7 +114,7 @@ fn encode_change(change: &DiskChange) -> io::Result<(Vec<u8>, Option<Vec<u8>>)> 
 }
 
 /// Parses a record and serializes it again; `None` if it is not valid. For tests with arbitrary bytes.
-pub(in crate::store) fn reread(name: &[u8], value: &[u8]) -> Option<(Vec<u8>, Vec<u8>)> {
+pub(crate) fn reread(name: &[u8], value: &[u8]) -> Option<(Vec<u8>, Vec<u8>)> {
     let (name, value) = encode_change(&parse(name, value)?).ok()?;
     Some((name, value?))
 }

@@ -9,26 +9,22 @@ use tokio::{
     time::sleep_until,
 };
 
+use super::{disk, handle::Job, links::Links};
 #[cfg(feature = "planted-bugs")]
-use super::core::rules::Planted;
-use super::{
-    core::{
+use crate::planted::{Bug, is_active};
+use crate::{PeerState, StoreError, backend::StorageBackend, fence::Fence, peers::Peers};
+use outrigger_peer::rpc::Caller;
+use outrigger_rt::clock;
+#[cfg(feature = "planted-bugs")]
+use outrigger_store_core::quorum::rules::Planted;
+use outrigger_store_core::{
+    keyspaces::Keyspaces,
+    quorum::{
         machine::Machine,
         rules::{Input, Now, Output, QuorumReply, QuorumStatus, Reachability, Rules},
     },
-    disk,
-    handle::Job,
-    keyspaces::Keyspaces,
-    links::Links,
 };
-#[cfg(feature = "planted-bugs")]
-use crate::store::planted::{Bug, is_active};
-use crate::{
-    peer::rpc::Caller,
-    rt::clock,
-    store::{PeerState, StoreError, backend::StorageBackend, fence::Fence, peers::Peers},
-    types::Mono,
-};
+use outrigger_types::Mono;
 
 /// Maximum number of waiting requests and packets. Beyond that, requests are rejected and packets are dropped.
 const QUEUE_CAPACITY: usize = 1024;
@@ -60,7 +56,7 @@ impl QuorumDriver {
     ///
     /// # Errors
     /// If the file cannot be read or is damaged.
-    pub(in crate::store) fn open(
+    pub(crate) fn open(
         own: u64,
         writer: u64,
         spaces: &Keyspaces,
@@ -105,7 +101,7 @@ impl QuorumDriver {
             {
                 let backend = Arc::clone(&self.backend);
                 let write = move || disk::store(&backend, changes).map(|()| number);
-                writing = Some(tokio::task::spawn_blocking(write));
+                writing = Some(outrigger_rt::spawn_blocking(write));
             }
             let due = clock::instant(self.machine.next_deadline());
             tokio::select! {

@@ -10,32 +10,27 @@ use tokio::{
     time::timeout,
 };
 
-use super::{
-    consistency::Consistency,
-    core::{
+use super::{consistency::Consistency, token::Token};
+use crate::{
+    StoreError,
+    fence::Fence,
+    peers::{self, Peers},
+    protocol::{self, Query},
+};
+use outrigger_peer::rpc::{self, Call, Caller, Lane, Part, Refusal, RpcTarget};
+use outrigger_store_core::{
+    command::{MAX_VALUE, Operation, Request, RequestError},
+    key::{Key, OpId},
+    keyspaces::{Keyspace, Keyspaces},
+    quorum::{
         clock::Stamp,
         message::Packet,
         record::Record,
         rules::{Level, QuorumReply, QuorumRequest, QuorumStatus},
     },
-    keyspaces::{Keyspace, Keyspaces},
-    token::Token,
+    quorum_failure::QuorumFailure,
 };
-use crate::{
-    peer::rpc::{self, Call, Caller, Lane, Part, Refusal, RpcTarget},
-    store::{
-        StoreError,
-        core::{
-            command::{MAX_VALUE, Operation, Request, RequestError},
-            key::{Key, OpId},
-            quorum_failure::QuorumFailure,
-        },
-        fence::Fence,
-        peers::{self, Peers},
-        protocol::{self, Query},
-    },
-    types::Live,
-};
+use outrigger_types::Live;
 
 /// Packets between servers; the response is empty.
 pub(crate) const PACKET: &str = "store/quorum";
@@ -104,26 +99,20 @@ struct Inner {
 }
 
 /// Queue and status of a server of this tier.
-pub(in crate::store) type Server = (mpsc::Sender<Job>, watch::Receiver<QuorumStatus>);
+pub(crate) type Server = (mpsc::Sender<Job>, watch::Receiver<QuorumStatus>);
 
 impl Quorum {
-    pub(in crate::store) fn new(
-        own_id: u64,
-        spaces: Keyspaces,
-        caller: Caller,
-        peers: Peers,
-        fence: Fence,
-    ) -> Self {
+    pub(crate) fn new(own_id: u64, spaces: Keyspaces, caller: Caller, peers: Peers, fence: Fence) -> Self {
         Self(Arc::new(Inner { own_id, spaces, caller, peers, fence, server: Live::new(None.into()) }))
     }
 
     /// Sends requests of this node to `server` from now on; `None` sends them to other nodes.
-    pub(in crate::store) fn set_server(&self, server: Option<Server>) {
+    pub(crate) fn set_server(&self, server: Option<Server>) {
         self.0.server.swap(server.into());
     }
 
     /// Returns the queue of this node's server.
-    pub(in crate::store) fn jobs(&self) -> Option<mpsc::Sender<Job>> {
+    pub(crate) fn jobs(&self) -> Option<mpsc::Sender<Job>> {
         Option::as_ref(&self.0.server.peek()).map(|(jobs, _)| jobs.clone())
     }
 
@@ -198,7 +187,7 @@ impl Quorum {
     }
 
     /// Rejects requests to the strong tier for keys of this tier: it would find nothing, or write what no client reads.
-    pub(in crate::store) fn refuse_request(&self, request: &Request) -> Result<(), StoreError> {
+    pub(crate) fn refuse_request(&self, request: &Request) -> Result<(), StoreError> {
         let Request::Transact(transaction) = request else { return Ok(()) };
         let compared = transaction.compare.iter().map(|compare| compare.key.as_str());
         let accessed =
@@ -210,7 +199,7 @@ impl Quorum {
     }
 
     /// See [`Quorum::refuse_request`].
-    pub(in crate::store) fn refuse_query(&self, query: &Query) -> Result<(), StoreError> {
+    pub(crate) fn refuse_query(&self, query: &Query) -> Result<(), StoreError> {
         let key = match query {
             Query::Get(key) => key.as_str(),
             Query::Scan { prefix, .. } | Query::Past { prefix, .. } => prefix,
@@ -331,16 +320,6 @@ impl Quorum {
 impl std::fmt::Debug for Quorum {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_tuple("Quorum").field(&self.0.own_id).finish()
-    }
-}
-
-impl QuorumFailure {
-    /// Returns whether nothing has changed and another server may succeed.
-    fn is_retryable(self) -> bool {
-        match self {
-            Self::NoQuorum | Self::Returning | Self::Busy | Self::Behind => true,
-            Self::TimedOut | Self::Clock | Self::Full => false,
-        }
     }
 }
 

@@ -5,14 +5,10 @@ use std::{collections::HashMap, time::Duration};
 
 use tokio::task::JoinSet;
 
-use super::{
-    core::message::{Message, Packet},
-    handle::PACKET,
-};
-use crate::{
-    peer::rpc::{Caller, Lane, RpcTarget},
-    store::{fence::Fence, peers::Peers},
-};
+use super::handle::PACKET;
+use crate::{fence::Fence, peers::Peers};
+use outrigger_peer::rpc::{Caller, Lane, RpcTarget};
+use outrigger_store_core::quorum::message::{Message, Packet};
 
 /// Timeout for one packet.
 const SEND_TIMEOUT: Duration = Duration::from_secs(2);
@@ -63,7 +59,7 @@ impl Links {
 
     fn flush(&mut self, to: u64) {
         let Some(link) = self.links.get_mut(&to) else { return };
-        let address = crate::store::peers::address(&self.peers, to);
+        let address = crate::peers::address(&self.peers, to);
         while link.in_flight < MAX_IN_FLIGHT
             && let Some(waiting) = &mut link.waiting
         {

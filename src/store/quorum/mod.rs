@@ -1,18 +1,19 @@
 //! The leaderless tier: keys of configured keyspaces, each stored on some of the servers, and read and written by
-//! quorum, by session or on any single server. All decisions are in core/; this module connects it to the disk, the
+//! quorum, by session or on any single server. All decisions are in `store_core`; this module connects it to the disk, the
 //! network and clients.
 
 mod agreement;
 mod consistency;
-pub mod core;
 mod disk;
 mod driver;
 mod handle;
-mod keyspaces;
 mod links;
 #[cfg(test)]
 mod tests;
 mod token;
+
+use outrigger_store_core::keyspaces;
+pub use outrigger_store_core::quorum as core;
 
 pub use self::core::rules::QuorumStatus;
 pub use agreement::{Agreement, PeerKeyspaces};

@@ -3,9 +3,14 @@
 
 use std::{sync::Arc, time::Duration};
 
-use super::{
-    Agreement, Keyspace, KeyspaceLevel, Keyspaces, PeerKeyspaces, Token,
-    core::{
+use super::{Agreement, Keyspace, KeyspaceLevel, Keyspaces, PeerKeyspaces, Token, disk};
+use crate::{
+    backend::{self, Batch, Durability, Keys, Sealed, StorageBackend, Table},
+    bodies,
+};
+use outrigger_store_core::{
+    key::{Key, OpId},
+    quorum::{
         clock::Stamp,
         hints::Hint,
         message::Message,
@@ -13,12 +18,6 @@ use super::{
         rules::{DiskChange, Loaded, Spec},
         session::MAX_SESSION_KEYS,
     },
-    disk,
-};
-use crate::store::{
-    backend::{self, Batch, Durability, Keys, Sealed, StorageBackend, Table},
-    bodies,
-    core::key::{Key, OpId},
 };
 
 fn backend() -> Arc<dyn StorageBackend> {

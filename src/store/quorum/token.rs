@@ -3,8 +3,8 @@
 use data_encoding::{HEXLOWER, HEXLOWER_PERMISSIVE};
 use xxhash_rust::xxh64::xxh64;
 
-use super::core::session::Session;
-use crate::store::protocol;
+use crate::protocol;
+use outrigger_store_core::quorum::session::Session;
 
 /// A session token.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

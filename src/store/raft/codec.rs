@@ -5,7 +5,7 @@ use std::io;
 
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
-use crate::store::{
+use crate::{
     StoreId,
     backend::{Batch, Durability, StorageBackend, Table},
     protocol,
@@ -67,23 +67,23 @@ const FORMAT: u8 = 1;
 
 /// Label of a log file.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(in crate::store) struct Label {
+pub(crate) struct Label {
     /// Name of the mesh.
-    pub(in crate::store) cluster: String,
+    pub(crate) cluster: String,
     /// Id of the node.
-    pub(in crate::store) node: u64,
+    pub(crate) node: u64,
     /// Store and epoch of the log, once known.
-    pub(in crate::store) store: Option<StoreId>,
+    pub(crate) store: Option<StoreId>,
 }
 
 impl Label {
     /// Reads the label; `None` if the file has none yet. Blocks.
-    pub(in crate::store) fn read(backend: &impl StorageBackend) -> io::Result<Option<Self>> {
+    pub(crate) fn read(backend: &impl StorageBackend) -> io::Result<Option<Self>> {
         load(backend, Table::Meta, LABEL)
     }
 
     /// Writes the label durably. Blocks.
-    pub(in crate::store) fn write(&self, backend: &impl StorageBackend) -> io::Result<()> {
+    pub(crate) fn write(&self, backend: &impl StorageBackend) -> io::Result<()> {
         let mut batch = Batch::default();
         batch.put(Table::Meta, LABEL, encode(self)?);
         backend.apply(batch, Durability::Durable)

@@ -27,7 +27,7 @@ use super::{
     codec,
     types::{Entry, LogId, TypeConfig, Vote},
 };
-use crate::store::backend::{Batch, Durability, Records, Span, StorageBackend, Table};
+use crate::backend::{Batch, Durability, Records, Span, StorageBackend, Table};
 
 /// Writes the log. Dropping it waits until all pending operations are written.
 pub struct LogStore {
@@ -105,7 +105,7 @@ impl LogStore {
 
     /// Writes into an empty log that this node followed `leader` in `term`: it never votes in an earlier term, and for
     /// no other node in this one. Blocks.
-    pub(in crate::store) fn init_with_vote(
+    pub(crate) fn init_with_vote(
         backend: &Arc<dyn StorageBackend>,
         term: u64,
         leader: u64,

@@ -14,7 +14,7 @@ use super::{
     state::{ReplicatedState, StateData},
     types::{LogId, Snapshot, SnapshotData, SnapshotMeta, StoredMembership, TypeConfig},
 };
-use crate::store::{Kv, backend::StorageBackend};
+use crate::{Kv, backend::StorageBackend};
 
 /// Applies log entries to [`ReplicatedState`].
 #[derive(Debug)]
@@ -115,8 +115,8 @@ fn read(bytes: &[u8]) -> io::Result<Kv> {
 }
 
 /// Runs work outside the runtime's workers: a large snapshot takes as long as many heartbeats.
-pub(in crate::store) async fn blocking<T: Send + 'static>(
+pub(crate) async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> io::Result<T> + Send + 'static,
 ) -> io::Result<T> {
-    tokio::task::spawn_blocking(work).await.map_err(io::Error::other)?
+    outrigger_rt::spawn_blocking(work).await.map_err(io::Error::other)?
 }

@@ -16,7 +16,7 @@ mod types;
 
 use std::{io, sync::Arc};
 
-pub(in crate::store) use self::{
+pub(crate) use self::{
     codec::Label,
     machine::blocking,
     network::{Network, SnapshotPart},
@@ -33,7 +33,7 @@ pub use self::{
         TypeConfig, Vote, Voter,
     },
 };
-use crate::store::backend::StorageBackend;
+use crate::backend::StorageBackend;
 
 /// Opens the log and the state of a member of the strong tier in `backend`, or starts with empty ones. Blocks until all
 /// records are read, so that a damaged one is detected now and not later.

@@ -24,12 +24,10 @@ use super::{
         Append, Ballot, LogId, Snapshot, SnapshotData, SnapshotMeta, TransferRequest, TypeConfig, Vote, Voter,
     },
 };
-use crate::{
-    peer::rpc::{Caller, Lane, RpcError, RpcFailure, RpcTarget, transfer_time},
-    rt::clock,
-    store::{Peers, fence::Fence, peers, protocol},
-    types::Mono,
-};
+use crate::{Peers, fence::Fence, peers, protocol};
+use outrigger_peer::rpc::{Caller, Lane, RpcError, RpcFailure, RpcTarget, transfer_time};
+use outrigger_rt::clock;
+use outrigger_types::Mono;
 
 pub(super) const APPEND: &str = "raft/append";
 pub(super) const VOTE: &str = "raft/vote";
@@ -60,14 +58,14 @@ type AppendResults<'s> = BoxStream<'s, RpcResult<StreamAppendResult<TypeConfig>>
 
 /// A part of a snapshot. Parts are sent in order.
 #[derive(Serialize, Deserialize)]
-pub(in crate::store) struct SnapshotPart {
-    pub(in crate::store) vote: Vote,
-    pub(in crate::store) meta: SnapshotMeta,
+pub(crate) struct SnapshotPart {
+    pub(crate) vote: Vote,
+    pub(crate) meta: SnapshotMeta,
     /// Size of the whole snapshot in bytes.
-    pub(in crate::store) size: u64,
+    pub(crate) size: u64,
     /// Offset of this part in bytes.
-    pub(in crate::store) offset: u64,
-    pub(in crate::store) bytes: Bytes,
+    pub(crate) offset: u64,
+    pub(crate) bytes: Bytes,
 }
 
 /// Response to a part: `None` if more parts are expected.
@@ -75,11 +73,11 @@ pub(super) type PartResponse = Option<SnapshotResponse<TypeConfig>>;
 
 /// Creates the links of this node.
 #[derive(Clone)]
-pub(in crate::store) struct Network {
-    pub(in crate::store) caller: Caller,
-    pub(in crate::store) peers: Peers,
-    pub(in crate::store) own_id: u64,
-    pub(in crate::store) fence: Fence,
+pub(crate) struct Network {
+    pub(crate) caller: Caller,
+    pub(crate) peers: Peers,
+    pub(crate) own_id: u64,
+    pub(crate) fence: Fence,
 }
 
 /// Creates the links of a replica.
@@ -92,7 +90,7 @@ pub(super) struct Links {
 }
 
 /// Connection to one other voter.
-pub(in crate::store) struct Link {
+pub(crate) struct Link {
     links: Links,
     /// When the link was created: for heartbeats, when this node became the leader.
     since: Mono,

@@ -27,28 +27,27 @@ use super::{
     types::{LogId, Proposal, TypeConfig, Voter, voters_and_learners},
 };
 #[cfg(feature = "planted-bugs")]
-use crate::store::planted;
+use crate::planted;
 use crate::{
-    rt::clock,
-    store::{
-        Command, Kv, Outcome, Revision, Role, Timing, backend::StorageBackend, core::log_time::Clocks,
-        format_id, freshness::Freshness, metrics::StoreMeters, protocol::StoreReply,
-    },
-    types::{Live, Mono},
+    Command, Kv, Outcome, Revision, Role, Timing, backend::StorageBackend, format_id, freshness::Freshness,
+    metrics::StoreMeters, protocol::StoreReply,
 };
 use inbox::Incoming;
+use outrigger_rt::clock;
+use outrigger_store_core::log_time::Clocks;
+use outrigger_types::{Live, Mono};
 
 /// Timeout for a write, and for a read that contacts the other voters. Longer than an election takes.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The replica of this node, whether it is running or not. Cheap to clone.
 #[derive(Clone)]
-pub(in crate::store) struct Node {
+pub(crate) struct Node {
     id: u64,
     latest: Arc<Live<Option<Replica>>>,
     /// Age of the state.
-    pub(in crate::store) freshness: Arc<Freshness>,
-    pub(in crate::store) meters: Arc<StoreMeters>,
+    pub(crate) freshness: Arc<Freshness>,
+    pub(crate) meters: Arc<StoreMeters>,
     clocks: Arc<Mutex<PeerClocks>>,
     /// The snapshot being received, and its sender.
     pub(super) incoming: Arc<Mutex<Option<Incoming>>>,
@@ -67,7 +66,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(2);
 
 /// How a leader verifies that it still leads.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(in crate::store) enum LeadershipCheck {
+pub(crate) enum LeadershipCheck {
     /// It asks the other voters (ReadIndex).
     ReadIndex,
     /// It relies on its lease, which assumes that no clock runs much too fast.
@@ -76,32 +75,32 @@ pub(in crate::store) enum LeadershipCheck {
 
 /// Status of a replica, for operators and for the autopilot.
 #[derive(Clone, Debug)]
-pub(in crate::store) struct ReplicaStatus {
-    pub(in crate::store) id: u64,
-    pub(in crate::store) role: Role,
-    pub(in crate::store) term: u64,
-    pub(in crate::store) leader: Option<u64>,
-    pub(in crate::store) last_log: u64,
-    pub(in crate::store) committed: u64,
-    pub(in crate::store) applied: u64,
-    pub(in crate::store) snapshot: u64,
+pub(crate) struct ReplicaStatus {
+    pub(crate) id: u64,
+    pub(crate) role: Role,
+    pub(crate) term: u64,
+    pub(crate) leader: Option<u64>,
+    pub(crate) last_log: u64,
+    pub(crate) committed: u64,
+    pub(crate) applied: u64,
+    pub(crate) snapshot: u64,
     /// The last purged entry.
-    pub(in crate::store) purged: u64,
-    pub(in crate::store) voters: Vec<(u64, Voter)>,
-    pub(in crate::store) learners: Vec<(u64, Voter)>,
+    pub(crate) purged: u64,
+    pub(crate) voters: Vec<(u64, Voter)>,
+    pub(crate) learners: Vec<(u64, Voter)>,
     /// Replication state of each other replica; only on the leader.
-    pub(in crate::store) followers: BTreeMap<u64, Follower>,
+    pub(crate) followers: BTreeMap<u64, Follower>,
     /// Whether a membership change is in progress.
-    pub(in crate::store) is_changing: bool,
+    pub(crate) is_changing: bool,
     /// Time since the last contact to a quorum; only on the leader.
-    pub(in crate::store) since_quorum_ack: Option<Duration>,
+    pub(crate) since_quorum_ack: Option<Duration>,
 }
 
 /// State of a follower, as known to its leader.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(in crate::store) struct Follower {
-    pub(in crate::store) match_index: Option<u64>,
-    pub(in crate::store) since_ack: Option<Duration>,
+pub(crate) struct Follower {
+    pub(crate) match_index: Option<u64>,
+    pub(crate) since_ack: Option<Duration>,
 }
 
 impl ReplicaStatus {
@@ -136,16 +135,16 @@ impl ReplicaStatus {
     }
 
     /// Returns the voters and the learners.
-    pub(in crate::store) fn members(&self) -> impl Iterator<Item = &(u64, Voter)> {
+    pub(crate) fn members(&self) -> impl Iterator<Item = &(u64, Voter)> {
         self.voters.iter().chain(&self.learners)
     }
 
-    pub(in crate::store) fn voter_ids(&self) -> impl Iterator<Item = u64> {
+    pub(crate) fn voter_ids(&self) -> impl Iterator<Item = u64> {
         self.voters.iter().map(|(id, _)| *id)
     }
 
     /// Returns what this leader knows about `id`, and how many entries it is behind.
-    pub(in crate::store) fn follower(&self, id: u64) -> (Follower, u64) {
+    pub(crate) fn follower(&self, id: u64) -> (Follower, u64) {
         let follower = self.followers.get(&id).copied().unwrap_or_default();
         (follower, self.last_log.saturating_sub(follower.match_index.unwrap_or(0)))
     }
@@ -153,7 +152,7 @@ impl ReplicaStatus {
 
 impl Node {
     /// Returns the replica `id`, which is not running yet.
-    pub(in crate::store) fn new(id: u64, meters: Arc<StoreMeters>) -> Self {
+    pub(crate) fn new(id: u64, meters: Arc<StoreMeters>) -> Self {
         Self {
             id,
             latest: Arc::new(Live::new(Arc::new(None))),
@@ -169,14 +168,14 @@ impl Node {
     ///
     /// # Errors
     /// If the log cannot be read. Nothing has changed then.
-    pub(in crate::store) async fn open(
+    pub(crate) async fn open(
         &self,
         timing: Timing,
         network: Network,
         backend: &Arc<dyn StorageBackend>,
     ) -> io::Result<()> {
         let backend = Arc::clone(backend);
-        let opening = tokio::task::spawn_blocking(move || super::open(&backend));
+        let opening = outrigger_rt::spawn_blocking(move || super::open(&backend));
         let (log, machine, state) = opening.await.map_err(io::Error::other)??;
         let reader = log.reader.clone();
         let config = timing::config(timing).validate().map_err(io::Error::other)?;
@@ -212,7 +211,7 @@ impl Node {
     }
 
     /// Returns whether it is running. It is stopped while its disk is unavailable.
-    pub(in crate::store) fn is_running(&self) -> bool {
+    pub(crate) fn is_running(&self) -> bool {
         self.with_metrics(|metrics| metrics.running_state.is_ok()) == Some(true)
     }
 
@@ -222,18 +221,18 @@ impl Node {
     }
 
     /// Returns the term of the last entry; `None` without entries.
-    pub(in crate::store) fn last_term(&self) -> Option<u64> {
+    pub(crate) fn last_term(&self) -> Option<u64> {
         self.log()?.view().last().map(|last| last.leader_id.term)
     }
 
     /// Returns the state of the running or last replica; an empty state if there never was one.
-    pub(in crate::store) fn state(&self) -> Arc<ReplicatedState> {
+    pub(crate) fn state(&self) -> Arc<ReplicatedState> {
         self.with_replica(|replica| Arc::clone(&replica.state)).unwrap_or_default()
     }
 
     /// Calls `read` with a copy of the state and its last entry, on a thread where it may take long. Returns `None`
     /// before the first entry.
-    pub(in crate::store) async fn with_state_copy<T: Send + 'static>(
+    pub(crate) async fn with_state_copy<T: Send + 'static>(
         &self,
         read: impl FnOnce(&Kv, LogPosition) -> T + Send + 'static,
     ) -> io::Result<Option<T>> {
@@ -244,7 +243,7 @@ impl Node {
 
     /// Proposes `command` and waits until it is committed. This leader sets its time. Cancel-safe, but the command may
     /// be committed nevertheless.
-    pub(in crate::store) async fn propose(&self, command: Command) -> StoreReply<Outcome> {
+    pub(crate) async fn propose(&self, command: Command) -> StoreReply<Outcome> {
         let Some(raft) = self.raft() else { return StoreReply::Elsewhere(None) };
         let command = Command { at_ms: self.log_time(), ..command };
         // Boxed, because these futures are large and callers nest them.
@@ -270,7 +269,7 @@ impl Node {
     }
 
     /// Waits until the state has reached `revision`.
-    pub(in crate::store) async fn wait_for_revision<T>(
+    pub(crate) async fn wait_for_revision<T>(
         &self,
         revision: Revision,
         limit: Duration,
@@ -282,10 +281,7 @@ impl Node {
     }
 
     /// Waits until the state of this leader contains all earlier writes.
-    pub(in crate::store) async fn read_barrier<T>(
-        &self,
-        check: LeadershipCheck,
-    ) -> Result<(), StoreReply<T>> {
+    pub(crate) async fn read_barrier<T>(&self, check: LeadershipCheck) -> Result<(), StoreReply<T>> {
         #[cfg(feature = "planted-bugs")]
         if planted::is_active(planted::Bug::StaleRead) {
             return Ok(());
@@ -313,7 +309,7 @@ impl Node {
     }
 
     /// Waits until the state has all entries that are in the log now, committed or not.
-    pub(in crate::store) async fn wait_until_applied<T>(&self) -> Result<(), StoreReply<T>> {
+    pub(crate) async fn wait_until_applied<T>(&self) -> Result<(), StoreReply<T>> {
         let last_log = self.status().last_log;
         let reached = async {
             while self.status().applied < last_log {
@@ -330,31 +326,31 @@ impl Node {
     ///
     /// # Errors
     /// The error of openraft; nothing has changed.
-    pub(in crate::store) async fn initialize(&self, voters: BTreeMap<u64, Voter>) -> Result<(), String> {
+    pub(crate) async fn initialize(&self, voters: BTreeMap<u64, Voter>) -> Result<(), String> {
         stringify_error(self.raft().ok_or_else(not_running)?.initialize(voters).await)
     }
 
-    pub(in crate::store) async fn add_learner(&self, id: u64, node: Voter) -> Result<(), String> {
+    pub(crate) async fn add_learner(&self, id: u64, node: Voter) -> Result<(), String> {
         stringify_error(self.raft().ok_or_else(not_running)?.add_learner(id, node, false).await)
     }
 
     /// Makes these nodes the voters; each must be a voter or a learner. Previous voters become learners.
-    pub(in crate::store) async fn set_voters(&self, voters: Vec<u64>) -> Result<(), String> {
+    pub(crate) async fn set_voters(&self, voters: Vec<u64>) -> Result<(), String> {
         let voters: std::collections::BTreeSet<u64> = voters.into_iter().collect();
         stringify_error(self.raft().ok_or_else(not_running)?.change_membership(voters, true).await)
     }
 
-    pub(in crate::store) async fn remove_learner(&self, id: u64) -> Result<(), String> {
+    pub(crate) async fn remove_learner(&self, id: u64) -> Result<(), String> {
         let change = openraft::ChangeMembers::RemoveNodes([id].into());
         stringify_error(self.raft().ok_or_else(not_running)?.change_membership(change, false).await)
     }
 
-    pub(in crate::store) async fn transfer(&self, to: u64) -> Result<(), String> {
+    pub(crate) async fn transfer(&self, to: u64) -> Result<(), String> {
         stringify_error(self.raft().ok_or_else(not_running)?.trigger().transfer_leader(to).await)
     }
 
     /// Stops the replica. Its data stays on disk.
-    pub(in crate::store) async fn shut_down(&self) {
+    pub(crate) async fn shut_down(&self) {
         let Some(raft) = self.with_replica(|replica| replica.raft.clone()) else { return };
         if let Err(error) = raft.shutdown().await {
             tracing::error!(%error, "store replica did not stop cleanly");
@@ -362,19 +358,19 @@ impl Node {
     }
 
     /// Returns the current status without contacting other nodes.
-    pub(in crate::store) fn status(&self) -> ReplicaStatus {
+    pub(crate) fn status(&self) -> ReplicaStatus {
         self.with_metrics(ReplicaStatus::from_metrics)
             .unwrap_or_else(|| ReplicaStatus::from_metrics(&RaftMetrics::new_initial(self.id)))
     }
 
     /// Returns whether it ever took part in the log.
-    pub(in crate::store) fn has_log(&self) -> bool {
+    pub(crate) fn has_log(&self) -> bool {
         let status = self.status();
         (status.term, status.last_log) != (0, 0)
     }
 
     /// Returns all nodes with a replica of this log.
-    pub(in crate::store) fn replicas(&self) -> Vec<u64> {
+    pub(crate) fn replicas(&self) -> Vec<u64> {
         let ids = |metrics: &RaftMetrics<TypeConfig>| {
             metrics.membership_config.membership().nodes().map(|(id, _)| *id).collect()
         };
@@ -382,13 +378,13 @@ impl Node {
     }
 
     /// Returns whether `id` has a replica of this log.
-    pub(in crate::store) fn has_replica(&self, id: u64) -> bool {
+    pub(crate) fn has_replica(&self, id: u64) -> bool {
         self.with_metrics(|metrics| metrics.membership_config.membership().get_node(&id).is_some())
             .unwrap_or(false)
     }
 
     /// Returns its role. Called for each read and write, so it copies nothing.
-    pub(in crate::store) fn role(&self) -> Role {
+    pub(crate) fn role(&self) -> Role {
         let is_member = |metrics: &RaftMetrics<TypeConfig>| {
             metrics.membership_config.membership().get_node(&metrics.id).is_some()
         };
@@ -396,13 +392,13 @@ impl Node {
     }
 
     /// Returns the leader, if known.
-    pub(in crate::store) fn leader(&self) -> Option<u64> {
+    pub(crate) fn leader(&self) -> Option<u64> {
         self.with_metrics(|metrics| metrics.current_leader.filter(|_| metrics.running_state.is_ok()))
             .flatten()
     }
 
     /// Returns the error that has stopped it; `None` if it is running or never ran.
-    pub(in crate::store) fn failure(&self) -> Option<String> {
+    pub(crate) fn failure(&self) -> Option<String> {
         self.with_metrics(|metrics| metrics.running_state.as_ref().err().map(ToString::to_string)).flatten()
     }
 }
@@ -442,7 +438,7 @@ struct PeerClocks {
 /// Log time.
 impl Node {
     /// Records the clock of another node. Only those of replicas count, and there are many other nodes.
-    pub(in crate::store) fn record_clock(&self, node: u64, wall_ms: u64) {
+    pub(crate) fn record_clock(&self, node: u64, wall_ms: u64) {
         if !self.has_replica(node) {
             return;
         }
@@ -451,7 +447,7 @@ impl Node {
     }
 
     /// Returns the time that a leader writes into the log: see core/log_time.rs.
-    pub(in crate::store) fn log_time(&self) -> u64 {
+    pub(crate) fn log_time(&self) -> u64 {
         let (id, voters): (u64, Vec<u64>) = self
             .with_metrics(|metrics| {
                 (metrics.id, metrics.membership_config.membership().voter_ids().collect())
@@ -477,14 +473,14 @@ impl Node {
 /// Age of the state.
 impl Node {
     /// Returns how long ago the state contained all committed entries; `None` if unknown.
-    pub(in crate::store) fn age(&self) -> Option<Duration> {
+    pub(crate) fn age(&self) -> Option<Duration> {
         let freshness = self.freshness.age(clock::now());
         self.with_metrics(|metrics| age(metrics, freshness)).flatten()
     }
 
     /// Returns whether most voters follow one leader, according to recent messages; `None` if it takes no part in the
     /// log.
-    pub(in crate::store) fn has_quorum(&self) -> Option<bool> {
+    pub(crate) fn has_quorum(&self) -> Option<bool> {
         let role = self.role();
         let is_member = matches!(role, Role::Leader | Role::Follower | Role::Candidate | Role::Standby);
         let now = clock::now();
@@ -493,7 +489,7 @@ impl Node {
     }
 
     /// Waits until the entry is applied. Returns whether that happened in time.
-    pub(in crate::store) async fn wait_for_index(&self, entry: u64, limit: Duration) -> bool {
+    pub(crate) async fn wait_for_index(&self, entry: u64, limit: Duration) -> bool {
         let mut applied = self.state().watch();
         let reached = applied.wait_for(|applied| applied.log.map_or(0, |log| log.index) >= entry);
         matches!(tokio::time::timeout(limit, reached).await, Ok(Ok(_)))
@@ -525,7 +521,7 @@ const TRAILING_LOG_BYTES: u64 = 16 * 1024 * 1024;
 
 /// Positions up to which compaction was already requested.
 #[derive(Clone, Copy, Debug, Default)]
-pub(in crate::store) struct CompactionProgress {
+pub(crate) struct CompactionProgress {
     snapshot: u64,
     purged: u64,
 }
@@ -533,7 +529,7 @@ pub(in crate::store) struct CompactionProgress {
 impl Node {
     /// Requests a snapshot if the log after the last one is large, and a purge if the log before it is too large.
     /// openraft does the same by the number of entries. Requests each only once, and does not wait.
-    pub(in crate::store) async fn compact(&self, requested: &mut CompactionProgress) {
+    pub(crate) async fn compact(&self, requested: &mut CompactionProgress) {
         let (Some(raft), Some(log)) = (self.raft(), self.log()) else { return };
         let status = self.status();
         let since = status.snapshot.max(requested.snapshot);
@@ -553,7 +549,7 @@ impl Node {
 /// Elections.
 impl Node {
     /// Waits until a node other than `others` is known as the leader. It may be this node.
-    pub(in crate::store) async fn wait_for_new_leader(&self, others: &[u64]) -> u64 {
+    pub(crate) async fn wait_for_new_leader(&self, others: &[u64]) -> u64 {
         let Some(raft) = self.raft() else { return std::future::pending().await };
         let mut metrics = raft.server_metrics();
         loop {

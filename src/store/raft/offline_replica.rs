@@ -14,39 +14,39 @@ use super::{
     snapshots::{ReplacePolicy, Snapshots},
     types::{LogId, Membership, SnapshotMeta, StoredMembership, Voter, voters_and_learners},
 };
-use crate::store::{Kv, backend::StorageBackend};
+use crate::{Kv, backend::StorageBackend};
 
 /// Number of entries applied at once.
 const PAGE_SIZE: u64 = 256;
 
 /// Content of a disk.
 #[derive(Debug)]
-pub(in crate::store) struct OfflineReplica {
+pub(crate) struct OfflineReplica {
     /// The state with all entries of the log, whether they are known to be committed or not: each of them may have been
     /// acknowledged.
-    pub(in crate::store) kv: Kv,
+    pub(crate) kv: Kv,
     /// Term and candidate of its last vote.
-    pub(in crate::store) vote: Option<(u64, u64)>,
+    pub(crate) vote: Option<(u64, u64)>,
     /// The last entry; `None` if the log was never used.
-    pub(in crate::store) last: Option<LogPosition>,
+    pub(crate) last: Option<LogPosition>,
     /// The last entry known to be committed, and the last one in the snapshot.
-    pub(in crate::store) committed: u64,
-    pub(in crate::store) snapshot: u64,
-    pub(in crate::store) voters: Vec<(u64, Voter)>,
-    pub(in crate::store) learners: Vec<(u64, Voter)>,
+    pub(crate) committed: u64,
+    pub(crate) snapshot: u64,
+    pub(crate) voters: Vec<(u64, Voter)>,
+    pub(crate) learners: Vec<(u64, Voter)>,
 }
 
 /// Position in the log. Of two replicas, the one with the later position has more of the acknowledged entries.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(transparent)]
-pub(in crate::store) struct LogPosition(pub(super) LogId);
+pub(crate) struct LogPosition(pub(super) LogId);
 
 impl LogPosition {
-    pub(in crate::store) fn term(self) -> u64 {
+    pub(crate) fn term(self) -> u64 {
         self.0.leader_id.term
     }
 
-    pub(in crate::store) fn index(self) -> u64 {
+    pub(crate) fn index(self) -> u64 {
         self.0.index
     }
 }
@@ -55,7 +55,7 @@ impl LogPosition {
 ///
 /// # Errors
 /// If a record cannot be read, is damaged or missing; the error names it.
-pub(in crate::store) fn read(backend: &Arc<dyn StorageBackend>) -> io::Result<OfflineReplica> {
+pub(crate) fn read(backend: &Arc<dyn StorageBackend>) -> io::Result<OfflineReplica> {
     let (state, log) = (StateMachine::open(backend)?.state, LogStore::open(backend)?);
     let (vote, committed, last) = log.log_state();
     let snapshot = state.meta().last_log_id;
@@ -89,7 +89,7 @@ pub(in crate::store) fn read(backend: &Arc<dyn StorageBackend>) -> io::Result<Of
 ///
 /// # Errors
 /// If it cannot be written. `backend` is not usable then.
-pub(in crate::store) fn init_single_voter(
+pub(crate) fn init_single_voter(
     backend: &Arc<dyn StorageBackend>,
     kv: &Kv,
     last: LogPosition,

@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh64::xxh64;
 
 use super::{codec, types::SnapshotMeta};
-use crate::store::backend::{Batch, Durability, Span, StorageBackend, Table};
+use crate::backend::{Batch, Durability, Span, StorageBackend, Table};
 
 /// Stores the latest snapshot.
 #[derive(Debug)]

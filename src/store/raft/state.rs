@@ -6,7 +6,7 @@ use openraft::EntryPayload;
 use tokio::sync::watch;
 
 use super::types::{Entry, LogId, Outcomes, SnapshotMeta, StoredMembership};
-use crate::store::{Kv, Revision};
+use crate::{Kv, Revision};
 
 /// State of the strong tier. Only the state machine of this node changes it.
 #[derive(Debug, Default)]

@@ -21,22 +21,20 @@ use proptest::{prelude::*, test_runner::TestRunner};
 
 use super::*;
 use crate::{
-    peer::rpc::{Call, Caller, LocalNode, Method, Refusal},
-    rt::clock,
-    store::{
-        Timing,
-        backend::{
-            Batch, Disk, Durability, Keys, Memory, Sealed, Span, Table,
-            tests::{Failing, Folder, Volatile, some_keys},
-        },
-        core::{
-            command::{Command, Lifetime, Request, Transaction},
-            key::{Key, OpId},
-            kv::Kv,
-        },
-        fence::Fence,
-        protocol::{self, StoreReply},
+    Timing,
+    backend::{
+        Batch, Disk, Durability, Keys, Memory, Sealed, Span, Table,
+        tests::{Failing, Folder, Volatile, some_keys},
     },
+    fence::Fence,
+    protocol::{self, StoreReply},
+};
+use outrigger_peer::rpc::{Call, Caller, LocalNode, Method, Refusal};
+use outrigger_rt::clock;
+use outrigger_store_core::{
+    command::{Command, Lifetime, Request, Transaction},
+    key::{Key, OpId},
+    kv::Kv,
 };
 
 type Make = fn(&Folder) -> Arc<dyn StorageBackend>;
@@ -231,7 +229,7 @@ fn a_log_with_a_missing_or_damaged_entry_is_not_opened() {
             let (mut log, _, _) = open(&backend).unwrap();
             append(&mut log, (0..150).map(|index| entry(1, index, 10)).collect()).await.unwrap();
         });
-        let mut batch = crate::store::backend::Batch::default();
+        let mut batch = crate::backend::Batch::default();
         match damage {
             Some(bytes) => batch.put(Table::Log, index.to_be_bytes(), bytes),
             None => batch.delete(Table::Log, index.to_be_bytes()),

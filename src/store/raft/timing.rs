@@ -13,12 +13,10 @@ use openraft::{
 
 use super::types::{Ballot, TypeConfig};
 #[cfg(feature = "planted-bugs")]
-use crate::store::planted;
-use crate::{
-    rt::clock,
-    store::{Timing, millis},
-    types::Mono,
-};
+use crate::planted;
+use crate::{Timing, millis};
+use outrigger_rt::clock;
+use outrigger_types::Mono;
 
 /// Number of log entries after which a snapshot is created, and number of entries kept before it for replicas that are
 /// behind.

@@ -8,7 +8,8 @@ use openraft::{
 };
 use serde::{Deserialize, Deserializer, Serialize};
 
-use crate::store::{Command, Outcome, core::command::bounded};
+use crate::{Command, Outcome};
+use outrigger_store_core::command::bounded;
 
 openraft::declare_raft_types!(
     /// Type configuration of the strong tier.
@@ -70,16 +71,16 @@ pub type Entry = alias::EntryOf<TypeConfig>;
 /// Entries for another replica, or a heartbeat without any.
 pub(super) type Append = AppendEntriesRequest<TypeConfig>;
 /// Request for a vote.
-pub(in crate::store) type Ballot = VoteRequest<TypeConfig>;
+pub(crate) type Ballot = VoteRequest<TypeConfig>;
 /// Request to become the leader.
-pub(in crate::store) type TransferRequest = TransferLeaderRequest<TypeConfig>;
+pub(crate) type TransferRequest = TransferLeaderRequest<TypeConfig>;
 /// Voters and learners.
 pub type Membership = openraft::Membership<u64, Voter>;
 /// Voters and learners, and the log entry that set them.
 pub type StoredMembership = alias::StoredMembershipOf<TypeConfig>;
 /// Last entry of a snapshot, and the membership at that point.
 pub type SnapshotMeta = alias::SnapshotMetaOf<TypeConfig>;
-/// A snapshot: the output of [`Kv::to_bytes`](crate::store::core::kv::Kv::to_bytes), which contains a checksum.
+/// A snapshot: the output of [`Kv::to_bytes`](outrigger_store_core::kv::Kv::to_bytes), which contains a checksum.
 pub type SnapshotData = Vec<u8>;
 /// A snapshot with its metadata.
 pub(super) type Snapshot = alias::SnapshotOf<TypeConfig, SnapshotData>;

@@ -6,25 +6,23 @@ use tokio::sync::watch;
 
 use super::*;
 use crate::{
-    rt::{Drain, Tasks},
-    store::{
-        Backend, Concerns, DiskUnavailable, Keyspaces, Level, Params, Peer, PeerState, Readable as _,
-        ServiceParams, Store, StoreError, StoreKey, StoreMode, StoreService, Timing, Watch as _,
-        Watchable as _, Writable as _,
-        backend::{Batch, Durability, Table},
-        core::{autopilot::Thresholds, command::Lifetime, key::Key},
-        files::{Files, OpenFiles},
-    },
-    types::Mono,
+    Backend, Concerns, DiskUnavailable, Keyspaces, Level, Params, Peer, PeerState, Readable as _,
+    ServiceParams, Store, StoreError, StoreKey, StoreMode, StoreService, Timing, Watch as _, Watchable as _,
+    Writable as _,
+    backend::{Batch, Durability, Table},
+    files::{Files, OpenFiles},
 };
+use outrigger_rt::{Drain, Tasks};
+use outrigger_store_core::{autopilot::Thresholds, command::Lifetime, key::Key};
+use outrigger_types::Mono;
 
-pub(in crate::store) const WHOSE: DiskOwner<'static> = DiskOwner { cluster: "tests", id: 1, node: "one" };
+pub(crate) const WHOSE: DiskOwner<'static> = DiskOwner { cluster: "tests", id: 1, node: "one" };
 
 /// A directory that is removed when the value is dropped.
-pub(in crate::store) struct Folder(pub(in crate::store) PathBuf);
+pub(crate) struct Folder(pub(crate) PathBuf);
 
 impl Folder {
-    pub(in crate::store) fn new(name: &str) -> Self {
+    pub(crate) fn new(name: &str) -> Self {
         let path = std::env::temp_dir().join(format!("outrigger-recover-{}-{name}", std::process::id()));
         let _ = std::fs::remove_dir_all(&path);
         std::fs::create_dir_all(&path).unwrap();
@@ -39,15 +37,15 @@ impl Drop for Folder {
 }
 
 /// A server that is its own majority.
-pub(in crate::store) struct Server {
-    pub(in crate::store) store: Store,
+pub(crate) struct Server {
+    pub(crate) store: Store,
     tasks: Tasks,
     drain: Drain,
     _peers: watch::Sender<Arc<Vec<Peer>>>,
 }
 
 impl Server {
-    pub(in crate::store) async fn start(folder: &Folder, keys: &StoreKeys) -> Self {
+    pub(crate) async fn start(folder: &Folder, keys: &StoreKeys) -> Self {
         let (peers, known) = watch::channel(Arc::new(Vec::new()));
         let (drain, mut tasks) = (Drain::default(), Tasks::default());
         let service = StoreService::open(ServiceParams {
@@ -103,25 +101,25 @@ impl Server {
         Self { store, tasks, drain, _peers: peers }
     }
 
-    pub(in crate::store) async fn put(&self, key: &str) -> Revision {
+    pub(crate) async fn put(&self, key: &str) -> Revision {
         let value = bytes::Bytes::from(key.to_owned());
         let op = Store::next_op().unwrap();
         self.store.put(op, Key::new(key).unwrap(), value, Lifetime::Forever).await.unwrap()
     }
 
-    pub(in crate::store) async fn has(&self, key: &str) -> bool {
+    pub(crate) async fn has(&self, key: &str) -> bool {
         self.store.get(&Key::new(key).unwrap(), Level::Strong).await.unwrap().is_some()
     }
 
     /// Stops the server and closes its files.
-    pub(in crate::store) async fn end(self) {
-        self.drain.advance(crate::rt::Phase::Stopped);
+    pub(crate) async fn end(self) {
+        self.drain.advance(outrigger_rt::Phase::Stopped);
         self.tasks.join_all(Duration::from_secs(10)).await;
     }
 }
 
 /// Repeats the inspection while the files are still being closed.
-pub(in crate::store) async fn inspected(folder: &Folder, keys: &StoreKeys) -> Position {
+pub(crate) async fn inspected(folder: &Folder, keys: &StoreKeys) -> Position {
     let inspection = async {
         loop {
             match inspect(&folder.0, keys) {
@@ -195,10 +193,7 @@ async fn the_disk_of_another_mesh_or_member_is_refused() {
 }
 
 /// Opens the files of server 1 of the mesh `tests`. They stay open while the first part of the result exists.
-pub(in crate::store) fn open(
-    folder: &Folder,
-    keys: &StoreKeys,
-) -> Result<(OpenFiles, Files), DiskUnavailable> {
+pub(crate) fn open(folder: &Folder, keys: &StoreKeys) -> Result<(OpenFiles, Files), DiskUnavailable> {
     let location = files::FileLocation {
         directory: Some(folder.0.clone()),
         promise_dir: Some(folder.0.clone()),

@@ -11,24 +11,22 @@ use tokio::{
 
 use super::{Inbox, SHUTDOWN_TIMEOUT};
 use crate::{
-    rt::{Tasks, clock},
-    store::{
-        DiskProblem, DiskUnavailable, EmbeddedStore, Keyspaces, Timing,
-        backend::StorageBackend,
-        bootstrap_file::BootstrapFile,
-        bootstrap_runner::{self, BootstrapExit, BootstrapRunner},
-        core::bootstrap::SeedList,
-        disk_problem::RepairAction,
-        embedded::StoreInner,
-        files::{FileLocation, Files, OpenFiles, ReadmittedState, SealedDisk},
-        metrics::StoreMeters,
-        quorum::{OpenedServer, QuorumDriver},
-        raft::{Network, blocking},
-        readmission::{self, ReadmissionRequest},
-        resealing,
-    },
-    types::Mono,
+    DiskProblem, DiskUnavailable, EmbeddedStore, Keyspaces, Timing,
+    backend::StorageBackend,
+    bootstrap_file::BootstrapFile,
+    bootstrap_runner::{self, BootstrapExit, BootstrapRunner},
+    disk_problem::RepairAction,
+    embedded::StoreInner,
+    files::{FileLocation, Files, OpenFiles, ReadmittedState, SealedDisk},
+    metrics::StoreMeters,
+    quorum::{OpenedServer, QuorumDriver},
+    raft::{Network, blocking},
+    readmission::{self, ReadmissionRequest},
+    resealing,
 };
+use outrigger_rt::{Tasks, clock};
+use outrigger_store_core::bootstrap::SeedList;
+use outrigger_types::Mono;
 
 /// Initial and maximum pause before the disk is opened again.
 const INITIAL_BACKOFF: Duration = Duration::from_millis(250);
@@ -95,7 +93,7 @@ impl DiskManager {
             quorum.set_server(None);
             let (promise_dir, node) = (self.location.promise_dir.clone(), self.location.node);
             let known =
-                tokio::task::spawn_blocking(move || BootstrapFile::peek(promise_dir.as_deref(), node)).await;
+                outrigger_rt::spawn_blocking(move || BootstrapFile::peek(promise_dir.as_deref(), node)).await;
             if let Ok(Some(store)) = known {
                 // Other nodes must neither bootstrap another store nor assume that there is none.
                 fence.set(None, Some(store));
@@ -109,7 +107,7 @@ impl DiskManager {
         let StoreInner { node, caller, peers, fence, meters, history, .. } = &*self.store.inner;
         let (location, files) = (self.location.clone(), Arc::new(OpenFiles::default()));
         let (metrics, history, open) = (Arc::clone(&meters.replica), history.clone(), Arc::clone(&files));
-        let opening = tokio::task::spawn_blocking(move || {
+        let opening = outrigger_rt::spawn_blocking(move || {
             let mut found = location.open(&open, &metrics, readmitted.as_ref())?;
             if let Some((held, directory)) = history.zip(location.directory.as_deref()) {
                 found.disks.extend(held.load(directory, &location.keys, &open));
@@ -159,7 +157,7 @@ impl DiskManager {
         };
         let (own, keyspaces) = (*own, self.keyspaces.clone());
         let (caller, peers, fence) = (caller.clone(), peers.clone(), fence.clone());
-        let writer = u64::from_be_bytes(crate::identity::random_bytes().map_err(io::Error::other)?);
+        let writer = u64::from_be_bytes(outrigger_identity::random_bytes().map_err(io::Error::other)?);
         let opening =
             blocking(move || QuorumDriver::open(own, writer, &keyspaces, records, caller, peers, fence));
         let OpenedServer { driver, jobs, status } = opening.await.map_err(DiskUnavailable::from_records)?;
@@ -241,7 +239,7 @@ impl DiskManager {
             let _ = timeout(SHUTDOWN_TIMEOUT, node.shut_down()).await;
         }
         drop(tasks);
-        let _ = tokio::task::spawn_blocking(move || drop(files)).await;
+        let _ = outrigger_rt::spawn_blocking(move || drop(files)).await;
         problem
     }
 

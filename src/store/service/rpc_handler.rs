@@ -7,21 +7,19 @@ use http::StatusCode;
 
 use super::Inbox;
 use crate::{
-    peer::rpc::{Call, CallHandler, Refusal},
-    store::{
-        EmbeddedStore, Kv, Outcome, POSITION, ReplicaPosition, WITH_LAST_TERM,
-        bootstrap_runner::BOOTSTRAP_METHOD,
-        commit_freshness,
-        fence::{self, SenderPolicy},
-        operator_commands,
-        protocol::{self, COMMAND, FRESHNESS_METHOD, OPERATOR_REQUEST, QUERY, READMIT, StoreReply},
-        quorum,
-        quorum::core::rules::{Level, QuorumRequest},
-        raft::Node,
-        readmission,
-        writers::{ServerPermissions, Writers},
-    },
+    EmbeddedStore, Kv, Outcome, POSITION, ReplicaPosition, WITH_LAST_TERM,
+    bootstrap_runner::BOOTSTRAP_METHOD,
+    commit_freshness,
+    fence::{self, SenderPolicy},
+    operator_commands,
+    protocol::{self, COMMAND, FRESHNESS_METHOD, OPERATOR_REQUEST, QUERY, READMIT, StoreReply},
+    quorum,
+    raft::Node,
+    readmission,
+    writers::{ServerPermissions, Writers},
 };
+use outrigger_peer::rpc::{Call, CallHandler, Refusal};
+use outrigger_store_core::quorum::rules::{Level, QuorumRequest};
 
 /// Prefix of the methods between replicas.
 const RAFT_PREFIX: &str = "raft/";

@@ -6,20 +6,17 @@ use tokio::sync::watch;
 
 use super::{ServiceParams, StoreService};
 use crate::{
-    rt::{Drain, Tasks},
-    store::{
-        Backend, Concerns, Historical as _, Keyspace, KeyspaceLevel, Keyspaces, Level, Params, Peer,
-        PeerState, Readable as _, Spec, Store, StoreError, StoreKeys, StoreMode, Timing, Writable as _,
-        Writer,
-        conformance::conforms,
-        core::{
-            autopilot::Thresholds,
-            command::Lifetime,
-            key::{Key, Revision},
-        },
-    },
-    types::Mono,
+    Backend, Concerns, Historical as _, Keyspace, KeyspaceLevel, Keyspaces, Level, Params, Peer, PeerState,
+    Readable as _, Spec, Store, StoreError, StoreKeys, StoreMode, Timing, Writable as _, Writer,
+    conformance::conforms,
 };
+use outrigger_rt::{Drain, Tasks};
+use outrigger_store_core::{
+    autopilot::Thresholds,
+    command::Lifetime,
+    key::{Key, Revision},
+};
+use outrigger_types::Mono;
 
 /// Values to keep while the stores are used.
 struct Running {

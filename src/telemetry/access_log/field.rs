@@ -2,7 +2,7 @@
 
 use http::HeaderName;
 
-use crate::types::text_enum;
+use outrigger_types::text_enum;
 
 text_enum! {
     /// A built-in field, by its name in configuration and log lines. Lines about requests and about TCP connections have

@@ -6,10 +6,8 @@ use std::{
     time::{Duration, SystemTime},
 };
 
-use crate::{
-    telemetry::LogFormat,
-    types::{EndpointAddress, is_unsafe_char},
-};
+use crate::LogFormat;
+use outrigger_types::{EndpointAddress, is_unsafe_char};
 
 /// Maximum length of a host or path; the rest is replaced by `…`.
 const MAX_FIELD: usize = 2048;

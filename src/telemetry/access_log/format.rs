@@ -11,7 +11,7 @@ use super::{
     fields::{Fields, TimestampCache, micros},
     tcp,
 };
-use crate::telemetry::LogFormat;
+use crate::LogFormat;
 
 /// Formats lines in a reusable buffer.
 #[derive(Debug)]

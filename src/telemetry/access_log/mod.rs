@@ -35,7 +35,7 @@ use self::{
     sink::{Control, Sink},
 };
 use super::{AccessLogFilter, AccessLogParams, AccessLogSink};
-use crate::types::{Flag, GrpcStatus, Live};
+use outrigger_types::{Flag, GrpcStatus, Live};
 
 /// Maximum lines in the queue.
 const MAX_QUEUED_LINES: usize = 8192;

@@ -8,10 +8,8 @@ use std::{
 use http::Version;
 
 use super::CapturedHeaders;
-use crate::{
-    telemetry::trace::TraceId,
-    types::{Direction, EndpointAddress, Flag, GrpcStatus, Hop},
-};
+use crate::trace::TraceId;
+use outrigger_types::{Direction, EndpointAddress, Flag, GrpcStatus, Hop};
 
 /// Why a request was rejected or failed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -136,6 +136,7 @@ impl Control {
 }
 
 /// Starts the writer thread. It ends on request, or when all senders are gone.
+#[expect(clippy::disallowed_methods, reason = "the writer thread; AccessLogOwner stops it")]
 pub(super) fn spawn(
     sink: Sink,
     receiver: Receiver<QueueItem>,

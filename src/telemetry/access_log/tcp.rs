@@ -6,7 +6,7 @@ use std::{
 };
 
 use super::{field::Field, fields::Fields};
-use crate::types::{Direction, EndpointAddress};
+use outrigger_types::{Direction, EndpointAddress};
 
 /// One finished TCP connection.
 #[derive(Clone, Copy, Debug)]

@@ -12,10 +12,8 @@ use metrics::CounterFn;
 use proptest::prelude::*;
 
 use super::*;
-use crate::{
-    telemetry::{LogFormat, trace::TraceId},
-    types::{Direction, EndpointAddress},
-};
+use crate::{LogFormat, trace::TraceId};
+use outrigger_types::{Direction, EndpointAddress};
 
 const SOON: Duration = Duration::from_secs(20);
 

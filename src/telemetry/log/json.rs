@@ -41,7 +41,7 @@ where
         let mut fields = Fields { out: &mut out, result: Ok(()) };
         event.record(&mut fields);
         fields.result?;
-        write!(out, ",\"target\":{}", Value::from(meta.target()))?;
+        write!(out, ",\"target\":{}", Value::from(super::targets::shown(meta.target())))?;
         // Only libraries create spans.
         for (index, span) in ctx.event_scope().into_iter().flat_map(Scope::from_root).enumerate() {
             out.write_str(if index == 0 { ",\"spans\":[" } else { "," })?;

@@ -5,7 +5,7 @@ use std::{cell::OnceCell, sync::Arc};
 use metrics::{Counter, Gauge};
 
 use super::{HotCounter, Registry, family::families};
-use crate::types::text_enum;
+use outrigger_types::text_enum;
 
 families! {
     AUTHZ_DECISIONS: Counter = "outrigger_authz_decisions_total",

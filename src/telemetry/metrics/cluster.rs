@@ -6,7 +6,7 @@ use super::{
     ConnectionProtocol, HotGauge, HotHistogram, Registry,
     family::{self, Family},
 };
-use crate::types::{Circuit, EjectionCause, EndpointState, RetryDenied, text_enum};
+use outrigger_types::{Circuit, EjectionCause, EndpointState, RetryDenied, text_enum};
 
 /// Metrics of one service.
 #[derive(Debug)]

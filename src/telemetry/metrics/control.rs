@@ -11,7 +11,7 @@ use super::{
     HotHistogram, Registry, exposition,
     family::{self, families},
 };
-use crate::types::text_enum;
+use outrigger_types::text_enum;
 
 families! {
     STALENESS: Gauge = "outrigger_store_staleness_seconds",

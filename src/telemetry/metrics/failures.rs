@@ -9,7 +9,7 @@ use std::{
 use rustc_hash::FxHashMap;
 
 use super::{HotCounter, Registry, RouteLabels, family::families};
-use crate::types::{GrpcStatus, Live};
+use outrigger_types::{GrpcStatus, Live};
 
 families! {
     FAILURES: Counter = "outrigger_http_failures_total",

@@ -29,15 +29,15 @@ pub(super) struct Family {
 /// ```
 macro_rules! families {
     ($($family:ident: $kind:ident $(($bounds:expr))? = $name:literal, $help:literal;)+) => {
-        $(pub(super) static $family: $crate::telemetry::metrics::family::Family =
-            $crate::telemetry::metrics::family::Family {
+        $(pub(super) static $family: $crate::metrics::family::Family =
+            $crate::metrics::family::Family {
                 name: $name,
-                kind: $crate::telemetry::metrics::family::Kind::$kind $(($bounds))?,
+                kind: $crate::metrics::family::Kind::$kind $(($bounds))?,
                 help: $help,
             };)+
 
         /// All families of this file.
-        pub(super) static FAMILIES: &[&$crate::telemetry::metrics::family::Family] = &[$(&$family),+];
+        pub(super) static FAMILIES: &[&$crate::metrics::family::Family] = &[$(&$family),+];
     };
 }
 

@@ -8,7 +8,7 @@ use super::{
     HotHistogram, Registry,
     family::{self, Family, families, micros},
 };
-use crate::types::text_enum;
+use outrigger_types::text_enum;
 
 families! {
     MEMBERS: Gauge = "outrigger_gossip_members", "Members of the mesh, including this node, by state.";
@@ -247,7 +247,7 @@ const CONVERGENCE_BOUNDS: &[u64] = &micros([
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::types::Mono;
+    use outrigger_types::Mono;
 
     fn rendered(record: impl FnOnce(&GossipMetrics)) -> String {
         let registry = Registry::new(2000, 1);

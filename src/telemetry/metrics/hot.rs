@@ -10,7 +10,7 @@ use std::{
     time::{Duration, SystemTime},
 };
 
-use crate::telemetry::trace::TraceId;
+use crate::trace::TraceId;
 
 /// Maximum shards of one metric. More threads than this share shards.
 const MAX_SHARDS: usize = 16;

@@ -19,10 +19,8 @@ use super::{
     family,
     labels::OVERFLOW,
 };
-use crate::{
-    telemetry::trace::TraceId,
-    types::{Direction, Flag, GrpcStatus, Hop, Live, text_enum},
-};
+use crate::trace::TraceId;
+use outrigger_types::{Direction, Flag, GrpcStatus, Hop, Live, text_enum};
 
 /// Maximum combinations of method, status and flag per route and caller. Real routes have a dozen; the limit protects
 /// against services that return arbitrary statuses.

@@ -4,7 +4,7 @@ use std::{sync::Arc, time::Duration};
 
 use rustc_hash::{FxHashMap, FxHashSet};
 
-use crate::types::{Direction, Mono};
+use outrigger_types::{Direction, Mono};
 
 /// Replaces label values when a family is full.
 pub(super) const OVERFLOW: &str = "__overflow__";

@@ -3,7 +3,7 @@
 use std::sync::{Arc, Weak};
 
 use super::{HotGauge, Registry, failures::LazyCounters, family};
-use crate::types::{Direction, text_enum};
+use outrigger_types::{Direction, text_enum};
 
 text_enum! {
     /// Protocol of a connection.

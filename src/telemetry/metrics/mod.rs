@@ -70,7 +70,7 @@ use self::{
     family::{Family, Kind},
     labels::{Admitted, FamilyGuard, Labels, Retention},
 };
-use crate::types::{Direction, Mono};
+use outrigger_types::{Direction, Mono};
 
 static METADATA: Metadata<'static> = Metadata::new("outrigger", Level::INFO, None);
 

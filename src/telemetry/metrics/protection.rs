@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use super::{HotCounter, HotGauge, Registry, family::families};
-use crate::types::{Priority, text_enum};
+use outrigger_types::{Priority, text_enum};
 
 families! {
     RATE_LIMIT_DECISIONS: Counter = "outrigger_rate_limit_decisions_total",

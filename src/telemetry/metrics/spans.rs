@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use super::{Registry, family::families};
-use crate::types::text_enum;
+use outrigger_types::text_enum;
 
 families! {
     SPANS: Counter = "outrigger_tracing_spans_total",

@@ -9,7 +9,7 @@ use super::{
     HotHistogram, Registry,
     family::{Family, families, micros},
 };
-use crate::types::text_enum;
+use outrigger_types::text_enum;
 
 families! {
     TERM: Gauge = "outrigger_raft_term", "Current term, as known by this replica.";

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use metrics::Counter;
 
 use super::{HotCounter, HotGauge, Registry, family};
-use crate::types::{Direction, text_enum};
+use outrigger_types::{Direction, text_enum};
 
 /// TCP metrics of one service in one direction.
 #[derive(Debug)]

@@ -11,7 +11,7 @@ use std::{
 use ::http::Method;
 
 use super::*;
-use crate::types::Flag;
+use outrigger_types::Flag;
 
 const MINUTE: Duration = Duration::from_secs(60);
 

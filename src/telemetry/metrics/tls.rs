@@ -13,7 +13,7 @@ use super::{
     HotHistogram, Registry,
     family::{self, families},
 };
-use crate::types::{Direction, text_enum};
+use outrigger_types::{Direction, text_enum};
 
 families! {
     HANDSHAKES: Counter = "outrigger_tls_handshakes_total",

@@ -8,13 +8,11 @@ use http::Version;
 
 use super::encode::{Span, SpanKind, SpanMessage};
 use crate::{
-    telemetry::{
-        access_log::Failure,
-        metrics::RetryReason,
-        trace::{SpanContext, SpanId},
-    },
-    types::{Direction, Flag, GrpcStatus, RetryDenied},
+    access_log::Failure,
+    metrics::RetryReason,
+    trace::{SpanContext, SpanId},
 };
+use outrigger_types::{Direction, Flag, GrpcStatus, RetryDenied};
 
 /// Span flags: the parent span is in another process.
 const REMOTE_PARENT: u32 = 0x300;

@@ -6,7 +6,7 @@ use std::fmt::{Display, Write as _};
 use bytes::{Bytes, BytesMut};
 use prost::{Enumeration, Message, Oneof};
 
-use crate::telemetry::truncate_str;
+use crate::truncate_str;
 
 /// Maximum length of a text in bytes. Clients choose the length of a path, and the queue must not take all memory.
 const MAX_TEXT_LEN: usize = 1024;
@@ -263,8 +263,7 @@ impl SpanSource {
 
 /// Encodes the request that exports `spans`, after `prefix_len` bytes that are 0.
 pub fn encode_request(source: &SpanSource, spans: &[EncodedSpan], prefix_len: usize) -> Vec<u8> {
-    let scope =
-        Scope { name: env!("CARGO_PKG_NAME").to_owned(), version: env!("CARGO_PKG_VERSION").to_owned() };
+    let scope = Scope { name: "outrigger".to_owned(), version: env!("CARGO_PKG_VERSION").to_owned() };
     let scope_spans = ScopeSpans {
         scope: Some(scope),
         spans: spans.iter().map(|span| span.0.clone()).collect(),

@@ -52,8 +52,8 @@ impl SpanQueue {
     }
 
     /// Queues raw bytes, for tests of the exporter.
-    #[cfg(test)]
-    pub(crate) fn put(&self, bytes: &[u8]) {
+    #[doc(hidden)]
+    pub fn put(&self, bytes: &[u8]) {
         self.push(EncodedSpan(bytes::Bytes::copy_from_slice(bytes)));
     }
 

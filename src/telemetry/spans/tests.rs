@@ -10,14 +10,12 @@ use prost::Message as _;
 
 use super::*;
 use crate::{
-    telemetry::{
-        Propagation,
-        access_log::Failure,
-        metrics::RetryReason,
-        trace::{SpanContext, SpanId},
-    },
-    types::{Direction, Flag, GrpcStatus, Hop, RetryDenied},
+    Propagation,
+    access_log::Failure,
+    metrics::RetryReason,
+    trace::{SpanContext, SpanId},
 };
+use outrigger_types::{Direction, Flag, GrpcStatus, Hop, RetryDenied};
 
 const RULES: SpanRules = SpanRules { sample_rate: 1.0, follows_parent: true, slow: None };
 

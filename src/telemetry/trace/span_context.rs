@@ -4,7 +4,7 @@
 use http::HeaderMap;
 
 use super::{Sampling, SpanId, TraceContext, TraceId, b3, is_trace_header, span_rules::SpanRules, w3c};
-use crate::telemetry::Propagation;
+use crate::Propagation;
 
 /// Trace context of a request in this sidecar.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

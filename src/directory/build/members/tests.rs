@@ -3,16 +3,14 @@
 use std::net::SocketAddr;
 
 use super::*;
-use crate::{
-    identity::{
-        TlsVersion,
-        external::{ExternalTlsParams, Roots},
-    },
-    membership::AppProtocol,
-    policy::{balance::BalanceParams, locality::ZoneParams, retry::BudgetParams},
-    snapshot::{Limits, Protocol, SubsetFallback},
-    types::{Mono, Tags},
+use outrigger_identity::{
+    TlsVersion,
+    external::{ExternalTlsParams, Roots},
 };
+use outrigger_membership::AppProtocol;
+use outrigger_policy::{balance::BalanceParams, locality::ZoneParams, retry::BudgetParams};
+use outrigger_snapshot::{Limits, Protocol, SubsetFallback};
+use outrigger_types::{Mono, Tags};
 
 fn cluster(name: &str, source: EndpointSource, tls: UpstreamTlsParams) -> ClusterParams {
     let second = std::time::Duration::from_secs(1);
@@ -46,11 +44,11 @@ fn cluster(name: &str, source: EndpointSource, tls: UpstreamTlsParams) -> Cluste
     }
 }
 
-pub(in crate::directory) fn of_mesh(name: &str) -> ClusterParams {
+pub(crate) fn of_mesh(name: &str) -> ClusterParams {
     cluster(name, EndpointSource::Mesh, UpstreamTlsParams::Disabled)
 }
 
-pub(in crate::directory) fn facts(service: &str, port: u16) -> Facts {
+pub(crate) fn facts(service: &str, port: u16) -> Facts {
     Facts {
         node: format!("{service}-{port}").into(),
         service: service.into(),
@@ -68,7 +66,7 @@ pub(in crate::directory) fn facts(service: &str, port: u16) -> Facts {
     }
 }
 
-pub(in crate::directory) fn member(id: u64, routable: Routable, facts: Facts) -> Member {
+pub(crate) fn member(id: u64, routable: Routable, facts: Facts) -> Member {
     Member {
         id: MemberId(id),
         generation: 1,
@@ -85,7 +83,7 @@ pub(in crate::directory) fn member(id: u64, routable: Routable, facts: Facts) ->
     }
 }
 
-pub(in crate::directory) fn view(members: Vec<Member>) -> MembershipView {
+pub(crate) fn view(members: Vec<Member>) -> MembershipView {
     let members = members.into_iter().map(Arc::new).collect();
     MembershipView { own: Some(MemberId(0)), members, ..MembershipView::default() }
 }

@@ -8,7 +8,7 @@ use super::{
     scan::{self, ParsedMessage},
     swim_config,
 };
-use crate::membership::core::{
+use crate::core::{
     packet::{FactRecord, Item, MalformedPacket, SuspicionReport},
     roster::MemberStatus,
     view::{MemberId, MemberState},

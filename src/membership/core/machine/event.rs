@@ -2,7 +2,7 @@
 
 use std::{net::SocketAddr, time::Duration};
 
-use crate::membership::core::{
+use crate::core::{
     fact::Facts,
     tuning::Tuning,
     view::{MemberId, MemberState},

@@ -9,16 +9,14 @@ use std::{
 use foca::{Header, Message, Notification, Runtime, Timer};
 
 use super::{Event, Output, identity::Identity};
-use crate::{
-    membership::core::{
-        broadcast::Broadcasts,
-        lifeguard::{LocalHealth, Suspicion},
-        packet::{self, Item, SuspicionReport},
-        tuning::{MAX_PACKET, Tuning},
-        view::MemberId,
-    },
-    types::Mono,
+use crate::core::{
+    broadcast::Broadcasts,
+    lifeguard::{LocalHealth, Suspicion},
+    packet::{self, Item, SuspicionReport},
+    tuning::{MAX_PACKET, Tuning},
+    view::MemberId,
 };
+use outrigger_types::Mono;
 
 /// Maximum number of suspected members with a list of suspecting members. Above it, an arbitrary one is removed.
 const MAX_SUSPECTS: usize = 1024;

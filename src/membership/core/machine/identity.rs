@@ -4,7 +4,7 @@ use std::{convert::Infallible, net::SocketAddr};
 
 use serde::{Deserialize, Serialize};
 
-use crate::membership::core::{
+use crate::core::{
     packet::{self, MAX_GENERATION},
     roster::MemberStatus,
     view::{MemberId, MemberState},

@@ -24,7 +24,7 @@ use super::{
     tuning::{MAX_SWIM, REAP_AFTER, Tuning},
     view::{MemberId, MemberState},
 };
-use crate::types::Mono;
+use outrigger_types::Mono;
 
 /// Death decisions older than this are final: a member that receives no packets is declared dead by all others much
 /// sooner.
@@ -34,7 +34,7 @@ const RETRACTION_WINDOW: Duration = Duration::from_secs(300);
 pub struct Machine {
     swim: Foca<Identity, PostcardCodec, SwimRng, NoCustomBroadcast>,
     hooks: Hooks,
-    pub(in crate::membership) roster: Roster,
+    pub(crate) roster: Roster,
     own_record: FactRecord,
     rng: fastrand::Rng,
     has_left: bool,

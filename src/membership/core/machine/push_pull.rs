@@ -5,16 +5,14 @@ use std::{collections::BTreeSet, net::SocketAddr};
 use foca::State;
 
 use super::{Machine, identity::Identity};
-use crate::{
-    membership::core::{
-        fact::Facts,
-        message::MemberInfo,
-        packet::{FactRecord, FullState, MemberDigest, SwimState},
-        roster::MemberStatus,
-        view::{MemberId, MemberState, MembershipView},
-    },
-    types::Mono,
+use crate::core::{
+    fact::Facts,
+    message::MemberInfo,
+    packet::{FactRecord, FullState, MemberDigest, SwimState},
+    roster::MemberStatus,
+    view::{MemberId, MemberState, MembershipView},
 };
+use outrigger_types::Mono;
 
 impl Machine {
     /// Gossip addresses of members that are not dead.

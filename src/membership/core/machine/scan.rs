@@ -4,7 +4,7 @@
 use foca::{Header, Message};
 
 use super::identity::Identity;
-use crate::membership::core::{packet::MalformedPacket, tuning::MAX_SWIM};
+use crate::core::{packet::MalformedPacket, tuning::MAX_SWIM};
 
 /// The content of a message.
 #[derive(Debug)]
@@ -43,7 +43,7 @@ fn decode<T: serde::de::DeserializeOwned>(bytes: &[u8]) -> Result<(T, &[u8]), Ma
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::membership::core::{packet::MAX_GENERATION, view::MemberId};
+    use crate::core::{packet::MAX_GENERATION, view::MemberId};
 
     fn identity(id: u64) -> Identity {
         Identity { id: MemberId(id), generation: 1, address: ([10, 0, 0, 1], 7946).into() }

@@ -3,7 +3,7 @@
 use std::collections::VecDeque;
 
 use super::*;
-use crate::membership::{
+use crate::{
     Profile,
     core::{
         fact::tests::facts,
@@ -166,7 +166,7 @@ fn a_member_that_spreads_a_refuted_suspicion_is_sent_the_refutation() {
     table.machines[3].hooks.own_incarnation = 1;
     table.collect();
     table.packets.clear();
-    let stale = Item::SuspicionReport(crate::membership::core::packet::SuspicionReport {
+    let stale = Item::SuspicionReport(crate::core::packet::SuspicionReport {
         accuser: MemberId(2),
         target: MemberId(3),
         generation: 1,
@@ -251,7 +251,7 @@ fn an_echo_of_an_own_suspicion_is_not_a_confirmation() {
     assert!(!alone.contains(&MemberId(accuser as u64)));
     for (by, more) in [(accuser, 0), (90, 1)] {
         let before = table.machines[accuser].hooks.suspicions[&MemberId(5)].suspicion.clone();
-        table.machines[accuser].hooks.record_suspicion(&crate::membership::core::packet::SuspicionReport {
+        table.machines[accuser].hooks.record_suspicion(&crate::core::packet::SuspicionReport {
             accuser: MemberId(by as u64),
             target: MemberId(5),
             generation: 1,

@@ -1,7 +1,8 @@
 //! Which members get requests, and when a node considers itself isolated.
 
 use super::*;
-use crate::{membership::core::fact::tests::facts, types::Tags};
+use crate::core::fact::tests::facts;
+use outrigger_types::Tags;
 
 type RosterChange<T> = fn(&mut T);
 

@@ -15,14 +15,12 @@ use http::StatusCode;
 use tokio::sync::{Barrier, Semaphore};
 
 use super::super::{Call, CallHandler, Caller, LocalNode, Refusal, RpcServer, RpcTarget, VerifiedNodes};
-use crate::{
-    identity::{
-        Material, MeshTls, NewTrust, PemFiles, TlsVersion,
-        ca::{Authority, CertificateSpec, MasterKey, Params},
-    },
-    rt::{Drain, Phase, Tasks},
-    types::TrustDomain,
+use outrigger_identity::{
+    Material, MeshTls, NewTrust, PemFiles, TlsVersion,
+    ca::{Authority, CertificateSpec, MasterKey, Params},
 };
+use outrigger_rt::{Drain, Phase, Tasks};
+use outrigger_types::TrustDomain;
 
 const HOUR: Duration = Duration::from_secs(3600);
 const LONG: Duration = Duration::from_secs(20);

@@ -7,7 +7,7 @@ use http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode};
 use regex::Regex;
 
 use super::*;
-use crate::policy::{
+use crate::{
     route::{
         Action, DirectResponse, HeaderEdits, HeaderMatch, PrecedenceRow, QueryMatch, RouteMatch, ValueMatch,
         shadowed,
@@ -21,7 +21,7 @@ fn route(matcher: RouteMatch) -> RouteParams {
         matcher,
         action: Action::Direct(DirectResponse { status: StatusCode::OK, body: Bytes::new() }),
         timeout: None,
-        retry: crate::policy::retry::RetryParams::none(),
+        retry: crate::retry::RetryParams::none(),
         request_headers: HeaderEdits::default(),
         response_headers: HeaderEdits::default(),
         traffic: TrafficParams::default(),

@@ -1,7 +1,7 @@
 //! Which connections count as redirected, and which are for the application.
 
 use super::*;
-use crate::proxy::params::{MtlsMode, MtlsParams};
+use outrigger_snapshot::listeners::{MtlsMode, MtlsParams};
 
 fn redirected(original: &str, local: &str, peer: &str, side: Direction) -> bool {
     let (original, local, peer): (SocketAddr, SocketAddr, SocketAddr) =

@@ -5,7 +5,7 @@
 //! Budgets are used instead of fixed rates, because real clients send bursts. The frames of a request earn the control
 //! frames that it needs (a WINDOW_UPDATE for each DATA, a PING to measure the path), as in Envoy.
 
-use crate::types::{Mono, text_enum};
+use outrigger_types::{Mono, text_enum};
 
 /// Control frames that a connection may send before it has earned any.
 const CONTROL_BURST: u32 = 1000;

@@ -24,7 +24,7 @@ use super::{
     state::{ConnState, Phase, ReadState, UpgradeDecision},
     target::rewrite,
 };
-use crate::net::{MAX_COALESCED, coalesce};
+use outrigger_net::{MAX_COALESCED, coalesce};
 
 /// Placeholder request that the codec gets instead of a rejected head. The service recognises it by
 /// [`ActiveRequest::reject`](super::ActiveRequest::reject), never by its text.

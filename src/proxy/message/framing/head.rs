@@ -13,6 +13,7 @@ use super::{
         valid_authority,
     },
 };
+use outrigger_snapshot::listeners::ListenersParams;
 
 /// Limits of a request head.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -21,6 +22,12 @@ pub struct HeadLimits {
     pub max_bytes: usize,
     /// Maximum number of fields.
     pub max_headers: usize,
+}
+
+impl From<&ListenersParams> for HeadLimits {
+    fn from(params: &ListenersParams) -> Self {
+        Self { max_bytes: params.max_header_bytes as usize, max_headers: params.max_headers as usize }
+    }
 }
 
 /// Framing of a request body.

@@ -2,7 +2,7 @@
 
 use std::io;
 
-use crate::types::text_enum;
+use outrigger_types::text_enum;
 
 text_enum! {
     /// What was wrong with a message. `as_str` returns the value of the metric label `reason`.

@@ -170,7 +170,7 @@ impl RequestScanner {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::proxy::message::framing::RejectReason;
+    use crate::message::framing::RejectReason;
 
     const LIMITS: HeadLimits = HeadLimits { max_bytes: 1024, max_headers: 10 };
     const GET: &[u8] = b"GET / HTTP/1.1\r\nHost: a\r\n\r\n";

@@ -13,10 +13,9 @@ use super::{
     reject::{Reject, RejectReason},
     rejected_head::RejectedHead,
 };
-use crate::{
-    proxy::message::waker::WakerSlot,
-    types::{Mono, text_enum},
-};
+use crate::message::waker::WakerSlot;
+use outrigger_snapshot::listeners::ListenersParams;
+use outrigger_types::{Mono, text_enum};
 
 /// The worker's coarse clock, updated by its sweeper.
 pub type CoarseClock = Rc<Cell<Mono>>;
@@ -44,6 +43,17 @@ pub struct TimeLimits {
     pub stream_idle: Duration,
     /// Without data in a tunnel.
     pub tunnel: Duration,
+}
+
+impl From<&ListenersParams> for TimeLimits {
+    fn from(params: &ListenersParams) -> Self {
+        Self {
+            header: params.header_timeout,
+            idle: params.idle_timeout,
+            stream_idle: params.stream_idle_timeout,
+            tunnel: params.silence_timeout,
+        }
+    }
 }
 
 text_enum! {

@@ -28,7 +28,8 @@ use super::{
     response_head::ResponseHead,
     wire::{SMALL_READ, Wire},
 };
-use crate::proxy::message::{params::HeaderCase, waker::WakerSlot};
+use crate::message::waker::WakerSlot;
+use outrigger_snapshot::listeners::message::HeaderCase;
 
 /// Maximum size of a response head.
 const MAX_HEAD: usize = 400 * 1024;

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use http::{Extensions, HeaderMap};
 
 use super::{names::HeaderWriter, write_buffer::WriteBuffer};
-use crate::proxy::message::params::HeaderCase;
+use outrigger_snapshot::listeners::message::HeaderCase;
 
 /// How the end of a body is marked.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use http::{Extensions, HeaderMap, HeaderName};
 
-use crate::proxy::message::params::HeaderCase;
+use outrigger_snapshot::listeners::message::HeaderCase;
 
 /// Field names as the sender of a head spelled them.
 #[derive(Clone, Debug, Default)]

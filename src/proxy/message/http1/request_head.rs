@@ -9,7 +9,7 @@ use super::{
     decoder::{ChunkState, Decoder},
     names::{HeaderWriter, OriginalNames},
 };
-use crate::proxy::message::params::HeaderCase;
+use outrigger_snapshot::listeners::message::HeaderCase;
 
 /// Size of most heads.
 const HEAD_CAPACITY: usize = 1024;

@@ -13,7 +13,8 @@ use super::{
     names::HeaderWriter,
     request_head::{ConnectionOptions, read_fields},
 };
-use crate::proxy::message::{framing::decimal, params::HeaderCase};
+use crate::message::framing::decimal;
+use outrigger_snapshot::listeners::message::HeaderCase;
 
 /// Size of most heads with a short body.
 const HEAD_CAPACITY: usize = 512;

@@ -23,7 +23,8 @@ use super::{
     response_head::{self, ResponseContext, ResponseFraming},
     wire::{SMALL_READ, Wire},
 };
-use crate::proxy::message::{params::HeaderCase, waker::WakerSlot};
+use crate::message::waker::WakerSlot;
+use outrigger_snapshot::listeners::message::HeaderCase;
 
 /// Properties of a client connection.
 #[derive(Clone, Copy, Debug)]

@@ -11,7 +11,7 @@ use std::time::Duration;
 use http::{HeaderMap, HeaderName};
 
 use super::headers::remove_all;
-use crate::net::BULK_IO_SIZE;
+use outrigger_net::BULK_IO_SIZE;
 
 pub(crate) use stream_body::{ClientStream, StreamBody};
 pub(crate) use tunnel_stream::TunnelStream;

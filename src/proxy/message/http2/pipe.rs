@@ -10,7 +10,7 @@ use bytes::Bytes;
 use h2::{Reason, SendStream};
 use http_body::Body;
 
-use crate::proxy::message::error::{BoxError, http2_error};
+use crate::message::error::{BoxError, http2_error};
 
 /// Sends a body on a stream. Dropping it before the end resets the stream.
 pub(crate) struct Pipe<B> {

@@ -13,7 +13,7 @@ use h2::RecvStream;
 use http::{HeaderMap, Response, StatusCode, header};
 use http_body::{Body, Frame, SizeHint};
 
-use crate::proxy::message::stall_watchdog::Flow;
+use crate::message::stall_watchdog::Flow;
 
 /// Maximum number of queued interim responses; more than a few would be a flood.
 const MAX_INTERIMS: usize = 16;

@@ -5,12 +5,10 @@
 use std::time::Duration;
 
 use super::RequestRecord;
-use crate::{
-    proxy::{message::error::ProxyError, upstream::attempt::UpstreamResponse},
-    snapshot::{Cluster, Endpoint},
-    telemetry::{access_log::Failure, metrics::RetryReason},
-    types::{RetryDenied, text_enum},
-};
+use crate::{message::error::ProxyError, upstream::attempt::UpstreamResponse};
+use outrigger_snapshot::{Cluster, Endpoint};
+use outrigger_telemetry::{access_log::Failure, metrics::RetryReason};
+use outrigger_types::{RetryDenied, text_enum};
 
 const TARGET: &str = "outrigger::request";
 

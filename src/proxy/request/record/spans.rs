@@ -9,19 +9,17 @@ use std::{
 use http::HeaderMap;
 
 use super::RequestRecord;
-use crate::{
-    policy::classify::GRPC_STATUS,
-    proxy::{message::error::ProxyError, upstream::attempt::UpstreamResponse},
-    rt::clock,
-    snapshot::Endpoint,
-    telemetry::{
-        access_log::Failure,
-        metrics::RetryReason,
-        spans::{AttemptSpan, CallKind, RequestInfo, ServerSpan, SpanTimes},
-        trace::{self, NextHop, SpanContext, SpanId, TraceId, TraceParams},
-    },
-    types::{Flag, GrpcStatus, Hop, Mono, RetryDenied},
+use crate::{message::error::ProxyError, upstream::attempt::UpstreamResponse};
+use outrigger_policy::classify::GRPC_STATUS;
+use outrigger_rt::clock;
+use outrigger_snapshot::Endpoint;
+use outrigger_telemetry::{
+    access_log::Failure,
+    metrics::RetryReason,
+    spans::{AttemptSpan, CallKind, RequestInfo, ServerSpan, SpanTimes},
+    trace::{self, NextHop, SpanContext, SpanId, TraceId, TraceParams},
 };
+use outrigger_types::{Flag, GrpcStatus, Hop, Mono, RetryDenied};
 
 /// Reads the trace context from `headers`, or starts a trace, as configured in `params`. Returns the trace ID for the
 /// access log.
@@ -42,20 +40,20 @@ pub(super) fn join_trace(
 
 impl RequestRecord {
     /// Returns the trace context for other services that are called for this request; `None` if spans are not exported.
-    pub(in crate::proxy) fn next_hop(&self) -> Option<NextHop> {
+    pub(crate) fn next_hop(&self) -> Option<NextHop> {
         self.spans.as_ref().map(|spans| spans.position.next_hop(spans.position.span_id))
     }
 
     /// Records the result of an attempt.
     #[inline]
-    pub(in crate::proxy) fn on_attempt_result(&mut self, result: &Result<Box<UpstreamResponse>, ProxyError>) {
+    pub(crate) fn on_attempt_result(&mut self, result: &Result<Box<UpstreamResponse>, ProxyError>) {
         if let Some(spans) = &mut self.spans {
             spans.on_attempt_result(result, if self.grpc { CallKind::Grpc } else { CallKind::Http });
         }
     }
 
     /// Records why a request was not retried although the route permits it.
-    pub(in crate::proxy) fn on_retry_denied(&mut self, denied: RetryDenied) {
+    pub(crate) fn on_retry_denied(&mut self, denied: RetryDenied) {
         if let Some(attempt) = self.spans.as_mut().and_then(|spans| spans.current_attempt()) {
             attempt.denied = Some(denied);
         }

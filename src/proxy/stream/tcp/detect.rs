@@ -15,7 +15,7 @@ use tokio::{
     net::TcpStream,
 };
 
-use crate::net::Stream;
+use outrigger_net::Stream;
 
 /// Maximum number of peeked bytes: enough for every registered method, its space and the first byte of the target.
 const PEEK_LEN: usize = 32;

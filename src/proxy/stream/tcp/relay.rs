@@ -14,7 +14,9 @@ use std::{
 
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
-use crate::{rt::clock, telemetry::metrics::HotCounter, types::Mono};
+use outrigger_rt::clock;
+use outrigger_telemetry::metrics::HotCounter;
+use outrigger_types::Mono;
 
 /// Maximum bytes per read and write. Larger blocks would not stay in the second-level cache between the two.
 const BUFFER_SIZE: usize = 64 * 1024;

@@ -10,31 +10,29 @@ use super::{
     relay::{Flow, RelayError, relay},
 };
 use crate::{
-    identity::Alpn,
-    net::{
-        Stream,
-        proxy_protocol::{self, Addresses},
+    context::{Origin, Worker, security::Caller},
+    upstream::{
+        gauge::GaugeGuard,
+        sidecar_tunnel::{ForwardResult, ForwardedConnection},
     },
-    policy::{
-        balance::{HashOn, Hashing, hash_key},
-        classify::Outcome,
-        route::RequestView,
-    },
-    proxy::{
-        context::{Origin, Worker, security::Caller},
-        upstream::{
-            gauge::GaugeGuard,
-            sidecar_tunnel::{ForwardResult, ForwardedConnection},
-        },
-    },
-    rt::clock,
-    snapshot::{Admission, Cluster, Endpoint, SelectionId},
-    telemetry::{
-        access_log::TcpRecord,
-        metrics::{TcpMetrics, TcpResult},
-    },
-    types::{Direction, Mono},
 };
+use outrigger_identity::Alpn;
+use outrigger_net::{
+    Stream,
+    proxy_protocol::{self, Addresses},
+};
+use outrigger_policy::{
+    balance::{HashOn, Hashing, hash_key},
+    classify::Outcome,
+    route::RequestView,
+};
+use outrigger_rt::clock;
+use outrigger_snapshot::{Admission, Cluster, Endpoint, SelectionId};
+use outrigger_telemetry::{
+    access_log::TcpRecord,
+    metrics::{TcpMetrics, TcpResult},
+};
+use outrigger_types::{Direction, Mono};
 
 /// Maximum number of endpoints that are tried for one connection. Nothing is sent before one accepts, so more would be
 /// safe, but the client is waiting.

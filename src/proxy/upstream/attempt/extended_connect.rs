@@ -12,20 +12,18 @@ use super::{
     Lease, TunnelTransport, UpstreamRequest, UpstreamResponse, add_hop_headers, run_http1, with_deadline,
 };
 use crate::{
-    proxy::{
-        message::{
-            body::RequestBody,
-            deadline::Deadline,
-            error::ProxyError,
-            headers,
-            upgrade::{WEBSOCKET, handshake},
-        },
-        upstream::pool::{EndpointPool, H2Lease},
+    message::{
+        body::RequestBody,
+        deadline::Deadline,
+        error::ProxyError,
+        headers,
+        upgrade::{WEBSOCKET, handshake},
     },
-    rt::clock,
-    snapshot::{self, Cluster},
-    types::Mono,
+    upstream::pool::{EndpointPool, H2Lease},
 };
+use outrigger_rt::clock;
+use outrigger_snapshot::{self as snapshot, Cluster};
+use outrigger_types::Mono;
 
 /// Whether to ask this service for the tunnel over HTTP/2. That is only possible for WebSockets, and for requests
 /// without a body.

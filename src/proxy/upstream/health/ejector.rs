@@ -5,15 +5,13 @@ use std::{sync::Arc, time::Duration};
 
 use rustc_hash::{FxHashMap, FxHashSet};
 
-use crate::{
-    policy::{
-        classify::Outcome,
-        outlier::{Observation, OutlierAction, OutlierDetector, OutlierParams},
-    },
-    rt::{DrainWatch, Phase, clock},
-    snapshot::{Cluster, EndpointLive, SnapshotCell, TlsEpoch},
-    types::Mono,
+use outrigger_policy::{
+    classify::Outcome,
+    outlier::{Observation, OutlierAction, OutlierDetector, OutlierParams},
 };
+use outrigger_rt::{DrainWatch, Phase, clock};
+use outrigger_snapshot::{Cluster, EndpointLive, SnapshotCell, TlsEpoch};
+use outrigger_types::Mono;
 
 /// Interval for checking failure limits, ends of ejections and other time-based changes.
 const TICK: Duration = Duration::from_millis(250);

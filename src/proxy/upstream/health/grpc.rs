@@ -10,7 +10,8 @@ use super::{
     CheckFailure,
     http::{CheckRequest, CheckResponse, post_over_http2},
 };
-use crate::{net::Stream, policy::classify::GRPC_STATUS};
+use outrigger_net::Stream;
+use outrigger_policy::classify::GRPC_STATUS;
 
 pub(crate) const PATH: &str = "/grpc.health.v1.Health/Check";
 
@@ -75,12 +76,12 @@ pub(super) async fn check(service: &str, authority: &str, stream: Stream) -> Res
 
 /// Returns the name of a gRPC status code.
 pub(super) fn status_name(code: u32) -> &'static str {
-    crate::types::GrpcStatus::NAMES.get(code as usize).copied().unwrap_or("unknown code")
+    outrigger_types::GrpcStatus::NAMES.get(code as usize).copied().unwrap_or("unknown code")
 }
 
 fn serving_status(response: &CheckResponse) -> Result<ServingStatus, CheckFailure> {
     if response.head.status() != http::StatusCode::OK {
-        let only_ok = vec![crate::snapshot::StatusRange { first: 200, last: 200 }];
+        let only_ok = vec![outrigger_snapshot::StatusRange { first: 200, last: 200 }];
         return Err(CheckFailure::Status { status: response.head.status().as_u16(), expected: only_ok });
     }
     let content_type = response.head.headers().get(header::CONTENT_TYPE);

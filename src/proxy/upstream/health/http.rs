@@ -6,7 +6,7 @@ use http_body_util::Empty;
 use hyper_util::rt::TokioIo;
 
 use super::{CheckFailure, MAX_BODY, MAX_HEAD};
-use crate::net::Stream;
+use outrigger_net::Stream;
 
 /// `User-Agent` of health checks, so that applications can distinguish them from other requests.
 pub(super) const USER_AGENT: &str = concat!("outrigger-health/", env!("CARGO_PKG_VERSION"));
@@ -113,7 +113,7 @@ async fn handshake(
 }
 
 /// Runs the connection during the request.
-pub(in crate::proxy::upstream) async fn with_connection<T>(
+pub(in crate::upstream) async fn with_connection<T>(
     connection: impl Future,
     exchange: impl Future<Output = T>,
 ) -> T {

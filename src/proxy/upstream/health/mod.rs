@@ -18,15 +18,13 @@ use std::time::Duration;
 
 use tokio::net::{TcpStream, UnixStream};
 
-use crate::{
-    identity::Alpn,
-    net::{
-        Stream,
-        tls::{self, TlsTarget},
-    },
-    snapshot::{HealthCheckKind, Protocol, StatusRange, UpstreamTls},
-    types::{EndpointAddress, text_enum},
+use outrigger_identity::Alpn;
+use outrigger_net::{
+    Stream,
+    tls::{self, TlsTarget},
 };
+use outrigger_snapshot::{HealthCheckKind, Protocol, StatusRange, UpstreamTls};
+use outrigger_types::{EndpointAddress, text_enum};
 
 /// Maximum size of a response body; a health message has a few bytes.
 const MAX_BODY: usize = 64 * 1024;

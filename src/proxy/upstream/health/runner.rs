@@ -6,11 +6,9 @@ use rustc_hash::FxHashMap;
 use tokio::{sync::watch, task::AbortHandle};
 
 use super::{Schedule, check_once};
-use crate::{
-    policy::health::{CheckResult, HealthState, Thresholds, Transition},
-    rt::clock,
-    snapshot::{Cluster, Endpoint, EndpointId, HealthCheckParams, SnapshotCell},
-};
+use outrigger_policy::health::{CheckResult, HealthState, Thresholds, Transition};
+use outrigger_rt::clock;
+use outrigger_snapshot::{Cluster, Endpoint, EndpointId, HealthCheckParams, SnapshotCell};
 
 /// Runs the health checks of the snapshot in `cell`, and updates them with every generation from `published`. Returns
 /// when the sender is dropped; dropping the future ends all checks.
@@ -40,6 +38,10 @@ impl Drop for Check {
     }
 }
 
+#[expect(
+    clippy::disallowed_methods,
+    reason = "one task per checked endpoint, aborted when it leaves or the runner is dropped"
+)]
 fn reconcile<'a>(
     running: &mut FxHashMap<EndpointId, Check>,
     clusters: impl Iterator<Item = &'a Arc<Cluster>>,

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use crate::types::Mono;
+use outrigger_types::Mono;
 
 /// Jitter of each wait, as a share of the interval in both directions, so that the checks of many sidecars do not
 /// synchronise.

@@ -8,15 +8,13 @@ use http_body_util::{BodyExt, Empty, Limited};
 use hyper_util::rt::TokioIo;
 use tokio::io::{AsyncRead, AsyncWrite};
 
-use crate::{
-    identity::{
-        external::{self, ExternalTlsError},
-        jwt::UrlSource,
-    },
-    net::{self, DialError},
-    proxy::{message::error::BoxError, upstream::health::with_connection},
-    types::EndpointAddress,
+use crate::{message::error::BoxError, upstream::health::with_connection};
+use outrigger_identity::{
+    external::{self, ExternalTlsError},
+    jwt::UrlSource,
 };
+use outrigger_net::{self as net, DialError};
+use outrigger_types::EndpointAddress;
 
 /// Timeout of the whole fetch, from the DNS lookup to the last byte.
 const FETCH_TIMEOUT: Duration = Duration::from_secs(5);
@@ -60,7 +58,7 @@ async fn exchange(url: &UrlSource) -> Result<Bytes, FetchError> {
     let Some(tls) = &url.tls else { return send_get(url, stream).await };
     let tls_params = tls.clone();
     // Reads files, so it blocks.
-    let config = tokio::task::spawn_blocking(move || external::client_config(&tls_params, &[b"http/1.1"]));
+    let config = outrigger_rt::spawn_blocking(move || external::client_config(&tls_params, &[b"http/1.1"]));
     let config = config.await.map_err(invalid_response)??;
     let name = tls.server_name.as_deref().unwrap_or(&url.host);
     let stream = net::secure(stream, name, config).await.map_err(FetchError::Tls)?;

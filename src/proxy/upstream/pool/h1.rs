@@ -17,22 +17,20 @@ use tokio::{sync::oneshot, task::AbortHandle};
 
 use super::{ConnectionOptions, EndpointPool};
 use crate::{
-    identity::Alpn,
-    net::Stream,
-    proxy::{
-        message::{
-            body::RequestBody,
-            error::{ProxyError, Reuse},
-            framing::ConnState,
-            http1::client::Client,
-        },
-        upstream::gauge::{ConnectionGauge, GaugeGuard},
+    message::{
+        body::RequestBody,
+        error::{ProxyError, Reuse},
+        framing::ConnState,
+        http1::client::Client,
     },
-    rt::clock,
-    snapshot::{Cluster, Limits, TlsEpoch},
-    telemetry::metrics::{ConnectionProtocol, LimitKind},
-    types::Mono,
+    upstream::gauge::{ConnectionGauge, GaugeGuard},
 };
+use outrigger_identity::Alpn;
+use outrigger_net::Stream;
+use outrigger_rt::clock;
+use outrigger_snapshot::{Cluster, Limits, TlsEpoch};
+use outrigger_telemetry::metrics::{ConnectionProtocol, LimitKind};
+use outrigger_types::Mono;
 
 /// Maximum time for sending the rest of a request after its response; then the connection is closed.
 const UPLOAD_FINISH_TIMEOUT: Duration = Duration::from_secs(1);
@@ -275,6 +273,10 @@ impl H1Lease {
     }
 
     /// Sends the rest of the request, if there is any, while its response is read.
+    #[expect(
+        clippy::disallowed_methods,
+        reason = "drivers of connections on the worker's runtime, which drops them when it ends"
+    )]
     pub(crate) fn continue_upload(&mut self) {
         let connection = &mut self.connection;
         if connection.http.is_sent() {
@@ -314,6 +316,10 @@ impl H1Lease {
 
     /// Returns the connection to the pool after a complete response. Closes it instead if it has reached its maximum
     /// age or number of requests, or if the endpoint has closed it.
+    #[expect(
+        clippy::disallowed_methods,
+        reason = "drivers of connections on the worker's runtime, which drops them when it ends"
+    )]
     pub(crate) fn release(mut self, now: Mono) {
         self.connection.upload = None;
         let is_unusable = self.expires.is_some_and(|expires| now >= expires)

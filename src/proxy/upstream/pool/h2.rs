@@ -16,19 +16,17 @@ use tokio::sync::{Notify, oneshot};
 
 use super::{ConnectionOptions, EndpointPool};
 use crate::{
-    identity::Alpn,
-    proxy::{
-        message::{error::ProxyError, waker::WakerSlot},
-        upstream::{
-            gauge::{ConnectionGauge, GaugeGuard},
-            http2_client::{self, STREAM_LIMIT_UNKNOWN, Sender},
-        },
+    message::{error::ProxyError, waker::WakerSlot},
+    upstream::{
+        gauge::{ConnectionGauge, GaugeGuard},
+        http2_client::{self, STREAM_LIMIT_UNKNOWN, Sender},
     },
-    rt::clock,
-    snapshot::{Cluster, TlsEpoch, UpstreamTls},
-    telemetry::metrics::{ConnectionProtocol, LimitKind},
-    types::Mono,
 };
+use outrigger_identity::Alpn;
+use outrigger_rt::clock;
+use outrigger_snapshot::{Cluster, TlsEpoch, UpstreamTls};
+use outrigger_telemetry::metrics::{ConnectionProtocol, LimitKind};
+use outrigger_types::Mono;
 
 /// Maximum concurrent requests on one connection, whatever the endpoint permits: with more, one slow TCP connection
 /// would delay too many.
@@ -347,6 +345,10 @@ async fn wait_in_queue(
     Err(ProxyError::overflow())
 }
 
+#[expect(
+    clippy::disallowed_methods,
+    reason = "drivers of connections on the worker's runtime, which drops them when it ends"
+)]
 async fn open(
     pool: &Rc<EndpointPool>,
     cluster: &Arc<Cluster>,

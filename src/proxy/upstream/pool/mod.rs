@@ -15,18 +15,18 @@ use rustc_hash::FxHashMap;
 use tokio::io::AsyncWriteExt;
 
 use super::sidecar_tunnel::{self, ForwardOutcome};
-use crate::{
-    identity::{Alpn, TlsRefusal},
-    net::{
-        DialError, Stream, dial, dial_as_remote, dial_happy_eyeballs,
-        tls::{self, TlsTarget},
-    },
-    proxy::message::{error::ProxyError, params::HeaderCase, stall_watchdog::StallWatchdog},
-    rt::clock,
-    snapshot::{Cluster, Endpoint, EndpointId, TlsEpoch, UpstreamTls},
-    telemetry::metrics::{ClusterMetrics, ConnectResult, Registry, TlsMetrics},
-    types::{Direction, Mono},
+use crate::message::{error::ProxyError, stall_watchdog::StallWatchdog};
+use outrigger_identity::{Alpn, TlsRefusal};
+use outrigger_net::{
+    DialError, Stream, dial, dial_as_remote, dial_happy_eyeballs,
+    tls::{self, TlsTarget},
 };
+use outrigger_rt::clock;
+use outrigger_snapshot::{
+    Cluster, Endpoint, EndpointId, TlsEpoch, UpstreamTls, listeners::message::HeaderCase,
+};
+use outrigger_telemetry::metrics::{ClusterMetrics, ConnectResult, Registry, TlsMetrics};
+use outrigger_types::{Direction, Mono};
 
 pub(crate) use h1::{H1Lease, TunnelParts};
 pub(crate) use h2::H2Lease;
@@ -99,6 +99,10 @@ impl Pools {
 
     /// Closes connections that were idle for too long, and removes endpoints that left the configuration. Connections
     /// in use are not affected: they close when their requests end.
+    #[expect(
+        clippy::disallowed_methods,
+        reason = "handshakes with a new certificate on the worker's runtime, bounded in number and time"
+    )]
     pub(crate) fn sweep(&self, now: Mono) {
         let mut presents = 0;
         self.endpoints.borrow_mut().retain(|_, pool| {

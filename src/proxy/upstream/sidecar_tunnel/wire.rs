@@ -1,11 +1,9 @@
 //! Messages between two sidecars at the start of a forwarded connection: the caller sends a PROXY header of version 2,
 //! the other side responds with four bytes. Pure.
 
-use crate::{
-    net::proxy_protocol::{self, Addresses, HeaderError, MAX_HEADER, Parsed},
-    snapshot::AcceptedPorts,
-    types::ProxyVersion,
-};
+use outrigger_net::proxy_protocol::{self, Addresses, HeaderError, MAX_HEADER, Parsed};
+use outrigger_snapshot::AcceptedPorts;
+use outrigger_types::ProxyVersion;
 
 /// Length of signature, command, family and length field.
 pub const FIXED_LEN: usize = 16;

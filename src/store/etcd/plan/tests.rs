@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use proptest::{collection::vec, prelude::*, sample::select};
 
 use super::{super::layout::with_revision, *};
-use crate::store::core::{
+use outrigger_store_core::{
     command::{Command, Compare, Request},
     key::OpId,
     kv::Kv,

@@ -7,7 +7,7 @@ use super::super::types::{Entry, LogId, Vote};
 /// The log has the entries from `first` up to, but not including, `next`. Those before `recent` are in the backend,
 /// which may also contain others that are about to be deleted.
 #[derive(Debug, Default)]
-pub(in crate::store::raft) struct View {
+pub(in crate::raft) struct View {
     /// The vote on disk.
     pub(super) vote: Option<Vote>,
     pub(super) committed: Option<LogId>,
@@ -50,14 +50,14 @@ impl View {
     }
 
     /// Returns the size of the records after `index`, in bytes.
-    pub(in crate::store::raft) fn bytes_after(&self, index: u64) -> u64 {
+    pub(in crate::raft) fn bytes_after(&self, index: u64) -> u64 {
         let before = usize::try_from((index + 1).saturating_sub(self.first)).unwrap_or(usize::MAX);
         self.sizes.iter().skip(before).map(|size| u64::from(*size)).sum()
     }
 
     /// Returns the last entry to purge so that those up to `index` have at most `max_bytes` bytes; `None` if no purge is
     /// needed.
-    pub(in crate::store::raft) fn purge_point(&self, index: u64, max_bytes: u64) -> Option<u64> {
+    pub(in crate::raft) fn purge_point(&self, index: u64, max_bytes: u64) -> Option<u64> {
         let count = usize::try_from((index + 1).saturating_sub(self.first)).unwrap_or(usize::MAX);
         let mut bytes = 0;
         let kept = self.sizes.iter().take(count).rev().take_while(|size| {
@@ -168,7 +168,7 @@ impl View {
     }
 
     /// Returns the last entry, or the last purged one.
-    pub(in crate::store::raft) fn last(&self) -> Option<LogId> {
+    pub(in crate::raft) fn last(&self) -> Option<LogId> {
         self.last.or(self.purged)
     }
 

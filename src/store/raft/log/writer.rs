@@ -17,10 +17,11 @@ use super::{
     super::{codec, types::TypeConfig},
     SharedLog,
 };
-use crate::store::backend::{Batch, Durability, Table};
+use crate::backend::{Batch, Durability, Table};
 #[cfg(feature = "planted-bugs")]
-use crate::store::planted;
+use crate::planted;
 
+#[expect(clippy::disallowed_methods, reason = "the thread that writes the log; LogStore joins it")]
 pub(super) fn start(shared: Arc<SharedLog>, queue: Arc<Queue>) -> io::Result<JoinHandle<()>> {
     thread::Builder::new().name("store-log".into()).spawn(move || run(&shared, &queue))
 }

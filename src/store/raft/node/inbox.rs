@@ -9,22 +9,20 @@ use serde::{Serialize, de::DeserializeOwned};
 
 use super::Node;
 use crate::{
-    peer::rpc::{Call, Refusal},
-    store::{
-        protocol,
-        raft::{
-            machine::StateMachine,
-            network::{APPEND, PRE_VOTE, PartResponse, SNAPSHOT, SnapshotPart, TRANSFER, VOTE},
-            types::{Append, Ballot, LogId, Snapshot, TransferRequest, TypeConfig, Vote},
-        },
+    protocol,
+    raft::{
+        machine::StateMachine,
+        network::{APPEND, PRE_VOTE, PartResponse, SNAPSHOT, SnapshotPart, TRANSFER, VOTE},
+        types::{Append, Ballot, LogId, Snapshot, TransferRequest, TypeConfig, Vote},
     },
 };
+use outrigger_peer::rpc::{Call, Refusal};
 
 /// Maximum size of a received snapshot: twice the largest store.
 const MAX_SNAPSHOT: u64 = 512 * 1024 * 1024;
 
 /// A snapshot being received, and its sender.
-pub(in crate::store::raft) struct Incoming {
+pub(in crate::raft) struct Incoming {
     from: u64,
     size: u64,
     bytes: Vec<u8>,
@@ -33,7 +31,7 @@ pub(in crate::store::raft) struct Incoming {
 /// Messages from other replicas.
 impl Node {
     /// Handles a Raft message; `None` for other messages.
-    pub(in crate::store) async fn handle_rpc(&self, call: &Call) -> Option<Result<Bytes, Refusal>> {
+    pub(crate) async fn handle_rpc(&self, call: &Call) -> Option<Result<Bytes, Refusal>> {
         if !matches!(call.method.as_str(), APPEND | VOTE | PRE_VOTE | TRANSFER | SNAPSHOT) {
             return None;
         }
@@ -117,7 +115,7 @@ fn is_bounded(body: &[u8]) -> bool {
 }
 
 /// Parses a message with entries.
-pub(in crate::store) fn read_append(body: &[u8]) -> Option<Append> {
+pub(crate) fn read_append(body: &[u8]) -> Option<Append> {
     if is_bounded(body) { protocol::read(body) } else { None }
 }
 

@@ -10,7 +10,8 @@ use tokio::{
 };
 
 use super::*;
-use crate::{rt::clock, store::Role};
+use crate::Role;
+use outrigger_rt::clock;
 
 /// The servers, followed by the client.
 const SERVERS: usize = 3;

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::*;
-use crate::types::{Circuit, Flag, GrpcStatus, Hop, Priority};
+use outrigger_types::{Circuit, Flag, GrpcStatus, Hop, Priority};
 
 const PAGE: &str = include_str!("../../../../docs/operations/metrics.md");
 const LOGS: &str = include_str!("../../../../docs/operations/logs.md");

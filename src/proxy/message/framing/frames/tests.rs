@@ -17,7 +17,7 @@ fn frame(kind: u8, flags: u8, stream: u8, payload: &[u8]) -> Vec<u8> {
 /// Returns the state of a client connection after its preface.
 fn watch() -> FloodDetector {
     let mut watch = FloodDetector::new(Role::Server, at(0));
-    assert_eq!(watch.received(crate::proxy::message::framing::H2_PREFACE, at(0)), Ok(()));
+    assert_eq!(watch.received(crate::message::framing::H2_PREFACE, at(0)), Ok(()));
     watch
 }
 
@@ -120,7 +120,7 @@ fn a_budget_fills_up_with_time_to_its_burst_and_no_further() {
 
 #[test]
 fn frames_are_the_same_however_they_are_cut() {
-    let mut stream = crate::proxy::message::framing::H2_PREFACE.to_vec();
+    let mut stream = crate::message::framing::H2_PREFACE.to_vec();
     for kind in 0..12 {
         stream.extend(frame(kind, kind & 9, kind, &vec![kind; usize::from(kind) * 3]));
     }

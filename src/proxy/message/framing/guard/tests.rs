@@ -10,7 +10,7 @@ use scripted::{Event, LIMITS, Script, serve};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 use super::{Detected, GuardedIo};
-use crate::proxy::message::framing::{CoarseClock, ConnState, H2_PREFACE, Reject, RejectReason};
+use crate::message::framing::{CoarseClock, ConnState, H2_PREFACE, Reject, RejectReason};
 
 const HOST: &str = " HTTP/1.1\r\nHost: a\r\n";
 

@@ -3,7 +3,7 @@
 use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream, duplex};
 
 use super::*;
-use crate::telemetry::metrics::{Registry, TcpMetrics};
+use outrigger_telemetry::metrics::{Registry, TcpMetrics};
 
 const IDLE: Duration = Duration::from_secs(60);
 
@@ -18,7 +18,7 @@ fn between(room: usize, early: &'static [u8], idle: Duration) -> Between {
     let (client, mut near) = duplex(room);
     let (endpoint, mut far) = duplex(room);
     let relay = tokio::task::spawn_local(async move {
-        let metrics = TcpMetrics::resolve(&Registry::new(10, 1), crate::types::Direction::Outbound, "db");
+        let metrics = TcpMetrics::resolve(&Registry::new(10, 1), outrigger_types::Direction::Outbound, "db");
         let (mut up, mut down) = (Flow::new(metrics.received()), Flow::new(metrics.sent()));
         up.prepend(early);
         let now = Cell::new(clock::now());

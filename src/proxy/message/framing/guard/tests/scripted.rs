@@ -20,11 +20,11 @@ use http_body::Body;
 use http_body_util::{BodyExt, Full};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
-use crate::proxy::message::{
+use crate::message::{
     framing::{CoarseClock, ConnState, Detected, GuardedIo, HeadLimits, Reject},
     http1::server::{self, Settings},
-    params::HeaderCase,
 };
+use outrigger_snapshot::listeners::message::HeaderCase;
 
 pub(super) const LIMITS: HeadLimits = HeadLimits { max_bytes: 60 * 1024, max_headers: 100 };
 

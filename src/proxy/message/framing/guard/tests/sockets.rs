@@ -18,12 +18,10 @@ use tokio::{
 };
 
 use super::scripted::{Events, LIMITS, answer};
-use crate::{
-    proxy::message::framing::{
-        CoarseClock, ConnState, Detected, Expired, GuardedIo, Phase, TimeLimits, state::UpgradeDecision,
-    },
-    types::Mono,
+use crate::message::framing::{
+    CoarseClock, ConnState, Detected, Expired, GuardedIo, Phase, TimeLimits, state::UpgradeDecision,
 };
+use outrigger_types::Mono;
 
 const TIMES: TimeLimits = TimeLimits {
     header: Duration::from_secs(10),

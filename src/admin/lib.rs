@@ -1,0 +1,193 @@
+//! HTTP API for people and tools: health, metrics, status, configuration, reload. Runs on the control runtime.
+//! [`Backend`] provides the data; this module implements HTTP and authentication.
+
+#![cfg_attr(test, allow(clippy::disallowed_methods, reason = "a test owns its tasks and its time"))]
+
+mod audit;
+mod author;
+pub mod await_applied;
+pub mod base64;
+pub mod body;
+mod caller;
+pub mod changes;
+mod context;
+mod dispatch;
+mod endpoints;
+mod entry_warnings;
+mod guard;
+mod keyring;
+pub mod kv;
+mod members;
+pub mod query;
+mod raft;
+pub mod response;
+mod server;
+#[cfg(any(test, feature = "test-util"))]
+pub mod testing;
+#[cfg(test)]
+mod tests;
+mod timeouts;
+mod token_auth;
+
+use std::{collections::HashSet, net::SocketAddr, pin::Pin, sync::Arc, time::Duration};
+
+use bytes::Bytes;
+use serde_json::Value;
+use tokio::sync::watch;
+
+pub use self::{
+    keyring::{command_mark, key_list, keyring_report},
+    members::{member_list, member_summary},
+    response::Problem,
+    server::{Listener, ServeParams, serve},
+};
+pub use outrigger_api::{
+    API,
+    params::{Access, AdminParams},
+};
+use outrigger_membership::KeyringCommand;
+use outrigger_store::Store;
+use outrigger_store_core::key::Revision;
+use outrigger_types::Secret;
+pub use outrigger_types::{RecordKind, UnknownNames};
+
+/// Paths that a listener serves.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Scope {
+    /// All paths.
+    Full,
+    /// Health and metrics.
+    MetricsOnly,
+}
+
+/// Result of one health check.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Check {
+    /// Its name, a single word.
+    pub name: &'static str,
+    /// Whether it passes.
+    pub ok: bool,
+    /// The reason, as text.
+    pub detail: String,
+}
+
+/// Whether a reload changes anything.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ReloadMode {
+    /// Apply the configuration.
+    Apply,
+    /// Only read, validate and compare it.
+    DryRun,
+}
+
+/// Query for the status of the shared configuration on all sidecars.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct SidecarsQuery {
+    /// Key of one entry; `None` for all.
+    pub key: Option<String>,
+    /// Revision that they should apply; `None` for the one that this sidecar applies.
+    pub revision: Option<Revision>,
+    /// How long to wait for that revision.
+    pub wait: Duration,
+}
+
+/// Result of an operation: a JSON report, or why nothing was changed.
+pub type ReportFuture = Pin<Box<dyn Future<Output = Result<Value, Problem>> + Send>>;
+
+/// Data and operations behind the admin API; implemented by the composition root.
+///
+/// Methods that do not return a future are called on the control runtime and must not block, except
+/// [`Backend::metrics`] and [`Backend::openmetrics`], which are called on a thread that may block. Documents that grow
+/// with the configuration are requested one at a time.
+pub trait Backend: Send + Sync + 'static {
+    /// Liveness checks. The process should be restarted if any of them fails.
+    fn liveness(&self) -> Vec<Check>;
+    /// Readiness checks. The sidecar should get no traffic if any of them fails.
+    fn readiness(&self) -> Vec<Check>;
+    /// Names of the current conditions, without details, because this needs no token.
+    fn conditions(&self) -> Value;
+    /// All metrics in the Prometheus text format.
+    fn metrics(&self) -> String;
+    /// All metrics in the OpenMetrics text format, if there are exemplars.
+    fn openmetrics(&self) -> Option<String> {
+        None
+    }
+    /// The status, as shown by `outrigger status`.
+    fn status(&self) -> Value;
+    /// The current configuration, without secrets.
+    fn config(&self) -> Value;
+    /// Services and their endpoints.
+    fn services(&self) -> Value;
+    /// Routes in the order of evaluation.
+    fn routes(&self) -> Value;
+    /// Authorization rules: those in force, and the shared ones.
+    fn intentions(&self) -> Value;
+    /// Evaluates the request described in `payload` on the sidecars of its target. `token` may be the operator's token.
+    fn evaluate_request(self: Arc<Self>, payload: Bytes, token: Option<Secret>) -> ReportFuture;
+    /// Policies of upstream services: those in force, and the shared ones.
+    fn policies(&self) -> Value;
+    /// Rate limits: those in force, and the shared ones.
+    fn rate_limits(&self) -> Value;
+    /// Validates a shared entry on this sidecar. `warnings` of the result is text, or null.
+    fn check_shared(
+        self: Arc<Self>,
+        kind: RecordKind,
+        name: String,
+        text: Bytes,
+        unknown: UnknownNames,
+    ) -> ReportFuture;
+    /// Validates the entries with the keys `changed`, as if `entries` were the whole shared configuration. Returns
+    /// `warnings` like [`Backend::check_shared`].
+    fn check_all_shared(
+        self: Arc<Self>,
+        entries: Vec<(String, Bytes)>,
+        changed: HashSet<String>,
+    ) -> ReportFuture;
+    /// Lets all reachable sidecars vote on a change: the entries with the keys `changed`, as if `entries` were the
+    /// whole shared configuration. Returns `votes`, a list of items with `node`, `service`, `vote` (`yes`, `no`,
+    /// `silent`, `untold`), an optional `reason`, and whether the change affects the sidecar (`concerned`); the same
+    /// for this sidecar as `own`, without a vote; the number of sidecars that were `not_asked`; and the `effect` on
+    /// recent requests, if it can be predicted.
+    fn vote(self: Arc<Self>, entries: Vec<(String, Bytes)>, changed: HashSet<String>) -> ReportFuture;
+    /// Whether two texts of the entry `key` have the same meaning, regardless of their formatting.
+    fn is_equivalent(&self, key: &str, one: &Bytes, other: &Bytes) -> bool;
+    /// Status of the shared configuration on all sidecars.
+    fn sidecars(self: Arc<Self>, query: SidecarsQuery) -> ReportFuture;
+    /// Progress of canaries, by service, and of rollouts, by key, from the leader of the store.
+    fn canary_progress(self: Arc<Self>) -> ReportFuture;
+    /// Recent outcome of requests at all sidecars: by name an object with `minute`, which is a
+    /// `policy::rollout::RequestStats`.
+    fn request_stats(self: Arc<Self>) -> ReportFuture;
+    /// Certificate chain and trusted roots of the sidecar, without the private key.
+    ///
+    /// # Errors
+    /// 404 without mTLS.
+    fn certificates(&self) -> Result<Value, Problem>;
+    /// The members of the mesh.
+    ///
+    /// # Errors
+    /// 404 without a mesh.
+    fn members(&self) -> Result<Value, Problem>;
+    /// The gossip keys, by their marks.
+    ///
+    /// # Errors
+    /// 404 without a mesh.
+    fn keyring(&self) -> Result<Value, Problem>;
+    /// Changes the keyrings of all members. Continues if the client disconnects.
+    fn keyring_command(self: Arc<Self>, command: KeyringCommand) -> ReportFuture;
+    /// The replicated store; `None` without one.
+    fn store(&self) -> Option<Store>;
+    /// Revision of the shared configuration that requests are served with.
+    fn applied_revision(&self) -> watch::Receiver<Revision>;
+    /// Reloads the configuration. Continues if the client disconnects.
+    fn reload(self: Arc<Self>, mode: ReloadMode) -> ReportFuture;
+    /// Renews the certificates, or reads their files. Continues if the client disconnects.
+    fn renew(self: Arc<Self>) -> ReportFuture;
+    /// The log level.
+    fn log_level(&self) -> String;
+    /// Changes the log level.
+    ///
+    /// # Errors
+    /// If `level` is invalid. The old level stays.
+    fn set_log_level(&self, level: &str) -> Result<(), String>;
+}

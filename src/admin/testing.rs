@@ -1,0 +1,365 @@
+//! For tests: the admin API on a real socket, with a backend that returns what it was asked.
+
+#![expect(missing_docs, reason = "only tests use this module")]
+#![cfg_attr(
+    not(test),
+    expect(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "they fail the test")
+)]
+
+use std::{
+    collections::HashSet,
+    sync::{
+        Mutex,
+        atomic::{AtomicBool, Ordering},
+    },
+    time::Duration,
+};
+
+use http::StatusCode;
+use serde_json::json;
+use tokio::{
+    io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt},
+    net::{TcpListener, TcpStream},
+    sync::{Notify, watch},
+    task::JoinHandle,
+};
+
+use super::{
+    changes::{ChangeHandler, ChangeRequest},
+    response::AdminResponse,
+    server::serve_with_head_timeout,
+    *,
+};
+use outrigger_membership::{KeyringError, KeyringReport};
+use outrigger_store::MemoryStore;
+use outrigger_telemetry::metrics::{AdminMetrics, Registry};
+
+pub const SOON: Duration = Duration::from_secs(20);
+
+#[derive(Default)]
+pub struct Fake {
+    pub unready: AtomicBool,
+    pub level: Mutex<String>,
+    pub reloads: Mutex<Vec<ReloadMode>>,
+    /// A reload waits for `go_on` if `slow`, and signals that through `waiting`.
+    pub go_on: Notify,
+    pub waiting: Notify,
+    pub slow: AtomicBool,
+    /// Without a mesh and a store.
+    pub alone: AtomicBool,
+    pub store: Option<Store>,
+    pub orders: Mutex<Vec<KeyringCommand>>,
+    /// Does not apply written entries.
+    pub behind: AtomicBool,
+}
+
+impl Fake {
+    fn meshed(&self, told: Value) -> Result<Value, Problem> {
+        let none = || Problem::new(StatusCode::NOT_FOUND, "the sidecar is in no mesh");
+        if self.alone.load(Ordering::Relaxed) { Err(none()) } else { Ok(told) }
+    }
+}
+
+impl Backend for Fake {
+    fn liveness(&self) -> Vec<Check> {
+        vec![]
+    }
+
+    fn readiness(&self) -> Vec<Check> {
+        let ok = !self.unready.load(Ordering::Relaxed);
+        vec![Check { name: "listeners", ok, detail: "inbound on 127.0.0.1:1".into() }]
+    }
+
+    fn conditions(&self) -> Value {
+        json!([{ "name": "application-unreachable", "severity": "error" }])
+    }
+
+    fn metrics(&self) -> String {
+        "# TYPE up gauge\nup 1\n".into()
+    }
+
+    fn status(&self) -> Value {
+        json!({ "generation": 7 })
+    }
+
+    fn config(&self) -> Value {
+        json!({ "token": "***" })
+    }
+
+    fn services(&self) -> Value {
+        json!([{ "name": "shop" }])
+    }
+
+    fn routes(&self) -> Value {
+        json!([{ "name": "shop/all" }])
+    }
+
+    fn certificates(&self) -> Result<Value, Problem> {
+        Ok(json!({ "chain_pem": "" }))
+    }
+
+    fn members(&self) -> Result<Value, Problem> {
+        self.meshed(json!({ "kind": "MemberList" }))
+    }
+
+    fn keyring(&self) -> Result<Value, Problem> {
+        self.meshed(json!({ "kind": "KeyList" }))
+    }
+
+    fn keyring_command(self: Arc<Self>, order: KeyringCommand) -> ReportFuture {
+        Box::pin(async move {
+            let mark = command_mark(&order);
+            self.orders.lock().unwrap().push(order.clone());
+            match order {
+                KeyringCommand::Remove(mark) => {
+                    Err(KeyringError::InUse { id: mark, names: "web-1".into() }.into())
+                }
+                KeyringCommand::Install(_) | KeyringCommand::Use(_) => {
+                    self.meshed(keyring_report(mark, &KeyringReport::default()))
+                }
+            }
+        })
+    }
+
+    fn intentions(&self) -> Value {
+        json!({ "items": [] })
+    }
+
+    fn policies(&self) -> Value {
+        json!({ "items": [] })
+    }
+
+    fn rate_limits(&self) -> Value {
+        json!({ "items": [] })
+    }
+
+    fn evaluate_request(self: Arc<Self>, asked: Bytes, token: Option<Secret>) -> ReportFuture {
+        Box::pin(async move { Ok(json!({ "asked": asked.len(), "token": token.is_some() })) })
+    }
+
+    fn check_shared(
+        self: Arc<Self>,
+        kind: RecordKind,
+        _: String,
+        text: Bytes,
+        unknown: UnknownNames,
+    ) -> ReportFuture {
+        Box::pin(async move {
+            if text == "nobody" {
+                return match unknown {
+                    UnknownNames::Refused => {
+                        Err(Problem::new(StatusCode::UNPROCESSABLE_ENTITY, "nobody is called so")
+                            .with("findings", json!({ "errors": 1 })))
+                    }
+                    UnknownNames::Accepted => Ok(json!({ "warnings": "nobody is called so" })),
+                };
+            }
+            if text == "wrong" {
+                let problem = Problem::new(StatusCode::UNPROCESSABLE_ENTITY, "wrong");
+                return Err(problem.with("findings", json!({ "errors": 1 })));
+            }
+            Ok(json!({ "warnings": (kind == RecordKind::Intention).then_some("beware") }))
+        })
+    }
+
+    fn sidecars(self: Arc<Self>, asked: SidecarsQuery) -> ReportFuture {
+        Box::pin(async move {
+            Ok(
+                json!({ "key": asked.key, "revision": asked.revision, "wait_ms": asked.wait.as_millis() as u64 }),
+            )
+        })
+    }
+
+    fn check_all_shared(
+        self: Arc<Self>,
+        entries: Vec<(String, Bytes)>,
+        changed: HashSet<String>,
+    ) -> ReportFuture {
+        Box::pin(async move {
+            let is_wrong = |(key, text): &(String, Bytes)| changed.contains(key) && text == "wrong";
+            match entries.iter().any(is_wrong) {
+                true => Err(Problem::new(StatusCode::UNPROCESSABLE_ENTITY, "wrong")
+                    .with("findings", json!({ "errors": 1 }))),
+                false => Ok(Value::Null),
+            }
+        })
+    }
+
+    fn canary_progress(self: Arc<Self>) -> ReportFuture {
+        Box::pin(async { Ok(json!({})) })
+    }
+
+    fn request_stats(self: Arc<Self>) -> ReportFuture {
+        Box::pin(async { Ok(json!({})) })
+    }
+
+    fn vote(self: Arc<Self>, entries: Vec<(String, Bytes)>, changed: HashSet<String>) -> ReportFuture {
+        let is_refused =
+            |(key, text): &(String, Bytes)| changed.contains(key) && text.starts_with(b"refused");
+        let vote = if entries.iter().any(is_refused) { "no" } else { "yes" };
+        Box::pin(async move {
+            Ok(json!({ "votes": [{ "node": "other", "vote": vote, "reason": "it does not fit" }] }))
+        })
+    }
+
+    fn is_equivalent(&self, _: &str, one: &Bytes, other: &Bytes) -> bool {
+        one.trim_ascii() == other.trim_ascii()
+    }
+
+    fn store(&self) -> Option<Store> {
+        self.store.clone().filter(|_| !self.alone.load(Ordering::Relaxed))
+    }
+
+    fn applied_revision(&self) -> watch::Receiver<Revision> {
+        let revision = if self.behind.load(Ordering::Relaxed) { 0 } else { u64::MAX };
+        watch::channel(Revision(revision)).1
+    }
+
+    fn reload(self: Arc<Self>, mode: ReloadMode) -> ReportFuture {
+        Box::pin(async move {
+            if self.slow.load(Ordering::Relaxed) {
+                self.waiting.notify_one();
+                self.go_on.notified().await;
+            }
+            self.reloads.lock().unwrap().push(mode);
+            if self.unready.load(Ordering::Relaxed) {
+                let problem = Problem::new(StatusCode::UNPROCESSABLE_ENTITY, "the file has 1 problem");
+                return Err(problem.with("problems", json!(["E001"])));
+            }
+            Ok(json!({ "changed": mode == ReloadMode::Apply }))
+        })
+    }
+
+    fn renew(self: Arc<Self>) -> ReportFuture {
+        Box::pin(async { Ok(json!({ "serial": "4a" })) })
+    }
+
+    fn log_level(&self) -> String {
+        self.level.lock().unwrap().clone()
+    }
+
+    fn set_log_level(&self, level: &str) -> Result<(), String> {
+        if level == "loud" {
+            return Err("`loud` is no log level".into());
+        }
+        level.clone_into(&mut self.level.lock().unwrap());
+        Ok(())
+    }
+}
+
+pub struct Running {
+    pub address: SocketAddr,
+    pub backend: Arc<Fake>,
+    pub drain: watch::Sender<bool>,
+    pub server: JoinHandle<()>,
+    pub registry: Arc<Registry>,
+}
+
+pub async fn start(scope: Scope) -> Running {
+    start_within(scope, SOON).await
+}
+
+pub async fn start_within(scope: Scope, head_timeout: Duration) -> Running {
+    start_for(Access::default(), scope, head_timeout).await
+}
+
+/// A listener that requires [`TOKEN`].
+pub async fn start_guarded(scope: Scope) -> Running {
+    start_for(Access { token: Some(Secret::new(TOKEN)), ..Access::default() }, scope, SOON).await
+}
+
+pub const TOKEN: &str = "0123456789abcdef";
+
+pub async fn start_for(access: Access, scope: Scope, head_timeout: Duration) -> Running {
+    listen(name_path, access, scope, head_timeout).await
+}
+
+/// Answers each change of the mesh with the name of its path.
+pub fn name_path(
+    change: ChangeRequest,
+) -> Pin<Box<dyn Future<Output = Result<AdminResponse, Problem>> + Send>> {
+    let path = format!("{:?}", change.path);
+    Box::pin(async move { Ok(response::ok(&json!({ "path": path }))) })
+}
+
+/// A listener whose changes of the mesh go to `changes`.
+pub async fn start_with(changes: ChangeHandler) -> Running {
+    listen(changes, Access::default(), Scope::Full, SOON).await
+}
+
+async fn listen(changes: ChangeHandler, access: Access, scope: Scope, head_timeout: Duration) -> Running {
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let address = listener.local_addr().unwrap();
+    let store = Some(Store::Memory(MemoryStore::new("admin of shop")));
+    let backend = Arc::new(Fake { store, ..Fake::default() });
+    let registry = Registry::new(100, 1);
+    let (drain, draining) = watch::channel(false);
+    let serving = ServeParams {
+        backend: Arc::<Fake>::clone(&backend),
+        changes,
+        scope,
+        access,
+        metrics: AdminMetrics::resolve(&registry),
+    };
+    let server =
+        tokio::spawn(serve_with_head_timeout(Listener::Tcp(listener), serving, draining, head_timeout));
+    Running { address, backend, drain, server, registry }
+}
+
+pub struct Reply {
+    pub status: u16,
+    pub head: String,
+    pub body: String,
+}
+
+impl Reply {
+    pub fn json(&self) -> Value {
+        serde_json::from_str(&self.body).unwrap_or_else(|error| panic!("{error} in {:?}", self.body))
+    }
+
+    pub fn has(&self, field: &str) -> bool {
+        self.head.lines().any(|line| line.eq_ignore_ascii_case(field))
+    }
+}
+
+impl Running {
+    /// Sends bytes and reads until the server closes.
+    pub async fn raw(&self, bytes: &[u8]) -> String {
+        converse(TcpStream::connect(self.address).await.unwrap(), bytes).await
+    }
+
+    /// Requests with this result.
+    pub fn counted(&self, result: &str) -> f64 {
+        let line = format!("outrigger_admin_requests_total{{result=\"{result}\"}} ");
+        let text = self.registry.render(outrigger_types::Mono::ZERO);
+        text.lines().find_map(|text| text.strip_prefix(&line)).unwrap().parse().unwrap()
+    }
+
+    pub async fn send(&self, line: &str, fields: &str, body: &str) -> Reply {
+        let length =
+            if body.is_empty() { String::new() } else { format!("Content-Length: {}\r\n", body.len()) };
+        let head = format!("{line} HTTP/1.1\r\nHost: {}\r\nConnection: close\r\n", self.address);
+        let all = self.raw(format!("{head}{fields}{length}\r\n{body}").as_bytes()).await;
+        let (head, body) =
+            all.split_once("\r\n\r\n").unwrap_or_else(|| panic!("no complete response head in {all:?}"));
+        let status = head.split(' ').nth(1).unwrap().parse().unwrap();
+        Reply { status, head: head.into(), body: body.into() }
+    }
+
+    pub async fn get(&self, path: &str) -> Reply {
+        self.send(&format!("GET {path}"), "", "").await
+    }
+}
+
+/// Sends bytes and reads until the server closes.
+pub async fn converse(mut stream: impl AsyncRead + AsyncWrite + Unpin, bytes: &[u8]) -> String {
+    // The server may reply and close before it has read everything.
+    let _ = stream.write_all(bytes).await;
+    let mut all = Vec::new();
+    let _ = tokio::time::timeout(SOON, stream.read_to_end(&mut all))
+        .await
+        .expect("the server must close the connection");
+    String::from_utf8(all).unwrap()
+}
+
+pub const JSON: &str = "Content-Type: application/json\r\n";

@@ -1,0 +1,23 @@
+//! The composition root: the only place where modules are wired together.
+
+#![cfg_attr(test, allow(clippy::disallowed_methods, reason = "a test owns its tasks and its time"))]
+
+mod admin_before_certificate;
+mod admin_sockets;
+mod backend;
+mod config_file;
+mod edge;
+pub mod files;
+mod mesh;
+mod overload;
+mod readiness;
+mod reload;
+mod rpc_methods;
+mod run;
+mod signals;
+mod spans;
+mod startup;
+mod store;
+
+pub use run::run;
+pub use startup::{RunError, RunParams};

@@ -1,0 +1,382 @@
+//! Certificates of the built-in certificate authority: obtains the first one with a join token or from disk, renews it
+//! in time, and updates the trusted roots as soon as they change. If the authority is unavailable, the current
+//! certificate stays in use.
+
+use std::{
+    error::Error,
+    sync::Arc,
+    time::{Duration, SystemTime},
+};
+
+use super::{CertificateReporter, MaintenanceRequest, NoCertificate, Renewed, Requests};
+use outrigger_identity::{
+    Builtin, CertificateDir, IdentityParams, Material, MeshTls, PemFiles,
+    ca::{CaError, JoinToken, NodeName, TokenId, Version},
+};
+use outrigger_peer::{
+    CaService, CertificateRequest, CertificateSource, Credential, MeshPhase, ServiceError, ServiceParams,
+    SourceError, backoff, fetch_interval, is_due, renew_at,
+};
+use outrigger_process::state::Process;
+use outrigger_rt::{DrainWatch, Phase, clock, random};
+use outrigger_telemetry::metrics::CaCopyMetrics;
+use outrigger_types::{EndpointAddress, Live, Mono, TrustDomain, error_chain};
+
+/// Interval of the checks.
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// Interval at which a sidecar without a mesh fetches the trust bundle, because it gets no notification.
+const STANDALONE_FETCH_INTERVAL: Duration = Duration::from_secs(4);
+/// File with the host name.
+const HOST_NAME_FILE: &str = "/proc/sys/kernel/hostname";
+
+/// Returns where this sidecar requests certificates. Starts the authority's service if this sidecar holds the
+/// authority.
+pub(super) async fn source(
+    config: &Builtin,
+    process: &mut Process,
+) -> Result<CertificateSource, NoCertificate> {
+    let remote = || {
+        CertificateSource::Remote(config.servers.iter().map(|server| EndpointAddress::Tcp(*server)).collect())
+    };
+    let Some(place) = &config.authority else { return Ok(remote()) };
+    let params = ServiceParams { location: place.clone(), leaf_ttl: config.leaf_ttl };
+    let service = match CaService::start(params, &process.registry).await {
+        Ok(service) => service,
+        Err(error @ ServiceError::Authority(CaError::Superseded { .. })) => {
+            // The certificate on disk stays valid until it expires, so the mesh does not lose this sidecar.
+            tracing::error!(
+                error = error_chain(&error),
+                "this sidecar no longer holds the certificate authority: name the one that does in `mtls.ca.servers`, \
+                 and remove `mtls.ca.authority`"
+            );
+            CaCopyMetrics::resolve(&process.registry).set_superseded();
+            return Ok(remote());
+        }
+        Err(error) => {
+            let message = format!("the certificate authority cannot be started: {}", error_chain(&error));
+            return Err(NoCertificate(message));
+        }
+    };
+    let authority = service.authority();
+    process.tasks.spawn("authority", service.run(process.drain.watch()));
+    Ok(CertificateSource::Local(authority))
+}
+
+/// Obtains certificates.
+pub(super) struct CertificateFetcher {
+    params: IdentityParams,
+    config: Builtin,
+    source: CertificateSource,
+    dir: CertificateDir,
+    reporter: CertificateReporter,
+    rng: fastrand::Rng,
+    /// A join token that the authority rejected.
+    rejected_token: Option<TokenId>,
+    /// Longest interval between two fetches of the trust bundle.
+    max_fetch_interval: Duration,
+}
+
+impl CertificateFetcher {
+    /// In a mesh, the holder of the authority announces changes of the trust bundle.
+    pub(super) fn new(
+        params: IdentityParams,
+        config: Builtin,
+        source: CertificateSource,
+        reporter: CertificateReporter,
+        is_in_mesh: bool,
+    ) -> Self {
+        let max_fetch_interval = if is_in_mesh { Duration::MAX } else { STANDALONE_FETCH_INTERVAL };
+        let dir = CertificateDir::new(&config.dir);
+        let rng = random::seeded(u64::MAX - 4);
+        Self { params, config, source, dir, reporter, rng, rejected_token: None, max_fetch_interval }
+    }
+
+    /// Starts with the certificate on disk, or else waits for one, without a time limit.
+    pub(super) async fn start(mut self, waiting: &Live<String>) -> Result<CertificateRenewal, NoCertificate> {
+        let mut failures = 0;
+        // The operator provides these roots, so an error here does not go away by waiting.
+        let others = self.read_federated_roots().await.map_err(NoCertificate)?;
+        let with_others = |files: PemFiles| PemFiles { federated: others.clone(), ..files };
+        loop {
+            let stored = self.load_stored().await.and_then(|files| {
+                files.map(with_others).map(|files| Ok((self.parse_material(&files)?, files))).transpose()
+            });
+            let unusable = match stored {
+                Ok(Some((material, files))) => return self.into_renewal(files, material),
+                Ok(None) => String::new(),
+                Err(problem) => format!(" (cannot use the certificate on disk: {problem})"),
+            };
+            let obtained = self.obtain(None).await.map(with_others);
+            match obtained.and_then(|files| Ok((self.parse_material(&files)?, files))) {
+                Ok((material, files)) => {
+                    self.persist(&files).await;
+                    return self.into_renewal(files, material);
+                }
+                Err(error) => {
+                    failures += 1;
+                    let message = error + &unusable;
+                    self.reporter.back_off(message, waiting, failures, self.rng.f64()).await;
+                }
+            }
+        }
+    }
+
+    fn into_renewal(
+        mut self,
+        current: PemFiles,
+        material: Material,
+    ) -> Result<CertificateRenewal, NoCertificate> {
+        let renew_at = renew_at(&material.leaf.info, self.rng.f64());
+        let mesh =
+            MeshTls::new(material, self.params.version).map_err(|error| NoCertificate(error.to_string()))?;
+        self.reporter.record_validity(&mesh);
+        Ok(CertificateRenewal {
+            fetcher: self,
+            mesh: Arc::new(mesh),
+            current,
+            renew_at,
+            is_root_old: false,
+            next_fetch: Mono::ZERO,
+            authority_version: None,
+            failures: 0,
+            next_retry: Mono::ZERO,
+        })
+    }
+
+    fn parse_material(&self, files: &PemFiles) -> Result<Material, String> {
+        let Self { params, .. } = self;
+        Material::read(files, &params.domain, &params.own, clock::wall()).map_err(|error| error.to_string())
+    }
+
+    /// Reads the certificate on disk.
+    async fn load_stored(&self) -> Result<Option<PemFiles>, String> {
+        let dir = self.dir.clone();
+        read_blocking(move || dir.read()).await
+    }
+
+    /// Reads the roots of other trust domains.
+    async fn read_federated_roots(&self) -> Result<Vec<(TrustDomain, Vec<u8>)>, String> {
+        if self.params.federated.is_empty() {
+            return Ok(Vec::new());
+        }
+        let params = self.params.clone();
+        read_blocking(move || params.read_federated_roots()).await
+    }
+
+    /// Writes the certificate to disk for the next start. A full disk does not stop the sidecar.
+    async fn persist(&self, files: &PemFiles) {
+        let (dir, files) = (self.dir.clone(), files.clone());
+        let written = outrigger_rt::spawn_blocking(move || dir.write(&files)).await;
+        if let Ok(Err(error)) = written {
+            tracing::error!(
+                error = error_chain(&error),
+                "cannot write the certificate to disk; it is used until the next start"
+            );
+        }
+    }
+
+    /// Requests a certificate, authenticated by the current one or else by a join token.
+    async fn obtain(&mut self, material: Option<&Arc<Material>>) -> Result<PemFiles, String> {
+        let request = CertificateRequest {
+            domain: self.params.domain.clone(),
+            own: self.params.own.clone(),
+            node: self.config.node.clone().or_else(host_name),
+            ttl: self.config.leaf_ttl,
+        };
+        if matches!(self.source, CertificateSource::Local(_)) {
+            return self
+                .request_certificate(Credential::Nothing, &request)
+                .await
+                .map_err(|error| error.to_string());
+        }
+        let mut refusal = None;
+        if let Some(material) = material {
+            match self.request_certificate(Credential::Member(material), &request).await {
+                Ok(files) => return Ok(files),
+                // The authority may have forgotten this sidecar, or have a root that is unknown here.
+                Err(error) if error.is_refused() => refusal = Some(error.to_string()),
+                Err(error) => return Err(error.to_string()),
+            }
+        }
+        let token = match self.token().await {
+            Ok(token) if self.rejected_token != Some(token.id()) => token,
+            Ok(_) => {
+                return Err(refusal
+                    .unwrap_or_else(|| "the join token was rejected; replace it with a new one".to_owned()));
+            }
+            Err(error) => return Err(refusal.unwrap_or(error)),
+        };
+        match self.request_certificate(Credential::Token(&token), &request).await {
+            Ok(files) => Ok(files),
+            Err(error) => {
+                self.rejected_token = error.is_refused().then(|| token.id());
+                Err(error.to_string())
+            }
+        }
+    }
+
+    async fn request_certificate(
+        &self,
+        proof: Credential<'_>,
+        request: &CertificateRequest,
+    ) -> Result<PemFiles, SourceError> {
+        self.source.certificate(proof, request).await.map(|obtained| obtained.files)
+    }
+
+    async fn token(&self) -> Result<JoinToken, String> {
+        let config = self.config.clone();
+        let token = read_blocking(move || config.token()).await?;
+        token.ok_or_else(|| "no join token; set `token_file`".to_owned())
+    }
+}
+
+/// Reads files on the blocking pool.
+async fn read_blocking<T: Send + 'static, E: Error + Send + 'static>(
+    files: impl FnOnce() -> Result<T, E> + Send + 'static,
+) -> Result<T, String> {
+    let result = outrigger_rt::spawn_blocking(files).await.map_err(|error| error.to_string())?;
+    result.map_err(|error| error_chain(&error))
+}
+
+/// The host name, if it is a valid node name.
+fn host_name() -> Option<NodeName> {
+    std::fs::read_to_string(HOST_NAME_FILE).ok()?.trim().parse().ok()
+}
+
+/// A certificate in use, and when to renew it.
+pub(super) struct CertificateRenewal {
+    fetcher: CertificateFetcher,
+    pub(super) mesh: Arc<MeshTls>,
+    current: PemFiles,
+    renew_at: SystemTime,
+    /// Whether the authority signs with another root by now.
+    is_root_old: bool,
+    next_fetch: Mono,
+    /// Last known version of the authority on this machine.
+    authority_version: Option<Version>,
+    failures: u32,
+    next_retry: Mono,
+}
+
+impl CertificateRenewal {
+    /// Renews the certificate until shutdown.
+    pub(super) async fn run(mut self, mut drain: DrainWatch, mut requests: Requests) {
+        loop {
+            let request = tokio::select! {
+                () = drain.reached(Phase::Stopped) => return,
+                // The channel closes at shutdown only.
+                Some(request) = requests.recv() => Some(request),
+                () = tokio::time::sleep(CHECK_INTERVAL) => None,
+            };
+            self.fetcher.reporter.warn_if_expiring(&self.mesh, clock::wall());
+            if request.is_some() || clock::now() >= self.next_fetch || self.authority_changed().await {
+                self.update_trust().await;
+            }
+            self.update_federated_roots().await;
+            if let Some(MaintenanceRequest::Renew(reply)) = request {
+                // The caller may have gone.
+                let _ = reply.send(self.renew().await);
+                continue;
+            }
+            let not_before = self.mesh.material().leaf.info.not_before;
+            let is_due = self.is_root_old || is_due(not_before, self.renew_at, clock::wall());
+            if is_due && clock::now() >= self.next_retry {
+                // Errors are logged and retried.
+                let _ = self.renew().await;
+            }
+        }
+    }
+
+    /// Whether the authority on this machine has changed since the last check.
+    async fn authority_changed(&mut self) -> bool {
+        let CertificateSource::Local(authority) = &self.fetcher.source else { return false };
+        let authority = Arc::clone(authority);
+        let version = outrigger_rt::spawn_blocking(move || authority.version().ok()).await.ok().flatten();
+        let has_changed = version.is_some() && version != self.authority_version;
+        self.authority_version = version.or(self.authority_version);
+        has_changed
+    }
+
+    /// Updates the roots of other trust domains if they have changed.
+    async fn update_federated_roots(&mut self) {
+        let result = match self.fetcher.read_federated_roots().await {
+            Ok(others) if others == self.current.federated => return,
+            Ok(others) => self.apply(PemFiles { federated: others, ..self.current.clone() }).await,
+            Err(problem) => Err(problem),
+        };
+        if let Err(problem) = result {
+            self.log_problem(&problem);
+        }
+    }
+
+    /// Fetches the trust bundle and applies it.
+    async fn update_trust(&mut self) {
+        let material = self.mesh.material();
+        let facts = &material.leaf.info;
+        let bundle = match self.fetcher.source.bundle(&material, &self.current.roots).await {
+            Ok(bundle) => bundle,
+            Err(error) => {
+                self.next_fetch = clock::now().after(fetch_interval(MeshPhase::Trust, facts));
+                self.log_problem(&error.to_string());
+                return;
+            }
+        };
+        let interval = fetch_interval(bundle.phase, facts).min(self.fetcher.max_fetch_interval);
+        self.next_fetch = clock::now().after(interval);
+        let (roots, crls) = (bundle.bundle.into_bytes(), bundle.crl.into_bytes());
+        if roots != self.current.roots || crls != self.current.crls {
+            if roots != self.current.roots {
+                // Fetch again immediately, which confirms the new roots to the authority.
+                self.next_fetch = clock::now();
+            }
+            match self.apply(PemFiles { roots, crls, ..self.current.clone() }).await {
+                Ok(()) => tracing::info!(phase = ?bundle.phase, "trust bundle updated"),
+                Err(problem) => self.log_problem(&format!("invalid trust bundle: {problem}")),
+            }
+        }
+        if let Ok(signing) = bundle.signing.parse() {
+            self.is_root_old = !self.mesh.material().is_signed_by(&signing, clock::wall());
+        }
+    }
+
+    async fn renew(&mut self) -> Result<Renewed, String> {
+        let material = self.mesh.material();
+        let renewed = match self.fetcher.obtain(Some(&material)).await {
+            Ok(files) => self.apply(PemFiles { federated: self.current.federated.clone(), ..files }).await,
+            Err(problem) => Err(problem),
+        };
+        if let Err(problem) = renewed {
+            self.fetcher.reporter.metrics.record_renewal(false);
+            self.failures = self.failures.saturating_add(1);
+            self.next_retry = clock::now().after(backoff(self.failures, self.fetcher.rng.f64()));
+            self.log_problem(&problem);
+            return Err(problem);
+        }
+        let facts = self.mesh.material().leaf.info.clone();
+        self.renew_at = renew_at(&facts, self.fetcher.rng.f64());
+        self.is_root_old = false;
+        // Fetch immediately, which confirms the new certificate to the authority.
+        self.next_fetch = clock::now();
+        self.failures = 0;
+        self.fetcher.reporter.record_renewal(&self.mesh);
+        tracing::info!(serial = %facts.serial, "certificate renewed");
+        Ok(Renewed::of(&self.mesh, true))
+    }
+
+    /// Applies `files` and writes them to disk.
+    async fn apply(&mut self, files: PemFiles) -> Result<(), String> {
+        let material = self.fetcher.parse_material(&files)?;
+        self.fetcher.persist(&files).await;
+        self.mesh.replace(material);
+        self.fetcher.reporter.record_validity(&self.mesh);
+        self.current = files;
+        Ok(())
+    }
+
+    /// Logs a new problem once. The current certificate stays in use.
+    fn log_problem(&mut self, problem: &str) {
+        if self.fetcher.reporter.problem.record(problem, clock::wall()) {
+            tracing::warn!(problem, "certificate or trust update failed; keeping the current ones");
+        }
+    }
+}

@@ -1,0 +1,118 @@
+//! The sidecar's identity for the admin API: certificate, validity, trusted roots and renewal problems, without private
+//! keys. `certificates` maintains the certificates.
+
+use std::{
+    sync::{Arc, Mutex, PoisonError},
+    time::{Duration, SystemTime},
+};
+
+use serde_json::{Value, json};
+
+use outrigger_api::{API, rfc3339};
+use outrigger_identity::{CertificateInfo, MeshTls, ca::Fingerprint, certificate_pem};
+use outrigger_snapshot::listeners::MtlsMode;
+
+/// The last renewal problem, until a renewal succeeds. Shared by the task that maintains the certificates and the admin
+/// API.
+#[derive(Clone, Debug, Default)]
+pub struct LastProblem(Arc<Mutex<Option<(SystemTime, String)>>>);
+
+impl LastProblem {
+    /// Records a problem; returns whether it differs from the last one.
+    pub(crate) fn record(&self, problem: &str, now: SystemTime) -> bool {
+        // Replaced as a whole, so a panic elsewhere leaves the old value.
+        let mut last = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        if last.as_ref().is_some_and(|(_, known)| known == problem) {
+            return false;
+        }
+        *last = Some((now, problem.to_owned()));
+        true
+    }
+
+    /// Removes the problem.
+    pub(crate) fn clear(&self) {
+        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = None;
+    }
+
+    /// The problem and when it began.
+    pub fn last(&self) -> Option<(SystemTime, String)> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    fn to_json(&self) -> Option<Value> {
+        self.last().map(|(at, text)| json!({ "at": rfc3339(at), "text": text }))
+    }
+}
+
+/// Identity of the sidecar.
+#[derive(Clone)]
+pub struct Identity {
+    /// TLS settings with the current certificate.
+    pub mesh: Arc<MeshTls>,
+    /// Why the last renewal failed.
+    pub problem: LastProblem,
+}
+
+impl Identity {
+    /// Why the certificate is not valid at `now`; `None` if it is valid.
+    pub fn invalid_reason(&self, now: SystemTime) -> Option<String> {
+        let CertificateInfo { not_before, not_after, .. } = self.mesh.material().leaf.info;
+        if now > not_after {
+            return Some(format!("the certificate expired at {}", rfc3339(not_after)));
+        }
+        (now < not_before).then(|| format!("the certificate is not valid before {}", rfc3339(not_before)))
+    }
+
+    /// Identity for the status.
+    pub fn status(&self, mode: MtlsMode, now: SystemTime) -> Value {
+        let material = self.mesh.material();
+        let facts = &material.leaf.info;
+        let roots: Vec<String> = material.roots().map(|der| Fingerprint::of(der).to_string()).collect();
+        json!({
+            "spiffe_id": facts.id.as_str(),
+            "trust_domain": self.mesh.domain().as_str(),
+            "mode": format!("{mode:?}").to_lowercase(),
+            "serial": facts.serial,
+            "not_before": rfc3339(facts.not_before),
+            "not_after": rfc3339(facts.not_after),
+            "remaining_seconds": facts.not_after.duration_since(now).unwrap_or(Duration::ZERO).as_secs(),
+            "roots": roots.len(),
+            "root_fingerprints_sha256": roots,
+            "trust_epoch": self.mesh.epoch(),
+            "problem": self.problem.to_json(),
+        })
+    }
+
+    /// Certificate chain and trusted roots, without the private key.
+    pub fn certificates(&self) -> Value {
+        let material = self.mesh.material();
+        let chain: String = material.leaf.chain().map(certificate_pem).collect();
+        let roots: String = material.roots().map(certificate_pem).collect();
+        json!({
+            "apiVersion": API,
+            "kind": "Certificates",
+            "spiffe_id": material.leaf.info.id.as_str(),
+            "chain_pem": chain,
+            "roots_pem": roots,
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_problem_is_new_only_once_and_is_reported_until_cleared() {
+        let (problem, at) = (LastProblem::default(), SystemTime::UNIX_EPOCH);
+        let cloned = problem.clone();
+        assert!(
+            problem.record("half a file", at) && !problem.record("half a file", at + Duration::from_secs(9))
+        );
+        let reported = cloned.to_json().unwrap();
+        assert_eq!(reported, json!({ "at": "1970-01-01T00:00:00Z", "text": "half a file" }));
+        assert!(problem.record("another key", at));
+        problem.clear();
+        assert_eq!(cloned.to_json(), None);
+    }
+}

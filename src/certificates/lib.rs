@@ -1,0 +1,298 @@
+//! The sidecar's own certificates: their sources, metrics and renewal. The sources are `files` (written by others),
+//! `agent` (SPIFFE) and `builtin` (the built-in certificate authority); `copy` keeps a copy of the authority in the
+//! store. The holder of the authority announces changes of the trust bundle in the mesh, and all sidecars fetch it at
+//! once. A revocation takes effect within moments instead of at the next regular fetch.
+
+#![cfg_attr(test, allow(clippy::disallowed_methods, reason = "a test owns its tasks and its time"))]
+
+mod agent;
+mod builtin;
+mod copy;
+pub mod files;
+pub mod identity;
+
+use std::{
+    path::PathBuf,
+    sync::Arc,
+    time::{Duration, SystemTime},
+};
+
+use tokio::sync::{mpsc, oneshot};
+
+use crate::identity::{Identity, LastProblem};
+use outrigger_identity::{CertificateInfo, IdentityParams, IdentitySource, Material, MeshTls, ca::Authority};
+use outrigger_membership::{MemberState, MembershipView};
+use outrigger_peer::{CertificateSource, backoff};
+use outrigger_process::{Members, state::Process};
+use outrigger_rt::{Phase, random};
+use outrigger_store::Store;
+use outrigger_telemetry::metrics::{CaCopyMetrics, CertificateMetrics};
+use outrigger_types::Live;
+
+/// Share of a certificate's lifetime that is left when a missing renewal is logged. This one applies if the sidecar
+/// renews the certificate itself.
+const EXPIRY_WARN_SHARE: f64 = 0.2;
+/// The same, if others write the certificate into a file. Automatic renewals have happened before; people need more
+/// time.
+const FILE_EXPIRY_WARN_SHARE: f64 = 0.3;
+/// Interval of these log lines.
+const EXPIRY_WARN_INTERVAL: Duration = Duration::from_secs(600);
+/// Shortest delay between two attempts to get the first certificate.
+const MIN_RETRY_DELAY: Duration = Duration::from_millis(250);
+/// Most pending renewal requests.
+const MAX_PENDING_REQUESTS: usize = 4;
+
+/// Tag of the holder with the mark of the current trust bundle.
+pub const TRUST_TAG: &str = "outrigger.trust";
+/// Longest random delay before a fetch, so that not all sidecars ask at the same moment.
+const MAX_FETCH_JITTER: Duration = Duration::from_millis(500);
+
+/// Why the sidecar could not obtain its first certificate.
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
+pub struct NoCertificate(String);
+
+/// The certificate in use after a renewal request.
+#[derive(Clone, Debug)]
+pub struct Renewed {
+    /// Serial number of the current certificate.
+    pub serial: String,
+    /// When it expires.
+    pub not_after: SystemTime,
+    /// Whether the certificate was replaced.
+    pub changed: bool,
+}
+
+impl Renewed {
+    fn of(mesh: &MeshTls, changed: bool) -> Self {
+        let material = mesh.material();
+        let CertificateInfo { serial, not_after, .. } = &material.leaf.info;
+        Self { serial: serial.clone(), not_after: *not_after, changed }
+    }
+}
+
+/// A request to the task that maintains the certificates.
+enum MaintenanceRequest {
+    /// Renew the certificates and report the result.
+    Renew(oneshot::Sender<Result<Renewed, String>>),
+    /// Fetch the trust bundle.
+    UpdateTrust,
+}
+
+type Requests = mpsc::Receiver<MaintenanceRequest>;
+
+/// Requests renewals; cheap to clone. Empty without mTLS.
+#[derive(Clone, Default)]
+pub struct RenewHandle(Option<mpsc::Sender<MaintenanceRequest>>);
+
+impl RenewHandle {
+    /// Renews the certificates, or reads their files, now.
+    ///
+    /// # Errors
+    /// Why the current certificate stays in use.
+    pub async fn renew(&self) -> Result<Renewed, String> {
+        let Some(sender) = &self.0 else { return Err("mTLS is disabled".to_owned()) };
+        let (reply, outcome) = oneshot::channel();
+        sender
+            .try_send(MaintenanceRequest::Renew(reply))
+            .map_err(|_| "too many pending renewals".to_owned())?;
+        outcome.await.unwrap_or_else(|_| Err("the sidecar is shutting down".to_owned()))
+    }
+
+    /// Triggers a fetch of the trust bundle.
+    async fn request_trust_update(&self) {
+        if let Some(sender) = &self.0 {
+            // Fails only at shutdown.
+            let _ = sender.send(MaintenanceRequest::UpdateTrust).await;
+        }
+    }
+}
+
+/// The certificates of a sidecar, once it has them; empty without mTLS.
+#[derive(Default)]
+pub struct Started {
+    /// The certificates; `None` without mTLS.
+    pub identity: Option<Identity>,
+    /// Asks for new certificates.
+    pub renewal: RenewHandle,
+    /// The certificate authority, if this sidecar holds it.
+    pub authority: Option<Arc<Authority>>,
+}
+
+/// Obtains the first certificates, without a time limit, and starts the task that maintains them. `waiting` describes
+/// the current obstacle. Cancel-safe: dropping the future leaves only tasks of `process`.
+///
+/// # Errors
+/// Errors that do not go away by waiting: invalid files, or an authority that cannot be opened.
+pub async fn start(
+    params: &IdentityParams,
+    is_in_mesh: bool,
+    waiting: &Live<String>,
+    process: &mut Process,
+) -> Result<Started, NoCertificate> {
+    let (sender, requests) = mpsc::channel(MAX_PENDING_REQUESTS);
+    let problem = LastProblem::default();
+    let mut reporter = CertificateReporter {
+        metrics: CertificateMetrics::resolve(&process.registry),
+        problem: problem.clone(),
+        last_expiry_warning: None,
+        file: None,
+    };
+    let (params, drain) = (params.clone(), process.drain.watch());
+    let mut authority = None;
+    let mesh = match params.source.clone() {
+        IdentitySource::Files(paths) => {
+            reporter.file = Some(paths.cert.clone());
+            let watcher = files::FileWatcher::start(params, paths, reporter)?;
+            let mesh = Arc::clone(&watcher.mesh);
+            process.tasks.spawn("certificates", watcher.run(drain, requests));
+            mesh
+        }
+        IdentitySource::Agent(address) => {
+            let watcher = agent::AgentWatcher::start(params, address, reporter, waiting).await?;
+            let mesh = Arc::clone(&watcher.mesh);
+            process.tasks.spawn("certificates", watcher.run(drain, requests));
+            mesh
+        }
+        IdentitySource::Builtin(builtin_params) => {
+            let source = builtin::source(&builtin_params, process).await?;
+            if let CertificateSource::Local(local) = &source {
+                authority = Some(Arc::clone(local));
+            }
+            let renewer =
+                builtin::CertificateFetcher::new(params, builtin_params, source, reporter, is_in_mesh)
+                    .start(waiting)
+                    .await?;
+            let mesh = Arc::clone(&renewer.mesh);
+            process.tasks.spawn("certificates", renewer.run(drain, requests));
+            mesh
+        }
+    };
+    tracing::info!(identity = %mesh.own(), "certificates loaded");
+    let (identity, renewal) = (Identity { mesh, problem }, RenewHandle(Some(sender)));
+    Ok(Started { identity: Some(identity), renewal, authority })
+}
+
+/// Starts the task that keeps a copy of `authority` in the store, if there are both.
+pub fn start_backup(authority: Option<Arc<Authority>>, store: Option<&Store>, process: &mut Process) {
+    let Some(authority) = authority else { return };
+    let Some(store) = store else {
+        if authority.has_copies() {
+            tracing::error!(
+                "the certificate authority has a copy in the store, but `store` is not configured: this sidecar cannot \
+                 announce that it runs the authority, nor detect a second one"
+            );
+        }
+        return;
+    };
+    let metrics = CaCopyMetrics::resolve(&process.registry);
+    if let Some(backup) = copy::AuthorityBackup::new(authority, store, metrics) {
+        process.spawn_until(Phase::Stopped, "backup of the authority", backup.run());
+    }
+}
+
+/// Reports the state of the certificates in metrics, status and log.
+struct CertificateReporter {
+    metrics: CertificateMetrics,
+    problem: LastProblem,
+    last_expiry_warning: Option<SystemTime>,
+    /// Path of the certificate, if others renew it.
+    file: Option<PathBuf>,
+}
+
+impl CertificateReporter {
+    /// Reports why there is no first certificate after so many attempts, and waits before the next one. `jitter` is a
+    /// random number from 0 to 1.
+    async fn back_off(&self, why: String, waiting: &Live<String>, failures: u32, jitter: f64) {
+        let message = format!("waiting for a certificate: {why}");
+        if **waiting.load() != message {
+            tracing::warn!(why, "cannot get the first certificate; retrying");
+        }
+        drop(waiting.swap(Arc::new(message)));
+        self.metrics.record_renewal(false);
+        // With full jitter the delay may be zero; the minimum prevents a busy loop.
+        tokio::time::sleep(backoff(failures, jitter).max(MIN_RETRY_DELAY)).await;
+    }
+
+    fn record_validity(&self, mesh: &MeshTls) {
+        let material = mesh.material();
+        let CertificateInfo { not_before, not_after, .. } = material.leaf.info;
+        self.metrics.set_validity("leaf", not_before, not_after);
+        if let Some((from, until)) = material.roots_validity() {
+            self.metrics.set_validity("ca", from, until);
+        }
+    }
+
+    /// Puts new certificates to use.
+    fn apply(&mut self, material: Material, mesh: &MeshTls) {
+        let serial = material.leaf.info.serial.clone();
+        let trust_changed = mesh.replace(material);
+        self.record_renewal(mesh);
+        tracing::info!(serial, trust_changed, "new certificates applied");
+    }
+
+    /// Records a successful renewal.
+    fn record_renewal(&mut self, mesh: &MeshTls) {
+        self.last_expiry_warning = None;
+        self.problem.clear();
+        self.metrics.record_renewal(true);
+        self.record_validity(mesh);
+    }
+
+    /// Logs a certificate that is about to expire and was not renewed.
+    fn warn_if_expiring(&mut self, mesh: &MeshTls, now: SystemTime) {
+        let material = mesh.material();
+        let (from, lifetime) = outrigger_peer::validity_period(&material.leaf.info);
+        let not_after = from + lifetime;
+        let left = not_after.duration_since(now).unwrap_or_default();
+        let recently =
+            |last: SystemTime| now.duration_since(last).is_ok_and(|since| since < EXPIRY_WARN_INTERVAL);
+        let share = if self.file.is_some() { FILE_EXPIRY_WARN_SHARE } else { EXPIRY_WARN_SHARE };
+        if left > lifetime.mul_f64(share) || self.last_expiry_warning.is_some_and(recently) {
+            return;
+        }
+        self.last_expiry_warning = Some(now);
+        let left = humantime::format_duration(Duration::from_secs(left.as_secs())).to_string();
+        if now > not_after {
+            tracing::error!("the certificate has expired; other members reject this sidecar");
+        } else if let Some(file) = &self.file {
+            tracing::warn!(
+                left,
+                file = %file.display(),
+                "the certificate is about to expire: put a new one into its file (`outrigger ca issue`), or let sidecars renew \
+                 theirs (`mtls.ca.mode: builtin`)"
+            );
+        } else {
+            tracing::warn!(left, "the certificate is about to expire and was not renewed");
+        }
+    }
+}
+
+/// Watches the mark that the holder of the authority announces, and triggers a fetch by `renewal` whenever it differs
+/// from the one of `mesh`.
+pub async fn follow_trust(mut members: Members, mesh: Arc<MeshTls>, renewal: RenewHandle) {
+    let mut rng = random::seeded(u64::MAX - 5);
+    let mut last_announced = None;
+    loop {
+        let announced = announced_trust_mark(&members.borrow_and_update());
+        if announced.is_some()
+            && announced != last_announced
+            && announced.as_ref() != Some(&mesh.trust_fingerprint())
+        {
+            last_announced = announced;
+            tokio::time::sleep(MAX_FETCH_JITTER.mul_f64(rng.f64())).await;
+            renewal.request_trust_update().await;
+        }
+        if members.changed().await.is_err() {
+            return;
+        }
+    }
+}
+
+/// The mark announced by the holder of the authority. A false announcement by another member only causes a fetch.
+fn announced_trust_mark(view: &MembershipView) -> Option<String> {
+    let alive =
+        view.members.iter().filter(|member| member.state == MemberState::Alive && member.is_confirmed);
+    let mut tags = alive.filter_map(|member| member.facts.as_ref()?.tags.get(TRUST_TAG).map(str::to_owned));
+    tags.next()
+}

@@ -1,0 +1,174 @@
+//! `outrigger canary`: shifts the requests of a service to a new version step by step.
+
+use serde_json::{Value, json};
+
+use super::steps::{StepwiseOperation, progress};
+use outrigger_console::{
+    admin::QueryArgs,
+    columns::{elements, format_columns, number_cell, text_cell},
+    failure::Failure,
+};
+
+/// Shift requests to a new version step by step, and roll back if it fails
+#[derive(clap::Subcommand, Debug)]
+#[command(
+    after_help = "The canary applies to all routes to the service, on every sidecar of the mesh. Where no instance\n\
+                  of the new version can be reached, the old version serves the request.\n\n\
+                  Exit codes: 0 success, 1 failed, 2 usage error, 3 invalid canary, 4 cannot reach the sidecar, 5\n\
+                  no such canary, or no store, 6 access denied, 7 not possible in the current state, or with\n\
+                  --wait: the canary was rolled back, 8 timeout: the change may have been applied.\n\n\
+                  Examples:\n  \
+                  outrigger canary start shop --to shop-v2\n  \
+                  outrigger canary start shop --to shop-v2 --steps 5%,50%,100% --every 10m --max-p99 300ms --wait\n  \
+                  outrigger canary status\n  \
+                  outrigger canary abort shop"
+)]
+pub enum CanaryCommand {
+    /// Start a canary at its first traffic percentage
+    Start(StartArgs),
+    /// Show the progress of canaries
+    Status {
+        #[command(flatten)]
+        asked: QueryArgs,
+        /// Show only the canary of this service
+        service: Option<String>,
+    },
+    /// Pause a canary at its current step; a failing version is still rolled back
+    Pause(TargetArgs),
+    /// Resume a paused canary
+    Resume(TargetArgs),
+    /// Send all requests to the new version now
+    Promote(TargetArgs),
+    /// Send all requests to the old version now, also after a promotion
+    Abort(TargetArgs),
+    /// Delete a canary that receives no requests
+    Rm(TargetArgs),
+}
+
+#[derive(clap::Args, Debug)]
+pub struct StartArgs {
+    #[command(flatten)]
+    one: TargetArgs,
+    /// Service of the new version
+    #[arg(long, value_name = "SERVICE")]
+    to: String,
+    /// Percentage of requests for the new version in each step
+    #[arg(long, value_name = "PERCENT,...", value_delimiter = ',', value_parser = parse_step_percent, default_value = "1%,10%,50%,100%")]
+    steps: Vec<u8>,
+    /// Minimum duration of a step
+    #[arg(long, value_name = "DURATION", default_value = "5m")]
+    every: String,
+    /// Maximum percentage of failed requests
+    #[arg(long, value_name = "PERCENT", default_value = "1%", value_parser = parse_percent)]
+    max_error_rate: f64,
+    /// Maximum 99th percentile of the response time; default: no limit
+    #[arg(long, value_name = "DURATION")]
+    max_p99: Option<String>,
+    /// Minimum number of requests before a step can succeed
+    #[arg(long, value_name = "COUNT", default_value_t = 100)]
+    min_requests: u64,
+    /// Wait until the canary is promoted or rolled back
+    #[arg(long)]
+    wait: bool,
+}
+
+#[derive(clap::Args, Debug)]
+pub struct TargetArgs {
+    #[command(flatten)]
+    asked: QueryArgs,
+    /// Service whose requests are shifted
+    service: String,
+}
+
+/// Runs the command.
+pub fn canary(command: &CanaryCommand) -> Result<(), Failure> {
+    let send_action =
+        |target: &TargetArgs, action: &str| CANARIES.send_action(&target.asked, &target.service, action);
+    match command {
+        CanaryCommand::Start(args) => start(args),
+        CanaryCommand::Status { asked, service } => CANARIES.status(asked, service.as_deref(), format_table),
+        CanaryCommand::Pause(target) => send_action(target, "pause"),
+        CanaryCommand::Resume(target) => send_action(target, "resume"),
+        CanaryCommand::Promote(target) => send_action(target, "promote"),
+        CanaryCommand::Abort(target) => send_action(target, "abort"),
+        CanaryCommand::Rm(target) => CANARIES.remove(&target.asked, &target.service),
+    }
+}
+
+fn start(args: &StartArgs) -> Result<(), Failure> {
+    let TargetArgs { asked, service } = &args.one;
+    let body = json!({
+        "to": args.to,
+        "steps": args.steps,
+        "every": args.every,
+        "max_error_percent": args.max_error_rate,
+        "max_p99": args.max_p99,
+        "min_requests": args.min_requests,
+    });
+    match CANARIES.change(asked, "PUT", service, body)? {
+        Some(revision) if args.wait => CANARIES.follow(&asked.admin, service, revision),
+        _ => Ok(()),
+    }
+}
+
+/// Formats the canaries as a table.
+fn format_table(response: &Value) -> String {
+    let heading = ["SERVICE", "TO", "PERCENT", "STATE", "REQUESTS", "ERRORS", "WHY"];
+    format_columns(heading, elements(&response["items"]).iter().map(row))
+}
+
+fn row(item: &Value) -> [String; 7] {
+    let [service, to, state] = ["service", "to", "state"].map(|key| text_cell(&item[key]));
+    let [requests, errors, reason] = progress(item);
+    [service, to, number_cell(&item["percent"]), state, requests, errors, reason]
+}
+
+fn parse_step_percent(text: &str) -> Result<u8, String> {
+    let number = text.trim().trim_end_matches('%').trim_end().parse().ok();
+    number.filter(|percent| (1..=100).contains(percent)).ok_or_else(|| "expected 1% to 100%".to_owned())
+}
+
+fn parse_percent(text: &str) -> Result<f64, String> {
+    let number = text.trim().trim_end_matches('%').trim_end().parse().ok();
+    number.filter(|percent| (0.0..=100.0).contains(percent)).ok_or_else(|| "expected 0% to 100%".to_owned())
+}
+
+const CANARIES: StepwiseOperation = StepwiseOperation {
+    path: "/v1/canaries",
+    noun: "canary",
+    name_key: "service",
+    final_states: ("promoted", "rolled_back"),
+    format_step: |item| format!("{} %", item["percent"]),
+};
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn canaries_are_listed_with_what_they_wait_for() {
+        let response = json!({ "items": [
+            { "service": "shop", "to": "shop-v2", "percent": 10, "state": "running", "reason": null,
+              "progress": { "new": { "requests": 40, "errors": 1 }, "waits": "40 of 100 requests have come" } },
+            { "service": "cart", "to": "cart-v2", "percent": 0, "state": "rolled_back", "reason": "at 1 %: it fails",
+              "progress": null },
+        ] });
+        assert_eq!(
+            format_table(&response),
+            "SERVICE  TO       PERCENT  STATE        REQUESTS  ERRORS  WHY\n\
+             shop     shop-v2  10       running      40        1       40 of 100 requests have come\n\
+             cart     cart-v2  0        rolled_back  -         -       at 1 %: it fails\n"
+        );
+    }
+
+    #[test]
+    fn percentages_are_written_with_or_without_their_sign() {
+        assert_eq!(
+            [parse_step_percent("1%"), parse_step_percent("100"), parse_step_percent(" 5 % ")],
+            [Ok(1), Ok(100), Ok(5)]
+        );
+        assert!(["0%", "101%", "x", "", "1.5%"].iter().all(|text| parse_step_percent(text).is_err()));
+        assert_eq!(parse_percent("0.5%"), Ok(0.5));
+        assert!(parse_percent("NaN").is_err() && parse_percent("-1").is_err());
+    }
+}

@@ -1,0 +1,140 @@
+//! Describes the effect of a route change on recent requests. The sidecars do the counting.
+
+use serde_json::Value;
+
+use outrigger_console::{
+    admin::printable,
+    columns::{elements, text_cell},
+};
+
+/// Formats `effect` and `not_asked` of a response to `outrigger apply`, with one line per service whose requests would
+/// be routed differently.
+pub(super) fn format_effect(response: &Value) -> String {
+    let mut text = match response["not_asked"].as_u64() {
+        Some(more @ 1..) => format!("{more} more sidecars were not queried\n"),
+        Some(0) | None => String::new(),
+    };
+    let effect = &response["effect"];
+    if effect.is_null() {
+        return text;
+    }
+    for name in elements(&effect["unseen"]).iter().map(text_cell) {
+        text.push_str(&format!(
+            "no route has matched on `{name}` so far; recent requests are evaluated without it\n"
+        ));
+    }
+    let items = elements(&effect["items"]);
+    let lines: Vec<String> = items.iter().filter_map(line).collect();
+    text.push_str(&match (items, lines.as_slice()) {
+        ([], _) => "no recent requests are known that could be affected\n".to_owned(),
+        (_, []) => "no recent request would be routed differently\n".to_owned(),
+        (_, lines) => lines.concat(),
+    });
+    text
+}
+
+/// Formats a line such as `12 % of recent requests to shop would go to shop-v2; 0 would find no route`; `None` if
+/// nothing changes.
+fn line(item: &Value) -> Option<String> {
+    let (from, total) = (item["from"].as_str().unwrap_or_default(), item["requests"].as_f64()?);
+    let share = |requests: &Value| percent(requests.as_f64().unwrap_or_default(), total);
+    let mut moved = Vec::new();
+    for (service, requests) in item["to"].as_object().into_iter().flatten() {
+        if item["service"].as_str() != Some(service) {
+            moved.extend(share(requests).map(|share| (share, format!("go to {}", printable(service)))));
+        }
+    }
+    for (kind, what) in
+        [("answered", "get a response from their sidecar"), ("passed_on", "pass through without a route")]
+    {
+        if from != kind {
+            moved.extend(share(&item[kind]).map(|share| (share, what.to_owned())));
+        }
+    }
+    let lost = share(&item["no_route"]).filter(|_| from != "no_route");
+    let which = match from {
+        "service" => format!("to {}", text_cell(&item["service"])),
+        "answered" => "with a response from their sidecar".to_owned(),
+        "passed_on" => "that pass through without a route".to_owned(),
+        _ => "that match no route".to_owned(),
+    };
+    let mut end = String::new();
+    if moved.is_empty() {
+        moved.extend(lost.map(|share| (share, "match no route".to_owned())));
+    } else if from != "no_route" {
+        end = format!("; {} would match no route", lost.unwrap_or_else(|| "0".to_owned()));
+    }
+    let ((share, what), others) = moved.split_first()?;
+    let others: String = others.iter().map(|(share, what)| format!(", {share} would {what}")).collect();
+    Some(format!("{share} of recent requests {which} would {what}{others}{end}\n"))
+}
+
+/// Formats a percentage; `None` for zero. A part that is neither zero nor everything is never rounded to 0 % or 100 %.
+fn percent(part: f64, total: f64) -> Option<String> {
+    let percent = 100.0 * part / total;
+    match percent {
+        _ if part <= 0.0 || total <= 0.0 => None,
+        ..1.0 => Some("less than 1 %".to_owned()),
+        99.0..100.0 => Some("99 %".to_owned()),
+        _ => Some(format!("{percent:.0} %")),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    fn item(from: &str, service: Option<&str>, to: &Value, others: [f64; 3]) -> Value {
+        let [answered, passed_on, no_route] = others;
+        json!({
+            "from": from, "service": service, "requests": 200.0, "to": to,
+            "answered": answered, "passed_on": passed_on, "no_route": no_route,
+        })
+    }
+
+    #[test]
+    fn an_effect_line_shows_the_share_of_requests_and_its_new_destination() {
+        for (item, expected) in [
+            (
+                item("service", Some("shop"), &json!({ "shop": 176.0, "shop-v2": 24.0 }), [0.0; 3]),
+                Some("12 % of recent requests to shop would go to shop-v2; 0 would match no route\n"),
+            ),
+            (
+                item("service", Some("shop"), &json!({ "a": 1.0, "b": 99.0 }), [50.0, 0.0, 50.0]),
+                Some(
+                    "less than 1 % of recent requests to shop would go to a, 50 % would go to b, 25 % would get a \
+                     response from their sidecar; 25 % would match no route\n",
+                ),
+            ),
+            (
+                item("service", Some("shop"), &json!({ "shop": 199.0 }), [0.0, 0.0, 1.0]),
+                Some("less than 1 % of recent requests to shop would match no route\n"),
+            ),
+            (
+                item("no_route", None, &json!({ "shop": 199.5 }), [0.0, 0.0, 0.5]),
+                Some("99 % of recent requests that match no route would go to shop\n"),
+            ),
+            (item("service", Some("shop"), &json!({ "shop": 200.0 }), [0.0; 3]), None),
+            (item("no_route", None, &json!({}), [0.0, 0.0, 200.0]), None),
+            (item("passed_on", None, &json!({}), [0.0, 200.0, 0.0]), None),
+        ] {
+            assert_eq!(line(&item).as_deref(), expected, "{item}");
+        }
+    }
+
+    #[test]
+    fn no_effect_is_printed_if_none_was_requested() {
+        assert_eq!(format_effect(&json!({ "effect": null, "not_asked": 0 })), "");
+        let no_requests = json!({ "effect": { "items": [], "unseen": ["x-canary"] }, "not_asked": 3 });
+        assert_eq!(
+            format_effect(&no_requests),
+            "3 more sidecars were not queried\nno route has matched on `x-canary` so far; recent requests are evaluated without \
+             it\nno recent requests are known that could be affected\n"
+        );
+        let stays = item("service", Some("shop"), &json!({ "shop": 200.0 }), [0.0; 3]);
+        let stays = json!({ "effect": { "items": [stays], "unseen": [] } });
+        assert_eq!(format_effect(&stays), "no recent request would be routed differently\n");
+    }
+}

@@ -1,0 +1,98 @@
+//! `outrigger ratelimits`: lists and changes the rate limits of services that all sidecars share.
+
+use serde_json::Value;
+
+use super::shared::{self, PutArgs, RmArgs, notes, origin};
+use outrigger_console::{
+    admin::QueryArgs,
+    columns::{elements, format_columns, text_cell},
+    failure::Failure,
+};
+
+/// List and change the rate limits that all sidecars share
+#[derive(clap::Subcommand, Debug)]
+#[command(
+    after_help = "Rate limits in the store are added to those in the files; a request must pass all of them. Each\n\
+                  instance of a service counts separately.\n\n\
+                  Exit codes: 0 success, 1 failed, 2 usage error, 3 invalid limit, 4 cannot reach the sidecar, 5 no\n\
+                  such limit, or no store, 6 access denied, 7 --cas does not match, 8 timeout: the write may have\n\
+                  happened.\n\n\
+                  Examples:\n  \
+                  outrigger ratelimits ls\n  \
+                  echo '{ rate: 100/s, key: source_address, destination: shop }' | outrigger ratelimits put shop -f -\n  \
+                  outrigger ratelimits rm shop"
+)]
+pub enum RateLimitsCommand {
+    /// List the rate limits of this service, those of other services, and the rejected ones
+    Ls(QueryArgs),
+    /// Write a shared rate limit
+    #[command(
+        after_help = "The file contains one item of `service.rate_limit`, as in the configuration, in YAML or JSON.\n\
+                      `destination` selects the services (`shop`, `batch-*`, `*`); the default is all services:\n\n  \
+                      name: tenants\n  \
+                      rate: 100/s\n  \
+                      key: { header: x-tenant }\n  \
+                      destination: shop"
+    )]
+    Put(PutArgs),
+    /// Remove a shared rate limit
+    Rm(RmArgs),
+}
+
+/// Runs the command.
+pub fn rate_limits(command: &RateLimitsCommand) -> Result<(), Failure> {
+    match command {
+        RateLimitsCommand::Ls(args) => args.show(API_PATH, format_table),
+        RateLimitsCommand::Put(args) => shared::put(args, API_PATH),
+        RateLimitsCommand::Rm(args) => shared::remove(args, API_PATH),
+    }
+}
+
+/// Formats the rate limits as a table.
+fn format_table(response: &Value) -> String {
+    format_columns(
+        ["NAME", "FROM", "RATE", "KEY", "TO", "STATE"],
+        elements(&response["items"]).iter().map(row),
+    ) + &notes(response)
+}
+
+fn row(item: &Value) -> [String; 6] {
+    let key = match item["key"]["header"].as_str() {
+        Some(_) => format!("header {}", text_cell(&item["key"]["header"])),
+        None => text_cell(&item["key"]),
+    };
+    let [name, rate, to, state] = ["name", "rate", "destination", "state"].map(|name| text_cell(&item[name]));
+    [name, origin(item), rate, key, to, state]
+}
+
+const API_PATH: &str = "/v1/ratelimits";
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn limits_are_listed_with_their_key_and_destination() {
+        let response = json!({
+            "items": [
+                { "name": "inbound#1", "from": "file", "rate": "9/s", "key": "route", "destination": "web",
+                  "state": "applied" },
+                { "name": "tenants", "from": "store", "revision": 4, "rate": "5/m", "key": { "header": "x-tenant" },
+                  "destination": "*", "state": "applied" },
+                { "name": "far", "from": "store", "revision": 5, "rate": "1/h", "destination": "shop",
+                  "state": "elsewhere" },
+            ],
+            "quarantined": [{ "name": "bad", "revision": 9, "reason": "OR110: no rate" }],
+        });
+        assert_eq!(
+            format_table(&response),
+            "NAME       FROM     RATE  KEY              TO    STATE\n\
+             inbound#1  file     9/s   route            web   applied\n\
+             tenants    store@4  5/m   header x-tenant  *     applied\n\
+             far        store@5  1/h   -                shop  elsewhere\n\
+             \nrejected entries:\nNAME  REVISION  REASON\nbad   9         OR110: no rate\n"
+        );
+    }
+}

@@ -1,0 +1,135 @@
+//! `outrigger rollout`: manages changes that are rolled out to a few sidecars first. `outrigger apply` starts a
+//! rollout.
+
+use serde_json::Value;
+
+use super::steps::{StepwiseOperation, progress};
+use outrigger_console::{
+    admin::QueryArgs,
+    columns::{elements, format_columns, text_cell},
+    failure::Failure,
+};
+
+/// Manage changes that are rolled out to a few sidecars first
+#[derive(clap::Subcommand, Debug)]
+#[command(
+    after_help = "`outrigger apply` starts a rollout if one of its files has a `rollout` section, such as\n\
+                  `rollout: { rings: [1, 5%, 50%, 100%], every: 1m }`.\n\n\
+                  Exit codes: 0 success, 1 failed, 2 usage error, 4 cannot reach the sidecar, 5 no such rollout, or\n\
+                  no store, 6 access denied, 7 not possible in the current state, 8 timeout: the change may have\n\
+                  been applied.\n\n\
+                  Examples:\n  \
+                  outrigger rollout status\n  \
+                  outrigger rollout abort shop-team\n  \
+                  outrigger rollout rm shop-team"
+)]
+pub enum RolloutCommand {
+    /// Show the progress of rollouts
+    Status {
+        #[command(flatten)]
+        asked: QueryArgs,
+        /// Show only this rollout
+        name: Option<String>,
+    },
+    /// Pause a rollout at its current ring (group of sidecars); a harmful change is still withdrawn
+    Pause(TargetArgs),
+    /// Resume a paused rollout
+    Resume(TargetArgs),
+    /// Apply the change on all sidecars now
+    Promote(TargetArgs),
+    /// Withdraw the change on all sidecars; the same change is rejected from now on
+    Abort(TargetArgs),
+    /// Delete a finished rollout, so that the same change can be applied again
+    Rm(TargetArgs),
+}
+
+#[derive(clap::Args, Debug)]
+pub struct TargetArgs {
+    #[command(flatten)]
+    asked: QueryArgs,
+    /// Name of the rollout, as shown by `rollout status`
+    name: String,
+}
+
+/// Runs the command.
+pub fn rollout(command: &RolloutCommand) -> Result<(), Failure> {
+    let send_action =
+        |target: &TargetArgs, action: &str| ROLLOUTS.send_action(&target.asked, &target.name, action);
+    match command {
+        RolloutCommand::Status { asked, name } => ROLLOUTS.status(asked, name.as_deref(), format_table),
+        RolloutCommand::Pause(target) => send_action(target, "pause"),
+        RolloutCommand::Resume(target) => send_action(target, "resume"),
+        RolloutCommand::Promote(target) => send_action(target, "promote"),
+        RolloutCommand::Abort(target) => send_action(target, "abort"),
+        RolloutCommand::Rm(target) => ROLLOUTS.remove(&target.asked, &target.name),
+    }
+}
+
+/// Formats the rollouts as a table.
+fn format_table(response: &Value) -> String {
+    let heading = ["NAME", "STATE", "RING", "SIDECARS", "REQUESTS", "ERRORS", "WHY"];
+    format_columns(heading, elements(&response["items"]).iter().map(row))
+}
+
+fn row(item: &Value) -> [String; 7] {
+    let is_active = matches!(item["state"].as_str(), Some("running" | "paused"));
+    let ring = if is_active { step(item) } else { "-".to_owned() };
+    let [requests, errors, reason] = progress(item);
+    [
+        text_cell(&item["name"]),
+        text_cell(&item["state"]),
+        ring,
+        sidecars(&item["sidecars"]),
+        requests,
+        errors,
+        reason,
+    ]
+}
+
+fn step(item: &Value) -> String {
+    item["ring"].as_str().map_or_else(|| "all".to_owned(), str::to_owned)
+}
+
+/// Returns the names of up to three sidecars, or the number of sidecars.
+fn sidecars(names: &Value) -> String {
+    match names.as_array().map(Vec::as_slice) {
+        None => "all".to_owned(),
+        Some([]) => "-".to_owned(),
+        Some(few) if few.len() <= 3 => few.iter().map(text_cell).collect::<Vec<_>>().join(", "),
+        Some(many) => many.len().to_string(),
+    }
+}
+
+/// Rollouts, as described by [`StepwiseOperation`].
+pub(super) const ROLLOUTS: StepwiseOperation = StepwiseOperation {
+    path: "/v1/rollouts",
+    noun: "rollout",
+    name_key: "name",
+    final_states: ("done", "withdrawn"),
+    format_step: |item| format!("{}, {}", step(item), sidecars(&item["sidecars"])),
+};
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn rollouts_are_listed_with_their_sidecars_and_progress() {
+        let response = json!({ "items": [
+            { "name": "shop", "state": "running", "ring": "1", "sidecars": ["web-1"], "reason": null,
+              "progress": { "new": { "requests": 40, "errors": 1 }, "waits": "40 of 100 requests have come" } },
+            { "name": "cart", "state": "withdrawn", "ring": "5%", "sidecars": [], "reason": "at ring 5%: it fails",
+              "progress": null },
+            { "name": "all", "state": "running", "ring": "100%", "sidecars": null, "reason": null, "progress": null },
+        ] });
+        assert_eq!(
+            format_table(&response),
+            "NAME  STATE      RING  SIDECARS  REQUESTS  ERRORS  WHY\n\
+             shop  running    1     web-1     40        1       40 of 100 requests have come\n\
+             cart  withdrawn  -     -         -         -       at ring 5%: it fails\n\
+             all   running    100%  all       -         -       -\n"
+        );
+    }
+}

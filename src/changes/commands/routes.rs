@@ -1,0 +1,125 @@
+//! `outrigger routes`: lists and changes the routes that all sidecars share.
+
+use serde_json::Value;
+
+use super::shared::{self, PutArgs, RmArgs, notes, origin, tags};
+use outrigger_console::{
+    admin::QueryArgs,
+    columns::{elements, format_columns, text_cell},
+    failure::Failure,
+};
+
+/// List and change the routes that all sidecars share
+#[derive(clap::Subcommand, Debug)]
+#[command(
+    after_help = "A route in the store replaces the route with the same name in the file, on every sidecar.\n\n\
+                  Exit codes: 0 success, 1 failed, 2 usage error, 3 invalid route, 4 cannot reach the sidecar, 5 no\n\
+                  such route, or no store, 6 access denied, 7 --cas does not match, 8 timeout: the write may have\n\
+                  happened.\n\n\
+                  Examples:\n  \
+                  outrigger routes ls\n  \
+                  outrigger routes put -f canary.yaml\n  \
+                  echo '{ name: api, service: api }' | outrigger routes put -f - --cas 0\n  \
+                  outrigger routes rm canary"
+)]
+pub enum RoutesCommand {
+    /// List the routes in matching order, and the rejected routes
+    Ls(QueryArgs),
+    /// Write a shared route
+    #[command(
+        after_help = "The file contains one item of `routes`, as in the configuration, in YAML or JSON:\n\n  \
+                      name: canary\n  \
+                      match: { path_prefix: /api }\n  \
+                      split:\n  \
+                      - { service: api, weight: 90 }\n  \
+                      - { service: api-v2, weight: 10 }"
+    )]
+    Put(PutArgs),
+    /// Remove a shared route
+    Rm(RmArgs),
+}
+
+/// Runs the command.
+pub fn routes(command: &RoutesCommand) -> Result<(), Failure> {
+    match command {
+        RoutesCommand::Ls(args) => args.show(API_PATH, format_table),
+        RoutesCommand::Put(args) => shared::put(args, API_PATH),
+        RoutesCommand::Rm(args) => shared::remove(args, API_PATH),
+    }
+}
+
+/// Formats the routes as a table.
+fn format_table(response: &Value) -> String {
+    format_columns(
+        ["NAME", "FROM", "HOST", "PATH", "TO", "HITS"],
+        elements(&response["items"]).iter().map(row),
+    ) + &notes(response)
+}
+
+fn row(item: &Value) -> [String; 6] {
+    let hits = item["hits"].as_u64().unwrap_or_default().to_string();
+    [
+        text_cell(&item["name"]),
+        origin(item),
+        text_cell(&item["host"]),
+        text_cell(&item["path"]),
+        action(&item["action"]),
+        hits,
+    ]
+}
+
+/// Formats the action of a route: `api`, `api 90, api (version=v2) 10`, `redirect 302`, `reply 200`.
+fn action(action: &Value) -> String {
+    match (&action["forward"], &action["redirect"], &action["direct_response"]) {
+        (Value::Array(shares), ..) => match shares.as_slice() {
+            [one] => target(one),
+            shares => {
+                let share = |share: &Value| format!("{} {}", target(share), share["weight"]);
+                shares.iter().map(share).collect::<Vec<_>>().join(", ")
+            }
+        },
+        (_, Value::Number(status), _) => format!("redirect {status}"),
+        (.., Value::Number(status)) => format!("reply {status}"),
+        _ => "-".to_owned(),
+    }
+}
+
+/// Formats a service with its subset.
+fn target(share: &Value) -> String {
+    let tags = share["subset"].as_object().map(tags).unwrap_or_default();
+    let subset = if tags.is_empty() { String::new() } else { format!(" ({})", tags.join(" ")) };
+    text_cell(&share["service"]) + &subset
+}
+
+const API_PATH: &str = "/v1/routes";
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn routes_are_listed_with_where_they_are_from() {
+        let response = json!({
+            "items": [
+                { "name": "api", "from": "store", "revision": 17, "host": "*", "path": "/api*", "hits": 3,
+                  "action": { "forward": [{ "service": "api", "weight": 90 }, { "service": "api-v2", "weight": 10 }] } },
+                { "name": "old", "from": "file", "host": "*", "path": "*", "hits": 0,
+                  "action": { "redirect": 302 } },
+                { "name": "v2", "from": "file", "host": "*", "path": "*", "hits": 0,
+                  "action": { "forward": [{ "service": "api", "weight": 90, "subset": { "version": "v1" } },
+                                          { "service": "api", "weight": 10, "subset": { "version": "v2" } }] } },
+            ],
+            "quarantined": [{ "name": "bad", "revision": 9, "reason": "OR201: route sends to nobody" }],
+        });
+        assert_eq!(
+            format_table(&response),
+            "NAME  FROM      HOST  PATH   TO                                        HITS\n\
+             api   store@17  *     /api*  api 90, api-v2 10                         3\n\
+             old   file      *     *      redirect 302                              0\n\
+             v2    file      *     *      api (version=v1) 90, api (version=v2) 10  0\n\
+             \nrejected entries:\nNAME  REVISION  REASON\nbad   9         OR201: route sends to nobody\n"
+        );
+    }
+}

@@ -1,0 +1,385 @@
+//! Rollouts: a change of the shared configuration reaches a few sidecars first, then more, as long as their requests
+//! succeed as often as before. Counting requests and writing the next ring happen elsewhere.
+
+pub mod ring;
+
+use std::{collections::BTreeMap, fmt, str::FromStr, time::Duration};
+
+use serde::{Deserialize, Serialize};
+
+use super::step_analysis::{Baseline, Conditions, Decision, Tally};
+use outrigger_types::text_enum;
+
+/// A rollout in the shared configuration, stored under its name. Unknown fields of later releases are ignored.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct Rollout {
+    /// The changes, by key; empty once the rollout has ended.
+    pub changes: BTreeMap<String, RolloutChange>,
+    /// Fingerprint of the changes; kept when the rollout has ended.
+    pub mark: String,
+    /// The rings, in order.
+    pub rings: Vec<Ring>,
+    /// Index of the current ring.
+    pub ring: usize,
+    /// The affected sidecars, in the order in which they get the change.
+    pub sidecars: Vec<String>,
+    /// Minimum duration of a ring.
+    pub every_ms: u64,
+    /// Maximum percentage of failed requests.
+    pub max_error_percent: f64,
+    /// Maximum 99th percentile of the response time; without it, twice the earlier value is the limit.
+    pub max_p99_ms: Option<u64>,
+    /// Minimum number of requests before a ring can succeed.
+    pub min_requests: u64,
+    /// Request results at the sidecars of this ring in the minute before it started.
+    pub before: RequestStats,
+    /// Results of the completed rings.
+    #[serde(default)]
+    pub passed: Vec<CompletedRing>,
+    /// Current state.
+    pub state: RolloutState,
+    /// Reason for the state.
+    pub reason: Option<String>,
+    /// Who started the rollout.
+    pub author: String,
+    /// Entry for the store's history: author and purpose of the change, and the votes of the sidecars.
+    #[serde(default)]
+    pub note: serde_json::Value,
+}
+
+/// The change of one key.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RolloutChange {
+    /// New value; `None` deletes the key.
+    pub text: Option<String>,
+    /// Revision of the replaced value; 0 if there is none. If the key is written otherwise in the meantime, the rollout
+    /// ends.
+    pub seen: u64,
+}
+
+text_enum! {
+    /// State of a rollout. Its name is the same in JSON.
+    #[derive(Serialize, Deserialize)]
+    #[serde(rename_all = "snake_case")]
+    pub enum RolloutState {
+        /// Advances to the next ring, or ends.
+        Running = "running",
+        /// Stays at its ring until an operator resumes it; still withdrawn on failure.
+        Paused = "paused",
+        /// All sidecars have the change.
+        Done = "done",
+        /// No sidecar has the change. The same change is rejected under this name until an operator deletes the record.
+        Withdrawn = "withdrawn",
+    }
+}
+
+/// Size of a ring.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(try_from = "String", into = "String")]
+pub enum Ring {
+    /// A number of sidecars.
+    Count(usize),
+    /// A percentage of the sidecars, at least one.
+    Percent(u8),
+}
+
+/// Request results with a histogram of the time to the response head.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RequestStats {
+    /// All requests, including those without a response.
+    pub requests: u64,
+    /// Failed requests.
+    pub errors: u64,
+    /// Rejected requests (4xx).
+    pub refused: u64,
+    /// Responses per bucket, by its upper bound in microseconds.
+    pub waits: BTreeMap<u64, u64>,
+}
+
+/// Request results for display.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
+pub struct StatsSummary {
+    /// All requests.
+    pub requests: u64,
+    /// Percentage of failed requests.
+    pub error_percent: f64,
+    /// 99th percentile of the time to the response head, as exact as the histogram buckets; `None` without responses.
+    pub p99_ms: Option<f64>,
+}
+
+/// A completed ring.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct CompletedRing {
+    /// Size of the ring.
+    pub ring: Ring,
+    /// Number of sidecars in it.
+    pub sidecars: usize,
+    /// Request results at these sidecars.
+    pub figures: StatsSummary,
+}
+
+impl RolloutState {
+    /// Whether the rollout is in progress: some sidecars have the change and others do not.
+    pub const fn is_in_progress(self) -> bool {
+        matches!(self, Self::Running | Self::Paused)
+    }
+}
+
+impl Ring {
+    /// Returns how many of `total` sidecars the ring has; `None` for all of them, including later ones.
+    fn size(self, total: usize) -> Option<usize> {
+        match self {
+            Self::Count(count) => Some(count.min(total)),
+            Self::Percent(100..) => None,
+            Self::Percent(percent) => Some((total * usize::from(percent)).div_ceil(100).max(1)),
+        }
+    }
+}
+
+impl FromStr for Ring {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        let ring = match text.trim().strip_suffix('%') {
+            Some(percent) => {
+                percent.trim().parse().ok().filter(|share| (1..=100).contains(share)).map(Self::Percent)
+            }
+            None => text.trim().parse().ok().filter(|count| *count > 0).map(Self::Count),
+        };
+        ring.ok_or_else(|| format!("invalid ring `{text}`: expected a number like 1 or a percentage like 5%"))
+    }
+}
+
+impl TryFrom<String> for Ring {
+    type Error = String;
+
+    fn try_from(text: String) -> Result<Self, String> {
+        text.parse()
+    }
+}
+
+impl fmt::Display for Ring {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Count(count) => write!(f, "{count}"),
+            Self::Percent(percent) => write!(f, "{percent}%"),
+        }
+    }
+}
+
+impl From<Ring> for String {
+    fn from(ring: Ring) -> Self {
+        ring.to_string()
+    }
+}
+
+impl RequestStats {
+    /// Returns the difference to `before`; zero if a count went down, as when the metrics of a removed route were
+    /// dropped.
+    pub fn since(&self, before: &Self) -> Self {
+        if self.requests < before.requests || self.errors < before.errors || self.refused < before.refused {
+            return Self::default();
+        }
+        let previous_count = |bucket: &u64| before.waits.get(bucket).copied().unwrap_or_default();
+        Self {
+            requests: self.requests - before.requests,
+            errors: self.errors - before.errors,
+            refused: self.refused - before.refused,
+            // Empty buckets stay: the bound of each is the lower bound of the next one.
+            waits: self
+                .waits
+                .iter()
+                .map(|(bucket, count)| (*bucket, count.saturating_sub(previous_count(bucket))))
+                .collect(),
+        }
+    }
+
+    /// Adds `other`.
+    pub fn add(&mut self, other: &Self) {
+        self.requests += other.requests;
+        self.errors += other.errors;
+        self.refused += other.refused;
+        for (bucket, count) in &other.waits {
+            *self.waits.entry(*bucket).or_default() += count;
+        }
+    }
+
+    /// Returns the totals, with the responses that certainly took longer than `limit` as slow.
+    pub fn tally(&self, limit: Duration) -> Tally {
+        let limit = u64::try_from(limit.as_micros()).unwrap_or(u64::MAX);
+        // A response took longer than the upper bound of the previous bucket.
+        let (mut slow, mut lower_bound) = (0, 0);
+        for (bucket, count) in &self.waits {
+            if lower_bound >= limit {
+                slow += count;
+            }
+            lower_bound = *bucket;
+        }
+        Tally { requests: self.requests, errors: self.errors, refused: self.refused, slow }
+    }
+
+    /// Returns the 99th percentile of the time to the response head.
+    fn p99(&self) -> Option<Duration> {
+        let total: u64 = self.waits.values().sum();
+        if total == 0 {
+            return None;
+        }
+        let mut seen = 0;
+        let bound = self.waits.iter().find_map(|(bucket, count)| {
+            seen += count;
+            (seen * 100 >= total * 99).then_some(*bucket)
+        })?;
+        // The last bucket has no upper bound.
+        let longest = self.waits.keys().rev().find(|bucket| **bucket < u64::MAX).copied().unwrap_or_default();
+        Some(Duration::from_micros(if bound == u64::MAX { longest } else { bound }))
+    }
+
+    /// Returns the results for display.
+    pub fn figures(&self) -> StatsSummary {
+        let tally = self.tally(Duration::MAX);
+        StatsSummary {
+            requests: self.requests,
+            error_percent: (tally.error_percent() * 100.0).round() / 100.0,
+            p99_ms: self.p99().map(|time| time.as_micros() as f64 / 1000.0),
+        }
+    }
+}
+
+impl Rollout {
+    /// Validates the rollout.
+    ///
+    /// # Errors
+    /// A description of the first mistake.
+    pub fn validate(&self) -> Result<(), String> {
+        if self.rings.is_empty() || self.rings.len() > MAX_RINGS {
+            return Err(format!("{} rings given; must be 1 to {MAX_RINGS}", self.rings.len()));
+        }
+        if !(0.0..=100.0).contains(&self.max_error_percent) {
+            return Err("maximum error rate must be a percentage from 0 to 100".to_owned());
+        }
+        Ok(())
+    }
+
+    /// Returns the sidecars that have the change; `None` for all.
+    pub fn updated_sidecars(&self) -> Option<&[String]> {
+        let size = self.rings.get(self.ring).copied().unwrap_or(Ring::Percent(100)).size(self.sidecars.len());
+        size.map(|size| &self.sidecars[..size.min(self.sidecars.len())])
+    }
+
+    /// Whether the sidecar `node` has the change.
+    pub fn applies_to(&self, node: &str) -> bool {
+        self.state.is_in_progress()
+            && self.updated_sidecars().is_none_or(|nodes| nodes.iter().any(|one| one == node))
+    }
+
+    /// Returns the conditions for a successful ring.
+    pub fn conditions(&self) -> Conditions {
+        Conditions {
+            min_duration: Duration::from_millis(self.every_ms),
+            max_error_percent: self.max_error_percent,
+            max_p99: self.slow_threshold(),
+            min_requests: self.min_requests,
+        }
+    }
+
+    /// Returns the time above which responses are slow; `None` if it is neither configured nor known from earlier
+    /// requests.
+    pub fn slow_threshold(&self) -> Option<Duration> {
+        let from_baseline = || self.before.p99().map(|p99| (p99 * 2).max(MIN_SLOW_THRESHOLD));
+        self.max_p99_ms.map(Duration::from_millis).or_else(from_baseline)
+    }
+
+    /// Returns the totals of `stats`, including slow responses.
+    pub fn tally(&self, stats: &RequestStats) -> Tally {
+        stats.tally(self.slow_threshold().unwrap_or(Duration::MAX))
+    }
+
+    /// Returns the baseline for comparison, besides the results of the other sidecars.
+    pub fn baseline(&self) -> Baseline {
+        Baseline { name: "before or on other sidecars", before: self.tally(&self.before) }
+    }
+
+    /// Returns the rollout after `decision`; `figures` are the results of the current ring. `None` if nothing changes.
+    /// After the last ring the rollout is done.
+    pub fn apply(&self, decision: &Decision, figures: StatsSummary) -> Option<Self> {
+        match (self.state, decision) {
+            (RolloutState::Running | RolloutState::Paused, Decision::RollBack(reason)) => {
+                Some(self.withdraw(reason))
+            }
+            // An operator has already promoted it.
+            (RolloutState::Running, _) if self.ring >= self.rings.len() => {
+                Some(self.clone().complete(self.reason.as_deref().unwrap_or_default()))
+            }
+            (RolloutState::Running, Decision::Advance) => Some(self.advance(figures)),
+            (RolloutState::Done | RolloutState::Withdrawn, _)
+            | (_, Decision::Wait(_) | Decision::Advance) => None,
+        }
+    }
+
+    /// Records the recent results at the sidecars of the current ring. `minutes` has those of all sidecars, by node
+    /// name.
+    pub fn record_baseline<'n>(&mut self, minutes: impl Iterator<Item = (&'n str, &'n RequestStats)>) {
+        let mut before = RequestStats::default();
+        minutes.filter(|(node, _)| self.applies_to(node)).for_each(|(_, minute)| before.add(minute));
+        self.before = before;
+    }
+
+    /// Returns the entry for the store's history, with the progress of the rollout and the results before and since.
+    pub fn history_entry(&self, name: &str) -> serde_json::Value {
+        let mut note = self.note.clone();
+        note["rollout"] = serde_json::json!({
+            "name": name,
+            "state": self.state,
+            "ring": self.rings.get(self.ring),
+            "reason": self.reason,
+            "before": self.before.figures(),
+            "passed": self.passed,
+        });
+        note
+    }
+
+    fn advance(&self, figures: StatsSummary) -> Self {
+        let (ring, updated) =
+            (self.rings.get(self.ring).copied(), self.updated_sidecars().map(<[String]>::len));
+        let sidecars = updated.unwrap_or(self.sidecars.len());
+        let mut next = self.clone();
+        next.passed.extend(ring.map(|ring| CompletedRing { ring, sidecars, figures }));
+        // Skips rings that add no sidecar: they would test nothing.
+        let grows = |ring: &usize| {
+            let size = self.rings.get(*ring).and_then(|ring| ring.size(self.sidecars.len()));
+            updated.is_some_and(|reached| size.is_none_or(|size| size > reached))
+        };
+        match (self.ring + 1..self.rings.len()).find(grows) {
+            Some(ring) => Self { ring, reason: None, ..next },
+            None => next.complete("all rings succeeded"),
+        }
+    }
+
+    /// Applies the change on every sidecar at once, then permanently.
+    pub fn promote(self, message: &str) -> Self {
+        let (ring, reason) = (self.rings.len(), Some(message.to_owned()));
+        Self { ring, state: RolloutState::Running, reason, ..self }
+    }
+
+    /// Applies the change on every sidecar permanently.
+    fn complete(self, message: &str) -> Self {
+        self.finish(RolloutState::Done, message.to_owned())
+    }
+
+    /// Withdraws the change from all sidecars.
+    pub fn withdraw(&self, reason: &str) -> Self {
+        let ring = self.rings.get(self.ring).map_or_else(String::new, |ring| format!("at ring {ring}: "));
+        self.clone().finish(RolloutState::Withdrawn, format!("{ring}{reason}"))
+    }
+
+    fn finish(self, state: RolloutState, reason: String) -> Self {
+        Self { changes: BTreeMap::new(), sidecars: Vec::new(), state, reason: Some(reason), ..self }
+    }
+}
+
+const MAX_RINGS: usize = 20;
+/// Minimum limit: twice a very short time would be exceeded by any pause of the machine.
+const MIN_SLOW_THRESHOLD: Duration = Duration::from_millis(20);
+
+#[cfg(test)]
+mod tests;

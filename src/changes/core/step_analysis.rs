@@ -1,0 +1,247 @@
+//! One step of a gradual change (canary or rollout): collects request results with and without the change and decides
+//! whether the step succeeded. Counting requests and choosing the next step happen elsewhere.
+
+use std::{collections::VecDeque, time::Duration};
+
+use serde::{Deserialize, Serialize};
+
+use outrigger_types::Mono;
+
+/// Conditions for a successful step.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub struct Conditions {
+    /// Minimum duration of a step.
+    pub min_duration: Duration,
+    /// Maximum percentage of failed requests.
+    pub max_error_percent: f64,
+    /// Maximum 99th percentile of the time to the response head; without it, latency is not checked.
+    pub max_p99: Option<Duration>,
+    /// Minimum number of requests before a step can succeed.
+    pub min_requests: u64,
+}
+
+/// Request counts by result.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Tally {
+    /// All requests, including those without a response.
+    pub requests: u64,
+    /// Requests that failed in the service or on the way to it.
+    pub errors: u64,
+    /// Rejected requests (4xx). Every service has some; many more than before indicate a fault.
+    #[serde(default)]
+    pub refused: u64,
+    /// Responses slower than the limit.
+    pub slow: u64,
+}
+
+impl Tally {
+    /// Returns the difference to `before`; all of it if the counter was reset.
+    pub const fn since(self, before: Self) -> Self {
+        let was_reset = self.requests < before.requests
+            || self.errors < before.errors
+            || self.refused < before.refused
+            || self.slow < before.slow;
+        if was_reset {
+            return self;
+        }
+        Self {
+            requests: self.requests - before.requests,
+            errors: self.errors - before.errors,
+            refused: self.refused - before.refused,
+            slow: self.slow - before.slow,
+        }
+    }
+
+    /// Returns the sum of both.
+    pub const fn plus(self, other: Self) -> Self {
+        Self {
+            requests: self.requests.saturating_add(other.requests),
+            errors: self.errors.saturating_add(other.errors),
+            refused: self.refused.saturating_add(other.refused),
+            slow: self.slow.saturating_add(other.slow),
+        }
+    }
+
+    /// Returns the percentage of failed requests.
+    pub fn error_percent(self) -> f64 {
+        ratio(self.errors, self.requests) * 100.0
+    }
+}
+
+/// Request counts of both versions.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct VersionTallies {
+    /// Old version.
+    pub old: Tally,
+    /// New version.
+    pub new: Tally,
+}
+
+impl VersionTallies {
+    const fn plus(self, other: Self) -> Self {
+        Self { old: self.old.plus(other.old), new: self.new.plus(other.new) }
+    }
+}
+
+/// What to do next.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Decision {
+    /// Wait, for this reason.
+    Wait(String),
+    /// Advance: the step succeeded.
+    Advance,
+    /// Roll back, for this reason.
+    RollBack(String),
+}
+
+/// The baseline that the new version is compared with.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Baseline {
+    /// Name of the baseline in reasons.
+    pub name: &'static str,
+    /// Results at the same place before the step; zero if unknown.
+    pub before: Tally,
+}
+
+/// Monitors one step, by the clock of the process that monitors it. If another process takes over, it starts again.
+#[derive(Debug)]
+pub struct StepMonitor {
+    baseline: Baseline,
+    started_at: Mono,
+    totals: VersionTallies,
+    /// Counts of the last minute, oldest first.
+    recent: VecDeque<(Mono, VersionTallies)>,
+}
+
+impl StepMonitor {
+    /// Starts with zero counts.
+    pub const fn new(baseline: Baseline, now: Mono) -> Self {
+        Self {
+            baseline,
+            started_at: now,
+            totals: VersionTallies { old: ZERO_TALLY, new: ZERO_TALLY },
+            recent: VecDeque::new(),
+        }
+    }
+
+    /// Adds the requests since the last call.
+    pub fn record(&mut self, delta: VersionTallies, now: Mono) {
+        self.totals = self.totals.plus(delta);
+        self.recent.push_back((now, delta));
+        while self.recent.front().is_some_and(|(at, _)| now.since(*at) > RECENT_WINDOW) {
+            self.recent.pop_front();
+        }
+    }
+
+    /// Returns the total counts.
+    pub const fn totals(&self) -> VersionTallies {
+        self.totals
+    }
+
+    /// Evaluates the step. `unreported` names a sidecar that sends requests but does not report their results: without
+    /// them no step succeeds.
+    pub fn evaluate(&self, conditions: &Conditions, unreported: Option<&str>, now: Mono) -> Decision {
+        let recent = self.recent.iter().fold(VersionTallies::default(), |sum, (_, delta)| sum.plus(*delta));
+        let failure = |tallies| self.baseline.failure(conditions, tallies);
+        if let Some(reason) = failure(recent).or_else(|| failure(self.totals)) {
+            return Decision::RollBack(reason);
+        }
+        let new = self.totals.new;
+        let wait = |reason: String| Decision::Wait(reason);
+        if let Some(node) = unreported {
+            return wait(format!("{node} does not report its request results"));
+        }
+        let elapsed = now.since(self.started_at);
+        if elapsed < conditions.min_duration {
+            let remaining = Duration::from_secs((conditions.min_duration - elapsed).as_secs() + 1);
+            return wait(format!("minimum duration ends in {}", humantime::format_duration(remaining)));
+        }
+        if new.requests < conditions.min_requests {
+            return wait(format!("{} of {} requests received", new.requests, conditions.min_requests));
+        }
+        if new.error_percent() > conditions.max_error_percent {
+            return wait(format!("{:.1} % of requests fail", new.error_percent()));
+        }
+        if conditions.max_p99.is_some() && ratio(new.slow, new.requests) > MAX_SLOW_RATIO {
+            return wait(format!("{:.1} % of responses are slow", ratio(new.slow, new.requests) * 100.0));
+        }
+        Decision::Advance
+    }
+}
+
+impl Baseline {
+    /// Returns why the new version failed, if it did: its results are significantly worse than permitted and than every
+    /// baseline.
+    fn failure(
+        &self,
+        conditions: &Conditions,
+        VersionTallies { old, new }: VersionTallies,
+    ) -> Option<String> {
+        let others =
+            [old, self.before].map(|other| (other.requests >= MIN_BASELINE_REQUESTS).then_some(other));
+        let baseline_rate = |part: fn(Tally) -> u64| {
+            let shares = others.iter().flatten().map(|other| ratio(part(*other), other.requests));
+            shares.fold(0.0, f64::max)
+        };
+        let max_error_rate = (conditions.max_error_percent / 100.0).max(baseline_rate(|tally| tally.errors));
+        if is_significantly_above(new.errors, new.requests, max_error_rate) {
+            let (rate, max_percent) = (new.error_percent(), conditions.max_error_percent);
+            return Some(format!(
+                "{} of {} requests failed: {rate:.1} % (limit {max_percent} %)",
+                new.errors, new.requests
+            ));
+        }
+        // The permitted rate of 4xx is unknown: it only matters in comparison with a baseline.
+        let refused = baseline_rate(|tally| tally.refused);
+        if others.iter().any(Option::is_some)
+            && is_significantly_above(new.refused, new.requests, max_error_rate.max(refused))
+        {
+            return Some(format!(
+                "{:.1} % of requests rejected (4xx); {}: {:.1} %",
+                ratio(new.refused, new.requests) * 100.0,
+                self.name,
+                refused * 100.0
+            ));
+        }
+        let limit = conditions.max_p99?;
+        is_significantly_above(new.slow, new.requests, MAX_SLOW_RATIO.max(baseline_rate(|tally| tally.slow)))
+            .then(|| {
+                let (slow, total, limit) = (new.slow, new.requests, limit.as_millis());
+                format!("{slow} of {total} responses took more than {limit} ms (limit 1 %)")
+            })
+    }
+}
+
+/// Whether `part` of `total` is significantly above the share `max_rate`, by the Chernoff bound: fewer than one in 400,000
+/// services that are as good as required would show this result by chance.
+fn is_significantly_above(part: u64, total: u64, max_rate: f64) -> bool {
+    let rate = ratio(part, total);
+    if rate <= max_rate {
+        return false;
+    }
+    if max_rate <= 0.0 {
+        return true;
+    }
+    let term = |observed: f64, expected: f64| {
+        if observed > 0.0 { observed * (observed / expected).ln() } else { 0.0 }
+    };
+    let divergence = term(rate, max_rate) + term(1.0 - rate, 1.0 - max_rate);
+    total as f64 * divergence > SIGNIFICANCE
+}
+
+fn ratio(part: u64, total: u64) -> f64 {
+    if total == 0 { 0.0 } else { part.min(total) as f64 / total as f64 }
+}
+
+const ZERO_TALLY: Tally = Tally { requests: 0, errors: 0, refused: 0, slow: 0 };
+/// Recent failures are also evaluated alone, so that hours without failures do not hide them.
+const RECENT_WINDOW: Duration = Duration::from_secs(60);
+/// Minimum requests of a baseline.
+const MIN_BASELINE_REQUESTS: u64 = 100;
+/// Permitted share of slow responses.
+const MAX_SLOW_RATIO: f64 = 0.01;
+/// Required significance: with 1 % permitted, three failures of three requests reach it.
+const SIGNIFICANCE: f64 = 13.0;
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,256 @@
+//! History of shared configuration: its state at a revision, the changes since with their authors, and reverts in one
+//! transaction. `json` formats the responses.
+
+mod apply;
+mod bundle;
+mod json;
+mod ownership;
+mod plan;
+mod proposal;
+mod revert;
+mod rollout;
+#[cfg(test)]
+mod tests;
+
+use outrigger_admin::changes::StateOperation;
+use std::{
+    collections::BTreeMap,
+    sync::Arc,
+    time::{Duration, UNIX_EPOCH},
+};
+
+use http::{Request, StatusCode};
+use hyper::body::Incoming;
+use serde_json::Value;
+
+pub use self::{
+    bundle::{BUNDLE_KEY, NUMBERS_KEY},
+    ownership::APPLIED_PREFIX,
+};
+use super::canary::ROLLOUTS;
+use outrigger_admin::{
+    Backend, Problem, SidecarsQuery,
+    kv::with_timeout,
+    query::Query,
+    response::{self, AdminResponse},
+};
+use outrigger_store::{Historical as _, Level, Readable as _, Scan, Store, StoreError};
+use outrigger_store_core::{
+    key::{Key, Revision},
+    outcome::{Change, Versioned},
+};
+use outrigger_types::RecordKind;
+
+/// A point in the history.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Moment {
+    Now,
+    At(Revision),
+    /// A time in milliseconds since 1970.
+    Time(u64),
+}
+
+/// The shared configuration at a revision.
+#[derive(Debug)]
+struct Entries {
+    revision: Revision,
+    items: BTreeMap<Key, Versioned>,
+}
+
+/// A change without its values.
+#[derive(Clone, Debug, PartialEq, Eq)]
+struct HistoryEntry {
+    revision: Revision,
+    at_ms: u64,
+    author: Arc<str>,
+    key: Key,
+    is_put: bool,
+}
+
+/// Handles a request.
+pub(super) async fn handle(
+    backend: &Arc<dyn Backend>,
+    store: &Store,
+    operation: StateOperation,
+    request: Request<Incoming>,
+) -> Result<AdminResponse, Problem> {
+    match operation {
+        StateOperation::Revert => return revert::handle(backend, store, request).await,
+        StateOperation::Apply => return apply::handle(backend, store, request).await,
+        StateOperation::At | StateOperation::Diff | StateOperation::Log | StateOperation::Sidecars => {}
+    }
+    let mut query = Query::parse(request.uri().query())?;
+    let document = match operation {
+        StateOperation::At => {
+            let at = query.take_as("at", EXPECTED_MOMENT, moment)?.unwrap_or(Moment::Now);
+            query.finish()?;
+            with_timeout(state_at(store, at)).await?
+        }
+        StateOperation::Diff => {
+            let from = query.take_as("from", EXPECTED_MOMENT, moment)?;
+            let to = query.take_as("to", EXPECTED_MOMENT, moment)?.unwrap_or(Moment::Now);
+            query.finish()?;
+            with_timeout(diff(store, from, to)).await?
+        }
+        StateOperation::Sidecars => {
+            let params = SidecarsQuery {
+                key: query.take("key"),
+                revision: query.take_as("revision", "a revision", |text| text.parse().ok())?.map(Revision),
+                wait: query.take_wait()?.unwrap_or(DEFAULT_WAIT),
+            };
+            query.finish()?;
+            Arc::clone(backend).sidecars(params).await?
+        }
+        StateOperation::Log | StateOperation::Revert | StateOperation::Apply => {
+            let limit = query.take_limit()?.unwrap_or(DEFAULT_LOG_LIMIT);
+            query.finish()?;
+            with_timeout(log(store, limit)).await?
+        }
+    };
+    Ok(response::ok(&document))
+}
+
+async fn state_at(store: &Store, at: Moment) -> Result<Value, Problem> {
+    let revision = resolve(store, at).await?;
+    Ok(json::state(&entries(store, revision).await?))
+}
+
+/// Changes between two revisions; `from` defaults to the first one in the history.
+async fn diff(store: &Store, from: Option<Moment>, to: Moment) -> Result<Value, Problem> {
+    let from = match from {
+        Some(from) => resolve(store, from).await?,
+        None => oldest(store).await?,
+    };
+    let to = resolve(store, to).await?;
+    if from > to {
+        return Err(Problem::bad_request(format!("revision {from} is after revision {to}; swap them")));
+    }
+    let (before, after) = (entries(store, from).await?, entries(store, to).await?);
+    let (events, bundles) = (history(store, from, to).await?, bundle::between(store, from, to).await);
+    Ok(json::diff(&before, &after, &events, &bundles))
+}
+
+/// The latest changes, newest first.
+async fn log(store: &Store, limit: usize) -> Result<Value, Problem> {
+    let now = resolve(store, Moment::Now).await?;
+    let oldest = oldest(store).await?;
+    let [one, two, three, four, five] = RecordKind::ALL.map(RecordKind::prefix);
+    let events = history_of(store, &[one, two, three, four, five, ROLLOUTS], oldest, now).await?;
+    let latest = events.get(events.len().saturating_sub(limit)..).unwrap_or_default();
+    let before = latest.first().map_or(now, |first| Revision(first.revision.0.saturating_sub(1)));
+    let bundles = bundle::between(store, before, now).await;
+    Ok(json::log(now, oldest, latest.iter().rev(), &bundles))
+}
+
+/// The first revision in the history.
+async fn oldest(store: &Store) -> Result<Revision, Problem> {
+    match store.changes(RecordKind::ALL[0].prefix(), Revision(0)).await {
+        Ok(_) => Ok(Revision(0)),
+        Err(StoreError::Compacted { oldest }) => Ok(Revision(oldest.0.saturating_sub(1))),
+        Err(error) => Err(error.into()),
+    }
+}
+
+/// Resolves a moment to a revision. Fails for a revision in the future.
+async fn resolve(store: &Store, moment: Moment) -> Result<Revision, Problem> {
+    let scan = Scan { limit: 1, ..Scan::default() };
+    let now = store.scan(&scan, Level::Strong).await?.revision;
+    match moment {
+        Moment::Now => Ok(now),
+        Moment::At(revision) if revision > now => {
+            Err(Problem::not_found(format!("revision {revision} does not exist yet; the store is at {now}")))
+        }
+        Moment::At(revision) => Ok(revision),
+        Moment::Time(at_ms) => Ok(store.revision_at(at_ms).await.map_err(history_error)?.min(now)),
+    }
+}
+
+async fn entries(store: &Store, revision: Revision) -> Result<Entries, Problem> {
+    let mut entries = Entries { revision, items: BTreeMap::new() };
+    let mut bytes = 0;
+    for kind in RecordKind::ALL {
+        let mut scan = Scan { prefix: kind.prefix().to_owned(), after: None, limit: PAGE_SIZE };
+        loop {
+            let page = store.scan_at(revision, &scan).await.map_err(history_error)?;
+            bytes +=
+                page.entries.iter().map(|(key, entry)| key.as_str().len() + entry.value.len()).sum::<usize>();
+            entries.items.extend(page.entries);
+            if entries.items.len() > MAX_ENTRIES || bytes > MAX_BYTES {
+                let detail = format!(
+                    "the shared configuration has more than {MAX_ENTRIES} entries or {} MiB",
+                    MAX_BYTES >> 20
+                );
+                return Err(Problem::new(StatusCode::PAYLOAD_TOO_LARGE, detail));
+            }
+            match page.next {
+                Some(next) => scan.after = Some(next),
+                None => break,
+            }
+        }
+    }
+    Ok(entries)
+}
+
+/// Changes after `after`, up to and including `to`, oldest first.
+async fn history(store: &Store, after: Revision, to: Revision) -> Result<Vec<HistoryEntry>, Problem> {
+    history_of(store, &RecordKind::ALL.map(RecordKind::prefix), after, to).await
+}
+
+/// Like [`history`], for keys with one of these prefixes.
+async fn history_of(
+    store: &Store,
+    prefixes: &[&str],
+    after: Revision,
+    to: Revision,
+) -> Result<Vec<HistoryEntry>, Problem> {
+    let mut events = Vec::new();
+    for prefix in prefixes {
+        let mut cursor = after;
+        while cursor < to {
+            let (changes, reached) = store.changes(prefix, cursor).await.map_err(history_error)?;
+            if reached <= cursor {
+                break;
+            }
+            cursor = reached;
+            events.extend(changes.into_iter().filter(|change| change.revision <= to).map(HistoryEntry::of));
+        }
+    }
+    events.sort_by(|one, other| (one.revision, &one.key).cmp(&(other.revision, &other.key)));
+    Ok(events)
+}
+
+impl HistoryEntry {
+    fn of(change: Change) -> Self {
+        let Change { revision, at_ms, author, key, after, .. } = change;
+        Self { revision, at_ms, author, key, is_put: after.is_some() }
+    }
+}
+
+/// Parses a revision or an RFC 3339 time.
+fn moment(text: &str) -> Option<Moment> {
+    if text.bytes().all(|byte| byte.is_ascii_digit()) {
+        return text.parse().ok().map(|revision| Moment::At(Revision(revision)));
+    }
+    let at = humantime::parse_rfc3339_weak(text).ok()?;
+    let at_ms = at.duration_since(UNIX_EPOCH).ok()?.as_millis();
+    u64::try_from(at_ms).ok().map(Moment::Time)
+}
+
+/// Reports that a revision is no longer in the history, with the first one that is.
+fn history_error(error: StoreError) -> Problem {
+    let StoreError::Compacted { oldest } = error else { return error.into() };
+    let first = oldest.0.saturating_sub(1);
+    let detail = format!("the history no longer has this revision; it starts at revision {first}");
+    Problem::new(StatusCode::GONE, detail).with("oldest", first.into())
+}
+
+/// Default wait for the sidecars to apply a revision.
+const DEFAULT_WAIT: Duration = Duration::from_secs(2);
+const EXPECTED_MOMENT: &str = "a revision, or a time such as 2026-01-31T14:02:00Z";
+/// Entries per page.
+const PAGE_SIZE: usize = 500;
+/// Limits on the entries that are read; sidecars apply fewer.
+const MAX_ENTRIES: usize = 4000;
+const MAX_BYTES: usize = 4 << 20;
+/// Default number of changes in a list.
+const DEFAULT_LOG_LIMIT: usize = 50;

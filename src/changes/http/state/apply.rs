@@ -1,0 +1,165 @@
+//! Applies several entries of shared configuration atomically. All reachable sidecars validate them first, and none
+//! ever serves a part of them.
+
+use std::{collections::BTreeMap, sync::Arc};
+
+use bytes::Bytes;
+use http::Request;
+use hyper::body::Incoming;
+use serde::Deserialize;
+use serde_json::Value;
+
+use super::{
+    Entries, Moment,
+    bundle::{self, ChangeNote},
+    entries,
+    ownership::EntryOwnership,
+    plan::Plan,
+    proposal::{self, ApplyMode, Proposal},
+    resolve,
+    rollout::{self, RolloutDecision, RolloutsByKey},
+};
+use outrigger_admin::{Backend, Problem, response::AdminResponse};
+use outrigger_store::Store;
+use outrigger_store_core::{
+    key::{Key, Revision},
+    outcome::Versioned,
+};
+use outrigger_types::RecordKind;
+
+const EXPECTED: &str = "{\"entries\": {\"routes/shop\": \"...\"}}, optionally with `owner`, `message`, `rollout`, `dry_run` and `force`";
+
+/// Body of the request.
+#[derive(Debug, Deserialize)]
+#[serde(deny_unknown_fields)]
+struct ApplyRequest {
+    /// Texts by key, such as `routes/shop`.
+    entries: BTreeMap<String, String>,
+    /// Owner of the entries. Entries of its last apply that are missing here are deleted.
+    owner: Option<String>,
+    /// Reason for the change, for the history.
+    message: Option<String>,
+    /// Starts a rollout: a few sidecars get the change first, and the others if it does no harm.
+    #[serde(default, deserialize_with = "rollout_object")]
+    rollout: Option<rollout::RolloutRequest>,
+    /// Only reports the effect.
+    #[serde(default)]
+    dry_run: bool,
+    /// Applies the change even if sidecars reject it or do not respond, or if the entries belong to others.
+    #[serde(default)]
+    force: bool,
+}
+
+/// Handles the request.
+pub(super) async fn handle(
+    backend: &Arc<dyn Backend>,
+    store: &Store,
+    request: Request<Incoming>,
+) -> Result<AdminResponse, Problem> {
+    let describe = |body: &ApplyRequest| {
+        body.owner.as_ref().map_or_else(|| "files".to_owned(), |owner| format!("files of {owner}"))
+    };
+    proposal::handle(backend, store, request, EXPECTED, describe, |body| propose(backend, store, body)).await
+}
+
+/// Determines the differences and conflicts.
+async fn propose(
+    backend: &Arc<dyn Backend>,
+    store: &Store,
+    request: ApplyRequest,
+) -> Result<Proposal, Problem> {
+    let desired = desired_entries(&request)?;
+    let revision = resolve(store, Moment::Now).await?;
+    let current = entries(store, revision).await?;
+    let mut target = Entries { revision, items: current.items.clone() };
+    let mut changed = Vec::new();
+    for (key, value) in &desired {
+        let entry = current.items.get(key);
+        if entry.is_none_or(|entry| !backend.is_equivalent(key.as_str(), &entry.value, value)) {
+            let new = Revision(0);
+            let entry =
+                Versioned { value: value.clone(), created: new, modified: new, version: 0, lease: None };
+            target.items.insert(key.clone(), entry);
+            changed.push(key.clone());
+        }
+    }
+    let (mut dropped, mut conflicts, mut extra) = (Vec::new(), Vec::new(), None);
+    if let Some(owner) = &request.owner {
+        let (ownership, names) =
+            (EntryOwnership::read(store, owner).await?, desired.keys().map(Key::as_str).collect());
+        dropped = ownership.dropped(&names, &current);
+        dropped.iter().for_each(|key| drop(target.items.remove(key)));
+        conflicts = ownership.conflicts(store, &current, (&dropped, &changed)).await;
+        extra = ownership.list_update(&names, &current, !(dropped.is_empty() && changed.is_empty()));
+    }
+    let mut keys = [dropped, changed].concat();
+    keys.sort();
+    let mut plan = Plan { current, target, keys };
+    plan.validate(extra.as_ref(), "apply them in parts")?;
+    let (rollouts, mut start, mut running) = (RolloutsByKey::read(store).await?, None, Value::Null);
+    let key = request
+        .rollout
+        .as_ref()
+        .map(|requested| requested.key(store, request.owner.as_deref()))
+        .transpose()?;
+    conflicts.extend(rollouts.conflicts(&plan, key.as_ref()));
+    if let Some((requested, key)) = request.rollout.as_ref().zip(key).filter(|_| !plan.keys.is_empty()) {
+        match requested.plan((key, &rollouts), (&plan, extra.as_ref()), &mut conflicts)? {
+            RolloutDecision::Begin(begin) => start = Some(*begin),
+            RolloutDecision::Running(document) => {
+                running = document;
+                plan.keys.clear();
+                (extra, conflicts) = (None, Vec::new());
+            }
+        }
+    }
+    let mut document = plan.to_json("SharedChange");
+    if !running.is_null() {
+        document["rollout"] = running;
+    }
+    let message = bundle::validate_message(request.message.as_ref())?;
+    let bundle =
+        ChangeNote { order: "apply".to_owned(), owner: request.owner, message, ..ChangeNote::default() };
+    let mode = ApplyMode::from_flags(request.dry_run, request.force);
+    Ok(Proposal { plan, extra, conflicts, bundle, document, start, mode })
+}
+
+/// The entries by their keys.
+fn desired_entries(request: &ApplyRequest) -> Result<BTreeMap<Key, Bytes>, Problem> {
+    let mut desired = BTreeMap::new();
+    for (name, text) in &request.entries {
+        // Canaries advance by themselves, so applying one again would set it back.
+        let is_shared = RecordKind::from_key(name)
+            .is_some_and(|(kind, name)| kind != RecordKind::Canary && !name.is_empty());
+        let Some(key) = Key::new(name).ok().filter(|_| is_shared) else {
+            let detail = format!("`{name}` is not a key of shared configuration, such as `routes/shop`");
+            return Err(Problem::bad_request(detail));
+        };
+        desired.insert(key, Bytes::copy_from_slice(text.as_bytes()));
+    }
+    Ok(desired)
+}
+
+/// Reads `rollout`. Without this, serde would take a list for the values of its keys.
+fn rollout_object<'de, D: serde::Deserializer<'de>>(
+    deserializer: D,
+) -> Result<Option<rollout::RolloutRequest>, D::Error> {
+    let keys = Option::<serde_json::Map<String, serde_json::Value>>::deserialize(deserializer)?;
+    keys.map(|keys| serde_json::from_value(keys.into()).map_err(serde::de::Error::custom)).transpose()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_rollout_is_an_object() {
+        let read = |rollout: &str| {
+            let request = serde_json::from_str::<ApplyRequest>(&format!(
+                r#"{{"entries": {{}}, "rollout": {rollout}}}"#
+            ));
+            request.ok().map(|request| request.rollout.is_some())
+        };
+        assert_eq!(["{}", "null", "[]"].map(read), [Some(true), Some(false), None]);
+    }
+}

@@ -1,0 +1,149 @@
+//! Ownership of applied entries: each owner has a list of entries in the store. An owner owns the entries of its list
+//! that no one else has written since its last apply.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use serde_json::{Value, json};
+
+use super::{Entries, history, plan::ExtraWrite};
+use outrigger_admin::Problem;
+use outrigger_store::{Level, Readable as _, Scan, Store};
+use outrigger_store_core::key::{Key, Revision};
+
+/// Prefix of the keys of the lists.
+pub const APPLIED_PREFIX: &str = "outrigger/applied/";
+const PAGE_SIZE: usize = 100;
+
+/// The list of an owner.
+#[derive(Debug, Default)]
+struct OwnedEntries {
+    entries: BTreeSet<String>,
+    /// Revision of its last apply; 0 if there was none.
+    applied_at: Revision,
+}
+
+/// The lists of all owners, from the point of view of one of them.
+#[derive(Debug)]
+pub(super) struct EntryOwnership {
+    owner: String,
+    key: Key,
+    own: OwnedEntries,
+    others: BTreeMap<String, OwnedEntries>,
+}
+
+/// Why an owner must not change an entry.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) struct Conflict {
+    key: Key,
+    reason: String,
+}
+
+impl EntryOwnership {
+    pub(super) async fn read(store: &Store, owner: &str) -> Result<Self, Problem> {
+        let key = Key::new(&format!("{APPLIED_PREFIX}{owner}")).map_err(Problem::bad_request)?;
+        let mut others = BTreeMap::new();
+        let mut scan = Scan { prefix: APPLIED_PREFIX.to_owned(), after: None, limit: PAGE_SIZE };
+        loop {
+            let page = store.scan(&scan, Level::Strong).await?;
+            others.extend(page.entries.into_iter().map(|(key, entry)| {
+                let name = key.as_str().strip_prefix(APPLIED_PREFIX).unwrap_or_default().to_owned();
+                // An invalid list counts as empty, so no entry is deleted because of it.
+                let entries = serde_json::from_slice(&entry.value).unwrap_or_default();
+                (name, OwnedEntries { entries, applied_at: entry.modified })
+            }));
+            match page.next {
+                Some(next) => scan.after = Some(next),
+                None => break,
+            }
+        }
+        let own = others.remove(owner).unwrap_or_default();
+        Ok(Self { owner: owner.to_owned(), key, own, others })
+    }
+
+    /// Existing entries of the own list that are not `desired` any more, except those of another owner.
+    pub(super) fn dropped(&self, desired: &BTreeSet<&str>, current: &Entries) -> Vec<Key> {
+        let is_dropped = |key: &&Key| {
+            self.own.entries.contains(key.as_str())
+                && !desired.contains(key.as_str())
+                && self.other_owner(key, current).is_none()
+        };
+        current.items.keys().filter(is_dropped).cloned().collect()
+    }
+
+    /// Entries to be `dropped` or `changed` that belong to another owner or were changed since.
+    pub(super) async fn conflicts(
+        &self,
+        store: &Store,
+        current: &Entries,
+        (dropped, changed): (&[Key], &[Key]),
+    ) -> Vec<Conflict> {
+        let held = changed.iter().filter_map(|key| {
+            let reason = format!("also applied by `{}`", self.other_owner(key, current)?);
+            Some(Conflict { key: key.clone(), reason })
+        });
+        let mut conflicts: Vec<Conflict> = held.collect();
+        let others: Vec<&Key> =
+            dropped.iter().filter(|key| modified(current, key) > self.own.applied_at).collect();
+        if others.is_empty() {
+            return conflicts;
+        }
+        // The author is included if the history still has the change.
+        let events = history(store, self.own.applied_at, current.revision).await.unwrap_or_default();
+        conflicts.extend(others.into_iter().map(|key| {
+            let by = events.iter().rev().find(|event| event.key == *key);
+            let by = by.map_or_else(String::new, |event| format!(" by {}", event.author));
+            let reason = format!(
+                "changed at revision {}{by}, after the last apply of `{}`",
+                modified(current, key),
+                self.owner
+            );
+            Conflict { key: key.clone(), reason }
+        }));
+        conflicts
+    }
+
+    /// The new list of the owner. `None` if its entries are the same and were not written since.
+    pub(super) fn list_update(
+        &self,
+        desired: &BTreeSet<&str>,
+        current: &Entries,
+        is_changed: bool,
+    ) -> Option<ExtraWrite> {
+        let is_same = self.own.entries.iter().map(String::as_str).eq(desired.iter().copied());
+        let is_newer =
+            |(key, revision): (&Key, _)| revision > self.own.applied_at && desired.contains(key.as_str());
+        let mut revisions = current.items.iter().map(|(key, entry)| (key, entry.modified));
+        if is_same && !is_changed && !revisions.any(is_newer) {
+            return None;
+        }
+        let value = Value::from_iter(desired.iter().copied()).to_string();
+        Some(ExtraWrite { key: self.key.clone(), value: value.into(), prev_revision: self.own.applied_at })
+    }
+
+    /// Another owner of the entry.
+    fn other_owner(&self, key: &Key, current: &Entries) -> Option<&str> {
+        let owns = |list: &OwnedEntries| {
+            list.entries.contains(key.as_str()) && modified(current, key) <= list.applied_at
+        };
+        self.others.iter().find(|(_, list)| owns(list)).map(|(name, _)| &**name)
+    }
+}
+
+fn modified(current: &Entries, key: &Key) -> Revision {
+    current.items.get(key).map_or(Revision(0), |entry| entry.modified)
+}
+
+impl Conflict {
+    pub(super) fn new(key: Key, reason: String) -> Self {
+        Self { key, reason }
+    }
+
+    pub(super) fn to_json(&self) -> Value {
+        json!({ "key": self.key, "reason": self.reason })
+    }
+
+    /// Text for the response and the audit log; does not quote the entry.
+    pub(super) fn describe(&self) -> String {
+        format!("{}: {}", self.key, self.reason)
+    }
+}

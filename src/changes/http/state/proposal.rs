@@ -1,0 +1,189 @@
+//! Carries out a change of several entries, for `apply` and `revert`: validates it here, lets all other sidecars vote,
+//! and writes it if none objects.
+
+use std::sync::Arc;
+
+use http::Request;
+use hyper::body::Incoming;
+use serde::de::DeserializeOwned;
+use serde_json::Value;
+
+use super::{
+    bundle::ChangeNote,
+    ownership::Conflict,
+    plan::{ExtraWrite, Plan},
+    rollout::PreparedRollout,
+    with_timeout,
+};
+use outrigger_admin::{
+    Backend, Problem,
+    body::{parse, read_escaped_body},
+    response::{self, AdminResponse},
+};
+use outrigger_store::Store;
+use outrigger_store_core::key::Key;
+
+/// A response, and the result for the audit log: keys and nodes, but no text of an entry.
+type AuditedResponse = (AdminResponse, String);
+
+/// Parses a command, carries out what `propose` makes of it, and describes it with `describe` for the audit log.
+/// `expected` describes the body in errors.
+pub(super) async fn handle<O: DeserializeOwned, F: Future<Output = Result<Proposal, Problem>>>(
+    backend: &Arc<dyn Backend>,
+    store: &Store,
+    request: Request<Incoming>,
+    expected: &str,
+    describe: fn(&O) -> String,
+    propose: impl FnOnce(O) -> F,
+) -> Result<AdminResponse, Problem> {
+    if request.uri().query().is_some_and(|query| !query.is_empty()) {
+        return Err(Problem::bad_request("this path takes no query; use the body"));
+    }
+    let command: O = parse(&read_escaped_body(request).await?, expected)?;
+    let description = describe(&command);
+    let result = match with_timeout(propose(command)).await {
+        Ok(proposal) => proposal.execute(backend, store).await,
+        Err(problem) => Err(problem),
+    };
+    Ok(response::with_outcome(&description, result))
+}
+
+/// A proposed change.
+pub(super) struct Proposal {
+    pub(super) plan: Plan,
+    /// An additional key of the transaction.
+    pub(super) extra: Option<ExtraWrite>,
+    pub(super) conflicts: Vec<Conflict>,
+    /// Note for the history.
+    pub(super) bundle: ChangeNote,
+    /// The response.
+    pub(super) document: Value,
+    /// The rollout that brings the change to the sidecars in rings; `None` changes all at once.
+    pub(super) start: Option<PreparedRollout>,
+    pub(super) mode: ApplyMode,
+}
+
+/// Whether to write the change.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum ApplyMode {
+    /// Only report the effect.
+    DryRun,
+    /// Write it if no sidecar objects.
+    IfAgreed,
+    /// Write it despite objections.
+    Force,
+}
+
+impl ApplyMode {
+    pub(super) fn from_flags(dry_run: bool, force: bool) -> Self {
+        match (dry_run, force) {
+            (true, _) => Self::DryRun,
+            (false, false) => Self::IfAgreed,
+            (false, true) => Self::Force,
+        }
+    }
+}
+
+impl Proposal {
+    async fn execute(self, backend: &Arc<dyn Backend>, store: &Store) -> Result<AuditedResponse, Problem> {
+        let Self { plan, extra, conflicts, mut bundle, mut document, start, mode } = self;
+        let (entries, changed) = plan.result_entries();
+        // The error quotes entries, but the audit log contains only keys.
+        let checked = match Arc::clone(backend).check_all_shared(entries.clone(), changed.clone()).await {
+            Ok(checked) => checked,
+            Err(problem) => return Ok((problem.to_response(), "rejected by this sidecar".to_owned())),
+        };
+        if !checked["warnings"].is_null() {
+            document["warnings"] = checked["warnings"].clone();
+        }
+        if plan.keys.is_empty() && extra.is_none() {
+            return Ok((response::ok(&document), "no changes".to_owned()));
+        }
+        if !conflicts.is_empty() {
+            if mode == ApplyMode::IfAgreed {
+                return Err(conflict_problem(&conflicts));
+            }
+            document["conflicts"] = conflicts.iter().map(Conflict::to_json).collect();
+        }
+        let mut own_vote = Value::Null;
+        if !plan.keys.is_empty() {
+            let mut poll = Arc::clone(backend).vote(entries, changed).await?;
+            own_vote = poll["own"].take();
+            ["votes", "not_asked", "effect"].into_iter().for_each(|key| document[key] = poll[key].take());
+        }
+        let objections = collect_objections(&document["votes"]);
+        match mode {
+            ApplyMode::DryRun => return Ok((response::ok(&document), "tried".to_owned())),
+            ApplyMode::IfAgreed if !objections.is_empty() => {
+                return Ok(rejection(&objections, document["votes"].take()));
+            }
+            ApplyMode::IfAgreed | ApplyMode::Force => {}
+        }
+        bundle.count_votes(&document["votes"]);
+        (bundle.entries, bundle.forced) = (plan.keys.len(), mode == ApplyMode::Force);
+        let (revision, prefix) = match start {
+            Some(start) => {
+                (start.begin(backend, store, (&mut document, &own_vote), &bundle).await?, "rollout from ")
+            }
+            None => (plan.commit(backend, store, &mut document, (extra, &bundle)).await?, ""),
+        };
+        let keys: Vec<&str> = plan.keys.iter().map(Key::as_str).collect();
+        Ok((response::ok(&document), format!("{prefix}revision {revision}: {}", keys.join(", "))))
+    }
+}
+
+fn conflict_problem(conflicts: &[Conflict]) -> Problem {
+    let lines: Vec<String> = conflicts.iter().map(Conflict::describe).collect();
+    let detail =
+        format!("nothing was changed because of conflicts (use `force` to override): {}", lines.join("; "));
+    let document: Value = conflicts.iter().map(Conflict::to_json).collect();
+    Problem::conflict(detail).with("conflicts", document)
+}
+
+/// A sidecar that objects to the change, with its reason.
+struct Objection {
+    node: String,
+    reason: String,
+}
+
+fn collect_objections(votes: &Value) -> Vec<Objection> {
+    let items = votes.as_array().into_iter().flatten();
+    let negative = items.filter(|vote| matches!(vote["vote"].as_str(), Some("no" | "silent")));
+    let text = |value: &Value| value.as_str().unwrap_or("no reason given").trim().to_owned();
+    negative.map(|vote| Objection { node: text(&vote["node"]), reason: text(&vote["reason"]) }).collect()
+}
+
+/// Rejects the change. The reasons quote entries, so they are in the response but not in the audit log.
+fn rejection(objections: &[Objection], votes: Value) -> AuditedResponse {
+    let summary = "nothing was changed, because some sidecars reject it";
+    let reasons: Vec<String> = objections.iter().map(|one| format!("{}: {}", one.node, one.reason)).collect();
+    let nodes: Vec<&str> = objections.iter().map(|one| &*one.node).collect();
+    let problem = Problem::conflict(format!("{summary}: {}", reasons.join("; ")));
+    (problem.with("votes", votes).to_response(), format!("{summary}: {}", nodes.join(", ")))
+}
+
+#[cfg(test)]
+mod tests {
+    use http::StatusCode;
+    use serde_json::json;
+
+    use super::*;
+    use outrigger_admin::response::Detail;
+
+    #[test]
+    fn no_and_silent_votes_count_against_and_only_the_caller_gets_the_reasons() {
+        let votes = json!([
+            { "node": "a", "vote": "yes" },
+            { "node": "b", "vote": "no", "reason": "OR201: no `x`\n" },
+            { "node": "c", "vote": "silent", "reason": "no answer in time" },
+            { "node": "d", "vote": "untold" },
+        ]);
+        let against = collect_objections(&votes);
+        assert_eq!(against.iter().map(|one| &*one.node).collect::<Vec<_>>(), ["b", "c"]);
+        let (handle, logged) = rejection(&against, votes);
+        assert_eq!(handle.status(), StatusCode::CONFLICT);
+        let document = &handle.extensions().get::<Detail>().unwrap().0;
+        assert!(document.ends_with("reject it: b: OR201: no `x`; c: no answer in time"), "{document}");
+        assert!(logged.ends_with("reject it: b, c"), "{logged}");
+    }
+}

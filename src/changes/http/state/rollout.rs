@@ -1,0 +1,322 @@
+//! Starts a rollout: the change is not applied to all, but stored where a few sidecars take it from first. The leader
+//! advances it; `admin::canary` pauses or aborts it.
+
+use std::{collections::BTreeMap, sync::Arc};
+
+use http::StatusCode;
+use serde::Deserialize;
+use serde_json::{Value, json};
+use xxhash_rust::xxh64::xxh64;
+
+use super::{
+    bundle::{BUNDLE_KEY, ChangeNote},
+    ownership::Conflict,
+    plan::{ExtraWrite, Plan, compare, put, transact},
+};
+use crate::{
+    core::rollout::{RequestStats, Ring, Rollout, RolloutChange, RolloutState},
+    http::canary::{ROLLOUTS, parse_millis},
+};
+use outrigger_admin::{Backend, Problem, query::MAX_PAGE_SIZE};
+use outrigger_store::{Level, Readable as _, Scan, Store};
+use outrigger_store_core::{
+    command::{MAX_OPERATIONS, Transaction},
+    key::{Key, Revision},
+    outcome::Versioned,
+};
+
+/// `rollout` in the body of an apply.
+#[derive(Clone, Debug, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub(super) struct RolloutRequest {
+    /// Defaults to the owner.
+    name: Option<String>,
+    /// Numbers of sidecars, or shares such as `5%`.
+    rings: Vec<Value>,
+    /// Shortest time of a ring, such as `1m`.
+    every: String,
+    /// A percentage, such as `1%`.
+    max_error_rate: Value,
+    /// A duration, such as `300ms`.
+    max_p99: Option<String>,
+    min_requests: u64,
+}
+
+impl Default for RolloutRequest {
+    fn default() -> Self {
+        Self {
+            name: None,
+            rings: ["1", "5%", "50%", "100%"].map(Value::from).to_vec(),
+            every: "1m".to_owned(),
+            max_error_rate: "1%".into(),
+            max_p99: None,
+            min_requests: 100,
+        }
+    }
+}
+
+/// A rollout that is ready to start.
+pub(super) struct PreparedRollout {
+    key: Key,
+    /// Revision of an older rollout with the same name; 0 if there is none.
+    prev_revision: Revision,
+    rollout: Rollout,
+}
+
+/// What to do for a requested rollout.
+pub(super) enum RolloutDecision {
+    Begin(Box<PreparedRollout>),
+    /// The same rollout is already running.
+    Running(Value),
+}
+
+/// Rollouts in the store, by key.
+pub(super) struct RolloutsByKey(BTreeMap<Key, (Revision, Rollout)>);
+
+impl RolloutsByKey {
+    pub(super) async fn read(store: &Store) -> Result<Self, Problem> {
+        let scan = Scan { prefix: ROLLOUTS.to_owned(), after: None, limit: MAX_PAGE_SIZE };
+        let page = store.scan(&scan, Level::Strong).await?;
+        let read = |(key, entry): (Key, Versioned)| {
+            Some((key, (entry.modified, serde_json::from_slice(&entry.value).ok()?)))
+        };
+        Ok(Self(page.entries.into_iter().filter_map(read).collect()))
+    }
+
+    /// Conflicts between `plan` and running rollouts other than `own`.
+    pub(super) fn conflicts(&self, plan: &Plan, own: Option<&Key>) -> Vec<Conflict> {
+        let others = self.0.iter().filter(|(key, (_, one))| Some(*key) != own && one.state.is_in_progress());
+        let conflict = |(name, (_, rollout)): (&Key, &(Revision, Rollout))| {
+            let touched = plan.keys.iter().filter(|key| rollout.changes.contains_key(key.as_str()));
+            let reason = format!("`{name}` is running and changes it, too");
+            touched.map(|key| Conflict::new(key.clone(), reason.clone())).collect::<Vec<_>>()
+        };
+        others.flat_map(conflict).collect()
+    }
+}
+
+impl RolloutRequest {
+    /// The key of the rollout.
+    pub(super) fn key(&self, store: &Store, owner: Option<&str>) -> Result<Key, Problem> {
+        if store.embedded().is_none() {
+            let detail = "rollouts require the embedded store; this sidecar uses another one";
+            return Err(Problem::conflict(detail));
+        }
+        let name = self
+            .name
+            .as_deref()
+            .or(owner)
+            .ok_or_else(|| Problem::bad_request("`rollout` requires a `name` or an `owner`"))?;
+        Key::new(&format!("{ROLLOUTS}{name}")).map_err(Problem::bad_request)
+    }
+
+    /// Decides what to do, given the `rollouts` rollouts. Adds a conflict if the same change was withdrawn under this name
+    /// before.
+    pub(super) fn plan(
+        &self,
+        (key, rollouts): (Key, &RolloutsByKey),
+        (plan, extra): (&Plan, Option<&ExtraWrite>),
+        conflicts: &mut Vec<Conflict>,
+    ) -> Result<RolloutDecision, Problem> {
+        let changes = changes(plan, extra)?;
+        if changes.len() > MAX_CHANGES {
+            let detail = format!("{} entries differ, but a rollout has at most {MAX_CHANGES}", changes.len());
+            return Err(Problem::new(StatusCode::PAYLOAD_TOO_LARGE, detail));
+        }
+        let texts: Vec<(&String, &Option<String>)> =
+            changes.iter().map(|(key, change)| (key, &change.text)).collect();
+        let mark = format!("{:016x}", xxh64(json!(texts).to_string().as_bytes(), 0));
+        let previous = rollouts.0.get(&key);
+        if let Some((_, same)) = previous.filter(|(_, previous)| previous.mark == mark) {
+            let reason = same.reason.as_deref().unwrap_or("it failed");
+            match same.state {
+                RolloutState::Running | RolloutState::Paused => {
+                    return Ok(RolloutDecision::Running(rollout_json(&key, same)));
+                }
+                RolloutState::Withdrawn => conflicts.push(Conflict::new(
+                    key.clone(),
+                    format!("the same change was withdrawn ({reason}); change it, or remove it with `outrigger rollout rm`"),
+                )),
+                RolloutState::Done => {}
+            }
+        }
+        let rollout = self.rollout(changes, mark)?;
+        rollout.validate().map_err(Problem::bad_request)?;
+        let prev_revision = previous.map_or(Revision(0), |(revision, _)| *revision);
+        Ok(RolloutDecision::Begin(Box::new(PreparedRollout { key, prev_revision, rollout })))
+    }
+
+    fn rollout(&self, changes: BTreeMap<String, RolloutChange>, mark: String) -> Result<Rollout, Problem> {
+        let as_text = |value: &Value| value.as_str().map_or_else(|| value.to_string(), str::to_owned);
+        let rings = self.rings.iter().map(|ring| as_text(ring).parse::<Ring>().map_err(Problem::bad_request));
+        let rate = as_text(&self.max_error_rate);
+        let rate = rate.trim().trim_end_matches('%').trim_end().parse();
+        Ok(Rollout {
+            changes,
+            mark,
+            rings: rings.collect::<Result<_, _>>()?,
+            ring: 0,
+            sidecars: Vec::new(),
+            every_ms: parse_millis("every", &self.every)?,
+            max_error_percent: rate
+                .map_err(|_| Problem::bad_request("`max_error_rate` must be a percentage, such as `1%`"))?,
+            max_p99_ms: self.max_p99.as_deref().map(|text| parse_millis("max_p99", text)).transpose()?,
+            min_requests: self.min_requests,
+            before: RequestStats::default(),
+            passed: Vec::new(),
+            state: RolloutState::Running,
+            reason: None,
+            author: String::new(),
+            note: Value::Null,
+        })
+    }
+}
+
+impl PreparedRollout {
+    /// Starts the rollout. The first sidecars apply the change as soon as they see it. `document` has the votes of the
+    /// other sidecars, and `own_vote` is that of this one. Adds the result to `document` and returns the revision.
+    ///
+    /// # Errors
+    /// Nothing has started, except perhaps after a timeout.
+    pub(super) async fn begin(
+        self,
+        backend: &Arc<dyn Backend>,
+        store: &Store,
+        (document, own_vote): (&mut Value, &Value),
+        bundle: &ChangeNote,
+    ) -> Result<Revision, Problem> {
+        let Self { key, prev_revision, mut rollout } = self;
+        let stats = Arc::clone(backend).request_stats().await?;
+        let minutes: BTreeMap<String, RequestStats> = stats
+            .as_object()
+            .into_iter()
+            .flatten()
+            .filter_map(|(node, node_stats)| {
+                Some((node.clone(), serde_json::from_value(node_stats["minute"].clone()).ok()?))
+            })
+            .collect();
+        let votes = document["votes"].as_array().into_iter().flatten().chain([own_vote]);
+        rollout.sidecars = rollout_order(votes, &minutes, &rollout.mark);
+        rollout.record_baseline(minutes.iter().map(|(node, minute)| (&**node, minute)));
+        store.author().clone_into(&mut rollout.author);
+        rollout.note = json!(bundle);
+        let value = serde_json::to_vec(&rollout).map_err(Problem::bad_request)?;
+        let note = rollout.history_entry(name(&key)).to_string().into_bytes();
+        let entries =
+            rollout.changes.iter().filter_map(|(key, change)| Some((Key::new(key).ok()?, change.seen)));
+        let transaction = Transaction {
+            compare: entries
+                .map(|(key, prev_revision)| compare(&key, Revision(prev_revision)))
+                .chain([compare(&key, prev_revision)])
+                .collect(),
+            then: vec![
+                put(&key, value.into()),
+                put(&Key::new(BUNDLE_KEY).map_err(Problem::bad_request)?, note.into()),
+            ],
+            otherwise: Vec::new(),
+        };
+        let revision = transact(store, transaction).await?;
+        document["rollout"] = rollout_json(&key, &rollout);
+        document["rollout"]["revision"] = revision.0.into();
+        Ok(revision)
+    }
+}
+
+/// Order in which sidecars get the change: only those that it affects, and first those with traffic, which show its
+/// effect.
+fn rollout_order<'v>(
+    votes: impl Iterator<Item = &'v Value>,
+    minutes: &BTreeMap<String, RequestStats>,
+    mark: &str,
+) -> Vec<String> {
+    let (affected, others): (Vec<&Value>, Vec<&Value>) = votes.partition(|vote| vote["concerned"] != false);
+    let candidates = if affected.is_empty() { others } else { affected };
+    let mut nodes: Vec<String> =
+        candidates.iter().filter_map(|vote| vote["node"].as_str().map(str::to_owned)).collect();
+    nodes.sort_by_cached_key(|node| {
+        let is_idle = minutes.get(node).is_none_or(|minute| minute.requests == 0);
+        // Varies by change, so that not always the same sidecar comes first.
+        (is_idle, xxh64(format!("{mark}{node}").as_bytes(), 0))
+    });
+    nodes
+}
+
+/// The changes: the entries, and the list of the owner.
+fn changes(plan: &Plan, extra: Option<&ExtraWrite>) -> Result<BTreeMap<String, RolloutChange>, Problem> {
+    let text = |value: &[u8]| {
+        String::from_utf8(value.to_vec()).map_err(|_| Problem::bad_request("an entry is not valid UTF-8"))
+    };
+    let mut changes = BTreeMap::new();
+    for key in &plan.keys {
+        let text = plan.target.items.get(key).map(|entry| text(&entry.value)).transpose()?;
+        let seen = plan.current.items.get(key).map_or(0, |entry| entry.modified.0);
+        changes.insert(key.as_str().to_owned(), RolloutChange { text, seen });
+    }
+    if let Some(ExtraWrite { key, value, prev_revision }) = extra {
+        changes.insert(
+            key.as_str().to_owned(),
+            RolloutChange { text: Some(text(value)?), seen: prev_revision.0 },
+        );
+    }
+    Ok(changes)
+}
+
+fn rollout_json(key: &Key, rollout: &Rollout) -> Value {
+    json!({ "name": name(key), "state": rollout.state, "sidecars": rollout.updated_sidecars() })
+}
+
+fn name(key: &Key) -> &str {
+    key.as_str().strip_prefix(ROLLOUTS).unwrap_or_default()
+}
+
+/// At the end of a rollout, one transaction has its changes, the rollout itself and its note.
+const MAX_CHANGES: usize = MAX_OPERATIONS - 2;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_rollout_starts_with_affected_sidecars_that_have_traffic() {
+        let minute = |requests| RequestStats { requests, ..RequestStats::default() };
+        let minutes = [("busy", 9), ("idle", 0), ("far", 99)]
+            .map(|(node, requests)| (node.to_owned(), minute(requests)));
+        let votes = [
+            json!({ "node": "far", "concerned": false }),
+            json!({ "node": "idle", "concerned": true }),
+            json!({ "node": "silent" }),
+            json!({ "node": "busy", "concerned": true }),
+        ];
+        let minutes = minutes.into();
+        let nodes = rollout_order(votes.iter(), &minutes, "m");
+        assert_eq!((&*nodes[0], nodes.len()), ("busy", 3));
+        assert_eq!(
+            rollout_order(votes[..1].iter(), &minutes, "m"),
+            ["far"],
+            "an unaffected sidecar must go first if it is the only one"
+        );
+    }
+
+    #[test]
+    fn a_rollout_request_is_parsed_with_defaults_counts_and_percentages() {
+        let read = |value: Value| -> Result<Rollout, String> {
+            let candidates: RolloutRequest =
+                serde_json::from_value(value).map_err(|error| error.to_string())?;
+            candidates.rollout(BTreeMap::new(), String::new()).map_err(|problem| problem.detail().to_owned())
+        };
+        let usual = read(json!({})).unwrap();
+        assert_eq!((usual.every_ms, usual.max_error_percent, usual.rings.len()), (60_000, 1.0, 4));
+        let all = json!({ "rings": [1, "20 %"], "every": "5s", "max_error_rate": 0.5, "max_p99": "300ms", "min_requests": 0 });
+        let read_all = read(all).unwrap();
+        assert_eq!(read_all.rings, [Ring::Count(1), Ring::Percent(20)]);
+        assert_eq!((read_all.max_error_percent, read_all.max_p99_ms), (0.5, Some(300)));
+        for wrong in [
+            json!({ "rings": [0] }),
+            json!({ "every": "soon" }),
+            json!({ "max_error_rate": "x" }),
+            json!({ "ring": 1 }),
+        ] {
+            assert!(read(wrong.clone()).is_err(), "{wrong}");
+        }
+    }
+}

@@ -1,0 +1,116 @@
+//! Progress of the current step of each canary and rollout, as the leader of the store observes it.
+
+use std::{
+    collections::BTreeMap,
+    sync::{
+        Arc, Mutex, MutexGuard, PoisonError,
+        atomic::{AtomicU64, Ordering::Relaxed},
+    },
+    time::Duration,
+};
+
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
+
+use crate::core::step_analysis::{Decision, Tally, VersionTallies};
+use outrigger_membership::MembershipView;
+use outrigger_process::rpc;
+use outrigger_store::Store;
+use outrigger_types::Mono;
+
+/// RPC method of servers of the store: progress of the steps that they observe.
+pub const PROGRESS_METHOD: &str = "canary/progress";
+
+/// Counting stops if no leader has asked for this long. Longer than a change of leader takes.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// Progress of a step.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct Progress {
+    /// Requests to the old version since the step began.
+    pub(crate) old: Tally,
+    /// Requests to the new version since the step began.
+    pub(crate) new: Tally,
+    /// Why the step has not ended.
+    pub(crate) waits: Option<String>,
+}
+
+impl Progress {
+    pub(crate) fn new(VersionTallies { old, new }: VersionTallies, decision: Decision) -> Self {
+        let waits = match decision {
+            Decision::Wait(reason) => Some(reason),
+            Decision::Advance | Decision::RollBack(_) => None,
+        };
+        Self { old, new, waits }
+    }
+}
+
+/// Progress of canaries and rollouts that this sidecar advances.
+#[derive(Debug, Default)]
+pub struct ProgressBoard {
+    /// Observed steps: canaries by service, rollouts by key. Empty unless this sidecar leads the store.
+    steps: Mutex<BTreeMap<String, Progress>>,
+    /// Last request for the counts of this sidecar, in nanoseconds; 0 if they are not collected.
+    last_query: AtomicU64,
+}
+
+impl ProgressBoard {
+    /// Replaces the progress of the entries that `selects` selects.
+    pub(crate) fn publish(&self, selects: fn(&str) -> bool, progress: BTreeMap<String, Progress>) {
+        let mut steps = self.steps();
+        steps.retain(|name, _| !selects(name));
+        steps.extend(progress);
+    }
+
+    /// Records that a leader asked for the counts.
+    pub fn record_query(&self, now: Mono) {
+        self.last_query.store(now.as_nanos().max(1), Relaxed);
+    }
+
+    /// Whether no leader has asked for a while. True once per pause.
+    pub(super) fn take_idle(&self, now: Mono) -> bool {
+        let last = self.last_query.load(Relaxed);
+        last != 0
+            && now.since(Mono::from_nanos(last)) > IDLE_TIMEOUT
+            && self.last_query.compare_exchange(last, 0, Relaxed, Relaxed).is_ok()
+    }
+
+    /// The progress, for another sidecar.
+    pub fn steps(&self) -> MutexGuard<'_, BTreeMap<String, Progress>> {
+        self.steps.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Progress of all canaries and rollouts, from this sidecar or from the leader of the store.
+    pub async fn fetch(&self, view: Option<Arc<MembershipView>>, store: Option<&Store>) -> Value {
+        let own = self.steps().clone();
+        let (Some(view), Some(store)) = (view, store) else { return json!({}) };
+        if !own.is_empty() {
+            return json!(own);
+        }
+        let servers = rpc::queryable_members(&view).filter(|member| {
+            let store_role = member.facts.as_ref().and_then(|facts| facts.store);
+            store_role.is_some_and(|store_role| store_role.is_server)
+        });
+        let responses = rpc::query_members(store, servers, PROGRESS_METHOD, Bytes::new()).await;
+        let progress =
+            responses.into_iter().filter_map(|(_, _, response)| serde_json::from_slice(&response.ok()?).ok());
+        let is_leader = |progress: &Value| progress.as_object().is_some_and(|progress| !progress.is_empty());
+        progress.into_iter().find(is_leader).unwrap_or(json!({}))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn progress_tracking_goes_idle_once_after_a_minute_without_queries() {
+        let (work, index) =
+            (ProgressBoard::default(), |seconds: u64| Mono::from_nanos(seconds * 1_000_000_000));
+        assert!(!work.take_idle(index(1000)), "tracking must not go idle before the first query");
+        work.record_query(index(1000));
+        assert!(!work.take_idle(index(1060)));
+        assert!(work.take_idle(index(1061)) && !work.take_idle(index(1062)), "once");
+    }
+}

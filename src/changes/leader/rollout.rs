@@ -1,0 +1,337 @@
+//! Advances rollouts. The sidecar that leads the store collects the health of all others, and writes each next ring
+//! into the log or withdraws the change. A new leader takes over and restarts the observation of the current ring. For
+//! changes outside of rollouts, it adds the outcome of requests before and after each to the history.
+
+use std::{
+    collections::{BTreeMap, VecDeque},
+    sync::Arc,
+    time::Duration,
+};
+
+use bytes::Bytes;
+use serde_json::Value;
+
+use super::{
+    canary::{Leader, StoredEntry, store_error},
+    health::{self, Health},
+    progress::Progress,
+};
+use crate::{
+    core::{
+        rollout::{
+            RequestStats, Rollout, RolloutChange, RolloutState, StatsSummary,
+            ring::{Presence, RingMonitor, Sidecar, SidecarReport},
+        },
+        step_analysis::Decision,
+    },
+    http::{
+        canary::ROLLOUTS,
+        state::{APPLIED_PREFIX, BUNDLE_KEY, NUMBERS_KEY},
+    },
+};
+use outrigger_config::Record;
+use outrigger_membership::{MemberState, MembershipView};
+use outrigger_rt::clock;
+use outrigger_store::{Level, Readable as _, Replicated as _, Role, Store, StoreError, Writable as _};
+use outrigger_store_core::{
+    command::{Lifetime, Operation, Transaction},
+    key::{Key, Revision},
+};
+use outrigger_types::Mono;
+
+/// Interval of the checks.
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// Most rollouts that are advanced at the same time.
+const MAX_ROLLOUTS: usize = 20;
+/// Delay after a change. The counts of the last minute, which may cover ten seconds more, then contain only later
+/// requests.
+const MEASURE_DELAY: Duration = Duration::from_secs(70);
+/// Most changes that wait for their counts.
+const MAX_PENDING: usize = 100;
+
+/// Advances rollouts while this sidecar leads the store.
+pub struct RolloutDriver {
+    leader: Leader,
+    /// By name.
+    watched: BTreeMap<String, RingMonitor>,
+}
+
+impl RolloutDriver {
+    /// Creates a driver that observes no step yet.
+    pub fn new(leader: Leader) -> Self {
+        Self { leader, watched: BTreeMap::new() }
+    }
+
+    /// Checks the current steps regularly, while this sidecar leads the store. Never returns.
+    pub async fn run(mut self) {
+        let mut change_stats = ChangeStats::default();
+        loop {
+            tokio::time::sleep(CHECK_INTERVAL).await;
+            let observations = Arc::clone(&self.leader.observations);
+            observations.last_minute.sample(&self.leader.registry, clock::now());
+            let mut rollouts = if self.leader.store.role() == Role::Leader {
+                change_stats.record_if_due(&self.leader.store, clock::now(), || self.last_minute()).await;
+                let is_under_way = |rollout: &Rollout| rollout.state.is_in_progress();
+                self.leader.read(ROLLOUTS, MAX_ROLLOUTS * 10, is_under_way).await
+            } else {
+                change_stats = ChangeStats::default();
+                Vec::new()
+            };
+            rollouts.truncate(MAX_ROLLOUTS);
+            self.watched.retain(|name, _| rollouts.iter().any(|one| one.name == *name));
+            let mut progresses = BTreeMap::new();
+            if !rollouts.is_empty() {
+                let (view, healths) = self.collect_health().await;
+                for one in rollouts {
+                    let key = format!("{ROLLOUTS}{}", one.name);
+                    progresses.insert(key, self.evaluate(one, &view, &healths).await);
+                }
+            }
+            observations.progress.publish(|key| key.starts_with(ROLLOUTS), progresses);
+        }
+    }
+
+    /// The members, and the health of all sidecars by name.
+    async fn collect_health(&self) -> (Arc<MembershipView>, BTreeMap<Arc<str>, Health>) {
+        let Leader { store, members, registry, state, observations } = &self.leader;
+        let view = Arc::clone(&members.borrow());
+        let healths = health::collect_all(store, &view, state, registry, observations).await;
+        (view, healths)
+    }
+
+    /// Outcome of the requests at all sidecars in the last minute.
+    async fn last_minute(&self) -> StatsSummary {
+        let mut all = RequestStats::default();
+        self.collect_health().await.1.values().for_each(|health| all.add(&health.minute));
+        all.figures()
+    }
+
+    /// Evaluates the health of the sidecars and decides on the next ring.
+    async fn evaluate(
+        &mut self,
+        stored: StoredEntry<Rollout>,
+        view: &MembershipView,
+        healths: &BTreeMap<Arc<str>, Health>,
+    ) -> Progress {
+        let now = clock::now();
+        let StoredEntry { name, revision, entry: rollout } = stored;
+        let conflict = self.find_conflict(&rollout).await;
+        let new = || RingMonitor::new(revision.0, &rollout, now);
+        let watched = self.watched.entry(name.clone()).or_insert_with(new);
+        if watched.revision != revision.0 {
+            *watched = new();
+        }
+        let decision = watched.evaluate(&rollout, sidecars(view, healths), now);
+        let decision = conflict.map_or(decision, Decision::RollBack);
+        let (counted, figures) = (watched.totals(), watched.figures());
+        if let Some(mut next) = rollout.apply(&decision, figures) {
+            if next.state.is_in_progress() {
+                // Sidecars that do not respond now are left out of the next ring, so that their failure is not
+                // attributed to the change.
+                next.sidecars.retain(|node| healths.contains_key(&**node));
+                next.record_baseline(healths.iter().map(|(node, health)| (&**node, &health.minute)));
+            }
+            self.write(&name, revision, &rollout, &next).await;
+        }
+        Progress::new(counted, decision)
+    }
+
+    /// Returns why the rollout cannot continue, if one of its entries was changed meanwhile.
+    async fn find_conflict(&self, rollout: &Rollout) -> Option<String> {
+        for (key, change) in &rollout.changes {
+            let Ok(key) = Key::new(key) else { return Some(format!("`{key}` is no key")) };
+            if !is_writable(&key) {
+                return Some(format!("`{key}` is nothing that a rollout changes"));
+            }
+            let Ok(stored) = self.leader.store.get(&key, Level::Eventual).await else { continue };
+            let revision = stored.map_or(0, |stored| stored.modified.0);
+            if revision != change.seen {
+                return Some(format!("`{key}` was changed outside of the rollout"));
+            }
+        }
+        None
+    }
+
+    /// Writes the next state of the rollout, unless it was changed meanwhile. When the rollout is done, all its changes
+    /// are written in the same transaction.
+    async fn write(&self, name: &str, revision: Revision, current: &Rollout, next: &Rollout) {
+        let state = next.state;
+        let reason = next.reason.as_deref().unwrap_or_default();
+        let write = async {
+            let key = |text: &str| Key::new(text).map_err(store_error);
+            let put = |key: Key, value: Vec<u8>| Operation::Put {
+                key,
+                value: value.into(),
+                stay: Lifetime::Forever,
+            };
+            let own = key(&format!("{ROLLOUTS}{name}"))?;
+            let json = serde_json::to_vec(next).map_err(store_error)?;
+            let note = next.history_entry(name).to_string().into_bytes();
+            let then = vec![put(own.clone(), json), put(key(BUNDLE_KEY)?, note)];
+            let mut transaction =
+                Transaction { then, ..Transaction::default() }.if_modified_at(own, revision);
+            if next.state == RolloutState::Done {
+                for (name, RolloutChange { text, seen }) in &current.changes {
+                    let key = key(name)?;
+                    transaction.then.push(match text {
+                        Some(text) => put(key.clone(), text.clone().into_bytes()),
+                        None => Operation::Delete(key.clone()),
+                    });
+                    transaction = transaction.if_modified_at(key, Revision(*seen));
+                }
+            }
+            self.leader.write("rollout", transaction).await
+        };
+        match write.await {
+            Ok(true) if state == RolloutState::Withdrawn => {
+                tracing::warn!(
+                    rollout = name,
+                    reason,
+                    "rollout withdrawn; its changes are reverted on all sidecars"
+                );
+            }
+            Ok(true) => {
+                let ring = next.rings.get(next.ring).map(ToString::to_string);
+                tracing::info!(
+                    rollout = name,
+                    state = state.as_str(),
+                    ring,
+                    "rollout moved to its next ring or state"
+                );
+            }
+            Ok(false) => {}
+            // The next tick tries again.
+            Err(error) => {
+                tracing::warn!(rollout = name, %error, "cannot start the next ring of the rollout; retrying");
+            }
+        }
+    }
+}
+
+/// All sidecars that use the store, with their current state.
+fn sidecars<'s>(
+    view: &'s MembershipView,
+    healths: &'s BTreeMap<Arc<str>, Health>,
+) -> impl Iterator<Item = Sidecar<'s>> {
+    view.members.iter().filter_map(|member| {
+        let facts = member.facts.as_ref().filter(|facts| facts.store.is_some())?;
+        let presence = match member.state {
+            MemberState::Alive | MemberState::Suspect => Presence::Alive,
+            MemberState::Left => Presence::Left,
+            MemberState::Dead => Presence::Dead,
+        };
+        let report = healths.get(&facts.node).map(|health| SidecarReport {
+            totals: &health.all,
+            revision: health.revision,
+            ignored: &health.left_out,
+        });
+        Some(Sidecar { node: &facts.node, incarnation: member.generation, presence, report })
+    })
+}
+
+/// Whether a rollout may write this key. The leader writes on behalf of the author, whose permission was only checked
+/// for such keys.
+fn is_writable(key: &Key) -> bool {
+    Record::from_key(key.as_str(), Bytes::new()).is_some() || key.as_str().starts_with(APPLIED_PREFIX)
+}
+
+/// Changes that wait for their counts.
+#[derive(Debug, Default)]
+struct ChangeStats {
+    /// Last known change; `None` before the first check.
+    last: Option<Revision>,
+    pending: VecDeque<PendingChange>,
+}
+
+#[derive(Debug)]
+struct PendingChange {
+    revision: Revision,
+    due: Mono,
+    before: StatsSummary,
+}
+
+impl ChangeStats {
+    /// Checks for a new change, and writes the result of one that is due. `minute` returns the counts of the last
+    /// minute.
+    async fn record_if_due<F: Future<Output = StatsSummary>>(
+        &mut self,
+        store: &Store,
+        now: Mono,
+        minute: impl Fn() -> F,
+    ) {
+        let Ok(key) = Key::new(BUNDLE_KEY) else { return };
+        if let Ok(note) = store.get(&key, Level::Eventual).await {
+            let revision = note.as_ref().map_or(Revision(0), |note| note.modified);
+            // For changes before this sidecar became the leader, the counts from before are gone.
+            let is_new = self.last.replace(revision).is_some_and(|last| revision > last);
+            let note: Value =
+                note.and_then(|note| serde_json::from_slice(&note.value).ok()).unwrap_or_default();
+            // Rollouts record their own counts.
+            if is_new && note["rollout"].is_null() && self.pending.len() < MAX_PENDING {
+                self.pending.push_back(PendingChange {
+                    revision,
+                    due: now.after(MEASURE_DELAY),
+                    before: minute().await,
+                });
+            }
+        }
+        if self.pending.front().is_some_and(|pending| pending.due <= now)
+            && let Some(PendingChange { revision, before, .. }) = self.pending.pop_front()
+        {
+            let after = minute().await;
+            if before.requests + after.requests > 0
+                && let Err(error) = write_stats(store, revision, before, after).await
+            {
+                tracing::debug!(revision = revision.0, %error, "cannot store the request statistics of a shared configuration change");
+            }
+        }
+    }
+}
+
+async fn write_stats(
+    store: &Store,
+    revision: Revision,
+    before: StatsSummary,
+    after: StatsSummary,
+) -> Result<(), StoreError> {
+    let numbers = serde_json::json!({ "revision": revision, "before": before, "after": after });
+    let key = Key::new(NUMBERS_KEY).map_err(store_error)?;
+    let store = store.on_behalf_of("numbers").as_internal();
+    store.put(Store::next_op()?, key, numbers.to_string().into(), Lifetime::Forever).await.map(drop)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::cell::Cell;
+
+    use super::*;
+    use outrigger_store::MemoryStore;
+
+    #[tokio::test]
+    async fn request_stats_before_and_after_are_recorded_once_per_change() {
+        let store = Store::Memory(MemoryStore::new("tests"));
+        let put = async |key: &str, text: &'static str| {
+            let key = Key::new(key).unwrap();
+            store.put(Store::next_op().unwrap(), key, text.into(), Lifetime::Forever).await.unwrap()
+        };
+        let requests = Cell::new(0);
+        let minute = || {
+            requests.set(requests.get() + 5);
+            std::future::ready(StatsSummary { requests: requests.get(), ..StatsSummary::default() })
+        };
+        let at = |seconds: u64| Mono::from_nanos(seconds * 1_000_000_000);
+        let mut change_stats = ChangeStats::default();
+        put(BUNDLE_KEY, "{}").await;
+        change_stats.record_if_due(&store, at(0), minute).await;
+        put(BUNDLE_KEY, "{ \"rollout\": { \"name\": \"x\" } }").await;
+        change_stats.record_if_due(&store, at(1), minute).await;
+        put(BUNDLE_KEY, "{}").await;
+        for second in 2..200 {
+            change_stats.record_if_due(&store, at(second), minute).await;
+        }
+        let noted = store.get(&Key::new(NUMBERS_KEY).unwrap(), Level::Eventual).await.unwrap().unwrap();
+        let report: Value = serde_json::from_slice(&noted.value).unwrap();
+        assert_eq!((noted.version, &report["revision"]), (1, &Value::from(3)));
+        assert_eq!((&report["before"]["requests"], &report["after"]["requests"]), (&5.into(), &10.into()));
+    }
+}

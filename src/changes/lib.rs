@@ -1,0 +1,21 @@
+//! Changing the mesh: shared entries, `apply` and `revert` with the votes of all sidecars, rollouts and canaries.
+//!
+//! A change goes from [`commands`] through [`http`] into the store. [`shared`] brings it from there to this sidecar. The
+//! [`leader`] of the store advances canaries and rollouts as [`core`] decides.
+
+#![cfg_attr(test, allow(clippy::disallowed_methods, reason = "a test owns its tasks and its time"))]
+
+pub mod commands;
+pub mod core;
+pub mod http;
+pub mod leader;
+mod ownership;
+pub mod shared;
+
+pub use self::{
+    http::{
+        canary::ROLLOUTS,
+        state::{APPLIED_PREFIX, BUNDLE_KEY, NUMBERS_KEY},
+    },
+    ownership::CONCERNS,
+};

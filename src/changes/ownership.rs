@@ -1,0 +1,80 @@
+//! Determines which service a shared entry affects: only its sidecars, and operators, may write the entry.
+
+use crate::{
+    core::rollout::Rollout,
+    http::{canary::ROLLOUTS, state::BUNDLE_KEY},
+};
+use outrigger_config::{Record, RecordKind, is_name};
+use outrigger_store::{Concern, Concerns, Subject};
+
+/// Ownership rules for all shared entries.
+pub const CONCERNS: Concerns = Concerns {
+    prefixes: HISTORY_PREFIXES.split_at(HISTORY_PREFIXES.len() - 1).0,
+    history_prefixes: &HISTORY_PREFIXES,
+    classify: concern_of,
+    nested_writes: rollout_changes,
+};
+
+/// Key prefixes of entries with a long history. The last one is for notes about changes, which every sidecar may write.
+const HISTORY_PREFIXES: [&str; 7] = [
+    RecordKind::Intention.prefix(),
+    RecordKind::Route.prefix(),
+    RecordKind::Policy.prefix(),
+    RecordKind::Limit.prefix(),
+    RecordKind::Canary.prefix(),
+    ROLLOUTS,
+    BUNDLE_KEY,
+];
+
+/// Returns the entries that a rollout would change.
+fn rollout_changes(key: &str, value: &[u8]) -> Option<Vec<(String, Option<Vec<u8>>)>> {
+    key.strip_prefix(ROLLOUTS)?;
+    // An invalid rollout changes nothing.
+    let changes = serde_json::from_slice::<Rollout>(value).map(|rollout| rollout.changes).unwrap_or_default();
+    Some(changes.into_iter().map(|(key, change)| (key, change.text.map(String::into_bytes))).collect())
+}
+
+fn concern_of(key: &str, value: &[u8]) -> Concern {
+    let record = Record::from_key(key, bytes::Bytes::copy_from_slice(value));
+    let service = record.as_ref().and_then(|record| match record.kind {
+        RecordKind::Policy | RecordKind::Canary => Some(record.name.to_string()),
+        RecordKind::Intention | RecordKind::Limit => record.field("destination"),
+        RecordKind::Route => None,
+    });
+    // Name prefixes and invalid entries may affect any service.
+    let owner = service.filter(|name| is_name(name, "")).map_or(Subject::Several, Subject::Service);
+    Concern { subject: owner, is_access: record.is_some_and(|record| record.kind == RecordKind::Intention) }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_bundle_note_has_history_but_is_not_an_entry_prefix() {
+        assert_eq!(
+            CONCERNS.prefixes,
+            ["intentions/", "routes/", "policies/", "ratelimits/", "canaries/", "rollouts/"]
+        );
+        assert!(CONCERNS.history_prefixes.contains(&BUNDLE_KEY));
+    }
+
+    #[test]
+    fn an_entry_is_owned_by_the_service_it_applies_to() {
+        for (key, text, service) in [
+            ("intentions/a", "{ source: x, action: deny, destination: shop }", "shop"),
+            ("intentions/a", "{ source: x, action: deny }", "-"),
+            ("intentions/a", "{ source: x, action: deny, destination: \"shop*\" }", "-"),
+            ("intentions/a", "destination: [", "-"),
+            ("ratelimits/a", "{ rate: 5/s, destination: shop }", "shop"),
+            ("policies/shop", "{ slow_start: 5s }", "shop"),
+            ("canaries/shop", "{ to: shop-v2, percent: 5 }", "shop"),
+            ("routes/shop", "{ service: shop }", "-"),
+        ] {
+            let Concern { subject: owner, is_access } = concern_of(key, text.as_bytes());
+            let expected =
+                if service == "-" { Subject::Several } else { Subject::Service(service.to_owned()) };
+            assert_eq!((owner, is_access), (expected, key.starts_with("intentions/")), "{key}: {text}");
+        }
+    }
+}

@@ -1,0 +1,125 @@
+//! Local copy of the shared configuration in the data directory, for a start without a quorum.
+
+use std::{
+    fs::File,
+    io::{self, Read as _},
+    path::{Path, PathBuf},
+    sync::Arc,
+};
+
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+use tokio::sync::watch;
+
+use outrigger_config::{Config, MAX_RECORD_BYTES, MAX_RECORDS, Record};
+use outrigger_identity::ca::replace_private;
+use outrigger_process::records::{SharedRecords, StoredRecord};
+use outrigger_rt::{DrainWatch, Phase};
+use outrigger_store_core::key::Revision;
+
+/// The latest applied records; `None` before there are any.
+pub(super) type LatestRecords = watch::Receiver<Option<Arc<SharedRecords>>>;
+
+/// Version of the file format. Files with another version are ignored.
+const FORMAT: u32 = 1;
+const FILE_NAME: &str = "shared.json";
+/// Largest file that is read: each byte of the records may be escaped as six.
+const MAX_FILE_SIZE: u64 = 8 * MAX_RECORD_BYTES as u64;
+
+#[derive(Serialize, Deserialize)]
+struct LocalCopy {
+    format: u32,
+    revision: Revision,
+    records: Vec<CopyRecord>,
+}
+
+#[derive(Serialize, Deserialize)]
+struct CopyRecord {
+    key: String,
+    value: String,
+    revision: Revision,
+}
+
+/// Path of the copy for this configuration; `None` without a store or a data directory.
+pub(super) fn path(bundle: &Config) -> Option<PathBuf> {
+    let store = bundle.store.as_ref()?;
+    let mesh = bundle.mesh.as_ref().and_then(|mesh| mesh.data_dir.as_ref());
+    Some(mesh.or(store.data_dir.as_ref())?.join(FILE_NAME))
+}
+
+/// Reads the copy; `None` if there is none, or if it is invalid. Blocks.
+pub(super) fn read(path: &Path) -> Option<SharedRecords> {
+    let unreadable = |error: String| {
+        tracing::error!(file = %path.display(), error = %error, "cannot read the local copy of the shared configuration; using the configuration file only");
+        None
+    };
+    let mut text = String::new();
+    match File::open(path).and_then(|file| file.take(MAX_FILE_SIZE).read_to_string(&mut text)) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return None,
+        Err(error) => return unreadable(error.to_string()),
+        Ok(_) => {}
+    }
+    match serde_json::from_str::<LocalCopy>(&text) {
+        Ok(LocalCopy { format: FORMAT, revision, records }) => {
+            let record = |CopyRecord { key, value, revision }| {
+                Some(StoredRecord { record: Record::from_key(&key, Bytes::from(value))?, revision })
+            };
+            Some(SharedRecords { revision, items: records.into_iter().filter_map(record).collect() })
+        }
+        Ok(copy) => unreadable(format!("unknown format {}; expected {FORMAT}", copy.format)),
+        Err(error) => unreadable(error.to_string()),
+    }
+}
+
+/// Content of the file. Records over the limits or that are not UTF-8 are omitted, because they would not be applied
+/// either. Deny rules are always included.
+fn encode(records: &SharedRecords) -> serde_json::Result<Vec<u8>> {
+    let (mut count, mut size) = (0, 0);
+    let to_copy_record = |StoredRecord { record, revision }: &StoredRecord| {
+        let key = record.key();
+        if !record.denies() {
+            count += 1;
+            size += key.len() + record.text.len();
+            if count > MAX_RECORDS || size > MAX_RECORD_BYTES + MAX_FILE_KEYS {
+                return None;
+            }
+        }
+        let value = std::str::from_utf8(&record.text).ok()?;
+        Some(CopyRecord { key, value: value.to_owned(), revision: *revision })
+    };
+    let copy_records = records.items.iter().filter_map(to_copy_record).collect();
+    serde_json::to_vec(&LocalCopy { format: FORMAT, revision: records.revision, records: copy_records })
+}
+
+/// The limit counts names, while the file contains keys.
+const MAX_FILE_KEYS: usize = MAX_RECORDS * "ratelimits/".len();
+
+/// Writes the latest records whenever they change, until shutdown.
+pub(super) async fn run(path: PathBuf, mut latest: LatestRecords, mut drain: DrainWatch) {
+    let mut is_logged = false;
+    loop {
+        tokio::select! {
+            () = drain.reached(Phase::Stopped) => return,
+            changed = latest.changed() => if changed.is_err() { return },
+        }
+        let Some(records) = latest.borrow_and_update().clone() else { continue };
+        let target = path.clone();
+        let write = move || {
+            encode(&records).map_err(io::Error::from).and_then(|text| replace_private(&target, &text))
+        };
+        let result =
+            outrigger_rt::spawn_blocking(write).await.map_err(io::Error::other).and_then(|result| result);
+        match result {
+            Ok(()) => is_logged = false,
+            // The error is the same as for the last change and already logged.
+            Err(_) if is_logged => {}
+            Err(error) => {
+                tracing::error!(
+                    file = %path.display(), %error,
+                    "cannot write the local copy of the shared configuration; a start without a quorum would use an older one"
+                );
+                is_logged = true;
+            }
+        }
+    }
+}

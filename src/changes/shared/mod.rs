@@ -1,0 +1,78 @@
+//! Shared configuration: routes, authorization rules, policies of services and rate limits that are written into the
+//! store and applied by all sidecars, over their configuration file. `store_to_workers` reads the store, `local_copy`
+//! has the local copy, `view` shows the result. `config` merges the records with the file, and the reloader applies
+//! them.
+
+mod client_admission;
+mod local_copy;
+mod neighbours;
+mod rollouts;
+mod route_effect;
+mod sidecar_status;
+mod store_to_workers;
+#[cfg(test)]
+mod tests;
+mod view;
+mod vote;
+
+use std::sync::Arc;
+
+use tokio::sync::watch;
+
+use self::{client_admission::ClientAdmission, store_to_workers::Follower};
+pub use self::{
+    neighbours::known_services,
+    sidecar_status::{STATUS_METHOD, handle_rpc as handle_status_rpc, query_all as query_sidecars},
+    view::{add_source, intentions, list, policies, rate_limits, routes_elsewhere},
+    vote::{VOTE_METHOD, Voter},
+};
+use outrigger_config::Config;
+use outrigger_process::{Members, records::SharedRecords, reload::ReloadHandle, state::Process};
+use outrigger_rt::Phase;
+use outrigger_store::Store;
+use outrigger_telemetry::metrics::SharedMetrics;
+
+/// Reads the local copy of the shared configuration. Returns it, or an empty one, and whether there was a copy. Blocks.
+pub fn load_local_copy(bundle: &Config) -> (Arc<SharedRecords>, bool) {
+    let copy = local_copy::path(bundle).and_then(|path| local_copy::read(&path));
+    (Arc::new(copy.clone().unwrap_or_default()), copy.is_some())
+}
+
+/// Starts the tasks that follow `store` and pass its records to the reloader, until shutdown. `first` has the records
+/// that are already applied, and `has_copy` tells whether they come from a local copy, which may be empty. `members` is
+/// `None` without a mesh.
+pub fn start(
+    store: Store,
+    reload: ReloadHandle,
+    (first, has_copy): (Arc<SharedRecords>, bool),
+    members: Option<Members>,
+    process: &mut Process,
+) {
+    let bundle = process.state.running().bundle;
+    let (persist_tx, latest) = watch::channel(None);
+    if let Some(path) = local_copy::path(&bundle) {
+        let copying = local_copy::run(path, latest, process.drain.watch());
+        process.tasks.spawn("local copy of the shared configuration", copying);
+    } else {
+        tracing::warn!(
+            "without mesh.data_dir there is no local copy of the shared configuration: a start without a quorum uses the \
+             configuration file only"
+        );
+    }
+    let age = store_to_workers::report_staleness(store.clone(), SharedMetrics::resolve(&process.registry));
+    process.spawn_until(Phase::Stopped, "age of the shared configuration", age);
+    let (applied_tx, rules_applied) = watch::channel(false);
+    let checked = store.clone();
+    let admission = ClientAdmission {
+        opening: Arc::clone(&process.state.opening),
+        rules_applied,
+        members,
+        has_copy,
+        has_seeds: bundle.mesh.as_ref().is_some_and(|mesh| !mesh.join.is_empty()),
+        is_without_disk: Box::new(move || checked.status().is_some_and(|status| status.away.is_some())),
+    };
+    process.spawn_until(Phase::Stopped, "client admission", admission.run());
+    let follower = Follower::new(store, reload, (Arc::clone(bundle.node()), first), persist_tx, applied_tx);
+    // Requests are served during the drain, so updates continue until then.
+    process.spawn_until(Phase::Stopped, "shared configuration", follower.run());
+}

@@ -1,0 +1,277 @@
+//! Brings shared routes, rules and policies from the store to the workers: reads them, watches their changes, and
+//! passes each change to the reloader. That merges them with the file, and `directory/publish.rs` swaps the snapshot
+//! that the workers read.
+
+use std::{convert::Infallible, sync::Arc, time::Duration};
+
+use futures_util::future::{select_all, try_join_all};
+use tokio::sync::watch;
+
+use super::rollouts::{PREFIXES, StoredConfig};
+use outrigger_process::{records::SharedRecords, reload::ReloadHandle};
+use outrigger_rt::clock;
+use outrigger_store::{
+    Level, Readable as _, Replicated as _, Role, Scan, Store, StoreError, StoreWatch, Watch as _,
+    Watchable as _,
+};
+use outrigger_store_core::{key::Revision, outcome::Change};
+use outrigger_telemetry::metrics::SharedMetrics;
+use outrigger_types::Mono;
+
+/// Changes within this time are applied together.
+const BATCH_WINDOW: Duration = Duration::from_millis(5);
+/// First and longest delay before a store that did not respond is queried again.
+const MIN_RETRY_DELAY: Duration = Duration::from_millis(100);
+const MAX_RETRY_DELAY: Duration = Duration::from_secs(2);
+/// How long a store may be behind the known revision. After that it counts as another store, or one restored from a
+/// backup, and its content is applied.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(5);
+/// After a start, the shared configuration is read with a quorum. Without a quorum, the state of a single server, which
+/// may be outdated, is read after this time.
+const QUORUM_TIMEOUT: Duration = Duration::from_secs(5);
+/// Interval at which the quorum read is retried after that.
+const QUORUM_RETRY_INTERVAL: Duration = Duration::from_secs(2);
+/// Entries per page.
+const PAGE_SIZE: usize = 500;
+/// Interval at which the age of the data is measured.
+const AGE_INTERVAL: Duration = Duration::from_millis(500);
+
+/// Follows the store.
+pub(super) struct Follower {
+    store: Store,
+    reload: ReloadHandle,
+    persist_tx: watch::Sender<Option<Arc<SharedRecords>>>,
+    /// Name of this sidecar.
+    node: Arc<str>,
+    /// Records that are applied.
+    applied: Arc<SharedRecords>,
+    /// Content of the store.
+    stored: StoredConfig,
+    revision: Revision,
+    /// Since when the store is behind the known revision.
+    behind_since: Option<Mono>,
+    /// How long it may be behind.
+    pub(super) catch_up_timeout: Duration,
+    started: Mono,
+    /// Whether a quorum read has succeeded since the start.
+    has_quorum_read: bool,
+    /// Set when the authorization rules of the store are applied.
+    rules_applied: watch::Sender<bool>,
+}
+
+/// Why reading or watching ended.
+enum FollowError {
+    /// Everything must be read again.
+    Resync,
+    /// The store does not respond.
+    Store(StoreError),
+    /// The store is behind the known revision.
+    Behind,
+    /// The process is shutting down.
+    ShuttingDown,
+}
+
+impl From<StoreError> for FollowError {
+    fn from(error: StoreError) -> Self {
+        match error {
+            StoreError::Compacted { .. } => Self::Resync,
+            error => Self::Store(error),
+        }
+    }
+}
+
+impl Follower {
+    pub(super) fn new(
+        store: Store,
+        reload: ReloadHandle,
+        (node, applied): (Arc<str>, Arc<SharedRecords>),
+        persist_tx: watch::Sender<Option<Arc<SharedRecords>>>,
+        rules_applied: watch::Sender<bool>,
+    ) -> Self {
+        let revision = applied.revision;
+        Self {
+            store,
+            reload,
+            persist_tx,
+            node,
+            applied,
+            stored: StoredConfig::default(),
+            revision,
+            behind_since: None,
+            catch_up_timeout: CATCH_UP_TIMEOUT,
+            started: clock::now(),
+            has_quorum_read: false,
+            rules_applied,
+        }
+    }
+
+    /// Follows the store until the reloader ends.
+    pub(super) async fn run(mut self) {
+        let (mut delay, mut is_logged) = (MIN_RETRY_DELAY, false);
+        loop {
+            let Err(error) = match self.read().await {
+                Ok(()) => {
+                    (delay, is_logged) = (MIN_RETRY_DELAY, false);
+                    self.watch().await
+                }
+                Err(error) => Err(error),
+            };
+            match error {
+                FollowError::ShuttingDown => return,
+                FollowError::Resync => continue,
+                FollowError::Behind => {}
+                // A store has no quorum yet during its bootstrap.
+                FollowError::Store(error)
+                    if is_logged || clock::now().since(self.started) < QUORUM_TIMEOUT =>
+                {
+                    tracing::debug!(%error, "store unavailable; retrying");
+                }
+                FollowError::Store(error) => {
+                    tracing::warn!(%error, "shared configuration unavailable; using last known version");
+                    is_logged = true;
+                }
+            }
+            tokio::time::sleep(delay).await;
+            delay = (delay * 2).min(MAX_RETRY_DELAY);
+        }
+    }
+
+    /// Reads everything and applies it.
+    async fn read(&mut self) -> Result<(), FollowError> {
+        let level = if self.has_quorum_read { Level::Eventual } else { Level::Strong };
+        let (mut stored, mut revision) = match self.scan(level).await {
+            Err(_) if !self.has_quorum_read && clock::now().since(self.started) >= QUORUM_TIMEOUT => {
+                self.scan(Level::Eventual).await?
+            }
+            scanned => {
+                let scanned = scanned?;
+                self.has_quorum_read = true;
+                scanned
+            }
+        };
+        if revision < self.revision {
+            if self.is_catching_up() {
+                return Err(FollowError::Behind);
+            }
+            // A single isolated replica may lag behind for any time. A quorum read confirms that the store is really
+            // behind.
+            (stored, revision) = self.scan(Level::Strong).await?;
+        }
+        (self.stored, self.revision, self.behind_since) = (stored, revision, None);
+        self.apply().await?;
+        // The state of another server can be trusted like one's own. An own replica may be incomplete shortly after its
+        // creation.
+        let is_remote = self.store.role() == Role::Watcher && revision > Revision::default();
+        if self.has_quorum_read || is_remote {
+            self.rules_applied.send_replace(true);
+            if self.persist_tx.borrow().is_none() {
+                // Even an empty configuration is saved, because the next start may happen without a quorum.
+                self.persist();
+            }
+        }
+        Ok(())
+    }
+
+    /// Reads all entries, with their revision.
+    async fn scan(&self, level: Level) -> Result<(StoredConfig, Revision), StoreError> {
+        let mut stored = StoredConfig::default();
+        let mut revision: Option<Revision> = None;
+        for prefix in PREFIXES {
+            let mut scan = Scan { prefix: prefix.to_owned(), after: None, limit: PAGE_SIZE };
+            loop {
+                let page = self.store.scan(&scan, level).await?;
+                // Use the lowest revision of several pages; the watch provides the changes since then.
+                revision = Some(revision.map_or(page.revision, |known| known.min(page.revision)));
+                for (key, entry) in page.entries {
+                    stored.update(key.as_str(), Some((entry.value, entry.modified)));
+                }
+                match page.next {
+                    Some(next) => scan.after = Some(next),
+                    None => break,
+                }
+            }
+        }
+        Ok((stored, revision.unwrap_or_default()))
+    }
+
+    /// Whether the store may still catch up.
+    fn is_catching_up(&mut self) -> bool {
+        if self.store.progress().since_contact.is_none() {
+            // It has not heard from any other server, so it may be behind for any time.
+            return true;
+        }
+        let now = clock::now();
+        let since = *self.behind_since.get_or_insert(now);
+        now.since(since) < self.catch_up_timeout
+    }
+
+    /// Applies each change, until an error occurs.
+    async fn watch(&mut self) -> Result<Infallible, FollowError> {
+        let mut watches = PREFIXES.map(|prefix| self.store.watch(prefix, self.revision));
+        let timeout = if self.has_quorum_read { Duration::MAX } else { QUORUM_RETRY_INTERVAL };
+        loop {
+            let result = tokio::time::timeout(timeout, next_changes(&mut watches)).await;
+            let mut changes = result.map_err(|_| FollowError::Resync)??;
+            tokio::time::sleep(BATCH_WINDOW).await;
+            changes.extend(align_watches(&mut watches).await?);
+            changes.into_iter().for_each(|change| self.record_change(change));
+            self.apply().await?;
+        }
+    }
+
+    fn record_change(&mut self, change: Change) {
+        let Change { revision, key, after, .. } = change;
+        self.revision = self.revision.max(revision);
+        self.stored.update(key.as_str(), after.map(|entry| (entry.value, entry.modified)));
+    }
+
+    /// Applies the records and saves them.
+    async fn apply(&mut self) -> Result<(), FollowError> {
+        let items = self.stored.effective_for(&self.node);
+        let records = Arc::new(SharedRecords { revision: self.revision, items });
+        if *records == *self.applied {
+            return Ok(());
+        }
+        // Also if only the revision has changed, because a client may wait for it.
+        self.reload.apply_shared(Arc::clone(&records)).await.map_err(|_| FollowError::ShuttingDown)?;
+        self.applied = records;
+        self.persist();
+        Ok(())
+    }
+
+    /// Saves the shared configuration without the changes of running rollouts: a change that crashes sidecars must not
+    /// be applied again when they restart.
+    fn persist(&self) {
+        let records = SharedRecords { revision: self.revision, items: self.stored.shared() };
+        self.persist_tx.send_replace(Some(Arc::new(records)));
+    }
+}
+
+/// The next changes of any of the watches.
+async fn next_changes(watches: &mut [StoreWatch]) -> Result<Vec<Change>, StoreError> {
+    select_all(watches.iter_mut().map(|watch| Box::pin(watch.next()))).await.0
+}
+
+/// Reads further changes until all watches are at the same revision, so that no transaction is applied in part.
+async fn align_watches(watches: &mut [StoreWatch]) -> Result<Vec<Change>, StoreError> {
+    let mut changes = Vec::new();
+    loop {
+        let newest = watches.iter().map(StoreWatch::seen).max().unwrap_or_default();
+        let batch = try_join_all(watches.iter_mut().map(|watch| watch.catch_up(newest))).await?.concat();
+        // Another watch may have advanced meanwhile, so check again.
+        if batch.is_empty() {
+            return Ok(changes);
+        }
+        changes.extend(batch);
+    }
+}
+
+/// Measures how long ago the store was last known to be up to date. Never returns.
+pub(super) async fn report_staleness(store: Store, metrics: SharedMetrics) {
+    let started = clock::now();
+    loop {
+        let age = store.progress().since_contact.unwrap_or_else(|| clock::now().since(started));
+        metrics.set_staleness(age);
+        tokio::time::sleep(AGE_INTERVAL).await;
+    }
+}

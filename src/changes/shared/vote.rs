@@ -1,0 +1,417 @@
+//! Votes on changes of shared configuration: before a change is written, each sidecar checks it with its own
+//! configuration file and predicts the effect. Ballots are short: a sidecar that has the rest already only gets the
+//! changes. Each sidecar evaluates one ballot at a time, because each evaluation processes the whole configuration.
+
+use std::{
+    collections::{HashMap, HashSet},
+    sync::{Arc, Mutex, PoisonError},
+    time::Duration,
+};
+
+use bytes::Bytes;
+use http::StatusCode;
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
+use tokio::{
+    sync::{Semaphore, SemaphorePermit},
+    task::JoinSet,
+};
+use xxhash_rust::xxh64::Xxh64;
+
+use super::{
+    neighbours::other_sidecars,
+    route_effect::{Effect, TotalEffect, reroutes},
+};
+use outrigger_config::{KnownServices, Record, RecordStatus};
+use outrigger_membership::{Facts, MembershipView};
+use outrigger_peer::rpc::{Call, Refusal};
+use outrigger_process::{
+    records::{RecordState, SharedRecord, SharedRecords},
+    reload::{ReloadError, ReloadHandle},
+    rpc::{MAX_QUERIED, parse_request, reply},
+    state::ProcessState,
+};
+use outrigger_rt::{clock, run_blocking};
+use outrigger_store::{EmbeddedStore, NodeCallError, Store};
+use outrigger_types::Feature;
+
+/// RPC method: vote on a change.
+pub const VOTE_METHOD: &str = "shared/vote";
+/// Timeout for the response of one sidecar. With the steps before and after, it is shorter than the timeout of the
+/// client that requested the change.
+const RPC_TIMEOUT: Duration = Duration::from_secs(2);
+/// Interval for retries while the identity of a sidecar is not verified.
+const VERIFY_RETRY_DELAY: Duration = Duration::from_millis(100);
+/// Longest reason in characters: the first error and its place.
+const MAX_REASON_CHARS: usize = 2000;
+/// Most pending votes per node, so that a node with several changes does not block the others.
+const MAX_WAITING: usize = 4;
+
+/// The vote of a sidecar; `against` is `None` if it accepts the change.
+#[derive(Debug, Serialize, Deserialize)]
+struct VoteResponse {
+    against: Option<String>,
+    /// An [`Effect`]. Kept as JSON, so that data of a later version does not invalidate the vote.
+    #[serde(default, skip_serializing_if = "Value::is_null")]
+    effect: Value,
+    /// The sidecar has other entries than expected, and needs the complete ballot.
+    #[serde(default)]
+    lacks: bool,
+    /// Whether the change affects this sidecar.
+    #[serde(default = "usually")]
+    concerned: bool,
+}
+
+const fn usually() -> bool {
+    true
+}
+
+/// Evaluates ballots.
+#[derive(Clone)]
+pub struct Voter {
+    state: Arc<ProcessState>,
+    reload: ReloadHandle,
+    queue: Arc<VoteQueue>,
+}
+
+impl Voter {
+    /// Creates the voter of this sidecar.
+    pub fn new(state: Arc<ProcessState>, reload: ReloadHandle) -> Self {
+        Self { state, reload, queue: Arc::default() }
+    }
+
+    /// Responds to another sidecar.
+    pub async fn handle_rpc(self, call: Call) -> Result<Bytes, Refusal> {
+        let ballot: Ballot = parse_request(&call)?;
+        let _permit = self.queue.acquire(call.from).await?;
+        let started = clock::now();
+        let current = self.reload.current().await;
+        let (_, own) =
+            current.map_err(|error| Refusal::new(StatusCode::SERVICE_UNAVAILABLE, error.to_string()))?;
+        let (changed, reroutes) = (ballot.changed.clone(), ballot.effect);
+        let Some(records) = ballot.records(&own) else {
+            return reply(&VoteResponse { against: None, effect: Value::Null, lacks: true, concerned: true });
+        };
+        let checked = self.reload.check_all(records.clone(), changed.clone(), KnownServices::default()).await;
+        let against = match checked {
+            Ok(_) => None,
+            Err(ReloadError::Invalid { rendered, .. }) => {
+                Some(rendered.chars().take(MAX_REASON_CHARS).collect())
+            }
+            Err(error) => Some(error.to_string()),
+        };
+        // The vote is more important, so predict the effect only if there is time for as much work again.
+        let now = clock::now();
+        let has_time = call.deadline.since(now) > 2 * now.since(started);
+        let (effect, concerned) = if has_time {
+            self.predict_effect(&records, &changed, reroutes).await
+        } else {
+            (Value::Null, true)
+        };
+        reply(&VoteResponse { against, effect, lacks: false, concerned })
+    }
+
+    /// Predicts the effect on this sidecar's recent requests if `records` were the whole shared configuration, provided
+    /// that the change `reroutes`. Also returns whether any of the `changed` records applies to this sidecar.
+    async fn predict_effect(
+        &self,
+        records: &[Record],
+        changed: &HashSet<String>,
+        reroutes: bool,
+    ) -> (Value, bool) {
+        let Ok((base, _)) = self.reload.current().await else { return (Value::Null, true) };
+        let running = self.state.running();
+        let is_here = |one: &&SharedRecord| one.state != RecordState::Elsewhere;
+        let keys = running.shared.records.iter().filter(is_here).map(|one| one.record.key());
+        let concerned = keys.into_iter().any(|key| changed.contains(&key));
+        run_blocking(|| {
+            let proposed = base.overlay(records);
+            let is_here = |(record, status): (&Record, &RecordStatus)| {
+                !matches!(status, RecordStatus::NotApplicable) && changed.contains(&record.key())
+            };
+            let concerned = concerned || records.iter().zip(&proposed.statuses).any(is_here);
+            let effect = reroutes.then(|| Effect::new(&running.bundle, &proposed.bundle, &self.state.recent));
+            (serde_json::to_value(effect).unwrap_or_default(), concerned)
+        })
+    }
+
+    /// Lets all other reachable sidecars that use the store vote. Returns the `votes`, the number of sidecars that were
+    /// `not_asked`, and for a change of routes the `effect` on requests, including those of this sidecar.
+    pub async fn collect_votes(
+        &self,
+        view: Option<Arc<MembershipView>>,
+        store: Option<&Store>,
+        entries: Vec<(String, Bytes)>,
+        changed: HashSet<String>,
+    ) -> Value {
+        let reroutes = reroutes(changed.iter());
+        let records: Vec<Record> =
+            entries.iter().filter_map(|(key, text)| Record::from_key(key, text.clone())).collect();
+        let own = self.predict_effect(&records, &changed, reroutes);
+        let short = encode(&Ballot::short(&entries, &changed, reroutes));
+        let full = encode(&Ballot::full(&entries, &changed, reroutes));
+        let view = view.unwrap_or_default();
+        let embedded = store.and_then(Store::embedded);
+        let mut others = if embedded.is_some() { other_sidecars(&view) } else { Vec::new() };
+        others.retain(|(_, facts)| facts.store.is_some());
+        // Ask some instances of each service: what one instance rejects, the others usually reject, too.
+        let mut seen: HashMap<Arc<str>, usize> = HashMap::new();
+        others.sort_by_cached_key(|(_, facts)| {
+            let count = seen.entry(Arc::clone(&facts.service)).or_default();
+            *count += 1;
+            *count
+        });
+        let not_asked = others.len().saturating_sub(MAX_QUERIED);
+        others.truncate(MAX_QUERIED);
+        let mut queries = JoinSet::new();
+        for (id, facts) in others {
+            let Some(store) = embedded.cloned() else { continue };
+            let (short, full) = (short.clone(), full.clone());
+            queries.spawn(async move {
+                let started = clock::now();
+                let (vote, reason, effect, concerned) = request_vote(&store, (id, &facts), (&short, &full)).await;
+                let took = clock::now().since(started);
+                tracing::debug!(node = &*facts.node, vote, ?took, "sidecar voted on a shared configuration change");
+                let json = json!({
+                    "node": &*facts.node, "service": &*facts.service, "vote": vote, "reason": reason, "concerned": concerned,
+                });
+                (json, effect)
+            });
+        }
+        let ((own, concerned), responses) = tokio::join!(own, queries.join_all());
+        let (mut votes, effects): (Vec<Value>, Vec<Value>) = responses.into_iter().unzip();
+        votes.sort_by_key(|vote| vote["node"].as_str().unwrap_or_default().to_owned());
+        let mut total = TotalEffect::default();
+        effects.into_iter().chain([own]).for_each(|effect| total.add(effect));
+        let effect = if reroutes { total.to_json() } else { Value::Null };
+        let own = json!({ "node": &**self.state.running().bundle.node(), "concerned": concerned });
+        json!({ "votes": votes, "own": own, "not_asked": not_asked, "effect": effect })
+    }
+}
+
+fn encode(ballot: &Ballot) -> Bytes {
+    serde_json::to_vec(ballot).unwrap_or_default().into()
+}
+
+/// Asks one sidecar with the `short` ballot, or with the `full` one if it does not have the other entries. Returns its
+/// vote, the reason, the effect at this sidecar, and whether the change affects it.
+async fn request_vote(
+    store: &EmbeddedStore,
+    (id, facts): (u64, &Facts),
+    (short, full): (&Bytes, &Bytes),
+) -> (&'static str, Option<String>, Value, bool) {
+    let deadline = clock::now().after(RPC_TIMEOUT);
+    let send = async |ballot: &Bytes| {
+        let response = loop {
+            match store.call_node(id, VOTE_METHOD, ballot.clone(), deadline.since(clock::now())).await {
+                // A sidecar that has just joined is usually verified within a second.
+                Err(NodeCallError::Unverified) if clock::now().after(VERIFY_RETRY_DELAY) < deadline => {
+                    tokio::time::sleep(VERIFY_RETRY_DELAY).await;
+                }
+                response => break response?,
+            }
+        };
+        serde_json::from_slice::<VoteResponse>(&response)
+            .map_err(|error| NodeCallError::Failed(error.to_string()))
+    };
+    let takes_short = Feature::from_tags(&facts.tags).contains(&Feature::ShortBallots);
+    let mut result = send(if takes_short { short } else { full }).await;
+    if takes_short && matches!(&result, Ok(response) if response.lacks) {
+        result = send(full).await;
+    }
+    match result {
+        Ok(VoteResponse { against: None, effect, concerned, .. }) => ("yes", None, effect, concerned),
+        Ok(VoteResponse { against, effect, concerned, .. }) => ("no", against, effect, concerned),
+        Err(NodeCallError::Unknown) => ("untold", None, Value::Null, false),
+        // A member that this node has not verified may be verified by the servers, and would apply the change.
+        Err(error @ (NodeCallError::Unverified | NodeCallError::Failed(_))) => {
+            ("silent", Some(error.to_string()), Value::Null, true)
+        }
+    }
+}
+
+/// A proposed shared configuration.
+#[derive(Debug, Serialize, Deserialize)]
+struct Ballot {
+    /// Texts by key.
+    entries: Vec<(String, String)>,
+    /// Keys that are changed or deleted.
+    changed: HashSet<String>,
+    /// Whether the vote includes the effect on recent requests.
+    #[serde(default)]
+    effect: bool,
+    /// If present, `entries` has only the changes, and this is the hash of all other entries.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    others: Option<u64>,
+}
+
+impl Ballot {
+    /// Creates a ballot with all entries, for sidecars that do not know the others.
+    fn full(entries: &[(String, Bytes)], changed: &HashSet<String>, effect: bool) -> Self {
+        Self { entries: texts(entries.iter()), changed: changed.clone(), effect, others: None }
+    }
+
+    /// Creates a ballot with only the changes, for sidecars that have the rest.
+    fn short(entries: &[(String, Bytes)], changed: &HashSet<String>, effect: bool) -> Self {
+        let (new, others): (Vec<_>, Vec<_>) = entries.iter().partition(|(key, _)| changed.contains(key));
+        let others = hash_entries(others.iter().map(|(key, text)| (key.clone(), text)).collect());
+        Self { entries: texts(new.into_iter()), changed: changed.clone(), effect, others: Some(others) }
+    }
+
+    /// The whole proposed configuration; `None` if the other entries differ from those in `own`.
+    fn records(self, own: &SharedRecords) -> Option<Vec<Record>> {
+        let mut records: Vec<Record> =
+            self.entries.into_iter().filter_map(|(key, text)| Record::from_key(&key, text.into())).collect();
+        if let Some(others) = self.others {
+            let is_unchanged = |record: &Record| !self.changed.contains(&record.key());
+            let unchanged: Vec<Record> = own.records().into_iter().filter(is_unchanged).collect();
+            if hash_entries(unchanged.iter().map(|record| (record.key(), &record.text)).collect()) != others {
+                return None;
+            }
+            records.extend(unchanged);
+        }
+        Some(records)
+    }
+}
+
+fn texts<'e>(entries: impl Iterator<Item = &'e (String, Bytes)>) -> Vec<(String, String)> {
+    entries.map(|(key, text)| (key.clone(), String::from_utf8_lossy(text).into_owned())).collect()
+}
+
+/// Hash of entries. It is not cryptographic: a node that forges one only misleads itself.
+fn hash_entries(mut entries: Vec<(String, &Bytes)>) -> u64 {
+    entries.sort_unstable_by(|one, other| one.0.cmp(&other.0));
+    let mut hash = Xxh64::new(0);
+    for part in entries.iter().flat_map(|(key, text)| [key.as_bytes(), text]) {
+        hash.update(&(part.len() as u64).to_le_bytes());
+        hash.update(part);
+    }
+    hash.digest()
+}
+
+/// Queue of votes.
+#[derive(Debug)]
+struct VoteQueue {
+    semaphore: Semaphore,
+    /// Number of waiting and running calls of each node.
+    waiting: Mutex<HashMap<u64, usize>>,
+}
+
+impl Default for VoteQueue {
+    fn default() -> Self {
+        Self { semaphore: Semaphore::new(1), waiting: Mutex::default() }
+    }
+}
+
+/// The right to vote, until it is dropped.
+struct VotePermit<'l> {
+    _slot: QueueSlot<'l>,
+    _permit: Option<SemaphorePermit<'l>>,
+}
+
+struct QueueSlot<'l> {
+    queue: &'l VoteQueue,
+    node: u64,
+}
+
+impl VoteQueue {
+    /// Waits until a vote for `node` may run. Cancel-safe: a dropped call frees its place.
+    ///
+    /// # Errors
+    /// If too many calls of the node are pending.
+    async fn acquire(&self, node: u64) -> Result<VotePermit<'_>, Refusal> {
+        let waiting = self.reserve(node)?;
+        Ok(VotePermit { _permit: self.semaphore.acquire().await.ok(), _slot: waiting })
+    }
+
+    fn reserve(&self, node: u64) -> Result<QueueSlot<'_>, Refusal> {
+        let mut waiting = self.waiting.lock().unwrap_or_else(PoisonError::into_inner);
+        let count = waiting.entry(node).or_default();
+        if *count >= MAX_WAITING {
+            let reason = "it is asked about too many changes at once";
+            return Err(Refusal::new(StatusCode::TOO_MANY_REQUESTS, reason));
+        }
+        *count += 1;
+        Ok(QueueSlot { queue: self, node })
+    }
+}
+
+impl Drop for QueueSlot<'_> {
+    fn drop(&mut self) {
+        let mut waiting = self.queue.waiting.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some(count) = waiting.get_mut(&self.node) {
+            *count -= 1;
+            if *count == 0 {
+                waiting.remove(&self.node);
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+    use outrigger_process::records::StoredRecord;
+    use outrigger_store_core::key::Revision;
+
+    fn entries(of: &[(&str, &str)]) -> Vec<(String, Bytes)> {
+        of.iter().map(|(key, text)| ((*key).to_owned(), Bytes::copy_from_slice(text.as_bytes()))).collect()
+    }
+
+    fn shared(of: &[(&str, &str)]) -> SharedRecords {
+        let stored = |(key, text)| {
+            let record = Record::from_key(key, text).unwrap();
+            StoredRecord { record, revision: Revision(1) }
+        };
+        let items = entries(of).iter().map(|(key, text)| stored((key.as_str(), text.clone()))).collect();
+        SharedRecords { revision: Revision(1), items }
+    }
+
+    /// Keys and texts, as a sidecar with the shared configuration `own` reads the ballot.
+    fn result(ballot: &Ballot, own: &SharedRecords) -> Option<Vec<String>> {
+        let ballot: Ballot = serde_json::from_slice(&serde_json::to_vec(ballot).unwrap()).unwrap();
+        let records = ballot.records(own)?;
+        let text = |record: &Record| format!("{}={}", record.key(), String::from_utf8_lossy(&record.text));
+        let mut result: Vec<String> = records.iter().map(text).collect();
+        result.sort();
+        Some(result)
+    }
+
+    #[test]
+    fn a_short_ballot_carries_only_changed_entries_and_needs_a_matching_base() {
+        let own = [("routes/a", "1"), ("routes/gone", "2"), ("policies/p", "long long long")];
+        let proposed = entries(&[("policies/p", "long long long"), ("routes/a", "3"), ("routes/new", "4")]);
+        let changed = ["routes/a", "routes/new", "routes/gone"].map(str::to_owned).into();
+        let short = Ballot::short(&proposed, &changed, false);
+        assert!(!serde_json::to_string(&short).unwrap().contains("long"));
+        let all = ["policies/p=long long long", "routes/a=3", "routes/new=4"];
+        assert_eq!(result(&short, &shared(&own)).unwrap(), all);
+        // The shared configuration was changed meanwhile, or this sidecar is behind.
+        assert_eq!(result(&short, &shared(&own[..2])), None);
+        assert_eq!(result(&Ballot::full(&proposed, &changed, false), &shared(&[])).unwrap(), all);
+    }
+
+    #[test]
+    fn a_ballot_from_an_older_sidecar_is_parsed() {
+        let old_ballot = json!({ "entries": [["routes/a", "1"]], "changed": ["routes/a"] });
+        let ballot: Ballot = serde_json::from_value(old_ballot).unwrap();
+        assert!(!ballot.effect);
+        assert_eq!(ballot.records(&shared(&[("routes/b", "2")])).unwrap().len(), 1);
+    }
+
+    #[tokio::test]
+    async fn votes_run_one_at_a_time_and_one_caller_cannot_fill_the_queue() {
+        let queue = VoteQueue::default();
+        let first = queue.acquire(1).await.ok().unwrap();
+        let more: Vec<_> = (1..MAX_WAITING).map(|_| queue.reserve(1).ok().unwrap()).collect();
+        assert!(queue.acquire(1).await.is_err_and(|refusal| refusal.status == StatusCode::TOO_MANY_REQUESTS));
+        let mut other = Box::pin(queue.acquire(2));
+        assert!(futures_util::poll!(&mut other).is_pending());
+        drop(first);
+        assert!(other.await.is_ok() && queue.reserve(1).is_ok());
+        drop(more);
+        assert!(queue.waiting.lock().unwrap().is_empty());
+    }
+}

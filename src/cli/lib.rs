@@ -1,0 +1,150 @@
+//! The command line, with one file per subcommand.
+
+#![cfg_attr(test, allow(clippy::disallowed_methods, reason = "a test owns its tasks and its time"))]
+
+mod ca;
+mod cert;
+mod check;
+mod demo;
+mod keyring;
+mod kv;
+mod members;
+mod raft;
+pub mod recovery;
+mod run;
+mod status;
+mod token;
+
+use std::process::ExitCode;
+
+use clap::{Parser, Subcommand};
+
+use outrigger_changes::commands::{apply, canary, intentions, policies, ratelimits, rollout, routes, state};
+use outrigger_console::{
+    exit,
+    failure::Failure,
+    output::{note, note_text},
+};
+use outrigger_identity::{self as identity};
+use outrigger_iptables as iptables;
+
+/// A service mesh sidecar without a control plane
+#[derive(Debug, Parser)]
+#[command(name = "outrigger", version, max_term_width = 100)]
+struct Cli {
+    #[command(subcommand)]
+    verb: Verb,
+}
+
+#[derive(Debug, Subcommand)]
+enum Verb {
+    /// Run the sidecar
+    Run(run::RunArgs),
+    /// Validate a configuration file
+    #[command(alias = "validate")]
+    Check(check::CheckArgs),
+    /// Show the status of a running sidecar
+    Status(status::StatusArgs),
+    /// List mesh members
+    Members(members::MembersArgs),
+    /// Show and manage the replicated store
+    #[command(subcommand)]
+    Raft(raft::RaftCommand),
+    /// List and rotate the keys that encrypt gossip
+    #[command(subcommand)]
+    Keyring(keyring::KeyringCommand),
+    /// Read and write the replicated store
+    #[command(subcommand)]
+    Kv(kv::KvCommand),
+    /// List and change the routes that all sidecars share
+    #[command(subcommand)]
+    Routes(routes::RoutesCommand),
+    /// List and change the rules about who may call a service
+    #[command(subcommand)]
+    Intentions(intentions::IntentionsCommand),
+    /// List and change the policies for calls to services
+    #[command(subcommand)]
+    Policies(policies::PoliciesCommand),
+    /// List and change the rate limits that all sidecars share
+    #[command(subcommand)]
+    Ratelimits(ratelimits::RateLimitsCommand),
+    /// Apply shared configuration from files in one transaction
+    Apply(apply::ApplyArgs),
+    /// Shift requests to a new version step by step, and roll back if it fails
+    #[command(subcommand)]
+    Canary(canary::CanaryCommand),
+    /// Manage changes that are rolled out to a few sidecars first
+    #[command(subcommand)]
+    Rollout(rollout::RolloutCommand),
+    /// Show and revert changes to shared configuration
+    #[command(subcommand)]
+    State(state::StateCommand),
+    /// Redirect the connections of an unmodified application through the sidecar
+    #[command(subcommand)]
+    Iptables(iptables::IptablesCommand),
+    /// Manage the certificate authority (CA) of the mesh
+    #[command(subcommand)]
+    Ca(ca::CaCommand),
+    /// Show certificates, or renew the certificate of a sidecar
+    #[command(subcommand)]
+    Cert(cert::CertCommand),
+    /// Create the operator token, and show its public key
+    #[command(subcommand)]
+    Token(token::TokenCommand),
+    /// Run a demo mesh with real processes on this machine
+    Demo(demo::DemoArgs),
+    /// Run the application of the demo
+    #[command(hide = true)]
+    DemoApp(demo::DemoAppArgs),
+}
+
+/// Parses the command line and runs the command. Usage errors exit with 2.
+pub fn main() -> ExitCode {
+    #[cfg(feature = "planted-bugs")]
+    match outrigger_store::planted::plant() {
+        Ok(warning) => note(warning),
+        Err(error) => return Failure::failed(error).report(),
+    }
+    let verb = match Cli::try_parse() {
+        Ok(cli) => cli.verb,
+        // With this flag, 2 means that there are differences; usage errors must not exit with 2.
+        Err(error) if error.use_stderr() && std::env::args_os().any(|word| word == "--detailed-exitcode") => {
+            note_text(&error.to_string());
+            return ExitCode::from(exit::FAILED);
+        }
+        Err(error) => error.exit(),
+    };
+    // These commands log the warnings themselves.
+    let has_log = matches!(verb, Verb::Run(_) | Verb::Demo(_) | Verb::DemoApp(_));
+    let code = run_verb(verb).map_or_else(|failure| failure.report(), |()| ExitCode::SUCCESS);
+    if !has_log {
+        identity::exposed_secrets().iter().for_each(|warning| note(format!("warning: {warning}")));
+    }
+    code
+}
+
+fn run_verb(verb: Verb) -> Result<(), Failure> {
+    match verb {
+        Verb::Run(args) => run::run(&args),
+        Verb::Check(args) => check::check(&args),
+        Verb::Status(args) => status::status(&args),
+        Verb::Members(args) => members::members(&args),
+        Verb::Raft(args) => raft::raft(&args),
+        Verb::Keyring(args) => keyring::keyring(&args),
+        Verb::Kv(args) => kv::kv(&args),
+        Verb::Routes(args) => routes::routes(&args),
+        Verb::Intentions(args) => intentions::intentions(&args),
+        Verb::Policies(args) => policies::policies(&args),
+        Verb::Ratelimits(args) => ratelimits::rate_limits(&args),
+        Verb::Apply(args) => apply::apply(&args),
+        Verb::Canary(args) => canary::canary(&args),
+        Verb::Rollout(args) => rollout::rollout(&args),
+        Verb::State(args) => state::state(&args),
+        Verb::Iptables(args) => iptables::iptables(&args),
+        Verb::Ca(args) => ca::ca(&args),
+        Verb::Cert(args) => cert::cert(&args),
+        Verb::Token(args) => token::token(&args),
+        Verb::Demo(args) => demo::demo(&args),
+        Verb::DemoApp(args) => demo::application(args),
+    }
+}

@@ -1,0 +1,106 @@
+//! Reads the YAML configuration, reports all problems with their positions, and creates the params of the other
+//! modules. No lower module imports this one.
+//!
+//! `yaml` parses the text into a `tree` with positions, `sections` create the params, `lint` adds warnings,
+//! `diagnostic` formats the findings. This module does not use sockets or tasks.
+//!
+//! `keys!` declares each key once, in the file of its section: in most cases with its place in the params and a kind of
+//! value from `codec`. Where the params have another form than the file, the section reads its keys by `fields` and
+//! `value`, and shows them by `show`.
+
+#![cfg_attr(test, allow(clippy::disallowed_methods, reason = "a test owns its tasks and its time"))]
+
+mod codec;
+mod codes;
+mod defaults;
+mod diagnostic;
+mod diff;
+mod effective;
+mod environment;
+mod fields;
+pub mod form;
+mod keys;
+mod lint;
+mod lookalikes;
+mod mask;
+mod overlay;
+mod parse;
+mod patterns;
+mod precedence;
+mod redact;
+mod report;
+mod reuse;
+mod schema;
+mod sections;
+mod show;
+mod source;
+mod span;
+mod suggest;
+mod surrogates;
+mod tree;
+mod value;
+mod wildcards;
+mod yaml;
+
+use std::time::Duration;
+
+pub use codes::Code;
+pub use diagnostic::{Diagnostic, Findings, Related, Style};
+pub use diff::Diff;
+pub use effective::{effective_json, effective_yaml};
+pub use environment::{Environment, ProcessEnvironment};
+pub use form::is_name;
+pub use overlay::{
+    Base, CombinedConfig, Document, KnownServices, MAX_RECORD_BYTES, MAX_RECORDS, Record, RecordKind,
+    RecordStatus, UnknownNames, is_policy, parse_document, parse_rules, shared_yaml,
+};
+pub use parse::{load, parse};
+pub use precedence::{precedence, routes_in_order};
+pub use report::Severity;
+pub use sections::otel_variables::span_batches;
+pub use source::{Debounce, FileSource, Fingerprint, Text};
+
+/// A parsed and validated configuration file.
+#[derive(Clone, Debug)]
+pub struct Config {
+    /// Number of data-plane threads; `None` means one per core.
+    pub workers: Option<usize>,
+    /// Identity of the sidecar and the source of its certificates; `None` without mTLS.
+    pub identity: Option<outrigger_identity::IdentityParams>,
+    /// Gossip settings; `None` if the sidecar is not in a mesh.
+    pub mesh: Option<outrigger_membership::Params>,
+    /// Store settings; `None` if the sidecar does not use the store.
+    pub store: Option<outrigger_store_core::params::Params>,
+    /// Listeners.
+    pub listeners: outrigger_snapshot::listeners::ListenersParams,
+    /// Routes and services.
+    pub directory: outrigger_directory::DirectoryParams,
+    /// Admin API and metrics.
+    pub admin: outrigger_api::params::AdminParams,
+    /// Logs, access log, trace headers, spans.
+    pub telemetry: outrigger_telemetry::TelemetryParams,
+    /// Automatic reload of the file.
+    pub reload: ReloadParams,
+    /// Protection against overload of the process.
+    pub overload: outrigger_policy::overload::OverloadParams,
+    /// Shutdown of the process.
+    pub shutdown: outrigger_rt::ShutdownParams,
+    /// JSON pointers to values from `${env:…}` or `${file:…}`, which must be masked in output.
+    pub masked: Vec<String>,
+}
+
+impl Config {
+    /// Returns the name of this sidecar in the mesh, or of its service if it is not in a mesh.
+    pub fn node(&self) -> &std::sync::Arc<str> {
+        self.mesh.as_ref().map_or(&self.directory.local.name, |mesh| &mesh.node)
+    }
+}
+
+/// Detection of changes to the file. SIGHUP and the admin API always work.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ReloadParams {
+    /// Whether the file is watched.
+    pub watch: bool,
+    /// Interval between checks.
+    pub interval: Duration,
+}

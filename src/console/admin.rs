@@ -1,0 +1,505 @@
+//! Client of the admin API of a running sidecar: address, token, requests, and errors with hints.
+
+use std::{
+    fmt,
+    io::{self, ErrorKind, Read, Write},
+    net::{IpAddr, TcpStream, ToSocketAddrs},
+    os::unix::{fs::FileTypeExt as _, net::UnixStream},
+    path::{Path, PathBuf},
+    str::FromStr,
+    time::Duration,
+};
+
+use serde_json::Value;
+
+use super::{
+    exit,
+    failure::Failure,
+    output::{Output, note},
+    secrets,
+};
+use outrigger_rt::clock;
+use outrigger_types::{Mono, sanitise_char};
+
+/// Default path of the admin socket.
+const DEFAULT_SOCKET: &str = "/run/outrigger/admin.sock";
+/// Default address of the admin API if there is no socket.
+const DEFAULT_AUTHORITY: &str = "127.0.0.1:15000";
+/// Maximum size of a response: enough for thousands of members with all their tags.
+const MAX_RESPONSE: u64 = 32 * 1024 * 1024;
+/// Maximum size of a token file.
+const MAX_TOKEN: u64 = 4 * 1024;
+
+/// Address of the admin API, token and timeout.
+#[derive(clap::Args, Clone, Debug)]
+pub struct AdminArgs {
+    /// Admin API: `http://HOST:PORT`, `HOST:PORT` or `unix:/PATH`. Default: unix:/run/outrigger/admin.sock if it
+    /// exists, else http://127.0.0.1:15000
+    #[arg(short, long, value_name = "URL", env = "OUTRIGGER_ADMIN")]
+    admin: Option<AdminAddress>,
+    /// File with the token of the admin API (`admin.token`)
+    #[arg(long, value_name = "FILE", env = "OUTRIGGER_TOKEN_FILE")]
+    token_file: Option<PathBuf>,
+    /// Timeout for the response
+    #[arg(long, default_value = "5s", value_parser = humantime::parse_duration)]
+    timeout: Duration,
+}
+
+/// Sidecar to query and output format.
+#[derive(clap::Args, Debug)]
+pub struct QueryArgs {
+    /// The sidecar.
+    #[command(flatten)]
+    pub admin: AdminArgs,
+    /// Output format
+    #[arg(short, long, value_enum, default_value_t = Output::Text)]
+    pub output: Output,
+}
+
+/// Address of the admin API.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum AdminAddress {
+    /// Host and port.
+    Http(String),
+    /// Path of a Unix socket.
+    Unix(PathBuf),
+}
+
+impl AdminAddress {
+    /// Returns whether the address is on this machine.
+    fn is_local(&self) -> bool {
+        let Self::Http(authority) = self else { return true };
+        let Ok(authority) = authority.parse::<http::uri::Authority>() else { return false };
+        let host = authority.host().trim_start_matches('[').trim_end_matches(']');
+        host == "localhost" || host.parse::<IpAddr>().is_ok_and(|address| address.is_loopback())
+    }
+}
+
+impl FromStr for AdminAddress {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        if let Some(path) = text.strip_prefix("unix:") {
+            // URL form: `unix:///run/outrigger/admin.sock`.
+            let path = path.strip_prefix("//").unwrap_or(path);
+            let error = "a Unix socket needs an absolute path, as in `unix:/run/outrigger/admin.sock`";
+            return if path.starts_with('/') { Ok(Self::Unix(path.into())) } else { Err(error.to_owned()) };
+        }
+        if text.starts_with("https://") {
+            return Err("the admin API does not support TLS: use `http://`, or a tunnel".into());
+        }
+        let authority = text.strip_prefix("http://").unwrap_or(text);
+        let authority = authority.strip_suffix('/').unwrap_or(authority);
+        let is_valid = authority.parse::<http::uri::Authority>().is_ok_and(|authority| {
+            authority.port_u16().is_some()
+                && !authority.host().is_empty()
+                && !authority.as_str().contains('@')
+        });
+        let expected = "expected `http://HOST:PORT`, `HOST:PORT` or `unix:/PATH`";
+        if is_valid { Ok(Self::Http(authority.to_owned())) } else { Err(expected.to_owned()) }
+    }
+}
+
+impl fmt::Display for AdminAddress {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Http(authority) => write!(f, "http://{authority}"),
+            Self::Unix(path) => write!(f, "unix:{}", path.display()),
+        }
+    }
+}
+
+/// One request to the admin API.
+struct AdminRequest<'a> {
+    method: &'a str,
+    path: &'a str,
+    body: String,
+    /// Idempotency key: repeated requests with the same key are executed once.
+    idempotency_key: Option<&'a str>,
+}
+
+/// Reason for a failed request.
+#[derive(Debug, thiserror::Error)]
+pub enum AdminError {
+    /// The token file cannot be used.
+    #[error("cannot use the token in {}: {}", .0.display(), .1)]
+    Token(PathBuf, String),
+    /// The connection failed.
+    #[error("cannot reach the sidecar at {0}: {1}")]
+    Unreachable(String, io::Error),
+    /// No permission to connect to the socket.
+    #[error("permission denied to connect to the sidecar at {0}")]
+    PermissionDenied(String),
+    /// The response is not from a sidecar.
+    #[error("no sidecar at {0}: {1}")]
+    NoSidecar(String, String),
+    /// The request is invalid; the text has the findings as printed by `outrigger check`.
+    #[error("the sidecar rejected the input as invalid\n{}", .0.trim_end())]
+    Invalid(String),
+    /// The sidecar rejected the request.
+    #[error("{}", describe_rejection(*.0, .1))]
+    Rejected(u16, String),
+}
+
+fn describe_rejection(status: u16, detail: &str) -> String {
+    match status {
+        401 => format!("access denied by the sidecar: {detail}"),
+        _ => format!("the sidecar rejected the request ({status}): {detail}"),
+    }
+}
+
+impl AdminError {
+    /// Returns the exit code.
+    pub fn exit_code(&self) -> u8 {
+        match self {
+            Self::Token(..) => exit::FAILED,
+            Self::Unreachable(..) | Self::NoSidecar(..) => exit::UNREACHABLE,
+            Self::PermissionDenied(_) | Self::Rejected(401 | 403, _) => exit::DENIED,
+            Self::Invalid(_) => exit::INVALID,
+            Self::Rejected(404, _) => exit::NOT_FOUND,
+            Self::Rejected(409, _) => exit::CONFLICT,
+            Self::Rejected(504, _) => exit::TIMED_OUT,
+            Self::Rejected(..) => exit::FAILED,
+        }
+    }
+
+    fn hint(&self) -> Option<&'static str> {
+        match self {
+            Self::Token(..) => Some("the file must contain the value of `admin.token` on one line"),
+            Self::Unreachable(..) => {
+                Some("is the sidecar running? Set another address with --admin or OUTRIGGER_ADMIN")
+            }
+            Self::NoSidecar(..) => Some("is this the admin address? Set it with --admin or OUTRIGGER_ADMIN"),
+            Self::PermissionDenied(_) => {
+                Some("only the user of the sidecar can use the socket: run this command as that user")
+            }
+            Self::Rejected(401, _) => Some(
+                "pass a file with the admin token (`admin.token`) in --token-file or OUTRIGGER_TOKEN_FILE",
+            ),
+            Self::Rejected(403, detail) if detail.starts_with("the Host") => {
+                Some("use the IP address of the sidecar, or add the name to its `admin.hosts`")
+            }
+            Self::Invalid(_) | Self::Rejected(..) => None,
+        }
+    }
+}
+
+impl From<AdminError> for Failure {
+    fn from(error: AdminError) -> Self {
+        Self::new(error.exit_code(), &error).with_hint(error.hint())
+    }
+}
+
+impl QueryArgs {
+    /// Prints the document at `path`; `text` formats it for people.
+    pub fn show(&self, path: &str, text: fn(&Value) -> String) -> Result<(), Failure> {
+        self.output.print(&self.admin.get(path)?, text);
+        Ok(())
+    }
+}
+
+impl AdminArgs {
+    /// Returns the same arguments for another sidecar.
+    pub fn with_address(&self, addr: &AdminAddress) -> Self {
+        Self { admin: Some(addr.clone()), ..self.clone() }
+    }
+
+    /// Returns the same arguments with `wait` added to the timeout.
+    pub fn with_extra_timeout(&self, wait: Duration) -> Self {
+        Self { timeout: self.timeout.saturating_add(wait), ..self.clone() }
+    }
+
+    /// Gets the document at `path`.
+    ///
+    /// # Errors
+    /// See [`AdminError`].
+    pub fn get(&self, path: &str) -> Result<Value, AdminError> {
+        self.send("GET", path, "")
+    }
+
+    /// Sends a request with `body`, which may be empty.
+    ///
+    /// # Errors
+    /// See [`AdminError`]. Without a response, the request may have been executed.
+    pub fn send(&self, method: &str, path: &str, body: impl fmt::Display) -> Result<Value, AdminError> {
+        self.send_idempotent(method, path, body, None)
+    }
+
+    /// Sends a request with an optional idempotency key `idempotency_key`, which must be visible ASCII.
+    ///
+    /// # Errors
+    /// See [`AdminError`]. Without a response, the request may have been executed.
+    pub fn send_idempotent(
+        &self,
+        method: &str,
+        path: &str,
+        body: impl fmt::Display,
+        idempotency_key: Option<&str>,
+    ) -> Result<Value, AdminError> {
+        let request = AdminRequest { method, path, body: body.to_string(), idempotency_key };
+        let (addr, response) = self.round_trip(&request, MAX_RESPONSE)?;
+        parse_response(&response, &addr)
+    }
+
+    /// Downloads the file at `path`, at most `max_bytes` bytes.
+    ///
+    /// # Errors
+    /// See [`AdminError`].
+    pub fn fetch(&self, path: &str, max_bytes: u64) -> Result<Vec<u8>, AdminError> {
+        let request = AdminRequest { method: "GET", path, body: String::new(), idempotency_key: None };
+        let (addr, response) = self.round_trip(&request, max_bytes)?;
+        if let Some((200, file)) = split_response(&response) {
+            return Ok(file.to_vec());
+        }
+        // An error response is a JSON document.
+        let unexpected = AdminError::NoSidecar(addr.to_string(), "the response is not a file".to_owned());
+        Err(parse_response(&response, &addr).err().unwrap_or(unexpected))
+    }
+
+    fn round_trip(
+        &self,
+        request: &AdminRequest<'_>,
+        max_bytes: u64,
+    ) -> Result<(AdminAddress, Vec<u8>), AdminError> {
+        let addr = self.admin.clone().unwrap_or_else(default_address);
+        // The default token is not sent unless the sidecar requires one.
+        let explicit = self.token_file.as_deref().filter(|file| !file.as_os_str().is_empty());
+        let token = explicit.map(read_token).transpose()?;
+        let deadline = clock::now().after(self.timeout);
+        let mut result = exchange(&addr, request, token.as_deref(), deadline, max_bytes);
+        // The default token is only sent after a 401 or 403, and only to this machine.
+        let default_file = || default_token_file().filter(|file| addr.is_local() && file.exists());
+        if explicit.is_none()
+            && result.as_ref().is_ok_and(|response| matches!(split_response(response), Some((401 | 403, _))))
+            && let Some(file) = default_file()
+        {
+            match read_token(&file) {
+                Ok(token) => result = exchange(&addr, request, Some(&token), deadline, max_bytes),
+                // The command still fails with the original 401 or 403.
+                Err(error) => note(format!("warning: {error}")),
+            }
+        }
+        let response = result.map_err(|error| {
+            let is_socket = matches!(addr, AdminAddress::Unix(_));
+            match error.kind() {
+                ErrorKind::PermissionDenied if is_socket => AdminError::PermissionDenied(addr.to_string()),
+                _ => AdminError::Unreachable(addr.to_string(), error),
+            }
+        })?;
+        Ok((addr, response))
+    }
+}
+
+fn default_address() -> AdminAddress {
+    let socket = Path::new(DEFAULT_SOCKET);
+    if socket.symlink_metadata().is_ok_and(|found| found.file_type().is_socket()) {
+        return AdminAddress::Unix(socket.to_owned());
+    }
+    AdminAddress::Http(DEFAULT_AUTHORITY.to_owned())
+}
+
+/// Returns the default path of the operator's token.
+pub fn default_token_file() -> Option<PathBuf> {
+    let env_path = |name: &str| std::env::var_os(name).filter(|value| !value.is_empty()).map(PathBuf::from);
+    let dir = env_path("XDG_CONFIG_HOME").or_else(|| Some(env_path("HOME")?.join(".config")))?;
+    Some(dir.join("outrigger/token"))
+}
+
+/// Reads a token from a file with one line.
+pub fn read_token(file: &Path) -> Result<String, AdminError> {
+    let failed = |what: String| AdminError::Token(file.to_owned(), what);
+    let text = secrets::read(file, MAX_TOKEN).map_err(failed)?;
+    let line = text.strip_suffix('\n').unwrap_or(&text);
+    let line = line.strip_suffix('\r').unwrap_or(line);
+    // Other bytes would break the header.
+    if line.is_empty() || !line.bytes().all(|byte| byte.is_ascii_graphic()) {
+        return Err(failed("expected one line of visible ASCII".to_owned()));
+    }
+    Ok(line.to_owned())
+}
+
+/// Sends one HTTP/1.0 request; the response ends when the connection closes.
+fn exchange(
+    addr: &AdminAddress,
+    admin_request: &AdminRequest<'_>,
+    token: Option<&str>,
+    deadline: Mono,
+    max_bytes: u64,
+) -> io::Result<Vec<u8>> {
+    let host = if let AdminAddress::Http(authority) = addr { authority } else { "localhost" };
+    let AdminRequest { method, path, body, idempotency_key } = admin_request;
+    let mut request = format!("{method} {path} HTTP/1.0\r\nHost: {host}\r\nConnection: close\r\n");
+    if *method != "GET" {
+        // Browsers do not let a page of another site send this header.
+        request.push_str(&format!("X-Outrigger: 1\r\nContent-Length: {}\r\n", body.len()));
+    }
+    if let Some(idempotency_key) = idempotency_key {
+        request.push_str(&format!("Idempotency-Key: {idempotency_key}\r\n"));
+    }
+    if let Some(token) = token {
+        request.push_str(&format!("Authorization: Bearer {token}\r\n"));
+    }
+    request.push_str("\r\n");
+    request.push_str(body);
+    match addr {
+        AdminAddress::Http(authority) => {
+            let timeouts = [TcpStream::set_read_timeout, TcpStream::set_write_timeout];
+            write_and_read(connect(authority, deadline)?, timeouts, &request, deadline, max_bytes)
+        }
+        AdminAddress::Unix(path) => {
+            let timeouts = [UnixStream::set_read_timeout, UnixStream::set_write_timeout];
+            write_and_read(UnixStream::connect(path)?, timeouts, &request, deadline, max_bytes)
+        }
+    }
+}
+
+fn connect(authority: &str, deadline: Mono) -> io::Result<TcpStream> {
+    let mut last_error = io::Error::new(ErrorKind::NotFound, "the name has no address");
+    for address in authority.to_socket_addrs()? {
+        match TcpStream::connect_timeout(&address, time_left(deadline)?) {
+            Ok(stream) => return Ok(stream),
+            Err(error) => last_error = error,
+        }
+    }
+    Err(last_error)
+}
+
+/// Sets a timeout of a stream.
+type SetTimeout<S> = fn(&S, Option<Duration>) -> io::Result<()>;
+
+/// Sends the request and reads the response; `timeouts` set the limits of the next operation.
+fn write_and_read<S: Read + Write>(
+    mut stream: S,
+    timeouts: [SetTimeout<S>; 2],
+    request: &str,
+    deadline: Mono,
+    max_bytes: u64,
+) -> io::Result<Vec<u8>> {
+    let set_timeouts = |stream: &S| {
+        let left = time_left(deadline)?;
+        timeouts.iter().try_for_each(|set| set(stream, Some(left)))
+    };
+    set_timeouts(&stream)?;
+    stream.write_all(request.as_bytes())?;
+    let mut response = Vec::new();
+    let mut chunk = [0; 16 * 1024];
+    loop {
+        set_timeouts(&stream)?;
+        match stream.read(&mut chunk) {
+            Ok(0) => return Ok(response),
+            Ok(length) => response.extend_from_slice(&chunk[..length]),
+            Err(error) if error.kind() == ErrorKind::Interrupted => {}
+            // Error kind of a socket timeout.
+            Err(error) if error.kind() == ErrorKind::WouldBlock => return Err(timeout_error()),
+            Err(error) => return Err(error),
+        }
+        if response.len() as u64 > max_bytes {
+            let message = format!("the response is larger than {} MiB", max_bytes >> 20);
+            return Err(io::Error::new(ErrorKind::FileTooLarge, message));
+        }
+    }
+}
+
+fn time_left(deadline: Mono) -> io::Result<Duration> {
+    let left = deadline.since(clock::now());
+    if left.is_zero() { Err(timeout_error()) } else { Ok(left) }
+}
+
+fn timeout_error() -> io::Error {
+    io::Error::new(ErrorKind::TimedOut, "timeout")
+}
+
+/// Returns the status and the body of a response; `None` if it is not HTTP/1.
+fn split_response(response: &[u8]) -> Option<(u16, &[u8])> {
+    let end = response.windows(4).position(|window| window == b"\r\n\r\n")?;
+    let head = String::from_utf8_lossy(&response[..end]);
+    let (_, status) =
+        head.lines().next()?.split_once(' ').filter(|(version, _)| version.starts_with("HTTP/1."))?;
+    Some((status.split(' ').next()?.parse().ok()?, &response[end + 4..]))
+}
+
+fn parse_response(response: &[u8], addr: &AdminAddress) -> Result<Value, AdminError> {
+    let unexpected = |what: &str| AdminError::NoSidecar(addr.to_string(), what.to_owned());
+    let (status, body) = split_response(response).ok_or_else(|| unexpected("the response is not HTTP"))?;
+    let document = serde_json::from_slice::<Value>(body);
+    match (status, document) {
+        (200, Ok(document)) => Ok(document),
+        (200, Err(_)) => Err(unexpected("the response is not JSON")),
+        (422, Ok(problem)) if problem["findings"].is_object() => {
+            Err(AdminError::Invalid(printable_lines(problem["detail"].as_str().unwrap_or_default())))
+        }
+        (_, document) => {
+            let detail = document.ok().and_then(|problem| problem["detail"].as_str().map(printable));
+            Err(AdminError::Rejected(status, detail.unwrap_or_else(|| "no reason given".to_owned())))
+        }
+    }
+}
+
+/// Percent-encodes everything but unreserved characters (RFC 3986 §2.3) and slashes. Slashes are common in keys and
+/// have no meaning in a query.
+pub fn percent_encode(text: &str) -> String {
+    let encode = |byte: u8| match byte {
+        b'A'..=b'Z' | b'a'..=b'z' | b'0'..=b'9' | b'-' | b'.' | b'_' | b'~' | b'/' => {
+            char::from(byte).to_string()
+        }
+        other => format!("%{other:02X}"),
+    };
+    text.bytes().map(encode).collect()
+}
+
+/// Replaces control characters, so that untrusted text cannot send commands to the terminal.
+pub fn printable(text: &str) -> String {
+    text.chars().map(sanitise_char).take(1000).collect()
+}
+
+/// Like [`printable`], for each line.
+pub fn printable_lines(text: &str) -> String {
+    text.lines().map(|line| printable(line) + "\n").collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn admin_addresses_are_parsed_in_several_forms() {
+        for (text, expected) in [
+            ("127.0.0.1:15000", "http://127.0.0.1:15000"),
+            ("http://[::1]:9/", "http://[::1]:9"),
+            ("http://admin.internal:15000", "http://admin.internal:15000"),
+            ("unix:/run/a.sock", "unix:/run/a.sock"),
+            ("unix:///run/a.sock", "unix:/run/a.sock"),
+        ] {
+            assert_eq!(text.parse::<AdminAddress>().unwrap().to_string(), expected);
+        }
+        for bad in
+            ["", "localhost", "https://a:1", "unix:a.sock", "http://u@h:1", "http://h:1/path", ":1", "h:x"]
+        {
+            assert!(bad.parse::<AdminAddress>().is_err(), "{bad}");
+        }
+    }
+
+    #[test]
+    fn admin_responses_are_parsed_into_json_or_errors() {
+        let addr = AdminAddress::Http("h:1".into());
+        let read = |answer: &str| parse_response(answer.as_bytes(), &addr);
+        assert_eq!(read("HTTP/1.0 200 OK\r\n\r\n{\"a\":1}").unwrap()["a"], 1);
+        for unexpected in ["", "SSH-2.0-x\r\n\r\n", "HTTP/1.1 ok\r\n\r\n", "HTTP/1.1 200 OK\r\n\r\n<html>"] {
+            assert!(matches!(read(unexpected), Err(AdminError::NoSidecar(..))), "{unexpected}");
+        }
+        let denied = read("HTTP/1.1 401 Unauthorized\r\n\r\n{\"detail\":\"the token\\u001b[1m is wrong\"}");
+        match denied {
+            Err(error @ AdminError::Rejected(401, _)) => {
+                assert_eq!(error.to_string(), "access denied by the sidecar: the token [1m is wrong");
+            }
+            other => panic!("{other:?}"),
+        }
+    }
+
+    #[test]
+    fn the_admin_hosts_hint_is_given_only_for_a_rejected_host() {
+        let hint = |detail: &str| AdminError::Rejected(403, detail.to_owned()).hint();
+        assert!(hint("the Host of the request is no name").is_some_and(|hint| hint.contains("admin.hosts")));
+        assert_eq!(hint("`batch` is not in `store.allow`"), None);
+    }
+}

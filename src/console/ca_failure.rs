@@ -1,0 +1,88 @@
+//! Errors of the certificate authority for the command line: exit code, causes and hint.
+
+use crate::{exit, failure::Failure};
+use outrigger_identity::ca::{CaError, Leaf, NodeName};
+
+impl From<CaError> for Failure {
+    fn from(error: CaError) -> Self {
+        let (code, hint) = classify(&error);
+        let details = match &error {
+            CaError::OldRootInUse(leaves) | CaError::NewRootNotFetched(leaves) => format_leaves(leaves),
+            _ => String::new(),
+        };
+        // The alternate form has the causes.
+        Self::new(code, format!("{:#}{details}", anyhow::Error::new(error))).with_hint(hint)
+    }
+}
+
+/// Describes the certificates, each on an indented line, up to [`MAX_LISTED`].
+pub fn format_leaves(leaves: &[Leaf]) -> String {
+    let line = |leaf: &Leaf| {
+        let node = leaf.node.as_ref().map_or("-", NodeName::as_str);
+        format!("\n  {} {node} {} until {}", leaf.identity, leaf.serial, leaf.not_after)
+    };
+    let mut lines: String = leaves.iter().take(MAX_LISTED).map(line).collect();
+    if leaves.len() > MAX_LISTED {
+        lines.push_str(&format!("\n  and {} more", leaves.len() - MAX_LISTED));
+    }
+    lines
+}
+
+/// Returns the exit code and a hint.
+fn classify(error: &CaError) -> (u8, Option<&'static str>) {
+    let (code, hint) = match error {
+        CaError::Absent(_) => (
+            exit::NOT_FOUND,
+            "create a CA with `outrigger ca init --trust-domain NAME`, or set another directory with --dir",
+        ),
+        CaError::UnknownSerial(_) => {
+            (exit::NOT_FOUND, "`outrigger ca status` lists the certificates that have not expired")
+        }
+        CaError::WrongKey { .. } => (
+            exit::DENIED,
+            "pass the key that `outrigger ca init` created with --key-file or OUTRIGGER_CA_KEY",
+        ),
+        CaError::KeyExposed { .. } => {
+            (exit::DENIED, "run `chmod 600` on the file; if others may have read it, create a new CA")
+        }
+        CaError::Superseded { .. } => (
+            exit::CONFLICT,
+            "use the machine that runs the CA now, or move the CA here: rename the directory and run \
+             `outrigger ca restore`",
+        ),
+        CaError::OtherAuthority(_) => {
+            (exit::CONFLICT, "if the other CA is permanently lost, run `outrigger kv rm outrigger/authority`")
+        }
+        CaError::OldRootInUse(_) => (
+            exit::CONFLICT,
+            "reissue these certificates, wait until they expire, or use --force: they are then rejected",
+        ),
+        CaError::NewRootNotFetched(_) => (
+            exit::CONFLICT,
+            "wait until the sidecars have fetched the bundle, reissue their certificates, or use --force if they \
+             have the bundle from another source",
+        ),
+        CaError::ForeignCertificate { .. } => {
+            (exit::CONFLICT, "choose another directory with --out, or use --force")
+        }
+        CaError::Damaged { .. } => (exit::FAILED, "restore a backup of the whole directory"),
+        CaError::OtherVersion { .. } => {
+            (exit::FAILED, "use the version that wrote the directory, or a later one")
+        }
+        CaError::RootExpired { .. } => (exit::FAILED, "create a new root with `outrigger ca rotate`"),
+        CaError::Token(_) | CaError::Renewal(_) => return (exit::DENIED, None),
+        CaError::Exists(_) | CaError::NotEmpty(_) | CaError::Busy(_) => return (exit::CONFLICT, None),
+        CaError::Lifetime { .. } => return (exit::USAGE, None),
+        CaError::File { .. }
+        | CaError::InvalidKey { .. }
+        | CaError::ForeignIdentity { .. }
+        | CaError::Request(_)
+        | CaError::Full { .. }
+        | CaError::Generate { .. }
+        | CaError::RandomError
+        | CaError::Encrypt => return (exit::FAILED, None),
+    };
+    (code, Some(hint))
+}
+
+const MAX_LISTED: usize = 20;

@@ -1,0 +1,118 @@
+//! Sends a steady stream of requests over a few persistent connections. `tally` counts the results.
+
+use std::{net::SocketAddr, time::Duration};
+
+use tokio::{
+    sync::{mpsc, watch},
+    time::{MissedTickBehavior, interval_at},
+};
+
+use super::{
+    client::{ClientError, DemoConnection, FullResponse},
+    tally::{LoadFailure, Sample},
+};
+use outrigger_rt::{Tasks, clock};
+
+/// Number of connections, each with one request at a time. They are distributed evenly over the sidecars.
+pub(super) const CONNECTIONS: u32 = 8;
+
+/// Requests per second of all connections together.
+pub(super) const RATE: u32 = 300;
+
+/// Timeout of a request.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Length of the queue of results. When it is full, the load waits.
+const QUEUE_CAPACITY: usize = 4096;
+
+/// The running load.
+#[derive(Debug)]
+pub(super) struct Load {
+    tasks: Tasks,
+    /// Dropping it stops the load.
+    stop_tx: watch::Sender<()>,
+}
+
+impl Load {
+    /// Starts to send to `targets`, the same rate to each. Each request yields a sample.
+    pub(super) fn start(targets: &[SocketAddr]) -> (Self, mpsc::Receiver<Sample>) {
+        let (report, samples) = mpsc::channel(QUEUE_CAPACITY);
+        let (stop_tx, stop_rx) = watch::channel(());
+        let mut tasks = Tasks::default();
+        let period = Duration::from_secs(1) * CONNECTIONS / RATE;
+        let senders = targets.iter().copied().enumerate().cycle();
+        for (index, sender) in (0..CONNECTIONS).zip(senders) {
+            // Connections start at different times, for a steady load without bursts.
+            let delay = period * index / CONNECTIONS;
+            tasks.spawn("load", send(sender, period, delay, report.clone(), stop_rx.clone()));
+        }
+        (Self { tasks, stop_tx }, samples)
+    }
+
+    /// Stops the load and waits for the pending responses.
+    pub(super) async fn stop(self) {
+        drop(self.stop_tx);
+        self.tasks.join_all(REQUEST_TIMEOUT).await;
+    }
+}
+
+async fn send(
+    (sender, target): (usize, SocketAddr),
+    period: Duration,
+    delay: Duration,
+    report: mpsc::Sender<Sample>,
+    mut stop_rx: watch::Receiver<()>,
+) {
+    let mut connection = DemoConnection::new(target);
+    let mut ticks = interval_at(clock::instant(clock::now()) + delay, period);
+    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    loop {
+        tokio::select! {
+            // The channel carries no values; dropping its sender is the signal.
+            _ = stop_rx.changed() => return,
+            _ = ticks.tick() => {}
+        }
+        let started = clock::now();
+        let response = connection.get("/", REQUEST_TIMEOUT).await;
+        let latency = clock::now().since(started);
+        let sample = Sample { sender, started, latency, outcome: classify(response) };
+        if report.send(sample).await.is_err() {
+            return;
+        }
+    }
+}
+
+/// Returns the instance that responded, or why the request failed.
+fn classify(response: Result<FullResponse, ClientError>) -> Result<String, LoadFailure> {
+    let (reason, instance) = match response {
+        Ok(FullResponse { status: 200, instance: Some(name), .. }) => return Ok(name),
+        Ok(FullResponse { status: 200, .. }) => ("the response has no x-instance header".to_owned(), None),
+        Ok(FullResponse { status, body, instance }) => {
+            (format!("status {status}: {}", String::from_utf8_lossy(&body).trim_end()), instance)
+        }
+        Err(error) => (error.to_string(), None),
+    };
+    Err(LoadFailure { reason, instance })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_200_from_an_instance_counts_as_success() {
+        let response = |status, instance: Option<&str>| {
+            classify(Ok(FullResponse {
+                status,
+                instance: instance.map(str::to_owned),
+                body: b"why\n".to_vec(),
+            }))
+        };
+        assert_eq!(response(200, Some("api-1")), Ok("api-1".to_owned()));
+        assert!(response(200, None).is_err());
+        let failure =
+            LoadFailure { reason: "status 503: why".to_owned(), instance: Some("api-1".to_owned()) };
+        assert_eq!(response(503, Some("api-1")), Err(failure));
+        assert!(classify(Err(ClientError::Closed(3))).is_err());
+    }
+}

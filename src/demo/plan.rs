@@ -1,0 +1,124 @@
+//! Scenarios with steps, which decide on their next action and check the results. This file selects the scenario;
+//! `store_scenario` and `rollout` have the steps.
+
+use super::{
+    DemoError, Scenario,
+    commands::{self, PERCENT, Shifted},
+    fleet::Fleet,
+    release,
+    rollout::Rollout,
+    sidecar::NEW_VERSION,
+    stages::NextAction,
+    store::StoreState,
+    store_scenario::StoreScenario,
+    tally::Sample,
+};
+use outrigger_rt::clock;
+use outrigger_types::Mono;
+
+/// Progress of a scenario.
+#[derive(Debug)]
+pub(super) enum Plan {
+    /// Progress of [`Scenario::Store`].
+    Store(StoreScenario),
+    /// Progress of [`Scenario::Canary`].
+    Canary(Rollout),
+}
+
+impl Plan {
+    /// Creates the plan of a scenario; `None` for one that follows the schedule. `started` is when the last sidecar was
+    /// ready.
+    pub(super) fn of(scenario: Scenario, started: Mono, now: Mono) -> Option<Self> {
+        match scenario {
+            Scenario::Failures => None,
+            Scenario::Store => Some(Self::Store(StoreScenario::new(started, now))),
+            Scenario::Canary => Some(Self::Canary(Rollout::new(now))),
+        }
+    }
+
+    /// Counts a request, handled by the instance with that index, or by none. Returns whether it failed as expected.
+    pub(super) fn count(&mut self, sample: &Sample, instance: Option<usize>) -> bool {
+        match self {
+            Self::Store(scenario) => {
+                scenario.count(sample, instance);
+                false
+            }
+            Self::Canary(rollout) => rollout.count(sample, instance),
+        }
+    }
+
+    /// The next action, given the state of the store.
+    pub(super) fn next(&mut self, store: &StoreState, now: Mono) -> Option<NextAction> {
+        match self {
+            Self::Store(scenario) => scenario.next(store, now),
+            Self::Canary(rollout) => rollout.next(store, now),
+        }
+    }
+
+    /// Performs the next action with regular commands. Returns a description of the result, if any.
+    pub(super) async fn act(&mut self, fleet: &Fleet<'_>) -> Result<Option<String>, DemoError> {
+        match self {
+            Self::Store(scenario) => {
+                let file = commands::prepare_shift(fleet.settings.workspace)?;
+                let outcome = commands::shift(&file, fleet.clients[0].ports.admin, fleet.sidecars()).await;
+                let message = match &outcome {
+                    Ok(Shifted { revision, .. }) => {
+                        format!(
+                            "`outrigger routes put` sent {PERCENT} % of the traffic to {NEW_VERSION}: revision {revision}"
+                        )
+                    }
+                    Err(error) => format!("cannot shift the traffic: {error}"),
+                };
+                scenario.record_shift(outcome, clock::now());
+                Ok(Some(message))
+            }
+            Self::Canary(rollout) => {
+                let Some(action) = rollout.current_action() else { return Ok(None) };
+                let outcome = release::perform(action, fleet).await?;
+                let message = match &outcome {
+                    Ok(description) => description.clone(),
+                    Err(error) => format!("cannot continue: {error}"),
+                };
+                rollout.record_result(outcome, clock::now());
+                Ok(Some(message))
+            }
+        }
+    }
+
+    /// Records that the sidecar of this instance was killed at `at`.
+    pub(super) fn killed(&mut self, instance: usize, pid: u32, at: Mono) {
+        match self {
+            Self::Store(scenario) => scenario.record_kill(instance, pid, at),
+            Self::Canary(rollout) => rollout.record_kill(instance, pid, at),
+        }
+    }
+
+    /// Describes the results.
+    pub(super) fn report(&self) -> String {
+        match self {
+            Self::Store(scenario) => format!("the store, step by step\n\n{}", scenario.report()),
+            Self::Canary(rollout) => format!("the canaries, step by step\n\n{}", rollout.report()),
+        }
+    }
+
+    /// Failed expectations; empty if all were met.
+    pub(super) fn faults(&self) -> Vec<String> {
+        match self {
+            Self::Store(scenario) => scenario.faults(),
+            Self::Canary(rollout) => rollout.faults(),
+        }
+    }
+
+    /// Summary, if all expectations were met and no request failed.
+    pub(super) fn success_summary(&self) -> &'static str {
+        match self {
+            Self::Store(_) => {
+                "no request failed while the traffic was shifted and two store servers were killed"
+            }
+            Self::Canary(_) => {
+                "a change that one sidecar rejects had no effect, a good version was promoted although the leader was killed, and a \
+                 bad one was rolled back; no request failed except for the expected errors of the bad version"
+            }
+        }
+    }
+}

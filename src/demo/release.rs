@@ -1,0 +1,166 @@
+//! Actions of the scenario `canary`, performed with regular commands. `rollout` decides on their order.
+
+use std::{ffi::OsStr, net::SocketAddr, process::Output};
+
+use serde_json::Value;
+
+use super::{
+    DemoError,
+    application::AppBehaviour,
+    client::DemoConnection,
+    commands::{self, stderr_text},
+    fleet::{Fleet, NAMES, OTHER, REJECTING},
+    rollout::{ReleaseAction, STEPS},
+    sidecar::{NEW_SERVICE, OWN_RULE, ROUTE, SERVICE},
+    store::{fetch_json, shared_route_revision},
+};
+
+/// Performs the action. Returns a description of the result, or why it failed.
+pub(super) async fn perform(
+    action: ReleaseAction,
+    fleet: &Fleet<'_>,
+) -> Result<Result<String, String>, DemoError> {
+    let admin = fleet.clients[0].ports.admin;
+    Ok(match action {
+        ReleaseAction::Change => {
+            let file =
+                fleet.settings.workspace.write("change.yaml", &change()).map_err(DemoError::Workspace)?;
+            // Only the sidecars of a service may change its authorization rules.
+            let admin = fleet.instances[0].ports.admin;
+            match commands::run(&[OsStr::new("apply"), OsStr::new("-f"), file.as_os_str()], admin, rejection)
+                .await
+            {
+                Ok(reason) => check_not_applied(fleet).await.map(|()| reason),
+                Err(reason) => Err(reason),
+            }
+        }
+        ReleaseAction::Start => start(&STEPS.map(|step| format!("{step}%")).join(","), admin).await,
+        ReleaseAction::Clear => clear(admin).await,
+        ReleaseAction::StartBad => {
+            fleet.set_behaviour(OTHER, AppBehaviour::Failing).await?;
+            start("5%,100%", admin)
+                .await
+                .map(|description| format!("{} responds with errors; {description}", NAMES[OTHER]))
+        }
+    })
+}
+
+/// A change with a route that sends all requests to the new version, and a rule whose name is already used in the file
+/// of one sidecar.
+fn change() -> String {
+    format!(
+        "routes:\n  \
+           {ROUTE}: {{ service: {NEW_SERVICE} }}\n\
+         intentions:\n  \
+           {OWN_RULE}: {{ source: client, action: allow, destination: {SERVICE} }}\n"
+    )
+}
+
+/// The reason given by the expected sidecar. Timeouts of others are ignored.
+fn rejection(output: &Output) -> Option<String> {
+    let stderr = stderr_text(output);
+    let (_, reason) = stderr.split_once(&format!("{}: ", NAMES[REJECTING]))?;
+    // Remove the place in the entry, which follows the reason.
+    let reason = reason.split("-->").next()?.trim();
+    // Remove the error code, which precedes the reason.
+    let reason = reason.split_once("]: ").map_or(reason, |(_, reason)| reason);
+    let is_expected = output.status.code() == Some(CONFLICT) && reason.contains(OWN_RULE);
+    let node = NAMES[REJECTING];
+    let message =
+        || format!("`outrigger apply` of two entries was rejected by {node} ({reason}) and changed nothing");
+    is_expected.then(message)
+}
+
+/// Checks that all sidecars use the routes of their files.
+async fn check_not_applied(fleet: &Fleet<'_>) -> Result<(), String> {
+    for (name, admin) in fleet.sidecars() {
+        let Some(routes) = fetch_routes(admin).await else {
+            return Err(format!("cannot read the routes of {name}"));
+        };
+        if shared_route_revision(&routes).is_some() {
+            return Err(format!("the change was rejected, but {name} applies a part of it"));
+        }
+    }
+    Ok(())
+}
+
+/// The routes of a sidecar. Retried, because it may be busy.
+async fn fetch_routes(admin: SocketAddr) -> Option<Value> {
+    let mut admin = DemoConnection::new(admin);
+    for _ in 0..MAX_ATTEMPTS {
+        if let Some(routes) = fetch_json(&mut admin, "/v1/routes").await {
+            return Some(routes);
+        }
+    }
+    None
+}
+
+async fn start(steps: &str, admin: SocketAddr) -> Result<String, String> {
+    let args = [
+        "canary",
+        "start",
+        SERVICE,
+        "--to",
+        NEW_SERVICE,
+        "--steps",
+        steps,
+        "--every",
+        "3s",
+        "--min-requests",
+        "50",
+    ];
+    // A conflict means that an earlier attempt has started the canary, but its response was lost.
+    let is_started = |output: &Output| matches!(output.status.code(), Some(0 | CONFLICT)).then_some(());
+    commands::run(&args.map(OsStr::new), admin, is_started).await?;
+    Ok(format!("`outrigger canary start` sends the first requests to {NEW_SERVICE}; the steps are {steps}"))
+}
+
+async fn clear(admin: SocketAddr) -> Result<String, String> {
+    let is_done = |output: &Output| matches!(output.status.code(), Some(0 | NOT_FOUND)).then_some(());
+    commands::run(&["canary", "abort", SERVICE].map(OsStr::new), admin, is_done).await?;
+    commands::run(&["canary", "rm", SERVICE].map(OsStr::new), admin, is_done).await?;
+    Ok(format!("`outrigger canary abort` and `rm` returned all requests to {SERVICE}"))
+}
+
+/// Attempts to read the routes of one sidecar.
+const MAX_ATTEMPTS: usize = 20;
+
+/// Exit codes of the commands: not found, and conflict.
+const NOT_FOUND: i32 = 5;
+/// See [`NOT_FOUND`].
+const CONFLICT: i32 = 7;
+
+#[cfg(test)]
+mod tests {
+    use std::{os::unix::process::ExitStatusExt as _, process::ExitStatus};
+
+    use super::*;
+    use outrigger_config::{self as config};
+
+    fn stderr(code: i32, stderr: &str) -> Output {
+        // The exit code is in the second byte.
+        let status = ExitStatus::from_raw(code << 8);
+        Output { status, stdout: Vec::new(), stderr: stderr.as_bytes().to_vec() }
+    }
+
+    #[test]
+    fn only_the_expected_rule_name_conflict_is_shown_as_the_rejection() {
+        let reason = "error: the sidecar rejected the request (409): not all would take it: api-3: error[OR250]: a rule is called `clients`, too  --> intentions/clients:1:1\n";
+        assert_eq!(
+            rejection(&stderr(CONFLICT, reason)).as_deref(),
+            Some(
+                "`outrigger apply` of two entries was rejected by api-3 (a rule is called `clients`, too) and changed nothing"
+            )
+        );
+        let late = "error: the sidecar rejected the request (409): not all would take it: api-3: no answer in time\n";
+        assert_eq!(rejection(&stderr(CONFLICT, late)), None);
+        assert_eq!(rejection(&stderr(0, "applied at revision 1")), None);
+    }
+
+    #[test]
+    fn the_change_consists_of_one_intention_and_one_route() {
+        let records = config::parse_document("change.yaml", &change()).unwrap().records;
+        let keys: Vec<_> = records.iter().map(config::Record::key).collect();
+        assert_eq!(keys, ["intentions/clients", "routes/api"]);
+    }
+}

@@ -1,0 +1,303 @@
+//! Observes the store through the admin APIs of the sidecars: its servers, its leader, the routes of the clients, and
+//! the canary.
+
+use std::{fmt, net::SocketAddr, time::Duration};
+
+use serde::Deserialize;
+use serde_json::Value;
+use tokio::{
+    sync::{mpsc, watch},
+    time::{MissedTickBehavior, interval},
+};
+
+use super::{
+    Scenario,
+    client::DemoConnection,
+    fleet::{NAMES, SERVERS},
+    sidecar::{ROUTE, SERVICE},
+};
+use outrigger_types::Mono;
+
+/// Interval of the queries.
+const INTERVAL: Duration = Duration::from_millis(200);
+
+/// Timeout of a query.
+const QUERY_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// A leader that has not heard from a majority for this many milliseconds no longer counts. Several times as long as an
+/// election.
+const QUORUM_TIMEOUT_MS: u64 = 4_000;
+
+/// State of the store as reported by the sidecars.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(super) struct StoreState {
+    /// Names of the voters; empty before the bootstrap.
+    pub(super) voters: Vec<String>,
+    /// The leader with its term, if it has a majority.
+    pub(super) leader: Option<Leader>,
+    /// Revision of each client's route; `None` if it is the one of its file.
+    pub(super) routes: Vec<Option<u64>>,
+    /// The canary of the service, if there is one.
+    pub(super) canary: Option<Canary>,
+}
+
+/// Progress of a canary.
+#[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
+pub(super) struct Canary {
+    /// Share of the new version.
+    pub(super) percent: u64,
+    /// `running`, `promoted` or `rolled_back`, for example.
+    pub(super) state: String,
+    /// Reason for the state.
+    pub(super) reason: Option<String>,
+}
+
+/// A leader.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct Leader {
+    /// Its name.
+    pub(super) node: String,
+    /// Its term.
+    pub(super) term: u64,
+}
+
+/// A change of the store.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) enum StoreEvent {
+    /// It was bootstrapped with these voters.
+    Bootstrapped(Vec<String>),
+    /// A new leader was elected.
+    LeaderElected(Leader),
+    /// It has no leader.
+    Leaderless,
+    /// The client with this index uses the route of the store with this revision, or the one of its file.
+    Route(usize, Option<u64>),
+    /// The canary was started or has changed.
+    Canary(Canary),
+}
+
+/// A leader that was killed.
+#[derive(Debug)]
+pub(super) struct KilledLeader {
+    instance: usize,
+    pid: u32,
+    at: Mono,
+    /// The next leader, or `None` if there is none, and the time until then.
+    successor: Option<(Option<String>, Duration)>,
+}
+
+impl StoreState {
+    /// Changes since `before`.
+    pub(super) fn events_since(&self, before: &Self) -> Vec<StoreEvent> {
+        let mut events = Vec::new();
+        if before.voters.is_empty() && !self.voters.is_empty() {
+            events.push(StoreEvent::Bootstrapped(self.voters.clone()));
+        }
+        match (&before.leader, &self.leader) {
+            (before, now) if before == now => {}
+            (_, Some(leader)) => events.push(StoreEvent::LeaderElected(leader.clone())),
+            (_, None) => events.push(StoreEvent::Leaderless),
+        }
+        for (client, revision) in self.routes.iter().enumerate() {
+            if before.routes.get(client).copied().flatten() != *revision {
+                events.push(StoreEvent::Route(client, *revision));
+            }
+        }
+        events.extend(self.canary.clone().filter(|_| before.canary != self.canary).map(StoreEvent::Canary));
+        events
+    }
+
+    /// Index of the leading instance.
+    pub(super) fn leader_index(&self) -> Option<usize> {
+        let leader = self.leader.as_ref()?;
+        NAMES[..SERVERS].iter().position(|name| *name == leader.node)
+    }
+
+    /// Parses the responses of the servers in `statuses`. Unknown values stay as in `before`.
+    fn parse(statuses: &[Value], routes: &[Option<Value>], canaries: Option<&Value>, before: &Self) -> Self {
+        let has_store = |status: &&Value| status["store"].is_string();
+        let newest = statuses.iter().filter(has_store).max_by_key(|status| status["term"].as_u64());
+        let voters = newest.map(voters).filter(|voters| !voters.is_empty());
+        let leader = statuses.iter().filter_map(leader).max_by_key(|leader| leader.term);
+        let known = |client: usize| before.routes.get(client).copied().flatten();
+        let route = |(client, json): (usize, &Option<Value>)| {
+            json.as_ref().map_or(known(client), shared_route_revision)
+        };
+        Self {
+            voters: voters.unwrap_or_else(|| before.voters.clone()),
+            leader,
+            routes: routes.iter().enumerate().map(route).collect(),
+            canary: canaries.map_or_else(|| before.canary.clone(), Canary::parse),
+        }
+    }
+}
+
+impl Canary {
+    fn parse(json: &Value) -> Option<Self> {
+        let item = json["items"].as_array()?.iter().find(|item| item["service"] == SERVICE)?;
+        Self::deserialize(item).ok()
+    }
+}
+
+impl KilledLeader {
+    /// Records that the sidecar of this instance was killed at `at`.
+    pub(super) fn new(instance: usize, pid: u32, at: Mono) -> Self {
+        Self { instance, pid, at, successor: None }
+    }
+
+    /// Records the next leader. After the loss of the majority (`is_last`) there is none.
+    pub(super) fn observe(&mut self, store: &StoreState, is_last: bool, now: Mono) {
+        let leader = store.leader.as_ref().map(|leader| leader.node.clone());
+        let is_next = match &leader {
+            Some(leader) => *leader != NAMES[self.instance],
+            // No leader is only final after the second server was killed; before, an election follows.
+            None => is_last,
+        };
+        if self.successor.is_none() && is_next {
+            self.successor = Some((leader, now.since(self.at)));
+        }
+    }
+
+    /// Whether the next leader is known.
+    pub(super) fn is_settled(&self) -> bool {
+        self.successor.is_some()
+    }
+}
+
+impl fmt::Display for KilledLeader {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "the sidecar of {}, the leader (pid {})", NAMES[self.instance], self.pid)?;
+        match &self.successor {
+            Some((Some(successor), after)) => {
+                write!(f, ": {successor} was elected {:.1} s later", after.as_secs_f64())
+            }
+            Some((None, _)) => f.write_str(": no leader, since one of three is no majority"),
+            None => Ok(()),
+        }
+    }
+}
+
+fn voters(status: &Value) -> Vec<String> {
+    let voters = status["voters"].as_array().into_iter().flatten();
+    let mut names: Vec<_> = voters.filter_map(|voter| voter["node"].as_str()).map(str::to_owned).collect();
+    names.sort_unstable();
+    names
+}
+
+/// The leader, if this response is from it.
+fn leader(status: &Value) -> Option<Leader> {
+    let has_quorum = status["quorum_heard_ms"].as_u64().is_some_and(|heard| heard < QUORUM_TIMEOUT_MS);
+    if status["role"] != "leader" || !has_quorum {
+        return None;
+    }
+    let own = status["voters"].as_array()?.iter().find(|voter| voter["id"] == status["id"])?;
+    Some(Leader { node: own["node"].as_str()?.to_owned(), term: status["term"].as_u64()? })
+}
+
+/// Revision of the route in a sidecar's list of routes, if it comes from the store.
+pub(super) fn shared_route_revision(routes: &Value) -> Option<u64> {
+    let items = routes["items"].as_array()?;
+    items.iter().find(|item| item["name"] == ROUTE && item["from"] == "store")?["revision"].as_u64()
+}
+
+/// The document at `path`; `None` without a valid response.
+pub(super) async fn fetch_json(admin: &mut DemoConnection, path: &str) -> Option<Value> {
+    admin.json(path, QUERY_TIMEOUT).await
+}
+
+/// Queries `servers` and `clients` regularly and sends the state, until the receiver is dropped. Canaries are only
+/// queried in their scenario.
+pub(super) async fn poll_state(
+    mut servers: watch::Receiver<Vec<SocketAddr>>,
+    clients: Vec<SocketAddr>,
+    scenario: Scenario,
+    report: mpsc::Sender<StoreState>,
+) {
+    let connect = |all: &[SocketAddr]| all.iter().copied().map(DemoConnection::new).collect::<Vec<_>>();
+    let (mut server_connections, mut clients) = (connect(&servers.borrow_and_update()), connect(&clients));
+    let mut ticks = interval(INTERVAL);
+    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let mut last = StoreState::default();
+    loop {
+        ticks.tick().await;
+        if servers.has_changed().unwrap_or(false) {
+            server_connections = connect(&servers.borrow_and_update());
+        }
+        let mut statuses = Vec::with_capacity(server_connections.len());
+        for server in &mut server_connections {
+            statuses.extend(fetch_json(server, "/v1/raft").await);
+        }
+        let mut routes = Vec::with_capacity(clients.len());
+        for client in &mut clients {
+            routes.push(fetch_json(client, "/v1/routes").await);
+        }
+        let canaries = match clients.first_mut().filter(|_| scenario == Scenario::Canary) {
+            Some(client) => fetch_json(client, "/v1/canaries").await,
+            None => None,
+        };
+        last = StoreState::parse(&statuses, &routes, canaries.as_ref(), &last);
+        if report.send(last.clone()).await.is_err() {
+            return;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    fn raft_status(id: &str, role: &str, term: u64, quorum_heard_ms: Option<u64>) -> Value {
+        let voters = ["b", "a"].map(|id| json!({ "id": id, "node": format!("api-{id}") }));
+        json!({ "id": id, "role": role, "store": "17", "term": term, "quorum_heard_ms": quorum_heard_ms, "voters": voters })
+    }
+
+    fn store_state(statuses: &[Value]) -> StoreState {
+        StoreState::parse(statuses, &[], None, &StoreState::default())
+    }
+
+    #[test]
+    fn a_store_that_is_not_bootstrapped_has_no_leader_or_voters() {
+        let searching = json!({ "id": "a", "role": "searching", "store": null, "term": 0, "voters": [] });
+        assert_eq!(store_state(&[searching]), StoreState::default());
+        assert_eq!(store_state(&[]), StoreState::default());
+    }
+
+    #[test]
+    fn of_two_claimed_leaders_the_higher_term_wins() {
+        let both = [raft_status("a", "leader", 2, Some(900)), raft_status("b", "leader", 3, Some(4))];
+        let found = store_state(&both);
+        assert_eq!(found.leader, Some(Leader { node: "api-b".to_owned(), term: 3 }));
+        assert_eq!(found.voters, ["api-a", "api-b"]);
+    }
+
+    #[test]
+    fn a_leader_without_quorum_contact_is_not_counted_as_leader() {
+        assert_eq!(store_state(&[raft_status("a", "leader", 2, Some(QUORUM_TIMEOUT_MS))]).leader, None);
+        assert_eq!(
+            store_state(&[raft_status("a", "leader", 2, None), raft_status("b", "follower", 2, None)]).leader,
+            None
+        );
+    }
+
+    #[test]
+    fn each_change_is_reported_once_and_a_missing_reply_is_not_a_route_change() {
+        let route = json!({ "items": [{ "name": "api", "from": "store", "revision": 7 }] });
+        let first = StoreState::parse(
+            &[raft_status("a", "leader", 1, Some(1))],
+            &[Some(route), Some(json!({ "items": [{ "name": "api", "from": "file" }] }))],
+            None,
+            &StoreState::default(),
+        );
+        let leads = StoreEvent::LeaderElected(Leader { node: "api-a".to_owned(), term: 1 });
+        let founded = StoreEvent::Bootstrapped(vec!["api-a".to_owned(), "api-b".to_owned()]);
+        assert_eq!(
+            first.events_since(&StoreState::default()),
+            [founded, leads, StoreEvent::Route(0, Some(7))]
+        );
+        assert_eq!(first.events_since(&first), []);
+        let silent = StoreState::parse(&[], &[None, None], None, &first);
+        assert_eq!(silent.events_since(&first), [StoreEvent::Leaderless]);
+    }
+}

@@ -1,0 +1,24 @@
+//! Combines configuration and discovery into the snapshot that the data plane reads.
+
+#![cfg_attr(test, allow(clippy::disallowed_methods, reason = "a test owns its tasks and its time"))]
+
+mod build;
+mod discovery;
+mod failed_lookups;
+mod inputs;
+mod live;
+mod params;
+mod publish;
+
+pub mod dns;
+pub(crate) mod reuse;
+
+pub use build::{
+    build,
+    members::{DiscoveredEndpoints, Mismatch, discover_endpoints},
+};
+pub use failed_lookups::{FailedLookup, FailedLookups};
+pub use inputs::{Inputs, Instances};
+pub use live::LiveTable;
+pub use params::{CanaryShare, DirectoryParams, LocalServiceParams};
+pub use publish::{Directory, Publisher};

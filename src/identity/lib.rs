@@ -1,0 +1,45 @@
+//! Workload identity: certificates with SPIFFE identities, their issuers, and the TLS configurations that use them.
+//! Opens no connections and knows nothing of requests.
+
+#![cfg_attr(test, allow(clippy::disallowed_methods, reason = "a test owns its tasks and its time"))]
+
+pub mod bounded_file;
+pub mod ca;
+mod certificate;
+mod certificate_dir;
+mod crypto;
+pub mod edge;
+mod encoded;
+pub mod external;
+pub mod inspect;
+pub mod jwt;
+mod material;
+mod mesh;
+mod names;
+mod params;
+mod refusal;
+mod sessions;
+mod stamp;
+#[cfg(test)]
+mod test_authority;
+#[cfg(test)]
+mod tests;
+mod trust;
+mod verify;
+
+pub use bounded_file::{FileError, exposed_secrets};
+pub use certificate::{CertificateError, CertificateInfo};
+pub use certificate_dir::CertificateDir;
+pub use crypto::{RandomError, random_bytes, sha256};
+pub use encoded::{EncodedError, PemPart, certificate_pem};
+pub use material::{Leaf, Material, MaterialError, NewTrust, PemFiles};
+pub use mesh::{
+    Alpn, AnyMemberTls, AuthorityClientTls, AuthorityTls, CertificateStatus, InboundTls, MeshTls, PeerError,
+    PeerTls, TlsVersion,
+};
+pub use params::{Builtin, HostedAuthority, IdentityFiles, IdentityParams, IdentitySource, TokenFileError};
+pub use refusal::{TlsRefusal, certificate_refusal_by_peer, refusal_by_peer, with_identity_reason};
+pub use rustls::Error as TlsSetupError;
+pub use verify::no_name;
+// For code that stores the certificates of peers without parsing them.
+pub use rustls::pki_types::CertificateDer;

@@ -1,0 +1,215 @@
+//! `outrigger iptables`: firewall rules that redirect the connections of an unmodified application through the sidecar.
+//! from_config.rs decides what to redirect, rules.rs creates the rules, change.rs and apply.rs install them.
+
+#![expect(missing_docs, reason = "clap would show a doc comment as help")]
+#![cfg_attr(test, allow(clippy::disallowed_methods, reason = "a test owns its tasks and its time"))]
+
+mod apply;
+mod change;
+mod from_config;
+mod networks;
+mod parse;
+mod ports;
+mod rules;
+mod sockets;
+mod status;
+mod tools;
+mod users;
+
+use std::path::PathBuf;
+
+use self::{
+    apply::{ChangeError, ChangeSummary, Ipv6},
+    change::{Chains, FirewallRules},
+    from_config::{check_sockets, desired_rules},
+    networks::{Family, Network},
+    ports::{InboundPorts, Ports},
+    rules::RedirectRules,
+    sockets::Sockets,
+    tools::Tool,
+    users::User,
+};
+use outrigger_console::{
+    failure::{Failure, ensure},
+    output::{Output, note, print_text},
+};
+
+/// Redirect the connections of an unmodified application through the sidecar
+#[derive(clap::Subcommand, Debug)]
+#[command(
+    after_help = "The sidecar needs `listeners: { transparent: true }` and must run as the user of --uid, which no\n\
+                  other process may use. Only TCP is redirected. Never redirected: connections from that user,\n\
+                  loopback, link-local addresses (metadata services), SSH (22), DNS (53), and the sidecar's own\n\
+                  ports (15000-15020, 7946-7947 and those of the configuration).\n\n\
+                  `apply` and `remove` change all rules or none, for both IP versions. Open connections are not\n\
+                  interrupted.\n\n\
+                  Exit codes: 0 success, 1 cannot read or change the firewall, 2 usage error, 3 invalid\n\
+                  configuration, 7 the sidecar runs as another user, 9 (status) the active rules differ from the\n\
+                  expected rules.\n\n\
+                  Examples:\n  \
+                  outrigger iptables print -c outrigger.yaml\n  \
+                  outrigger iptables apply -c outrigger.yaml --uid outrigger --skip-networks 10.8.0.0/16\n  \
+                  outrigger iptables status -c outrigger.yaml --uid outrigger --skip-networks 10.8.0.0/16\n  \
+                  outrigger iptables remove"
+)]
+pub enum IptablesCommand {
+    /// Print the firewall rules without changing anything; needs no privileges
+    Print(RuleArgs),
+    /// Apply the firewall rules; safe to run again
+    Apply(RuleArgs),
+    /// Remove the firewall rules, regardless of the tool that made them; succeeds if there are none
+    Remove(ToolArgs),
+    /// Compare the active firewall rules with those that `apply` would create with the same flags
+    Status(StatusArgs),
+}
+
+#[derive(clap::Args, Debug)]
+pub struct ToolArgs {
+    /// Use nft instead of iptables. Default: only if iptables is not installed
+    #[arg(long)]
+    nft: bool,
+    /// Fail if the kernel or the tools do not support IPv6. Default: print a warning and continue
+    #[arg(long, conflicts_with = "no_ipv6")]
+    ipv6: bool,
+    /// Do not redirect IPv6; `remove` keeps its rules
+    #[arg(long)]
+    no_ipv6: bool,
+}
+
+#[derive(clap::Args, Debug)]
+pub struct RuleArgs {
+    #[command(flatten)]
+    tool: ToolArgs,
+    /// Read the ports of the listeners, and the ports to exclude, from this configuration file
+    #[arg(short, long, value_name = "FILE")]
+    config: Option<PathBuf>,
+    /// User of the sidecar, by name or ID; connections of this user are not redirected. Can be a comma-separated list
+    /// or repeated
+    #[arg(long, value_name = "USER", value_delimiter = ',', default_value = "1337")]
+    uid: Vec<User>,
+    /// Local ports to redirect: `all`, or a list such as `8080,9000-9010`. Default: with -c the port of the
+    /// application, unless mTLS is strict or the inbound listener passes no other ports; otherwise all
+    #[arg(long, value_name = "PORTS")]
+    inbound_ports: Option<InboundPorts>,
+    /// Local ports to exclude
+    #[arg(long, value_name = "PORTS")]
+    skip_inbound: Option<Ports>,
+    /// Remote ports to exclude
+    #[arg(long, value_name = "PORTS")]
+    skip_outbound: Option<Ports>,
+    /// Destination networks to exclude, such as `10.8.0.0/16,2001:db8::/32`
+    #[arg(long, value_name = "NETWORKS", value_delimiter = ',')]
+    skip_networks: Vec<Network>,
+    /// Source networks to exclude for inbound connections
+    #[arg(long, value_name = "NETWORKS", value_delimiter = ',')]
+    skip_inbound_networks: Vec<Network>,
+}
+
+#[derive(clap::Args, Debug)]
+pub struct StatusArgs {
+    #[command(flatten)]
+    rules: RuleArgs,
+    /// Output format
+    #[arg(short, long, value_enum, default_value_t = Output::Text)]
+    output: Output,
+}
+
+impl ToolArgs {
+    fn ipv6(&self) -> Ipv6 {
+        match (self.ipv6, self.no_ipv6) {
+            (_, true) => Ipv6::Never,
+            (true, false) => Ipv6::Required,
+            (false, false) => Ipv6::IfPossible,
+        }
+    }
+
+    fn tool(&self) -> Tool {
+        if self.nft { Tool::Nft } else { Tool::Any }
+    }
+}
+
+impl From<ChangeError> for Failure {
+    fn from(error: ChangeError) -> Self {
+        Self::failed(&error).with_hint(error.hint())
+    }
+}
+
+/// Runs the command.
+pub fn iptables(command: &IptablesCommand) -> Result<(), Failure> {
+    let mut warnings = Vec::new();
+    let result = run(command, &mut warnings);
+    warnings.iter().for_each(|warning| note(format!("warning: {warning}")));
+    let (text, code) = result?;
+    print_text(&text);
+    ensure(code == 0, code)
+}
+
+/// Runs the action and returns its output and the exit code.
+fn run(command: &IptablesCommand, warnings: &mut Vec<String>) -> Result<(String, u8), Failure> {
+    let text = match command {
+        IptablesCommand::Print(args) => {
+            let desired = desired_rules(args, warnings)?;
+            let ipv6 = args.tool.ipv6() != Ipv6::Never;
+            if args.tool.nft { nft_script(&desired, ipv6) } else { iptables_script(&desired, ipv6) }
+        }
+        IptablesCommand::Apply(args) => {
+            let desired = desired_rules(args, warnings)?;
+            check_sockets(&desired, &Sockets::read(), warnings)?;
+            let summary = apply::apply(&desired, args.tool.tool(), args.tool.ipv6())?;
+            warnings.extend(
+                summary.ipv6_skip_reason.iter().map(|reason| format!("IPv6 is not redirected: {reason}")),
+            );
+            let replaced = |tool| format!("removed additional rules that were made with {tool}");
+            warnings.extend(summary.replaced.iter().map(replaced));
+            warnings.extend(open_connections_warning(&summary));
+            describe_changes(&desired, &summary)
+        }
+        IptablesCommand::Remove(tool) => {
+            let summary = apply::remove(tool.tool(), tool.ipv6())?;
+            if summary.ipv6_kept {
+                warnings.push("IPv6 is still redirected because of --no-ipv6".to_owned());
+            }
+            warnings.extend(open_connections_warning(&summary));
+            if summary.was_redirecting { "removed\n" } else { "nothing to remove\n" }.to_owned()
+        }
+        IptablesCommand::Status(args) => return status::status(args, warnings),
+    };
+    Ok((text, 0))
+}
+
+/// Describes the rules that remain for open connections.
+fn open_connections_warning(summary: &ChangeSummary) -> Option<String> {
+    (summary.open_connections > 0).then(|| {
+        format!(
+            "open connections through the sidecar: {}. A rule that redirects nothing keeps them open; the next `apply` or \
+             `remove` after they have closed deletes it",
+            summary.open_connections
+        )
+    })
+}
+
+fn describe_changes(desired: &RedirectRules, summary: &ChangeSummary) -> String {
+    let families: Vec<&str> = summary.families.iter().map(|family| family.as_str()).collect();
+    let inbound = desired.inbound.as_ref().map(|(port, _)| format!(" inbound to port {port}"));
+    let outbound = desired.outbound.map(|port| format!(" outbound to port {port}"));
+    let directions: Vec<String> = inbound.into_iter().chain(outbound).collect();
+    format!("redirected over {}:{}\n", families.join(" and "), directions.join(","))
+}
+
+/// Formats the rules for iptables-restore, for a machine without Outrigger rules.
+fn iptables_script(desired: &RedirectRules, ipv6: bool) -> String {
+    let print = |(family, tool): (Family, &str)| {
+        let script = FirewallRules::Chains(Chains::default()).script(&FirewallRules::wanted(desired, family));
+        format!("# {family}: {tool} --noflush\n{script}")
+    };
+    let tools = [(Family::V4, "iptables-restore"), (Family::V6, "ip6tables-restore")];
+    tools.into_iter().filter(|(family, _)| ipv6 || *family == Family::V4).map(print).collect()
+}
+
+/// Formats the rules for `nft -f`, for a machine with or without Outrigger rules.
+fn nft_script(desired: &RedirectRules, ipv6: bool) -> String {
+    FirewallRules::Table(String::new()).script(&FirewallRules::Table(desired.nft(ipv6)))
+}
+
+#[cfg(test)]
+mod tests;

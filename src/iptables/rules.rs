@@ -1,0 +1,374 @@
+//! Creates the redirect rules in the formats of iptables-restore and nft. Only produces text; apply.rs runs the tools.
+
+use std::{fmt::Write as _, net::SocketAddr, ops::RangeInclusive};
+
+use super::{
+    networks::{Family, Network},
+    ports::{InboundPorts, Ports},
+    users::User,
+};
+use outrigger_types::{BYPASS_SOURCE_PORTS, DNS_PORT, text_enum};
+
+/// Ports of the sidecar that are never redirected: gossip; listeners, admin API, metrics.
+pub(super) const OWN_PORTS: [RangeInclusive<u16>; 2] = [7946..=7947, 15000..=15020];
+/// SSH stays reachable even if the sidecar fails.
+const SSH: u16 = 22;
+
+/// Name of the nft table; it contains only Outrigger rules.
+pub(super) const TABLE: &str = "outrigger";
+/// Matches the first packet of a connection, for nft. Without this condition, the next packet of an already open
+/// connection would look like a new connection to a kernel that did not track it before, and would be redirected to a
+/// sidecar that does not know the connection.
+const SYN_MATCH: &str = "tcp flags & (fin | syn | rst | ack) == syn";
+/// Maximum number of ports in one iptables rule; a range counts as two.
+const MAX_MULTIPORT: usize = 15;
+
+/// Connections to redirect.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(super) struct RedirectRules {
+    /// Port of the inbound listener and the local ports that are redirected to it; `None` disables inbound redirection.
+    pub(super) inbound: Option<(u16, InboundPorts)>,
+    /// Port of the outbound listener; `None` disables outbound redirection.
+    pub(super) outbound: Option<u16>,
+    /// IP version of the inbound listener, if it accepts only one.
+    pub(super) inbound_only: Option<Family>,
+    /// Users whose connections are not redirected: the sidecar and others. Ascending, at least one.
+    pub(super) users: Vec<User>,
+    /// Ports of the sidecar, never redirected in either direction.
+    pub(super) own_ports: Ports,
+    /// Excluded local ports.
+    pub(super) skip_inbound: Ports,
+    /// Excluded remote ports.
+    pub(super) skip_outbound: Ports,
+    /// Excluded source networks of inbound connections.
+    pub(super) skip_inbound_networks: Vec<Network>,
+    /// Excluded destination networks of outbound connections.
+    pub(super) skip_networks: Vec<Network>,
+    /// Port of the application, if known.
+    pub(super) app_port: Option<u16>,
+    /// Address of the application, if the sidecar reaches it by an address other than loopback.
+    pub(super) application: Option<SocketAddr>,
+}
+
+text_enum! {
+    /// Chains of Outrigger, by their names in nft.
+    pub(super) enum Chain {
+        Inbound = "inbound",
+        Outbound = "outbound",
+    }
+}
+
+impl Chain {
+    /// Name of the chain in iptables, where the table is shared with other programs.
+    pub(super) const fn name(self) -> &'static str {
+        match self {
+            Self::Inbound => "OUTRIGGER_INBOUND",
+            Self::Outbound => "OUTRIGGER_OUTBOUND",
+        }
+    }
+
+    /// The rule that jumps to this chain, in the format of `iptables-save`. Only for the first packet of a connection,
+    /// see [`SYN_MATCH`].
+    pub(super) fn jump(self) -> String {
+        let hook = self.hook().to_uppercase();
+        format!("-A {hook} -p tcp -m tcp --tcp-flags FIN,SYN,RST,ACK SYN -j {}", self.name())
+    }
+
+    /// Name of the built-in chain that jumps to this chain, in lower case.
+    pub(super) const fn hook(self) -> &'static str {
+        match self {
+            Self::Inbound => "prerouting",
+            Self::Outbound => "output",
+        }
+    }
+}
+
+/// One rule for TCP connections; all conditions must match.
+#[derive(Clone, Debug)]
+struct Rule {
+    conditions: Vec<RuleMatch>,
+    verdict: RuleAction,
+    comment: &'static str,
+}
+
+#[derive(Clone, Debug)]
+enum RuleMatch {
+    /// Only needed without a condition for a network, which implies the IP version.
+    Version(Family),
+    Users(Vec<User>),
+    ToLoopbackDevice,
+    FromPorts(RangeInclusive<u16>),
+    From(Network),
+    To(Network),
+    NotTo(Network),
+    Ports(Ports),
+}
+
+#[derive(Clone, Copy, Debug)]
+enum RuleAction {
+    Return,
+    Jump(Chain),
+    Redirect(u16),
+}
+
+impl RedirectRules {
+    /// Returns the chains that have rules.
+    pub(super) fn chains(&self) -> Vec<Chain> {
+        let is_wanted = |chain: &Chain| match chain {
+            Chain::Inbound => self.inbound.is_some(),
+            Chain::Outbound => self.outbound.is_some(),
+        };
+        Chain::ALL.into_iter().filter(is_wanted).collect()
+    }
+
+    fn rules(&self, chain: Chain) -> Vec<Rule> {
+        match chain {
+            Chain::Inbound => self.inbound_rules(),
+            Chain::Outbound => self.outbound_rules(),
+        }
+    }
+
+    fn inbound_rules(&self) -> Vec<Rule> {
+        let Some((to, ports)) = &self.inbound else { return Vec::new() };
+        let mut rules = Vec::new();
+        let unserved =
+            Family::ALL.into_iter().find(|family| self.inbound_only.is_some_and(|only| only != *family));
+        if let Some(family) = unserved {
+            let comment = "the inbound listener has no address of this IP version";
+            rules.push(return_rule(comment, vec![RuleMatch::Version(family)]));
+        }
+        let skipped = self.skip_inbound.with(self.own_ports.0.iter().cloned()).with([SSH..=SSH]);
+        rules.push(return_rule("own ports, SSH, --skip-inbound", vec![RuleMatch::Ports(skipped)]));
+        for network in &self.skip_inbound_networks {
+            rules.push(return_rule("excluded source networks", vec![RuleMatch::From(*network)]));
+        }
+        let conditions = match ports {
+            InboundPorts::All => Vec::new(),
+            InboundPorts::Only(ports) => vec![RuleMatch::Ports(ports.clone())],
+        };
+        let comment = "redirect to the inbound listener";
+        rules.push(Rule { conditions, verdict: RuleAction::Redirect(*to), comment });
+        rules
+    }
+
+    fn outbound_rules(&self) -> Vec<Rule> {
+        let Some(to) = self.outbound else { return Vec::new() };
+        let sidecar_users = || RuleMatch::Users(self.users.clone());
+        let mut rules = Vec::new();
+        if let Some((_, ports)) = &self.inbound {
+            let application = self.application.map(|to| (to.ip(), Ports::new([to.port()..=to.port()])));
+            // Connections for the application are not passed through, so this is not needed if only its port is
+            // redirected.
+            let only = application.as_ref().map(|(_, port)| InboundPorts::Only(port.clone()));
+            if only.as_ref() != Some(ports) {
+                let conditions = vec![
+                    sidecar_users(),
+                    RuleMatch::ToLoopbackDevice,
+                    RuleMatch::FromPorts(BYPASS_SOURCE_PORTS),
+                ];
+                rules.push(return_rule("already passed the inbound listener", conditions));
+            }
+            if let Some((address, port)) = application {
+                let conditions =
+                    vec![sidecar_users(), RuleMatch::To(Network::host(address)), RuleMatch::Ports(port)];
+                rules.push(return_rule("from the sidecar to the application", conditions));
+            }
+            for family in Family::ALL {
+                let elsewhere = RuleMatch::NotTo(family.loopback());
+                rules.push(Rule {
+                    conditions: vec![sidecar_users(), RuleMatch::ToLoopbackDevice, elsewhere],
+                    verdict: RuleAction::Jump(Chain::Inbound),
+                    comment: "calls of a service to itself pass the inbound listener",
+                });
+            }
+        }
+        rules.push(return_rule("local connections", vec![RuleMatch::ToLoopbackDevice]));
+        rules.push(return_rule("connections from the sidecar", vec![sidecar_users()]));
+        for network in Family::ALL.into_iter().flat_map(Family::local) {
+            let comment = "loopback, link-local addresses, metadata services";
+            rules.push(return_rule(comment, vec![RuleMatch::To(network)]));
+        }
+        for network in &self.skip_networks {
+            rules.push(return_rule("excluded destination networks", vec![RuleMatch::To(*network)]));
+        }
+        // DNS queries precede every other connection.
+        let skipped =
+            self.skip_outbound.with(self.own_ports.0.iter().cloned()).with([SSH..=SSH, DNS_PORT..=DNS_PORT]);
+        rules.push(return_rule("own ports, SSH, DNS, --skip-outbound", vec![RuleMatch::Ports(skipped)]));
+        let comment = "redirect to the outbound listener";
+        rules.push(Rule { conditions: Vec::new(), verdict: RuleAction::Redirect(to), comment });
+        rules
+    }
+
+    /// Formats the rules of one chain for iptables, one per line.
+    pub(super) fn iptables(&self, chain: Chain, family: Family) -> Vec<String> {
+        let of_family = |rule: &Rule| rule.family().is_none_or(|only| only == family);
+        self.rules(chain).into_iter().filter(of_family).flat_map(|rule| rule.iptables(chain)).collect()
+    }
+
+    /// Formats all rules as an nft table.
+    pub(super) fn nft(&self, ipv6: bool) -> String {
+        let mut text = format!("table inet {TABLE} {{\n");
+        for chain in self.chains() {
+            let _ = writeln!(text, "  chain {} {{", chain.as_str());
+            for rule in self.rules(chain) {
+                if ipv6 || rule.family() != Some(Family::V6) {
+                    let _ = writeln!(text, "    {} comment \"{}\"", rule.nft(), rule.comment);
+                }
+            }
+            text.push_str("  }\n");
+        }
+        for chain in self.chains() {
+            // Priorities are numbers, because some versions of nft do not support the name `dstnat` for every hook.
+            let hook = chain.hook();
+            let _ = writeln!(text, "  chain {hook} {{");
+            let _ = writeln!(text, "    type nat hook {hook} priority -100; policy accept;");
+            if !ipv6 {
+                text.push_str("    meta nfproto ipv6 return\n");
+            }
+            let _ = writeln!(text, "    {SYN_MATCH} jump {}", chain.as_str());
+            text.push_str("  }\n");
+        }
+        text.push_str("}\n");
+        text
+    }
+}
+
+fn return_rule(comment: &'static str, conditions: Vec<RuleMatch>) -> Rule {
+    Rule { conditions, verdict: RuleAction::Return, comment }
+}
+
+impl Rule {
+    /// Returns the IP version that the conditions imply; `None` means both.
+    fn family(&self) -> Option<Family> {
+        self.conditions.iter().find_map(|condition| match condition {
+            RuleMatch::Version(family) => Some(*family),
+            RuleMatch::From(net) | RuleMatch::To(net) | RuleMatch::NotTo(net) => Some(net.family()),
+            RuleMatch::Users(_)
+            | RuleMatch::ToLoopbackDevice
+            | RuleMatch::FromPorts(_)
+            | RuleMatch::Ports(_) => None,
+        })
+    }
+
+    /// Formats the rule for iptables. Several users, or more ports than fit into one rule, need several lines.
+    fn iptables(&self, chain: Chain) -> Vec<String> {
+        let (mut owners, mut ports) = (vec![String::new()], vec![String::new()]);
+        let mut middle = String::new();
+        for condition in &self.conditions {
+            match condition {
+                // Each IP version has a table of its own.
+                RuleMatch::Version(_) => {}
+                RuleMatch::Users(users) => {
+                    owners = users.iter().map(|user| format!(" -m owner --uid-owner {}", user.0)).collect();
+                }
+                RuleMatch::ToLoopbackDevice => middle += " -o lo",
+                RuleMatch::FromPorts(from) => middle += &format!(" --sport {}:{}", from.start(), from.end()),
+                RuleMatch::From(net) => middle += &format!(" -s {net}"),
+                RuleMatch::To(net) => middle += &format!(" -d {net}"),
+                RuleMatch::NotTo(net) => middle += &format!(" ! -d {net}"),
+                RuleMatch::Ports(these) => {
+                    let lists = multiports(these).into_iter();
+                    ports = lists.map(|list| format!(" -m multiport --dports {list}")).collect();
+                }
+            }
+        }
+        let end = match self.verdict {
+            RuleAction::Return => "RETURN".to_owned(),
+            RuleAction::Jump(to) => to.name().to_owned(),
+            RuleAction::Redirect(port) => format!("REDIRECT --to-ports {port}"),
+        };
+        let start = format!("-A {} -p tcp", chain.name());
+        let line = |owner: &String, ports: &String| format!("{start}{owner}{middle}{ports} -j {end}");
+        owners.iter().flat_map(|owner| ports.iter().map(move |ports| line(owner, ports))).collect()
+    }
+
+    fn nft(&self) -> String {
+        let is_tcp = |one: &RuleMatch| matches!(one, RuleMatch::FromPorts(_) | RuleMatch::Ports(_));
+        let verdict = match self.verdict {
+            RuleAction::Return => "return".to_owned(),
+            RuleAction::Jump(to) => format!("jump {to}"),
+            RuleAction::Redirect(port) if self.conditions.iter().any(is_tcp) => {
+                format!("redirect to :{port}")
+            }
+            // A redirect to a port requires a protocol match.
+            RuleAction::Redirect(port) => format!("meta l4proto tcp redirect to :{port}"),
+        };
+        self.conditions.iter().map(|condition| condition.nft() + " ").collect::<String>() + &verdict
+    }
+}
+
+impl RuleMatch {
+    fn nft(&self) -> String {
+        let ip = |net: &Network| if net.family() == Family::V6 { "ip6" } else { "ip" };
+        match self {
+            Self::Version(family) => format!("meta nfproto {}", family.as_str().to_lowercase()),
+            Self::Users(users) => match users.as_slice() {
+                [user] => format!("meta skuid {}", user.0),
+                users => {
+                    let users: Vec<String> = users.iter().map(|user| user.0.to_string()).collect();
+                    format!("meta skuid {{ {} }}", users.join(", "))
+                }
+            },
+            Self::ToLoopbackDevice => "oifname \"lo\"".to_owned(),
+            Self::FromPorts(ports) => format!("tcp sport {}-{}", ports.start(), ports.end()),
+            Self::From(net) => format!("{} saddr {net}", ip(net)),
+            Self::To(net) => format!("{} daddr {net}", ip(net)),
+            Self::NotTo(net) => format!("{} daddr != {net}", ip(net)),
+            Self::Ports(ports) => format!("tcp dport {{ {ports} }}"),
+        }
+    }
+}
+
+/// Splits the ports into lists that fit into one iptables rule.
+fn multiports(ports: &Ports) -> Vec<String> {
+    let mut lists: Vec<String> = Vec::new();
+    let mut slots_left = 0;
+    for range in &ports.0 {
+        let (text, slots) = if range.start() == range.end() {
+            (range.start().to_string(), 1)
+        } else {
+            (format!("{}:{}", range.start(), range.end()), 2)
+        };
+        match lists.last_mut() {
+            Some(list) if slots <= slots_left => {
+                list.push(',');
+                list.push_str(&text);
+            }
+            _ => {
+                slots_left = MAX_MULTIPORT;
+                lists.push(text);
+            }
+        }
+        slots_left -= slots;
+    }
+    lists
+}
+
+/// Returns the address of the application if it needs a rule of its own; loopback is never redirected.
+pub(super) fn non_loopback(application: SocketAddr) -> Option<SocketAddr> {
+    (!application.ip().is_loopback()).then_some(application)
+}
+
+#[cfg(test)]
+impl RedirectRules {
+    /// Redirects everything, with the default ports of the configuration.
+    pub(super) fn everything() -> Self {
+        Self {
+            inbound: Some((15006, InboundPorts::All)),
+            outbound: Some(15001),
+            inbound_only: None,
+            users: vec![User(1337)],
+            own_ports: Ports::new(OWN_PORTS),
+            skip_inbound: Ports::default(),
+            skip_outbound: Ports::default(),
+            skip_inbound_networks: Vec::new(),
+            skip_networks: Vec::new(),
+            app_port: None,
+            application: None,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests;

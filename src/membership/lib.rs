@@ -1,0 +1,29 @@
+//! Membership of the mesh: sidecars find each other by gossip (SWIM with Lifeguard), publish facts about themselves,
+//! and detect failed members. `core` has the decisions as pure code; the rest is I/O. `directory` turns members into
+//! endpoints.
+
+#![cfg_attr(test, allow(clippy::disallowed_methods, reason = "a test owns its tasks and its time"))]
+
+mod connection;
+pub mod core;
+mod data_dir;
+mod driver;
+mod event_log;
+mod handle;
+mod keyring_command;
+mod params;
+mod sockets;
+
+pub use self::{
+    core::{
+        fact::{AppProtocol, Facts, Health, StoreRole},
+        view::{Member, MemberId, MemberState, MembershipView, Routable},
+    },
+    data_dir::{DataDirError, stored_id},
+    driver::{Lookup, Membership, StartError},
+    handle::{Handle, KeyringRequest},
+    keyring_command::{
+        GossipKeyId, GossipKeyIdError, GossipKeyUsage, KeyringCommand, KeyringError, KeyringReport,
+    },
+    params::{GossipKey, GossipKeyError, Params, Profile, Seed},
+};

@@ -1,0 +1,27 @@
+//! Sockets: listen, accept, connect with a time limit, TLS handshakes.
+
+#![cfg_attr(test, allow(clippy::disallowed_methods, reason = "a test owns its tasks and its time"))]
+
+mod accept;
+mod dial;
+mod keepalive;
+mod listen;
+mod local_ip;
+mod original;
+pub mod proxy_protocol;
+mod read_ahead;
+mod sock_diag;
+mod stream;
+pub mod tls;
+mod unix;
+
+pub use accept::TcpAcceptor;
+pub use dial::{DialError, dial, dial_as_remote, dial_from_ports, dial_happy_eyeballs};
+pub use listen::{BindError, bind, bind_other_family, bind_overlapping, probe};
+pub use local_ip::{advertised_address, default_route_source, is_local_ip, routable_address, source_towards};
+pub use original::{canonical, local_address, original_destination};
+pub use read_ahead::{BULK_IO_SIZE, ReadAhead};
+pub use sock_diag::SockDiag;
+pub use stream::{MAX_COALESCED, Stream, coalesce};
+pub use tls::secure;
+pub use unix::{SocketFile, UnixError, bind_unix};

@@ -1,0 +1,12 @@
+//! What the features of a running sidecar share: its tasks and state, the shared records that it applies, requests to
+//! the reloader, and calls to other sidecars.
+
+#![cfg_attr(test, allow(clippy::disallowed_methods, reason = "a test owns its tasks and its time"))]
+
+pub mod records;
+pub mod reload;
+pub mod rpc;
+pub mod state;
+
+/// The members of the mesh, with later changes.
+pub type Members = tokio::sync::watch::Receiver<std::sync::Arc<outrigger_membership::MembershipView>>;

@@ -1,0 +1,188 @@
+//! The process: its tasks, and its state: readiness, the running configuration, the result of the last reload.
+
+use std::{
+    fmt::Display,
+    net::SocketAddr,
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    time::SystemTime,
+};
+
+use tokio::sync::watch;
+
+use super::records::SharedView;
+use outrigger_config::Config;
+use outrigger_rt::{Drain, DrainWatch, Phase, Spawner, Tasks, clock};
+use outrigger_snapshot::{StartupGate, recent_requests::RecentRequests};
+use outrigger_store_core::key::Revision;
+use outrigger_telemetry::metrics::Registry;
+use outrigger_types::Mono;
+
+/// What each part of the sidecar needs to start its tasks of the control plane.
+pub struct Process {
+    /// The state of the process.
+    pub state: Arc<ProcessState>,
+    /// The metrics.
+    pub registry: Arc<Registry>,
+    /// The phase of the shutdown.
+    pub drain: Drain,
+    /// Owner of the tasks, which joins them at the end.
+    pub tasks: Tasks,
+    /// The thread of the mesh. Heartbeats and votes run there, so that they do not wait for the rest.
+    pub mesh_thread: Spawner,
+}
+
+impl Process {
+    /// Spawns `work` as the task `name`, which is dropped when the shutdown reaches `phase`.
+    pub fn spawn_until(
+        &mut self,
+        phase: Phase,
+        name: &'static str,
+        work: impl Future<Output = ()> + Send + 'static,
+    ) {
+        self.tasks.spawn(name, run_until(self.drain.watch(), phase, work));
+    }
+}
+
+/// Runs `work`, and drops it when the shutdown reaches `phase`.
+pub async fn run_until(mut drain: DrainWatch, phase: Phase, work: impl Future<Output = ()>) {
+    tokio::select! {
+        () = drain.reached(phase) => {}
+        () = work => {}
+    }
+}
+
+/// State that the reloader and the admin API share.
+#[derive(Debug)]
+pub struct ProcessState {
+    /// When the process started.
+    pub started: SystemTime,
+    /// The same instant on the monotonic clock.
+    pub started_mono: Mono,
+    /// The phase of the shutdown.
+    pub drain: DrainWatch,
+    /// Whether clients are accepted.
+    pub opening: Arc<StartupGate>,
+    /// A sample of the application's recent requests.
+    pub recent: Arc<RecentRequests>,
+    running: Mutex<Running>,
+    /// Revision of the applied shared configuration.
+    served: watch::Sender<Revision>,
+}
+
+/// The state that changes.
+#[derive(Clone, Debug)]
+pub struct Running {
+    /// The effective configuration.
+    pub bundle: Arc<Config>,
+    /// Hash of the file.
+    pub hash: String,
+    /// When the file was last applied.
+    pub loaded: SystemTime,
+    /// Generation of the snapshot.
+    pub generation: u64,
+    /// Whether all sockets are bound, and the services of the routes were found or the wait for them is over.
+    pub ready: bool,
+    /// Whether every request is rejected, because the process is out of memory or a worker is stuck.
+    pub overloaded: bool,
+    /// Bound address of the inbound listener.
+    pub inbound: Option<SocketAddr>,
+    /// Bound address of the outbound listener.
+    pub outbound: Option<SocketAddr>,
+    /// Bound addresses of the TCP listeners, by name.
+    pub tcp: Vec<(Arc<str>, SocketAddr)>,
+    /// `None` before the first reload.
+    pub last_reload: Option<LastReload>,
+    /// When the file became unreadable, and why; `None` if it can be read.
+    pub unreadable: Option<(SystemTime, String)>,
+    /// Changed keys of the file that require a restart.
+    pub pending_restart: Vec<String>,
+    /// The shared configuration.
+    pub shared: Arc<SharedView>,
+}
+
+/// Result of the last reload.
+#[derive(Clone, Debug)]
+pub struct LastReload {
+    /// When it ended.
+    pub at: SystemTime,
+    /// What caused it.
+    pub trigger: &'static str,
+    /// The error, as `outrigger check` prints it; `None` after a success.
+    pub error: Option<String>,
+}
+
+impl ProcessState {
+    /// Creates the state of a process that starts now.
+    pub fn new(bundle: Arc<Config>, hash: String, shared: SharedView, drain: DrainWatch) -> Self {
+        let wall = clock::wall();
+        let waits = bundle.store.as_ref().is_some_and(|store| store.wait_for_rules);
+        let revision = shared.revision;
+        let running = Running {
+            bundle,
+            hash,
+            loaded: wall,
+            generation: 0,
+            ready: false,
+            overloaded: false,
+            inbound: None,
+            outbound: None,
+            tcp: Vec::new(),
+            last_reload: None,
+            unreadable: None,
+            pending_restart: Vec::new(),
+            shared: Arc::new(shared),
+        };
+        Self {
+            started: wall,
+            started_mono: clock::now(),
+            drain,
+            opening: Arc::new(StartupGate::new(waits)),
+            recent: Arc::default(),
+            running: Mutex::new(running),
+            served: watch::Sender::new(revision),
+        }
+    }
+
+    /// Returns a copy of the changing state.
+    pub fn running(&self) -> Running {
+        self.lock().clone()
+    }
+
+    /// Changes the state.
+    pub fn update(&self, change: impl FnOnce(&mut Running)) {
+        let mut running = self.lock();
+        change(&mut running);
+        let revision = running.shared.revision;
+        self.served.send_if_modified(|served| std::mem::replace(served, revision) != revision);
+    }
+
+    /// Records whether the file can be read. It may be missing for a moment while it is replaced.
+    pub fn record_read_result(&self, error: Option<&impl Display>) {
+        let mut running = self.lock();
+        let since = running.unreadable.take().map(|(since, _)| since);
+        running.unreadable = error.map(|error| (since.unwrap_or_else(clock::wall), error.to_string()));
+    }
+
+    /// Revision of the shared configuration that requests are served with.
+    pub fn served(&self) -> watch::Receiver<Revision> {
+        self.served.subscribe()
+    }
+
+    /// Why the process is not ready; `None` if it is.
+    pub fn not_ready_reason(&self) -> Option<&'static str> {
+        if self.drain.phase() > Phase::Running {
+            return Some("draining");
+        }
+        let running = self.lock();
+        match (running.ready, running.overloaded) {
+            (false, _) => Some("starting"),
+            (true, true) => Some("overloaded"),
+            (true, false) => None,
+        }
+    }
+
+    fn lock(&self) -> MutexGuard<'_, Running> {
+        // Each field is replaced as a whole, so a panic elsewhere leaves a valid state.
+        self.running.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}

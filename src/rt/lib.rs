@@ -1,0 +1,21 @@
+//! The only code that reads the clock and seeds random generators; the drain signal, named tasks, reserved threads for
+//! the control plane, and long work that must not block a runtime.
+
+#![expect(clippy::disallowed_methods, reason = "this crate wraps them for all others")]
+
+mod blocking;
+mod boxed;
+mod drain;
+mod process;
+mod reserved_thread;
+mod tasks;
+
+pub mod clock;
+pub mod random;
+
+pub use blocking::{run_blocking, spawn_blocking};
+pub use boxed::boxed;
+pub use drain::{Drain, DrainWatch, Phase, ShutdownParams};
+pub use process::{raise_descriptor_limit, uid};
+pub use reserved_thread::{ReservedThread, Spawner};
+pub use tasks::Tasks;

@@ -1,0 +1,41 @@
+//! What the data plane reads: one immutable [`MeshSnapshot`] per configuration and discovery state, replaced as a whole
+//! through [`SnapshotCell`], and the live state of each endpoint, which outlives it.
+
+#![cfg_attr(test, allow(clippy::disallowed_methods, reason = "a test owns its tasks and its time"))]
+
+mod adaptive;
+mod admission;
+mod cluster;
+mod cluster_live;
+mod consecutive_failures;
+mod endpoint;
+mod limiter;
+pub mod listeners;
+mod mesh;
+mod params;
+mod passthrough;
+pub mod recent_requests;
+mod recovery;
+mod route;
+mod selection;
+mod sidecars;
+mod startup_gate;
+mod upstream_tls;
+
+pub use adaptive::{AdaptiveLimiter, AdaptiveLive, ConcurrencySlot};
+pub use admission::Admission;
+pub use cluster::{Cluster, LoadChanges, Selections};
+pub use cluster_live::{ActiveRequest, ActiveRetry, ClusterLive};
+pub use endpoint::{Endpoint, EndpointId, EndpointLive, HealthResult, ReportedHealth};
+pub use limiter::{KeyStore, Limited, RateLimiter};
+pub use mesh::{ExtAuthz, ExtAuthzParams, InboundApp, MeshSnapshot, SnapshotCell, Unrouted};
+pub use params::{
+    ClusterParams, EndpointParams, EndpointSource, FailureProtection, HealthCheckKind, HealthCheckParams,
+    Limits, Protocol, StatusRange, SubsetFallback, UpstreamTlsParams,
+};
+pub use passthrough::{Passthrough, PassthroughParams, PassthroughSide};
+pub use route::{Destination, Fault, Forward, Mirror, Route, RouteAction, Traffic};
+pub use selection::{Group, Selection, SelectionId};
+pub use sidecars::{AcceptedPorts, Sidecar, SidecarLive, Sidecars};
+pub use startup_gate::StartupGate;
+pub use upstream_tls::{Onward, TlsEpoch, UpstreamTls};

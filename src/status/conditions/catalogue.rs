@@ -1,0 +1,179 @@
+//! All conditions, with their names, severities, texts and remedies. docs/operations/status.md lists them.
+
+mod application;
+mod process;
+mod service;
+mod shared;
+
+use std::time::Duration;
+
+use self::shared::{FULL_PERCENT, LOW_PERCENT, keyspace_usage, without_disk};
+use super::{
+    Concern::{self, Inbound, Outbound, Shared},
+    Detector::{self, Each, Once, Service},
+    Finding, Kind,
+    Severity::{self, Error, Note, Warning},
+    disk::DiskSpace,
+};
+use outrigger_store::DiskProblem::{self, Full, InUse, OtherRelease, Unusable};
+
+/// Disks whose log cannot be used any more.
+const LOG_LOST: [DiskProblem; 4] =
+    [DiskProblem::Damaged, DiskProblem::Lost, DiskProblem::Replaced, DiskProblem::Joining];
+
+/// In the order of the output, within one severity.
+pub(super) static ALL: [Kind; 36] = [
+    condition("application-unreachable", Error, &[Inbound], Once(application::unreachable))
+        .remedy("start the application, or correct `service.address`"),
+    condition("application-unhealthy", Error, &[Inbound], Once(application::unhealthy))
+        .remedy("check the application's log; `service.health_check` defines the check"),
+    condition("application-failing", Warning, &[Inbound], Once(application::failing))
+        .remedy("check the application's log"),
+    condition("application-slow", Warning, &[Inbound], Once(application::slow))
+        .remedy("check what the application waits for: its database, other services, the CPU"),
+    condition("application-hanging", Error, &[Inbound], Once(application::hanging))
+        .remedy("check what the application waits for, or increase the timeouts of its clients"),
+    self_logged("overloaded", Error, &[Inbound, Outbound], Once(process::overloaded))
+        .remedy("give the sidecar more memory or CPU, or reduce its load; `overload` has the limits"),
+    self_logged("rules-awaited", Error, &[Inbound], Once(application::rules_awaited))
+        .remedy("restore the store; clients are accepted once its rules are read"),
+    self_logged(
+        "certificate-invalid",
+        Error,
+        &[Inbound, Outbound, Shared],
+        Once(process::certificate_invalid),
+    )
+    .remedy(
+        "renew the certificate with `outrigger cert renew`, or write new files; if it should be \
+         valid, correct the clock",
+    ),
+    condition("certificate-revoked", Error, &[Inbound, Outbound, Shared], Once(process::certificate_revoked))
+        .remedy(
+            "if this is a mistake, issue a new certificate; with the built-in authority, a new join \
+         token",
+        ),
+    self_logged("certificate-expiring", Warning, &[], Once(process::certificate_expiring))
+        .remedy("renew it with `outrigger cert renew`, or write new files"),
+    self_logged("certificate-renewal-failed", Warning, &[], Once(process::certificate_renewal_failed))
+        .remedy("fix the reported cause; the current certificate is used until it expires"),
+    condition("certificate-untrusted", Note, &[], Once(process::certificate_untrusted))
+        .remedy("add its root to the trust bundle; members with the same roots reject it"),
+    self_logged("token-keys-missing", Error, &[Inbound], Each(application::token_keys_missing))
+        .remedy("correct the file or URL of the keys; until then all JWTs of this issuer are rejected"),
+    self_logged("token-keys-stale", Warning, &[], Each(application::token_keys_stale))
+        .remedy("correct the file or URL of the keys; until then the last known keys are used"),
+    condition("service-unknown", Error, &[Outbound], Service(service::unknown))
+        .remedy("start the service, or correct its name; `outrigger members` lists the members"),
+    condition("service-down", Error, &[Outbound], Service(service::down))
+        .remedy("check the sidecars and applications at these addresses"),
+    condition("endpoints-out", Warning, &[Outbound], Service(service::endpoints_out)).remedy(
+        "check the sidecars and applications at these addresses; the other endpoints get their \
+         requests",
+    ),
+    condition("service-failing", Warning, &[Outbound], Service(service::failing))
+        .remedy("run `outrigger status` on the sidecars of the service, and check their logs"),
+    condition("service-slow", Warning, &[Outbound], Service(service::slow))
+        .remedy("run `outrigger status` on the sidecars of the service"),
+    self_logged("name-unresolved", Warning, &[Outbound], Service(service::name_unresolved))
+        .remedy("correct the name or the DNS server; until then the last known addresses are used"),
+    self_logged("mesh-not-joined", Error, &[Outbound, Shared], Once(shared::mesh_not_joined))
+        .remedy("compare `join`, `cluster` and the gossip key in `mesh` with a sidecar that has joined"),
+    self_logged("mesh-cut-off", Error, &[Outbound, Shared], Once(shared::mesh_cut_off))
+        .remedy("check this machine's network and firewall (UDP and TCP on the port of `mesh.bind`)"),
+    self_logged("store-no-quorum", Error, &[Shared], Once(shared::store_no_quorum)).remedy(
+        "restart the other servers; if most are lost permanently, recover from one disk with \
+         `outrigger raft recover`",
+    ),
+    self_logged("store-stopped", Error, &[Shared], Once(shared::store_stopped))
+        .remedy("fix the reported cause, then restart this sidecar"),
+    self_logged("store-disk-full", Error, &[Shared], Once(|input| without_disk(input, &[Full])))
+        .remedy("free space in `store.data_dir`; this server then rejoins by itself"),
+    self_logged("store-other-release", Error, &[Shared], Once(|input| without_disk(input, &[OtherRelease])))
+        .remedy(
+            "start the version that wrote the file, or move the file away to get a new replica from the \
+         other servers",
+        ),
+    self_logged("store-log-lost", Error, &[Shared], Once(|input| without_disk(input, &LOG_LOST))).remedy(
+        "keep most other servers running, so that this one can rejoin; without them, restore the \
+         file from a backup",
+    ),
+    self_logged(
+        "store-disk-unusable",
+        Error,
+        &[Shared],
+        Once(|input| without_disk(input, &[InUse, Unusable])),
+    )
+    .remedy("fix the reported cause; the disk is retried without a restart"),
+    self_logged("store-unreachable", Error, &[Shared], Once(shared::store_unreachable)).remedy(
+        "run `outrigger raft status` on a server of the store; until then the last known \
+         configuration is used",
+    ),
+    condition(
+        "keyspaces-full",
+        Error,
+        &[Shared],
+        Once(|input| keyspace_usage(input, FULL_PERCENT..usize::MAX)),
+    )
+    .remedy("delete unneeded keys, which frees their space after a day, or add servers"),
+    condition("keyspaces-low", Warning, &[], Once(|input| keyspace_usage(input, LOW_PERCENT..FULL_PERCENT)))
+        .remedy("delete unneeded keys, write fewer short-lived ones, or add servers"),
+    self_logged("shared-left-out", Warning, &[Shared], Each(shared::shared_left_out))
+        .remedy("correct the entry, or the local configuration that it requires"),
+    condition("disk-full", Error, &[Shared], Each(|input| process::disks(input, DiskSpace::is_full))).remedy(
+        "free disk space; data that cannot be written is lost at the next restart, and a server of \
+         the store is inactive until there is space",
+    ),
+    condition("disk-low", Warning, &[], Each(|input| process::disks(input, DiskSpace::is_low)))
+        .remedy("free disk space"),
+    self_logged("configuration-refused", Warning, &[], Once(process::configuration_refused)).remedy(
+        "correct the file (`outrigger check` shows the errors); until then the previous \
+         configuration is used",
+    ),
+    self_logged("restart-awaited", Note, &[], Once(process::restart_awaited))
+        .remedy("restart the sidecar at a convenient time"),
+];
+
+/// Declares a condition that is logged here.
+const fn condition(
+    name: &'static str,
+    severity: Severity,
+    concerns: &'static [Concern],
+    find: Detector,
+) -> Kind {
+    Kind { name, severity, concerns, remedy: "", is_self_logged: false, detector: find }
+}
+
+/// Declares a condition whose log line is written by the code that detects it, with more details.
+const fn self_logged(
+    name: &'static str,
+    severity: Severity,
+    concerns: &'static [Concern],
+    find: Detector,
+) -> Kind {
+    Kind { is_self_logged: true, ..condition(name, severity, concerns, find) }
+}
+
+impl Kind {
+    /// Adds how to fix it.
+    const fn remedy(self, remedy: &'static str) -> Self {
+        Self { remedy, ..self }
+    }
+}
+
+/// A finding of a condition that can only hold once.
+fn finding(text: impl Into<String>) -> Finding {
+    finding_for("", text.into())
+}
+
+fn finding_for(subject: &str, text: String) -> Finding {
+    Finding { subject: subject.to_owned(), text, since: None }
+}
+
+/// Formats a duration with a short precision.
+fn format_duration(time: Duration) -> String {
+    match time.as_millis() {
+        0 => "less than 1 ms".to_owned(),
+        millis @ 1..1000 => format!("{millis} ms"),
+        _ => format!("{:.1} s", time.as_secs_f64()),
+    }
+}

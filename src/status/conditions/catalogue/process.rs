@@ -1,0 +1,83 @@
+//! Problems with the process itself, its certificate, its configuration and its machine.
+
+use super::{finding, finding_for};
+use crate::conditions::{ConditionInput, Finding, disk::DiskSpace};
+use outrigger_api::rfc3339;
+use outrigger_identity::CertificateStatus;
+use outrigger_peer::validity_period;
+
+/// Share of a certificate's lifetime that is left when a missing renewal is reported: one part in this many.
+const EXPIRY_WARN_DIVISOR: u32 = 5;
+/// Most lines of configuration errors that are shown.
+const MAX_ERROR_LINES: usize = 12;
+
+pub(super) fn overloaded(input: &ConditionInput<'_>) -> Option<Finding> {
+    let text = "all requests are rejected: the sidecar is out of memory, or a worker is stuck";
+    input.running.overloaded.then(|| finding(text))
+}
+
+/// Disks whose free space is judged like this.
+pub(super) fn disks(input: &ConditionInput<'_>, predicate: fn(&DiskSpace) -> bool) -> Vec<Finding> {
+    let finding = |space: &DiskSpace| {
+        let free = bytesize::ByteSize(space.free).display().si();
+        let directory = space.directory.display().to_string();
+        finding_for(&directory, format!("{free} of disk space left for {directory}"))
+    };
+    input.history.disks.iter().filter(|space| predicate(space)).map(finding).collect()
+}
+
+pub(super) fn configuration_refused(input: &ConditionInput<'_>) -> Option<Finding> {
+    let (since, text) = match (&input.running.unreadable, &input.running.last_reload) {
+        (Some((since, reason)), _) => (*since, reason.clone()),
+        (None, last) => last.as_ref().and_then(|last| Some((last.at, first_lines(last.error.as_ref()?))))?,
+    };
+    Some(Finding { since: Some(since), ..finding(text) })
+}
+
+/// The first lines of a long text.
+fn first_lines(error: &str) -> String {
+    let mut lines: Vec<&str> = error.trim_end().lines().take(MAX_ERROR_LINES + 1).collect();
+    if lines.len() > MAX_ERROR_LINES {
+        lines[MAX_ERROR_LINES] = "... and more; run `outrigger check` for all errors";
+    }
+    lines.join("\n")
+}
+
+pub(super) fn restart_awaited(input: &ConditionInput<'_>) -> Option<Finding> {
+    let keys = &input.running.pending_restart;
+    (!keys.is_empty()).then(|| finding(format!("these changed keys require a restart: {}", keys.join(", "))))
+}
+
+pub(super) fn certificate_invalid(input: &ConditionInput<'_>) -> Option<Finding> {
+    input.parts.identity.as_ref()?.invalid_reason(input.wall).map(finding)
+}
+
+/// Whether other members judge the certificate of this sidecar like this although it is within its validity.
+fn has_status(status: CertificateStatus, input: &ConditionInput<'_>) -> bool {
+    let identity = input.parts.identity.as_ref().filter(|own| own.invalid_reason(input.wall).is_none());
+    identity.is_some_and(|identity| identity.mesh.verify_own(input.wall) == status)
+}
+
+pub(super) fn certificate_revoked(input: &ConditionInput<'_>) -> Option<Finding> {
+    let text = "the certificate of this sidecar is revoked; other members reject it";
+    has_status(CertificateStatus::Revoked, input).then(|| finding(text))
+}
+
+pub(super) fn certificate_untrusted(input: &ConditionInput<'_>) -> Option<Finding> {
+    let text = "the certificate of this sidecar is not signed by any of its own trusted roots";
+    has_status(CertificateStatus::Untrusted, input).then(|| finding(text))
+}
+
+pub(super) fn certificate_expiring(input: &ConditionInput<'_>) -> Option<Finding> {
+    let (from, lifetime) = validity_period(&input.parts.identity.as_ref()?.mesh.material().leaf.info);
+    let left = (from + lifetime).duration_since(input.wall).unwrap_or_default();
+    let is_late = !left.is_zero() && left <= lifetime / EXPIRY_WARN_DIVISOR;
+    is_late.then(|| {
+        finding(format!("the certificate expires at {} and was not renewed", rfc3339(from + lifetime)))
+    })
+}
+
+pub(super) fn certificate_renewal_failed(input: &ConditionInput<'_>) -> Option<Finding> {
+    let (since, text) = input.parts.identity.as_ref()?.problem.last()?;
+    Some(Finding { since: Some(since), ..finding(format!("certificate renewal failed: {text}")) })
+}

@@ -1,0 +1,95 @@
+//! Problems with the mesh, the store and the shared configuration.
+
+use std::{
+    ops::Range,
+    time::{Duration, SystemTime},
+};
+
+use super::{finding, finding_for};
+use crate::conditions::{ConditionInput, Finding};
+use outrigger_membership::{Handle, MemberState};
+use outrigger_process::records::{RecordState, SharedRecord};
+use outrigger_store::{DiskProblem, Quorum, QuorumStatus, Replicated as _, Store, StoreStatus};
+
+/// Used percentage of the space for leaderless keyspaces from which it counts as low, and as full.
+pub(super) const LOW_PERCENT: usize = 80;
+pub(super) const FULL_PERCENT: usize = 99;
+
+/// How long no server of the store may respond before it counts as unreachable. An election is shorter.
+const UNREACHABLE_AFTER: Duration = Duration::from_secs(15);
+
+pub(super) fn mesh_not_joined(input: &ConditionInput<'_>) -> Option<Finding> {
+    let members = input.parts.membership.as_ref().map(Handle::view)?;
+    let problem = members.join_problem.as_ref().filter(|_| members.count(MemberState::Alive) <= 1)?;
+    Some(finding(format!("this sidecar cannot join its mesh: {problem}")))
+}
+
+pub(super) fn mesh_cut_off(input: &ConditionInput<'_>) -> Option<Finding> {
+    let text = "most members became unreachable at once; this sidecar is probably isolated from the network";
+    input.parts.membership.as_ref()?.view().is_isolated.then(|| finding(text))
+}
+
+/// The time that was `age` ago.
+fn ago(input: &ConditionInput<'_>, age: Duration) -> SystemTime {
+    input.wall.checked_sub(age).unwrap_or(SystemTime::UNIX_EPOCH)
+}
+
+pub(super) fn store_no_quorum(input: &ConditionInput<'_>) -> Option<Finding> {
+    let status = input.store_status.as_ref().filter(|store| store.has_quorum == Some(false))?;
+    let contact_age = status.quorum_heard_ms.or(status.age_ms).map(Duration::from_millis);
+    let voters: Vec<&str> = status.voters.iter().map(|voter| voter.node.as_str()).collect();
+    let text = match voters.len() {
+        // As far as this server knows, the store was never bootstrapped.
+        0 => "the store has no quorum yet: it is not bootstrapped, or was not discovered".to_owned(),
+        count => format!(
+            "the store has NO QUORUM: most of its {count} voters ({}) do not respond, so writes fail",
+            voters.join(", ")
+        ),
+    };
+    Some(Finding { since: contact_age.map(|contact_age| ago(input, contact_age)), ..finding(text) })
+}
+
+pub(super) fn store_stopped(input: &ConditionInput<'_>) -> Option<Finding> {
+    let failure = input.store_status.as_ref()?.failure.as_ref()?;
+    Some(finding(format!("the store has stopped here: {failure}")))
+}
+
+/// Reports that this server works without its disk, if the cause is one of `reasons`.
+pub(super) fn without_disk(input: &ConditionInput<'_>, reasons: &[DiskProblem]) -> Option<Finding> {
+    let away = input.store_status.as_ref()?.away.as_ref().filter(|away| reasons.contains(&away.trouble))?;
+    let text = "this sidecar has no replica of the store at present and uses the other servers";
+    Some(finding(format!("{text}: {}", away.why)))
+}
+
+pub(super) fn store_unreachable(input: &ConditionInput<'_>) -> Option<Finding> {
+    let has_other_condition = |store: &StoreStatus| store.has_quorum.is_some() || store.failure.is_some();
+    if input.store_status.as_ref().is_some_and(has_other_condition) {
+        return None;
+    }
+    let contact_age = input.parts.store.as_ref()?.progress().since_contact;
+    let contact_age = contact_age.unwrap_or_else(|| input.now.since(input.parts.state.started_mono));
+    let text = "no server of the store with a quorum responds; writes fail";
+    (contact_age >= UNREACHABLE_AFTER)
+        .then(|| Finding { since: Some(ago(input, contact_age)), ..finding(text) })
+}
+
+/// Reports the used space of the leaderless keyspaces, if its percentage is in the range.
+pub(super) fn keyspace_usage(input: &ConditionInput<'_>, percent: Range<usize>) -> Option<Finding> {
+    let status = input.parts.store.as_ref().and_then(Store::quorum).and_then(Quorum::status)?;
+    let status = status.borrow();
+    let QuorumStatus { bytes, removed_bytes, max_bytes: capacity, .. } = *status;
+    let [bytes, removed, capacity] = [bytes, removed_bytes, capacity].map(|bytes| bytes >> 20);
+    let refused = if status.percent_full() >= FULL_PERCENT { "; new keys are rejected" } else { "" };
+    let used = format!("leaderless keyspaces use {bytes} of {capacity} MiB on this server");
+    let text = format!("{used}, including {removed} MiB of tombstones of the last day{refused}");
+    percent.contains(&status.percent_full()).then(|| finding(text))
+}
+
+pub(super) fn shared_left_out(input: &ConditionInput<'_>) -> Vec<Finding> {
+    let to_finding = |record: &SharedRecord| {
+        let RecordState::Quarantined { reason, .. } = &record.state else { return None };
+        let key = record.record.key();
+        Some(finding_for(&key, format!("the shared entry `{key}` is rejected by this sidecar: {reason}")))
+    };
+    input.running.shared.records.iter().filter_map(to_finding).collect()
+}

@@ -1,0 +1,234 @@
+//! Compares recent failures and latencies of services with their usual values, based on the counters of regular
+//! requests.
+
+use std::{sync::Arc, time::Duration};
+
+use rustc_hash::FxHashMap;
+
+use outrigger_policy::classify::Outcome;
+use outrigger_snapshot::{Cluster, MeshSnapshot};
+use outrigger_types::Mono;
+
+/// Failures are counted over the last one to two windows.
+const WINDOW: Duration = Duration::from_secs(10);
+/// Number of checks after which the usual latency has moved 63 % towards the current one: upwards, downwards, and
+/// upwards while the service counts as slow.
+const RISE_CHECKS: f64 = 300.0;
+const FALL_CHECKS: f64 = 10.0;
+const SLOW_RISE_CHECKS: f64 = 1800.0;
+/// A service is slow if its median latency is this many times the usual one, and at least this many seconds longer. It
+/// recovers below half of both limits.
+const SLOW_FACTOR: f64 = 5.0;
+const SLOW_MARGIN_SECS: f64 = 0.2;
+/// A service is failing from this share of failed requests, with at least this many.
+const FAILING_SHARE: f64 = 0.25;
+const MIN_FAILURES: u64 = 5;
+
+/// Trends of all services, including the local application.
+#[derive(Debug, Default)]
+pub(super) struct Trends {
+    inbound: Trend,
+    outbound: FxHashMap<Arc<str>, Trend>,
+}
+
+/// Trend of one service.
+#[derive(Debug, Default)]
+pub(super) struct Trend {
+    /// Attempts and failures: now, at the start of this window, and at the start of the last one.
+    counts: [Counts; 3],
+    since: Option<Mono>,
+    /// Usual median latency, in seconds.
+    baseline: Option<f64>,
+    latest: Option<f64>,
+    is_slow: bool,
+}
+
+/// Attempts, and how many of them failed.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) struct Counts {
+    pub(super) attempts: u64,
+    pub(super) failures: u64,
+    /// Cancelled attempts. They are not part of `attempts`, because their outcome is unknown.
+    pub(super) cancelled: u64,
+}
+
+impl Counts {
+    fn of(cluster: &Cluster) -> Self {
+        let sum = |outcome: Outcome| -> u64 {
+            cluster.endpoints.iter().map(|one| one.live.outcomes(outcome)).sum()
+        };
+        let failures =
+            [Outcome::ServerError, Outcome::GatewayError, Outcome::LocalOrigin].map(sum).iter().sum();
+        Self {
+            attempts: failures + sum(Outcome::Success) + sum(Outcome::Throttled),
+            failures,
+            cancelled: cluster.live.cancelled(),
+        }
+    }
+}
+
+impl Trends {
+    /// Adds the changes since the last check.
+    pub(super) fn update(&mut self, snapshot: &MeshSnapshot, now: Mono) {
+        self.inbound.update_from_cluster(&snapshot.inbound.cluster, now);
+        for cluster in &snapshot.clusters {
+            let name = &cluster.params.name;
+            self.outbound.entry(Arc::clone(name)).or_default().update_from_cluster(cluster, now);
+        }
+        if self.outbound.len() > snapshot.clusters.len() {
+            let exists =
+                |name: &str| snapshot.clusters.binary_search_by(|one| (*one.params.name).cmp(name)).is_ok();
+            self.outbound.retain(|name, _| exists(name));
+        }
+    }
+
+    /// Trend of the application.
+    pub(super) fn inbound(&self) -> &Trend {
+        &self.inbound
+    }
+
+    /// Trend of an upstream service.
+    pub(super) fn outbound(&self, service: &str) -> Option<&Trend> {
+        self.outbound.get(service)
+    }
+}
+
+impl Trend {
+    fn update_from_cluster(&mut self, cluster: &Cluster, now: Mono) {
+        let median = cluster.live.latency(50, now).map(|latency| latency.as_secs_f64());
+        self.update(Counts::of(cluster), median, now);
+    }
+
+    fn update(&mut self, counts: Counts, median: Option<f64>, now: Mono) {
+        let since = *self.since.get_or_insert(now);
+        if now == since {
+            self.counts = [counts; 3];
+        }
+        self.counts[0] = counts;
+        if now.since(since) >= WINDOW {
+            self.counts = [counts, counts, self.counts[1]];
+            self.since = Some(now);
+        }
+        self.latest = median;
+        let Some(median) = median else {
+            self.is_slow = false;
+            return;
+        };
+        let baseline = *self.baseline.get_or_insert(median);
+        let hysteresis = if self.is_slow { 0.5 } else { 1.0 };
+        self.is_slow =
+            median > baseline * SLOW_FACTOR * hysteresis && median > baseline + SLOW_MARGIN_SECS * hysteresis;
+        let time_constant = match (median < baseline, self.is_slow) {
+            (true, _) => FALL_CHECKS,
+            (false, false) => RISE_CHECKS,
+            (false, true) => SLOW_RISE_CHECKS,
+        };
+        self.baseline = Some(baseline + (median - baseline) / time_constant);
+    }
+
+    /// Attempts and failures of the last 10 to 20 seconds. Those of removed endpoints are missing.
+    pub(super) fn recent_counts(&self) -> Counts {
+        let [now, _, before] = self.counts;
+        let attempts = now.attempts.saturating_sub(before.attempts);
+        Counts {
+            attempts,
+            failures: now.failures.saturating_sub(before.failures).min(attempts),
+            cancelled: now.cancelled.saturating_sub(before.cancelled),
+        }
+    }
+
+    /// Median of the recent latencies; `None` if there are too few responses.
+    pub(super) fn median(&self) -> Option<Duration> {
+        self.latest.map(Duration::from_secs_f64)
+    }
+
+    /// Current and usual median latency, if the service is slow.
+    pub(super) fn slowness(&self) -> Option<(Duration, Duration)> {
+        let (latest, baseline) = (self.latest?, self.baseline?);
+        self.is_slow.then(|| (Duration::from_secs_f64(latest), Duration::from_secs_f64(baseline)))
+    }
+
+    /// Recent attempts and failures, if the service is failing.
+    pub(super) fn failing(&self) -> Option<Counts> {
+        let recent = self.recent_counts();
+        let is_failing = recent.failures >= MIN_FAILURES
+            && recent.failures as f64 >= recent.attempts as f64 * FAILING_SHARE;
+        is_failing.then_some(recent)
+    }
+
+    /// Recent attempts, if at least as many were cancelled by clients as completed, and at least [`MIN_FAILURES`]. A few
+    /// cancellations are normal: a client disconnects, or sends a hedged request.
+    pub(super) fn hanging(&self) -> Option<Counts> {
+        let recent = self.recent_counts();
+        (recent.cancelled >= MIN_FAILURES && recent.cancelled >= recent.attempts).then_some(recent)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn at(seconds: u64) -> Mono {
+        Mono::from_nanos(seconds * 1_000_000_000)
+    }
+
+    fn after(trend: &mut Trend, from: u64, seconds: u64, median: f64) {
+        (from..from + seconds).for_each(|second| trend.update(Counts::default(), Some(median), at(second)));
+    }
+
+    #[test]
+    fn slowness_is_measured_against_the_baseline_latency() {
+        let mut trend = Trend::default();
+        after(&mut trend, 1, 60, 0.010);
+        assert_eq!(trend.slowness(), None);
+        after(&mut trend, 61, 1, 0.100);
+        assert_eq!(trend.slowness(), None, "10 ms to 100 ms is within the margin and must not be slow");
+        after(&mut trend, 62, 5, 1.0);
+        let (now, baseline) = trend.slowness().unwrap();
+        assert!(now == Duration::from_secs(1) && baseline < Duration::from_millis(20), "{baseline:?}");
+        after(&mut trend, 67, 1, 0.010);
+        assert_eq!(trend.slowness(), None);
+    }
+
+    #[test]
+    fn an_application_that_always_takes_long_is_not_slow() {
+        let mut trend = Trend::default();
+        after(&mut trend, 1, 100, 30.0);
+        assert_eq!(trend.slowness(), None);
+    }
+
+    #[test]
+    fn sustained_latency_becomes_the_new_baseline() {
+        let mut trend = Trend::default();
+        after(&mut trend, 1, 60, 0.050);
+        after(&mut trend, 61, 60, 1.0);
+        assert!(trend.slowness().is_some());
+        after(&mut trend, 121, 3600, 1.0);
+        assert_eq!(trend.slowness(), None);
+    }
+
+    #[test]
+    fn an_application_is_hanging_when_most_requests_are_cancelled() {
+        let mut trend = Trend::default();
+        let counts = |attempts, cancelled| Counts { attempts, failures: 0, cancelled };
+        trend.update(counts(10, 0), None, at(1));
+        trend.update(counts(30, 6), None, at(2));
+        assert_eq!(trend.hanging(), None, "must not count as hanging while most requests complete");
+        trend.update(counts(30, 40), None, at(3));
+        assert_eq!(trend.hanging(), Some(counts(20, 40)));
+    }
+
+    #[test]
+    fn failures_are_reported_only_while_recent_and_above_a_threshold() {
+        let mut trend = Trend::default();
+        let counts = |attempts, failures| Counts { attempts, failures, cancelled: 0 };
+        trend.update(counts(1000, 900), None, at(1));
+        assert_eq!(trend.failing(), None, "failures before the first sample must not count");
+        trend.update(counts(1100, 904), None, at(2));
+        assert_eq!(trend.failing(), None);
+        trend.update(counts(1100, 950), None, at(3));
+        assert_eq!(trend.failing(), Some(counts(100, 50)));
+        (4..40).for_each(|second| trend.update(counts(1100 + second, 950), None, at(second)));
+        assert_eq!(trend.failing(), None);
+    }
+}

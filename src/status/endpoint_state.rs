@@ -1,0 +1,27 @@
+//! States of endpoints as text, for the admin API and the conditions.
+
+use std::time::SystemTime;
+
+use outrigger_rt::clock;
+use outrigger_snapshot::Endpoint;
+use outrigger_types::{EndpointState, Mono};
+
+/// Why an endpoint is in `state`, and since when.
+pub fn state_reason(endpoint: &Endpoint, state: EndpointState) -> (Option<String>, Option<SystemTime>) {
+    let wall = |at: Mono| clock::epoch() + at.since(Mono::ZERO);
+    let with_wall_time = |(at, reason): (Mono, &str)| (Some(reason.to_owned()), Some(wall(at)));
+    match state {
+        EndpointState::Unhealthy | EndpointState::Healthy => {
+            let verdict = endpoint.live.health_result();
+            (verdict.reason, verdict.since)
+        }
+        EndpointState::Ejected => {
+            let ejection = endpoint.live.ejection().map(|(cause, at)| (at, cause.as_str()));
+            ejection.map(with_wall_time).unwrap_or_default()
+        }
+        EndpointState::Open | EndpointState::HalfOpen => {
+            let change = endpoint.live.breaker().last_change().map(|(at, cause)| (at, cause.as_str()));
+            change.map(with_wall_time).unwrap_or_default()
+        }
+    }
+}

@@ -1,0 +1,7 @@
+//! What a sidecar reports about itself: its conditions, and how its rules would decide about a request.
+
+#![cfg_attr(test, allow(clippy::disallowed_methods, reason = "a test owns its tasks and its time"))]
+
+pub mod authz_dry_run;
+pub mod conditions;
+pub mod endpoint_state;

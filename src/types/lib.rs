@@ -1,0 +1,43 @@
+//! Types that every module shares: addresses, flags, directions, time. They have no behaviour beyond construction and
+//! conversion, and depend on no other crate of ours.
+
+mod address;
+mod claims;
+mod decode;
+mod endpoint_state;
+mod error_chain;
+mod features;
+mod flag;
+mod grpc;
+mod idempotency_key;
+mod identity;
+mod live;
+mod operator;
+mod priority;
+mod proxy_version;
+mod record_kind;
+mod sanitise;
+mod secret;
+mod tags;
+mod text_enum;
+mod time;
+
+pub use address::{AddressError, BYPASS_SOURCE_PORTS, DNS_PORT, EndpointAddress};
+pub use claims::Claims;
+pub use decode::{EncodingError, decode_text, secret_line};
+pub use endpoint_state::{Circuit, EjectionCause, EndpointState, TripCause};
+pub use error_chain::error_chain;
+pub use features::{FEATURES, Feature};
+pub use flag::{Direction, Flag, Hop, RetryDenied};
+pub use grpc::GrpcStatus;
+pub use idempotency_key::{IDEMPOTENCY_KEY, InvalidKey, idempotency_key};
+pub use identity::{IdentityError, NotServicePath, ServicePath, SpiffeId, TrustDomain};
+pub use live::Live;
+pub use operator::{OperatorKey, OperatorKeyError, sign};
+pub use priority::Priority;
+pub use proxy_version::ProxyVersion;
+pub use record_kind::{RecordKind, UnknownNames};
+pub use sanitise::{is_unsafe_char, sanitise_char};
+pub use secret::Secret;
+pub use tags::{ALT_ADDRESS, Tags, ZONE};
+pub use time::Mono;
