@@ -3,8 +3,6 @@
 
 use std::{sync::Arc, time::Duration};
 
-use serde_json::Value;
-
 use super::{Backend, timeouts::STORE_TIMEOUT};
 use outrigger_rt::clock;
 use outrigger_store_core::{command::Operation, key::Revision, outcome::OperationResult};
@@ -13,22 +11,21 @@ use outrigger_types::{Mono, RecordKind};
 /// Shortest wait, for writes that already took long. Together they are shorter than the timeout of the command line.
 const MIN_WAIT: Duration = Duration::from_millis(500);
 
-/// Waits until this sidecar applies `revision`, written by a request that began at `started`. After a timeout, adds
-/// `pending` with the reason to `document`.
-pub async fn wait(backend: &Arc<dyn Backend>, revision: Revision, started: Mono, document: &mut Value) {
+/// Waits until this sidecar applies `revision`, written by a request that began at `started`. After a timeout, returns
+/// the reason, for the field `pending` of the response.
+pub async fn wait(backend: &Arc<dyn Backend>, revision: Revision, started: Mono) -> Option<String> {
     let mut applied = backend.applied_revision();
     let limit = STORE_TIMEOUT.saturating_sub(clock::now().since(started)).max(MIN_WAIT);
     let has_caught_up = |applied: &Revision| *applied >= revision;
     // An error means that this sidecar shuts down, so no update will follow.
     let is_applied = matches!(tokio::time::timeout(limit, applied.wait_for(has_caught_up)).await, Ok(Ok(_)));
-    if !is_applied {
+    (!is_applied).then(|| {
         let applied = *applied.borrow();
-        document["pending"] = format!(
+        format!(
             "written at revision {revision}, but this sidecar still applies revision {applied}: it has not received the change \
              from the store yet"
         )
-        .into();
-    }
+    })
 }
 
 /// Whether `operations` changed shared configuration.

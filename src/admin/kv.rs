@@ -178,7 +178,9 @@ async fn write(
                 document["warnings"] = warnings.join("\n").into();
             }
             if let Some(revision) = shared_revision {
-                await_applied::wait(backend, revision, started, &mut document).await;
+                if let Some(pending) = await_applied::wait(backend, revision, started).await {
+                    document["pending"] = pending.into();
+                }
             }
             Ok((response::ok(&document), detail))
         }

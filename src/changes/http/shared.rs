@@ -96,7 +96,9 @@ pub(super) async fn respond_when_applied(
         document["warnings"] = warnings;
     }
     let revision = Revision(result["revision"].as_u64().unwrap_or_default());
-    await_applied::wait(backend, revision, started, &mut document).await;
+    if let Some(pending) = await_applied::wait(backend, revision, started).await {
+        document["pending"] = pending.into();
+    }
     response::with_detail(response::ok(&document), format!("{key}: {detail}"))
 }
 

@@ -89,7 +89,9 @@ impl Plan {
         let revision = transact(store, self.transaction(extra, bundle)).await?;
         document["applied"] = true.into();
         document["written"] = revision.0.into();
-        await_applied::wait(backend, revision, started, document).await;
+        if let Some(pending) = await_applied::wait(backend, revision, started).await {
+            document["pending"] = pending.into();
+        }
         Ok(revision)
     }
 
