@@ -15,7 +15,7 @@ use serde_json::{Value, json};
 
 use crate::support::{
     App, Sidecar, eventually, ok,
-    sidecar::{Directory, free_address, run, with},
+    sidecar::{Directory, binary_path, free_address, run, with},
 };
 
 const TOKEN: &str = "0123456789abcdef0123456789abcdef";
@@ -126,7 +126,7 @@ async fn the_cli_is_authorized_only_with_the_configured_token() {
     let admin_addr = format!("http://{}", sidecar.admin());
 
     assert_eq!(cli(&["status", "--fail", "-a", &admin_addr, "--token-file", path_str(&right)]).0, Some(0));
-    let output = Command::new(env!("CARGO_BIN_EXE_outrigger"))
+    let output = Command::new(binary_path())
         .args(["status", "--fail", "-o", "json"])
         .envs([("OUTRIGGER_ADMIN", admin_addr.as_str()), ("OUTRIGGER_TOKEN_FILE", path_str(&right))])
         .output()
@@ -310,7 +310,7 @@ async fn a_sidecar_whose_certificate_has_expired_is_not_ready_and_says_why() {
     let folder = Directory::new();
     let metrics = free_address();
     let admin = json!({ "admin": { "metrics_address": metrics.to_string() } });
-    let sidecar = Sidecar::start(with(expiring_config(&folder, Duration::from_secs(4)), admin)).await;
+    let sidecar = Sidecar::start(with(expiring_config(&folder, Duration::from_secs(6)), admin)).await;
     let answer = eventually("/readyz returns 503", async || {
         let answer = sidecar.admin_get("/readyz").await;
         (answer.status == 503).then(|| answer.text())

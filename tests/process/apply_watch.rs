@@ -14,7 +14,7 @@ use crate::{
     state::{Pair, outrigger, parse_json},
     support::{
         Sidecar, eventually,
-        sidecar::{Directory, binary},
+        sidecar::{Directory, binary, signal},
         wait_until,
     },
 };
@@ -94,6 +94,7 @@ fn api() -> Value {
 }
 
 #[tokio::test]
+#[ignore = "full level: waits for many rounds of the watcher"]
 async fn shared_configuration_is_kept_in_sync_with_a_directory() {
     let pair = Pair::start(api()).await;
     pair.route("others", "api");
@@ -130,8 +131,7 @@ async fn shared_configuration_is_kept_in_sync_with_a_directory() {
     until_key(sidecar, "routes/a", Some("/v5")).await;
 
     assert_eq!(outrigger(sidecar, &["kv", "get", "routes/others"]).0, Some(0));
-    let kill = ["-c", &format!("kill -TERM {}", watcher.child.id())];
-    assert!(std::process::Command::new("sh").args(kill).status().is_ok_and(|done| done.success()));
+    signal(watcher.child.id(), "TERM");
     let status =
         eventually("the watcher exits", async || watcher.child.try_wait().expect("try_wait succeeds")).await;
     assert_eq!(status.code(), Some(0));

@@ -44,6 +44,7 @@ pub(crate) async fn apply(node: &Sidecar, version: usize) {
 }
 
 #[tokio::test]
+#[ignore = "full level: starts three servers of the store"]
 async fn no_sidecar_serves_a_partial_change_even_if_one_is_killed_during_it() {
     let trio = Trio::start_with(json!({ "services": { "api": { "endpoints": ["127.0.0.1:9"] } } })).await;
     let nodes = [trio.node(0), trio.node(1), trio.node(2)];

@@ -399,27 +399,19 @@ async fn an_outlier_is_ejected_comes_back_and_is_ejected_longer_the_second_time(
     let mut client = Client::connect(sidecar.outbound()).await;
     let ejected =
         async || sidecar.metric("outrigger_endpoint_ejections_total", &["\"failure_percentage\""]).await;
-    for times in [1.0, 2.0] {
-        eventually("the outlier is ejected", async || {
-            // Enough for an interval on a busy machine, too.
-            for _ in 0..10 {
-                client.get("h", "/").await;
-            }
-            (ejected().await >= times).then_some(())
-        })
-        .await;
-    }
-    // An ejection is counted before it is logged.
-    let log = eventually("both ejections are logged", async || {
-        Some(sidecar.log()).filter(|log| log.matches("endpoint is ejected").count() >= 2)
+    let ejections = |log: &str| -> Vec<String> {
+        log.lines().filter(|line| line.contains("endpoint is ejected")).map(str::to_owned).collect()
+    };
+    // An interval in which a stalled client sent too few requests counts as a good one, and the time starts anew.
+    let log = eventually("the outlier is ejected for twice the time", async || {
+        for _ in 0..10 {
+            client.get("h", "/").await;
+        }
+        Some(sidecar.log()).filter(|log| ejections(log).iter().any(|line| line.contains("\"800ms\"")))
     })
     .await;
-    let ejections: Vec<String> = log
-        .lines()
-        .filter_map(|line| serde_json::from_str::<Value>(line).ok())
-        .filter_map(|line| Some(line.to_string()).filter(|text| text.contains("endpoint is ejected")))
-        .collect();
-    assert!(ejections[0].contains("\"400ms\"") && ejections[1].contains("\"800ms\""), "{ejections:?}");
+    assert!(ejections(&log)[0].contains("\"400ms\""), "{log}");
+    assert!(ejected().await >= 2.0);
     assert!(log.contains("endpoint is no longer ejected"));
     status.store(200, SeqCst);
     until_state(&sidecar, &outlier, "healthy").await;

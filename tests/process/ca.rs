@@ -9,9 +9,10 @@ use std::{
     sync::atomic::{AtomicU32, Ordering},
 };
 
+use outrigger_testkit::{Need, has};
 use serde_json::Value;
 
-const BINARY: &str = env!("CARGO_BIN_EXE_outrigger");
+use crate::support::sidecar::binary_path;
 
 /// A directory for an authority and the certificates that it issues; removed when dropped.
 struct CaDir(PathBuf);
@@ -42,7 +43,7 @@ impl CaDir {
 
     /// Runs `outrigger ca` with the authority in this directory.
     fn try_ca(&self, arguments: &[&str]) -> Output {
-        let mut command = Command::new(BINARY);
+        let mut command = Command::new(binary_path());
         command.arg("ca").args(arguments).current_dir(&self.0).env_remove("OUTRIGGER_CA_KEY");
         command.args(["--dir", "ca"]).output().unwrap()
     }
@@ -68,7 +69,7 @@ impl CaDir {
     }
 
     fn show(&self, arguments: &[&str]) -> Output {
-        let mut command = Command::new(BINARY);
+        let mut command = Command::new(binary_path());
         command.args(["cert", "show"]).args(arguments).current_dir(&self.0).output().unwrap()
     }
 
@@ -84,15 +85,6 @@ impl Drop for CaDir {
     fn drop(&mut self) {
         let _ = fs::remove_dir_all(&self.0);
     }
-}
-
-/// Whether OpenSSL is installed. Prints a note if not, because half of the test is skipped.
-fn has_openssl() -> bool {
-    let is_installed = Command::new("openssl").arg("version").stdout(Stdio::null()).status().is_ok();
-    if !is_installed {
-        eprintln!("SKIPPED: openssl is not installed; no OpenSSL checks were run");
-    }
-    is_installed
 }
 
 fn mode(path: &Path) -> u32 {
@@ -112,7 +104,7 @@ fn an_issued_certificate_is_verified_by_openssl() {
     assert_eq!((mode(&dir.path("ca.key")), mode(&dir.path("ca"))), (0o600, 0o700));
     assert_eq!(dir.text("tls/ca.crt"), dir.ca(&["bundle"]));
     assert_eq!(dir.text("tls/crl.pem"), dir.ca(&["crl"]));
-    if !has_openssl() {
+    if !has(Need::Openssl) {
         return;
     }
     for purpose in ["sslserver", "sslclient"] {
@@ -157,7 +149,7 @@ fn a_revoked_certificate_is_refused_by_openssl() {
     dir.ca_fails(5, &["revoke", &"40".repeat(16)]);
     dir.ca_fails(2, &["revoke", "12"]);
     dir.ca(&["crl", "--out", "crl.pem"]);
-    if !has_openssl() {
+    if !has(Need::Openssl) {
         return;
     }
     let (success, output) =
@@ -191,7 +183,7 @@ fn root_rotation_advances_step_by_step_and_only_when_confirmed() {
     assert_eq!(dir.status()["phase"], "reissue");
     dir.ca(&["issue", "web", "--node", "1", "--out", "tls"]);
     let both = dir.text("tls/ca.crt");
-    if has_openssl() {
+    if has(Need::Openssl) {
         // Only the new root, because the certificate could also match the old one.
         let (_, root) = both.split_at(first.len());
         fs::write(dir.path("new.crt"), root).unwrap();
@@ -208,7 +200,7 @@ fn root_rotation_advances_step_by_step_and_only_when_confirmed() {
 #[test]
 fn an_openssl_csr_is_signed_for_the_identity_given_on_the_command_line() {
     let dir = CaDir::with_authority();
-    if !has_openssl() {
+    if !has(Need::Openssl) {
         return;
     }
     let request = |name: &str, key: &[&str]| {
@@ -268,7 +260,7 @@ fn a_wrong_key_an_exposed_key_and_a_damaged_file_give_different_errors() {
 fn the_key_may_come_from_the_environment() {
     let dir = CaDir::new();
     let run = |arguments: &[&str], key: &str| {
-        let mut command = Command::new(BINARY);
+        let mut command = Command::new(binary_path());
         command.args(arguments).args(["--dir", "ca"]).current_dir(&dir.0).env("OUTRIGGER_CA_KEY", key);
         command.output().unwrap()
     };
@@ -287,7 +279,7 @@ fn the_key_may_come_from_the_environment() {
 #[test]
 fn ca_init_creates_missing_parent_directories() {
     let dir = CaDir::new();
-    let mut command = Command::new(BINARY);
+    let mut command = Command::new(binary_path());
     command.args(["ca", "init", "--trust-domain", "mesh.local", "--dir", "var/lib/ca/"]);
     let output = command.current_dir(&dir.0).env_remove("OUTRIGGER_CA_KEY").output().unwrap();
     assert!(output.status.success(), "{output:?}");
@@ -368,7 +360,7 @@ fn a_certificate_is_shown_with_what_a_sidecar_would_refuse() {
 #[test]
 fn a_csr_is_read_from_stdin_and_other_input_is_rejected() {
     let dir = CaDir::with_authority();
-    let mut command = Command::new(BINARY);
+    let mut command = Command::new(binary_path());
     command.args(["ca", "sign", "--csr", "-", "web", "--dir", "ca"]).current_dir(&dir.0);
     command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
     let mut child = command.env_remove("OUTRIGGER_CA_KEY").spawn().unwrap();
@@ -383,7 +375,7 @@ fn a_csr_is_read_from_stdin_and_other_input_is_rejected() {
 fn a_broken_pipe_ends_the_command_quietly_and_a_full_disk_is_an_error() {
     let dir = CaDir::with_authority();
     let status = |output: Stdio| {
-        let mut command = Command::new(BINARY);
+        let mut command = Command::new(binary_path());
         command.args(["ca", "status", "--dir"]).arg(dir.path("ca")).stdout(output).stderr(Stdio::piped());
         let result = command.output().unwrap();
         (result.status.code(), String::from_utf8(result.stderr).unwrap())

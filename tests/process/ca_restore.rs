@@ -9,7 +9,7 @@ use tokio::net::TcpStream;
 use crate::{
     ca_server::TestCa,
     support::{
-        Sidecar, eventually,
+        ELECTION_TIMEOUT, Sidecar, eventually,
         sidecar::{free_address, run, with},
     },
 };
@@ -33,7 +33,8 @@ impl Cluster {
         let mesh = json!({
             "node": name, "bind": bind, "join": join, "gossip_key": KEY, "profile": "local", "data_dir": data("mesh"),
         });
-        let mut store = json!({ "bind": "127.0.0.1:0", "election_timeout": "500ms" });
+        let mut store =
+            json!({ "bind": "127.0.0.1:0", "election_timeout": ELECTION_TIMEOUT, "heartbeat": "200ms" });
         if is_server {
             store["mode"] = "server".into();
             store["data_dir"] = data("store").into();
@@ -68,6 +69,7 @@ fn status(cluster: &Cluster, directory: &Path) -> Value {
 }
 
 #[tokio::test]
+#[ignore = "full level: starts three servers of the store"]
 async fn a_lost_ca_is_restored_from_the_store_and_the_old_one_steps_down() {
     let cluster = Cluster { ca_dir: TestCa::new(), gossip: free_address().to_string() };
     let (old, new) = (cluster.ca_dir.path("ca"), cluster.ca_dir.path("another-machine/ca"));

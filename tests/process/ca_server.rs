@@ -303,6 +303,7 @@ async fn oversized_and_malformed_signing_requests_are_rejected() {
 }
 
 #[tokio::test]
+#[ignore = "full level: takes more than ten seconds"]
 async fn clients_that_stall_are_left_behind_while_others_are_served() {
     let ca = TestCa::new();
     let server = Sidecar::start(ca.server_config()).await;

@@ -3,7 +3,9 @@
 
 use std::{
     collections::BTreeMap,
+    fs::{self, File},
     net::SocketAddr,
+    process::Stdio,
     sync::{Arc, Mutex},
     time::Duration,
 };
@@ -12,9 +14,13 @@ use serde_json::{Value, json};
 use tokio::task::JoinHandle;
 
 use crate::{
-    state::{outrigger, parse_json},
+    state::{outrigger, parse_json, until_current},
     store::Trio,
-    support::{App, Client, eventually, sidecar::free_address},
+    support::{
+        App, Client, Sidecar, eventually,
+        sidecar::{binary, free_address},
+        wait_until, within,
+    },
 };
 
 /// Three servers of the store that send requests to `old`, which has a new version.
@@ -63,6 +69,19 @@ async fn status(trio: &Trio, index: usize) -> Value {
     trio.node(index).admin_json("/v1/canaries").await["items"][0].clone()
 }
 
+/// Returns state and percentage of each version of the canary in the store.
+async fn history(node: &Sidecar) -> Vec<String> {
+    let changes = node.admin_json("/v1/kv?watch=canaries/shop&after=0&wait=0s").await;
+    let changes = changes["items"].as_array().unwrap_or_else(|| panic!("no changes in {changes}"));
+    let step = |change: &Value| {
+        let canary = parse_json(change["value"].as_str().unwrap_or_default());
+        format!("{} {}", canary["state"].as_str().unwrap_or_default(), canary["percent"])
+    };
+    changes.iter().map(step).collect()
+}
+
+/// The [`history`] of a good version with [`QUICK`].
+const PROMOTION: [&str; 4] = ["running 20", "running 60", "running 100", "promoted 100"];
 const QUICK: [&str; 8] =
     ["--to", "shop-v2", "--every", "1s", "--min-requests", "20", "--steps", "20%,60%,100%"];
 
@@ -71,15 +90,25 @@ const QUICK: [&str; 8] =
 async fn a_good_version_is_promoted_and_one_command_rolls_it_back() {
     let (old, new) = (App::with_body("old").await, App::with_body("new").await);
     let trio = trio(&old, &new.endpoint()).await;
-    let loads = [0, 1, 2].map(|index| Load::on(trio.node(index).outbound()));
     let node = trio.node(1);
-    let (code, output) = outrigger(node, &[&["canary", "start", "shop", "--wait"][..], &QUICK].concat());
-    assert!(
-        code == Some(0) && output.contains("running 60 %") && output.contains("promoted 100 %"),
-        "{output}"
-    );
-    let answers = Client::connect(node.outbound()).await.get("shop", "/").await.text();
-    assert_eq!(answers, "new");
+    let printed = node.directory().join("printed");
+    let mut command = tokio::process::Command::from(binary());
+    command.args(["canary", "start", "shop", "--wait", "--admin", &node.admin().to_string()]).args(QUICK);
+    command.stdout(Stdio::null()).stderr(File::create(&printed).expect("the output file can be created"));
+    let mut waiting = command.kill_on_drop(true).spawn().expect("the binary can be run");
+    let output = || fs::read_to_string(&printed).expect("the output file is readable");
+    // The command polls, so it is only sure to see a step that lasts: without requests, the first one does.
+    wait_until("the command prints the first step", || output().contains("running 20 %")).await;
+    let loads = [0, 1, 2].map(|index| Load::on(trio.node(index).outbound()));
+    let status = within("the command ends", waiting.wait()).await.expect("the command can be waited for");
+    assert!(status.success() && output().contains("promoted 100 %"), "{}", output());
+    assert_eq!(history(node).await, PROMOTION);
+    // The command reads the store; the workers follow it.
+    until_current(node, 3).await;
+    let mut client = Client::connect(node.outbound()).await;
+    for _ in 0..30 {
+        assert_eq!(client.get("shop", "/").await.text(), "new");
+    }
     let (code, list) = outrigger(node, &["canary", "status"]);
     assert!(code == Some(0) && list.contains("promoted"), "{list}");
     // A canary that still gets requests cannot be deleted.
@@ -95,6 +124,7 @@ async fn a_good_version_is_promoted_and_one_command_rolls_it_back() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "full level: starts three servers of the store"]
 async fn a_bad_version_is_rolled_back_automatically_with_a_reason() {
     let old = App::with_body("old").await;
     let broken = "HTTP/1.1 500 Internal Server Error\r\ncontent-length: 6\r\n\r\nbroken";
@@ -120,6 +150,7 @@ async fn a_bad_version_is_rolled_back_automatically_with_a_reason() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "full level: starts three servers of the store"]
 async fn an_unreachable_canary_version_fails_no_request() {
     let old = App::with_body("old").await;
     let trio = trio(&old, &free_address().to_string()).await;
@@ -132,6 +163,7 @@ async fn an_unreachable_canary_version_fails_no_request() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "full level: starts three servers of the store"]
 async fn a_new_leader_continues_a_canary() {
     let (old, new) = (App::with_body("old").await, App::with_body("new").await);
     let mut trio = trio(&old, &new.endpoint()).await;
@@ -141,18 +173,13 @@ async fn a_new_leader_continues_a_canary() {
     let started = outrigger(trio.node(other), &[&["canary", "start", "shop"][..], &QUICK].concat());
     assert_eq!(started.0, Some(0), "{}", started.1);
     trio.kill(leader);
-    let mut shares = vec![20];
     let ended = eventually("the canary has ended", async || {
         let now = status(&trio, other).await;
-        let percent = now["percent"].as_u64()?;
-        if shares.last() != Some(&percent) {
-            shares.push(percent);
-        }
-        (now["state"] != "running").then_some(now)
+        (now["state"].as_str()? != "running").then_some(now)
     })
     .await;
     assert_eq!(ended["state"], "promoted", "{ended}");
-    assert_eq!(shares, [20, 60, 100], "each canary step must occur once, in order");
+    assert_eq!(history(trio.node(other)).await, PROMOTION, "each canary step must occur once, in order");
     let (_, log) = outrigger(trio.node(other), &["state", "log", "-o", "json"]);
     let steps = parse_json(&log)["items"]
         .as_array()

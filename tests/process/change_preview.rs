@@ -21,6 +21,7 @@ fn dry_run(sidecar: &Sidecar, document: &Value, flags: &[&str]) -> String {
 }
 
 #[tokio::test]
+#[ignore = "full level: starts three servers of the store"]
 async fn a_route_change_previews_its_effect_on_recent_requests() {
     let app = App::with_body("hello").await;
     let trio = Trio::start_with(json!({

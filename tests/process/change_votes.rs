@@ -54,6 +54,7 @@ fn vote<'t>(report: &'t Value, name: &str) -> Option<&'t str> {
 }
 
 #[tokio::test]
+#[ignore = "full level: starts three servers of the store"]
 async fn a_hung_sidecar_blocks_a_change_until_it_is_dead_or_the_change_is_forced() {
     // It is suspected for longer than the timeout of a vote, so one vote is made meanwhile.
     let (trio, hung) = trio_with_client("hung", json!({ "mesh": { "profile": "lan" } })).await;
@@ -96,6 +97,7 @@ async fn a_hung_sidecar_blocks_a_change_until_it_is_dead_or_the_change_is_forced
 }
 
 #[tokio::test]
+#[ignore = "full level: starts three servers of the store"]
 async fn a_sidecar_that_votes_yes_and_dies_has_the_change_after_a_restart() {
     let app = App::with_body("well").await;
     let (mut trio, late) =

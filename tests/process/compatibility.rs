@@ -338,7 +338,11 @@ async fn after_a_request_that_timed_out_the_next_one_of_its_client_is_answered()
         }
     })
     .await;
-    let config = with(api(&[app.endpoint()]), json!({ "defaults": { "timeout": "200ms" } }));
+    let routes = json!([
+        { "name": "slow", "match": { "path_prefix": "/slow" }, "service": "api", "timeout": "200ms" },
+        { "name": "all", "service": "api" },
+    ]);
+    let config = with(api(&[app.endpoint()]), json!({ "routes": routes }));
     let sidecar = Sidecar::start(config).await;
     let mut client = Client::connect(sidecar.outbound()).await;
     for _ in 0..3 {

@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 
 use crate::{
     support::{
-        App, Sidecar, get,
+        App, SHORT_TIMEOUT, Sidecar, get,
         http2::Http2,
         sidecar::{self, with},
         streams::{End, Tunnel, connect},
@@ -228,7 +228,7 @@ async fn connect_to_a_service_that_is_down_gets_502() {
 async fn an_idle_tunnel_is_reset_and_its_connection_stays_open() {
     let (database, web) = (echo().await, web().await);
     let mut config = tunnelling(&database, &web);
-    config["listeners"] = json!({ "stream_idle_timeout": "300ms" });
+    config["listeners"] = json!({ "stream_idle_timeout": SHORT_TIMEOUT });
     let sidecar = Sidecar::start(config).await;
     let client = Http2::connect(sidecar.outbound()).await;
     let (_, _, mut tunnel) = Tunnel::open(&client, connect(DATABASE)).await;

@@ -1,12 +1,12 @@
 //! Deadlines of requests: received from the caller, forwarded to the next hop, and never exceeded.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use http::Request;
 use serde_json::json;
 
 use crate::support::{
-    App, Client, Sidecar, get,
+    App, Client, SHORT_TIMEOUT, Sidecar, get,
     http2::{self, Http2, reply},
     ok, send,
     sidecar::{api, with},
@@ -41,10 +41,10 @@ async fn chain(app: &App, hops: usize) -> Vec<Sidecar> {
 #[tokio::test]
 async fn the_application_receives_the_remaining_route_timeout() {
     let app = deadline_echo().await;
-    let config = with(api(&[app.endpoint()]), json!({ "defaults": { "timeout": "4s" } }));
+    let config = with(api(&[app.endpoint()]), json!({ "defaults": { "timeout": "400s" } }));
     let sidecar = Sidecar::start(config).await;
     let remaining: u64 = get(sidecar.outbound(), "h", "/").await.text().parse().expect("a number");
-    assert!((1..=4000).contains(&remaining), "{remaining}");
+    assert!((1..=400_000).contains(&remaining), "{remaining}");
 }
 
 #[tokio::test]
@@ -62,12 +62,15 @@ async fn without_a_timeout_no_deadline_header_is_sent() {
 #[tokio::test]
 async fn a_caller_can_only_shorten_the_limit() {
     let app = deadline_echo().await;
-    let config = with(api(&[app.endpoint()]), json!({ "defaults": { "timeout": "4s" } }));
+    let config = with(api(&[app.endpoint()]), json!({ "defaults": { "timeout": "400s" } }));
     let sidecar = Sidecar::start(config).await;
-    for (requested, max) in [("1500", 1500), ("900000", 4000), ("soon", 4000), ("-1", 4000)] {
-        let remaining: u64 =
+    for (requested, max) in [("150000", 150_000), ("900000", 400_000), ("soon", 400_000), ("-1", 400_000)] {
+        let started = Instant::now();
+        let remaining: u128 =
             send(sidecar.outbound(), with_timeout(requested)).await.text().parse().expect("a number");
-        assert!(remaining <= max && remaining + 1000 > max, "{requested}: {remaining}");
+        // The sidecar cannot have used more time than the whole request took; both numbers are rounded down.
+        let took = started.elapsed().as_millis() + 2;
+        assert!(remaining <= max && remaining + took >= max, "{requested}: {remaining} after {took} ms");
     }
 }
 
@@ -98,8 +101,8 @@ async fn each_hop_leaves_less_time_to_the_next() {
     let app = deadline_echo().await;
     let chain = chain(&app, 4).await;
     let first = chain.last().expect("four sidecars").outbound();
-    let remaining: u64 = send(first, with_timeout("1000")).await.text().parse().expect("a number");
-    assert!(remaining < 1000, "the remaining time must shrink over four hops: {remaining}");
+    let remaining: u64 = send(first, with_timeout("100000")).await.text().parse().expect("a number");
+    assert!(remaining < 100_000, "the remaining time must shrink over four hops: {remaining}");
     assert_eq!(
         get(first, "h", "/").await.text(),
         "none",
@@ -128,7 +131,7 @@ async fn a_grpc_call_carries_its_deadline_in_its_own_header() {
             let remaining =
                 request.headers().get("grpc-timeout").expect("a deadline").to_str().expect("text");
             let millis: u64 = remaining.strip_suffix('m').expect("milliseconds").parse().expect("a number");
-            assert!(millis <= 2000, "{remaining}");
+            assert!(millis <= 200_000, "{remaining}");
             assert!(request.headers().get("x-request-timeout-ms").is_none());
             reply(&mut respond, "in time");
         })
@@ -143,7 +146,7 @@ async fn a_grpc_call_carries_its_deadline_in_its_own_header() {
             .body(bytes::Bytes::new())
             .expect("a valid request")
     };
-    let answer = client.send(call("2S")).await.expect("a response");
+    let answer = client.send(call("200S")).await.expect("a response");
     assert_eq!(answer.data, b"in time");
     let late = client.send(call("0m")).await.expect("a response");
     assert_eq!((late.status, late.field("grpc-status")), (200, Some("4")));
@@ -152,19 +155,23 @@ async fn a_grpc_call_carries_its_deadline_in_its_own_header() {
 #[tokio::test]
 async fn the_limit_of_a_route_waits_for_the_end_of_an_upload_but_the_callers_does_not() {
     let app = App::responding(|request| ok(&request.body.data.len().to_string())).await;
-    let config = with(api(&[app.endpoint()]), json!({ "defaults": { "timeout": "300ms" } }));
+    let config = with(api(&[app.endpoint()]), json!({ "defaults": { "timeout": SHORT_TIMEOUT } }));
     let sidecar = Sidecar::start(config).await;
-    let slow = async |extra: &str| {
+    let begin_upload = async |extra: &str| {
         let mut client = Client::connect(sidecar.outbound()).await;
         client.send(format!("POST / HTTP/1.1\r\nhost: h\r\n{extra}content-length: 4\r\n\r\n")).await;
-        for _ in 0..4 {
-            tokio::time::sleep(Duration::from_millis(150)).await;
-            client.send("x").await;
-        }
-        client.response().await
+        client
     };
-    assert_eq!(slow("").await.text(), "4");
-    let timed_out = slow("x-request-timeout-ms: 300\r\n").await;
+    let mut slow = begin_upload("").await;
+    // Together longer than the timeout of the route.
+    for _ in 0..4 {
+        tokio::time::sleep(Duration::from_secs(1)).await;
+        slow.send("x").await;
+    }
+    assert_eq!(slow.response().await.text(), "4");
+    let mut unfinished = begin_upload("x-request-timeout-ms: 300\r\n").await;
+    unfinished.send("x").await;
+    let timed_out = unfinished.response().await;
     // The status shows that the client was too slow.
     assert!(matches!(timed_out.status, 408 | 504), "{timed_out:?}");
 }

@@ -12,7 +12,7 @@ use tokio::sync::Barrier;
 use crate::{
     mtls::Pair,
     support::{
-        App, Client, Sidecar, eventually,
+        App, Client, SHORT_TIMEOUT, Sidecar, eventually,
         frames::{self, PING, PREFACE},
         get,
         http2::{self, Http2},
@@ -222,7 +222,7 @@ async fn a_grpc_stream_that_reaches_its_time_limit_says_so() {
         .await;
     })
     .await;
-    let config = with(api(&[app.endpoint()]), json!({ "defaults": { "timeout": "500ms" } }));
+    let config = with(api(&[app.endpoint()]), json!({ "defaults": { "timeout": SHORT_TIMEOUT } }));
     let sidecar = Sidecar::start(config).await;
     let client = Http2::connect(sidecar.outbound()).await;
     let call = http::Request::post("http://h/chat.Chat/Listen")
@@ -270,6 +270,7 @@ async fn new_requests_avoid_a_blackholed_connection() {
 }
 
 #[tokio::test]
+#[ignore = "full level: waits 33 s; the proxy has this test with paused time"]
 async fn an_endpoint_that_is_silent_for_long_gets_no_pings() {
     // gRPC servers close a connection after more than one PING in five minutes without data.
     let app = App::script(|mut connection| async move {

@@ -6,25 +6,24 @@ use std::{
     net::{SocketAddr, TcpListener},
     path::{Path, PathBuf},
     process::{Child, ChildStdout, Command, Output, Stdio},
-    sync::{Mutex, MutexGuard, PoisonError},
     thread::sleep,
     time::{Duration, Instant},
 };
 
-const BINARY: &str = env!("CARGO_BIN_EXE_outrigger");
-/// Time limit for the members to agree.
-const LIMIT: Duration = Duration::from_secs(15);
+use outrigger_testkit::one_cluster_at_a_time;
+
+use crate::support::{
+    LIMIT,
+    sidecar::{binary_path, signal},
+};
+
 /// Polling interval.
 const PAUSE: Duration = Duration::from_millis(50);
 /// Names of all possible members.
 const NODES: [&str; 7] = ["api-1", "api-2", "api-3", "api-4", "api-v2", "client-1", "client-2"];
 
-/// Each demo has more than ten processes, so two at a time would slow down each other's start.
-static ONE_AT_A_TIME: Mutex<()> = Mutex::new(());
-
 /// A running demo. Dropping it ends the demo if it has not ended before.
 struct Demo {
-    _guard: MutexGuard<'static, ()>,
     child: Child,
     lines: Lines<BufReader<ChildStdout>>,
     output: String,
@@ -32,16 +31,15 @@ struct Demo {
 
 impl Demo {
     fn start(arguments: &[&str]) -> Self {
-        // A failed test has ended its demo as well.
-        let guard = ONE_AT_A_TIME.lock().unwrap_or_else(PoisonError::into_inner);
-        let mut command = Command::new(BINARY);
+        one_cluster_at_a_time();
+        let mut command = Command::new(binary_path());
         // Settings for the user's own mesh must not reach the processes of the demo.
         command
             .env("OUTRIGGER_TOKEN_FILE", "/nonexistent/token")
             .env("OTEL_EXPORTER_OTLP_ENDPOINT", "no address");
         let mut child = command.arg("demo").args(arguments).stdout(Stdio::piped()).spawn().unwrap();
         let lines = BufReader::new(child.stdout.take().unwrap()).lines();
-        Self { _guard: guard, child, lines, output: String::new() }
+        Self { child, lines, output: String::new() }
     }
 
     /// Reads until a line contains `text`. Cannot hang, because the demo ends by itself or is ended.
@@ -66,9 +64,7 @@ impl Demo {
     }
 
     fn signal(&self, name: &str) {
-        let pid = self.child.id().to_string();
-        let sent = Command::new("kill").args([name, &pid]).status().unwrap();
-        assert!(sent.success());
+        signal(self.child.id(), name);
     }
 
     /// Reads until the end, and checks exit code 0, no failed request, and no remaining processes and files. Returns
@@ -96,7 +92,7 @@ struct ManualSidecar(Child);
 
 impl ManualSidecar {
     fn start(configuration: &str) -> Self {
-        Self(Command::new(BINARY).args(["run", "--config", configuration]).spawn().unwrap())
+        Self(Command::new(binary_path()).args(["run", "--config", configuration]).spawn().unwrap())
     }
 }
 
@@ -111,7 +107,7 @@ impl Drop for Demo {
     fn drop(&mut self) {
         if matches!(self.child.try_wait(), Ok(None)) {
             // Not SIGKILL, because the child processes of the demo would continue.
-            self.signal("-TERM");
+            self.signal("TERM");
             let _ = self.child.wait();
         }
     }
@@ -137,7 +133,7 @@ fn assert_isolated(pid: u32) {
 /// Whether the process with this ID belongs to the demo, because IDs are reused.
 fn is_demo_process(pid: u32) -> bool {
     let command_line = std::fs::read(Path::new("/proc").join(pid.to_string()).join("cmdline"));
-    command_line.is_ok_and(|line| String::from_utf8_lossy(&line).contains(BINARY))
+    command_line.is_ok_and(|line| String::from_utf8_lossy(&line).contains(binary_path()))
 }
 
 /// Returns the word after `text`, without punctuation.
@@ -148,7 +144,7 @@ fn word_after<'a>(output: &'a str, text: &str) -> Option<&'a str> {
 
 /// Returns the members according to `outrigger members`: name and state.
 fn members(admin: &str) -> Option<Vec<(String, String)>> {
-    let mut command = Command::new(BINARY);
+    let mut command = Command::new(binary_path());
     let result = command.args(["members", "-o", "json", "--admin", admin]).output().unwrap();
     let json: serde_json::Value = serde_json::from_slice(&result.stdout).ok()?;
     let word = |item: &serde_json::Value, key: &str| item[key].as_str().unwrap_or_default().to_owned();
@@ -181,6 +177,7 @@ fn until_members(admins: &[String], dead: &[&str]) {
 }
 
 #[test]
+#[ignore = "full level: a demo with eleven processes"]
 fn a_manually_started_instance_gets_traffic_and_all_members_discover_each_other() {
     // Enough time on a busy machine: no instance is killed before the new one is known, or restarted before all have
     // noticed.
@@ -215,7 +212,7 @@ fn a_manually_started_instance_gets_traffic_and_all_members_discover_each_other(
     until_members(&admins, &["api-2"]);
 
     drop(added);
-    demo.signal("-INT");
+    demo.signal("INT");
     demo.assert_clean_exit();
 }
 
@@ -231,6 +228,7 @@ fn instances_die_fail_and_slow_down_without_a_failed_request() {
 }
 
 #[test]
+#[ignore = "full level: a demo with eleven processes"]
 fn an_instance_whose_port_was_taken_returns_elsewhere() {
     let mut demo = Demo::start(&["--seconds", "8"]);
     let instance = demo.read_until("api-2    application at");
@@ -244,10 +242,11 @@ fn an_instance_whose_port_was_taken_returns_elsewhere() {
 }
 
 #[test]
+#[ignore = "full level: a demo with eleven processes"]
 fn sigint_ends_the_demo_with_its_summary_table() {
     let mut demo = Demo::start(&[]);
     demo.read_until("req/s");
-    demo.signal("-INT");
+    demo.signal("INT");
     demo.assert_clean_exit();
 }
 
@@ -267,6 +266,7 @@ fn step(output: &str, name: &str) -> ([f64; 2], u64, u64) {
 }
 
 #[test]
+#[ignore = "full level: a demo with eleven processes"]
 fn a_traffic_shift_and_the_loss_of_two_of_three_store_servers_fail_no_request() {
     let mut demo = Demo::start(&["--scenario", "store", "--seconds", "240"]);
     demo.read_until("the store was bootstrapped");
@@ -288,6 +288,7 @@ fn a_traffic_shift_and_the_loss_of_two_of_three_store_servers_fail_no_request() 
 }
 
 #[test]
+#[ignore = "full level: a demo with eleven processes"]
 fn a_good_canary_is_promoted_despite_leader_loss_and_a_bad_one_is_rolled_back() {
     let output = Demo::start(&["--scenario", "canary", "--seconds", "240"]).assert_clean_exit();
     for expected in [
@@ -303,6 +304,7 @@ fn a_good_canary_is_promoted_despite_leader_loss_and_a_bad_one_is_rolled_back() 
 }
 
 #[test]
+#[ignore = "full level: a demo with eleven processes"]
 fn the_commands_that_the_demo_prints_work_when_run_manually() {
     let mut demo = Demo::start(&["--seconds", "600"]);
     demo.read_until("load:");
@@ -339,7 +341,7 @@ fn the_commands_that_the_demo_prints_work_when_run_manually() {
             }
         }
     }
-    demo.signal("-INT");
+    demo.signal("INT");
     demo.assert_clean_exit();
 }
 

@@ -6,6 +6,7 @@ use std::{
     process::{Child, Command, Stdio},
 };
 
+use outrigger_testkit::{Need, has, one_cluster_at_a_time};
 use serde_json::{Value, json};
 
 use crate::{
@@ -15,6 +16,7 @@ use crate::{
         authority::{Authority, CertDir, CertSpec},
         eventually,
         sidecar::{Directory, free_address, run, with},
+        wait_until,
     },
 };
 
@@ -33,12 +35,12 @@ impl Etcd {
         Self::start_with(None)
     }
 
-    /// Returns `None`, and prints a note, if etcd is not installed.
+    /// Returns `None` if etcd is not installed.
     fn start_with(files: Option<CertDir>) -> Option<Self> {
-        if Command::new("etcd").arg("--version").stdout(Stdio::null()).status().is_err() {
-            eprintln!("SKIPPED: etcd is not installed; the etcd backend was not tested");
+        if !has(Need::Etcd) {
             return None;
         }
+        one_cluster_at_a_time();
         let (client, peer) = (free_address(), free_address());
         let mut etcd = Self { directory: Directory::new(), client, peer, files, child: None };
         etcd.restart();
@@ -126,6 +128,7 @@ async fn until_served(sidecar: &Sidecar, by: &str) {
 }
 
 #[tokio::test]
+#[ignore = "full level: starts an etcd"]
 async fn routes_in_etcd_are_served_by_every_sidecar_and_outlive_it() {
     let Some(mut etcd) = Etcd::start() else { return };
     let apps = [App::with_body("v1").await, App::with_body("v2").await];
@@ -142,14 +145,20 @@ async fn routes_in_etcd_are_served_by_every_sidecar_and_outlive_it() {
     for sidecar in [&first, &second] {
         until_served(sidecar, "v2").await;
     }
+    // The local copy is written after a change is applied. Each state is awaited, so that none is taken for the last.
+    let copy = directories[1].0.join("store/shared.json");
+    let is_saved = || std::fs::read_to_string(&copy).is_ok_and(|text| text.contains("routes/shop"));
+    wait_until("the second sidecar has saved the route", is_saved).await;
     assert_eq!(outrigger(&second, &["routes", "rm", "shop"]).0, Some(0));
     for sidecar in [&first, &second] {
         until_served(sidecar, "v1").await;
     }
+    wait_until("the second sidecar has saved the removal", || !is_saved()).await;
     assert_eq!(outrigger(&second, &["routes", "put", "-f", &file]).0, Some(0));
     for sidecar in [&first, &second] {
         until_served(sidecar, "v2").await;
     }
+    wait_until("the second sidecar has saved the route again", is_saved).await;
 
     // Without etcd, requests succeed, and writes fail with a reason.
     etcd.kill();
@@ -179,6 +188,7 @@ async fn routes_in_etcd_are_served_by_every_sidecar_and_outlive_it() {
 }
 
 #[tokio::test]
+#[ignore = "full level: starts an etcd"]
 async fn etcd_over_tls_is_verified_against_its_roots_and_gets_a_client_certificate() {
     let (authority, other_ca) = (Authority::new("of etcd"), Authority::new("of somebody else"));
     let server = authority.issue(&CertSpec::for_dns_name("etcd.local"));
@@ -211,6 +221,7 @@ async fn etcd_over_tls_is_verified_against_its_roots_and_gets_a_client_certifica
 }
 
 #[tokio::test]
+#[ignore = "full level: starts an etcd"]
 async fn a_copy_of_the_authority_is_kept_in_etcd_and_restored_from_it() {
     let Some(etcd) = Etcd::start() else { return };
     let store = json!({ "backend": "etcd", "etcd": { "endpoints": [etcd.endpoint()], "timeout": "2s" } });
@@ -233,6 +244,7 @@ async fn a_copy_of_the_authority_is_kept_in_etcd_and_restored_from_it() {
 }
 
 #[tokio::test]
+#[ignore = "full level: starts an etcd"]
 async fn shared_configuration_in_etcd_has_a_history_and_can_be_rolled_back() {
     let Some(etcd) = Etcd::start() else { return };
     let apps = [App::with_body("v1").await, App::with_body("v2").await];
@@ -256,6 +268,7 @@ async fn shared_configuration_in_etcd_has_a_history_and_can_be_rolled_back() {
 }
 
 #[tokio::test]
+#[ignore = "full level: starts an etcd"]
 async fn all_keys_move_to_etcd_and_back() {
     let Some(etcd) = Etcd::start() else { return };
     let directory = Directory::new();

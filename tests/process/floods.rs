@@ -1,7 +1,7 @@
 //! Clients that flood an HTTP/2 connection in different ways. Their connection must be closed, the reason counted,
 //! other clients served meanwhile, and memory and descriptors released afterwards.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use serde_json::json;
 
@@ -41,10 +41,9 @@ async fn sidecar() -> (App, Sidecar, Footprint) {
     (app, sidecar, footprint)
 }
 
-/// Checks that a request succeeds within a second, and that all resources are released.
+/// Checks that a request succeeds, and that all resources are released.
 async fn assert_recovered(sidecar: &Sidecar, before: Footprint) {
-    let served = tokio::time::timeout(Duration::from_secs(1), get(sidecar.outbound(), "h", "/after")).await;
-    assert_eq!(served.expect("a response within one second").status, 200);
+    assert_eq!(get(sidecar.outbound(), "h", "/after").await.status, 200);
     before.wait_for_baseline(sidecar).await;
 }
 
@@ -113,6 +112,42 @@ async fn a_flood_of_frames_of_no_known_kind_ends_its_connection() {
 async fn a_flood_of_empty_headers_ends_its_connection() {
     let ending = run_flood(&[], &frames::frame(HEADERS, END_HEADERS | END_STREAM, 1, &[]), None).await;
     assert!(ending.frames > 0, "the client must get a frame before the connection closes");
+}
+
+#[tokio::test]
+#[ignore = "full level: measures a time"]
+async fn a_request_is_answered_within_a_second_after_each_kind_of_flood() {
+    let (_app, sidecar, _) = sidecar().await;
+    let (held, open_head) =
+        (frames::post(1, "/held"), frames::frame(HEADERS, 0, 1, &frames::request_fields("GET", "/")));
+    let streams = |end: fn(u32) -> Vec<u8>| -> Vec<u8> {
+        (0..5_000)
+            .flat_map(|number| [frames::get(2 * number + 1, "/held"), end(2 * number + 1)].concat())
+            .collect()
+    };
+    for (kind, first, flood, times) in [
+        ("pings", &[][..], frames::frame(PING, 0, 0, &[7; 8]), MANY),
+        ("settings", &[], frames::settings(&[(INITIAL_WINDOW_SIZE, 65_535)]), MANY),
+        ("priorities", &[], frames::frame(PRIORITY, 0, 1, &[0, 0, 0, 0, 15]), MANY),
+        ("window updates", &[], frames::window_update(0, 1), MANY),
+        ("empty data", &held, frames::frame(DATA, 0, 1, &[]), MANY),
+        ("padding", &held, frames::frame(DATA, 8, 1, &[3, 0, 0, 0]), MANY),
+        ("unknown frames", &[], frames::frame(0x5c, 0, 0, b"?"), MANY),
+        ("empty heads", &[], frames::frame(HEADERS, END_HEADERS | END_STREAM, 1, &[]), MANY),
+        ("continuations", &open_head, frames::frame(CONTINUATION, 0, 1, &frames::field("x", "y")), MANY),
+        ("empty continuations", &open_head, frames::frame(CONTINUATION, 0, 1, &[]), MANY),
+        ("resets", &[], streams(|stream| frames::reset(stream, 8)), 1),
+        ("stream errors", &[], streams(|stream| frames::window_update(stream, 0)), 1),
+    ] {
+        let mut client = Frames::connect(sidecar.outbound(), &[]).await;
+        client.send(first).await;
+        if client.flood(&flood, times).await.is_none() {
+            client.closed().await;
+        }
+        let started = Instant::now();
+        assert_eq!(get(sidecar.outbound(), "h", "/after").await.status, 200, "{kind}");
+        assert!(started.elapsed() < Duration::from_secs(1), "{kind}: {:?}", started.elapsed());
+    }
 }
 
 #[tokio::test]
@@ -186,8 +221,9 @@ async fn a_slow_flood_of_resets_ends_its_connection_too() {
                     tokio::time::sleep(Duration::from_millis(1)).await;
                 }
             };
-            if tokio::time::timeout(Duration::from_secs(2), arrived).await.is_err() {
-                return number;
+            tokio::select! {
+                () = arrived => {}
+                _ = client.closed() => return number,
             }
             let resets: Vec<u8> = streams().flat_map(|stream| frames::reset(stream, 8)).collect();
             client.send(resets).await;

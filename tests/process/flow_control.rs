@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 use tokio::sync::Semaphore;
 
 use crate::support::{
-    App, Client, Connection, Sidecar,
+    App, Client, Connection, SHORT_TIMEOUT, Sidecar,
     frames::{self, CANCEL, DATA, END_HEADERS, END_STREAM, Frames, HEADERS, INITIAL_WINDOW_SIZE, RST_STREAM},
     get,
     http2::{self, Http2, Http2Response, reply},
@@ -31,7 +31,7 @@ async fn a_client_that_never_opens_its_window_loses_its_stream_and_frees_the_end
     })
     .await;
     let limits = json!({
-        "listeners": { "stream_idle_timeout": "500ms" },
+        "listeners": { "stream_idle_timeout": SHORT_TIMEOUT },
         "defaults": { "timeout": "0s" },
         "services": { "api": { "protocol": "http1" } },
     });
@@ -92,7 +92,7 @@ async fn an_endpoint_that_answers_and_never_takes_the_upload_does_not_keep_its_s
     })
     .await;
     let limits = json!({
-        "listeners": { "stream_idle_timeout": "500ms" },
+        "listeners": { "stream_idle_timeout": SHORT_TIMEOUT },
         "services": { "api": { "protocol": "http2" } },
     });
     let sidecar = Sidecar::start(with(api(&[app.endpoint()]), limits)).await;
@@ -112,7 +112,7 @@ async fn an_endpoint_that_neither_reads_the_upload_nor_responds_times_out() {
     })
     .await;
     let limits = json!({
-        "listeners": { "stream_idle_timeout": "500ms" },
+        "listeners": { "stream_idle_timeout": SHORT_TIMEOUT },
         "defaults": { "timeout": "0s" },
         "services": { "api": { "protocol": "http2" } },
     });

@@ -6,7 +6,7 @@ use std::time::Duration;
 use serde_json::{Value, json};
 
 use crate::support::{
-    App, Client, Sidecar,
+    App, Client, SHORT_TIMEOUT, Sidecar,
     footprint::Footprint,
     get,
     http2::{self, Http2},
@@ -168,7 +168,7 @@ async fn a_body_that_is_larger_than_its_route_allows_is_answered_413_and_never_l
 
 #[tokio::test]
 async fn a_slow_upload_gets_408_at_the_request_timeout() {
-    let (app, sidecar) = echo(json!({ "listeners": { "request_timeout": "600ms" } })).await;
+    let (app, sidecar) = echo(json!({ "listeners": { "request_timeout": SHORT_TIMEOUT } })).await;
     let mut slow = Client::connect(sidecar.outbound()).await;
     slow.send("POST /slow HTTP/1.1\r\nhost: h\r\ncontent-length: 1000\r\n\r\n").await;
     let slow_upload = async {

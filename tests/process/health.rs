@@ -30,8 +30,9 @@ async fn app_with_health(name: &'static str) -> (App, Arc<AtomicU16>) {
 }
 
 fn check(kind: Value) -> Value {
+    // A stalled process misses a check or two; that must not make a good endpoint unhealthy.
     with(
-        json!({ "interval": "100ms", "timeout": "90ms", "healthy_threshold": 2, "unhealthy_threshold": 2 }),
+        json!({ "interval": "300ms", "timeout": "290ms", "healthy_threshold": 2, "unhealthy_threshold": 4 }),
         kind,
     )
 }

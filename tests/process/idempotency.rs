@@ -65,6 +65,7 @@ async fn a_repeated_request_gets_the_response_of_the_first_one() {
 }
 
 #[tokio::test]
+#[ignore = "full level: starts three servers of the store"]
 async fn a_client_that_disconnects_and_retries_gets_the_response() {
     let (trio, app) = (Trio::start().await, counting().await);
     let sidecar = start_sidecar(&trio, &app, json!({})).await;
@@ -80,6 +81,7 @@ async fn a_client_that_disconnects_and_retries_gets_the_response() {
 }
 
 #[tokio::test]
+#[ignore = "full level: starts three servers of the store"]
 async fn a_request_that_never_reached_the_application_runs_when_retried() {
     let trio = Trio::start().await;
     let app = counting().await;
@@ -96,6 +98,7 @@ async fn a_request_that_never_reached_the_application_runs_when_retried() {
 }
 
 #[tokio::test]
+#[ignore = "full level: starts three servers of the store"]
 async fn a_put_with_a_key_runs_once_even_if_an_idle_connection_would_break() {
     let trio = Trio::start().await;
     let app = App::script(|mut connection: Connection| async move {
@@ -116,6 +119,7 @@ async fn a_put_with_a_key_runs_once_even_if_an_idle_connection_would_break() {
 }
 
 #[tokio::test]
+#[ignore = "full level: starts three servers of the store"]
 async fn a_request_with_an_unknown_outcome_runs_again_only_if_configured() {
     let trio = Trio::start().await;
     for (settings, status) in [(json!({}), 409), (json!({ "unknown": "run" }), 502)] {
@@ -135,6 +139,7 @@ async fn a_request_with_an_unknown_outcome_runs_again_only_if_configured() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "full level: starts three servers of the store"]
 async fn each_of_a_thousand_requests_runs_once_while_sidecars_die() {
     const REQUESTS: usize = 1000;
     let (mut trio, app) = (Trio::start().await, counting().await);

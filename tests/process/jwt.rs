@@ -398,6 +398,7 @@ async fn the_jwks_url_is_fetched_again_when_a_token_names_an_unknown_key() {
 }
 
 #[tokio::test]
+#[ignore = "full level: waits for eight refreshes"]
 async fn cached_keys_survive_any_failure_of_the_jwks_server() {
     let app = App::with_body("hello").await;
     let key = Key::new("one");

@@ -6,7 +6,7 @@ use serde_json::json;
 use tokio::{net::TcpStream, sync::Semaphore};
 
 use crate::support::{
-    App, Client, Sidecar, eventually, get,
+    App, Client, SHORT_TIMEOUT, Sidecar, eventually, get,
     http2::{self, Http2, Http2Response},
     ok,
     sidecar::{Directory, api, free_address, run, with},
@@ -184,8 +184,10 @@ async fn a_tunnel_lasts_until_the_drain_deadline() {
         }
     })
     .await;
-    let config =
-        with(api(&[app.endpoint()]), json!({ "shutdown": { "grace": "0s", "drain_timeout": "1s" } }));
+    let config = with(
+        api(&[app.endpoint()]),
+        json!({ "shutdown": { "grace": "0s", "drain_timeout": SHORT_TIMEOUT } }),
+    );
     let mut sidecar = Sidecar::start(config).await;
     let mut client = Client::connect(sidecar.outbound()).await;
     client.send("GET / HTTP/1.1\r\nhost: h\r\nconnection: upgrade\r\nupgrade: x\r\n\r\n").await;
@@ -276,6 +278,8 @@ async fn an_application_that_starts_first_is_refused_until_it_is_served() {
             tokio::time::sleep(Duration::from_millis(1)).await;
         }
     });
+    // The first attempt is made before the process exists.
+    tokio::task::yield_now().await;
     let listener = json!({ "listeners": { "outbound": { "address": outbound.to_string() } } });
     let _sidecar = Sidecar::start(with(api(&[app.endpoint()]), listener)).await;
     let (refused, response) = within("the early client gets a response", early)

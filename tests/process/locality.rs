@@ -42,7 +42,8 @@ fn check() -> Value {
         "interval": "100ms",
         "timeout": "90ms",
         "healthy_threshold": 1,
-        "unhealthy_threshold": 1,
+        // A stalled process misses a check; that must not make a good endpoint unhealthy.
+        "unhealthy_threshold": 4,
     })
 }
 

@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 use crate::{
     mtls::{HANDSHAKES, callee_config, lines, mtls_config},
     support::{
-        App, Client, Sidecar,
+        App, Client, SHORT_TIMEOUT, Sidecar,
         authority::{Authority, CertDir},
         eventually, get,
         sidecar::with,
@@ -170,8 +170,8 @@ async fn a_tcp_application_gets_the_raw_bytes_regardless_of_alpn() {
 #[tokio::test]
 async fn a_handshake_that_stalls_is_closed_in_time() {
     let limits = json!({
-        "mtls": { "handshake_timeout": "300ms" },
-        "listeners": { "header_timeout": "200ms" },
+        "mtls": { "handshake_timeout": "4s" },
+        "listeners": { "header_timeout": SHORT_TIMEOUT },
     });
     let service = Service::start(limits).await;
     let mut silent = Client::connect(service.sidecar.inbound()).await;
@@ -186,7 +186,7 @@ async fn a_handshake_that_stalls_is_closed_in_time() {
 
 #[tokio::test]
 async fn a_flood_of_stalled_handshakes_is_bounded_and_passes() {
-    let limits = json!({ "mtls": { "handshake_timeout": "500ms", "max_handshakes": 4 } });
+    let limits = json!({ "mtls": { "handshake_timeout": SHORT_TIMEOUT, "max_handshakes": 4 } });
     let service = Service::start(limits).await;
     let mut open = service.valid_caller.http1(service.sidecar.inbound()).await;
     assert_eq!(open.get("api", "/good").await.text(), "hello");

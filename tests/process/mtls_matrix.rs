@@ -399,7 +399,8 @@ async fn http_health_checks_use_mtls() {
 async fn tcp_and_grpc_health_checks_use_mtls() {
     let tcp = echo().await;
     let web_config = with(
-        health_check_config(json!({ "tcp": true })),
+        // No handshake may be cut off, even if a process stalls.
+        health_check_config(json!({ "tcp": true, "interval": "2600ms", "timeout": "2500ms" })),
         json!({ "services": { "api": { "protocol": "tcp" } } }),
     );
     let web_config = with(

@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 use crate::{
     mtls::{HANDSHAKES, caller_config, dual_protocol_app, lines, mtls_config},
     support::{
-        App, Client, Sidecar,
+        App, Client, SHORT_TIMEOUT, Sidecar,
         authority::{Authority, CertDir, CertSpec, Credentials, HOUR},
         get, http2, send,
         sidecar::{api, with},
@@ -40,7 +40,8 @@ impl Caller {
     /// Checks that calls to the endpoint at `address` fail with `status`, are counted as `reason` and logged once, and
     /// that another endpoint is used as soon as there is one.
     async fn assert_avoids(&self, address: String, status: u16, reason: &str) {
-        let limits = json!({ "defaults": { "connect_timeout": "300ms" } });
+        let connect_timeout = if reason == "timeout" { SHORT_TIMEOUT } else { "1m" };
+        let limits = json!({ "defaults": { "connect_timeout": connect_timeout } });
         let config = with(caller_config(&self.folder, std::slice::from_ref(&address)), limits);
         let mut sidecar = Sidecar::start(config).await;
         let post = "POST /secret HTTP/1.1\r\nhost: api\r\ncontent-length: 6\r\n\r\nsecret";
@@ -144,6 +145,7 @@ async fn an_endpoint_without_tls_gets_no_request() {
 }
 
 #[tokio::test]
+#[ignore = "full level: waits for three connect timeouts"]
 async fn an_endpoint_that_stalls_in_the_handshake_is_given_up_in_time() {
     let caller = Caller::new().await;
     let stalling = App::script(|mut connection| async move { connection.until_closed().await }).await;
@@ -177,6 +179,7 @@ async fn an_endpoint_that_rejects_the_client_certificate_gets_no_request() {
 }
 
 #[tokio::test]
+#[ignore = "full level: takes more than ten seconds"]
 async fn enabling_mtls_for_a_service_stops_the_reuse_of_plaintext_connections() {
     let caller = Caller::new().await;
     let plain = json!({ "services": { "api": { "tls": { "mode": "disabled" }, "protocol": "http1" } } });
@@ -201,7 +204,7 @@ async fn a_reload_with_unchanged_external_tls_settings_keeps_connections() {
     let mut sidecar = Sidecar::start(external_config(&caller.folder, &front, &tls)).await;
     let mut client = Client::connect(sidecar.outbound()).await;
     assert_eq!(client.get("api", "/").await.status, 200);
-    sidecar.edit(json!({ "defaults": { "connect_timeout": "900ms" } }));
+    sidecar.edit(json!({ "defaults": { "connect_timeout": "1m" } }));
     assert_eq!(sidecar.reload().await.0, 200);
     assert_eq!(client.get("api", "/").await.status, 200);
     assert_eq!(front.handshakes(), 1);

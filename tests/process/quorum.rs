@@ -8,8 +8,13 @@ use crate::{
     support::{Sidecar, eventually, sidecar::run},
 };
 
+/// A keyspace that waits for a stalled replica as long as the configuration permits.
+fn patient() -> Value {
+    json!({ "read_timeout": "3s", "write_timeout": "3s" })
+}
+
 async fn trio() -> Trio {
-    let keyspaces = json!({ "fast": {}, "loose": { "level": "eventual" } });
+    let keyspaces = json!({ "fast": patient(), "loose": { "level": "eventual" } });
     Trio::start_with(json!({ "store": { "keyspaces": keyspaces } })).await
 }
 
@@ -33,6 +38,7 @@ async fn wait_ready(trio: &Trio) {
 }
 
 #[tokio::test]
+#[ignore = "full level: starts three servers of the store"]
 async fn a_quorum_write_is_readable_on_all_servers_and_a_restarted_server_is_repaired() {
     let mut trio = trio().await;
     wait_ready(&trio).await;
@@ -70,6 +76,7 @@ async fn a_quorum_write_is_readable_on_all_servers_and_a_restarted_server_is_rep
 }
 
 #[tokio::test]
+#[ignore = "full level: starts three servers of the store"]
 async fn with_two_of_three_down_quorum_requests_fail_and_eventual_ones_succeed() {
     let mut trio = trio().await;
     wait_ready(&trio).await;
@@ -106,6 +113,7 @@ async fn with_two_of_three_down_quorum_requests_fail_and_eventual_ones_succeed()
 }
 
 #[tokio::test]
+#[ignore = "full level: starts three servers of the store"]
 async fn a_quorum_write_survives_recovery_from_the_disk_of_a_server_that_missed_it() {
     let mut trio = trio().await;
     wait_ready(&trio).await;
@@ -144,6 +152,7 @@ async fn a_quorum_write_survives_recovery_from_the_disk_of_a_server_that_missed_
 }
 
 #[tokio::test]
+#[ignore = "full level: starts three servers of the store"]
 async fn a_server_with_different_keyspaces_is_reported_until_they_match() {
     let mut trio = trio().await;
     wait_ready(&trio).await;
@@ -159,7 +168,7 @@ async fn a_server_with_different_keyspaces_is_reported_until_they_match() {
     };
     wait_for_mismatches(&trio, [0.0; 3]).await;
     // The keyspaces are changed on one node after the other, and all nodes keep working.
-    let keyspaces = json!({ "fast": {}, "loose": { "level": "eventual" }, "more": {} });
+    let keyspaces = json!({ "fast": patient(), "loose": { "level": "eventual" }, "more": {} });
     trio.overrides = json!({ "store": { "keyspaces": keyspaces } });
     for (at, counts) in [(0, [2.0, 1.0, 1.0]), (1, [1.0, 1.0, 2.0]), (2, [0.0; 3])] {
         trio.kill(at);
@@ -197,6 +206,7 @@ async fn a_session_reads_its_own_writes_across_servers() {
 }
 
 #[tokio::test]
+#[ignore = "full level: starts three servers of the store"]
 async fn raft_only_operations_are_rejected_in_a_quorum_keyspace_and_other_keys_use_raft() {
     let trio = trio().await;
     wait_ready(&trio).await;

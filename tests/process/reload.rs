@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 use tokio::sync::Semaphore;
 
 use crate::support::{
-    App, Client, Sidecar, eventually, get, ok,
+    App, Client, SHORT_TIMEOUT, Sidecar, eventually, get, ok,
     sidecar::{api, with},
     wait_until,
 };
@@ -231,7 +231,7 @@ async fn twenty_reloads_under_load_cost_no_request() {
 async fn new_limits_hold_for_connections_accepted_from_then_on() {
     let app = App::with_body("served").await;
     let mut sidecar = Sidecar::start(api(&[app.endpoint()])).await;
-    sidecar.edit(json!({ "listeners": { "idle_timeout": "200ms" } }));
+    sidecar.edit(json!({ "listeners": { "idle_timeout": SHORT_TIMEOUT } }));
     assert_eq!(sidecar.reload().await.0, 200);
     let mut client = Client::connect(sidecar.outbound()).await;
     assert_eq!(client.get("h", "/").await.status, 200);
@@ -255,6 +255,7 @@ async fn a_storm_of_signals_ends_in_the_last_configuration() {
 }
 
 #[tokio::test]
+#[ignore = "full level: takes more than ten seconds"]
 async fn enabling_tls_for_a_service_stops_the_reuse_of_older_connections() {
     let app = App::with_body("in the clear").await;
     let mut sidecar = Sidecar::start(api(&[app.endpoint()])).await;

@@ -8,7 +8,7 @@ use std::sync::{
 use serde_json::{Value, json};
 
 use crate::support::{
-    App, Client, Sidecar, get, ok, send,
+    App, Client, SHORT_TIMEOUT, Sidecar, get, ok, send,
     sidecar::{api, free_address, with},
     wait_until,
 };
@@ -127,7 +127,8 @@ async fn an_attempt_that_times_out_is_retried_on_another_endpoint() {
     .await;
     let healthy = App::with_body("well").await;
     let sidecar =
-        Sidecar::start(retry_config(&[&hanging, &healthy], &json!({ "per_try_timeout": "100ms" }))).await;
+        Sidecar::start(retry_config(&[&hanging, &healthy], &json!({ "per_try_timeout": SHORT_TIMEOUT })))
+            .await;
     for _ in 0..2 {
         assert_eq!(get(sidecar.outbound(), "h", "/").await.text(), "well");
     }
@@ -142,13 +143,15 @@ async fn retries_to_a_failing_service_stay_within_the_retry_budget() {
     let retry = json!({ "attempts": 3, "retry_on": ["5xx"], "backoff": { "base": "1ms", "max": "1ms" } });
     let sidecar = Sidecar::start(retry_config(&[&one, &two], &retry)).await;
     let mut client = Client::connect(sidecar.outbound()).await;
+    let started = std::time::Instant::now();
     for _ in 0..300 {
         let answer = client.get("h", "/").await;
         assert!(answer.status >= 500, "{answer:?}");
     }
-    // Retry budget: 20 % of the requests, and 3 per second for 10 seconds.
+    // Retry budget: 20 % of the requests, and 3 per second for each window of 10 seconds that has begun.
+    let windows = 1 + started.elapsed().as_secs() as usize / 10;
     let sent = one.requests().len() + two.requests().len();
-    assert!(sent <= 300 + 60 + 30, "{sent} attempts for 300 requests");
+    assert!(sent <= 300 + 60 + 30 * windows, "{sent} attempts for 300 requests");
     sidecar.until_metric("outrigger_retries_denied_total", &["reason=\"budget\""], 1.0).await;
 }
 

@@ -82,6 +82,7 @@ async fn a_good_change_reaches_one_sidecar_and_then_all() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "full level: starts three servers of the store"]
 async fn a_change_that_does_harm_is_withdrawn_before_others_have_it() {
     let old = App::with_body("old").await;
     let broken = "HTTP/1.1 500 Internal Server Error\r\ncontent-length: 6\r\n\r\nbroken";
@@ -100,6 +101,7 @@ async fn a_change_that_does_harm_is_withdrawn_before_others_have_it() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "full level: starts three servers of the store"]
 async fn a_change_is_withdrawn_if_a_sidecar_dies_that_has_it() {
     let (old, new) = (App::with_body("old").await, App::with_body("new").await);
     let mut mesh = Mesh::start(&old, &new).await;
@@ -127,6 +129,7 @@ async fn a_change_is_withdrawn_if_a_sidecar_dies_that_has_it() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "full level: starts three servers of the store"]
 async fn a_direct_write_to_the_same_entry_overrides_a_rollout() {
     let (old, new) = (App::with_body("old").await, App::with_body("new").await);
     let mesh = Mesh::start(&old, &new).await;
@@ -148,6 +151,7 @@ async fn a_direct_write_to_the_same_entry_overrides_a_rollout() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "full level: starts three servers of the store"]
 async fn a_new_leader_continues_a_rollout() {
     let (old, new) = (App::with_body("old").await, App::with_body("new").await);
     let mut mesh = Mesh::start(&old, &new).await;
@@ -161,7 +165,8 @@ async fn a_new_leader_continues_a_rollout() {
     mesh.trio.kill(leader);
     let ended = eventually("the rollout is no longer running", async || {
         let now = mesh.rollout(other).await;
-        (now["state"] != "running").then_some(now)
+        // There is no state while there is no leader.
+        (now["state"].as_str()? != "running").then_some(now)
     })
     .await;
     assert_eq!(ended["state"], if leader_has_change { "withdrawn" } else { "done" }, "{ended}");

@@ -3,7 +3,7 @@
 use serde_json::{Value, json};
 
 use crate::{
-    state::outrigger,
+    state::{WAIT, outrigger, until_current},
     store::Trio,
     support::{
         App, Sidecar, eventually, get,
@@ -27,11 +27,10 @@ async fn one_request_goes_to_another_service_in_each_zone() {
     let folder = Directory::new();
     let file = folder.0.join("shared.yaml").display().to_string();
     std::fs::write(&file, document.to_string()).expect("the file is writable");
-    eventually("`apply` succeeds and no sidecar is reported as silent", async || {
-        let (code, output) = outrigger(trio.node(0), &["apply", "-f", &file]);
-        (code == Some(0) && !output.contains("silent")).then_some(())
-    })
-    .await;
+    until_current(trio.node(0), 5).await;
+    let (code, output) = outrigger(trio.node(0), &[&["apply", "-f", &file][..], &WAIT].concat());
+    assert!(code == Some(0) && output.contains("4 of 4 other sidecars agreed"), "{output}");
+    assert!(output.contains("applied by 5 of 5"), "{output}");
     for (sidecar, answer) in [(&web_eu, "of eu"), (&web_us, "of us")] {
         eventually("the sidecar uses the route of its zone", async || {
             (get(sidecar.outbound(), "shop", "/").await.text() == answer).then_some(())

@@ -61,6 +61,7 @@ async fn poll_statuses(address: &str, done: impl Future<Output = ()>) -> Vec<u16
 }
 
 #[tokio::test]
+#[ignore = "full level: starts twenty sidecars and waits 15 s"]
 async fn a_new_instance_rejects_clients_until_it_has_read_the_shared_intentions() {
     let mut trio = Trio::start().await;
     let app = App::with_body("hello").await;
@@ -117,6 +118,7 @@ async fn a_sidecar_can_be_configured_to_serve_before_the_rules_are_known() {
 }
 
 #[tokio::test]
+#[ignore = "full level: starts three servers of the store"]
 async fn a_revoked_sidecar_reports_why_the_store_is_unavailable() {
     let authority = Authority::new("mesh");
     let (web, shop_cert) = (CertDir::for_service(&authority, "web"), authority.service("shop"));
@@ -135,6 +137,7 @@ async fn a_revoked_sidecar_reports_why_the_store_is_unavailable() {
 }
 
 #[tokio::test]
+#[ignore = "full level: starts three servers of the store"]
 async fn only_its_own_sidecars_and_operators_may_write_the_intentions_of_a_service() {
     let (authority, folders) = (Authority::new("mesh"), ["web", "shop"]);
     let [web, shop] = folders.map(|name| CertDir::for_service(&authority, name));
@@ -223,6 +226,7 @@ async fn only_its_own_sidecars_and_operators_may_write_the_intentions_of_a_servi
 }
 
 #[tokio::test]
+#[ignore = "full level: starts three servers of the store"]
 async fn a_server_of_another_service_gets_no_part_in_the_store_unless_it_is_named() {
     let (authority, folders) = (Authority::new("mesh"), ["web", "shop", "batch"]);
     let [web, shop, batch] = folders.map(|name| CertDir::for_service(&authority, name));

@@ -5,7 +5,7 @@ use std::time::Duration;
 use serde_json::{Value, json};
 
 use crate::support::{
-    App, Client, Sidecar, get,
+    App, Client, SHORT_TIMEOUT, Sidecar, get,
     http2::Http2,
     ok,
     sidecar::{api, with},
@@ -29,16 +29,16 @@ async fn still_served(client: &mut Client) {
 
 #[tokio::test]
 async fn a_head_that_drips_in_is_answered_408_at_the_header_timeout() {
-    let (_app, sidecar, mut other) = sidecar(json!({ "header_timeout": "500ms" })).await;
+    let (_app, sidecar, mut other) = sidecar(json!({ "header_timeout": SHORT_TIMEOUT })).await;
     let mut slow = Client::connect(sidecar.outbound()).await;
     slow.send("GET / HTTP/1.1\r\n").await;
     let slow_sender = async {
-        for letter in "x-slow: aaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaa".chars() {
+        for letter in "x-slow: ".chars().chain(std::iter::repeat('a')) {
             slow.send(letter.to_string()).await;
             tokio::time::sleep(Duration::from_millis(50)).await;
             still_served(&mut other).await;
         }
-        unreachable!("the header timeout did not fire within 3 seconds")
+        unreachable!("the head never ends")
     };
     // Both use the client, so the slow sender stops when the response arrives.
     tokio::select! {
@@ -52,7 +52,7 @@ async fn a_head_that_drips_in_is_answered_408_at_the_header_timeout() {
 
 #[tokio::test]
 async fn a_slow_head_of_a_later_request_is_cut_as_well() {
-    let (_app, sidecar, mut other) = sidecar(json!({ "header_timeout": "300ms" })).await;
+    let (_app, sidecar, mut other) = sidecar(json!({ "header_timeout": SHORT_TIMEOUT })).await;
     let mut slow = Client::connect(sidecar.outbound()).await;
     still_served(&mut slow).await;
     slow.send("GET / HTTP/1.1\r\nhost").await;
@@ -63,7 +63,7 @@ async fn a_slow_head_of_a_later_request_is_cut_as_well() {
 
 #[tokio::test]
 async fn a_silent_connection_is_closed_without_a_response() {
-    let (_app, sidecar, mut other) = sidecar(json!({ "header_timeout": "300ms" })).await;
+    let (_app, sidecar, mut other) = sidecar(json!({ "header_timeout": SHORT_TIMEOUT })).await;
     let mut silent = Client::connect(sidecar.outbound()).await;
     still_served(&mut other).await;
     silent.closed().await;
@@ -72,10 +72,14 @@ async fn a_silent_connection_is_closed_without_a_response() {
 
 #[tokio::test]
 async fn a_partial_http2_preface_times_out() {
-    let (app, sidecar, mut other) = sidecar(json!({ "header_timeout": "300ms" })).await;
+    let (app, sidecar, mut other) = sidecar(json!({ "header_timeout": SHORT_TIMEOUT })).await;
+    let mut clients = Vec::new();
     for part in ["P", "PRI * HTTP/2.0\r\n\r\n", "PRI * HTTP/2.0\r\n\r\nSM\r\n\r"] {
         let mut client = Client::connect(sidecar.outbound()).await;
         client.send(part).await;
+        clients.push(client);
+    }
+    for mut client in clients {
         client.rest().await;
         still_served(&mut other).await;
     }
@@ -85,7 +89,7 @@ async fn a_partial_http2_preface_times_out() {
 #[tokio::test]
 async fn an_http2_connection_that_never_sends_a_request_is_closed() {
     let (_app, sidecar, _other) =
-        sidecar(json!({ "idle_timeout": "300ms", "header_timeout": "300ms" })).await;
+        sidecar(json!({ "idle_timeout": SHORT_TIMEOUT, "header_timeout": SHORT_TIMEOUT })).await;
     let mut silent = Client::connect(sidecar.outbound()).await;
     silent.send(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0").await;
     silent.rest().await;
@@ -94,7 +98,7 @@ async fn an_http2_connection_that_never_sends_a_request_is_closed() {
 
 #[tokio::test]
 async fn an_idle_connection_is_closed_at_the_idle_timeout() {
-    let (_app, sidecar, mut idle) = sidecar(json!({ "idle_timeout": "300ms" })).await;
+    let (_app, sidecar, mut idle) = sidecar(json!({ "idle_timeout": SHORT_TIMEOUT })).await;
     still_served(&mut idle).await;
     idle.closed().await;
     assert_eq!(get(sidecar.outbound(), "h", "/other").await.status, 200);
@@ -106,7 +110,7 @@ async fn an_http2_upload_that_stalls_is_ended_and_its_connection_lives_on() {
     let sidecar = Sidecar::start(with(
         api(&[app.endpoint()]),
         json!({
-            "listeners": { "stream_idle_timeout": "400ms" },
+            "listeners": { "stream_idle_timeout": SHORT_TIMEOUT },
             "services": { "api": { "protocol": "http1" } },
         }),
     ))
@@ -134,7 +138,8 @@ async fn a_download_that_its_endpoint_stalls_is_broken_off() {
         }
     })
     .await;
-    let limits = json!({ "listeners": { "stream_idle_timeout": "400ms" }, "defaults": { "timeout": "0s" } });
+    let limits =
+        json!({ "listeners": { "stream_idle_timeout": SHORT_TIMEOUT }, "defaults": { "timeout": "0s" } });
     let sidecar = Sidecar::start(with(api(&[app.endpoint()]), limits)).await;
     let mut other = Client::connect(sidecar.outbound()).await;
     let response = get(sidecar.outbound(), "h", "/stalled").await;
@@ -158,7 +163,8 @@ async fn a_client_that_does_not_read_its_answer_is_cut_and_its_endpoint_is_freed
         }
     })
     .await;
-    let limits = json!({ "listeners": { "stream_idle_timeout": "500ms" }, "defaults": { "timeout": "0s" } });
+    let limits =
+        json!({ "listeners": { "stream_idle_timeout": SHORT_TIMEOUT }, "defaults": { "timeout": "0s" } });
     let sidecar = Sidecar::start(with(api(&[app.endpoint()]), limits)).await;
     let mut stalled = Client::connect(sidecar.outbound()).await;
     stalled.send("GET /large HTTP/1.1\r\nhost: h\r\n\r\n").await;
@@ -175,7 +181,7 @@ async fn a_client_that_does_not_read_its_answer_is_cut_and_its_endpoint_is_freed
 #[tokio::test]
 async fn an_upload_that_stalls_is_answered_408_and_broken_off_at_the_endpoint() {
     for framing in ["content-length: 100", "transfer-encoding: chunked"] {
-        let (app, sidecar, mut other) = sidecar(json!({ "stream_idle_timeout": "400ms" })).await;
+        let (app, sidecar, mut other) = sidecar(json!({ "stream_idle_timeout": SHORT_TIMEOUT })).await;
         let mut slow = Client::connect(sidecar.outbound()).await;
         slow.send(format!("POST /stalled HTTP/1.1\r\nhost: h\r\n{framing}\r\n\r\n5\r\nfirst\r\n")).await;
         still_served(&mut other).await;

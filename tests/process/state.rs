@@ -12,6 +12,8 @@ use crate::{
 };
 
 const KEY: &str = "00112233445566778899aabbccddeeff00112233445566778899aabbccddeeff";
+/// Lets a command wait for the confirmations of stalled sidecars, too. It returns as soon as it has all.
+pub(crate) const WAIT: [&str; 2] = ["--wait", "8s"];
 
 /// A server with its own store, and a client of that store.
 pub(crate) struct Pair {
@@ -68,6 +70,17 @@ pub(crate) fn outrigger(sidecar: &Sidecar, arguments: &[&str]) -> (Option<i32>, 
     (output.status.code(), text)
 }
 
+/// Waits until `sidecar` reports that `count` sidecars have applied the latest shared configuration.
+pub(crate) async fn until_current(sidecar: &Sidecar, count: usize) {
+    eventually(&format!("{count} sidecars are listed as current"), async || {
+        let output = outrigger(sidecar, &["state", "sidecars", "-o", "json"]).1;
+        let list: Value = serde_json::from_str(&output).ok()?;
+        let items = list["items"].as_array()?;
+        (items.len() == count && items.iter().all(|item| item["state"] == "current")).then_some(())
+    })
+    .await;
+}
+
 pub(crate) fn parse_json(text: &str) -> Value {
     serde_json::from_str(text).unwrap_or_else(|error| panic!("{error} in {text}"))
 }
@@ -96,8 +109,12 @@ async fn service_policies_and_limits_are_shared_through_the_store() {
     assert_eq!(code, Some(0), "{output}");
     for node in [&pair.server, &pair.client] {
         eventually("the policy is applied", async || cookie(node).await.then_some(())).await;
-        let (_, list) = outrigger(node, &["policies", "ls"]);
-        assert!(list.contains("session_affinity") && list.contains("store@"), "{list}");
+        // The list is published after the workers have the change.
+        eventually("the policy is listed", async || {
+            let (_, list) = outrigger(node, &["policies", "ls"]);
+            (list.contains("session_affinity") && list.contains("store@")).then_some(())
+        })
+        .await;
     }
     // Invalid entries are not written.
     assert_eq!(put("policies", "v1", "endpoints: [127.0.0.1:1]\n").0, Some(3));
@@ -108,8 +125,11 @@ async fn service_policies_and_limits_are_shared_through_the_store() {
     assert_eq!(inbound().await, 200);
     assert_eq!(put("ratelimits", "all", "rate: 1/h\n").0, Some(0));
     eventually("the rate limit is applied", async || (inbound().await == 429).then_some(())).await;
-    let (_, list) = outrigger(&pair.server, &["ratelimits", "ls"]);
-    assert!(list.contains("all") && list.contains("1/h"), "{list}");
+    eventually("the rate limit is listed", async || {
+        let (_, list) = outrigger(&pair.server, &["ratelimits", "ls"]);
+        (list.contains("all") && list.contains("1/h")).then_some(())
+    })
+    .await;
     assert_eq!(outrigger(&pair.client, &["ratelimits", "rm", "all"]).0, Some(0));
     eventually("the rate limit is removed", async || (inbound().await == 200).then_some(())).await;
 
@@ -158,6 +178,7 @@ async fn a_sidecar_reads_and_serves_its_own_write_immediately() {
 }
 
 #[tokio::test]
+#[ignore = "full level: waits for a lease to expire"]
 async fn a_lease_is_renewed_from_the_cli_and_revoking_it_deletes_its_key() {
     let pair = Pair::start(json!({})).await;
     let kv = |arguments: &[&str]| outrigger(&pair.client, &[&["kv"], arguments].concat());
@@ -265,6 +286,7 @@ async fn overflow_history(sidecar: &Sidecar) {
 }
 
 #[tokio::test]
+#[ignore = "full level: starts three servers of the store"]
 async fn the_history_of_shared_configuration_survives_many_unrelated_writes() {
     let mut trio = Trio::start().await;
     let route = |node: &Sidecar, service: &str| {
@@ -317,6 +339,7 @@ async fn the_history_of_shared_configuration_survives_many_unrelated_writes() {
     for index in 0..3 {
         trio.restart(index).await;
     }
+    trio.until_available().await;
     eventually("the history has the first revision after the restart", async || {
         (outrigger(trio.node(1), &["state", "at", &time]).1 == expected).then_some(())
     })
@@ -326,17 +349,14 @@ async fn the_history_of_shared_configuration_survives_many_unrelated_writes() {
 }
 
 #[tokio::test]
+#[ignore = "full level: starts three servers of the store"]
 async fn a_shared_write_reports_the_sidecars_that_apply_it_and_unknown_service_names() {
     let trio = Trio::start().await;
     let rule = json!({ "intentions": { "rules": [{ "name": "mine", "source": "web", "action": "allow" }] } });
     let shop = with(trio.client("shop-1"), json!({ "service": { "name": "shop" } }));
     let shop = Sidecar::start(with(shop, rule)).await;
-    eventually("all four sidecars are listed as current", async || {
-        let output = outrigger(trio.node(0), &["state", "sidecars", "-o", "json"]).1;
-        let items = parse_json(&output)["items"].as_array().cloned().unwrap_or_default();
-        (items.len() == 4 && items.iter().all(|item| item["state"] == "current")).then_some(())
-    })
-    .await;
+    until_current(trio.node(0), 4).await;
+    until_current(trio.node(1), 4).await;
 
     let folder = Directory::new();
     let file = folder.0.join("route.yaml").display().to_string();
@@ -356,12 +376,14 @@ async fn a_shared_write_reports_the_sidecars_that_apply_it_and_unknown_service_n
     assert!(code == Some(3) && output.contains("no member has the service `later`"), "{output}");
     let (code, output) = put("later", &["--force"]);
     assert!(code == Some(0) && output.contains("no member has the service `later`"), "{output}");
-    let (code, output) = put("shop", &[]);
+    let (code, output) = put("shop", &WAIT);
     assert!(code == Some(0) && output.ends_with("applied by 4 of 4\n"), "{output}");
 
     // One sidecar rejects it, because its file has a rule with this name.
-    let (code, output) =
-        outrigger(trio.node(2), &["intentions", "allow", "tested", "--to", "*", "--name", "mine"]);
+    let (code, output) = outrigger(
+        trio.node(2),
+        &[&["intentions", "allow", "tested", "--to", "*", "--name", "mine"][..], &WAIT].concat(),
+    );
     assert!(code == Some(0) && output.contains("applied by 3 of 4; rejected by shop-1: OR250: "), "{output}");
     let (_, sidecars) = outrigger(trio.node(0), &["state", "sidecars"]);
     assert!(sidecars.contains("shop-1  intentions/mine"), "{sidecars}");
@@ -416,11 +438,10 @@ async fn a_change_that_one_sidecar_rejects_is_not_written() {
         Some(5),
         "no entry of a rejected change may be written"
     );
-    let log = server.log();
-    let audited = log
-        .lines()
-        .find(|line| line.contains("/v1/state/apply"))
-        .expect("the apply request must be in the audit log");
+    let audited = eventually("the apply request is in the audit log", async || {
+        server.log().lines().find(|line| line.contains("/v1/state/apply")).map(str::to_owned)
+    })
+    .await;
     assert!(audited.contains("reject it: client") && !audited.contains("own"), "{audited}");
     let (code, output) = apply(&server, &folder, document, &["--force"]);
     assert!(code == Some(0) && output.contains("applied at revision"), "{output}");

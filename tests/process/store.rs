@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 use crate::{
     mtls::{lines, mtls_config},
     support::{
-        App, Client, Sidecar,
+        App, Client, ELECTION_TIMEOUT, Sidecar,
         authority::{Authority, CertDir},
         eventually,
         sidecar::{Directory, free_address, run, with},
@@ -25,7 +25,8 @@ fn node(name: &str, join: &[&str], gossip: &str, directory: Option<&Directory>) 
         "profile": "local",
         "data_dir": directory.map_or_else(|| "none".into(), |dir| dir.0.join("mesh").display().to_string()),
     });
-    let mut store = json!({ "bind": "127.0.0.1:0", "election_timeout": "500ms" });
+    let mut store =
+        json!({ "bind": "127.0.0.1:0", "election_timeout": ELECTION_TIMEOUT, "heartbeat": "200ms" });
     if let Some(directory) = directory {
         store["mode"] = "server".into();
         store["data_dir"] = directory.0.join("store").display().to_string().into();
@@ -56,12 +57,15 @@ impl Trio {
             let node = Sidecar::start(trio.config(index)).await;
             trio.nodes.push(Some(node));
         }
-        eventually("a store", async || {
-            let (code, _) = kv(trio.node(0), &["get", "nothing"]);
-            (code == Some(5)).then_some(())
-        })
-        .await;
+        trio.until_available().await;
         trio
+    }
+
+    /// Waits until each running server can read from a leader.
+    pub(crate) async fn until_available(&self) {
+        for node in self.nodes.iter().flatten() {
+            eventually("a store", async || (kv(node, &["get", "nothing"]).0 == Some(5)).then_some(())).await;
+        }
     }
 
     /// Address through which other nodes join.
@@ -184,6 +188,7 @@ async fn a_killed_leader_is_replaced_and_rejoins_with_its_data() {
     put(trio.node(0), "before", "1");
     let leader = trio.leader().await;
     trio.kill(leader);
+    trio.until_available().await;
     let survivor = (leader + 1) % 3;
     put(trio.node(survivor), "after", "2");
     assert_eq!(kv_get(trio.node(survivor), "before"), "1\n");
@@ -198,6 +203,7 @@ async fn a_killed_leader_is_replaced_and_rejoins_with_its_data() {
 }
 
 #[tokio::test]
+#[ignore = "full level: starts three servers of the store"]
 async fn acknowledged_writes_survive_killing_all_servers() {
     let mut trio = Trio::start().await;
     for number in 0..20 {
@@ -207,12 +213,14 @@ async fn acknowledged_writes_survive_killing_all_servers() {
     for index in 0..3 {
         trio.restart(index).await;
     }
+    trio.until_available().await;
     for number in 0..20 {
         assert_eq!(kv_get(trio.node(number % 3), &format!("key-{number}")), format!("{number}\n"));
     }
 }
 
 #[tokio::test]
+#[ignore = "full level: starts three servers of the store"]
 async fn without_a_quorum_writes_are_refused_and_old_values_still_read() {
     let mut trio = Trio::start().await;
     put(trio.node(0), "a", "1");
@@ -245,6 +253,7 @@ async fn without_a_quorum_writes_are_refused_and_old_values_still_read() {
 }
 
 #[tokio::test]
+#[ignore = "full level: starts three servers of the store"]
 async fn quorum_loss_is_reported_by_the_status_and_raft_commands() {
     let mut trio = Trio::start().await;
     put(trio.node(0), "a", "1");
@@ -293,6 +302,7 @@ async fn response_body(sidecar: &Sidecar) -> String {
 }
 
 #[tokio::test]
+#[ignore = "full level: starts three servers of the store"]
 async fn a_route_in_the_store_is_served_by_every_sidecar_and_outlives_the_quorum() {
     let apps = [App::with_body("v1").await, App::with_body("v2").await];
     let overrides = json!({
@@ -373,6 +383,7 @@ pub(crate) fn raft(arguments: &[&str]) -> (Option<i32>, String, String) {
 }
 
 #[tokio::test]
+#[ignore = "full level: starts three servers of the store"]
 async fn a_dead_voter_is_replaced_by_a_standby_server() {
     let mut trio = Trio::start_with(fast_timeouts()).await;
     let directory = Directory::new();
@@ -400,6 +411,7 @@ async fn a_dead_voter_is_replaced_by_a_standby_server() {
 }
 
 #[tokio::test]
+#[ignore = "full level: starts three servers of the store"]
 async fn the_store_is_recovered_from_one_disk_of_three() {
     let mut trio = Trio::start_with(fast_timeouts()).await;
     for number in 0..20 {
@@ -517,6 +529,7 @@ async fn with_mtls_only_listed_services_write_the_store_and_all_read_it() {
 }
 
 #[tokio::test]
+#[ignore = "full level: starts three servers of the store"]
 async fn metrics_report_the_state_of_the_store_and_its_requests() {
     let trio = Trio::start().await;
     put(trio.node(0), "a", "12345");
@@ -541,6 +554,7 @@ async fn metrics_report_the_state_of_the_store_and_its_requests() {
 }
 
 #[tokio::test]
+#[ignore = "full level: starts three servers of the store"]
 async fn operators_change_raft_membership_and_invalid_changes_are_rejected() {
     let trio = Trio::start_with(fast_timeouts()).await;
     put(trio.node(0), "a", "1");
@@ -624,6 +638,7 @@ fn assert_removal_is_audited(sidecar: &Sidecar, removed: &str) {
 }
 
 #[tokio::test]
+#[ignore = "full level: starts three servers of the store"]
 async fn the_store_is_restored_from_a_saved_snapshot() {
     let mut trio = Trio::start_with(fast_timeouts()).await;
     put(trio.node(0), "a", "1");

@@ -7,9 +7,11 @@ use crate::{
 };
 
 #[tokio::test]
+#[ignore = "full level: starts three servers of the store"]
 async fn a_server_that_lost_its_disk_does_not_elect_a_leader_that_lacks_acknowledged_writes() {
     let mut trio = Trio::start_with(fast_timeouts()).await;
     trio.kill(1);
+    trio.until_available().await;
     // Only the other two have this key.
     put(trio.node(0), "acknowledged", "1");
     (0..3).filter(|at| *at != 1).for_each(|at| trio.kill(at));
@@ -43,6 +45,7 @@ async fn a_server_that_lost_its_disk_does_not_elect_a_leader_that_lacks_acknowle
 }
 
 #[tokio::test]
+#[ignore = "full level: starts three servers of the store"]
 async fn a_server_that_was_declared_dead_rejoins_automatically() {
     let mut trio = Trio::start_with(fast_timeouts()).await;
     let leader = trio.leader().await;
@@ -77,6 +80,7 @@ async fn a_server_that_was_declared_dead_rejoins_automatically() {
 }
 
 #[tokio::test]
+#[ignore = "full level: starts three servers of the store"]
 async fn a_sidecar_serves_while_its_raft_file_is_unreadable_and_rejoins_once_it_is_readable() {
     let mut trio = Trio::start_with(fast_timeouts()).await;
     put(trio.node(0), "before", "1");
@@ -97,6 +101,7 @@ async fn a_sidecar_serves_while_its_raft_file_is_unreadable_and_rejoins_once_it_
         is_reported.then_some(())
     })
     .await;
+    trio.until_available().await;
     // Through the other servers.
     assert_eq!(kv_get(trio.node(2), "before"), "1\n");
     put(trio.node(2), "meanwhile", "2");

@@ -3,9 +3,8 @@
 use std::{net::SocketAddr, time::Duration};
 
 use serde_json::{Value, json};
-use tokio::time::Instant;
 
-use crate::support::{App, Client, Sidecar, eventually, sidecar, wait_until, within};
+use crate::support::{App, Client, SHORT_TIMEOUT, Sidecar, eventually, sidecar, wait_until, within};
 
 /// A listener `db` for a service `postgres`.
 pub(crate) fn postgres(endpoints: &[String]) -> Value {
@@ -146,11 +145,12 @@ async fn an_endpoint_that_is_down_is_passed_over() {
 
 #[tokio::test]
 async fn with_all_endpoints_down_the_connection_is_closed_at_once() {
-    let sidecar = Sidecar::start(postgres(&[unused_endpoint(), unused_endpoint()])).await;
-    let start = Instant::now();
+    // A sidecar that waited for a timeout would exceed the limit of the test.
+    let timeouts =
+        json!({ "defaults": { "connect_timeout": "5m" }, "listeners": { "header_timeout": "5m" } });
+    let config = sidecar::with(postgres(&[unused_endpoint(), unused_endpoint()]), timeouts);
+    let sidecar = Sidecar::start(config).await;
     Client::connect(address(&sidecar, "db").await).await.closed().await;
-    // Much shorter than any timeout.
-    assert!(start.elapsed() < Duration::from_secs(10));
     let line = tcp_log_entry(&sidecar, "upstream_connect").await;
     assert_eq!(line["attempts"], 2);
 }
@@ -159,20 +159,20 @@ async fn with_all_endpoints_down_the_connection_is_closed_at_once() {
 async fn an_idle_connection_is_closed() {
     let app = echo().await;
     let config = json!({ "listeners": { "tcp": [
-        { "name": "db", "address": "127.0.0.1:0", "service": "postgres", "idle_timeout": "300ms" }
+        { "name": "db", "address": "127.0.0.1:0", "service": "postgres", "idle_timeout": SHORT_TIMEOUT }
     ] } });
     let sidecar = Sidecar::start(sidecar::with(postgres(&[app.endpoint()]), config)).await;
     let mut client = Client::connect(address(&sidecar, "db").await).await;
     // Each message resets the idle timeout.
-    for _ in 0..4 {
+    for _ in 0..3 {
         client.send("x").await;
         assert_eq!(client.bytes(1).await, b"x");
-        tokio::time::sleep(Duration::from_millis(150)).await;
+        tokio::time::sleep(Duration::from_millis(500)).await;
     }
     client.closed().await;
     wait_until("the endpoint's connection is closed too", || app.open() == 0).await;
     let line = tcp_log_entry(&sidecar, "idle_timeout").await;
-    assert!(line["duration_ms"].as_f64().expect("a number") >= 750.0, "{line}");
+    assert!(line["duration_ms"].as_f64().expect("a number") >= 4000.0, "{line}");
 }
 
 #[tokio::test]
@@ -252,7 +252,7 @@ async fn a_service_at_its_limit_takes_no_further_connection() {
 #[tokio::test]
 async fn open_connections_live_until_the_drain_deadline_and_are_then_cut() {
     let app = echo().await;
-    let config = json!({ "shutdown": { "grace": "0s", "drain_timeout": "1s" } });
+    let config = json!({ "shutdown": { "grace": "0s", "drain_timeout": SHORT_TIMEOUT } });
     let mut sidecar = Sidecar::start(sidecar::with(postgres(&[app.endpoint()]), config)).await;
     let listener = address(&sidecar, "db").await;
     let mut client = Client::connect(listener).await;

@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 use tokio::io::AsyncWriteExt;
 
 use crate::{
-    support::{App, Client, Sidecar, get, ok, sidecar},
+    support::{App, Client, SHORT_TIMEOUT, Sidecar, get, ok, sidecar},
     tcp::{address, echo, postgres, tcp_log_entry},
 };
 
@@ -64,7 +64,7 @@ impl SniFixture {
         let service = |app: &App| json!({ "protocol": "tcp", "endpoints": [app.endpoint()] });
         let sidecar = Sidecar::start(json!({
             "listeners": {
-                "header_timeout": "500ms",
+                "header_timeout": SHORT_TIMEOUT,
                 "tcp": [
                     { "name": "tls", "address": "127.0.0.1:0", "service": "d", "routes": [
                         { "sni": ["a.example"], "service": "a" },
@@ -198,7 +198,7 @@ async fn a_proxy_header_sets_the_client_address() {
 async fn anything_but_a_proxy_header_is_refused_and_counted() {
     let app = echo().await;
     let mut config = tcp_with(&json!({ "proxy_protocol": "required" }), &[app.endpoint()]);
-    config["listeners"]["header_timeout"] = json!("300ms");
+    config["listeners"]["header_timeout"] = json!(SHORT_TIMEOUT);
     let sidecar = Sidecar::start(config).await;
     let listener = address(&sidecar, "db").await;
     for wrong in ["hello", "PROXY TCP4 1.2.3.4\r\n", "\r\n\r\n\0\r\nQUIT\n\u{1}"] {

@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 use crate::{
     support::{
         App, Client, Sidecar, ok,
-        sidecar::{Directory, api, with},
+        sidecar::{Directory, api, binary_path, with},
         wait_until,
     },
     tcp::{address, echo, tcp_log_entry},
@@ -168,7 +168,7 @@ async fn raw_tcp_is_rejected_where_every_request_needs_authorization() {
 /// Issues certificates for `service`; returns the configuration with them.
 fn mtls_config(directory: &Directory, service: &str) -> Value {
     let run = |arguments: &[&str]| {
-        let mut command = Command::new(env!("CARGO_BIN_EXE_outrigger"));
+        let mut command = Command::new(binary_path());
         command.arg("ca").args(arguments).args(["--dir", "ca"]).current_dir(&directory.0);
         let output = command.env_remove("OUTRIGGER_CA_KEY").output().expect("the binary can be run");
         assert!(output.status.success(), "{output:?}");

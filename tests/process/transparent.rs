@@ -1,21 +1,23 @@
 //! Transparent listeners without a firewall: direct connections work as usual, over both IP versions.
 //! tests/scripts/transparent.py tests redirected connections in network namespaces.
 
-use std::net::{Ipv6Addr, SocketAddr, TcpListener};
-
-use std::{net::IpAddr, time::Duration};
+use std::{
+    net::{IpAddr, Ipv6Addr, SocketAddr},
+    time::Duration,
+};
 
 use outrigger::{
     net::{proxy_protocol::Addresses, routable_address},
     proxy::sidecar_tunnel::{ForwardRequest, ForwardResponse, ForwardResult},
     snapshot::AcceptedPorts,
 };
+use outrigger_testkit::{Need, has, has_if};
 use serde_json::{Value, json};
 
 use crate::{
     mtls::mtls_config,
     support::{
-        App, Client, Sidecar,
+        App, Client, SHORT_TIMEOUT, Sidecar,
         authority::{Authority, CertDir},
         get, ok,
         sidecar::with,
@@ -44,8 +46,8 @@ async fn a_direct_request_to_a_transparent_listener_is_routed_without_passthroug
 
 #[tokio::test]
 async fn a_transparent_listener_on_loopback_listens_in_both_families() {
-    if TcpListener::bind((Ipv6Addr::LOCALHOST, 0)).is_err() {
-        return; // This machine has no IPv6.
+    if !has(Need::Ipv6) {
+        return;
     }
     let app = App::with_body("api").await;
     let sidecar = sidecar(&app).await;
@@ -92,7 +94,7 @@ async fn connect_to(
 
 /// Returns an external address of this machine, if it has one.
 fn local_ip() -> Option<IpAddr> {
-    routable_address(SocketAddr::from(([0, 0, 0, 0], 0)))
+    has_if(Need::LocalAddress, routable_address(SocketAddr::from(([0, 0, 0, 0], 0))))
 }
 
 #[tokio::test]
@@ -141,7 +143,7 @@ async fn a_destination_header_gives_no_access_to_ports_closed_to_remote_clients(
 #[tokio::test]
 async fn a_connection_without_a_valid_destination_header_is_closed() {
     let app = echo().await;
-    let (sidecar, dialer) = strict(&app, json!({ "listeners": { "header_timeout": "300ms" } })).await;
+    let (sidecar, dialer) = strict(&app, json!({ "listeners": { "header_timeout": SHORT_TIMEOUT } })).await;
     for payload in
         [&b"GET / HTTP/1.1\r\nhost: api\r\n\r\n"[..], b"\r\n\r\n\0\r\nQUIT\n\x21\x11\xff\xff", b"\r\n"]
     {

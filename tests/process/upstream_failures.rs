@@ -5,7 +5,7 @@ use std::time::Duration;
 use serde_json::json;
 
 use crate::support::{
-    App, Client, Sidecar, get,
+    App, Client, SHORT_TIMEOUT, Sidecar, get,
     http2::{self, Http2},
     ok, send,
     sidecar::{api, free_address, with},
@@ -66,7 +66,7 @@ async fn an_endpoint_that_does_not_answer_is_given_up_after_the_timeout_of_the_r
         connection.until_closed().await;
     })
     .await;
-    let config = with(api(&[app.endpoint()]), json!({ "defaults": { "timeout": "300ms" } }));
+    let config = with(api(&[app.endpoint()]), json!({ "defaults": { "timeout": SHORT_TIMEOUT } }));
     let sidecar = Sidecar::start(config).await;
     let answer = get(sidecar.outbound(), "h", "/slow").await;
     assert_eq!((answer.status, answer.flag()), (504, "upstream_timeout"));
@@ -83,7 +83,7 @@ async fn the_timeout_of_the_route_also_ends_a_body_that_takes_too_long() {
         connection.until_closed().await;
     })
     .await;
-    let config = with(api(&[app.endpoint()]), json!({ "defaults": { "timeout": "300ms" } }));
+    let config = with(api(&[app.endpoint()]), json!({ "defaults": { "timeout": SHORT_TIMEOUT } }));
     let sidecar = Sidecar::start(config).await;
     let answer = get(sidecar.outbound(), "h", "/half").await;
     assert_eq!((answer.text().as_str(), answer.is_complete()), ("half", false));

@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 use tokio::sync::Semaphore;
 
 use crate::support::{
-    App, Client, Sidecar,
+    App, Client, SHORT_TIMEOUT, Sidecar,
     frames::{Frames, GOAWAY, SETTINGS},
     get,
     http2::{self, Http2, reply},
@@ -306,7 +306,7 @@ async fn a_reset_on_either_side_is_propagated_and_logged() {
 #[tokio::test]
 async fn an_idle_tunnel_ends_at_the_idle_timeout() {
     let app = echo_app().await;
-    let limits = json!({ "listeners": { "stream_idle_timeout": "400ms" } });
+    let limits = json!({ "listeners": { "stream_idle_timeout": SHORT_TIMEOUT } });
     let sidecar = Sidecar::start(with(api(&[app.endpoint()]), limits)).await;
     let client = Http2::connect(sidecar.outbound()).await;
     let (_, _, mut tunnel) = Tunnel::open(&client, websocket("/")).await;
@@ -318,7 +318,7 @@ async fn an_idle_tunnel_ends_at_the_idle_timeout() {
 #[tokio::test]
 async fn a_tunnel_lasts_until_the_drain_deadline() {
     let app = echo_app().await;
-    let shutdown = json!({ "shutdown": { "grace": "0s", "drain_timeout": "1s" } });
+    let shutdown = json!({ "shutdown": { "grace": "0s", "drain_timeout": SHORT_TIMEOUT } });
     let mut sidecar = Sidecar::start(with(api(&[app.endpoint()]), shutdown)).await;
     let client = Http2::connect(sidecar.outbound()).await;
     let (_, _, mut tunnel) = Tunnel::open(&client, websocket("/")).await;
@@ -533,7 +533,7 @@ async fn a_side_that_does_not_read_ends_the_tunnel_at_the_idle_timeout_on_both_s
         })
     })
     .await;
-    let limits = json!({ "listeners": { "stream_idle_timeout": "400ms" } });
+    let limits = json!({ "listeners": { "stream_idle_timeout": SHORT_TIMEOUT } });
     let sidecar = Sidecar::start(with(with_protocol(&app, "http2"), limits.clone())).await;
     let mut client = Client::connect(sidecar.outbound()).await;
     client.send(HANDSHAKE).await;
@@ -561,7 +561,7 @@ async fn a_side_that_does_not_read_ends_the_tunnel_at_the_idle_timeout_on_both_s
 #[tokio::test]
 async fn a_connection_whose_only_use_is_a_tunnel_is_not_idle() {
     let app = echo_app().await;
-    let limits = json!({ "listeners": { "idle_timeout": "300ms" } });
+    let limits = json!({ "listeners": { "idle_timeout": SHORT_TIMEOUT } });
     let sidecar = Sidecar::start(with(api(&[app.endpoint()]), limits)).await;
     let client = Http2::connect(sidecar.outbound()).await;
     let (_, _, mut tunnel) = Tunnel::open(&client, websocket("/")).await;

@@ -1,11 +1,8 @@
 //! Simulates membership and rollouts in virtual time, with properties that must hold for every seed. A failure prints
-//! its seed; `OUTRIGGER_SEED=n` runs only that one. `benches/membership.rs` measures the same simulation.
+//! its seed; `OUTRIGGER_SEED=n` runs only that one, `OUTRIGGER_SEEDS=all` all of them.
+//! `benches/membership.rs` measures the same simulation.
 
-#![allow(
-    clippy::unwrap_used,
-    clippy::print_stderr,
-    reason = "a test says by panicking and printing what is wrong"
-)]
+#![allow(clippy::unwrap_used, reason = "a test says by panicking what is wrong")]
 
 mod rollout;
 
@@ -21,18 +18,9 @@ use outrigger::membership::{MemberState, Routable, core::machine::Event};
 const SECOND: Duration = Duration::from_secs(1);
 const STEP: Duration = Duration::from_millis(50);
 
-/// Runs `check` with 100 seeds, or with the configured one.
+/// Runs `check` with the selected ones of 100 seeds.
 fn for_each_seed(check: impl Fn(u64)) {
-    match std::env::var("OUTRIGGER_SEED").ok().and_then(|seed| seed.parse().ok()) {
-        Some(seed) => check(seed),
-        None => (0..100).for_each(|seed| {
-            let outcome = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| check(seed)));
-            if let Err(panic) = outcome {
-                eprintln!("failed with OUTRIGGER_SEED={seed}");
-                std::panic::resume_unwind(panic);
-            }
-        }),
-    }
+    outrigger_testkit::for_each_seed(100, check);
 }
 
 fn lossy(loss: f64) -> Network {

@@ -17,10 +17,15 @@ use std::{future::Future, time::Duration};
 
 pub(crate) use app::{App, Connection, ok};
 pub(crate) use client::{Client, Response, get, send};
+pub(crate) use outrigger_testkit::LIMIT;
 pub(crate) use sidecar::Sidecar;
 
-/// Time limit for operations that normally take milliseconds.
-pub(crate) const LIMIT: Duration = Duration::from_secs(30);
+/// Value for a timeout that a test waits for, while other work under the same timeout must finish in time. Longer than
+/// a busy machine stalls a process. A timeout that only has to expire can be as short as the test likes.
+pub(crate) const SHORT_TIMEOUT: &str = "3s";
+/// Election timeout of test clusters: voters wait three to four seconds for a stalled leader. That is longer than a
+/// request to the store waits, so a test that kills the leader waits for the next one.
+pub(crate) const ELECTION_TIMEOUT: &str = "1s";
 /// Polling interval for conditions.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 

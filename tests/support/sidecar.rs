@@ -2,13 +2,18 @@
 
 use std::{
     fs::{self, File},
-    net::{Ipv4Addr, SocketAddr, TcpListener},
+    net::SocketAddr,
     path::{Path, PathBuf},
     process::{Child, Command, ExitStatus, Stdio},
-    sync::atomic::{AtomicU8, AtomicUsize, Ordering},
+    sync::{
+        LazyLock,
+        atomic::{AtomicUsize, Ordering},
+    },
 };
 
 use outrigger::app::demo::isolate;
+pub(crate) use outrigger_testkit::free_address;
+use outrigger_testkit::one_cluster_at_a_time;
 use serde_json::{Value, json};
 
 use super::{Response, client, eventually};
@@ -27,7 +32,8 @@ pub(crate) struct Sidecar {
 }
 
 impl Sidecar {
-    /// Starts a sidecar with the defaults of [`base`], overridden by `config`, and waits until it is ready.
+    /// Starts a sidecar with the defaults of [`base`], overridden by `config`, and waits until it is ready. With a mesh
+    /// or a store, it first waits until no other test has one.
     pub(crate) async fn start(config: Value) -> Self {
         Self::start_with(config, |binary| Command::new(binary)).await
     }
@@ -75,6 +81,9 @@ impl Sidecar {
     }
 
     fn launch_with(config: Value, command: impl Fn(&str) -> Command) -> Self {
+        if config.get("mesh").or(config.get("store")).is_some() {
+            one_cluster_at_a_time();
+        }
         let admin = free_address();
         let mut merged = base(admin);
         merge(&mut merged, config);
@@ -84,7 +93,7 @@ impl Sidecar {
         let admin = metrics.filter(|_| is_socket).unwrap_or(admin);
         let directory = Directory::new();
         write(&directory.config(), &merged);
-        let child = spawn(&mut command(env!("CARGO_BIN_EXE_outrigger")), &directory);
+        let child = spawn(&mut command(binary_path()), &directory);
         Self { child, directory, config: merged, admin, inbound: None, outbound: None }
     }
 
@@ -233,9 +242,7 @@ impl Sidecar {
 
     /// Sends a signal: `TERM`, `HUP` and so on.
     pub(crate) fn signal(&self, name: &str) {
-        let kill = format!("kill -{name} {}", self.child.id());
-        let sent = Command::new("sh").args(["-c", &kill]).status().expect("run kill through sh");
-        assert!(sent.success(), "could not send the signal to the sidecar");
+        signal(self.child.id(), name);
     }
 
     /// Waits until the process exits.
@@ -295,9 +302,26 @@ pub(crate) fn run(args: &[&str]) -> std::process::Output {
 
 /// Returns a command for the binary, without standard input.
 pub(crate) fn binary() -> Command {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_outrigger"));
+    let mut command = Command::new(binary_path());
     isolate(&mut command).stdin(Stdio::null());
     command
+}
+
+/// Absolute path of the binary under test: `OUTRIGGER_BIN`, or the one that Cargo has built with the tests.
+pub(crate) fn binary_path() -> &'static str {
+    static PATH: LazyLock<String> = LazyLock::new(|| {
+        let chosen = std::env::var("OUTRIGGER_BIN").ok().filter(|path| !path.is_empty());
+        let path = chosen.as_deref().unwrap_or(env!("CARGO_BIN_EXE_outrigger"));
+        let path = fs::canonicalize(path).unwrap_or_else(|error| panic!("no binary at {path}: {error}"));
+        path.display().to_string()
+    });
+    &PATH
+}
+
+/// Sends a signal to a process: `TERM`, `HUP` and so on. Uses the shell, because slim images have no program `kill`.
+pub(crate) fn signal(pid: u32, name: &str) {
+    let sent = Command::new("sh").args(["-c", &format!("kill -{name} {pid}")]).status().expect("run sh");
+    assert!(sent.success(), "could not send {name} to process {pid}");
 }
 
 /// Defaults for most tests: ports chosen by the kernel, one worker, a complete access log, reloads only on request, no
@@ -342,16 +366,6 @@ fn merge(into: &mut Value, from: Value) {
         }
         (into, from) => *into = from,
     }
-}
-
-/// Returns an unused address, for settings that do not accept port 0. Uses a separate loopback address, because a free
-/// port of 127.0.0.1 may soon be the local port of another connection.
-pub(crate) fn free_address() -> SocketAddr {
-    static NEXT: AtomicU8 = AtomicU8::new(1);
-    let [.., high, low] = std::process::id().to_be_bytes();
-    let own = Ipv4Addr::new(127, high, low, NEXT.fetch_add(1, Ordering::Relaxed).max(2));
-    let listener = TcpListener::bind((own, 0)).expect("bind a free port in 127.0.0.0/8");
-    listener.local_addr().expect("get the local address of the listener")
 }
 
 fn write(path: &Path, config: &Value) {
