@@ -54,7 +54,7 @@ pub(super) const ENDPOINTS: [(&str, Handler, &str, &str); 40] = [
     ("/v1/status", Document(Backend::status), READ, "status of the sidecar"),
     ("/v1/config", Document(Backend::config), READ, "current configuration, without secrets"),
     ("/v1/services", Document(Backend::services), READ, "services and their endpoints"),
-    ("/v1/routes", Document(Backend::routes), READ, "routes in the order of evaluation"),
+    ("/v1/routes", Document(|backend| backend.routes()), READ, "routes in the order of evaluation"),
     (
         "/v1/routes/{name}",
         Change(Shared(RecordKind::Route)),
@@ -73,14 +73,14 @@ pub(super) const ENDPOINTS: [(&str, Handler, &str, &str); 40] = [
         "PUT, DELETE",
         "a shared authorization rule: the body is an item of `intentions.rules`, optionally with a `destination`",
     ),
-    ("/v1/policies", Document(Backend::policies), READ, "policies of upstream services"),
+    ("/v1/policies", Document(|backend| backend.policies()), READ, "policies of upstream services"),
     (
         "/v1/policies/{name}",
         Change(Shared(RecordKind::Policy)),
         "PUT, DELETE",
         "a shared policy of an upstream service: the body has keys of `services.NAME`",
     ),
-    ("/v1/ratelimits", Document(Backend::rate_limits), READ, "rate limits of this service"),
+    ("/v1/ratelimits", Document(|backend| backend.rate_limits()), READ, "rate limits of this service"),
     (
         "/v1/ratelimits/{name}",
         Change(Shared(RecordKind::Limit)),

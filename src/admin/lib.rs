@@ -22,6 +22,7 @@ pub mod query;
 mod raft;
 pub mod response;
 mod server;
+mod shared_backend;
 #[cfg(any(test, feature = "test-util"))]
 pub mod testing;
 #[cfg(test)]
@@ -29,7 +30,7 @@ mod tests;
 mod timeouts;
 mod token_auth;
 
-use std::{collections::HashSet, net::SocketAddr, pin::Pin, sync::Arc, time::Duration};
+use std::{net::SocketAddr, pin::Pin, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use serde_json::Value;
@@ -40,6 +41,7 @@ pub use self::{
     members::{member_list, member_summary},
     response::Problem,
     server::{Listener, ServeParams, serve},
+    shared_backend::SharedBackend,
 };
 pub use outrigger_api::{
     API,
@@ -99,7 +101,7 @@ pub type ReportFuture = Pin<Box<dyn Future<Output = Result<Value, Problem>> + Se
 /// Methods that do not return a future are called on the control runtime and must not block, except
 /// [`Backend::metrics`] and [`Backend::openmetrics`], which are called on a thread that may block. Documents that grow
 /// with the configuration are requested one at a time.
-pub trait Backend: Send + Sync + 'static {
+pub trait Backend: SharedBackend + Send + Sync + 'static {
     /// Liveness checks. The process should be restarted if any of them fails.
     fn liveness(&self) -> Vec<Check>;
     /// Readiness checks. The sidecar should get no traffic if any of them fails.
@@ -118,46 +120,6 @@ pub trait Backend: Send + Sync + 'static {
     fn config(&self) -> Value;
     /// Services and their endpoints.
     fn services(&self) -> Value;
-    /// Routes in the order of evaluation.
-    fn routes(&self) -> Value;
-    /// Authorization rules: those in force, and the shared ones.
-    fn intentions(&self) -> Value;
-    /// Evaluates the request described in `payload` on the sidecars of its target. `token` may be the operator's token.
-    fn evaluate_request(self: Arc<Self>, payload: Bytes, token: Option<Secret>) -> ReportFuture;
-    /// Policies of upstream services: those in force, and the shared ones.
-    fn policies(&self) -> Value;
-    /// Rate limits: those in force, and the shared ones.
-    fn rate_limits(&self) -> Value;
-    /// Validates a shared entry on this sidecar. `warnings` of the result is text, or null.
-    fn check_shared(
-        self: Arc<Self>,
-        kind: RecordKind,
-        name: String,
-        text: Bytes,
-        unknown: UnknownNames,
-    ) -> ReportFuture;
-    /// Validates the entries with the keys `changed`, as if `entries` were the whole shared configuration. Returns
-    /// `warnings` like [`Backend::check_shared`].
-    fn check_all_shared(
-        self: Arc<Self>,
-        entries: Vec<(String, Bytes)>,
-        changed: HashSet<String>,
-    ) -> ReportFuture;
-    /// Lets all reachable sidecars vote on a change: the entries with the keys `changed`, as if `entries` were the
-    /// whole shared configuration. Returns `votes`, a list of items with `node`, `service`, `vote` (`yes`, `no`,
-    /// `silent`, `untold`), an optional `reason`, and whether the change affects the sidecar (`concerned`); the same
-    /// for this sidecar as `own`, without a vote; the number of sidecars that were `not_asked`; and the `effect` on
-    /// recent requests, if it can be predicted.
-    fn vote(self: Arc<Self>, entries: Vec<(String, Bytes)>, changed: HashSet<String>) -> ReportFuture;
-    /// Whether two texts of the entry `key` have the same meaning, regardless of their formatting.
-    fn is_equivalent(&self, key: &str, one: &Bytes, other: &Bytes) -> bool;
-    /// Status of the shared configuration on all sidecars.
-    fn sidecars(self: Arc<Self>, query: SidecarsQuery) -> ReportFuture;
-    /// Progress of canaries, by service, and of rollouts, by key, from the leader of the store.
-    fn canary_progress(self: Arc<Self>) -> ReportFuture;
-    /// Recent outcome of requests at all sidecars: by name an object with `minute`, which is a
-    /// `policy::rollout::RequestStats`.
-    fn request_stats(self: Arc<Self>) -> ReportFuture;
     /// Certificate chain and trusted roots of the sidecar, without the private key.
     ///
     /// # Errors

@@ -102,6 +102,11 @@ pub fn ok(value: &Value) -> AdminResponse {
     json(StatusCode::OK, value)
 }
 
+/// A document, with status 200.
+pub fn document(document: &impl outrigger_api::Document) -> AdminResponse {
+    ok(&document.to_json())
+}
+
 fn json(status: StatusCode, value: &Value) -> AdminResponse {
     // Indented, because many people read it with curl.
     build_response(status, "application/json", format!("{value:#}\n"))

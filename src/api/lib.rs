@@ -1,8 +1,17 @@
-//! The contract of the admin API, for the server and for the command line.
+//! The documents of the admin API, for the server and for the command line.
+//!
+//! Their JSON is a promise: add fields, never rename or remove one. A reader may be older or newer than the writer, so
+//! responses accept unknown fields and have defaults for missing ones.
 
+mod document;
 pub mod params;
+pub mod shared;
+pub mod sidecar;
+pub mod store;
 
 use std::time::SystemTime;
+
+pub use document::{Document, Received};
 
 /// Version of the JSON documents.
 pub const API: &str = "v1";

@@ -1,5 +1,7 @@
 //! The admin API while the sidecar waits for its first certificate.
 
+mod shared;
+
 use std::{collections::HashSet, sync::Arc};
 
 use bytes::Bytes;
@@ -71,10 +73,6 @@ impl Backend for WaitingBackend {
         json!({ "apiVersion": API, "kind": "ServiceList", "items": [] })
     }
 
-    fn routes(&self) -> Value {
-        json!({ "apiVersion": API, "kind": "RouteList", "items": [] })
-    }
-
     fn certificates(&self) -> Result<Value, Problem> {
         Err(self.unavailable())
     }
@@ -89,50 +87,6 @@ impl Backend for WaitingBackend {
 
     fn keyring_command(self: Arc<Self>, _: KeyringCommand) -> ReportFuture {
         Box::pin(async move { Err(self.unavailable()) })
-    }
-
-    fn intentions(&self) -> Value {
-        json!({ "apiVersion": API, "kind": "IntentionList", "items": [] })
-    }
-
-    fn policies(&self) -> Value {
-        json!({ "apiVersion": API, "kind": "PolicyList", "items": [] })
-    }
-
-    fn rate_limits(&self) -> Value {
-        json!({ "apiVersion": API, "kind": "RateLimitList", "items": [] })
-    }
-
-    fn evaluate_request(self: Arc<Self>, _: Bytes, _: Option<Secret>) -> ReportFuture {
-        Box::pin(async move { Err(self.unavailable()) })
-    }
-
-    fn check_shared(self: Arc<Self>, _: RecordKind, _: String, _: Bytes, _: UnknownNames) -> ReportFuture {
-        Box::pin(async move { Err(self.unavailable()) })
-    }
-
-    fn sidecars(self: Arc<Self>, _: SidecarsQuery) -> ReportFuture {
-        Box::pin(async move { Err(self.unavailable()) })
-    }
-
-    fn check_all_shared(self: Arc<Self>, _: Vec<(String, Bytes)>, _: HashSet<String>) -> ReportFuture {
-        Box::pin(async move { Err(self.unavailable()) })
-    }
-
-    fn canary_progress(self: Arc<Self>) -> ReportFuture {
-        Box::pin(async move { Err(self.unavailable()) })
-    }
-
-    fn request_stats(self: Arc<Self>) -> ReportFuture {
-        Box::pin(async move { Err(self.unavailable()) })
-    }
-
-    fn vote(self: Arc<Self>, _: Vec<(String, Bytes)>, _: HashSet<String>) -> ReportFuture {
-        Box::pin(async move { Err(self.unavailable()) })
-    }
-
-    fn is_equivalent(&self, _: &str, one: &Bytes, other: &Bytes) -> bool {
-        one == other
     }
 
     fn store(&self) -> Option<Store> {

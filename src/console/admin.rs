@@ -10,6 +10,7 @@ use std::{
     time::Duration,
 };
 
+use serde::de::DeserializeOwned;
 use serde_json::Value;
 
 use super::{
@@ -18,6 +19,7 @@ use super::{
     output::{Output, note},
     secrets,
 };
+use outrigger_api::Received;
 use outrigger_rt::clock;
 use outrigger_types::{Mono, sanitise_char};
 
@@ -192,8 +194,8 @@ impl From<AdminError> for Failure {
 
 impl QueryArgs {
     /// Prints the document at `path`; `text` formats it for people.
-    pub fn show(&self, path: &str, text: fn(&Value) -> String) -> Result<(), Failure> {
-        self.output.print(&self.admin.get(path)?, text);
+    pub fn show<T: DeserializeOwned>(&self, path: &str, text: fn(&T) -> String) -> Result<(), Failure> {
+        self.output.print(&self.admin.get_as::<Received<T>>(path)?, |received| text(received));
         Ok(())
     }
 }
@@ -214,7 +216,38 @@ impl AdminArgs {
     /// # Errors
     /// See [`AdminError`].
     pub fn get(&self, path: &str) -> Result<Value, AdminError> {
-        self.send("GET", path, "")
+        self.get_as(path)
+    }
+
+    /// Typed.
+    pub fn get_as<T: DeserializeOwned>(&self, path: &str) -> Result<T, AdminError> {
+        self.send_as("GET", path, "")
+    }
+
+    /// Typed.
+    pub fn send_as<T: DeserializeOwned>(
+        &self,
+        method: &str,
+        path: &str,
+        body: impl fmt::Display,
+    ) -> Result<T, AdminError> {
+        self.send_idempotent_as(method, path, body, None)
+    }
+
+    /// Typed.
+    pub fn send_idempotent_as<T: DeserializeOwned>(
+        &self,
+        method: &str,
+        path: &str,
+        body: impl fmt::Display,
+        idempotency_key: Option<&str>,
+    ) -> Result<T, AdminError> {
+        let request = AdminRequest { method, path, body: body.to_string(), idempotency_key };
+        let (addr, response) = self.round_trip(&request, MAX_RESPONSE)?;
+        let unexpected = |error| {
+            AdminError::NoSidecar(addr.to_string(), printable(&format!("unexpected response: {error}")))
+        };
+        serde_json::from_value(parse_response(&response, &addr)?).map_err(unexpected)
     }
 
     /// Sends a request with `body`, which may be empty.

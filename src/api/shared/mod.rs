@@ -1,0 +1,1 @@
+//! Shared configuration, its history, canaries and rollouts.

@@ -1,0 +1,1 @@
+//! What a sidecar reports about itself and the members of its mesh.

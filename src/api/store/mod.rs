@@ -1,0 +1,1 @@
+//! Keys, leases and servers of the store.
