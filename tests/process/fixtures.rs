@@ -34,7 +34,7 @@ impl Fixture {
             .status();
         assert!(unpacked.is_ok_and(|status| status.success()), "tar must unpack data.tar.gz");
         let expected =
-            fs::read_to_string(from.join("told.json")).expect("the fixture's told.json is readable");
+            fs::read_to_string(from.join("content.json")).expect("the fixture's told.json is readable");
         Self { directory, expected: serde_json::from_str(&expected).expect("JSON") }
     }
 

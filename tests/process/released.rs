@@ -30,7 +30,7 @@ struct Released {
 }
 
 fn released() -> Released {
-    serde_json::from_str(include_str!("released.json")).expect("released.json matches the `Released` struct")
+    serde_json::from_str(include_str!("../fixtures/4cb80de/interfaces.json")).expect("released.json matches the `Released` struct")
 }
 
 /// Collects all paths in a document, such as `.items[].name`.
