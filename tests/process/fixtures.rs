@@ -10,11 +10,14 @@ use std::{
 use serde_json::{Value, json};
 
 use crate::support::{
-    Sidecar, eventually,
-    sidecar::{Directory, free_address, run},
+    App, Client, Sidecar, eventually, get,
+    sidecar::{Directory, free_address, run, with},
 };
 
-const RELEASES: [&str; 1] = ["4cb80de"];
+/// The commits of the releases, the oldest first.
+pub(crate) const RELEASES: [&str; 2] = ["4cb80de", "886e3b04"];
+/// The releases that store a long history, change notes, canaries, rollouts and idempotency records.
+const SINCE_0_2: &[&str] = RELEASES.split_at(1).1;
 
 /// A copy of the data of one release, and its reported content.
 struct Fixture {
@@ -52,24 +55,36 @@ impl Fixture {
         path.display().to_string()
     }
 
-    /// Starts a server with the directories of `store`.
-    async fn start_server(&self, store: &str) -> Sidecar {
-        let gossip = free_address().to_string();
-        let mut config = json!({
-            "services": { "api": { "endpoints": ["127.0.0.1:9"] } },
+    /// Returns the configuration of a member with the mesh directory of `store`, and services at `endpoint`.
+    fn config(&self, store: &str, endpoint: &str) -> Value {
+        let (gossip, service) = (free_address().to_string(), json!({ "endpoints": [endpoint] }));
+        json!({
+            "services": { "api": service, "shop": service, "shop-v2": service, "cart": service, "cart-v2": service },
             "mesh": {
                 "node": "n1", "bind": gossip, "join": [gossip], "gossip_key": self.expected["keys"]["gossip"],
                 "data_dir": self.path(&format!("{store}/mesh")),
             },
-            "store": {
-                "mode": "server", "bind": "127.0.0.1:0", "data_dir": self.path(&format!("{store}/store")),
-                "bootstrap_expect": 1, "keyspaces": { "sessions": { "level": "quorum", "replicas": 1 } },
-            },
+        })
+    }
+
+    /// Starts a server with the directories of `store` and the settings `more`, and waits until it can be read.
+    async fn start_server(&self, store: &str, more: Value) -> Sidecar {
+        let mut config = self.config(store, "127.0.0.1:9");
+        config["store"] = json!({
+            "mode": "server", "bind": "127.0.0.1:0", "data_dir": self.path(&format!("{store}/store")),
+            "bootstrap_expect": 1, "keyspaces": { "sessions": { "level": "quorum", "replicas": 1 } },
         });
         if store == "sealed" {
             config["store"]["encryption_key"] = self.expected["keys"]["store"].clone();
         }
-        Sidecar::start(config).await
+        let sidecar = Sidecar::start(with(config, more)).await;
+        let admin = sidecar.admin().to_string();
+        eventually("the store returns the value of values/plain", async || {
+            let got = run(&["kv", "get", "values/plain", "--admin", &admin]);
+            (got.stdout.trim_ascii_end() == b"text").then_some(())
+        })
+        .await;
+        sidecar
     }
 }
 
@@ -121,19 +136,15 @@ async fn the_store_of_an_earlier_release_opens_with_all_its_data() {
             }
             // The digest covers the whole state.
             assert_has(&run_json(&inspect), &expected["disk"], "disk");
-            let sidecar = fixture.start_server(store).await;
+            let sidecar = fixture.start_server(store, json!({})).await;
             let admin = sidecar.admin().to_string();
-            eventually("the store returns the value of values/plain", async || {
-                let got = run(&["kv", "get", "values/plain", "--admin", &admin]);
-                (got.stdout.trim_ascii_end() == b"text").then_some(())
-            })
-            .await;
             assert_has(&exported(&admin, "values/"), &expected["values"], "values");
             assert_has(&exported(&admin, "sessions/"), &expected["sessions"], "sessions");
             let admin_json = |verb: &[&str]| run_json(&[verb, &["--admin", &admin]].concat());
             let revision = expected["shared"]["revision"].to_string();
             assert_has(&admin_json(&["state", "at", &revision]), &expected["shared"], "shared");
-            assert_has(&admin_json(&["state", "log"])["items"], &expected["log"]["items"], "log");
+            let log = admin_json(&["state", "log", "-n", "100"]);
+            assert_has(&log["items"], &expected["log"]["items"], "log");
             assert_has(&admin_json(&["keyring", "ls"]), &expected["keyring"], "keyring");
             assert_has(&admin_json(&["members"])["items"], &expected["members"], "members");
             let session = expected["session"].as_str().expect("a token");
@@ -147,6 +158,76 @@ async fn the_store_of_an_earlier_release_opens_with_all_its_data() {
                 session,
             ]);
             assert_eq!(seen["value"], "Grüße, 世界 🚀");
+        }
+    }
+}
+
+#[tokio::test]
+async fn the_long_history_of_an_earlier_release_has_what_the_state_has_dropped() {
+    for release in SINCE_0_2 {
+        let fixture = Fixture::unpack(release);
+        for store in ["plain", "sealed"] {
+            let expected = &fixture.expected[store];
+            let sidecar = fixture.start_server(store, json!({})).await;
+            let past = sidecar.admin_json(&format!("/v1/state?at={}", expected["past"]["revision"])).await;
+            assert_has(&past, &expected["past"], "past");
+        }
+    }
+}
+
+#[tokio::test]
+async fn canaries_rollouts_and_owners_of_an_earlier_release_keep_their_meaning() {
+    for release in SINCE_0_2 {
+        let fixture = Fixture::unpack(release);
+        let expected = &fixture.expected["plain"];
+        let sidecar = fixture.start_server("plain", json!({})).await;
+        for kind in ["canaries", "rollouts"] {
+            assert_has(&sidecar.admin_json(&format!("/v1/{kind}")).await["items"], &expected[kind], kind);
+        }
+        let nothing = json!({ "entries": {}, "owner": "shop-team", "dry_run": true }).to_string();
+        let plan = sidecar.admin_request("POST", "/v1/state/apply", &nothing).await.expect("a response");
+        let plan: Value = serde_json::from_str(&plan.text()).expect("JSON");
+        let owned = ["routes/elsewhere", "routes/shop"].map(|key| json!({ "key": key, "what": "removed" }));
+        assert_has(&plan["items"], &json!(owned), "plan");
+    }
+}
+
+#[tokio::test]
+async fn requests_that_ran_with_an_earlier_release_do_not_run_again() {
+    for release in SINCE_0_2 {
+        let (fixture, app) = (Fixture::unpack(release), App::with_body("ran again").await);
+        let service = json!({ "service": { "name": "web", "address": app.endpoint(), "idempotency": {} } });
+        let sidecar = fixture.start_server("plain", service).await;
+        // A record that cannot be read would cause 422.
+        for (path, status) in [("/pay", 201), ("/large", 409), ("/broken", 409)] {
+            let mut client = Client::connect(sidecar.inbound()).await;
+            let fields = format!("host: web\r\nidempotency-key: key{path}\r\ncontent-length: 2");
+            client.send(format!("POST {path} HTTP/1.1\r\n{fields}\r\n\r\n10")).await;
+            let response = client.response().await;
+            assert_eq!(response.status, status, "{path}");
+            if status == 201 {
+                assert_eq!((&*response.text(), response.field("x-receipt")), ("paid 10 €", Some("4711")));
+            }
+        }
+        assert_eq!(app.requests().len(), 0);
+    }
+}
+
+#[tokio::test]
+async fn the_local_copy_of_an_earlier_release_is_served_without_a_store() {
+    for release in RELEASES {
+        let (fixture, app) = (Fixture::unpack(release), App::with_body("shared").await);
+        let client = json!({ "store": { "mode": "client", "wait_for_rules": false } });
+        let sidecar = Sidecar::start(with(fixture.config("plain", &app.endpoint()), client)).await;
+        let entries = fixture.expected["plain"]["shared"]["items"].as_array().expect("a list");
+        let routes: Vec<&str> =
+            entries.iter().filter_map(|entry| entry["key"].as_str()?.strip_prefix("routes/")).collect();
+        assert!(routes.contains(&"canary"), "{routes:?}");
+        for route in routes {
+            // `elsewhere` is only for sidecars of another zone.
+            let status = if route == "elsewhere" { 404 } else { 200 };
+            let path = if route == "canary" { "/newer".to_owned() } else { format!("/{route}") };
+            assert_eq!(get(sidecar.outbound(), "h", &path).await.status, status, "{release} {path}");
         }
     }
 }

@@ -1,6 +1,6 @@
-//! Everything in the first release must still exist: CLI commands and options, fields of admin API documents, metrics
-//! with their labels, access log fields. released.json was created with that release and the configuration below; later
-//! additions have their own tests.
+//! Everything in earlier releases must still exist: CLI commands and options, fields of admin API documents, metrics
+//! with their labels, access log fields. tests/fixtures/interfaces.py records them with the binary of each release and
+//! the configuration below; later additions have their own tests.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -11,6 +11,7 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 
 use crate::{
+    fixtures::RELEASES,
     store::KEY,
     support::{
         App, Sidecar,
@@ -20,17 +21,31 @@ use crate::{
     },
 };
 
-#[derive(Deserialize)]
+#[derive(Default, Deserialize)]
 struct Released {
-    command_line: BTreeMap<String, Vec<String>>,
-    documents: BTreeMap<String, Vec<String>>,
+    command_line: BTreeMap<String, BTreeSet<String>>,
+    documents: BTreeMap<String, BTreeSet<String>>,
     /// Metric names with their kind, or with `label` and the name of a label.
-    metrics: Vec<Vec<String>>,
-    access_log: Vec<String>,
+    metrics: BTreeSet<Vec<String>>,
+    access_log: BTreeSet<String>,
 }
 
+/// Returns the interfaces of all releases together.
 fn released() -> Released {
-    serde_json::from_str(include_str!("../fixtures/4cb80de/interfaces.json")).expect("released.json matches the `Released` struct")
+    let mut all = Released::default();
+    for release in RELEASES {
+        let path = format!("{}/tests/fixtures/{release}/interfaces.json", env!("CARGO_MANIFEST_DIR"));
+        let text = fs::read_to_string(path).expect("the fixture's interfaces.json is readable");
+        let one: Released = serde_json::from_str(&text).expect("interfaces.json matches `Released`");
+        for (all, one) in [(&mut all.command_line, one.command_line), (&mut all.documents, one.documents)] {
+            for (name, items) in one {
+                all.entry(name).or_default().extend(items);
+            }
+        }
+        all.metrics.extend(one.metrics);
+        all.access_log.extend(one.access_log);
+    }
+    all
 }
 
 /// Collects all paths in a document, such as `.items[].name`.
@@ -56,6 +71,7 @@ async fn busy_sidecar(directory: &Directory, tls: &CertDir, app: &App) -> Sideca
         "listeners": { "tcp": [{ "name": "db", "address": "127.0.0.1:0", "service": "db" }] },
         "services": {
             "api": { "endpoints": [app.endpoint()], "tls": { "mode": "disabled" } },
+            "api-v2": { "endpoints": [app.endpoint()], "tls": { "mode": "disabled" } },
             "db": { "protocol": "tcp", "endpoints": [app.endpoint()], "tls": { "mode": "disabled" } },
         },
         "routes": [{ "name": "all", "match": { "path_prefix": "/" }, "service": "api" }],
@@ -81,11 +97,25 @@ async fn busy_sidecar(directory: &Directory, tls: &CertDir, app: &App) -> Sideca
     assert_eq!(get(sidecar.outbound(), "h", "/").await.status, 200);
     // The caller has no certificate; the log names the rule that denied it.
     assert_eq!(get(sidecar.inbound(), "h", "/").await.status, 403);
+    let file = directory.0.join("rollout.json");
+    let routes = json!({ "y": { "match": { "path_prefix": "/y" }, "service": "api" } });
+    fs::write(&file, json!({ "routes": routes, "rollout": { "every": "1h" } }).to_string())
+        .expect("the rollout file can be written");
+    let apply = ["apply", "-f", file.to_str().expect("UTF-8"), "--owner", "team"];
+    let canary = ["canary", "start", "api", "--to", "api-v2"];
+    for (command, document) in [(apply, "/v1/rollouts"), (canary, "/v1/canaries")] {
+        let started = run(&[&command[..], &["--admin", &admin, "--timeout", "30s"]].concat());
+        assert!(started.status.success(), "{started:?}");
+        eventually(&format!("{document} reports progress"), async || {
+            sidecar.admin_json(document).await["items"][0]["progress"].is_object().then_some(())
+        })
+        .await;
+    }
     sidecar
 }
 
 #[tokio::test]
-async fn documents_metrics_and_logs_have_all_that_the_first_release_had() {
+async fn documents_metrics_and_logs_have_all_that_earlier_releases_had() {
     let (released, directory) = (released(), Directory::new());
     let tls = CertDir::for_service(&Authority::new("root"), "web");
     let app = App::with_body("here").await;
@@ -125,7 +155,7 @@ async fn documents_metrics_and_logs_have_all_that_the_first_release_had() {
 }
 
 #[test]
-fn the_command_line_has_all_that_the_first_release_had() {
+fn the_command_line_has_all_that_earlier_releases_had() {
     for (command, options) in released().command_line {
         let words: Vec<&str> = command.split_whitespace().chain(["--help"]).collect();
         let output = run(&words);
