@@ -33,11 +33,11 @@ fn main() -> Result<()> {
     if let Some(binary) = value::<PathBuf>(&arguments, "--outrigger")? {
         ours::OTHER.get_or_init(|| binary);
     }
-    let load = machine::said("cut", &["-d ", "-f1-3", "/proc/loadavg"]);
+    let load = machine::command_output("cut", &["-d ", "-f1-3", "/proc/loadavg"]);
     let begun = Instant::now();
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build()?;
-    let tell = |what: &str| println!("{:4} s: {what}", begun.elapsed().as_secs());
-    let figures = runtime.block_on(Figures::measure(&plan, tell))?;
+    let log = |what: &str| println!("{:4} s: {what}", begun.elapsed().as_secs());
+    let figures = runtime.block_on(Figures::measure(&plan, log))?;
     let text = report::markdown(&plan, &figures, &load);
     match value::<PathBuf>(&arguments, "--report")?.filter(|_| !is_test) {
         Some(directory) => {

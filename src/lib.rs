@@ -32,7 +32,7 @@ pub mod app {
 
 /// The configuration.
 pub mod config {
-    pub use outrigger_changes::CONCERNS;
+    pub use outrigger_changes::OWNERSHIP_RULES;
     pub use outrigger_config::{Config as Bundle, *};
 }
 

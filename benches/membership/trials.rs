@@ -226,7 +226,7 @@ fn news(runs: Runs, loss: f64, warm: Duration) -> News {
             mesh.network.loss = loss;
             mesh.run(warm);
             mesh.events.clear();
-            tell(mesh, rng, &mut found);
+            spread_change(mesh, rng, &mut found);
             mesh.network.loss = 0.0;
             mesh.run(5 * SECOND);
         });
@@ -235,12 +235,12 @@ fn news(runs: Runs, loss: f64, warm: Duration) -> News {
     found
 }
 
-fn tell(mesh: &mut Mesh, rng: &mut fastrand::Rng, found: &mut News) {
+fn spread_change(mesh: &mut Mesh, rng: &mut fastrand::Rng, found: &mut News) {
     let count = mesh.up().count();
-    let teller = rng.usize(..count);
-    let (begun, subject) = (mesh.now, id(teller));
+    let origin = rng.usize(..count);
+    let (begun, subject) = (mesh.now, id(origin));
     let mut reached = vec![0.0];
-    mesh.set_weight(teller, rng.u16(2..));
+    mesh.set_weight(origin, rng.u16(2..));
     until(mesh, |noticed| {
         if matches!(noticed.event, Event::Fact { id, .. } if id == subject) {
             reached.push(noticed.at.since(begun).as_secs_f64());

@@ -9,7 +9,7 @@ use tokio::task::JoinSet;
 
 use crate::{
     http::Grpc,
-    machine::{Directory, Process, free_address, said, until},
+    machine::{Directory, Process, command_output, free_address, until},
 };
 
 /// A cluster of three servers. Dropping it stops them.
@@ -73,7 +73,7 @@ impl Etcd {
 
 /// Returns the installed version of etcd, if there is one.
 pub(crate) fn version() -> Option<String> {
-    let text = said("etcd", &["--version"]);
+    let text = command_output("etcd", &["--version"]);
     text.strip_prefix("etcd Version: ").map(str::to_owned)
 }
 

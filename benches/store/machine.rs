@@ -17,8 +17,8 @@ pub(crate) struct Process(std::process::Child);
 impl Process {
     /// Runs `command` and writes its output to `log`.
     pub(crate) fn start(command: &mut Command, log: &Path) -> Result<Self> {
-        let said = File::options().create(true).append(true).open(log)?;
-        let command = command.stdin(Stdio::null()).stdout(said.try_clone()?).stderr(said);
+        let output = File::options().create(true).append(true).open(log)?;
+        let command = command.stdin(Stdio::null()).stdout(output.try_clone()?).stderr(output);
         Ok(Self(command.spawn().with_context(|| format!("{command:?}"))?))
     }
 
@@ -131,14 +131,14 @@ impl Meter {
 }
 
 /// Returns the output of `command` in one line; empty if it fails.
-pub(crate) fn said(command: &str, arguments: &[&str]) -> String {
+pub(crate) fn command_output(command: &str, arguments: &[&str]) -> String {
     let done = Command::new(command).args(arguments).output();
     let text = done.map(|done| String::from_utf8_lossy(&done.stdout).into_owned()).unwrap_or_default();
     text.lines().next().unwrap_or_default().trim().to_owned()
 }
 
 /// Returns the first value of a field in a file such as `/proc/cpuinfo`.
-pub(crate) fn told(file: &str, field: &str) -> String {
+pub(crate) fn read_field(file: &str, field: &str) -> String {
     let text = fs::read_to_string(file).unwrap_or_default();
     let line = text.lines().find_map(|line| line.strip_prefix(field)?.split_once([':', '=']));
     line.map(|(_, value)| value.trim().trim_matches('"').to_owned()).unwrap_or_default()

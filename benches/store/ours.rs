@@ -15,8 +15,8 @@ use std::{
 use anyhow::{Context as _, Result};
 use outrigger::{
     store::{
-        Backend, Concerns, Keyspaces, Level, Params, Peer, PeerState, Readable as _, ServiceParams, Store,
-        StoreKeys, StoreMode, StoreService, Timing,
+        Backend, Keyspaces, Level, OwnershipRules, Params, Peer, PeerState, Readable as _, ServiceParams,
+        Store, StoreKeys, StoreMode, StoreService, Timing,
         core::{autopilot::Thresholds, key::Key},
     },
     types::Mono,
@@ -261,7 +261,7 @@ async fn client(known: Vec<Peer>) -> Result<Store> {
     static NEXT: AtomicU64 = AtomicU64::new(1);
     let (_, peers) = watch::channel(Arc::new(known));
     let service = StoreService::open(ServiceParams {
-        concerns: Concerns::NONE,
+        concerns: OwnershipRules::NONE,
         operator: None,
         id: NEXT.fetch_add(1, Relaxed),
         node: "bench".into(),
@@ -283,7 +283,7 @@ pub(crate) async fn within(directory: &Directory) -> Result<(Vec<Store>, usize)>
     let addresses = [free_address()?, free_address()?, free_address()?];
     for (id, address) in (1..).zip(addresses) {
         let service = StoreService::open(ServiceParams {
-            concerns: Concerns::NONE,
+            concerns: OwnershipRules::NONE,
             operator: None,
             id,
             node: format!("node-{id}").into(),

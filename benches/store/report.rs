@@ -5,7 +5,7 @@ use std::{fmt::Write as _, time::Duration};
 use crate::{
     etcd,
     load::{Sample, Verb, percentile},
-    machine::{cores, said, told},
+    machine::{command_output, cores, read_field},
     trials::{CONNECTIONS, Figures, POLL, Plan, Row},
 };
 
@@ -20,11 +20,11 @@ pub(crate) fn markdown(plan: &Plan, figures: &Figures, load: &str) -> String {
 }
 
 pub(crate) fn today() -> String {
-    said("date", &["-u", "+%F"])
+    command_output("date", &["-u", "+%F"])
 }
 
 fn head(plan: &Plan, load: &str) -> String {
-    let memory = told("/proc/meminfo", "MemTotal")
+    let memory = read_field("/proc/meminfo", "MemTotal")
         .split_whitespace()
         .next()
         .map_or(0.0, |kib| kib.parse::<f64>().unwrap_or_default() / 1024.0 / 1024.0);
@@ -45,12 +45,12 @@ fn head(plan: &Plan, load: &str) -> String {
          {watchers} watchers.\n",
         today(),
         cores(),
-        told("/proc/cpuinfo", "model name"),
-        told("/etc/os-release", "PRETTY_NAME"),
-        said("uname", &["-r"]),
-        said("cut", &["-d ", "-f1-3", "/proc/loadavg"]),
+        read_field("/proc/cpuinfo", "model name"),
+        read_field("/etc/os-release", "PRETTY_NAME"),
+        command_output("uname", &["-r"]),
+        command_output("cut", &["-d ", "-f1-3", "/proc/loadavg"]),
         env!("CARGO_PKG_VERSION"),
-        said("git", &["describe", "--always", "--dirty"]),
+        command_output("git", &["describe", "--always", "--dirty"]),
         length.as_secs_f64(),
     )
 }

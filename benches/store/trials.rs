@@ -24,7 +24,7 @@ use crate::{
     etcd::Etcd,
     http::Http,
     load::{self, Client, Sample, Verb},
-    machine::{Directory, Meter, Process, cpu, said, until},
+    machine::{Directory, Meter, Process, command_output, cpu, until},
     ours::{self, Mesh, Shape},
 };
 
@@ -98,34 +98,34 @@ pub(crate) struct Figures {
 }
 
 impl Figures {
-    pub(crate) async fn measure(plan: &Plan, tell: impl Fn(&str)) -> Result<Self> {
+    pub(crate) async fn measure(plan: &Plan, log: impl Fn(&str)) -> Result<Self> {
         if let Some(unknown) = plan.only.iter().find(|only| !PARTS.contains(&only.as_str())) {
             anyhow::bail!("unknown part `{unknown}`; expected one of {}", PARTS.join(", "));
         }
         let mut figures = Self::default();
         if plan.has("compare") {
-            figures.compare(plan, &tell).await?;
+            figures.compare(plan, &log).await?;
         }
         if plan.has("within") {
-            figures.read_within(plan, &tell).await?;
+            figures.read_within(plan, &log).await?;
         }
         if plan.has("kill") {
-            figures.kill(plan, &tell).await?;
+            figures.kill(plan, &log).await?;
         }
         if plan.has("routes") {
-            figures.spread_routes(plan, &tell).await?;
+            figures.spread_routes(plan, &log).await?;
         }
         if plan.has("watchers") {
-            figures.tell_watchers(plan, &tell).await?;
+            figures.notify_watchers(plan, &log).await?;
         }
         if plan.has("requests") {
-            figures.ask_through(plan, &tell).await?;
+            figures.ask_through(plan, &log).await?;
         }
         Ok(figures)
     }
 
     /// Applies the same load to three sidecars and three etcd servers, in turns.
-    async fn compare(&mut self, plan: &Plan, tell: &impl Fn(&str)) -> Result<()> {
+    async fn compare(&mut self, plan: &Plan, log: &impl Fn(&str)) -> Result<()> {
         let mesh = Mesh::start(TRIO, &json!({})).await?;
         let ours: Vec<_> = mesh.clients(1).await?.into_iter().map(Client::Ours).collect();
         let etcd = if plan.has_etcd { Some(Etcd::start().await?) } else { None };
@@ -143,11 +143,11 @@ impl Figures {
             let length = if round == 0 { plan.length / 4 } else { plan.length };
             for Row { verb, clients, ours: samples, etcd: others } in &mut rows {
                 let sample = load::run(&ours, *clients, *verb, length, mesh.processes()).await?;
-                tell(&format!("round {round}, ours, {}", told(*verb, *clients, &sample)));
+                log(&format!("round {round}, ours, {}", describe(*verb, *clients, &sample)));
                 samples.extend((round > 0).then_some(sample));
                 let Some(etcd) = etcd.as_ref().filter(|_| *verb != Verb::Lease) else { continue };
                 let sample = load::run(&theirs, *clients, *verb, length, etcd.processes()).await?;
-                tell(&format!("round {round}, etcd, {}", told(*verb, *clients, &sample)));
+                log(&format!("round {round}, etcd, {}", describe(*verb, *clients, &sample)));
                 others.extend((round > 0).then_some(sample));
             }
         }
@@ -157,7 +157,7 @@ impl Figures {
     }
 
     /// Measures lease reads in the process of the leader.
-    async fn read_within(&mut self, plan: &Plan, tell: &impl Fn(&str)) -> Result<()> {
+    async fn read_within(&mut self, plan: &Plan, log: &impl Fn(&str)) -> Result<()> {
         let directory = Directory::new("within")?;
         let (stores, leader) = ours::within(&directory).await?;
         let store = [Client::Ours(stores[leader].clone())];
@@ -165,7 +165,7 @@ impl Figures {
         let meter = Meter::start(Vec::new())?;
         for _ in 0..plan.rounds {
             let sample = load::run(&store, 8, Verb::Lease, plan.length / 4, Vec::new()).await?;
-            tell(&format!("within the process, {}", told(Verb::Lease, 8, &sample)));
+            log(&format!("within the process, {}", describe(Verb::Lease, 8, &sample)));
             self.within.push(sample.per_second);
         }
         self.others.push(("reads within the process", meter.stop()?.others));
@@ -173,7 +173,7 @@ impl Figures {
     }
 
     /// Kills the leader repeatedly.
-    async fn kill(&mut self, plan: &Plan, tell: &impl Fn(&str)) -> Result<()> {
+    async fn kill(&mut self, plan: &Plan, log: &impl Fn(&str)) -> Result<()> {
         let mut mesh = Mesh::start(TRIO, &json!({})).await?;
         let client = mesh.clients(1).await?.pop().context("one client")?;
         let meter = Meter::start(Vec::new())?;
@@ -187,7 +187,7 @@ impl Figures {
             // Retries the same operation until its result is known, as the sidecar does for its clients.
             put(&client, "bench/kill", "after").await?;
             let took = began.elapsed();
-            tell(&format!("kill {number}: {} ms", took.as_millis()));
+            log(&format!("kill {number}: {} ms", took.as_millis()));
             self.kills.push(took);
             mesh.restart(leader)?;
             mesh.until_whole().await?;
@@ -197,7 +197,7 @@ impl Figures {
     }
 
     /// Writes routes at one sidecar, and polls all seven until they use them.
-    async fn spread_routes(&mut self, plan: &Plan, tell: &impl Fn(&str)) -> Result<()> {
+    async fn spread_routes(&mut self, plan: &Plan, log: &impl Fn(&str)) -> Result<()> {
         let mesh = Mesh::start(SEVEN, &json!({})).await?;
         let (seen, mut news) = mpsc::channel(64);
         let mut pollers = JoinSet::new();
@@ -219,9 +219,9 @@ impl Figures {
             });
             let began = Instant::now();
             let admin = &mut admins[number % count];
-            let (status, said) = admin.ask("PUT", "/v1/routes/bench", route.to_string()).await?;
+            let (status, body) = admin.ask("PUT", "/v1/routes/bench", route.to_string()).await?;
             let answered = Instant::now();
-            ensure!(status == 200, "{status}: {said:?}");
+            ensure!(status == 200, "{status}: {body:?}");
             let mut last = answered;
             let mut left = count;
             while left > 0 {
@@ -245,12 +245,12 @@ impl Figures {
             }
         }
         self.others.push(("routes", meter.stop()?.others));
-        tell(&format!("routes: {} written", plan.news));
+        log(&format!("routes: {} written", plan.news));
         Ok(())
     }
 
     /// Writes keys that many clients watch, each over its own connections.
-    async fn tell_watchers(&mut self, plan: &Plan, tell: &impl Fn(&str)) -> Result<()> {
+    async fn notify_watchers(&mut self, plan: &Plan, log: &impl Fn(&str)) -> Result<()> {
         let mesh = Mesh::start(SERVERS, &json!({})).await?;
         let client = mesh.clients(1).await?.pop().context("one client")?;
         let (heard, mut news) = mpsc::channel(plan.watchers);
@@ -282,7 +282,7 @@ impl Figures {
             }
             times.sort_unstable();
             let (half, all) = (load::percentile(&times, 0.5), load::percentile(&times, 1.0));
-            tell(&format!("watchers, {number}: half {half:?}, all {all:?}"));
+            log(&format!("watchers, {number}: half {half:?}, all {all:?}"));
             if number >= 3 {
                 self.told_half.push(half);
                 self.told_all.push(all);
@@ -293,7 +293,7 @@ impl Figures {
     }
 
     /// Sends requests through the leader of a store of three, and through a sidecar without a store, in turns.
-    async fn ask_through(&mut self, plan: &Plan, tell: &impl Fn(&str)) -> Result<()> {
+    async fn ask_through(&mut self, plan: &Plan, log: &impl Fn(&str)) -> Result<()> {
         let directory = Directory::new("requests")?;
         let binary = Path::new(env!("CARGO_BIN_EXE_outrigger")).with_file_name("examples/echo_app");
         ensure!(
@@ -330,9 +330,7 @@ impl Figures {
                 let before = cpu(process)?;
                 let requests = wrk(&node.outbound.to_string(), seconds).await?;
                 let each = cpu(process)?.saturating_sub(before).as_secs_f64() * 1e6 / requests;
-                tell(&format!(
-                    "round {round}, {kind} a store: {requests} requests, {each:.2} us of CPU each"
-                ));
+                log(&format!("round {round}, {kind} a store: {requests} requests, {each:.2} us of CPU each"));
                 if round > 0 {
                     if kind == "with" { &mut self.with } else { &mut self.without }.push(each);
                 }
@@ -355,7 +353,7 @@ fn all() -> Vec<String> {
     PARTS.map(str::to_owned).into()
 }
 
-fn told(verb: Verb, clients: usize, sample: &Sample) -> String {
+fn describe(verb: Verb, clients: usize, sample: &Sample) -> String {
     let Sample { per_second, p50_ms, p99_ms, cpu_us, others } = sample;
     format!(
         "{verb:?} of {clients}: {per_second:.0}/s, p50 {p50_ms:.2} ms, p99 {p99_ms:.2} ms, {cpu_us:.0} us of CPU; \
@@ -437,7 +435,7 @@ async fn wrk(address: &str, seconds: u64) -> Result<f64> {
 
 /// Whether wrk is installed.
 pub(crate) fn has_wrk() -> bool {
-    !said("wrk", &["-v"]).is_empty()
+    !command_output("wrk", &["-v"]).is_empty()
 }
 
 const TRIO: Shape = Shape { name: "trio", servers: 3, clients: 0, has_store: true };

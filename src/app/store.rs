@@ -81,7 +81,7 @@ pub(super) async fn open(
         peers: peers_rx,
         promise_dir: gossip.data_dir.clone(),
         store: params.clone(),
-        concerns: outrigger_changes::CONCERNS,
+        concerns: outrigger_changes::OWNERSHIP_RULES,
         operator: bundle.admin.access.operator,
     })
     .await

@@ -17,5 +17,5 @@ pub use self::{
         canary::ROLLOUTS,
         state::{APPLIED_PREFIX, BUNDLE_KEY, NUMBERS_KEY},
     },
-    ownership::CONCERNS,
+    ownership::OWNERSHIP_RULES,
 };

@@ -5,13 +5,13 @@ use crate::{
     http::{canary::ROLLOUTS, state::BUNDLE_KEY},
 };
 use outrigger_config::{Record, RecordKind, is_name};
-use outrigger_store::{Concern, Concerns, Subject};
+use outrigger_store::{EntryScope, OwnershipRules, Subject};
 
 /// Ownership rules for all shared entries.
-pub const CONCERNS: Concerns = Concerns {
+pub const OWNERSHIP_RULES: OwnershipRules = OwnershipRules {
     prefixes: HISTORY_PREFIXES.split_at(HISTORY_PREFIXES.len() - 1).0,
     history_prefixes: &HISTORY_PREFIXES,
-    classify: concern_of,
+    classify: scope_of,
     nested_writes: rollout_changes,
 };
 
@@ -34,7 +34,7 @@ fn rollout_changes(key: &str, value: &[u8]) -> Option<Vec<(String, Option<Vec<u8
     Some(changes.into_iter().map(|(key, change)| (key, change.text.map(String::into_bytes))).collect())
 }
 
-fn concern_of(key: &str, value: &[u8]) -> Concern {
+fn scope_of(key: &str, value: &[u8]) -> EntryScope {
     let record = Record::from_key(key, bytes::Bytes::copy_from_slice(value));
     let service = record.as_ref().and_then(|record| match record.kind {
         RecordKind::Policy | RecordKind::Canary => Some(record.name.to_string()),
@@ -42,8 +42,11 @@ fn concern_of(key: &str, value: &[u8]) -> Concern {
         RecordKind::Route => None,
     });
     // Name prefixes and invalid entries may affect any service.
-    let owner = service.filter(|name| is_name(name, "")).map_or(Subject::Several, Subject::Service);
-    Concern { subject: owner, is_access: record.is_some_and(|record| record.kind == RecordKind::Intention) }
+    let owner = service.filter(|name| is_name(name, "")).map_or(Subject::MultipleServices, Subject::Service);
+    EntryScope {
+        subject: owner,
+        is_access: record.is_some_and(|record| record.kind == RecordKind::Intention),
+    }
 }
 
 #[cfg(test)]
@@ -53,10 +56,10 @@ mod tests {
     #[test]
     fn the_bundle_note_has_history_but_is_not_an_entry_prefix() {
         assert_eq!(
-            CONCERNS.prefixes,
+            OWNERSHIP_RULES.prefixes,
             ["intentions/", "routes/", "policies/", "ratelimits/", "canaries/", "rollouts/"]
         );
-        assert!(CONCERNS.history_prefixes.contains(&BUNDLE_KEY));
+        assert!(OWNERSHIP_RULES.history_prefixes.contains(&BUNDLE_KEY));
     }
 
     #[test]
@@ -71,9 +74,9 @@ mod tests {
             ("canaries/shop", "{ to: shop-v2, percent: 5 }", "shop"),
             ("routes/shop", "{ service: shop }", "-"),
         ] {
-            let Concern { subject: owner, is_access } = concern_of(key, text.as_bytes());
+            let EntryScope { subject: owner, is_access } = scope_of(key, text.as_bytes());
             let expected =
-                if service == "-" { Subject::Several } else { Subject::Service(service.to_owned()) };
+                if service == "-" { Subject::MultipleServices } else { Subject::Service(service.to_owned()) };
             assert_eq!((owner, is_access), (expected, key.starts_with("intentions/")), "{key}: {text}");
         }
     }

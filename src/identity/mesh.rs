@@ -43,7 +43,7 @@ pub enum Alpn {
     Bytes,
     /// A redirected connection to any port of the other machine. It starts with its original destination
     /// (`proxy/upstream/sidecar_tunnel.rs`).
-    Onward,
+    Tunnel,
 }
 
 impl Alpn {
@@ -54,22 +54,22 @@ impl Alpn {
             Self::Http2 => b"h2",
             // No registered names exist for these.
             Self::Bytes => b"outrigger/bytes",
-            Self::Onward => b"outrigger/onward",
+            Self::Tunnel => b"outrigger/onward",
         }
     }
 
     /// All protocols, in the order of their declaration.
-    const ALL: [Self; 4] = [Self::Http1, Self::Http2, Self::Bytes, Self::Onward];
+    const ALL: [Self; 4] = [Self::Http1, Self::Http2, Self::Bytes, Self::Tunnel];
 
     /// Returns the negotiated protocol; `None` if there is none, or an unknown one.
     pub fn negotiated(protocol: Option<&[u8]>) -> Option<Self> {
         Self::ALL.into_iter().find(|known| Some(known.as_bytes()) == protocol)
     }
 
-    /// Returns the protocols that a client offers. A sidecar without support for [`Alpn::Onward`] selects the
+    /// Returns the protocols that a client offers. A sidecar without support for [`Alpn::Tunnel`] selects the
     /// alternative. Its certificate authenticates this choice, so that an attacker on the network cannot force it.
     fn offered(self) -> Vec<Vec<u8>> {
-        let fallback = (self == Self::Onward).then_some(Self::Http1);
+        let fallback = (self == Self::Tunnel).then_some(Self::Http1);
         std::iter::once(self).chain(fallback).map(|alpn| alpn.as_bytes().to_vec()).collect()
     }
 }
@@ -259,7 +259,7 @@ impl MeshTls {
             let verifier =
                 ClientVerifier { material: Arc::clone(&material), accepts_federated, is_mandatory: true };
             let resolver = CertResolver { material: Arc::clone(&material), names: server_names(&own) };
-            let alpn = [Alpn::Onward, Alpn::Http2, Alpn::Http1, Alpn::Bytes];
+            let alpn = [Alpn::Tunnel, Alpn::Http2, Alpn::Http1, Alpn::Bytes];
             let mut server = server_config(version, verifier, resolver, &alpn)?;
             server.ticketer = ticketer();
             // A sidecar resumes one session per connection.

@@ -150,7 +150,7 @@ pub async fn connect(
 }
 
 /// Starts TLS on `stream` to a service of the mesh, for a connection that first names its original destination
-/// ([`Alpn::Onward`]). `None` if the server is authenticated but does not support that. Takes at most `timeout`.
+/// ([`Alpn::Tunnel`]). `None` if the server is authenticated but does not support that. Takes at most `timeout`.
 /// Cancel-safe as [`connect`].
 ///
 /// # Errors
@@ -161,12 +161,12 @@ pub async fn connect_onward(
     timeout: Duration,
 ) -> Result<Option<Stream>, TlsError> {
     let connecting =
-        TlsConnector::from(peer.config(Alpn::Onward)).connect(peer.server_name(), ReadAhead::new(stream));
+        TlsConnector::from(peer.config(Alpn::Tunnel)).connect(peer.server_name(), ReadAhead::new(stream));
     let connected = with_timeout(timeout, connecting).await?;
     let session = connected.get_ref().1;
     unexpired_facts(peer_certificate(session)?)?;
     match Alpn::negotiated(session.alpn_protocol()) {
-        Some(Alpn::Onward) => Ok(Some(Stream::tls(connected.into()))),
+        Some(Alpn::Tunnel) => Ok(Some(Stream::tls(connected.into()))),
         Some(Alpn::Http1 | Alpn::Http2 | Alpn::Bytes) => Ok(None),
         None => Err(TlsError::no_alpn()),
     }

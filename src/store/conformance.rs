@@ -37,7 +37,7 @@ macro_rules! conforms {
             a_key_has_what_was_put_last,
             a_delete_says_whether_there_was_anything,
             a_comparison_decides_which_branch_is_done,
-            of_those_who_make_one_key_one_does,
+            only_one_concurrent_create_succeeds,
             a_transaction_is_one_revision_or_none,
             a_transaction_reads_what_it_has_written,
             a_repeat_does_nothing_twice,
@@ -47,7 +47,7 @@ macro_rules! conforms {
             a_watch_of_quiet_keys_keeps_up,
             a_watch_that_is_cancelled_loses_nothing,
             a_watch_says_that_changes_are_forgotten,
-            a_lease_takes_its_keys_along,
+            revoking_a_lease_deletes_its_keys,
             a_lease_that_is_not_there_holds_nothing,
             a_key_with_a_ttl_goes_by_itself,
             a_lease_that_nobody_keeps_ends,
@@ -55,12 +55,12 @@ macro_rules! conforms {
             a_read_waits_until_it_is_as_far_as_asked,
             progress_follows_the_state,
             the_past_is_as_it_was,
-            what_is_forgotten_is_not_looked_back_to,
+            reading_a_compacted_revision_fails,
         }
     };
 }
 pub(super) use conforms;
-pub(super) use past::{the_past_is_as_it_was, what_is_forgotten_is_not_looked_back_to};
+pub(super) use past::{reading_a_compacted_revision_fails, the_past_is_as_it_was};
 
 /// Longer than any step takes on a busy machine.
 const SOON: Duration = Duration::from_secs(20);
@@ -193,7 +193,7 @@ pub(super) async fn a_comparison_decides_which_branch_is_done(store: &impl Whole
     assert_eq!(value(store, "a").await.as_deref(), Some("n"));
 }
 
-pub(super) async fn of_those_who_make_one_key_one_does(store: &impl Whole) {
+pub(super) async fn only_one_concurrent_create_succeeds(store: &impl Whole) {
     let make = |name: &str| {
         let put = Transaction::put(key("lock"), Bytes::copy_from_slice(name.as_bytes()), Lifetime::Forever);
         store.transact(op(), put.if_modified_at(key("lock"), Revision(0)))
@@ -358,7 +358,7 @@ pub(super) async fn a_watch_that_is_cancelled_loses_nothing(store: &impl Whole) 
     assert_eq!(values, [b"0", b"1", b"2", b"3", b"4"]);
 }
 
-pub(super) async fn a_lease_takes_its_keys_along(store: &impl Whole) {
+pub(super) async fn revoking_a_lease_deletes_its_keys(store: &impl Whole) {
     let lease = store.grant(op(), Duration::from_secs(60)).await.unwrap();
     assert!(!store.keep_alive(lease).await.unwrap().is_zero());
     put_while(store, "l/a", "1", Lifetime::Lease(lease)).await;

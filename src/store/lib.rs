@@ -59,7 +59,7 @@ pub use etcd::{EtcdStore, EtcdWatch};
 pub use handle::{Store, StoreWatch};
 #[cfg(any(test, feature = "test-util"))]
 pub use memory::{MemoryStore, MemoryWatch};
-pub use owners::{Concern, Concerns, Subject};
+pub use owners::{Concern, Concerns, EntryScope, OwnershipRules, Subject};
 pub use params::{
     Backend, EtcdCertificate, EtcdLogin, EtcdParams, EtcdTls, Params, StoreKey, StoreKeys, StoreMode, Timing,
 };

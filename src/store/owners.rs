@@ -19,12 +19,12 @@ pub enum Subject {
     /// One service.
     Service(String),
     /// Several services.
-    Several,
+    MultipleServices,
 }
 
 /// How an entry concerns other services.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Concern {
+pub struct EntryScope {
     /// The services.
     pub subject: Subject,
     /// Whether it controls access to them. All other entries may be written by anyone while no operator token is
@@ -34,28 +34,33 @@ pub struct Concern {
 
 /// Defines which entries concern which services.
 #[derive(Clone, Copy, Debug)]
-pub struct Concerns {
+pub struct OwnershipRules {
     /// Key prefixes of such entries.
     pub prefixes: &'static [&'static str],
     /// Key prefixes with a long history: those, and the entries with notes about them.
     pub history_prefixes: &'static [&'static str],
     /// Returns the services that an entry concerns, by its key, which has one of these prefixes, and its value.
-    pub classify: fn(&str, &[u8]) -> Concern,
+    pub classify: fn(&str, &[u8]) -> EntryScope,
     /// Returns the entries that an entry with this key and value will change later, with their new values; a missing
     /// value removes the entry. Returns `None` for entries without such an effect. Writing the entry requires
     /// permission to write all of these.
     pub nested_writes: NestedWrites,
 }
 
-/// See [`Concerns::nested_writes`].
+/// The earlier name of [`EntryScope`].
+pub type Concern = EntryScope;
+/// The earlier name of [`OwnershipRules`].
+pub type Concerns = OwnershipRules;
+
+/// See [`OwnershipRules::nested_writes`].
 type NestedWrites = fn(&str, &[u8]) -> Option<Vec<(String, Option<Vec<u8>>)>>;
 
-impl Concerns {
+impl OwnershipRules {
     /// No entry concerns any service.
     pub const NONE: Self = Self {
         prefixes: &[],
         history_prefixes: &[],
-        classify: |_, _| Concern { subject: Subject::Several, is_access: false },
+        classify: |_, _| EntryScope { subject: Subject::MultipleServices, is_access: false },
         nested_writes: |_, _| None,
     };
 }
@@ -72,7 +77,7 @@ pub(super) struct WriteClient<'a> {
 /// Checks the permission for writes.
 #[derive(Debug)]
 pub(super) struct Owners {
-    concerns: Concerns,
+    ownership: OwnershipRules,
     operator: Option<OperatorKey>,
     /// The identity of this node; `None` without mTLS.
     pub(super) identity: Option<SpiffeId>,
@@ -81,8 +86,12 @@ pub(super) struct Owners {
 }
 
 impl Owners {
-    pub(super) fn new(concerns: Concerns, operator: Option<OperatorKey>, identity: Option<SpiffeId>) -> Self {
-        Self { concerns, operator, identity, write_lock: Mutex::default() }
+    pub(super) fn new(
+        ownership: OwnershipRules,
+        operator: Option<OperatorKey>,
+        identity: Option<SpiffeId>,
+    ) -> Self {
+        Self { ownership, operator, identity, write_lock: Mutex::default() }
     }
 
     /// Proposes `command` on `node`, if it is the leader and the client has permission. Cancel-safe like
@@ -133,7 +142,7 @@ impl Owners {
 
     /// Returns whether the entry `key` concerns others.
     fn concerns(&self, key: &str) -> bool {
-        self.concerns.prefixes.iter().any(|prefix| key.starts_with(prefix))
+        self.ownership.prefixes.iter().any(|prefix| key.starts_with(prefix))
     }
 
     /// Returns whether `request` could write or remove an entry that concerns others, whatever the present state is.
@@ -144,20 +153,20 @@ impl Owners {
                     Operation::Get(_) => false,
                     Operation::Put { key, .. } | Operation::Delete(key) => self.concerns(key.as_str()),
                     Operation::DeletePrefix(deleted) => {
-                        let mut prefixes = self.concerns.prefixes.iter();
+                        let mut prefixes = self.ownership.prefixes.iter();
                         prefixes.any(|one| one.starts_with(&**deleted) || deleted.starts_with(one))
                     }
                 })
             }
             // The entries bound to the lease are not known here.
-            Request::Revoke(_) => !self.concerns.prefixes.is_empty(),
+            Request::Revoke(_) => !self.ownership.prefixes.is_empty(),
             Request::Grant { .. } | Request::KeepAlive(_) | Request::Expire => false,
         }
     }
 
     fn refusal(&self, kv: &Kv, request: &Request, writer: WriteClient<'_>) -> Option<String> {
         let service = writer.caller.and_then(SpiffeId::service);
-        self.touched(kv, request).into_iter().find_map(|(key, Concern { subject, is_access })| {
+        self.touched(kv, request).into_iter().find_map(|(key, EntryScope { subject, is_access })| {
             if !is_access && self.operator.is_none() {
                 return None;
             }
@@ -166,7 +175,7 @@ impl Owners {
                 Subject::Service(name) => Some(format!(
                     "{key} concerns `{name}`: only sidecars of `{name}` may write it, or clients with {OPERATOR_TOKEN_HINT}"
                 )),
-                Subject::Several => {
+                Subject::MultipleServices => {
                     Some(format!("{key} concerns several services: writing it requires {OPERATOR_TOKEN_HINT}"))
                 }
             }
@@ -175,20 +184,20 @@ impl Owners {
 
     /// Returns the entries that `request` would write or remove and that concern others, with their present and future
     /// values.
-    fn touched(&self, kv: &Kv, request: &Request) -> Vec<(String, Concern)> {
+    fn touched(&self, kv: &Kv, request: &Request) -> Vec<(String, EntryScope)> {
         let mut touched = Vec::new();
         let mut visit = |key: &str, value: &[u8]| {
             if !self.concerns(key) {
                 return;
             }
-            let Some(nested_writes) = (self.concerns.nested_writes)(key, value) else {
-                touched.push((key.to_owned(), (self.concerns.classify)(key, value)));
+            let Some(nested_writes) = (self.ownership.nested_writes)(key, value) else {
+                touched.push((key.to_owned(), (self.ownership.classify)(key, value)));
                 return;
             };
             for (key, value) in nested_writes.into_iter().filter(|(key, _)| self.concerns(key)) {
                 let before = Key::new(&key).ok().and_then(|key| Some(kv.get(&key)?.value.to_vec()));
                 let values = [before, value].into_iter().flatten();
-                touched.extend(values.map(|value| (key.clone(), (self.concerns.classify)(&key, &value))));
+                touched.extend(values.map(|value| (key.clone(), (self.ownership.classify)(&key, &value))));
             }
         };
         match request {
@@ -226,7 +235,7 @@ impl Owners {
 
     /// Calls `visit` for all entries that concern others.
     fn for_each_entry(&self, kv: &Kv, mut visit: impl FnMut(&str, &Versioned)) {
-        for prefix in self.concerns.prefixes {
+        for prefix in self.ownership.prefixes {
             let mut scan = Scan { prefix: (*prefix).to_owned(), after: None, limit: PAGE_SIZE };
             loop {
                 let page = kv.scan(&scan);
@@ -257,12 +266,12 @@ mod tests {
 
     /// Keys are `rule/SERVICE/...`, `way/SERVICE/...`, and others without an owner. The value of `later/...` is a key
     /// and its later value.
-    const CONCERNS: Concerns = Concerns {
+    const OWNERSHIP_RULES: OwnershipRules = OwnershipRules {
         prefixes: &["rule/", "way/", "later/"],
         history_prefixes: &[],
-        classify: |key, value| Concern {
+        classify: |key, value| EntryScope {
             subject: match value {
-                b"*" => Subject::Several,
+                b"*" => Subject::MultipleServices,
                 name => Subject::Service(String::from_utf8_lossy(name).into_owned()),
             },
             is_access: key.starts_with("rule/"),
@@ -323,7 +332,7 @@ mod tests {
         ] {
             let (token, request) = (Secret::new(&"0".repeat(64)), one(operation));
             let may = |operator: Option<OperatorKey>, token: Option<&Secret>| {
-                let owners = Owners::new(CONCERNS, operator, Some(web.clone()));
+                let owners = Owners::new(OWNERSHIP_RULES, operator, Some(web.clone()));
                 let writer = WriteClient { caller: Some(&web), is_operator: owners.is_operator(token) };
                 let refusal = owners.refusal(&kv, &request, writer);
                 assert!(refusal.is_none() || owners.may_touch(&request), "{request:?}");
@@ -341,7 +350,7 @@ mod tests {
             let otherwise =
                 Request::Transact(Transaction { otherwise: then.clone(), ..Transaction::default() });
             let writer = WriteClient { caller: Some(&web), is_operator: false };
-            let owners = Owners::new(CONCERNS, None, Some(web.clone()));
+            let owners = Owners::new(OWNERSHIP_RULES, None, Some(web.clone()));
             assert_eq!(owners.refusal(&kv, &otherwise, writer).is_none(), expected[0]);
         }
     }
@@ -364,7 +373,7 @@ mod tests {
             stay: Lifetime::Lease(lease),
         };
         kv.apply(&command(2, one(bound)));
-        let owners = Owners::new(CONCERNS, None, Some(web.clone()));
+        let owners = Owners::new(OWNERSHIP_RULES, None, Some(web.clone()));
         let writer = WriteClient { caller: Some(&web), is_operator: false };
         assert!(owners.refusal(&kv, &Request::Revoke(lease), writer).is_some());
         assert!(owners.refusal(&kv, &Request::Revoke(LeaseId(99)), writer).is_none());

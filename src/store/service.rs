@@ -22,7 +22,7 @@ use self::{
     rpc_handler::RpcHandler,
 };
 use super::{
-    Concerns, DiskUnavailable, EmbeddedStore, Kv, OpId, Params, Peers, Quorum, Request, Role, Store,
+    DiskUnavailable, EmbeddedStore, Kv, OpId, OwnershipRules, Params, Peers, Quorum, Request, Role, Store,
     StoreMode,
     bootstrap_runner::InboundMessage,
     commit_freshness,
@@ -83,7 +83,7 @@ pub struct ServiceParams {
     /// Configuration of the store.
     pub store: Params,
     /// Rules for entries that concern other services.
-    pub concerns: Concerns,
+    pub concerns: OwnershipRules,
     /// The operator token, which permits writing all of them.
     pub operator: Option<OperatorKey>,
 }

@@ -78,7 +78,7 @@ pub trait Transactional: Send + Sync {
 }
 
 /// Reads the history, as far as it is available. It is longer for entries that concern other services
-/// ([`Concerns`](super::Concerns)). Cancel-safe.
+/// ([`OwnershipRules`](super::OwnershipRules)). Cancel-safe.
 ///
 /// All methods fail with [`StoreError::Compacted`] for changes that are no longer available.
 pub trait Historical: Send + Sync {

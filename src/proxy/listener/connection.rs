@@ -86,7 +86,7 @@ pub(crate) async fn serve(worker: Rc<Worker>, mut stream: TcpStream, peer: Socke
         // Never forwarded as bytes.
         return serve_http(worker, limits, side, peer, client, intercepted).await;
     }
-    if let (Some(Alpn::Onward), Some(caller)) = (client.alpn, &client.caller) {
+    if let (Some(Alpn::Tunnel), Some(caller)) = (client.alpn, &client.caller) {
         // Boxed, as above.
         let http_stream =
             Box::pin(intercept::accept_forwarded(&worker, &limits, client.stream, peer, caller)).await;
@@ -108,7 +108,7 @@ pub(crate) async fn serve(worker: Rc<Worker>, mut stream: TcpStream, peer: Socke
             is_silent = detected == DetectedProtocol::Silent;
             is_opaque = detected != DetectedProtocol::Http;
         }
-        (Some(Alpn::Http1 | Alpn::Http2 | Alpn::Onward) | None, _) => {}
+        (Some(Alpn::Http1 | Alpn::Http2 | Alpn::Tunnel) | None, _) => {}
     }
     if is_opaque {
         let arrival = InboundArrival { origin, is_silent, forwarded: None };

@@ -32,7 +32,7 @@ pub(crate) async fn the_past_is_as_it_was(store: &(impl Whole + Historical)) {
     assert_eq!(store.revision_at(of_first - 1).await.unwrap(), Revision(0));
 }
 
-pub(crate) async fn what_is_forgotten_is_not_looked_back_to(store: &(impl Whole + Historical)) {
+pub(crate) async fn reading_a_compacted_revision_fails(store: &(impl Whole + Historical)) {
     let value = "v".repeat(MAX_VALUE);
     for _ in 0..40 {
         put(store, "large", &value).await;

@@ -107,7 +107,7 @@ impl EtcdStore {
                 }
                 Lifetime::Lease(lease) => lease.0.cast_signed(),
                 Lifetime::Ttl(ttl_ms) => {
-                    // Number 0 is for a lease that is granted by itself.
+                    // Index 0 is reserved for an explicit grant.
                     self.grant_lease(self.lease_id_for(op, nth + 1), *ttl_ms).await?.0.cast_signed()
                 }
             };

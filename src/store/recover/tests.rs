@@ -6,7 +6,7 @@ use tokio::sync::watch;
 
 use super::*;
 use crate::{
-    Backend, Concerns, DiskUnavailable, Keyspaces, Level, Params, Peer, PeerState, Readable as _,
+    Backend, DiskUnavailable, Keyspaces, Level, OwnershipRules, Params, Peer, PeerState, Readable as _,
     ServiceParams, Store, StoreError, StoreKey, StoreMode, StoreService, Timing, Watch as _, Watchable as _,
     Writable as _,
     backend::{Batch, Durability, Table},
@@ -49,7 +49,7 @@ impl Server {
         let (peers, known) = watch::channel(Arc::new(Vec::new()));
         let (drain, mut tasks) = (Drain::default(), Tasks::default());
         let service = StoreService::open(ServiceParams {
-            concerns: Concerns::NONE,
+            concerns: OwnershipRules::NONE,
             operator: None,
             id: 1,
             node: "one".into(),

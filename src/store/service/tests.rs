@@ -6,8 +6,8 @@ use tokio::sync::watch;
 
 use super::{ServiceParams, StoreService};
 use crate::{
-    Backend, Concerns, Historical as _, Keyspace, KeyspaceLevel, Keyspaces, Level, Params, Peer, PeerState,
-    Readable as _, Spec, Store, StoreError, StoreKeys, StoreMode, Timing, Writable as _, Writer,
+    Backend, Historical as _, Keyspace, KeyspaceLevel, Keyspaces, Level, OwnershipRules, Params, Peer,
+    PeerState, Readable as _, Spec, Store, StoreError, StoreKeys, StoreMode, Timing, Writable as _, Writer,
     conformance::conforms,
 };
 use outrigger_rt::{Drain, Tasks};
@@ -69,7 +69,7 @@ async fn started(expect: usize, allow: &[Writer]) -> ([Store; 2], Running) {
     let mut seen = Vec::new();
     for (id, mode) in [(1, StoreMode::Server), (2, StoreMode::Client)] {
         let service = StoreService::open(ServiceParams {
-            concerns: Concerns::NONE,
+            concerns: OwnershipRules::NONE,
             operator: None,
             id,
             node: "node".into(),
@@ -203,7 +203,7 @@ mod of_a_client {
         a_key_has_what_was_put_last,
         a_delete_says_whether_there_was_anything,
         a_comparison_decides_which_branch_is_done,
-        of_those_who_make_one_key_one_does,
+        only_one_concurrent_create_succeeds,
         a_transaction_is_one_revision_or_none,
         a_transaction_reads_what_it_has_written,
         a_repeat_does_nothing_twice,
@@ -213,12 +213,12 @@ mod of_a_client {
         a_watch_of_quiet_keys_keeps_up,
         a_watch_that_is_cancelled_loses_nothing,
         a_watch_says_that_changes_are_forgotten,
-        a_lease_takes_its_keys_along,
+        revoking_a_lease_deletes_its_keys,
         a_lease_that_is_not_there_holds_nothing,
         a_key_with_a_ttl_goes_by_itself,
         a_lease_that_nobody_keeps_ends,
         what_is_beyond_a_limit_is_refused_and_changes_nothing,
         the_past_is_as_it_was,
-        what_is_forgotten_is_not_looked_back_to,
+        reading_a_compacted_revision_fails,
     }
 }

@@ -71,7 +71,7 @@ impl ClusterState {
         self
     }
 
-    fn carry_out(&mut self, step: MembershipStep) {
+    fn apply_step(&mut self, step: MembershipStep) {
         let steps_down = match step {
             MembershipStep::AddLearner(node) => {
                 self.learners.insert(node);
@@ -106,7 +106,7 @@ impl ClusterState {
     fn steps(mut self) -> Vec<MembershipStep> {
         let mut steps = Vec::new();
         while let Some(step) = decide(&self, NOW) {
-            self.carry_out(step);
+            self.apply_step(step);
             steps.push(step);
             assert!(steps.len() < 100, "autopilot does not converge: {steps:?}");
         }
@@ -410,7 +410,7 @@ fn healthy(situation: &ClusterState, voters: &BTreeSet<u64>) -> usize {
 /// Checks the properties of any step.
 fn check(before: &ClusterState, step: MembershipStep) {
     let mut after = before.clone();
-    after.carry_out(step);
+    after.apply_step(step);
     let had_quorum = healthy(before, &before.voters) >= quorum(before.voters.len());
     let has_quorum = healthy(before, &after.voters) >= quorum(after.voters.len());
     assert!(has_quorum || !had_quorum, "{step:?} loses the quorum");
@@ -452,7 +452,7 @@ proptest! {
         let mut steps = Vec::new();
         while let Some(step) = decide(&situation, NOW) {
             check(&situation, step);
-            situation.carry_out(step);
+            situation.apply_step(step);
             steps.push(step);
             prop_assert!(steps.len() < 60, "autopilot does not converge: {:?}", steps);
         }
@@ -470,7 +470,7 @@ proptest! {
             }
             if let Some(step) = decide(&situation, NOW) {
                 check(&situation, step);
-                situation.carry_out(step);
+                situation.apply_step(step);
             }
         }
     }
@@ -486,7 +486,7 @@ proptest! {
         }
         let mut count = 0;
         while let Some(step) = decide(&situation, NOW) {
-            situation.carry_out(step);
+            situation.apply_step(step);
             count += 1;
             prop_assert!(count < 60);
         }

@@ -74,7 +74,7 @@ pub(super) fn write(headers: &mut HeaderMap, context: &TraceContext) {
     replace(headers, context, if is_sampled { SAMPLED } else { 0 });
 }
 
-/// Writes `traceparent` alone, with these flags: the vendors' `tracestate` goes on beside it.
+/// Writes `traceparent` alone, with these flags. `tracestate` is forwarded unchanged.
 pub(super) fn replace(headers: &mut HeaderMap, context: &TraceContext, flags: u8) {
     let mut text = *b"00-00000000000000000000000000000000-0000000000000000-00";
     hex::write(&context.trace_id.0, &mut text[3..35]);

@@ -163,7 +163,7 @@ mod tests {
     }
 
     #[test]
-    fn what_nobody_knows_may_happen_at_any_later_time_or_never() {
+    fn an_indeterminate_write_may_apply_later_or_never() {
         assert_eq!(verdict(&[(Put(1), 0, 1), (Put(2), 2, NEVER), (Get(1), 4, 5)]), Linearizable);
         let late = [(Put(1), 0, 1), (Put(2), 2, NEVER), (Get(1), 4, 5), (Get(2), 6, 7)];
         assert_eq!(verdict(&late), Linearizable);

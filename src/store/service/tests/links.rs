@@ -125,7 +125,7 @@ impl Far {
                 election_timeout: Duration::from_millis(300),
             };
             let service = StoreService::open(ServiceParams {
-                concerns: Concerns::NONE,
+                concerns: OwnershipRules::NONE,
                 operator: None,
                 id: id as u64 + 1,
                 node: "node".into(),

@@ -116,7 +116,7 @@ impl Mesh {
         while self.now < Mono::ZERO.after(END) && !is_over {
             self.now = self.now.after(STEP);
             if self.is_chaos() {
-                self.misfortune();
+                self.inject_fault();
             } else {
                 self.part.fill(0);
                 self.loss = self.loss.min(0.1);
@@ -124,7 +124,7 @@ impl Mesh {
             }
             while let Some(event) = self.on_the_way.first_entry().filter(|event| event.key().0 <= self.now) {
                 let event = event.remove();
-                self.happen(event);
+                self.handle_event(event);
             }
             for at in 0..self.nodes.len() {
                 self.gossip(at);
@@ -139,12 +139,12 @@ impl Mesh {
                         "the next deadline must be in the future after advance()"
                     );
                 }
-                self.carry_out(at);
+                self.apply_outputs(at);
             }
         }
     }
 
-    fn misfortune(&mut self) {
+    fn inject_fault(&mut self) {
         match self.rng.u32(..1_000) {
             0..3 => {
                 let parts = self.rng.u8(1..=3);
@@ -219,7 +219,7 @@ impl Mesh {
         }
     }
 
-    fn happen(&mut self, event: SimulationEvent) {
+    fn handle_event(&mut self, event: SimulationEvent) {
         self.write(&event);
         match event {
             SimulationEvent::Deliver { to, from, message } => {
@@ -243,7 +243,7 @@ impl Mesh {
         if let Some(machine) = &mut self.nodes[at].machine {
             machine.handle(input, now);
         }
-        self.carry_out(at);
+        self.apply_outputs(at);
     }
 
     /// Simulates gossip: each node eventually discovers the others, and drops those that are down.
@@ -278,7 +278,7 @@ impl Mesh {
         }
     }
 
-    fn carry_out(&mut self, at: usize) {
+    fn apply_outputs(&mut self, at: usize) {
         while let Some(output) = self.nodes[at].machine.as_mut().and_then(Bootstrap::poll) {
             let start = self.nodes[at].starts;
             let slow = if self.nodes[at].is_slow { 1_500 } else { 20 };

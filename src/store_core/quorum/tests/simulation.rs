@@ -89,7 +89,7 @@ impl Story {
 
     fn run(&mut self) {
         while self.world.now < CHAOS {
-            self.misfortune();
+            self.inject_fault();
             self.step();
         }
         self.heal();
@@ -104,7 +104,7 @@ impl Story {
         self.check_end();
     }
 
-    fn misfortune(&mut self) {
+    fn inject_fault(&mut self) {
         let count = self.world.servers.len();
         let at = self.world.rng.usize(..count);
         match self.world.rng.u16(..800) {
