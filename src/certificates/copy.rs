@@ -12,7 +12,7 @@ use outrigger_store_core::{
     outcome::CommandResult,
 };
 use outrigger_telemetry::metrics::CaCopyMetrics;
-use outrigger_types::{Mono, error_chain};
+use outrigger_types::{Backoff, Mono, error_chain};
 
 /// Interval at which the authority is checked for changes.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -21,8 +21,8 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 const STORE_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 /// Timeout for one call of the store, which has limits of its own.
 const STORE_TIMEOUT: Duration = Duration::from_secs(10);
-/// Longest delay after a failure; the delay doubles up to this.
-const MAX_RETRY_DELAY: Duration = Duration::from_secs(30);
+/// Each failure doubles the interval of checks.
+const BACKOFF: Backoff = Backoff { first: CHECK_INTERVAL, max: Duration::from_secs(30) };
 /// Most comparisons in a row: one that writes the copy, one that confirms it, and as many again for concurrent writes.
 const MAX_ATTEMPTS: u32 = 4;
 /// Time without a copy before a problem is logged. A store may still be in its bootstrap or have no leader.
@@ -87,11 +87,11 @@ impl AuthorityBackup {
 
     /// Runs until another directory holds the authority.
     pub(super) async fn run(mut self) {
-        let mut delay = CHECK_INTERVAL;
+        let mut failures = 0_u32;
         loop {
             match self.update_if_due().await {
                 Ok(()) => {
-                    delay = CHECK_INTERVAL;
+                    failures = 0;
                     self.last_synced = clock::now();
                     self.metrics.set_lag(Duration::ZERO);
                     if self.problem.take().is_some() {
@@ -108,10 +108,10 @@ impl AuthorityBackup {
                     self.metrics.record_copy(false);
                     self.metrics.set_lag(clock::now().since(self.last_synced));
                     self.log_problem(problem.to_string());
-                    delay = (delay * 2).min(MAX_RETRY_DELAY);
+                    failures = failures.saturating_add(1);
                 }
             }
-            tokio::time::sleep(delay).await;
+            tokio::time::sleep(BACKOFF.delay(failures)).await;
         }
     }
 

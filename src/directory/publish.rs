@@ -26,14 +26,14 @@ use outrigger_telemetry::{
     metrics::{ConfigMetrics, DnsMetrics, DnsResult, LiveLabels, Registry, RouteLabels},
     trace::TraceParams,
 };
-use outrigger_types::{Direction, Live, Mono};
+use outrigger_types::{Backoff, Direction, Live, Mono};
 
 /// Length of the queue of changes. Senders wait when it is full, so no change is lost.
 const QUEUE_CAPACITY: usize = 64;
 /// Most rules in one log line.
 const MAX_LOGGED_RULES: usize = 20;
-/// First delay after a failed lookup; doubled up to the service's refresh interval.
-const INITIAL_RETRY_DELAY: Duration = Duration::from_secs(1);
+/// Delay after a failed lookup, doubled for each failure. The service's refresh interval may limit it further.
+const BACKOFF: Backoff = Backoff { first: Duration::from_secs(1), max: Duration::from_secs(64) };
 /// How long the first snapshot waits for DNS.
 const INITIAL_LOOKUP_TIMEOUT: Duration = Duration::from_secs(3);
 
@@ -387,9 +387,7 @@ async fn resolve_periodically(
                 failed.record(&service, describe_lookup_error(&unresolved), clock::wall());
                 log_lookup_error(&service, &unresolved, &mut last_logged);
                 failures = failures.saturating_add(1);
-                INITIAL_RETRY_DELAY
-                    .saturating_mul(1 << failures.min(6))
-                    .min((*min_refresh).max(INITIAL_RETRY_DELAY))
+                BACKOFF.delay(failures).min((*min_refresh).max(BACKOFF.first))
             }
         };
         tokio::time::sleep(wait).await;

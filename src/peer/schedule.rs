@@ -2,6 +2,8 @@
 
 use std::time::{Duration, SystemTime};
 
+use outrigger_types::Backoff;
+
 use super::MeshPhase;
 use outrigger_identity::{CertificateInfo, ca::SKEW};
 
@@ -9,9 +11,8 @@ use outrigger_identity::{CertificateInfo, ca::SKEW};
 const RENEWAL_SHARE: f64 = 0.7;
 /// Part of the lifetime over which renewals are spread, for meshes that were started at once.
 const JITTER: f64 = 0.1;
-/// Upper limit of the first wait before a retry, and of the longest.
-const INITIAL_BACKOFF: Duration = Duration::from_secs(1);
-const MAX_BACKOFF: Duration = Duration::from_secs(60);
+/// Upper limit of the wait before a retry.
+const BACKOFF: Backoff = Backoff { first: Duration::from_secs(1), max: Duration::from_secs(60) };
 /// Interval at which a sidecar fetches the trust bundle.
 const FETCH_INTERVAL: Duration = Duration::from_secs(60);
 /// The same during a root rotation.
@@ -46,8 +47,7 @@ pub fn is_due(not_before: SystemTime, renew_at: SystemTime, now: SystemTime) -> 
 /// Returns the wait after the `failures`th consecutive failure, counted from 1. `jitter` is a random number from 0 to 1,
 /// so that sidecars which lost the authority at the same time do not return at the same time.
 pub fn backoff(failures: u32, jitter: f64) -> Duration {
-    let doubled = 1_u32.checked_shl(failures.saturating_sub(1)).unwrap_or(u32::MAX);
-    INITIAL_BACKOFF.saturating_mul(doubled).min(MAX_BACKOFF).mul_f64(jitter.clamp(0.0, 1.0))
+    BACKOFF.jittered(failures.saturating_sub(1), Backoff::FULL_JITTER, jitter)
 }
 
 /// Returns the interval until the next fetch of the trust bundle.

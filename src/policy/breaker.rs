@@ -14,7 +14,7 @@ use super::{
     classify::{CountedErrors, Outcome, Sample},
     window::{Tick, Window},
 };
-use outrigger_types::{Circuit, Mono, TripCause};
+use outrigger_types::{Backoff, Circuit, Mono, TripCause};
 
 mod bit_layout;
 
@@ -378,8 +378,7 @@ impl Breaker {
         let streak = self.streak.load(Relaxed);
         // `min(max, open_time * 2^k)`, or the `Retry-After` of the endpoint within the same bounds.
         let max_time = params.max_open_time.max(params.open_time);
-        let backoff =
-            params.open_time.saturating_mul(1_u32.checked_shl(streak).unwrap_or(u32::MAX)).min(max_time);
+        let backoff = Backoff { first: params.open_time, max: max_time }.delay(streak);
         let time = retry_after.map_or(backoff, |requested| requested.clamp(params.open_time, max_time));
         // Up to 50 % longer, so that sidecars that opened at the same time do not probe at the same time.
         let jitter = fastrand::Rng::with_seed(self.seed ^ u64::from(state.period)).f64() * 0.5;

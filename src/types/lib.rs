@@ -2,6 +2,7 @@
 //! conversion, and depend on no other crate of ours.
 
 mod address;
+mod backoff;
 mod claims;
 mod decode;
 mod endpoint_state;
@@ -23,6 +24,7 @@ mod text_enum;
 mod time;
 
 pub use address::{AddressError, BYPASS_SOURCE_PORTS, DNS_PORT, EndpointAddress};
+pub use backoff::Backoff;
 pub use claims::Claims;
 pub use decode::{EncodingError, decode_text, secret_line};
 pub use endpoint_state::{Circuit, EjectionCause, EndpointState, TripCause};

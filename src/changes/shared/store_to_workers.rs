@@ -16,13 +16,12 @@ use outrigger_store::{
 };
 use outrigger_store_core::{key::Revision, outcome::Change};
 use outrigger_telemetry::metrics::SharedMetrics;
-use outrigger_types::Mono;
+use outrigger_types::{Backoff, Mono};
 
 /// Changes within this time are applied together.
 const BATCH_WINDOW: Duration = Duration::from_millis(5);
-/// First and longest delay before a store that did not respond is queried again.
-const MIN_RETRY_DELAY: Duration = Duration::from_millis(100);
-const MAX_RETRY_DELAY: Duration = Duration::from_secs(2);
+/// Delay before a store that did not respond is queried again.
+const BACKOFF: Backoff = Backoff { first: Duration::from_millis(100), max: Duration::from_secs(2) };
 /// How long a store may be behind the known revision. After that it counts as another store, or one restored from a
 /// backup, and its content is applied.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(5);
@@ -107,11 +106,11 @@ impl Follower {
 
     /// Follows the store until the reloader ends.
     pub(super) async fn run(mut self) {
-        let (mut delay, mut is_logged) = (MIN_RETRY_DELAY, false);
+        let (mut retries, mut is_logged) = (0_u32, false);
         loop {
             let Err(error) = match self.read().await {
                 Ok(()) => {
-                    (delay, is_logged) = (MIN_RETRY_DELAY, false);
+                    (retries, is_logged) = (0, false);
                     self.watch().await
                 }
                 Err(error) => Err(error),
@@ -131,8 +130,8 @@ impl Follower {
                     is_logged = true;
                 }
             }
-            tokio::time::sleep(delay).await;
-            delay = (delay * 2).min(MAX_RETRY_DELAY);
+            tokio::time::sleep(BACKOFF.delay(retries)).await;
+            retries = retries.saturating_add(1);
         }
     }
 

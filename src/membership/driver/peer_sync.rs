@@ -22,19 +22,17 @@ use crate::{
 };
 use outrigger_rt::{clock, random};
 use outrigger_telemetry::metrics::{GossipDrop, GossipKind, GossipSide, JoinResult, PushPullResult};
-use outrigger_types::Mono;
+use outrigger_types::{Backoff, Mono};
 
-/// First wait after a failed attempt to join; doubles up to the maximum.
-const MIN_JOIN_DELAY: Duration = Duration::from_millis(500);
-const MAX_JOIN_DELAY: Duration = Duration::from_secs(10);
+/// Wait after a failed attempt to join.
+const JOIN_BACKOFF: Backoff = Backoff { first: Duration::from_millis(500), max: Duration::from_secs(10) };
 /// Interval in which seeds that are not live members are contacted, so that two parts of a split mesh find each other.
 const SEED_INTERVAL: Duration = Duration::from_secs(15);
 /// Interval of the check for missing facts. If some are missing twice in a row, the packets with them were lost, and
 /// this node starts a state exchange at once.
 const GAP_CHECK_INTERVAL: Duration = Duration::from_secs(2);
-/// First wait before a member is asked for its identity again; doubles up to the maximum.
-const MIN_VERIFY_DELAY: Duration = Duration::from_secs(1);
-const MAX_VERIFY_DELAY: Duration = Duration::from_secs(30);
+/// Wait before a member is asked for its identity again.
+const VERIFY_BACKOFF: Backoff = Backoff { first: Duration::from_secs(1), max: Duration::from_secs(30) };
 /// Minimum interval between connections to a member that does not know this node.
 const HANDSHAKE_INTERVAL: Duration = Duration::from_millis(500);
 /// Interval of connections to the servers of the store while all of them are dead. Starts with the first value and
@@ -107,9 +105,10 @@ pub(super) struct PeerResponse {
 
 /// Time of the next attempt.
 #[derive(Clone, Copy, Debug)]
-struct Backoff {
+struct NextAttempt {
     at: Mono,
-    delay: Duration,
+    /// Failed attempts in a row.
+    failures: u32,
 }
 
 /// Periodic tasks beside the protocol.
@@ -120,11 +119,11 @@ pub(super) struct PeerSync {
     own: SocketAddr,
     tuning: Tuning,
     rng: fastrand::Rng,
-    join: Backoff,
+    join: NextAttempt,
     pub(super) round: Option<Round>,
     next_seeds: Mono,
     next_push_pull: Mono,
-    verify_backoffs: BTreeMap<MemberId, Backoff>,
+    verify_backoffs: BTreeMap<MemberId, NextAttempt>,
     verifying: BTreeSet<MemberId>,
     pub(super) join_problem: Option<Arc<str>>,
     /// A full state exchange with another member has taken place.
@@ -158,7 +157,7 @@ impl PeerSync {
             own,
             tuning,
             rng,
-            join: Backoff { at: now, delay: MIN_JOIN_DELAY },
+            join: NextAttempt { at: now, failures: 0 },
             round: None,
             next_seeds: now.after(SEED_INTERVAL),
             next_push_pull: now.after(first),
@@ -211,7 +210,7 @@ impl Driver {
                 }
             } else if peers > 0 && (sync.next_push_pull <= now || is_gap || was_discovered) {
                 if was_discovered {
-                    sync.join.at = now.after(MIN_JOIN_DELAY);
+                    sync.join.at = now.after(JOIN_BACKOFF.first);
                 }
                 let interval = sync.tuning.push_pull(peers + 1);
                 sync.next_push_pull = now.after(interval.mul_f64(0.9 + 0.2 * sync.rng.f64()));
@@ -366,14 +365,14 @@ impl Driver {
             return;
         };
         let now = clock::now();
-        let before = self.peer_sync.verify_backoffs.get(&id).map(|backoff| backoff.delay);
-        let delay = before.map_or(MIN_VERIFY_DELAY, |delay| (delay * 2).min(MAX_VERIFY_DELAY));
-        if before.is_none() {
+        let before = self.peer_sync.verify_backoffs.get(&id).map_or(0, |next| next.failures);
+        if before == 0 {
             let node = event_log::member_name(id, &self.machine);
             tracing::warn!(%node, reason = %reason, "member has not proved its identity; not sending requests to it");
         }
         self.peer_sync.verify_backoffs.retain(|id, _| self.machine.state(*id).is_some());
-        self.peer_sync.verify_backoffs.insert(id, Backoff { at: now.after(delay), delay });
+        let at = now.after(VERIFY_BACKOFF.delay(before));
+        self.peer_sync.verify_backoffs.insert(id, NextAttempt { at, failures: before.saturating_add(1) });
     }
 
     fn resolved(&mut self, resolved: Result<Vec<SocketAddr>, String>) {
@@ -409,7 +408,7 @@ impl Driver {
         }
         self.journal.metrics.record_join(JoinResult::Ok);
         self.dirty |= self.peer_sync.join_problem.take().is_some();
-        self.peer_sync.join.delay = MIN_JOIN_DELAY;
+        self.peer_sync.join.failures = 0;
         if !std::mem::replace(&mut self.peer_sync.has_joined, true) {
             tracing::info!(members = self.machine.num_peers() + 1, "joined the mesh");
         }
@@ -456,9 +455,9 @@ impl Driver {
         }
         self.journal.metrics.record_join(result);
         let sync = &mut self.peer_sync;
-        let delay = sync.join.delay.mul_f64(0.75 + 0.5 * sync.rng.f64());
+        let delay = JOIN_BACKOFF.jittered(sync.join.failures, 0.75..1.25, sync.rng.f64());
         sync.join.at = clock::now().after(delay);
-        sync.join.delay = (sync.join.delay * 2).min(MAX_JOIN_DELAY);
+        sync.join.failures = sync.join.failures.saturating_add(1);
         // No failure: the only seed is this node itself, which therefore is the first member.
         let problem = failures.join("; ");
         if !problem.is_empty() && sync.join_problem.as_deref() != Some(&problem) {

@@ -19,11 +19,10 @@ use outrigger_telemetry::{
     metrics::{SpanMetrics, SpanResult},
     spans::{BatchParams, CollectorParams, EncodedSpan, SpanReceiver, SpanSource, encode_request},
 };
-use outrigger_types::Mono;
+use outrigger_types::{Backoff, Mono};
 
-/// First wait before a batch is sent again. Doubles each time, and is at least what the collector asks for.
-const BACKOFF: Duration = Duration::from_secs(1);
-const MAX_BACKOFF: Duration = Duration::from_secs(10);
+/// Wait before a batch is sent again, unless the collector asks for a longer one.
+const BACKOFF: Backoff = Backoff { first: Duration::from_secs(1), max: Duration::from_secs(10) };
 /// Time limit for the remaining spans after the workers have ended. The process waits a little longer for its tasks.
 const FLUSH_TIMEOUT: Duration = Duration::from_millis(1500);
 
@@ -113,7 +112,7 @@ impl Exporter {
     /// Sends one batch, with retries until `deadline`. If the future is dropped, the collector may or may not have received
     /// the batch.
     async fn deliver(&mut self, spans: &[EncodedSpan], deadline: Mono) {
-        let mut backoff = BACKOFF;
+        let mut retries = 0_u32;
         loop {
             let target = self.target.borrow_and_update().clone();
             let Some(target) = target else {
@@ -138,7 +137,7 @@ impl Exporter {
             if rejection.is_final {
                 return self.count(SpanResult::Refused, spans.len());
             }
-            let jittered = backoff.mul_f64(0.5 + self.rng.f64());
+            let jittered = BACKOFF.jittered(retries, 0.5..1.5, self.rng.f64());
             let wait = rejection.retry_after.unwrap_or_default().max(jittered);
             if clock::now().after(wait) >= deadline {
                 return self.count(SpanResult::Undelivered, spans.len());
@@ -148,7 +147,7 @@ impl Exporter {
                 // The wait does not apply to a new collector. It also ends if the target cannot change any more.
                 _ = self.target.changed() => {}
             }
-            backoff = (backoff * 2).min(MAX_BACKOFF);
+            retries = retries.saturating_add(1);
         }
     }
 

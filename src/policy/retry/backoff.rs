@@ -21,8 +21,9 @@ impl Backoff {
     /// Returns the wait before retry number `retry`, counted from 1.
     #[must_use]
     pub fn delay(&self, retry: u32, rng: &mut fastrand::Rng) -> Duration {
-        let factor = 1_u32.checked_shl(retry).map_or(u32::MAX, |power| power - 1);
-        let bound = self.base.saturating_mul(factor).min(self.max);
+        // Envoy's bound is one `base` below that of plain doubling.
+        let doubling = outrigger_types::Backoff { first: self.base, max: self.max.saturating_add(self.base) };
+        let bound = doubling.delay(retry).saturating_sub(self.base);
         bound.mul_f64(rng.f64())
     }
 }

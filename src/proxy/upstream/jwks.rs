@@ -19,13 +19,12 @@ use outrigger_identity::jwt::{
 use outrigger_rt::clock;
 use outrigger_snapshot::{MeshSnapshot, SnapshotCell};
 use outrigger_telemetry::metrics::{JwksMetrics, RefreshOutcome, Registry};
-use outrigger_types::Mono;
+use outrigger_types::{Backoff, Mono};
 
 /// Interval for checking a file.
 const FILE_INTERVAL: Duration = Duration::from_secs(1);
-/// Delay after the first failure; doubled each time up to the regular interval, at most [`MAX_BACKOFF`].
-const INITIAL_BACKOFF: Duration = Duration::from_secs(1);
-const MAX_BACKOFF: Duration = Duration::from_secs(60);
+/// Delay after a failure, unless the regular interval is shorter.
+const BACKOFF: Backoff = Backoff { first: Duration::from_secs(1), max: Duration::from_secs(60) };
 /// Minimum time between two fetches of a URL, whatever keys tokens name: anyone can invent such a token.
 const MIN_INTERVAL: Duration = Duration::from_secs(5);
 
@@ -219,8 +218,7 @@ impl Refresher {
 /// Returns the time from the start of one refresh to that of the next.
 fn interval(regular: Duration, failures: u32) -> Duration {
     let Some(doublings) = failures.checked_sub(1) else { return regular };
-    let backoff = INITIAL_BACKOFF.saturating_mul(2_u32.saturating_pow(doublings.min(10)));
-    backoff.min(MAX_BACKOFF).min(regular)
+    BACKOFF.delay(doublings).min(regular)
 }
 
 fn with_causes(error: &(dyn std::error::Error + 'static)) -> String {

@@ -10,6 +10,8 @@ use std::{
     time::Duration,
 };
 
+use outrigger_types::Backoff;
+
 use super::{
     EtcdStore,
     client::{EtcdFailure, Purpose},
@@ -21,10 +23,8 @@ use super::{
 use crate::{CommandResult, LeaseId, Lifetime, OpId, Outcome, Revision, StoreError, Transaction};
 use outrigger_rt::{clock, random};
 
-/// Maximum and initial pause before a transaction is planned again after a conflict. The actual pause is a random part
-/// of it.
-const MAX_BACKOFF: Duration = Duration::from_millis(40);
-const INITIAL_BACKOFF: Duration = Duration::from_millis(2);
+/// Upper limit of the pause before a transaction is planned again after a conflict.
+const BACKOFF: Backoff = Backoff { first: Duration::from_millis(2), max: Duration::from_millis(40) };
 
 /// Minimum lifetime of a note: as long as a replica of the embedded store remembers a write.
 pub(super) const NOTE_TTL: Duration = Duration::from_secs(15 * 60);
@@ -42,7 +42,7 @@ impl EtcdStore {
             return Ok(outcome);
         }
         let required = RequiredReads::count_of(transaction);
-        let (mut rng, mut backoff) = (random::seeded(op.client ^ op.sequence), INITIAL_BACKOFF);
+        let (mut rng, mut retries) = (random::seeded(op.client ^ op.sequence), 0_u32);
         loop {
             let read_set = match self.read_for_write(op, &required).await? {
                 PriorWrite::Applied(outcome) => return Ok(outcome),
@@ -55,8 +55,8 @@ impl EtcdStore {
             if let Some(outcome) = self.attempt(op, &plan, read_set.revision, &in_doubt).await? {
                 return Ok(outcome);
             }
-            tokio::time::sleep(backoff.mul_f64(rng.f64())).await;
-            backoff = (backoff * 2).min(MAX_BACKOFF);
+            tokio::time::sleep(BACKOFF.jittered(retries, Backoff::FULL_JITTER, rng.f64())).await;
+            retries = retries.saturating_add(1);
         }
     }
 

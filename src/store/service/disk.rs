@@ -26,11 +26,10 @@ use crate::{
 };
 use outrigger_rt::{Tasks, clock};
 use outrigger_store_core::bootstrap::SeedList;
-use outrigger_types::Mono;
+use outrigger_types::{Backoff, Mono};
 
-/// Initial and maximum pause before the disk is opened again.
-const INITIAL_BACKOFF: Duration = Duration::from_millis(250);
-const MAX_BACKOFF: Duration = Duration::from_secs(10);
+/// Pause before the disk is opened again.
+const BACKOFF: Backoff = Backoff { first: Duration::from_millis(250), max: Duration::from_secs(10) };
 /// After the disk has worked for this long, the pause is reset.
 const BACKOFF_RESET_AFTER: Duration = Duration::from_secs(60);
 /// How often, and at which interval, to retry while a file is still open.
@@ -168,7 +167,7 @@ impl DiskManager {
     /// Runs `opened`, and reopens the disk after each failure. Never returns.
     pub(super) async fn supervise(self, opened: Result<OpenedDisk, DiskUnavailable>) {
         let meters = &self.store.inner.meters;
-        let (mut next, mut backoff, mut log_state) = (opened, INITIAL_BACKOFF, DiskLogState::default());
+        let (mut next, mut retries, mut log_state) = (opened, 0, DiskLogState::default());
         loop {
             let problem = match next {
                 Ok(opened) => {
@@ -176,10 +175,10 @@ impl DiskManager {
                     let started = clock::now();
                     let problem = self.run(opened).await;
                     if clock::now().since(started) >= BACKOFF_RESET_AFTER {
-                        backoff = INITIAL_BACKOFF;
+                        retries = 0;
                     } else if problem.remedy == RepairAction::Wait {
                         log_state.report_status(meters, Some(&problem));
-                        backoff = back_off(backoff).await;
+                        retries = back_off(retries).await;
                     }
                     problem
                 }
@@ -196,7 +195,7 @@ impl DiskManager {
             };
             if let Err(problem) = &next {
                 log_state.report_status(meters, Some(problem));
-                backoff = back_off(backoff).await;
+                retries = back_off(retries).await;
             }
         }
     }
@@ -312,10 +311,10 @@ impl DiskManager {
     }
 }
 
-/// Waits before the next attempt. Returns the following pause.
-async fn back_off(backoff: Duration) -> Duration {
-    sleep(backoff).await;
-    (backoff * 2).min(MAX_BACKOFF)
+/// Waits before the next attempt. Returns the new number of retries.
+async fn back_off(retries: u32) -> u32 {
+    sleep(BACKOFF.delay(retries)).await;
+    retries.saturating_add(1)
 }
 
 /// The last reported state of the disk, and the number of failed attempts to join.
