@@ -16,6 +16,7 @@ use super::{
         traffic::OVERLOAD,
     },
     show::without_nulls,
+    yaml,
 };
 use outrigger_directory::DirectoryParams;
 
@@ -42,7 +43,7 @@ pub fn effective_yaml(bundle: &Config) -> String {
     let document = effective_json(bundle);
     // In the order of the documentation, because serde_json sorts by name.
     let keys = parse::ROOT.known.iter().filter_map(|key| document.get(key).map(|value| (*key, value)));
-    keys.filter_map(|(key, value)| serde_yaml::to_string(&json!({ key: value })).ok()).collect()
+    keys.filter_map(|(key, value)| yaml::write(&json!({ key: value }))).collect()
 }
 
 /// Returns the configuration in the format of the file, with secrets. For comparison only, never for output.

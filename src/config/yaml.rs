@@ -60,6 +60,11 @@ pub(super) fn resolve_plain(text: &str) -> Kind {
     }
 }
 
+/// Formats `value` as a YAML document.
+pub(super) fn write(value: &serde_json::Value) -> Option<String> {
+    serde_yaml::to_string(value).ok()
+}
+
 fn scalar(text: String, plain: bool) -> Content {
     Content::Scalar(Scalar { text, kind: Kind::Text, plain, secret: false })
 }

@@ -16,7 +16,7 @@ pub fn shared_yaml(records: &[Record]) -> String {
         let of_kind = records.iter().filter(|record| record.kind == kind);
         let named: Map<String, Value> = of_kind.map(|one| (one.name.to_string(), entry(one))).collect();
         let kind = kind.prefix().trim_end_matches('/');
-        (!named.is_empty()).then(|| serde_yaml::to_string(&json!({ kind: named })).ok()).flatten()
+        (!named.is_empty()).then(|| yaml::write(&json!({ kind: named }))).flatten()
     });
     kinds.collect()
 }
