@@ -9,11 +9,11 @@ use std::{
         Arc, OnceLock,
         atomic::{AtomicU64, Ordering::Relaxed},
     },
-    time::Duration,
 };
 
 use anyhow::{Context as _, Result};
 use outrigger::{
+    config::{self, ProcessEnvironment},
     store::{
         Backend, Keyspaces, Level, OwnershipRules, Params, Peer, PeerState, Readable as _, ServiceParams,
         Store, StoreKeys, StoreMode, StoreService, Timing,
@@ -238,6 +238,20 @@ fn peer(id: u64, name: &str, address: SocketAddr, founded: Option<u64>) -> Peer 
     }
 }
 
+/// Returns the timing of a store whose configuration sets none.
+#[expect(clippy::expect_used, reason = "the configuration is a constant")]
+fn default_timing() -> Timing {
+    let text = json!({
+        "version": 1,
+        "service": { "name": "bench", "address": "127.0.0.1:9" },
+        "mtls": { "mode": "disabled" },
+        "mesh": { "node": "bench", "bind": "127.0.0.1:7946", "gossip_key": "0123456789abcdef".repeat(4) },
+        "store": { "mode": "client" },
+    });
+    let parsed = config::parse("defaults", &text.to_string(), &ProcessEnvironment).ok();
+    parsed.and_then(|(config, _)| config.store).expect("a valid configuration with a store").timing
+}
+
 fn params(mode: StoreMode, data_dir: Option<PathBuf>, bind: SocketAddr) -> Params {
     Params {
         backend: Backend::Embedded,
@@ -246,8 +260,7 @@ fn params(mode: StoreMode, data_dir: Option<PathBuf>, bind: SocketAddr) -> Param
         advertise: None,
         data_dir,
         bootstrap_expect: 3,
-        // The defaults of the configuration.
-        timing: Timing { heartbeat: Duration::from_millis(50), election_timeout: Duration::from_millis(150) },
+        timing: default_timing(),
         thresholds: Thresholds::DEFAULT,
         keys: StoreKeys::default(),
         allow: Vec::new(),
