@@ -83,6 +83,7 @@ PARTS: dict[str, list[Trial]] = {
     ],
     "upgrade": [
         quick(Lane.CLUSTERS, "upgrade"),
+        Trial(Lane.CLUSTERS, "admin_json"),
     ],
     "bugs": [
         Trial(Lane.CLUSTERS, "store --bug stale-read"),
